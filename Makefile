@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures
+.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -62,7 +62,7 @@ bench-figures: ## the figures of docs/performance.md, from this checkout, into b
 	$(MAKE) bench-peers-short ARGS='--dir ../results/peers'
 	SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run '^TestFiguresOf(Failover|IdleShards)$$' ./bench/figures
 
-# ARGS goes to the program of each target below: make bench-big ARGS='--gib 2 --dir /tmp/big'.
+# ARGS goes to the program of each target below: make bench-big ARGS='--gib 4 --dir /tmp/big'.
 bench-peers: ## Shardd beside etcd, NATS KV, dragonboat and the limits of the machine, resumable; about 90 minutes
 	cd bench/peers && go run . run $(ARGS)
 
@@ -71,13 +71,16 @@ bench-peers-short: ## the same systems on fewer and shorter cells, into build/pe
 	cd bench/peers && go run . run --dir ../../build/peers --systems etcd,shardd,nats,dragonboat --duration 3s --warmup 500ms \
 		--updates 20000 --only update-c256,a-c256,c-c256,update-c64,update-c1 --peer-only update-c256,a-c256,c-c256 --peer-repeats 3 $(ARGS)
 
-bench-shards: ## updates per second with 16, 128 and 1,024 shards, resumable; about 12 minutes
+bench-shards: ## updates per second with 16, 1,024 and 8,192 shards, beside etcd; about 5 minutes
 	cd bench/peers && go run . shards $(ARGS)
 
 bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a CPU limit each; needs the right to create cgroups
 	cd bench/peers && go run . scale $(ARGS)
 
-bench-big: ## YCSB A and C on 10 GiB for 10 minutes each, resumable; about an hour and 50 GiB of disk
+bench-failover: ## time until puts succeed again after a kill, on slow nodes with 8,192 shards; needs the right to create cgroups; about 3 minutes
+	cd bench/peers && go run . failover $(ARGS)
+
+bench-big: ## YCSB A and C on eight times the memory, beside etcd; needs the right to create cgroups; about 12 minutes and 25 GiB of disk
 	cd bench/peers && go run . big $(ARGS)
 
 bench-large: ## a random load of a store scaled down from 1 TiB, fast writes to a follower, and many Raft snapshots; about 3 minutes

@@ -63,6 +63,7 @@ func (w *worker) overApply(r *replica) bool {
 		return false
 	}
 	r.applyQueue.wakeWorker.Store(true)
+	r.applyDeferred()
 	return over() // checked again, since apply may have finished just before wakeWorker was set
 }
 
@@ -488,6 +489,7 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 	r.state.Unlock()
 	if d := r.machine.Descriptor(); d != r.desc.Load() {
 		r.desc.Store(d)
+		s.changes.markUrgent(r)
 		s.peerStores.changed()
 		s.feeds.histories.Wake(d.Start, d.End) // so that a new replica stands by before its snapshot comes
 	}
@@ -501,7 +503,9 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 			p.trace.applied.set(now)
 		}
 	}
-	s.admissions.noteApplied(r, run.ents, run.waits, now)
+	if len(run.waits) > 0 {
+		r.measureDelay(run.waits, now)
+	}
 	for i := range run.answers {
 		a := &run.answers[i]
 		a.waiter.Complete(a.req, a.answer)

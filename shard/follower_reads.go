@@ -133,6 +133,7 @@ func (k *asks) read(r *replica, req *ReadRequest, now time.Duration) bool {
 		a = r.notLeader()
 	default:
 		// A descriptor older than the caller's is no reason to refuse: the newer one may be applied by the time of the read.
+		r.wantLeader()
 		k.ask(r, req, now)
 		return true
 	}
@@ -235,6 +236,7 @@ func (k *asks) answer(q *ask, a wire.Answer, err error) {
 	k.store.metrics.indexAsks.WithLabelValues(a.Code.String()).Inc()
 	if a.Code == wire.OK {
 		r.followerReads.noteFresh(a.Arg, q.at, &r.applied) // the answer counts even if nobody waits for it any more
+		r.applyDeferred()
 	}
 	reqs := k.end(q, a.Code != wire.OK)
 	if a.Code != wire.OK {

@@ -44,6 +44,7 @@ type replica struct {
 	desc       atomic.Pointer[base.Descriptor] // nil: this object is uninitialised, and stays so
 	leaseDesc  atomic.Pointer[base.Descriptor] // of the configuration that worker and lease go by; may be older than desc
 	lead       atomic.Pointer[leadership]
+	vote       atomic.Uint64 // of the last hard state that was logged
 	commit     atomic.Uint64
 	applied    atomic.Uint64
 	faulted    atomic.Pointer[string]        // reason; set once
@@ -58,10 +59,11 @@ type replica struct {
 	skips      atomic.Pointer[apply.Skips]   // stamps that the shard never had; stored before a higher one shows
 	silent     atomic.Int64                  // ticks since the last word from a leader, or since this one led
 	newer      atomic.Bool                   // messages for a newer replica of the shard have come to this store
-	quiesced   atomic.Bool                   // it is not ticked
+	quiesced   atomic.Bool                   // it is neither ticked nor looked at
 	hasNotices atomic.Bool                   // worker.notices is not empty
-	changed    atomic.Bool                   // in Store.changes.list
+	changed    atomic.Bool                   // in Store.changes.queue
 	suspected  atomic.Bool                   // in Store.suspects.list
+	wanted     atomic.Bool                   // its worker has yet to learn that a request needs a leader
 	dataGoing  atomic.Bool                   // its data is being removed or replaced, so reads now prove nothing
 	strained   atomic.Uint32                 // second of Clock.Boot, plus 1, in which it last needed a full disk
 
@@ -91,7 +93,6 @@ type replicaWorker struct {
 	log           *engine.Log
 	disk          overlap.Disk // how much of log is durable
 	term          uint64
-	vote          uint64
 	keptCommit    uint64 // the commit index that is on disk or being written
 	committedTerm uint64 // highest term of a committed entry; reads wait until it equals term
 
@@ -102,14 +103,16 @@ type replicaWorker struct {
 	retired     bool
 	starting    bool // loaded when the store started; quiesced until a message arrives
 
-	// Ticks and quiescence (quiesce.go).
-	awake        bool   // receives ticks
-	listed       bool   // in worker.awake
-	slowTicks    bool   // awake but idle, so it is ticked rarely
-	heartbeatDue bool   // with slowTicks: the next visit sends a heartbeat
-	ticks        int    // not yet given to Raft
-	idle         int    // ticks since the last activity
-	visited      uint64 // number of the pass that last picked the replica up
+	// Ticks and quiescence (quiesce.go, steady.go).
+	awake    bool   // receives ticks
+	listed   bool   // in worker.awake
+	unusual  bool   // the visit at hand does more than replicate writes, so the replica may have to wake
+	steadyAt int32  // position in worker.steady, plus 1; 0 unless it is steady
+	awakeFor int32  // ticks since it was last woken, up to wakeTicks
+	ticks    int    // not yet given to Raft
+	activeAt uint64 // worker.turns when it last had an entry or was woken
+	tidiedAt uint64 // worker.turns when a look last truncated its log, or when it became steady
+	visited  uint64 // number of the pass that last picked the replica up
 
 	// The Ready in flight, and outgoing messages (worker.go, outbox.go).
 	ready        inflightReady
@@ -117,7 +120,7 @@ type replicaWorker struct {
 	run          *applyRun        // entries that the worker applies itself at the end of this pass
 	held         []raftpb.Message // messages that wait for a sync, in order
 	notices      []notice         // delayed commit notices
-	noticeDue    time.Duration    // when notices must be sent
+	noticeDue    time.Duration    // when notices must be sent; may be never
 	noticeQueued bool             // in outbox.noticed
 	awaitsSync   bool
 	inflight     bool // an exclusive Ready waits for the group's syncs, or for its conf change
@@ -379,10 +382,11 @@ func (r *replica) openRaft(applied uint64) (err error) {
 // maxCommittedPerReady is the most that one Ready reads from the log for apply, in bytes.
 const maxCommittedPerReady = 2 << 20
 
-// notLeader is the answer that sends a client to the leader.
+// notLeader is the answer that sends a client to the leader. If that leader is lost, the election of the next becomes urgent.
 func (r *replica) notLeader() wire.Answer {
 	a := wire.Answer{Code: wire.NotLeader}
-	if l := r.lead.Load(); !l.leads && l.leader != r.id { // V13: a leader that is no voter serves nobody
+	down := r.wantLeader()
+	if l := r.lead.Load(); !l.leads && l.leader != r.id && !down { // V13: a leader that is no voter serves nobody
 		a.Arg = uint64(l.store)
 	}
 	return a

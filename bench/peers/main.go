@@ -3,14 +3,15 @@
 // A B A B. It is a module of its own, so that those systems stay out of the product.
 //
 //	peers run --dir DIR            measures what is missing in DIR, then writes table.md and results.json there
-//	peers shards --dir DIR         updates per second with 16, 128 and 1,024 shards, in turn, then table.md and results.json
-//	peers big --dir DIR            a load and YCSB A and C on more data than memory, minute by minute, then table.md
+//	peers shards                   updates per second with 16, 1,024 and 8,192 shards, in turns with etcd
+//	peers big --dir DIR            YCSB A and C on more data than memory, beside etcd, then table.md and results.json
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
 //	peers atomic                   sessions, batches over shards, and transfers beside etcd's STM
 //	peers keyspaces                keyspaces beside etcd, both through etcd's own client
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
 //	peers overload                 goodput of puts as the offered load rises above the capacity
 //	peers priority                 latency of small puts beside a bulk import, and of gets beside full scans
+//	peers failover                 time until puts succeed again after one of three slow nodes is killed
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
 //
 // A repeat of a system is one fresh cluster, one load and a fixed number of updates; then its cells follow one another. Every
@@ -33,7 +34,7 @@ func main() {
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores and the limits of the machine", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
 	root.AddCommand(scaleCommand(), keyspacesCommand())
-	root.AddCommand(overloadCommand(), priorityCommand())
+	root.AddCommand(overloadCommand(), priorityCommand(), failoverCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		os.Exit(1)

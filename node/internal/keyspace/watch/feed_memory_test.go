@@ -9,7 +9,7 @@ import (
 
 func TestASteadyLoadKeepsOnlyRecentChangesInMemory(t *testing.T) {
 	const keys, perSecond, seconds = 5, 10, 100
-	reader := versions.NewReader(rows.Tables{}, versions.NewCache(32<<20), 1)
+	reader := versions.NewReader(rows.Tables{}, versions.NewCache(32<<20), 1, nil)
 	f := NewFeed(&rows.Head{Revision: 1}, Config{Versions: reader, RecentBytes: func() int { return 32 << 20 }})
 	var latest [keys]rows.Position
 	for i := range int64(perSecond * seconds) {
