@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -176,14 +177,15 @@ func wantEqualShares(t *testing.T, get, heavy, light func(context.Context) error
 			t.Errorf("a get took %s: %v", time.Since(began), err)
 		}
 	}
-	if err := get(ctx); err != nil {
+	if err := errors.Join(get(ctx), light(ctx)); err != nil { // the node measures the rate of gets from its last scan on
 		t.Fatal(err)
 	}
 	getter.Go(func() {
-		for ctxutil.Sleep(ctx, 100*time.Millisecond) {
+		for ctxutil.Sleep(ctx, 8*time.Millisecond) {
 			timedGet()
 		}
 	})
+	time.Sleep(300 * time.Millisecond)
 	for i := range 9 {
 		read, count := []func(context.Context) error{heavy, light}[i/8], &done[i/8]
 		readers.Go(func() {
@@ -197,10 +199,10 @@ func wantEqualShares(t *testing.T, get, heavy, light func(context.Context) error
 	}
 	time.Sleep(300 * time.Millisecond)
 	heavyBefore, lightBefore := done[0].Load(), done[1].Load()
-	time.Sleep(time.Second)
+	time.Sleep(2 * time.Second)
 	// Without shares, the ratio would be 8. Up to eight heavy reads may have been almost done at the start.
 	if h, l := done[0].Load()-heavyBefore, done[1].Load()-lightBefore; h < 8 || h > 2*l+8 || l > 2*h+8 {
-		t.Errorf("eight loops have made %d reads in a second, and one loop %d", h, l)
+		t.Errorf("eight loops have made %d reads in two seconds, and one loop %d", h, l)
 	}
 	over.Store(true)
 	readers.Wait()

@@ -67,7 +67,7 @@ func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]
 }
 
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the
-// caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly and Limit.
+// caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly, Limit and Cutoff.
 func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet) iter.Seq2[wire.Row, error] {
 	return r.scanTracked(ctx, lo, hi, o, rs, true)
 }
@@ -80,7 +80,7 @@ func (r *Router) scanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 			return
 		}
 		c := newCursor(r, span.Start, span.End, ScanOptions{
-			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true},
+			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff,
 		})
 		c.stamps, c.named = true, c.named && whole
 		for last := false; !last; {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"math"
+	"time"
 
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -22,6 +23,15 @@ type ScanOptions struct {
 	// whose turn it is may always be there.
 	Budget int
 	ReadMode
+	// Cutoff ends a slow scan early. It may be nil, and must be nil with Prefetch or Parallel.
+	Cutoff *Cutoff
+}
+
+// Cutoff ends a scan, without an error, after the first page that arrives at or after a time.
+type Cutoff struct {
+	At time.Time
+	// Left is set if the scan ends early. It is the start of the rest of the range or, in reverse, its end.
+	Left []byte
 }
 
 type scanOwnerKey struct{}
@@ -192,6 +202,9 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps}
 	if c.o.Reverse {
 		p.at = c.hi
+	}
+	if cut := c.o.Cutoff; cut != nil && !p.last && !time.Now().Before(cut.At) {
+		cut.Left, p.last = p.at, true
 	}
 	return p, nil
 }

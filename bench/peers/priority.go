@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"time"
 
@@ -43,7 +44,7 @@ func priorityCommand() *cobra.Command {
 	f.StringSliceVar(&cfg.Only, "only", []string{"import", "scans"}, "the bulk loads to measure")
 	f.StringVar(&cfg.Baseline, "baseline", "", "another shardd binary, on which the gets and scans are measured in turns")
 	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB for the gets and scans")
-	f.Float64Var(&cfg.GetRate, "get-rate", 1000, "gets per second; 0 for one client that never pauses")
+	f.Float64SliceVar(&cfg.GetRates, "get-rates", []float64{10, 1000}, "rates of gets per second; 0 for one client that never pauses")
 	f.BoolVar(&cfg.SameClient, "same-client", false, "scan in the process and on the connections of the gets")
 	cfg.addFlags(c)
 	c.AddCommand(scannerCommand())
@@ -74,9 +75,11 @@ type priorityRun struct {
 }
 
 func runPriority(ctx context.Context, cfg priorityConfig) error {
-	if min(cfg.Repeats, cfg.Shards, cfg.Records, cfg.Scans) < 1 || cfg.Rate <= 0 || cfg.Duration <= 0 || cfg.GetRate < 0 {
-		return errors.New("--repeats, --shards, --records, --scans, --rate and --duration must be above 0, and --get-rate at least 0")
+	if min(cfg.Repeats, cfg.Shards, cfg.Records, slices.Min(cfg.Scans)) < 1 || cfg.Rate <= 0 || cfg.Duration <= 0 || slices.Min(cfg.GetRates) < 0 {
+		return errors.New("--repeats, --shards, --records, --scans, --rate and --duration must be above 0, and --get-rates at least 0")
 	}
+	cfg.Scans = slices.Compact(slices.Sorted(slices.Values(cfg.Scans)))
+	cfg.GetRates = slices.Compact(slices.Sorted(slices.Values(cfg.GetRates)))
 	runs := map[string]func(ctx context.Context, cfg priorityConfig, binary, work string) error{"import": runImport, "scans": runScans}
 	for _, name := range cfg.Only {
 		if runs[name] == nil {

@@ -25,21 +25,22 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Gets beside full scans. Each repeat measures the scans alone, both together, and the gets alone, on one build after the other.
+// Gets beside full scans. Each repeat measures each number of scans alone and beside each rate of gets, and then the gets alone.
 // The scans run in a process of their own, so that their garbage and their goroutines do not delay the client that gets.
 
 // scansConfig is what such a run covers.
 type scansConfig struct {
-	Baseline       string
-	Records, Scans int
-	GetRate        float64
-	Unary, Low     bool
-	SameClient     bool
+	Baseline   string
+	Records    int
+	Scans      []int
+	GetRates   []float64
+	Unary, Low bool
+	SameClient bool
 }
 
 func (cfg *scansConfig) addFlags(c *cobra.Command) {
 	f := c.Flags()
-	f.IntVar(&cfg.Scans, "scans", 64, "concurrent full scans")
+	f.IntSliceVar(&cfg.Scans, "scans", []int{1, 64}, "numbers of concurrent full scans")
 	f.BoolVar(&cfg.Unary, "unary-scans", false, "scan with the unary RPC instead of the Go client")
 	f.BoolVar(&cfg.Low, "low-scans", false, "give the scans low priority")
 }
@@ -53,7 +54,7 @@ func scannerCommand() *cobra.Command {
 			return err
 		}
 		defer db.Close()
-		read, stop := cfg.scan(cmd.Context(), db, endpoints)
+		read, stop := cfg.scan(cmd.Context(), cfg.Scans[0], db, endpoints)
 		for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 			fmt.Println(read())
 		}
@@ -63,15 +64,15 @@ func scannerCommand() *cobra.Command {
 	return c
 }
 
-// scan starts the scans in this process. read returns the bytes so far, and stop returns the first error of any scan.
-func (cfg *scansConfig) scan(ctx context.Context, db *client.DB, endpoints []string) (read func() int64, stop func() error) {
+// scan starts n scans in this process. read returns the bytes so far, and stop returns the first error of any scan.
+func (cfg *scansConfig) scan(ctx context.Context, n int, db *client.DB, endpoints []string) (read func() int64, stop func() error) {
 	ctx, cancel := context.WithCancel(ctx)
 	if cfg.Low {
 		ctx = client.LowPriority(ctx)
 	}
 	var bytes atomic.Int64
 	var scans errgroup.Group
-	for i := range cfg.Scans {
+	for i := range n {
 		scans.Go(func() (err error) {
 			if cfg.Unary {
 				err = scanUnary(ctx, endpoints[i%len(endpoints)], &bytes)
@@ -122,12 +123,12 @@ func scanUnary(ctx context.Context, endpoint string, bytes *atomic.Int64) error 
 }
 
 // scanElsewhere is scan in a new process.
-func (cfg *scansConfig) scanElsewhere(ctx context.Context, endpoints []string) (read func() int64, stop func() error, err error) {
+func (cfg *scansConfig) scanElsewhere(ctx context.Context, n int, endpoints []string) (read func() int64, stop func() error, err error) {
 	self, err := os.Executable()
 	if err != nil {
 		return nil, nil, err
 	}
-	args := fmt.Sprintf("priority scanner --scans=%d --unary-scans=%t --low-scans=%t", cfg.Scans, cfg.Unary, cfg.Low)
+	args := fmt.Sprintf("priority scanner --scans=%d --unary-scans=%t --low-scans=%t", n, cfg.Unary, cfg.Low)
 	cmd := exec.CommandContext(ctx, self, append(strings.Fields(args), endpoints...)...)
 	cmd.Stderr = os.Stderr
 	in, inErr := cmd.StdinPipe()
@@ -151,8 +152,22 @@ type scansSide struct {
 	name string
 	keys [][]byte
 
-	alone, beside         putRow    // the latencies of gets
-	scanAlone, scanBeside []float64 // MiB/s
+	cells map[scansLoad]*scansCell
+}
+
+// scansLoad is a number of scans and a rate of gets.
+type scansLoad struct {
+	scans int
+	rate  float64
+}
+
+// noGets is the rate of a load that has only scans.
+const noGets = -1
+
+// scansCell holds the repeats of one load.
+type scansCell struct {
+	gets    putRow
+	scanned []float64 // MiB/s
 }
 
 func runScans(ctx context.Context, cfg priorityConfig, binary, work string) error {
@@ -173,6 +188,7 @@ func runScans(ctx context.Context, cfg priorityConfig, binary, work string) erro
 			return err
 		}
 		defer s.close()
+		s.cells = map[scansLoad]*scansCell{}
 		if err := s.load(ctx, load); err != nil {
 			return err
 		}
@@ -200,35 +216,53 @@ func runScans(ctx context.Context, cfg priorityConfig, binary, work string) erro
 }
 
 func (s *scansSide) repeat(ctx context.Context, cfg priorityConfig) (err error) {
-	var read func() int64
-	var stop func() error
-	if cfg.SameClient {
-		read, stop = cfg.scan(ctx, s.shardd, s.endpoints)
-	} else if read, stop, err = cfg.scanElsewhere(ctx, s.endpoints); err != nil {
-		return err
+	for _, n := range cfg.Scans {
+		var read func() int64
+		var stop func() error
+		if cfg.SameClient {
+			read, stop = cfg.scan(ctx, n, s.shardd, s.endpoints)
+		} else if read, stop, err = cfg.scanElsewhere(ctx, n, s.endpoints); err != nil {
+			return err
+		}
+		for _, rate := range append([]float64{noGets}, cfg.GetRates...) {
+			s.measure(ctx, cfg, scansLoad{n, rate}, read)
+		}
+		if err := stop(); err != nil {
+			return fmt.Errorf("scan: %w", err)
+		}
+		for _, rate := range cfg.GetRates {
+			if n == slices.Max(cfg.Scans) && hasTail(rate, cfg.Duration) {
+				s.measure(ctx, cfg, scansLoad{0, rate}, func() int64 { return 0 })
+			}
+		}
 	}
-	rate := func(during func()) float64 {
-		before, began := read(), time.Now()
-		during()
-		return float64(read()-before) / (1 << 20) / time.Since(began).Seconds()
-	}
-	ctxutil.Sleep(ctx, cfg.Warmup)
-	s.scanAlone = append(s.scanAlone, rate(func() { ctxutil.Sleep(ctx, cfg.Duration/2) }))
-	s.gets(ctx, cfg.GetRate, cfg.Warmup)
-	s.scanBeside = append(s.scanBeside, rate(func() {
-		s.beside.turns = append(s.beside.turns, s.gets(ctx, cfg.GetRate, cfg.Duration))
-	}))
-	if err := stop(); err != nil {
-		return fmt.Errorf("scan: %w", err)
-	}
-	s.gets(ctx, cfg.GetRate, cfg.Warmup)
-	s.alone.turns = append(s.alone.turns, s.gets(ctx, cfg.GetRate, cfg.Duration))
 	return nil
+}
+
+// hasTail reports whether a measurement has enough gets for a 99th percentile.
+func hasTail(rate float64, measured time.Duration) bool {
+	return rate == 0 || rate*measured.Seconds() >= 100
+}
+
+// measure makes the gets of a load whose scans are running. read returns the bytes that those have read.
+func (s *scansSide) measure(ctx context.Context, cfg priorityConfig, load scansLoad, read func() int64) {
+	if s.cells[load] == nil {
+		s.cells[load] = &scansCell{}
+	}
+	c := s.cells[load]
+	s.gets(ctx, load.rate, cfg.Warmup)
+	before, began := read(), time.Now()
+	c.gets.turns = append(c.gets.turns, s.gets(ctx, load.rate, cfg.Duration))
+	c.scanned = append(c.scanned, float64(read()-before)/(1<<20)/time.Since(began).Seconds())
 }
 
 // gets starts gets of random keys at a fixed rate, however many are in flight. With a rate of 0, it starts each when the last one has
 // ended. A latency counts from the call, because the error of the timer is larger than a whole get, and would hide a slowdown.
 func (s *scansSide) gets(ctx context.Context, rate float64, measured time.Duration) putTurn {
+	if rate == noGets {
+		ctxutil.Sleep(ctx, measured)
+		return putTurn{}
+	}
 	var rec putRecorder
 	get := func() {
 		began := time.Now()
@@ -255,24 +289,52 @@ func (s *scansSide) gets(ctx context.Context, rate float64, measured time.Durati
 }
 
 func reportScans(cfg priorityConfig, sides []*scansSide) {
-	fmt.Printf("%s. Three nodes, %d shards and %d records of 1 KiB. Gets alone and beside %d full scans. Medians of %d alternating "+
-		"repeats of %s, and the range of single repeats.\n\n",
-		ycsb.DescribeMachine(), cfg.Shards, cfg.Records, cfg.Scans, cfg.Repeats, cfg.Duration)
-	fmt.Println("| build | load | gets/s | p50 ms | p90 ms | p99 ms | p99 of that alone | failed gets | scans MiB/s |")
-	fmt.Println("|---|---|--:|--:|--:|--:|--:|--:|--:|")
+	fmt.Printf("%s. Three nodes, %d shards and %d records of 1 KiB. Gets and full scans, alone and together. Medians of %d alternating "+
+		"repeats of %s, and the range of single repeats. A repeat with fewer than 100 gets has no p99.\n\n",
+		ycsb.DescribeMachine(), cfg.Shards, cfg.Records, cfg.Repeats, cfg.Duration)
+	fmt.Println("| build | scans | gets/s | p50 ms | p99 ms | p99 of that alone | failed gets | scans MiB/s | of those alone |")
+	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|--:|")
 	for _, s := range sides {
-		row := func(load string, gets *putRow, scanned float64) {
-			failed := 0.0
-			var ratios []float64
-			for i, t := range gets.turns {
-				failed, ratios = failed+t.refused, append(ratios, t.percentile(99)/s.alone.turns[i].percentile(99))
+		for _, n := range append([]int{0}, cfg.Scans...) {
+			for _, rate := range append([]float64{noGets}, cfg.GetRates...) {
+				c := s.cells[scansLoad{n, rate}]
+				if c == nil {
+					continue
+				}
+				scans := " | "
+				if n > 0 {
+					scans = fmt.Sprintf("%.0f | %s", statOf(c.scanned).Median, ratioOf(c.scanned, s.cells[scansLoad{n, noGets}].scanned))
+				}
+				fmt.Printf("| %s | %d | %s | %s |\n", s.name, n, c.getColumns(s.cells[scansLoad{0, rate}]), scans)
 			}
-			fmt.Printf("| %s | %s | %.0f | %.2f | %.2f | %.2f | %.2f (%.2f to %.2f) | %.0f | %.0f |\n", s.name, load,
-				gets.median(putTurn.goodput), gets.percentile(50), gets.percentile(90), gets.percentile(99),
-				gets.percentile(99)/s.alone.percentile(99), slices.Min(ratios), slices.Max(ratios), failed, scanned)
 		}
-		row("gets alone", &s.alone, 0)
-		row("gets beside the scans", &s.beside, statOf(s.scanBeside).Median)
-		fmt.Printf("| %s | scans alone | | | | | | | %.0f |\n", s.name, statOf(s.scanAlone).Median)
 	}
+}
+
+// getColumns describes the gets of a cell. alone is nil if they have no p99.
+func (c *scansCell) getColumns(alone *scansCell) string {
+	if len(c.gets.turns[0].latencies) == 0 {
+		return "0 | | | | "
+	}
+	failed, tail := 0.0, " | "
+	var own, base []float64
+	for i, t := range c.gets.turns {
+		failed += t.refused
+		if alone != nil {
+			own, base = append(own, t.percentile(99)), append(base, alone.gets.turns[i].percentile(99))
+		}
+	}
+	if alone != nil {
+		tail = fmt.Sprintf("%.2f | %s", statOf(own).Median, ratioOf(own, base))
+	}
+	return fmt.Sprintf("%.0f | %.2f | %s | %.0f", c.gets.median(putTurn.goodput), c.gets.percentile(50), tail, failed)
+}
+
+// ratioOf gives the ratio of two medians, and the range of the ratios of single repeats.
+func ratioOf(values, base []float64) string {
+	var ratios []float64
+	for i, v := range values {
+		ratios = append(ratios, v/base[i])
+	}
+	return fmt.Sprintf("%.2f (%.2f to %.2f)", statOf(values).Median/statOf(base).Median, slices.Min(ratios), slices.Max(ratios))
 }

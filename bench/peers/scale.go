@@ -98,6 +98,7 @@ func runScale(ctx context.Context, cfg scaleConfig) (err error) {
 	if err := cfg.validate(); err != nil {
 		return err
 	}
+	cfg.Flags = append([]string{"--disk-reserve=-1"}, cfg.Flags...) // the placeholder files of all nodes would take up to 10 GiB
 	cfg.Nodes = slices.Compact(slices.Sorted(slices.Values(cfg.Nodes)))
 	probe, err := newCPUGroup(fmt.Sprintf("shardd-peers-%d", os.Getpid()), cfg.Quota, cfg.Period) // fails before anything is built
 	if err != nil {

@@ -115,6 +115,10 @@ func (c *limitedCluster) rebalance(ctx context.Context, nodes int) (spread strin
 			replicas, leaders = append(replicas, n.GetReplicas()), append(leaders, n.GetLeaders())
 		}
 		spread = fmt.Sprintf("replicas %v, leaders %v, problems %v", replicas, leaders, st.GetProblems())
+		if slices.ContainsFunc(st.GetProblems(), func(p *pb.Count) bool { return p.GetWhat() == "nodes without room for more" }) {
+			return "", errors.New("the placement driver moves replicas only if 15 % of the disk or 24 GiB are free: free some space, or " +
+				"name another file system with --work")
+		}
 		// The driver accepts small differences, so a node may lead nothing if there are only a few shards for each.
 		quiet := min(time.Duration(st.GetQuietMs())*time.Millisecond, time.Since(began))
 		if len(members) == nodes && slices.Min(replicas) > 0 && len(st.GetRunning()) == 0 && quiet >= c.cfg.Settle {

@@ -1,5 +1,5 @@
 // Package scanqueue decides when a node reads each page of a range read (docs/design/admission.md#scans). All range reads of clients
-// pass the one Queue of the node that has the rows. Point reads never enter it, and only leave a note that they are there.
+// pass the one Queue of the node that has the rows. Point reads never enter it, and are only counted.
 //
 // A page belongs to one of four classes, and each class has workers of its own, so no class waits for the workers of another:
 //
@@ -9,7 +9,7 @@
 //	low      Its caller has asked for low priority. It yields to gets, to writes and to other scans.
 //
 // The next page is always one of the owner that has lately used the least CPU time. A class that yields is held to a share of the
-// CPU time, and reads small pages. No page waits for that share for longer than maxWait.
+// CPU time, and reads smaller pages. Both shrink as the rate of gets rises. No page waits for that share for longer than maxWait.
 //
 // A turn covers only the read from the local engine. It never covers the network or another turn, so neither a slow client nor a
 // nested or forwarded read can block the queue.
@@ -21,6 +21,7 @@ import (
 	"context"
 	"hash/crc32"
 	"maps"
+	"math"
 	"slices"
 	"sort"
 	"sync"
@@ -33,7 +34,14 @@ import (
 )
 
 const (
-	// linger is for how long after a get or a scan the queue expects another.
+	// trickle is the rate of gets, per second, to which long pages do not yield. At n times that rate, they get one part in n of the
+	// cores, so the number of gets that meet a page stays the same.
+	trickle = 12
+	// maxLoad bounds that n, so that scans soon recover from a flood of gets.
+	maxLoad = 32
+	// rateHalfLife is the time after which a get counts half in the rate of gets.
+	rateHalfLife = 100 * time.Millisecond
+	// linger is for how long after a scan the queue expects another.
 	linger = 500 * time.Millisecond
 	// maxWait is the longest time for which a page yields. It is well below the timeout of one attempt of a read.
 	maxWait = 500 * time.Millisecond
@@ -44,16 +52,17 @@ const (
 	// Low-priority pages get one part in lowFactor of the share of long pages.
 	lowFactor = 4
 
-	// smallPage is the size of a page while its class yields. A get waits for at most one such page on its connection.
-	smallPage = 16 << 10
+	// While a class yields, its pages shrink from fullPage to smallPage, because a get waits behind the page on its connection.
+	fullPage, smallPage = 256 << 10, 16 << 10
 	// FewRows is the highest row limit with which the first page of a scan is short, whatever its range.
 	FewRows = 128
 
 	// Most of a page's cost arises after its turn, in copying, sending and garbage collection, so these constants estimate it.
-	costPerPage = 20 * time.Microsecond
+	// costPerPage was chosen by measurement: with 100 µs, the p99 of gets beside 64 scans was 2.3 times that alone.
+	costPerPage = 250 * time.Microsecond
 	costPerRow  = 100 * time.Nanosecond
 	costPerByte = time.Nanosecond
-	// recodeFactor multiplies that estimate if a node decodes the rows and encodes them again.
+	// recodeFactor multiplies the cost of rows and bytes if a node decodes the rows and encodes them again.
 	recodeFactor = 3
 )
 
@@ -86,6 +95,8 @@ type Page struct {
 	Wide bool
 	// Recoded says that a node decodes the rows and encodes them again, for example as JSON.
 	Recoded bool
+	// Again says that the page has had its turn, and has then waited for a lock. It runs next, before another lock can come.
+	Again bool
 	// Timeout is the time that the caller has left, or 0 if that is not known.
 	Timeout time.Duration
 	// Room limits the pages that wait for one receiver. It may be nil.
@@ -100,6 +111,8 @@ type Result struct {
 	Rows, Bytes int
 	// Next is the From of the following page, or nil if there is none. Zero bytes at its end do not count.
 	Next []byte
+	// Failed says that the page may be asked for again.
+	Failed bool
 }
 
 // Room is the memory for the pages of one receiver. The queue calls its methods under its lock. Whoever frees room calls Queue.Wake.
@@ -113,7 +126,7 @@ type Room interface {
 // Config holds the limits of a Queue.
 type Config struct {
 	// Workers bounds the pages of each class that are read concurrently. It should be twice the number of cores, and at least 4,
-	// because it also sets the share of long pages: a tenth of a core, or a quarter of the cores beyond two if that is more.
+	// because the queue takes the number of cores from it.
 	Workers int
 	// NoYield lets all classes run at full speed. Owners still take turns.
 	NoYield bool
@@ -126,10 +139,8 @@ type Config struct {
 // a page waits for its Read before the engine is closed.
 type Queue struct {
 	cfg   Config
-	cores float64 // the share of long pages while they yield
-	began time.Time
-	// getsUntil is the time until which the node is taken to have gets. All times count from began.
-	getsUntil atomic.Int64
+	began time.Time    // all times count from it
+	gets  atomic.Int64 // since mu.measuredAt
 
 	waiting             prometheus.Gauge
 	waits               [numClasses]prometheus.Observer
@@ -143,7 +154,9 @@ type Queue struct {
 		paidAt     [numClasses]time.Duration // when the share of the class will have covered its pages so far
 		used       map[uint32]time.Duration  // by owner
 		halvedAt   time.Duration
-		scansUntil time.Duration // like getsUntil, for scans of normal priority
+		scansUntil time.Duration // until then, the node is taken to have scans of normal priority
+		load       float64       // the recent rate of gets, as a multiple of trickle
+		measuredAt time.Duration
 		timer      *time.Timer
 		// ends holds hashes of the places at which pages have lately ended. It tells long scans from short ones without the help of
 		// clients. If an entry is overwritten, one page counts as short.
@@ -161,17 +174,17 @@ type lineID struct {
 // job is a page in the queue.
 type job struct {
 	Page
-	class   class
-	arrival uint64
-	since   time.Duration
-	due     time.Duration // from then on, it does not yield
-	small   bool          // it is limited to smallPage
-	overdue bool          // it runs although its class has no share left
+	class    class
+	arrival  uint64
+	since    time.Duration
+	due      time.Duration // from then on, it does not yield
+	maxBytes int           // 0 unless it yields
+	overdue  bool          // it runs although its class has no share left
 }
 
 // New returns an empty Queue.
 func New(cfg Config) *Queue {
-	q := &Queue{cfg: cfg, cores: max(0.1, float64(cfg.Workers-4)/8), began: time.Now()}
+	q := &Queue{cfg: cfg, began: time.Now()}
 	q.mu.lines, q.mu.used = map[lineID][]*job{}, map[uint32]time.Duration{}
 	f := promutil.With(cfg.Registerer)
 	q.waiting = f.Gauge("shardd_node_waiting_scans", "Pages of range reads that wait for their turn.")
@@ -190,14 +203,11 @@ func New(cfg Config) *Queue {
 
 func (q *Queue) now() time.Duration { return time.Since(q.began) }
 
-// NoteGet tells the queue that the node is serving a client's point read. It takes no lock. A nil Queue ignores it.
+// NoteGet counts a client's point read, or several that have arrived together. It takes no lock and reads no clock. A nil Queue
+// ignores it.
 func (q *Queue) NoteGet() {
-	if q == nil {
-		return
-	}
-	until := int64(q.now() + linger)
-	if until-q.getsUntil.Load() > int64(linger/64) { // most calls only read the shared cache line
-		q.getsUntil.Store(until)
+	if q != nil {
+		q.gets.Add(1)
 	}
 }
 
@@ -208,7 +218,9 @@ func (q *Queue) Submit(p Page) {
 	now := q.now()
 	q.mu.arrivals++
 	j := &job{Page: p, class: q.classLocked(&p), arrival: q.mu.arrivals, since: now, due: now}
-	if j.class >= long {
+	if p.Again {
+		j.due = 0
+	} else if j.class >= long {
 		j.due += min(maxWait, cmp.Or(p.Timeout/2, maxWait))
 	}
 	if j.class == short || j.class == long {
@@ -284,12 +296,34 @@ func (q *Queue) classLocked(p *Page) class {
 	return short
 }
 
+// measureLocked brings the load up to date. After a time without scans, the load is the mean of that time.
+func (q *Queue) measureLocked(now time.Duration) {
+	elapsed := now - q.mu.measuredAt
+	if elapsed < time.Millisecond {
+		return
+	}
+	recent := float64(q.gets.Swap(0)) / elapsed.Seconds() / trickle
+	kept := math.Exp2(-float64(elapsed) / float64(rateHalfLife))
+	q.mu.load, q.mu.measuredAt = min(kept*q.mu.load+(1-kept)*recent, maxLoad), now
+}
+
 // yieldsLocked reports whether the node has work to which a class yields.
 func (q *Queue) yieldsLocked(c class, now time.Duration) bool {
 	if c < long || q.cfg.NoYield {
 		return false
 	}
-	return int64(now) < q.getsUntil.Load() || c == low && (now < q.mu.scansUntil || q.cfg.Writes())
+	return q.mu.load > 1 || c == low && (q.mu.load*lowFactor > 1 || now < q.mu.scansUntil || q.cfg.Writes())
+}
+
+// shareLocked returns the cores and the size of a page that a class gets while it yields. Long pages always get a tenth of a core, or
+// a quarter of the cores beyond two if that is more.
+func (q *Queue) shareLocked(c class) (cores float64, pageBytes int) {
+	all, load := float64(q.cfg.Workers)/2, max(1, q.mu.load)
+	cores = max(all/load, 0.1, (all-2)/4)
+	if c == low {
+		cores, load = cores/lowFactor, load*lowFactor
+	}
+	return cores, max(int(fullPage/load), smallPage)
 }
 
 // startLocked starts a worker for each page that may be read now.
@@ -302,8 +336,10 @@ func (q *Queue) startLocked(now time.Duration) {
 // takeLocked removes the next page that may be read now. If there is none, it sets the timer for the pages that yield.
 func (q *Queue) takeLocked(now time.Duration) *job {
 	if len(q.mu.lines) == 0 {
+		q.wakeAtLocked(0, now)
 		return nil
 	}
+	q.measureLocked(now)
 	var held [numClasses]bool // the class yields, and has used up most of what it had saved
 	for c := range numClasses {
 		held[c] = q.mu.paidAt[c] > now-burst/2 && q.yieldsLocked(c, now)
@@ -316,7 +352,7 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 			continue
 		}
 		at := now
-		if held[id.class] && float64(running) >= q.cores {
+		if cores, _ := q.shareLocked(id.class); held[id.class] && float64(running) >= cores {
 			at = j.due // or when a page ends
 		} else if held[id.class] {
 			at = min(j.due, q.mu.paidAt[id.class])
@@ -340,21 +376,28 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 	if next.Room != nil {
 		next.Room.Take()
 	}
-	next.small = held[next.class] || next.class == short && held[long] && !next.wantsFewRows()
-	next.overdue = held[next.class] && q.mu.paidAt[next.class] > now
+	if held[next.class] || next.class == short && held[long] && !next.wantsFewRows() {
+		_, next.maxBytes = q.shareLocked(next.class)
+	}
+	next.overdue = held[next.class] && q.mu.paidAt[next.class] > now && !next.Again
 	q.mu.running[next.class]++
 	q.waiting.Dec()
 	return next
 }
 
 func (q *Queue) precedesLocked(a, b *job) bool {
+	if a.Again != b.Again {
+		return a.Again
+	}
 	return cmp.Or(cmp.Compare(q.mu.used[a.Owner], q.mu.used[b.Owner]), cmp.Compare(a.due, b.due), cmp.Compare(a.arrival, b.arrival)) < 0
 }
 
-// wakeAtLocked has Wake called at a time, unless that is 0.
+// wakeAtLocked has Wake called at a time, or not at all if that is 0.
 func (q *Queue) wakeAtLocked(at, now time.Duration) {
 	switch {
+	case at == 0 && q.mu.timer == nil:
 	case at == 0:
+		q.mu.timer.Stop()
 	case q.mu.timer == nil:
 		q.mu.timer = time.AfterFunc(at-now, q.Wake)
 	default:
@@ -365,13 +408,12 @@ func (q *Queue) wakeAtLocked(at, now time.Duration) {
 // work reads a page, and then further ones for as long as one may be read at once.
 func (q *Queue) work(j *job) {
 	for j != nil {
-		from, maxBytes := q.now(), 0
+		from := q.now()
 		q.waits[j.class].Observe((from - j.since).Seconds())
-		if j.small {
-			maxBytes = smallPage
+		if j.maxBytes > 0 {
 			q.yieldedPages[j.class].Inc()
 		}
-		r := j.Read(maxBytes)
+		r := j.Read(j.maxBytes)
 		took := q.now() - from
 		q.mu.Lock()
 		now := q.now()
@@ -387,11 +429,11 @@ func (q *Queue) work(j *job) {
 // finishLocked charges a page to its owner and its class, and remembers where it has ended.
 func (q *Queue) finishLocked(j *job, r Result, took, now time.Duration) {
 	q.mu.running[j.class]--
-	cost := costPerPage + time.Duration(r.Rows)*costPerRow + time.Duration(r.Bytes)*costPerByte
+	cost := time.Duration(r.Rows)*costPerRow + time.Duration(r.Bytes)*costPerByte
 	if j.Recoded {
 		cost *= recodeFactor
 	}
-	cost += took
+	cost += costPerPage + took
 	q.costs[j.class].Add(cost.Seconds())
 	if j.class == cluster {
 		return
@@ -407,15 +449,16 @@ func (q *Queue) finishLocked(j *job, r Result, took, now time.Duration) {
 
 	// Overdue pages leave no debt. Otherwise an owner with very many scans would make the pages of all other owners overdue too.
 	if paid := &q.mu.paidAt[j.class]; j.class >= long && !j.overdue {
-		if j.class == low {
-			cost *= lowFactor
-		}
-		*paid = min(max(*paid, now-burst)+time.Duration(float64(cost)/q.cores), now+maxWait)
+		cores, _ := q.shareLocked(j.class)
+		*paid = min(max(*paid, now-burst)+time.Duration(float64(cost)/cores), now+maxWait)
 		if !q.yieldsLocked(j.class, now) {
 			*paid = min(*paid, now)
 		}
 	}
 
+	if r.Failed {
+		return
+	}
 	if r.Next == nil || j.wantsFewRows() && r.Rows == j.Limit {
 		// The scan is over. If this was its only page, it should count as short when it is repeated.
 		if hash, entry := q.endLocked(j.Owner, j.From); *entry == hash {

@@ -16,8 +16,6 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-const fullPage = 256 << 10
-
 // load is a queue with clients that run until the test ends.
 type load struct {
 	*Queue
@@ -39,13 +37,18 @@ func withLoad(t *testing.T, noYield bool, test func(*testing.T, *load)) {
 	})
 }
 
-func (l *load) get() {
-	l.NoteGet()
+// get makes enough gets to hold scans to their smallest share.
+func (l *load) get() { l.getAt(2000) }
+
+// getAt makes so many gets a second, until it is stopped.
+func (l *load) getAt(rate int) (stop func()) {
+	ctx, stop := context.WithCancel(l.ctx)
 	l.clients.Go(func() {
-		for ctxutil.Sleep(l.ctx, 100*time.Millisecond) {
+		for ctxutil.Sleep(ctx, time.Second/time.Duration(rate)) {
 			l.NoteGet()
 		}
 	})
+	return stop
 }
 
 // scanned is what some scans have read.
@@ -96,19 +99,70 @@ func wantAbout(t *testing.T, what string, got, want float64) {
 }
 
 const (
-	fullSpeed = 4 * 1e9 / 4     // four workers, and 4 ns for a byte
-	yielding  = 0.1 * 1e9 / 6.2 // a tenth of a core, with the estimated cost of a small page added
+	fullSpeed = 4 * 1e9 / 4      // four workers, and 4 ns for a byte
+	yielding  = 0.1 * 1e9 / 20.3 // a tenth of a core, with the estimated cost of a small page added
+	halfACore = 0.5 * 1e9 / 8.8  // the same with pages of 64 KiB
 )
 
-func TestLongScansYieldOnlyWhileThereAreGets(t *testing.T) {
+func TestTheShareOfLongScansFollowsTheRateOfGets(t *testing.T) {
 	withLoad(t, false, func(t *testing.T, l *load) {
 		s := l.scan(Caller{Owner: 1}, 64)
 		l.writes.Store(true)
 		wantAbout(t, "without gets", rates(s)[0], fullSpeed)
-		l.NoteGet()
-		wantAbout(t, "a second after a get", rates(s)[0], fullSpeed)
+		for _, c := range []struct {
+			gets int
+			want float64
+		}{{2, fullSpeed}, {4 * trickle, halfACore}, {1000, yielding}, {20_000, yielding}, {10, fullSpeed}} {
+			stop := l.getAt(c.gets)
+			wantAbout(t, fmt.Sprint("gets a second: ", c.gets), rates(s)[0], c.want)
+			stop()
+		}
+	})
+}
+
+func TestNoTimerIsLeftWhenTheLastPageHasBeenRead(t *testing.T) {
+	withLoad(t, false, func(t *testing.T, l *load) {
 		l.get()
-		wantAbout(t, "beside gets", rates(s)[0], yielding)
+		time.Sleep(time.Second)
+		page := Page{Caller: Caller{Owner: 1}, Wide: true, Read: func(int) Result { return Result{Bytes: 1 << 30} }}
+		for range 2 { // the second page waits, because the first has used up the share
+			l.Submit(page)
+			synctest.Wait()
+		}
+		l.mu.Lock()
+		l.mu.paidAt[long] = -burst
+		l.mu.Unlock()
+		l.Wake()
+		synctest.Wait()
+		if l.mu.timer.Stop() {
+			t.Error("the timer is set")
+		}
+	})
+}
+
+func TestAPageThatHasWaitedForALockRunsNextAndPays(t *testing.T) {
+	withLoad(t, false, func(t *testing.T, l *load) {
+		l.get()
+		others := l.scan(Caller{Owner: 1}, 64)
+		time.Sleep(time.Second)
+		do := func(from string, again bool, r Result) time.Duration {
+			began := time.Now()
+			if err := l.Do(l.ctx, Page{Caller: Caller{Owner: 1}, From: []byte(from), Again: again, Read: func(int) Result { return r }}); err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+			return time.Since(began)
+		}
+		do("a", false, Result{Next: []byte("b")})
+		first, second := do("b", false, Result{Failed: true}), do("b", true, Result{Bytes: 1 << 30})
+		if first == 0 || second > 0 {
+			t.Errorf("the page has waited for %s, and then for %s", first, second)
+		}
+		others.pages.Store(0)
+		time.Sleep(maxWait / 2)
+		if n := others.pages.Load(); n > 1 {
+			t.Errorf("%d pages were read although the share was used up", n)
+		}
 	})
 }
 
@@ -122,30 +176,35 @@ func TestWithoutAdmissionControlNothingYields(t *testing.T) {
 func TestOwnersGetEqualSharesHoweverManyScansTheyHave(t *testing.T) {
 	for _, gets := range []bool{false, true} {
 		withLoad(t, false, func(t *testing.T, l *load) {
-			many := l.scan(Caller{Owner: 1}, 64)
+			many := l.scan(Caller{Owner: 1}, 32)
 			if gets {
 				l.get()
 			}
 			time.Sleep(time.Second)
 			r := rates(many, l.scan(Caller{Owner: 2}, 4), l.scan(Caller{Owner: 3}, 16))
-			wantAbout(t, fmt.Sprint("4 scans of 64; gets: ", gets), r[1]/r[0], 1)
-			wantAbout(t, fmt.Sprint("16 scans of 64; gets: ", gets), r[2]/r[0], 1)
+			wantAbout(t, fmt.Sprint("4 scans of 32; gets: ", gets), r[1]/r[0], 1)
+			wantAbout(t, fmt.Sprint("16 scans of 32; gets: ", gets), r[2]/r[0], 1)
 		})
 	}
 }
 
 func TestLowPriorityScansYieldToEverythingElse(t *testing.T) {
-	for name, other := range map[string]func(*load){
-		"gets":   (*load).get,
-		"writes": func(l *load) { l.writes.Store(true) },
-		"scans":  func(l *load) { l.scan(Caller{Owner: 2}, 1) },
+	for _, c := range []struct {
+		name  string
+		other func(*load)
+		want  float64
+	}{
+		{"gets", (*load).get, yielding / lowFactor},
+		{"a trickle of gets", func(l *load) { l.getAt(trickle / 2) }, halfACore},
+		{"writes", func(l *load) { l.writes.Store(true) }, halfACore},
+		{"scans", func(l *load) { l.scan(Caller{Owner: 2}, 1) }, halfACore},
 	} {
 		withLoad(t, false, func(t *testing.T, l *load) {
 			s := l.scan(Caller{Owner: 1, Low: true}, 8)
 			l.scan(Caller{}, 1)
 			wantAbout(t, "beside the cluster's own scans", rates(s)[0], fullSpeed)
-			other(l)
-			wantAbout(t, "beside "+name, rates(s)[0], yielding/lowFactor)
+			c.other(l)
+			wantAbout(t, "beside "+c.name, rates(s)[0], c.want)
 		})
 	}
 }

@@ -54,6 +54,7 @@ func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.
 		}
 		resp.Rows = append(resp.Rows, next)
 	}
+	continueAfter(o.Cutoff, resp)
 	pages := reads.WithoutGuards()
 	if len(resp.Rows) == o.Limit {
 		switch last := pages[len(pages)-1]; {

@@ -312,12 +312,13 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 		return nil, err
 	}
 	ctx = withScanOwner(ctx)
+	o := router.ScanOptions{Reverse: req.Reverse, KeysOnly: req.KeysOnly, Limit: limit, Cutoff: cutoffOf(ctx)}
 	if req.Read.GetTrack() {
-		return scanTracked(ctx, m.Router, lo, hi, router.ScanOptions{Reverse: req.Reverse, KeysOnly: req.KeysOnly, Limit: limit})
+		return scanTracked(ctx, m.Router, lo, hi, o)
 	}
 	resp, page := &pb.ScanResponse{}, page{}
-	o := router.ScanOptions{Reverse: req.Reverse, KeysOnly: req.KeysOnly, Limit: limit + 1, ReadMode: mode}
-	for row, err := range m.Router.ScanWhile(ctx, lo, hi, o, endEarly(ctx, resp)) {
+	o.Limit, o.ReadMode = limit+1, mode
+	for row, err := range m.Router.Scan(ctx, lo, hi, o) {
 		if err != nil {
 			return nil, statusOf(err)
 		}
@@ -337,6 +338,7 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 		}
 		resp.Rows = append(resp.Rows, next)
 	}
+	continueAfter(o.Cutoff, resp)
 	return resp, nil
 }
 
@@ -428,22 +430,23 @@ parts:
 	return resp, nil
 }
 
-// skipTime bounds how long a unary Scan walks over deleted rows, in the absence of a closer deadline.
-const skipTime = 5 * time.Second
+// scanTime is the time after which a unary Scan begins no further page, in the absence of a closer deadline.
+const scanTime = 5 * time.Second
 
-// endEarly ends a Scan that has spent half of its time on deleted rows. A page with few rows and the key to continue from
-// is better than an error after which the caller begins again.
-func endEarly(ctx context.Context, resp *pb.ScanResponse) func(left []byte) bool {
-	until := time.Now().Add(skipTime)
+// cutoffOf ends a Scan that has used half of its time, for example on deleted rows or on yielding to gets. A response with few rows
+// and the key to continue from is better than an error after which the caller begins again.
+func cutoffOf(ctx context.Context) *router.Cutoff {
+	allowed := scanTime
 	if d, ok := ctx.Deadline(); ok {
-		until = time.Now().Add(min(skipTime, time.Until(d)/2))
+		allowed = min(scanTime, time.Until(d)/2)
 	}
-	return func(left []byte) bool {
-		if time.Now().Before(until) {
-			return true
-		}
-		resp.Next = bytes.Clone(left[1:])
-		return false
+	return &router.Cutoff{At: time.Now().Add(allowed)}
+}
+
+// continueAfter sets the key to continue from, if only the cutoff has ended a Scan.
+func continueAfter(cut *router.Cutoff, resp *pb.ScanResponse) {
+	if resp.Next == nil && cut.Left != nil {
+		resp.Next = bytes.Clone(cut.Left[1:])
 	}
 }
 

@@ -48,6 +48,10 @@ func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 	if isClientGet(op) {
 		l.Scans.NoteGet()
 	}
+	l.dispatch(ctx, to, op, done)
+}
+
+func (l *Sender) dispatch(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
 	if f := fenceOf(ctx, op); f != nil {
 		l.sendFenced(ctx, f, to, op, done)
 		return
@@ -98,12 +102,15 @@ func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 
 // SendMany implements router.ManySender.
 func (l *Sender) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Answer, error)) {
+	if slices.ContainsFunc(ops, isClientGet) {
+		l.Scans.NoteGet()
+	}
 	if to != l.self && !slices.ContainsFunc(ops, func(op *wire.Op) bool { return fenceOf(ctx, op) != nil }) {
 		l.mux.SendMany(ctx, to, ops, dones)
 		return
 	}
 	for i, op := range ops {
-		l.Send(ctx, to, op, dones[i])
+		l.dispatch(ctx, to, op, dones[i])
 	}
 }
 
@@ -148,6 +155,7 @@ func (r *localRead) runInTurn(maxBytes int) scanqueue.Result {
 		return scanqueue.Result{}
 	}
 	buf, result := readPage(r.l.store, r.op, maxBytes)
+	r.page.Again = true // it is only submitted again after a wait for a lock or an expired row
 	r.respond(buf)
 	return result
 }

@@ -52,10 +52,11 @@ func pageOf(store *shard.Store, op *wire.Op, timeout time.Duration) scanqueue.Pa
 	return p
 }
 
-// readPage returns the encoded response to a scan, in a buffer of the transport. maxBytes limits the page, unless it is 0.
+// readPage returns the encoded response to a scan, in a buffer of the transport. maxBytes limits the page, unless it is 0. It does
+// not limit the pages of a transaction, which may read only so many of them.
 func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.Result) {
 	rows, size := wire.SplitScanArg(op.Arg)
-	if maxBytes > 0 && (size == 0 || int64(size) > int64(maxBytes)) {
+	if maxBytes > 0 && op.Flags&wire.FlagStamps == 0 && (size == 0 || int64(size) > int64(maxBytes)) {
 		size = uint32(maxBytes)
 		op.Arg = wire.ScanArg(rows, size)
 	}
@@ -73,7 +74,7 @@ func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.R
 	var a wire.Answer
 	_, _ = wire.DecodeAnswer(buf, &a) // encoded here
 	if a.Code != wire.OK {
-		return buf, scanqueue.Result{}
+		return buf, scanqueue.Result{Failed: true}
 	}
 	if op.Flags&wire.FlagStamps != 0 {
 		a.CutStamps()
@@ -96,10 +97,12 @@ func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.R
 // queueScan queues the next page of the scan in a slot.
 func (st *opStream) queueScan(id uint64) {
 	st.mu.Lock()
-	op, until := st.mu.slots[id].op, st.mu.slots[id].until
+	s := &st.mu.slots[id]
+	op, until, again := s.op, s.until, s.again
+	s.again = false
 	st.mu.Unlock()
 	p := pageOf(st.m.Store, &op, until-st.srv.cfg.Clock.Boot())
-	p.Recoded, p.Room = st.class == transport.ClassNode, &st.pages
+	p.Recoded, p.Room, p.Again = st.class == transport.ClassNode, &st.pages, again
 	p.Read = func(maxBytes int) scanqueue.Result {
 		defer st.srv.readers.Done()
 		return st.scan(id, maxBytes)

@@ -95,6 +95,7 @@ type slot struct {
 	size  int
 	until time.Duration // nobody waits for it after that
 	trace *shard.Trace
+	again bool // the read has waited for a lock or an expired row
 }
 
 // finished is an operation that has its answer, or a read that may now run (OK with encoded nil).
@@ -611,6 +612,7 @@ func (st *opStream) awaitLocks(id uint64, answer []byte) {
 	_, _ = wire.DecodeAnswer(answer, &a) // encoded here
 	due := a.Flags&wire.FlagDue != 0
 	st.mu.Lock()
+	st.mu.slots[id].again = true
 	if due {
 		st.mu.slots[id].op.Began = a.Arg
 	}

@@ -1531,7 +1531,7 @@ type ScanResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Rows  []*Row                 `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
 	// Set if more rows may follow: the start of the next page, or its end in a reverse scan. A page ends early where many
-	// rows were deleted, so even a short or empty page may be followed by more pages.
+	// rows were deleted, or if the scan is slow. So even a short or empty page may be followed by more pages.
 	Next []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	// Set if the request had ReadOptions.track. The token covers the range up to next, so a row that is inserted there
 	// also counts as a conflict.

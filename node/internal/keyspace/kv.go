@@ -37,6 +37,7 @@ import (
 func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Reservation, f func(*view) (T, error)) (result T, err error) {
 	hold := historyHold{k: k}
 	defer hold.release()
+	defer memory.SetScanning(false)
 	h, known, err := k.headAndKey(ctx, key)
 	for ; err == nil; known = nil {
 		v := &view{k: k, head: h, known: known, memory: memory}
@@ -67,6 +68,12 @@ func withScanOwner(ctx context.Context, name string) context.Context {
 		ctx = router.WithLowPriority(ctx)
 	}
 	return router.WithScanOwner(ctx, base.KeyspaceRoot+name)
+}
+
+// takesTurns reports whether the scans of a context may have to wait for their turns.
+func takesTurns(ctx context.Context) bool {
+	owner, _ := router.ScanOwner(ctx)
+	return owner != 0
 }
 
 // Range reads keys. A serializable request is served like a linearizable one. A large response is in out.

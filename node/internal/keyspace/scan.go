@@ -39,6 +39,7 @@ func (s *scanner) reserve(valueBytes int) error {
 // scan returns the number of keys in the range. Unless countAll is set, it stops counting when visit returns false.
 func (s *scanner) scan(ctx context.Context, keys rows.KeyRange, rev int64, writes *replayedWrites, countAll bool,
 	visit func([]*rows.Entry) (goOn bool, err error)) (count int64, err error) {
+	s.memory.SetScanning(takesTurns(ctx))
 	if err := s.reserve(0); err != nil {
 		return 0, err
 	}

@@ -414,6 +414,7 @@ func (p *page) addSorted(ctx context.Context, rev int64, writes *replayedWrites)
 	r, k := p.r, p.s.v.k
 	var memory budget.Reservation
 	defer memory.Release()
+	memory.SetScanning(takesTurns(ctx))
 	order := orderOf(r)
 	sorter := &spill.Sorter{
 		Compare: func(a, b *rows.Entry) int { return cmp.Or(order(a, b), bytes.Compare(a.Key, b.Key)) },

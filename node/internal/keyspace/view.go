@@ -61,6 +61,9 @@ func (v *view) each(ctx context.Context, keys rows.KeyRange, rev int64, expected
 		}
 		return err
 	}
+	if takesTurns(ctx) {
+		v.memory.SetScanning(true)
+	}
 	v.reliesOn(stored)
 	newer := v.group.entriesIn(keys, rev)
 	// visitNewer visits the group's entries up to a key, or all of them for nil. It reports whether the key was among them.

@@ -22,6 +22,7 @@ const (
 	requestPool pool = iota
 	watchPool
 	filePool // counts bytes on disk
+	scanPool // the part of requestPool that range reads hold while they may wait for their turns
 	pools
 )
 
@@ -45,8 +46,11 @@ type Budget struct {
 func New(bytes int64) *Budget { return &Budget{limit: bytes} }
 
 func (b *Budget) limitOf(p pool) int64 {
-	if p == filePool {
+	switch p {
+	case filePool:
 		return fileBytes
+	case scanPool:
+		return b.limit * 3 / 4
 	}
 	return b.limit
 }
@@ -78,9 +82,10 @@ func (b *Budget) ShortagesOf(a *Account) uint64 {
 
 // Reservation is the memory that one request holds. The zero value holds nothing. It is not safe for concurrent use.
 type Reservation struct {
-	account *Account
-	bytes   int64
-	pool    pool
+	account  *Account
+	bytes    int64
+	pool     pool
+	scanning bool // it also counts in scanPool
 
 	// Spillable says that the owner can use a temporary file instead. Take then fails with ErrSpill above a quarter of the budget,
 	// because a larger request would have to wait until the node is nearly idle.
@@ -113,8 +118,31 @@ func (r *Reservation) Resize(bytes int64) bool {
 	if r.bytes = bytes; delta == 0 {
 		return true
 	}
-	b := r.account.budget
-	return r.account.held[r.pool].Add(delta) <= 3*(b.limitOf(r.pool)-b.used[r.pool].Add(delta))
+	fits, _ := r.account.add(r.pool, delta)
+	if r.scanning {
+		fitsScans, used := r.account.add(scanPool, delta)
+		fits = fits && (fitsScans || used == bytes) // a single range read may be as large as any request
+	}
+	return fits
+}
+
+// add changes what the account holds of a pool. It returns whether the account is within its share, and what all accounts hold.
+func (a *Account) add(p pool, delta int64) (fits bool, used int64) {
+	used = a.budget.used[p].Add(delta)
+	return a.held[p].Add(delta) <= 3*(a.budget.limitOf(p)-used), used
+}
+
+// SetScanning says whether the owner is a range read that may wait for its turns. Such reads can hold their memory for a long time.
+// So they share only three quarters of the budget, which leaves room for the puts and gets of every keyspace.
+func (r *Reservation) SetScanning(on bool) {
+	switch {
+	case on == r.scanning || r.bytes == 0:
+	case on:
+		r.account.add(scanPool, r.bytes)
+	default:
+		r.account.add(scanPool, -r.bytes)
+	}
+	r.scanning = on
 }
 
 // Take adds to the reservation. If there is no room, it fails at once and leaves the reservation as it was.
