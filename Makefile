@@ -107,7 +107,7 @@ bench-http: ## gets and puts over HTTP beside unary gRPC, in turns; about a minu
 bench-overload: ## goodput of puts at 0.5 to 3 times the capacity; as root, for the CPU limits; about 2 minutes
 	cd bench/peers && go run . overload $(ARGS)
 
-bench-priority: ## small puts alone and beside a bulk import, and gets alone and beside full scans; about 4 minutes
+bench-priority: ## small puts alone and beside a bulk import, and gets alone and beside full scans; about 8 minutes
 	CGO_ENABLED=0 go build -o build/shardctl ./cmd/shardctl
 	cd bench/peers && go run . priority --shardctl ../../build/shardctl $(ARGS)
 

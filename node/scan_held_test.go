@@ -51,7 +51,7 @@ func TestAScanThatHasWaitedForALockDoesNotYieldAgain(t *testing.T) {
 		p.putRows(wire.Row{Key: []byte("k")})
 		holdScans(t, p)
 		ctx := testContext(t)
-		step := wire.Sub{Code: wire.OpDelete, Key: base.UserKey([]byte("k"))}
+		step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("k"))}
 		part := wire.Part{Patience: 1200 * time.Millisecond, Spans: []wire.Span{step.Span()}, Steps: step.Append(nil)}
 		binary.BigEndian.PutUint64(part.ID[:], wire.StampAt(time.Now()))
 		prepare := wire.Op{Code: wire.OpPrepare, Flags: wire.FlagNoWait, Key: step.Key, Value: part.Encode()}
