@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"math"
+	"time"
 
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -22,6 +23,35 @@ type ScanOptions struct {
 	// whose turn it is may always be there.
 	Budget int
 	ReadMode
+	// Cutoff ends a slow scan early. It may be nil, and must be nil with Prefetch or Parallel.
+	Cutoff *Cutoff
+}
+
+// Cutoff ends a scan, without an error, after the first page that arrives at or after a time.
+type Cutoff struct {
+	At time.Time
+	// Left is set if the scan ends early. It is the start of the rest of the range or, in reverse, its end.
+	Left []byte
+}
+
+type scanOwnerKey struct{}
+
+// WithScanOwner returns the context in which a node scans for a client. The scans use the share of the CPU that belongs to name. A
+// node takes other scans of nodes for the cluster's own work, and ignores the owner that a client names.
+func WithScanOwner(ctx context.Context, name string) context.Context {
+	return context.WithValue(ctx, scanOwnerKey{}, wire.OwnerOf(name))
+}
+
+// ScanOwner returns the owner of the scans of a context, or 0, and whether they have low priority.
+func ScanOwner(ctx context.Context) (owner uint32, low bool) {
+	owner, _ = ctx.Value(scanOwnerKey{}).(uint32)
+	return owner, isLowPriority(ctx)
+}
+
+// takesScanTags reports whether the node at the other end of a stream knows the tags of scans.
+func takesScanTags(s FrameStream) bool {
+	t, ok := s.(interface{ TakesScanTags() bool })
+	return ok && t.TakesScanTags()
 }
 
 // Scan iterates over the rows of [lo, hi) in order, shard by shard in pages. Each row is linearizable as of its page;
@@ -172,6 +202,9 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps}
 	if c.o.Reverse {
 		p.at = c.hi
+	}
+	if cut := c.o.Cutoff; cut != nil && !p.last && !time.Now().Before(cut.At) {
+		cut.Left, p.last = p.at, true
 	}
 	return p, nil
 }

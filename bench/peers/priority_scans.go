@@ -1,0 +1,340 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// Gets beside full scans. Each repeat measures each number of scans alone and beside each rate of gets, and then the gets alone.
+// The scans run in a process of their own, so that their garbage and their goroutines do not delay the client that gets.
+
+// scansConfig is what such a run covers.
+type scansConfig struct {
+	Baseline   string
+	Records    int
+	Scans      []int
+	GetRates   []float64
+	Unary, Low bool
+	SameClient bool
+}
+
+func (cfg *scansConfig) addFlags(c *cobra.Command) {
+	f := c.Flags()
+	f.IntSliceVar(&cfg.Scans, "scans", []int{1, 64}, "numbers of concurrent full scans")
+	f.BoolVar(&cfg.Unary, "unary-scans", false, "scan with the unary RPC instead of the Go client")
+	f.BoolVar(&cfg.Low, "low-scans", false, "give the scans low priority")
+}
+
+// scannerCommand is the process that scans. For each line of its input, it prints how many bytes it has read so far.
+func scannerCommand() *cobra.Command {
+	var cfg scansConfig
+	c := &cobra.Command{Use: "scanner ENDPOINT...", Hidden: true, RunE: func(cmd *cobra.Command, endpoints []string) error {
+		db, err := client.Open(cmd.Context(), endpoints)
+		if err != nil {
+			return err
+		}
+		defer db.Close()
+		read, stop := cfg.scan(cmd.Context(), cfg.Scans[0], db, endpoints)
+		for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+			fmt.Println(read())
+		}
+		return stop()
+	}}
+	cfg.addFlags(c)
+	return c
+}
+
+// scan starts n scans in this process. read returns the bytes so far, and stop returns the first error of any scan.
+func (cfg *scansConfig) scan(ctx context.Context, n int, db *client.DB, endpoints []string) (read func() int64, stop func() error) {
+	ctx, cancel := context.WithCancel(ctx)
+	if cfg.Low {
+		ctx = client.LowPriority(ctx)
+	}
+	var bytes atomic.Int64
+	var scans errgroup.Group
+	for i := range n {
+		scans.Go(func() (err error) {
+			if cfg.Unary {
+				err = scanUnary(ctx, endpoints[i%len(endpoints)], &bytes)
+			} else {
+				err = scanStream(ctx, db, &bytes)
+			}
+			if ctx.Err() != nil {
+				return nil
+			}
+			return err
+		})
+	}
+	return bytes.Load, func() error {
+		cancel()
+		return scans.Wait()
+	}
+}
+
+// scanStream scans all rows again and again, until that fails.
+func scanStream(ctx context.Context, db *client.DB, bytes *atomic.Int64) error {
+	for {
+		for row, err := range db.All().Scan(ctx) {
+			if err != nil {
+				return err
+			}
+			bytes.Add(int64(len(row.Key) + len(row.Value)))
+		}
+	}
+}
+
+// scanUnary is scanStream with the unary RPC.
+func scanUnary(ctx context.Context, endpoint string, bytes *atomic.Int64) error {
+	conn, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	for req := (&pb.ScanRequest{Limit: 200}); ; {
+		page, err := pb.NewKVServiceClient(conn).Scan(ctx, req)
+		if err != nil {
+			return err
+		}
+		for _, row := range page.Rows {
+			bytes.Add(int64(len(row.Key) + len(row.Value)))
+		}
+		req.Start = page.Next
+	}
+}
+
+// scanElsewhere is scan in a new process.
+func (cfg *scansConfig) scanElsewhere(ctx context.Context, n int, endpoints []string) (read func() int64, stop func() error, err error) {
+	self, err := os.Executable()
+	if err != nil {
+		return nil, nil, err
+	}
+	args := fmt.Sprintf("priority scanner --scans=%d --unary-scans=%t --low-scans=%t", n, cfg.Unary, cfg.Low)
+	cmd := exec.CommandContext(ctx, self, append(strings.Fields(args), endpoints...)...)
+	cmd.Stderr = os.Stderr
+	in, inErr := cmd.StdinPipe()
+	out, outErr := cmd.StdoutPipe()
+	if err := errors.Join(inErr, outErr); err != nil {
+		return nil, nil, err
+	}
+	var failure error
+	read = func() (bytes int64) {
+		_, asked := fmt.Fprintln(in)
+		_, answered := fmt.Fscanln(out, &bytes)
+		failure = errors.Join(failure, asked, answered)
+		return bytes
+	}
+	return read, func() error { return errors.Join(failure, in.Close(), cmd.Wait()) }, cmd.Start()
+}
+
+// scansSide is the cluster of one build and what has been measured on it.
+type scansSide struct {
+	*system
+	name string
+	keys [][]byte
+
+	cells map[scansLoad]*scansCell
+}
+
+// scansLoad is a number of scans and a rate of gets.
+type scansLoad struct {
+	scans int
+	rate  float64
+}
+
+// noGets is the rate of a load that has only scans.
+const noGets = -1
+
+// scansCell holds the repeats of one load.
+type scansCell struct {
+	gets    putRow
+	scanned []float64 // MiB/s
+}
+
+func runScans(ctx context.Context, cfg priorityConfig, binary, work string) error {
+	sides, binaries := []*scansSide{{name: "this build"}}, []string{binary}
+	if cfg.Baseline != "" {
+		sides, binaries = append(sides, &scansSide{name: "baseline"}), append(binaries, cfg.Baseline)
+	}
+	load, err := properties(cellSpec{"a", 64}, config{Records: cfg.Records, Duration: cfg.Duration})
+	if err != nil {
+		return err
+	}
+	for i, s := range sides {
+		dir, err := os.MkdirTemp(work, "scans")
+		if err != nil {
+			return err
+		}
+		if s.system, err = startShardd(ctx, binaries[i], dir, cfg.Shards, load, cfg.Flags, nil); err != nil {
+			return err
+		}
+		defer s.close()
+		s.cells = map[scansLoad]*scansCell{}
+		if err := s.load(ctx, load); err != nil {
+			return err
+		}
+		for row, err := range s.shardd.All().Scan(ctx, client.KeysOnly()) {
+			if err != nil {
+				return err
+			}
+			s.keys = append(s.keys, slices.Clone(row.Key))
+		}
+	}
+	for _, s := range sides {
+		if err := s.awaitRest(ctx); err != nil {
+			return err
+		}
+	}
+	for range cfg.Repeats {
+		for _, s := range sides {
+			if err := s.repeat(ctx, cfg); err != nil {
+				return fmt.Errorf("%s: %w", s.name, err)
+			}
+		}
+	}
+	reportScans(cfg, sides)
+	return nil
+}
+
+func (s *scansSide) repeat(ctx context.Context, cfg priorityConfig) (err error) {
+	for _, n := range cfg.Scans {
+		var read func() int64
+		var stop func() error
+		if cfg.SameClient {
+			read, stop = cfg.scan(ctx, n, s.shardd, s.endpoints)
+		} else if read, stop, err = cfg.scanElsewhere(ctx, n, s.endpoints); err != nil {
+			return err
+		}
+		for _, rate := range append([]float64{noGets}, cfg.GetRates...) {
+			s.measure(ctx, cfg, scansLoad{n, rate}, read)
+		}
+		if err := stop(); err != nil {
+			return fmt.Errorf("scan: %w", err)
+		}
+		for _, rate := range cfg.GetRates {
+			if n == slices.Max(cfg.Scans) && hasTail(rate, cfg.Duration) {
+				s.measure(ctx, cfg, scansLoad{0, rate}, func() int64 { return 0 })
+			}
+		}
+	}
+	return nil
+}
+
+// hasTail reports whether a measurement has enough gets for a 99th percentile.
+func hasTail(rate float64, measured time.Duration) bool {
+	return rate == 0 || rate*measured.Seconds() >= 100
+}
+
+// measure makes the gets of a load whose scans are running. read returns the bytes that those have read.
+func (s *scansSide) measure(ctx context.Context, cfg priorityConfig, load scansLoad, read func() int64) {
+	if s.cells[load] == nil {
+		s.cells[load] = &scansCell{}
+	}
+	c := s.cells[load]
+	s.gets(ctx, load.rate, cfg.Warmup)
+	before, began := read(), time.Now()
+	c.gets.turns = append(c.gets.turns, s.gets(ctx, load.rate, cfg.Duration))
+	c.scanned = append(c.scanned, float64(read()-before)/(1<<20)/time.Since(began).Seconds())
+}
+
+// gets starts gets of random keys at a fixed rate, however many are in flight. With a rate of 0, it starts each when the last one has
+// ended. A latency counts from the call, because the error of the timer is larger than a whole get, and would hide a slowdown.
+func (s *scansSide) gets(ctx context.Context, rate float64, measured time.Duration) putTurn {
+	if rate == noGets {
+		ctxutil.Sleep(ctx, measured)
+		return putTurn{}
+	}
+	var rec putRecorder
+	get := func() {
+		began := time.Now()
+		_, err := s.shardd.All().Get(ctx, s.keys[rand.IntN(len(s.keys))])
+		took := time.Since(began)
+		rec.mu.Lock()
+		defer rec.mu.Unlock()
+		rec.turn.latencies = append(rec.turn.latencies, took)
+		if err != nil {
+			rec.turn.refused++
+		}
+	}
+	var running sync.WaitGroup
+	for i, began := 0.0, time.Now(); time.Since(began) < measured && ctx.Err() == nil; i++ {
+		if rate == 0 {
+			get()
+			continue
+		}
+		ctxutil.Sleep(ctx, time.Until(began.Add(time.Duration(i/rate*float64(time.Second)))))
+		running.Go(get)
+	}
+	running.Wait()
+	return rec.result(measured)
+}
+
+func reportScans(cfg priorityConfig, sides []*scansSide) {
+	fmt.Printf("%s. Three nodes, %d shards and %d records of 1 KiB. Gets and full scans, alone and together. Medians of %d alternating "+
+		"repeats of %s, and the range of single repeats. A repeat with fewer than 100 gets has no p99.\n\n",
+		ycsb.DescribeMachine(), cfg.Shards, cfg.Records, cfg.Repeats, cfg.Duration)
+	fmt.Println("| build | scans | gets/s | p50 ms | p99 ms | p99 of that alone | failed gets | scans MiB/s | of those alone |")
+	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|--:|")
+	for _, s := range sides {
+		for _, n := range append([]int{0}, cfg.Scans...) {
+			for _, rate := range append([]float64{noGets}, cfg.GetRates...) {
+				c := s.cells[scansLoad{n, rate}]
+				if c == nil {
+					continue
+				}
+				scans := " | "
+				if n > 0 {
+					scans = fmt.Sprintf("%.0f | %s", statOf(c.scanned).Median, ratioOf(c.scanned, s.cells[scansLoad{n, noGets}].scanned))
+				}
+				fmt.Printf("| %s | %d | %s | %s |\n", s.name, n, c.getColumns(s.cells[scansLoad{0, rate}]), scans)
+			}
+		}
+	}
+}
+
+// getColumns describes the gets of a cell. alone is nil if they have no p99.
+func (c *scansCell) getColumns(alone *scansCell) string {
+	if len(c.gets.turns[0].latencies) == 0 {
+		return "0 | | | | "
+	}
+	failed, tail := 0.0, " | "
+	var own, base []float64
+	for i, t := range c.gets.turns {
+		failed += t.refused
+		if alone != nil {
+			own, base = append(own, t.percentile(99)), append(base, alone.gets.turns[i].percentile(99))
+		}
+	}
+	if alone != nil {
+		tail = fmt.Sprintf("%.2f | %s", statOf(own).Median, ratioOf(own, base))
+	}
+	return fmt.Sprintf("%.0f | %.2f | %s | %.0f", c.gets.median(putTurn.goodput), c.gets.percentile(50), tail, failed)
+}
+
+// ratioOf gives the ratio of two medians, and the range of the ratios of single repeats.
+func ratioOf(values, base []float64) string {
+	var ratios []float64
+	for i, v := range values {
+		ratios = append(ratios, v/base[i])
+	}
+	return fmt.Sprintf("%.2f (%.2f to %.2f)", statOf(values).Median/statOf(base).Median, slices.Min(ratios), slices.Max(ratios))
+}
