@@ -117,6 +117,31 @@ func TestElectionsStartOnlyAsEarlierOnesFinish(t *testing.T) {
 	c.until("nothing is queued or in flight", func() bool { return len(q.inFlight)+len(q.elections)+len(q.urgent) == 0 })
 }
 
+func TestSteadyFollowersOfALostLeaderGetNoTicksBeforeTheirTurn(t *testing.T) {
+	const shards = 150
+	c, ids := manyShards(t, shards)
+	two := c.nodes[2]
+	w := two.store.workers[0]
+	for _, n := range []*testNode{two, c.nodes[3]} {
+		n.filter(func(*raftwire.RaftMessage) bool { return false }) // no election finishes
+	}
+	c.loseStore1()
+	c.tick()
+	for _, id := range ids {
+		if r := two.store.replicas.lookup(id); !r.worker.awake {
+			w.steady.lookAt(r, w.turns+1) // as after a write to a busy worker
+		}
+	}
+	c.tick()
+	c.tick()
+	if len(w.awake) > leastWindow+1 {
+		t.Errorf("%d replicas are awake, and the window is %d", len(w.awake), leastWindow)
+	}
+	c.nodes[2].filter(nil)
+	c.nodes[3].filter(nil)
+	c.until("all shards have a leader", func() bool { return c.countLed(ids) == shards })
+}
+
 // The window must not slow down stores that keep up.
 func TestElectionsThatFinishQuicklyMakeRoomForMore(t *testing.T) {
 	const shards = 300

@@ -34,7 +34,7 @@ const (
 // wake gives a replica every tick, from now on for at least wakeTicks.
 func (w *worker) wake(r *replica) {
 	rw := &r.worker
-	rw.awakeFor, rw.activeAt = 0, w.turns
+	rw.awakeFor, rw.activeAt = min(rw.awakeFor, 0), w.turns
 	if rw.awake || rw.disposed {
 		return
 	}
@@ -45,6 +45,15 @@ func (w *worker) wake(r *replica) {
 	if !rw.listed {
 		rw.listed = true
 		w.awake = append(w.awake, r)
+	}
+}
+
+// checkQuorum keeps a leader awake until Raft has asked all followers again. A leader whose followers are faulted would otherwise
+// keep its lease, and never notice that it has no quorum.
+func (w *worker) checkQuorum(r *replica) {
+	if rw := &r.worker; rw.leads && !rw.disposed {
+		w.wake(r)
+		rw.awakeFor = -int32(w.store.cfg.ElectionTick)
 	}
 }
 

@@ -347,7 +347,8 @@ type Inventory struct {
 	Busy bool
 }
 
-// Inventory returns up to limit replicas of shards above after, by shard.
+// Inventory returns up to limit replicas of shards above after, by shard. It has each leader check its quorum, because a
+// recovery waits for leaders to step down.
 func (s *Store) Inventory(ctx context.Context, after base.ShardID, limit int) []Inventory {
 	var out []Inventory
 	var waits []chan Inventory
@@ -367,7 +368,10 @@ func (s *Store) Inventory(ctx context.Context, after base.ShardID, limit int) []
 		var ch chan Inventory
 		if inv.Desc != nil && inv.Faulted == "" {
 			ch = make(chan Inventory, 1)
-			if !s.call(r, func(r *replica) { ch <- inventory(r, inv) }) {
+			if !s.call(r, func(r *replica) {
+				s.workerOf(r.shard).checkQuorum(r)
+				ch <- inventory(r, inv)
+			}) {
 				ch <- inv
 			}
 		}

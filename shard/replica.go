@@ -108,7 +108,7 @@ type replicaWorker struct {
 	listed   bool   // in worker.awake
 	unusual  bool   // the visit at hand does more than replicate writes, so the replica may have to wake
 	steadyAt int32  // position in worker.steady, plus 1; 0 unless it is steady
-	awakeFor int32  // ticks since it was last woken, up to wakeTicks
+	awakeFor int32  // ticks since it was last woken, up to wakeTicks; checkQuorum starts it below 0
 	ticks    int    // not yet given to Raft
 	activeAt uint64 // worker.turns when it last had an entry or was woken
 	tidiedAt uint64 // worker.turns when a look last truncated its log, or when it became steady

@@ -129,7 +129,7 @@ func (s *steadyReplicas) look(r *replica) {
 		s.remove(r)
 		return
 	}
-	if rw.election.queued && !rw.leads && w.mayQuiesce(r) {
+	if rw.election.queued && !rw.leads && w.hasNoOtherWork(r) && w.mayQuiesce(r) {
 		w.quiesceNow(r) // the election queue wakes it in its turn
 		if w.store.cfg.NoSleep {
 			s.lookAt(r, w.turns+slowHeartbeatEvery)
@@ -222,14 +222,21 @@ func (w *worker) trySteady(r *replica) {
 	w.steady.schedule(r)
 }
 
+// hasNoOtherWork reports whether a replica is sound, and has nothing to do but replicate writes.
+func (w *worker) hasNoOtherWork(r *replica) bool {
+	rw := &r.worker
+	switch {
+	case rw.parked || rw.disposed || r.uninitialised() || r.in.parking.Load() || r.faulted.Load() != nil,
+		rw.confs > 0 || rw.campaign != noCampaign || rw.transfer != nil || rw.change != nil:
+		return false
+	}
+	return len(rw.tracked)+len(rw.asked)+len(rw.calls)+len(rw.reads)+len(rw.indexes)+len(rw.sending)+len(rw.catching)+len(rw.reports) == 0
+}
+
 // maySkipTicks reports whether a replica does nothing but replicate writes, in a group that a lease keeps together.
 func (w *worker) maySkipTicks(r *replica) bool {
 	rw, s := &r.worker, w.store
-	switch {
-	case s.live == nil || s.live.Promise() == 0,
-		rw.parked || rw.disposed || r.uninitialised() || r.in.parking.Load() || r.faulted.Load() != nil,
-		rw.confs > 0 || rw.election.queued || rw.campaign != noCampaign || rw.transfer != nil || rw.change != nil,
-		len(rw.tracked)+len(rw.asked)+len(rw.calls)+len(rw.reads)+len(rw.indexes)+len(rw.sending)+len(rw.catching)+len(rw.reports) > 0:
+	if s.live == nil || s.live.Promise() == 0 || rw.election.queued || !w.hasNoOtherWork(r) {
 		return false
 	}
 	st := rw.rn.BasicStatus()

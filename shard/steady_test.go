@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -170,6 +171,25 @@ func TestASteadyGroupWritesOnWithoutAFollowerAndElectsWithoutItsLeader(t *testin
 	c.put(7, "a", "only the leader knows that this is committed")
 	c.crash(lead, 100)
 	c.everywhere(7, "a", "only the leader knows that this is committed")
+}
+
+func TestAnInventoryEndsALeadershipThatRestsOnAFaultedFollower(t *testing.T) {
+	c, lead, _ := steadyShard(t)
+	c.untilAsleep(7)
+	two := c.nodes[2]
+	two.store.faults.fault(two.store.replicas.lookup(7), "a test", nil)
+	c.crash(c.nodes[3], 100)
+	c.until("the support of store 3 is over", func() bool { return lead.live.Held(3).Until <= lead.Boot() })
+	if c.leader(7) != lead {
+		t.Fatal("the leader has noticed by itself")
+	}
+	var done atomic.Bool
+	go func() {
+		lead.store.Inventory(t.Context(), 6, 1)
+		done.Store(true)
+	}()
+	c.beside("the inventory", done.Load)
+	c.until("the leader steps down", func() bool { return c.leader(7) == nil })
 }
 
 // work sums what all stores have done so far.
