@@ -230,7 +230,8 @@ func isDone(path string, cfg config) (bool, error) {
 
 func properties(s cellSpec, cfg config) (ycsb.Properties, error) {
 	name := s.Workload
-	if name == "update" {
+	onlyUpdates := name == "update" || name == uniformUpdates
+	if onlyUpdates {
 		name = "a"
 	}
 	p, err := ycsb.Workload(name)
@@ -238,8 +239,11 @@ func properties(s cellSpec, cfg config) (ycsb.Properties, error) {
 		return nil, err
 	}
 	p["recordcount"], p["threadcount"] = strconv.Itoa(cfg.Records), strconv.Itoa(s.Clients)
-	if s.Workload == "update" {
+	if onlyUpdates {
 		p["readproportion"], p["updateproportion"] = "0", "1"
+	}
+	if s.Workload == uniformUpdates {
+		p["requestdistribution"] = "uniform"
 	}
 	p.Bound(0, cfg.Duration)
 	return p, p.Override(fmt.Sprintf("warmuptime=%s", cfg.Warmup))

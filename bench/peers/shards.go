@@ -16,6 +16,9 @@ import (
 // The same updates on more and more shards. For each number of shards, a new cluster gets the load in turns with one etcd
 // cluster, and with a cluster of another build if one is given.
 
+// uniformUpdates is a workload that spreads its updates over all shards. Zipfian updates would leave most shards idle.
+const uniformUpdates = "uniform-update"
+
 // shardsConfig is what such a run covers.
 type shardsConfig struct {
 	Work     string
@@ -81,7 +84,7 @@ func runShards(ctx context.Context, cfg shardsConfig) (err error) {
 	if cfg.Baseline != "" {
 		binaries = append(binaries, cfg.Baseline)
 	}
-	fmt.Printf("%s; build %s; updates by %d clients, %d records of 1 KiB, %d turns of %s each\n\n", ycsb.DescribeMachine(),
+	fmt.Printf("%s; build %s; uniform updates by %d clients, %d records of 1 KiB, %d turns of %s each\n\n", ycsb.DescribeMachine(),
 		cfg.Programs.revision(ctx, shardd), cfg.Clients, cfg.Records, cfg.Turns, cfg.Turn)
 	fmt.Println("| shards | system | updates/s | of etcd | p50 | p99 | server CPU us/op | Shardd's CPU time, of this | memory MiB |")
 	fmt.Println("|--:|---|--:|--:|--:|--:|--:|--:|--:|")
@@ -115,7 +118,7 @@ func (cfg shardsConfig) measure(ctx context.Context, etcd *system, binaries []st
 		}
 		systems = append(systems, s)
 	}
-	cells, err := inTurns(ctx, systems, cellSpec{"update", cfg.Clients}, cfg.sizes(), cfg.Turns)
+	cells, err := inTurns(ctx, systems, cellSpec{uniformUpdates, cfg.Clients}, cfg.sizes(), cfg.Turns)
 	if err != nil {
 		return err
 	}
