@@ -59,7 +59,8 @@ func runBuilds(ctx context.Context, cfg buildsConfig) (err error) {
 	if cfg.Old == "" || cfg.New == "" || cfg.Turns < 1 {
 		return errors.New("--old and --new are required (they may be the same binary), and --turns must be at least 1")
 	}
-	if err := checkCells("--only", cfg.Only); err != nil {
+	cells := append(specs(), cellSpec{uniformUpdates, 256})
+	if err := checkCells("--only", cfg.Only, cells); err != nil {
 		return err
 	}
 	if cfg.Profiles != "" {
@@ -102,7 +103,7 @@ func runBuilds(ctx context.Context, cfg buildsConfig) (err error) {
 	fmt.Println("| cell | old ops/s | new ops/s | ratio (half of the pairs lie within) | server CPU us/op old / new | " +
 		"p50 ms old / new | p99 ms old / new | memory MiB old / new |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|")
-	for _, spec := range specs() {
+	for _, spec := range cells {
 		if !sizes.wants(spec) {
 			continue
 		}

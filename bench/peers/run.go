@@ -143,9 +143,9 @@ func inScratch(work string, f func(dir string) error) error {
 }
 
 // checkCells rejects unknown cell names, which would measure nothing.
-func checkCells(flag string, names []string) error {
+func checkCells(flag string, names []string, cells []cellSpec) error {
 	var known []string
-	for _, s := range specs() {
+	for _, s := range cells {
 		known = append(known, s.String())
 	}
 	return checkNames(flag, names, known)
@@ -161,7 +161,7 @@ func checkNames(flag string, names, known []string) error {
 }
 
 func run(ctx context.Context, cfg config) error {
-	if err := errors.Join(checkCells("--only", cfg.Only), checkCells("--peer-only", cfg.PeerOnly),
+	if err := errors.Join(checkCells("--only", cfg.Only, specs()), checkCells("--peer-only", cfg.PeerOnly, specs()),
 		checkNames("--systems", cfg.Systems, systemNames())); err != nil {
 		return err
 	}
