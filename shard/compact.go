@@ -117,7 +117,10 @@ func (c *logCompactor) cut(r *replica) (first, to uint64, conf *raftpb.ConfState
 	if bytes <= min(cfg.Compaction.FloorBytes, c.logLevel, c.spareLevel) {
 		return 0, 0, nil
 	}
-	budget := c.budget(r)
+	budget := min(cfg.Compaction.FloorBytes, c.logLevel)
+	if bytes > budget { // a smaller log is within every budget, which saves an estimate of the shard's size
+		budget = c.budget(r)
+	}
 	if keep := min(budget, c.spareLevel); keep < budget && bytes > keep {
 		if first, to, conf = c.cutTo(r, keep, true); conf != nil {
 			return first, to, conf
