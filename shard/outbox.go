@@ -143,8 +143,12 @@ func superseded(m *raftpb.Message, later []raftpb.Message) bool {
 
 // notice is a delayed message that tells a follower the commit index.
 type notice struct {
-	raftpb.Message
-	told bool // a heartbeat has told the commit index: the notice need not be sent when it is due
+	to, term, index, logTerm, commit uint64
+	told                             bool // a heartbeat has told the commit index: the notice need not be sent when it is due
+}
+
+func (n *notice) message(from base.ReplicaID) raftpb.Message {
+	return raftpb.Message{Type: raftpb.MsgApp, From: uint64(from), To: n.to, Term: n.term, Index: n.index, LogTerm: n.logTerm, Commit: n.commit}
 }
 
 // heldNotices is a group with delayed notices, and the time at which they must be sent.
@@ -187,11 +191,12 @@ func plain(ents []raftpb.Entry) bool {
 
 func (o *outbox) holdNotice(r *replica, m *raftpb.Message) {
 	rw := &r.worker
-	at := slices.IndexFunc(rw.notices, func(n notice) bool { return n.To == m.To })
+	held := notice{to: m.To, term: m.Term, index: m.Index, logTerm: m.LogTerm, commit: m.Commit}
+	at := slices.IndexFunc(rw.notices, func(n notice) bool { return n.to == m.To })
 	if at < 0 {
-		rw.notices = append(rw.notices, notice{Message: *m})
+		rw.notices = append(rw.notices, held)
 	} else {
-		rw.notices[at] = notice{Message: *m}
+		rw.notices[at] = held
 	}
 	r.hasNotices.Store(true)
 	if !rw.awake && o.w.deferred.busy {
@@ -211,11 +216,11 @@ func (o *outbox) dropNotice(r *replica, m *raftpb.Message) {
 	rw := &r.worker
 	for i := range rw.notices {
 		n := &rw.notices[i]
-		if n.To != m.To {
+		if n.to != m.To {
 			continue
 		}
 		switch {
-		case m.Term <= n.Term && m.Commit < n.Commit:
+		case m.Term <= n.term && m.Commit < n.commit:
 		case m.Type == raftpb.MsgHeartbeat:
 			n.told = true
 		default:
@@ -246,12 +251,12 @@ func (o *outbox) endNotices(r *replica, asked bool) {
 	r.hasNotices.Store(false)
 	if !rw.disposed && rw.leads {
 		for i := range held {
-			if n := &held[i]; n.Term == rw.term && (asked || !n.told) {
-				o.send(r, &n.Message)
+			if n := &held[i]; n.term == rw.term && (asked || !n.told) {
+				m := n.message(r.id)
+				o.send(r, &m)
 			}
 		}
 	}
-	clear(held)
 	rw.notices = held[:0]
 }
 

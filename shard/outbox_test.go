@@ -103,7 +103,7 @@ func TestWhoAsksGetsTheNoticeThatAHeartbeatHasSaid(t *testing.T) {
 	*sent = nil
 	r := lead.store.replicas.lookup(7)
 	for _, n := range r.worker.notices {
-		lead.store.workerOf(7).out.dropNotice(r, &raftpb.Message{Type: raftpb.MsgHeartbeat, To: n.To, Term: n.Term, Commit: n.Commit})
+		lead.store.workerOf(7).out.dropNotice(r, &raftpb.Message{Type: raftpb.MsgHeartbeat, To: n.to, Term: n.term, Commit: n.commit})
 	}
 	a := newAnswers(t)
 	a.expect(1)
@@ -120,7 +120,7 @@ func TestTheCommitOfEntriesThatAreNotSeenYetIsToldAtOnce(t *testing.T) {
 	c.put(7, "k", "v")
 	r := lead.store.replicas.lookup(7)
 	w := lead.store.workerOf(7)
-	held := r.worker.notices[0].Message
+	held := r.worker.notices[0].message(r.id)
 	h := wire.EntryHeader{Kind: wire.EntryData, Count: 1, Stamp: 1}
 	committed := []raftpb.Entry{{Index: held.Commit, Term: held.Term, Data: h.Append(nil)}}
 	if msgs := w.out.holdNotices(r, []raftpb.Message{held}, committed); len(msgs) > 0 {
@@ -138,7 +138,7 @@ func TestAHeartbeatWithAnEarlierCommitLeavesTheNoticeHeld(t *testing.T) {
 	c.put(7, "k", "v")
 	r := lead.store.replicas.lookup(7)
 	held := r.worker.notices[0]
-	lead.store.workerOf(7).out.dropNotice(r, &raftpb.Message{Type: raftpb.MsgHeartbeat, To: held.To, Term: held.Term, Commit: held.Commit - 1})
+	lead.store.workerOf(7).out.dropNotice(r, &raftpb.Message{Type: raftpb.MsgHeartbeat, To: held.to, Term: held.term, Commit: held.commit - 1})
 	if len(r.worker.notices) != 2 {
 		t.Fatalf("%d notices are held", len(r.worker.notices))
 	}
