@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/base"
 )
 
 func TestTheMemTableGrowsOnlyWhereMemoryAndDiskHaveRoom(t *testing.T) {
@@ -134,6 +135,38 @@ func TestTheLogKeepsEntriesUntilAFastFollowerTruncatesThemAndThenBecomesShort(t 
 		}
 		time.Sleep(time.Minute)
 		if s := e.WALStatus(); s.Segments > wal.ForcedSegments || s.MaxSegments != wal.MaxSegments || s.Full > 0 {
+			t.Errorf("the log of an idle store: %+v", s)
+		}
+	})
+}
+
+func TestTheLogKeepsTheEntriesOfManyRaftLogsUntilTheyAreTruncatedAndThenBecomesShort(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const shards, truncateEvery = 48, 8
+		o := testOptions(t, NewMemFS())
+		o.MemTableBytes, o.segmentBytes, o.mostKept = 64<<10, 32<<10, wal.MostKeptSegments
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		var logs []*Log
+		for shard := range base.ShardID(shards) {
+			logs = append(logs, mustLog(t, e, newReplica(t, e, 7+shard)))
+		}
+		data := noise(1, 1<<10)
+		for round := range 5 * truncateEvery { // each log gets an entry a second, so an entry outlives 12 segments
+			for _, l := range logs {
+				_, last := l.Bounds()
+				commit(t, e, true, func(b *Batch) { l.Append(b, []raftpb.Entry{{Index: last + 1, Term: 6, Data: data}}) })
+				if round%truncateEvery == truncateEvery-1 {
+					commit(t, e, false, func(b *Batch) { l.Truncate(b, last, 6, goldenConf) })
+				}
+			}
+			time.Sleep(time.Second)
+		}
+		if spilled := counted(e.metrics.wal.SpilledBytes); spilled > 0 {
+			t.Errorf("%g bytes were spilled", spilled)
+		}
+		time.Sleep(time.Minute)
+		if s := e.WALStatus(); s.Segments > wal.ForcedSegments || s.MaxSegments != wal.MaxSegments {
 			t.Errorf("the log of an idle store: %+v", s)
 		}
 	})

@@ -9,7 +9,8 @@ import (
 
 // The length of the log follows the load. A follower truncates an entry one to two election timeouts after it has applied the
 // entry. If the log were shorter than that, checkpoints would spill every entry, and each value would be written to tables twice.
-// So the log keeps the segments of the last keptTime, within bounds. It also has room for the rows of a memtable that has grown.
+// So the log keeps the segments of the last keptTime, within bounds. With thousands of Raft logs it keeps more, because each of them
+// collects a few entries before a truncation is worth its cost. It also has room for the rows of a memtable that has grown.
 const (
 	// keptSegments is the least number of complete segments that keep their Raft entries.
 	keptSegments = 6
@@ -17,6 +18,11 @@ const (
 	MostKeptSegments = 16 * keptSegments
 	// keptTime is how long a segment keeps its Raft entries after it is complete.
 	keptTime = 3 * time.Second
+	// keptPerLog is how many bytes of segments are kept for each Raft log that has recent entries. A log is truncated from 8 KiB on,
+	// and some logs take several times longer than the average to reach that size.
+	keptPerLog = 32 << 10
+	// longestKeptTime is how long keptPerLog can keep a segment, so that the log of an idle store becomes short.
+	longestKeptTime = 40 * time.Second
 	// diskPerKept is how many times larger than the kept segments the disk must be, if more than keptSegments are kept.
 	diskPerKept = 100
 
@@ -63,6 +69,12 @@ func (w *Log) noteCompleteLocked() {
 	w.mu.completed = append(w.mu.completed, w.cfg.State.Now())
 }
 
+// completedWithinLocked returns the number of segments that have become complete within the last d.
+func (w *Log) completedWithinLocked(d time.Duration) int {
+	older, _ := slices.BinarySearch(w.mu.completed, w.cfg.State.Now()-d)
+	return len(w.mu.completed) - older
+}
+
 // adaptLength sets the limits for the recent load and a memtable of so many bytes, and returns them.
 func (w *Log) adaptLength(memTableBytes int64, spaceIsLow bool) length {
 	mostKept := keptSegments
@@ -71,8 +83,8 @@ func (w *Log) adaptLength(memTableBytes int64, spaceIsLow bool) length {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	old, _ := slices.BinarySearch(w.mu.completed, w.cfg.State.Now()-keptTime)
-	l := w.cfg.lengthFor(min(max(len(w.mu.completed)-old, keptSegments), mostKept), memTableBytes)
+	byLogs := min(len(w.mu.logs)*keptPerLog/w.cfg.SegmentBytes, w.completedWithinLocked(longestKeptTime))
+	l := w.cfg.lengthFor(min(max(w.completedWithinLocked(keptTime), byLogs, keptSegments), mostKept), memTableBytes)
 	w.mu.wanted = l.most
 	w.moveLimitLocked()
 	return l
