@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/prefetch"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 	"github.com/shardd/shardd/shard/changelog"
@@ -47,6 +48,7 @@ type applyTask struct {
 	ents  []raftpb.Entry
 	waits []*proposal // by index
 	bytes int64
+	data  prefetch.Range // the start of the first entry
 }
 
 const entryOverhead = 64
@@ -70,7 +72,7 @@ func (w *worker) overApply(r *replica) bool {
 // handToApply queues committed entries for apply and returns the number of conf changes among them.
 func (w *worker) handToApply(r *replica, ents []raftpb.Entry) (confs int) {
 	rw, s := &r.worker, w.store
-	t := applyTask{ents: ents}
+	t := applyTask{ents: ents, data: prefetch.Start(ents[0].Data)}
 	for i := range ents {
 		e := &ents[i]
 		t.bytes += int64(len(e.Data)) + entryOverhead
@@ -184,6 +186,7 @@ type applyWorker struct {
 	store *Store
 	runs  []*applyRun
 	free  []*applyRun
+	found []*replica    // scratch of process
 	busy  ctxutil.Mutex // held from the first entry of a batch until it is published
 }
 
@@ -231,11 +234,17 @@ func (aw *applyWorker) process(keys []uint64) {
 	slices.SortFunc(keys, cmp.Compare[uint64]) // state is written in shard order
 	for _, k := range keys {
 		if r := aw.store.replicas.lookup(base.ShardID(k)); r != nil {
-			if run := aw.take(r); run != nil {
-				aw.runs = append(aw.runs, run)
-			}
+			aw.found = append(aw.found, r)
 		}
 	}
+	for i, r := range aw.found {
+		prefetchTakes(aw.found, i)
+		if run := aw.take(r); run != nil {
+			aw.runs = append(aw.runs, run)
+		}
+	}
+	clear(aw.found)
+	aw.found = aw.found[:0]
 	aw.applyRuns()
 }
 
@@ -423,7 +432,8 @@ func (aw *applyWorker) applyAll(runs []*applyRun) {
 	began := aw.store.clock.Boot()
 	b := aw.store.engine.NewBatch()
 	defer b.Close()
-	for _, run := range runs {
+	for i, run := range runs {
+		prefetchApplies(runs, i)
 		if err := run.apply(b); err != nil {
 			if len(runs) == 1 {
 				aw.fail(run, faultText(err))

@@ -17,6 +17,9 @@ import (
 // keyScratch holds the shards that one call from outside touches.
 var keyScratch = sync.Pool{New: func() any { return new([]uint64) }}
 
+// fewReplicas is the number of messages or writes whose replicas one call looks up without an allocation.
+const fewReplicas = 128
+
 // messageOverhead is what a buffered message costs in addition to its entries, in bytes.
 const messageOverhead = 256
 
@@ -27,9 +30,17 @@ func (s *Store) Step(msgs []raftwire.RaftMessage) {
 	scratch := keyScratch.Get().(*[]uint64)
 	keys := (*scratch)[:0]
 	s.replicas.RLock()
+	var few [fewReplicas]*replica
+	replicas := few[:0]
 	for i := range msgs {
+		replicas = append(replicas, s.replicas.byShard[msgs[i].Shard])
+	}
+	many := len(s.replicas.byShard) >= prefetchFrom
+	for i, r := range replicas {
+		if many {
+			prefetchIntake(replicas, i)
+		}
 		m := &msgs[i]
-		r := s.replicas.byShard[m.Shard]
 		if r == nil {
 			s.metrics.dropped(s.lifecycle.createFromMessageLocked(m))
 			continue

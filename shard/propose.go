@@ -66,10 +66,20 @@ func (s *Store) write(reqs []WriteRequest, admitted bool) {
 	scratch := keyScratch.Get().(*[]uint64)
 	keys := (*scratch)[:0]
 	now := s.clock.Boot()
+	var few [fewReplicas]*replica
+	replicas := few[:0]
+	s.replicas.RLock()
 	for i := range reqs {
+		replicas = append(replicas, s.replicas.byShard[reqs[i].Shard])
+	}
+	many := len(s.replicas.byShard) >= prefetchFrom
+	s.replicas.RUnlock()
+	for i, r := range replicas {
+		if many {
+			prefetchIntake(replicas, i)
+		}
 		req := &reqs[i]
-		r := s.replicas.serving(req.Shard)
-		if r == nil {
+		if r == nil || r.uninitialised() {
 			var op wire.Op
 			_, _, _ = wire.DecodeOp(req.Raw, &op) // if it does not decode it has no key
 			a := s.absentFor(&op)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/prefetch"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
@@ -91,7 +92,8 @@ type replicaWorker struct {
 	// Raft state.
 	rn            *raft.RawNode
 	log           *engine.Log
-	disk          overlap.Disk // how much of log is durable
+	disk          overlap.Disk     // how much of log is durable
+	raftMemory    []prefetch.Range // where the state of rn is; nil if that is not known (prefetch.go)
 	term          uint64
 	keptCommit    uint64 // the commit index that is on disk or being written
 	committedTerm uint64 // highest term of a committed entry; reads wait until it equals term

@@ -113,7 +113,8 @@ func (s *steadyReplicas) lookAtDue() {
 			s.due = append(s.due, e.r)
 		}
 	}
-	for _, r := range s.due {
+	for i, r := range s.due {
+		s.w.prefetchVisits(s.due, i)
 		s.look(r)
 	}
 	clear(s.due)

@@ -65,6 +65,7 @@ type worker struct {
 	steady       steadyReplicas
 
 	msgs     []inMessage // scratch of step
+	found    []*replica  // scratch of activateAll
 	free     []*pass
 	synced   []*pass      // scratch of collect
 	created  []*replica   // scratch of collect
@@ -110,11 +111,7 @@ func (w *worker) process(keys []uint64) {
 	w.active = w.active[:0]
 	w.collect()
 	w.deferred.releaseDue()
-	for _, k := range keys {
-		if r := w.byShard[k]; r != nil {
-			w.activate(r)
-		}
-	}
+	w.activateAll(keys)
 	w.gathering = !w.mayStart(len(w.active))
 	if w.gathering && !w.overlaps() {
 		for _, r := range w.active {
@@ -134,6 +131,7 @@ func (w *worker) process(keys []uint64) {
 		w.resumeAt = 0
 	}
 	for i, r := range w.active {
+		w.prefetchVisits(w.active, i)
 		w.visit(r)
 		if w.out.bytes >= s.cfg.PassBytes {
 			w.out.flush(s.cfg.Sender) // many followers may catch up at once; the queues of the peers are bounded and drop messages (L2)
@@ -274,6 +272,21 @@ func (w *worker) activate(r *replica) {
 	}
 }
 
+// activateAll activates the replicas of some shards. It looks them all up first, so that their cache misses overlap.
+func (w *worker) activateAll(shards []uint64) {
+	for _, k := range shards {
+		if r := w.byShard[k]; r != nil {
+			r.prefetchActivation()
+			w.found = append(w.found, r)
+		}
+	}
+	for _, r := range w.found {
+		w.activate(r)
+	}
+	clear(w.found)
+	w.found = w.found[:0]
+}
+
 // mayStart decides whether a pass over n groups may start a sync, or its new entries wait for a running one. Waiting
 // makes the next batch larger and costs a client less than one sync.
 func (w *worker) mayStart(n int) bool {
@@ -355,7 +368,8 @@ func (w *worker) finishPass(p *pass) {
 		p.traces[i] = nil
 	}
 	p.traces = p.traces[:0]
-	for _, g := range p.groups {
+	for i, g := range p.groups {
+		w.prefetchSynced(p.groups, i)
 		rw := &g.r.worker
 		rw.disk.Synced(g.last)
 		waits := rw.inflight || rw.withheld // all else that waits for the sync is in awaitingSync
@@ -380,10 +394,12 @@ func (w *worker) visit(r *replica) {
 		w.stepWhole(r)
 	}
 	if rw := &r.worker; rw.unusual {
-		rw.unusual = false
+		rw.unusual, rw.raftMemory = false, nil
 		if !rw.awake && !w.maySkipTicks(r) {
 			w.wake(r)
 		}
+	} else {
+		w.locateRaft(r)
 	}
 }
 

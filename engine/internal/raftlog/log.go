@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/prefetch"
 )
 
 // Log is the Raft log of one replica. It implements raft.Storage. Only the replica's worker may use it, except for Bytes and
@@ -37,9 +38,11 @@ type Log struct {
 		initial   *initialState // nil once raft has it
 		truncTerm uint64
 		lastTerm  uint64
-		sizes     []uint32 // of the entries that this process run wrote: the last len(sizes) ones
-		dropped   int      // sizes in the array in front of those, at most
-		oldBytes  uint64   // estimate for those before them
+		sizes     []uint32       // of the entries that this process run wrote: the last len(sizes) ones
+		dropped   int            // sizes in the array in front of those, at most
+		oldBytes  uint64         // estimate for those before them
+		cached    prefetch.Range // where the ring had its end after the last append
+		lastData  prefetch.Range // the start of the last entry that was appended
 		snapshot  func() (raftpb.SnapshotMetadata, bool)
 	}
 }
@@ -199,7 +202,7 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 	l.worker.lastTerm = ents[len(ents)-1].Term
 	l.last.Store(newLast)
 	l.bytes.Store(size)
-	l.ring.append(ents)
+	l.worker.cached, l.worker.lastData = l.ring.append(ents), prefetch.Start(ents[len(ents)-1].Data)
 }
 
 // cut forgets the sizes of the entries from index to the end and returns their sum.
@@ -310,6 +313,11 @@ func (l *Log) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
 
 // Started frees the InitialState. Call it once Raft has started.
 func (l *Log) Started() { l.worker.initial = nil }
+
+// Prefetch starts to load the memory that an append and a read of the last entries use.
+func (l *Log) Prefetch() {
+	prefetch.Load(l.worker.cached, l.worker.lastData, prefetch.End(l.worker.sizes))
+}
 
 // FirstIndex implements raft.Storage.
 func (l *Log) FirstIndex() (uint64, error) { return l.first.Load(), nil }
