@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures
+.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -93,6 +93,15 @@ bench-release: ## updates and gets beside the last release, both clusters up and
 	cd build/release/src && CGO_ENABLED=0 go build -buildvcs=false -o .. ./cmd/shardd
 	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
 	cd bench/peers && go run . builds --old ../../build/release/shardd --new ../../build/shardd $(ARGS)
+
+PGO = cd bench/peers && go run . builds --old ../../build/pgo/shardd --new ../../build/pgo/shardd --turns 1 --turn 8s --records 50000 \
+	--profiles ../../build/pgo
+pgo: ## renew the profile that guides the compiler, from updates and gets on 16 and 2,048 shards; about 4 minutes
+	rm -rf build/pgo
+	CGO_ENABLED=0 go build -trimpath -pgo=off -o build/pgo/shardd ./cmd/shardd
+	$(PGO) --only update-c64,a-c256,c-c256
+	$(PGO) --only uniform-update-c256 --shards 2048
+	go tool pprof -proto -output cmd/shardd/default.pgo build/pgo/shardd build/pgo/*.pprof
 
 bench-atomic: ## sessions, batches over shards, hot keys, and transfers beside etcd's STM; about 5 minutes
 	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
