@@ -7,10 +7,8 @@ import (
 
 	"google.golang.org/grpc"
 
-	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/cluster"
 )
 
 // Console configures who may use the web console. It also applies to the API for data, unless Config.HTTPData is set. The access
@@ -43,11 +41,13 @@ func newConsole(n *Node) *console.Console {
 		n.log.Warn("the console is open: anybody who can reach this address can change the cluster",
 			"address", n.HTTPAddr(), "remedy", "use --console auto, or keep the address private")
 	}
+	services := authz.NewConsoleBridge(n.auth)
+	for _, desc := range []*grpc.ServiceDesc{n.adminService(), n.keyspaceService(), n.backupService(), n.routeService()} {
+		services.RegisterService(desc, nil)
+	}
 	return console.New(console.Config{
 		Backend: authz.ConsoleBackend{
-			Authorizer: n.auth, Admin: n.adminService(), Keyspaces: n.keyspaceService(),
-			Backups:   n.servedByMember(pb.BackupService_ServiceDesc, func(m *member) any { return m.backups }, nil, nil),
-			Routes:    n.servedByMember(pb.RouteService_ServiceDesc, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, nil, nil),
+			Authorizer: n.auth, Services: services,
 			Dial:      func(addr string) (grpc.ClientConnInterface, error) { return n.conns.To(addr) },
 			Anonymous: n.anonymousHTTP(cfg.Mode),
 		},

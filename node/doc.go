@@ -26,6 +26,7 @@
 //	keyspace    keyspaces: etcd's revisions, watches and leases on ordinary rows; its doc.go maps the packages below it
 //	etcdapi     the port that serves etcd's API
 //	httpapi     the HTTP API for data, which calls the handlers of gRPC
+//	inproc      the calls from HTTP to the handlers of gRPC, for the etcd port, the HTTP API and the console
 //	authz       authorization, quotas and the audit log
 //	fence       keeps clients away from the rows of keyspaces
 //	caller      the identity of the caller of an RPC

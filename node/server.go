@@ -14,7 +14,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
@@ -38,7 +37,7 @@ func (n *Node) newServer() {
 	healthpb.RegisterHealthServer(n.server, n.health)
 	n.server.RegisterService(n.adminService(), nil)
 	n.server.RegisterService(n.internalService(), nil)
-	registerOfMember(n, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, pb.RouteService_ServiceDesc)
+	n.server.RegisterService(n.routeService(), nil)
 	n.requests.Register(n.server)
 	registerServices(n)
 	registerReflection(n.server.Server)

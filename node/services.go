@@ -148,10 +148,21 @@ func (s watchService) ListWatches(ctx context.Context, req *pb.ListWatchesReques
 	return m.watches.ListWatches(ctx, req), nil
 }
 
+// backupService returns the description of BackupService for the gRPC server and the console. Its handlers need no receiver.
+func (n *Node) backupService() *grpc.ServiceDesc {
+	return n.servedByMember(pb.BackupService_ServiceDesc, func(m *member) any { return m.backups }, nil, nil)
+}
+
+// routeService is like backupService, for RouteService.
+func (n *Node) routeService() *grpc.ServiceDesc {
+	return n.servedByMember(pb.RouteService_ServiceDesc, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, nil, nil)
+}
+
 // registerServices registers the services of this file.
 func registerServices(n *Node) {
 	registerOfMember(n, func(m *member) any { return m.views }, pb.ViewService_ServiceDesc, pb.ViewPeerService_ServiceDesc)
-	registerOfMember(n, func(m *member) any { return m.backups }, pb.BackupService_ServiceDesc, pb.BackupPeerService_ServiceDesc)
+	n.server.RegisterService(n.backupService(), nil)
+	registerOfMember(n, func(m *member) any { return m.backups }, pb.BackupPeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.keyspaces }, pb.KeyspacePeerService_ServiceDesc)
 	n.server.RegisterService(n.keyspaceService(), nil)

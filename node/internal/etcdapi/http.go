@@ -24,6 +24,7 @@ import (
 	etcdgw "github.com/shardd/shardd/internal/etcd/api/etcdserverpb/gw"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/node/internal/inproc"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -49,7 +50,7 @@ func (s *Server) newHTTP() (*http.Server, error) {
 		MarshalOptions:   jsonFormat,
 		UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
 	}}
-	api, local := gateway.NewServeMux(gateway.WithMarshalerOption(gateway.MIMEWildcard, codec)), localConn{s}
+	api, local := gateway.NewServeMux(gateway.WithMarshalerOption(gateway.MIMEWildcard, codec)), localConn{}
 	if err := errors.Join(
 		etcdgw.RegisterKVHandlerClient(s.stopped, api, etcdpb.NewKVClient(local)),
 		etcdgw.RegisterWatchHandlerClient(s.stopped, api, etcdpb.NewWatchClient(local)),
@@ -206,15 +207,15 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 	_ = rc.SetReadDeadline(time.Time{})
 	_ = rc.SetWriteDeadline(time.Time{}) // responseWriter sets it for each write
 
-	x := &exchange{authority: r.Host}
-	defer x.finish()
-	ctx, end := context.WithCancelCause(context.WithValue(r.Context(), exchangeKey{}, x))
+	local := s.bridge.Connect(r)
+	defer local.Close()
+	ctx, end := context.WithCancelCause(context.WithValue(r.Context(), localConnKey{}, local))
 	defer end(nil)
 	r = r.WithContext(ctx)
 	if r.Body = body; streamed {
 		r.Body = &streamBody{ReadCloser: body, fail: end}
 	}
-	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end, exchange: x}, r)
+	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end, local: local}, r)
 	_ = rc.SetWriteDeadline(time.Now().Add(transferTimeout)) // for the end of a response that was idle
 	return nil
 }
@@ -329,20 +330,14 @@ func (c jsonCodec) NewDecoder(r io.Reader) gateway.Decoder {
 // responseWriter ends a request whose client does not read. It reports no error, because the gateway would print it to stderr.
 type responseWriter struct {
 	http.ResponseWriter
-	control  *http.ResponseController
-	fail     func(error)
-	exchange *exchange
+	control *http.ResponseController
+	fail    func(error)
+	local   *inproc.Conn
 }
 
 // Write implements http.ResponseWriter.
 func (w *responseWriter) Write(b []byte) (int, error) {
-	var err error
-	if out := (timedWriter{w}); w.exchange.spilled != nil {
-		err = w.exchange.fillIn(out, b)
-	} else {
-		_, err = out.Write(b)
-	}
-	if err != nil {
+	if err := writeResponse(timedWriter{w}, w.local, b); err != nil {
 		w.fail(err)
 	}
 	return len(b), nil

@@ -116,16 +116,12 @@ type method struct {
 	policy
 	call    string // its name in the audit log
 	metrics *methodMetrics
-
-	// For the JSON gateway.
-	service any
-	unary   grpc.MethodHandler
-	stream  grpc.StreamHandler
+	stream  bool
 }
 
-// register registers all services with the gRPC servers. It fails if an RPC has no policy.
+// register registers all services with the gRPC servers and the JSON gateway. It fails if an RPC has no policy.
 func (s *Server) register() (err error) {
-	s.methods = map[string]*method{}
+	s.methods, s.bridge = map[string]*method{}, s.newBridge()
 	s.unknown = &method{policy: policy{refusal: errUnknownMethod}, metrics: s.metrics.of("unknown")}
 	for _, service := range []struct {
 		name string
@@ -141,18 +137,19 @@ func (s *Server) register() (err error) {
 			if m.policy, listed = policies[short]; !listed {
 				err = fmt.Errorf("etcd's RPC %s has no policy", short)
 			}
-			m.call, m.metrics, m.service = "etcd "+name, s.metrics.of(short), service.impl
+			m.call, m.metrics = "etcd "+name, s.metrics.of(short)
 			s.methods["/"+service.desc.ServiceName+"/"+name] = m
 		}
 		for _, m := range service.desc.Methods {
-			add(m.MethodName, &method{unary: m.Handler})
+			add(m.MethodName, &method{})
 		}
 		for _, m := range service.desc.Streams {
-			add(m.StreamName, &method{stream: m.Handler})
+			add(m.StreamName, &method{stream: true})
 		}
 		bounded := decoding.Bound(service.desc, s.limitOf)
 		s.grpc.RegisterService(bounded, service.impl)
 		s.mixed.RegisterService(bounded, service.impl)
+		s.bridge.RegisterService(service.desc, service.impl) // serveJSON applies the limit before the gateway decodes a request
 	}
 	return err
 }
@@ -172,7 +169,7 @@ func (s *Server) limitOf(name string) decoding.Limit {
 		if why == decoding.ErrBusy {
 			err = rpctypes.ErrGRPCRequestTooManyRequests
 		}
-		if m.stream == nil { // the interceptor counts a stream, but a unary call does not reach it
+		if !m.stream { // the interceptor counts a stream, but a unary call does not reach it
 			m.metrics.count(err)
 		}
 		return err

@@ -43,6 +43,7 @@ import (
 	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/decoding"
+	"github.com/shardd/shardd/node/internal/inproc"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/transport"
 )
@@ -127,6 +128,7 @@ type Server struct {
 	web    *http.Server
 	// mixed serves the gRPC calls that web receives. It is a server of its own, because GracefulStop would cut those calls off.
 	mixed   *grpc.Server
+	bridge  *inproc.Bridge     // serves the calls of the JSON gateway
 	methods map[string]*method // by full name
 	unknown *method
 	metrics *metrics

@@ -20,9 +20,7 @@ package httpapi
 
 import (
 	"context"
-	"net"
 	"net/http"
-	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -30,14 +28,12 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/node/internal/decoding"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/node/internal/inproc"
 )
 
 // Gate decides who may use the API. Its errors are gRPC statuses.
@@ -64,8 +60,7 @@ type Config struct {
 // Server is the http.Handler of the API. KVService and WatchService must be registered before it serves.
 type Server struct {
 	cfg     Config
-	unary   grpc.UnaryServerInterceptor
-	methods map[string]handler // by full name
+	bridge  *inproc.Bridge
 	origins http.CrossOriginProtection
 
 	stopped  context.Context
@@ -75,35 +70,26 @@ type Server struct {
 	calls    sync.WaitGroup
 }
 
-// handler is a registered method. One of unary and stream is set.
-type handler struct {
-	impl   any
-	unary  grpc.MethodHandler
-	stream grpc.StreamHandler
+// forwardedHeaders become the metadata of a call.
+var forwardedHeaders = []inproc.Header{
+	{Name: "Authorization", Key: "authorization"},
+	{Name: "Shardd-Priority", Key: "shardd-priority"},
+	{Name: "Traceparent", Key: "traceparent"},
 }
 
 // New returns a Server. It starts no goroutine.
 func New(cfg Config) *Server {
-	s := &Server{cfg: cfg, methods: make(map[string]handler)}
+	s := &Server{cfg: cfg}
 	s.stopped, s.stop = context.WithCancel(context.Background())
-	s.unary = func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-		for _, intercept := range slices.Backward(cfg.Unary) {
-			inner := next
-			next = func(ctx context.Context, req any) (any, error) { return intercept(ctx, req, info, inner) }
-		}
-		return next(ctx, req)
-	}
+	s.bridge = inproc.New(inproc.Config{
+		Headers: forwardedHeaders, Unary: cfg.Unary, Stream: append([]grpc.StreamServerInterceptor{s.countStream}, cfg.Stream...),
+	})
 	return s
 }
 
 // RegisterService implements grpc.ServiceRegistrar. Only the methods that a route calls become reachable.
 func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
-	for _, m := range desc.Methods {
-		s.methods["/"+desc.ServiceName+"/"+m.MethodName] = handler{impl: impl, unary: m.Handler}
-	}
-	for _, m := range desc.Streams {
-		s.methods["/"+desc.ServiceName+"/"+m.StreamName] = handler{impl: impl, stream: m.Handler}
-	}
+	s.bridge.RegisterService(desc, impl)
 }
 
 // Refuse rejects new calls, and lets the calls in flight finish.
@@ -181,18 +167,18 @@ type exchange struct {
 	control *http.ResponseController
 	r       *http.Request
 	route   *Route
+	conn    *inproc.Conn
 	ctx     context.Context // that of the call
 	slot    *intake.Slot    // nil until the caller is admitted
 	params  params
 
-	unread  bool   // the request has a body that was not read to its end
-	called  bool   // the call has begun, so a write may have happened
-	release func() // frees the memory that is counted for the response; may be nil
+	unread bool // the request has a body that was not read to its end
+	called bool // the call has begun, so a write may have happened
 }
 
 // ServeHTTP implements http.Handler.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	x := &exchange{s: s, w: w, control: http.NewResponseController(w), r: r, unread: r.ContentLength != 0}
+	x := &exchange{s: s, w: w, control: http.NewResponseController(w), r: r, conn: s.bridge.Connect(r), unread: r.ContentLength != 0}
 	defer x.finish()
 	setSafetyHeaders(w.Header())
 	ctx, cancel := context.WithCancel(r.Context())
@@ -224,10 +210,7 @@ func (x *exchange) serve(ctx context.Context) (err error) {
 
 // finish frees the memory that is counted for the exchange. It may be called twice.
 func (x *exchange) finish() {
-	if x.release != nil {
-		x.release()
-		x.release = nil
-	}
+	x.conn.Close()
 	if x.slot != nil {
 		x.slot.Release()
 	}
@@ -257,29 +240,13 @@ func (x *exchange) findRoute() (*Route, error) {
 	return nil, withStatus(http.StatusMethodNotAllowed, notDone(codes.Unimplemented, "%s accepts only the methods %s", path, list))
 }
 
-// forwardedHeaders become the metadata of the call. No other header does, because a caller could then pose as a node.
-var forwardedHeaders = map[string]string{"Authorization": "authorization", "Shardd-Priority": "shardd-priority", "Traceparent": "traceparent"}
-
 var errCrossOrigin = notDone(codes.PermissionDenied,
 	"the request comes from a web page on another site: call the API from your server instead of from the browser")
 
 // admit decides whether the caller gets in, and sets the context of the call. It runs before any of the body is read.
 func (x *exchange) admit(ctx context.Context) error {
-	r, from := x.r, &peer.Peer{}
-	if p, ok := peer.FromContext(ctx); ok {
-		*from = *p
-	} else { // the node has no TLS
-		addr, _ := netip.ParseAddrPort(r.RemoteAddr) // the server has written it
-		from.Addr = net.TCPAddrFromAddrPort(addr)
-	}
-	ctx = peer.NewContext(ctx, from)
-	md := metadata.MD{}
-	for header, key := range forwardedHeaders {
-		if values := r.Header[header]; values != nil {
-			md[key] = values
-		}
-	}
-	ctx = metadata.NewIncomingContext(ctx, md)
+	r := x.r
+	ctx = x.conn.Context(ctx)
 
 	// A browser would add its certificate, or come from the loopback address. Check lets every GET pass, so it is shown a POST.
 	if x.s.origins.Check(&http.Request{Method: http.MethodPost, Host: r.Host, URL: r.URL, Header: r.Header}) != nil {
@@ -293,7 +260,7 @@ func (x *exchange) admit(ctx context.Context) error {
 	if x.slot, err = x.s.cfg.Slot(r.RemoteAddr, principal); err != nil {
 		return notDone(codes.ResourceExhausted, "%v", err)
 	}
-	x.ctx, from.Addr = ctx, x.slot.Addr()
+	x.ctx, x.conn.Peer.Addr = ctx, x.slot.Addr()
 	return nil
 }
 
@@ -304,33 +271,16 @@ func call[Response proto.Message](x *exchange, method string, req proto.Message)
 	}
 	defer x.s.calls.Done()
 	x.called = true
-	h := x.s.methods[method]
-	out, err := h.unary(h.impl, x.ctx, func(into any) error {
-		proto.Merge(into.(proto.Message), req)
-		return nil
-	}, x.s.unary)
-	if err != nil {
-		return resp, err
-	}
-	if held, ok := out.(*transport.Held); ok {
-		out, x.release = held.Message, held.Gone
-	}
-	return out.(Response), nil
+	return inproc.Call[Response](x.ctx, x.conn, method, req)
 }
 
-// callStream makes a call with a stream of responses.
-func (s *Server) callStream(method string, stream grpc.ServerStream) error {
+// countStream is the interceptor that counts a stream among the calls for which Stop waits.
+func (s *Server) countStream(impl any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 	if err := s.enter(); err != nil {
 		return err
 	}
 	defer s.calls.Done()
-	h, info := s.methods[method], &grpc.StreamServerInfo{FullMethod: method, IsServerStream: true}
-	next := h.stream
-	for _, intercept := range slices.Backward(s.cfg.Stream) {
-		inner := next
-		next = func(impl any, stream grpc.ServerStream) error { return intercept(impl, stream, info, inner) }
-	}
-	return next(h.impl, stream)
+	return next(impl, stream)
 }
 
 // transferTimeout is how long a client may take to send a body, and to read each piece of a response.

@@ -3,17 +3,15 @@ package httpapi
 import (
 	"bytes"
 	"context"
+	"io"
 	"net/http"
 	"strings"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/feed"
-	"github.com/shardd/shardd/transport"
 )
 
 func (x *exchange) watchRequest() (*pb.WatchRequest, error) {
@@ -48,8 +46,6 @@ func (x *exchange) watchRequest() (*pb.WatchRequest, error) {
 
 // watch sends the responses of a watch as lines of JSON. The status is sent with the first line. An error after that is the last
 // line.
-//
-// The call runs in its own goroutine, and this one writes. So a client that does not read never keeps the call from ending.
 func (x *exchange) watch() error {
 	req, err := x.watchRequest()
 	if err != nil {
@@ -57,35 +53,15 @@ func (x *exchange) watch() error {
 	}
 	ctx, cancel := context.WithCancel(x.ctx)
 	defer cancel()
-	stream := &watchStream{ctx: ctx, req: req, responses: make(chan *pb.WatchResponse), written: make(chan struct{})}
-	ended := make(chan error, 1)
-	go func() {
-		defer cancel()
-		ended <- x.s.callStream(pb.WatchService_Watch_FullMethodName, stream)
-	}()
+	stream, err := pb.NewWatchServiceClient(x.conn).Watch(ctx, req)
+	if err != nil {
+		return err
+	}
 	var out *encoder // nil until the first response
 	for {
-		select {
-		case resp := <-stream.responses:
-			if out == nil {
-				x.slot.Release() // the cursor has been decoded
-				x.w.Header()["Content-Type"] = typeLines
-				x.w.Header().Set("X-Accel-Buffering", "no") // nginx would hold the lines back
-				out = &encoder{x: x}
-			}
-			out.watchResponse(resp)
-			if out.flush(); out.err != nil || x.control.Flush() != nil {
-				cancel()
-				<-ended
-				return nil
-			}
-			out.buf = bytes.Buffer{} // an idle watch keeps no buffer
-			select {
-			case stream.written <- struct{}{}:
-			case <-ctx.Done():
-			}
-		case err := <-ended:
-			if err == nil || x.s.stopped.Err() != nil {
+		resp, err := stream.Recv()
+		if err != nil {
+			if err == io.EOF || x.s.stopped.Err() != nil {
 				err = errStopping
 			}
 			if out == nil {
@@ -95,6 +71,18 @@ func (x *exchange) watch() error {
 			out.flush()
 			return nil
 		}
+		if out == nil {
+			x.slot.Release() // the cursor has been decoded
+			x.w.Header()["Content-Type"] = typeLines
+			x.w.Header().Set("X-Accel-Buffering", "no") // nginx would hold the lines back
+			out = &encoder{x: x}
+		}
+		out.watchResponse(resp)
+		out.flush()
+		if out.err != nil || x.control.Flush() != nil {
+			return nil
+		}
+		out.buf = bytes.Buffer{} // an idle watch keeps no buffer
 	}
 }
 
@@ -146,47 +134,3 @@ func (e *encoder) watchError(err error) {
 	e.status(err)
 	e.endLine()
 }
-
-// watchStream is the grpc.ServerStream of a watch.
-type watchStream struct {
-	ctx       context.Context
-	req       *pb.WatchRequest
-	responses chan *pb.WatchResponse
-	written   chan struct{} // gets an element for each response that has left
-}
-
-// SendMsg implements grpc.ServerStream. It returns once the response is written, so at most one response is in memory.
-func (s *watchStream) SendMsg(m any) error {
-	if held, ok := m.(*transport.Held); ok {
-		defer held.Gone()
-		m = held.Message
-	}
-	select {
-	case s.responses <- m.(*pb.WatchResponse):
-		select {
-		case <-s.written:
-			return nil
-		case <-s.ctx.Done():
-		}
-	case <-s.ctx.Done():
-	}
-	return status.FromContextError(s.ctx.Err()).Err()
-}
-
-// RecvMsg implements grpc.ServerStream.
-func (s *watchStream) RecvMsg(m any) error {
-	proto.Merge(m.(proto.Message), s.req)
-	return nil
-}
-
-// Context implements grpc.ServerStream.
-func (s *watchStream) Context() context.Context { return s.ctx }
-
-// SetHeader implements grpc.ServerStream. Metadata does not reach the client.
-func (*watchStream) SetHeader(metadata.MD) error { return nil }
-
-// SendHeader implements grpc.ServerStream.
-func (*watchStream) SendHeader(metadata.MD) error { return nil }
-
-// SetTrailer implements grpc.ServerStream.
-func (*watchStream) SetTrailer(metadata.MD) {}
