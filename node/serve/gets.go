@@ -8,6 +8,75 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
+// readNow is the fast path of Get. It answers the Gets of a frame that need not wait for anything, and sends the answers. It returns
+// how many operations are left. Once in each traceInterval, it times the first Get of a frame.
+func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error) {
+	var buf []byte
+	var sample getSample
+	sampleDue := now >= st.nextGetSample
+	for i := range in.ops {
+		p := &in.ops[i]
+		if p.refused != "" || p.op.Code != wire.OpGet || p.fenced {
+			left++
+			continue
+		}
+		if buf == nil {
+			buf = transport.GetBuffer(2 * answerFrame) // the last answer may reach over the cut
+		}
+		at, timed := len(buf), sampleDue
+		if timed {
+			sample.began, sampleDue = st.srv.cfg.Clock.Boot(), false
+		}
+		buf, p.done = st.m.Store.ReadNow(&p.op, buf, now)
+		if !p.done {
+			left++
+			continue
+		}
+		buf = st.shown(buf, at)
+		if timed {
+			sample.arrived, sample.ended = now, st.srv.cfg.Clock.Boot()
+			st.nextGetSample = now + traceInterval
+		}
+		if len(buf) >= answerFrame {
+			if err := st.send(buf); err != nil {
+				return left, err
+			}
+			buf = nil
+		}
+	}
+	if len(buf) > 0 {
+		if err := st.send(buf); err != nil {
+			return left, err
+		}
+	} else if buf != nil {
+		transport.PutBuffer(buf)
+	}
+	if sample.ended != 0 {
+		st.srv.gets.note(sample.ended - sample.began)
+		st.recordGet(sample)
+	}
+	return left, nil
+}
+
+// readInto runs a Get that may run now, and appends its answer.
+func (st *opStream) readInto(op *wire.Op, buf []byte) []byte {
+	return st.shown(st.m.Store.Read(op, buf), len(buf))
+}
+
+// shown has the guard look at an answer that the store has encoded itself, from at on: if the shard has changed since the
+// client looked it up, the answer has the descriptors of others.
+func (st *opStream) shown(buf []byte, at int) []byte {
+	var a wire.Answer
+	if st.guard == nil || len(buf)-at < wire.AnswerHeaderSize || wire.CodeOf(buf[at:]) != wire.EpochMismatch {
+		return buf
+	}
+	if _, err := wire.DecodeAnswer(buf[at:], &a); err != nil {
+		return buf[:at] // the store encodes no such answer
+	}
+	st.guard.Answered(&a)
+	return a.Append(buf[:at])
+}
+
 // Gets that wait for the disk. A stream runs its Gets itself, one after the other, which is the cheapest way while rows are
 // cached. If they are not, the disk would see one read at a time, and the stream's writes would wait behind each. Pebble cannot
 // say beforehand what a look-up will need. So the node watches how long they take, and while many are slow, streams give all

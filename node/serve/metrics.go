@@ -140,46 +140,17 @@ func (st *opStream) follow(in *inbound, now time.Duration) {
 	}
 }
 
-// look follows the first Get of a frame, if that is answered at once.
-type look struct {
-	due                   bool // it is time, and no Get has been met
-	arrived, began, ended time.Duration
-}
+// getSample holds the times of a Get that was answered at once. ended is 0 if the frame has no sample.
+type getSample struct{ arrived, began, ended time.Duration }
 
-// looks begins with a frame.
-func (st *opStream) looks(now time.Duration) look { return look{due: now >= st.nextLook, arrived: now} }
-
-// readNow asks the store, and looks at the clock before and after it if this is the Get to follow.
-func (l *look) readNow(st *opStream, op *wire.Op, buf []byte) (out []byte, done bool) {
-	at := len(buf)
-	if !l.due {
-		if out, done = st.m.Store.ReadNow(op, buf, l.arrived); done {
-			out = st.shown(out, at)
-		}
-		return out, done
-	}
-	l.due = false
-	began := st.srv.cfg.Clock.Boot()
-	if out, done = st.m.Store.ReadNow(op, buf, l.arrived); done {
-		out = st.shown(out, at)
-		l.began, l.ended = began, st.srv.cfg.Clock.Boot()
-		st.nextLook = l.arrived + traceInterval
-	}
-	return out, done
-}
-
-// endLook records the Get once the answers of its frame have left.
-func (st *opStream) endLook(l *look) {
-	if l.ended == 0 {
-		return
-	}
+// recordGet records a sampled Get once the answers of its frame have left.
+func (st *opStream) recordGet(s getSample) {
 	now, of := st.srv.cfg.Clock.Boot(), &st.srv.metrics.latency.reads
-	st.srv.gets.note(l.ended - l.began)
-	of[shard.StageQueue].Observe((l.began - l.arrived).Seconds())
-	of[shard.StageRead].Observe((l.ended - l.began).Seconds())
-	of[shard.StageAnswer].Observe((now - l.ended).Seconds())
-	of[shard.StageTotal].Observe((now - l.arrived).Seconds())
-	st.meter().Sample(traffic.Read, now-l.arrived)
+	of[shard.StageQueue].Observe((s.began - s.arrived).Seconds())
+	of[shard.StageRead].Observe((s.ended - s.began).Seconds())
+	of[shard.StageAnswer].Observe((now - s.ended).Seconds())
+	of[shard.StageTotal].Observe((now - s.arrived).Seconds())
+	st.meter().Sample(traffic.Read, now-s.arrived)
 }
 
 // left records the followed requests whose answers have just been sent.

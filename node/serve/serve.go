@@ -2,7 +2,7 @@
 // with each other. It limits the total memory of all requests.
 //
 //	stream.go     one batched stream: passes frames of operations to the store, and sends the responses
-//	gets.go       runs a stream's Gets concurrently when they wait for the disk
+//	gets.go       the fast path of a stream's Gets, and running them concurrently when they wait for the disk
 //	scans.go      passes scans through the node's queue of range reads
 //	kv.go         KVService: each call goes through the node's router to the leader
 //	commit.go     transactions in KVService
@@ -236,23 +236,4 @@ func (st *opStream) deny(in *inbound) {
 			p.fenced = p.op.Code != wire.OpScan && p.op.MeetsKeyspaceRoot() && st.fence != nil
 		}
 	}
-}
-
-// readInto runs a Get that may run now, and appends its answer.
-func (st *opStream) readInto(op *wire.Op, buf []byte) []byte {
-	return st.shown(st.m.Store.Read(op, buf), len(buf))
-}
-
-// shown has the guard look at an answer that the store has encoded itself, from at on: if the shard has changed since the
-// client looked it up, the answer has the descriptors of others.
-func (st *opStream) shown(buf []byte, at int) []byte {
-	var a wire.Answer
-	if st.guard == nil || len(buf)-at < wire.AnswerHeaderSize || wire.CodeOf(buf[at:]) != wire.EpochMismatch {
-		return buf
-	}
-	if _, err := wire.DecodeAnswer(buf[at:], &a); err != nil {
-		return buf[:at] // the store encodes no such answer
-	}
-	st.guard.Answered(&a)
-	return a.Append(buf[:at])
 }

@@ -65,8 +65,8 @@ type opStream struct {
 	early bool // the other side understands pages of scans that end early
 	pages pageRoom
 
-	nextTrace time.Duration // the reader's: when a request is followed again
-	nextLook  time.Duration // the same, of Gets that are answered at once
+	nextTrace     time.Duration // the reader's: when a request is followed again
+	nextGetSample time.Duration // the same, of Gets that are answered at once
 
 	mu struct {
 		sync.Mutex
@@ -211,42 +211,6 @@ func (st *opStream) awaitTaken() error {
 			return st.s.Context().Err()
 		}
 	}
-}
-
-// readNow answers the Gets of a frame that need not wait for anything, and sends the answers. It returns how many
-// operations are left.
-func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error) {
-	var buf []byte
-	look := st.looks(now)
-	for i := range in.ops {
-		p := &in.ops[i]
-		if p.refused != "" || p.op.Code != wire.OpGet || p.fenced {
-			left++
-			continue
-		}
-		if buf == nil {
-			buf = transport.GetBuffer(2 * answerFrame) // the last answer may reach over the cut
-		}
-		if buf, p.done = look.readNow(st, &p.op, buf); !p.done {
-			left++
-			continue
-		}
-		if len(buf) >= answerFrame {
-			if err := st.send(buf); err != nil {
-				return left, err
-			}
-			buf = nil
-		}
-	}
-	if len(buf) > 0 {
-		if err := st.send(buf); err != nil {
-			return left, err
-		}
-	} else if buf != nil {
-		transport.PutBuffer(buf)
-	}
-	st.endLook(&look)
-	return left, nil
 }
 
 // send sends a frame of answers, which is the transport's from then on.
