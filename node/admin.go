@@ -38,7 +38,7 @@ func (n *Node) newLocalAdmin() *admin.Local {
 	return l
 }
 
-// wireAdmin gives the handlers of AdminService their parts. It must come after all other wiring.
+// wireAdmin gives the handlers of AdminService their parts.
 func (m *member) wireAdmin() {
 	n := m.n
 	locks := &diagnose.Locks{Store: m.store, Batches: m.batches, Peers: m.peers, Clock: m.clock}
@@ -48,7 +48,7 @@ func (m *member) wireAdmin() {
 	m.admin = admin.Service{
 		Local: n.newLocalAdmin(),
 		Activity: admin.Activity{
-			Locks: locks, Snapshots: m.snapshots.service, SnapshotProgress: m.snapshots.progress, Monitor: m.liveness,
+			Locks: locks, Snapshots: m.snapshots, SnapshotProgress: snapshotProgress(m.snapshots), Monitor: m.liveness,
 			Requests: n.requests, Traffic: n.traffic, Self: m.peers.Self, Clock: m.clock, Logger: m.log,
 		},
 		Access: admin.Access{Meta: m.meta, Authorizer: n.auth, Distributor: m.access, Self: m.peers.Self, Clock: m.clock},
@@ -58,7 +58,7 @@ func (m *member) wireAdmin() {
 		},
 		Nodes: admin.Nodes{
 			Dir: m.dir, Meta: m.meta, Roster: m.roster, DryRun: dryRun, Jobs: m.jobs, Policy: m.rules, View: m.plan,
-			Driver: m.driver, Snapshots: m.snapshots.service, Gate: m.gate, Logger: m.log,
+			PlanNow: m.planNow, Snapshots: m.snapshots, Gate: m.gate, Logger: m.log,
 		},
 		Shards: admin.Shards{
 			Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, View: m.plan, Routes: m.routes, Ops: m.shards,
@@ -68,11 +68,11 @@ func (m *member) wireAdmin() {
 		Events: admin.Events{Log: m.events},
 		Jobs:   admin.Jobs{Dir: m.dir, Meta: m.meta, DryRun: dryRun, Jobs: m.jobs, Gate: m.gate, Logger: m.log},
 		Balance: admin.Balance{
-			Receiver: m.reports, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, Policy: m.rules, View: m.plan, Driver: m.driver,
-			Snapshots: m.snapshots.service, Peers: m.peers, Logger: m.log,
+			Receiver: m.receiver, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, Policy: m.rules, View: m.plan, Driver: m.driver,
+			Snapshots: m.snapshots, Peers: m.peers, Logger: m.log,
 		},
 		Zones: admin.Zones{
-			Receiver: m.reports, Dir: m.dir, Meta: m.meta, Policy: m.rules, View: m.plan, Driver: m.driver, Routes: m.routes,
+			Receiver: m.receiver, Dir: m.dir, Meta: m.meta, Policy: m.rules, View: m.plan, PlanNow: m.planNow, Routes: m.routes,
 			Clock: m.clock, Logger: m.log,
 		},
 	}

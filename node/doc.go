@@ -34,6 +34,29 @@
 //	profiles    the pages below /debug/pprof/
 //	rpcpolicy   the table of who may call each RPC and whether it may be retried
 //
+// # The order of the parts
+//
+// newMember (wiring.go) creates the parts of a member in this order. A part receives only parts that come before it.
+//
+//	peers       the addresses of the other nodes, and the calls to them
+//	store       liveness, the store, Raft snapshots, the transport, fences and reachability
+//	routing     the directory of the meta shard, the nodes' reports, routes, the router and batches over shards
+//	services    read snapshots, backups and watches
+//	shardops    operations on one shard, merges and orphans
+//	jobs        the planner's view, the rules, the shard index, the job runner and the roster of nodes
+//	membership  the access document, upgrades and recovery
+//	driver      the receiver of reports, the recorder of events and the placement driver
+//	the rest    the reporter, keyspaces, AdminService, restores, the bootstrapper and InternalService
+//
+// A part that has to wake a later loop gets that loop's cluster.Wakeup. In three places the calls themselves form a cycle:
+//
+//   - The store sends messages and events to the parts that are built on it. All such calls pass storeCalls. The store also calls
+//     the liveness monitor, which calls it back (membership.Liveness.Attach).
+//   - The router reads the shard index through itself, and routes the parts of a batch over shards (wireRouting).
+//   - The job runner tells the driver when a job has ended (control.NewDriver).
+//
+// The parts that New creates exist before the node is a member. They find the member through Node.member, or are attached to it.
+//
 // # Start
 //
 //  1. New opens the engine and binds the ports (node.go).

@@ -149,8 +149,8 @@ func (m *member) checkReady(ctx context.Context) error {
 	case unfinished != nil:
 		return errors.New("the cluster is still being created, which needs all of its first nodes")
 	}
-	if m.meta.LastReport() == 0 {
-		m.reporter.SendNow() // readiness needs an accepted report, and the next one may be a second away
+	if m.peers.LastReport() == 0 {
+		m.reportNow.Poke() // readiness needs an accepted report, and the next one may be a second away
 	}
 	return m.n.checks.Ready()
 }

@@ -37,7 +37,7 @@ func (n *Node) addHealthChecks() {
 		return health.FromError(m.reachability.Check())
 	}))
 	add("meta", health.Readiness, whileServing(func(m *member) result {
-		return health.Meta(m.meta.LastReport(), n.born, m.clock.Boot(), s.ReportInterval, m.peers.Isolated)
+		return health.Meta(m.peers.LastReport(), n.born, m.clock.Boot(), s.ReportInterval, m.peers.Isolated)
 	}))
 	add("files", health.Node, n.filesCheck)
 	add("certificate", health.Node, func() result { return health.Certificate(n.secure.own) })

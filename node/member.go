@@ -33,11 +33,12 @@ import (
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/snapshotter"
 	"github.com/shardd/shardd/transport"
 )
 
 // member holds the parts of a node that exist only once the node belongs to a cluster. newMember (wiring.go) creates the parts and
-// gives each its dependencies. No part refers back to the member.
+// gives each its dependencies.
 type member struct {
 	n           *Node
 	log         *slog.Logger
@@ -61,7 +62,7 @@ type member struct {
 	mux       *router.Mux
 	store     *shard.Store
 	transport *transport.Transport
-	snapshots *snapshots
+	snapshots *snapshotter.Service
 	restores  *restore.Service
 
 	// The other nodes.
@@ -81,15 +82,17 @@ type member struct {
 	diskStalls diskStalls
 
 	// The meta shard, and the reports to its leader.
-	meta     *cluster.Meta
-	dir      *placement.Directory
-	events   *eventlog.Log
-	reporter *report.Reporter
-	cpu      cpuMeter
-	access   *authz.Distributor
+	meta      *cluster.Meta
+	dir       *placement.Directory
+	events    *eventlog.Log
+	reporter  *report.Reporter
+	reportNow cluster.Wakeup // wakes reporter
+	cpu       cpuMeter
+	access    *authz.Distributor
 
 	// The parts that work mainly while this node is the meta leader.
-	reports    *control.Receiver
+	reports    *control.Reports
+	receiver   *control.Receiver
 	index      *control.IndexWriter
 	upgrader   *membership.Upgrader
 	rules      *control.PolicyCache
@@ -97,11 +100,12 @@ type member struct {
 	jobCluster *control.JobCluster
 	jobs       *jobs.Runner
 	driver     *control.Driver
+	planNow    cluster.Wakeup // wakes driver
 	roster     *control.Roster
 	recorder   *eventlog.Recorder
 
 	internal internalService
-	admin    admin.Service // parts may bind its methods before wireAdmin has filled it
+	admin    admin.Service
 }
 
 // run starts the parts and serves until ctx ends, a part fails or a test kills the node. It returns after all goroutines have ended.
@@ -122,13 +126,13 @@ func (m *member) run(ctx context.Context) error {
 	}
 	part("store", m.store.Run)
 	m.transport.Register(n.late)
-	m.snapshots.service.Register(n.late)
+	m.snapshots.Register(n.late)
 	if err := rpcpolicy.CheckListed(n.late.methods()); err != nil {
 		n.failWith(err)
 	}
 	part("transport", m.transport.Run)
 	part("liveness", m.liveness.Run)
-	part("snapshots", m.snapshots.service.Run)
+	part("snapshots", m.snapshots.Run)
 	part("restores", m.restores.Run)
 	part("batches", m.batches.Run)
 	part("views", m.views.Run)
@@ -193,7 +197,7 @@ func (m *member) run(ctx context.Context) error {
 func (m *member) loops() []func(context.Context) {
 	n := m.n
 	return []func(context.Context){
-		m.runReporter,
+		m.reporter.Run,
 		m.bootstrapper.Run,
 		m.access.WriteFirst,
 		m.peers.Rejoin,
@@ -249,7 +253,7 @@ func (m *member) handLeadershipsOver(ctx context.Context, limit time.Duration) {
 	m.n.leaving.Store(true)
 	m.n.setHealth(false)
 	m.store.PauseLeading(true)
-	m.reporter.SendNow()
+	m.reportNow.Poke()
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	from := m.clock.Boot()

@@ -2,7 +2,6 @@ package node
 
 import (
 	"cmp"
-	"context"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/defaults"
@@ -11,11 +10,11 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
-// runReporter sends this node's reports to the meta leader until ctx ends, and passes the responses on to the other parts.
-func (m *member) runReporter(ctx context.Context) {
-	m.reporter.Run(ctx, report.Config{
-		Store: m.store, Peers: m.peers, Meta: m.meta, Fences: m.fences, Interval: m.n.cfg.Settings.ReportInterval,
-		Receive: m.reports.Report, Describe: m.describeNode, Reports: m.n.metrics.reports, Clock: m.clock, Logger: m.log,
+// newReporter creates the part that reports to the meta leader, and passes the responses on to the other parts.
+func newReporter(m *member) *report.Reporter {
+	return report.New(report.Config{
+		Store: m.store, Peers: m.peers, Meta: m.meta, Fences: m.fences, Interval: m.n.cfg.Settings.ReportInterval, Wake: m.reportNow,
+		Receive: m.receiver.Report, Describe: m.describeNode, Reports: m.n.metrics.reports, Clock: m.clock, Logger: m.log,
 		OnResponse: func(resp *pb.ReportResponse) error {
 			if err := m.upgrader.Learn(resp.Versions); err != nil {
 				return err

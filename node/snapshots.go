@@ -8,33 +8,34 @@ import (
 	"github.com/shardd/shardd/snapshotter"
 )
 
-// snapshots passes the store's requests for Raft snapshots to the snapshotter. The store and the snapshotter depend on each other,
-// so service is set after both are created and before either runs.
-type snapshots struct{ service *snapshotter.Service }
+// snapshotSender passes the store's requests for Raft snapshots to the snapshotter.
+type snapshotSender storeCalls
 
 // Send implements shard.Snapshots. A replica that is needed for a quorum has priority over a replica that is only being moved.
-func (s *snapshots) Send(r shard.SnapshotRequest) {
+func (s snapshotSender) Send(r shard.SnapshotRequest) {
 	p := snapshotter.Rebalance
 	if r.Recovery {
 		p = snapshotter.Recovery
 	}
-	s.service.Send(snapshotter.Request{
+	s.m.snapshots.Send(snapshotter.Request{
 		Shard: r.Shard, From: r.From, To: r.To, ToStore: r.ToStore, Term: r.Term, Index: r.Index, Priority: p,
 		Done: r.Done, Queued: r.Queued,
 	})
 }
 
-func (s *snapshots) progress() []*pb.SnapshotProgress {
-	var out []*pb.SnapshotProgress
-	for _, p := range s.service.Progress() {
-		out = append(out, &pb.SnapshotProgress{
-			ShardId: uint64(p.Shard), FromNode: uint64(p.FromStore), ToNode: uint64(p.ToStore),
-			ToReplicaId: uint64(p.ToReplica), Sending: p.Sending, Phase: p.Phase.String(), BytesDone: p.Done,
-			BytesTotal: p.Total, BytesPerSecond: uint64(max(p.Rate, 0)), ElapsedMs: uint64(p.Elapsed.Milliseconds()),
-			Priority: p.Priority.String(), Declined: p.Declined, NoRoom: p.NoRoom,
-		})
+// snapshotProgress returns a function that lists the Raft snapshots in flight.
+func snapshotProgress(s *snapshotter.Service) func() []*pb.SnapshotProgress {
+	return func() (out []*pb.SnapshotProgress) {
+		for _, p := range s.Progress() {
+			out = append(out, &pb.SnapshotProgress{
+				ShardId: uint64(p.Shard), FromNode: uint64(p.FromStore), ToNode: uint64(p.ToStore),
+				ToReplicaId: uint64(p.ToReplica), Sending: p.Sending, Phase: p.Phase.String(), BytesDone: p.Done,
+				BytesTotal: p.Total, BytesPerSecond: uint64(max(p.Rate, 0)), ElapsedMs: uint64(p.Elapsed.Milliseconds()),
+				Priority: p.Priority.String(), Declined: p.Declined, NoRoom: p.NoRoom,
+			})
+		}
+		return out
 	}
-	return out
 }
 
 // fencedTarget rejects Raft snapshots from fenced nodes.

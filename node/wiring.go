@@ -19,7 +19,6 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
-	"github.com/shardd/shardd/node/internal/report"
 	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/node/txn"
@@ -33,8 +32,8 @@ import (
 
 // newMember creates all parts of a member from the ident on disk, and starts none of them. It first syncs a new incarnation.
 //
-// Some parts depend on each other. The part that is created first gets a closure, or a value that is filled in later. No part
-// uses such a dependency before member.run.
+// Each part is complete when it is created, and receives only parts that were created before it. The package comment lists the
+// order, and the places where the calls themselves form a cycle.
 func newMember(n *Node) (*member, error) {
 	inc, err := n.eng.RaiseIncarnation()
 	if err != nil {
@@ -47,86 +46,104 @@ func newMember(n *Node) (*member, error) {
 	log := n.log.With("node", id.Store.String())
 	m := &member{
 		n: n, log: log, clock: n.cfg.Clock, gate: n.gate, cluster: id.Cluster, self: id.Store, incarnation: inc,
-		addresses: cluster.NewAddressBook(n.eng, log),
+		addresses: cluster.NewAddressBook(n.eng, log), reportNow: cluster.NewWakeup(), planNow: cluster.NewWakeup(),
 	}
 	m.peers = cluster.NewPeers(cluster.PeersConfig{
 		Self: cluster.Self{Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Addr: n.addr},
 		Book: m.addresses, Conns: n.conns, SnapshotConns: n.bulk, Join: n.cfg.Join, Started: n.born, Background: &m.background,
-		ReachedMeta:  func() bool { return m.meta.LastReport() != 0 },
 		CheckServing: n.checkServing,
 		Exit:         func(code int, err error) { n.failWith(n.exitError(code, err)) },
 		Clock:        m.clock, Logger: log, Misdirected: n.metrics.misdirected.WithLabelValues("caller"),
 	})
-	m.fences = &cluster.Fences{Peers: m.peers, OnChange: m.enforceFences}
-	metaKV := &cluster.MetaKV{} // gets the router below: the router needs the directory to find shards
-	m.dir = placement.NewDirectory(metaKV)
-	m.events = &eventlog.Log{KV: metaKV, Dir: m.dir, Gate: m.gate, Clock: m.clock, Logger: log}
-	m.snapshots = &snapshots{}
-	m.merges = &shardops.Merger{} // filled in by wireShardOps: the merger and the store need each other
-	m.reporter = report.New()
-	m.reports = &control.Receiver{Latest: placement.NewStoreReports(m.clock)} // filled in by wireControl
-	s := &n.cfg.Settings
-	late := &lateSender{}
-	if m.liveness, err = m.newLiveness(); err != nil {
+	if err := m.wireStore(); err != nil {
 		return nil, err
 	}
-	m.mux = router.NewMux(m.peers.OpenStream, router.MuxConfig{Buffer: transport.GetBuffer, Logger: log, Registerer: n.reg})
-	m.store, err = shard.New(m.storeConfig(late))
+	m.wireRouting()
+	m.views = newViews(m)
+	m.backups = newBackups(m)
+	m.watches = newWatches(m)
+	m.wireShardOps()
+	m.wireJobs()
+	m.wireMembership()
+	m.wireDriver()
+	m.reporter = newReporter(m)
+	m.keyspaces = newKeyspaces(m)
+	m.wireAdmin()
+	m.restores = newRestores(m)
+	m.bootstrapper = m.newBootstrapper()
+	m.wireInternalService()
+	return m, nil
+}
+
+// wireStore creates the store, and the parts that connect it to the stores of other nodes.
+func (m *member) wireStore() (err error) {
+	n, s, log := m.n, &m.n.cfg.Settings, m.log
+	m.liveness, err = m.newLiveness()
 	if err != nil {
-		return nil, fmt.Errorf("start store %s: %w", id.Store, err)
+		return err
 	}
+	m.mux = router.NewMux(m.peers.OpenStream, router.MuxConfig{Buffer: transport.GetBuffer, Logger: log, Registerer: n.reg})
+	m.store, err = shard.New(m.storeConfig())
+	if err != nil {
+		return fmt.Errorf("start store %s: %w", m.self, err)
+	}
+	m.snapshots, err = snapshotter.New(snapshotter.Config{
+		Engine: n.eng, Cluster: m.cluster, Store: m.self, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
+		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes,
+		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Strained: m.store.Strained, Clock: m.clock, Logger: log, Registerer: n.reg,
+	})
+	if err != nil {
+		return fmt.Errorf("start snapshots: %w", err)
+	}
+	m.transport = transport.New(transport.Config{
+		Cluster: m.cluster, Store: m.self, Incarnation: m.incarnation, Address: n.addr, Handler: m.store,
+		Peers: n.rollback.VerifiedPeers(m.peers), Tally: n.rollback.Counter, Told: n.rollback.NotePeerCounter,
+		Fenced: m.peers.Rejected, Misplaced: m.peers.Misplaced, HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer,
+		Gate: n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reportNow.Poke() },
+		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial), Logger: log, Registerer: n.reg,
+	})
+	m.liveness.Attach(m.store, m.transport)
+	m.fences = &cluster.Fences{Peers: m.peers, OnChange: m.enforceFences}
+	m.reachability = membership.NewReachability(membership.ReachabilityConfig{
+		Peers: m.peers, Store: m.store, Transport: m.transport, Liveness: m.liveness, Rollback: n.rollback,
+		Dial: n.cfg.Dial, ReportInterval: s.ReportInterval, ReportNow: m.reportNow,
+		StayPaused: func() bool { return m.drained.Load() || n.leaving.Load() }, Clock: m.clock, Logger: log,
+	})
+	return nil
+}
+
+// wireRouting creates the parts that take an operation to the leader of its shard. The router calls itself in two ways. It finds a
+// shard by reading the shard index, and it sends a batch over shards to a coordinator that routes each part of the batch.
+func (m *member) wireRouting() {
+	n := m.n
+	metaKV := &cluster.MetaKV{}
+	m.dir = placement.NewDirectory(metaKV)
+	m.reports = control.NewReports(m.dir, m.clock)
 	m.meta = cluster.NewMeta(cluster.MetaConfig{Peers: m.peers, Store: m.store, Engine: n.eng, EnterTerm: m.reports.EnterTerm})
 	m.routes = cluster.NewRoutes(cluster.RoutesConfig{
 		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
 		Labels: n.cfg.Labels,
 	})
-	m.snapshots.service, err = snapshotter.New(snapshotter.Config{
-		Engine: n.eng, Cluster: id.Cluster, Store: id.Store, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
-		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes,
-		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Strained: m.store.Strained, Clock: m.clock, Logger: log, Registerer: n.reg,
-	})
-	if err != nil {
-		return nil, fmt.Errorf("start snapshots: %w", err)
-	}
-	m.transport = transport.New(transport.Config{
-		Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Address: n.addr, Handler: m.store,
-		Peers: n.rollback.VerifiedPeers(m.peers), Tally: n.rollback.Counter, Told: n.rollback.NotePeerCounter,
-		Fenced: m.fences.Rejected, Misplaced: m.peers.Misplaced, HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer,
-		Gate: n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reporter.SendNow() },
-		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial), Logger: log, Registerer: n.reg,
-	})
-	late.to = m.transport
-	m.liveness.Attach(m.store, m.transport)
-	m.local = serve.NewSender(id.Store, m.store, m.mux, n.cfg.Clock)
+	m.local = serve.NewSender(m.self, m.store, m.mux, n.cfg.Clock)
 	m.local.Tracer, m.local.Scans = n.tracers.requests, n.requests.Scans()
 	m.router = router.New(router.Config{
-		Directory: m.routes, Sender: m.local, Logger: log, Registerer: n.reg, Near: m.routes.Nearness, Tracer: n.tracers.router,
+		Directory: m.routes, Sender: m.local, Logger: m.log, Registerer: n.reg, Near: m.routes.Nearness, Tracer: n.tracers.router,
 		Sessions: true, CrossShard: true,
 	})
-	metaKV.Router = m.router
-	m.batches = txn.New(txn.Config{Node: id.Store, Store: m.store, Router: m.router, Clock: m.clock, Logger: log, Registerer: n.reg})
-	m.local.Batches = m.batches
-	m.views = newViews(m)
-	m.backups = newBackups(m)
-	m.watches = newWatches(m)
-	m.served = serve.Member{Cluster: id.Cluster, Node: id.Store, Store: m.store, Router: m.router, Batches: m.batches, Gate: n.gate}
-	m.wireShardOps()
-	m.wireControl()
-	m.access = newAccessDistributor(m)
-	m.wireMembership()
-	m.keyspaces = newKeyspaces(m)
-	m.restores = newRestores(m)
-	m.wireInternalService()
-	m.wireAdmin()
-	return m, nil
+	m.batches = txn.New(txn.Config{Node: m.self, Store: m.store, Router: m.router, Clock: m.clock, Logger: m.log, Registerer: n.reg})
+	metaKV.Router, m.local.Batches = m.router, m.batches
+
+	m.served = serve.Member{Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Batches: m.batches, Gate: n.gate}
+	m.events = &eventlog.Log{KV: metaKV, Dir: m.dir, Gate: m.gate, Clock: m.clock, Logger: m.log}
 }
 
-func (m *member) storeConfig(sender shard.Sender) shard.Config {
+func (m *member) storeConfig() shard.Config {
+	calls := storeCalls{m}
 	n, s := m.n, &m.n.cfg.Settings
 	history := cmp.Or(s.WatchHistoryBytes, n.memory.store.StoreApply/2)
 	return shard.Config{
-		Store: m.self, Incarnation: m.incarnation, Gate: n.gate, Engine: n.eng, Sender: sender, Snapshots: m.snapshots,
-		Liveness: m.liveness.Monitor, Indexes: &serve.IndexAsker{Mux: m.mux, Cluster: m.cluster}, Merges: m.merges,
+		Store: m.self, Incarnation: m.incarnation, Gate: n.gate, Engine: n.eng, Sender: calls, Snapshots: snapshotSender(calls),
+		Liveness: m.liveness.Monitor, Indexes: &serve.IndexAsker{Mux: m.mux, Cluster: m.cluster}, Merges: calls,
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
 
 		Tick: s.Tick, ElectionTick: s.ElectionTick, HeartbeatTick: s.HeartbeatTick, MergeTimeout: shardops.MergeTicks * s.Tick,
@@ -138,12 +155,11 @@ func (m *member) storeConfig(sender shard.Sender) shard.Config {
 			ShardCapBytes: uint64(s.LogShardCapBytes), StoreCapBytes: uint64(s.LogStoreCapBytes),
 		},
 
-		MayLead: m.reporter.MayLead, OnLeader: m.onLeader, Upkeep: rows.Upkeep,
-		OnVerify:        func(run shard.VerifyRun) { m.shards.Checksums.Add(run) },
-		OnMissingTables: func(set engine.TableSet, leader base.StoreID) { m.restores.OnMissingTables(set, leader) },
-		OnSplit:         func(*base.Descriptor, []*base.Descriptor, bool) { m.onRangeChange() },
-		OnMerge:         func(*base.Descriptor, base.ShardID) { m.onRangeChange() },
-		Forgotten:       func(on base.StoreID, f shard.Forgotten) { membership.ReportForgotten(m.peers, on, f) },
+		MayLead: calls.mayLead, OnLeader: calls.onLeader, OnVerify: calls.onVerify, OnMissingTables: calls.onMissingTables,
+		Upkeep:    rows.Upkeep,
+		OnSplit:   func(*base.Descriptor, []*base.Descriptor, bool) { calls.onRangeChange() },
+		OnMerge:   func(*base.Descriptor, base.ShardID) { calls.onRangeChange() },
+		Forgotten: func(on base.StoreID, f shard.Forgotten) { membership.ReportForgotten(m.peers, on, f) },
 		Fault: func(sh base.ShardID, r base.ReplicaID, reason string) {
 			m.log.Error("replica stopped", "replica", base.ReplicaName(sh, r), "reason", reason)
 		},
@@ -159,28 +175,52 @@ func (m *member) newLiveness() (*membership.Liveness, error) {
 	return membership.NewLiveness(membership.LivenessConfig{
 		Self: m.peers.Self, Engine: n.eng, Gate: m.gate, Promise: promise, ClockMargin: s.ClockMargin,
 		DiskHealthy: func() bool { return n.eng.SyncAge() <= health.SyncLimit },
-		CannotReach: func(s base.StoreID, incarnation uint64) bool { return m.reachability.CannotReach(s, incarnation) },
 		Clock:       m.clock, Logger: m.log, Registerer: n.reg,
 	})
 }
 
-// wireMembership creates the parts of the packages membership and recovery that need the store.
+// wireShardOps creates the parts of package shardops.
+func (m *member) wireShardOps() {
+	n, s := m.n, &m.n.cfg.Settings
+	m.shards = &shardops.Client{
+		Peers: m.peers, Routes: m.routes, Local: shardops.NewServer(m.self, m.store, n.eng, snapshotProgress(m.snapshots)),
+		Checksums: shardops.NewChecksums(m.self, m.store, m.clock, n.metrics.verified),
+	}
+	m.merges = &shardops.Merger{Shards: m.shards, Store: m.store, Dir: m.dir, Background: &m.background, Tick: s.Tick, Logger: m.log}
+	m.orphans = &shardops.Orphans{
+		Shards: m.shards, Peers: m.peers, Store: m.store, Meta: m.meta, Dir: m.dir, ReportInterval: s.ReportInterval,
+		LivePeers: m.reachability.LivePeers,
+		Count:     n.metrics.orphans, Checks: n.metrics.orphanAsks, Logger: m.log,
+	}
+}
+
+// wireJobs creates the meta leader's picture of the cluster, and the runner of its jobs.
+func (m *member) wireJobs() {
+	n, s := m.n, &m.n.cfg.Settings
+	m.plan = &control.View{}
+	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
+		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
+		SnapshotSendBytes: s.SnapshotSendBytes, Gate: m.gate,
+	})
+	m.index = control.NewIndexWriter(m.meta, m.dir, m.planNow, n.metrics.indexed, m.log)
+	m.jobCluster = &control.JobCluster{
+		Shards: m.shards, Merger: m.merges, Meta: m.meta, Dir: m.dir, Reports: m.reports,
+		View: m.plan, Index: m.index, Policy: m.rules,
+	}
+	m.jobs = jobs.New(m.jobCluster, m.dir, m.clock, m.log, n.reg)
+	m.roster = &control.Roster{
+		Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, View: m.plan, Fences: m.fences, Peers: m.peers,
+		DescribeTLS: n.secure.describe, ReportInterval: n.cfg.Settings.ReportInterval, Clock: m.clock, Logger: m.log,
+	}
+}
+
+// wireMembership creates the parts that keep the nodes of a cluster in agreement about access, versions and lost nodes.
 func (m *member) wireMembership() {
 	n, s := m.n, &m.n.cfg.Settings
-	m.reachability = membership.NewReachability(membership.ReachabilityConfig{
-		Peers: m.peers, Store: m.store, Transport: m.transport, Monitor: m.liveness.Monitor, Rollback: n.rollback, Gate: m.gate,
-		Dial: n.cfg.Dial, ReportInterval: s.ReportInterval, ReportNow: m.reporter.SendNow,
-		StayPaused: func() bool { return m.drained.Load() || n.leaving.Load() }, Clock: m.clock, Logger: m.log,
-	})
-	m.bootstrapper = membership.NewBootstrapper(membership.BootstrapperConfig{
-		Peers: m.peers, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng, Versions: n.versions, PollInterval: s.ReportInterval,
-		ClusterStatus: m.admin.ClusterStatus, AwaitFirstAccess: m.access.AwaitFirst,
-		CrashPoint: n.crashPoint, Logger: m.log,
-	})
+	m.access = newAccessDistributor(m)
 	m.upgrader = membership.NewUpgrader(membership.UpgraderConfig{
-		Self: m.self, Local: n.versions, Settle: s.UpgradeSettle, ExitError: n.exitError, Fail: n.failWith,
-		ReportNow: m.reporter.SendNow, Meta: m.meta, Dir: m.dir, Jobs: m.jobs, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
-		IsDown: m.reports.IsDown, WakeDriver: m.driver.Poke, Clock: m.clock, Logger: m.log,
+		Self: m.self, Local: n.versions, Settle: s.UpgradeSettle, ExitError: n.exitError, Fail: n.failWith, ReportNow: m.reportNow,
+		Meta: m.meta, Dir: m.dir, Marks: &m.jobs.Marks, Reports: m.reports, WakeDriver: m.planNow, Clock: m.clock, Logger: m.log,
 	})
 	m.recoverer = recovery.New(recovery.Config{
 		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
@@ -190,53 +230,16 @@ func (m *member) wireMembership() {
 	})
 }
 
-// wireShardOps creates the parts of package shardops.
-func (m *member) wireShardOps() {
+// wireDriver creates the parts with which the meta leader receives reports and acts on them.
+func (m *member) wireDriver() {
 	n, s := m.n, &m.n.cfg.Settings
-	m.shards = &shardops.Client{
-		Peers: m.peers, Routes: m.routes, Local: shardops.NewServer(m.self, m.store, n.eng, m.snapshots.progress),
-		Checksums: shardops.NewChecksums(m.self, m.store, m.clock, n.metrics.verified),
-	}
-	*m.merges = shardops.Merger{Shards: m.shards, Store: m.store, Dir: m.dir, Background: &m.background, Tick: s.Tick, Logger: m.log}
-	m.orphans = &shardops.Orphans{
-		Shards: m.shards, Peers: m.peers, Store: m.store, Meta: m.meta, Dir: m.dir, ReportInterval: s.ReportInterval,
-		LivePeers: func() map[base.StoreID]bool { return m.reachability.LivePeers() },
-		Count:     n.metrics.orphans, Checks: n.metrics.orphanAsks, Logger: m.log,
-	}
-}
-
-// wireControl creates the parts that work while this node is the meta leader. It needs the parts of package shardops. The parts
-// of the packages authz and membership are created later, so they are reached through closures.
-func (m *member) wireControl() {
-	n, s := m.n, &m.n.cfg.Settings
-	m.plan = &control.View{}
-	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
-		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
-		SnapshotSendBytes: s.SnapshotSendBytes, Gate: m.gate,
-	})
-	m.index = control.NewIndexWriter(m.meta, m.dir, func() { m.driver.Poke() }, n.metrics.indexed, m.log)
-	m.jobCluster = &control.JobCluster{
-		Shards: m.shards, Merger: m.merges, Meta: m.meta, Dir: m.dir, Reports: m.reports,
-		View: m.plan, Index: m.index, Policy: m.rules,
-	}
-	m.jobs = jobs.New(m.jobCluster, m.dir, m.clock, m.log, n.reg)
-	*m.reports = control.Receiver{
-		Latest: m.reports.Latest, View: m.plan, Index: m.index, Policy: m.rules, Jobs: m.jobs, Peers: m.peers, Meta: m.meta,
-		Dir: m.dir, Clock: m.clock, NoteTLS: n.secure.learn,
-		ShareAccess: func(ctx context.Context, req *pb.ReportRequest, resp *pb.ReportResponse) {
-			m.access.OnReport(ctx, req, resp)
-		},
-		CheckVersions: func(ctx context.Context, req *pb.ReportRequest) (*pb.Versions, bool, error) {
-			return m.upgrader.CheckReport(ctx, req)
-		},
-	}
-	m.roster = &control.Roster{
-		Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, View: m.plan, Fences: m.fences, Peers: m.peers,
-		DescribeTLS: n.secure.describe, ReportInterval: n.cfg.Settings.ReportInterval, Clock: m.clock, Logger: m.log,
+	m.receiver = &control.Receiver{
+		Reports: m.reports, View: m.plan, Index: m.index, Policy: m.rules, Marks: &m.jobs.Marks, Peers: m.peers, Meta: m.meta,
+		Versions: m.upgrader, Access: m.access, NoteTLS: n.secure.learn,
 	}
 	m.recorder = eventlog.NewRecorder(eventlog.RecorderConfig{
 		Log: m.events, Self: m.self, Leads: m.meta.Leads, Interval: s.PlanInterval, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
-		Marks: &m.jobs.Marks, Policy: m.rules.Recorded, AccessVersion: func() uint64 { return n.auth.Version() },
+		Marks: &m.jobs.Marks, Policy: m.rules.Recorded, AccessVersion: n.auth.Version,
 		Documents: func() (d eventlog.Documents) {
 			policy := m.rules.Cached()
 			d.Rules, d.RulesRevision = policy.Set, policy.Revision
@@ -245,13 +248,22 @@ func (m *member) wireControl() {
 		},
 	})
 	m.driver = control.NewDriver(control.DriverConfig{
-		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.reports, Jobs: m.jobs, Shards: m.shards,
-		Interval: s.PlanInterval, Clock: m.clock, Logger: m.log, Registerer: n.reg,
-		Bootstrap: func() (*placement.Bootstrap, error) { return m.bootstrapper.Pending() },
+		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.receiver, Jobs: m.jobs, Shards: m.shards,
+		Interval: s.PlanInterval, Wake: m.planNow, Clock: m.clock, Logger: m.log, Registerer: n.reg,
+		Bootstrap: func() (*placement.Bootstrap, error) { return membership.PendingBootstrap(n.eng) },
 		EachRound: func(ctx context.Context, term uint64, stillLeads func() bool) {
 			m.recorder.Poke()
 			m.upgrader.Advance(ctx, term, stillLeads)
 		},
+	})
+}
+
+func (m *member) newBootstrapper() *membership.Bootstrapper {
+	n := m.n
+	return membership.NewBootstrapper(membership.BootstrapperConfig{
+		Peers: m.peers, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng, Versions: n.versions,
+		PollInterval: n.cfg.Settings.ReportInterval, ClusterStatus: m.admin.ClusterStatus, AwaitFirstAccess: m.access.AwaitFirst,
+		CrashPoint: n.crashPoint, Logger: m.log,
 	})
 }
 
@@ -274,14 +286,29 @@ func (m *member) enforceFences(c engine.FenceChange) {
 	}
 }
 
-// lateSender passes the store's Raft messages to the transport, which is created after the store.
-type lateSender struct{ to shard.Sender }
+// storeCalls takes the calls of the store's workers to the parts that are built on the store. The store makes no call before it runs,
+// and all parts exist by then.
+type storeCalls struct{ m *member }
 
 // Send implements shard.Sender.
-func (l *lateSender) Send(to base.StoreID, msgs []raftwire.RaftMessage) { l.to.Send(to, msgs) }
+func (c storeCalls) Send(to base.StoreID, msgs []raftwire.RaftMessage) { c.m.transport.Send(to, msgs) }
 
-// onLeader is called by the store's workers when the leader of a shard changes.
-func (m *member) onLeader(s base.ShardID, leader base.StoreID, term uint64) {
+// AskMerge implements shard.MergeAsker.
+func (c storeCalls) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.MergeOutcome)) {
+	c.m.merges.AskMerge(q, abort, done)
+}
+
+func (c storeCalls) mayLead(id base.StoreID) bool { return c.m.reporter.MayLead(id) }
+
+func (c storeCalls) onVerify(run shard.VerifyRun) { c.m.shards.Checksums.Add(run) }
+
+func (c storeCalls) onMissingTables(set engine.TableSet, leader base.StoreID) {
+	c.m.restores.OnMissingTables(set, leader)
+}
+
+// onLeader is called when the leader of a shard changes.
+func (c storeCalls) onLeader(s base.ShardID, leader base.StoreID, _ uint64) {
+	m := c.m
 	if s == base.MetaShard {
 		m.driver.LeaderChanged()
 		m.jobs.LeaderChanged()
@@ -294,9 +321,9 @@ func (m *member) onLeader(s base.ShardID, leader base.StoreID, term uint64) {
 	m.keyspaces.LeadersChanged()
 }
 
-// onRangeChange is called by the store's workers after a split or merge. A report updates the shard index within milliseconds.
+// onRangeChange is called after a split or merge. A report updates the shard index within milliseconds.
 // Every replica reports, because the leader's report may be lost.
-func (m *member) onRangeChange() {
-	m.reporter.SendNow()
-	m.keyspaces.LeadersChanged()
+func (c storeCalls) onRangeChange() {
+	c.m.reportNow.Poke()
+	c.m.keyspaces.LeadersChanged()
 }

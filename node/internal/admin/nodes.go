@@ -25,7 +25,7 @@ type Nodes struct {
 	Jobs      *jobs.Runner
 	Policy    *control.PolicyCache
 	View      *control.View
-	Driver    *control.Driver
+	PlanNow   cluster.Wakeup // wakes the placement driver
 	Snapshots *snapshotter.Service
 	Gate      *clusterversion.Gate
 	Logger    *slog.Logger
@@ -94,7 +94,7 @@ func (s *Nodes) decommission(ctx context.Context, node base.StoreID, dry bool) (
 	if !dry {
 		s.Logger.Info("decommission started", "decommissioned", node.String(), "job", j.ID.String(), "replicas", len(shards),
 			"bytes", resp.Bytes, "blocked", len(resp.Blocked))
-		s.Driver.Poke()
+		s.PlanNow.Poke()
 	}
 	return resp, nil
 }
@@ -117,7 +117,7 @@ func (s *Nodes) RecommissionNode(ctx context.Context, req *pb.RecommissionNodeRe
 		return nil, jobStatus(err)
 	}
 	s.Logger.Info("node recommissioned", "recommissioned", node.String())
-	s.Driver.Poke()
+	s.PlanNow.Poke()
 	return &pb.RecommissionNodeResponse{}, nil
 }
 

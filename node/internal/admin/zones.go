@@ -30,7 +30,7 @@ type Zones struct {
 	Meta     *cluster.Meta
 	Policy   *control.PolicyCache
 	View     *control.View
-	Driver   *control.Driver
+	PlanNow  cluster.Wakeup // wakes the placement driver
 	Routes   *cluster.Routes
 	Clock    clock.Clock
 	Logger   *slog.Logger
@@ -114,7 +114,7 @@ func (s *Zones) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.
 	if _, err := s.Policy.Reload(ctx); err != nil {
 		s.Logger.Warn("cannot read the placement rules back", "err", err)
 	}
-	s.Driver.Poke()
+	s.PlanNow.Poke()
 	return resp, nil
 }
 

@@ -2,6 +2,7 @@ package authz
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"slices"
 	"sync"
@@ -29,20 +30,12 @@ const (
 	firstDocumentTimeout = time.Minute
 )
 
-// Admin is the part of this node's AdminService that a Distributor uses to reach the leader of the meta shard.
-type Admin interface {
-	ListNodes(context.Context, *pb.ListNodesRequest) (*pb.ListNodesResponse, error)
-	GetAccess(context.Context, *pb.GetAccessRequest) (*pb.GetAccessResponse, error)
-	ApplyAccess(context.Context, *pb.ApplyAccessRequest) (*pb.ApplyAccessResponse, error)
-}
-
 // DistributorConfig is what a Distributor needs.
 type DistributorConfig struct {
 	Authorizer  *Authorizer
 	Directory   *placement.Directory
 	Gate        *clusterversion.Gate
 	Certificate *pki.Credentials // this node's; nil without TLS
-	Admin       Admin
 	Meta        *cluster.Meta
 	// Founder returns the caller that initialized the cluster through this node in this process run, or nil.
 	Founder   func() *caller.Identity
@@ -153,11 +146,11 @@ func (s *Distributor) behindAtLeader(ctx context.Context, nodes []uint64, versio
 	own, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	defer context.AfterFunc(ctx, cancel)()
-	list, err := s.cfg.Admin.ListNodes(own, &pb.ListNodesRequest{})
+	list, err := cluster.CallMetaLeader(own, s.cfg.Meta, &pb.ListNodesRequest{}, leadsAgain, pb.AdminServiceClient.ListNodes)
 	if err != nil {
 		return nodes
 	}
-	doc, err := s.cfg.Admin.GetAccess(own, &pb.GetAccessRequest{})
+	doc, err := cluster.CallMetaLeader(own, s.cfg.Meta, &pb.GetAccessRequest{}, leadsAgain, pb.AdminServiceClient.GetAccess)
 	if err != nil || doc.Version < version {
 		return nodes
 	}
@@ -166,6 +159,11 @@ func (s *Distributor) behindAtLeader(ctx context.Context, nodes []uint64, versio
 		return !slices.Contains(doc.Behind, id) && slices.ContainsFunc(list.Nodes,
 			func(n *pb.NodeInfo) bool { return n.NodeId == id && n.Alive })
 	})
+}
+
+// leadsAgain fails a call of behindAtLeader if this node has become the leader again. Await then uses the reports.
+func leadsAgain[Req, Resp any](context.Context, Req) (none Resp, _ error) {
+	return none, errors.New("this node leads the meta shard again")
 }
 
 // WriteFirst writes the first access document, which makes the founder of the cluster an admin. It does nothing if this node
@@ -185,9 +183,13 @@ func (s *Distributor) WriteFirst(ctx context.Context) {
 		Yaml:    "# Written by init, whose caller is the admin.\n" + string(access.First(who.Principal).Marshal()),
 		Version: &none,
 	}
+	apply := func(ctx context.Context, req *pb.ApplyAccessRequest) (*pb.ApplyAccessResponse, error) {
+		return s.Apply(ctx, *who, req)
+	}
 	var err error
 	for s.cfg.Authorizer.Version() == 0 && ctx.Err() == nil {
-		if _, err = s.cfg.Admin.ApplyAccess(ctx, req); err == nil {
+		_, err = cluster.CallMetaLeader(ctx, s.cfg.Meta, req, apply, pb.AdminServiceClient.ApplyAccess)
+		if err == nil {
 			return
 		}
 		ctxutil.Sleep(ctx, cluster.PollInterval)

@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 const (
@@ -116,3 +117,12 @@ func InParallel(n int, f func(i int) error) (first error) {
 	wg.Wait()
 	return first
 }
+
+// Wakeup makes a loop run soon. It is created before the loop, so that the parts which the loop uses can also wake it.
+type Wakeup chan struct{}
+
+// NewWakeup returns a Wakeup for one loop to receive from.
+func NewWakeup() Wakeup { return make(Wakeup, 1) }
+
+// Poke wakes the loop. It never blocks.
+func (w Wakeup) Poke() { ctxutil.Poke(w) }

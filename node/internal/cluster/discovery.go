@@ -84,7 +84,7 @@ func (ps *Peers) Rejoin(ctx context.Context) {
 		case len(pending) == 0 && !ours && foreign != nil:
 			ps.Exit(engine.ExitOtherCluster, foreign)
 			return
-		case len(pending) == 0, ps.ReachedMeta() && (ours || foreign != nil):
+		case len(pending) == 0, ps.LastReport() != 0 && (ours || foreign != nil):
 			if foreign != nil {
 				ps.Logger.Warn("an address of --join belongs to another cluster", "err", foreign)
 			}
@@ -112,7 +112,7 @@ func (ps *Peers) WarnWhileIsolated(ctx context.Context) {
 
 // Isolated returns an error if the cluster has other nodes and this node has had no contact with any of them since it started.
 func (ps *Peers) Isolated() error {
-	if ps.Book.contacted.Load() || ps.ReachedMeta() || ps.Clock.Boot()-ps.Started < time.Second {
+	if ps.Book.contacted.Load() || ps.LastReport() != 0 || ps.Clock.Boot()-ps.Started < time.Second {
 		return nil
 	}
 	others := ps.Book.All()

@@ -59,13 +59,13 @@ func (f *Fences) Learn(removed []uint64) {
 // If the peer has seen a newer incarnation of this node, the node exits. One peer is enough proof, because a peer records
 // only the incarnations that this store has announced. If the peer belongs to another cluster, the node keeps running:
 // addresses are reused, and its own peers may return at other addresses.
-func (f *Fences) Rejected(err error) {
+func (ps *Peers) Rejected(err error) {
 	var refused *transport.RefusedError
 	switch {
 	case errors.Is(err, transport.ErrFenced):
-		f.Peers.Exit(engine.ExitOtherStore, err)
+		ps.Exit(engine.ExitOtherStore, err)
 	case errors.As(err, &refused) && errors.Is(err, transport.ErrOtherCluster):
-		f.Peers.Logger.Warn("a node of another cluster is at a peer's address", "peer", refused.Peer.String(), "addr", refused.Addr)
+		ps.Logger.Warn("a node of another cluster is at a peer's address", "peer", refused.Peer.String(), "addr", refused.Addr)
 	}
 }
 

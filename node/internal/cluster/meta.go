@@ -7,20 +7,24 @@ import (
 	"maps"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/shard"
 )
+
+// localReplicas is what Meta asks the store about its replica of the meta shard.
+type localReplicas interface {
+	Descriptor(base.ShardID) (*base.Descriptor, bool)
+	Leader(base.ShardID) (leader base.StoreID, term uint64, known bool)
+}
 
 // MetaConfig holds the dependencies of [Meta].
 type MetaConfig struct {
 	Peers  *Peers
-	Store  *shard.Store
+	Store  localReplicas
 	Engine *engine.Engine
 	// EnterTerm is called before this node serves an RPC as the meta leader, with its Raft term.
 	EnterTerm func(term uint64)
@@ -32,11 +36,10 @@ type MetaConfig struct {
 // newer descriptors from its own replica and from the responses to its reports, and keeps the newest on disk. If all the
 // replicas that it knows have moved while it was down, it asks every node in its address book (see Candidates).
 type Meta struct {
-	cfg        MetaConfig
-	self       base.StoreID
-	known      atomic.Pointer[base.Descriptor] // the newest descriptor on disk
-	hint       atomic.Uint64
-	lastReport atomic.Int64
+	cfg   MetaConfig
+	self  base.StoreID
+	known atomic.Pointer[base.Descriptor] // the newest descriptor on disk
+	hint  atomic.Uint64
 }
 
 // NewMeta returns a Meta that starts from the descriptor on disk.
@@ -55,12 +58,6 @@ func (s *Meta) SetHint(id base.StoreID) { s.hint.Store(uint64(id)) }
 
 // DropHint clears the hint if it names id.
 func (s *Meta) DropHint(id base.StoreID) { s.hint.CompareAndSwap(uint64(id), 0) }
-
-// LastReport returns the time of the boot clock at which the meta leader last accepted a report of this node, or 0.
-func (s *Meta) LastReport() time.Duration { return time.Duration(s.lastReport.Load()) }
-
-// NoteReport records that the meta leader has just accepted a report of this node.
-func (s *Meta) NoteReport() { s.lastReport.Store(int64(max(s.cfg.Peers.Clock.Boot(), 1))) }
 
 // Desc returns the newest descriptor of the meta shard that this node knows.
 func (s *Meta) Desc() *base.Descriptor {

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -96,8 +97,6 @@ type PeersConfig struct {
 	Started       time.Duration // the time of the boot clock at which the process started
 	Background    *Background
 
-	// ReachedMeta reports whether the meta leader has responded since the process started.
-	ReachedMeta func() bool
 	// CheckServing returns an Unavailable status unless this node serves as a member. An RPC that this node sends to itself
 	// skips the gRPC server, so it is checked here.
 	CheckServing func() error
@@ -118,6 +117,7 @@ type Peers struct {
 	PeersConfig
 	caller      *transport.Caller
 	identifying sync.Map // the addresses for which Identify has a request in flight
+	lastReport  atomic.Int64
 }
 
 // NewPeers returns the Peers of a node.
@@ -237,3 +237,9 @@ func (ps *Peers) Redial(addr string) {
 	ps.Conns.redial(addr)
 	ps.SnapshotConns.redial(addr)
 }
+
+// LastReport returns the time of the boot clock at which the meta leader last accepted a report of this node, or 0.
+func (ps *Peers) LastReport() time.Duration { return time.Duration(ps.lastReport.Load()) }
+
+// NoteReport records that the meta leader has just accepted a report of this node.
+func (ps *Peers) NoteReport() { ps.lastReport.Store(int64(max(ps.Clock.Boot(), 1))) }

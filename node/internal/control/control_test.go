@@ -17,7 +17,7 @@ import (
 )
 
 func TestAReportOfAnEarlierTermIsRefused(t *testing.T) {
-	r := &Receiver{Latest: placement.NewStoreReports(clock.System())}
+	r := NewReports(nil, clock.System())
 	d := &base.Descriptor{Shard: 7, Start: base.UserStart(), End: base.UserEnd(),
 		Replicas: []base.ReplicaDesc{{Replica: 3, Store: 2}}}
 	told := &placement.Report{

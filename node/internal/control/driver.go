@@ -48,14 +48,15 @@ var errLostLeadership = errors.New("this node lost the leadership of the meta sh
 
 // DriverConfig has the dependencies of a Driver. All fields are required.
 type DriverConfig struct {
-	Meta     *cluster.Meta
+	Meta     metaLeadership
 	Dir      *placement.Directory
 	View     *View
 	Policy   *PolicyCache
 	Reports  *Receiver
 	Jobs     *jobs.Runner
 	Shards   *shardops.Client
-	Interval time.Duration // between two rounds
+	Interval time.Duration  // between two rounds
+	Wake     cluster.Wakeup // asks for a round before the interval has passed
 	// Bootstrap returns the bootstrap record while the cluster is being created, and nil afterwards.
 	Bootstrap func() (*placement.Bootstrap, error)
 	// EachRound is called in every round, before the planner runs. stillLeads reports whether the term is still current.
@@ -69,20 +70,19 @@ type DriverConfig struct {
 // Driver is the placement driver. Its methods are safe for concurrent use.
 type Driver struct {
 	cfg     DriverConfig
-	wake    chan struct{} // capacity 1: plan now
 	turned  chan struct{} // capacity 1: the meta leader has changed
 	metrics *driverMetrics
 }
 
 // NewDriver returns a Driver, and registers it with cfg.Jobs to be told when a job ends.
 func NewDriver(cfg DriverConfig) *Driver {
-	d := &Driver{cfg: cfg, wake: make(chan struct{}, 1), turned: make(chan struct{}, 1), metrics: newDriverMetrics(cfg.Registerer)}
+	d := &Driver{cfg: cfg, turned: make(chan struct{}, 1), metrics: newDriverMetrics(cfg.Registerer)}
 	cfg.Jobs.OnEnd = d.jobEnded
 	return d
 }
 
 // Poke makes the driver run its next round soon. It never blocks.
-func (d *Driver) Poke() { ctxutil.Poke(d.wake) }
+func (d *Driver) Poke() { d.cfg.Wake.Poke() }
 
 // LeaderChanged tells the driver that the meta shard has a new leader. It never blocks.
 func (d *Driver) LeaderChanged() { ctxutil.Poke(d.turned) }
@@ -138,7 +138,7 @@ func (d *Driver) lead(ctx context.Context, term uint64) {
 		case <-t.C:
 			t.Reset(clock.UntilAligned(poll))
 		case <-d.turned:
-		case <-d.wake:
+		case <-d.cfg.Wake:
 			ctxutil.Sleep(ctx, minRoundGap)
 			last = 0
 		case <-ctx.Done():

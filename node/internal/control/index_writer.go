@@ -22,13 +22,18 @@ const (
 
 var errNoMetaLeader = errors.New("this node does not lead the meta shard now")
 
+// metaLeadership reports whether this node leads the meta shard, and in which term.
+type metaLeadership interface {
+	Leads() (term uint64, ok bool)
+}
+
 // IndexWriter keeps the shard index in the meta shard up to date. It writes every reported descriptor that is newer than the
 // indexed descriptor. That is safe because a replica has applied the descriptor. After a failed write the descriptor stays
 // queued, because a node reports each change only once.
 type IndexWriter struct {
-	meta    *cluster.Meta
+	meta    metaLeadership
 	dir     *placement.Directory
-	changed func()
+	changed cluster.Wakeup
 	written prometheus.Counter
 	log     *slog.Logger
 	wake    chan struct{} // capacity 1
@@ -41,8 +46,8 @@ type IndexWriter struct {
 	}
 }
 
-// NewIndexWriter returns an IndexWriter. It calls changed, which must not block, when it has queued a descriptor.
-func NewIndexWriter(meta *cluster.Meta, dir *placement.Directory, changed func(), written prometheus.Counter,
+// NewIndexWriter returns an IndexWriter. It pokes changed when it has queued a descriptor.
+func NewIndexWriter(meta metaLeadership, dir *placement.Directory, changed cluster.Wakeup, written prometheus.Counter,
 	log *slog.Logger) *IndexWriter {
 	return &IndexWriter{meta: meta, dir: dir, changed: changed, written: written, log: log, wake: make(chan struct{}, 1)}
 }
@@ -72,7 +77,7 @@ func (x *IndexWriter) add(term uint64, states []placement.ReplicaState) {
 	}
 	if len(x.mu.queued) > 0 {
 		ctxutil.Poke(x.wake)
-		x.changed()
+		x.changed.Poke()
 	}
 }
 

@@ -38,7 +38,7 @@ type JobCluster struct {
 	Merger  *shardops.Merger
 	Meta    *cluster.Meta
 	Dir     *placement.Directory
-	Reports *Receiver
+	Reports *Reports
 	View    *View
 	Index   *IndexWriter
 	Policy  *PolicyCache
@@ -63,7 +63,14 @@ func CallError(err error) error {
 	return out
 }
 
-func (c *JobCluster) Leads() (uint64, bool) { return c.Meta.Leads() }
+// Leads also begins the term in Reports, so that no job judges a node by the reports of an earlier term.
+func (c *JobCluster) Leads() (term uint64, leads bool) {
+	term, leads = c.Meta.Leads()
+	if leads {
+		c.Reports.EnterTerm(term)
+	}
+	return term, leads
+}
 
 func (c *JobCluster) Leader(d *base.Descriptor) base.StoreID { return c.Shards.Routes.LeaderOf(d) }
 

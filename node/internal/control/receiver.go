@@ -26,32 +26,51 @@ import (
 // nodeRecordsTTL is how long the node records are cached.
 const nodeRecordsTTL = time.Second
 
-// Receiver handles the reports that nodes send to the meta leader. All exported fields are required.
-type Receiver struct {
+// Reports is what the meta leader knows about the nodes in its current term.
+type Reports struct {
 	// Latest holds the last report of each node. It is empty unless this node is the meta leader.
 	Latest *placement.StoreReports
-	View   *View
-	Index  *IndexWriter
-	Policy *PolicyCache
-	Jobs   *jobs.Runner
-	Peers  *cluster.Peers
-	Meta   *cluster.Meta
-	Dir    *placement.Directory
-	Clock  clock.Clock
-	// CheckVersions checks the cluster versions that the sender supports. If refused is true, the report is ignored.
-	CheckVersions func(context.Context, *pb.ReportRequest) (_ *pb.Versions, refused bool, err error)
-	// ShareAccess adds the access document to the response if the sender has an older document.
-	ShareAccess func(context.Context, *pb.ReportRequest, *pb.ReportResponse)
-	// NoteTLS records the state of the sender's certificate.
-	NoteTLS func(base.StoreID, *pb.TLS)
+	dir    *placement.Directory
+	clock  clock.Clock
 
 	mu struct {
 		sync.Mutex
-		term       uint64 // of the meta shard; Latest belongs to this term
+		term       uint64        // of the meta shard; Latest belongs to this term
+		since      time.Duration // Boot time at which this node began to lead in the term
 		registered map[base.StoreID]placement.Node
 		nodes      []placement.Node
 		nodesAt    time.Duration // Boot time at which nodes was read
 	}
+}
+
+// NewReports returns empty Reports.
+func NewReports(dir *placement.Directory, c clock.Clock) *Reports {
+	return &Reports{Latest: placement.NewStoreReports(c), dir: dir, clock: c}
+}
+
+// Receiver handles the reports that nodes send to the meta leader. All fields are required.
+type Receiver struct {
+	*Reports
+	View     *View
+	Index    *IndexWriter
+	Policy   *PolicyCache
+	Marks    *jobs.Marks
+	Peers    *cluster.Peers
+	Meta     *cluster.Meta
+	Versions versionChecker
+	Access   accessSharer
+	// NoteTLS records the state of the sender's certificate.
+	NoteTLS func(base.StoreID, *pb.TLS)
+}
+
+type versionChecker interface {
+	// CheckReport checks the cluster versions that the sender supports. If refused is true, the report is ignored.
+	CheckReport(context.Context, *pb.ReportRequest) (_ *pb.Versions, refused bool, err error)
+}
+
+type accessSharer interface {
+	// OnReport adds the access document to the response if the sender has an older document.
+	OnReport(context.Context, *pb.ReportRequest, *pb.ReportResponse)
 }
 
 // Report implements InternalService. Only the meta leader uses the content of a report. Any other node responds with what
@@ -68,10 +87,10 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 			resp.Addresses[uint64(id)] = addr
 		}
 		resp.Addresses[uint64(r.Peers.Self.Store)] = r.Peers.Self.Addr
-		r.ShareAccess(ctx, req, resp)
+		r.Access.OnReport(ctx, req, resp)
 		return resp, nil
 	}
-	versions, refused, err := r.CheckVersions(ctx, req)
+	versions, refused, err := r.Versions.CheckReport(ctx, req)
 	if err != nil || refused {
 		return &pb.ReportResponse{Versions: versions}, err
 	}
@@ -122,7 +141,7 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	lost, err := r.View.report(term, planReport(req, descs, r.Clock.Boot()))
+	lost, err := r.View.report(term, planReport(req, descs, r.clock.Boot()))
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
@@ -138,13 +157,13 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	resp.WantFull, resp.Leader, resp.Versions = full || lost, uint64(r.Peers.Self.Store), versions
 	r.addNodeStates(ctx, report.Node.ID, resp)
 	resp.SplitBytes, resp.SplitRequests = r.Policy.splitLimits()
-	r.ShareAccess(ctx, req, resp)
+	r.Access.OnReport(ctx, req, resp)
 	return resp, nil
 }
 
 // addNodeStates tells the sender its own drain mode, the nodes that should get no leaderships, and the removed nodes.
 func (r *Receiver) addNodeStates(ctx context.Context, sender base.StoreID, resp *pb.ReportResponse) {
-	marks, err := r.Jobs.Marks.All(ctx, r.Dir, r.Clock.Boot())
+	marks, err := r.Marks.All(ctx, r.dir, r.clock.Boot())
 	if err == nil { // otherwise the next response brings this part
 		resp.Draining = marks.Mode(sender).String()
 		for id, c := range marks.Commissions {
@@ -166,23 +185,29 @@ func (r *Receiver) addNodeStates(ctx context.Context, sender base.StoreID, resp 
 
 // IsDown reports whether a node is down according to its reports. A node that has not reported in this term first gets time
 // to find the new meta leader.
-func (r *Receiver) IsDown(st placement.StoreState, reported bool) bool {
-	return reported && !st.Alive || !reported && r.Jobs.LeadsFor() >= placement.AliveFor
+func (r *Reports) IsDown(st placement.StoreState, reported bool) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return reported && !st.Alive || !reported && r.clock.Boot()-r.mu.since >= placement.AliveFor
 }
 
+// Stores returns the state of each node that has reported in this term.
+func (r *Reports) Stores() map[base.StoreID]placement.StoreState { return r.Latest.Stores() }
+
 // EnterTerm discards the reports of earlier terms of the meta shard.
-func (r *Receiver) EnterTerm(term uint64) {
+func (r *Reports) EnterTerm(term uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if term <= r.mu.term {
 		return
 	}
 	r.mu.term, r.mu.registered, r.mu.nodes = term, map[base.StoreID]placement.Node{}, nil
+	r.mu.since = r.clock.Boot()
 	r.Latest.Reset()
 }
 
 // add stores a report, unless a later term has begun since the report arrived.
-func (r *Receiver) add(term uint64, rep *placement.Report) (wantFull bool, err error) {
+func (r *Reports) add(term uint64, rep *placement.Report) (wantFull bool, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if term < r.mu.term {
@@ -194,17 +219,17 @@ func (r *Receiver) add(term uint64, rep *placement.Report) (wantFull bool, err e
 
 // register writes a node's record and name to the meta shard, unless they are known to be there. A name can change only with
 // the incarnation, which is part of the record.
-func (r *Receiver) register(ctx context.Context, n *placement.Node, name string) error {
+func (r *Reports) register(ctx context.Context, n *placement.Node, name string) error {
 	r.mu.Lock()
 	old, ok := r.mu.registered[n.ID]
 	r.mu.Unlock()
 	if ok && old.Equal(n) {
 		return nil
 	}
-	if err := r.Dir.RegisterNode(ctx, *n); err != nil {
+	if err := r.dir.RegisterNode(ctx, *n); err != nil {
 		return err
 	}
-	if err := r.Dir.SetNodeName(ctx, n.ID, n.Incarnation, name); err != nil {
+	if err := r.dir.SetNodeName(ctx, n.ID, n.Incarnation, name); err != nil {
 		return err
 	}
 	r.mu.Lock()
@@ -214,15 +239,15 @@ func (r *Receiver) register(ctx context.Context, n *placement.Node, name string)
 }
 
 // Nodes returns the node records, which are at most a second old.
-func (r *Receiver) Nodes(ctx context.Context) ([]placement.Node, error) {
+func (r *Reports) Nodes(ctx context.Context) ([]placement.Node, error) {
 	r.mu.Lock()
 	nodes, at := r.mu.nodes, r.mu.nodesAt
 	r.mu.Unlock()
-	now := r.Clock.Boot()
+	now := r.clock.Boot()
 	if nodes != nil && now-at < nodeRecordsTTL {
 		return nodes, nil
 	}
-	nodes, err := r.Dir.Nodes(ctx)
+	nodes, err := r.dir.Nodes(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -238,11 +263,11 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 	if err != nil {
 		return err
 	}
-	marks, err := r.Jobs.Marks.All(ctx, r.Dir, r.Clock.Boot())
+	marks, err := r.Marks.All(ctx, r.dir, r.clock.Boot())
 	if err != nil {
 		return err
 	}
-	now := r.Clock.Boot()
+	now := r.clock.Boot()
 	c := r.View
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -12,7 +12,7 @@ import (
 )
 
 // View is the planner's picture of the cluster together with the driver's state, behind one lock. It is built from reports
-// and node records, and the zero value is empty. Key lookups use Receiver.Latest instead, so that they never wait for a
+// and node records, and the zero value is empty. Key lookups use Reports.Latest instead, so that they never wait for a
 // planning round.
 type View struct {
 	mu   sync.Mutex

@@ -82,7 +82,7 @@ func (b *Bootstrapper) Run(ctx context.Context) {
 			}
 			continue
 		}
-		f, err := b.Pending()
+		f, err := PendingBootstrap(b.cfg.Engine)
 		if err == nil && f == nil {
 			if b.cfg.Meta.IsHere() { // the replica was present during the read, so the record is really gone
 				return
@@ -105,9 +105,10 @@ func (b *Bootstrapper) Run(ctx context.Context) {
 	}
 }
 
-// Pending reads the bootstrap record from the local replica of the meta shard. A stale read only repeats some steps.
-func (b *Bootstrapper) Pending() (*placement.Bootstrap, error) {
-	_, v, ok, err := b.cfg.Engine.Get(placement.BootstrapKey(), nil)
+// PendingBootstrap reads the bootstrap record from the local replica of the meta shard. It returns nil once the cluster has been
+// created. A stale read only repeats some steps.
+func PendingBootstrap(eng *engine.Engine) (*placement.Bootstrap, error) {
+	_, v, ok, err := eng.Get(placement.BootstrapKey(), nil)
 	if err != nil {
 		return nil, fmt.Errorf("read bootstrap record: %w", err)
 	}

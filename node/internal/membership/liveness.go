@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -27,7 +28,6 @@ type LivenessConfig struct {
 	Promise     time.Duration // how long support for a peer's leases lasts; 0 turns leases off
 	ClockMargin float64
 	DiskHealthy func() bool
-	CannotReach func(s base.StoreID, incarnation uint64) bool // see Reachability.CannotReach
 
 	Clock      clock.Clock
 	Logger     *slog.Logger
@@ -42,6 +42,8 @@ type Liveness struct {
 	wake      chan struct{}
 	store     *shard.Store
 	transport *transport.Transport
+	// unreached holds the peers with at least probeFailures failed probes. Reachability replaces the map after each round of probes.
+	unreached atomic.Pointer[map[base.StoreID]missed]
 }
 
 // NewLiveness syncs the length of the promise to disk before any promise is made. The promises of earlier incarnations are kept
@@ -56,7 +58,7 @@ func NewLiveness(cfg LivenessConfig) (*Liveness, error) {
 		Store: cfg.Self.Store, Incarnation: cfg.Self.Incarnation, Promise: cfg.Promise, Recorded: recorded, Margin: cfg.ClockMargin,
 		// Where support lapses repeatedly, a promise may grow to four times its length, up to five seconds.
 		MaxPromise: max(cfg.Promise, min(4*cfg.Promise, 5*time.Second)),
-		Healthy:    cfg.DiskHealthy, Unreached: cfg.CannotReach, Disk: l.diskLevel, WriteRate: l.writeRate,
+		Healthy:    cfg.DiskHealthy, Unreached: l.cannotReach, Disk: l.diskLevel, WriteRate: l.writeRate,
 		Send:        func(to base.StoreID, payload []byte) { l.transport.SendLiveness(to, payload) },
 		OnDisk:      func(s base.StoreID, level uint8) { l.store.OnDisk(s, level) },
 		OnWriteRate: func(s base.StoreID, rate uint64) { l.store.OnWriteRate(s, rate) },
@@ -73,6 +75,16 @@ func NewLiveness(cfg LivenessConfig) (*Liveness, error) {
 // Attach sets the store and the transport, which are created after the Monitor. Call it before any of the three runs.
 func (l *Liveness) Attach(store *shard.Store, t *transport.Transport) {
 	l.store, l.transport = store, t
+}
+
+// cannotReach implements liveness.Config.Unreached. It returns false while the cluster may have nodes of the first release, which
+// do not understand that message.
+func (l *Liveness) cannotReach(s base.StoreID, incarnation uint64) bool {
+	u := l.unreached.Load()
+	if u == nil || !l.cfg.Gate.Allows(clusterversion.V2) {
+		return false
+	}
+	return (*u)[s].blames(incarnation)
 }
 
 func (l *Liveness) diskLevel() uint8 {

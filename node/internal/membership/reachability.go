@@ -15,12 +15,9 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/liveness"
-	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -28,19 +25,29 @@ const (
 	probeFailures = 2               // consecutive failures after which a peer counts as unreachable
 )
 
+// pausableStore is the part of shard.Store that Reachability uses.
+type pausableStore interface {
+	PeerStores() []base.StoreID
+	PauseLeading(bool)
+}
+
+// pingCounter is the part of transport.Transport that Reachability uses.
+type pingCounter interface {
+	Pings(s base.StoreID) (n, process uint64)
+}
+
 // ReachabilityConfig holds the dependencies of [Reachability].
 type ReachabilityConfig struct {
 	Peers     *cluster.Peers
-	Store     *shard.Store
-	Transport *transport.Transport
-	Monitor   *liveness.Monitor
+	Store     pausableStore
+	Transport pingCounter
+	Liveness  *Liveness // tells the peers about the failed probes
 	Rollback  *RollbackDetector
-	Gate      *clusterversion.Gate
 	Dial      func(ctx context.Context, addr string) (net.Conn, error) // nil means TCP
 
 	ReportInterval time.Duration
-	ReportNow      func()      // sends a report to the meta leader soon
-	StayPaused     func() bool // reports whether this node must lead no shards for another reason
+	ReportNow      cluster.Wakeup // sends a report to the meta leader soon
+	StayPaused     func() bool    // reports whether this node must lead no shards for another reason
 
 	Clock  clock.Clock
 	Logger *slog.Logger
@@ -57,10 +64,9 @@ type Reachability struct {
 	cfg    ReachabilityConfig
 	misses map[base.StoreID]missed // owned by Run
 
-	// Run replaces these values and never modifies them. The maps are nil before the first round.
-	unreached atomic.Pointer[map[base.StoreID]missed] // the peers with at least probeFailures failed probes
-	oneWay    atomic.Pointer[map[base.StoreID]int]    // the peers that respond but send nothing, with the number of rounds
-	cutOff    atomic.Pointer[string]                  // names the peers that cannot reach this node; nil if most peers can
+	// Run replaces these values and never modifies them. oneWay is nil before the first round.
+	oneWay atomic.Pointer[map[base.StoreID]int] // the peers that respond but send nothing, with the number of rounds
+	cutOff atomic.Pointer[string]               // names the peers that cannot reach this node; nil if most peers can
 }
 
 // NewReachability returns the Reachability of a node. Probing starts with Run.
@@ -71,7 +77,7 @@ func (rc *Reachability) CutOff() bool { return rc.cutOff.Load() != nil }
 
 // ReachesOthers reports whether this node can connect to all its peers. known is false before the first round of probes.
 func (rc *Reachability) ReachesOthers() (ok, known bool) {
-	u := rc.unreached.Load()
+	u := rc.cfg.Liveness.unreached.Load()
 	return u != nil && len(*u) == 0, u != nil
 }
 
@@ -110,16 +116,6 @@ func (m missed) add(p liveness.Peer, began, ended time.Duration) missed {
 // blames reports whether the probes show that this incarnation of the peer runs but is unreachable.
 func (m missed) blames(incarnation uint64) bool { return m.alive && m.incarnation == incarnation }
 
-// CannotReach implements liveness.Config.Unreached. It returns false while the cluster may have nodes of the first release, which
-// do not understand that message.
-func (rc *Reachability) CannotReach(s base.StoreID, incarnation uint64) bool {
-	u := rc.unreached.Load()
-	if u == nil || !rc.cfg.Gate.Allows(clusterversion.V2) {
-		return false
-	}
-	return (*u)[s].blames(incarnation)
-}
-
 // Run probes the peers and acts on their reports about this node, until ctx ends.
 func (rc *Reachability) Run(ctx context.Context) {
 	every := min(probeInterval, 2*rc.cfg.ReportInterval)
@@ -139,7 +135,7 @@ func (rc *Reachability) connect(ctx context.Context) (again bool) {
 	peers := rc.cfg.Store.PeerStores()
 	heard := rc.heardPeers()
 	began, known := rc.cfg.Clock.Boot(), make(map[base.StoreID]liveness.Peer, len(peers))
-	for _, p := range rc.cfg.Monitor.Status(began) {
+	for _, p := range rc.cfg.Liveness.Status(began) {
 		known[p.Store] = p
 	}
 	errs := make([]error, len(peers))
@@ -181,19 +177,19 @@ func (rc *Reachability) connect(ctx context.Context) (again bool) {
 		again = again || misses[s].probes < probeFailures
 	}
 	rc.misses = misses
-	rc.unreached.Store(&next)
+	rc.cfg.Liveness.unreached.Store(&next)
 	rc.oneWay.Store(&oneWay)
 	return again
 }
 
 // heardPeers reports for each peer whether its heartbeats arrive, and includes this node. It returns nil if store liveness is off.
 func (rc *Reachability) heardPeers() map[base.StoreID]bool {
-	if rc.cfg.Monitor.Promise() == 0 {
+	if rc.cfg.Liveness.Promise() == 0 {
 		return nil
 	}
 	out := map[base.StoreID]bool{rc.cfg.Peers.Self.Store: true}
-	for _, p := range rc.cfg.Monitor.Status(rc.cfg.Clock.Boot()) {
-		out[p.Store] = p.Heard >= 0 && p.Heard <= 4*rc.cfg.Monitor.Interval()
+	for _, p := range rc.cfg.Liveness.Status(rc.cfg.Clock.Boot()) {
+		out[p.Store] = p.Heard >= 0 && p.Heard <= 4*rc.cfg.Liveness.Interval()
 	}
 	return out
 }
@@ -241,8 +237,8 @@ func (rc *Reachability) apply() {
 	var who []string
 	live := 0
 	oneWay := rc.oneWay.Load()
-	for _, p := range rc.cfg.Monitor.Status(rc.cfg.Clock.Boot()) {
-		heard := p.Heard >= 0 && p.Heard <= 4*rc.cfg.Monitor.Interval()
+	for _, p := range rc.cfg.Liveness.Status(rc.cfg.Clock.Boot()) {
+		heard := p.Heard >= 0 && p.Heard <= 4*rc.cfg.Liveness.Interval()
 		mute := !heard && oneWay != nil && (*oneWay)[p.Store] >= probeFailures
 		if !p.Listed || !heard && !mute {
 			continue
@@ -257,7 +253,7 @@ func (rc *Reachability) apply() {
 			rc.cutOff.Store(nil)
 			rc.cfg.Logger.Info("other nodes can open connections to this node again")
 			rc.cfg.Store.PauseLeading(rc.cfg.StayPaused())
-			rc.cfg.ReportNow()
+			rc.cfg.ReportNow.Poke()
 		}
 		return
 	}
@@ -270,7 +266,7 @@ func (rc *Reachability) apply() {
 	rc.cfg.Logger.Warn("other nodes cannot open connections to this node, so it gives up its leaderships",
 		"nodes", text, "addr", rc.cfg.Peers.Self.Addr)
 	rc.cfg.Store.PauseLeading(true)
-	rc.cfg.ReportNow()
+	rc.cfg.ReportNow.Poke()
 }
 
 // Check fails if most peers cannot connect to this node. The error names those peers.

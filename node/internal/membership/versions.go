@@ -35,6 +35,13 @@ func (l *LocalVersions) Message() *pb.Versions {
 	}
 }
 
+// nodeReports is what the meta leader knows about the nodes.
+type nodeReports interface {
+	Nodes(context.Context) ([]placement.Node, error)
+	Stores() map[base.StoreID]placement.StoreState
+	IsDown(st placement.StoreState, reported bool) bool
+}
+
 // UpgraderConfig holds the dependencies of an [Upgrader].
 type UpgraderConfig struct {
 	Self   base.StoreID
@@ -43,16 +50,14 @@ type UpgraderConfig struct {
 	// ExitError adds an exit code to an error, and Fail stops the node with an error.
 	ExitError func(code int, err error) error
 	Fail      func(error)
-	ReportNow func() // sends a report to the meta leader soon
+	ReportNow cluster.Wakeup // sends a report to the meta leader soon
 
 	// Only the meta leader uses these.
-	Meta       *cluster.Meta
+	Meta       interface{ Leads() (term uint64, ok bool) }
 	Dir        *placement.Directory
-	Jobs       *jobs.Runner
-	Reports    *placement.StoreReports
-	Nodes      func(context.Context) ([]placement.Node, error)
-	IsDown     func(st placement.StoreState, reported bool) bool
-	WakeDriver func() // has Advance called soon
+	Marks      *jobs.Marks
+	Reports    nodeReports
+	WakeDriver cluster.Wakeup // has Advance called soon
 
 	Clock  clock.Clock
 	Logger *slog.Logger
@@ -145,7 +150,7 @@ func (u *Upgrader) Learn(v *pb.Versions) error {
 		}
 		u.cfg.Logger.Info("the store accepts the next cluster version: older releases refuse this data directory from now on",
 			"version", uint32(accepted))
-		u.cfg.ReportNow()
+		u.cfg.ReportNow.Poke()
 	}
 	if !u.cfg.Local.Gate.Allows(active) {
 		if err := u.cfg.Local.Engine.RaiseVersion(active); err != nil {
@@ -177,11 +182,11 @@ func (u *Upgrader) CheckReport(ctx context.Context, req *pb.ReportRequest) (out 
 // supportedByAll returns the highest version that all nodes support, the highest that all have accepted, and the reasons that
 // block a higher version. Both versions are 0 while a node that could return does not report.
 func (u *Upgrader) supportedByAll(ctx context.Context) (next, accepted clusterversion.Version, waiting []string, err error) {
-	nodes, err := u.cfg.Nodes(ctx)
+	nodes, err := u.cfg.Reports.Nodes(ctx)
 	if err != nil {
 		return 0, 0, nil, err
 	}
-	marks, err := u.cfg.Jobs.Marks.All(ctx, u.cfg.Dir, u.cfg.Clock.Boot())
+	marks, err := u.cfg.Marks.All(ctx, u.cfg.Dir, u.cfg.Clock.Boot())
 	if err != nil {
 		return 0, 0, nil, err
 	}
@@ -197,7 +202,7 @@ func (u *Upgrader) supportedByAll(ctx context.Context) (next, accepted clusterve
 	for _, n := range nodes {
 		st, reported := stores[n.ID]
 		c := marks.Commissions[n.ID]
-		if c == placement.Removed || c == placement.Decommissioned && u.cfg.IsDown(st, reported) {
+		if c == placement.Removed || c == placement.Decommissioned && u.cfg.Reports.IsDown(st, reported) {
 			continue
 		}
 		if !reported || !st.Alive {
@@ -269,7 +274,7 @@ func (u *Upgrader) change(ctx context.Context, change func(*placement.Versions) 
 	if v.Active > old.Active {
 		u.cfg.Logger.Info("raising the cluster version", "from", uint32(old.Active), "to", uint32(v.Active))
 	}
-	u.cfg.ReportNow()
+	u.cfg.ReportNow.Poke()
 	return v, nil
 }
 
@@ -326,7 +331,7 @@ func (u *Upgrader) Set(ctx context.Context, req *pb.SetClusterVersionRequest) (
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	u.cfg.WakeDriver()
+	u.cfg.WakeDriver.Poke()
 	state, err := u.Status(ctx, nil)
 	if err != nil {
 		return nil, err

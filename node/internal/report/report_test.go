@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard"
 )
@@ -298,7 +299,8 @@ func TestEveryPartOfAReplicaReportCounts(t *testing.T) {
 
 func TestReportsAreSentInStepOrAfterAChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := New()
+		wake := cluster.NewWakeup()
+		r := New(Config{Wake: wake})
 		wait := func() time.Duration {
 			began := time.Now()
 			if !r.await(t.Context(), time.Second) {
@@ -314,8 +316,8 @@ func TestReportsAreSentInStepOrAfterAChange(t *testing.T) {
 				t.Errorf("the next comes after %s", took)
 			}
 		}
-		r.SendNow()
-		time.AfterFunc(reportGap/2, r.SendNow)
+		wake.Poke()
+		time.AfterFunc(reportGap/2, wake.Poke)
 		if took := wait(); took != reportGap {
 			t.Errorf("news is told after %s", took)
 		}

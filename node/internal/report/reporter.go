@@ -41,6 +41,7 @@ type Config struct {
 	Meta     *cluster.Meta
 	Fences   *cluster.Fences
 	Interval time.Duration
+	Wake     cluster.Wakeup // asks for a report before the interval has passed
 	// Receive handles a report if this node is the receiver.
 	Receive func(context.Context, *pb.ReportRequest) (*pb.ReportResponse, error)
 	// Describe returns a report with the state of the node itself. The Reporter adds the ids and the replicas.
@@ -57,25 +58,21 @@ type Config struct {
 	Logger  *slog.Logger
 }
 
-// Reporter reports to the meta leader periodically, and at once after SendNow. Its methods are safe for concurrent use.
+// Reporter reports to the meta leader periodically, and at once after Config.Wake. Its methods are safe for concurrent use.
 type Reporter struct {
-	wake chan struct{} // capacity 1
+	cfg Config
 	// unfit holds the nodes that should get no leaderships, according to the meta leader.
 	unfit atomic.Pointer[[]uint64]
 
 	// Only Run uses these fields.
-	cfg       Config
 	delta     delta
 	number    uint64       // of the last report
 	to        base.StoreID // the receiver of the last report
 	candidate int          // which node to try next while the meta leader is unknown
 }
 
-// New returns a Reporter. It takes its Config only in Run, because the store needs SendNow and MayLead before it exists.
-func New() *Reporter { return &Reporter{wake: make(chan struct{}, 1), delta: delta{full: true}} }
-
-// SendNow makes the Reporter send the next report without waiting for the interval. It never blocks.
-func (rp *Reporter) SendNow() { ctxutil.Poke(rp.wake) }
+// New returns a Reporter. It sends nothing before Run.
+func New(cfg Config) *Reporter { return &Reporter{cfg: cfg, delta: delta{full: true}} }
 
 // MayLead reports whether a node may be given leaderships. It serves as shard.Config.MayLead.
 func (rp *Reporter) MayLead(id base.StoreID) bool {
@@ -84,8 +81,8 @@ func (rp *Reporter) MayLead(id base.StoreID) bool {
 }
 
 // Run sends reports until ctx ends.
-func (rp *Reporter) Run(ctx context.Context, cfg Config) {
-	rp.cfg = cfg
+func (rp *Reporter) Run(ctx context.Context) {
+	cfg := &rp.cfg
 	var last string
 	for {
 		wait := cfg.Interval
@@ -94,12 +91,12 @@ func (rp *Reporter) Run(ctx context.Context, cfg Config) {
 			return
 		}
 		if err == nil {
-			cfg.Meta.NoteReport()
+			cfg.Peers.NoteReport()
 			cfg.Reports.WithLabelValues("answered").Inc()
 			last = ""
 		} else {
 			cfg.Reports.WithLabelValues("failed").Inc()
-			if cfg.Meta.LastReport() == 0 || cfg.Meta.Leader() == 0 {
+			if cfg.Peers.LastReport() == 0 || cfg.Meta.Leader() == 0 {
 				wait = min(wait, retryInterval)
 			} else if err.Error() != last {
 				last = err.Error()
@@ -116,17 +113,17 @@ func (rp *Reporter) Run(ctx context.Context, cfg Config) {
 	}
 }
 
-// await waits until the next report is due, or until SendNow is called. It returns false if ctx has ended.
+// await waits until the next report is due, or until it is woken. It returns false if ctx has ended.
 func (rp *Reporter) await(ctx context.Context, interval time.Duration) bool {
 	gap, began := min(reportGap, interval), time.Now()
 	t := time.NewTimer(max(gap, clock.UntilAligned(interval)))
 	defer t.Stop()
 	select {
 	case <-t.C:
-	case <-rp.wake:
+	case <-rp.cfg.Wake:
 		ctxutil.Sleep(ctx, gap-time.Since(began))
 		select {
-		case <-rp.wake: // this report also covers the calls of SendNow during the gap
+		case <-rp.cfg.Wake: // this report also covers the wake-ups during the gap
 		default:
 		}
 	case <-ctx.Done():

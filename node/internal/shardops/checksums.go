@@ -38,11 +38,17 @@ const (
 	defaultVerifyRate = 32 << 20
 )
 
+// verifiedStore is the part of shard.Store that Checksums uses.
+type verifiedStore interface {
+	Status(shard base.ShardID) (shard.Status, bool)
+	QuarantineRange(lo, hi []byte, reason string) (stopped int)
+}
+
 // Checksums computes the checksums of local replicas. The store hands it a view of a replica's data at one applied index.
 // A single goroutine reads the views in turn, at a limited rate. The results are kept for the node that compares them.
 type Checksums struct {
 	self  base.StoreID
-	store *shard.Store
+	store verifiedStore
 	clock clock.Clock
 	bytes prometheus.Counter
 	wake  chan struct{} // capacity 1
@@ -78,7 +84,7 @@ type checksum struct {
 }
 
 // NewChecksums returns the Checksums of a store. It adds the bytes that it reads to the counter.
-func NewChecksums(self base.StoreID, store *shard.Store, c clock.Clock, bytes prometheus.Counter) *Checksums {
+func NewChecksums(self base.StoreID, store verifiedStore, c clock.Clock, bytes prometheus.Counter) *Checksums {
 	v := &Checksums{self: self, store: store, clock: c, bytes: bytes, wake: make(chan struct{}, 1)}
 	v.mu.sums = make(map[sumKey]*checksum)
 	return v
