@@ -57,31 +57,6 @@ func (p *etcdProc) wantNoSpace(want bool) {
 	}
 }
 
-func TestAKeyspaceShortensItsHistoryBeforeItsQuota(t *testing.T) {
-	const quota, value = 1 << 20, 2000
-	for _, livePercent := range []int{0, 94} {
-		runInVirtualTime(t, fmt.Sprintf("%d%% live", livePercent), func(t *testing.T) {
-			p := startEtcd(t, 1, nil)[0]
-			p.setKeyspaceLimits(&pb.KeyspaceLimits{QuotaBytes: new(int64(quota))})
-			p.mustPut("live", strings.Repeat("v", quota/100*livePercent), 0)
-			room := int64((quota - quota/100*livePercent) / (value + 100)) // in revisions
-			for i := range 3 * room {
-				revision := p.mustPut("busy", strings.Repeat("v", value), 0)
-				time.Sleep(20 * time.Millisecond)
-				if i%5 != 0 {
-					continue
-				}
-				info := p.keyspaceInfo()
-				if kept := revision - info.Compacted; info.Compacted > 0 && i > room && kept < room/4 {
-					t.Fatalf("put %d: only %d revisions are kept, although %d fit", i, kept, room)
-				} else if info.Compacted > 0 && livePercent == 0 && i < room*8/10 {
-					t.Fatalf("put %d: the history is compacted at %d bytes", i, info.Bytes)
-				}
-			}
-		})
-	}
-}
-
 func TestAKeyspaceThatIsFullOfHistoryRecoversWithoutARequest(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := startEtcd(t, 1, nil)[0]

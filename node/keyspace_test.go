@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"strings"
 	"sync"
 	"testing"
@@ -13,13 +12,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
-	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
-	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 func TestEveryNodeWritesReadsAndWatchesAKeyspace(t *testing.T) {
@@ -108,30 +104,6 @@ func TestAPagedListIsOfOneRevisionAndCountsTheRest(t *testing.T) {
 	})
 }
 
-func TestAValueAboveTheLimitOfARowIsStoredWhole(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		p, ctx := startEtcd(t, 1, nil)[0], testContext(t)
-		value := strings.Repeat("0123456", 200_000)
-		p.mustPut("k", value, 0)
-		if resp, err := p.Range(ctx, &etcdpb.RangeRequest{Key: []byte("k")}); err != nil || string(resp.Kvs[0].Value) != value {
-			t.Fatalf("the value has not come back: %v", err)
-		}
-		_, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, keyspace.MaxRequestBytes)})
-		if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) {
-			t.Errorf("a request above etcd's limit gets %v", err)
-		}
-		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: make([]byte, rows.MaxKeyBytes)}); status.Code(err) != codes.InvalidArgument {
-			t.Errorf("a key that is too long gets %v", err)
-		}
-		if _, err := p.Compact(ctx, &etcdpb.CompactionRequest{Revision: p.mustPut("k", "", 0), Physical: true}); err != nil {
-			t.Fatal(err)
-		}
-		if rows := p.rowsByTable(); rows["w"] != 0 || rows["v"] != 1 {
-			t.Errorf("the rows after a compaction are %v", rows)
-		}
-	})
-}
-
 // longKey makes few keys fill several batches.
 func longKey(i int) string { return fmt.Sprintf("%04d%s", i, strings.Repeat("k", 3000)) }
 
@@ -192,61 +164,6 @@ func TestALargeDeletionIsAtomicWhenTheSequencerDies(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestSpaceReturnsAndTheAlarmEndsAfterACompaction(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		p, ctx := startEtcd(t, 1, nil)[0], testContext(t)
-		p.mustPut("kept", "v", 0)
-		small := p.keyspaceInfo().Bytes
-		for range 2 {
-			p.putMany(1000, func(i int) string { return fmt.Sprint("old", i) }, strings.Repeat("v", 100), 0)
-		}
-		if _, err := p.keyspaces().Configure(ctx, testKeyspace, &pb.KeyspaceLimits{QuotaBytes: new(int64(200_000))}); err != nil {
-			t.Fatal(err) // the live keys alone exceed this quota
-		}
-		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("more")}); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
-			t.Fatalf("a put at the quota gets %v", err)
-		}
-		deleted, err := p.DeleteRange(ctx, &etcdpb.DeleteRangeRequest{Key: []byte("old"), RangeEnd: []byte("ole")})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if _, err := p.Compact(ctx, &etcdpb.CompactionRequest{Revision: deleted.Header.Revision, Physical: true}); err != nil {
-			t.Fatal(err)
-		}
-		// The deletions at the compacted revision are still there for a watch.
-		watch := p.openWatch(ctx, &etcdpb.WatchCreateRequest{Key: allKeys, RangeEnd: allKeys, StartRevision: deleted.Header.Revision})
-		if resp, err := watch.Recv(); err != nil || len(resp.Events) != 1000 {
-			t.Fatalf("a watch of the compacted revision has got %d events: %v", len(resp.GetEvents()), err)
-		}
-		if _, err := p.Compact(ctx, &etcdpb.CompactionRequest{Revision: p.mustPut("kept", "w", 0), Physical: true}); err != nil {
-			t.Fatal(err)
-		}
-		want := map[string]int{"c": 1, "v": 1, "x": 1, "y": 1, "z": 1}
-		if rows, bytes := p.rowsByTable(), p.keyspaceInfo().Bytes; !maps.Equal(rows, want) || bytes != small {
-			t.Errorf("the keyspace has the rows %v and %d bytes, want %v and %d", rows, bytes, want, small)
-		}
-	})
-}
-
-func TestHistoryIsCompactedByItsAge(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		p := startEtcd(t, 1, nil)[0]
-		if _, err := p.keyspaces().Configure(testContext(t), testKeyspace, &pb.KeyspaceLimits{HistoryAgeMs: new(int64(20_000))}); err != nil {
-			t.Fatal(err)
-		}
-		p.mustPut("k", "1", 0)
-		old := p.mustPut("k", "2", 0)
-		time.Sleep(15 * time.Second)
-		young := p.mustPut("k", "3", 0)
-		for _, want := range []int64{-1, old, young} {
-			if got := p.keyspaceInfo().Compacted; got != want {
-				t.Fatalf("the keyspace is compacted at %d, want %d", got, want)
-			}
-			time.Sleep(13 * time.Second)
-		}
-	})
 }
 
 func TestAKeyspaceIsNeverCreatedByUse(t *testing.T) {

@@ -29,6 +29,8 @@
 //	export    snapshot files and hashes, as etcd makes them
 //	manage    create, delete, check, activate, repair, replace and import; package node builds it beside the Service
 //
+// Package node/internal/testkeyspace runs these packages on one store, for the tests that need no node.
+//
 // # Files
 //
 //	service.go    the keyspaces that this node has open, and the loop that starts their sequencers
