@@ -73,6 +73,7 @@ func (n *Node) openEtcd() (err error) {
 		Limits: etcdapi.Limits{
 			Connections: n.files.etcd, MoreConnections: n.files.remedy, Calls: n.memory.calls,
 			MessageBytes: n.cfg.Settings.MessageBytes / 2, UnreadBytes: n.memory.answers / 2,
+			BodyBytes: n.cfg.Settings.MessageBytes / 2, DecodedBytes: n.cfg.Settings.MessageBytes / 2,
 		},
 		Traffic: n.traffic,
 		Health:  n.health, Livez: n.livez, Readyz: n.readyz, Logger: n.log.With("listener", "etcd"), Registerer: n.reg,

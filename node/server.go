@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/membership"
@@ -65,14 +66,14 @@ func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServe
 type grpcServer struct {
 	*grpc.Server
 	// The RPCs between nodes have their own budget, because the requests of clients may wait for them.
-	clients, nodes *decoding.Budget
+	clients, nodes *budget.Pool
 }
 
 // maxDecodedBytes bounds the memory of one decoded request beside its keys and values. The largest valid batch needs 48 MiB.
 const maxDecodedBytes = 64 << 20
 
 func newGRPCServer(budgetBytes int64, options []grpc.ServerOption) *grpcServer {
-	return &grpcServer{grpc.NewServer(options...), decoding.NewBudget(budgetBytes), decoding.NewBudget(budgetBytes)}
+	return &grpcServer{grpc.NewServer(options...), budget.New(budgetBytes, 0), budget.New(budgetBytes, 0)}
 }
 
 // RegisterService implements grpc.ServiceRegistrar.

@@ -253,7 +253,7 @@ func (h *host) close() {
 	if n := h.engine.StagedBytes(); n != 0 {
 		h.t.Errorf("%s: %d bytes are still staged", h.store, n)
 	}
-	if used := h.service.sendMemory.used() + h.service.receiveMemory.used(); used != 0 {
+	if used := h.service.sendMemory.Used() + h.service.receiveMemory.Used(); used != 0 {
 		h.t.Errorf("%s: %d bytes of the memory budget are still taken", h.store, used)
 	}
 	if slots, bytes, waiting := h.service.admission.state(); slots != 0 || bytes != 0 || waiting != 0 {

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/mem"
@@ -263,50 +262,6 @@ func TestASnapshotReadsNothingWhileItIsQueued(t *testing.T) {
 		t.Fatalf("Queued was called with %v; %v", calls, err)
 	}
 	p.same(d, contents(t, p.from.engine, d), 200)
-}
-
-func TestTheMemoryBudgetIsKept(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		b := newBudget(100)
-		ctx := t.Context()
-		first, err := b.take(ctx, 60)
-		if err != nil {
-			t.Fatal(err)
-		}
-		gone, cancel := context.WithCancelCause(ctx)
-		failed := make(chan error, 1)
-		go func() {
-			_, err := b.take(gone, 1000) // all there is
-			failed <- err
-		}()
-		synctest.Wait()
-		small := make(chan func(), 1)
-		go func() {
-			release, err := b.take(ctx, 40)
-			if err != nil {
-				t.Error(err)
-			}
-			small <- release
-		}()
-		synctest.Wait()
-		if len(failed) > 0 || len(small) > 0 { // the small request fits, but must not overtake
-			t.Fatal("a request did not wait")
-		}
-		cancel(ErrStopped)
-		if err := <-failed; !errors.Is(err, ErrStopped) {
-			t.Fatalf("got %v", err)
-		}
-		second := <-small
-		if b.used() != 100 {
-			t.Fatalf("%d used", b.used())
-		}
-		first()
-		first()
-		second()
-		if b.used() != 0 {
-			t.Fatalf("%d used", b.used())
-		}
-	})
 }
 
 func TestPartsAreWrittenAsProtobufReadsThem(t *testing.T) {

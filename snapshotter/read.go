@@ -150,7 +150,7 @@ func (r *recvStream) startChunk(a *assembly, header []byte) error {
 		return status.Errorf(codes.InvalidArgument, "chunk %d has %d bytes, but the limit is %d", c.Seq, c.Size,
 			maxChunkBytes)
 	}
-	release, err := r.s.receiveMemory.take(r.ctx, int64(c.Size))
+	release, err := r.s.receiveMemory.Acquire(r.ctx, int64(c.Size))
 	if err != nil {
 		return err
 	}

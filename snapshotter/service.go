@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
@@ -25,8 +26,10 @@ type Service struct {
 	log     *slog.Logger
 	metrics *metrics
 
-	send, receive             *pacer
-	sendMemory, receiveMemory *budget
+	send, receive *pacer
+	// These bound the chunks in memory. They cannot deadlock: a stream that waits for its next chunk holds at most one chunk, and
+	// another goroutine, which needs no more memory, releases that chunk.
+	sendMemory, receiveMemory *budget.Pool
 	queue                     *queue
 	inbox                     *inbox
 	admission                 *admission
@@ -56,8 +59,8 @@ func New(cfg Config) (*Service, error) {
 		cfg: cfg, log: cfg.Logger, metrics: m,
 		send:          newPacer(cfg.Clock, cfg.SendBytesPerSecond, m.send.throttled),
 		receive:       newPacer(cfg.Clock, cfg.ReceiveBytesPerSecond, m.receive.throttled),
-		sendMemory:    newBudget(cfg.MemoryBytes),
-		receiveMemory: newBudget(cfg.MemoryBytes),
+		sendMemory:    budget.New(cfg.MemoryBytes, 0),
+		receiveMemory: budget.New(cfg.MemoryBytes, 0),
 		queue:         newQueue(cfg.MaxSending),
 		inbox:         newInbox(),
 		admission:     newAdmission(cfg.MaxReceiving, cfg.MaxWaiting, cfg.ReserveBytes),

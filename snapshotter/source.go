@@ -23,7 +23,7 @@ func (s *Service) prepareSmall(j *job, t *transfer) (err error) {
 	if view.ApproxBytes() > 2*limit {
 		return nil
 	}
-	release, err := s.sendMemory.take(j.ctx, 2*int64(limit))
+	release, err := s.sendMemory.Acquire(j.ctx, 2*int64(limit))
 	if err != nil {
 		return err
 	}
@@ -114,7 +114,7 @@ func (s *Service) build(ctx context.Context, j *job, v *engine.View, seq uint32,
 	for more := true; more; seq++ {
 		var b built
 		size := s.chunkBytes()
-		b.release, b.err = s.sendMemory.take(ctx, int64(size))
+		b.release, b.err = s.sendMemory.Acquire(ctx, int64(size))
 		if b.err != nil {
 			return // only ctx ends it
 		}

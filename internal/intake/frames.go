@@ -6,6 +6,8 @@ import (
 	"sync/atomic"
 
 	"golang.org/x/net/http2/hpack"
+
+	"github.com/shardd/shardd/internal/budget"
 )
 
 // HTTP/2 as far as it matters here (RFC 9113): a client begins with a fixed text, and all that follows are frames with a
@@ -229,86 +231,60 @@ const FreeMessage = 256 << 10
 // no hook in between. But a message that is too long it refuses by its length, which is answered at once, for this one
 // request, and with a code that says that nothing was done. So what finds no room gets such a length.
 type messages struct {
-	limit   int64
-	used    atomic.Int64
+	*budget.Pool
 	refused atomic.Uint64
-
-	mu   sync.Mutex // taken after large.mu
-	held map[owner]int64
 }
 
-// owner is whose share a message takes: a principal's, or that of all callers with a token at one host. The zero value has no share.
-type owner struct{ principal, host string }
-
-// take finds room for n bytes, or makes it if it must. An owner gets at most three quarters of the limit, or one message.
-func (m *messages) take(who owner, n int64, must bool) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	overShare := who != owner{} && m.held[who] > 0 && m.held[who]+n > m.limit*3/4
-	if !must && (overShare || m.used.Load()+n > m.limit) {
-		m.refused.Add(1)
-		return false
-	}
-	if m.held == nil {
-		m.held = make(map[owner]int64)
-	}
-	m.held[who] += n
-	m.used.Add(n)
-	return true
-}
-
-func (m *messages) give(who owner, n int64) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.used.Add(-n)
-	if m.held[who] -= n; m.held[who] == 0 {
-		delete(m.held, who)
-	}
-}
-
-// large is the share of one connection in messages. It is locked for large messages only.
+// large is the part of messages that one connection holds. It is locked for large messages only.
 type large struct {
 	all   *messages
-	owner owner // set before the first message
+	owner string // whose share the messages count against, or ""; set before the first message
 
 	mu     sync.Mutex
-	taken  map[uint32]int64 // by stream
+	taken  map[uint32]budget.Reservation // by stream
 	closed bool
 }
 
-// take finds room for a message of n bytes, or makes it if it must.
-func (l *large) take(stream uint32, n int64, must bool) bool {
+// take reserves n bytes for a message, and reports whether it could. With force, it ignores the limit.
+func (l *large) take(stream uint32, n int64, force bool) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return true // nobody waits for it any more
 	}
-	if !l.all.take(l.owner, n, must) {
+	r, ok := l.taken[stream]
+	if !ok {
+		r = l.all.Account(l.owner).Reservation()
+	}
+	if force {
+		r.Force(r.Size() + n)
+	} else if !r.Resize(r.Size() + n) {
+		l.all.refused.Add(1)
 		return false
 	}
 	if l.taken == nil {
-		l.taken = make(map[uint32]int64)
+		l.taken = make(map[uint32]budget.Reservation)
 	}
-	l.taken[stream] += n
+	l.taken[stream] = r
 	return true
 }
 
-// give takes the message of a stream out, if it still is in.
+// give releases the message of a stream, if there is one.
 func (l *large) give(stream uint32) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if n, ok := l.taken[stream]; ok {
-		l.all.give(l.owner, n)
+	if r, ok := l.taken[stream]; ok {
+		r.Release()
 		delete(l.taken, stream)
 	}
 }
 
-// close gives back what is taken, for good.
+// close releases all messages. Later ones do not count.
 func (l *large) close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, n := range l.taken {
-		l.all.give(l.owner, n)
+	for _, r := range l.taken {
+		r.Release()
 	}
 	l.taken, l.closed = nil, true
 }

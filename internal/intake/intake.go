@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/internal/budget"
 )
 
 // Config says how much there is to take.
@@ -102,7 +104,7 @@ func Listen(l net.Listener, cfg Config) *Listener {
 		cfg.trialMost, cfg.trialLeast = trialMost, trialLeast
 	}
 	in := &Listener{Listener: l, cfg: cfg}
-	in.messages.limit = cfg.MessageBytes
+	in.messages.Pool = budget.New(cfg.MessageBytes, 0)
 	in.metrics.init(in, cfg.Registerer)
 	return in
 }
@@ -328,8 +330,10 @@ func (c *conn) Open(open func(net.Conn) (net.Conn, Other, error)) error {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
 	c.inner, c.other = inner, other
-	if c.large.owner.principal = other.Principal; other == (Other{}) { // only a token will name it
-		c.large.owner.host, _, _ = net.SplitHostPort(c.Conn.RemoteAddr().String())
+	c.large.owner = other.Principal
+	if other == (Other{}) { // only a token will name the caller
+		host, _, _ := net.SplitHostPort(c.Conn.RemoteAddr().String())
+		c.large.owner = "\x00" + host // no principal has such a name
 	}
 	if other.Principal != "" && c.kind == client { // it was counted for its host
 		if c.l.leaveLocked(c); !c.l.enterLocked(c) {
@@ -460,7 +464,7 @@ func (m *metrics) init(l *Listener, reg prometheus.Registerer) {
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: prefix + "_unfinished_message_bytes", Help: "Total declared size of the large messages that are still " +
 				"being received.",
-		}, func() float64 { return float64(l.messages.used.Load()) }),
+		}, func() float64 { return float64(l.messages.Used()) }),
 		prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: prefix + "_refused_messages_total", Help: "Large messages refused because too many others were being received.",
 		}, func() float64 { return float64(l.messages.refused.Load()) }))

@@ -12,6 +12,8 @@ import (
 
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+
+	"github.com/shardd/shardd/internal/budget"
 )
 
 // script writes what a gRPC client would.
@@ -210,7 +212,7 @@ func TestAConnectionThatLeavesMakesRoom(t *testing.T) {
 func TestMessagesAreCountedHoweverTheyAreCut(t *testing.T) {
 	const big = 300 << 10
 	for _, cut := range []int{1, 2, 3, 7, 100, 16 << 10, 1 << 22} {
-		all := &messages{limit: 5 * big / 2}
+		all := &messages{Pool: budget.New(5*big/2, 0)}
 		mine := &large{all: all}
 		f := &frames{large: mine, most: 64 << 20}
 		paths := 0
@@ -234,34 +236,34 @@ func TestMessagesAreCountedHoweverTheyAreCut(t *testing.T) {
 		}
 		s := newScript(t).ask(1, "/kv/Put").message(1, 10, 10).message(1, 0, 0).message(1, 100<<10, 1000).ask(3, "/kv/Put").
 			message(3, big, 1000).ask(5, "/kv/Put").message(5, big, big-1)
-		if n := feed(s); n != 0 || paths != 1 || all.used.Load() != 2*big {
-			t.Fatalf("cut at %d: %d bytes changed, %d first requests, %d bytes counted", cut, n, paths, all.used.Load())
+		if n := feed(s); n != 0 || paths != 1 || all.Used() != 2*big {
+			t.Fatalf("cut at %d: %d bytes changed, %d first requests, %d bytes counted", cut, n, paths, all.Used())
 		}
 
 		s.Reset()
 		n := feed(s.ask(7, "/kv/Put").message(7, big, 100))
-		if whole := cut >= 100; whole && (n != 1 || all.used.Load() != 2*big || all.refused.Load() != 1) {
-			t.Fatalf("cut at %d: %d bytes changed, %d bytes counted, %d refused", cut, n, all.used.Load(), all.refused.Load())
+		if whole := cut >= 100; whole && (n != 1 || all.Used() != 2*big || all.refused.Load() != 1) {
+			t.Fatalf("cut at %d: %d bytes changed, %d bytes counted, %d refused", cut, n, all.Used(), all.refused.Load())
 		}
 
 		s.Reset()
 		s.must(s.framer.WriteData(5, false, []byte{0})) // the last byte, of a stream that goes on
 		s.must(s.framer.WriteRSTStream(3, http2.ErrCodeCancel))
 		s.must(s.framer.WriteRSTStream(7, http2.ErrCodeCancel))
-		if feed(s); all.used.Load() != 0 {
-			t.Fatalf("cut at %d: %d bytes are still counted", cut, all.used.Load())
+		if feed(s); all.Used() != 0 {
+			t.Fatalf("cut at %d: %d bytes are still counted", cut, all.Used())
 		}
 	}
 }
 
 // Hazard: an upload that met its deadline kept its share of the room until its client hung up.
 func TestWhatTheServerGivesUpIsNotCounted(t *testing.T) {
-	all := &messages{limit: 1 << 30}
+	all := &messages{Pool: budget.New(1<<30, 0)}
 	mine := &large{all: all}
 	f := &frames{large: mine, most: 64 << 20}
 	f.scan(newScript(t).ask(1, "/kv/Put").message(1, 1<<20, 10).Bytes())
-	if all.used.Load() != 1<<20 {
-		t.Fatalf("%d bytes counted", all.used.Load())
+	if all.Used() != 1<<20 {
+		t.Fatalf("%d bytes counted", all.Used())
 	}
 	var out bytes.Buffer
 	w := http2.NewFramer(&out, nil)
@@ -272,15 +274,15 @@ func TestWhatTheServerGivesUpIsNotCounted(t *testing.T) {
 	for b := out.Bytes(); len(b) > 0; b = b[min(5, len(b)):] {
 		a.scan(b[:min(5, len(b))], mine)
 	}
-	if all.used.Load() != 0 {
-		t.Fatalf("%d bytes are still counted", all.used.Load())
+	if all.Used() != 0 {
+		t.Fatalf("%d bytes are still counted", all.Used())
 	}
 }
 
 // BenchmarkScan is the price of looking at what a client sends: frames of operations in reads of 64 KiB.
 func BenchmarkScan(b *testing.B) {
 	s := newScript(b).ask(1, "/ops")
-	f := &frames{large: &large{all: &messages{limit: 1 << 30}}, most: 64 << 20}
+	f := &frames{large: &large{all: &messages{Pool: budget.New(1<<30, 0)}}, most: 64 << 20}
 	f.scan(s.Bytes())
 	s.Reset()
 	for s.Len() < 64<<10 {
@@ -295,28 +297,28 @@ func BenchmarkScan(b *testing.B) {
 
 // Hazard: requests that had come counted no more, and a thousand writers of large values took the memory of a node.
 func TestAWholeRequestCountsUntilItIsAnswered(t *testing.T) {
-	all := &messages{limit: 1 << 30}
+	all := &messages{Pool: budget.New(1<<30, 0)}
 	mine := &large{all: all}
 	f := &frames{large: mine, most: 64 << 20}
 	s := newScript(t).ask(1, "/kv/Put")
 	s.must(s.framer.WriteData(1, true, append([]byte{0, 0, 8, 0, 0}, make([]byte, 512<<10)...)))
 	f.scan(s.Bytes())
-	if all.used.Load() != 512<<10 {
-		t.Fatalf("%d bytes counted", all.used.Load())
+	if all.Used() != 512<<10 {
+		t.Fatalf("%d bytes counted", all.Used())
 	}
 	var out bytes.Buffer
 	w := http2.NewFramer(&out, nil)
 	header := http2.HeadersFrameParam{StreamID: 1, BlockFragment: []byte{0x88}, EndHeaders: true}
 	s.must(w.WriteHeaders(header))
 	var a answers
-	if a.scan(out.Bytes(), mine); all.used.Load() == 0 {
+	if a.scan(out.Bytes(), mine); all.Used() == 0 {
 		t.Fatal("the beginning of an answer was taken for its end")
 	}
 	out.Reset()
 	header.EndStream = true
 	s.must(w.WriteHeaders(header))
-	if a.scan(out.Bytes(), mine); all.used.Load() != 0 {
-		t.Fatalf("%d bytes are still counted", all.used.Load())
+	if a.scan(out.Bytes(), mine); all.Used() != 0 {
+		t.Fatalf("%d bytes are still counted", all.Used())
 	}
 }
 
@@ -390,9 +392,9 @@ func TestWhatIsLookedAtIsInsideOfTheLayer(t *testing.T) {
 	nodes <- true
 	say(newScript(t).ask(1, "/client/x").message(1, 700<<10, 1))
 	l.await(t, 2, 1, 0)
-	for end := time.Now().Add(time.Minute); l.messages.used.Load() != 700<<10; time.Sleep(time.Millisecond) {
+	for end := time.Now().Add(time.Minute); l.messages.Used() != 700<<10; time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("%d bytes of messages are counted", l.messages.used.Load())
+			t.Fatalf("%d bytes of messages are counted", l.messages.Used())
 		}
 	}
 }
@@ -419,14 +421,14 @@ func TestOneOwnerLeavesRoomForTheMessagesOfOthers(t *testing.T) {
 			conns = append(conns, begin(greedy))
 		}
 		conns = append(conns, begin(Other{Principal: "modest"}))
-		if m := &l.messages; m.refused.Load() != 2 || m.held[owner{principal: "modest"}] != size {
-			t.Errorf("%+v: %d refused, held: %v", greedy, m.refused.Load(), m.held)
+		if m := &l.messages; m.refused.Load() != 2 || m.Account("modest").Held() != size {
+			t.Errorf("%+v: %d refused, %d bytes counted", greedy, m.refused.Load(), m.Used())
 		}
 		for _, c := range conns {
 			c.Close()
 		}
-		if m := &l.messages; m.used.Load() != 0 || len(m.held) != 0 {
-			t.Errorf("%+v: %d bytes are still counted: %v", greedy, m.used.Load(), m.held)
+		if m := &l.messages; m.Used() != 0 {
+			t.Errorf("%+v: %d bytes are still counted", greedy, m.Used())
 		}
 	}
 }

@@ -33,7 +33,7 @@ func (l *Lobby) Adopt(from, principal string) (*Slot, error) {
 		return s, nil
 	}
 	s := &Slot{l: main, place: &conn{Conn: g.Conn, born: time.Now(), other: Other{Principal: principal}}, addr: slotAddr(from + "/adopted")}
-	s.place.large.all, s.place.large.owner.principal = &main.messages, principal
+	s.place.large.all, s.place.large.owner = &main.messages, principal
 	main.mu.Lock()
 	ok = main.enterLocked(s.place)
 	main.mu.Unlock()

@@ -1,63 +1,42 @@
 package serve
 
 import (
-	"container/list"
+	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/transport"
 )
 
-// answerBudget bounds the memory that single reads (Get, MultiGet, Scan) use together. Each builds an answer of up to
-// some MiB, and gRPC keeps it until the client has read it. Batched streams need no such bound, because their answers
-// wait for the client frame by frame.
+// answerBudget bounds the memory that unary reads (Get, MultiGet, Scan) use together. Each builds a response of up to some MiB, and
+// gRPC keeps it until the client has read it. Batched streams need no such bound, because their responses wait for the client frame
+// by frame.
 //
-//	take    room for the largest answer, in turn
-//	keep    the answer is there: the room shrinks to it
-//	give    it has been read
+// A read first waits for enough memory for its largest response. Once the response is built, the reservation shrinks to its size. A
+// read that has no result for a while, for example from a shard without a leader, releases its memory until the result arrives.
 //
-// While a read waits for room, no other read may keep it out. A read without a result, for example from a shard without a
-// leader, gives its room back until a result comes (parked). A client that does not read its answer loses its connection.
-//
-// One principal gets at most three quarters of the budget. Its further reads wait for that share, not in the queue of all.
-//
-// A scan holds its room while its pages wait for their turns, which must not keep gets waiting. So scans leave an eighth of the
-// budget free, in total and in each share. While they hold more than a quarter of it, other reads overtake those that wait.
+// The owner of a reservation is the caller's principal, or else its connection.
 type answerBudget struct {
-	limit int64
-	// gone reports whether the connection from an address is closed. It closes a connection on which nothing could be
-	// sent for so long.
-	gone func(from string, still time.Duration) bool
-	next atomic.Pointer[heldAnswer] // the first one that waits
-
-	mu struct {
-		sync.Mutex
-		used    int64
-		scans   int64     // the part of used that long scans hold until their responses are built
-		waiting list.List // of *held, first come first served
-		holding list.List // of *held
-		shares  map[string]*answerShare
-	}
+	all *budget.Pool
+	// A long scan holds its memory while its pages wait for their turns, which must not keep gets waiting. So it also needs a
+	// reservation in this smaller pool.
+	scans *budget.Pool
+	gone  func(from string, still time.Duration) bool // Config.Gone
 }
 
-// answerShare is the part of the budget that one principal uses. Its fields but next are guarded by answerBudget.mu.
-type answerShare struct {
-	next    atomic.Pointer[heldAnswer] // the first one that waits
-	used    int64                      // by reads that have room, or wait in the queue of all
-	waiting list.List                  // of *heldAnswer
+func newAnswerBudget(bytes int64, gone func(string, time.Duration) bool) *answerBudget {
+	return &answerBudget{all: budget.New(bytes, 0), scans: budget.New(bytes*3/4, 0), gone: gone}
 }
-
-func (a *answerBudget) shareLimit() int64 { return a.limit * 3 / 4 }
 
 type principalKey struct{}
 
@@ -67,249 +46,95 @@ func WithPrincipal(ctx context.Context, name string) context.Context {
 }
 
 const (
-	// answerSlow is the time after which a read without a result gives its room back. answerUnread is the time after
-	// which a client that reads nothing loses its connection.
-	answerSlow   = 100 * time.Millisecond
+	// answerSlow is the time after which a read without a result releases its memory.
+	answerSlow = 100 * time.Millisecond
+	// answerUnread is how long a connection may accept no bytes while other reads wait for memory.
 	answerUnread = 5 * time.Second
-	// answerLook is how often a waiting read looks for such reads and clients.
-	answerLook = 50 * time.Millisecond
-	// answerSmall is the size up to which an answer does not count.
+	// answerSmall is the size up to which a finished response does not count.
 	answerSmall = 64 << 10
 )
 
-// heldAnswer is the room of one read in the budget.
+// heldAnswer is the memory of one read.
 type heldAnswer struct {
-	all       *answerBudget
-	bytes     int64 // wanted, or had
-	scan      int64 // what it adds to answers.mu.scans while it has room; 0 unless it may be a long scan
-	from      string
-	principal string // "": it has no share
-	since     time.Time
-	granted   chan struct{}
+	budget    *answerBudget
+	account   *budget.Account
+	principal string
+	most      int64 // what the read reserves before it has a result
+	isScan    bool
+	slow      *time.Timer // calls park
 
-	// Guarded by answers.mu.
-	share   *answerShare  // of its principal; may be nil
-	queued  *list.Element // in a queue, while it waits
-	inShare bool          // it counts in share.used
-	at      *list.Element // in holding; nil: it has no room
-	come    bool          // there is something in it
-	sent    bool          // the answer has been given to gRPC
-	parked  bool
+	// Until arrived is set, mu guards the reservations against park. Afterwards only the read uses them.
+	mu              sync.Mutex
+	arrived, parked bool
+	memory, scan    budget.Reservation
 }
 
-// admit waits for room until ctx ends, and at most for the default time of a read.
-func (a *answerBudget) admit(ctx context.Context, h *heldAnswer) error {
-	a.mu.Lock()
-	h.granted = make(chan struct{})
-	a.enqueueLocked(h)
-	share := h.share
-	a.admitWaitingLocked()
-	a.mu.Unlock()
-	select {
-	case <-h.granted:
+// admit waits for memory until ctx ends, and at most for the default time of a read.
+func (h *heldAnswer) admit(ctx context.Context) error {
+	if !h.isScan && h.memory.Resize(h.most) {
 		return nil
-	default:
 	}
-	look, late := time.NewTicker(answerLook), time.NewTimer(defaultOpTimeout)
-	defer look.Stop()
-	defer late.Stop()
-	for {
-		select {
-		case <-h.granted:
-			return nil
-		case <-look.C:
-			if a.next.Load() == h || share != nil && share.next.Load() == h {
-				a.dropStalled()
-			}
-			continue
-		case <-ctx.Done():
-		case <-late.C:
-		}
-		a.mu.Lock()
-		defer a.mu.Unlock()
-		if h.at != nil {
-			return nil // granted meanwhile
-		}
-		why := fmt.Sprintf("other responses are using all %d bytes of the node's response memory", a.limit)
-		if share != nil && !h.inShare {
-			why = fmt.Sprintf("other responses to %s are using all %d bytes allowed for one principal: read responses sooner, or "+
-				"make fewer concurrent calls", h.principal, a.shareLimit())
-			share.waiting.Remove(h.queued)
-		} else {
-			a.mu.waiting.Remove(h.queued)
-		}
-		a.leaveShareLocked(h)
-		a.admitWaitingLocked() // those behind may want less
-		return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why)
+	ctx, cancel := context.WithTimeout(ctx, defaultOpTimeout)
+	defer cancel()
+	var err error
+	if h.isScan {
+		err = h.scan.Wait(ctx, h.most)
+	}
+	if err == nil {
+		err = h.memory.Wait(ctx, h.most)
+	}
+	if err == nil {
+		return nil
+	}
+	h.scan.Release()
+	why := fmt.Sprintf("other responses are using all %d bytes of the node's response memory", h.budget.all.Limit())
+	if h.principal != "" && h.account.HoldsMost() {
+		why = fmt.Sprintf("other responses to %s are using all %d bytes allowed for one principal: read responses sooner, or "+
+			"make fewer concurrent calls", h.principal, h.account.Held())
+	}
+	return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why)
+}
+
+// park releases the memory of a read that has no result yet.
+func (h *heldAnswer) park() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if !h.arrived {
+		h.parked = true
+		h.memory.Release()
+		h.scan.Release()
 	}
 }
 
-func (a *answerBudget) enqueueLocked(h *heldAnswer) {
-	if h.principal == "" {
-		h.queued = a.pushLocked(&a.mu.waiting, h)
-		return
+// unpark keeps the read from being parked from now on, and reports whether it was parked.
+func (h *heldAnswer) unpark() (parked bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if !h.arrived {
+		h.slow.Stop()
 	}
-	if h.share = a.mu.shares[h.principal]; h.share == nil {
-		if a.mu.shares == nil {
-			a.mu.shares = make(map[string]*answerShare)
-		}
-		h.share = new(answerShare)
-		a.mu.shares[h.principal] = h.share
-	}
-	h.queued = a.pushLocked(&h.share.waiting, h)
-	a.promoteLocked(h.share)
+	parked, h.arrived, h.parked = h.parked, true, false
+	return parked
 }
 
-func (a *answerBudget) pushLocked(queue *list.List, h *heldAnswer) *list.Element {
-	if h.scan == 0 && a.mu.scans > a.limit/4 {
-		return queue.PushFront(h)
-	}
-	return queue.PushBack(h)
-}
-
-// needs returns how much room must be free before a read is admitted.
-func (h *heldAnswer) needs() int64 {
-	if h.scan > 0 {
-		return h.bytes + h.all.limit/8
-	}
-	return h.bytes
-}
-
-// promoteLocked moves the reads that fit into a share to the queue of all.
-func (a *answerBudget) promoteLocked(s *answerShare) {
-	for e := s.waiting.Front(); e != nil; e = s.waiting.Front() {
-		h := e.Value.(*heldAnswer)
-		if s.used+h.needs() > a.shareLimit() && s.used > 0 {
-			s.next.Store(h)
-			return
-		}
-		s.waiting.Remove(e)
-		s.used += h.bytes
-		h.inShare, h.queued = true, a.pushLocked(&a.mu.waiting, h)
-	}
-	s.next.Store(nil)
-}
-
-func (a *answerBudget) leaveShareLocked(h *heldAnswer) {
-	if h.inShare {
-		h.share.used -= h.bytes
-		h.inShare = false
-	}
-	if h.share != nil {
-		a.promoteLocked(h.share)
-	}
-}
-
-func (a *answerBudget) admitWaitingLocked() {
-	for e := a.mu.waiting.Front(); e != nil; e = a.mu.waiting.Front() {
-		h := e.Value.(*heldAnswer)
-		if a.mu.used+h.needs() > a.limit && a.mu.used > 0 {
-			a.next.Store(h)
-			return
-		}
-		a.mu.waiting.Remove(e)
-		a.mu.used += h.bytes
-		a.mu.scans += h.scan
-		h.at, h.since = a.mu.holding.PushBack(h), time.Now()
-		close(h.granted)
-	}
-	a.next.Store(nil)
-}
-
-// dropStalled takes room from stalled reads while others wait.
-func (a *answerBudget) dropStalled() {
-	var unread []*heldAnswer
-	a.mu.Lock()
-	for e := a.mu.holding.Front(); e != nil; {
-		h := e.Value.(*heldAnswer)
-		e = e.Next()
-		switch {
-		case h.sent:
-			unread = append(unread, h)
-		case !h.come && time.Since(h.since) >= answerSlow:
-			h.parked = true
-			a.removeLocked(h)
-		}
-	}
-	a.admitWaitingLocked()
-	a.mu.Unlock()
-	for _, h := range unread {
-		if a.gone(h.from, answerUnread) {
-			h.release() // gRPC leaves what was queued there to the garbage collector
-		}
-	}
-}
-
-func (a *answerBudget) removeLocked(h *heldAnswer) {
-	if h.at != nil {
-		a.mu.used -= h.bytes
-		a.mu.scans -= h.scan
-		a.mu.holding.Remove(h.at)
-		h.at = nil
-		a.leaveShareLocked(h)
-	}
-}
-
-// resultArrived marks that the first part of an answer is there. A parked read first waits for room again.
+// resultArrived marks that the first part of a response is there. A parked read first waits for memory again. h is nil if the call
+// is not bounded.
 func (h *heldAnswer) resultArrived(ctx context.Context) error {
-	if h == nil {
-		return nil // this call is not bounded
+	if h == nil || !h.unpark() {
+		return nil
 	}
-	h.all.mu.Lock()
-	h.come = true
-	parked := h.parked
-	h.parked = false
-	h.all.mu.Unlock()
-	if parked {
-		return h.all.admit(ctx, h)
-	}
-	return nil
+	return h.admit(ctx)
 }
 
-// grow takes more room if there is some at once, and reports whether there was.
+// grow reserves n more bytes after resultArrived, and reports whether they were free. A read that has the whole pool needs no more.
 func (h *heldAnswer) grow(n int64) bool {
-	if h == nil {
-		return true
-	}
-	a := h.all
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.mu.used+n > a.limit && a.mu.used > h.bytes {
-		return false
-	}
-	if h.inShare {
-		if h.share.used+n > a.shareLimit() && h.share.used > h.bytes {
-			return false
-		}
-		h.share.used += n
-	}
-	h.bytes += n
-	a.mu.used += n
-	return true
-}
-
-// shrink reduces the room of an answer to its size.
-func (h *heldAnswer) shrink(n int64) {
-	a := h.all
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if h.at != nil {
-		a.mu.used += n - h.bytes
-		if h.inShare {
-			h.share.used += n - h.bytes
-			a.promoteLocked(h.share)
-		}
-		a.mu.scans -= h.scan
-		h.bytes, h.scan, h.sent = n, 0, true
-	}
-	a.admitWaitingLocked()
+	return h == nil || h.memory.Resize(min(h.memory.Size()+n, h.budget.all.Limit()))
 }
 
 func (h *heldAnswer) release() {
-	h.all.mu.Lock()
-	defer h.all.mu.Unlock()
-	h.all.removeLocked(h)
-	h.all.admitWaitingLocked()
+	h.unpark()
+	h.memory.Release()
+	h.scan.Release()
 }
 
 // largestAnswer returns how much a read may use: the rows of its answer, and the encoded message.
@@ -327,7 +152,7 @@ func largestAnswer(method string) int64 {
 
 type heldAnswerKey struct{}
 
-// heldAnswerOf returns the room of the read that ctx belongs to.
+// heldAnswerOf returns the memory of the read that ctx belongs to.
 func heldAnswerOf(ctx context.Context) *heldAnswer {
 	h, _ := ctx.Value(heldAnswerKey{}).(*heldAnswer)
 	return h
@@ -342,17 +167,19 @@ func (a *answerBudget) unary(ctx context.Context, req any, info *grpc.UnaryServe
 	if most == 0 {
 		return next(ctx, req)
 	}
-	h := &heldAnswer{all: a, bytes: min(most, a.limit)}
-	if scan, ok := req.(interface{ GetLimit() uint32 }); ok && (scan.GetLimit() == 0 || scan.GetLimit() > scanqueue.FewRows) {
-		h.scan = h.bytes
-	}
+	from := clientOf(ctx)
+	h := &heldAnswer{budget: a, most: most}
 	h.principal, _ = ctx.Value(principalKey{}).(string)
-	if p, ok := peer.FromContext(ctx); ok {
-		h.from = p.Addr.String()
+	owner := cmp.Or(h.principal, from)
+	h.account = a.all.Account(owner)
+	h.memory = h.account.Reservation()
+	if scan, ok := req.(interface{ GetLimit() uint32 }); ok && (scan.GetLimit() == 0 || scan.GetLimit() > scanqueue.FewRows) {
+		h.isScan, h.scan = true, a.scans.Account(owner).Reservation()
 	}
-	if err := a.admit(ctx, h); err != nil {
+	if err := h.admit(ctx); err != nil {
 		return nil, err
 	}
+	h.slow = time.AfterFunc(answerSlow, h.park)
 	resp, err := next(context.WithValue(ctx, heldAnswerKey{}, h), req)
 	m, ok := resp.(proto.Message)
 	if err != nil || !ok {
@@ -367,6 +194,18 @@ func (a *answerBudget) unary(ctx context.Context, req any, info *grpc.UnaryServe
 	if err := h.resultArrived(ctx); err != nil { // reads of views do not say so themselves
 		return nil, err
 	}
-	h.shrink(int64(size))
-	return &transport.Held{Message: m, Gone: h.release, Call: ctx}, nil
+	h.memory.Force(int64(size))
+	h.scan.Release()
+	hold := budget.HoldUntilRead(a.readerAt(from), h.memory.Release)
+	return &transport.Held{Message: m, Gone: hold.Release, Call: ctx}, nil
+}
+
+// readerAt describes the client at an address. A client on a slow link keeps its connection for as long as that accepts bytes.
+func (a *answerBudget) readerAt(from string) budget.Reader {
+	return budget.Reader{Timeout: answerUnread, Short: a.all.Waiting, Gone: func(evict bool) bool {
+		if evict {
+			return a.gone(from, answerUnread)
+		}
+		return a.gone(from, math.MaxInt64)
+	}}
 }

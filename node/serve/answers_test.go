@@ -2,118 +2,102 @@ package serve
 
 import (
 	"context"
-	"errors"
-	"runtime"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
+	"google.golang.org/grpc"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/transport"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// newAnswers has room for one read of size 1.
-func newAnswers(gone func(string, time.Duration) bool) *answerBudget {
-	return &answerBudget{limit: 1, gone: gone}
+// get passes a Get through the budget. Its result of 1 MiB arrives after a delay, and stays unread until Gone is called.
+func (a *answerBudget) get(ctx context.Context, delay time.Duration) (*transport.Held, error) {
+	resp, err := a.unary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: pb.KVService_Get_FullMethodName}, func(context.Context, any) (any, error) {
+		time.Sleep(delay)
+		return &pb.GetResponse{Value: make([]byte, 1<<20-4)}, nil
+	})
+	held, _ := resp.(*transport.Held)
+	return held, err
 }
 
-func (a *answerBudget) one() *heldAnswer { return &heldAnswer{all: a, bytes: 1} }
+func neverGone(string, time.Duration) bool { return false }
 
 func TestAReadWithoutAResultGivesItsRoomBack(t *testing.T) {
-	a := newAnswers(nil)
-	slow, quick := a.one(), a.one()
-	if err := errors.Join(a.admit(t.Context(), slow), a.admit(t.Context(), quick)); err != nil {
-		t.Fatal(err)
-	}
-	done := make(chan error)
-	go func() { done <- slow.resultArrived(t.Context()) }() // it waits for its turn now
-	for waiting := 0; waiting == 0 && t.Context().Err() == nil; runtime.Gosched() {
-		a.mu.Lock()
-		waiting = a.mu.waiting.Len()
-		a.mu.Unlock()
-	}
-	quick.release()
-	if err := <-done; err != nil {
-		t.Fatal(err)
-	}
-	slow.release()
-	if a.mu.used != 0 {
-		t.Errorf("%d in use", a.mu.used)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		a, began := newAnswerBudget(2<<20, neverGone), time.Now()
+		go func() {
+			time.Sleep(time.Millisecond)
+			quick, err := a.get(t.Context(), 0)
+			if err != nil || time.Since(began) != answerSlow {
+				t.Errorf("a read beside the slow one: %v after %s", err, time.Since(began))
+			}
+			time.AfterFunc(2*time.Second, quick.Gone)
+		}()
+		slow, err := a.get(t.Context(), time.Second)
+		if err != nil || time.Since(began) != answerSlow+2*time.Second {
+			t.Fatalf("the slow read must wait for memory again: %v after %s", err, time.Since(began))
+		}
+		slow.Gone()
+		if a.all.Used() != 0 {
+			t.Errorf("%d bytes are in use", a.all.Used())
+		}
+	})
 }
 
 func TestAClientThatDoesNotReadLosesItsConnection(t *testing.T) {
-	asked := ""
-	a := newAnswers(func(from string, still time.Duration) bool { asked = from; return still > 0 })
-	unread := a.one()
-	unread.from = "x"
-	if err := a.admit(t.Context(), unread); err != nil {
-		t.Fatal(err)
-	}
-	unread.shrink(1)
-	next := a.one()
-	if err := a.admit(t.Context(), next); err != nil || asked != "x" {
-		t.Fatalf("%v, asked for %q", err, asked)
-	}
-	unread.release() // once the collector has found it
-	if a.mu.used != 1 {
-		t.Errorf("%d in use", a.mu.used)
-	}
-}
-
-func TestAReadGivesUpWithItsCaller(t *testing.T) {
-	a := newAnswers(nil)
-	first := a.one()
-	if err := errors.Join(a.admit(t.Context(), first), first.resultArrived(t.Context())); err != nil {
-		t.Fatal(err)
-	}
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	if err := a.admit(ctx, a.one()); err == nil || a.mu.waiting.Len() != 0 {
-		t.Fatalf("%v, %d wait", err, a.mu.waiting.Len())
-	}
+	synctest.Test(t, func(t *testing.T) {
+		a, began := newAnswerBudget(2<<20, func(_ string, still time.Duration) bool { return still <= answerUnread }), time.Now()
+		unread, _ := a.get(t.Context(), 0)
+		_, err := a.get(t.Context(), 0)
+		unread.Gone() // once the collector has found it
+		if err != nil || time.Since(began) != answerUnread || a.all.Used() != 1<<20 {
+			t.Errorf("%v after %s, and %d bytes are in use", err, time.Since(began), a.all.Used())
+		}
+	})
 }
 
 func TestOnePrincipalLeavesRoomForTheAnswersOfOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := &answerBudget{limit: 4, gone: func(string, time.Duration) bool { return false }} // its clients read very slowly
-		admitted, refused := make(chan *heldAnswer, 10), make(chan error, 10)
-		read := func(principal string) {
-			h := a.one()
-			h.principal = principal
-			if err := a.admit(t.Context(), h); err != nil {
-				refused <- err
-				return
+		a := newAnswerBudget(8<<20, neverGone)
+		for _, c := range []struct {
+			principal, refusal string
+			served             int
+		}{{"greedy", "responses to greedy", 5}, {"modest", "the node's response memory", 1}} {
+			ctx, served := WithPrincipal(t.Context(), c.principal), 0
+			_, err := a.get(ctx, 0)
+			for ; err == nil; served++ {
+				_, err = a.get(ctx, 0)
 			}
-			h.shrink(1)
-			admitted <- h
-		}
-		for range 6 {
-			go read("greedy")
-		}
-		if synctest.Wait(); len(admitted) != 3 {
-			t.Fatalf("one principal has %d of 4", len(admitted))
-		}
-		go read("modest")
-		if synctest.Wait(); len(admitted) != 4 {
-			t.Fatal("another principal has to wait")
-		}
-		(<-admitted).release()
-		if synctest.Wait(); len(admitted) != 4 {
-			t.Fatal("the room that a principal has freed does not go to its next read")
-		}
-		for range 2 {
-			if err := <-refused; !strings.Contains(err.Error(), "responses to greedy") {
-				t.Error(err)
+			if served != c.served || !strings.Contains(err.Error(), c.refusal) {
+				t.Errorf("%s: after %d responses: %v", c.principal, served, err)
 			}
-		}
-		for range 4 {
-			(<-admitted).release()
-		}
-		if s := a.mu.shares["greedy"]; a.mu.used != 0 || s.used != 0 || s.waiting.Len() != 0 {
-			t.Errorf("%d in use, %d by the principal, %d waiting", a.mu.used, s.used, s.waiting.Len())
 		}
 	})
+}
+
+func TestAGetDoesNotWaitForTheMemoryOfLongScans(t *testing.T) {
+	for _, principal := range []string{"", "one"} {
+		synctest.Test(t, func(t *testing.T) {
+			a, ctx := newAnswerBudget(24<<20, neverGone), WithPrincipal(t.Context(), principal)
+			for range 20 {
+				go a.unary(ctx, &pb.ScanRequest{}, &grpc.UnaryServerInfo{FullMethod: pb.KVService_Scan_FullMethodName},
+					func(ctx context.Context, _ any) (any, error) {
+						err := heldAnswerOf(ctx).resultArrived(ctx)
+						<-ctx.Done()
+						return nil, err
+					})
+			}
+			synctest.Wait()
+			began := time.Now()
+			if _, err := a.get(ctx, 0); err != nil || time.Since(began) > 0 {
+				t.Errorf("principal %q: the get has waited for %s: %v", principal, time.Since(began), err)
+			}
+		})
+	}
 }

@@ -112,7 +112,7 @@ type Server struct {
 	cfg     Config
 	metrics *metrics
 	calls   calls
-	answers answerBudget
+	answers *answerBudget
 	pages   atomic.Int64   // of scans of streams until they are sent, and of Gets that run beside a stream or are large
 	readers sync.WaitGroup // of streams, and what runs their Gets and scans
 	gets    coldness
@@ -128,7 +128,7 @@ func New(cfg Config) *Server {
 	}
 	return &Server{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer), refuse: make(chan struct{}),
-		answers: answerBudget{limit: cfg.AnswerBytes, gone: cfg.Gone},
+		answers: newAnswerBudget(cfg.AnswerBytes, cfg.Gone),
 		scans:   scanqueue.New(scanqueue.Config{Workers: cfg.ScanWorkers, NoYield: cfg.NoAdmission, Writes: writes, Registerer: cfg.Registerer}),
 	}
 }
@@ -174,11 +174,7 @@ func (s *Server) Wait() { s.readers.Wait() }
 func (s *Server) Pages() int64 { return s.pages.Load() }
 
 // AnswerBytes returns how many bytes the answers to unary reads take now.
-func (s *Server) AnswerBytes() int64 {
-	s.answers.mu.Lock()
-	defer s.answers.mu.Unlock()
-	return s.answers.mu.used
-}
+func (s *Server) AnswerBytes() int64 { return s.answers.all.Used() }
 
 // calls counts the unary calls and operation streams, for which a graceful stop waits. It leaves out the raft streams of
 // other nodes, which last as long as the process.

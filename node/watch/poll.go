@@ -70,7 +70,7 @@ func (s *Service) PollChanges(ctx context.Context, req *pb.PollChangesRequest) (
 	if !valid || string(last) > string(req.End) {
 		return nil, status.Error(codes.InvalidArgument, "the request needs a range, and its subranges in key order")
 	}
-	r := s.forNodes.newRoom(ctx)
+	r := s.newRoom(ctx, s.forNodes, "")
 	defer r.release()
 	p, err := s.pollHere(ctx, req, r)
 	if err == nil && p.starved && p.held <= smallResponse {

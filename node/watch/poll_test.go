@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"log/slog"
 	"slices"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,14 +11,18 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"pgregory.net/rapid"
 
+	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/changelog"
 )
 
-func testBudget(limit int64, gone func(string, time.Duration) bool) *budget {
-	return newBudget(limit, &Config{Gone: gone, Logger: slog.New(slog.DiscardHandler)}, prometheus.NewCounter(prometheus.CounterOpts{Name: "waits"}))
+// testRooms returns a function that creates rooms in one new pool.
+func testRooms(t *testing.T, limit int64, gone func(string, time.Duration) bool) func() *room {
+	s := &Service{cfg: Config{Gone: gone, Logger: slog.New(slog.DiscardHandler)}, memoryWaits: prometheus.NewCounter(prometheus.CounterOpts{})}
+	pool := budget.New(limit, smallResponse)
+	return func() *room { return s.newRoom(t.Context(), pool, "") }
 }
 
 // chunkOf returns what a history of [b, y) makes of the events of a shard that reaches beyond it.
@@ -31,7 +34,7 @@ func chunkOf(events []feed.Event) *changelog.Chunk {
 }
 
 func TestAChunkIsSharedOnlyWithReadersThatLackAllOfIt(t *testing.T) {
-	all := testBudget(1<<20, nil)
+	newRoom := testRooms(t, 1<<20, nil)
 	rapid.Check(seeds.Rapid(t), func(rt *rapid.T) {
 		var events []feed.Event
 		for i := range uint64(rapid.IntRange(1, 4).Draw(rt, "events")) {
@@ -50,7 +53,7 @@ func TestAChunkIsSharedOnlyWithReadersThatLackAllOfIt(t *testing.T) {
 		c, count := chunkOf(events), uint32(0)
 		var want []byte
 		eachNew(c, at, func(e *feed.Event) { want, count = e.Append(want), count+1 })
-		p := poll{builder: builder{room: all.newRoom(t.Context())}}
+		p := poll{builder: builder{room: newRoom()}}
 		if !p.readChunk(c, &at) || !bytes.Equal(bytes.Join(p.parts, nil), want) || p.count != count || p.held != len(want) {
 			rt.Fatalf("%+v, want %d events in %q", p.events, count, want)
 		}
@@ -58,7 +61,7 @@ func TestAChunkIsSharedOnlyWithReadersThatLackAllOfIt(t *testing.T) {
 			rt.Fatalf("%v, want all at %d", at, c.Stamp)
 		}
 	})
-	c, p := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Stamp: 1}}), poll{builder: builder{room: all.newRoom(t.Context())}}
+	c, p := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Stamp: 1}}), poll{builder: builder{room: newRoom()}}
 	if !p.readChunk(c, &feed.Map[feed.Position]{{Start: "b", End: "y"}}) || &p.parts[0][0] != &c.Events[0] {
 		t.Error("a reader that lacks all of a chunk gets a copy")
 	}
@@ -66,14 +69,14 @@ func TestAChunkIsSharedOnlyWithReadersThatLackAllOfIt(t *testing.T) {
 
 func TestEventsWithoutRoomAreNotBuilt(t *testing.T) {
 	const size = 100 << 10
-	all := testBudget(size, nil)
-	if !all.newRoom(t.Context()).fit(size) {
+	newRoom := testRooms(t, size, nil)
+	if !newRoom().fit(size) {
 		t.Fatal("no room in an empty budget")
 	}
 	large := feed.Event{Kind: feed.Put, Key: []byte("k"), Value: make([]byte, size), Version: 2, Stamp: 2}
 	c := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Stamp: 1}, large})
 	for stamp := range uint64(2) { // it would be shared, and copied
-		p, at := poll{builder: builder{room: all.newRoom(t.Context())}}, feed.Map[feed.Position]{{Start: "b", End: "y"}}
+		p, at := poll{builder: builder{room: newRoom()}}, feed.Map[feed.Position]{{Start: "b", End: "y"}}
 		at[0].Value.Stamp = stamp
 		if p.readChunk(c, &at) || p.addRow(&large) || len(p.parts) > 0 || p.need < size || at[0].Value.Stamp != stamp {
 			t.Errorf("from %d: %d parts, needs %d bytes, is at %v", stamp, len(p.parts), p.need, at)
@@ -84,93 +87,25 @@ func TestEventsWithoutRoomAreNotBuilt(t *testing.T) {
 	}
 }
 
+// The wait of a message for earlier messages is not held against the reader.
 func TestUnreadResponsesMakeWayForThoseThatWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 64 << 10
-		var closedOnes sync.Map // the budget looks from a timer's goroutine
-		closed := func(from string) bool {
-			_, ok := closedOnes.Load(from)
-			return ok
-		}
-		all := testBudget(limit, func(from string, still time.Duration) bool {
-			if still == 0 {
-				closedOnes.Store(from, true)
-			}
-			return closed(from)
-		})
-		lend := func(to string) (gone func()) {
-			r := all.newRoom(t.Context())
-			defer r.release()
-			if r.to = to; !r.wait(t.Context(), 2*limit, stallAfter) { // more than there is: it has to be alone
-				return nil
-			}
-			return r.lend()
-		}
-		goneFirst := lend("crashes")
-		closedOnes.Store("crashes", true)
-		goneSecond := lend("reads nothing")
-		if goneSecond == nil {
-			t.Fatal("a closed connection keeps its room")
-		}
-		if goneFirst(); lend("waits") != nil || closed("reads nothing") {
-			t.Fatal("a reader has lost its room before its time")
-		}
-		time.Sleep(sendTimeout)
-		goneLast := lend("waits")
-		if goneLast == nil || !closed("reads nothing") {
-			t.Fatal("a reader keeps its room for ever")
-		}
-		goneSecond()
-		if goneLast(); all.used.Load() != 0 || len(all.mu.lent) != 0 || !all.free.TryAcquire(limit) {
-			t.Errorf("%d bytes and %d rooms are left", all.used.Load(), len(all.mu.lent))
-		}
-	})
-}
-
-func TestTheWaitForEarlierResponsesIsNotHeldAgainstAReader(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		closed := false
-		all := testBudget(64<<10, func(_ string, still time.Duration) bool {
-			closed = closed || still == 0
-			return closed
-		})
-		r := all.newRoom(t.Context())
-		defer r.release()
-		r.wait(t.Context(), 64<<10, stallAfter)
-		defer r.lend()()
+		newRoom := testRooms(t, limit, func(_ string, still time.Duration) bool { return still == 0 })
+		unread, next := newRoom(), newRoom()
+		unread.wait(t.Context(), 2*limit, stallAfter) // more than there is: it has to be alone
+		gone := unread.lend()
 		time.Sleep(sendTimeout * 2 / 3)
-		r.sent()
-		time.Sleep(sendTimeout * 2 / 3)
-		if all.dropUnread(); closed {
-			t.Error("a reader that reads has lost its connection")
+		unread.sent()
+		unread.release()
+		began := time.Now()
+		if !next.wait(t.Context(), limit, 2*sendTimeout) || time.Since(began) != sendTimeout {
+			t.Fatalf("the next response has %d bytes after %s", next.size(), time.Since(began))
 		}
-	})
-}
-
-func TestTheReadersOfOnePrincipalLeaveMemoryForOthers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const quarter = 64 << 10
-		all := testBudget(4*quarter, func(string, time.Duration) bool { return false })
-		roomOf := func(principal string) *room {
-			r := all.newRoom(t.Context())
-			r.share = all.shareOf(principal)
-			return r
-		}
-		stuck, second, other, granted := roomOf("slow"), roomOf("slow"), roomOf("shop"), make(chan bool)
-		if !stuck.fit(3*quarter) || second.fit(quarter) {
-			t.Fatal("a principal's share is not three quarters")
-		}
-		go func() { granted <- second.wait(t.Context(), 2*quarter, stallAfter) }()
-		synctest.Wait()
-		if !other.fit(quarter) || roomOf("shop").fit(quarter) {
-			t.Error("another principal does not get exactly the rest")
-		}
-		if stuck.release(); !<-granted {
-			t.Error("a share does not come back")
-		}
-		second.release()
-		if other.release(); all.used.Load() != 0 || !all.shareOf("shop").TryAcquire(3*quarter) {
-			t.Error("room is lost")
+		gone()
+		next.release()
+		if next.pool.Used() != 0 {
+			t.Errorf("%d bytes are left", next.pool.Used())
 		}
 	})
 }

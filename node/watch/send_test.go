@@ -31,15 +31,14 @@ func TestAResponseForAStreamThatIsCanceledDuringItsSendKeepsNoMemory(t *testing.
 		w: &watcher{caller: Caller{Allowed: func() error { return nil }}}, stream: droppingStream{ctx: ctx, cancel: cancel},
 		tooSlow: time.NewTimer(sendTimeout),
 	}
-	b := newBudget(1<<20, &Config{}, nil)
-	r := b.newRoom(ctx)
+	r := testRooms(t, 1<<20, func(string, time.Duration) bool { return false })()
 	if !r.fit(100 << 10) {
 		t.Fatal("the response does not fit")
 	}
 	if err := o.sendHeld(r, func(func()) any { return &pb.WatchResponse{} }); err != nil {
 		t.Fatal(err)
 	}
-	if r.release(); b.used.Load() != 0 {
-		t.Errorf("%d bytes are still in use", b.used.Load())
+	if r.release(); r.pool.Used() != 0 {
+		t.Errorf("%d bytes are still in use", r.pool.Used())
 	}
 }

@@ -66,7 +66,7 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 	ctx, end := context.WithCancelCause(scanqueue.Forward(stream.Context(), caller.Name))
 	defer end(nil)
 	w := &watcher{s: s, req: req, span: span, origin: begin.origin, caller: caller, began: time.Now(), moved: true,
-		share: s.forClients.shareOf(caller.Principal), peers: make(map[base.StoreID]*peer), results: make(chan func() error)}
+		peers: make(map[base.StoreID]*peer), results: make(chan func() error)}
 	for _, p := range cursor.Positions {
 		w.pieces = w.pieces.Add(p.Start, p.End, piece{Position: p.Value, node: s.cfg.Node})
 	}

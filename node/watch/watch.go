@@ -26,6 +26,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/promutil"
@@ -68,9 +69,9 @@ type Service struct {
 	createdMS atomic.Uint64 // 0 until a watch has needed it
 	watches   sync.Map      // *watcher, as keys
 	// A watch holds room while it polls another node. With one budget, two nodes could each wait for the other.
-	forClients, forNodes *budget
+	forClients, forNodes *budget.Pool
 
-	events, lost, failovers prometheus.Counter
+	events, lost, failovers, memoryWaits prometheus.Counter
 
 	ctx     context.Context // ends with Run
 	cancel  context.CancelFunc
@@ -88,14 +89,14 @@ func New(cfg Config) *Service {
 		"log names the watcher. Make the watcher read faster, or raise watch-history.")
 	s.failovers = f.Counter("shardd_watch_failovers_total", "Times that a watch had to switch to another replica. Elections, "+
 		"merges and moves cause a few. If this keeps rising, see `shardctl health`.")
-	waits := f.Counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
+	s.memoryWaits = f.Counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
 		"look for blocked readers in `shardctl watches`, or give the node more memory.")
-	s.forClients, s.forNodes = newBudget(cfg.MaxUnsentBytes, &cfg, waits), newBudget(cfg.MaxUnsentBytes/4, &cfg, waits)
+	s.forClients, s.forNodes = budget.New(cfg.MaxUnsentBytes, smallResponse), budget.New(cfg.MaxUnsentBytes/4, smallResponse)
 	f.GaugeFunc("shardd_watch_open", "Open watches of this node's clients. `shardctl watches` shows their owners.",
 		func() float64 { return float64(s.open.Taken()) })
 	f.GaugeFunc("shardd_watch_unsent_bytes",
 		"Bytes of events that watchers have not read yet. `shardctl watches` shows slow watchers as blocked.",
-		func() float64 { return float64(s.forClients.used.Load() + s.forNodes.used.Load()) })
+		func() float64 { return float64(s.forClients.Used() + s.forNodes.Used()) })
 	f.GaugeFunc("shardd_watch_history_bytes", "Memory used by the change logs of watched ranges. It normally grows to watch-history.",
 		func() float64 {
 			_, bytes := cfg.Store.HistorySize()

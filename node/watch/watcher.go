@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -97,7 +96,6 @@ type watcher struct {
 	span   wire.Span
 	origin uint32 // of the cluster
 	caller Caller
-	share  *semaphore.Weighted // of its principal in the budget; may be nil
 	began  time.Time
 	out    sender
 	state  atomic.Value // string
@@ -196,8 +194,7 @@ func (w *watcher) poll(ctx context.Context, node base.StoreID, pieces []*feed.Pi
 	}
 	r := p.room
 	if p.room = nil; r == nil {
-		r = w.s.forClients.newRoom(ctx)
-		r.share = w.share
+		r = w.s.newRoom(ctx, w.s.forClients, w.caller.Principal)
 	}
 	if len(pieces) == 0 {
 		r.shrink(0)
@@ -286,7 +283,7 @@ func (s *Service) pollNode(ctx context.Context, node base.StoreID, req *pb.PollC
 		}
 		return polled{resp: p.resp, events: p.events, room: r, need: p.need}
 	}
-	req.MaxBytes = uint32(r.bytes)
+	req.MaxBytes = uint32(r.size())
 	resp := &pb.PollChangesResponse{}
 	reply := &transport.Spliced{Message: resp, Field: polledEvents}
 	cc, err := s.cfg.Dial(node)

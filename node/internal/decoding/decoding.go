@@ -13,9 +13,10 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/shardd/shardd/internal/budget"
 )
 
 const (
@@ -33,51 +34,37 @@ var (
 	ErrBusy     = errors.New("other requests with many elements are using the node's memory for decoding: try again, or send smaller requests")
 )
 
-// Budget bounds the memory of the decoded requests that are being served. A request that needs more than the whole budget runs alone.
-type Budget struct {
-	size int64
-	free *semaphore.Weighted
-}
-
-// NewBudget returns a budget of so many bytes.
-func NewBudget(bytes int64) *Budget { return &Budget{size: bytes, free: semaphore.NewWeighted(bytes)} }
-
 // Limit bounds the requests of one RPC.
 type Limit struct {
 	// MaxBytes bounds the estimate of one request.
 	MaxBytes int64
 	// Budget is charged for unary requests. Streams do not use it, because nothing tells when their messages have been served.
-	Budget *Budget
+	Budget *budget.Pool
 	// Refuse turns ErrTooLarge or ErrBusy into the error that the caller receives.
 	Refuse func(error) error
 }
 
-// admit checks an estimate, and returns how many bytes it has taken from the budget.
-func (l *Limit) admit(ctx context.Context, bytes int64) (held int64, err error) {
+// admit checks an estimate, and reserves that much memory. A request that needs more than the whole budget runs alone.
+func (l *Limit) admit(ctx context.Context, bytes int64) (held budget.Reservation, err error) {
 	if bytes > l.MaxBytes {
-		return 0, l.Refuse(ErrTooLarge)
+		return held, l.Refuse(ErrTooLarge)
 	}
 	if bytes <= FreeBytes || l.Budget == nil {
-		return 0, nil
+		return held, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, budgetWait)
 	defer cancel()
-	if held = min(bytes, l.Budget.size); l.Budget.free.Acquire(ctx, held) != nil {
-		return 0, l.Refuse(ErrBusy)
+	held = l.Budget.Account("").Reservation()
+	if err := held.Wait(ctx, bytes); err != nil {
+		return held, l.Refuse(ErrBusy)
 	}
 	return held, nil
-}
-
-func (l *Limit) release(held int64) {
-	if held > 0 {
-		l.Budget.free.Release(held)
-	}
 }
 
 // AdmitJSON checks a request in protobuf's JSON encoding. Unless it fails, the caller must call release once the request is served.
 func (l *Limit) AdmitJSON(ctx context.Context, body []byte) (release func(), err error) {
 	held, err := l.admit(ctx, estimateJSON(body))
-	return func() { l.release(held) }, err
+	return held.Release, err
 }
 
 // Bound returns a copy of a service whose handlers apply limits. The server must use the codec of package rpc. Bound calls
@@ -105,7 +92,7 @@ func Bound(service *grpc.ServiceDesc, limitOf func(method string) Limit) *grpc.S
 func boundUnary(handler grpc.MethodHandler, s *shape, limit Limit) grpc.MethodHandler {
 	return func(impl any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
 		r := &request{ctx: ctx, shape: s, limit: &limit}
-		defer func() { limit.release(r.held) }()
+		defer r.held.Release()
 		return handler(impl, ctx, func(m any) error { return r.receive(decode, m) }, chain)
 	}
 }
@@ -128,7 +115,7 @@ type request struct {
 	limit *Limit
 
 	message proto.Message
-	held    int64 // of the budget
+	held    budget.Reservation
 	// refusal is not returned to gRPC, which would send any error of a codec to the client as Internal.
 	refusal error
 }
@@ -147,7 +134,7 @@ func (r *request) UnmarshalWire(b []byte) error {
 	if err != nil {
 		return err
 	}
-	r.limit.release(r.held) // a client may send a second message to a unary RPC
+	r.held.Release() // a client may send a second message to a unary RPC
 	if r.held, r.refusal = r.limit.admit(r.ctx, bytes); r.refusal != nil {
 		return nil
 	}

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/budget"
 )
 
 // slowBatches serves each batch once its channel is closed.
@@ -25,7 +26,7 @@ func (s slowBatches) Batch(_ context.Context, req *pb.BatchRequest) (*pb.BatchRe
 
 func TestADecodedRequestHoldsTheBudgetUntilItsCallEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		limit := Limit{MaxBytes: 4 << 20, Budget: NewBudget(1 << 20), Refuse: func(err error) error { return err }}
+		limit := Limit{MaxBytes: 4 << 20, Budget: budget.New(1<<20, 0), Refuse: func(err error) error { return err }}
 		service, impl := Bound(&pb.KVService_ServiceDesc, func(string) Limit { return limit }), slowBatches{done: make(chan struct{})}
 		call := func(steps int, slow bool) (err error) {
 			b := encode(t, &pb.BatchRequest{Steps: slices.Repeat([]*pb.BatchStep{{}}, steps), ReturnValue: slow})
@@ -56,7 +57,7 @@ func TestADecodedRequestHoldsTheBudgetUntilItsCallEnds(t *testing.T) {
 		synctest.Wait()
 		close(impl.done)
 		calls.Wait()
-		if !limit.Budget.free.TryAcquire(limit.Budget.size) {
+		if limit.Budget.Used() != 0 {
 			t.Error("a part of the budget is still held")
 		}
 	})

@@ -10,10 +10,10 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
+	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/transport"
@@ -35,7 +35,7 @@ type conn struct {
 	auth    *authz.KeyspaceConn
 	refusal error // why the client may not have this HTTP connection
 	route   atomic.Pointer[route]
-	unread  *semaphore.Weighted // its share of unreadBudget
+	unread  *budget.Pool // its share of Server.unread
 
 	ctx context.Context // ending it closes the connection
 	end context.CancelFunc
@@ -90,7 +90,7 @@ func (s *Server) accept(start func(net.Conn)) error {
 
 // open does the handshake of a new connection, and hands the connection to its server.
 func (s *Server) open(raw net.Conn, toGRPC, toWeb *handover) {
-	c := &conn{unread: semaphore.NewWeighted(s.unread.share)}
+	c := &conn{unread: budget.New(s.unread.Limit()/unreadShares, 0)}
 	c.ctx, c.end = context.WithCancel(s.stopped)
 	context.AfterFunc(c.ctx, func() { raw.Close() })
 	stop := context.AfterFunc(s.draining, c.end)

@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	gateway "github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -20,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/shardd/shardd/internal/budget"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	etcdgw "github.com/shardd/shardd/internal/etcd/api/etcdserverpb/gw"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
@@ -188,8 +188,8 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 		_ = rc.EnableFullDuplex() // HTTP/1.1 supports it
 		defer rc.SetReadDeadline(time.Unix(1, 0))
 	} else {
-		counted := &countedBody{source: r.Body, budget: &s.bodies}
-		defer counted.release()
+		counted := &countedBody{source: r.Body, memory: s.bodies.Account("").Reservation()}
+		defer counted.memory.Release()
 		whole, err := counted.readAll(r.ContentLength)
 		if err != nil {
 			return bodyError(err)
@@ -248,21 +248,14 @@ func bodyError(err error) error {
 	return status.Error(codes.InvalidArgument, err.Error())
 }
 
-// bodyBudget bounds the bytes of all JSON requests that are being received or served.
-type bodyBudget struct {
-	limit int64
-	used  atomic.Int64
-}
-
 // freeBodyBytes is the size up to which a JSON request does not count, so that large requests cannot keep small ones out. The limit
 // on connections bounds small requests.
 const freeBodyBytes = 16 << 10
 
 // countedBody charges a body to the budget as it arrives.
 type countedBody struct {
-	source     io.Reader
-	budget     *bodyBudget
-	read, held int64
+	source io.Reader
+	memory budget.Reservation // has the size of what was read
 }
 
 func (b *countedBody) readAll(announced int64) ([]byte, error) {
@@ -275,18 +268,15 @@ func (b *countedBody) readAll(announced int64) ([]byte, error) {
 // Read implements io.Reader.
 func (b *countedBody) Read(p []byte) (int, error) {
 	n, err := b.source.Read(p[:min(len(p), freeBodyBytes)])
-	if b.read += int64(n); b.read > maxBodyBytes {
+	read := b.memory.Size() + int64(n)
+	if read > maxBodyBytes {
 		return 0, rpctypes.ErrGRPCRequestTooLarge
 	}
-	if more := b.read - freeBodyBytes - b.held; more > 0 {
-		if b.held += more; b.budget.used.Add(more) > b.budget.limit {
-			return 0, rpctypes.ErrGRPCRequestTooManyRequests
-		}
+	if !b.memory.Resize(read) {
+		return 0, rpctypes.ErrGRPCRequestTooManyRequests
 	}
 	return n, err
 }
-
-func (b *countedBody) release() { b.budget.used.Add(-b.held) }
 
 // streamBody is the input of a stream. It bounds each message.
 type streamBody struct {

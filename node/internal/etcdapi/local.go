@@ -35,7 +35,7 @@ func (x *exchange) deliver(from, to any) {
 	x.release()
 	switch from := from.(type) {
 	case *spilledResponse:
-		x.spilled, x.spilledKind, x.unread = from, to.(proto.Message).ProtoReflect().Type(), from.unread.gone
+		x.spilled, x.spilledKind, x.unread = from, to.(proto.Message).ProtoReflect().Type(), from.unread.Release
 	case *transport.Held:
 		x.unread = from.Gone
 		share(from.Message, to)
@@ -187,7 +187,7 @@ func (p serverEnd) SendMsg(m any) error {
 	gone := func() {}
 	switch response := m.(type) {
 	case *spilledResponse:
-		gone = response.unread.gone
+		gone = response.unread.Release
 	case *transport.Held:
 		gone, response.Message = response.Gone, proto.Clone(response.Message)
 	default:

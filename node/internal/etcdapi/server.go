@@ -37,12 +37,12 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/budget"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/transport"
 )
@@ -89,9 +89,10 @@ type Limits struct {
 	MoreConnections string
 	// Calls is the number of concurrent calls on one connection. Further calls wait at the client.
 	Calls uint32
-	// MessageBytes bounds the large gRPC requests that are being received or served. It separately bounds the JSON
-	// requests, and what requests with many elements take once they are decoded.
-	MessageBytes int64
+	// MessageBytes bounds the large gRPC requests that are being received or served. BodyBytes does that for JSON requests.
+	MessageBytes, BodyBytes int64
+	// DecodedBytes bounds what requests with many elements take once they are decoded.
+	DecodedBytes int64
 	// UnreadBytes bounds the large messages of streams that clients have not read yet.
 	UnreadBytes int64
 }
@@ -131,9 +132,8 @@ type Server struct {
 	unknown *method
 	metrics *metrics
 	members memberCache
-	unread  *unreadBudget
-	bodies  bodyBudget
-	decoded *decoding.Budget
+
+	unread, bodies, decoded *budget.Pool // see Limits
 
 	stopped  context.Context // its end closes all connections
 	stop     context.CancelFunc
@@ -146,8 +146,8 @@ type Server struct {
 
 // New returns a Server that serves nothing before Serve. The caller must call Stop.
 func New(cfg Config) (*Server, error) {
-	s := &Server{cfg: cfg, metrics: newMetrics(cfg.Registerer), unread: newUnreadBudget(cfg.Limits.UnreadBytes)}
-	s.bodies.limit, s.decoded = cfg.Limits.MessageBytes, decoding.NewBudget(cfg.Limits.MessageBytes)
+	s := &Server{cfg: cfg, metrics: newMetrics(cfg.Registerer), unread: budget.New(cfg.Limits.UnreadBytes, 0)}
+	s.bodies, s.decoded = budget.New(cfg.Limits.BodyBytes, freeBodyBytes), budget.New(cfg.Limits.DecodedBytes, 0)
 	s.stopped, s.stop = context.WithCancel(context.Background())
 	s.draining, s.drain = context.WithCancel(s.stopped)
 	s.intake = intake.Listen(cfg.Listener, intake.Config{

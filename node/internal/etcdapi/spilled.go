@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
 )
 
@@ -26,7 +27,8 @@ import (
 // spilledResponse is a response in a file, on its way to a client.
 type spilledResponse struct {
 	message *spill.Message
-	unread  *unreadResponse
+	unread  *budget.Hold
+	conn    *conn
 	call    context.Context
 
 	unfreed atomic.Int64 // the references that gRPC has to its blocks
@@ -42,7 +44,7 @@ type spilledResponse struct {
 
 // holdSpilled takes over a message, and returns what to pass to gRPC or to the gateway.
 func (s *Server) holdSpilled(c *call, m *spill.Message) *spilledResponse {
-	return &spilledResponse{message: m, unread: s.track(c, m.Close), call: c.Context}
+	return &spilledResponse{message: m, unread: s.track(c, m.Close), conn: c.conn, call: c.Context}
 }
 
 // sendUncompressed keeps gRPC from compressing the responses of a call, which it would do in memory. It must precede the first one.
@@ -53,10 +55,10 @@ func sendUncompressed(ctx context.Context) {
 // ReadAt implements io.ReaderAt. A part of the response may have been sent already, and gRPC cannot be told of an error. So after
 // an error, ReadAt closes the connection before it returns.
 func (r *spilledResponse) ReadAt(p []byte, offset int64) (int, error) {
-	r.unread.progressed.Store(true)
+	r.unread.Progress()
 	n, err := r.message.ReadAt(p, offset)
 	if err != nil {
-		_ = r.unread.conn.Close() // it may be closed already
+		_ = r.conn.Close() // it may be closed already
 	}
 	return n, err
 }
@@ -109,10 +111,10 @@ func (b *fileBlock) Free() {
 	r := b.response
 	first := !r.queued.Swap(true)
 	if first && r.call.Err() != nil {
-		r.unread.abandoned.Store(true)
+		r.unread.Abandon()
 	}
 	if r.unfreed.Add(-1) == 0 {
-		r.unread.gone()
+		r.unread.Release()
 	}
 }
 

@@ -49,8 +49,8 @@ type Config struct {
 	// MaxResponseBytes bounds one response.
 	MaxResponseBytes int64
 
-	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. Watch responses may take as much again.
-	RequestBytes int64
+	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
+	RequestBytes, WatchBytes int64
 	// CacheBytes bounds each of the three kinds of cached data: current rows, versions and recent changes.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
@@ -97,7 +97,7 @@ type Service struct {
 // New returns a Service. It serves requests at once, but expires leases and sweeps only while Run runs.
 func New(cfg Config) *Service {
 	s := &Service{
-		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
+		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes, cfg.WatchBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
 		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())

@@ -4,7 +4,6 @@
 package budget
 
 import (
-	"cmp"
 	"errors"
 	"strings"
 	"sync/atomic"
@@ -12,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 )
 
@@ -33,42 +33,42 @@ const fileBytes = 8 << 30
 // buffers as much for it anyway. A watcher that keeps up therefore does not depend on what other watchers hold.
 const watchAllowance = 64 << 10
 
-// Budget bounds the memory of the requests and responses that are in flight on a node. A keyspace may hold three times as much as
-// it leaves free, so a busy keyspace cannot starve the others.
+// Budget bounds the memory of the requests and responses that are in flight on a node. Each keyspace is an owner in its pools, so a
+// busy keyspace cannot starve the others.
 type Budget struct {
-	limit int64 // of each pool of memory
-	used  [pools]atomic.Int64
-
+	pools     [pools]*budget.Pool
 	shortages atomic.Uint64 // the requests that found no room because other keyspaces held most of it
 }
 
-// New returns a budget that has so many bytes for requests, and as many for watches.
-func New(bytes int64) *Budget { return &Budget{limit: bytes} }
-
-func (b *Budget) limitOf(p pool) int64 {
-	switch p {
-	case filePool:
-		return fileBytes
-	case scanPool:
-		return b.limit * 3 / 4
-	}
-	return b.limit
+// New returns a budget that has so many bytes for requests and for watches.
+func New(requests, watches int64) *Budget {
+	return &Budget{pools: [pools]*budget.Pool{
+		requestPool: budget.New(requests, 0), scanPool: budget.New(requests*3/4, 0),
+		watchPool: budget.New(watches, watchAllowance), filePool: budget.New(fileBytes, 0),
+	}}
 }
 
 // Reserved returns the bytes of memory that are in use.
-func (b *Budget) Reserved() int64 { return b.used[requestPool].Load() + b.used[watchPool].Load() }
+func (b *Budget) Reserved() int64 { return b.pools[requestPool].Used() + b.pools[watchPool].Used() }
 
 // Account is the part of the budget that one keyspace holds.
 type Account struct {
 	budget    *Budget
-	held      [pools]atomic.Int64
+	in        [pools]*budget.Account
 	shortages atomic.Uint64 // its requests that found no memory
 }
 
-func (b *Budget) NewAccount() *Account { return &Account{budget: b} }
+// NewAccount returns the account of a keyspace.
+func (b *Budget) NewAccount() *Account {
+	a := &Account{budget: b}
+	for i, p := range b.pools {
+		a.in[i] = p.NewAccount()
+	}
+	return a
+}
 
-// Limit returns the size of the whole budget.
-func (a *Account) Limit() int64 { return a.budget.limit }
+// Limit returns the size of the whole budget for requests.
+func (a *Account) Limit() int64 { return a.budget.pools[requestPool].Limit() }
 
 // ShortagesOf counts the requests that were refused for lack of memory, and that the memory of an account could have served. A busy
 // keyspace that merely exceeds its own share does not raise the count of the others. The account may be nil.
@@ -82,10 +82,10 @@ func (b *Budget) ShortagesOf(a *Account) uint64 {
 
 // Reservation is the memory that one request holds. The zero value holds nothing. It is not safe for concurrent use.
 type Reservation struct {
-	account  *Account
-	bytes    int64
-	pool     pool
-	scanning bool // it also counts in scanPool
+	account    *Account
+	held, scan budget.Reservation // scan has the size of held while scanning is set
+	pool       pool
+	scanning   bool
 
 	// Spillable says that the owner can use a temporary file instead. Take then fails with ErrSpill above a quarter of the budget,
 	// because a larger request would have to wait until the node is nearly idle.
@@ -102,55 +102,41 @@ func ForFile() Reservation { return Reservation{pool: filePool} }
 func ForWatch() Reservation { return Reservation{pool: watchPool} }
 
 // Size returns the reserved bytes.
-func (r *Reservation) Size() int64 { return r.bytes }
+func (r *Reservation) Size() int64 { return r.held.Size() }
 
-// charged returns how much of a reservation of that size counts against the budget.
-func (r *Reservation) charged(bytes int64) int64 {
-	if r.pool == watchPool && bytes <= watchAllowance {
-		return 0
+// bind gives the reservation its account, unless it has one.
+func (r *Reservation) bind(a *Account) {
+	if r.account == nil && a != nil {
+		r.account, r.held, r.scan = a, a.in[r.pool].Reservation(), a.in[scanPool].Reservation()
 	}
-	return bytes
 }
 
-// Resize sets the size of the reservation, and reports whether the keyspace is within its share.
-func (r *Reservation) Resize(bytes int64) bool {
-	delta := r.charged(bytes) - r.charged(r.bytes)
-	if r.bytes = bytes; delta == 0 {
-		return true
+// Resize sets the size of the reservation, even beyond the budget. It does nothing if the reservation has no account yet.
+func (r *Reservation) Resize(bytes int64) {
+	if r.account == nil {
+		return
 	}
-	fits, _ := r.account.add(r.pool, delta)
-	if r.scanning {
-		fitsScans, used := r.account.add(scanPool, delta)
-		fits = fits && (fitsScans || used == bytes) // a single range read may be as large as any request
+	r.held.Force(bytes)
+	if !r.scanning {
+		bytes = 0
 	}
-	return fits
-}
-
-// add changes what the account holds of a pool. It returns whether the account is within its share, and what all accounts hold.
-func (a *Account) add(p pool, delta int64) (fits bool, used int64) {
-	used = a.budget.used[p].Add(delta)
-	return a.held[p].Add(delta) <= 3*(a.budget.limitOf(p)-used), used
+	r.scan.Force(bytes)
 }
 
 // SetScanning says whether the owner is a range read that may wait for its turns. Such reads can hold their memory for a long time.
 // So they share only three quarters of the budget, which leaves room for the puts and gets of every keyspace.
 func (r *Reservation) SetScanning(on bool) {
-	switch {
-	case on == r.scanning || r.bytes == 0:
-	case on:
-		r.account.add(scanPool, r.bytes)
-	default:
-		r.account.add(scanPool, -r.bytes)
-	}
 	r.scanning = on
+	r.Resize(r.Size())
 }
 
 // Take adds to the reservation. If there is no room, it fails at once and leaves the reservation as it was.
 func (r *Reservation) Take(a *Account, bytes int) error {
-	r.account = a
-	before, most := r.bytes, a.budget.limitOf(r.pool)*3/4
-	switch after := before + int64(bytes); {
-	case r.Spillable && after > a.Limit()/4:
+	r.bind(a)
+	limit := a.budget.pools[r.pool].Limit()
+	before, after, most := r.Size(), r.Size()+int64(bytes), limit*3/4
+	switch {
+	case r.Spillable && after > limit/4:
 		return ErrSpill
 	case after > most && r.pool == filePool:
 		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d GiB of temporary files: read the keys in "+
@@ -159,15 +145,15 @@ func (r *Reservation) Take(a *Account, bytes int) error {
 		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d MiB of memory at this node: read or delete the "+
 			"keys in smaller parts, or give the node more memory", most>>20)
 	}
-	if !r.Resize(before + int64(bytes)) {
-		r.Resize(before)
-		if b := a.budget; 2*a.held[r.pool].Load() < b.used[r.pool].Load() {
-			b.shortages.Add(1)
-		}
-		a.shortages.Add(1)
-		return rpctypes.ErrGRPCRequestTooManyRequests
+	if r.held.Resize(after) && (!r.scanning || r.scan.Resize(after)) {
+		return nil
 	}
-	return nil
+	r.Resize(before)
+	if !a.in[r.pool].HoldsMost() {
+		a.budget.shortages.Add(1)
+	}
+	a.shortages.Add(1)
+	return rpctypes.ErrGRPCRequestTooManyRequests
 }
 
 // NeverFits reports whether a request was refused for its size, and not because the node is busy or the keyspace is full. It relies
@@ -182,7 +168,13 @@ func (r *Reservation) Release() { r.Resize(0) }
 
 // Force sets the size of the reservation, even beyond the budget. A reservation that has no account yet takes a, which may be nil.
 func (r *Reservation) Force(a *Account, bytes int) {
-	if r.account = cmp.Or(r.account, a); r.account != nil {
-		r.Resize(int64(bytes))
-	}
+	r.bind(a)
+	r.Resize(int64(bytes))
+}
+
+// Move returns the reservation, and leaves an empty one in its place.
+func (r *Reservation) Move() Reservation {
+	moved := *r
+	*r = Reservation{}
+	return moved
 }

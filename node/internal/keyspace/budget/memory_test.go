@@ -24,7 +24,7 @@ func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
 
 func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 	const limit, piece = 64 << 20, 1 << 20
-	b := New(limit)
+	b := New(limit, limit)
 	fill := func(a *Account) (held []Reservation) {
 		for {
 			var r Reservation

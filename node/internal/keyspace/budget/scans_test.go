@@ -4,7 +4,7 @@ import "testing"
 
 func TestRangeReadsLeaveMemoryForTheOtherRequestsOfEveryKeyspace(t *testing.T) {
 	const limit, piece = 64 << 20, 1 << 20
-	b := New(limit)
+	b := New(limit, limit)
 	var held []*Reservation
 	fill := func(a *Account, scanning bool) (pieces int) {
 		for ; ; pieces++ {

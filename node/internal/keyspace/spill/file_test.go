@@ -14,7 +14,7 @@ import (
 )
 
 func TestAMessageIsReadAsItWasBuiltUnlessItsFileIsDamaged(t *testing.T) {
-	disk, memory := &memoryFile{room: 1 << 20}, budget.New(32<<20)
+	disk, memory := &memoryFile{room: 1 << 20}, budget.New(32<<20, 0)
 	space := Space{Create: func() (ScratchFile, error) { return disk, nil }, Account: memory.NewAccount(), MaxMessageBytes: 1 << 20}
 	file, err := space.NewFile(budget.Reservation{})
 	if err != nil {
