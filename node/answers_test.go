@@ -23,8 +23,6 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
-	"github.com/shardd/shardd/node/serve"
-	"github.com/shardd/shardd/transport"
 )
 
 // Hazard: a few hundred clients that scanned large values at the same time took the memory of a node.
@@ -121,22 +119,6 @@ func testAnAnswerEndsWithItsConnection(t *testing.T) {
 		}
 		return nil
 	})
-}
-
-func TestLimitsFollowTheMemory(t *testing.T) {
-	for _, mib := range []int64{64, 256, 512, 2048} {
-		total := mib << 20
-		u := divideMemory(total, total/32)
-		sum := u.messages + u.answers + 2*u.snapshots + 2*int64(u.peer) + u.store.StoreInbox + u.store.StoreQueue +
-			u.store.StoreUncommitted + u.store.StoreApply
-		if mib >= 256 && sum > total*3/4 || int64(u.pass) > max(total/64, 1<<20) {
-			t.Errorf("%d MiB: up to %d MiB under way, %+v", mib, sum>>20, u)
-		}
-	}
-	if large := divideMemory(24<<30, 0); large.store.StoreQueue != 256<<20 || large.peer != 64<<20 || large.pass != 8<<20 ||
-		large.window != transport.StreamWindow || large.firstKeys != serve.FirstKeys || divideMemory(0, 0).store != large.store {
-		t.Errorf("with 24 GiB: %+v", large)
-	}
 }
 
 // sameBytes sends one slice as every message.

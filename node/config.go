@@ -139,7 +139,7 @@ type Settings struct {
 	// of it. Default: every such limit is at its maximum.
 	MemoryBytes int64
 	// MessageBytes bounds the total announced size of the large client messages that are being received or await a response.
-	// Default: an eighth of MemoryBytes, at most 1 GiB.
+	// Default: 1/16 of MemoryBytes, from 16 MiB to 1 GiB. gRPC and JSON requests at the etcd port each get at most half as much.
 	MessageBytes int64
 	// ScanWorkers bounds the pages of each class of range reads that are read concurrently. It also sets the share of the CPU that
 	// long scans get beside gets (docs/design/admission.md#scans). The default is twice GOMAXPROCS, and at least 4.

@@ -61,6 +61,7 @@ func (n *Node) openEtcd() (err error) {
 		}
 	}
 	n.warnOpen(n.etcdLis)
+	mostMessages := n.cfg.Settings.MessageBytes / 2
 	n.etcd, err = etcdapi.New(etcdapi.Config{
 		Listener: n.etcdLis, Port: n.etcdPort(), TLS: n.secure.tls, Authorizer: n.auth, Enrolled: n.enroller.Enrolled(), Serving: n.serving,
 		Member: func() (etcdapi.Member, error) {
@@ -72,8 +73,8 @@ func (n *Node) openEtcd() (err error) {
 		},
 		Limits: etcdapi.Limits{
 			Connections: n.files.etcd, MoreConnections: n.files.remedy, Calls: n.memory.calls,
-			MessageBytes: n.cfg.Settings.MessageBytes / 2, UnreadBytes: n.memory.answers / 2,
-			BodyBytes: n.cfg.Settings.MessageBytes / 2, DecodedBytes: n.cfg.Settings.MessageBytes / 2,
+			MessageBytes: min(n.memory.etcdMessages, mostMessages), BodyBytes: min(n.memory.etcdBodies, mostMessages),
+			DecodedBytes: n.memory.etcdDecoded, UnreadBytes: n.memory.etcdUnread,
 		},
 		Traffic: n.traffic,
 		Health:  n.health, Livez: n.livez, Readyz: n.readyz, Logger: n.log.With("listener", "etcd"), Registerer: n.reg,

@@ -53,7 +53,7 @@ func startWithSecrets(t *testing.T, nodes int, limit func(*memoryLimits)) *etcdP
 	return ps[0]
 }
 
-func littleMemory(m *memoryLimits) { m.answers = smallBudget }
+func littleMemory(m *memoryLimits) { m.keyspaceRequests = smallBudget }
 
 func (p *etcdProc) scratchFiles() (count int) {
 	files, _ := p.Disk().Files("data/staging") // the folder may not exist yet
@@ -354,7 +354,7 @@ func TestWithoutDiskSpaceANodeServesWhatFitsInMemory(t *testing.T) {
 
 func TestOnlyAPageWithALimitEndsAtTheLargestMessage(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		p := startWithSecrets(t, 1, func(m *memoryLimits) { m.answers, m.keyspaceResponse = smallBudget, 5<<20 })
+		p := startWithSecrets(t, 1, func(m *memoryLimits) { m.keyspaceRequests, m.keyspaceResponse = smallBudget, 5<<20 })
 		ctx, page := testContext(t), listSecrets(&etcdpb.RangeRequest{Limit: 10_000})
 		for read := 0; read < secretCount; {
 			resp, err := p.Range(ctx, page)

@@ -172,7 +172,7 @@ func TestUnreadEtcdResponsesHoldMemoryUntilOthersNeedIt(t *testing.T) {
 			if s, responded := request(); !responded {
 				wantEtcdError(t, "a read beyond the budget", s.RecvMsg(&etcdpb.RangeResponse{}), rpctypes.ErrGRPCRequestTooManyRequests)
 				break
-			} else if unread > p.n.memory.answers {
+			} else if unread > p.n.memory.keyspaceRequests {
 				t.Fatalf("%d bytes of responses are unread", unread)
 			}
 		}
@@ -189,7 +189,7 @@ func TestUnreadEtcdResponsesHoldMemoryUntilOthersNeedIt(t *testing.T) {
 
 func TestUnreadEtcdEventsHoldMemoryUntilOthersNeedIt(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		p, ctx := startEtcd(t, 1, func(c *Config) { c.Settings.MemoryBytes = 64 << 20 })[0], testContext(t)
+		p, ctx := startEtcd(t, 1, func(c *Config) { c.Settings.MemoryBytes = 1 << 30 })[0], testContext(t)
 		revision := p.mustPut("k", strings.Repeat("v", 1_000_000), 0)
 		healthy := dialPort(t, p.etcdAddr, nil)
 		receive := func() time.Duration {

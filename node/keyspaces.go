@@ -20,7 +20,7 @@ func newKeyspaces(m *member) *keyspace.Service {
 	s := keyspace.New(keyspace.Config{
 		Node: m.self, Router: m.router, Gate: m.gate, Dial: m.peers.Dial, Leaders: m.leaderships, Scans: n.requests.Scans(),
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile, ScratchRoom: n.eng.ScratchRoom,
-		RequestBytes: n.memory.answers, WatchBytes: n.memory.answers, CacheBytes: n.memory.keyspaceCache,
+		RequestBytes: n.memory.keyspaceRequests, WatchBytes: n.memory.keyspaceWatches, CacheBytes: n.memory.keyspaceCache,
 		MaxWatchers: n.memory.keyspaceWatchers, MaxResponseBytes: n.memory.keyspaceResponse,
 		Clock: m.clock, Logger: m.log,
 	})

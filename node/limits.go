@@ -21,8 +21,8 @@ import (
 // memoryLimits divides the node's memory among the requests of clients and of other nodes, so that no single consumer can take all
 // of it. Each limit is a fraction of Settings.MemoryBytes between a floor and a cap. Sizes are in bytes.
 type memoryLimits struct {
-	messages  int64  // large client messages that are being received or await a response
-	answers   int64  // responses to single reads that the client has not received yet
+	poolSizes
+
 	firstKeys int    // the keys of a MultiGet that are read before the size of the values is known
 	tables    int    // the number of tables and blob files that the engine keeps open
 	clients   int    // the number of client connections
@@ -31,8 +31,7 @@ type memoryLimits struct {
 	window    int32  // the flow-control window of one gRPC stream
 	stream    int    // the operations in flight on one stream
 	peer      int    // the send queue to one node
-	pages     int64  // the number of scan pages that streams may hold beyond one page each
-	snapshots int64  // all Raft snapshots in flight
+	snapshots int64  // the Raft snapshots in flight in one direction
 	chunk     int    // one chunk of a Raft snapshot
 	store     shard.Limits
 	pass      int // one write batch of the store; below half a memtable, or Pebble gives the batch its own memtable
@@ -42,8 +41,52 @@ type memoryLimits struct {
 	keyspaceResponse int64 // one response to etcd's clients; gRPC sends no larger message
 }
 
+// poolSizes has the size in bytes of each pool of memory for requests and responses. The method pools describes them.
+type poolSizes struct {
+	messages, decoded, decodedOfNodes, answers, pages, watches, snapshotBuffers          int64
+	keyspaceRequests, keyspaceWatches, etcdMessages, etcdBodies, etcdDecoded, etcdUnread int64
+}
+
+// pool is a row in the table of pools.
+type pool struct {
+	size        *int64
+	share       int64 // in 256ths of the node's memory, which is MiB on a node with 256 MiB
+	least, most int64 // in MiB
+	holds       string
+}
+
+const mib = 1 << 20
+
+// maxPoolPercent is the share of the memory that all pools together may have, on a node with at least 256 MiB. The caches and
+// memtables take up to 35 % more.
+const maxPoolPercent = 60
+
+// pools is the table of all pools. Two pools are separate if a request may wait for one while it holds the other, or if the clients
+// of one must not stop those of the other. A pool that refuses requests must fit the largest valid one even at its least size.
+//
+// After a change, run `go test ./node -run Pools -update` to rewrite the table in docs/design/memory.md.
+func (s *poolSizes) pools() []pool {
+	return []pool{
+		{&s.messages, 16, 16, 1024, "gRPC and HTTP requests over 256 KiB"},
+		{&s.decoded, 4, 4, 512, "Decoded requests of clients over 128 KiB"},
+		{&s.decodedOfNodes, 2, 2, 512, "Decoded requests of nodes over 128 KiB"},
+		{&s.answers, 24, 24, 1024, "Responses to unary and HTTP reads"},
+		{&s.pages, 16, 8, 4096, "Scan pages of batched streams"},
+		{&s.watches, 10, 10, 320, "Watch responses over 4 KiB"},
+		{&s.snapshotBuffers, 16, 16, 128, "Buffers of Raft snapshots"},
+		{&s.keyspaceRequests, 32, 32, 1024, "Keyspaces: requests and responses"},
+		{&s.keyspaceWatches, 12, 12, 1024, "Keyspaces: watch responses over 64 KiB"},
+		{&s.etcdMessages, 6, 6, 512, "etcd port: gRPC requests over 256 KiB"},
+		{&s.etcdBodies, 4, 4, 512, "etcd port: JSON requests over 16 KiB"},
+		{&s.etcdDecoded, 2, 2, 512, "etcd port: decoded requests over 128 KiB"},
+		{&s.etcdUnread, 4, 4, 512, "etcd port: unread stream messages over 16 KiB"},
+	}
+}
+
+// bytesOf returns the size of the pool on a node with so much memory.
+func (p pool) bytesOf(total int64) int64 { return min(max(total/256*p.share, p.least*mib), p.most*mib) }
+
 func divideMemory(total, memTable int64) memoryLimits {
-	const mib = 1 << 20
 	if total <= 0 {
 		total = 1 << 40
 	}
@@ -52,19 +95,21 @@ func divideMemory(total, memTable int64) memoryLimits {
 	}
 	part := func(oneIn, least, most int64) int64 { return min(max(total/oneIn, least), most) }
 	u := memoryLimits{
-		messages: part(8, 32*mib, 1<<10*mib), answers: part(8, 32*mib, 1<<10*mib),
 		firstKeys: int(part(64, 4*base.MaxValueSize, serve.FirstKeys*base.MaxValueSize) / base.MaxValueSize),
 		clients:   int(part(256<<10, 64, 1<<20)), calls: uint32(part(256<<10, 1000, 100_000)),
 		buffer: transport.ReadBuffer, window: int32(part(1024, 64<<10, transport.StreamWindow)),
 		stream: int(part(16, 8*mib, 64*mib)), peer: int(part(32, 8*mib, 64*mib)),
-		tables:    int(part(mib, 8192, mostOpenTables)),
-		pages:     part(16, 8*mib, 4<<10*mib) / base.MaxValueSize,
-		snapshots: part(32, 8*mib, 64*mib), chunk: int(part(128, mib, 16*mib)),
-		pass: int(min(max(memTable/4, mib), 16*mib)),
+		tables: int(part(mib, 8192, mostOpenTables)),
+		chunk:  int(part(128, mib, 16*mib)),
+		pass:   int(min(max(memTable/4, mib), 16*mib)),
 
 		keyspaceCache: int(part(256, 4*mib, 32*mib)), keyspaceWatchers: int(part(64<<10, 4096, 250_000)),
 		keyspaceResponse: math.MaxInt32,
 	}
+	for _, p := range u.pools() {
+		*p.size = p.bytesOf(total)
+	}
+	u.snapshots = u.snapshotBuffers / 2
 	if total < 2<<10*mib {
 		u.buffer = 32 << 10
 	}
@@ -171,8 +216,8 @@ func (n *Node) newRequests() {
 			return &m.served, nil
 		},
 		Clock: n.cfg.Clock, Drain: n.drain, Halt: n.halt, Gone: n.intake.Gone, StreamOps: s.StreamOps, StreamBytes: s.StreamBytes,
-		ScanWorkers: s.ScanWorkers, Pages: n.memory.pages, AnswerBytes: n.memory.answers, FirstKeys: n.memory.firstKeys,
-		Registerer: n.reg, Guard: n.auth.StreamGuard, Fence: n.auth.StreamFence,
+		ScanWorkers: s.ScanWorkers, Pages: n.memory.pages / base.MaxValueSize, AnswerBytes: n.memory.answers,
+		FirstKeys: n.memory.firstKeys, Registerer: n.reg, Guard: n.auth.StreamGuard, Fence: n.auth.StreamFence,
 		Account: n.auth.StreamAccount, Tracer: n.tracers.requests, Traffic: n.traffic, NoAdmission: s.NoAdmission,
 	})
 }

@@ -29,7 +29,7 @@ func (n *Node) newServer() {
 	n.late = &lateServices{}
 	unary, stream := n.interceptors()
 	options := slices.Concat(transport.ServerOptions(), n.secure.tls.ServerOptions(), n.memory.serverOptions())
-	n.server = newGRPCServer(n.cfg.Settings.MessageBytes/2, append(options,
+	n.server = newGRPCServer(n.memory.poolSizes, append(options,
 		grpc.UnknownServiceHandler(n.late.serve),
 		grpc.ChainUnaryInterceptor(unary...),
 		grpc.ChainStreamInterceptor(stream...),
@@ -72,8 +72,8 @@ type grpcServer struct {
 // maxDecodedBytes bounds the memory of one decoded request beside its keys and values. The largest valid batch needs 48 MiB.
 const maxDecodedBytes = 64 << 20
 
-func newGRPCServer(budgetBytes int64, options []grpc.ServerOption) *grpcServer {
-	return &grpcServer{grpc.NewServer(options...), budget.New(budgetBytes, 0), budget.New(budgetBytes, 0)}
+func newGRPCServer(sizes poolSizes, options []grpc.ServerOption) *grpcServer {
+	return &grpcServer{grpc.NewServer(options...), budget.New(sizes.decoded, 0), budget.New(sizes.decodedOfNodes, 0)}
 }
 
 // RegisterService implements grpc.ServiceRegistrar.

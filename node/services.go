@@ -103,7 +103,7 @@ func newWatches(m *member) *watch.Service {
 		Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Gate: m.gate, Clock: m.clock, CreatedMS: m.createdMS,
 		Peers: m.peers.IDs, Dial: m.peers.Dial,
 		// A watch keeps an RPC open on the connection to each peer. Half of the streams there are left for other RPCs.
-		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.answers / 4,
+		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.watches * 4 / 5, // other nodes get the last fifth
 		Scans: m.n.requests.Scans(), Gone: m.n.intake.Gone, Logger: m.log, Registerer: m.n.reg,
 	})
 }
