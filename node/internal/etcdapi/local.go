@@ -68,7 +68,7 @@ func (s localStream) RecvMsg(m any) error {
 }
 
 // Release implements inproc.Spilled.
-func (r *spilledResponse) Release() { r.unread.gone() }
+func (r *spilledResponse) Release() { r.unread.Release() }
 
 // writeResponse writes the gateway's text for the last response of a connection. If that response is in a file, the gateway has
 // encoded an empty message, and the content of the file takes the place of that message.
