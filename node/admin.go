@@ -43,7 +43,7 @@ func (m *member) wireAdmin() {
 	n := m.n
 	locks := &diagnose.Locks{Store: m.store, Batches: m.batches, Peers: m.peers, Clock: m.clock}
 	dryRun := &control.DryRun{
-		Dir: m.dir, Cluster: m.jobCluster, Jobs: m.jobs, Policy: m.rules, View: m.plan, Ops: m.shards, Peers: m.peers,
+		Dir: m.dir, Cluster: m.jobCluster, Jobs: m.jobs, Policy: m.rules, Ops: m.shards, Peers: m.peers,
 	}
 	m.admin = admin.Service{
 		Local: n.newLocalAdmin(),

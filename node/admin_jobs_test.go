@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -109,6 +110,39 @@ func testAClusterIsGrownDrainedAndVerifiedByJobs(t *testing.T) {
 		t.Errorf("%v, %v", list, err)
 	}
 	l.check(t, ps[0])
+}
+
+func TestADrainAvoidsANodeInsideTheMarginOfFreeSpace(t *testing.T) {
+	inVirtualTime(t, testADrainAvoidsANodeInsideTheMarginOfFreeSpace)
+}
+
+// The second node has no replicas and accepts writes, but the driver wants a tenth of its disk to stay free.
+func testADrainAvoidsANodeInsideTheMarginOfFreeSpace(t *testing.T) {
+	const shards, capacity = 2, 150 << 30
+	ps := growProcs(t, 3, shards)
+	from, tight, roomy := ps[0], ps[1], ps[2]
+	roomy.job(&pb.JobSpec{Kind: "move", ShardId: 2, FromNode: uint64(from.store()), ToNode: uint64(roomy.store())})
+	tight.Disk().SetCapacity(capacity)
+	tight.Disk().SetFree(capacity / 11)
+	eventually(t, "the node reports its free space", func(ctx context.Context) error {
+		list, err := from.admin().ListNodes(ctx, &pb.ListNodesRequest{})
+		if err == nil && !slices.ContainsFunc(list.Nodes, func(n *pb.NodeInfo) bool {
+			return n.DiskFreeBytes == capacity/11 && n.DiskLevel == placement.LevelOK
+		}) {
+			err = fmt.Errorf("%v", list.Nodes)
+		}
+		return err
+	})
+
+	spec := &pb.JobSpec{Kind: "drain", FromNode: uint64(from.store()), Replicas: true}
+	dry, err := from.admin().StartJob(testContext(t), &pb.StartJobRequest{Spec: spec, DryRun: true})
+	if steps := fmt.Sprint(dry.GetJob().GetSteps()); err != nil || strings.Count(steps, " to "+roomy.store().String()) != shards {
+		t.Errorf("the dry run has the steps %s: %v", steps, err)
+	}
+	roomy.job(spec)
+	if n := len(roomy.member().store.Summaries()); n != shards+1 {
+		t.Errorf("the node with free space has %d of the %d replicas", n, shards+1)
+	}
 }
 
 // TestAMoveGoesOnWhenTheMetaLeaderDies kills the runner of a job in its middle, with its target not up yet.

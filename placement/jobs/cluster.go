@@ -62,6 +62,7 @@ type Cluster interface {
 	// two cannot be merged as they are; ErrAborted: it was not made, another attempt may be.
 	Merge(ctx context.Context, left, right base.ShardID, note func(phase string)) error
 	// Picker returns a function that chooses the node for a replica that leaves from, nil for placement.PickTarget.
+	// The function may count its earlier choices as made, so each pass over the shards needs a new function.
 	Picker(from base.StoreID) func(*base.Descriptor, map[base.StoreID]placement.NodeStatus) (base.StoreID, string)
 	// Fits returns a function that reports whether the rules hold as well after a replica has moved from one node to
 	// another.

@@ -179,6 +179,7 @@ func (r *Runner) planDrain(ctx context.Context, s placement.JobSpec, dry bool) (
 	w := placement.DrainInput{Nodes: nodes, Shards: shards, Now: r.clock.Boot(), Pick: r.cluster.Picker(s.From)}
 	j.Steps = placement.NextDrain(j, w).Steps
 	if dry && s.Replicas {
+		w.Pick = r.cluster.Picker(s.From) // the first function has already counted these replicas
 		j.Steps = placement.PlanDrain(j, w, func(id base.ShardID) uint64 {
 			look, cancel := context.WithTimeout(ctx, time.Second)
 			defer cancel()

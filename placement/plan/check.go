@@ -175,7 +175,7 @@ next:
 		if p.Role == base.RoleOutgoing {
 			continue
 		}
-		buf = append(buf, Placed{v.stores[p.Store], p.Role == base.RoleLearner})
+		buf = append(buf, Placed{v.storeOrBlank(p.Store), p.Role == base.RoleLearner})
 	}
 	return buf
 }

@@ -32,8 +32,13 @@ func (v *View) Copysets(start, end string) *copyset.Layout {
 	if v.rules == nil {
 		return nil
 	}
-	v.refreshCopysets(!slices.ContainsFunc(v.order, func(s *Store) bool { return s.keepsReplicas() && !s.Full }))
+	v.refreshCopysets(v.allReported())
 	return v.layout(v.rules.For(start, end))
+}
+
+// allReported reports whether every store that keeps its replicas has sent a full report.
+func (v *View) allReported() bool {
+	return !slices.ContainsFunc(v.order, func(s *Store) bool { return s.keepsReplicas() && !s.Full })
 }
 
 // CopysetsOfNewCluster returns the copysets for the members of a cluster that has no shards yet, or nil if they are too few.

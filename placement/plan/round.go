@@ -17,6 +17,7 @@ type projectedStore struct {
 	in, out, transfers int
 	repairs            int    // snapshots that it has to send as the leader of shards that need repair
 	incoming           uint64 // bytes on their way to it
+	vetoed             bool   // by the caller of a Picker
 }
 
 // last and next return the fill of the store at its last replica and at the next one; see copyset.Weight.
@@ -183,7 +184,7 @@ func (r *round) rejects(sh *Shard, s *Store, balance bool) (filter, bool) {
 	switch {
 	case sh.On(s.ID) != nil:
 		return filterHolds, true
-	case s.leaving() || s.Drain != DrainNone || !s.Listed:
+	case s.leaving() || s.Drain != DrainNone || !s.Listed || a.vetoed:
 		return filterLeaving, true
 	case !s.alive:
 		return filterDead, true

@@ -150,6 +150,14 @@ func (v *View) Left(s *Shard) *Shard {
 	return left
 }
 
+// storeOrBlank returns a store. For an unknown id it returns a store without labels that is not part of the view.
+func (v *View) storeOrBlank(id base.StoreID) *Store {
+	if s := v.stores[id]; s != nil {
+		return s
+	}
+	return &Store{Member: Member{ID: id}}
+}
+
 // ensureStore returns a store, and creates it if it is unknown.
 func (v *View) ensureStore(id base.StoreID) *Store {
 	s := v.stores[id]

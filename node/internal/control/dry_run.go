@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -19,7 +18,6 @@ import (
 	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
-	"github.com/shardd/shardd/placement/plan"
 )
 
 // DryRun finds the obstacles at which a job would fail or wait after it has started. It changes nothing. A dry run is also
@@ -29,7 +27,6 @@ type DryRun struct {
 	Cluster *JobCluster
 	Jobs    *jobs.Runner
 	Policy  *PolicyCache
-	View    *View
 	Ops     *shardops.Client
 	Peers   *cluster.Peers
 }
@@ -208,15 +205,6 @@ func (dry *DryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (ob
 
 // Blockers returns one line for each reason why shards cannot leave a node.
 func (dry *DryRun) Blockers(node base.StoreID, nodes nodeStatuses, shards []*base.Descriptor) []string {
-	sizes := make(map[base.ShardID]uint64, len(shards))
-	dry.View.Read(func(v *plan.View) {
-		for _, d := range shards {
-			if sh := v.Shard(d.Shard); sh != nil {
-				sizes[d.Shard] = sh.Size
-			}
-		}
-	})
-
 	type reason struct {
 		rule, why string
 		replicas  int
@@ -224,14 +212,13 @@ func (dry *DryRun) Blockers(node base.StoreID, nodes nodeStatuses, shards []*bas
 	var order []reason
 	stuck := make(map[reason][]base.ShardID)
 	p, pick := dry.Policy.Cached(), dry.Cluster.Picker(node)
-	after := maps.Clone(nodes)
 	for _, d := range shards {
-		why := placeReplica(d, sizes[d.Shard], after, pick)
-		if why == "" {
+		to, why := pick(d, nodes)
+		if to != 0 {
 			continue
 		}
 		e := p.Effective(d.Start)
-		r := reason{e.Name, why, e.Replicas}
+		r := reason{e.Name, cmp.Or(why, "there is none"), e.Replicas}
 		if stuck[r] == nil {
 			order = append(order, r)
 		}
@@ -248,28 +235,4 @@ func (dry *DryRun) Blockers(node base.StoreID, nodes nodeStatuses, shards []*bas
 			r.rule, r.replicas, what, r.why))
 	}
 	return out
-}
-
-// placeReplica picks a node with enough free space for a replica, and counts the replica there. If there is no such node, it
-// returns the reason.
-func placeReplica(d *base.Descriptor, size uint64, nodes nodeStatuses,
-	pick func(*base.Descriptor, nodeStatuses) (base.StoreID, string)) string {
-	candidates := maps.Clone(nodes)
-	for id, n := range candidates {
-		if n.FreeBytes > 0 && size > n.FreeBytes && n.Unfit() == "" {
-			n.Level = "it would run full"
-			candidates[id] = n
-		}
-	}
-	to, why := pick(d, candidates)
-	if to == 0 {
-		return cmp.Or(why, "there is none")
-	}
-	n := nodes[to]
-	n.Replicas++
-	if n.FreeBytes > 0 {
-		n.FreeBytes = max(n.FreeBytes-size, 1) // 0 would mean that it is not known
-	}
-	nodes[to] = n
-	return ""
 }

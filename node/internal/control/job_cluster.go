@@ -4,9 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
-	"slices"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -20,7 +17,6 @@ import (
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
-	"github.com/shardd/shardd/placement/rules"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -113,7 +109,13 @@ func (c *JobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, r
 	return findings, CallError(err)
 }
 
+// Nodes also updates the members of the View, so that a following call of Picker or Fits knows the same nodes.
 func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.NodeStatus, error) {
+	if term, leads := c.Meta.Leads(); leads {
+		if err := c.Reports.UpdateMembers(ctx, term); err != nil {
+			return nil, err
+		}
+	}
 	records, err := c.Reports.Nodes(ctx)
 	if err != nil {
 		return nil, err
@@ -210,29 +212,6 @@ func (c *JobCluster) Listing(id base.StoreID) (out []*base.Descriptor) {
 	return out
 }
 
-// ruleJudge evaluates placements against the rules and the node labels that were current when it was created.
-type ruleJudge struct {
-	policy  Policy
-	stores  map[base.StoreID]placement.StoreState
-	fitters map[int]*rules.Fitter // by the index of the rule
-}
-
-func (c *JobCluster) newRuleJudge() *ruleJudge {
-	return &ruleJudge{policy: c.Policy.Cached(), stores: c.Reports.Latest.Stores(), fitters: make(map[int]*rules.Fitter)}
-}
-
-func (j *ruleJudge) fitter(d *base.Descriptor) *rules.Fitter {
-	e := j.policy.Effective(d.Start)
-	if j.fitters[e.Index] == nil {
-		j.fitters[e.Index] = rules.NewFitter(e)
-	}
-	return j.fitters[e.Index]
-}
-
-func (j *ruleJudge) store(id base.StoreID) rules.Store {
-	return rules.Store{ID: id, Labels: j.stores[id].Node.Labels}
-}
-
 // Copysets returns a function that returns the driver's copysets for a shard. The function asks the view once for each rule.
 func (c *JobCluster) Copysets() func(*base.Descriptor) *copyset.Layout {
 	policy := c.Policy.Cached()
@@ -248,86 +227,38 @@ func (c *JobCluster) Copysets() func(*base.Descriptor) *copyset.Layout {
 	}
 }
 
-// pickAmong chooses among nodes that fit the rules equally well. keep are the nodes of the shard's other replicas. A node
-// in their copyset wins if it is nearly as empty as the emptiest node, which wins otherwise.
-func pickAmong(ids, keep []base.StoreID, nodes nodeStatuses, layout *copyset.Layout) base.StoreID {
-	fill := func(id base.StoreID) int { return nodes[id].Weight.Next(int(nodes[id].Replicas)) }
-	byFill := func(a, b base.StoreID) int { return cmp.Compare(fill(a), fill(b)) }
-	least := fill(slices.MinFunc(ids, byFill))
-	limit := least + max(2*copyset.Unit, least/100) // the planner's default tolerance
-	ids = slices.DeleteFunc(ids, func(id base.StoreID) bool { return fill(id) > limit })
-	return slices.MinFunc(ids, func(a, b base.StoreID) int {
-		return cmp.Or(cmp.Compare(layout.Affinity(b, keep), layout.Affinity(a, keep)), byFill(a, b))
+// newPicker returns the planner's picker, which must be used under the lock of the View. It returns nil if this node has
+// never been the meta leader.
+func (c *JobCluster) newPicker() (picker *plan.Picker) {
+	c.View.Read(func(v *plan.View) {
+		policy, now := c.Policy.Cached(), c.Reports.Clock.Boot()
+		running := c.View.withUnreported(c.View.operators(c.Reports.Jobs.All(), now))
+		picker = plan.NewPicker(v, policy.PlanConfig(), now, running)
 	})
+	return picker
 }
 
-// Picker chooses the node that fits the rules best. pickAmong decides between equal nodes.
-func (c *JobCluster) Picker(from base.StoreID) func(*base.Descriptor, map[base.StoreID]placement.NodeStatus) (
-	base.StoreID, string) {
-	judge, copysets := c.newRuleJudge(), c.Copysets()
-	return func(d *base.Descriptor, nodes map[base.StoreID]placement.NodeStatus) (base.StoreID, string) {
-		f := judge.fitter(d)
-		var placed []rules.Placed
-		var keep []base.StoreID
-		learner := false
-		for _, r := range d.Replicas {
-			if r.Store == from {
-				learner = r.Role == base.RoleLearner
-				continue
-			}
-			keep = append(keep, r.Store)
-			placed = append(placed, rules.Placed{Store: judge.store(r.Store), Learner: r.Role == base.RoleLearner})
-		}
-		var best []base.StoreID
-		var bestFit rules.Fit
-		var wrong []string
-		for _, id := range slices.Sorted(maps.Keys(nodes)) {
+// Picker asks the planner. It vetoes the nodes to which a move would be refused, because the caller's statuses may be newer than
+// the planner's picture.
+func (c *JobCluster) Picker(from base.StoreID) func(*base.Descriptor, nodeStatuses) (base.StoreID, string) {
+	picker := c.newPicker()
+	if picker == nil {
+		return placement.PickTarget
+	}
+	return func(d *base.Descriptor, nodes nodeStatuses) (to base.StoreID, why string) {
+		veto := func(id base.StoreID) string {
 			n := nodes[id]
-			s := judge.store(id)
-			if id == from {
-				continue
-			}
-			if _, has := d.ReplicaOn(id); has {
-				wrong = append(wrong, id.String()+" already has a replica")
-				continue
-			}
-			if why := n.Unfit(); why != "" {
-				wrong = append(wrong, id.String()+" "+why)
-				continue
-			}
-			if ok, why := f.Allows(s); !ok {
-				wrong = append(wrong, fmt.Sprintf("rule %s excludes %s: %s", f.Name, id, why))
-				continue
-			}
-			fit := f.Fit(append(slices.Clip(placed), rules.Placed{Store: s, Learner: learner}))
-			switch c := fit.Compare(bestFit); {
-			case len(best) == 0 || c > 0:
-				best, bestFit = append(best[:0], id), fit
-			case c == 0:
-				best = append(best, id)
-			}
+			return n.Unfit()
 		}
-		if len(best) > 0 {
-			return pickAmong(best, keep, nodes, copysets(d)), ""
-		}
-		return 0, strings.Join(wrong, ", ")
+		c.View.Read(func(*plan.View) { to, why = picker.Pick(d, from, veto) })
+		return to, why
 	}
 }
 
 func (c *JobCluster) Fits() func(d *base.Descriptor, from, to base.StoreID) bool {
-	judge := c.newRuleJudge()
-	return func(d *base.Descriptor, from, to base.StoreID) bool {
-		f := judge.fitter(d)
-		var now, then []rules.Placed
-		for _, r := range d.Replicas {
-			at := rules.Placed{Store: judge.store(r.Store), Learner: r.Role == base.RoleLearner}
-			now = append(now, at)
-			if r.Store == from {
-				at.Store = judge.store(to)
-			}
-			then = append(then, at)
-		}
-		ok, _ := f.Allows(judge.store(to))
-		return ok && f.Fit(then).Compare(f.Fit(now)) >= 0
+	picker := c.newPicker()
+	return func(d *base.Descriptor, from, to base.StoreID) (fits bool) {
+		c.View.Read(func(*plan.View) { fits = picker != nil && picker.Fits(d, from, to) })
+		return fits
 	}
 }
