@@ -53,7 +53,7 @@ func (m *member) wireAdmin() {
 		},
 		Access: admin.Access{Meta: m.meta, Authorizer: n.auth, Distributor: m.access, Self: m.peers.Self, Clock: m.clock},
 		Cluster: admin.Cluster{
-			Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Roster: m.roster, Policy: m.rules, Store: m.store,
+			View: m.plan, Dir: m.dir, Meta: m.meta, Roster: m.roster, Policy: m.rules, Store: m.store,
 			Authorizer: n.auth, Upgrader: m.upgrader, Recoverer: m.recoverer, Self: m.peers.Self, Gate: m.gate,
 		},
 		Nodes: admin.Nodes{
@@ -61,7 +61,7 @@ func (m *member) wireAdmin() {
 			Driver: m.driver, Snapshots: m.snapshots.service, Gate: m.gate, Logger: m.log,
 		},
 		Shards: admin.Shards{
-			Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, View: m.plan, Routes: m.routes, Ops: m.shards,
+			Dir: m.dir, Meta: m.meta, View: m.plan, Routes: m.routes, Ops: m.shards,
 			Merger: m.merges, Store: m.store, Clock: m.clock, Logger: m.log,
 		},
 		Load:   admin.Load{Meta: m.meta, Roster: m.roster, View: m.plan, Ops: m.shards, Clock: m.clock},

@@ -65,6 +65,7 @@ func newMember(n *Node) (*member, error) {
 	m.merges = &shardops.Merger{} // filled in by wireShardOps: the merger and the store need each other
 	m.reporter = report.New()
 	m.reports = &control.Receiver{Latest: placement.NewStoreReports(m.clock)} // filled in by wireControl
+	m.plan = &control.View{Latest: m.reports.Latest}
 	s := &n.cfg.Settings
 	late := &lateSender{}
 	if m.liveness, err = m.newLiveness(); err != nil {
@@ -77,7 +78,7 @@ func newMember(n *Node) (*member, error) {
 	}
 	m.meta = cluster.NewMeta(cluster.MetaConfig{Peers: m.peers, Store: m.store, Engine: n.eng, EnterTerm: m.reports.EnterTerm})
 	m.routes = cluster.NewRoutes(cluster.RoutesConfig{
-		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
+		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.plan, Nodes: m.reports.Nodes,
 		Labels: n.cfg.Labels,
 	})
 	m.snapshots.service, err = snapshotter.New(snapshotter.Config{
@@ -209,7 +210,6 @@ func (m *member) wireShardOps() {
 // of the packages authz and membership are created later, so they are reached through closures.
 func (m *member) wireControl() {
 	n, s := m.n, &m.n.cfg.Settings
-	m.plan = &control.View{}
 	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
 		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
 		SnapshotSendBytes: s.SnapshotSendBytes, Gate: m.gate,

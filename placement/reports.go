@@ -102,6 +102,8 @@ type ShardState struct {
 
 // StoreReports holds the latest report of each store in the memory of the meta shard's leader. A new leader starts with an
 // empty one. It is safe for concurrent use.
+//
+// A node adds reports without States, and keeps the replicas in a plan.View.
 type StoreReports struct {
 	clock clock.Clock
 
@@ -207,6 +209,14 @@ func (v *StoreReports) Stores() map[base.StoreID]StoreState {
 		out[id] = state
 	}
 	return out
+}
+
+// Alive reports whether a store counts as alive.
+func (v *StoreReports) Alive(id base.StoreID) bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	s := v.mu.stores[id]
+	return s != nil && s.alive(v.clock.Boot())
 }
 
 // Descriptor returns the newest reported descriptor of a shard, also from stores that are dead now, and false if there

@@ -12,6 +12,6 @@
 //	                            |
 //	                        []Operator, journal
 //
-// A View and its Planner are not safe for concurrent use. Their owner guards both with one lock. All times are durations on
-// the boot clock of the owner.
+// A View and its Planner are not safe for concurrent use. Their owner guards both with one lock. Only Report and Forget
+// change which shards exist, and their descriptors, replicas and leaders. All times are durations on the boot clock of the owner.
 package plan

@@ -17,7 +17,7 @@ import (
 
 // Cluster handles the RPCs about the cluster as a whole: its status, its version, and recovery from the loss of a quorum.
 type Cluster struct {
-	Reports    *placement.StoreReports
+	View       *control.View
 	Dir        *placement.Directory
 	Meta       *cluster.Meta
 	Roster     *control.Roster
@@ -48,7 +48,7 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 		if err != nil {
 			return nil, cluster.DirectoryStatus(err)
 		}
-		for _, info := range shardInfos(page, s.Reports, s.Store) {
+		for _, info := range shardInfos(page, s.View, s.Store) {
 			resp.Shards++
 			switch {
 			case info.creating:

@@ -20,16 +20,15 @@ import (
 
 // Shards handles the RPCs that list and describe shards, and act on a single shard.
 type Shards struct {
-	Reports *placement.StoreReports
-	Dir     *placement.Directory
-	Meta    *cluster.Meta
-	View    *control.View
-	Routes  *cluster.Routes
-	Ops     *shardops.Client
-	Merger  *shardops.Merger
-	Store   *shard.Store
-	Clock   clock.Clock
-	Logger  *slog.Logger
+	Dir    *placement.Directory
+	Meta   *cluster.Meta
+	View   *control.View
+	Routes *cluster.Routes
+	Ops    *shardops.Client
+	Merger *shardops.Merger
+	Store  *shard.Store
+	Clock  clock.Clock
+	Logger *slog.Logger
 }
 
 const (
@@ -48,7 +47,7 @@ func (s *Shards) ListShards(ctx context.Context, req *pb.ListShardsRequest) (*pb
 		return nil, cluster.DirectoryStatus(err)
 	}
 	resp := &pb.ListShardsResponse{Next: next}
-	for _, info := range shardInfos(page, s.Reports, s.Store) {
+	for _, info := range shardInfos(page, s.View, s.Store) {
 		resp.Shards = append(resp.Shards, info.proto())
 	}
 	s.View.DescribeShards(resp.Shards, s.Clock.Boot())
@@ -168,12 +167,12 @@ type shardInfo struct {
 	state    placement.ShardState
 }
 
-func shardInfos(page []placement.Shard, reports *placement.StoreReports, store *shard.Store) []shardInfo {
+func shardInfos(page []placement.Shard, view *control.View, store *shard.Store) []shardInfo {
 	descs := make([]*base.Descriptor, len(page))
 	for i := range page {
 		descs[i] = page[i].Desc
 	}
-	states := reports.Shards(descs)
+	states := view.Shards(descs)
 	out := make([]shardInfo, len(page))
 	for i, d := range descs {
 		st := states[i]

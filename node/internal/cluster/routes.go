@@ -22,13 +22,21 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
+// ShardReports is what the nodes have reported about their replicas. Its methods must not wait for the placement driver.
+type ShardReports interface {
+	// Descriptor returns the newest reported descriptor of a shard.
+	Descriptor(base.ShardID) (*base.Descriptor, bool)
+	// Shards returns the state of each descriptor's shard.
+	Shards([]*base.Descriptor) []placement.ShardState
+}
+
 // RoutesConfig holds the dependencies of [Routes].
 type RoutesConfig struct {
 	Peers   *Peers
 	Meta    *Meta
 	Store   *shard.Store
 	Dir     *placement.Directory
-	Reports *placement.StoreReports                         // filled only on the meta leader
+	Reports ShardReports                                    // filled only on the meta leader
 	Nodes   func(context.Context) ([]placement.Node, error) // returns the node records; called only on the meta leader
 	Labels  map[string]string                               // of this node
 }

@@ -18,20 +18,64 @@ import (
 
 func TestAReportOfAnEarlierTermIsRefused(t *testing.T) {
 	r := &Receiver{Latest: placement.NewStoreReports(clock.System())}
-	d := &base.Descriptor{Shard: 7, Start: base.UserStart(), End: base.UserEnd(),
-		Replicas: []base.ReplicaDesc{{Replica: 3, Store: 2}}}
-	told := &placement.Report{
-		Node: placement.Node{ID: 2, Incarnation: 1}, Full: true, States: []placement.ReplicaState{{Desc: d, Leads: true, Term: 4}},
-	}
+	told := &placement.Report{Node: placement.Node{ID: 2, Incarnation: 1}}
 	r.EnterTerm(5)
 	r.EnterTerm(7) // while the report taken at 5 waits for the meta shard
 	r.EnterTerm(5)
-	if _, err := r.add(5, told); !errors.Is(err, placement.ErrStale) || len(r.Latest.Stores()) != 0 {
+	if err := r.add(5, told); !errors.Is(err, placement.ErrStale) || len(r.Latest.Stores()) != 0 {
 		t.Errorf("a report of term 5 at term 7: %v, %d stores", err, len(r.Latest.Stores()))
 	}
-	if _, err := r.add(7, told); err != nil || r.Latest.Shard(d).Leader != 2 {
+	if err := r.add(7, told); err != nil || !r.Latest.Alive(2) {
 		t.Errorf("at term 7: %v", err)
 	}
+}
+
+func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
+	wall := &skewedClock{Clock: clock.System()}
+	v := &View{Latest: placement.NewStoreReports(wall)}
+	d := &base.Descriptor{Shard: 7, Start: base.UserStart(), End: base.UserEnd(), NextReplicaID: 5}
+	for id := range base.ReplicaID(4) {
+		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: id + 1, Store: base.StoreID(id + 1), Role: base.RoleVoter})
+	}
+	report := func(store base.StoreID, replicas ...plan.ReplicaReport) {
+		t.Helper()
+		for i := range replicas {
+			replicas[i].Shard, replicas[i].Replica = d.Shard, base.ReplicaID(store)
+		}
+		_, nodeErr := v.Latest.Add(&placement.Report{Node: placement.Node{ID: store}})
+		_, err := v.report(1, &plan.StoreReport{Store: store, Full: true, Replicas: replicas})
+		if err != nil || nodeErr != nil {
+			t.Fatal(err, nodeErr)
+		}
+	}
+	expect := func(known bool, want placement.ShardState) {
+		t.Helper()
+		v.mu.Lock() // as a round does
+		defer v.mu.Unlock()
+		if got := v.Shards([]*base.Descriptor{d})[0]; got != want {
+			t.Errorf("the state is %+v, want %+v", got, want)
+		}
+		if got, ok := v.Descriptor(d.Shard); ok != known || ok && !got.Equal(d) {
+			t.Errorf("the descriptor is %v, want known = %t", got, known)
+		}
+	}
+	expect(false, placement.ShardState{})
+	report(4, plan.ReplicaReport{Uninitialised: true})
+	expect(false, placement.ShardState{})
+
+	report(1, plan.ReplicaReport{Desc: d, Leads: true, Term: 6, Put: 9, Silent: []base.ReplicaID{2}})
+	report(2, plan.ReplicaReport{Desc: d, Term: 6})
+	report(3, plan.ReplicaReport{Desc: d, Term: 6, Faulted: "disk"})
+	expect(true, placement.ShardState{Leader: 1, Term: 6, PutBytes: 9, Live: 1, LiveAt: 0b1, Fault: "disk", FaultOn: 3})
+
+	wall.passed += 2 * placement.AliveFor // only n2 reports again
+	report(2, plan.ReplicaReport{Desc: d, Term: 6})
+	expect(true, placement.ShardState{PutBytes: 9, Live: 1, LiveAt: 0b10})
+
+	for _, r := range d.Replicas {
+		report(r.Store)
+	}
+	expect(false, placement.ShardState{PutBytes: 9})
 }
 
 // viewOf reports to v that n1 leads s2, with these replicas.

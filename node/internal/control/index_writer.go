@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/plan"
 )
 
 const (
@@ -48,7 +49,7 @@ func NewIndexWriter(meta *cluster.Meta, dir *placement.Directory, changed func()
 }
 
 // add queues the descriptors of a report that may be newer than the index.
-func (x *IndexWriter) add(term uint64, states []placement.ReplicaState) {
+func (x *IndexWriter) add(term uint64, replicas []plan.ReplicaReport) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if term < x.mu.term {
@@ -57,8 +58,11 @@ func (x *IndexWriter) add(term uint64, states []placement.ReplicaState) {
 	if x.mu.term != term {
 		x.mu.term, x.mu.known, x.mu.queued = term, nil, nil
 	}
-	for _, st := range states {
-		d := st.Desc
+	for i := range replicas {
+		d := replicas[i].Desc
+		if d == nil {
+			continue
+		}
 		if have, ok := x.mu.known[d.Shard]; ok && !d.Epoch.Newer(have) {
 			continue
 		}
@@ -82,13 +86,13 @@ func (x *IndexWriter) learn(encoded [][]byte) {
 	if !leads {
 		return
 	}
-	var states []placement.ReplicaState
+	var replicas []plan.ReplicaReport
 	for _, b := range encoded {
 		if d, rest, err := base.DecodeDescriptor(b); err == nil && len(rest) == 0 {
-			states = append(states, placement.ReplicaState{Desc: d})
+			replicas = append(replicas, plan.ReplicaReport{Desc: d})
 		}
 	}
-	x.add(term, states)
+	x.add(term, replicas)
 }
 
 // take returns the descriptors to write. read has the epochs in the index, if the caller has just read them.

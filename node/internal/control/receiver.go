@@ -28,7 +28,7 @@ const nodeRecordsTTL = time.Second
 
 // Receiver handles the reports that nodes send to the meta leader. All exported fields are required.
 type Receiver struct {
-	// Latest holds the last report of each node. It is empty unless this node is the meta leader.
+	// Latest holds the state of each node, and View that of the replicas. Both are empty unless this node is the meta leader.
 	Latest *placement.StoreReports
 	View   *View
 	Index  *IndexWriter
@@ -83,32 +83,11 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 		},
 		Number: req.Number, DiskBytes: req.DiskBytes, HeapBytes: req.GoHeapBytes,
 		Replicas: req.ReplicaCount, Leaders: req.LeaderCount,
-		FreeBytes: req.DiskFreeBytes, Level: req.DiskLevel, Unhealthy: req.Unhealthy, Full: req.Full,
+		FreeBytes: req.DiskFreeBytes, Level: req.DiskLevel, Unhealthy: req.Unhealthy,
 	}
-	descs := make([]*base.Descriptor, len(req.Replicas))
-	for i, rep := range req.Replicas {
-		if len(rep.Descriptor_) == 0 {
-			continue // only the planner needs uninitialised replicas
-		}
-		d, _, err := base.DecodeDescriptor(rep.Descriptor_)
-		if err != nil {
-			return nil, status.Errorf(codes.InvalidArgument, "report of n%d: %v", req.NodeId, err)
-		}
-		descs[i] = d
-		if rep.ShardId == 0 { // an older release sends only the descriptor
-			rep.ShardId = uint64(d.Shard)
-			if own, ok := d.ReplicaOn(report.Node.ID); ok {
-				rep.ReplicaId = uint64(own.Replica)
-			}
-		}
-		state := placement.ReplicaState{
-			Desc: d, Leads: rep.Leads, Term: rep.Term, PutBytes: rep.PutBytes, Faulted: rep.Faulted,
-		}
-		state.SetSilent(replicaIDs(rep.Silent))
-		report.States = append(report.States, state)
-	}
-	for _, id := range req.Removed {
-		report.Removed = append(report.Removed, base.ShardID(id))
+	replicas, err := planReport(req)
+	if err != nil {
+		return nil, status.Errorf(codes.InvalidArgument, "report of n%d: %v", req.NodeId, err)
 	}
 	r.EnterTerm(term)
 	if err := r.register(ctx, &report.Node, req.Name); err != nil {
@@ -118,15 +97,15 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	if _, known := r.Peers.Book.LastAddr(report.Node.ID); !known && report.Node.ID != r.Peers.Self.Store {
 		r.Peers.LearnAddresses(map[uint64]string{req.NodeId: req.Address})
 	}
-	full, err := r.add(term, report)
+	if err := r.add(term, report); err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	replicas.At = r.Clock.Boot()
+	wantFull, err := r.View.report(term, replicas)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	lost, err := r.View.report(term, planReport(req, descs, r.Clock.Boot()))
-	if err != nil {
-		return nil, cluster.DirectoryStatus(err)
-	}
-	r.Index.add(term, report.States)
+	r.Index.add(term, replicas.Replicas)
 	r.NoteTLS(report.Node.ID, req.Tls)
 	nodes, err := r.Nodes(ctx)
 	if err != nil {
@@ -135,7 +114,7 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	for _, n := range nodes {
 		resp.Addresses[uint64(n.ID)] = n.Address
 	}
-	resp.WantFull, resp.Leader, resp.Versions = full || lost, uint64(r.Peers.Self.Store), versions
+	resp.WantFull, resp.Leader, resp.Versions = wantFull, uint64(r.Peers.Self.Store), versions
 	r.addNodeStates(ctx, report.Node.ID, resp)
 	resp.SplitBytes, resp.SplitRequests = r.Policy.splitLimits()
 	r.ShareAccess(ctx, req, resp)
@@ -181,15 +160,16 @@ func (r *Receiver) EnterTerm(term uint64) {
 	r.Latest.Reset()
 }
 
-// add stores a report, unless a later term has begun since the report arrived.
-func (r *Receiver) add(term uint64, rep *placement.Report) (wantFull bool, err error) {
+// add stores the state of a node, unless a later term has begun since the report arrived.
+func (r *Receiver) add(term uint64, rep *placement.Report) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if term < r.mu.term {
-		return false, fmt.Errorf("the report arrived in term %d of the meta shard, but the term is now %d: %w",
+		return fmt.Errorf("the report arrived in term %d of the meta shard, but the term is now %d: %w",
 			term, r.mu.term, placement.ErrStale)
 	}
-	return r.Latest.Add(rep)
+	_, err := r.Latest.Add(rep)
+	return err
 }
 
 // register writes a node's record and name to the meta shard, unless they are known to be there. A name can change only with
@@ -260,7 +240,9 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 	}
 	for _, s := range c.view.Stores() {
 		if s.Listed && !listed[s.ID] {
+			c.reported.Lock()
 			c.view.Forget(s.ID)
+			c.reported.Unlock()
 			break // Forget changed the slice, so any other node is forgotten in a later round
 		}
 	}
@@ -268,25 +250,36 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 }
 
 // planReport converts a report to the planner's format.
-func planReport(req *pb.ReportRequest, descs []*base.Descriptor, now time.Duration) *plan.StoreReport {
+func planReport(req *pb.ReportRequest) (*plan.StoreReport, error) {
 	r := &plan.StoreReport{
-		Store: base.StoreID(req.NodeId), Incarnation: req.Incarnation, Number: req.Number, At: now, Full: req.Full,
-		Digest:    req.Digest,
+		Store: base.StoreID(req.NodeId), Incarnation: req.Incarnation, Number: req.Number, Full: req.Full, Digest: req.Digest,
 		DiskBytes: req.DiskBytes, DiskFree: req.DiskFreeBytes, DiskCapacity: req.DiskCapacityBytes, DiskLow: req.DiskLowBytes,
 		Disk: plan.ParseDisk(req.DiskLevel), Unhealthy: req.Unhealthy, Slow: req.Slow, CPUMillis: req.CpuMillis,
+		Replicas: make([]plan.ReplicaReport, len(req.Replicas)),
 	}
 	for i, rep := range req.Replicas {
-		r.Replicas = append(r.Replicas, plan.ReplicaReport{
-			Shard: base.ShardID(rep.ShardId), Replica: base.ReplicaID(rep.ReplicaId), Desc: descs[i], Leads: rep.Leads,
+		var d *base.Descriptor
+		if len(rep.Descriptor_) > 0 { // an uninitialised replica has none
+			var err error
+			if d, _, err = base.DecodeDescriptor(rep.Descriptor_); err != nil {
+				return nil, err
+			}
+		}
+		if d != nil && rep.ShardId == 0 { // an older release sends only the descriptor
+			own, _ := d.ReplicaOn(r.Store)
+			rep.ShardId, rep.ReplicaId = uint64(d.Shard), uint64(own.Replica)
+		}
+		r.Replicas[i] = plan.ReplicaReport{
+			Shard: base.ShardID(rep.ShardId), Replica: base.ReplicaID(rep.ReplicaId), Desc: d, Leads: rep.Leads,
 			Term: rep.Term, Faulted: rep.Faulted, Uninitialised: rep.Uninitialised, Put: rep.PutBytes, Size: rep.SizeBytes,
 			MergingInto: base.ShardID(rep.MergingInto), MergeID: rep.MergeId, Load: planLoad(rep.Load),
 			HotKey: rep.HotKey, SplitKey: rep.LoadSplitKey, Silent: replicaIDs(rep.Silent), Behind: replicaIDs(rep.Behind),
-		})
+		}
 	}
 	for _, id := range req.Removed {
 		r.Removed = append(r.Removed, base.ShardID(id))
 	}
-	return r
+	return r, nil
 }
 
 func replicaIDs(in []uint64) (out []base.ReplicaID) {

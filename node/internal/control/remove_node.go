@@ -69,7 +69,7 @@ func (ro *Roster) shardsListing(ctx context.Context, id base.StoreID) (out []*ba
 		}
 		for _, s := range page {
 			d := s.Desc
-			if newer, ok := ro.Reports.Descriptor(d.Shard); ok && newer.Epoch.Newer(d.Epoch) {
+			if newer, ok := ro.View.Descriptor(d.Shard); ok && newer.Epoch.Newer(d.Epoch) {
 				d = newer
 			}
 			if _, ok := d.ReplicaOn(id); ok {

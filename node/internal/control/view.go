@@ -2,6 +2,8 @@ package control
 
 import (
 	"errors"
+	"math/bits"
+	"slices"
 	"sync"
 	"time"
 
@@ -11,13 +13,18 @@ import (
 	"github.com/shardd/shardd/placement/plan"
 )
 
-// View is the planner's picture of the cluster together with the driver's state, behind one lock. It is built from reports
-// and node records, and the zero value is empty. Key lookups use Receiver.Latest instead, so that they never wait for a
-// planning round.
+// View is the planner's picture of the cluster together with the driver's state. It is built from reports and node records,
+// and starts empty.
 type View struct {
-	mu   sync.Mutex
-	term uint64     // of the meta shard; a later term starts with an empty picture
-	view *plan.View // nil until this node first leads the meta shard
+	// Latest says which nodes are alive. Shards needs it.
+	Latest *placement.StoreReports
+
+	mu sync.Mutex // guards everything below
+	// reported is also held, after mu, to change view or the shards and replicas in it. A planning round changes neither.
+	// Descriptor and Shards take only this lock, so that key lookups never wait for a round.
+	reported sync.RWMutex
+	term     uint64     // of the meta shard; a later term starts with an empty picture
+	view     *plan.View // nil until this node first leads the meta shard
 	*driverState
 }
 
@@ -26,6 +33,8 @@ func (c *View) enterLocked(term uint64) {
 	if c.term == term && c.view != nil {
 		return
 	}
+	c.reported.Lock()
+	defer c.reported.Unlock()
 	c.term, c.view = term, plan.NewView()
 	c.driverState = newDriverState()
 }
@@ -47,11 +56,70 @@ func (c *View) report(term uint64, r *plan.StoreReport) (wantFull bool, err erro
 		return true, nil // a later term has begun meanwhile, and its view lacks this report
 	}
 	c.enterLocked(term)
+	c.reported.Lock()
+	defer c.reported.Unlock()
 	wantFull, err = c.view.Report(r)
 	if errors.Is(err, plan.ErrStale) {
 		err = errors.Join(err, placement.ErrStale)
 	}
 	return wantFull, err
+}
+
+// shardLocked returns a shard of the view, or nil. The caller must hold one of the two locks.
+func (c *View) shardLocked(id base.ShardID) *plan.Shard {
+	if c.view == nil {
+		return nil
+	}
+	return c.view.Shard(id)
+}
+
+// Descriptor returns the newest reported descriptor of a shard. It returns false if no node, dead or alive, has a replica.
+func (c *View) Descriptor(id base.ShardID) (*base.Descriptor, bool) {
+	c.reported.RLock()
+	defer c.reported.RUnlock()
+	sh := c.shardLocked(id)
+	if sh == nil || sh.End == "" || !slices.ContainsFunc(sh.Peers, func(p plan.Peer) bool { return p.Reported() }) {
+		return nil, false
+	}
+	return sh.Desc(), true
+}
+
+// Shards sums up, for each descriptor, what its live members report about their shard.
+func (c *View) Shards(descs []*base.Descriptor) []placement.ShardState {
+	c.reported.RLock()
+	defer c.reported.RUnlock()
+	out := make([]placement.ShardState, len(descs))
+	for i, d := range descs {
+		if sh := c.shardLocked(d.Shard); sh != nil {
+			out[i] = c.shardState(d, sh)
+		}
+	}
+	return out
+}
+
+func (c *View) shardState(d *base.Descriptor, sh *plan.Shard) placement.ShardState {
+	out := placement.ShardState{PutBytes: sh.Put}
+	var silent uint64
+	for i, r := range d.Replicas {
+		p := sh.On(r.Store)
+		switch {
+		case p == nil || !p.Reported() || p.Flags&plan.PeerUninitialised != 0 || !c.Latest.Alive(r.Store):
+			continue
+		case p.Flags&plan.PeerFaulted != 0:
+			out.Fault, out.FaultOn = sh.Fault(r.Store), r.Store
+			continue
+		case r.Store == sh.Leader:
+			out.Leader, out.Term = sh.Leader, sh.Term
+		case p.Flags&plan.PeerSilent != 0:
+			silent |= 1 << i
+		}
+		out.LiveAt |= 1 << i
+	}
+	if out.Leader != 0 { // what a former leader has heard no longer counts
+		out.LiveAt &^= silent
+	}
+	out.Live = bits.OnesCount64(out.LiveAt)
+	return out
 }
 
 // Read calls f with the planner's view locked. It does not call f if this node has never been the meta leader. f must not
