@@ -9,6 +9,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/yamlfile"
 )
 
 // Limits is what a principal may take of each node. 0: the document does not say; quota.None: as much as there is.
@@ -82,7 +83,7 @@ func (l Limits) node() *yaml.Node {
 	n := &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle}
 	for k := range quota.NumKinds {
 		if l[k] != 0 {
-			put(n, k.String(), &yaml.Node{Kind: yaml.ScalarNode, Value: limitText(k, l[k])})
+			yamlfile.Put(n, k.String(), &yaml.Node{Kind: yaml.ScalarNode, Value: limitText(k, l[k])})
 		}
 	}
 	return n

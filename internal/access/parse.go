@@ -5,7 +5,6 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"regexp"
 	"slices"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/yamlfile"
 )
 
 // Problem is something that is wrong with a document.
@@ -101,20 +101,14 @@ func (p *parser) fail(line int, format string, args ...any) {
 const example = "the document must name at least one admin:\n\n    principals:\n      - name: ops\n        grants: [{admin: true}]"
 
 func (p *parser) parse() *Document {
-	dec := yaml.NewDecoder(strings.NewReader(p.text))
-	var root yaml.Node
-	switch err := dec.Decode(&root); {
-	case errors.Is(err, io.EOF), err == nil && isNull(root.Content[0]):
-		p.fail(0, "is empty; %s", example)
-		return nil
+	root, err := yamlfile.Parse(p.text)
+	switch {
 	case err != nil:
 		p.syntax(err)
 		return nil
-	}
-	if err := dec.Decode(new(yaml.Node)); err == nil {
-		p.fail(0, "has more than one YAML document: remove what follows the line ---")
-	} else if !errors.Is(err, io.EOF) {
-		p.syntax(err)
+	case root == nil:
+		p.fail(0, "is empty; %s", example)
+		return nil
 	}
 	d := &Document{}
 	p.document(d, root.Content[0])
@@ -128,26 +122,22 @@ var yamlLine = regexp.MustCompile(`^yaml: line (\d+): `)
 
 // syntax reports what the YAML parser has stumbled over.
 func (p *parser) syntax(err error) {
+	if errors.Is(err, yamlfile.ErrManyDocuments) {
+		p.fail(0, "has %v: remove what follows the line ---", err)
+		return
+	}
+	if line, problem := yamlfile.Pasted(p.text); line > 0 {
+		p.fail(line, "%s", problem)
+		return
+	}
 	text, line := strings.TrimPrefix(err.Error(), "yaml: "), 0
 	if m := yamlLine.FindStringSubmatch(err.Error()); m != nil {
 		line, _ = strconv.Atoi(m[1])
 		text = err.Error()[len(m[0]):]
 	}
-	for i, l := range strings.Split(p.text, "\n") {
-		switch {
-		case strings.HasPrefix(l, "```"):
-			p.fail(i+1, "is a Markdown code fence, not part of the document: remove the line")
-			return
-		case strings.Contains(l, ":\u00a0"):
-			p.fail(i+1, "has a non-breaking space after the colon, perhaps copied from a web page: replace it with a normal space")
-			return
-		}
-	}
 	p.fail(line, "is not YAML: %s (check that lists and maps are indented consistently, and that strings with any of : , { } [ ] "+
 		"# are quoted)", text)
 }
-
-func isNull(n *yaml.Node) bool { return n.Kind == yaml.ScalarNode && n.Tag == "!!null" }
 
 // fields calls the function in read for each key of a map.
 func (p *parser) fields(n *yaml.Node, what string, read map[string]func(*yaml.Node)) {
@@ -155,11 +145,9 @@ func (p *parser) fields(n *yaml.Node, what string, read map[string]func(*yaml.No
 		p.fail(n.Line, "%s: want `key: value` pairs", what)
 		return
 	}
-	seen := map[string]int{}
-	for i := 0; i+1 < len(n.Content); i += 2 {
-		k, v := n.Content[i], n.Content[i+1]
-		f := read[k.Value]
-		switch line := seen[k.Value]; {
+	for field := range yamlfile.Fields(n) {
+		k, v := field.Key, field.Value
+		switch f := read[k.Value]; {
 		case k.Kind != yaml.ScalarNode:
 			p.fail(k.Line, "%s: want a word before the colon", what)
 		case f == nil && k.Value == "true" && read["on"] != nil:
@@ -167,16 +155,15 @@ func (p *parser) fields(n *yaml.Node, what string, read map[string]func(*yaml.No
 		case f == nil:
 			known := slices.Sorted(maps.Keys(read))
 			p.fail(k.Line, "unknown key %s; did you mean %q?", shown(k.Value), config.Nearest(known, k.Value))
-		case line != 0:
-			p.fail(k.Line, "%s is given twice, here and in line %d", k.Value, line)
+		case field.Repeats > 0:
+			p.fail(k.Line, "%s is given twice, here and in line %d", k.Value, field.Repeats)
 		case v.Kind == yaml.AliasNode:
-			p.fail(v.Line, "%s: YAML aliases are not supported: write the value out", k.Value)
-		case isNull(v):
+			p.fail(v.Line, "%s: %v", k.Value, yamlfile.ErrAlias)
+		case yamlfile.IsNull(v):
 			p.fail(v.Line, "%s has no value: give it one, or remove the line", k.Value)
 		default:
 			f(v)
 		}
-		seen[k.Value] = k.Line
 	}
 }
 
@@ -190,15 +177,11 @@ func shown(s string) string {
 
 // list returns the items of a list. Something else counts as a list of one.
 func (p *parser) list(v *yaml.Node) []*yaml.Node {
-	items := []*yaml.Node{v}
-	if v.Kind == yaml.SequenceNode {
-		items = v.Content
-	}
-	return slices.DeleteFunc(slices.Clone(items), func(n *yaml.Node) bool {
+	return slices.DeleteFunc(slices.Clone(yamlfile.Items(v)), func(n *yaml.Node) bool {
 		switch {
 		case n.Kind == yaml.AliasNode:
-			p.fail(n.Line, "YAML aliases are not supported: write the value out")
-		case isNull(n):
+			p.fail(n.Line, "%v", yamlfile.ErrAlias)
+		case yamlfile.IsNull(n):
 			p.fail(n.Line, "an entry of the list is empty")
 		default:
 			return false

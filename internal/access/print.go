@@ -1,7 +1,6 @@
 package access
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/hex"
 	"fmt"
@@ -13,7 +12,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/yamlfile"
 )
 
 // Marshal returns the canonical text: principals, revocations and keys by name, grants in the order of their keys. Two
@@ -21,43 +20,43 @@ import (
 func (d *Document) Marshal() []byte {
 	root := &yaml.Node{Kind: yaml.MappingNode}
 	if d.Version != 0 {
-		put(root, "version", &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!int", Value: strconv.FormatUint(d.Version, 10)})
+		yamlfile.Put(root, "version", &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!int", Value: strconv.FormatUint(d.Version, 10)})
 	}
 	if d.Limits != (Limits{}) {
-		put(root, "limits", d.Limits.node())
+		yamlfile.Put(root, "limits", d.Limits.node())
 	}
 	principals := slices.Clone(d.Principals)
 	slices.SortStableFunc(principals, func(a, b Principal) int { return cmp.Compare(a.Name, b.Name) })
 	list := &yaml.Node{Kind: yaml.SequenceNode}
 	for _, p := range principals {
 		n := &yaml.Node{Kind: yaml.MappingNode}
-		put(n, "name", str(p.Name))
+		yamlfile.Put(n, "name", yamlfile.String(p.Name))
 		if len(p.Grants) > 0 {
 			grants := &yaml.Node{Kind: yaml.SequenceNode}
 			for _, g := range p.sorted() {
 				grants.Content = append(grants.Content, g.node())
 			}
-			put(n, "grants", grants)
+			yamlfile.Put(n, "grants", grants)
 		}
 		if p.Limits != (Limits{}) {
-			put(n, "limits", p.Limits.node())
+			yamlfile.Put(n, "limits", p.Limits.node())
 		}
 		list.Content = append(list.Content, n)
 	}
-	put(root, "principals", list)
+	yamlfile.Put(root, "principals", list)
 	if len(d.Revoked) > 0 {
 		list := &yaml.Node{Kind: yaml.SequenceNode}
 		for _, r := range d.revocations() {
 			n := &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle}
 			if r.Serial != "" {
 				// In quotes, since some programs would take 123 or 1e5 for numbers.
-				put(n, "serial", &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: serialText(r.Serial), Style: yaml.DoubleQuotedStyle})
+				yamlfile.Put(n, "serial", &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: serialText(r.Serial), Style: yaml.DoubleQuotedStyle})
 			} else {
-				put(n, "principal", str(r.Principal))
+				yamlfile.Put(n, "principal", yamlfile.String(r.Principal))
 			}
 			list.Content = append(list.Content, n)
 		}
-		put(root, "revoked", list)
+		yamlfile.Put(root, "revoked", list)
 	}
 	if len(d.TokenKeys) > 0 {
 		keys := slices.Clone(d.TokenKeys)
@@ -65,13 +64,13 @@ func (d *Document) Marshal() []byte {
 		list := &yaml.Node{Kind: yaml.SequenceNode}
 		for _, k := range keys {
 			n := &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle}
-			put(n, "name", str(k.Name))
-			put(n, "key", str(k.Key))
+			yamlfile.Put(n, "name", yamlfile.String(k.Name))
+			yamlfile.Put(n, "key", yamlfile.String(k.Key))
 			list.Content = append(list.Content, n)
 		}
-		put(root, "tokenKeys", list)
+		yamlfile.Put(root, "tokenKeys", list)
 	}
-	return encode(root)
+	return yamlfile.MustEncode(root)
 }
 
 // revocations returns each revocation once, principals first.
@@ -99,60 +98,38 @@ func (p *Principal) sorted() []Grant {
 	return slices.CompactFunc(out, func(a, b Grant) bool { return compare(a, b) == 0 })
 }
 
-func encode(n *yaml.Node) []byte {
-	var out bytes.Buffer
-	enc := yaml.NewEncoder(&out)
-	enc.SetIndent(2)
-	if err := enc.Encode(n); err != nil {
-		panic(err) // scalars, lists and maps made here always encode
-	}
-	return out.Bytes()
-}
-
-func put(m *yaml.Node, k string, v *yaml.Node) { m.Content = append(m.Content, str(k), v) }
-
-func str(s string) *yaml.Node {
-	n := &yaml.Node{}
-	n.SetString(s)
-	return n
-}
-
 func (g Grant) node() *yaml.Node {
 	n := &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle}
 	if g.Admin {
-		put(n, "admin", &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!bool", Value: "true"})
+		yamlfile.Put(n, "admin", &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!bool", Value: "true"})
 		return n
 	}
-	put(n, "on", g.On.node())
-	may := &yaml.Node{Kind: yaml.SequenceNode, Style: yaml.FlowStyle}
-	for _, name := range g.May.names() {
-		may.Content = append(may.Content, str(name))
-	}
-	put(n, "may", may)
+	yamlfile.Put(n, "on", g.On.node())
+	yamlfile.Put(n, "may", yamlfile.Strings(g.May.names()))
 	return n
 }
 
 // String returns the grant as it stands in a document: {on: {prefix: shop/}, may: [read]}.
-func (g Grant) String() string { return strings.TrimSpace(string(encode(g.node()))) }
+func (g Grant) String() string { return strings.TrimSpace(string(yamlfile.MustEncode(g.node()))) }
 
 func (k Keys) node() *yaml.Node {
 	if k.all() {
-		return str("all")
+		return yamlfile.String("all")
 	}
 	n := &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle}
 	if one, ok := k.one(); ok {
-		put(n, "key", str(keyText(one)))
+		yamlfile.Put(n, "key", yamlfile.String(keyText(one)))
 		return n
 	}
 	if p, ok := k.prefix(); ok {
-		put(n, "prefix", str(keyText(p)))
+		yamlfile.Put(n, "prefix", yamlfile.String(keyText(p)))
 		return n
 	}
 	if !k.open() {
-		put(n, "from", str(keyText(k.From)))
+		yamlfile.Put(n, "from", yamlfile.String(keyText(k.From)))
 	}
 	if len(k.To) > 0 {
-		put(n, "to", str(keyText(k.To)))
+		yamlfile.Put(n, "to", yamlfile.String(keyText(k.To)))
 	}
 	return n
 }
@@ -204,12 +181,12 @@ func keyText(b []byte) string {
 	return "0x" + hex.EncodeToString(b)
 }
 
-// Text returns the text of a document as the cluster keeps it, from the bytes of a file; see config.YAMLText.
+// Text returns the text of a document as the cluster keeps it, from the bytes of a file; see yamlfile.Text.
 func Text(file []byte) (string, error) {
 	if len(file) > 2*MaxText+4 { // UTF-16 has two bytes for most characters
 		return "", fmt.Errorf("%d bytes, but the limit is %d", len(file), MaxText)
 	}
-	s, err := config.YAMLText(file)
+	s, err := yamlfile.Text(file)
 	if err == nil && len(s) > MaxText {
 		err = fmt.Errorf("%d bytes, but the limit is %d", len(s), MaxText)
 	}
@@ -242,8 +219,8 @@ func WithVersion(text string, version uint64) (string, error) {
 
 func replaceVersion(text string, root *yaml.Node, version uint64) (string, bool) {
 	p := &parser{text: text}
-	for i := 0; i+1 < len(root.Content); i += 2 {
-		if v := root.Content[i+1]; root.Content[i].Value == "version" {
+	for f := range yamlfile.Fields(root) {
+		if v := f.Value; f.Key.Value == "version" {
 			at := p.offset(v.Line, v.Column)
 			if at < 0 || !strings.HasPrefix(text[at:], v.Value) {
 				return "", false // in quotes

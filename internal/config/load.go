@@ -1,8 +1,6 @@
 package config
 
 import (
-	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -10,13 +8,12 @@ import (
 	"os"
 	"regexp"
 	"strings"
-	"unicode/utf16"
-	"unicode/utf8"
 
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
 	"github.com/shardd/shardd/internal/userfile"
+	"github.com/shardd/shardd/internal/yamlfile"
 )
 
 // EnvFile names the settings file when --config is not given.
@@ -107,62 +104,48 @@ func fromYAML(table []*Setting, path string, r io.Reader) error {
 	if err != nil {
 		return fmt.Errorf("read settings file %s: %w", path, err)
 	}
-	text, err := YAMLText(file)
+	text, err := yamlfile.CheckedText(file)
+	var doc *yaml.Node
 	if err == nil {
-		err = CheckPasted(text)
+		doc, err = yamlfile.Parse(text)
 	}
-	if err != nil {
+	switch {
+	case err != nil:
 		return fmt.Errorf("settings file %s: %w", path, err)
-	}
-	dec := yaml.NewDecoder(strings.NewReader(text))
-	var doc yaml.Node
-	if err := dec.Decode(&doc); err != nil {
-		if errors.Is(err, io.EOF) {
-			return nil // an empty file sets nothing
-		}
-		return fmt.Errorf("settings file %s: %w", path, err)
-	}
-	if err := dec.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
-		return fmt.Errorf("settings file %s: more than one YAML document", path)
-	}
-	root := doc.Content[0]
-	if root.Kind == yaml.ScalarNode && root.Tag == "!!null" {
-		return nil
-	}
-	if root.Kind != yaml.MappingNode {
+	case doc == nil:
+		return nil // an empty file sets nothing
+	case doc.Content[0].Kind != yaml.MappingNode:
 		return fmt.Errorf("settings file %s: want `name: value` lines", path)
 	}
-	seen := map[string]bool{}
 	var errs []error
-	for i := 0; i+1 < len(root.Content); i += 2 {
-		key, val := root.Content[i], root.Content[i+1]
-		where := fmt.Sprintf("%s:%d", path, key.Line)
-		s := find(table, key.Value)
+	for f := range yamlfile.Fields(doc.Content[0]) {
+		where, name := fmt.Sprintf("%s:%d", path, f.Key.Line), f.Key.Value
+		s := find(table, name)
 		if s == nil {
-			errs = append(errs, &BadSettingError{Where: where, Name: key.Value, Nearest: nearest(table, key.Value)})
-			continue
+			errs = append(errs, &BadSettingError{Where: where, Name: name, Nearest: nearest(table, name)})
+		} else if err := fromField(s, f); err != nil {
+			errs = append(errs, &BadSettingError{Where: where, Name: name, Err: err})
 		}
-		if seen[key.Value] {
-			errs = append(errs, &BadSettingError{Where: where, Name: key.Value, Err: errors.New("given twice")})
-			continue
-		}
-		seen[key.Value] = true
-		text, err := val.Value, error(nil)
-		if val.Kind != yaml.ScalarNode {
-			text, err = s.Value.compound(val)
-		} else if val.Tag == "!!null" {
-			continue // `name:` with nothing after it keeps the default
-		}
-		if err == nil {
-			err = s.Value.Set(text)
-		}
-		if err != nil {
-			errs = append(errs, &BadSettingError{Where: where, Name: s.Name, Err: err})
-			continue
-		}
-		s.From = FromFile
 	}
 	return errors.Join(errs...)
+}
+
+func fromField(s *Setting, f yamlfile.Field) (err error) {
+	text := f.Value.Value
+	switch {
+	case f.Repeats > 0:
+		return errors.New("given twice")
+	case f.Value.Kind == yaml.AliasNode:
+		return yamlfile.ErrAlias
+	case yamlfile.IsNull(f.Value):
+		return nil // `name:` with nothing after it keeps the default
+	case f.Value.Kind != yaml.ScalarNode:
+		if text, err = s.Value.compound(f.Value); err != nil {
+			return err
+		}
+	}
+	s.From = FromFile
+	return s.Value.Set(text)
 }
 
 func fromEnv(table []*Setting, environ []string) error {
@@ -211,80 +194,4 @@ func nearest(table []*Setting, name string) string {
 		names[i] = s.Name
 	}
 	return Nearest(names, name)
-}
-
-// YAMLText returns the text of a YAML file as editors, shells and web pages leave it: in UTF-8 or UTF-16, with or without a
-// byte order mark, with the line ends of any system. A tab at the beginning of a line, which YAML forbids, counts as two
-// blanks, and so indents as far as the "- " of a list.
-func YAMLText(file []byte) (string, error) {
-	s := string(bytes.TrimPrefix(file, []byte("\xef\xbb\xbf")))
-	if order := utf16Order(file); order != nil {
-		var err error
-		if s, err = fromUTF16(file, order); err != nil {
-			return "", err
-		}
-	}
-	s = strings.ReplaceAll(strings.ReplaceAll(s, "\r\n", "\n"), "\r", "\n")
-	// A character that was lost on the way stands as U+FFFD in some files.
-	if at := strings.IndexRune(s, utf8.RuneError); at >= 0 {
-		return "", fmt.Errorf("line %d has characters that are not UTF-8: save the file as UTF-8, and write binary keys in "+
-			"hex (0x...)", 1+strings.Count(s[:at], "\n"))
-	}
-	return expandIndents(s), nil
-}
-
-// CheckPasted names the first line of a YAML text that copying from a web page has spoiled. The parser's own errors for these
-// name another line or none, and a non-breaking space cannot be seen.
-func CheckPasted(text string) error {
-	for i, line := range strings.Split(text, "\n") {
-		switch {
-		case strings.HasPrefix(line, "```"):
-			return fmt.Errorf("line %d is a Markdown code fence: remove it", i+1)
-		case keyAndNBSP.MatchString(line):
-			return fmt.Errorf("line %d has a non-breaking space after the colon: replace it with a normal space", i+1)
-		}
-	}
-	return nil
-}
-
-var keyAndNBSP = regexp.MustCompile(`^ *(- +)?[\w-]+:\x{a0}`)
-
-// utf16Order returns the byte order of a text in UTF-16, nil if it is not. Without a mark the first character tells, since
-// a document begins with one from ASCII.
-func utf16Order(b []byte) binary.ByteOrder {
-	switch {
-	case len(b) < 2:
-		return nil
-	case b[0] == 0xff && b[1] == 0xfe, b[0] != 0 && b[0] < utf8.RuneSelf && b[1] == 0:
-		return binary.LittleEndian
-	case b[0] == 0xfe && b[1] == 0xff, b[0] == 0 && b[1] != 0 && b[1] < utf8.RuneSelf:
-		return binary.BigEndian
-	}
-	return nil
-}
-
-func fromUTF16(b []byte, order binary.ByteOrder) (string, error) {
-	if len(b)%2 != 0 {
-		return "", errors.New("the file is UTF-16 and ends in the middle of a character: save it again as UTF-8")
-	}
-	units := make([]uint16, 0, len(b)/2)
-	for ; len(b) > 0; b = b[2:] {
-		units = append(units, order.Uint16(b))
-	}
-	return strings.TrimPrefix(string(utf16.Decode(units)), "\ufeff"), nil
-}
-
-// expandIndents replaces what YAML does not take for blanks at the beginning of lines: tabs, and the non-breaking blanks of
-// texts that were copied from web pages.
-func expandIndents(s string) string {
-	if !strings.ContainsAny(s, "\t\u00a0") {
-		return s
-	}
-	lines := strings.Split(s, "\n")
-	for i, l := range lines {
-		rest := strings.TrimLeft(l, " \t\u00a0")
-		indent := strings.NewReplacer("\t", "  ", "\u00a0", " ").Replace(l[:len(l)-len(rest)])
-		lines[i] = indent + rest
-	}
-	return strings.Join(lines, "\n")
 }

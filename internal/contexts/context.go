@@ -25,6 +25,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/yamlfile"
 )
 
 // Context is a cluster, and who somebody is there.
@@ -67,7 +68,7 @@ func (f *File) parseContext(name, value *yaml.Node) error {
 		return f.wrong(fmt.Sprintf("line %d: %v", name.Line, err), mend)
 	}
 	f.contexts = append(f.contexts, c)
-	if value.Tag == "!!null" {
+	if yamlfile.IsNull(value) {
 		return f.at(name, "has no endpoints")
 	}
 	if value.Kind != yaml.MappingNode {
@@ -112,11 +113,7 @@ func (f *File) parseContext(name, value *yaml.Node) error {
 }
 
 func (f *File) endpoints(key, value *yaml.Node, c *Context) error {
-	list := []*yaml.Node{value} // one, or several with commas
-	if value.Kind == yaml.SequenceNode {
-		list = value.Content
-	}
-	for _, n := range list {
+	for _, n := range yamlfile.Items(value) { // each item may have several addresses with commas
 		var text string
 		if err := f.text(key, n, &text); err != nil {
 			return err

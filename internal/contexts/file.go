@@ -15,8 +15,8 @@ import (
 	"go.yaml.in/yaml/v3"
 	"golang.org/x/sys/unix"
 
-	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/yamlfile"
 )
 
 // Variable names another file than the usual one.
@@ -162,41 +162,30 @@ func (f *File) parse(b []byte) error {
 	if bytes.IndexByte(b, 0) >= 0 && len(bytes.Trim(b, "\x00")) == 0 && len(b) > 0 {
 		return f.wrong("contains only zero bytes, probably because of a crash", mend) // else it could pass for UTF-16
 	}
-	text, err := config.YAMLText(b)
-	if err == nil {
-		err = config.CheckPasted(text)
-	}
+	text, err := yamlfile.CheckedText(b)
 	if err != nil {
 		return f.wrong(err.Error(), mend)
 	}
-	dec := yaml.NewDecoder(strings.NewReader(text))
-	var doc yaml.Node
-	if err := dec.Decode(&doc); errors.Is(err, io.EOF) {
-		return nil // an empty file has no contexts
-	} else if err != nil {
+	doc, err := yamlfile.Parse(text)
+	switch {
+	case err != nil:
 		cause := "cannot be read: " + strings.TrimPrefix(err.Error(), "yaml: ")
 		if bytes.Contains(b, []byte("\n\t")) {
 			cause += " (some lines are indented with tabs, each of which counts as two spaces)"
 		}
 		return f.wrong(cause, mend)
-	}
-	if err := dec.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
-		return f.wrong("contains more than one YAML document", mend)
-	}
-	root := doc.Content[0]
-	if root.Tag == "!!null" {
-		return nil // only comments
-	}
-	if root.Kind != yaml.MappingNode {
+	case doc == nil:
+		return nil // an empty file has no contexts
+	case doc.Content[0].Kind != yaml.MappingNode:
 		return f.wrong("contains no contexts: want a line `contexts:` with their names below it", mend)
 	}
-	f.doc = &doc
-	return f.each(root, func(key, value *yaml.Node) error {
+	f.doc = doc
+	return f.each(doc.Content[0], func(key, value *yaml.Node) error {
 		switch key.Value {
 		case "current-context":
 			return f.text(key, value, &f.current)
 		case "contexts":
-			if value.Tag == "!!null" {
+			if yamlfile.IsNull(value) {
 				return nil
 			}
 			if value.Kind != yaml.MappingNode {
@@ -211,14 +200,11 @@ func (f *File) parse(b []byte) error {
 // each calls do with each key of a mapping and its value, and refuses what is there twice. Aliases of YAML are not resolved: a
 // change of one context would change others.
 func (f *File) each(m *yaml.Node, do func(key, value *yaml.Node) error) error {
-	seen := map[string]bool{}
-	for i := 0; i+1 < len(m.Content); i += 2 {
-		key, value := m.Content[i], m.Content[i+1]
-		if seen[key.Value] {
-			return f.at(key, "appears twice")
+	for field := range yamlfile.Fields(m) {
+		if field.Repeats > 0 {
+			return f.at(field.Key, "appears twice")
 		}
-		seen[key.Value] = true
-		if err := do(key, value); err != nil {
+		if err := do(field.Key, field.Value); err != nil {
 			return err
 		}
 	}
@@ -235,8 +221,10 @@ func (f *File) at(key *yaml.Node, cause string) error {
 
 func (f *File) text(key, value *yaml.Node, to *string) error {
 	switch {
-	case value.Tag == "!!null":
+	case yamlfile.IsNull(value):
 		return nil
+	case value.Kind == yaml.AliasNode:
+		return f.at(key, yamlfile.ErrAlias.Error())
 	case value.Kind != yaml.ScalarNode:
 		return f.at(key, "want a single string")
 	case pki.IsSecret(value.Value):
@@ -273,11 +261,9 @@ func Update(path string, change func(*File) error) error {
 	if err := change(f); err != nil {
 		return err
 	}
-	var b bytes.Buffer
-	enc := yaml.NewEncoder(&b)
-	enc.SetIndent(2)
-	if err := errors.Join(enc.Encode(f.doc), enc.Close()); err != nil {
+	text, err := yamlfile.Encode(f.doc)
+	if err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
-	return pki.Save(path, b.Bytes(), true, true)
+	return pki.Save(path, text, true, true)
 }

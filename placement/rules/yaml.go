@@ -5,7 +5,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"slices"
 	"strconv"
@@ -17,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/yamlfile"
 )
 
 // BadRuleError is an error in a zones file.
@@ -45,16 +45,14 @@ func Parse(name string, text []byte) (*Set, error) {
 	if len(text) > MaxText {
 		return nil, fmt.Errorf("%s has %d bytes, but the limit is %d", name, len(text), MaxText)
 	}
-	dec := yaml.NewDecoder(bytes.NewReader(text))
-	var doc yaml.Node
-	if err := dec.Decode(&doc); err != nil {
-		if errors.Is(err, io.EOF) {
-			return Default(), nil
-		}
+	doc, err := yamlfile.Parse(string(text))
+	switch {
+	case errors.Is(err, yamlfile.ErrManyDocuments):
+		return nil, fmt.Errorf("%s contains %w", name, err)
+	case err != nil:
 		return nil, fmt.Errorf("%s: %w", name, err)
-	}
-	if err := dec.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
-		return nil, fmt.Errorf("%s contains more than one YAML document", name)
+	case doc == nil:
+		return Default(), nil
 	}
 	p := &parser{file: name}
 	s := p.set(doc.Content[0])
@@ -83,33 +81,28 @@ func (p *parser) fail(n *yaml.Node, key string, format string, args ...any) {
 
 // fields calls the function in read for each key of a map. An unknown key is an error.
 func (p *parser) fields(n *yaml.Node, what string, read map[string]func(k string, v *yaml.Node)) {
-	if isNull(n) {
+	if yamlfile.IsNull(n) {
 		return
 	}
 	if n.Kind != yaml.MappingNode {
 		p.fail(n, what, "expected `key: value` lines")
 		return
 	}
-	known := slices.Sorted(maps.Keys(read))
-	seen := map[string]bool{}
-	for i := 0; i+1 < len(n.Content) && p.err == nil; i += 2 {
-		k, v := n.Content[i], n.Content[i+1]
-		f := read[k.Value]
-		switch {
-		case f == nil:
-			p.err = &BadRuleError{File: p.file, Line: k.Line, Key: k.Value, Nearest: config.Nearest(known, k.Value)}
-		case seen[k.Value]:
-			p.fail(k, k.Value, "the key appears twice")
-		case v.Kind == yaml.AliasNode:
-			p.fail(v, k.Value, "YAML aliases are not supported: write the value out")
-		case !isNull(v): // `key:` with nothing after it says nothing
-			f(k.Value, v)
+	for f := range yamlfile.Fields(n) {
+		switch k := f.Key.Value; {
+		case p.err != nil:
+			return
+		case read[k] == nil:
+			p.err = &BadRuleError{File: p.file, Line: f.Key.Line, Key: k, Nearest: config.Nearest(slices.Sorted(maps.Keys(read)), k)}
+		case f.Repeats > 0:
+			p.fail(f.Key, k, "the key appears twice")
+		case f.Value.Kind == yaml.AliasNode:
+			p.fail(f.Value, k, "%w", yamlfile.ErrAlias)
+		case !yamlfile.IsNull(f.Value): // `key:` with nothing after it says nothing
+			read[k](k, f.Value)
 		}
-		seen[k.Value] = true
 	}
 }
-
-func isNull(n *yaml.Node) bool { return n.Kind == yaml.ScalarNode && n.Tag == "!!null" }
 
 func (p *parser) set(n *yaml.Node) *Set {
 	s := &Set{}
@@ -375,25 +368,19 @@ func (p *parser) number(k string, v *yaml.Node, lo, hi int) *int {
 func (s *Set) Marshal() []byte {
 	root := &yaml.Node{Kind: yaml.MappingNode}
 	if d := s.Defaults.node(); len(d.Content) > 0 {
-		put(root, "defaults", d)
+		yamlfile.Put(root, "defaults", d)
 	}
 	if len(s.Rules) > 0 {
 		list := &yaml.Node{Kind: yaml.SequenceNode}
 		for i := range s.Rules {
 			list.Content = append(list.Content, s.Rules[i].node())
 		}
-		put(root, "rules", list)
+		yamlfile.Put(root, "rules", list)
 	}
 	if len(root.Content) == 0 {
 		return nil
 	}
-	var out bytes.Buffer
-	enc := yaml.NewEncoder(&out)
-	enc.SetIndent(2)
-	if err := enc.Encode(root); err != nil {
-		panic(err) // scalars, lists and maps made above always encode
-	}
-	return out.Bytes()
+	return yamlfile.MustEncode(root)
 }
 
 // Equal reports whether both sets have the same canonical text.
@@ -401,11 +388,11 @@ func (s *Set) Equal(o *Set) bool { return bytes.Equal(s.Marshal(), o.Marshal()) 
 
 func (r *Rule) node() *yaml.Node {
 	n := &yaml.Node{Kind: yaml.MappingNode}
-	put(n, "name", str(r.Name))
+	yamlfile.Put(n, "name", yamlfile.String(r.Name))
 	if r.System() {
-		put(n, "shards", str("system"))
+		yamlfile.Put(n, "shards", yamlfile.String("system"))
 	} else {
-		put(n, "prefix", str(keyText(r.Prefix[1:])))
+		yamlfile.Put(n, "prefix", yamlfile.String(keyText(r.Prefix[1:])))
 	}
 	n.Content = append(n.Content, r.Settings.node().Content...)
 	return n
@@ -414,91 +401,73 @@ func (r *Rule) node() *yaml.Node {
 func (s *Settings) node() *yaml.Node {
 	n := &yaml.Node{Kind: yaml.MappingNode}
 	if s.Replicas != nil {
-		put(n, "replicas", num(*s.Replicas))
+		yamlfile.Put(n, "replicas", num(*s.Replicas))
 	}
 	if s.Learners != nil {
-		put(n, "learners", num(*s.Learners))
+		yamlfile.Put(n, "learners", num(*s.Learners))
 	}
 	if s.Spread != nil {
-		put(n, "spread", flowList(s.Spread))
+		yamlfile.Put(n, "spread", yamlfile.Strings(s.Spread))
 	}
 	if c := s.Constraints; c != nil {
-		m := mapping(&yaml.Node{Kind: yaml.MappingNode}, "required", c.Required, "prohibited", c.Prohibited, "preferred",
-			c.Preferred)
-		put(n, "constraints", m)
+		m := &yaml.Node{Kind: yaml.MappingNode}
+		putSelectors(m, "required", c.Required)
+		putSelectors(m, "prohibited", c.Prohibited)
+		putSelectors(m, "preferred", c.Preferred)
+		yamlfile.Put(n, "constraints", m)
 	}
 	if s.Groups != nil {
 		list := &yaml.Node{Kind: yaml.SequenceNode}
-		if len(s.Groups) == 0 {
-			list.Style = yaml.FlowStyle
-		}
 		for _, g := range s.Groups {
 			m := &yaml.Node{Kind: yaml.MappingNode}
 			if g.Name != "" {
-				put(m, "name", str(g.Name))
+				yamlfile.Put(m, "name", yamlfile.String(g.Name))
 			}
-			put(m, "replicas", num(g.Replicas))
+			yamlfile.Put(m, "replicas", num(g.Replicas))
 			if g.Learner {
-				put(m, "role", str("learner"))
+				yamlfile.Put(m, "role", yamlfile.String("learner"))
 			}
-			list.Content = append(list.Content, mapping(m, "required", g.Required))
+			putSelectors(m, "required", g.Required)
+			list.Content = append(list.Content, m)
 		}
-		put(n, "groups", list)
+		yamlfile.Put(n, "groups", list)
 	}
 	if l := s.Leaders; l != nil {
-		put(n, "leaders", mapping(&yaml.Node{Kind: yaml.MappingNode}, "prefer", l.Prefer, "avoid", l.Avoid))
+		m := &yaml.Node{Kind: yaml.MappingNode}
+		putSelectors(m, "prefer", l.Prefer)
+		putSelectors(m, "avoid", l.Avoid)
+		yamlfile.Put(n, "leaders", m)
 	}
 	if s.Split != nil {
 		m := &yaml.Node{Kind: yaml.MappingNode}
 		if s.Split.Count > 0 {
-			put(m, "delimiter", str(keyText(s.Split.Delimiter)))
+			yamlfile.Put(m, "delimiter", yamlfile.String(keyText(s.Split.Delimiter)))
 		}
-		put(m, "count", num(s.Split.Count))
-		put(n, "split", m)
+		yamlfile.Put(m, "count", num(s.Split.Count))
+		yamlfile.Put(n, "split", m)
 	}
 	if s.SplitSize != nil {
-		put(n, "split-size", str(config.FormatBytes(*s.SplitSize)))
+		yamlfile.Put(n, "split-size", yamlfile.String(config.FormatBytes(*s.SplitSize)))
 	}
 	if s.Merge != nil {
 		word := "never"
 		if *s.Merge {
 			word = "auto"
 		}
-		put(n, "merge", str(word))
+		yamlfile.Put(n, "merge", yamlfile.String(word))
 	}
 	return n
 }
 
-// mapping adds the lists that are not empty. pairs alternates names and lists.
-func mapping(m *yaml.Node, pairs ...any) *yaml.Node {
-	for i := 0; i < len(pairs); i += 2 {
-		if sels := pairs[i+1].([]Selector); len(sels) > 0 {
-			put(m, pairs[i].(string), flowList(texts(sels)))
-		}
+// putSelectors adds a list to a map, unless the list is empty.
+func putSelectors(m *yaml.Node, key string, sels []Selector) {
+	if len(sels) > 0 {
+		yamlfile.Put(m, key, yamlfile.Strings(texts(sels)))
 	}
-	if len(m.Content) == 0 {
-		m.Style = yaml.FlowStyle
-	}
-	return m
 }
 
-func flowList(items []string) *yaml.Node {
-	l := &yaml.Node{Kind: yaml.SequenceNode, Style: yaml.FlowStyle}
-	for _, item := range items {
-		l.Content = append(l.Content, str(item))
-	}
-	return l
-}
-
-func put(m *yaml.Node, k string, v *yaml.Node) { m.Content = append(m.Content, str(k), v) }
 func num(n int) *yaml.Node {
 	return &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!int", Value: strconv.Itoa(n)}
-}
-
-func str(s string) *yaml.Node {
-	n := &yaml.Node{}
-	n.SetString(s)
-	return n
 }
 
 // keyText returns key bytes in the form that parsePrefix reads: as text if all of it is printable, else in hex.

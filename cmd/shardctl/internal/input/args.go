@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/userfile"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/yamlfile"
 )
 
 // ClusterFlag parses the value of --cluster. An empty text gives the zero ID.
@@ -69,10 +70,7 @@ func ReadYAML(what, name string, in io.Reader) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	text, err := config.YAMLText(b)
-	if err == nil {
-		err = config.CheckPasted(text)
-	}
+	text, err := yamlfile.CheckedText(b)
 	if err != nil {
 		return "", cli.Usagef("%s %s: %w", what, name, err)
 	}

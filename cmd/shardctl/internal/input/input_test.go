@@ -9,8 +9,9 @@ import (
 
 func TestYAMLFromAWebPageIsRefusedWithItsLine(t *testing.T) {
 	for text, want := range map[string]string{
-		"```yaml\nrules: []\n```\n":      "line 1 is a Markdown code fence",
-		"rules:\n  - name:\u00a0users\n": "line 2 has a non-breaking space",
+		"```yaml\nrules: []\n```\n":            "line 1 is a Markdown code fence",
+		"rules:\n  - name:\u00a0users\n":       "line 2 has a non-breaking space",
+		"rules: [{name: a, prefix:\u00a0b}]\n": "line 1 has a non-breaking space",
 	} {
 		if _, err := ReadYAML("--file", "-", strings.NewReader(text)); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v", text, err)
