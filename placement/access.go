@@ -37,7 +37,7 @@ func (a *Access) Append(buf []byte) []byte {
 func DecodeAccess(b []byte) (Access, error) {
 	r := newReader("access record", b)
 	a := Access{Version: r.u64(), UnixMS: r.u64(), By: r.text()}
-	a.YAML = string(r.bytes(r.u32()))
+	a.YAML = string(r.Take(r.u32()))
 	if err := r.end(); err != nil {
 		return Access{}, err
 	}

@@ -106,19 +106,19 @@ func DecodeBootstrap(b []byte) (*Bootstrap, error) {
 	r, layout := newReaderOf("bootstrap record", b, bootstrapV2)
 	f := &Bootstrap{}
 	var err error
-	if f.Cluster, err = DecodeCluster(r.bytes(r.u32())); err != nil && r.err == nil {
+	if f.Cluster, err = DecodeCluster(r.Take(r.u32())); err != nil && r.Err == nil {
 		return nil, err
 	}
-	for i := r.u32(); i > 0 && r.err == nil; i-- {
-		n, err := DecodeNode(r.bytes(r.u32()))
-		if err != nil && r.err == nil {
+	for i := r.u32(); i > 0 && r.Err == nil; i-- {
+		n, err := DecodeNode(r.Take(r.u32()))
+		if err != nil && r.Err == nil {
 			return nil, err
 		}
 		f.Nodes = append(f.Nodes, n)
 	}
-	for i := r.u32(); i > 0 && r.err == nil; i-- {
-		s := bytes.Clone(r.bytes(r.u16()))
-		if r.err == nil && (len(s) == 0 || len(s) > MaxSplitKey ||
+	for i := r.u32(); i > 0 && r.Err == nil; i-- {
+		s := bytes.Clone(r.Take(r.u16()))
+		if r.Err == nil && (len(s) == 0 || len(s) > MaxSplitKey ||
 			len(f.Splits) > 0 && bytes.Compare(f.Splits[len(f.Splits)-1], s) >= 0) {
 			return nil, fmt.Errorf("bootstrap record: the split keys are out of order: %w", base.ErrCorrupt)
 		}

@@ -68,12 +68,12 @@ func appendLife(buf []byte, events []LifeEvent) []byte {
 func decodeLife(b []byte) ([]LifeEvent, error) {
 	r := newReader("shard history", b)
 	var out []LifeEvent
-	for i := r.u16(); i > 0 && r.err == nil; i-- {
+	for i := r.u16(); i > 0 && r.Err == nil; i-- {
 		e := LifeEvent{UnixMS: r.u64(), Kind: LifeKind(r.u8()), Other: base.ShardID(r.u64()), Detail: r.text()}
-		if r.err == nil && e.Kind > LifeRecovered {
+		if r.Err == nil && e.Kind > LifeRecovered {
 			return nil, fmt.Errorf("shard history has the unknown event kind %d: %w", e.Kind, base.ErrNewer)
 		}
-		if r.err == nil && e.Kind < LifeCreated {
+		if r.Err == nil && e.Kind < LifeCreated {
 			return nil, fmt.Errorf("shard history has the invalid event kind %d: %w", e.Kind, base.ErrCorrupt)
 		}
 		out = append(out, e)

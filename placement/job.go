@@ -337,19 +337,19 @@ func DecodeJob(b []byte) (*Job, error) {
 	j.State, j.Error = JobState(r.u8()), r.text()
 	j.Done, j.Total, j.Cursor = r.u64(), r.u64(), r.key()
 	j.Started, j.Updated, j.Ended = r.u64(), r.u64(), r.u64()
-	for i := r.u16(); i > 0 && r.err == nil; i-- {
+	for i := r.u16(); i > 0 && r.Err == nil; i-- {
 		j.Steps = append(j.Steps, Step{
 			Name: r.text(), State: StepState(r.u8()), Detail: r.text(), BytesDone: r.u64(), Bytes: r.u64(),
 			Rate: r.u64(), Lag: r.u64(), Done: r.u64(), Total: r.u64(),
 		})
 	}
-	for i := r.u16(); i > 0 && r.err == nil; i-- {
+	for i := r.u16(); i > 0 && r.Err == nil; i-- {
 		m := Move{Shard: base.ShardID(r.u64()), Replica: base.ReplicaID(r.u64()), To: base.StoreID(r.u64())}
 		m.Learner = r.flags(flagLearner) != 0
 		m.State, m.Error = JobState(r.u8()), r.text()
 		j.Moves = append(j.Moves, m)
 	}
-	for i := r.u16(); i > 0 && r.err == nil; i-- {
+	for i := r.u16(); i > 0 && r.Err == nil; i-- {
 		j.Findings = append(j.Findings, r.text())
 	}
 	if version > 1 {
@@ -369,7 +369,7 @@ func DecodeJob(b []byte) (*Job, error) {
 
 // jobTail reads the fields that version 2 has added.
 func (r *reader) jobTail(j *Job) {
-	for i := r.u16(); i > 0 && r.err == nil; i-- {
+	for i := r.u16(); i > 0 && r.Err == nil; i-- {
 		j.Spec.Keys = append(j.Spec.Keys, r.key())
 	}
 	j.Spec.Parts, j.Spec.By = uint32(r.u32()), SplitBy(r.u8())
@@ -382,13 +382,13 @@ func (r *reader) jobTail(j *Job) {
 }
 
 // key reads a text as a copy of its bytes, or nil if it is empty.
-func (r *reader) key() []byte { return append([]byte(nil), r.bytes(r.u16())...) }
+func (r *reader) key() []byte { return append([]byte(nil), r.Take(r.u16())...) }
 
 // flags reads a byte of flags and refuses those that are not known.
 func (r *reader) flags(known byte) byte {
 	f := r.u8()
-	if r.err == nil && f&^known != 0 {
-		r.err = fmt.Errorf("%s: unknown flags %#x: %w", r.what, f, base.ErrNewer)
+	if r.Err == nil && f&^known != 0 {
+		r.Err = fmt.Errorf("%s: unknown flags %#x: %w", r.What, f, base.ErrNewer)
 	}
 	return f
 }

@@ -139,6 +139,6 @@ func (d *Directory) Draining(ctx context.Context) (map[base.StoreID]DrainMode, e
 		if r.end() == nil && mode > DrainReplicas {
 			return 0, fmt.Errorf("a drain mark has the unknown mode %d: %w", mode, base.ErrNewer)
 		}
-		return mode, r.err
+		return mode, r.Err
 	})
 }

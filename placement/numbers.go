@@ -132,7 +132,7 @@ func appendNumbers(buf []byte, all []numbers) []byte {
 func decodeNumbers(b []byte) ([]numbers, error) {
 	r := newReader("unused node ids", b)
 	var all []numbers
-	for i := r.u32(); i > 0 && r.err == nil; i-- {
+	for i := r.u32(); i > 0 && r.Err == nil; i-- {
 		all = append(all, numbers{base.StoreID(r.u64()), base.StoreID(r.u64())})
 	}
 	if err := r.end(); err != nil {

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // recordVersion is the first byte of every record. A program refuses records with a version that it does not know.
@@ -37,7 +38,7 @@ func (c *Cluster) Append(buf []byte) []byte {
 func DecodeCluster(b []byte) (Cluster, error) {
 	r := newReader("cluster record", b)
 	var c Cluster
-	copy(c.ID[:], r.bytes(len(c.ID)))
+	copy(c.ID[:], r.Take(len(c.ID)))
 	c.CreatedMS = r.u64()
 	return c, r.end()
 }
@@ -105,9 +106,9 @@ func DecodeNode(b []byte) (Node, error) {
 		ID: base.StoreID(r.u64()), Incarnation: r.u64(), Address: r.text(), HTTP: r.text(), Version: r.text(),
 	}
 	last := ""
-	for i := r.u16(); i > 0 && r.err == nil; i-- {
+	for i := r.u16(); i > 0 && r.Err == nil; i-- {
 		k, v := r.text(), r.text()
-		if r.err == nil && k <= last {
+		if r.Err == nil && k <= last {
 			return Node{}, fmt.Errorf("node record %s: labels out of order: %w", n.ID, base.ErrCorrupt)
 		}
 		if n.Labels == nil {
@@ -146,17 +147,17 @@ func (s *Shard) Append(buf []byte) []byte {
 func DecodeShard(b []byte) (Shard, error) {
 	r := newReader("index record", b)
 	flags := r.u8()
-	if r.err == nil && flags&^flagCreating != 0 {
+	if r.Err == nil && flags&^flagCreating != 0 {
 		return Shard{}, fmt.Errorf("index record: unknown flags %#x: %w", flags, base.ErrNewer)
 	}
-	if r.err != nil {
-		return Shard{}, r.err
+	if r.Err != nil {
+		return Shard{}, r.Err
 	}
-	d, rest, err := base.DecodeDescriptor(r.b)
+	d, rest, err := base.DecodeDescriptor(r.Rest)
 	if err != nil {
 		return Shard{}, fmt.Errorf("index record: %w", err)
 	}
-	r.b = rest
+	r.Rest = rest
 	return Shard{Desc: d, Creating: flags&flagCreating != 0}, r.end()
 }
 
@@ -175,12 +176,8 @@ func appendText(buf []byte, s string) []byte {
 	return append(binary.BigEndian.AppendUint16(buf, uint16(len(s))), s...)
 }
 
-// reader walks a record; after the first error it returns zeros.
-type reader struct {
-	what string
-	b    []byte
-	err  error
-}
+// reader reads the fields of a record.
+type reader struct{ wire.Reader }
 
 func newReader(what string, b []byte) *reader {
 	r, _ := newReaderOf(what, b, recordVersion)
@@ -190,61 +187,25 @@ func newReader(what string, b []byte) *reader {
 // newReaderOf reads a record that exists in several layouts, up to the layout last. It returns the layout of this
 // record.
 func newReaderOf(what string, b []byte, last byte) (*reader, byte) {
-	r := &reader{what: what, b: b}
+	r := &reader{wire.Reader{What: what, Rest: b}}
 	v := r.u8()
-	if r.err == nil {
-		r.err = base.CheckLayout(what, v, recordVersion, last)
+	if r.Err == nil {
+		r.Err = base.CheckLayout(what, v, recordVersion, last)
 	}
 	return r, v
 }
 
-func (r *reader) bytes(n int) []byte {
-	if r.err == nil && (n < 0 || len(r.b) < n) {
-		r.err = fmt.Errorf("%s is truncated: %d bytes are left, but %d are needed: %w", r.what, len(r.b), n, base.ErrCorrupt)
-	}
-	if r.err != nil {
-		return nil
-	}
-	out := r.b[:n:n]
-	r.b = r.b[n:]
-	return out
-}
-
-func (r *reader) u8() byte {
-	if b := r.bytes(1); b != nil {
-		return b[0]
-	}
-	return 0
-}
-
-func (r *reader) u16() int {
-	if b := r.bytes(2); b != nil {
-		return int(binary.BigEndian.Uint16(b))
-	}
-	return 0
-}
-
-func (r *reader) u32() int {
-	if b := r.bytes(4); b != nil {
-		return int(binary.BigEndian.Uint32(b))
-	}
-	return 0
-}
-
-func (r *reader) u64() uint64 {
-	if b := r.bytes(8); b != nil {
-		return binary.BigEndian.Uint64(b)
-	}
-	return 0
-}
-
-func (r *reader) text() string { return string(r.bytes(r.u16())) }
+func (r *reader) u8() byte     { return byte(r.Fixed(1)) }
+func (r *reader) u16() int     { return int(r.Fixed(2)) }
+func (r *reader) u32() int     { return int(r.Fixed(4)) }
+func (r *reader) u64() uint64  { return r.Fixed(8) }
+func (r *reader) text() string { return string(r.Take(r.u16())) }
 
 func (r *reader) end() error {
-	if r.err == nil && len(r.b) > 0 {
-		r.err = fmt.Errorf("%s has %d unexpected bytes at its end: %w", r.what, len(r.b), base.ErrCorrupt)
+	if len(r.Rest) > 0 {
+		r.Fail(fmt.Sprintf("has %d unexpected bytes at its end", len(r.Rest)))
 	}
-	return r.err
+	return r.Err
 }
 
 // MaxSplitKey is the largest size of a user key at which a shard may be split, in bytes. The key must fit into a key

@@ -122,8 +122,8 @@ const maxMillis = 100 * 365 * 24 * 3600 * 1000
 
 func (r *reader) millis() time.Duration {
 	ms := r.u64()
-	if r.err == nil && ms > maxMillis {
-		r.err = fmt.Errorf("%s: the duration of %d ms is out of range: %w", r.what, ms, base.ErrCorrupt)
+	if r.Err == nil && ms > maxMillis {
+		r.Err = fmt.Errorf("%s: the duration of %d ms is out of range: %w", r.What, ms, base.ErrCorrupt)
 	}
 	return time.Duration(ms) * time.Millisecond
 }
@@ -201,7 +201,7 @@ func (r *Rules) Append(buf []byte) []byte {
 // DecodeRules is the reverse of Append; errors wrap base.ErrCorrupt.
 func DecodeRules(b []byte) (Rules, error) {
 	r := newReader("rules record", b)
-	out := Rules{Revision: r.u64(), YAML: string(r.bytes(r.u32()))}
+	out := Rules{Revision: r.u64(), YAML: string(r.Take(r.u32()))}
 	if err := r.end(); err != nil {
 		return Rules{}, err
 	}

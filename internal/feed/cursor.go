@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // Phase says what a reader needs next of some keys.
@@ -71,11 +72,11 @@ func DecodeCursor(b []byte) (c Cursor, err error) {
 	if b[0] != cursorFormat {
 		return c, errors.New("it was created by a newer release")
 	}
-	d := decoder{rest: b[1+copy(c.Cluster[:], b[1:]) : body]}
-	for last := ""; len(d.rest) > 0; {
-		start, end, phase, stamp := string(d.bytes()), string(d.bytes()), d.number(), d.number()
-		p := Position{Phase: Phase(phase), Stamp: stamp, Mark: stamp - d.number(), Epoch: d.number()}
-		if d.failed || start < last || start >= end || phase > uint64(Following) {
+	d := wire.Reader{Rest: b[1+copy(c.Cluster[:], b[1:]) : body]}
+	for last := ""; len(d.Rest) > 0; {
+		start, end, phase, stamp := string(d.Bytes()), string(d.Bytes()), d.Uvarint(), d.Uvarint()
+		p := Position{Phase: Phase(phase), Stamp: stamp, Mark: stamp - d.Uvarint(), Epoch: d.Uvarint()}
+		if d.Err != nil || start < last || start >= end || phase > uint64(Following) {
 			return Cursor{}, ErrMalformed
 		}
 		c.Origin, p.Epoch = cmp.Or(c.Origin, uint32(p.Epoch>>originShift)), p.Epoch&(1<<originShift-1)

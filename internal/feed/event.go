@@ -111,28 +111,3 @@ func (k Kind) IsRange() bool { return k == DeleteRange || k == Reset }
 func appendBytes[T string | []byte](b []byte, v T) []byte {
 	return append(binary.AppendUvarint(b, uint64(len(v))), v...)
 }
-
-type decoder struct {
-	rest   []byte
-	failed bool
-}
-
-func (d *decoder) number() uint64 {
-	v, n := binary.Uvarint(d.rest)
-	if n <= 0 {
-		d.failed = true
-		return 0
-	}
-	d.rest = d.rest[n:]
-	return v
-}
-
-func (d *decoder) bytes() (v []byte) {
-	n := d.number()
-	if n > uint64(len(d.rest)) {
-		d.failed = true
-		return nil
-	}
-	v, d.rest = d.rest[:n:n], d.rest[n:]
-	return v
-}

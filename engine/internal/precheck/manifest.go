@@ -2,7 +2,6 @@ package precheck
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
@@ -16,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // Pebble's manifest, which the engine reads before Pebble does. Each record is an edit: a list of fields, each with a tag in
@@ -88,59 +88,36 @@ func checkManifest(fs vfs.FS, dir string) (*Manifest, error) {
 	return m, nil
 }
 
-// editReader decodes the fields of an edit. After an error it returns zeros.
-type editReader struct {
-	rest []byte
-	bad  bool
-}
-
-func (r *editReader) number() uint64 {
-	v, n := binary.Uvarint(r.rest)
-	if n <= 0 {
-		r.rest, r.bad = nil, true
-		return 0
-	}
-	r.rest = r.rest[n:]
-	return v
-}
+// editReader decodes the fields of an edit.
+type editReader struct{ wire.Reader }
 
 func (r *editReader) skip(numbers uint64) {
-	for ; numbers > 0 && !r.bad; numbers-- {
-		r.number()
+	for ; numbers > 0 && r.Err == nil; numbers-- {
+		r.Uvarint()
 	}
-}
-
-func (r *editReader) bytes() (b []byte) {
-	n := r.number()
-	if n > uint64(len(r.rest)) {
-		r.rest, r.bad = nil, true
-		return nil
-	}
-	b, r.rest = r.rest[:n], r.rest[n:]
-	return b
 }
 
 func (r *editReader) key() []byte {
-	b := r.bytes()
+	b := r.Bytes()
 	return bytes.Clone(b[:max(0, len(b)-KeyTrailerLen)])
 }
 
 func (r *editReader) table(more bool) (num uint64, t ManifestTable) {
 	r.skip(1)
-	num = r.number()
-	t = ManifestTable{File: num, Bytes: r.number(), Lo: r.key(), Hi: append(r.key(), 0)}
+	num = r.Uvarint()
+	t = ManifestTable{File: num, Bytes: r.Uvarint(), Lo: r.key(), Hi: append(r.key(), 0)}
 	r.skip(2)
-	for more && !r.bad {
-		switch r.number() {
+	for more && r.Err == nil {
+		switch r.Uvarint() {
 		case MoreEnd:
 			more = false
 		case moreBacking:
-			t.File = r.number()
+			t.File = r.Uvarint()
 		case MoreBlobs:
 			r.skip(1)
-			r.skip(2 * r.number())
+			r.skip(2 * r.Uvarint())
 		default:
-			r.bytes()
+			r.Bytes()
 		}
 	}
 	return num, t
@@ -148,39 +125,39 @@ func (r *editReader) table(more bool) (num uint64, t ManifestTable) {
 
 // Apply takes one edit.
 func (m *Manifest) Apply(edit []byte) error {
-	r := editReader{rest: edit}
-	for len(r.rest) > 0 {
-		switch tag := r.number(); tag {
+	r := editReader{wire.Reader{Rest: edit}}
+	for len(r.Rest) > 0 {
+		switch tag := r.Uvarint(); tag {
 		case tagComparer:
-			r.bytes()
+			r.Bytes()
 		case tagFirstLog:
-			m.FirstLog = r.number()
+			m.FirstLog = r.Uvarint()
 		case TagNextFile, TagLastSequence, tagPreviousLog:
 			r.skip(1)
 		case tagDeletedTable:
 			r.skip(1)
-			delete(m.Tables, r.number())
+			delete(m.Tables, r.Uvarint())
 		case tagTable, TagTableWithMore:
 			num, t := r.table(tag == TagTableWithMore)
 			m.Tables[num] = t
 		case tagBacking:
-			m.backings[r.number()] = true
+			m.backings[r.Uvarint()] = true
 			r.skip(1)
 		case tagDeletedBacking:
-			delete(m.backings, r.number())
+			delete(m.backings, r.Uvarint())
 		case TagBlob:
 			r.skip(1)
-			file := r.number()
-			m.Blobs[file] = r.number()
+			file := r.Uvarint()
+			m.Blobs[file] = r.Uvarint()
 			r.skip(2)
 		case tagDeletedBlob:
 			r.skip(1)
-			delete(m.Blobs, r.number())
+			delete(m.Blobs, r.Uvarint())
 		default:
 			return fmt.Errorf("a manifest record has the unknown field %d: %w", tag, storeerr.ErrCorrupt)
 		}
 	}
-	if r.bad {
+	if r.Err != nil {
 		return fmt.Errorf("a manifest record is malformed: %w", storeerr.ErrCorrupt)
 	}
 	return nil

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // Layouts of the write-ahead log, big-endian; uv is an unsigned varint.
@@ -137,61 +138,51 @@ type walPart struct {
 
 // partReader decodes the records of a frame.
 type partReader struct {
-	frame []byte
-	pos   Pos // of the frame
-	at    int
-	bad   bool
-	part  walPart
+	wire.Reader
+	end  Pos // of the frame
+	part walPart
 }
 
-func (r *partReader) uvarint() uint64 {
-	v, n := binary.Uvarint(r.frame[r.at:])
-	r.bad = r.bad || n <= 0
-	r.at += max(n, 0)
-	return v
+// readParts returns a reader for the records of the frame at pos.
+func readParts(frame []byte, pos Pos) partReader {
+	return partReader{Reader: wire.Reader{Rest: frame[frameHeaderLen:]}, end: pos + Pos(len(frame))}
 }
 
-func (r *partReader) bytes() []byte {
-	n := r.uvarint()
-	if n > uint64(len(r.frame)-r.at) {
-		r.bad = true
-		return nil
-	}
-	r.at += int(n)
-	return r.frame[r.at-int(n) : r.at]
-}
+// pos returns the position of the next byte.
+func (r *partReader) pos() Pos { return r.end - Pos(len(r.Rest)) }
 
 // next returns the part that follows, valid until the next call.
 func (r *partReader) next() (*walPart, error) {
-	p, from := &r.part, r.pos+Pos(r.at)
-	*p = walPart{kind: r.frame[r.at], entries: p.entries[:0]}
-	r.at++
+	p, from := &r.part, r.pos()
+	*p = walPart{kind: byte(r.Fixed(1)), entries: p.entries[:0]}
 	switch p.kind {
 	case partEndOfRecord:
 		return p, nil
 	case partEntries:
-		p.shard, p.index = base.ShardID(r.uvarint()), r.uvarint()
-		for n := r.uvarint(); n > 0 && !r.bad; n-- {
-			if e := r.bytes(); len(e) >= layout.EntryHeaderLen {
-				p.entries = append(p.entries, walEntry{pos: r.pos + Pos(r.at-len(e)), size: uint32(len(e)), term: layout.U64At(e, 2)})
+		p.shard, p.index = base.ShardID(r.Uvarint()), r.Uvarint()
+		for n := r.Uvarint(); n > 0 && r.Err == nil; n-- {
+			if e := r.Bytes(); len(e) >= layout.EntryHeaderLen {
+				p.entries = append(p.entries, walEntry{pos: r.pos() - Pos(len(e)), size: uint32(len(e)), term: layout.U64At(e, 2)})
 			} else {
-				r.bad = true
+				r.Fail("has an entry without a header")
 			}
 		}
 	case partTruncate:
-		p.shard, p.index = base.ShardID(r.uvarint()), r.uvarint()
+		p.shard, p.index = base.ShardID(r.Uvarint()), r.Uvarint()
 	case partClear:
-		p.shard = base.ShardID(r.uvarint())
+		p.shard = base.ShardID(r.Uvarint())
 	case partBytes:
-		p.bytes = r.bytes()
+		p.bytes = r.Bytes()
 	case partReference:
-		n := r.uvarint()
-		p.length, p.pos = int(n), Pos(r.uvarint())
-		r.bad = r.bad || n > maxReference || p.pos >= from
+		n := r.Uvarint()
+		p.length, p.pos = int(n), Pos(r.Uvarint())
+		if n > maxReference || p.pos >= from {
+			r.Fail("has an invalid reference")
+		}
 	default:
-		r.bad = true
+		r.Fail("has a part of an unknown kind")
 	}
-	if r.bad || r.at == len(r.frame) {
+	if r.Err != nil || len(r.Rest) == 0 {
 		return nil, fmt.Errorf("the record at %s is malformed: %w", from, storeerr.ErrCorrupt)
 	}
 	return p, nil

@@ -61,7 +61,8 @@ func TestTheLayoutOfTheLogMatchesTheGoldenFiles(t *testing.T) {
 func FuzzLogRecords(f *testing.F) {
 	f.Add([]byte("e\x07\x0b\x01\x0b0123456789at\x07\x0bc\x08b\x02xyr\x01\x02\x00"))
 	f.Fuzz(func(t *testing.T, frame []byte) {
-		for r := (partReader{frame: frame, pos: posOf(1, 0)}); r.at < len(frame); {
+		frame = append(make([]byte, frameHeaderLen), frame...)
+		for r := readParts(frame, posOf(1, 0)); len(r.Rest) > 0; {
 			p, err := r.next()
 			if err != nil {
 				return

@@ -153,9 +153,8 @@ func (r *Replay) Redo(into *pebble.Batch, full func() error) error {
 	var repr []byte
 	var one pebble.Batch
 	_, err := r.eachFrame(func(frame []byte, pos Pos) error {
-		parts := partReader{frame: frame, pos: pos, at: frameHeaderLen}
-		for parts.at < len(frame) {
-			wanted := pos+Pos(parts.at) >= r.checkpoint.redo
+		for parts := readParts(frame, pos); len(parts.Rest) > 0; {
+			wanted := parts.pos() >= r.checkpoint.redo
 			p, err := parts.next()
 			switch {
 			case err != nil:

@@ -132,8 +132,8 @@ func (l *Salvage) ownLog() error {
 func (l *Salvage) frame(frame []byte, pos Pos, values *segmentReader) error {
 	var repr []byte
 	var holes []int // in repr: the ends of the values that are lost
-	for parts := (partReader{frame: frame, pos: pos, at: frameHeaderLen}); parts.at < len(frame); {
-		wanted := pos+Pos(parts.at) >= l.replay.checkpoint.redo
+	for parts := readParts(frame, pos); len(parts.Rest) > 0; {
+		wanted := parts.pos() >= l.replay.checkpoint.redo
 		p, err := parts.next()
 		switch {
 		case err != nil:

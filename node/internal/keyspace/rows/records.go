@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // The values of rows are sequences of signed varints. A key or a value of etcd follows them, without a length.
@@ -110,17 +111,17 @@ func (h *Head) encode() []byte {
 
 // DecodeHead decodes the value of a head row that has this version.
 func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
-	d := decoder{rest: b}
-	if layout := d.int(); layout != layoutVersion && !d.failed {
+	d := decode(b)
+	if layout := d.Varint(); layout != layoutVersion && d.Err == nil {
 		return Head{}, status.Errorf(codes.FailedPrecondition, "the keyspace has layout %d, but this release reads only layout %d: "+
 			"upgrade this node", layout, layoutVersion)
 	}
 	h := Head{
-		State: State(d.int()), Birth: uint64(d.int()), Recovery: uint64(d.int()), Revision: d.int(), Origin: d.int(),
-		Compacted: d.int(),
-		Pruned:    d.position(), Swept: d.position(), Bytes: d.int(), Quota: d.int(), HistoryAge: time.Duration(d.int()),
-		Sequencer: uint64(d.int()), Term: uint64(d.int()), LeaseClock: time.Duration(d.int()),
-		Large: LargeChange{Staging: d.flag(), Decided: d.flag(), Next: uint32(d.int())}, RowVersion: rowVersion,
+		State: State(d.Varint()), Birth: uint64(d.Varint()), Recovery: uint64(d.Varint()), Revision: d.Varint(), Origin: d.Varint(),
+		Compacted: d.Varint(),
+		Pruned:    d.position(), Swept: d.position(), Bytes: d.Varint(), Quota: d.Varint(), HistoryAge: time.Duration(d.Varint()),
+		Sequencer: uint64(d.Varint()), Term: uint64(d.Varint()), LeaseClock: time.Duration(d.Varint()),
+		Large: LargeChange{Staging: d.flag(), Decided: d.flag(), Next: uint32(d.Varint())}, RowVersion: rowVersion,
 	}
 	return h, d.err("head")
 }
@@ -145,9 +146,9 @@ func (m *Meta) Append(b []byte) []byte {
 
 // DecodeMeta decodes a current row or a version row. For a version row, rest is the first chunk of the value.
 func DecodeMeta(b []byte) (m Meta, rest []byte, err error) {
-	d := decoder{rest: b}
+	d := decode(b)
 	m = d.meta()
-	return m, d.rest, d.err("current or version")
+	return m, d.Rest, d.err("current or version")
 }
 
 // Entry is one version of a key. An entry that others can see is never modified.
@@ -184,9 +185,9 @@ func (c *Change) appendNumbers(b []byte) []byte {
 
 // DecodeChange decodes a change row. The key shares memory with b.
 func DecodeChange(b []byte) (*Change, error) {
-	d := decoder{rest: b}
+	d := decode(b)
 	c := d.change()
-	c.Key, c.Loaded = d.rest, !c.Live()
+	c.Key, c.Loaded = d.Rest, !c.Live()
 	return c, d.err("change")
 }
 
@@ -206,10 +207,10 @@ func EncodeChanges(changes []*Change) []byte {
 
 // DecodeChanges undoes EncodeChanges. The changes share no memory with b or with each other.
 func DecodeChanges(b []byte) (changes []*Change, err error) {
-	d := decoder{rest: b}
-	for len(d.rest) > 0 && !d.failed {
+	d := decode(b)
+	for len(d.Rest) > 0 && d.Err == nil {
 		c := d.change()
-		c.Key, c.Value, c.Loaded = d.bytes(d.int()), d.bytes(int64(c.Size)), true
+		c.Key, c.Value, c.Loaded = d.bytes(d.Varint()), d.bytes(int64(c.Size)), true
 		changes = append(changes, c)
 	}
 	return changes, d.err("change")
@@ -240,8 +241,8 @@ func (l LeaseRow) Encode() []byte { return appendInts(nil, l.TTL, int64(l.Ends))
 
 // DecodeLease decodes a lease row.
 func DecodeLease(b []byte) (LeaseRow, error) {
-	d := decoder{rest: b}
-	l := LeaseRow{TTL: d.int(), Ends: time.Duration(d.int())}
+	d := decode(b)
+	l := LeaseRow{TTL: d.Varint(), Ends: time.Duration(d.Varint())}
 	return l, d.err("lease")
 }
 
@@ -260,51 +261,35 @@ func Flag(set bool) int64 {
 	return 0
 }
 
-// decoder reads numbers from a row. After a failure it returns zeros.
-type decoder struct {
-	rest   []byte
-	failed bool
-}
+// decoder reads the fields of a row.
+type decoder struct{ wire.Reader }
 
-func (d *decoder) int() int64 {
-	n, size := binary.Varint(d.rest)
-	if size <= 0 {
-		d.rest, d.failed = nil, true
-		return 0
-	}
-	d.rest = d.rest[size:]
-	return n
-}
+func decode(row []byte) decoder { return decoder{wire.Reader{Rest: row}} }
 
-func (d *decoder) flag() bool { return d.int() != 0 }
+func (d *decoder) flag() bool { return d.Varint() != 0 }
 
-func (d *decoder) position() Position { return Position{d.int(), uint32(d.int())} }
+func (d *decoder) position() Position { return Position{d.Varint(), uint32(d.Varint())} }
 
-func (d *decoder) bytes(n int64) []byte {
-	if n < 0 || n > int64(len(d.rest)) {
-		d.rest, d.failed = nil, true
-		return nil
-	}
-	b := append([]byte(nil), d.rest[:n]...)
-	d.rest = d.rest[n:]
-	return b
-}
+func (d *decoder) bytes(n int64) []byte { return append([]byte(nil), d.Take(int(n))...) }
 
 func (d *decoder) meta() Meta {
 	at := d.position()
-	m := Meta{At: at, Create: at.Rev - d.int(), Version: d.int(), Lease: d.int(), Size: uint32(d.int()), First: d.flag()}
-	d.failed = d.failed || m.Size > MaxValueBytes
+	m := Meta{At: at, Create: at.Rev - d.Varint(), Version: d.Varint(), Lease: d.Varint(), Size: uint32(d.Varint()), First: d.flag()}
+	if m.Size > MaxValueBytes {
+		d.Fail("has a value that is too large")
+	}
 	return m
 }
 
 func (d *decoder) change() *Change {
 	return &Change{
-		Entry: Entry{Meta: d.meta()}, PrevAt: d.position(), PrevSize: uint32(d.int()), PrevLease: d.int(), Unix: d.int(), Replaced: d.flag(),
+		Entry: Entry{Meta: d.meta()}, PrevAt: d.position(), PrevSize: uint32(d.Varint()), PrevLease: d.Varint(),
+		Unix: d.Varint(), Replaced: d.flag(),
 	}
 }
 
 func (d *decoder) err(row string) error {
-	if d.failed {
+	if d.Err != nil {
 		return Damage("a %s row cannot be decoded", row)
 	}
 	return nil
