@@ -66,10 +66,8 @@ func (v *viewer) spans() wire.Spans {
 		return slices.Clone(v.asked)
 	}
 	wide := wire.Span{Start: v.scope.from, End: v.scope.to}
-	lo, hi, n := v.asked[0].Start, v.asked[len(v.asked)-1].End, 0
-	for n < min(len(lo), len(hi)) && lo[n] == hi[n] {
-		n++
-	}
+	lo := v.asked[0].Start
+	n := base.CommonPrefix(lo, v.asked[len(v.asked)-1].End)
 	if v.misses == 1 && n > 0 {
 		wide, _ = wide.Within(lo[:n], base.PrefixEnd(lo[:n]))
 	}

@@ -125,11 +125,7 @@ func (l *removalLog) summarize() {
 	type gap struct{ before, commonPrefix int } // before is an index of spans
 	var gaps []gap
 	for i := 1; i < len(spans); i++ {
-		lo, hi, n := spans[i-1].End, spans[i].Start, 0
-		for n < min(len(lo), len(hi)) && lo[n] == hi[n] {
-			n++
-		}
-		gaps = append(gaps, gap{i, n})
+		gaps = append(gaps, gap{i, base.CommonPrefix(spans[i-1].End, spans[i].Start)})
 	}
 	slices.SortFunc(gaps, func(a, b gap) int { return cmp.Compare(a.commonPrefix, b.commonPrefix) })
 	open := make([]bool, len(spans))

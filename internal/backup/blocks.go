@@ -49,10 +49,7 @@ type encoder struct {
 func (e *encoder) reset() { *e = encoder{out: e.out[:0], block: e.block[:0], key: e.key[:0]} }
 
 func (e *encoder) add(r Row) {
-	shared := 0
-	for shared < min(len(e.key), len(r.Key)) && e.key[shared] == r.Key[shared] {
-		shared++
-	}
+	shared := base.CommonPrefix(e.key, r.Key)
 	b := e.block
 	for _, n := range [...]uint64{uint64(shared), uint64(len(r.Key) - shared), uint64(len(r.Value)), r.Version, r.Expiry} {
 		b = binary.AppendUvarint(b, n)

@@ -37,6 +37,15 @@ func UserKey(k []byte) []byte {
 	return append(out, k...)
 }
 
+// CommonPrefix returns the number of bytes at the start of a and b that are equal.
+func CommonPrefix(a, b []byte) int {
+	n := 0
+	for n < len(a) && n < len(b) && a[n] == b[n] {
+		n++
+	}
+	return n
+}
+
 // PrefixEnd returns the smallest key above every key that starts with p, or nil if there is none (p empty or all 0xff).
 func PrefixEnd(p []byte) []byte {
 	end := bytes.Clone(p)

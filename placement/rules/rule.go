@@ -175,21 +175,13 @@ func (s *Set) For(key []byte) int {
 		}
 		// The rules between this one and the next possible prefix share fewer bytes with the key than this one, so skip
 		// them.
-		n := commonPrefix(p, key)
+		n := base.CommonPrefix(p, key)
 		if n == 0 {
 			break
 		}
 		i = sort.Search(i, func(j int) bool { return bytes.Compare(s.Rules[j].Prefix, key[:n]) > 0 })
 	}
 	return -1
-}
-
-func commonPrefix(a, b []byte) int {
-	n := 0
-	for n < len(a) && n < len(b) && a[n] == b[n] {
-		n++
-	}
-	return n
 }
 
 // sortRules puts the rules in the order of their prefixes.

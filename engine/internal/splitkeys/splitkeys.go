@@ -259,7 +259,7 @@ func distance(a, b uint64) uint64 { return max(a, b) - min(a, b) }
 // midpoint returns a key about half-way between a and b. It considers the sixteen bytes after their common prefix, and returns
 // false if no key lies between them in those bytes.
 func midpoint(a, b []byte) ([]byte, bool) {
-	n := commonPrefix(a, b)
+	n := base.CommonPrefix(a, b)
 	var x, y [16]byte
 	copy(x[:], a[n:])
 	copy(y[:], b[n:])
@@ -268,14 +268,6 @@ func midpoint(a, b []byte) ([]byte, bool) {
 	hi, carry := bits.Add64(be.Uint64(x[:]), be.Uint64(y[:]), carry)
 	mid := be.AppendUint64(be.AppendUint64(bytes.Clone(a[:n]), carry<<63|hi>>1), hi<<63|lo>>1)
 	return mid, bytes.Compare(a, mid) < 0 && bytes.Compare(mid, b) < 0
-}
-
-func commonPrefix(a, b []byte) int {
-	n := 0
-	for n < len(a) && n < len(b) && a[n] == b[n] {
-		n++
-	}
-	return n
 }
 
 // place returns a short boundary near key: the start of its group or of the next group, whichever is closer to the target. It
@@ -317,7 +309,7 @@ func (s *splitter) shorten(key []byte) ([]byte, error) {
 	if !s.it.SeekLT(key) {
 		return key, storeerr.FromPebble(s.it.Error())
 	}
-	short := key[:min(commonPrefix(s.it.Key(), key)+1, len(key))]
+	short := key[:min(base.CommonPrefix(s.it.Key(), key)+1, len(key))]
 	if bytes.Equal(s.groupStart(short), short) {
 		return slices.Clip(short), nil
 	}
