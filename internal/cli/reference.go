@@ -19,7 +19,9 @@ import (
 func Reference(root *cobra.Command, how string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "# %s\n\n<!-- Written by %q; do not edit. -->\n", root.Name(), how)
-	section(&b, root)
+	owners := make(map[string]*cobra.Command)
+	findTableOwners(root, owners)
+	section(&b, root, owners)
 	if rows := olderRows(root); rows != "" {
 		b.WriteString("\n## Older spellings\n\nThese spellings from earlier releases still work. Help and completion omit them.\n\n" +
 			"| command | flag | default | use instead |\n| --- | --- | --- | --- |\n" + rows)
@@ -27,7 +29,23 @@ func Reference(root *cobra.Command, how string) string {
 	return b.String()
 }
 
-func section(b *strings.Builder, c *cobra.Command) {
+// sharedTableRows is the length from which a table of flags is printed only once, even if several commands have it.
+const sharedTableRows = 20
+
+// findTableOwners records for each long table of flags the command that shows it, which is the last one that has it.
+func findTableOwners(c *cobra.Command, owners map[string]*cobra.Command) {
+	if c.Hidden {
+		return
+	}
+	if rows := flagRows(c); strings.Count(rows, "\n") >= sharedTableRows {
+		owners[rows] = c
+	}
+	for _, sub := range c.Commands() {
+		findTableOwners(sub, owners)
+	}
+}
+
+func section(b *strings.Builder, c *cobra.Command, owners map[string]*cobra.Command) {
 	if c.Hidden || c.Name() == "help" {
 		return
 	}
@@ -48,28 +66,34 @@ func section(b *strings.Builder, c *cobra.Command) {
 	if c.Example != "" {
 		fmt.Fprintf(b, "\nExamples:\n\n```\n%s\n```\n", c.Example)
 	}
-	flags := c.LocalFlags()
-	header := false
-	flags.VisitAll(func(f *pflag.Flag) {
+	rows := flagRows(c)
+	if owner := owners[rows]; owner != nil && owner != c { // tools/compat reads this sentence
+		path := owner.CommandPath()
+		fmt.Fprintf(b, "\nThe flags are those of [`%s`](#%s).\n", path, strings.ReplaceAll(path, " ", "-"))
+	} else if rows != "" {
+		b.WriteString("\n| flag | default | what it does |\n| --- | --- | --- |\n" + rows)
+	}
+	for _, sub := range c.Commands() {
+		if c.Name() == "completion" {
+			break // cobra's own pages, one for each shell
+		}
+		section(b, sub, owners)
+	}
+}
+
+// flagRows returns a table row for each of a command's own flags.
+func flagRows(c *cobra.Command) (rows string) {
+	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Hidden && f.Deprecated == "" || f.Name == "help" {
 			return
-		}
-		if !header {
-			b.WriteString("\n| flag | default | what it does |\n| --- | --- | --- |\n")
-			header = true
 		}
 		what := f.Usage
 		if f.Deprecated != "" {
 			what = "Deprecated: " + f.Deprecated + ". " + what
 		}
-		fmt.Fprintf(b, "| %s | %s |\n", flagCells(f, ""), strings.ReplaceAll(what, "|", "\\|"))
+		rows += fmt.Sprintf("| %s | %s |\n", flagCells(f, ""), strings.ReplaceAll(what, "|", "\\|"))
 	})
-	for _, sub := range c.Commands() {
-		if c.Name() == "completion" {
-			break // cobra's own pages, one for each shell
-		}
-		section(b, sub)
-	}
+	return rows
 }
 
 // flagCells returns the two table cells with the names and the default of a flag.

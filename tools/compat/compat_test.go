@@ -173,6 +173,14 @@ func TestEveryKindOfBreakIsFound(t *testing.T) {
 	}
 }
 
+func TestACommandHasTheFlagsOfTheTableThatItRefersTo(t *testing.T) {
+	page := readCommands("## shardd check\nThe flags are those of [`shardd start`](#shardd-start).\n" +
+		"## shardd start\n| `--tick` | 1s | text |\n")
+	if forms := page["shardd check"].flags["--tick"]; !slices.Equal(forms, []flagForm{{def: "1s"}}) {
+		t.Errorf("the flag has the forms %v", forms)
+	}
+}
+
 // commitAll commits everything in the repository at dir, and returns the commit.
 func commitAll(t *testing.T, dir string) string {
 	t.Helper()

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -43,6 +44,7 @@ var (
 	heading   = regexp.MustCompile(`^##? (shard.*)`)
 	usage     = regexp.MustCompile("^Usage: `(.*)`$")
 	flagNames = regexp.MustCompile("^\\| `(?:(-.), )?(--[^`]+)` \\| ([^|]*) \\|")
+	sameFlags = regexp.MustCompile("^The flags are those of \\[`(shard[^`]*)`")
 	// Rows of the table of older spellings.
 	olderCommand = regexp.MustCompile("^\\| `(shard[a-z -]*[a-z])([^`]*)` \\| \\| \\|")
 	olderFlag    = regexp.MustCompile("^\\| `(shard[^`]*)` \\| `(?:(-.), )?(--[^` ]+)[^`]*` \\| ([^|]*) \\| `([^`]*)`")
@@ -50,6 +52,7 @@ var (
 
 func readCommands(page string) map[string]*command {
 	out := map[string]*command{}
+	flagsOf := map[*command]string{} // the commands that refer to the table of another
 	var c *command
 	var path string
 	for line := range strings.Lines(page) {
@@ -62,6 +65,8 @@ func readCommands(page string) map[string]*command {
 			c.least, c.most = arguments(strings.TrimPrefix(m[1], path))
 		} else if m := flagNames.FindStringSubmatch(line); m != nil {
 			c.flags[m[2]] = []flagForm{{m[1], strings.TrimSpace(m[3])}}
+		} else if m := sameFlags.FindStringSubmatch(line); m != nil {
+			flagsOf[c] = m[1]
 		} else if m := olderCommand.FindStringSubmatch(line); m != nil {
 			least, most := arguments(m[2])
 			out[m[1]] = &command{least, most, map[string][]flagForm{}}
@@ -71,6 +76,11 @@ func readCommands(page string) map[string]*command {
 			if m[5] == "FILE" { // the flag can stand for this argument
 				of.least--
 			}
+		}
+	}
+	for c, path := range flagsOf {
+		if owner := out[path]; owner != nil {
+			maps.Copy(c.flags, owner.flags)
 		}
 	}
 	return out
