@@ -234,7 +234,7 @@ func testThePageOfTheMetricsIsUpToDate(t *testing.T) {
 			fmt.Fprintf(&b, "| `%s` | %s | %s | %s |\n", d.name, d.kind, strings.Join(d.labels, ", "), strings.ReplaceAll(d.help, "|", `\|`))
 		}
 	}
-	b.WriteString("\n## Former names\n\nThe next release drops these.\n\n| former name | use |\n| --- | --- |\n")
+	b.WriteString("\n## Former names\n\nThese names still work. Use the present names in new dashboards and alerts.\n\n| former name | use |\n| --- | --- |\n")
 	var former []string
 	for today, was := range formerNames {
 		former = append(former, fmt.Sprintf("| `%s` | `%s` |\n", was, today))

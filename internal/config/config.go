@@ -347,8 +347,9 @@ func Table(c *Config) []*Setting {
 			Doc: "Number of reads and writes per second at which a shard is split, unless most requests go to a single key. The " +
 				"default corresponds to between a tenth and a quarter of a CPU core. 0 disables splits by request rate."},
 		{Name: "split-load-bytes", Value: bytesVar(&c.SplitLoadBytes, defaults.SplitLoadBytes), Field: "SplitLoadBytes",
-			Doc: "Bytes read and written per second at which a shard is split. The default equals the default rate limit of Raft " +
-				"snapshots, so that a shard can be moved faster than it is written. -1 disables splits by byte rate."},
+			Doc: "Bytes read and written per second at which a shard is split. The default equals the lowest rate at which a " +
+				"node sends Raft snapshots for a repair, so that a replica can be rebuilt as fast as its shard is written. " +
+				"-1 disables splits by byte rate."},
 
 		{Name: "balance", Value: boolVar(&c.Balance, true), Field: "NoBalance", Doc: "Run the placement driver, which splits, " +
 			"merges, repairs and balances shards, while this node leads the meta shard. To pause the driver in a running cluster, " +
