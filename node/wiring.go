@@ -119,9 +119,10 @@ func (m *member) wireRouting() {
 	metaKV := &cluster.MetaKV{}
 	m.dir = placement.NewDirectory(metaKV)
 	m.reports = control.NewReports(m.dir, m.clock)
+	m.plan = &control.View{Latest: m.reports.Latest}
 	m.meta = cluster.NewMeta(cluster.MetaConfig{Peers: m.peers, Store: m.store, Engine: n.eng, EnterTerm: m.reports.EnterTerm})
 	m.routes = cluster.NewRoutes(cluster.RoutesConfig{
-		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
+		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.plan, Nodes: m.reports.Nodes,
 		Labels: n.cfg.Labels,
 	})
 	m.local = serve.NewSender(m.self, m.store, m.mux, n.cfg.Clock)
@@ -197,7 +198,6 @@ func (m *member) wireShardOps() {
 // wireJobs creates the meta leader's picture of the cluster, and the runner of its jobs.
 func (m *member) wireJobs() {
 	n, s := m.n, &m.n.cfg.Settings
-	m.plan = &control.View{}
 	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
 		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
 		SnapshotSendBytes: s.SnapshotSendBytes, Gate: m.gate,
