@@ -66,7 +66,6 @@ type testNode struct {
 	deaf     bool          // it forgets what leaders release
 	released []liveness.Group
 	skew     atomic.Int64 // of its clock, which timers of the store read too
-	rate     float64      // by which that runs too fast
 	onBoot   func()       // its clock is about to be read
 }
 
@@ -291,7 +290,6 @@ func (c *cluster) settle() {
 
 func (c *cluster) tick() {
 	c.clock.now.Add(int64(100 * time.Millisecond))
-	c.drift(100 * time.Millisecond)
 	c.beat()
 	c.each(func(n *testNode) { n.store.TickAll() })
 	c.settle()
@@ -664,12 +662,5 @@ func (c *cluster) beat() {
 		c.each(func(n *testNode) { n.live.Tick(n.Boot()) })
 		for c.net.Step() {
 		}
-	}
-}
-
-// drift moves the clocks of all stores apart, as their rates say; those that are paused and those that are down too.
-func (c *cluster) drift(d time.Duration) {
-	for _, n := range c.nodes {
-		n.skew.Add(int64(n.rate * float64(d)))
 	}
 }

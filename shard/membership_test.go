@@ -737,3 +737,42 @@ func TestACrashForgetsNoCommittedConfChange(t *testing.T) {
 		t.Fatalf("commit %d, applied %d; the change begins at %d", r.commit.Load(), r.applied.Load(), last+1)
 	}
 }
+
+func TestAShardGrowsFromOneVoterToThreeAndMovesToOtherStores(t *testing.T) {
+	c := newCluster(t, 5, small)
+	c.create(desc(7, "", "", 1))
+	c.put(7, "a", "1")
+	for _, s := range []base.StoreID{2, 3} {
+		c.learner(7, s)
+		c.put(7, "b", fmt.Sprint(s))
+		c.until("the learner is caught up", func() bool {
+			out := c.decided(c.change(c.leader(7), 7, 0, promote(s)))
+			return out.err == nil
+		})
+		c.until("not joint", func() bool { return !isJoint(c.desc(7)) })
+	}
+	c.shapes(7, "7 next 4: 1v 2v 3v")
+	// One after the other, the leader's as well.
+	for i, from := range []base.StoreID{1, 2} {
+		to := base.StoreID(4 + i)
+		c.fill(7, 40<<10)
+		c.learner(7, to)
+		c.until("the swap", func() bool {
+			n := c.leader(7)
+			return n != nil && c.decided(c.change(n, 7, 0, promote(to), demote(from))).err == nil
+		})
+		c.until("not joint", func() bool { return !isJoint(c.desc(7)) })
+		c.removed(7, from)
+		c.until("the old replica is gone", func() bool { return c.nodes[from].store.replicas.lookup(7) == nil })
+	}
+	c.shapes(7, "15 next 6: 3v 4v 5v")
+	c.put(7, "end", "x")
+	c.everywhere(7, "end", "x")
+	c.mustGet(7, "a", "1")
+	for _, id := range c.ids() {
+		c.crash(c.nodes[id], 0)
+		c.start(c.nodes[id])
+	}
+	c.until("a leader", func() bool { return c.leader(7) != nil })
+	c.mustGet(7, "end", "x")
+}

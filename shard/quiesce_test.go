@@ -46,7 +46,6 @@ func TestALeaderThatIsAwakeBeatsForAStoreThatIsBackAtOnce(t *testing.T) {
 	c.start(two)
 	for range 9 { // less than a tick of raft's
 		c.clock.now.Add(int64(10 * time.Millisecond))
-		c.drift(10 * time.Millisecond)
 		c.beat()
 		c.settle()
 	}

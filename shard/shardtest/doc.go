@@ -13,7 +13,9 @@
 //     and crashes on either side of a sync, are the sim's.
 //
 // An observer watches both: it checks the published properties of raft on every message and on every log, over all
-// restarts. Values of a live cluster go through a linearizability check besides.
+// restarts. Package e2e/history also checks that the clients of a live cluster saw a linearizable history.
+//
+// All random fault runs of shard.Store are here, and faults_test.go has their one driver. Package shard keeps the scripted cases.
 //
 // SHARDD_TORTURE=minutes runs the random tests for so long instead of a few seconds. SHARDD_SEED=n runs them with one
 // seed.

@@ -4,203 +4,253 @@ import (
 	"cmp"
 	"fmt"
 	"math"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"testing"
 	"time"
 
-	"github.com/anishathalye/porcupine"
+	"github.com/shardd/shardd/e2e/history"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
-// history is what clients did and saw. Values are unique and never empty; "" stands for no value.
-type history struct {
-	mu struct {
-		sync.Mutex
-		ops []operation
-	}
-}
-
+// operation is what a client did and saw.
 type operation struct {
-	client     int
-	key        string
-	read       bool
-	value      string // written, or read
-	version    uint64 // of the value, 0 if not known
-	call, back time.Duration
-	open       bool          // a write whose outcome nobody knows
-	stale      time.Duration // of a read: how old its state may be; 0: it is linearizable
+	history.Op
+	version uint64        // of the value that was written or read; 0 if there is none or it is unknown
+	stale   time.Duration // how old the state that a read returns may be; 0 for a linearizable read
 }
 
-func (h *history) add(o operation) {
+// operations collects the operations of all clients, except those that certainly had no effect.
+type operations struct {
+	mu  sync.Mutex
+	all []operation
+}
+
+func (h *operations) add(o operation) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.mu.ops = append(h.mu.ops, o)
+	h.all = append(h.all, o)
 }
 
-// kvInput is an operation as the model sees it.
-type kvInput struct {
-	read  bool
-	value string
-}
-
-// register is one key: a read returns the last value written.
-var register = porcupine.Model{
-	Init: func() any { return "" },
-	Step: func(state, input, output any) (bool, any) {
-		in := input.(kvInput)
-		if in.read {
-			return output.(string) == state.(string), state
-		}
-		return true, in.value
-	},
-	DescribeOperation: func(input, output any) string {
-		if in := input.(kvInput); !in.read {
-			return "put " + in.value
-		}
-		return fmt.Sprintf("get %q", output)
-	},
-}
-
-// check fails the test unless every key behaved like a register. It must be called outside of a bubble: the checker's
-// time-out, which is a failure too, is in real time.
-func (h *history) check(t *testing.T) {
-	t.Helper()
-	keys := map[string][]operation{}
-	for _, o := range h.mu.ops {
-		keys[o.key] = append(keys[o.key], o)
-	}
-	names := make([]string, 0, len(keys))
-	for k := range keys {
-		names = append(names, k)
-	}
-	slices.Sort(names)
-	for _, k := range names {
-		ops := settleOpen(keys[k])
-		checkVersions(t, k, ops)
-		for _, why := range tooOld(ops) {
-			t.Errorf("key %s: %s", k, why)
-		}
-		ops = slices.DeleteFunc(ops, func(o operation) bool { return o.stale > 0 })
-		var in []porcupine.Operation
-		for _, o := range ops {
-			in = append(in, porcupine.Operation{
-				ClientId: o.client, Input: kvInput{o.read, o.value}, Call: int64(o.call), Output: o.value, Return: int64(o.back),
-			})
-		}
-		switch porcupine.CheckOperationsTimeout(register, in, 30*time.Second) {
-		case porcupine.Illegal:
-			t.Errorf("key %s: %d operations are not linearizable:\n%s", k, len(in), tail(ops))
-		case porcupine.Unknown:
-			t.Errorf("key %s: the checker did not finish with %d operations", k, len(in))
+// draw returns a random operation. Clients with an even id only read. Some puts go to a key of their own, so that no later
+// write hides their loss.
+func (c *live) draw(rng *rand.Rand, client, serial int) (operation, wire.Op) {
+	o := operation{Op: history.Op{Client: client, Key: c.anyKey(rng), Call: c.clock.Boot()}}
+	op := wire.Op{Code: wire.OpGet}
+	switch {
+	case client%2 == 0 || rng.IntN(4) == 0:
+		chooseReplica(rng, &op, &o)
+	case rng.IntN(10) == 0:
+		o.Kind, op.Code = history.Delete, wire.OpDelete
+	default:
+		o.Kind, o.New = history.Put, fmt.Sprintf("%d.%d", client, serial)
+		op.Code, op.Value = wire.OpPut, []byte(o.New)
+		if rng.IntN(16) == 0 {
+			o.Key += "/" + o.New
 		}
 	}
+	op.Key = base.UserKey([]byte(o.Key))
+	return o, op
 }
 
-// settleOpen bounds the writes whose outcome is not known. One that nobody has read may as well never have happened;
-// one that was read has happened before that read returned.
-func settleOpen(ops []operation) []operation {
-	seen := map[string]time.Duration{}
-	for _, o := range ops {
-		if o.read && o.value != "" {
-			if at, ok := seen[o.value]; !ok || o.back < at {
-				seen[o.value] = o.back
+// client runs random operations until the cluster stops its clients. It caches descriptors and leaders, and repairs them from
+// the responses alone as long as those help. A client that only reads stays with a store as long as the store responds.
+func (c *live) client(id int) {
+	rng := rand.New(rand.NewPCG(uint64(c.seed), uint64(100+id)))
+	routes, leader := map[string]*base.Descriptor{}, map[base.ShardID]base.StoreID{}
+	for i := 0; c.rest(rng, 60*time.Millisecond); i++ {
+		o, op := c.draw(rng, id, i)
+		if routes[o.Key] == nil {
+			routes[o.Key] = c.route(op.Key)
+		}
+		d := routes[o.Key]
+		if d == nil {
+			continue
+		}
+		op.Shard, op.Version = d.Shard, d.Epoch.Version
+		to, anywhere := leader[d.Shard], op.Flags != 0
+		if to == 0 || anywhere || id%2 == 1 && rng.IntN(10) == 0 {
+			to = c.anyNode(rng).id
+		}
+		a := c.nodes[to-1].do(&op)
+		o.Return = c.clock.Boot()
+		c.checkHolders(d.Shard)
+		if !anywhere {
+			leader[d.Shard] = to
+		}
+		switch {
+		case a.Code == wire.OK || a.Code == wire.NotFound:
+			if o.Kind == history.Get {
+				o.Saw = string(a.Payload)
+			}
+			if o.Kind != history.Delete {
+				o.version = a.Arg
+			}
+			c.hist.add(o)
+		case a.Code == wire.Ambiguous:
+			delete(leader, d.Shard)
+			if o.Kind != history.Get {
+				o.Unknown, o.Return = true, math.MaxInt64
+				c.hist.add(o)
+			}
+		case a.Code == wire.NotLeader && a.Arg > 0:
+			leader[d.Shard] = base.StoreID(a.Arg)
+		case a.Code == wire.EpochMismatch:
+			delete(routes, o.Key)
+			ds, err := wire.DecodeDescriptors(a.Payload)
+			if err != nil {
+				c.t.Errorf("%s: %v (seed %d)", o.Key, err, c.seed)
+			}
+			for _, now := range ds {
+				if now.Contains(op.Key) && now.Epoch.Newer(d.Epoch) {
+					routes[o.Key], leader[now.Shard] = now, to
+					c.count("repaired by the answer")
+				}
+			}
+		case a.Code == wire.Failed || a.Code == wire.Invalid:
+			c.t.Errorf("%s: %s %s (seed %d)", o.Key, a.Code, a.Payload, c.seed)
+		default:
+			delete(leader, d.Shard) // definite: it never happened and never will
+			if rng.IntN(3) == 0 {
+				delete(routes, o.Key) // the shard may have left the store
 			}
 		}
 	}
-	return slices.DeleteFunc(ops, func(o operation) bool {
-		_, read := seen[o.value]
-		return o.open && !read
-	})
 }
 
-// checkVersions checks that a version names one value, and that of two acknowledged writes the later has the higher.
+// readEverything scans all shards once the clients have stopped. It records a read of each key that it finds or that a client has
+// used, so that the check finds acknowledged writes that are lost and rejected writes that have happened.
+func (c *live) readEverything() {
+	found := map[string]string{}
+	for _, o := range c.hist.all {
+		found[o.Key] = ""
+	}
+	for _, sh := range c.shards() {
+		d := c.leaderDesc(sh)
+		op := wire.Op{Code: wire.OpScan, Shard: sh, Version: d.Epoch.Version, Key: d.Start, Value: d.End, Arg: wire.ScanArg(10_000, 1<<20)}
+		for rest := c.mustDo(&op).Payload; len(rest) > 0; {
+			var row wire.Row
+			var err error
+			if rest, err = wire.DecodeRow(rest, &row); err != nil {
+				c.t.Fatal(err)
+			}
+			found[string(row.Key[1:])] = string(row.Value)
+		}
+	}
+	now := c.clock.Boot() + 1
+	for key, value := range found {
+		c.hist.add(operation{Op: history.Op{Key: key, Saw: value, Call: now, Return: now}})
+	}
+}
+
+// check fails the test unless every key behaved like a register. It must be called outside of a bubble, because the checker's
+// timeout is in real time.
+func (h *operations) check(t *testing.T) {
+	t.Helper()
+	keys, seen := map[string][]operation{}, map[string]bool{}
+	for _, o := range h.all {
+		keys[o.Key] = append(keys[o.Key], o)
+		seen[o.Saw] = true
+	}
+	for key, ops := range keys {
+		checkVersions(t, key, ops)
+		for _, why := range tooOld(ops) {
+			t.Errorf("key %s: %s", key, why)
+		}
+	}
+	var ops []history.Op
+	for _, o := range h.all {
+		// A put of unknown outcome that nobody has read may as well never have happened. Leaving it out shortens the search.
+		if o.stale == 0 && (!o.Unknown || o.Kind == history.Delete || seen[o.New]) {
+			ops = append(ops, o.Op)
+		}
+	}
+	if err := history.Check(ops, 30*time.Second); err != nil {
+		t.Error(err)
+	}
+}
+
+// checkVersions checks that a version names one value, and that of two acknowledged puts the later has the higher version.
 func checkVersions(t *testing.T, key string, ops []operation) {
 	t.Helper()
 	values := map[uint64]string{}
-	var writes []operation
+	var puts []operation
 	for _, o := range ops {
 		if o.version == 0 {
 			continue
 		}
-		if was, ok := values[o.version]; ok && was != o.value {
-			t.Errorf("key %s: %q and %q both have version %d", key, was, o.value, o.version)
+		value := cmp.Or(o.New, o.Saw)
+		if was, ok := values[o.version]; ok && was != value {
+			t.Errorf("key %s: %q and %q both have version %d", key, was, value, o.version)
 		}
-		values[o.version] = o.value
-		if !o.read {
-			writes = append(writes, o)
+		values[o.version] = value
+		if o.Kind == history.Put {
+			puts = append(puts, o)
 		}
 	}
-	slices.SortFunc(writes, func(a, b operation) int { return cmp.Compare(a.back, b.back) })
-	for i := 1; i < len(writes); i++ {
-		if a, b := writes[i-1], writes[i]; b.call > a.back && b.version <= a.version {
-			t.Errorf("key %s: %q with version %d was written after %q with version %d",
-				key, b.value, b.version, a.value, a.version)
+	slices.SortFunc(puts, func(a, b operation) int { return cmp.Compare(a.Return, b.Return) })
+	for i := 1; i < len(puts); i++ {
+		if a, b := puts[i-1], puts[i]; b.Call > a.Return && b.version <= a.version {
+			t.Errorf("key %s: %s has version %d, after %s with version %d", key, b, b.version, a, a.version)
 		}
 	}
 }
 
-// tooOld names the stale reads of one key that missed something which was there before their bound: a write that was
-// acknowledged by then, or one that a linearizable read had returned.
+// tooOld names the stale reads of one key that returned a value which nobody had written, or that missed a change from before their
+// bound. An acknowledged write proves such a change, and so does a linearizable read.
 func tooOld(ops []operation) (out []string) {
 	for _, r := range ops {
 		if r.stale == 0 {
 			continue
 		}
-		for _, o := range ops {
-			if o.stale == 0 && !o.open && o.version > r.version && o.back <= r.call-r.stale {
-				out = append(out, fmt.Sprintf("client %d read %q v%d at %s with a bound of %s, and %q v%d was there at %s",
-					r.client, r.value, r.version, r.call, r.stale, o.value, o.version, o.back))
-				break
+		// The state that r saw came about no later than this time.
+		written := time.Duration(-1)
+		for _, w := range ops {
+			if w.Kind != history.Get && w.New == r.Saw && w.Call <= r.Return {
+				written = max(written, w.Return)
 			}
 		}
+		if written < 0 && r.Saw != "" {
+			out = append(out, fmt.Sprintf("%s, which nobody had written", r))
+		}
+		i := slices.IndexFunc(ops, func(o operation) bool {
+			newer := r.Saw != "" && o.version > r.version || cmp.Or(o.New, o.Saw) != r.Saw && o.Call > written
+			return newer && o.stale == 0 && o.Return <= r.Call-r.stale
+		})
+		if i >= 0 {
+			out = append(out, fmt.Sprintf("%s with a bound of %s, after %s", r, r.stale, ops[i]))
+		}
 	}
 	return out
 }
 
-func tail(ops []operation) string {
-	slices.SortFunc(ops, func(a, b operation) int { return cmp.Compare(a.call, b.call) })
-	out := ""
-	for _, o := range ops[max(0, len(ops)-200):] {
-		what := "put"
-		if o.read {
-			what = "get"
-		}
-		back := o.back.String()
-		if o.back == math.MaxInt64 {
-			back = "never"
-		}
-		out += fmt.Sprintf("  client %d %s %q v%d from %s to %s\n", o.client, what, o.value, o.version, o.call, back)
+func TestTheStalenessCheckFindsReadsThatAreTooOld(t *testing.T) {
+	value := func(version uint64) string { return []string{"", "a", "b"}[version] }
+	put := func(v uint64, call, back time.Duration) operation {
+		return operation{Op: history.Op{Kind: history.Put, New: value(v), Call: call, Return: back}, version: v}
 	}
-	return out
-}
-
-func TestTheLinearizabilityCheckFindsStaleReads(t *testing.T) {
-	put := func(v string, call, back time.Duration, open bool) operation {
-		return operation{key: "k", value: v, call: call, back: back, open: open}
+	read := func(v uint64, call, stale time.Duration) operation {
+		return operation{Op: history.Op{Saw: value(v), Call: call, Return: call + 1}, version: v, stale: stale}
 	}
-	get := func(v string, call, back time.Duration) operation {
-		return operation{key: "k", read: true, value: v, call: call, back: back}
-	}
+	deleted := operation{Op: history.Op{Kind: history.Delete, Call: 10, Return: 20}}
 	for _, c := range []struct {
 		name string
 		ops  []operation
-		want porcupine.CheckResult
+		bad  int
 	}{
-		{"fresh", []operation{put("a", 1, 2, false), get("a", 3, 4), put("b", 5, 6, false), get("b", 7, 8)}, porcupine.Ok},
-		{"stale", []operation{put("a", 1, 2, false), put("b", 3, 4, false), get("a", 5, 6)}, porcupine.Illegal},
-		{"late", []operation{put("a", 1, 2, false), put("b", 3, math.MaxInt64, true), get("a", 5, 6), get("b", 7, 8)},
-			porcupine.Ok},
-		{"back again", []operation{put("a", 1, math.MaxInt64, true), get("a", 5, 6), get("", 7, 8)}, porcupine.Illegal},
-		{"never", []operation{put("a", 1, math.MaxInt64, true), get("", 7, 8)}, porcupine.Ok},
+		{"as old as it may be", []operation{put(1, 1, 2), put(2, 10, 20), read(1, 29, 10)}, 0},
+		{"too old", []operation{put(1, 1, 2), put(2, 10, 20), read(1, 30, 10)}, 1},
+		{"absent, too old", []operation{put(2, 10, 20), read(0, 40, 10)}, 1},
+		{"newer than it needs to be", []operation{put(1, 1, 2), put(2, 10, 20), read(2, 12, 10)}, 0},
+		{"older than what a linearizable read saw", []operation{put(1, 1, 2), read(2, 3, 0), read(1, 20, 10)}, 1},
+		{"absent after a delete", []operation{put(1, 1, 2), deleted, read(0, 40, 10)}, 0},
+		{"present after a delete", []operation{put(1, 1, 2), deleted, read(1, 40, 10)}, 1},
+		{"never written", []operation{read(1, 40, 10)}, 1},
 	} {
-		var in []porcupine.Operation
-		for _, o := range settleOpen(c.ops) {
-			in = append(in, porcupine.Operation{
-				Input: kvInput{o.read, o.value}, Call: int64(o.call), Output: o.value, Return: int64(o.back),
-			})
-		}
-		if got := porcupine.CheckOperationsTimeout(register, in, time.Minute); got != c.want {
-			t.Errorf("%s: %s, want %s", c.name, got, c.want)
+		if got := tooOld(c.ops); len(got) != c.bad {
+			t.Errorf("%s: %v", c.name, got)
 		}
 	}
 }

@@ -8,19 +8,19 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"testing"
 	"time"
+
+	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/raftwire"
-	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/liveness"
 )
 
-// Every live cluster has leases, and its stores stand still now and then, from half a promise to five of them. A store
+// The stores of every live cluster stand still now and then, for between half a promise and five promises. A store
 // stands still where it looks at its clock: just before, so that it comes late with what it has done so far, or just
 // behind, so that it goes by a time that is long over. Its readers, its workers and its Monitor meet that at different
 // moments, which is harder on them than a process that is stopped as a whole.
@@ -36,7 +36,7 @@ type pausing struct {
 	real   clock.Clock
 	until  atomic.Int64 // on real
 	pauses atomic.Int64
-	stood  sync.Map // name of a function -> true: it has stood still
+	stood  func(name string) // is told the function that stands still
 }
 
 // Boot implements clock.Clock.
@@ -49,7 +49,7 @@ func (p *pausing) Boot() time.Duration {
 	if !ok {
 		return p.Clock.Boot()
 	}
-	p.stood.Store(name, true)
+	p.stood(name)
 	if p.pauses.Add(1)%2 == 0 {
 		now := p.Clock.Boot()
 		time.Sleep(wait)
@@ -90,7 +90,7 @@ const margin = 0.05
 // differ by just less than the margin.
 func (n *liveNode) clock() clock.Clock {
 	if n.time == nil {
-		n.time = &pausing{real: n.c.clock, Clock: skewed{
+		n.time = &pausing{stood: n.c.count, real: n.c.clock, Clock: skewed{
 			n.c.clock, 1 + 0.999*margin/(2-margin)*float64(int(n.id)%3-1), time.Duration(n.id) * 5 * time.Hour,
 		}}
 	}
@@ -185,21 +185,38 @@ func (n *liveNode) readNow(store *shard.Store, op *wire.Op) (a wire.Answer, ok b
 	if _, err := wire.DecodeAnswer(out, &a); err != nil {
 		n.c.t.Error(err)
 	}
-	n.c.leased.Add(1)
+	n.c.count("lease reads")
 	return a, true
 }
 
-// checkLeases discounts a seed under which there was next to nothing that leases could have spoilt.
-func (c *live) checkLeases(t *testing.T) {
-	t.Helper()
-	t.Logf("%d reads by a lease, %d pauses", c.leased.Load(), c.paused)
-	if c.leased.Load() < 50 || c.paused == 0 {
-		seeds.Uneventful(t, "too few reads by a lease, or no pause")
+// checkHolders fails the test if a store holds a lease of a shard although another store has been seen to lead it in the same or a
+// later term. So two stores never hold a lease at once. It may be called from any goroutine.
+func (c *live) checkHolders(sh base.ShardID) {
+	leader, term := c.obs.lastLeader(sh)
+	for _, n := range c.nodes {
+		if s, _, ok := n.use(); ok {
+			if sum, _ := s.Summary(sh); sum.Lease && n.id != leader && sum.Term <= term {
+				c.t.Errorf("%s holds a lease of %s in term %d, and %s leads in term %d (seed %d)", n.id, sh, sum.Term, leader, term, c.seed)
+			}
+			n.using.Done()
+		}
+	}
+}
+
+// checkWithdrawn checks rule V4 on a message that leaves a store. A replica that holds a lease sends nothing of a later term, and no
+// order to campaign. The response to a pre-vote is exempt, because it promises nothing.
+func (c *live) checkWithdrawn(s *shard.Store, m *raftwire.RaftMessage) {
+	sum, _ := s.Summary(m.Shard)
+	if !sum.Lease || sum.Replica != m.From || m.Msg.Type == raftpb.MsgPreVoteResp {
+		return
+	}
+	if m.Msg.Term > sum.Term || m.Msg.Term == sum.Term && m.Msg.Type == raftpb.MsgTimeoutNow {
+		c.t.Errorf("%s: the sender holds a lease of term %d (seed %d)", describe(m), sum.Term, c.seed)
 	}
 }
 
 // pauseOne lets a store stand still for a while.
 func (c *live) pauseOne(rng *rand.Rand, n *liveNode) {
-	c.paused++
+	c.count("pauses")
 	n.pause(promise/2 + time.Duration(rng.Int64N(int64(9*promise/2))))
 }

@@ -138,6 +138,18 @@ func (o *observer) leads(shard base.ShardID, s base.StoreID, term uint64) {
 	o.leadsLocked(o.groupLocked(shard), shard, s, term)
 }
 
+// lastLeader returns the highest term in which a shard has had a leader, and that leader.
+func (o *observer) lastLeader(shard base.ShardID) (leader base.StoreID, term uint64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for t, s := range o.groupLocked(shard).leaders {
+		if t > term {
+			leader, term = s, t
+		}
+	}
+	return leader, term
+}
+
 func (o *observer) leadsLocked(g *group, shard base.ShardID, s base.StoreID, term uint64) {
 	if s == 0 {
 		return // a leader whose address is not known yet
