@@ -258,7 +258,7 @@ func (c bigConfig) properties(workload string, clients int, length time.Duration
 func (s *system) diskRead() (sum uint64, err error) {
 	for _, p := range s.procs {
 		var io procfs.ProcIO
-		proc, err := procfs.NewProc(p.Process.Pid)
+		proc, err := procfs.NewProc(p.Pid())
 		if err == nil {
 			io, err = proc.IO()
 		}

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -185,7 +186,7 @@ func killOne(ctx context.Context, cfg failoverConfig, binary, work string, victi
 	}
 	ctxutil.Sleep(ctx, cfg.Warmup)
 	t.before = float64(updates.Swap(0)) / cfg.Warmup.Seconds()
-	if err := s.procs[victim].Process.Kill(); err != nil {
+	if err := s.procs[victim].Signal(syscall.SIGKILL); err != nil {
 		return t, err
 	}
 	killed := time.Now()

@@ -4,12 +4,13 @@ import (
 	"context"
 	"debug/buildinfo"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/e2e/harness"
 )
 
 // programs says where the servers come from. What no flag names is built from this checkout.
@@ -62,9 +63,9 @@ func (p programs) find(ctx context.Context, system, dir string) (string, error) 
 
 // build builds the server of a system into dir, in the module that it belongs to.
 func build(ctx context.Context, system, dir string) (string, error) {
-	root, err := exec.CommandContext(ctx, "go", "list", "-m", "-f", "{{.Dir}}", "github.com/shardd/shardd").Output()
+	root, err := harness.ModuleRoot()
 	if err != nil {
-		return "", fmt.Errorf("find the main module (run this in bench/peers, or give --shardd and --bin): %w", err)
+		return "", fmt.Errorf("%w; run this in bench/peers, or give --shardd and --bin", err)
 	}
 	module, pkg := filepath.Join("bench", "peers"), contenderOf(system).pkg
 	if system == "shardd" {
@@ -74,12 +75,7 @@ func build(ctx context.Context, system, dir string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	cmd := exec.CommandContext(ctx, "go", "build", "-o", out, pkg)
-	cmd.Dir, cmd.Env = filepath.Join(strings.TrimSpace(string(root)), module), append(os.Environ(), "CGO_ENABLED=0")
-	if text, err := cmd.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("build %s: %w\n%s", pkg, err, text)
-	}
-	return out, nil
+	return out, harness.GoBuild(ctx, filepath.Join(root, module), "-o", out, pkg)
 }
 
 // revision names the commit of a shardd binary. Go stamps none into what is built in a linked worktree or from an archive; then

@@ -16,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -100,11 +101,11 @@ func runScale(ctx context.Context, cfg scaleConfig) (err error) {
 	}
 	cfg.Flags = append([]string{"--disk-reserve=-1"}, cfg.Flags...) // the placeholder files of all nodes would take up to 10 GiB
 	cfg.Nodes = slices.Compact(slices.Sorted(slices.Values(cfg.Nodes)))
-	probe, err := newCPUGroup(fmt.Sprintf("shardd-peers-%d", os.Getpid()), cfg.Quota, cfg.Period) // fails before anything is built
+	probe, err := harness.NewCPUCgroup(fmt.Sprintf("shardd-peers-%d", os.Getpid()), cfg.Quota, cfg.Period) // fails before anything is built
 	if err != nil {
 		return err
 	}
-	if err := probe.remove(); err != nil {
+	if err := probe.Remove(); err != nil {
 		return err
 	}
 	work, err := scratch(cfg.Work)
@@ -215,7 +216,7 @@ type limitedCluster struct {
 	cfg     scaleConfig
 	nodes   int // to which it grows
 	admin   *admin.Client
-	groups  []cpuGroup
+	groups  []*harness.Cgroup
 	updates ycsb.Properties
 
 	layout        shardLayout
@@ -277,12 +278,12 @@ func (c *limitedCluster) limit(ctx context.Context, name string) error {
 		return err
 	}
 	for i, p := range c.procs {
-		g, err := newCPUGroup(fmt.Sprintf("%s-%d", name, i), c.cfg.Quota, c.cfg.Period)
+		g, err := harness.NewCPUCgroup(fmt.Sprintf("%s-%d", name, i), c.cfg.Quota, c.cfg.Period)
 		if err != nil {
 			return err
 		}
 		c.groups = append(c.groups, g)
-		if err := g.add(p.Process.Pid); err != nil {
+		if err := g.Add(p); err != nil {
 			return err
 		}
 	}
@@ -292,7 +293,7 @@ func (c *limitedCluster) limit(ctx context.Context, name string) error {
 func (c *limitedCluster) close() error {
 	errs := []error{c.system.close()}
 	for _, g := range c.groups {
-		errs = append(errs, g.remove())
+		errs = append(errs, g.Remove())
 	}
 	return errors.Join(errs...)
 }
@@ -373,7 +374,7 @@ func (c *limitedCluster) cpuTimes() ([]time.Duration, error) {
 	out := make([]time.Duration, len(c.procs))
 	for i, p := range c.procs {
 		var err error
-		if out[i], _, err = processUse(p.Process.Pid); err != nil {
+		if out[i], _, err = processUse(p.Pid()); err != nil {
 			return nil, fmt.Errorf("a node has ended: %w", err)
 		}
 	}

@@ -10,7 +10,6 @@ import (
 	"os/exec"
 	"sort"
 	"strconv"
-	"syscall"
 	"time"
 
 	"github.com/prometheus/procfs"
@@ -18,13 +17,14 @@ import (
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // system is a cluster of server processes that run started and alone may end.
 type system struct {
 	name      string
-	procs     []*exec.Cmd
+	procs     []*harness.Proc
 	env       []string // added to the environment of the processes
 	closers   []func() error
 	http      []string // addresses of metrics, if it has any
@@ -54,21 +54,15 @@ func (s *system) load(ctx context.Context, p ycsb.Properties) error {
 	return nil
 }
 
-// start starts one process; its output goes to a file. It dies with this process.
+// start starts one process with the environment of this one, and appends its output to a file. It dies with this process.
 func (s *system) start(logPath, binary string, args ...string) error {
-	log, err := os.Create(logPath)
+	cmd := exec.Command(binary, args...)
+	cmd.Env = append(os.Environ(), s.env...)
+	p, err := harness.StartCmd(binary, logPath, cmd)
 	if err != nil {
 		return err
 	}
-	defer log.Close()
-	cmd := exec.Command(binary, args...)
-	cmd.Stdout, cmd.Stderr = log, log
-	cmd.Env = append(os.Environ(), s.env...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := cmd.Start(); err != nil {
-		return fmt.Errorf("start %s: %w", binary, err)
-	}
-	s.procs = append(s.procs, cmd)
+	s.procs = append(s.procs, p)
 	return nil
 }
 
@@ -95,8 +89,7 @@ func (s *system) close() error {
 		errs = append(errs, c())
 	}
 	for _, p := range s.procs {
-		_ = p.Process.Kill()
-		_ = p.Wait() // killed: its exit code says nothing
+		p.Kill()
 	}
 	s.closers, s.procs = nil, nil
 	return errors.Join(errs...)
@@ -105,7 +98,7 @@ func (s *system) close() error {
 // use is the CPU time that all processes have spent, and the memory that they hold.
 func (s *system) use() (cpu time.Duration, rss uint64, err error) {
 	for _, p := range s.procs {
-		c, r, err := processUse(p.Process.Pid)
+		c, r, err := processUse(p.Pid())
 		if err != nil {
 			return 0, 0, fmt.Errorf("%s has ended: %w", s.name, err)
 		}
@@ -128,7 +121,7 @@ func processUse(pid int) (cpu time.Duration, rss uint64, err error) {
 func (s *system) anonymous() (sum uint64, err error) {
 	for _, p := range s.procs {
 		var status procfs.ProcStatus
-		proc, err := procfs.NewProc(p.Process.Pid)
+		proc, err := procfs.NewProc(p.Pid())
 		if err == nil {
 			status, err = proc.NewStatus()
 		}
@@ -145,7 +138,7 @@ func (s *system) anonymous() (sum uint64, err error) {
 func (s *system) proportional() (sum, private uint64, err error) {
 	for _, p := range s.procs {
 		var rollup procfs.ProcSMapsRollup
-		proc, err := procfs.NewProc(p.Process.Pid)
+		proc, err := procfs.NewProc(p.Pid())
 		if err == nil {
 			rollup, err = proc.ProcSMapsRollup()
 		}

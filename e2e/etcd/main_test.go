@@ -35,28 +35,13 @@ func buildAndRun(m *testing.M) error {
 			return err
 		}
 		defer os.RemoveAll(dir)
-		if err := build(dir); err != nil {
+		if _, err := harness.Build(dir); err != nil {
 			return err
 		}
 	}
 	binaries = harness.Binaries{Shardd: filepath.Join(dir, "shardd"), Shardctl: filepath.Join(dir, "shardctl")}
 	m.Run()
 	return nil
-}
-
-// build builds the commands in the main module, so that they have the dependencies of a release.
-func build(dir string) error {
-	here, err := os.Getwd()
-	if err != nil {
-		return err
-	}
-	if err := os.Chdir("../.."); err != nil {
-		return err
-	}
-	if _, err := harness.Build(dir); err != nil {
-		return err
-	}
-	return os.Chdir(here)
 }
 
 // startSteadyCluster starts three nodes for tests that inject no faults. The host name of a request chooses its keyspace.

@@ -3,18 +3,15 @@ package harness
 import (
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
-	"time"
 )
 
-// MemoryCgroup is a cgroup that limits the memory of its processes together with the page cache of their files. It works with
-// cgroup v1 and v2. It needs no test, so that benchmark programs can use it too.
+// MemoryCgroup is a cgroup that limits the memory of its processes together with the page cache of their files.
 type MemoryCgroup struct {
-	path  string
+	*Cgroup
 	names memoryNames
 	peak  *os.File // v2 resets the peak only for an open file; nil if the kernel cannot reset it
 }
@@ -24,33 +21,24 @@ type memoryNames struct{ limit, noSwap, usage, peak, events, anonymous string }
 
 // NewMemoryCgroup creates a cgroup without a limit. The caller must Remove it.
 func NewMemoryCgroup(name string) (*MemoryCgroup, error) {
-	const root = "/sys/fs/cgroup"
-	g := &MemoryCgroup{path: filepath.Join(root, "memory", name), names: memoryNames{ // v1 has a tree for each controller
-		"memory.limit_in_bytes", "memory.swappiness", "memory.usage_in_bytes", "memory.max_usage_in_bytes", "memory.oom_control", "rss"}}
-	if _, err := os.Stat(filepath.Join(root, "memory", g.names.limit)); err != nil {
-		g.path = filepath.Join(root, name)
-		g.names = memoryNames{"memory.max", "memory.swap.max", "memory.current", "memory.peak", "memory.events", "anon"}
+	v1 := memoryNames{"memory.limit_in_bytes", "memory.swappiness", "memory.usage_in_bytes", "memory.max_usage_in_bytes", "memory.oom_control", "rss"}
+	v2 := memoryNames{"memory.max", "memory.swap.max", "memory.current", "memory.peak", "memory.events", "anon"}
+	group, err := newCgroup(name, "memory", v1.limit, v2.limit)
+	if err != nil {
+		return nil, err
 	}
-	if err := os.Mkdir(g.path, 0o755); err != nil {
-		return nil, fmt.Errorf("create a cgroup to limit memory: %w; run as root on Linux, with %s writable", err, root)
+	g := &MemoryCgroup{Cgroup: group, names: v2}
+	if g.v1 {
+		g.names = v1
 	}
-	if _, err := os.Stat(g.file(g.names.limit)); err != nil {
-		return nil, errors.Join(fmt.Errorf("new cgroups have no memory controller: %w; enable it with `echo +memory > %s/cgroup.subtree_control`",
-			err, root), g.Remove())
-	}
-	_ = os.WriteFile(g.file(g.names.noSwap), []byte("0"), 0) // a kernel without swap lacks the file
+	_ = g.write(g.names.noSwap, "0") // a kernel without swap lacks the file
 	return g, nil
 }
-
-func (g *MemoryCgroup) file(name string) string { return filepath.Join(g.path, name) }
-
-// Enter returns a shell command that moves the shell into the group.
-func (g *MemoryCgroup) Enter() string { return fmt.Sprintf("echo $$ > '%s'", g.file("cgroup.procs")) }
 
 // Limit sets the limit in bytes and resets the peak usage. Call it at most once. If the group uses more, the kernel frees its page
 // cache first.
 func (g *MemoryCgroup) Limit(bytes int64) error {
-	if err := os.WriteFile(g.file(g.names.limit), []byte(strconv.FormatInt(bytes, 10)), 0); err != nil {
+	if err := g.write(g.names.limit, strconv.FormatInt(bytes, 10)); err != nil {
 		return fmt.Errorf("limit a cgroup to %d MiB: %w", bytes>>20, err)
 	}
 	f, err := os.OpenFile(g.file(g.names.peak), os.O_RDWR, 0)
@@ -112,12 +100,7 @@ func (g *MemoryCgroup) Remove() error {
 	if g.peak != nil {
 		_ = g.peak.Close() // nothing is left to write
 	}
-	err := os.Remove(g.path)
-	for end := time.Now().Add(10 * time.Second); err != nil && !errors.Is(err, fs.ErrNotExist) && time.Now().Before(end); {
-		time.Sleep(10 * time.Millisecond) // the kernel takes a moment to forget a process
-		err = os.Remove(g.path)
-	}
-	return err
+	return g.Cgroup.Remove()
 }
 
 // MemoryGroup is the memory cgroup of one node in a test.

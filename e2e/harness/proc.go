@@ -1,9 +1,10 @@
 // Package harness runs clusters of real shardd processes for tests: it builds the binaries, gives out ports and
 // directories, starts, kills, pauses and resumes processes by their own pid, and keeps logs and data when a test fails.
-// It never signals a process that it did not start.
+// It never signals a process that it did not start. The benchmarks in bench/peers use its builds, processes and cgroups too.
 package harness
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -24,28 +25,32 @@ func Build(dir string) (Binaries, error) {
 	if err != nil {
 		return Binaries{}, err
 	}
-	cmd := goBuild(root, "-o", dir+string(filepath.Separator), "./cmd/shardd", "./cmd/shardctl")
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return Binaries{}, fmt.Errorf("build the commands: %w\n%s", err, out)
+	if err := GoBuild(context.Background(), root, noDebugInfo, "-o", dir+string(filepath.Separator), "./cmd/shardd", "./cmd/shardctl"); err != nil {
+		return Binaries{}, err
 	}
 	return Binaries{Shardd: filepath.Join(dir, "shardd"), Shardctl: filepath.Join(dir, "shardctl")}, nil
 }
 
-// goBuild returns a go build without cgo in dir. To save CPU time it links no debug information, and the compiler collects
-// garbage less often. Neither changes what the build cache may reuse.
-func goBuild(dir string, args ...string) *exec.Cmd {
-	cmd := exec.Command("go", append([]string{"build", "-ldflags=-w"}, args...)...)
-	cmd.Dir, cmd.Env = dir, append(os.Environ(), "CGO_ENABLED=0", "GOGC=400")
-	return cmd
+// noDebugInfo saves CPU time in the linker.
+const noDebugInfo = "-ldflags=-w"
+
+// GoBuild runs go build without cgo in the module at dir. To save CPU time, the compiler collects garbage less often.
+func GoBuild(ctx context.Context, dir string, args ...string) error {
+	cmd := exec.CommandContext(ctx, "go", append([]string{"build"}, args...)...)
+	cmd.Dir, cmd.Env = dir, append(os.Environ(), "CGO_ENABLED=0", "GOGC=400", "GOWORK=off")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%s in %s: %w\n%s", cmd, dir, err, out)
+	}
+	return nil
 }
 
-// ModuleRoot is the top folder of the checkout.
+// ModuleRoot returns the top folder of the checkout. It also works in the nested modules that require the main one.
 func ModuleRoot() (string, error) {
-	out, err := exec.Command("go", "env", "GOMOD").Output()
+	out, err := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "github.com/shardd/shardd").Output()
 	if err != nil {
-		return "", fmt.Errorf("find the module: %w", err)
+		return "", fmt.Errorf("find the main module: %w", err)
 	}
-	return filepath.Dir(strings.TrimSpace(string(out))), nil
+	return strings.TrimSpace(string(out)), nil
 }
 
 // Proc is one process. Its methods may be called from any goroutine.
@@ -61,7 +66,7 @@ func StartProc(name, logPath, binary string, args ...string) (*Proc, error) {
 	return StartCmd(name, logPath, exec.Command(binary, args...))
 }
 
-// StartCmd is StartProc for a command that the caller has prepared, for example to run as another user.
+// StartCmd is StartProc for a command that the caller has prepared, for example to run as another user or with its own environment.
 func StartCmd(name, logPath string, cmd *exec.Cmd) (*Proc, error) {
 	log, err := os.OpenFile(logPath, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
@@ -70,7 +75,9 @@ func StartCmd(name, logPath string, cmd *exec.Cmd) (*Proc, error) {
 	fmt.Fprintf(log, "--- %s %s %s\n", time.Now().Format("15:04:05.000"), filepath.Base(cmd.Path), strings.Join(cmd.Args[1:], " "))
 	p := &Proc{Name: name, cmd: cmd, log: log, done: make(chan struct{})}
 	p.cmd.Stdout, p.cmd.Stderr = log, log
-	p.cmd.Env = CleanEnv()
+	if p.cmd.Env == nil {
+		p.cmd.Env = CleanEnv()
+	}
 	if p.cmd.SysProcAttr == nil {
 		p.cmd.SysProcAttr = &syscall.SysProcAttr{}
 	}
@@ -107,6 +114,9 @@ func (p *Proc) Signal(sig syscall.Signal) error {
 	}
 	return err
 }
+
+// Pid returns the id of the process.
+func (p *Proc) Pid() int { return p.cmd.Process.Pid }
 
 // Done is closed once the process has ended.
 func (p *Proc) Done() <-chan struct{} { return p.done }

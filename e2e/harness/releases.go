@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -89,12 +90,7 @@ func buildCommit(binary, commit string) error {
 	if out, err := exec.Command("tar", "-C", src, "-xf", archive).CombinedOutput(); err != nil {
 		return fmt.Errorf("unpack %s: %w\n%s", commit, err, out)
 	}
-	cmd := goBuild(src, "-buildvcs=false", "-o", binary, "./cmd/shardd")
-	cmd.Env = append(cmd.Env, "GOWORK=off")
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("build shardd of %s: %w\n%s", commit, err, out)
-	}
-	return nil
+	return GoBuild(context.Background(), src, noDebugInfo, "-buildvcs=false", "-o", binary, "./cmd/shardd")
 }
 
 // Use has node i run other commands from its next start on.
