@@ -311,6 +311,19 @@ func (c *cluster) until(what string, cond func() bool) {
 	c.t.Fatalf("not within 200 ticks: %s", what)
 }
 
+// receive waits for the outcome of a request. wait is cluster.until if ticks may pass, and otherwise cluster.soon.
+func receive[T any](wait func(what string, cond func() bool), what string, ch <-chan T) (outcome T) {
+	wait(what, func() bool {
+		select {
+		case outcome = <-ch:
+			return true
+		default:
+			return false
+		}
+	})
+	return outcome
+}
+
 // desc is a descriptor over [start, end) of user keys with one replica per store, ids 1..n.
 func desc(shard base.ShardID, start, end string, stores ...base.StoreID) *base.Descriptor {
 	d := &base.Descriptor{
@@ -466,9 +479,15 @@ func (c *cluster) put(shard base.ShardID, key, value string) wire.Answer {
 		c.until("a leader for put "+key, func() bool { return c.leader(shard) != nil })
 	}
 	n := c.leader(shard)
+	return c.putAt(n, shard, version(n, shard), key, value)
+}
+
+// putAt writes at a store and at a version of the shard, and waits for the answer, which must be OK.
+func (c *cluster) putAt(n *testNode, shard base.ShardID, version uint64, key, value string) wire.Answer {
+	c.t.Helper()
 	a := newAnswers(c.t)
 	o := op(wire.OpPut, shard, key, value)
-	o.Version = version(n, shard)
+	o.Version = version
 	req := c.write(n, o, a, 0)
 	c.until("put "+key, func() bool { _, ok := a.of(req); return ok })
 	ans, _ := a.of(req)

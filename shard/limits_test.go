@@ -96,12 +96,7 @@ func TestCommittedEntriesWaitInTheLogWhileApplyIsFull(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead := c.leader(7)
-	var slow *testNode
-	c.each(func(n *testNode) {
-		if n != lead {
-			slow = n
-		}
-	})
+	slow := c.nodes[lead.id%3+1]
 	slow.hold = true
 	a := newAnswers(t)
 	value := strings.Repeat("v", 1000)
@@ -137,12 +132,7 @@ func TestAFullInboxDropsMessagesAndRecovers(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead := c.leader(7)
-	var slow *testNode
-	c.each(func(n *testNode) {
-		if n != lead {
-			slow = n
-		}
-	})
+	slow := c.nodes[lead.id%3+1]
 	release := c.holdSyncs(slow)
 	a := newAnswers(t)
 	value := strings.Repeat("v", 1000)
@@ -452,12 +442,7 @@ func TestWhatIsOnItsWayToAFollowerIsBoundedInBytes(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead := c.leader(7)
-	var slow *testNode
-	c.each(func(n *testNode) {
-		if n != lead {
-			slow = n
-		}
-	})
+	slow := c.nodes[lead.id%3+1]
 	c.net.Isolate(slow.id)
 	value := strings.Repeat("v", size)
 	for i := range entries {

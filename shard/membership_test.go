@@ -39,17 +39,8 @@ func (c *cluster) change(n *testNode, shard base.ShardID, confVer uint64, change
 	return ch
 }
 
-func (c *cluster) decided(ch chan changeOutcome) (out changeOutcome) {
-	c.t.Helper()
-	c.until("outcome of the change", func() bool {
-		select {
-		case out = <-ch:
-			return true
-		default:
-			return false
-		}
-	})
-	return out
+func (c *cluster) decided(ch chan changeOutcome) changeOutcome {
+	return receive(c.until, "outcome of the change", ch)
 }
 
 // mustChange changes replicas at the leader.

@@ -38,17 +38,7 @@ type boundaryResult struct {
 
 // mergeOutcome waits for one, moving what can move without a tick.
 func (c *cluster) mergeOutcome(what string, ch <-chan boundaryResult) boundaryResult {
-	c.t.Helper()
-	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); {
-		select {
-		case res := <-ch:
-			return res
-		case <-time.After(time.Millisecond):
-			c.settle()
-		}
-	}
-	c.t.Fatalf("%s: no outcome within a minute", what)
-	return boundaryResult{}
+	return receive(c.soon, what, ch)
 }
 
 // soon waits for what a goroutine has been asked to begin, without a tick.

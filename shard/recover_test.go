@@ -10,7 +10,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
-	"github.com/shardd/shardd/internal/wire"
 )
 
 // renewed is the descriptor that a recovery gives a shard on a store.
@@ -49,19 +48,6 @@ func (c *cluster) recoverTo(n *testNode, want *renewal) error {
 	}
 	c.t.Fatal("the recovery comes to no end")
 	return nil
-}
-
-// putAt writes at a version of the shard and waits for the answer, which must be OK.
-func (c *cluster) putAt(n *testNode, shard base.ShardID, version uint64, key, value string) {
-	c.t.Helper()
-	a := newAnswers(c.t)
-	o := op(wire.OpPut, shard, key, value)
-	o.Version = version
-	req := c.write(n, o, a, 0)
-	c.until("put "+key, func() bool { _, ok := a.of(req); return ok })
-	if ans, _ := a.of(req); ans.Code != wire.OK {
-		c.t.Fatalf("put %s: %s %s", key, ans.Code, ans.Payload)
-	}
 }
 
 // holds checks what a store has on its disk.

@@ -580,7 +580,7 @@ func TestOfOverlappingSnapshotsOneIsRefused(t *testing.T) {
 // moment either both old states or the new one (hazard tikv#7027).
 func TestASnapshotSubsumesOlderShardsInOneStep(t *testing.T) {
 	c, _ := pair(t, between("a", "z", 3))
-	c.put3(7, "b", "new")
+	c.putAt(c.leader(7), 7, 3, "b", "new")
 	n := c.nodes[2]
 	old := desc(8, "c", "m", 2)
 	data := []engine.KV{{Key: base.UserKey([]byte("d")), Value: []byte("old")}}
@@ -626,19 +626,6 @@ func TestASnapshotSubsumesOlderShardsInOneStep(t *testing.T) {
 	c.step(n, message(raftpb.MsgHeartbeat, 8, 5, 50, 1, 2, 60))
 	if n.store.replicas.lookup(8) != nil {
 		t.Fatal("a shard that was merged away is back")
-	}
-}
-
-// put3 writes with the version of the shard.
-func (c *cluster) put3(shard base.ShardID, key, value string) {
-	c.t.Helper()
-	a := newAnswers(c.t)
-	o := op(wire.OpPut, shard, key, value)
-	o.Version = 3
-	req := c.write(c.leader(shard), o, a, 0)
-	c.until("put", func() bool { _, ok := a.of(req); return ok })
-	if ans, _ := a.of(req); ans.Code != wire.OK {
-		c.t.Fatalf("put: %s", ans.Code)
 	}
 }
 

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"testing"
-	"time"
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
@@ -54,33 +53,13 @@ func (c *cluster) split(n *testNode, shard base.ShardID, sides ...SplitSide) <-c
 }
 
 // splitOutcome drives one to its end, with ticks if need be.
-func (c *cluster) splitOutcome(ch <-chan splitResult) (res splitResult) {
-	c.t.Helper()
-	c.until("outcome of a split", func() bool {
-		select {
-		case res = <-ch:
-			return true
-		default:
-			return false
-		}
-	})
-	return res
+func (c *cluster) splitOutcome(ch <-chan splitResult) splitResult {
+	return receive(c.until, "outcome of a split", ch)
 }
 
 // asked waits, in real time, for a call that was made on another goroutine.
 func (c *cluster) asked(ch <-chan splitResult) splitResult {
-	c.t.Helper()
-	deadline := time.Now().Add(time.Minute)
-	for time.Now().Before(deadline) {
-		select {
-		case res := <-ch:
-			return res
-		case <-time.After(time.Millisecond):
-			c.settle()
-		}
-	}
-	c.t.Fatal("no outcome of a split within a minute")
-	return splitResult{}
+	return receive(c.soon, "outcome of a split", ch)
 }
 
 // mustSplit splits a shard at its leader and waits until every live store that has the shard knows of it.

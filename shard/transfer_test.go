@@ -28,17 +28,8 @@ func (c *cluster) transfer(n *testNode, shard base.ShardID, to base.StoreID) cha
 	return ch
 }
 
-func (c *cluster) outcome(ch chan transferResult) (res transferResult) {
-	c.t.Helper()
-	c.until("outcome of the transfer", func() bool {
-		select {
-		case res = <-ch:
-			return true
-		default:
-			return false
-		}
-	})
-	return res
+func (c *cluster) outcome(ch chan transferResult) transferResult {
+	return receive(c.until, "outcome of the transfer", ch)
 }
 
 func TestATransferEndsWhenTheTargetLeads(t *testing.T) {

@@ -268,8 +268,13 @@ func (f *fakeCluster) SetSnapshotLimits(
 
 // serveFake serves a fake cluster until the test ends and returns its address.
 func serveFake(t *testing.T, lis net.Listener) string {
+	return serveAdmin(t, lis, &fakeCluster{addr: lis.Addr().String(), limits: [2]uint64{64 << 20, 64 << 20}})
+}
+
+// serveAdmin serves an admin service until the test ends and returns its address.
+func serveAdmin(t *testing.T, lis net.Listener, service sharddv1.AdminServiceServer) string {
 	s := grpc.NewServer(transport.ServerOptions()...)
-	sharddv1.RegisterAdminServiceServer(s, &fakeCluster{addr: lis.Addr().String(), limits: [2]uint64{64 << 20, 64 << 20}})
+	sharddv1.RegisterAdminServiceServer(s, service)
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(lis) }()
 	t.Cleanup(func() {

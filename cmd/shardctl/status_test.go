@@ -17,7 +17,6 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
-	"github.com/shardd/shardd/transport"
 )
 
 // someNode says who it is, and what the cluster is made of.
@@ -40,19 +39,9 @@ func (n *someNode) Health(context.Context, *sharddv1.HealthRequest) (*sharddv1.H
 }
 
 func (n *someNode) serve(at site, cluster string, node uint64) (addr string) {
-	t, lis := at.t, at.listen()
-	s := grpc.NewServer(transport.ServerOptions()...)
+	lis := at.listen()
 	n.status.ClusterId, n.status.NodeId, n.status.Address = cluster, node, lis.Addr().String()
-	sharddv1.RegisterAdminServiceServer(s, n)
-	served := make(chan error, 1)
-	go func() { served <- s.Serve(lis) }()
-	t.Cleanup(func() {
-		s.Stop()
-		if err := <-served; err != nil {
-			t.Errorf("serve: %v", err)
-		}
-	})
-	return lis.Addr().String()
+	return serveAdmin(at.t, lis, n)
 }
 
 func TestHealthShowsWhoReallyAnswers(t *testing.T) {

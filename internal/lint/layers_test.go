@@ -28,6 +28,8 @@ var layers = map[string]int{
 	"transport":        1,
 	"transport/simnet": 1,
 
+	"shard/internal/raftseed": 0, // tests only
+
 	"internal/testcluster": 2, // gives nodes their disks; tests only
 
 	"shard/admission": 2,
@@ -89,7 +91,7 @@ var only = []struct {
 	why   string
 }{
 	{"github.com/cockroachdb/pebble", []string{"engine/..."}, "engine is the only code that knows Pebble"},
-	{"go.etcd.io/etcd/raft/v3$", []string{"engine/...", "shard", "shard/overlap"},
+	{"go.etcd.io/etcd/raft/v3$", []string{"engine/...", "shard", "shard/overlap", "shard/internal/raftseed"},
 		"shard drives raft; engine may use its storage interface and errors"},
 	{"go.etcd.io/etcd/raft/v3/raftpb",
 		[]string{"engine/...", "shard", "shard/apply", "shard/overlap", "transport", "transport/simnet", "snapshotter", "internal/raftwire"},

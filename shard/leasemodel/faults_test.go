@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/tracker"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/shard/internal/raftseed"
 )
 
 // What may happen to a cluster. Each run has a mix of its own, from which some are missing: what never happens beside
@@ -36,7 +37,7 @@ const (
 
 // newWorld makes a cluster and its faults; all of it follows from the seed.
 func newWorld(seed int64, removed rule) *world {
-	seedRaft(seed)
+	raftseed.Set(seed)
 	w := &world{
 		seed: seed, rng: rand.New(rand.NewSource(seed)), removed: removed,
 		oracle: newOracle(removed == 0), births: map[base.ShardID]machine{}, nextRep: 1, lastShard: 1,

@@ -1,37 +1,15 @@
 package leasemodel
 
 import (
-	"math/rand"
 	"os"
 	"runtime/debug"
 	"strconv"
 	"strings"
-	"sync"
 	"testing"
 	"time"
-	_ "unsafe" // for linkname
-
-	_ "go.etcd.io/etcd/raft/v3" // globalRand
 
 	"github.com/shardd/shardd/internal/seeds"
 )
-
-// lockedRand has the layout of raft's type of that name.
-type lockedRand struct {
-	mu   sync.Mutex
-	rand *rand.Rand
-}
-
-// raftRand is the hidden source of raft's election jitter.
-//
-//go:linkname raftRand go.etcd.io/etcd/raft/v3.globalRand
-var raftRand *lockedRand
-
-func seedRaft(seed int64) {
-	raftRand.mu.Lock()
-	defer raftRand.mu.Unlock()
-	raftRand.rand = rand.New(rand.NewSource(seed))
-}
 
 // How long faults last in a run, and how long everything may take to work again after them.
 const (

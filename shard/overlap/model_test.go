@@ -1,13 +1,10 @@
 package overlap
 
 import (
-	"math/rand"
 	"os"
 	"strconv"
-	"sync"
 	"testing"
 	"time"
-	_ "unsafe" // for linkname
 
 	"github.com/shardd/shardd/internal/seeds"
 )
@@ -28,23 +25,6 @@ const (
 	applyWaits     part = "only durable entries are applied"
 	confsExclusive part = "a change of members does not overlap"
 )
-
-// lockedRand has the layout of raft's type of that name.
-type lockedRand struct {
-	mu   sync.Mutex
-	rand *rand.Rand
-}
-
-// raftRand is the hidden source of raft's election jitter.
-//
-//go:linkname raftRand go.etcd.io/etcd/raft/v3.globalRand
-var raftRand *lockedRand
-
-func seedRaft(seed int64) {
-	raftRand.mu.Lock()
-	defer raftRand.mu.Unlock()
-	raftRand.rand = rand.New(rand.NewSource(seed))
-}
 
 func envNumber(t *testing.T, name string) float64 {
 	t.Helper()

@@ -7,6 +7,8 @@ import (
 
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/shard/internal/raftseed"
 )
 
 // world is one raft group without a clock: a seed decides which of all that could happen next does. Messages are lost,
@@ -43,7 +45,7 @@ const (
 )
 
 func run(seed int64, without part) (w *world) {
-	seedRaft(seed)
+	raftseed.Set(seed)
 	w = &world{
 		rand: rand.New(rand.NewPCG(uint64(seed), 0)), without: without, faulty: true, counts: counts{},
 		committed: []uint64{0, 1}, sent: map[position]uint64{}, leaders: map[uint64]uint64{},

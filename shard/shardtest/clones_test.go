@@ -34,7 +34,7 @@ func crashAtEachBoundary(t *testing.T, seed int64, leases bool) {
 	boundaries := 30
 	tune := func(c *shard.Config) { c.EntryBytes, c.MaxSizePerMsg = 300, 400 }
 	simulateWith(t, seed, 3, leases, tune, func(s *sim) {
-		run := &cloneRun{s: s, rng: rng, replay: newReplayer(t)}
+		run := &cloneRun{clones: clones{s: s}, rng: rng, replay: newReplayer(t)}
 		defer run.replay.close()
 		s.create(desc(7, "a", "b", 1, 2, 3), true)
 		s.create(desc(8, "b", "c", 2, 3, 1), true)
@@ -59,13 +59,35 @@ func crashAtEachBoundary(t *testing.T, seed int64, leases bool) {
 	})
 }
 
-type cloneRun struct {
+// clones is what the tests share that continue in copies of a world in which every store has just lost power.
+type clones struct {
 	s          *sim
-	rng        *rand.Rand
-	replay     *replayer
 	writes     []*request
 	boundaries int
 	worlds     int
+}
+
+// crash verifies one copy of the world for each list of the percentages of unsynced data that the stores keep.
+func (c *clones) crash(n *node, when string, verify func(what string, w *sim), keeps ...[]int) {
+	if when == "before the sync" {
+		c.boundaries++
+	}
+	for _, keep := range keeps {
+		c.worlds++
+		what := fmt.Sprintf("world %d: %s %s of boundary %d, %v%% kept, seed %d", c.worlds, n.id, when, c.boundaries, keep, c.s.seed)
+		verify(what, c.s.fork(c.worlds, keep))
+		if c.s.t.Failed() {
+			c.s.t.Logf("first failure in %s", what)
+			c.s.atSync = nil
+			return
+		}
+	}
+}
+
+type cloneRun struct {
+	clones
+	rng    *rand.Rand
+	replay *replayer
 }
 
 var shardPrefix = map[base.ShardID]string{7: "a", 8: "b"}
@@ -121,23 +143,9 @@ func (c *cloneRun) step() {
 	}
 }
 
-// crashAll goes on in copies of the world in which every store has just lost power.
 func (c *cloneRun) crashAll(n *node, when string) {
-	if when == "before the sync" {
-		c.boundaries++
-	}
 	mixed := func() int { return []int{0, 50, 100}[c.rng.IntN(3)] }
-	for _, keep := range [][]int{{0, 0, 0}, {50, 50, 50}, {100, 100, 100}, {mixed(), mixed(), mixed()}} {
-		c.worlds++
-		what := fmt.Sprintf("world %d: %s %s of boundary %d, %v%% kept, seed %d",
-			c.worlds, n.id, when, c.boundaries, keep, c.s.seed)
-		c.verify(what, c.s.fork(c.worlds, keep))
-		if c.s.t.Failed() {
-			c.s.t.Logf("first failure in %s", what)
-			c.s.atSync = nil
-			return
-		}
-	}
+	c.crash(n, when, c.verify, []int{0, 0, 0}, []int{50, 50, 50}, []int{100, 100, 100}, []int{mixed(), mixed(), mixed()})
 }
 
 // verify checks a world from its boot until it is whole again.

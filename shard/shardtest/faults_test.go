@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/shard/internal/raftseed"
 	"github.com/shardd/shardd/transport/simnet"
 )
 
@@ -134,7 +135,7 @@ func TestLeaseReadsUnderAllFaultsAreLinearizable(t *testing.T) {
 // run starts the cluster in the bubble of t, torments it, heals it and compares its stores.
 func (c *live) run(t *testing.T) {
 	c.t, c.net, c.clock, c.obs, c.stop = t, simnet.New(c.seed), clock.Process(), newObserver(t), make(chan struct{})
-	seedRaft(c.seed)
+	raftseed.Set(c.seed)
 	ctx, cancel := context.WithCancel(context.Background())
 	c.wg.Go(func() { _ = c.net.Run(ctx) })
 	stopUsers := sync.OnceFunc(func() {

@@ -32,7 +32,7 @@ func crashAtEachBoundaryOfAMove(t *testing.T, leases bool) {
 		t.Run(fmt.Sprintf("of %s, led by n1", leaver), func(t *testing.T) {
 			seeds.Each(t, 1, func(t *testing.T, seed int64) {
 				simulateWith(t, seed, 4, leases, nil, func(s *sim) {
-					m := &moveRun{s: s}
+					m := &moveRun{clones: clones{s: s}}
 					d := desc(7, "", "", 1, 2, 3, 4)
 					d.Replicas[3].Role = base.RoleLearner
 					s.create(d, true)
@@ -63,11 +63,8 @@ func crashAtEachBoundaryOfAMove(t *testing.T, leases bool) {
 }
 
 type moveRun struct {
-	s          *sim
-	writes     []*request
-	calls      []*changeCall
-	boundaries int
-	worlds     int
+	clones
+	calls []*changeCall
 }
 
 func (m *moveRun) write() {
@@ -111,20 +108,7 @@ func (n *node) desc(id base.ShardID) *base.Descriptor {
 func joint(d *base.Descriptor) bool { return len(engine.ConfStateOf(d).VotersOutgoing) > 0 }
 
 func (m *moveRun) crashAll(n *node, when string) {
-	if when == "before the sync" {
-		m.boundaries++
-	}
-	for _, keep := range [][]int{{0, 0, 0, 0}, {100, 100, 100, 100}, {0, 100, 50, 100}} {
-		m.worlds++
-		what := fmt.Sprintf("world %d: %s %s of boundary %d, %v%% kept, seed %d",
-			m.worlds, n.id, when, m.boundaries, keep, m.s.seed)
-		m.verify(what, m.s.fork(m.worlds, keep))
-		if m.s.t.Failed() {
-			m.s.t.Logf("first failure in %s", what)
-			m.s.atSync = nil
-			return
-		}
-	}
+	m.crash(n, when, m.verify, []int{0, 0, 0, 0}, []int{100, 100, 100, 100}, []int{0, 100, 50, 100})
 }
 
 func (m *moveRun) verify(what string, w *sim) {

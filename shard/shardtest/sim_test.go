@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/shard/internal/raftseed"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/transport/simnet"
 )
@@ -90,7 +91,7 @@ func simulateWith(t *testing.T, seed int64, stores int, leases bool, tune func(*
 }
 
 func newSim(t testing.TB, seed int64, obs *observer, tune func(*shard.Config)) *sim {
-	seedRaft(seed)
+	raftseed.Set(seed)
 	return &sim{t: t, seed: seed, net: simnet.New(seed), clock: clock.Process(), obs: obs, tune: tune}
 }
 
@@ -100,6 +101,14 @@ func withAndWithoutLeases(t *testing.T, f func(t *testing.T, leases bool)) {
 		t.Run("without leases", func(t *testing.T) { f(t, false) })
 	}
 	t.Run("with leases", func(t *testing.T) { f(t, true) })
+}
+
+// fewerIfShort returns n, or a third of it with -short.
+func fewerIfShort(n int) int {
+	if testing.Short() {
+		return (n + 2) / 3
+	}
+	return n
 }
 
 // fork makes a world of what the stores' disks keep of theirs, when all of them lose power at this moment.

@@ -1,9 +1,9 @@
-package shardtest
+// Package raftseed makes the election timeouts of etcd's Raft library repeatable. Only tests import it.
+package raftseed
 
 import (
 	"math/rand"
 	"sync"
-	"testing"
 	_ "unsafe" // for linkname
 
 	_ "go.etcd.io/etcd/raft/v3" // globalRand
@@ -20,16 +20,9 @@ type lockedRand struct {
 //go:linkname raftRand go.etcd.io/etcd/raft/v3.globalRand
 var raftRand *lockedRand
 
-func seedRaft(seed int64) {
+// Set seeds the election jitter of all Raft groups in the process.
+func Set(seed int64) {
 	raftRand.mu.Lock()
 	defer raftRand.mu.Unlock()
 	raftRand.rand = rand.New(rand.NewSource(seed))
-}
-
-// fewerIfShort returns n, or a third of it with -short.
-func fewerIfShort(n int) int {
-	if testing.Short() {
-		return (n + 2) / 3
-	}
-	return n
 }
