@@ -40,6 +40,7 @@ func eachSync(n *testNode, f func(), at func()) {
 		next := n.fs.HoldSyncs() // before the release: the next sync waits again
 		release()
 		release = next
+		runtime.Gosched() // the released sync counts as held until it runs, and at would see the same moment again and again
 	}
 }
 
