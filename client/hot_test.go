@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // Batches and transactions on hot keys. The two shards have different leaders, and a batch over both takes two round trips
@@ -34,14 +35,10 @@ func startTwoLeaders(t *testing.T) (*clienttest.Cluster, *client.DB) {
 	return c, db
 }
 
-// proposals returns how many log entries the nodes have proposed.
-func proposals(t *testing.T, c *clienttest.Cluster) (sum float64) {
+// clusterSum returns the sum of a metric over all nodes.
+func clusterSum(t *testing.T, c *clienttest.Cluster, name string) (sum float64) {
 	for _, n := range c.Nodes() {
-		for _, family := range succeeds(n.Metrics().Gather())(t) {
-			if family.GetName() == "shardd_shard_proposals_total" {
-				sum += family.GetMetric()[0].GetCounter().GetValue()
-			}
-		}
+		sum += testutil.Sum(t, n.Metrics(), name)
 	}
 	return sum
 }
@@ -54,7 +51,7 @@ func TestARepeatedBatchDoesNotWaitForItsOwnLocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startTwoLeaders(t)
 		const n = 40
-		before := proposals(t, c)
+		before := clusterSum(t, c, "shardd_shard_proposals_total")
 		took := timed(func() {
 			for i := range int64(n) {
 				succeeds(db.All().Batch(t.Context(), client.NewBatch().Add(lowKey(), 1).Add(highKey(), 1)))(t)
@@ -66,7 +63,7 @@ func TestARepeatedBatchDoesNotWaitForItsOwnLocks(t *testing.T) {
 		if took > n*batchTime*5/4 {
 			t.Errorf("a batch and a read take %s, want %s", took/n, batchTime)
 		}
-		if entries := proposals(t, c) - before; entries > 3*n {
+		if entries := clusterSum(t, c, "shardd_shard_proposals_total") - before; entries > 3*n {
 			t.Errorf("%d batches over two shards took %.0f log entries: a Resolve should share that of the next Prepare", n, entries)
 		}
 	})

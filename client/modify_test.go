@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 	"github.com/shardd/shardd/transport"
 )
@@ -30,15 +31,7 @@ type shiftedClock struct {
 
 func (c shiftedClock) Wall() time.Time { return c.Clock.Wall().Add(time.Duration(c.by.Load())) }
 
-func succeeds[T any](v T, err error) func(testing.TB) T {
-	return func(t testing.TB) T {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return v
-	}
-}
+func succeeds[T any](v T, err error) func(testing.TB) T { return testutil.Result(v, err) }
 
 func unaryClient(t *testing.T, c *clienttest.Cluster) pb.KVServiceClient {
 	cc := succeeds(grpc.NewClient(c.Endpoints()[0], append(transport.DialOptions(), grpc.WithContextDialer(c.Dial))...))(t)
@@ -113,16 +106,9 @@ func TestModifiedAndExpiringRows(t *testing.T) {
 			succeeds(all.Batch(ctx, client.NewBatch().PutWith([]byte("a"), nil, client.TTL(time.Millisecond)).
 				PutWith([]byte("z"), nil, client.ExpireAt(time.Unix(1, 0)))))(t)
 			for _, n := range c.Nodes() {
-				for deadline, expired := time.Now().Add(time.Minute), 0.0; expired != 2; time.Sleep(200 * time.Millisecond) {
-					for _, family := range succeeds(n.Metrics().Gather())(t) {
-						if family.GetName() == "shardd_expired_rows_total" {
-							expired = family.Metric[0].Counter.GetValue()
-						}
-					}
-					if time.Now().After(deadline) {
-						t.Fatalf("%s has removed %g rows", n, expired)
-					}
-				}
+				testutil.Poll{Limit: time.Minute, Every: 200 * time.Millisecond}.Until(t, "both rows are removed", func() bool {
+					return testutil.Metric(t, n.Metrics(), "shardd_expired_rows_total") == 2
+				})
 			}
 		})
 	})

@@ -19,22 +19,6 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// lowPriorityWaits returns how many low-priority writes have waited for a turn on all nodes.
-func lowPriorityWaits(t *testing.T, c *clienttest.Cluster) (waits uint64) {
-	for _, n := range c.Nodes() {
-		families, err := n.Metrics().Gather()
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, f := range families {
-			if f.GetName() == "shardd_admission_low_priority_wait_seconds" {
-				waits += f.GetMetric()[0].GetHistogram().GetSampleCount()
-			}
-		}
-	}
-	return waits
-}
-
 func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		c := clienttest.Start(t, clienttest.WithSplits([]byte("m")))
@@ -65,7 +49,7 @@ func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
 		}
 		// waits reports whether any of a few concurrent writes waits for a turn.
 		waits := func(write func() error) bool {
-			before := lowPriorityWaits(t, c)
+			before := clusterSum(t, c, "shardd_admission_low_priority_wait_seconds")
 			var writes sync.WaitGroup
 			for range 4 {
 				writes.Go(func() {
@@ -75,7 +59,7 @@ func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
 				})
 			}
 			writes.Wait()
-			return lowPriorityWaits(t, c) > before
+			return clusterSum(t, c, "shardd_admission_low_priority_wait_seconds") > before
 		}
 		low, one, both := client.LowPriority(t.Context()), client.NewBatch().Put(a, value), client.NewBatch().Put(a, value).Put(z, nil)
 		for _, tc := range []struct {

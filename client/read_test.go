@@ -9,33 +9,12 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
-
-// fromClients returns how many operations of clients a node has taken.
-func fromClients(t *testing.T, g prometheus.Gatherer) (n float64) {
-	t.Helper()
-	all, err := g.Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, f := range all {
-		if f.GetName() != "shardd_node_operations_total" {
-			continue
-		}
-		for _, m := range f.GetMetric() {
-			if m.GetLabel()[0].GetValue() == "client" {
-				n += m.GetCounter().GetValue()
-			}
-		}
-	}
-	return n
-}
 
 // TestReadsGoToTheNodeOfTheClientsZone checks values against real nodes, and by the nodes' metrics who was asked.
 func TestReadsGoToTheNodeOfTheClientsZone(t *testing.T) {
@@ -59,7 +38,7 @@ func TestReadsGoToTheNodeOfTheClientsZone(t *testing.T) {
 			}
 			before := [3]float64{}
 			for i, n := range c.Nodes() {
-				before[i] = fromClients(t, n.Metrics())
+				before[i] = testutil.Series(t, n.Metrics(), "shardd_node_operations_total")["client"]
 			}
 			values, err := all.MultiGet(ctx, keys, client.AtFollower())
 			if err != nil {
@@ -88,7 +67,7 @@ func TestReadsGoToTheNodeOfTheClientsZone(t *testing.T) {
 			}
 			var got [3]float64
 			for i, n := range c.Nodes() {
-				got[i] = fromClients(t, n.Metrics()) - before[i]
+				got[i] = testutil.Series(t, n.Metrics(), "shardd_node_operations_total")["client"] - before[i]
 			}
 			// A follower that is behind, or does not know its leader yet, may have been passed over.
 			if near := got[zone]; near < got[(zone+1)%3] || near < got[(zone+2)%3] {

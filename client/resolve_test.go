@@ -119,12 +119,12 @@ func TestResolveCancelsAWriteThatIsStillOnItsWay(t *testing.T) {
 			time.AfterFunc(10*time.Millisecond, cancel)
 			_, err := slow.All().Batch(ctx, b)
 			out, err := fast.Resolve(t.Context(), err)
-			before := proposals(t, c)
+			before := clusterSum(t, c, "shardd_shard_proposals_total")
 			if close(release); err != nil || out.Applied {
 				t.Fatalf("%+v before the write has arrived: %v", out, err)
 			}
 			time.Sleep(time.Second)
-			if proposals(t, c) == before {
+			if clusterSum(t, c, "shardd_shard_proposals_total") == before {
 				t.Fatal("the write has not arrived")
 			}
 			if versionOf(t, fast, lowKey()) != 0 || versionOf(t, fast, highKey()) != 0 {

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestAsyncCommitsAreVisibleAtOnceAndHandedBackInOrder(t *testing.T) {
@@ -111,17 +112,7 @@ func metric(t testing.TB, e *Engine, name string) float64 {
 	for _, c := range e.metrics.all {
 		reg.MustRegister(c)
 	}
-	all, err := reg.Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, f := range all {
-		if f.GetName() == name {
-			return f.GetMetric()[0].GetCounter().GetValue()
-		}
-	}
-	t.Fatalf("no metric %s", name)
-	return 0
+	return testutil.Metric(t, reg, name)
 }
 
 func TestNothingIsAcknowledgedAfterAFailedSync(t *testing.T) {

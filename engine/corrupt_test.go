@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // reported collects the calls of OnCorrupt.
@@ -248,17 +249,17 @@ func TestACompactionOverADamagedTableNeitherSpinsNorFloodsTheLogNorHoldsUpTheOth
 	for range 30 { // enough over the damaged table to be compacted with it
 		put(0)
 	}
-	waitFor(t, "failed compactions", func() bool { return counter(t, e.metrics.backgroundErrors) >= 4 })
+	waitFor(t, "failed compactions", func() bool { return testutil.Value(t, e.metrics.backgroundErrors) >= 4 })
 	took := time.Since(start)
-	if n := int(counter(t, e.metrics.backgroundErrors)); float64(n) > 2+took.Seconds()/o.damageHold.Seconds()*2 {
+	if n := int(testutil.Value(t, e.metrics.backgroundErrors)); float64(n) > 2+took.Seconds()/o.damageHold.Seconds()*2 {
 		t.Errorf("%d failures in %s with a hold of %s", n, took, o.damageHold)
 	}
 	// Other keys are still compacted. At most three of their tables are flushed between two attempts at the damaged table.
 	// That is too few to start a compaction, so every attempt finds them in L0 and could take them along.
 	for i := range 40 {
 		if i%3 == 0 {
-			failed := counter(t, e.metrics.backgroundErrors)
-			waitFor(t, "another failed compaction", func() bool { return counter(t, e.metrics.backgroundErrors) > failed })
+			failed := testutil.Value(t, e.metrics.backgroundErrors)
+			waitFor(t, "another failed compaction", func() bool { return testutil.Value(t, e.metrics.backgroundErrors) > failed })
 		}
 		put(500_000)
 		if _, _, ok, err := e.Get(userKey(500_000+i), nil); !ok || err != nil {
@@ -296,10 +297,10 @@ func TestStatisticsOfADamagedTableAreNotLoadedInASpin(t *testing.T) {
 	name, _, _ := dataTable(t, o)
 	damageTable(t, fs, name, -10)
 	e := mustOpen(t, o)
-	start, before := time.Now(), counter(t, e.metrics.corruptions) // while Pebble opens, nothing of it may be held
-	waitFor(t, "failures", func() bool { return counter(t, e.metrics.corruptions) >= before+5 })
+	start, before := time.Now(), testutil.Value(t, e.metrics.corruptions) // while Pebble opens, nothing of it may be held
+	waitFor(t, "failures", func() bool { return testutil.Value(t, e.metrics.corruptions) >= before+5 })
 	took := time.Since(start)
-	if n := counter(t, e.metrics.corruptions) - before; n > 2+3*took.Seconds()/o.damageHold.Seconds() {
+	if n := testutil.Value(t, e.metrics.corruptions) - before; n > 2+3*took.Seconds()/o.damageHold.Seconds() {
 		t.Errorf("%v failures in %s with a hold of %s", n, took, o.damageHold)
 	}
 	mustClose(t, e)

@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -192,7 +193,7 @@ func BenchmarkFastFollower(b *testing.B) {
 			mib := float64(f.written) / (1 << 20)
 			b.ReportMetric(mib/time.Since(start).Seconds(), "MiB/s")
 			b.ReportMetric((processorTime(b)-cpu).Seconds()*1000/mib, "cpu-ms/MiB")
-			b.ReportMetric(counted(e.metrics.wal.SpilledBytes)/float64(f.written), "spilled/written")
+			b.ReportMetric(testutil.Value(b, e.metrics.wal.SpilledBytes)/float64(f.written), "spilled/written")
 		})
 	}
 }
@@ -227,8 +228,8 @@ func BenchmarkManySnapshots(b *testing.B) {
 				mustInstall(b, e, Install{Staging: staged, Mark: ReplicaMark{ReplicaID: 3, NextReplicaID: 4}, Hard: hard})
 			}
 			b.ReportMetric(float64(e.db.Metrics().Flush.Count-flushes), "flushes")
-			b.ReportMetric(counted(e.metrics.installSeconds)*1000/snapshots, "ms/install")
-			b.ReportMetric(counted(e.metrics.wal.SpilledBytes)/float64(f.written), "spilled/written")
+			b.ReportMetric(testutil.Value(b, e.metrics.installSeconds)*1000/snapshots, "ms/install")
+			b.ReportMetric(testutil.Value(b, e.metrics.wal.SpilledBytes)/float64(f.written), "spilled/written")
 		})
 	}
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestTheMemTableGrowsOnlyWhereMemoryAndDiskHaveRoom(t *testing.T) {
@@ -129,7 +130,7 @@ func TestTheLogKeepsEntriesUntilAFastFollowerTruncatesThemAndThenBecomesShort(t 
 			time.Sleep(40 * time.Millisecond)
 			longest = max(longest, e.WALStatus().Segments)
 		}
-		if spilled := counted(e.metrics.wal.SpilledBytes); spilled > 0 || longest <= wal.MaxSegments || longest > 64 {
+		if spilled := testutil.Value(t, e.metrics.wal.SpilledBytes); spilled > 0 || longest <= wal.MaxSegments || longest > 64 {
 			t.Errorf("%g of %d bytes were spilled from a log of up to %d segments", spilled, f.written, longest)
 		}
 		time.Sleep(time.Minute)

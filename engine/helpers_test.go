@@ -14,15 +14,15 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const testDir = "data"
@@ -93,20 +93,7 @@ func commit(t testing.TB, e *Engine, sync bool, fill func(b *Batch)) {
 }
 
 // waitFor waits for a condition that another goroutine brings about.
-func waitFor(t testing.TB, what string, cond func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	limit := time.NewTimer(time.Minute)
-	defer limit.Stop()
-	for !cond() {
-		select {
-		case <-tick.C:
-		case <-limit.C:
-			t.Fatalf("%s: did not happen in a minute", what)
-		}
-	}
-}
+var waitFor = testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until
 
 func userKey(i int) []byte { return fmt.Appendf([]byte{base.SpaceUser}, "key%06d", i) }
 
@@ -117,15 +104,9 @@ func userValue(i int) []byte {
 }
 
 func testDesc(shard base.ShardID, lo, hi string) *base.Descriptor {
-	return &base.Descriptor{
-		Shard: shard, Start: append([]byte{base.SpaceUser}, lo...), End: append([]byte{base.SpaceUser}, hi...),
-		Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: 4,
-		Replicas: []base.ReplicaDesc{
-			{Replica: 1, Store: 1, Role: base.RoleVoter},
-			{Replica: 2, Store: 2, Role: base.RoleVoter},
-			{Replica: 3, Store: 3, Role: base.RoleLearner},
-		},
-	}
+	d := basetest.Desc(shard, lo, hi, 1, 2, 3)
+	d.End, d.Replicas[2].Role = base.UserKey([]byte(hi)), base.RoleLearner
+	return d
 }
 
 func testIdent() Ident {
@@ -223,13 +204,6 @@ func currentManifest(t testing.TB, fs *FS) string {
 		}
 	}
 	return best
-}
-
-// counted returns the value of a counter.
-func counted(c prometheus.Counter) float64 {
-	var m dto.Metric
-	_ = c.Write(&m) // a counter cannot fail
-	return m.GetCounter().GetValue()
 }
 
 func enc(n int, put func([]byte)) []byte {

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // applyOne commits what an apply of one entry writes. The row's version, the stamp and the session's sequence all equal index.
@@ -19,15 +20,7 @@ func applyOne(t testing.TB, e *Engine, d *base.Descriptor, index uint64) {
 }
 
 // result fails the test if a call has returned an error, and otherwise returns the call's value.
-func result[T any](v T, err error) func(testing.TB) T {
-	return func(t testing.TB) T {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return v
-	}
-}
+func result[T any](v T, err error) func(testing.TB) T { return testutil.Result(v, err) }
 
 // sequenceOf returns the sequence of the session that applyOne writes, or 0 if the shard has no such record.
 func sequenceOf(t testing.TB, e *Engine, shard base.ShardID) uint64 {
@@ -47,17 +40,17 @@ func TestAnApplyInsertsOnlyItsRowIntoTheMemTable(t *testing.T) {
 			commit(t, e, false, func(b *Batch) { b.CreateReplica(desc(i), 1, 1, nil) })
 		}
 		synctest.Wait() // a checkpoint that began while there were no late records would drain the first ones
-		before := counted(e.metrics.wal.MemTableKeys)
+		before := testutil.Value(t, e.metrics.wal.MemTableKeys)
 		for n := range shards * rounds {
 			applyOne(t, e, desc(n%shards), uint64(100+n))
 		}
-		if keys := counted(e.metrics.wal.MemTableKeys) - before; keys != shards*rounds {
+		if keys := testutil.Value(t, e.metrics.wal.MemTableKeys) - before; keys != shards*rounds {
 			t.Errorf("%d applies have inserted %g keys", shards*rounds, keys)
 		}
 		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
-		if keys := counted(e.metrics.wal.MemTableKeys) - before - shards*rounds; keys != 2*shards {
+		if keys := testutil.Value(t, e.metrics.wal.MemTableKeys) - before - shards*rounds; keys != 2*shards {
 			t.Errorf("the checkpoint has inserted %g keys for %d shards", keys, shards)
 		}
 	})

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -54,9 +53,5 @@ func TestAViewOfManyShardsOutlivesAnExciseAndGivesItsFilesBack(t *testing.T) {
 	if err := errors.Join(v.Close(), e.FreeKept()); err != nil {
 		t.Fatal(err)
 	}
-	for deadline := time.Now().Add(time.Minute); e.KeptBytes()+e.db.Metrics().Table.ObsoleteSize > 0; time.Sleep(time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("its files stay:\n%s", e.db.Metrics())
-		}
-	}
+	waitFor(t, "its files are deleted", func() bool { return e.KeptBytes()+e.db.Metrics().Table.ObsoleteSize == 0 })
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const (
@@ -226,8 +227,8 @@ func TestTheScrubFindsDamageThatNobodyReads(t *testing.T) {
 				r := newReported(&o)
 				e := mustOpen(t, o)
 				defer mustClose(t, e)
-				if time.Sleep(time.Hour / 2); counted(e.metrics.scrubs) != 1 || len(r.ch) > 0 {
-					t.Fatalf("%v scrubs of a whole store have made %d reports", counted(e.metrics.scrubs), len(r.ch))
+				if time.Sleep(time.Hour / 2); testutil.Value(t, e.metrics.scrubs) != 1 || len(r.ch) > 0 {
+					t.Fatalf("%v scrubs of a whole store have made %d reports", testutil.Value(t, e.metrics.scrubs), len(r.ch))
 				}
 				switch how {
 				case "flipped":
@@ -354,7 +355,7 @@ func TestAWholeFileStopsNoReplica(t *testing.T) {
 					e.damage.FoundFile(file, errors.New("a read has failed"))
 				} else {
 					failing.Store(true)
-					if err := e.scrubber.Scrub(t.Context()); err != nil || counted(e.metrics.corruptions) == 0 {
+					if err := e.scrubber.Scrub(t.Context()); err != nil || testutil.Value(t, e.metrics.corruptions) == 0 {
 						t.Fatalf("the scrub has met no failure: %v", err)
 					}
 				}
@@ -407,8 +408,8 @@ func TestAReadOutlastsABriefFailureOfTheDisk(t *testing.T) {
 		e = mustOpen(t, o)
 		defer mustClose(t, e)
 		s.check(t, e, 10)
-		if time.Now().Before(healed) || counted(e.metrics.corruptions) > 0 {
-			t.Errorf("the reads did not wait for the disk, or counted as damage %v times", counted(e.metrics.corruptions))
+		if time.Now().Before(healed) || testutil.Value(t, e.metrics.corruptions) > 0 {
+			t.Errorf("the reads did not wait for the disk, or counted as damage %v times", testutil.Value(t, e.metrics.corruptions))
 		}
 	})
 }

@@ -13,10 +13,10 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestTheSpaceLevelFollowsFreeBytesWithHysteresis(t *testing.T) {
@@ -48,19 +48,7 @@ func TestTheSpaceLevelFollowsFreeBytesWithHysteresis(t *testing.T) {
 		}
 	}
 	fs.SetFree(399)
-	metric := func(name string) float64 {
-		all, err := o.Registerer.(*prometheus.Registry).Gather()
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, m := range all {
-			if m.GetName() == name {
-				return m.Metric[0].GetGauge().GetValue()
-			}
-		}
-		t.Fatalf("no metric %s", name)
-		return 0
-	}
+	metric := func(name string) float64 { return testutil.Metric(t, o.Registerer.(*prometheus.Registry), name) }
 	if n := metric("shardd_engine_disk_free_bytes"); n != 399 {
 		t.Fatalf("metric of %v bytes free", n)
 	}
@@ -190,15 +178,6 @@ func (l *logLines) count() (total int, all string) {
 	return l.total, fmt.Sprint(l.lines)
 }
 
-func counter(t *testing.T, c prometheus.Counter) float64 {
-	t.Helper()
-	var m dto.Metric
-	if err := c.Write(&m); err != nil {
-		t.Fatal(err)
-	}
-	return m.Counter.GetValue()
-}
-
 // failTables makes each new table fail as on a full disk, and leaves the log and the manifest alone.
 func failTables(fs *FS, err error) {
 	storefs.FailOnly(fs, ".sst")
@@ -219,7 +198,7 @@ func TestAFlushOnAFullDiskTriesAgainWithoutASpinAndEndsWhenSpaceReturns(t *testi
 	if err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "ten tries", func() bool { return counter(t, e.metrics.backgroundErrors) >= 10 })
+	waitFor(t, "ten tries", func() bool { return testutil.Value(t, e.metrics.backgroundErrors) >= 10 })
 	took := time.Since(start)
 	if least := 8 * o.spaceWait; took < least {
 		t.Errorf("ten tries in %s: at least %s apart each", took, o.spaceWait)

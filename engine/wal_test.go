@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // smallWAL makes segments, checkpoints and flushes come every few commits.
@@ -287,7 +288,7 @@ func TestACrashAnywhereInTheLogLeavesAPrefixOfTheCommits(t *testing.T) {
 	})
 	run(5, steps(300))
 	m.check(m.e, len(m.states)-1, "without a crash")
-	spilled, referred := counted(m.e.metrics.wal.SpilledBytes), counted(m.e.metrics.wal.ReferencedBytes)
+	spilled, referred := testutil.Value(m.t, m.e.metrics.wal.SpilledBytes), testutil.Value(m.t, m.e.metrics.wal.ReferencedBytes)
 	mustClose(t, m.e)
 	if spilled == 0 || referred == 0 || len(crashes) < 100 {
 		t.Fatalf("too little happened: %g bytes spilled, %g referred to, %d crashes", spilled, referred, len(crashes))
@@ -369,7 +370,7 @@ func TestAValueIsLoggedOnceAndTheLogStaysShort(t *testing.T) {
 	if logged := e.wal.BytesWritten(); logged > n*1400 {
 		t.Errorf("%d bytes logged for %d values of 1,000", logged, n)
 	}
-	if spilled := counted(e.metrics.wal.SpilledBytes); spilled > 0 {
+	if spilled := testutil.Value(t, e.metrics.wal.SpilledBytes); spilled > 0 {
 		t.Errorf("%g bytes of entries went to Pebble, though all were truncated in time", spilled)
 	}
 	waitFor(t, "old segments to go", func() bool { return len(filesWith(t, fs, layout.SegmentSuffix)) <= wal.ForcedSegments+wal.FreeSegments })
@@ -431,7 +432,7 @@ func TestAForcedFlushOnAFullDiskHoldsUpNeitherWritesNorClose(t *testing.T) {
 	for e.wal.End().Segment() < wal.ForcedSegments+6 { // each further segment brings a poll
 		fillWAL(t, e, l, 1, true)
 	}
-	waitFor(t, "flushes to fail", func() bool { return counted(e.metrics.backgroundErrors) > 2 })
+	waitFor(t, "flushes to fail", func() bool { return testutil.Value(t, e.metrics.backgroundErrors) > 2 })
 	if n := e.db.Metrics().MemTable.Count; n > 2 {
 		t.Errorf("%d memtables", n)
 	}

@@ -62,9 +62,7 @@ func TestAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 }
 
 func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 1)
-	settled(t, ps[0], 1)
+	ps := startSettled(t, 3, 1)
 	ctx := testContext(t)
 	if r, err := ps[1].admin().GetAccess(ctx, &pb.GetAccessRequest{}); err != nil || r.Version != 0 || r.Yaml != "" {
 		t.Fatalf("at first: %v %v", r, err)

@@ -118,9 +118,7 @@ func TestAMoveGoesOnWhenTheMetaLeaderDies(t *testing.T) {
 
 func testAMoveGoesOnWhenTheMetaLeaderDies(t *testing.T) {
 	const shards = 1
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, shards)
-	settled(t, ps[0], shards)
+	ps := startSettled(t, 3, shards)
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 50, shards)
 	target := joinProc(t, "target", ps...)

@@ -298,9 +298,7 @@ func testFourthNodeJoinsAndServes(t *testing.T) {
 func eachBirth(t *testing.T, test func(t *testing.T, ps []*proc)) {
 	t.Parallel()
 	runInVirtualTime(t, "founded", func(t *testing.T) {
-		ps := startProcs(t, 3)
-		initAll(t, ps[0], ps, 2)
-		settled(t, ps[0], 2)
+		ps := startSettled(t, 3, 2)
 		test(t, ps)
 	})
 	runInVirtualTime(t, "grown", func(t *testing.T) {
@@ -318,9 +316,7 @@ func TestStoppingNodeRejectsItsOwnCalls(t *testing.T) {
 }
 
 func testStoppingNodeRejectsItsOwnCalls(t *testing.T) {
-	ps := startProcs(t, 1)
-	initAll(t, ps[0], ps, 1)
-	settled(t, ps[0], 1)
+	ps := startSettled(t, 1, 1)
 	m := ps[0].member()
 	ps[0].n.stopping.Store(true)
 	ctx, cancel := context.WithTimeout(testContext(t), time.Second)
@@ -338,9 +334,7 @@ func TestStoppingNodeHandsItsLeadershipsOver(t *testing.T) {
 }
 
 func testStoppingNodeHandsItsLeadershipsOver(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 12)
-	settled(t, ps[0], 12)
+	ps := startSettled(t, 3, 12)
 	victim := ps[1]
 	if err := victim.term(); err != nil {
 		t.Fatalf("stop: %v", err)
@@ -362,9 +356,7 @@ func testStoppingNodeHandsItsLeadershipsOver(t *testing.T) {
 func TestTransferLeaderFromAnyNode(t *testing.T) { inVirtualTime(t, testTransferLeaderFromAnyNode) }
 
 func testTransferLeaderFromAnyNode(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 3)
-	settled(t, ps[0], 3)
+	ps := startSettled(t, 3, 3)
 	for _, at := range ps {
 		for to := uint64(1); to <= 3; to++ {
 			var resp *pb.TransferLeaderResponse

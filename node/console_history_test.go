@@ -40,9 +40,7 @@ func TestEventsOutlastTheMetaLeaderAndAppearOnce(t *testing.T) {
 }
 
 func testEventsOutlastTheMetaLeaderAndAppearOnce(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 1)
-	settled(t, ps[0], 1)
+	ps := startSettled(t, 3, 1)
 	ps[0].awaitEvent("The event log begins with 3 nodes")
 	fourth := joinProc(t, "p3", ps...)
 	fourth.awaitEvent("n4 joined")

@@ -61,9 +61,7 @@ func testLargerDisksGetMoreReplicas(t *testing.T) {
 func TestInitAndScatterUseCopysets(t *testing.T) { inVirtualTime(t, testInitAndScatterUseCopysets) }
 
 func testInitAndScatterUseCopysets(t *testing.T) {
-	ps := startProcs(t, 6)
-	initAll(t, ps[0], ps, 2)
-	settled(t, ps[0], 2)
+	ps := startSettled(t, 6, 2)
 	expect := func(want string) {
 		t.Helper()
 		eventually(t, "the shards are on "+want, func(ctx context.Context) error {

@@ -405,9 +405,7 @@ func TestANewMetaLeaderSimulatesTheWholeCluster(t *testing.T) {
 }
 
 func testANewMetaLeaderSimulatesTheWholeCluster(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 8)
-	settled(t, ps[0], 8)
+	ps := startSettled(t, 3, 8)
 	var next *proc
 	eventually(t, "another node leads", func(ctx context.Context) error {
 		old := driving(t, ps...)

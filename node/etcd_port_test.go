@@ -24,6 +24,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
@@ -301,37 +302,15 @@ func TestTheHostNameChoosesTheKeyspace(t *testing.T) {
 		if got := at("other.example.com:443").memberURLs(ctx, t); !slices.Equal(got, want) {
 			t.Errorf("members %q, want %q", got, want)
 		}
-		got := portCounters(p, "shardd_etcd_keyspace_requests_total")
+		got := testutil.Series(p.t, p.n.reg, "shardd_etcd_keyspace_requests_total")
 		if len(got) != 2 || got["test"] != 3 || got["other"] != 2 {
 			t.Errorf("requests by keyspace: %v", got)
 		}
-		got = portCounters(p, "shardd_etcd_requests_total")
+		got = testutil.Series(p.t, p.n.reg, "shardd_etcd_requests_total")
 		if got["OK KV/Range"] != 2 || got["NotFound KV/Range"] != 2 || got["OutOfRange KV/Range"] != 1 || got["OK KV/Put"] != 1 {
 			t.Errorf("requests by code and method: %v", got)
 		}
 	})
-}
-
-// portCounters returns the values of a counter by the values of its labels.
-func portCounters(p *etcdProc, name string) map[string]float64 {
-	p.t.Helper()
-	all, err := p.n.reg.Gather()
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	values := map[string]float64{}
-	for _, family := range all {
-		for _, m := range family.Metric {
-			if family.GetName() == name {
-				var labels []string
-				for _, l := range m.Label {
-					labels = append(labels, l.GetValue())
-				}
-				values[strings.Join(labels, " ")] = m.GetCounter().GetValue()
-			}
-		}
-	}
-	return values
 }
 
 func TestAGracefulStopFinishesEtcdCallsAndEndsStreams(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )
@@ -46,16 +47,7 @@ func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 			c.answers(1)
 		}
 	}
-	parallel := func() float64 {
-		families, err := p.n.reg.Gather()
-		for _, f := range families {
-			if f.GetName() == "shardd_node_parallel_gets_total" {
-				return f.Metric[0].GetCounter().GetValue()
-			}
-		}
-		t.Fatal("no such metric: ", err)
-		return 0
-	}
+	parallel := func() float64 { return testutil.Metric(t, p.n.reg, "shardd_node_parallel_gets_total") }
 	// read returns how many of the Gets ran beside the stream.
 	read := func(gets []wire.Op) int {
 		before := parallel()

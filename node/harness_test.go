@@ -234,6 +234,15 @@ func testContext(t *testing.T) context.Context {
 	return ctx
 }
 
+// startSettled starts and initializes a cluster, and waits until each of its shards has a leader and all replicas.
+func startSettled(t *testing.T, nodes, shards int) []*proc {
+	t.Helper()
+	all := startProcs(t, nodes)
+	initAll(t, all[0], all, shards)
+	settled(t, all[0], shards)
+	return all
+}
+
 // initAll makes a cluster of the nodes, asking one of them.
 func initAll(t *testing.T, at *proc, ps []*proc, shards int) *pb.InitResponse {
 	t.Helper()

@@ -642,9 +642,7 @@ func TestReplicaOverADamagedFileStopsAndIsReplaced(t *testing.T) {
 
 func testReplicaOverADamagedFileStopsAndIsReplaced(t *testing.T) {
 	const shards = 2
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, shards)
-	settled(t, ps[0], shards)
+	ps := startSettled(t, 3, shards)
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 20, shards)
 	late := joinProc(t, "late", ps...)
@@ -699,9 +697,7 @@ func TestDamagedFileOfUnknownContentStopsNothing(t *testing.T) {
 }
 
 func testDamagedFileOfUnknownContentStopsNothing(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 1)
-	settled(t, ps[0], 1)
+	ps := startSettled(t, 3, 1)
 	ps[0].n.corrupt(nil, nil)
 	for _, s := range ps[0].member().store.Summaries() {
 		if s.Faulted != "" {

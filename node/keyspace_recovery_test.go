@@ -75,9 +75,7 @@ func TestAKeyspaceWaitsForItsActivationAfterAQuorumRecovery(t *testing.T) {
 // The meta shard and the shard of the keyspace keep their quorums here, so the new node can read the keyspace until it is told.
 func TestANodeThatJoinsDuringARecoveryStopsServingKeyspaces(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		ps := startProcs(t, 5)
-		initAll(t, ps[0], ps, 5)
-		settled(t, ps[0], 5)
+		ps := startSettled(t, 5, 5)
 		if err := ps[0].member().keyspaceManager().Create(testContext(t), testKeyspace, catalog.Limits{}); err != nil {
 			t.Fatal(err)
 		}

@@ -60,9 +60,7 @@ func TestUnaryTransactions(t *testing.T) {
 	t.Parallel()
 	run := func(name string, f func(c unaryCaller)) {
 		runInVirtualTime(t, name, func(t *testing.T) {
-			ps := startProcs(t, 3)
-			initAll(t, ps[0], ps, 3)
-			settled(t, ps[0], 3)
+			ps := startSettled(t, 3, 3)
 			f(unaryCaller{t, ps, ps[0].kv(), ps[1].kv()})
 		})
 	}

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/transport"
@@ -156,9 +157,7 @@ func TestLookupWorksWithoutTheMetaShard(t *testing.T) {
 }
 
 func testLookupWorksWithoutTheMetaShard(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 4)
-	settled(t, ps[0], 4)
+	ps := startSettled(t, 3, 4)
 	ask := func(p *proc, req *pb.LookupRequest) *pb.LookupResponse {
 		t.Helper()
 		var out *pb.LookupResponse
@@ -306,34 +305,12 @@ func testUnaryAnswersFitADefaultClient(t *testing.T) {
 	}
 }
 
-// counted returns the value of a counter or gauge with one label, 0 if there is none.
-func counted(t *testing.T, p *proc, name, value string) float64 {
-	t.Helper()
-	all, err := p.n.Metrics().Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, f := range all {
-		if f.GetName() != name {
-			continue
-		}
-		for _, m := range f.GetMetric() {
-			if l := m.GetLabel(); len(l) == 1 && l[0].GetValue() == value {
-				return m.GetCounter().GetValue() + m.GetGauge().GetValue()
-			}
-		}
-	}
-	return 0
-}
-
 func TestEveryNodeServesLinearizableReadsOfItsReplicas(t *testing.T) {
 	inVirtualTime(t, testEveryNodeServesLinearizableReadsOfItsReplicas)
 }
 
 func testEveryNodeServesLinearizableReadsOfItsReplicas(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 4)
-	settled(t, ps[0], 4)
+	ps := startSettled(t, 3, 4)
 	ctx := testContext(t)
 	for i := range 60 {
 		key, value := fmt.Appendf(nil, "k%03d-x", i%4), fmt.Append(nil, i)
@@ -349,7 +326,7 @@ func testEveryNodeServesLinearizableReadsOfItsReplicas(t *testing.T) {
 		}
 	}
 	for _, p := range ps {
-		if n := counted(t, p, "shardd_shard_follower_reads_total", "asked"); n == 0 {
+		if n := testutil.Series(t, p.n.reg, "shardd_shard_follower_reads_total")["asked"]; n == 0 {
 			t.Errorf("%s served no read that the leader was asked for", p.name)
 		}
 		rows, err := p.kv().Scan(ctx, &pb.ScanRequest{Read: &pb.ReadOptions{AtFollower: true}})
@@ -370,9 +347,7 @@ func TestAStaleReadOutlivesTheLeaderByItsBound(t *testing.T) {
 }
 
 func testAStaleReadOutlivesTheLeaderByItsBound(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 1)
-	settled(t, ps[0], 1)
+	ps := startSettled(t, 3, 1)
 	ctx := testContext(t)
 	eventually(t, "put", func(ctx context.Context) error {
 		_, err := ps[0].kv().Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: []byte("v")})
@@ -390,7 +365,7 @@ func testAStaleReadOutlivesTheLeaderByItsBound(t *testing.T) {
 	// A node whose replica cannot serve yet passes a read on, and learns nothing by it. Scans count as proved at a leader too.
 	eventually(t, "a stale read at "+last.name, func(ctx context.Context) error {
 		_, err := last.kv().Scan(ctx, &pb.ScanRequest{Read: hour})
-		if err == nil && counted(t, last, "shardd_shard_follower_reads_total", "proved") == 0 {
+		if err == nil && testutil.Series(t, last.n.reg, "shardd_shard_follower_reads_total")["proved"] == 0 {
 			return fmt.Errorf("%s has proved no age yet", last.name)
 		}
 		return err
@@ -449,9 +424,7 @@ func TestLookUpsTellTheLabelsOfAllNodes(t *testing.T) {
 }
 
 func testLookUpsTellTheLabelsOfAllNodes(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 2)
-	settled(t, ps[0], 2)
+	ps := startSettled(t, 3, 2)
 	for _, p := range ps {
 		eventually(t, "labels", func(ctx context.Context) error {
 			resp, err := pb.NewRouteServiceClient(p.conn).Lookup(ctx, &pb.LookupRequest{Key: base.UserStart()})

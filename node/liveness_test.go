@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // livenessOf returns what p says of the node with an id, nil if it says nothing.
@@ -57,9 +58,7 @@ func TestStoresSupportEachOtherAcrossRestarts(t *testing.T) {
 }
 
 func testStoresSupportEachOtherAcrossRestarts(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 2)
-	settled(t, ps[0], 2)
+	ps := startSettled(t, 3, 2)
 	mutual(t, ps)
 	const supportMs = 800 // eight ticks
 	_, first, err := livenessOf(testContext(t), ps[1], 0)
@@ -207,7 +206,7 @@ func testANodeLearnsThatItsAddressIsWrong(t *testing.T) {
 		}
 		return nil
 	})
-	if counted(t, lost, "shardd_node_failed_check", "reachable") != 1 || counted(t, lost, "shardd_node_failed_check", "engine") != 0 {
+	if testutil.Series(t, lost.n.reg, "shardd_node_failed_check")["reachable"] != 1 || testutil.Series(t, lost.n.reg, "shardd_node_failed_check")["engine"] != 0 {
 		t.Error("the metrics do not show which check fails")
 	}
 	// Its shards are led elsewhere: whoever recovered a quorum here would lose what was written there.

@@ -275,9 +275,7 @@ func TestAnOrphanIsRemovedOnProof(t *testing.T) { inVirtualTime(t, testAnOrphanI
 
 func testAnOrphanIsRemovedOnProof(t *testing.T) {
 	const shards = 2
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, shards)
-	settled(t, ps[0], shards)
+	ps := startSettled(t, 3, shards)
 	late := joinProc(t, "late", ps...)
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 10, shards)
@@ -354,9 +352,7 @@ func TestARemovedNodeIsReplacedAndNeverComesBack(t *testing.T) {
 
 func testARemovedNodeIsReplacedAndNeverComesBack(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 4)
-	initAll(t, ps[0], ps, 4)
-	settled(t, ps[0], 4)
+	ps := startSettled(t, 4, 4)
 	l := newLedger(seed)
 	l.put(t, ps[0], 40, 4)
 	victim := ps[3]
@@ -408,9 +404,7 @@ func TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt(t *testing.T) {
 
 func testANodeIsNotRemovedAsDeadWhereAShardNeedsIt(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 5)
-	initAll(t, ps[0], ps, 5)
-	settled(t, ps[0], 5)
+	ps := startSettled(t, 5, 5)
 	// The meta shard is on the first three; shards on (1,2,3), (2,3,4), (3,4,5), (4,5,1), (5,1,2) of them.
 	ids := []uint64{ps[3].id(t), ps[4].id(t)}
 	ps[3].kill(50, seed)
@@ -438,9 +432,7 @@ func TestADecommissionedNodeIsRemovedWhileItRuns(t *testing.T) {
 }
 
 func testADecommissionedNodeIsRemovedWhileItRuns(t *testing.T) {
-	ps := startProcs(t, 4)
-	initAll(t, ps[0], ps, 2)
-	settled(t, ps[0], 2)
+	ps := startSettled(t, 4, 2)
 	victim := ps[3]
 	id := victim.id(t)
 	if _, err := ps[0].admin().RemoveNode(testContext(t), &pb.RemoveNodeRequest{NodeId: id}); status.Code(err) != codes.FailedPrecondition {

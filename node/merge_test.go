@@ -69,9 +69,7 @@ func mergeFirst(t *testing.T, p *proc) (d *base.Descriptor, took time.Duration) 
 func TestClientsDoNotNoticeAMerge(t *testing.T) { inVirtualTime(t, testClientsDoNotNoticeAMerge) }
 
 func testClientsDoNotNoticeAMerge(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 4)
-	settled(t, ps[0], 4)
+	ps := startSettled(t, 3, 4)
 	seed := startSeed(t)
 	ctx, cancel := context.WithCancel(testContext(t))
 	var wg sync.WaitGroup

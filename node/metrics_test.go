@@ -5,7 +5,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -17,6 +16,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/golden"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
@@ -244,14 +244,7 @@ func testThePageOfTheMetricsIsUpToDate(t *testing.T) {
 	if t.Failed() {
 		return
 	}
-	if *update {
-		if err := os.WriteFile(metricsPage, b.Bytes(), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if have, err := os.ReadFile(metricsPage); err != nil || !bytes.Equal(have, b.Bytes()) {
-		t.Fatalf("%s is stale (%v): run `go test ./node -run Metrics -update`", metricsPage, err)
-	}
+	golden.Compare(t, metricsPage, b.String(), *update)
 }
 
 func TestRenamedMetricsHaveTheirFormerNamesToo(t *testing.T) {

@@ -47,9 +47,7 @@ func TestTheSizesOfIdleShardsFollowDeletes(t *testing.T) {
 		t.Skip("slow; not with -short")
 	}
 	inVirtualTime(t, func(t *testing.T) {
-		ps := startProcs(t, 1)
-		initAll(t, ps[0], ps, 2)
-		settled(t, ps[0], 2)
+		ps := startSettled(t, 1, 2)
 		putBulk(t, ps)
 		size := func() (sum uint64) {
 			for _, s := range ps[0].member().store.Summaries()[1:] {

@@ -103,9 +103,7 @@ func TestOneNodeOfThreeGoesOnAlone(t *testing.T) { inVirtualTime(t, testOneNodeO
 
 func testOneNodeOfThreeGoesOnAlone(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 4)
-	settled(t, ps[0], 4)
+	ps := startSettled(t, 3, 4)
 	l := newLedger(seed)
 	l.put(t, ps[0], 60, 4)
 	caughtUp(t, ps)
@@ -202,9 +200,7 @@ func TestLossOfThreeOfFiveNodesIsRecovered(t *testing.T) {
 
 func testLossOfThreeOfFiveNodesIsRecovered(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 5)
-	initAll(t, ps[0], ps, 5)
-	settled(t, ps[0], 5)
+	ps := startSettled(t, 5, 5)
 	l := newLedger(seed)
 	l.put(t, ps[0], 80, 5)
 	caughtUp(t, ps)
@@ -274,9 +270,7 @@ func TestARecoveryGoesOnAfterACrash(t *testing.T) {
 	}{{0, "recovery on record"}, {0, "shard recovered"}, {1, "shard recovered"}} {
 		runInVirtualTime(t, fmt.Sprintf("survivor %d at %s", c.who, c.point), func(t *testing.T) {
 			seed := startSeed(t)
-			ps := startProcs(t, 5)
-			initAll(t, ps[0], ps, 5)
-			settled(t, ps[0], 5)
+			ps := startSettled(t, 5, 5)
 			var failed []uint64
 			for _, p := range []*proc{ps[0], ps[2], ps[4]} { // every range has a survivor
 				failed = append(failed, p.id(t))
@@ -333,9 +327,7 @@ func TestAnotherNodeTakesARecoveryOver(t *testing.T) {
 
 func testAnotherNodeTakesARecoveryOver(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 5)
-	initAll(t, ps[0], ps, 5)
-	settled(t, ps[0], 5)
+	ps := startSettled(t, 5, 5)
 	failed := []uint64{ps[0].id(t), ps[2].id(t), ps[4].id(t)}
 	slices.Sort(failed)
 	l := newLedger(seed)
@@ -385,9 +377,7 @@ func TestARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
 
 func testARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 2)
-	settled(t, ps[0], 2)
+	ps := startSettled(t, 3, 2)
 	ids := []uint64{ps[0].id(t), ps[1].id(t), ps[2].id(t)}
 	ask := func(p *proc, action string, token string, failed ...uint64) (*pb.RecoverQuorumResponse, error) {
 		return p.admin().RecoverQuorum(testContext(t), &pb.RecoverQuorumRequest{
@@ -444,9 +434,7 @@ func TestARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
 
 func testARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 5)
-	initAll(t, ps[0], ps, 5)
-	settled(t, ps[0], 5)
+	ps := startSettled(t, 5, 5)
 	l := newLedger(seed)
 	l.put(t, ps[1], 40, 5)
 	lost := []*proc{ps[0], ps[2], ps[4]}
@@ -563,9 +551,7 @@ func TestAFaultedReplicaIsGivenUpOnlyOnConsent(t *testing.T) {
 
 func testAFaultedReplicaIsGivenUpOnlyOnConsent(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 2)
-	settled(t, ps[0], 2)
+	ps := startSettled(t, 3, 2)
 	l := newLedger(seed)
 	l.put(t, ps[0], 30, 2)
 	caughtUp(t, ps)
@@ -644,9 +630,7 @@ func TestOneOfTwoVotersGoesOnIfTheOtherIsFaulted(t *testing.T) {
 	for _, leads := range []bool{false, true} {
 		runInVirtualTime(t, fmt.Sprintf("the leader stops %t", leads), func(t *testing.T) {
 			seed := startSeed(t)
-			ps := startProcs(t, 3)
-			initAll(t, ps[0], ps, 1)
-			settled(t, ps[0], 1)
+			ps := startSettled(t, 3, 1)
 			id := base.ShardID(0)
 			for _, s := range ps[0].n.member.Load().store.Summaries() {
 				if s.Shard != base.MetaShard {
@@ -686,9 +670,7 @@ func TestHealthNamesTheRemedyForShardsWithoutAQuorum(t *testing.T) {
 
 func testHealthNamesTheRemedyForShardsWithoutAQuorum(t *testing.T) {
 	seed := startSeed(t)
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 2)
-	settled(t, ps[0], 2)
+	ps := startSettled(t, 3, 2)
 	mutual(t, ps)
 	l := newLedger(seed)
 	l.put(t, ps[0], 40, 2)

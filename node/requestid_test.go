@@ -21,6 +21,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )
@@ -170,9 +171,7 @@ func testARepeatedRequestGetsItsFirstResultWhateverBecomesOfItsShard(t *testing.
 
 func TestConcurrentAttemptsOfARequestHaveOneEffect(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		ps := startProcs(t, 3)
-		initAll(t, ps[0], ps, 2)
-		settled(t, ps[0], 2)
+		ps := startSettled(t, 3, 2)
 		const requests = 6
 		var results [requests][6]proto.Message
 		var wg sync.WaitGroup
@@ -285,9 +284,7 @@ func wantOutcome(t *testing.T, what string, err error, code codes.Code, outcome,
 
 func TestNotDoneHoldsForAllAttemptsOfARequest(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		ps := startProcs(t, 3)
-		initAll(t, ps[0], ps, 1)
-		settled(t, ps[0], 1)
+		ps := startSettled(t, 3, 1)
 		ctx, kv, key := testContext(t), ps[0].kv(), []byte("n")
 		numberAfter(t, kv, addOnce(strings.Repeat("x", 128), "n"))
 		_, err := kv.Batch(ctx, addOnce(strings.Repeat("x", 129), "n"))
@@ -413,15 +410,8 @@ func TestTheServiceConfigRetriesAWriteWhoseResponseWasLost(t *testing.T) {
 				t.Errorf("the retry of %v returned %v, want %v; the rows went from %v to %v", req, retried, first, written, scanAllRows(t, p))
 			}
 		}
-		families, err := p.n.Metrics().Gather()
-		repeats := 0.0
-		for _, f := range families {
-			if f.GetName() == "shardd_request_repeats_total" {
-				repeats = f.Metric[0].GetCounter().GetValue()
-			}
-		}
-		if err != nil || repeats != 10 {
-			t.Errorf("the node counted %v repeats, want 5 by gRPC and 5 by the test: %v", repeats, err)
+		if repeats := testutil.Metric(t, p.n.Metrics(), "shardd_request_repeats_total"); repeats != 10 {
+			t.Errorf("the node counted %v repeats, want 5 by gRPC and 5 by the test", repeats)
 		}
 	})
 }

@@ -135,9 +135,7 @@ func oldDirectory(t *testing.T, ps []*proc) {
 func TestANodeKeepsAwayFromAnOldCopy(t *testing.T) { inVirtualTime(t, testANodeKeepsAwayFromAnOldCopy) }
 
 func testANodeKeepsAwayFromAnOldCopy(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 1)
-	settled(t, ps[0], 1)
+	ps := startSettled(t, 3, 1)
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 10, 1)
 	for _, p := range ps[:2] {
@@ -203,9 +201,7 @@ func TestAReplicaKeptAsideWaitsForAPerson(t *testing.T) {
 }
 
 func testAReplicaKeptAsideWaitsForAPerson(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 1)
-	settled(t, ps[0], 1)
+	ps := startSettled(t, 3, 1)
 	newLedger(startSeed(t)).put(t, ps[0], 5, 1)
 	const id = base.ShardID(2)
 	m := ps[2].member()

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
@@ -38,7 +39,7 @@ func putScannedRows(p *proc) {
 // scanCosts returns the estimated CPU time of a node's range reads so far, by class, in nanoseconds.
 func scanCosts(p *proc) map[string]float64 {
 	synctest.Wait()
-	costs := portCounters(&etcdProc{proc: p}, "shardd_node_scan_cost_seconds_total")
+	costs := testutil.Series(p.t, p.n.reg, "shardd_node_scan_cost_seconds_total")
 	for class := range costs {
 		costs[class] *= 1e9
 	}

@@ -67,9 +67,7 @@ func splitAt(t *testing.T, ps []*proc, ids []uint64, keys ...string) *pb.SplitSh
 func TestClientsDoNotNoticeASplit(t *testing.T) { inVirtualTime(t, testClientsDoNotNoticeASplit) }
 
 func testClientsDoNotNoticeASplit(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 2)
-	settled(t, ps[0], 2)
+	ps := startSettled(t, 3, 2)
 	seed := startSeed(t)
 	ctx, cancel := context.WithCancel(testContext(t))
 	var wg sync.WaitGroup
@@ -266,9 +264,7 @@ func TestLeadersNameHotKeysAndSplitKeys(t *testing.T) {
 }
 
 func testLeadersNameHotKeysAndSplitKeys(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 1)
-	settled(t, ps[0], 1)
+	ps := startSettled(t, 3, 1)
 	ps[0].fill(100, func(i int) string { return fmt.Sprintf("k%03d", i) })
 	ctx := testContext(t)
 	var lead *proc

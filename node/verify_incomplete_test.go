@@ -15,9 +15,7 @@ import (
 
 func TestVerifyWaitsForAReplicaThatASplitHasNotCreatedYet(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		ps := startProcs(t, 3)
-		initAll(t, ps[0], ps, 1)
-		settled(t, ps[0], 1)
+		ps := startSettled(t, 3, 1)
 		gather(t, ps[0], 1)
 		net := clusterOf(t).Net
 		net.ChangeLink(ps[0].Host, ps[2].Host, func(l *memnet.Link) { l.Cut = true })
@@ -51,9 +49,7 @@ func TestVerifyPassesOverALearnerThatWaitsForItsData(t *testing.T) {
 
 func TestAnUnreachableReplicaIsNoDifferenceAndHidesNone(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		ps := startProcs(t, 3)
-		initAll(t, ps[0], ps, 1)
-		settled(t, ps[0], 1)
+		ps := startSettled(t, 3, 1)
 		gather(t, ps[0], 1)
 		down := ps[2].store()
 		ps[2].halt()

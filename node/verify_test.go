@@ -28,9 +28,7 @@ func TestVerifyFindsTheReplicaThatDiffersAndWhere(t *testing.T) {
 
 func testVerifyFindsTheReplicaThatDiffersAndWhere(t *testing.T) {
 	const shards = 1
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, shards)
-	settled(t, ps[0], shards)
+	ps := startSettled(t, 3, shards)
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 50, shards)
 	for _, id := range allShards(shards) {
@@ -83,9 +81,7 @@ func TestVerifySaysWhichReplicaCannotAnswer(t *testing.T) {
 
 func testVerifySaysWhichReplicaCannotAnswer(t *testing.T) {
 	const shards = 1
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, shards)
-	settled(t, ps[0], shards)
+	ps := startSettled(t, 3, shards)
 	if err := ps[2].term(); err != nil {
 		t.Fatal(err)
 	}

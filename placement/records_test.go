@@ -6,13 +6,12 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"os"
-	"path/filepath"
 	"reflect"
 	"strings"
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/golden"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -69,19 +68,7 @@ func TestRecordsMatchTheGoldenFile(t *testing.T) {
 
 func checkGolden(t *testing.T, name, got string) {
 	t.Helper()
-	path := filepath.Join("testdata", name)
-	if *update {
-		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got != string(want) {
-		t.Errorf("%s: the stored format changed\n got:\n%s\nwant:\n%s", path, got, want)
-	}
+	golden.Compare(t, "testdata/"+name, got, *update)
 }
 
 func TestRecordsOfAnotherLayoutVersionOrLengthAreRefused(t *testing.T) {

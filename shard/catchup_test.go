@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // catchUpTest is a shard with a small log budget, whose third replica needs a snapshot.
@@ -66,14 +67,12 @@ func (c *catchUpTest) overBudget() {
 func (c *catchUpTest) second(written int, taken uint64) {
 	c.fill(7, written*512)
 	c.allowed += taken
-	for range c.lead.store.cfg.ElectionTick {
-		c.tick()
-	}
+	c.ticks(c.lead.store.cfg.ElectionTick)
 }
 
 func (c *catchUpTest) wantAbandoned(want float64) {
 	c.t.Helper()
-	if got := counted(c.t, c.lead.store.metrics.abandoned); got != want {
+	if got := testutil.Value(c.t, c.lead.store.metrics.abandoned); got != want {
 		c.t.Fatalf("%g catch-ups were abandoned, want %g", got, want)
 	}
 }
@@ -91,7 +90,7 @@ func (c *catchUpTest) wantCaughtUp() {
 	c.lead.filter(nil)
 	c.put(7, "end", "x")
 	c.settled()
-	if n := counted(c.t, c.lead.store.metrics.snapshots); n != 1 {
+	if n := testutil.Value(c.t, c.lead.store.metrics.snapshots); n != 1 {
 		c.t.Fatalf("the leader has wanted %g snapshots", n)
 	}
 	c.everywhere(7, "end", "x")

@@ -8,14 +8,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -40,9 +39,7 @@ func (c *cluster) fill(shard base.ShardID, bytes int) {
 
 // settled waits until a new leader truncates.
 func (c *cluster) settled() {
-	for range 15 {
-		c.tick()
-	}
+	c.ticks(15)
 }
 
 func (n *testNode) log(shard base.ShardID) (first, last, bytes uint64) {
@@ -75,16 +72,6 @@ func (c *cluster) checkLogs(shard base.ShardID) {
 	})
 }
 
-// counted returns the value of a counter, or the sum of a histogram.
-func counted(t *testing.T, c prometheus.Metric) float64 {
-	t.Helper()
-	var m dto.Metric
-	if err := c.Write(&m); err != nil {
-		t.Fatal(err)
-	}
-	return m.GetCounter().GetValue() + m.GetHistogram().GetSampleSum()
-}
-
 func TestALongRunOfWritesKeepsTheLogBounded(t *testing.T) {
 	c := newCluster(t, 3, small)
 	c.create(desc(7, "", "", 1, 2, 3))
@@ -104,7 +91,7 @@ func TestALongRunOfWritesKeepsTheLogBounded(t *testing.T) {
 		if first, _, bytes := n.log(7); first < 500 || bytes < 4<<10 {
 			t.Errorf("%s: log from %d, %d bytes: it is not cut in large pieces down to half of the floor", n.id, first, bytes)
 		}
-		if got := counted(t, n.store.metrics.truncations); got == 0 || got > 60 {
+		if got := testutil.Value(t, n.store.metrics.truncations); got == 0 || got > 60 {
 			t.Errorf("%s: %g truncations for about 1000 entries", n.id, got)
 		}
 	})
@@ -154,7 +141,7 @@ func roomy(cfg *Config) {
 
 // installs counts the snapshots that all stores have installed.
 func (c *cluster) installs() (n float64) {
-	c.each(func(t *testNode) { n += counted(c.t, t.store.metrics.installed) })
+	c.each(func(t *testNode) { n += testutil.Value(c.t, t.store.metrics.installed) })
 	return n
 }
 
@@ -248,7 +235,7 @@ func TestTheLogBehindAnInstalledSnapshotIsKept(t *testing.T) {
 	}
 	c.start(late)
 	late.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.Msg.Reject })
-	c.until("a snapshot", func() bool { return counted(t, late.store.metrics.installed) > 0 })
+	c.until("a snapshot", func() bool { return testutil.Value(t, late.store.metrics.installed) > 0 })
 	applied := late.store.replicas.lookup(7).applied.Load()
 	for range 6 {
 		c.fill(7, 16<<10)
@@ -260,7 +247,7 @@ func TestTheLogBehindAnInstalledSnapshotIsKept(t *testing.T) {
 	late.filter(nil)
 	c.put(7, "end", "x")
 	c.everywhere(7, "end", "x")
-	if n := counted(t, late.store.metrics.installed); n != 1 {
+	if n := testutil.Value(t, late.store.metrics.installed); n != 1 {
 		t.Fatalf("%g snapshots", n)
 	}
 }
@@ -306,9 +293,7 @@ func TestNothingIsTruncatedThatIsNotApplied(t *testing.T) {
 	for range 200 {
 		c.write(n, op(wire.OpPut, 7, "k", strings.Repeat("v", 450)), a, time.Hour)
 	}
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	if first, last, _ := n.log(7); first > applied+1 || last < applied+200 {
 		t.Fatalf("log from %d to %d, applied %d", first, last, applied)
 	}
@@ -341,9 +326,7 @@ func TestTheStoreCapLowersTheLargestLogsFirst(t *testing.T) {
 		}
 		c.tick()
 	}
-	for range 20 {
-		c.tick()
-	}
+	c.ticks(20)
 	var total uint64
 	for id := range sizes {
 		_, _, bytes := n.log(id)

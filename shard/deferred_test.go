@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -50,7 +51,7 @@ func TestABusyFollowerAppliesItsEntriesTogetherWithinTheSettleTime(t *testing.T)
 		c.tick()
 	}
 	wantLocal(c, f, fmt.Sprint(ticks-1))
-	if n := counted(t, f.store.metrics.deferred); n != 2*ticks {
+	if n := testutil.Value(t, f.store.metrics.deferred); n != 2*ticks {
 		t.Errorf("%g entries were deferred, want %d", n, 2*ticks)
 	}
 	c.tick() // a tick without writes ends the delays

@@ -60,9 +60,7 @@ func TestACandidateThatComesTooEarlyAsksAgain(t *testing.T) {
 		c, lead := liveShard(t, nil)
 		early := 5 - late
 		c.net.Cut(1, early) // it hears nothing of store 1 for 400 ms before the others
-		for range 4 {
-			c.tick()
-		}
+		c.ticks(4)
 		if c.nodes[early].live.Epoch(1, c.nodes[early].Boot()) == 0 {
 			t.Fatal("lapsed already")
 		}
@@ -425,9 +423,7 @@ func TestAStoreWithoutLeasesWorksWithOthersThatHaveThem(t *testing.T) {
 	})
 	c.put(7, "a", "2")
 	c.mustGet(7, "a", "2")
-	for range 100 {
-		c.tick()
-	}
+	c.ticks(100)
 	if c.leader(7) != three {
 		t.Fatal("it cannot lead")
 	}

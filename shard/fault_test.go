@@ -172,9 +172,7 @@ func TestAFollowerThatHasForgottenWritesElectsNobodyWithoutThem(t *testing.T) {
 	c.net.HealAll()
 	c.net.Cut(lead.id, third.id)
 	c.net.Cut(third.id, lead.id)
-	for range 100 {
-		c.tick()
-	}
+	c.ticks(100)
 	if st, _ := follower.store.Status(7); !strings.Contains(st.Faulted, "old copy") {
 		t.Errorf("the follower goes on: %q", st.Faulted)
 	}

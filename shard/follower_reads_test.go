@@ -154,9 +154,7 @@ func TestAFollowerReadWithoutAnAnswerOfTheLeaderEnds(t *testing.T) {
 	}
 	q.cut, q.hold = false, true
 	first, second := c.anyRead(c.nodes[2], 7, 1, 0, a), c.anyRead(c.nodes[2], 7, 1, 0, a)
-	for range 11 {
-		c.tick()
-	}
+	c.ticks(11)
 	if a.code(first) != wire.TimedOut || a.code(second) != open {
 		t.Fatalf("after the time-out: %s, and %s for the next question", a.code(first), a.code(second))
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
@@ -298,6 +299,13 @@ func (c *cluster) tick() {
 	}
 }
 
+// ticks lets so many ticks pass.
+func (c *cluster) ticks(count int) {
+	for range count {
+		c.tick()
+	}
+}
+
 // until ticks until cond holds.
 func (c *cluster) until(what string, cond func() bool) {
 	c.t.Helper()
@@ -325,19 +333,7 @@ func receive[T any](wait func(what string, cond func() bool), what string, ch <-
 }
 
 // desc is a descriptor over [start, end) of user keys with one replica per store, ids 1..n.
-func desc(shard base.ShardID, start, end string, stores ...base.StoreID) *base.Descriptor {
-	d := &base.Descriptor{
-		Shard: shard, Start: base.UserKey([]byte(start)), End: base.UserEnd(),
-		Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: base.ReplicaID(len(stores) + 1),
-	}
-	if end != "" {
-		d.End = base.UserKey([]byte(end))
-	}
-	for i, s := range stores {
-		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: s, Role: base.RoleVoter})
-	}
-	return d
-}
+var desc = basetest.Desc
 
 // create makes a shard on its stores; the first one campaigns and leads.
 func (c *cluster) create(d *base.Descriptor) {

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -134,16 +135,7 @@ func TestABatchOfTheStateMachinesIsBounded(t *testing.T) {
 	}
 	c.settle()
 	batches := func() uint64 {
-		families, err := n.store.cfg.Registerer.(*prometheus.Registry).Gather()
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, f := range families {
-			if f.GetName() == "shardd_shard_apply_batch_groups" {
-				return f.GetMetric()[0].GetHistogram().GetSampleCount()
-			}
-		}
-		return 0
+		return uint64(testutil.Sum(t, n.store.cfg.Registerer.(*prometheus.Registry), "shardd_shard_apply_batch_groups"))
 	}
 	before := batches()
 	n.hold = false

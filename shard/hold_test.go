@@ -170,9 +170,7 @@ func TestAShardRestsTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 	c.until("the rest is over", func() bool { return rest() == 0 })
 
 	_, abandoned := c.holdAll(lead)
-	for range 6 {
-		c.tick()
-	}
+	c.ticks(6)
 	if abandoned(); rest() > 4*time.Second {
 		t.Errorf("after a hold that has reached its limit it rests for %s", rest())
 	}

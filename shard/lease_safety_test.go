@@ -112,9 +112,7 @@ func TestATransferWinsTheVotesOfBoundFollowers(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3, 4, 5))
 	c.put(7, "a", "1")
 	lead := c.leased(7)
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	to := c.nodes[lead.id%5+1]
 	term := c.termOf(lead, 7)
 	ch := c.transfer(lead, 7, to.id)
@@ -204,9 +202,7 @@ func TestAReleaseOfAnEarlierTermEndsNoLaterPromise(t *testing.T) {
 	c.moveLeadership(lead, 7, 2)
 	c.moveLeadership(c.nodes[2], 7, 1)
 	c.leased(7)
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	three := c.nodes[3]
 	_, r := three.on()
 	if r.activeGrant(three.Boot()) == nil {

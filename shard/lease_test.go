@@ -502,9 +502,7 @@ func TestAFollowerThatIgnoresACandidateAsksAboutItsLeader(t *testing.T) {
 	lead.store.pool.Enqueue(7)
 	lead.faults = nil
 	election := three.store.cfg.ElectionTick
-	for range 2 * election {
-		c.tick()
-	}
+	c.ticks(2 * election)
 	three.store.Step([]raftwire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
 	three.passes()
 	if three.store.replicas.lookup(7).activeGrant(three.Boot()) == nil {
@@ -613,9 +611,7 @@ func TestAQueuedElectionIsCheckedAgainWhenItsTurnComes(t *testing.T) {
 		epoch := n.live.Epoch(1, n.Boot())
 		n.store.OnLapse(1, epoch)
 	}
-	for range 30 {
-		c.tick()
-	}
+	c.ticks(30)
 	if got := c.termOf(lead, 7); got != term || c.leader(7) != lead {
 		t.Fatalf("term %d, was %d", got, term)
 	}

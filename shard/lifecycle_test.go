@@ -205,9 +205,7 @@ func TestAnUninitialisedReplicaVotesOnceAndNeverCampaigns(t *testing.T) {
 		beat := message(raftpb.MsgHeartbeat, 9, 1, 4, 2, 1, 6)
 		beat.Msg.Commit = 12
 		c.step(n, app, beat)
-		for range 40 {
-			c.tick()
-		}
+		c.ticks(40)
 		for _, m := range *sent {
 			if m.Msg.Type == raftpb.MsgVote || m.Msg.Type == raftpb.MsgPreVote {
 				t.Fatalf("it campaigns: %s", m.Msg.String())
@@ -333,9 +331,7 @@ func TestOrphansAskInTime(t *testing.T) {
 			other = c.nodes[id]
 		}
 	}
-	for range 50 {
-		c.tick()
-	}
+	c.ticks(50)
 	c.each(func(n *testNode) {
 		if o := n.store.Orphans(); len(o) > 0 {
 			t.Fatalf("orphans of a healthy shard on %s: %v", n.id, o)
@@ -348,9 +344,7 @@ func TestOrphansAskInTime(t *testing.T) {
 		return out
 	}
 	c.net.Isolate(other.id)
-	for range 21 {
-		c.tick()
-	}
+	c.ticks(21)
 	if got := reasons(other); !slices.Equal(got, []string{"no message from a leader for 2.1s"}) {
 		t.Fatalf("cut off: %q", got)
 	}

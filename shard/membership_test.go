@@ -158,9 +158,7 @@ func TestChangesThatWouldHurtAreRefusedWithTheirReason(t *testing.T) {
 	// go on, and not to lose one more.
 	c.net.Isolate(4)
 	forget := func() { // raft asks twice in an election timeout or two who has been heard of
-		for range 2 * lead.store.cfg.ElectionTick {
-			c.tick()
-		}
+		c.ticks(2 * lead.store.cfg.ElectionTick)
 	}
 	forget()
 	refused(lead, true, "the learner on n4 has not responded", 0, promote(4))
@@ -721,9 +719,7 @@ func TestACrashForgetsNoCommittedConfChange(t *testing.T) {
 			}
 		}
 	})
-	for range 60 {
-		c.tick()
-	}
+	c.ticks(60)
 	if r := n.store.replicas.lookup(7); r.commit.Load() < last+1 || r.applied.Load() > last {
 		t.Fatalf("commit %d, applied %d; the change begins at %d", r.commit.Load(), r.applied.Load(), last+1)
 	}

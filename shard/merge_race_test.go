@@ -84,9 +84,7 @@ func TestAShardWhoseMergeNobodyCommitsThawsWhoeverLeads(t *testing.T) {
 				}
 			case "nobody can be asked for a while":
 				cut.Store(true)
-				for range 300 {
-					c.tick()
-				}
+				c.ticks(300)
 				if st, _ := c.leader(8).store.MergeState(8); st.Freeze == nil {
 					t.Fatal("thawed on a guess")
 				}
@@ -341,16 +339,12 @@ func TestAMergeIsRefusedBeforeItCanHurt(t *testing.T) {
 	// A replica that does not keep up.
 	away := c.nodes[lead.id%3+1]
 	c.net.Isolate(away.id)
-	for range 30 {
-		c.tick()
-	}
+	c.ticks(30)
 	lead = c.leader(8)
 	refused("a replica is away", c.mergeOutcome("f", c.freeze(lead, 8, f)), true)
 	c.net.HealAll()
 	c.until("back", func() bool { return c.leader(7) != nil && c.leader(8) != nil })
-	for range 30 {
-		c.tick()
-	}
+	c.ticks(30)
 	l := c.leader(7)
 	d, _ := l.store.Descriptor(8)
 	refused("not frozen", c.mergeOutcome("c", c.commitMerge(l, 7, &wire.CommitMerge{

@@ -44,12 +44,7 @@ func (c *cluster) mergeOutcome(what string, ch <-chan boundaryResult) boundaryRe
 // soon waits for what a goroutine has been asked to begin, without a tick.
 func (c *cluster) soon(what string, cond func() bool) {
 	c.t.Helper()
-	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
-		if c.settle(); cond() {
-			return
-		}
-	}
-	c.t.Fatalf("%s: not within a minute", what)
+	waitUntil(c.t, what, func() bool { c.settle(); return cond() })
 }
 
 func async(f func() boundaryResult) <-chan boundaryResult {
@@ -366,9 +361,7 @@ func TestASnapshotDoesNotTakeWhatAMergeInTheLogNeeds(t *testing.T) {
 	c.outgrow(9, "y", slow)
 	c.net.HealAll()
 	c.without(7) // its appends are late
-	for range 300 {
-		c.tick()
-	}
+	c.ticks(300)
 	c.without()
 	c.until("it has caught up", func() bool {
 		d, ok := slow.store.Descriptor(7)
@@ -602,9 +595,7 @@ func TestFrozenTellsForHowLong(t *testing.T) {
 	c.put(8, "x", "1")
 	c.mustFreeze(1, 8, 7)
 	before := c.leader(8).store.Frozen()[0]
-	for range 50 {
-		c.tick()
-	}
+	c.ticks(50)
 	lead := c.leader(8)
 	f := lead.store.Frozen()
 	if len(f) != 1 || !f[0].Leads || f[0].For < before.For+50*lead.store.cfg.Tick || lead.store.merges.longestFreeze() != f[0].For {
@@ -643,9 +634,7 @@ func TestARecoveryKeepsAMergeThatIsInTheLog(t *testing.T) {
 		t.Fatalf("store 3 has come to the merge: %s", left)
 	}
 	c.lose(1, 2)
-	for range 30 {
-		c.tick()
-	}
+	c.ticks(30)
 	var refused *RecoverError
 	if err := c.recover(n, renewed(right, 3), 100); !errors.As(err, &refused) {
 		t.Fatalf("the right shard is made new under the merge: %v", err)

@@ -73,9 +73,7 @@ func TestTheElectionsThatRequestsWaitForGoFirst(t *testing.T) {
 	if c.leader(wanted[1]) == nil {
 		t.Errorf("%s, in which store 2 has the first turn, has waited for a tick", wanted[1])
 	}
-	for range rankTicks {
-		c.tick()
-	}
+	c.ticks(rankTicks)
 	if got := c.countLed(wanted); got != len(wanted) {
 		t.Errorf("%d of the shards %v have a leader after %d ticks", got, wanted, rankTicks)
 	}
@@ -160,9 +158,7 @@ func TestElectionsWithoutAQuorumFreeTheWindowAfterATick(t *testing.T) {
 	asked := c.nodes[2].tapCampaigns()
 	c.crash(c.nodes[3], 100)
 	c.loseStore1()
-	for range 3 {
-		c.tick()
-	}
+	c.ticks(3)
 	if len(asked) != shards {
 		t.Errorf("store 2 has campaigned in %d of %d shards", len(asked), shards)
 	}

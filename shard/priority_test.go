@@ -42,9 +42,7 @@ func twoLeaders(t *testing.T, tune func(*Config)) (c *cluster, of7, of8 *testNod
 	if c.leader(7) == c.leader(8) {
 		t.Fatal("the shards have the same leader")
 	}
-	for range 10 {
-		c.tick()
-	}
+	c.ticks(10)
 	return c, c.leader(7), c.leader(8)
 }
 

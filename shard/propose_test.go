@@ -290,9 +290,7 @@ func TestAReadWaitsUntilWhatWasCommittedBeforeItIsApplied(t *testing.T) {
 		t.Fatalf("%d requests wait at commit %d, applied %d", a.missing(),
 			lead.store.replicas.lookup(7).commit.Load(), lead.store.replicas.lookup(7).applied.Load())
 	}
-	for range 3 {
-		c.tick()
-	}
+	c.ticks(3)
 	if ans, ok := a.of(late); !ok || ans.Code != wire.TimedOut {
 		t.Fatalf("a confirmed read past its deadline: %v %s", ok, ans.Code)
 	}

@@ -139,9 +139,7 @@ func TestAnIdleGroupQuiescesAndAWriteWakesIt(t *testing.T) {
 	c.untilAsleep(7)
 	sent := c.count(anyMessage)
 	passes := lead.store.workers[0].passes
-	for range 200 {
-		c.tick()
-	}
+	c.ticks(200)
 	if *sent > 0 || !c.asleep(7) {
 		t.Fatalf("%d messages, asleep %t", *sent, c.asleep(7))
 	}
@@ -193,9 +191,7 @@ func TestAFollowerThatWasCutOffIsFedWhenItsSupportReturns(t *testing.T) {
 		return s.Until <= lead.Boot()
 	})
 	c.put(7, "a", "2")
-	for range 3 {
-		c.tick()
-	}
+	c.ticks(3)
 	c.net.HealAll()
 	c.everywhere(7, "a", "2")
 	c.untilAsleep(7)
@@ -262,9 +258,7 @@ func TestAnIgnoredVoteWakesTheLeader(t *testing.T) {
 			Type: raftpb.MsgPreVote, Term: term + 1, Index: 1000, LogTerm: term,
 		})})
 	}
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	if *beats == 0 {
 		t.Fatal("the leader sleeps on, though somebody looks for one")
 	}
@@ -289,9 +283,7 @@ func TestAStartedStoreLearnsItsLeadersWithoutAnElection(t *testing.T) {
 	}
 	three := c.nodes[3]
 	c.crash(three, 100)
-	for range 20 {
-		c.tick()
-	}
+	c.ticks(20)
 	c.start(three)
 	c.until("its replicas know their leaders", func() bool {
 		for i := range shards {
@@ -316,9 +308,7 @@ func TestAnOnlyVoterLeadsAfterAStartWithoutAnElectionTimeout(t *testing.T) {
 	one := c.nodes[1]
 	c.crash(one, 100)
 	c.start(one)
-	for range one.store.cfg.ElectionTick / 2 {
-		c.tick()
-	}
+	c.ticks(one.store.cfg.ElectionTick / 2)
 	if leader, _, _ := one.store.Leader(7); leader != 1 {
 		t.Fatal("it still waits for a leader")
 	}
@@ -336,9 +326,7 @@ func TestAReplicaThatMissedItsRemovalDoesNotSleepForEver(t *testing.T) {
 	c.until("the joint configuration is left", func() bool { return !isJoint(c.desc(7)) })
 	c.each(func(n *testNode) { n.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != gone }) }) // hears no farewell
 	c.mustChange(7, ReplicaChange{Op: Remove, Store: gone})
-	for range 3 {
-		c.tick()
-	}
+	c.ticks(3)
 	if n := c.nodes[gone]; n.store.replicas.lookup(7).activeGrant(n.Boot()) != nil {
 		t.Error("its leader's store does not tell it that it owes nothing any more")
 	}
@@ -362,9 +350,7 @@ func TestAReplicaThatWasRemovedIsNotLed(t *testing.T) {
 	c.each(func(n *testNode) { n.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != gone.id }) })
 	gone.deaf = true
 	c.mustChange(7, ReplicaChange{Op: Remove, Store: gone.id})
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	if gone.store.replicas.lookup(7).activeGrant(gone.Boot()) == nil {
 		t.Fatal("it has heard of its removal")
 	}
@@ -412,9 +398,7 @@ func TestALeaderIsToldOfEachStoreThatTakesPart(t *testing.T) {
 	c.untilAsleep(7)
 	// A whole lapse of one store, both ways: what it promised is over, so it has to promise anew.
 	c.net.Isolate(3)
-	for range 15 {
-		c.tick()
-	}
+	c.ticks(15)
 	c.net.HealAll()
 	c.until("store 3 is counted again", func() bool {
 		l, s := lead.store.replicas.lookup(7).lease.Load(), lead.live.Held(3)
@@ -477,9 +461,7 @@ func TestProgressWakesNobodyAndKnowsWhoIsThere(t *testing.T) {
 		}
 	}
 	c.stop(c.nodes[3])
-	for range 40 {
-		c.tick()
-	}
+	c.ticks(40)
 	for _, p := range look() {
 		if p.Active != (p.Store != 3) {
 			t.Errorf("long after store 3 has gone: %+v", p)
@@ -684,9 +666,7 @@ func TestAGroupThatRestsSendsWhatWasLostAgainAtItsUsualBeat(t *testing.T) {
 		return true
 	})
 	c.put(7, "a", "2")
-	for range 3 * lead.store.cfg.HeartbeatTick {
-		c.tick()
-	}
+	c.ticks(3 * lead.store.cfg.HeartbeatTick)
 	if v, ok := c.local(c.nodes[3], 7, "a"); lost != 1 || !ok || v != "2" {
 		t.Fatalf("%d appends lost; store 3 has %q", lost, v)
 	}
@@ -703,9 +683,7 @@ func TestAnIgnoredVoteMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 		lead.store.Step([]raftwire.RaftMessage{msgBetween(7, 2, 1, raftpb.Message{
 			Type: raftpb.MsgPreVote, Term: c.termOf(lead, 7) + 1, Index: 1000, LogTerm: 1,
 		})})
-		for range 4 {
-			c.tick()
-		}
+		c.ticks(4)
 		if *beats == 0 {
 			t.Fatalf("turn %d: no beat, though somebody looks for a leader", turn)
 		}

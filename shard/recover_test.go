@@ -99,9 +99,7 @@ func TestTheLastReplicaBecomesTheOnlyVoter(t *testing.T) {
 	c.unconfirmed(7, "b", "2") // acknowledged; only the two that go know that it is committed
 	c.lose(1, 2)
 	n := c.nodes[3]
-	for range 30 {
-		c.tick()
-	}
+	c.ticks(30)
 	before, _ := n.store.Status(7)
 	want := renewed(d, 3)
 	if err := c.recover(n, want, 500); err != nil {

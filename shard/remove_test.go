@@ -115,9 +115,7 @@ func TestACrashBeforeTheRemovalIsDurableRemovesAgain(t *testing.T) {
 	n := c.nodes[4]
 	n.hold = true // apply and life stand still, the log goes on
 	c.removed(7, 4)
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	if n.store.replicas.lookup(7) == nil {
 		t.Fatal("removed without apply")
 	}
@@ -252,9 +250,7 @@ func TestAReplicaThatMissedItsRemovalGoesOnProofOnly(t *testing.T) {
 	c.changed(7, ReplicaChange{Op: AddLearner, Store: 4})
 	proof, _ := c.leader(7).store.Descriptor(7)
 	c.net.HealAll()
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	// The newer replica is not created beside the older one, which knows now that it has to ask.
 	if r := n.store.replicas.lookup(7); r == nil || r.id != 4 {
 		t.Fatalf("replica %v", r)

@@ -10,11 +10,12 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
 // measures returns how often a store has looked at a size.
-func (n *testNode) measures(t *testing.T) float64 { return counted(t, n.store.metrics.measures) }
+func (n *testNode) measures(t *testing.T) float64 { return testutil.Value(t, n.store.metrics.measures) }
 
 // incompressible returns bytes that no table makes smaller.
 func incompressible(n, seed int) string {
@@ -78,9 +79,7 @@ func TestNobodyMeasuresWhatNobodyWrites(t *testing.T) {
 	n := c.nodes[1]
 	n.size(7)
 	before := n.measures(t)
-	for range 100 {
-		c.tick()
-	}
+	c.ticks(100)
 	if got := n.measures(t); got != before {
 		t.Errorf("%g measurements by ticks", got-before)
 	}
@@ -181,7 +180,7 @@ func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
 		!strings.Contains(why, "4194304") {
 		t.Fatalf("%s, %d ms, %q", full.Code, full.Arg, why)
 	}
-	if got := counted(t, n.store.metrics.busy.WithLabelValues("shard-size")); got != 1 {
+	if got := testutil.Value(t, n.store.metrics.busy.WithLabelValues("shard-size")); got != 1 {
 		t.Errorf("%g refusals counted", got)
 	}
 	// What frees bytes passes, and so do reads.

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -159,9 +160,7 @@ func TestALeaderThatChangesWhileASnapshotTravelsHarmsNothing(t *testing.T) {
 		}
 		req.Done(outcome)
 		c.net.HealAll()
-		for range 20 {
-			c.tick()
-		}
+		c.ticks(20)
 		if w := old.store.replicas.lookup(7).worker; len(w.sending)+len(w.reports) > 0 {
 			t.Fatalf("left at the old leader: %+v %+v", w.sending, w.reports)
 		}
@@ -685,9 +684,7 @@ func TestASnapshotArrivesWhileWritesFlow(t *testing.T) {
 			c.write(c.leader(7), op(wire.OpPut, 7, fmt.Sprint("l", k), fmt.Sprint(i)), a, 0)
 		}
 		if i%3 == 0 { // the log is quicker
-			for range 5 {
-				c.tick()
-			}
+			c.ticks(5)
 		}
 		n.hold = i%2 == 0 // apply lags
 		for range i % 4 {
@@ -857,20 +854,7 @@ func (k *stuckInstall) persist(t *testing.T, what string, f func() error) {
 }
 
 // waitUntil waits for what the goroutines of a store bring about.
-func waitUntil(t *testing.T, what string, cond func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	limit := time.NewTimer(time.Minute)
-	defer limit.Stop()
-	for !cond() {
-		select {
-		case <-tick.C:
-		case <-limit.C:
-			t.Fatalf("%s: not within a minute", what)
-		}
-	}
-}
+var waitUntil = testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until
 
 func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
 	c := newLiveCluster(t, 5, nil)
@@ -893,9 +877,7 @@ func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
 		t.Error("the snapshot for a complete shard counts as a recovery")
 	}
 	c.stop(c.nodes[lead.id%3+1])
-	for range 100 {
-		c.tick()
-	}
+	c.ticks(100)
 	if !addLearner(5).Recovery {
 		t.Error("the snapshot for a shard with a voter that is down does not count as a recovery")
 	}

@@ -79,9 +79,7 @@ func TestAStoreShortOfSpaceGivesItsLeadershipsToFitStores(t *testing.T) {
 	term := c.leader(7).store.replicas.lookup(7).lead.Load().term
 	c.nodes[2].store.SetSpace(engine.SpaceLow)
 	c.nodes[3].store.SetSpace(engine.SpaceLow)
-	for range 100 {
-		c.tick()
-	}
+	c.ticks(100)
 	if l := c.leader(7); l == nil || l.store.replicas.lookup(7).lead.Load().term > term+1 {
 		t.Fatal("leaderships go round among full stores")
 	}
@@ -118,9 +116,7 @@ func TestADrainedStoreLeadsOnlyWhereNobodyElseCan(t *testing.T) {
 	n := c.nodes[1]
 	n.store.PauseLeading(true)
 	c.until("another leads", func() bool { l := c.leader(7); return l != nil && l.id != 1 })
-	for range 40 {
-		c.tick()
-	}
+	c.ticks(40)
 	if c.leader(8) != n {
 		t.Error("the shard with one replica has no leader")
 	}
@@ -280,9 +276,7 @@ func TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop(t *testing.T) {
 		if id != 3 {
 			n.store.SetSpace(engine.SpaceCritical)
 		}
-		for range 20 {
-			c.tick()
-		}
+		c.ticks(20)
 		served("after the restart of " + id.String())
 	}
 	for _, id := range []base.StoreID{1, 2} {
@@ -304,9 +298,7 @@ func TestAFullDiskOfThreeIsLeftOutAndCatchesUp(t *testing.T) {
 	full := c.nodes[3]
 	full.store.SetSpace(engine.SpaceCritical)
 	c.until("it leads nothing", func() bool { return c.leader(9) != nil && c.leader(9) != full })
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	sent := 0
 	c.each(func(n *testNode) {
 		n.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
@@ -420,9 +412,7 @@ func TestAFullDiskHelpsWhereAnotherReplicaHasStopped(t *testing.T) {
 		l := c.leader(7)
 		return l != nil && l.id == 1
 	})
-	for range 5 {
-		c.tick()
-	}
+	c.ticks(5)
 	if n := damaged.store.QuarantineRange(base.UserStart(), base.UserEnd(), "a damaged file"); n != len(fullShards) {
 		t.Fatalf("%d replicas have stopped", n)
 	}

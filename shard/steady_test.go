@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -198,17 +199,9 @@ func (c *cluster) work() map[string]float64 {
 	c.each(func(n *testNode) {
 		m := n.store.metrics
 		for name, metric := range map[string]prometheus.Metric{"visits": m.passGroups, "Readies": m.readies, "truncations": m.truncations} {
-			sums[name] += counted(c.t, metric)
+			sums[name] += testutil.Value(c.t, metric)
 		}
-		families, err := n.counts.Gather()
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		for _, f := range families {
-			if f.GetName() == "shardd_engine_memtable_keys_total" {
-				sums["keys"] += f.Metric[0].GetCounter().GetValue()
-			}
-		}
+		sums["keys"] += testutil.Sum(c.t, n.counts, "shardd_engine_memtable_keys_total")
 	})
 	return sums
 }

@@ -50,9 +50,7 @@ func TestALeaderThatIsElectedBeforeItsFollowersAreCreatedCommits(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for range 5 * lead.cfg.ElectionTick {
-		c.tick()
-	}
+	c.ticks(5 * lead.cfg.ElectionTick)
 	if got := lead.replicas.lookup(7).commit.Load(); got != engine.InitialIndex {
 		t.Fatalf("committed up to %d without a snapshot", got)
 	}

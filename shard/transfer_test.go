@@ -158,9 +158,7 @@ func TestAFollowerThatWasLostWhileIdleTakesOver(t *testing.T) {
 		for _, r := range d.Replicas {
 			lead.store.Unreachable(7, from.Replica, r.Replica)
 		}
-		for range 5 {
-			c.tick()
-		}
+		c.ticks(5)
 		to := lead.id%3 + 1
 		if any {
 			to = 0
@@ -321,9 +319,7 @@ func TestAStalledStoreHandsItsLeadershipsOver(t *testing.T) {
 		for _, groups := range []int{1, 100} {
 			t.Run(fmt.Sprintf("leases %t, asleep %t, PipelineGroups %d", tc.live, tc.asleep, groups), func(t *testing.T) {
 				c := makeCluster(t, 3, func(cfg *Config) { cfg.PipelineGroups = groups }, tc.live)
-				for range 10 {
-					c.tick()
-				}
+				c.ticks(10)
 				n := c.nodes[1]
 				for i := range shards {
 					id := shardID(10 + i)
@@ -383,9 +379,7 @@ func TestAStalledStoreHandsItsLeadershipsOver(t *testing.T) {
 func TestALeadershipThatWasGivenAwayInVainEndsWithTheStall(t *testing.T) {
 	for _, live := range []bool{false, true} {
 		c := makeCluster(t, 3, nil, live)
-		for range 10 {
-			c.tick()
-		}
+		c.ticks(10)
 		c.create(desc(7, "", "", 1, 2, 3))
 		c.put(7, "a", "1")
 		n, a := c.leader(7), newAnswers(t)

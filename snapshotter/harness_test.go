@@ -21,6 +21,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -34,20 +35,7 @@ const (
 // limit ends a test that hangs; nothing is measured with it.
 const limit = 20 * time.Second
 
-func waitFor(t testing.TB, what string, cond func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	end := time.NewTimer(limit)
-	defer end.Stop()
-	for !cond() {
-		select {
-		case <-tick.C:
-		case <-end.C:
-			t.Fatalf("%s: did not happen", what)
-		}
-	}
-}
+var waitFor = testutil.Poll{Limit: limit, Every: time.Millisecond}.Until
 
 // target installs with a mark as shard.Store would, unless the test says otherwise.
 type target struct {

@@ -6,8 +6,6 @@ import (
 	"errors"
 	"flag"
 	"math/rand/v2"
-	"os"
-	"path/filepath"
 	"reflect"
 	"strings"
 	"testing"
@@ -18,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/golden"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/seeds"
@@ -169,19 +168,9 @@ func goldenMessages() []raftwire.RaftMessage {
 	}
 }
 
-func golden(t *testing.T, name string, got []byte) {
+func checkGolden(t *testing.T, name string, got []byte) {
 	t.Helper()
-	path := filepath.Join("testdata", name)
-	text := hex.Dump(got)
-	if *update {
-		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil || text != string(want) {
-		t.Errorf("%s (%v): the bytes on the wire have changed:\n%s", name, err, text)
-	}
+	golden.Compare(t, "testdata/"+name, hex.Dump(got), *update)
 }
 
 func goldenHello() hello {
@@ -194,28 +183,28 @@ func TestGoldenBytes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	golden(t, "messages.hex", frame)
+	checkGolden(t, "messages.hex", frame)
 	stamped := goldenMessages()
 	stamped[1].Stamp, stamped[2].Stamp = raftwire.Stamp{Epoch: 3<<32 | 7, Commit: 99}, raftwire.Stamp{Epoch: 1}
 	if frame, err = AppendFrame(nil, stamped); err != nil {
 		t.Fatal(err)
 	}
-	golden(t, "stamped-messages.hex", frame)
+	checkGolden(t, "stamped-messages.hex", frame)
 	beats, err := AppendFrame(nil, []raftwire.RaftMessage{beatMessage(1, false), beatMessage(2, true)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	golden(t, "heartbeats.hex", beats)
+	checkGolden(t, "heartbeats.hex", beats)
 	if beats, err = AppendFrame(nil, []raftwire.RaftMessage{stampedBeat(1), beatMessage(2, true)}); err != nil {
 		t.Fatal(err)
 	}
-	golden(t, "stamped-heartbeats.hex", beats)
-	golden(t, "liveness.hex", livenessFrame([]byte("one store's word")).finish().Materialize())
+	checkGolden(t, "stamped-heartbeats.hex", beats)
+	checkGolden(t, "liveness.hex", livenessFrame([]byte("one store's word")).finish().Materialize())
 	h := goldenHello()
-	golden(t, "hello-versions.hex", h.append(nil))
-	golden(t, "refusal.hex", (&refusal{reason: RefusedStale, cluster: h.cluster, store: 5, text: "too old"}).append(nil))
-	golden(t, "ping.hex", smallFrame(kindPing).Materialize())
-	golden(t, "ops-preamble.hex", rpc.AppendPreamble(nil))
+	checkGolden(t, "hello-versions.hex", h.append(nil))
+	checkGolden(t, "refusal.hex", (&refusal{reason: RefusedStale, cluster: h.cluster, store: 5, text: "too old"}).append(nil))
+	checkGolden(t, "ping.hex", smallFrame(kindPing).Materialize())
+	checkGolden(t, "ops-preamble.hex", rpc.AppendPreamble(nil))
 }
 
 func TestHelloAndRefusalRoundTrip(t *testing.T) {

@@ -6,6 +6,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // proxy forwards TCP until it is told to swallow: then every connection that exists stays open, and nothing passes any
@@ -118,7 +120,7 @@ func TestHalfOpenLinksAreNoticedAndReplaced(t *testing.T) {
 		sendUntil(t, one, two, voteMsg(round))
 		sendUntil(t, one, two, appendMsg(1, round, nil))
 	}
-	if n := value(one.tr.metrics.lanes[controlLane].disconnects); n < 2 {
+	if n := testutil.Value(t, one.tr.metrics.lanes[controlLane].disconnects); n < 2 {
 		t.Errorf("%v control links given up, want 2", n)
 	}
 	if len(one.fenced) > 0 {

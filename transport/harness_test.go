@@ -11,13 +11,13 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -271,27 +271,10 @@ func sendUntil(t testing.TB, from, to *store, m raftwire.RaftMessage) {
 	})
 }
 
-func value(c prometheus.Metric) float64 {
-	var m dto.Metric
-	if err := c.Write(&m); err != nil {
-		panic(err)
-	}
-	if m.Counter != nil {
-		return m.Counter.GetValue()
-	}
-	return m.Gauge.GetValue()
-}
-
 // untilMetric polls a counter until it is at least one.
 func untilMetric(t *testing.T, what string, c prometheus.Metric) {
 	t.Helper()
-	deadline := time.Now().Add(patience)
-	for value(c) < 1 {
-		if time.Now().After(deadline) {
-			t.Fatalf("timed out waiting for %s", what)
-		}
-		<-time.After(time.Millisecond)
-	}
+	testutil.Poll{Limit: patience, Every: time.Millisecond}.Until(t, what, func() bool { return testutil.Value(t, c) >= 1 })
 }
 
 func fencedBy(t *testing.T, s *store) error {

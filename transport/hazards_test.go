@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // cockroach#93397, yugabyte#256: heartbeats wait behind bulk traffic, and a busy peer is taken for a dead one. Here the
@@ -29,12 +30,12 @@ func TestHeartbeatsPassAFullBulkLane(t *testing.T) {
 	drops := one.tr.metrics.drops.WithLabelValues("bulk", dropFull)
 	left := one.tr.metrics.lanes[bulkLane].bytesOut
 	data := make([]byte, 100<<10)
-	for i := uint64(0); value(left) < rpc.StreamWindow/2 || value(drops) < 20; i++ {
+	for i := uint64(0); testutil.Value(t, left) < rpc.StreamWindow/2 || testutil.Value(t, drops) < 20; i++ {
 		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, i, data)})
 		runtime.Gosched()
 	}
 	for round := range 20 {
-		for full := value(drops); value(drops) == full; {
+		for full := testutil.Value(t, drops); testutil.Value(t, drops) == full; {
 			one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, 1<<20, data)})
 		}
 		beat, read := beatMsg(1), beatMsg(2)

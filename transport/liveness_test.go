@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // say repeats a liveness body, as a Monitor does, until it is there.
@@ -62,7 +63,7 @@ func TestLivenessComesWithTheIncarnationOfTheHandshake(t *testing.T) {
 	}
 	one.tr.SendLiveness(2, make([]byte, MaxLiveness+1))
 	one.tr.SendLiveness(1, []byte("myself"))
-	if got := value(one.tr.metrics.livenessDrops.WithLabelValues(dropRefused)); got != 2 {
+	if got := testutil.Value(t, one.tr.metrics.livenessDrops.WithLabelValues(dropRefused)); got != 2 {
 		t.Errorf("%v refused, want the long one and the one to itself", got)
 	}
 }
@@ -88,7 +89,7 @@ func TestALaterLivenessBodyReplacesOneThatWaits(t *testing.T) {
 	if got := string(l.takeLiveness()); got != "9" || l.takeLiveness() != nil {
 		t.Errorf("waits: %q", got)
 	}
-	if got := value(tr.metrics.livenessDrops.WithLabelValues(dropReplaced)); got != 9 {
+	if got := testutil.Value(t, tr.metrics.livenessDrops.WithLabelValues(dropReplaced)); got != 9 {
 		t.Errorf("%v were replaced, want 9", got)
 	}
 	tr.SendLiveness(2, []byte("last"))

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestAppendsArriveOnceInOrderAndWhole(t *testing.T) {
@@ -95,12 +96,12 @@ func TestFullQueueDropsWithoutBlockingOthers(t *testing.T) {
 	drops := one.tr.metrics.drops.WithLabelValues("bulk", dropFull)
 	left := one.tr.metrics.lanes[bulkLane].bytesOut
 	data := make([]byte, 100<<10)
-	for i := uint64(0); value(left) < rpc.StreamWindow/2 || value(drops) < 20; i++ {
+	for i := uint64(0); testutil.Value(t, left) < rpc.StreamWindow/2 || testutil.Value(t, drops) < 20; i++ {
 		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, i, data), appendMsg(2, i, data)})
 		runtime.Gosched()
 	}
 	one.rec.until(t, "both groups reported", func() bool { return len(one.rec.lost) >= 2 })
-	if q := value(one.tr.metrics.lanes[bulkLane].queue); q > 1<<20 {
+	if q := testutil.Value(t, one.tr.metrics.lanes[bulkLane].queue); q > 1<<20 {
 		t.Errorf("queue holds %v bytes, bound 1 MiB", q)
 	}
 	// Neither another peer nor this peer's control lane waits.
@@ -167,7 +168,7 @@ func TestHeartbeatsOfAThousandGroupsAreOneFramePerTick(t *testing.T) {
 		s.rec.until(t, "no vote is under way", func() bool { return s.rec.hasLocked(raftpb.MsgVote, 2) })
 	}
 	frames := func() float64 { // the sender counts a frame only after it may have arrived
-		return value(two.tr.metrics.lanes[controlLane].framesIn) + value(three.tr.metrics.lanes[controlLane].framesIn)
+		return testutil.Value(t, two.tr.metrics.lanes[controlLane].framesIn) + testutil.Value(t, three.tr.metrics.lanes[controlLane].framesIn)
 	}
 	for tick := 1; tick <= 2; tick++ {
 		sent := frames()
@@ -214,7 +215,7 @@ func TestCompressibleFramesTravelCompressed(t *testing.T) {
 			t.Fatal("data differ")
 		}
 	}
-	in, out := value(one.tr.metrics.compressIn), value(one.tr.metrics.compressed)
+	in, out := testutil.Value(t, one.tr.metrics.compressIn), testutil.Value(t, one.tr.metrics.compressed)
 	if in == 0 || out > in/4 {
 		t.Errorf("%v bytes compressed to %v", in, out)
 	}
@@ -237,7 +238,7 @@ func TestTransportWithoutPeersOrRunStaysQuiet(t *testing.T) {
 	one.tr.Send(9, []raftwire.RaftMessage{appendMsg(1, 2, nil)})
 	one.tr.Send(8, []raftwire.RaftMessage{appendMsg(1, 2, nil)})
 	for k := range numLanes {
-		if q := value(one.tr.metrics.lanes[k].queue); q != 0 {
+		if q := testutil.Value(t, one.tr.metrics.lanes[k].queue); q != 0 {
 			t.Errorf("%s queue holds %v bytes after the end", k, q)
 		}
 	}

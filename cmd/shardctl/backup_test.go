@@ -17,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -54,11 +55,7 @@ func (u backupUser) list(url string) (list []struct{ ID, Base string }) {
 
 func (u backupUser) until(what string, holds func() bool) {
 	u.Helper()
-	for deadline := time.Now().Add(2 * time.Minute); !holds(); time.Sleep(pollInterval) {
-		if time.Now().After(deadline) {
-			u.Fatalf("no %s", what)
-		}
-	}
+	testutil.Poll{Limit: 2 * time.Minute, Every: pollInterval}.Until(u.T, what, holds)
 }
 
 // tour goes through the life of backups at a URL, and leaves those of a schedule.

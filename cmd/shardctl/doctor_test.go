@@ -24,6 +24,7 @@ import (
 	"github.com/shardd/shardd/internal/doctor"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -72,18 +73,7 @@ func (c *namedCluster) stop(i int) {
 }
 
 // patiently repeats try until it succeeds.
-func patiently(t *testing.T, try func() error) {
-	t.Helper()
-	for start := time.Now(); ; time.Sleep(pollInterval) {
-		err := try()
-		if err == nil {
-			return
-		}
-		if time.Since(start) > 2*time.Minute {
-			t.Fatal(err)
-		}
-	}
-}
+var patiently = testutil.Poll{Limit: 2 * time.Minute, Every: pollInterval}.Succeeds
 
 // await runs a command at db-1 until it has an exit code and its output matches.
 func (c *namedCluster) await(t *testing.T, want int, pattern string, args ...string) (match []string) {

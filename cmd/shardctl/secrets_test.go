@@ -33,6 +33,7 @@ import (
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -51,12 +52,7 @@ func (v *vault) token(name, text string) string {
 }
 
 func (v *vault) file(name, text string) string {
-	v.t.Helper()
-	name = filepath.Join(v.dir, name)
-	if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
-		v.t.Fatal(err)
-	}
-	return name
+	return testutil.WriteFile(v.t, filepath.Join(v.dir, name), text)
 }
 
 // key notes the private key in a PEM file: its text, its bytes, and both ways to print them.

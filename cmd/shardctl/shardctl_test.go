@@ -3,7 +3,6 @@ package main
 import (
 	"flag"
 	"fmt"
-	"os"
 	"testing"
 
 	"github.com/rogpeppe/go-internal/testscript"
@@ -11,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/golden"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files and the reference page")
@@ -56,16 +56,5 @@ func TestScriptsWithoutACluster(t *testing.T) {
 func TestReferencePageIsCurrent(t *testing.T) {
 	const page = "../../docs/reference/shardctl.md"
 	want := cli.Reference(newRoot(func(string) string { return "" }, env.Network{}), "go test ./cmd/shardctl -update")
-	if *update {
-		if err := os.WriteFile(page, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	got, err := os.ReadFile(page)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if string(got) != want {
-		t.Fatalf("%s is stale: run `go test ./cmd/shardctl -update`", page)
-	}
+	golden.Compare(t, page, want, *update)
 }

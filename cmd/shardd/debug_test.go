@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/json"
 	"os"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -12,6 +11,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/golden"
 )
 
 // debugStore makes a store with replicas in several states, and with problems if asked to.
@@ -82,16 +82,7 @@ func TestDebugStorePrintsWhatAStoppedNodeHas(t *testing.T) {
 				out = regexp.MustCompile(`(?m)^(`+varying+` +).*$`).ReplaceAllString(out, "${1}SIZE")
 			}
 			out = regexp.MustCompile(`(?m)^(s5 .* 0 B +)[\d.]+ (Ki)?B +`).ReplaceAllString(out, "${1}SIZE        ")
-			golden := filepath.Join("testdata", "debug_"+name+".txt")
-			if *update {
-				if err := os.WriteFile(golden, []byte(out), 0o644); err != nil {
-					t.Fatal(err)
-				}
-			}
-			text, err := os.ReadFile(golden)
-			if err != nil || string(text) != out {
-				t.Fatalf("%v, printed\n%s\nwant\n%s", err, out, text)
-			}
+			golden.Compare(t, "testdata/debug_"+name+".txt", out, *update)
 
 			code, out, _ = runShardd(t, "debug", "store", dir, "-o", "json")
 			var v storeView

@@ -12,16 +12,12 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // packaged reads a file that the packages hold.
 func packaged(t *testing.T, name string) string {
-	t.Helper()
-	b, err := os.ReadFile(filepath.Join("../../tools/release", name))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return string(b)
+	return testutil.ReadFile(t, filepath.Join("../../tools/release", name))
 }
 
 // checkStart has "config check" look at the arguments of a start.

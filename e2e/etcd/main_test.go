@@ -12,6 +12,7 @@ import (
 
 	_ "github.com/shardd/shardd/e2e/etcd/internal/tworafts"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // binaries is set before the tests begin.
@@ -76,12 +77,4 @@ var keyspacesCreated atomic.Int64
 func hostOf(keyspace string) string { return keyspace + ".etcd.test" }
 
 // must returns the result of a call, and ends the test if the call has failed.
-func must[T any](result T, err error) func(testing.TB) T {
-	return func(t testing.TB) T {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return result
-	}
-}
+func must[T any](v T, err error) func(testing.TB) T { return testutil.Result(v, err) }

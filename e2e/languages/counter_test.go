@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const (
@@ -31,7 +32,7 @@ func TestEachAdditionCountsOnceWhileNodesAreKilled(t *testing.T) {
 		// curl fails over between the addresses of one name, so the nodes need the same port on different addresses.
 		c := newCluster(t)
 		_, port, err := net.SplitHostPort(c.Nodes[0].HTTP)
-		check(t, err)
+		testutil.Must(t, err)
 		var hosts []string
 		for i, n := range c.Nodes {
 			hosts = append(hosts, fmt.Sprintf("127.0.0.%d", i+1))

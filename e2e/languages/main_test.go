@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const (
@@ -45,22 +46,15 @@ func need(t *testing.T) {
 	for _, variable := range os.Environ() {
 		if name, _, _ := strings.Cut(variable, "="); strings.HasSuffix(strings.ToLower(name), "_proxy") {
 			t.Setenv(name, "") // restores the value after the test
-			check(t, os.Unsetenv(name))
+			testutil.Must(t, os.Unsetenv(name))
 		}
-	}
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 
 func absolute(t *testing.T, path string) string {
 	t.Helper()
 	path, err := filepath.Abs(path)
-	check(t, err)
+	testutil.Must(t, err)
 	return path
 }
 
@@ -70,9 +64,9 @@ type project struct{ dir, interpreter, extension string }
 func newProject(t *testing.T, language, interpreter, extension string) project {
 	t.Helper()
 	p := project{t.TempDir(), interpreter, extension}
-	check(t, os.CopyFS(p.dir, os.DirFS(filepath.Join(examples, language))))
-	check(t, os.CopyFS(p.dir, os.DirFS("testdata")))
-	check(t, os.Symlink(absolute(t, root+"/api"), filepath.Join(p.dir, "api")))
+	testutil.Must(t, os.CopyFS(p.dir, os.DirFS(filepath.Join(examples, language))))
+	testutil.Must(t, os.CopyFS(p.dir, os.DirFS("testdata")))
+	testutil.Must(t, os.Symlink(absolute(t, root+"/api"), filepath.Join(p.dir, "api")))
 	return p
 }
 
@@ -90,7 +84,7 @@ func pythonProject(t *testing.T) project {
 func nodeProject(t *testing.T) project {
 	t.Helper()
 	p := newProject(t, "node", "node", ".js")
-	check(t, os.Symlink(absolute(t, libraries+"/node_modules"), filepath.Join(p.dir, "node_modules")))
+	testutil.Must(t, os.Symlink(absolute(t, libraries+"/node_modules"), filepath.Join(p.dir, "node_modules")))
 	return p
 }
 
@@ -122,13 +116,13 @@ func start(t *testing.T, cmd *exec.Cmd) *program {
 	dir := t.TempDir()
 	p := &program{t, cmd, filepath.Join(dir, "stdout"), filepath.Join(dir, "stderr"), make(chan struct{})}
 	stdout, err := os.Create(p.stdout)
-	check(t, err)
+	testutil.Must(t, err)
 	defer stdout.Close()
 	stderr, err := os.Create(p.stderr)
-	check(t, err)
+	testutil.Must(t, err)
 	defer stderr.Close()
 	cmd.Stdout, cmd.Stderr = stdout, stderr
-	check(t, cmd.Start())
+	testutil.Must(t, cmd.Start())
 	go func() {
 		_ = cmd.Wait() // finish looks at the exit code
 		close(p.done)
@@ -144,7 +138,7 @@ func start(t *testing.T, cmd *exec.Cmd) *program {
 func lines(t *testing.T, path string) []string {
 	t.Helper()
 	text, err := os.ReadFile(path)
-	check(t, err)
+	testutil.Must(t, err)
 	all := strings.Split(string(text), "\n")
 	return all[:len(all)-1]
 }
@@ -231,6 +225,6 @@ func indexOf(c *harness.Cluster, id uint64) int {
 func writeFile(t *testing.T, text string) string {
 	t.Helper()
 	name := filepath.Join(t.TempDir(), "file")
-	check(t, os.WriteFile(name, []byte(text), 0o644))
+	testutil.Must(t, os.WriteFile(name, []byte(text), 0o644))
 	return name
 }

@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // generateStubs is what the page tells a user to pass to Python.
@@ -16,7 +18,7 @@ var listing = regexp.MustCompile("(?ms)^\\[[a-z.]+\\]\\(\\.\\./examples/([a-z/.]
 
 func TestThePageShowsTheProgramsThatAreTested(t *testing.T) {
 	text, err := os.ReadFile(root + "/docs/howto/other-languages.md")
-	check(t, err)
+	testutil.Must(t, err)
 	page := string(text)
 	shown := map[string]string{}
 	for _, m := range listing.FindAllStringSubmatch(page, -1) {
@@ -32,7 +34,7 @@ func TestThePageShowsTheProgramsThatAreTested(t *testing.T) {
 		}
 		for _, name := range files {
 			code, err := os.ReadFile(name)
-			check(t, err)
+			testutil.Must(t, err)
 			if shown[name] != string(code) {
 				t.Errorf("the page does not show %s as it is: copy the file to the page", name)
 			}

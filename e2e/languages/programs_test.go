@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestPutWorksWhileAnyNodeIsDown(t *testing.T) {
@@ -23,7 +24,7 @@ func TestPutWorksWhileAnyNodeIsDown(t *testing.T) {
 			c.Kill(i)
 			got := p.start(t, c, "put").finish()
 			row, err := db.All().Get(t.Context(), []byte("account/ada"))
-			check(t, err)
+			testutil.Must(t, err)
 			if want := fmt.Sprintf("100 100 %d", row.Version); !slices.Equal(got, []string{want}) {
 				t.Errorf("without node %d, the program printed %q, want %q", i, got, want)
 			}
@@ -145,8 +146,8 @@ func TestATokenOpensASecureCluster(t *testing.T) {
 			n.Args = append(n.Args, flags("node-"+strconv.Itoa(i+1))...)
 		}
 		secure, err := admin.Open(c.Addrs(), admin.WithTLS(dir+"/ca.crt", dir+"/client-admin.crt", dir+"/client-admin.key"))
-		check(t, err)
-		check(t, c.Admin.Close())
+		testutil.Must(t, err)
+		testutil.Must(t, c.Admin.Close())
 		c.Admin, c.CtlFlags = secure, flags("client-admin")
 		c.StartAll()
 		c.Init(nil)

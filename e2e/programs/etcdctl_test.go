@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 var etcdTransient = regexp.MustCompile(`code = Unavailable|deadline exceeded|request timed out|no leader|leader changed`)
@@ -243,7 +244,7 @@ func TestEtcdctlLockHasOneHolderAtATime(t *testing.T) {
 	stop()
 
 	text, err := os.ReadFile(journal)
-	check(t, err)
+	testutil.Must(t, err)
 	lines := strings.Split(strings.TrimSpace(string(text)), "\n")
 	var last int64
 	for pair := range slices.Chunk(lines, 2) {
@@ -292,7 +293,7 @@ func TestEtcdctlElectsOneLeader(t *testing.T) {
 		time.Sleep(pace)
 	})
 	_, err := first.Stop(harness.Patience) // it resigns
-	check(t, err)
+	testutil.Must(t, err)
 	await(second, "bob")
 	await(observer, "bob")
 	finish(t, c, churn, "app")
@@ -461,7 +462,7 @@ func TestEtcdctlCheckPerfPasses(t *testing.T) {
 	ctl := newEtcdctl(t, c.EtcdAddrs())
 	out, err := ctl.try("", "check", "perf", "--auto-compact", "--auto-defrag")
 	t.Log(strings.Join(regexp.MustCompile(`(?m)(PASS|FAIL|Slowest|Stddev).*$`).FindAllString(out, -1), "\n"))
-	check(t, err)
+	testutil.Must(t, err)
 	if !strings.HasSuffix(out, "\nPASS") {
 		t.Errorf("the output does not end with PASS")
 	}

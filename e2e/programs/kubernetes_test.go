@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // The API server of the test keeps no watch cache for ConfigMaps, so their lists and watches go straight to the keyspace. Secrets
@@ -109,11 +110,11 @@ func startKubernetes(t *testing.T) *kubernetes {
 			[]string{"--backup-dir", filepath.Join(c.Dir, "backups")})
 		c.ServeEtcd(i, []string{"kube", "events"}[i/2])
 	}
-	check(t, os.Mkdir(filepath.Join(c.Dir, "backups"), 0o755))
+	testutil.Must(t, os.Mkdir(filepath.Join(c.Dir, "backups"), 0o755))
 	operator := ca.Client("admin")
 	secure, err := admin.Open(c.Addrs(), admin.WithTLS(operator.CA, operator.Cert, operator.Key))
-	check(t, err)
-	check(t, c.Admin.Close())
+	testutil.Must(t, err)
+	testutil.Must(t, c.Admin.Close())
 	c.Admin, c.CtlFlags = secure, tlsFlags(operator)
 	c.StartAll()
 	c.Init(nil)
@@ -139,7 +140,7 @@ func startKubernetes(t *testing.T) *kubernetes {
 	serving := pkitest.New(t, base.ClusterID{}).Node(1, "127.0.0.1")
 	addr := harness.FreePorts(t, 1)[0]
 	host, port, err := net.SplitHostPort(addr)
-	check(t, err)
+	testutil.Must(t, err)
 	k.server = startDaemon(t, c, "kube-apiserver", exec.Command("kube-apiserver",
 		"--etcd-servers", strings.Join(endpoints[:2], ","), "--etcd-servers-overrides", "/events#"+strings.Join(endpoints[2:], ";"),
 		"--etcd-cafile", own.CA, "--etcd-certfile", own.Cert, "--etcd-keyfile", own.Key,
@@ -403,7 +404,7 @@ func (k *kubernetes) restore() {
 	k.kubectl.expect("The shop is open", "get", "event", "opened", "-o", "jsonpath={.message}")
 
 	before, err := strconv.ParseInt(lost, 10, 64)
-	check(k.t, err)
+	testutil.Must(k.t, err)
 	if now := ask(k.main, "get", "/").Header.Revision; now <= before {
 		k.t.Fatalf("the restore has taken the revision from %d back to %d", before, now)
 	}

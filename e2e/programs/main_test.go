@@ -19,6 +19,7 @@ import (
 
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const (
@@ -57,7 +58,7 @@ func need(t *testing.T, programs ...string) {
 	for _, variable := range os.Environ() {
 		if name, _, _ := strings.Cut(variable, "="); settings.MatchString(name) {
 			t.Setenv(name, "") // restores the value after the test
-			check(t, os.Unsetenv(name))
+			testutil.Must(t, os.Unsetenv(name))
 		}
 	}
 }
@@ -78,13 +79,6 @@ func finish(t *testing.T, c *harness.Cluster, churn *harness.Churn, keyspace str
 	}
 	c.MustCtl("keyspace", "check", keyspace)
 	c.Verify()
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // until repeats try until it succeeds. Unlike Cluster.Until, it is slow enough for a try that starts a process.
@@ -112,7 +106,7 @@ func decode[T any](t *testing.T, text string) (v T) {
 
 func writeFile(t *testing.T, path, text string) string {
 	t.Helper()
-	check(t, os.WriteFile(path, []byte(text), 0o644))
+	testutil.Must(t, os.WriteFile(path, []byte(text), 0o644))
 	return path
 }
 
@@ -137,7 +131,7 @@ func startDaemon(t *testing.T, c *harness.Cluster, name string, cmd *exec.Cmd) *
 	d := &daemon{t: t, log: filepath.Join(c.Dir, name+".log")}
 	var err error
 	d.Proc, err = harness.StartCmd(name, d.log, cmd)
-	check(t, err)
+	testutil.Must(t, err)
 	t.Cleanup(func() {
 		d.Kill()
 		if t.Failed() {
@@ -151,7 +145,7 @@ func startDaemon(t *testing.T, c *harness.Cluster, name string, cmd *exec.Cmd) *
 func (d *daemon) lines() []string {
 	d.t.Helper()
 	text, err := os.ReadFile(d.log)
-	check(d.t, err)
+	testutil.Must(d.t, err)
 	lines := strings.Split(string(text), "\n")
 	return lines[1 : len(lines)-1] // the harness writes the first line
 }
@@ -206,7 +200,7 @@ func (x tool) settle(stdin string, args ...string) (out string, err error) {
 func (x tool) pipe(stdin string, args ...string) string {
 	x.t.Helper()
 	out, err := x.settle(stdin, args...)
-	check(x.t, err)
+	testutil.Must(x.t, err)
 	return out
 }
 

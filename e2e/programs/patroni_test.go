@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // Synchronous mode makes Patroni keep the name of the standby in the keyspace, and lets the test require every committed row.
@@ -59,21 +60,21 @@ func startPatroni(t *testing.T, c *harness.Cluster, name string) *patroniMember 
 	t.Helper()
 	// The directories of the test and of the cluster are closed to other users.
 	dir, err := os.MkdirTemp("", "shardd-patroni-")
-	check(t, err)
+	testutil.Must(t, err)
 	addrs := harness.FreePorts(t, 2)
 	m := &patroniMember{c: c, name: name, dir: dir, rest: "http://" + addrs[0]}
 	t.Cleanup(func() {
 		m.stopPostgres(t)
-		check(t, os.RemoveAll(dir))
+		testutil.Must(t, os.RemoveAll(dir))
 	})
 	if os.Geteuid() == 0 { // PostgreSQL refuses to run as root
 		m.owner = nobody(t)
-		check(t, os.Chown(dir, int(m.owner.Uid), int(m.owner.Gid)))
+		testutil.Must(t, os.Chown(dir, int(m.owner.Uid), int(m.owner.Gid)))
 	}
 	m.config = writeFile(t, filepath.Join(dir, "patroni.yaml"),
 		fmt.Sprintf(patroniConfig, name, addrs[0], strings.Join(c.EtcdAddrs(), ","), addrs[1], dir))
 	host, port, err := net.SplitHostPort(addrs[1])
-	check(t, err)
+	testutil.Must(t, err)
 	m.psql = tool{t, "psql", []string{"-XAtq", "-h", host, "-p", port, "-U", "postgres", "-c"}, regexp.MustCompile(`is starting up`)}
 	m.start(t)
 	return m
@@ -82,11 +83,11 @@ func startPatroni(t *testing.T, c *harness.Cluster, name string) *patroniMember 
 func nobody(t *testing.T) *syscall.Credential {
 	t.Helper()
 	u, err := user.Lookup("nobody")
-	check(t, err)
+	testutil.Must(t, err)
 	uid, err := strconv.ParseUint(u.Uid, 10, 32)
-	check(t, err)
+	testutil.Must(t, err)
 	gid, err := strconv.ParseUint(u.Gid, 10, 32)
-	check(t, err)
+	testutil.Must(t, err)
 	return &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
 }
 
@@ -94,9 +95,9 @@ func (m *patroniMember) start(t *testing.T) {
 	t.Helper()
 	// Some systems put only a few of PostgreSQL's programs on PATH, as links. Patroni needs the others too.
 	postgres, err := exec.LookPath("postgres")
-	check(t, err)
+	testutil.Must(t, err)
 	postgres, err = filepath.EvalSymlinks(postgres)
-	check(t, err)
+	testutil.Must(t, err)
 	cmd := exec.Command("env", "HOME="+m.dir, "PATRONI_POSTGRESQL_BIN_DIR="+filepath.Dir(postgres), "patroni", m.config)
 	cmd.Dir, cmd.SysProcAttr = m.dir, &syscall.SysProcAttr{Credential: m.owner}
 	m.daemon = startDaemon(t, m.c, m.name, cmd)
@@ -114,7 +115,7 @@ func (m *patroniMember) stopPostgres(t *testing.T) {
 	if _, err := fmt.Sscan(string(text), &pid); err != nil || pid <= 0 {
 		t.Fatalf("%s holds %q", path, text)
 	}
-	check(t, syscall.Kill(pid, syscall.SIGQUIT))
+	testutil.Must(t, syscall.Kill(pid, syscall.SIGQUIT))
 	for deadline := time.Now().Add(harness.Patience); time.Now().Before(deadline); time.Sleep(pace) {
 		if _, err := os.Stat(path); os.IsNotExist(err) {
 			return

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const vaultConfig = `
@@ -56,13 +57,13 @@ func (v *vaultServer) call(token, method, path, body string) (text string) {
 	v.t.Helper()
 	until(v.t, method+" "+path, func() error {
 		req, err := http.NewRequestWithContext(v.t.Context(), method, v.url+"/v1/"+path, strings.NewReader(body))
-		check(v.t, err)
+		testutil.Must(v.t, err)
 		req.Header.Set("X-Vault-Token", token)
 		resp, err := http.DefaultClient.Do(req)
-		check(v.t, err)
+		testutil.Must(v.t, err)
 		defer resp.Body.Close()
 		b, err := io.ReadAll(resp.Body)
-		check(v.t, err)
+		testutil.Must(v.t, err)
 		if text = string(b); resp.StatusCode < 300 {
 			return nil
 		}

@@ -18,6 +18,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func testLog(cfg Config) *Log {
@@ -110,14 +111,14 @@ func TestLostLinesAreToldInTheRecord(t *testing.T) {
 	for range 3 {
 		l.Add(Event{Call: "CancelJob", Outcome: OK})
 	}
-	wait(t, func() bool { return counted(t, reg, "shardd_audit_lost_lines_total") == 3 })
+	testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until(t, "the log catches up", func() bool { return testutil.Sum(t, reg, "shardd_audit_lost_lines_total") == 3 })
 	if l.Trouble() == nil {
 		t.Error("no trouble with a folder that is not there")
 	}
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, func() bool { return l.Trouble() == nil })
+	testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until(t, "the log catches up", func() bool { return l.Trouble() == nil })
 	l.Add(Event{Call: "CancelJob", Outcome: OK})
 	l.Close(last)
 	lines := readFile(t, filepath.Join(dir, "audit.log"))
@@ -126,34 +127,6 @@ func TestLostLinesAreToldInTheRecord(t *testing.T) {
 	}
 	if n := strings.Count(said.String(), "cannot be written"); n != 1 {
 		t.Errorf("said %d times: %s", n, &said)
-	}
-}
-
-func counted(t *testing.T, reg *prometheus.Registry, name string) (sum float64) {
-	t.Helper()
-	all, err := reg.Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, f := range all {
-		for _, m := range f.GetMetric() {
-			if f.GetName() == name {
-				sum += m.GetCounter().GetValue()
-			}
-		}
-	}
-	return sum
-}
-
-// wait waits for a condition that another goroutine brings about.
-func wait(t *testing.T, ok func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for until := time.Now().Add(time.Minute); !ok(); <-tick.C {
-		if time.Now().After(until) {
-			t.Fatal("it does not come about")
-		}
 	}
 }
 

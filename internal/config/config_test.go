@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
+
+	"github.com/shardd/shardd/internal/golden"
 )
 
 var update = flag.Bool("update", false, "rewrite the reference page")
@@ -181,18 +183,7 @@ func TestReferencePageIsCurrent(t *testing.T) {
 	if err := Markdown(&want); err != nil {
 		t.Fatal(err)
 	}
-	if *update {
-		if err := os.WriteFile(page, want.Bytes(), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	got, err := os.ReadFile(page)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !bytes.Equal(got, want.Bytes()) {
-		t.Fatalf("%s is stale: run `go test ./internal/config -update`", page)
-	}
+	golden.Compare(t, page, want.String(), *update)
 }
 
 func FuzzYAML(f *testing.F) {

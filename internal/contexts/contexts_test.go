@@ -8,17 +8,14 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const id = "000102030405060708090a0b0c0d0e0f"
 
 func write(t *testing.T, text string) string {
-	t.Helper()
-	path := filepath.Join(t.TempDir(), "config.yaml")
-	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	return path
+	return testutil.WriteFile(t, filepath.Join(t.TempDir(), "config.yaml"), text)
 }
 
 func TestAFileIsReadAsEditorsLeaveIt(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // described returns the problems and the notes of all certificates in a file.
@@ -30,19 +31,19 @@ func TestARefusalNamesTheCertificateAtFault(t *testing.T) {
 	type cert = *x509.Certificate
 	past, future := time.Now().Add(-time.Hour), time.Now().Add(time.Hour)
 	appendTo := func(file, text string) {
-		if err := os.WriteFile(file, []byte(readText(t, file)+text), 0o600); err != nil {
+		if err := os.WriteFile(file, []byte(testutil.ReadFile(t, file)+text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
 	good := func() pki.Files { return pkitest.Foreign(t, func(_, _, _ cert) {}) }
 
 	oldRoot := pkitest.Foreign(t, func(root, _, _ cert) { root.NotAfter = past })
-	appendTo(oldRoot.CA, readText(t, pkitest.New(t, base.ClusterID{}).File))
+	appendTo(oldRoot.CA, testutil.ReadFile(t, pkitest.New(t, base.ClusterID{}).File))
 	alone := good()
-	first, _, _ := strings.Cut(readText(t, alone.Cert), "-----\n-----")
+	first, _, _ := strings.Cut(testutil.ReadFile(t, alone.Cert), "-----\n-----")
 	alone.Cert = writeText(t, "alone.crt", first+"-----\n")
 	unneeded := good()
-	appendTo(unneeded.Cert, readText(t, pkitest.Foreign(t, func(root, _, _ cert) { root.NotAfter = past }).CA))
+	appendTo(unneeded.Cert, testutil.ReadFile(t, pkitest.Foreign(t, func(root, _, _ cert) { root.NotAfter = past }).CA))
 
 	const middle = `the intermediate CA "middle" `
 	for _, c := range []struct {

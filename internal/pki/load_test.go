@@ -11,7 +11,6 @@ import (
 	"errors"
 	"math/big"
 	"net/url"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -21,24 +20,11 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
-func readText(t *testing.T, name string) string {
-	t.Helper()
-	b, err := os.ReadFile(name)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return string(b)
-}
-
 func writeText(t *testing.T, name, text string) string {
-	t.Helper()
-	name = filepath.Join(t.TempDir(), name)
-	if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	return name
+	return testutil.WriteFile(t, filepath.Join(t.TempDir(), name), text)
 }
 
 func asPEM(kind string, der []byte) string {
@@ -76,9 +62,9 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, err := pki.Load(pki.Files{
-				Cert: writeText(t, "node.crt", change(readText(t, files.Cert))),
-				Key:  writeText(t, "node.key", change(readText(t, files.Key))),
-				CA:   writeText(t, "ca.crt", change(readText(t, files.CA))),
+				Cert: writeText(t, "node.crt", change(testutil.ReadFile(t, files.Cert))),
+				Key:  writeText(t, "node.key", change(testutil.ReadFile(t, files.Key))),
+				CA:   writeText(t, "ca.crt", change(testutil.ReadFile(t, files.CA))),
 			}, pki.Options{Node: true})
 			if err != nil {
 				t.Fatal(err)
@@ -89,7 +75,7 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 		})
 	}
 	t.Run("one file for all", func(t *testing.T) {
-		one := writeText(t, "all.pem", readText(t, files.Key)+readText(t, files.CA)+readText(t, files.Cert))
+		one := writeText(t, "all.pem", testutil.ReadFile(t, files.Key)+testutil.ReadFile(t, files.CA)+testutil.ReadFile(t, files.Cert))
 		c, err := pki.Load(pki.Files{Cert: one, Key: one, CA: files.CA}, pki.Options{Node: true})
 		if err != nil || c.Identity().Node != 3 {
 			t.Fatal(err)
@@ -126,7 +112,7 @@ func TestKeysOfOtherToolsAreRead(t *testing.T) {
 
 func key(t *testing.T, f pki.Files) any {
 	t.Helper()
-	p, _ := pem.Decode([]byte(readText(t, f.Key)))
+	p, _ := pem.Decode([]byte(testutil.ReadFile(t, f.Key)))
 	k, err := x509.ParsePKCS8PrivateKey(p.Bytes)
 	if err != nil {
 		t.Fatal(err)
@@ -137,7 +123,7 @@ func key(t *testing.T, f pki.Files) any {
 func TestWrongFilesAreRefusedWithTheRemedy(t *testing.T) {
 	ca, other := pkitest.New(t, base.ClusterID{}), pkitest.New(t, base.ClusterID{})
 	files, client := ca.Node(3), ca.Client("shop")
-	crt, keyText := readText(t, files.Cert), readText(t, files.Key)
+	crt, keyText := testutil.ReadFile(t, files.Cert), testutil.ReadFile(t, files.Key)
 	file := func(text string) string { return writeText(t, "file", text) }
 	old := ca.Issue(pki.Request{Identity: pki.Identity{Node: 3}, From: time.Now().Add(-48 * time.Hour), TTL: time.Hour})
 	early := ca.Issue(pki.Request{Identity: pki.Identity{Node: 3}, From: time.Now().Add(48 * time.Hour)})
@@ -155,7 +141,7 @@ func TestWrongFilesAreRefusedWithTheRemedy(t *testing.T) {
 		{"a folder", pki.Files{CA: t.TempDir()}, "is a directory"},
 		{"empty", pki.Files{Key: file(" \n")}, "is empty"},
 		{"cut short", pki.Files{Cert: file(crt[:len(crt)/2])}, "certificate is truncated"},
-		{"second CA cut short", pki.Files{CA: file(readText(t, ca.File) + readText(t, other.File)[:200])}, "truncated"},
+		{"second CA cut short", pki.Files{CA: file(testutil.ReadFile(t, ca.File) + testutil.ReadFile(t, other.File)[:200])}, "truncated"},
 		{"key cut short", pki.Files{Key: file(keyText[:len(keyText)/2])}, "private key is truncated"},
 		{"damaged DER", pki.Files{Cert: file(asPEM("CERTIFICATE", []byte("x")))}, "certificate 1 cannot be read"},
 		{"damaged key", pki.Files{Key: file(asPEM("PRIVATE KEY", []byte("secret")))}, "private key cannot be read"},

@@ -12,15 +12,9 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 func newNode(env testcluster.Env) (testcluster.Process, error) {
 	return node.New(node.Config{
@@ -33,30 +27,30 @@ func newNode(env testcluster.Env) (testcluster.Process, error) {
 func TestNodesOutliveTheEndsOfTheirProcesses(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		c := testcluster.New(1)
-		defer func() { must(t, c.Close()) }()
+		defer func() { testutil.Must(t, c.Close()) }()
 		var addrs []string
 		for _, name := range []string{"a", "b", "c"} {
 			m := c.Add(name)
-			must(t, m.Start(newNode))
+			testutil.Must(t, m.Start(newNode))
 			addrs = append(addrs, m.Addr())
 		}
 		dial := grpc.WithContextDialer(c.Dial)
 		a, err := admin.Open(addrs, dial)
-		must(t, err)
+		testutil.Must(t, err)
 		defer a.Close()
 		_, err = a.Init(t.Context(), addrs, nil)
-		must(t, err)
+		testutil.Must(t, err)
 		db, err := client.Open(t.Context(), addrs, client.WithDialOptions(dial))
-		must(t, err)
+		testutil.Must(t, err)
 		defer db.Close()
 
 		for name, end := range map[string]func(*testcluster.Machine){
-			"stop":  func(m *testcluster.Machine) { must(t, m.Stop()) },
-			"kill":  func(m *testcluster.Machine) { must(t, m.Kill()) },
+			"stop":  func(m *testcluster.Machine) { testutil.Must(t, m.Stop()) },
+			"kill":  func(m *testcluster.Machine) { testutil.Must(t, m.Kill()) },
 			"crash": func(m *testcluster.Machine) { _ = m.Crash(50, 1) },
 		} {
 			_, err := db.All().Put(t.Context(), []byte("key"), []byte(name))
-			must(t, err)
+			testutil.Must(t, err)
 			for _, m := range c.Machines() {
 				end(m)
 			}
@@ -66,7 +60,7 @@ func TestNodesOutliveTheEndsOfTheirProcesses(t *testing.T) {
 			}
 			cancel()
 			for _, m := range c.Machines() {
-				must(t, m.Start(newNode))
+				testutil.Must(t, m.Start(newNode))
 			}
 			if v, err := db.All().Get(t.Context(), []byte("key")); err != nil || string(v.Bytes) != name {
 				t.Errorf("%s: read %q: %v", name, v.Bytes, err)

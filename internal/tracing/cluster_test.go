@@ -24,6 +24,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -185,27 +186,11 @@ func TestANodeSamplesByItsSettings(t *testing.T) {
 		succeeds(plain.Put(t.Context(), key, nil))(t)
 		succeeds(traced.Get(t.Context(), key))(t)
 		succeeds(unary(t, c, n).Get(metadata.AppendToOutgoingContext(t.Context(), "traceparent", "nonsense"), &pb.GetRequest{Key: key}))(t)
-		for start := time.Now(); counter(t, n, "shardd_trace_rate_limited_total") == 0; {
+		for start := time.Now(); testutil.Sum(t, n.Metrics(), "shardd_trace_rate_limited_total") == 0; {
 			if _, err := plain.MultiGet(t.Context(), slices.Repeat([][]byte{key}, 1000)); err != nil || time.Since(start) > time.Minute {
 				t.Fatalf("the rate limit was not reached: %v", err)
 			}
 		}
 		r.await(t, "shardd.node.put > raft.commit", "shardd.get > shardd.attempt > shardd.node.get:ok", "shardd.v1.KVService/Get:OK")
 	})
-}
-
-// counter returns a counter of a node that has no label.
-func counter(t *testing.T, n *clienttest.Node, name string) float64 {
-	families, err := n.Metrics().Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, f := range families {
-		for _, m := range f.Metric {
-			if f.GetName() == name {
-				return m.Counter.GetValue()
-			}
-		}
-	}
-	return 0
 }

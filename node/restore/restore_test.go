@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node"
 	"github.com/shardd/shardd/transport"
@@ -85,11 +86,8 @@ func (f *fixture) must(err error) {
 
 func (f *fixture) until(try func() error) {
 	f.Helper()
-	for err := try(); err != nil; err = try() {
-		if time.Sleep(10 * time.Millisecond); f.ctx.Err() != nil {
-			f.Fatal(err)
-		}
-	}
+	end, _ := f.ctx.Deadline()
+	testutil.Poll{Limit: time.Until(end), Every: 10 * time.Millisecond}.Succeeds(f.T, try)
 }
 
 func under(prefix string) *pb.RestoreRequest {
@@ -209,13 +207,10 @@ func TestARestoreOutlivesItsCoordinator(t *testing.T) {
 		var crashed *clienttest.Node
 		_, err := f.Admin().Restore(f.ctx, req, func(p *pb.RestoreResponse) {
 			for _, n := range f.Nodes() {
-				families, _ := n.Metrics().Gather()
-				for _, m := range families {
-					// Not near the end, whose report may be on its way.
-					if crashed == nil && p.Rows > 0 && p.Rows < rows && m.GetName() == "shardd_restore_running" && m.Metric[0].Gauge.GetValue() > 0 {
-						crashed = n
-						n.Crash(t)
-					}
+				// Not near the end, whose report may be on its way.
+				if crashed == nil && p.Rows > 0 && p.Rows < rows && testutil.Sum(t, n.Metrics(), "shardd_restore_running") > 0 {
+					crashed = n
+					n.Crash(t)
 				}
 			}
 		})

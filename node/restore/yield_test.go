@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -32,13 +33,7 @@ func TestBackupsAndRestoresPauseOnlyWhileForegroundWritesAreSlow(t *testing.T) {
 		f := &fixture{Cluster: c, T: t, ctx: t.Context(), db: c.Client(t)}
 		paused := func() (seconds float64) {
 			for _, n := range c.Nodes() {
-				families, err := n.Metrics().Gather()
-				f.must(err)
-				for _, family := range families {
-					if family.GetName() == "shardd_admission_background_pause_seconds_total" {
-						seconds += family.GetMetric()[0].GetCounter().GetValue()
-					}
-				}
+				seconds += testutil.Sum(t, n.Metrics(), "shardd_admission_background_pause_seconds_total")
 			}
 			return seconds
 		}

@@ -20,16 +20,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 	"github.com/shardd/shardd/transport"
 )
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 func fails(t *testing.T, err, want error) {
 	t.Helper()
@@ -42,7 +36,7 @@ func wantRows(t *testing.T, rows iter.Seq2[client.Row, error], want string) {
 	t.Helper()
 	var got []string
 	for row, err := range rows {
-		check(t, err)
+		testutil.Must(t, err)
 		got = append(got, fmt.Sprintf("%s=%s", row.Key, row.Value))
 	}
 	if strings.Join(got, " ") != want {
@@ -63,13 +57,13 @@ func (f fixture) put(t *testing.T, value string, keys ...string) {
 		b.Put([]byte(k), []byte(value))
 	}
 	_, err := f.db.All().Batch(t.Context(), b)
-	check(t, err)
+	testutil.Must(t, err)
 }
 
 func (f fixture) snapshot(t *testing.T, ranges ...*client.Range) *client.Snapshot {
 	t.Helper()
 	s, err := f.db.Snapshot(t.Context(), ranges...)
-	check(t, err)
+	testutil.Must(t, err)
 	t.Cleanup(func() { s.Close() })
 	return s
 }
@@ -125,7 +119,7 @@ func (f fixture) slowConsensus(t *testing.T) {
 	for range 2 {
 		time.Sleep(4 * time.Second) // the cool-down ends
 		s, err := db.Snapshot(ctx)
-		check(t, err)
+		testutil.Must(t, err)
 		_ = s.Close() // it does not wait long for the nodes
 	}
 	if tries[0] != 6 || tries[1] != 1 {
@@ -137,14 +131,14 @@ func (f fixture) reads(t *testing.T) {
 	ctx, all := t.Context(), f.db.All()
 	f.put(t, "old", "a1", "b1", "b3", "d1")
 	s, part := f.snapshot(t), f.snapshot(t, f.db.Prefix([]byte("a")), f.db.Prefix([]byte("d")))
-	check(t, all.DeleteAll(ctx))
+	testutil.Must(t, all.DeleteAll(ctx))
 	f.Split(t, []byte("b2"))
 	f.put(t, "new", "a1", "c1")
 
 	wantRows(t, s.Scan(ctx, all), "a1=old b1=old b3=old d1=old")
 	wantRows(t, s.Scan(ctx, all, client.Reverse(), client.Limit(2), client.KeysOnly()), "d1= b3=")
 	got, err := part.MultiGet(ctx, bytes.Fields([]byte("d1 a2 a1 d1")))
-	if check(t, err); string(got[0].Bytes) != "old" || got[1].Exists() || string(got[2].Bytes) != "old" || !got[3].Exists() {
+	if testutil.Must(t, err); string(got[0].Bytes) != "old" || got[1].Exists() || string(got[2].Bytes) != "old" || !got[3].Exists() {
 		t.Errorf("got %v", got)
 	}
 	_, err = s.Get(ctx, []byte("c1"))
@@ -198,7 +192,7 @@ func (f fixture) batchesAreWhole(t *testing.T) {
 		})
 	}
 	middle, err := f.db.Range([]byte("b"), []byte("d"))
-	check(t, err)
+	testutil.Must(t, err)
 	for i := range 30 {
 		var before [writers]uint64
 		for w := range writers {
@@ -207,7 +201,7 @@ func (f fixture) batchesAreWhole(t *testing.T) {
 		s := f.snapshot(t, []*client.Range{f.db.All(), middle}[i%2])
 		for w := range writers {
 			got, err := s.MultiGet(ctx, bytes.Fields(fmt.Appendf(nil, "b%d c%[1]d", w)))
-			if check(t, err); got[0].Version != got[1].Version || !bytes.Equal(got[0].Bytes, got[1].Bytes) || got[0].Version < before[w] {
+			if testutil.Must(t, err); got[0].Version != got[1].Version || !bytes.Equal(got[0].Bytes, got[1].Bytes) || got[0].Version < before[w] {
 				t.Fatalf("snapshot %d has %v, after version %d was acknowledged", i, got, before[w])
 			}
 		}
@@ -220,7 +214,7 @@ func (f fixture) viewThatLoses(t *testing.T) {
 	next := []string{"a1", "a2", "a3", "a4", "c5", "d6", "d7"}
 	f.put(t, next[0], "a0", next[0])
 	runs := 0
-	check(t, f.db.View(t.Context(), func(tx *client.Txn) error {
+	testutil.Must(t, f.db.View(t.Context(), func(tx *client.Txn) error {
 		pointer, err := tx.Get([]byte("a0"))
 		if err != nil {
 			return err
@@ -244,7 +238,7 @@ func (f fixture) viewThatIsTooLarge(t *testing.T) {
 	for i := range 1100 {
 		keys = append(keys, fmt.Appendf(nil, "c%4000d", i))
 	}
-	check(t, f.db.View(t.Context(), func(tx *client.Txn) error {
+	testutil.Must(t, f.db.View(t.Context(), func(tx *client.Txn) error {
 		wantRows(t, tx.Scan(f.db.All()), "a1=v d1=v")
 		_, err := tx.MultiGet(keys)
 		return err
@@ -263,14 +257,14 @@ func (f fixture) nodesThatDie(t *testing.T) {
 
 	// The node that has restarted knows neither plan nor copy.
 	cc, err := grpc.NewClient(nodes[0].Addr(), append(transport.DialOptions(), grpc.WithContextDialer(f.Dial))...)
-	check(t, err)
+	testutil.Must(t, err)
 	defer cc.Close()
 	var resp *pb.GetInViewResponse
 	eventually(t, "the node reaches the others", func() bool {
 		resp, err = pb.NewViewServiceClient(cc).GetInView(ctx, &pb.GetInViewRequest{ViewId: before.ID(), Keys: [][]byte{[]byte("d1")}})
 		return status.Code(err) != codes.Unavailable
 	})
-	if check(t, err); len(resp.Rows) != 1 || string(resp.Rows[0].Value) != "old" {
+	if testutil.Must(t, err); len(resp.Rows) != 1 || string(resp.Rows[0].Value) != "old" {
 		t.Errorf("passed on: %v", resp)
 	}
 
@@ -293,23 +287,16 @@ func (f fixture) limitAndClose(t *testing.T) {
 	if fails(t, err, client.ErrOverloaded); !strings.Contains(fmt.Sprint(err), "max-views") {
 		t.Errorf("no remedy: %v", err)
 	}
-	check(t, f.Admin().CloseView(ctx, first.ID()))
+	testutil.Must(t, f.Admin().CloseView(ctx, first.ID()))
 	eventually(t, "the reader hears of the close", func() bool {
 		_, err = first.Get(ctx, []byte("a1"))
 		return errors.Is(err, client.ErrSnapshotLost)
 	})
-	check(t, f.db.Close())
+	testutil.Must(t, f.db.Close())
 	eventually(t, "the client's snapshots end with it", func() bool {
 		list, err := f.Admin().ListViews(ctx)
 		return err == nil && len(list.Views) == 0
 	})
 }
 
-func eventually(t *testing.T, what string, holds func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(time.Minute); !holds(); time.Sleep(50 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("not within a minute: %s", what)
-		}
-	}
-}
+var eventually = testutil.Poll{Limit: time.Minute, Every: 50 * time.Millisecond}.Until

@@ -25,6 +25,7 @@ import (
 	"github.com/shardd/shardd/e2e/history"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -64,11 +65,8 @@ func (c *cluster) check(err error) {
 
 func (c *cluster) until(what string, reached func() bool) {
 	c.t.Helper()
-	for ; !reached(); time.Sleep(pollInterval) {
-		if c.ctx.Err() != nil {
-			c.t.Fatalf("waited in vain until %s", what)
-		}
-	}
+	end, _ := c.ctx.Deadline()
+	testutil.Poll{Limit: time.Until(end), Every: pollInterval}.Until(c.t, what, reached)
 }
 
 func (c *cluster) run(b *client.Batch) uint64 {
@@ -83,22 +81,11 @@ func (c *cluster) put(key, value string) uint64 {
 	return c.run(client.NewBatch().Put([]byte(key), []byte(value)))
 }
 
-// gauge returns the value of a gauge or a counter.
-func gauge(n *clienttest.Node, name string) float64 {
-	families, _ := n.Metrics().Gather()
-	for _, f := range families {
-		if f.GetName() == name {
-			return f.Metric[0].GetGauge().GetValue() + f.Metric[0].GetCounter().GetValue()
-		}
-	}
-	return 0
-}
-
 // gateway returns a node that serves a watch.
 func (c *cluster) gateway() *clienttest.Node {
 	var i int
 	c.until("a node serves the watch", func() bool {
-		i = slices.IndexFunc(c.Nodes(), func(n *clienttest.Node) bool { return gauge(n, "shardd_watch_open") > 0 })
+		i = slices.IndexFunc(c.Nodes(), func(n *clienttest.Node) bool { return testutil.Sum(c.t, n.Metrics(), "shardd_watch_open") > 0 })
 		return i >= 0
 	})
 	return c.Nodes()[i]
@@ -109,7 +96,7 @@ func (c *cluster) awaitStandby() {
 	c.until("all replicas stand by", func() bool {
 		shards, err := c.db.All().Shards(c.ctx)
 		return err == nil && !slices.ContainsFunc(c.Nodes(), func(n *clienttest.Node) bool {
-			return gauge(n, "shardd_watch_ranges") == 0 &&
+			return testutil.Sum(c.t, n.Metrics(), "shardd_watch_ranges") == 0 &&
 				slices.ContainsFunc(shards, func(s client.ShardInfo) bool { return slices.Contains(s.Nodes, n.ID()) })
 		})
 	})
@@ -149,7 +136,7 @@ func TestRowsAreFollowedByEveryKindOfChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, 1)
 		c.run(client.NewBatch().Put([]byte("b1"), []byte("old")).Put([]byte("z"), nil))
-		if n := gauge(c.Nodes()[0], "shardd_watch_history_bytes"); n != 0 {
+		if n := testutil.Sum(c.t, c.Nodes()[0].Metrics(), "shardd_watch_history_bytes"); n != 0 {
 			t.Errorf("%.0f bytes of history without a watch", n)
 		}
 		r := c.db.Prefix([]byte("b"))
@@ -220,7 +207,7 @@ func TestALateReaderBeginsAnewWithTheKeysConcerned(t *testing.T) {
 		for range 8 {
 			c.put("a", strings.Repeat("x", limit/4))
 		}
-		if n := gauge(c.Nodes()[0], "shardd_watch_history_bytes"); n > limit {
+		if n := testutil.Sum(c.t, c.Nodes()[0].Metrics(), "shardd_watch_history_bytes"); n > limit {
 			t.Errorf("%.0f bytes of history, at most %d", n, limit)
 		}
 		c.watch(c.db.All(), cursor).expect("lost")

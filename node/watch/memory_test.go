@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -58,10 +59,10 @@ func TestThousandsOfWatchersThatReadNothingStayWithinTheirMemory(t *testing.T) {
 			c.check(err)
 		}
 		c.until("most watchers wait for memory", func() bool {
-			if unsent := gauge(n, "shardd_watch_unsent_bytes"); unsent > budget {
+			if unsent := testutil.Sum(c.t, n.Metrics(), "shardd_watch_unsent_bytes"); unsent > budget {
 				t.Fatalf("%.0f bytes are unsent, at most %d", unsent, budget)
 			}
-			return gauge(n, "shardd_watch_memory_waits_total") >= watchers*3/4
+			return testutil.Sum(c.t, n.Metrics(), "shardd_watch_memory_waits_total") >= watchers*3/4
 		})
 		// A page for each would be 256 KiB.
 		runtime.ReadMemStats(&after)
@@ -79,7 +80,7 @@ func TestThousandsOfWatchersThatReadNothingStayWithinTheirMemory(t *testing.T) {
 		if m.Close(); m.Len() != 100 {
 			t.Errorf("a mirror has %d rows afterwards", m.Len())
 		}
-		c.until("all memory is back", func() bool { return gauge(n, "shardd_watch_unsent_bytes") == 0 })
+		c.until("all memory is back", func() bool { return testutil.Sum(c.t, n.Metrics(), "shardd_watch_unsent_bytes") == 0 })
 	})
 }
 
@@ -157,7 +158,7 @@ func TestWatchersTakeTurnsWithTheMemoryOfTwoNodes(t *testing.T) {
 		done.Wait()
 		c.check(c.ctx.Err())
 		for _, n := range c.Nodes() {
-			c.until("all memory is back", func() bool { return gauge(n, "shardd_watch_unsent_bytes") == 0 })
+			c.until("all memory is back", func() bool { return testutil.Sum(c.t, n.Metrics(), "shardd_watch_unsent_bytes") == 0 })
 		}
 	})
 }

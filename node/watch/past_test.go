@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/shard/changelog"
 )
 
@@ -36,7 +37,7 @@ func TestAWatchFromAReadDeliversTheChangesThatFollowedIt(t *testing.T) {
 			c.delete(key)
 		}
 		outliveRecentChanges()
-		if n := gauge(c.Nodes()[0], "shardd_watch_recent_bytes"); n != 0 {
+		if n := testutil.Sum(c.t, c.Nodes()[0].Metrics(), "shardd_watch_recent_bytes"); n != 0 {
 			t.Errorf("an idle node keeps %.0f bytes of recent changes", n)
 		}
 
@@ -108,7 +109,7 @@ func TestAWatchFromAReadIsLostIfOnlyTheLaterChangesAreKept(t *testing.T) {
 		c.put("b", "1")
 		for range 16 {
 			c.put("c", strings.Repeat("x", limit/32))
-			if n := gauge(c.Nodes()[0], "shardd_watch_recent_bytes"); n == 0 || n > limit/4 {
+			if n := testutil.Sum(c.t, c.Nodes()[0].Metrics(), "shardd_watch_recent_bytes"); n == 0 || n > limit/4 {
 				t.Fatalf("%.0f bytes of recent changes, want up to %d", n, limit/4)
 			}
 		}

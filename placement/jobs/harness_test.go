@@ -18,6 +18,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 )
@@ -477,19 +478,12 @@ func testContext(t *testing.T) context.Context {
 func eventually(t *testing.T, what string, f func(ctx context.Context) error) {
 	t.Helper()
 	ctx := testContext(t)
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		err := f(ctx)
-		if err == nil {
-			return
+	testutil.Poll{Limit: patience, Every: 5 * time.Millisecond}.Succeeds(t, func() error {
+		if err := f(ctx); err != nil {
+			return fmt.Errorf("%s: %w", what, err)
 		}
-		select {
-		case <-ctx.Done():
-			t.Fatalf("%s: %v", what, err)
-		case <-tick.C:
-		}
-	}
+		return nil
+	})
 }
 
 var errPending = errors.New("not yet")

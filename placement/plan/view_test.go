@@ -11,19 +11,15 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/golden"
 	"github.com/shardd/shardd/internal/seeds"
 )
 
 // desc returns a descriptor whose replica i+1 is on the i-th store.
 func desc(id base.ShardID, start, end string, conf, version uint64, stores ...base.StoreID) *base.Descriptor {
-	d := &base.Descriptor{
-		Shard: id, Start: []byte("\x02" + start), End: []byte("\x02" + end), Epoch: base.Epoch{ConfVer: conf, Version: version},
-		NextReplicaID: base.ReplicaID(len(stores) + 1),
-	}
-	for i, s := range stores {
-		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: s, Role: base.RoleVoter})
-	}
+	d := basetest.Desc(id, start, end, stores...)
+	d.End, d.Epoch = base.UserKey([]byte(end)), base.Epoch{ConfVer: conf, Version: version}
 	return d
 }
 

@@ -10,24 +10,14 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/seeds"
 )
 
 // desc is a descriptor over user keys [start, end) with voters of ids 1..n on the stores.
 func desc(id base.ShardID, start, end string, version uint64, stores ...base.StoreID) *base.Descriptor {
-	d := &base.Descriptor{
-		Shard: id, Start: base.UserKey([]byte(start)), End: base.UserEnd(),
-		Epoch: base.Epoch{ConfVer: 1, Version: version}, NextReplicaID: base.ReplicaID(len(stores) + 1),
-	}
-	if end != "" {
-		d.End = base.UserKey([]byte(end))
-	}
-	if start == "" {
-		d.Start = base.UserStart()
-	}
-	for i, s := range stores {
-		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: s, Role: base.RoleVoter})
-	}
+	d := basetest.Desc(id, start, end, stores...)
+	d.Epoch.Version = version
 	return d
 }
 

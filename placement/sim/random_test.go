@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
 	"github.com/shardd/shardd/placement/sim"
@@ -179,10 +180,10 @@ func (x *chaos) event() string {
 		return fmt.Sprintf("slow %s: %t", id, x.slow[id])
 	case 8, 9:
 		n, how := x.rng.IntN(40000), []string{"uniform", "zipf", "spot"}[x.rng.IntN(3)]
-		must(x.t, x.c.SetLoad(float64(n), how, 0))
+		testutil.Must(x.t, x.c.SetLoad(float64(n), how, 0))
 		return fmt.Sprintf("load of %d, %s", n, how)
 	case 10:
-		must(x.t, x.c.Grow(uint64(x.rng.IntN(2000))<<20, 3*time.Minute, []string{"uniform", "zipf", "spot"}[x.rng.IntN(3)]))
+		testutil.Must(x.t, x.c.Grow(uint64(x.rng.IntN(2000))<<20, 3*time.Minute, []string{"uniform", "zipf", "spot"}[x.rng.IntN(3)]))
 		return "growth"
 	case 11:
 		x.c.Churn(x.rng.Float64())
@@ -205,16 +206,9 @@ func (x *chaos) event() string {
 		}
 	}
 	set, err := rules.Parse("zones", []byte(text))
-	must(x.t, err)
+	testutil.Must(x.t, err)
 	cfg := x.c.Config()
 	cfg.Rules = rules.NewPlanner(set)
 	x.c.SetConfig(cfg)
 	return "rules " + text
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
 	"github.com/shardd/shardd/placement/sim"
@@ -14,7 +15,7 @@ import (
 // then does.
 func TestClustersDoWhatTheSimulationForetold(t *testing.T) {
 	pinned, err := rules.Parse("zones", []byte("defaults: {constraints: {prohibited: [zone=c]}}"))
-	must(t, err)
+	testutil.Must(t, err)
 	for _, tc := range []struct {
 		name  string
 		trial plan.Trial

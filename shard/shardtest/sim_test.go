@@ -18,6 +18,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/shard"
@@ -440,19 +441,7 @@ func shardsOf(logs map[base.ShardID]*diskLog) []base.ShardID {
 }
 
 // desc is a descriptor over [start, end) of user keys with one voter per store, replica ids from 1.
-func desc(id base.ShardID, start, end string, stores ...base.StoreID) *base.Descriptor {
-	d := &base.Descriptor{
-		Shard: id, Start: base.UserKey([]byte(start)), End: base.UserEnd(),
-		Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: base.ReplicaID(len(stores) + 1),
-	}
-	if end != "" {
-		d.End = base.UserKey([]byte(end))
-	}
-	for i, st := range stores {
-		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: st, Role: base.RoleVoter})
-	}
-	return d
-}
+var desc = basetest.Desc
 
 // create makes a shard on its stores; with campaign the first one stands for election and leads.
 func (s *sim) create(d *base.Descriptor, campaign bool) {

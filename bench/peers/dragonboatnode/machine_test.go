@@ -9,26 +9,20 @@ import (
 	"github.com/lni/dragonboat/v4/statemachine"
 
 	"github.com/shardd/shardd/bench/peers/internal/front"
+	"github.com/shardd/shardd/internal/testutil"
 )
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 func open(t *testing.T, dir string) *pebble.DB {
 	t.Helper()
 	db, err := openState(dir)
-	must(t, err)
+	testutil.Must(t, err)
 	return db
 }
 
 func put(t *testing.T, m *machine, index uint64, key, value string) {
 	t.Helper()
 	_, err := m.Update([]statemachine.Entry{{Index: index, Cmd: front.AppendPair(nil, []byte(key), []byte(value))}})
-	must(t, err)
+	testutil.Must(t, err)
 }
 
 // expect checks the applied index and all keys and values.
@@ -39,9 +33,9 @@ func expect(t *testing.T, m *machine, index uint64, pairs ...string) {
 		want = front.AppendPair(want, []byte(pairs[i]), []byte(pairs[i+1]))
 	}
 	applied, err := m.Open(nil)
-	must(t, err)
+	testutil.Must(t, err)
 	got, err := m.Lookup(front.Frame{Kind: front.Scan, Body: binary.BigEndian.AppendUint32(nil, 100)})
-	must(t, err)
+	testutil.Must(t, err)
 	if applied != index || !bytes.Equal(got.([]byte), want) {
 		t.Fatalf("at %d with %q, want at %d with %q", applied, got, index, want)
 	}
@@ -52,9 +46,9 @@ func TestARestartFindsTheStateOfTheIndexItNames(t *testing.T) {
 	db := open(t, dir)
 	m := newMachine(db, 1)
 	put(t, m, 7, "a", "synced")
-	must(t, m.Sync())
+	testutil.Must(t, m.Sync())
 	put(t, m, 8, "a", "lost with the memtable")
-	must(t, db.Close())
+	testutil.Must(t, db.Close())
 	db = open(t, dir)
 	defer db.Close()
 	expect(t, newMachine(db, 1), 7, "a", "synced")
@@ -71,15 +65,15 @@ func TestASnapshotReplacesItsShardAndNoOther(t *testing.T) {
 	put(t, follower, 2, "old", "0")
 	put(t, neighbour, 3, "n", "3")
 	prepared, err := leader.PrepareSnapshot()
-	must(t, err)
+	testutil.Must(t, err)
 	put(t, leader, 7, "c", "too late")
 	var stream bytes.Buffer
-	must(t, leader.SaveSnapshot(prepared, &stream, nil))
+	testutil.Must(t, leader.SaveSnapshot(prepared, &stream, nil))
 	if follower.RecoverFromSnapshot(bytes.NewReader(stream.Bytes()[:stream.Len()-1]), nil) == nil {
 		t.Fatal("a snapshot that is cut short was taken")
 	}
 	expect(t, follower, 2, "old", "0")
-	must(t, follower.RecoverFromSnapshot(&stream, nil))
+	testutil.Must(t, follower.RecoverFromSnapshot(&stream, nil))
 	expect(t, follower, 6, "a", "1", "b", "2")
 	expect(t, neighbour, 3, "n", "3")
 }

@@ -3,23 +3,12 @@ package batch
 import (
 	"testing"
 
-	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
-
+	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/internal/base"
 )
-
-func newDB(t *testing.T) *pebble.DB {
-	db, err := pebble.Open("", &pebble.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = db.Close() })
-	return db
-}
 
 func TestAnInvalidWriteIsRememberedUntilReset(t *testing.T) {
 	row := []byte{base.SpaceUser, 'k'}
@@ -31,7 +20,7 @@ func TestAnInvalidWriteIsRememberedUntilReset(t *testing.T) {
 		"a mark without a next id": func(b *Batch) { b.SetMark(7, layout.ReplicaMark{ReplicaID: 1}) },
 		"a merge into itself":      func(b *Batch) { b.MergeReplica(7, 7) },
 	} {
-		b := NewPool(newDB(t), rowcache.New(1<<20), nil, lifecycle.New(nil)).Get()
+		b := NewPool(enginetest.NewDB(t), rowcache.New(1<<20), nil, lifecycle.New(nil)).Get()
 		write(b)
 		first := b.Err()
 		if b.Put(row, layout.ValueHeader{}, nil); first == nil || b.Err() != first {

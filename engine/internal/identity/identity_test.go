@@ -6,9 +6,9 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/rowcache"
@@ -17,17 +17,8 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-func newDB(t *testing.T) *pebble.DB {
-	db, err := pebble.Open("", &pebble.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = db.Close() })
-	return db
-}
-
 func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
-	db, state, syncs := newDB(t), lifecycle.New(nil), 0
+	db, state, syncs := enginetest.NewDB(t), lifecycle.New(nil), 0
 	cfg := Config{
 		Gate: clusterversion.NewGate(clusterversion.Latest), State: state, Batches: batch.NewPool(db, rowcache.New(0), nil, state),
 		AwaitRoom: func() {},
@@ -63,7 +54,7 @@ func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
 }
 
 func TestAChangeWaitsForRoomWithoutBlockingReaders(t *testing.T) {
-	db, state := newDB(t), lifecycle.New(nil)
+	db, state := enginetest.NewDB(t), lifecycle.New(nil)
 	var r *Records
 	waits := 0
 	commit := func(b *batch.Batch) error {

@@ -19,18 +19,12 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/tracker"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/testutil"
 )
-
-func must(t *testing.T, errs ...error) {
-	t.Helper()
-	if err := errors.Join(errs...); err != nil {
-		t.Fatal(err)
-	}
-}
 
 func TestTheQuotaRefusesWhatDoesNotFitUntilBytesAreReleased(t *testing.T) {
 	q := &Quota{Limit: 10}
-	must(t, q.Reserve(7))
+	testutil.Must(t, q.Reserve(7))
 	for _, n := range []uint64{4, math.MaxUint64} {
 		var full *StagingFullError
 		if err := q.Reserve(n); !errors.As(err, &full) || *full != (StagingFullError{Want: n, Used: 7, Limit: 10}) {
@@ -38,7 +32,7 @@ func TestTheQuotaRefusesWhatDoesNotFitUntilBytesAreReleased(t *testing.T) {
 		}
 	}
 	q.Release(1)
-	if must(t, q.Reserve(4)); q.Used() != 10 {
+	if testutil.Must(t, q.Reserve(4)); q.Used() != 10 {
 		t.Errorf("%d bytes are used", q.Used())
 	}
 }
@@ -46,16 +40,16 @@ func TestTheQuotaRefusesWhatDoesNotFitUntilBytesAreReleased(t *testing.T) {
 func TestTheTablesOfAWriterReplaceOnlyTheIngestedRange(t *testing.T) {
 	dir, state := storefs.Dir{FS: vfs.NewMem(), Path: "data"}, lifecycle.New(nil)
 	db, err := pebble.Open(dir.Path, &pebble.Options{FS: dir.FS, FormatMajorVersion: layout.FormatMajor})
-	must(t, err, dir.MkdirAll(StagingDir, 0o755))
+	testutil.Must(t, err, dir.MkdirAll(StagingDir, 0o755))
 	defer db.Close()
 	for _, key := range []string{"a", "b", "f", "z"} {
-		must(t, db.Set([]byte(key), []byte("old"), nil))
+		testutil.Must(t, db.Set([]byte(key), []byte("old"), nil))
 	}
 	w := &Writer{Dir: storefs.Dir{FS: dir.FS, Path: StagingDir}, Version: clusterversion.Latest, TableBytes: 8}
 	for _, key := range []string{"b", "c", "d"} {
-		must(t, w.Set([]byte(key), []byte("new")))
+		testutil.Must(t, w.Set([]byte(key), []byte("new")))
 	}
-	if must(t, w.EndTable()); len(w.Files) != 2 {
+	if testutil.Must(t, w.EndTable()); len(w.Files) != 2 {
 		t.Errorf("three rows of half a table each are in %s", w.Files)
 	}
 	g := &Ingester{
@@ -63,9 +57,9 @@ func TestTheTablesOfAWriterReplaceOnlyTheIngestedRange(t *testing.T) {
 		Reclaimer: reclaim.New(reclaim.Config{}), FlushAll: db.Flush,
 		Announce: func(pebble.KeyRange) (flushed, done func()) { return func() {}, func() {} },
 	}
-	must(t, g.Ingest(w.Files, pebble.KeyRange{Start: []byte("b"), End: []byte("z")}))
+	testutil.Must(t, g.Ingest(w.Files, pebble.KeyRange{Start: []byte("b"), End: []byte("z")}))
 	var rows []string
-	must(t, lsm.Iterate(db, nil, nil, func(it *pebble.Iterator) error {
+	testutil.Must(t, lsm.Iterate(db, nil, nil, func(it *pebble.Iterator) error {
 		for ok := it.First(); ok; ok = it.Next() {
 			rows = append(rows, fmt.Sprintf("%s=%s", it.Key(), it.Value()))
 		}

@@ -1,24 +1,14 @@
 package inspect
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/layout"
-	"github.com/shardd/shardd/internal/base"
 )
-
-func userKey(i int) []byte { return fmt.Appendf([]byte{base.SpaceUser}, "key%06d", i) }
-
-func descriptor(shard base.ShardID, lo, hi int) *base.Descriptor {
-	return &base.Descriptor{
-		Shard: shard, Start: userKey(lo), End: userKey(hi), Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: 3,
-		Replicas: []base.ReplicaDesc{{Replica: 1, Store: 1, Role: base.RoleVoter}, {Replica: 2, Store: 2, Role: base.RoleVoter}},
-	}
-}
 
 func TestTheIndexesOfAReplicaMustFitTogether(t *testing.T) {
 	for want, change := range map[string]func(*InspectedReplica){
@@ -33,7 +23,7 @@ func TestTheIndexesOfAReplicaMustFitTogether(t *testing.T) {
 		"removed, but has other":  func(r *InspectedReplica) { r.Life = ReplicaRemoved },
 	} {
 		r := &InspectedReplica{
-			Shard: 7, Life: ReplicaUninitialised, Mark: layout.ReplicaMark{ReplicaID: 1}, Desc: descriptor(7, 0, 10),
+			Shard: 7, Life: ReplicaUninitialised, Mark: layout.ReplicaMark{ReplicaID: 1}, Desc: enginetest.Desc(7, 0, 10),
 			Applied: &layout.AppliedState{Index: 15}, Hard: &raftpb.HardState{Commit: 18}, Truncated: &layout.TruncatedState{Index: 10},
 			LogFirst: 11, LogLast: 20, Entries: 10,
 		}

@@ -3,10 +3,7 @@ package layout
 import (
 	"bytes"
 	"encoding/binary"
-	"encoding/hex"
 	"flag"
-	"os"
-	"path/filepath"
 	"reflect"
 	"strings"
 	"testing"
@@ -15,6 +12,8 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/base/basetest"
+	"github.com/shardd/shardd/internal/golden"
 )
 
 func enc(n int, put func([]byte)) []byte {
@@ -43,8 +42,8 @@ func appliedV1(a AppliedState) []byte {
 	return append(b, enc(confLen(&a.Conf), func(d []byte) { putConf(d, &a.Conf) })...)
 }
 
-// golden holds one value of every stored layout: its bytes, and the value that must come back from them.
-func golden() map[string]struct {
+// goldenValues holds one value of every stored layout: its bytes, and the value that must come back from them.
+func goldenValues() map[string]struct {
 	bytes  []byte
 	value  any
 	decode func(b []byte) (any, error)
@@ -143,35 +142,11 @@ func golden() map[string]struct {
 
 func checkGolden(t *testing.T, name string, got []byte) {
 	t.Helper()
-	path := filepath.Join("testdata", name+".hex")
-	if *update {
-		if err := os.MkdirAll("testdata", 0o755); err != nil {
-			t.Fatal(err)
-		}
-		var text strings.Builder
-		for b := got; len(b) > 0; b = b[min(32, len(b)):] {
-			text.WriteString(hex.EncodeToString(b[:min(32, len(b))]) + "\n")
-		}
-		if err := os.WriteFile(path, []byte(text.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	text, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	want, err := hex.DecodeString(strings.ReplaceAll(string(text), "\n", ""))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !bytes.Equal(got, want) {
-		t.Errorf("stored bytes of %s have changed:\n got %x\nwant %x\n"+
-			"Written stores have the old ones: add a layout version, do not change this one.", name, got, want)
-	}
+	golden.Compare(t, "testdata/"+name+".hex", golden.Hex(got), *update)
 }
 
 func TestStoredLayoutsMatchTheGoldenFiles(t *testing.T) {
-	for name, g := range golden() {
+	for name, g := range goldenValues() {
 		t.Run(name, func(t *testing.T) {
 			checkGolden(t, name, g.bytes)
 			got, err := g.decode(g.bytes)
@@ -227,7 +202,7 @@ func TestLogKeysSortByShardThenIndexBetweenTheStates(t *testing.T) {
 // fuzzDecoder checks that a decoder takes any bytes without a panic, and that what it accepts encodes back to the same
 // bytes: one value has one encoding.
 func fuzzDecoder(f *testing.F, name string, again func(b []byte) ([]byte, error)) {
-	for n, g := range golden() {
+	for n, g := range goldenValues() {
 		if strings.HasPrefix(n, name) {
 			f.Add(g.bytes)
 		}
@@ -366,15 +341,9 @@ func FuzzMarker(f *testing.F) {
 var update = flag.Bool("update", false, "write the golden files in testdata instead of comparing with them")
 
 func testDesc(shard base.ShardID, lo, hi string) *base.Descriptor {
-	return &base.Descriptor{
-		Shard: shard, Start: append([]byte{base.SpaceUser}, lo...), End: append([]byte{base.SpaceUser}, hi...),
-		Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: 4,
-		Replicas: []base.ReplicaDesc{
-			{Replica: 1, Store: 1, Role: base.RoleVoter},
-			{Replica: 2, Store: 2, Role: base.RoleVoter},
-			{Replica: 3, Store: 3, Role: base.RoleLearner},
-		},
-	}
+	d := basetest.Desc(shard, lo, hi, 1, 2, 3)
+	d.End, d.Replicas[2].Role = base.UserKey([]byte(hi)), base.RoleLearner
+	return d
 }
 
 func testIdent() Ident {

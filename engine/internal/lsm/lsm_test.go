@@ -7,6 +7,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // An install reads tables while Pebble runs. A table that a compaction has just replaced must not be taken for a lost table.
@@ -45,11 +47,7 @@ func TestPinnedTablesOutliveACompaction(t *testing.T) {
 		t.Errorf("%d of %d pinned tables are gone", n, len(inv.Tables))
 	}
 	release()
-	for deadline := time.Now().Add(time.Minute); missing() == 0; time.Sleep(time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatal("the replaced tables are not deleted")
-		}
-	}
+	testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until(t, "the replaced tables are deleted", func() bool { return missing() > 0 })
 }
 
 func TestARangeStraddlesAnotherIfItCrossesOneOfItsEnds(t *testing.T) {

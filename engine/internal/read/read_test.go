@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/engine/internal/scanskip"
@@ -16,12 +16,7 @@ import (
 )
 
 func newReader(t *testing.T) *Reader {
-	db, err := pebble.Open("", &pebble.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = db.Close() })
-	return NewReader(db, rowcache.New(0), new(scanskip.Gaps), lifecycle.New(nil), storeerr.FromPebble)
+	return NewReader(enginetest.NewDB(t), rowcache.New(0), new(scanskip.Gaps), lifecycle.New(nil), storeerr.FromPebble)
 }
 
 func rowKey(i int) []byte { return fmt.Appendf([]byte{base.SpaceUser}, "row%06d", i) }

@@ -5,25 +5,14 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
-
+	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
-func newDB(t *testing.T) *pebble.DB {
-	db, err := pebble.Open("", &pebble.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = db.Close() })
-	return db
-}
-
 func TestLoadReturnsLiveReplicasAndRefusesRecordsWithoutAMark(t *testing.T) {
-	db := newDB(t)
+	db := enginetest.NewDB(t)
 	set := func(key, value []byte) {
 		if err := db.Set(key, value, nil); err != nil {
 			t.Fatal(err)

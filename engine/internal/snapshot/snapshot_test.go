@@ -3,7 +3,6 @@ package snapshot
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"reflect"
 	"testing"
 
@@ -12,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine/internal/chunk"
+	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
@@ -21,24 +21,9 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
-
-func must(t *testing.T, errs ...error) {
-	t.Helper()
-	if err := errors.Join(errs...); err != nil {
-		t.Fatal(err)
-	}
-}
-
-func userKey(i int) []byte { return fmt.Appendf([]byte{base.SpaceUser}, "key%06d", i) }
-
-func descriptor(shard base.ShardID, lo, hi int) *base.Descriptor {
-	return &base.Descriptor{
-		Shard: shard, Start: userKey(lo), End: userKey(hi), Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: 3,
-		Replicas: []base.ReplicaDesc{{Replica: 1, Store: 1, Role: base.RoleVoter}, {Replica: 2, Store: 2, Role: base.RoleVoter}},
-	}
-}
 
 // chunkOf returns a chunk with one row.
 func chunkOf(t *testing.T, seq uint32, key []byte) *chunk.Chunk {
@@ -46,7 +31,7 @@ func chunkOf(t *testing.T, seq uint32, key []byte) *chunk.Chunk {
 	value := make([]byte, layout.ValueLen(h, 0))
 	layout.PutValue(value, h, nil)
 	table, err := sst.Build(clusterversion.Latest, 0, func(w *sstable.Writer) error { return w.Set(key, value) })
-	must(t, err)
+	testutil.Must(t, err)
 	return &chunk.Chunk{
 		Seq: seq, Span: chunk.SpanData, First: key, Last: key, Rows: 1, RawBytes: uint64(len(key) + len(value)),
 		Size: uint32(len(table)), CRC: layout.Checksum(table), SST: table,
@@ -59,40 +44,40 @@ func TestAStagingAcceptsOnlyTheNextChunkOfItsRangeAndReturnsItsQuota(t *testing.
 		Dir: storefs.Dir{FS: vfs.NewMem(), Path: "data"}, State: lifecycle.New(nil), Quota: &ingest.Quota{Limit: 1 << 20},
 		Expiries: ingest.Expiries{Unstage: func(*ingest.StagedKeys) {}}, Chunks: counter, ChunkBytes: counter,
 	}
-	d := descriptor(7, 10, 20)
+	d := enginetest.Desc(7, 10, 20)
 	meta := &layout.SnapshotMeta{
 		Shard: 7, From: 1, To: 2, FromStore: 1, ToStore: 2, RaftTerm: 9, Desc: d, ApproxBytes: 1,
 		Applied: layout.AppliedState{Index: 50, Term: 8, Conf: layout.ConfStateOf(d)},
 	}
 	s, err := rc.NewStaging(meta, [16]byte{})
-	must(t, err)
+	testutil.Must(t, err)
 	if _, err := rc.NewStaging(meta, [16]byte{}); err == nil {
 		t.Error("one attempt is staged twice")
 	}
-	must(t, s.Add(chunkOf(t, 0, userKey(12))))
+	testutil.Must(t, s.Add(chunkOf(t, 0, enginetest.Key(12))))
 	for name, c := range map[string]struct {
 		chunk *chunk.Chunk
 		want  error
 	}{
-		"a skipped number":        {chunkOf(t, 2, userKey(13)), ErrChunkOrder},
-		"a repeated key":          {chunkOf(t, 1, userKey(12)), ErrChunkOrder},
-		"a key outside the shard": {chunkOf(t, 1, userKey(20)), storeerr.ErrCorrupt},
+		"a skipped number":        {chunkOf(t, 2, enginetest.Key(13)), ErrChunkOrder},
+		"a repeated key":          {chunkOf(t, 1, enginetest.Key(12)), ErrChunkOrder},
+		"a key outside the shard": {chunkOf(t, 1, enginetest.Key(20)), storeerr.ErrCorrupt},
 	} {
 		if err := s.Add(c.chunk); !errors.Is(err, c.want) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if s.Chunks() != 1 || !bytes.Equal(s.Resume(), lsm.KeyAfter(userKey(12))) || rc.Quota.Used() != s.Bytes() {
+	if s.Chunks() != 1 || !bytes.Equal(s.Resume(), lsm.KeyAfter(enginetest.Key(12))) || rc.Quota.Used() != s.Bytes() {
 		t.Errorf("%d chunks of %d bytes, %d reserved, resume at %q", s.Chunks(), s.Bytes(), rc.Quota.Used(), s.Resume())
 	}
-	if must(t, s.Remove(), s.Remove()); rc.Quota.Used() != 0 {
+	if testutil.Must(t, s.Remove(), s.Remove()); rc.Quota.Used() != 0 {
 		t.Errorf("%d bytes stay reserved", rc.Quota.Used())
 	}
 }
 
 func TestOldDataOutsideTheNewRangeIsFound(t *testing.T) {
-	got := outside(descriptor(1, 10, 20), []*base.Descriptor{descriptor(2, 22, 30), descriptor(1, 5, 22), descriptor(3, 12, 14)})
-	want := wire.Spans{{Start: userKey(5), End: userKey(10)}, {Start: userKey(20), End: userKey(30)}}
+	got := outside(enginetest.Desc(1, 10, 20), []*base.Descriptor{enginetest.Desc(2, 22, 30), enginetest.Desc(1, 5, 22), enginetest.Desc(3, 12, 14)})
+	want := wire.Spans{{Start: enginetest.Key(5), End: enginetest.Key(10)}, {Start: enginetest.Key(20), End: enginetest.Key(30)}}
 	if !reflect.DeepEqual(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}

@@ -11,27 +11,21 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/testutil"
 )
-
-func must(t *testing.T, errs ...error) {
-	t.Helper()
-	if err := errors.Join(errs...); err != nil {
-		t.Fatal(err)
-	}
-}
 
 func TestEveryCheckFindsADamagedOrTruncatedTable(t *testing.T) {
 	table, err := Build(clusterversion.Latest, 0, func(w *sstable.Writer) error {
 		return errors.Join(w.Set([]byte("b"), []byte("one")), w.Set([]byte("c"), []byte("two")))
 	})
-	must(t, err)
+	testutil.Must(t, err)
 	ignore := func(_, _ []byte) error { return nil }
 	check := func(table []byte) (errs [3]error) {
 		fs := vfs.NewMem()
 		file, err := fs.Create("1.sst", vfs.WriteCategoryUnspecified)
-		must(t, err)
+		testutil.Must(t, err)
 		_, err = file.Write(bytes.Clone(table))
-		must(t, err, file.Close())
+		testutil.Must(t, err, file.Close())
 		_, err = Walk(table, []byte("a"), []byte("z"), ignore)
 		return [3]error{err, Validate(table), CheckFile(t.Context(), fs, "1.sst", nil)}
 	}

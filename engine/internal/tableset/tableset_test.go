@@ -9,22 +9,14 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/testutil"
 )
-
-func must(t *testing.T, errs ...error) {
-	t.Helper()
-	if err := errors.Join(errs...); err != nil {
-		t.Fatal(err)
-	}
-}
-
-func userKey(i int) []byte { return fmt.Appendf([]byte{base.SpaceUser}, "key%06d", i) }
 
 func TestAStagedSetSurvivesACrashAndAFailedSetLeavesNothing(t *testing.T) {
 	free := uint64(1 << 30)
@@ -34,13 +26,13 @@ func TestAStagedSetSurvivesACrashAndAFailedSetLeavesNothing(t *testing.T) {
 			Gate:  clusterversion.NewGate(clusterversion.Latest),
 			Space: func() (space.SpaceLevel, uint64, uint64, uint64) { return space.SpaceOK, free, 1 << 20, 0 },
 		}
-		must(t, storefs.MakeDir(fs, "data"), s.Load())
+		testutil.Must(t, storefs.MakeDir(fs, "data"), s.Load())
 		return s
 	}
 	fs := vfs.NewCrashableMem()
 	s, set := load(fs), TableSet{Shard: 2, ID: 1, Version: 7}
-	oneRow := func(add RowFunc) error { return add(userKey(1), []byte("value"), 9) }
-	must(t, s.Stage(set, 100, oneRow))
+	oneRow := func(add RowFunc) error { return add(enginetest.Key(1), []byte("value"), 9) }
+	testutil.Must(t, s.Stage(set, 100, oneRow))
 
 	other := TableSet{Shard: 2, ID: 2, Version: 7}
 	if err := s.Stage(other, 100, func(add RowFunc) error { return errors.Join(oneRow(add), io.ErrClosedPipe) }); err == nil {
@@ -53,14 +45,14 @@ func TestAStagedSetSurvivesACrashAndAFailedSetLeavesNothing(t *testing.T) {
 
 	s = load(fs.CrashClone(vfs.CrashCloneCfg{}))
 	var got string
-	must(t, s.Read(set, func(key, value []byte, expiry uint64) error {
+	testutil.Must(t, s.Read(set, func(key, value []byte, expiry uint64) error {
 		got += fmt.Sprintf("%s %s %d", key[1:], value, expiry)
 		return nil
 	}))
 	if got != "key000001 value 9" || !slices.Equal(s.List(), []TableSet{set}) {
 		t.Errorf("after a crash: sets %v, rows %q", s.List(), got)
 	}
-	must(t, s.Drop(func(TableSet) bool { return true }))
+	testutil.Must(t, s.Drop(func(TableSet) bool { return true }))
 	if err := s.Read(set, nil); !errors.Is(err, ErrNotStaged) {
 		t.Errorf("a dropped set: %v", err)
 	}

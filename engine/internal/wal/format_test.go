@@ -2,11 +2,7 @@ package wal
 
 import (
 	"bytes"
-	"encoding/hex"
 	"flag"
-	"os"
-	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -18,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/internal/golden"
 )
 
 func TestTheLayoutOfTheLogMatchesTheGoldenFiles(t *testing.T) {
@@ -103,31 +100,7 @@ func TestTheNewerCopyOfTheCheckpointCounts(t *testing.T) {
 
 func checkGolden(t *testing.T, name string, got []byte) {
 	t.Helper()
-	path := filepath.Join("testdata", name+".hex")
-	if *update {
-		if err := os.MkdirAll("testdata", 0o755); err != nil {
-			t.Fatal(err)
-		}
-		var text strings.Builder
-		for b := got; len(b) > 0; b = b[min(32, len(b)):] {
-			text.WriteString(hex.EncodeToString(b[:min(32, len(b))]) + "\n")
-		}
-		if err := os.WriteFile(path, []byte(text.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	text, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	want, err := hex.DecodeString(strings.ReplaceAll(string(text), "\n", ""))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !bytes.Equal(got, want) {
-		t.Errorf("stored bytes of %s have changed:\n got %x\nwant %x\n"+
-			"Written stores have the old ones: add a layout version, do not change this one.", name, got, want)
-	}
+	golden.Compare(t, "testdata/"+name+".hex", golden.Hex(got), *update)
 }
 
 var update = flag.Bool("update", false, "write the golden files in testdata instead of comparing with them")

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd"
 	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 	"github.com/shardd/shardd/internal/etcd/snapfile"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // contents returns so many keys with values of one size, and a revision above theirs.
@@ -34,26 +35,19 @@ func contents(keys, valueSize int) snapfile.Contents {
 	}
 }
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func TestAFileIsReadBack(t *testing.T) {
 	// With one key in each leaf, the counts around 100 are those at which a level gets a second branch.
 	for _, c := range []struct{ keys, size int }{{0, 0}, {1, 0}, {2, 2 << 20}, {99, 9000}, {101, 9000}, {102, 9000}, {103, 9000}, {20_000, 50}} {
 		t.Run(fmt.Sprint(c), func(t *testing.T) {
 			layout, err := snapfile.Plan(contents(c.keys, c.size))
-			must(t, err)
+			testutil.Must(t, err)
 			var file bytes.Buffer
-			must(t, snapfile.Write(&file, layout, contents(c.keys, c.size)))
+			testutil.Must(t, snapfile.Write(&file, layout, contents(c.keys, c.size)))
 			if int64(file.Len()) != layout.Size() {
 				t.Fatalf("the file has %d bytes, want %d", file.Len(), layout.Size())
 			}
 			name := filepath.Join(t.TempDir(), "db")
-			must(t, os.WriteFile(name, file.Bytes(), 0o600))
+			testutil.Must(t, os.WriteFile(name, file.Bytes(), 0o600))
 			readBack(t, name, c.keys, c.size)
 			deleteEveryRecord(t, name)
 		})
@@ -62,10 +56,10 @@ func TestAFileIsReadBack(t *testing.T) {
 
 func readBack(t *testing.T, name string, keys, size int) {
 	s, err := etcd.OpenSnapshot(t.Context(), name, nil)
-	must(t, err)
+	testutil.Must(t, err)
 	defer s.Close()
 	i := int64(0)
-	must(t, s.Scan(t.Context(), nil, func(r etcd.Row) error {
+	testutil.Must(t, s.Scan(t.Context(), nil, func(r etcd.Row) error {
 		if string(r.Key) != fmt.Sprint(i) || !bytes.Equal(r.Value, bytes.Repeat([]byte{byte(i)}, size)) || r.ModRevision != i+2 || r.Version != i+1 {
 			return fmt.Errorf("row %d has key %q at revision %d", i, r.Key, r.ModRevision)
 		}
@@ -73,7 +67,7 @@ func readBack(t *testing.T, name string, keys, size int) {
 		return nil
 	}))
 	leases, err := s.Leases(t.Context())
-	must(t, err)
+	testutil.Must(t, err)
 	if !s.Hashed || i != int64(keys) || s.Revision() != i+5 || !maps.Equal(leases, map[int64]etcd.Lease{7: {TTL: 10}, -1: {TTL: 600, Remaining: 50}}) {
 		t.Errorf("hashed: %t, %d keys, revision %d, leases %v", s.Hashed, i, s.Revision(), leases)
 	}
@@ -82,7 +76,7 @@ func readBack(t *testing.T, name string, keys, size int) {
 // deleteEveryRecord has bbolt check the file and rebalance its tree from the end, as a compaction of etcd may.
 func deleteEveryRecord(t *testing.T, name string) {
 	db, err := bbolt.Open(name, 0, &bbolt.Options{NoSync: true, NoGrowSync: true})
-	must(t, err)
+	testutil.Must(t, err)
 	defer db.Close()
 	check := func(tx *bbolt.Tx) (all error) {
 		for err := range tx.Check() {
@@ -90,25 +84,25 @@ func deleteEveryRecord(t *testing.T, name string) {
 		}
 		return all
 	}
-	must(t, db.View(check))
+	testutil.Must(t, db.View(check))
 	var names [][]byte
-	must(t, db.View(func(tx *bbolt.Tx) error {
+	testutil.Must(t, db.View(func(tx *bbolt.Tx) error {
 		return tx.Bucket([]byte("key")).ForEach(func(name, _ []byte) error { names = append(names, bytes.Clone(name)); return nil })
 	}))
 	for step := 1; len(names) > 0; step *= 2 {
-		must(t, db.Update(func(tx *bbolt.Tx) (err error) {
+		testutil.Must(t, db.Update(func(tx *bbolt.Tx) (err error) {
 			for range min(step, len(names)) {
 				err, names = errors.Join(err, tx.Bucket([]byte("key")).Delete(names[len(names)-1])), names[:len(names)-1]
 			}
 			return err
 		}))
 	}
-	must(t, db.View(check))
+	testutil.Must(t, db.View(check))
 }
 
 func TestAFileWhoseContentsChangeGetsNoHash(t *testing.T) {
 	layout, err := snapfile.Plan(contents(100, 9000))
-	must(t, err)
+	testutil.Must(t, err)
 	var file bytes.Buffer
 	if err := snapfile.Write(&file, layout, contents(99, 9000)); err == nil || file.Len()%512 != 0 {
 		t.Errorf("%d bytes were written, %v", file.Len(), err)

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/tokens"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -34,7 +35,7 @@ func TestDataIsOpenToTheSameCallersAsTheConsole(t *testing.T) {
 					}
 					for path, want := range map[string]bool{"/console/api/session": i < admitted, "/metrics": true} {
 						resp, err := s.web.Do(s.newRequest("GET "+path, "", []string{header}))
-						must(t, err)
+						testutil.Must(t, err)
 						resp.Body.Close()
 						if (resp.StatusCode == 200) != want {
 							t.Errorf("%s with %s: %s", path, header, resp.Status)
@@ -65,11 +66,11 @@ func TestGrantsQuotasAndTheAuditLogAreThoseOfGRPC(t *testing.T) {
 	audited := func(c *node.Config) { c.Audit = node.Audit{Log: log, PlainKeys: true} }
 	run(t, options{tls: true, tune: audited}, func(t *testing.T, s *server) {
 		signer, err := tokens.NewSigner()
-		must(t, err)
+		testutil.Must(t, err)
 		token, err := signer.Token(pki.Identity{Cluster: s.c.ca.Cluster, Principal: "ada"}, time.Now(), time.Hour)
-		must(t, err)
+		testutil.Must(t, err)
 		otherSigner, err := tokens.NewSigner()
-		must(t, err)
+		testutil.Must(t, err)
 		apply := func(keys *tokens.Signer) {
 			eventually(t, func() error {
 				_, err := pb.NewAdminServiceClient(s.conn).ApplyAccess(t.Context(), &pb.ApplyAccessRequest{Yaml: fmt.Sprintf(`principals:
@@ -109,9 +110,9 @@ tokenKeys: [{name: k, key: %q}]
 		w.wantEnd()
 		ada.do("GET /v1/watch?key=ada/1", "", bearer).want(401)
 
-		must(t, s.Stop())
+		testutil.Must(t, s.Stop())
 		text, err := os.ReadFile(log)
-		must(t, err)
+		testutil.Must(t, err)
 		for _, want := range [][]string{
 			{`"who":"ada"`, `"host":"127.0.0.1"`, `"call":"Put"`, `"key":"bob"`, `"outcome":"denied"`},
 			{`"call":"Get"`, "a token is needed"},
@@ -144,7 +145,7 @@ func TestBodiesAreBoundedBeforeTheyAreRead(t *testing.T) {
 
 		cut := s.sendHead("PUT /v1/kv/a", large)
 		_, err := io.WriteString(cut, "the beginning")
-		must(t, err)
+		testutil.Must(t, err)
 		s.awaitMetric(unfinished, base.MaxValueSize)
 		cut.Close()
 		s.awaitMetric(unfinished, 0)
@@ -173,7 +174,7 @@ func TestDataClientsLeaveRoomForProbes(t *testing.T) {
 			t.Errorf("only %d data connections were accepted", len(conns))
 		}
 		s.sendHead("GET /livez").read().want(200)
-		before := s.metric("shardd_node_connections")
+		before := testutil.Metric(s.t, s.node.Metrics(), "shardd_node_connections")
 		conns[0].Close()
 		s.awaitMetric("shardd_node_connections", before-1)
 		s.sendHead("GET /v1/kv/a").read().want(404)
@@ -185,26 +186,26 @@ func TestClientsThatDoNotReadAreDisconnectedAndDelayNoStop(t *testing.T) {
 		for _, key := range []string{"a", "b", "c"} { // more than a connection buffers
 			s.do("PUT /v1/kv/"+key, strings.Repeat("v", base.MaxValueSize)).want(200)
 		}
-		before := s.metric("shardd_node_connections")
+		before := testutil.Metric(s.t, s.node.Metrics(), "shardd_node_connections")
 		stall := func() {
 			s.sendHead("GET /v1/kv")
 			s.sendHead("GET /v1/watch")
 			s.awaitMetric("shardd_node_connections", before+2)
 			time.Sleep(2 * time.Second)
-			if s.metric("shardd_watch_unsent_bytes") == 0 {
+			if testutil.Metric(s.t, s.node.Metrics(), "shardd_watch_unsent_bytes") == 0 {
 				t.Error("the unread events are not counted")
 			}
 		}
 		stall()
 		time.Sleep(20 * time.Second)
 		for name, want := range map[string]float64{"shardd_node_connections": before, "shardd_watch_open": 0, "shardd_watch_unsent_bytes": 0} {
-			if got := s.metric(name); got != want {
+			if got := testutil.Metric(s.t, s.node.Metrics(), name); got != want {
 				t.Errorf("%s is %v, want %v", name, got, want)
 			}
 		}
 		stall()
 		began := time.Now()
-		if must(t, s.Stop()); time.Since(began) > 10*time.Second {
+		if testutil.Must(t, s.Stop()); time.Since(began) > 10*time.Second {
 			t.Errorf("the stop took %s of virtual time", time.Since(began))
 		}
 	})
@@ -244,6 +245,6 @@ func TestAGracefulStopCancelsNoRequest(t *testing.T) {
 		}
 		err := s.Stop()
 		readers.Wait()
-		must(t, err)
+		testutil.Must(t, err)
 	})
 }

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node/internal/httpapi"
 )
 
@@ -274,7 +275,7 @@ func TestAWatchResumesAtAnotherNode(t *testing.T) {
 		w.want("delete a/1")
 		cursor := w.want("mark").Cursor
 
-		must(t, s.Stop())
+		testutil.Must(t, s.Stop())
 		w.want("error UNAVAILABLE")
 		w.wantEnd()
 		other.do("DELETE /v1/kv?start=a/2&end=a/3", "").want(200)
@@ -288,7 +289,7 @@ func TestAWatchSaysWhenChangesAreLost(t *testing.T) {
 		w := s.watch("GET /v1/watch?prefix=a/", "")
 		cursor := w.want("mark").Cursor
 		s.do("PUT /v1/kv/a/1", "1").want(200)
-		must(t, s.Stop()) // the history is in memory
+		testutil.Must(t, s.Stop()) // the history is in memory
 		s.start(nil)
 		eventually(t, func() error {
 			_, err := s.kv().Put(t.Context(), &pb.PutRequest{Key: []byte("a/1"), Value: []byte("2")})
@@ -352,7 +353,7 @@ func TestAWriteWithAnIdempotencyKeyHappensOnce(t *testing.T) {
 		s.do("POST /v1/kv/a?add=1", "", "Idempotency-Key: 2", "Via: proxy").want(403, `"outcome":"OUTCOME_UNKNOWN"`)
 		broken := s.sendHead("PUT /v1/kv/a", "Idempotency-Key: 0", "Transfer-Encoding: chunked")
 		_, err := fmt.Fprint(broken, "no chunk\r\n")
-		must(t, err)
+		testutil.Must(t, err)
 		broken.read().want(400, "incomplete", `"outcome":"OUTCOME_UNKNOWN"`)
 	})
 }

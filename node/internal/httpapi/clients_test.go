@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -67,7 +68,7 @@ func TestTheConsoleShowsNoValueWhileDataIsOff(t *testing.T) {
 	run(t, options{tune: func(c *node.Config) { c.Console.Mode, c.HTTPData = "open", "off" }}, func(t *testing.T, s *server) {
 		const value = "confidential"
 		_, err := s.kv().Put(t.Context(), &pb.PutRequest{Key: []byte("a"), Value: []byte(value)})
-		must(t, err)
+		testutil.Must(t, err)
 		for _, view := range []string{
 			"session", "health", "nodes", "shards", "heat", "jobs", "shard?id=2", "node?id=1", "keyspaces", "backups", "requests",
 			"eventlog", "key?key=a",
@@ -136,7 +137,7 @@ func TestARejectedBodyIsDiscardedOnlyForAWhile(t *testing.T) {
 		began := time.Now()
 		c := s.sendHead("PUT /v1/kv/a", chunked).send(fmt.Sprintf("fffffff\r\n%s", strings.Repeat("v", base.MaxValueSize+1)))
 		c.read().want(413)
-		if took, held := time.Since(began), s.metric("shardd_node_unfinished_message_bytes"); took > time.Second || held != 0 {
+		if took, held := time.Since(began), testutil.Metric(s.t, s.node.Metrics(), "shardd_node_unfinished_message_bytes"); took > time.Second || held != 0 {
 			t.Errorf("the response took %s, and %v bytes are still reserved", took, held)
 		}
 		for err := error(nil); err == nil; time.Sleep(time.Second) {
@@ -175,7 +176,7 @@ func TestProbesAndClientsGetInWhileUnusedConnectionsFillTheNode(t *testing.T) {
 		stillOpen := func() (count int) {
 			time.Sleep(time.Second)
 			for _, c := range unused {
-				must(t, c.SetReadDeadline(time.Now().Add(time.Millisecond)))
+				testutil.Must(t, c.SetReadDeadline(time.Now().Add(time.Millisecond)))
 				if _, err := c.in.Peek(1); err != io.EOF {
 					count++
 				}
@@ -190,11 +191,11 @@ func TestProbesAndClientsGetInWhileUnusedConnectionsFillTheNode(t *testing.T) {
 		}
 
 		// Clients of gRPC take back the slots that were lent.
-		clients := s.metric("shardd_node_connections")
+		clients := testutil.Metric(s.t, s.node.Metrics(), "shardd_node_connections")
 		for range 10 {
 			s.dial(s.Addr())
 		}
-		if after := stillOpen(); after > before-9 || s.metric("shardd_node_connections") != clients+10 {
+		if after := stillOpen(); after > before-9 || testutil.Metric(s.t, s.node.Metrics(), "shardd_node_connections") != clients+10 {
 			t.Errorf("10 new clients have left %d of %d connections open", after, before)
 		}
 

@@ -28,6 +28,7 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -52,15 +53,8 @@ var loadSpec = sync.OnceValues(func() (*openapi3.T, error) {
 func spec(t *testing.T) *openapi3.T {
 	t.Helper()
 	doc, err := loadSpec()
-	must(t, err)
+	testutil.Must(t, err)
 	return doc
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // cluster is a running cluster with two shards, which meet at the key "m".
@@ -106,7 +100,7 @@ func run(t *testing.T, o options, test func(*testing.T, *server)) {
 		}
 		first := c.nodes[0]
 		_, err := pb.NewAdminServiceClient(first.conn).Init(t.Context(), &pb.InitRequest{Nodes: addrs, Splits: [][]byte{[]byte("m")}})
-		must(t, err)
+		testutil.Must(t, err)
 		for _, s := range c.nodes {
 			eventually(t, func() error {
 				_, err := s.kv().Scan(t.Context(), &pb.ScanRequest{})
@@ -118,7 +112,7 @@ func run(t *testing.T, o options, test func(*testing.T, *server)) {
 }
 
 func (s *server) start(tune func(*node.Config)) {
-	must(s.t, s.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
+	testutil.Must(s.t, s.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
 		cfg := node.Config{
 			DataDir: "data", FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 			HTTP: "127.0.0.1:0", Version: "test", Logger: slog.New(slog.DiscardHandler), MaxFiles: 4096,
@@ -150,7 +144,7 @@ func (s *server) start(tune func(*node.Config)) {
 		security, scheme = credentials.NewTLS(config), "https://"
 	}
 	conn, err := grpc.NewClient("passthrough:///"+s.Addr(), grpc.WithContextDialer(s.c.Dial), grpc.WithTransportCredentials(security))
-	must(s.t, err)
+	testutil.Must(s.t, err)
 	s.t.Cleanup(func() { conn.Close() })
 	s.conn, s.web, s.url = conn, s.newClient(config), scheme+s.node.HTTPAddr()
 }
@@ -159,7 +153,7 @@ func (s *server) tlsConfig(f pki.Files) *tls.Config {
 	config := &tls.Config{InsecureSkipVerify: true} // certificates of nodes name no hosts
 	if f.Cert != "" {
 		pair, err := tls.LoadX509KeyPair(f.Cert, f.Key)
-		must(s.t, err)
+		testutil.Must(s.t, err)
 		config.Certificates = []tls.Certificate{pair}
 	}
 	return config
@@ -184,16 +178,7 @@ func (s *server) as(f pki.Files) *server {
 func (s *server) kv() pb.KVServiceClient { return pb.NewKVServiceClient(s.conn) }
 
 // eventually waits until f returns nil.
-func eventually(t *testing.T, f func() error) {
-	t.Helper()
-	for began := time.Now(); ; time.Sleep(100 * time.Millisecond) {
-		if err := f(); err == nil {
-			return
-		} else if time.Since(began) > time.Minute {
-			t.Fatal(err)
-		}
-	}
-}
+var eventually = testutil.Poll{Limit: time.Minute, Every: 100 * time.Millisecond}.Succeeds
 
 // response is a response with its body.
 type response struct {
@@ -208,7 +193,7 @@ func (s *server) newRequest(line, body string, headers []string) *http.Request {
 	s.t.Helper()
 	method, target, _ := strings.Cut(line, " ")
 	req, err := http.NewRequestWithContext(s.t.Context(), method, s.url+target, strings.NewReader(body))
-	must(s.t, err)
+	testutil.Must(s.t, err)
 	for _, h := range headers {
 		switch name, value, _ := strings.Cut(h, ": "); name {
 		case "Host":
@@ -226,10 +211,10 @@ func (s *server) newRequest(line, body string, headers []string) *http.Request {
 func (s *server) do(line, body string, headers ...string) response {
 	s.t.Helper()
 	resp, err := s.web.Do(s.newRequest(line, body, headers))
-	must(s.t, err)
+	testutil.Must(s.t, err)
 	defer resp.Body.Close()
 	got, err := io.ReadAll(resp.Body)
-	must(s.t, err)
+	testutil.Must(s.t, err)
 	r := response{resp, s.t, fmt.Sprintf("%.100s %.200q %.100q", line, body, headers), string(got)}
 	r.validate(s.newRequest(line, body, headers), false)
 	return r
@@ -332,7 +317,7 @@ func (s *server) scan(query string) (rows []item, pages int) {
 		if next != "" {
 			line += "&page=" + next
 		}
-		must(s.t, json.Unmarshal([]byte(s.do(line, "").want(200).body), &page))
+		testutil.Must(s.t, json.Unmarshal([]byte(s.do(line, "").want(200).body), &page))
 		rows, next = append(rows, page.Rows...), page.Next
 	}
 	return rows, pages
@@ -361,7 +346,7 @@ type watcher struct {
 func (s *server) watch(line, body string, headers ...string) *watcher {
 	s.t.Helper()
 	resp, err := s.web.Do(s.newRequest(line, body, headers))
-	must(s.t, err)
+	testutil.Must(s.t, err)
 	s.t.Cleanup(func() { resp.Body.Close() })
 	if resp.StatusCode != http.StatusOK || resp.Header.Get("Content-Type") != "application/x-ndjson" {
 		text, _ := io.ReadAll(resp.Body)
@@ -376,11 +361,11 @@ func (w *watcher) next(also string) (ev item) {
 	w.t.Helper()
 	for began := time.Now(); time.Since(began) < time.Minute; {
 		line, err := w.lines.ReadBytes('\n')
-		must(w.t, err)
+		testutil.Must(w.t, err)
 		var fields map[string]any
 		ev = item{}
-		must(w.t, errors.Join(json.Unmarshal(line, &fields), json.Unmarshal(line, &ev)))
-		must(w.t, spec(w.t).Components.Schemas["Event"].Value.VisitJSON(fields))
+		testutil.Must(w.t, errors.Join(json.Unmarshal(line, &fields), json.Unmarshal(line, &ev)))
+		testutil.Must(w.t, spec(w.t).Components.Schemas["Event"].Value.VisitJSON(fields))
 		if ev.Kind == also || ev.Cursor == "" {
 			return ev
 		}
@@ -422,7 +407,7 @@ func (s *server) sendHead(line string, headers ...string) rawConn {
 func (s *server) dial(addr string) rawConn {
 	s.t.Helper()
 	c, err := s.c.Dial(s.t.Context(), addr)
-	must(s.t, err)
+	testutil.Must(s.t, err)
 	s.t.Cleanup(func() { c.Close() })
 	return rawConn{c, s.t, bufio.NewReader(c)}
 }
@@ -435,41 +420,24 @@ func (c rawConn) sendHead(line string, headers ...string) rawConn {
 func (c rawConn) send(text string) rawConn {
 	c.t.Helper()
 	_, err := io.WriteString(c, text)
-	must(c.t, err)
+	testutil.Must(c.t, err)
 	return c
 }
 
 func (c rawConn) read() response {
 	c.t.Helper()
 	resp, err := http.ReadResponse(c.in, nil)
-	must(c.t, err)
+	testutil.Must(c.t, err)
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	must(c.t, err)
+	testutil.Must(c.t, err)
 	return response{resp, c.t, "a raw request", string(body)}
-}
-
-// metric returns the sum of a gauge or counter over its labels.
-func (s *server) metric(name string) (sum float64) {
-	s.t.Helper()
-	families, err := s.node.Metrics().Gather()
-	must(s.t, err)
-	for _, f := range families {
-		if f.GetName() == name {
-			for _, m := range f.Metric {
-				sum += m.GetGauge().GetValue() + m.GetCounter().GetValue()
-			}
-			return sum
-		}
-	}
-	s.t.Fatalf("there is no metric %s", name)
-	return 0
 }
 
 func (s *server) awaitMetric(name string, want float64) {
 	s.t.Helper()
 	eventually(s.t, func() error {
-		if got := s.metric(name); got != want {
+		if got := testutil.Metric(s.t, s.node.Metrics(), name); got != want {
 			return fmt.Errorf("%s is %v, want %v", name, got, want)
 		}
 		return nil

@@ -22,6 +22,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -36,7 +37,7 @@ func TestTheDocumentedProxiesWorkWithNginx(t *testing.T) {
 		t.Skip("nginx is not on PATH")
 	}
 	page, err := os.ReadFile("../../../docs/howto/proxy.md")
-	must(t, err)
+	testutil.Must(t, err)
 	tests := map[string]func(*testing.T, *proxied){"Metrics and probes": metricsProxy, "The console": consoleProxy, "Data": dataProxy}
 	sections := setUp.FindAllStringSubmatch(string(page), -1)
 	if len(sections) != len(tests) {
@@ -109,22 +110,22 @@ func startProxied(t *testing.T, flags, server string) *proxied {
 		return value
 	}
 	dir, err := os.MkdirTemp("", "nginx") // the name of t.TempDir may be too long for a socket
-	must(t, err)
+	testutil.Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	n, err := node.New(node.Config{
 		DataDir: filepath.Join(dir, "data"), Listen: "127.0.0.1:0", HTTP: "127.0.0.1:0", Logger: slog.New(slog.DiscardHandler),
 		Console: node.Console{Mode: flag("console"), Host: flag("console-host")}, HTTPData: flag("http-data"),
 		Settings: node.Settings{CacheBytes: 1 << 20, MemTableBytes: 8 << 20, ReserveBytes: -1, Tick: 20 * time.Millisecond},
 	})
-	must(t, err)
+	testutil.Must(t, err)
 	ended := make(chan error)
 	go func() { ended <- n.Run(t.Context()) }()
-	t.Cleanup(func() { must(t, <-ended) })
+	t.Cleanup(func() { testutil.Must(t, <-ended) })
 	conn, err := grpc.NewClient(n.Addr(), grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy())
-	must(t, err)
+	testutil.Must(t, err)
 	t.Cleanup(func() { conn.Close() })
 	_, err = pb.NewAdminServiceClient(conn).Init(t.Context(), &pb.InitRequest{Nodes: []string{n.Addr()}})
-	must(t, err)
+	testutil.Must(t, err)
 
 	p := &proxied{t: t, kv: pb.NewKVServiceClient(conn), socket: filepath.Join(dir, "socket")}
 	conf := "daemon off; master_process off; pid pid; error_log stderr; events {}\nhttp { access_log off;\n"
@@ -132,8 +133,8 @@ func startProxied(t *testing.T, flags, server string) *proxied {
 		conf += kind + "_temp_path temp;\n"
 	}
 	conf += strings.NewReplacer("10.0.0.1:7481", "unix:"+p.socket, flag("http"), n.HTTPAddr()).Replace(server) + "}\n"
-	must(t, os.WriteFile(filepath.Join(dir, "nginx.conf"), []byte(conf), 0o600))
-	must(t, os.WriteFile(filepath.Join(dir, "shardd.htpasswd"), []byte("ada:{PLAIN}secret\n"), 0o600))
+	testutil.Must(t, os.WriteFile(filepath.Join(dir, "nginx.conf"), []byte(conf), 0o600))
+	testutil.Must(t, os.WriteFile(filepath.Join(dir, "shardd.htpasswd"), []byte("ada:{PLAIN}secret\n"), 0o600))
 	args := []string{"-e", "stderr", "-p", dir, "-c", filepath.Join(dir, "nginx.conf")}
 	if out, err := exec.Command("nginx", append(args, "-t")...).CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
@@ -141,11 +142,11 @@ func startProxied(t *testing.T, flags, server string) *proxied {
 	_ = os.Remove(p.socket) // the check may leave it behind
 	nginx := exec.CommandContext(t.Context(), "nginx", args...)
 	nginx.Stderr = t.Output()
-	must(t, nginx.Start())
+	testutil.Must(t, nginx.Start())
 	t.Cleanup(func() { _ = nginx.Wait() }) // it is killed
 
 	web, err := net.Dial("tcp", n.HTTPAddr())
-	must(t, err)
+	testutil.Must(t, err)
 	defer web.Close()
 	eventually(t, func() error {
 		c, err := net.Dial("unix", p.socket)
@@ -166,9 +167,9 @@ func startProxied(t *testing.T, flags, server string) *proxied {
 func (p *proxied) send(line, body string, headers ...string) rawConn {
 	p.t.Helper()
 	c, err := net.Dial("unix", p.socket)
-	must(p.t, err)
+	testutil.Must(p.t, err)
 	context.AfterFunc(p.t.Context(), func() { c.Close() })
-	must(p.t, c.SetDeadline(time.Now().Add(time.Minute)))
+	testutil.Must(p.t, c.SetDeadline(time.Now().Add(time.Minute)))
 	head := append([]string{line + " HTTP/1.1", "Host: " + proxyHost, fmt.Sprint("Content-Length: ", len(body))}, headers...)
 	return rawConn{c, p.t, bufio.NewReader(c)}.send(strings.Join(head, "\r\n") + "\r\n\r\n" + body)
 }
@@ -186,7 +187,7 @@ func (p *proxied) awaitLine(line, text string) {
 	c := p.send(line, "", signedIn)
 	defer c.Close()
 	resp, err := http.ReadResponse(c.in, nil)
-	must(p.t, err)
+	testutil.Must(p.t, err)
 	lines := bufio.NewScanner(resp.Body)
 	for lines.Scan() {
 		if strings.Contains(lines.Text(), text) {
