@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
@@ -66,7 +67,6 @@ type testNode struct {
 	deaf     bool          // it forgets what leaders release
 	released []liveness.Group
 	skew     atomic.Int64 // of its clock, which timers of the store read too
-	rate     float64      // by which that runs too fast
 	onBoot   func()       // its clock is about to be read
 }
 
@@ -291,12 +291,18 @@ func (c *cluster) settle() {
 
 func (c *cluster) tick() {
 	c.clock.now.Add(int64(100 * time.Millisecond))
-	c.drift(100 * time.Millisecond)
 	c.beat()
 	c.each(func(n *testNode) { n.store.TickAll() })
 	c.settle()
 	if c.live {
 		c.checkHolders()
+	}
+}
+
+// ticks lets so many ticks pass.
+func (c *cluster) ticks(count int) {
+	for range count {
+		c.tick()
 	}
 }
 
@@ -313,20 +319,21 @@ func (c *cluster) until(what string, cond func() bool) {
 	c.t.Fatalf("not within 200 ticks: %s", what)
 }
 
-// desc is a descriptor over [start, end) of user keys with one replica per store, ids 1..n.
-func desc(shard base.ShardID, start, end string, stores ...base.StoreID) *base.Descriptor {
-	d := &base.Descriptor{
-		Shard: shard, Start: base.UserKey([]byte(start)), End: base.UserEnd(),
-		Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: base.ReplicaID(len(stores) + 1),
-	}
-	if end != "" {
-		d.End = base.UserKey([]byte(end))
-	}
-	for i, s := range stores {
-		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: s, Role: base.RoleVoter})
-	}
-	return d
+// receive waits for the outcome of a request. wait is cluster.until if ticks may pass, and otherwise cluster.soon.
+func receive[T any](wait func(what string, cond func() bool), what string, ch <-chan T) (outcome T) {
+	wait(what, func() bool {
+		select {
+		case outcome = <-ch:
+			return true
+		default:
+			return false
+		}
+	})
+	return outcome
 }
+
+// desc is a descriptor over [start, end) of user keys with one replica per store, ids 1..n.
+var desc = basetest.Desc
 
 // create makes a shard on its stores; the first one campaigns and leads.
 func (c *cluster) create(d *base.Descriptor) {
@@ -468,9 +475,15 @@ func (c *cluster) put(shard base.ShardID, key, value string) wire.Answer {
 		c.until("a leader for put "+key, func() bool { return c.leader(shard) != nil })
 	}
 	n := c.leader(shard)
+	return c.putAt(n, shard, version(n, shard), key, value)
+}
+
+// putAt writes at a store and at a version of the shard, and waits for the answer, which must be OK.
+func (c *cluster) putAt(n *testNode, shard base.ShardID, version uint64, key, value string) wire.Answer {
+	c.t.Helper()
 	a := newAnswers(c.t)
 	o := op(wire.OpPut, shard, key, value)
-	o.Version = version(n, shard)
+	o.Version = version
 	req := c.write(n, o, a, 0)
 	c.until("put "+key, func() bool { _, ok := a.of(req); return ok })
 	ans, _ := a.of(req)
@@ -664,12 +677,5 @@ func (c *cluster) beat() {
 		c.each(func(n *testNode) { n.live.Tick(n.Boot()) })
 		for c.net.Step() {
 		}
-	}
-}
-
-// drift moves the clocks of all stores apart, as their rates say; those that are paused and those that are down too.
-func (c *cluster) drift(d time.Duration) {
-	for _, n := range c.nodes {
-		n.skew.Add(int64(n.rate * float64(d)))
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -159,9 +160,7 @@ func TestALeaderThatChangesWhileASnapshotTravelsHarmsNothing(t *testing.T) {
 		}
 		req.Done(outcome)
 		c.net.HealAll()
-		for range 20 {
-			c.tick()
-		}
+		c.ticks(20)
 		if w := old.store.replicas.lookup(7).worker; len(w.sending)+len(w.reports) > 0 {
 			t.Fatalf("left at the old leader: %+v %+v", w.sending, w.reports)
 		}
@@ -580,7 +579,7 @@ func TestOfOverlappingSnapshotsOneIsRefused(t *testing.T) {
 // moment either both old states or the new one (hazard tikv#7027).
 func TestASnapshotSubsumesOlderShardsInOneStep(t *testing.T) {
 	c, _ := pair(t, between("a", "z", 3))
-	c.put3(7, "b", "new")
+	c.putAt(c.leader(7), 7, 3, "b", "new")
 	n := c.nodes[2]
 	old := desc(8, "c", "m", 2)
 	data := []engine.KV{{Key: base.UserKey([]byte("d")), Value: []byte("old")}}
@@ -626,19 +625,6 @@ func TestASnapshotSubsumesOlderShardsInOneStep(t *testing.T) {
 	c.step(n, message(raftpb.MsgHeartbeat, 8, 5, 50, 1, 2, 60))
 	if n.store.replicas.lookup(8) != nil {
 		t.Fatal("a shard that was merged away is back")
-	}
-}
-
-// put3 writes with the version of the shard.
-func (c *cluster) put3(shard base.ShardID, key, value string) {
-	c.t.Helper()
-	a := newAnswers(c.t)
-	o := op(wire.OpPut, shard, key, value)
-	o.Version = 3
-	req := c.write(c.leader(shard), o, a, 0)
-	c.until("put", func() bool { _, ok := a.of(req); return ok })
-	if ans, _ := a.of(req); ans.Code != wire.OK {
-		c.t.Fatalf("put: %s", ans.Code)
 	}
 }
 
@@ -698,9 +684,7 @@ func TestASnapshotArrivesWhileWritesFlow(t *testing.T) {
 			c.write(c.leader(7), op(wire.OpPut, 7, fmt.Sprint("l", k), fmt.Sprint(i)), a, 0)
 		}
 		if i%3 == 0 { // the log is quicker
-			for range 5 {
-				c.tick()
-			}
+			c.ticks(5)
 		}
 		n.hold = i%2 == 0 // apply lags
 		for range i % 4 {
@@ -870,20 +854,7 @@ func (k *stuckInstall) persist(t *testing.T, what string, f func() error) {
 }
 
 // waitUntil waits for what the goroutines of a store bring about.
-func waitUntil(t *testing.T, what string, cond func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	limit := time.NewTimer(time.Minute)
-	defer limit.Stop()
-	for !cond() {
-		select {
-		case <-tick.C:
-		case <-limit.C:
-			t.Fatalf("%s: not within a minute", what)
-		}
-	}
-}
+var waitUntil = testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until
 
 func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
 	c := newLiveCluster(t, 5, nil)
@@ -906,9 +877,7 @@ func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
 		t.Error("the snapshot for a complete shard counts as a recovery")
 	}
 	c.stop(c.nodes[lead.id%3+1])
-	for range 100 {
-		c.tick()
-	}
+	c.ticks(100)
 	if !addLearner(5).Recovery {
 		t.Error("the snapshot for a shard with a voter that is down does not count as a recovery")
 	}

@@ -12,6 +12,7 @@ import (
 
 	_ "github.com/shardd/shardd/e2e/etcd/internal/tworafts"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // binaries is set before the tests begin.
@@ -35,28 +36,13 @@ func buildAndRun(m *testing.M) error {
 			return err
 		}
 		defer os.RemoveAll(dir)
-		if err := build(dir); err != nil {
+		if _, err := harness.Build(dir); err != nil {
 			return err
 		}
 	}
 	binaries = harness.Binaries{Shardd: filepath.Join(dir, "shardd"), Shardctl: filepath.Join(dir, "shardctl")}
 	m.Run()
 	return nil
-}
-
-// build builds the commands in the main module, so that they have the dependencies of a release.
-func build(dir string) error {
-	here, err := os.Getwd()
-	if err != nil {
-		return err
-	}
-	if err := os.Chdir("../.."); err != nil {
-		return err
-	}
-	if _, err := harness.Build(dir); err != nil {
-		return err
-	}
-	return os.Chdir(here)
 }
 
 // startSteadyCluster starts three nodes for tests that inject no faults. The host name of a request chooses its keyspace.
@@ -91,12 +77,4 @@ var keyspacesCreated atomic.Int64
 func hostOf(keyspace string) string { return keyspace + ".etcd.test" }
 
 // must returns the result of a call, and ends the test if the call has failed.
-func must[T any](result T, err error) func(testing.TB) T {
-	return func(t testing.TB) T {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return result
-	}
-}
+func must[T any](v T, err error) func(testing.TB) T { return testutil.Result(v, err) }

@@ -18,9 +18,11 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/shard/internal/raftseed"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/transport/simnet"
 )
@@ -90,7 +92,7 @@ func simulateWith(t *testing.T, seed int64, stores int, leases bool, tune func(*
 }
 
 func newSim(t testing.TB, seed int64, obs *observer, tune func(*shard.Config)) *sim {
-	seedRaft(seed)
+	raftseed.Set(seed)
 	return &sim{t: t, seed: seed, net: simnet.New(seed), clock: clock.Process(), obs: obs, tune: tune}
 }
 
@@ -100,6 +102,14 @@ func withAndWithoutLeases(t *testing.T, f func(t *testing.T, leases bool)) {
 		t.Run("without leases", func(t *testing.T) { f(t, false) })
 	}
 	t.Run("with leases", func(t *testing.T) { f(t, true) })
+}
+
+// fewerIfShort returns n, or a third of it with -short.
+func fewerIfShort(n int) int {
+	if testing.Short() {
+		return (n + 2) / 3
+	}
+	return n
 }
 
 // fork makes a world of what the stores' disks keep of theirs, when all of them lose power at this moment.
@@ -431,19 +441,7 @@ func shardsOf(logs map[base.ShardID]*diskLog) []base.ShardID {
 }
 
 // desc is a descriptor over [start, end) of user keys with one voter per store, replica ids from 1.
-func desc(id base.ShardID, start, end string, stores ...base.StoreID) *base.Descriptor {
-	d := &base.Descriptor{
-		Shard: id, Start: base.UserKey([]byte(start)), End: base.UserEnd(),
-		Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: base.ReplicaID(len(stores) + 1),
-	}
-	if end != "" {
-		d.End = base.UserKey([]byte(end))
-	}
-	for i, st := range stores {
-		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: st, Role: base.RoleVoter})
-	}
-	return d
-}
+var desc = basetest.Desc
 
 // create makes a shard on its stores; with campaign the first one stands for election and leads.
 func (s *sim) create(d *base.Descriptor, campaign bool) {
