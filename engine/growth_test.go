@@ -163,7 +163,7 @@ func TestTheLogKeepsTheEntriesOfManyRaftLogsUntilTheyAreTruncatedAndThenBecomesS
 			}
 			time.Sleep(time.Second)
 		}
-		if spilled := counted(e.metrics.wal.SpilledBytes); spilled > 0 {
+		if spilled := testutil.Value(t, e.metrics.wal.SpilledBytes); spilled > 0 {
 			t.Errorf("%g bytes were spilled", spilled)
 		}
 		time.Sleep(time.Minute)

@@ -205,7 +205,7 @@ func (m *member) wireJobs() {
 	m.index = control.NewIndexWriter(m.meta, m.dir, m.planNow, n.metrics.indexed, m.log)
 	m.jobCluster = &control.JobCluster{
 		Shards: m.shards, Merger: m.merges, Meta: m.meta, Dir: m.dir, Reports: m.reports,
-		View: m.plan, Index: m.index, Policy: m.rules,
+		View: m.plan, Index: m.index, Policy: m.rules, Running: func() []*placement.Job { return m.jobs.All() },
 	}
 	m.jobs = jobs.New(m.jobCluster, m.dir, m.clock, m.log, n.reg)
 	m.roster = &control.Roster{

@@ -38,6 +38,8 @@ type JobCluster struct {
 	View    *View
 	Index   *IndexWriter
 	Policy  *PolicyCache
+	// Running lists the jobs of the runner that calls this JobCluster. Only those calls use it.
+	Running func() []*placement.Job
 }
 
 // CallError converts a gRPC status to a *jobs.CallError, because package jobs does not know gRPC.
@@ -118,11 +120,7 @@ func (c *JobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, r
 
 // Nodes also updates the members of the View, so that a following call of Picker or Fits knows the same nodes.
 func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.NodeStatus, error) {
-	if term, leads := c.Meta.Leads(); leads {
-		if err := c.Reports.UpdateMembers(ctx, term); err != nil {
-			return nil, err
-		}
-	}
+	term, leads := c.Meta.Leads()
 	records, err := c.Reports.Nodes(ctx)
 	if err != nil {
 		return nil, err
@@ -130,6 +128,9 @@ func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.Node
 	marks, err := jobs.ReadMarks(ctx, c.Dir)
 	if err != nil {
 		return nil, err
+	}
+	if leads {
+		c.View.setMembers(term, records, marks, c.Reports.clock.Boot())
 	}
 	stores := c.Reports.Latest.Stores()
 	out := make(map[base.StoreID]placement.NodeStatus, len(records))
@@ -238,8 +239,8 @@ func (c *JobCluster) Copysets() func(*base.Descriptor) *copyset.Layout {
 // never been the meta leader.
 func (c *JobCluster) newPicker() (picker *plan.Picker) {
 	c.View.Read(func(v *plan.View) {
-		policy, now := c.Policy.Cached(), c.Reports.Clock.Boot()
-		running := c.View.withUnreported(c.View.operators(c.Reports.Jobs.All(), now))
+		policy, now := c.Policy.Cached(), c.Reports.clock.Boot()
+		running := c.View.withUnreported(c.View.operators(c.Running(), now))
 		picker = plan.NewPicker(v, policy.PlanConfig(), now, running)
 	})
 	return picker

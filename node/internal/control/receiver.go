@@ -247,12 +247,15 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 	if err != nil {
 		return err
 	}
-	now := r.clock.Boot()
-	c := r.View
+	r.View.setMembers(term, records, marks, r.clock.Boot())
+	return nil
+}
+
+func (c *View) setMembers(term uint64, records []placement.Node, marks jobs.NodeMarks, now time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if term < c.term {
-		return nil
+		return
 	}
 	c.enterLocked(term)
 	listed := make(map[base.StoreID]bool, len(records))
@@ -271,7 +274,6 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 			break // Forget changed the slice, so any other node is forgotten in a later round
 		}
 	}
-	return nil
 }
 
 // planReport converts a report to the planner's format.
