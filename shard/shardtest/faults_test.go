@@ -271,9 +271,7 @@ func (c *live) powerCut(rng *rand.Rand, nodes ...*liveNode) {
 // torment does one random thing to the cluster.
 func (c *live) torment(rng *rand.Rand) {
 	n, sh := c.anyNode(rng), c.anyShard(rng)
-	switch rng.IntN(22) {
-	case 21:
-		c.powerCut(rng, slices.DeleteFunc(slices.Clone(c.nodes), func(*liveNode) bool { return rng.IntN(3) == 0 })...)
+	switch rng.IntN(23) {
 	case 18, 19:
 		c.pauseOne(rng, c.leader(rng, sh))
 	case 20:
@@ -326,6 +324,15 @@ func (c *live) torment(rng *rand.Rand) {
 			_, _ = n.mu.store.Transfer(ctx, sh, c.anyNode(rng).id) // most are refused
 			cancel()
 		}
+	case 21:
+		c.powerCut(rng, slices.DeleteFunc(slices.Clone(c.nodes), func(*liveNode) bool { return rng.IntN(3) == 0 })...)
+	case 22:
+		// A leader loses the support of the other stores and gains it again, while its workers notice nothing.
+		old := c.leader(rng, sh)
+		old.time.workersUntil.Store(int64(c.clock.Boot() + 5*promise))
+		c.net.Isolate(old.id)
+		time.Sleep(3 * promise)
+		c.net.HealAll()
 	}
 }
 

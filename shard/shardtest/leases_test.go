@@ -33,20 +33,25 @@ const promise = 800 * time.Millisecond
 // pausing is a clock whose reader may have to wait.
 type pausing struct {
 	clock.Clock
-	real   clock.Clock
-	until  atomic.Int64 // on real
-	pauses atomic.Int64
-	stood  func(name string) // is told the function that stands still
+	real         clock.Clock
+	until        atomic.Int64 // on real
+	workersUntil atomic.Int64 // the same for the workers alone
+	pauses       atomic.Int64
+	stood        func(name string) // is told the function that stands still
 }
 
 // Boot implements clock.Clock.
 func (p *pausing) Boot() time.Duration {
-	wait := time.Duration(p.until.Load()) - p.real.Boot()
-	if wait <= 0 {
+	all, workers := time.Duration(p.until.Load())-p.real.Boot(), time.Duration(p.workersUntil.Load())-p.real.Boot()
+	if all <= 0 && workers <= 0 {
 		return p.Clock.Boot()
 	}
 	name, ok := mayStandStill()
-	if !ok {
+	wait := all
+	if name == workerPass {
+		wait = max(all, workers)
+	}
+	if !ok || wait <= 0 {
 		return p.Clock.Boot()
 	}
 	p.stood(name)
@@ -61,9 +66,10 @@ func (p *pausing) Boot() time.Duration {
 
 // standStill are the functions that read the clock while they hold no mutex, and nor does whoever calls them.
 var standStill = []string{
-	"shardtest.(*liveNode).readNow", "shard.(*replica).stillHolds", "shard.(*worker).process", "liveness.(*Monitor).Run",
-	"liveness.(*Monitor).Receive",
+	"shardtest.(*liveNode).readNow", "shard.(*replica).stillHolds", workerPass, "liveness.(*Monitor).Run", "liveness.(*Monitor).Receive",
 }
+
+const workerPass = "shard.(*worker).process"
 
 // mayStandStill returns the function that reads the clock, if it is one that may sleep there.
 func mayStandStill() (name string, ok bool) {

@@ -232,12 +232,19 @@ func (w *waiter) wait() wire.Answer {
 }
 
 // do sends one operation to a store and returns its answer; Ambiguous if the store dies meanwhile.
-func (n *liveNode) do(op *wire.Op) wire.Answer {
+func (n *liveNode) do(op *wire.Op) (a wire.Answer) {
 	store, _, ok := n.use()
 	if !ok {
 		return wire.Answer{Code: wire.Unavailable}
 	}
 	defer n.using.Done()
+	before, _ := store.Summary(op.Shard)
+	defer func() {
+		after, _ := store.Summary(op.Shard)
+		if before.Freeze != nil && before.Freeze == after.Freeze && op.Code.IsRead() && (a.Code == wire.OK || a.Code == wire.NotFound) {
+			n.c.t.Errorf("%s serves a read of %s, which is frozen for a merge (seed %d)", n.id, op.Shard, n.c.seed)
+		}
+	}()
 	if a, ok := n.readNow(store, op); ok {
 		n.mu.RLock()
 		defer n.mu.RUnlock()
@@ -255,7 +262,7 @@ func (n *liveNode) do(op *wire.Op) wire.Answer {
 	} else {
 		store.Write([]shard.WriteRequest{{Shard: op.Shard, Version: op.Version, Req: 1, Raw: op.Append(nil), Waiter: w}})
 	}
-	a := w.wait()
+	a = w.wait()
 	n.mu.RLock()
 	defer n.mu.RUnlock()
 	if n.mu.dead || n.mu.store != store {
