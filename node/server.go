@@ -91,7 +91,10 @@ func (s *grpcServer) limitOf(method string) decoding.Limit {
 		}
 		return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why.Error())
 	}}
-	if rpcpolicy.Of(method).Allow == rpcpolicy.Nodes {
+	switch {
+	case method == pb.WatchPeerService_PollChanges_FullMethodName:
+		limit.Budget = nil // a poll mostly waits, and would keep the other calls of nodes out meanwhile
+	case rpcpolicy.Of(method).Allow == rpcpolicy.Nodes:
 		limit.Budget = s.nodes
 	}
 	return limit

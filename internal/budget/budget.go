@@ -13,7 +13,8 @@
 // # Waiting
 //
 // The requests of one account are served in arrival order, and accounts take turns. An account that has used its share is passed
-// over, so it delays nobody else. Otherwise nothing overtakes a waiting request, so a large request does not starve.
+// over, so it delays nobody else. Otherwise a new request overtakes a waiting one only by Reservation.Overtake, so a
+// large request does not starve.
 //
 // While nobody waits, reserving and releasing take no lock and allocate nothing.
 package budget
@@ -242,15 +243,23 @@ type Reservation struct {
 // Size returns the bytes that the holder may use.
 func (r *Reservation) Size() int64 { return r.size }
 
-// Resize changes the size to n bytes without waiting, and reports whether it could. Shrinking always succeeds.
+// Resize changes the size to n bytes without waiting, and reports whether it could. Shrinking always succeeds. A reservation
+// that is alone in its pool may grow although others wait, because they would otherwise make a large response fail.
 func (r *Reservation) Resize(n int64) bool {
+	return r.resize(n, r.counted > 0 && r.counted == r.account.pool.Used())
+}
+
+// Overtake is Resize for a short request that need not wait behind others. It still keeps to the limit and to the owner's share.
+func (r *Reservation) Overtake(n int64) bool { return r.resize(n, true) }
+
+func (r *Reservation) resize(n int64, overtakes bool) bool {
 	a := r.account
 	cost := a.pool.cost(n)
 	if n <= r.size || cost == 0 {
 		r.set(n, min(cost, r.counted))
 		return true
 	}
-	if a.pool.exhausted.Load() || a.waiters.Load() > 0 {
+	if !overtakes && (a.pool.exhausted.Load() || a.waiters.Load() > 0) {
 		return false
 	}
 	if a.take(cost-r.counted, r.counted) != taken {

@@ -36,6 +36,31 @@ func TestAnOwnerGetsThreeQuartersOfWhatOthersDoNotUse(t *testing.T) {
 	}
 }
 
+func TestOnlyASoleHolderAndOvertakePassAWaitingRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := New(100, 0).Account("")
+		first, large, short := a.Reservation(), a.Reservation(), a.Reservation()
+		first.Force(50)
+		waited := make(chan error)
+		go func() { waited <- large.Wait(t.Context(), 100) }()
+		synctest.Wait()
+		if !first.Resize(60) {
+			t.Error("the only holder cannot grow")
+		}
+		if short.Resize(10) || short.Overtake(41) || !short.Overtake(10) {
+			t.Error("a new request must pass the queue only by Overtake, and within the limit")
+		}
+		if first.Resize(70) {
+			t.Error("one of two holders has passed the queue")
+		}
+		first.Release()
+		short.Release()
+		if err := <-waited; err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 func TestResizeKeepsToTheLimitAndForceDoesNot(t *testing.T) {
 	p := New(100, 10)
 	r, other := p.NewAccount().Reservation(), p.Account("").Reservation()

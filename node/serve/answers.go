@@ -69,15 +69,26 @@ type heldAnswer struct {
 	memory, scan    budget.Reservation
 }
 
+// admitNow reserves the memory if that needs no wait.
+func (h *heldAnswer) admitNow() bool {
+	switch {
+	case h.isScan:
+		return h.scan.Resize(h.most) && h.memory.Resize(h.most)
+	case h.most == largestAnswer(pb.KVService_Get_FullMethodName) && h.budget.scans.Used() > h.budget.all.Limit()/4:
+		return h.memory.Overtake(h.most) // the larger reads in the queue may have to wait until a long scan ends
+	}
+	return h.memory.Resize(h.most)
+}
+
 // admit waits for memory until ctx ends, and at most for the default time of a read.
 func (h *heldAnswer) admit(ctx context.Context) error {
-	if !h.isScan && h.memory.Resize(h.most) {
+	if h.admitNow() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, defaultOpTimeout)
 	defer cancel()
 	var err error
-	if h.isScan {
+	if h.isScan && h.scan.Size() == 0 {
 		err = h.scan.Wait(ctx, h.most)
 	}
 	if err == nil {
