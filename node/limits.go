@@ -59,7 +59,7 @@ const mib = 1 << 20
 
 // maxPoolPercent is the share of the memory that all pools together may have, on a node with at least 256 MiB. The caches and
 // memtables take up to 35 % more.
-const maxPoolPercent = 60
+const maxPoolPercent = 63
 
 // pools is the table of all pools. Two pools are separate if a request may wait for one while it holds the other, or if the clients
 // of one must not stop those of the other. A pool that refuses requests must fit the largest valid one even at its least size.
@@ -79,7 +79,7 @@ func (s *poolSizes) pools() []pool {
 		{&s.etcdMessages, 6, 6, 512, "etcd port: gRPC requests over 256 KiB"},
 		{&s.etcdBodies, 4, 4, 512, "etcd port: JSON requests over 16 KiB"},
 		{&s.etcdDecoded, 2, 2, 512, "etcd port: decoded requests over 128 KiB"},
-		{&s.etcdUnread, 4, 4, 512, "etcd port: unread stream messages over 16 KiB"},
+		{&s.etcdUnread, 16, 16, 512, "etcd port: unread stream messages over 16 KiB"},
 	}
 }
 
