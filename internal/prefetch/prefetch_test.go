@@ -77,7 +77,7 @@ var kept *tree // the objects must be on the heap, because a stack can move
 
 func TestAppendReachableFollowsPointersAndMapsToADepth(t *testing.T) {
 	far := new(leaf)
-	kept = &tree{near: new(leaf), byName: [2]map[uint64]*leaf{{7: far}}}
+	kept = &tree{near: new(leaf), none: nil, byName: [2]map[uint64]*leaf{{7: far}}}
 	kept.self = kept
 	for depth, want := range [][2]bool{{false, false}, {true, false}, {true, true}} {
 		ranges := AppendReachable(nil, kept, depth)
