@@ -189,7 +189,7 @@ func TestUnreadEtcdResponsesHoldMemoryUntilOthersNeedIt(t *testing.T) {
 
 func TestUnreadEtcdEventsHoldMemoryUntilOthersNeedIt(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		p, ctx := startEtcd(t, 1, func(c *Config) { c.Settings.MemoryBytes = 1 << 30 })[0], testContext(t)
+		p, ctx := startEtcd(t, 1, func(c *Config) { c.Settings.MemoryBytes = 256 << 20 })[0], testContext(t)
 		revision := p.mustPut("k", strings.Repeat("v", 1_000_000), 0)
 		healthy := dialPort(t, p.etcdAddr, nil)
 		receive := func() time.Duration {
