@@ -33,6 +33,7 @@ type worker struct {
 		sync.Mutex
 		queue  []uint64
 		queued map[uint64]struct{} // the keys in queue
+		peak   int                 // the most keys that queued has held
 	}
 
 	keys  []uint64 // what process sees; owned by the goroutine in Poll
@@ -119,9 +120,13 @@ func (w *worker) addLocked(key uint64) {
 func (w *worker) take() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	w.mu.peak = max(w.mu.peak, len(w.mu.queue))
 	n := min(len(w.mu.queue), maxKeys)
 	w.keys = append(w.keys[:0], w.mu.queue[:n]...)
 	if n == len(w.mu.queue) {
+		if w.mu.peak > 2*maxKeys { // a map never shrinks, and clear would go through all of it in each later pass
+			w.mu.queued, w.mu.peak = make(map[uint64]struct{}), 0
+		}
 		clear(w.mu.queued)
 		w.mu.queue = w.mu.queue[:0]
 		return n > 0
