@@ -102,3 +102,16 @@ func TestAShardWithFewWritesIsMeasuredLessAndLessOften(t *testing.T) {
 		t.Errorf("after a large write the next measurement is due in %s", got)
 	}
 }
+
+func TestAStoreWithManyReplicasWaitsLongerForItsSecondMeasurements(t *testing.T) {
+	_, lead := liveShard(t, nil)
+	r := lead.store.replicas.lookup(7)
+	for replicas, want := range map[int64]time.Duration{16: remeasureFirst, 2000: 40 * time.Second, 50_000: remeasureTrickle} {
+		lead.store.replicas.count.Store(replicas)
+		var size shardSize
+		size.measure(r, lead.store.clock.Boot())
+		if size.wait != want {
+			t.Errorf("with %d replicas, the second measurement is due in %s, want %s", replicas, size.wait, want)
+		}
+	}
+}

@@ -398,6 +398,7 @@ func (l *lifecycle) publish(r, old *replica, reason string) {
 func (l *lifecycle) publishLocked(r, old *replica, reason string) {
 	s := l.store
 	s.replicas.byShard[r.shard] = r
+	s.replicas.count.Store(int64(len(s.replicas.byShard)))
 	s.replicas.ranges.add(r)
 	s.peerStores.changed()
 	s.changes.markUrgent(r)

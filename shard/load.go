@@ -405,6 +405,8 @@ const (
 	// less often, but at least every remeasureTrickle. Its size is too high by at most what it has got in that time.
 	trickleFraction  = 256
 	remeasureTrickle = 160 * time.Second
+	// remeasurePerReplica lengthens the first wait on a store with many replicas, which all begin to wait at its start.
+	remeasurePerReplica = 20 * time.Millisecond
 	// countedKeys is the most keys that are counted one by one in a shard that seems too large, which takes some 50 ms.
 	// A shard with more keys has small values, which stand in the blocks of the tables, so the size of the tables is
 	// exact enough.
@@ -572,8 +574,10 @@ func (s *shardSize) measure(r *replica, now time.Duration) {
 	store, d := r.store, r.desc.Load()
 	stale, written := s.stale.Swap(false), s.written()
 	switch {
-	case stale || s.wait == 0 || written >= uint64(store.splitLimits().sizeUnit())/trickleFraction:
+	case stale || written >= uint64(store.splitLimits().sizeUnit())/trickleFraction:
 		s.wait = remeasureFirst
+	case s.wait == 0:
+		s.wait = min(max(remeasureFirst, remeasurePerReplica*time.Duration(store.replicas.count.Load())), remeasureTrickle)
 	case written > 0:
 		s.wait = min(2*s.wait, remeasureTrickle)
 	default:

@@ -165,11 +165,7 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 	}
 	reg.MustRegister(newSizeMetrics(s))
 	f.GaugeFunc("log_bytes", "Bytes in all Raft logs on this store.", func() float64 { return float64(s.totalLogBytes()) })
-	f.GaugeFunc("replicas", "Replicas on this store.", func() float64 {
-		s.replicas.RLock()
-		defer s.replicas.RUnlock()
-		return float64(len(s.replicas.byShard))
-	})
+	f.GaugeFunc("replicas", "Replicas on this store.", func() float64 { return float64(s.replicas.count.Load()) })
 	f.GaugeFunc("frozen_seconds", "Longest time that any shard led by this store has been frozen for a merge; 0 if no shard is frozen.",
 		func() float64 { return s.merges.longestFreeze().Seconds() })
 	count("asleep", "Idle replicas that are quiesced and receive no Raft ticks.", &s.quiescedReplicas)

@@ -210,6 +210,7 @@ func (l *lifecycle) unpublishLocked(r *replica, mark engine.ReplicaMark) {
 	s := l.store
 	if s.replicas.byShard[r.shard] == r {
 		delete(s.replicas.byShard, r.shard)
+		s.replicas.count.Store(int64(len(s.replicas.byShard)))
 		s.replicas.ranges.remove(r)
 		s.peerStores.changed()
 		s.changes.markRemoved(r.shard)

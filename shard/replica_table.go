@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/google/btree"
 
@@ -17,7 +18,8 @@ import (
 type replicaTable struct {
 	sync.RWMutex
 	byShard map[base.ShardID]*replica
-	ranges  ranges // the initialised replicas, by key range
+	count   atomic.Int64 // of byShard; it can be read without the lock
+	ranges  ranges       // the initialised replicas, by key range
 	stopped bool
 }
 
