@@ -71,7 +71,7 @@ bench-peers-short: ## the same systems on fewer and shorter cells, into build/pe
 	cd bench/peers && go run . run --dir ../../build/peers --systems etcd,shardd,nats,dragonboat --duration 3s --warmup 500ms \
 		--updates 20000 --only update-c256,a-c256,c-c256,update-c64,update-c1 --peer-only update-c256,a-c256,c-c256 --peer-repeats 3 $(ARGS)
 
-bench-shards: ## updates per second with 16, 1,024 and 8,192 shards, beside etcd; about 5 minutes
+bench-shards: ## updates per second with 16, 1,024 and 8,192 shards, beside etcd; about 6 minutes
 	cd bench/peers && go run . shards $(ARGS)
 
 bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a CPU limit each; needs the right to create cgroups

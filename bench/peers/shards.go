@@ -37,8 +37,8 @@ func shardsCommand() *cobra.Command {
 	c := &cobra.Command{Use: "shards", Short: "Updates per second with more and more shards, beside etcd", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runShards(cmd.Context(), cfg) }}
 	f := c.Flags()
-	f.IntVar(&cfg.Turns, "turns", 7, "turns of each cluster with each number of shards")
-	f.DurationVar(&cfg.Turn, "turn", 3*time.Second, "measured time of a turn")
+	f.IntVar(&cfg.Turns, "turns", 5, "turns of each cluster with each number of shards")
+	f.DurationVar(&cfg.Turn, "turn", 5*time.Second, "measured time of a turn; the warm-up takes half as long")
 	f.IntVar(&cfg.Records, "records", 50_000, "records of 1 KiB")
 	f.IntVar(&cfg.Clients, "clients", 256, "concurrent clients")
 	f.IntSliceVar(&cfg.Counts, "shards", []int{16, 1024, 8192}, "numbers of shards")
@@ -96,8 +96,10 @@ func runShards(ctx context.Context, cfg shardsConfig) (err error) {
 	return nil
 }
 
+// sizes gives each turn a long warm-up. Busy followers apply entries up to 2 s late, so a turn that began sooner would not count all
+// the work of its updates.
 func (cfg shardsConfig) sizes() config {
-	return config{Records: cfg.Records, Duration: cfg.Turn, Warmup: cfg.Turn / 6}
+	return config{Records: cfg.Records, Duration: cfg.Turn, Warmup: cfg.Turn / 2}
 }
 
 // measure prints the rows of one number of shards.
