@@ -56,6 +56,14 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "D7",
+			what: "A checkpoint passes applied states and session records that are not in the memtable, so a crash loses them.",
+			edits: []edit{
+				{"engine/internal/wal/checkpoint.go", "c.late.DrainAll(); err != nil { // most", "error(nil); err != nil { // most"},
+				{"engine/internal/wal/checkpoint.go", "c.late.DrainAll(); err != nil {\n", "error(nil); err != nil {\n"},
+			},
+		},
+		{
 			code: "S6",
 			what: "A store leaves deleted and overwritten rows to the compactions that later writes cause.",
 			edits: []edit{
@@ -81,6 +89,14 @@ func removedRules() []removedRule {
 			what: "A leader answers reads from its lease although no quorum supports it.",
 			edits: []edit{
 				{"shard/lease.go", "if need > 0 {", "if false && need > 0 {"},
+			},
+		},
+		{
+			code: "V11",
+			what: "A leader goes without ticks although its followers lack entries, so a lost append is never sent again.",
+			edits: []edit{
+				{"shard/steady.go", "if r.commit.Load() < awaited ||", "if false && r.commit.Load() < awaited || false &&"},
+				{"shard/quiesce.go", "return st.Commit == last &&", "return true || st.Commit == last &&"},
 			},
 		},
 		{
