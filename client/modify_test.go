@@ -3,6 +3,7 @@ package client_test
 import (
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -110,6 +111,23 @@ func TestModifiedAndExpiringRows(t *testing.T) {
 					return testutil.Metric(t, n.Metrics(), "shardd_expired_rows_total") == 2
 				})
 			}
+		})
+	})
+
+	t.Run("the space of expired rows returns by itself", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithNodeConfig(func(_ int, cfg *node.Config) {
+				cfg.Settings.MemTableBytes = 1 << 20
+			}))
+			all, value := c.Client(t).All(), make([]byte, 12<<10)
+			for i := range 400 {
+				_, _ = rand.NewChaCha8([32]byte{byte(i), byte(i >> 8)}).Read(value) // never fails
+				succeeds(all.PutWith(t.Context(), fmt.Appendf(nil, "%03d", i), value, client.TTL(10*time.Second)))(t)
+			}
+			onDisk := func() float64 { return testutil.Metric(t, c.Nodes()[0].Metrics(), "shardd_engine_blob_bytes") }
+			poll := testutil.Poll{Limit: time.Minute, Every: time.Second}
+			poll.Until(t, "most values are in files", func() bool { return onDisk() > 3<<20 })
+			poll.Until(t, "their space is back", func() bool { return onDisk() < 3<<20/20 })
 		})
 	})
 
