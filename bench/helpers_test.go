@@ -1,11 +1,6 @@
 package bench
 
 import (
-	"encoding/json"
-	"errors"
-	"fmt"
-	"io/fs"
-	"os"
 	"syscall"
 	"time"
 
@@ -48,39 +43,4 @@ func ownCPU() time.Duration {
 		return 0 // shown as 0, never as a guess
 	}
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
-}
-
-// readFile reports false if there is no such file.
-func readFile(path string, into any) (bool, error) {
-	text, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return false, nil
-	}
-	if err == nil {
-		err = json.Unmarshal(text, into)
-	}
-	if err != nil {
-		return false, fmt.Errorf("read result %s: %w", path, err)
-	}
-	return true, nil
-}
-
-func writeJSON(path string, v any) error {
-	text, err := json.MarshalIndent(v, "", "  ")
-	if err != nil {
-		return fmt.Errorf("encode result %s: %w", path, err)
-	}
-	return writeFile(path, append(text, '\n'))
-}
-
-// writeFile is whole or not at all: a cell that was cut short would pass for one that is done.
-func writeFile(path string, text []byte) error {
-	temporary := path + ".tmp"
-	if err := os.WriteFile(temporary, text, 0o644); err != nil {
-		return fmt.Errorf("write result: %w", err)
-	}
-	if err := os.Rename(temporary, path); err != nil {
-		return fmt.Errorf("write result: %w", err)
-	}
-	return nil
 }

@@ -2,22 +2,13 @@ package figures
 
 import (
 	"bytes"
-	"cmp"
 	"context"
-	"crypto/rand"
-	"encoding/json"
-	"errors"
-	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
-	"sync"
 	"testing"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/bench/ycsb"
@@ -27,50 +18,40 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/config"
 )
 
-// Three processes are filled by a restore, backed up under YCSB A and a ledger, and restored into three new ones. It takes
-// about five times the size on disk.
-//
-//	SHARDD_BACKUP_SIZE    of the rows; 10GiB
-//	SHARDD_BACKUP_RATES   the --rate of each backup; 64MiB,0
-//	SHARDD_BACKUP_OPS     YCSB operations a second; 0, which is as many as 64 clients get
-//	SHARDD_BACKUP_CHANGES rows that change between a full and an incremental backup of the restored cluster; unset: no such backups
+// Three nodes get 1 GiB of records from a restore. They are backed up beside a steady load and a ledger of transfers, and the
+// last backup is restored into three new nodes.
 func TestFiguresOfBackups(t *testing.T) {
 	begin(t)
-	size, err := config.ParseBytes(cmp.Or(os.Getenv("SHARDD_BACKUP_SIZE"), sized("1MiB", "10GiB")))
-	f := backupFigures{T: t, dir: t.TempDir()}
-	f.must(err)
-	records := size >> 10
-	f.load, err = ycsb.Workload("a")
-	f.must(err)
-	f.load["recordcount"] = fmt.Sprint(records)
-	disk := f.diskRate(min(size, 2<<30))
-	t.Logf("disk: %.0f MB/s, written in sequence and synced", disk)
-
-	l := &workload.TransferLedger{Shards: f.generate("generated")}
+	records := sized(1<<10, 1<<20)
+	f, load := backupFigures{T: t, dir: t.TempDir()}, newSteadyLoad(t, records)
+	l := &workload.TransferLedger{Shards: f.generate("generated", load.properties)}
 	source := harness.StartWithBackups(t, harness.Built(), 3, f.dir, nil)
 	f.restore(source, "generated")
 	source.Do(&sharddv1.JobSpec{Kind: admin.KindScatter, Start: base.UserStart(), End: base.UserEnd()}) // the leaders
 
-	stop := l.Start(t, source.DB(), sized(20*time.Millisecond, 100*time.Millisecond))
-	idle := func() { time.Sleep(sized(100*time.Millisecond, min(max(time.Duration(size>>28), 3), 30)*time.Second)) }
-	f.underLoad(source, "warming up", idle)
-	alone := f.underLoad(source, "alone", idle)
+	db := source.DB()
+	stop := l.Start(t, db, sized(20*time.Millisecond, 100*time.Millisecond))
+	load.alone(db, "warming up")
 	var before, after []int64
-	for rate := range strings.SplitSeq(cmp.Or(os.Getenv("SHARDD_BACKUP_RATES"), sized("0", "64MiB,0")), ",") {
-		f.must(os.RemoveAll(filepath.Join(f.dir, "taken")))
-		during := f.underLoad(source, "during the backup", func() {
-			before = l.Counts()
-			moved, took := source.Backup("create", "taken", "--rate", rate)
-			after = l.Counts()
-			speed := float64(moved.Bytes) / 1e6 / took.Seconds()
-			t.Logf("backup with --rate %s: %d MiB in %.1f s, %.0f MB/s, %.2f of the disk's", rate, moved.Bytes>>20, took.Seconds(), speed, speed/disk)
-		})
-		again := f.underLoad(source, "alone again", idle) // compactions make the load drift
-		t.Logf("p99 with --rate %s: %.2f times that before, %.2f times that after", rate, during/alone, during/again)
-		alone = again
+	rates := sized([]string{"0"}, []string{"64MiB", "0"})
+	speeds, alone, beside := make([][]float64, len(rates)), make([][]float64, len(rates)), make([][]float64, len(rates))
+	for range sized(1, 3) {
+		for i, rate := range rates {
+			f.must(os.RemoveAll(filepath.Join(f.dir, "taken")))
+			alone[i] = append(alone[i], load.alone(db, "alone"))
+			beside[i] = append(beside[i], load.during(db, "during the backup", func() {
+				before = l.Counts()
+				moved, took := source.Backup("create", "taken", "--rate", rate)
+				after = l.Counts()
+				speeds[i] = append(speeds[i], float64(moved.Bytes)/mib/took.Seconds())
+			}))
+		}
+	}
+	for i, rate := range rates {
+		t.Logf("backup with --rate %s: %.0f MiB/s, of %.0f; p99 %.1f ms, and %.1f ms without a backup", rate, median(speeds[i]), speeds[i],
+			median(beside[i]), median(alone[i]))
 	}
 	stop()
 	f.discard(source)
@@ -79,7 +60,7 @@ func TestFiguresOfBackups(t *testing.T) {
 	f.restore(target, "taken")
 	l.Check(t, target.DB(), "", before, after)
 	t.Logf("the ledger over %d shards equals a moment of the backup", len(l.Shards))
-	found := int64(0)
+	found := 0
 	for row, err := range target.DB().All().Scan(t.Context(), client.KeysOnly(), client.Parallel(4)) {
 		if f.must(err); !bytes.Contains(row.Key, []byte("/account")) && !bytes.HasPrefix(row.Key, []byte("transfers/")) {
 			found++
@@ -92,149 +73,11 @@ func TestFiguresOfBackups(t *testing.T) {
 		t.Fatal(out, errOut)
 	}
 	t.Log("all replicas are equal")
-	if changes := cmp.Or(os.Getenv("SHARDD_BACKUP_CHANGES"), sized("20", "")); changes != "" {
-		f.incremental(target, changes)
-	}
-}
-
-// Two clusters of three processes have the same rows of 1 KiB, in 16 and in 8,192 shards. Each job runs on both, in alternating
-// repeats, but the slow ones run only once. To choose jobs, name their subtests in -run.
-func TestFiguresOfJobsOnManyShards(t *testing.T) {
-	begin(t)
-	rows := sized(200, 40_000)
-	clusters := []*jobCluster{newJobCluster(t, sized(2, 16), rows), newJobCluster(t, sized(70, 8192), rows)}
-	for _, job := range []struct {
-		name string
-		run  func(c *jobCluster, repeat int)
-	}{
-		{"backup", func(c *jobCluster, repeat int) { c.backUp(fmt.Sprint("full", repeat)) }},
-		{"incremental", func(c *jobCluster, _ int) {
-			c.write(rows / 20)
-			c.backUp("base", "--incremental")
-		}},
-		{"snapshot", func(c *jobCluster, _ int) {
-			s, err := c.db.Snapshot(c.Context())
-			c.must(err)
-			c.must(s.Close())
-		}},
-		{"export", func(c *jobCluster, _ int) { c.ctl("export") }},
-		{"watch", func(c *jobCluster, _ int) {
-			for event, err := range c.db.All().Watch(c.Context()) {
-				c.must(err)
-				if event.Kind == client.EventMark {
-					break
-				}
-			}
-		}},
-		{"health", func(c *jobCluster, _ int) { c.ctl("health") }},
-		{"verify", func(c *jobCluster, _ int) { c.ctl("verify", "--wait") }},
-		{"restore", func(c *jobCluster, repeat int) {
-			c.ctl("backup", "restore", "base", "--to-prefix", fmt.Sprint("restored", repeat))
-		}},
-		{"delete", func(c *jobCluster, _ int) { c.must(c.db.Prefix([]byte("k")).DeleteAll(c.Context())) }},
-		{"drain", func(c *jobCluster, _ int) { c.ctl("nodes", "drain", "n1", "--wait") }},
-	} {
-		t.Run(job.name, func(t *testing.T) {
-			var seconds [2][]float64
-			repeats := sized(1, 5)
-			if slices.Contains([]string{"watch", "verify", "drain"}, job.name) {
-				repeats = 1
-			}
-			for repeat := range repeats {
-				if slices.Contains([]string{"backup", "incremental", "snapshot"}, job.name) {
-					time.Sleep(sized(0, 2*time.Second)) // or the job would wait for the cool-down of the previous write pause
-				}
-				for i, c := range clusters {
-					c.T = t
-					began := time.Now()
-					job.run(c, repeat)
-					seconds[i] = append(seconds[i], time.Since(began).Seconds())
-				}
-			}
-			few, many := median(seconds[0]), median(seconds[1])
-			t.Logf("%.3f s on %d shards, %.3f s on %d: %.1f times, of %.2f", few, clusters[0].shards, many, clusters[1].shards, many/few, seconds)
-		})
-	}
-}
-
-// jobCluster is one side of TestFiguresOfJobsOnManyShards. It has a full backup at the URL "base".
-type jobCluster struct {
-	backupFigures
-	cluster      *harness.Cluster
-	db           *client.DB
-	shards, rows int
-}
-
-func jobKey(row int) []byte { return fmt.Appendf(nil, "k%06d", row) }
-
-func newJobCluster(t *testing.T, shards, rows int) *jobCluster {
-	c := &jobCluster{backupFigures: backupFigures{T: t, dir: t.TempDir()}, shards: shards, rows: rows}
-	var splits [][]byte
-	for i := 1; i < shards; i++ {
-		splits = append(splits, jobKey(i*rows/shards))
-	}
-	c.cluster = harness.StartWithBackups(t, harness.Built(), 3, c.dir, splits)
-	c.db = c.cluster.DB(client.WithTimeout(harness.Patience))
-	c.write(1)
-	c.backUp("base")
-	objects, err := filepath.Glob(filepath.Join(c.dir, "base", "*", "data", "*"))
-	c.must(err)
-	t.Logf("a full backup of %d shards has %d files of rows and sums", shards, len(objects))
-	return c
-}
-
-// write gives one row in every step a random value.
-func (c *jobCluster) write(step int) {
-	var writers errgroup.Group
-	writers.SetLimit(256)
-	for row := 0; row < c.rows; row += step {
-		writers.Go(func() error {
-			value := make([]byte, 1<<10)
-			rand.Read(value)
-			_, err := c.db.All().Put(c.Context(), jobKey(row), value)
-			return err
-		})
-	}
-	c.must(writers.Wait())
-}
-
-func (c *jobCluster) ctl(args ...string) string {
-	c.Helper()
-	out, errOut, code := c.cluster.Ctl(args...)
-	if code != 0 {
-		c.Fatalf("%q: exit code %d\n%.1000s%s", args, code, out, errOut)
-	}
-	return out
-}
-
-func (c *jobCluster) backUp(args ...string) {
-	var moved harness.BackupMoved
-	c.must(json.Unmarshal([]byte(c.ctl(append([]string{"backup", "create", "-o", "json"}, args...)...)), &moved))
-	if moved.Rows != int64(c.rows) {
-		c.Fatalf("the backup of %d shards has %d of %d rows", c.shards, moved.Rows, c.rows)
-	}
-}
-
-// incremental updates random records between two backups.
-func (f backupFigures) incremental(c *harness.Cluster, changes string) {
-	full, took := c.Backup("create", "again", "--rate", "0")
-	f.Logf("backup without load: %d MiB in %.1f s, %.0f MB/s", full.Bytes>>20, took.Seconds(), float64(full.Bytes)/1e6/took.Seconds())
-	p := f.load.Clone()
-	maps.Copy(p, ycsb.Properties{"operationcount": changes, "threadcount": "16", "readproportion": "0", "updateproportion": "1",
-		"requestdistribution": "uniform"})
-	db, err := ycsb.NewClient(c.DB(), p)
-	f.must(err)
-	_, err = ycsb.Run(f.Context(), ycsb.Config{DB: db, Name: "a", Properties: p})
-	f.must(err)
-	moved, took := c.Backup("create", "again", "--rate", "0", "--incremental")
-	f.Logf("incremental backup after %s updates: read %d KiB and wrote %d KiB in %.1f s", changes, moved.ReadBytes>>10, moved.WrittenBytes>>10,
-		took.Seconds())
 }
 
 type backupFigures struct {
 	*testing.T
-	dir  string
-	load ycsb.Properties
+	dir string
 }
 
 func (f backupFigures) must(err error) {
@@ -242,22 +85,6 @@ func (f backupFigures) must(err error) {
 		f.Helper()
 		f.Fatal(err)
 	}
-}
-
-// diskRate returns MB/s.
-func (f backupFigures) diskRate(size int64) float64 {
-	file, err := os.Create(filepath.Join(f.dir, "probe"))
-	f.must(err)
-	defer func() { f.must(errors.Join(file.Close(), os.Remove(file.Name()))) }()
-	block := make([]byte, 1<<20)
-	rand.Read(block)
-	began := time.Now()
-	for range size >> 20 {
-		_, err := file.Write(block)
-		f.must(err)
-	}
-	f.must(file.Sync())
-	return float64(size) / 1e6 / time.Since(began).Seconds()
 }
 
 // insertsOnly takes what a load of one thread inserts.
@@ -273,10 +100,10 @@ func (db insertsOnly) Insert(_ context.Context, key, record []byte) error {
 
 // generate writes a backup with the keys of the load, and returns one of each shard. The values repeat after 4 MiB, which no
 // compression here can see.
-func (f backupFigures) generate(url string) (firsts [][]byte) {
+func (f backupFigures) generate(url string, load ycsb.Properties) (firsts [][]byte) {
 	var keys, values [][]byte
 	collect := func(changed ycsb.Properties, take func(key, record []byte)) {
-		p := f.load.Clone()
+		p := load.Clone()
 		maps.Copy(p, changed)
 		_, err := ycsb.Load(f.Context(), ycsb.Config{DB: insertsOnly{take: take}, Properties: p})
 		f.must(err)
@@ -313,7 +140,7 @@ func (f backupFigures) generate(url string) (firsts [][]byte) {
 func (f backupFigures) restore(c *harness.Cluster, url string) {
 	f.Cleanup(func() { f.discard(c) })
 	moved, took := c.Backup("restore", url)
-	f.Logf("restore of the %s backup: %d MiB in %.1f s, %.0f MB/s", url, moved.Bytes>>20, took.Seconds(), float64(moved.Bytes)/1e6/took.Seconds())
+	f.Logf("restore of the %s backup: %d MiB in %.1f s, %.0f MiB/s", url, moved.Bytes>>20, took.Seconds(), float64(moved.Bytes)/mib/took.Seconds())
 	f.must(os.RemoveAll(filepath.Join(f.dir, url)))
 	c.WaitHealthy()
 }
@@ -324,27 +151,4 @@ func (f backupFigures) discard(c *harness.Cluster) {
 		c.Kill(i)
 		f.must(os.RemoveAll(n.Dir))
 	}
-}
-
-// underLoad runs YCSB A for as long as work takes, and returns its p99.
-func (f backupFigures) underLoad(c *harness.Cluster, what string, work func()) float64 {
-	p := f.load.Clone()
-	p["threadcount"], p["target"] = "64", cmp.Or(os.Getenv("SHARDD_BACKUP_OPS"), sized("200", "0"))
-	p.Bound(0, time.Hour)
-	db, err := ycsb.NewClient(c.DB(), p)
-	f.must(err)
-	ctx, cancel := context.WithCancel(f.Context())
-	defer cancel()
-	var report *ycsb.Report
-	var wg sync.WaitGroup
-	wg.Go(func() { report, err = ycsb.Run(ctx, ycsb.Config{DB: db, Name: "a", Properties: p}) })
-	work()
-	cancel()
-	if wg.Wait(); report == nil {
-		f.Fatal(err)
-	}
-	total := report.Total
-	f.Logf("YCSB A %s: %.0f a second, p50 %.1f ms, p99 %.1f ms; failed or cut off at the end: %v", what, total.OpsPerSec,
-		total.Latency.P50/1000, total.Latency.P99/1000, total.Errors)
-	return total.Latency.P99
 }

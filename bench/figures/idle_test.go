@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -324,7 +325,7 @@ func (s *idleRun) restart(nodes ...int) *idleRestart {
 	wg.Go(func() {
 		for _, i := range nodes {
 			err := workload.Until(s.t.Context(), harness.Patience, func(ctx context.Context) error {
-				_, err := readyz(ctx, s.c.Nodes[i].HTTP)
+				_, err := harness.Fetch(ctx, "http://"+s.c.Nodes[i].HTTP+"/readyz")
 				return err
 			})
 			if err != nil {
@@ -446,4 +447,16 @@ func (s *idleRun) lose() *lostNode {
 	s.c.WaitHealthy()
 	s.untilAsleep()
 	return l
+}
+
+// liveHeap returns the bytes that a node's heap has in use. The request for its profile makes it collect garbage first.
+func liveHeap(t *testing.T, addr string) uint64 {
+	t.Helper()
+	_, rest, _ := strings.Cut(harness.Get(t, "http://"+addr+"/debug/pprof/heap?gc=1&debug=1"), "# HeapAlloc = ")
+	number, _, _ := strings.Cut(rest, "\n")
+	bytes, err := strconv.ParseUint(number, 10, 64)
+	if err != nil {
+		t.Fatalf("read HeapAlloc in the heap profile of %s: %v", addr, err)
+	}
+	return bytes
 }

@@ -13,16 +13,10 @@ import (
 
 const mib = 1 << 20
 
-// smokeAtOnce is how many figures a smoke run works on at a time. They wait more than they compute.
-const smokeAtOnce = 5
-
-// smokeSlots has an element for each figure that counts towards smokeAtOnce.
-var smokeSlots = make(chan struct{}, smokeAtOnce)
-
 // TestMain builds the binaries once, unless all tests are going to skip.
 func TestMain(m *testing.M) {
-	// smokeSlots limits the parallel tests. The default of -parallel, the number of cores, would leave the machine idle.
-	if err := flag.Set("test.parallel", "100"); err != nil {
+	// The tests of a smoke run wait more than they compute, so the default of -parallel would leave the machine idle.
+	if err := flag.Set("test.parallel", "5"); err != nil {
 		panic(err)
 	}
 	flag.Parse()
@@ -45,29 +39,14 @@ func sized[T any](smoke, full T) T {
 	return smoke
 }
 
-// begin is the first call of a figure. At full size the figure has the machine to itself. In a smoke run it waits for a slot.
+// begin is the first call of a figure. At full size the figure has the machine to itself. A smoke run is parallel.
 func begin(t *testing.T) {
-	t.Helper()
-	beginAtOnce(t)
-	if !fullSize() {
-		smokeSlots <- struct{}{}
-		t.Cleanup(func() { <-smokeSlots })
-	}
-}
-
-// beginAtOnce is begin for a figure that spends most of a smoke run waiting for a timer of the nodes. It needs no slot.
-func beginAtOnce(t *testing.T) {
-	t.Helper()
-	skipUnlessEnabled(t)
-	if !fullSize() {
-		t.Parallel()
-	}
-}
-
-func skipUnlessEnabled(t *testing.T) {
 	t.Helper()
 	if !enabled() {
 		t.Skip("runs with SHARDD_E2E=short (a smoke run) or SHARDD_E2E=figures (full size), and not with -short")
+	}
+	if !fullSize() {
+		t.Parallel()
 	}
 }
 
@@ -116,6 +95,6 @@ func median(all []float64) float64 {
 	if len(all) == 0 {
 		return 0
 	}
-	slices.Sort(all)
+	all = slices.Sorted(slices.Values(all))
 	return (all[len(all)/2] + all[(len(all)-1)/2]) / 2
 }

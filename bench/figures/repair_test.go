@@ -2,103 +2,94 @@ package figures
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
-	"os"
-	"strconv"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// repairRun is a cluster with one node down, in which the replica of a large shard is rebuilt again and again.
-type repairRun struct {
-	*foregroundRun
-	name string
-	// One value for each repeat: the rate in MiB/s, and the 99th percentile of updates in ms, before and during the repair.
-	rates, alone, beside []float64
+// largeShard is a cluster of three nodes with one large shard, and a fourth node that has no replicas.
+type largeShard struct {
+	c            *harness.Cluster
+	db           *client.DB
+	shard, spare uint64
 }
 
-// TestFiguresOfRepair compares a fixed snapshot limit of 32 MiB/s with the adaptive default, in alternating repeats. It
-// measures the rate of a repair on idle nodes, and then beside YCSB B at a fixed rate, with the latency of its updates.
+// newLargeShard fills the shard of the keys below "1". Further shards begin at the splits.
+func newLargeShard(t *testing.T, sizeMiB int, splits [][]byte, flags ...string) *largeShard {
+	t.Helper()
+	c := newCluster(t, 4)
+	for _, n := range c.Nodes {
+		n.Args = append(n.Args, flags...)
+	}
+	for i := range 3 {
+		c.Start(i)
+	}
+	c.InitOn(append([][]byte{[]byte("1")}, splits...), 0, 1, 2)
+	r := &largeShard{c: c, db: c.DB(client.WithTimeout(30 * time.Second)), shard: c.ShardOf([]byte("0")).GetShardId(), spare: c.Join(3)}
+	began := time.Now()
+	workload.Fill(t, r.db, 0, sizeMiB*mib)
+	t.Logf("filled s%d with %d MiB in %s", r.shard, sizeMiB, time.Since(began).Round(time.Second))
+	return r
+}
+
+// One node is down, and the fourth node gets a replica of a shard again and again. That happens in turns on idle nodes and
+// beside a steady load on 16 other shards.
 func TestFiguresOfRepair(t *testing.T) {
 	begin(t)
-	f := &foreground{ShardMiB: sized(2, 192), Records: sized(500, 10_000), Clients: sized(8, 32), Target: sized(1000, 3000)}
-	runs := []*repairRun{{name: "adaptive", foregroundRun: newForegroundRun(t, f)}}
-	if fullSize() {
-		fixed := newForegroundRun(t, f, "--snapshot-send-limit=32MiB", "--snapshot-receive-limit=32MiB")
-		runs = append(runs, &repairRun{name: "fixed", foregroundRun: fixed})
-		for _, r := range runs {
-			if _, err := r.c.Nodes[2].Proc.Stop(harness.Patience); err != nil {
-				t.Fatal(err)
-			}
-		}
-		time.Sleep(5 * time.Second) // until the others know that the node is down
-	}
-	for _, load := range sized([]string{"loaded"}, []string{"idle", "loaded"}) {
-		t.Run(load, func(t *testing.T) {
-			for range sized(1, 5) {
-				for _, r := range runs {
-					r.repair(load == "loaded")
-				}
-			}
-			for _, r := range runs {
-				t.Logf("%-8s %4.0f MiB/s, of %.0f", r.name, median(r.rates), r.rates)
-				if load == "loaded" {
-					t.Logf("%-8s update p99 %.2f ms, and %.2f ms without a repair", r.name, median(r.beside), median(r.alone))
-				}
-			}
-			if fullSize() {
-				t.Logf("adaptive over fixed: %.2f times the rate", median(runs[0].rates)/median(runs[1].rates))
-			}
-			for _, r := range runs {
-				r.rates = nil
-			}
-		})
-	}
-}
-
-// repair gives the fourth node a learner of the large shard, and removes it again.
-func (r *repairRun) repair(loaded bool) {
-	updateP99 := func() float64 { return r.ycsb("open", time.Second).Op("UPDATE").Latency.P99 / 1000 }
-	if loaded {
-		r.alone = append(r.alone, updateP99())
-	}
-	add, remove := harness.Add(r.big, r.extra), harness.Remove(r.big, r.extra)
-	add.Learner = true
-	took := make(chan time.Duration, 1)
-	go func() {
-		began := time.Now()
-		r.job(add.GetKind(), func(ctx context.Context) (uint64, error) { return r.c.Begin(ctx, add) })
-		took <- time.Since(began)
-	}()
-	var beside []float64
-	for loaded && len(took) == 0 {
-		beside = append(beside, updateP99())
-	}
-	r.rates = append(r.rates, float64(r.ShardMiB)/(<-took).Seconds())
-	if loaded {
-		r.beside = append(r.beside, median(beside))
-	}
-	r.job(remove.GetKind(), func(ctx context.Context) (uint64, error) { return r.c.Begin(ctx, remove) })
-}
-
-// One shard of the size that a large store has is moved, repaired after the loss of a node, compared, backed up, restored and split.
-//
-//	SHARDD_SHARD_MIB   its size; 1024
-func TestFiguresOfALargeShard(t *testing.T) {
-	begin(t)
-	size, err := strconv.Atoi(cmp.Or(os.Getenv("SHARDD_SHARD_MIB"), sized("2", "1024")))
+	size, load := sized(2, 256), newSteadyLoad(t, sized(500, 10_000))
+	splits, err := ycsb.Splits(load.properties, sized(2, 16))
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := newForegroundRun(t, &foreground{ShardMiB: size, Records: 100, Clients: 1}, "--split-size=4GiB", "--backup-dir", t.TempDir())
+	r := newLargeShard(t, size, splits)
+	target, err := ycsb.NewClient(r.db, load.properties)
+	if err == nil {
+		p := load.properties.Clone()
+		p["threadcount"] = "64"
+		_, err = ycsb.Load(t.Context(), ycsb.Config{DB: target, Name: "load", Properties: p})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	if fullSize() {
+		if _, err := r.c.Nodes[2].Proc.Stop(harness.Patience); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(5 * time.Second) // until the others know that the node is down
+	}
+	add, remove := harness.Add(r.shard, r.spare), harness.Remove(r.shard, r.spare)
+	add.Learner = true
+	repair := func() (mibPerSecond float64) {
+		began := time.Now()
+		r.c.Do(add)
+		return float64(size) / time.Since(began).Seconds()
+	}
+	var idle, loaded, alone, beside []float64
+	for range sized(1, 5) {
+		idle = append(idle, repair())
+		r.c.Do(remove)
+		alone = append(alone, load.alone(r.db, "alone"))
+		beside = append(beside, load.during(r.db, "during the repair", func() { loaded = append(loaded, repair()) }))
+		r.c.Do(remove)
+	}
+	t.Logf("idle nodes: %.0f MiB/s, of %.0f", median(idle), idle)
+	t.Logf("beside the load: %.0f MiB/s, of %.0f; p99 %.1f ms, and %.1f ms without a repair", median(loaded), loaded, median(beside), median(alone))
+}
+
+// One shard of the size that a large store has is moved, repaired after the loss of a node, compared, backed up, restored and split.
+func TestFiguresOfALargeShard(t *testing.T) {
+	begin(t)
+	size := sized(2, 1024)
+	r := newLargeShard(t, size, nil, "--split-size=4GiB", "--backup-dir", t.TempDir())
 	c := r.c
 	timed := func(what string, work func()) {
 		began := time.Now()
@@ -116,15 +107,15 @@ func TestFiguresOfALargeShard(t *testing.T) {
 				_, _ = r.db.All().Put(ctx, []byte("0"), value) // it may fail while a node is lost
 			}
 		})
-		c.Do(harness.Move(r.big, from, to))
+		c.Do(harness.Move(r.shard, from, to))
 	}
 	first, lost := c.ID(0), c.ID(1)
-	timed("move", func() { copyReplica(first, r.extra) })
+	timed("move", func() { copyReplica(first, r.spare) })
 	c.Kill(1)
 	timed("repair", func() { copyReplica(lost, first) })
 	c.Start(1)
 	c.WaitHealthy()
-	timed("verify", func() { c.MustCtl("verify", "--shard", base.ShardID(r.big).String(), "--rate", "1GiB", "--wait") })
+	timed("verify", func() { c.MustCtl("verify", "--shard", base.ShardID(r.shard).String(), "--rate", "1GiB", "--wait") })
 	timed("backup", func() { c.Backup("create", "large", "--rate", "0") })
 	if err := r.db.Prefix([]byte("00/")).DeleteAll(t.Context()); err != nil {
 		t.Fatal(err)

@@ -1,70 +1,62 @@
 package figures
 
 import (
+	"context"
 	"strconv"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/bench/ycsb"
-	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/client"
 )
 
-// How many Raft groups and client writes one synced commit carries, with YCSB A and 64 clients on three processes.
-func TestFiguresOfGroupCommit(t *testing.T) {
-	begin(t)
+// steadyLoad is YCSB A at a fixed rate that leaves most of the machine to the work whose effect is measured.
+type steadyLoad struct {
+	t          *testing.T
+	properties ycsb.Properties
+}
+
+func newSteadyLoad(t *testing.T, records int) steadyLoad {
+	t.Helper()
 	p, err := ycsb.Workload("a")
 	if err != nil {
 		t.Fatal(err)
 	}
-	records := sized(500, 100_000)
-	p["recordcount"], p["threadcount"] = strconv.Itoa(records), "64"
-	c := newCluster(t, 3)
-	c.StartAll()
-	c.Init(ycsbSplits(t, sized(4, 16), records))
-	c.WaitHealthy()
-	db, err := ycsb.NewClient(c.DB(), p)
-	if err != nil {
-		t.Fatal(err)
-	}
-	cfg := ycsb.Config{DB: db, Name: "a", Properties: p}
-	if _, err := ycsb.Load(t.Context(), cfg); err != nil {
-		t.Fatal(err)
-	}
-	totals := func() (commits, groups, writes float64) {
-		for _, n := range c.Nodes {
-			m := harness.Scrape(t, n.HTTP)
-			commits += m["shardd_shard_commit_groups_count"]
-			groups += m["shardd_shard_commit_groups_sum"]
-			writes += m["shardd_shard_commit_writes_sum"]
-		}
-		return commits, groups, writes
-	}
-	commitsBefore, groupsBefore, writesBefore := totals()
-	p.Bound(sized[int64](2000, 0), sized(harness.Patience, 10*time.Second))
-	r, err := ycsb.Run(t.Context(), cfg)
-	if err != nil || r.Total.Count == 0 || r.Total.ErrorCount > 0 {
-		t.Fatalf("YCSB A: %+v, %v", r, err)
-	}
-	commits, groups, writes := totals()
-	groups, writes = (groups-groupsBefore)/(commits-commitsBefore), (writes-writesBefore)/(commits-commitsBefore)
-	t.Logf("a synced commit carries %.1f groups and %.1f writes", groups, writes)
-	if !(groups > 1 && writes > 1) {
-		t.Error("nothing is batched")
-	}
+	p["recordcount"] = strconv.Itoa(records)
+	return steadyLoad{t, p}
 }
 
-// boundYCSB ends a run at full size after length. A smoke run ends after a few operations, however long they take.
-func boundYCSB(p ycsb.Properties, length time.Duration) {
-	p.Bound(sized[int64](200, 0), sized(harness.Patience, length))
+// during runs the load for as long as work takes, and returns its 99th percentile in ms. A latency counts from the time at
+// which the operation was due.
+func (l steadyLoad) during(db *client.DB, what string, work func()) (p99 float64) {
+	l.t.Helper()
+	p := l.properties.Clone()
+	p["threadcount"], p["target"] = "64", sized("200", "2000")
+	p.Bound(0, time.Hour)
+	target, err := ycsb.NewClient(db, p)
+	if err != nil {
+		l.t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(l.t.Context())
+	defer cancel()
+	var report *ycsb.Report
+	var wg sync.WaitGroup
+	wg.Go(func() { report, err = ycsb.Run(ctx, ycsb.Config{DB: target, Name: "a", Properties: p}) })
+	work()
+	cancel()
+	wg.Wait()
+	if report == nil {
+		l.t.Fatal(err)
+	}
+	total := report.Total
+	l.t.Logf("YCSB A %s: %.0f a second, p50 %.1f ms, p99 %.1f ms; failed or cut off at the end: %v", what, total.OpsPerSec,
+		total.Latency.P50/1000, total.Latency.P99/1000, total.Errors)
+	return total.Latency.P99 / 1000
 }
 
-// ycsbSplits divides the keys of that many YCSB records evenly.
-func ycsbSplits(t *testing.T, shards int, records int) [][]byte {
-	t.Helper()
-	p := ycsb.Properties{"recordcount": strconv.Itoa(records)}
-	splits, err := ycsb.Splits(p, shards)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return splits
+// alone is during, without other work.
+func (l steadyLoad) alone(db *client.DB, what string) (p99 float64) {
+	l.t.Helper()
+	return l.during(db, what, func() { time.Sleep(sized(100*time.Millisecond, 3*time.Second)) })
 }

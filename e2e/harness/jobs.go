@@ -172,11 +172,7 @@ func StartWithBackups(t testing.TB, bin Binaries, nodes int, dir string, splits 
 }
 
 // BackupMoved is how much a backup or a restore has moved.
-type BackupMoved struct {
-	Rows, Bytes  int64
-	ReadBytes    int64 `json:"read_bytes"`
-	WrittenBytes int64 `json:"written_bytes"`
-}
+type BackupMoved struct{ Rows, Bytes int64 }
 
 // Backup runs `shardctl backup`, and returns how much it has moved.
 func (c *Cluster) Backup(args ...string) (moved BackupMoved, took time.Duration) {

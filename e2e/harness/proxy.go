@@ -1,26 +1,20 @@
 package harness
 
 import (
-	"context"
 	"io"
 	"net"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
-
-	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Proxy is a TCP link to one address that a test can cut and slow down. Its two directions are paced apart, each over
-// all connections together, as on a line between two machines.
+// Proxy is a TCP link to one address that a test can cut.
 type Proxy struct {
 	Addr   string // where it listens
 	target string
 	lis    net.Listener
-	rate   atomic.Int64 // bytes per second in each direction; 0: as fast as it goes
 	passed [2]atomic.Uint64
-	pace   [2]pacer
 	wg     sync.WaitGroup
 
 	mu struct {
@@ -73,9 +67,6 @@ func (p *Proxy) Mend() {
 	p.mu.Unlock()
 }
 
-// Throttle limits each direction to so many bytes per second from now on; 0 lifts the limit.
-func (p *Proxy) Throttle(bytesPerSecond int64) { p.rate.Store(bytesPerSecond) }
-
 // Passed is how many bytes have gone in a direction.
 func (p *Proxy) Passed(direction int) uint64 { return p.passed[direction].Load() }
 
@@ -88,14 +79,9 @@ func (p *Proxy) drop() {
 }
 
 // link is one connection through the proxy.
-type link struct {
-	ctx    context.Context
-	cancel context.CancelFunc
-	a, b   net.Conn
-}
+type link struct{ a, b net.Conn }
 
 func (l *link) close() {
-	l.cancel()
 	l.a.Close()
 	l.b.Close()
 }
@@ -120,9 +106,7 @@ func (p *Proxy) serve(in net.Conn) {
 		return
 	}
 	defer out.Close()
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	l := &link{ctx: ctx, cancel: cancel, a: in, b: out}
+	l := &link{a: in, b: out}
 	p.mu.Lock()
 	if p.mu.cut || p.mu.ended {
 		p.mu.Unlock()
@@ -150,17 +134,10 @@ func (p *Proxy) copy(l *link, to io.Writer, from io.Reader, direction int) {
 	defer l.close()
 	buf := make([]byte, 32<<10)
 	for {
-		read := buf
-		if rate := p.rate.Load(); rate > 0 {
-			read = buf[:max(1, min(int64(len(buf)), rate/20))] // pieces of a twentieth of a second
-		}
-		n, err := from.Read(read)
+		n, err := from.Read(buf)
 		if n > 0 {
-			if !p.pace[direction].wait(l.ctx, n, p.rate.Load()) {
-				return
-			}
 			p.passed[direction].Add(uint64(n)) // first: whoever has received the bytes may look at the count
-			if _, werr := to.Write(read[:n]); werr != nil {
+			if _, werr := to.Write(buf[:n]); werr != nil {
 				return
 			}
 		}
@@ -168,26 +145,4 @@ func (p *Proxy) copy(l *link, to io.Writer, from io.Reader, direction int) {
 			return
 		}
 	}
-}
-
-// pacer gives out the time of a line: each piece takes its size over the rate, one after the other.
-type pacer struct {
-	mu   sync.Mutex
-	next time.Time // when the line is free
-}
-
-// wait returns when a piece of n bytes has passed the line; false if ctx ended before.
-func (p *pacer) wait(ctx context.Context, n int, rate int64) bool {
-	if rate <= 0 {
-		return ctx.Err() == nil
-	}
-	p.mu.Lock()
-	now := time.Now()
-	if p.next.Before(now) {
-		p.next = now
-	}
-	p.next = p.next.Add(time.Duration(float64(n) / float64(rate) * float64(time.Second)))
-	until := p.next.Sub(now)
-	p.mu.Unlock()
-	return ctxutil.Sleep(ctx, until)
 }

@@ -4,7 +4,6 @@ import (
 	"io"
 	"net"
 	"testing"
-	"time"
 )
 
 // echo serves connections that get back what they send.
@@ -71,24 +70,5 @@ func TestAProxyPassesCutsAndMends(t *testing.T) {
 	}
 	if in, out := p.Passed(ToTarget), p.Passed(FromTarget); in != 11 || out != 11 {
 		t.Errorf("counted %d and %d bytes, want 11 each", in, out)
-	}
-}
-
-func TestAThrottledProxyIsAsSlowAsTold(t *testing.T) {
-	p := NewProxy(t, echo(t))
-	p.Throttle(64 << 10)
-	c, err := net.Dial("tcp", p.Addr)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer c.Close()
-	from := time.Now()
-	go func() { _, _ = c.Write(make([]byte, 32<<10)) }()
-	if _, err := io.ReadFull(c, make([]byte, 32<<10)); err != nil {
-		t.Fatal(err)
-	}
-	// A lower bound only: a busy machine makes it slower, nothing makes it faster.
-	if d := time.Since(from); d < 450*time.Millisecond {
-		t.Errorf("32 KiB at 64 KiB/s took %s", d)
 	}
 }

@@ -4,11 +4,8 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"slices"
-	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -103,46 +100,6 @@ func Split(shard uint64, keys ...[]byte) *sharddv1.JobSpec {
 // Merge is a job that has a shard take in its right neighbour.
 func Merge(left, right uint64) *sharddv1.JobSpec {
 	return &sharddv1.JobSpec{Kind: "merge", ShardId: left, RightShardId: right}
-}
-
-// Spread is the largest less the smallest number of replicas and of leaders among the nodes that are alive, as they
-// report it.
-func (c *Cluster) Spread(ctx context.Context) (replicas, leaders uint32, err error) {
-	nodes, err := c.Admin.ListNodes(ctx)
-	if err != nil {
-		return 0, 0, err
-	}
-	var r, l []uint32
-	for _, n := range nodes {
-		if n.GetAlive() {
-			r, l = append(r, n.GetReplicas()), append(l, n.GetLeaders())
-		}
-	}
-	if len(r) == 0 {
-		return 0, 0, fmt.Errorf("no node is alive")
-	}
-	return slices.Max(r) - slices.Min(r), slices.Max(l) - slices.Min(l), nil
-}
-
-// Quiet waits until the placement driver has proposed nothing for so long and in so many rounds, and has nothing under
-// way. It fails after limit.
-func (c *Cluster) Quiet(quiet time.Duration, rounds uint64, limit time.Duration) (*sharddv1.BalanceStatusResponse, error) {
-	c.t.Helper()
-	var last *sharddv1.BalanceStatusResponse
-	err := workload.Until(c.t.Context(), limit, func(ctx context.Context) error {
-		st, err := c.Admin.BalanceStatus(ctx)
-		if err != nil {
-			return err
-		}
-		last = st
-		if len(st.GetRunning()) > 0 || st.GetState() != "running" || st.GetQuietRounds() < rounds ||
-			time.Duration(st.GetQuietMs())*time.Millisecond < quiet {
-			return fmt.Errorf("driver is %s (%s), %d operators run, quiet for %d rounds and %d ms; problems %v",
-				st.GetState(), st.GetDetail(), len(st.GetRunning()), st.GetQuietRounds(), st.GetQuietMs(), st.GetProblems())
-		}
-		return nil
-	})
-	return last, err
 }
 
 // Voters counts the voters of a shard.
