@@ -140,9 +140,30 @@ const (
 	refusedOpen      = "revoked"
 )
 
-// greet opens an accepted connection for one of the protocols, by their names in TLS. Who speaks plain and may not is given an
+// offer is what a port offers in the TLS handshake.
+type offer struct {
+	protocols []string // by their names in TLS
+	tls12     bool     // TLS 1.2 is accepted beside TLS 1.3
+}
+
+// apply changes the configuration of one handshake. With TLS 1.2, it allows only cipher suites that have forward secrecy and
+// authenticated encryption, as all suites of TLS 1.3 do.
+func (o offer) apply(c *tls.Config) {
+	c.NextProtos = o.protocols
+	if !o.tls12 {
+		return
+	}
+	c.MinVersion = tls.VersionTLS12
+	c.CipherSuites = []uint16{
+		tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+		tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+		tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+	}
+}
+
+// greet opens an accepted connection on the terms of an offer. Who speaks plain and may not is given an
 // answer by tell. Before that, probe may serve a plain connection itself, which ends it; nil serves none.
-func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, tell func(net.Conn)) (net.Conn, *rpc.AuthInfo, error) {
+func (t *TLS) greet(c net.Conn, o offer, probe func(*opening) bool, tell func(net.Conn)) (net.Conn, *rpc.AuthInfo, error) {
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(c, first); err != nil {
 		return nil, nil, err // often somebody who only looked whether the port is open
@@ -168,7 +189,7 @@ func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, t
 		if err != nil {
 			return nil, err
 		}
-		now.NextProtos = protocols
+		o.apply(now)
 		in.offered, in.shown = h.SupportedProtos, now.Certificates[0].Leaf
 		verify := now.VerifyConnection
 		now.VerifyConnection = func(cs tls.ConnectionState) error {
@@ -235,7 +256,7 @@ type acceptor struct{ t *TLS }
 func (a acceptor) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	var who *rpc.AuthInfo
 	open := func(c net.Conn) (in net.Conn, other intake.Other, err error) {
-		if in, who, err = a.t.greet(c, []string{"h2"}, nil, func(c net.Conn) { answerPlain(c, rpc.NeedsTLS) }); err == nil {
+		if in, who, err = a.t.greet(c, offer{protocols: []string{"h2"}}, nil, func(c net.Conn) { answerPlain(c, rpc.NeedsTLS) }); err == nil {
 			other = intake.Other{MayBeNode: !who.Encrypted || who.Node != 0, Principal: who.Principal}
 		}
 		return in, other, err

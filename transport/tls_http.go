@@ -69,7 +69,7 @@ type webConn struct {
 // Read implements net.Conn.
 func (c *webConn) Read(b []byte) (int, error) {
 	if c.inner == nil && c.failed == nil {
-		inner, who, err := c.l.t.greet(c.Conn, []string{"http/1.1"}, c.l.answerProbe, answerPlainHTTP)
+		inner, who, err := c.l.t.greet(c.Conn, offer{protocols: []string{"http/1.1"}}, c.l.answerProbe, answerPlainHTTP)
 		if err != nil {
 			c.failed = err
 		} else {

@@ -31,11 +31,14 @@ const needsHTTPS = "this port accepts only TLS: use an https:// endpoint, and gi
 // Accept opens a connection to a port that serves both gRPC and HTTP/1.1, and that is not for other nodes. It does the TLS
 // handshake if the mode asks for one, and waits for the first bytes of the client. It treats probes as ListenWithProbes does. The
 // caller bounds the time with a deadline on c, and closes c after an error. t may be nil.
+//
+// Such a port serves the clients of other systems, so it also accepts TLS 1.2.
 func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
 	a, who := &Accepted{Conn: c}, rpc.PlainInfo
 	open := func(c net.Conn) (_ net.Conn, _ intake.Other, err error) {
 		if t.Mode() != TLSOff {
-			c, who, err = t.greet(c, []string{"h2", "http/1.1"}, (&webListener{probes: probes}).answerProbe, answerPlainMixed)
+			terms := offer{protocols: []string{"h2", "http/1.1"}, tls12: true}
+			c, who, err = t.greet(c, terms, (&webListener{probes: probes}).answerProbe, answerPlainMixed)
 			if err != nil {
 				return nil, intake.Other{}, err
 			}
