@@ -44,6 +44,8 @@ func TestAKeyspaceWaitsForItsActivationAfterAQuorumRecovery(t *testing.T) {
 		begin(t, survivor.proc, failed, planned(t, survivor.proc, failed))
 		recovered(t, survivor.proc)
 		settled(t, survivor.proc, 1)
+		_, stale := survivor.Range(testContext(t), serializableGet("kept"))
+		wantRefusal(t, stale, codes.FailedPrecondition, "may have lost writes")
 
 		// The node that joins now has no record of the recovery on its disk.
 		late := joinProc(t, "late", survivor.proc)

@@ -19,6 +19,7 @@ func newKeyspaces(m *member) *keyspace.Service {
 	n := m.n
 	s := keyspace.New(keyspace.Config{
 		Node: m.self, Router: m.router, Gate: m.gate, Dial: m.peers.Dial, Leaders: m.leaderships, Scans: n.requests.Scans(),
+		ReadReplica:  func(op *wire.Op, buf []byte) []byte { return m.store.Read(op, buf) },
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile, ScratchRoom: n.eng.ScratchRoom,
 		RequestBytes: n.memory.keyspaceRequests, WatchBytes: n.memory.keyspaceWatches, CacheBytes: n.memory.keyspaceCache,
 		MaxWatchers: n.memory.keyspaceWatchers, MaxResponseBytes: n.memory.keyspaceResponse,

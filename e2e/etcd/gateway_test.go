@@ -60,7 +60,7 @@ func (p *pair) post(path string, req proto.Message) {
 
 // postText compares the first messages of the responses. It compares JSON values, so the spelling of names and numbers counts.
 func (p *pair) postText(path string, body []byte, messages int) {
-	want, got := p.postTo(p.reference, path, body, messages), p.postTo(oneOf(p.gen, p.nodes...), path, body, messages)
+	want, got := p.postTo(p.reference, path, body, messages), p.postTo(p.nodeFor(body), path, body, messages)
 	if !reflect.DeepEqual(want, got) {
 		p.t.Fatalf("POST %s %.3000s\n(-etcd +keyspace)\n%.6000s", path, body, cmp.Diff(want, got))
 	}

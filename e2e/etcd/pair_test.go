@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/testing/protocmp"
 
@@ -227,7 +228,7 @@ func (p *pair) compare(req proto.Message, call func(context.Context, *grpc.Clien
 	ctx, cancel := context.WithTimeout(p.t.Context(), requestLimit)
 	defer cancel()
 	want, wantErr := call(ctx, p.reference.conn)
-	got, gotErr := call(ctx, oneOf(p.gen, p.nodes...).conn)
+	got, gotErr := call(ctx, p.nodeFor(must(protojson.Marshal(req))(p.t)).conn)
 	if !proto.Equal(status.Convert(wantErr).Proto(), status.Convert(gotErr).Proto()) {
 		p.t.Fatalf("%s\netcd:     %v\nkeyspace: %v", describe(req), wantErr, gotErr)
 	}
@@ -238,6 +239,18 @@ func (p *pair) compare(req proto.Message, call func(context.Context, *grpc.Clien
 	p.responses++
 	p.requireEqual(req, want, got)
 	return want
+}
+
+// nodeFor returns a random node for a request in JSON. A serializable read may miss what other nodes have written, but not what its
+// own node has shown. So before such a read, the node serves a linearizable one.
+func (p *pair) nodeFor(request []byte) endpoint {
+	node := oneOf(p.gen, p.nodes...)
+	if bytes.Contains(request, []byte(`"serializable"`)) {
+		ctx, cancel := context.WithTimeout(p.t.Context(), requestLimit)
+		defer cancel()
+		must(pb.NewKVClient(node.conn).Range(ctx, &pb.RangeRequest{Key: []byte("any")}))(p.t)
+	}
+	return node
 }
 
 func (p *pair) requireEqual(req, want, got proto.Message) {

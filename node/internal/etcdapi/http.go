@@ -116,11 +116,14 @@ func (s *Server) newHTTP() (*http.Server, error) {
 
 // probes returns the pages that need neither credentials nor TLS.
 func (s *Server) probes() map[string]transport.Probe {
-	return map[string]transport.Probe{"/livez": s.cfg.Livez, "/readyz": s.cfg.Readyz, "/health": s.health}
+	return map[string]transport.Probe{
+		"/livez": s.cfg.Livez, "/readyz": s.cfg.Readyz, "/health": s.health,
+		"/livez/serializable_read": s.cfg.Livez, "/readyz/serializable_read": s.cfg.Livez,
+	}
 }
 
 // health serves /health in etcd's format. At a port that is bound to a keyspace, it also reads that keyspace. At another
-// port, it reports only what holds for all keyspaces.
+// port, it reports only what holds for all keyspaces. With ?serializable=true it is a liveness probe, which a lost quorum does not fail.
 func (s *Server) health(r *http.Request) (code int, text string) {
 	var page struct {
 		Health string `json:"health"`
@@ -143,11 +146,23 @@ func (s *Server) whyUnhealthy(r *http.Request) string {
 	defer cancel()
 	const noSpace = "ALARM NOSPACE"
 	alarms := !slices.Contains(r.URL.Query()["exclude"], "NOSPACE")
-	if s.cfg.Port.Keyspace == "" {
-		if code, text := s.cfg.Readyz(r); code != http.StatusOK {
+	serializable, probe := r.URL.Query().Get("serializable") == "true", s.cfg.Readyz
+	if serializable {
+		probe = s.cfg.Livez
+	}
+	if serializable || s.cfg.Port.Keyspace == "" {
+		if code, text := probe(r); code != http.StatusOK {
 			return strings.TrimSpace(text)
 		}
+	}
+	if s.cfg.Port.Keyspace == "" {
 		if alarms && m.Keyspaces.Catalog().AllDisksAreFull(ctx) {
+			return noSpace
+		}
+		return ""
+	}
+	if serializable {
+		if alarms && knowsOfNoSpace(ctx, m.Keyspaces, s.cfg.Port.Keyspace) {
 			return noSpace
 		}
 		return ""

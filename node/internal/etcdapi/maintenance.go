@@ -8,6 +8,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
@@ -25,6 +26,15 @@ func statusWithDisks(ctx context.Context, keyspaces *keyspace.Service, name stri
 	return info, err
 }
 
+// knowsOfNoSpace reports whether a keyspace has the alarm, as far as this node can tell without a quorum.
+func knowsOfNoSpace(ctx context.Context, keyspaces *keyspace.Service, name string) bool {
+	known := keyspaces.LocalStatus(ctx, name)
+	if known.Leader != 0 {
+		keyspaces.Catalog().CheckDisks(ctx, &known.Info)
+	}
+	return known.NoSpace()
+}
+
 // alarmsOf returns the alarms of a keyspace. They belong to no single member, so each member reports them as its own.
 func alarmsOf(node base.StoreID, info *catalog.Info) []*etcdpb.AlarmMember {
 	if !info.NoSpace() {
@@ -33,19 +43,30 @@ func alarmsOf(node base.StoreID, info *catalog.Info) []*etcdpb.AlarmMember {
 	return []*etcdpb.AlarmMember{{MemberID: uint64(node), Alarm: etcdpb.AlarmType_NOSPACE}}
 }
 
-// Status implements etcd's Maintenance service. The leader is the keyspace's sequencer, and the Raft index is the revision.
+// sizeOf returns what stands for the size of etcd's database file. That file is never empty, and etcdctl divides by its size. So an
+// empty keyspace has the size of one empty version.
+func sizeOf(info *catalog.Info) int64 { return max(info.Bytes, base.KeyspaceVersionOverhead) }
+
+// Status implements etcd's Maintenance service. The leader is the keyspace's sequencer, and the Raft index is the revision. It needs
+// no quorum.
 func (s *Server) Status(ctx context.Context, _ *etcdpb.StatusRequest) (*etcdpb.StatusResponse, error) {
 	c := callOf(ctx)
-	info, err := statusWithDisks(ctx, c.keyspaces, c.name)
+	known, err := c.keyspaces.NodeStatus(ctx, c.name)
 	if err != nil {
 		return nil, err
 	}
+	info := &known.Info
 	resp := &etcdpb.StatusResponse{
-		Header: headerOf(c.node, &info), Version: Version, StorageVersion: Version, Leader: uint64(info.Sequencer), RaftTerm: info.Term,
+		Header: headerOf(c.node, info), Version: Version, StorageVersion: Version, Leader: uint64(known.Leader), RaftTerm: info.Term,
 		RaftIndex: uint64(info.Revision), RaftAppliedIndex: uint64(info.Revision),
-		DbSize: info.Bytes, DbSizeInUse: info.Bytes, DbSizeQuota: info.QuotaBytes, DowngradeInfo: &etcdpb.DowngradeInfo{},
+		DbSize: sizeOf(info), DbSizeInUse: sizeOf(info), DbSizeQuota: info.QuotaBytes, DowngradeInfo: &etcdpb.DowngradeInfo{},
 	}
-	for _, alarm := range alarmsOf(c.node, &info) {
+	if known.Leader == 0 {
+		resp.Errors = []string{rpctypes.ErrNoLeader.Error()}
+	} else {
+		c.keyspaces.Catalog().CheckDisks(ctx, info)
+	}
+	for _, alarm := range alarmsOf(c.node, info) {
 		resp.Errors = append(resp.Errors, alarm.String())
 	}
 	return resp, nil
@@ -75,7 +96,7 @@ func (s *Server) Alarm(ctx context.Context, r *etcdpb.AlarmRequest) (*etcdpb.Ala
 // Defragment implements etcd's Maintenance service. It does nothing, because space returns by itself.
 func (s *Server) Defragment(ctx context.Context, _ *etcdpb.DefragmentRequest) (*etcdpb.DefragmentResponse, error) {
 	c := callOf(ctx)
-	if _, err := c.keyspaces.Status(ctx, c.name); err != nil {
+	if _, err := c.keyspaces.NodeStatus(ctx, c.name); err != nil {
 		return nil, err
 	}
 	return &etcdpb.DefragmentResponse{}, nil

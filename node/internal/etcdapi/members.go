@@ -88,7 +88,8 @@ func askForPorts(ctx context.Context, m Member, nodes map[base.StoreID]string,
 	return ports
 }
 
-// MemberList implements etcd's Cluster service. The id and the name of a member are those of its node.
+// MemberList implements etcd's Cluster service. The id and the name of a member are those of its node. The list is not stored
+// anywhere, so even a linearizable request needs no quorum.
 //
 // Patroni asks for the list before it authenticates. A caller without credentials therefore gets a list that holds only the
 // address that it has used.
@@ -117,11 +118,11 @@ func (s *Server) MemberList(ctx context.Context, r *etcdpb.MemberListRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	info, err := m.Keyspaces.Status(ctx, c.name)
+	known, err := m.Keyspaces.NodeStatus(ctx, c.name)
 	if err != nil {
 		return nil, err
 	}
-	resp := &etcdpb.MemberListResponse{Header: headerOf(m.Node, &info)}
+	resp := &etcdpb.MemberListResponse{Header: headerOf(m.Node, &known.Info)}
 	resp.Header.Revision = 0 // as in etcd
 	nodes := m.Peers.Addresses()
 	nodes[m.Node] = m.Address

@@ -73,7 +73,11 @@ func (s *Server) choose(c *call, m Member, host string) (name string, chosen cho
 		return granted, byGrant, nil
 	}
 	if base.CheckKeyspaceName(label) == nil {
-		switch _, err := m.Keyspaces.Status(c, label); status.Code(err) {
+		known, err := m.Keyspaces.NodeStatus(c, label)
+		if err == nil && !known.Known() { // only a quorum can tell that a keyspace does not exist
+			_, err = m.Keyspaces.Status(c, label)
+		}
+		switch status.Code(err) {
 		case codes.OK, codes.FailedPrecondition: // it exists, even if it is not active
 			return label, byHost, nil
 		case codes.NotFound:

@@ -1,6 +1,6 @@
 // Package keyspace implements keyspaces. A keyspace behaves like an etcd cluster of its own: it has revisions, transactions,
 // watches and leases. Its whole state is ordinary rows below one prefix, which the package reads and writes through the router,
-// as any client does. It never uses the store or the engine. docs/design/keyspaces.md explains the design.
+// as any client does. Only the reads that need no quorum go straight to a local replica. docs/design/keyspaces.md explains the design.
 //
 // Requests and responses are etcd's messages, and errors are etcd's gRPC statuses. The package does not authorize callers and
 // serves no port: package etcdapi does both.
@@ -43,6 +43,8 @@
 //	scan.go       reading a range of any size in parts
 //	spilled.go    responses that are built in a temporary file
 //	gets.go       concurrent gets, which read their rows together
+//	serializable.go  reads from a local replica
+//	status.go     what a node knows about a keyspace, with or without a quorum
 //	forward.go    the way from any node to the sequencer
 //	peer.go       the calls that other nodes forward to this one
 //	sequencer.go  the sequencer's queue and loop

@@ -86,6 +86,10 @@ func sequence[R proto.Message](ctx context.Context, s *Service, name string, kin
 		}
 		if r, ok := resp.(interface{ GetHeader() *etcdpb.ResponseHeader }); ok {
 			r.GetHeader().MemberId = uint64(s.cfg.Node)
+			raise(&k.seen.revision, r.GetHeader().Revision)
+		}
+		if c, ok := req.(*etcdpb.CompactionRequest); ok {
+			raise(&k.seen.compacted, c.Revision)
 		}
 		return resp.(R), nil
 	})

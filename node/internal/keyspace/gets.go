@@ -46,7 +46,7 @@ func keyOfGet(r *etcdpb.RangeRequest) []byte {
 // headAndKey reads the head. If key is not nil, it may also return the key's current row, as it was at some time after that read.
 // The caller must modify neither result.
 func (k *Keyspace) headAndKey(ctx context.Context, key []byte) (*rows.Head, *rows.Entry, error) {
-	if key == nil {
+	if key == nil || rows.ReplicaOf(ctx) != nil {
 		h, err := k.head(ctx)
 		return h, nil, err
 	}

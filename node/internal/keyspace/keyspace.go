@@ -36,6 +36,7 @@ type Keyspace struct {
 	feed     *watch.Feed
 	exporter *export.Exporter
 
+	seen        seen
 	figures     figures
 	damageNoted atomic.Bool
 
@@ -44,6 +45,7 @@ type Keyspace struct {
 		sequencer *sequencer // nil unless this node runs one
 		nextRead  *headRead  // the read that new callers wait for; it has not been sent yet
 		reading   bool
+		lastHead  rows.Head    // the result of the last read that has succeeded
 		handovers [2]*handover // of the last two terms that this node has tried to begin, the later one first
 	}
 }
@@ -56,8 +58,11 @@ type headRead struct {
 	gets *getRound // the round that further gets may join; guarded by Keyspace.mu
 }
 
-// head returns the result of a linearizable read of the head. The caller must not modify it.
+// head returns the result of a linearizable read of the head, unless the context names a replica. The caller must not modify it.
 func (k *Keyspace) head(ctx context.Context) (*rows.Head, error) {
+	if rows.ReplicaOf(ctx) != nil {
+		return k.headAtReplica(ctx)
+	}
 	k.mu.Lock()
 	read := k.nextReadLocked()
 	k.mu.Unlock()
@@ -111,6 +116,9 @@ func (k *Keyspace) readHead() (rows.Head, error) {
 	}
 	if k.ctx.Err() != nil {
 		return h, k.whyClosed()
+	}
+	if err == nil {
+		k.noteHead(&h)
 	}
 	return h, err
 }

@@ -55,6 +55,9 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Re
 			break
 		}
 		memory.Release()
+		if rows.ReplicaOf(ctx) != nil { // only the sequencer can hold the history
+			return result, rows.ErrNotLocal
+		}
 		_ = hold.take(ctx, h.Revision) // the attempt may succeed without it
 		h, err = k.head(ctx)
 	}
@@ -76,7 +79,7 @@ func takesTurns(ctx context.Context) bool {
 	return owner != 0
 }
 
-// Range reads keys. A serializable request is served like a linearizable one. A large response is in out.
+// Range reads keys. A large response is in out.
 func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest, out *Output) (*etcdpb.RangeResponse, error) {
 	if err := validateRange(r); err != nil {
 		return nil, err
@@ -86,7 +89,7 @@ func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest
 	} else {
 		ctx = withScanOwner(ctx, name)
 	}
-	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.RangeResponse, error) {
+	return withReader(ctx, s, name, r.Serializable, func(ctx context.Context, k *Keyspace) (*etcdpb.RangeResponse, error) {
 		resp, err := readAnySize(ctx, k, keyOfGet(r), out,
 			func(v *view) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) },
 			func(s *spiller) (*spill.Message, error) { return s.fillRange(ctx, r, s.v.header(), true) })
@@ -144,7 +147,9 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 		if page.Limit = pageKeys; r.Limit > 0 {
 			page.Limit = min(pageKeys, r.Limit-sent)
 		}
-		resp, err := with(ctx, s, name, func(k *Keyspace) (*etcdpb.RangeResponse, error) { return k.readPart(ctx, page, &memory) })
+		resp, err := withReader(ctx, s, name, r.Serializable, func(ctx context.Context, k *Keyspace) (*etcdpb.RangeResponse, error) {
+			return k.readPart(ctx, page, &memory)
+		})
 		if err != nil {
 			return err
 		}
@@ -189,7 +194,7 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, ou
 		})
 	}
 	ctx = withScanOwner(ctx, name)
-	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.TxnResponse, error) {
+	return withReader(ctx, s, name, isSerializable(t), func(ctx context.Context, k *Keyspace) (*etcdpb.TxnResponse, error) {
 		inMemory := func(v *view) (*etcdpb.TxnResponse, error) { return v.serveTxn(ctx, t) }
 		return readAnySize(ctx, k, nil, out, inMemory, func(s *spiller) (*spill.Message, error) {
 			outline, err := s.v.serveTxn(ctx, outlineOf(t))

@@ -38,6 +38,8 @@ type Config struct {
 	Scans  *scanqueue.Queue
 	// Leaders describes the local replicas that overlap a span of routing keys, in key order. It must be quick.
 	Leaders func(wire.Span) []Leadership
+	// ReadReplica serves a get or a scan from what a local replica has applied. See rows.Replica.
+	ReadReplica func(op *wire.Op, buf []byte) []byte
 	// HasLocalRows reports whether the local store may have rows below base.KeyspaceRoot.
 	HasLocalRows func() bool
 	Recoveries   catalog.Recoveries
@@ -211,20 +213,25 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	if err != nil {
 		return nil, err
 	}
-	r, h := found.Rows, found.Head
-	if h.State != rows.Active {
+	if found.Head.State != rows.Active {
 		return nil, found.ErrInactive()
 	}
+	return s.add(name, found.Rows, found.Head), nil
+}
+
+// add opens a keyspace that was active when its head was read. If the name is open already, add returns that keyspace.
+func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if k := s.mu.open[name]; k != nil {
-		return k, nil
+		return k
 	}
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
+	k.noteHead(&h)
 	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1), s.cfg.Scans)
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = watch.NewFeed(&h, watch.Config{
-		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Sequencer: remoteSequencer{k},
+		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
 		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(),
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
 	})
@@ -233,7 +240,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	})
 	s.mu.open[name] = k
 	s.opened.Add(1)
-	return k, nil
+	return k
 }
 
 // forget closes a keyspace, which ends its sequencer and its watches.

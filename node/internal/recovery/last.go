@@ -80,3 +80,11 @@ func (r *Recoverer) Last(ctx context.Context) (uint64, error) {
 
 // Progress returns a number that changes whenever this node is told of a recovery, or of another change of the fences.
 func (r *Recoverer) Progress() uint64 { return r.told.Load() }
+
+// Recorded returns the id of the last recovery that this node has taken part in, or 0.
+func (r *Recoverer) Recorded() uint64 {
+	if id, _ := r.cfg.Engine.Ident(); id.Recovery != nil {
+		return id.Recovery.ID
+	}
+	return 0
+}

@@ -61,6 +61,7 @@ func (a alone) Lookup(context.Context, []byte, bool) ([]router.Route, error) {
 func (alone) Send(base.StoreID, []raftwire.RaftMessage) {}
 func (alone) Last(context.Context) (uint64, error)      { return 0, nil }
 func (alone) Progress() uint64                          { return 0 }
+func (alone) Recorded() uint64                          { return 0 }
 
 // Run runs a test in virtual time, in parallel with others.
 func Run(t *testing.T, test func(*testing.T, *Fixture)) {
@@ -104,7 +105,7 @@ func (f *Fixture) start() {
 			leader, term, _ := store.Leader(cluster.data.Shard)
 			return []keyspace.Leadership{{Shard: cluster.data.Shard, Epoch: cluster.data.Epoch, Leader: leader, Term: term}}
 		},
-		NewScratchFile: eng.NewScratchFile, ScratchRoom: eng.ScratchRoom, MaxResponseBytes: math.MaxInt32,
+		ReadReplica: store.Read, NewScratchFile: eng.NewScratchFile, ScratchRoom: eng.ScratchRoom, MaxResponseBytes: math.MaxInt32,
 		RequestBytes: 128 << 20, CacheBytes: 4 << 20, MaxWatchers: 100, Clock: now, Logger: log,
 	})
 	f.run(func(ctx context.Context) error {

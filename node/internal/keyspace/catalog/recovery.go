@@ -23,6 +23,8 @@ type Recoveries interface {
 	Last(context.Context) (uint64, error)
 	// Progress returns a number that changes whenever this node is told of a recovery. It must be quick.
 	Progress() uint64
+	// Recorded returns the id of the last recovery that this node has taken part in, or 0. It must be quick.
+	Recorded() uint64
 }
 
 // recoveryRefresh is the age at which a cached id is refreshed in the background.
@@ -67,6 +69,16 @@ func (s *Catalog) NoRecoverySince(h *rows.Head) bool {
 		})
 	}
 	return true
+}
+
+// SuspectsRecovery reports whether this node has a sign that quorums were recovered after a head was activated. It does not block.
+// A node that has not read the stored id since its start goes by its own record.
+func (s *Catalog) SuspectsRecovery(h *rows.Head) bool {
+	if s.recovery.Load() != nil {
+		return !s.NoRecoverySince(h)
+	}
+	recorded := s.cfg.Recoveries.Recorded()
+	return recorded != 0 && recorded != h.Recovery
 }
 
 // recoveredSince reports whether quorums were recovered after a head was activated.

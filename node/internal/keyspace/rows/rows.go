@@ -156,6 +156,9 @@ var (
 
 // Get reads rows concurrently. The version of an absent row is 0.
 func (r Tables) Get(ctx context.Context, mode router.ReadMode, keys ...[]byte) ([]wire.Row, error) {
+	if replica := ReplicaOf(ctx); replica != nil {
+		return replica.get(keys)
+	}
 	ops := make([]wire.Op, len(keys))
 	for i, key := range keys {
 		ops[i] = wire.Op{Code: wire.OpGet, Key: key}
@@ -185,10 +188,22 @@ func (r Tables) Scan(ctx context.Context, span wire.Span, limit int) iter.Seq2[w
 }
 
 func (r Tables) ScanIn(ctx context.Context, mode router.ReadMode, span wire.Span, limit int) iter.Seq2[wire.Row, error] {
+	return r.scan(ctx, span, router.ScanOptions{Limit: limit, ReadMode: mode})
+}
+
+// Last iterates over the last row of a span, if there is one.
+func (r Tables) Last(ctx context.Context, span wire.Span) iter.Seq2[wire.Row, error] {
+	return r.scan(ctx, span, router.ScanOptions{Reverse: true, Limit: 1, ReadMode: Nearby})
+}
+
+func (r Tables) scan(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
 	if bytes.Compare(span.Start, span.End) >= 0 {
 		return func(func(wire.Row, error) bool) {}
 	}
-	return r.Router.Scan(ctx, span.Start, span.End, router.ScanOptions{Limit: limit, ReadMode: mode})
+	if replica := ReplicaOf(ctx); replica != nil {
+		return replica.scan(ctx, span, o)
+	}
+	return r.Router.Scan(ctx, span.Start, span.End, o)
 }
 
 // ScanAbout iterates over a whole span for a caller that expects to stop after so many rows. It reads further rows only if the

@@ -72,7 +72,7 @@ func (r *Reader) ReadCurrent(ctx context.Context, key []byte) (m rows.Meta, err 
 func (r *Reader) Seek(ctx context.Context, key []byte, rev int64) (e rows.Entry, err error) {
 	e.Key = key
 	from, to := r.rows.VersionKey(key, rows.Position{}), r.rows.VersionKey(key, rows.Position{Rev: rev + 1})
-	for row, err := range r.rows.Router.Scan(ctx, from, to, router.ScanOptions{Reverse: true, Limit: 1, ReadMode: rows.Nearby}) {
+	for row, err := range r.rows.Last(ctx, wire.Span{Start: from, End: to}) {
 		if err != nil {
 			return e, err
 		}

@@ -1,0 +1,47 @@
+package keyspace
+
+import (
+	"context"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+)
+
+// NodeStatus is what one node knows about a keyspace.
+type NodeStatus struct {
+	// Info is zero if the node knows nothing, not even whether the keyspace exists.
+	catalog.Info
+	// Leader is the node that orders the writes, or 0 if none is known.
+	Leader base.StoreID
+}
+
+// Known reports whether the status describes the keyspace.
+func (n *NodeStatus) Known() bool { return n.State == rows.Active }
+
+// NodeStatus is Status if a quorum responds within a second, and LocalStatus otherwise.
+func (s *Service) NodeStatus(ctx context.Context, name string) (NodeStatus, error) {
+	info, responded, err := s.quickStatus(ctx, name)
+	if !responded {
+		return s.LocalStatus(ctx, name), nil
+	}
+	return NodeStatus{Info: info, Leader: info.Sequencer}, err
+}
+
+// LocalStatus describes a keyspace without waiting for another node. It takes the head from the local replica, or else from the
+// last read of this node.
+func (s *Service) LocalStatus(ctx context.Context, name string) NodeStatus {
+	k := s.openFromReplicas(ctx, name)
+	if k == nil {
+		return NodeStatus{}
+	}
+	k.mu.Lock()
+	h := k.mu.lastHead
+	k.mu.Unlock()
+	if replica := s.replicaOf(k.rows.HeadKey()); replica != nil {
+		if applied, err := k.head(rows.WithReplica(ctx, replica)); err == nil && applied.RowVersion > h.RowVersion {
+			h = *applied
+		}
+	}
+	return NodeStatus{Info: catalog.NewInfo(name, k.rows, &h), Leader: k.localLeader()}
+}
