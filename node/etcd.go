@@ -1,9 +1,11 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
+	"strings"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
@@ -18,6 +20,9 @@ type Etcd struct {
 	Listen string
 	// Listener replaces Listen in tests. The node closes the listener.
 	Listener net.Listener
+	// Advertise is the host:port under which the member list names the port, for clients that reach it through a port map or a load
+	// balancer. Default: Listen, with the host of the node's advertised address if Listen has none.
+	Advertise string
 	// Keyspace binds the port to one keyspace. Default: the host name or the credentials of a caller choose the keyspace.
 	Keyspace string
 }
@@ -36,6 +41,17 @@ func (c Config) validateEtcd() (errs []error) {
 	}
 	if samePort(c.HTTP, e.Listen) {
 		bad("http address %s and etcd-listen %s have the same port: choose another port for --etcd-listen", c.HTTP, e.Listen)
+	}
+	if e.Advertise != "" {
+		host, port, _ := net.SplitHostPort(e.Advertise)
+		switch err := base.CheckAddress(e.Advertise); {
+		case err != nil:
+			bad("etcd-advertise: %w", err)
+		case unspecified(host) || strings.Trim(port, "0") == "":
+			bad("no client can connect to etcd-advertise %s: give the host and the port that clients use", e.Advertise)
+		case !e.enabled():
+			bad("etcd-advertise is set, but the node has no port for etcd's clients: set --etcd-listen too")
+		}
 	}
 	if e.Keyspace == "" {
 		return errs
@@ -63,7 +79,8 @@ func (n *Node) openEtcd() (err error) {
 	n.warnOpen(n.etcdLis)
 	mostMessages := n.cfg.Settings.MessageBytes / 2
 	n.etcd, err = etcdapi.New(etcdapi.Config{
-		Listener: n.etcdLis, Port: n.etcdPort(), TLS: n.secure.tls, Authorizer: n.auth, Enrolled: n.enroller.Enrolled(), Serving: n.serving,
+		Listener: n.etcdLis, Listen: c.Listen, Port: n.etcdPort(),
+		TLS: n.secure.tls, Authorizer: n.auth, Enrolled: n.enroller.Enrolled(), Serving: n.serving,
 		Member: func() (etcdapi.Member, error) {
 			m, err := n.needMember()
 			if err != nil {
@@ -82,8 +99,8 @@ func (n *Node) openEtcd() (err error) {
 	return err
 }
 
-// etcdPort describes the etcd port for MemberList, or returns nil if there is none. If the port is bound to all interfaces, its host
-// is that of the advertised address.
+// etcdPort describes the etcd port for MemberList, or returns nil if there is none. If the port is bound to all interfaces and has
+// no advertised address of its own, its host is that of the node's advertised address.
 func (n *Node) etcdPort() *pb.EtcdPort {
 	if n.etcdLis == nil {
 		return nil
@@ -97,8 +114,8 @@ func (n *Node) etcdPort() *pb.EtcdPort {
 	}
 	mode := n.secure.tls.Mode()
 	return &pb.EtcdPort{
-		Address: net.JoinHostPort(host, port), Keyspace: n.cfg.Etcd.Keyspace,
-		Tls: mode != transport.TLSOff, Plain: mode != transport.TLSRequire,
+		Address: cmp.Or(n.cfg.Etcd.Advertise, net.JoinHostPort(host, port)), Advertised: n.cfg.Etcd.Advertise != "",
+		Keyspace: n.cfg.Etcd.Keyspace, Tls: mode != transport.TLSOff, Plain: mode != transport.TLSRequire,
 	}
 }
 

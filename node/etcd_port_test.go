@@ -393,6 +393,10 @@ func TestBadEtcdSettingsAreRejected(t *testing.T) {
 		"http address":          {Listen: "127.0.0.1:7401"},
 		"not a keyspace name":   {Listen: ":2379", Keyspace: "My Keys"},
 		"set --etcd-listen too": {Keyspace: "kube"},
+		"etcd-advertise: ":      {Listen: ":2379", Advertise: "db1"},
+		"to etcd-advertise :1":  {Listen: ":2379", Advertise: ":1"},
+		"to etcd-advertise a:0": {Listen: ":2379", Advertise: "a:0"},
+		"etcd-advertise is set": {Advertise: "db1:2379"},
 	} {
 		err := Config{DataDir: "data", Listen: "127.0.0.1:7400", HTTP: "127.0.0.1:7401", Etcd: etcd}.Validate()
 		if err == nil || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "etcd-") {

@@ -33,7 +33,7 @@ type Config struct {
 	ConsoleHost string
 	HTTPData    string
 
-	EtcdListen, EtcdKeyspace string
+	EtcdListen, EtcdAdvertise, EtcdKeyspace string
 
 	TLSCert, TLSKey, TLSCA string
 	TLSMode                string
@@ -138,6 +138,8 @@ func Table(c *Config) []*Setting {
 			"console or http-data is set to open. Set it if it differs from the host in --http and --advertise."},
 		{Name: "etcd-listen", Value: addrVar(&c.EtcdListen, ""), Doc: "Address at which the node serves etcd's v3 API, for programs " +
 			"that were written for etcd. If empty, the node does not serve it."},
+		{Name: "etcd-advertise", Value: addrVar(&c.EtcdAdvertise, ""), Doc: "Address under which etcd's member list names this node. " +
+			"Set it if clients reach etcd-listen through a port map or a load balancer."},
 		{Name: "etcd-keyspace", Value: stringVar(&c.EtcdKeyspace, ""), Doc: "Keyspace that all callers at etcd-listen use. If empty, " +
 			"the host name or the credentials of a caller choose the keyspace."},
 		{Name: "join", Value: listVar(&c.Join), Doc: "Comma-separated addresses of nodes in the cluster to join. They are needed " +

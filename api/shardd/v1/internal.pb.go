@@ -5042,8 +5042,10 @@ type EtcdPort struct {
 	// The keyspace that the port is bound to, if any.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Whether the port accepts connections with TLS, and without it.
-	Tls           bool `protobuf:"varint,3,opt,name=tls,proto3" json:"tls,omitempty"`
-	Plain         bool `protobuf:"varint,4,opt,name=plain,proto3" json:"plain,omitempty"`
+	Tls   bool `protobuf:"varint,3,opt,name=tls,proto3" json:"tls,omitempty"`
+	Plain bool `protobuf:"varint,4,opt,name=plain,proto3" json:"plain,omitempty"`
+	// An operator has set the address, so clients can use it even if it is a loopback address.
+	Advertised    bool `protobuf:"varint,5,opt,name=advertised,proto3" json:"advertised,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5102,6 +5104,13 @@ func (x *EtcdPort) GetTls() bool {
 func (x *EtcdPort) GetPlain() bool {
 	if x != nil {
 		return x.Plain
+	}
+	return false
+}
+
+func (x *EtcdPort) GetAdvertised() bool {
+	if x != nil {
+		return x.Advertised
 	}
 	return false
 }
@@ -5598,12 +5607,15 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\"a\n" +
 	"\fPingResponse\x12(\n" +
 	"\x10wall_unix_micros\x18\x01 \x01(\x03R\x0ewallUnixMicros\x12'\n" +
-	"\x04etcd\x18\x02 \x01(\v2\x13.shardd.v1.EtcdPortR\x04etcd\"h\n" +
+	"\x04etcd\x18\x02 \x01(\v2\x13.shardd.v1.EtcdPortR\x04etcd\"\x88\x01\n" +
 	"\bEtcdPort\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03tls\x18\x03 \x01(\bR\x03tls\x12\x14\n" +
-	"\x05plain\x18\x04 \x01(\bR\x05plain2\xd7\r\n" +
+	"\x05plain\x18\x04 \x01(\bR\x05plain\x12\x1e\n" +
+	"\n" +
+	"advertised\x18\x05 \x01(\bR\n" +
+	"advertised2\xd7\r\n" +
 	"\x0fInternalService\x12:\n" +
 	"\x05Adopt\x12\x17.shardd.v1.AdoptRequest\x1a\x18.shardd.v1.AdoptResponse\x12U\n" +
 	"\x0eCreateReplicas\x12 .shardd.v1.CreateReplicasRequest\x1a!.shardd.v1.CreateReplicasResponse\x127\n" +

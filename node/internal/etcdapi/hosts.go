@@ -26,7 +26,7 @@ type hostNames struct {
 }
 
 func (s *Server) hostNames(c *conn, m Member) hostNames {
-	h := hostNames{nodes: []string{hostIn(s.cfg.Port.Address), hostIn(m.Address)}, certificate: c.Certificate}
+	h := hostNames{nodes: []string{hostIn(s.cfg.Port.Address), hostIn(s.cfg.Listen), hostIn(m.Address)}, certificate: c.Certificate}
 	for _, address := range m.Peers.Addresses() {
 		h.nodes = append(h.nodes, hostIn(address))
 	}

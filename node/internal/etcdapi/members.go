@@ -1,6 +1,7 @@
 package etcdapi
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"net"
@@ -126,49 +127,86 @@ func (s *Server) MemberList(ctx context.Context, r *etcdpb.MemberListRequest) (*
 	resp.Header.Revision = 0 // as in etcd
 	nodes := m.Peers.Addresses()
 	nodes[m.Node] = m.Address
-	ports := s.members.get(s.stopped, m, nodes)
-	for _, id := range slices.Sorted(maps.Keys(nodes)) {
-		var address string
-		if id == m.Node {
-			address = s.ownAddress(c, route)
-		} else if port := ports[id]; port != nil && reachable(c.conn, port, nodes[id]) {
-			address = s.addressAt(port, c, route)
-		}
-		if address != "" {
-			listed := member(id, address)
-			listed.PeerURLs = []string{scheme + nodes[id]}
-			resp.Members = append(resp.Members, listed)
-		}
+	ports := map[base.StoreID]*pb.EtcdPort{m.Node: s.cfg.Port}
+	maps.Copy(ports, s.members.get(s.stopped, m, nodes))
+	list := memberList{self: m.Node, nodes: nodes, ports: ports, conn: c.conn, route: route, granted: c.caller.OnlyKeyspace()}
+	addresses := list.addresses()
+	for _, id := range slices.Sorted(maps.Keys(addresses)) {
+		listed := member(id, addresses[id])
+		listed.PeerURLs = []string{scheme + nodes[id]}
+		resp.Members = append(resp.Members, listed)
 	}
 	return resp, nil
 }
 
-// ownAddress returns an address of this port that leads to the route's keyspace.
-func (s *Server) ownAddress(c *call, r *route) string {
-	if address := s.addressAt(s.cfg.Port, c, r); address != "" {
-		return address
-	}
-	_, port, err := net.SplitHostPort(r.authority)
-	if err != nil {
-		return hostOf(r.authority, c.conn)
-	}
-	return net.JoinHostPort(hostOf(r.authority, c.conn), port)
+// memberList holds what decides the member list of one caller.
+type memberList struct {
+	self  base.StoreID
+	nodes map[base.StoreID]string       // the address of each node, including this one
+	ports map[base.StoreID]*pb.EtcdPort // nil for a node that has no port, or has never responded
+
+	conn    *conn
+	route   *route
+	granted string // the only keyspace that the caller has a grant for, or ""
 }
 
-// addressAt returns the address of a port that leads to the route's keyspace, or "" if none is known.
-func (s *Server) addressAt(port *pb.EtcdPort, c *call, r *route) string {
-	switch {
-	case port.Keyspace == r.name:
-		return port.Address
-	case port.Keyspace != "":
-		return ""
-	case r.chosen == byHost && hostOf(r.authority, c.conn) == r.name+"."+hostIn(s.cfg.Port.Address) && !isIP(hostIn(port.Address)):
-		// The caller has put the keyspace before the name of this node, so the names of other nodes will work that way too.
-		return r.name + "." + port.Address
-	case r.chosen != byHost && c.caller.OnlyKeyspace() == r.name:
-		return port.Address
+// addresses returns an address for each node at which the caller would reach the same keyspace.
+func (l *memberList) addresses() map[base.StoreID]string {
+	named, byName := l.namedNode()
+	addresses := map[base.StoreID]string{}
+	for id := range l.nodes {
+		if !l.usable(id) {
+			continue
+		}
+		switch port := l.ports[id]; {
+		case port.Keyspace != "":
+			addresses[id] = port.Address
+		case byName && !isIP(hostIn(port.Address)):
+			addresses[id] = l.route.name + "." + port.Address
+		case l.route.chosen != byHost && l.granted == l.route.name:
+			addresses[id] = port.Address
+		case id == named:
+			addresses[id] = l.calledAddress()
+		}
 	}
-	return ""
+	return addresses
+}
+
+// usable reports whether a node has a port that the caller can use, and that is not bound to another keyspace.
+func (l *memberList) usable(id base.StoreID) bool {
+	port := l.ports[id]
+	return id == l.self || port != nil && (port.Keyspace == "" || port.Keyspace == l.route.name) && reachable(l.conn, port, l.nodes[id])
+}
+
+// namedNode returns the node that the called address belongs to. That need not be this node, because a client or a proxy may use
+// one name for all its endpoints. byName reports whether the caller has put the keyspace before the host of a port. The
+// hosts of the other ports will then work in that way too.
+func (l *memberList) namedNode() (named base.StoreID, byName bool) {
+	host, ok := strings.CutPrefix(strings.TrimSuffix(hostOf(l.route.authority, l.conn), "."), l.route.name+".")
+	if !ok {
+		return l.self, false
+	}
+	for _, id := range slices.Sorted(maps.Keys(l.nodes)) {
+		portHost := hostIn(l.nodes[id]) // the best guess for a node that has never responded
+		if port := l.ports[id]; port != nil {
+			portHost = hostIn(port.Address)
+		}
+		byName = byName || portHost == host
+		hasName := portHost == host || hostIn(l.nodes[id]) == host
+		if hasName && l.usable(id) && (named == 0 || id == l.self) { // several nodes may share a host
+			named = id
+		}
+	}
+	return cmp.Or(named, l.self), byName
+}
+
+// calledAddress returns the address that the caller has used, with the host name that has chosen the keyspace.
+func (l *memberList) calledAddress() string {
+	host := hostOf(l.route.authority, l.conn)
+	if _, port, err := net.SplitHostPort(l.route.authority); err == nil {
+		return net.JoinHostPort(host, port)
+	}
+	return host
 }
 
 // reachable reports whether a client can use the port of another node as it uses its connection to this one.
@@ -176,8 +214,8 @@ func reachable(c *conn, port *pb.EtcdPort, nodeAddress string) bool {
 	if c.Remote.Encrypted && !port.Tls || !c.Remote.Encrypted && !port.Plain {
 		return false
 	}
-	// A loopback address on another machine would lead the client to its own machine.
-	return !isLoopback(hostIn(port.Address)) || isLoopback(hostIn(nodeAddress))
+	// A loopback address on another machine would lead the client to its own machine, unless a port map is there.
+	return port.Advertised || !isLoopback(hostIn(port.Address)) || isLoopback(hostIn(nodeAddress))
 }
 
 func hostIn(address string) string {

@@ -4,26 +4,38 @@ import (
 	"testing"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/transport"
 )
 
 func TestAddressesForAKeyspaceThatTheHostNameHasChosen(t *testing.T) {
-	s := &Server{cfg: Config{Port: &pb.EtcdPort{Address: "DB1.example.com:2379"}}}
-	c := &call{conn: &conn{Accepted: &transport.Accepted{}}}
+	const own, second = "kube.DB1.example.com:2379", "kube.db2.example.com:2380"
+	named := &pb.EtcdPort{Address: "db2.example.com:2380", Plain: true}
+	numeric := &pb.EtcdPort{Address: "10.0.0.2:2379", Plain: true}
 	for _, test := range []struct {
 		authority string
 		other     *pb.EtcdPort
 		own, want string
 	}{
-		{"kube.db1.example.com:2379", &pb.EtcdPort{Address: "db2.example.com:2380"}, "kube.DB1.example.com:2379", "kube.db2.example.com:2380"},
-		{"kube.db1.example.com:2379", &pb.EtcdPort{Address: "10.0.0.2:2379"}, "kube.DB1.example.com:2379", ""},
-		{"kube.balancer.example.com:443", &pb.EtcdPort{Address: "db2.example.com:2379"}, "kube.balancer.example.com:443", ""},
-		{"kube", &pb.EtcdPort{Address: "10.0.0.2:2379", Keyspace: "kube"}, "kube", "10.0.0.2:2379"},
-		{"kube.db1.example.com:2379", &pb.EtcdPort{Address: "db2.example.com:2379", Keyspace: "vault"}, "kube.DB1.example.com:2379", ""},
+		{"kube.db1.example.com:2379", named, own, second},
+		{"kube.db1.example.com:2379", numeric, own, ""},
+		{"kube.balancer.example.com:443", named, "kube.balancer.example.com:443", ""},
+		{"kube", &pb.EtcdPort{Address: "10.0.0.2:2379", Keyspace: "kube", Plain: true}, "kube", "10.0.0.2:2379"},
+		{"kube.db1.example.com:2379", &pb.EtcdPort{Address: "db2.example.com:2379", Keyspace: "vault", Plain: true}, own, ""},
+
+		// The caller sends the name of the other node.
+		{"kube.db2.example.com:2380", named, own, second},
+		{"Kube.DB2.example.com.:2380", named, own, second},
+		{"kube.node2.example.com:2379", numeric, "", "kube.node2.example.com:2379"},
+		{"kube.node2.example.com:2379", nil, own, ""},
 	} {
-		r := &route{authority: test.authority, name: "kube", chosen: byHost}
-		if own, other := s.ownAddress(c, r), s.addressAt(test.other, c, r); own != test.own || other != test.want {
-			t.Errorf("%s, other port %v: got %q and %q, want %q and %q", test.authority, test.other, own, other, test.own, test.want)
+		list := memberList{
+			self: 1, nodes: map[base.StoreID]string{1: "node1.example.com:7400", 2: "node2.example.com:7400"},
+			ports: map[base.StoreID]*pb.EtcdPort{1: {Address: "DB1.example.com:2379"}, 2: test.other},
+			conn:  &conn{Accepted: &transport.Accepted{}}, route: &route{authority: test.authority, name: "kube", chosen: byHost},
+		}
+		if got := list.addresses(); got[1] != test.own || got[2] != test.want {
+			t.Errorf("%s, other port %v: got %q and %q, want %q and %q", test.authority, test.other, got[1], got[2], test.own, test.want)
 		}
 	}
 }
@@ -40,6 +52,7 @@ func TestOnlyPortsThatTheClientCanUseAreListed(t *testing.T) {
 		{false, &pb.EtcdPort{Address: "db2:2379", Tls: true}, "db2:7400", false},
 		{false, &pb.EtcdPort{Address: "db2:2379", Tls: true, Plain: true}, "db2:7400", true},
 		{false, &pb.EtcdPort{Address: "localhost:2379", Plain: true}, "db2:7400", false},
+		{false, &pb.EtcdPort{Address: "localhost:2379", Plain: true, Advertised: true}, "db2:7400", true},
 		{false, &pb.EtcdPort{Address: "127.0.0.1:2379", Plain: true}, "[::1]:7400", true},
 	} {
 		c := &conn{Accepted: &transport.Accepted{Remote: transport.Remote{Encrypted: test.encrypted}}}

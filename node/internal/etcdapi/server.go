@@ -55,6 +55,8 @@ const Version = "3.7.0"
 type Config struct {
 	// Listener is the bound port. The Server closes it.
 	Listener net.Listener
+	// Listen is the host:port that Listener was bound to, as the operator has written it. It may be empty.
+	Listen string
 	// Port says how clients reach the port, and which keyspace it is bound to.
 	Port *pb.EtcdPort
 	// Member returns the parts of the node, or an Unavailable status while the node does not serve.
