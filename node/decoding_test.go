@@ -17,7 +17,6 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace"
 )
 
 // emptyElements returns a message that has n empty elements in a repeated field.
@@ -70,7 +69,7 @@ func TestAWatchWithTooManyFiltersEndsItsStream(t *testing.T) {
 func TestTheWidestAndTheDeepestEtcdTransactionsAreServed(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p, ctx, web := startEtcd(t, 1, nil)[0], testContext(t), webClient(t, nil)
-		const half = keyspace.MaxTxnOps / 2
+		const half = base.KeyspaceDefaultTxnOps / 2
 		get := &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestRange{RequestRange: &etcdpb.RangeRequest{Key: []byte("k")}}}
 		full := func(op *etcdpb.RequestOp) *etcdpb.TxnRequest {
 			ops := slices.Repeat([]*etcdpb.RequestOp{op}, half)
@@ -78,7 +77,7 @@ func TestTheWidestAndTheDeepestEtcdTransactionsAreServed(t *testing.T) {
 		}
 		wide := full(nestedOp(full(get)))
 		deep := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{get}}
-		for range keyspace.MaxTxnOps - 1 {
+		for range base.KeyspaceDefaultTxnOps - 1 {
 			deep = &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{nestedOp(deep)}}
 		}
 		for _, txn := range []*etcdpb.TxnRequest{wide, deep} {

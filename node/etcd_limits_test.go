@@ -67,7 +67,7 @@ func TestBadInputAtTheEtcdPortHarmsNothing(t *testing.T) {
 			{"\x00\x01\x02\x03\r\n\r\n", "400 Bad Request"},
 			{"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\xff\xff\xff\xff\xff\xff", ""},
 			{"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n", "request is too large"},
-			{"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\n" + chunked(3<<20+1), "request is too large"},
+			{"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\n" + chunked(5<<20+1), "request is too large"},
 			{"POST /v3/watch HTTP/1.1\r\nHost: x\r\n" + chunked(33<<10), "request is too large"},
 			{"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{", "400 Bad Request"},
 		} {

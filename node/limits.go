@@ -77,7 +77,7 @@ func (s *poolSizes) pools() []pool {
 		{&s.keyspaceRequests, 32, 32, 1024, "Keyspaces: requests and responses"},
 		{&s.keyspaceWatches, 12, 12, 1024, "Keyspaces: watch responses over 64 KiB"},
 		{&s.etcdMessages, 6, 6, 512, "etcd port: gRPC requests over 256 KiB"},
-		{&s.etcdBodies, 4, 4, 512, "etcd port: JSON requests over 16 KiB"},
+		{&s.etcdBodies, 4, 5, 512, "etcd port: JSON requests over 16 KiB"},
 		{&s.etcdDecoded, 2, 2, 512, "etcd port: decoded requests over 128 KiB"},
 		{&s.etcdUnread, 16, 16, 512, "etcd port: unread stream messages over 16 KiB"},
 	}

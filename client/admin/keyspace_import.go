@@ -28,6 +28,9 @@ type KeyspaceImport struct {
 // succeeded. If an earlier import of the name has not finished, its keyspace is deleted. The call fails with ErrConflict if any
 // other keyspace has the name.
 func (c *Client) BeginKeyspaceImport(ctx context.Context, req *sharddv1.BeginKeyspaceImportRequest) (*KeyspaceImport, error) {
+	if err := c.requireRequestLimits(ctx, "begin the import", req.GetMaxTxnOps(), req.GetMaxRequestBytes()); err != nil {
+		return nil, err
+	}
 	resp, err := call(ctx, c, "begin the import", wholeKeyspace,
 		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.BeginKeyspaceImportResponse, error) {
 			return sharddv1.NewKeyspaceImportServiceClient(cc).BeginKeyspaceImport(ctx, req)

@@ -70,6 +70,36 @@ const (
 	KeyspaceVersionOverhead = 96
 )
 
+// The limits on one request to a keyspace. The defaults are those of etcd.
+//
+// All puts of a request are committed in one batch, which has at most MaxBatchSize. That size decides both upper bounds: a batch has
+// room for the largest value, or for the most operations with short keys and values.
+const (
+	KeyspaceDefaultTxnOps, KeyspaceMaxTxnOps = 128, 4096
+
+	KeyspaceMinRequestBytes     = 1 << 10
+	KeyspaceDefaultRequestBytes = 1536 << 10
+	KeyspaceMaxRequestBytes     = KeyspaceMaxValueBytes
+)
+
+// CheckKeyspaceRequestLimits says why a keyspace cannot have these limits on one request. 0 stands for a default.
+func CheckKeyspaceRequestLimits(txnOps, requestBytes int64) error {
+	const why = "all puts of a request must fit in one batch of 4 MiB"
+	switch {
+	case txnOps < 0 || txnOps > KeyspaceMaxTxnOps:
+		return fmt.Errorf("max-txn-ops is %d: use a number from 1 to %d, because %s", txnOps, KeyspaceMaxTxnOps, why)
+	case requestBytes != 0 && (requestBytes < KeyspaceMinRequestBytes || requestBytes > KeyspaceMaxRequestBytes):
+		return fmt.Errorf("max-request-bytes is %d: use a size from %d KiB to %d MiB, because %s", requestBytes,
+			KeyspaceMinRequestBytes>>10, KeyspaceMaxRequestBytes>>20, why)
+	}
+	return nil
+}
+
+// HasDefaultRequestLimits reports whether limits on one request are the defaults, which need no particular cluster version.
+func HasDefaultRequestLimits(txnOps, requestBytes int64) bool {
+	return (txnOps == 0 || txnOps == KeyspaceDefaultTxnOps) && (requestBytes == 0 || requestBytes == KeyspaceDefaultRequestBytes)
+}
+
 // CheckKeyspaceEntry says why a keyspace cannot hold a key with a value of that size.
 func CheckKeyspaceEntry(key []byte, valueSize int) error {
 	switch zeros := bytes.Count(key, []byte{0}); {

@@ -41,8 +41,11 @@ type KeyspaceInfo struct {
 	HistoryAgeMs int64 `protobuf:"varint,9,opt,name=history_age_ms,json=historyAgeMs,proto3" json:"history_age_ms,omitempty"`
 	// The node that last took over the ordering of writes, or 0.
 	SequencerNode uint64 `protobuf:"varint,10,opt,name=sequencer_node,json=sequencerNode,proto3" json:"sequencer_node,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The limits on one request that are in effect. Nodes of older releases leave them 0.
+	MaxTxnOps       int64 `protobuf:"varint,11,opt,name=max_txn_ops,json=maxTxnOps,proto3" json:"max_txn_ops,omitempty"`
+	MaxRequestBytes int64 `protobuf:"varint,12,opt,name=max_request_bytes,json=maxRequestBytes,proto3" json:"max_request_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *KeyspaceInfo) Reset() {
@@ -145,6 +148,20 @@ func (x *KeyspaceInfo) GetSequencerNode() uint64 {
 	return 0
 }
 
+func (x *KeyspaceInfo) GetMaxTxnOps() int64 {
+	if x != nil {
+		return x.MaxTxnOps
+	}
+	return 0
+}
+
+func (x *KeyspaceInfo) GetMaxRequestBytes() int64 {
+	if x != nil {
+		return x.MaxRequestBytes
+	}
+	return 0
+}
+
 type CreateKeyspaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A DNS label in lower case that begins with a letter.
@@ -152,9 +169,16 @@ type CreateKeyspaceRequest struct {
 	// 0 means no quota.
 	QuotaBytes int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	// 0 means that nothing is compacted for its age. Otherwise it is at least a second.
-	HistoryAgeMs  int64 `protobuf:"varint,3,opt,name=history_age_ms,json=historyAgeMs,proto3" json:"history_age_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HistoryAgeMs int64 `protobuf:"varint,3,opt,name=history_age_ms,json=historyAgeMs,proto3" json:"history_age_ms,omitempty"`
+	// Bounds the comparisons of a transaction, and the operations of each branch. It is at most 4,096, and 0 means 128.
+	//
+	// Other values than the defaults of this field and the next need cluster version 5. A node of an older release ignores both
+	// fields, so check the cluster version first.
+	MaxTxnOps int64 `protobuf:"varint,4,opt,name=max_txn_ops,json=maxTxnOps,proto3" json:"max_txn_ops,omitempty"`
+	// Bounds a request that writes. It is from 1 KiB to 3 MiB, and 0 means 1.5 MiB.
+	MaxRequestBytes int64 `protobuf:"varint,5,opt,name=max_request_bytes,json=maxRequestBytes,proto3" json:"max_request_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CreateKeyspaceRequest) Reset() {
@@ -204,6 +228,20 @@ func (x *CreateKeyspaceRequest) GetQuotaBytes() int64 {
 func (x *CreateKeyspaceRequest) GetHistoryAgeMs() int64 {
 	if x != nil {
 		return x.HistoryAgeMs
+	}
+	return 0
+}
+
+func (x *CreateKeyspaceRequest) GetMaxTxnOps() int64 {
+	if x != nil {
+		return x.MaxTxnOps
+	}
+	return 0
+}
+
+func (x *CreateKeyspaceRequest) GetMaxRequestBytes() int64 {
+	if x != nil {
+		return x.MaxRequestBytes
 	}
 	return 0
 }
@@ -440,12 +478,15 @@ func (x *DescribeKeyspaceResponse) GetShardIds() []uint64 {
 
 // A limit that is not set keeps its value.
 type SetKeyspaceLimitsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	QuotaBytes    *int64                 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
-	HistoryAgeMs  *int64                 `protobuf:"varint,3,opt,name=history_age_ms,json=historyAgeMs,proto3,oneof" json:"history_age_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Name         string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	QuotaBytes   *int64                 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	HistoryAgeMs *int64                 `protobuf:"varint,3,opt,name=history_age_ms,json=historyAgeMs,proto3,oneof" json:"history_age_ms,omitempty"`
+	// See CreateKeyspaceRequest.
+	MaxTxnOps       *int64 `protobuf:"varint,4,opt,name=max_txn_ops,json=maxTxnOps,proto3,oneof" json:"max_txn_ops,omitempty"`
+	MaxRequestBytes *int64 `protobuf:"varint,5,opt,name=max_request_bytes,json=maxRequestBytes,proto3,oneof" json:"max_request_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SetKeyspaceLimitsRequest) Reset() {
@@ -495,6 +536,20 @@ func (x *SetKeyspaceLimitsRequest) GetQuotaBytes() int64 {
 func (x *SetKeyspaceLimitsRequest) GetHistoryAgeMs() int64 {
 	if x != nil && x.HistoryAgeMs != nil {
 		return *x.HistoryAgeMs
+	}
+	return 0
+}
+
+func (x *SetKeyspaceLimitsRequest) GetMaxTxnOps() int64 {
+	if x != nil && x.MaxTxnOps != nil {
+		return *x.MaxTxnOps
+	}
+	return 0
+}
+
+func (x *SetKeyspaceLimitsRequest) GetMaxRequestBytes() int64 {
+	if x != nil && x.MaxRequestBytes != nil {
+		return *x.MaxRequestBytes
 	}
 	return 0
 }
@@ -944,7 +999,7 @@ var File_shardd_v1_keyspace_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_keyspace_proto_rawDesc = "" +
 	"\n" +
-	"\x18shardd/v1/keyspace.proto\x12\tshardd.v1\"\xb9\x02\n" +
+	"\x18shardd/v1/keyspace.proto\x12\tshardd.v1\"\x85\x03\n" +
 	"\fKeyspaceInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x18\n" +
@@ -957,12 +1012,16 @@ const file_shardd_v1_keyspace_proto_rawDesc = "" +
 	"quotaBytes\x12$\n" +
 	"\x0ehistory_age_ms\x18\t \x01(\x03R\fhistoryAgeMs\x12%\n" +
 	"\x0esequencer_node\x18\n" +
-	" \x01(\x04R\rsequencerNode\"r\n" +
+	" \x01(\x04R\rsequencerNode\x12\x1e\n" +
+	"\vmax_txn_ops\x18\v \x01(\x03R\tmaxTxnOps\x12*\n" +
+	"\x11max_request_bytes\x18\f \x01(\x03R\x0fmaxRequestBytes\"\xbe\x01\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03R\n" +
 	"quotaBytes\x12$\n" +
-	"\x0ehistory_age_ms\x18\x03 \x01(\x03R\fhistoryAgeMs\"g\n" +
+	"\x0ehistory_age_ms\x18\x03 \x01(\x03R\fhistoryAgeMs\x12\x1e\n" +
+	"\vmax_txn_ops\x18\x04 \x01(\x03R\tmaxTxnOps\x12*\n" +
+	"\x11max_request_bytes\x18\x05 \x01(\x03R\x0fmaxRequestBytes\"g\n" +
 	"\x16CreateKeyspaceResponse\x123\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\"\x16\n" +
@@ -973,14 +1032,18 @@ const file_shardd_v1_keyspace_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"l\n" +
 	"\x18DescribeKeyspaceResponse\x123\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace\x12\x1b\n" +
-	"\tshard_ids\x18\x02 \x03(\x04R\bshardIds\"\xa2\x01\n" +
+	"\tshard_ids\x18\x02 \x03(\x04R\bshardIds\"\x9e\x02\n" +
 	"\x18SetKeyspaceLimitsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12$\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03H\x00R\n" +
 	"quotaBytes\x88\x01\x01\x12)\n" +
-	"\x0ehistory_age_ms\x18\x03 \x01(\x03H\x01R\fhistoryAgeMs\x88\x01\x01B\x0e\n" +
+	"\x0ehistory_age_ms\x18\x03 \x01(\x03H\x01R\fhistoryAgeMs\x88\x01\x01\x12#\n" +
+	"\vmax_txn_ops\x18\x04 \x01(\x03H\x02R\tmaxTxnOps\x88\x01\x01\x12/\n" +
+	"\x11max_request_bytes\x18\x05 \x01(\x03H\x03R\x0fmaxRequestBytes\x88\x01\x01B\x0e\n" +
 	"\f_quota_bytesB\x11\n" +
-	"\x0f_history_age_ms\"\x85\x01\n" +
+	"\x0f_history_age_msB\x0e\n" +
+	"\f_max_txn_opsB\x14\n" +
+	"\x12_max_request_bytes\"\x85\x01\n" +
 	"\x19SetKeyspaceLimitsResponse\x123\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace\x123\n" +
 	"\bprevious\x18\x02 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bprevious\"*\n" +

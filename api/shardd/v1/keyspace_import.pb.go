@@ -28,9 +28,12 @@ type BeginKeyspaceImportRequest struct {
 	QuotaBytes   int64  `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	HistoryAgeMs int64  `protobuf:"varint,3,opt,name=history_age_ms,json=historyAgeMs,proto3" json:"history_age_ms,omitempty"`
 	// The revision of the source. No key may be newer.
-	Revision      int64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Revision int64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
+	// They apply to the requests of clients, and not to the imported keys.
+	MaxTxnOps       int64 `protobuf:"varint,5,opt,name=max_txn_ops,json=maxTxnOps,proto3" json:"max_txn_ops,omitempty"`
+	MaxRequestBytes int64 `protobuf:"varint,6,opt,name=max_request_bytes,json=maxRequestBytes,proto3" json:"max_request_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *BeginKeyspaceImportRequest) Reset() {
@@ -87,6 +90,20 @@ func (x *BeginKeyspaceImportRequest) GetHistoryAgeMs() int64 {
 func (x *BeginKeyspaceImportRequest) GetRevision() int64 {
 	if x != nil {
 		return x.Revision
+	}
+	return 0
+}
+
+func (x *BeginKeyspaceImportRequest) GetMaxTxnOps() int64 {
+	if x != nil {
+		return x.MaxTxnOps
+	}
+	return 0
+}
+
+func (x *BeginKeyspaceImportRequest) GetMaxRequestBytes() int64 {
+	if x != nil {
+		return x.MaxRequestBytes
 	}
 	return 0
 }
@@ -514,13 +531,15 @@ var File_shardd_v1_keyspace_import_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_keyspace_import_proto_rawDesc = "" +
 	"\n" +
-	"\x1fshardd/v1/keyspace_import.proto\x12\tshardd.v1\x1a\x18shardd/v1/keyspace.proto\"\x93\x01\n" +
+	"\x1fshardd/v1/keyspace_import.proto\x12\tshardd.v1\x1a\x18shardd/v1/keyspace.proto\"\xdf\x01\n" +
 	"\x1aBeginKeyspaceImportRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03R\n" +
 	"quotaBytes\x12$\n" +
 	"\x0ehistory_age_ms\x18\x03 \x01(\x03R\fhistoryAgeMs\x12\x1a\n" +
-	"\brevision\x18\x04 \x01(\x03R\brevision\":\n" +
+	"\brevision\x18\x04 \x01(\x03R\brevision\x12\x1e\n" +
+	"\vmax_txn_ops\x18\x05 \x01(\x03R\tmaxTxnOps\x12*\n" +
+	"\x11max_request_bytes\x18\x06 \x01(\x03R\x0fmaxRequestBytes\":\n" +
 	"\x1bBeginKeyspaceImportResponse\x12\x1b\n" +
 	"\timport_id\x18\x01 \x01(\x04R\bimportId\"\xe5\x01\n" +
 	"\x13LoadKeyspaceRequest\x12\x12\n" +

@@ -360,11 +360,14 @@ func (x *SequencerReply) GetNotSequencer() bool {
 
 // KeyspaceLimits changes the limits of a keyspace. A field that is not set keeps its value.
 type KeyspaceLimits struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	QuotaBytes    *int64                 `protobuf:"varint,1,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
-	HistoryAgeMs  *int64                 `protobuf:"varint,2,opt,name=history_age_ms,json=historyAgeMs,proto3,oneof" json:"history_age_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	QuotaBytes   *int64                 `protobuf:"varint,1,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	HistoryAgeMs *int64                 `protobuf:"varint,2,opt,name=history_age_ms,json=historyAgeMs,proto3,oneof" json:"history_age_ms,omitempty"`
+	// Other values than 0 need cluster version 5.
+	MaxTxnOps       *int64 `protobuf:"varint,3,opt,name=max_txn_ops,json=maxTxnOps,proto3,oneof" json:"max_txn_ops,omitempty"`
+	MaxRequestBytes *int64 `protobuf:"varint,4,opt,name=max_request_bytes,json=maxRequestBytes,proto3,oneof" json:"max_request_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *KeyspaceLimits) Reset() {
@@ -407,6 +410,20 @@ func (x *KeyspaceLimits) GetQuotaBytes() int64 {
 func (x *KeyspaceLimits) GetHistoryAgeMs() int64 {
 	if x != nil && x.HistoryAgeMs != nil {
 		return *x.HistoryAgeMs
+	}
+	return 0
+}
+
+func (x *KeyspaceLimits) GetMaxTxnOps() int64 {
+	if x != nil && x.MaxTxnOps != nil {
+		return *x.MaxTxnOps
+	}
+	return 0
+}
+
+func (x *KeyspaceLimits) GetMaxRequestBytes() int64 {
+	if x != nil && x.MaxRequestBytes != nil {
+		return *x.MaxRequestBytes
 	}
 	return 0
 }
@@ -702,13 +719,17 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\bresponse\x18\x02 \x01(\fR\bresponse\x12\x12\n" +
 	"\x04code\x18\x03 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\tR\amessage\x12#\n" +
-	"\rnot_sequencer\x18\x05 \x01(\bR\fnotSequencer\"\x84\x01\n" +
+	"\rnot_sequencer\x18\x05 \x01(\bR\fnotSequencer\"\x80\x02\n" +
 	"\x0eKeyspaceLimits\x12$\n" +
 	"\vquota_bytes\x18\x01 \x01(\x03H\x00R\n" +
 	"quotaBytes\x88\x01\x01\x12)\n" +
-	"\x0ehistory_age_ms\x18\x02 \x01(\x03H\x01R\fhistoryAgeMs\x88\x01\x01B\x0e\n" +
+	"\x0ehistory_age_ms\x18\x02 \x01(\x03H\x01R\fhistoryAgeMs\x88\x01\x01\x12#\n" +
+	"\vmax_txn_ops\x18\x03 \x01(\x03H\x02R\tmaxTxnOps\x88\x01\x01\x12/\n" +
+	"\x11max_request_bytes\x18\x04 \x01(\x03H\x03R\x0fmaxRequestBytes\x88\x01\x01B\x0e\n" +
 	"\f_quota_bytesB\x11\n" +
-	"\x0f_history_age_ms\"%\n" +
+	"\x0f_history_age_msB\x0e\n" +
+	"\f_max_txn_opsB\x14\n" +
+	"\x12_max_request_bytes\"%\n" +
 	"\rFollowRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x03R\x05after\"Z\n" +
 	"\x0eFollowResponse\x12\x18\n" +

@@ -22,7 +22,7 @@ import (
 const (
 	// FreeBytes is the estimate up to which a request is not charged. The limit on calls bounds such requests.
 	FreeBytes = 128 << 10
-	// maxDepth bounds the nesting of messages, and so the stack of the decoder. The deepest valid transaction of etcd has 257 levels.
+	// maxDepth bounds the nesting of messages, and so the stack of the decoder. A transaction of etcd that is nested 128 deep has 257 levels.
 	maxDepth = 260
 	// budgetWait is how long a request waits for the budget.
 	budgetWait = time.Second
@@ -118,6 +118,14 @@ type request struct {
 	held    budget.Reservation
 	// refusal is not returned to gRPC, which would send any error of a codec to the client as Internal.
 	refusal error
+}
+
+// MessageOf returns the message in the argument of a stream's RecvMsg. An interceptor needs it, because Bound wraps that argument.
+func MessageOf(received any) proto.Message {
+	if r, ok := received.(*request); ok {
+		return r.message
+	}
+	return received.(proto.Message)
 }
 
 func (r *request) receive(recv func(any) error, message any) error {

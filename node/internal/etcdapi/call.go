@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
 )
@@ -158,6 +159,9 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	}
 	defer c.done()
 	defer c.output.Release()
+	if err := c.checkSize(req.(proto.Message)); err != nil {
+		return nil, err
+	}
 	resp, err := handler(c, req)
 	if m.audited {
 		compaction, _ := req.(*etcdpb.CompactionRequest)
@@ -226,6 +230,9 @@ func (s *admittedStream) RecvMsg(m any) error {
 		return err
 	}
 	s.mixed.taken()
+	if err := s.call.checkSize(decoding.MessageOf(m)); err != nil {
+		return err
+	}
 	if s.begun { // the first message was counted with the stream
 		s.call.caller.Pace(s.ctx)
 	}

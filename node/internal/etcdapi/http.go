@@ -29,8 +29,6 @@ import (
 )
 
 const (
-	// maxBodyBytes bounds a JSON request. It has room for the largest message in base64.
-	maxBodyBytes = 3 << 20
 	// maxStreamedBytes bounds a JSON request to a watch or a keepalive. It has room for two of the longest keys.
 	maxStreamedBytes = 32 << 10
 	// transferTimeout bounds the reading of a request, and the writing of each writeChunk of a response.

@@ -155,7 +155,8 @@ func (s *Server) register() (err error) {
 }
 
 // maxDecodedTxn bounds the memory of a decoded transaction beside its keys and values. etcd's limit on operations does not bound it,
-// because each level of nesting multiplies them. Every valid transaction with one level of nesting fits.
+// because each level of nesting multiplies them. Every valid transaction without nesting fits, and with the default limit also
+// every one with one level of nesting.
 const maxDecodedTxn = 10 << 20
 
 // limitOf returns the limit on the decoded requests of an RPC. Only a transaction has a reason to have many elements.

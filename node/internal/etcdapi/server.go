@@ -9,6 +9,7 @@
 //	call.go         the interceptors, which every call passes
 //	route.go        the choice of the keyspace
 //	hosts.go        which host names mean a keyspace
+//	size.go         the limit on the size of a request
 //	unread.go       the memory of responses that the client has not read yet
 //	spilled.go      sending a response that is in a temporary file
 //	kv.go           the KV, Watch and Lease services
@@ -101,9 +102,6 @@ type Limits struct {
 }
 
 const (
-	// maxMessageBytes bounds any request. As in etcd, it is above the limit for writes, so that most of the writes that are too large
-	// get etcd's own error.
-	maxMessageBytes = keyspace.MaxRequestBytes + 512<<10
 	// maxHeaderBytes bounds the headers of a call.
 	maxHeaderBytes = 64 << 10
 	// streamWindow is how much of a stream may arrive before its handler reads it. gRPC widens it for a larger message.

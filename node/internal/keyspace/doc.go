@@ -37,6 +37,7 @@
 //	keyspace.go   one open keyspace, and the shared read of its head
 //	kv.go         the requests of etcd's services
 //	validate.go   the checks of a request that need no data
+//	limits.go     the limits on one request
 //	errors.go     etcd's errors
 //	txn.go        etcd's rules for ranges, comparisons and transactions
 //	view.go       the keys at one revision

@@ -77,8 +77,8 @@ const (
 func sequence[R proto.Message](ctx context.Context, s *Service, name string, kind kind, req proto.Message) (R, error) {
 	return with(ctx, s, name, func(k *Keyspace) (none R, err error) {
 		size := proto.Size(req)
-		if size > MaxRequestBytes {
-			return none, rpctypes.ErrGRPCRequestTooLarge
+		if err := k.admitSize(ctx, size); err != nil {
+			return none, err
 		}
 		resp, err := k.sequence(ctx, kind, req, size)
 		if err != nil {

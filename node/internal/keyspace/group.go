@@ -146,6 +146,9 @@ func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
 	v := &view{k: g.s.k, head: &g.s.head, group: g, memory: &r.memory}
 	switch m := r.message.(type) {
 	case *etcdpb.TxnRequest:
+		if err := recheckTxn(m, r.size, g.head.Requests); err != nil {
+			return nil, err
+		}
 		resp, err := v.runTxn(ctx, m)
 		if err == nil {
 			resp.Header = g.header()
@@ -180,7 +183,17 @@ func (g *group) configure(l *pb.KeyspaceLimits) *pb.KeyspaceLimits {
 		g.head.HistoryAge = time.Duration(*l.HistoryAgeMs) * time.Millisecond
 		g.s.history.nextAgeCheck = 0
 	}
-	return &pb.KeyspaceLimits{QuotaBytes: new(g.head.Quota), HistoryAgeMs: new(g.head.HistoryAge.Milliseconds())}
+	requests := &g.head.Requests
+	if l.MaxTxnOps != nil {
+		*requests = rows.NewRequestLimits(*l.MaxTxnOps, requests.RequestBytes())
+	}
+	if l.MaxRequestBytes != nil {
+		*requests = rows.NewRequestLimits(requests.TxnOps(), *l.MaxRequestBytes)
+	}
+	return &pb.KeyspaceLimits{
+		QuotaBytes: new(g.head.Quota), HistoryAgeMs: new(g.head.HistoryAge.Milliseconds()),
+		MaxTxnOps: new(requests.TxnOps()), MaxRequestBytes: new(requests.RequestBytes()),
+	}
 }
 
 // appendSingleKeys appends the keys that a transaction names one by one.

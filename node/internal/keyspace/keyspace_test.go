@@ -14,9 +14,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
-	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/node/internal/testkeyspace"
@@ -143,7 +143,7 @@ func TestAValueAboveTheLimitOfARowIsStoredWhole(t *testing.T) {
 		if resp, err := f.Range(testKeyspace, &etcdpb.RangeRequest{Key: []byte("k")}); err != nil || string(resp.Kvs[0].Value) != value {
 			t.Fatalf("the value has not come back: %v", err)
 		}
-		_, err := f.Service.Put(f.Ctx, testKeyspace, &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, keyspace.MaxRequestBytes)})
+		_, err := f.Service.Put(f.Ctx, testKeyspace, &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, base.KeyspaceDefaultRequestBytes)})
 		if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) {
 			t.Errorf("a request above etcd's limit gets %v", err)
 		}

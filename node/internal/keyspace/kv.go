@@ -163,7 +163,7 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 			return err
 		}
 		page.Key, page.Revision = slices.Concat(resp.Kvs[len(resp.Kvs)-1].Key, []byte{0}), revisionRead(page, resp)
-		pageKeys = max(1, min(4*page.Limit, page.Limit*MaxRequestBytes/int64(proto.Size(resp))))
+		pageKeys = max(1, min(4*page.Limit, page.Limit*base.KeyspaceDefaultRequestBytes/int64(proto.Size(resp))))
 	}
 }
 
@@ -185,7 +185,7 @@ func (k *Keyspace) readPart(ctx context.Context, r *etcdpb.RangeRequest, memory 
 
 // Txn runs a transaction. Any node serves one that has no writes. A large response is in out.
 func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, out *Output) (*etcdpb.TxnResponse, error) {
-	if err := validateTxn(t); err != nil {
+	if err := s.admitTxn(ctx, name, t); err != nil {
 		return nil, err
 	}
 	if Writes(t) {
@@ -208,6 +208,9 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, ou
 
 // serveTxn is runTxn for a reader, with a complete header.
 func (v *view) serveTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+	if err := recheckTxn(t, 0, v.head.Requests); err != nil {
+		return nil, err
+	}
 	resp, err := v.runTxn(ctx, t)
 	if err == nil {
 		resp.Header = v.header()
@@ -234,7 +237,7 @@ func (s *Service) Put(ctx context.Context, name string, p *etcdpb.PutRequest) (*
 func (s *Service) DeleteRange(ctx context.Context, name string, d *etcdpb.DeleteRangeRequest, out *Output) (
 	*etcdpb.DeleteRangeResponse, error) {
 	t := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}}}
-	if err := validateTxn(t); err != nil {
+	if err := s.admitTxn(ctx, name, t); err != nil {
 		return nil, err
 	}
 	unwrap := func(txn *etcdpb.TxnResponse) *etcdpb.DeleteRangeResponse {

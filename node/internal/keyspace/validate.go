@@ -11,14 +11,6 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
-// These limits are the defaults of etcd.
-const (
-	// MaxRequestBytes bounds a request that writes.
-	MaxRequestBytes = 1536 << 10
-	// MaxTxnOps bounds the comparisons of a transaction, and the operations of each branch. A nested transaction gets what the one around it leaves.
-	MaxTxnOps = 128
-)
-
 var errKeyTooLong = status.Errorf(codes.InvalidArgument,
 	"the key is longer than %d bytes, where a zero byte counts twice: use a shorter key", rows.MaxKeyBytes)
 
@@ -46,8 +38,8 @@ func validatePut(p *etcdpb.PutRequest) error {
 	return nil
 }
 
-func validateTxn(t *etcdpb.TxnRequest) error {
-	if err := validateOps(t, MaxTxnOps); err != nil {
+func validateTxn(t *etcdpb.TxnRequest, limits rows.RequestLimits) error {
+	if err := validateOps(t, int(limits.TxnOps())); err != nil {
 		return err
 	}
 	for _, ops := range [][]*etcdpb.RequestOp{t.Success, t.Failure} {

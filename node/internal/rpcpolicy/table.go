@@ -256,10 +256,14 @@ func restoreResult(req, resp any) map[string]any {
 }
 
 func keyspaceFields(k *pb.KeyspaceInfo) map[string]any {
-	return map[string]any{
+	fields := map[string]any{
 		"name": k.GetName(), "state": k.GetState(), "revision": k.GetRevision(), "bytes": k.GetBytes(),
 		"quota_bytes": k.GetQuotaBytes(), "history_age_ms": k.GetHistoryAgeMs(),
 	}
+	if !base.HasDefaultRequestLimits(k.GetMaxTxnOps(), k.GetMaxRequestBytes()) {
+		fields["max_txn_ops"], fields["max_request_bytes"] = k.GetMaxTxnOps(), k.GetMaxRequestBytes()
+	}
+	return fields
 }
 
 func keyspaceResult(_, resp any) map[string]any {
@@ -269,6 +273,9 @@ func keyspaceResult(_, resp any) map[string]any {
 func limitsResult(req, resp any) map[string]any {
 	result, previous := keyspaceResult(req, resp), resp.(*pb.SetKeyspaceLimitsResponse).Previous
 	result["previous_quota_bytes"], result["previous_history_age_ms"] = previous.GetQuotaBytes(), previous.GetHistoryAgeMs()
+	if !base.HasDefaultRequestLimits(previous.GetMaxTxnOps(), previous.GetMaxRequestBytes()) {
+		result["previous_max_txn_ops"], result["previous_max_request_bytes"] = previous.GetMaxTxnOps(), previous.GetMaxRequestBytes()
+	}
 	return result
 }
 

@@ -3,7 +3,10 @@ package keyspace
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math"
+	"slices"
+	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -13,6 +16,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/defaults"
@@ -59,24 +63,80 @@ func (a *ageFlag) Set(text string) error {
 	return nil
 }
 
+// opsFlag is the most operations of a transaction.
+type opsFlag int64
+
+func (*opsFlag) Type() string { return "int" }
+
+func (o *opsFlag) String() string {
+	return render.Either(*o == 0, "", strconv.FormatInt(int64(*o), 10))
+}
+
+func (o *opsFlag) Set(text string) error {
+	n, err := strconv.ParseInt(text, 10, 64)
+	if err != nil || n <= 0 {
+		return fmt.Errorf("want a number from 1 to %d", base.KeyspaceMaxTxnOps)
+	}
+	*o = opsFlag(n)
+	return base.CheckKeyspaceRequestLimits(n, 0)
+}
+
+// requestFlag is the largest request in bytes.
+type requestFlag int64
+
+func (*requestFlag) Type() string { return "size" }
+
+func (r *requestFlag) String() string { return render.Either(*r == 0, "", cli.Bytes(uint64(*r))) }
+
+func (r *requestFlag) Set(text string) error {
+	n, err := config.ParseBytes(text)
+	if err != nil || n <= 0 {
+		return errors.New("want a size such as 2MiB")
+	}
+	*r = requestFlag(n)
+	return base.CheckKeyspaceRequestLimits(0, n)
+}
+
 type limitFlags struct {
-	quota quotaFlag
-	age   ageFlag
+	quota   quotaFlag
+	age     ageFlag
+	ops     opsFlag
+	request requestFlag
+}
+
+func defaultLimits() *limitFlags {
+	return &limitFlags{
+		quota: defaults.KeyspaceQuota, age: ageFlag(defaults.KeyspaceHistoryAge),
+		ops: base.KeyspaceDefaultTxnOps, request: base.KeyspaceDefaultRequestBytes,
+	}
+}
+
+// creation returns the request that creates a keyspace with these limits.
+func (f *limitFlags) creation(name string) *sharddv1.CreateKeyspaceRequest {
+	return &sharddv1.CreateKeyspaceRequest{
+		Name: name, QuotaBytes: int64(f.quota), HistoryAgeMs: f.ageMS(), MaxTxnOps: int64(f.ops), MaxRequestBytes: int64(f.request),
+	}
 }
 
 func (f *limitFlags) add(c *cobra.Command) {
 	c.Flags().Var(&f.quota, "quota", "reject puts once the keys and their history have this size; none for no quota")
 	c.Flags().Var(&f.age, "history-age", "compact revisions at this age; none compacts only on request and near the quota")
+	c.Flags().Var(&f.ops, "max-txn-ops", "reject transactions with more comparisons, or more operations in a branch; at most 4096")
+	c.Flags().Var(&f.request, "max-request-bytes", "reject writes above this size; at most 3MiB")
 }
 
 func (f *limitFlags) ageMS() int64 { return time.Duration(f.age).Milliseconds() }
 
 func limitsText(k *sharddv1.KeyspaceInfo) string {
-	return "quota " + quotaText(k) + ", history age " + ageText(k)
+	text := "quota " + quotaText(k) + ", history age " + ageText(k)
+	if !base.HasDefaultRequestLimits(k.MaxTxnOps, k.MaxRequestBytes) {
+		text += ", requests of " + requestsText(k)
+	}
+	return text
 }
 
 func newCreate(o *env.Conn) *cobra.Command {
-	f := limitFlags{quota: defaults.KeyspaceQuota, age: ageFlag(defaults.KeyspaceHistoryAge)}
+	f := defaultLimits()
 	c := &cobra.Command{
 		Use:   "create NAME",
 		Short: "Create an empty keyspace",
@@ -85,11 +145,12 @@ func newCreate(o *env.Conn) *cobra.Command {
 It is safe to repeat the command. If the keyspace exists with the same limits, the command says so and succeeds. If it
 exists with other limits, the command changes nothing and exits with 6.`,
 		Example: `  shardctl keyspace create prod
-  shardctl keyspace create events --quota 50GiB --history-age 1h`,
+  shardctl keyspace create events --quota 50GiB --history-age 1h
+  shardctl keyspace create bulk --max-txn-ops 1024 --max-request-bytes 3MiB`,
 		Args: oneName,
 		RunE: func(c *cobra.Command, args []string) error {
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				resp, err := a.CreateKeyspace(ctx, &sharddv1.CreateKeyspaceRequest{Name: args[0], QuotaBytes: int64(f.quota), HistoryAgeMs: f.ageMS()})
+				resp, err := a.CreateKeyspace(ctx, f.creation(args[0]))
 				if err != nil {
 					return err
 				}
@@ -110,8 +171,8 @@ func newSet(o *env.Conn) *cobra.Command {
 	var f limitFlags
 	c := &cobra.Command{
 		Use:   "set KEYSPACE",
-		Short: "Change the quota or the history age of a keyspace",
-		Long: `Change the quota or the history age of a keyspace. A limit that you do not name keeps its value. The change applies to
+		Short: "Change the limits of a keyspace",
+		Long: `Change the limits of a keyspace. A limit that you do not name keeps its value. The change applies to
 the next request. A quota below the present size deletes no key, but compacts the history. If the keys
 alone exceed it, the keyspace rejects puts.`,
 		Example: `  shardctl keyspace set prod --quota 20GiB
@@ -125,8 +186,14 @@ alone exceed it, the keyspace rejects puts.`,
 			if c.Flags().Changed("history-age") {
 				req.HistoryAgeMs = new(f.ageMS())
 			}
-			if req.QuotaBytes == nil && req.HistoryAgeMs == nil {
-				return cli.Usagef("nothing to change: pass --quota or --history-age")
+			if c.Flags().Changed("max-txn-ops") {
+				req.MaxTxnOps = new(int64(f.ops))
+			}
+			if c.Flags().Changed("max-request-bytes") {
+				req.MaxRequestBytes = new(int64(f.request))
+			}
+			if !slices.ContainsFunc(LimitFlagNames(), c.Flags().Changed) {
+				return cli.Usagef("nothing to change: pass --quota, --history-age, --max-txn-ops or --max-request-bytes")
 			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				k, err := a.SetKeyspaceLimits(ctx, req)

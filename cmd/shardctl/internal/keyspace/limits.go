@@ -3,12 +3,17 @@ package keyspace
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/shardd/shardd/internal/defaults"
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 )
 
-// AddLimitFlags adds --quota and --history-age to another command that creates a keyspace. The result returns their values.
-func AddLimitFlags(c *cobra.Command) (limits func() (quotaBytes, historyAgeMS int64)) {
-	f := limitFlags{quota: defaults.KeyspaceQuota, age: ageFlag(defaults.KeyspaceHistoryAge)}
+// LimitFlagNames returns the names of the flags that set the limits of a keyspace.
+func LimitFlagNames() []string {
+	return []string{"quota", "history-age", "max-txn-ops", "max-request-bytes"}
+}
+
+// AddLimitFlags adds those flags to another command that creates a keyspace. The result returns their values, without a name.
+func AddLimitFlags(c *cobra.Command) (limits func() *sharddv1.CreateKeyspaceRequest) {
+	f := defaultLimits()
 	f.add(c)
-	return func() (int64, int64) { return int64(f.quota), f.ageMS() }
+	return func() *sharddv1.CreateKeyspaceRequest { return f.creation("") }
 }

@@ -1,6 +1,7 @@
 package keyspace
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -13,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -28,6 +30,8 @@ type keyspaceJSON struct {
 	Bytes             int64  `json:"bytes"`
 	QuotaBytes        int64  `json:"quota_bytes"`
 	HistoryAgeMS      int64  `json:"history_age_ms"`
+	MaxTxnOps         int64  `json:"max_txn_ops"`
+	MaxRequestBytes   int64  `json:"max_request_bytes"`
 	Sequencer         string `json:"sequencer,omitempty"`
 }
 
@@ -35,6 +39,7 @@ func toJSON(k info) keyspaceJSON {
 	return keyspaceJSON{
 		Name: k.Name, State: k.State, Problem: k.Problem, Prefix: k.Prefix, Revision: k.Revision, CompactedRevision: k.CompactedRevision,
 		Bytes: k.Bytes, QuotaBytes: k.QuotaBytes, HistoryAgeMS: k.HistoryAgeMs, Sequencer: sequencerText(k),
+		MaxTxnOps: maxTxnOps(k), MaxRequestBytes: maxRequestBytes(k),
 	}
 }
 
@@ -46,6 +51,16 @@ func quotaText(k info) string {
 
 func ageText(k info) string {
 	return render.Either(k.HistoryAgeMs == 0, "none", render.Duration(render.Millis(uint64(k.HistoryAgeMs))))
+}
+
+// A node of an older release reports no limits on requests, and applies the defaults.
+func maxTxnOps(k info) int64 { return cmp.Or(k.MaxTxnOps, base.KeyspaceDefaultTxnOps) }
+func maxRequestBytes(k info) int64 {
+	return cmp.Or(k.MaxRequestBytes, base.KeyspaceDefaultRequestBytes)
+}
+
+func requestsText(k info) string {
+	return fmt.Sprintf("up to %s and %s", cli.Bytes(uint64(maxRequestBytes(k))), cli.Count(maxTxnOps(k), "operation"))
 }
 
 func sizeText(k info) string {
@@ -129,7 +144,7 @@ func describe(w io.Writer, k info, shards []string) error {
 	if hasHead(k) {
 		fields = append(fields, "revision", strconv.FormatInt(k.Revision, 10),
 			"compacted", render.Either(k.CompactedRevision == 0, "never", "at revision "+strconv.FormatInt(k.CompactedRevision, 10)),
-			"size", sizeText(k), "history age", ageText(k))
+			"size", sizeText(k), "history age", ageText(k), "requests", requestsText(k))
 	}
 	fields = append(fields, "shards", shardsText, "sequencer", sequencerText(k), "prefix", k.Prefix,
 		"grant", fmt.Sprintf("{on: {prefix: %s}, may: [read, write]}", k.Prefix))

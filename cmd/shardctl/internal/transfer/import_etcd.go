@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/keyspace"
@@ -28,7 +29,7 @@ type etcdImport struct {
 	priority priority
 
 	keyspace string
-	limits   func() (quotaBytes, historyAgeMS int64)
+	limits   func() *sharddv1.CreateKeyspaceRequest
 
 	asJSON bool
 	source etcd.Source
@@ -50,7 +51,8 @@ All keys are checked first. If a key or a value is too large, the import lists t
 
 With --keyspace, the import creates a new keyspace for programs that use etcd's API. The keys keep their revisions,
 versions and leases. The keyspace serves nothing until the import has finished, and then continues at a much higher
-revision. After an interruption, repeat the command. This import requires admin rights.
+revision. After an interruption, repeat the command. This import requires admin rights. Before it writes, it warns of
+keys that clients could not put again within --max-request-bytes.
 
 Without --keyspace, the keys become ordinary rows, and existing rows are overwritten. A key with a lease gets a TTL, and
 expires unless a client renews it in Shardd. An interrupted import prints the --from flag that resumes it.`,

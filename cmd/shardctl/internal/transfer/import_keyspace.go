@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 
@@ -12,6 +13,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/keyspace"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
@@ -36,7 +38,7 @@ type keyspaceImport struct {
 // checkKeyspaceFlags rejects the flags that do not apply to the chosen target.
 func (f *etcdImport) checkKeyspaceFlags(c *cobra.Command) error {
 	intoKeyspace := c.Flags().Changed("keyspace")
-	for _, flag := range []string{"quota", "history-age"} {
+	for _, flag := range keyspace.LimitFlagNames() {
 		if !intoKeyspace && c.Flags().Changed(flag) {
 			return cli.Usagef("--%s needs --keyspace", flag)
 		}
@@ -95,12 +97,14 @@ func (im *keyspaceImport) check(ctx context.Context, name string) (done *rowProg
 	}
 	done = im.progress(im.c, "checked")
 	used := map[int64]bool{}
+	oversized := oversizedKeys{limit: im.limits().MaxRequestBytes}
 	err = im.scan(ctx, done, !im.asJSON, func(k *sharddv1.ImportedKey) error {
 		im.size += int64(len(k.Key)+len(k.Value)) + base.KeyspaceVersionOverhead
 		if _, known := im.leases[k.Lease]; k.Lease != 0 && !known {
 			im.leases[k.Lease] = etcd.Lease{TTL: 1} // it has ended since the revision, and will end again at once
 		}
 		used[k.Lease] = true
+		oversized.note(k)
 		return nil
 	})
 	if im.prefix != "" { // the other leases belong to other programs
@@ -110,7 +114,7 @@ func (im *keyspaceImport) check(ctx context.Context, name string) (done *rowProg
 	if err == nil && done.rows+done.bad+done.leased == 0 {
 		err = im.explainNoKeys(im.c, name)
 	}
-	switch quota, _ := im.limits(); {
+	switch quota := im.limits().QuotaBytes; {
 	case err != nil:
 		return nil, err
 	case done.bad > 0 && !im.skipBad:
@@ -123,7 +127,45 @@ func (im *keyspaceImport) check(ctx context.Context, name string) (done *rowProg
 		return nil, cli.Fail(cli.ExitUsage, "Revoke leases in etcd, or leave their keys out with --leases skip.",
 			"etcd has %d leases, but a keyspace holds at most %d; nothing was written", len(im.leases), base.KeyspaceMaxLeases)
 	}
+	oversized.warn(im.c.ErrOrStderr())
 	return done, nil
+}
+
+// updateOverhead bounds what a conditional update adds to its value and the three copies of its key: a comparison, a put with a
+// lease, and a get for the case that the comparison fails. That is how Kubernetes writes.
+const updateOverhead = 128
+
+// oversizedKeys finds the keys that a keyspace can hold, but that its clients may be unable to write again.
+type oversizedKeys struct {
+	limit   int64 // of a request
+	count   int64
+	largest []byte
+	needs   int64 // the size of a request that updates the largest key
+}
+
+func (o *oversizedKeys) note(k *sharddv1.ImportedKey) {
+	size := int64(3*len(k.Key) + len(k.Value) + updateOverhead)
+	if size <= o.limit {
+		return
+	}
+	o.count++
+	if size > o.needs {
+		o.largest, o.needs = slices.Clone(k.Key), size
+	}
+}
+
+func (o *oversizedKeys) warn(w io.Writer) {
+	if o.count == 0 {
+		return
+	}
+	remedy := fmt.Sprintf("Pass --max-request-bytes %dKiB or more, or raise it later with `shardctl keyspace set`.", (o.needs+1023)>>10)
+	if o.needs > base.KeyspaceMaxRequestBytes {
+		remedy = fmt.Sprintf("No keyspace allows more than %s, so clients can only replace that key by a smaller value.",
+			cli.Bytes(base.KeyspaceMaxRequestBytes))
+	}
+	fmt.Fprintf(w, "warning: clients can read %s, but may be unable to write them again, because a request may have only %s; "+
+		"an update of %s takes %s\n%s\n", cli.Count(o.count, "large key"), cli.Bytes(uint64(o.limit)), cli.Quote(o.largest),
+		cli.Bytes(uint64(o.needs)), remedy)
 }
 
 // scan calls each for the keys to import, and counts all keys in done.
@@ -156,9 +198,11 @@ func (im *keyspaceImport) scan(ctx context.Context, done *rowProgress, showBad b
 
 // load creates the keyspace, reads the source again into it, and activates it.
 func (im *keyspaceImport) load(ctx context.Context, o *env.Conn, a *admin.Client) (*rowProgress, error) {
-	req := &sharddv1.BeginKeyspaceImportRequest{Name: im.keyspace, Revision: im.source.Revision()}
-	req.QuotaBytes, req.HistoryAgeMs = im.limits()
-	target, err := a.BeginKeyspaceImport(ctx, req)
+	limits := im.limits()
+	target, err := a.BeginKeyspaceImport(ctx, &sharddv1.BeginKeyspaceImportRequest{
+		Name: im.keyspace, Revision: im.source.Revision(), QuotaBytes: limits.QuotaBytes, HistoryAgeMs: limits.HistoryAgeMs,
+		MaxTxnOps: limits.MaxTxnOps, MaxRequestBytes: limits.MaxRequestBytes,
+	})
 	if err != nil {
 		return nil, err
 	}

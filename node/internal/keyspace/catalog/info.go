@@ -17,6 +17,7 @@ type Limits struct {
 	QuotaBytes int64
 	// HistoryAge is the age at which revisions are compacted. With 0, nothing is compacted for its age.
 	HistoryAge time.Duration
+	Requests   rows.RequestLimits
 }
 
 // Info describes a keyspace.
@@ -65,7 +66,7 @@ func (i *Info) Problem() string {
 // NewInfo describes a keyspace by its head.
 func NewInfo(name string, r rows.Tables, h *rows.Head) Info {
 	return Info{
-		Name: name, Prefix: r.Prefix[1:], State: h.State, Limits: Limits{h.Quota, h.HistoryAge}, ClusterID: h.Birth,
+		Name: name, Prefix: r.Prefix[1:], State: h.State, Limits: Limits{h.Quota, h.HistoryAge, h.Requests}, ClusterID: h.Birth,
 		Revision: h.Revision, Compacted: h.Compacted, Bytes: h.Bytes, Sequencer: base.StoreID(h.Sequencer), Term: h.Term,
 	}
 }

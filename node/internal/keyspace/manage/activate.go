@@ -43,6 +43,9 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 	case state == rows.Loading, state == rows.Creating, state == rows.Incomplete && !repair, k.Several, k.Empty:
 		return nil, false, k.ErrInactive()
 	}
+	if err := requireVersionFor(k.Head.Requests, s.cfg.Gate); err != nil { // the rows may come from a backup of another cluster
+		return nil, false, err
+	}
 	if report, err = s.check(ctx, k.Rows); err != nil {
 		return nil, false, err
 	}

@@ -36,15 +36,40 @@ func RequireVersion(gate *clusterversion.Gate) error {
 // maxHistoryAge keeps the age within a time.Duration.
 const maxHistoryAge = 100 * 365 * 24 * time.Hour
 
-// NewLimits validates the limits of a request.
-func NewLimits(quotaBytes, historyAgeMS int64) (catalog.Limits, error) {
+// limitsRequest is a request that sets the limits of a keyspace.
+type limitsRequest interface {
+	GetQuotaBytes() int64
+	GetHistoryAgeMs() int64
+	GetMaxTxnOps() int64
+	GetMaxRequestBytes() int64
+}
+
+// newLimits validates the limits of a request.
+func newLimits(req limitsRequest, gate *clusterversion.Gate) (catalog.Limits, error) {
+	quotaBytes, historyAgeMS := req.GetQuotaBytes(), req.GetHistoryAgeMs()
 	if quotaBytes < 0 {
 		return catalog.Limits{}, status.Errorf(codes.InvalidArgument, "the quota is %d bytes: use a positive size, or 0 for no quota", quotaBytes)
 	}
 	if historyAgeMS != 0 && (historyAgeMS < time.Second.Milliseconds() || historyAgeMS > maxHistoryAge.Milliseconds()) {
 		return catalog.Limits{}, status.Errorf(codes.InvalidArgument, "the history age is %d ms: use one from a second to 100 years, or 0 for none", historyAgeMS)
 	}
-	return catalog.Limits{QuotaBytes: quotaBytes, HistoryAge: time.Duration(historyAgeMS) * time.Millisecond}, nil
+	if err := base.CheckKeyspaceRequestLimits(req.GetMaxTxnOps(), req.GetMaxRequestBytes()); err != nil {
+		return catalog.Limits{}, status.Error(codes.InvalidArgument, err.Error())
+	}
+	limits := catalog.Limits{
+		QuotaBytes: quotaBytes, HistoryAge: time.Duration(historyAgeMS) * time.Millisecond,
+		Requests: rows.NewRequestLimits(req.GetMaxTxnOps(), req.GetMaxRequestBytes()),
+	}
+	return limits, requireVersionFor(limits.Requests, gate)
+}
+
+// requireVersionFor returns an error unless every node can read a head that has these limits.
+func requireVersionFor(limits rows.RequestLimits, gate *clusterversion.Gate) error {
+	if limits.AreDefault() || gate.Allows(clusterversion.V5) {
+		return nil
+	}
+	return status.Errorf(codes.FailedPrecondition, "a keyspace with its own max-txn-ops or max-request-bytes needs cluster version %s, "+
+		"but the cluster is at version %s: upgrade all nodes, and see `shardctl upgrade status`", clusterversion.V5, gate.Active())
 }
 
 // adminStatus turns an error into the status of an admin call.
@@ -69,7 +94,7 @@ func infoToProto(i *catalog.Info) *pb.KeyspaceInfo {
 	return &pb.KeyspaceInfo{
 		Name: i.Name, State: i.State.String(), Problem: i.Problem(), Prefix: string(base.KeyspacePrefix(i.Name)), Revision: i.Revision,
 		CompactedRevision: max(i.Compacted, 0), Bytes: i.Bytes, QuotaBytes: i.QuotaBytes, HistoryAgeMs: i.HistoryAge.Milliseconds(),
-		SequencerNode: uint64(i.Sequencer),
+		SequencerNode: uint64(i.Sequencer), MaxTxnOps: i.Requests.TxnOps(), MaxRequestBytes: i.Requests.RequestBytes(),
 	}
 }
 
@@ -82,7 +107,11 @@ func limitsText(k *pb.KeyspaceInfo) string {
 	if k.HistoryAgeMs > 0 {
 		age = (time.Duration(k.HistoryAgeMs) * time.Millisecond).String()
 	}
-	return "quota " + quota + ", history age " + age
+	text := "quota " + quota + ", history age " + age
+	if !base.HasDefaultRequestLimits(k.MaxTxnOps, k.MaxRequestBytes) {
+		text += fmt.Sprintf(", %d operations in a transaction, %d bytes in a request", k.MaxTxnOps, k.MaxRequestBytes)
+	}
+	return text
 }
 
 func (a Admin) describe(ctx context.Context, name string) (*pb.KeyspaceInfo, error) {
@@ -95,7 +124,7 @@ func (a Admin) describe(ctx context.Context, name string) (*pb.KeyspaceInfo, err
 
 // CreateKeyspace implements KeyspaceService.
 func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest) (*pb.CreateKeyspaceResponse, error) {
-	limits, err := NewLimits(req.QuotaBytes, req.HistoryAgeMs)
+	limits, err := newLimits(req, a.Gate)
 	if err != nil {
 		return nil, err
 	}
@@ -113,7 +142,8 @@ func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest
 		return nil, err
 	case !created && k.State != rows.Active.String():
 		return nil, status.Error(codes.AlreadyExists, "the name is taken: "+k.Problem)
-	case !created && (k.QuotaBytes != req.QuotaBytes || k.HistoryAgeMs != req.HistoryAgeMs):
+	case !created && (k.QuotaBytes != req.QuotaBytes || k.HistoryAgeMs != req.HistoryAgeMs ||
+		rows.NewRequestLimits(k.MaxTxnOps, k.MaxRequestBytes) != limits.Requests):
 		return nil, status.Errorf(codes.AlreadyExists, "keyspace %s exists already with other limits: change them with `shardctl keyspace set %[1]s`", req.Name)
 	}
 	if created {
@@ -124,14 +154,17 @@ func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest
 
 // SetKeyspaceLimits implements KeyspaceService.
 func (a Admin) SetKeyspaceLimits(ctx context.Context, req *pb.SetKeyspaceLimitsRequest) (*pb.SetKeyspaceLimitsResponse, error) {
-	if _, err := NewLimits(req.GetQuotaBytes(), req.GetHistoryAgeMs()); err != nil {
+	if _, err := newLimits(req, a.Gate); err != nil {
 		return nil, err
 	}
 	previous, err := a.describe(ctx, req.Name)
 	if err != nil {
 		return nil, err
 	}
-	if _, err := a.Manager.cfg.Served.Configure(ctx, req.Name, &pb.KeyspaceLimits{QuotaBytes: req.QuotaBytes, HistoryAgeMs: req.HistoryAgeMs}); err != nil {
+	limits := &pb.KeyspaceLimits{
+		QuotaBytes: req.QuotaBytes, HistoryAgeMs: req.HistoryAgeMs, MaxTxnOps: req.MaxTxnOps, MaxRequestBytes: req.MaxRequestBytes,
+	}
+	if _, err := a.Manager.cfg.Served.Configure(ctx, req.Name, limits); err != nil {
 		return nil, err
 	}
 	k, err := a.describe(ctx, req.Name)

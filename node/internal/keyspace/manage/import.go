@@ -45,7 +45,7 @@ type Importer struct {
 
 // BeginKeyspaceImport implements KeyspaceImportService.
 func (im Importer) BeginKeyspaceImport(ctx context.Context, req *pb.BeginKeyspaceImportRequest) (*pb.BeginKeyspaceImportResponse, error) {
-	limits, err := NewLimits(req.QuotaBytes, req.HistoryAgeMs)
+	limits, err := newLimits(req, im.Gate)
 	if err != nil {
 		return nil, err
 	}

@@ -90,7 +90,7 @@ func (s *Manager) create(ctx context.Context, name string, limits catalog.Limits
 	if status.Code(err) == codes.AlreadyExists {
 		if k, findErr := s.cfg.Catalog.Locate(ctx, name); findErr == nil && k.Head.State == rows.Creating && k.Catalog.Version != 0 {
 			r, h, err = k.Rows, k.Head, nil
-			h.Quota, h.HistoryAge = limits.QuotaBytes, limits.HistoryAge
+			h.Quota, h.HistoryAge, h.Requests = limits.QuotaBytes, limits.HistoryAge, limits.Requests
 		}
 	}
 	if err == nil {
@@ -117,7 +117,9 @@ func (s *Manager) beginAs(ctx context.Context, name string, limits catalog.Limit
 		return rows.Tables{}, rows.Head{}, err
 	}
 	r := rows.New(s.cfg.Router, name, id)
-	h := rows.Head{State: state, Revision: 1, Compacted: -1, Quota: limits.QuotaBytes, HistoryAge: limits.HistoryAge, Term: 1}
+	h := rows.Head{
+		State: state, Revision: 1, Compacted: -1, Term: 1, Quota: limits.QuotaBytes, HistoryAge: limits.HistoryAge, Requests: limits.Requests,
+	}
 	b := r.NewBatch(&h)
 	b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: catalog.Key(name)})
 	b.Put(catalog.Key(name), catalog.Row{Id: id}.Encode())

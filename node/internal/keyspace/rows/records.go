@@ -10,14 +10,20 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 	"github.com/shardd/shardd/internal/wire"
 )
 
 // The values of rows are sequences of signed varints. A key or a value of etcd follows them, without a length.
 
-// layoutVersion is the first number of the head. It covers the layout of all rows of a keyspace.
-const layoutVersion = 1
+// The first number of the head is the version of the layout of all rows of a keyspace.
+const (
+	layoutVersion = 1
+	// layoutWithRequestLimits adds RequestLimits to the end of the head, and needs cluster version 5. A head with the default limits
+	// keeps the first layout. Older releases refuse the second one, so they cannot drop the limits by rewriting the head.
+	layoutWithRequestLimits = 2
+)
 
 // Position identifies one change. A step counts the changes of one revision from 0.
 type Position struct {
@@ -59,6 +65,30 @@ func (s State) String() string {
 	return [...]string{"active", "loading", "incomplete", "restored", "recovered", "creating", "damaged"}[s-1]
 }
 
+// RequestLimits bounds one request to a keyspace. The zero value has the defaults, and equal limits compare as equal.
+type RequestLimits struct{ txnOps, bytes int64 }
+
+// NewRequestLimits returns limits that have passed base.CheckKeyspaceRequestLimits.
+func NewRequestLimits(txnOps, bytes int64) RequestLimits {
+	if txnOps == base.KeyspaceDefaultTxnOps {
+		txnOps = 0
+	}
+	if bytes == base.KeyspaceDefaultRequestBytes {
+		bytes = 0
+	}
+	return RequestLimits{txnOps, bytes}
+}
+
+// TxnOps bounds the comparisons of a transaction, and the operations of each branch. A nested transaction gets what the one around
+// it leaves.
+func (l RequestLimits) TxnOps() int64 { return cmp.Or(l.txnOps, base.KeyspaceDefaultTxnOps) }
+
+// RequestBytes bounds a request that writes.
+func (l RequestLimits) RequestBytes() int64 { return cmp.Or(l.bytes, base.KeyspaceDefaultRequestBytes) }
+
+// AreDefault reports whether both limits are the defaults.
+func (l RequestLimits) AreDefault() bool { return l == RequestLimits{} }
+
 // Head is the row that every group of writes replaces.
 type Head struct {
 	State    State
@@ -74,6 +104,7 @@ type Head struct {
 	Bytes      int64         // of all versions, see StoredSize
 	Quota      int64         // 0: none
 	HistoryAge time.Duration // 0: no compaction by age
+	Requests   RequestLimits
 
 	Sequencer  uint64 // the node
 	Term       uint64 // rises with each new sequencer
@@ -103,18 +134,27 @@ func (h *Head) Floor() int64 {
 func (h *Head) Full() bool { return h.Quota > 0 && h.Bytes >= h.Quota }
 
 func (h *Head) encode() []byte {
-	return appendInts(make([]byte, 0, 96), layoutVersion, int64(h.State), int64(h.Birth), int64(h.Recovery), h.Revision, h.Origin,
+	layout := int64(layoutVersion)
+	if !h.Requests.AreDefault() {
+		layout = layoutWithRequestLimits
+	}
+	b := appendInts(make([]byte, 0, 96), layout, int64(h.State), int64(h.Birth), int64(h.Recovery), h.Revision, h.Origin,
 		h.Compacted,
 		h.Pruned.Rev, int64(h.Pruned.Step), h.Swept.Rev, int64(h.Swept.Step), h.Bytes, h.Quota, int64(h.HistoryAge),
 		int64(h.Sequencer), int64(h.Term), int64(h.LeaseClock), Flag(h.Large.Staging), Flag(h.Large.Decided), int64(h.Large.Next))
+	if layout == layoutWithRequestLimits {
+		b = appendInts(b, h.Requests.txnOps, h.Requests.bytes)
+	}
+	return b
 }
 
 // DecodeHead decodes the value of a head row that has this version.
 func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
 	d := decode(b)
-	if layout := d.Varint(); layout != layoutVersion && d.Err == nil {
-		return Head{}, status.Errorf(codes.FailedPrecondition, "the keyspace has layout %d, but this release reads only layout %d: "+
-			"upgrade this node", layout, layoutVersion)
+	layout := d.Varint()
+	if layout != layoutVersion && layout != layoutWithRequestLimits && d.Err == nil {
+		return Head{}, status.Errorf(codes.FailedPrecondition, "the keyspace has layout %d, but this release reads only layouts up to %d: "+
+			"upgrade this node", layout, layoutWithRequestLimits)
 	}
 	h := Head{
 		State: State(d.Varint()), Birth: uint64(d.Varint()), Recovery: uint64(d.Varint()), Revision: d.Varint(), Origin: d.Varint(),
@@ -122,6 +162,13 @@ func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
 		Pruned:    d.position(), Swept: d.position(), Bytes: d.Varint(), Quota: d.Varint(), HistoryAge: time.Duration(d.Varint()),
 		Sequencer: uint64(d.Varint()), Term: uint64(d.Varint()), LeaseClock: time.Duration(d.Varint()),
 		Large: LargeChange{Staging: d.flag(), Decided: d.flag(), Next: uint32(d.Varint())}, RowVersion: rowVersion,
+	}
+	if layout == layoutWithRequestLimits {
+		txnOps, bytes := d.Varint(), d.Varint()
+		if base.CheckKeyspaceRequestLimits(txnOps, bytes) != nil {
+			d.Fail("has limits that are out of range")
+		}
+		h.Requests = NewRequestLimits(txnOps, bytes)
 	}
 	return h, d.err("head")
 }

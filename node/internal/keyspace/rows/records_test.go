@@ -117,3 +117,23 @@ func TestTheLongestKeyFitsInEveryRow(t *testing.T) {
 		}
 	}
 }
+
+// Older releases read only the first layout, and ignore any bytes that follow its fields.
+func TestOnlyOtherRequestLimitsThanTheDefaultsChangeTheLayout(t *testing.T) {
+	h := sampleHead
+	h.Requests = NewRequestLimits(base.KeyspaceDefaultTxnOps, base.KeyspaceDefaultRequestBytes)
+	if !bytes.Equal(h.encode(), sampleHead.encode()) {
+		t.Errorf("with the defaults: %x", h.encode())
+	}
+	h.Requests = NewRequestLimits(16, 2048)
+	if got, want := hex.EncodeToString(h.encode()), "040204060802010a0c0e10121416181a1c00021e208020"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+	if got, err := DecodeHead(h.encode(), 0); err != nil || got != h {
+		t.Errorf("decoded: %+v, %v", got, err)
+	}
+	h.Requests = RequestLimits{bytes: base.KeyspaceMaxRequestBytes + 1}
+	if _, err := DecodeHead(h.encode(), 0); !IsDamage(err) {
+		t.Errorf("a limit out of range: %v", err)
+	}
+}

@@ -45,7 +45,7 @@ const (
 	// MaxKeyBytes bounds a key. A zero byte counts twice, because it is escaped. The rest of Shardd's limit is for the prefix and
 	// the position.
 	MaxKeyBytes = base.KeyspaceMaxKeyBytes
-	// MaxValueBytes bounds a value. Only an import can reach it, because requests are smaller.
+	// MaxValueBytes bounds a value. No request is larger.
 	MaxValueBytes = base.KeyspaceMaxValueBytes
 
 	chunkBytes   = base.MaxValueSize - 128

@@ -1,0 +1,72 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+)
+
+// The limits on one request are in the head, and no node caches them, so a change applies to the next request. The node that a client
+// has called checks a request against the defaults, and reads the head only if the request exceeds them. Limits below the defaults
+// are checked where the request meets the head anyway: in the sequencer, or in the view of a reader.
+
+// RequestLimits returns the present limits of a keyspace.
+func (s *Service) RequestLimits(ctx context.Context, name string) (rows.RequestLimits, error) {
+	return s.requestLimits(ctx, name, false)
+}
+
+func (s *Service) requestLimits(ctx context.Context, name string, serializable bool) (rows.RequestLimits, error) {
+	return withReader(ctx, s, name, serializable, func(ctx context.Context, k *Keyspace) (rows.RequestLimits, error) {
+		h, err := k.head(ctx)
+		if err != nil {
+			return rows.RequestLimits{}, err
+		}
+		return h.Requests, nil
+	})
+}
+
+// admitTxn validates a transaction at the node that a client has called.
+func (s *Service) admitTxn(ctx context.Context, name string, t *etcdpb.TxnRequest) error {
+	err := validateTxn(t, rows.RequestLimits{})
+	if !errors.Is(err, rpctypes.ErrGRPCTooManyOps) {
+		return err
+	}
+	limits, err := s.requestLimits(ctx, name, isSerializable(t))
+	if err != nil {
+		return err
+	}
+	return validateTxn(t, limits)
+}
+
+// admitSize checks the size of a request for the sequencer, at the node that a client has called.
+func (k *Keyspace) admitSize(ctx context.Context, size int) error {
+	if checkRequestSize(size, rows.RequestLimits{}) == nil {
+		return nil
+	}
+	h, err := k.head(ctx)
+	if err != nil {
+		return err
+	}
+	return checkRequestSize(size, h.Requests)
+}
+
+func checkRequestSize(size int, limits rows.RequestLimits) error {
+	if int64(size) > limits.RequestBytes() {
+		return rpctypes.ErrGRPCRequestTooLarge
+	}
+	return nil
+}
+
+// recheckTxn checks an admitted transaction against the limits of the head on which it runs. size is 0 if it has no writes.
+func recheckTxn(t *etcdpb.TxnRequest, size int, limits rows.RequestLimits) error {
+	if limits.AreDefault() {
+		return nil
+	}
+	if err := validateOps(t, int(limits.TxnOps())); err != nil {
+		return err
+	}
+	return checkRequestSize(size, limits)
+}
