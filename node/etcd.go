@@ -95,6 +95,7 @@ func (n *Node) openEtcd() (err error) {
 		},
 		Traffic: n.traffic,
 		Health:  n.health, Livez: n.livez, Readyz: n.readyz, Logger: n.log.With("listener", "etcd"), Registerer: n.reg,
+		Gatherer: n.reg,
 	})
 	return err
 }

@@ -33,6 +33,7 @@ type call struct {
 	node      base.StoreID
 	keyspaces *keyspace.Service
 	name      string          // of the keyspace
+	series    *callSeries     // of the keyspace; may be nil
 	output    keyspace.Output // what the response to a unary call holds; the interceptor releases it
 }
 
@@ -89,7 +90,7 @@ func (s *Server) authorize(c *call, m *method, req proto.Message) error {
 		return denial(c.caller.Deny(m.call, r.name, lacks))
 	}
 	r.requests.Inc()
-	c.node, c.keyspaces, c.name = member.Node, member.Keyspaces, r.name
+	c.node, c.keyspaces, c.name, c.series = member.Node, member.Keyspaces, r.name, r.series
 	return nil
 }
 
@@ -145,15 +146,19 @@ func header(ctx context.Context, name string) string {
 // unary is the interceptor of unary calls.
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (_ any, err error) {
 	m, began := s.methods[info.FullMethod], time.Now()
+	var c *call
 	defer func() {
 		m.metrics.count(err)
 		took := time.Since(began)
 		m.metrics.observe(took)
+		if c != nil {
+			c.series.count(m, req.(proto.Message), took, err)
+		}
 		if kind, ok := trafficKind(req); ok {
 			s.cfg.Traffic.Observe(kind, took)
 		}
 	}()
-	c, err := s.enter(ctx, m, req.(proto.Message))
+	c, err = s.enter(ctx, m, req.(proto.Message))
 	if err != nil {
 		return nil, err
 	}
@@ -187,6 +192,7 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 		return err
 	}
 	defer c.done()
+	defer func() { c.series.count(m, nil, 0, err) }()
 	s.metrics.streams.Inc()
 	defer s.metrics.streams.Dec()
 

@@ -80,9 +80,7 @@ func (s *Server) newHTTP() (*http.Server, error) {
 			_, _ = io.WriteString(w, text)
 		})
 	}
-	mux.HandleFunc("/metrics", func(w http.ResponseWriter, _ *http.Request) {
-		http.Error(w, "Shardd serves its metrics at the node's HTTP address (--http).", http.StatusNotFound)
-	})
+	mux.HandleFunc("GET /metrics", s.serveMetrics)
 	return &http.Server{
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			rc := http.NewResponseController(w)

@@ -117,6 +117,7 @@ type method struct {
 	call    string // its name in the audit log
 	metrics *methodMetrics
 	stream  bool
+	labels  [3]string // see labelsOf
 }
 
 // register registers all services with the gRPC servers and the JSON gateway. It fails if an RPC has no policy.
@@ -141,10 +142,10 @@ func (s *Server) register() (err error) {
 			s.methods["/"+service.desc.ServiceName+"/"+name] = m
 		}
 		for _, m := range service.desc.Methods {
-			add(m.MethodName, &method{})
+			add(m.MethodName, &method{labels: labelsOf(service.desc.ServiceName, m.MethodName, false, false)})
 		}
 		for _, m := range service.desc.Streams {
-			add(m.StreamName, &method{stream: true})
+			add(m.StreamName, &method{stream: true, labels: labelsOf(service.desc.ServiceName, m.StreamName, m.ClientStreams, m.ServerStreams)})
 		}
 		bounded := decoding.Bound(service.desc, s.limitOf)
 		s.grpc.RegisterService(bounded, service.impl)

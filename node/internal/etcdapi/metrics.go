@@ -26,8 +26,8 @@ type metrics struct {
 	keyspaces *prometheus.CounterVec
 	streams   prometheus.Gauge
 
-	mu     sync.Mutex
-	labels map[string]bool // the keyspaces that have a series
+	mu         sync.Mutex
+	byKeyspace map[string]*callSeries // the keyspaces that have series of their own
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -44,20 +44,22 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Name: "shardd_etcd_keyspace_requests_total",
 			Help: "Authorized calls and streams, by keyspace. After the first 1000 keyspaces, the label is `_other`.",
 		}, []string{"keyspace"}),
-		streams: f.NewGauge(prometheus.GaugeOpts{Name: "shardd_etcd_streams", Help: "Open streams, such as those of watches and leases."}),
-		labels:  map[string]bool{},
+		streams:    f.NewGauge(prometheus.GaugeOpts{Name: "shardd_etcd_streams", Help: "Open streams, such as those of watches and leases."}),
+		byKeyspace: map[string]*callSeries{},
 	}
 }
 
-// ofKeyspace returns the counter of a keyspace's requests.
-func (m *metrics) ofKeyspace(name string) prometheus.Counter {
+// ofKeyspace returns the counter of a keyspace's requests, and its series for /metrics. Those are nil if there are too many keyspaces.
+func (m *metrics) ofKeyspace(name string) (prometheus.Counter, *callSeries) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !m.labels[name] && len(m.labels) >= maxKeyspaceLabels {
-		name = otherKeyspaces
+	if m.byKeyspace[name] == nil {
+		if len(m.byKeyspace) >= maxKeyspaceLabels {
+			return m.keyspaces.WithLabelValues(otherKeyspaces), nil
+		}
+		m.byKeyspace[name] = newCallSeries()
 	}
-	m.labels[name] = true
-	return m.keyspaces.WithLabelValues(name)
+	return m.keyspaces.WithLabelValues(name), m.byKeyspace[name]
 }
 
 // methodMetrics is the series of one RPC. They appear with its first call.

@@ -35,6 +35,7 @@ type route struct {
 	chosen   choice
 	rights   access.Verb
 	requests prometheus.Counter
+	series   *callSeries
 }
 
 // routeOf returns the route of a call whose caller is admitted.
@@ -48,7 +49,8 @@ func (s *Server) routeOf(c *call, m Member) (_ *route, err error) {
 	if err != nil {
 		return nil, err
 	}
-	r.rights, r.requests = c.caller.Rights(r.name), s.metrics.ofKeyspace(r.name)
+	r.rights = c.caller.Rights(r.name)
+	r.requests, r.series = s.metrics.ofKeyspace(r.name)
 	c.conn.route.Store(r)
 	return r, nil
 }

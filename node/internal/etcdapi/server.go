@@ -20,6 +20,7 @@
 //	http.go         the HTTP server: the JSON gateway, /version and the probes
 //	local.go        the calls of the JSON gateway
 //	metrics.go      the metrics
+//	scrape.go       /metrics, which describes a keyspace under etcd's names
 package etcdapi
 
 import (
@@ -76,6 +77,7 @@ type Config struct {
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
+	Gatherer   prometheus.Gatherer // has the metrics of the node
 }
 
 // Member holds the parts of a node that belongs to a cluster.
@@ -134,6 +136,7 @@ type Server struct {
 	unknown *method
 	metrics *metrics
 	members memberCache
+	syncs   syncCache
 
 	unread, bodies, decoded *budget.Pool // see Limits
 
