@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
 )
@@ -32,6 +33,7 @@ type call struct {
 	node      base.StoreID
 	keyspaces *keyspace.Service
 	name      string          // of the keyspace
+	series    *callSeries     // of the keyspace; may be nil
 	output    keyspace.Output // what the response to a unary call holds; the interceptor releases it
 }
 
@@ -88,7 +90,7 @@ func (s *Server) authorize(c *call, m *method, req proto.Message) error {
 		return denial(c.caller.Deny(m.call, r.name, lacks))
 	}
 	r.requests.Inc()
-	c.node, c.keyspaces, c.name = member.Node, member.Keyspaces, r.name
+	c.node, c.keyspaces, c.name, c.series = member.Node, member.Keyspaces, r.name, r.series
 	return nil
 }
 
@@ -144,20 +146,27 @@ func header(ctx context.Context, name string) string {
 // unary is the interceptor of unary calls.
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (_ any, err error) {
 	m, began := s.methods[info.FullMethod], time.Now()
+	var c *call
 	defer func() {
 		m.metrics.count(err)
 		took := time.Since(began)
 		m.metrics.observe(took)
+		if c != nil {
+			c.series.count(m, req.(proto.Message), took, err)
+		}
 		if kind, ok := trafficKind(req); ok {
 			s.cfg.Traffic.Observe(kind, took)
 		}
 	}()
-	c, err := s.enter(ctx, m, req.(proto.Message))
+	c, err = s.enter(ctx, m, req.(proto.Message))
 	if err != nil {
 		return nil, err
 	}
 	defer c.done()
 	defer c.output.Release()
+	if err := c.checkSize(req.(proto.Message)); err != nil {
+		return nil, err
+	}
 	resp, err := handler(c, req)
 	if m.audited {
 		compaction, _ := req.(*etcdpb.CompactionRequest)
@@ -183,6 +192,7 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 		return err
 	}
 	defer c.done()
+	defer func() { c.series.count(m, nil, 0, err) }()
 	s.metrics.streams.Inc()
 	defer s.metrics.streams.Dec()
 
@@ -226,6 +236,9 @@ func (s *admittedStream) RecvMsg(m any) error {
 		return err
 	}
 	s.mixed.taken()
+	if err := s.call.checkSize(decoding.MessageOf(m)); err != nil {
+		return err
+	}
 	if s.begun { // the first message was counted with the stream
 		s.call.caller.Pace(s.ctx)
 	}

@@ -29,8 +29,6 @@ import (
 )
 
 const (
-	// maxBodyBytes bounds a JSON request. It has room for the largest message in base64.
-	maxBodyBytes = 3 << 20
 	// maxStreamedBytes bounds a JSON request to a watch or a keepalive. It has room for two of the longest keys.
 	maxStreamedBytes = 32 << 10
 	// transferTimeout bounds the reading of a request, and the writing of each writeChunk of a response.
@@ -82,9 +80,7 @@ func (s *Server) newHTTP() (*http.Server, error) {
 			_, _ = io.WriteString(w, text)
 		})
 	}
-	mux.HandleFunc("/metrics", func(w http.ResponseWriter, _ *http.Request) {
-		http.Error(w, "Shardd serves its metrics at the node's HTTP address (--http).", http.StatusNotFound)
-	})
+	mux.HandleFunc("GET /metrics", s.serveMetrics)
 	return &http.Server{
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			rc := http.NewResponseController(w)
@@ -116,11 +112,14 @@ func (s *Server) newHTTP() (*http.Server, error) {
 
 // probes returns the pages that need neither credentials nor TLS.
 func (s *Server) probes() map[string]transport.Probe {
-	return map[string]transport.Probe{"/livez": s.cfg.Livez, "/readyz": s.cfg.Readyz, "/health": s.health}
+	return map[string]transport.Probe{
+		"/livez": s.cfg.Livez, "/readyz": s.cfg.Readyz, "/health": s.health,
+		"/livez/serializable_read": s.cfg.Livez, "/readyz/serializable_read": s.cfg.Livez,
+	}
 }
 
 // health serves /health in etcd's format. At a port that is bound to a keyspace, it also reads that keyspace. At another
-// port, it reports only what holds for all keyspaces.
+// port, it reports only what holds for all keyspaces. With ?serializable=true it is a liveness probe, which a lost quorum does not fail.
 func (s *Server) health(r *http.Request) (code int, text string) {
 	var page struct {
 		Health string `json:"health"`
@@ -143,11 +142,23 @@ func (s *Server) whyUnhealthy(r *http.Request) string {
 	defer cancel()
 	const noSpace = "ALARM NOSPACE"
 	alarms := !slices.Contains(r.URL.Query()["exclude"], "NOSPACE")
-	if s.cfg.Port.Keyspace == "" {
-		if code, text := s.cfg.Readyz(r); code != http.StatusOK {
+	serializable, probe := r.URL.Query().Get("serializable") == "true", s.cfg.Readyz
+	if serializable {
+		probe = s.cfg.Livez
+	}
+	if serializable || s.cfg.Port.Keyspace == "" {
+		if code, text := probe(r); code != http.StatusOK {
 			return strings.TrimSpace(text)
 		}
+	}
+	if s.cfg.Port.Keyspace == "" {
 		if alarms && m.Keyspaces.Catalog().AllDisksAreFull(ctx) {
+			return noSpace
+		}
+		return ""
+	}
+	if serializable {
+		if alarms && knowsOfNoSpace(ctx, m.Keyspaces, s.cfg.Port.Keyspace) {
 			return noSpace
 		}
 		return ""

@@ -117,6 +117,7 @@ type method struct {
 	call    string // its name in the audit log
 	metrics *methodMetrics
 	stream  bool
+	labels  [3]string // see labelsOf
 }
 
 // register registers all services with the gRPC servers and the JSON gateway. It fails if an RPC has no policy.
@@ -141,10 +142,10 @@ func (s *Server) register() (err error) {
 			s.methods["/"+service.desc.ServiceName+"/"+name] = m
 		}
 		for _, m := range service.desc.Methods {
-			add(m.MethodName, &method{})
+			add(m.MethodName, &method{labels: labelsOf(service.desc.ServiceName, m.MethodName, false, false)})
 		}
 		for _, m := range service.desc.Streams {
-			add(m.StreamName, &method{stream: true})
+			add(m.StreamName, &method{stream: true, labels: labelsOf(service.desc.ServiceName, m.StreamName, m.ClientStreams, m.ServerStreams)})
 		}
 		bounded := decoding.Bound(service.desc, s.limitOf)
 		s.grpc.RegisterService(bounded, service.impl)
@@ -155,7 +156,8 @@ func (s *Server) register() (err error) {
 }
 
 // maxDecodedTxn bounds the memory of a decoded transaction beside its keys and values. etcd's limit on operations does not bound it,
-// because each level of nesting multiplies them. Every valid transaction with one level of nesting fits.
+// because each level of nesting multiplies them. Every valid transaction without nesting fits, and with the default limit also
+// every one with one level of nesting.
 const maxDecodedTxn = 10 << 20
 
 // limitOf returns the limit on the decoded requests of an RPC. Only a transaction has a reason to have many elements.

@@ -35,6 +35,7 @@ type route struct {
 	chosen   choice
 	rights   access.Verb
 	requests prometheus.Counter
+	series   *callSeries
 }
 
 // routeOf returns the route of a call whose caller is admitted.
@@ -48,7 +49,8 @@ func (s *Server) routeOf(c *call, m Member) (_ *route, err error) {
 	if err != nil {
 		return nil, err
 	}
-	r.rights, r.requests = c.caller.Rights(r.name), s.metrics.ofKeyspace(r.name)
+	r.rights = c.caller.Rights(r.name)
+	r.requests, r.series = s.metrics.ofKeyspace(r.name)
 	c.conn.route.Store(r)
 	return r, nil
 }
@@ -73,7 +75,11 @@ func (s *Server) choose(c *call, m Member, host string) (name string, chosen cho
 		return granted, byGrant, nil
 	}
 	if base.CheckKeyspaceName(label) == nil {
-		switch _, err := m.Keyspaces.Status(c, label); status.Code(err) {
+		known, err := m.Keyspaces.NodeStatus(c, label)
+		if err == nil && !known.Known() { // only a quorum can tell that a keyspace does not exist
+			_, err = m.Keyspaces.Status(c, label)
+		}
+		switch status.Code(err) {
 		case codes.OK, codes.FailedPrecondition: // it exists, even if it is not active
 			return label, byHost, nil
 		case codes.NotFound:

@@ -9,6 +9,7 @@
 //	call.go         the interceptors, which every call passes
 //	route.go        the choice of the keyspace
 //	hosts.go        which host names mean a keyspace
+//	size.go         the limit on the size of a request
 //	unread.go       the memory of responses that the client has not read yet
 //	spilled.go      sending a response that is in a temporary file
 //	kv.go           the KV, Watch and Lease services
@@ -19,6 +20,7 @@
 //	http.go         the HTTP server: the JSON gateway, /version and the probes
 //	local.go        the calls of the JSON gateway
 //	metrics.go      the metrics
+//	scrape.go       /metrics, which describes a keyspace under etcd's names
 package etcdapi
 
 import (
@@ -55,6 +57,8 @@ const Version = "3.7.0"
 type Config struct {
 	// Listener is the bound port. The Server closes it.
 	Listener net.Listener
+	// Listen is the host:port that Listener was bound to, as the operator has written it. It may be empty.
+	Listen string
 	// Port says how clients reach the port, and which keyspace it is bound to.
 	Port *pb.EtcdPort
 	// Member returns the parts of the node, or an Unavailable status while the node does not serve.
@@ -73,6 +77,7 @@ type Config struct {
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
+	Gatherer   prometheus.Gatherer // has the metrics of the node
 }
 
 // Member holds the parts of a node that belongs to a cluster.
@@ -99,9 +104,6 @@ type Limits struct {
 }
 
 const (
-	// maxMessageBytes bounds any request. As in etcd, it is above the limit for writes, so that most of the writes that are too large
-	// get etcd's own error.
-	maxMessageBytes = keyspace.MaxRequestBytes + 512<<10
 	// maxHeaderBytes bounds the headers of a call.
 	maxHeaderBytes = 64 << 10
 	// streamWindow is how much of a stream may arrive before its handler reads it. gRPC widens it for a larger message.
@@ -134,6 +136,7 @@ type Server struct {
 	unknown *method
 	metrics *metrics
 	members memberCache
+	syncs   syncCache
 
 	unread, bodies, decoded *budget.Pool // see Limits
 
