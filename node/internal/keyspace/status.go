@@ -23,15 +23,16 @@ func (n *NodeStatus) Known() bool { return n.State == rows.Active }
 func (s *Service) NodeStatus(ctx context.Context, name string) (NodeStatus, error) {
 	info, responded, err := s.quickStatus(ctx, name)
 	if !responded {
+		s.openFromReplicas(ctx, name)
 		return s.LocalStatus(ctx, name), nil
 	}
 	return NodeStatus{Info: info, Leader: info.Sequencer}, err
 }
 
 // LocalStatus describes a keyspace without waiting for another node. It takes the head from the local replica, or else from the
-// last read of this node.
+// last read of this node. It opens no keyspace: while there is a quorum, only that quorum can tell whether a keyspace may be served.
 func (s *Service) LocalStatus(ctx context.Context, name string) NodeStatus {
-	k := s.openFromReplicas(ctx, name)
+	k := s.lookUp(name)
 	if k == nil {
 		return NodeStatus{}
 	}
