@@ -174,13 +174,15 @@ func firstJSONError(resp *http.Response) error {
 	}
 	var first struct {
 		failure
-		Error *failure // of a stream
+		Error json.RawMessage // an object in a stream, and otherwise the message again
 	}
 	if err := json.NewDecoder(resp.Body).Decode(&first); err != nil {
 		return err
 	}
-	if first.Error != nil {
-		first.failure = *first.Error
+	if bytes.HasPrefix(first.Error, []byte("{")) {
+		if err := json.Unmarshal(first.Error, &first.failure); err != nil {
+			return err
+		}
 	}
 	return status.Error(first.Code, first.Message)
 }

@@ -102,6 +102,9 @@ func normalizeJSON(body map[string]any) {
 		}
 	}
 	if text, ok := body["message"].(string); ok {
+		if body["error"] == text { // a keyspace also has this field of etcd 3.5
+			delete(body, "error")
+		}
 		// The protobuf library chooses one of two kinds of space for its errors, by a hash of the program.
 		body["message"] = strings.ReplaceAll(text, "\u00a0", " ")
 	}

@@ -24,7 +24,6 @@ import (
 	etcdgw "github.com/shardd/shardd/internal/etcd/api/etcdserverpb/gw"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/intake"
-	"github.com/shardd/shardd/node/internal/inproc"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -215,7 +214,7 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 	if r.Body = body; streamed {
 		r.Body = &streamBody{ReadCloser: body, fail: end}
 	}
-	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end, local: local}, r)
+	api.ServeHTTP(&responseWriter{ResponseWriter: w, request: r, control: rc, fail: end, local: local}, r)
 	_ = rc.SetWriteDeadline(time.Now().Add(transferTimeout)) // for the end of a response that was idle
 	return nil
 }
@@ -233,10 +232,11 @@ func (s *Server) admitJSON(r *http.Request, body []byte) (release func(), err er
 // writeError responds as the gateway does, and closes the connection, because the body may be unread.
 func writeError(w http.ResponseWriter, r *http.Request, err error) {
 	s := status.Convert(err)
-	response, _ := json.Marshal(struct { // a number and a string cannot fail
+	response, _ := json.Marshal(struct { // numbers and strings cannot fail
 		Code    codes.Code `json:"code"`
 		Message string     `json:"message"`
-	}{s.Code(), s.Message()})
+		Error   string     `json:"error"`
+	}{s.Code(), s.Message(), s.Message()})
 	w.Header().Set("Content-Type", "application/json")
 	intake.Reject(w, r, gateway.HTTPStatusFromCode(s.Code()), append(response, '\n'))
 }
@@ -296,8 +296,8 @@ func (b *streamBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// jsonCodec is etcd's marshaler. It differs only in that a bad message ends a stream with an error. The gateway would only log it,
-// and leave the client waiting.
+// jsonCodec is etcd's marshaler. It differs in the fields of errors (jsonerrors.go), and in that a bad message ends a stream with an
+// error. The gateway would only log that message, and leave the client waiting.
 type jsonCodec struct{ *gateway.JSONPb }
 
 // NewDecoder implements gateway.Marshaler.
@@ -315,51 +315,4 @@ func (c jsonCodec) NewDecoder(r io.Reader) gateway.Decoder {
 		}
 		return err
 	})
-}
-
-// responseWriter ends a request whose client does not read. It reports no error, because the gateway would print it to stderr.
-type responseWriter struct {
-	http.ResponseWriter
-	control *http.ResponseController
-	fail    func(error)
-	local   *inproc.Conn
-}
-
-// Write implements http.ResponseWriter.
-func (w *responseWriter) Write(b []byte) (int, error) {
-	if err := writeResponse(timedWriter{w}, w.local, b); err != nil {
-		w.fail(err)
-	}
-	return len(b), nil
-}
-
-// Flush implements http.Flusher.
-func (w *responseWriter) Flush() {
-	if err := w.timed(w.control.Flush); err != nil {
-		w.fail(err)
-	}
-}
-
-// timed bounds the time of one write. It then removes the deadline, which in HTTP/2 would also end an idle stream.
-func (w *responseWriter) timed(write func() error) error {
-	_ = w.control.SetWriteDeadline(time.Now().Add(transferTimeout)) // if it fails, so does the write
-	defer w.control.SetWriteDeadline(time.Time{})
-	return write()
-}
-
-// timedWriter writes to the client, and reports errors.
-type timedWriter struct{ w *responseWriter }
-
-// Write implements io.Writer.
-func (t timedWriter) Write(b []byte) (int, error) {
-	for chunk := range slices.Chunk(b, writeChunk) {
-		err := t.w.timed(func() error {
-			_, err := t.w.ResponseWriter.Write(chunk)
-			return err
-		})
-		if err != nil {
-			return 0, err
-		}
-	}
-	return len(b), nil
 }

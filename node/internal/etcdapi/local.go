@@ -1,7 +1,6 @@
 package etcdapi
 
 import (
-	"bytes"
 	"context"
 	"io"
 
@@ -69,20 +68,3 @@ func (s localStream) RecvMsg(m any) error {
 
 // Release implements inproc.Spilled.
 func (r *spilledResponse) Release() { r.unread.Release() }
-
-// writeResponse writes the gateway's text for the last response of a connection. If that response is in a file, the gateway has
-// encoded an empty message, and the content of the file takes the place of that message.
-func writeResponse(w io.Writer, local *inproc.Conn, text []byte) error {
-	if spilled, kind := local.TakeSpilled(); spilled != nil {
-		before, after, _ := bytes.Cut(text, []byte("{}"))
-		if _, err := w.Write(before); err != nil {
-			return err
-		}
-		if err := spilled.(*spilledResponse).writeJSON(w, kind); err != nil {
-			return err
-		}
-		text = after
-	}
-	_, err := w.Write(text)
-	return err
-}

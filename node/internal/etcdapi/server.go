@@ -17,6 +17,8 @@
 //	snapshot.go     Snapshot
 //	members.go      MemberList
 //	http.go         the HTTP server: the JSON gateway, /version and the probes
+//	jsonerrors.go   the JSON of errors
+//	jsonwriter.go   sending a JSON response
 //	local.go        the calls of the JSON gateway
 //	metrics.go      the metrics
 package etcdapi
