@@ -3,6 +3,7 @@ package node
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -30,6 +31,8 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
@@ -126,12 +129,9 @@ func documentedRPCs(t *testing.T) map[string]documentedRPC {
 		t.Fatal(err)
 	}
 	rpcs := map[string]documentedRPC{}
-	for _, row := range regexp.MustCompile("(?m)^\\| `(\\w+)/(\\w+)` \\| (?:`([^`]+)`)?[^|]*\\| (\\w+)").FindAllStringSubmatch(string(page), -1) {
-		service := "etcdserverpb." + row[1]
-		if row[1] == "Health" {
-			service = "grpc.health.v1.Health"
-		}
-		rpcs["/"+service+"/"+row[2]] = documentedRPC{row[3], row[4]}
+	for _, row := range regexp.MustCompile("(?m)^\\| `(\\w+)/(\\w+)` \\| (?:`([^`]+)`)?[^|]*\\| (\\w+(?:, \\w+)?)").FindAllStringSubmatch(string(page), -1) {
+		pkg := cmp.Or(map[string]string{"Health": "grpc.health.v1", "Lock": "v3lockpb", "Election": "v3electionpb"}[row[1]], "etcdserverpb")
+		rpcs["/"+pkg+"."+row[1]+"/"+row[2]] = documentedRPC{row[3], strings.ReplaceAll(row[4], ",", "")}
 	}
 	return rpcs
 }
@@ -147,6 +147,18 @@ func sampleRequest(method string) proto.Message {
 		return &etcdpb.DeleteRangeRequest{Key: key}
 	case etcdpb.Watch_Watch_FullMethodName:
 		return &etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: &etcdpb.WatchCreateRequest{Key: key}}}
+	case v3lockpb.Lock_Lock_FullMethodName:
+		return &v3lockpb.LockRequest{Name: key, Lease: 1}
+	case v3lockpb.Lock_Unlock_FullMethodName:
+		return &v3lockpb.UnlockRequest{Key: key}
+	case v3electionpb.Election_Campaign_FullMethodName:
+		return &v3electionpb.CampaignRequest{Name: key, Lease: 1}
+	case v3electionpb.Election_Proclaim_FullMethodName:
+		return &v3electionpb.ProclaimRequest{Leader: &v3electionpb.LeaderKey{Key: []byte("absent"), Lease: 1}}
+	case v3electionpb.Election_Resign_FullMethodName:
+		return &v3electionpb.ResignRequest{Leader: &v3electionpb.LeaderKey{Key: key}}
+	case v3electionpb.Election_Leader_FullMethodName, v3electionpb.Election_Observe_FullMethodName:
+		return &v3electionpb.LeaderRequest{Name: []byte("elected")}
 	}
 	return &emptypb.Empty{}
 }
@@ -196,7 +208,7 @@ func portOutcome(err error) string {
 		return "served"
 	}
 	for _, ofHandler := range []error{rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCLeaseNotFound, rpctypes.ErrGRPCAuthFailed} {
-		if err.Error() == ofHandler.Error() {
+		if status.Convert(err).Message() == status.Convert(ofHandler).Message() {
 			return "served"
 		}
 	}
@@ -219,6 +231,9 @@ func TestEveryEtcdRPCNeedsTheRightsThatItsPageNames(t *testing.T) {
   - {name: partial, grants: [{on: {prefix: _etcd/test/a}, may: [read, write]}]}
   - {name: eve, grants: [{on: all, may: [read, write]}]}
 revoked: [{principal: eve}]`)
+		if _, err := p.as("app").Put(testContext(t), &etcdpb.PutRequest{Key: []byte("elected/1")}); err != nil {
+			t.Fatal(err)
+		}
 		const everything = "any read write watch"
 		denied, valid := rpctypes.ErrGRPCPermissionDenied, p.tokenOf("app", time.Now(), time.Hour)
 		for _, who := range []struct {
@@ -287,7 +302,7 @@ revoked: [{principal: eve}]`)
 		wantEtcdError(t, "a writer's put with prev_kv", err, denied)
 		_, err = p.as("writer").DeleteRange(ctx, &etcdpb.DeleteRangeRequest{Key: key, PrevKv: true})
 		wantEtcdError(t, "a writer's deletion with prev_kv", err, denied)
-		wantPortError(t, "a lock", p.as("app").callAny(ctx, "/v3lockpb.Lock/Lock", &emptypb.Empty{}), codes.Unimplemented, "clientv3/concurrency")
+		wantPortError(t, "another service", p.as("app").callAny(ctx, "/other.Service/Call", &emptypb.Empty{}), codes.Unimplemented, "only etcd's")
 	})
 }
 

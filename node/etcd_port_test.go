@@ -243,7 +243,6 @@ func TestTheEtcdPortServesJSON(t *testing.T) {
 		wantHTTP(t, post("/v3/kv/range", `{"key":"aw==","revision":9}`), 400, "required revision is a future revision")
 		wantHTTP(t, post("/v3/lease/grant", `{"ID":7,"TTL":3600}`), 200, `"3600"`)
 		wantHTTP(t, post("/v3/lease/keepalive", `{"ID":7}`), 200, `"3600"`)
-		wantHTTP(t, post("/v3/lock/lock", `{}`), http.StatusNotImplemented, "clientv3/concurrency")
 
 		// A client may keep sending while it reads, and a stream may be idle for long.
 		requests, send := io.Pipe()

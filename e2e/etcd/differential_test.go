@@ -38,6 +38,8 @@ func TestAKeyspaceRespondsLikeEtcd(t *testing.T) {
 	}
 	t.Run("limits", func(t *testing.T) { compareLimits(newPair(t, c, 1)) })
 	t.Run("gateway", func(t *testing.T) { compareGateway(newPair(t, c, 1)) })
+	t.Run("locks", func(t *testing.T) { compareLocks(newPair(t, c, 1)) })
+	t.Run("queues", func(t *testing.T) { compareQueues(newPair(t, c, 1)) })
 	t.Run("large values", func(t *testing.T) { compareLargeValues(newPair(t, c, 1)) })
 	t.Run("large deletions", func(t *testing.T) { compareLargeDeletions(newPair(t, c, 1)) })
 }

@@ -155,7 +155,7 @@ func route(req proto.Message) (method, path string, resp proto.Message) {
 	case *pb.LeaseLeasesRequest:
 		return pb.Lease_LeaseLeases_FullMethodName, "/v3/lease/leases", &pb.LeaseLeasesResponse{}
 	}
-	panic(fmt.Sprintf("no route for a %T", req))
+	return routeOfLocks(req)
 }
 
 // send compares the responses to a request. It sends every fifth request as JSON.

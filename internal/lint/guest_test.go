@@ -52,6 +52,9 @@ var guestExceptions = map[string]string{
 	"node/internal/profiles/profiles.go: http.DefaultServeMux": "it only looks for the handlers of net/http/pprof",
 
 	"internal/etcd/api/etcdserverpb/gw/rpc.pb.gw.go: grpclog.Errorf": "etcd's gateway only writes to gRPC's log, as gRPC itself does",
+
+	"internal/etcd/api/v3lockpb/gw/v3lock.pb.gw.go: grpclog.Errorf":         "the same",
+	"internal/etcd/api/v3electionpb/gw/v3election.pb.gw.go: grpclog.Errorf": "the same",
 }
 
 func TestWhatAProgramLinksLeavesItsProcessAlone(t *testing.T) {

@@ -146,6 +146,9 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	m, began := s.methods[info.FullMethod], time.Now()
 	defer func() {
 		m.metrics.count(err)
+		if m.waits { // its time depends on other clients
+			return
+		}
 		took := time.Since(began)
 		m.metrics.observe(took)
 		if kind, ok := trafficKind(req); ok {
@@ -158,6 +161,9 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	}
 	defer c.done()
 	defer c.output.Release()
+	if m.waits {
+		handler = s.waiting(c, m, handler)
+	}
 	resp, err := handler(c, req)
 	if m.audited {
 		compaction, _ := req.(*etcdpb.CompactionRequest)
@@ -174,7 +180,38 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	return s.holdResponse(c, resp.(proto.Message)), nil
 }
 
-// stream is the interceptor of streams. It ends the handler's context when the server drains or the caller loses its rights.
+// whileServed returns the context of a call that has no end of its own. It ends when the server drains or the caller loses its rights,
+// and its cause is then the error for the client. The caller must call stop when the call has ended.
+func (s *Server) whileServed(c *call, m *method) (ctx context.Context, stop func()) {
+	ctx, end := context.WithCancelCause(c)
+	stopDrain, stopRights := context.AfterFunc(s.draining, func() { end(rpctypes.ErrGRPCStopped) }), func() {}
+	if !m.public {
+		stopRights = c.caller.WhileAllowed(m.call, c.name, m.needs, func(why error) { end(endOfRights(why)) })
+	}
+	return ctx, func() {
+		stopRights()
+		stopDrain()
+		end(nil)
+	}
+}
+
+// waiting wraps the handler of a unary call that may wait without limit.
+func (s *Server) waiting(c *call, m *method, handler grpc.UnaryHandler) grpc.UnaryHandler {
+	return func(_ context.Context, req any) (any, error) {
+		req.(proto.Message).ProtoReflect().SetUnknown(nil) // no budget would count those fields during the wait
+		s.metrics.waiters.Inc()
+		defer s.metrics.waiters.Dec()
+		ctx, stop := s.whileServed(c, m)
+		defer stop()
+		resp, err := handler(ctx, req)
+		if err != nil && ctx.Err() != nil && c.Err() == nil {
+			err = context.Cause(ctx)
+		}
+		return resp, err
+	}
+}
+
+// stream is the interceptor of streams.
 func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
 	m := cmp.Or(s.methods[info.FullMethod], s.unknown)
 	defer func() { m.metrics.count(err) }()
@@ -186,12 +223,8 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 	s.metrics.streams.Inc()
 	defer s.metrics.streams.Dec()
 
-	ctx, end := context.WithCancelCause(c)
-	defer end(nil)
-	defer context.AfterFunc(s.draining, func() { end(rpctypes.ErrGRPCStopped) })()
-	if !m.public {
-		defer c.caller.WhileAllowed(m.call, c.name, m.needs, func(why error) { end(endOfRights(why)) })()
-	}
+	ctx, stop := s.whileServed(c, m)
+	defer stop()
 	out := &admittedStream{ServerStream: ss, server: s, call: c, ctx: ctx, mixed: mixedCallOf(c)}
 	sendUncompressed(c)
 	if m.audited {

@@ -22,6 +22,10 @@ import (
 	"github.com/shardd/shardd/internal/budget"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	etcdgw "github.com/shardd/shardd/internal/etcd/api/etcdserverpb/gw"
+	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
+	electiongw "github.com/shardd/shardd/internal/etcd/api/v3electionpb/gw"
+	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
+	lockgw "github.com/shardd/shardd/internal/etcd/api/v3lockpb/gw"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/transport"
@@ -57,6 +61,8 @@ func (s *Server) newHTTP() (*http.Server, error) {
 		etcdgw.RegisterClusterHandlerClient(s.stopped, api, etcdpb.NewClusterClient(local)),
 		etcdgw.RegisterMaintenanceHandlerClient(s.stopped, api, etcdpb.NewMaintenanceClient(local)),
 		etcdgw.RegisterAuthHandlerClient(s.stopped, api, etcdpb.NewAuthClient(local)),
+		lockgw.RegisterLockHandlerClient(s.stopped, api, v3lockpb.NewLockClient(local)),
+		electiongw.RegisterElectionHandlerClient(s.stopped, api, v3electionpb.NewElectionClient(local)),
 	); err != nil {
 		return nil, err
 	}
@@ -168,14 +174,12 @@ var (
 
 // serveJSON passes a request to the gateway, within the limits for its body. It returns an error only if it has sent nothing.
 func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Request) error {
-	switch path := r.URL.Path; {
+	switch {
 	case len(r.Header["Origin"]) > 0:
 		// A browser sends an Origin with every POST. It may well be this host, if a page has pointed its own name at it.
 		return errFromBrowser
 	case strings.EqualFold(r.Header.Get("Upgrade"), "websocket"):
 		return errWebSocket
-	case strings.HasPrefix(path, "/v3/lock/"), strings.HasPrefix(path, "/v3/election/"):
-		return errUnknownMethod
 	}
 	rc := http.NewResponseController(w)
 	streamed := r.URL.Path == "/v3/watch" || r.URL.Path == "/v3/lease/keepalive"

@@ -13,6 +13,8 @@ import (
 
 	"github.com/shardd/shardd/internal/access"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
@@ -23,6 +25,7 @@ type policy struct {
 	needs   access.Verb // the rights that every request needs; see also needsOf
 	public  bool        // anybody may call it, and it has no keyspace
 	audited bool        // calls that are allowed are recorded too
+	waits   bool        // a unary call may wait without limit, so it ends like a stream
 	refusal error       // the RPC is not served
 }
 
@@ -36,9 +39,8 @@ var (
 	refusedHash = refused("Hash covers the database file of an etcd member, and a keyspace has no such file: use HashKV " +
 		"(`etcdctl endpoint hashkv`) to compare keys, or `shardctl keyspace check` to look for damage")
 
-	errUnknownMethod = status.Error(codes.Unimplemented, "this port serves only etcd's KV, Watch, Lease, Cluster, Maintenance and "+
-		"Auth services: for locks and elections use a client library such as clientv3/concurrency, and for shardctl the node's "+
-		"listen address")
+	errUnknownMethod = status.Error(codes.Unimplemented, "this port serves only etcd's KV, Watch, Lease, Lock, Election, "+
+		"Cluster, Maintenance and Auth services: for shardctl use the node's listen address")
 )
 
 // policies has a row for each RPC of the port, by its name without the package.
@@ -57,6 +59,15 @@ var policies = map[string]policy{
 	"Lease/LeaseKeepAlive":  {needs: access.Write},
 	"Lease/LeaseTimeToLive": {needs: access.Read},
 	"Lease/LeaseLeases":     {needs: access.Read},
+
+	// These need the rights of the transactions that they run. A grant of read includes watch.
+	"Lock/Lock":         {needs: access.Read | access.Write, waits: true},
+	"Lock/Unlock":       {needs: access.Write},
+	"Election/Campaign": {needs: access.Read | access.Write, waits: true},
+	"Election/Proclaim": {needs: access.Read | access.Write},
+	"Election/Resign":   {needs: access.Read | access.Write},
+	"Election/Leader":   {needs: access.Read},
+	"Election/Observe":  {needs: access.Read},
 
 	"Cluster/MemberList":    {public: true}, // it checks the caller itself
 	"Cluster/MemberAdd":     refusedMembers,
@@ -129,6 +140,7 @@ func (s *Server) register() (err error) {
 		impl any
 	}{
 		{"KV", &etcdpb.KV_ServiceDesc, s}, {"Watch", &etcdpb.Watch_ServiceDesc, s}, {"Lease", &etcdpb.Lease_ServiceDesc, s},
+		{"Lock", &v3lockpb.Lock_ServiceDesc, lockServer{}}, {"Election", &v3electionpb.Election_ServiceDesc, electionServer{}},
 		{"Cluster", &etcdpb.Cluster_ServiceDesc, s}, {"Maintenance", &etcdpb.Maintenance_ServiceDesc, s},
 		{"Auth", &etcdpb.Auth_ServiceDesc, s}, {"Health", &healthpb.Health_ServiceDesc, s.cfg.Health},
 	} {

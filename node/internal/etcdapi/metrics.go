@@ -25,6 +25,7 @@ type metrics struct {
 	durations *prometheus.HistogramVec
 	keyspaces *prometheus.CounterVec
 	streams   prometheus.Gauge
+	waiters   prometheus.Gauge
 
 	mu     sync.Mutex
 	labels map[string]bool // the keyspaces that have a series
@@ -37,7 +38,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Name: "shardd_etcd_requests_total", Help: "Calls and streams of etcd's API that have ended, by RPC and gRPC status code.",
 		}, []string{"method", "code"}),
 		durations: f.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "shardd_etcd_request_duration_seconds", Help: "Time from a decoded request to its response. Streams are not included.",
+			Name:    "shardd_etcd_request_duration_seconds",
+			Help:    "Time from a decoded request to its response. Streams, Lock and Campaign are not included.",
 			Buckets: prometheus.ExponentialBuckets(0.000125, 2, 17),
 		}, []string{"method"}),
 		keyspaces: f.NewCounterVec(prometheus.CounterOpts{
@@ -45,6 +47,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Help: "Authorized calls and streams, by keyspace. After the first 1000 keyspaces, the label is `_other`.",
 		}, []string{"keyspace"}),
 		streams: f.NewGauge(prometheus.GaugeOpts{Name: "shardd_etcd_streams", Help: "Open streams, such as those of watches and leases."}),
+		waiters: f.NewGauge(prometheus.GaugeOpts{Name: "shardd_etcd_lock_waiters", Help: "Calls of Lock and Campaign that have not returned yet."}),
 		labels:  map[string]bool{},
 	}
 }

@@ -12,6 +12,7 @@
 //	unread.go       the memory of responses that the client has not read yet
 //	spilled.go      sending a response that is in a temporary file
 //	kv.go           the KV, Watch and Lease services
+//	locks.go        the Lock and Election services
 //	maintenance.go  Status, Alarm, Defragment and authentication
 //	hash.go         HashKV
 //	snapshot.go     Snapshot

@@ -36,6 +36,8 @@
 //	service.go    the keyspaces that this node has open, and the loop that starts their sequencers
 //	keyspace.go   one open keyspace, and the shared read of its head
 //	kv.go         the requests of etcd's services
+//	locks.go      the Lock service, and the queue of keys that it shares with elections
+//	elections.go  the Election service
 //	validate.go   the checks of a request that need no data
 //	errors.go     etcd's errors
 //	txn.go        etcd's rules for ranges, comparisons and transactions
