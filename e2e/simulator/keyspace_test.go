@@ -23,8 +23,9 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 )
 
-// The clients of the first keyspace use all of etcd's API. The second one has a quota and a history age.
-const keyspaceName, limitedName = "simulated", "limited"
+// The clients of the first keyspace use all of etcd's API. The second one has a quota and a history age. The third one
+// has a lock. Its rows follow the head of the first one, so the faults that aim at that head usually strike it too.
+const keyspaceName, limitedName, locksName = "simulated", "limited", "waiters"
 
 // hasKeyspace reports whether a seed runs keyspaces beside the other workloads.
 func hasKeyspace(seed int64) bool { return seed%3 == 1 }
@@ -33,6 +34,7 @@ func hasKeyspace(seed int64) bool { return seed%3 == 1 }
 type keyspace struct {
 	*workload.Keyspace
 	limited *workload.LimitedKeyspace
+	locks   *workload.LockService
 	wide    *workload.WideRanges
 	cluster *cluster
 	prefix  []byte // of its rows
@@ -97,10 +99,18 @@ func (s *simulation) startKeyspace(seed int64) *keyspace {
 		})
 		return err
 	})
-	k.limited = workload.NewLimitedKeyspace(s.timeline, k.dice.Uint64(), s.rhythm.wait, func(rnd *rand.Rand) grpc.ClientConnInterface {
-		unbound := slices.DeleteFunc(s.all(), func(m *member) bool { return m.boundTo != "" })
-		return k.connectTo(dice{rnd}, pick(dice{rnd}, unbound...), limitedName)
+	byHostName := func(name string) func(*rand.Rand) grpc.ClientConnInterface {
+		return func(rnd *rand.Rand) grpc.ClientConnInterface {
+			unbound := slices.DeleteFunc(s.all(), func(m *member) bool { return m.boundTo != "" })
+			return k.connectTo(dice{rnd}, pick(dice{rnd}, unbound...), name)
+		}
+	}
+	k.limited = workload.NewLimitedKeyspace(s.timeline, k.dice.Uint64(), s.rhythm.wait, byHostName(limitedName))
+	s.await("the keyspace of the lock is created", servedWithin, func(ctx context.Context) error {
+		_, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{Name: locksName})
+		return err
 	})
+	k.locks = workload.NewLockService(s.timeline, uint64(seed), s.rhythm.wait, byHostName(locksName))
 	k.wide = workload.NewWideRanges(s.timeline, s.db, s.ports(), s.rhythm.wait, k.dice.Uint64())
 	k.trials = make([]func(), rounds)
 	copy(k.trials, []func(){s.tryBacklog, s.tryFullDisks})
@@ -151,11 +161,14 @@ func (k *keyspace) run(round int) (finish func()) {
 		return func() {}
 	}
 	finishMain, finishLimited, finishWide := k.Run(round), k.limited.Run(round), k.wide.Run()
+	finishLocks := k.locks.Run()
 	return func() {
 		finishWide()
 		k.cluster.must("wide ranges", nil)
 		finishMain()
 		finishLimited()
+		finishLocks()
+		k.cluster.must("the lock service", nil)
 		k.check()
 		k.disconnect()
 	}
@@ -163,7 +176,7 @@ func (k *keyspace) run(round int) (finish func()) {
 
 // check does what `shardctl keyspace check` does.
 func (k *keyspace) check() {
-	for _, name := range []string{keyspaceName, limitedName} {
+	for _, name := range []string{keyspaceName, limitedName, locksName} {
 		k.cluster.await("keyspace "+name+" can be checked", servedWithin, func(ctx context.Context) error {
 			result, err := k.cluster.admin.CheckKeyspace(ctx, name)
 			if result.GetProblemCount() > 0 {
@@ -185,7 +198,7 @@ func (s *simulation) finishKeyspace() {
 	k.disconnect()
 	k.check()
 	s.checkOnlyLiveRowsRemain(live)
-	s.await("each idle keyspace has only its sequencer", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(2) })
+	s.await("each idle keyspace has only its sequencer", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(3) })
 	s.checkSalvage(keyspaceContent{keyspaceName, live, k.Revision()}, keyspaceContent{limitedName, limitedKeys, limitedRevision})
 	s.await("the keyspaces are deleted", servedWithin, func(ctx context.Context) error {
 		all, err := s.admin.ListKeyspaces(ctx)

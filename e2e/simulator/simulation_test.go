@@ -94,6 +94,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if scenario.keyspace {
 		maps.Copy(s.result.Operations, s.keyspace.Succeeded())
 		maps.Copy(s.result.Operations, s.keyspace.limited.Succeeded())
+		maps.Copy(s.result.Operations, s.keyspace.locks.Succeeded())
 		maps.Copy(s.result.Operations, s.keyspace.wide.Succeeded())
 		if scenario.nodes > 1 {
 			s.result.Operations["keyspace: takeover between two sequencers"] = int(s.keyspace.takeovers.Load())
