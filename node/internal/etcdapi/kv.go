@@ -50,7 +50,7 @@ func (s *Server) Compact(ctx context.Context, r *etcdpb.CompactionRequest) (*etc
 // Watch implements etcd's Watch service.
 func (s *Server) Watch(stream etcdpb.Watch_WatchServer) error {
 	c := callOf(stream.Context())
-	return serveStream(stream.Context(), &s.receivers, stream.Recv, func(ctx context.Context, requests <-chan *etcdpb.WatchRequest) error {
+	return serveStream(stream.Context(), &s.receivers, stream.Recv, 0, func(ctx context.Context, requests <-chan *etcdpb.WatchRequest) error {
 		return c.keyspaces.Watch(ctx, c.name, requests, stream)
 	})
 }
@@ -70,8 +70,12 @@ func (s *Server) LeaseRevoke(ctx context.Context, r *etcdpb.LeaseRevokeRequest) 
 // LeaseKeepAlive implements etcd's Lease service.
 func (s *Server) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) error {
 	c := callOf(stream.Context())
-	return serveStream(stream.Context(), &s.receivers, stream.Recv, func(ctx context.Context, requests <-chan *etcdpb.LeaseKeepAliveRequest) error {
-		r := renewalStream{leases: c.keyspaces, name: c.name, send: stream.Send}
+	recv := func() (*etcdpb.LeaseKeepAliveRequest, error) {
+		req, err := stream.Recv()
+		return &etcdpb.LeaseKeepAliveRequest{ID: req.GetID()}, err // its unknown fields could be large
+	}
+	return serveStream(stream.Context(), &s.receivers, recv, renewalBatch, func(ctx context.Context, requests <-chan *etcdpb.LeaseKeepAliveRequest) error {
+		r := renewalStream{leases: c.keyspaces, slots: s.renewals, name: c.name, send: stream.Send}
 		// The renewals use the context of the stream, because a bad request must not cancel the renewals before it.
 		if err := r.serve(stream.Context(), requests, ctx.Done()); err != nil {
 			return err
@@ -80,16 +84,16 @@ func (s *Server) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) error 
 	})
 }
 
-// serveStream calls serve with the requests of a stream. The channel is closed when the client closes its side. If a request cannot
-// be received, the context of serve ends, and serveStream returns that error.
+// serveStream calls serve with the requests of a stream. The channel buffers up to ahead of them, and is closed when the client closes
+// its side. If a request cannot be received, the context of serve ends, and serveStream returns that error.
 //
 // A goroutine receives the requests, because no context interrupts recv. gRPC interrupts it only after the handler has returned, so
 // the handler cannot join that goroutine. Server.Stop joins it through receivers.
-func serveStream[R any](ctx context.Context, receivers *sync.WaitGroup, recv func() (*R, error),
+func serveStream[R any](ctx context.Context, receivers *sync.WaitGroup, recv func() (*R, error), ahead int,
 	serve func(context.Context, <-chan *R) error) error {
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
-	requests := make(chan *R)
+	requests := make(chan *R, ahead)
 	receivers.Go(func() {
 		for {
 			req, err := recv()

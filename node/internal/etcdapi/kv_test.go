@@ -16,7 +16,7 @@ func TestTheReceiverOfAStreamIsJoinedAfterItsHandler(t *testing.T) {
 			<-ended
 			return nil, failure
 		}
-		if err := serveStream(t.Context(), &receivers, recv, func(context.Context, <-chan *int) error { return nil }); err != nil {
+		if err := serveStream(t.Context(), &receivers, recv, 0, func(context.Context, <-chan *int) error { return nil }); err != nil {
 			t.Fatal(err)
 		}
 		go func() {
@@ -32,7 +32,7 @@ func TestTheReceiverOfAStreamIsJoinedAfterItsHandler(t *testing.T) {
 		close(ended)
 		<-joined
 
-		err := serveStream(t.Context(), &receivers, recv, func(ctx context.Context, _ <-chan *int) error {
+		err := serveStream(t.Context(), &receivers, recv, 0, func(ctx context.Context, _ <-chan *int) error {
 			<-ctx.Done()
 			return ctx.Err()
 		})

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,10 +13,23 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
-// slowQueue renews the leases from firstLong on only in its queue, which takes delay. The revision of a response counts such renewals.
+// slowQueue renews the leases from firstLong on only in its queue, which takes delay. The revision of such a response says after
+// how many delays its renewal has ended.
 type slowQueue struct {
-	delay    time.Duration
-	renewals int64
+	delay time.Duration
+	began time.Time
+
+	mu                   sync.Mutex
+	queued, most, served int
+}
+
+func newSlowQueue(delay time.Duration) *slowQueue { return &slowQueue{delay: delay, began: time.Now()} }
+
+func (q *slowQueue) count(change int) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.queued += change
+	q.most, q.served = max(q.most, q.queued), q.served+max(change, 0)
 }
 
 const firstLong = 100
@@ -28,53 +42,125 @@ func (*slowQueue) LeaseRenewAtOnce(_ context.Context, _ string, r *etcdpb.LeaseK
 }
 
 func (q *slowQueue) LeaseRenew(ctx context.Context, _ string, r *etcdpb.LeaseKeepAliveRequest) (*etcdpb.LeaseKeepAliveResponse, error) {
+	q.count(1)
+	defer q.count(-1)
 	ctxutil.Sleep(ctx, q.delay)
-	q.renewals++
-	return &etcdpb.LeaseKeepAliveResponse{ID: r.ID, Header: &etcdpb.ResponseHeader{Revision: q.renewals}}, ctx.Err()
+	return &etcdpb.LeaseKeepAliveResponse{ID: r.ID, Header: &etcdpb.ResponseHeader{Revision: int64(time.Since(q.began) / q.delay)}}, ctx.Err()
 }
 
 // renewAll serves a stream whose client sends all requests at once, and then closes its side.
-func renewAll(t *testing.T, q *slowQueue, ids []int64, send func(*etcdpb.LeaseKeepAliveResponse) error) error {
+func renewAll(t *testing.T, q *slowQueue, slots renewalSlots, ids []int64, send func(*etcdpb.LeaseKeepAliveResponse) error) error {
+	requests := requestsFor(ids...)
+	close(requests)
+	return (&renewalStream{leases: q, slots: slots, send: send}).serve(t.Context(), requests, nil)
+}
+
+func requestsFor(ids ...int64) chan *etcdpb.LeaseKeepAliveRequest {
 	requests := make(chan *etcdpb.LeaseKeepAliveRequest, len(ids))
 	for _, id := range ids {
 		requests <- &etcdpb.LeaseKeepAliveRequest{ID: id}
 	}
-	close(requests)
-	return (&renewalStream{leases: q, send: send}).serve(t.Context(), requests, nil)
+	return requests
+}
+
+func leasesFrom(first int64, count int) (ids []int64) {
+	for i := range int64(count) {
+		ids = append(ids, first+i)
+	}
+	return ids
 }
 
 func TestResponsesToRenewalsKeepTheirOrderUnlessTheQueueIsSlow(t *testing.T) {
 	ids := []int64{100, 1, 101, 100, 100, 2}
 	for _, c := range []struct {
-		delay           time.Duration
-		order, renewals []int64
+		delay time.Duration
+		order []int64
 	}{
-		{10 * time.Millisecond, ids, []int64{1, 0, 2, 3, 4, 0}},
-		// The repeated requests share a renewal, but not one that began before they arrived.
-		{time.Minute, []int64{1, 2, 100, 101, 100, 100}, []int64{0, 0, 1, 2, 3, 3}},
+		{10 * time.Millisecond, ids},
+		{time.Minute, []int64{1, 2, 100, 100, 100, 101}},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			var order, renewals []int64
-			err := renewAll(t, &slowQueue{delay: c.delay}, ids, func(r *etcdpb.LeaseKeepAliveResponse) error {
-				order, renewals = append(order, r.ID), append(renewals, r.Header.GetRevision())
+			var order []int64
+			q := newSlowQueue(c.delay)
+			err := renewAll(t, q, newRenewalSlots(), ids, func(r *etcdpb.LeaseKeepAliveResponse) error {
+				order = append(order, r.ID)
 				return nil
 			})
-			if err != nil || !slices.Equal(order, c.order) || !slices.Equal(renewals, c.renewals) {
-				t.Errorf("with a queue of %s, the responses are for %d, from the renewals %d: %v", c.delay, order, renewals, err)
+			if took := time.Since(q.began); err != nil || !slices.Equal(order, c.order) || q.served != 2 || took != c.delay {
+				t.Errorf("with a queue of %s, the responses are for %d, from %d renewals in %s: %v", c.delay, order, q.served, took, err)
 			}
 		})
 	}
 }
 
+func TestRepeatedRequestsShareOnlyARenewalThatBeganAfterThem(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		requests := requestsFor(firstLong)
+		go func() {
+			defer close(requests)
+			for range 2 {
+				time.Sleep(time.Second)
+				requests <- &etcdpb.LeaseKeepAliveRequest{ID: firstLong}
+			}
+		}()
+		var rounds []int64
+		s := &renewalStream{leases: newSlowQueue(time.Minute), slots: newRenewalSlots(), send: func(r *etcdpb.LeaseKeepAliveResponse) error {
+			rounds = append(rounds, r.Header.Revision)
+			return nil
+		}}
+		if err := s.serve(t.Context(), requests, nil); err != nil || !slices.Equal(rounds, []int64{1, 2, 2}) {
+			t.Errorf("the responses are from the rounds %d: %v", rounds, err)
+		}
+	})
+}
+
+func TestTheStreamsOfANodeShareTheirSlots(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const streams = 8
+		q, slots, ids := newSlowQueue(time.Second), newRenewalSlots(), leasesFrom(firstLong, 2*maxWaitingLeases)
+		var all sync.WaitGroup
+		for range streams {
+			all.Go(func() {
+				var order []int64
+				err := renewAll(t, q, slots, ids, func(r *etcdpb.LeaseKeepAliveResponse) error {
+					order = append(order, r.ID)
+					return nil
+				})
+				if err != nil || !slices.Equal(order, ids) {
+					t.Errorf("%d responses, or not in order: %v", len(order), err)
+				}
+			})
+		}
+		all.Wait()
+		if q.most < renewalBatch || q.most > sharedRenewals+streams {
+			t.Errorf("%d renewals were in the queue at once", q.most)
+		}
+		if !slots.atOnce.TryAcquire(sharedRenewals) || !slots.queued.TryAcquire(sharedRenewals) {
+			t.Error("not all slots were released")
+		}
+	})
+}
+
+func TestTheRequestsBeforeABadOneAreServed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ids, broken, responses := leasesFrom(1, 20*renewalBatch), make(chan struct{}), 0
+		close(broken)
+		s := &renewalStream{leases: newSlowQueue(time.Second), slots: newRenewalSlots(), send: func(*etcdpb.LeaseKeepAliveResponse) error {
+			responses++
+			return nil
+		}}
+		if err := s.serve(t.Context(), requestsFor(ids...), broken); err != nil || responses != len(ids) {
+			t.Errorf("%d of %d requests were served: %v", responses, len(ids), err)
+		}
+	})
+}
+
 func TestManyLongLeasesTogetherHoldUpAShortOneOnlyBriefly(t *testing.T) {
 	for _, delay := range []time.Duration{orderTimeout / 2, time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
-			var ids []int64
-			for i := range int64(2000) {
-				ids = append(ids, firstLong+i)
-			}
+			ids := leasesFrom(firstLong, 2000)
 			began, errGone := time.Now(), errors.New("the client has gone")
-			err := renewAll(t, &slowQueue{delay: delay}, append(ids, 1), func(r *etcdpb.LeaseKeepAliveResponse) error {
+			err := renewAll(t, newSlowQueue(delay), newRenewalSlots(), append(ids, 1), func(r *etcdpb.LeaseKeepAliveResponse) error {
 				if r.ID == 1 {
 					return errGone
 				}

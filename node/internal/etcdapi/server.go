@@ -12,6 +12,7 @@
 //	unread.go       the memory of responses that the client has not read yet
 //	spilled.go      sending a response that is in a temporary file
 //	kv.go           the KV, Watch and Lease services
+//	renewals.go     a stream of renewals
 //	locks.go        the Lock and Election services
 //	maintenance.go  Status, Alarm, Defragment and authentication
 //	hash.go         HashKV
@@ -139,6 +140,7 @@ type Server struct {
 	members memberCache
 
 	unread, bodies, decoded *budget.Pool // see Limits
+	renewals                renewalSlots
 
 	stopped  context.Context // its end closes all connections
 	stop     context.CancelFunc
@@ -153,6 +155,7 @@ type Server struct {
 func New(cfg Config) (*Server, error) {
 	s := &Server{cfg: cfg, metrics: newMetrics(cfg.Registerer), unread: budget.New(cfg.Limits.UnreadBytes, 0)}
 	s.bodies, s.decoded = budget.New(cfg.Limits.BodyBytes, freeBodyBytes), budget.New(cfg.Limits.DecodedBytes, 0)
+	s.renewals = newRenewalSlots()
 	s.stopped, s.stop = context.WithCancel(context.Background())
 	s.draining, s.drain = context.WithCancel(s.stopped)
 	s.intake = intake.Listen(cfg.Listener, intake.Config{

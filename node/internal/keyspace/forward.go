@@ -133,7 +133,7 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 }
 
 // reserveCall reserves the memory of a request. The calls that time leases or ask for changes are exempt, because a backlog of
-// writes must neither disturb leases nor stop watches. A stream has at most two of them in flight. Holds of the history are exempt
+// writes must neither disturb leases nor stop watches. The port bounds how many of them are in flight. Holds of the history are exempt
 // too, because puts may depend on their release.
 func (k *Keyspace) reserveCall(r *budget.Reservation, kind kind, bytes int) error {
 	if isRenewal(kind) || kind == pb.SequencerCall_KIND_FOLLOW || kind == pb.SequencerCall_KIND_LEASE_SILENCES ||
