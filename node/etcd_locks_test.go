@@ -223,6 +223,7 @@ func TestALockIsTakenOnceAlthoughTheSequencersReplyIsLost(t *testing.T) {
 func TestACallThatIsCanceledWhileItJoinsLeavesNoKey(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		sequencer.lock().wantHeld()
 		lease := sequencer.mustGrant(3600)
 		_, before := sequencer.countKeys()
 		sequencer.slowCommits(others, 300*time.Millisecond)
@@ -230,9 +231,25 @@ func TestACallThatIsCanceledWhileItJoinsLeavesNoKey(t *testing.T) {
 		defer cancel()
 		wantPortError(t, "the call", dialPort(t, sequencer.etcdAddr, nil).lock(ctx, t, lease).result(), codes.DeadlineExceeded, "")
 		time.Sleep(time.Second)
-		if count, revision := sequencer.countKeys(); count != 0 || revision != before+2 {
+		if count, revision := sequencer.countKeys(); count != 1 || revision != before+2 {
 			t.Errorf("%d keys at revision %d after %d", count, revision, before)
 		}
+	})
+}
+
+func TestACanceledCallDoesNotReleaseTheLockThatItsRetryHolds(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		lease, client := sequencer.mustGrant(3600), dialPort(t, sequencer.etcdAddr, nil)
+		sequencer.slowCommits(others, 300*time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		_, err := v3lockpb.NewLockClient(client.conn).Lock(ctx, &v3lockpb.LockRequest{Name: lockName, Lease: lease})
+		wantPortError(t, "the first call", err, codes.DeadlineExceeded, "")
+		holder := client.lock(t.Context(), t, lease).wantHeld()
+		next := sequencer.lock()
+		next.wantWaiting()
+		sequencer.wantQueue(holder, next)
 	})
 }
 
@@ -401,5 +418,7 @@ func TestAJSONClientWaitsForALockUntilItDisconnects(t *testing.T) {
 		p.unlock(holder)
 		patient.wantHeld()
 		wantStreamed(t, leaders, fmt.Sprint(patient.lease))
+		padded := strings.NewReader(`{"name":"am9i"}` + strings.Repeat(" ", 16<<10))
+		wantHTTP(t, sendHTTP(t, web, url+"/v3/election/observe", padded), http.StatusBadRequest, "request is too large")
 	})
 }

@@ -209,6 +209,9 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 		if err != nil {
 			return bodyError(err)
 		}
+		if len(whole) > freeBodyBytes && waitsWithoutLimit(r.URL.Path) {
+			return rpctypes.ErrGRPCRequestTooLarge // it would hold its share of the budget for as long as it waits
+		}
 		if !streamed { // the messages of a stream are small
 			release, err := s.admitJSON(r, whole)
 			if err != nil {
@@ -232,6 +235,10 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 	api.ServeHTTP(&responseWriter{ResponseWriter: w, request: r, control: rc, fail: end, local: local}, r)
 	_ = rc.SetWriteDeadline(time.Now().Add(transferTimeout)) // for the end of a response that was idle
 	return nil
+}
+
+func waitsWithoutLimit(path string) bool {
+	return path == "/v3/lock/lock" || path == "/v3/election/campaign" || path == "/v3/election/observe"
 }
 
 // admitJSON applies the limit on decoded requests to a body, before the gateway decodes it.

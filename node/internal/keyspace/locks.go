@@ -117,8 +117,9 @@ func (q queue) join(ctx context.Context, lease int64, value []byte) (*contender,
 		c.created, c.stale = own.CreateRevision, !slices.Equal(own.Value, value)
 	}
 	c.won = keyIn(resp, 1).GetCreateRevision() == c.created
-	// A caller that has left will never release the lock. But if the key is older than this call, an earlier call may hold the lock.
-	if ctx.Err() != nil && resp.Succeeded {
+	// A caller that has left will never release the lock. But another call with the same lease may hold it, if the key is the first
+	// or is older than this call.
+	if ctx.Err() != nil && resp.Succeeded && !c.won {
 		c.withdraw()
 		return nil, toStatus(ctx, ctx.Err())
 	}
