@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
+.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -59,17 +59,12 @@ bench-micro-baseline: ## keep the figures of this version for those to come
 
 bench-figures: ## the figures of docs/performance.md, from this checkout, into bench/results; about 25 minutes
 	rm -rf bench/results/peers bench/results/failover bench/results/idle
-	$(MAKE) bench-peers-short ARGS='--dir ../results/peers'
+	$(MAKE) bench-peers ARGS='--dir ../results/peers'
 	SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run '^TestFiguresOf(Failover|IdleShards)$$' ./bench/figures
 
 # ARGS goes to the program of each target below: make bench-big ARGS='--gib 4 --dir /tmp/big'.
-bench-peers: ## Shardd beside etcd, NATS KV, dragonboat and the limits of the machine, resumable; about 90 minutes
-	cd bench/peers && go run . run $(ARGS)
-
-bench-peers-short: ## the same systems on fewer and shorter cells, into build/peers; about 8 minutes
-	rm -rf build/peers
-	cd bench/peers && go run . run --dir ../../build/peers --systems etcd,shardd,nats,dragonboat --duration 3s --warmup 500ms \
-		--updates 20000 --only update-c256,a-c256,c-c256,update-c64,update-c1 --peer-only update-c256,a-c256,c-c256 --peer-repeats 3 $(ARGS)
+bench-peers: ## Shardd beside etcd, NATS KV and dragonboat, into build/peers; about 8 minutes
+	cd bench/peers && go run . run --only update-c256,a-c256,c-c256,update-c64,update-c1 --peer-only update-c256,a-c256,c-c256 --peer-repeats 3 $(ARGS)
 
 bench-shards: ## updates per second with 16, 1,024 and 8,192 shards, beside etcd; about 5 minutes
 	cd bench/peers && go run . shards $(ARGS)

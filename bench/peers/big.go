@@ -105,7 +105,7 @@ func runBig(ctx context.Context, cfg bigConfig) error {
 	if err := inScratch(cfg.Dir, func(scratch string) error { return res.measure(ctx, scratch) }); err != nil {
 		return err
 	}
-	return errors.Join(writeJSON(filepath.Join(cfg.Dir, "results.json"), res), writeTable(cfg.Dir, res.table()))
+	return writeResults(cfg.Dir, res, res.table())
 }
 
 func (r *bigResults) measure(ctx context.Context, scratch string) (err error) {

@@ -40,7 +40,7 @@ type peerRow struct {
 
 func throughput(c cell) float64 { return c.Report.Total.OpsPerSec }
 
-func standings(all []repeatFile) (out []standing) {
+func standings(all []repeatResult) (out []standing) {
 	for _, c := range contenders() {
 		s := standing{System: c.name}
 		for _, r := range all {
@@ -72,7 +72,7 @@ func standings(all []repeatFile) (out []standing) {
 	return out
 }
 
-func memoryOf(all []repeatFile, system string, at func(memory) uint64) relative {
+func memoryOf(all []repeatResult, system string, at func(memory) uint64) relative {
 	cells := map[string][]cell{}
 	for _, r := range all {
 		if rss := at(r.Memory); rss > 0 {

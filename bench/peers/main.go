@@ -1,8 +1,8 @@
-// Peers measures Shardd beside etcd, NATS JetStream KV, dragonboat and the limits of the machine, in one run: the same YCSB
-// driver, records, value size, numbers of clients and machine, three server processes each, on loopback, durable, in turn
-// A B A B. It is a module of its own, so that those systems stay out of the product.
+// Peers measures Shardd beside etcd, NATS JetStream KV and dragonboat, in one run: the same YCSB driver, records, value size,
+// numbers of clients and machine, three server processes each, on loopback, durable, in turn A B A B. It is a module of its own, so
+// that those systems stay out of the product.
 //
-//	peers run --dir DIR            measures what is missing in DIR, then writes table.md and results.json there
+//	peers run --dir DIR            YCSB on all systems, then table.md and results.json in DIR
 //	peers shards                   updates per second with 16, 1,024 and 8,192 shards, in turns with etcd
 //	peers big --dir DIR            YCSB A and C on more data than memory, beside etcd, then table.md and results.json
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
@@ -14,8 +14,7 @@
 //	peers failover                 time until puts succeed again after one of three slow nodes is killed
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
 //
-// A repeat of a system is one fresh cluster, one load and a fixed number of updates; then its cells follow one another. Every
-// repeat is a file, so that a run that was interrupted goes on after the last whole one.
+// A repeat of a system is one fresh cluster, one load and a fixed number of updates; then its cells follow one another.
 package main
 
 import (
@@ -31,7 +30,7 @@ import (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores and the limits of the machine", SilenceUsage: true}
+	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
 	root.AddCommand(scaleCommand(), keyspacesCommand())
 	root.AddCommand(overloadCommand(), priorityCommand(), failoverCommand())

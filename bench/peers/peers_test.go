@@ -63,11 +63,11 @@ func TestEverySystemReturnsWhatItWasGiven(t *testing.T) {
 }
 
 func TestTheTableRelatesEachSystemToEtcd(t *testing.T) {
-	repeat := func(system string, n int, rate, cpu float64, mib uint64) repeatFile {
-		return repeatFile{System: system, Repeat: n, Memory: memory{Loaded: mib << 20, End: 3 * mib << 20}, Cells: []cell{{System: system,
+	repeat := func(system string, n int, rate, cpu float64, mib uint64) repeatResult {
+		return repeatResult{System: system, Repeat: n, Memory: memory{Loaded: mib << 20, End: 3 * mib << 20}, Cells: []cell{{System: system,
 			Repeat: n, Workload: "update", Clients: 256, ServerCPU: cpu, Report: &ycsb.Report{Total: ycsb.OpReport{OpsPerSec: rate}}}}}
 	}
-	table := summarise([]repeatFile{repeat("etcd", 1, 1000, 400, 100), repeat("etcd", 2, 1000, 400, 100),
+	table := summarise([]repeatResult{repeat("etcd", 1, 1000, 400, 100), repeat("etcd", 2, 1000, 400, 100),
 		repeat("shardd", 1, 4000, 100, 150), repeat("shardd", 2, 6000, 100, 250), repeat("nats", 1, 2000, 200, 50)}).table()
 	for _, want := range []string{
 		"2 alternating repeats",

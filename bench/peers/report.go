@@ -1,8 +1,8 @@
 package main
 
 import (
+	"errors"
 	"fmt"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -52,66 +52,34 @@ type row struct {
 }
 
 type results struct {
-	Machine ycsb.Machine    `json:"machine"`
-	Config  config          `json:"config"`
-	Etcd    string          `json:"etcd_version"`
-	Shardd  string          `json:"shardd_version"`
-	Date    string          `json:"date"`
-	Rows    []row           `json:"rows"`
-	Systems []standing      `json:"systems"`
-	Limits  map[string]stat `json:"limits"`
+	Machine ycsb.Machine `json:"machine"`
+	Config  config       `json:"config"`
+	Etcd    string       `json:"etcd_version"`
+	Shardd  string       `json:"shardd_version"`
+	Date    string       `json:"date"`
+	Rows    []row        `json:"rows"`
+	Systems []standing   `json:"systems"`
 }
 
-// report reads every repeat in a directory and writes the table and the results there.
-func report(dir string) error {
-	paths, err := filepath.Glob(filepath.Join(dir, "*-[0-9]*.json"))
-	if err != nil {
-		return err
-	}
-	var all []repeatFile
-	for _, p := range paths {
-		var r repeatFile
-		if _, err := readJSON(p, &r); err != nil {
-			return err
-		}
-		all = append(all, r)
-	}
-	res := summarise(all)
-	if err := writeJSON(filepath.Join(dir, "results.json"), res); err != nil {
-		return err
-	}
-	return writeTable(dir, res.table())
+// writeResults prints a table, and saves it in dir as table.md, beside the figures in results.json.
+func writeResults(dir string, figures any, table string) error {
+	fmt.Print("\n" + table)
+	return errors.Join(writeJSON(filepath.Join(dir, "results.json"), figures), os.WriteFile(filepath.Join(dir, "table.md"), []byte(table), 0o644))
 }
 
-// writeTable prints a table and saves it as table.md in dir.
-func writeTable(dir, text string) error {
-	fmt.Print("\n" + text)
-	return os.WriteFile(filepath.Join(dir, "table.md"), []byte(text), 0o644)
-}
-
-func summarise(all []repeatFile) *results {
-	res := &results{Machine: ycsb.DescribeMachine(), Systems: standings(all), Limits: map[string]stat{}}
-	limit := map[string][]float64{}
-	repeats := 0 // those that are there, which may have come in several runs
+func summarise(all []repeatResult) *results {
+	res := &results{Machine: ycsb.DescribeMachine(), Systems: standings(all)}
+	repeats := 0 // those that were measured
 	for _, r := range all {
 		repeats = max(repeats, r.Repeat)
 		res.Config = r.Config
 		res.Config.Repeats = repeats
-		switch {
-		case r.System == "etcd":
+		switch r.System {
+		case "etcd":
 			res.Etcd = r.Version
-		case r.System == "shardd":
+		case "shardd":
 			res.Shardd, res.Date = r.Version, r.Started.Format("2006-01-02")
-		case r.Limits != nil:
-			limit["Pebble alone, synced puts of 1 KiB, 1 writer"] = append(limit["Pebble alone, synced puts of 1 KiB, 1 writer"], r.Limits.SyncedPuts1)
-			limit["Pebble alone, synced puts of 1 KiB, 256 writers"] = append(limit["Pebble alone, synced puts of 1 KiB, 256 writers"], r.Limits.SyncedPuts256)
-			limit["Pebble alone, gets of 1 KiB, 64 readers"] = append(limit["Pebble alone, gets of 1 KiB, 64 readers"], r.Limits.Gets)
-			limit["gRPC unary echo of 1 KiB, 64 callers"] = append(limit["gRPC unary echo of 1 KiB, 64 callers"], r.Limits.UnaryEcho)
-			limit["gRPC stream echo of 1 KiB, 64 streams"] = append(limit["gRPC stream echo of 1 KiB, 64 streams"], r.Limits.StreamEcho)
 		}
-	}
-	for name, v := range limit {
-		res.Limits[name] = statOf(v)
 	}
 	for _, s := range specs() {
 		e, sh := pick(all, "etcd", s), pick(all, "shardd", s)
@@ -127,7 +95,7 @@ func summarise(all []repeatFile) *results {
 	return res
 }
 
-func pick(all []repeatFile, system string, s cellSpec) (out []cell) {
+func pick(all []repeatResult, system string, s cellSpec) (out []cell) {
 	for _, r := range all {
 		for _, c := range r.Cells {
 			if c.System == system && c.Workload == s.Workload && c.Clients == s.Clients {
@@ -203,12 +171,6 @@ func (r *results) table() string {
 			s.ClientCPU.Median, e.RSSMiB.Median, s.RSSMiB.Median, e.Errors, s.Errors)
 	}
 	r.writeStandings(&b)
-	if len(r.Limits) > 0 {
-		b.WriteString("\n| limit of the machine, in the same run | per second |\n|---|--:|\n")
-		for _, n := range slices.Sorted(maps.Keys(r.Limits)) {
-			fmt.Fprintf(&b, "| %s | %.0f (%.0f-%.0f) |\n", n, r.Limits[n].Median, r.Limits[n].Min, r.Limits[n].Max)
-		}
-	}
 	return b.String()
 }
 

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -18,7 +17,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 )
 
-// config is what a run covers. What is in its JSON must be the same for all repeats in one folder, but for their number.
+// config is what a run covers. Its JSON is part of results.json.
 type config struct {
 	Dir             string        `json:"-"`
 	Work            string        `json:"-"`
@@ -65,50 +64,44 @@ type cell struct {
 	Report    *ycsb.Report `json:"report"`
 }
 
-// repeatFile is one load of one system and its cells; it is written whole at the end of the repeat.
-type repeatFile struct {
-	Config  config    `json:"config"`
-	System  string    `json:"system"`
-	Repeat  int       `json:"repeat"`
-	Version string    `json:"version"`
-	Started time.Time `json:"started"`
-	LoadSec float64   `json:"load_seconds"`
-	Memory  memory    `json:"rss_bytes"`
-	Cells   []cell    `json:"cells"`
-	Limits  *limits   `json:"limits,omitempty"`
+// repeatResult is one load of one system, and its cells.
+type repeatResult struct {
+	Config  config
+	System  string
+	Repeat  int
+	Version string
+	Started time.Time
+	Memory  memory
+	Cells   []cell
 }
 
 // memory is the resident sets of a system's servers after the load, after the fixed number of updates, and after the last cell.
 type memory struct {
-	Loaded  uint64 `json:"after_load"`
-	Updated uint64 `json:"after_updates"`
+	Loaded, Updated uint64
 	// Anonymous is Updated without mapped files: the share of etcd's database that is resident falls whenever it is mapped anew.
-	Anonymous uint64 `json:"after_updates_anonymous"`
-	End       uint64 `json:"at_end"`
+	Anonymous uint64
+	End       uint64
 }
-
-// limitsName stands among the systems for the limits of the machine.
-const limitsName = "limits"
 
 func systemNames() (names []string) {
 	for _, c := range contenders() {
 		names = append(names, c.name)
 	}
-	return append(names, limitsName)
+	return names
 }
 
 func runCommand() *cobra.Command {
 	cfg := config{}
-	c := &cobra.Command{Use: "run", Short: "Compare Shardd with other stores, resuming an interrupted run", Args: cobra.NoArgs,
+	c := &cobra.Command{Use: "run", Short: "Compare Shardd with other stores", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return run(cmd.Context(), cfg) }}
 	f := c.Flags()
-	f.StringVar(&cfg.Dir, "dir", "../results/peers", "directory for the results")
+	f.StringVar(&cfg.Dir, "dir", "../../build/peers", "directory for the results")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each system")
 	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB")
 	f.IntVar(&cfg.Shards, "shards", 16, "shards of Shardd and dragonboat, buckets of NATS")
-	f.Int64Var(&cfg.Updates, "updates", 100_000, "number of updates to run after the load, before memory use is compared")
-	f.DurationVar(&cfg.Duration, "duration", 15*time.Second, "measured time of a cell")
-	f.DurationVar(&cfg.Warmup, "warmup", 3*time.Second, "warm-up time before each measurement")
+	f.Int64Var(&cfg.Updates, "updates", 20_000, "number of updates to run after the load, before memory use is compared")
+	f.DurationVar(&cfg.Duration, "duration", 3*time.Second, "measured time of a cell")
+	f.DurationVar(&cfg.Warmup, "warmup", 500*time.Millisecond, "warm-up time before each measurement")
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start, to try a setting; repeatable")
 	f.StringSliceVar(&cfg.Only, "only", nil, "only these cells, such as update-c256,a-c64 (default: all)")
 	f.StringSliceVar(&cfg.Systems, "systems", systemNames(), "the systems to measure, in this order")
@@ -175,57 +168,27 @@ func run(ctx context.Context, cfg config) error {
 	defer os.RemoveAll(work)
 	binaries := map[string]string{}
 	for _, name := range cfg.Systems {
-		if name == limitsName {
-			continue
-		}
 		if binaries[name], err = cfg.Programs.find(ctx, name, work); err != nil {
 			return err
 		}
 	}
+	var all []repeatResult
 	for repeat := range cfg.Repeats {
 		for _, name := range cfg.Systems {
 			if contenderOf(name).further && cfg.PeerRepeats > 0 && repeat >= cfg.PeerRepeats {
 				continue
 			}
-			path := filepath.Join(cfg.Dir, fmt.Sprintf("%s-%d.json", name, repeat+1))
-			if done, err := isDone(path, cfg); err != nil {
-				return err
-			} else if done {
-				continue
-			}
-			r := &repeatFile{Config: cfg, System: name, Repeat: repeat + 1, Started: time.Now().UTC().Truncate(time.Second)}
+			r := repeatResult{Config: cfg, System: name, Repeat: repeat + 1, Started: time.Now().UTC().Truncate(time.Second)}
 			fmt.Printf("repeat %d of %d: %s\n", repeat+1, cfg.Repeats, name)
-			err := inScratch(work, func(dir string) (err error) {
-				if name == limitsName {
-					r.Limits, err = measureLimits(ctx, dir, cfg)
-					return err
-				}
-				return r.measure(ctx, contenderOf(name), binaries[name], dir)
-			})
+			err := inScratch(work, func(dir string) error { return r.measure(ctx, contenderOf(name), binaries[name], dir) })
 			if err != nil {
 				return fmt.Errorf("%s, repeat %d: %w", name, repeat+1, err)
 			}
-			if err := writeJSON(path, r); err != nil {
-				return err
-			}
+			all = append(all, r)
 		}
 	}
-	return report(cfg.Dir)
-}
-
-// isDone reports whether a repeat is there already; one with other settings is refused.
-func isDone(path string, cfg config) (bool, error) {
-	var r repeatFile
-	if ok, err := readJSON(path, &r); !ok || err != nil {
-		return false, err
-	}
-	a, _ := json.Marshal(r.Config)
-	cfg.Repeats = r.Config.Repeats
-	b, _ := json.Marshal(cfg)
-	if string(a) != string(b) {
-		return false, fmt.Errorf("%s was measured with %s, not with %s: remove it or choose another --dir", path, a, b)
-	}
-	return true, nil
+	res := summarise(all)
+	return writeResults(cfg.Dir, res, res.table())
 }
 
 func properties(s cellSpec, cfg config) (ycsb.Properties, error) {
@@ -249,7 +212,7 @@ func properties(s cellSpec, cfg config) (ycsb.Properties, error) {
 	return p, p.Override(fmt.Sprintf("warmuptime=%s", cfg.Warmup))
 }
 
-func (r *repeatFile) measure(ctx context.Context, of contender, binary, dir string) error {
+func (r *repeatResult) measure(ctx context.Context, of contender, binary, dir string) error {
 	load, err := properties(cellSpec{"a", 64}, r.Config)
 	if err != nil {
 		return err
@@ -289,16 +252,15 @@ func (r *repeatFile) measure(ctx context.Context, of contender, binary, dir stri
 }
 
 // prepare gives every system the same work, and notes what memory it holds then.
-func (r *repeatFile) prepare(ctx context.Context, s *system, load ycsb.Properties) (err error) {
+func (r *repeatResult) prepare(ctx context.Context, s *system, load ycsb.Properties) (err error) {
 	began := time.Now()
 	if err := s.load(ctx, load); err != nil {
 		return err
 	}
-	r.LoadSec = time.Since(began).Seconds()
 	if _, r.Memory.Loaded, err = s.use(); err != nil {
 		return err
 	}
-	fmt.Printf("  loaded in %.1f s, %d MiB\n", r.LoadSec, r.Memory.Loaded>>20)
+	fmt.Printf("  loaded in %.1f s, %d MiB\n", time.Since(began).Seconds(), r.Memory.Loaded>>20)
 	if r.Config.Updates <= 0 {
 		return nil
 	}
