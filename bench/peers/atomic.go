@@ -75,15 +75,11 @@ func account(i int) []byte { return fmt.Appendf(nil, "account/%06d", i) }
 
 // startAccounts starts a cluster whose shards divide so many accounts evenly.
 func startAccounts(ctx context.Context, binary, dir string, accounts int) (*system, error) {
-	ports, err := freePorts(6)
-	if err != nil {
-		return nil, err
-	}
 	var splits [][]byte
 	for i := 1; i < atomicShards; i++ {
 		splits = append(splits, account(i*accounts/atomicShards))
 	}
-	return startSharddAt(ctx, binary, dir, ports, splits, []string{"--balance=false"}, nil)
+	return sharddCluster{binary: binary, dir: dir, splits: splits, flags: []string{"--balance=false"}}.start(ctx)
 }
 
 // samples holds the turns of one side.
@@ -171,7 +167,7 @@ func measureSessions(ctx context.Context, cfg atomicConfig, dir string) error {
 			return err
 		}
 		fmt.Printf("| %s, %d clients | %.0f | %.0f | %.3f | %.3f (%.3f-%.3f) |\n", cell.name, cell.clients, sides[0].rate(), sides[1].rate(),
-			sides[1].rate()/sides[0].rate(), statOf(ratios).Median, ratios[len(ratios)/4], ratios[len(ratios)*3/4])
+			sides[1].rate()/sides[0].rate(), median(ratios), ratios[len(ratios)/4], ratios[len(ratios)*3/4])
 	}
 	return nil
 }
@@ -195,13 +191,7 @@ func measureRound(ctx context.Context, cfg atomicConfig, dir string) error {
 	put := func(key []byte) error { _, err := all.Put(ctx, key, value); return err }
 	kinds := [...]func(k [3][]byte) error{
 		func(k [3][]byte) error { return put(k[0]) },
-		func(k [3][]byte) error {
-			errs := make(chan error)
-			for _, key := range k {
-				go func() { errs <- put(key) }()
-			}
-			return errors.Join(<-errs, <-errs, <-errs)
-		},
+		func(k [3][]byte) error { return atOnce(k[:], put) },
 		func(k [3][]byte) error {
 			_, err := all.Batch(ctx, client.NewBatch().Put(k[0], value).Put(k[1], value).Put(k[2], value))
 			return err
@@ -302,10 +292,10 @@ func measureBank(ctx context.Context, cfg atomicConfig, dir string) error {
 			}
 		}
 		for i, name := range []string{"etcd " + dependency(cfg.Etcd, "go.etcd.io/etcd/server/v3"), "shardd"} {
-			t, rate := &all[i], statOf(sides[i].rate).Median
-			fmt.Printf("| %d | %s | %.0f | %.2f | %.2f | %d | %s | %s | %.2f |\n", accounts, name, rate, rate/statOf(sides[0].rate).Median,
+			t, rate := &all[i], median(sides[i].rate)
+			fmt.Printf("| %d | %s | %.0f | %.2f | %.2f | %d | %s | %s | %.2f |\n", accounts, name, rate, rate/median(sides[0].rate),
 				float64(tries[i].Load())/float64(len(t.latencies)), slices.Max(most[i][:]), t.percentile(50), t.percentile(99),
-				statOf(sides[i].cpu).Median)
+				median(sides[i].cpu))
 		}
 	}
 	return checkBank(ctx, s.shardd)
@@ -325,79 +315,4 @@ func checkBank(ctx context.Context, db *client.DB) error {
 		return fmt.Errorf("the sum of all accounts is off by %d", off)
 	}
 	return nil
-}
-
-// batches makes one batch of the inserts that wait for the same shard: a load need not take as long as single writes do.
-type batches struct {
-	ycsb.DB
-	db     *client.DB
-	splits [][]byte // first keys of all shards but the first, ascending
-	lanes  []lane
-}
-
-// lane is the inserts of one shard. One batch is under way at a time; what comes meanwhile goes with the next.
-type lane struct {
-	mu    sync.Mutex
-	queue []*insert
-	busy  bool
-}
-
-type insert struct {
-	key, record []byte
-	done        chan error // capacity 1
-}
-
-// maxBatch is how many records one batch takes at most.
-const maxBatch = 128
-
-// maxRepeats is how often a batch is sent again whose outcome is not known.
-const maxRepeats = 5
-
-func newBatches(db ycsb.DB, c *client.DB, splits [][]byte) *batches {
-	return &batches{DB: db, db: c, splits: splits, lanes: make([]lane, len(splits)+1)}
-}
-
-// Insert waits until the record is stored.
-func (b *batches) Insert(ctx context.Context, key, record []byte) error {
-	i := &insert{key, record, make(chan error, 1)}
-	l := &b.lanes[shardOf(b.splits, key)]
-	l.mu.Lock()
-	l.queue = append(l.queue, i)
-	start := !l.busy
-	l.busy = true
-	l.mu.Unlock()
-	if start {
-		go b.run(ctx, l)
-	}
-	return <-i.done // the record is the caller's: not before it is not used any more
-}
-
-func (b *batches) run(ctx context.Context, l *lane) {
-	for {
-		l.mu.Lock()
-		n := min(len(l.queue), maxBatch)
-		some := l.queue[:n:n]
-		l.queue = l.queue[n:]
-		l.busy = n > 0
-		l.mu.Unlock()
-		if n == 0 {
-			return
-		}
-		all := client.NewBatch()
-		for _, i := range some {
-			all.Put(i.key, i.record)
-		}
-		_, err := b.db.All().Batch(ctx, all)
-		// Puts of the same records may happen twice: a load of an hour need not end for an election.
-		for n := 0; n < maxRepeats && errors.Is(err, client.ErrAmbiguous); n++ {
-			_, err = b.db.All().Batch(ctx, all)
-		}
-		for _, i := range some {
-			one := err
-			if errors.Is(err, client.ErrCrossShard) { // the shard has split since
-				one = b.DB.Insert(ctx, i.key, i.record)
-			}
-			i.done <- one
-		}
-	}
 }

@@ -1,18 +1,15 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"time"
 
-	"github.com/prometheus/procfs"
 	"github.com/spf13/cobra"
 
 	"github.com/shardd/shardd/bench/ycsb"
@@ -80,7 +77,7 @@ type bigResults struct {
 type bigSide struct {
 	Name    string              `json:"name"`
 	Version string              `json:"version"`
-	Memory  harness.MemoryUsage `json:"memory"` // the highest figures of any server after any turn
+	Memory  harness.MemoryUsage `json:"memory"` // the highest figures of any server at its start or after any turn
 	Turns   []bigTurn           `json:"turns"`
 
 	*system `json:"-"`
@@ -143,9 +140,7 @@ func (s *bigSide) startLimited(ctx context.Context, cfg bigConfig, scratch strin
 	if err != nil {
 		return err
 	}
-	if s.Version = dependency(binary, contenderOf(s.Name).module); s.Name == "shardd" {
-		s.Version = cfg.Programs.revision(ctx, binary)
-	}
+	s.Version = cfg.Programs.version(ctx, s.Name, binary)
 	data, err := loadedData(ctx, cfg, s.Name, binary)
 	if err != nil {
 		return err
@@ -178,7 +173,7 @@ func (s *bigSide) startLimited(ctx context.Context, cfg bigConfig, scratch strin
 		return err
 	}
 	if s.system, err = data.start(ctx, cfg, wrapper); err != nil || s.Name != "etcd" {
-		return errors.Join(err, s.checkKills())
+		return errors.Join(err, s.checkMemory())
 	}
 	return limit()
 }
@@ -193,8 +188,8 @@ func (s *bigSide) stop() (err error) {
 	return err
 }
 
-// checkKills fails if a server was killed for lack of memory, because the two others would go on.
-func (s *bigSide) checkKills() error {
+// checkMemory notes the highest memory use so far. It fails if a server was killed for lack of memory, because the two others would go on.
+func (s *bigSide) checkMemory() error {
 	for i, g := range s.groups {
 		u, err := g.Usage()
 		if err != nil {
@@ -203,6 +198,7 @@ func (s *bigSide) checkKills() error {
 		if u.Kills > 0 {
 			return fmt.Errorf("the kernel killed server %d for lack of memory: raise --memory or --record-bytes", i)
 		}
+		s.Memory.Peak, s.Memory.Anonymous = max(s.Memory.Peak, u.Peak), max(s.Memory.Anonymous, u.Anonymous)
 	}
 	return nil
 }
@@ -221,15 +217,8 @@ func (s *bigSide) turn(ctx context.Context, cfg bigConfig, workload string, repe
 	before, beforeErr := s.diskRead()
 	c, err := measureTurn(ctx, s.system, cellSpec{workload, cfg.Clients}, p)
 	after, afterErr := s.diskRead()
-	if err := errors.Join(s.checkKills(), beforeErr, err, afterErr); err != nil {
+	if err := errors.Join(s.checkMemory(), beforeErr, err, afterErr); err != nil {
 		return err
-	}
-	for _, g := range s.groups {
-		u, err := g.Usage()
-		if err != nil {
-			return err
-		}
-		s.Memory.Peak, s.Memory.Anonymous = max(s.Memory.Peak, u.Peak), max(s.Memory.Anonymous, u.Anonymous)
 	}
 	c.Repeat = repeat
 	t := bigTurn{*c, float64(after-before) / float64(max(c.Report.Total.Count, 1))}
@@ -254,54 +243,6 @@ func (c bigConfig) properties(workload string, clients int, length time.Duration
 	return p, nil
 }
 
-// diskRead returns the bytes that all processes have read from the disk, also through mapped files.
-func (s *system) diskRead() (sum uint64, err error) {
-	for _, p := range s.procs {
-		var io procfs.ProcIO
-		proc, err := procfs.NewProc(p.Pid())
-		if err == nil {
-			io, err = proc.IO()
-		}
-		if err != nil {
-			return 0, fmt.Errorf("read the I/O counters of %s: %w", s.name, err)
-		}
-		sum += io.ReadBytes
-	}
-	return sum, nil
-}
-
-// metric is the sum of one metric over all nodes.
-func (s *system) metric(ctx context.Context, name string) (sum float64, err error) {
-	for _, addr := range s.http {
-		v, err := metricAt(ctx, addr, name)
-		if err != nil {
-			return 0, err
-		}
-		sum += v
-	}
-	return sum, nil
-}
-
-// metricAt returns one metric of one node. The name includes the labels, if the metric has any.
-func metricAt(ctx context.Context, addr, name string) (float64, error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/metrics", nil)
-	if err != nil {
-		return 0, err
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		return 0, err
-	}
-	defer resp.Body.Close()
-	sc := bufio.NewScanner(resp.Body)
-	for sc.Scan() {
-		if v, ok := strings.CutPrefix(sc.Text(), name+" "); ok {
-			return strconv.ParseFloat(v, 64)
-		}
-	}
-	return 0, errors.Join(fmt.Errorf("node at %s has no metric %s", addr, name), sc.Err())
-}
-
 func (r *bigResults) table() string {
 	var b strings.Builder
 	cfg := r.Config
@@ -323,7 +264,7 @@ func (r *bigResults) table() string {
 			f := sum(cells[s.Name])
 			fmt.Fprintf(&b, "| %s | %s | %.0f | %s | %.1f ms | %.1f ms | %.0f | %.1f | %d |\n", workload, contenderOf(s.Name).title,
 				f.OpsPerSec.Median, ratio(cells["etcd"], cells[s.Name], throughput).spread(), f.P50.Median/1000, f.P99.Median/1000,
-				f.ServerCPU.Median, statOf(reads[s.Name]).Median/1024, f.Errors)
+				f.ServerCPU.Median, median(reads[s.Name])/1024, f.Errors)
 		}
 	}
 	b.WriteString("\nNo server was killed. The highest memory use of any server:\n\n")

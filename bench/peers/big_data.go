@@ -15,6 +15,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // bigData describes the data directories of one system's three servers. It is stored beside them.
@@ -36,7 +39,7 @@ func loadedData(ctx context.Context, cfg bigConfig, system, binary string) (*big
 	d := &bigData{Records: cfg.records(), RecordBytes: cfg.RecordBytes, Shards: cfg.Shards,
 		system: system, dir: filepath.Join(cfg.Dir, system)}
 	path := d.dir + ".json"
-	found, err := readJSON(path, d)
+	found, err := harness.ReadJSON(path, d)
 	switch {
 	case err != nil:
 		return nil, err
@@ -56,7 +59,7 @@ func loadedData(ctx context.Context, cfg bigConfig, system, binary string) (*big
 	if err := os.Mkdir(d.dir, 0o755); err != nil {
 		return nil, err
 	}
-	if err := writeJSON(path, d); err != nil {
+	if err := harness.WriteJSON(path, d); err != nil {
 		return nil, err
 	}
 	s, err := d.start(ctx, cfg, binary)
@@ -67,7 +70,7 @@ func loadedData(ctx context.Context, cfg bigConfig, system, binary string) (*big
 		return nil, fmt.Errorf("load: %w", err)
 	}
 	d.Loaded = true
-	return d, writeJSON(path, d)
+	return d, harness.WriteJSON(path, d)
 }
 
 func (c bigConfig) splits() ([][]byte, error) {
@@ -85,7 +88,7 @@ func (d *bigData) start(ctx context.Context, cfg bigConfig, binary string) (*sys
 		if err != nil {
 			return nil, err
 		}
-		return startSharddAt(ctx, binary, d.dir, d.Ports, splits, cfg.Flags, nil)
+		return sharddCluster{binary: binary, dir: d.dir, ports: d.Ports, splits: splits, flags: cfg.Flags}.start(ctx)
 	}
 	s, err := startEtcdAt(ctx, binary, d.dir, d.Ports, nil)
 	if err != nil {
@@ -120,11 +123,10 @@ func (d *bigData) load(ctx context.Context, cfg bigConfig, s *system) error {
 	if err != nil {
 		return err
 	}
-	if s.etcd == nil {
-		db = newBatches(db, s.shardd, splits)
-	} else {
-		db = &etcdTxns{DB: db, client: s.etcd[0]}
+	if s.etcd != nil {
+		splits = nil // etcd is one shard
 	}
+	db = &batches{DB: db, system: s, splits: splits, open: make([]*batch, len(splits)+1)}
 	_, err = ycsb.Load(ctx, ycsb.Config{DB: db, Name: "load", Properties: p, StatusInterval: 10 * time.Second,
 		Status: func(st ycsb.Status) {
 			fmt.Printf("%s: loaded %d of %d records, %.0f a second, %d errors\n", d.system, st.Operations, st.Of, st.OpsPerSec, st.Errors)
@@ -145,54 +147,69 @@ func (d *bigData) load(ctx context.Context, cfg bigConfig, s *system) error {
 	return puts.Wait()
 }
 
-// etcdTxns collects concurrent inserts into transactions.
-type etcdTxns struct {
+// batches collects concurrent inserts into one batch for each shard.
+type batches struct {
 	ycsb.DB
-	client *clientv3.Client
+	system *system
+	splits [][]byte // first keys of all shards but the first, ascending
 	mu     sync.Mutex
-	open   *etcdTxn // takes the next insert; nil if there is none
+	open   []*batch // by shard: the batch that takes the next insert, or nil
 }
 
-type etcdTxn struct {
-	puts []clientv3.Op
-	full chan struct{}
-	done chan struct{} // closed once err is set
-	err  error
+type batch struct {
+	keys, records [][]byte
+	full          chan struct{}
+	done          chan struct{} // closed once err is set
+	err           error
 }
 
-// etcdTxnPuts bounds a transaction. A member keeps its last 5,000 entries in memory, whatever their size.
-const etcdTxnPuts = 32
+// batchPuts bounds a batch. A member of etcd keeps its last 5,000 entries in memory, whatever their size.
+const batchPuts = 32
 
-// Insert waits until the record is stored. The first insert of a transaction sends it, when it is full or after 10 ms.
-func (e *etcdTxns) Insert(ctx context.Context, key, record []byte) error {
-	put := clientv3.OpPut(string(key), string(record))
-	e.mu.Lock()
-	first := e.open == nil
+// Insert waits until the record is stored. The first insert of a batch sends it, when it is full or after 10 ms.
+func (b *batches) Insert(ctx context.Context, key, record []byte) error {
+	open := &b.open[shardOf(b.splits, key)]
+	b.mu.Lock()
+	first := *open == nil
 	if first {
-		e.open = &etcdTxn{full: make(chan struct{}), done: make(chan struct{})}
+		*open = &batch{full: make(chan struct{}), done: make(chan struct{})}
 	}
-	t := e.open
-	t.puts = append(t.puts, put)
-	if len(t.puts) == etcdTxnPuts {
-		e.open = nil
+	t := *open
+	t.keys, t.records = append(t.keys, key), append(t.records, record)
+	if len(t.keys) == batchPuts {
+		*open = nil
 		close(t.full)
 	}
-	e.mu.Unlock()
+	b.mu.Unlock()
 	if first {
-		select {
-		case <-t.full:
-		case <-time.After(10 * time.Millisecond):
+		ctxutil.SleepOrWake(ctx, 10*time.Millisecond, t.full)
+		b.mu.Lock()
+		if *open == t {
+			*open = nil
 		}
-		e.mu.Lock()
-		if e.open == t {
-			e.open = nil
-		}
-		e.mu.Unlock()
-		_, t.err = e.client.Txn(ctx).Then(t.puts...).Commit()
+		b.mu.Unlock()
+		t.err = t.send(ctx, b.system)
 		close(t.done)
 	}
 	<-t.done
 	return t.err
+}
+
+func (t *batch) send(ctx context.Context, s *system) error {
+	if s.etcd != nil {
+		var puts []clientv3.Op
+		for i, key := range t.keys {
+			puts = append(puts, clientv3.OpPut(string(key), string(t.records[i])))
+		}
+		_, err := s.etcd[0].Txn(ctx).Then(puts...).Commit()
+		return err
+	}
+	puts := client.NewBatch()
+	for i, key := range t.keys {
+		puts.Put(key, t.records[i])
+	}
+	_, err := s.shardd.All().Batch(ctx, puts)
+	return err
 }
 
 // evict removes the files below dir from the page cache. A cached page counts against the cgroup that has read or written it

@@ -83,14 +83,6 @@ func memoryOf(all []repeatResult, system string, at func(memory) uint64) relativ
 	return relative{statOf(values(cells[system], mib)), ratio(cells["etcd"], cells[system], mib)}
 }
 
-// spread prints a ratio with its least and largest, or a dash if there is none.
-func (s stat) spread() string {
-	if s.Median == 0 {
-		return "-"
-	}
-	return fmt.Sprintf("%.2f (%.2f-%.2f)", s.Median, s.Min, s.Max)
-}
-
 func (r relative) text(format string, unit float64) string {
 	if r.Value.Median == 0 {
 		return "-"

@@ -17,7 +17,6 @@ import (
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
@@ -89,15 +88,10 @@ func runFailover(ctx context.Context, cfg failoverConfig) error {
 	if min(cfg.Repeats, cfg.Shards, cfg.Clients) < 1 || cfg.Duration < probeInterval || cfg.Warmup <= 0 {
 		return fmt.Errorf("--repeats, --shards, --clients and --warmup must be above 0, and --duration at least %s", probeInterval)
 	}
-	work, err := scratch(cfg.Work)
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(work)
-	binary, err := cfg.Programs.find(ctx, "shardd", work)
-	if err != nil {
-		return err
-	}
+	return cfg.Programs.withShardd(ctx, cfg.Work, func(binary, work string) error { return measureFailover(ctx, cfg, binary, work) })
+}
+
+func measureFailover(ctx context.Context, cfg failoverConfig, binary, work string) error {
 	binaries, names := []string{binary}, []string{"new"}
 	if cfg.Old != "" {
 		binaries, names = append(binaries, cfg.Old), append(names, "old")
@@ -122,12 +116,9 @@ func runFailover(ctx context.Context, cfg failoverConfig) error {
 	fmt.Println("| build | median recovery s | worst recovery s | updates/s before the kill | updates/s after it |")
 	fmt.Println("|---|--:|--:|--:|--:|")
 	for i, name := range names {
-		var recovery, before, after []float64
-		for _, t := range turns[i] {
-			recovery, before, after = append(recovery, t.recovery()), append(before, t.before), append(after, t.after())
-		}
-		fmt.Printf("| %s | %.1f | %.1f | %.0f | %.0f |\n", name, statOf(recovery).Median, slices.Max(recovery),
-			statOf(before).Median, statOf(after).Median)
+		recovery := statOf(values(turns[i], failoverTurn.recovery))
+		fmt.Printf("| %s | %.1f | %.1f | %.0f | %.0f |\n", name, recovery.Median, recovery.Max,
+			median(values(turns[i], func(t failoverTurn) float64 { return t.before })), median(values(turns[i], failoverTurn.after)))
 	}
 	return nil
 }
@@ -149,10 +140,6 @@ func killOne(ctx context.Context, cfg failoverConfig, binary, work string, victi
 	}
 	c := &limitedCluster{system: s, cfg: cfg.scaleConfig}
 	defer func() { err = errors.Join(err, c.close()) }()
-	if c.admin, err = admin.Open(s.endpoints); err != nil {
-		return t, err
-	}
-	s.closers = append(s.closers, c.admin.Close)
 	if _, _, err := c.disruptions(ctx); err != nil {
 		return t, err
 	}

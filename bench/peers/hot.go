@@ -2,12 +2,12 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
-	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/shardd/shardd/client"
 )
@@ -38,15 +38,17 @@ func addToAll(ctx context.Context, db *client.DB, keys ...[]byte) error {
 }
 
 // addToEach adds 1 to each key with concurrent, independent writes.
-func addToEach(ctx context.Context, db *client.DB, keys ...[]byte) (err error) {
-	errs := make(chan error)
+func addToEach(ctx context.Context, db *client.DB, keys ...[]byte) error {
+	return atOnce(keys, func(key []byte) error { return addToAll(ctx, db, key) })
+}
+
+// atOnce writes all keys concurrently.
+func atOnce(keys [][]byte, write func(key []byte) error) error {
+	var writes errgroup.Group
 	for _, key := range keys {
-		go func() { errs <- addToAll(ctx, db, key) }()
+		writes.Go(func() error { return write(key) })
 	}
-	for range keys {
-		err = errors.Join(err, <-errs)
-	}
-	return err
+	return writes.Wait()
 }
 
 // turns holds one value for each repeat of a measurement.
@@ -100,8 +102,8 @@ func measureRepeat(ctx context.Context, cfg atomicConfig, dir string) error {
 	}
 	fmt.Println("\n| repeated batch with a common key | p50, ms | server CPU per batch, ms | p50 / p50 within one shard |\n|---|--:|--:|--:|")
 	for _, k := range kinds {
-		p50 := statOf(k.p50).Median
-		fmt.Printf("| %s | %.2f | %.2f | %.2f |\n", k.name, p50, statOf(k.cpu).Median, p50/statOf(kinds[0].p50).Median)
+		p50 := median(k.p50)
+		fmt.Printf("| %s | %.2f | %.2f | %.2f |\n", k.name, p50, median(k.cpu), p50/median(kinds[0].p50))
 	}
 	return nil
 }
@@ -133,7 +135,7 @@ func measureHot(ctx context.Context, cfg atomicConfig, dir string) error {
 			}
 			peaks, goodputs = append(peaks, peak), append(goodputs, offer(ctx, overloadFactor*peak, cfg.Turn, batch))
 		}
-		peak, goodput := statOf(peaks).Median, statOf(goodputs).Median
+		peak, goodput := median(peaks), median(goodputs)
 		fmt.Printf("| %s | %.0f | %.0f | %.2f |\n", shape.name, peak, goodput, goodput/peak)
 	}
 	return nil
@@ -143,20 +145,15 @@ func measureHot(ctx context.Context, cfg atomicConfig, dir string) error {
 // during the time d, which begins once the queues have filled.
 func offer(ctx context.Context, rate float64, d time.Duration, op func(context.Context) error) float64 {
 	const warmUp = 2 * hotDeadline
-	var wg sync.WaitGroup
 	var succeeded atomic.Int64
 	began := time.Now()
-	for n := range int(rate * (warmUp + d).Seconds()) {
-		time.Sleep(time.Until(began.Add(time.Duration(float64(n) / rate * float64(time.Second)))))
-		wg.Go(func() {
-			ctx, cancel := context.WithTimeout(ctx, hotDeadline)
-			defer cancel()
-			err := op(ctx)
-			if at := time.Since(began) - warmUp; err == nil && at >= 0 && at < d {
-				succeeded.Add(1)
-			}
-		})
-	}
-	wg.Wait()
+	atRate(ctx, began, rate, warmUp+d, func(time.Time) {
+		ctx, cancel := context.WithTimeout(ctx, hotDeadline)
+		defer cancel()
+		err := op(ctx)
+		if at := time.Since(began) - warmUp; err == nil && at >= 0 && at < d {
+			succeeded.Add(1)
+		}
+	})
 	return float64(succeeded.Load()) / d.Seconds()
 }

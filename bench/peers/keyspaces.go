@@ -169,7 +169,7 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 		}
 	}
 	both := func(format string, a, b []float64) string {
-		return fmt.Sprintf(format+" / "+format, statOf(a).Median, statOf(b).Median)
+		return fmt.Sprintf(format+" / "+format, median(a), median(b))
 	}
 	a, b := results[0], results[1]
 	fmt.Printf("%s %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), both("%.1f", a.p99, b.p99),
@@ -185,13 +185,7 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 
 // figureColumns returns the first columns of a row: the medians of both sides, and their ratio.
 func figureColumns(title, format string, baseline, own []float64) string {
-	var ratios []float64
-	for i := range own {
-		ratios = append(ratios, own[i]/baseline[i])
-	}
-	a, b, ratio := statOf(baseline).Median, statOf(own).Median, statOf(ratios)
-	ratio.Median = b / a
-	return fmt.Sprintf("| %s | "+format+" | "+format+" | %s |", title, a, b, ratio.spread())
+	return fmt.Sprintf("| %s | "+format+" | "+format+" | %s |", title, median(baseline), median(own), ratioOf(own, baseline).spread())
 }
 
 // add runs one turn. The CPU time of the servers includes the work that they leave for afterwards.

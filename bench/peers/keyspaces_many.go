@@ -136,9 +136,9 @@ func (r *keyspacesRun) measureMany(ctx context.Context, dir string) error {
 		var memory [2][]float64 // in MiB, after each turn
 		turn := func(i int, d time.Duration, t *samples) (float64, error) {
 			cores, err := writeAll(ctx, sides[i], servers[i], d, t)
-			pss, private, pssErr := sides[i].proportional()
 			scale := float64(r.Keyspaces) / float64(len(servers[i]))
-			memory[i] = append(memory[i], (float64(pss)+(scale-1)*float64(private))/(1<<20))
+			pss, pssErr := sides[i].proportional(scale)
+			memory[i] = append(memory[i], float64(pss)/(1<<20))
 			return scale * cores, errors.Join(err, pssErr)
 		}
 		title := fmt.Sprintf("%d keyspaces with %d writes/s and %d watches each", r.Keyspaces, tenantWrites, tenantWatches)

@@ -5,10 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"net/http"
-	"os"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -16,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -27,7 +22,6 @@ const progressInterval = 5 * time.Second
 type side struct {
 	*system
 	tenants []tenant
-	admin   *admin.Client // nil for etcd
 }
 
 // pair holds the baseline, and then Shardd.
@@ -108,16 +102,11 @@ func (s *side) startKeyspaces(ctx context.Context, binary, dir string, count int
 		flags = append([]string{"--etcd-keyspace", tenantName(0)}, flags...)
 	}
 	endpoints := ports[6:]
-	flagsOf := func(node int) []string { return append([]string{"--etcd-listen", endpoints[node]}, flags...) }
-	cluster, err := startSharddNodes(ctx, binary, dir, ports[:6], nil, flagsOf, nil, nil)
+	cluster, err := sharddCluster{binary: binary, dir: dir, ports: ports[:6], etcd: endpoints, flags: flags}.start(ctx)
 	if err != nil {
 		return err
 	}
 	s.system = cluster
-	if s.admin, err = admin.Open(s.endpoints); err != nil {
-		return err
-	}
-	s.closers = append(s.closers, s.admin.Close)
 	for i := range count {
 		t := tenant{name: tenantName(i), endpoints: endpoints}
 		if count > 1 {
@@ -156,32 +145,4 @@ func (s *side) shards(ctx context.Context) (n int, err error) {
 		}
 	}
 	return n, nil
-}
-
-// profile writes a CPU profile of each node.
-func (s *system) profile(ctx context.Context, dir, name string, d time.Duration) error {
-	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return err
-	}
-	var nodes errgroup.Group
-	for i, addr := range s.http {
-		nodes.Go(func() error {
-			url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%.0f", addr, max(1, d.Seconds()))
-			req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-			if err != nil {
-				return err
-			}
-			resp, err := http.DefaultClient.Do(req)
-			if err != nil {
-				return err
-			}
-			defer resp.Body.Close()
-			if resp.StatusCode != http.StatusOK {
-				return fmt.Errorf("%s: %s", url, resp.Status)
-			}
-			profile, err := io.ReadAll(resp.Body)
-			return errors.Join(err, os.WriteFile(filepath.Join(dir, fmt.Sprintf("%s-%d.pprof", name, i)), profile, 0o644))
-		})
-	}
-	return nodes.Wait()
 }

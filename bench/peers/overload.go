@@ -119,16 +119,22 @@ func (rec *putRecorder) result(measured time.Duration) putTurn {
 func (l *putLoad) openLoop(ctx context.Context, rate float64, warmup, measured time.Duration) putTurn {
 	began := time.Now()
 	rec := &putRecorder{from: began.Add(warmup)}
-	var puts sync.WaitGroup
-	for i := 0.0; i < rate*(warmup+measured).Seconds() && ctx.Err() == nil; i++ {
+	atRate(ctx, began, rate, warmup+measured, func(due time.Time) { l.put(ctx, due, rec) })
+	return rec.result(measured)
+}
+
+// atRate starts op at a fixed rate per second, for the time d after began, however many calls are still in flight. It returns when
+// all of them have ended.
+func atRate(ctx context.Context, began time.Time, rate float64, d time.Duration, op func(due time.Time)) {
+	var running sync.WaitGroup
+	for i := 0.0; i < rate*d.Seconds() && ctx.Err() == nil; i++ {
 		due := began.Add(time.Duration(i / rate * float64(time.Second)))
 		if wait := time.Until(due); wait > 0 {
 			ctxutil.Sleep(ctx, wait)
 		}
-		puts.Go(func() { l.put(ctx, due, rec) })
+		running.Go(func() { op(due) })
 	}
-	puts.Wait()
-	return rec.result(measured)
+	running.Wait()
 }
 
 // closedLoop runs clients that each start a put when their last one has ended.
@@ -153,32 +159,21 @@ type putRow struct {
 	turns []putTurn
 }
 
-func (r *putRow) median(get func(putTurn) float64) float64 {
-	var values []float64
-	for _, t := range r.turns {
-		values = append(values, get(t))
-	}
-	return statOf(values).Median
-}
+func (r *putRow) median(get func(putTurn) float64) float64 { return median(values(r.turns, get)) }
 
 func (r *putRow) percentile(p float64) float64 {
 	return r.median(func(t putTurn) float64 { return t.percentile(p) })
 }
 
-func runOverload(ctx context.Context, cfg overloadConfig) (err error) {
+func runOverload(ctx context.Context, cfg overloadConfig) error {
 	if cfg.Repeats < 1 || cfg.DBs < 1 || cfg.Duration <= 0 || cfg.Deadline <= 0 || len(cfg.Loads) == 0 || slices.Min(cfg.Loads) <= 0 {
 		return errors.New("--repeats, --connections, --duration, --deadline and --loads must be above 0")
 	}
 	debug.SetGCPercent(800) // each GC cycle visits the stacks of tens of thousands of waiting puts
-	work, err := scratch(cfg.Work)
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(work)
-	binary, err := cfg.Programs.find(ctx, "shardd", work)
-	if err != nil {
-		return err
-	}
+	return cfg.Programs.withShardd(ctx, cfg.Work, func(binary, work string) error { return measureOverload(ctx, cfg, binary, work) })
+}
+
+func measureOverload(ctx context.Context, cfg overloadConfig, binary, work string) (err error) {
 	c, err := startLimited(ctx, cfg.scaleConfig, binary, filepath.Join(work, "cluster"), 3)
 	if err != nil {
 		return err
@@ -269,10 +264,7 @@ func reportOverload(cfg overloadConfig, rows []*putRow) {
 		peak = max(peak, r.median(putTurn.goodput))
 	}
 	for _, r := range rows {
-		var lapses, terms float64
-		for _, t := range r.turns {
-			lapses, terms = lapses+t.lapses, terms+t.terms
-		}
+		lapses, terms := total(r.turns, func(t putTurn) float64 { return t.lapses }), total(r.turns, func(t putTurn) float64 { return t.terms })
 		fmt.Printf("| %s | %.0f | %.2f | %.0f | %.0f | %.0f | %.0f | %.0f | %.0f | %.1f |\n", r.name, r.median(putTurn.goodput),
 			r.median(putTurn.goodput)/peak, r.median(func(t putTurn) float64 { return t.refused / t.seconds }),
 			r.median(func(t putTurn) float64 { return t.ambiguous / t.seconds }), r.percentile(50), r.percentile(99), lapses, terms,

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -81,36 +80,23 @@ func runPriority(ctx context.Context, cfg priorityConfig) error {
 	cfg.Scans = slices.Compact(slices.Sorted(slices.Values(cfg.Scans)))
 	cfg.GetRates = slices.Compact(slices.Sorted(slices.Values(cfg.GetRates)))
 	runs := map[string]func(ctx context.Context, cfg priorityConfig, binary, work string) error{"import": runImport, "scans": runScans}
-	for _, name := range cfg.Only {
-		if runs[name] == nil {
-			return fmt.Errorf("--only: %q is neither import nor scans", name)
-		}
-	}
-	work, err := scratch(cfg.Work)
-	if err != nil {
+	if err := checkNames("--only", cfg.Only, []string{"import", "scans"}); err != nil {
 		return err
 	}
-	defer os.RemoveAll(work)
-	binary, err := cfg.Programs.find(ctx, "shardd", work)
-	if err != nil {
-		return err
-	}
-	for _, name := range cfg.Only {
-		if err := runs[name](ctx, cfg, binary, work); err != nil {
-			return err
+	return cfg.Programs.withShardd(ctx, cfg.Work, func(binary, work string) error {
+		for _, name := range cfg.Only {
+			if err := runs[name](ctx, cfg, binary, work); err != nil {
+				return err
+			}
+			fmt.Println()
 		}
-		fmt.Println()
-	}
-	return nil
+		return nil
+	})
 }
 
 func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (err error) {
 	if _, err := exec.LookPath(cfg.Shardctl); err != nil {
 		return fmt.Errorf("%w; name the binary with --shardctl", err)
-	}
-	ports, err := freePorts(6)
-	if err != nil {
-		return err
 	}
 	if cfg.Admission {
 		cfg.Flags = append(cfg.Flags, "--memtable=1MiB")
@@ -119,7 +105,8 @@ func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (er
 	for i := range cfg.Shards {
 		r.puts.prefixes = append(r.puts.prefixes, fmt.Appendf(nil, "%04d", i))
 	}
-	if r.system, err = startSharddAt(ctx, binary, work, ports, r.puts.prefixes[1:], cfg.Flags, nil); err != nil {
+	cluster := sharddCluster{binary: binary, dir: work, splits: r.puts.prefixes[1:], flags: cfg.Flags}
+	if r.system, err = cluster.start(ctx); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, r.close()) }()
@@ -129,7 +116,7 @@ func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (er
 		if err := r.withImport(ctx, r.measureImport); err != nil {
 			return err
 		}
-		if err := r.awaitRest(ctx); err != nil {
+		if _, err := r.settle(ctx); err != nil {
 			return err
 		}
 	}
@@ -174,20 +161,6 @@ func (r *priorityRun) writeRate(ctx context.Context, f func()) (float64, error) 
 	f()
 	after, err := r.metric(ctx, name)
 	return (after - before) / float64(len(r.procs)) / (1 << 20) / time.Since(began).Seconds(), err
-}
-
-// awaitRest waits until the nodes use almost no CPU time, so that a measurement does not meet the compactions of the last load.
-func (s *system) awaitRest(ctx context.Context) error {
-	const step = 500 * time.Millisecond
-	for last := -time.Hour; ; {
-		cpu, _, err := s.use()
-		if err != nil || cpu-last < step/5 {
-			return err
-		}
-		if last = cpu; !ctxutil.Sleep(ctx, step) {
-			return ctx.Err()
-		}
-	}
 }
 
 // withImport calls f while an import runs. It fails if the import ends first.
@@ -236,14 +209,11 @@ func (r *priorityRun) report() {
 	fmt.Println("| load | p50 ms | p90 ms | p99 ms | p99 of that alone | failed puts | import MiB/s |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|")
 	row := func(name string, puts *putRow, imported float64) {
-		failed := 0.0
-		for _, t := range puts.turns {
-			failed += t.refused + t.ambiguous
-		}
+		failed := total(puts.turns, func(t putTurn) float64 { return t.refused + t.ambiguous })
 		fmt.Printf("| %s | %.2f | %.2f | %.2f | %.2f | %.0f | %.1f |\n", name, puts.percentile(50), puts.percentile(90),
 			puts.percentile(99), puts.percentile(99)/r.alone.percentile(99), failed, imported)
 	}
 	row("puts alone", &r.alone, 0)
-	row("puts beside the import", &r.beside, statOf(r.importSlow).Median)
-	fmt.Printf("| import alone | | | | | | %.1f |\n", statOf(r.importAlone).Median)
+	row("puts beside the import", &r.beside, median(r.importSlow))
+	fmt.Printf("| import alone | | | | | | %.1f |\n", median(r.importAlone))
 }

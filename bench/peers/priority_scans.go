@@ -10,7 +10,6 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -200,7 +199,7 @@ func runScans(ctx context.Context, cfg priorityConfig, binary, work string) erro
 		}
 	}
 	for _, s := range sides {
-		if err := s.awaitRest(ctx); err != nil {
+		if _, err := s.settle(ctx); err != nil {
 			return err
 		}
 	}
@@ -275,16 +274,13 @@ func (s *scansSide) gets(ctx context.Context, rate float64, measured time.Durati
 			rec.turn.refused++
 		}
 	}
-	var running sync.WaitGroup
-	for i, began := 0.0, time.Now(); time.Since(began) < measured && ctx.Err() == nil; i++ {
-		if rate == 0 {
-			get()
-			continue
-		}
-		ctxutil.Sleep(ctx, time.Until(began.Add(time.Duration(i/rate*float64(time.Second)))))
-		running.Go(get)
+	if rate > 0 {
+		atRate(ctx, time.Now(), rate, measured, func(time.Time) { get() })
+		return rec.result(measured)
 	}
-	running.Wait()
+	for began := time.Now(); time.Since(began) < measured && ctx.Err() == nil; {
+		get()
+	}
 	return rec.result(measured)
 }
 
@@ -303,7 +299,7 @@ func reportScans(cfg priorityConfig, sides []*scansSide) {
 				}
 				scans := " | "
 				if n > 0 {
-					scans = fmt.Sprintf("%.0f | %s", statOf(c.scanned).Median, ratioOf(c.scanned, s.cells[scansLoad{n, noGets}].scanned))
+					scans = fmt.Sprintf("%.0f | %s", median(c.scanned), ratioOf(c.scanned, s.cells[scansLoad{n, noGets}].scanned).inWords())
 				}
 				fmt.Printf("| %s | %d | %s | %s |\n", s.name, n, c.getColumns(s.cells[scansLoad{0, rate}]), scans)
 			}
@@ -316,25 +312,10 @@ func (c *scansCell) getColumns(alone *scansCell) string {
 	if len(c.gets.turns[0].latencies) == 0 {
 		return "0 | | | | "
 	}
-	failed, tail := 0.0, " | "
-	var own, base []float64
-	for i, t := range c.gets.turns {
-		failed += t.refused
-		if alone != nil {
-			own, base = append(own, t.percentile(99)), append(base, alone.gets.turns[i].percentile(99))
-		}
-	}
+	failed, tail := total(c.gets.turns, func(t putTurn) float64 { return t.refused }), " | "
 	if alone != nil {
-		tail = fmt.Sprintf("%.2f | %s", statOf(own).Median, ratioOf(own, base))
+		p99 := func(t putTurn) float64 { return t.percentile(99) }
+		tail = fmt.Sprintf("%.2f | %s", c.gets.median(p99), ratioOf(values(c.gets.turns, p99), values(alone.gets.turns, p99)).inWords())
 	}
 	return fmt.Sprintf("%.0f | %.2f | %s | %.0f", c.gets.median(putTurn.goodput), c.gets.percentile(50), tail, failed)
-}
-
-// ratioOf gives the ratio of two medians, and the range of the ratios of single repeats.
-func ratioOf(values, base []float64) string {
-	var ratios []float64
-	for i, v := range values {
-		ratios = append(ratios, v/base[i])
-	}
-	return fmt.Sprintf("%.2f (%.2f to %.2f)", statOf(values).Median/statOf(base).Median, slices.Min(ratios), slices.Max(ratios))
 }

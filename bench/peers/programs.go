@@ -61,6 +61,25 @@ func (p programs) find(ctx context.Context, system, dir string) (string, error) 
 	return path, nil
 }
 
+// withShardd calls f with the binary of shardd and a new directory below work, and then removes the directory.
+func (p programs) withShardd(ctx context.Context, work string, f func(binary, dir string) error) error {
+	return inScratch(work, func(dir string) error {
+		binary, err := p.find(ctx, "shardd", dir)
+		if err != nil {
+			return err
+		}
+		return f(binary, dir)
+	})
+}
+
+// version returns the version of a system's server.
+func (p programs) version(ctx context.Context, system, binary string) string {
+	if system == "shardd" {
+		return p.revision(ctx, binary)
+	}
+	return dependency(binary, contenderOf(system).module)
+}
+
 // build builds the server of a system into dir, in the module that it belongs to.
 func build(ctx context.Context, system, dir string) (string, error) {
 	root, err := harness.ModuleRoot()

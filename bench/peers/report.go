@@ -5,26 +5,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/e2e/harness"
 )
-
-// stat is a figure over repeats.
-type stat struct {
-	Median float64 `json:"median"`
-	Min    float64 `json:"min"`
-	Max    float64 `json:"max"`
-}
-
-func statOf(v []float64) stat {
-	if len(v) == 0 {
-		return stat{}
-	}
-	v = slices.Sorted(slices.Values(v))
-	return stat{Median: (v[len(v)/2] + v[(len(v)-1)/2]) / 2, Min: v[0], Max: v[len(v)-1]}
-}
 
 // figures is one system in one kind of cell.
 type figures struct {
@@ -64,7 +49,8 @@ type results struct {
 // writeResults prints a table, and saves it in dir as table.md, beside the figures in results.json.
 func writeResults(dir string, figures any, table string) error {
 	fmt.Print("\n" + table)
-	return errors.Join(writeJSON(filepath.Join(dir, "results.json"), figures), os.WriteFile(filepath.Join(dir, "table.md"), []byte(table), 0o644))
+	return errors.Join(harness.WriteJSON(filepath.Join(dir, "results.json"), figures),
+		os.WriteFile(filepath.Join(dir, "table.md"), []byte(table), 0o644))
 }
 
 func summarise(all []repeatResult) *results {
@@ -106,13 +92,6 @@ func pick(all []repeatResult, system string, s cellSpec) (out []cell) {
 	return out
 }
 
-func values(cells []cell, get func(cell) float64) (out []float64) {
-	for _, c := range cells {
-		out = append(out, get(c))
-	}
-	return out
-}
-
 func sum(cells []cell) figures {
 	f := figures{Repeats: len(cells),
 		OpsPerSec: statOf(values(cells, throughput)),
@@ -129,20 +108,13 @@ func sum(cells []cell) figures {
 
 // ratio is own over base: that of the medians, with the least and largest of the pairs of one repeat.
 func ratio(base, own []cell, get func(cell) float64) stat {
-	e := statOf(values(base, get))
-	if e.Median == 0 {
+	b := median(values(base, get))
+	if b == 0 {
 		return stat{}
 	}
-	var pairs []float64
-	for _, a := range base {
-		for _, b := range own {
-			if a.Repeat == b.Repeat && get(a) > 0 {
-				pairs = append(pairs, get(b)/get(a))
-			}
-		}
-	}
-	out := statOf(pairs)
-	out.Median = statOf(values(own, get)).Median / e.Median
+	n := min(len(base), len(own)) // some systems run only the first repeats
+	out := ratioOf(values(own[:n], get), values(base[:n], get))
+	out.Median = median(values(own, get)) / b
 	return out
 }
 

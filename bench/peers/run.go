@@ -2,10 +2,8 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"slices"
 	"strconv"
@@ -217,9 +215,7 @@ func (r *repeatResult) measure(ctx context.Context, of contender, binary, dir st
 	if err != nil {
 		return err
 	}
-	if r.Version = dependency(binary, of.module); of.name == "shardd" {
-		r.Version = r.Config.Programs.revision(ctx, binary)
-	}
+	r.Version = r.Config.Programs.version(ctx, of.name, binary)
 	s, err := of.start(ctx, binary, dir, r.Config, load)
 	if err != nil {
 		return err
@@ -297,16 +293,12 @@ func measureCell(ctx context.Context, s *system, spec cellSpec, p ycsb.Propertie
 	if err != nil {
 		return nil, err
 	}
-	return measureCellWith(ctx, s, ycsb.Config{DB: db, Name: spec.Workload, Properties: p}, spec)
-}
-
-func measureCellWith(ctx context.Context, s *system, cfg ycsb.Config, spec cellSpec) (*cell, error) {
 	cpu, _, err := s.use()
 	if err != nil {
 		return nil, err
 	}
 	own := ownCPU()
-	rep, err := ycsb.Run(ctx, cfg)
+	rep, err := ycsb.Run(ctx, ycsb.Config{DB: db, Name: spec.Workload, Properties: p})
 	if err != nil {
 		return nil, err
 	}
@@ -338,29 +330,4 @@ func measureTurn(ctx context.Context, s *system, spec cellSpec, p ycsb.Propertie
 	after, err := s.settle(ctx)
 	c.ServerCPU = float64((after - before).Microseconds()) / operations(c.Report)
 	return c, err
-}
-
-func readJSON(path string, into any) (bool, error) {
-	b, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return false, nil
-	}
-	if err == nil {
-		err = json.Unmarshal(b, into)
-	}
-	if err != nil {
-		return false, fmt.Errorf("read %s: %w", path, err)
-	}
-	return true, nil
-}
-
-func writeJSON(path string, v any) error {
-	b, err := json.MarshalIndent(v, "", " ")
-	if err == nil {
-		err = os.WriteFile(path+".tmp", append(b, '\n'), 0o644)
-	}
-	if err == nil {
-		err = os.Rename(path+".tmp", path)
-	}
-	return err
 }

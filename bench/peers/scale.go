@@ -15,7 +15,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/shardd/shardd/bench/ycsb"
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -95,7 +94,7 @@ type scaleTurn struct {
 	errors        int64
 }
 
-func runScale(ctx context.Context, cfg scaleConfig) (err error) {
+func runScale(ctx context.Context, cfg scaleConfig) error {
 	if err := cfg.validate(); err != nil {
 		return err
 	}
@@ -108,15 +107,10 @@ func runScale(ctx context.Context, cfg scaleConfig) (err error) {
 	if err := probe.Remove(); err != nil {
 		return err
 	}
-	work, err := scratch(cfg.Work)
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(work)
-	binary, err := cfg.Programs.find(ctx, "shardd", work)
-	if err != nil {
-		return err
-	}
+	return cfg.Programs.withShardd(ctx, cfg.Work, func(binary, work string) error { return measureScale(ctx, cfg, binary, work) })
+}
+
+func measureScale(ctx context.Context, cfg scaleConfig, binary, work string) (err error) {
 	var all []*limitedCluster
 	defer func() {
 		for _, c := range all {
@@ -215,7 +209,6 @@ type limitedCluster struct {
 	*system
 	cfg     scaleConfig
 	nodes   int // to which it grows
-	admin   *admin.Client
 	groups  []*harness.Cgroup
 	updates ycsb.Properties
 
@@ -233,11 +226,7 @@ type shardLayout struct {
 
 // updatesOf returns the workload of a cluster with so many nodes.
 func (c *scaleConfig) updatesOf(nodes int) (ycsb.Properties, error) {
-	p, err := properties(cellSpec{"update", nodes * c.Clients}, config{Records: nodes * c.Records, Duration: c.Duration, Warmup: c.Warmup})
-	if err == nil {
-		p["requestdistribution"] = "uniform"
-	}
-	return p, err
+	return properties(cellSpec{uniformUpdates, nodes * c.Clients}, config{Records: nodes * c.Records, Duration: c.Duration, Warmup: c.Warmup})
 }
 
 // startLimited starts and loads a cluster that has all its nodes and shards from the beginning. Its nodes have no CPU limit yet.
@@ -254,22 +243,14 @@ func startLimited(ctx context.Context, cfg scaleConfig, binary, dir string, node
 	if err != nil {
 		return nil, err
 	}
-	if err := os.Mkdir(dir, 0o755); err != nil {
-		return nil, err
-	}
-	s, err := startSharddAt(ctx, binary, dir, ports, splits, cfg.Flags, nil, "GOMAXPROCS=1")
+	s, err := sharddCluster{binary: binary, dir: dir, ports: ports, splits: splits, flags: cfg.Flags, env: []string{"GOMAXPROCS=1"}}.start(ctx)
 	if err != nil {
 		return nil, err
 	}
-	c := &limitedCluster{system: s, cfg: cfg, updates: p}
-	if c.admin, err = admin.Open(s.endpoints); err != nil {
-		return nil, errors.Join(err, s.close())
-	}
-	s.closers = append(s.closers, c.admin.Close)
 	if err := s.load(ctx, p); err != nil {
 		return nil, errors.Join(err, s.close())
 	}
-	return c, nil
+	return &limitedCluster{system: s, cfg: cfg, updates: p}, nil
 }
 
 // limit moves each node into a cgroup of its own. Lapses and leader changes count from here on.
@@ -398,21 +379,7 @@ func (d *timedDB) Update(ctx context.Context, key, record []byte) error {
 	return err
 }
 
-func (s *scaleSetup) median(get func(scaleTurn) float64) float64 { return statOf(s.values(get)).Median }
-
-func (s *scaleSetup) total(get func(scaleTurn) float64) (sum float64) {
-	for _, v := range s.values(get) {
-		sum += v
-	}
-	return sum
-}
-
-func (s *scaleSetup) values(get func(scaleTurn) float64) (out []float64) {
-	for _, t := range s.turns {
-		out = append(out, get(t))
-	}
-	return out
-}
+func (s *scaleSetup) median(get func(scaleTurn) float64) float64 { return median(values(s.turns, get)) }
 
 func reportScale(cfg scaleConfig, setups []*scaleSetup) {
 	fmt.Printf("\n%s. Each cluster has grown from three nodes. Each node has %s of CPU time in %s, GOMAXPROCS=1, %d records and %d "+
@@ -433,8 +400,8 @@ func reportScale(cfg scaleConfig, setups []*scaleSetup) {
 		fmt.Printf("| %s | %d | %d | %.0f | %.2f | %.0f | %.0f | %.0f | %.1f | %.0f | %.0f | %.0f | %.2f | %.2f-%.2f | %.0f-%.0f |\n",
 			s.name, shards, sets, s.median(rate), s.median(rate)/setups[0].median(rate), s.median(func(t scaleTurn) float64 { return t.cpu }),
 			p50/1000, p99/1000, p99/p50,
-			s.total(func(t scaleTurn) float64 { return t.lapses }), s.total(func(t scaleTurn) float64 { return t.terms }),
-			s.total(func(t scaleTurn) float64 { return float64(t.errors) }), s.median(func(t scaleTurn) float64 { return t.machine }),
+			total(s.turns, func(t scaleTurn) float64 { return t.lapses }), total(s.turns, func(t scaleTurn) float64 { return t.terms }),
+			total(s.turns, func(t scaleTurn) float64 { return float64(t.errors) }), s.median(func(t scaleTurn) float64 { return t.machine }),
 			s.median(func(t scaleTurn) float64 { return t.busy[0] }), s.median(func(t scaleTurn) float64 { return t.busy[1] }),
 			s.median(func(t scaleTurn) float64 { return t.waiting[0] }), s.median(func(t scaleTurn) float64 { return t.waiting[1] }))
 	}
@@ -442,10 +409,7 @@ func reportScale(cfg scaleConfig, setups []*scaleSetup) {
 		return
 	}
 	largest, independent := setups[len(setups)-2], setups[len(setups)-1]
-	var pairs []float64
-	for i, t := range largest.turns {
-		pairs = append(pairs, t.rate/independent.turns[i].rate)
-	}
+	r := ratioOf(values(largest.turns, rate), values(independent.turns, rate))
 	fmt.Printf("\n%s nodes make %.2f of the updates of %s independent nodes (%.2f to %.2f in single repeats).\n", largest.name,
-		largest.median(rate)/independent.median(rate), independent.name, slices.Min(pairs), slices.Max(pairs))
+		r.Median, independent.name, r.Min, r.Max)
 }

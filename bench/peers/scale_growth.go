@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -14,7 +13,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
@@ -50,18 +48,11 @@ func growAll(ctx context.Context, all []*limitedCluster, binary, work string) er
 
 // grow starts the cluster and grows it to its size. It takes two ports for each node.
 func (c *limitedCluster) grow(ctx context.Context, binary, dir string, ports []string) error {
-	if err := os.Mkdir(dir, 0o755); err != nil {
-		return err
-	}
-	s, err := startSharddAt(ctx, binary, dir, ports[:6], nil, c.cfg.Flags, nil, "GOMAXPROCS=1")
+	s, err := sharddCluster{binary: binary, dir: dir, ports: ports[:6], flags: c.cfg.Flags, env: []string{"GOMAXPROCS=1"}}.start(ctx)
 	if err != nil {
 		return err
 	}
-	c.system, s.endpoints, s.http = s, slices.Clone(s.endpoints), slices.Clone(s.http)
-	if c.admin, err = admin.Open(s.endpoints); err != nil {
-		return err
-	}
-	s.closers = append(s.closers, c.admin.Close)
+	c.system = s
 	for had, nodes := 0, 3; had < c.nodes; had, nodes = nodes, min(nodes+3, c.nodes) {
 		began := time.Now()
 		if c.updates, err = c.cfg.updatesOf(nodes); err != nil {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"slices"
 	"strings"
 
 	"github.com/shardd/shardd/bench/ycsb"
@@ -11,70 +13,78 @@ import (
 	"github.com/shardd/shardd/client/admin"
 )
 
+// sharddCluster describes a cluster of Shardd to start.
+type sharddCluster struct {
+	binary string
+	dir    string // for the data, which may be there from before
+	// ports has two addresses for each node: the first half is for clients, and the second half for HTTP. Without them, three nodes
+	// get free ports.
+	ports  []string
+	splits [][]byte
+	flags  []string
+	etcd   []string // the address of each node's etcd port, if they have one
+	env    []string // added to the environment of the nodes
+	secure *credentials
+}
+
 // startShardd starts three nodes with so many shards over the records that will be loaded, at the product's defaults.
 func startShardd(ctx context.Context, binary, dir string, shards int, p ycsb.Properties, flags []string,
 	secure *credentials) (*system, error) {
-	ports, err := freePorts(6)
-	if err != nil {
-		return nil, err
-	}
 	splits, err := ycsb.Splits(p, shards)
 	if err != nil {
 		return nil, err
 	}
-	return startSharddAt(ctx, binary, dir, ports, splits, flags, secure)
+	return sharddCluster{binary: binary, dir: dir, splits: splits, flags: flags, secure: secure}.start(ctx)
 }
 
-// startSharddAt starts one node for every two ports, with the data that dir has from before, if any. The first half of the
-// ports is for clients and the second half for HTTP. env is added to the environment of the nodes.
-func startSharddAt(ctx context.Context, binary, dir string, ports []string, splits [][]byte, flags []string,
-	secure *credentials, env ...string) (*system, error) {
-	return startSharddNodes(ctx, binary, dir, ports, splits, func(int) []string { return flags }, secure, env)
-}
-
-// startSharddNodes is startSharddAt for nodes whose flags differ.
-func startSharddNodes(ctx context.Context, binary, dir string, ports []string, splits [][]byte, flags func(node int) []string,
-	secure *credentials, env []string) (*system, error) {
-	nodes := len(ports) / 2
-	s := &system{name: "shardd", http: ports[nodes:], env: env}
+// start starts the nodes, and waits until all shards have their replicas and a leader.
+func (c sharddCluster) start(ctx context.Context) (_ *system, err error) {
+	if c.ports == nil {
+		if c.ports, err = freePorts(6); err != nil {
+			return nil, err
+		}
+	}
+	if err := os.MkdirAll(c.dir, 0o755); err != nil {
+		return nil, err
+	}
+	nodes := len(c.ports) / 2
+	s := &system{name: "shardd", endpoints: slices.Clone(c.ports[:nodes]), http: slices.Clone(c.ports[nodes:]), env: c.env}
 	for i := range nodes {
-		args := append([]string{"start", "--data-dir", fmt.Sprintf("%s/n%d", dir, i), "--listen", ports[i],
-			"--http", ports[nodes+i]}, flags(i)...)
-		args = append(args, secure.flags(i)...)
-		if err := s.start(fmt.Sprintf("%s/n%d.log", dir, i), binary, args...); err != nil {
+		data := fmt.Sprintf("%s/n%d", c.dir, i)
+		args := []string{"start", "--data-dir", data, "--listen", s.endpoints[i], "--http", s.http[i]}
+		if c.etcd != nil {
+			args = append(args, "--etcd-listen", c.etcd[i])
+		}
+		if err := s.start(data+".log", c.binary, slices.Concat(args, c.flags, c.secure.flags(i))...); err != nil {
 			return nil, errors.Join(err, s.close())
 		}
 	}
-	endpoints := ports[:nodes]
-	a, err := admin.Open(endpoints, secure.admin()...)
-	if err != nil {
+	if s.admin, err = admin.Open(s.endpoints, c.secure.admin()...); err != nil {
 		return nil, errors.Join(err, s.close())
 	}
-	defer a.Close()
+	s.closers = append(s.closers, s.admin.Close)
 	if err := s.wait(ctx, func(ctx context.Context) error {
-		_, err := a.Init(ctx, endpoints, splits)
+		_, err := s.admin.Init(ctx, s.endpoints, c.splits)
 		return err
 	}); err != nil {
 		return nil, err
 	}
 	if err := s.wait(ctx, func(ctx context.Context) error {
-		st, err := a.ClusterStatus(ctx)
+		st, err := s.admin.ClusterStatus(ctx)
 		if err == nil && (len(st.GetNodes()) < nodes || st.GetShardsCreating()+st.GetShardsWithoutLeader()+st.GetShardsUnderReplicated() > 0) {
-			err = errors.New("not all shards have their replicas and a leader: " + strings.Join(endpoints, " "))
+			err = errors.New("not all shards have their replicas and a leader: " + strings.Join(s.endpoints, " "))
 		}
 		return err
 	}); err != nil {
 		return nil, err
 	}
-	if err := secure.grant(ctx, s, a); err != nil {
+	if err := c.secure.grant(ctx, s, s.admin); err != nil {
 		return nil, err
 	}
-	db, err := client.Open(ctx, endpoints, secure.client()...)
-	if err != nil {
+	if s.shardd, err = client.Open(ctx, s.endpoints, c.secure.client()...); err != nil {
 		return nil, errors.Join(err, s.close())
 	}
-	s.closers = append(s.closers, db.Close)
-	s.shardd, s.endpoints = db, endpoints
-	s.db = func(p ycsb.Properties) (ycsb.DB, error) { return ycsb.NewClient(db, p) }
+	s.closers = append(s.closers, s.shardd.Close)
+	s.db = func(p ycsb.Properties) (ycsb.DB, error) { return ycsb.NewClient(s.shardd, p) }
 	return s, nil
 }

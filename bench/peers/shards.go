@@ -105,9 +105,6 @@ func (cfg shardsConfig) measure(ctx context.Context, etcd *system, binaries []st
 	systems := []*system{etcd}
 	for i, binary := range binaries {
 		own := filepath.Join(dir, fmt.Sprint(i))
-		if err := os.Mkdir(own, 0o755); err != nil {
-			return err
-		}
 		var s *system
 		if s, err = startShardd(ctx, binary, own, shards, load, cfg.Flags, nil); err != nil {
 			return err

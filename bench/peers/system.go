@@ -8,16 +8,20 @@ import (
 	"net"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"sort"
 	"strconv"
 	"time"
 
 	"github.com/prometheus/procfs"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
@@ -30,6 +34,7 @@ type system struct {
 	http      []string // addresses of metrics, if it has any
 	db        func(ycsb.Properties) (ycsb.DB, error)
 	shardd    *client.DB         // nil for others
+	admin     *admin.Client      // nil for others
 	endpoints []string           // for clients, of shardd and etcd
 	etcd      []*clientv3.Client // nil for others
 	// background says that the load never ends, so that there is no rest to wait for between two turns.
@@ -68,19 +73,10 @@ func (s *system) start(logPath, binary string, args ...string) error {
 
 // wait repeats try for up to two minutes; the system is closed if it never succeeds.
 func (s *system) wait(ctx context.Context, try func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
-	defer cancel()
-	for {
-		one, stop := context.WithTimeout(ctx, 5*time.Second)
-		err := try(one)
-		stop()
-		if err == nil {
-			return nil
-		}
-		if !ctxutil.Sleep(ctx, 100*time.Millisecond) {
-			return errors.Join(fmt.Errorf("%s did not become ready in two minutes: %w", s.name, err), s.close())
-		}
+	if err := workload.Until(ctx, 2*time.Minute, try); err != nil {
+		return errors.Join(fmt.Errorf("%s did not become ready: %w", s.name, err), s.close())
 	}
+	return nil
 }
 
 func (s *system) close() error {
@@ -117,37 +113,71 @@ func processUse(pid int) (cpu time.Duration, rss uint64, err error) {
 	return time.Duration(stat.CPUTime() * float64(time.Second)), status.VmRSS, errors.Join(statErr, err)
 }
 
-// anonymous is the resident memory of all processes that is no mapped file.
-func (s *system) anonymous() (sum uint64, err error) {
+// sumOver adds up a figure of all processes of a system. read returns the file in /proc that has the figure.
+func sumOver[T any](s *system, read func(procfs.Proc) (T, error), figure func(T) uint64) (sum uint64, err error) {
 	for _, p := range s.procs {
-		var status procfs.ProcStatus
+		var file T
 		proc, err := procfs.NewProc(p.Pid())
 		if err == nil {
-			status, err = proc.NewStatus()
+			file, err = read(proc)
 		}
 		if err != nil {
-			return 0, fmt.Errorf("%s has ended: %w", s.name, err)
+			return 0, fmt.Errorf("read the accounts of a process of %s: %w", s.name, err)
 		}
-		sum += status.RssAnon
+		sum += figure(file)
 	}
 	return sum, nil
 }
 
-// proportional is the sum of the proportional set sizes of all processes. It counts a page that they share only once. private
-// is the part that no process shares.
-func (s *system) proportional() (sum, private uint64, err error) {
-	for _, p := range s.procs {
-		var rollup procfs.ProcSMapsRollup
-		proc, err := procfs.NewProc(p.Pid())
-		if err == nil {
-			rollup, err = proc.ProcSMapsRollup()
-		}
+// anonymous is the resident memory of all processes that is no mapped file.
+func (s *system) anonymous() (uint64, error) {
+	return sumOver(s, procfs.Proc.NewStatus, func(st procfs.ProcStatus) uint64 { return st.RssAnon })
+}
+
+// diskRead returns the bytes that all processes have read from the disk, also through mapped files.
+func (s *system) diskRead() (uint64, error) {
+	return sumOver(s, procfs.Proc.IO, func(io procfs.ProcIO) uint64 { return io.ReadBytes })
+}
+
+// proportional returns the memory that so many copies of the system would use. It counts a page that processes share only once.
+func (s *system) proportional(copies float64) (uint64, error) {
+	return sumOver(s, procfs.Proc.ProcSMapsRollup, func(m procfs.ProcSMapsRollup) uint64 {
+		return m.Pss + uint64((copies-1)*float64(m.PrivateClean+m.PrivateDirty))
+	})
+}
+
+// metric is the sum of one metric over all nodes. The name includes the labels, if the metric has any.
+func (s *system) metric(ctx context.Context, name string) (sum float64, err error) {
+	for _, addr := range s.http {
+		text, err := harness.Fetch(ctx, "http://"+addr+"/metrics")
 		if err != nil {
-			return 0, 0, fmt.Errorf("%s has ended: %w", s.name, err)
+			return 0, err
 		}
-		sum, private = sum+rollup.Pss, private+rollup.PrivateClean+rollup.PrivateDirty
+		v, ok := harness.ParseMetrics(text)[name]
+		if !ok {
+			return 0, fmt.Errorf("node at %s has no metric %s", addr, name)
+		}
+		sum += v
 	}
-	return sum, private, nil
+	return sum, nil
+}
+
+// profile writes a CPU profile of each node.
+func (s *system) profile(ctx context.Context, dir, name string, d time.Duration) error {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return err
+	}
+	var nodes errgroup.Group
+	for i, addr := range s.http {
+		nodes.Go(func() error {
+			profile, err := harness.Fetch(ctx, fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%.0f", addr, max(1, d.Seconds())))
+			if err != nil {
+				return err
+			}
+			return os.WriteFile(filepath.Join(dir, fmt.Sprintf("%s-%d.pprof", name, i)), []byte(profile), 0o644)
+		})
+	}
+	return nodes.Wait()
 }
 
 // ownCPU is the CPU time of this process: the clients'.
@@ -230,7 +260,7 @@ func (c contender) start(ctx context.Context, binary, dir string, cfg config, lo
 	case "etcd":
 		return startEtcd(ctx, binary, dir)
 	case "shardd":
-		return startShardd(ctx, binary, dir, cfg.Shards, load, cfg.Flags, nil)
+		return sharddCluster{binary: binary, dir: dir, splits: splits, flags: cfg.Flags}.start(ctx)
 	case "nats":
 		return startNATS(ctx, binary, dir, splits)
 	case "dragonboat":

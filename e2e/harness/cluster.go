@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // Patience is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
@@ -64,9 +65,7 @@ type Cluster struct {
 func New(t testing.TB, bin Binaries, n int) *Cluster {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "shardd-e2e-")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testutil.Must(t, err)
 	c := &Cluster{t: t, bin: bin, Dir: dir}
 	ports := FreePorts(t, 2*n)
 	var addrs []string
@@ -170,9 +169,7 @@ func (c *Cluster) Launch(i int) {
 		command, args = "/bin/sh", append([]string{"-c", script, command}, args...)
 	}
 	p, err := StartProc(fmt.Sprintf("node%d", i), n.LogPath, command, args...)
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testutil.Must(c.t, err)
 	n.Proc = p
 }
 
@@ -377,9 +374,7 @@ func (c *Cluster) Wipe(i int) {
 	if n.running() {
 		c.t.Fatalf("node %d runs: stop it before its data is wiped", i)
 	}
-	if err := os.RemoveAll(n.Dir); err != nil {
-		c.t.Fatal(err)
-	}
+	testutil.Must(c.t, os.RemoveAll(n.Dir))
 }
 
 // Nodes get ports below those that the kernel gives out (from 32768 by default). One of those could go to a proxy, to

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // MemoryCgroup is a cgroup that limits the memory of its processes together with the page cache of their files.
@@ -143,8 +145,6 @@ func (g *MemoryGroup) Anonymous() int64 { return g.usage().Anonymous }
 
 func (g *MemoryGroup) usage() MemoryUsage {
 	u, err := g.cgroup.Usage()
-	if err != nil {
-		g.c.t.Fatal(err)
-	}
+	testutil.Must(g.c.t, err)
 	return u
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // Proxy is a TCP link to one address that a test can cut and slow down. Its two directions are paced apart, each over
@@ -41,9 +42,7 @@ const (
 func NewProxy(t testing.TB, target string) *Proxy {
 	t.Helper()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testutil.Must(t, err)
 	p := &Proxy{Addr: lis.Addr().String(), target: target, lis: lis}
 	p.mu.conns = map[*link]struct{}{}
 	p.wg.Go(p.accept)

@@ -13,19 +13,17 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // Releases returns the commits in api/released.txt, the latest first. Today's nodes must work in one cluster with each of them.
 func Releases(t testing.TB) []string {
 	t.Helper()
 	root, err := ModuleRoot()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testutil.Must(t, err)
 	list, err := os.ReadFile(filepath.Join(root, "api", "released.txt"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testutil.Must(t, err)
 	commits := releaseLine.FindAllString(string(list), -1)
 	if len(commits) == 0 {
 		t.Fatal("api/released.txt names no release")
@@ -51,9 +49,7 @@ func Release(t testing.TB, today Binaries, commit string) Binaries {
 	if errors.Is(err, errNoHistory) && os.Getenv("SHARDD_E2E") != "short" {
 		t.Skip(err)
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testutil.Must(t, err)
 	return bin
 }
 

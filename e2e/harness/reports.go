@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // eachRunning checks what each node that runs says of itself.
@@ -103,8 +104,13 @@ func (c *Cluster) WaitSettled(damaged ...int) {
 // Scrape reads the metrics of one node. A name includes its labels.
 func Scrape(t testing.TB, addr string) map[string]float64 {
 	t.Helper()
+	return ParseMetrics(Get(t, "http://"+addr+"/metrics"))
+}
+
+// ParseMetrics returns the values in a response of /metrics, by their names with labels.
+func ParseMetrics(text string) map[string]float64 {
 	out := map[string]float64{}
-	for line := range strings.Lines(Get(t, "http://"+addr+"/metrics")) {
+	for line := range strings.Lines(text) {
 		name, value, ok := strings.Cut(strings.TrimSpace(line), " ")
 		if v, err := strconv.ParseFloat(value, 64); ok && err == nil {
 			out[name] = v
@@ -117,9 +123,7 @@ func Scrape(t testing.TB, addr string) map[string]float64 {
 func Get(t testing.TB, url string) string {
 	t.Helper()
 	body, err := Fetch(t.Context(), url)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testutil.Must(t, err)
 	return body
 }
 

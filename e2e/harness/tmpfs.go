@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // Disk is a small file system of its own that holds one node's directory.
@@ -22,9 +24,7 @@ func (c *Cluster) PutOnDisk(i int, bytes int64) *Disk {
 	c.t.Helper()
 	n := c.Nodes[i]
 	d := &Disk{c: c, path: filepath.Join(c.Dir, fmt.Sprintf("disk%d", i))}
-	if err := os.MkdirAll(d.path, 0o755); err != nil {
-		c.t.Fatal(err)
-	}
+	testutil.Must(c.t, os.MkdirAll(d.path, 0o755))
 	err := unix.Mount("tmpfs", d.path, "tmpfs", 0, fmt.Sprintf("size=%d", bytes))
 	switch {
 	case errors.Is(err, unix.EPERM), errors.Is(err, unix.EACCES), errors.Is(err, unix.ENODEV):
@@ -48,9 +48,7 @@ func (d *Disk) junk() string { return filepath.Join(d.path, "junk") }
 func (d *Disk) Free() int64 {
 	d.c.t.Helper()
 	var st unix.Statfs_t
-	if err := unix.Statfs(d.path, &st); err != nil {
-		d.c.t.Fatal(err)
-	}
+	testutil.Must(d.c.t, unix.Statfs(d.path, &st))
 	return int64(st.Bavail) * st.Bsize
 }
 
@@ -59,9 +57,7 @@ func (d *Disk) Free() int64 {
 func (d *Disk) Fill(left int64) {
 	d.c.t.Helper()
 	f, err := os.OpenFile(d.junk(), os.O_CREATE|os.O_WRONLY, 0o644)
-	if err != nil {
-		d.c.t.Fatal(err)
-	}
+	testutil.Must(d.c.t, err)
 	defer f.Close()
 	size, err := f.Seek(0, io.SeekEnd)
 	// In steps, because the file system needs some space for itself. Allocating is much quicker than writing.

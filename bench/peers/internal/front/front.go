@@ -15,6 +15,8 @@ import (
 	"net"
 	"runtime"
 	"sync"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Kind says what a frame asks or answers.
@@ -90,10 +92,7 @@ func (c *Conn) Send(f Frame) {
 	b = binary.BigEndian.AppendUint16(b, f.Shard)
 	c.mu.out = append(append(b, byte(f.Kind)), f.Body...)
 	c.mu.Unlock()
-	select {
-	case c.wake <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(c.wake)
 }
 
 func (c *Conn) write(ctx context.Context) {
