@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/google/btree"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Mirror is an in-memory copy of a Range that a watch keeps up to date. It is safe for concurrent use.
@@ -238,10 +240,7 @@ func (m *Mirror) Changes(ctx context.Context) <-chan struct{} {
 
 func (m *Mirror) notifyLocked() {
 	for c := range m.subscribers {
-		select {
-		case c <- struct{}{}:
-		default:
-		}
+		ctxutil.Poke(c)
 	}
 }
 

@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -58,9 +59,7 @@ func (tx *Txn) run(fn func(*Txn) error) error {
 
 // fail notes an error, which may be nil, and returns the first one of the transaction.
 func (tx *Txn) fail(err error) error {
-	if tx.err == nil {
-		tx.err = err
-	}
+	tx.err = cmp.Or(tx.err, err)
 	return tx.err
 }
 

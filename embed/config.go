@@ -135,9 +135,7 @@ func (c *Config) nodeConfig() (node.Config, error) {
 	if c.Configure != nil {
 		c.Configure(&nc)
 	}
-	if nc.Logger == nil {
-		nc.Logger = slog.Default()
-	}
+	nc.Logger = cmp.Or(nc.Logger, slog.Default())
 	if err := nc.Validate(); err != nil {
 		return nc, err
 	}

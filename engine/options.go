@@ -116,9 +116,7 @@ func (o Options) withDefaults() Options {
 			}
 		}
 	}
-	if o.Compression == "" {
-		o.Compression = CompressFast
-	}
+	o.Compression = cmp.Or(o.Compression, CompressFast)
 	pick(&o.CacheBytes, defaults.CacheBytes, 8<<20)
 	pick(&o.RowCacheBytes, defaults.RowCacheBytes, 1<<20)
 	pick(&o.MemTableBytes, defaults.MemTableBytes, 4<<20)
@@ -127,44 +125,26 @@ func (o Options) withDefaults() Options {
 	o.MaxCacheBytes, o.MaxMemTableBytes = max(o.MaxCacheBytes, o.CacheBytes), max(o.MaxMemTableBytes, o.MemTableBytes)
 	o.MaxCompactions = cmp.Or(o.MaxCompactions, defaults.PerTwoCPUs(runtime.GOMAXPROCS(0)))
 	o.shrink = cmp.Or(o.shrink, 1)
-	if o.OpenFiles == 0 {
-		o.OpenFiles = defaultOpenFiles
-	}
-	if o.ProbeInterval == 0 {
-		o.ProbeInterval = time.Second
-	}
-	if o.DiskSlow == 0 {
-		o.DiskSlow = 2 * time.Second
-	}
-	if o.damageHold == 0 {
-		o.damageHold = damage.DefaultHold
-	}
-	if o.batchInstall == 0 {
-		o.batchInstall = snapshot.DefaultBatchBytes
-	}
-	if o.blockBytes == 0 {
-		o.blockBytes = 8 << 10
-	}
+	o.OpenFiles = cmp.Or(o.OpenFiles, defaultOpenFiles)
+	o.ProbeInterval = cmp.Or(o.ProbeInterval, time.Second)
+	o.DiskSlow = cmp.Or(o.DiskSlow, 2*time.Second)
+	o.damageHold = cmp.Or(o.damageHold, damage.DefaultHold)
+	o.batchInstall = cmp.Or(o.batchInstall, snapshot.DefaultBatchBytes)
+	o.blockBytes = cmp.Or(o.blockBytes, 8<<10)
 	if o.segmentBytes == 0 {
 		if o.segmentBytes = int(o.MemTableBytes / 2); storefs.InMemory(o.FS) {
 			o.segmentBytes /= 4
 		}
 	}
-	if o.ScrubInterval == 0 {
-		o.ScrubInterval = defaults.ScrubInterval
-	}
-	if o.spaceWait == 0 {
-		o.spaceWait = time.Second
-	}
+	o.ScrubInterval = cmp.Or(o.ScrubInterval, defaults.ScrubInterval)
+	o.spaceWait = cmp.Or(o.spaceWait, time.Second)
 	if o.Gate == nil {
 		o.Gate = clusterversion.NewGate(clusterversion.Latest)
 	}
 	if o.FS == nil {
 		o.FS = storefs.Wrap(vfs.Default)
 	}
-	if o.Logger == nil {
-		o.Logger = slog.New(slog.DiscardHandler)
-	}
+	o.Logger = cmp.Or(o.Logger, slog.New(slog.DiscardHandler))
 	return o
 }
 

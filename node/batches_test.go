@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/txn"
 	"github.com/shardd/shardd/router"
@@ -90,7 +91,7 @@ func (s *dyingSender) Send(ctx context.Context, to base.StoreID, op *wire.Op, do
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
-	case isClosed(s.dead):
+	case ctxutil.IsClosed(s.dead):
 	case op.Code != s.step:
 		s.Sender.Send(ctx, to, op, done)
 	default:

@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"io"
 	"log/slog"
@@ -248,9 +249,7 @@ type bufferedResponse struct {
 func (k *bufferedResponse) Header() http.Header         { return k.header }
 func (k *bufferedResponse) Write(b []byte) (int, error) { return k.body.Write(b) }
 func (k *bufferedResponse) WriteHeader(code int) {
-	if k.code == 0 {
-		k.code = code
-	}
+	k.code = cmp.Or(k.code, code)
 }
 
 // limitHTTPConnections bounds the connections to the HTTP address. Once a connection is used for data, it counts among the

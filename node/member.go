@@ -155,7 +155,7 @@ func (m *member) run(ctx context.Context) error {
 	case <-n.halt:
 	}
 	limit := n.cfg.StopTimeout
-	if err == nil && !isClosed(n.halt) {
+	if err == nil && !ctxutil.IsClosed(n.halt) {
 		var etcd sync.WaitGroup
 		if n.etcd != nil {
 			etcd.Go(func() { n.etcd.Drain(limit / 5) })
@@ -169,11 +169,11 @@ func (m *member) run(ctx context.Context) error {
 	background.Wait()
 	n.requests.Refuse()
 	n.dataAPI.Refuse()
-	if err == nil && !isClosed(n.halt) {
+	if err == nil && !ctxutil.IsClosed(n.halt) {
 		ctxutil.Sleep(core, drainLinger)
 	}
 	close(n.drain)
-	if err == nil && !isClosed(n.halt) {
+	if err == nil && !ctxutil.IsClosed(n.halt) {
 		m.drainServer(limit / 5)
 		m.batches.Drain(limit / 10)
 	}

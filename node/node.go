@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,6 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/audit"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/internal/traffic"
@@ -100,7 +102,7 @@ func (n *Node) crashPoint(name string) error {
 		return nil
 	}
 	n.crash(name)
-	if isClosed(n.halt) {
+	if ctxutil.IsClosed(n.halt) {
 		return errors.New("halted at " + name)
 	}
 	return nil
@@ -165,9 +167,7 @@ func New(cfg Config) (_ *Node, err error) {
 	n.limitConnections()
 	n.newRequests()
 	n.addr = cfg.Advertise
-	if n.addr == "" {
-		n.addr = n.lis.Addr().String()
-	}
+	n.addr = cmp.Or(n.addr, n.lis.Addr().String())
 	if n.httpLis == nil && cfg.HTTP != "" {
 		if n.httpLis, err = net.Listen("tcp", cfg.HTTP); err != nil {
 			return nil, fmt.Errorf("listen on http address %s: %w", cfg.HTTP, err)
@@ -332,10 +332,10 @@ func (n *Node) serve(ctx context.Context) error {
 	if err := n.awaitIdent(ctx); err != nil {
 		return err
 	}
-	if ctx.Err() != nil || isClosed(n.halt) {
+	if ctx.Err() != nil || ctxutil.IsClosed(n.halt) {
 		return nil
 	}
-	if err := n.rollback.CheckAtStart(ctx); err != nil || ctx.Err() != nil || isClosed(n.halt) {
+	if err := n.rollback.CheckAtStart(ctx); err != nil || ctx.Err() != nil || ctxutil.IsClosed(n.halt) {
 		return err
 	}
 	m, err := newMember(n)
@@ -347,7 +347,7 @@ func (n *Node) serve(ctx context.Context) error {
 
 // awaitIdent returns once the ident is on disk, ctx has ended, or the node has failed.
 func (n *Node) awaitIdent(ctx context.Context) error {
-	if isClosed(n.enroller.Enrolled()) {
+	if ctxutil.IsClosed(n.enroller.Enrolled()) {
 		return nil
 	}
 	n.log.Info(membership.WaitingText, "addr", n.addr, "join", n.cfg.Join)
@@ -401,18 +401,9 @@ func (n *Node) identity() transport.Identity {
 	if m := n.member.Load(); m != nil {
 		return transport.Identity{Cluster: m.cluster, Node: m.self, Incarnation: m.incarnation}
 	}
-	if !isClosed(n.enroller.Enrolled()) {
+	if !ctxutil.IsClosed(n.enroller.Enrolled()) {
 		return transport.Identity{}
 	}
 	id, _ := n.eng.Ident()
 	return transport.Identity{Cluster: id.Cluster, Node: id.Store, Incarnation: id.Incarnation}
-}
-
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
 }

@@ -14,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -449,7 +450,7 @@ func testARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
 	at, away := ps[1], ps[3]
 	plan := planned(t, at, failed)
 	at.n.crash = func(point string) { // between its own record and the word to the others
-		if point == "recovery on record" && !isClosed(away.n.halt) {
+		if point == "recovery on record" && !ctxutil.IsClosed(away.n.halt) {
 			away.powerOff(100, seed)
 		}
 	}

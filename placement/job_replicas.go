@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"time"
@@ -326,9 +327,7 @@ func (r *replicaChange) undo() Action {
 			return r.change(at, "removing the learner that this job added", Change{ChangeRemove, r.to.Store, r.to.Replica})
 		}
 		why := r.w.Refused
-		if why == "" {
-			why = "no progress for " + r.stuck.Round(time.Second).String()
-		}
+		why = cmp.Or(why, "no progress for "+r.stuck.Round(time.Second).String())
 		return r.end(at, JobFailed, join(r.j.Error, fmt.Sprintf("the learner that this job added on %s could not be removed "+
 			"(%s): run shardctl shards remove-replica %s --from %s", r.to.Store, why, r.now.Desc.Shard, r.to.Store)))
 	case phaseUndo + phaseAdd:

@@ -5,6 +5,7 @@ import (
 	"sync"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -192,9 +193,7 @@ func (r *room) take(ctx context.Context, l *leg, n int64) bool {
 		}
 		changed := r.mu.changed
 		r.mu.Unlock()
-		select {
-		case <-changed:
-		case <-ctx.Done():
+		if !ctxutil.Await(ctx, changed) {
 			return false
 		}
 	}

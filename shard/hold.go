@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -148,9 +149,7 @@ func (hs *holds) onWorkers(ctx context.Context, replicas []*replica, f func(l *h
 		}
 	}
 	for range places {
-		select {
-		case <-done:
-		case <-ctx.Done():
+		if !ctxutil.Await(ctx, done) {
 			return ctx.Err()
 		}
 	}

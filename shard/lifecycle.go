@@ -109,10 +109,7 @@ func runQueue(ctx context.Context, poll func() (worked bool), wake <-chan struct
 		if poll() {
 			continue
 		}
-		select {
-		case <-ctx.Done():
-		case <-wake:
-		}
+		ctxutil.Await(ctx, wake)
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/loadstats"
@@ -626,12 +627,7 @@ func (s *shardSize) forget() {
 // followCompactions has the shards measured again from which the engine has dropped garbage. An idle shard would otherwise keep
 // its old size for up to an hour.
 func followCompactions(ctx context.Context, s *Store) {
-	for {
-		select {
-		case <-s.engine.Compacted():
-		case <-ctx.Done():
-			return
-		}
+	for ctxutil.Await(ctx, s.engine.Compacted()) {
 		lo, hi := s.engine.TakeCompacted()
 		s.replicas.RLock()
 		for _, r := range s.replicas.byShard {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // session is one snapshot at the receiver. It outlives its streams: a broken one leaves it behind, detached, for the
@@ -79,9 +80,7 @@ func (b *inbox) attach(ctx context.Context, r *recvStream, fresh *session, drop 
 		if wait == nil {
 			continue
 		}
-		select {
-		case <-wait:
-		case <-ctx.Done():
+		if !ctxutil.Await(ctx, wait) {
 			return nil, context.Cause(ctx)
 		}
 	}

@@ -295,9 +295,7 @@ func (k *link) fail(err error) {
 }
 
 func (k *link) failLocked(err error) {
-	if k.mu.err == nil {
-		k.mu.err = err
-	}
+	k.mu.err = cmp.Or(k.mu.err, err)
 	k.cancel(err)
 }
 

@@ -267,12 +267,7 @@ func (t *Transport) Run(ctx context.Context) error {
 func (t *Transport) beatLoop(ctx context.Context) {
 	timer := time.NewTimer(time.Hour)
 	timer.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-t.beats:
-		}
+	for ctxutil.Await(ctx, t.beats) {
 		timer.Reset(t.cfg.HeartbeatWindow)
 		select {
 		case <-ctx.Done():

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -124,9 +125,7 @@ func (r *results) writeStandings(b *strings.Builder) {
 	b.WriteString("\n| system | repeats | set-up | a write is acknowledged when | gets | scans |\n|---|--:|---|---|---|---|\n")
 	for _, s := range r.Systems {
 		c := contenderOf(s.System)
-		if c.scans == "" {
-			c.scans = "none in the order of keys, so no YCSB E"
-		}
+		c.scans = cmp.Or(c.scans, "none in the order of keys, so no YCSB E")
 		fmt.Fprintf(b, "| %s %s | %d | %s | %s | %s | %s |\n", c.title, s.Version, s.Repeats, c.setup, c.writes, c.reads, c.scans)
 	}
 	b.WriteString("\nYCSB F is a get and then an unconditional put in every system.\n")

@@ -2,6 +2,7 @@ package ycsb
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -85,11 +86,7 @@ func (d *driver) run(ctx context.Context, observe func(done <-chan struct{})) er
 }
 
 // errLimit is the cause of a stop that is no error.
-const errLimit = errorText("time limit reached")
-
-type errorText string
-
-func (e errorText) Error() string { return string(e) }
+var errLimit = errors.New("time limit reached")
 
 func (d *driver) work(ctx context.Context, k *worker) {
 	timer := time.NewTimer(time.Hour)

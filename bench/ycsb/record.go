@@ -102,7 +102,7 @@ func (w *workload) appendField(buf []byte, r *rand.Rand, stream *words) []byte {
 	n := int(w.fieldLengths.next(r))
 	buf = binary.AppendUvarint(buf, uint64(n))
 	at := len(buf)
-	buf = grow(buf, n)
+	buf = slices.Grow(buf, n)[:at+n]
 	stream.fill(buf[at:])
 	return buf
 }
@@ -157,16 +157,6 @@ func cutField(b []byte) (value, rest []byte, ok bool) {
 		return nil, nil, false
 	}
 	return b[size : size+int(n)], b[size+int(n):], true
-}
-
-// grow lengthens buf by n bytes of any content.
-func grow(buf []byte, n int) []byte {
-	if cap(buf)-len(buf) < n {
-		bigger := make([]byte, len(buf), 2*cap(buf)+n)
-		copy(bigger, buf)
-		buf = bigger
-	}
-	return buf[:len(buf)+n]
 }
 
 // splitSample is how many key names are looked at to divide more records than that.

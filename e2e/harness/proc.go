@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Binaries are the built commands.
@@ -122,14 +124,7 @@ func (p *Proc) Pid() int { return p.cmd.Process.Pid }
 func (p *Proc) Done() <-chan struct{} { return p.done }
 
 // Running reports whether the process has not ended.
-func (p *Proc) Running() bool {
-	select {
-	case <-p.done:
-		return false
-	default:
-		return true
-	}
-}
+func (p *Proc) Running() bool { return !ctxutil.IsClosed(p.done) }
 
 // Kill ends the process with SIGKILL and waits for it.
 func (p *Proc) Kill() {

@@ -53,9 +53,7 @@ func section(b *strings.Builder, c *cobra.Command, owners map[string]*cobra.Comm
 		fmt.Fprintf(b, "\n## %s\n", c.CommandPath())
 	}
 	text := strings.TrimSpace(c.Long)
-	if text == "" {
-		text = c.Short + "."
-	}
+	text = cmp.Or(text, c.Short+".")
 	if c.Deprecated != "" {
 		text = "Deprecated: " + c.Deprecated + "\n\n" + text
 	}

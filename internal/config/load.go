@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -63,9 +64,7 @@ func Load(flags *pflag.FlagSet, environ []string) (*Config, []*Setting, error) {
 		env[k] = v
 	}
 	file, _ := flags.GetString("config")
-	if file == "" {
-		file = env[EnvFile]
-	}
+	file = cmp.Or(file, env[EnvFile])
 	var errs []error
 	if file != "" {
 		errs = append(errs, fromFile(table, file))

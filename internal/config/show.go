@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"strings"
@@ -57,9 +58,7 @@ value. Sizes accept the units KiB, MiB and GiB. Durations accept ms, s, m and h.
 `)
 	for _, s := range Table(&Config{}) {
 		def := s.Value.String()
-		if def == "" {
-			def = "none"
-		}
+		def = cmp.Or(def, "none")
 		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s |\n", s.Name, s.Env(),
 			strings.ReplaceAll(s.Value.Type(), "|", " or "), def, s.Doc)
 	}

@@ -29,3 +29,23 @@ func Poke(wake chan<- struct{}) {
 	default:
 	}
 }
+
+// IsClosed reports whether a channel that is only ever closed has been closed. It never blocks.
+func IsClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+// Await waits until it receives from c, or until ctx ends. It reports whether it has received.
+func Await(ctx context.Context, c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}

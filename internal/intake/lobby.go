@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Lobby is the listener of a node's HTTP address. It holds each connection until the connection is closed, or until Adopt gives it
@@ -167,10 +169,7 @@ func (g *guest) leaveLocked() {
 	}
 	g.in.Remove(g.at)
 	g.in, g.at = nil, nil
-	select {
-	case g.lobby.freed <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(g.lobby.freed)
 }
 
 // Write records the progress of an adopted connection for Listener.Gone.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
@@ -166,12 +167,7 @@ func (m *Machine) Done() <-chan struct{} {
 
 // Running reports whether a process runs.
 func (m *Machine) Running() bool {
-	select {
-	case <-m.Done():
-		return false
-	default:
-		return true
-	}
+	return !ctxutil.IsClosed(m.Done())
 }
 
 // Wait waits until the last process has ended, and returns its error.

@@ -183,7 +183,7 @@ func (st *opStream) read() error {
 		st.reading.Store(true) // before it looks whether the node drains
 		serr := st.submit(&in)
 		st.reading.Store(false)
-		if isClosed(st.srv.cfg.Drain) {
+		if ctxutil.IsClosed(st.srv.cfg.Drain) {
 			st.signal()
 		}
 		if serr != nil {
@@ -229,7 +229,7 @@ func (st *opStream) send(buf []byte) error {
 // submit gives the operations of one frame to the store. An error means that nothing can be sent any more.
 func (st *opStream) submit(in *inbound) error {
 	defer in.release()
-	now, draining := st.srv.cfg.Clock.Boot(), isClosed(st.srv.refuse)
+	now, draining := st.srv.cfg.Clock.Boot(), ctxutil.IsClosed(st.srv.refuse)
 	if !draining && !st.srv.gets.cold.Load() {
 		if left, err := st.readNow(in, now); left == 0 || err != nil {
 			st.meter().Count(traffic.Read, len(in.ops)-left)
@@ -613,15 +613,6 @@ func (st *opStream) flush() error {
 		a.followed = a.followed[:0]
 	}
 	return nil
-}
-
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
 }
 
 // requestID returns the request id of an operation that could not be decoded, if its header reaches that far.

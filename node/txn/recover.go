@@ -42,10 +42,7 @@ func (c *Coordinator) recoverLoop(ctx context.Context) {
 	tries := c.watching.tries
 	for {
 		if len(tries) == 0 {
-			select {
-			case <-c.cfg.Store.PartsAppeared():
-			case <-ctx.Done():
-			}
+			ctxutil.Await(ctx, c.cfg.Store.PartsAppeared())
 		}
 		if !ctxutil.Sleep(ctx, recoverLook) {
 			return

@@ -109,10 +109,7 @@ func (c *Coordinator) forget(id wire.TxnID, spans []wire.Span) {
 
 func (c *Coordinator) forgetLoop(ctx context.Context) {
 	for {
-		select {
-		case <-c.wake:
-		case <-ctx.Done():
-		}
+		ctxutil.Await(ctx, c.wake)
 		if !ctxutil.Sleep(ctx, forgetPause) {
 			return
 		}

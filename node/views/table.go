@@ -222,12 +222,7 @@ func (t *table) list() (out []*pb.ViewInfo) {
 }
 
 func (t *table) run(ctx context.Context) {
-	for {
-		select {
-		case <-t.wake:
-		case <-ctx.Done():
-			return
-		}
+	for ctxutil.Await(ctx, t.wake) {
 		t.kept = t.cfg.Engine.KeptBytes()
 		last := t.cfg.Clock.Boot()
 		for more := true; more && ctxutil.Sleep(ctx, sweepEvery); {

@@ -2,6 +2,7 @@ package jobs
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -74,9 +75,7 @@ func Refusal(remedy, format string, args ...any) error {
 // step does the next piece of the split.
 func (s *splitTask) step(ctx context.Context) {
 	now := s.r.clock.Boot()
-	if s.since == 0 {
-		s.since = now
-	}
+	s.since = cmp.Or(s.since, now)
 	switch {
 	case s.job.State == placement.JobCancelling:
 		s.steps(splitSteps(s.job, placement.StepSkipped, ""))

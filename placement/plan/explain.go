@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math/bits"
@@ -448,9 +449,7 @@ type journal struct {
 }
 
 func (j *journal) add(d Decision, limit int) uint64 {
-	if j.first == 0 {
-		j.first = 1 // 0 stands for none
-	}
+	j.first = cmp.Or(j.first, 1) // 0 stands for none
 	d.seq = j.first + uint64(len(j.ring))
 	j.ring = append(j.ring, d)
 	j.size += d.bytes()

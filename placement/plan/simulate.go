@@ -110,9 +110,7 @@ func Simulate(v *View, cfg Config, t Trial) *TrialResult {
 			w.advanceTo(max(w.running[0].ends, w.now+time.Second))
 			last = w.now
 		case len(r.Ops) == 0:
-			if nap == 0 {
-				nap = w.now + naps[still]
-			}
+			nap = cmp.Or(nap, w.now+naps[still])
 			w.advanceTo(w.nextBackoffEnd(nap))
 			if w.now >= nap {
 				still, nap = still+1, 0
@@ -390,13 +388,7 @@ func (w *simulation) apply(op *Operator) (failed string) {
 		w.addFreeSpace(op.To, -int64(sh.Size))
 	}
 	if op.Kind == OpMove || op.Kind == OpRemove {
-		kept := d.Replicas[:0]
-		for _, r := range d.Replicas {
-			if r.Store != op.From {
-				kept = append(kept, r)
-			}
-		}
-		d.Replicas = kept
+		d.Replicas = slices.DeleteFunc(d.Replicas, func(r base.ReplicaDesc) bool { return r.Store == op.From })
 		w.addFreeSpace(op.From, int64(sh.Size))
 	}
 	d.Epoch.ConfVer++
@@ -422,10 +414,7 @@ func (w *simulation) apply(op *Operator) (failed string) {
 
 func (w *simulation) addFreeSpace(on base.StoreID, n int64) {
 	if s := w.v.stores[on]; s != nil && s.DiskCapacity > 0 {
-		s.DiskFree = uint64(max(0, int64(s.DiskFree)+n))
-		if s.DiskFree > s.DiskCapacity {
-			s.DiskFree = s.DiskCapacity
-		}
+		s.DiskFree = min(uint64(max(0, int64(s.DiskFree)+n)), s.DiskCapacity)
 	}
 }
 

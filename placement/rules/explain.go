@@ -1,6 +1,7 @@
 package rules
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -259,9 +260,7 @@ func (x *Explanation) spread(f *Fitter, placed []Placed, others []Candidate) {
 		var out []string
 		for _, l := range levels {
 			v := labels[l]
-			if v == "" {
-				v = "(none)"
-			}
+			v = cmp.Or(v, "(none)")
 			out = append(out, v)
 		}
 		return strings.Join(out, "/")

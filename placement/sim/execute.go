@@ -145,12 +145,7 @@ func (c *Cluster) leaveOrphans() {
 }
 
 func (c *Cluster) busy(id base.ShardID) bool {
-	for _, r := range c.running {
-		if r.op.Shard == id && r.op.Kind != plan.OpTransfer {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(c.running, func(r *runningOperator) bool { return r.op.Shard == id && r.op.Kind != plan.OpTransfer })
 }
 
 // advance takes one step of an operator. The operator is done, or has failed with a reason, or goes on.
@@ -189,12 +184,7 @@ func (c *Cluster) advance(r *runningOperator) (done bool, failed string) {
 }
 
 func joint(sh *shard) bool {
-	for _, r := range sh.desc.Replicas {
-		if r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(sh.desc.Replicas, func(r base.ReplicaDesc) bool { return r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing })
 }
 
 func (c *Cluster) leaveJoint(sh *shard) {
@@ -353,12 +343,7 @@ func (c *Cluster) move(sh *shard, r *runningOperator) (bool, string) {
 
 func (c *Cluster) removeLearner(sh *shard, on base.StoreID) bool {
 	return c.changeReplicas(sh, "remove "+on.String(), func(d *base.Descriptor) {
-		for i := range d.Replicas {
-			if d.Replicas[i].Store == on {
-				d.Replicas = append(d.Replicas[:i], d.Replicas[i+1:]...)
-				return
-			}
-		}
+		d.Replicas = slices.DeleteFunc(d.Replicas, func(r base.ReplicaDesc) bool { return r.Store == on })
 	})
 }
 

@@ -48,9 +48,7 @@ type spot struct{ at, wide uint64 }
 
 func (s spot) clip(lo, hi uint64) (uint64, uint64, bool) {
 	end := s.at + s.wide
-	if hi == 0 {
-		hi = math.MaxUint64
-	}
+	hi = cmp.Or(hi, math.MaxUint64)
 	lo, hi = max(lo, s.at), min(hi, end)
 	return lo, hi, lo < hi
 }

@@ -14,6 +14,7 @@ package sim
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -243,12 +244,7 @@ func (c *Cluster) Running() int { return len(c.running) }
 
 // sortedShards returns the shards in the order of their ids.
 func (c *Cluster) sortedShards() []*shard {
-	out := make([]*shard, 0, len(c.shards))
-	for _, sh := range c.shards {
-		out = append(out, sh)
-	}
-	slices.SortFunc(out, func(a, b *shard) int { return cmp.Compare(a.id(), b.id()) })
-	return out
+	return slices.SortedFunc(maps.Values(c.shards), func(a, b *shard) int { return cmp.Compare(a.id(), b.id()) })
 }
 
 // TimedStep is Step, and returns the time that the planner took.

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"sort"
 	"strings"
@@ -154,13 +155,8 @@ func (c *Cluster) Zones(label string) string {
 		}
 		n[len(values)]++
 	}
-	var keys []int
-	for k := range n {
-		keys = append(keys, k)
-	}
-	sort.Ints(keys)
 	var out []string
-	for _, k := range keys {
+	for _, k := range slices.Sorted(maps.Keys(n)) {
 		out = append(out, fmt.Sprintf("%d shards in %d", n[k], k))
 	}
 	return strings.Join(out, ", ")

@@ -39,15 +39,7 @@ type store struct {
 
 // AddNode adds a running, empty node and returns its id. A node with capacity 0 is never full.
 func (c *Cluster) AddNode(labels map[string]string, capacity uint64) base.StoreID {
-	id := base.StoreID(1)
-	if n := len(c.order); n > 0 {
-		id = c.order[n-1].id + 1
-	}
-	c.addNode(id, labels, capacity)
-	return id
-}
-
-func (c *Cluster) addNode(id base.StoreID, labels map[string]string, capacity uint64) *store {
+	id := base.StoreID(len(c.order) + 1) // no node is ever removed
 	s := &store{
 		id: id, labels: maps.Clone(labels), capacity: capacity, up: true, incarnation: 1, full: true,
 		shards: map[base.ShardID]*shard{}, dirty: map[base.ShardID]bool{}, removed: map[base.ShardID]bool{},
@@ -58,9 +50,8 @@ func (c *Cluster) addNode(id base.StoreID, labels map[string]string, capacity ui
 	}
 	c.stores[id] = s
 	c.order = append(c.order, s)
-	slices.SortFunc(c.order, func(a, b *store) int { return cmp.Compare(a.id, b.id) })
 	c.updateMember(s)
-	return s
+	return id
 }
 
 func (c *Cluster) updateMember(s *store) {
@@ -258,9 +249,7 @@ func (c *Cluster) reportOf(s *store) {
 	}
 	var ids []base.ShardID
 	if s.full {
-		for id := range s.shards {
-			ids = append(ids, id)
-		}
+		ids = slices.Collect(maps.Keys(s.shards))
 		s.digest = plan.Digest{}
 		clear(s.reported)
 	} else {

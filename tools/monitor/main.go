@@ -10,6 +10,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
 )
 
@@ -65,9 +66,7 @@ func dashboard() ([]byte, error) {
 			"type": "query", "name": name, "label": label, "datasource": source, "refresh": 2, "sort": 1,
 			"definition": query, "query": object{"query": query, "refId": name},
 		}
-		for k, x := range more {
-			v[k] = x
-		}
+		maps.Copy(v, more)
 		return v
 	}
 	var b bytes.Buffer

@@ -2,6 +2,7 @@ package batch
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"time"
 
@@ -96,9 +97,7 @@ func (w *Writes) HasKeys() bool { return w.Keys != nil && w.Keys.Count() > 0 }
 
 // Invalid makes the commit fail with err, unless an earlier write was invalid.
 func (w *Writes) Invalid(err error) {
-	if w.Err == nil {
-		w.Err = err
-	}
+	w.Err = cmp.Or(w.Err, err)
 }
 
 // Set reserves a record and returns its key and value, to be filled before the next write to the batch.

@@ -56,12 +56,7 @@ func (d *Registry) RunRepair(ctx context.Context, evacuate Evacuator) {
 		}
 		return len(d.CorruptFiles()) > 0 || d.HasDamagedBlobs()
 	}
-	for {
-		select {
-		case <-d.located:
-		case <-ctx.Done():
-			return
-		}
+	for ctxutil.Await(ctx, d.located) {
 		for pause := minRepairPause; attempt() && ctxutil.SleepOrWake(ctx, pause, d.located); {
 			pause = min(2*pause, maxRepairPause)
 		}

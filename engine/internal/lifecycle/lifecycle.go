@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // State is the life cycle of one engine. It is safe for concurrent use.
@@ -122,11 +123,4 @@ func (s *State) EndWaits() { s.endWaits.Do(func() { close(s.closing) }) }
 func (s *State) Closing() <-chan struct{} { return s.closing }
 
 // IsClosing reports whether EndWaits has been called.
-func (s *State) IsClosing() bool {
-	select {
-	case <-s.closing:
-		return true
-	default:
-		return false
-	}
-}
+func (s *State) IsClosing() bool { return ctxutil.IsClosed(s.closing) }

@@ -50,9 +50,7 @@ func (s *Access) ExplainAccess(ctx context.Context, req *pb.ExplainAccessRequest
 	if principal == "" && who.Node != 0 {
 		return &pb.ExplainAccessResponse{Allowed: true, Why: "nodes may do everything"}, nil
 	}
-	if principal == "" {
-		principal = who.Principal
-	}
+	principal = cmp.Or(principal, who.Principal)
 	if err := access.CheckName(principal); err != nil && !who.Anonymous() {
 		return nil, status.Errorf(codes.InvalidArgument, "principal %.64q %v", req.Principal, err)
 	}

@@ -75,9 +75,7 @@ func (s *Shards) DescribeShard(ctx context.Context, req *pb.DescribeShardRequest
 	resp := &pb.DescribeShardResponse{}
 	for i, r := range d.Replicas {
 		st := answers[i].Status
-		if st.ReplicaId == 0 {
-			st.ReplicaId = uint64(r.Replica)
-		}
+		st.ReplicaId = cmp.Or(st.ReplicaId, uint64(r.Replica))
 		st.NodeId, st.Role = uint64(r.Store), r.Role.String()
 		info.putBytes = max(info.putBytes, st.PutBytes)
 		if st.RaftState == shardops.RaftLeader && st.Term >= info.term {

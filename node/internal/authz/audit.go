@@ -1,6 +1,7 @@
 package authz
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net"
@@ -129,9 +130,7 @@ func (a auditor) page(r *http.Request, who caller.Identity, pattern string, rule
 	if _, path, ok := strings.Cut(pattern, " "); ok {
 		pattern = path
 	}
-	if pattern == "" {
-		pattern = "unknown page"
-	}
+	pattern = cmp.Or(pattern, "unknown page")
 	who.Host = caller.HostOf(r.RemoteAddr)
 	e := eventOf(who, pattern)
 	e.Outcome, e.Details = audit.OK, func() map[string]any { return map[string]any{"path": r.URL.Path} }

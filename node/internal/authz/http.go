@@ -1,12 +1,14 @@
 package authz
 
 import (
+	"cmp"
 	"net/http"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // Pages returns a handler that responds with 401 or 403 if the caller may not see a page, and otherwise calls mux.
@@ -45,8 +47,6 @@ func (a *Authorizer) admitPage(r *http.Request, rule rpcpolicy.Callers) (*author
 	}
 	p.set = doc.Set
 	page := rpcpolicy.KnownPage(r.URL.Path)
-	if page == "" {
-		page = "this page" // an unknown path is arbitrary input, which must not reach the logs
-	}
+	page = cmp.Or(page, "this page") // an unknown path is arbitrary input, which must not reach the logs
 	return p, p.check(page, rule)
 }

@@ -139,12 +139,7 @@ func (x *IndexWriter) recorded(term uint64, d *base.Descriptor) {
 // Run writes the queued descriptors until ctx ends.
 func (x *IndexWriter) Run(ctx context.Context) {
 	var last string
-	for {
-		select {
-		case <-x.wake:
-		case <-ctx.Done():
-			return
-		}
+	for ctxutil.Await(ctx, x.wake) {
 		for ctx.Err() == nil {
 			err := x.update(ctx)
 			if err == nil {

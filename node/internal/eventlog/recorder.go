@@ -83,12 +83,7 @@ func (r *Recorder) Poke() { ctxutil.Poke(r.wake) }
 
 // Run looks for changes after each Poke, until ctx ends.
 func (r *Recorder) Run(ctx context.Context) {
-	for {
-		select {
-		case <-r.wake:
-		case <-ctx.Done():
-			return
-		}
+	for ctxutil.Await(ctx, r.wake) {
 		if err := r.record(ctx); err != nil {
 			r.cfg.Log.Logger.Debug("cannot record events; will retry", "err", err)
 		}

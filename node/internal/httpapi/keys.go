@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"net/http"
 	"regexp"
 	"strconv"
@@ -24,9 +25,7 @@ func (x *exchange) key() []byte {
 // condition returns what a write requires of its key.
 func (x *exchange) condition() condition {
 	c, err := parseCondition(x.r.Header)
-	if x.params.err == nil {
-		x.params.err = err
-	}
+	x.params.err = cmp.Or(x.params.err, err)
 	return c
 }
 

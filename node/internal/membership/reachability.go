@@ -224,12 +224,8 @@ func dialOnce(ctx context.Context, dial func(context.Context, string) (net.Conn,
 
 // ownFault reports whether a connection failed because this machine ran out of a resource, which says nothing about the peer.
 func ownFault(err error) bool {
-	for _, e := range []error{syscall.EMFILE, syscall.ENFILE, syscall.ENOBUFS, syscall.ENOMEM, syscall.EADDRNOTAVAIL} {
-		if errors.Is(err, e) {
-			return true
-		}
-	}
-	return false
+	shortages := []error{syscall.EMFILE, syscall.ENFILE, syscall.ENOBUFS, syscall.ENOMEM, syscall.EADDRNOTAVAIL}
+	return slices.ContainsFunc(shortages, func(e error) bool { return errors.Is(err, e) })
 }
 
 // apply gives up all leaderships while most of the live peers cannot connect to this node.

@@ -20,12 +20,7 @@ import (
 // Run coordinates the recoveries that are started on this node, until ctx ends.
 func (r *Recoverer) Run(ctx context.Context) {
 	r.resume()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-r.wake:
-		}
+	for ctxutil.Await(ctx, r.wake) {
 		for ctx.Err() == nil {
 			rec := r.current()
 			if rec == nil {

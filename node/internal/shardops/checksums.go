@@ -172,9 +172,7 @@ func (v *Checksums) Run(ctx context.Context) error {
 			v.compute(ctx, q)
 			continue
 		}
-		select {
-		case <-v.wake:
-		case <-ctx.Done():
+		if !ctxutil.Await(ctx, v.wake) {
 			v.stop()
 			return nil
 		}

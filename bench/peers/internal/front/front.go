@@ -97,12 +97,7 @@ func (c *Conn) Send(f Frame) {
 
 func (c *Conn) write(ctx context.Context) {
 	var b []byte
-	for {
-		select {
-		case <-c.wake:
-		case <-ctx.Done():
-			return
-		}
+	for ctxutil.Await(ctx, c.wake) {
 		runtime.Gosched() // senders that are ready to run share this system call
 		c.mu.Lock()
 		b, c.mu.out = c.mu.out, b[:0]

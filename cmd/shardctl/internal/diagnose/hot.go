@@ -194,12 +194,8 @@ func (f *hotMapFlags) fit(columns, rows int) (width int, req *sharddv1.HotMapReq
 		columns, rows = 100, 30
 	}
 	req = &sharddv1.HotMapRequest{BackMs: uint64(f.back.Milliseconds()), By: f.by, Columns: f.columns, Rows: f.rows}
-	if req.Columns == 0 {
-		req.Columns = uint32(max(columns-mapLabel-mapNow-3, 10))
-	}
-	if req.Rows == 0 {
-		req.Rows = uint32(min(max(rows-mapMargins, 5), 48))
-	}
+	req.Columns = cmp.Or(req.Columns, uint32(max(columns-mapLabel-mapNow-3, 10)))
+	req.Rows = cmp.Or(req.Rows, uint32(min(max(rows-mapMargins, 5), 48)))
 	return columns, req
 }
 

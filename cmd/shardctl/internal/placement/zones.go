@@ -45,9 +45,7 @@ defaults.`,
 				return cli.JSON(c.OutOrStdout(), map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()})
 			}
 			yaml := strings.TrimSpace(r.GetYaml())
-			if yaml == "" {
-				yaml = "# No rules: the built-in rule applies to all keys. docs/reference/zones.md describes it."
-			}
+			yaml = cmp.Or(yaml, "# No rules: the built-in rule applies to all keys. docs/reference/zones.md describes it.")
 			return render.Writef(c.OutOrStdout(), "# revision %d\n%s\n", r.GetRevision(), yaml)
 		}),
 	}
