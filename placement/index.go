@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"sync"
 
 	"github.com/shardd/shardd/internal/base"
@@ -17,26 +18,39 @@ import (
 
 // Epochs reads the whole index and returns the recorded epoch of each shard.
 func (d *Directory) Epochs(ctx context.Context) (map[base.ShardID]base.Epoch, error) {
-	lo, hi := tagSpan(tagIndex)
+	lo, _ := tagSpan(tagIndex)
 	out := make(map[base.ShardID]base.Epoch)
-	for {
-		rows, err := d.kv.Scan(ctx, lo, hi, 1024, false)
-		if err != nil {
-			return nil, fmt.Errorf("read the shard index: %w", err)
-		}
-		shards, err := decodeRows(rows, DecodeShard)
+	for r, err := range d.indexRows(ctx, lo, 1024) {
 		if err != nil {
 			return nil, err
 		}
-		for _, s := range shards {
-			if e, ok := out[s.Desc.Shard]; !ok || s.Desc.Epoch.Newer(e) {
-				out[s.Desc.Shard] = s.Desc.Epoch
+		if e, ok := out[r.shard.Desc.Shard]; !ok || r.shard.Desc.Epoch.Newer(e) {
+			out[r.shard.Desc.Shard] = r.shard.Desc.Epoch
+		}
+	}
+	return out, nil
+}
+
+// indexRows iterates over the index from the key lo on, and reads so many rows at a time. An error ends the iteration.
+func (d *Directory) indexRows(ctx context.Context, lo []byte, page int) iter.Seq2[indexRow, error] {
+	return func(yield func(indexRow, error) bool) {
+		for _, hi := tagSpan(tagIndex); ; {
+			rows, err := d.kv.Scan(ctx, lo, hi, page, false)
+			if err != nil {
+				yield(indexRow{}, fmt.Errorf("read the shard index: %w", err))
+				return
 			}
+			for _, r := range rows {
+				s, err := DecodeShard(r.Value)
+				if !yield(indexRow{r, s}, err) || err != nil {
+					return
+				}
+			}
+			if len(rows) < page {
+				return
+			}
+			lo = append(bytes.Clone(rows[len(rows)-1].Key), 0)
 		}
-		if len(rows) < 1024 {
-			return out, nil
-		}
-		lo = append(bytes.Clone(rows[len(rows)-1].Key), 0)
 	}
 }
 
@@ -151,28 +165,20 @@ func (d *Directory) ListShards(ctx context.Context, after []byte, limit int) (pa
 }
 
 // Creating returns up to limit shards, in key order, that Init has not yet created on all their nodes.
-func (d *Directory) Creating(ctx context.Context, limit int) ([]Shard, error) {
-	lo, hi := tagSpan(tagIndex)
-	var out []Shard
-	for {
-		rows, err := d.kv.Scan(ctx, lo, hi, 1024, false)
-		if err != nil {
-			return nil, fmt.Errorf("read the shard index: %w", err)
-		}
-		shards, err := decodeRows(rows, DecodeShard)
+func (d *Directory) Creating(ctx context.Context, limit int) (out []Shard, _ error) {
+	lo, _ := tagSpan(tagIndex)
+	for r, err := range d.indexRows(ctx, lo, 1024) {
 		if err != nil {
 			return nil, err
 		}
-		for _, s := range shards {
-			if s.Creating && len(out) < limit {
-				out = append(out, s)
-			}
+		if len(out) >= limit {
+			break
 		}
-		if len(rows) < 1024 || len(out) == limit {
-			return out, nil
+		if r.shard.Creating {
+			out = append(out, r.shard)
 		}
-		lo = append(bytes.Clone(rows[len(rows)-1].Key), 0)
 	}
+	return out, nil
 }
 
 // MarkCreated clears the creating flag of at most 512 shards. It leaves out shards that have changed since, and
@@ -242,31 +248,19 @@ type indexRow struct {
 
 // overlapping returns the records whose ranges overlap that of desc. same means that desc itself is already recorded.
 func (d *Directory) overlapping(ctx context.Context, desc *base.Descriptor) (out []indexRow, same bool, err error) {
-	_, hi := tagSpan(tagIndex)
-	for lo := indexAbove(desc.Start); ; {
-		rows, err := d.kv.Scan(ctx, lo, hi, 16, false)
-		if err != nil {
+	for r, err := range d.indexRows(ctx, indexAbove(desc.Start), 16) {
+		switch s := r.shard; {
+		case err != nil:
 			return nil, false, err
-		}
-		for _, r := range rows {
-			s, err := DecodeShard(r.Value)
-			if err != nil {
-				return nil, false, err
-			}
-			switch {
-			case !s.Desc.Overlaps(desc):
-				return out, false, nil
-			case bytes.Equal(s.Desc.Append(nil), desc.Append(nil)):
-				return nil, true, nil
-			case s.Desc.Shard == desc.Shard && !desc.Epoch.Newer(s.Desc.Epoch),
-				s.Desc.Shard != desc.Shard && desc.Epoch.Version <= s.Desc.Epoch.Version:
-				return nil, false, fmt.Errorf("epoch %s is older than that of the indexed shard %s: %w", desc.Epoch, s.Desc, ErrStale)
-			}
-			out = append(out, indexRow{r, s})
-		}
-		if len(rows) < 16 {
+		case !s.Desc.Overlaps(desc):
 			return out, false, nil
+		case bytes.Equal(s.Desc.Append(nil), desc.Append(nil)):
+			return nil, true, nil
+		case s.Desc.Shard == desc.Shard && !desc.Epoch.Newer(s.Desc.Epoch),
+			s.Desc.Shard != desc.Shard && desc.Epoch.Version <= s.Desc.Epoch.Version:
+			return nil, false, fmt.Errorf("epoch %s is older than that of the indexed shard %s: %w", desc.Epoch, s.Desc, ErrStale)
 		}
-		lo = append(bytes.Clone(rows[len(rows)-1].Key), 0)
+		out = append(out, r)
 	}
+	return out, false, nil
 }
