@@ -12,11 +12,12 @@ import (
 
 func TestARemovalLogMissesNoRemoval(t *testing.T) {
 	const keys = 2000
-	for name, prefix := range map[string]string{"short keys": "\x02", "keys that it truncates": strings.Repeat("\x02", maxRemovalKey-2)} {
+	for name, prefix := range map[string]string{"short keys": "\x02", "system keys": "\x03",
+		"keys that it truncates": strings.Repeat("\x02", maxRemovalKey-2)} {
 		t.Run(name, func(t *testing.T) {
 			rng := rand.New(rand.NewPCG(1, 0))
 			key := func(i int) []byte { return fmt.Appendf(nil, "%s%04d", prefix, i) }
-			var l removalLog
+			l := newRemovalLog()
 			var removed [keys]uint64
 			for n := range uint64(10 * maxRemovals) {
 				from, to := rng.IntN(keys), 0
@@ -29,8 +30,8 @@ func TestARemovalLogMissesNoRemoval(t *testing.T) {
 					removed[i] = x.Stamp
 				}
 				l.add([]apply.Removal{x}, 0)
-				if i := rng.IntN(keys); l.highest(wire.SpanOf(key(i))) < removed[i] || len(l.list) > maxRemovals {
-					t.Fatalf("after %d removals, a log of %d entries has missed that of key %d", n+1, len(l.list), i)
+				if i := rng.IntN(keys); l.highest(wire.SpanOf(key(i))) < removed[i] || l.spans.Len() > maxRemovals {
+					t.Fatalf("after %d removals, a log of %d entries has missed that of key %d", n+1, l.spans.Len(), i)
 				}
 			}
 		})
@@ -39,12 +40,24 @@ func TestARemovalLogMissesNoRemoval(t *testing.T) {
 
 func TestManyRemovalsDoNotAffectAnotherPrefix(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 0))
-	var l removalLog
+	l := newRemovalLog()
 	for n := range uint64(20 * maxRemovals) {
 		key := fmt.Appendf(nil, "\x02%s/%d", []string{"jobs", "sessions"}[n%2], rng.Uint32())
 		l.add([]apply.Removal{{Span: wire.Span{Start: key}, Stamp: 2 + n}}, 1)
 	}
 	if stamp := l.highest(wire.Span{Start: []byte("\x02orders/"), End: []byte("\x02orders0")}); stamp != 1 {
 		t.Errorf("the log reports a removal at %d between the two prefixes, want its floor 1", stamp)
+	}
+}
+
+func TestALogKeepsItsLatestRemovalsApart(t *testing.T) {
+	l := newRemovalLog()
+	key := func(n uint64, suffix string) []byte { return fmt.Appendf(nil, "\x02jobs/%06d%s", n, suffix) }
+	for n := uint64(1); n < 4*maxRemovals; n++ {
+		l.add([]apply.Removal{{Span: wire.Span{Start: key(n, "")}, Stamp: n}}, 0)
+		// A reader of an absent key beside the last removal has begun 100 removals ago.
+		if stamp := l.highest(wire.SpanOf(key(n-1, "/absent"))); n > 100 && stamp > n-100 {
+			t.Fatalf("after %d removals, the log reports one at %d for a key that was never removed", n, stamp)
+		}
 	}
 }

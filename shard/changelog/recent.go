@@ -55,7 +55,7 @@ type Recent struct {
 		segments []*segment // the oldest first
 		last     uint64     // number of the newest segment so far
 		bytes    int64
-		removed  removals // by changes that are in no segment
+		removed  feed.Removals // by changes that are in no segment
 		inFlight map[base.ShardID]announcement
 		timer    *time.Timer
 		closed   bool
@@ -99,7 +99,7 @@ func NewRecent(limit int64, pin func() *engine.Pin) *Recent {
 		return nil
 	}
 	r := &Recent{limit: limit, blockSize: int(min(blockBytes, limit/16)), pin: pin}
-	r.mu.removed, r.mu.inFlight = newRemovals(), make(map[base.ShardID]announcement)
+	r.mu.removed, r.mu.inFlight = feed.NewRemovals(maxRemovalPieces, maxRemovalKey), make(map[base.ShardID]announcement)
 	return r
 }
 
@@ -255,7 +255,7 @@ func (r *Recent) Skip(start, end []byte, stamp uint64) {
 }
 
 func (r *Recent) skipLocked(start, end []byte, stamp uint64) {
-	r.mu.removed.add(start, end, stamp)
+	r.mu.removed.Add(start, end, stamp)
 	if n := len(r.mu.segments); n > 0 {
 		s := r.mu.segments[n-1]
 		s.skips = append(s.skips, wire.Span{Start: bytes.Clone(start), End: bytes.Clone(end)})
@@ -296,7 +296,7 @@ func (r *Recent) unlock() {
 	var dropped []*segment
 	for len(r.mu.segments) > 0 && (r.mu.bytes > r.limit || r.mu.segments[0].expired() || r.mu.closed) {
 		s := r.mu.segments[0]
-		r.mu.removed.addAll(s.records)
+		addRemovals(&r.mu.removed, s.records)
 		r.mu.segments, r.mu.bytes, dropped = slices.Delete(r.mu.segments, 0, 1), r.mu.bytes-s.bytes, append(dropped, s)
 	}
 	idle := r.mu.timer == nil || r.mu.closed
@@ -341,7 +341,7 @@ func (r *Recent) Past(span wire.Span) *Past {
 	first := 0 // of the segments that count
 	r.mu.Lock()
 	r.prepareLocked() // on an idle store, the past is the present
-	p.Removed, p.segments = r.mu.removed.highest(span), slices.Clone(r.mu.segments)
+	p.Removed, p.segments = r.mu.removed.Highest(span.Start, span.End), slices.Clone(r.mu.segments)
 	for i, s := range p.segments {
 		s.refs.Add(1)
 		p.records = append(p.records, s.records)

@@ -41,8 +41,8 @@ func TestEveryRemovalIsEitherKeptOrCounted(t *testing.T) {
 	for stamp := uint64(1); stamp <= 40_000; stamp++ {
 		all = append(all, feed.Event{Kind: feed.Delete, Key: userKey("queue/%06d", rnd.IntN(1e6)), Version: stamp, Stamp: stamp})
 		r.Append(r.Prepare(), shard, all[len(all)-1:])
-		if r.Bytes() > limit || len(r.mu.removed.stamps) > maxRemovalPieces {
-			t.Fatalf("%d bytes and %d spans", r.Bytes(), len(r.mu.removed.stamps))
+		if r.Bytes() > limit || r.mu.removed.Len() > maxRemovalPieces {
+			t.Fatalf("%d bytes and %d spans", r.Bytes(), r.mu.removed.Len())
 		}
 	}
 	for i := 0; i < len(all); i += 199 {
