@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/compactsched"
@@ -33,6 +32,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/tracker"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // Engine is the open storage of one store. All methods are safe for concurrent use unless they say otherwise.
@@ -95,8 +95,8 @@ type Engine struct {
 
 	lock       *pebble.Lock
 	fsClose    func() error
-	reg        []prometheus.Collector // registered collectors, which Close unregisters
-	stallStart atomic.Int64           // e.state.Now() at the start of the current write stall
+	reg        promutil.Group // registered collectors, which Close unregisters
+	stallStart atomic.Int64   // e.state.Now() at the start of the current write stall
 }
 
 // Close stops the engine. It waits for the batches in flight, joins its goroutines, moves the write-ahead log into tables if the
@@ -126,7 +126,7 @@ func (e *Engine) Close() error {
 	}
 	e.scheduler.SetPaused(true) // Pebble's Close would wait for a compaction that the last flush begins
 	e.checkpoints.Finish()
-	e.unregister()
+	e.reg.Unregister(e.opts.Registerer)
 	var err error
 	if e.state.PebbleDead() {
 		err = e.state.StopErr()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/raftlog"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // engineMetrics holds what is counted as it happens; the rest is read from Pebble when scraped.
@@ -29,16 +30,12 @@ type engineMetrics struct {
 	entryCache                              raftlog.Metrics
 	reclaimedBytes, scrubbedBytes, scrubs   prometheus.Counter
 	repairedFiles                           prometheus.Counter
-	all                                     []prometheus.Collector
+	all                                     promutil.Group
 }
 
 func (m *engineMetrics) init() {
-	counter := func(dst *prometheus.Counter, name, help string) {
-		*dst = prometheus.NewCounter(prometheus.CounterOpts{
-			Namespace: "shardd", Subsystem: "engine", Name: name, Help: help,
-		})
-		m.all = append(m.all, *dst)
-	}
+	f := promutil.Factory(m.all.Add)
+	counter := func(dst *prometheus.Counter, name, help string) { *dst = f.Counter("shardd_engine_"+name, help) }
 	counter(&m.flushes, "flushes_total", "Memtables written to tables.")
 	counter(&m.flushSeconds, "flush_seconds_total", "Time spent in flushes.")
 	counter(&m.compactions, "compactions_total", "Compactions that have finished.")
@@ -82,12 +79,8 @@ func (m *engineMetrics) init() {
 	m.wal.SyncSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
 		Namespace: "shardd", Subsystem: "engine", Name: "wal_sync_seconds", Help: walSyncHelp, Buckets: walSyncBuckets(),
 	})
-	m.wal.CommitSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
-		Namespace: "shardd", Subsystem: "engine", Name: "commit_sync_seconds",
-		Help:    "Time from adding a batch to the write-ahead log until the batch is durable.",
-		Buckets: prometheus.ExponentialBuckets(50e-6, 2, 18), // 50 us to 6.5 s
-	})
-	m.all = append(m.all, m.wal.CommitSeconds)
+	m.wal.CommitSeconds = f.Histogram("shardd_engine_commit_sync_seconds",
+		"Time from adding a batch to the write-ahead log until the batch is durable.", prometheus.ExponentialBuckets(50e-6, 2, 18)) // 50 us to 6.5 s
 }
 
 const walSyncHelp = "Time of each sync of the write-ahead log."

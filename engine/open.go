@@ -70,7 +70,7 @@ func Open(o Options) (*Engine, error) {
 		err = errors.Join(e.state.Failure(), err)
 	}
 	if err = errors.Join(storeerr.Classify(o.Dir, err), registerErr); err != nil {
-		e.unregister()
+		e.reg.Unregister(e.opts.Registerer)
 		err = errors.Join(err, e.closeDB(e.db), e.lock.Close(), e.fsClose())
 		e.events.Close()
 		return nil, err
@@ -345,22 +345,12 @@ func (e *Engine) mark(state byte) error {
 }
 
 func (e *Engine) register() error {
-	if e.opts.Registerer == nil {
-		return nil
+	all := append(e.metrics.all, newCollector(e))
+	if err := all.Register(e.opts.Registerer); err != nil {
+		return fmt.Errorf("register metrics of the engine: %w", err)
 	}
-	for _, c := range append(e.metrics.all, newCollector(e)) {
-		if err := e.opts.Registerer.Register(c); err != nil {
-			return fmt.Errorf("register metrics of the engine: %w", err)
-		}
-		e.reg = append(e.reg, c)
-	}
+	e.reg = all
 	return nil
-}
-
-func (e *Engine) unregister() {
-	for _, c := range e.reg {
-		e.opts.Registerer.Unregister(c)
-	}
 }
 
 // onFailure reports the failure that has stopped the store.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // metrics has the metrics of the node itself. Engine, shard, transport and router register their own.
@@ -24,38 +25,29 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	m := &metrics{
-		reports: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_reports_total", Help: "Status reports that this node sent to the meta leader.",
-		}, []string{"outcome"}),
-		indexed: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_node_indexed_descriptors_total", Help: "Shard descriptors that this node wrote to the shard index as meta leader.",
-		}),
-		orphans: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_node_orphans", Help: "Local replicas that are faulted or have no leader. The node checks whether they were removed.",
-		}),
-		orphanAsks: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_orphan_questions_total", Help: "Checks of whether a local replica has been removed from its shard.",
-		}, []string{"outcome"}),
-		verified: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_node_verify_bytes_total", Help: "Bytes of keys and values read to verify replicas.",
-		}),
+	f := promutil.With(reg)
+	return &metrics{
+		reports: f.CounterVec("shardd_node_reports_total", "Status reports that this node sent to the meta leader.", "outcome"),
+		indexed: f.Counter("shardd_node_indexed_descriptors_total",
+			"Shard descriptors that this node wrote to the shard index as meta leader."),
+		orphans: f.Gauge("shardd_node_orphans",
+			"Local replicas that are faulted or have no leader. The node checks whether they were removed."),
+		orphanAsks: f.CounterVec("shardd_node_orphan_questions_total", "Checks of whether a local replica has been removed from its shard.", "outcome"),
+		verified:   f.Counter("shardd_node_verify_bytes_total", "Bytes of keys and values read to verify replicas."),
+		misdirected: f.CounterVec("shardd_node_misdirected_total",
+			"RPCs that reached a different node or cluster than the caller intended. The label says which end noticed: caller or "+
+				"server.", "end"),
 	}
-	m.misdirected = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "shardd_node_misdirected_total",
-		Help: "RPCs that reached a different node or cluster than the caller intended. The label says which end noticed: caller or " +
-			"server.",
-	}, []string{"end"})
-	reg.MustRegister(m.misdirected, m.reports, m.indexed, m.orphans, m.orphanAsks, m.verified)
-	return m
 }
 
-// newClockMetric lets an alert compare the node's clock with that of Prometheus.
-func newClockMetric(c clock.Clock) prometheus.Collector {
-	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "shardd_node_clock_timestamp_seconds",
-		Help: "The node's wall clock, in Unix seconds. A wrong clock makes the node reject valid certificates and tokens.",
-	}, func() float64 { return float64(c.Wall().UnixMilli()) / 1000 })
+// addNodeGauges adds the node's cluster version, and its clock, which an alert compares with that of Prometheus.
+func addNodeGauges(reg prometheus.Registerer, gate *clusterversion.Gate, c clock.Clock) {
+	f := promutil.With(reg)
+	f.GaugeFunc("shardd_node_cluster_version", "The cluster version as this node knows it. The node writes no newer formats.",
+		func() float64 { return float64(gate.Active()) })
+	f.GaugeFunc("shardd_node_clock_timestamp_seconds",
+		"The node's wall clock, in Unix seconds. A wrong clock makes the node reject valid certificates and tokens.",
+		func() float64 { return float64(c.Wall().UnixMilli()) / 1000 })
 }
 
 // formerNames maps the current name of each renamed metric to its name in the last release.
@@ -84,10 +76,4 @@ func (g withFormerNames) Gather() ([]*dto.MetricFamily, error) {
 	}
 	slices.SortFunc(all, func(a, b *dto.MetricFamily) int { return strings.Compare(a.GetName(), b.GetName()) })
 	return all, err
-}
-
-func newVersionMetric(gate *clusterversion.Gate) prometheus.Collector {
-	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "shardd_node_cluster_version", Help: "The cluster version as this node knows it. The node writes no newer formats.",
-	}, func() float64 { return float64(gate.Active()) })
 }

@@ -123,7 +123,7 @@ func New(cfg Config) (_ *Node, err error) {
 	n.log = n.recentLog.Tee(n.log)
 	n.reg.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	n.metrics = newMetrics(n.reg)
-	n.reg.MustRegister(newVersionMetric(n.gate), newClockMetric(cfg.Clock))
+	addNodeGauges(n.reg, n.gate, cfg.Clock)
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, n.closeAll())

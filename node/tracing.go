@@ -5,10 +5,10 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/internal/tracing"
 	"github.com/shardd/shardd/internal/tracing/otlp"
@@ -53,16 +53,12 @@ type tracers struct {
 }
 
 func (t *tracers) open(n *Node) (err error) {
-	spans := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "shardd_trace_spans_total",
-		Help: "Spans by result: exported, failed (the receiver rejected them, and the process log says why) or dropped (the " +
-			"queue was full: lower the sample ratio or use a faster receiver).",
-	}, []string{"result"})
-	limited := prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "shardd_trace_rate_limited_total",
-		Help: "Sampled requests that were served without spans. If it rises, lower the sample ratio or raise trace-rate-limit.",
-	})
-	n.reg.MustRegister(spans, limited)
+	f := promutil.With(n.reg)
+	spans := f.CounterVec("shardd_trace_spans_total",
+		"Spans by result: exported, failed (the receiver rejected them, and the process log says why) or dropped (the "+
+			"queue was full: lower the sample ratio or use a faster receiver).", "result")
+	limited := f.Counter("shardd_trace_rate_limited_total",
+		"Sampled requests that were served without spans. If it rises, lower the sample ratio or raise trace-rate-limit.")
 	cfg := n.cfg.Tracing
 	if cfg.Endpoint == "" {
 		return nil

@@ -25,7 +25,7 @@ type metrics struct {
 	send, receive side
 	declines      *prometheus.CounterVec
 	damaged       prometheus.Counter
-	collectors    []prometheus.Collector
+	collectors    promutil.Group
 }
 
 // side is one direction.
@@ -40,10 +40,7 @@ type side struct {
 
 func newMetrics() *metrics {
 	m := &metrics{}
-	f := promutil.Factory(func(c prometheus.Collector) prometheus.Collector {
-		m.collectors = append(m.collectors, c)
-		return c
-	})
+	f := promutil.Factory(m.collectors.Add)
 	ended := f.CounterVec("shardd_snapshotter_ended_total", "Raft snapshots that ended, by side and result.", "side", "result")
 	resumes := f.CounterVec("shardd_snapshotter_resumes_total", "Raft snapshot streams that broke and were resumed.", "side")
 	throttled := f.CounterVec("shardd_snapshotter_throttled_seconds_total",
@@ -75,7 +72,7 @@ func newMetrics() *metrics {
 // gauges adds what is asked for when somebody looks, and registers everything.
 func (m *metrics) gauges(s *Service, reg prometheus.Registerer) error {
 	gauge := func(name, help, side string, f func() float64) {
-		m.collectors = append(m.collectors, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		m.collectors.Add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Namespace: "shardd", Subsystem: "snapshotter", Name: name, Help: help,
 			ConstLabels: prometheus.Labels{"side": side}}, f))
 	}
@@ -91,32 +88,10 @@ func (m *metrics) gauges(s *Service, reg prometheus.Registerer) error {
 	gauge("limit_bytes", limit, "receive", func() float64 { return float64(s.receive.currentLimit()) })
 	gauge("reserved_bytes", "Total declared size of the Raft snapshots that are being received.", "receive",
 		func() float64 { _, n, _ := s.admission.state(); return float64(n) })
-	return m.register(reg)
-}
-
-// register adds the metrics, all or none; nil means that nobody asks for them.
-func (m *metrics) register(reg prometheus.Registerer) error {
-	if reg == nil {
-		return nil
-	}
-	for i, c := range m.collectors {
-		if err := reg.Register(c); err != nil {
-			for _, c := range m.collectors[:i] {
-				reg.Unregister(c)
-			}
-			return errors.Join(errors.New("metrics: use another registerer for a second service"), err)
-		}
+	if err := m.collectors.Register(reg); err != nil {
+		return errors.Join(errors.New("metrics: use another registerer for a second service"), err)
 	}
 	return nil
-}
-
-func (m *metrics) unregister(reg prometheus.Registerer) {
-	if reg == nil {
-		return
-	}
-	for _, c := range m.collectors {
-		reg.Unregister(c)
-	}
 }
 
 func (m *metrics) declined(code string) { m.declines.WithLabelValues(code).Inc() }

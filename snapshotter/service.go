@@ -139,7 +139,7 @@ func (s *Service) Run(ctx context.Context) error {
 	for _, sn := range s.inbox.clear() {
 		s.drop(sn, ErrStopped)
 	}
-	s.metrics.unregister(s.cfg.Registerer)
+	s.metrics.collectors.Unregister(s.cfg.Registerer)
 	return nil
 }
 

@@ -32,6 +32,33 @@ func Shared(reg prometheus.Registerer) Factory {
 	}
 }
 
+// Group collects metrics that are registered and unregistered together.
+type Group []prometheus.Collector
+
+// Add is the Factory of a Group.
+func (g *Group) Add(c prometheus.Collector) prometheus.Collector {
+	*g = append(*g, c)
+	return c
+}
+
+// Register registers all metrics or none. It does nothing if reg is nil.
+func (g Group) Register(reg prometheus.Registerer) error {
+	for i := 0; reg != nil && i < len(g); i++ {
+		if err := reg.Register(g[i]); err != nil {
+			g[:i].Unregister(reg)
+			return err
+		}
+	}
+	return nil
+}
+
+// Unregister undoes a Register that has succeeded.
+func (g Group) Unregister(reg prometheus.Registerer) {
+	for i := 0; reg != nil && i < len(g); i++ {
+		reg.Unregister(g[i])
+	}
+}
+
 func add[C prometheus.Collector](f Factory, c C) C {
 	if existing, ok := f(c).(C); ok {
 		return existing

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -216,26 +217,14 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	m := &metrics{
-		running: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "shardd_node_jobs", Help: "Jobs that are running on this node.",
-		}, []string{"kind"}),
-		ended: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_jobs_ended_total", Help: "Jobs that ended on this node.",
-		}, []string{"kind", "outcome"}),
-		steps: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_job_steps_total", Help: "Job steps that ended on this node.",
-		}, []string{"outcome"}),
-		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "shardd_node_job_seconds", Help: "Duration of jobs from start to end, measured by the wall clock.",
-			Buckets: prometheus.ExponentialBuckets(0.1, 4, 10),
-		}, []string{"kind"}),
+	f := promutil.With(reg)
+	return &metrics{
+		running: f.GaugeVec("shardd_node_jobs", "Jobs that are running on this node.", "kind"),
+		ended:   f.CounterVec("shardd_node_jobs_ended_total", "Jobs that ended on this node.", "kind", "outcome"),
+		steps:   f.CounterVec("shardd_node_job_steps_total", "Job steps that ended on this node.", "outcome"),
+		seconds: f.HistogramVec("shardd_node_job_seconds", "Duration of jobs from start to end, measured by the wall clock.",
+			prometheus.ExponentialBuckets(0.1, 4, 10), "kind"),
 	}
-	reg.MustRegister(m.running, m.ended, m.steps, m.seconds)
-	for k := placement.JobMove; k <= placement.JobDecommission; k++ {
-		m.running.WithLabelValues(k.String())
-	}
-	return m
 }
 
 // Fresh returns the current state of a job that runs here, or j itself. The end of a job counts only once it is saved,

@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
@@ -80,17 +81,13 @@ type attached struct {
 // NewRollbackDetector returns a detector that has verified no peer.
 func NewRollbackDetector(cfg RollbackConfig) *RollbackDetector {
 	r := &RollbackDetector{cfg: cfg}
-	r.counters = prometheus.NewGaugeVec(prometheus.GaugeOpts{
-		Name: "shardd_node_tally",
-		Help: "Each node's write counter as last seen by this node, used to detect a node that runs on an old copy of its data. The " +
-			"counter grows while the node stores Raft log entries or votes.",
-	}, []string{"node"})
-	r.rollbacks = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "shardd_node_old_copies_total",
-		Help: "Times that a node was found to run on an old copy of its data. The outcome label is `refused` for a peer, and " +
-			"`others-keep-out` for this node.",
-	}, []string{"outcome"})
-	cfg.Registerer.MustRegister(r.counters, r.rollbacks)
+	f := promutil.With(cfg.Registerer)
+	r.counters = f.GaugeVec("shardd_node_tally",
+		"Each node's write counter as last seen by this node, used to detect a node that runs on an old copy of its data. The "+
+			"counter grows while the node stores Raft log entries or votes.", "node")
+	r.rollbacks = f.CounterVec("shardd_node_old_copies_total",
+		"Times that a node was found to run on an old copy of its data. The outcome label is `refused` for a peer, and "+
+			"`others-keep-out` for this node.", "outcome")
 	r.mu.verified, r.mu.asking = make(map[base.StoreID]bool), make(map[base.StoreID]bool)
 	r.mu.counters, r.mu.refusing = make(map[base.StoreID]engine.Tally), make(map[base.StoreID]string)
 	return r
