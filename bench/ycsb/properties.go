@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/userfile"
 )
 
@@ -191,7 +192,7 @@ func (p Properties) Set(key, value string) error {
 			p[key] = value
 			return nil
 		}
-		if d := editDistance(k.Name, key); d < distance {
+		if d := config.Edits(k.Name, key); d < distance {
 			best, distance = k.Name, d
 		}
 	}
@@ -227,24 +228,4 @@ func (p Properties) Clone() Properties { return maps.Clone(p) }
 func (p Properties) Validate() error {
 	_, err := newSettings(p)
 	return err
-}
-
-// editDistance is Levenshtein's, for the hint at a misspelt key.
-func editDistance(a, b string) int {
-	row := make([]int, len(b)+1)
-	for j := range row {
-		row[j] = j
-	}
-	for i := range len(a) {
-		diagonal := row[0]
-		row[0] = i + 1
-		for j := range len(b) {
-			cost := 1
-			if a[i] == b[j] {
-				cost = 0
-			}
-			diagonal, row[j+1] = row[j+1], min(row[j+1]+1, row[j]+1, diagonal+cost)
-		}
-	}
-	return row[len(b)]
 }

@@ -7,7 +7,7 @@ func Nearest(names []string, word string) string {
 	word = strings.ToLower(strings.ReplaceAll(word, "_", "-"))
 	best, bestCost := "", -1
 	for _, n := range names {
-		c := edits(n, word)
+		c := Edits(n, word)
 		if strings.HasPrefix(n, word) || strings.HasPrefix(word, n) {
 			c = min(c, 1) // "log" is nearer to log-level than to tick
 		}
@@ -21,14 +21,14 @@ func Nearest(names []string, word string) string {
 // Similar returns the nearest name if word may be a slip for it, else "".
 func Similar(names []string, word string) string {
 	near := Nearest(names, word)
-	if len(word) < 2 || edits(near, strings.ToLower(word)) > 1+min(len(word)/5, 1) {
+	if len(word) < 2 || Edits(near, strings.ToLower(word)) > 1+min(len(word)/5, 1) {
 		return ""
 	}
 	return near
 }
 
-// edits is the Levenshtein distance of two byte strings.
-func edits(a, b string) int {
+// Edits is the Levenshtein distance of two byte strings.
+func Edits(a, b string) int {
 	row := make([]int, len(b)+1)
 	for j := range row {
 		row[j] = j

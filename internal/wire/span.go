@@ -14,6 +14,14 @@ type Span struct{ Start, End []byte }
 // SpanOf returns the span of one key.
 func SpanOf(key []byte) Span { return Span{key, append(key[:len(key):len(key)], 0)} }
 
+// UserSpan returns the routing keys of a range of user keys. An empty end is the end of all user keys.
+func UserSpan(start, end []byte) Span {
+	if len(end) == 0 {
+		return Span{base.UserKey(start), base.UserEnd()}
+	}
+	return Span{base.UserKey(start), base.UserKey(end)}
+}
+
 // ShortBound returns a bound that divides the keys as b does, and that an operation may carry. The bound right behind a key of
 // the maximum length is a byte too long. No key begins with such a key, so the end of its prefix does the same. Any other bound
 // is returned as it is.

@@ -82,12 +82,7 @@ func (ts *trackers) named(name string) *tracker {
 }
 
 // routingSpan returns the routing keys of a span of user keys.
-func routingSpan(s backup.Span) wire.Span {
-	if len(s.End) == 0 {
-		return wire.Span{Start: base.UserKey(s.Start), End: base.UserEnd()}
-	}
-	return wire.Span{Start: base.UserKey(s.Start), End: base.UserKey(s.End)}
-}
+func routingSpan(s backup.Span) wire.Span { return wire.UserSpan(s.Start, s.End) }
 
 // TrackWrites implements BackupPeerService.
 func (s *Service) TrackWrites(ctx context.Context, req *pb.TrackWritesRequest) (*pb.TrackWritesResponse, error) {

@@ -73,11 +73,7 @@ func newPlan(m *backup.Manifest, from, to []byte, rulesAfter func(restored uint6
 // translate returns where the keys of a span of the backup go, if any of them have the prefix.
 func (p *plan) translate(s backup.Span) (wire.Span, bool) {
 	from, to := base.UserKey(p.from), base.UserKey(p.to)
-	span := wire.Span{Start: base.UserKey(s.Start), End: base.UserKey(s.End)}
-	if len(s.End) == 0 {
-		span.End = base.UserEnd()
-	}
-	span, ok := span.Within(from, base.PrefixEnd(from))
+	span, ok := wire.UserSpan(s.Start, s.End).Within(from, base.PrefixEnd(from))
 	move := func(key []byte) []byte {
 		if rest, ok := bytes.CutPrefix(key, from); ok {
 			return slices.Concat(to, rest)

@@ -13,12 +13,12 @@ import (
 )
 
 func shardOver(start, end string) *heldShard {
-	s := spanOf([]byte(start), []byte(end))
+	s := wire.UserSpan([]byte(start), []byte(end))
 	return &heldShard{HeldShard: &pb.HeldShard{}, desc: &base.Descriptor{Start: s.Start, End: s.End}}
 }
 
 func TestHeldShardsMustCoverTheRangesExactlyOnce(t *testing.T) {
-	spans := wire.Spans{spanOf([]byte("b"), []byte("f"))}
+	spans := wire.Spans{wire.UserSpan([]byte("b"), []byte("f"))}
 	for second, ok := range map[string]bool{"c": false, "d": true, "e": false} {
 		if err := (tiling{shardOver("a", "d"), shardOver(second, "g")}).check(spans); (err == nil) != ok {
 			t.Errorf("[a, d) and [%s, g): %v", second, err)
@@ -28,7 +28,7 @@ func TestHeldShardsMustCoverTheRangesExactlyOnce(t *testing.T) {
 
 // A batch has its parts at a, c and e. The view reads at d, where a split has left a piece of the second part.
 func TestAPreparedWriteCountsOnlyIfItsBatchHasHappened(t *testing.T) {
-	spans := []wire.Span{spanOf([]byte("a"), []byte("b")), spanOf([]byte("c"), []byte("e")), spanOf([]byte("e"), []byte("f"))}
+	spans := []wire.Span{wire.UserSpan([]byte("a"), []byte("b")), wire.UserSpan([]byte("c"), []byte("e")), wire.UserSpan([]byte("e"), []byte("f"))}
 	for _, tc := range []struct {
 		states  string // of the parts: prepared, committed, - none, ? its shard does not answer
 		held    string // anchors in held shards

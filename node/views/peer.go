@@ -193,7 +193,7 @@ func (s *Service) ReadCopy(ctx context.Context, req *pb.ReadCopyRequest) (*pb.Re
 	case req.Scan != nil:
 		resp.Scan, err = s.scanInTurn(ctx, c, req.Scan)
 	case req.Walk != nil:
-		resp.Rows, resp.Next, err = c.walkPage(spanOf(req.Walk.Start, req.Walk.End), func() error { return s.mayGoOn(ctx, id) })
+		resp.Rows, resp.Next, err = c.walkPage(wire.UserSpan(req.Walk.Start, req.Walk.End), func() error { return s.mayGoOn(ctx, id) })
 	case req.Describe != nil:
 		resp.Shards, err = s.describeCopy(c, req.Describe.Positions)
 	}
@@ -206,7 +206,7 @@ func (s *Service) scanInTurn(ctx context.Context, c *viewCopy, req *pb.ScanViewR
 	if req.Reverse {
 		p.From = req.End
 	}
-	asked := spanOf(req.Start, req.End)
+	asked := wire.UserSpan(req.Start, req.End)
 	if sh := c.plan.first(asked, req.Reverse); sh != nil {
 		p.Wide = wire.Spans{asked}.Covers(wire.Span{Start: sh.Start, End: sh.End})
 	}

@@ -160,7 +160,7 @@ func (p *page) full() bool {
 
 // get reads one or more user keys, until the answer is full or the copy lacks one.
 func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
-	hull := spanOf(slices.MinFunc(keys, bytes.Compare), wire.SpanOf(slices.MaxFunc(keys, bytes.Compare)).End)
+	hull := wire.UserSpan(slices.MinFunc(keys, bytes.Compare), wire.SpanOf(slices.MaxFunc(keys, bytes.Compare)).End)
 	out := page{maxBytes: pageBytes}
 	var at *pb.ViewShard
 	var over *overlay
@@ -193,7 +193,7 @@ func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 
 // scan reads one page, which ends with its shard at the latest.
 func (c *viewCopy) scan(req *pb.ScanViewRequest, maxBytes int) (*pb.ScanViewResponse, error) {
-	asked := spanOf(req.Start, req.End)
+	asked := wire.UserSpan(req.Start, req.End)
 	sh := c.plan.first(asked, req.Reverse)
 	if err := c.check(sh); err != nil {
 		return nil, err

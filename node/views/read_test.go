@@ -42,7 +42,7 @@ func write(t *testing.T, e *engine.Engine, f func(*engine.Batch)) {
 // Random rows, tombstones and an open batch are read in pages that end at every kind of limit, and compared with a map.
 func TestReadsLayCountedPartsOverTheRows(t *testing.T) {
 	const keys = 30
-	e, rng, all := openEngine(t, engine.NewMemFS()), rand.New(rand.NewPCG(1, 2)), spanOf(nil, nil)
+	e, rng, all := openEngine(t, engine.NewMemFS()), rand.New(rand.NewPCG(1, 2)), wire.UserSpan(nil, nil)
 	key := func(i int) []byte { return base.UserKey(fmt.Appendf(nil, "%02d", i)) }
 	text := func(rows []*pb.Row) (out []string) {
 		for _, r := range rows {

@@ -109,7 +109,7 @@ func (s *Service) ScanView(ctx context.Context, req *pb.ScanViewRequest) (*pb.Sc
 	if err != nil {
 		return nil, err
 	}
-	span := spanOf(req.Start, req.End)
+	span := wire.UserSpan(req.Start, req.End)
 	if !p.spans.Covers(span) {
 		return nil, status.Errorf(codes.OutOfRange, "[%.64q, %.64q) extends outside the ranges of view %s",
 			req.Start, req.End, p.ViewId)

@@ -119,7 +119,7 @@ func (s *Service) newOrder(req *pb.OpenViewRequest, c Caller) (*order, error) {
 			len(req.Ranges), size, maxRanges, maxRangeBytes)
 	}
 	if o.spans = spansOf(req.Ranges); len(o.spans) == 0 {
-		o.spans = wire.Spans{spanOf(nil, nil)}
+		o.spans = wire.Spans{wire.UserSpan(nil, nil)}
 	}
 	o.toHold = slices.Clone(o.spans)
 	return o, nil

@@ -134,18 +134,10 @@ func callerOf(ctx context.Context) Caller {
 	return c
 }
 
-// spanOf returns the routing keys of a range of user keys.
-func spanOf(start, end []byte) wire.Span {
-	if len(end) == 0 {
-		return wire.Span{Start: base.UserKey(start), End: base.UserEnd()}
-	}
-	return wire.Span{Start: base.UserKey(start), End: base.UserKey(end)}
-}
-
 func spansOf(ranges []*pb.ViewRange) wire.Spans {
 	spans := make([]wire.Span, len(ranges))
 	for i, r := range ranges {
-		spans[i] = spanOf(r.Start, r.End)
+		spans[i] = wire.UserSpan(r.Start, r.End)
 	}
 	return wire.Union(spans)
 }

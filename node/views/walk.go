@@ -48,7 +48,7 @@ func (s *Service) State(id string, start, end []byte) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	sh := c.plan.first(spanOf(start, end), false)
+	sh := c.plan.first(wire.UserSpan(start, end), false)
 	if err := c.check(sh); err != nil {
 		return "", err
 	}
@@ -166,7 +166,7 @@ func (s *Service) Walk(ctx context.Context, id string, start, end []byte, visit 
 	if err != nil {
 		return err
 	}
-	for left := spanOf(start, end); err == nil && bytes.Compare(left.Start, left.End) < 0; {
+	for left := wire.UserSpan(start, end); err == nil && bytes.Compare(left.Start, left.End) < 0; {
 		sh, span := c.nextStretch(left)
 		switch {
 		case sh == nil:

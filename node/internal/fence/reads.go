@@ -139,16 +139,8 @@ func (g Gate) checkViewKeys(ctx context.Context, keys [][]byte) error {
 	return nil
 }
 
-// userSpan returns the routing keys of a range of user keys. An empty end is the end of the key space.
-func userSpan(start, end []byte) wire.Span {
-	if len(end) == 0 {
-		return wire.Span{Start: base.UserKey(start), End: base.UserEnd()}
-	}
-	return wire.Span{Start: base.UserKey(start), End: base.UserKey(end)}
-}
-
 func (g Gate) filterViewPage(ctx context.Context, req *pb.ScanViewRequest, page *pb.ScanViewResponse) error {
-	read := g.read("ScanView", userSpan(req.Start, req.End), true)
+	read := g.read("ScanView", wire.UserSpan(req.Start, req.End), true)
 	shown := page.Rows[:0]
 	for _, row := range page.Rows {
 		if base.IsKeyspaceRow(row.Key) {
@@ -187,7 +179,7 @@ type Watch struct{ read *rangeRead }
 
 // Watch returns the fence of a watch of user keys.
 func (g Gate) Watch(start, end []byte) Watch {
-	return Watch{g.read("Watch", userSpan(start, end), true)}
+	return Watch{g.read("Watch", wire.UserSpan(start, end), true)}
 }
 
 // Skipped implements watch.Fence.

@@ -9,9 +9,7 @@ import (
 	"maps"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
-	"unicode/utf16"
 	"unicode/utf8"
 
 	"google.golang.org/grpc/status"
@@ -79,7 +77,7 @@ var errBatchShape = invalid(`the body must be one JSON object such as {"steps": 
 
 // parseBatch returns at least one step, or an error. It accepts nothing that it would have to ignore or change.
 func parseBatch(body []byte) (steps []*pb.BatchStep, _ error) {
-	if !utf8.Valid(body) || hasLoneSurrogate(body) {
+	if !utf8.Valid(body) || base.HasLoneSurrogate(body) {
 		return nil, invalid(`the body is not valid UTF-8 text: put binary data in "key_base64" or "value_base64"`)
 	}
 	in := json.NewDecoder(bytes.NewReader(body))
@@ -270,31 +268,4 @@ func numberStep(op string, key []byte, n int64, ttl uint64) *pb.ModifyStep {
 		m.Operation = &pb.ModifyStep_Min{Min: n}
 	}
 	return m
-}
-
-// hasLoneSurrogate reports whether JSON has an escape for half of a surrogate pair, which encoding/json would replace by U+FFFD.
-func hasLoneSurrogate(text []byte) bool {
-	const size = len(`\u0000`)
-	escaped := func(b []byte) rune { // -1 unless b begins with \uXXXX
-		if len(b) >= size && b[0] == '\\' && b[1] == 'u' {
-			if r, err := strconv.ParseUint(string(b[2:size]), 16, 16); err == nil {
-				return rune(r)
-			}
-		}
-		return -1
-	}
-	for {
-		at := bytes.IndexByte(text, '\\')
-		if at < 0 || at == len(text)-1 {
-			return false
-		}
-		switch text = text[at:]; {
-		case !utf16.IsSurrogate(escaped(text)):
-			text = text[2:]
-		case utf16.DecodeRune(escaped(text), escaped(text[size:])) == utf8.RuneError:
-			return true
-		default:
-			text = text[2*size:]
-		}
-	}
 }

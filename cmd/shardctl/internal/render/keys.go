@@ -8,8 +8,8 @@ import (
 	"unicode/utf8"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // PlainJSON is the "plain" member of a JSON object whose other members contain quoted keys. It has the same keys unquoted, under
@@ -93,22 +93,14 @@ type RangeJSON struct {
 	Plain PlainJSON `json:"plain,omitempty"`
 }
 
-// routingKeys converts a range of user keys. An empty end is the end of all user keys.
-func routingKeys(start, end []byte) (_, _ []byte) {
-	if len(end) == 0 {
-		return base.UserKey(start), base.UserEnd()
-	}
-	return base.UserKey(start), base.UserKey(end)
-}
-
 // ToRangeJSON converts a range of user keys.
 func ToRangeJSON(start, end []byte) RangeJSON {
-	start, end = routingKeys(start, end)
-	return RangeJSON{Start: UserKey(start), End: UserKey(end), Plain: PlainRange(start, end)}
+	s := wire.UserSpan(start, end)
+	return RangeJSON{Start: UserKey(s.Start), End: UserKey(s.End), Plain: PlainRange(s.Start, s.End)}
 }
 
 // UserRange is like KeyRange for a range of user keys.
 func UserRange(start, end []byte) string {
-	start, end = routingKeys(start, end)
-	return KeyRange(&sharddv1.ShardInfo{Start: start, End: end})
+	s := wire.UserSpan(start, end)
+	return KeyRange(&sharddv1.ShardInfo{Start: s.Start, End: s.End})
 }

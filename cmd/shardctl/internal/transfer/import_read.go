@@ -144,7 +144,7 @@ func parseRow(line []byte) (_ importRow, expires string, err error) {
 	case from.Value[0] == '"' && json.Unmarshal(from.Value, &text) == nil:
 		row.value = []byte(text)
 	}
-	if (bytes.Contains(row.key, []byte("\ufffd")) || strings.Contains(text, "\ufffd")) && hasLoneSurrogate(line) {
+	if (bytes.Contains(row.key, []byte("\ufffd")) || strings.Contains(text, "\ufffd")) && base.HasLoneSurrogate(line) {
 		return importRow{}, "", errors.New(`has half of a surrogate pair (\ud800 to \udfff), which is not valid text: put binary data under "key_base64" or
 "value_base64"`)
 	}
@@ -152,20 +152,6 @@ func parseRow(line []byte) (_ importRow, expires string, err error) {
 	row.key, keyErr = textOrBase64("key", row.key, from.KeyBase64)
 	row.value, valueErr = textOrBase64("value", row.value, from.ValueBase64)
 	return row, from.Expires, cmp.Or(keyErr, valueErr)
-}
-
-// jsonEscape matches a surrogate pair, half of one, or the beginning of any other escape.
-var jsonEscape = regexp.MustCompile(`(?i)\\(?:ud[89ab]..\\ud[c-f]..|(ud[89a-f]..)|.)`)
-
-// hasLoneSurrogate reports whether JSON has an escape that encoding/json silently replaces by U+FFFD.
-func hasLoneSurrogate(text []byte) bool {
-	for {
-		m := jsonEscape.FindSubmatchIndex(text)
-		if m == nil || m[2] >= 0 {
-			return m != nil
-		}
-		text = text[m[1]:]
-	}
 }
 
 // textOrBase64 returns the one of two forms of a key or value that is given. If both are, one of them would be lost.
