@@ -59,7 +59,6 @@ func ModuleRoot() (string, error) {
 type Proc struct {
 	Name string
 	cmd  *exec.Cmd
-	log  *os.File
 	done chan struct{} // closed once the process has been waited for
 }
 
@@ -75,7 +74,7 @@ func StartCmd(name, logPath string, cmd *exec.Cmd) (*Proc, error) {
 		return nil, err
 	}
 	fmt.Fprintf(log, "--- %s %s %s\n", time.Now().Format("15:04:05.000"), filepath.Base(cmd.Path), strings.Join(cmd.Args[1:], " "))
-	p := &Proc{Name: name, cmd: cmd, log: log, done: make(chan struct{})}
+	p := &Proc{Name: name, cmd: cmd, done: make(chan struct{})}
 	p.cmd.Stdout, p.cmd.Stderr = log, log
 	if p.cmd.Env == nil {
 		p.cmd.Env = CleanEnv()

@@ -19,16 +19,16 @@ type Proxy struct {
 	Addr   string // where it listens
 	target string
 	lis    net.Listener
-	rate   atomic.Int64 // bytes per second in each direction; 0: as fast as it goes
+	life   context.Context // ends with the test
+	rate   atomic.Int64    // bytes per second in each direction; 0: as fast as it goes
 	passed [2]atomic.Uint64
 	pace   [2]pacer
 	wg     sync.WaitGroup
 
 	mu struct {
 		sync.Mutex
-		cut   bool
-		ended bool
-		conns map[*link]struct{}
+		open context.Context // the connections end with it, and new ones are refused once it has ended
+		cut  context.CancelFunc
 	}
 }
 
@@ -43,15 +43,11 @@ func NewProxy(t testing.TB, target string) *Proxy {
 	t.Helper()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	testutil.Must(t, err)
-	p := &Proxy{Addr: lis.Addr().String(), target: target, lis: lis}
-	p.mu.conns = map[*link]struct{}{}
+	p := &Proxy{Addr: lis.Addr().String(), target: target, lis: lis, life: t.Context()}
+	p.Mend()
 	p.wg.Go(p.accept)
 	t.Cleanup(func() {
 		lis.Close()
-		p.mu.Lock()
-		p.mu.ended = true
-		p.mu.Unlock()
-		p.drop()
 		p.wg.Wait()
 	})
 	return p
@@ -60,16 +56,17 @@ func NewProxy(t testing.TB, target string) *Proxy {
 // Cut closes every connection and refuses new ones until Mend.
 func (p *Proxy) Cut() {
 	p.mu.Lock()
-	p.mu.cut = true
-	p.mu.Unlock()
-	p.drop()
+	defer p.mu.Unlock()
+	p.mu.cut()
 }
 
 // Mend ends a Cut.
 func (p *Proxy) Mend() {
 	p.mu.Lock()
-	p.mu.cut = false
-	p.mu.Unlock()
+	defer p.mu.Unlock()
+	if p.mu.open == nil || p.mu.open.Err() != nil {
+		p.mu.open, p.mu.cut = context.WithCancel(p.life)
+	}
 }
 
 // Throttle limits each direction to so many bytes per second from now on; 0 lifts the limit.
@@ -77,27 +74,6 @@ func (p *Proxy) Throttle(bytesPerSecond int64) { p.rate.Store(bytesPerSecond) }
 
 // Passed is how many bytes have gone in a direction.
 func (p *Proxy) Passed(direction int) uint64 { return p.passed[direction].Load() }
-
-func (p *Proxy) drop() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for l := range p.mu.conns {
-		l.close()
-	}
-}
-
-// link is one connection through the proxy.
-type link struct {
-	ctx    context.Context
-	cancel context.CancelFunc
-	a, b   net.Conn
-}
-
-func (l *link) close() {
-	l.cancel()
-	l.a.Close()
-	l.b.Close()
-}
 
 func (p *Proxy) accept() {
 	for {
@@ -109,44 +85,25 @@ func (p *Proxy) accept() {
 	}
 }
 
+// serve passes one connection on until either end closes, and then closes both.
 func (p *Proxy) serve(in net.Conn) {
 	defer in.Close()
-	if p.refuses() {
-		return
-	}
-	out, err := net.DialTimeout("tcp", p.target, 5*time.Second)
+	p.mu.Lock()
+	ctx, cancel := context.WithCancel(p.mu.open)
+	p.mu.Unlock()
+	defer cancel()
+	out, err := (&net.Dialer{Timeout: 5 * time.Second}).DialContext(ctx, "tcp", p.target)
 	if err != nil {
 		return
 	}
 	defer out.Close()
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	l := &link{ctx: ctx, cancel: cancel, a: in, b: out}
-	p.mu.Lock()
-	if p.mu.cut || p.mu.ended {
-		p.mu.Unlock()
-		return
-	}
-	p.mu.conns[l] = struct{}{}
-	p.mu.Unlock()
-	var both sync.WaitGroup
-	both.Go(func() { p.copy(l, out, in, ToTarget) })
-	both.Go(func() { p.copy(l, in, out, FromTarget) })
-	both.Wait()
-	p.mu.Lock()
-	delete(p.mu.conns, l)
-	p.mu.Unlock()
+	p.wg.Go(func() { p.copy(ctx, out, in, ToTarget); cancel() })
+	p.wg.Go(func() { p.copy(ctx, in, out, FromTarget); cancel() })
+	<-ctx.Done()
 }
 
-func (p *Proxy) refuses() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.mu.cut || p.mu.ended
-}
-
-// copy passes one direction on until either end closes, then closes both.
-func (p *Proxy) copy(l *link, to io.Writer, from io.Reader, direction int) {
-	defer l.close()
+// copy passes one direction on until a read or a write fails, or ctx ends.
+func (p *Proxy) copy(ctx context.Context, to io.Writer, from io.Reader, direction int) {
 	buf := make([]byte, 32<<10)
 	for {
 		read := buf
@@ -155,7 +112,7 @@ func (p *Proxy) copy(l *link, to io.Writer, from io.Reader, direction int) {
 		}
 		n, err := from.Read(read)
 		if n > 0 {
-			if !p.pace[direction].wait(l.ctx, n, p.rate.Load()) {
+			if !p.pace[direction].wait(ctx, n, p.rate.Load()) {
 				return
 			}
 			p.passed[direction].Add(uint64(n)) // first: whoever has received the bytes may look at the count

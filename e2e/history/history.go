@@ -8,7 +8,9 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
+	"slices"
 	"sort"
 	"sync"
 	"time"
@@ -83,11 +85,7 @@ func Check(ops []Op, limit time.Duration) error {
 		}
 		byKey[o.Key] = append(byKey[o.Key], p)
 	}
-	keys := make([]string, 0, len(byKey))
-	for k := range byKey {
-		keys = append(keys, k)
-	}
-	sort.Strings(keys)
+	keys := slices.Sorted(maps.Keys(byKey))
 	deadline := time.Now().Add(limit)
 	for _, k := range keys {
 		left := time.Until(deadline)

@@ -58,13 +58,7 @@ func NewKeyspace(t testing.TB, seed uint64, pace Pacer, connect func(*rand.Rand)
 // Run starts the clients. Call finish once all faults have ended. It stops the clients, checks that the keyspace serves requests
 // and that leases expire, and then checks the history of all rounds so far.
 func (k *Keyspace) Run(round int) (finish func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	var clients sync.WaitGroup
-	stop := func() {
-		cancel()
-		clients.Wait()
-	}
-	k.t.Cleanup(stop)
+	ctx, clients := newClientGroup(context.Background(), k.t)
 	useLease := func(c *etcdClient) { c.useLease(round == 1) }
 	for _, work := range []func(*etcdClient){(*etcdClient).useKeys, (*etcdClient).useKeys, (*etcdClient).useKeys, useLease, useLease} {
 		c := k.newClient(ctx)
@@ -80,7 +74,7 @@ func (k *Keyspace) Run(round int) (finish func()) {
 		clients.Go(func() { c.follow(w) })
 	}
 	return func() {
-		stop()
+		clients.stop()
 		c := k.newClient(k.t.Context())
 		c.until("a put succeeds", Patience, func() error { return c.put(c.key(), 0).Err })
 		c.awaitExpiry(Patience, func(id int64) bool { return !isLongLease(id) })

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"sync"
 	"testing"
 	"time"
 
@@ -58,13 +57,7 @@ func (l *LimitedKeyspace) Run(round int) (finish func()) {
 	if round%2 == 0 {
 		padding, longestBurst = paddedBytes, 10
 	}
-	ctx, cancel := context.WithCancel(context.Background())
-	var clients sync.WaitGroup
-	stop := func() {
-		cancel()
-		clients.Wait()
-	}
-	l.k.t.Cleanup(stop)
+	ctx, clients := newClientGroup(context.Background(), l.k.t)
 	writer, watcher := l.k.newClient(ctx), l.k.newClient(ctx)
 	clients.Go(func() {
 		for writer.wait() {
@@ -78,7 +71,7 @@ func (l *LimitedKeyspace) Run(round int) (finish func()) {
 	})
 	clients.Go(func() { watcher.follow(l.k.watchers[0]) })
 	return func() {
-		stop()
+		clients.stop()
 		c := l.k.newClient(l.k.t.Context())
 		for written := 0; padding > 0 && written < 3*LimitedQuota/2; written += padding {
 			c.until("a writer with few keys is accepted", acceptedWithin, func() error { return l.write(c, padding) })

@@ -54,13 +54,8 @@ func (k *Keyspace) HoldLock(during string, disturb func()) {
 	c := k.newClient(k.t.Context())
 	long := c.mustGrant(longTTL)
 	id := c.lock()
-	ctx, cancel := context.WithCancel(c.ctx)
-	var renewing sync.WaitGroup
-	stop := func() {
-		cancel()
-		renewing.Wait()
-	}
-	defer stop()
+	ctx, renewing := newClientGroup(c.ctx, k.t)
+	defer renewing.stop()
 	holder := k.newClient(ctx)
 	renewing.Go(func() {
 		for holder.keepAlive(long, id) && ctxutil.Sleep(ctx, renewalPause/5) {
@@ -77,7 +72,7 @@ func (k *Keyspace) HoldLock(during string, disturb func()) {
 		}
 		return call.Err
 	})
-	stop()
+	renewing.stop()
 	c.awaitExpiry(lockEndsWithin, func(lease int64) bool { return lease == id })
 	c.revoke(long) // it expires if that fails
 	k.count("lock held during "+during, true)

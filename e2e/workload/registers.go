@@ -91,10 +91,9 @@ func (l *Registers) Now() time.Duration { return l.clock.now() }
 
 // Run starts the clients of one round; the returned func stops and joins them.
 func (l *Registers) Run(round int) (stop func()) {
-	ctx, cancel := context.WithCancel(l.t.Context())
-	var wg sync.WaitGroup
+	ctx, clients := newClientGroup(l.t.Context(), l.t)
 	for i := range l.Shards + l.Roamers {
-		wg.Go(func() {
+		clients.Go(func() {
 			c := &registerClient{Registers: l, id: i, round: round, rnd: rand.New(rand.NewPCG(l.Seed, uint64(round*1000+i)))}
 			for n := 0; l.Pace.wait(ctx, "registers"); n++ {
 				shard := i
@@ -106,12 +105,7 @@ func (l *Registers) Run(round int) (stop func()) {
 			}
 		})
 	}
-	stop = func() {
-		cancel()
-		wg.Wait()
-	}
-	l.t.Cleanup(stop) // a test that fails in the middle of a round: clients may not log once it has ended
-	return stop
+	return clients.stop
 }
 
 // slowOperation is how long an operation may take that leaves no line in the log of the test. Paced clients leave none,

@@ -60,11 +60,10 @@ func (w *RequestIDs) Succeeded() map[string]int {
 
 // Run starts the clients of one round. finish lets them settle their writes, and checks the counters.
 func (w *RequestIDs) Run(t testing.TB, round int) (finish func()) {
-	ctx, cancel := context.WithCancel(t.Context())
-	var wg sync.WaitGroup
+	ctx, clients := newClientGroup(t.Context(), t)
 	for client := range 2 {
 		rnd := rand.New(rand.NewPCG(w.Seed, uint64(2*round+client)))
-		wg.Go(func() {
+		clients.Go(func() {
 			var last, lastPut *repeatable
 			for n := 0; w.Pace.wait(ctx, "single keys"); n++ {
 				if last != nil && last.response != "" {
@@ -87,13 +86,8 @@ func (w *RequestIDs) Run(t testing.TB, round int) (finish func()) {
 			}
 		})
 	}
-	stop := func() {
-		cancel()
-		wg.Wait()
-	}
-	t.Cleanup(stop) // clients may not log once the test has ended
 	return func() {
-		stop()
+		clients.stop()
 		w.check(t, rand.New(rand.NewPCG(w.Seed, 0)))
 	}
 }

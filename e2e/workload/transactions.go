@@ -75,8 +75,7 @@ func TransactionBoundaries() [][][]byte {
 
 // Run starts the clients of one round. finish waits until they have done every kind of work, stops them and judges the round.
 func (l *Transactions) Run(round int) (finish func()) {
-	ctx, cancel := context.WithCancel(l.t.Context())
-	var wg sync.WaitGroup
+	ctx, clients := newClientGroup(l.t.Context(), l.t)
 	l.lists = &appendLists{round: round}
 	l.workloads = []clientSet{bankWorkload(), indexWorkload(), l.lists.workload(), l.snapshots.workload(l.lists), expiringWorkload(round),
 		singleKeyWorkload(round)}
@@ -94,22 +93,17 @@ func (l *Transactions) Run(round int) (finish func()) {
 			if i == 1 {
 				c.db = l.bare
 			}
-			wg.Go(func() {
+			clients.Go(func() {
 				for c.turn = i; c.awaitBeat(ctx, &w); c.turn++ {
 					step(c)
 				}
 			})
 		}
 	}
-	stop := func() {
-		cancel()
-		wg.Wait()
-	}
-	l.t.Cleanup(stop) // clients may not log once the test has ended
 	return func() {
 		l.t.Helper()
 		l.waitFor(fmt.Sprint("in round ", round), from, work)
-		stop()
+		clients.stop()
 		l.judge(round)
 		judgeWatches()
 	}

@@ -7,7 +7,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -41,10 +40,9 @@ func (l *TransferLedger) book(balances []int64, teller int, n int64) (from, to i
 func (l *TransferLedger) Start(t testing.TB, db *client.DB, pause time.Duration) (stop func()) {
 	t.Helper()
 	all := db.All()
-	ctx, cancel := context.WithCancel(t.Context())
-	var wg sync.WaitGroup
+	ctx, clients := newClientGroup(t.Context(), t)
 	for teller := range l.acked {
-		wg.Go(func() {
+		clients.Go(func() {
 			balances := make([]int64, len(l.Shards))
 			for n := int64(1); ; n++ {
 				from, to := l.book(balances, teller, n)
@@ -70,8 +68,6 @@ func (l *TransferLedger) Start(t testing.TB, db *client.DB, pause time.Duration)
 			}
 		})
 	}
-	stop = func() { cancel(); wg.Wait() }
-	t.Cleanup(stop)
 	least := int64(10)
 	if l.Pace != nil {
 		least = 1
@@ -82,7 +78,7 @@ func (l *TransferLedger) Start(t testing.TB, db *client.DB, pause time.Duration)
 		}
 		return nil
 	})
-	return stop
+	return clients.stop
 }
 
 // Counts returns the acknowledged transfers of each teller.

@@ -3,6 +3,7 @@ package workload
 import (
 	"context"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -41,6 +42,26 @@ func mustUntil(t testing.TB, what string, try func(ctx context.Context) error) {
 	if err := Until(t.Context(), Patience, try); err != nil {
 		t.Fatalf("%s: %v", what, err)
 	}
+}
+
+// clientGroup is the goroutines of one round of a workload.
+type clientGroup struct {
+	sync.WaitGroup
+	cancel context.CancelFunc
+}
+
+// newClientGroup returns a group, and the context that its stop ends. The end of the test stops the group too, because clients may
+// not log after that.
+func newClientGroup(parent context.Context, t testing.TB) (context.Context, *clientGroup) {
+	ctx, cancel := context.WithCancel(parent)
+	g := &clientGroup{cancel: cancel}
+	t.Cleanup(g.stop)
+	return ctx, g
+}
+
+func (g *clientGroup) stop() {
+	g.cancel()
+	g.Wait()
 }
 
 // stopwatch gives the times of a history. No two readings are equal. In virtual time a call can follow a return at the same

@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"sync"
 	"testing"
 	"time"
 
@@ -81,13 +80,7 @@ func (w *WideRanges) Succeeded() map[string]int { return maps.Clone(w.succeeded)
 // Run starts the client, and a watcher of the widest range. Call finish once all faults have ended. It stops them, and then makes
 // one check in which no row may be missing.
 func (w *WideRanges) Run() (finish func()) {
-	ctx, cancel := context.WithCancel(w.t.Context())
-	var clients sync.WaitGroup
-	stop := func() {
-		cancel()
-		clients.Wait()
-	}
-	w.t.Cleanup(stop)
+	ctx, clients := newClientGroup(w.t.Context(), w.t)
 	clients.Go(func() {
 		for w.pace.wait(ctx, WideRangesName) && !w.t.Failed() {
 			w.exercise()
@@ -95,7 +88,7 @@ func (w *WideRanges) Run() (finish func()) {
 	})
 	clients.Go(func() { w.watchChanges(ctx) })
 	return func() {
-		stop()
+		clients.stop()
 		if w.mayVanish {
 			time.Sleep(2 * wideAttemptTimeout) // for the nodes to give up the failed deletions
 			w.mayVanish = false

@@ -13,15 +13,14 @@ import (
 
 // shardState is what the survivors know of one shard, and what becomes of its range.
 type shardState struct {
-	id         base.ShardID
-	replicas   []Replica // of all survivors
-	newest     *base.Descriptor
-	healthy    bool
-	chosen     *Replica // of a lost one
-	end        []byte   // in the end
-	cutBy      base.ShardID
-	merged     bool // a newer shard owns its start
-	mergedInto base.ShardID
+	id       base.ShardID
+	replicas []Replica // of all survivors
+	newest   *base.Descriptor
+	healthy  bool
+	chosen   *Replica // of a lost one
+	end      []byte   // in the end
+	cutBy    base.ShardID
+	merged   bool // a newer shard owns its start
 }
 
 // planner collects a plan.
@@ -178,7 +177,7 @@ func (m *planner) assignRanges() {
 				m.problem("%s and %s overlap, and neither is newer: wait until both have applied their Raft logs",
 					it.newest, o.newest)
 			case bytes.Compare(o.newest.Start, it.newest.Start) <= 0:
-				it.merged, it.mergedInto = true, o.id
+				it.merged = true
 			default:
 				it.end, it.cutBy = o.newest.Start, o.id
 			}
