@@ -32,8 +32,9 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Shard descriptors that this node wrote to the shard index as meta leader."),
 		orphans: f.Gauge("shardd_node_orphans",
 			"Local replicas that are faulted or have no leader. The node checks whether they were removed."),
-		orphanAsks: f.CounterVec("shardd_node_orphan_questions_total", "Checks of whether a local replica has been removed from its shard.", "outcome"),
-		verified:   f.Counter("shardd_node_verify_bytes_total", "Bytes of keys and values read to verify replicas."),
+		orphanAsks: f.CounterVec("shardd_node_orphan_questions_total",
+			"Checks of whether a local replica has been removed from its shard.", "outcome"),
+		verified: f.Counter("shardd_node_verify_bytes_total", "Bytes of keys and values read to verify replicas."),
 		misdirected: f.CounterVec("shardd_node_misdirected_total",
 			"RPCs that reached a different node or cluster than the caller intended. The label says which end noticed: caller or "+
 				"server.", "end"),
