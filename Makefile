@@ -117,4 +117,4 @@ bench-priority: ## small puts alone and beside a bulk import, and gets alone and
 
 bench-secure: ## updates and gets with TLS and an access document beside a plain cluster; about 10 minutes
 	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
-	cd bench/peers && go run . builds --secure --old ../../build/shardd --new ../../build/shardd
+	cd bench/peers && go run . builds --secure --old ../../build/shardd --new ../../build/shardd $(ARGS)
