@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
@@ -115,7 +116,7 @@ func (c *lockCall) wantHeld() *lockCall {
 func (c *lockCall) wantWaiting() {
 	c.t.Helper()
 	time.Sleep(time.Second)
-	if isClosed(c.done) {
+	if ctxutil.IsClosed(c.done) {
 		c.t.Fatalf("the call with lease %x has returned %q, %v", c.lease, c.key, c.err)
 	}
 }
@@ -209,7 +210,7 @@ func TestALockIsTakenOnceAlthoughTheSequencersReplyIsLost(t *testing.T) {
 		clusterOf(t).Net.ChangeLink(sequencer.Host, p.Host, func(l *memnet.Link) { l.Latency = time.Minute })
 		call := dialPort(t, p.etcdAddr, nil).lock(t.Context(), t, lease)
 		others[1].wantQueue(call)
-		if isClosed(call.done) {
+		if ctxutil.IsClosed(call.done) {
 			t.Fatalf("the reply was not lost: %v", call.err)
 		}
 		sequencer.kill(0, 0)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -40,7 +41,7 @@ type peerRow struct {
 
 func throughput(c cell) float64 { return c.Report.Total.OpsPerSec }
 
-func standings(all []repeatFile) (out []standing) {
+func standings(all []repeatResult) (out []standing) {
 	for _, c := range contenders() {
 		s := standing{System: c.name}
 		for _, r := range all {
@@ -72,7 +73,7 @@ func standings(all []repeatFile) (out []standing) {
 	return out
 }
 
-func memoryOf(all []repeatFile, system string, at func(memory) uint64) relative {
+func memoryOf(all []repeatResult, system string, at func(memory) uint64) relative {
 	cells := map[string][]cell{}
 	for _, r := range all {
 		if rss := at(r.Memory); rss > 0 {
@@ -81,14 +82,6 @@ func memoryOf(all []repeatFile, system string, at func(memory) uint64) relative 
 	}
 	mib := func(c cell) float64 { return float64(c.RSS) / (1 << 20) }
 	return relative{statOf(values(cells[system], mib)), ratio(cells["etcd"], cells[system], mib)}
-}
-
-// spread prints a ratio with its least and largest, or a dash if there is none.
-func (s stat) spread() string {
-	if s.Median == 0 {
-		return "-"
-	}
-	return fmt.Sprintf("%.2f (%.2f-%.2f)", s.Median, s.Min, s.Max)
 }
 
 func (r relative) text(format string, unit float64) string {
@@ -132,9 +125,7 @@ func (r *results) writeStandings(b *strings.Builder) {
 	b.WriteString("\n| system | repeats | set-up | a write is acknowledged when | gets | scans |\n|---|--:|---|---|---|---|\n")
 	for _, s := range r.Systems {
 		c := contenderOf(s.System)
-		if c.scans == "" {
-			c.scans = "none in the order of keys, so no YCSB E"
-		}
+		c.scans = cmp.Or(c.scans, "none in the order of keys, so no YCSB E")
 		fmt.Fprintf(b, "| %s %s | %d | %s | %s | %s | %s |\n", c.title, s.Version, s.Repeats, c.setup, c.writes, c.reads, c.scans)
 	}
 	b.WriteString("\nYCSB F is a get and then an unconditional put in every system.\n")

@@ -15,6 +15,8 @@ import (
 	"net"
 	"runtime"
 	"sync"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Kind says what a frame asks or answers.
@@ -90,20 +92,12 @@ func (c *Conn) Send(f Frame) {
 	b = binary.BigEndian.AppendUint16(b, f.Shard)
 	c.mu.out = append(append(b, byte(f.Kind)), f.Body...)
 	c.mu.Unlock()
-	select {
-	case c.wake <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(c.wake)
 }
 
 func (c *Conn) write(ctx context.Context) {
 	var b []byte
-	for {
-		select {
-		case <-c.wake:
-		case <-ctx.Done():
-			return
-		}
+	for ctxutil.Await(ctx, c.wake) {
 		runtime.Gosched() // senders that are ready to run share this system call
 		c.mu.Lock()
 		b, c.mu.out = c.mu.out, b[:0]
