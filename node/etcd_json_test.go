@@ -41,7 +41,7 @@ func TestJSONErrorsAlsoHaveTheFieldsOfOlderEtcd(t *testing.T) {
 		const tooLarge = "etcdserver: request is too large"
 		wantNext(post("/v3/kv/put", `{"key":"aw==","lease":7}`), ofCall(5, "etcdserver: requested lease not found"))
 		wantNext(post("/v3/nothing", `{}`), ofCall(5, "Not Found"))
-		wantNext(post("/v3/kv/put", strings.Repeat(" ", 3<<20+1)), ofCall(3, tooLarge)) // it does not reach the gateway
+		wantNext(post("/v3/kv/put", strings.Repeat(" ", 5<<20+1)), ofCall(3, tooLarge)) // it does not reach the gateway
 		wantNext(post("/v3/lease/keepalive", strings.Repeat(" ", 40<<10)), ofStream(3, tooLarge, http.StatusBadRequest))
 
 		watch := post("/v3/watch", `{"create_request":{"key":"aw=="}}`)
