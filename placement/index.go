@@ -31,7 +31,7 @@ func (d *Directory) Epochs(ctx context.Context) (map[base.ShardID]base.Epoch, er
 	return out, nil
 }
 
-// indexRows iterates over the index from the key lo on, and reads so many rows at a time. An error ends the iteration.
+// indexRows iterates over the index from the key lo on, and reads page rows at a time. An error ends the iteration.
 func (d *Directory) indexRows(ctx context.Context, lo []byte, page int) iter.Seq2[indexRow, error] {
 	return func(yield func(indexRow, error) bool) {
 		for _, hi := tagSpan(tagIndex); ; {

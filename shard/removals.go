@@ -23,7 +23,7 @@ type removalLog struct {
 
 const (
 	// maxRemovals is the number of spans that a log tells apart. A single removal takes two: its own, and the one behind it.
-	maxRemovals = 1024
+	maxRemovals = 2048
 	// maxRemovalKey is the number of bytes of a key that the log keeps.
 	maxRemovalKey = 128
 	// removalAge is how long a log outlives its last reader.

@@ -40,13 +40,13 @@ func (r *Removals) Add(start, end []byte, stamp uint64) {
 	if len(r.stamps) <= r.maxPieces {
 		return
 	}
-	// The latest eighth of the spans stays exact, because readers mostly ask about a recent version.
+	// Up to an eighth of the spans, the latest ones, stay exact, because readers mostly ask about a recent version.
 	stamps := make([]uint64, len(r.stamps))
 	for i, p := range r.stamps {
 		stamps[i] = p.Value
 	}
 	slices.Sort(stamps)
-	for prefix := r.maxKey; len(r.stamps) > r.maxPieces/2; prefix-- {
+	for prefix := r.maxKey; len(r.stamps) > r.maxPieces*3/4; prefix-- {
 		r.join(prefix, stamps[len(stamps)-r.maxPieces/8])
 	}
 }

@@ -35,7 +35,7 @@ func Shared(reg prometheus.Registerer) Factory {
 // Group collects metrics that are registered and unregistered together.
 type Group []prometheus.Collector
 
-// Add is the Factory of a Group.
+// Add appends c and returns it, so it can serve as a Factory.
 func (g *Group) Add(c prometheus.Collector) prometheus.Collector {
 	*g = append(*g, c)
 	return c

@@ -218,13 +218,17 @@ type metrics struct {
 
 func newMetrics(reg prometheus.Registerer) *metrics {
 	f := promutil.With(reg)
-	return &metrics{
+	m := &metrics{
 		running: f.GaugeVec("shardd_node_jobs", "Jobs that are running on this node.", "kind"),
 		ended:   f.CounterVec("shardd_node_jobs_ended_total", "Jobs that ended on this node.", "kind", "outcome"),
 		steps:   f.CounterVec("shardd_node_job_steps_total", "Job steps that ended on this node.", "outcome"),
 		seconds: f.HistogramVec("shardd_node_job_seconds", "Duration of jobs from start to end, measured by the wall clock.",
 			prometheus.ExponentialBuckets(0.1, 4, 10), "kind"),
 	}
+	for k := placement.JobMove; k <= placement.JobDecommission; k++ {
+		m.running.WithLabelValues(k.String()) // so that a node without jobs reports 0
+	}
+	return m
 }
 
 // Fresh returns the current state of a job that runs here, or j itself. The end of a job counts only once it is saved,
