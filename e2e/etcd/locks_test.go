@@ -71,8 +71,9 @@ func compareLocks(p *pair) {
 			}
 		}
 		send(&lockpb.UnlockRequest{})
-		send(&electionpb.CampaignRequest{Name: []byte("a"), Lease: lease, Value: bytes.Repeat([]byte{'x'}, 1537<<10)})
 	}
+	// As JSON, a campaign has a lower limit than in etcd.
+	p.call(&electionpb.CampaignRequest{Name: []byte("a"), Lease: lease, Value: bytes.Repeat([]byte{'x'}, 1537<<10)})
 	p.mustCall(&electionpb.CampaignRequest{Name: []byte("a"), Lease: lease, Value: []byte("1")})
 	p.postText("/v3/election/observe", []byte(`{"name": "YQ=="}`), 1)
 	p.finish()
