@@ -92,12 +92,27 @@ const urgentShare = 10
 func (m *Monitor) lookLocked(p *peer, now time.Duration) {
 	p.relaxLocked(now)
 	if pr := p.settle(now); pr != nil && pr.ended {
-		m.lapsedLocked(p, pr.epoch, "lapsed")
+		m.lapsedLocked(p, pr.epoch, p.whyEnded())
 	}
 	if h := p.held.Load(); p.counted && h.Until <= now {
 		p.counted = false
-		m.eventLocked(event{kind: supportLost, store: p.store, epoch: h.Epoch, why: "lapsed"})
+		m.eventLocked(event{kind: supportLost, store: p.store, epoch: h.Epoch, why: p.whyEnded()})
 	}
+}
+
+// The reasons for which support ends, as logs and metrics name them.
+const (
+	endLapsed   = "lapsed"
+	endRestart  = "restart"
+	endUnneeded = "unneeded" // the stores no longer share a group, so nothing is wrong
+)
+
+// whyEnded returns the reason for which support between this store and the peer was not renewed in time.
+func (p *peer) whyEnded() string {
+	if p.listed {
+		return endLapsed
+	}
+	return endUnneeded
 }
 
 // lapsedLocked reports once that an epoch of this store's support has ended.
@@ -284,12 +299,12 @@ func (m *Monitor) answerSlowLocked(p *peer, now time.Duration, healthy bool) {
 func (m *Monitor) newLifeLocked(p *peer, incarnation uint64) {
 	for pr := p.promise.Load(); pr != nil; pr = p.promise.Load() {
 		if pr.ended || p.promise.CompareAndSwap(pr, &promise{epoch: pr.epoch, until: pr.until, ended: true}) {
-			m.lapsedLocked(p, pr.epoch, "restart")
+			m.lapsedLocked(p, pr.epoch, endRestart)
 			break
 		}
 	}
 	if h := p.held.Swap(nil); h != nil && p.counted {
-		m.eventLocked(event{kind: supportLost, store: p.store, epoch: h.Epoch, why: "restart"})
+		m.eventLocked(event{kind: supportLost, store: p.store, epoch: h.Epoch, why: endRestart})
 	}
 	if p.incarnation != 0 { // what waits is for that life
 		p.releases.clear()
@@ -355,7 +370,7 @@ func (m *Monitor) grantLocked(p *peer, b *body, now time.Duration) {
 			continue
 		}
 		if pr != nil {
-			m.lapsedLocked(p, pr.epoch, "lapsed")
+			m.lapsedLocked(p, pr.epoch, p.whyEnded())
 		}
 		if again {
 			m.strainLocked(p, now)

@@ -451,21 +451,21 @@ func (m *Monitor) deliver(e *event) {
 	switch e.kind {
 	case begin:
 		m.metrics.epochs.Inc()
-		m.say(slog.LevelInfo, "started to support the leases of a peer", e)
+		m.say("started to support the leases of a peer", e)
 	case lapse:
 		m.metrics.lapses.WithLabelValues(e.why).Inc()
-		m.say(slog.LevelWarn, "stopped supporting the leases of a peer", e)
+		m.say("stopped supporting the leases of a peer", e)
 		if c.OnLapse != nil {
 			c.OnLapse(e.store, e.epoch)
 		}
 	case supportGained:
-		m.say(slog.LevelInfo, "a peer started to support this store's leases", e)
+		m.say("a peer started to support this store's leases", e)
 		if c.OnSupport != nil {
 			c.OnSupport(e.store, e.epoch, e.fresh)
 		}
 	case supportLost:
 		m.metrics.losses.WithLabelValues(e.why).Inc()
-		m.say(slog.LevelWarn, "a peer stopped supporting this store's leases", e)
+		m.say("a peer stopped supporting this store's leases", e)
 	case released:
 		m.metrics.released.Add(float64(len(e.items)))
 		if c.OnReleased != nil {
@@ -508,8 +508,12 @@ func (m *Monitor) answer(e *event) {
 	}
 }
 
-// say logs one change.
-func (m *Monitor) say(level slog.Level, what string, e *event) {
+// say logs one change. It warns if support has ended that was still needed.
+func (m *Monitor) say(what string, e *event) {
+	level := slog.LevelInfo
+	if e.why == endLapsed || e.why == endRestart {
+		level = slog.LevelWarn
+	}
 	incarnation, count := SplitEpoch(e.epoch)
 	attrs := []any{slog.String("store", e.store.String()), slog.Uint64("incarnation", incarnation),
 		slog.Uint64("epoch", count)}
@@ -605,7 +609,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"store's leaders. The limit starts at lease-support, and grows if promises repeatedly expire before they are renewed."),
 		epochs: f.Counter("epochs_total", "Times that this store began to support another store's leases."),
 		lapses: f.CounterVec("lapses_total",
-			"Times that this store's support for another store's leases ended, by reason.", "reason"),
+			"Times that this store's support for another store's leases ended, by reason: lapsed, restart, or unneeded if the "+
+				"stores no longer share a shard.", "reason"),
 		losses: f.CounterVec("losses_total",
 			"Times that another store's support for this store's leases ended, by reason.", "reason"),
 		released: f.Counter("releases_total", "Notices from other stores that they no longer lead a shard."),
@@ -618,7 +623,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			m.dropped[reason] = drops.WithLabelValues(name)
 		}
 	}
-	for _, why := range []string{"lapsed", "restart"} {
+	for _, why := range []string{endLapsed, endRestart, endUnneeded} {
 		m.lapses.WithLabelValues(why)
 		m.losses.WithLabelValues(why)
 	}

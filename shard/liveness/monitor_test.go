@@ -457,6 +457,20 @@ func TestAStoreThatSharesNoGroupIsLeftAlone(t *testing.T) {
 	}
 }
 
+func TestSupportThatIsNoLongerNeededEndsWithoutAWarning(t *testing.T) {
+	w := settled(t, 2, nil)
+	for _, s := range w.stores {
+		s.mon.SetPeers(nil)
+	}
+	w.run(3 * time.Second)
+	for _, s := range w.stores {
+		log := s.log.String()
+		if strings.Contains(log, "level=WARN") || strings.Count(log, "reason=unneeded") != 2 {
+			t.Errorf("%s has logged:\n%s", s.id, log)
+		}
+	}
+}
+
 // TestAStoreWithoutLeasesKeepsOnlyThePromisesOfItsPast: the setting may be turned off while others have it on.
 func TestAStoreWithoutLeasesKeepsOnlyThePromisesOfItsPast(t *testing.T) {
 	w := settled(t, 2, nil)

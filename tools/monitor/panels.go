@@ -117,7 +117,7 @@ var rows = []row{
 		{"Elections and lost support", "short", 0, "Elections that shards started, and times that a node " +
 			"lost the lease support of another node.", []query{
 			{`sum by (instance) (increase(shardd_shard_run_outs_total{@}[~]))`, "{{instance}} elections"},
-			{`sum by (instance) (increase(shardd_liveness_lapses_total{@}[~]))`, "{{instance}} lapses"}}},
+			{`sum by (instance) (increase(shardd_liveness_lapses_total{@,reason!="unneeded"}[~]))`, "{{instance}} lapses"}}},
 		{"Sent to other nodes", "Bps", 0, "Raft snapshots are not included.",
 			one(`sum by (instance) (rate(shardd_transport_sent_bytes_total{@}[~]))`, "{{instance}}")},
 	}},
