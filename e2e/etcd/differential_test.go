@@ -2,6 +2,7 @@ package etcd
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"math"
 	"os"
@@ -16,12 +17,9 @@ import (
 // and watch events must be equal. README.md lists what is not compared.
 func TestAKeyspaceRespondsLikeEtcd(t *testing.T) {
 	c := startSteadyCluster(t)
-	first, seeds, steps := 1, 24, 1500
+	first, seeds, authSeeds, steps := must(strconv.Atoi(cmp.Or(os.Getenv("SHARDD_SEED"), "1")))(t), 24, 8, 1500
 	if testing.Short() {
-		seeds, steps = 4, 400
-	}
-	if s := os.Getenv("SHARDD_SEED"); s != "" {
-		first = must(strconv.Atoi(s))(t)
+		seeds, authSeeds, steps = 4, 2, 400
 	}
 	for seed := first; seed < first+seeds; seed++ {
 		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
@@ -36,6 +34,10 @@ func TestAKeyspaceRespondsLikeEtcd(t *testing.T) {
 			p.finish()
 		})
 	}
+	for seed := first; seed < first+authSeeds; seed++ {
+		t.Run(fmt.Sprintf("users with seed=%d", seed), func(t *testing.T) { compareRandomUsers(newPair(t, c, uint64(seed)), steps, seed%2 == 0) })
+	}
+	t.Run("users", func(t *testing.T) { compareUsers(newPair(t, c, 1)) })
 	t.Run("limits", func(t *testing.T) { compareLimits(newPair(t, c, 1)) })
 	t.Run("gateway", func(t *testing.T) { compareGateway(newPair(t, c, 1)) })
 	t.Run("locks", func(t *testing.T) { compareLocks(newPair(t, c, 1)) })
@@ -110,6 +112,7 @@ func (p *pair) compact(r *pb.CompactionRequest) {
 
 // finish compares the remaining events and keys, before and after the whole history is swept.
 func (p *pair) finish() {
+	defer p.actAs(p.root)()
 	all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: toEnd}
 	p.syncWatches()
 	p.call(all)

@@ -75,6 +75,9 @@ func (p *pair) postText(path string, body []byte, messages int) {
 func (p *pair) postTo(e endpoint, path string, body []byte, messages int) jsonResponse {
 	req := must(http.NewRequestWithContext(p.t.Context(), http.MethodPost, "http://"+e.addr+path, bytes.NewReader(body)))(p.t)
 	req.Host = e.host
+	if *e.token != "" {
+		req.Header.Set("Authorization", *e.token)
+	}
 	resp := must(e.http.Do(req))(p.t)
 	defer resp.Body.Close()
 	out, decoder := jsonResponse{Status: resp.StatusCode, ContentType: resp.Header.Get("Content-Type")}, json.NewDecoder(resp.Body)
@@ -100,6 +103,14 @@ func normalizeJSON(body map[string]any) {
 				header[name] = "1"
 			}
 		}
+	}
+	if _, ok := body["token"].(string); ok {
+		body["token"] = "1"
+	}
+	if ofStream, ok := body["error"].(map[string]any); ok { // a keyspace also has these fields of etcd 3.5
+		delete(ofStream, "grpc_code")
+		delete(ofStream, "http_code")
+		delete(ofStream, "http_status")
 	}
 	if text, ok := body["message"].(string); ok {
 		if body["error"] == text { // a keyspace also has this field of etcd 3.5

@@ -35,7 +35,7 @@ func routeOfLocks(req proto.Message) (method, path string, resp proto.Message) {
 	case *electionpb.LeaderRequest:
 		return electionpb.Election_Leader_FullMethodName, "/v3/election/leader", &electionpb.LeaderResponse{}
 	}
-	panic(fmt.Sprintf("no route for a %T", req))
+	return routeOfAuth(req)
 }
 
 // compareLocks sends the requests of the Lock and Election services that do not wait, as gRPC and as JSON.

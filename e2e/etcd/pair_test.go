@@ -18,6 +18,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/server/v3/embed"
 	"go.uber.org/zap"
+	"golang.org/x/crypto/bcrypt"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
@@ -43,6 +44,8 @@ type pair struct {
 
 	reference endpoint   // of etcd
 	nodes     []endpoint // of the keyspace
+	caller    login      // who sends the requests
+	root      login      // who sends the requests that the pair needs for itself
 	streams   []*streamPair
 	lastStart int64          // the highest start revision of any watch
 	repeats   map[int64]bool // the revisions that have changed a key twice, as of the last syncWatches
@@ -53,28 +56,40 @@ type pair struct {
 // endpoint is a port that serves etcd's API.
 type endpoint struct {
 	addr, host string
+	token      *string // of the next request
 	conn       *grpc.ClientConn
 	http       *http.Client
 }
 
 func newPair(t *testing.T, c *harness.Cluster, seed uint64) *pair {
-	p := &pair{t: t, gen: newGenerator(seed), cluster: c, name: createKeyspace(t, c), etcd: startEtcd(t), repeats: map[int64]bool{}}
-	p.reference = connect(t, p.etcd.Clients[0].Addr().String(), "localhost")
-	for _, addr := range c.EtcdAddrs() {
-		node := connect(t, addr, hostOf(p.name))
-		p.nodes, p.streams = append(p.nodes, node), append(p.streams, p.openStreams(node))
-	}
+	p := &pair{t: t, gen: newGenerator(seed), cluster: c, name: createKeyspace(t, c), repeats: map[int64]bool{}}
+	p.etcd = startEtcd(t, etcdConfig(t))
+	p.connect()
+	p.reopenStreams()
 	return p
 }
 
-func startEtcd(t *testing.T) *embed.Etcd {
+func (p *pair) connect() {
+	p.reference = connect(p.t, p.etcd.Clients[0].Addr().String(), "localhost", &p.caller.etcd)
+	for _, addr := range p.cluster.EtcdAddrs() {
+		p.nodes = append(p.nodes, connect(p.t, addr, hostOf(p.name), &p.caller.keyspace))
+	}
+}
+
+// etcdConfig returns the settings of a new etcd with one member.
+func etcdConfig(t *testing.T) *embed.Config {
 	ports := harness.FreePorts(t, 2)
 	clients, peers := []url.URL{{Scheme: "http", Host: ports[0]}}, []url.URL{{Scheme: "http", Host: ports[1]}}
 	cfg := embed.NewConfig()
+	cfg.BcryptCost, cfg.AuthTokenTTL = uint(bcrypt.MinCost), 3600
 	cfg.Dir, cfg.UnsafeNoFsync, cfg.EnableGRPCGateway = t.TempDir(), true, true
 	cfg.ListenClientUrls, cfg.AdvertiseClientUrls, cfg.ListenPeerUrls, cfg.AdvertisePeerUrls = clients, clients, peers, peers
 	cfg.InitialCluster = cfg.InitialClusterFromName(cfg.Name)
 	cfg.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewExample(zap.IncreaseLevel(zap.PanicLevel))) // only why etcd crashes
+	return cfg
+}
+
+func startEtcd(t *testing.T, cfg *embed.Config) *embed.Etcd {
 	e := must(embed.StartEtcd(cfg))(t)
 	t.Cleanup(e.Close)
 	select {
@@ -85,10 +100,10 @@ func startEtcd(t *testing.T) *embed.Etcd {
 	return e
 }
 
-func connect(t *testing.T, addr, host string) endpoint {
-	conn := must(grpc.NewClient("passthrough:///"+addr, grpc.WithAuthority(host), grpc.WithNoProxy(),
+func connect(t *testing.T, addr, host string, token *string) endpoint {
+	conn := must(grpc.NewClient("passthrough:///"+addr, grpc.WithAuthority(host), grpc.WithNoProxy(), grpc.WithPerRPCCredentials(bearer{token}),
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32))))(t)
-	e := endpoint{addr: addr, host: host, conn: conn, http: &http.Client{Transport: &http.Transport{}, Timeout: requestLimit}}
+	e := endpoint{addr: addr, host: host, token: token, conn: conn, http: &http.Client{Transport: &http.Transport{}, Timeout: requestLimit}}
 	t.Cleanup(func() {
 		_ = conn.Close()
 		e.http.CloseIdleConnections()
@@ -246,6 +261,7 @@ func (p *pair) compare(req proto.Message, call func(context.Context, *grpc.Clien
 func (p *pair) nodeFor(request []byte) endpoint {
 	node := oneOf(p.gen, p.nodes...)
 	if bytes.Contains(request, []byte(`"serializable"`)) {
+		defer p.actAs(p.root)()
 		ctx, cancel := context.WithTimeout(p.t.Context(), requestLimit)
 		defer cancel()
 		must(pb.NewKVClient(node.conn).Range(ctx, &pb.RangeRequest{Key: []byte("any")}))(p.t)
@@ -265,6 +281,8 @@ func describe(m proto.Message) string { return fmt.Sprintf("%T{%.3000s}", m, fmt
 // normalize removes from a response what differs between two etcd clusters too.
 func normalize(resp proto.Message) proto.Message {
 	switch r := resp.(type) {
+	case *pb.AuthenticateResponse:
+		r.Token = fmt.Sprint(r.Token != "")
 	case *pb.RangeStreamResponse:
 		normalize(r.RangeResponse)
 	case *pb.LeaseTimeToLiveResponse:

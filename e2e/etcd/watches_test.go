@@ -50,11 +50,24 @@ func (p *pair) openStream(e endpoint) *watchStream {
 	return &watchStream{t: p.t, name: e.host, stream: stream, close: cancel, watches: map[int64]*watchState{}}
 }
 
-// openStreams opens streams with one watch that stays, because a stream without watches ignores progress requests.
-func (p *pair) openStreams(node endpoint) *streamPair {
-	s := &streamPair{p.openStream(p.reference), p.openStream(node)}
-	p.create(s, &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: toEnd, WatchId: lastingWatch})
-	return s
+// reopenStreams replaces the streams of all nodes. Each gets one watch that stays, because a stream without watches ignores progress
+// requests.
+func (p *pair) reopenStreams() {
+	defer p.actAs(p.root)()
+	for _, s := range p.streams {
+		s.close()
+	}
+	p.streams = nil
+	for _, node := range p.nodes {
+		s := &streamPair{p.openStream(p.reference), p.openStream(node)}
+		p.create(s, &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: toEnd, WatchId: lastingWatch})
+		p.streams = append(p.streams, s)
+	}
+}
+
+func (s *streamPair) close() {
+	s.etcd.close()
+	s.keyspace.close()
 }
 
 func (s *watchStream) send(req *pb.WatchRequest) {
@@ -136,8 +149,7 @@ func (p *pair) watch(r *pb.WatchCreateRequest) {
 // until the client cancels it too.
 func (p *pair) watchCompacted(node endpoint, r *pb.WatchCreateRequest) {
 	s := &streamPair{p.openStream(p.reference), p.openStream(node)}
-	defer s.etcd.close()
-	defer s.keyspace.close()
+	defer s.close()
 	if p.create(s, r) {
 		want, got := s.etcd.receive(0), s.keyspace.receive(0)
 		got.Header.Revision = 0 // etcd leaves it out
@@ -169,6 +181,7 @@ func (p *pair) cancelWatch() {
 
 // syncWatches waits until all watches have reached the present, and compares their events. It learns that from progress requests.
 func (p *pair) syncWatches() {
+	defer p.actAs(p.root)()
 	// A new revision tells the responses from those to earlier progress requests. A watch of the future would silence them.
 	for target := max(p.revision()+1, p.lastStart); p.revision() < target; {
 		p.mustCall(&pb.PutRequest{Key: []byte("sync")})

@@ -19,13 +19,16 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/backup/s3test"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
 // The clients of the first keyspace use all of etcd's API. The second one has a quota and a history age. The third one
-// has a lock. Its rows follow the head of the first one, so the faults that aim at that head usually strike it too.
-const keyspaceName, limitedName, locksName = "simulated", "limited", "waiters"
+// has a lock. Its rows follow the head of the first one, so the faults that aim at that head usually strike it too. The same holds for
+// the fourth one, which has users.
+const keyspaceName, limitedName, locksName, tenantsName = "simulated", "limited", "waiters", "tenants"
 
 // hasKeyspace reports whether a seed runs keyspaces beside the other workloads.
 func hasKeyspace(seed int64) bool { return seed%3 == 1 }
@@ -35,6 +38,7 @@ type keyspace struct {
 	*workload.Keyspace
 	limited *workload.LimitedKeyspace
 	locks   *workload.LockService
+	tenants *workload.Tenants
 	wide    *workload.WideRanges
 	cluster *cluster
 	prefix  []byte // of its rows
@@ -99,23 +103,29 @@ func (s *simulation) startKeyspace(seed int64) *keyspace {
 		})
 		return err
 	})
-	byHostName := func(name string) func(*rand.Rand) grpc.ClientConnInterface {
-		return func(rnd *rand.Rand) grpc.ClientConnInterface {
-			unbound := slices.DeleteFunc(s.all(), func(m *member) bool { return m.boundTo != "" })
-			return k.connectTo(dice{rnd}, pick(dice{rnd}, unbound...), name)
-		}
+	k.limited = workload.NewLimitedKeyspace(s.timeline, k.dice.Uint64(), s.rhythm.wait, k.byHostName(limitedName))
+	for _, name := range []string{locksName, tenantsName} {
+		s.await("the keyspace "+name+" is created", servedWithin, func(ctx context.Context) error {
+			_, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{Name: name})
+			return err
+		})
 	}
-	k.limited = workload.NewLimitedKeyspace(s.timeline, k.dice.Uint64(), s.rhythm.wait, byHostName(limitedName))
-	s.await("the keyspace of the lock is created", servedWithin, func(ctx context.Context) error {
-		_, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{Name: locksName})
-		return err
-	})
-	k.locks = workload.NewLockService(s.timeline, uint64(seed), s.rhythm.wait, byHostName(locksName))
+	k.locks = workload.NewLockService(s.timeline, uint64(seed), s.rhythm.wait, k.byHostName(locksName))
+	k.tenants = workload.NewTenants(s.timeline, ^uint64(seed), s.rhythm.wait, k.byHostName(tenantsName))
+	k.tenants.ClockError = s.scenario.clockError
 	k.wide = workload.NewWideRanges(s.timeline, s.db, s.ports(), s.rhythm.wait, k.dice.Uint64())
 	k.trials = make([]func(), rounds)
 	copy(k.trials, []func(){s.tryBacklog, s.tryFullDisks})
 	k.trials = shuffled(k.dice, k.trials)
 	return k
+}
+
+// byHostName returns a function that connects to a keyspace at a random node whose port is not bound.
+func (k *keyspace) byHostName(name string) func(*rand.Rand) grpc.ClientConnInterface {
+	return func(rnd *rand.Rand) grpc.ClientConnInterface {
+		unbound := slices.DeleteFunc(k.cluster.all(), func(m *member) bool { return m.boundTo != "" })
+		return k.connectTo(dice{rnd}, pick(dice{rnd}, unbound...), name)
+	}
 }
 
 // connect returns a connection from one of the clients' hosts to the main keyspace at a node.
@@ -161,14 +171,15 @@ func (k *keyspace) run(round int) (finish func()) {
 		return func() {}
 	}
 	finishMain, finishLimited, finishWide := k.Run(round), k.limited.Run(round), k.wide.Run()
-	finishLocks := k.locks.Run()
+	finishLocks, finishTenants := k.locks.Run(), k.tenants.Run()
 	return func() {
 		finishWide()
 		k.cluster.must("wide ranges", nil)
 		finishMain()
 		finishLimited()
 		finishLocks()
-		k.cluster.must("the lock service", nil)
+		finishTenants()
+		k.cluster.must("the lock service and the tenants", nil)
 		k.check()
 		k.disconnect()
 	}
@@ -176,7 +187,7 @@ func (k *keyspace) run(round int) (finish func()) {
 
 // check does what `shardctl keyspace check` does.
 func (k *keyspace) check() {
-	for _, name := range []string{keyspaceName, limitedName, locksName} {
+	for _, name := range []string{keyspaceName, limitedName, locksName, tenantsName} {
 		k.cluster.await("keyspace "+name+" can be checked", servedWithin, func(ctx context.Context) error {
 			result, err := k.cluster.admin.CheckKeyspace(ctx, name)
 			if result.GetProblemCount() > 0 {
@@ -198,8 +209,9 @@ func (s *simulation) finishKeyspace() {
 	k.disconnect()
 	k.check()
 	s.checkOnlyLiveRowsRemain(live)
-	s.await("each idle keyspace has only its sequencer", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(3) })
+	s.await("each idle keyspace has only its sequencer", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(4) })
 	s.checkSalvage(keyspaceContent{keyspaceName, live, k.Revision()}, keyspaceContent{limitedName, limitedKeys, limitedRevision})
+	s.checkUsersAreRestored()
 	s.await("the keyspaces are deleted", servedWithin, func(ctx context.Context) error {
 		all, err := s.admin.ListKeyspaces(ctx)
 		for _, info := range all {
@@ -215,6 +227,23 @@ func (s *simulation) finishKeyspace() {
 		return errors.Join(err, checkKeyspaceGoroutines(0))
 	})
 	s.timeline.Logf("the keyspace has left nothing behind")
+}
+
+// checkUsersAreRestored backs the keyspace of the tenants up, and restores it under another name.
+func (s *simulation) checkUsersAreRestored() {
+	const url, copyName = "s3://" + s3test.Bucket + "/tenants", "restored"
+	prefix := base.KeyspacePrefix(tenantsName)
+	ctx, cancel := context.WithTimeout(context.Background(), backupWithin)
+	defer cancel()
+	job, err := s.admin.CreateBackup(ctx, &pb.BackupSpec{Url: url, StartKey: prefix, EndKey: base.PrefixEnd(prefix)})
+	s.must("back up the tenants", err)
+	_, err = s.admin.WaitBackup(ctx, job.GetId(), nil)
+	s.must("wait for the backup of the tenants", err)
+	_, err = s.admin.Restore(ctx, &pb.RestoreRequest{Url: url, Prefix: prefix, ToPrefix: base.KeyspacePrefix(copyName), OnlyKeyspaces: true}, nil)
+	s.must("restore the tenants", err)
+	s.keyspace.tenants.CheckCopy(s.keyspace.byHostName(copyName))
+	s.keyspace.disconnect()
+	s.must("the restored tenants", nil)
 }
 
 // countKeyspaceRows counts the rows by the letter of their table.

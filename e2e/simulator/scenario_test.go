@@ -132,7 +132,7 @@ func (s *scenario) enlarge(d dice) {
 func (s *scenario) addKeyspaces() {
 	s.keyspace = true
 	s.workloads[workload.KeyspaceName], s.workloads[workload.LimitedKeyspaceName], s.workloads[workload.WideRangesName] = 0.5, 0.2, 0.05
-	s.workloads[workload.LockServiceName] = 0.2
+	s.workloads[workload.LockServiceName], s.workloads[workload.TenantsName] = 0.2, 0.2
 }
 
 // writeTime is about how long a write takes without faults.

@@ -95,6 +95,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 		maps.Copy(s.result.Operations, s.keyspace.Succeeded())
 		maps.Copy(s.result.Operations, s.keyspace.limited.Succeeded())
 		maps.Copy(s.result.Operations, s.keyspace.locks.Succeeded())
+		maps.Copy(s.result.Operations, s.keyspace.tenants.Succeeded())
 		maps.Copy(s.result.Operations, s.keyspace.wide.Succeeded())
 		if scenario.nodes > 1 {
 			s.result.Operations["keyspace: takeover between two sequencers"] = int(s.keyspace.takeovers.Load())
