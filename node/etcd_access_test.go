@@ -30,6 +30,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/etcd/api/authpb"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
@@ -119,7 +120,7 @@ func withEtcdToken(ctx context.Context, token string) context.Context {
 }
 
 // documentedRPC is a row of the table in the reference page.
-type documentedRPC struct{ path, needs string }
+type documentedRPC struct{ path, needs, asUser string }
 
 // documentedRPCs returns the rows of the reference page by the full name of the RPC.
 func documentedRPCs(t *testing.T) map[string]documentedRPC {
@@ -129,9 +130,10 @@ func documentedRPCs(t *testing.T) map[string]documentedRPC {
 		t.Fatal(err)
 	}
 	rpcs := map[string]documentedRPC{}
-	for _, row := range regexp.MustCompile("(?m)^\\| `(\\w+)/(\\w+)` \\| (?:`([^`]+)`)?[^|]*\\| (\\w+(?:, \\w+)?)").FindAllStringSubmatch(string(page), -1) {
+	rows := regexp.MustCompile("(?m)^\\| `(\\w+)/(\\w+)` \\| (?:`([^`]+)`)?[^|]*\\| (\\w+(?:, \\w+)?) \\| (\\w*)")
+	for _, row := range rows.FindAllStringSubmatch(string(page), -1) {
 		pkg := cmp.Or(map[string]string{"Health": "grpc.health.v1", "Lock": "v3lockpb", "Election": "v3electionpb"}[row[1]], "etcdserverpb")
-		rpcs["/"+pkg+"."+row[1]+"/"+row[2]] = documentedRPC{row[3], strings.ReplaceAll(row[4], ",", "")}
+		rpcs["/"+pkg+"."+row[1]+"/"+row[2]] = documentedRPC{row[3], strings.ReplaceAll(row[4], ",", ""), row[5]}
 	}
 	return rpcs
 }
@@ -147,6 +149,10 @@ func sampleRequest(method string) proto.Message {
 		return &etcdpb.DeleteRangeRequest{Key: key}
 	case etcdpb.Watch_Watch_FullMethodName:
 		return &etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: &etcdpb.WatchCreateRequest{Key: key}}}
+	case etcdpb.KV_Txn_FullMethodName:
+		return &etcdpb.TxnRequest{Compare: []*etcdpb.Compare{{Key: key}}}
+	case etcdpb.Auth_UserAdd_FullMethodName:
+		return &etcdpb.AuthUserAddRequest{Name: "sample", Options: &authpb.UserAddOptions{NoPassword: true}}
 	case v3lockpb.Lock_Lock_FullMethodName:
 		return &v3lockpb.LockRequest{Name: key, Lease: 1}
 	case v3lockpb.Lock_Unlock_FullMethodName:
@@ -207,12 +213,66 @@ func portOutcome(err error) string {
 	case err == nil:
 		return "served"
 	}
-	for _, ofHandler := range []error{rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCLeaseNotFound, rpctypes.ErrGRPCAuthFailed} {
+	for _, ofHandler := range []error{
+		rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCLeaseNotFound, rpctypes.ErrGRPCAuthFailed, rpctypes.ErrGRPCUserAlreadyExist,
+		rpctypes.ErrGRPCUserNotFound, rpctypes.ErrGRPCRoleEmpty, rpctypes.ErrGRPCRoleNotFound, rpctypes.ErrGRPCPermissionNotGiven,
+	} {
 		if status.Convert(err).Message() == status.Convert(ofHandler).Message() {
 			return "served"
 		}
 	}
 	return err.Error()
+}
+
+// portCaller is a row of the access matrix.
+type portCaller struct {
+	name   string
+	files  pki.Files
+	token  string
+	plain  bool
+	may    string // the rights that its grants give it
+	asUser string // what it has as a user of the keyspace
+	denial error
+}
+
+// wantAccess calls every RPC as gRPC and as JSON, and compares the outcomes with the reference page.
+func (p *securedPort) wantAccess(rpcs map[string]documentedRPC, who portCaller) {
+	t := p.t
+	config, url := p.tlsWith(who.files), "https://"+p.etcdAddr
+	if who.plain {
+		config, url = nil, "http://"+p.etcdAddr
+	}
+	c, web, ctx := dialPort(t, p.etcdAddr, config), webClient(t, config.Clone()), withEtcdToken(testContext(t), who.token)
+	for _, method := range slices.Sorted(maps.Keys(rpcs)) {
+		rpc, want := rpcs[method], "served"
+		switch {
+		case rpc.needs == "refused":
+			want = "refused"
+		case method == etcdpb.Auth_Authenticate_FullMethodName && who.plain:
+			continue // see TestAuthenticateTakesATokenForThePassword
+		case method == etcdpb.Cluster_MemberList_FullMethodName && who.name != "neighbour" && who.name != "partial":
+		case method == etcdpb.Watch_Watch_FullMethodName && who.asUser != "": // a single watch is canceled instead
+		case rpc.needs != "nothing" && !strings.Contains(who.may, rpc.needs) && !strings.Contains(who.asUser, rpc.asUser):
+			want = fmt.Sprint(who.denial)
+		}
+		if want == "served" && (method == etcdpb.Auth_AuthEnable_FullMethodName || method == etcdpb.Auth_AuthDisable_FullMethodName) {
+			continue // they would change the matrix; see TestUsersCountOnlyWhileAnAdminHasEnabledThem
+		}
+		if got := portOutcome(c.callAny(ctx, method, sampleRequest(method))); got != want {
+			t.Errorf("%s calls %s: got %s, want %s", who.name, method, got, want)
+		}
+		if rpc.path == "" {
+			continue
+		}
+		body, err := protojson.Marshal(sampleRequest(method))
+		if err != nil {
+			t.Fatal(err)
+		}
+		resp := sendHTTP(t, web, url+rpc.path, bytes.NewReader(body), "Authorization", who.token)
+		if got := portOutcome(firstJSONError(resp)); got != want {
+			t.Errorf("%s posts to %s: got %s, want %s", who.name, rpc.path, got, want)
+		}
+	}
 }
 
 func TestEveryEtcdRPCNeedsTheRightsThatItsPageNames(t *testing.T) {
@@ -229,25 +289,25 @@ func TestEveryEtcdRPCNeedsTheRightsThatItsPageNames(t *testing.T) {
   - {name: watcher, grants: [{on: {prefix: _etcd/test/}, may: watch}]}
   - {name: neighbour, grants: [{on: {prefix: _etcd/test-2/}, may: [read, write]}]}
   - {name: partial, grants: [{on: {prefix: _etcd/test/a}, may: [read, write]}]}
+  - {name: both, grants: [{on: {prefix: _etcd/test/}, may: read}]}
   - {name: eve, grants: [{on: all, may: [read, write]}]}
 revoked: [{principal: eve}]`)
 		if _, err := p.as("app").Put(testContext(t), &etcdpb.PutRequest{Key: []byte("elected/1")}); err != nil {
 			t.Fatal(err)
 		}
+		// The users exist from the start, but count only once authentication is enabled.
+		admin := usersAt(p.as("ops"), t)
+		admin.addRole("all", authpb.Permission_READWRITE, "\x00", "\x00")
+		for name, role := range map[string]string{"root": "root", "eve": "root", "tenant": "all", "both": "all", "idle": ""} {
+			admin.addUser(name, "", role)
+		}
 		const everything = "any read write watch"
 		denied, valid := rpctypes.ErrGRPCPermissionDenied, p.tokenOf("app", time.Now(), time.Hour)
-		for _, who := range []struct {
-			name   string
-			files  pki.Files
-			token  string
-			plain  bool
-			may    string
-			denial error
-		}{
-			{name: "admin", files: p.ca.Client("ops"), may: everything},
-			{name: "node", files: p.ca.Node(1), may: everything},
-			{name: "app", files: p.ca.Client("app"), may: everything},
-			{name: "token", token: valid, may: everything},
+		callers := []portCaller{
+			{name: "admin", files: p.ca.Client("ops"), may: everything + " admin"},
+			{name: "node", files: p.ca.Node(1), may: everything + " admin"},
+			{name: "app", files: p.ca.Client("app"), may: everything, denial: denied},
+			{name: "token", token: valid, may: everything, denial: denied},
 			{name: "reader", files: p.ca.Client("reader"), may: "any read watch", denial: denied},
 			{name: "writer", files: p.ca.Client("writer"), may: "any write", denial: denied},
 			{name: "watcher with a token", files: p.ca.Client("watcher"), token: valid, may: "any watch", denial: denied},
@@ -259,38 +319,40 @@ revoked: [{principal: eve}]`)
 			{name: "token without TLS", token: valid, plain: true, denial: rpctypes.ErrGRPCUserEmpty},
 			{name: "expired token", token: p.tokenOf("app", time.Now().Add(-2*time.Hour), time.Hour), denial: rpctypes.ErrGRPCInvalidAuthToken},
 			{name: "forged token", token: valid[:len(valid)-8], denial: rpctypes.ErrGRPCInvalidAuthToken},
+		}
+		byCertificate := []portCaller{
+			{name: "user root", files: p.ca.Client("root"), asUser: "login keys root", denial: denied},
+			{name: "user with keys", files: p.ca.Client("tenant"), asUser: "login keys", denial: denied},
+			{name: "user without roles", files: p.ca.Client("idle"), asUser: "login", denial: denied},
+			{name: "reader and user", files: p.ca.Client("both"), may: "any read watch", asUser: "login keys", denial: denied},
+		}
+		for _, who := range slices.Concat(callers, byCertificate) {
+			who.asUser = ""
+			p.wantAccess(rpcs, who)
+		}
+		admin.enable()
+		for _, who := range slices.Concat(callers, byCertificate) {
+			p.wantAccess(rpcs, who)
+		}
+
+		// Once there is a password, a grant of read no longer covers a snapshot.
+		admin.addUser("ada", "secret", "all")
+		ofAda := usersAt(p.as(""), t).logIn("ada", "secret").token
+		for _, who := range []portCaller{
+			{name: "user with a password", token: ofAda, asUser: "login keys", denial: denied},
+			{name: "stranger as a user", files: p.ca.Client("stranger"), token: ofAda, asUser: "login keys", denial: denied},
+			{name: "admin as a user", files: p.ca.Client("ops"), token: ofAda, asUser: "login keys", denial: denied},
+			{name: "revoked as a user", files: p.ca.Client("eve"), token: ofAda, denial: denied},
+			{name: "user without TLS", token: ofAda, plain: true, denial: rpctypes.ErrGRPCUserEmpty},
 		} {
-			config, url := p.tlsWith(who.files), "https://"+p.etcdAddr
-			if who.plain {
-				config, url = nil, "http://"+p.etcdAddr
-			}
-			c, web, ctx := dialPort(t, p.etcdAddr, config), webClient(t, config.Clone()), withEtcdToken(testContext(t), who.token)
-			for _, method := range methods {
-				rpc, want := rpcs[method], "served"
-				switch {
-				case rpc.needs == "refused":
-					want = "refused"
-				case method == etcdpb.Auth_Authenticate_FullMethodName && who.plain:
-					continue // see TestAuthenticateTakesATokenForThePassword
-				case method == etcdpb.Cluster_MemberList_FullMethodName && who.name != "neighbour" && who.name != "partial":
-				case rpc.needs != "nothing" && !strings.Contains(who.may, rpc.needs):
-					want = fmt.Sprint(who.denial)
-				}
-				if got := portOutcome(c.callAny(ctx, method, sampleRequest(method))); got != want {
-					t.Errorf("%s calls %s: got %s, want %s", who.name, method, got, want)
-				}
-				if rpc.path == "" {
-					continue
-				}
-				body, err := protojson.Marshal(sampleRequest(method))
-				if err != nil {
-					t.Fatal(err)
-				}
-				resp := sendHTTP(t, web, url+rpc.path, bytes.NewReader(body), "Authorization", who.token)
-				if got := portOutcome(firstJSONError(resp)); got != want {
-					t.Errorf("%s posts to %s: got %s, want %s", who.name, rpc.path, got, want)
-				}
-			}
+			p.wantAccess(rpcs, who)
+		}
+		snapshot := func(principal string) error {
+			return p.as(principal).callAny(testContext(t), etcdpb.Maintenance_Snapshot_FullMethodName, &emptypb.Empty{})
+		}
+		wantEtcdError(t, "a reader's snapshot with passwords", snapshot("reader"), denied)
+		if err := errors.Join(snapshot("ops"), snapshot("root")); err != nil {
+			t.Error(err)
 		}
 
 		// Some requests need more than their RPC.

@@ -40,6 +40,7 @@ var wallClockReaders = map[string]string{
 	"node/internal/diagnose/measure.go":         forSkew,
 	"node/internal/eventlog/log.go":             forPeople,
 	"node/internal/keyspace/manage/origin.go":   forVersions,
+	"node/internal/keyspace/users.go":           forDeadline,
 	"node/internal/membership/init.go":          forPeople,
 	"node/internal/recovery/coordinator.go":     forPeople,
 	"node/internal/shardops/quorum.go":          forPeople,

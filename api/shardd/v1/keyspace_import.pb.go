@@ -32,8 +32,11 @@ type BeginKeyspaceImportRequest struct {
 	// They apply to the requests of clients, and not to the imported keys.
 	MaxTxnOps       int64 `protobuf:"varint,5,opt,name=max_txn_ops,json=maxTxnOps,proto3" json:"max_txn_ops,omitempty"`
 	MaxRequestBytes int64 `protobuf:"varint,6,opt,name=max_request_bytes,json=maxRequestBytes,proto3" json:"max_request_bytes,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The users and roles of the source, if it has any. They need cluster version 5. A node of an older release ignores this field, so
+	// check the cluster version first.
+	Users         *KeyspaceUsers `protobuf:"bytes,7,opt,name=users,proto3" json:"users,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BeginKeyspaceImportRequest) Reset() {
@@ -106,6 +109,13 @@ func (x *BeginKeyspaceImportRequest) GetMaxRequestBytes() int64 {
 		return x.MaxRequestBytes
 	}
 	return 0
+}
+
+func (x *BeginKeyspaceImportRequest) GetUsers() *KeyspaceUsers {
+	if x != nil {
+		return x.Users
+	}
+	return nil
 }
 
 type BeginKeyspaceImportResponse struct {
@@ -531,7 +541,7 @@ var File_shardd_v1_keyspace_import_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_keyspace_import_proto_rawDesc = "" +
 	"\n" +
-	"\x1fshardd/v1/keyspace_import.proto\x12\tshardd.v1\x1a\x18shardd/v1/keyspace.proto\"\xdf\x01\n" +
+	"\x1fshardd/v1/keyspace_import.proto\x12\tshardd.v1\x1a\x18shardd/v1/keyspace.proto\x1a\x1eshardd/v1/keyspace_users.proto\"\x8f\x02\n" +
 	"\x1aBeginKeyspaceImportRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03R\n" +
@@ -539,7 +549,8 @@ const file_shardd_v1_keyspace_import_proto_rawDesc = "" +
 	"\x0ehistory_age_ms\x18\x03 \x01(\x03R\fhistoryAgeMs\x12\x1a\n" +
 	"\brevision\x18\x04 \x01(\x03R\brevision\x12\x1e\n" +
 	"\vmax_txn_ops\x18\x05 \x01(\x03R\tmaxTxnOps\x12*\n" +
-	"\x11max_request_bytes\x18\x06 \x01(\x03R\x0fmaxRequestBytes\":\n" +
+	"\x11max_request_bytes\x18\x06 \x01(\x03R\x0fmaxRequestBytes\x12.\n" +
+	"\x05users\x18\a \x01(\v2\x18.shardd.v1.KeyspaceUsersR\x05users\":\n" +
 	"\x1bBeginKeyspaceImportResponse\x12\x1b\n" +
 	"\timport_id\x18\x01 \x01(\x04R\bimportId\"\xe5\x01\n" +
 	"\x13LoadKeyspaceRequest\x12\x12\n" +
@@ -594,23 +605,25 @@ var file_shardd_v1_keyspace_import_proto_goTypes = []any{
 	(*ImportedKey)(nil),                  // 5: shardd.v1.ImportedKey
 	(*FinishKeyspaceImportRequest)(nil),  // 6: shardd.v1.FinishKeyspaceImportRequest
 	(*FinishKeyspaceImportResponse)(nil), // 7: shardd.v1.FinishKeyspaceImportResponse
-	(*KeyspaceInfo)(nil),                 // 8: shardd.v1.KeyspaceInfo
+	(*KeyspaceUsers)(nil),                // 8: shardd.v1.KeyspaceUsers
+	(*KeyspaceInfo)(nil),                 // 9: shardd.v1.KeyspaceInfo
 }
 var file_shardd_v1_keyspace_import_proto_depIdxs = []int32{
-	4, // 0: shardd.v1.LoadKeyspaceRequest.leases:type_name -> shardd.v1.ImportedLease
-	5, // 1: shardd.v1.LoadKeyspaceRequest.keys:type_name -> shardd.v1.ImportedKey
-	8, // 2: shardd.v1.FinishKeyspaceImportResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
-	0, // 3: shardd.v1.KeyspaceImportService.BeginKeyspaceImport:input_type -> shardd.v1.BeginKeyspaceImportRequest
-	2, // 4: shardd.v1.KeyspaceImportService.LoadKeyspace:input_type -> shardd.v1.LoadKeyspaceRequest
-	6, // 5: shardd.v1.KeyspaceImportService.FinishKeyspaceImport:input_type -> shardd.v1.FinishKeyspaceImportRequest
-	1, // 6: shardd.v1.KeyspaceImportService.BeginKeyspaceImport:output_type -> shardd.v1.BeginKeyspaceImportResponse
-	3, // 7: shardd.v1.KeyspaceImportService.LoadKeyspace:output_type -> shardd.v1.LoadKeyspaceResponse
-	7, // 8: shardd.v1.KeyspaceImportService.FinishKeyspaceImport:output_type -> shardd.v1.FinishKeyspaceImportResponse
-	6, // [6:9] is the sub-list for method output_type
-	3, // [3:6] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	8, // 0: shardd.v1.BeginKeyspaceImportRequest.users:type_name -> shardd.v1.KeyspaceUsers
+	4, // 1: shardd.v1.LoadKeyspaceRequest.leases:type_name -> shardd.v1.ImportedLease
+	5, // 2: shardd.v1.LoadKeyspaceRequest.keys:type_name -> shardd.v1.ImportedKey
+	9, // 3: shardd.v1.FinishKeyspaceImportResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
+	0, // 4: shardd.v1.KeyspaceImportService.BeginKeyspaceImport:input_type -> shardd.v1.BeginKeyspaceImportRequest
+	2, // 5: shardd.v1.KeyspaceImportService.LoadKeyspace:input_type -> shardd.v1.LoadKeyspaceRequest
+	6, // 6: shardd.v1.KeyspaceImportService.FinishKeyspaceImport:input_type -> shardd.v1.FinishKeyspaceImportRequest
+	1, // 7: shardd.v1.KeyspaceImportService.BeginKeyspaceImport:output_type -> shardd.v1.BeginKeyspaceImportResponse
+	3, // 8: shardd.v1.KeyspaceImportService.LoadKeyspace:output_type -> shardd.v1.LoadKeyspaceResponse
+	7, // 9: shardd.v1.KeyspaceImportService.FinishKeyspaceImport:output_type -> shardd.v1.FinishKeyspaceImportResponse
+	7, // [7:10] is the sub-list for method output_type
+	4, // [4:7] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_keyspace_import_proto_init() }
@@ -619,6 +632,7 @@ func file_shardd_v1_keyspace_import_proto_init() {
 		return
 	}
 	file_shardd_v1_keyspace_proto_init()
+	file_shardd_v1_keyspace_users_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

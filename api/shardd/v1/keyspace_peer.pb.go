@@ -43,6 +43,8 @@ const (
 	SequencerCall_KIND_LEASE_SILENCES SequencerCall_Kind = 11
 	// HistoryHold, in both directions.
 	SequencerCall_KIND_HOLD_HISTORY SequencerCall_Kind = 12
+	// KeyspaceUsers, and an AuthStatusResponse with only a header. ABORTED: the version is not the next one. It needs cluster version 5.
+	SequencerCall_KIND_SET_USERS SequencerCall_Kind = 13
 )
 
 // Enum value maps for SequencerCall_Kind.
@@ -61,6 +63,7 @@ var (
 		10: "KIND_RENEW_AT_ONCE",
 		11: "KIND_LEASE_SILENCES",
 		12: "KIND_HOLD_HISTORY",
+		13: "KIND_SET_USERS",
 	}
 	SequencerCall_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":    0,
@@ -76,6 +79,7 @@ var (
 		"KIND_RENEW_AT_ONCE":  10,
 		"KIND_LEASE_SILENCES": 11,
 		"KIND_HOLD_HISTORY":   12,
+		"KIND_SET_USERS":      13,
 	}
 )
 
@@ -203,7 +207,9 @@ type SequencerCall struct {
 	Birth   uint64 `protobuf:"varint,4,opt,name=birth,proto3" json:"birth,omitempty"`
 	Request []byte `protobuf:"bytes,5,opt,name=request,proto3" json:"request,omitempty"`
 	// How long the caller still waits. 0 means no limit.
-	TimeoutMs     uint32 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	TimeoutMs uint32 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	// Not set if the users of the keyspace do not apply to the call.
+	Caller        *KeyspaceCaller `protobuf:"bytes,7,opt,name=caller,proto3" json:"caller,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -280,6 +286,86 @@ func (x *SequencerCall) GetTimeoutMs() uint32 {
 	return 0
 }
 
+func (x *SequencerCall) GetCaller() *KeyspaceCaller {
+	if x != nil {
+		return x.Caller
+	}
+	return nil
+}
+
+// KeyspaceCaller holds the credentials of a caller to whom the users of a keyspace apply, once authentication is enabled there.
+type KeyspaceCaller struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name in the client's verified certificate, if it has one.
+	CertificateName string `protobuf:"bytes,1,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
+	// A token of a user that had not expired when the call began. Nothing else about it has been verified.
+	Token string `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
+	// The client has sent a token that has expired, or is not that of a user.
+	BadToken bool `protobuf:"varint,3,opt,name=bad_token,json=badToken,proto3" json:"bad_token,omitempty"`
+	// Nothing else admits the caller, so it is refused while authentication is not enabled.
+	NeedsUser     bool `protobuf:"varint,4,opt,name=needs_user,json=needsUser,proto3" json:"needs_user,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyspaceCaller) Reset() {
+	*x = KeyspaceCaller{}
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyspaceCaller) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyspaceCaller) ProtoMessage() {}
+
+func (x *KeyspaceCaller) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyspaceCaller.ProtoReflect.Descriptor instead.
+func (*KeyspaceCaller) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *KeyspaceCaller) GetCertificateName() string {
+	if x != nil {
+		return x.CertificateName
+	}
+	return ""
+}
+
+func (x *KeyspaceCaller) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
+func (x *KeyspaceCaller) GetBadToken() bool {
+	if x != nil {
+		return x.BadToken
+	}
+	return false
+}
+
+func (x *KeyspaceCaller) GetNeedsUser() bool {
+	if x != nil {
+		return x.NeedsUser
+	}
+	return false
+}
+
 type SequencerReply struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Id       uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -295,7 +381,7 @@ type SequencerReply struct {
 
 func (x *SequencerReply) Reset() {
 	*x = SequencerReply{}
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[3]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -307,7 +393,7 @@ func (x *SequencerReply) String() string {
 func (*SequencerReply) ProtoMessage() {}
 
 func (x *SequencerReply) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[3]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -320,7 +406,7 @@ func (x *SequencerReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequencerReply.ProtoReflect.Descriptor instead.
 func (*SequencerReply) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{3}
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SequencerReply) GetId() uint64 {
@@ -372,7 +458,7 @@ type KeyspaceLimits struct {
 
 func (x *KeyspaceLimits) Reset() {
 	*x = KeyspaceLimits{}
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[4]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -384,7 +470,7 @@ func (x *KeyspaceLimits) String() string {
 func (*KeyspaceLimits) ProtoMessage() {}
 
 func (x *KeyspaceLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[4]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -397,7 +483,7 @@ func (x *KeyspaceLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLimits.ProtoReflect.Descriptor instead.
 func (*KeyspaceLimits) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{4}
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *KeyspaceLimits) GetQuotaBytes() int64 {
@@ -438,7 +524,7 @@ type FollowRequest struct {
 
 func (x *FollowRequest) Reset() {
 	*x = FollowRequest{}
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[5]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -450,7 +536,7 @@ func (x *FollowRequest) String() string {
 func (*FollowRequest) ProtoMessage() {}
 
 func (x *FollowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[5]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -463,7 +549,7 @@ func (x *FollowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowRequest.ProtoReflect.Descriptor instead.
 func (*FollowRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *FollowRequest) GetAfter() int64 {
@@ -485,7 +571,7 @@ type FollowResponse struct {
 
 func (x *FollowResponse) Reset() {
 	*x = FollowResponse{}
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[6]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -497,7 +583,7 @@ func (x *FollowResponse) String() string {
 func (*FollowResponse) ProtoMessage() {}
 
 func (x *FollowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[6]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -510,7 +596,7 @@ func (x *FollowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowResponse.ProtoReflect.Descriptor instead.
 func (*FollowResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *FollowResponse) GetChanges() []byte {
@@ -544,7 +630,7 @@ type LeaseSilencesRequest struct {
 
 func (x *LeaseSilencesRequest) Reset() {
 	*x = LeaseSilencesRequest{}
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[7]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -556,7 +642,7 @@ func (x *LeaseSilencesRequest) String() string {
 func (*LeaseSilencesRequest) ProtoMessage() {}
 
 func (x *LeaseSilencesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[7]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -569,7 +655,7 @@ func (x *LeaseSilencesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseSilencesRequest.ProtoReflect.Descriptor instead.
 func (*LeaseSilencesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LeaseSilencesRequest) GetTerm() uint64 {
@@ -590,7 +676,7 @@ type LeaseSilencesResponse struct {
 
 func (x *LeaseSilencesResponse) Reset() {
 	*x = LeaseSilencesResponse{}
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[8]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -602,7 +688,7 @@ func (x *LeaseSilencesResponse) String() string {
 func (*LeaseSilencesResponse) ProtoMessage() {}
 
 func (x *LeaseSilencesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[8]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -615,7 +701,7 @@ func (x *LeaseSilencesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseSilencesResponse.ProtoReflect.Descriptor instead.
 func (*LeaseSilencesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LeaseSilencesResponse) GetSilenceMs() map[int64]int64 {
@@ -638,7 +724,7 @@ type HistoryHold struct {
 
 func (x *HistoryHold) Reset() {
 	*x = HistoryHold{}
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[9]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -650,7 +736,7 @@ func (x *HistoryHold) String() string {
 func (*HistoryHold) ProtoMessage() {}
 
 func (x *HistoryHold) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[9]
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -663,7 +749,7 @@ func (x *HistoryHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryHold.ProtoReflect.Descriptor instead.
 func (*HistoryHold) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *HistoryHold) GetId() uint64 {
@@ -688,7 +774,7 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x0fSequenceRequest\x12.\n" +
 	"\x05calls\x18\x01 \x03(\v2\x18.shardd.v1.SequencerCallR\x05calls\"G\n" +
 	"\x10SequenceResponse\x123\n" +
-	"\areplies\x18\x01 \x03(\v2\x19.shardd.v1.SequencerReplyR\areplies\"\xc2\x03\n" +
+	"\areplies\x18\x01 \x03(\v2\x19.shardd.v1.SequencerReplyR\areplies\"\x89\x04\n" +
 	"\rSequencerCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.shardd.v1.SequencerCall.KindR\x04kind\x12\x1a\n" +
@@ -696,7 +782,8 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x05birth\x18\x04 \x01(\x04R\x05birth\x12\x18\n" +
 	"\arequest\x18\x05 \x01(\fR\arequest\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMs\"\x82\x02\n" +
+	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMs\x121\n" +
+	"\x06caller\x18\a \x01(\v2\x19.shardd.v1.KeyspaceCallerR\x06caller\"\x96\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_TXN\x10\x01\x12\x10\n" +
@@ -713,7 +800,14 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x12KIND_RENEW_AT_ONCE\x10\n" +
 	"\x12\x17\n" +
 	"\x13KIND_LEASE_SILENCES\x10\v\x12\x15\n" +
-	"\x11KIND_HOLD_HISTORY\x10\f\"\x8f\x01\n" +
+	"\x11KIND_HOLD_HISTORY\x10\f\x12\x12\n" +
+	"\x0eKIND_SET_USERS\x10\r\"\x8d\x01\n" +
+	"\x0eKeyspaceCaller\x12)\n" +
+	"\x10certificate_name\x18\x01 \x01(\tR\x0fcertificateName\x12\x14\n" +
+	"\x05token\x18\x02 \x01(\tR\x05token\x12\x1b\n" +
+	"\tbad_token\x18\x03 \x01(\bR\bbadToken\x12\x1d\n" +
+	"\n" +
+	"needs_user\x18\x04 \x01(\bR\tneedsUser\"\x8f\x01\n" +
 	"\x0eSequencerReply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bresponse\x18\x02 \x01(\fR\bresponse\x12\x12\n" +
@@ -763,33 +857,35 @@ func file_shardd_v1_keyspace_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_shardd_v1_keyspace_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_shardd_v1_keyspace_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_shardd_v1_keyspace_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_shardd_v1_keyspace_peer_proto_goTypes = []any{
 	(SequencerCall_Kind)(0),       // 0: shardd.v1.SequencerCall.Kind
 	(*SequenceRequest)(nil),       // 1: shardd.v1.SequenceRequest
 	(*SequenceResponse)(nil),      // 2: shardd.v1.SequenceResponse
 	(*SequencerCall)(nil),         // 3: shardd.v1.SequencerCall
-	(*SequencerReply)(nil),        // 4: shardd.v1.SequencerReply
-	(*KeyspaceLimits)(nil),        // 5: shardd.v1.KeyspaceLimits
-	(*FollowRequest)(nil),         // 6: shardd.v1.FollowRequest
-	(*FollowResponse)(nil),        // 7: shardd.v1.FollowResponse
-	(*LeaseSilencesRequest)(nil),  // 8: shardd.v1.LeaseSilencesRequest
-	(*LeaseSilencesResponse)(nil), // 9: shardd.v1.LeaseSilencesResponse
-	(*HistoryHold)(nil),           // 10: shardd.v1.HistoryHold
-	nil,                           // 11: shardd.v1.LeaseSilencesResponse.SilenceMsEntry
+	(*KeyspaceCaller)(nil),        // 4: shardd.v1.KeyspaceCaller
+	(*SequencerReply)(nil),        // 5: shardd.v1.SequencerReply
+	(*KeyspaceLimits)(nil),        // 6: shardd.v1.KeyspaceLimits
+	(*FollowRequest)(nil),         // 7: shardd.v1.FollowRequest
+	(*FollowResponse)(nil),        // 8: shardd.v1.FollowResponse
+	(*LeaseSilencesRequest)(nil),  // 9: shardd.v1.LeaseSilencesRequest
+	(*LeaseSilencesResponse)(nil), // 10: shardd.v1.LeaseSilencesResponse
+	(*HistoryHold)(nil),           // 11: shardd.v1.HistoryHold
+	nil,                           // 12: shardd.v1.LeaseSilencesResponse.SilenceMsEntry
 }
 var file_shardd_v1_keyspace_peer_proto_depIdxs = []int32{
 	3,  // 0: shardd.v1.SequenceRequest.calls:type_name -> shardd.v1.SequencerCall
-	4,  // 1: shardd.v1.SequenceResponse.replies:type_name -> shardd.v1.SequencerReply
+	5,  // 1: shardd.v1.SequenceResponse.replies:type_name -> shardd.v1.SequencerReply
 	0,  // 2: shardd.v1.SequencerCall.kind:type_name -> shardd.v1.SequencerCall.Kind
-	11, // 3: shardd.v1.LeaseSilencesResponse.silence_ms:type_name -> shardd.v1.LeaseSilencesResponse.SilenceMsEntry
-	1,  // 4: shardd.v1.KeyspacePeerService.Sequence:input_type -> shardd.v1.SequenceRequest
-	2,  // 5: shardd.v1.KeyspacePeerService.Sequence:output_type -> shardd.v1.SequenceResponse
-	5,  // [5:6] is the sub-list for method output_type
-	4,  // [4:5] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	4,  // 3: shardd.v1.SequencerCall.caller:type_name -> shardd.v1.KeyspaceCaller
+	12, // 4: shardd.v1.LeaseSilencesResponse.silence_ms:type_name -> shardd.v1.LeaseSilencesResponse.SilenceMsEntry
+	1,  // 5: shardd.v1.KeyspacePeerService.Sequence:input_type -> shardd.v1.SequenceRequest
+	2,  // 6: shardd.v1.KeyspacePeerService.Sequence:output_type -> shardd.v1.SequenceResponse
+	6,  // [6:7] is the sub-list for method output_type
+	5,  // [5:6] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_keyspace_peer_proto_init() }
@@ -797,14 +893,14 @@ func file_shardd_v1_keyspace_peer_proto_init() {
 	if File_shardd_v1_keyspace_peer_proto != nil {
 		return
 	}
-	file_shardd_v1_keyspace_peer_proto_msgTypes[4].OneofWrappers = []any{}
+	file_shardd_v1_keyspace_peer_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_keyspace_peer_proto_rawDesc), len(file_shardd_v1_keyspace_peer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 )
 
@@ -62,6 +63,8 @@ type Contents struct {
 	Records iter.Seq2[Record, error]
 	// Leases is called after Records has ended. The leases are in the order of their ids as unsigned numbers.
 	Leases func() []Lease
+	// Users may be nil. Its lists are in the order of the names.
+	Users *pb.KeyspaceUsers
 }
 
 // Layout is what the first pages of a file have to say about the rest.
@@ -104,6 +107,12 @@ func (f *file) addBuckets(c Contents) error {
 	for _, name := range []string{"alarm", "auth", "authRoles", "authUsers", "cluster", "key", "lease", "members", "members_removed", "meta"} {
 		bucket := tree{file: f}
 		switch name {
+		case "auth":
+			addAuthState(&bucket, c.Users)
+		case "authRoles":
+			addRoles(&bucket, c.Users.GetRoles())
+		case "authUsers":
+			addUsers(&bucket, c.Users.GetUsers())
 		case "key":
 			if err := addRecords(&bucket, c); err != nil {
 				return err

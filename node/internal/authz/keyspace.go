@@ -27,6 +27,8 @@ import (
 
 // The callers at the port for etcd's clients are the principals of the access document. A right to a keyspace is a grant that
 // covers all of base.KeyspacePrefix. Clients compare the texts of etcd's errors, so only the audit log has the reason for a denial.
+//
+// A keyspace may also have users of its own, which package keyspace checks. This file only says who may be one (MayBeUser).
 
 // These are the kinds of denial. The port turns each into etcd's error.
 var (
@@ -103,11 +105,54 @@ func (c *KeyspaceConn) Identify(token string) *KeyspaceCaller {
 
 func (k *KeyspaceCaller) refuse(refusal, reason error) *KeyspaceCaller {
 	k.refusal, k.reason = refusal, status.Convert(reason).Message()
+	if k.token == "" && k.who.Node == 0 { // it may go on as a user of a keyspace, and only another document changes the refusal
+		k.conn.latest.Store(k)
+	}
 	return k
 }
 
 // Admitted reports whether the access document knows the caller, or the cluster needs no credentials.
 func (k *KeyspaceCaller) Admitted() bool { return k.refusal == nil }
+
+// Admin reports whether the caller may manage the users of every keyspace.
+func (k *KeyspaceCaller) Admin() bool { return k.refusal == nil && k.unrestricted() }
+
+// Trusted reports whether the caller's rights hold whatever the users of a keyspace say. That is not so in a cluster without an access
+// document, where only those users can restrict a client.
+func (k *KeyspaceCaller) Trusted() bool { return k.doc != nil || k.who.Node != 0 }
+
+// MayBeUser reports whether the caller may act as a user of a keyspace. The access document need not name it, but what the document
+// revokes stays revoked. Once there is a document, passwords and tokens need TLS.
+func (k *KeyspaceCaller) MayBeUser() bool {
+	switch {
+	case k.who.Node != 0 || k.token != "":
+		return false
+	case k.doc == nil:
+		return true
+	case k.who.Serial == "":
+		return k.who.Encrypted
+	}
+	return !k.doc.Set.RevokedSerial(k.who.Serial) && !k.doc.Set.Document().Revokes(k.who.Principal)
+}
+
+// CertificateName returns the principal in the caller's certificate, or "".
+func (k *KeyspaceCaller) CertificateName() string { return k.conn.who.Principal }
+
+// DenyUser records that the users of a keyspace have refused a call. user is whom the caller has claimed to be, and may be empty.
+func (k *KeyspaceCaller) DenyUser(call, keyspace, user string, why error) {
+	who := "the caller"
+	if user != "" {
+		who = fmt.Sprintf("user %.100q", user)
+	}
+	k.denied(call, fmt.Sprintf("keyspace %s has refused %s: %s", keyspace, who, status.Convert(why).Message()))
+}
+
+// DenyAdmin is Deny for a call that manages the users of a keyspace.
+func (k *KeyspaceCaller) DenyAdmin(call, keyspace string) error {
+	k.denied(call, fmt.Sprintf("%s needs {admin: true} for this call, or the role root in keyspace %s once authentication is enabled there",
+		k.who, keyspace))
+	return ErrDenied
+}
 
 // Admit returns an error and records the denial of the call, unless the caller is admitted.
 func (k *KeyspaceCaller) Admit(call string) error {
@@ -204,13 +249,10 @@ func (k *KeyspaceCaller) DenyWithoutGrants(call string) error {
 	return ErrDenied
 }
 
-// Record writes the outcome of a call on a keyspace to the audit log. revision is 0 if the call names none.
-func (k *KeyspaceCaller) Record(call, keyspace string, revision int64, err error) {
+// Record writes the outcome of a call on a keyspace to the audit log.
+func (k *KeyspaceCaller) Record(call string, request map[string]any, err error) {
 	e := eventOf(k.who, call)
-	e.Outcome, e.Request = audit.OK, map[string]any{"keyspace": keyspace}
-	if revision != 0 {
-		e.Request["revision"] = revision
-	}
+	e.Outcome, e.Request = audit.OK, request
 	if err != nil {
 		e.Outcome = status.Code(err).String()
 	}
@@ -263,6 +305,7 @@ type keyspaceStream struct {
 	opener         *KeyspaceCaller
 	call, keyspace string
 	needs          access.Verb
+	asUser         bool
 	end            func(error)
 
 	mu     sync.Mutex
@@ -271,9 +314,10 @@ type keyspaceStream struct {
 }
 
 // WhileAllowed calls end, at most once, if the caller loses one of the rights that an open stream needs, or its token expires.
+// If asUser is set, a user of the keyspace has admitted the stream instead, and it lasts while the caller may be a user.
 // end must not block. The caller calls stop when the stream has ended.
-func (k *KeyspaceCaller) WhileAllowed(call, keyspace string, needs access.Verb, end func(error)) (stop func()) {
-	s := &keyspaceStream{opener: k, call: call, keyspace: keyspace, needs: needs, end: end}
+func (k *KeyspaceCaller) WhileAllowed(call, keyspace string, needs access.Verb, asUser bool, end func(error)) (stop func()) {
+	s := &keyspaceStream{opener: k, call: call, keyspace: keyspace, needs: needs, asUser: asUser, end: end}
 	open := &k.conn.a.keyspaceStreams
 	open.Store(s, nil)
 	s.recheck() // the document may have changed since the caller was identified
@@ -303,6 +347,9 @@ func (s *keyspaceStream) recheck() {
 		s.expiry.Stop()
 	}
 	k := s.opener.conn.Identify(s.opener.token)
+	if s.asUser && k.MayBeUser() {
+		return
+	}
 	err := k.Admit(s.call)
 	if lacks := s.needs &^ k.Rights(s.keyspace); err == nil && lacks != 0 {
 		err = k.Deny(s.call, s.keyspace, lacks)

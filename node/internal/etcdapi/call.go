@@ -3,20 +3,15 @@ package etcdapi
 import (
 	"cmp"
 	"context"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
@@ -28,6 +23,9 @@ type call struct {
 	conn   *conn
 	caller *authz.KeyspaceCaller
 	done   func() // ends its count in the caller's limits
+	token  string // as the client has sent it
+	// credentials is nil if the users of the keyspace do not apply to the call.
+	credentials *pb.KeyspaceCaller
 
 	// A public RPC does not have these.
 	node      base.StoreID
@@ -41,107 +39,17 @@ type callKey struct{}
 
 // Value implements context.Context.
 func (c *call) Value(key any) any {
-	if key == (callKey{}) {
+	switch key.(type) {
+	case callKey:
 		return c
+	case keyspace.CallerKey:
+		return c.credentials
 	}
 	return c.Context.Value(key)
 }
 
 // callOf returns the call of a handler.
 func callOf(ctx context.Context) *call { return ctx.Value(callKey{}).(*call) }
-
-// enter admits a call: it identifies the caller, finds the keyspace, and checks limits and rights. req is nil for a stream. Unless
-// enter fails, the caller must call done of the result.
-func (s *Server) enter(ctx context.Context, m *method, req proto.Message) (c *call, err error) {
-	if m.refusal != nil {
-		return nil, m.refusal
-	}
-	c = &call{Context: ctx, conn: connOf(ctx)}
-	c.caller = c.conn.auth.Identify(tokenOf(ctx, c.conn))
-	// The limits come first, because finding the keyspace may take a read.
-	if c.done, err = c.caller.Count(req); err != nil {
-		return nil, err
-	}
-	if !m.public {
-		if err := s.authorize(c, m, req); err != nil {
-			c.done()
-			return nil, err
-		}
-	}
-	return c, nil
-}
-
-// authorize gives a call its keyspace, if the caller has the rights.
-func (s *Server) authorize(c *call, m *method, req proto.Message) error {
-	member, err := s.cfg.Member()
-	if err != nil {
-		return err
-	}
-	if err := c.caller.Admit(m.call); err != nil {
-		return denial(err)
-	}
-	r, err := s.routeOf(c, member)
-	if isNoKeyspace(err) {
-		return cmp.Or(denial(c.caller.DenyWithoutGrants(m.call)), err)
-	} else if err != nil {
-		return err
-	}
-	if lacks := (m.needs | needsOf(req)) &^ r.rights; lacks != 0 || r.rights == 0 {
-		return denial(c.caller.Deny(m.call, r.name, lacks))
-	}
-	r.requests.Inc()
-	c.node, c.keyspaces, c.name, c.series = member.Node, member.Keyspaces, r.name, r.series
-	return nil
-}
-
-// denial turns an error of package authz into the one that etcd returns in the same situation.
-func denial(err error) error {
-	switch err {
-	case authz.ErrNoCredentials:
-		return rpctypes.ErrGRPCUserEmpty
-	case authz.ErrInvalidToken:
-		return rpctypes.ErrGRPCInvalidAuthToken
-	case authz.ErrDenied:
-		return rpctypes.ErrGRPCPermissionDenied
-	case authz.ErrLoginFailed:
-		return rpctypes.ErrGRPCAuthFailed
-	case authz.ErrNoDocument:
-		return rpctypes.ErrGRPCAuthNotEnabled
-	}
-	return err
-}
-
-// endOfRights returns the error that ends an open stream. After Unavailable, a client opens the stream again, and may have a newer
-// token by then.
-func endOfRights(why error) error {
-	if why == authz.ErrInvalidToken {
-		return status.Error(codes.Unavailable, rpctypes.ErrInvalidAuthToken.Error())
-	}
-	return denial(why)
-}
-
-// tokenOf returns the token of a call. etcd's clients send it as the metadata "token", or as an Authorization header without a
-// scheme.
-func tokenOf(ctx context.Context, c *conn) string {
-	if !c.auth.UsesTokens() {
-		return ""
-	}
-	if token := header(ctx, rpctypes.TokenFieldNameGRPC); token != "" {
-		return token
-	}
-	token := header(ctx, rpctypes.TokenFieldNameSwagger)
-	if strings.Contains(token, " ") {
-		return caller.TokenIn([]string{token})
-	}
-	return token
-}
-
-func header(ctx context.Context, name string) string {
-	if values := metadata.ValueFromIncomingContext(ctx, name); len(values) > 0 {
-		return values[0]
-	}
-	return ""
-}
 
 // unary is the interceptor of unary calls.
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (_ any, err error) {
@@ -174,10 +82,7 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 		handler = s.waiting(c, m, handler)
 	}
 	resp, err := handler(c, req)
-	if m.audited {
-		compaction, _ := req.(*etcdpb.CompactionRequest)
-		c.caller.Record(m.call, c.name, compaction.GetRevision(), err)
-	}
+	c.record(m, req.(proto.Message), err)
 	if err != nil {
 		return nil, err
 	}
@@ -195,7 +100,7 @@ func (s *Server) whileServed(c *call, m *method) (ctx context.Context, stop func
 	ctx, end := context.WithCancelCause(c)
 	stopDrain, stopRights := context.AfterFunc(s.draining, func() { end(rpctypes.ErrGRPCStopped) }), func() {}
 	if !m.public {
-		stopRights = c.caller.WhileAllowed(m.call, c.name, m.needs, func(why error) { end(endOfRights(why)) })
+		stopRights = c.caller.WhileAllowed(m.call, c.name, m.needs, c.credentials.GetNeedsUser(), func(why error) { end(endOfRights(why)) })
 	}
 	return ctx, func() {
 		stopRights()
@@ -237,15 +142,12 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 	defer stop()
 	out := &admittedStream{ServerStream: ss, server: s, call: c, ctx: ctx, mixed: mixedCallOf(c)}
 	sendUncompressed(c)
-	if m.audited {
-		// The record precedes the data, because the node may not see the end of the stream.
-		c.caller.Record(m.call, c.name, 0, nil)
-	}
+	c.record(m, nil, nil) // the record precedes the data, because the node may not see the end of the stream
 	if err = handler(service, out); err != nil && ctx.Err() != nil && c.Err() == nil {
 		err = context.Cause(ctx)
 	}
-	if m.audited && err != nil {
-		c.caller.Record(m.call, c.name, 0, err)
+	if err != nil {
+		c.record(m, nil, err)
 	}
 	return err
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 func headerOf(node base.StoreID, info *catalog.Info) *etcdpb.ResponseHeader {
@@ -47,11 +48,20 @@ func alarmsOf(node base.StoreID, info *catalog.Info) []*etcdpb.AlarmMember {
 // empty keyspace has the size of one empty version.
 func sizeOf(info *catalog.Info) int64 { return max(info.Bytes, base.KeyspaceVersionOverhead) }
 
+// permittedStatus returns what this node knows about the keyspace of a call, if its users permit the request. It needs no quorum.
+func (c *call) permittedStatus(req users.Request) (keyspace.NodeStatus, error) {
+	known, err := c.keyspaces.NodeStatus(c, c.name)
+	if err == nil {
+		err = c.keyspaces.Permit(c, c.name, &known.Info, req)
+	}
+	return known, err
+}
+
 // Status implements etcd's Maintenance service. The leader is the keyspace's sequencer, and the Raft index is the revision. It needs
 // no quorum.
-func (s *Server) Status(ctx context.Context, _ *etcdpb.StatusRequest) (*etcdpb.StatusResponse, error) {
+func (s *Server) Status(ctx context.Context, r *etcdpb.StatusRequest) (*etcdpb.StatusResponse, error) {
 	c := callOf(ctx)
-	known, err := c.keyspaces.NodeStatus(ctx, c.name)
+	known, err := c.permittedStatus(r)
 	if err != nil {
 		return nil, err
 	}
@@ -80,6 +90,9 @@ func (s *Server) Alarm(ctx context.Context, r *etcdpb.AlarmRequest) (*etcdpb.Ala
 			"take away the grants (`shardctl access apply`)")
 	}
 	info, err := statusWithDisks(ctx, c.keyspaces, c.name)
+	if err == nil {
+		err = c.keyspaces.Permit(ctx, c.name, &info, r)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -94,39 +107,9 @@ func (s *Server) Alarm(ctx context.Context, r *etcdpb.AlarmRequest) (*etcdpb.Ala
 }
 
 // Defragment implements etcd's Maintenance service. It does nothing, because space returns by itself.
-func (s *Server) Defragment(ctx context.Context, _ *etcdpb.DefragmentRequest) (*etcdpb.DefragmentResponse, error) {
-	c := callOf(ctx)
-	if _, err := c.keyspaces.NodeStatus(ctx, c.name); err != nil {
+func (s *Server) Defragment(ctx context.Context, r *etcdpb.DefragmentRequest) (*etcdpb.DefragmentResponse, error) {
+	if _, err := callOf(ctx).permittedStatus(r); err != nil {
 		return nil, err
 	}
 	return &etcdpb.DefragmentResponse{}, nil
-}
-
-// nodeHeader returns the header of a response that concerns no keyspace.
-func (s *Server) nodeHeader() (*etcdpb.ResponseHeader, error) {
-	member, err := s.cfg.Member()
-	return &etcdpb.ResponseHeader{MemberId: uint64(member.Node)}, err
-}
-
-// AuthStatus implements etcd's Auth service. Authentication is enabled if the cluster has an access document.
-func (s *Server) AuthStatus(context.Context, *etcdpb.AuthStatusRequest) (*etcdpb.AuthStatusResponse, error) {
-	header, err := s.nodeHeader()
-	if err != nil {
-		return nil, err
-	}
-	auth := s.cfg.Authorizer
-	return &etcdpb.AuthStatusResponse{Header: header, Enabled: auth.Document() != nil, AuthRevision: auth.Version()}, nil
-}
-
-// Authenticate implements etcd's Auth service. The password is a token of Shardd.
-func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest) (*etcdpb.AuthenticateResponse, error) {
-	header, err := s.nodeHeader()
-	if err != nil {
-		return nil, err
-	}
-	token, err := callOf(ctx).conn.auth.Authenticate(s.methods[etcdpb.Auth_Authenticate_FullMethodName].call, r.Name, r.Password)
-	if err != nil {
-		return nil, denial(err)
-	}
-	return &etcdpb.AuthenticateResponse{Header: header, Token: token}, nil
 }

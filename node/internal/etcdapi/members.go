@@ -14,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/node/internal/keyspace"
 )
 
 // Some clients replace their endpoints by the member list, so it must name only addresses that lead the same caller to the same
@@ -107,20 +108,23 @@ func (s *Server) MemberList(ctx context.Context, r *etcdpb.MemberListRequest) (*
 	member := func(id base.StoreID, address string) *etcdpb.Member {
 		return &etcdpb.Member{ID: uint64(id), Name: id.String(), ClientURLs: []string{scheme + address}}
 	}
-	if !c.caller.Admitted() {
-		return &etcdpb.MemberListResponse{
-			Header: &etcdpb.ResponseHeader{MemberId: uint64(m.Node)}, Members: []*etcdpb.Member{member(m.Node, authorityOf(c))},
-		}, nil
+	onlyCalled := &etcdpb.MemberListResponse{Header: nodeHeader(m), Members: []*etcdpb.Member{member(m.Node, authorityOf(c))}}
+	if !c.caller.Admitted() && !c.claimsUser() {
+		return onlyCalled, nil
 	}
-	if err := s.authorize(c, s.methods[etcdpb.Cluster_MemberList_FullMethodName], r); err != nil {
+	if err := s.authorize(c, s.methods[etcdpb.Cluster_MemberList_FullMethodName], r); keyspace.IsDenial(err) && !c.caller.Admitted() {
+		return onlyCalled, nil
+	} else if err != nil {
 		return nil, err
 	}
 	route, err := s.routeOf(c, m)
 	if err != nil {
 		return nil, err
 	}
-	known, err := m.Keyspaces.NodeStatus(ctx, c.name)
-	if err != nil {
+	known, err := c.permittedStatus(r)
+	if keyspace.IsDenial(err) {
+		return onlyCalled, nil
+	} else if err != nil {
 		return nil, err
 	}
 	resp := &etcdpb.MemberListResponse{Header: headerOf(m.Node, &known.Info)}

@@ -20,9 +20,11 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace"
 )
 
-// policy says who may call an RPC. With the zero value, the caller needs any one right to the keyspace.
+// policy says who may call an RPC. With the zero value, the caller needs any one right to the keyspace. A user of the keyspace needs
+// no rights, but the permissions that package users asks for.
 type policy struct {
 	needs   access.Verb // the rights that every request needs; see also needsOf
+	admin   bool        // no grant on the keyspace is enough
 	public  bool        // anybody may call it, and it has no keyspace
 	audited bool        // calls that are allowed are recorded too
 	waits   bool        // a unary call may wait without limit, so it ends like a stream
@@ -34,8 +36,6 @@ func refused(why string) policy { return policy{refusal: status.Error(codes.Unim
 var (
 	refusedMembers = refused("the members of a keyspace are the nodes of its Shardd cluster: add a node with `shardd start --join`, " +
 		"and remove one with `shardctl nodes decommission`")
-	refusedAccess = refused("Shardd keeps users and their rights in its access document: see `shardctl access show` and " +
-		"`shardctl access apply`")
 	refusedHash = refused("Hash covers the database file of an etcd member, and a keyspace has no such file: use HashKV " +
 		"(`etcdctl endpoint hashkv`) to compare keys, or `shardctl keyspace check` to look for damage")
 
@@ -86,21 +86,21 @@ var policies = map[string]policy{
 
 	"Auth/AuthStatus":           {public: true},
 	"Auth/Authenticate":         {public: true},
-	"Auth/AuthEnable":           refusedAccess,
-	"Auth/AuthDisable":          refusedAccess,
-	"Auth/UserAdd":              refusedAccess,
-	"Auth/UserGet":              refusedAccess,
-	"Auth/UserList":             refusedAccess,
-	"Auth/UserDelete":           refusedAccess,
-	"Auth/UserChangePassword":   refusedAccess,
-	"Auth/UserGrantRole":        refusedAccess,
-	"Auth/UserRevokeRole":       refusedAccess,
-	"Auth/RoleAdd":              refusedAccess,
-	"Auth/RoleGet":              refusedAccess,
-	"Auth/RoleList":             refusedAccess,
-	"Auth/RoleDelete":           refusedAccess,
-	"Auth/RoleGrantPermission":  refusedAccess,
-	"Auth/RoleRevokePermission": refusedAccess,
+	"Auth/AuthEnable":           {admin: true, audited: true},
+	"Auth/AuthDisable":          {admin: true, audited: true},
+	"Auth/UserAdd":              {admin: true, audited: true},
+	"Auth/UserGet":              {admin: true},
+	"Auth/UserList":             {admin: true},
+	"Auth/UserDelete":           {admin: true, audited: true},
+	"Auth/UserChangePassword":   {admin: true, audited: true},
+	"Auth/UserGrantRole":        {admin: true, audited: true},
+	"Auth/UserRevokeRole":       {admin: true, audited: true},
+	"Auth/RoleAdd":              {admin: true, audited: true},
+	"Auth/RoleGet":              {admin: true},
+	"Auth/RoleList":             {admin: true},
+	"Auth/RoleDelete":           {admin: true, audited: true},
+	"Auth/RoleGrantPermission":  {admin: true, audited: true},
+	"Auth/RoleRevokePermission": {admin: true, audited: true},
 
 	"Health/Check": {public: true},
 	"Health/List":  {public: true},

@@ -129,7 +129,10 @@ func (s *Server) gather(ctx context.Context) ([]*dto.MetricFamily, error) {
 		return nil, err
 	}
 	defer c.done()
-	known, err := c.keyspaces.NodeStatus(c, c.name)
+	if !c.credentials.GetNeedsUser() { // etcd's page needs no user
+		c.credentials = nil
+	}
+	known, err := c.permittedStatus(&etcdpb.StatusRequest{})
 	if err != nil {
 		return nil, err
 	}

@@ -7,6 +7,7 @@
 //	mixed.go        connections that carry both gRPC and JSON
 //	methods.go      the table of all RPCs: the rights that each needs, or why it is refused
 //	call.go         the interceptors, which every call passes
+//	admit.go        who the caller is, and whether a grant or a user of the keyspace admits it
 //	route.go        the choice of the keyspace
 //	hosts.go        which host names mean a keyspace
 //	size.go         the limit on the size of a request
@@ -15,7 +16,8 @@
 //	kv.go           the KV, Watch and Lease services
 //	renewals.go     a stream of renewals
 //	locks.go        the Lock and Election services
-//	maintenance.go  Status, Alarm, Defragment and authentication
+//	auth.go         the Auth service
+//	maintenance.go  Status, Alarm and Defragment
 //	hash.go         HashKV
 //	snapshot.go     Snapshot
 //	members.go      MemberList
@@ -124,10 +126,10 @@ type Server struct {
 	etcdpb.UnsafeKVServer
 	etcdpb.UnsafeWatchServer
 	etcdpb.UnsafeLeaseServer
+	etcdpb.UnsafeAuthServer
 	// The interceptors refuse the RPCs that Server does not implement.
 	etcdpb.UnimplementedMaintenanceServer
 	etcdpb.UnimplementedClusterServer
-	etcdpb.UnimplementedAuthServer
 
 	cfg    Config
 	intake *intake.Listener

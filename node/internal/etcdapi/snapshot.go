@@ -16,7 +16,7 @@ const snapshotBlobBytes = 256 << 10
 // Snapshot implements etcd's Maintenance service.
 func (s *Server) Snapshot(_ *etcdpb.SnapshotRequest, stream etcdpb.Maintenance_SnapshotServer) error {
 	c := callOf(stream.Context())
-	return c.keyspaces.Snapshot(stream.Context(), c.name, func(size int64) io.Writer {
+	return c.keyspaces.Snapshot(stream.Context(), c.name, c.caller.Admin(), func(size int64) io.Writer {
 		return &snapshotWriter{stream: stream, conn: c.conn, remaining: size - sha256.Size}
 	})
 }

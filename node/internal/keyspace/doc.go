@@ -2,8 +2,8 @@
 // watches and leases. Its whole state is ordinary rows below one prefix, which the package reads and writes through the router,
 // as any client does. Only the reads that need no quorum go straight to a local replica. docs/design/keyspaces.md explains the design.
 //
-// Requests and responses are etcd's messages, and errors are etcd's gRPC statuses. The package does not authorize callers and
-// serves no port: package etcdapi does both.
+// Requests and responses are etcd's messages, and errors are etcd's gRPC statuses. The package enforces the permissions of a
+// keyspace's own users. It knows nothing of the access document and serves no port: package etcdapi does both.
 //
 // # Writes
 //
@@ -24,6 +24,7 @@
 //	budget    the memory of requests and responses, and caches
 //	versions  reading the keys of a revision, and their values
 //	spill     temporary files for responses and sorts that do not fit in memory
+//	users     etcd's rules for users, roles, passwords and tokens
 //	catalog   finding a keyspace, and its state
 //	watch     the recent changes on this node, and the streams of watches
 //	export    snapshot files and hashes, as etcd makes them
@@ -38,6 +39,8 @@
 //	kv.go         the requests of etcd's services
 //	locks.go      the Lock service, and the queue of keys that it shares with elections
 //	elections.go  the Election service
+//	users.go      the row of the users, and the requests of the Auth service
+//	permit.go     the check of each request against the users
 //	validate.go   the checks of a request that need no data
 //	limits.go     the limits on one request
 //	errors.go     etcd's errors

@@ -50,6 +50,8 @@ func messagesOf(k kind) (request, response proto.Message) {
 		return &pb.LeaseSilencesRequest{}, &pb.LeaseSilencesResponse{}
 	case pb.SequencerCall_KIND_HOLD_HISTORY:
 		return &pb.HistoryHold{}, &pb.HistoryHold{}
+	case pb.SequencerCall_KIND_SET_USERS:
+		return &pb.KeyspaceUsers{}, &etcdpb.AuthStatusResponse{}
 	}
 	return nil, nil
 }
@@ -123,7 +125,7 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 		return k.forward(ctx, to, kind, req)
 	}
 	done := make(chan struct{})
-	r := &request{kind: kind, message: req, size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
+	r := &request{kind: kind, message: req, caller: callerOf(ctx), size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
 		r.memory.Release()
 		close(done)
 	}}
@@ -179,6 +181,7 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	}
 	reply, err := k.service.linkTo(to).call(ctx, deposed, &pb.SequencerCall{
 		Kind: kind, Keyspace: k.name, Birth: k.birth, Request: encoded, TimeoutMs: uint32(min(timeoutOf(ctx).Milliseconds(), math.MaxUint32)),
+		Caller: callerOf(ctx),
 	})
 	switch {
 	case errors.Is(err, errLinkBroken) && isRenewal(kind): // a second renewal does no harm

@@ -17,6 +17,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 const (
@@ -39,6 +40,7 @@ type group struct {
 	changes []*rows.Change            // in order
 	byKey   map[string][]*rows.Change // in order
 	leases  []leaseUpdate             // in order
+	users   *users.Table              // nil unless the group changes the users
 	bytes   int                       // at least the size of the rows of the changes
 	steps   uint32                    // the changes of the request that is being evaluated
 
@@ -143,6 +145,9 @@ func (g *group) checkSize(r *request) error {
 
 // serve evaluates one request.
 func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
+	if err := g.permit(ctx, r); err != nil {
+		return nil, err
+	}
 	v := &view{k: g.s.k, head: &g.s.head, group: g, memory: &r.memory}
 	switch m := r.message.(type) {
 	case *etcdpb.TxnRequest:
@@ -169,6 +174,8 @@ func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
 		return g.listLeases(v)
 	case *pb.KeyspaceLimits:
 		return g.configure(m), nil
+	case *pb.KeyspaceUsers:
+		return g.setUsers(m)
 	}
 	return nil, status.Errorf(codes.Internal, "the sequencer cannot serve a %T", r.message)
 }
@@ -326,9 +333,10 @@ type mark struct {
 	changes int
 	leases  int
 	bytes   int
+	users   *users.Table
 }
 
-func (g *group) mark() mark { return mark{g.head, len(g.changes), len(g.leases), g.bytes} }
+func (g *group) mark() mark { return mark{g.head, len(g.changes), len(g.leases), g.bytes, g.users} }
 
 // rollBack undoes the request that is being evaluated.
 func (g *group) rollBack(to mark) {
@@ -339,7 +347,7 @@ func (g *group) rollBack(to mark) {
 		}
 	}
 	g.changes, g.leases = g.changes[:to.changes], g.leases[:to.leases]
-	g.head, g.bytes, g.steps = to.head, to.bytes, 0
+	g.head, g.bytes, g.steps, g.users = to.head, to.bytes, 0, to.users
 }
 
 // markReplaced marks the changes whose current row a later change of the group overwrites.
@@ -376,6 +384,9 @@ func (g *group) write(b *rows.Batch) {
 		b.PutChange(c)
 	}
 	g.writeLeases(b)
+	if g.users != nil {
+		b.Put(b.Rows.UsersKey(), g.users.Row())
+	}
 }
 
 // publish brings the memory of the node up to date once the group is committed.
@@ -387,5 +398,9 @@ func (g *group) publish() {
 		g.s.cacheCurrent(key, changes[len(changes)-1].Meta)
 	}
 	g.s.leases.apply(g.leases)
+	if g.users != nil {
+		k.users.keep(g.users, k.memory)
+		g.s.authenticates.Store(g.head.Users.Enabled)
+	}
 	k.feed.Publish(g.s.head.Revision, g.head.Revision, g.head.Term, g.changes)
 }

@@ -35,6 +35,7 @@ type Keyspace struct {
 	counts   counts
 	feed     *watch.Feed
 	exporter *export.Exporter
+	users    knownUsers
 
 	seen        seen
 	figures     figures

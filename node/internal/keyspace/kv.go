@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/router"
 )
@@ -42,6 +43,10 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Re
 	for ; err == nil; known = nil {
 		v := &view{k: k, head: h, known: known, memory: memory}
 		result, err = f(v)
+		if err == errHeadOutdated {
+			h, _, err = k.headAndUsers(ctx)
+			continue
+		}
 		missing := errors.Is(err, rows.ErrVersionMissing)
 		if !missing && (err != nil || v.oldest == 0) {
 			break
@@ -92,7 +97,12 @@ func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest
 	return withReader(ctx, s, name, r.Serializable, func(ctx context.Context, k *Keyspace) (*etcdpb.RangeResponse, error) {
 		resp, err := readAnySize(ctx, k, keyOfGet(r), out,
 			func(v *view) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) },
-			func(s *spiller) (*spill.Message, error) { return s.fillRange(ctx, r, s.v.header(), true) })
+			func(s *spiller) (*spill.Message, error) {
+				if err := s.v.permit(ctx, r); err != nil {
+					return nil, err
+				}
+				return s.fillRange(ctx, r, s.v.header(), true)
+			})
 		if err == nil {
 			k.rememberCount(r, resp)
 		}
@@ -102,8 +112,11 @@ func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest
 
 func (v *view) header() *etcdpb.ResponseHeader { return v.k.header(v.head.Revision, v.head.Term) }
 
-// serveRange is readRange with a complete header.
+// serveRange is readRange for a permitted caller, with a complete header.
 func (v *view) serveRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
+	if err := v.permit(ctx, r); err != nil {
+		return nil, err
+	}
 	resp, err := v.readRange(ctx, r)
 	if err == nil {
 		resp.Header = v.header()
@@ -197,6 +210,9 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, ou
 	return withReader(ctx, s, name, isSerializable(t), func(ctx context.Context, k *Keyspace) (*etcdpb.TxnResponse, error) {
 		inMemory := func(v *view) (*etcdpb.TxnResponse, error) { return v.serveTxn(ctx, t) }
 		return readAnySize(ctx, k, nil, out, inMemory, func(s *spiller) (*spill.Message, error) {
+			if err := s.v.permit(ctx, t); err != nil { // the outline reads fewer keys
+				return nil, err
+			}
 			outline, err := s.v.serveTxn(ctx, outlineOf(t))
 			if err != nil {
 				return nil, err
@@ -209,6 +225,9 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, ou
 // serveTxn is runTxn for a reader, with a complete header.
 func (v *view) serveTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	if err := recheckTxn(t, 0, v.head.Requests); err != nil {
+		return nil, err
+	}
+	if err := v.permit(ctx, t); err != nil {
 		return nil, err
 	}
 	resp, err := v.runTxn(ctx, t)
@@ -304,6 +323,12 @@ func (s *Service) LeaseTimeToLive(ctx context.Context, name string, r *etcdpb.Le
 
 // LeaseLeases lists the leases.
 func (s *Service) LeaseLeases(ctx context.Context, name string, r *etcdpb.LeaseLeasesRequest) (*etcdpb.LeaseLeasesResponse, error) {
+	if callerOf(ctx) != nil {
+		_, err := with(ctx, s, name, func(k *Keyspace) (struct{}, error) { return struct{}{}, k.permitAllLeases(ctx) })
+		if err != nil {
+			return nil, err
+		}
+	}
 	return sequence[*etcdpb.LeaseLeasesResponse](ctx, s, name, pb.SequencerCall_KIND_LEASES, r)
 }
 
@@ -323,19 +348,30 @@ func (s *Service) Status(ctx context.Context, name string) (catalog.Info, error)
 	})
 }
 
-// Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file.
-func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int64) io.Writer) error {
-	k, h, err := s.openAtHead(ctx, name)
+// Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file. admin says that the
+// caller may manage the users without being one of them.
+func (s *Service) Snapshot(ctx context.Context, name string, admin bool, begin func(size int64) io.Writer) error {
+	var h *rows.Head
+	var t *users.Table
+	k, err := with(ctx, s, name, func(k *Keyspace) (_ *Keyspace, err error) {
+		h, t, err = k.usersForSnapshot(ctx, admin)
+		return k, err
+	})
 	if err != nil {
 		return err
 	}
-	return toStatus(ctx, k.exporter.Snapshot(withScanOwner(ctx, name), h, begin))
+	return toStatus(ctx, k.exporter.Snapshot(withScanOwner(ctx, name), h, t.Stored(), begin))
 }
 
 // HashKV returns the hash that etcd returns for the same history and the same compacted revision.
 func (s *Service) HashKV(ctx context.Context, name string, r *etcdpb.HashKVRequest) (*etcdpb.HashKVResponse, error) {
 	ctx = withScanOwner(ctx, name)
-	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.HashKVResponse, error) { return k.exporter.HashKV(ctx, r) })
+	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.HashKVResponse, error) {
+		if _, _, err := k.permittedUsers(ctx, r); err != nil {
+			return nil, err
+		}
+		return k.exporter.HashKV(ctx, r)
+	})
 }
 
 // Watch serves a stream of etcd's Watch RPC until it fails or ctx ends. The watches go on after requests is closed.

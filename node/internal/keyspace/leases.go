@@ -254,7 +254,7 @@ func (s *Service) LeaseRenewAtOnce(ctx context.Context, name string, r *etcdpb.L
 func (s *sequencer) submitRenewal(r *request) {
 	id := r.message.(*etcdpb.LeaseKeepAliveRequest).ID
 	switch {
-	case s.holdUntilLoaded(r), s.renewAtOnce(r, id):
+	case s.holdUntilLoaded(r), s.permitLater(r, id), s.renewAtOnce(r, id):
 	case r.kind == pb.SequencerCall_KIND_RENEW_AT_ONCE:
 		r.finish(&etcdpb.LeaseKeepAliveResponse{Header: s.k.header(0, 0), ID: id, TTL: ttlNeedsQueue}, nil)
 	default:

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
@@ -104,7 +105,7 @@ func (q queue) join(ctx context.Context, lease int64, value []byte) (*contender,
 	}
 	key, holder := fmt.Appendf(nil, "%s/%x", q.name, lease), q.first()
 	holder.KeysOnly = true
-	resp, err := q.settle(&etcdpb.TxnRequest{
+	resp, err := q.settle(callerOf(ctx), &etcdpb.TxnRequest{
 		Compare: createdAt(key, 0),
 		Success: []*etcdpb.RequestOp{putKeyOp(key, value, lease), rangeOp(holder)},
 		Failure: []*etcdpb.RequestOp{rangeOp(&etcdpb.RangeRequest{Key: key}), rangeOp(holder)},
@@ -167,9 +168,9 @@ func (c *contender) awaitDeletion(ctx context.Context, after int64, previous []b
 		&etcdpb.WatchCreateRequest{Key: previous, Filters: noPuts}, &etcdpb.WatchCreateRequest{Key: c.key, Filters: noPuts})
 }
 
-// withdraw deletes the key. If that fails, the key stays until its lease ends.
+// withdraw deletes the key, even if the caller has lost its permissions. If that fails, the key stays until its lease ends.
 func (c *contender) withdraw() {
-	if _, err := c.settle(deleteIfCreatedAt(c.key, c.created), true); err != nil {
+	if _, err := c.settle(nil, deleteIfCreatedAt(c.key, c.created), true); err != nil {
 		c.service.cfg.Logger.Debug("cannot remove a waiter from the queue of a lock", "keyspace", c.keyspace, "err", err)
 	}
 }
@@ -177,8 +178,8 @@ func (c *contender) withdraw() {
 // settle runs an idempotent transaction, and repeats it for up to settleTimeout until its outcome is known. It goes on if the caller
 // leaves, because a key that nobody knows of would block the queue for as long as its lease is renewed. If insist is set, it also
 // repeats a transaction that has had no effect because the keyspace was unavailable or busy.
-func (q queue) settle(t *etcdpb.TxnRequest, insist bool) (*etcdpb.TxnResponse, error) {
-	ctx, cancel := context.WithTimeout(q.service.ctx, settleTimeout)
+func (q queue) settle(caller *pb.KeyspaceCaller, t *etcdpb.TxnRequest, insist bool) (*etcdpb.TxnResponse, error) {
+	ctx, cancel := context.WithTimeout(withCaller(q.service.ctx, caller), settleTimeout)
 	defer cancel()
 	for ; ; insist = true {
 		resp, err := q.service.smallTxn(ctx, q.keyspace, t)
@@ -212,7 +213,8 @@ func (q queue) watch(ctx context.Context, after int64, visit eventVisitor, watch
 		requests <- &etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: w}}
 	}
 	client := &eventReader{visit: visit}
-	err := q.service.Watch(ctx, q.keyspace, requests, client)
+	// The read that has found the revision has covered the whole queue, so the caller is permitted.
+	err := q.service.Watch(withCaller(ctx, nil), q.keyspace, requests, client)
 	if client.done {
 		return nil
 	}

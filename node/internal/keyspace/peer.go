@@ -60,7 +60,7 @@ func awaitMore(ctx context.Context, wake <-chan struct{}) {
 func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *outbox) {
 	id := call.Id
 	r := &request{
-		kind: call.Kind, size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
+		kind: call.Kind, caller: call.Caller, size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
 		done: func(r *request) { out.add(id, r) },
 	}
 	if r.message, _ = messagesOf(call.Kind); r.message == nil || proto.Unmarshal(call.Request, r.message) != nil {

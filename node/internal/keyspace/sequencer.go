@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -38,6 +39,7 @@ const (
 type request struct {
 	kind    kind // unspecified for the sequencer's own requests
 	message proto.Message
+	caller  *pb.KeyspaceCaller // nil if the users of the keyspace do not apply
 	size    int
 	timeout time.Duration // how long the caller waits; 0 means no limit
 	expiry  bool          // the sequencer itself revokes a lease that has expired
@@ -45,9 +47,10 @@ type request struct {
 	done   func(*request)
 	memory budget.Reservation
 
-	deadline time.Duration // on the boot clock; 0 means none
-	response proto.Message
-	err      error
+	deadline  time.Duration // on the boot clock; 0 means none
+	permitted bool          // the renewal has passed permitLater
+	response  proto.Message
+	err       error
 }
 
 func (r *request) finish(response proto.Message, err error) {
@@ -63,6 +66,8 @@ type sequencer struct {
 	wake   chan struct{}
 	leases leaseTable
 	holds  holds
+	// authenticates is head.Users.Enabled, for the renewals that bypass the queue.
+	authenticates atomic.Bool
 
 	mu struct {
 		sync.Mutex
@@ -241,6 +246,7 @@ func (s *sequencer) takeOver() error {
 	}
 	s.handover = k.newHandover(h)
 	s.head = *h
+	s.authenticates.Store(h.Users.Enabled)
 	s.head.Term++
 	s.head.Sequencer = uint64(k.service.cfg.Node)
 	if err := k.rows.NewBatch(&s.head).Commit(k.ctx, &s.head); err != nil {
@@ -347,6 +353,9 @@ func (s *sequencer) commit(g *group) error {
 		return err
 	}
 	g.head.LeaseClock = s.leases.now() + s.clockOffset
+	if g.users != nil && g.head.Users.Enabled { // the batch may take effect before this node learns of it
+		s.authenticates.Store(true)
+	}
 	var err error
 	if g.large {
 		err = g.commitLarge(s.k.ctx)

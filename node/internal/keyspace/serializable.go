@@ -28,7 +28,7 @@ const quorumTimeout = time.Second
 
 // seen is the newest state of a keyspace that this node may have shown to a client. A member of etcd responds only once it has
 // applied a write, so its clients find their writes in its serializable reads. Here the local replica may still lack them.
-type seen struct{ revision, compacted atomic.Int64 }
+type seen struct{ revision, compacted, users atomic.Int64 }
 
 func raise(n *atomic.Int64, to int64) {
 	for old := n.Load(); old < to && !n.CompareAndSwap(old, to); {
@@ -45,6 +45,7 @@ func (s *seen) isAheadOf(h *rows.Head) bool {
 func (k *Keyspace) noteHead(h *rows.Head) {
 	raise(&k.seen.revision, h.Revision)
 	raise(&k.seen.compacted, h.Compacted)
+	raise(&k.seen.users, int64(h.Users.Version))
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.mu.lastHead = *h

@@ -148,6 +148,9 @@ func (s *Service) writeAnySize(ctx context.Context, name string, t *etcdpb.TxnRe
 		if before < s.v.compacted() || s.v.k.birth != outline.Header.ClusterId {
 			return nil, rpctypes.ErrGRPCCompacted
 		}
+		if err := s.v.permit(ctx, t); err != nil { // the outline has read fewer keys
+			return nil, err
+		}
 		head := *s.v.head
 		head.Revision = before
 		s.v.head = &head
@@ -171,6 +174,9 @@ func (s *Service) writeAnySize(ctx context.Context, name string, t *etcdpb.TxnRe
 func (k *Keyspace) prepareFill(ctx context.Context, t *etcdpb.TxnRequest, hold *historyHold) error {
 	h, err := k.head(ctx)
 	if err != nil {
+		return err
+	}
+	if err := k.permit(ctx, h.Users, t); err != nil {
 		return err
 	}
 	if room := k.service.cfg.ScratchRoom(); room < 2*uint64(k.service.cfg.MaxResponseBytes) { // a sort needs a second file

@@ -26,6 +26,7 @@ type Info struct {
 	Prefix []byte // of the user keys of its rows
 	State  rows.State
 	Limits
+	Users rows.Users
 	// ClusterID is what responses report as the id of the etcd cluster. It changes with each activation.
 	ClusterID uint64
 	Revision  int64
@@ -67,7 +68,7 @@ func (i *Info) Problem() string {
 func NewInfo(name string, r rows.Tables, h *rows.Head) Info {
 	return Info{
 		Name: name, Prefix: r.Prefix[1:], State: h.State, Limits: Limits{h.Quota, h.HistoryAge, h.Requests}, ClusterID: h.Birth,
-		Revision: h.Revision, Compacted: h.Compacted, Bytes: h.Bytes, Sequencer: base.StoreID(h.Sequencer), Term: h.Term,
+		Revision: h.Revision, Compacted: h.Compacted, Bytes: h.Bytes, Sequencer: base.StoreID(h.Sequencer), Term: h.Term, Users: h.Users,
 	}
 }
 

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/etcd/snapfile"
@@ -231,9 +232,9 @@ func (x *export) confirm(rev, from int64, readErr error) error {
 	return readErr
 }
 
-// Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file. The file has the keys and
-// leases of the revision of h, and no older history. After an error the file lacks its hash, so that etcd rejects it.
-func (e *Exporter) Snapshot(ctx context.Context, h *rows.Head, begin func(size int64) io.Writer) error {
+// Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file. The file has the users,
+// the keys and leases of the revision of h, and no older history. After an error the file lacks its hash, so that etcd rejects it.
+func (e *Exporter) Snapshot(ctx context.Context, h *rows.Head, users *pb.KeyspaceUsers, begin func(size int64) io.Writer) error {
 	return e.run(ctx, h, func(x *export) error {
 		rev := x.head.Revision
 		var leaseMemory budget.Reservation
@@ -276,7 +277,7 @@ func (e *Exporter) Snapshot(ctx context.Context, h *rows.Head, begin func(size i
 				}
 			}
 		}
-		contents := snapfile.Contents{Revision: rev, Records: confirmed(withoutValues), Leases: func() []snapfile.Lease {
+		contents := snapfile.Contents{Revision: rev, Users: users, Records: confirmed(withoutValues), Leases: func() []snapfile.Lease {
 			return slices.SortedFunc(maps.Values(leases), func(a, b snapfile.Lease) int { return cmp.Compare(uint64(a.ID), uint64(b.ID)) })
 		}}
 		layout, err := snapfile.Plan(contents)

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 // An activation makes a keyspace serve requests whose rows were copied or may have lost writes.
@@ -45,6 +46,11 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 	}
 	if err := requireVersionFor(k.Head.Requests, s.cfg.Gate); err != nil { // the rows may come from a backup of another cluster
 		return nil, false, err
+	}
+	if k.Head.Users.Version != 0 {
+		if err := users.RequireVersion(s.cfg.Gate); err != nil {
+			return nil, false, err
+		}
 	}
 	if report, err = s.check(ctx, k.Rows); err != nil {
 		return nil, false, err
@@ -123,7 +129,9 @@ func repairRows(ctx context.Context, r rows.Tables, h rows.Head) (rows.Head, err
 	}
 	h.Large, h.Bytes, h.Pruned, h.Swept = rows.LargeChange{}, 0, rows.Position{}, rows.Position{}
 	p := &repairer{rows: r, head: h, batch: r.NewBatch(&h), large: map[rows.Position]uint32{}}
-	for _, step := range []func(context.Context) error{p.dropDerivedRows, p.repairKeys, p.dropChunks, p.dropBadLeases, p.addLostLeases} {
+	for _, step := range []func(context.Context) error{
+		p.repairUsers, p.dropDerivedRows, p.repairKeys, p.dropChunks, p.dropBadLeases, p.addLostLeases,
+	} {
 		if err := step(ctx); err != nil {
 			return h, err
 		}
@@ -161,6 +169,26 @@ func (p *repairer) each(ctx context.Context, table byte, visit func(row wire.Row
 			return err
 		}
 	}
+	return nil
+}
+
+// repairUsers makes the head and the row of the users agree, and never opens the keyspace. It keeps a readable row unless the head
+// knows a later version, which may have had fewer permissions. Otherwise all users are lost, and only an admin can add new ones.
+func (p *repairer) repairUsers(ctx context.Context) error {
+	found, err := p.rows.Get(ctx, rows.AtLeader, p.rows.UsersKey())
+	if err != nil || found[0].Version == 0 && p.head.Users.Version == 0 {
+		return err
+	}
+	t, err := users.Decode(found[0].Value)
+	if err != nil || t.Summary().Version < p.head.Users.Version {
+		headIsLost := p.head.Users.Version == 0
+		t, err = users.First(&pb.KeyspaceUsers{Enabled: p.head.Users.Enabled || headIsLost})
+		if err != nil {
+			return err
+		}
+		p.batch.Put(p.rows.UsersKey(), t.Row())
+	}
+	p.head.Users = t.Summary()
 	return nil
 }
 

@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 // A check reads a snapshot of the rows, so writes and the sweep can go on. It scans each table once. Versions and current rows
@@ -47,7 +48,7 @@ func (s *Manager) check(ctx context.Context, r rows.Tables) (*pb.KeyspaceCheck, 
 	return c.report, s.inSnapshot(ctx, r, func(snap *snapshot) error {
 		c.snap = snap
 		for _, step := range []func(context.Context) error{
-			c.readHead, c.checkKeys, c.flush, c.checkChanges, c.checkChunks, c.checkLeases, c.checkAttachments, c.flush,
+			c.readHead, c.checkKeys, c.flush, c.checkChanges, c.checkChunks, c.checkLeases, c.checkAttachments, c.checkUsers, c.flush,
 		} {
 			if err := step(ctx); err != nil {
 				return err
@@ -414,4 +415,19 @@ func (c *checker) checkAttachments(ctx context.Context) error {
 			}
 		})
 	})
+}
+
+func (c *checker) checkUsers(context.Context) error {
+	c.later(c.rows.UsersKey(), 0, func(row wire.Row) {
+		switch t, err := users.Decode(row.Value); {
+		case row.Version == 0 && c.head.Users.Version == 0:
+		case row.Version == 0:
+			c.problem("the row of the users is missing")
+		case err != nil:
+			c.problem("the row of the users cannot be decoded")
+		case c.hasHead && t.Summary() != c.head.Users:
+			c.problem("the row of the users has version %d, but the head describes version %d", t.Summary().Version, c.head.Users.Version)
+		}
+	})
+	return nil
 }

@@ -17,12 +17,14 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/router"
 )
 
 // An import keeps no state in a node, so any node can serve any of its calls.
 //
-//	Begin:  One batch creates a keyspace in the state rows.Loading. The id in the keyspace's prefix identifies the import.
+//	Begin:  One batch creates a keyspace in the state rows.Loading, and the next writes its users.
+//	        The id in the keyspace's prefix identifies the import.
 //	Load:   Each batch writes some leases and keys, and counts them in the head. The count makes a repeated call harmless.
 //	Finish: The keyspace is activated.
 //
@@ -55,15 +57,32 @@ func (im Importer) BeginKeyspaceImport(ctx context.Context, req *pb.BeginKeyspac
 	if err := RequireVersion(im.Gate); err != nil {
 		return nil, err
 	}
-	id, err := im.Manager.beginImport(ctx, req.Name, limits, req.Revision)
+	table, err := importedUsers(req.Users, im.Gate)
+	if err != nil {
+		return nil, err
+	}
+	id, err := im.Manager.beginImport(ctx, req.Name, limits, req.Revision, table)
 	return &pb.BeginKeyspaceImportResponse{ImportId: id}, adminStatus(ctx, err)
+}
+
+// importedUsers returns the table of an import, or nil if it has no users and no roles.
+func importedUsers(from *pb.KeyspaceUsers, gate *clusterversion.Gate) (*users.Table, error) {
+	if len(from.GetUsers()) == 0 && len(from.GetRoles()) == 0 && !from.GetEnabled() {
+		return nil, nil
+	}
+	table, err := users.First(from)
+	if err != nil {
+		return nil, invalidImport("%s", status.Convert(err).Message())
+	}
+	return table, users.RequireVersion(gate)
 }
 
 func invalidImport(format string, args ...any) error {
 	return status.Errorf(codes.InvalidArgument, "the import is invalid: "+format, args...)
 }
 
-func (s *Manager) beginImport(ctx context.Context, name string, limits catalog.Limits, revision int64) (id uint64, err error) {
+func (s *Manager) beginImport(ctx context.Context, name string, limits catalog.Limits, revision int64, table *users.Table) (
+	id uint64, err error) {
 	switch k, err := s.cfg.Catalog.Locate(ctx, name); {
 	case status.Code(err) == codes.NotFound:
 	case err != nil:
@@ -87,7 +106,12 @@ func (s *Manager) beginImport(ctx context.Context, name string, limits catalog.L
 		return 0, err
 	}
 	h.Revision = revision
-	if err := r.NewBatch(&h).Commit(ctx, &h); err != nil {
+	b := r.NewBatch(&h)
+	if table != nil {
+		h.Users = table.Summary()
+		b.Put(r.UsersKey(), table.Row())
+	}
+	if err := b.Commit(ctx, &h); err != nil {
 		return 0, err
 	}
 	k, err := s.cfg.Catalog.Locate(ctx, name)

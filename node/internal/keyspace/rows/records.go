@@ -23,6 +23,9 @@ const (
 	// layoutWithRequestLimits adds RequestLimits to the end of the head, and needs cluster version 5. A head with the default limits
 	// keeps the first layout. Older releases refuse the second one, so they cannot drop the limits by rewriting the head.
 	layoutWithRequestLimits = 2
+	// layoutWithUsers adds Users after those, and needs cluster version 5 too. Only a keyspace that has had a user or a role has it. A
+	// release that would not enforce the permissions thus refuses the keyspace.
+	layoutWithUsers = 3
 )
 
 // Position identifies one change. A step counts the changes of one revision from 0.
@@ -89,6 +92,13 @@ func (l RequestLimits) RequestBytes() int64 { return cmp.Or(l.bytes, base.Keyspa
 // AreDefault reports whether both limits are the defaults.
 func (l RequestLimits) AreDefault() bool { return l == RequestLimits{} }
 
+// Users is what the head says about the row of the users. It is zero if the keyspace has never had a user or a role.
+type Users struct {
+	Version uint64 // rises by one with each change of the row
+	Exist   bool   // the row has at least one user
+	Enabled bool   // authentication is enabled
+}
+
 // Head is the row that every group of writes replaces.
 type Head struct {
 	State    State
@@ -105,6 +115,7 @@ type Head struct {
 	Quota      int64         // 0: none
 	HistoryAge time.Duration // 0: no compaction by age
 	Requests   RequestLimits
+	Users      Users
 
 	Sequencer  uint64 // the node
 	Term       uint64 // rises with each new sequencer
@@ -135,15 +146,20 @@ func (h *Head) Full() bool { return h.Quota > 0 && h.Bytes >= h.Quota }
 
 func (h *Head) encode() []byte {
 	layout := int64(layoutVersion)
-	if !h.Requests.AreDefault() {
+	if h.Users.Version != 0 {
+		layout = layoutWithUsers
+	} else if !h.Requests.AreDefault() {
 		layout = layoutWithRequestLimits
 	}
 	b := appendInts(make([]byte, 0, 96), layout, int64(h.State), int64(h.Birth), int64(h.Recovery), h.Revision, h.Origin,
 		h.Compacted,
 		h.Pruned.Rev, int64(h.Pruned.Step), h.Swept.Rev, int64(h.Swept.Step), h.Bytes, h.Quota, int64(h.HistoryAge),
 		int64(h.Sequencer), int64(h.Term), int64(h.LeaseClock), Flag(h.Large.Staging), Flag(h.Large.Decided), int64(h.Large.Next))
-	if layout == layoutWithRequestLimits {
+	if layout >= layoutWithRequestLimits {
 		b = appendInts(b, h.Requests.txnOps, h.Requests.bytes)
+	}
+	if layout >= layoutWithUsers {
+		b = appendInts(b, int64(h.Users.Version), Flag(h.Users.Exist), Flag(h.Users.Enabled))
 	}
 	return b
 }
@@ -152,9 +168,9 @@ func (h *Head) encode() []byte {
 func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
 	d := decode(b)
 	layout := d.Varint()
-	if layout != layoutVersion && layout != layoutWithRequestLimits && d.Err == nil {
+	if (layout < layoutVersion || layout > layoutWithUsers) && d.Err == nil {
 		return Head{}, status.Errorf(codes.FailedPrecondition, "the keyspace has layout %d, but this release reads only layouts up to %d: "+
-			"upgrade this node", layout, layoutWithRequestLimits)
+			"upgrade this node", layout, layoutWithUsers)
 	}
 	h := Head{
 		State: State(d.Varint()), Birth: uint64(d.Varint()), Recovery: uint64(d.Varint()), Revision: d.Varint(), Origin: d.Varint(),
@@ -163,12 +179,18 @@ func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
 		Sequencer: uint64(d.Varint()), Term: uint64(d.Varint()), LeaseClock: time.Duration(d.Varint()),
 		Large: LargeChange{Staging: d.flag(), Decided: d.flag(), Next: uint32(d.Varint())}, RowVersion: rowVersion,
 	}
-	if layout == layoutWithRequestLimits {
+	if layout >= layoutWithRequestLimits {
 		txnOps, bytes := d.Varint(), d.Varint()
 		if base.CheckKeyspaceRequestLimits(txnOps, bytes) != nil {
 			d.Fail("has limits that are out of range")
 		}
 		h.Requests = NewRequestLimits(txnOps, bytes)
+	}
+	if layout >= layoutWithUsers {
+		h.Users = Users{Version: uint64(d.Varint()), Exist: d.flag(), Enabled: d.flag()}
+		if int64(h.Users.Version) <= 0 {
+			d.Fail("names no version of the users")
+		}
 	}
 	return h, d.err("head")
 }

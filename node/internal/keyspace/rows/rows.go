@@ -22,6 +22,7 @@ import (
 //	a LEASE KEY           attachment: the key has this lease
 //	c KEY                 current: the meta of the key's latest version, which may be a deletion
 //	l LEASE               lease
+//	u                     users: all users and roles, as a KeyspaceUsers message; absent if there have never been any
 //	v ESCAPED-KEY AT      version: the meta and the first chunk of the value; it never changes
 //	w AT NUMBER           a further chunk of a large value
 //	x AT                  change: what happened at this position
@@ -34,6 +35,7 @@ const (
 	TableAttachments = 'a'
 	TableCurrent     = 'c'
 	TableLeases      = 'l'
+	tableUsers       = 'u'
 	TableVersions    = 'v'
 	TableChunks      = 'w'
 	TableChanges     = 'x'
@@ -89,6 +91,7 @@ func (r Tables) Suffix(key []byte) []byte { return key[len(r.Prefix)+1:] }
 
 func (r Tables) HeadKey() []byte  { return r.Key(tableHead, 0) }
 func (r Tables) BirthKey() []byte { return r.Key(tableBirth, 0) }
+func (r Tables) UsersKey() []byte { return r.Key(tableUsers, 0) }
 
 func (r Tables) CurrentKey(key []byte) []byte { return append(r.Key(TableCurrent, len(key)), key...) }
 

@@ -35,7 +35,7 @@ func Upkeep(steps []byte) (size int64, ok bool) {
 			return 0, false
 		case s.Code != wire.OpPut:
 		case bytes.Equal(s.Key, replaced) && len(s.Value) <= maxHeadBytes:
-		case table == TableLeases, table == TableAttachments, recordsDeletion(table, s.Value):
+		case table == TableLeases, table == TableAttachments, table == tableUsers, recordsDeletion(table, s.Value):
 			size += int64(s.Size())
 		default:
 			return 0, false

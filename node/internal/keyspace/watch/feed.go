@@ -52,6 +52,8 @@ type Config struct {
 	// Header returns the header of a response.
 	Header    func(revision int64, term uint64) *etcdpb.ResponseHeader
 	Sequencer feedSource
+	// Denial returns why the caller of a stream may not create a watch under a head, or "" if it may.
+	Denial func(context.Context, *rows.Head, rows.KeyRange) (reason string, err error)
 
 	// Open ends when the keyspace is closed. WhyClosed then returns the error for its streams.
 	Open      context.Context

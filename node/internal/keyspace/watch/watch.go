@@ -218,10 +218,16 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 	if len(r.Key) == 0 {
 		w.keys.Key = []byte{0}
 	}
+	denial, err := s.feed.cfg.Denial(s.ctx, h, w.keys)
+	if err != nil {
+		return err
+	}
 	resp := &etcdpb.WatchResponse{Header: s.feed.cfg.Header(h.Revision, h.Term), WatchId: noWatch, Created: true}
 	switch {
 	case r.StartRevision < 0:
 		resp.CancelReason = rpctypes.ErrCompacted.Error()
+	case denial != "":
+		resp.CancelReason = denial
 	case !w.keys.Single() && !w.keys.ToEnd() && bytes.Compare(w.keys.Key, w.keys.End) >= 0:
 		resp.CancelReason = "mvcc: watcher range is empty"
 	case r.WatchId != 0 && s.watchers[r.WatchId] != nil:

@@ -1,0 +1,198 @@
+package etcdapi
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
+)
+
+// nodeHeader returns the header of a response that concerns no keyspace.
+func nodeHeader(m Member) *etcdpb.ResponseHeader {
+	return &etcdpb.ResponseHeader{MemberId: uint64(m.Node)}
+}
+
+// isAbsent reports whether an error says that a call has no keyspace, or that its keyspace is not active.
+func isAbsent(err error) bool {
+	return status.Code(err) == codes.NotFound || status.Code(err) == codes.FailedPrecondition
+}
+
+// AuthStatus implements etcd's Auth service. It describes the keyspace to its users, and to those who could enable them. Other callers
+// learn whether the cluster has an access document.
+func (s *Server) AuthStatus(ctx context.Context, _ *etcdpb.AuthStatusRequest) (*etcdpb.AuthStatusResponse, error) {
+	c, auth := callOf(ctx), s.cfg.Authorizer
+	member, err := s.cfg.Member()
+	if err != nil {
+		return nil, err
+	}
+	if admin := c.caller.Admin(); admin || c.caller.MayBeUser() {
+		var resp *etcdpb.AuthStatusResponse
+		r, err := s.routeOf(c, member)
+		if err == nil {
+			c.setCredentials(member.Keyspaces, true)
+			resp, err = member.Keyspaces.AuthStatus(c, r.name)
+		}
+		if !isAbsent(err) && (err != nil || admin || resp.Enabled) {
+			return resp, err
+		}
+	}
+	return &etcdpb.AuthStatusResponse{Header: nodeHeader(member), Enabled: auth.Document() != nil, AuthRevision: auth.Version()}, nil
+}
+
+// Authenticate implements etcd's Auth service. The password is that of a user of the keyspace, or the token of a principal.
+func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest) (*etcdpb.AuthenticateResponse, error) {
+	c, name := callOf(ctx), s.methods[etcdpb.Auth_Authenticate_FullMethodName].call
+	member, err := s.cfg.Member()
+	if err != nil {
+		return nil, err
+	}
+	isPrincipal := c.conn.auth.UsesTokens() && c.conn.auth.Identify(r.Password).Admitted()
+	c.caller = c.conn.auth.Identify("") // a client that logs in again still sends its old token
+	if !isPrincipal && c.caller.MayBeUser() {
+		resp, decided, err := s.logInAsUser(c, member, name, r)
+		if decided {
+			return resp, err
+		}
+	}
+	token, err := c.conn.auth.Authenticate(name, r.Name, r.Password)
+	if err != nil {
+		return nil, denial(err)
+	}
+	return &etcdpb.AuthenticateResponse{Header: nodeHeader(member), Token: token}, nil
+}
+
+// logInAsUser decides a login, unless the call has no keyspace in which authentication is enabled.
+func (s *Server) logInAsUser(c *call, member Member, name string, req *etcdpb.AuthenticateRequest) (
+	resp *etcdpb.AuthenticateResponse, decided bool, err error) {
+	r, err := s.routeOf(c, member)
+	if err != nil {
+		return nil, !isAbsent(err), err
+	}
+	resp, err = member.Keyspaces.Authenticate(c, r.name, req)
+	if errors.Is(err, rpctypes.ErrGRPCAuthFailed) {
+		c.caller.DenyUser(name, r.name, "", err) // the name may be a password that was typed in the wrong place
+	}
+	return resp, !isAbsent(err) || errors.Is(err, users.ErrCostTooHigh), err
+}
+
+// UserGet implements etcd's Auth service.
+func (s *Server) UserGet(ctx context.Context, r *etcdpb.AuthUserGetRequest) (*etcdpb.AuthUserGetResponse, error) {
+	t, header, err := readUsers(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	roles, err := t.RolesOf(r.Name)
+	return &etcdpb.AuthUserGetResponse{Header: header, Roles: roles}, err
+}
+
+// UserList implements etcd's Auth service.
+func (s *Server) UserList(ctx context.Context, r *etcdpb.AuthUserListRequest) (*etcdpb.AuthUserListResponse, error) {
+	t, header, err := readUsers(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	return &etcdpb.AuthUserListResponse{Header: header, Users: t.UserNames()}, nil
+}
+
+// RoleGet implements etcd's Auth service.
+func (s *Server) RoleGet(ctx context.Context, r *etcdpb.AuthRoleGetRequest) (*etcdpb.AuthRoleGetResponse, error) {
+	t, header, err := readUsers(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	permissions, err := t.PermissionsOf(r.Role)
+	return &etcdpb.AuthRoleGetResponse{Header: header, Perm: permissions}, err
+}
+
+// RoleList implements etcd's Auth service.
+func (s *Server) RoleList(ctx context.Context, r *etcdpb.AuthRoleListRequest) (*etcdpb.AuthRoleListResponse, error) {
+	t, header, err := readUsers(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	return &etcdpb.AuthRoleListResponse{Header: header, Roles: t.RoleNames()}, nil
+}
+
+func readUsers(ctx context.Context, req users.Request) (*users.Table, *etcdpb.ResponseHeader, error) {
+	c := callOf(ctx)
+	return c.keyspaces.Users(ctx, c.name, req)
+}
+
+func changeUsers(ctx context.Context, req users.Request) (*etcdpb.ResponseHeader, error) {
+	c := callOf(ctx)
+	return c.keyspaces.ChangeUsers(ctx, c.name, req)
+}
+
+// AuthEnable implements etcd's Auth service.
+func (s *Server) AuthEnable(ctx context.Context, r *etcdpb.AuthEnableRequest) (*etcdpb.AuthEnableResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthEnableResponse{Header: header}, err
+}
+
+// AuthDisable implements etcd's Auth service.
+func (s *Server) AuthDisable(ctx context.Context, r *etcdpb.AuthDisableRequest) (*etcdpb.AuthDisableResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthDisableResponse{Header: header}, err
+}
+
+// UserAdd implements etcd's Auth service.
+func (s *Server) UserAdd(ctx context.Context, r *etcdpb.AuthUserAddRequest) (*etcdpb.AuthUserAddResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthUserAddResponse{Header: header}, err
+}
+
+// UserDelete implements etcd's Auth service.
+func (s *Server) UserDelete(ctx context.Context, r *etcdpb.AuthUserDeleteRequest) (*etcdpb.AuthUserDeleteResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthUserDeleteResponse{Header: header}, err
+}
+
+// UserChangePassword implements etcd's Auth service.
+func (s *Server) UserChangePassword(ctx context.Context, r *etcdpb.AuthUserChangePasswordRequest) (
+	*etcdpb.AuthUserChangePasswordResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthUserChangePasswordResponse{Header: header}, err
+}
+
+// UserGrantRole implements etcd's Auth service.
+func (s *Server) UserGrantRole(ctx context.Context, r *etcdpb.AuthUserGrantRoleRequest) (*etcdpb.AuthUserGrantRoleResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthUserGrantRoleResponse{Header: header}, err
+}
+
+// UserRevokeRole implements etcd's Auth service.
+func (s *Server) UserRevokeRole(ctx context.Context, r *etcdpb.AuthUserRevokeRoleRequest) (*etcdpb.AuthUserRevokeRoleResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthUserRevokeRoleResponse{Header: header}, err
+}
+
+// RoleAdd implements etcd's Auth service.
+func (s *Server) RoleAdd(ctx context.Context, r *etcdpb.AuthRoleAddRequest) (*etcdpb.AuthRoleAddResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthRoleAddResponse{Header: header}, err
+}
+
+// RoleDelete implements etcd's Auth service.
+func (s *Server) RoleDelete(ctx context.Context, r *etcdpb.AuthRoleDeleteRequest) (*etcdpb.AuthRoleDeleteResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthRoleDeleteResponse{Header: header}, err
+}
+
+// RoleGrantPermission implements etcd's Auth service.
+func (s *Server) RoleGrantPermission(ctx context.Context, r *etcdpb.AuthRoleGrantPermissionRequest) (
+	*etcdpb.AuthRoleGrantPermissionResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthRoleGrantPermissionResponse{Header: header}, err
+}
+
+// RoleRevokePermission implements etcd's Auth service.
+func (s *Server) RoleRevokePermission(ctx context.Context, r *etcdpb.AuthRoleRevokePermissionRequest) (
+	*etcdpb.AuthRoleRevokePermissionResponse, error) {
+	header, err := changeUsers(ctx, r)
+	return &etcdpb.AuthRoleRevokePermissionResponse{Header: header}, err
+}

@@ -1,0 +1,274 @@
+package keyspace
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
+)
+
+// The users and roles of a keyspace are one row, whose version the head names. A change takes these steps:
+//
+//	Derive: The node that the client has called reads the table, checks the caller, and computes the next version.
+//	Commit: The sequencer writes that version and the head in one batch, unless the table has changed meanwhile. The node then
+//	        derives it again.
+//
+// The sequencer thus sees no password, and computes no hash.
+
+// errUsersChanged means that a table was not stored, because it was derived from an outdated one.
+var errUsersChanged = status.Error(codes.Aborted, "somebody else has changed the users at the same time: try again")
+
+// knownUsers is what a node knows about the users of a keyspace.
+type knownUsers struct {
+	latest            atomic.Pointer[users.Table] // the newest version that this node has needed; nil if there is none
+	loading, changing *semaphore.Weighted         // one at a time
+	hasher            *users.Hasher
+
+	mu     sync.Mutex // guards the fields below, and changes of latest
+	memory budget.Reservation
+	closed bool
+}
+
+// keep makes a committed table the latest one, unless a newer one is known.
+func (u *knownUsers) keep(t *users.Table, account *budget.Account) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if old := u.latest.Load(); old != nil && old.Summary().Version >= t.Summary().Version {
+		return
+	}
+	u.latest.Store(t)
+	if !u.closed {
+		u.memory.Force(account, t.MemoryBytes())
+	}
+}
+
+func (u *knownUsers) close() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.closed = true
+	u.memory.Release()
+}
+
+// since returns the latest table if it has at least a version, and otherwise nil.
+func (u *knownUsers) since(version uint64) *users.Table {
+	if t := u.latest.Load(); t != nil && t.Summary().Version >= version {
+		return t
+	}
+	return nil
+}
+
+// usersSince returns the table with the version that a head has named, or a later one.
+func (k *Keyspace) usersSince(ctx context.Context, version uint64) (*users.Table, error) {
+	if version == 0 {
+		return users.None(), nil
+	}
+	if t := k.users.since(version); t != nil {
+		return t, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, headTimeout)
+	defer cancel()
+	if k.users.loading.Acquire(ctx, 1) != nil {
+		return nil, errNotSequencer
+	}
+	defer k.users.loading.Release(1)
+	if t := k.users.since(version); t != nil {
+		return t, nil
+	}
+	// The local replica is tried first, because it needs no quorum. Its head shows that the row belongs to this activation.
+	if replica := k.service.replicaOf(k.rows.UsersKey()); replica != nil {
+		local := rows.WithReplica(ctx, replica)
+		if _, err := k.head(local); err == nil {
+			if t, err := k.loadUsers(local, version); err == nil {
+				return t, nil
+			}
+		}
+	}
+	t, err := k.loadUsers(ctx, version)
+	if rows.IsDamage(err) {
+		if _, err := k.head(ctx); err != nil { // the keyspace may have been deleted
+			return nil, err
+		}
+	}
+	return t, err
+}
+
+func (k *Keyspace) loadUsers(ctx context.Context, version uint64) (*users.Table, error) {
+	found, err := k.rows.Get(ctx, rows.AtLeader, k.rows.UsersKey())
+	if err != nil {
+		return nil, err
+	}
+	t, err := users.Decode(found[0].Value)
+	if err != nil {
+		return nil, err
+	}
+	if t.Summary().Version < version {
+		return nil, rows.Damage("the row of the users is older than the head")
+	}
+	k.users.keep(t, k.memory)
+	return t, nil
+}
+
+// headAndUsers returns the present head and its table.
+func (k *Keyspace) headAndUsers(ctx context.Context) (*rows.Head, *users.Table, error) {
+	for known := uint64(0); ; {
+		h, err := k.head(ctx)
+		if err != nil {
+			return nil, nil, err
+		}
+		if h.Users.Version < known {
+			return nil, nil, rows.Damage("the row of the users is newer than the head")
+		}
+		t, err := k.usersSince(ctx, h.Users.Version)
+		if err != nil || t.Summary().Version == h.Users.Version {
+			return h, t, err
+		}
+		known = t.Summary().Version
+	}
+}
+
+// permittedUsers returns the present head and its table, if the caller of the context may make a request.
+func (k *Keyspace) permittedUsers(ctx context.Context, req users.Request) (*rows.Head, *users.Table, error) {
+	h, t, err := k.headAndUsers(ctx)
+	if c := callerOf(ctx); err == nil && c != nil {
+		var u *users.User
+		u, err = t.Identify(k.scope(), c)
+		if err == nil {
+			err = u.Check(req)
+		}
+	}
+	return h, t, err
+}
+
+// Users returns the users and roles of a keyspace for a request that reads them.
+func (s *Service) Users(ctx context.Context, name string, req users.Request) (t *users.Table, header *etcdpb.ResponseHeader, err error) {
+	header, err = with(ctx, s, name, func(k *Keyspace) (_ *etcdpb.ResponseHeader, err error) {
+		var h *rows.Head
+		h, t, err = k.permittedUsers(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		return k.header(h.Revision, h.Term), nil
+	})
+	return t, header, err
+}
+
+// AuthStatus says whether authentication is enabled in a keyspace. As in etcd, it needs no user, but fails with an invalid token.
+func (s *Service) AuthStatus(ctx context.Context, name string) (*etcdpb.AuthStatusResponse, error) {
+	if c := callerOf(ctx); c.GetToken() == "" && !c.GetBadToken() {
+		ctx = withCaller(ctx, nil)
+	}
+	t, header, err := s.Users(ctx, name, &etcdpb.AuthStatusRequest{})
+	if err != nil {
+		return nil, err
+	}
+	return &etcdpb.AuthStatusResponse{Header: header, Enabled: t.Stored().Enabled, AuthRevision: t.Stored().Revision}, nil
+}
+
+// Authenticate checks the password of a user, and returns a token. It writes nothing.
+func (s *Service) Authenticate(ctx context.Context, name string, r *etcdpb.AuthenticateRequest) (*etcdpb.AuthenticateResponse, error) {
+	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.AuthenticateResponse, error) {
+		h, t, err := k.headAndUsers(ctx)
+		if err != nil {
+			return nil, err
+		}
+		u, err := k.users.hasher.Verify(ctx, t, r.Name, r.Password)
+		if err != nil {
+			return nil, err
+		}
+		// If the password has changed meanwhile, this token is invalid already.
+		return &etcdpb.AuthenticateResponse{Header: k.header(h.Revision, h.Term), Token: t.NewToken(k.scope(), u, s.cfg.Clock.Wall())}, nil
+	})
+}
+
+// TokenIsCurrent reports whether a text has the form of a user's token, and has not expired by the clock of this node.
+func (s *Service) TokenIsCurrent(token string) bool {
+	return users.IsCurrent(token, s.cfg.Clock.Wall())
+}
+
+// ChangeUsers serves a request of etcd's Auth service that changes users or roles, or enables or disables authentication.
+func (s *Service) ChangeUsers(ctx context.Context, name string, req users.Request) (*etcdpb.ResponseHeader, error) {
+	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.ResponseHeader, error) {
+		if _, _, err := k.permittedUsers(ctx, req); err != nil { // before any hash is computed
+			return nil, err
+		}
+		hash, err := k.users.hasher.HashOf(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		if err := k.users.changing.Acquire(ctx, 1); err != nil {
+			return nil, err
+		}
+		defer k.users.changing.Release(1)
+		for {
+			header, err := k.changeUsers(ctx, req, hash)
+			if status.Code(err) != codes.Aborted {
+				return header, err
+			}
+		}
+	})
+}
+
+// changeUsers makes one attempt.
+func (k *Keyspace) changeUsers(ctx context.Context, req users.Request, hash []byte) (*etcdpb.ResponseHeader, error) {
+	h, t, err := k.permittedUsers(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	next, err := t.Change(req, hash)
+	switch {
+	case err != nil:
+		return nil, err
+	case next == t:
+		return k.header(h.Revision, h.Term), nil
+	}
+	if err := users.RequireVersion(k.service.cfg.Gate); err != nil {
+		return nil, err
+	}
+	// The sequencer need not check the caller again, because it stores only the successor of the table that has permitted the change.
+	reply, err := k.sequence(withCaller(ctx, nil), pb.SequencerCall_KIND_SET_USERS, next.Stored(), len(next.Row()))
+	if err != nil {
+		return nil, err
+	}
+	k.users.keep(next, k.memory)
+	raise(&k.seen.users, int64(next.Summary().Version))
+	header := reply.(*etcdpb.AuthStatusResponse).Header
+	raise(&k.seen.revision, header.Revision)
+	return k.header(header.Revision, header.RaftTerm), nil
+}
+
+// setUsers replaces the table with its next version.
+func (g *group) setUsers(next *pb.KeyspaceUsers) (*etcdpb.AuthStatusResponse, error) {
+	if next.Version != g.head.Users.Version+1 {
+		return nil, errUsersChanged
+	}
+	t, err := users.New(next)
+	if err != nil {
+		return nil, err
+	}
+	g.users, g.head.Users = t, t.Summary()
+	g.bytes += changeOverhead + len(t.Row())
+	return &etcdpb.AuthStatusResponse{Header: g.header()}, nil
+}
+
+// usersForSnapshot returns the head and the table of a snapshot. The file has the hashes of the passwords, so a grant to read the
+// keys is enough only while there are none. admin says that the caller may manage the users without being one of them.
+func (k *Keyspace) usersForSnapshot(ctx context.Context, admin bool) (*rows.Head, *users.Table, error) {
+	h, t, err := k.permittedUsers(ctx, &etcdpb.SnapshotRequest{})
+	if err != nil {
+		return nil, nil, err
+	}
+	if isRoot := callerOf(ctx) != nil && h.Users.Enabled; !admin && !isRoot && t.HasPasswords() {
+		return nil, nil, rpctypes.ErrGRPCPermissionDenied
+	}
+	return h, t, nil
+}
