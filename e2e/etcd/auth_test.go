@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	electionpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
 	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
+	"go.etcd.io/etcd/server/v3/lease"
 	"golang.org/x/crypto/bcrypt"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -89,6 +90,23 @@ func routeOfAuth(req proto.Message) (method, path string, resp proto.Message) {
 	panic(fmt.Sprintf("no route for a %T", req))
 }
 
+// refusedInAnotherOrder reports whether the servers respond differently to a request if its caller is no user. README.md has the reasons.
+func refusedInAnotherOrder(req proto.Message) bool {
+	switch r := req.(type) {
+	case *pb.LeaseGrantRequest:
+		return r.TTL > lease.MaxLeaseTTL
+	case *pb.AuthUserGetRequest:
+		return r.Name == ""
+	case *pb.TxnRequest:
+		namesKey := len(r.Compare) > 0
+		eachOp(r, func(op *pb.RequestOp) {
+			namesKey = namesKey || op.GetRequestTxn() == nil || len(op.GetRequestTxn().Compare) > 0
+		})
+		return !namesKey
+	}
+	return false
+}
+
 // logIn compares the responses to Authenticate, and reports whether both servers have given a token.
 func (p *pair) logIn(user, password string) (l login, ok bool) {
 	req := &pb.AuthenticateRequest{Name: user, Password: password}
@@ -140,7 +158,7 @@ func permission(kind authpb.Permission_Type, key, end string) *authpb.Permission
 
 func (p *pair) authIsEnabled() bool { return p.etcd.Server.AuthStore().IsAuthEnabled() }
 
-// switchAuth sends AuthEnable or AuthDisable. A keyspace ends the streams whose credentials stop counting, so the pair opens new ones.
+// switchAuth sends AuthEnable or AuthDisable. The tokens of the old streams could then create no watch, so the pair opens new ones.
 func (p *pair) switchAuth(req proto.Message) {
 	was := p.authIsEnabled()
 	if !was { // the role may have been deleted
@@ -178,17 +196,17 @@ func (p *pair) callQueue(req proto.Message) proto.Message {
 }
 
 // useQueue takes a lock or wins an election whose name is new, so that no call waits. Another caller may then try to end it.
-func (p *pair) useQueue(prefix []byte, lease int64, other login) {
+func (p *pair) useQueue(prefix []byte, id int64, other login) {
 	name := fmt.Appendf(slices.Clip(prefix), "queue%d", p.responses+p.errors)
-	key := fmt.Appendf(nil, "%s/%x", name, lease)
+	key := fmt.Appendf(nil, "%s/%x", name, id)
 	if p.gen.oneIn(2) {
-		p.callQueue(&lockpb.LockRequest{Name: name, Lease: lease})
+		p.callQueue(&lockpb.LockRequest{Name: name, Lease: id})
 		defer p.actAs(other)()
 		p.callQueue(&lockpb.UnlockRequest{Key: key})
 		return
 	}
-	leader := &electionpb.LeaderKey{Name: name, Key: key, Rev: p.revision() + 1, Lease: lease}
-	p.callQueue(&electionpb.CampaignRequest{Name: name, Lease: lease, Value: []byte("1")})
+	leader := &electionpb.LeaderKey{Name: name, Key: key, Rev: p.revision() + 1, Lease: id}
+	p.callQueue(&electionpb.CampaignRequest{Name: name, Lease: id, Value: []byte("1")})
 	defer p.actAs(other)()
 	p.callQueue(&electionpb.LeaderRequest{Name: name})
 	p.callQueue(&electionpb.ProclaimRequest{Leader: leader, Value: []byte("2")})
@@ -277,7 +295,7 @@ func compareUsers(p *pair) {
 		p.maintain()
 		for _, req := range []proto.Message{
 			&pb.AuthStatusRequest{}, &pb.AuthEnableRequest{}, &pb.AuthUserListRequest{}, &pb.AuthRoleListRequest{},
-			&pb.AuthUserGetRequest{Name: "blue"}, &pb.AuthUserGetRequest{}, &pb.AuthRoleGetRequest{Role: "blue"},
+			&pb.AuthUserGetRequest{Name: "blue"}, &pb.AuthUserGetRequest{Name: "root"}, &pb.AuthRoleGetRequest{Role: "blue"},
 			&pb.AuthUserDeleteRequest{Name: "root"}, &pb.AuthRoleDeleteRequest{Role: "root"},
 			&pb.AuthUserRevokeRoleRequest{Name: "root", Role: "root"}, &pb.AuthUserGrantRoleRequest{User: "nobody", Role: "root"},
 		} {

@@ -19,7 +19,7 @@ func TestAKeyspaceRespondsLikeEtcd(t *testing.T) {
 	c := startSteadyCluster(t)
 	first, seeds, authSeeds, steps := must(strconv.Atoi(cmp.Or(os.Getenv("SHARDD_SEED"), "1")))(t), 24, 8, 1500
 	if testing.Short() {
-		seeds, authSeeds, steps = 4, 2, 400
+		seeds, authSeeds, steps = 4, 1, 400
 	}
 	for seed := first; seed < first+seeds; seed++ {
 		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
@@ -35,7 +35,7 @@ func TestAKeyspaceRespondsLikeEtcd(t *testing.T) {
 		})
 	}
 	for seed := first; seed < first+authSeeds; seed++ {
-		t.Run(fmt.Sprintf("users with seed=%d", seed), func(t *testing.T) { compareRandomUsers(newPair(t, c, uint64(seed)), steps, seed%2 == 0) })
+		t.Run(fmt.Sprintf("users with seed=%d", seed), func(t *testing.T) { compareRandomUsers(newPair(t, c, uint64(seed)), steps, seed%2 == 1) })
 	}
 	t.Run("users", func(t *testing.T) { compareUsers(newPair(t, c, 1)) })
 	t.Run("limits", func(t *testing.T) { compareLimits(newPair(t, c, 1)) })

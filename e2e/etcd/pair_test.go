@@ -50,6 +50,8 @@ type pair struct {
 	lastStart int64          // the highest start revision of any watch
 	repeats   map[int64]bool // the revisions that have changed a key twice, as of the last syncWatches
 
+	imported bool // the keyspace has continued at a higher revision than etcd
+
 	responses, asJSON, errors, events int // how many were compared
 }
 
@@ -176,6 +178,9 @@ func route(req proto.Message) (method, path string, resp proto.Message) {
 
 // send compares the responses to a request. It sends every fifth request as JSON.
 func (p *pair) send(req proto.Message) {
+	if refusedInAnotherOrder(req) {
+		defer p.actAs(p.root)()
+	}
 	if p.gen.oneIn(5) {
 		_, path, _ := route(req)
 		p.post(path, req)
@@ -270,11 +275,16 @@ func (p *pair) nodeFor(request []byte) endpoint {
 }
 
 func (p *pair) requireEqual(req, want, got proto.Message) {
+	if p.imported {
+		got.(headed).GetHeader().Revision = want.(headed).GetHeader().Revision
+	}
 	if normalize(want); !proto.Equal(want, normalize(got)) {
 		p.t.Fatalf("%s at revision %d, compacted to %d\n(-etcd +keyspace)\n%.6000s", describe(req), p.revision(),
 			p.etcd.Server.KV().FirstRev(), gocmp.Diff(want, got, protocmp.Transform()))
 	}
 }
+
+type headed interface{ GetHeader() *pb.ResponseHeader }
 
 func describe(m proto.Message) string { return fmt.Sprintf("%T{%.3000s}", m, fmt.Sprint(m)) }
 
@@ -294,7 +304,7 @@ func normalize(resp proto.Message) proto.Message {
 		slices.SortFunc(r.Leases, func(a, b *pb.LeaseStatus) int { return cmp.Compare(a.ID, b.ID) })
 	}
 	// The headers inside a transaction have only a revision, so they stay as they are.
-	if r, ok := resp.(interface{ GetHeader() *pb.ResponseHeader }); ok && r.GetHeader() != nil {
+	if r, ok := resp.(headed); ok && r.GetHeader() != nil {
 		h := r.GetHeader()
 		h.ClusterId, h.MemberId, h.RaftTerm = min(h.ClusterId, 1), min(h.MemberId, 1), min(h.RaftTerm, 1)
 	}

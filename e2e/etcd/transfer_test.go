@@ -30,7 +30,7 @@ func TestUsersMoveBetweenEtcdAndAKeyspace(t *testing.T) {
 	source.switchAuth(&pb.AuthEnableRequest{})
 	source.actAs(source.root)
 
-	imported := &pair{t: t, gen: source.gen, cluster: c, name: "imported", etcd: source.etcd}
+	imported := &pair{t: t, gen: source.gen, cluster: c, name: "imported", etcd: source.etcd, imported: true}
 	c.MustCtl("import", "etcd", saveSnapshot(t, source.reference.conn), "--keyspace", imported.name)
 	imported.connect()
 	compareMovedUsers(imported)

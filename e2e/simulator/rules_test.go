@@ -226,6 +226,13 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "K10",
+			what: "A node checks requests against the users that it has loaded once, although the head names a later version.",
+			edits: []edit{
+				{"node/internal/keyspace/permit.go", "k.usersSince(ctx, head.Version)", "k.usersSince(ctx, 1)"},
+			},
+		},
+		{
 			code: "fenced-deletions",
 			what: "A range deletion also deletes the rows of the keyspaces that its range contains.",
 			edits: []edit{
