@@ -46,7 +46,7 @@ func (n *Node) openAudit() {
 func newAuthorizer(n *Node) *authz.Authorizer {
 	return authz.New(authz.Config{
 		Engine: n.eng, TLS: n.secure.tls, Audit: n.audit, Limits: n.defaultQuotas(), MoreConnections: n.files.remedy,
-		Fence: n.newFence(), Clock: n.cfg.Clock, Logger: n.log, Registerer: n.reg,
+		Fence: n.newFence(), OptionalUserCerts: n.cfg.Etcd.OptionalUserCerts, Clock: n.cfg.Clock, Logger: n.log, Registerer: n.reg,
 	})
 }
 

@@ -25,6 +25,9 @@ type Etcd struct {
 	Advertise string
 	// Keyspace binds the port to one keyspace. Default: the host name or the credentials of a caller choose the keyspace.
 	Keyspace string
+	// OptionalUserCerts lets the users of a keyspace log in over TLS without a client certificate, if authentication is enabled in that
+	// keyspace. It admits no other caller, and a certificate that a client does present is still verified. Default: they need one.
+	OptionalUserCerts bool
 }
 
 func (c Etcd) enabled() bool { return c.Listen != "" || c.Listener != nil }
@@ -52,6 +55,9 @@ func (c Config) validateEtcd() (errs []error) {
 		case !e.enabled():
 			bad("etcd-advertise is set, but the node has no port for etcd's clients: set --etcd-listen too")
 		}
+	}
+	if e.OptionalUserCerts && !e.enabled() {
+		bad("etcd-user-certs is optional, but the node has no port for etcd's clients: set --etcd-listen too")
 	}
 	if e.Keyspace == "" {
 		return errs

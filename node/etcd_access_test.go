@@ -48,7 +48,10 @@ type securedPort struct {
 	auditLog string
 }
 
-func startSecuredPort(t *testing.T, tlsMode, bound string) *securedPort {
+// withOptionalUserCerts is an option of startSecuredPort.
+func withOptionalUserCerts(c *Etcd) { c.OptionalUserCerts = true }
+
+func startSecuredPort(t *testing.T, tlsMode, bound string, options ...func(*Etcd)) *securedPort {
 	t.Helper()
 	p := &securedPort{
 		etcdProc: &etcdProc{proc: newProc(t, "1"), etcdAddr: clusterOf(t).Net.NewAddr()},
@@ -62,6 +65,9 @@ func startSecuredPort(t *testing.T, tlsMode, bound string) *securedPort {
 	p.tune = func(c *Config) {
 		c.TLS, c.Audit.Log = TLS{Cert: f.Cert, Key: f.Key, CA: f.CA, Mode: tlsMode}, p.auditLog
 		c.Etcd = Etcd{Listen: p.etcdAddr, Keyspace: bound}
+		for _, option := range options {
+			option(&c.Etcd)
+		}
 	}
 	ops := dialAs(t, p.ca.Client("ops"))
 	if tlsMode == "require" {
@@ -277,7 +283,7 @@ func (p *securedPort) wantAccess(rpcs map[string]documentedRPC, who portCaller) 
 
 func TestEveryEtcdRPCNeedsTheRightsThatItsPageNames(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		p, rpcs := startSecuredPort(t, "accept", testKeyspace), documentedRPCs(t)
+		p, rpcs := startSecuredPort(t, "accept", testKeyspace, withOptionalUserCerts), documentedRPCs(t)
 		methods := slices.Sorted(maps.Keys(rpcs))
 		if registered := p.n.etcd.Methods(); !slices.Equal(methods, registered) {
 			t.Fatalf("the page lists\n%q,\nbut the port has\n%q", methods, registered)

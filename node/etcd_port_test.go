@@ -396,6 +396,7 @@ func TestBadEtcdSettingsAreRejected(t *testing.T) {
 		"to etcd-advertise :1":  {Listen: ":2379", Advertise: ":1"},
 		"to etcd-advertise a:0": {Listen: ":2379", Advertise: "a:0"},
 		"etcd-advertise is set": {Advertise: "db1:2379"},
+		"etcd-user-certs":       {OptionalUserCerts: true},
 	} {
 		err := Config{DataDir: "data", Listen: "127.0.0.1:7400", HTTP: "127.0.0.1:7401", Etcd: etcd}.Validate()
 		if err == nil || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "etcd-") {

@@ -2,13 +2,20 @@ package node
 
 import (
 	"crypto/tls"
+	"fmt"
 	"net/http"
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/pki/pkitest"
 )
 
 func TestOnlyTheEtcdPortAcceptsTLS12(t *testing.T) {
@@ -34,4 +41,73 @@ func TestOnlyTheEtcdPortAcceptsTLS12(t *testing.T) {
 		wantPortError(t, "TLS 1.1", read(p.etcdAddr, upTo(tls.VersionTLS11, "app")), codes.Unavailable, "protocol version")
 		wantPortError(t, "the main port", read(p.Addr(), upTo(tls.VersionTLS12, "app")), codes.Unavailable, "protocol version")
 	})
+}
+
+func TestAUserNeedsACertificateUnlessTheOperatorMakesItOptional(t *testing.T) {
+	for _, mode := range []string{"require", "accept"} { // only the first cluster has an access document
+		for _, optional := range []bool{false, true} {
+			t.Run(fmt.Sprintf("tls-mode=%s,optional=%t", mode, optional), func(t *testing.T) {
+				inVirtualTime(t, func(t *testing.T) { checkUserCerts(t, mode, optional) })
+			})
+		}
+	}
+}
+
+func checkUserCerts(t *testing.T, tlsMode string, optional bool) {
+	p := startSecuredPort(t, tlsMode, "", func(c *Etcd) { c.OptionalUserCerts = optional })
+	mustCreateKeyspace(p.etcdProc, "open")
+	as := func(principal, keyspace string) userClient {
+		return usersAt(p.as(principal, grpc.WithAuthority(keyspace+".db1.example.com")), t)
+	}
+	for _, keyspace := range []string{testKeyspace, "open"} {
+		as("ops", keyspace).addUser("root", "root", "root")
+	}
+	as("ops", testKeyspace).enable()
+	root := as("ops", testKeyspace).logIn("root", "root")
+	root.must(nil, root.put("k", 0))
+
+	wantRefused := func(what string, u userClient) {
+		t.Helper()
+		for method, rpc := range documentedRPCs(t) {
+			if rpc.needs == "nothing" || rpc.needs == "refused" || method == etcdpb.Cluster_MemberList_FullMethodName {
+				continue
+			}
+			err := u.callAny(u.ctx(), method, sampleRequest(method))
+			if tlsMode == "accept" && !optional {
+				wantPortError(t, what+" calls "+method, err, codes.Unauthenticated, "--etcd-user-certs optional")
+			} else {
+				wantEtcdError(t, what+" calls "+method, err, rpctypes.ErrGRPCUserEmpty)
+			}
+		}
+	}
+	login := &etcdpb.AuthenticateRequest{Name: "root", Password: "root"}
+	nobody, ofOpen := as("", testKeyspace), as("", "open")
+	wantRefused("a caller without a token", nobody)
+	wantRefused("a caller of a keyspace without authentication", ofOpen)
+	wantRefused("a user of another keyspace", root.at(ofOpen.portClient))
+	if _, err := ofOpen.Authenticate(ofOpen.ctx(), login); err == nil {
+		t.Error("a user has logged in although authentication is not enabled")
+	}
+	if !optional {
+		wantRefused("a user with a token", root.at(nobody.portClient))
+		if _, err := nobody.Authenticate(nobody.ctx(), login); err == nil {
+			t.Error("a user has logged in without a certificate")
+		}
+		return
+	}
+
+	user := nobody.logIn("root", "root")
+	user.must(nil, user.get("k", false))
+	_, err := pb.NewKVServiceClient(dialPort(t, p.Addr(), p.tlsWith(pki.Files{})).conn).Get(user.ctx(), &pb.GetRequest{Key: []byte("k")})
+	if code := status.Code(err); code != codes.Unauthenticated && code != codes.PermissionDenied {
+		t.Errorf("a user at the main port: %v", err)
+	}
+	foreign := p.tlsWith(pkitest.New(t, p.ca.Cluster).Client("root"))
+	// Go's client would not offer a certificate whose CA the server has not named.
+	foreign.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &foreign.Certificates[0], nil }
+	err = user.at(dialPort(t, p.etcdAddr, foreign, grpc.WithAuthority(testKeyspace+".db1.example.com"))).get("k", false)
+	wantPortError(t, "a token beside the certificate of another CA", err, codes.Unavailable, "")
+
+	user.must(user.AuthDisable(user.ctx(), &etcdpb.AuthDisableRequest{}))
+	wantRefused("a user after AuthDisable", user)
 }

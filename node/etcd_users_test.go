@@ -316,7 +316,7 @@ func TestConcurrentChangesOfUsersAtAllNodesAreAllKept(t *testing.T) {
 
 func TestUsersCountOnlyWhileAnAdminHasEnabledThem(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		p, denied := startSecuredPort(t, "require", ""), rpctypes.ErrGRPCPermissionDenied
+		p, denied := startSecuredPort(t, "require", "", withOptionalUserCerts), rpctypes.ErrGRPCPermissionDenied
 		mustCreateKeyspace(p.etcdProc, "other")
 		p.grant("  - {name: app, grants: [{on: {prefix: _etcd/test/}, may: [read, write]}]}")
 		as := func(principal, keyspace string) userClient {

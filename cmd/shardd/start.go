@@ -105,7 +105,9 @@ func checkSettings(cfg *config.Config, table []*config.Setting) (tls string, err
 func nodeConfig(cfg *config.Config, table []*config.Setting) node.Config {
 	return node.Config{
 		DataDir: cfg.DataDir, Listen: cfg.Listen, Advertise: cfg.Advertise, HTTP: cfg.HTTP, Join: cfg.Join,
-		Etcd:   node.Etcd{Listen: cfg.EtcdListen, Advertise: cfg.EtcdAdvertise, Keyspace: cfg.EtcdKeyspace},
+		Etcd: node.Etcd{
+			Listen: cfg.EtcdListen, Advertise: cfg.EtcdAdvertise, Keyspace: cfg.EtcdKeyspace, OptionalUserCerts: cfg.EtcdUserCerts == "optional",
+		},
 		Labels: cfg.Labels, Name: cfg.Name, Version: cli.ReadVersion().String(), PProf: cfg.PProf,
 		StopTimeout: cfg.StopTimeout, Settings: nodeSettings(table), TLS: nodeTLS(cfg), Audit: nodeAudit(cfg),
 		Console: node.Console{Mode: cfg.Console, Host: cfg.ConsoleHost}, HTTPData: cfg.HTTPData,

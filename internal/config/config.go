@@ -33,7 +33,7 @@ type Config struct {
 	ConsoleHost string
 	HTTPData    string
 
-	EtcdListen, EtcdAdvertise, EtcdKeyspace string
+	EtcdListen, EtcdAdvertise, EtcdKeyspace, EtcdUserCerts string
 
 	TLSCert, TLSKey, TLSCA string
 	TLSMode                string
@@ -142,6 +142,9 @@ func Table(c *Config) []*Setting {
 			"Set it if clients reach etcd-listen through a port map or a load balancer."},
 		{Name: "etcd-keyspace", Value: stringVar(&c.EtcdKeyspace, ""), Doc: "Keyspace that all callers at etcd-listen use. If empty, " +
 			"the host name or the credentials of a caller choose the keyspace."},
+		{Name: "etcd-user-certs", Value: enumVar(&c.EtcdUserCerts, "required", "required", "optional"), Doc: "Whether the users of a " +
+			"keyspace need a client certificate to use etcd-listen over TLS. optional: a password is enough, but only for keyspaces in " +
+			"which authentication is enabled."},
 		{Name: "join", Value: listVar(&c.Join), Doc: "Comma-separated addresses of nodes in the cluster to join. They are needed " +
 			"only for the first start, because a member remembers its peers."},
 		{Name: "name", Value: nameVar(&c.Name), Doc: "Name of the node, such as db-1. `shardctl` shows the name next to the node " +

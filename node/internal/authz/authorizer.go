@@ -54,6 +54,8 @@ type Config struct {
 	TLS    *transport.TLS // nil without TLS
 	Audit  *audit.Log     // nil: nothing is recorded
 	Fence  *fence.Fence
+	// OptionalUserCerts lets a caller that uses TLS without a certificate be a user of a keyspace.
+	OptionalUserCerts bool
 	// Limits are the quotas of a caller for which the access document sets none.
 	Limits quota.Limits
 	// MoreConnections tells an operator how to let the node accept more connections.

@@ -69,8 +69,11 @@ type KeyspaceCaller struct {
 	reason  string // the same for the audit log
 }
 
-var errNeedsCertificate = status.Error(codes.Unauthenticated,
-	"a client certificate is needed, because the cluster has no access document: create one with `shardctl certs client`")
+// withoutCertificates tells how the users of a keyspace can do without certificates.
+const withoutCertificates = "a password of a keyspace's user is enough only if the node has --etcd-user-certs optional"
+
+var errNeedsCertificate = status.Error(codes.Unauthenticated, "a client certificate is needed, because the cluster has no access "+
+	"document: create one with `shardctl certs client`; "+withoutCertificates)
 
 // Identify returns the caller that has sent a token, which may be empty. It returns the same pointer for as long as the token and
 // the rights stay the same.
@@ -82,7 +85,9 @@ func (c *KeyspaceConn) Identify(token string) *KeyspaceCaller {
 	}
 	k := &KeyspaceCaller{authorization: authorization{who: c.who}, conn: c, doc: doc, token: token}
 	if doc == nil {
-		if c.UsesTokens() {
+		if c.UsesTokens() && a.cfg.OptionalUserCerts { // after this error, etcd's client logs in
+			return k.refuse(ErrNoCredentials, ErrNoCredentials)
+		} else if c.UsesTokens() {
 			return k.refuse(errNeedsCertificate, errNeedsCertificate)
 		}
 	} else {
@@ -122,15 +127,18 @@ func (k *KeyspaceCaller) Admin() bool { return k.refusal == nil && k.unrestricte
 func (k *KeyspaceCaller) Trusted() bool { return k.doc != nil || k.who.Node != 0 }
 
 // MayBeUser reports whether the caller may act as a user of a keyspace. The access document need not name it, but what the document
-// revokes stays revoked. Once there is a document, passwords and tokens need TLS.
+// revokes stays revoked. Once there is a document, passwords and tokens need TLS. Over TLS, they also need a
+// certificate, unless the operator has made that optional.
 func (k *KeyspaceCaller) MayBeUser() bool {
 	switch {
 	case k.who.Node != 0 || k.token != "":
 		return false
+	case k.conn.UsesTokens():
+		return k.conn.a.cfg.OptionalUserCerts
 	case k.doc == nil:
 		return true
-	case k.who.Serial == "":
-		return k.who.Encrypted
+	case !k.who.Encrypted:
+		return false
 	}
 	return !k.doc.Set.RevokedSerial(k.who.Serial) && !k.doc.Set.Document().Revokes(k.who.Principal)
 }
@@ -288,6 +296,8 @@ func (c *KeyspaceConn) Authenticate(call, user, password string) (token string, 
 	case !c.who.Encrypted:
 		k.denied(call, status.Convert(errTokenNeedsTLS).Message())
 		return "", errTokenNeedsTLS
+	case k.refusal == ErrInvalidToken && !c.a.cfg.OptionalUserCerts:
+		k.denied(call, k.reason+"; "+withoutCertificates)
 	case k.refusal != nil:
 		k.denied(call, k.reason)
 	case !c.UsesTokens():
