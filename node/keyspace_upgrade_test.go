@@ -4,6 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
@@ -63,6 +65,22 @@ func TestChangesHaveWallTimesDuringAnUpgrade(t *testing.T) {
 		changes := inTables(p.rowsBelow(base.KeyspacePrefix(testKeyspace)), "x")
 		if c, err := rows.DecodeChange(changes[len(changes)-1].Value); err != nil || c.Unix < before {
 			t.Errorf("a change after %d has the time %d, %v", before, c.Unix, err)
+		}
+	})
+}
+
+func TestAKeyspaceGetsUsersOnlyOnceEveryNodeEnforcesThem(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startAtVersion4(t)
+		addRole := func() error {
+			_, err := p.member().keyspaces.ChangeUsers(testContext(t), testKeyspace, &etcdpb.AuthRoleAddRequest{Name: "r"})
+			return err
+		}
+		wantPortError(t, "at version 4", addRole(), codes.FailedPrecondition, "needs cluster version 5")
+		p.upgrade()
+		reached(t, []*proc{p}, clusterversion.Latest)
+		if err := addRole(); err != nil {
+			t.Error(err)
 		}
 	})
 }

@@ -26,10 +26,15 @@ type KeyspaceImport struct {
 
 // BeginKeyspaceImport creates a keyspace for the keys and leases of an etcd cluster. The keyspace serves nothing until Finish has
 // succeeded. If an earlier import of the name has not finished, its keyspace is deleted. The call fails with ErrConflict if any
-// other keyspace has the name.
+// other keyspace has the name. Users and roles need cluster version 5.
 func (c *Client) BeginKeyspaceImport(ctx context.Context, req *sharddv1.BeginKeyspaceImportRequest) (*KeyspaceImport, error) {
 	if err := c.requireRequestLimits(ctx, "begin the import", req.GetMaxTxnOps(), req.GetMaxRequestBytes()); err != nil {
 		return nil, err
+	}
+	if req.GetUsers() != nil {
+		if err := c.requireVersion5(ctx, "begin the import", "users or roles"); err != nil {
+			return nil, err
+		}
 	}
 	resp, err := call(ctx, c, "begin the import", wholeKeyspace,
 		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.BeginKeyspaceImportResponse, error) {

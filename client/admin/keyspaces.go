@@ -31,14 +31,18 @@ func (c *Client) requireRequestLimits(ctx context.Context, call string, txnOps, 
 	if base.HasDefaultRequestLimits(txnOps, requestBytes) {
 		return nil
 	}
+	return c.requireVersion5(ctx, call, "its own max-txn-ops or max-request-bytes")
+}
+
+// requireVersion5 returns an error unless the cluster can have a keyspace with a feature that older nodes would ignore.
+func (c *Client) requireVersion5(ctx context.Context, call, feature string) error {
 	v, err := c.ClusterVersion(ctx)
 	if err != nil || v.Cluster >= uint32(clusterversion.V5) {
 		return err
 	}
 	return &Error{
 		Call: call, Kind: ErrConflict, Code: codes.FailedPrecondition, Remedy: "upgrade all nodes, and see `shardctl upgrade status`",
-		Err: fmt.Errorf("a keyspace with its own max-txn-ops or max-request-bytes needs cluster version %s, but the cluster is at version %d",
-			clusterversion.V5, v.Cluster),
+		Err: fmt.Errorf("a keyspace with %s needs cluster version %s, but the cluster is at version %d", feature, clusterversion.V5, v.Cluster),
 	}
 }
 

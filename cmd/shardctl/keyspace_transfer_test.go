@@ -41,6 +41,7 @@ type etcdClient struct {
 	lease etcdpb.LeaseClient
 	watch etcdpb.WatchClient
 	maint etcdpb.MaintenanceClient
+	auth  etcdpb.AuthClient
 }
 
 func dialEtcd(t *testing.T, addr string, options ...grpc.DialOption) etcdClient {
@@ -51,7 +52,10 @@ func dialEtcd(t *testing.T, addr string, options ...grpc.DialOption) etcdClient 
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
-	return etcdClient{t, etcdpb.NewKVClient(conn), etcdpb.NewLeaseClient(conn), etcdpb.NewWatchClient(conn), etcdpb.NewMaintenanceClient(conn)}
+	return etcdClient{
+		t, etcdpb.NewKVClient(conn), etcdpb.NewLeaseClient(conn), etcdpb.NewWatchClient(conn), etcdpb.NewMaintenanceClient(conn),
+		etcdpb.NewAuthClient(conn),
+	}
 }
 
 func (c etcdClient) must(err error) {
@@ -163,7 +167,12 @@ func (c etcdClient) stateOfFile(name, prefix string) (lines []string, revision i
 // beginSnapshot receives the first part of a snapshot. The result receives the rest, and returns the name of the file.
 func (c etcdClient) beginSnapshot() (finish func() (string, error)) {
 	c.t.Helper()
-	stream, err := c.maint.Snapshot(c.t.Context(), &etcdpb.SnapshotRequest{})
+	return c.beginSnapshotIn(c.t.Context())
+}
+
+func (c etcdClient) beginSnapshotIn(ctx context.Context) (finish func() (string, error)) {
+	c.t.Helper()
+	stream, err := c.maint.Snapshot(ctx, &etcdpb.SnapshotRequest{})
 	c.must(err)
 	part, err := stream.Recv()
 	return func() (string, error) {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	pb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
@@ -174,6 +175,8 @@ type Source interface {
 	Scan(ctx context.Context, after []byte, each func(Row) error) error
 	// Leases returns all leases by their ids, whatever keys they have. A running cluster returns those that exist now.
 	Leases(ctx context.Context) (map[int64]Lease, error)
+	// Users returns all users and roles, or nil if there are none. A running cluster returns those that exist now, or ErrNotRoot.
+	Users(ctx context.Context) (*sharddv1.KeyspaceUsers, error)
 }
 
 // maxLeaseSeconds is the longest lease that etcd grants, about 285 years.

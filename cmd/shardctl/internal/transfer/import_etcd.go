@@ -28,8 +28,9 @@ type etcdImport struct {
 
 	priority priority
 
-	keyspace string
-	limits   func() *sharddv1.CreateKeyspaceRequest
+	keyspace  string
+	skipUsers bool
+	limits    func() *sharddv1.CreateKeyspaceRequest
 
 	asJSON bool
 	source etcd.Source
@@ -41,8 +42,7 @@ func newImportEtcd(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "etcd FILE|URL[,URL...] [KEY --prefix]",
 		Short: "Import keys from an etcd snapshot file or a running etcd",
-		Long: `Import the keys of etcd 3 as they were at one revision. History, users, roles and the keys of etcd's v2 API are
-not copied.
+		Long: `Import the keys of etcd 3 as they were at one revision. History and the keys of etcd's v2 API are not copied.
 
   FILE   a file from "etcdctl snapshot save", whose hash is verified, or member/snap/db of a stopped member
   URL    http://HOST:PORT or https://HOST:PORT of one or more members; the import never writes to etcd
@@ -53,6 +53,9 @@ With --keyspace, the import creates a new keyspace for programs that use etcd's 
 versions and leases. The keyspace serves nothing until the import has finished, and then continues at a much higher
 revision. After an interruption, repeat the command. This import requires admin rights. Before it writes, it warns of
 keys that clients could not put again within --max-request-bytes.
+
+The keyspace also gets etcd's users and roles with their passwords, unless you pass --skip-users, or choose or rename
+keys. If authentication is enabled in etcd, these users can then use the keyspace without a grant.
 
 Without --keyspace, the keys become ordinary rows, and existing rows are overwritten. A key with a lease gets a TTL, and
 expires unless a client renews it in Shardd. An interrupted import prints the --from flag that resumes it.`,
@@ -85,6 +88,7 @@ expires unless a client renews it in Shardd. An interrupted import prints the --
 	c.Flags().IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
 	f.priority.addFlag(c)
 	c.Flags().StringVar(&f.keyspace, "keyspace", "", "create a keyspace with this name, and import into it")
+	c.Flags().BoolVar(&f.skipUsers, "skip-users", false, "with --keyspace: leave out etcd's users and roles")
 	f.limits = keyspace.AddLimitFlags(c)
 	return c
 }

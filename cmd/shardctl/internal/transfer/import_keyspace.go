@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/etcd"
 )
 
@@ -31,14 +32,15 @@ const (
 type keyspaceImport struct {
 	*etcdImport
 	c      *cobra.Command
-	leases map[int64]etcd.Lease // all that will be imported
-	size   int64                // of the keys, as the quota counts it
+	leases map[int64]etcd.Lease    // all that will be imported
+	users  *sharddv1.KeyspaceUsers // nil if none will be imported
+	size   int64                   // of the keys, as the quota counts it
 }
 
 // checkKeyspaceFlags rejects the flags that do not apply to the chosen target.
 func (f *etcdImport) checkKeyspaceFlags(c *cobra.Command) error {
 	intoKeyspace := c.Flags().Changed("keyspace")
-	for _, flag := range keyspace.LimitFlagNames() {
+	for _, flag := range slices.Concat(keyspace.LimitFlagNames(), []string{"skip-users"}) {
 		if !intoKeyspace && c.Flags().Changed(flag) {
 			return cli.Usagef("--%s needs --keyspace", flag)
 		}
@@ -77,6 +79,10 @@ func (f *etcdImport) intoKeyspace(ctx context.Context, o *env.Conn, c *cobra.Com
 	defer closeSource()
 	im := &keyspaceImport{etcdImport: f, c: c, leases: map[int64]etcd.Lease{}}
 	done, err := im.check(ctx, name)
+	if err == nil && !f.skipUsers && f.prefix == "" && f.to == "" { // permissions are meant for all keys, under their old names
+		err = im.findUsers(ctx, a)
+		done.users = im.users
+	}
 	if err == nil && a != nil {
 		done, err = im.load(ctx, o, a)
 	}
@@ -129,6 +135,37 @@ func (im *keyspaceImport) check(ctx context.Context, name string) (done *rowProg
 	}
 	oversized.warn(im.c.ErrOrStderr())
 	return done, nil
+}
+
+// findUsers sets the users to import, or warns if the source has users that cannot be imported. a is nil in a dry run.
+func (im *keyspaceImport) findUsers(ctx context.Context, a *admin.Client) error {
+	leaveOut := func(why string) error {
+		fmt.Fprintf(im.c.ErrOrStderr(), "warning: users and roles are not imported, because %s; only the access document will protect "+
+			"the keyspace\n", why)
+		return nil
+	}
+	found, err := im.source.Users(ctx)
+	switch {
+	case errors.Is(err, etcd.ErrNotRoot):
+		return leaveOut(err.Error())
+	case err != nil || found == nil:
+		return err
+	}
+	if a != nil {
+		v, err := a.ClusterVersion(ctx)
+		if err != nil {
+			return err
+		}
+		if v.Cluster < uint32(clusterversion.V5) {
+			return leaveOut(fmt.Sprintf("they need cluster version %s, and the cluster is at version %d", clusterversion.V5, v.Cluster))
+		}
+	}
+	im.users = found
+	if found.Enabled {
+		fmt.Fprintf(im.c.ErrOrStderr(), "note: authentication is enabled in the source, so its users can use keyspace %s without a "+
+			"grant; --skip-users leaves them out\n", im.keyspace)
+	}
+	return nil
 }
 
 // updateOverhead bounds what a conditional update adds to its value and the three copies of its key: a comparison, a put with a
@@ -201,14 +238,14 @@ func (im *keyspaceImport) load(ctx context.Context, o *env.Conn, a *admin.Client
 	limits := im.limits()
 	target, err := a.BeginKeyspaceImport(ctx, &sharddv1.BeginKeyspaceImportRequest{
 		Name: im.keyspace, Revision: im.source.Revision(), QuotaBytes: limits.QuotaBytes, HistoryAgeMs: limits.HistoryAgeMs,
-		MaxTxnOps: limits.MaxTxnOps, MaxRequestBytes: limits.MaxRequestBytes,
+		MaxTxnOps: limits.MaxTxnOps, MaxRequestBytes: limits.MaxRequestBytes, Users: im.users,
 	})
 	if err != nil {
 		return nil, err
 	}
 	target.NormalPriority = im.priority == normalPriority
 	done := im.progress(im.c, "imported")
-	done.leases = int64(len(im.leases))
+	done.leases, done.users = int64(len(im.leases)), im.users
 	if err = im.copyTo(ctx, target, done); err == nil {
 		done.keyspace, err = target.Finish(ctx)
 	}

@@ -26,10 +26,11 @@ type rowProgress struct {
 	rows  int64
 	bytes int64
 
-	expiring             int64 // of rows
-	expired, leased, bad int64 // left out
-	ofKeyspaces          int64 // left out
-	leases               int64 // of an import into a keyspace
+	expiring             int64                   // of rows
+	expired, leased, bad int64                   // left out
+	ofKeyspaces          int64                   // left out
+	leases               int64                   // of an import into a keyspace
+	users                *sharddv1.KeyspaceUsers // of the same; may be nil
 	keyspace             *sharddv1.KeyspaceInfo
 	activated            []*sharddv1.KeyspaceInfo // whose rows a file had
 	kept                 []string                 // keyspaces whose rows were left out, because the cluster has them
@@ -84,6 +85,8 @@ func (p *rowProgress) end(asJSON bool) error {
 		{p.expired, "expired", "left out, expired already"},
 		{p.leased, "leased", "left out, with a lease"},
 		{p.leases, "leases", "leases"},
+		{int64(len(p.users.GetUsers())), "users", "users"},
+		{int64(len(p.users.GetRoles())), "roles", "roles"},
 		{p.ofKeyspaces, "keyspace_rows", "left out, rows of keyspaces"},
 		{p.bad, "bad", "rows that are too large"},
 	} {

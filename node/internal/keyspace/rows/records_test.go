@@ -137,3 +137,17 @@ func TestOnlyOtherRequestLimitsThanTheDefaultsChangeTheLayout(t *testing.T) {
 		t.Errorf("a limit out of range: %v", err)
 	}
 }
+
+func TestUsersGiveTheHeadALayoutThatOlderReleasesRefuse(t *testing.T) {
+	h := sampleHead
+	h.Users = Users{Version: 16, Exist: true}
+	if got, want := hex.EncodeToString(h.encode()), "060204060802010a0c0e10121416181a1c00021e0000200200"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+	if got, err := DecodeHead(h.encode(), 0); err != nil || got != h {
+		t.Errorf("decoded: %+v, %v", got, err)
+	}
+	if got := (Tables{}).UsersKey(); string(got) != "u" {
+		t.Errorf("the key of the users is %q", got)
+	}
+}
