@@ -381,3 +381,30 @@ func TestUsersCountOnlyWhileAnAdminHasEnabledThem(t *testing.T) {
 		}
 	})
 }
+
+func TestAResponseInAFileNeedsTheSamePermissions(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.MemoryBytes = 256 << 20 })[0]
+		const keys = 30 // MiB, which is too much for the response to a read or a write in memory
+		for i := range keys {
+			p.mustPut(fmt.Sprint("blue/", i), strings.Repeat("v", 1<<20), 0)
+		}
+		nobody := usersAt(dialPort(t, p.etcdAddr, nil, grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30))), t)
+		nobody.addUser("root", "", "root")
+		nobody.addTenant("blue")
+		nobody.addRole("writer", authpb.Permission_WRITE, "blue/", "blue0")
+		nobody.addUser("writer", "writer", "writer")
+		nobody.enable()
+		blue, writer := nobody.logIn("blue", "blue"), nobody.logIn("writer", "writer")
+		all := &etcdpb.RangeRequest{Key: []byte("blue/"), RangeEnd: []byte("blue0")}
+		deletion := &etcdpb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true}
+		_, err := writer.DeleteRange(writer.ctx(), deletion)
+		wantEtcdError(t, "a deletion with prev_kv", err, rpctypes.ErrGRPCPermissionDenied)
+		if resp, err := blue.Range(blue.ctx(), all); len(resp.GetKvs()) != keys {
+			t.Errorf("read %d keys: %v", len(resp.GetKvs()), err)
+		}
+		if resp, err := blue.DeleteRange(blue.ctx(), deletion); len(resp.GetPrevKvs()) != keys {
+			t.Errorf("deleted %d keys: %v", len(resp.GetPrevKvs()), err)
+		}
+	})
+}

@@ -399,7 +399,7 @@ func (g *group) publish() {
 	}
 	g.s.leases.apply(g.leases)
 	if g.users != nil {
-		k.users.keep(g.users, k.memory)
+		k.users.keep(g.users)
 		g.s.authenticates.Store(g.head.Users.Enabled)
 	}
 	k.feed.Publish(g.s.head.Revision, g.head.Revision, g.head.Term, g.changes)

@@ -35,7 +35,7 @@ type Keyspace struct {
 	counts   counts
 	feed     *watch.Feed
 	exporter *export.Exporter
-	users    knownUsers
+	users    *knownUsers
 
 	seen        seen
 	figures     figures

@@ -69,11 +69,21 @@ func (v *view) permit(ctx context.Context, req users.Request) error {
 	if rows.ReplicaOf(ctx) != nil && (c.NeedsUser || head.Exist || head.Enabled || v.k.seen.users.Load() > int64(head.Version)) {
 		return rows.ErrNotLocal
 	}
-	err := v.k.permit(ctx, head, req)
-	if t := v.k.users.latest.Load(); head.Enabled && t != nil && t.Summary().Version > head.Version {
-		return errHeadOutdated // a later permission must not open an earlier revision
+	if !head.Enabled {
+		return users.WhileDisabled(c)
 	}
-	return err
+	t, err := v.k.usersSince(ctx, head.Version)
+	if err != nil {
+		return err
+	}
+	if t.Summary().Version > head.Version { // a later permission must not open an earlier revision
+		return errHeadOutdated
+	}
+	u, err := t.Identify(v.k.scope(), c)
+	if err != nil {
+		return err
+	}
+	return u.Check(req)
 }
 
 // watchDenial returns the reason for which etcd cancels a new watch whose caller may not read its keys, or "".
@@ -113,7 +123,7 @@ func (s *Service) Permit(ctx context.Context, name string, info *catalog.Info, r
 // the budgets. It may admit a user that was just deleted, so the request itself is checked again.
 func (s *Service) Admit(ctx context.Context, name string) error {
 	if k := s.lookUp(name); k != nil {
-		if t := k.users.latest.Load(); t != nil && int64(t.Summary().Version) >= k.seen.users.Load() {
+		if t := k.users.since(uint64(k.seen.users.Load())); t != nil {
 			if u, _ := t.Identify(k.scope(), callerOf(ctx)); u != nil {
 				return nil
 			}

@@ -12,7 +12,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -56,7 +55,7 @@ type Config struct {
 
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
-	// CacheBytes bounds each of the three kinds of cached data: current rows, versions and recent changes.
+	// CacheBytes bounds each of the four kinds of cached data: current rows, versions, recent changes and users.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
@@ -92,7 +91,9 @@ type Service struct {
 	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
 	watchers *watch.Limit
-	hashers  *users.Workers
+
+	userTables *budget.Cache[uint64, *users.Table]
+	hashers    *users.Workers
 
 	mu struct {
 		sync.RWMutex
@@ -105,7 +106,7 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes, cfg.WatchBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
 		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
-		hashers: users.NewWorkers(runtime.GOMAXPROCS(0)),
+		userTables: budget.NewCache[uint64, *users.Table](cfg.CacheBytes), hashers: users.NewWorkers(runtime.GOMAXPROCS(0)),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = catalog.New(catalog.Config{
@@ -233,7 +234,7 @@ func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 	}
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
 	k.noteHead(&h)
-	k.users.loading, k.users.changing, k.users.hasher = semaphore.NewWeighted(1), semaphore.NewWeighted(1), s.hashers.NewHasher()
+	k.users = s.newKnownUsers()
 	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1), s.cfg.Scans)
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = watch.NewFeed(&h, watch.Config{
@@ -258,7 +259,7 @@ func (s *Service) forget(k *Keyspace) {
 	}
 	s.mu.Unlock()
 	k.close()
-	k.users.close()
+	k.users.forget()
 }
 
 // with calls use with the keyspace of a name, and again if that keyspace turns out to have been replaced.

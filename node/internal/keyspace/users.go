@@ -3,7 +3,6 @@ package keyspace
 import (
 	"context"
 	"sync"
-	"sync/atomic"
 
 	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/codes"
@@ -28,40 +27,39 @@ import (
 // errUsersChanged means that a table was not stored, because it was derived from an outdated one.
 var errUsersChanged = status.Error(codes.Aborted, "somebody else has changed the users at the same time: try again")
 
-// knownUsers is what a node knows about the users of a keyspace.
+// knownUsers is what a node knows about the users of a keyspace. It keeps the newest version that it has needed, until the tables of
+// other keyspaces displace it.
 type knownUsers struct {
-	latest            atomic.Pointer[users.Table] // the newest version that this node has needed; nil if there is none
-	loading, changing *semaphore.Weighted         // one at a time
+	cache             *budget.Cache[uint64, *users.Table] // shared by all keyspaces of the node
+	serial            uint64                              // the keyspace's key in the cache
+	loading, changing *semaphore.Weighted                 // one at a time
 	hasher            *users.Hasher
 
-	mu     sync.Mutex // guards the fields below, and changes of latest
-	memory budget.Reservation
-	closed bool
+	keeping sync.Mutex // serializes keep
 }
 
-// keep makes a committed table the latest one, unless a newer one is known.
-func (u *knownUsers) keep(t *users.Table, account *budget.Account) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if old := u.latest.Load(); old != nil && old.Summary().Version >= t.Summary().Version {
-		return
-	}
-	u.latest.Store(t)
-	if !u.closed {
-		u.memory.Force(account, t.MemoryBytes())
+func (s *Service) newKnownUsers() *knownUsers {
+	return &knownUsers{
+		cache: s.userTables, serial: s.serials.Add(1), loading: semaphore.NewWeighted(1), changing: semaphore.NewWeighted(1),
+		hasher: s.hashers.NewHasher(),
 	}
 }
 
-func (u *knownUsers) close() {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.closed = true
-	u.memory.Release()
+// keep caches a committed table, unless a newer one is known.
+func (u *knownUsers) keep(t *users.Table) {
+	u.keeping.Lock()
+	defer u.keeping.Unlock()
+	if u.since(t.Summary().Version) == nil {
+		u.forget()
+		u.cache.Put(u.serial, t, t.MemoryBytes())
+	}
 }
 
-// since returns the latest table if it has at least a version, and otherwise nil.
+func (u *knownUsers) forget() { u.cache.Delete(u.serial) }
+
+// since returns the cached table if it has at least a version, and otherwise nil.
 func (u *knownUsers) since(version uint64) *users.Table {
-	if t := u.latest.Load(); t != nil && t.Summary().Version >= version {
+	if t, ok := u.cache.Get(u.serial); ok && t.Summary().Version >= version {
 		return t
 	}
 	return nil
@@ -114,7 +112,7 @@ func (k *Keyspace) loadUsers(ctx context.Context, version uint64) (*users.Table,
 	if t.Summary().Version < version {
 		return nil, rows.Damage("the row of the users is older than the head")
 	}
-	k.users.keep(t, k.memory)
+	k.users.keep(t)
 	return t, nil
 }
 
@@ -239,7 +237,7 @@ func (k *Keyspace) changeUsers(ctx context.Context, req users.Request, hash []by
 	if err != nil {
 		return nil, err
 	}
-	k.users.keep(next, k.memory)
+	k.users.keep(next)
 	raise(&k.seen.users, int64(next.Summary().Version))
 	header := reply.(*etcdpb.AuthStatusResponse).Header
 	raise(&k.seen.revision, header.Revision)
