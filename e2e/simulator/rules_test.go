@@ -227,9 +227,9 @@ func removedRules() []removedRule {
 		},
 		{
 			code: "K10",
-			what: "A node checks requests against the users that it has loaded once, although the head names a later version.",
+			what: "A node checks reads against the users in its cache, although the head names a later version.",
 			edits: []edit{
-				{"node/internal/keyspace/permit.go", "k.usersSince(ctx, head.Version)", "k.usersSince(ctx, 1)"},
+				{"node/internal/keyspace/permit.go", "v.k.usersSince(ctx, head.Version)", "v.k.usersSince(ctx, 1)"},
 			},
 		},
 		{
