@@ -6,6 +6,7 @@ import (
 	"errors"
 	"log/slog"
 	"maps"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -25,6 +26,7 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/export"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/router"
@@ -53,7 +55,7 @@ type Config struct {
 
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
-	// CacheBytes bounds each of the three kinds of cached data: current rows, versions and recent changes.
+	// CacheBytes bounds each of the four kinds of cached data: current rows, versions, recent changes and users.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
@@ -90,6 +92,9 @@ type Service struct {
 	opened   atomic.Int64 // len(mu.open)
 	watchers *watch.Limit
 
+	userTables *budget.Cache[uint64, *users.Table]
+	hashers    *users.Workers
+
 	mu struct {
 		sync.RWMutex
 		open map[string]*Keyspace
@@ -101,6 +106,7 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes, cfg.WatchBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
 		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
+		userTables: budget.NewCache[uint64, *users.Table](cfg.CacheBytes), hashers: users.NewWorkers(runtime.GOMAXPROCS(0)),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = catalog.New(catalog.Config{
@@ -228,11 +234,12 @@ func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 	}
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
 	k.noteHead(&h)
+	k.users = s.newKnownUsers()
 	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1), s.cfg.Scans)
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = watch.NewFeed(&h, watch.Config{
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
-		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(),
+		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(), Denial: k.watchDenial,
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
 	})
 	k.exporter = export.New(export.Config{
@@ -252,6 +259,7 @@ func (s *Service) forget(k *Keyspace) {
 	}
 	s.mu.Unlock()
 	k.close()
+	k.users.forget()
 }
 
 // with calls use with the keyspace of a name, and again if that keyspace turns out to have been replaced.
