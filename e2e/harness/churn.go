@@ -56,6 +56,15 @@ func (c *Cluster) StartChurn(db *client.DB, keyspace string, calm time.Duration)
 	return ch
 }
 
+// SplitKeyspace splits a keyspace n times, at rows that it picks as a Churn does.
+func (c *Cluster) SplitKeyspace(db *client.DB, keyspace string, n int) {
+	c.t.Helper()
+	ch := &Churn{t: c.t, c: c, db: db, keyspace: keyspace, random: rand.New(rand.NewPCG(2, 2))}
+	for range n {
+		ch.split()
+	}
+}
+
 // Rounds returns the number of complete rounds. It ends the test if the Churn has failed.
 func (ch *Churn) Rounds() int {
 	ch.t.Helper()

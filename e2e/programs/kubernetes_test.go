@@ -1,15 +1,9 @@
 package programs
 
 import (
-	"context"
 	"encoding/base64"
 	"fmt"
 	"math/rand/v2"
-	"net"
-	"os"
-	"os/exec"
-	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,11 +11,8 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -35,12 +26,11 @@ func collection(kind string) string { return "/api/v1/namespaces/shop/" + resour
 
 // kubernetes is an API server that keeps its events in the keyspace "events" and all else in "kube", over mutual TLS.
 type kubernetes struct {
+	*apiServer
 	t            *testing.T
 	c            *harness.Cluster
 	db           *client.DB
 	churn        *harness.Churn
-	server       *daemon
-	kubectl      tool
 	main, events tool // etcdctl with the API server's certificate
 }
 
@@ -80,7 +70,7 @@ func TestKubernetesRunsOnTwoKeyspaces(t *testing.T) {
 	} {
 		t.Logf("%s step: %s", time.Now().Format("15:04:05.000"), step.name)
 		step.run()
-		k.server.mustRun()
+		k.mustRun()
 	}
 	finish(t, k.c, k.churn, "kube")
 	k.c.MustCtl("keyspace", "check", "events")
@@ -99,78 +89,20 @@ principals:
 
 func startKubernetes(t *testing.T) *kubernetes {
 	t.Helper()
-	c := harness.New(t, harness.Built(), nodes)
-	ca := pkitest.New(t, base.ClusterID{})
-	tlsFlags := func(f pki.Files) []string {
-		return []string{"--tls-ca", f.CA, "--tls-cert", f.Cert, "--tls-key", f.Key}
-	}
 	// Each keyspace is bound to the ports of two nodes, because the test cannot make host names resolve.
-	for i, n := range c.Nodes {
-		n.Args = slices.Concat(smallNode, tlsFlags(ca.Node(base.StoreID(i+1), "127.0.0.1")),
-			[]string{"--backup-dir", filepath.Join(c.Dir, "backups")})
-		c.ServeEtcd(i, []string{"kube", "events"}[i/2])
-	}
-	testutil.Must(t, os.Mkdir(filepath.Join(c.Dir, "backups"), 0o755))
-	operator := ca.Client("admin")
-	secure, err := admin.Open(c.Addrs(), admin.WithTLS(operator.CA, operator.Cert, operator.Key))
-	testutil.Must(t, err)
-	testutil.Must(t, c.Admin.Close())
-	c.Admin, c.CtlFlags = secure, tlsFlags(operator)
-	c.StartAll()
-	c.Init(nil)
-	c.MustCtl("keyspace", "create", "kube")
-	c.MustCtl("keyspace", "create", "events")
-	c.MustCtl("access", "apply", writeFile(t, filepath.Join(c.Dir, "access.yaml"), accessDocument), "--yes")
+	c := startSecureCluster(t, "kube", "kube", "events", "events")
+	k := &kubernetes{t: t, c: c.Cluster, db: c.db}
+	endpoints, own := urls("https", c.EtcdAddrs()), c.ca.Client("kube-apiserver")
+	c.applyAccess(accessDocument, own)
+	k.main, k.events = secureEtcdctl(t, endpoints[:2], own), secureEtcdctl(t, endpoints[2:], own)
+	secureEtcdctl(t, endpoints[:2], c.ca.Client("stranger")).refuse("permission denied", "get", "/")
 
-	k := &kubernetes{t: t, c: c, db: c.DB(client.WithTLS(operator.CA, operator.Cert, operator.Key))}
-	endpoints, own := urls("https", c.EtcdAddrs()), ca.Client("kube-apiserver")
-	etcdctl := func(endpoints []string, f pki.Files) tool {
-		return newEtcdctl(t, endpoints, "--cacert", f.CA, "--cert", f.Cert, "--key", f.Key)
-	}
-	k.main, k.events = etcdctl(endpoints[:2], own), etcdctl(endpoints[2:], own)
-	for _, endpoint := range endpoints {
-		c.Until("every node knows the grants", func(context.Context) error {
-			_, err := etcdctl([]string{endpoint}, own).try("", "get", "/")
-			return err
-		})
-	}
-	etcdctl(endpoints[:2], ca.Client("stranger")).refuse("permission denied", "get", "/")
-
-	// Any key and any certificate for 127.0.0.1 serve for Kubernetes' own TLS and tokens.
-	serving := pkitest.New(t, base.ClusterID{}).Node(1, "127.0.0.1")
-	addr := harness.FreePorts(t, 1)[0]
-	host, port, err := net.SplitHostPort(addr)
-	testutil.Must(t, err)
-	k.server = startDaemon(t, c, "kube-apiserver", exec.Command("kube-apiserver",
-		"--etcd-servers", strings.Join(endpoints[:2], ","), "--etcd-servers-overrides", "/events#"+strings.Join(endpoints[2:], ";"),
-		"--etcd-cafile", own.CA, "--etcd-certfile", own.Cert, "--etcd-keyfile", own.Key,
-		"--etcd-compaction-interval", "20s", "--watch-cache-sizes", "configmaps#0",
-		"--bind-address", host, "--advertise-address", host, "--secure-port", port, "--endpoint-reconciler-type", "none",
-		"--tls-cert-file", serving.Cert, "--tls-private-key-file", serving.Key,
-		"--service-account-key-file", serving.Cert, "--service-account-signing-key-file", serving.Key,
-		"--service-account-issuer", "https://"+addr, "--service-cluster-ip-range", "10.0.0.0/24", "--authorization-mode", "RBAC",
-		"--token-auth-file", writeFile(t, filepath.Join(c.Dir, "tokens.csv"), "secret,admin,1,system:masters\n")))
-	t.Setenv("HOME", c.Dir) // kubectl must not read the user's configuration
-	k.kubectl = tool{t, "kubectl", []string{"--server", "https://" + addr, "--certificate-authority", serving.CA, "--token", "secret",
-		"--namespace", "shop"}, regexp.MustCompile(etcdTransient.String() + `|\(Timeout\)|\(TooManyRequests\)`)}
+	k.apiServer = startAPIServer(t, k.c, "kube-apiserver", endpoints[:2], own,
+		"--etcd-servers-overrides", "/events#"+strings.Join(endpoints[2:], ";"),
+		"--etcd-compaction-interval", "20s", "--watch-cache-sizes", "configmaps#0")
 	k.awaitReady()
 	t.Log(k.kubectl.run("version"))
 	return k
-}
-
-func (k *kubernetes) awaitReady() {
-	k.t.Helper()
-	until(k.t, "the API server is ready", func() error {
-		k.server.mustRun()
-		_, err := k.kubectl.try("", "get", "--raw", "/readyz")
-		return err
-	})
-}
-
-// apply creates or updates objects. Several manifests must be JSON. Unlike `kubectl create`, it may be repeated.
-func (k *kubernetes) apply(manifests ...string) {
-	k.t.Helper()
-	k.kubectl.pipe(strings.Join(manifests, "\n"), "apply", "--server-side", "--validate=false", "-f", "-")
 }
 
 func manifest(kind, name string, n int) string {

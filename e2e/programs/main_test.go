@@ -2,7 +2,7 @@
 // processes, and a harness.Churn splits it, moves its shards and kills nodes meanwhile. Everything listens on loopback.
 //
 // Run the tests with `make test-etcd-programs`, which sets SHARDD_E2E=programs. Without that they skip. With it, a test fails if
-// one of its programs is not on PATH.
+// one of its programs is not on PATH. CONTRIBUTING.md lists the programs.
 package programs
 
 import (
@@ -54,7 +54,7 @@ func need(t *testing.T, programs ...string) {
 			t.Fatalf("this test needs %s: install it, or add its directory to PATH", name)
 		}
 	}
-	settings := regexp.MustCompile(`^(ETCD|KUBE|PATRONI|PG|VAULT|OTEL_)|(?i:_proxy)$`)
+	settings := regexp.MustCompile(`^(ETCD|KUBE|PATRONI|PG|VAULT|OTEL_|RABBITMQ_|ERL_)|(?i:_proxy)$`)
 	for _, variable := range os.Environ() {
 		if name, _, _ := strings.Cut(variable, "="); settings.MatchString(name) {
 			t.Setenv(name, "") // restores the value after the test
@@ -117,6 +117,9 @@ func urls(scheme string, addrs []string) []string {
 	}
 	return out
 }
+
+// port returns the port of an address from harness.FreePorts.
+func port(addr string) string { return addr[strings.LastIndexByte(addr, ':')+1:] }
 
 // daemon is a program that runs in the background until the test ends.
 type daemon struct {
