@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -346,6 +347,42 @@ func TestAGracefulStopFinishesEtcdCallsAndEndsStreams(t *testing.T) {
 		}
 		if err := <-stopped; err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+func TestAGracefulStopOfTheSequencerFailsNoWrite(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startEtcd(t, 3, nil)
+		for _, from := range ps {
+			for _, to := range ps {
+				clusterOf(t).Net.ChangeLink(from.Host, to.Host, func(l *memnet.Link) { l.Latency = 5 * time.Millisecond })
+			}
+		}
+		for range ps {
+			ps[0].mustPut("k", "v", 0)
+			sequencer, others := sequencerOf(ps)
+			ctx := testContext(t)
+			writing, stop := context.WithCancel(ctx)
+			var writers sync.WaitGroup
+			// With several writers, the sequencer always has a batch in flight.
+			for _, p := range slices.Repeat(others, 3) {
+				writers.Go(func() {
+					for writing.Err() == nil {
+						if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("k")}); err != nil {
+							t.Errorf("a put at %s while %s stops: %v", p.name, sequencer.name, err)
+							return
+						}
+					}
+				})
+			}
+			time.Sleep(100 * time.Millisecond)
+			err := sequencer.term()
+			stop()
+			writers.Wait()
+			testutil.Must(t, err)
+			sequencer.start()
+			settled(t, others[0].proc, 1)
 		}
 	})
 }

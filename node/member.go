@@ -249,6 +249,7 @@ func (m *member) drainServer(limit time.Duration) {
 
 // handLeadershipsOver marks the node as not ready and transfers its leaderships to healthy voters, including any leadership that it
 // gains meanwhile. The node keeps serving requests. Leaders that are not transferred within limit are replaced by elections.
+// Within the same limit, the sequencers of keyspaces finish the writes that they have begun.
 func (m *member) handLeadershipsOver(ctx context.Context, limit time.Duration) {
 	m.n.leaving.Store(true)
 	m.n.setHealth(false)
@@ -259,6 +260,7 @@ func (m *member) handLeadershipsOver(ctx context.Context, limit time.Duration) {
 	from := m.clock.Boot()
 	moved, err := m.store.HandOver(ctx)
 	took := (m.clock.Boot() - from).Round(time.Millisecond)
+	m.keyspaces.AwaitDeposed(ctx)
 	if err != nil {
 		m.log.Warn("not all leaderships handed over", "moved", moved, "took", took, "err", err)
 		return

@@ -64,6 +64,7 @@ type sequencer struct {
 	k      *Keyspace
 	serial uint64 // tells its entries in the node's cache of current rows from those of other terms
 	wake   chan struct{}
+	done   chan struct{} // closed once the term has ended and all its requests are finished
 	leases leaseTable
 	holds  holds
 	// authenticates is head.Users.Enabled, for the renewals that bypass the queue.
@@ -100,7 +101,7 @@ func (k *Keyspace) localSequencer() *sequencer {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.mu.sequencer == nil && k.ctx.Err() == nil && k.leads() {
-		s := &sequencer{k: k, serial: k.service.serials.Add(1), wake: make(chan struct{}, 1)}
+		s := &sequencer{k: k, serial: k.service.serials.Add(1), wake: make(chan struct{}, 1), done: make(chan struct{})}
 		s.leases.clock = runningClock{source: k.service.cfg.Clock, due: rows.Never}
 		if k.service.tasks.start(s.run) {
 			k.mu.sequencer = s
@@ -117,6 +118,24 @@ func (k *Keyspace) leaderMayHaveChanged() {
 	}
 	k.mu.Unlock()
 	k.feed.LeaderMayHaveChanged()
+}
+
+// AwaitDeposed waits until the sequencers whose leadership has moved away have finished their batches, or until ctx ends. A node
+// calls it before it stops, because the end of Run cancels those batches, which leaves the outcome of their writes unknown.
+func (s *Service) AwaitDeposed(ctx context.Context) {
+	for _, k := range s.openKeyspaces() {
+		k.mu.Lock()
+		running := k.mu.sequencer
+		k.mu.Unlock()
+		if running == nil || k.leads() {
+			continue
+		}
+		select {
+		case <-running.done:
+		case <-ctx.Done():
+			return
+		}
+	}
 }
 
 // submit hands a request to the local sequencer, or finishes it with an error. It does not block.
@@ -222,6 +241,7 @@ func (s *sequencer) run() {
 	for _, r := range waiting {
 		r.finish(nil, whyNotServed(err))
 	}
+	close(s.done)
 	// Leases have to expire even if no request starts the next term.
 	if k.leads() && ctxutil.Sleep(k.ctx, failurePause) {
 		k.localSequencer()
