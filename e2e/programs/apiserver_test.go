@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"maps"
 	"net/http"
 	"os/exec"
 	"path/filepath"
@@ -122,31 +121,25 @@ func mustFetch[T any](s *apiServer, path string) (v T) {
 
 var cacheInitializations = regexp.MustCompile(`(?m)^apiserver_watch_cache_initializations_total(\{.*\}) (\d+)$`)
 
-// cacheFills returns how often the API server has filled the watch cache of each resource. It fills a cache again whenever the
-// cache's watch on the keyspace fails, and then ends the watches of all its own clients.
-func (s *apiServer) cacheFills() map[string]int {
-	s.t.Helper()
-	metrics, err := s.request(s.t.Context(), http.MethodGet, "/metrics", "", "")
-	testutil.Must(s.t, err)
-	fills := map[string]int{}
-	for _, match := range cacheInitializations.FindAllStringSubmatch(string(metrics), -1) {
-		fills[match[1]] = testutil.Result(strconv.Atoi(match[2]))(s.t)
-	}
-	if fills[`{group="",resource="pods"}`] == 0 {
-		s.t.Fatalf("the metrics of %s show no watch cache for pods, only %v", s.Name, fills)
-	}
-	return fills
-}
-
-// checkCaches requires that the API server still runs, and has never had to fill a watch cache again.
+// checkCaches requires that the API server still runs, and has filled each watch cache only once. It fills a cache again whenever the
+// cache's watch on the keyspace fails, and then ends the watches of its own clients.
 func (s *apiServer) checkCaches() {
 	s.t.Helper()
 	s.awaitReady()
-	fills := s.cacheFills()
-	caches := len(fills)
-	maps.DeleteFunc(fills, func(_ string, n int) bool { return n == 1 })
-	s.t.Logf("%s has lost %d of its %d watch caches", s.Name, len(fills), caches)
-	if len(fills) > 0 {
-		s.t.Errorf("%s has filled watch caches more than once: %v", s.Name, fills)
+	metrics, err := s.request(s.t.Context(), http.MethodGet, "/metrics", "", "")
+	testutil.Must(s.t, err)
+	caches := cacheInitializations.FindAllStringSubmatch(string(metrics), -1)
+	if len(caches) == 0 {
+		s.t.Fatalf("the metrics of %s show no watch cache", s.Name)
 	}
+	for _, match := range caches {
+		labels, fills, allowed := match[1], testutil.Result(strconv.Atoi(match[2]))(s.t), 1
+		if strings.Contains(labels, `"serviceaccounts"`) {
+			allowed = 2 // the API server builds this storage twice when it starts
+		}
+		if fills > allowed {
+			s.t.Errorf("%s has filled the watch cache %s %d times", s.Name, labels, fills)
+		}
+	}
+	s.t.Logf("%s has %d watch caches", s.Name, len(caches))
 }

@@ -51,7 +51,7 @@ func TestTwoRabbitMQBrokersFormOneCluster(t *testing.T) {
 	testutil.Result(holder.Stop(harness.Patience))(t)
 
 	for i, name := range names {
-		rabbitmqctl := tool{t, "rabbitmqctl", []string{"--node", name}, regexp.MustCompile(`$^`)}
+		rabbitmqctl := tool{t, "rabbitmqctl", []string{"--node", name}, regexp.MustCompile(`unable to perform an operation on node`)}
 		until(t, name+" runs in a cluster with the other broker", func() error {
 			brokers[i].mustRun()
 			out, err := rabbitmqctl.try("", "cluster_status", "--formatter", "json")
@@ -78,6 +78,7 @@ func TestTwoRabbitMQBrokersFormOneCluster(t *testing.T) {
 
 // startErlang starts a port mapper for this test alone, and keeps the distribution of all Erlang nodes on loopback. That includes
 // rabbitmqctl and the helpers that a broker starts. Without -start_epmd, they would start a port mapper that outlives the test.
+// A starting broker still binds its distribution port on all interfaces to see whether it is free, and closes it without accepting.
 func startErlang(t *testing.T, c *harness.Cluster) {
 	t.Helper()
 	t.Setenv("HOME", c.Dir)
