@@ -19,7 +19,7 @@ test-s3: ## backups against a real S3 server on loopback; needs minio on PATH
 test-etcd: ## keyspaces against a real etcd, Kubernetes' storage tests and etcd's robustness validator; ARGS=-short for a quick run
 	CGO_ENABLED=0 go test -C e2e/etcd -count 1 -timeout 1h $(ARGS) .
 
-test-etcd-programs: ## etcdctl, Kubernetes, Patroni and Vault on a keyspace under faults, and nginx as a proxy; a test fails if its programs are not on PATH
+test-etcd-programs: ## etcdctl, Kubernetes, RabbitMQ, Patroni and Vault on a keyspace, and nginx as a proxy; a test fails if its programs are not on PATH
 	@command -v nginx >/dev/null || { echo "nginx is not on PATH: install it to run these tests"; exit 1; }
 	go test -count 1 -v -run Nginx ./node/internal/httpapi
 	SHARDD_E2E=programs go test -count 1 -timeout 30m -v ./e2e/programs $(ARGS)

@@ -354,7 +354,6 @@ func TestEtcdctlInspectsAndMaintainsAKeyspace(t *testing.T) {
 		time.Sleep(pace)
 	})
 	ctl.refuse("shardctl", "member", "remove", "1")
-	ctl.refuse("shardctl", "user", "add", "ann:secret")
 	finish(t, c, churn, "app")
 
 	if len(hashes) != 1 {

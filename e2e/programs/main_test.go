@@ -1,5 +1,5 @@
 // Package programs runs unmodified programs that were written for etcd on a keyspace. The keyspace lives in a cluster of real
-// processes, and a harness.Churn splits it, moves its shards and kills nodes meanwhile. Everything listens on loopback.
+// processes, and in most tests a harness.Churn splits it, moves its shards and kills nodes meanwhile. Everything listens on loopback.
 //
 // Run the tests with `make test-etcd-programs`, which sets SHARDD_E2E=programs. Without that they skip. With it, a test fails if
 // one of its programs is not on PATH. CONTRIBUTING.md lists the programs.
