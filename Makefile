@@ -98,7 +98,7 @@ pgo: ## renew the profile that guides the compiler, from updates and gets on 16 
 	$(PGO) --only uniform-update-c256 --shards 2048
 	go tool pprof -proto -output cmd/shardd/default.pgo build/pgo/shardd build/pgo/*.pprof
 
-bench-atomic: ## sessions, batches over shards, hot keys, and transfers beside etcd's STM; about 5 minutes
+bench-atomic: ## batches over shards, hot keys, and transfers beside etcd's STM
 	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
 	cd bench/peers && go build -o ../../build/etcdnode ./etcdnode && go run . atomic --shardd ../../build/shardd --etcd ../../build/etcdnode
 

@@ -20,11 +20,10 @@ import (
 	"github.com/shardd/shardd/client"
 )
 
-// What sessions, batches over several shards and transactions cost. Each comparison alternates within one run.
+// What batches over several shards and transactions cost. Each comparison alternates within one run.
 
 type atomicConfig struct {
 	Shardd, Etcd string
-	Turns        int
 	Repeats      int
 	Turn         time.Duration
 	Only         []string
@@ -39,22 +38,20 @@ const (
 
 func atomicCommand() *cobra.Command {
 	cfg := atomicConfig{}
-	c := &cobra.Command{Use: "atomic", Short: "Sessions, batches over shards, hot keys, and transfers beside etcd's STM", Args: cobra.NoArgs,
+	c := &cobra.Command{Use: "atomic", Short: "Batches over shards, hot keys, and transfers beside etcd's STM", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runAtomic(cmd.Context(), cfg) }}
 	f := c.Flags()
 	f.StringVar(&cfg.Shardd, "shardd", "", "the binary of shardd")
 	f.StringVar(&cfg.Etcd, "etcd", "", "the binary of etcdnode")
-	f.IntVar(&cfg.Turns, "turns", 100, "turns with and without sessions in each cell")
-	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of the parts repeat, hot and bank")
-	f.DurationVar(&cfg.Turn, "turn", 2*time.Second, "duration of one such repeat")
-	f.StringArrayVar(&cfg.Only, "only", []string{"sessions", "round", "repeat", "hot", "bank"},
-		"run only this part: sessions, round, repeat, hot or bank; repeatable")
+	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each part")
+	f.DurationVar(&cfg.Turn, "turn", 2*time.Second, "duration of one repeat")
+	f.StringArrayVar(&cfg.Only, "only", []string{"repeat", "hot", "bank"}, "run only this part: repeat, hot or bank; repeatable")
 	return c
 }
 
 func runAtomic(ctx context.Context, cfg atomicConfig) error {
 	parts := map[string]func(context.Context, atomicConfig, string) error{
-		"sessions": measureSessions, "round": measureRound, "repeat": measureRepeat, "hot": measureHot, "bank": measureBank,
+		"repeat": measureRepeat, "hot": measureHot, "bank": measureBank,
 	}
 	if cfg.Repeats < 1 || cfg.Turn <= 0 {
 		return errors.New("--repeats and --turn must be positive")
@@ -62,7 +59,7 @@ func runAtomic(ctx context.Context, cfg atomicConfig) error {
 	fmt.Println(ycsb.DescribeMachine())
 	for _, name := range cfg.Only {
 		if parts[name] == nil {
-			return fmt.Errorf("--only %s: want sessions, round, repeat, hot or bank", name)
+			return fmt.Errorf("--only %s: want repeat, hot or bank", name)
 		}
 		if err := inScratch(os.TempDir(), func(dir string) error { return parts[name](ctx, cfg, dir) }); err != nil {
 			return fmt.Errorf("%s: %w", name, err)
@@ -83,10 +80,7 @@ func startAccounts(ctx context.Context, binary, dir string, accounts int) (*syst
 }
 
 // samples holds the turns of one side.
-type samples struct {
-	took      time.Duration
-	latencies []time.Duration
-}
+type samples struct{ latencies []time.Duration }
 
 // turn calls op from so many goroutines for a time, and returns the rate of this turn.
 func (t *samples) turn(clients int, d time.Duration, op func(client int) error) (float64, error) {
@@ -103,125 +97,13 @@ func (t *samples) turn(clients int, d time.Duration, op func(client int) error) 
 	}
 	wg.Wait()
 	took := time.Since(began)
-	t.took, t.latencies = t.took+took, append(t.latencies, slices.Concat(latencies...)...)
+	t.latencies = append(t.latencies, slices.Concat(latencies...)...)
 	return float64(len(t.latencies)-before) / took.Seconds(), cmp.Or(errs...)
 }
-
-func (t *samples) rate() float64 { return float64(len(t.latencies)) / t.took.Seconds() }
 
 func (t *samples) percentile(p int) time.Duration {
 	slices.Sort(t.latencies)
 	return t.latencies[len(t.latencies)*p/100].Round(time.Microsecond)
-}
-
-// alternate gives two sides turns in random order, so that no period of flushes favours one. It returns the ratios of the
-// second to the first, sorted.
-func alternate(turns, clients int, d time.Duration, op func(side, client int) error) (sides [2]samples, ratios []float64, err error) {
-	for range turns {
-		var rates [2]float64
-		for _, i := range rand.Perm(2) {
-			if rates[i], err = sides[i].turn(clients, d, func(c int) error { return op(i, c) }); err != nil {
-				return sides, nil, err
-			}
-		}
-		ratios = append(ratios, rates[1]/rates[0])
-	}
-	slices.Sort(ratios)
-	return sides, ratios, nil
-}
-
-// measureSessions loads one cluster through a client without sessions and one with them.
-func measureSessions(ctx context.Context, cfg atomicConfig, dir string) error {
-	const records = 100_000
-	s, err := startAccounts(ctx, cfg.Shardd, dir, records)
-	if err != nil {
-		return err
-	}
-	defer s.close()
-	plain, err := client.Open(ctx, s.endpoints, client.WithoutSessions())
-	if err != nil {
-		return err
-	}
-	defer plain.Close()
-	all, noise := [2]*client.Range{plain.All(), s.shardd.All()}, make([]byte, 1<<20)
-	_, _ = rand.NewChaCha8([32]byte{}).Read(noise) // never fails
-	put := func(side, _ int) error {
-		_, err := all[side].Put(ctx, account(rand.IntN(records)), noise[rand.IntN(len(noise)-1024):][:1024])
-		return err
-	}
-	get := func(side, _ int) error {
-		if _, err := all[side].Get(ctx, account(rand.IntN(records))); !errors.Is(err, client.ErrNotFound) {
-			return err
-		}
-		return nil
-	}
-	fmt.Println("\n| load | ops/s without sessions | with | ratio of the sums | median of the pairs (half lie within) |\n|---|--:|--:|--:|--:|")
-	for _, cell := range []struct {
-		name    string
-		clients int
-		turn    time.Duration
-		op      func(side, client int) error
-	}{{"puts", 256, 250 * time.Millisecond, put}, {"puts", 64, 150 * time.Millisecond, put}, {"gets", 64, 50 * time.Millisecond, get}} {
-		sides, ratios, err := alternate(cfg.Turns, cell.clients, cell.turn, cell.op)
-		if err != nil {
-			return err
-		}
-		fmt.Printf("| %s, %d clients | %.0f | %.0f | %.3f | %.3f (%.3f-%.3f) |\n", cell.name, cell.clients, sides[0].rate(), sides[1].rate(),
-			sides[1].rate()/sides[0].rate(), median(ratios), ratios[len(ratios)/4], ratios[len(ratios)*3/4])
-	}
-	return nil
-}
-
-// measureRound compares a batch over three shards with a put. The slowest of three independent puts has its median at
-// their 79th percentile. Three puts at once show how far from independent they are on this machine.
-func measureRound(ctx context.Context, cfg atomicConfig, dir string) error {
-	s, err := startAccounts(ctx, cfg.Shardd, dir, bankAccounts*100)
-	if err != nil {
-		return err
-	}
-	defer s.close()
-	all, value := s.shardd.All(), make([]byte, 100)
-	keys := func() (out [3][]byte) {
-		const each = bankAccounts * 100 / atomicShards
-		for i, shard := range rand.Perm(atomicShards)[:len(out)] {
-			out[i] = account(shard*each + rand.IntN(each))
-		}
-		return out
-	}
-	put := func(key []byte) error { _, err := all.Put(ctx, key, value); return err }
-	kinds := [...]func(k [3][]byte) error{
-		func(k [3][]byte) error { return put(k[0]) },
-		func(k [3][]byte) error { return atOnce(k[:], put) },
-		func(k [3][]byte) error {
-			_, err := all.Batch(ctx, client.NewBatch().Put(k[0], value).Put(k[1], value).Put(k[2], value))
-			return err
-		},
-	}
-	fmt.Println("\n| clients | put p50 | put p79 | three puts at once p50 | batch p50 | batch p50 / put p79 |\n|---|--:|--:|--:|--:|--:|")
-	for _, cell := range []struct {
-		name    string
-		clients int
-		pause   time.Duration
-	}{{"1, pausing", 1, 5 * time.Millisecond}, {"1", 1, 0}, {"16", 16, 0}, {"64", 64, 0}} {
-		var mu sync.Mutex
-		var of [len(kinds)]samples
-		_, err := new(samples).turn(cell.clients, 5*time.Second, func(int) error {
-			time.Sleep(cell.pause)
-			kind, k, from := rand.IntN(len(kinds)), keys(), time.Now()
-			err := kinds[kind](k)
-			took := time.Since(from)
-			mu.Lock()
-			defer mu.Unlock()
-			of[kind].latencies = append(of[kind].latencies, took)
-			return err
-		})
-		if err != nil {
-			return err
-		}
-		fmt.Printf("| %s | %s | %s | %s | %s | %.2f |\n", cell.name, of[0].percentile(50), of[0].percentile(79), of[1].percentile(50),
-			of[2].percentile(50), float64(of[2].percentile(50))/float64(of[0].percentile(79)))
-	}
-	return nil
 }
 
 // moved returns a balance after a transfer. An account that does not exist has bankBalance.

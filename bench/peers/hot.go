@@ -39,14 +39,9 @@ func addToAll(ctx context.Context, db *client.DB, keys ...[]byte) error {
 
 // addToEach adds 1 to each key with concurrent, independent writes.
 func addToEach(ctx context.Context, db *client.DB, keys ...[]byte) error {
-	return atOnce(keys, func(key []byte) error { return addToAll(ctx, db, key) })
-}
-
-// atOnce writes all keys concurrently.
-func atOnce(keys [][]byte, write func(key []byte) error) error {
 	var writes errgroup.Group
 	for _, key := range keys {
-		writes.Go(func() error { return write(key) })
+		writes.Go(func() error { return addToAll(ctx, db, key) })
 	}
 	return writes.Wait()
 }

@@ -6,7 +6,7 @@
 //	peers shards                   updates per second with 16, 1,024 and 8,192 shards, in turns with etcd
 //	peers big --dir DIR            YCSB A and C on more data than memory, beside etcd, then table.md and results.json
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
-//	peers atomic                   sessions, batches over shards, and transfers beside etcd's STM
+//	peers atomic                   batches over shards, hot keys, and transfers beside etcd's STM
 //	peers keyspaces                keyspaces beside etcd, both through etcd's own client
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
 //	peers overload                 goodput of puts as the offered load rises above the capacity

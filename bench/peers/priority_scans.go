@@ -9,16 +9,13 @@ import (
 	"os"
 	"os/exec"
 	"slices"
-	"strings"
+	"strconv"
 	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
-	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -29,106 +26,58 @@ import (
 
 // scansConfig is what such a run covers.
 type scansConfig struct {
-	Baseline   string
-	Records    int
-	Scans      []int
-	GetRates   []float64
-	Unary, Low bool
-	SameClient bool
-}
-
-func (cfg *scansConfig) addFlags(c *cobra.Command) {
-	f := c.Flags()
-	f.IntSliceVar(&cfg.Scans, "scans", []int{1, 64}, "numbers of concurrent full scans")
-	f.BoolVar(&cfg.Unary, "unary-scans", false, "scan with the unary RPC instead of the Go client")
-	f.BoolVar(&cfg.Low, "low-scans", false, "give the scans low priority")
+	Baseline string
+	Records  int
+	Scans    []int
+	GetRates []float64
 }
 
 // scannerCommand is the process that scans. For each line of its input, it prints how many bytes it has read so far.
 func scannerCommand() *cobra.Command {
-	var cfg scansConfig
+	var n int
 	c := &cobra.Command{Use: "scanner ENDPOINT...", Hidden: true, RunE: func(cmd *cobra.Command, endpoints []string) error {
-		db, err := client.Open(cmd.Context(), endpoints)
+		ctx, stop := context.WithCancel(cmd.Context())
+		defer stop()
+		db, err := client.Open(ctx, endpoints)
 		if err != nil {
 			return err
 		}
 		defer db.Close()
-		read, stop := cfg.scan(cmd.Context(), cfg.Scans[0], db, endpoints)
-		for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-			fmt.Println(read())
+		var bytes atomic.Int64
+		var scans errgroup.Group
+		for range n {
+			scans.Go(func() error { return scanAll(ctx, db, &bytes) })
 		}
-		return stop()
+		for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+			fmt.Println(bytes.Load())
+		}
+		stop()
+		return scans.Wait()
 	}}
-	cfg.addFlags(c)
+	c.Flags().IntVar(&n, "scans", 1, "number of concurrent full scans")
 	return c
 }
 
-// scan starts n scans in this process. read returns the bytes so far, and stop returns the first error of any scan.
-func (cfg *scansConfig) scan(ctx context.Context, n int, db *client.DB, endpoints []string) (read func() int64, stop func() error) {
-	ctx, cancel := context.WithCancel(ctx)
-	if cfg.Low {
-		ctx = client.LowPriority(ctx)
-	}
-	var bytes atomic.Int64
-	var scans errgroup.Group
-	for i := range n {
-		scans.Go(func() (err error) {
-			if cfg.Unary {
-				err = scanUnary(ctx, endpoints[i%len(endpoints)], &bytes)
-			} else {
-				err = scanStream(ctx, db, &bytes)
-			}
-			if ctx.Err() != nil {
-				return nil
-			}
-			return err
-		})
-	}
-	return bytes.Load, func() error {
-		cancel()
-		return scans.Wait()
-	}
-}
-
-// scanStream scans all rows again and again, until that fails.
-func scanStream(ctx context.Context, db *client.DB, bytes *atomic.Int64) error {
-	for {
+// scanAll scans all rows again and again, until that fails or ctx ends.
+func scanAll(ctx context.Context, db *client.DB, bytes *atomic.Int64) error {
+	for ctx.Err() == nil {
 		for row, err := range db.All().Scan(ctx) {
-			if err != nil {
+			if err != nil && ctx.Err() == nil {
 				return err
 			}
 			bytes.Add(int64(len(row.Key) + len(row.Value)))
 		}
 	}
+	return nil
 }
 
-// scanUnary is scanStream with the unary RPC.
-func scanUnary(ctx context.Context, endpoint string, bytes *atomic.Int64) error {
-	conn, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	for req := (&pb.ScanRequest{Limit: 200}); ; {
-		page, err := pb.NewKVServiceClient(conn).Scan(ctx, req)
-		if err != nil {
-			return err
-		}
-		for _, row := range page.Rows {
-			bytes.Add(int64(len(row.Key) + len(row.Value)))
-		}
-		req.Start = page.Next
-	}
-}
-
-// scanElsewhere is scan in a new process.
-func (cfg *scansConfig) scanElsewhere(ctx context.Context, n int, endpoints []string) (read func() int64, stop func() error, err error) {
+// startScans starts n scans in a new process. read returns the bytes so far, and stop returns the first error of any scan.
+func startScans(ctx context.Context, n int, endpoints []string) (read func() int64, stop func() error, err error) {
 	self, err := os.Executable()
 	if err != nil {
 		return nil, nil, err
 	}
-	args := fmt.Sprintf("priority scanner --scans=%d --unary-scans=%t --low-scans=%t", n, cfg.Unary, cfg.Low)
-	cmd := exec.CommandContext(ctx, self, append(strings.Fields(args), endpoints...)...)
+	cmd := exec.CommandContext(ctx, self, append([]string{"priority", "scanner", "--scans", strconv.Itoa(n)}, endpoints...)...)
 	cmd.Stderr = os.Stderr
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
@@ -214,13 +163,10 @@ func runScans(ctx context.Context, cfg priorityConfig, binary, work string) erro
 	return nil
 }
 
-func (s *scansSide) repeat(ctx context.Context, cfg priorityConfig) (err error) {
+func (s *scansSide) repeat(ctx context.Context, cfg priorityConfig) error {
 	for _, n := range cfg.Scans {
-		var read func() int64
-		var stop func() error
-		if cfg.SameClient {
-			read, stop = cfg.scan(ctx, n, s.shardd, s.endpoints)
-		} else if read, stop, err = cfg.scanElsewhere(ctx, n, s.endpoints); err != nil {
+		read, stop, err := startScans(ctx, n, s.endpoints)
+		if err != nil {
 			return err
 		}
 		for _, rate := range append([]float64{noGets}, cfg.GetRates...) {

@@ -89,7 +89,6 @@ type scaleTurn struct {
 	cpu           float64    // microseconds of all nodes per update
 	machine       float64    // the share of the time of all cores in which the machine was busy
 	busy          [2]float64 // the least and the largest share of its quota that a node has used
-	waiting       [2]float64 // the least and the largest mean number of clients that waited for the shards that one node leads
 	lapses, terms float64
 	errors        int64
 }
@@ -174,7 +173,7 @@ func (s *scaleSetup) measure(ctx context.Context) (scaleTurn, error) {
 	if err := errors.Join(append(errs, err)...); err != nil {
 		return scaleTurn{}, err
 	}
-	sum, n := scaleTurn{busy: turns[0].busy, waiting: turns[0].waiting}, float64(len(turns))
+	sum, n := scaleTurn{busy: turns[0].busy}, float64(len(turns))
 	sum.machine = (busy - busyBefore) / (all - allBefore)
 	for i, t := range turns {
 		lapses, terms, err := s.clusters[i].disruptions(ctx)
@@ -185,7 +184,6 @@ func (s *scaleSetup) measure(ctx context.Context) (scaleTurn, error) {
 		sum.p50, sum.p99 = sum.p50+t.p50/n, sum.p99+t.p99/n
 		sum.lapses, sum.terms = sum.lapses+lapses, sum.terms+terms
 		sum.busy = [2]float64{min(sum.busy[0], t.busy[0]), max(sum.busy[1], t.busy[1])}
-		sum.waiting = [2]float64{min(sum.waiting[0], t.waiting[0]), max(sum.waiting[1], t.waiting[1])}
 	}
 	sum.cpu /= max(sum.rate, 1)
 	s.turns = append(s.turns, sum)
@@ -218,10 +216,10 @@ type limitedCluster struct {
 
 // shardLayout is where the shards of user data are, in the order of their keys.
 type shardLayout struct {
-	splits  [][]byte
-	leaders []uint64
-	sets    int     // distinct sets of nodes that hold a shard
-	terms   float64 // sum of the Raft terms, including the meta shard's
+	splits [][]byte
+	shards int
+	sets   int     // distinct sets of nodes that hold a shard
+	terms  float64 // sum of the Raft terms, including the meta shard's
 }
 
 // updatesOf returns the workload of a cluster with so many nodes.
@@ -295,7 +293,7 @@ func (c *limitedCluster) disruptions(ctx context.Context) (lapses, terms float64
 		if s.GetStart()[0] != base.SpaceUser {
 			continue
 		}
-		if len(l.leaders) > 0 {
+		if l.shards > 0 {
 			l.splits = append(l.splits, s.GetStart()[1:])
 		}
 		var nodes []uint64
@@ -303,7 +301,7 @@ func (c *limitedCluster) disruptions(ctx context.Context) (lapses, terms float64
 			nodes = append(nodes, r.GetNodeId())
 		}
 		slices.Sort(nodes)
-		l.leaders, sets[fmt.Sprint(nodes)] = append(l.leaders, s.GetLeader()), true
+		l.shards, sets[fmt.Sprint(nodes)] = l.shards+1, true
 	}
 	l.sets = len(sets)
 	lapses, terms = total-c.lapses, l.terms-c.terms
@@ -317,13 +315,13 @@ func (c *limitedCluster) measure(ctx context.Context) (t scaleTurn, err error) {
 	if err != nil {
 		return t, err
 	}
-	timed := &timedDB{DB: db, splits: c.layout.splits, waited: make([]atomic.Int64, len(c.layout.leaders))}
+	counted := &countingDB{DB: db}
 	before, err := c.cpuTimes()
 	if err != nil {
 		return t, err
 	}
 	began := time.Now()
-	rep, err := ycsb.Run(ctx, ycsb.Config{DB: timed, Name: "update", Properties: c.updates})
+	rep, err := ycsb.Run(ctx, ycsb.Config{DB: counted, Name: "update", Properties: c.updates})
 	if err != nil {
 		return t, err
 	}
@@ -336,18 +334,10 @@ func (c *limitedCluster) measure(ctx context.Context) (t scaleTurn, err error) {
 	busy := make([]float64, len(after))
 	for i := range after {
 		used := after[i] - before[i]
-		t.cpu += float64(used.Microseconds()) / float64(max(timed.updates.Load(), 1))
+		t.cpu += float64(used.Microseconds()) / float64(max(counted.updates.Load(), 1))
 		busy[i] = used.Seconds() / took * float64(c.cfg.Period) / float64(c.cfg.Quota)
 	}
-	byLeader := map[uint64]float64{}
-	for i, leader := range c.layout.leaders {
-		byLeader[leader] += time.Duration(timed.waited[i].Load()).Seconds() / took // Little's law
-	}
-	waiting := make([]float64, len(c.procs)-min(len(byLeader), len(c.procs))) // nodes that lead nothing
-	for _, w := range byLeader {
-		waiting = append(waiting, w)
-	}
-	t.busy, t.waiting = [2]float64{slices.Min(busy), slices.Max(busy)}, [2]float64{slices.Min(waiting), slices.Max(waiting)}
+	t.busy = [2]float64{slices.Min(busy), slices.Max(busy)}
 	return t, nil
 }
 
@@ -362,21 +352,15 @@ func (c *limitedCluster) cpuTimes() ([]time.Duration, error) {
 	return out, nil
 }
 
-// timedDB adds up how long the updates of each shard take, warm-up included. Clients in a closed loop gather at the slowest
-// node, and these sums show that.
-type timedDB struct {
+// countingDB counts the updates, including those of the warm-up.
+type countingDB struct {
 	ycsb.DB
-	splits  [][]byte
-	waited  []atomic.Int64 // nanoseconds, by shard
 	updates atomic.Int64
 }
 
-func (d *timedDB) Update(ctx context.Context, key, record []byte) error {
-	shard, began := shardOf(d.splits, key), time.Now()
-	err := d.DB.Update(ctx, key, record)
-	d.waited[shard].Add(int64(time.Since(began)))
-	d.updates.Add(1)
-	return err
+func (d *countingDB) Update(ctx context.Context, key, record []byte) error {
+	defer d.updates.Add(1)
+	return d.DB.Update(ctx, key, record)
 }
 
 func (s *scaleSetup) median(get func(scaleTurn) float64) float64 { return median(values(s.turns, get)) }
@@ -384,26 +368,24 @@ func (s *scaleSetup) median(get func(scaleTurn) float64) float64 { return median
 func reportScale(cfg scaleConfig, setups []*scaleSetup) {
 	fmt.Printf("\n%s. Each cluster has grown from three nodes. Each node has %s of CPU time in %s, GOMAXPROCS=1, %d records and %d "+
 		"clients. Uniform updates of 1 KiB, %d alternating repeats of %s after %s. Lapses of store liveness, leader changes and errors are "+
-		"totals, and the other figures are medians. The last two columns give the least and the most of any node: how much of its CPU "+
-		"quota it used, and how many clients waited for the shards that it leads.\n\n",
+		"totals, and the other figures are medians. The last column gives the least and the most of its CPU quota that any node used.\n\n",
 		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Records, cfg.Clients, cfg.Repeats, cfg.Duration, cfg.Warmup)
 	fmt.Println("| nodes | shards | copysets | updates/s | of the first row | CPU us/update | p50 ms | p99 ms | p99/p50 | lapses | " +
-		"leader changes | errors | machine busy | quota used | waiting clients |")
-	fmt.Println("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
+		"leader changes | errors | machine busy | quota used |")
+	fmt.Println("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
 	rate := func(t scaleTurn) float64 { return t.rate }
 	for _, s := range setups {
 		shards, sets := 0, 0
 		for _, c := range s.clusters {
-			shards, sets = shards+len(c.layout.leaders), sets+c.layout.sets
+			shards, sets = shards+c.layout.shards, sets+c.layout.sets
 		}
 		p50, p99 := s.median(func(t scaleTurn) float64 { return t.p50 }), s.median(func(t scaleTurn) float64 { return t.p99 })
-		fmt.Printf("| %s | %d | %d | %.0f | %.2f | %.0f | %.0f | %.0f | %.1f | %.0f | %.0f | %.0f | %.2f | %.2f-%.2f | %.0f-%.0f |\n",
+		fmt.Printf("| %s | %d | %d | %.0f | %.2f | %.0f | %.0f | %.0f | %.1f | %.0f | %.0f | %.0f | %.2f | %.2f-%.2f |\n",
 			s.name, shards, sets, s.median(rate), s.median(rate)/setups[0].median(rate), s.median(func(t scaleTurn) float64 { return t.cpu }),
 			p50/1000, p99/1000, p99/p50,
 			total(s.turns, func(t scaleTurn) float64 { return t.lapses }), total(s.turns, func(t scaleTurn) float64 { return t.terms }),
 			total(s.turns, func(t scaleTurn) float64 { return float64(t.errors) }), s.median(func(t scaleTurn) float64 { return t.machine }),
-			s.median(func(t scaleTurn) float64 { return t.busy[0] }), s.median(func(t scaleTurn) float64 { return t.busy[1] }),
-			s.median(func(t scaleTurn) float64 { return t.waiting[0] }), s.median(func(t scaleTurn) float64 { return t.waiting[1] }))
+			s.median(func(t scaleTurn) float64 { return t.busy[0] }), s.median(func(t scaleTurn) float64 { return t.busy[1] }))
 	}
 	if !cfg.Independent {
 		return

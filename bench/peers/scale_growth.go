@@ -78,7 +78,7 @@ func (c *limitedCluster) grow(ctx context.Context, binary, dir string, ports []s
 		if _, _, err := c.disruptions(ctx); err != nil {
 			return err
 		}
-		fmt.Printf("%2d of %2d nodes after %.0f s: %d shards; %s\n", nodes, c.nodes, time.Since(began).Seconds(), len(c.layout.leaders), spread)
+		fmt.Printf("%2d of %2d nodes after %.0f s: %d shards; %s\n", nodes, c.nodes, time.Since(began).Seconds(), c.layout.shards, spread)
 	}
 	return nil
 }
