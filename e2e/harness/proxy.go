@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"context"
 	"io"
 	"net"
 	"sync"
@@ -13,15 +14,13 @@ import (
 type Proxy struct {
 	Addr   string // where it listens
 	target string
-	lis    net.Listener
 	passed [2]atomic.Uint64
-	wg     sync.WaitGroup
+	test   context.Context // ends with the cleanup of the test
 
 	mu struct {
 		sync.Mutex
-		cut   bool
-		ended bool
-		conns map[*link]struct{}
+		intact context.Context // ends with the next Cut, or with the test
+		cut    context.CancelFunc
 	}
 }
 
@@ -38,16 +37,23 @@ func NewProxy(t testing.TB, target string) *Proxy {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p := &Proxy{Addr: lis.Addr().String(), target: target, lis: lis}
-	p.mu.conns = map[*link]struct{}{}
-	p.wg.Go(p.accept)
+	test, end := context.WithCancel(context.Background())
+	p := &Proxy{Addr: lis.Addr().String(), target: target, test: test}
+	p.Mend()
+	var running sync.WaitGroup
+	running.Go(func() {
+		for {
+			in, err := lis.Accept()
+			if err != nil {
+				return
+			}
+			running.Go(func() { p.serve(in) })
+		}
+	})
 	t.Cleanup(func() {
 		lis.Close()
-		p.mu.Lock()
-		p.mu.ended = true
-		p.mu.Unlock()
-		p.drop()
-		p.wg.Wait()
+		end()
+		running.Wait()
 	})
 	return p
 }
@@ -55,87 +61,47 @@ func NewProxy(t testing.TB, target string) *Proxy {
 // Cut closes every connection and refuses new ones until Mend.
 func (p *Proxy) Cut() {
 	p.mu.Lock()
-	p.mu.cut = true
-	p.mu.Unlock()
-	p.drop()
+	defer p.mu.Unlock()
+	p.mu.cut()
 }
 
 // Mend ends a Cut.
 func (p *Proxy) Mend() {
 	p.mu.Lock()
-	p.mu.cut = false
-	p.mu.Unlock()
+	defer p.mu.Unlock()
+	if p.mu.intact == nil || p.mu.intact.Err() != nil {
+		p.mu.intact, p.mu.cut = context.WithCancel(p.test)
+	}
 }
 
 // Passed is how many bytes have gone in a direction.
 func (p *Proxy) Passed(direction int) uint64 { return p.passed[direction].Load() }
 
-func (p *Proxy) drop() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for l := range p.mu.conns {
-		l.close()
-	}
-}
-
-// link is one connection through the proxy.
-type link struct{ a, b net.Conn }
-
-func (l *link) close() {
-	l.a.Close()
-	l.b.Close()
-}
-
-func (p *Proxy) accept() {
-	for {
-		in, err := p.lis.Accept()
-		if err != nil {
-			return
-		}
-		p.wg.Go(func() { p.serve(in) })
-	}
-}
-
+// serve passes one connection on, until either end closes it or the link is cut.
 func (p *Proxy) serve(in net.Conn) {
-	defer in.Close()
-	if p.refuses() {
-		return
-	}
-	out, err := net.DialTimeout("tcp", p.target, 5*time.Second)
+	p.mu.Lock()
+	ctx, cancel := context.WithCancel(p.mu.intact)
+	p.mu.Unlock()
+	defer cancel()
+	context.AfterFunc(ctx, func() { in.Close() })
+	out, err := (&net.Dialer{Timeout: 5 * time.Second}).DialContext(ctx, "tcp", p.target)
 	if err != nil {
 		return
 	}
-	defer out.Close()
-	l := &link{a: in, b: out}
-	p.mu.Lock()
-	if p.mu.cut || p.mu.ended {
-		p.mu.Unlock()
-		return
-	}
-	p.mu.conns[l] = struct{}{}
-	p.mu.Unlock()
+	context.AfterFunc(ctx, func() { out.Close() })
 	var both sync.WaitGroup
-	both.Go(func() { p.copy(l, out, in, ToTarget) })
-	both.Go(func() { p.copy(l, in, out, FromTarget) })
+	both.Go(func() { p.copy(ctx, cancel, out, in, ToTarget) })
+	both.Go(func() { p.copy(ctx, cancel, in, out, FromTarget) })
 	both.Wait()
-	p.mu.Lock()
-	delete(p.mu.conns, l)
-	p.mu.Unlock()
 }
 
-func (p *Proxy) refuses() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.mu.cut || p.mu.ended
-}
-
-// copy passes one direction on until either end closes, then closes both.
-func (p *Proxy) copy(l *link, to io.Writer, from io.Reader, direction int) {
-	defer l.close()
+// copy passes one direction on until either end closes or ctx ends, and then closes both.
+func (p *Proxy) copy(ctx context.Context, closeBoth func(), to io.Writer, from io.Reader, direction int) {
+	defer closeBoth()
 	buf := make([]byte, 32<<10)
 	for {
 		n, err := from.Read(buf)
-		if n > 0 {
+		if n > 0 && ctx.Err() == nil {
 			p.passed[direction].Add(uint64(n)) // first: whoever has received the bytes may look at the count
 			if _, werr := to.Write(buf[:n]); werr != nil {
 				return
