@@ -5,7 +5,6 @@ import (
 	"context"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"testing"
 	"time"
 
@@ -43,13 +42,7 @@ func NewLockService(t testing.TB, seed uint64, pace Pacer, connect func(*rand.Ra
 
 // Run starts the clients. Call finish once all faults have ended. It stops the clients, and checks that the lock can be taken.
 func (l *LockService) Run() (finish func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	var clients sync.WaitGroup
-	stop := func() {
-		cancel()
-		clients.Wait()
-	}
-	l.k.t.Cleanup(stop)
+	ctx, clients := newClientGroup(context.Background(), l.k.t)
 	contend := func(c *etcdClient) { _ = c.contend(oneOf[int64](c.rnd, 2, 8, 20)) } // it reports the errors that no fault explains
 	for _, work := range []func(*etcdClient){contend, contend, contend, (*etcdClient).observe} {
 		c := l.k.newClient(ctx)
@@ -61,7 +54,7 @@ func (l *LockService) Run() (finish func()) {
 		})
 	}
 	return func() {
-		stop()
+		clients.stop()
 		c := l.k.newClient(l.k.t.Context())
 		c.until("the lock is taken", Patience, func() error { return c.contend(8) })
 	}

@@ -176,17 +176,22 @@ func (l *Registers) Insert(ctx context.Context, shard int) {
 
 // insert writes a key of the ledger.
 func (c *registerClient) insert(ctx context.Context, shard int) {
+	call := c.Now()
+	c.outcome(shard, call, c.putInLedger(ctx, shard))
+}
+
+// putInLedger writes a new key, and tells the ledger whether it must or may exist.
+func (c *registerClient) putInLedger(ctx context.Context, shard int) error {
 	v := c.unique()
 	key := fmt.Sprintf("%02d/led/%s", shard, v)
-	call := c.Now()
 	_, err := c.db().All().Put(ctx, []byte(key), []byte(v))
 	c.did = fmt.Sprintf("insert %s: %v", key, err)
-	switch c.outcome(shard, call, err) {
-	case acked:
+	if err == nil {
 		c.ledger.Acked(key, v)
-	case unknown:
+	} else if errors.Is(err, client.ErrAmbiguous) {
 		c.ledger.Maybe(key, v)
 	}
+	return err
 }
 
 func (c *registerClient) put(ctx context.Context, shard int, key string) {
@@ -243,16 +248,8 @@ func (c *registerClient) swap(ctx context.Context, shard int, key string) {
 	c.record(op, c.outcome(shard, op.Call, err))
 }
 
-type outcome int
-
-const (
-	acked outcome = iota
-	unknown
-	nothing // certainly did not happen and will not
-)
-
 // outcome sorts the result of a write and counts it.
-func (c *registerClient) outcome(shard int, call time.Duration, err error) outcome {
+func (c *registerClient) outcome(shard int, call time.Duration, err error) history.Outcome {
 	if err == nil {
 		now := c.Now()
 		c.mu.Lock()
@@ -261,13 +258,13 @@ func (c *registerClient) outcome(shard int, call time.Duration, err error) outco
 		s.gap = max(s.gap, now-s.lastAck)
 		s.lastAck, s.lastCall = now, max(s.lastCall, call)
 		c.mu.acked++
-		return acked
+		return history.Committed
 	}
 	c.failed(err)
 	if errors.Is(err, client.ErrAmbiguous) {
-		return unknown
+		return history.Ambiguous
 	}
-	return nothing
+	return history.Aborted
 }
 
 func (c *registerClient) failed(err error) {
@@ -284,9 +281,9 @@ func (c *registerClient) failed(err error) {
 	}
 }
 
-func (c *registerClient) record(op history.Op, o outcome) {
-	op.Return, op.Unknown = c.Now(), o == unknown
-	if o != nothing {
+func (c *registerClient) record(op history.Op, o history.Outcome) {
+	op.Return, op.Unknown = c.Now(), o == history.Ambiguous
+	if o != history.Aborted {
 		c.rec.Add(op)
 	}
 }
@@ -361,16 +358,10 @@ func (l *Registers) Probe(why string, limit time.Duration) time.Duration {
 			c := &registerClient{Registers: l, id: shard}
 			for try := 0; ; try++ {
 				one, stop := context.WithTimeout(ctx, time.Second)
-				v := c.unique()
-				key := fmt.Sprintf("%02d/led/%s", shard, v)
-				_, err := c.db().All().Put(one, []byte(key), []byte(v))
+				err := c.putInLedger(one, shard)
 				stop()
 				if err == nil {
-					c.ledger.Acked(key, v)
 					return
-				}
-				if errors.Is(err, client.ErrAmbiguous) {
-					c.ledger.Maybe(key, v)
 				}
 				if ctx.Err() != nil {
 					errs[shard] = fmt.Errorf("shard %d: %d writes failed, the last: %w", shard, try+1, err)
@@ -416,13 +407,7 @@ func (l *Registers) CompareLedger() {
 	for shard := range l.Shards {
 		prefix := fmt.Appendf(nil, "%02d/led/", shard)
 		mustUntil(l.t, "scan "+string(prefix), func(ctx context.Context) error {
-			for row, err := range l.DBs[0].Prefix(prefix).Scan(ctx) {
-				if err != nil {
-					return err
-				}
-				found[string(row.Key)] = string(row.Value)
-			}
-			return nil
+			return collect(l.DBs[0].Prefix(prefix).Scan(ctx), found)
 		})
 	}
 	if err := l.ledger.Compare(found); err != nil {
