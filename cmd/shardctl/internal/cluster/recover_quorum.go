@@ -8,7 +8,6 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -17,7 +16,6 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 func newUnsafe(o *env.Conn) *cobra.Command {
@@ -371,7 +369,12 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 		r = plan // the next answer says whether the recovery has begun
 	}
 	v := &recoveryView{asJSON: asJSON, c: c, screen: cli.NewScreen(c.OutOrStdout())}
-	r, err = followRecovery(ctx, a.RecoveryStatus, v, r)
+	err = env.Poll(ctx, a.RecoveryStatus, func(now *sharddv1.RecoverQuorumResponse, trouble string) (bool, error) {
+		if trouble == "" {
+			r = now
+		}
+		return trouble == "" && !recovering(r), v.show(r, trouble)
+	})
 	switch {
 	case c.Context().Err() != nil:
 		return cli.Fail(cli.ExitInterrupted, "The recovery continues. `shardctl unsafe recover-quorum --status` shows it, and "+
@@ -400,35 +403,6 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 	}
 	return render.Writef(render.Messages(c, asJSON), "recovered %s. Each shard now has one replica. The placement driver adds "+
 		"more when nodes are available,\nand `shardctl balance status` shows the progress.\n", recovered(r))
-}
-
-// followRecovery shows a recovery until it has ended and returns it as it was then. begun is the answer to its start.
-func followRecovery(ctx context.Context, get func(context.Context) (*sharddv1.RecoverQuorumResponse, error),
-	v *recoveryView, begun *sharddv1.RecoverQuorumResponse) (*sharddv1.RecoverQuorumResponse, error) {
-	answered, r := time.Now(), begun
-	for {
-		one, cancel := context.WithTimeout(ctx, env.PollTimeout)
-		now, err := get(one)
-		cancel()
-		trouble := ""
-		switch {
-		case err == nil:
-			answered, r = time.Now(), now
-		case ctx.Err() != nil:
-			return r, ctx.Err()
-		case !env.Retryable(err), time.Since(answered) > env.MaxSilence:
-			return r, err
-		default:
-			trouble = fmt.Sprintf("no answer for %s, asking again", render.Clock(time.Since(answered)))
-		}
-		if err := v.show(r, trouble); err != nil {
-			return r, err
-		}
-		if trouble == "" && !recovering(r) {
-			return r, nil
-		}
-		ctxutil.Sleep(ctx, env.PollInterval)
-	}
 }
 
 // recoveryView shows how far a recovery is: redrawn in place on a terminal, a line per change elsewhere, nothing for

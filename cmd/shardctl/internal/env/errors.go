@@ -10,7 +10,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
@@ -18,15 +17,6 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/transport"
-)
-
-// Commands that follow long work poll for its state. If a node stops responding or the meta shard changes its leader, they retry
-// for at most MaxSilence.
-
-const (
-	PollInterval = 250 * time.Millisecond
-	PollTimeout  = 10 * time.Second // for one request, over all endpoints
-	MaxSilence   = time.Minute
 )
 
 // Retryable reports whether the same request may succeed at another node, or later at the same node.

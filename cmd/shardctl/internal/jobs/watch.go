@@ -16,67 +16,32 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/ctxutil"
 )
-
-// watcher follows one job to its end.
-type watcher struct {
-	get   func(ctx context.Context) (*sharddv1.Job, error)
-	view  jobView
-	pause func(ctx context.Context, d time.Duration) bool // returns early when ctx ends
-	now   func() time.Time
-}
 
 // jobView shows the state of a job. trouble says why the last request failed, and is empty if it succeeded.
 type jobView interface {
 	show(j *sharddv1.Job, elapsed time.Duration, trouble string) error
 }
 
-// follow shows the job until it ends, and returns its last state. It fails if the context ends, if an error is not retryable, or
-// if no node responds for env.MaxSilence.
-func (w *watcher) follow(ctx context.Context, last *sharddv1.Job) (*sharddv1.Job, error) {
-	answered := w.now()
-	var base time.Duration // how long the job had run at the first look
-	first, seen := answered, last != nil
-	if seen {
-		base = took(last)
-	}
-	for ctx.Err() == nil {
-		one, cancel := context.WithTimeout(ctx, env.PollTimeout)
-		j, err := w.get(one)
-		cancel()
-		now := w.now()
-		trouble := ""
+// follow shows a job until it ends, and returns its last state. last is its state so far, or nil. It fails as env.Poll does.
+func follow(ctx context.Context, get func(context.Context) (*sharddv1.Job, error), view jobView, last *sharddv1.Job) (*sharddv1.Job, error) {
+	first, base := time.Now(), took(last) // base is how long the job had run at the first look
+	err := env.Poll(ctx, get, func(j *sharddv1.Job, trouble string) (bool, error) {
+		if trouble == "" {
+			if last == nil {
+				base = took(j)
+			}
+			last = j
+		}
 		switch {
-		case err == nil:
-			if !seen {
-				base, seen = took(j), true
-			}
-			answered, last = now, j
-		case ctx.Err() != nil:
-			return last, ctx.Err()
-		case !env.Retryable(err):
-			return last, err
-		case now.Sub(answered) > env.MaxSilence:
-			return last, err
-		default:
-			trouble = fmt.Sprintf("no answer for %s, asking again", render.Clock(now.Sub(answered)))
+		case last == nil:
+			return false, nil
+		case admin.Ended(last):
+			return true, view.show(last, took(last), trouble)
 		}
-		if last != nil {
-			elapsed := base + now.Sub(first)
-			if admin.Ended(last) {
-				elapsed = took(last)
-			}
-			if err := w.view.show(last, elapsed, trouble); err != nil {
-				return last, err
-			}
-			if admin.Ended(last) {
-				return last, nil
-			}
-		}
-		w.pause(ctx, env.PollInterval)
-	}
-	return last, ctx.Err()
+		return false, view.show(last, base+time.Since(first), trouble)
+	})
+	return last, err
 }
 
 // barsView redraws the job in place on a terminal.
@@ -130,9 +95,8 @@ func newView(w io.Writer, asJSON bool) jobView {
 func watchJob(o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *sharddv1.Job, asJSON bool) error {
 	ctx, cancel := o.LongContext(c)
 	defer cancel()
-	w := &watcher{get: func(ctx context.Context) (*sharddv1.Job, error) { return a.GetJob(ctx, id) },
-		view: newView(c.OutOrStdout(), asJSON), pause: ctxutil.Sleep, now: time.Now}
-	j, err := w.follow(ctx, last)
+	get := func(ctx context.Context) (*sharddv1.Job, error) { return a.GetJob(ctx, id) }
+	j, err := follow(ctx, get, newView(c.OutOrStdout(), asJSON), last)
 	name := render.JobName(id)
 	switch {
 	case c.Context().Err() != nil:

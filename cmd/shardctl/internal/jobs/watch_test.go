@@ -8,10 +8,12 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/golden"
 )
@@ -57,21 +59,24 @@ func aMove() []*sharddv1.Job {
 }
 
 // watchOf follows the states of a job, one second for each question; between is called before each.
-func watchOf(jobs []*sharddv1.Job, view jobView, between func()) (*sharddv1.Job, error) {
-	now, n := time.Unix(0, 0), 0
-	w := &watcher{view: view, now: func() time.Time { return now },
-		pause: func(context.Context, time.Duration) bool { now = now.Add(time.Second); return true },
-		get: func(context.Context) (*sharddv1.Job, error) {
-			between()
-			if n++; n > len(jobs) {
-				return nil, errors.New("asked after the end")
-			}
-			if jobs[n-1] == nil {
-				return nil, &admin.Error{Call: "get job", Kind: admin.ErrUnreachable}
-			}
-			return jobs[n-1], nil
-		}}
-	return w.follow(context.Background(), nil)
+func watchOf(t *testing.T, jobs []*sharddv1.Job, view jobView, between func()) (last *sharddv1.Job, err error) {
+	n := 0
+	get := func(context.Context) (*sharddv1.Job, error) {
+		if n > 0 {
+			time.Sleep(time.Second - env.PollInterval)
+		}
+		between()
+		n++
+		if n > len(jobs) {
+			return nil, errors.New("asked after the end")
+		}
+		if jobs[n-1] == nil {
+			return nil, &admin.Error{Call: "get job", Kind: admin.ErrUnreachable}
+		}
+		return jobs[n-1], nil
+	}
+	synctest.Test(t, func(t *testing.T) { last, err = follow(t.Context(), get, view, nil) })
+	return last, err
 }
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -104,7 +109,7 @@ func TestAMoveDrawnAsBars(t *testing.T) {
 			}
 		}
 		v := &barsView{screen: cli.ScreenOf(&frame, width)}
-		if j, err := watchOf(aMove(), v, flush); err != nil || Result(j) != nil {
+		if j, err := watchOf(t, aMove(), v, flush); err != nil || Result(j) != nil {
 			t.Fatal(j, err)
 		}
 		flush()
@@ -114,7 +119,7 @@ func TestAMoveDrawnAsBars(t *testing.T) {
 
 func TestAMoveAsLines(t *testing.T) {
 	var out bytes.Buffer
-	if j, err := watchOf(aMove(), &linesView{w: &out}, func() {}); err != nil || Result(j) != nil {
+	if j, err := watchOf(t, aMove(), &linesView{w: &out}, func() {}); err != nil || Result(j) != nil {
 		t.Fatal(j, err)
 	}
 	checkGolden(t, "lines.txt", out.String())
@@ -123,11 +128,11 @@ func TestAMoveAsLines(t *testing.T) {
 func TestWatchingGivesUpAfterLongSilenceOnly(t *testing.T) {
 	jobs := append(aMove()[:2:2], make([]*sharddv1.Job, 59)...)
 	jobs = append(jobs, aMove()[9])
-	if j, err := watchOf(jobs, quietView{}, func() {}); err != nil || j.GetState() != admin.JobDone {
+	if j, err := watchOf(t, jobs, quietView{}, func() {}); err != nil || j.GetState() != admin.JobDone {
 		t.Errorf("after 59 s of silence: %v, %v", j, err)
 	}
 	jobs = append(aMove()[:2:2], make([]*sharddv1.Job, 200)...)
-	if j, err := watchOf(jobs, quietView{}, func() {}); !errors.Is(err, admin.ErrUnreachable) || j == nil {
+	if j, err := watchOf(t, jobs, quietView{}, func() {}); !errors.Is(err, admin.ErrUnreachable) || j == nil {
 		t.Errorf("after 200 s of silence: %v, %v", j, err)
 	}
 }
