@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -256,7 +255,7 @@ func (c backupCall) follow(id string) error {
 		fmt.Fprintln(c.ErrOrStderr(), "shardctl:", j.Error)
 	}
 	if err != nil {
-		return render.Print(c.Command, c.asJSON, j, err, func(io.Writer) error { return nil })
+		return render.Print(c.Command, c.asJSON, j, err, nil)
 	}
 	if j.Deletes != "" {
 		return c.print(j, "backup %s is deleted", j.Deletes)

@@ -150,27 +150,16 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 		fmt.Fprintf(render.Messages(c, asJSON), "a recovery from the loss of %s is in progress: resuming it\n", render.NodeNames(failed))
 		return runRecovery(o, c, failed, plan, f, asJSON)
 	}
-	out := render.Messages(c, asJSON)
-	if asJSON && f.confirm == "" && !f.dryRun {
-		out = c.ErrOrStderr() // the user must see the change before the question, and standard output is for JSON
-	}
-	if err := recoveryText(out, plan, failed); err != nil {
+	if err := recoveryText(render.Preview(c, asJSON, f.confirm == "" && !f.dryRun), plan, failed); err != nil {
 		return err
 	}
 	switch {
 	case len(plan.GetProblems()) > 0 && (len(plan.GetShards()) == 0 || plan.GetPlanToken() == ""): // the plan cannot be started
-		if asJSON {
-			if err := cli.JSON(c.OutOrStdout(), toRecoveryJSON(plan, failed)); err != nil {
-				return err
-			}
-		}
-		return cli.Fail(cli.ExitConflict, "Nothing was changed. Fix the listed problems and run the command again.",
+		err := cli.Fail(cli.ExitConflict, "Nothing was changed. Fix the listed problems and run the command again.",
 			"cannot recover from the loss of %s at the moment", render.NodeNames(failed))
+		return render.Print(c, asJSON, toRecoveryJSON(plan, failed), err, nil)
 	case f.dryRun, len(plan.GetShards()) == 0:
-		if asJSON {
-			return cli.JSON(c.OutOrStdout(), toRecoveryJSON(plan, failed))
-		}
-		return nil
+		return render.Print(c, asJSON, toRecoveryJSON(plan, failed), nil, nil)
 	}
 	want := phrase(plan, failed)
 	if f.confirm != "" && f.confirm != want {
@@ -193,14 +182,8 @@ func recoveryStatus(o *env.Conn, c *cobra.Command, asJSON bool) error {
 		if err != nil {
 			return err
 		}
-		if asJSON {
-			if err := cli.JSON(c.OutOrStdout(), toRecoveryJSON(r, r.GetFailedNodes())); err != nil {
-				return err
-			}
-		} else if err := recoveryProgress(c.OutOrStdout(), r); err != nil {
-			return err
-		}
-		return recoveryFailure(r)
+		return render.Print(c, asJSON, toRecoveryJSON(r, r.GetFailedNodes()), recoveryFailure(r),
+			func(w io.Writer) error { return recoveryProgress(w, r) })
 	})
 }
 
@@ -389,16 +372,12 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 	case err != nil:
 		return o.Explain(ctx, err)
 	}
-	if asJSON {
-		if err := cli.JSON(c.OutOrStdout(), toRecoveryJSON(r, r.GetFailedNodes())); err != nil {
-			return err
-		}
-	}
+	err = recoveryFailure(r)
 	if r.GetStage() == "" {
-		return cli.Fail(cli.ExitCancelled, "Shards that were already recovered stay recovered. Repeat the command to make a new plan.",
+		err = cli.Fail(cli.ExitCancelled, "Shards that were already recovered stay recovered. Repeat the command to make a new plan.",
 			"the recovery was cancelled")
 	}
-	if err := recoveryFailure(r); err != nil {
+	if err := render.Print(c, asJSON, toRecoveryJSON(r, r.GetFailedNodes()), err, nil); err != nil {
 		return err
 	}
 	return render.Writef(render.Messages(c, asJSON), "recovered %s. Each shard now has one replica. The placement driver adds "+

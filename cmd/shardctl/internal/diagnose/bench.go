@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -198,10 +199,7 @@ into one shard. This command does not contact the cluster.`,
 			if err != nil {
 				return cli.Usagef("%w", err)
 			}
-			keys := make([]string, len(splits))
-			for i, k := range splits {
-				keys[i] = cli.Quote(k)
-			}
+			keys := render.ListOf(splits, cli.Quote)
 			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), keys)
 			}

@@ -148,15 +148,11 @@ The exit code is 0 if the job is or will be cancelled, and 6 if it had already e
 				}
 				return render.Writef(render.Messages(c, asJSON), "job %s was cancelled\n", render.JobName(id))
 			}
-			if asJSON {
-				if err := cli.JSON(c.OutOrStdout(), ToJSON(j)); err != nil {
-					return err
-				}
-			}
 			if admin.Ended(j) && j.GetState() != admin.JobCancelled {
-				return cli.Fail(cli.ExitConflict, "", "job %s has already ended: %s", render.JobName(id), j.GetState())
+				err := cli.Fail(cli.ExitConflict, "", "job %s has already ended: %s", render.JobName(id), j.GetState())
+				return render.Print(c, asJSON, ToJSON(j), err, nil)
 			}
-			return render.Writef(render.Messages(c, asJSON), "job %s: %s\n", render.JobName(id), j.GetState())
+			return render.Printf(c, asJSON, ToJSON(j), "job %s: %s\n", render.JobName(id), j.GetState())
 		},
 	}
 	c.Flags().BoolVar(&wait, "wait", false, "wait until the job has stopped")

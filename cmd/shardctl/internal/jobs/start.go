@@ -1,9 +1,9 @@
 package jobs
 
 import (
-	"cmp"
 	"context"
 	"fmt"
+	"io"
 
 	"github.com/spf13/cobra"
 
@@ -57,22 +57,16 @@ func start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 	}); err != nil {
 		return err
 	}
-	out := c.OutOrStdout()
 	switch {
-	case f.DryRun && asJSON:
-		return cmp.Or(cli.JSON(out, ToJSON(started)), planFailure(started))
 	case f.DryRun:
-		return cmp.Or(printPlan(c, started), planFailure(started))
+		return render.Print(c, asJSON, ToJSON(started), planFailure(started), func(w io.Writer) error { return printPlan(w, started) })
 	case admin.Ended(started): // there was nothing to do, or the job cannot be done
 		return PrintResult(c, started, asJSON)
 	case f.Wait:
 		return Follow(o, c, started.GetJobId(), started, asJSON)
-	case asJSON:
-		return cli.JSON(out, ToJSON(started))
 	}
-	name := render.JobName(started.GetJobId())
-	return render.Writef(out, "job %s: %s\nThe job runs in the background; `shardctl jobs watch %[1]s` shows its progress.\n", name,
-		render.JobTitle(started.GetSpec()))
+	return render.Printf(c, asJSON, ToJSON(started), "job %s: %s\nThe job runs in the background; `shardctl jobs watch %[1]s` shows its progress.\n",
+		render.JobName(started.GetJobId()), render.JobTitle(started.GetSpec()))
 }
 
 // Follow shows the progress of a job until it ends. It opens its own client, so that the timeout for one call does not apply.
@@ -96,8 +90,7 @@ func planFailure(j *sharddv1.Job) error {
 }
 
 // printPlan prints the steps that a job would take.
-func printPlan(c *cobra.Command, j *sharddv1.Job) error {
-	out := c.OutOrStdout()
+func printPlan(out io.Writer, j *sharddv1.Job) error {
 	if len(j.GetSteps()) == 0 {
 		return render.Writef(out, "%s: nothing to do\n", render.JobTitle(j.GetSpec()))
 	}

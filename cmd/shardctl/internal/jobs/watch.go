@@ -118,16 +118,10 @@ func watchJob(o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *s
 
 // PrintResult prints a finished job, and returns the same error as Result.
 func PrintResult(c *cobra.Command, j *sharddv1.Job, asJSON bool) error {
-	if asJSON {
-		if err := cli.JSON(c.OutOrStdout(), ToJSON(j)); err != nil {
-			return err
-		}
-		return Result(j)
-	}
 	if err := Result(j); err != nil {
-		return err
+		return render.Print(c, asJSON, ToJSON(j), err, nil)
 	}
-	return render.Writef(c.OutOrStdout(), "job %s done in %s: %s\n", render.JobName(j.GetJobId()), render.Clock(took(j)),
+	return render.Printf(c, asJSON, ToJSON(j), "job %s done in %s: %s\n", render.JobName(j.GetJobId()), render.Clock(took(j)),
 		render.JobTitle(j.GetSpec()))
 }
 

@@ -41,12 +41,9 @@ defaults.`,
 			if err != nil {
 				return err
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()})
-			}
-			yaml := strings.TrimSpace(r.GetYaml())
-			yaml = cmp.Or(yaml, "# No rules: the built-in rule applies to all keys. docs/reference/zones.md describes it.")
-			return render.Writef(c.OutOrStdout(), "# revision %d\n%s\n", r.GetRevision(), yaml)
+			yaml := cmp.Or(strings.TrimSpace(r.GetYaml()), "# No rules: the built-in rule applies to all keys. docs/reference/zones.md describes it.")
+			return render.Printf(c, o.JSON(), map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()},
+				"# revision %d\n%s\n", r.GetRevision(), yaml)
 		}),
 	}
 }
@@ -182,21 +179,13 @@ func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON 
 	}); err != nil {
 		return err
 	}
-	out := render.Messages(c, asJSON)
-	if asJSON && !yes && !dryRun {
-		out = c.ErrOrStderr() // the user must see the change before the question, and standard output is for JSON
-	}
-	if err := zonesChange(out, checked, revision); err != nil {
+	if err := zonesChange(render.Preview(c, asJSON, !yes && !dryRun), checked, revision); err != nil {
 		return err
 	}
 	if n := fatal(checked); n > 0 {
-		if asJSON {
-			if err := cli.JSON(c.OutOrStdout(), toAppliedJSON(checked, revision, false)); err != nil {
-				return err
-			}
-		}
-		return cli.Fail(cli.ExitConflict, "Change the rules, or add nodes first. Nothing was changed.",
+		err := cli.Fail(cli.ExitConflict, "Change the rules, or add nodes first. Nothing was changed.",
 			"the current nodes can never satisfy these rules (errors: %d)", n)
+		return render.Print(c, asJSON, toAppliedJSON(checked, revision, false), err, nil)
 	}
 	// A file that was cut off, or a variable that was not set, must not move every replica.
 	if saysNothing(yaml) && len(checked.GetDiff()) > 0 {
@@ -204,10 +193,7 @@ func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON 
 			"the file is empty, so applying it would remove all rules")
 	}
 	if dryRun || len(checked.GetDiff()) == 0 {
-		if asJSON {
-			return cli.JSON(c.OutOrStdout(), toAppliedJSON(checked, revision, false))
-		}
-		return nil
+		return render.Print(c, asJSON, toAppliedJSON(checked, revision, false), nil, nil)
 	}
 	if !yes {
 		if err := env.AskYesNo(c, "\nApply these rules?", "--yes"); err != nil {

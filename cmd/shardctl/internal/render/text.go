@@ -46,6 +46,15 @@ func Messages(c *cobra.Command, asJSON bool) io.Writer {
 	return c.OutOrStdout()
 }
 
+// Preview returns the writer for a change that is shown before it is made. If the command is going to ask for confirmation, the
+// user must see the change even with JSON output, so it then goes to standard error.
+func Preview(c *cobra.Command, asJSON, asks bool) io.Writer {
+	if asJSON && asks {
+		return c.ErrOrStderr()
+	}
+	return Messages(c, asJSON)
+}
+
 // Pad cuts or fills text to a width in columns.
 func Pad(s string, width int) string {
 	s = cli.Cut(s, width)
@@ -62,10 +71,12 @@ func Bar(part float64, cells int) string {
 }
 
 // Print writes answers as JSON, or else calls text. It then returns err, so that a command can print partial results and still
-// fail.
+// fail. If text is nil, there is no output other than JSON.
 func Print(c *cobra.Command, asJSON bool, answers any, err error, text func(w io.Writer) error) error {
 	if asJSON {
 		text = func(w io.Writer) error { return cli.JSON(w, answers) }
+	} else if text == nil {
+		return err
 	}
 	if perr := text(c.OutOrStdout()); perr != nil {
 		return perr

@@ -180,21 +180,14 @@ func applyAccess(o *env.Conn, c *cobra.Command, text string, dryRun, yes, asJSON
 	}); err != nil {
 		return err
 	}
-	out := render.Messages(c, asJSON)
-	if asJSON && !yes && !dryRun {
-		out = c.ErrOrStderr() // the user must see the change before the question, and standard output is for JSON
-	}
+	out := render.Preview(c, asJSON, !yes && !dryRun)
 	if err := accessChange(out, checked); err != nil {
 		return err
 	}
 	for _, w := range checked.GetWarnings() {
 		if why, refused := strings.CutPrefix(w, "error: "); refused && len(checked.GetDiff()) > 0 {
-			if asJSON && dryRun {
-				if err := cli.JSON(c.OutOrStdout(), toAppliedAccess(checked, false)); err != nil {
-					return err
-				}
-			}
-			return cli.Fail(cli.ExitConflict, "Nothing was changed.", "%s", why)
+			err := cli.Fail(cli.ExitConflict, "Nothing was changed.", "%s", why)
+			return render.Print(c, asJSON && dryRun, toAppliedAccess(checked, false), err, nil)
 		}
 	}
 	if dryRun || len(checked.GetDiff()) == 0 {
