@@ -49,19 +49,22 @@ func shareKeys() [numOperations]string {
 const longest = 10 * time.Minute
 
 // series is the latencies of one kind. The histogram counts microseconds to three digits; the extremes and the sum are
-// exact.
+// exact. The zero value is empty, and has no histogram.
 type series struct {
 	hist          *hdrhistogram.Histogram
 	count         int64
 	sum, min, max time.Duration
 }
 
-func newSeries() *series {
-	return &series{hist: hdrhistogram.New(1, longest.Microseconds(), 3)}
+func (s *series) histogram() *hdrhistogram.Histogram {
+	if s.hist == nil {
+		s.hist = hdrhistogram.New(1, longest.Microseconds(), 3)
+	}
+	return s.hist
 }
 
 func (s *series) record(d time.Duration) {
-	recordIn(s.hist, d)
+	recordIn(s.histogram(), d)
 	if s.count == 0 || d < s.min {
 		s.min = d
 	}
@@ -71,8 +74,11 @@ func (s *series) record(d time.Duration) {
 }
 
 func (s *series) merge(from *series) {
-	s.hist.Merge(from.hist)
-	if from.count > 0 && (s.count == 0 || from.min < s.min) {
+	if from.count == 0 {
+		return
+	}
+	s.histogram().Merge(from.hist)
+	if s.count == 0 || from.min < s.min {
 		s.min = from.min
 	}
 	s.max = max(s.max, from.max)
@@ -88,10 +94,7 @@ func recordIn(h *hdrhistogram.Histogram, d time.Duration) {
 // recorder holds what one worker measured; nobody else touches it until the worker has ended. Histograms are made
 // when first needed: most workloads have two kinds of operation.
 type recorder struct {
-	service  [numSeries]*series // from the actual start
-	intended [numSeries]*series // from the intended start; open loop only
-	failed   [numSeries]*series
-	classes  [numSeries]map[string]int64
+	outcomes [numSeries]outcome
 	example  map[string]string // an error text for each class
 	rows     int64             // scanned
 	bytes    int64             // of the records read and scanned
@@ -110,13 +113,11 @@ func (r *recorder) add(op operation, s sample, openLoop bool, err error) {
 		latency = s.end - s.intended
 	}
 	r.end = max(r.end, s.end)
+	o := &r.outcomes[op]
 	if err != nil {
-		lazily(&r.failed[op]).record(latency)
-		if r.classes[op] == nil {
-			r.classes[op] = map[string]int64{}
-		}
 		class := ErrorClass(err)
-		r.classes[op][class]++
+		o.failed.record(latency)
+		o.countErrors(class, 1)
 		if r.example == nil {
 			r.example = map[string]string{}
 		}
@@ -124,18 +125,35 @@ func (r *recorder) add(op operation, s sample, openLoop bool, err error) {
 			r.example[class] = err.Error()
 		}
 	} else {
-		lazily(&r.service[op]).record(s.end - s.start)
+		o.service.record(s.end - s.start)
 		if openLoop {
-			lazily(&r.intended[op]).record(latency)
+			o.intended.record(latency)
 		}
 	}
 }
 
-func lazily(s **series) *series {
-	if *s == nil {
-		*s = newSeries()
+// outcome is what has become of the operations of one kind, or of several kinds together.
+type outcome struct {
+	service  series // from the actual start
+	intended series // from the intended start; open loop only
+	failed   series
+	classes  map[string]int64
+}
+
+func (o *outcome) countErrors(class string, n int64) {
+	if o.classes == nil {
+		o.classes = map[string]int64{}
 	}
-	return *s
+	o.classes[class] += n
+}
+
+func (o *outcome) merge(from *outcome) {
+	o.service.merge(&from.service)
+	o.intended.merge(&from.intended)
+	o.failed.merge(&from.failed)
+	for class, n := range from.classes {
+		o.countErrors(class, n)
+	}
 }
 
 // live is what happened since the last status, of a few workers together.

@@ -98,16 +98,15 @@ func newReport(cfg Config, set *settings, d *driver, phase string, started time.
 	r.Seconds = elapsed.Seconds()
 	r.RowsScanned, r.BytesRead, r.ErrorExamples = sum.rows, sum.bytes, sum.example
 
-	total := newOutcome()
+	var total outcome
 	for op := range numOperations {
-		one := newOutcome()
-		one.add(sum, op)
-		total.add(sum, op)
+		one := &sum.outcomes[op]
+		total.merge(one)
 		switch op {
 		case opRead:
-			one.add(sum, partRead)
+			one.merge(&sum.outcomes[partRead])
 		case opUpdate:
-			one.add(sum, partUpdate)
+			one.merge(&sum.outcomes[partUpdate])
 		}
 		if one.service.count+one.failed.count > 0 {
 			r.Operations = append(r.Operations, one.report(op.String(), elapsed, set.target > 0))
@@ -119,16 +118,8 @@ func newReport(cfg Config, set *settings, d *driver, phase string, started time.
 
 // merge adds what another worker measured.
 func (r *recorder) merge(from *recorder) {
-	for i := range from.service {
-		mergeInto(&r.service[i], from.service[i])
-		mergeInto(&r.intended[i], from.intended[i])
-		mergeInto(&r.failed[i], from.failed[i])
-		for class, n := range from.classes[i] {
-			if r.classes[i] == nil {
-				r.classes[i] = map[string]int64{}
-			}
-			r.classes[i][class] += n
-		}
+	for i := range from.outcomes {
+		r.outcomes[i].merge(&from.outcomes[i])
 	}
 	if r.example == nil {
 		r.example = from.example
@@ -138,35 +129,6 @@ func (r *recorder) merge(from *recorder) {
 	r.rows += from.rows
 	r.bytes += from.bytes
 	r.end = max(r.end, from.end)
-}
-
-func mergeInto(to **series, from *series) {
-	if from != nil {
-		lazily(to).merge(from)
-	}
-}
-
-// outcome sums up some kinds of a recorder.
-type outcome struct {
-	service, intended, failed *series
-	classes                   map[string]int64
-}
-
-func newOutcome() *outcome {
-	return &outcome{service: newSeries(), intended: newSeries(), failed: newSeries(), classes: map[string]int64{}}
-}
-
-func (o *outcome) add(r *recorder, op operation) {
-	for _, s := range []struct{ to, from *series }{
-		{o.service, r.service[op]}, {o.intended, r.intended[op]}, {o.failed, r.failed[op]},
-	} {
-		if s.from != nil {
-			s.to.merge(s.from)
-		}
-	}
-	for class, n := range r.classes[op] {
-		o.classes[class] += n
-	}
 }
 
 func (o *outcome) report(name string, elapsed time.Duration, openLoop bool) OpReport {

@@ -110,24 +110,24 @@ func TestJSONRoundTrips(t *testing.T) {
 }
 
 func TestHistogramsOfWorkersMergeToThatOfAll(t *testing.T) {
-	all, parts := newSeries(), [3]*series{newSeries(), newSeries(), newSeries()}
+	all, parts := new(series), [3]*series{{}, {}, {}}
 	for i := range 30_000 {
 		d := time.Duration(i*i) * time.Nanosecond
 		all.record(d)
 		parts[i%3].record(d)
 	}
-	merged := newSeries()
+	merged := new(series)
 	for _, p := range parts {
 		merged.merge(p)
 	}
-	merged.merge(newSeries())
+	merged.merge(new(series))
 	if merged.latency() != all.latency() || merged.count != all.count || !merged.hist.Equals(all.hist) {
 		t.Fatalf("merged %+v, all %+v", merged.latency(), all.latency())
 	}
 }
 
 func TestLatenciesOutOfBoundsAreClampedInPercentilesOnly(t *testing.T) {
-	s := newSeries()
+	s := new(series)
 	s.record(0)
 	s.record(2 * time.Hour)
 	l := s.latency()
