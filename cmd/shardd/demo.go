@@ -153,16 +153,21 @@ func (f *demoFlags) run(ctx context.Context, out, errOut io.Writer) (err error) 
 	defer func() { err = errors.Join(err, cluster.stop()) }()
 	fmt.Fprintf(out, "%d nodes in this process, data in %s\n", len(cluster.nodes), dir)
 	fmt.Fprintf(out, "Watch them in a browser: %s\n", cluster.nodes[0].ConsoleURL())
-	if err := cluster.init(ctx, out, splits); err != nil {
+	a, err := admin.Open(cluster.addrs())
+	if err != nil {
+		return err
+	}
+	defer a.Close()
+	if err := cluster.init(ctx, out, a, splits); err != nil {
 		return err
 	}
 	if f.etcdListen != "" {
-		if err := cluster.createKeyspace(ctx, out); err != nil {
+		if err := cluster.createKeyspace(ctx, out, a); err != nil {
 			return fmt.Errorf("create the keyspace: %w", err)
 		}
 	}
 	if !f.noBenchmark {
-		if err := f.benchmark(ctx, out, cluster, props); err != nil {
+		if err := f.benchmark(ctx, out, cluster, a, props); err != nil {
 			return err
 		}
 	}
@@ -177,7 +182,7 @@ func (f *demoFlags) run(ctx context.Context, out, errOut io.Writer) (err error) 
 }
 
 // benchmark runs the workload, and then moves a replica.
-func (f *demoFlags) benchmark(ctx context.Context, out io.Writer, cluster *demoCluster, props ycsb.Properties) error {
+func (f *demoFlags) benchmark(ctx context.Context, out io.Writer, cluster *demoCluster, a *admin.Client, props ycsb.Properties) error {
 	report, err := f.measure(ctx, out, cluster.addrs(), props)
 	if errors.Is(context.Cause(ctx), context.Canceled) {
 		return cli.Fail(cli.ExitFailed, "", "interrupted before the workload was done")
@@ -189,7 +194,7 @@ func (f *demoFlags) benchmark(ctx context.Context, out io.Writer, cluster *demoC
 		return cli.Fail(cli.ExitFailed, "", "%d of %d operations failed", report.Total.ErrorCount,
 			report.Total.Count+report.Total.ErrorCount)
 	}
-	if err := cluster.move(ctx, out); err != nil {
+	if err := cluster.move(ctx, out, a); err != nil {
 		return fmt.Errorf("move a replica: %w", err)
 	}
 	return nil
@@ -383,15 +388,10 @@ func (d *demoCluster) addrs() []string {
 }
 
 // init makes the cluster, or finds the one that the directory holds, and waits until every shard has a leader.
-func (d *demoCluster) init(ctx context.Context, out io.Writer, splits [][]byte) error {
+func (d *demoCluster) init(ctx context.Context, out io.Writer, a *admin.Client, splits [][]byte) error {
 	from := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	a, err := admin.Open(d.addrs())
-	if err != nil {
-		return err
-	}
-	defer a.Close()
 	r, err := a.Init(ctx, d.addrs(), splits)
 	if err != nil {
 		return fmt.Errorf("create the cluster: %w", err)
@@ -425,15 +425,11 @@ func (d *demoCluster) init(ctx context.Context, out io.Writer, splits [][]byte) 
 }
 
 // createKeyspace creates the keyspace of the etcd port, unless an earlier demo has left it in the directory.
-func (d *demoCluster) createKeyspace(ctx context.Context, out io.Writer) error {
-	a, err := admin.Open(d.addrs())
-	if err != nil {
-		return err
-	}
-	defer a.Close()
+func (d *demoCluster) createKeyspace(ctx context.Context, out io.Writer, a *admin.Client) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	if _, err = a.DescribeKeyspace(ctx, demoKeyspace); errors.Is(err, admin.ErrNotFound) {
+	_, err := a.DescribeKeyspace(ctx, demoKeyspace)
+	if errors.Is(err, admin.ErrNotFound) {
 		_, err = a.CreateKeyspace(ctx, &sharddv1.CreateKeyspaceRequest{
 			Name: demoKeyspace, QuotaBytes: defaults.KeyspaceQuota, HistoryAgeMs: defaults.KeyspaceHistoryAge.Milliseconds(),
 		})
@@ -449,15 +445,10 @@ const demoShard = 2
 
 // move shows that shards move: the last node loses its replica of a shard and gets a new one by snapshot. All nodes of
 // the demo hold all shards, so there is no other node that the replica could go to.
-func (d *demoCluster) move(ctx context.Context, out io.Writer) error {
+func (d *demoCluster) move(ctx context.Context, out io.Writer, a *admin.Client) error {
 	if len(d.nodes) < 2 {
 		return nil
 	}
-	a, err := admin.Open(d.addrs())
-	if err != nil {
-		return err
-	}
-	defer a.Close()
 	nodes, err := a.ListNodes(ctx)
 	if err != nil {
 		return err
