@@ -36,7 +36,9 @@ type buildsConfig struct {
 func buildsCommand() *cobra.Command {
 	cfg := buildsConfig{}
 	c := &cobra.Command{Use: "builds", Short: "Updates and gets of two builds of shardd, in turns", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return runBuilds(cmd.Context(), cfg) }}
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return inScratch(cfg.Work, func(work string) error { return runBuilds(cmd.Context(), cfg, work) })
+		}}
 	f := c.Flags()
 	f.StringVar(&cfg.Old, "old", "", "the baseline shardd binary")
 	f.StringVar(&cfg.New, "new", "", "the shardd binary to compare with the baseline")
@@ -55,7 +57,7 @@ func buildsCommand() *cobra.Command {
 	return c
 }
 
-func runBuilds(ctx context.Context, cfg buildsConfig) (err error) {
+func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 	if cfg.Old == "" || cfg.New == "" || cfg.Turns < 1 {
 		return errors.New("--old and --new are required (they may be the same binary), and --turns must be at least 1")
 	}
@@ -69,11 +71,6 @@ func runBuilds(ctx context.Context, cfg buildsConfig) (err error) {
 		}
 		cfg.Own[1] = append(cfg.Own[1], "--pprof")
 	}
-	work, err := scratch(cfg.Work)
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(work)
 	sizes := config{Records: cfg.Records, Duration: cfg.Turn, Warmup: cfg.Turn / 6, Only: cfg.Only}
 	load, err := properties(cellSpec{"a", 64}, sizes)
 	if err != nil {

@@ -174,7 +174,7 @@ func runOverload(ctx context.Context, cfg overloadConfig) error {
 }
 
 func measureOverload(ctx context.Context, cfg overloadConfig, binary, work string) (err error) {
-	c, err := startLimited(ctx, cfg.scaleConfig, binary, filepath.Join(work, "cluster"), 3)
+	c, err := startLimited(ctx, cfg.scaleConfig, binary, filepath.Join(work, "cluster"))
 	if err != nil {
 		return err
 	}

@@ -91,7 +91,9 @@ func systemNames() (names []string) {
 func runCommand() *cobra.Command {
 	cfg := config{}
 	c := &cobra.Command{Use: "run", Short: "Compare Shardd with other stores", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return run(cmd.Context(), cfg) }}
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return inScratch(cfg.Work, func(work string) error { return run(cmd.Context(), cfg, work) })
+		}}
 	f := c.Flags()
 	f.StringVar(&cfg.Dir, "dir", "../../build/peers", "directory for the results")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each system")
@@ -151,7 +153,7 @@ func checkNames(flag string, names, known []string) error {
 	return nil
 }
 
-func run(ctx context.Context, cfg config) error {
+func run(ctx context.Context, cfg config, work string) (err error) {
 	if err := errors.Join(checkCells("--only", cfg.Only, specs()), checkCells("--peer-only", cfg.PeerOnly, specs()),
 		checkNames("--systems", cfg.Systems, systemNames())); err != nil {
 		return err
@@ -159,11 +161,6 @@ func run(ctx context.Context, cfg config) error {
 	if err := os.MkdirAll(cfg.Dir, 0o755); err != nil {
 		return err
 	}
-	work, err := scratch(cfg.Work)
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(work)
 	binaries := map[string]string{}
 	for _, name := range cfg.Systems {
 		if binaries[name], err = cfg.Programs.find(ctx, name, work); err != nil {

@@ -227,8 +227,9 @@ func (c *scaleConfig) updatesOf(nodes int) (ycsb.Properties, error) {
 	return properties(cellSpec{uniformUpdates, nodes * c.Clients}, config{Records: nodes * c.Records, Duration: c.Duration, Warmup: c.Warmup})
 }
 
-// startLimited starts and loads a cluster that has all its nodes and shards from the beginning. Its nodes have no CPU limit yet.
-func startLimited(ctx context.Context, cfg scaleConfig, binary, dir string, nodes int) (*limitedCluster, error) {
+// startLimited starts and loads a cluster of three nodes that has all its shards from the beginning. Its nodes have no CPU limit yet.
+func startLimited(ctx context.Context, cfg scaleConfig, binary, dir string) (*limitedCluster, error) {
+	const nodes = 3
 	p, err := cfg.updatesOf(nodes)
 	if err != nil {
 		return nil, err
@@ -237,11 +238,7 @@ func startLimited(ctx context.Context, cfg scaleConfig, binary, dir string, node
 	if err != nil {
 		return nil, err
 	}
-	ports, err := freePorts(2 * nodes)
-	if err != nil {
-		return nil, err
-	}
-	s, err := sharddCluster{binary: binary, dir: dir, ports: ports, splits: splits, flags: cfg.Flags, env: []string{"GOMAXPROCS=1"}}.start(ctx)
+	s, err := sharddCluster{binary: binary, dir: dir, splits: splits, flags: cfg.Flags, env: []string{"GOMAXPROCS=1"}}.start(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"time"
 
@@ -51,19 +50,14 @@ func shardsCommand() *cobra.Command {
 	return c
 }
 
-func runShards(ctx context.Context, cfg shardsConfig) (err error) {
+func runShards(ctx context.Context, cfg shardsConfig) error {
 	if len(cfg.Counts) == 0 || cfg.Turns < 1 {
 		return errors.New("--shards needs at least one number, and --turns must be at least 1")
 	}
-	work, err := scratch(cfg.Work)
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(work)
-	shardd, err := cfg.Programs.find(ctx, "shardd", work)
-	if err != nil {
-		return err
-	}
+	return cfg.Programs.withShardd(ctx, cfg.Work, func(shardd, work string) error { return measureShards(ctx, cfg, shardd, work) })
+}
+
+func measureShards(ctx context.Context, cfg shardsConfig, shardd, work string) (err error) {
 	etcdnode, err := cfg.Programs.find(ctx, "etcd", work)
 	if err != nil {
 		return err
