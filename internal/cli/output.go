@@ -14,16 +14,7 @@ import (
 
 // Table writes rows under a header, columns aligned by spaces, no trailing blanks.
 func Table(w io.Writer, header []string, rows [][]string) error {
-	var b strings.Builder
-	tw := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(tw, strings.Join(header, "\t"))
-	for _, r := range rows {
-		fmt.Fprintln(tw, strings.Join(r, "\t"))
-	}
-	if err := tw.Flush(); err != nil {
-		return err
-	}
-	return trimmed(w, b.String())
+	return aligned(w, append([][]string{header}, rows...))
 }
 
 // Width is how wide text for people may be.
@@ -75,21 +66,25 @@ func Wrap(text string, width int) []string {
 
 // Fields writes name: value lines with the values aligned; pairs with an empty value are left out.
 func Fields(w io.Writer, pairs ...string) error {
-	var b strings.Builder
-	tw := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
+	var rows [][]string
 	for i := 0; i+1 < len(pairs); i += 2 {
 		if pairs[i+1] != "" {
-			fmt.Fprintf(tw, "%s\t%s\n", pairs[i], pairs[i+1])
+			rows = append(rows, pairs[i:i+2])
 		}
+	}
+	return aligned(w, rows)
+}
+
+func aligned(w io.Writer, rows [][]string) error {
+	var b strings.Builder
+	tw := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
+	for _, r := range rows {
+		fmt.Fprintln(tw, strings.Join(r, "\t"))
 	}
 	if err := tw.Flush(); err != nil {
 		return err
 	}
-	return trimmed(w, b.String())
-}
-
-func trimmed(w io.Writer, text string) error {
-	lines := strings.Split(text, "\n")
+	lines := strings.Split(b.String(), "\n")
 	for i, l := range lines {
 		lines[i] = strings.TrimRight(l, " ")
 	}
