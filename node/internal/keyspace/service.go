@@ -53,7 +53,7 @@ type Config struct {
 
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
-	// CacheBytes bounds each of the three kinds of cached data: current rows, versions and recent changes.
+	// CacheBytes bounds each of the four kinds of cached data: current rows, versions, recent changes and older changes.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
@@ -85,6 +85,7 @@ type Service struct {
 	memory   *budget.Budget
 	current  *budget.Cache[currentID, rows.Meta]
 	versions *versions.Cache
+	pages    *watch.Pages
 	links    links
 	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
@@ -101,6 +102,7 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes, cfg.WatchBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
 		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
+		pages: watch.NewPages(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = catalog.New(catalog.Config{
@@ -228,10 +230,12 @@ func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 	}
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
 	k.noteHead(&h)
-	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1), s.cfg.Scans)
+	serial := s.serials.Add(1)
+	k.versions = versions.NewReader(r, s.versions, serial, s.cfg.Scans)
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = watch.NewFeed(&h, watch.Config{
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
+		Pages: s.pages, Serial: serial, Scans: withScanOwner(k.ctx, name),
 		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(),
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
 	})

@@ -43,6 +43,8 @@ type Fixture struct {
 	Router  *router.Router
 	Service *keyspace.Service
 	Admin   manage.Admin
+
+	reads *readCounter
 }
 
 // alone is the rest of the cluster: it has two shards, no other stores and no recoveries.
@@ -91,7 +93,8 @@ func (f *Fixture) start() {
 	f.Must(store.Create(cluster.data, nil, true))
 	f.Must(store.Create(cluster.meta, nil, true))
 
-	f.Router = router.New(router.Config{Directory: cluster, Sender: sender, Sessions: true})
+	f.reads = &readCounter{sender: sender, rows: map[byte]int{}}
+	f.Router = router.New(router.Config{Directory: cluster, Sender: f.reads, Sessions: true})
 	batches := txn.New(txn.Config{Node: 1, Store: store, Router: f.Router, Clock: now, Logger: log})
 	f.run(batches.Run)
 	snapshots := views.New(views.Config{
@@ -106,7 +109,7 @@ func (f *Fixture) start() {
 			return []keyspace.Leadership{{Shard: cluster.data.Shard, Epoch: cluster.data.Epoch, Leader: leader, Term: term}}
 		},
 		ReadReplica: store.Read, NewScratchFile: eng.NewScratchFile, ScratchRoom: eng.ScratchRoom, MaxResponseBytes: math.MaxInt32,
-		RequestBytes: 128 << 20, CacheBytes: 4 << 20, MaxWatchers: 100, Clock: now, Logger: log,
+		RequestBytes: 128 << 20, WatchBytes: 128 << 20, CacheBytes: 4 << 20, MaxWatchers: 100, Clock: now, Logger: log,
 	})
 	f.run(func(ctx context.Context) error {
 		f.Service.Run(ctx)

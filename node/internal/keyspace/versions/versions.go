@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
@@ -30,15 +31,16 @@ func NewCache(bytes int) *Cache { return budget.NewCache[versionID, *rows.Entry]
 
 // Reader reads the versions of one keyspace. It is safe for concurrent use.
 type Reader struct {
-	rows   rows.Tables
-	cache  *Cache
-	serial uint64
-	scans  *scanqueue.Queue
+	rows    rows.Tables
+	cache   *Cache
+	serial  uint64
+	scans   *scanqueue.Queue
+	sharing *semaphore.Weighted // held while LoadShared reads many values
 }
 
 // NewReader returns a reader. No other reader of the cache may ever have the same serial number.
 func NewReader(r rows.Tables, c *Cache, serial uint64, scans *scanqueue.Queue) *Reader {
-	return &Reader{r, c, serial, scans}
+	return &Reader{r, c, serial, scans, semaphore.NewWeighted(1)}
 }
 
 // maxCachedValue keeps one value from displacing many.
@@ -134,10 +136,56 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 			return err
 		}
 		if !many { // a list would displace the versions that are read often
-			r.Remember(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
+			r.rememberCopy(e)
 		}
 	}
 	return nil
+}
+
+func (r *Reader) rememberCopy(e *rows.Entry) {
+	if len(e.Value) <= maxCachedValue {
+		r.Remember(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
+	}
+}
+
+// LoadShared is LoadValues for versions that others are likely to want at about the same time. It caches them however many they are.
+// Callers that lack many values take turns, so that only the first of them reads the rows.
+func (r *Reader) LoadShared(ctx context.Context, entries []*rows.Entry) error {
+	if len(r.uncached(entries)) >= scanVersionsFrom {
+		if err := r.loadInTurn(ctx, entries); err != nil {
+			return err
+		}
+	}
+	return r.LoadValues(ctx, entries)
+}
+
+// loadInTurn loads and caches those of the entries that are not cached when it is the caller's turn.
+func (r *Reader) loadInTurn(ctx context.Context, entries []*rows.Entry) error {
+	if err := r.sharing.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer r.sharing.Release(1)
+	missing := r.uncached(entries)
+	if err := r.LoadValues(ctx, missing); err != nil {
+		return err
+	}
+	for _, e := range missing {
+		r.rememberCopy(e)
+	}
+	return nil
+}
+
+// uncached returns the entries whose values would have to be read from the rows.
+func (r *Reader) uncached(entries []*rows.Entry) (missing []*rows.Entry) {
+	for _, e := range entries {
+		if e.Loaded {
+			continue
+		}
+		if _, ok := r.Cached(e.At); !ok {
+			missing = append(missing, e)
+		}
+	}
+	return missing
 }
 
 // awaitTurn charges a range read for values that come from the cache or from gets, as if it scanned them. A sorted range would

@@ -1,10 +1,11 @@
 // Package watch serves etcd's watches for one keyspace on one node. A Feed holds the recent changes (feed.go), and serves the streams
-// of watches (watch.go), whose largest responses pass through a temporary file (spilled.go). It writes no rows, and it never
-// queues events for a slow client.
+// of watches (watch.go), whose largest responses pass through a temporary file (spilled.go). Watchers that need older changes share
+// their reading (behind.go) and a cache of them (pages.go). The package writes no rows, and it never queues events for a slow client.
 package watch
 
 import (
 	"bytes"
+	"container/list"
 	"context"
 	"errors"
 	"slices"
@@ -12,12 +13,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
@@ -34,8 +36,6 @@ const (
 	silenceLimit = 6 * time.Second
 	// readBytes is the size of changes at which a read of them ends with the current revision.
 	readBytes = 1 << 20
-	// catchUpRevisions bounds the missing revisions that a feed reads for its watchers.
-	catchUpRevisions = 1024
 	// maxRecentBytes bounds the recent changes of one keyspace.
 	maxRecentBytes = 16 << 20
 	// recentSeconds is how far the changes that a feed keeps reach back from the newest one, if they fit. It keeps up to twice as many.
@@ -47,6 +47,9 @@ type Config struct {
 	Node     base.StoreID
 	Rows     rows.Tables
 	Versions *versions.Reader
+	// Pages is shared by all keyspaces of the node. No other feed that uses it may ever have the same Serial.
+	Pages  *Pages
+	Serial uint64
 	// Head returns the result of a linearizable read of the head.
 	Head func(context.Context) (*rows.Head, error)
 	// Header returns the header of a response.
@@ -56,6 +59,8 @@ type Config struct {
 	// Open ends when the keyspace is closed. WhyClosed then returns the error for its streams.
 	Open      context.Context
 	WhyClosed func() error
+	// Scans ends with Open. It is the context of the range reads that the feed makes for several clients.
+	Scans context.Context
 	// Go starts a goroutine that the owner of the feed joins. It returns false and does nothing if the node is stopping.
 	Go    func(func()) bool
 	Clock clock.Clock
@@ -82,7 +87,8 @@ type feedSource interface {
 // change rows hold the same changes, so the feed may forget any of them, and a silent sequencer only delays it.
 type Feed struct {
 	cfg      Config
-	watchers atomic.Int64 // of the node's limit
+	watchers atomic.Int64        // of the node's limit
+	reading  *semaphore.Weighted // held while a page is read for the cache
 
 	mu       sync.Mutex
 	revision int64
@@ -92,10 +98,12 @@ type Feed struct {
 	bytes    int
 	advanced chan struct{} // closed when the revision rises; nil if nobody waits for that
 
-	streams map[*watchStream]bool
-	byKey   map[string][]*watcher // of one key
-	ranges  []*watcher            // the others
-	follow  struct {
+	streams   map[*watchStream]bool
+	byKey     map[string][]*watcher // of one key
+	ranges    []*watcher            // the others
+	parked    list.List             // of *watcher; the one that has waited longest comes first
+	searching bool                  // a goroutine serves them
+	follow    struct {
 		running bool
 		node    base.StoreID       // that the loop is waiting for
 		cancel  context.CancelFunc // ends that wait; nil if there is none
@@ -106,6 +114,7 @@ type Feed struct {
 func NewFeed(h *rows.Head, cfg Config) *Feed {
 	return &Feed{
 		cfg: cfg, revision: h.Revision, term: h.Term, first: h.Revision + 1, streams: map[*watchStream]bool{}, byKey: map[string][]*watcher{},
+		reading: semaphore.NewWeighted(1),
 	}
 }
 
@@ -196,9 +205,11 @@ func (f *Feed) trimLocked(most int, since int64) (forgotten []*rows.Change) {
 
 // indexOf returns the index of the first change at or after a revision.
 func indexOf(changes []*rows.Change, rev int64) int {
-	i, _ := slices.BinarySearchFunc(changes, rows.Position{Rev: rev}, func(c *rows.Change, p rows.Position) int { return c.At.Compare(p) })
+	i, _ := slices.BinarySearchFunc(changes, rows.Position{Rev: rev}, comparePosition)
 	return i
 }
+
+func comparePosition(c *rows.Change, p rows.Position) int { return c.At.Compare(p) }
 
 // recentFrom returns the feed's revision, and the changes from a revision up to it. ok is false if it has forgotten some.
 func (f *Feed) recentFrom(rev int64) (changes []*rows.Change, revision int64, ok bool) {
@@ -244,107 +255,42 @@ func (f *Feed) Await(after int64) *pb.FollowResponse {
 	return &pb.FollowResponse{Changes: rows.EncodeChanges(changes), Revision: revision, Term: term}
 }
 
-// errCompacted means that the changes of a revision can no longer be read.
-type errCompacted struct{ compacted int64 }
-
-func (errCompacted) Error() string { return rpctypes.ErrCompacted.Error() }
-
-// readChanges is firstRevisions for the change rows from a revision up to the revision to. It reads the values of the wanted
-// changes.
-func (f *Feed) readChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, memory *budget.Reservation) (
-	changes []*rows.Change, through int64, err error) {
-	through, err = f.scanChanges(ctx, from, to, wanted, func(c *rows.Change) error {
-		changes = append(changes, c)
-		return memory.Take(f.cfg.Memory, sizeInMemory(c)+int(c.Size))
-	})
-	if err == nil {
-		err = f.loadValues(ctx, changes)
-	}
-	if err = f.checkNotSwept(ctx, from, err); err != nil {
-		return nil, 0, err
-	}
-	return changes, through, nil
-}
-
-// scanChanges visits the changes that readChanges returns, without their values. The caller must then call checkNotSwept.
-func (f *Feed) scanChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, visit func(*rows.Change) error) (
-	through int64, err error) {
-	size, next, whole := 0, rows.Position{Rev: from}, true
-	through = to
-	for c, err := range f.cfg.Rows.ScanChanges(ctx, next, to, 0) {
-		if err != nil {
-			return 0, err
-		}
-		if whole = c.At == next || next.Step > 0 && c.At == (rows.Position{Rev: next.Rev + 1}); !whole {
-			break
-		}
-		if c.At.Step == 0 && size >= readBytes {
-			through = c.At.Rev - 1
-			break
-		}
-		// Changes that are not wanted count a little, so that a watcher that is far behind does not hold up its stream.
-		next, size = c.At.Next(), size+16
-		if wanted(c) {
-			size += sizeInMemory(c) + int(c.Size) + int(c.PrevSize)
-			if err := visit(c); err != nil {
-				return 0, err
-			}
-		}
-	}
-	if !whole || next.Rev != through || next.Step == 0 {
-		return 0, rows.Damage("the changes of revision %d or the next are missing", next.Rev)
-	}
-	return through, nil
-}
-
-func (f *Feed) loadValues(ctx context.Context, changes []*rows.Change) error {
-	entries := make([]*rows.Entry, len(changes))
-	for i, c := range changes {
-		entries[i] = &c.Entry
-	}
-	return f.cfg.Versions.LoadValues(ctx, entries)
-}
-
-// checkNotSwept returns errCompacted if the sweep may have deleted rows during a read of the changes from a revision on. Otherwise it
-// returns the error of that read.
-func (f *Feed) checkNotSwept(ctx context.Context, from int64, readErr error) error {
-	if readErr != nil && !rows.IsDamage(readErr) {
-		return readErr
-	}
-	h, err := f.cfg.Head(ctx)
-	switch {
-	case err != nil:
-		return err
-	case from < h.Compacted:
-		return errCompacted{h.Compacted}
-	}
-	return readErr
-}
-
-// CatchUp brings the feed to the revision of a head. It reads a few missing changes once for all watchers. Any others are left
-// to the watchers.
+// CatchUp brings the feed to the revision of a head. It reads a few missing changes itself, so that it need not wake all watchers.
+// Any others are left to the watchers.
 func (f *Feed) CatchUp(ctx context.Context, h *rows.Head) {
 	f.mu.Lock()
 	from, watched := f.revision, len(f.streams) > 0
 	f.mu.Unlock()
-	if watched && from < h.Revision && h.Revision-from <= catchUpRevisions {
-		memory := budget.ForWatch()
-		defer memory.Release()
-		ctx, cancel := context.WithTimeout(ctx, time.Second)
-		defer cancel()
-		if changes, through, err := f.readChanges(ctx, from+1, h.Revision, everyChange, &memory); err == nil {
-			f.Publish(from, through, h.Term, detach(changes))
+	if watched && from < h.Revision && h.Revision-from <= pageChanges {
+		if changes, ok := f.readFew(ctx, from+1, h.Revision); ok {
+			f.Publish(from, h.Revision, h.Term, changes)
 		}
 	}
 	f.Publish(h.Revision, h.Revision, h.Term, nil)
 }
 
-// detach gives changes values of their own, so that they do not keep whole pages of rows in memory.
-func detach(changes []*rows.Change) []*rows.Change {
+// readFew returns all changes of some revisions with their values, unless they are many or cannot be read quickly. The sequencer waits
+// for it, so it shares nothing with the reads of clients.
+func (f *Feed) readFew(ctx context.Context, from, to int64) (changes []*rows.Change, ok bool) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	changes, end, err := readPageRows(ctx, f.cfg.Rows, rows.Position{Rev: from}, to)
+	size := 0
 	for _, c := range changes {
-		c.Value = slices.Clone(c.Value)
+		size += sizeInMemory(c) + int(c.Size)
 	}
-	return changes
+	if err != nil || end.Rev <= to || size > 2*readBytes {
+		return nil, false
+	}
+	memory := budget.ForWatch()
+	defer memory.Release()
+	if memory.Take(f.cfg.Memory, size) != nil || f.checkNotSwept(ctx, from, f.cfg.Versions.LoadValues(ctx, entriesOf(changes))) != nil {
+		return nil, false
+	}
+	for _, c := range changes {
+		c.Value = slices.Clone(c.Value) // or it would keep a whole page of rows in memory
+	}
+	return changes, true
 }
 
 // addStream registers a stream, and starts the loop that follows the keyspace.
@@ -473,6 +419,7 @@ func (f *Feed) addWatcher(w *watcher) {
 func (f *Feed) removeWatcher(w *watcher) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	f.unparkLocked(w)
 	without := func(watchers []*watcher) []*watcher {
 		last := len(watchers) - 1
 		watchers[w.index], watchers[last].index = watchers[last], w.index

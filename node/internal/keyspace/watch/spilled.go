@@ -32,10 +32,10 @@ func (s *watchStream) spillEvents(w *watcher, upTo int64, memory *budget.Reserva
 		if err := memory.Take(f.cfg.Memory, size); err != nil {
 			return err
 		}
-		if err := f.loadValues(s.ctx, changes); err != nil {
+		if err := f.cfg.Versions.LoadShared(s.ctx, entriesOf(changes)); err != nil {
 			return err
 		}
-		events, err := s.events(w, changes, memory)
+		events, err := s.events(w, changes, f.cfg.Versions.LoadShared, memory)
 		if err != nil {
 			return err
 		}
@@ -45,7 +45,7 @@ func (s *watchStream) spillEvents(w *watcher, upTo int64, memory *budget.Reserva
 		changes, size = nil, 0
 		return out.parts[len(out.parts)-1].Add(&etcdpb.WatchResponse{Events: events})
 	}
-	through, err = f.scanChanges(s.ctx, w.next, upTo, w.wants, func(c *rows.Change) error {
+	through, err = f.scanChanges(s.ctx, w, upTo, func(c *rows.Change) error {
 		changes, size = append(changes, c), size+sizeInMemory(c)+int(c.Size)
 		if w.prevKV {
 			size += int(c.PrevSize)

@@ -3,8 +3,10 @@ package watch
 import (
 	"bytes"
 	"cmp"
+	"container/list"
 	"context"
 	"errors"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -62,6 +64,11 @@ type watcher struct {
 	next  int64
 	due   bool
 	index int // in the feed's list
+
+	// The feed's lock guards these fields too. A parked watcher is due, but its stream leaves it alone.
+	parked   *list.Element // in Feed.parked; nil unless the watcher waits for the search
+	returned bool          // the search has handed it back, so its stream serves it even if it is behind
+	searched rows.Position // it wants no change from the start of this revision up to here
 }
 
 // wakeLocked tells the watcher that a revision may have events for it.
@@ -285,14 +292,18 @@ func (s *watchStream) cancel(w *watcher, resp *etcdpb.WatchResponse) error {
 func (s *watchStream) deliver() error {
 	f := s.feed
 	f.mu.Lock()
-	due, upTo := s.due, f.revision
+	due, upTo := slices.DeleteFunc(s.due, func(w *watcher) bool { return w.canceled || f.parkLocked(w) }), f.revision
 	s.due = nil
-	f.mu.Unlock()
 	reached := upTo
-	for _, w := range due {
-		if w.canceled {
-			continue
+	if s.progressAt != 0 {
+		for _, w := range s.watchers {
+			if w.parked != nil {
+				reached = min(reached, w.next-1)
+			}
 		}
+	}
+	f.mu.Unlock()
+	for _, w := range due {
 		through, err := s.advance(w, upTo)
 		if err != nil {
 			return err
@@ -358,19 +369,22 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 // nextEvents returns the next events of a watcher up to a revision, and the last revision that they cover.
 func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservation) (events []*mvccpb.Event, through int64, err error) {
 	changes, _, ok := s.feed.recentFrom(w.next)
+	load := s.feed.cfg.Versions.LoadValues
 	if ok {
 		changes, through = firstRevisions(changes[:indexOf(changes, upTo+1)], upTo, w.wants)
 	} else {
-		changes, through, err = s.feed.readChanges(s.ctx, w.next, upTo, w.wants, memory)
+		changes, through, err = s.feed.readChanges(s.ctx, w, upTo, memory)
+		load = s.feed.cfg.Versions.LoadShared
 	}
 	if err == nil {
-		events, err = s.events(w, changes, memory)
+		events, err = s.events(w, changes, load, memory)
 	}
 	return events, through, err
 }
 
-// events turns changes into events. The previous value of an event is the one before its revision.
-func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *budget.Reservation) (events []*mvccpb.Event, err error) {
+// events turns changes into events. The previous value of an event is the one before its revision, and load reads it.
+func (s *watchStream) events(w *watcher, changes []*rows.Change, load func(context.Context, []*rows.Entry) error,
+	memory *budget.Reservation) (events []*mvccpb.Event, err error) {
 	events = make([]*mvccpb.Event, len(changes))
 	var previous []*rows.Entry
 	var owners []*mvccpb.Event
@@ -394,7 +408,7 @@ func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *budget.
 		}
 		previous, owners = append(previous, &prev), append(owners, events[i])
 	}
-	if err = s.feed.cfg.Versions.LoadValues(s.ctx, previous); errors.Is(err, rows.ErrVersionMissing) {
+	if err = load(s.ctx, previous); errors.Is(err, rows.ErrVersionMissing) {
 		// As in etcd, an event lacks its previous value if that was compacted.
 		h, err := s.feed.cfg.Head(s.ctx)
 		switch {
@@ -404,7 +418,7 @@ func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *budget.
 			return nil, rows.ErrVersionMissing
 		}
 		w.compacted = h.Compacted
-		return s.events(w, changes, memory)
+		return s.events(w, changes, load, memory)
 	}
 	for i, prev := range previous {
 		owners[i].PrevKv = prev.KeyValue()
