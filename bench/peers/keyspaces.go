@@ -18,10 +18,11 @@ import (
 // Keyspaces beside etcd. The same code drives both through etcd's own client, whose calls are spread over all three nodes. Both
 // systems run all the time, and the load goes to one and the other in turns.
 //
-//	keyspaces.go        the command, the turns and the table
-//	keyspaces_sides.go  starts the two systems
-//	keyspaces_cells.go  the loads, and the checks of their responses
-//	keyspaces_many.go   the load of many small keyspaces
+//	keyspaces.go          the command, the turns and the table
+//	keyspaces_sides.go    starts the two systems
+//	keyspaces_cells.go    the loads, and the checks of their responses
+//	keyspaces_streams.go  renewals of leases, and watches that resume
+//	keyspaces_many.go     the load of many small keyspaces
 
 type keyspacesConfig struct {
 	Programs  programs
@@ -38,8 +39,26 @@ type keyspacesConfig struct {
 	Work      string
 }
 
-func keyspacesCells() []string {
-	return []string{"list", "get", "put", "watch", "update", "compact", "large", "large-compact", "many"}
+// keyspacesPart is the cells that share one start of both systems.
+type keyspacesPart struct {
+	cells   []string
+	measure func(r *keyspacesRun, ctx context.Context, dir string) error
+}
+
+func keyspacesParts() []keyspacesPart {
+	return []keyspacesPart{
+		{[]string{"list", "get", "put", "watch", "puts", "update", "compact", "split-puts"}, (*keyspacesRun).measureSmall},
+		{[]string{"resume", "renew", "renew-forwarded", "renew-long"}, (*keyspacesRun).measureStreams},
+		{[]string{"large", "large-compact"}, (*keyspacesRun).measureLarge},
+		{[]string{"many"}, (*keyspacesRun).measureMany},
+	}
+}
+
+func keyspacesCells() (cells []string) {
+	for _, part := range keyspacesParts() {
+		cells = append(cells, part.cells...)
+	}
+	return cells
 }
 
 func keyspacesCommand() *cobra.Command {
@@ -50,8 +69,8 @@ func keyspacesCommand() *cobra.Command {
 	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each cell")
 	f.DurationVar(&cfg.Duration, "duration", 0,
-		"measured time of a repeat (default: 1.5s for put and watch, 10s for the large cells and many, 3s for the others)")
-	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells of one shard")
+		"measured time of a repeat (default: 1s for renewals, 1.5s for put and watch, 10s for the large cells and many, 3s for the others)")
+	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells from list to split-puts, and changes that the cell resume is behind")
 	f.Float64Var(&cfg.GiB, "gib", 10, "size of the keyspace in the large cells; etcd gets the same, but at most 1 GiB")
 	f.IntVar(&cfg.Keyspaces, "keyspaces", 30, "keyspaces in the cell many")
 	f.IntVar(&cfg.Clusters, "clusters", 5, "etcd clusters that run in the cell many; their figures are scaled up to --keyspaces. "+
@@ -96,18 +115,12 @@ func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
 		}
 		fmt.Printf("%s; Shardd %s; medians of %d alternating repeats. Pairs of figures are %s / Shardd.\n\n", ycsb.DescribeMachine(),
 			cfg.Programs.revision(ctx, r.binaries[1]), cfg.Repeats, baseline)
-		fmt.Printf("| cell | %s | Shardd | ratio (least and largest of a repeat) | p99 ms | server CPU us/op | client CPU us/op |\n", baseline)
-		fmt.Println("|---|--:|--:|--:|--:|--:|--:|")
-		for _, part := range []struct {
-			cells   []string
-			measure func(context.Context, string) error
-		}{
-			{[]string{"list", "get", "put", "watch", "update", "compact"}, r.measureOneShard},
-			{[]string{"large", "large-compact"}, r.measureLarge},
-			{[]string{"many"}, r.measureMany},
-		} {
+		fmt.Printf("| cell | %s | Shardd | ratio (least and largest of a repeat) | p99 ms | server CPU us/op | ratio of server CPU | "+
+			"client CPU us/op |\n", baseline)
+		fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|")
+		for _, part := range keyspacesParts() {
 			if slices.ContainsFunc(part.cells, r.wants) {
-				if err := inScratch(work, func(dir string) error { return part.measure(ctx, dir) }); err != nil {
+				if err := inScratch(work, func(dir string) error { return part.measure(r, ctx, dir) }); err != nil {
 					return err
 				}
 			}
@@ -143,6 +156,8 @@ type comparison struct {
 	title    string
 	format   string // of a figure
 	duration time.Duration
+	// prepare runs before each repeat, and is not measured. It may be nil.
+	prepare func() error
 	// turn loads one side for a time. It returns the figure of that turn, and adds the latencies of its operations to t.
 	turn func(side int, d time.Duration, t *samples) (float64, error)
 }
@@ -157,7 +172,13 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 	}
 	d := cmp.Or(r.Duration, c.duration)
 	var warmUp, results [2]turnResults
+	if c.prepare == nil {
+		c.prepare = func() error { return nil }
+	}
 	for repeat := range r.Repeats + 1 {
+		if err := c.prepare(); err != nil {
+			return fmt.Errorf("cell %s: %w", c.cell, err)
+		}
 		for _, i := range []int{repeat % 2, 1 - repeat%2} {
 			into, d := &results[i], d
 			if repeat == 0 {
@@ -172,10 +193,13 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 		return fmt.Sprintf(format+" / "+format, median(a), median(b))
 	}
 	a, b := results[0], results[1]
-	fmt.Printf("%s %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), both("%.1f", a.p99, b.p99),
-		both("%.0f", a.serverCPU, b.serverCPU), both("%.0f", a.clientCPU, b.clientCPU))
+	fmt.Printf("%s %s | %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), both("%.1f", a.p99, b.p99),
+		both("%.1f", a.serverCPU, b.serverCPU), ratioOf(b.serverCPU, a.serverCPU).spread(), both("%.0f", a.clientCPU, b.clientCPU))
 	if r.Profiles == "" {
 		return nil
+	}
+	if err := c.prepare(); err != nil {
+		return err
 	}
 	profiled := make(chan error)
 	go func() { profiled <- sides[1].profile(ctx, r.Profiles, c.cell, d) }()

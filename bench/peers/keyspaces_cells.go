@@ -22,6 +22,7 @@ const (
 	objectBytes  = 1 << 10
 	largeBytes   = 4 << 10 // of an object in the large cells, which would take too long to load with small ones
 	pageKeys     = 500
+	splitShards  = 16
 	objectPrefix = "/registry/pods/"
 	// eventTimeout is how long a cell waits for a watch event before it fails.
 	eventTimeout = 10 * time.Second
@@ -214,10 +215,11 @@ func (o *objects) clientOf(goroutine int) *clientv3.Client {
 	return o.db.clients[goroutine%len(o.db.clients)]
 }
 
-// updateTurn updates random objects, and then reads some objects back. Each client has objects of its own.
-func (o *objects) updateTurn(ctx context.Context, d time.Duration, t *samples) (float64, error) {
+// writeTurn writes random objects, and then reads some objects back. Each client has objects of its own.
+func (o *objects) writeTurn(ctx context.Context, write func(context.Context, *clientv3.Client, int) error, d time.Duration, t *samples) (
+	float64, error) {
 	rate, err := t.turn(manyClients, d, func(c int) error {
-		return o.update(ctx, o.clientOf(c), rand.IntN(len(o.state)/manyClients)*manyClients+c)
+		return write(ctx, o.clientOf(c), rand.IntN(len(o.state)/manyClients)*manyClients+c)
 	})
 	for n := 0; n < 100 && err == nil; n++ {
 		err = o.get(ctx, o.clientOf(n), rand.IntN(len(o.state)))
@@ -225,10 +227,21 @@ func (o *objects) updateTurn(ctx context.Context, d time.Duration, t *samples) (
 	return rate, err
 }
 
+func putsCell(ctx context.Context, all [2]*objects, name, where string) comparison {
+	return comparison{
+		cell: name, title: fmt.Sprintf("puts %s, %d clients", where, manyClients), format: "%.0f/s", duration: 3 * time.Second,
+		turn: func(side int, d time.Duration, t *samples) (float64, error) {
+			return all[side].writeTurn(ctx, all[side].put, d, t)
+		},
+	}
+}
+
 // updateCells returns two cells of updates: between compactions, and with one compaction in each turn. Kubernetes' load lies
 // between the two, and much nearer to the first. The second is hard on etcd, whose compaction reads all keys.
 func updateCells(ctx context.Context, all [2]*objects, names [2]string, title string, d time.Duration) []comparison {
-	between := func(side int, d time.Duration, t *samples) (float64, error) { return all[side].updateTurn(ctx, d, t) }
+	between := func(side int, d time.Duration, t *samples) (float64, error) {
+		return all[side].writeTurn(ctx, all[side].update, d, t)
+	}
 	during := func(side int, d time.Duration, t *samples) (float64, error) {
 		compacted := make(chan error)
 		go func() { compacted <- all[side].compact(ctx) }()
@@ -236,8 +249,8 @@ func updateCells(ctx context.Context, all [2]*objects, names [2]string, title st
 		return rate, errors.Join(err, <-compacted)
 	}
 	return []comparison{
-		{names[0], fmt.Sprintf("%s, %d clients", title, manyClients), "%.0f/s", d, between},
-		{names[1], title + ", with a compaction in each repeat", "%.0f/s", d, during},
+		{names[0], fmt.Sprintf("%s, %d clients", title, manyClients), "%.0f/s", d, nil, between},
+		{names[1], title + ", with a compaction in each repeat", "%.0f/s", d, nil, during},
 	}
 }
 
@@ -299,11 +312,11 @@ func (p *watchProbe) next(ctx context.Context) (time.Duration, error) {
 	}
 }
 
-// measureOneShard measures the cells that share one small keyspace. Those that only read come first, because the faster side would
-// otherwise have more history.
-func (r *keyspacesRun) measureOneShard(ctx context.Context, dir string) error {
+// measureSmall measures the cells that share one small keyspace, which has one shard until the last cell. Those that only read come
+// first, because the faster side would otherwise have more history.
+func (r *keyspacesRun) measureSmall(ctx context.Context, dir string) error {
 	// The history that the updates leave between two compactions is larger than a shard of the default size.
-	return r.withSides(ctx, dir, 1, []string{"--split-size=4GiB"}, func(sides pair) error {
+	return r.withSides(ctx, dir, 1, []string{"--split-size=4GiB", "--merge-size=-1"}, func(sides pair) error {
 		all, err := loadObjects(ctx, sides, [2]int{r.Keys, r.Keys}, objectBytes)
 		if err != nil {
 			return err
@@ -328,7 +341,19 @@ func (r *keyspacesRun) measureOneShard(ctx context.Context, dir string) error {
 				return fmt.Errorf("the keyspace has %d shards after the cell %s, so the figures are not those of one shard", n, c.cell)
 			}
 		}
-		return nil
+		if !r.wants("split-puts") {
+			return nil
+		}
+		for _, s := range sides {
+			if err := s.split(ctx, splitShards); err != nil {
+				return fmt.Errorf("split the keyspace: %w", err)
+			}
+		}
+		n, err := sides[1].shards(ctx)
+		if err != nil {
+			return err
+		}
+		return r.compare(ctx, sides, putsCell(ctx, all, "split-puts", fmt.Sprintf("in %d shards", n)))
 	})
 }
 
@@ -360,10 +385,11 @@ func (r *keyspacesRun) oneShardCells(ctx context.Context, sides pair, all [2]*ob
 		return milliseconds(t.percentile(50)), err
 	}
 	return append([]comparison{
-		{"list", fmt.Sprintf("list of %d keys in pages of %d (an op is a list)", r.Keys, pageKeys), "%.0f keys/s", long, list},
-		{"get", fmt.Sprintf("linearizable gets, %d clients", manyClients), "%.0f/s", long, get},
-		{"put", "put of one client, p50", "%.2f ms", short, put},
-		{"watch", "from a put to its watch event, p50", "%.2f ms", short, watch},
+		{"list", fmt.Sprintf("list of %d keys in pages of %d (an op is a list)", r.Keys, pageKeys), "%.0f keys/s", long, nil, list},
+		{"get", fmt.Sprintf("linearizable gets, %d clients", manyClients), "%.0f/s", long, nil, get},
+		{"put", "put of one client, p50", "%.2f ms", short, nil, put},
+		{"watch", "from a put to its watch event, p50", "%.2f ms", short, nil, watch},
+		putsCell(ctx, all, "puts", "in one shard"),
 	}, updateCells(ctx, all, [2]string{"update", "compact"}, "Kubernetes' update", long)...)
 }
 

@@ -145,11 +145,12 @@ func (r *keyspacesRun) measureMany(ctx context.Context, dir string) error {
 		if n := len(servers[0]); n < r.Keyspaces {
 			title += fmt.Sprintf(" (etcd scaled up from %d clusters)", n)
 		}
-		if err := r.compare(ctx, sides, comparison{"many", title + ": CPU", "%.2f cores", 2 * progressInterval, turn}); err != nil {
+		cell := comparison{cell: "many", title: title + ": CPU", format: "%.2f cores", duration: 2 * progressInterval, turn: turn}
+		if err := r.compare(ctx, sides, cell); err != nil {
 			return err
 		}
 		afterWarmUp := func(i int) []float64 { return memory[i][1:][:r.Repeats] }
-		fmt.Println(figureColumns("the same: memory (PSS)", "%.0f MiB", afterWarmUp(0), afterWarmUp(1)), "| | |")
+		fmt.Println(figureColumns("the same: memory (PSS)", "%.0f MiB", afterWarmUp(0), afterWarmUp(1)), "| | | |")
 		for i, s := range sides {
 			var notifications int64
 			for _, a := range servers[i] {

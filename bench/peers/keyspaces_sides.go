@@ -12,7 +12,9 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // progressInterval is the time between the progress notifications of a keyspace. etcd is set to the same.
@@ -129,20 +131,73 @@ func (s *side) connect(t tenant, clients int) (*etcdDB, error) {
 	return db, err
 }
 
+// span returns the routing keys of the first keyspace.
+func (s *side) span() (start, end []byte) {
+	prefix := base.KeyspacePrefix(s.tenants[0].name)
+	return base.UserKey(prefix), base.UserKey(base.PrefixEnd(prefix))
+}
+
+// shardIDs returns the shards that hold rows of the first keyspace.
+func (s *side) shardIDs(ctx context.Context) (ids []uint64, err error) {
+	start, end := s.span()
+	for shard, err := range s.admin.ListShards(ctx) {
+		if err != nil {
+			return nil, err
+		}
+		if bytes.Compare(shard.Start, end) < 0 && bytes.Compare(start, shard.End) < 0 {
+			ids = append(ids, shard.ShardId)
+		}
+	}
+	return ids, nil
+}
+
 // shards returns the number of shards that hold rows of the first keyspace. An etcd cluster counts as one.
-func (s *side) shards(ctx context.Context) (n int, err error) {
+func (s *side) shards(ctx context.Context) (int, error) {
 	if s.admin == nil {
 		return 1, nil
 	}
-	prefix := base.KeyspacePrefix(s.tenants[0].name)
-	start, end := base.UserKey(prefix), base.UserKey(base.PrefixEnd(prefix))
-	for shard, err := range s.admin.ListShards(ctx) {
-		if err != nil {
-			return 0, err
-		}
-		if bytes.Compare(shard.Start, end) < 0 && bytes.Compare(start, shard.End) < 0 {
-			n++
-		}
+	ids, err := s.shardIDs(ctx)
+	return len(ids), err
+}
+
+// split divides the only shard of the first keyspace into parts of equal size, and spreads their leaders. It leaves etcd as it is.
+func (s *side) split(ctx context.Context, parts uint32) error {
+	if s.admin == nil {
+		return nil
 	}
-	return n, nil
+	ids, err := s.shardIDs(ctx)
+	if err != nil {
+		return err
+	}
+	if err := s.runJob(ctx, &pb.JobSpec{Kind: "split", ShardId: ids[0], Parts: parts}); err != nil {
+		return err
+	}
+	err = s.wait(ctx, func(ctx context.Context) error { // the list follows the reports of the nodes
+		n, err := s.shards(ctx)
+		if err == nil && n < int(parts) {
+			err = fmt.Errorf("the keyspace has %d shards, want %d", n, parts)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	start, end := s.span()
+	if err := s.runJob(ctx, &pb.JobSpec{Kind: "scatter", Start: start, End: end}); err != nil {
+		return err
+	}
+	_, err = s.settle(ctx)
+	return err
+}
+
+func (s *side) runJob(ctx context.Context, spec *pb.JobSpec) error {
+	job, err := s.admin.StartJob(ctx, spec, false)
+	for err == nil && !admin.Ended(job) {
+		ctxutil.Sleep(ctx, 100*time.Millisecond)
+		job, err = s.admin.GetJob(ctx, job.JobId)
+	}
+	if err == nil && job.State != admin.JobDone {
+		err = fmt.Errorf("the %s job has ended as %s: %s", spec.Kind, job.State, job.Error)
+	}
+	return err
 }
