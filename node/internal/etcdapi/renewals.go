@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
@@ -29,7 +28,7 @@ const (
 	maxWaitingLeases = 4096
 	// renewalBatch bounds the requests of a batch, and the concurrent renewals of each kind that a stream has.
 	renewalBatch = 256
-	// sharedRenewals is the number of slots of each kind. A renewal in flight takes about 8 KiB, for the stack of its goroutine.
+	// sharedRenewals is the number of slots of each kind. A forwarded renewal takes about 8 KiB, for the stack of its goroutine.
 	sharedRenewals = 512
 )
 
@@ -43,12 +42,12 @@ func newRenewalSlots() renewalSlots {
 
 // renewer is the part of keyspace.Service that renews leases.
 type renewer interface {
-	LeaseRenewAtOnce(ctx context.Context, name string, r *etcdpb.LeaseKeepAliveRequest) (*etcdpb.LeaseKeepAliveResponse, error)
-	LeaseRenew(ctx context.Context, name string, r *etcdpb.LeaseKeepAliveRequest) (*etcdpb.LeaseKeepAliveResponse, error)
+	RenewLeasesAtOnce(ctx context.Context, name string, ids []int64) ([]*etcdpb.LeaseKeepAliveResponse, error)
+	RenewLeases(ctx context.Context, name string, ids []int64) ([]*etcdpb.LeaseKeepAliveResponse, error)
 }
 
 // renewFunc is a method of a renewer.
-type renewFunc func(context.Context, string, *etcdpb.LeaseKeepAliveRequest) (*etcdpb.LeaseKeepAliveResponse, error)
+type renewFunc func(context.Context, string, []int64) ([]*etcdpb.LeaseKeepAliveResponse, error)
 
 // renewalStream serves one stream of renewals. It has at most one round of renewals in the sequencer's queue.
 type renewalStream struct {
@@ -158,7 +157,7 @@ func (s *renewalStream) renewAtOnce(ctx context.Context, ids []int64) (map[int64
 	resps := make(map[int64]*etcdpb.LeaseKeepAliveResponse, len(left))
 	for len(left) > 0 {
 		n := takeSlots(s.slots.atOnce, len(left))
-		round := s.runRound(ctx, s.leases.LeaseRenewAtOnce, left[:n], s.slots.atOnce)
+		round := s.runRound(ctx, s.leases.RenewLeasesAtOnce, left[:n], s.slots.atOnce)
 		if round.err != nil {
 			return nil, round.err
 		}
@@ -215,7 +214,7 @@ func (s *renewalStream) startRound(ctx context.Context) {
 	for _, id := range ids {
 		s.covered = append(s.covered, s.owed[id])
 	}
-	go func() { s.finished <- s.runRound(ctx, s.leases.LeaseRenew, ids, s.slots.queued) }()
+	go func() { s.finished <- s.runRound(ctx, s.leases.RenewLeases, ids, s.slots.queued) }()
 }
 
 // endRound returns the leases of the round that has finished, and how many requests it answers for each. A lease with later requests
@@ -245,18 +244,7 @@ func takeSlots(slots *semaphore.Weighted, wanted int) int {
 
 // runRound renews leases concurrently, and then releases the slots that takeSlots has taken for them.
 func (s *renewalStream) runRound(ctx context.Context, renew renewFunc, ids []int64, slots *semaphore.Weighted) renewalRound {
-	resps := make([]*etcdpb.LeaseKeepAliveResponse, len(ids))
-	one := func(i int) (err error) {
-		resps[i], err = renew(ctx, s.name, &etcdpb.LeaseKeepAliveRequest{ID: ids[i]})
-		return err
-	}
-	if len(ids) == 1 {
-		return renewalRound{resps, one(0)}
-	}
 	defer slots.Release(int64(len(ids) - 1))
-	var all errgroup.Group
-	for i := range ids {
-		all.Go(func() error { return one(i) })
-	}
-	return renewalRound{resps, all.Wait()}
+	resps, err := renew(ctx, s.name, ids)
+	return renewalRound{resps, err}
 }

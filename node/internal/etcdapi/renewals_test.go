@@ -34,18 +34,24 @@ func (q *slowQueue) count(change int) {
 
 const firstLong = 100
 
-func (*slowQueue) LeaseRenewAtOnce(_ context.Context, _ string, r *etcdpb.LeaseKeepAliveRequest) (*etcdpb.LeaseKeepAliveResponse, error) {
-	if r.ID >= firstLong {
-		return nil, nil
+func (*slowQueue) RenewLeasesAtOnce(_ context.Context, _ string, ids []int64) ([]*etcdpb.LeaseKeepAliveResponse, error) {
+	resps := make([]*etcdpb.LeaseKeepAliveResponse, len(ids))
+	for i, id := range ids {
+		if id < firstLong {
+			resps[i] = &etcdpb.LeaseKeepAliveResponse{ID: id}
+		}
 	}
-	return &etcdpb.LeaseKeepAliveResponse{ID: r.ID}, nil
+	return resps, nil
 }
 
-func (q *slowQueue) LeaseRenew(ctx context.Context, _ string, r *etcdpb.LeaseKeepAliveRequest) (*etcdpb.LeaseKeepAliveResponse, error) {
-	q.count(1)
-	defer q.count(-1)
+func (q *slowQueue) RenewLeases(ctx context.Context, _ string, ids []int64) (resps []*etcdpb.LeaseKeepAliveResponse, err error) {
+	q.count(len(ids))
+	defer q.count(-len(ids))
 	ctxutil.Sleep(ctx, q.delay)
-	return &etcdpb.LeaseKeepAliveResponse{ID: r.ID, Header: &etcdpb.ResponseHeader{Revision: int64(time.Since(q.began) / q.delay)}}, ctx.Err()
+	for _, id := range ids {
+		resps = append(resps, &etcdpb.LeaseKeepAliveResponse{ID: id, Header: &etcdpb.ResponseHeader{Revision: int64(time.Since(q.began) / q.delay)}})
+	}
+	return resps, ctx.Err()
 }
 
 // renewAll serves a stream whose client sends all requests at once, and then closes its side.

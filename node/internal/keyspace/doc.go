@@ -54,6 +54,7 @@
 //	group.go      the requests that one batch commits
 //	large.go      a change that needs several batches
 //	leases.go     leases and their timers
+//	renewals.go   many renewals at once
 //	stalls.go     the time in which leases run, which leaves out freezes of the process
 //	handover.go   what a sequencer tells its successor about leases
 //	sweep.go      compaction, and the deletion of compacted rows

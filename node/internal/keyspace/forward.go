@@ -122,15 +122,30 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 		defer memory.Release()
 		return k.forward(ctx, to, kind, req)
 	}
+	return k.callHere(ctx, kind, req, size, memory).wait(ctx)
+}
+
+// localCall is a request of a client of this node to the local sequencer.
+type localCall struct {
+	request *request
+	done    <-chan struct{}
+}
+
+// callHere submits a request, which takes over the memory. It does not block.
+func (k *Keyspace) callHere(ctx context.Context, kind kind, req proto.Message, size int, memory budget.Reservation) localCall {
 	done := make(chan struct{})
 	r := &request{kind: kind, message: req, size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
 		r.memory.Release()
 		close(done)
 	}}
 	k.submit(r)
+	return localCall{r, done}
+}
+
+func (c localCall) wait(ctx context.Context) (proto.Message, error) {
 	select {
-	case <-done:
-		return r.response, r.err
+	case <-c.done:
+		return c.request.response, c.request.err
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}

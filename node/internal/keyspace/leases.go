@@ -70,6 +70,8 @@ type leaseTable struct {
 
 	clock     runningClock
 	available time.Duration // the last running time at which the term is known to have been the latest
+
+	unconfirmed unconfirmed // has a lock of its own
 }
 
 func (t *leaseTable) get(id int64) (lease, bool) {
@@ -239,17 +241,6 @@ func (s *sequencer) expiryFailed(err error) {
 	s.expiryAfter = s.now() + expiryRetry
 }
 
-// LeaseRenewAtOnce is like LeaseRenew, but never waits for writes. It returns nil if the caller has to use LeaseRenew, which is the
-// case for a lease that is long, unknown or ending.
-func (s *Service) LeaseRenewAtOnce(ctx context.Context, name string, r *etcdpb.LeaseKeepAliveRequest) (
-	*etcdpb.LeaseKeepAliveResponse, error) {
-	resp, err := sequence[*etcdpb.LeaseKeepAliveResponse](ctx, s, name, pb.SequencerCall_KIND_RENEW_AT_ONCE, r)
-	if resp.GetTTL() == ttlNeedsQueue || status.Code(err) == codes.Unimplemented { // the sequencer may run an older release
-		return nil, nil
-	}
-	return resp, err
-}
-
 // submitRenewal serves a renewal of either kind. It does not block.
 func (s *sequencer) submitRenewal(r *request) {
 	id := r.message.(*etcdpb.LeaseKeepAliveRequest).ID
@@ -304,13 +295,8 @@ func (s *sequencer) renewAtOnce(r *request, id int64) bool {
 		r.finish(nil, errNotSequencer)
 		return true
 	}
-	return alive && !l.long() && !l.ending && s.k.service.tasks.start(func() {
-		if s.confirm(s.k.ctx, term) != nil {
-			r.finish(nil, errNotSequencer)
-		} else {
-			r.finish(&etcdpb.LeaseKeepAliveResponse{Header: s.k.header(revision, term), ID: id, TTL: l.ttl}, nil)
-		}
-	})
+	return alive && !l.long() && !l.ending &&
+		s.finishOnceConfirmed(r, &etcdpb.LeaseKeepAliveResponse{Header: s.k.header(revision, term), ID: id, TTL: l.ttl}, term)
 }
 
 // lease returns a lease as the group has left it.
