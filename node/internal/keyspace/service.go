@@ -102,13 +102,13 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes, cfg.WatchBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
 		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
-		pages: watch.NewPages(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = catalog.New(catalog.Config{
 		Router: cfg.Router, Recoveries: cfg.Recoveries, Clock: cfg.Clock, Logger: cfg.Logger,
 		Go: func(f func(context.Context)) bool { return s.tasks.start(func() { f(s.ctx) }) },
 	})
+	s.pages = watch.NewPages(cfg.CacheBytes)
 	s.mu.open = map[string]*Keyspace{}
 	return s
 }
@@ -230,14 +230,13 @@ func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 	}
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
 	k.noteHead(&h)
-	serial := s.serials.Add(1)
-	k.versions = versions.NewReader(r, s.versions, serial, s.cfg.Scans)
+	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1), s.cfg.Scans)
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = watch.NewFeed(&h, watch.Config{
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
-		Pages: s.pages, Serial: serial, Scans: withScanOwner(k.ctx, name),
 		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(),
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
+		Pages: s.pages, Serial: s.serials.Add(1), Scans: withScanOwner(k.ctx, name),
 	})
 	k.exporter = export.New(export.Config{
 		Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewScratchFile,
