@@ -137,18 +137,18 @@ func (s *side) span() (start, end []byte) {
 	return base.UserKey(prefix), base.UserKey(base.PrefixEnd(prefix))
 }
 
-// shardIDs returns the shards that hold rows of the first keyspace.
-func (s *side) shardIDs(ctx context.Context) (ids []uint64, err error) {
+// listShards returns the shards that hold rows of the first keyspace.
+func (s *side) listShards(ctx context.Context) (shards []*pb.ShardInfo, err error) {
 	start, end := s.span()
 	for shard, err := range s.admin.ListShards(ctx) {
 		if err != nil {
 			return nil, err
 		}
 		if bytes.Compare(shard.Start, end) < 0 && bytes.Compare(start, shard.End) < 0 {
-			ids = append(ids, shard.ShardId)
+			shards = append(shards, shard)
 		}
 	}
-	return ids, nil
+	return shards, nil
 }
 
 // shards returns the number of shards that hold rows of the first keyspace. An etcd cluster counts as one.
@@ -156,8 +156,8 @@ func (s *side) shards(ctx context.Context) (int, error) {
 	if s.admin == nil {
 		return 1, nil
 	}
-	ids, err := s.shardIDs(ctx)
-	return len(ids), err
+	shards, err := s.listShards(ctx)
+	return len(shards), err
 }
 
 // split divides the only shard of the first keyspace into parts of equal size, and spreads their leaders. It leaves etcd as it is.
@@ -165,20 +165,10 @@ func (s *side) split(ctx context.Context, parts uint32) error {
 	if s.admin == nil {
 		return nil
 	}
-	ids, err := s.shardIDs(ctx)
-	if err != nil {
-		return err
+	shards, err := s.listShards(ctx)
+	for err == nil && len(shards) == 1 { // the first split only separates the keyspace from other rows
+		shards, err = s.splitShard(ctx, shards[0], parts)
 	}
-	if err := s.runJob(ctx, &pb.JobSpec{Kind: "split", ShardId: ids[0], Parts: parts}); err != nil {
-		return err
-	}
-	err = s.wait(ctx, func(ctx context.Context) error { // the list follows the reports of the nodes
-		n, err := s.shards(ctx)
-		if err == nil && n < int(parts) {
-			err = fmt.Errorf("the keyspace has %d shards, want %d", n, parts)
-		}
-		return err
-	})
 	if err != nil {
 		return err
 	}
@@ -188,6 +178,21 @@ func (s *side) split(ctx context.Context, parts uint32) error {
 	}
 	_, err = s.settle(ctx)
 	return err
+}
+
+// splitShard splits the only shard of the first keyspace, and returns the keyspace's shards once their list shows the split.
+func (s *side) splitShard(ctx context.Context, old *pb.ShardInfo, parts uint32) (shards []*pb.ShardInfo, err error) {
+	if err := s.runJob(ctx, &pb.JobSpec{Kind: "split", ShardId: old.ShardId, Parts: parts}); err != nil {
+		return nil, err
+	}
+	err = s.wait(ctx, func(ctx context.Context) (err error) {
+		shards, err = s.listShards(ctx)
+		if err == nil && (len(shards) == 0 || shards[0].ShardId == old.ShardId && shards[0].Version == old.Version) {
+			err = fmt.Errorf("the list of shards does not show the split of s%d", old.ShardId)
+		}
+		return err
+	})
+	return shards, err
 }
 
 func (s *side) runJob(ctx context.Context, spec *pb.JobSpec) error {
