@@ -55,7 +55,7 @@ type Config struct {
 
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
-	// CacheBytes bounds each of the four kinds of cached data: current rows, versions, recent changes and users.
+	// CacheBytes bounds each of the five kinds of cached data: current rows, versions, recent changes, older changes and users.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
@@ -87,6 +87,7 @@ type Service struct {
 	memory   *budget.Budget
 	current  *budget.Cache[currentID, rows.Meta]
 	versions *versions.Cache
+	pages    *watch.Pages
 	links    links
 	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
@@ -113,6 +114,7 @@ func New(cfg Config) *Service {
 		Router: cfg.Router, Recoveries: cfg.Recoveries, Clock: cfg.Clock, Logger: cfg.Logger,
 		Go: func(f func(context.Context)) bool { return s.tasks.start(func() { f(s.ctx) }) },
 	})
+	s.pages = watch.NewPages(cfg.CacheBytes)
 	s.mu.open = map[string]*Keyspace{}
 	return s
 }
@@ -241,6 +243,7 @@ func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
 		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(), Denial: k.watchDenial,
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
+		Pages: s.pages, Serial: s.serials.Add(1), Scans: withScanOwner(k.ctx, name),
 	})
 	k.exporter = export.New(export.Config{
 		Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewScratchFile,
