@@ -104,7 +104,8 @@ func goroutineStacks() []string {
 func (c *cluster) checkGoroutines() error {
 	nodes, byCreator := len(c.all()), map[string]int{}
 	for _, stack := range goroutineStacks() {
-		// The last frame of the product says what the goroutine is for.
+		// The last frame of the product says what the goroutine is for, unless it is the one that starts all loops of a node.
+		stack, _, _ = strings.Cut(stack, "\ngithub.com/shardd/shardd/node.(*member).run.func")
 		if at := strings.LastIndex(stack, "\ngithub.com/shardd/shardd/"); at >= 0 {
 			line := stack[at+1:]
 			byCreator[line[:strings.LastIndexByte(line[:strings.IndexByte(line, '\n')], '(')]]++
