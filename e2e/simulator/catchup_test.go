@@ -2,6 +2,7 @@ package simulator
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -39,7 +40,7 @@ func (in *incident) snapshotOfBusyShard() bool {
 			follower = r
 		}
 	}
-	late, lead := in.victimWithID(follower.GetNodeId()), in.victimWithID(leader.GetNodeId())
+	late, lead := memberWithID(in.victims, follower.GetNodeId()), memberWithID(in.victims, leader.GetNodeId())
 	if late == nil || lead == nil || late == lead || late.damaged {
 		return false
 	}
@@ -103,9 +104,9 @@ func (in *incident) keepBusy() (stop func()) {
 	}
 }
 
-func (in *incident) victimWithID(id uint64) *member {
-	if i := slices.IndexFunc(in.victims, func(m *member) bool { return m.id.Load() == id }); i >= 0 && id != 0 {
-		return in.victims[i]
+func memberWithID(members []*member, id uint64) *member {
+	if i := slices.IndexFunc(members, func(m *member) bool { return m.id.Load() == id }); i >= 0 && id != 0 {
+		return members[i]
 	}
 	return nil
 }
@@ -121,4 +122,45 @@ func (c *cluster) leaderStatus(at *member, shard uint64) *pb.ReplicaStatus {
 		}
 	}
 	return nil
+}
+
+// checkALostAppendIsRepeated lets a broken connection lose the last append of a shard. The follower must get that entry although
+// nothing more is written. The workloads must have stopped, because the next write would reveal the gap to the leader.
+func (s *simulation) checkALostAppendIsRepeated() {
+	const repeatedWithin = 5 * time.Second
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	shards, err := s.shards(ctx)
+	s.must("list the shards", err)
+	shard := shards[1]
+	var leader, follower *member
+	for _, r := range shard.GetReplicas() {
+		if m := memberWithID(s.all(), r.GetNodeId()); r.GetNodeId() == shard.GetLeader() {
+			leader = m
+		} else {
+			follower = m
+		}
+	}
+	if leader == nil || len(shard.GetReplicas()) < 3 {
+		return
+	}
+
+	s.timeline.Logf("the last append of s%d is lost between %s and %s", shard.GetShardId(), leader, follower)
+	receiver := hostsOf([]*member{follower})
+	heal := s.network.inject(hostsOf([]*member{leader}), receiver, memnet.Link{Cut: true})
+	err = s.db.All().Delete(ctx, []byte(busyKey))
+	time.Sleep(200 * time.Millisecond) // the commit notice is lost too, but store liveness holds
+	receiver[0].CloseConns()
+	heal()
+	s.must("write beside a cut", err)
+	written := s.leaderStatus(leader, shard.GetShardId()).GetLastIndex()
+
+	time.Sleep(repeatedWithin)
+	resp, err := s.admin.DescribeShard(ctx, shard.GetShardId())
+	s.must("describe the shard", err)
+	for _, r := range resp.GetReplicas() {
+		if r.GetNodeId() == follower.id.Load() && r.GetLastIndex() < written {
+			s.must("lost append", fmt.Errorf("%s still lacks entry %d after %s", follower, written, repeatedWithin))
+		}
+	}
 }

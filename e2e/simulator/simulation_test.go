@@ -81,6 +81,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	s.checkExpiredRowsAreSwept()
 	s.checkBaseline(liveBytes)
 	tl.Logf("the nodes are back at their baseline")
+	s.checkALostAppendIsRepeated()
 	s.checkSpaceReturns()
 	s.checkADamagedValueIsRepaired(s.dice.oneIn(2))
 	s.checkStores()
