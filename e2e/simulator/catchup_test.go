@@ -149,7 +149,7 @@ func (s *simulation) checkALostAppendIsRepeated() {
 	receiver := hostsOf([]*member{follower})
 	heal := s.network.inject(hostsOf([]*member{leader}), receiver, memnet.Link{Cut: true})
 	err = s.db.All().Delete(ctx, []byte(busyKey))
-	time.Sleep(200 * time.Millisecond) // the commit notice is lost too, but store liveness holds
+	time.Sleep(300 * time.Millisecond) // the delayed commit notice is lost too, but store liveness holds
 	receiver[0].CloseConns()
 	heal()
 	s.must("write beside a cut", err)
