@@ -215,7 +215,7 @@ func removedRules() []removedRule {
 			code: "K3",
 			what: "A sequencer renews a lease although it may have been deposed.",
 			edits: []edit{
-				{"node/internal/keyspace/leases.go", "if s.confirm(s.k.ctx, term) != nil {", "if false {"},
+				{"node/internal/keyspace/renewals.go", "err := s.confirm(s.k.ctx, term)", "var err error"},
 			},
 		},
 		{
