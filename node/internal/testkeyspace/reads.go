@@ -16,6 +16,7 @@ type readCounter struct {
 
 	mu   sync.Mutex
 	rows map[byte]int // by the letter of the table in which the read begins
+	low  int          // of all tables, with low priority
 }
 
 // Send implements router.Sender.
@@ -26,11 +27,15 @@ func (c *readCounter) Send(ctx context.Context, to base.StoreID, op *wire.Op, do
 		c.sender.Send(ctx, to, op, done)
 		return
 	}
-	table := rest[0]
+	table, low := rest[0], op.Low
 	c.sender.Send(ctx, to, op, func(a wire.Answer, err error) {
 		if err == nil && a.Code == wire.OK {
 			c.mu.Lock()
-			c.rows[table] += rowsIn(code, &a)
+			n := rowsIn(code, &a)
+			c.rows[table] += n
+			if low {
+				c.low += n
+			}
 			c.mu.Unlock()
 		}
 		done(a, err)
@@ -53,4 +58,11 @@ func (f *Fixture) RowsRead(table byte) int {
 	f.reads.mu.Lock()
 	defer f.reads.mu.Unlock()
 	return f.reads.rows[table]
+}
+
+// RowsReadWithLowPriority returns how many rows of all tables have been read with low priority so far.
+func (f *Fixture) RowsReadWithLowPriority() int {
+	f.reads.mu.Lock()
+	defer f.reads.mu.Unlock()
+	return f.reads.low
 }

@@ -149,9 +149,10 @@ func (r *Reader) rememberCopy(e *rows.Entry) {
 }
 
 // LoadShared is LoadValues for versions that others are likely to want at about the same time. It caches them however many they are.
-// Callers that lack many values take turns, so that only the first of them reads the rows.
+// Callers that lack many values take turns, so that only the first of them reads the rows. A caller with low priority takes no turn,
+// because the others would have to wait for it.
 func (r *Reader) LoadShared(ctx context.Context, entries []*rows.Entry) error {
-	if len(r.uncached(entries)) >= scanVersionsFrom {
+	if _, low := router.ScanOwner(ctx); !low && len(r.uncached(entries)) >= scanVersionsFrom {
 		if err := r.loadInTurn(ctx, entries); err != nil {
 			return err
 		}

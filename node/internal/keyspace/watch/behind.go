@@ -7,6 +7,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/router"
 )
 
 // A watcher is behind if the feed has forgotten its next revision. Such watchers share the reading of the change rows:
@@ -31,10 +32,14 @@ func (w *watcher) position() rows.Position {
 	return rows.Position{Rev: w.next}
 }
 
-// parkLocked parks a watcher that is due if it needs the search, and reports whether it has done so.
+// parkLocked parks a watcher that is due if it needs the search, and reports whether it has done so. A stream with low priority
+// reads the pages itself, because the search has normal priority.
 func (f *Feed) parkLocked(w *watcher) bool {
 	if w.next >= f.first || w.returned {
 		w.returned = false
+		return false
+	}
+	if _, low := router.ScanOwner(w.stream.ctx); low {
 		return false
 	}
 	w.parked = f.parked.PushBack(w)

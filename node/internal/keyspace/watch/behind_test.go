@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/node/internal/testkeyspace"
+	"github.com/shardd/shardd/router"
 )
 
 // stream is the client of a stream of watches. It reads a response only when the test asks for one.
@@ -27,8 +28,10 @@ type stream struct {
 }
 
 // openStream opens a stream that ends with the test. The client takes so many responses before the test reads them.
-func openStream(f *testkeyspace.Fixture, buffer int) *stream {
-	ctx, cancel := context.WithCancel(f.Ctx)
+func openStream(f *testkeyspace.Fixture, buffer int) *stream { return openStreamIn(f.Ctx, f, buffer) }
+
+func openStreamIn(ctx context.Context, f *testkeyspace.Fixture, buffer int) *stream {
+	ctx, cancel := context.WithCancel(ctx)
 	s := &stream{f: f, ctx: ctx, requests: make(chan *etcdpb.WatchRequest, 100), responses: make(chan *etcdpb.WatchResponse, buffer)}
 	var served sync.WaitGroup
 	served.Go(func() {
@@ -128,6 +131,22 @@ func TestQuietWatchersAtDifferentRevisionsShareTheHistory(t *testing.T) {
 		read := f.RowsRead(rows.TableChanges) - before
 		if read < changes || read > 6*changes {
 			t.Errorf("%d watchers have read %d rows of %d changes", watchers, read, changes)
+		}
+	})
+}
+
+func TestAWatcherWithLowPriorityReadsTheHistoryWithThatPriority(t *testing.T) {
+	testkeyspace.Run(t, func(t *testing.T, f *testkeyspace.Fixture) {
+		const changes = 3000
+		f.PutMany(changes, busyKey, "")
+		forget(f, 1)
+		s := openStreamIn(router.WithLowPriority(f.Ctx), f, 1)
+		s.watch(quietKey(0), 2)
+		if got := s.keys(1); !slices.Equal(got, []string{quietKey(0)}) {
+			t.Errorf("the stream has got %q", got)
+		}
+		if low := f.RowsReadWithLowPriority(); low < changes {
+			t.Errorf("only %d rows of %d changes were read with low priority", low, changes)
 		}
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/router"
 )
 
 const (
@@ -17,8 +18,8 @@ const (
 	pageOverhead = 8 << 10
 )
 
-// page holds consecutive change rows, without their values. It ends with a whole revision, unless that revision is too large for one
-// page. It never changes, and it stays true after a compaction.
+// page holds consecutive change rows, without their values. It may begin and end inside a revision. It never changes, and it stays true
+// after a compaction.
 type page struct {
 	keyspace uint64
 	changes  []*rows.Change // in order; not empty
@@ -77,11 +78,9 @@ func readPageRows(ctx context.Context, r rows.Tables, from rows.Position, to int
 		if c.At != next && (len(changes) == 0 || c.At != rows.Position{Rev: next.Rev + 1}) {
 			return nil, end, errChangesMissing(next.Rev)
 		}
+		// The next page begins at the last row of this scan. The scan queue thus sees one long scan, which yields to gets.
 		if len(changes) == pageChanges || size >= pageBytes {
-			if c.At.Rev == from.Rev {
-				return changes, c.At, nil
-			}
-			return slices.Delete(changes, indexOf(changes, c.At.Rev), len(changes)), rows.Position{Rev: c.At.Rev}, nil
+			return changes, c.At, nil
 		}
 		changes, size, next = append(changes, c), size+sizeInMemory(c), c.At.Next()
 	}
@@ -96,15 +95,18 @@ func errChangesMissing(rev int64) error {
 }
 
 // pageAt returns a page that covers the position of a change. If it has to read one, that page goes at most to the revision to. A
-// feed reads one page at a time, so that those who need the same page read it once.
+// feed reads one page at a time, so that those who need the same page read it once. Readers with low priority are exempt, because
+// the others would have to wait for them.
 func (f *Feed) pageAt(ctx context.Context, at rows.Position, to int64) (*page, error) {
 	if p, _ := f.cfg.Pages.find(f.cfg.Serial, at); p != nil {
 		return p, nil
 	}
-	if err := f.reading.Acquire(ctx, 1); err != nil {
-		return nil, err
+	if _, low := router.ScanOwner(ctx); !low {
+		if err := f.reading.Acquire(ctx, 1); err != nil {
+			return nil, err
+		}
+		defer f.reading.Release(1)
 	}
-	defer f.reading.Release(1)
 	p, later := f.cfg.Pages.find(f.cfg.Serial, at)
 	if p != nil {
 		return p, nil
