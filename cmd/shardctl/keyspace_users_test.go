@@ -76,7 +76,7 @@ func TestSnapshotsImportsAndBackupsKeepTheUsers(t *testing.T) {
 
 		u.run("import etcd --skip-users", cli.ExitUsage, "--skip-users needs --keyspace", file)
 		u.run("import etcd --keyspace c --skip-users", 0, "", file)
-		u.run("import etcd --keyspace d", 0, "", file, "blue/", "--prefix")
+		u.run("import etcd --keyspace d", 0, "users and roles are not imported", file, "blue/", "--prefix")
 		for _, name := range []string{"c", "d"} {
 			u.client(name).wantPut(t.Context(), "k", nil)
 		}

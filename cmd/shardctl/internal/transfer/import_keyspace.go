@@ -79,7 +79,7 @@ func (f *etcdImport) intoKeyspace(ctx context.Context, o *env.Conn, c *cobra.Com
 	defer closeSource()
 	im := &keyspaceImport{etcdImport: f, c: c, leases: map[int64]etcd.Lease{}}
 	done, err := im.check(ctx, name)
-	if err == nil && !f.skipUsers && f.prefix == "" && f.to == "" { // permissions are meant for all keys, under their old names
+	if err == nil && !f.skipUsers {
 		err = im.findUsers(ctx, a)
 		done.users = im.users
 	}
@@ -150,6 +150,8 @@ func (im *keyspaceImport) findUsers(ctx context.Context, a *admin.Client) error 
 		return leaveOut(err.Error())
 	case err != nil || found == nil:
 		return err
+	case im.prefix != "" || im.to != "":
+		return leaveOut("their permissions are meant for all keys under their old names, and this import chooses or renames keys")
 	}
 	if a != nil {
 		v, err := a.ClusterVersion(ctx)

@@ -70,6 +70,10 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 		s.cfg.Logger.Warn("repairing a keyspace", "keyspace", name, "problems", report.ProblemCount)
 		h, err = repairRows(ctx, k.Rows, h)
 	}
+	if err == nil && k.Head.Revision == 0 && h.Users.Version == 0 {
+		s.cfg.Logger.Warn("a repaired keyspace had lost its head, and has no users: if it had any, add them and enable authentication again",
+			"keyspace", name)
+	}
 	if err == nil {
 		err = s.activate(ctx, name, k.Rows, h)
 	}
@@ -172,8 +176,9 @@ func (p *repairer) each(ctx context.Context, table byte, visit func(row wire.Row
 	return nil
 }
 
-// repairUsers makes the head and the row of the users agree, and never opens the keyspace. It keeps a readable row unless the head
-// knows a later version, which may have had fewer permissions. Otherwise all users are lost, and only an admin can add new ones.
+// repairUsers makes the head and the row of the users agree. It keeps a readable row unless the head knows a later version, which
+// may have had fewer permissions. Otherwise all users are lost, authentication stays enabled, and only an admin can add new ones.
+// If both rows are gone, nothing shows that the keyspace had users, and it goes on without authentication.
 func (p *repairer) repairUsers(ctx context.Context) error {
 	found, err := p.rows.Get(ctx, rows.AtLeader, p.rows.UsersKey())
 	if err != nil || found[0].Version == 0 && p.head.Users.Version == 0 {
