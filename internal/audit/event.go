@@ -159,7 +159,7 @@ func (l *Log) collect(m protoreflect.Message, out map[string]any) {
 			return true
 		}
 		if f.Kind() == protoreflect.MessageKind {
-			if !f.IsList() {
+			if !f.IsList() && f.Name() != "users" { // the users of an import have a revision of their own
 				l.collect(v.Message(), out)
 			}
 			return true
