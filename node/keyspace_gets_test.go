@@ -5,10 +5,12 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/memnet"
 )
 
 // Concurrent gets read their rows together. A get at a given revision reads alone, and is the reference.
@@ -57,5 +59,34 @@ func TestConcurrentGetsReturnTheStateAtTheirRevision(t *testing.T) {
 			})
 		}
 		wg.Wait()
+	})
+}
+
+// A round of gets may read from the local replica, which here often lacks the revision that the leader has just reported.
+func TestGetsReadNothingFromAReplicaThatIsBehind(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		ctx, keys := testContext(t), []string{"a", "b", "c", "d"}
+		putAll := func() { sequencer.putMany(len(keys), func(i int) string { return keys[i] }, "v", 0) }
+		putAll()
+		clusterOf(t).Net.ChangeLink(sequencer.Host, others[0].Host, func(l *memnet.Link) { l.Latency = 20 * time.Millisecond })
+		var readers sync.WaitGroup
+		until := time.Now().Add(500 * time.Millisecond)
+		for _, key := range keys {
+			readers.Go(func() {
+				for time.Now().Before(until) {
+					resp, err := others[0].Range(ctx, &etcdpb.RangeRequest{Key: []byte(key)})
+					if err != nil || len(resp.Kvs) != 1 || resp.Kvs[0].ModRevision != resp.Header.Revision {
+						t.Errorf("every revision writes %q, but a get returns %v, %v", key, resp, err)
+						return
+					}
+				}
+			})
+		}
+		for time.Now().Before(until) {
+			putAll()
+			time.Sleep(7 * time.Millisecond)
+		}
+		readers.Wait()
 	})
 }

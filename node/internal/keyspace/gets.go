@@ -13,6 +13,9 @@ import (
 // A get reads the head, a current row and a version, one after the other. The gets that share a read of the head form a round and
 // share the other two steps as well, so that each of them waits only once. The first get of a round reads the rows for all.
 //
+// If a replica on this node has all rows of the keyspace, and has applied the revision of that head, the round reads from it and sends
+// no further request. Such a replica has every version up to the revision, and each current row as it was then or later.
+//
 // A round only reads ahead, and in the same order as a single get does. If it fails, each get reads its rows itself.
 
 const (
@@ -26,6 +29,9 @@ const (
 	// roundOverlap. Under load the rounds are then larger, and cost fewer messages and system calls for each get.
 	busyRound    = 4
 	roundOverlap = 10 * time.Millisecond
+	// A round reads its keys from the local replica one after the other. Once at least slowKeys of them, and more than half, have each
+	// taken over slowKey, it is probably waiting for the disk. It then leaves the rest to the router, which reads them concurrently.
+	slowKeys, slowKey = 4, 200 * time.Microsecond
 )
 
 type getRound struct {
@@ -91,16 +97,79 @@ func (k *Keyspace) pace(read *headRead) {
 
 // readAhead returns the current rows of keys, with the small values that are visible at the head. It returns nil after any error.
 func (k *Keyspace) readAhead(ctx context.Context, h *rows.Head, index map[string]int) []rows.Entry {
+	entries := make([]rows.Entry, len(index))
+	for key, i := range index {
+		entries[i].Key = []byte(key)
+	}
+	var memory budget.Reservation // each get reserves its own value next
+	defer memory.Release()
+	rest := k.readAtReplica(ctx, h, entries, &memory)
+	if len(rest) > 0 && k.readThroughRouter(ctx, h, rest, &memory) != nil {
+		return nil
+	}
+	return entries
+}
+
+// readsValue reports whether a round reads the value of a current row.
+func readsValue(e *rows.Entry, h *rows.Head) bool {
+	return e.Live() && e.At.Rev <= h.Revision && e.Size <= roundValueBytes
+}
+
+// readAtReplica fills in the first entries from the local replica, if that has reached a head. It returns the others.
+func (k *Keyspace) readAtReplica(ctx context.Context, h *rows.Head, entries []rows.Entry, memory *budget.Reservation) (rest []rows.Entry) {
+	local, applied := k.atLocalReplica(ctx)
+	if applied == nil || applied.Revision < h.Revision {
+		return entries
+	}
+	done, slow := 0, 0
+	for ; done < len(entries) && (slow < slowKeys || 2*slow <= done); done++ {
+		began := time.Now()
+		e, err := k.readOneAhead(local, h, entries[done].Key, memory)
+		if err != nil {
+			break
+		}
+		entries[done] = e
+		if time.Since(began) > slowKey {
+			slow++
+		}
+	}
+	return entries[done:]
+}
+
+func (k *Keyspace) readOneAhead(ctx context.Context, h *rows.Head, key []byte, memory *budget.Reservation) (e rows.Entry, err error) {
+	e.Key = key
+	e.Meta, err = k.versions.ReadCurrent(ctx, key)
+	if err != nil || !readsValue(&e, h) {
+		return e, err
+	}
+	if err := memory.Take(k.memory, int(e.Size)); err != nil {
+		return e, err
+	}
+	if cached, ok := k.versions.Cached(e.At); ok {
+		return *cached, nil
+	}
+	found, err := k.rows.Get(ctx, rows.AnyAge, k.rows.VersionKey(key, e.At))
+	if err != nil {
+		return e, err
+	}
+	if found[0].Version == 0 {
+		return e, rows.ErrVersionMissing
+	}
+	err = e.SetVersion(found[0].Value)
+	return e, err
+}
+
+// readThroughRouter fills in entries with two rounds of concurrent reads.
+func (k *Keyspace) readThroughRouter(ctx context.Context, h *rows.Head, entries []rows.Entry, memory *budget.Reservation) error {
 	ctx, cancel := context.WithTimeout(ctx, roundTimeout)
 	defer cancel()
-	entries, rowKeys := make([]rows.Entry, len(index)), make([][]byte, len(index))
-	for key, i := range index {
-		rowKeys[i] = append(k.rows.Key(rows.TableCurrent, len(key)), key...)
-		entries[i].Key = k.rows.Suffix(rowKeys[i])
+	rowKeys := make([][]byte, len(entries))
+	for i := range entries {
+		rowKeys[i] = k.rows.CurrentKey(entries[i].Key)
 	}
 	found, err := k.rows.Get(ctx, rows.AtLeader, rowKeys...)
 	if err != nil {
-		return nil
+		return err
 	}
 	small, size := make([]*rows.Entry, 0, len(entries)), 0
 	for i, row := range found {
@@ -109,16 +178,14 @@ func (k *Keyspace) readAhead(ctx context.Context, h *rows.Head, index map[string
 		}
 		e := &entries[i]
 		if e.Meta, _, err = rows.DecodeMeta(row.Value); err != nil {
-			return nil
+			return err
 		}
-		if e.Live() && e.At.Rev <= h.Revision && e.Size <= roundValueBytes {
+		if readsValue(e, h) {
 			small, size = append(small, e), size+int(e.Size)
 		}
 	}
-	var memory budget.Reservation // each get reserves its own value next
-	defer memory.Release()
-	if memory.Take(k.memory, size) != nil || k.versions.LoadValues(ctx, small) != nil {
-		return nil
+	if err := memory.Take(k.memory, size); err != nil {
+		return err
 	}
-	return entries
+	return k.versions.LoadValues(ctx, small)
 }

@@ -95,7 +95,21 @@ func (s *Service) localReader(ctx context.Context, name string) (context.Context
 	if k == nil {
 		return nil, nil
 	}
-	first, last := s.replicaOf(k.rows.Prefix), s.replicaOf(k.rows.HeadKey())
+	local, h := k.atLocalReplica(ctx)
+	if h == nil {
+		return nil, nil
+	}
+	// Without a quorum, the replica cannot catch up, and its state is the best that there is.
+	if k.seen.isAheadOf(h) && (k.localLeader() != 0 || !s.lacksQuorum(ctx, name)) {
+		return nil, nil
+	}
+	return local, k
+}
+
+// atLocalReplica returns a context that reads from the local replica, and the head of that replica. The head is nil unless one local
+// replica has all rows of the keyspace, and can serve them.
+func (k *Keyspace) atLocalReplica(ctx context.Context) (context.Context, *rows.Head) {
+	first, last := k.service.replicaOf(k.rows.Prefix), k.service.replicaOf(k.rows.HeadKey())
 	if first == nil || last == nil || first.Shard != last.Shard || first.Epoch != last.Epoch {
 		return nil, nil
 	}
@@ -104,11 +118,7 @@ func (s *Service) localReader(ctx context.Context, name string) (context.Context
 	if err != nil {
 		return nil, nil
 	}
-	// Without a quorum, the replica cannot catch up, and its state is the best that there is.
-	if k.seen.isAheadOf(h) && (k.localLeader() != 0 || !s.lacksQuorum(ctx, name)) {
-		return nil, nil
-	}
-	return local, k
+	return local, h
 }
 
 // lacksQuorum reports whether a linearizable read of a keyspace's head gets no response in time.
