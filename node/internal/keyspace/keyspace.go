@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/export"
@@ -16,8 +17,12 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 )
 
-// headTimeout bounds one read of the head. It outlasts an election.
-const headTimeout = 5 * time.Second
+const (
+	// headTimeout bounds one read of the head. It outlasts an election.
+	headTimeout = 5 * time.Second
+	// readerIdle is how long the goroutine that reads the head waits for further callers. A new one would have to grow its stack.
+	readerIdle = 100 * time.Millisecond
+)
 
 // Keyspace is an active keyspace that this node has opened. It is closed for good when the keyspace is deleted, restored or
 // activated again, so everything that it remembers belongs to one history of revisions.
@@ -37,6 +42,7 @@ type Keyspace struct {
 	exporter *export.Exporter
 	users    *knownUsers
 
+	readWanted  chan struct{} // signals a new mu.nextRead
 	seen        seen
 	figures     figures
 	damageNoted atomic.Bool
@@ -74,6 +80,7 @@ func (k *Keyspace) head(ctx context.Context) (*rows.Head, error) {
 func (k *Keyspace) nextReadLocked() *headRead {
 	if k.mu.nextRead == nil {
 		k.mu.nextRead = &headRead{done: make(chan struct{})}
+		ctxutil.Poke(k.readWanted)
 	}
 	if !k.mu.reading {
 		k.mu.reading = k.service.tasks.start(k.readHeads)
@@ -94,7 +101,12 @@ func (k *Keyspace) awaitHead(ctx context.Context, read *headRead) (*rows.Head, e
 
 func (k *Keyspace) readHeads() {
 	for {
+		ctxutil.SleepOrWake(k.ctx, readerIdle, k.readWanted)
 		k.mu.Lock()
+		select {
+		case <-k.readWanted: // it has arrived just after the sleep, and is for this read
+		default:
+		}
 		read := k.mu.nextRead
 		k.mu.nextRead, k.mu.reading = nil, read != nil
 		k.mu.Unlock()

@@ -234,7 +234,7 @@ func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 	if k := s.mu.open[name]; k != nil {
 		return k
 	}
-	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
+	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount(), readWanted: make(chan struct{}, 1)}
 	k.noteHead(&h)
 	k.users = s.newKnownUsers()
 	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1), s.cfg.Scans)
