@@ -94,6 +94,24 @@ func TestALongLeaseDoesNotHoldUpTheOtherRenewalsOfItsStream(t *testing.T) {
 	}
 }
 
+func TestALongLeaseDoesNotEndWhileItsRenewalWaitsForTheWrites(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		const ttl, left = 301, 2 * time.Second
+		lease := sequencer.mustGrant(ttl)
+		time.Sleep(ttl*time.Second - left)
+		sequencer.slowCommits(others, 300*time.Millisecond)
+		defer sequencer.startBacklog(12)()
+		began := time.Now()
+		if got := sequencer.renewLease(lease); got != ttl {
+			t.Errorf("the renewal returns %d", got)
+		}
+		if took := time.Since(began); took < left {
+			t.Errorf("the backlog has held the renewal for only %s, which proves nothing", took)
+		}
+	})
+}
+
 func TestARenewalDuringAFailoverDoesNotWaitForTheWrites(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const headShard = 2

@@ -40,6 +40,7 @@ type group struct {
 	changes []*rows.Change            // in order
 	byKey   map[string][]*rows.Change // in order
 	leases  []leaseUpdate             // in order
+	updated map[int64]bool            // the ids in leases, and those that were rolled back
 	users   *users.Table              // nil unless the group changes the users
 	bytes   int                       // at least the size of the rows of the changes
 	steps   uint32                    // the changes of the request that is being evaluated
@@ -62,7 +63,7 @@ type currentID struct {
 func (s *sequencer) newGroup() *group {
 	return &group{
 		s: s, head: s.head, unix: s.history.timeline.Now(),
-		stored: map[string]rows.Meta{}, byKey: map[string][]*rows.Change{},
+		stored: map[string]rows.Meta{}, byKey: map[string][]*rows.Change{}, updated: map[int64]bool{},
 	}
 }
 

@@ -145,7 +145,7 @@ func (t *leaseTable) silences() *pb.LeaseSilencesResponse {
 	defer t.mu.Unlock()
 	all := map[int64]int64{}
 	t.ordered.Ascend(func(l lease) bool {
-		if ms := (t.available - l.heard).Milliseconds(); ms > 0 {
+		if ms := (t.available - t.byID[l.id].heard).Milliseconds(); ms > 0 {
 			all[l.id] = ms
 		}
 		return len(all) < maxSilences

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/binary"
+	"maps"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -65,7 +66,7 @@ type leaseTable struct {
 	mu      sync.Mutex
 	term    uint64 // 0 before the leases are loaded, and after the term
 	byID    map[int64]lease
-	ordered *btree.BTreeG[lease]
+	ordered *btree.BTreeG[lease] // only the id and the expiry of these copies are up to date
 	long    int
 
 	clock     runningClock
@@ -278,7 +279,7 @@ func (s *sequencer) releaseHeld() {
 
 // renewAtOnce renews a short lease without the queue, so that a backlog of writes cannot make it expire. It finishes the request
 // only after it has confirmed the term: a later sequencer then starts its timers after this renewal. It returns false if the
-// request has to go through the queue. Even then it restarts the timer, so that the lease does not expire while the request waits.
+// request has to go through the queue. Even then it makes sure that the lease does not expire while the request waits.
 func (s *sequencer) renewAtOnce(r *request, id int64) bool {
 	revision, _ := s.k.feed.Position() // no later than the renewal, so that it never covers the lease's end
 	t := &s.leases
@@ -287,8 +288,13 @@ func (s *sequencer) renewAtOnce(r *request, id int64) bool {
 	now, term := t.clock.now(), t.term
 	alive := ok && term != 0 && now < l.expiry
 	if alive {
-		l.expiry, l.heard, l.loaded = rows.After(now, l.ttl), now, false
-		t.setLocked(l)
+		l.heard, l.loaded = now, false
+		if l.expiry > rows.After(now, rows.LongLeaseTTL) { // a long lease that outlasts the wait; its group will restart the timer
+			t.byID[id] = l
+		} else {
+			l.expiry = rows.After(now, l.ttl)
+			t.setLocked(l)
+		}
 	}
 	t.mu.Unlock()
 	if term == 0 {
@@ -304,16 +310,18 @@ func (g *group) lease(id int64) (l lease, exists bool) {
 	if id == 0 {
 		return lease{}, false
 	}
-	for _, u := range slices.Backward(g.leases) {
-		if u.id == id {
-			return u.lease(g.s.leases.now()), u.ttl > 0
+	if g.updated[id] {
+		for _, u := range slices.Backward(g.leases) {
+			if u.id == id {
+				return u.lease(g.s.leases.now()), u.ttl > 0
+			}
 		}
 	}
 	return g.s.leases.get(id)
 }
 
 func (g *group) updateLease(u leaseUpdate) {
-	g.leases = append(g.leases, u)
+	g.leases, g.updated[u.id] = append(g.leases, u), true
 	g.bytes += changeOverhead
 }
 
@@ -454,20 +462,13 @@ func (g *group) listLeases(v *view) (*etcdpb.LeaseLeasesResponse, error) {
 		ids[id] = true
 	}
 	t.mu.Unlock()
-	updated := map[int64]bool{}
-	for _, u := range g.leases {
-		ids[u.id], updated[u.id] = true, true
-	}
+	maps.Copy(ids, g.updated)
 	if err := v.memory.Take(v.k.memory, len(ids)*budget.ItemOverhead); err != nil {
 		return nil, err
 	}
 	leases := make([]lease, 0, len(ids))
 	for id := range ids {
-		find := t.get
-		if updated[id] {
-			find = g.lease
-		}
-		if l, exists := find(id); exists {
+		if l, exists := g.lease(id); exists {
 			leases = append(leases, l)
 		}
 	}
