@@ -54,6 +54,7 @@
 //	forward.go    the way from any node to the sequencer
 //	peer.go       the calls that other nodes forward to this one
 //	sequencer.go  the sequencer's queue and loop
+//	gather.go     the wait for busy clients between two groups
 //	group.go      the requests that one batch commits
 //	large.go      a change that needs several batches
 //	leases.go     leases and their timers

@@ -73,6 +73,7 @@ type sequencer struct {
 	mu struct {
 		sync.Mutex
 		queue  []*request
+		wakeAt int        // the length of the queue from which a request wakes the sequencer; see gather
 		held   []*request // renewals that wait until the leases are loaded
 		loaded bool
 		ended  bool
@@ -183,7 +184,9 @@ func (s *sequencer) enqueue(r *request) {
 		err = errTooManyRequests
 	default:
 		s.mu.queue = append(s.mu.queue, r)
-		ctxutil.Poke(s.wake)
+		if len(s.mu.queue) >= s.mu.wakeAt {
+			ctxutil.Poke(s.wake)
+		}
 	}
 	s.mu.Unlock()
 	if err != nil {
@@ -325,6 +328,7 @@ func (s *sequencer) poll() (worked bool, err error) {
 
 	before := s.leases.now()
 	err = s.commit(g)
+	took, waiting := s.leases.now()-before, s.queueLength()
 	served = g.retryOnFullDisk(err, served)
 	outcome := err
 	switch {
@@ -346,6 +350,9 @@ func (s *sequencer) poll() (worked bool, err error) {
 		} else {
 			r.done(r)
 		}
+	}
+	if outcome == nil && len(rest) == 0 && g.bytes < groupBytes/2 {
+		s.gather(waiting, len(served), took)
 	}
 	return true, err
 }
