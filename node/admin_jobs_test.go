@@ -6,8 +6,10 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -146,6 +148,26 @@ func testADrainAvoidsANodeInsideTheMarginOfFreeSpace(t *testing.T) {
 }
 
 // TestAMoveGoesOnWhenTheMetaLeaderDies kills the runner of a job in its middle, with its target not up yet.
+// The job would otherwise keep its shard locked until it counts as stalled, and nothing could replace the replica.
+func TestAJobFailsSoonIfItsLearnerIsFaulted(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startSettled(t, 3, 1)
+		target := joinProc(t, "target", ps...)
+		to := uint64(target.store())
+		ps[0].job(&pb.JobSpec{Kind: "add-replica", ShardId: 2, ToNode: to, Learner: true})
+		if stopped := target.member().store.QuarantineRange(base.UserKey([]byte("a")), base.UserKey([]byte("b")), "bad disk"); stopped != 1 {
+			t.Fatalf("%d replicas have stopped", stopped)
+		}
+		newLedger(startSeed(t)).put(t, ps[0], 1, 1) // wakes the shard, whose leader then misses the learner
+		time.Sleep(5 * time.Second)
+		began := time.Now()
+		job := ps[0].awaitJob(ps[0].startJob(&pb.JobSpec{Kind: "promote", ShardId: 2, ToNode: to}), placement.JobFailed)
+		if took := time.Since(began); took > 15*time.Second || !strings.Contains(job.Error, "stopped before it was ready (bad disk)") {
+			t.Errorf("the job has failed after %s: %s", took, job.Error)
+		}
+	})
+}
+
 func TestAMoveGoesOnWhenTheMetaLeaderDies(t *testing.T) {
 	inVirtualTime(t, testAMoveGoesOnWhenTheMetaLeaderDies)
 }

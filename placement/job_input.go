@@ -116,9 +116,11 @@ type JobInput struct {
 	Refused   string
 	RefusedAt uint64
 	// TargetDown says that the node To has stopped reporting, and TargetRemoved that it was removed from the cluster. VoterDown is
-	// another node with a voter of the shard that has stopped reporting, or 0.
+	// another node with a voter of the shard that has stopped reporting or whose replica is faulted, or 0.
 	TargetDown, TargetRemoved bool
 	VoterDown                 base.StoreID
+	// TargetFault says why the replica on the node To has stopped for good. It is empty unless that is known.
+	TargetFault string
 	// Trouble says why the last attempt at the present step failed. It is only shown to people.
 	Trouble string
 	Limits  Limits

@@ -242,7 +242,7 @@ func (r *replicaChange) forward() Action {
 	return r.end(at, JobDone, "")
 }
 
-// whyLost says why the job must stop waiting for a node that is gone. It is empty if the job may go on.
+// whyLost says why the job must stop waiting for a node or a replica that is gone. It is empty if the job may go on.
 //
 // A job holds the lock of its shard, so nothing can repair or split the shard while the job waits. The job therefore waits only
 // for about as long as a restart takes, and not at all if the shard lacks a voter. Nor does a job of the driver wait, because the
@@ -254,6 +254,9 @@ func (r *replicaChange) whyLost(phase int) string {
 		return ""
 	case r.adds && r.w.TargetRemoved:
 		return to.String() + " was removed from the cluster: choose another node"
+	case r.adds && r.w.TargetFault != "":
+		return fmt.Sprintf("the replica of %s on %s stopped before it was ready (%s): check the health of %[2]s, or choose another node",
+			shard, to, r.w.TargetFault)
 	case r.adds && r.w.TargetDown && (r.w.VoterDown != 0 || r.j.Spec.Origin == OriginDriver || r.stuck >= r.w.Limits.Down):
 		return fmt.Sprintf("%s went down before its replica of %s was ready: start %[1]s and try again, or choose another node",
 			to, shard)

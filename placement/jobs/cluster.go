@@ -73,6 +73,13 @@ type Cluster interface {
 	Listing(id base.StoreID) []*base.Descriptor
 }
 
+// faultCluster is a Cluster that can ask a node whether its replica is faulted. Without this method, a job waits for such a replica
+// until it counts as stalled.
+type faultCluster interface {
+	// Fault returns why a replica has stopped for good. It is empty if the replica runs, or if its node does not respond.
+	Fault(ctx context.Context, id base.ShardID, replica base.ReplicaDesc) string
+}
+
 // copysetCluster is a Cluster that knows copysets. A scatter uses them if the Cluster has this method.
 type copysetCluster interface {
 	// Copysets returns a function that returns the copysets for a shard, or nil if there are none.

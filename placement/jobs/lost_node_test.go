@@ -130,6 +130,60 @@ func TestAJobDoesNotKeepItsShardLockedForANodeThatIsGone(t *testing.T) {
 	}
 }
 
+// faultyNode is a mortalNode in whose cluster all nodes run, but the replicas on one of them are faulted.
+type faultyNode struct {
+	mortalNode
+	on base.StoreID
+}
+
+func (w faultyNode) Shard(ctx context.Context, id base.ShardID) (*placement.ShardStatus, error) {
+	s, err := w.mortalNode.Shard(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	for i := range s.Progress {
+		s.Progress[i].Active = s.Progress[i].Store != w.on
+	}
+	return s, nil
+}
+
+func (w faultyNode) Fault(_ context.Context, _ base.ShardID, replica base.ReplicaDesc) string {
+	if replica.Store == w.on {
+		return "its records are damaged"
+	}
+	return ""
+}
+
+func TestAJobDoesNotKeepItsShardLockedForAFaultedReplica(t *testing.T) {
+	for name, c := range map[string]struct {
+		spec placement.JobSpec
+		on   base.StoreID
+		why  string
+	}{
+		"the learner of a move": {
+			placement.JobSpec{Kind: placement.JobMove, Shard: 2, From: 1, To: 4}, 4, "on n4 stopped before it was ready (its records are damaged)",
+		},
+		"a voter that a removal needs": {placement.JobSpec{Kind: placement.JobRemoveReplica, Shard: 2, From: 2}, 3, "down: n3"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b := newBench(t)
+				r := b.stoppedRunner(4)
+				j := b.start(r, c.spec)
+				r.cluster = faultyNode{r.cluster.(mortalNode), c.on}
+				b.background(r.Run)
+				time.Sleep(10 * time.Second)
+				if got := b.stored(j.ID); got.State != placement.JobFailed || !strings.Contains(got.Error, c.why) {
+					t.Errorf("the job is %s (%s), want a failure that says %q", got.State, got.Error, c.why)
+				}
+				if got := b.desc(2); got != "(n1/1 n2/2 n3/3)" {
+					t.Errorf("the shard has the replicas %s", got)
+				}
+			})
+		})
+	}
+}
+
 func TestAMoveOutlastsARestartOfItsTarget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBench(t)

@@ -50,8 +50,9 @@ type mover struct {
 	phase     int           // that of trouble
 	rest      time.Duration // Boot time before which nothing is done again
 
-	down   map[base.StoreID]bool // the nodes that were down at downAt
-	downAt time.Duration         // Boot time
+	down   map[base.StoreID]bool     // the nodes that were down at downAt
+	faults map[base.ReplicaID]string // why replicas of the shard had stopped by then
+	downAt time.Duration             // Boot time
 }
 
 func (t *task) show() { t.shown.Store(t.job.Clone()) }
@@ -318,7 +319,7 @@ func (t *task) look(ctx context.Context, j *placement.Job, mv *mover) placement.
 	return a
 }
 
-// noteLostNodes adds to w which nodes of a replica change are down or removed.
+// noteLostNodes adds to w which nodes of a replica change are down or removed, and which of its replicas are faulted.
 func (t *task) noteLostNodes(ctx context.Context, j *placement.Job, mv *mover, w *placement.JobInput) {
 	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
 	defer cancel()
@@ -330,13 +331,32 @@ func (t *task) noteLostNodes(ctx context.Context, j *placement.Job, mv *mover, w
 	}
 	if now-mv.downAt >= downCheckEvery {
 		mv.down, mv.downAt = t.r.downNodes(ctx), now
+		mv.faults = t.r.faultsOf(ctx, w.Shard, mv.down)
 	}
 	w.TargetDown = mv.down[j.Spec.To]
 	for _, r := range w.Shard.Desc.Replicas {
-		if r.Role != base.RoleLearner && mv.down[r.Store] {
+		if r.Store == j.Spec.To {
+			w.TargetFault = mv.faults[r.Replica]
+		}
+		if r.Role != base.RoleLearner && (mv.down[r.Store] || mv.faults[r.Replica] != "") {
 			w.VoterDown = r.Store
 		}
 	}
+}
+
+// faultsOf returns why replicas have stopped. It asks the running nodes whose replicas do not respond to the shard's leader.
+func (r *Runner) faultsOf(ctx context.Context, s *placement.ShardStatus, down map[base.StoreID]bool) map[base.ReplicaID]string {
+	cluster, ok := r.cluster.(faultCluster)
+	if !ok {
+		return nil
+	}
+	faults := map[base.ReplicaID]string{}
+	for _, replica := range s.Desc.Replicas {
+		if p, _ := s.On(replica.Store); !p.Active && replica.Store != s.Leader && !down[replica.Store] {
+			faults[replica.Replica] = cluster.Fault(ctx, s.Desc.Shard, replica)
+		}
+	}
+	return faults
 }
 
 // act carries out a step. Its outcome proves nothing, except for a refusal that stands: the next look at the shard shows

@@ -112,6 +112,17 @@ func (c *JobCluster) Disk(ctx context.Context, at base.StoreID, id base.ShardID)
 	return placement.DiskSilent
 }
 
+// Fault returns why a replica has stopped for good, as its node reports it.
+func (c *JobCluster) Fault(ctx context.Context, id base.ShardID, replica base.ReplicaDesc) string {
+	ctx, cancel := context.WithTimeout(ctx, diskTimeout)
+	defer cancel()
+	resp, err := c.Shards.Replica(ctx, replica.Store, id)
+	if err != nil || base.ReplicaID(resp.Status.ReplicaId) != replica.Replica { // the node may still have an earlier replica
+		return ""
+	}
+	return resp.Status.Faulted
+}
+
 func (c *JobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) (
 	[]string, error) {
 	findings, err := c.Shards.Verify(ctx, id, rate, report)
