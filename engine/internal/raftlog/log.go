@@ -16,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
@@ -136,32 +137,25 @@ const CountedEntries = 32
 // LastEntry finds the last log entry at or above first by a reverse seek; 0 if there is none. bytes is the size of all that
 // there are, 0 if they are too many to be counted.
 func LastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, bytes uint64, err error) {
-	it, err := db.NewIter(&pebble.IterOptions{
-		LowerBound: layout.LogKey(shard, first), UpperBound: layout.StateKey(shard, layout.RaftLog+1),
+	var ent raftpb.Entry
+	err = lsm.Iterate(db, layout.LogKey(shard, first), layout.StateKey(shard, layout.RaftLog+1), func(it *pebble.Iterator) error {
+		if !it.Last() {
+			return nil
+		}
+		if len(it.Key()) != layout.LogKeyLen {
+			return fmt.Errorf("invalid Raft log key %x: %w", it.Key(), storeerr.ErrCorrupt)
+		}
+		v, err := it.ValueAndErr()
+		if err == nil {
+			ent, err = layout.DecodeEntry(layout.U64At(it.Key(), layout.StateKeyLen), v)
+		}
+		for more := err == nil && ent.Index-first < CountedEntries; more; more = it.Prev() {
+			v := it.LazyValue()
+			bytes += uint64(v.Len())
+		}
+		return err
 	})
-	if err != nil {
-		return 0, 0, 0, storeerr.FromPebble(err)
-	}
-	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
-	if !it.Last() {
-		return 0, 0, 0, storeerr.FromPebble(it.Error())
-	}
-	if len(it.Key()) != layout.LogKeyLen {
-		return 0, 0, 0, fmt.Errorf("invalid Raft log key %x: %w", it.Key(), storeerr.ErrCorrupt)
-	}
-	v, err := it.ValueAndErr()
-	if err != nil {
-		return 0, 0, 0, storeerr.FromPebble(err)
-	}
-	ent, err := layout.DecodeEntry(layout.U64At(it.Key(), layout.StateKeyLen), v)
-	if err != nil {
-		return 0, 0, 0, err
-	}
-	for more := ent.Index-first < CountedEntries; more; more = it.Prev() {
-		v := it.LazyValue()
-		bytes += uint64(v.Len())
-	}
-	return ent.Index, ent.Term, bytes, nil
+	return ent.Index, ent.Term, bytes, err
 }
 
 // Close drops the log's entries from the cache. The log must not be used afterwards.
@@ -434,30 +428,24 @@ func (l *Log) read(lo, hi, maxSize uint64) (ents []raftpb.Entry, size uint64, er
 }
 
 // ReadStored passes copies of the entries [lo, hi) in Pebble to take, until that wants no more.
-func ReadStored(db *pebble.DB, shard base.ShardID, lo, hi uint64, take func([]byte) (more bool, err error)) (err error) {
-	it, err := db.NewIter(&pebble.IterOptions{LowerBound: layout.LogKey(shard, lo), UpperBound: layout.LogKey(shard, hi)})
-	if err != nil {
-		return storeerr.FromPebble(err)
-	}
-	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
-	next := lo
-	for ok := it.First(); ok && layout.U64At(it.Key(), layout.StateKeyLen) == next; ok = it.Next() {
-		v, err := it.ValueAndErr()
-		if err != nil {
-			return storeerr.FromPebble(err)
+func ReadStored(db *pebble.DB, shard base.ShardID, lo, hi uint64, take func([]byte) (more bool, err error)) error {
+	return lsm.Iterate(db, layout.LogKey(shard, lo), layout.LogKey(shard, hi), func(it *pebble.Iterator) error {
+		next := lo
+		for ok := it.First(); ok && layout.U64At(it.Key(), layout.StateKeyLen) == next; ok = it.Next() {
+			v, err := it.ValueAndErr()
+			if err != nil {
+				return err
+			}
+			if more, err := take(append(make([]byte, 0, len(v)), v...)); !more {
+				return err
+			}
+			next++
 		}
-		if more, err := take(append(make([]byte, 0, len(v)), v...)); !more {
-			return err
+		if it.Error() == nil && next != hi {
+			return fmt.Errorf("entry %d is missing: %w", next, storeerr.ErrCorrupt)
 		}
-		next++
-	}
-	if err := it.Error(); err != nil {
-		return storeerr.FromPebble(err)
-	}
-	if next != hi {
-		return fmt.Errorf("entry %d is missing: %w", next, storeerr.ErrCorrupt)
-	}
-	return nil
+		return it.Error()
+	})
 }
 
 // limitEntries cuts at maxSize bytes of raft's encoding, but never below one entry.

@@ -2,6 +2,7 @@ package read
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -72,14 +73,7 @@ const viewTries = 10
 // OpenView opens a view of the shard's current state.
 func (s *Views) OpenView(shard base.ShardID) (*View, error) {
 	for range viewTries {
-		b, ok, err := layout.GetRecord(s.r.db, layout.ShardKey(layout.SpanDesc, shard))
-		if err == nil && !ok {
-			err = ErrNoReplica
-		}
-		var d *base.Descriptor
-		if err == nil {
-			d, err = layout.DecodeDescriptor(shard, b)
-		}
+		d, err := descriptorIn(s.r.db, shard)
 		var v *View
 		if err == nil {
 			v, err = s.open(d)
@@ -150,22 +144,14 @@ func (v *View) overlaps(span pebble.KeyRange) bool {
 	return slices.ContainsFunc(v.data, func(own pebble.KeyRange) bool { return rangesOverlap(own, span) })
 }
 
-func (v *View) load() error {
-	read := func(span byte) ([]byte, error) {
-		b, ok, err := layout.GetRecord(v.es, layout.ShardKey(span, v.shard))
-		if err == nil && !ok {
-			err = ErrNoReplica
-		}
-		return b, err
-	}
-	desc, err := read(layout.SpanDesc)
-	if err == nil {
-		v.desc, err = layout.DecodeDescriptor(v.shard, desc)
-	}
-	if err != nil {
+func (v *View) load() (err error) {
+	if v.desc, err = descriptorIn(v.es, v.shard); err != nil {
 		return fmt.Errorf("descriptor: %w", err)
 	}
-	applied, err := read(layout.SpanApplied)
+	applied, ok, err := layout.GetRecord(v.es, layout.ShardKey(layout.SpanApplied, v.shard))
+	if err == nil && !ok {
+		err = ErrNoReplica
+	}
 	if err == nil {
 		v.applied, err = layout.DecodeApplied(applied)
 	}
@@ -173,6 +159,14 @@ func (v *View) load() error {
 		return fmt.Errorf("applied state: %w", err)
 	}
 	return nil
+}
+
+func descriptorIn(r pebble.Reader, shard base.ShardID) (*base.Descriptor, error) {
+	b, ok, err := layout.GetRecord(r, layout.ShardKey(layout.SpanDesc, shard))
+	if err != nil || !ok {
+		return nil, cmp.Or(err, ErrNoReplica)
+	}
+	return layout.DecodeDescriptor(shard, b)
 }
 
 // Desc returns the shard's descriptor in the view. Do not change it.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
-	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -49,10 +49,7 @@ func (c *Checkpoints) unusedLocked(spans []wire.Span) bool {
 	c.file.Lock()
 	redo := c.file.redo
 	c.file.Unlock()
-	return deleted <= redo && !slices.ContainsFunc(spans, func(s wire.Span) bool {
-		key, err := lsm.FirstKey(c.db, s.Start, s.End)
-		return key != nil || err != nil
-	})
+	return deleted <= redo && !slices.ContainsFunc(spans, func(s wire.Span) bool { return batch.MayHaveKeys(c.db, s) })
 }
 
 // untouchedLocked reports whether the memtables hold everything that a start would replay, and hold nothing in the spans. That is
