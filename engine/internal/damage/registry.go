@@ -29,7 +29,6 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine/internal/eventlog"
@@ -477,12 +476,7 @@ func (d *Registry) writeRecord(names []string) error {
 	if len(names) == 0 {
 		return storefs.IgnoreMissing(fs.Remove(path))
 	}
-	file, err := fs.Create(path+".new", vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return err
-	}
-	_, err = file.Write([]byte(strings.Join(names, "\n") + "\n"))
-	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
+	if err := storefs.WriteFile(fs, path+".new", []byte(strings.Join(names, "\n")+"\n")); err != nil {
 		return err
 	}
 	return fs.Rename(path+".new", path)

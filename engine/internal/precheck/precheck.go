@@ -151,15 +151,7 @@ func ReadMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, e
 // WriteMarker replaces the marker: the new content is whole and synced before it gets the name.
 func WriteMarker(fs vfs.FS, dir string, format uint32, state byte) error {
 	tmp := fs.PathJoin(dir, layout.MarkerTemp)
-	file, err := fs.Create(tmp, vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return err
-	}
-	_, err = file.Write(layout.EncodeMarker(format, state))
-	if err == nil {
-		err = file.Sync()
-	}
-	if err = errors.Join(err, file.Close()); err != nil {
+	if err := storefs.WriteFile(fs, tmp, layout.EncodeMarker(format, state)); err != nil {
 		return err
 	}
 	if err := fs.Rename(tmp, fs.PathJoin(dir, layout.MarkerName)); err != nil {

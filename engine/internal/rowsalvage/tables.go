@@ -355,14 +355,9 @@ func (t *tableSurvey) open(intactOnly bool) (*pebble.Batch, io.Closer, error) {
 		}
 	}
 	for name, content := range made {
-		file, err := fs.Create(dir.File(name), vfs.WriteCategoryUnspecified)
-		if err != nil {
+		if err := storefs.WriteFile(fs, dir.File(name), bytes.Clone(content)); err != nil {
 			return nil, nil, err
 		}
-		if _, err := file.Write(bytes.Clone(content)); err != nil {
-			return nil, nil, err
-		}
-		_ = file.Close() // it is in memory
 	}
 	db, err := t.s.Open(fs)
 	if err != nil {

@@ -3,7 +3,6 @@ package storefs
 import (
 	"bytes"
 	"errors"
-	"io"
 	"math"
 	"math/rand/v2"
 	"strings"
@@ -194,19 +193,11 @@ func (f *FS) Files(dir string) (map[string]int64, error) {
 
 // EditFile durably replaces the content of a file by what edit makes of it. No engine may have the file open.
 func (f *FS) EditFile(path string, edit func([]byte) []byte) error {
-	file, err := f.inner.Open(path)
+	data, err := ReadFile(f.inner, path)
 	if err != nil {
 		return err
 	}
-	data, err := io.ReadAll(file)
-	if err := errors.Join(err, file.Close()); err != nil {
-		return err
-	}
-	if file, err = f.inner.Create(path, vfs.WriteCategoryUnspecified); err != nil {
-		return err
-	}
-	_, err = file.Write(edit(data))
-	return errors.Join(err, file.Sync(), file.Close(), SyncDir(f.inner, f.inner.PathDir(path)))
+	return errors.Join(WriteFile(f.inner, path, edit(data)), SyncDir(f.inner, f.inner.PathDir(path)))
 }
 
 // HoldSyncs makes every later sync wait, as a stalled disk does, until the returned function is called.

@@ -133,6 +133,18 @@ func ReadFile(fs vfs.FS, name string) ([]byte, error) {
 	return b, errors.Join(err, file.Close())
 }
 
+// WriteFile creates or replaces a file and syncs it, but not its directory. An in-memory file system may change b.
+func WriteFile(fs vfs.FS, name string, b []byte) error {
+	file, err := fs.Create(name, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return err
+	}
+	if _, err = file.Write(b); err == nil {
+		err = file.Sync()
+	}
+	return errors.Join(err, file.Close())
+}
+
 // Overwrite durably replaces a part of a file.
 func Overwrite(file vfs.File, b []byte, offset int64) error {
 	if _, err := file.WriteAt(b, offset); err != nil {
