@@ -7,8 +7,6 @@ import (
 	"slices"
 	"sync"
 
-	"go.etcd.io/etcd/raft/v3/raftpb"
-
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -533,7 +531,7 @@ func (l *lifecycle) reserveCreation(c *creation) (wait <-chan struct{}, exists b
 // commitCreation writes the first state. It keeps the term and the vote of an uninitialised replica.
 func (l *lifecycle) commitCreation(c *creation) {
 	name := base.ReplicaName(c.desc.Shard, c.id)
-	st := firstState(c.desc, c.id)
+	st := (&engine.SplitRight{Desc: c.desc, Replica: c.id, Stamp: initialStamp}).State() // as CreateReplica writes it
 	b := l.store.engine.NewBatch()
 	b.CreateReplica(c.desc, c.id, initialStamp, c.data)
 	if c.replaces != nil {
@@ -590,22 +588,6 @@ func (l *lifecycle) publishCreated(c *creation, st engine.ReplicaState) {
 	l.endBoundary(c.op, nil)
 	s.Step(inbox)
 	l.stepEarly(r.shard)
-}
-
-// firstState returns the state that the engine's CreateReplica has written.
-func firstState(d *base.Descriptor, id base.ReplicaID) engine.ReplicaState {
-	return engine.ReplicaState{
-		Shard: d.Shard,
-		Mark:  engine.ReplicaMark{ReplicaID: id, NextReplicaID: d.NextReplicaID},
-		Desc:  d,
-		Applied: engine.AppliedState{
-			Index: engine.InitialIndex, Term: engine.InitialTerm, Conf: engine.ConfStateOf(d), Stamp: initialStamp,
-		},
-		Truncated: engine.TruncatedState{
-			Index: engine.InitialIndex, Term: engine.InitialTerm, Conf: engine.ConfStateOf(d),
-		},
-		Hard: raftpb.HardState{Term: engine.InitialTerm, Commit: engine.InitialIndex},
-	}
 }
 
 // load builds the replicas that are on disk. It publishes none, so that a second try starts clean. If each is true, a

@@ -19,16 +19,12 @@ import (
 // CreateReplica writes the first state of a replica of a new shard: mark, descriptor, applied, truncated and hard state
 // at InitialIndex and InitialTerm, and the shard's first data with version stamp. Commit it synced.
 func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint64, data []layout.KV) {
-	conf := layout.ConfStateOf(d)
-	if _, ok := d.Replica(id); !ok || len(conf.VotersOutgoing) > 0 {
+	st := (&SplitRight{Desc: d, Replica: id, Stamp: stamp}).State()
+	if _, ok := d.Replica(id); !ok || len(st.Applied.Conf.VotersOutgoing) > 0 {
 		b.w.Invalid(fmt.Errorf("create replica %s of %s: the descriptor does not list the replica, or the shard is in joint consensus", id, d))
 		return
 	}
-	b.SetMark(d.Shard, layout.ReplicaMark{ReplicaID: id, NextReplicaID: d.NextReplicaID})
-	b.SetDescriptor(d)
-	b.SetApplied(d.Shard, &layout.AppliedState{Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf, Stamp: stamp})
-	b.SetHardState(d.Shard, raftpb.HardState{Term: layout.InitialTerm, Commit: layout.InitialIndex})
-	b.SetTruncated(d.Shard, layout.TruncatedState{Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf})
+	SetReplica(b, &st)
 	for _, kv := range data {
 		if !d.Contains(kv.Key) {
 			b.w.Invalid(fmt.Errorf("create %s: the initial key %x is outside the shard's range: %w", d, kv.Key, storeerr.ErrInvalidKey))
@@ -36,6 +32,15 @@ func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint6
 		}
 		b.Put(kv.Key, layout.ValueHeader{Version: stamp}, kv.Value)
 	}
+}
+
+// SetReplica writes the five records of an initialised replica.
+func SetReplica(b *Batch, st *layout.ReplicaState) {
+	b.SetMark(st.Shard, st.Mark)
+	b.SetDescriptor(st.Desc)
+	b.SetApplied(st.Shard, &st.Applied)
+	b.SetHardState(st.Shard, st.Hard)
+	b.SetTruncated(st.Shard, st.Truncated)
 }
 
 // CreateUninitialised writes the mark {id, id+1} of a replica that awaits its first Raft snapshot, and its HardState unless that
@@ -98,11 +103,7 @@ func (b *Batch) SplitReplica(left base.ShardID, r SplitRight) {
 			left, r.Replica, r.Desc))
 		return
 	}
-	b.SetMark(st.Shard, st.Mark)
-	b.SetDescriptor(st.Desc)
-	b.SetApplied(st.Shard, &st.Applied)
-	b.SetHardState(st.Shard, st.Hard)
-	b.SetTruncated(st.Shard, st.Truncated)
+	SetReplica(b, &st)
 	b.copySessions(left, st.Shard, r.Atomic.SessionFloor)
 }
 

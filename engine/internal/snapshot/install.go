@@ -302,20 +302,14 @@ func (rc *Receiver) commit(in *Install, st *layout.ReplicaState, stale wire.Span
 	}
 	for _, c := range in.Staging.rows {
 		_, err := sst.Walk(c.sst, c.span.Start, c.span.End, func(key, value []byte) error {
-			k, v := w.Set(len(key), len(value))
-			copy(k, key)
-			copy(v, value)
+			w.SetRecord(key, value)
 			return b.Err()
 		})
 		if err != nil {
 			return fmt.Errorf("read the staged rows: %w", err)
 		}
 	}
-	b.SetMark(st.Shard, st.Mark)
-	b.SetDescriptor(st.Desc)
-	b.SetApplied(st.Shard, &st.Applied)
-	b.SetHardState(st.Shard, st.Hard)
-	b.SetTruncated(st.Shard, st.Truncated)
+	batch.SetReplica(b, st)
 	if err := b.Err(); err != nil {
 		return err
 	}
