@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"strconv"
 
 	"github.com/shardd/shardd/internal/base"
@@ -43,10 +44,8 @@ func (k JobKind) String() string { return word(jobKinds[:], int(k)) }
 
 // ParseJobKind is the reverse of String. The error wraps ErrInvalid and lists the kinds.
 func ParseJobKind(s string) (JobKind, error) {
-	for k, name := range jobKinds {
-		if name == s && s != "" {
-			return JobKind(k), nil
-		}
+	if k := slices.Index(jobKinds[:], s); k > 0 {
+		return JobKind(k), nil
 	}
 	return 0, fmt.Errorf("unknown job kind %.32q; use one of %q: %w", s, jobKinds[1:], ErrInvalid)
 }

@@ -300,10 +300,7 @@ func drainSteps(j *Job, a *DrainAction, leaders uint64, moving string, blocked [
 	}
 	out[0].Detail = "no leaderships, no new replicas"
 	out = append(out, Step{Name: "move replicas", State: state, Detail: moving, Done: a.Done, Total: a.Total})
-	for i := range j.Moves {
-		out = append(out, moveStep(&j.Moves[i]))
-	}
-	for _, m := range a.Start {
+	for _, m := range slices.Concat(j.Moves, a.Start) {
 		out = append(out, moveStep(&m))
 	}
 	return out

@@ -158,12 +158,7 @@ func (r *replicaChange) snapshot() *SnapshotStatus {
 	return nil
 }
 
-func (r *replicaChange) lag() uint64 {
-	if r.to.Last > r.to.Match {
-		return r.to.Last - r.to.Match
-	}
-	return 0
-}
+func (r *replicaChange) lag() uint64 { return r.to.Last - min(r.to.Match, r.to.Last) }
 
 func (r *replicaChange) caughtUp() bool {
 	return r.to.Active && r.to.Match > 0 && r.to.PendingSnapshot == 0 && r.lag() <= r.w.Limits.Lag

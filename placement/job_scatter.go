@@ -66,14 +66,8 @@ func NextScatter(j *Job, w ScatterInput) ScatterStep {
 		}
 		replicas[MoveJob(j, &m).Spec.From]--
 	}
-	var ids []base.StoreID // of nodes that may get replicas
-	for id := range w.Nodes {
-		n := w.Nodes[id]
-		if n.Unfit() == "" {
-			ids = append(ids, id)
-		}
-	}
-	slices.Sort(ids)
+	// The nodes that may get replicas.
+	ids := slices.DeleteFunc(slices.Sorted(maps.Keys(w.Nodes)), func(id base.StoreID) bool { return new(w.Nodes[id]).Unfit() != "" })
 	var step ScatterStep
 	for len(j.Moves)+len(step.Start) < ScatterAtOnce {
 		m, ok := w.move(ids, replicas, moving)
@@ -273,11 +267,8 @@ func ScatterSteps(j *Job, s *ScatterStep, detail string, ended JobState) []Step 
 		leaders.Detail = fmt.Sprintf("leader counts differ by %d between nodes", s.Leaders)
 	}
 	out := []Step{replicas}
-	for i := range j.Moves {
-		out = append(out, moveStep(&j.Moves[i]))
-	}
-	for i := range s.Start {
-		out = append(out, moveStep(&s.Start[i]))
+	for _, m := range slices.Concat(j.Moves, s.Start) {
+		out = append(out, moveStep(&m))
 	}
 	return append(out, leaders)
 }

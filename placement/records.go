@@ -285,10 +285,7 @@ func tagSpan(tag byte) (lo, hi []byte) { return tagKey(tag), tagKey(tag + 1) }
 // indexAbove returns the smallest index key whose end is above key. No end is longer than maxIndexEnd, so the first
 // maxIndexEnd bytes of a longer key are enough for the comparison.
 func indexAbove(key []byte) []byte {
-	if len(key) > maxIndexEnd {
-		key = key[:maxIndexEnd]
-	}
-	return append(indexKey(key), 0)
+	return append(indexKey(key[:min(len(key), maxIndexEnd)]), 0)
 }
 
 // indexFrom returns the smallest index key whose end is key or above it.

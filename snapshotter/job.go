@@ -118,8 +118,7 @@ func (s *Service) runJob(j *job) {
 	j.setQueued(false)
 	err := s.sendSnapshot(j)
 	now = s.cfg.Clock.Boot()
-	var d *DeclinedError
-	if errors.As(err, &d) {
+	if d, ok := errors.AsType[*DeclinedError](err); ok {
 		j.declines++
 		j.meter.decline(d)
 		if again := now + d.Wait; d.Wait > 0 && again < j.asked+s.cfg.Timeouts.Reserve {
@@ -229,8 +228,7 @@ func (s *Service) sendSnapshot(j *job) (err error) {
 
 // resumable tells whether another stream may bring the snapshot further.
 func resumable(err error, t *transfer) bool {
-	var d *DeclinedError
-	if errors.As(err, &d) {
+	if d, ok := errors.AsType[*DeclinedError](err); ok {
 		// Nothing is lost yet if the receiver has no slot for the moment: what it has staged stays. For want of room it goes.
 		return d.Wait > 0 && !d.NoRoom && t.view != nil && t.staged > 0
 	}

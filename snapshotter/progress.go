@@ -26,17 +26,7 @@ const (
 
 // String returns the lower-case word.
 func (p Phase) String() string {
-	switch p {
-	case Waiting:
-		return "waiting"
-	case Reserving:
-		return "reserving"
-	case Streaming:
-		return "streaming"
-	case Verifying:
-		return "verifying"
-	}
-	return "installing"
+	return [...]string{"waiting", "reserving", "streaming", "verifying", "installing"}[min(p, Installing)]
 }
 
 // Progress is one snapshot as this end sees it.

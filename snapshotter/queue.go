@@ -1,6 +1,8 @@
 package snapshotter
 
 import (
+	"cmp"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -66,10 +68,7 @@ func (q *queue) next(now time.Duration) (ready, ended []*job, wait time.Duration
 	ended, q.mu.ended = q.mu.ended, nil
 	wait = time.Hour
 	slices.SortFunc(q.mu.waiting, func(a, b *job) int {
-		if a.req.Priority != b.req.Priority {
-			return int(b.req.Priority) - int(a.req.Priority)
-		}
-		return int(int64(a.seq) - int64(b.seq))
+		return cmp.Or(cmp.Compare(b.req.Priority, a.req.Priority), cmp.Compare(a.seq, b.seq))
 	})
 	q.mu.waiting = slices.DeleteFunc(q.mu.waiting, func(j *job) bool {
 		if j.notBefore > now {
@@ -111,10 +110,7 @@ func (q *queue) stop() (ended, active []*job) {
 	q.mu.stopped = true
 	ended = append(q.mu.ended, q.mu.waiting...)
 	q.mu.ended, q.mu.waiting = nil, nil
-	for j := range q.mu.active {
-		active = append(active, j)
-	}
-	return ended, active
+	return ended, slices.Collect(maps.Keys(q.mu.active))
 }
 
 func (q *queue) meters() []*meter {

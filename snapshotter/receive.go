@@ -434,8 +434,7 @@ func (r *recvStream) installed() error {
 
 // end finishes the session if err is a refusal, for which it is final, and returns err.
 func (r *recvStream) end(err error) error {
-	var no *refusal
-	if errors.As(err, &no) {
+	if no, ok := errors.AsType[*refusal](err); ok {
 		r.s.end(r.sn, no)
 	}
 	return err

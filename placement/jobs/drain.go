@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"iter"
 	"maps"
 	"slices"
 	"time"
@@ -157,16 +158,7 @@ func (d *drainTask) left(ctx context.Context) ([]*base.Descriptor, error) {
 	now := d.r.clock.Boot()
 	shown := d.r.cluster.Listing(d.job.Spec.From)
 	if len(shown)+len(d.extra) > 0 && now-d.walked < max(drainLook, drainWalkShare*d.took) {
-		have := make(map[base.ShardID]bool, len(shown))
-		for _, s := range shown {
-			have[s.Shard] = true
-		}
-		for id, s := range d.extra {
-			if !have[id] {
-				shown = append(shown, s)
-			}
-		}
-		return shown, nil
+		return appendMissing(shown, maps.Values(d.extra)), nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, drainWalk)
 	defer cancel()
@@ -227,16 +219,21 @@ func (r *Runner) Holding(ctx context.Context, id base.StoreID) (out []*base.Desc
 		}
 	}
 	// The reports may show shards that the index does not have yet, such as the right-hand side of a split.
-	have := make(map[base.ShardID]bool, len(out))
-	for _, d := range out {
+	return appendMissing(out, slices.Values(r.cluster.Listing(id))), nil
+}
+
+// appendMissing appends the descriptors of the shards that list does not have yet.
+func appendMissing(list []*base.Descriptor, more iter.Seq[*base.Descriptor]) []*base.Descriptor {
+	have := make(map[base.ShardID]bool, len(list))
+	for _, d := range list {
 		have[d.Shard] = true
 	}
-	for _, d := range r.cluster.Listing(id) {
+	for d := range more {
 		if !have[d.Shard] {
-			out = append(out, d)
+			list = append(list, d)
 		}
 	}
-	return out, nil
+	return list
 }
 
 // scatterTask is a running scatter. It moves replicas as a drain does, one of each shard at a time.

@@ -37,8 +37,7 @@ func (r *Runner) Start(ctx context.Context, s placement.JobSpec, dry bool) (*pla
 		return j, nil
 	}
 	if err := r.dir.CreateJob(ctx, j); err != nil {
-		var busy *placement.BusyError
-		if errors.As(err, &busy) || errors.Is(err, placement.ErrInvalid) {
+		if _, busy := errors.AsType[*placement.BusyError](err); busy || errors.Is(err, placement.ErrInvalid) {
 			return nil, err
 		}
 		return nil, fmt.Errorf("%w (check with shardctl jobs list): %v", ErrMayHaveStarted, err)

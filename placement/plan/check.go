@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"math/bits"
+	"slices"
 	"strings"
 	"time"
 
@@ -165,14 +166,8 @@ func (s *Store) leaving() bool { return s.Commission != Active || s.Drain == Dra
 // placed returns where the listed replicas are, without those on the given stores.
 func (v *View) placed(sh *Shard, buf []Placed, without ...base.StoreID) []Placed {
 	buf = buf[:0]
-next:
 	for _, p := range sh.Listed() {
-		for _, w := range without {
-			if p.Store == w {
-				continue next
-			}
-		}
-		if p.Role == base.RoleOutgoing {
+		if p.Role == base.RoleOutgoing || slices.Contains(without, p.Store) {
 			continue
 		}
 		buf = append(buf, Placed{v.storeOrBlank(p.Store), p.Role == base.RoleLearner})

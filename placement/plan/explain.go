@@ -283,10 +283,7 @@ func (v *View) describeStore(s *Store) string {
 	if s.Disk != DiskOK {
 		out = append(out, "short of disk space")
 	}
-	if len(out) == 0 {
-		return "healthy"
-	}
-	return strings.Join(out, ", ")
+	return cmp.Or(strings.Join(out, ", "), "healthy")
 }
 
 func (r *round) whyIneligible(a *projectedStore) string {

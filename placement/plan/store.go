@@ -2,6 +2,7 @@ package plan
 
 import (
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -134,13 +135,7 @@ type Store struct {
 
 // Shards calls f for each shard that lists the store or has a replica on it, in no particular order, until f returns
 // false. f must not change the view.
-func (s *Store) Shards(f func(*Shard) bool) {
-	for _, sh := range s.shards {
-		if !f(sh) {
-			return
-		}
-	}
-}
+func (s *Store) Shards(f func(*Shard) bool) { slices.Values(s.shards)(f) }
 
 // Held returns the number of shards that Shards visits.
 func (s *Store) Held() int { return len(s.shards) }

@@ -107,11 +107,7 @@ func (e *Effective) satisfies(s slot) string {
 	if s.group >= 0 {
 		out = append(out, "group "+e.groupName(s.group))
 	}
-	out = append(out, e.conditions()...)
-	if len(out) == 0 {
-		return "the rule allows any node"
-	}
-	return strings.Join(out, ", ")
+	return cmp.Or(strings.Join(append(out, e.conditions()...), ", "), "the rule allows any node")
 }
 
 // conditions returns the required and the prohibited constraints in words.
@@ -259,9 +255,7 @@ func (x *Explanation) spread(f *Fitter, placed []Placed, others []Candidate) {
 	name := func(labels map[string]string, levels []string) string {
 		var out []string
 		for _, l := range levels {
-			v := labels[l]
-			v = cmp.Or(v, "(none)")
-			out = append(out, v)
+			out = append(out, cmp.Or(labels[l], "(none)"))
 		}
 		return strings.Join(out, "/")
 	}

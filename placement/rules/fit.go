@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"reflect"
+	"slices"
 	"sort"
 
 	"github.com/shardd/shardd/internal/base"
@@ -38,15 +39,10 @@ type Fit struct {
 // Compare returns a positive number if f is the better placement, and a negative one if o is. The demands of the rule
 // count first, then the spread, then the preferences.
 func (f Fit) Compare(o Fit) int {
-	for _, d := range [...]int{
-		abs(o.Voters) - abs(f.Voters), o.Misplaced - f.Misplaced, abs(o.Learners) - abs(f.Learners),
+	return cmp.Or(
+		abs(o.Voters)-abs(f.Voters), o.Misplaced-f.Misplaced, abs(o.Learners)-abs(f.Learners),
 		cmp.Compare(f.Isolation, o.Isolation), cmp.Compare(f.Preferred, o.Preferred),
-	} {
-		if d != 0 {
-			return d
-		}
-	}
-	return 0
+	)
 }
 
 func abs(n int) int { return max(n, -n) }
@@ -148,12 +144,7 @@ func (f *Fitter) intern(v string) uint32 {
 }
 
 func matchesAll(sels []Selector, labels map[string]string) bool {
-	for _, s := range sels {
-		if !s.Matches(labels) {
-			return false
-		}
-	}
-	return true
+	return !slices.ContainsFunc(sels, func(s Selector) bool { return !s.Matches(labels) })
 }
 
 // refuses returns the constraint that keeps replicas off the store, or an empty string.

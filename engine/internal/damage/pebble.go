@@ -44,10 +44,8 @@ func CalledByPebble(names ...string) bool {
 	frames := runtime.CallersFrames(pcs[:runtime.Callers(2, pcs[:])])
 	for {
 		f, more := frames.Next()
-		if name, ok := strings.CutPrefix(f.Function, "github.com/cockroachdb/pebble/v2."); ok {
-			if slices.Contains(names, name) {
-				return true
-			}
+		if name, ok := strings.CutPrefix(f.Function, "github.com/cockroachdb/pebble/v2."); ok && slices.Contains(names, name) {
+			return true
 		}
 		if !more {
 			return false

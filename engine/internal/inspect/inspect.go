@@ -4,6 +4,7 @@ package inspect
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -37,17 +38,10 @@ const (
 
 // String returns removed, uninitialised, initialised or unmarked.
 func (l ReplicaLife) String() string {
-	switch l {
-	case ReplicaRemoved:
-		return "removed"
-	case ReplicaUninitialised:
-		return "uninitialised"
-	case ReplicaInitialised:
-		return "initialised"
-	case ReplicaUnmarked:
-		return "unmarked"
+	names := map[ReplicaLife]string{
+		ReplicaRemoved: "removed", ReplicaUninitialised: "uninitialised", ReplicaInitialised: "initialised", ReplicaUnmarked: "unmarked",
 	}
-	return "unknown"
+	return cmp.Or(names[l], "unknown")
 }
 
 // InspectedReplica describes the records of one shard on the store. A pointer is nil if the record is missing or unreadable.

@@ -232,12 +232,7 @@ func (r *ring) truncate(index uint64) {
 func (r *ring) has(start uint64) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for _, s := range r.mu.starts {
-		if s == start {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(r.mu.starts, start)
 }
 
 // entries returns the cached part of [lo, hi) that ends at hi-1, and the index it starts at, hi if there is none. The

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // ErrViewLost is returned by OpenView when the shard's range is being replaced or keeps moving. Nothing is damaged:
@@ -311,14 +312,12 @@ type MultiView struct{ v *View }
 
 // OpenMultiView opens a view over the ranges of descriptors, and the records of all shards. It fails with ErrViewLost.
 func (s *Views) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
-	v := &View{views: s}
-	for _, d := range slices.SortedFunc(slices.Values(shards),
-		func(a, b *base.Descriptor) int { return bytes.Compare(a.Start, b.Start) }) {
-		if n := len(v.data) - 1; n < 0 || bytes.Compare(v.data[n].End, d.Start) < 0 {
-			v.data = append(v.data, pebble.KeyRange{Start: d.Start, End: d.End})
-		} else if bytes.Compare(v.data[n].End, d.End) < 0 {
-			v.data[n].End = d.End
-		}
+	v, spans := &View{views: s}, make([]wire.Span, len(shards))
+	for i, d := range shards {
+		spans[i] = wire.Span{Start: d.Start, End: d.End}
+	}
+	for _, span := range wire.Union(spans) {
+		v.data = append(v.data, pebble.KeyRange(span))
 	}
 	records := pebble.KeyRange{Start: layout.ShardKey(layout.SpanApplied, 0), End: layout.ShardKey(layout.SpanSession+1, 0)}
 	if err := s.pin(v, []pebble.KeyRange{records}); err != nil {

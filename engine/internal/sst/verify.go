@@ -136,8 +136,7 @@ func blocksOf(l *sstable.Layout) []block.Handle {
 
 // structureError marks an error in the footer or the index of a file as damage. Pebble does not mark all such errors.
 func structureError(err error) error {
-	var errno syscall.Errno
-	if errors.As(err, &errno) || errors.Is(err, storeerr.ErrCorrupt) {
+	if _, ok := errors.AsType[syscall.Errno](err); ok || errors.Is(err, storeerr.ErrCorrupt) {
 		return err
 	}
 	return storeerr.Damage(err)

@@ -62,8 +62,7 @@ func remedies(code int) string {
 
 // ExitCode returns the exit code of the OpenError in err's chain, or 0 if there is none.
 func ExitCode(err error) int {
-	var oe *OpenError
-	if errors.As(err, &oe) {
+	if oe, ok := errors.AsType[*OpenError](err); ok {
 		return oe.Code
 	}
 	return 0

@@ -29,10 +29,7 @@ const (
 
 // isShortage reports whether err says that the system was short of something and did nothing.
 func isShortage(err error) bool {
-	var errno syscall.Errno
-	if !errors.As(err, &errno) {
-		return false
-	}
+	errno, _ := errors.AsType[syscall.Errno](err)
 	return errno == syscall.EMFILE || errno == syscall.ENFILE || errno == syscall.ENOMEM || errno == syscall.ENOBUFS
 }
 
