@@ -2,10 +2,10 @@ package plan
 
 import (
 	"cmp"
-	"container/heap"
 	"fmt"
 	"maps"
 	"slices"
+	"sort"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -206,8 +206,8 @@ type simulation struct {
 	rate float64 // bytes per second of one snapshot
 	now  time.Duration
 
-	running   operatorHeap
-	next      uint64 // operator id
+	running   []runningOperator // in the order in which they end
+	next      uint64            // operator id
 	lastShard base.ShardID
 	dead      map[base.StoreID]bool
 	done      func(*Operator)
@@ -217,21 +217,6 @@ type simulation struct {
 type runningOperator struct {
 	*Operator
 	ends time.Duration
-}
-
-// operatorHeap orders operators by the time at which they end, then by id.
-type operatorHeap []runningOperator
-
-func (f operatorHeap) Len() int { return len(f) }
-func (f operatorHeap) Less(i, j int) bool {
-	return f[i].ends < f[j].ends || f[i].ends == f[j].ends && f[i].ID < f[j].ID
-}
-func (f operatorHeap) Swap(i, j int) { f[i], f[j] = f[j], f[i] }
-func (f *operatorHeap) Push(x any)   { *f = append(*f, x.(runningOperator)) }
-func (f *operatorHeap) Pop() any {
-	x := (*f)[len(*f)-1]
-	*f = (*f)[:len(*f)-1]
-	return x
 }
 
 // newSimulation returns a simulation that owns and changes the view.
@@ -268,7 +253,9 @@ func (w *simulation) start(op Operator) {
 	w.next++
 	op.ID = w.next
 	w.p.Started(&op)
-	heap.Push(&w.running, runningOperator{&op, w.now + w.duration(&op)})
+	ends := w.now + w.duration(&op)
+	i := sort.Search(len(w.running), func(i int) bool { return w.running[i].ends > ends })
+	w.running = slices.Insert(w.running, i, runningOperator{&op, ends})
 }
 
 // ops returns the running operators.
@@ -297,7 +284,8 @@ func (w *simulation) round() *Round {
 // advanceTo sets the time and ends the operators that end until then.
 func (w *simulation) advanceTo(t time.Duration) {
 	for len(w.running) > 0 && w.running[0].ends <= t {
-		f := heap.Pop(&w.running).(runningOperator)
+		f := w.running[0]
+		w.running = w.running[1:]
 		w.now = max(w.now, f.ends)
 		w.v.advance(w.now)
 		failed := w.apply(f.Operator)

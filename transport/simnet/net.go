@@ -10,10 +10,11 @@
 package simnet
 
 import (
-	"container/heap"
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
+	"sort"
 	"sync"
 	"time"
 
@@ -67,8 +68,7 @@ type Net struct {
 		now    time.Duration
 		start  time.Time // set while Run runs: now follows the time package
 		real   bool
-		seq    uint64
-		queue  eventHeap
+		queue  []*event // by time of delivery, and then in the order of sending
 		links  map[link]*linkState
 		nodes  map[base.StoreID]*Node
 		faults Faults
@@ -234,17 +234,12 @@ func (n *Net) linkLocked(l link) *linkState {
 }
 
 func (n *Net) purgeLocked(match func(link) bool) {
-	kept := n.mu.queue[:0]
-	for _, e := range n.mu.queue {
-		if !match(e.link) {
-			kept = append(kept, e)
-		} else if !e.report() {
+	n.mu.queue = slices.DeleteFunc(n.mu.queue, func(e *event) bool {
+		if match(e.link) && !e.report() {
 			n.traceLocked("drop", e)
 		}
-	}
-	clear(n.mu.queue[len(kept):])
-	n.mu.queue = kept
-	heap.Init(&n.mu.queue)
+		return match(e.link)
+	})
 }
 
 func (n *Net) traceLocked(kind string, e *event) {
@@ -312,7 +307,7 @@ func (n *Net) deliver(limit time.Duration) bool {
 		n.mu.Unlock()
 		return false
 	}
-	first := heap.Pop(q).(*event)
+	first := n.popLocked()
 	if !n.mu.real {
 		n.mu.now = max(n.mu.now, first.at)
 	}
@@ -322,7 +317,7 @@ func (n *Net) deliver(limit time.Duration) bool {
 		if next.link != first.link || next.at != first.at || next.frame == nil {
 			break
 		}
-		batch = append(batch, heap.Pop(q).(*event))
+		batch = append(batch, n.popLocked())
 	}
 	to := first.link.to
 	if first.report() {
@@ -479,7 +474,6 @@ func (s *linkState) delay(f Faults) time.Duration {
 // event is one delivery under way: of a message (frame), of a liveness body (live), or of a report of unreachability.
 type event struct {
 	at    time.Duration
-	seq   uint64 // order of Send among those due at the same instant
 	link  link
 	frame []byte
 	live  []byte               // not nil for liveness, though it may be empty
@@ -490,28 +484,13 @@ type event struct {
 // report says that the event goes back to the sender of what was lost.
 func (e *event) report() bool { return e.frame == nil && e.live == nil }
 
-// eventHeap orders by time, then by seq.
-type eventHeap []*event
-
-func (h eventHeap) Len() int { return len(h) }
-func (h eventHeap) Less(i, j int) bool {
-	if h[i].at != h[j].at {
-		return h[i].at < h[j].at
-	}
-	return h[i].seq < h[j].seq
-}
-func (h eventHeap) Swap(i, j int) { h[i], h[j] = h[j], h[i] }
-func (h *eventHeap) Push(x any)   { *h = append(*h, x.(*event)) }
-func (h *eventHeap) Pop() any {
-	old := *h
-	e := old[len(old)-1]
-	old[len(old)-1] = nil
-	*h = old[:len(old)-1]
-	return e
-}
-
 func (n *Net) pushLocked(e *event) {
-	n.mu.seq++
-	e.seq = n.mu.seq
-	heap.Push(&n.mu.queue, e)
+	i := sort.Search(len(n.mu.queue), func(i int) bool { return n.mu.queue[i].at > e.at })
+	n.mu.queue = slices.Insert(n.mu.queue, i, e)
+}
+
+func (n *Net) popLocked() (e *event) {
+	e, n.mu.queue[0] = n.mu.queue[0], nil
+	n.mu.queue = n.mu.queue[1:]
+	return e
 }
