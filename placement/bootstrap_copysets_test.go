@@ -37,7 +37,7 @@ func describePlacement(shards []*base.Descriptor) (sets map[string]int, spread i
 	sets = map[string]int{}
 	replicas := map[base.StoreID]int{}
 	for _, d := range shards {
-		on := storesOf(d)
+		on := base.StoresOf(d)
 		slices.Sort(on)
 		sets[fmt.Sprint(on)]++
 		for _, id := range on {
@@ -104,7 +104,7 @@ func scatterFromThreeNodes(t *testing.T, weights []copyset.Weight, n int) (shard
 		}
 		m := j.Moves[0]
 		d := w.desc(m.Shard)
-		d.Replicas[slices.Index(storesOf(d), m.From)].Store = m.To
+		d.Replicas[slices.Index(base.StoresOf(d), m.From)].Store = m.To
 		j.Moves = j.Moves[1:]
 	}
 	return shards, moves

@@ -2,7 +2,6 @@ package placement
 
 import (
 	"cmp"
-	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -227,11 +226,7 @@ func (s *ShardStatus) On(id base.StoreID) (ReplicaStatus, bool) {
 }
 
 // Joint reports whether the shard is between two configurations.
-func (s *ShardStatus) Joint() bool {
-	return slices.ContainsFunc(s.Desc.Replicas, func(r base.ReplicaDesc) bool {
-		return r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing
-	})
-}
+func (s *ShardStatus) Joint() bool { return base.InJoint(s.Desc) }
 
 // Bytes estimates the size of the shard from the leader's replica, or else from the largest one.
 func (s *ShardStatus) Bytes() uint64 {

@@ -120,15 +120,6 @@ func (w *ScatterInput) layout(d *base.Descriptor) *copyset.Layout {
 	return w.Copysets(d)
 }
 
-// storesOf returns the stores of a shard's replicas.
-func storesOf(d *base.Descriptor) []base.StoreID {
-	on := make([]base.StoreID, len(d.Replicas))
-	for i, r := range d.Replicas {
-		on[i] = r.Store
-	}
-	return on
-}
-
 // newMove returns the move of a shard's replica, and false if that move is not possible now.
 func (w *ScatterInput) newMove(d *base.Descriptor, from, to base.StoreID, moving map[base.ShardID]base.StoreID) (Move, bool) {
 	r, has := d.ReplicaOn(from)
@@ -158,7 +149,7 @@ func (w *ScatterInput) moveToCopyset(ids []base.StoreID, count map[base.StoreID]
 	moving map[base.ShardID]base.StoreID) (best Move, found bool) {
 	bestGain, bestUneven := 0, 0
 	for _, s := range w.Shards {
-		layout, on := w.layout(s.Desc), storesOf(s.Desc)
+		layout, on := w.layout(s.Desc), base.StoresOf(s.Desc)
 		for _, to := range layout.Partners(on, nil) {
 			for _, from := range on {
 				gain, uneven := layout.Gain(on, from, to), w.unevenness(from, count[from], to, count[to])
@@ -180,7 +171,7 @@ func (w *ScatterInput) moveToCopyset(ids []base.StoreID, count map[base.StoreID]
 func (w *ScatterInput) finalCounts(count map[base.StoreID]int, moving map[base.ShardID]base.StoreID) (
 	least, most map[base.StoreID]int) {
 	for _, s := range w.Shards {
-		layout, on := w.layout(s.Desc), storesOf(s.Desc)
+		layout, on := w.layout(s.Desc), base.StoresOf(s.Desc)
 		if layout == nil {
 			continue
 		}

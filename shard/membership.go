@@ -714,14 +714,7 @@ func leaveJoint(n *base.Descriptor) (*base.Descriptor, error) {
 	if !isJoint(n) {
 		return nil, errors.New("the shard is not in a joint configuration")
 	}
-	for i := range n.Replicas {
-		switch r := &n.Replicas[i]; r.Role {
-		case base.RoleIncoming:
-			r.Role = base.RoleVoter
-		case base.RoleOutgoing:
-			r.Role = base.RoleLearner
-		}
-	}
+	base.LeaveJoint(n)
 	return n, nil
 }
 
@@ -761,11 +754,7 @@ func (o *confOp) apply(n *base.Descriptor) error {
 }
 
 // isJoint reports whether d describes a joint configuration.
-func isJoint(d *base.Descriptor) bool {
-	return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDesc) bool {
-		return r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing
-	})
-}
+func isJoint(d *base.Descriptor) bool { return base.InJoint(d) }
 
 // Leaving a joint configuration. Raft can leave by itself, but it proposes that only once and only at the leader that
 // entered, so it is lost with that leader (R6). Here every leader checks the applied descriptor on its ticks. A leader

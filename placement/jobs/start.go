@@ -113,19 +113,12 @@ func (r *Runner) Plan(ctx context.Context, s placement.JobSpec, dry bool) (*plac
 	if err != nil {
 		return nil, err
 	}
-	involved := append(voters(now.Desc), s.From, s.To)
+	involved := append(base.StoresOf(now.Desc), s.From, s.To)
 	nodes, err := r.AwaitReports(ctx, s.To, involved)
 	if err != nil {
 		return nil, err
 	}
 	return placement.PlanJob(s, now, nodes)
-}
-
-func voters(d *base.Descriptor) (out []base.StoreID) {
-	for _, r := range d.Replicas {
-		out = append(out, r.Store)
-	}
-	return out
 }
 
 // AwaitReports returns the nodes. A new leader of the meta shard first waits for the reports of the nodes ids. It always

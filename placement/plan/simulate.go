@@ -340,14 +340,7 @@ func (w *simulation) apply(op *Operator) (failed string) {
 		}
 		v.setLeader(sh, op.To, sh.Term+1)
 		if sh.Joint() { // each new leader leaves the joint configuration
-			for i := range d.Replicas {
-				switch r := &d.Replicas[i]; r.Role {
-				case base.RoleIncoming:
-					r.Role = base.RoleVoter
-				case base.RoleOutgoing:
-					r.Role = base.RoleLearner
-				}
-			}
+			base.LeaveJoint(d)
 			d.Epoch.ConfVer++
 			v.setDesc(sh, d)
 		}

@@ -109,22 +109,10 @@ func (m *planner) chooseSurvivor(it *shardState) {
 // quorum reports whether the survivors are a quorum of the newest descriptor. A joint configuration needs a quorum in
 // both of its parts.
 func (it *shardState) quorum() bool {
-	return it.majority(base.RoleIncoming) && it.majority(base.RoleOutgoing)
-}
-
-// majority counts the replicas that are voters or have the given role.
-func (it *shardState) majority(with base.Role) bool {
-	total, live := 0, 0
-	for _, d := range it.newest.Replicas {
-		if d.Role != base.RoleVoter && d.Role != with {
-			continue
-		}
-		total++
-		if it.survives(d) {
-			live++
-		}
-	}
-	return live > total/2
+	return base.HasQuorum(it.newest, func(s base.StoreID) bool {
+		d, _ := it.newest.ReplicaOn(s)
+		return it.survives(d)
+	})
 }
 
 func (it *shardState) survives(d base.ReplicaDesc) bool {
@@ -314,9 +302,8 @@ func (m *planner) damagedIn(start, end []byte) (out []Replica) {
 func (it *shardState) loss() string {
 	c := it.chosen
 	var parts []string
-	voters, survive, joint := 0, 0, false
+	voters, survive := 0, 0
 	for _, d := range it.newest.Replicas {
-		joint = joint || d.Role == base.RoleIncoming || d.Role == base.RoleOutgoing
 		if d.Role != base.RoleVoter {
 			continue
 		}
@@ -326,7 +313,7 @@ func (it *shardState) loss() string {
 		}
 	}
 	switch member := it.isVoter(c); {
-	case !joint && !c.Changes && member && survive+voters/2+1 > voters:
+	case !base.InJoint(it.newest) && !c.Changes && member && survive+voters/2+1 > voters:
 		parts = append(parts, "no acknowledged writes: every quorum included a surviving replica")
 	default:
 		text := fmt.Sprintf("an unknown number of writes that were acknowledged after index %d and stored only on the lost replicas",

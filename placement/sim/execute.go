@@ -136,7 +136,7 @@ func (c *Cluster) feedLeftover(r *runningOperator) {
 func (c *Cluster) leaveOrphans() {
 	for _, id := range slices.Sorted(maps.Keys(c.joint)) {
 		sh, since := c.shards[id], c.joint[id]
-		if sh == nil || !joint(sh) {
+		if sh == nil || !base.InJoint(sh.desc) {
 			delete(c.joint, id)
 		} else if c.now >= since+c.opt.Election && !c.busy(id) {
 			c.leaveJoint(sh)
@@ -154,7 +154,7 @@ func (c *Cluster) advance(r *runningOperator) (done bool, failed string) {
 	if sh == nil {
 		return false, "the shard no longer exists"
 	}
-	if c.now > r.op.Deadline && !joint(sh) {
+	if c.now > r.op.Deadline && !base.InJoint(sh.desc) {
 		return false, "the operator timed out"
 	}
 	switch r.op.Kind {
@@ -165,7 +165,7 @@ func (c *Cluster) advance(r *runningOperator) (done bool, failed string) {
 	case plan.OpMerge:
 		return c.merge(sh, r)
 	}
-	if joint(sh) {
+	if base.InJoint(sh.desc) {
 		c.leaveJoint(sh)
 		return false, ""
 	}
@@ -183,25 +183,12 @@ func (c *Cluster) advance(r *runningOperator) (done bool, failed string) {
 	return false, fmt.Sprintf("unknown kind %s", r.op.Kind)
 }
 
-func joint(sh *shard) bool {
-	return slices.ContainsFunc(sh.desc.Replicas, func(r base.ReplicaDesc) bool { return r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing })
-}
-
 func (c *Cluster) leaveJoint(sh *shard) {
 	if lead := sh.on(sh.leader); lead != nil && lead.Role == base.RoleOutgoing {
 		c.transferToRemaining(sh)
 		return
 	}
-	c.changeReplicas(sh, "leaves joint", func(d *base.Descriptor) {
-		for i := range d.Replicas {
-			switch r := &d.Replicas[i]; r.Role {
-			case base.RoleIncoming:
-				r.Role = base.RoleVoter
-			case base.RoleOutgoing:
-				r.Role = base.RoleLearner
-			}
-		}
-	})
+	c.changeReplicas(sh, "leaves joint", base.LeaveJoint)
 }
 
 // transferToRemaining transfers the leadership to any voter that stays.
@@ -372,7 +359,7 @@ func (c *Cluster) undoLearner(r *runningOperator) {
 	if sh == nil || r.op.Kind != plan.OpMove && r.op.Kind != plan.OpAdd {
 		return
 	}
-	if to := sh.on(r.op.To); to != nil && to.Role == base.RoleLearner && !joint(sh) {
+	if to := sh.on(r.op.To); to != nil && to.Role == base.RoleLearner && !base.InJoint(sh.desc) {
 		c.endStream(r)
 		c.removeLearner(sh, r.op.To)
 	}
@@ -382,7 +369,7 @@ func (c *Cluster) split(sh *shard, op *plan.Operator) (bool, string) {
 	switch {
 	case sh.desc.Epoch.Version != op.Epoch.Version:
 		return false, "the shard's key range has changed"
-	case sh.leader == 0 || joint(sh) || !c.quorum(sh):
+	case sh.leader == 0 || base.InJoint(sh.desc) || !c.quorum(sh):
 		return false, ""
 	}
 	var keys [][]byte

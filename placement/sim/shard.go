@@ -61,21 +61,7 @@ func (c *Cluster) healthy(sh *shard, r *base.ReplicaDesc) bool {
 
 // quorum reports whether both configurations have one.
 func (c *Cluster) quorum(sh *shard) bool {
-	for _, with := range [...]base.Role{base.RoleIncoming, base.RoleOutgoing} {
-		total, up := 0, 0
-		for i := range sh.desc.Replicas {
-			if r := &sh.desc.Replicas[i]; r.Role == base.RoleVoter || r.Role == with {
-				total++
-				if c.healthy(sh, r) {
-					up++
-				}
-			}
-		}
-		if up <= total/2 {
-			return false
-		}
-	}
-	return true
+	return base.HasQuorum(sh.desc, func(s base.StoreID) bool { return c.healthy(sh, sh.on(s)) })
 }
 
 // voters returns how many voters the shard has after it has left a joint configuration, and how many of them are
@@ -139,7 +125,7 @@ func (c *Cluster) changeReplicas(sh *shard, what string, edit func(d *base.Descr
 			delete(s.removed, d.Shard)
 		}
 	}
-	if joint(sh) {
+	if base.InJoint(sh.desc) {
 		c.joint[sh.id()] = c.now
 	}
 	c.markChanged(sh)

@@ -116,7 +116,7 @@ func (c *Cluster) wrong(sh *shard) (out []string) {
 	if sh.leader == 0 {
 		out = append(out, "without leader")
 	}
-	if joint(sh) {
+	if base.InJoint(sh.desc) {
 		out = append(out, "between two configurations")
 	}
 	rule := c.rule(sh)
@@ -188,10 +188,7 @@ func (c *Cluster) Exposure() Exposure {
 	sets := map[string][]base.StoreID{}
 	peers := map[base.StoreID]map[base.StoreID]bool{}
 	for _, sh := range c.shards {
-		var on []base.StoreID
-		for _, r := range sh.desc.Replicas {
-			on = append(on, r.Store)
-		}
+		on := base.StoresOf(sh.desc)
 		slices.Sort(on)
 		sets[fmt.Sprint(on)] = on
 	}

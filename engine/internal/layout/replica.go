@@ -136,10 +136,7 @@ type KV struct{ Key, Value []byte }
 // the shard is in joint consensus.
 func ConfStateOf(d *base.Descriptor) raftpb.ConfState {
 	var cs raftpb.ConfState
-	joint := false
-	for _, r := range d.Replicas {
-		joint = joint || r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing
-	}
+	joint := base.InJoint(d)
 	for _, r := range d.Replicas {
 		id := uint64(r.Replica)
 		switch r.Role {
