@@ -198,13 +198,6 @@ func (l *lane) takeLiveness() []byte {
 	return payload
 }
 
-// dropLiveness drops the body that waits.
-func (l *lane) dropLiveness(reason string) {
-	if l.takeLiveness() != nil {
-		l.t.metrics.livenessDrops.WithLabelValues(reason).Inc()
-	}
-}
-
 func (l *lane) dropLocked(m *raftwire.RaftMessage, reason string) {
 	l.t.metrics.drops.WithLabelValues(l.kind.String(), reason).Inc()
 	if m.Msg.Type == raftpb.MsgApp && reason != dropStopped {
@@ -321,16 +314,8 @@ func (l *lane) awaitWork(ctx context.Context) bool {
 		ready := len(l.mu.queue) > 0 || l.mu.live != nil || l.mu.wanted
 		l.mu.wanted = l.mu.wanted && !ready
 		l.mu.Unlock()
-		if ctx.Err() != nil {
-			return false
-		}
-		if ready {
-			return true
-		}
-		select {
-		case <-ctx.Done():
-			return false
-		case <-l.wake:
+		if ready || !ctxutil.Await(ctx, l.wake) {
+			return ctx.Err() == nil
 		}
 	}
 }
@@ -387,6 +372,13 @@ func (l *lane) setUp(k *link) {
 	l.metrics().connects.Inc()
 }
 
+// link returns the link that is up, or nil.
+func (l *lane) link() *link {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.mu.up
+}
+
 // pause waits out the back-off, with everything dropped that comes meanwhile. It reports whether the peer was heard of
 // and the wait cut short.
 func (l *lane) pause(ctx context.Context, failures int) bool {
@@ -400,13 +392,13 @@ func (l *lane) pause(ctx context.Context, failures int) bool {
 	}
 	l.mu.Unlock()
 	l.discard(frames, dropDown)
-	l.dropLiveness(dropDown)
-	timer := time.NewTimer(redialDelay(failures))
-	defer timer.Stop()
+	if l.takeLiveness() != nil {
+		l.t.metrics.livenessDrops.WithLabelValues(dropDown).Inc()
+	}
 	heard := false
 	select {
 	case <-ctx.Done():
-	case <-timer.C:
+	case <-time.After(redialDelay(failures)):
 	case <-l.heard:
 		heard = true
 	}
@@ -501,10 +493,7 @@ func (l *lane) drainLiveness(k *link) error {
 // peerAlive tells the lane that the peer has connected to us: a wait for the next attempt is over, and a link to an
 // earlier incarnation is dead whether or not it has noticed.
 func (l *lane) peerAlive(incarnation uint64) {
-	l.mu.Lock()
-	k := l.mu.up
-	l.mu.Unlock()
-	if k == nil {
+	if k := l.link(); k == nil {
 		ctxutil.Poke(l.heard)
 	} else if k.peer.incarnation < incarnation {
 		k.fail(errSuperseded)
@@ -513,10 +502,7 @@ func (l *lane) peerAlive(incarnation uint64) {
 
 // cut ends the link that is up.
 func (l *lane) cut(why error) {
-	l.mu.Lock()
-	k := l.mu.up
-	l.mu.Unlock()
-	if k != nil {
+	if k := l.link(); k != nil {
 		k.fail(why)
 	}
 }

@@ -178,15 +178,7 @@ func (k *link) vetPeer(peer *hello) error {
 
 // peerAlive tells the lanes to a store that it has been heard from under this identity.
 func (t *Transport) peerAlive(peer *hello) {
-	t.mu.RLock()
-	p := t.mu.peers[peer.store]
-	t.mu.RUnlock()
-	if p == nil {
-		return
-	}
-	for _, l := range p {
-		l.peerAlive(peer.incarnation)
-	}
+	t.eachLane(peer.store, func(l *lane) { l.peerAlive(peer.incarnation) })
 }
 
 func (k *link) write(bufs mem.BufferSlice) error {

@@ -78,10 +78,7 @@ func (t *Transport) eachLane(s base.StoreID, f func(*lane)) {
 }
 
 func (l *lane) pingNow() {
-	l.mu.Lock()
-	k := l.mu.up
-	l.mu.Unlock()
-	if k != nil {
+	if k := l.link(); k != nil {
 		k.pingDue.Store(true)
 		ctxutil.Poke(l.wake)
 	}

@@ -188,15 +188,7 @@ func (t *Transport) SendLiveness(to base.StoreID, payload []byte) {
 // connected now. Unfence takes it back.
 func (t *Transport) Fence(s base.StoreID) {
 	t.registry.fence(s, true)
-	t.mu.RLock()
-	p := t.mu.peers[s]
-	t.mu.RUnlock()
-	if p == nil {
-		return
-	}
-	for _, l := range p {
-		l.cut(errRemoved)
-	}
+	t.eachLane(s, func(l *lane) { l.cut(errRemoved) })
 }
 
 // Unfence lets a store connect again.
@@ -265,16 +257,7 @@ func (t *Transport) Run(ctx context.Context) error {
 
 // beatLoop sends the heartbeats that are made within a window of the first one. Where none are made it sleeps.
 func (t *Transport) beatLoop(ctx context.Context) {
-	timer := time.NewTimer(time.Hour)
-	timer.Stop()
-	for ctxutil.Await(ctx, t.beats) {
-		timer.Reset(t.cfg.HeartbeatWindow)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
-			return
-		case <-timer.C:
-		}
+	for ctxutil.Await(ctx, t.beats) && ctxutil.Sleep(ctx, t.cfg.HeartbeatWindow) {
 		t.flushes.Add(1)
 		t.flushBeats()
 	}
@@ -306,26 +289,15 @@ func (r *reports) add(g group) {
 	ctxutil.Poke(r.wake)
 }
 
-// poll delivers what is there.
-func (r *reports) poll(h Handler, count prometheus.Counter) (worked bool) {
-	r.mu.Lock()
-	lost := r.mu.lost
-	r.mu.lost = nil
-	r.mu.Unlock()
-	for _, g := range lost {
-		h.Unreachable(g.shard, g.from, g.to)
-	}
-	count.Add(float64(len(lost)))
-	return len(lost) > 0
-}
-
 func (r *reports) run(ctx context.Context, h Handler, count prometheus.Counter) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-r.wake:
-			r.poll(h, count)
+	for ctxutil.Await(ctx, r.wake) {
+		r.mu.Lock()
+		lost := r.mu.lost
+		r.mu.lost = nil
+		r.mu.Unlock()
+		for _, g := range lost {
+			h.Unreachable(g.shard, g.from, g.to)
 		}
+		count.Add(float64(len(lost)))
 	}
 }
