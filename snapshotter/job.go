@@ -76,17 +76,7 @@ func (j *job) finish(err error) {
 }
 
 func (j *job) report(err error) {
-	var d *DeclinedError
-	result, level := resultInstalled, slog.LevelInfo
-	switch {
-	case err == nil:
-	case errors.As(err, &d):
-		result = resultDeclined
-	case errors.Is(err, ErrStopped), errors.Is(err, ErrReplaced):
-		result = resultCancelled
-	default:
-		result, level = resultFailed, slog.LevelWarn
-	}
+	result, level := resultOf[*DeclinedError](err)
 	spent := j.meter.spent()
 	j.s.metrics.send.ended(result, spent, j.checked)
 	p := j.meter.progress()

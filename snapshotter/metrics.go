@@ -2,6 +2,7 @@ package snapshotter
 
 import (
 	"errors"
+	"log/slog"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -109,4 +110,18 @@ func (d *side) ended(r result, spent [numPhases]time.Duration, verifying time.Du
 	if verifying > 0 {
 		d.verifying.Observe(verifying.Seconds())
 	}
+}
+
+// resultOf classifies the error with which a snapshot ended, and returns the level at which to log it. D is the type of the
+// errors that decline a snapshot on this side.
+func resultOf[D error](err error) (result, slog.Level) {
+	switch _, declined := errors.AsType[D](err); {
+	case err == nil:
+		return resultInstalled, slog.LevelInfo
+	case declined:
+		return resultDeclined, slog.LevelInfo
+	case errors.Is(err, ErrStopped), errors.Is(err, ErrReplaced):
+		return resultCancelled, slog.LevelInfo
+	}
+	return resultFailed, slog.LevelWarn
 }

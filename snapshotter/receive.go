@@ -1,6 +1,7 @@
 package snapshotter
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -118,7 +119,7 @@ func (s *Service) Stream(ss sharddv1.SnapshotService_StreamServer) error {
 	case errors.As(err, &no):
 		s.metrics.declined(no.code)
 		s.log.Debug("snapshot declined", "reason", no.reason, "wait", no.wait)
-		return r.answer(&sharddv1.StreamResponse{Frame: &sharddv1.StreamResponse_Declined{
+		return r.grpc.Send(&sharddv1.StreamResponse{Frame: &sharddv1.StreamResponse_Declined{
 			Declined: &sharddv1.SnapshotDeclined{
 				Reason: no.reason, WaitMs: uint64(no.wait / time.Millisecond), NoRoom: no.noRoom,
 			},
@@ -132,8 +133,6 @@ func (s *Service) Stream(ss sharddv1.SnapshotService_StreamServer) error {
 	}
 	return err // a status already
 }
-
-func (r *recvStream) answer(m *sharddv1.StreamResponse) error { return r.grpc.Send(m) }
 
 // next waits for the reader.
 func (r *recvStream) next() (event, error) {
@@ -169,15 +168,11 @@ func (r *recvStream) during(f func() error) error {
 
 // staged tells the sender how far we are.
 func (r *recvStream) staged() error {
-	var n uint32
-	if r.sn != nil && r.sn.staging != nil {
-		n = r.sn.staging.Chunks()
+	f := &sharddv1.SnapshotStaged{Bytes: r.sn.bytes}
+	if r.sn.staging != nil {
+		f.Chunks = r.sn.staging.Chunks()
 	}
-	f := &sharddv1.SnapshotStaged{Chunks: n}
-	if r.sn != nil {
-		f.Bytes = r.sn.bytes
-	}
-	return r.answer(&sharddv1.StreamResponse{Frame: &sharddv1.StreamResponse_Staged{Staged: f}})
+	return r.grpc.Send(&sharddv1.StreamResponse{Frame: &sharddv1.StreamResponse_Staged{Staged: f}})
 }
 
 // serve runs the conversation. A *refusal is to be answered; any other error breaks the stream.
@@ -281,7 +276,7 @@ func (r *recvStream) accept(m *engine.SnapshotMeta, f *sharddv1.SnapshotReserve)
 	if m.Shard != sn.shard || m.To != sn.to || m.RaftTerm != sn.term {
 		return &refusal{code: declinedInvalid, reason: "the snapshot changed its shard, replica or term"}
 	}
-	if sn.staging != nil && !sn.same(f.GetMeta()) {
+	if sn.staging != nil && !bytes.Equal(sn.meta, f.GetMeta()) { // what is staged belongs to another state
 		if err := sn.staging.Remove(); err != nil {
 			return &refusal{code: declinedSpace, reason: err.Error()}
 		}
@@ -304,7 +299,7 @@ func (r *recvStream) grant() error {
 	}
 	sn.meter.setDone(sn.bytes)
 	sn.meter.enter(Streaming)
-	if err := r.answer(&sharddv1.StreamResponse{Frame: &sharddv1.StreamResponse_Granted{Granted: g}}); err != nil {
+	if err := r.grpc.Send(&sharddv1.StreamResponse{Frame: &sharddv1.StreamResponse_Granted{Granted: g}}); err != nil {
 		return err
 	}
 	r.idle.Reset(r.s.cfg.Timeouts.Idle)
@@ -377,15 +372,12 @@ func (r *recvStream) stage(c *engine.Chunk) error {
 	if err == nil {
 		err = r.during(func() error { return r.sn.staging.Add(c) })
 	}
-	var full *engine.StagingFullError
 	switch {
 	case err == nil:
 		r.sn.bytes += uint64(c.Size)
 		r.s.leaveRoom(r.sn, uint64(c.Size))
 		r.reserveAtLeast(r.sn.bytes)
 		return r.staged()
-	case errors.As(err, &full):
-		return &refusal{code: declinedSpace, reason: err.Error(), wait: retryFull, noRoom: true}
 	case errors.Is(err, engine.ErrCorrupt), errors.Is(err, engine.ErrChunkOrder):
 		return &refusal{code: declinedDamaged, reason: err.Error()}
 	}
@@ -428,7 +420,7 @@ func (r *recvStream) finish(f *sharddv1.SnapshotFinish) error {
 }
 
 func (r *recvStream) installed() error {
-	return r.answer(&sharddv1.StreamResponse{Frame: &sharddv1.StreamResponse_Installed{
+	return r.grpc.Send(&sharddv1.StreamResponse{Frame: &sharddv1.StreamResponse_Installed{
 		Installed: &sharddv1.SnapshotInstalled{}}})
 }
 
@@ -470,17 +462,7 @@ func (s *Service) discard(sn *session) {
 
 // reportReceived counts and logs the end of a session.
 func (s *Service) reportReceived(sn *session, result error) {
-	var no *refusal
-	kind, level := resultInstalled, slog.LevelInfo
-	switch {
-	case result == nil:
-	case errors.As(result, &no):
-		kind = resultDeclined
-	case errors.Is(result, ErrStopped), errors.Is(result, ErrReplaced):
-		kind = resultCancelled
-	default:
-		kind, level = resultFailed, slog.LevelWarn
-	}
+	kind, level := resultOf[*refusal](result)
 	spent := sn.meter.spent()
 	s.metrics.receive.ended(kind, spent, sn.checked)
 	p := sn.meter.progress()

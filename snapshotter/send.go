@@ -59,15 +59,11 @@ func (s *Service) attempt(j *job, t *transfer) error {
 	go a.listen() // joined below
 	err = a.talk()
 	defer a.stopLimit()
-	switch {
-	case err == nil:
-		<-a.heard // finish was sent: the answer ends it
-	case errors.Is(err, io.EOF):
-		<-a.heard // the receiver ended the stream, and the listener learns why
-	default:
+	// If finish was sent, the answer ends the stream. If the receiver has ended it, the listener learns why.
+	if err != nil && !errors.Is(err, io.EOF) {
 		cancel(err)
-		<-a.heard
 	}
+	<-a.heard
 	var d *DeclinedError
 	switch cause := context.Cause(ctx); {
 	case a.installed:

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"sync"
 	"time"
 
@@ -136,7 +137,7 @@ func (s *Service) Run(ctx context.Context) error {
 		j.finish(j.cause(ErrStopped))
 	}
 	s.tasks.Wait()
-	for _, sn := range s.inbox.clear() {
+	for _, sn := range s.inbox.expired(math.MaxInt64) { // all sessions, because no stream is left
 		s.drop(sn, ErrStopped)
 	}
 	s.metrics.collectors.Unregister(s.cfg.Registerer)

@@ -1,7 +1,6 @@
 package snapshotter
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"sync"
@@ -185,19 +184,6 @@ func (b *inbox) expired(before time.Duration) (left []*session) {
 	return left
 }
 
-// clear takes out all sessions and returns those that are not finished. No stream may be left.
-func (b *inbox) clear() (left []*session) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	for _, sn := range b.mu.byID {
-		b.removeLocked(sn)
-		if sn.stage != finished {
-			left = append(left, sn)
-		}
-	}
-	return left
-}
-
 func (b *inbox) meters() []*meter {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -209,6 +195,3 @@ func (b *inbox) meters() []*meter {
 	}
 	return out
 }
-
-// same reports whether a reserve that resumes speaks of the state that is staged.
-func (sn *session) same(meta []byte) bool { return bytes.Equal(sn.meta, meta) }
