@@ -50,12 +50,8 @@ func DecodeAccess(b []byte) (Access, error) {
 
 // Access returns the access document; version 0 if there is none.
 func (d *Directory) Access(ctx context.Context) (Access, error) {
-	a, _, err := d.access(ctx)
+	a, _, err := getRecord(ctx, d.kv, accessKey(), DecodeAccess)
 	return a, err
-}
-
-func (d *Directory) access(ctx context.Context) (Access, uint64, error) {
-	return getRecord(ctx, d.kv, accessKey(), DecodeAccess)
 }
 
 // UpdateAccess replaces the access document by what change makes of the present one, which has version 0 if there is none.
@@ -63,7 +59,7 @@ func (d *Directory) access(ctx context.Context) (Access, uint64, error) {
 func (d *Directory) UpdateAccess(ctx context.Context, change func(now Access) (Access, error)) (Access, error) {
 	var out Access
 	err := d.retry(ctx, "change the access document", func() ([]wire.Sub, error) {
-		now, ver, err := d.access(ctx)
+		now, ver, err := getRecord(ctx, d.kv, accessKey(), DecodeAccess)
 		if err != nil {
 			return nil, err
 		}

@@ -61,26 +61,17 @@ func NewDirectory(kv KV) *Directory {
 
 // Cluster returns the cluster's record.
 func (d *Directory) Cluster(ctx context.Context) (Cluster, error) {
-	v, ver, err := d.kv.Get(ctx, ClusterKey())
-	switch {
-	case err != nil:
-		return Cluster{}, fmt.Errorf("read cluster record: %w", err)
-	case ver == 0:
-		return Cluster{}, fmt.Errorf("cluster record: %w", ErrNotFound)
+	c, ver, err := readRecord(ctx, d.kv, "cluster record", ClusterKey(), DecodeCluster)
+	if err == nil && ver == 0 {
+		err = fmt.Errorf("cluster record: %w", ErrNotFound)
 	}
-	return DecodeCluster(v)
+	return c, err
 }
 
 // Bootstrap returns the bootstrap record, or nil if all first nodes and shards exist.
 func (d *Directory) Bootstrap(ctx context.Context) (*Bootstrap, error) {
-	v, ver, err := d.kv.Get(ctx, BootstrapKey())
-	switch {
-	case err != nil:
-		return nil, fmt.Errorf("read bootstrap record: %w", err)
-	case ver == 0:
-		return nil, nil
-	}
-	return DecodeBootstrap(v)
+	f, _, err := readRecord(ctx, d.kv, "bootstrap record", BootstrapKey(), DecodeBootstrap)
+	return f, err
 }
 
 // FinishBootstrap removes the bootstrap record, once every first node and shard exists. Repeating it is harmless.
@@ -307,6 +298,15 @@ func getRecord[T any](ctx context.Context, kv KV, key []byte, decode func([]byte
 		return rec, 0, err
 	}
 	rec, err = decode(v)
+	return rec, ver, err
+}
+
+// readRecord is getRecord for callers that add no context of their own: its errors say what was being read.
+func readRecord[T any](ctx context.Context, kv KV, what string, key []byte, decode func([]byte) (T, error)) (T, uint64, error) {
+	rec, ver, err := getRecord(ctx, kv, key, decode)
+	if err != nil && ver == 0 { // the errors of a decoder already name the record
+		err = fmt.Errorf("read %s: %w", what, err)
+	}
 	return rec, ver, err
 }
 

@@ -22,26 +22,19 @@ type DriverToken struct {
 // drives.
 func (d *Directory) TakeDriverToken(ctx context.Context, term uint64) (DriverToken, error) {
 	for {
-		v, ver, err := d.kv.Get(ctx, driverKey())
-		if err != nil {
-			return DriverToken{}, fmt.Errorf("read the placement driver's term: %w", err)
-		}
-		if ver != 0 {
-			have, err := decodeNumber("placement driver's term", v)
-			switch {
-			case err != nil:
-				return DriverToken{}, err
-			case have > term:
-				return DriverToken{}, fmt.Errorf("this node has term %d, but a placement driver with term %d has taken over: %w",
-					term, have, ErrStale)
-			case have == term:
-				return DriverToken{term, ver}, nil
-			}
+		have, ver, err := readRecord(ctx, d.kv, "the placement driver's term", driverKey(),
+			func(b []byte) (uint64, error) { return decodeNumber("placement driver's term", b) })
+		switch {
+		case err != nil:
+			return DriverToken{}, err
+		case have > term:
+			return DriverToken{}, fmt.Errorf("this node has term %d, but a placement driver with term %d has taken over: %w",
+				term, have, ErrStale)
+		case ver != 0 && have == term:
+			return DriverToken{term, ver}, nil
 		}
 		// The loop reads the record again, whatever the result was, because only a read returns the version.
-		err = d.kv.Apply(ctx, []wire.Sub{
-			checkVersion(driverKey(), ver), {Code: wire.OpPut, Key: driverKey(), Value: appendNumber(nil, term)},
-		})
+		err = d.kv.Apply(ctx, replace(driverKey(), ver, appendNumber(nil, term)))
 		if err != nil && ctx.Err() != nil {
 			return DriverToken{}, fmt.Errorf("record the placement driver's term: %w", err)
 		}

@@ -214,12 +214,8 @@ func (d *Directory) alreadyEnded(ctx context.Context, id JobID, value []byte) er
 func (d *Directory) Job(ctx context.Context, id JobID) (*Job, error) {
 	// A job may end between the two reads, but it never starts again.
 	for _, key := range [][]byte{jobKey(id), endedKey(id)} {
-		v, ver, err := d.kv.Get(ctx, key)
-		if err != nil {
-			return nil, fmt.Errorf("read job %s: %w", id, err)
-		}
-		if ver != 0 {
-			return DecodeJob(v)
+		if j, ver, err := readRecord(ctx, d.kv, "job "+id.String(), key, DecodeJob); err != nil || ver != 0 {
+			return j, err
 		}
 	}
 	return nil, fmt.Errorf("job %s: %w", id, ErrNotFound)
@@ -227,20 +223,17 @@ func (d *Directory) Job(ctx context.Context, id JobID) (*Job, error) {
 
 // RunningJobs returns all jobs that have not ended, oldest first.
 func (d *Directory) RunningJobs(ctx context.Context) ([]*Job, error) {
-	lo, hi := tagSpan(tagJob)
-	return d.scanJobs(ctx, lo, hi, 0, false)
+	return d.scanJobs(ctx, tagJob, 0, false)
 }
 
 // Jobs returns up to limit jobs, the newest first. With running it returns only those that have not ended.
 func (d *Directory) Jobs(ctx context.Context, running bool, limit int) ([]*Job, error) {
-	lo, hi := tagSpan(tagJob)
-	out, err := d.scanJobs(ctx, lo, hi, limit, true)
+	out, err := d.scanJobs(ctx, tagJob, limit, true)
 	if err != nil || running {
 		return out, err
 	}
 	// The running jobs were read first. A job that ended between the two reads is in both lists, and none is missing.
-	lo, hi = tagSpan(tagEnded)
-	ended, err := d.scanJobs(ctx, lo, hi, limit, true)
+	ended, err := d.scanJobs(ctx, tagEnded, limit, true)
 	if err != nil {
 		return nil, err
 	}
@@ -250,7 +243,8 @@ func (d *Directory) Jobs(ctx context.Context, running bool, limit int) ([]*Job, 
 	return out[:min(len(out), limit)], nil
 }
 
-func (d *Directory) scanJobs(ctx context.Context, lo, hi []byte, limit int, reverse bool) ([]*Job, error) {
+func (d *Directory) scanJobs(ctx context.Context, tag byte, limit int, reverse bool) ([]*Job, error) {
+	lo, hi := tagSpan(tag)
 	rows, err := d.kv.Scan(ctx, lo, hi, limit, reverse)
 	if err != nil {
 		return nil, fmt.Errorf("read jobs: %w", err)

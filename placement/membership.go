@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -32,11 +33,8 @@ func (c Commission) String() string {
 func (d *Directory) SetCommission(ctx context.Context, node base.StoreID, c Commission) error {
 	return d.retry(ctx, "update the membership state of "+node.String(), func() ([]wire.Sub, error) {
 		_, ver, err := d.kv.Get(ctx, NodeKey(node))
-		if err != nil {
-			return nil, err
-		}
-		if ver == 0 {
-			return nil, ErrNotFound
+		if err != nil || ver == 0 {
+			return nil, cmp.Or(err, ErrNotFound)
 		}
 		have, oldVer, err := getRecord(ctx, d.kv, commissionKey(node), decodeCommission)
 		if err != nil || have == c {
@@ -114,11 +112,8 @@ func (m DrainMode) String() string { return word([]string{"none", "leaders", "re
 func (d *Directory) SetDraining(ctx context.Context, node base.StoreID, mode DrainMode) error {
 	return d.retry(ctx, "mark "+node.String()+" as draining "+mode.String(), func() ([]wire.Sub, error) {
 		_, ver, err := d.kv.Get(ctx, NodeKey(node))
-		if err != nil {
-			return nil, err
-		}
-		if ver == 0 {
-			return nil, ErrNotFound
+		if err != nil || ver == 0 {
+			return nil, cmp.Or(err, ErrNotFound)
 		}
 		return []wire.Sub{checkVersion(NodeKey(node), ver), drainSub(node, mode)}, nil
 	})

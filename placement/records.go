@@ -136,20 +136,13 @@ const flagCreating = 1
 
 // Append encodes: u8 version | u8 flags (1: creating) | descriptor.
 func (s *Shard) Append(buf []byte) []byte {
-	var flags byte
-	if s.Creating {
-		flags |= flagCreating
-	}
-	return s.Desc.Append(append(buf, recordVersion, flags))
+	return s.Desc.Append(append(buf, recordVersion, flagIf(s.Creating, flagCreating)))
 }
 
 // DecodeShard is the reverse of Append; errors wrap base.ErrCorrupt.
 func DecodeShard(b []byte) (Shard, error) {
 	r := newReader("index record", b)
-	flags := r.u8()
-	if r.Err == nil && flags&^flagCreating != 0 {
-		return Shard{}, fmt.Errorf("index record: unknown flags %#x: %w", flags, base.ErrNewer)
-	}
+	flags := r.flags(flagCreating)
 	if r.Err != nil {
 		return Shard{}, r.Err
 	}

@@ -154,19 +154,15 @@ const minSplitBytes = 64 << 10
 
 // Balance returns what people have set of the driver.
 func (d *Directory) Balance(ctx context.Context) (Balance, error) {
-	b, _, err := d.balance(ctx)
+	b, _, err := getRecord(ctx, d.kv, balanceKey(), DecodeBalance)
 	return b, err
-}
-
-func (d *Directory) balance(ctx context.Context) (Balance, uint64, error) {
-	return getRecord(ctx, d.kv, balanceKey(), DecodeBalance)
 }
 
 // UpdateBalance changes the settings of the driver and returns the new ones.
 func (d *Directory) UpdateBalance(ctx context.Context, change func(*Balance) error) (Balance, error) {
 	var out Balance
 	err := d.retry(ctx, "change the placement driver's settings", func() ([]wire.Sub, error) {
-		b, ver, err := d.balance(ctx)
+		b, ver, err := getRecord(ctx, d.kv, balanceKey(), DecodeBalance)
 		if err != nil {
 			return nil, err
 		}
@@ -214,14 +210,8 @@ func DecodeRules(b []byte) (Rules, error) {
 
 // Rules returns the placement rules; revision 0 if none were set.
 func (d *Directory) Rules(ctx context.Context) (Rules, error) {
-	v, ver, err := d.kv.Get(ctx, rulesKey())
-	if err != nil {
-		return Rules{}, fmt.Errorf("read rules: %w", err)
-	}
-	if ver == 0 {
-		return Rules{}, nil
-	}
-	return DecodeRules(v)
+	r, _, err := readRecord(ctx, d.kv, "rules", rulesKey(), DecodeRules)
+	return r, err
 }
 
 // SetRules records rules that have been checked, and returns them with their revision. Setting the same rules again
@@ -273,18 +263,14 @@ func (v *Versions) Append(buf []byte) []byte {
 func DecodeVersions(b []byte) (Versions, error) {
 	r := newReader("version record", b)
 	v := Versions{Active: clusterversion.Version(r.u32()), Accepted: clusterversion.Version(r.u32())}
-	flags := r.u8()
+	v.Paused = r.flags(flagPaused) != 0
 	if err := r.end(); err != nil {
 		return Versions{}, err
-	}
-	if flags&^flagPaused != 0 {
-		return Versions{}, fmt.Errorf("version record: unknown flags %#x: %w", flags, base.ErrNewer)
 	}
 	if v.Active < clusterversion.V1 || v.Accepted < v.Active {
 		return Versions{}, fmt.Errorf("version record: active version %s does not match accepted version %s: %w",
 			v.Active, v.Accepted, base.ErrCorrupt)
 	}
-	v.Paused = flags&flagPaused != 0
 	return v, nil
 }
 
@@ -295,14 +281,10 @@ func (d *Directory) Versions(ctx context.Context) (Versions, error) {
 }
 
 func (d *Directory) versions(ctx context.Context) (Versions, uint64, error) {
-	b, ver, err := d.kv.Get(ctx, versionKey())
-	if err != nil {
-		return Versions{}, 0, fmt.Errorf("read the cluster's version: %w", err)
+	v, ver, err := readRecord(ctx, d.kv, "the cluster's version", versionKey(), DecodeVersions)
+	if err == nil && ver == 0 {
+		v = Versions{Active: clusterversion.V1, Accepted: clusterversion.V1}
 	}
-	if ver == 0 {
-		return Versions{Active: clusterversion.V1, Accepted: clusterversion.V1}, 0, nil
-	}
-	v, err := DecodeVersions(b)
 	return v, ver, err
 }
 
