@@ -42,20 +42,24 @@ type restingMove struct {
 	until time.Duration // Boot time
 }
 
-// step steps each move and, now and then, looks at the whole.
-func (d *drainTask) step(ctx context.Context) {
-	if d.movers == nil {
-		d.movers = make(map[base.ShardID]*mover)
-		d.resting = make(map[base.ShardID]restingMove)
-		d.planned, d.walked = -drainLook, -drainWalk
-		d.busy = d.yield
+func newDrainTask(t *task) *drainTask {
+	return &drainTask{
+		task: t, movers: make(map[base.ShardID]*mover), resting: make(map[base.ShardID]restingMove), planned: -drainLook, walked: -drainWalk,
 	}
+}
+
+// step steps each move and, now and then, looks at the whole.
+func (d *drainTask) step(ctx context.Context) { d.stepAndPlan(ctx, d.plan) }
+
+// stepAndPlan steps the running moves. It calls plan when one of them has ended, and otherwise every drainLook.
+func (d *drainTask) stepAndPlan(ctx context.Context, plan func(context.Context)) {
+	d.busy = d.yield
 	if d.stepMoves(ctx) {
 		d.planned = -drainLook
 	}
 	if now := d.r.clock.Boot(); now-d.planned >= drainLook {
 		d.planned = now
-		d.plan(ctx)
+		plan(ctx)
 	}
 }
 
@@ -238,7 +242,7 @@ func appendMissing(list []*base.Descriptor, more iter.Seq[*base.Descriptor]) []*
 
 // scatterTask is a running scatter. It moves replicas as a drain does, one of each shard at a time.
 type scatterTask struct {
-	drainTask
+	*drainTask
 	tried map[base.ShardID]time.Duration // Boot time of the last transfer
 	// moved has the shards that this job has moved, until the index shows the result.
 	moved map[base.ShardID]bool
@@ -311,24 +315,10 @@ func (r *Runner) scatterInput(ctx context.Context, shards []placement.ScatterSha
 
 // step steps each move and, now and then, looks at the whole.
 func (s *scatterTask) step(ctx context.Context) {
-	if s.movers == nil {
-		s.movers = make(map[base.ShardID]*mover)
-		s.resting = make(map[base.ShardID]restingMove)
-		s.tried = make(map[base.ShardID]time.Duration)
-		s.moved = make(map[base.ShardID]bool)
-		s.planned = -drainLook
-		s.busy = s.yield
-	}
 	for _, m := range s.job.Moves {
 		s.moved[m.Shard] = true
 	}
-	if s.stepMoves(ctx) {
-		s.planned = -drainLook
-	}
-	if now := s.r.clock.Boot(); now-s.planned >= drainLook {
-		s.planned = now
-		s.plan(ctx)
-	}
+	s.stepAndPlan(ctx, s.plan)
 }
 
 // plan looks at all shards of the range. It begins moves, transfers a leadership, or ends the job.

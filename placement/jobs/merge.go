@@ -2,6 +2,7 @@ package jobs
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,12 +29,12 @@ const (
 
 // mergeTask is a running merge.
 type mergeTask struct {
-	drainTask // for the moves that align the replicas
-	attempt   *merging
-	tries     int
-	since     time.Duration // Boot time of the first look
-	pause     time.Duration // Boot time before which no attempt is made
-	trouble   string
+	*drainTask // for the moves that align the replicas
+	attempt    *merging
+	tries      int
+	since      time.Duration // Boot time of the first look
+	pause      time.Duration // Boot time before which no attempt is made
+	trouble    string
 }
 
 // merging is a running attempt. It has a goroutine of its own.
@@ -110,11 +111,7 @@ func (t *mergeTask) stop() {
 // step looks at the attempt, else at the shards.
 func (t *mergeTask) step(ctx context.Context) {
 	now := t.r.clock.Boot()
-	if t.movers == nil {
-		t.movers = make(map[base.ShardID]*mover)
-		t.resting = make(map[base.ShardID]restingMove)
-		t.since = now
-	}
+	t.since = cmp.Or(t.since, now)
 	if len(t.job.Moves) > 0 {
 		t.align(ctx)
 		return

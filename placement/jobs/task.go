@@ -63,15 +63,15 @@ func (t *task) run(ctx context.Context) {
 	step := t.stepReplicas
 	switch t.job.Spec.Kind {
 	case placement.JobDrain, placement.JobDecommission:
-		step = (&drainTask{task: t}).step
+		step = newDrainTask(t).step
 	case placement.JobSplit:
 		step = (&splitTask{task: t}).step
 	case placement.JobMerge:
-		m := &mergeTask{drainTask: drainTask{task: t}}
+		m := &mergeTask{drainTask: newDrainTask(t)}
 		defer m.stop()
 		step = m.step
 	case placement.JobScatter:
-		step = (&scatterTask{drainTask: drainTask{task: t}}).step
+		step = (&scatterTask{drainTask: newDrainTask(t), tried: map[base.ShardID]time.Duration{}, moved: map[base.ShardID]bool{}}).step
 	case placement.JobVerify:
 		v := &verifyTask{task: t}
 		defer v.stop()
