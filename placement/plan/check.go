@@ -45,11 +45,12 @@ var (
 )
 
 // Names returns the names of the needs.
-func (n Need) Names() []string { return n.words(&needNames) }
+func (n Need) Names() []string { return namesOf(n, needNames[:]) }
 
-func (n Need) words(table *[needKinds]string) (out []string) {
-	for i, name := range table {
-		if n&(1<<i) != 0 {
+// namesOf returns the names of the bits that are set, lowest first.
+func namesOf[T Need | Parts](set T, names []string) (out []string) {
+	for i, name := range names {
+		if set&(1<<i) != 0 {
 			out = append(out, name)
 		}
 	}

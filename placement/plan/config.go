@@ -113,15 +113,7 @@ func ParsePart(s string) (Parts, error) {
 }
 
 // Names returns the words of the parts.
-func (p Parts) Names() []string {
-	var out []string
-	for i, name := range partNames {
-		if p&(1<<i) != 0 {
-			out = append(out, name)
-		}
-	}
-	return out
-}
+func (p Parts) Names() []string { return namesOf(p, partNames[:]) }
 
 // WithDefaults returns the settings with every zero field filled in.
 func (c Config) WithDefaults() Config {

@@ -59,7 +59,7 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 	if sh.keptAside() != nil {
 		w.Summary = sh.String() + ": waiting for an operator's decision"
 	}
-	if names := need.words(&needPhrases); len(names) > 0 {
+	if names := namesOf(need, needPhrases[:]); len(names) > 0 {
 		w.Summary = sh.String() + ": " + strings.Join(names, ", ")
 	}
 	r := p.dryRun(v, &cfg, running)

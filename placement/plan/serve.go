@@ -219,16 +219,23 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 	if len(h.leave) > 0 || fit.Misplaced == 0 {
 		return // the stores that must lose replicas have reached their limits
 	}
+	r.improve(sh, now, fit, tr, "rule "+sh.rule.Name()+" does not allow the replica on ",
+		"no other node would satisfy rule "+sh.rule.Name()+" better")
+}
+
+// improve proposes the move that improves the fit most. reason is completed with the node that gives up its replica. If no move
+// helps, it records unserved.
+func (r *round) improve(sh *Shard, now []Placed, fit Fit, tr *trace, reason, unserved string) {
 	from, to, t := r.bestImprovement(sh, now, fit, tr)
 	if to == nil {
 		if t.rejected[filterLimit] == 0 {
-			r.recordUnserved(sh, "no other node would satisfy rule "+sh.rule.Name()+" better", t.candidates(nil, ""))
+			r.recordUnserved(sh, unserved, t.candidates(nil, ""))
 		}
 		return
 	}
 	r.propose(Operator{
 		Kind: OpMove, Shard: sh.ID, From: from.Store.ID, To: to.ID, Learner: from.Learner, Priority: Comply,
-		Reason: fmt.Sprintf("rule %s does not allow the replica on %s", sh.rule.Name(), from.Store.ID),
+		Reason: reason + from.Store.ID.String(),
 	}, t.candidates(to, r.describeTarget(sh, to)))
 }
 
@@ -269,18 +276,7 @@ func (r *round) spread(sh *Shard, tr *trace) {
 	}
 	var buf [16]Placed
 	now := r.v.placed(sh, buf[:0])
-	fit := sh.rule.Fit(now)
-	from, to, t := r.bestImprovement(sh, now, fit, tr)
-	if to == nil {
-		if t.rejected[filterLimit] == 0 {
-			r.recordUnserved(sh, "no move would spread the replicas better", t.candidates(nil, ""))
-		}
-		return
-	}
-	r.propose(Operator{
-		Kind: OpMove, Shard: sh.ID, From: from.Store.ID, To: to.ID, Learner: from.Learner, Priority: Comply,
-		Reason: fmt.Sprintf("the replicas are spread better without %s", from.Store.ID),
-	}, t.candidates(to, r.describeTarget(sh, to)))
+	r.improve(sh, now, sh.rule.Fit(now), tr, "the replicas are spread better without ", "no move would spread the replicas better")
 }
 
 // removeSurplus removes a replica if the shard has too many. A lost replica goes first, then one on a store that must

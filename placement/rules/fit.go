@@ -209,46 +209,34 @@ func (f *Fitter) Fit(placed []Placed) Fit {
 
 // isolation is function Isolation on cached labels.
 func (f *Fitter) isolation(places []*judgedStore) float64 {
-	n := len(f.Spread)
-	return pairwise(len(places), func(i, j int) float64 {
-		w := 1.0
-		for l := range n {
-			if places[i].at[l] != places[j].at[l] {
-				return w
+	n, sum := len(places), 0.0
+	if n < 2 {
+		return 1
+	}
+	for i, a := range places {
+		for _, b := range places[:i] {
+			w := 1.0
+			for l := range f.Spread {
+				if a.at[l] != b.at[l] {
+					sum += w
+					break
+				}
+				w /= 4
 			}
-			w /= 4
 		}
-		return 0
-	})
+	}
+	return sum / float64(n*(n-1)/2)
 }
 
 // Isolation returns how well stores are spread over levels of labels, the widest first. A pair counts 1 if it differs
 // in the first level, 1/4 if it differs only from the second level on, and so on; it counts 0 if it does not differ.
 // The result is the mean over all pairs, and 1 for a single store. Two stores without a label are equal in that level.
 func Isolation(stores []Store, levels []string) float64 {
-	return pairwise(len(stores), func(i, j int) float64 {
-		w := 1.0
-		for _, l := range levels {
-			if stores[i].Labels[l] != stores[j].Labels[l] {
-				return w
-			}
-			w /= 4
-		}
-		return 0
-	})
-}
-
-func pairwise(n int, apart func(i, j int) float64) float64 {
-	if n < 2 {
-		return 1
+	placed := make([]plan.Placed, len(stores))
+	for i, s := range stores {
+		placed[i].Store = &plan.Store{Member: plan.Member{Labels: s.Labels}}
 	}
-	sum := 0.0
-	for i := range n {
-		for j := range i {
-			sum += apart(i, j)
-		}
-	}
-	return sum / float64(n*(n-1)/2)
+	return plan.Isolation(placed, levels)
 }
 
 // match assigns as many replicas of a role as possible to slots, and returns their number. If slotOf is not nil, it
