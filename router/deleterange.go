@@ -39,7 +39,7 @@ func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, er
 		var parts []*deletion
 		var wg sync.WaitGroup
 		for n := min(shards/deleteRamp, deleteAtOnce); n > 1 && len(parts) < n; {
-			end := r.endOfShard(ctx, left)
+			_, end := r.firstShardOf(ctx, left.Start, left.End, false)
 			if bytes.Compare(end, left.End) >= 0 {
 				break
 			}
@@ -91,15 +91,19 @@ func joinStale(parts []*deletion) (joined []*deletion) {
 // exhausted reports whether all keys of the span have been sent to their shards.
 func (d *deletion) exhausted() bool { return bytes.Compare(d.span.Start, d.span.End) >= 0 }
 
-// endOfShard returns where the first shard of a span ends, or the end of the span if that is not known.
-func (r *Router) endOfShard(ctx context.Context, span wire.Span) []byte {
-	req := request{clip: true, lo: span.Start, hi: span.End}
-	r.prepare(ctx, &req, wire.Op{Code: wire.OpScan, Key: span.Start, Value: span.End})
+// firstShardOf returns the part of [lo, hi) that lies in its first shard, or in its last if reverse is set. If the shard cannot be
+// found, it returns the whole range, and the request for that range reports the error.
+func (r *Router) firstShardOf(ctx context.Context, lo, hi []byte, reverse bool) (start, end []byte) {
+	req, op := request{clip: true, lo: lo, hi: hi}, wire.Op{Code: wire.OpScan, Key: lo, Value: hi}
+	if reverse {
+		op.Flags = wire.FlagReverse
+	}
+	r.prepare(ctx, &req, op)
 	defer r.release(&req)
 	if req.over || r.route(ctx, &req) != nil {
-		return span.End
+		return lo, hi
 	}
-	return req.call.op.Value
+	return req.call.op.Key, req.call.op.Value
 }
 
 // deleteFirstShard deletes what the first shard has of a deletion's span, and takes those keys off the span, also after an error.

@@ -122,21 +122,7 @@ func (w *wide) start() {
 // cut takes what lies in one shard off the range. If it cannot be found out where that ends, everything goes on one leg,
 // whose cursor finds its way or the error.
 func (w *wide) cut() (lo, hi []byte) {
-	req := request{clip: true, lo: w.lo, hi: w.hi}
-	op := wire.Op{Code: wire.OpScan, Key: w.lo, Value: w.hi}
-	if w.o.Reverse {
-		op.Flags = wire.FlagReverse
-	}
-	w.r.prepare(w.ctx, &req, op)
-	defer w.r.release(&req)
-	lo, hi = w.lo, w.hi
-	if !req.over && w.r.route(w.ctx, &req) == nil {
-		if w.o.Reverse {
-			lo = req.call.op.Key
-		} else {
-			hi = req.call.op.Value
-		}
-	}
+	lo, hi = w.r.firstShardOf(w.ctx, w.lo, w.hi, w.o.Reverse)
 	if w.o.Reverse {
 		w.hi = lo
 	} else {

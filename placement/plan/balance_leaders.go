@@ -96,7 +96,7 @@ func (r *round) balanceLeaders() {
 			}
 			spent[from.ID] = true
 		}
-		if !moved && !r.transferChain(s, eligible, lo) {
+		if !moved && !r.transferChain(s, eligible) {
 			return
 		}
 		s.found = true
@@ -156,7 +156,7 @@ func (r *round) transfer(sh *Shard, from, to *projectedStore, why string) {
 // transferChain helps when the fullest store shares no shard with an empty one. It finds the shortest chain of stores
 // in which each can hand a leadership to the next, and whose last store has at least two leaders fewer than the first.
 // The stores between them keep their number.
-func (r *round) transferChain(s *search, eligible []*projectedStore, lo int) bool {
+func (r *round) transferChain(s *search, eligible []*projectedStore) bool {
 	from := eligible[0]
 	type hop struct {
 		to  *projectedStore

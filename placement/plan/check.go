@@ -66,9 +66,7 @@ func urgencyLess(a, b *Shard) bool {
 }
 
 // setNeed moves a shard between the sets.
-func (v *View) setNeed(sh *Shard, n Need) { v.setNeedAndSpare(sh, n, sh.spareVoters) }
-
-func (v *View) setNeedAndSpare(sh *Shard, n Need, spare int8) {
+func (v *View) setNeed(sh *Shard, n Need, spare int8) {
 	if n == sh.need && spare == sh.spareVoters {
 		return
 	}
@@ -114,7 +112,7 @@ func (v *View) checkDirtyShards(cfg *Config) int {
 			}
 			n++
 			need, spare := v.check(cfg, sh, nil)
-			v.setNeedAndSpare(sh, need, spare)
+			v.setNeed(sh, need, spare)
 			v.noteScattered(sh)
 		}
 	}

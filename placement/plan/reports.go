@@ -465,7 +465,7 @@ func (v *View) dropIfGone(sh *Shard) {
 		v.detach(v.stores[p.Store], p.pos)
 	}
 	sh.Peers = nil
-	v.setNeed(sh, 0)
+	v.setNeed(sh, 0, sh.spareVoters)
 	v.noteScattered(sh)
 	if sh.End != "" {
 		v.byKey.Delete(sh)

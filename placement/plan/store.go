@@ -1,7 +1,6 @@
 package plan
 
 import (
-	"maps"
 	"slices"
 	"time"
 
@@ -139,5 +138,3 @@ func (s *Store) Shards(f func(*Shard) bool) { slices.Values(s.shards)(f) }
 
 // Held returns the number of shards that Shards visits.
 func (s *Store) Held() int { return len(s.shards) }
-
-func (s *Store) sameLabels(labels map[string]string) bool { return maps.Equal(s.Labels, labels) }

@@ -183,11 +183,12 @@ func (v *View) renumberStores() {
 func (v *View) SetMember(m Member, now time.Duration) {
 	v.advance(now)
 	s := v.ensureStore(m.ID)
-	if !s.Listed || !s.sameLabels(m.Labels) {
+	sameLabels := maps.Equal(s.Labels, m.Labels)
+	if !s.Listed || !sameLabels {
 		v.labelRevision++
 	}
-	same := s.Listed && s.Commission == m.Commission && s.Drain == m.Drain && s.sameLabels(m.Labels)
-	if s.sameLabels(m.Labels) && s.Labels != nil {
+	same := s.Listed && s.Commission == m.Commission && s.Drain == m.Drain && sameLabels
+	if sameLabels && s.Labels != nil {
 		m.Labels = s.Labels // rules cache their results by the map of labels
 	} else if m.Labels = maps.Clone(m.Labels); m.Labels == nil {
 		m.Labels = map[string]string{}

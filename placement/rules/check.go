@@ -115,7 +115,7 @@ func (c *checker) checkSlots() {
 			}
 			if fit < sl.want {
 				short = true
-				c.reportShortage(f, r, sl, fit)
+				c.reportShortage(r, sl, fit)
 			}
 			for range sl.want {
 				units = append(units, unit{r, i})
@@ -157,7 +157,7 @@ func (c *checker) constrained() bool {
 	return len(c.e.Constraints.Required) > 0 || len(c.e.Constraints.Prohibited) > 0 || len(c.e.Groups) > 0
 }
 
-func (c *checker) reportShortage(f *Fitter, r int, sl slot, fit int) {
+func (c *checker) reportShortage(r int, sl slot, fit int) {
 	conds := c.e.conditions()
 	what := [2]string{"voter", "learner"}[r]
 	if sl.group >= 0 {

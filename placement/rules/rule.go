@@ -223,15 +223,10 @@ func (s *Set) Ranges() []Range {
 	return append(out, Range{base.SystemStart(), base.SystemEnd(), s.For(base.SystemStart())})
 }
 
-// keysBetween returns the boundaries above start and below end.
-func keysBetween(all [][]byte, start, end []byte) [][]byte {
-	lo := sort.Search(len(all), func(i int) bool { return bytes.Compare(all[i], start) > 0 })
-	hi := sort.Search(len(all), func(i int) bool { return bytes.Compare(all[i], end) >= 0 })
-	return all[lo:max(lo, hi)]
-}
-
 // Straddles returns the keys at which a shard with this range must be split, because a rule begins or ends there.
-func (s *Set) Straddles(start, end []byte) [][]byte { return keysBetween(s.Boundaries(), start, end) }
+func (s *Set) Straddles(start, end []byte) [][]byte {
+	return slices.DeleteFunc(s.Boundaries(), func(b []byte) bool { return bytes.Compare(b, start) <= 0 || bytes.Compare(b, end) >= 0 })
+}
 
 // SplitKey adjusts a key that was chosen to split [start, end), so that it divides no group of keys. It returns the
 // start of the key's group, or the end of the group if the start is not inside the range. It returns false if the

@@ -193,10 +193,9 @@ func (c *Cluster) leaveJoint(sh *shard) {
 
 // transferToRemaining transfers the leadership to any voter that stays.
 func (c *Cluster) transferToRemaining(sh *shard) {
-	for i := range sh.desc.Replicas {
-		r := &sh.desc.Replicas[i]
-		if r.Store != sh.leader && (r.Role == base.RoleVoter || r.Role == base.RoleIncoming) && c.healthy(sh, r) {
-			c.setLeader(sh, r.Store)
+	for _, on := range c.healthyVoters(sh) {
+		if on != sh.leader {
+			c.setLeader(sh, on)
 			return
 		}
 	}
@@ -344,7 +343,7 @@ func (c *Cluster) remove(sh *shard, op *plan.Operator) (bool, string) {
 		return false, ""
 	case from.Role == base.RoleVoter:
 		// One of the other voters may have died since this was planned.
-		if _, n := c.voters(sh); c.healthy(sh, from) && n-1 < c.wantedVoters(sh) {
+		if c.healthy(sh, from) && len(c.healthyVoters(sh))-1 < c.wantedVoters(sh) {
 			return false, "too few of the other voters are alive"
 		}
 		c.changeReplicas(sh, "demote "+op.From.String(), func(d *base.Descriptor) { setRole(d, op.From, base.RoleOutgoing) })

@@ -64,19 +64,14 @@ func (c *Cluster) quorum(sh *shard) bool {
 	return base.HasQuorum(sh.desc, func(s base.StoreID) bool { return c.healthy(sh, sh.on(s)) })
 }
 
-// voters returns how many voters the shard has after it has left a joint configuration, and how many of them are
-// healthy.
-func (c *Cluster) voters(sh *shard) (all, healthy int) {
+// healthyVoters returns the stores of the healthy replicas that vote, or that will once the shard leaves a joint configuration.
+func (c *Cluster) healthyVoters(sh *shard) (on []base.StoreID) {
 	for i := range sh.desc.Replicas {
-		r := &sh.desc.Replicas[i]
-		if r.Role == base.RoleVoter || r.Role == base.RoleIncoming {
-			all++
-			if c.healthy(sh, r) {
-				healthy++
-			}
+		if r := &sh.desc.Replicas[i]; (r.Role == base.RoleVoter || r.Role == base.RoleIncoming) && c.healthy(sh, r) {
+			on = append(on, r.Store)
 		}
 	}
-	return all, healthy
+	return on
 }
 
 // changeReplicas makes one change of the configuration. It returns false if there is no leader or no quorum.
@@ -84,7 +79,7 @@ func (c *Cluster) changeReplicas(sh *shard, what string, edit func(d *base.Descr
 	if sh.leader == 0 || !c.stores[sh.leader].up || !c.quorum(sh) {
 		return false
 	}
-	_, before := c.voters(sh)
+	before := len(c.healthyVoters(sh))
 	was, want := sh.desc, c.wantedVoters(sh)
 	d := sh.desc.Clone()
 	edit(d)
@@ -98,7 +93,7 @@ func (c *Cluster) changeReplicas(sh *shard, what string, edit func(d *base.Descr
 		seen[r.Store] = true
 	}
 	// A change may reduce the healthy voters only if there are more than the rule wants.
-	if _, after := c.voters(sh); after < before && after < want {
+	if after := len(c.healthyVoters(sh)); after < before && after < want {
 		c.fault("%s leaves %d healthy voters of %d: %s became %s", what, after, before, was, d)
 	}
 	if !c.quorum(sh) {

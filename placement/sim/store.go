@@ -163,14 +163,7 @@ func (c *Cluster) elect() {
 		case !c.quorum(sh):
 			// The next store that returns starts another election.
 		default:
-			var can []base.StoreID
-			for i := range sh.desc.Replicas {
-				r := &sh.desc.Replicas[i]
-				if (r.Role == base.RoleVoter || r.Role == base.RoleIncoming) && c.healthy(sh, r) {
-					can = append(can, r.Store)
-				}
-			}
-			if len(can) > 0 {
+			if can := c.healthyVoters(sh); len(can) > 0 {
 				c.setLeader(sh, can[c.rng.IntN(len(can))])
 			}
 		}

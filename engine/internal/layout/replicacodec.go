@@ -139,10 +139,7 @@ func DecodeTruncated(b []byte) (TruncatedState, error) {
 	if !v1 {
 		t.Conf, err = decodeConf(what, b[truncLenV1:])
 	}
-	if err != nil {
-		return TruncatedState{}, err
-	}
-	return t, nil
+	return t, err
 }
 
 // maxConfIDs bounds each list of a ConfState, so that a count fits its byte.

@@ -84,10 +84,7 @@ func WalkRecords(b []byte, at int, num uint32, f func(record []byte)) (whole int
 	var record []byte
 	begun := false
 	for whole = at; at < len(b); {
-		if n := Padding(b, at); n > 0 {
-			at += n
-			continue
-		}
+		at += Padding(b, at)
 		c, ok := ChunkAt(b, at)
 		if !ok || c.logNum != num {
 			break
@@ -120,10 +117,7 @@ func logTrailer(num uint32) []byte {
 func CheckRecords(b []byte) error {
 	at, records := 0, 0
 	for at < len(b) {
-		if n := Padding(b, at); n > 0 {
-			at += n
-			continue
-		}
+		at += Padding(b, at)
 		c, ok := ChunkAt(b, at)
 		if !ok {
 			break
@@ -181,10 +175,7 @@ func tornAt(b []byte, at int) bool {
 func CheckLog(b []byte, num uint32) error {
 	at := 0
 	for at < len(b) {
-		if n := Padding(b, at); n > 0 {
-			at += n
-			continue
-		}
+		at += Padding(b, at)
 		c, ok := ChunkAt(b, at)
 		if ok && c.logNum == num+1 {
 			return nil // the trailer of a log that was closed

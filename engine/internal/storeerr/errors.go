@@ -84,9 +84,8 @@ func Classify(dir string, err error) error {
 		return &OpenError{Code: ExitNoSpace, Dir: dir, Err: err}
 	case errors.Is(err, base.ErrNewer): // before damage, which it matches too
 		return &OpenError{Code: ExitNewerFormat, Dir: dir, Err: err}
-	case pebble.IsCorruptionError(err), errors.Is(err, ErrCorrupt):
-		return &OpenError{Code: ExitCorrupt, Dir: dir, Err: err}
-	case errors.Is(err, os.ErrNotExist): // a file that the database names is gone
+	case pebble.IsCorruptionError(err), errors.Is(err, ErrCorrupt),
+		errors.Is(err, os.ErrNotExist): // a file that the database names is gone
 		return &OpenError{Code: ExitCorrupt, Dir: dir, Err: err}
 	case errors.As(err, &errno), errors.Is(err, os.ErrPermission), errors.As(err, &se):
 		return fmt.Errorf("open data directory %s: %w", dir, err)

@@ -252,9 +252,6 @@ func (f *guardFile) Write(p []byte) (int, error) {
 			n += more
 			return err
 		})
-		if err == nil {
-			return n, nil
-		}
 	}
 	if err = f.g.judge(f.name, err, false); err != nil {
 		return n, err
