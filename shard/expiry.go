@@ -118,14 +118,10 @@ func (f waiterFunc) Complete(_ uint64, a wire.Answer) { f(a) }
 
 // AwaitExpiry is AwaitLocks for a read whose answer has wire.FlagDue too. Before it runs again, op.Began must be due.Arg.
 func (s *Store) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
-	s.sweeper.AwaitExpiry(op, due, req)
-}
-
-func (w *sweeper) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
-	w.reads.Inc()
+	s.sweeper.reads.Inc()
 	// A locked row cannot be removed (E2), and the read may neither return it nor call it absent (E1). So the read waits as a
 	// writer of the row would. It cannot starve, since a due row takes no further shared locks.
-	if r := w.replicas.serving(op.Shard); r != nil && len(r.locks.Load().parts().Locked()) > 0 {
+	if r := s.replicas.serving(op.Shard); r != nil && len(r.locks.Load().parts().Locked()) > 0 {
 		l, rows := r.locks.Load(), wire.FootprintOf(bytes.Clone(due.Payload))
 		if l.parts().Holder(&rows) != nil {
 			req.Version = op.Version
@@ -133,7 +129,7 @@ func (w *sweeper) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
 			return
 		}
 	}
-	w.expire(wire.Op{Shard: op.Shard, Version: op.Version, Key: op.Key, Value: due.Payload}, req.Deadline, func(a wire.Answer) {
+	s.sweeper.expire(wire.Op{Shard: op.Shard, Version: op.Version, Key: op.Key, Value: due.Payload}, req.Deadline, func(a wire.Answer) {
 		if a.Req = req.Req; a.Code == wire.Ambiguous {
 			a.Code = wire.Unavailable
 		}

@@ -336,10 +336,7 @@ type Forgotten struct {
 
 // Forget checks whether a replica here has forgotten entries, and faults it if so. It returns false if the replica has
 // the entries, or if a later leader has written to its log since. It waits for the replica's worker.
-func (s *Store) Forget(what Forgotten) (stopped bool, err error) { return s.faults.Forget(what) }
-
-func (f *faults) Forget(what Forgotten) (stopped bool, err error) {
-	s := f.store
+func (s *Store) Forget(what Forgotten) (stopped bool, err error) {
 	r, err := s.replicas.find(what.Shard)
 	if err != nil {
 		return false, err
@@ -357,7 +354,7 @@ func (f *faults) Forget(what Forgotten) (stopped bool, err error) {
 			done <- false
 			return
 		}
-		f.fault(r, fmt.Sprintf("the Raft log ends at %d, but the leader of term %d has an acknowledgement of entry %d: the store "+
+		s.faults.fault(r, fmt.Sprintf("the Raft log ends at %d, but the leader of term %d has an acknowledgement of entry %d: the store "+
 			"runs on an old copy of its data", last, what.Term, what.Index), nil)
 		s.pool.Enqueue(uint64(r.shard)) // its worker cleans up
 		done <- true

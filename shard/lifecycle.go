@@ -425,16 +425,12 @@ const initialStamp = 1
 // it is, unless it is uninitialised. With campaign set, the replica campaigns at once. Errors: *MarkError,
 // *OverlapError, ErrStopping, a descriptor that does not list this store, or the engine's.
 func (s *Store) Create(d *base.Descriptor, data []engine.KV, campaign bool) error {
-	return s.lifecycle.Create(d, data, campaign)
-}
-
-func (l *lifecycle) Create(d *base.Descriptor, data []engine.KV, campaign bool) error {
 	if err := d.Validate(); err != nil {
 		return fmt.Errorf("create replica: %w", err)
 	}
-	self, ok := d.ReplicaOn(l.store.cfg.Store)
+	self, ok := d.ReplicaOn(s.cfg.Store)
 	if !ok {
-		return fmt.Errorf("create replica: %s does not list store %s", d, l.store.cfg.Store)
+		return fmt.Errorf("create replica: %s does not list store %s", d, s.cfg.Store)
 	}
 	for i := range data {
 		if !d.Contains(data[i].Key) {
@@ -444,7 +440,7 @@ func (l *lifecycle) Create(d *base.Descriptor, data []engine.KV, campaign bool) 
 	c := &creation{desc: d.Clone(), id: self.Replica, data: data, campaign: campaign}
 	for {
 		ch := make(chan error, 1)
-		wait, err := l.create(c, func(err error) { ch <- err })
+		wait, err := s.lifecycle.create(c, func(err error) { ch <- err })
 		switch {
 		case err != nil:
 			return err

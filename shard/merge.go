@@ -494,15 +494,12 @@ func (m *merges) frozenShard(r *replica, f *engine.Freeze) FrozenShard {
 }
 
 // Frozen returns the frozen shards that have a replica here, by shard.
-func (s *Store) Frozen() (out []FrozenShard) { return s.merges.Frozen() }
-
-func (m *merges) Frozen() (out []FrozenShard) {
-	s := m.store
+func (s *Store) Frozen() (out []FrozenShard) {
 	s.replicas.RLock()
 	defer s.replicas.RUnlock()
 	for _, r := range s.replicas.byShard {
 		if f := r.frozen.Load(); f != nil {
-			out = append(out, m.frozenShard(r, f))
+			out = append(out, s.merges.frozenShard(r, f))
 		}
 	}
 	return out
@@ -510,7 +507,7 @@ func (m *merges) Frozen() (out []FrozenShard) {
 
 // longestFreeze returns the longest time for which a shard that this store leads has been frozen.
 func (m *merges) longestFreeze() (out time.Duration) {
-	for _, f := range m.Frozen() {
+	for _, f := range m.store.Frozen() {
 		if f.Leads {
 			out = max(out, f.For)
 		}

@@ -252,10 +252,7 @@ const (
 
 // AcceptSnapshot decides, before anything is staged, whether a snapshot would be installed. A replica that already has
 // the snapshot's state tells the leader so. The error is a *DeclinedError, ErrStopping or the engine's.
-func (s *Store) AcceptSnapshot(m *engine.SnapshotMeta) error { return s.installs.AcceptSnapshot(m) }
-
-func (q *installs) AcceptSnapshot(m *engine.SnapshotMeta) error {
-	s := q.store
+func (s *Store) AcceptSnapshot(m *engine.SnapshotMeta) error {
 	if own := s.replicas.lookup(m.Shard); own != nil && own.faulted.Load() == nil {
 		if why := own.contradicts(m); why != "" {
 			s.faults.quarantine(own, why)
@@ -266,7 +263,7 @@ func (q *installs) AcceptSnapshot(m *engine.SnapshotMeta) error {
 	if err == nil {
 		s.replicas.Lock()
 		var own *replica
-		own, _, err = q.checkSnapshotLocked(m)
+		own, _, err = s.installs.checkSnapshotLocked(m)
 		s.replicas.Unlock()
 		if err == nil && own != nil && m.Applied.Index <= own.commit.Load() {
 			own.in.pushFirst(m)
@@ -275,7 +272,7 @@ func (q *installs) AcceptSnapshot(m *engine.SnapshotMeta) error {
 				own.commit.Load(), m.Applied.Index)
 		}
 	}
-	return q.declined(m, err)
+	return s.installs.declined(m, err)
 }
 
 // declined counts a refusal, and turns a *MarkError into a *DeclinedError.
@@ -391,18 +388,14 @@ func lists(c *raftpb.ConfState, id base.ReplicaID) bool {
 // installed and durable, or if raft has no use for it. Errors: *DeclinedError, ErrStopping, the engine's (the old
 // replica goes on), or ctx's, after which nothing was or will be installed. Once the ingest has begun, ctx is ignored.
 func (s *Store) InstallSnapshot(ctx context.Context, m *engine.SnapshotMeta, st *engine.Staging) error {
-	return s.installs.InstallSnapshot(ctx, m, st)
-}
-
-func (q *installs) InstallSnapshot(ctx context.Context, m *engine.SnapshotMeta, st *engine.Staging) error {
 	ch := make(chan error, 1)
-	op := q.installSnapshot(m, st, func(err error) { ch <- err })
+	op := s.installs.installSnapshot(m, st, func(err error) { ch <- err })
 	select {
 	case err := <-ch:
 		return err
 	case <-ctx.Done():
 	}
-	q.store.lifecycle.cancelBoundary(op, fmt.Errorf("install snapshot for %s: %w", base.ReplicaName(m.Shard, m.To), ctx.Err()))
+	s.lifecycle.cancelBoundary(op, fmt.Errorf("install snapshot for %s: %w", base.ReplicaName(m.Shard, m.To), ctx.Err()))
 	return <-ch
 }
 
