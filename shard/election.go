@@ -202,11 +202,9 @@ func (q *wakeQueue) startWakes(roomLeft int) {
 	if len(q.wakes) == 0 || !q.mayWakeMore() {
 		return
 	}
-	waiting := q.wakes[:0]
-	for _, r := range q.wakes {
+	q.wakes = slices.DeleteFunc(q.wakes, func(r *replica) bool {
 		if !q.mayWakeMore() || q.room() <= roomLeft {
-			waiting = append(waiting, r)
-			continue
+			return false
 		}
 		r.worker.waking = false
 		if q.mustWake(r, r.worker.wakeFor) {
@@ -217,31 +215,27 @@ func (q *wakeQueue) startWakes(roomLeft int) {
 			}
 			q.w.activate(r)
 		}
-	}
-	clear(q.wakes[len(waiting):])
-	q.wakes = waiting
+		return true
+	})
 }
 
 // startDueElections starts the elections whose turn has come, and removes replicas from the queue that no longer wait.
 func (q *wakeQueue) startDueElections() {
-	keep := q.elections[:0]
 	due := never
-	for _, r := range q.elections {
+	q.elections = slices.DeleteFunc(q.elections, func(r *replica) bool {
 		if !q.mayWakeMore() {
-			keep = append(keep, r)
 			due = q.w.now // once there is room again
-			continue
+			return false
 		}
 		at, waits := q.startElectionIfDue(r)
 		if waits {
-			keep = append(keep, r)
 			due = min(due, at)
 		} else {
 			r.worker.inElections = false
 		}
-	}
-	clear(q.elections[len(keep):])
-	q.elections, q.electionDue = keep, due
+		return !waits
+	})
+	q.electionDue = due
 }
 
 // startElectionIfDue looks at one queued follower. If waits is true the follower stays in the queue, and its turn comes

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -489,27 +490,21 @@ func (w *worker) sweep(r *replica) {
 }
 
 func (w *worker) sweepWrites(r *replica) {
-	rw := &r.worker
-	keep := rw.writes[:0]
-	for i := range rw.writes {
-		req := rw.writes[i]
+	r.worker.writes = slices.DeleteFunc(r.worker.writes, func(req WriteRequest) bool {
 		if req.Deadline > w.now {
-			keep = append(keep, req)
-			continue
+			return false
 		}
 		r.unqueue(int64(len(req.Raw)))
 		r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.TimedOut})
-	}
-	clear(rw.writes[len(keep):])
-	rw.writes = keep
+		return true
+	})
 }
 
 func (w *worker) sweepPending(r *replica) {
 	rw := &r.worker
 	leads := r.lead.Load()
 	orphaned := w.orphaned(r, leads)
-	keep := rw.pending[:0]
-	for _, p := range rw.pending {
+	rw.pending = slices.DeleteFunc(rw.pending, func(p *proposal) bool {
 		if orphaned {
 			r.answerOpen(p, orphanAnswer())
 		}
@@ -524,12 +519,10 @@ func (w *worker) sweepPending(r *replica) {
 		if p.open == 0 && !(leads.leads && leads.term == p.term) {
 			w.store.uncount(r, p)
 			p.free()
-			continue
+			return true
 		}
-		keep = append(keep, p)
-	}
-	clear(rw.pending[len(keep):])
-	rw.pending = keep
+		return false
+	})
 }
 
 // orphanTime is the least time for which the writes of a lost leadership wait for a message of the next leader. A
@@ -683,18 +676,15 @@ func (l *trackedEntries) loseTracked(r *replica) {
 
 // endTracked ends the tracked entries for which why returns an error.
 func (l *trackedEntries) endTracked(why func(*tracked) error) {
-	keep := l.tracked[:0]
 	var ended []*tracked
 	var errs []error
-	for _, t := range l.tracked {
-		if err := why(t); err != nil {
+	l.tracked = slices.DeleteFunc(l.tracked, func(t *tracked) bool {
+		err := why(t)
+		if err != nil {
 			ended, errs = append(ended, t), append(errs, err)
-		} else {
-			keep = append(keep, t)
 		}
-	}
-	clear(l.tracked[len(keep):])
-	l.tracked = keep
+		return err != nil
+	})
 	for i, t := range ended {
 		t.done(nil, t.index, errs[i])
 	}

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -344,18 +345,15 @@ func (r *replica) refuseReads(a wire.Answer) {
 
 // expireReads answers the reads that are past their deadline and returns the others.
 func (r *replica) expireReads(reqs []ReadRequest, now time.Duration) []ReadRequest {
-	keep := reqs[:0]
 	var late []ReadRequest
-	for i := range reqs {
-		if reqs[i].Deadline > now {
-			keep = append(keep, reqs[i])
-		} else {
-			late = append(late, reqs[i])
+	reqs = slices.DeleteFunc(reqs, func(req ReadRequest) bool {
+		if req.Deadline <= now {
+			late = append(late, req)
 		}
-	}
-	clear(reqs[len(keep):])
+		return req.Deadline <= now
+	})
 	r.completeReads(late, wire.Answer{Code: wire.TimedOut})
-	return keep
+	return reqs
 }
 
 func (w *worker) sweepReads(r *replica) {
@@ -649,18 +647,10 @@ func pageSpan(op *wire.Op, rows []byte, more bool, next []byte) wire.Span {
 // errGivenUp ends a page that nobody waits for any more.
 var errGivenUp = errors.New("the caller cancelled the read")
 
-func (s *Store) pageRows(asked uint32) int {
-	if asked == 0 {
-		return s.cfg.ScanRows
-	}
-	return int(asked)
-}
+func (s *Store) pageRows(asked uint32) int { return cmp.Or(int(asked), s.cfg.ScanRows) }
 
 func (s *Store) pageBytes(asked uint32) int {
-	if asked == 0 {
-		return s.cfg.ScanBytes
-	}
-	return int(min(asked, maxScanBytes))
+	return cmp.Or(int(min(asked, maxScanBytes)), s.cfg.ScanBytes)
 }
 
 // Descriptor returns the published descriptor of a shard that has an initialised replica here.

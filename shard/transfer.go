@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -390,11 +391,7 @@ func (h *handOver) take(out handedOver) {
 
 // reasons returns why leaderships stay, for up to eight of them.
 func (h *handOver) reasons() (errs []error) {
-	ids := make([]base.ShardID, 0, len(h.stuck))
-	for id := range h.stuck {
-		ids = append(ids, id)
-	}
-	slices.Sort(ids)
+	ids := slices.Sorted(maps.Keys(h.stuck))
 	for _, id := range ids[:min(len(ids), 8)] {
 		errs = append(errs, h.stuck[id])
 	}
@@ -527,8 +524,7 @@ func (x *transfers) shed(r *replica, ticks int) {
 		rw.leading.shed = r.lastIndex()
 	}
 	x.start(r, transferRequest{fit: s.cfg.MayLead, done: func(_ uint64, err error) {
-		var not *NotLeaderError
-		if err != nil && !errors.As(err, &not) {
+		if _, deposed := errors.AsType[*NotLeaderError](err); err != nil && !deposed {
 			s.log.Debug("leadership was not transferred", "replica", r.String(), "reason", err)
 		}
 	}})

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -235,11 +236,8 @@ type early struct {
 func (l *lifecycle) keepLocked(m *raftwire.RaftMessage, now time.Duration) {
 	e := l.mu.early[m.Shard]
 	if e == nil {
-		for shard, old := range l.mu.early { // few, unless many replicas are being made at once
-			if now-old.since > splitPending {
-				delete(l.mu.early, shard)
-			}
-		}
+		// There are few, unless many replicas are being made at once.
+		maps.DeleteFunc(l.mu.early, func(_ base.ShardID, old *early) bool { return now-old.since > splitPending })
 		if len(l.mu.early) >= maxEarlyShards {
 			return
 		}
