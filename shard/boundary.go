@@ -77,7 +77,8 @@ func decodeBoundary(e *raftpb.Entry) (boundaryCommand, error) {
 	}
 	switch h.Kind {
 	case wire.EntrySplit:
-		return decodeSplit(body)
+		cmd, err := wire.DecodeSplit(body)
+		return &splitCommand{Split: cmd}, err
 	case wire.EntryFreeze:
 		cmd, err := wire.DecodeFreeze(body)
 		return &freezeCommand{solo[wire.Freeze]{cmd}}, err

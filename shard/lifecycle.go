@@ -187,26 +187,23 @@ func (l *lifecycle) beginBoundary(op *boundary) bool {
 	return true
 }
 
-// cancelBoundary ends a boundary step that has not begun to change anything. It returns false if the step has begun or
-// ended.
-func (l *lifecycle) cancelBoundary(op *boundary, err error) bool {
-	s := l.store
-	s.replicas.Lock()
-	if op.working || op.finished {
-		s.replicas.Unlock()
-		return false
+// cancelBoundary ends a boundary step, unless it has begun to change something.
+func (l *lifecycle) cancelBoundary(op *boundary, err error) {
+	l.store.replicas.Lock()
+	working := op.working
+	l.store.replicas.Unlock()
+	if !working {
+		l.endBoundary(op, err)
 	}
-	s.replicas.Unlock()
-	return l.endBoundary(op, err)
 }
 
 // endBoundary releases everything that a boundary step holds and reports its outcome. Only the first call counts.
-func (l *lifecycle) endBoundary(op *boundary, err error) bool {
+func (l *lifecycle) endBoundary(op *boundary, err error) {
 	s := l.store
 	s.replicas.Lock()
 	if op.finished {
 		s.replicas.Unlock()
-		return false
+		return
 	}
 	op.finished = true
 	for _, id := range op.shards {
@@ -227,7 +224,6 @@ func (l *lifecycle) endBoundary(op *boundary, err error) bool {
 	if op.done != nil {
 		op.done(err)
 	}
-	return true
 }
 
 // whenParked parks the replicas of a step, and then uses post to run work, unless the step was cancelled in the meantime. If one

@@ -390,25 +390,21 @@ func decideConf(conf raftpb.ConfState, index uint64, cc raftpb.ConfChangeV2) (ra
 	return ch.Tracker.ConfState(), nil
 }
 
-func decodeConf(e *raftpb.Entry) (raftpb.ConfChangeV2, error) {
-	var cc raftpb.ConfChangeI
+func decodeConf(e *raftpb.Entry) (cc raftpb.ConfChangeV2, err error) {
 	switch e.Type {
 	case raftpb.EntryConfChange:
 		var v1 raftpb.ConfChange
-		if err := v1.Unmarshal(e.Data); err != nil {
-			return raftpb.ConfChangeV2{}, fmt.Errorf("conf change at %d: %w", e.Index, err)
-		}
-		cc = v1
+		err = v1.Unmarshal(e.Data)
+		cc = v1.AsV2()
 	case raftpb.EntryConfChangeV2:
-		var v2 raftpb.ConfChangeV2
-		if err := v2.Unmarshal(e.Data); err != nil {
-			return raftpb.ConfChangeV2{}, fmt.Errorf("conf change at %d: %w", e.Index, err)
-		}
-		cc = v2
+		err = cc.Unmarshal(e.Data)
 	default:
-		return raftpb.ConfChangeV2{}, fmt.Errorf("entry %d has the unknown type %s", e.Index, e.Type)
+		return cc, fmt.Errorf("entry %d has the unknown type %s", e.Index, e.Type)
 	}
-	return cc.AsV2(), nil
+	if err != nil {
+		return raftpb.ConfChangeV2{}, fmt.Errorf("conf change at %d: %w", e.Index, err)
+	}
+	return cc, nil
 }
 
 // decideChange returns the descriptor and the configuration that the conf change at an index leads to, or why it is

@@ -168,11 +168,7 @@ func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 	answer := wire.Answer{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, left.desc.Load())}
 	r.merged.Store(&answer)
 	w := s.workerOf(r.shard)
-	w.mu.Lock()
-	w.mu.retiring = append(w.mu.retiring, retirement{
-		r: r, code: wire.ShardNotFound, reason: "merged into " + left.shard.String(), err: &NotFoundError{Shard: r.shard},
-	})
-	w.mu.Unlock()
+	w.retireGone(r, "merged into "+left.shard.String())
 	s.replicas.Unlock()
 	s.absorbLoad(left, r)
 	s.pool.Enqueue(w.control)

@@ -76,30 +76,22 @@ func (w *worker) quiesceNow(r *replica) {
 func (r *replica) releaseBuffers() {
 	in, rw := &r.in, &r.worker
 	in.Lock()
-	if len(in.msgs) == 0 {
-		in.msgs = nil
-	}
-	if len(in.writes) == 0 {
-		in.writes = nil
-	}
-	if len(in.reads) == 0 {
-		in.reads = nil
-	}
+	in.msgs, in.writes, in.reads = nilIfEmpty(in.msgs), nilIfEmpty(in.writes), nilIfEmpty(in.reads)
 	in.Unlock()
 	r.applyQueue.Lock()
-	if len(r.applyQueue.tasks) == 0 {
-		r.applyQueue.tasks = nil
-	}
+	r.applyQueue.tasks = nilIfEmpty(r.applyQueue.tasks)
 	r.applyQueue.Unlock()
-	if len(rw.held) == 0 {
-		rw.held = nil
-	}
-	if len(rw.notices) == 0 {
-		rw.notices = nil
-	}
+	rw.held, rw.notices = nilIfEmpty(rw.held), nilIfEmpty(rw.notices)
 	// mayQuiesce has seen that these are empty.
 	rw.writes, rw.unbound, rw.pending, rw.tracked, rw.asked, rw.calls = nil, nil, nil, nil, nil, nil
 	rw.reads, rw.indexes, rw.sending, rw.catching, rw.reports, rw.feeds = nil, nil, nil, nil, nil, nil
+}
+
+func nilIfEmpty[T any](s []T) []T {
+	if len(s) == 0 {
+		return nil
+	}
+	return s
 }
 
 func (r *replica) quiesce() {

@@ -77,21 +77,19 @@ func (l *lifecycle) recover(ctx context.Context, want *renewal) error {
 		if err != nil {
 			return err
 		}
-		pause := time.NewTimer(recoverPause)
+		pause := time.After(recoverPause)
 		select {
 		case out := <-ch:
 			if !out.again {
-				pause.Stop()
 				return out.err
 			}
 			select {
-			case <-pause.C:
+			case <-pause:
 			case <-ctx.Done():
 			}
 		case <-busy:
 		case <-ctx.Done():
 		}
-		pause.Stop()
 		if ctx.Err() != nil {
 			return fmt.Errorf("recover replica %s: %w", base.ReplicaName(want.shard, want.id), ctx.Err())
 		}

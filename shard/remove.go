@@ -224,12 +224,14 @@ func (l *lifecycle) unpublish(r *replica, mark engine.ReplicaMark, reason string
 	s.replicas.Lock()
 	l.unpublishLocked(r, mark)
 	w := s.workerOf(r.shard)
-	w.mu.Lock()
-	w.mu.retiring = append(w.mu.retiring, retirement{
-		r: r, code: wire.ShardNotFound, reason: "the replica was removed from this store: " + reason,
-		err: &NotFoundError{Shard: r.shard},
-	})
-	w.mu.Unlock()
+	w.retireGone(r, "the replica was removed from this store: "+reason)
 	s.replicas.Unlock()
 	s.pool.Enqueue(w.control)
+}
+
+// retireGone queues the end of a replica whose shard is no longer on this store.
+func (w *worker) retireGone(r *replica, reason string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.retiring = append(w.mu.retiring, retirement{r: r, code: wire.ShardNotFound, reason: reason, err: &NotFoundError{Shard: r.shard}})
 }

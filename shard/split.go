@@ -62,8 +62,7 @@ func (s *Store) startSplit(r *replica, epoch base.Epoch, sides []SplitSide, done
 	refuse := func(retry bool, format string, args ...any) {
 		done(nil, nil, r.reject(splitCommandName, retry, format, args...))
 	}
-	st, err := r.leaderStatus()
-	if err != nil {
+	if _, err := r.leaderStatus(); err != nil {
 		done(nil, nil, err)
 		return
 	}
@@ -73,15 +72,12 @@ func (s *Store) startSplit(r *replica, epoch base.Epoch, sides []SplitSide, done
 		return
 	}
 	applied := r.appliedState()
-	switch why := r.confBusy(&st); {
-	case unsplittable(d, &applied) != nil:
-		refuse(r.shard != base.MetaShard, "%s", unsplittable(d, &applied))
+	if why := unsplittable(d, &applied); why != nil {
+		refuse(r.shard != base.MetaShard, "%s", why)
 		return
-	case isJoint(d):
-		refuse(true, "the shard is in a joint configuration, which its leader is about to leave")
-		return
-	case why != "":
-		refuse(true, "%s", why)
+	}
+	if err := r.mayPropose(splitCommandName); err != nil {
+		done(nil, nil, err)
 		return
 	}
 	cmd, err := planSplit(d, epoch, sides)
@@ -169,14 +165,6 @@ type splitCommand struct {
 	over map[base.ShardID]*replica // uninitialised replicas of right-hand shards, parked
 }
 
-func decodeSplit(body []byte) (*splitCommand, error) {
-	cmd, err := wire.DecodeSplit(body)
-	if err != nil {
-		return nil, err
-	}
-	return &splitCommand{Split: cmd}, nil
-}
-
 func (c *splitCommand) touches() (out []base.ShardID) {
 	for i := range c.Rights {
 		if id := c.Rights[i].Desc.Shard; !slices.Contains(out, id) {
@@ -234,22 +222,19 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 			return boundaryOutcome{}, fmt.Errorf("split: %s does not list %s", right, s.cfg.Store)
 		}
 		fate, hard, err := s.lifecycle.fateOf(right, self.Replica)
+		if err == nil {
+			err = s.lifecycle.checkFree(right, r.shard)
+		}
 		if err != nil {
 			return boundaryOutcome{}, fmt.Errorf("split: %w", err)
 		}
 		switch fate {
 		case halfDropped:
-			if err := s.lifecycle.checkFree(right, r.shard); err != nil {
-				return boundaryOutcome{}, fmt.Errorf("split: %w", err)
-			}
 			dropped = true
 			b.DropRange(right.Start, right.End)
 			s.log.Info("dropping the right-hand side of a split, because its replica was already removed", "replica",
 				base.ReplicaName(right.Shard, self.Replica), "range", right.String())
 		case halfMade:
-			if err := s.lifecycle.checkFree(right, r.shard); err != nil {
-				return boundaryOutcome{}, fmt.Errorf("split: %w", err)
-			}
 			side := engine.SplitRight{Desc: right, Replica: self.Replica, Stamp: st.Stamp, Stats: share, Hard: hard}
 			if i == len(c.Rights)-1 {
 				side.EndSince = endSince

@@ -5,6 +5,7 @@ import (
 	"container/heap"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -147,18 +148,14 @@ func (s *Store) ProgressOf(ctx context.Context, shards []base.ShardID) map[base.
 			parts[i] = append(parts[i], r)
 		}
 	}
-	type answer struct {
-		rs []*replica
-		ps [][]Progress
-	}
-	ch := make(chan answer, len(parts))
+	ch := make(chan map[base.ShardID][]Progress, len(parts))
 	asked := 0
 	for i, part := range parts {
 		w := s.workers[i]
 		if len(part) > 0 && w.peek(func() {
-			a := answer{rs: part, ps: make([][]Progress, len(part))}
-			for j, r := range part {
-				a.ps[j] = progressOf(r, w.now)
+			a := make(map[base.ShardID][]Progress, len(part))
+			for _, r := range part {
+				a[r.shard] = progressOf(r, w.now)
 			}
 			ch <- a
 		}) {
@@ -169,9 +166,7 @@ func (s *Store) ProgressOf(ctx context.Context, shards []base.ShardID) map[base.
 	for range asked {
 		select {
 		case a := <-ch:
-			for j, r := range a.rs {
-				out[r.shard] = a.ps[j]
-			}
+			maps.Copy(out, a)
 		case <-ctx.Done():
 			return out
 		}

@@ -72,11 +72,7 @@ func (x *transfers) start(r *replica, req transferRequest) {
 	d := r.desc.Load()
 	switch {
 	case st.RaftState != raft.StateLeader:
-		e := &NotLeaderError{Shard: r.shard}
-		if st.Lead != 0 {
-			e.Leader = r.storeOf(base.ReplicaID(st.Lead))
-		}
-		req.done(0, e)
+		req.done(0, r.notLeaderError(st.Lead))
 		return
 	case req.to == x.w.store.cfg.Store:
 		req.done(st.Term, nil)

@@ -326,12 +326,7 @@ func (m *Monitor) Epoch(store base.StoreID, now time.Duration) uint64 {
 // Supports reports whether the promise to a store under an epoch still binds this store at boot time now. Once it has
 // returned false, it never returns true for this epoch again.
 func (m *Monitor) Supports(store base.StoreID, epoch uint64, now time.Duration) bool {
-	p := m.peer(store)
-	if p == nil || epoch == 0 {
-		return false
-	}
-	pr := p.settle(now)
-	return pr != nil && pr.epoch == epoch && pr.binds(now)
+	return epoch != 0 && m.Epoch(store, now) == epoch
 }
 
 // Held returns a store's latest support of this one, or nil. The support is valid while Until is above the boot time.
