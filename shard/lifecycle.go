@@ -142,10 +142,11 @@ type boundary struct {
 	done   func(error) // the outcome, called once; nil if nobody waits
 
 	// Guarded by Store.replicas.
-	held     []*replica // parked for it
-	working  bool       // past the point where it can be cancelled
-	finished bool
-	behind   []func() // called on the life-cycle goroutine once the step has ended
+	held      []*replica // parked for it
+	working   bool       // past the point where it can be cancelled
+	cancelled bool       // before it was working, so it never will be
+	finished  bool
+	behind    []func() // called on the life-cycle goroutine once the step has ended
 }
 
 func newBoundary(done func(error), d *base.Descriptor, shards ...base.ShardID) *boundary {
@@ -180,7 +181,7 @@ func (l *lifecycle) reserveLocked(op *boundary) {
 func (l *lifecycle) beginBoundary(op *boundary) bool {
 	l.store.replicas.Lock()
 	defer l.store.replicas.Unlock()
-	if op.finished {
+	if op.cancelled || op.finished {
 		return false
 	}
 	op.working = true
@@ -190,9 +191,10 @@ func (l *lifecycle) beginBoundary(op *boundary) bool {
 // cancelBoundary ends a boundary step, unless it has begun to change something.
 func (l *lifecycle) cancelBoundary(op *boundary, err error) {
 	l.store.replicas.Lock()
-	working := op.working
+	cancelled := !op.working
+	op.cancelled = cancelled
 	l.store.replicas.Unlock()
-	if !working {
+	if cancelled {
 		l.endBoundary(op, err)
 	}
 }
