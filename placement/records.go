@@ -136,20 +136,13 @@ const flagCreating = 1
 
 // Append encodes: u8 version | u8 flags (1: creating) | descriptor.
 func (s *Shard) Append(buf []byte) []byte {
-	var flags byte
-	if s.Creating {
-		flags |= flagCreating
-	}
-	return s.Desc.Append(append(buf, recordVersion, flags))
+	return s.Desc.Append(append(buf, recordVersion, flagIf(s.Creating, flagCreating)))
 }
 
 // DecodeShard is the reverse of Append; errors wrap base.ErrCorrupt.
 func DecodeShard(b []byte) (Shard, error) {
 	r := newReader("index record", b)
-	flags := r.u8()
-	if r.Err == nil && flags&^flagCreating != 0 {
-		return Shard{}, fmt.Errorf("index record: unknown flags %#x: %w", flags, base.ErrNewer)
-	}
+	flags := r.flags(flagCreating)
 	if r.Err != nil {
 		return Shard{}, r.Err
 	}
@@ -285,10 +278,7 @@ func tagSpan(tag byte) (lo, hi []byte) { return tagKey(tag), tagKey(tag + 1) }
 // indexAbove returns the smallest index key whose end is above key. No end is longer than maxIndexEnd, so the first
 // maxIndexEnd bytes of a longer key are enough for the comparison.
 func indexAbove(key []byte) []byte {
-	if len(key) > maxIndexEnd {
-		key = key[:maxIndexEnd]
-	}
-	return append(indexKey(key), 0)
+	return append(indexKey(key[:min(len(key), maxIndexEnd)]), 0)
 }
 
 // indexFrom returns the smallest index key whose end is key or above it.

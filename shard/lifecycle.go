@@ -7,8 +7,6 @@ import (
 	"slices"
 	"sync"
 
-	"go.etcd.io/etcd/raft/v3/raftpb"
-
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -144,10 +142,11 @@ type boundary struct {
 	done   func(error) // the outcome, called once; nil if nobody waits
 
 	// Guarded by Store.replicas.
-	held     []*replica // parked for it
-	working  bool       // past the point where it can be cancelled
-	finished bool
-	behind   []func() // called on the life-cycle goroutine once the step has ended
+	held      []*replica // parked for it
+	working   bool       // past the point where it can be cancelled
+	cancelled bool       // before it was working, so it never will be
+	finished  bool
+	behind    []func() // called on the life-cycle goroutine once the step has ended
 }
 
 func newBoundary(done func(error), d *base.Descriptor, shards ...base.ShardID) *boundary {
@@ -182,33 +181,31 @@ func (l *lifecycle) reserveLocked(op *boundary) {
 func (l *lifecycle) beginBoundary(op *boundary) bool {
 	l.store.replicas.Lock()
 	defer l.store.replicas.Unlock()
-	if op.finished {
+	if op.cancelled || op.finished {
 		return false
 	}
 	op.working = true
 	return true
 }
 
-// cancelBoundary ends a boundary step that has not begun to change anything. It returns false if the step has begun or
-// ended.
-func (l *lifecycle) cancelBoundary(op *boundary, err error) bool {
-	s := l.store
-	s.replicas.Lock()
-	if op.working || op.finished {
-		s.replicas.Unlock()
-		return false
+// cancelBoundary ends a boundary step, unless it has begun to change something.
+func (l *lifecycle) cancelBoundary(op *boundary, err error) {
+	l.store.replicas.Lock()
+	cancelled := !op.working
+	op.cancelled = cancelled
+	l.store.replicas.Unlock()
+	if cancelled {
+		l.endBoundary(op, err)
 	}
-	s.replicas.Unlock()
-	return l.endBoundary(op, err)
 }
 
 // endBoundary releases everything that a boundary step holds and reports its outcome. Only the first call counts.
-func (l *lifecycle) endBoundary(op *boundary, err error) bool {
+func (l *lifecycle) endBoundary(op *boundary, err error) {
 	s := l.store
 	s.replicas.Lock()
 	if op.finished {
 		s.replicas.Unlock()
-		return false
+		return
 	}
 	op.finished = true
 	for _, id := range op.shards {
@@ -229,7 +226,6 @@ func (l *lifecycle) endBoundary(op *boundary, err error) bool {
 	if op.done != nil {
 		op.done(err)
 	}
-	return true
 }
 
 // whenParked parks the replicas of a step, and then uses post to run work, unless the step was cancelled in the meantime. If one
@@ -427,16 +423,12 @@ const initialStamp = 1
 // it is, unless it is uninitialised. With campaign set, the replica campaigns at once. Errors: *MarkError,
 // *OverlapError, ErrStopping, a descriptor that does not list this store, or the engine's.
 func (s *Store) Create(d *base.Descriptor, data []engine.KV, campaign bool) error {
-	return s.lifecycle.Create(d, data, campaign)
-}
-
-func (l *lifecycle) Create(d *base.Descriptor, data []engine.KV, campaign bool) error {
 	if err := d.Validate(); err != nil {
 		return fmt.Errorf("create replica: %w", err)
 	}
-	self, ok := d.ReplicaOn(l.store.cfg.Store)
+	self, ok := d.ReplicaOn(s.cfg.Store)
 	if !ok {
-		return fmt.Errorf("create replica: %s does not list store %s", d, l.store.cfg.Store)
+		return fmt.Errorf("create replica: %s does not list store %s", d, s.cfg.Store)
 	}
 	for i := range data {
 		if !d.Contains(data[i].Key) {
@@ -446,7 +438,7 @@ func (l *lifecycle) Create(d *base.Descriptor, data []engine.KV, campaign bool) 
 	c := &creation{desc: d.Clone(), id: self.Replica, data: data, campaign: campaign}
 	for {
 		ch := make(chan error, 1)
-		wait, err := l.create(c, func(err error) { ch <- err })
+		wait, err := s.lifecycle.create(c, func(err error) { ch <- err })
 		switch {
 		case err != nil:
 			return err
@@ -533,7 +525,7 @@ func (l *lifecycle) reserveCreation(c *creation) (wait <-chan struct{}, exists b
 // commitCreation writes the first state. It keeps the term and the vote of an uninitialised replica.
 func (l *lifecycle) commitCreation(c *creation) {
 	name := base.ReplicaName(c.desc.Shard, c.id)
-	st := firstState(c.desc, c.id)
+	st := (&engine.SplitRight{Desc: c.desc, Replica: c.id, Stamp: initialStamp}).State() // as CreateReplica writes it
 	b := l.store.engine.NewBatch()
 	b.CreateReplica(c.desc, c.id, initialStamp, c.data)
 	if c.replaces != nil {
@@ -590,22 +582,6 @@ func (l *lifecycle) publishCreated(c *creation, st engine.ReplicaState) {
 	l.endBoundary(c.op, nil)
 	s.Step(inbox)
 	l.stepEarly(r.shard)
-}
-
-// firstState returns the state that the engine's CreateReplica has written.
-func firstState(d *base.Descriptor, id base.ReplicaID) engine.ReplicaState {
-	return engine.ReplicaState{
-		Shard: d.Shard,
-		Mark:  engine.ReplicaMark{ReplicaID: id, NextReplicaID: d.NextReplicaID},
-		Desc:  d,
-		Applied: engine.AppliedState{
-			Index: engine.InitialIndex, Term: engine.InitialTerm, Conf: engine.ConfStateOf(d), Stamp: initialStamp,
-		},
-		Truncated: engine.TruncatedState{
-			Index: engine.InitialIndex, Term: engine.InitialTerm, Conf: engine.ConfStateOf(d),
-		},
-		Hard: raftpb.HardState{Term: engine.InitialTerm, Commit: engine.InitialIndex},
-	}
 }
 
 // load builds the replicas that are on disk. It publishes none, so that a second try starts clean. If each is true, a

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -71,11 +72,7 @@ func (x *transfers) start(r *replica, req transferRequest) {
 	d := r.desc.Load()
 	switch {
 	case st.RaftState != raft.StateLeader:
-		e := &NotLeaderError{Shard: r.shard}
-		if st.Lead != 0 {
-			e.Leader = r.storeOf(base.ReplicaID(st.Lead))
-		}
-		req.done(0, e)
+		req.done(0, r.notLeaderError(st.Lead))
 		return
 	case req.to == x.w.store.cfg.Store:
 		req.done(st.Term, nil)
@@ -390,11 +387,7 @@ func (h *handOver) take(out handedOver) {
 
 // reasons returns why leaderships stay, for up to eight of them.
 func (h *handOver) reasons() (errs []error) {
-	ids := make([]base.ShardID, 0, len(h.stuck))
-	for id := range h.stuck {
-		ids = append(ids, id)
-	}
-	slices.Sort(ids)
+	ids := slices.Sorted(maps.Keys(h.stuck))
 	for _, id := range ids[:min(len(ids), 8)] {
 		errs = append(errs, h.stuck[id])
 	}
@@ -527,8 +520,7 @@ func (x *transfers) shed(r *replica, ticks int) {
 		rw.leading.shed = r.lastIndex()
 	}
 	x.start(r, transferRequest{fit: s.cfg.MayLead, done: func(_ uint64, err error) {
-		var not *NotLeaderError
-		if err != nil && !errors.As(err, &not) {
+		if _, deposed := errors.AsType[*NotLeaderError](err); err != nil && !deposed {
 			s.log.Debug("leadership was not transferred", "replica", r.String(), "reason", err)
 		}
 	}})

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"math/bits"
+	"slices"
 	"strings"
 	"time"
 
@@ -44,11 +45,12 @@ var (
 )
 
 // Names returns the names of the needs.
-func (n Need) Names() []string { return n.words(&needNames) }
+func (n Need) Names() []string { return namesOf(n, needNames[:]) }
 
-func (n Need) words(table *[needKinds]string) (out []string) {
-	for i, name := range table {
-		if n&(1<<i) != 0 {
+// namesOf returns the names of the bits that are set, lowest first.
+func namesOf[T Need | Parts](set T, names []string) (out []string) {
+	for i, name := range names {
+		if set&(1<<i) != 0 {
 			out = append(out, name)
 		}
 	}
@@ -64,9 +66,7 @@ func urgencyLess(a, b *Shard) bool {
 }
 
 // setNeed moves a shard between the sets.
-func (v *View) setNeed(sh *Shard, n Need) { v.setNeedAndSpare(sh, n, sh.spareVoters) }
-
-func (v *View) setNeedAndSpare(sh *Shard, n Need, spare int8) {
+func (v *View) setNeed(sh *Shard, n Need, spare int8) {
 	if n == sh.need && spare == sh.spareVoters {
 		return
 	}
@@ -112,7 +112,7 @@ func (v *View) checkDirtyShards(cfg *Config) int {
 			}
 			n++
 			need, spare := v.check(cfg, sh, nil)
-			v.setNeedAndSpare(sh, need, spare)
+			v.setNeed(sh, need, spare)
 			v.noteScattered(sh)
 		}
 	}
@@ -165,14 +165,8 @@ func (s *Store) leaving() bool { return s.Commission != Active || s.Drain == Dra
 // placed returns where the listed replicas are, without those on the given stores.
 func (v *View) placed(sh *Shard, buf []Placed, without ...base.StoreID) []Placed {
 	buf = buf[:0]
-next:
 	for _, p := range sh.Listed() {
-		for _, w := range without {
-			if p.Store == w {
-				continue next
-			}
-		}
-		if p.Role == base.RoleOutgoing {
+		if p.Role == base.RoleOutgoing || slices.Contains(without, p.Store) {
 			continue
 		}
 		buf = append(buf, Placed{v.storeOrBlank(p.Store), p.Role == base.RoleLearner})

@@ -59,7 +59,7 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 	if sh.keptAside() != nil {
 		w.Summary = sh.String() + ": waiting for an operator's decision"
 	}
-	if names := need.words(&needPhrases); len(names) > 0 {
+	if names := namesOf(need, needPhrases[:]); len(names) > 0 {
 		w.Summary = sh.String() + ": " + strings.Join(names, ", ")
 	}
 	r := p.dryRun(v, &cfg, running)
@@ -283,10 +283,7 @@ func (v *View) describeStore(s *Store) string {
 	if s.Disk != DiskOK {
 		out = append(out, "short of disk space")
 	}
-	if len(out) == 0 {
-		return "healthy"
-	}
-	return strings.Join(out, ", ")
+	return cmp.Or(strings.Join(out, ", "), "healthy")
 }
 
 func (r *round) whyIneligible(a *projectedStore) string {

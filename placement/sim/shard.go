@@ -61,36 +61,17 @@ func (c *Cluster) healthy(sh *shard, r *base.ReplicaDesc) bool {
 
 // quorum reports whether both configurations have one.
 func (c *Cluster) quorum(sh *shard) bool {
-	for _, with := range [...]base.Role{base.RoleIncoming, base.RoleOutgoing} {
-		total, up := 0, 0
-		for i := range sh.desc.Replicas {
-			if r := &sh.desc.Replicas[i]; r.Role == base.RoleVoter || r.Role == with {
-				total++
-				if c.healthy(sh, r) {
-					up++
-				}
-			}
-		}
-		if up <= total/2 {
-			return false
-		}
-	}
-	return true
+	return base.HasQuorum(sh.desc, func(s base.StoreID) bool { return c.healthy(sh, sh.on(s)) })
 }
 
-// voters returns how many voters the shard has after it has left a joint configuration, and how many of them are
-// healthy.
-func (c *Cluster) voters(sh *shard) (all, healthy int) {
+// healthyVoters returns the stores of the healthy replicas that vote, or that will once the shard leaves a joint configuration.
+func (c *Cluster) healthyVoters(sh *shard) (on []base.StoreID) {
 	for i := range sh.desc.Replicas {
-		r := &sh.desc.Replicas[i]
-		if r.Role == base.RoleVoter || r.Role == base.RoleIncoming {
-			all++
-			if c.healthy(sh, r) {
-				healthy++
-			}
+		if r := &sh.desc.Replicas[i]; (r.Role == base.RoleVoter || r.Role == base.RoleIncoming) && c.healthy(sh, r) {
+			on = append(on, r.Store)
 		}
 	}
-	return all, healthy
+	return on
 }
 
 // changeReplicas makes one change of the configuration. It returns false if there is no leader or no quorum.
@@ -98,7 +79,7 @@ func (c *Cluster) changeReplicas(sh *shard, what string, edit func(d *base.Descr
 	if sh.leader == 0 || !c.stores[sh.leader].up || !c.quorum(sh) {
 		return false
 	}
-	_, before := c.voters(sh)
+	before := len(c.healthyVoters(sh))
 	was, want := sh.desc, c.wantedVoters(sh)
 	d := sh.desc.Clone()
 	edit(d)
@@ -112,7 +93,7 @@ func (c *Cluster) changeReplicas(sh *shard, what string, edit func(d *base.Descr
 		seen[r.Store] = true
 	}
 	// A change may reduce the healthy voters only if there are more than the rule wants.
-	if _, after := c.voters(sh); after < before && after < want {
+	if after := len(c.healthyVoters(sh)); after < before && after < want {
 		c.fault("%s leaves %d healthy voters of %d: %s became %s", what, after, before, was, d)
 	}
 	if !c.quorum(sh) {
@@ -139,7 +120,7 @@ func (c *Cluster) changeReplicas(sh *shard, what string, edit func(d *base.Descr
 			delete(s.removed, d.Shard)
 		}
 	}
-	if joint(sh) {
+	if base.InJoint(sh.desc) {
 		c.joint[sh.id()] = c.now
 	}
 	c.markChanged(sh)

@@ -2,6 +2,7 @@ package read
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // ErrViewLost is returned by OpenView when the shard's range is being replaced or keeps moving. Nothing is damaged:
@@ -72,14 +74,7 @@ const viewTries = 10
 // OpenView opens a view of the shard's current state.
 func (s *Views) OpenView(shard base.ShardID) (*View, error) {
 	for range viewTries {
-		b, ok, err := layout.GetRecord(s.r.db, layout.ShardKey(layout.SpanDesc, shard))
-		if err == nil && !ok {
-			err = ErrNoReplica
-		}
-		var d *base.Descriptor
-		if err == nil {
-			d, err = layout.DecodeDescriptor(shard, b)
-		}
+		d, err := descriptorIn(s.r.db, shard)
 		var v *View
 		if err == nil {
 			v, err = s.open(d)
@@ -150,22 +145,14 @@ func (v *View) overlaps(span pebble.KeyRange) bool {
 	return slices.ContainsFunc(v.data, func(own pebble.KeyRange) bool { return rangesOverlap(own, span) })
 }
 
-func (v *View) load() error {
-	read := func(span byte) ([]byte, error) {
-		b, ok, err := layout.GetRecord(v.es, layout.ShardKey(span, v.shard))
-		if err == nil && !ok {
-			err = ErrNoReplica
-		}
-		return b, err
-	}
-	desc, err := read(layout.SpanDesc)
-	if err == nil {
-		v.desc, err = layout.DecodeDescriptor(v.shard, desc)
-	}
-	if err != nil {
+func (v *View) load() (err error) {
+	if v.desc, err = descriptorIn(v.es, v.shard); err != nil {
 		return fmt.Errorf("descriptor: %w", err)
 	}
-	applied, err := read(layout.SpanApplied)
+	applied, ok, err := layout.GetRecord(v.es, layout.ShardKey(layout.SpanApplied, v.shard))
+	if err == nil && !ok {
+		err = ErrNoReplica
+	}
 	if err == nil {
 		v.applied, err = layout.DecodeApplied(applied)
 	}
@@ -173,6 +160,14 @@ func (v *View) load() error {
 		return fmt.Errorf("applied state: %w", err)
 	}
 	return nil
+}
+
+func descriptorIn(r pebble.Reader, shard base.ShardID) (*base.Descriptor, error) {
+	b, ok, err := layout.GetRecord(r, layout.ShardKey(layout.SpanDesc, shard))
+	if err != nil || !ok {
+		return nil, cmp.Or(err, ErrNoReplica)
+	}
+	return layout.DecodeDescriptor(shard, b)
 }
 
 // Desc returns the shard's descriptor in the view. Do not change it.
@@ -317,14 +312,12 @@ type MultiView struct{ v *View }
 
 // OpenMultiView opens a view over the ranges of descriptors, and the records of all shards. It fails with ErrViewLost.
 func (s *Views) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
-	v := &View{views: s}
-	for _, d := range slices.SortedFunc(slices.Values(shards),
-		func(a, b *base.Descriptor) int { return bytes.Compare(a.Start, b.Start) }) {
-		if n := len(v.data) - 1; n < 0 || bytes.Compare(v.data[n].End, d.Start) < 0 {
-			v.data = append(v.data, pebble.KeyRange{Start: d.Start, End: d.End})
-		} else if bytes.Compare(v.data[n].End, d.End) < 0 {
-			v.data[n].End = d.End
-		}
+	v, spans := &View{views: s}, make([]wire.Span, len(shards))
+	for i, d := range shards {
+		spans[i] = wire.Span{Start: d.Start, End: d.End}
+	}
+	for _, span := range wire.Union(spans) {
+		v.data = append(v.data, pebble.KeyRange(span))
 	}
 	records := pebble.KeyRange{Start: layout.ShardKey(layout.SpanApplied, 0), End: layout.ShardKey(layout.SpanSession+1, 0)}
 	if err := s.pin(v, []pebble.KeyRange{records}); err != nil {
