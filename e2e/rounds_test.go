@@ -225,8 +225,7 @@ func (g *splitMergeJudged) disturb(c *harness.Cluster, links []*harness.Proxy, l
 	return nothing
 }
 
-// await waits for a job; one that ends failed is allowed now and then (a link was cut, a leader was killed), since the
-// key space is whole whatever comes of it.
+// await waits for a job. Each fault may make one job fail: a merge needs all replicas, so it has to fail while a node is cut off.
 func (g *splitMergeJudged) await(c *harness.Cluster, id uint64, what string) bool {
 	j, err := c.Await(c.T().Context(), id, 2*harness.Patience)
 	if err != nil {
@@ -236,8 +235,9 @@ func (g *splitMergeJudged) await(c *harness.Cluster, id uint64, what string) boo
 		return true
 	}
 	c.T().Logf("%s: %s", what, harness.Steps(j))
-	if g.Failed++; g.Failed > roundsPerGroup {
-		c.T().Fatalf("%d jobs of the group failed", g.Failed)
+	g.Failed++
+	if faults := g.Transfers + g.Cuts + g.Kills; g.Failed > faults {
+		c.T().Fatalf("%d jobs of the group failed, after only %d faults", g.Failed, faults)
 	}
 	return false
 }
