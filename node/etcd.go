@@ -132,11 +132,7 @@ type etcdPeers struct{ peers *cluster.Peers }
 func (p etcdPeers) Addresses() map[base.StoreID]string { return p.peers.Book.All() }
 
 func (p etcdPeers) EtcdPort(ctx context.Context, id base.StoreID) (*pb.EtcdPort, error) {
-	node, err := p.peers.Internal(id)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := node.Ping(ctx, &pb.PingRequest{ClusterId: p.peers.Self.Cluster[:]})
+	resp, err := p.peers.Internal(id).Ping(ctx, &pb.PingRequest{ClusterId: p.peers.Self.Cluster[:]})
 	return resp.GetEtcd(), err
 }
 

@@ -304,11 +304,7 @@ func testConnectionsNameTheNodeThatIsMeant(t *testing.T) {
 			return err
 		},
 		"calls": func() error {
-			c, err := m.peers.InternalAt(wrong)
-			if err != nil {
-				return err
-			}
-			_, err = c.Replica(testContext(t), &pb.ReplicaRequest{ClusterId: m.cluster[:], ShardId: 1})
+			_, err := m.peers.InternalAt(wrong).Replica(testContext(t), &pb.ReplicaRequest{ClusterId: m.cluster[:], ShardId: 1})
 			return err
 		},
 	}

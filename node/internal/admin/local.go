@@ -187,9 +187,5 @@ func (s *Local) relayTo(id base.StoreID) (pb.AdminServiceClient, error) {
 	if !ok {
 		return nil, status.Errorf(codes.NotFound, "%s knows no node %s", peers.Self.Store, id)
 	}
-	cc, err := peers.To(cluster.NodeAddr{ID: id, Addr: addr})
-	if err != nil {
-		return nil, status.Error(codes.Unavailable, err.Error())
-	}
-	return pb.NewAdminServiceClient(cc), nil
+	return pb.NewAdminServiceClient(peers.To(cluster.NodeAddr{ID: id, Addr: addr})), nil
 }

@@ -51,11 +51,7 @@ func CallLeader[Req any, Resp leaderResponse](
 			}
 			err = asStatus(err)
 		} else {
-			c, cerr := rt.cfg.Peers.Internal(at)
-			if cerr != nil {
-				return status.Error(codes.Unavailable, cerr.Error())
-			}
-			resp, err = remote(c, ctx, req, grpc.Peer(&conn))
+			resp, err = remote(rt.cfg.Peers.Internal(at), ctx, req, grpc.Peer(&conn))
 		}
 		switch {
 		case status.Code(err) == codes.Unavailable:
@@ -173,15 +169,11 @@ func CallMetaLeader[Req, Resp any](
 				fmt.Sprintf("%s does not lead the meta shard; the leader is %s", meta.self, lead))
 		}
 		if addr, ok := ps.Book.Addr(lead); ok {
-			cc, cerr := ps.To(NodeAddr{lead, addr})
-			if cerr != nil {
-				return resp, status.Error(codes.Unavailable, cerr.Error())
-			}
 			limit, at := wait, peer.Peer{}
 			if !rpcpolicy.MayRetry(req) {
 				limit = ctx // a timeout of our own would leave the outcome unknown
 			}
-			resp, err = remote(pb.NewAdminServiceClient(cc), caller.Forward(limit), req, grpc.Peer(&at))
+			resp, err = remote(pb.NewAdminServiceClient(ps.To(NodeAddr{lead, addr})), caller.Forward(limit), req, grpc.Peer(&at))
 			if status.Code(err) != codes.Unavailable {
 				return resp, err
 			}

@@ -89,12 +89,8 @@ func (f *Fences) CheckRemoved(ctx context.Context, interval time.Duration) {
 	delete(pending, self.Store)
 	for range attempts {
 		for id, addr := range pending {
-			c, err := f.Peers.InternalAt(NodeAddr{id, addr})
-			if err != nil {
-				continue
-			}
 			ask, cancel := context.WithTimeout(ctx, ProbeTimeout)
-			_, err = c.Inventory(ask, &pb.InventoryRequest{
+			_, err := f.Peers.InternalAt(NodeAddr{id, addr}).Inventory(ask, &pb.InventoryRequest{
 				ClusterId: self.Cluster[:], AfterShardId: math.MaxUint64, AskingNode: uint64(self.Store),
 			})
 			cancel()

@@ -135,13 +135,24 @@ func NewPeers(cfg PeersConfig) *Peers {
 // IDs returns the nodes in the address book.
 func (ps *Peers) IDs() []base.StoreID { return slices.Collect(maps.Keys(ps.Book.All())) }
 
-// To returns a connection to a node at a given address.
-func (ps *Peers) To(p NodeAddr) (grpc.ClientConnInterface, error) {
+// To returns a connection to a node at a given address. If none can be made, its calls fail with Unavailable.
+func (ps *Peers) To(p NodeAddr) grpc.ClientConnInterface {
 	cc, err := ps.Conns.To(p.Addr)
 	if err != nil {
-		return nil, err
+		return noConn{err}
 	}
-	return ps.caller.To(cc, p.ID), nil
+	return ps.caller.To(cc, p.ID)
+}
+
+// noConn stands for a connection that could not be made. It is also the error of all its calls.
+type noConn struct{ error }
+
+func (c noConn) GRPCStatus() *status.Status { return status.New(codes.Unavailable, c.Error()) }
+
+func (c noConn) Invoke(context.Context, string, any, any, ...grpc.CallOption) error { return c }
+
+func (c noConn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
+	return nil, c
 }
 
 // Dial returns a connection to a node in the address book.
@@ -170,29 +181,26 @@ func (ps *Peers) conn(pool *ConnPool, id base.StoreID) (*transport.Conn, error) 
 	return pool.To(addr)
 }
 
-// Internal returns a client for the InternalService of another node.
-func (ps *Peers) Internal(id base.StoreID) (pb.InternalServiceClient, error) {
-	return internalClient(ps.Dial(id))
+// Internal returns a client for the InternalService of another node. If its address is unknown, the calls fail with Unavailable.
+func (ps *Peers) Internal(id base.StoreID) pb.InternalServiceClient {
+	cc, err := ps.Dial(id)
+	if err != nil {
+		cc = noConn{err}
+	}
+	return pb.NewInternalServiceClient(cc)
 }
 
 // InternalAt is like Internal, but it uses the given address.
-func (ps *Peers) InternalAt(p NodeAddr) (pb.InternalServiceClient, error) {
-	return internalClient(ps.To(p))
+func (ps *Peers) InternalAt(p NodeAddr) pb.InternalServiceClient {
+	return pb.NewInternalServiceClient(ps.To(p))
 }
 
 // InternalOf is like Internal, but id may also be this node.
-func (ps *Peers) InternalOf(id base.StoreID) (pb.InternalServiceClient, error) {
+func (ps *Peers) InternalOf(id base.StoreID) pb.InternalServiceClient {
 	if id == ps.Self.Store {
 		return ps.InternalAt(NodeAddr{id, ps.Self.Addr})
 	}
 	return ps.Internal(id)
-}
-
-func internalClient(cc grpc.ClientConnInterface, err error) (pb.InternalServiceClient, error) {
-	if err != nil {
-		return nil, err
-	}
-	return pb.NewInternalServiceClient(cc), nil
 }
 
 // OpenStream opens a batched stream of operations to another node, for the router.

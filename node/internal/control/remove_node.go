@@ -164,10 +164,7 @@ func (ro *Roster) spreadFence(ctx context.Context, id base.StoreID, nodes []plac
 		if to == id || to == ro.Peers.Self.Store || ro.Peers.Book.IsFenced(to) {
 			return nil
 		}
-		c, err := ro.Peers.Internal(to)
-		if err == nil {
-			_, err = c.FenceStores(ctx, req)
-		}
+		_, err := ro.Peers.Internal(to).FenceStores(ctx, req)
 		return err
 	})
 	if err != nil {

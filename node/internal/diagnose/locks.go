@@ -60,11 +60,8 @@ func (ls *Locks) OfCluster(ctx context.Context, req *pb.ListLocksRequest) *pb.Li
 	var wg sync.WaitGroup
 	for i, id := range ids {
 		wg.Go(func() {
-			cc, err := ls.Peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})
-			if errs[i] = err; err == nil {
-				answers[i], errs[i] = pb.NewAdminServiceClient(cc).ListLocks(ctx,
-					&pb.ListLocksRequest{ShardId: req.ShardId, Key: req.Key, Limit: req.Limit, Local: true})
-			}
+			answers[i], errs[i] = pb.NewAdminServiceClient(ls.Peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})).ListLocks(ctx,
+				&pb.ListLocksRequest{ShardId: req.ShardId, Key: req.Key, Limit: req.Limit, Local: true})
 		})
 	}
 	resp := ls.OfNode(req)

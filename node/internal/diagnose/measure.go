@@ -51,7 +51,8 @@ func Disk(ctx context.Context, eng *engine.Engine, dataDir string) *pb.DiskStats
 // because it bounds the error best.
 func Ping(ctx context.Context, peers *cluster.Peers, clock clock.Clock, to cluster.NodeAddr) *pb.PeerProbe {
 	p := &pb.PeerProbe{NodeId: uint64(to.ID), Address: to.Addr}
-	c, err := peers.InternalAt(to)
+	c := peers.InternalAt(to)
+	var err error
 	for i := 0; i < pingSamples && err == nil; i++ {
 		var resp *pb.PingResponse
 		from, sent := clock.Boot(), clock.Wall()

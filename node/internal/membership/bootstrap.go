@@ -280,17 +280,13 @@ func (b *Bootstrapper) createAt(ctx context.Context, id base.StoreID, descs []*b
 	if id == b.self.Store {
 		return b.create(descs)
 	}
-	c, err := b.cfg.Peers.Internal(id)
-	if err != nil {
-		return err
-	}
 	req := &pb.CreateReplicasRequest{ClusterId: b.self.Cluster[:]}
 	for _, d := range descs {
 		req.Descriptors = append(req.Descriptors, d.Append(nil))
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*cluster.CallTimeout)
 	defer cancel()
-	_, err = c.CreateReplicas(ctx, req)
+	_, err := b.cfg.Peers.Internal(id).CreateReplicas(ctx, req)
 	return err
 }
 

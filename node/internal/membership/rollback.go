@@ -498,14 +498,10 @@ func ReportForgotten(peers *cluster.Peers, on base.StoreID, f shard.Forgotten) {
 	peers.Background.Add(func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 		defer cancel()
-		c, err := peers.Internal(on)
-		var resp *pb.ForgottenResponse
-		if err == nil {
-			resp, err = c.Forgotten(ctx, &pb.ForgottenRequest{
-				ClusterId: peers.Self.Cluster[:], ShardId: uint64(f.Shard), ReplicaId: uint64(f.Replica),
-				Term: f.Term, Index: f.Index,
-			})
-		}
+		resp, err := peers.Internal(on).Forgotten(ctx, &pb.ForgottenRequest{
+			ClusterId: peers.Self.Cluster[:], ShardId: uint64(f.Shard), ReplicaId: uint64(f.Replica),
+			Term: f.Term, Index: f.Index,
+		})
 		peers.Logger.Warn("told a peer that its replica has lost acknowledged log entries", "peer", on.String(),
 			"replica", base.ReplicaName(f.Shard, f.Replica), "stopped", resp.GetStopped(), "err", err)
 	})

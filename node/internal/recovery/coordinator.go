@@ -144,13 +144,9 @@ func (r *Recoverer) announceToOthers(ctx context.Context, rec *engine.Recovery) 
 		if s == r.self.Store {
 			return nil
 		}
-		c, err := r.cfg.Peers.Internal(s)
-		if err != nil {
-			return status.Errorf(codes.Unavailable, "%s: %v", s, err)
-		}
 		ask, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 		defer cancel()
-		if _, err = c.FenceStores(ask, req); err != nil {
+		if _, err := r.cfg.Peers.Internal(s).FenceStores(ask, req); err != nil {
 			return status.Errorf(status.Code(err), "%s: %s", s, status.Convert(err).Message())
 		}
 		return nil
@@ -496,11 +492,7 @@ func (r *Recoverer) askRecover(ctx context.Context, at base.StoreID, req *pb.Rec
 	if at == r.self.Store {
 		return r.step(ctx, req)
 	}
-	c, err := r.cfg.Peers.Internal(at)
-	if err != nil {
-		return status.Error(codes.Unavailable, err.Error())
-	}
-	_, err = c.RecoverReplica(ctx, req)
+	_, err := r.cfg.Peers.Internal(at).RecoverReplica(ctx, req)
 	return err
 }
 

@@ -54,10 +54,7 @@ func (r *Recoverer) tellNewcomers(ctx context.Context, rec *engine.Recovery) err
 	defer cancel()
 	return cluster.InParallel(len(nodes), func(i int) error {
 		n := nodes[i]
-		c, err := r.cfg.Peers.InternalAt(cluster.NodeAddr{ID: n.ID, Addr: n.Address})
-		if err == nil {
-			_, err = c.FenceStores(ctx, req)
-		}
+		_, err := r.cfg.Peers.InternalAt(cluster.NodeAddr{ID: n.ID, Addr: n.Address}).FenceStores(ctx, req)
 		if err != nil {
 			return status.Errorf(codes.Unavailable, "%s at %s has joined since the plan was made, and does not respond (%s): start it, "+
 				"or list it as failed too", n.ID, n.Address, status.Convert(err).Message())

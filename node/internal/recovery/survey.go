@@ -163,12 +163,8 @@ func (r *Recoverer) askInventory(ctx context.Context, p cluster.NodeAddr, recove
 		if p.ID == r.self.Store {
 			page, err = r.Inventory(ctx, req)
 		} else {
-			c, cerr := r.cfg.Peers.InternalAt(p)
-			if cerr != nil {
-				return nil, cerr
-			}
 			ask, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
-			page, err = c.Inventory(ask, req)
+			page, err = r.cfg.Peers.InternalAt(p).Inventory(ask, req)
 			cancel()
 		}
 		switch {

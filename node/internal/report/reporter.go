@@ -187,10 +187,7 @@ func (rp *Reporter) send(ctx context.Context, p cluster.NodeAddr, req *pb.Report
 	case p.Addr == "":
 		err = fmt.Errorf("the address of %s is unknown", p.ID)
 	default:
-		var c pb.InternalServiceClient
-		if c, err = rp.cfg.Peers.InternalAt(p); err == nil {
-			resp, err = c.Report(ctx, req)
-		}
+		resp, err = rp.cfg.Peers.InternalAt(p).Report(ctx, req)
 	}
 	who := p.Addr
 	if p.ID != 0 {

@@ -166,11 +166,7 @@ func (a *mergeAttempt) confirm(ctx context.Context, d *base.Descriptor, index ui
 }
 
 func (a *mergeAttempt) confirmAt(ctx context.Context, rep base.ReplicaDesc, index uint64) error {
-	c, err := a.shards.Peers.InternalOf(rep.Store)
-	if err != nil {
-		return status.Error(codes.Unavailable, err.Error())
-	}
-	resp, err := c.FreezeState(ctx, &pb.FreezeStateRequest{
+	resp, err := a.shards.Peers.InternalOf(rep.Store).FreezeState(ctx, &pb.FreezeStateRequest{
 		ClusterId: a.shards.clusterID(), ShardId: uint64(a.q.Right), MergeId: a.q.ID, Index: index,
 		WaitMs: uint64(a.confirmTimeout / time.Millisecond),
 	})

@@ -62,15 +62,11 @@ func callNode[Req, Resp any](
 	ctx context.Context, peers *cluster.Peers, at base.StoreID, req Req,
 	local func(context.Context, Req) (Resp, error),
 	remote func(pb.InternalServiceClient, context.Context, Req, ...grpc.CallOption) (Resp, error),
-) (resp Resp, err error) {
+) (Resp, error) {
 	if at == peers.Self.Store {
 		return local(ctx, req)
 	}
-	client, err := peers.Internal(at)
-	if err != nil {
-		return resp, status.Error(codes.Unavailable, err.Error())
-	}
-	return remote(client, ctx, req)
+	return remote(peers.Internal(at), ctx, req)
 }
 
 // storeStatus converts an error of the store to a gRPC status or a *cluster.NotLeaderError.
