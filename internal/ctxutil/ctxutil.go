@@ -1,4 +1,5 @@
-// Package ctxutil has the waits that background loops share: a sleep that a context ends, and a signal that wakes it early.
+// Package ctxutil has the waits that background loops share: a sleep that a context ends, a signal that wakes it early, and the
+// wait for a group of calls.
 package ctxutil
 
 import (

@@ -6,10 +6,10 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Check is one line of a health report.
@@ -83,14 +83,12 @@ type Asker struct {
 
 // OfNodes asks all members at the same time, so that several nodes that hang cost one time-out together.
 func (a Asker) OfNodes(ctx context.Context, st *pb.ClusterStatusResponse) []Check {
-	byNode := make([][]Check, len(st.GetNodes()))
-	var wg sync.WaitGroup
-	for i, n := range st.GetNodes() {
-		if n.GetCommission() != "removed" {
-			wg.Go(func() { byNode[i] = a.OfNode(ctx, st.GetClusterId(), n) })
+	byNode := ctxutil.Gather(st.GetNodes(), func(n *pb.NodeInfo) []Check {
+		if n.GetCommission() == "removed" {
+			return nil
 		}
-	}
-	wg.Wait()
+		return a.OfNode(ctx, st.GetClusterId(), n)
+	})
 	// A node that does not answer has its own line; the others need not repeat it.
 	repeats := map[string]bool{}
 	for _, checks := range byNode {

@@ -95,17 +95,17 @@ func (a *Background) Run(ctx context.Context) {
 	a.wg.Wait()
 }
 
-// InParallel calls f for 0 to n-1, at most 16 at a time, and returns the first error. An Aborted status takes precedence over other
+// InParallel calls f for all items, at most 16 at a time, and returns the first error. An Aborted status takes precedence over other
 // errors, because it tells the caller that another node has taken over its work.
-func InParallel(n int, f func(i int) error) (first error) {
+func InParallel[T any](items []T, f func(T) error) (first error) {
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	slots := make(chan struct{}, 16)
-	for i := range n {
+	for _, item := range items {
 		slots <- struct{}{}
 		wg.Go(func() {
 			defer func() { <-slots }()
-			if err := f(i); err != nil {
+			if err := f(item); err != nil {
 				mu.Lock()
 				defer mu.Unlock()
 				if first == nil || status.Code(err) == codes.Aborted {

@@ -215,6 +215,14 @@ func (ps *Peers) OpenStream(ctx context.Context, to base.StoreID) (router.FrameS
 	return transport.OpenBatch(ctx, ps.caller.To(cc, to), transport.ClassNode)
 }
 
+// Responds reports whether the expected node of this cluster responds at an address within ProbeTimeout.
+func (ps *Peers) Responds(ctx context.Context, p NodeAddr) bool {
+	ctx, cancel := context.WithTimeout(ctx, ProbeTimeout)
+	defer cancel()
+	st, err := ps.Conns.NodeStatus(ctx, p.Addr)
+	return err == nil && st.ClusterId == ps.Self.Cluster.String() && base.StoreID(st.NodeId) == p.ID
+}
+
 // WhyNoNewConnection opens a connection to a peer and closes it again. It returns the reason if that fails, and otherwise "".
 // An existing connection does not show that a new one would work: it survives changes to certificates, firewalls and DNS.
 func (ps *Peers) WhyNoNewConnection(ctx context.Context, addr string) string {

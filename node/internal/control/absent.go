@@ -46,10 +46,9 @@ func (ro *Roster) callAbsent(ctx context.Context) {
 	maps.DeleteFunc(absent, func(id base.StoreID, _ string) bool {
 		return marks.Commissions[id] == placement.Decommissioned || marks.Commissions[id] == placement.Removed
 	})
-	addrs := slices.Collect(maps.Values(absent))
-	_ = cluster.InParallel(len(addrs), func(i int) error { // the responses do not matter
+	_ = cluster.InParallel(slices.Collect(maps.Values(absent)), func(addr string) error { // the responses do not matter
 		// Peers.To would not send the call to a node that is not the member.
-		cc, err := ro.Peers.Conns.To(addrs[i])
+		cc, err := ro.Peers.Conns.To(addr)
 		if err == nil {
 			_, err = pb.NewInternalServiceClient(cc).Ping(ctx, &pb.PingRequest{ClusterId: ro.Peers.Self.Cluster[:]})
 		}

@@ -159,8 +159,8 @@ func (ro *Roster) spreadFence(ctx context.Context, id base.StoreID, nodes []plac
 	req := &pb.FenceStoresRequest{ClusterId: ro.Peers.Self.Cluster[:], Nodes: []uint64{uint64(id)}}
 	ctx, cancel := context.WithTimeout(ctx, cluster.ForwardTimeout)
 	defer cancel()
-	err := cluster.InParallel(len(nodes), func(i int) error {
-		to := nodes[i].ID
+	err := cluster.InParallel(nodes, func(n placement.Node) error {
+		to := n.ID
 		if to == id || to == ro.Peers.Self.Store || ro.Peers.Book.IsFenced(to) {
 			return nil
 		}

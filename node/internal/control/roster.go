@@ -142,15 +142,8 @@ func (ro *Roster) probe(ctx context.Context, records []placement.Node) map[base.
 func (ro *Roster) responding(ctx context.Context, nodes []placement.Node, which func(base.StoreID) bool) map[base.StoreID]bool {
 	var mu sync.Mutex
 	out := map[base.StoreID]bool{}
-	_ = cluster.InParallel(len(nodes), func(i int) error {
-		n := &nodes[i]
-		if n.ID == ro.Peers.Self.Store || !which(n.ID) {
-			return nil
-		}
-		ask, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
-		defer cancel()
-		st, err := ro.Peers.Conns.NodeStatus(ask, n.Address)
-		if err == nil && st.ClusterId == ro.Peers.Self.Cluster.String() && base.StoreID(st.NodeId) == n.ID {
+	_ = cluster.InParallel(nodes, func(n placement.Node) error {
+		if n.ID != ro.Peers.Self.Store && which(n.ID) && ro.Peers.Responds(ctx, cluster.NodeAddr{ID: n.ID, Addr: n.Address}) {
 			mu.Lock()
 			defer mu.Unlock()
 			out[n.ID] = true

@@ -53,12 +53,12 @@ func Peers(ctx context.Context, peers *cluster.Peers) []*pb.HealthCheck {
 	delete(addrs, peers.Self.Store)
 	ids := slices.Sorted(maps.Keys(addrs))
 	out := make([]*pb.HealthCheck, len(ids))
-	_ = cluster.InParallel(len(ids), func(i int) error {
-		r := reaches(ctx, peers, ids[i], addrs[ids[i]])
+	_ = cluster.InParallel(ids, func(id base.StoreID) error {
+		r := reaches(ctx, peers, id, addrs[id])
 		if verdict.TLSCause(r.Detail) != "" {
 			r.Detail += "; " + verdict.TLSRemedy
 		}
-		out[i] = r.named("reaches " + ids[i].String())
+		out[slices.Index(ids, id)] = r.named("reaches " + id.String())
 		return nil
 	})
 	return out

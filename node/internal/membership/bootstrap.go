@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -254,25 +256,17 @@ func (b *Bootstrapper) createShards(ctx context.Context) (open int, err error) {
 // createOn asks all nodes concurrently to create replicas. It returns the shards that still lack a replica.
 func (b *Bootstrapper) createOn(ctx context.Context, byStore map[base.StoreID][]*base.Descriptor) (
 	map[base.ShardID]bool, error) {
-	var mu sync.Mutex
-	var errs []error
-	missing := map[base.ShardID]bool{}
-	var wg sync.WaitGroup
-	for id, descs := range byStore {
-		wg.Go(func() {
-			err := b.createAt(ctx, id, descs)
-			if err == nil {
-				return
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			errs = append(errs, fmt.Errorf("create %d replicas on %s: %w", len(descs), id, err))
-			for _, d := range descs {
-				missing[d.Shard] = true
-			}
-		})
+	ids, missing := slices.Collect(maps.Keys(byStore)), map[base.ShardID]bool{}
+	errs := ctxutil.Gather(ids, func(id base.StoreID) error { return b.createAt(ctx, id, byStore[id]) })
+	for i, id := range ids {
+		if errs[i] == nil {
+			continue
+		}
+		errs[i] = fmt.Errorf("create %d replicas on %s: %w", len(byStore[id]), id, errs[i])
+		for _, d := range byStore[id] {
+			missing[d.Shard] = true
+		}
 	}
-	wg.Wait()
 	return missing, errors.Join(errs...)
 }
 
@@ -292,18 +286,14 @@ func (b *Bootstrapper) createAt(ctx context.Context, id base.StoreID, descs []*b
 
 // create creates the replicas of new shards on this node. The first listed replica of each shard campaigns.
 func (b *Bootstrapper) create(descs []*base.Descriptor) error {
-	var mu sync.Mutex
-	var errs []error
+	errs := make([]error, min(createAtOnce, len(descs))) // one for each goroutine
 	var wg sync.WaitGroup
-	for from := range min(createAtOnce, len(descs)) {
+	for from := range errs {
 		wg.Go(func() {
 			for i := from; i < len(descs); i += createAtOnce {
 				d := descs[i]
-				err := b.cfg.Store.Create(d, nil, len(d.Replicas) > 0 && d.Replicas[0].Store == b.self.Store)
-				if err != nil {
-					mu.Lock()
-					errs = append(errs, fmt.Errorf("create replica of %s: %w", d, err))
-					mu.Unlock()
+				if err := b.cfg.Store.Create(d, nil, len(d.Replicas) > 0 && d.Replicas[0].Store == b.self.Store); err != nil {
+					errs[from] = fmt.Errorf("create replica of %s: %w", d, err)
 					return
 				}
 			}

@@ -200,10 +200,7 @@ func (rc *Reachability) answersWithoutBeingHeard(ctx context.Context, s base.Sto
 	if _, process := rc.cfg.Transport.Pings(s); process != 0 || !rc.cfg.Rollback.isVerified(s) {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
-	defer cancel()
-	st, err := rc.cfg.Peers.Conns.NodeStatus(ctx, addr)
-	return err == nil && st.GetClusterId() == rc.cfg.Peers.Self.Cluster.String() && base.StoreID(st.GetNodeId()) == s
+	return rc.cfg.Peers.Responds(ctx, cluster.NodeAddr{ID: s, Addr: addr})
 }
 
 // dialOnce opens a connection and closes it. A nil dial means TCP.

@@ -139,8 +139,7 @@ func (r *Recoverer) announceToOthers(ctx context.Context, rec *engine.Recovery) 
 		Stage: rec.Stage.String(), PlanToken: rec.Token[:], Survivors: numbers(rec.Survivors),
 		MetaDescriptor: r.cfg.Meta.Desc().Append(nil),
 	}
-	return cluster.InParallel(len(rec.Survivors), func(i int) error {
-		s := rec.Survivors[i]
+	return cluster.InParallel(rec.Survivors, func(s base.StoreID) error {
 		if s == r.self.Store {
 			return nil
 		}
@@ -196,7 +195,7 @@ func (r *Recoverer) round(ctx context.Context, rec *engine.Recovery) error {
 		return err
 	}
 	if logs := plan.Unsettled(); len(logs) > 0 {
-		return cluster.InParallel(len(logs), func(i int) error { return r.settle(ctx, rec, logs[i]) })
+		return cluster.InParallel(logs, func(s *planner.Shard) error { return r.settle(ctx, rec, s) })
 	}
 	if meta != nil {
 		return r.recoverShard(ctx, rec, g, plan, meta)
@@ -228,9 +227,7 @@ func (r *Recoverer) round(ctx context.Context, rec *engine.Recovery) error {
 // recoverShards recovers the shards of a plan. It first drops the replicas that are in the way, then recovers the shards with a
 // surviving replica. Shards without a surviving replica are recreated empty in a later round.
 func (r *Recoverer) recoverShards(ctx context.Context, rec *engine.Recovery, g *survey, plan *planner.Plan) error {
-	err := cluster.InParallel(len(plan.GiveUp), func(i int) error {
-		return r.askRecover(ctx, plan.GiveUp[i].Store, dropRequest(rec.ID, plan.GiveUp[i], nil))
-	})
+	err := cluster.InParallel(plan.GiveUp, func(d planner.Drop) error { return r.askRecover(ctx, d.Store, dropRequest(rec.ID, d, nil)) })
 	if err != nil {
 		return err
 	}
@@ -242,10 +239,10 @@ func (r *Recoverer) recoverShards(ctx context.Context, rec *engine.Recovery, g *
 			empty = append(empty, s)
 		}
 	}
-	if len(left) > 0 {
-		return cluster.InParallel(len(left), func(i int) error { return r.recoverShard(ctx, rec, g, plan, left[i]) })
+	if len(left) == 0 {
+		left = empty
 	}
-	return cluster.InParallel(len(empty), func(i int) error { return r.recoverShard(ctx, rec, g, plan, empty[i]) })
+	return cluster.InParallel(left, func(s *planner.Shard) error { return r.recoverShard(ctx, rec, g, plan, s) })
 }
 
 // settle makes a chosen replica apply its Raft log to the end.

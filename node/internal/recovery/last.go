@@ -52,8 +52,7 @@ func (r *Recoverer) tellNewcomers(ctx context.Context, rec *engine.Recovery) err
 	req := &pb.FenceStoresRequest{ClusterId: r.self.Cluster[:], Nodes: numbers(rec.Failed)}
 	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 	defer cancel()
-	return cluster.InParallel(len(nodes), func(i int) error {
-		n := nodes[i]
+	return cluster.InParallel(nodes, func(n placement.Node) error {
 		_, err := r.cfg.Peers.InternalAt(cluster.NodeAddr{ID: n.ID, Addr: n.Address}).FenceStores(ctx, req)
 		if err != nil {
 			return status.Errorf(codes.Unavailable, "%s at %s has joined since the plan was made, and does not respond (%s): start it, "+

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -12,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	planner "github.com/shardd/shardd/placement/recovery"
 )
@@ -90,27 +90,21 @@ func (r *Recoverer) takeSurvey(ctx context.Context, failed, survivors []base.Sto
 // surveyRound asks some nodes concurrently and adds their responses to the survey.
 func (r *Recoverer) surveyRound(ctx context.Context, g *survey, ask []base.StoreID, recoveryID uint64,
 	fenced map[base.StoreID]bool, silent map[base.StoreID]error) {
-	var mu sync.Mutex
-	var wg sync.WaitGroup
-	for _, id := range ask {
-		addr := g.addrs[id]
-		wg.Go(func() {
-			inv, err := r.askInventory(ctx, cluster.NodeAddr{ID: id, Addr: addr}, recoveryID)
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil {
-				silent[id] = err
-				return
-			}
-			g.nodes[id] = inv
-		})
+	type response struct {
+		inventory *pb.InventoryResponse
+		err       error
 	}
-	wg.Wait()
-	for _, id := range ask {
-		inv := g.nodes[id]
-		if inv == nil {
+	responses := ctxutil.Gather(ask, func(id base.StoreID) response {
+		inv, err := r.askInventory(ctx, cluster.NodeAddr{ID: id, Addr: g.addrs[id]}, recoveryID)
+		return response{inv, err}
+	})
+	for i, id := range ask {
+		inv, err := responses[i].inventory, responses[i].err
+		if err != nil {
+			silent[id] = err
 			continue
 		}
+		g.nodes[id] = inv
 		for _, f := range inv.Fenced {
 			fenced[base.StoreID(f)] = true
 		}
@@ -124,33 +118,18 @@ func (r *Recoverer) surveyRound(ctx context.Context, g *survey, ask []base.Store
 
 // probe adds a problem to the survey for each lost node that is unknown or still responds.
 func (r *Recoverer) probe(ctx context.Context, g *survey, failed []base.StoreID) {
-	var mu sync.Mutex
-	var wg sync.WaitGroup
-	add := func(format string, args ...any) {
-		mu.Lock()
-		defer mu.Unlock()
-		g.problems = append(g.problems, fmt.Sprintf(format, args...))
-	}
-	for _, f := range failed {
-		addr := g.addrs[f]
-		switch {
+	problems := ctxutil.Gather(failed, func(f base.StoreID) string {
+		switch addr := g.addrs[f]; {
 		case f == r.self.Store:
-			add("%s is alive, it is the node that received this request: do not list it as failed", f)
-			continue
+			return fmt.Sprintf("%s is alive, it is the node that received this request: do not list it as failed", f)
 		case addr == "":
-			add("%s is not known to any node that answers", f)
-			continue
+			return fmt.Sprintf("%s is not known to any node that answers", f)
+		case r.cfg.Peers.Responds(ctx, cluster.NodeAddr{ID: f, Addr: addr}):
+			return fmt.Sprintf("%s is alive, it answers at %s: stop it first if you want to give up its data", f, addr)
 		}
-		wg.Go(func() {
-			ask, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
-			defer cancel()
-			st, err := r.cfg.Peers.Conns.NodeStatus(ask, addr)
-			if err == nil && st.ClusterId == r.self.Cluster.String() && base.StoreID(st.NodeId) == f {
-				add("%s is alive, it answers at %s: stop it first if you want to give up its data", f, addr)
-			}
-		})
-	}
-	wg.Wait()
+		return ""
+	})
+	g.problems = append(g.problems, slices.DeleteFunc(problems, func(p string) bool { return p == "" })...)
 }
 
 // askInventory asks a node for all pages of its inventory, and joins them.

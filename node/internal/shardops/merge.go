@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -15,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
@@ -146,16 +146,13 @@ func (a *mergeAttempt) freeze(ctx context.Context, r *base.Descriptor) (index ui
 func (a *mergeAttempt) confirm(ctx context.Context, d *base.Descriptor, index uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, a.confirmTimeout)
 	defer cancel()
-	errs := make([]error, len(d.Replicas))
-	var wg sync.WaitGroup
-	for i, rep := range d.Replicas {
-		wg.Go(func() {
-			if errs[i] = a.confirmAt(ctx, rep, index); errs[i] != nil {
-				cancel() // one failure is enough to abort
-			}
-		})
-	}
-	wg.Wait()
+	errs := ctxutil.Gather(d.Replicas, func(rep base.ReplicaDesc) error {
+		err := a.confirmAt(ctx, rep, index)
+		if err != nil {
+			cancel() // one failure is enough to abort
+		}
+		return err
+	})
 	for i, err := range errs {
 		if err != nil && status.Code(err) != codes.Canceled {
 			return fmt.Errorf("replica %s on %s: %w",

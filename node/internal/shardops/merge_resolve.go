@@ -4,13 +4,13 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"sync"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
@@ -176,21 +176,15 @@ func (mg *Merger) checkReplicasExist(ctx context.Context, right base.ShardID) er
 	if !ok || d == nil {
 		return status.Errorf(codes.Unavailable, "%s has no replica of %s", mg.Shards.Local.self, right)
 	}
-	errs := make([]error, len(d.Replicas))
-	var wg sync.WaitGroup
-	for i, rep := range d.Replicas {
-		wg.Go(func() {
-			resp, err := mg.Shards.Replica(ctx, rep.Store, right)
-			switch {
-			case err != nil:
-				errs[i] = fmt.Errorf("the replica on %s could not be checked: %w", rep.Store, err)
-			case resp.Status.ReplicaId != uint64(rep.Replica):
-				errs[i] = fmt.Errorf("replica %d of %s is on %s instead of replica %d", resp.Status.ReplicaId, right, rep.Store,
-					rep.Replica)
-			}
-		})
-	}
-	wg.Wait()
+	errs := ctxutil.Gather(d.Replicas, func(rep base.ReplicaDesc) error {
+		switch resp, err := mg.Shards.Replica(ctx, rep.Store, right); {
+		case err != nil:
+			return fmt.Errorf("the replica on %s could not be checked: %w", rep.Store, err)
+		case resp.Status.ReplicaId != uint64(rep.Replica):
+			return fmt.Errorf("replica %d of %s is on %s instead of replica %d", resp.Status.ReplicaId, right, rep.Store, rep.Replica)
+		}
+		return nil
+	})
 	return cmp.Or(errs...)
 }
 

@@ -2,7 +2,6 @@ package shardops
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -10,6 +9,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
@@ -125,23 +125,17 @@ type ReplicaState struct {
 
 // Replicas queries all members of a shard in parallel. The result is in the order of d.Replicas.
 func (c *Client) Replicas(ctx context.Context, d *base.Descriptor) []ReplicaState {
-	out := make([]ReplicaState, len(d.Replicas))
-	var wg sync.WaitGroup
-	for i, r := range d.Replicas {
-		wg.Go(func() {
-			resp, err := c.Replica(ctx, r.Store, d.Shard)
-			if err == nil && len(resp.Descriptor_) > 0 {
-				out[i].Desc, _, err = base.DecodeDescriptor(resp.Descriptor_)
-			}
-			if err != nil {
-				out[i] = ReplicaState{Status: &pb.ReplicaStatus{Error: status.Convert(err).Message()}}
-				return
-			}
-			out[i].Status = resp.Status
-		})
-	}
-	wg.Wait()
-	return out
+	return ctxutil.Gather(d.Replicas, func(r base.ReplicaDesc) ReplicaState {
+		var applied *base.Descriptor
+		resp, err := c.Replica(ctx, r.Store, d.Shard)
+		if err == nil && len(resp.Descriptor_) > 0 {
+			applied, _, err = base.DecodeDescriptor(resp.Descriptor_)
+		}
+		if err != nil {
+			return ReplicaState{Status: &pb.ReplicaStatus{Error: status.Convert(err).Message()}}
+		}
+		return ReplicaState{Status: resp.Status, Desc: applied}
+	})
 }
 
 // Replica implements InternalService. For a replica that was removed, the response holds only its tombstone.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -18,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // ReachableNodes returns the status of each endpoint that responds within a second.
@@ -29,16 +29,10 @@ func (o *Conn) ReachableNodes() (up []*sharddv1.NodeStatusResponse) {
 	defer a.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	all := make([]*sharddv1.NodeStatusResponse, len(o.Endpoints))
-	var wg sync.WaitGroup
-	for i, e := range o.Endpoints {
-		wg.Go(func() {
-			if st, err := a.At(e).NodeStatus(ctx); err == nil {
-				all[i] = st
-			}
-		})
-	}
-	wg.Wait()
+	all := ctxutil.Gather(o.Endpoints, func(e string) *sharddv1.NodeStatusResponse {
+		st, _ := a.At(e).NodeStatus(ctx) // nil after an error
+		return st
+	})
 	return slices.DeleteFunc(all, func(st *sharddv1.NodeStatusResponse) bool { return st == nil })
 }
 
