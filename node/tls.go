@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/transport"
@@ -76,10 +77,9 @@ func (c TLS) Check() (string, error) {
 
 // security holds this node's TLS state and, on the meta leader, the TLS state that the other nodes report.
 type security struct {
-	tls    *transport.TLS   // nil: off
-	own    *pki.Credentials // nil: off
-	log    *slog.Logger
-	warned time.Time // when the expiry warning was last logged; owned by watch
+	tls *transport.TLS   // nil: off
+	own *pki.Credentials // nil: off
+	log *slog.Logger
 
 	mu    sync.Mutex
 	nodes map[base.StoreID]*pb.TLS // as reported to the leader of the meta shard
@@ -143,20 +143,17 @@ func (s *security) watch(ctx context.Context) {
 	if s.own == nil {
 		return
 	}
-	t := time.NewTicker(time.Minute)
-	defer t.Stop()
 	var files sync.WaitGroup
 	defer files.Wait()
 	files.Go(func() { s.own.Watch(ctx) })
+	var warned time.Time
 	for {
-		if detail, soon, _ := health.CertificateExpiry(s.own, time.Now()); soon && time.Since(s.warned) > 24*time.Hour {
-			s.warned = time.Now()
+		if detail, soon, _ := health.CertificateExpiry(s.own, time.Now()); soon && time.Since(warned) > 24*time.Hour {
+			warned = time.Now()
 			s.log.Warn("the node's certificate or its CA expires soon", "detail", detail)
 		}
-		select {
-		case <-ctx.Done():
+		if !ctxutil.Sleep(ctx, time.Minute) {
 			return
-		case <-t.C:
 		}
 	}
 }

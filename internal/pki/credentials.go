@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Files names what a process shows and whom it trusts. Each file may be PEM or DER.
@@ -70,15 +72,8 @@ const watchEvery = 5 * time.Second
 // Watch looks at the files every few seconds until ctx ends. A process without it learns of new files at its next
 // handshake.
 func (c *Credentials) Watch(ctx context.Context) {
-	tick := time.NewTicker(watchEvery)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-			_ = c.Look() // it has logged the error
-		}
+	for ctxutil.Sleep(ctx, watchEvery) {
+		_ = c.Look() // it has logged the error
 	}
 }
 

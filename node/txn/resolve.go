@@ -108,11 +108,7 @@ func (c *Coordinator) forget(id wire.TxnID, spans []wire.Span) {
 }
 
 func (c *Coordinator) forgetLoop(ctx context.Context) {
-	for {
-		ctxutil.Await(ctx, c.wake)
-		if !ctxutil.Sleep(ctx, forgetPause) {
-			return
-		}
+	for ctxutil.Await(ctx, c.wake) && ctxutil.Sleep(ctx, forgetPause) {
 		c.mu.Lock()
 		parts := c.mu.resolved
 		c.mu.resolved = nil

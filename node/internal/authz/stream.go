@@ -12,6 +12,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
@@ -160,13 +161,8 @@ func (a *Authorizer) whileAllowed(ctx context.Context, method string, call func(
 	var checker sync.WaitGroup
 	checker.Go(func() {
 		defer cancel()
-		for refusal == nil {
-			select {
-			case <-allowed.Done():
-				return
-			case <-time.After(recheckEvery):
-				_, refusal = a.admitSince(ctx, method, began)
-			}
+		for refusal == nil && ctxutil.Sleep(allowed, recheckEvery) {
+			_, refusal = a.admitSince(ctx, method, began)
 		}
 	})
 	err := call(allowed)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -156,8 +155,6 @@ func CallMetaLeader[Req, Resp any](
 	}
 	wait, cancel := context.WithTimeout(ctx, CallTimeout)
 	defer cancel()
-	t := time.NewTicker(PollInterval)
-	defer t.Stop()
 	for {
 		lead := meta.Leader()
 		if term, leads := meta.Leads(); leads {
@@ -181,9 +178,7 @@ func CallMetaLeader[Req, Resp any](
 				return resp, end
 			}
 		}
-		select {
-		case <-t.C:
-		case <-wait.Done():
+		if !ctxutil.Sleep(wait, PollInterval) {
 			text := "the meta shard has no leader that this node knows of"
 			if lead != 0 {
 				text = fmt.Sprintf("%s, the last known leader of the meta shard, is unreachable", lead)

@@ -63,8 +63,6 @@ func (ps *Peers) Rejoin(ctx context.Context) {
 	pending := slices.DeleteFunc(slices.Clone(ps.Join), func(a string) bool { return a == ps.Self.Addr })
 	var foreign error // describes the first node of another cluster
 	ours := false
-	t := time.NewTicker(time.Second)
-	defer t.Stop()
 	for len(pending) > 0 {
 		pending = slices.DeleteFunc(pending, func(addr string) bool {
 			st, err := ps.Conns.NodeStatus(ctx, addr)
@@ -90,10 +88,8 @@ func (ps *Peers) Rejoin(ctx context.Context) {
 			}
 			return
 		}
-		select {
-		case <-ctx.Done():
+		if !ctxutil.Sleep(ctx, time.Second) {
 			return
-		case <-t.C:
 		}
 	}
 }

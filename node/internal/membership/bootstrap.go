@@ -77,11 +77,9 @@ const (
 func (b *Bootstrapper) Run(ctx context.Context) {
 	adopted := map[base.StoreID]bool{b.self.Store: true}
 	var last string
-	for {
+	for ctx.Err() == nil {
 		if !b.cfg.Meta.IsHere() {
-			if !ctxutil.Sleep(ctx, b.cfg.PollInterval) {
-				return
-			}
+			ctxutil.Sleep(ctx, b.cfg.PollInterval)
 			continue
 		}
 		f, err := PendingBootstrap(b.cfg.Engine)
@@ -101,9 +99,7 @@ func (b *Bootstrapper) Run(ctx context.Context) {
 			last = err.Error()
 			b.cfg.Logger.Warn("cannot finish creating the cluster yet; will retry", "err", err)
 		}
-		if !ctxutil.Sleep(ctx, bootstrapPoll) {
-			return
-		}
+		ctxutil.Sleep(ctx, bootstrapPoll)
 	}
 }
 

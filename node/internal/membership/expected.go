@@ -4,6 +4,7 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
 
@@ -21,10 +22,8 @@ const (
 
 // NoteCall records that another node has called a gRPC method of this node. The caller's certificate must have been checked.
 func (e *Enroller) NoteCall(method string) {
-	select {
-	case <-e.enrolled:
+	if ctxutil.IsClosed(e.enrolled) {
 		return
-	default:
 	}
 	// Join and Adopt are the only calls that nodes send to an address without expecting a member there.
 	if rpcpolicy.IsNodeMethod(method) && method != pb.InternalService_Join_FullMethodName &&

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
@@ -179,8 +180,6 @@ func (e *Enroller) awaitBootstrap(ctx context.Context, nodes []string, existed b
 		return nil, errInitInterrupted
 	}
 	b := e.cfg.Bootstrapper()
-	t := time.NewTicker(cluster.PollInterval)
-	defer t.Stop()
 	for {
 		f, err := b.cfg.Dir.Bootstrap(ctx)
 		if err == nil && f == nil {
@@ -193,11 +192,10 @@ func (e *Enroller) awaitBootstrap(ctx context.Context, nodes []string, existed b
 			}
 			return resp, err
 		}
-		select {
-		case <-t.C:
-		case <-ctx.Done():
+		if !ctxutil.SleepOrWake(ctx, cluster.PollInterval, e.cfg.Draining) {
 			return nil, notFinished(ctx, err)
-		case <-e.cfg.Draining:
+		}
+		if ctxutil.IsClosed(e.cfg.Draining) {
 			return nil, errInitInterrupted
 		}
 	}
@@ -212,18 +210,12 @@ func (b *Bootstrapper) awaitLeaders(ctx context.Context, draining <-chan struct{
 	ctx, cancel := context.WithTimeout(ctx, leadersTimeout)
 	defer cancel()
 	ctx = metadata.NewIncomingContext(ctx, nil) // Init may have been forwarded, and this request may need forwarding too
-	t := time.NewTicker(cluster.PollInterval)
-	defer t.Stop()
 	for {
 		st, err := b.cfg.ClusterStatus(ctx, &pb.ClusterStatusRequest{})
 		if err == nil && st.ShardsWithoutLeader == 0 && st.ShardsUnderReplicated == 0 {
 			return
 		}
-		select {
-		case <-t.C:
-		case <-ctx.Done():
-			return
-		case <-draining:
+		if !ctxutil.SleepOrWake(ctx, cluster.PollInterval, draining) || ctxutil.IsClosed(draining) {
 			return
 		}
 	}

@@ -448,15 +448,9 @@ func (r *RollbackDetector) otherProcessRuns(ctx context.Context, s base.StoreID,
 		return false
 	}
 	first, process := m.transport.Pings(s)
-	t := time.NewTicker(20 * time.Millisecond)
-	defer t.Stop()
 	for end := time.Now().Add(listenTimeout); process != 0 && process != asks && time.Now().Before(end); {
-		select {
-		case <-ctx.Done():
+		if !ctxutil.SleepOrWake(ctx, 20*time.Millisecond, r.cfg.Draining) || ctxutil.IsClosed(r.cfg.Draining) {
 			return false
-		case <-r.cfg.Draining:
-			return false
-		case <-t.C:
 		}
 		now, same := m.transport.Pings(s)
 		if same != process {
