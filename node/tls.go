@@ -9,12 +9,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/transport"
 )
@@ -93,10 +92,9 @@ func (n *Node) openTLS() error {
 		return err
 	}
 	s.own, s.tls = own, transport.NewTLS(own, mode, n.log, n.reg)
-	n.reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Namespace: "shardd", Subsystem: "tls", Name: "certificate_expiry_timestamp_seconds",
-		Help: "Time at which the node's certificate or its CA expires, whichever is earlier, in Unix seconds.",
-	}, func() float64 { return float64(own.Expires().Unix()) }))
+	promutil.With(n.reg).GaugeFunc("shardd_tls_certificate_expiry_timestamp_seconds",
+		"Time at which the node's certificate or its CA expires, whichever is earlier, in Unix seconds.",
+		func() float64 { return float64(own.Expires().Unix()) })
 	id := own.Identity()
 	n.log.Info("TLS", "mode", mode.String(), "certificate", id.String(), "cluster", id.Cluster.String(), "until", own.Expires())
 	return nil

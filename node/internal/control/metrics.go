@@ -4,8 +4,8 @@ import (
 	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/placement/plan"
 )
 
@@ -26,38 +26,28 @@ type driverMetrics struct {
 }
 
 func newDriverMetrics(reg prometheus.Registerer) *driverMetrics {
-	f := promauto.With(reg)
-	gauge := func(name, help string) prometheus.Gauge {
-		return f.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
-	}
-	gauges := func(name, label, help string) *prometheus.GaugeVec {
-		return f.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, []string{label})
-	}
+	f := promutil.With(reg)
 	m := &driverMetrics{
-		driving: gauge("shardd_driver_active", "1 while this node runs the placement driver, otherwise 0."),
-		running: gauges("shardd_driver_operators", "kind",
-			"Operators (moves, splits, merges and leader transfers) that the placement driver is running."),
-		started: f.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_driver_operators_started_total", Help: "Operators that the placement driver has started on this node.",
-		}, []string{"kind"}),
-		ended: f.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_driver_operators_ended_total", Help: "Operators of the placement driver that ended on this node.",
-		}, []string{"kind", "outcome"}),
-		rounds: f.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_driver_rounds_total", Help: "Planning rounds that the placement driver has run.",
-		}),
-		seconds: f.NewHistogram(prometheus.HistogramOpts{
-			Name: "shardd_driver_round_seconds", Help: "Duration of the placement driver's planning rounds.",
-			Buckets: prometheus.ExponentialBuckets(0.0001, 4, 9),
-		}),
-		problems: gauges("shardd_driver_problem_shards", "kind", "Shards that need a change, by kind of problem: "+
-			"without_quorum, short_of_voters, misplaced, too_many_replicas and others."),
-		spread: gauges("shardd_driver_spread", "of", "Difference between the highest and the lowest replica count, or leader count, of "+
-			"the eligible nodes. The counts assume that all running moves and leader transfers have finished."),
-		noRoom:    gauge("shardd_driver_nodes_without_room", "Nodes whose disk is too full to receive replicas for balancing."),
-		shards:    gauge("shardd_driver_shards", "Shards that the placement driver knows from the reports of the nodes."),
-		mismatch:  gauge("shardd_driver_digest_mismatches", "Full node reports whose digest did not match their content."),
-		scattered: gauge("shardd_driver_scattered_shards", "Shards whose replicas are not all on one copyset."),
+		driving: f.Gauge("shardd_driver_active", "1 while this node runs the placement driver, otherwise 0."),
+		running: f.GaugeVec("shardd_driver_operators",
+			"Operators (moves, splits, merges and leader transfers) that the placement driver is running.", "kind"),
+		started: f.CounterVec("shardd_driver_operators_started_total",
+			"Operators that the placement driver has started on this node.", "kind"),
+		ended: f.CounterVec("shardd_driver_operators_ended_total",
+			"Operators of the placement driver that ended on this node.", "kind", "outcome"),
+		rounds: f.Counter("shardd_driver_rounds_total", "Planning rounds that the placement driver has run."),
+		seconds: f.Histogram("shardd_driver_round_seconds", "Duration of the placement driver's planning rounds.",
+			prometheus.ExponentialBuckets(0.0001, 4, 9)),
+		problems: f.GaugeVec("shardd_driver_problem_shards",
+			"Shards that need a change, by kind of problem: "+
+				"without_quorum, short_of_voters, misplaced, too_many_replicas and others.", "kind"),
+		spread: f.GaugeVec("shardd_driver_spread",
+			"Difference between the highest and the lowest replica count, or leader count, of "+
+				"the eligible nodes. The counts assume that all running moves and leader transfers have finished.", "of"),
+		noRoom:    f.Gauge("shardd_driver_nodes_without_room", "Nodes whose disk is too full to receive replicas for balancing."),
+		shards:    f.Gauge("shardd_driver_shards", "Shards that the placement driver knows from the reports of the nodes."),
+		mismatch:  f.Gauge("shardd_driver_digest_mismatches", "Full node reports whose digest did not match their content."),
+		scattered: f.Gauge("shardd_driver_scattered_shards", "Shards whose replicas are not all on one copyset."),
 	}
 	m.idle()
 	return m
