@@ -219,12 +219,9 @@ func (s *Server) FreezeShard(ctx context.Context, req *pb.FreezeShardRequest) (*
 		IntoEpoch: base.Epoch{ConfVer: req.IntoConfVer, Version: req.IntoVersion},
 		Epoch:     base.Epoch{ConfVer: req.ConfVer, Version: req.Version},
 	})
-	err = storeStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.FreezeShardResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.FreezeShardResponse{NotLeader: true, Leader: leader}, err
 	}
 	return &pb.FreezeShardResponse{Index: index, Descriptor_: d.Append(nil)}, nil
 }
@@ -256,12 +253,9 @@ func (s *Server) CommitMerge(ctx context.Context, req *pb.CommitMergeRequest) (*
 		ID: req.MergeId, Epoch: base.Epoch{ConfVer: req.ConfVer, Version: req.Version},
 		Frozen: req.FreezeIndex, Right: right,
 	})
-	err = storeStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.CommitMergeResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.CommitMergeResponse{NotLeader: true, Leader: leader}, err
 	}
 	return &pb.CommitMergeResponse{Descriptor_: d.Append(nil)}, nil
 }

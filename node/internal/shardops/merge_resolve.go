@@ -138,12 +138,9 @@ func (s *Server) AbortMerge(ctx context.Context, req *pb.AbortMergeRequest) (*pb
 		return &pb.AbortMergeResponse{Decision: out.String()}, nil
 	}
 	out, err := s.store.AbortMerge(ctx, q.Left, wire.AbortMerge{ID: q.ID, Right: q.Right, Epoch: q.Epoch})
-	err = storeStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.AbortMergeResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.AbortMergeResponse{NotLeader: true, Leader: leader}, err
 	}
 	return &pb.AbortMergeResponse{Decision: out.String()}, nil
 }
@@ -223,12 +220,10 @@ func (mg *Merger) EndFreeze(ctx context.Context, req *pb.EndFreezeRequest) (*pb.
 	case out != apply.MergeAborted:
 		return nil, status.Errorf(codes.FailedPrecondition, "%s stays frozen: merge %d into %s is %s", id, f.ID, f.Into, out)
 	}
-	err = storeStatus(mg.Store.Thaw(ctx, id, f.ID))
-	if leader, ok := notLeader(err); ok {
-		return &pb.EndFreezeResponse{NotLeader: true, Leader: leader}, nil
-	}
+	err = mg.Store.Thaw(ctx, id, f.ID)
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.EndFreezeResponse{NotLeader: true, Leader: leader}, err
 	}
 	mg.Logger.Info("shard thawed on request", "shard", id.String(), "merge", f.ID, "into", f.Into.String())
 	return &pb.EndFreezeResponse{Thawed: true, MergeId: f.ID, IntoShardId: uint64(f.Into)}, nil

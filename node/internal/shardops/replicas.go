@@ -49,12 +49,9 @@ func (s *Server) ChangeReplicas(ctx context.Context, req *pb.ChangeReplicasReque
 		})
 	}
 	d, err := s.store.ChangeReplicas(ctx, base.ShardID(req.ShardId), req.ConfVer, changes)
-	err = storeStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.ChangeReplicasResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.ChangeReplicasResponse{NotLeader: true, Leader: leader}, err
 	}
 	return &pb.ChangeReplicasResponse{Descriptor_: d.Append(nil)}, nil
 }
@@ -80,12 +77,9 @@ func (c *Client) TransferLeader(ctx context.Context, id base.ShardID, to base.St
 // Transfer implements InternalService. A response with Term 0 says that this node does not lead the shard.
 func (s *Server) Transfer(ctx context.Context, req *pb.TransferRequest) (*pb.TransferResponse, error) {
 	term, err := s.store.Transfer(ctx, base.ShardID(req.ShardId), base.StoreID(req.ToNode))
-	err = cluster.LeadStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.TransferResponse{Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(cluster.LeadStatus(err))
+		return &pb.TransferResponse{Leader: leader}, err
 	}
 	return &pb.TransferResponse{Term: term}, nil
 }

@@ -84,12 +84,13 @@ func storeStatus(err error) error {
 	return cluster.LeadStatus(err)
 }
 
-// notLeader reports whether err says that this node does not lead the shard. leader is 0 if the leader is unknown.
-func notLeader(err error) (leader uint64, ok bool) {
+// redirect splits the error of a handler. If it says that this node does not lead the shard, the RPC succeeds, and its response names
+// the leader, which is 0 if it is unknown. Any other error fails the RPC, so that its response does not count.
+func redirect(err error) (leader uint64, _ error) {
 	if not, ok := errors.AsType[*cluster.NotLeaderError](err); ok {
-		return uint64(not.Leader), true
+		return uint64(not.Leader), nil
 	}
-	return 0, false
+	return 0, err
 }
 
 // decodeDescriptor decodes a descriptor that the node at has sent.

@@ -82,8 +82,8 @@ func TestStoreErrorsSayWhetherARetryCanSucceed(t *testing.T) {
 			t.Errorf("%#v has the code %s, want %s", c.err, got, c.want)
 		}
 	}
-	if leader, ok := notLeader(storeStatus(&shard.NotLeaderError{Leader: 3})); !ok || leader != 3 {
-		t.Errorf("the leader hint is %d, %t", leader, ok)
+	if leader, err := redirect(storeStatus(&shard.NotLeaderError{Leader: 3})); err != nil || leader != 3 {
+		t.Errorf("the leader hint is %d, %v", leader, err)
 	}
 }
 

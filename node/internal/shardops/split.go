@@ -45,11 +45,9 @@ func (c *Client) Split(ctx context.Context, req *pb.SplitShardRequest) ([][]byte
 // SplitShard implements InternalService.
 func (s *Server) SplitShard(ctx context.Context, req *pb.SplitShardRequest) (*pb.SplitShardResponse, error) {
 	descs, err := s.split(ctx, req)
-	if leader, ok := notLeader(err); ok {
-		return &pb.SplitShardResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(err)
+		return &pb.SplitShardResponse{NotLeader: true, Leader: leader}, err
 	}
 	resp := &pb.SplitShardResponse{}
 	for _, d := range descs {
@@ -271,10 +269,11 @@ func (c *Client) HotKeys(ctx context.Context, id base.ShardID, limit uint32) (*p
 // ShardKeys implements InternalService.
 func (s *Server) ShardKeys(ctx context.Context, req *pb.ShardKeysRequest) (*pb.ShardKeysResponse, error) {
 	resp, err := s.keys(ctx, base.ShardID(req.ShardId), req.What, int(min(req.Limit, maxKeys)))
-	if leader, ok := notLeader(err); ok {
-		return &pb.ShardKeysResponse{NotLeader: true, Leader: leader}, nil
+	if err != nil {
+		leader, err := redirect(err)
+		return &pb.ShardKeysResponse{NotLeader: true, Leader: leader}, err
 	}
-	return resp, err
+	return resp, nil
 }
 
 // keys returns the busiest keys, or evenly spaced keys, of a shard that this node leads.

@@ -84,12 +84,9 @@ func (s *Server) Verify(ctx context.Context, req *pb.VerifyRequest) (*pb.VerifyR
 		// An extra checksum is harmless, so the caller may retry even if the entry was proposed.
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	err = cluster.LeadStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.VerifyResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(cluster.LeadStatus(err))
+		return &pb.VerifyResponse{NotLeader: true, Leader: leader}, err
 	}
 	return &pb.VerifyResponse{VerifyId: id, Index: index}, nil
 }
