@@ -111,10 +111,8 @@ func asker(ctx context.Context, gate *clusterversion.Gate) string {
 
 // jobStatus maps the errors of jobs to gRPC.
 func jobStatus(err error) error {
-	var refused *placement.RefusedError
-	var busy *placement.BusyError
 	switch {
-	case errors.As(err, &refused), errors.As(err, &busy), errors.Is(err, placement.ErrEnded):
+	case errors.As(err, new(*placement.RefusedError)), errors.As(err, new(*placement.BusyError)), errors.Is(err, placement.ErrEnded):
 		return status.Error(codes.FailedPrecondition, err.Error())
 	case errors.Is(err, jobs.ErrMayHaveStarted):
 		return status.Error(codes.Unknown, err.Error())

@@ -49,26 +49,22 @@ func WriteStatus(err error) error {
 	return NotBegun(DirectoryStatus(err))
 }
 
-// DirectoryStatusOf is like DirectoryStatus, but it returns nil if err is nil or the record does not exist.
-func DirectoryStatusOf(err error) error {
-	if err == nil || status.Code(DirectoryStatus(err)) == codes.NotFound {
-		return nil
-	}
-	return DirectoryStatus(err)
-}
-
 // LeadStatus converts an error of a store operation that needs the leader to a gRPC status or a *NotLeaderError.
 func LeadStatus(err error) error {
-	var not *shard.NotLeaderError
-	var absent *shard.NotFoundError
-	var faulted *shard.FaultedError
+	if not, ok := errors.AsType[*shard.NotLeaderError](err); ok {
+		return &NotLeaderError{not.Leader}
+	}
+	if errors.As(err, new(*shard.NotFoundError)) || errors.As(err, new(*shard.FaultedError)) {
+		return &NotLeaderError{}
+	}
+	return StoreStatus(err)
+}
+
+// StoreStatus converts an error of the store to a gRPC status. FailedPrecondition means that the store has refused the operation.
+func StoreStatus(err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case errors.As(err, &not):
-		return &NotLeaderError{not.Leader}
-	case errors.As(err, &absent), errors.As(err, &faulted):
-		return &NotLeaderError{}
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return status.FromContextError(err).Err()
 	case errors.Is(err, shard.ErrStopping):

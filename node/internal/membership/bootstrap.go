@@ -360,8 +360,7 @@ func (b *Bootstrapper) assignID(ctx context.Context, req *pb.JoinRequest) (base.
 	} else {
 		id, err = b.cfg.Dir.JoinAs(ctx, req.Nonce, r, RangeOf(req.Versions))
 	}
-	var taken *placement.NumberError
-	if errors.As(err, &taken) {
+	if taken, ok := errors.AsType[*placement.NumberError](err); ok {
 		return 0, status.Error(codes.AlreadyExists, taken.Error())
 	}
 	if err != nil {

@@ -2,6 +2,7 @@ package recovery
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -411,8 +412,8 @@ func (r *Recoverer) skipIDs(ctx context.Context, g *survey) error {
 func (r *Recoverer) finish(ctx context.Context, rec *engine.Recovery) error {
 	for _, s := range rec.Failed {
 		err := r.cfg.Dir.SetCommission(ctx, s, placement.Removed)
-		if err := cluster.DirectoryStatusOf(err); err != nil {
-			return err
+		if err != nil && !errors.Is(err, placement.ErrNotFound) {
+			return cluster.DirectoryStatus(err)
 		}
 	}
 	r.cfg.OnRemoved()

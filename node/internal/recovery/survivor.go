@@ -14,7 +14,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/shard"
 )
 
 const (
@@ -110,7 +109,7 @@ func (r *Recoverer) step(ctx context.Context, req *pb.RecoverReplicaRequest) err
 	if perr := r.cfg.CrashPoint("shard recovered"); perr != nil {
 		return perr
 	}
-	return recoverStatus(err)
+	return cluster.StoreStatus(err) // after FailedPrecondition the coordinator has to plan again
 }
 
 func (r *Recoverer) recoverOne(ctx context.Context, req *pb.RecoverReplicaRequest, d *base.Descriptor) error {
@@ -132,19 +131,6 @@ func (r *Recoverer) recoverOne(ctx context.Context, req *pb.RecoverReplicaReques
 		return r.cfg.Store.Recover(ctx, replica, d, req.Version, req.Term)
 	}
 	return fmt.Errorf("recover %s: unknown action %q, or no descriptor", sh, req.Action)
-}
-
-// recoverStatus converts the result of a step to a gRPC status. After FailedPrecondition the coordinator has to plan again.
-func recoverStatus(err error) error {
-	switch {
-	case err == nil:
-		return nil
-	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
-		return status.FromContextError(err).Err()
-	case errors.Is(err, shard.ErrStopping):
-		return status.Error(codes.Unavailable, err.Error())
-	}
-	return status.Error(codes.FailedPrecondition, err.Error())
 }
 
 // FenceStores implements the RPC of InternalService. It fences nodes that were removed or lost, and records the stage of a recovery.
@@ -174,9 +160,8 @@ func (r *Recoverer) takeFences(c engine.FenceChange) error {
 	r.stepMu.Lock()
 	defer r.stepMu.Unlock()
 	defer r.told.Add(1)
-	var stale *engine.StaleRecoveryError
 	switch err := r.cfg.Fences.Change(c); {
-	case errors.As(err, &stale):
+	case errors.As(err, new(*engine.StaleRecoveryError)):
 		return status.Error(codes.Aborted, err.Error())
 	case err != nil:
 		return status.Errorf(codes.FailedPrecondition, "%v", err)

@@ -230,9 +230,8 @@ func (s *Server) FreezeShard(ctx context.Context, req *pb.FreezeShardRequest) (*
 func (s *Server) FreezeState(ctx context.Context, req *pb.FreezeStateRequest) (*pb.FreezeStateResponse, error) {
 	wait := time.Duration(min(req.WaitMs, uint64(maxFreezeWait/time.Millisecond))) * time.Millisecond
 	st, err := s.store.AwaitFreeze(ctx, base.ShardID(req.ShardId), req.MergeId, req.Index, wait)
-	var absent *shard.NotFoundError
 	switch {
-	case errors.As(err, &absent):
+	case errors.As(err, new(*shard.NotFoundError)):
 		return nil, status.Error(codes.NotFound, err.Error())
 	case err != nil:
 		return nil, storeStatus(err)
