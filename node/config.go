@@ -263,15 +263,8 @@ func (c Config) Validate() error {
 	for _, j := range c.Join {
 		checkAddr("join address", j)
 	}
-	if _, err := c.TLS.mode(); err != nil {
-		errs = append(errs, err)
-	}
-	if err := c.Tracing.validate(); err != nil {
-		errs = append(errs, err)
-	}
-	if err := c.Console.validate(); err != nil {
-		errs = append(errs, err)
-	}
+	_, tlsErr := c.TLS.mode()
+	errs = append(errs, tlsErr, c.Tracing.validate(), c.Console.validate())
 	if !slices.Contains([]string{"", "console", "auto", "open", "off"}, c.HTTPData) {
 		bad("http-data %q: want console, auto, open or off", c.HTTPData)
 	}
@@ -301,8 +294,8 @@ func (c Config) Validate() error {
 	case c.StopTimeout < 0:
 		bad("stop timeout %s is negative", c.StopTimeout)
 	}
-	if len(errs) > 0 {
-		return errors.Join(errs...)
+	if err := errors.Join(errs...); err != nil {
+		return err
 	}
 	// Catch now what the meta shard and the engine would reject after the start.
 	if err := (&placement.Node{Address: c.Listen, Labels: c.Labels}).Validate(); err != nil {

@@ -137,9 +137,4 @@ func (p etcdPeers) EtcdPort(ctx context.Context, id base.StoreID) (*pb.EtcdPort,
 }
 
 // EtcdAddr returns the bound address of the etcd port, host:port, or "" if there is none.
-func (n *Node) EtcdAddr() string {
-	if n.etcdLis == nil {
-		return ""
-	}
-	return n.etcdLis.Addr().String()
-}
+func (n *Node) EtcdAddr() string { return boundAddr(n.etcdLis) }

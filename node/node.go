@@ -166,8 +166,7 @@ func New(cfg Config) (_ *Node, err error) {
 	}
 	n.limitConnections()
 	n.newRequests()
-	n.addr = cfg.Advertise
-	n.addr = cmp.Or(n.addr, n.lis.Addr().String())
+	n.addr = cmp.Or(cfg.Advertise, n.lis.Addr().String())
 	if n.httpLis == nil && cfg.HTTP != "" {
 		if n.httpLis, err = net.Listen("tcp", cfg.HTTP); err != nil {
 			return nil, fmt.Errorf("listen on http address %s: %w", cfg.HTTP, err)
@@ -219,11 +218,13 @@ func (n *Node) Kill() { n.kill.Do(func() { close(n.halt) }) }
 func (n *Node) Addr() string { return n.addr }
 
 // HTTPAddr returns the bound address of the HTTP server, host:port, or "" if there is none.
-func (n *Node) HTTPAddr() string {
-	if n.httpLis == nil {
+func (n *Node) HTTPAddr() string { return boundAddr(n.httpLis) }
+
+func boundAddr(l net.Listener) string {
+	if l == nil {
 		return ""
 	}
-	return n.httpLis.Addr().String()
+	return l.Addr().String()
 }
 
 // Metrics returns the source of /metrics: the metrics of the node, of the process and of the Go runtime.

@@ -34,7 +34,7 @@ func (n *Node) newServer() {
 		grpc.ChainStreamInterceptor(stream...),
 	))
 	n.health = health.NewServer()
-	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
+	n.setHealth(false)
 	healthpb.RegisterHealthServer(n.server, n.health)
 	n.server.RegisterService(n.adminService(), nil)
 	n.server.RegisterService(n.internalService(), nil)

@@ -3,8 +3,6 @@ package admin
 import (
 	"context"
 	"log/slog"
-	"maps"
-	"slices"
 	"strings"
 	"time"
 
@@ -117,7 +115,7 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 	p, err := s.Policy.Current(ctx)
 	if err == nil {
 		// A new leader of the meta shard would simulate a cluster without shards, and find that nothing has to move.
-		_, err = s.Jobs.AwaitReports(ctx, 0, append(slices.Collect(maps.Keys(s.Peers.Book.All())), s.Peers.Self.Store))
+		_, err = s.Jobs.AwaitReports(ctx, 0, append(s.Peers.IDs(), s.Peers.Self.Store))
 	}
 	if term, _ := s.Meta.Leads(); err == nil {
 		err = s.Receiver.UpdateMembers(ctx, term)

@@ -67,13 +67,11 @@ func (s *Distributor) Apply(ctx context.Context, who caller.Identity, req *pb.Ap
 	}
 	resp := &pb.ApplyAccessResponse{Version: now.Version}
 	resp.Diff = access.Diff(old, next)
-	for _, v := range []struct {
-		named bool
-		is    uint64
-	}{{req.Version != nil, req.GetVersion()}, {next.Version != 0, next.Version}} {
-		if v.named && v.is != now.Version {
-			return nil, staleAccess(now.Version, v.is)
-		}
+	switch {
+	case req.Version != nil && *req.Version != now.Version:
+		return nil, staleAccess(now.Version, *req.Version)
+	case next.Version != 0 && next.Version != now.Version:
+		return nil, staleAccess(now.Version, next.Version)
 	}
 	resp.Warnings = accessWarnings(old, next, who)
 	refusal := s.checkChange(who, req.Yaml, now.Version+1)

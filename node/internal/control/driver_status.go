@@ -81,10 +81,8 @@ func (d *Driver) Status(ctx context.Context, _ *pb.BalanceStatusRequest) (*pb.Ba
 
 // runningOperators returns the running operators in the order of their ids, followed by those that are starting.
 func (d *driverState) runningOperators() []*runningOperator {
-	out := slices.Collect(maps.Values(d.running))
-	slices.SortFunc(out, func(a, b *runningOperator) int { return cmp.Compare(a.ID, b.ID) })
-	starting := slices.Collect(maps.Keys(d.starting))
-	slices.SortFunc(starting, func(a, b *runningOperator) int { return cmp.Compare(a.Shard, b.Shard) })
+	out := slices.SortedFunc(maps.Values(d.running), func(a, b *runningOperator) int { return cmp.Compare(a.ID, b.ID) })
+	starting := slices.SortedFunc(maps.Keys(d.starting), func(a, b *runningOperator) int { return cmp.Compare(a.Shard, b.Shard) })
 	return append(out, starting...)
 }
 

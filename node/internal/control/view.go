@@ -163,25 +163,20 @@ func (c *View) DescribeShards(infos []*pb.ShardInfo, now time.Duration) {
 
 // DescribeNodes adds the load and the data size to each node.
 func (c *View) DescribeNodes(infos []*pb.NodeInfo) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.view == nil {
-		return
-	}
-	for _, info := range infos {
-		s := c.view.Store(base.StoreID(info.NodeId))
-		if s == nil {
-			continue
-		}
-		load := &pb.Load{}
-		s.Shards(func(sh *plan.Shard) bool {
-			if sh.Leader == s.ID {
-				AddLoad(load, sh.Load)
+	c.Read(func(v *plan.View) {
+		for _, info := range infos {
+			s := v.Store(base.StoreID(info.NodeId))
+			if s == nil {
+				continue
 			}
-			return true
-		})
-		info.Load, info.CpuMillis, info.ShardBytes = load, s.CPUMillis, s.Bytes
-	}
+			info.Load, info.CpuMillis, info.ShardBytes = &pb.Load{}, s.CPUMillis, s.Bytes
+			for sh := range s.Shards {
+				if sh.Leader == s.ID {
+					AddLoad(info.Load, sh.Load)
+				}
+			}
+		}
+	})
 }
 
 // HeatLocked returns the history of the load by key range. Call it only from a function passed to Read.

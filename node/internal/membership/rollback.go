@@ -181,8 +181,7 @@ func (r *RollbackDetector) CheckAtStart(ctx context.Context) error {
 	answers := make(chan answer, len(id.Peers))
 	open := make(map[base.StoreID]string)
 	for _, p := range id.Peers {
-		gone := isFenced(&id, p.Store)
-		if gone || p.Addr == "" || p.Addr == r.cfg.Addr {
+		if isFenced(&id, p.Store) || p.Addr == "" || p.Addr == r.cfg.Addr {
 			continue
 		}
 		open[p.Store] = p.Addr
