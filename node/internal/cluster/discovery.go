@@ -111,8 +111,7 @@ func (ps *Peers) Isolated() error {
 	if ps.Book.contacted.Load() || ps.LastReport() != 0 || ps.Clock.Boot()-ps.Started < time.Second {
 		return nil
 	}
-	others := ps.Book.All()
-	delete(others, ps.Self.Store)
+	others := ps.Others()
 	if len(others) == 0 {
 		return nil
 	}

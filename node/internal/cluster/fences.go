@@ -85,8 +85,7 @@ func (f *Fences) ExitIfRemoved(err error) {
 // interval. A starting node has to ask, because it may share no shard with the nodes that know of its removal.
 func (f *Fences) CheckRemoved(ctx context.Context, interval time.Duration) {
 	const attempts = 10
-	self, pending := f.Peers.Self, f.Peers.Book.All()
-	delete(pending, self.Store)
+	self, pending := f.Peers.Self, f.Peers.Others()
 	for range attempts {
 		for id, addr := range pending {
 			ask, cancel := context.WithTimeout(ctx, ProbeTimeout)

@@ -135,6 +135,22 @@ func NewPeers(cfg PeersConfig) *Peers {
 // IDs returns the nodes in the address book.
 func (ps *Peers) IDs() []base.StoreID { return slices.Collect(maps.Keys(ps.Book.All())) }
 
+// Others returns the addresses of the other nodes that are not fenced. The caller owns the map.
+func (ps *Peers) Others() map[base.StoreID]string {
+	others := ps.Book.All()
+	delete(others, ps.Self.Store)
+	return others
+}
+
+// Addresses returns the addresses of this node and of the others, in their form in protobuf messages.
+func (ps *Peers) Addresses() map[uint64]string {
+	out := map[uint64]string{uint64(ps.Self.Store): ps.Self.Addr}
+	for id, addr := range ps.Others() {
+		out[uint64(id)] = addr
+	}
+	return out
+}
+
 // To returns a connection to a node at a given address. If none can be made, its calls fail with Unavailable.
 func (ps *Peers) To(p NodeAddr) grpc.ClientConnInterface {
 	cc, err := ps.Conns.To(p.Addr)

@@ -169,12 +169,9 @@ func (s RouteService) Lookup(ctx context.Context, req *pb.LookupRequest) (*pb.Lo
 		return nil, DirectoryStatus(err)
 	}
 	rt.refreshLabels(ctx)
-	resp := &pb.LookupResponse{Addresses: map[uint64]string{uint64(rt.Self.Store): rt.Self.Addr}, Labels: rt.labels.all()}
+	resp := &pb.LookupResponse{Addresses: rt.cfg.Peers.Addresses(), Labels: rt.labels.all()}
 	for _, r := range routes {
 		resp.Routes = append(resp.Routes, &pb.Route{Descriptor_: r.Desc.Append(nil), Leader: uint64(r.Leader)})
-	}
-	for id, addr := range rt.cfg.Peers.Book.All() {
-		resp.Addresses[uint64(id)] = addr
 	}
 	return resp, nil
 }

@@ -29,10 +29,10 @@ func (ro *Roster) CallAbsent(ctx context.Context) {
 }
 
 func (ro *Roster) callAbsent(ctx context.Context) {
-	stores, absent := ro.Reports.Stores(), ro.Peers.Book.All()
+	stores, absent := ro.Reports.Stores(), ro.Peers.Others()
 	maps.DeleteFunc(absent, func(id base.StoreID, _ string) bool {
 		st, reported := stores[id]
-		return id == ro.Peers.Self.Store || reported && st.LastSeen <= 2*ro.ReportInterval
+		return reported && st.LastSeen <= 2*ro.ReportInterval
 	})
 	if len(absent) == 0 {
 		return

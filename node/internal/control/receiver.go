@@ -83,10 +83,7 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	resp := &pb.ReportResponse{MetaDescriptor: r.Meta.Desc().Append(nil), Addresses: make(map[uint64]string)}
 	if !leads {
 		resp.NotLeader, resp.Leader = true, uint64(r.Meta.Leader())
-		for id, addr := range r.Peers.Book.All() {
-			resp.Addresses[uint64(id)] = addr
-		}
-		resp.Addresses[uint64(r.Peers.Self.Store)] = r.Peers.Self.Addr
+		resp.Addresses = r.Peers.Addresses()
 		r.Access.OnReport(ctx, req, resp)
 		return resp, nil
 	}

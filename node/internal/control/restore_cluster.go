@@ -27,13 +27,7 @@ type RestoreCluster struct {
 	StartJob func(context.Context, *pb.StartJobRequest) (*pb.StartJobResponse, error)
 }
 
-func (c RestoreCluster) Nodes() int {
-	all := c.Peers.Book.All()
-	if _, ok := all[c.Peers.Self.Store]; ok {
-		return len(all)
-	}
-	return len(all) + 1
-}
+func (c RestoreCluster) Nodes() int { return len(c.Peers.Others()) + 1 }
 
 func (c RestoreCluster) Locate(ctx context.Context, key []byte) (*base.Descriptor, error) {
 	d, err := c.Jobs.Find(ctx, key)

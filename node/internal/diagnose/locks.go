@@ -53,8 +53,7 @@ func (ls *Locks) OfCluster(ctx context.Context, req *pb.ListLocksRequest) *pb.Li
 	}
 	ctx, cancel := context.WithTimeout(caller.Forward(ctx), limit)
 	defer cancel()
-	peers := ls.Peers.Book.All()
-	delete(peers, ls.Peers.Self.Store)
+	peers := ls.Peers.Others()
 	ids := slices.Sorted(maps.Keys(peers))
 	answers, errs := make([]*pb.ListLocksResponse, len(ids)), make([]error, len(ids))
 	var wg sync.WaitGroup

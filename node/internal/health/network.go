@@ -49,8 +49,7 @@ func ReachesOthers(ok, known bool) Result {
 // Peers calls every other node, and returns a check "reaches nX" for each. A peer that other nodes reach may be unreachable from
 // this node, and a shard may depend on that one connection.
 func Peers(ctx context.Context, peers *cluster.Peers) []*pb.HealthCheck {
-	addrs := peers.Book.All()
-	delete(addrs, peers.Self.Store)
+	addrs := peers.Others()
 	ids := slices.Sorted(maps.Keys(addrs))
 	out := make([]*pb.HealthCheck, len(ids))
 	_ = cluster.InParallel(ids, func(id base.StoreID) error {

@@ -35,11 +35,8 @@ func (r *Recoverer) Inventory(ctx context.Context, req *pb.InventoryRequest) (*p
 	}
 	id, _ := r.cfg.Engine.Ident()
 	resp := &pb.InventoryResponse{
-		NodeId: uint64(r.self.Store), Addresses: map[uint64]string{uint64(r.self.Store): r.self.Addr}, HttpAddress: r.cfg.Node.HTTP,
+		NodeId: uint64(r.self.Store), Addresses: r.cfg.Peers.Addresses(), HttpAddress: r.cfg.Node.HTTP,
 		Labels: r.cfg.Node.Labels, Version: r.cfg.Node.Version, Incarnation: r.self.Incarnation,
-	}
-	for s, addr := range r.cfg.Peers.Book.All() {
-		resp.Addresses[uint64(s)] = addr
 	}
 	for _, f := range id.Fences {
 		resp.Fenced = append(resp.Fenced, uint64(f.Store))
