@@ -34,27 +34,11 @@ func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.
 	if o.Limit > wire.MaxCheckedRows {
 		return nil, invalid("the limit is %d rows, but a scan with track allows at most %d", o.Limit, wire.MaxCheckedRows)
 	}
-	resp, page := &pb.ScanResponse{}, page{bytes: scanTokenBytes}
 	var reads router.ReadSet
-	for row, err := range r.ScanTracked(ctx, lo, hi, o, &reads) {
-		if err != nil {
-			return nil, statusOf(err)
-		}
-		if len(resp.Rows) == 0 {
-			if err := heldAnswerOf(ctx).resultArrived(ctx); err != nil {
-				return nil, err
-			}
-		}
-		next := &pb.Row{Key: row.Key[1:], Value: row.Value, Version: row.Version}
-		if !page.fits(next) {
-			if resp.Next = next.Key; o.Reverse {
-				resp.Next = resp.Rows[len(resp.Rows)-1].Key
-			}
-			break
-		}
-		resp.Rows = append(resp.Rows, next)
+	resp, err := collectRows(ctx, r.ScanTracked(ctx, lo, hi, o, &reads), o, o.Limit, page{bytes: scanTokenBytes})
+	if err != nil {
+		return nil, err
 	}
-	continueAfter(o.Cutoff, resp)
 	pages := reads.WithoutGuards()
 	if len(resp.Rows) == o.Limit {
 		switch last := pages[len(pages)-1]; {

@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )
@@ -158,7 +159,7 @@ func (st *opStream) runGets() {
 			srv.pages.Add(1)
 		}
 		if st.mu.done = append(st.mu.done, finished{slot: id, encoded: buf, took: took}); len(st.mu.done) == 1 {
-			st.signal()
+			ctxutil.Poke(st.wake)
 		}
 	}
 	q.running--

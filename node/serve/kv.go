@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -316,9 +317,14 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 	if req.Read.GetTrack() {
 		return scanTracked(ctx, m.Router, lo, hi, o)
 	}
-	resp, page := &pb.ScanResponse{}, page{}
 	o.Limit, o.ReadMode = limit+1, mode
-	for row, err := range m.Router.Scan(ctx, lo, hi, o) {
+	return collectRows(ctx, m.Router.Scan(ctx, lo, hi, o), o, limit, page{})
+}
+
+// collectRows builds the response to a Scan from at most limit rows, as far as they fit into the page.
+func collectRows(ctx context.Context, rows iter.Seq2[wire.Row, error], o router.ScanOptions, limit int, page page) (*pb.ScanResponse, error) {
+	resp := &pb.ScanResponse{}
+	for row, err := range rows {
 		if err != nil {
 			return nil, statusOf(err)
 		}
@@ -327,18 +333,22 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 				return nil, err
 			}
 		}
-		next := &pb.Row{Key: row.Key[1:], Value: row.Value, Version: row.Version, ExpiresUnixMs: unixMillis(row.Expiry)}
+		next := &pb.Row{Key: row.Key[1:], Value: row.Value, Version: row.Version}
+		if o.Expiry { // a transaction reads the expiry too, but does not return it
+			next.ExpiresUnixMs = unixMillis(row.Expiry)
+		}
 		if len(resp.Rows) == limit || !page.fits(next) {
-			last := resp.Rows[len(resp.Rows)-1].Key
-			resp.Next = bytes.Clone(last) // in reverse, the end of the next page is exclusive
-			if !req.Reverse {
-				resp.Next = row.Key[1:]
+			resp.Next = next.Key
+			if o.Reverse { // the end of the next page is exclusive
+				resp.Next = resp.Rows[len(resp.Rows)-1].Key
 			}
-			break
+			return resp, nil
 		}
 		resp.Rows = append(resp.Rows, next)
 	}
-	continueAfter(o.Cutoff, resp)
+	if o.Cutoff.Left != nil { // only the cutoff has ended the scan
+		resp.Next = bytes.Clone(o.Cutoff.Left[1:])
+	}
 	return resp, nil
 }
 
@@ -441,13 +451,6 @@ func cutoffOf(ctx context.Context) *router.Cutoff {
 		allowed = min(scanTime, time.Until(d)/2)
 	}
 	return &router.Cutoff{At: time.Now().Add(allowed)}
-}
-
-// continueAfter sets the key to continue from, if only the cutoff has ended a Scan.
-func continueAfter(cut *router.Cutoff, resp *pb.ScanResponse) {
-	if resp.Next == nil && cut.Left != nil {
-		resp.Next = bytes.Clone(cut.Left[1:])
-	}
 }
 
 // statusOf maps the router's outcomes to the codes that kv.proto documents. An unknown outcome needs a code after which

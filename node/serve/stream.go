@@ -145,7 +145,7 @@ func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Str
 		st.mu.Lock()
 		st.mu.readErr = err
 		st.mu.Unlock()
-		st.signal()
+		ctxutil.Poke(st.wake)
 	})
 	return st.answer()
 }
@@ -184,7 +184,7 @@ func (st *opStream) read() error {
 		serr := st.submit(&in)
 		st.reading.Store(false)
 		if ctxutil.IsClosed(st.srv.cfg.Drain) {
-			st.signal()
+			ctxutil.Poke(st.wake)
 		}
 		if serr != nil {
 			return serr
@@ -239,46 +239,14 @@ func (st *opStream) submit(in *inbound) error {
 	in.writes, in.reads = in.writes[:0], in.reads[:0]
 	direct, fencedWrites := 0, 0
 	var batches []uint64 // slots
-	limit := &st.srv.cfg
 	room, held := st.share.Room(), int64(0)
 	st.mu.Lock()
 	for i := range in.ops {
 		p := &in.ops[i]
-		switch {
-		case p.done:
+		if p.done {
 			continue
-		case p.over:
-			st.busyLocked(p.op.Req, in.tooMany.pauseMS, in.tooMany.why)
-			direct++
-			continue
-		case p.refused != "":
-			st.directLocked(p.op.Req, wire.Invalid, p.refused)
-			reason := "invalid"
-			if p.denied {
-				st.mu.done[len(st.mu.done)-1].answer.Flags, reason = wire.FlagDenied, "denied"
-			}
-			st.srv.metrics.refused.WithLabelValues(reason).Inc()
-			direct++
-			continue
-		case p.op.Code == wire.OpReadIndex && st.m.wrongIndexTarget(&p.op) != "":
-			st.directLocked(p.op.Req, wire.Unavailable, st.m.wrongIndexTarget(&p.op))
-			st.srv.metrics.refused.WithLabelValues("misdirected").Inc()
-			direct++
-			continue
-		case draining:
-			st.directLocked(p.op.Req, wire.Unavailable, "the node is stopping")
-			st.srv.metrics.refused.WithLabelValues("stopping").Inc()
-			direct++
-			continue
-		case p.op.Code.EndsLocks(): // from nodes only, which bound them (T8)
-		case st.fullLocked(p):
-			st.busyLocked(p.op.Req, busyBackoffMS, fmt.Appendf(nil, "the stream already has %d operations with %d bytes in flight",
-				st.mu.open, st.mu.bytes))
-			direct++
-			continue
-		case held+int64(len(p.raw)) > room:
-			in.tooLarge.add(st.share, quota.Bytes, 1, busyBackoffMS)
-			st.busyLocked(p.op.Req, in.tooLarge.pauseMS, in.tooLarge.why)
+		}
+		if st.refuseLocked(in, p, draining, room-held) {
 			direct++
 			continue
 		}
@@ -307,7 +275,7 @@ func (st *opStream) submit(in *inbound) error {
 	}
 	st.mu.Unlock()
 	if direct > 0 {
-		st.signal()
+		ctxutil.Poke(st.wake)
 	}
 	st.countFrame(in, direct, len(batches), fencedWrites)
 	st.follow(in, now)
@@ -322,9 +290,37 @@ func (st *opStream) submit(in *inbound) error {
 	}
 	for _, id := range batches {
 		op, _ := st.wanted(id)
-		coordinate(st.m.Store, st.m.Batches, limit.Clock, op, clientOf(st.s.Context()), st.timeBatch(id, now))
+		coordinate(st.m.Store, st.m.Batches, st.srv.cfg.Clock, op, clientOf(st.s.Context()), st.timeBatch(id, now))
 	}
 	return nil
+}
+
+// refuseLocked answers an operation that must not reach the store, and reports whether it has done so. room is how many bytes the
+// client's quota has left.
+func (st *opStream) refuseLocked(in *inbound, p *parsed, draining bool, room int64) bool {
+	switch req := p.op.Req; {
+	case p.over:
+		st.busyLocked(req, in.tooMany.pauseMS, in.tooMany.why)
+	case p.denied:
+		st.directLocked("denied", wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Req: req, Payload: []byte(p.refused)})
+	case p.refused != "":
+		st.directLocked("invalid", wire.Answer{Code: wire.Invalid, Req: req, Payload: []byte(p.refused)})
+	case p.op.Code == wire.OpReadIndex && st.m.wrongIndexTarget(&p.op) != "":
+		st.directLocked("misdirected", wire.Answer{Code: wire.Unavailable, Req: req, Payload: []byte(st.m.wrongIndexTarget(&p.op))})
+	case draining:
+		st.directLocked("stopping", wire.Answer{Code: wire.Unavailable, Req: req, Payload: []byte("the node is stopping")})
+	case p.op.Code.EndsLocks(): // from nodes only, which bound them (T8)
+		return false
+	case st.fullLocked(p):
+		st.busyLocked(req, busyBackoffMS, fmt.Appendf(nil, "the stream already has %d operations with %d bytes in flight",
+			st.mu.open, st.mu.bytes))
+	case int64(len(p.raw)) > room:
+		in.tooLarge.add(st.share, quota.Bytes, 1, busyBackoffMS)
+		st.busyLocked(req, in.tooLarge.pauseMS, in.tooLarge.why)
+	default:
+		return false
+	}
+	return true
 }
 
 // fullLocked reports whether the stream has no room for an operation. Low-priority operations may wait for a long time, so
@@ -355,18 +351,15 @@ func scanEnd(op *wire.Op) []byte {
 // busyBackoffMS is the pause that a refused client is asked for.
 const busyBackoffMS = 20
 
-func (st *opStream) directLocked(req uint64, code wire.Code, text string) {
-	st.mu.done = append(st.mu.done, finished{
-		slot: noSlot, answer: wire.Answer{Code: code, Req: req, Payload: []byte(text)},
-	})
+// directLocked queues the answer to an operation that has taken no slot, and counts it under a reason.
+func (st *opStream) directLocked(reason string, a wire.Answer) {
+	st.mu.done = append(st.mu.done, finished{slot: noSlot, answer: a})
+	st.srv.metrics.refused.WithLabelValues(reason).Inc()
 }
 
 // busyLocked answers an operation that may be tried again after a pause.
 func (st *opStream) busyLocked(req, pauseMS uint64, text []byte) {
-	st.mu.done = append(st.mu.done, finished{
-		slot: noSlot, answer: wire.Answer{Code: wire.Busy, Req: req, Arg: pauseMS, Payload: text},
-	})
-	st.srv.metrics.refused.WithLabelValues("busy").Inc()
+	st.directLocked("busy", wire.Answer{Code: wire.Busy, Req: req, Arg: pauseMS, Payload: text})
 }
 
 func (st *opStream) takeLocked(p *parsed) uint64 {
@@ -402,12 +395,8 @@ func (st *opStream) push(f finished) {
 	first := len(st.mu.done) == 1
 	st.mu.Unlock()
 	if first {
-		st.signal()
+		ctxutil.Poke(st.wake)
 	}
-}
-
-func (st *opStream) signal() {
-	ctxutil.Poke(st.wake)
 }
 
 // answer is the answer loop. It returns when the stream is broken. It also returns when everything is answered and the
