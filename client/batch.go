@@ -91,11 +91,8 @@ func (r *Range) Batch(ctx context.Context, b *Batch) (version uint64, err error)
 
 // run runs a batch under the name of an operation. Mistakes in it are reported for key.
 func (r *Range) run(ctx context.Context, op string, key []byte, b *Batch) (none wire.Answer, err error) {
-	if r.db.observer != nil {
-		ob := r.db.observer.start(ctx, op)
-		defer ob.end(&err)
-		ctx = ob.ctx
-	}
+	ctx, ob := r.db.observer.start(ctx, op)
+	defer ob.end(&err)
 	if b.err != nil {
 		return none, opError(op, key, b.err)
 	}

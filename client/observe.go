@@ -133,11 +133,14 @@ type observation struct {
 	op       string
 	start    time.Time
 	span     trace.Span
-	ctx      context.Context   // of the operation
 	hookCtxs []context.Context // what each Start has returned
 }
 
-func (o *observer) start(ctx context.Context, op string) observation {
+// start begins an operation, and returns its context. o may be nil.
+func (o *observer) start(ctx context.Context, op string) (context.Context, observation) {
+	if o == nil {
+		return ctx, observation{}
+	}
 	ob := observation{observer: o, op: op}
 	if o.tracer != nil {
 		ctx, ob.span = o.tracer.Start(ctx, "shardd."+op, trace.WithSpanKind(trace.SpanKindClient),
@@ -149,13 +152,16 @@ func (o *observer) start(ctx context.Context, op string) observation {
 		}
 		ob.hookCtxs = append(ob.hookCtxs, ctx)
 	}
-	ob.ctx, ob.start = ctx, time.Now()
-	return ob
+	ob.start = time.Now()
+	return ctx, ob
 }
 
 // end is deferred, and so takes the address of the operation's error.
 func (ob *observation) end(err *error) {
 	o := ob.observer
+	if o == nil {
+		return
+	}
 	r := OpResult{Op: ob.op, Outcome: outcomeOf(*err), Elapsed: time.Since(ob.start), Err: *err}
 	if o.latency != nil {
 		o.latency.WithLabelValues(r.Op, r.Outcome).Observe(r.Elapsed.Seconds())

@@ -66,11 +66,8 @@ func (r *Range) CompareAndDelete(ctx context.Context, key []byte, expect uint64)
 
 // write runs a Put or Delete of one key.
 func (r *Range) write(ctx context.Context, name string, key []byte, op wire.Op) (_ uint64, err error) {
-	if r.db.observer != nil {
-		ob := r.db.observer.start(ctx, name)
-		defer ob.end(&err)
-		ctx = ob.ctx
-	}
+	ctx, ob := r.db.observer.start(ctx, name)
+	defer ob.end(&err)
 	if err := r.check(name, key, op.Value); err != nil {
 		return 0, err
 	}
@@ -92,11 +89,8 @@ func (r *Range) write(ctx context.Context, name string, key []byte, op wire.Op) 
 // Each shard gives its deletion a version of its own. For an atomic deletion with one version, use Batch.DeleteRange.
 func (r *Range) DeleteAll(ctx context.Context) (err error) {
 	const op = "delete-all"
-	if r.db.observer != nil {
-		ob := r.db.observer.start(ctx, op)
-		defer ob.end(&err)
-		ctx = ob.ctx
-	}
+	ctx, ob := r.db.observer.start(ctx, op)
+	defer ob.end(&err)
 	if r.db.closed.Load() {
 		return opError(op, r.lo, ErrClosed)
 	}

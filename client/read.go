@@ -70,11 +70,8 @@ func checkMode(m *router.ReadMode) error {
 // Get returns the value of a key, or ErrNotFound.
 func (r *Range) Get(ctx context.Context, key []byte, opts ...ReadOption) (_ Value, err error) {
 	const op = "get"
-	if r.db.observer != nil {
-		ob := r.db.observer.start(ctx, op)
-		defer ob.end(&err)
-		ctx = ob.ctx
-	}
+	ctx, ob := r.db.observer.start(ctx, op)
+	defer ob.end(&err)
 	if err := r.check(op, key, nil); err != nil {
 		return Value{}, err
 	}
@@ -112,11 +109,8 @@ func valueOf(get *wire.Op, a *wire.Answer) (v Value) {
 // values.
 func (r *Range) MultiGet(ctx context.Context, keys [][]byte, opts ...ReadOption) (_ []Value, err error) {
 	const op = "multi-get"
-	if r.db.observer != nil {
-		ob := r.db.observer.start(ctx, op)
-		defer ob.end(&err)
-		ctx = ob.ctx
-	}
+	ctx, ob := r.db.observer.start(ctx, op)
+	defer ob.end(&err)
 	m, err := readMode(opts)
 	if err != nil {
 		return nil, opError(op, nil, err)

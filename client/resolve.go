@@ -40,11 +40,8 @@ type unresolved struct {
 // shards. Resolve fails with ErrInvalid if err is not an ErrAmbiguous from this package.
 func (db *DB) Resolve(ctx context.Context, err error) (_ Outcome, failure error) {
 	const op = "resolve"
-	if db.observer != nil {
-		ob := db.observer.start(ctx, op)
-		defer ob.end(&failure)
-		ctx = ob.ctx
-	}
+	ctx, ob := db.observer.start(ctx, op)
+	defer ob.end(&failure)
 	e := ambiguousIn(err)
 	switch {
 	case e == nil:

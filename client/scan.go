@@ -63,13 +63,9 @@ func (r *Range) Scan(ctx context.Context, opts ...ScanOption) iter.Seq2[Row, err
 	const op = "scan"
 	o := scanOptions(opts)
 	return func(yield func(Row, error) bool) {
-		ctx := ctx // the iterator may run more than once
 		var failure error
-		if r.db.observer != nil {
-			ob := r.db.observer.start(ctx, op)
-			defer ob.end(&failure)
-			ctx = ob.ctx
-		}
+		ctx, ob := r.db.observer.start(ctx, op) // a ctx of its own: the iterator may run more than once
+		defer ob.end(&failure)
 		if err := r.checkScan(&o); err != nil {
 			failure = opError(op, r.lo, err)
 			yield(Row{}, failure)

@@ -71,11 +71,8 @@ func (db *DB) Snapshot(ctx context.Context, ranges ...*Range) (*Snapshot, error)
 // snapshot takes a snapshot. With narrow, the client needs rights only on the keys that it reads.
 func (db *DB) snapshot(ctx context.Context, spans wire.Spans, narrow bool) (_ *Snapshot, err error) {
 	const op = "snapshot"
-	if db.observer != nil {
-		ob := db.observer.start(ctx, op)
-		defer ob.end(&err)
-		ctx = ob.ctx
-	}
+	ctx, ob := db.observer.start(ctx, op)
+	defer ob.end(&err)
 	req := &sharddv1.OpenViewRequest{Narrow: narrow}
 	for _, s := range spans {
 		req.Ranges = append(req.Ranges, &sharddv1.ViewRange{Start: s.Start[1:], End: s.End[1:]})
@@ -165,11 +162,8 @@ const keysPerCall = 256
 // MultiGet returns the values of keys in the snapshot, in the same order. For an absent key, Value.Exists reports false.
 func (s *Snapshot) MultiGet(ctx context.Context, keys [][]byte) (_ []Value, err error) {
 	const op = "snapshot-get"
-	if s.db.observer != nil {
-		ob := s.db.observer.start(ctx, op)
-		defer ob.end(&err)
-		ctx = ob.ctx
-	}
+	ctx, ob := s.db.observer.start(ctx, op)
+	defer ob.end(&err)
 	all, places := s.db.All(), make([]int, len(keys))
 	for i, k := range keys {
 		if err := all.check(op, k, nil); err != nil {
@@ -214,13 +208,9 @@ func (s *Snapshot) Scan(ctx context.Context, r *Range, opts ...ScanOption) iter.
 	const op = "snapshot-scan"
 	o := scanOptions(opts)
 	return func(yield func(Row, error) bool) {
-		ctx := ctx // the iterator may run more than once
 		var err error
-		if s.db.observer != nil {
-			ob := s.db.observer.start(ctx, op)
-			defer ob.end(&err)
-			ctx = ob.ctx
-		}
+		ctx, ob := s.db.observer.start(ctx, op) // a ctx of its own: the iterator may run more than once
+		defer ob.end(&err)
 		if err = r.checkScan(&o); err == nil {
 			err = s.scan(ctx, r.span(), o, func(row Row) bool { return yield(row, nil) })
 		}

@@ -129,12 +129,10 @@ func (tx *Txn) confirm(result error) (done bool, err error) {
 // transact calls try until that is done.
 func (r *Range) transact(ctx context.Context, op string, try func(ctx context.Context, losses int) (done bool, err error)) (err error) {
 	tries, began := 0, time.Now()
-	if o := r.db.observer; o != nil {
-		ob := o.start(ctx, op)
-		defer ob.end(&err)
-		if ctx = ob.ctx; o.tries != nil {
-			defer func() { o.tries.WithLabelValues(op).Observe(float64(tries)) }()
-		}
+	ctx, ob := r.db.observer.start(ctx, op)
+	defer ob.end(&err)
+	if o := r.db.observer; o != nil && o.tries != nil {
+		defer func() { o.tries.WithLabelValues(op).Observe(float64(tries)) }()
 	}
 	if r.db.closed.Load() {
 		return opError(op, r.lo, ErrClosed)
