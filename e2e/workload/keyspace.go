@@ -58,17 +58,8 @@ func NewKeyspace(t testing.TB, seed uint64, pace Pacer, connect func(*rand.Rand)
 // Run starts the clients. Call finish once all faults have ended. It stops the clients, checks that the keyspace serves requests
 // and that leases expire, and then checks the history of all rounds so far.
 func (k *Keyspace) Run(round int) (finish func()) {
-	ctx, clients := newClientGroup(context.Background(), k.t)
 	useLease := func(c *etcdClient) { c.useLease(round == 1) }
-	for _, work := range []func(*etcdClient){(*etcdClient).useKeys, (*etcdClient).useKeys, (*etcdClient).useKeys, useLease, useLease} {
-		c := k.newClient(ctx)
-		clients.Go(func() {
-			for c.wait() {
-				c.reconnect()
-				work(c)
-			}
-		})
-	}
+	ctx, clients := k.startClients((*etcdClient).useKeys, (*etcdClient).useKeys, (*etcdClient).useKeys, useLease, useLease)
 	for _, w := range append([]*etcdWatcher{k.recorder}, k.watchers...) {
 		c := k.newClient(ctx)
 		clients.Go(func() { c.follow(w) })
@@ -182,6 +173,21 @@ func (c *etcdClient) reconnect()       { c.conn = c.connect(c.rnd) }
 func (c *etcdClient) wait() bool       { return c.pace.wait(c.ctx, c.name) }
 func (c *etcdClient) oneIn(n int) bool { return c.rnd.IntN(n) == 0 }
 
+// startClients starts one client for each kind of work. A client picks a node before each turn.
+func (k *Keyspace) startClients(works ...func(*etcdClient)) (context.Context, *clientGroup) {
+	ctx, clients := newClientGroup(context.Background(), k.t)
+	for _, work := range works {
+		c := k.newClient(ctx)
+		clients.Go(func() {
+			for c.wait() {
+				c.reconnect()
+				work(c)
+			}
+		})
+	}
+	return ctx, clients
+}
+
 func oneOf[T any](rnd *rand.Rand, choices ...T) T { return choices[rnd.IntN(len(choices))] }
 
 // until repeats try at random nodes until it succeeds, and fails the test after the limit. It belongs on the goroutine of the test.
@@ -200,6 +206,12 @@ func (c *etcdClient) until(what string, limit time.Duration, try func() error) {
 		}
 		time.Sleep(pause)
 	}
+}
+
+// recordCall is record for a unary call.
+func recordCall[Req proto.Message, Resp history.EtcdResponse](c *etcdClient, name string,
+	rpc func(context.Context, Req, ...grpc.CallOption) (Resp, error), req Req) *history.EtcdCall {
+	return c.record(name, req, func(ctx context.Context) (history.EtcdResponse, error) { return rpc(ctx, req) })
 }
 
 // record makes a call, and adds it to the history.
@@ -244,16 +256,12 @@ func (c *etcdClient) one(name string, op *etcdpb.RequestOp) *history.EtcdCall {
 }
 
 func (c *etcdClient) txn(name string, req *etcdpb.TxnRequest) *history.EtcdCall {
-	return c.record(name, req, func(ctx context.Context) (history.EtcdResponse, error) {
-		return etcdpb.NewKVClient(c.conn).Txn(ctx, req)
-	})
+	return recordCall(c, name, etcdpb.NewKVClient(c.conn).Txn, req)
 }
 
 func (c *etcdClient) compact(rev int64, physical bool) *history.EtcdCall {
 	req := &etcdpb.CompactionRequest{Revision: rev, Physical: physical}
-	return c.record("compact", req, func(ctx context.Context) (history.EtcdResponse, error) {
-		return etcdpb.NewKVClient(c.conn).Compact(ctx, req)
-	})
+	return recordCall(c, "compact", etcdpb.NewKVClient(c.conn).Compact, req)
 }
 
 // rangeOf returns the response to a call of one range, or nil after an error.

@@ -19,9 +19,7 @@ func isLongLease(id int64) bool { return id%1000 == longTTL }
 // grant returns a new lease, or 0.
 func (c *etcdClient) grant(ttl int64) (id int64) {
 	req := &etcdpb.LeaseGrantRequest{ID: 1000*c.serials.Add(1) + ttl, TTL: ttl}
-	if c.record("grant", req, func(ctx context.Context) (history.EtcdResponse, error) {
-		return etcdpb.NewLeaseClient(c.conn).LeaseGrant(ctx, req)
-	}).Err != nil {
+	if recordCall(c, "grant", etcdpb.NewLeaseClient(c.conn).LeaseGrant, req).Err != nil {
 		return 0
 	}
 	return req.ID
@@ -29,9 +27,7 @@ func (c *etcdClient) grant(ttl int64) (id int64) {
 
 func (c *etcdClient) revoke(id int64) *history.EtcdCall {
 	req := &etcdpb.LeaseRevokeRequest{ID: id}
-	return c.record("revoke", req, func(ctx context.Context) (history.EtcdResponse, error) {
-		return etcdpb.NewLeaseClient(c.conn).LeaseRevoke(ctx, req)
-	})
+	return recordCall(c, "revoke", etcdpb.NewLeaseClient(c.conn).LeaseRevoke, req)
 }
 
 func (c *etcdClient) renew(id int64) *history.EtcdCall {
@@ -48,9 +44,7 @@ func (c *etcdClient) renew(id int64) *history.EtcdCall {
 
 func (c *etcdClient) timeToLive(id int64) *history.EtcdCall {
 	req := &etcdpb.LeaseTimeToLiveRequest{ID: id, Keys: true}
-	return c.record("time to live", req, func(ctx context.Context) (history.EtcdResponse, error) {
-		return etcdpb.NewLeaseClient(c.conn).LeaseTimeToLive(ctx, req)
-	})
+	return recordCall(c, "time to live", etcdpb.NewLeaseClient(c.conn).LeaseTimeToLive, req)
 }
 
 // useLease grants a lease, attaches keys and renews it for a while. It then revokes the lease or lets it expire. Some calls meet the

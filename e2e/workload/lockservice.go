@@ -42,17 +42,8 @@ func NewLockService(t testing.TB, seed uint64, pace Pacer, connect func(*rand.Ra
 
 // Run starts the clients. Call finish once all faults have ended. It stops the clients, and checks that the lock can be taken.
 func (l *LockService) Run() (finish func()) {
-	ctx, clients := newClientGroup(context.Background(), l.k.t)
 	contend := func(c *etcdClient) { _ = c.contend(oneOf[int64](c.rnd, 2, 8, 20)) } // it reports the errors that no fault explains
-	for _, work := range []func(*etcdClient){contend, contend, contend, (*etcdClient).observe} {
-		c := l.k.newClient(ctx)
-		clients.Go(func() {
-			for c.wait() {
-				c.reconnect()
-				work(c)
-			}
-		})
-	}
+	_, clients := l.k.startClients(contend, contend, contend, (*etcdClient).observe)
 	return func() {
 		clients.stop()
 		c := l.k.newClient(l.k.t.Context())

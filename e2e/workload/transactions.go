@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/history"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // clientSet is a set of clients that run transactions over the same keys.
@@ -198,12 +199,8 @@ func (c *txnClient) awaitBeat(ctx context.Context, w *clientSet) bool {
 	if c.load.Pace != nil {
 		return c.load.Pace.wait(ctx, w.name) && !c.load.t.Failed()
 	}
-	select {
-	case <-time.After(w.beat - c.load.now()%w.beat + c.upTo(time.Millisecond<<c.rnd.IntN(7))):
-		return !c.load.t.Failed()
-	case <-ctx.Done():
-		return false
-	}
+	delay := w.beat - c.load.now()%w.beat + c.upTo(time.Millisecond<<c.rnd.IntN(7))
+	return ctxutil.Sleep(ctx, delay) && !c.load.t.Failed()
 }
 
 func (c *txnClient) upTo(d time.Duration) time.Duration { return time.Duration(c.rnd.Int64N(int64(d))) }
