@@ -237,8 +237,7 @@ func resultError(op string, key []byte, t router.Trace, err error) error {
 // opError makes the public form of an error. What the router knows of the attempts goes into its fields.
 func opError(op string, key []byte, err error) error {
 	e := &OpError{Op: op, Key: bytes.Clone(key), Err: err}
-	var re *router.Error
-	if errors.As(err, &re) {
+	if re, ok := errors.AsType[*router.Error](err); ok {
 		e.Shard, e.Node, e.Attempts, e.Elapsed = uint64(re.Shard), uint64(re.Store), re.Attempts, re.Elapsed
 		e.Err, e.unresolved.write = re.Kind, re.Unresolved
 		if re.Reason != nil && !errors.Is(re.Reason, re.Kind) {

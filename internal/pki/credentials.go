@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -97,7 +98,7 @@ func (c *Credentials) look() {
 	var l *loaded
 	if err == nil {
 		// Wrong files are judged again: a certificate may only begin to be valid.
-		if old == nil && same(texts, c.texts) {
+		if old == nil && slices.EqualFunc(texts[:], c.texts[:], bytes.Equal) {
 			return
 		}
 		l, err = c.files.parse(texts, c.opts)
@@ -118,15 +119,6 @@ func (c *Credentials) look() {
 	c.present.Store(l)
 	c.problem.Store(nil)
 	c.opts.Log.Info("certificate files reloaded", "for", l.id, "until", l.expires)
-}
-
-func same(a, b [3][]byte) bool {
-	for i := range a {
-		if !bytes.Equal(a[i], b[i]) {
-			return false
-		}
-	}
-	return true
 }
 
 // Identity returns whom the certificate names. Without one it is the cluster of the CA, if that is one cluster's.

@@ -50,8 +50,7 @@ func readFile(name string) ([]byte, error) {
 
 func unreadable(name string, err error) error {
 	cause := err
-	var p *fs.PathError
-	if errors.As(err, &p) {
+	if p, ok := errors.AsType[*fs.PathError](err); ok {
 		cause = p.Err // without the path, which FileError has
 	}
 	remedy := "name a file that can be read"

@@ -34,8 +34,7 @@ const MayHaveHappened = "The write may or may not have happened. Read the key be
 
 // Explain adds an exit code and advice to an error from a client. It returns an error that already has them unchanged.
 func (o *Conn) Explain(ctx context.Context, err error) error {
-	var done *cli.Error
-	if err == nil || errors.As(err, &done) {
+	if _, explained := errors.AsType[*cli.Error](err); err == nil || explained {
 		return err
 	}
 	if errors.Is(ctx.Err(), context.Canceled) {
