@@ -132,18 +132,9 @@ type etcdPeers struct{ peers *cluster.Peers }
 func (p etcdPeers) Addresses() map[base.StoreID]string { return p.peers.Book.All() }
 
 func (p etcdPeers) EtcdPort(ctx context.Context, id base.StoreID) (*pb.EtcdPort, error) {
-	node, err := p.peers.Internal(id)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := node.Ping(ctx, &pb.PingRequest{ClusterId: p.peers.Self.Cluster[:]})
+	resp, err := p.peers.Internal(id).Ping(ctx, &pb.PingRequest{ClusterId: p.peers.Self.Cluster[:]})
 	return resp.GetEtcd(), err
 }
 
 // EtcdAddr returns the bound address of the etcd port, host:port, or "" if there is none.
-func (n *Node) EtcdAddr() string {
-	if n.etcdLis == nil {
-		return ""
-	}
-	return n.etcdLis.Addr().String()
-}
+func (n *Node) EtcdAddr() string { return boundAddr(n.etcdLis) }

@@ -9,11 +9,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/transport"
 )
@@ -76,10 +76,9 @@ func (c TLS) Check() (string, error) {
 
 // security holds this node's TLS state and, on the meta leader, the TLS state that the other nodes report.
 type security struct {
-	tls    *transport.TLS   // nil: off
-	own    *pki.Credentials // nil: off
-	log    *slog.Logger
-	warned time.Time // when the expiry warning was last logged; owned by watch
+	tls *transport.TLS   // nil: off
+	own *pki.Credentials // nil: off
+	log *slog.Logger
 
 	mu    sync.Mutex
 	nodes map[base.StoreID]*pb.TLS // as reported to the leader of the meta shard
@@ -93,10 +92,9 @@ func (n *Node) openTLS() error {
 		return err
 	}
 	s.own, s.tls = own, transport.NewTLS(own, mode, n.log, n.reg)
-	n.reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Namespace: "shardd", Subsystem: "tls", Name: "certificate_expiry_timestamp_seconds",
-		Help: "Time at which the node's certificate or its CA expires, whichever is earlier, in Unix seconds.",
-	}, func() float64 { return float64(own.Expires().Unix()) }))
+	promutil.With(n.reg).GaugeFunc("shardd_tls_certificate_expiry_timestamp_seconds",
+		"Time at which the node's certificate or its CA expires, whichever is earlier, in Unix seconds.",
+		func() float64 { return float64(own.Expires().Unix()) })
 	id := own.Identity()
 	n.log.Info("TLS", "mode", mode.String(), "certificate", id.String(), "cluster", id.Cluster.String(), "until", own.Expires())
 	return nil
@@ -143,20 +141,17 @@ func (s *security) watch(ctx context.Context) {
 	if s.own == nil {
 		return
 	}
-	t := time.NewTicker(time.Minute)
-	defer t.Stop()
 	var files sync.WaitGroup
 	defer files.Wait()
 	files.Go(func() { s.own.Watch(ctx) })
+	var warned time.Time
 	for {
-		if detail, soon, _ := health.CertificateExpiry(s.own, time.Now()); soon && time.Since(s.warned) > 24*time.Hour {
-			s.warned = time.Now()
+		if detail, soon, _ := health.CertificateExpiry(s.own, time.Now()); soon && time.Since(warned) > 24*time.Hour {
+			warned = time.Now()
 			s.log.Warn("the node's certificate or its CA expires soon", "detail", detail)
 		}
-		select {
-		case <-ctx.Done():
+		if !ctxutil.Sleep(ctx, time.Minute) {
 			return
-		case <-t.C:
 		}
 	}
 }

@@ -8,9 +8,12 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Files names what a process shows and whom it trusts. Each file may be PEM or DER.
@@ -70,15 +73,8 @@ const watchEvery = 5 * time.Second
 // Watch looks at the files every few seconds until ctx ends. A process without it learns of new files at its next
 // handshake.
 func (c *Credentials) Watch(ctx context.Context) {
-	tick := time.NewTicker(watchEvery)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-			_ = c.Look() // it has logged the error
-		}
+	for ctxutil.Sleep(ctx, watchEvery) {
+		_ = c.Look() // it has logged the error
 	}
 }
 
@@ -102,7 +98,7 @@ func (c *Credentials) look() {
 	var l *loaded
 	if err == nil {
 		// Wrong files are judged again: a certificate may only begin to be valid.
-		if old == nil && same(texts, c.texts) {
+		if old == nil && slices.EqualFunc(texts[:], c.texts[:], bytes.Equal) {
 			return
 		}
 		l, err = c.files.parse(texts, c.opts)
@@ -123,15 +119,6 @@ func (c *Credentials) look() {
 	c.present.Store(l)
 	c.problem.Store(nil)
 	c.opts.Log.Info("certificate files reloaded", "for", l.id, "until", l.expires)
-}
-
-func same(a, b [3][]byte) bool {
-	for i := range a {
-		if !bytes.Equal(a[i], b[i]) {
-			return false
-		}
-	}
-	return true
 }
 
 // Identity returns whom the certificate names. Without one it is the cluster of the CA, if that is one cluster's.

@@ -131,8 +131,7 @@ func (s *Local) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*pb.Diag
 	var wg sync.WaitGroup
 	resp.Checks = append(resp.Checks, s.Checks.Findings()...)
 	if peers, _ := s.Peers(); peers != nil {
-		addrs := peers.Book.All()
-		delete(addrs, peers.Self.Store)
+		addrs := peers.Others()
 		resp.Peers = make([]*pb.PeerProbe, len(addrs))
 		for i, id := range slices.Sorted(maps.Keys(addrs)) {
 			wg.Go(func() { resp.Peers[i] = diagnose.Ping(ctx, peers, s.Clock, cluster.NodeAddr{ID: id, Addr: addrs[id]}) })
@@ -187,9 +186,5 @@ func (s *Local) relayTo(id base.StoreID) (pb.AdminServiceClient, error) {
 	if !ok {
 		return nil, status.Errorf(codes.NotFound, "%s knows no node %s", peers.Self.Store, id)
 	}
-	cc, err := peers.To(cluster.NodeAddr{ID: id, Addr: addr})
-	if err != nil {
-		return nil, status.Error(codes.Unavailable, err.Error())
-	}
-	return pb.NewAdminServiceClient(cc), nil
+	return pb.NewAdminServiceClient(peers.To(cluster.NodeAddr{ID: id, Addr: addr})), nil
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -51,11 +50,7 @@ func CallLeader[Req any, Resp leaderResponse](
 			}
 			err = asStatus(err)
 		} else {
-			c, cerr := rt.cfg.Peers.Internal(at)
-			if cerr != nil {
-				return status.Error(codes.Unavailable, cerr.Error())
-			}
-			resp, err = remote(c, ctx, req, grpc.Peer(&conn))
+			resp, err = remote(rt.cfg.Peers.Internal(at), ctx, req, grpc.Peer(&conn))
 		}
 		switch {
 		case status.Code(err) == codes.Unavailable:
@@ -160,8 +155,6 @@ func CallMetaLeader[Req, Resp any](
 	}
 	wait, cancel := context.WithTimeout(ctx, CallTimeout)
 	defer cancel()
-	t := time.NewTicker(PollInterval)
-	defer t.Stop()
 	for {
 		lead := meta.Leader()
 		if term, leads := meta.Leads(); leads {
@@ -173,15 +166,11 @@ func CallMetaLeader[Req, Resp any](
 				fmt.Sprintf("%s does not lead the meta shard; the leader is %s", meta.self, lead))
 		}
 		if addr, ok := ps.Book.Addr(lead); ok {
-			cc, cerr := ps.To(NodeAddr{lead, addr})
-			if cerr != nil {
-				return resp, status.Error(codes.Unavailable, cerr.Error())
-			}
 			limit, at := wait, peer.Peer{}
 			if !rpcpolicy.MayRetry(req) {
 				limit = ctx // a timeout of our own would leave the outcome unknown
 			}
-			resp, err = remote(pb.NewAdminServiceClient(cc), caller.Forward(limit), req, grpc.Peer(&at))
+			resp, err = remote(pb.NewAdminServiceClient(ps.To(NodeAddr{lead, addr})), caller.Forward(limit), req, grpc.Peer(&at))
 			if status.Code(err) != codes.Unavailable {
 				return resp, err
 			}
@@ -189,9 +178,7 @@ func CallMetaLeader[Req, Resp any](
 				return resp, end
 			}
 		}
-		select {
-		case <-t.C:
-		case <-wait.Done():
+		if !ctxutil.Sleep(wait, PollInterval) {
 			text := "the meta shard has no leader that this node knows of"
 			if lead != 0 {
 				text = fmt.Sprintf("%s, the last known leader of the meta shard, is unreachable", lead)

@@ -85,16 +85,11 @@ func (f *Fences) ExitIfRemoved(err error) {
 // interval. A starting node has to ask, because it may share no shard with the nodes that know of its removal.
 func (f *Fences) CheckRemoved(ctx context.Context, interval time.Duration) {
 	const attempts = 10
-	self, pending := f.Peers.Self, f.Peers.Book.All()
-	delete(pending, self.Store)
+	self, pending := f.Peers.Self, f.Peers.Others()
 	for range attempts {
 		for id, addr := range pending {
-			c, err := f.Peers.InternalAt(NodeAddr{id, addr})
-			if err != nil {
-				continue
-			}
 			ask, cancel := context.WithTimeout(ctx, ProbeTimeout)
-			_, err = c.Inventory(ask, &pb.InventoryRequest{
+			_, err := f.Peers.InternalAt(NodeAddr{id, addr}).Inventory(ask, &pb.InventoryRequest{
 				ClusterId: self.Cluster[:], AfterShardId: math.MaxUint64, AskingNode: uint64(self.Store),
 			})
 			cancel()

@@ -135,13 +135,40 @@ func NewPeers(cfg PeersConfig) *Peers {
 // IDs returns the nodes in the address book.
 func (ps *Peers) IDs() []base.StoreID { return slices.Collect(maps.Keys(ps.Book.All())) }
 
-// To returns a connection to a node at a given address.
-func (ps *Peers) To(p NodeAddr) (grpc.ClientConnInterface, error) {
+// Others returns the addresses of the other nodes that are not fenced. The caller owns the map.
+func (ps *Peers) Others() map[base.StoreID]string {
+	others := ps.Book.All()
+	delete(others, ps.Self.Store)
+	return others
+}
+
+// Addresses returns the addresses of this node and of the others, in their form in protobuf messages.
+func (ps *Peers) Addresses() map[uint64]string {
+	out := map[uint64]string{uint64(ps.Self.Store): ps.Self.Addr}
+	for id, addr := range ps.Others() {
+		out[uint64(id)] = addr
+	}
+	return out
+}
+
+// To returns a connection to a node at a given address. If none can be made, its calls fail with Unavailable.
+func (ps *Peers) To(p NodeAddr) grpc.ClientConnInterface {
 	cc, err := ps.Conns.To(p.Addr)
 	if err != nil {
-		return nil, err
+		return noConn{err}
 	}
-	return ps.caller.To(cc, p.ID), nil
+	return ps.caller.To(cc, p.ID)
+}
+
+// noConn stands for a connection that could not be made. It is also the error of all its calls.
+type noConn struct{ error }
+
+func (c noConn) GRPCStatus() *status.Status { return status.New(codes.Unavailable, c.Error()) }
+
+func (c noConn) Invoke(context.Context, string, any, any, ...grpc.CallOption) error { return c }
+
+func (c noConn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
+	return nil, c
 }
 
 // Dial returns a connection to a node in the address book.
@@ -170,29 +197,26 @@ func (ps *Peers) conn(pool *ConnPool, id base.StoreID) (*transport.Conn, error) 
 	return pool.To(addr)
 }
 
-// Internal returns a client for the InternalService of another node.
-func (ps *Peers) Internal(id base.StoreID) (pb.InternalServiceClient, error) {
-	return internalClient(ps.Dial(id))
+// Internal returns a client for the InternalService of another node. If its address is unknown, the calls fail with Unavailable.
+func (ps *Peers) Internal(id base.StoreID) pb.InternalServiceClient {
+	cc, err := ps.Dial(id)
+	if err != nil {
+		cc = noConn{err}
+	}
+	return pb.NewInternalServiceClient(cc)
 }
 
 // InternalAt is like Internal, but it uses the given address.
-func (ps *Peers) InternalAt(p NodeAddr) (pb.InternalServiceClient, error) {
-	return internalClient(ps.To(p))
+func (ps *Peers) InternalAt(p NodeAddr) pb.InternalServiceClient {
+	return pb.NewInternalServiceClient(ps.To(p))
 }
 
 // InternalOf is like Internal, but id may also be this node.
-func (ps *Peers) InternalOf(id base.StoreID) (pb.InternalServiceClient, error) {
+func (ps *Peers) InternalOf(id base.StoreID) pb.InternalServiceClient {
 	if id == ps.Self.Store {
 		return ps.InternalAt(NodeAddr{id, ps.Self.Addr})
 	}
 	return ps.Internal(id)
-}
-
-func internalClient(cc grpc.ClientConnInterface, err error) (pb.InternalServiceClient, error) {
-	if err != nil {
-		return nil, err
-	}
-	return pb.NewInternalServiceClient(cc), nil
 }
 
 // OpenStream opens a batched stream of operations to another node, for the router.
@@ -205,6 +229,14 @@ func (ps *Peers) OpenStream(ctx context.Context, to base.StoreID) (router.FrameS
 		cc.ResetConnectBackoff() // helps the next attempt; router.Mux has a backoff of its own
 	}
 	return transport.OpenBatch(ctx, ps.caller.To(cc, to), transport.ClassNode)
+}
+
+// Responds reports whether the expected node of this cluster responds at an address within ProbeTimeout.
+func (ps *Peers) Responds(ctx context.Context, p NodeAddr) bool {
+	ctx, cancel := context.WithTimeout(ctx, ProbeTimeout)
+	defer cancel()
+	st, err := ps.Conns.NodeStatus(ctx, p.Addr)
+	return err == nil && st.ClusterId == ps.Self.Cluster.String() && base.StoreID(st.NodeId) == p.ID
 }
 
 // WhyNoNewConnection opens a connection to a peer and closes it again. It returns the reason if that fails, and otherwise "".

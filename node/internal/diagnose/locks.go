@@ -53,18 +53,14 @@ func (ls *Locks) OfCluster(ctx context.Context, req *pb.ListLocksRequest) *pb.Li
 	}
 	ctx, cancel := context.WithTimeout(caller.Forward(ctx), limit)
 	defer cancel()
-	peers := ls.Peers.Book.All()
-	delete(peers, ls.Peers.Self.Store)
+	peers := ls.Peers.Others()
 	ids := slices.Sorted(maps.Keys(peers))
 	answers, errs := make([]*pb.ListLocksResponse, len(ids)), make([]error, len(ids))
 	var wg sync.WaitGroup
 	for i, id := range ids {
 		wg.Go(func() {
-			cc, err := ls.Peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})
-			if errs[i] = err; err == nil {
-				answers[i], errs[i] = pb.NewAdminServiceClient(cc).ListLocks(ctx,
-					&pb.ListLocksRequest{ShardId: req.ShardId, Key: req.Key, Limit: req.Limit, Local: true})
-			}
+			answers[i], errs[i] = pb.NewAdminServiceClient(ls.Peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})).ListLocks(ctx,
+				&pb.ListLocksRequest{ShardId: req.ShardId, Key: req.Key, Limit: req.Limit, Local: true})
 		})
 	}
 	resp := ls.OfNode(req)

@@ -49,16 +49,15 @@ func ReachesOthers(ok, known bool) Result {
 // Peers calls every other node, and returns a check "reaches nX" for each. A peer that other nodes reach may be unreachable from
 // this node, and a shard may depend on that one connection.
 func Peers(ctx context.Context, peers *cluster.Peers) []*pb.HealthCheck {
-	addrs := peers.Book.All()
-	delete(addrs, peers.Self.Store)
+	addrs := peers.Others()
 	ids := slices.Sorted(maps.Keys(addrs))
 	out := make([]*pb.HealthCheck, len(ids))
-	_ = cluster.InParallel(len(ids), func(i int) error {
-		r := reaches(ctx, peers, ids[i], addrs[ids[i]])
+	_ = cluster.InParallel(ids, func(id base.StoreID) error {
+		r := reaches(ctx, peers, id, addrs[id])
 		if verdict.TLSCause(r.Detail) != "" {
 			r.Detail += "; " + verdict.TLSRemedy
 		}
-		out[i] = r.named("reaches " + ids[i].String())
+		out[slices.Index(ids, id)] = r.named("reaches " + id.String())
 		return nil
 	})
 	return out

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -75,11 +77,9 @@ const (
 func (b *Bootstrapper) Run(ctx context.Context) {
 	adopted := map[base.StoreID]bool{b.self.Store: true}
 	var last string
-	for {
+	for ctx.Err() == nil {
 		if !b.cfg.Meta.IsHere() {
-			if !ctxutil.Sleep(ctx, b.cfg.PollInterval) {
-				return
-			}
+			ctxutil.Sleep(ctx, b.cfg.PollInterval)
 			continue
 		}
 		f, err := PendingBootstrap(b.cfg.Engine)
@@ -99,9 +99,7 @@ func (b *Bootstrapper) Run(ctx context.Context) {
 			last = err.Error()
 			b.cfg.Logger.Warn("cannot finish creating the cluster yet; will retry", "err", err)
 		}
-		if !ctxutil.Sleep(ctx, bootstrapPoll) {
-			return
-		}
+		ctxutil.Sleep(ctx, bootstrapPoll)
 	}
 }
 
@@ -254,25 +252,17 @@ func (b *Bootstrapper) createShards(ctx context.Context) (open int, err error) {
 // createOn asks all nodes concurrently to create replicas. It returns the shards that still lack a replica.
 func (b *Bootstrapper) createOn(ctx context.Context, byStore map[base.StoreID][]*base.Descriptor) (
 	map[base.ShardID]bool, error) {
-	var mu sync.Mutex
-	var errs []error
-	missing := map[base.ShardID]bool{}
-	var wg sync.WaitGroup
-	for id, descs := range byStore {
-		wg.Go(func() {
-			err := b.createAt(ctx, id, descs)
-			if err == nil {
-				return
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			errs = append(errs, fmt.Errorf("create %d replicas on %s: %w", len(descs), id, err))
-			for _, d := range descs {
-				missing[d.Shard] = true
-			}
-		})
+	ids, missing := slices.Collect(maps.Keys(byStore)), map[base.ShardID]bool{}
+	errs := ctxutil.Gather(ids, func(id base.StoreID) error { return b.createAt(ctx, id, byStore[id]) })
+	for i, id := range ids {
+		if errs[i] == nil {
+			continue
+		}
+		errs[i] = fmt.Errorf("create %d replicas on %s: %w", len(byStore[id]), id, errs[i])
+		for _, d := range byStore[id] {
+			missing[d.Shard] = true
+		}
 	}
-	wg.Wait()
 	return missing, errors.Join(errs...)
 }
 
@@ -280,34 +270,26 @@ func (b *Bootstrapper) createAt(ctx context.Context, id base.StoreID, descs []*b
 	if id == b.self.Store {
 		return b.create(descs)
 	}
-	c, err := b.cfg.Peers.Internal(id)
-	if err != nil {
-		return err
-	}
 	req := &pb.CreateReplicasRequest{ClusterId: b.self.Cluster[:]}
 	for _, d := range descs {
 		req.Descriptors = append(req.Descriptors, d.Append(nil))
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*cluster.CallTimeout)
 	defer cancel()
-	_, err = c.CreateReplicas(ctx, req)
+	_, err := b.cfg.Peers.Internal(id).CreateReplicas(ctx, req)
 	return err
 }
 
 // create creates the replicas of new shards on this node. The first listed replica of each shard campaigns.
 func (b *Bootstrapper) create(descs []*base.Descriptor) error {
-	var mu sync.Mutex
-	var errs []error
+	errs := make([]error, min(createAtOnce, len(descs))) // one for each goroutine
 	var wg sync.WaitGroup
-	for from := range min(createAtOnce, len(descs)) {
+	for from := range errs {
 		wg.Go(func() {
 			for i := from; i < len(descs); i += createAtOnce {
 				d := descs[i]
-				err := b.cfg.Store.Create(d, nil, len(d.Replicas) > 0 && d.Replicas[0].Store == b.self.Store)
-				if err != nil {
-					mu.Lock()
-					errs = append(errs, fmt.Errorf("create replica of %s: %w", d, err))
-					mu.Unlock()
+				if err := b.cfg.Store.Create(d, nil, len(d.Replicas) > 0 && d.Replicas[0].Store == b.self.Store); err != nil {
+					errs[from] = fmt.Errorf("create replica of %s: %w", d, err)
 					return
 				}
 			}
@@ -378,8 +360,7 @@ func (b *Bootstrapper) assignID(ctx context.Context, req *pb.JoinRequest) (base.
 	} else {
 		id, err = b.cfg.Dir.JoinAs(ctx, req.Nonce, r, RangeOf(req.Versions))
 	}
-	var taken *placement.NumberError
-	if errors.As(err, &taken) {
+	if taken, ok := errors.AsType[*placement.NumberError](err); ok {
 		return 0, status.Error(codes.AlreadyExists, taken.Error())
 	}
 	if err != nil {

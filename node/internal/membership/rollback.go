@@ -181,8 +181,7 @@ func (r *RollbackDetector) CheckAtStart(ctx context.Context) error {
 	answers := make(chan answer, len(id.Peers))
 	open := make(map[base.StoreID]string)
 	for _, p := range id.Peers {
-		gone := isFenced(&id, p.Store)
-		if gone || p.Addr == "" || p.Addr == r.cfg.Addr {
+		if isFenced(&id, p.Store) || p.Addr == "" || p.Addr == r.cfg.Addr {
 			continue
 		}
 		open[p.Store] = p.Addr
@@ -448,15 +447,9 @@ func (r *RollbackDetector) otherProcessRuns(ctx context.Context, s base.StoreID,
 		return false
 	}
 	first, process := m.transport.Pings(s)
-	t := time.NewTicker(20 * time.Millisecond)
-	defer t.Stop()
 	for end := time.Now().Add(listenTimeout); process != 0 && process != asks && time.Now().Before(end); {
-		select {
-		case <-ctx.Done():
+		if !ctxutil.SleepOrWake(ctx, 20*time.Millisecond, r.cfg.Draining) || ctxutil.IsClosed(r.cfg.Draining) {
 			return false
-		case <-r.cfg.Draining:
-			return false
-		case <-t.C:
 		}
 		now, same := m.transport.Pings(s)
 		if same != process {
@@ -498,14 +491,10 @@ func ReportForgotten(peers *cluster.Peers, on base.StoreID, f shard.Forgotten) {
 	peers.Background.Add(func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 		defer cancel()
-		c, err := peers.Internal(on)
-		var resp *pb.ForgottenResponse
-		if err == nil {
-			resp, err = c.Forgotten(ctx, &pb.ForgottenRequest{
-				ClusterId: peers.Self.Cluster[:], ShardId: uint64(f.Shard), ReplicaId: uint64(f.Replica),
-				Term: f.Term, Index: f.Index,
-			})
-		}
+		resp, err := peers.Internal(on).Forgotten(ctx, &pb.ForgottenRequest{
+			ClusterId: peers.Self.Cluster[:], ShardId: uint64(f.Shard), ReplicaId: uint64(f.Replica),
+			Term: f.Term, Index: f.Index,
+		})
 		peers.Logger.Warn("told a peer that its replica has lost acknowledged log entries", "peer", on.String(),
 			"replica", base.ReplicaName(f.Shard, f.Replica), "stopped", resp.GetStopped(), "err", err)
 	})

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -15,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
@@ -146,16 +146,13 @@ func (a *mergeAttempt) freeze(ctx context.Context, r *base.Descriptor) (index ui
 func (a *mergeAttempt) confirm(ctx context.Context, d *base.Descriptor, index uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, a.confirmTimeout)
 	defer cancel()
-	errs := make([]error, len(d.Replicas))
-	var wg sync.WaitGroup
-	for i, rep := range d.Replicas {
-		wg.Go(func() {
-			if errs[i] = a.confirmAt(ctx, rep, index); errs[i] != nil {
-				cancel() // one failure is enough to abort
-			}
-		})
-	}
-	wg.Wait()
+	errs := ctxutil.Gather(d.Replicas, func(rep base.ReplicaDesc) error {
+		err := a.confirmAt(ctx, rep, index)
+		if err != nil {
+			cancel() // one failure is enough to abort
+		}
+		return err
+	})
 	for i, err := range errs {
 		if err != nil && status.Code(err) != codes.Canceled {
 			return fmt.Errorf("replica %s on %s: %w",
@@ -166,11 +163,7 @@ func (a *mergeAttempt) confirm(ctx context.Context, d *base.Descriptor, index ui
 }
 
 func (a *mergeAttempt) confirmAt(ctx context.Context, rep base.ReplicaDesc, index uint64) error {
-	c, err := a.shards.Peers.InternalOf(rep.Store)
-	if err != nil {
-		return status.Error(codes.Unavailable, err.Error())
-	}
-	resp, err := c.FreezeState(ctx, &pb.FreezeStateRequest{
+	resp, err := a.shards.Peers.InternalOf(rep.Store).FreezeState(ctx, &pb.FreezeStateRequest{
 		ClusterId: a.shards.clusterID(), ShardId: uint64(a.q.Right), MergeId: a.q.ID, Index: index,
 		WaitMs: uint64(a.confirmTimeout / time.Millisecond),
 	})
@@ -226,12 +219,9 @@ func (s *Server) FreezeShard(ctx context.Context, req *pb.FreezeShardRequest) (*
 		IntoEpoch: base.Epoch{ConfVer: req.IntoConfVer, Version: req.IntoVersion},
 		Epoch:     base.Epoch{ConfVer: req.ConfVer, Version: req.Version},
 	})
-	err = storeStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.FreezeShardResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.FreezeShardResponse{NotLeader: true, Leader: leader}, err
 	}
 	return &pb.FreezeShardResponse{Index: index, Descriptor_: d.Append(nil)}, nil
 }
@@ -240,9 +230,8 @@ func (s *Server) FreezeShard(ctx context.Context, req *pb.FreezeShardRequest) (*
 func (s *Server) FreezeState(ctx context.Context, req *pb.FreezeStateRequest) (*pb.FreezeStateResponse, error) {
 	wait := time.Duration(min(req.WaitMs, uint64(maxFreezeWait/time.Millisecond))) * time.Millisecond
 	st, err := s.store.AwaitFreeze(ctx, base.ShardID(req.ShardId), req.MergeId, req.Index, wait)
-	var absent *shard.NotFoundError
 	switch {
-	case errors.As(err, &absent):
+	case errors.As(err, new(*shard.NotFoundError)):
 		return nil, status.Error(codes.NotFound, err.Error())
 	case err != nil:
 		return nil, storeStatus(err)
@@ -263,12 +252,9 @@ func (s *Server) CommitMerge(ctx context.Context, req *pb.CommitMergeRequest) (*
 		ID: req.MergeId, Epoch: base.Epoch{ConfVer: req.ConfVer, Version: req.Version},
 		Frozen: req.FreezeIndex, Right: right,
 	})
-	err = storeStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.CommitMergeResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.CommitMergeResponse{NotLeader: true, Leader: leader}, err
 	}
 	return &pb.CommitMergeResponse{Descriptor_: d.Append(nil)}, nil
 }

@@ -4,13 +4,13 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"sync"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
@@ -138,12 +138,9 @@ func (s *Server) AbortMerge(ctx context.Context, req *pb.AbortMergeRequest) (*pb
 		return &pb.AbortMergeResponse{Decision: out.String()}, nil
 	}
 	out, err := s.store.AbortMerge(ctx, q.Left, wire.AbortMerge{ID: q.ID, Right: q.Right, Epoch: q.Epoch})
-	err = storeStatus(err)
-	if leader, ok := notLeader(err); ok {
-		return &pb.AbortMergeResponse{NotLeader: true, Leader: leader}, nil
-	}
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.AbortMergeResponse{NotLeader: true, Leader: leader}, err
 	}
 	return &pb.AbortMergeResponse{Decision: out.String()}, nil
 }
@@ -176,21 +173,15 @@ func (mg *Merger) checkReplicasExist(ctx context.Context, right base.ShardID) er
 	if !ok || d == nil {
 		return status.Errorf(codes.Unavailable, "%s has no replica of %s", mg.Shards.Local.self, right)
 	}
-	errs := make([]error, len(d.Replicas))
-	var wg sync.WaitGroup
-	for i, rep := range d.Replicas {
-		wg.Go(func() {
-			resp, err := mg.Shards.Replica(ctx, rep.Store, right)
-			switch {
-			case err != nil:
-				errs[i] = fmt.Errorf("the replica on %s could not be checked: %w", rep.Store, err)
-			case resp.Status.ReplicaId != uint64(rep.Replica):
-				errs[i] = fmt.Errorf("replica %d of %s is on %s instead of replica %d", resp.Status.ReplicaId, right, rep.Store,
-					rep.Replica)
-			}
-		})
-	}
-	wg.Wait()
+	errs := ctxutil.Gather(d.Replicas, func(rep base.ReplicaDesc) error {
+		switch resp, err := mg.Shards.Replica(ctx, rep.Store, right); {
+		case err != nil:
+			return fmt.Errorf("the replica on %s could not be checked: %w", rep.Store, err)
+		case resp.Status.ReplicaId != uint64(rep.Replica):
+			return fmt.Errorf("replica %d of %s is on %s instead of replica %d", resp.Status.ReplicaId, right, rep.Store, rep.Replica)
+		}
+		return nil
+	})
 	return cmp.Or(errs...)
 }
 
@@ -229,12 +220,10 @@ func (mg *Merger) EndFreeze(ctx context.Context, req *pb.EndFreezeRequest) (*pb.
 	case out != apply.MergeAborted:
 		return nil, status.Errorf(codes.FailedPrecondition, "%s stays frozen: merge %d into %s is %s", id, f.ID, f.Into, out)
 	}
-	err = storeStatus(mg.Store.Thaw(ctx, id, f.ID))
-	if leader, ok := notLeader(err); ok {
-		return &pb.EndFreezeResponse{NotLeader: true, Leader: leader}, nil
-	}
+	err = mg.Store.Thaw(ctx, id, f.ID)
 	if err != nil {
-		return nil, err
+		leader, err := redirect(storeStatus(err))
+		return &pb.EndFreezeResponse{NotLeader: true, Leader: leader}, err
 	}
 	mg.Logger.Info("shard thawed on request", "shard", id.String(), "merge", f.ID, "into", f.Into.String())
 	return &pb.EndFreezeResponse{Thawed: true, MergeId: f.ID, IntoShardId: uint64(f.Into)}, nil

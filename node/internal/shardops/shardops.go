@@ -62,15 +62,11 @@ func callNode[Req, Resp any](
 	ctx context.Context, peers *cluster.Peers, at base.StoreID, req Req,
 	local func(context.Context, Req) (Resp, error),
 	remote func(pb.InternalServiceClient, context.Context, Req, ...grpc.CallOption) (Resp, error),
-) (resp Resp, err error) {
+) (Resp, error) {
 	if at == peers.Self.Store {
 		return local(ctx, req)
 	}
-	client, err := peers.Internal(at)
-	if err != nil {
-		return resp, status.Error(codes.Unavailable, err.Error())
-	}
-	return remote(client, ctx, req)
+	return remote(peers.Internal(at), ctx, req)
 }
 
 // storeStatus converts an error of the store to a gRPC status or a *cluster.NotLeaderError.
@@ -88,12 +84,13 @@ func storeStatus(err error) error {
 	return cluster.LeadStatus(err)
 }
 
-// notLeader reports whether err says that this node does not lead the shard. leader is 0 if the leader is unknown.
-func notLeader(err error) (leader uint64, ok bool) {
+// redirect splits the error of a handler. If it says that this node does not lead the shard, the RPC succeeds, and its response names
+// the leader, which is 0 if it is unknown. Any other error fails the RPC, so that its response does not count.
+func redirect(err error) (leader uint64, _ error) {
 	if not, ok := errors.AsType[*cluster.NotLeaderError](err); ok {
-		return uint64(not.Leader), true
+		return uint64(not.Leader), nil
 	}
-	return 0, false
+	return 0, err
 }
 
 // decodeDescriptor decodes a descriptor that the node at has sent.
