@@ -76,6 +76,10 @@ func (r receiver) flushWithoutCheckpoint() {
 
 // Rules D2 and I8.
 func TestAnInstallFlushesOnlyIfAReplayCouldOverwriteIt(t *testing.T) {
+	crashEvery := 3 // steps of the file system
+	if testing.Short() {
+		crashEvery = 10
+	}
 	type events = []func(receiver)
 	lagging := func(more ...func(receiver)) events {
 		return append(events{receiver.createOld, receiver.checkpoint}, more...)
@@ -114,7 +118,7 @@ func TestAnInstallFlushesOnlyIfAReplayCouldOverwriteIt(t *testing.T) {
 
 				clones, steps := []*FS{fs.CrashClone(0, 1)}, 0
 				setHook(fs, func() {
-					if steps++; steps%3 == 0 {
+					if steps++; steps%crashEvery == 0 {
 						clones = append(clones, fs.CrashClone(keepPercents[len(clones)%3], int64(steps)))
 					}
 				})

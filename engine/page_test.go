@@ -115,7 +115,11 @@ func TestPagesThatAreCutByTheirWorkMissNothing(t *testing.T) {
 // gaps were learned, and so does one that meets a later key of the same batch.
 func TestGapsHideNothingUnderConcurrentWrites(t *testing.T) {
 	e := newEngine(t)
-	const keys, writers, rounds = 4000, 3, 300
+	const keys, writers = 4000, 3
+	rounds := 300
+	if testing.Short() {
+		rounds = 100
+	}
 	putRows(t, e, 0, keys)
 	deleteRows(t, e, 0, keys)
 	var wg sync.WaitGroup

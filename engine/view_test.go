@@ -191,7 +191,11 @@ func TestViewsMeetExcises(t *testing.T) {
 			}
 		})
 	}
-	for round := range 150 {
+	rounds := 150
+	if testing.Short() {
+		rounds = 36
+	}
+	for round := range rounds {
 		version := uint64(1000 + round)
 		commit(t, e, false, func(b *Batch) {
 			for i := range 100 {

@@ -411,7 +411,11 @@ func TestAJSONClientWaitsForALockUntilItDisconnects(t *testing.T) {
 		impatient, patient := post(), post()
 		leaders := bufio.NewReader(sendHTTP(t, web, url+"/v3/election/observe", strings.NewReader(`{"name":"am9i"}`)).Body)
 		wantStreamed(t, leaders, fmt.Sprint(holder.lease))
-		time.Sleep(10 * time.Minute)
+		wait := 10 * time.Minute
+		if testing.Short() {
+			wait = 2 * time.Minute
+		}
+		time.Sleep(wait)
 		p.wantQueue(holder, impatient, patient)
 		impatient.cancel()
 		patient.wantWaiting()

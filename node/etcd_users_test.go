@@ -270,7 +270,11 @@ func TestTheTokenOfAUserOutlivesARestartButNotItsPassword(t *testing.T) {
 			blue.must(renewals.Recv())
 		}
 		renew()
-		time.Sleep(users.TokenTTL)
+		if testing.Short() {
+			ps[0].Clock.SetOffset(users.TokenTTL) // an idle hour takes 20 seconds under the race detector
+		} else {
+			time.Sleep(users.TokenTTL)
+		}
 		wantEtcdError(t, "after an hour", blue.get("blue/k", false), invalid)
 		renew()
 	})

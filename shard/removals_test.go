@@ -10,6 +10,14 @@ import (
 	"github.com/shardd/shardd/shard/apply"
 )
 
+// manyRemovals returns enough removals to fill a log so many times, or twice with -short.
+func manyRemovals(times uint64) uint64 {
+	if testing.Short() {
+		times = 2
+	}
+	return times * maxRemovals
+}
+
 func TestARemovalLogMissesNoRemoval(t *testing.T) {
 	const keys = 2000
 	for name, prefix := range map[string]string{"short keys": "\x02", "system keys": "\x03",
@@ -19,7 +27,7 @@ func TestARemovalLogMissesNoRemoval(t *testing.T) {
 			key := func(i int) []byte { return fmt.Appendf(nil, "%s%04d", prefix, i) }
 			l := newRemovalLog()
 			var removed [keys]uint64
-			for n := range uint64(10 * maxRemovals) {
+			for n := range manyRemovals(10) {
 				from, to := rng.IntN(keys), 0
 				x := apply.Removal{Span: wire.Span{Start: key(from)}, Stamp: (n + 1) * wire.StampSecond / 40}
 				if to = from + 1; rng.IntN(20) == 0 {
@@ -41,7 +49,7 @@ func TestARemovalLogMissesNoRemoval(t *testing.T) {
 func TestManyRemovalsDoNotAffectAnotherPrefix(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 0))
 	l := newRemovalLog()
-	for n := range uint64(20 * maxRemovals) {
+	for n := range manyRemovals(20) {
 		key := fmt.Appendf(nil, "\x02%s/%d", []string{"jobs", "sessions"}[n%2], rng.Uint32())
 		l.add([]apply.Removal{{Span: wire.Span{Start: key}, Stamp: 2 + n}}, 1)
 	}
