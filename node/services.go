@@ -30,7 +30,7 @@ func newViews(m *member) *views.Service {
 	})
 }
 
-// BackupAccess holds the settings backup-dir and backup-s3-*.
+// BackupAccess holds the settings backup-dir, backup-key-file and backup-s3-*.
 type BackupAccess = backup.Access
 
 func (n *Node) warnS3Endpoint() {

@@ -23,6 +23,7 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 		"--heartbeat-ticks 4":                     "three times",
 		"--labels a=" + strings.Repeat("x", 2000): "1024 bytes",
 		"--labels a=\xff":                         "not UTF-8",
+		"--backup-key-file check_test.go":         "line 1 has more than one word",
 		"--backup-s3-ca check_test.go":            "PEM",
 		"--backup-s3-auth-endpoint http://[::1]":  "is for roles",
 		"--listen 127.0.0.1:1 --http :1":          "have the same port",

@@ -95,6 +95,9 @@ it cannot detect a port that is in use, corrupt data, or a certificate that belo
 			if err == nil && tls != "" {
 				_, err = fmt.Fprintln(c.OutOrStdout(), tls)
 			}
+			if ids, _ := backup.KeyIDs(cfg.BackupKeyFile); err == nil && len(ids) > 0 { // checkSettings has read the file
+				_, err = fmt.Fprintln(c.OutOrStdout(), "backup keys, of which the first encrypts:", strings.Join(ids, ", "))
+			}
 			return err
 		},
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // The faults in this file try to make the cluster lose backups, or stop making them.
@@ -29,10 +30,14 @@ type backupStorage struct {
 	access backup.Access
 }
 
-func newBackupStorage(t *testing.T) backupStorage {
+// newBackupStorage encrypts in every second seed.
+func newBackupStorage(t *testing.T, seed int64) backupStorage {
 	s3, keys := new(s3test.Server), filepath.Join(t.TempDir(), "keys")
 	s3test.WriteKeys(t, keys, "simulated")
 	access := backup.Access{Dir: t.TempDir(), S3Endpoint: "http://s3.test", S3Region: "test", S3CredentialsFile: keys}
+	if seed%2 == 0 {
+		access.KeyFile = testutil.WriteFile(t, filepath.Join(t.TempDir(), "backup.keys"), fmt.Sprintf("%064x\n", uint64(seed)))
+	}
 	return backupStorage{s3, backup.WithS3Transport(access, s3)}
 }
 

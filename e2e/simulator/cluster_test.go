@@ -78,7 +78,7 @@ func (m *member) String() string {
 }
 
 func startCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *slog.Logger) *cluster {
-	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed), backups: newBackupStorage(t)}
+	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed), backups: newBackupStorage(t, seed)}
 	c.network = newNetwork(c.machines.Net, s.latency)
 	t.Cleanup(func() {
 		c.machines.Net.Heal()

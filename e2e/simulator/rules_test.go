@@ -157,7 +157,7 @@ func removedRules() []removedRule {
 			code: "B5",
 			what: "One response of the storage is enough to take a backup for missing.",
 			edits: []edit{
-				{"internal/backup/storage.go", "return confirmed{s}, nil", "return s, nil"},
+				{"internal/backup/storage.go", "Storage: confirmed{s},", "Storage: s,"},
 				{"internal/backup/confirmed.go", "ReadManifest(ctx, s, id); !errors", "ReadManifest(ctx, s, id); true || !errors"},
 				{"internal/backup/bucket.go", "if foreign {", "if false && foreign {"},
 			},

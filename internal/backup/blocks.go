@@ -120,7 +120,7 @@ func (d *decoder) close() {
 }
 
 func (d *decoder) damaged(format string, args ...any) bool {
-	d.err = fmt.Errorf("%s is %w: %s", d.object.Path, ErrDamaged, fmt.Sprintf(format, args...))
+	d.err = damaged(d.object.Path, format, args...)
 	return false
 }
 
@@ -148,7 +148,9 @@ func (d *decoder) nextRow() bool {
 func (d *decoder) nextBlock() bool {
 	at := d.read
 	if at >= d.object.Size {
-		if more, _ := d.in.Read(make([]byte, 1)); more > 0 || hexSum(d.hash.Sum64()) != d.object.XXH64 {
+		if more, err := d.in.Read(make([]byte, 1)); errors.Is(err, ErrDamaged) {
+			d.err = err
+		} else if more > 0 || hexSum(d.hash.Sum64()) != d.object.XXH64 {
 			return d.damaged("it does not match the size and checksum in the manifest")
 		}
 		return false
@@ -180,6 +182,9 @@ func (d *decoder) fill(n int) bool {
 	n, err := io.ReadFull(d.in, d.body)
 	if d.read += int64(n); err == io.EOF || err == io.ErrUnexpectedEOF {
 		return d.damaged("it ends inside a block, after %d of %d bytes", d.read, d.object.Size)
+	} else if errors.Is(err, ErrDamaged) {
+		d.err = err
+		return false
 	} else if err != nil {
 		d.err = fmt.Errorf("read %s: %w", d.object.Path, err)
 		return false

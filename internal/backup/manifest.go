@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// Format is the version of the manifest and of the files that it names.
+	// Format is the version of the manifest and of the files that it names. The next is 3, because envelopeFormat is 2.
 	Format = 1
 
 	manifestName = "manifest.json"
@@ -40,6 +40,8 @@ type Manifest struct {
 	Shards []Shard `json:"shards"`
 	// SHA256 is over the compact encoding of all other fields, so white space may change.
 	SHA256 string `json:"sha256,omitempty"`
+	// KeyID is the key that the manifest was read with, and so that of all its files. Empty: the backup is not encrypted.
+	KeyID string `json:"-"`
 }
 
 // Span is the keys of [Start, End). An empty End is the end of all keys.
@@ -284,11 +286,15 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 	}
 	defer r.Close()
 	text, err := io.ReadAll(io.LimitReader(r, maxManifest))
-	if err != nil {
+	if errors.Is(err, ErrDamaged) {
+		return nil, err
+	} else if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
-	m := new(Manifest)
+	m := &Manifest{KeyID: keyOf(r)}
 	switch err := json.Unmarshal(bytes.TrimPrefix(text, []byte("\ufeff")), m); {
+	case m.Format == envelopeFormat:
+		return nil, damaged(name, "its encrypted content is missing")
 	case m.Format > Format:
 		return nil, fmt.Errorf("%w: %s has format %d, which needs a newer release", ErrLocation, name, m.Format)
 	case err != nil:

@@ -45,6 +45,7 @@ func DeleteManifest(ctx context.Context, s Storage, id string) error {
 
 // Garbage returns the objects that no manifest names in the folders of a cluster's backups from first to last, in the order
 // in which to delete them. None of those backups may be under way. If a manifest cannot be read, nothing is garbage (B3).
+// Backups whose key is missing stay as they are. They need no files of the others, because those have other keys (B8).
 func Garbage(ctx context.Context, s Storage, cluster, first, last string) ([]string, error) {
 	ids, err := IDs(ctx, s)
 	if err != nil {
@@ -63,12 +64,16 @@ func Garbage(ctx context.Context, s Storage, cluster, first, last string) ([]str
 					needed[o.Path], needed[o.Backup()] = true, true
 				}
 			}
+		} else if errors.Is(err, ErrKey) {
+			continue
 		} else if !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
 		}
-		if owner, err := Owner(ctx, s, id); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		switch owner, err := Owner(ctx, s, id); {
+		case errors.Is(err, fs.ErrNotExist), errors.Is(err, ErrKey), errors.Is(err, ErrDamaged): // not known to be the cluster's
+		case err != nil:
 			return nil, err
-		} else if owner == cluster && id <= last {
+		case owner == cluster && id <= last:
 			folders = append(folders, id)
 		}
 	}

@@ -73,7 +73,7 @@ const (
 func (m *Manifest) info() *pb.BackupInfo {
 	info := &pb.BackupInfo{
 		Id: m.ID, ClusterId: m.Cluster, Schedule: m.Schedule, Base: m.Base, MomentMs: uint64(m.Moment.UnixMilli()),
-		StartKey: m.Start, EndKey: m.End, Rows: uint64(m.Rows), Bytes: uint64(m.Bytes),
+		StartKey: m.Start, EndKey: m.End, Rows: uint64(m.Rows), Bytes: uint64(m.Bytes), KeyId: m.KeyID,
 	}
 	for _, f := range m.Files() {
 		info.Files++
@@ -108,6 +108,7 @@ func Verify(ctx context.Context, s Storage, id string, first uint32) (*pb.Verify
 	if err != nil {
 		return nil, err
 	}
+	s = WithKey(s, m.KeyID)
 	files, began := m.Files(), time.Now()
 	resp := &pb.VerifyBackupResponse{Backup: m.info(), NextFile: min(first, uint32(len(files)))}
 	for _, f := range files[resp.NextFile:] {

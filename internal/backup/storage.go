@@ -9,7 +9,8 @@
 //	ID/data/*.sums     a hash of each row, which later backups use to find changes
 //	ID/data/*.diff     the changes since a .rows file of an earlier backup
 //
-// All keys are user keys, and an empty end means the end of the key space. The package never contacts a cluster.
+// With a key file, all these objects are encrypted (encrypted.go). The keys of rows are user keys, and an empty end means the end
+// of the key space. The package never contacts a cluster.
 package backup
 
 import (
@@ -31,6 +32,8 @@ var (
 	// ErrAuthentication is an ErrLocation for keys that are missing or refused. It may pass, as when keys are being rotated or a
 	// clock is wrong, so a job that has begun tries again.
 	ErrAuthentication = fmt.Errorf("%w", ErrLocation)
+	// ErrKey is an ErrLocation for an object whose encryption key is not in the key file. The object may well be intact.
+	ErrKey = fmt.Errorf("%w", ErrLocation)
 	// ErrDamaged marks a file or manifest that is not as it was written.
 	ErrDamaged = errors.New("damaged")
 )
@@ -76,6 +79,8 @@ type Access struct {
 	S3Auth string
 	// S3AuthEndpoint is the URL of the token service or the metadata service. Empty: the usual one.
 	S3AuthEndpoint string
+	// KeyFile lists the keys that encrypt backups, and is read again at each use. Empty: backups are not encrypted.
+	KeyFile string
 	// FolderRate spreads the writing of each file in a folder over time, in bytes a second. 0: as fast as the disk takes it.
 	FolderRate uint64
 
@@ -115,10 +120,12 @@ func CheckAccess(a Access) error {
 	case a.S3AuthEndpoint != "" && err != nil:
 		return errors.New("backup-s3-auth-endpoint must have the form https://HOST[:PORT] or http://HOST[:PORT]")
 	case a.S3CAFile != "":
-		_, err := loadRoots(a.S3CAFile)
-		return err
+		if _, err := loadRoots(a.S3CAFile); err != nil {
+			return err
+		}
 	}
-	return nil
+	_, err := readKeyFile(a.KeyFile)
+	return err
 }
 
 func parseEndpoint(text string) (*url.URL, error) {
@@ -154,10 +161,16 @@ func looksMistyped(dir string) bool {
 }
 
 // Open returns the location of a URL: s3://BUCKET/PATH, file:///FOLDER, /FOLDER, or a folder relative to a.Dir. It creates nothing.
+// The result decrypts what the key file has a key for. If there is a key file, it writes only through WithKey.
 func Open(url string, a Access) (s Storage, err error) {
 	if err := CheckURL(url); err != nil {
 		return nil, err
 	}
+	ring, err := readKeyFile(a.KeyFile)
+	if err != nil {
+		return nil, err
+	}
+	a.KeyFile = "" // CheckAccess need not read it again
 	if rest, ok := strings.CutPrefix(url, "s3://"); ok {
 		s, err = openBucket(rest, a)
 	} else {
@@ -168,5 +181,5 @@ func Open(url string, a Access) (s Storage, err error) {
 	if err != nil {
 		return nil, err
 	}
-	return confirmed{s}, nil
+	return &encrypted{Storage: confirmed{s}, ring: ring}, nil
 }

@@ -71,7 +71,7 @@ type Config struct {
 	EntryCacheBytes                 int64
 	RowCacheBytes                   int64 // -1: none
 
-	BackupS3Endpoint string
+	BackupS3Endpoint, BackupKeyFile string
 
 	ReserveBytes  int64
 	ScrubInterval time.Duration
@@ -294,6 +294,9 @@ func Table(c *Config) []*Setting {
 		{Name: "backup-dir", Value: stringVar(nil, ""), Field: "Backup.Dir", Doc: "Directory in which the node may write and read " +
 			"backups. All nodes must see the same files there, for example on a network file system. If empty, backups to " +
 			"directories are disabled."},
+		{Name: "backup-key-file", Value: fileVar(&c.BackupKeyFile), Field: "Backup.KeyFile", Doc: "File with the keys that encrypt " +
+			"backups, one on each line, as `openssl rand -hex 32` prints them. The first key encrypts new backups, and all keys " +
+			"decrypt. All nodes need the same keys. Changes to the file need no restart. If empty, backups are not encrypted."},
 		{Name: "backup-s3-endpoint", Value: stringVar(&c.BackupS3Endpoint, ""), Field: "Backup.S3Endpoint",
 			Doc: "URL of the S3 service for backups at s3:// locations, as https://HOST[:PORT]. If empty, backups to S3 are " +
 				"disabled."},

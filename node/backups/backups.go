@@ -5,6 +5,7 @@
 //	schedule.go   when backups are due
 //	retention.go  which backups are kept, with protection against a wrong clock
 //	job.go        the life cycle of a job, on the meta shard's leader
+//	keys.go       whether a backup is encrypted, and with which key
 //	copy.go       the copy stage, which assigns the shards of a view to the nodes
 //	tasks.go      how small shards are joined into runs
 //	shard.go      how a node writes one shard or run
@@ -148,6 +149,9 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 		c.forgetFuture(r)
 		wait = c.queueDue(r.Now, time.Time{})
 		next = c.claim(s.cfg.Node, s.nowMS())
+		if next.GetRuns() == 1 && next.Deletes == "" && s.cfg.Access.KeyFile != "" {
+			next.Spec.Encrypted = true
+		}
 		return nil
 	})
 	if err == nil && next != nil {

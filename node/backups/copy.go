@@ -43,13 +43,14 @@ type copier struct {
 }
 
 // copy is one try. When it returns nil, progress.json is the whole manifest.
-func (c *copier) copy(ctx context.Context, st backup.Storage) error {
+func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	if !c.loaded {
-		if err := c.load(ctx, st); err != nil {
+		if err := c.load(ctx, location); err != nil {
 			return err
 		}
 		c.loaded = true
 	}
+	st := backup.WithKey(location, c.progress().KeyId)
 	plan, err := c.view(ctx)
 	if err != nil {
 		return err
@@ -72,17 +73,28 @@ func (c *copier) copy(ctx context.Context, st backup.Storage) error {
 }
 
 // load prepares the location, and finds what there is to build on.
-func (c *copier) load(ctx context.Context, st backup.Storage) error {
+func (c *copier) load(ctx context.Context, location backup.Storage) error {
 	id, spec, cluster := c.claimed.Id, c.claimed.Spec, c.s.cfg.Cluster.String()
+	keyID, err := c.chooseKey(ctx)
+	if err != nil {
+		return err
+	}
+	st := backup.WithKey(location, keyID)
 	if err := backup.Begin(ctx, st, id, cluster); err != nil {
 		return err
 	}
-	if err := c.s.CheckNodes(ctx, spec.Url, id); err != nil {
+	if keys, err := c.s.askNodes(ctx, spec.Url, id); err != nil {
 		return err
+	} else if keyID == "" && keys.holder() != 0 {
+		return cmp.Or(keys.check(), invalid("the nodes have got backup-key-file since the backup began: run the backup again"))
 	}
 	m, err := backup.ReadProgress(ctx, st, id)
 	if errors.Is(err, fs.ErrNotExist) && spec.Incremental {
-		m, err = backup.Newest(ctx, st, func(m *backup.Manifest) bool { return m.Cluster == cluster && m.ID < id && m.Equal(spanOf(spec)) })
+		m, err = backup.Newest(ctx, location, func(m *backup.Manifest) bool { return m.Cluster == cluster && m.ID < id && m.Equal(spanOf(spec)) })
+		if errors.Is(err, backup.ErrKey) || err == nil && m.KeyID != keyID { // B8
+			c.log.Info("taking a full backup because the previous backup is not encrypted with the same key")
+			return nil
+		}
 		if err == nil {
 			c.note(func(p *pb.BackupProgress) { p.Base = m.ID })
 		}
@@ -214,7 +226,7 @@ func (c *copier) manifest() *backup.Manifest {
 // writeAt has a node write a shard.
 func (c *copier) writeAt(ctx context.Context, node base.StoreID, t *task) (written backup.Shard, err error) {
 	req := &pb.BackUpShardRequest{Url: c.claimed.Spec.Url, Id: c.claimed.Id, Rate: c.claimed.Spec.Rate, BaseViewId: t.since}
-	req.Joined, req.UnchangedShardIds = t.members > 1, t.unchanged
+	req.Joined, req.UnchangedShardIds, req.KeyId = t.members > 1, t.unchanged, c.progress().KeyId
 	if req.ShardJson, err = json.Marshal(t.shard); err != nil {
 		return written, err
 	}

@@ -188,6 +188,7 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 	if j.claimed.Deletes != "" {
 		return backup.DeleteManifest(ctx, st, j.claimed.Deletes)
 	}
+	st = backup.WithKey(st, j.progress().KeyId)
 	if _, err := backup.ReadManifest(ctx, st, j.claimed.Id); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -260,6 +261,9 @@ func (j *job) expire(ctx context.Context, st backup.Storage) error {
 	list, err := backup.List(ctx, st)
 	if err != nil {
 		return err
+	}
+	if b := find(list, func(b *pb.BackupInfo) bool { return b.Error != "" }); b != nil {
+		j.log.Warn("retention skips backups that it cannot read", "backup", b.Id, "err", b.Error)
 	}
 	if last, err := j.s.cfg.LastRestore(ctx, j.s.cfg.Meta); err != nil {
 		return err

@@ -64,27 +64,41 @@ func (s *Service) change(ctx context.Context, f func(catalog) error) error {
 // CheckNodes asks all nodes whether they can use a location, and see the backup with this id unless the id is empty. Those that do
 // not answer check it when they get a shard.
 func (s *Service) CheckNodes(ctx context.Context, url, id string) error {
+	_, err := s.askNodes(ctx, url, id)
+	return err
+}
+
+// askNodes is CheckNodes that also returns which encryption keys the nodes have.
+func (s *Service) askNodes(ctx context.Context, url, id string) (nodeKeys, error) {
 	req := &pb.CheckBackupLocationRequest{Url: url, Id: id}
-	if _, err := s.CheckBackupLocation(ctx, req); err != nil {
-		return atNode(s.cfg.Node, err)
+	own, err := s.CheckBackupLocation(ctx, req)
+	if err != nil {
+		return nil, atNode(s.cfg.Node, err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
 	nodes := slices.Sorted(slices.Values(s.cfg.Peers()))
-	errs := make([]error, len(nodes))
+	responses, errs := make([]*pb.CheckBackupLocationResponse, len(nodes)), make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, node := range nodes {
 		if peer, err := s.peer(node); err == nil && node != s.cfg.Node {
-			wg.Go(func() { _, errs[i] = peer.CheckBackupLocation(ctx, req) })
+			wg.Go(func() { responses[i], errs[i] = peer.CheckBackupLocation(ctx, req) })
 		}
 	}
 	wg.Wait()
 	if i := slices.IndexFunc(errs, isFinal); i >= 0 {
-		return atNode(nodes[i], errs[i])
+		return nil, atNode(nodes[i], errs[i])
 	}
-	return nil
+	keys := nodeKeys{s.cfg.Node: own.KeyIds}
+	for i, resp := range responses {
+		if resp != nil {
+			keys[nodes[i]] = resp.KeyIds
+		}
+	}
+	return keys, nil
 }
 
+// checkSpec also marks the spec as encrypted if a node has a key file.
 func (s *Service) checkSpec(ctx context.Context, spec *pb.BackupSpec) error {
 	switch {
 	case spec == nil:
@@ -96,7 +110,11 @@ func (s *Service) checkSpec(ctx context.Context, spec *pb.BackupSpec) error {
 	case spec.Rate != 0 && spec.Rate < minRate:
 		return invalid("the rate is %d bytes a second, but must be at least 16KiB, or 0 for no limit", spec.Rate)
 	}
-	if err := s.CheckNodes(ctx, spec.Url, ""); err != nil {
+	keys, err := s.askNodes(ctx, spec.Url, "")
+	if err != nil {
+		return err
+	}
+	if err := s.checkKeys(spec, keys); err != nil {
 		return err
 	}
 	return s.checkNewest(ctx, spec.Url)
@@ -270,6 +288,9 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 	return resp, s.change(ctx, func(c catalog) error {
 		sc := c.schedule(asked.Name)
 		switch {
+		case sc.GetSpec().GetEncrypted() && !asked.Spec.Encrypted:
+			return invalid("schedule %s is encrypted, but no node has backup-key-file: give every node the key file. %s",
+				sc.Name, toStopEncrypting)
 		case sc == nil && len(c.Schedules) >= maxSchedules:
 			return status.Errorf(codes.FailedPrecondition, "there are %d schedules, which is the limit: remove one", maxSchedules)
 		case sc == nil || !sameTarget(sc.Spec, asked.Spec):

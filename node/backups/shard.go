@@ -40,7 +40,11 @@ type fileWriter struct {
 
 // CheckBackupLocation implements BackupPeerService.
 func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLocationRequest) (*pb.CheckBackupLocationResponse, error) {
-	err := withStorage(req.Url, s.cfg.Access, func(st backup.Storage) error {
+	resp := &pb.CheckBackupLocationResponse{}
+	err := withStorage(req.Url, s.cfg.Access, func(st backup.Storage) (err error) {
+		if resp.KeyIds, err = backup.KeyIDs(s.cfg.Access.KeyFile); err != nil {
+			return err
+		}
 		if _, err := backup.IDs(ctx, st); err != nil || req.Id == "" {
 			return err
 		}
@@ -49,13 +53,15 @@ func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLo
 	if req.Id != "" {
 		err = jobStatusOf(err)
 	}
-	return &pb.CheckBackupLocationResponse{}, statusOf(err)
+	return resp, statusOf(err)
 }
 
-// checkShared fails unless this node sees what the coordinator has written.
+// checkShared fails unless this node sees what the coordinator has written, and has its key.
 func checkShared(ctx context.Context, st backup.Storage, id string) error {
 	_, err := backup.Owner(ctx, st, id)
-	if errors.Is(err, fs.ErrNotExist) { // a backup that was copied may lack that file, and a restore does not need it
+	if errors.Is(err, backup.ErrDamaged) { // the node does see it
+		return nil
+	} else if errors.Is(err, fs.ErrNotExist) { // a backup that was copied may lack that file, and a restore does not need it
 		_, err = backup.ReadManifest(ctx, st, id)
 	}
 	if errors.Is(err, fs.ErrNotExist) {
@@ -144,7 +150,7 @@ func (w *shardWriter) write(ctx context.Context) error {
 		if !ok {
 			files = new(fileWriter)
 		}
-		files.behind.Storage = st
+		files.behind.Storage = backup.WithKey(st, w.req.KeyId)
 		files.Storage, files.ID, files.Stored = &files.behind, w.req.Id, func(o backup.Object) { w.written.Add(uint64(o.Size)) }
 		sh.Files, err = files.WriteChanged(ctx, sh.Span, w.source(ctx), sh.Files, changed)
 		if err == nil {

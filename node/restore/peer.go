@@ -113,6 +113,7 @@ func (s *Service) readRows(ctx context.Context, req *pb.StageRowsRequest, files 
 		return err
 	}
 	defer storage.Close()
+	storage = backup.WithKey(storage, req.KeyId)
 	const burst = base.MaxKeySize + 1 + base.MaxValueSize
 	limiter := rate.NewLimiter(rate.Limit(req.BytesPerSecond), burst)
 	limiter.AllowN(time.Now(), burst) // or many small pieces would pass at any speed

@@ -111,7 +111,7 @@ func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest)
 	}
 	req := &pb.StageRowsRequest{
 		ShardId: uint64(d.Shard), Command: cmd.Append(nil), Url: p.req.Url, Files: files, Prefix: p.from, ToPrefix: p.to,
-		BytesPerSecond: p.req.BytesPerSecond / uint64(min(p.workers, len(p.pieces))),
+		BytesPerSecond: p.req.BytesPerSecond / uint64(min(p.workers, len(p.pieces))), KeyId: p.manifest.KeyID,
 	}
 	type answer struct {
 		base.ReplicaDesc

@@ -56,7 +56,7 @@ func (j *job) beginReplacement(ctx context.Context, k *savedKeyspace) (*replacin
 	from, to := slices.Concat(j.from, k.prefix[1+len(j.to):]), r.Prefix()
 	r.job = &job{
 		Service: j.Service, plan: newPlan(j.manifest, from, to, j.rulesAfter), meter: j.meter, req: j.req, log: j.log.With("keyspace", k.name),
-		rules: j.rules, records: slices.Concat(j.records, to), floor: j.floor, workers: j.workers,
+		manifest: j.manifest, rules: j.rules, records: slices.Concat(j.records, to), floor: j.floor, workers: j.workers,
 		done: wire.Spans{{Start: base.UserKey(slices.Concat(to, []byte(headSuffix))), End: base.UserKey(base.PrefixEnd(to))}},
 	}
 	j.update(func(p *pb.RestoreResponse) {

@@ -122,6 +122,10 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if err != nil {
 		return nil, statusOf(err)
 	}
+	if m.KeyID != "" && !s.cfg.Gate.Allows(clusterversion.V5) { // a node of an older release would report damage
+		return nil, status.Errorf(codes.FailedPrecondition, "backup %s is encrypted, so its restore needs cluster version 5: "+
+			"see `shardctl upgrade status`", m.ID)
+	}
 	j := &job{
 		Service: s, meter: &meter{}, manifest: m, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
 		workers: max(s.cfg.Nodes(), stagers),
@@ -184,6 +188,9 @@ func chooseBackup(ctx context.Context, storage backup.Storage, id string, own pl
 		case errors.Is(err, fs.ErrNotExist), errors.Is(err, backup.ErrDamaged):
 		case err != nil: // it may be the one that shows the difference
 			return nil, fmt.Errorf("compare the newest backup with %s: %w; try again, or give an ID", id, err)
+		case m.KeyID == "" && other.KeyID != "": // whoever can write to the location could have made it
+			return nil, fmt.Errorf("%w: the newest backup is not encrypted, but %s is: choose an ID from `shardctl backup list %s`",
+				backup.ErrLocation, id, storage.URL())
 		case other.Cluster != m.Cluster || earlier(other) != earlier(m) || !m.Covers(other.Span):
 			return nil, fmt.Errorf("%w: the location has backups of different clusters or key ranges: choose an ID from "+
 				"`shardctl backup list %s`",

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"path"
 	"slices"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -25,7 +26,7 @@ func (j *job) withStorage(f func(backup.Storage) error) error {
 	storage, err := backup.Open(j.req.Url, j.cfg.Storage)
 	if err == nil {
 		defer storage.Close()
-		err = f(storage)
+		err = f(backup.WithKey(storage, j.manifest.KeyID))
 	}
 	if err == nil {
 		return nil
@@ -131,8 +132,10 @@ func (j *job) explain(ctx context.Context, err error) error {
 	}) != nil {
 		return err
 	}
-	if cause := j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID); status.Code(cause) == codes.InvalidArgument {
-		return status.Error(status.Code(err), status.Convert(cause).Message())
+	// A node that only lacks the key does see the backup, so the damage is real.
+	cause := status.Convert(j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID))
+	if cause.Code() == codes.InvalidArgument && !strings.Contains(cause.Message(), "backup-key-file") {
+		return status.Error(status.Code(err), cause.Message())
 	}
 	return err
 }

@@ -99,7 +99,10 @@ type BackupSpec struct {
 	// Build on the newest backup of this cluster and range at the URL, if there is one.
 	Incremental bool `protobuf:"varint,4,opt,name=incremental,proto3" json:"incremental,omitempty"`
 	// Bytes of keys and values that each node reads in a second. 0 means no limit.
-	Rate          uint64 `protobuf:"varint,5,opt,name=rate,proto3" json:"rate,omitempty"`
+	Rate uint64 `protobuf:"varint,5,opt,name=rate,proto3" json:"rate,omitempty"`
+	// The backup fails unless it can be encrypted. The cluster sets this if a node has backup-key-file, and a schedule keeps it until
+	// the schedule is removed. It needs cluster version 5.
+	Encrypted     bool `protobuf:"varint,6,opt,name=encrypted,proto3" json:"encrypted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -167,6 +170,13 @@ func (x *BackupSpec) GetRate() uint64 {
 		return x.Rate
 	}
 	return 0
+}
+
+func (x *BackupSpec) GetEncrypted() bool {
+	if x != nil {
+		return x.Encrypted
+	}
+	return false
 }
 
 type BackupJob struct {
@@ -318,10 +328,12 @@ type BackupProgress struct {
 	// Done without being read.
 	ShardsUnchanged uint32 `protobuf:"varint,7,opt,name=shards_unchanged,json=shardsUnchanged,proto3" json:"shards_unchanged,omitempty"`
 	// In the shards that are done.
-	Rows          uint64 `protobuf:"varint,8,opt,name=rows,proto3" json:"rows,omitempty"`
-	Bytes         uint64 `protobuf:"varint,9,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	ReadBytes     uint64 `protobuf:"varint,10,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
-	WrittenBytes  uint64 `protobuf:"varint,11,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
+	Rows         uint64 `protobuf:"varint,8,opt,name=rows,proto3" json:"rows,omitempty"`
+	Bytes        uint64 `protobuf:"varint,9,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	ReadBytes    uint64 `protobuf:"varint,10,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
+	WrittenBytes uint64 `protobuf:"varint,11,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
+	// The id of the key that encrypts all files of the backup. It reveals nothing about the key.
+	KeyId         string `protobuf:"bytes,12,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -431,6 +443,13 @@ func (x *BackupProgress) GetWrittenBytes() uint64 {
 		return x.WrittenBytes
 	}
 	return 0
+}
+
+func (x *BackupProgress) GetKeyId() string {
+	if x != nil {
+		return x.KeyId
+	}
+	return ""
 }
 
 type BackupSchedule struct {
@@ -642,8 +661,10 @@ type BackupInfo struct {
 	Bytes uint64 `protobuf:"varint,10,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Files uint32 `protobuf:"varint,11,opt,name=files,proto3" json:"files,omitempty"`
 	// Of all objects that it needs, and of those that it has added.
-	StoredBytes   uint64 `protobuf:"varint,12,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
-	AddedBytes    uint64 `protobuf:"varint,13,opt,name=added_bytes,json=addedBytes,proto3" json:"added_bytes,omitempty"`
+	StoredBytes uint64 `protobuf:"varint,12,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
+	AddedBytes  uint64 `protobuf:"varint,13,opt,name=added_bytes,json=addedBytes,proto3" json:"added_bytes,omitempty"`
+	// The id of the key that encrypts the backup. Empty means that it is not encrypted.
+	KeyId         string `protobuf:"bytes,14,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -767,6 +788,13 @@ func (x *BackupInfo) GetAddedBytes() uint64 {
 		return x.AddedBytes
 	}
 	return 0
+}
+
+func (x *BackupInfo) GetKeyId() string {
+	if x != nil {
+		return x.KeyId
+	}
+	return ""
 }
 
 type CreateBackupRequest struct {
@@ -1659,7 +1687,9 @@ func (x *CheckBackupLocationRequest) GetId() string {
 }
 
 type CheckBackupLocationResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ids of the keys in the node's backup-key-file, in the order of the file.
+	KeyIds        []string `protobuf:"bytes,1,rep,name=key_ids,json=keyIds,proto3" json:"key_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1694,6 +1724,13 @@ func (*CheckBackupLocationResponse) Descriptor() ([]byte, []int) {
 	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{25}
 }
 
+func (x *CheckBackupLocationResponse) GetKeyIds() []string {
+	if x != nil {
+		return x.KeyIds
+	}
+	return nil
+}
+
 type BackUpShardRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
@@ -1707,8 +1744,10 @@ type BackUpShardRequest struct {
 	Joined bool `protobuf:"varint,6,opt,name=joined,proto3" json:"joined,omitempty"`
 	// The shards of that run for which the files are up to date.
 	UnchangedShardIds []uint64 `protobuf:"varint,7,rep,packed,name=unchanged_shard_ids,json=unchangedShardIds,proto3" json:"unchanged_shard_ids,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The id of the key that encrypts the backup, if any. This needs cluster version 5.
+	KeyId         string `protobuf:"bytes,8,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BackUpShardRequest) Reset() {
@@ -1788,6 +1827,13 @@ func (x *BackUpShardRequest) GetUnchangedShardIds() []uint64 {
 		return x.UnchangedShardIds
 	}
 	return nil
+}
+
+func (x *BackUpShardRequest) GetKeyId() string {
+	if x != nil {
+		return x.KeyId
+	}
+	return ""
 }
 
 type TrackWritesRequest struct {
@@ -1964,14 +2010,15 @@ var File_shardd_v1_backup_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\n" +
-	"\x16shardd/v1/backup.proto\x12\tshardd.v1\"\x8a\x01\n" +
+	"\x16shardd/v1/backup.proto\x12\tshardd.v1\"\xa8\x01\n" +
 	"\n" +
 	"BackupSpec\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1b\n" +
 	"\tstart_key\x18\x02 \x01(\fR\bstartKey\x12\x17\n" +
 	"\aend_key\x18\x03 \x01(\fR\x06endKey\x12 \n" +
 	"\vincremental\x18\x04 \x01(\bR\vincremental\x12\x12\n" +
-	"\x04rate\x18\x05 \x01(\x04R\x04rate\"\xfd\x02\n" +
+	"\x04rate\x18\x05 \x01(\x04R\x04rate\x12\x1c\n" +
+	"\tencrypted\x18\x06 \x01(\bR\tencrypted\"\xfd\x02\n" +
 	"\tBackupJob\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12)\n" +
 	"\x04spec\x18\x02 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x1a\n" +
@@ -1986,7 +2033,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"started_ms\x18\n" +
 	" \x01(\x04R\tstartedMs\x12\x19\n" +
 	"\bended_ms\x18\v \x01(\x04R\aendedMs\x125\n" +
-	"\bprogress\x18\f \x01(\v2\x19.shardd.v1.BackupProgressR\bprogress\"\xc2\x02\n" +
+	"\bprogress\x18\f \x01(\v2\x19.shardd.v1.BackupProgressR\bprogress\"\xd9\x02\n" +
 	"\x0eBackupProgress\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x14\n" +
 	"\x05views\x18\x02 \x01(\rR\x05views\x12\x1b\n" +
@@ -2001,7 +2048,8 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\n" +
 	"read_bytes\x18\n" +
 	" \x01(\x04R\treadBytes\x12#\n" +
-	"\rwritten_bytes\x18\v \x01(\x04R\fwrittenBytes\"\xcf\x02\n" +
+	"\rwritten_bytes\x18\v \x01(\x04R\fwrittenBytes\x12\x15\n" +
+	"\x06key_id\x18\f \x01(\tR\x05keyId\"\xcf\x02\n" +
 	"\x0eBackupSchedule\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12)\n" +
 	"\x04spec\x18\x02 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x12\n" +
@@ -2023,7 +2071,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x04jobs\x18\x01 \x03(\v2\x14.shardd.v1.BackupJobR\x04jobs\x127\n" +
 	"\tschedules\x18\x02 \x03(\v2\x19.shardd.v1.BackupScheduleR\tschedules\x12 \n" +
 	"\flast_good_ms\x18\x03 \x01(\x04R\n" +
-	"lastGoodMs\"\xd8\x02\n" +
+	"lastGoodMs\"\xef\x02\n" +
 	"\n" +
 	"BackupInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -2041,7 +2089,8 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x05files\x18\v \x01(\rR\x05files\x12!\n" +
 	"\fstored_bytes\x18\f \x01(\x04R\vstoredBytes\x12\x1f\n" +
 	"\vadded_bytes\x18\r \x01(\x04R\n" +
-	"addedBytes\"V\n" +
+	"addedBytes\x12\x15\n" +
+	"\x06key_id\x18\x0e \x01(\tR\x05keyId\"V\n" +
 	"\x13CreateBackupRequest\x12)\n" +
 	"\x04spec\x18\x01 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\">\n" +
@@ -2086,8 +2135,9 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x13WakeBackupsResponse\">\n" +
 	"\x1aCheckBackupLocationRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\tR\x02id\"\x1d\n" +
-	"\x1bCheckBackupLocationResponse\"\xd3\x01\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\"6\n" +
+	"\x1bCheckBackupLocationResponse\x12\x17\n" +
+	"\akey_ids\x18\x01 \x03(\tR\x06keyIds\"\xea\x01\n" +
 	"\x12BackUpShardRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x12\n" +
@@ -2097,7 +2147,8 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\fbase_view_id\x18\x05 \x01(\tR\n" +
 	"baseViewId\x12\x16\n" +
 	"\x06joined\x18\x06 \x01(\bR\x06joined\x12.\n" +
-	"\x13unchanged_shard_ids\x18\a \x03(\x04R\x11unchangedShardIds\"\x91\x01\n" +
+	"\x13unchanged_shard_ids\x18\a \x03(\x04R\x11unchangedShardIds\x12\x15\n" +
+	"\x06key_id\x18\b \x01(\tR\x05keyId\"\x91\x01\n" +
 	"\x12TrackWritesRequest\x12-\n" +
 	"\x06target\x18\x01 \x01(\v2\x15.shardd.v1.BackupSpecR\x06target\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\x12\x17\n" +

@@ -326,8 +326,10 @@ type StageRowsRequest struct {
 	Prefix         []byte `protobuf:"bytes,5,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	ToPrefix       []byte `protobuf:"bytes,6,opt,name=to_prefix,json=toPrefix,proto3" json:"to_prefix,omitempty"`
 	BytesPerSecond uint64 `protobuf:"varint,7,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The id of the key that encrypts the backup, if any.
+	KeyId         string `protobuf:"bytes,8,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StageRowsRequest) Reset() {
@@ -407,6 +409,13 @@ func (x *StageRowsRequest) GetBytesPerSecond() uint64 {
 		return x.BytesPerSecond
 	}
 	return 0
+}
+
+func (x *StageRowsRequest) GetKeyId() string {
+	if x != nil {
+		return x.KeyId
+	}
+	return ""
 }
 
 type StageRowsResponse struct {
@@ -769,7 +778,7 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\tkeyspaces\x18\r \x03(\v2\x17.shardd.v1.KeyspaceInfoR\tkeyspaces\x12F\n" +
 	"\x12replaced_keyspaces\x18\x0e \x03(\v2\x17.shardd.v1.KeyspaceInfoR\x11replacedKeyspaces\x12%\n" +
 	"\x0ekept_keyspaces\x18\x0f \x03(\tR\rkeptKeyspaces\x12\x14\n" +
-	"\x05notes\x18\x10 \x03(\tR\x05notes\"\xce\x01\n" +
+	"\x05notes\x18\x10 \x03(\tR\x05notes\"\xe5\x01\n" +
 	"\x10StageRowsRequest\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\fR\acommand\x12\x10\n" +
@@ -777,7 +786,8 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x05files\x18\x04 \x01(\fR\x05files\x12\x16\n" +
 	"\x06prefix\x18\x05 \x01(\fR\x06prefix\x12\x1b\n" +
 	"\tto_prefix\x18\x06 \x01(\fR\btoPrefix\x12(\n" +
-	"\x10bytes_per_second\x18\a \x01(\x04R\x0ebytesPerSecond\"S\n" +
+	"\x10bytes_per_second\x18\a \x01(\x04R\x0ebytesPerSecond\x12\x15\n" +
+	"\x06key_id\x18\b \x01(\tR\x05keyId\"S\n" +
 	"\x11StageRowsResponse\x12\x12\n" +
 	"\x04rows\x18\x01 \x01(\x04R\x04rows\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x14\n" +

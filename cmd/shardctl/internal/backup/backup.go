@@ -31,6 +31,8 @@ directly to a URL, which can hold any number of backups:
   file:///DIR         a directory within the nodes' backup-dir, which all nodes must share
   NAME                the directory NAME in backup-dir
 
+If the nodes have the setting backup-key-file, they encrypt all backups.
+
 Start with "shardctl backup create URL". These commands require admin rights.`,
 	}
 	c.AddCommand(newBackupCreate(o), newBackupStatus(o), newBackupWatch(o), newBackupCancel(o), newBackupList(o), newBackupVerify(o),
@@ -199,6 +201,7 @@ type backupJobJSON struct {
 	Bytes           uint64 `json:"bytes"`
 	ReadBytes       uint64 `json:"read_bytes"`
 	WrittenBytes    uint64 `json:"written_bytes"`
+	KeyID           string `json:"key_id,omitempty"`
 }
 
 func toBackupJobJSON(j *sharddv1.BackupJob) backupJobJSON {
@@ -208,7 +211,7 @@ func toBackupJobJSON(j *sharddv1.BackupJob) backupJobJSON {
 		State: strings.ToLower(strings.TrimPrefix(j.State.String(), "BACKUP_STATE_")), Error: j.Error, URL: j.Spec.GetUrl(), Deletes: j.Deletes,
 		RangeJSON: backupRangeJSON(j.Spec), Schedule: j.Schedule, Base: p.GetBase(), Moment: render.RFC3339(p.GetMomentMs()),
 		Shards: p.GetShards(), ShardsDone: p.GetShardsDone(), ShardsUnchanged: p.GetShardsUnchanged(),
-		Rows: p.GetRows(), Bytes: p.GetBytes(), ReadBytes: p.GetReadBytes(), WrittenBytes: p.GetWrittenBytes(),
+		Rows: p.GetRows(), Bytes: p.GetBytes(), ReadBytes: p.GetReadBytes(), WrittenBytes: p.GetWrittenBytes(), KeyID: p.GetKeyId(),
 	}
 	if j.Deletes != "" {
 		out.Kind = "delete"
@@ -260,8 +263,9 @@ func (c backupCall) follow(id string) error {
 	if j.Deletes != "" {
 		return c.print(j, "backup %s is deleted", j.Deletes)
 	}
-	return c.print(j, "%s backup %s is done: %s, %s, as of %s\nread %s from %d of %s and wrote %s in %s\nNext: shardctl backup verify %s",
-		j.Kind, id, cli.Count(j.Rows, "row"), cli.Bytes(j.Bytes), j.Moment, cli.Bytes(j.ReadBytes), j.Shards-j.ShardsUnchanged,
+	return c.print(j, "%s backup %s is done: %s, %s, as of %s%s\nread %s from %d of %s and wrote %s in %s\nNext: shardctl backup verify %s",
+		j.Kind, id, cli.Count(j.Rows, "row"), cli.Bytes(j.Bytes), j.Moment,
+		render.Either(j.KeyID == "", "", ", encrypted with the key "+j.KeyID), cli.Bytes(j.ReadBytes), j.Shards-j.ShardsUnchanged,
 		cli.Count(j.Shards, "shard"), cli.Bytes(j.WrittenBytes), render.Duration(render.Millis(j.TookMS)), cli.Quote([]byte(j.URL)))
 }
 

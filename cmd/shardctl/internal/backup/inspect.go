@@ -8,6 +8,7 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -27,7 +28,8 @@ const (
 With --direct, no cluster is needed. A directory URL then refers to this machine. For S3, the command reads
 AWS_ENDPOINT_URL, AWS_REGION and AWS_CA_BUNDLE, and takes credentials from AWS_SHARED_CREDENTIALS_FILE or from
 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. SHARDD_BACKUP_S3_ADDRESSING, SHARDD_BACKUP_S3_AUTH and
-SHARDD_BACKUP_S3_AUTH_ENDPOINT work as they do for a node.`
+SHARDD_BACKUP_S3_AUTH_ENDPOINT work as they do for a node. For encrypted backups, set SHARDD_BACKUP_KEY_FILE to the
+key file.`
 )
 
 // backupReader is admin.Client or directReader.
@@ -50,12 +52,13 @@ func (d directReader) open(url string) (backup.Storage, error) {
 	if err := backup.CheckURL(url); err != nil {
 		return nil, err
 	}
+	keyFile := d.getenv("SHARDD_BACKUP_KEY_FILE")
 	if !strings.HasPrefix(url, "s3://") {
 		dir := strings.TrimPrefix(url, "file://")
 		if _, err := os.ReadDir(dir); err != nil {
 			return nil, err
 		}
-		return backup.Open(".", backup.Access{Dir: dir})
+		return backup.Open(".", backup.Access{Dir: dir, KeyFile: keyFile})
 	}
 	endpoint := d.getenv("AWS_ENDPOINT_URL")
 	if endpoint == "" {
@@ -63,7 +66,7 @@ func (d directReader) open(url string) (backup.Storage, error) {
 	}
 	access := backup.Access{
 		S3Endpoint: endpoint, S3Region: d.getenv("AWS_REGION"), S3Addressing: d.getenv("SHARDD_BACKUP_S3_ADDRESSING"),
-		S3Auth: d.getenv("SHARDD_BACKUP_S3_AUTH"), S3AuthEndpoint: d.getenv("SHARDD_BACKUP_S3_AUTH_ENDPOINT"),
+		S3Auth: d.getenv("SHARDD_BACKUP_S3_AUTH"), S3AuthEndpoint: d.getenv("SHARDD_BACKUP_S3_AUTH_ENDPOINT"), KeyFile: keyFile,
 	}
 	if cmp.Or(access.S3Auth, "keys") == "keys" {
 		access.S3CredentialsFile = d.getenv("AWS_SHARED_CREDENTIALS_FILE")
@@ -78,6 +81,8 @@ func (d directReader) with(url string, f func(backup.Storage) error) error {
 		err = cmp.Or(f(s), s.Close())
 	}
 	switch {
+	case errors.Is(err, backup.ErrKey):
+		return cli.Fail(cli.ExitUsage, "With --direct, the variable SHARDD_BACKUP_KEY_FILE names the key file.", "%w", err)
 	case errors.Is(err, backup.ErrLocation):
 		return cli.Usagef("%w", err)
 	case errors.Is(err, fs.ErrNotExist):
@@ -123,12 +128,14 @@ type backupJSON struct {
 	Files       uint32 `json:"files"`
 	StoredBytes uint64 `json:"stored_bytes"`
 	AddedBytes  uint64 `json:"added_bytes"`
+	KeyID       string `json:"key_id,omitempty"`
 }
 
 func toBackupJSON(b *sharddv1.BackupInfo) backupJSON {
 	return backupJSON{
 		ID: b.Id, Error: b.Error, Cluster: b.ClusterId, Schedule: b.Schedule, Base: b.Base, Moment: render.RFC3339(b.MomentMs),
 		RangeJSON: backupRangeJSON(b), Rows: b.Rows, Bytes: b.Bytes, Files: b.Files, StoredBytes: b.StoredBytes, AddedBytes: b.AddedBytes,
+		KeyID: b.KeyId,
 	}
 }
 
@@ -139,14 +146,19 @@ func newBackupList(o *env.Conn) *cobra.Command {
 		Short: "List the backups at a URL",
 		Long: `List the complete backups at a URL, oldest first. A backup's ID is the time in UTC at which it was requested. IDs
 always increase, so an ID may be later than that if a clock was once ahead. SIZE is the size of the backup's keys and
-values, and ADDED is the space that the backup added to the storage.` + directHelp,
+values, and ADDED is the space that the backup added to the storage. If there are encrypted backups, ENCRYPTION shows
+the id of the key that each backup needs.` + directHelp,
 		Args: cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
 			list, err := c.reader(o, direct).ListBackups(c.long, c.args[0])
 			if err != nil {
 				return err
 			}
-			return printList(c, render.ListOf(list, toBackupJSON), backupColumns, list,
+			columns := backupColumns
+			if slices.ContainsFunc(list, func(b backupInfo) bool { return b.KeyId != "" }) {
+				columns = slices.Concat(columns, encryptionColumn)
+			}
+			return printList(c, render.ListOf(list, toBackupJSON), columns, list,
 				"no backups at this URL; `shardctl backup status` shows the URLs of recent backups", backupInfo.GetError)
 		}),
 	}
@@ -207,6 +219,10 @@ var backupColumns = render.Columns[backupInfo]{
 	{Header: "CLUSTER", Value: func(b backupInfo) string { return fmt.Sprintf("%.8s", b.ClusterId) }, OnlyIf: usable},
 	{Header: "SCHEDULE", Value: func(b backupInfo) string { return cmp.Or(b.Schedule, "-") }, OnlyIf: usable},
 	{Header: "KEYS", Value: func(b backupInfo) string { return backupRangeText(b) }, OnlyIf: usable},
+}
+
+var encryptionColumn = render.Columns[backupInfo]{
+	{Header: "ENCRYPTION", Value: func(b backupInfo) string { return cmp.Or(b.KeyId, "none") }, OnlyIf: usable},
 }
 
 func usable(b backupInfo) bool { return b.Error == "" }

@@ -3,6 +3,7 @@ package backup
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -26,6 +27,7 @@ type scheduleJSON struct {
 	Cron        string `json:"cron"`
 	Rate        uint64 `json:"rate"`
 	Incremental bool   `json:"incremental"`
+	Encrypted   bool   `json:"encrypted,omitempty"`
 	FullEveryMS uint64 `json:"full_every_ms"`
 	Keep        uint32 `json:"keep"`
 	KeepForMS   uint64 `json:"keep_for_ms"`
@@ -38,7 +40,7 @@ func toScheduleJSON(s *sharddv1.BackupSchedule) scheduleJSON {
 	return scheduleJSON{
 		Name: s.Name, URL: s.Spec.GetUrl(), RangeJSON: backupRangeJSON(s.Spec), Cron: s.Cron, Rate: s.Spec.GetRate(),
 		Incremental: s.Spec.GetIncremental(), FullEveryMS: s.FullEveryMs, Keep: s.Keep, KeepForMS: s.KeepMs,
-		Next: render.RFC3339(s.NextMs), LastGood: render.RFC3339(s.LastGoodMs), LastError: s.LastError,
+		Next: render.RFC3339(s.NextMs), LastGood: render.RFC3339(s.LastGoodMs), LastError: s.LastError, Encrypted: s.Spec.GetEncrypted(),
 	}
 }
 
@@ -106,7 +108,11 @@ func newScheduleList(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return printList(c, render.ListOf(catalog.GetSchedules(), toScheduleJSON), scheduleColumns, catalog.GetSchedules(),
+			columns := scheduleColumns
+			if slices.ContainsFunc(catalog.GetSchedules(), func(s schedule) bool { return s.Spec.GetEncrypted() }) {
+				columns = slices.Concat(columns, encryptedColumn)
+			}
+			return printList(c, render.ListOf(catalog.GetSchedules(), toScheduleJSON), columns, catalog.GetSchedules(),
 				"no schedules; `shardctl backup schedule set NAME URL` adds one",
 				func(s schedule) string { return render.Either(s.LastError == "", "", s.Name+": "+s.LastError) })
 		}),
@@ -140,4 +146,8 @@ var scheduleColumns = render.Columns[schedule]{
 	{Header: "NEXT", Value: scheduleNext},
 	{Header: "KEYS", Value: func(s schedule) string { return backupRangeText(s.Spec) }},
 	{Header: "URL", Value: func(s schedule) string { return s.Spec.GetUrl() }},
+}
+
+var encryptedColumn = render.Columns[schedule]{
+	{Header: "ENCRYPTED", Value: func(s schedule) string { return render.Either(s.Spec.GetEncrypted(), "yes", "no") }},
 }

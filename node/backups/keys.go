@@ -1,0 +1,106 @@
+package backups
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+)
+
+// A backup has one key or none, and an encrypted schedule never writes clear text (B8).
+//
+//	Request  the spec is marked as encrypted if any node has a key file
+//	Claim    the job's first coordinator marks it too if it has a key file; after that the mark never changes
+//	Choose   before anything is written, the coordinator records its first key in the job, and marks the job's schedule
+//	Write    each node encrypts with the recorded key, or fails; a node with a key file refuses a job without a key
+
+const toStopEncrypting = "To stop encrypting, unset backup-key-file on all nodes, then remove the schedule and set it again"
+
+// nodeKeys has the ids in the key file of each node that has responded.
+type nodeKeys map[base.StoreID][]string
+
+// holder returns a node that has a key file, or 0.
+func (k nodeKeys) holder() base.StoreID {
+	for _, node := range slices.Sorted(maps.Keys(k)) {
+		if len(k[node]) > 0 {
+			return node
+		}
+	}
+	return 0
+}
+
+// check fails unless every node has the first key of every other node, since any of them may become the coordinator.
+func (k nodeKeys) check() error {
+	nodes := slices.Sorted(maps.Keys(k))
+	for _, writer := range nodes {
+		if len(k[writer]) == 0 {
+			continue
+		}
+		for _, node := range nodes {
+			if len(k[node]) == 0 {
+				return invalid("%s has no backup-key-file, but %s encrypts with the key %s: give every node the same key file",
+					node, writer, k[writer][0])
+			} else if !slices.Contains(k[node], k[writer][0]) {
+				return invalid("the backup-key-file of %s lacks the key %s, with which %s encrypts: give every node the same key file",
+					node, k[writer][0], writer)
+			}
+		}
+	}
+	return nil
+}
+
+// checkVersion refuses to encrypt while there may be a node of an older release, which would write clear text.
+func (s *Service) checkVersion() error {
+	if s.cfg.Gate.Allows(clusterversion.V5) {
+		return nil
+	}
+	return status.Errorf(codes.FailedPrecondition, "encrypted backups need cluster version 5, and the cluster is at %s: finish the "+
+		"upgrade (see `shardctl upgrade status`), or unset backup-key-file until then", s.cfg.Gate.Active())
+}
+
+// checkKeys is the step Request. It also fails if the nodes could not encrypt the backup.
+func (s *Service) checkKeys(spec *pb.BackupSpec, keys nodeKeys) error {
+	if keys.holder() == 0 {
+		if spec.Encrypted {
+			return invalid("the backup must be encrypted, but no node has backup-key-file: give every node the key file")
+		}
+		return nil
+	}
+	spec.Encrypted = true
+	if err := s.checkVersion(); err != nil {
+		return err
+	}
+	return keys.check()
+}
+
+// chooseKey is the step Choose. It returns the id of the job's key, or "" if the job is not encrypted.
+func (j *job) chooseKey(ctx context.Context) (string, error) {
+	if !j.claimed.Spec.Encrypted {
+		return "", nil
+	}
+	if j.progress().KeyId == "" {
+		if err := j.s.checkVersion(); err != nil {
+			return "", err
+		}
+		ids, err := backup.KeyIDs(j.s.cfg.Access.KeyFile)
+		if err != nil {
+			return "", err
+		} else if len(ids) == 0 {
+			return "", invalid("the backup must be encrypted, but %s has no backup-key-file: give every node the key file. %s",
+				j.s.cfg.Node, toStopEncrypting)
+		}
+		j.note(func(p *pb.BackupProgress) { p.KeyId = ids[0] })
+	}
+	return j.progress().KeyId, j.record(ctx, func(c catalog, r *pb.BackupJob) {
+		if sc := c.schedule(r.Schedule); sc != nil {
+			sc.Spec.Encrypted = true
+		}
+	})
+}
