@@ -62,7 +62,7 @@ func newRestores(m *member) *restore.Service {
 		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate,
 		Storage: n.cfg.Settings.Backup, Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader,
 		Rules: c.Rules, RulesAfter: c.RulesAfter, Split: c.Split, Scatter: c.Scatter,
-		CheckNodes: m.backups.CheckNodes, Keyspaces: keyspaces,
+		CheckNodes: m.backups.CheckNodes, Keyspaces: keyspaces, Admin: &m.admin, CheckAccess: n.auth.CheckRestored,
 		Replace: func(ctx context.Context, name string, head []byte) (restore.Replacement, error) {
 			return keyspaces.BeginReplacement(ctx, name, head)
 		},

@@ -128,6 +128,9 @@ const (
 //
 // The restore stops when ctx ends. On an error, Restore also returns the last progress, or nil. To resume, repeat the request
 // with the BackupId of that progress. Restore never overwrites a row: it fails with ErrConflict if the target is not empty.
+//
+// With req.WithConfiguration, it also applies the access document, the placement rules and the cluster settings of the backup. It
+// fails with ErrConflict before it changes anything if they cannot be applied, or if the backup has none.
 func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, progress func(*sharddv1.RestoreResponse)) (
 	last *sharddv1.RestoreResponse, _ error) {
 	req = proto.CloneOf(req)
@@ -168,7 +171,10 @@ func (c *Client) restoreOnce(ctx context.Context, req *sharddv1.RestoreRequest, 
 	in, err := sharddv1.NewRestoreServiceClient(cc).Restore(call, req)
 	for err == nil {
 		var p *sharddv1.RestoreResponse
-		if p, err = in.Recv(); err == nil {
+		if p, err = in.Recv(); err == nil && req.WithConfiguration && !p.WithConfiguration {
+			err = status.Error(codes.FailedPrecondition, "the node runs an older release, which cannot apply the configuration of a "+
+				"backup: upgrade it, and repeat the restore")
+		} else if err == nil {
 			silence.Stop()
 			report(p)
 			silence.Reset(restoreSilence)

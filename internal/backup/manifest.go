@@ -38,8 +38,13 @@ type Manifest struct {
 	Totals
 	// Shards cover the span exactly, in key order.
 	Shards []Shard `json:"shards"`
-	// SHA256 is over the compact encoding of all other fields, so white space may change.
+	// SHA256 is over the compact encoding of all fields above, so white space may change.
 	SHA256 string `json:"sha256,omitempty"`
+
+	// ConfigurationJSON is a BackupConfiguration of the API, or nil (configuration.go).
+	ConfigurationJSON   json.RawMessage `json:"configuration,omitempty"`
+	ConfigurationSHA256 string          `json:"configuration_sha256,omitempty"`
+
 	// KeyID is the key that the manifest was read with, and so that of all its files. Empty: the backup is not encrypted.
 	KeyID string `json:"-"`
 }
@@ -164,7 +169,7 @@ func (m *Manifest) Files() (files []File) {
 }
 
 func (m Manifest) checksum() string {
-	m.SHA256 = ""
+	m.SHA256, m.ConfigurationJSON, m.ConfigurationSHA256 = "", nil, ""
 	text, _ := json.Marshal(m) // every field can be encoded
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
@@ -211,6 +216,7 @@ func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
 		m.add(f.Totals)
 	}
 	m.SHA256 = m.checksum()
+	m.ConfigurationSHA256 = m.configurationChecksum()
 	text, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
 		return err
@@ -299,7 +305,7 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 		return nil, fmt.Errorf("%w: %s has format %d, which needs a newer release", ErrLocation, name, m.Format)
 	case err != nil:
 		return nil, fmt.Errorf("%s is %w: %v", name, ErrDamaged, err)
-	case m.SHA256 != m.checksum():
+	case m.SHA256 != m.checksum() || m.ConfigurationSHA256 != m.configurationChecksum():
 		return nil, fmt.Errorf("%s is %w: it does not match its checksum", name, ErrDamaged)
 	case m.ID != id:
 		return nil, fmt.Errorf("%s is %w: its directory must be named %s", name, ErrDamaged, m.ID)

@@ -10,6 +10,7 @@
 //	tasks.go      how small shards are joined into runs
 //	shard.go      how a node writes one shard or run
 //	track.go      which keys were written since the last backup
+//	configuration.go  the access document, placement rules and cluster settings that a backup carries
 //
 // Each node writes directly to the storage. It fetches rows from other nodes only for the small shards of a run.
 package backups

@@ -68,6 +68,9 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 			"that location", c.s.cfg.Node, n, st.URL())
 	}
 	m := c.manifest()
+	if err := c.s.addConfiguration(ctx, m); err != nil {
+		return err
+	}
 	m.Finished = timeOf(c.s.nowMS())
 	return backup.WriteProgress(ctx, st, m)
 }

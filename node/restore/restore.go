@@ -31,7 +31,7 @@ import (
 // Check: earlier calls' work is found, and the rest of the target must be empty. Split: each piece becomes a shard. Ingest:
 // piece.go. Each ingestion is recorded in the meta shard before it is proposed, and has happened if its span has a row of its
 // version. So the coordinator may die anywhere. The records go once the caller has been told of the end.
-// Keyspaces: keyspaces.go and replace.go.
+// Keyspaces: keyspaces.go and replace.go. The cluster's configuration: configuration.go.
 
 const (
 	recordTag = 't' // in the meta shard; package placement lists all tags
@@ -56,6 +56,8 @@ type job struct {
 	records  []byte // the prefix of their keys
 	floor    uint64 // the versions that the source had given out
 	workers  int
+
+	configuration *pb.BackupConfiguration // of the backup, for a dry run or to be applied; may be nil
 
 	done wire.Spans // restored or left out; guarded by meter.mu
 }
@@ -130,6 +132,9 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		Service: s, meter: &meter{}, manifest: m, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
 		workers: max(s.cfg.Nodes(), stagers),
 	}
+	if err := j.readConfiguration(); err != nil {
+		return nil, err
+	}
 	if j.floor = max(m.MaxVersion, wire.StampAt(m.Moment)); j.floor > math.MaxInt64 {
 		return nil, status.Errorf(codes.DataLoss,
 			"backup %s has version %d, which is too high to assign newer versions to the restored rows", m.ID, j.floor)
@@ -152,6 +157,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	name := sha256.Sum256(fmt.Appendf(nil, "%s %x %x", m.SHA256, req.Prefix, to))
 	j.records = append([]byte{base.SpaceSystem, recordTag}, name[:16]...)
 	p := &pb.RestoreResponse{BackupId: m.ID, MomentMs: m.Moment.UnixMilli(), Phase: "checking", Start: j.target.Start[1:], End: j.target.End[1:]}
+	p.WithConfiguration = req.WithConfiguration
 	for _, f := range j.files {
 		p.TotalRows += uint64(f.Rows)
 		p.TotalBytes += uint64(max(f.Bytes+f.Rows*int64(len(to)-len(req.Prefix)), 0))
@@ -214,13 +220,22 @@ func (j *job) run(ctx context.Context) error {
 		return err
 	}
 	j.update(func(p *pb.RestoreResponse) { p.ResumedRows, p.ResumedBytes = p.Rows, p.Bytes })
+	if err := j.configure(ctx, true, append(j.placementParts(), j.accessPart())...); err != nil {
+		return err
+	}
 	if j.req.DryRun {
 		return j.retry(ctx, func() error { return j.rehearse(ctx, s) })
+	}
+	if err := j.configurePlacement(ctx, s); err != nil {
+		return err
 	}
 	if err := j.reserveKeyspaces(ctx, s.added); err != nil {
 		return err
 	}
-	if err := j.fill(ctx); err != nil || len(s.added)+len(s.replacing) == 0 {
+	if err := j.fill(ctx); err != nil {
+		return err
+	}
+	if err := j.configure(ctx, false, j.accessPart()); err != nil || len(s.added)+len(s.replacing) == 0 {
 		return err
 	}
 	var prepared []*replacing
@@ -267,6 +282,9 @@ func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResp
 	p := j.progress()
 	if err == nil {
 		p.Phase, p.Detail = "done", ""
+	}
+	if j.req.DryRun {
+		p.Configuration = j.configuration
 	}
 	if told := report(p); err == nil {
 		err = told

@@ -42,7 +42,7 @@ const (
 	callTimeout    = 15 * time.Second
 )
 
-// Config is what a Service needs of its node. All fields but RulesAfter and Activate are required.
+// Config is what a Service needs of its node. All fields but RulesAfter, Admin, CheckAccess and Activate are required.
 type Config struct {
 	Node    base.StoreID
 	Store   *shard.Store
@@ -71,6 +71,10 @@ type Config struct {
 	Keyspaces  Keyspaces
 	// Replace begins to replace a keyspace with one that has this head row.
 	Replace func(ctx context.Context, name string, head []byte) (Replacement, error)
+	// Admin and CheckAccess are needed to apply the configuration of a backup. CheckAccess fails if the caller must not put an
+	// access document in force, and otherwise returns the version of the present one. Rules must see what Admin has just applied.
+	Admin       Admin
+	CheckAccess func(ctx context.Context, yaml string) (version uint64, err error)
 	// Activate makes a restored keyspace serve requests. It is used only if Keyspaces is nil.
 	//
 	// Deprecated: Set Keyspaces, with which a restore also spares existing keyspaces.

@@ -664,9 +664,11 @@ type BackupInfo struct {
 	StoredBytes uint64 `protobuf:"varint,12,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
 	AddedBytes  uint64 `protobuf:"varint,13,opt,name=added_bytes,json=addedBytes,proto3" json:"added_bytes,omitempty"`
 	// The id of the key that encrypts the backup. Empty means that it is not encrypted.
-	KeyId         string `protobuf:"bytes,14,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	KeyId string `protobuf:"bytes,14,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
+	// The backup has the cluster's configuration, which RestoreRequest.with_configuration applies.
+	HasConfiguration bool `protobuf:"varint,15,opt,name=has_configuration,json=hasConfiguration,proto3" json:"has_configuration,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *BackupInfo) Reset() {
@@ -795,6 +797,13 @@ func (x *BackupInfo) GetKeyId() string {
 		return x.KeyId
 	}
 	return ""
+}
+
+func (x *BackupInfo) GetHasConfiguration() bool {
+	if x != nil {
+		return x.HasConfiguration
+	}
+	return false
 }
 
 type CreateBackupRequest struct {
@@ -2071,7 +2080,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x04jobs\x18\x01 \x03(\v2\x14.shardd.v1.BackupJobR\x04jobs\x127\n" +
 	"\tschedules\x18\x02 \x03(\v2\x19.shardd.v1.BackupScheduleR\tschedules\x12 \n" +
 	"\flast_good_ms\x18\x03 \x01(\x04R\n" +
-	"lastGoodMs\"\xef\x02\n" +
+	"lastGoodMs\"\x9c\x03\n" +
 	"\n" +
 	"BackupInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -2090,7 +2099,8 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\fstored_bytes\x18\f \x01(\x04R\vstoredBytes\x12\x1f\n" +
 	"\vadded_bytes\x18\r \x01(\x04R\n" +
 	"addedBytes\x12\x15\n" +
-	"\x06key_id\x18\x0e \x01(\tR\x05keyId\"V\n" +
+	"\x06key_id\x18\x0e \x01(\tR\x05keyId\x12+\n" +
+	"\x11has_configuration\x18\x0f \x01(\bR\x10hasConfiguration\"V\n" +
 	"\x13CreateBackupRequest\x12)\n" +
 	"\x04spec\x18\x01 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\">\n" +

@@ -43,8 +43,13 @@ type RestoreRequest struct {
 	KeepKeyspaces bool `protobuf:"varint,8,opt,name=keep_keyspaces,json=keepKeyspaces,proto3" json:"keep_keyspaces,omitempty"`
 	// Restore only the rows of keyspaces, and ignore all other keys in the backup and in the target.
 	OnlyKeyspaces bool `protobuf:"varint,9,opt,name=only_keyspaces,json=onlyKeyspaces,proto3" json:"only_keyspaces,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Also apply the backup's cluster settings and placement rules before the rows, and its access document after them. Only a
+	// backup of all keys has them, and no prefix may be given. The call fails with FAILED_PRECONDITION before it changes anything if
+	// the backup has none, if the nodes cannot satisfy the rules, if the caller would not stay an admin, or if a revocation would be
+	// undone. A node of an older release ignores this field, so check it in the first response.
+	WithConfiguration bool `protobuf:"varint,10,opt,name=with_configuration,json=withConfiguration,proto3" json:"with_configuration,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *RestoreRequest) Reset() {
@@ -140,6 +145,13 @@ func (x *RestoreRequest) GetOnlyKeyspaces() bool {
 	return false
 }
 
+func (x *RestoreRequest) GetWithConfiguration() bool {
+	if x != nil {
+		return x.WithConfiguration
+	}
+	return false
+}
+
 type RestoreResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	BackupId string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
@@ -168,7 +180,13 @@ type RestoreResponse struct {
 	// The keyspaces in the target that are left as they are.
 	KeptKeyspaces []string `protobuf:"bytes,15,rep,name=kept_keyspaces,json=keptKeyspaces,proto3" json:"kept_keyspaces,omitempty"`
 	// What the operator has to know or do after the restore.
-	Notes         []string `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
+	Notes []string `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
+	// The node has understood with_configuration in the request.
+	WithConfiguration bool `protobuf:"varint,17,opt,name=with_configuration,json=withConfiguration,proto3" json:"with_configuration,omitempty"`
+	// What the configuration of the backup changes in the cluster, one line each.
+	ConfigurationChanges []string `protobuf:"bytes,18,rep,name=configuration_changes,json=configurationChanges,proto3" json:"configuration_changes,omitempty"`
+	// The configuration in the backup, if it has one. Only the last response of a dry run has this field.
+	Configuration *BackupConfiguration `protobuf:"bytes,19,opt,name=configuration,proto3" json:"configuration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -315,6 +333,89 @@ func (x *RestoreResponse) GetNotes() []string {
 	return nil
 }
 
+func (x *RestoreResponse) GetWithConfiguration() bool {
+	if x != nil {
+		return x.WithConfiguration
+	}
+	return false
+}
+
+func (x *RestoreResponse) GetConfigurationChanges() []string {
+	if x != nil {
+		return x.ConfigurationChanges
+	}
+	return nil
+}
+
+func (x *RestoreResponse) GetConfiguration() *BackupConfiguration {
+	if x != nil {
+		return x.Configuration
+	}
+	return nil
+}
+
+// BackupConfiguration is what admins had set for a cluster when it was backed up. A part that they had not set is empty.
+type BackupConfiguration struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The access document, without its version.
+	AccessYaml    string         `protobuf:"bytes,1,opt,name=access_yaml,json=accessYaml,proto3" json:"access_yaml,omitempty"`
+	RulesYaml     string         `protobuf:"bytes,2,opt,name=rules_yaml,json=rulesYaml,proto3" json:"rules_yaml,omitempty"`
+	Limits        *BalanceLimits `protobuf:"bytes,3,opt,name=limits,proto3" json:"limits,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupConfiguration) Reset() {
+	*x = BackupConfiguration{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupConfiguration) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupConfiguration) ProtoMessage() {}
+
+func (x *BackupConfiguration) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupConfiguration.ProtoReflect.Descriptor instead.
+func (*BackupConfiguration) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *BackupConfiguration) GetAccessYaml() string {
+	if x != nil {
+		return x.AccessYaml
+	}
+	return ""
+}
+
+func (x *BackupConfiguration) GetRulesYaml() string {
+	if x != nil {
+		return x.RulesYaml
+	}
+	return ""
+}
+
+func (x *BackupConfiguration) GetLimits() *BalanceLimits {
+	if x != nil {
+		return x.Limits
+	}
+	return nil
+}
+
 type StageRowsRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	ShardId uint64                 `protobuf:"varint,1,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
@@ -334,7 +435,7 @@ type StageRowsRequest struct {
 
 func (x *StageRowsRequest) Reset() {
 	*x = StageRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	mi := &file_shardd_v1_restore_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -346,7 +447,7 @@ func (x *StageRowsRequest) String() string {
 func (*StageRowsRequest) ProtoMessage() {}
 
 func (x *StageRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	mi := &file_shardd_v1_restore_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -359,7 +460,7 @@ func (x *StageRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRowsRequest.ProtoReflect.Descriptor instead.
 func (*StageRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{2}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *StageRowsRequest) GetShardId() uint64 {
@@ -430,7 +531,7 @@ type StageRowsResponse struct {
 
 func (x *StageRowsResponse) Reset() {
 	*x = StageRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	mi := &file_shardd_v1_restore_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -442,7 +543,7 @@ func (x *StageRowsResponse) String() string {
 func (*StageRowsResponse) ProtoMessage() {}
 
 func (x *StageRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	mi := &file_shardd_v1_restore_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -455,7 +556,7 @@ func (x *StageRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRowsResponse.ProtoReflect.Descriptor instead.
 func (*StageRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{3}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *StageRowsResponse) GetRows() uint64 {
@@ -492,7 +593,7 @@ type IngestRowsRequest struct {
 
 func (x *IngestRowsRequest) Reset() {
 	*x = IngestRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	mi := &file_shardd_v1_restore_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -504,7 +605,7 @@ func (x *IngestRowsRequest) String() string {
 func (*IngestRowsRequest) ProtoMessage() {}
 
 func (x *IngestRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	mi := &file_shardd_v1_restore_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -517,7 +618,7 @@ func (x *IngestRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestRowsRequest.ProtoReflect.Descriptor instead.
 func (*IngestRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{4}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *IngestRowsRequest) GetShardId() uint64 {
@@ -549,7 +650,7 @@ type IngestRowsResponse struct {
 
 func (x *IngestRowsResponse) Reset() {
 	*x = IngestRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	mi := &file_shardd_v1_restore_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -561,7 +662,7 @@ func (x *IngestRowsResponse) String() string {
 func (*IngestRowsResponse) ProtoMessage() {}
 
 func (x *IngestRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	mi := &file_shardd_v1_restore_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -574,7 +675,7 @@ func (x *IngestRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestRowsResponse.ProtoReflect.Descriptor instead.
 func (*IngestRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{6}
 }
 
 type CopyRowsRequest struct {
@@ -588,7 +689,7 @@ type CopyRowsRequest struct {
 
 func (x *CopyRowsRequest) Reset() {
 	*x = CopyRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[6]
+	mi := &file_shardd_v1_restore_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -600,7 +701,7 @@ func (x *CopyRowsRequest) String() string {
 func (*CopyRowsRequest) ProtoMessage() {}
 
 func (x *CopyRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[6]
+	mi := &file_shardd_v1_restore_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -613,7 +714,7 @@ func (x *CopyRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRowsRequest.ProtoReflect.Descriptor instead.
 func (*CopyRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CopyRowsRequest) GetShardId() uint64 {
@@ -646,7 +747,7 @@ type CopyRowsResponse struct {
 
 func (x *CopyRowsResponse) Reset() {
 	*x = CopyRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[7]
+	mi := &file_shardd_v1_restore_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -658,7 +759,7 @@ func (x *CopyRowsResponse) String() string {
 func (*CopyRowsResponse) ProtoMessage() {}
 
 func (x *CopyRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[7]
+	mi := &file_shardd_v1_restore_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -671,7 +772,7 @@ func (x *CopyRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRowsResponse.ProtoReflect.Descriptor instead.
 func (*CopyRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CopyRowsResponse) GetRows() []*StagedRow {
@@ -693,7 +794,7 @@ type StagedRow struct {
 
 func (x *StagedRow) Reset() {
 	*x = StagedRow{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[8]
+	mi := &file_shardd_v1_restore_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -705,7 +806,7 @@ func (x *StagedRow) String() string {
 func (*StagedRow) ProtoMessage() {}
 
 func (x *StagedRow) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[8]
+	mi := &file_shardd_v1_restore_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -718,7 +819,7 @@ func (x *StagedRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagedRow.ProtoReflect.Descriptor instead.
 func (*StagedRow) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StagedRow) GetKey() []byte {
@@ -746,7 +847,7 @@ var File_shardd_v1_restore_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x18shardd/v1/keyspace.proto\"\xc5\x02\n" +
+	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x15shardd/v1/admin.proto\x1a\x18shardd/v1/keyspace.proto\"\xf4\x02\n" +
 	"\x0eRestoreRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1b\n" +
 	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x12\x16\n" +
@@ -756,9 +857,11 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12+\n" +
 	"\x11replace_keyspaces\x18\a \x01(\bR\x10replaceKeyspaces\x12%\n" +
 	"\x0ekeep_keyspaces\x18\b \x01(\bR\rkeepKeyspaces\x12%\n" +
-	"\x0eonly_keyspaces\x18\t \x01(\bR\ronlyKeyspacesB\f\n" +
+	"\x0eonly_keyspaces\x18\t \x01(\bR\ronlyKeyspaces\x12-\n" +
+	"\x12with_configuration\x18\n" +
+	" \x01(\bR\x11withConfigurationB\f\n" +
 	"\n" +
-	"_to_prefix\"\x8f\x04\n" +
+	"_to_prefix\"\xb9\x05\n" +
 	"\x0fRestoreResponse\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x1b\n" +
 	"\tmoment_ms\x18\x02 \x01(\x03R\bmomentMs\x12\x14\n" +
@@ -778,7 +881,16 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\tkeyspaces\x18\r \x03(\v2\x17.shardd.v1.KeyspaceInfoR\tkeyspaces\x12F\n" +
 	"\x12replaced_keyspaces\x18\x0e \x03(\v2\x17.shardd.v1.KeyspaceInfoR\x11replacedKeyspaces\x12%\n" +
 	"\x0ekept_keyspaces\x18\x0f \x03(\tR\rkeptKeyspaces\x12\x14\n" +
-	"\x05notes\x18\x10 \x03(\tR\x05notes\"\xe5\x01\n" +
+	"\x05notes\x18\x10 \x03(\tR\x05notes\x12-\n" +
+	"\x12with_configuration\x18\x11 \x01(\bR\x11withConfiguration\x123\n" +
+	"\x15configuration_changes\x18\x12 \x03(\tR\x14configurationChanges\x12D\n" +
+	"\rconfiguration\x18\x13 \x01(\v2\x1e.shardd.v1.BackupConfigurationR\rconfiguration\"\x87\x01\n" +
+	"\x13BackupConfiguration\x12\x1f\n" +
+	"\vaccess_yaml\x18\x01 \x01(\tR\n" +
+	"accessYaml\x12\x1d\n" +
+	"\n" +
+	"rules_yaml\x18\x02 \x01(\tR\trulesYaml\x120\n" +
+	"\x06limits\x18\x03 \x01(\v2\x18.shardd.v1.BalanceLimitsR\x06limits\"\xe5\x01\n" +
 	"\x10StageRowsRequest\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\fR\acommand\x12\x10\n" +
@@ -827,36 +939,40 @@ func file_shardd_v1_restore_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_restore_proto_rawDescData
 }
 
-var file_shardd_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_shardd_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_shardd_v1_restore_proto_goTypes = []any{
-	(*RestoreRequest)(nil),     // 0: shardd.v1.RestoreRequest
-	(*RestoreResponse)(nil),    // 1: shardd.v1.RestoreResponse
-	(*StageRowsRequest)(nil),   // 2: shardd.v1.StageRowsRequest
-	(*StageRowsResponse)(nil),  // 3: shardd.v1.StageRowsResponse
-	(*IngestRowsRequest)(nil),  // 4: shardd.v1.IngestRowsRequest
-	(*IngestRowsResponse)(nil), // 5: shardd.v1.IngestRowsResponse
-	(*CopyRowsRequest)(nil),    // 6: shardd.v1.CopyRowsRequest
-	(*CopyRowsResponse)(nil),   // 7: shardd.v1.CopyRowsResponse
-	(*StagedRow)(nil),          // 8: shardd.v1.StagedRow
-	(*KeyspaceInfo)(nil),       // 9: shardd.v1.KeyspaceInfo
+	(*RestoreRequest)(nil),      // 0: shardd.v1.RestoreRequest
+	(*RestoreResponse)(nil),     // 1: shardd.v1.RestoreResponse
+	(*BackupConfiguration)(nil), // 2: shardd.v1.BackupConfiguration
+	(*StageRowsRequest)(nil),    // 3: shardd.v1.StageRowsRequest
+	(*StageRowsResponse)(nil),   // 4: shardd.v1.StageRowsResponse
+	(*IngestRowsRequest)(nil),   // 5: shardd.v1.IngestRowsRequest
+	(*IngestRowsResponse)(nil),  // 6: shardd.v1.IngestRowsResponse
+	(*CopyRowsRequest)(nil),     // 7: shardd.v1.CopyRowsRequest
+	(*CopyRowsResponse)(nil),    // 8: shardd.v1.CopyRowsResponse
+	(*StagedRow)(nil),           // 9: shardd.v1.StagedRow
+	(*KeyspaceInfo)(nil),        // 10: shardd.v1.KeyspaceInfo
+	(*BalanceLimits)(nil),       // 11: shardd.v1.BalanceLimits
 }
 var file_shardd_v1_restore_proto_depIdxs = []int32{
-	9, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	9, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	8, // 2: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
-	0, // 3: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
-	2, // 4: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
-	4, // 5: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
-	6, // 6: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
-	1, // 7: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
-	3, // 8: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
-	5, // 9: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
-	7, // 10: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
-	7, // [7:11] is the sub-list for method output_type
-	3, // [3:7] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	10, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	10, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	2,  // 2: shardd.v1.RestoreResponse.configuration:type_name -> shardd.v1.BackupConfiguration
+	11, // 3: shardd.v1.BackupConfiguration.limits:type_name -> shardd.v1.BalanceLimits
+	9,  // 4: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
+	0,  // 5: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
+	3,  // 6: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
+	5,  // 7: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
+	7,  // 8: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
+	1,  // 9: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
+	4,  // 10: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
+	6,  // 11: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
+	8,  // 12: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
+	9,  // [9:13] is the sub-list for method output_type
+	5,  // [5:9] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_restore_proto_init() }
@@ -864,6 +980,7 @@ func file_shardd_v1_restore_proto_init() {
 	if File_shardd_v1_restore_proto != nil {
 		return
 	}
+	file_shardd_v1_admin_proto_init()
 	file_shardd_v1_keyspace_proto_init()
 	file_shardd_v1_restore_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
@@ -872,7 +989,7 @@ func file_shardd_v1_restore_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_restore_proto_rawDesc), len(file_shardd_v1_restore_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

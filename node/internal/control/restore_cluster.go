@@ -51,7 +51,7 @@ func (c RestoreCluster) Locate(ctx context.Context, key []byte) (*base.Descripto
 }
 
 func (c RestoreCluster) Rules(ctx context.Context) (restore.SplitRules, error) {
-	_, err := c.Jobs.Policy.Current(ctx)
+	_, err := c.Jobs.Policy.Reload(ctx)
 	return c.RulesAfter(0), err
 }
 

@@ -241,6 +241,20 @@ func addKeyspace(result map[string]any, field string, start, end []byte) {
 func restoreResult(req, resp any) map[string]any {
 	asked, r := req.(*pb.RestoreRequest), resp.(*pb.RestoreResponse)
 	result := map[string]any{"backup_id": r.BackupId, "url": asked.Url}
+	var changes []string
+	for _, line := range r.ConfigurationChanges {
+		part, change, _ := strings.Cut(line, ": ")
+		withoutKeys := access.WithoutKeys
+		if part == "placement rules" {
+			withoutKeys = rules.WithoutKeys
+		}
+		for _, change := range withoutKeys([]string{change}) {
+			changes = append(changes, part+": "+change)
+		}
+	}
+	if changes != nil {
+		result["changes"] = firstChanges(changes)
+	}
 	addKeyspace(result, "keyspace", asked.Prefix, base.PrefixEnd(asked.Prefix))
 	addKeyspace(result, "to_keyspace", asked.ToPrefix, base.PrefixEnd(asked.ToPrefix))
 	for field, keyspaces := range map[string][]*pb.KeyspaceInfo{"keyspaces": r.Keyspaces, "replaced_keyspaces": r.ReplacedKeyspaces} {

@@ -129,13 +129,15 @@ type backupJSON struct {
 	StoredBytes uint64 `json:"stored_bytes"`
 	AddedBytes  uint64 `json:"added_bytes"`
 	KeyID       string `json:"key_id,omitempty"`
+
+	HasConfiguration bool `json:"has_configuration,omitempty"`
 }
 
 func toBackupJSON(b *sharddv1.BackupInfo) backupJSON {
 	return backupJSON{
 		ID: b.Id, Error: b.Error, Cluster: b.ClusterId, Schedule: b.Schedule, Base: b.Base, Moment: render.RFC3339(b.MomentMs),
 		RangeJSON: backupRangeJSON(b), Rows: b.Rows, Bytes: b.Bytes, Files: b.Files, StoredBytes: b.StoredBytes, AddedBytes: b.AddedBytes,
-		KeyID: b.KeyId,
+		KeyID: b.KeyId, HasConfiguration: b.HasConfiguration,
 	}
 }
 

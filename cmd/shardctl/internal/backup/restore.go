@@ -37,8 +37,12 @@ without their history. With --keyspace, it restores one keyspace from a backup o
 
 If a keyspace of the backup exists already, the restore needs --replace-keyspaces or --keep-keyspaces. A keyspace that
 is replaced serves its clients until the restored rows have passed a check, and then switches to them in one step. It
-loses all writes since the backup. If the restore fails or is interrupted before that step, the keyspace stays as it is.`,
-		Example: `  shardctl backup restore s3://backups/prod
+loses all writes since the backup. If the restore fails or is interrupted before that step, the keyspace stays as it is.
+
+A backup of all keys also has the cluster's access document, placement rules and settings. --with-configuration applies
+them. It fails before any change if the nodes cannot satisfy the rules, or if you would no longer be an admin. To get
+the documents as text, use --dry-run -o json.`,
+		Example: `  shardctl backup restore s3://backups/prod --with-configuration
   shardctl backup restore nightly orders/ --prefix --to-prefix orders-monday/ --rate 32MiB
   shardctl backup restore nightly --keyspace prod --to-keyspace prod-monday
   shardctl backup restore nightly --keyspace prod --replace-keyspaces`,
@@ -76,6 +80,7 @@ loses all writes since the backup. If the restore fails or is interrupted before
 	fl.StringVar(&toKeyspace, "to-keyspace", "", "give the keyspace of --keyspace this name (default: the name in the backup)")
 	fl.BoolVar(&req.ReplaceKeyspaces, "replace-keyspaces", false, "replace the keyspaces that exist with those of the backup")
 	fl.BoolVar(&req.KeepKeyspaces, "keep-keyspaces", false, "leave the keyspaces that exist as they are, and restore the rest")
+	fl.BoolVar(&req.WithConfiguration, "with-configuration", false, "also apply the backup's access document, placement rules and cluster settings")
 	fl.StringVar(&rate, "rate", "", "maximum bytes of rows per second, such as 32MiB (default: no limit)")
 	fl.BoolVar(&req.DryRun, "dry-run", false, "check the target, and that the nodes find the files, but restore nothing")
 	enc.Add(c)
@@ -122,6 +127,15 @@ type restoreJSON struct {
 	Replaced  []string               `json:"replaced_keyspaces,omitempty"`
 	Kept      []string               `json:"kept_keyspaces,omitempty"`
 	Notes     []string               `json:"notes,omitempty"`
+
+	Changes       []string           `json:"configuration_changes,omitempty"`
+	Configuration *configurationJSON `json:"configuration,omitempty"` // only of a dry run
+}
+
+type configurationJSON struct {
+	Access   string                  `json:"access_document,omitempty"`
+	Rules    string                  `json:"placement_rules,omitempty"`
+	Settings *sharddv1.BalanceLimits `json:"settings,omitempty"`
 }
 
 func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
@@ -148,7 +162,10 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	out := restoreJSON{
 		Backup: p.BackupId, Moment: time.UnixMilli(p.MomentMs).UTC(), DryRun: req.DryRun, Rows: p.Rows, Bytes: p.Bytes,
 		ResumedRows: p.ResumedRows, TookMS: took.Milliseconds(), RangeJSON: render.ToRangeJSON(p.Start, p.End),
-		Kept: p.KeptKeyspaces, Notes: p.Notes,
+		Kept: p.KeptKeyspaces, Notes: p.Notes, Changes: p.ConfigurationChanges,
+	}
+	if saved := p.Configuration; saved != nil {
+		out.Configuration = &configurationJSON{saved.AccessYaml, saved.RulesYaml, saved.Limits}
 	}
 	verb, rest := "restored", " in "+render.Duration(took)
 	if req.DryRun {
@@ -172,6 +189,12 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 		} else {
 			rest, inactive = rest+fmt.Sprintf("\nkeyspace %s is not active: %s", k.Name, k.Problem), append(inactive, k.Name)
 		}
+	}
+	if req.WithConfiguration && len(p.ConfigurationChanges) == 0 {
+		rest += "\nthe configuration of the backup changes nothing"
+	} else if req.WithConfiguration {
+		rest += "\nthe configuration " + render.Either(req.DryRun, "would change", "has changed") + ":\n  " +
+			strings.Join(p.ConfigurationChanges, "\n  ")
 	}
 	for _, note := range p.Notes {
 		rest += "\nnote: " + note
