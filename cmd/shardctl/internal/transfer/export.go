@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"iter"
 	"os"
 	"regexp"
 	"strings"
@@ -25,7 +24,6 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -41,6 +39,8 @@ type exportFlags struct {
 	format   string
 	resume   bool
 	parallel int
+
+	noSnapshot, requireSnapshot bool
 }
 
 func newExport(o *env.Conn) *cobra.Command {
@@ -53,8 +53,10 @@ and "version", or CSV with a header row. Keys and values that are not UTF-8 are 
 and "value_base64". CSV also uses base64 for text with control characters, and for text that a spreadsheet would treat
 as a formula. A row with a TTL has its expiry time under "shardd_expires".
 
-The export reads page by page while the cluster keeps serving. Each page is consistent, but the file as a whole is not
-a snapshot. To continue an interrupted export after the last row in the file, pass --resume.
+The rows come from one consistent read snapshot, and the cluster keeps serving. If the nodes cannot take or keep a
+snapshot, the export warns and reads the remaining rows page by page. With --require-snapshot, it fails instead. To
+continue an interrupted export after the last row in the file, pass --resume. The remaining rows then come from a later
+snapshot.
 
 The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or "etcdctl snapshot save".`,
 		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume\n  shardctl export user/ --prefix --format csv | gzip > users.csv.gz",
@@ -76,6 +78,10 @@ The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or
 				return cli.Usagef("--format %s: want json or csv", f.format)
 			case f.resume && (name == "-" || f.format == "csv"):
 				return cli.Usagef("--resume works only with a file of JSON lines")
+			case f.requireSnapshot && f.noSnapshot:
+				return cli.Usagef("give --require-snapshot or --no-snapshot, but not both")
+			case f.requireSnapshot && f.resume:
+				return cli.Usagef("--resume reads the remaining rows from a later snapshot, so it does not work with --require-snapshot")
 			case f.parallel < 1 || f.parallel > 256:
 				return cli.Usagef("--parallel %d: want 1 to 256", f.parallel)
 			}
@@ -87,39 +93,15 @@ The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or
 	f.enc.Add(c)
 	fl.StringVar(&f.format, "format", "", "json or csv (default: from the file's extension, otherwise json)")
 	fl.BoolVar(&f.resume, "resume", false, "continue an interrupted export to this file")
-	fl.IntVar(&f.parallel, "parallel", 4, "read this many shards at the same time")
+	fl.IntVar(&f.parallel, "parallel", 4, "without a snapshot, read this many shards at the same time")
+	fl.BoolVar(&f.noSnapshot, "no-snapshot", false, "read page by page without a snapshot, which pauses no writes and keeps no disk space")
+	fl.BoolVar(&f.requireSnapshot, "require-snapshot", false, "fail unless all rows come from one snapshot")
 	c.AddCommand(newExportEtcd(o))
 	return c
 }
 
-// exportedRows yields the rows with a prefix, and their expiries. With after set, it begins behind that key.
-func exportedRows(ctx context.Context, db *client.DB, prefix, after []byte, parallel int) iter.Seq2[client.Row, error] {
-	return func(yield func(client.Row, error) bool) {
-		last := bytes.Clone(after)
-		scan := func(opts ...client.ScanOption) (err error) {
-			r := db.Prefix(prefix)
-			if last != nil { // the key behind it could be too long to begin with
-				if r, err = db.Range(bytes.Clone(last), base.PrefixEnd(prefix)); err != nil {
-					return err
-				}
-			}
-			for row, err := range r.Scan(ctx, append(opts, client.Prefetch(), client.Parallel(parallel))...) {
-				if err != nil || !bytes.Equal(row.Key, last) && !yield(row, nil) {
-					return err
-				}
-				last = append(last[:0], row.Key...)
-			}
-			return nil
-		}
-		err := scan(client.WithExpiry())
-		if errors.Is(err, client.ErrInvalid) { // from a node of the first release; while there is one, no row expires
-			err = scan()
-		}
-		if err != nil {
-			yield(client.Row{}, err)
-		}
-	}
-}
+// snapshotWait bounds how long an export waits for a snapshot that it can do without.
+const snapshotWait = 10 * time.Second
 
 func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db *client.DB, name string) error {
 	out := c.OutOrStdout()
@@ -138,13 +120,26 @@ func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db
 		write, flush = csvRows(buffered)
 	}
 	done := newRowProgress(c, "exported")
-	for row, err := range exportedRows(ctx, db, []byte(f.prefix), last, f.parallel) {
+	asJSON := o.Output == "json" && name != "-" // without a file, standard output has the rows
+	source := rowSource{
+		prefix: []byte(f.prefix), after: last, noSnapshot: f.noSnapshot, quiet: asJSON, parallel: f.parallel,
+		tolerates: func(err error) bool { return !f.requireSnapshot && lacksSnapshot(err) },
+	}
+	if !f.requireSnapshot {
+		source.openLimit = min(o.Timeout/2, snapshotWait)
+	}
+	if last != nil && !f.noSnapshot && !asJSON {
+		fmt.Fprintln(c.ErrOrStderr(), "warning: the remaining rows come from a later snapshot than those in the file")
+	}
+	for row, err := range source.rows(ctx, db, done) {
 		if err == nil {
 			err = write(row)
 		}
 		if err != nil {
 			err = o.Explain(ctx, errors.Join(err, flush()))
-			if e := new(cli.Error); errors.As(err, &e) && name != "-" && f.format != "csv" {
+			if e := new(cli.Error); errors.As(err, &e) && f.requireSnapshot {
+				e.Next = strings.TrimSpace(e.Next + " The export is incomplete: delete its output, and start over.")
+			} else if errors.As(err, &e) && name != "-" && f.format != "csv" {
 				e.Next = fmt.Sprintf("To continue after the last row in the file, run `shardctl export %s --resume` with the same --prefix.", name)
 			}
 			return err
@@ -157,7 +152,7 @@ func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db
 	if err := flush(); err != nil {
 		return fmt.Errorf("write %s: %w", name, err)
 	}
-	return done.end(o.Output == "json" && name != "-") // without a file, standard output has the rows
+	return done.end(asJSON)
 }
 
 // open makes the file, or opens it to go on. last is the key of its last whole row, nil if there is none; what follows that

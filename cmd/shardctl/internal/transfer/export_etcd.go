@@ -12,7 +12,6 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
 )
@@ -74,49 +73,11 @@ start it again. It also prints a --from flag that resumes it, but the remaining 
 
 // rows yields the rows to export, and notes whether they come from a consistent snapshot.
 func (f *etcdExport) rows(ctx context.Context, db *client.DB, done *rowProgress) iter.Seq2[client.Row, error] {
-	return func(yield func(client.Row, error) bool) {
-		done.oneMoment = new(!f.noSnapshot && f.after == nil)
-		last := bytes.Clone(f.after)
-		if !f.noSnapshot {
-			err := scanSnapshot(ctx, db, []byte(f.prefix), f.after, func(row client.Row) bool {
-				last = append(last[:0], row.Key...)
-				return yield(row, nil)
-			})
-			if !errors.Is(err, client.ErrInvalid) {
-				if err != nil {
-					yield(client.Row{}, err)
-				}
-				return
-			}
-			// The way back to etcd has to be open to a cluster that is not upgraded.
-			*done.oneMoment = false
-			if !f.asJSON {
-				fmt.Fprintf(done.c.ErrOrStderr(), "The rows are read page by page, so they are consistent only if no client is writing: %v\n", err)
-			}
-		}
-		exportedRows(ctx, db, []byte(f.prefix), last, 1)(yield)
-	}
-}
-
-// scanSnapshot visits the rows with a prefix as they are now, until visit returns false. With after set, it begins behind that key.
-func scanSnapshot(ctx context.Context, db *client.DB, prefix, after []byte, visit func(client.Row) bool) (err error) {
-	r := db.Prefix(prefix)
-	if after != nil { // the key behind it could be too long to begin with
-		if r, err = db.Range(after, base.PrefixEnd(prefix)); err != nil {
-			return err
-		}
-	}
-	snapshot, err := db.Snapshot(ctx, r)
-	if err != nil {
-		return err
-	}
-	defer snapshot.Close() // else it expires
-	for row, err := range snapshot.Scan(ctx, r, client.WithExpiry()) {
-		if err != nil || !bytes.Equal(row.Key, after) && !visit(row) {
-			return err
-		}
-	}
-	return nil
+	return rowSource{
+		prefix: []byte(f.prefix), after: f.after, noSnapshot: f.noSnapshot, quiet: f.asJSON, parallel: 1,
+		// The way back to etcd has to be open to a cluster that is not upgraded.
+		tolerates: func(err error) bool { return errors.Is(err, client.ErrInvalid) },
+	}.rows(ctx, db, done)
 }
 
 func (f *etcdExport) run(ctx context.Context, c *cobra.Command, db *client.DB, w *etcd.Writer) error {
