@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// Format is the version of the manifest and of the files that it names.
+	// Format is the version of the manifest and of the files that it names. The next is 3, because envelopeFormat is 2.
 	Format = 1
 
 	manifestName = "manifest.json"
@@ -38,8 +38,15 @@ type Manifest struct {
 	Totals
 	// Shards cover the span exactly, in key order.
 	Shards []Shard `json:"shards"`
-	// SHA256 is over the compact encoding of all other fields, so white space may change.
+	// SHA256 is over the compact encoding of all fields above, so white space may change.
 	SHA256 string `json:"sha256,omitempty"`
+
+	// ConfigurationJSON is a BackupConfiguration of the API, or nil (configuration.go).
+	ConfigurationJSON   json.RawMessage `json:"configuration,omitempty"`
+	ConfigurationSHA256 string          `json:"configuration_sha256,omitempty"`
+
+	// KeyID is the key that the manifest was read with, and so that of all its files. Empty: the backup is not encrypted.
+	KeyID string `json:"-"`
 }
 
 // Span is the keys of [Start, End). An empty End is the end of all keys.
@@ -162,7 +169,7 @@ func (m *Manifest) Files() (files []File) {
 }
 
 func (m Manifest) checksum() string {
-	m.SHA256 = ""
+	m.SHA256, m.ConfigurationJSON, m.ConfigurationSHA256 = "", nil, ""
 	text, _ := json.Marshal(m) // every field can be encoded
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
@@ -209,6 +216,7 @@ func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
 		m.add(f.Totals)
 	}
 	m.SHA256 = m.checksum()
+	m.ConfigurationSHA256 = m.configurationChecksum()
 	text, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
 		return err
@@ -284,16 +292,20 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 	}
 	defer r.Close()
 	text, err := io.ReadAll(io.LimitReader(r, maxManifest))
-	if err != nil {
+	if errors.Is(err, ErrDamaged) {
+		return nil, err
+	} else if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
-	m := new(Manifest)
+	m := &Manifest{KeyID: keyOf(r)}
 	switch err := json.Unmarshal(bytes.TrimPrefix(text, []byte("\ufeff")), m); {
+	case m.Format == envelopeFormat:
+		return nil, damaged(name, "its encrypted content is missing")
 	case m.Format > Format:
 		return nil, fmt.Errorf("%w: %s has format %d, which needs a newer release", ErrLocation, name, m.Format)
 	case err != nil:
 		return nil, fmt.Errorf("%s is %w: %v", name, ErrDamaged, err)
-	case m.SHA256 != m.checksum():
+	case m.SHA256 != m.checksum() || m.ConfigurationSHA256 != m.configurationChecksum():
 		return nil, fmt.Errorf("%s is %w: it does not match its checksum", name, ErrDamaged)
 	case m.ID != id:
 		return nil, fmt.Errorf("%s is %w: its directory must be named %s", name, ErrDamaged, m.ID)
