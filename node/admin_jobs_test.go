@@ -147,7 +147,6 @@ func testADrainAvoidsANodeInsideTheMarginOfFreeSpace(t *testing.T) {
 	}
 }
 
-// TestAMoveGoesOnWhenTheMetaLeaderDies kills the runner of a job in its middle, with its target not up yet.
 // The job would otherwise keep its shard locked until it counts as stalled, and nothing could replace the replica.
 func TestAJobFailsSoonIfItsLearnerIsFaulted(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
@@ -168,6 +167,7 @@ func TestAJobFailsSoonIfItsLearnerIsFaulted(t *testing.T) {
 	})
 }
 
+// TestAMoveGoesOnWhenTheMetaLeaderDies kills the runner of a job in its middle, with its target not up yet.
 func TestAMoveGoesOnWhenTheMetaLeaderDies(t *testing.T) {
 	inVirtualTime(t, testAMoveGoesOnWhenTheMetaLeaderDies)
 }
