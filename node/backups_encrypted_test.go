@@ -124,6 +124,23 @@ func TestABackupKeepsItsKeyThroughARotationAndANewCoordinator(t *testing.T) {
 	})
 }
 
+func TestANodeWithKeysTakesNoConfigurationFromABackupInClearText(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startBackupClusterOf(t, 3, 2)
+		id := c.create(&pb.BackupSpec{})
+		c.wait(id, pb.BackupState_BACKUP_STATE_DONE)
+		c.restartWithKeys(backupKeyFile(t, backupKey(1)), c.procs...)
+		req := &pb.RestoreRequest{Url: ".", BackupId: id, WithConfiguration: true}
+		if _, err := c.admin.Restore(testContext(t), req, nil); !errors.Is(err, admin.ErrConflict) || !strings.Contains(err.Error(), "not encrypted") {
+			t.Errorf("with the configuration: %v", err)
+		}
+		req = &pb.RestoreRequest{Url: ".", BackupId: id, Prefix: []byte("0"), ToPrefix: []byte("copy/"), DryRun: true}
+		if last, err := c.admin.Restore(testContext(t), req, nil); err != nil || !strings.Contains(fmt.Sprint(last.Notes), "not encrypted") {
+			t.Errorf("without it: %v, %v", last, err)
+		}
+	})
+}
+
 func TestNothingIsEncryptedBesideAnOlderRelease(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		dir, file, p := t.TempDir(), backupKeyFile(t, backupKey(1)), newProc(t, "p")

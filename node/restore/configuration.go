@@ -46,12 +46,18 @@ func (j *job) readConfiguration() (err error) {
 			"prefix or a single keyspace")
 	case j.cfg.Admin == nil:
 		return status.Error(codes.Unimplemented, "this node cannot apply a configuration")
+	case j.isUnauthenticated():
+		return status.Errorf(codes.FailedPrecondition, "backup %s is not encrypted although this node has backup-key-file, so anybody "+
+			"who can write to the location could have chosen its admins: choose an encrypted backup. %s", j.manifest.ID, byHand)
 	case j.configuration == nil:
 		return status.Errorf(codes.FailedPrecondition, "backup %s has no configuration, because it covers only a range of keys or an "+
 			"older release has made it: restore it without --with-configuration", j.manifest.ID)
 	}
 	return nil
 }
+
+// isUnauthenticated reports whether the operator expects encrypted backups, but this one is in clear text.
+func (j *job) isUnauthenticated() bool { return j.cfg.Storage.KeyFile != "" && j.manifest.KeyID == "" }
 
 // outcome is what applying a part has done, or would do.
 type outcome struct{ changes, warnings []string }

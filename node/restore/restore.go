@@ -158,6 +158,9 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	j.records = append([]byte{base.SpaceSystem, recordTag}, name[:16]...)
 	p := &pb.RestoreResponse{BackupId: m.ID, MomentMs: m.Moment.UnixMilli(), Phase: "checking", Start: j.target.Start[1:], End: j.target.End[1:]}
 	p.WithConfiguration = req.WithConfiguration
+	if j.isUnauthenticated() {
+		p.Notes = append(p.Notes, "the backup is not encrypted, so nothing proves that your cluster has written it")
+	}
 	for _, f := range j.files {
 		p.TotalRows += uint64(f.Rows)
 		p.TotalBytes += uint64(max(f.Bytes+f.Rows*int64(len(to)-len(req.Prefix)), 0))
