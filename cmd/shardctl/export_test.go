@@ -46,7 +46,7 @@ func TestAnExportReadsOneSnapshotWhileItCan(t *testing.T) {
 			out, errOut := &interruptedWriter{before: func() { writeAll("2"); meanwhile() }}, new(locked)
 			vars := map[string]string{"SHARDCTL_ENDPOINTS": u.endpoints, "SHARDCTL_CONFIG": os.DevNull}
 			root := newRoot(func(name string) string { return vars[name] }, networkOf(s.Dial))
-			code := cli.Execute(t.Context(), root, strings.Fields("export --parallel 1 "+flags), nil, out, errOut)
+			code := cli.Execute(t.Context(), root, strings.Fields("export "+flags), nil, out, errOut)
 			if code != wantCode || !regexp.MustCompile("(?s)"+wantErr).MatchString(errOut.b.String()) {
 				t.Errorf("export %s: exit code %d: %s", flags, code, &errOut.b)
 			}
@@ -71,8 +71,10 @@ func TestAnExportReadsOneSnapshotWhileItCan(t *testing.T) {
 		}); got != "111111" {
 			t.Errorf("from a snapshot: %s", got)
 		}
-		if got := export("--no-snapshot", 0, "^exported 6 rows", func() {}); !regexp.MustCompile(`^1+2+$`).MatchString(got) || len(got) != 6 {
-			t.Errorf("without a snapshot: %s", got)
+		for _, flags := range []string{"--no-snapshot --parallel 1", "--parallel 1"} {
+			if got := export(flags, 0, "^exported 6 rows", func() {}); !regexp.MustCompile(`^1+2+$`).MatchString(got) || len(got) != 6 {
+				t.Errorf("with %s: %s", flags, got)
+			}
 		}
 		if got := export("", 0, "^warning: .*page by page.*exported 6 rows", closeView); !regexp.MustCompile(`^1+2+$`).MatchString(got) || len(got) != 6 {
 			t.Errorf("after the loss of the snapshot: %s", got)

@@ -85,6 +85,8 @@ The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or
 			case f.parallel < 1 || f.parallel > 256:
 				return cli.Usagef("--parallel %d: want 1 to 256", f.parallel)
 			}
+			// A snapshot is read one shard at a time.
+			f.noSnapshot = f.noSnapshot || c.Flags().Changed("parallel") && !f.requireSnapshot
 			return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error { return f.run(ctx, o, c, db, name) })
 		},
 	}
@@ -93,7 +95,7 @@ The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or
 	f.enc.Add(c)
 	fl.StringVar(&f.format, "format", "", "json or csv (default: from the file's extension, otherwise json)")
 	fl.BoolVar(&f.resume, "resume", false, "continue an interrupted export to this file")
-	fl.IntVar(&f.parallel, "parallel", 4, "without a snapshot, read this many shards at the same time")
+	fl.IntVar(&f.parallel, "parallel", 4, "read this many shards at the same time; if given, it implies --no-snapshot")
 	fl.BoolVar(&f.noSnapshot, "no-snapshot", false, "read page by page without a snapshot, which pauses no writes and keeps no disk space")
 	fl.BoolVar(&f.requireSnapshot, "require-snapshot", false, "fail unless all rows come from one snapshot")
 	c.AddCommand(newExportEtcd(o))
