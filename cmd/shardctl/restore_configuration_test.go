@@ -120,7 +120,7 @@ func TestARestoreAppliesTheConfigurationOfItsBackup(t *testing.T) {
 			s.run("ops", 0, "east", "zones show")
 			s.run("ops", 0, "17m", "balance limits")
 			s.run("ops", 0, "", "del shop/1")
-			s.run("ops", 0, "restored 1 row.*changes nothing", restore) // as when it is resumed
+			s.run("ops", 0, "restored 1 row.*has the configuration of the backup", restore) // as when it is resumed
 			testutil.Poll{Limit: time.Minute, Every: pollInterval}.Until(t, "the change of the access document in the audit log", func() bool {
 				text, _ := os.ReadFile(filepath.Join(s.dir, "n3.log"))
 				return strings.Contains(string(text), `"access document: + shop may read, write"`)

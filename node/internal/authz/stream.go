@@ -120,8 +120,8 @@ func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (w
 }
 
 // RunRestore runs a restore for as long as its caller is allowed to. The Stream interceptor audits only denials, so RunRestore
-// records the call itself: when the restore begins, because the node may not see its end, and again if it has restored
-// keyspaces or a configuration, or fails.
+// records the call itself: when the restore begins, because the node may not see its end, and again if it changes the
+// configuration, has restored keyspaces or fails.
 func (a *Authorizer) RunRestore(req *pb.RestoreRequest, out pb.RestoreService_RestoreServer,
 	restore func(context.Context, *pb.RestoreRequest, func(*pb.RestoreResponse) error) error) error {
 	const method = pb.RestoreService_Restore_FullMethodName
@@ -133,14 +133,14 @@ func (a *Authorizer) RunRestore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	var last *pb.RestoreResponse
 	err = a.whileAllowed(ctx, method, func(ctx context.Context) error {
 		return restore(caller.WithRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
-			if last == nil {
+			if last == nil || len(progress.ConfigurationChanges) > len(last.ConfigurationChanges) {
 				a.audit.called(ctx, p.who, method, req, progress, nil, time.Since(began))
 			}
 			last = progress
 			return out.Send(progress)
 		})
 	})
-	if len(last.GetKeyspaces())+len(last.GetConfigurationChanges()) > 0 { // only now is it known what the restore has changed
+	if len(last.GetKeyspaces()) > 0 { // only now is it known which keyspaces the restore has changed
 		a.audit.called(ctx, p.who, method, req, last, nil, time.Since(began))
 	}
 	if err != nil && backup.CheckURL(req.Url) == nil { // a rejected URL may hold a secret

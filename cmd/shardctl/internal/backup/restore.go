@@ -191,7 +191,7 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 		}
 	}
 	if req.WithConfiguration && len(p.ConfigurationChanges) == 0 {
-		rest += "\nthe configuration of the backup changes nothing"
+		rest += "\nthe cluster has the configuration of the backup"
 	} else if req.WithConfiguration {
 		rest += "\nthe configuration " + render.Either(req.DryRun, "would change", "has changed") + ":\n  " +
 			strings.Join(p.ConfigurationChanges, "\n  ")
