@@ -21,7 +21,7 @@
 //	locks.go, lockqueue.go            two-phase commit locks, and waiting for them          locks
 //	resolves.go                       outcomes of batches that are not applied yet
 //	removals.go                       recent deletes, for read-only transactions
-//	hold.go                           write pauses for consistent read snapshots            holds
+//	hold.go, reservation.go           write pauses for consistent read snapshots            holds
 //	feeds.go                          rows and changes for watches                          feeds
 //	expiry.go                         removal of expired rows                               sweeper
 //	requests.go                       removal of old request records                        rotator

@@ -9,24 +9,20 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/raft/v3"
+	"go.etcd.io/etcd/raft/v3/raftpb"
 	"go.etcd.io/etcd/raft/v3/tracker"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
 
-// Holds give many shards one moment (docs/design/views.md). Hold: leaders propose nothing more (C1), and apply what their
-// logs have. Pin: each store opens one view of its replicas that are at those indexes. Confirm: the read indexes are still
-// the same (C3). Release: the writes that have waited are proposed.
-//
-// Only Confirm decides whether the views are one moment. A hold is in memory, and a crash or a new leader may break it.
-// None of the steps wakes a quiesced replica whose lease holds.
+// This file has the workers' side of write pauses (docs/design/views.md). reservation.go has the steps that a view takes.
+// All of this state is in memory, and none of it wakes a quiesced replica.
 
 const (
-	// MaxHold is the longest time for which a shard is held, however many holds overlap.
+	// MaxHold is the longest time for which a write waits, however many pauses overlap.
 	MaxHold = 500 * time.Millisecond
 	// restFactor is how many times as long as it was held a shard rests (C4).
 	restFactor = 20
@@ -35,64 +31,196 @@ const (
 	maxCharged = 200 * time.Millisecond
 	// restCredit is the rest that a shard may owe before anybody waits, so that a second try can follow a first at once.
 	restCredit = 2 * time.Second
+	// maxPostponed is how long a change of a shard waits before it keeps new reservations out. Reservations that overlap
+	// would otherwise postpone it for ever.
+	maxPostponed = 250 * time.Millisecond
 
 	heldReason = "writes to the shard are paused for a read snapshot"
 )
 
-// heldLeaders tracks the write pauses of a worker's replicas. The replicas themselves hold no state for them.
+// heldLeaders tracks the reservations of a worker's replicas. The replicas themselves hold no state for them.
 type heldLeaders struct {
-	w      *worker
-	held   map[*replica]heldLeader
-	rested map[base.ShardID]time.Duration // when a shard owes no more rest
+	w         *worker
+	shares    []*reservedShare
+	blocked   map[*replica]time.Duration // leaders whose writes wait, and since when
+	withheld  map[*replica]struct{}      // followers whose committed entries wait
+	postponed map[*replica]postponedCalls
+	rests     map[base.ShardID]coolDown
 }
 
-type heldLeader struct {
+// reservedShare is one worker's share of a Reservation. Only that worker changes it.
+type reservedShare struct {
+	leaders map[*replica]*reservedLeader // fixed once the pause has begun
+	written []*reservedLeader            // those whose logs have grown since they were described
+
+	joined, paused, resumed, ended bool
+	since                          time.Duration // when the pause began
+
+	// Followers in these spans apply nothing while limits is nil, and then nothing beyond their limits (C6).
+	followed wire.Spans
+	limits   map[base.ShardID]uint64
+}
+
+type reservedLeader struct {
+	r       *replica
+	term    uint64
+	held    HeldShard
+	written bool // it is in reservedShare.written
+}
+
+type postponedCalls struct {
 	since time.Duration
-	holds int
+	calls []func(*replica)
 }
 
-// has reports whether a replica must not propose.
+// coolDown is the rest that a shard owes.
+type coolDown struct {
+	paid  time.Duration // pauses up to this time are charged
+	until time.Duration
+}
+
+func (p *reservedShare) markWritten(l *reservedLeader) {
+	if !l.written {
+		l.written = true
+		p.written = append(p.written, l)
+	}
+}
+
+func (l *heldLeaders) join(p *reservedShare) {
+	if l.rests == nil {
+		l.blocked, l.withheld = make(map[*replica]time.Duration), make(map[*replica]struct{})
+		l.postponed, l.rests = make(map[*replica]postponedCalls), make(map[base.ShardID]coolDown)
+	}
+	p.joined = true
+	l.shares = append(l.shares, p)
+}
+
+// noteEntries is told of every Ready that writes, so it sees each log that grows, for whatever reason (C3).
+func (l *heldLeaders) noteEntries(r *replica) {
+	for _, p := range l.shares {
+		if leader := p.leaders[r]; leader != nil {
+			p.markWritten(leader)
+		}
+	}
+}
+
+// has reports whether a replica's writes are paused.
 func (l *heldLeaders) has(r *replica) bool {
-	if len(l.held) == 0 {
+	for _, p := range l.shares {
+		if p.paused && !p.resumed && l.w.now < p.since+MaxHold && p.leaders[r] != nil {
+			return true
+		}
+	}
+	return false
+}
+
+// blocks reports whether a replica's writes have to wait (C1). If so, the end of the pause activates the replica.
+func (l *heldLeaders) blocks(r *replica) bool {
+	if !l.has(r) {
 		return false
 	}
-	h, ok := l.held[r]
-	return ok && l.w.now < h.since+MaxHold
-}
-
-func (l *heldLeaders) add(r *replica) {
-	if l.held == nil {
-		l.held, l.rested = make(map[*replica]heldLeader), make(map[base.ShardID]time.Duration)
-	}
-	h, ok := l.held[r]
+	since, ok := l.blocked[r]
 	if !ok {
-		h.since = l.w.now
+		since, l.blocked[r] = l.w.now, l.w.now
 	}
-	h.holds++
-	l.held[r] = h
-	l.w.out.sendNotices(r)
+	return l.w.now < since+MaxHold
 }
 
-func (l *heldLeaders) remove(r *replica) {
-	h := l.held[r]
-	if h.holds--; h.holds > 0 {
-		l.held[r] = h
-		return
+// resume ends the pause of a share. The cool-down takes time for each shard, so it is charged in the next pass.
+func (l *heldLeaders) resume(p *reservedShare) {
+	p.resumed = true
+	for r := range l.blocked {
+		if !l.has(r) {
+			delete(l.blocked, r)
+			l.w.activate(r)
+		}
 	}
-	l.rested[r.shard] = l.restedAt(r)
-	delete(l.held, r)
-	if len(r.worker.writes) > 0 {
+	now := l.w.now
+	l.w.peek(func() {
+		maps.DeleteFunc(l.rests, func(_ base.ShardID, owed coolDown) bool { return owed.until+MaxHold < now })
+		for r := range p.leaders {
+			owed := l.rests[r.shard]
+			from := max(p.since, owed.paid)
+			l.rests[r.shard] = coolDown{paid: now, until: max(owed.until, from) + (1+restFactor)*min(now-from, maxCharged)}
+		}
+	})
+}
+
+// restOf returns how long a new view has to wait for a shard (C4).
+func (l *heldLeaders) restOf(r *replica) time.Duration {
+	return max(l.rests[r.shard].until-l.w.now-restCredit, 0)
+}
+
+func (l *heldLeaders) isReserved(r *replica) bool {
+	return slices.ContainsFunc(l.shares, func(p *reservedShare) bool { return p.leaders[r] != nil })
+}
+
+// postpone reports whether a replica is reserved (C5). If so, it calls again once the replica is free.
+func (l *heldLeaders) postpone(r *replica, again func(*replica)) bool {
+	if r.worker.disposed || !l.isReserved(r) {
+		return false
+	}
+	waiting, ok := l.postponed[r]
+	if !ok {
+		waiting.since = l.w.now
+	}
+	waiting.calls = append(waiting.calls, again)
+	l.postponed[r] = waiting
+	return true
+}
+
+// mayReserve reports whether a share may take a replica.
+func (l *heldLeaders) mayReserve(p *reservedShare, r *replica) bool {
+	waiting, ok := l.postponed[r]
+	return mayHold(r) && (!ok || p.leaders[r] != nil || l.w.now < waiting.since+maxPostponed)
+}
+
+// applicable returns those of a replica's committed entries that it may apply now (C6).
+func (l *heldLeaders) applicable(r *replica, ents []raftpb.Entry) []raftpb.Entry {
+	d := r.desc.Load()
+	if r.worker.leads || d == nil {
+		return ents
+	}
+	n := len(ents)
+	for _, p := range l.shares {
+		limit, limited := p.limits[r.shard]
+		if limited || p.limits == nil && p.followed.Meets(wire.Spans{{Start: d.Start, End: d.End}}) {
+			for n > 0 && ents[n-1].Index > limit {
+				n--
+			}
+		}
+	}
+	if n < len(ents) {
+		l.withheld[r] = struct{}{}
+	}
+	return ents[:n]
+}
+
+// limit changes how far the followers of a share may apply.
+func (l *heldLeaders) limit(p *reservedShare, limits map[base.ShardID]uint64) {
+	p.followed, p.limits = nil, limits
+	for r := range l.withheld {
 		l.w.activate(r)
 	}
+	clear(l.withheld)
 }
 
-// restedAt returns when a shard will owe no more rest, if a hold that it has ends now.
-func (l *heldLeaders) restedAt(r *replica) time.Duration {
-	at := l.rested[r.shard]
-	if h, ok := l.held[r]; ok {
-		at = max(at, h.since) + (1+restFactor)*min(l.w.now-h.since, maxCharged)
+// leave ends a share, and starts the changes that have waited for it.
+func (l *heldLeaders) leave(p *reservedShare) {
+	p.ended = true
+	l.shares = slices.DeleteFunc(l.shares, func(other *reservedShare) bool { return other == p })
+	l.limit(p, nil)
+	for r, waiting := range l.postponed {
+		if l.isReserved(r) {
+			continue
+		}
+		delete(l.postponed, r)
+		for _, call := range waiting.calls {
+			if !l.w.store.call(r, call) {
+				call(r) // the replica has ended, which the call tells its caller
+			}
+		}
 	}
-	return at
 }
 
 // leadsHere reports whether a replica leads, and its worker may look at its raft group.
@@ -110,7 +238,33 @@ func mayHold(r *replica) bool {
 	return st.RaftState == raft.StateLeader && st.LeadTransferee == 0 && r.appliedState().Term == st.Term
 }
 
-// holds pauses writes to shards, and opens a consistent view of the paused shards.
+// HeldShard is a shard at the end of its leader's Raft log.
+type HeldShard struct {
+	Desc     *base.Descriptor
+	Index    uint64
+	Stamp    uint64 // the shard's timestamp at Index
+	Parts    *apply.Parts
+	CaughtUp []base.StoreID // whose logs reach Index: a quorum at least
+}
+
+// describe notes a leader's state at an index. It fails unless the replica has applied exactly that index, and serves its range.
+func (l *reservedLeader) describe(index uint64) bool {
+	r := l.r
+	if !leadsHere(r) || r.applied.Load() != index || r.frozen.Load() != nil {
+		return false
+	}
+	h := HeldShard{Desc: r.desc.Load(), Index: index, Stamp: r.appliedState().Stamp, Parts: r.locks.Load().parts()}
+	h.CaughtUp = make([]base.StoreID, 0, len(h.Desc.Replicas))
+	r.worker.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
+		if rep, ok := h.Desc.Replica(base.ReplicaID(id)); ok && pr.Match >= index {
+			h.CaughtUp = append(h.CaughtUp, rep.Store)
+		}
+	})
+	l.held = h
+	return true
+}
+
+// holds has the steps of a view that need no reservation.
 type holds struct{ store *Store }
 
 // leadersOf returns the replicas that lead a part of spans, in key order.
@@ -129,28 +283,43 @@ func (hs *holds) leadersOf(spans wire.Spans) (out []*replica) {
 	return slices.Compact(out)
 }
 
-// onWorkers calls f for each replica on its worker, in one pass of each. After an error the calls may still come.
-func (hs *holds) onWorkers(ctx context.Context, replicas []*replica, f func(l *heldLeaders, i int)) error {
-	places := make(map[*worker][]int)
-	for i, r := range replicas {
-		w := hs.store.workerOf(r.shard)
-		places[w] = append(places[w], i)
-	}
-	done := make(chan struct{}, len(places))
-	for w, own := range places {
-		if !w.peek(func() {
-			maps.DeleteFunc(w.holds.rested, func(_ base.ShardID, at time.Duration) bool { return at+MaxHold < w.now })
-			for _, i := range own {
-				f(&w.holds, i)
-			}
-			done <- struct{}{}
-		}) {
+// onWorkers calls f on each of some workers, and returns their errors. If ctx ends, the calls may still come.
+func onWorkers(ctx context.Context, workers []*worker, f func(*worker) error) (err error) {
+	done := make(chan error, len(workers))
+	for _, w := range workers {
+		if !w.peek(func() { done <- f(w) }) {
 			return ErrStopping
 		}
 	}
-	for range places {
-		if !ctxutil.Await(ctx, done) {
+	for range workers {
+		select {
+		case failure := <-done:
+			err = errors.Join(err, failure)
+		case <-ctx.Done():
 			return ctx.Err()
+		}
+	}
+	return err
+}
+
+// replicasPerPass is how many replicas onReplicas looks at before the workers go on with their writes.
+const replicasPerPass = 256
+
+// onReplicas calls f for each replica on its worker. After an error the calls may still come.
+func (hs *holds) onReplicas(ctx context.Context, replicas []*replica, f func(w *worker, i int)) error {
+	for from := 0; from < len(replicas); from += replicasPerPass {
+		places := make(map[*worker][]int)
+		for i := from; i < min(from+replicasPerPass, len(replicas)); i++ {
+			w := hs.store.workerOf(replicas[i].shard)
+			places[w] = append(places[w], i)
+		}
+		if err := onWorkers(ctx, slices.Collect(maps.Keys(places)), func(w *worker) error {
+			for _, i := range places[w] {
+				f(w, i)
+			}
+			return nil
+		}); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -158,18 +327,14 @@ func (hs *holds) onWorkers(ctx context.Context, replicas []*replica, f func(l *h
 
 // Holdable returns the shards of spans that Hold would take now, and how long its caller has to let them rest first (C4).
 func (s *Store) Holdable(ctx context.Context, spans wire.Spans) ([]*base.Descriptor, time.Duration, error) {
-	return s.holds.Holdable(ctx, spans)
-}
-
-func (hs *holds) Holdable(ctx context.Context, spans wire.Spans) ([]*base.Descriptor, time.Duration, error) {
-	replicas := hs.leadersOf(spans)
+	replicas := s.holds.leadersOf(spans)
 	if len(replicas) == 0 {
 		return nil, 0, nil
 	}
 	descs, rests := make([]*base.Descriptor, len(replicas)), make([]time.Duration, len(replicas))
-	if err := hs.onWorkers(ctx, replicas, func(l *heldLeaders, i int) {
+	if err := s.holds.onReplicas(ctx, replicas, func(w *worker, i int) {
 		if r := replicas[i]; mayHold(r) {
-			descs[i], rests[i] = r.desc.Load(), max(l.restedAt(r)-l.w.now-restCredit, 0)
+			descs[i], rests[i] = r.desc.Load(), w.holds.restOf(r)
 		}
 	}); err != nil {
 		return nil, 0, err
@@ -177,55 +342,23 @@ func (hs *holds) Holdable(ctx context.Context, spans wire.Spans) ([]*base.Descri
 	return slices.DeleteFunc(descs, func(d *base.Descriptor) bool { return d == nil }), slices.Max(rests), nil
 }
 
-// HeldShard is a shard whose writes are paused at the end of its leader's Raft log.
-type HeldShard struct {
-	Desc     *base.Descriptor
-	Index    uint64
-	Parts    *apply.Parts
-	CaughtUp []base.StoreID // whose logs reach Index: a quorum at least
-}
-
 // Hold stops the proposals of the shards of spans that this store leads and can hold. It returns once their logs are applied
 // here. The caller calls release in any case, also after an error; that waits until the workers know, or its ctx ends.
+//
+// With Holdable, Pin and Confirm it opens a view below cluster version 5. That pause takes time for each shard, unlike a Reservation's.
 func (s *Store) Hold(ctx context.Context, spans wire.Spans) (_ []HeldShard, release func(context.Context), err error) {
-	return s.holds.Hold(ctx, spans)
-}
-
-func (hs *holds) Hold(ctx context.Context, spans wire.Spans) (_ []HeldShard, release func(context.Context), err error) {
-	replicas := hs.leadersOf(spans)
-	shards := make([]HeldShard, len(replicas))
-	release = func(ctx context.Context) {
-		_ = hs.onWorkers(ctx, replicas, func(l *heldLeaders, i int) {
-			if shards[i].Index != 0 {
-				l.remove(replicas[i])
-				shards[i].Index = 0
-			}
-		})
+	res := s.Reserve()
+	if _, _, err := res.Add(ctx, spans); err != nil {
+		return nil, res.End, err
 	}
-	if err := hs.onWorkers(ctx, replicas, func(l *heldLeaders, i int) {
-		if r := replicas[i]; mayHold(r) {
-			l.add(r)
-			shards[i].Index = r.lastIndex()
-		}
-	}); err != nil {
-		return nil, release, err
+	if _, err := res.Pause(ctx, nil); err != nil {
+		return nil, res.End, err
 	}
-	hs.awaitIndexes(ctx, replicas, func(i int) uint64 { return shards[i].Index })
-	if err := hs.onWorkers(ctx, replicas, func(_ *heldLeaders, i int) {
-		r, h := replicas[i], &shards[i]
-		if !leadsHere(r) || r.applied.Load() != h.Index {
-			return
-		}
-		h.Desc, h.Parts = r.desc.Load(), r.locks.Load().parts()
-		r.worker.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
-			if rep, ok := h.Desc.Replica(base.ReplicaID(id)); ok && pr.Match >= h.Index {
-				h.CaughtUp = append(h.CaughtUp, rep.Store)
-			}
-		})
-	}); err != nil {
-		return nil, release, err
+	var shards []HeldShard
+	for _, l := range res.leaders() {
+		shards = append(shards, l.held)
 	}
-	return slices.DeleteFunc(slices.Clone(shards), func(h HeldShard) bool { return h.Desc == nil }), release, nil
+	return shards, res.End, res.notifyFollowers(ctx)
 }
 
 // answerQueue is a Waiter whose buffer holds all of its responses.

@@ -105,7 +105,8 @@ func TestAHoldThatWasBrokenIsNotConfirmed(t *testing.T) {
 		t.Error("confirmed after a write")
 	}
 	release()
-	at, _ = c.holdAll(lead)
+	at, release = c.holdAll(lead)
+	release()
 	c.outcome(c.transfer(lead, 7, 2))
 	if c.confirmHold(lead, at) == nil {
 		t.Error("confirmed by a former leader")

@@ -233,7 +233,14 @@ func callAndWait[A, B any](
 	}
 	ch := make(chan result, 1)
 	done := func(a A, b B, err error) { ch <- result{a, b, err} }
-	if !s.call(r, func(r *replica) { start(r, done) }) {
+	var call func(*replica)
+	call = func(r *replica) {
+		// C5. A merge that has frozen its right shard is in flight, and a view waits for its end.
+		if what == commitMergeName || what == abortMergeName || !s.workerOf(shard).holds.postpone(r, call) {
+			start(r, done)
+		}
+	}
+	if !s.call(r, call) {
 		return out.a, out.b, ErrStopping
 	}
 	select {

@@ -284,7 +284,7 @@ func (w *worker) propose(r *replica) {
 	if rw.freezing {
 		return // they wait for the outcome
 	}
-	if w.holds.has(r) {
+	if w.holds.blocks(r) {
 		return // C1: they wait for the release
 	}
 	if st.LeadTransferee != 0 {

@@ -127,7 +127,7 @@ type replicaWorker struct {
 	awaitsSync   bool
 	inflight     bool // an exclusive Ready waits for the group's syncs, or for its conf change
 	synced       bool // the Ready in flight waits for no sync
-	withheld     bool // committed entries wait until apply has capacity, or until they are durable here
+	withheld     bool // committed entries wait until apply has capacity, until they are durable here, or for a view
 	stepping     bool // Raft is being stepped, so any entries that it reads from the log are for followers
 
 	// Leadership (lease.go, transfer.go).

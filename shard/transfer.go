@@ -173,12 +173,23 @@ func (x *transfers) try(r *replica) {
 		t.reason = fmt.Sprintf("the target is %d entries behind, and the limit is %d", last-best.Match, maxTransferLag)
 		return
 	}
+	if w.holds.postpone(r, x.tryAgain) {
+		t.reason = "the shard is reserved for a read snapshot"
+		return
+	}
 	t.target = bestID
 	t.to = r.storeOf(bestID)
 	t.started, t.term = true, r.worker.rn.BasicStatus().Term
 	t.ticks = 2 * w.store.cfg.ElectionTick
 	r.worker.rn.TransferLeader(uint64(bestID))
 	w.store.log.Debug("leadership transfer started", "replica", r.String(), "to", t.to, "term", t.term)
+}
+
+// tryAgain starts a transfer that a reservation has postponed, unless it has ended meanwhile.
+func (x *transfers) tryAgain(r *replica) {
+	if rw := &r.worker; !rw.disposed && rw.transfer != nil && !rw.transfer.started && rw.rn.BasicStatus().RaftState == raft.StateLeader {
+		x.try(r)
+	}
 }
 
 // follows reports whether a replica keeps up with a leader whose log ends at last. Raft probes a replica that was lost

@@ -581,6 +581,7 @@ func (w *worker) ready(r *replica) bool {
 	stores, last := termOrVote || len(rd.Entries) > 0, uint64(0)
 	if stores {
 		last = rw.disk.Write(rd.Entries)
+		w.holds.noteEntries(r)
 	}
 	exclusive := rw.disk.Syncing() && (w.store.cfg.NoOverlap || rw.disk.Exclusive(&rd, termOrVote, rw.leads))
 	if hard {
@@ -699,6 +700,9 @@ func (w *worker) finish(r *replica) {
 	offered := len(rd.committed)
 	if rd.committed = rw.disk.Durable(rd.committed); len(rd.committed) > 0 && w.overApply(r) {
 		rd.committed = nil
+	}
+	if len(w.holds.shares) > 0 {
+		rd.committed = w.holds.applicable(r, rd.committed)
 	}
 	rw.withheld = len(rd.committed) < offered
 	if len(rd.committed) > 0 {

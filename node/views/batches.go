@@ -66,9 +66,9 @@ func (b *openBatch) decide(held wire.Spans) (unknown []int) {
 	return unknown
 }
 
-// countParts sets the counted parts of the shards in read, which are among held. It runs while the hold lasts. With an
-// error it returns the anchors that could not be sealed.
-func countParts(ctx context.Context, held, read tiling, seal SealFunc) (unsealed []wire.Span, err error) {
+// countParts sets the counted parts of the shards that are read. held has at least the held shards that have parts, and keys has
+// the keys of all held shards. It runs while the hold lasts. With an error it returns the anchors that could not be sealed.
+func countParts(ctx context.Context, held []*heldShard, keys wire.Spans, seal SealFunc) (unsealed []wire.Span, err error) {
 	all, needed := make(map[wire.TxnID]*openBatch), make(map[wire.TxnID]*openBatch)
 	writes := make(map[*heldShard][]*wire.Part)
 	for _, h := range held {
@@ -83,12 +83,12 @@ func countParts(ctx context.Context, held, read tiling, seal SealFunc) (unsealed
 			if p.State != wire.PartPiece {
 				all[p.ID].learn(int(p.Number), &p)
 			}
-			if record.Writes && slices.Contains(read, h) {
+			if record.Writes && h.read {
 				needed[p.ID], writes[h] = all[p.ID], append(writes[h], &p)
 			}
 		}
 	}
-	if unsealed = decideAll(ctx, needed, held.keys(), seal); len(unsealed) > 0 {
+	if unsealed = decideAll(ctx, needed, keys, seal); len(unsealed) > 0 {
 		return unsealed, errors.New("an unfinished batch involves a shard that does not respond: see `shardctl locks`")
 	}
 	for h, parts := range writes {

@@ -3,6 +3,7 @@ package views
 import (
 	"context"
 	"errors"
+	"reflect"
 	"slices"
 	"sync"
 	"testing"
@@ -23,6 +24,15 @@ func TestHeldShardsMustCoverTheRangesExactlyOnce(t *testing.T) {
 		if err := (tiling{shardOver("a", "d"), shardOver(second, "g")}).check(spans); (err == nil) != ok {
 			t.Errorf("[a, d) and [%s, g): %v", second, err)
 		}
+	}
+}
+
+func TestASurveyAsksAgainForExactlyTheMissingKeys(t *testing.T) {
+	span := func(start, end string) wire.Span { return wire.UserSpan([]byte(start), []byte(end)) }
+	shards := tiling{shardOver("a", "c"), shardOver("d", "e"), shardOver("e", "h"), shardOver("m", "n")}
+	got := shards.gaps(wire.Spans{span("b", "f"), span("g", "i"), span("k", "l"), span("m", "")})
+	if want := (wire.Spans{span("c", "d"), span("h", "i"), span("k", "l"), span("n", "")}); !reflect.DeepEqual(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }
 
@@ -61,6 +71,7 @@ func TestAPreparedWriteCountsOnlyIfItsBatchHasHappened(t *testing.T) {
 		}
 		read := shardOver("d", "e")
 		read.Parts = []*pb.HeldPart{{Writes: true, Record: (&wire.Part{Number: 1, Version: 12, Spans: spans[:2]}).Encode()}}
+		read.read = true
 		held := tiling{read}
 		for _, at := range tc.held {
 			h := shardOver(string(at), string(at+1))
@@ -71,7 +82,7 @@ func TestAPreparedWriteCountsOnlyIfItsBatchHasHappened(t *testing.T) {
 		}
 		var mu sync.Mutex
 		var sealed []byte
-		unsealed, err := countParts(t.Context(), held, tiling{read}, func(_ context.Context, _ wire.TxnID, n int, anchor []byte) (*wire.Part, error) {
+		unsealed, err := countParts(t.Context(), held, held.keys(), func(_ context.Context, _ wire.TxnID, n int, anchor []byte) (*wire.Part, error) {
 			mu.Lock()
 			defer mu.Unlock()
 			if sealed = append(sealed, anchor[1]); tc.states[n] == '?' {

@@ -54,8 +54,21 @@ type replies[R any] struct {
 
 // callAll calls nodes at the same time. The calls go on when nobody waits for them any more.
 func callAll[Q, R any](s *Service, m method[Q, R], reqs map[base.StoreID]*Q) *replies[R] {
-	rs := &replies[R]{ch: make(chan reply[R], len(reqs)), left: len(reqs)}
+	rs := newReplies[R](len(reqs))
+	callInto(rs, s, m, reqs)
+	return rs
+}
+
+// newReplies returns replies for at most n calls in flight.
+func newReplies[R any](n int) *replies[R] { return &replies[R]{ch: make(chan reply[R], n)} }
+
+// callInto is callAll with replies that may already wait for other calls. It leaves out the calls for which they have no room.
+func callInto[Q, R any](rs *replies[R], s *Service, m method[Q, R], reqs map[base.StoreID]*Q) {
 	for node, req := range reqs {
+		if rs.left == cap(rs.ch) {
+			return
+		}
+		rs.left++
 		if err := s.enter(); err != nil {
 			rs.ch <- reply[R]{node: node, err: err}
 			continue
@@ -68,7 +81,6 @@ func callAll[Q, R any](s *Service, m method[Q, R], reqs map[base.StoreID]*Q) *re
 			rs.ch <- reply[R]{node, resp, err}
 		}()
 	}
-	return rs
 }
 
 // until passes answers to done until that returns true, and reports whether it did before the answers or ctx ended.

@@ -3,10 +3,8 @@ package views
 import (
 	"cmp"
 	"context"
-	"errors"
 	"time"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -19,6 +17,9 @@ import (
 
 // SurveyShards implements ViewPeerService.
 func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse, error) {
+	if req.ViewId != "" {
+		return s.reserve(req)
+	}
 	descs, rest, err := s.cfg.Store.Holdable(ctx, spansOf(req.Ranges))
 	if err != nil {
 		return nil, err
@@ -32,6 +33,10 @@ func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest)
 
 // hold is what this node holds for one try.
 type hold struct {
+	shards *shard.Reservation // nil below cluster version 5
+	number uint64             // of the reservation
+
+	ctx  context.Context
 	end  context.CancelFunc
 	over chan struct{} // closed once the shards are released, and took is set
 	took time.Duration
@@ -39,61 +44,48 @@ type hold struct {
 
 // HoldShards implements ViewPeerService.
 func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.HoldShardsResponse, error) {
-	if err := checkID(req.ViewId); err != nil {
-		return nil, err
+	if req.Reserved {
+		return s.holdReserved(req)
 	}
-	if err := s.enter(); err != nil {
-		return nil, err
-	}
-	limit := min(cmp.Or(time.Duration(req.LimitUs)*time.Microsecond, shard.MaxHold), shard.MaxHold)
-	ctx, end := context.WithTimeout(s.ctx, limit)
-	h := &hold{end: end, over: make(chan struct{})}
-	s.mu.Lock()
-	s.mu.holds[req.ViewId] = h
-	s.mu.Unlock()
-	if s.table.hasEnded(req.ViewId) { // DropCopy has overtaken this call
-		end()
-	}
-	spans, began := spansOf(req.Ranges), s.cfg.Clock.Boot()
-	shards, release, err := s.cfg.Store.Hold(ctx, spans)
-	context.AfterFunc(ctx, func() {
-		defer s.running.Done()
-		release(s.ctx)
-		h.took = s.cfg.Clock.Boot() - began
-		close(h.over)
-		time.AfterFunc(callTimeout, func() { // the coordinator may yet ask how long it took
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			delete(s.mu.holds, req.ViewId)
-		})
-		s.metrics.holdSeconds.Observe(h.took.Seconds())
-		if limit == shard.MaxHold && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-			s.cfg.Logger.Warn("the write pause for a view reached its time limit: a node is slow or down",
-				"view", req.ViewId, "limit", shard.MaxHold)
-		}
-	})
-	if err != nil {
-		end()
-		return nil, status.Errorf(codes.Unavailable, "the writes in flight were not applied in time: %v", err)
-	}
-	resp := &pb.HoldShardsResponse{}
-	for _, held := range shards {
-		resp.Shards = append(resp.Shards, describeHeld(held, spans))
-	}
-	return resp, nil
+	return s.holdUnreserved(req)
 }
 
-func describeHeld(h shard.HeldShard, spans wire.Spans) *pb.HeldShard {
-	out := &pb.HeldShard{EncodedDescriptor: h.Desc.Append(nil), Index: h.Index}
-	for _, node := range h.CaughtUp {
-		out.CaughtUp = append(out.CaughtUp, uint64(node))
+func limitOf(req *pb.HoldShardsRequest) time.Duration {
+	return min(cmp.Or(time.Duration(req.LimitUs)*time.Microsecond, shard.MaxHold), shard.MaxHold)
+}
+
+// finishHold records a hold that has ended, and for how long it has paused writes.
+func (s *Service) finishHold(id string, h *hold, took time.Duration) {
+	h.took = took
+	close(h.over)
+	time.AfterFunc(callTimeout, func() { // the coordinator may yet ask how long it took
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.mu.holds, id)
+	})
+	if took > 0 {
+		s.metrics.holdSeconds.Observe(took.Seconds())
 	}
-	for _, p := range h.Parts.All() {
-		record := p.Part
-		record.Steps, record.Client = nil, ""
-		out.Parts = append(out.Parts, &pb.HeldPart{Record: record.Encode(), Writes: p.Locks.Writes.Meets(spans)})
+	if took >= shard.MaxHold*9/10 { // the limit begins a little before the pause
+		s.cfg.Logger.Warn("the write pause for a view reached its time limit: a node is slow or down", "view", id, "limit", shard.MaxHold)
 	}
-	return out
+}
+
+func describeHeld(shards []shard.HeldShard, spans wire.Spans) []*pb.HeldShard {
+	all := make([]*pb.HeldShard, len(shards))
+	for i, h := range shards {
+		out := &pb.HeldShard{EncodedDescriptor: h.Desc.Append(nil), Index: h.Index, Stamp: h.Stamp, CaughtUp: make([]uint64, len(h.CaughtUp))}
+		for n, node := range h.CaughtUp {
+			out.CaughtUp[n] = uint64(node)
+		}
+		for _, p := range h.Parts.All() {
+			record := p.Part
+			record.Steps, record.Client = nil, ""
+			out.Parts = append(out.Parts, &pb.HeldPart{Record: record.Encode(), Writes: p.Locks.Writes.Meets(spans)})
+		}
+		all[i] = out
+	}
+	return all
 }
 
 // endHold releases the shards of a try, and returns for how long they were held.
@@ -130,12 +122,14 @@ func (s *Service) PinShards(ctx context.Context, req *pb.PinShardsRequest) (*pb.
 		return nil, err
 	}
 	defer s.running.Done()
-	data, pinned, err := s.cfg.Store.Pin(ctx, positionsOf(req.Shards))
-	if err != nil {
-		return nil, err
+	var pinned []base.ShardID
+	var err error
+	if req.Reserved {
+		pinned, err = s.pinFollowers(req)
+	} else {
+		pinned, err = s.pinUnreserved(ctx, req)
 	}
-	if err := s.table.addCopy(req.ViewId, req.Principal, data); err != nil {
-		_ = data.Close() // the refusal is the error to report
+	if err != nil {
 		return nil, err
 	}
 	resp := &pb.PinShardsResponse{}
@@ -147,6 +141,9 @@ func (s *Service) PinShards(ctx context.Context, req *pb.PinShardsRequest) (*pb.
 
 // ReleaseShards implements ViewPeerService.
 func (s *Service) ReleaseShards(ctx context.Context, req *pb.ReleaseShardsRequest) (*pb.ReleaseShardsResponse, error) {
+	if req.Reserved {
+		return s.releaseReserved(req.ViewId)
+	}
 	err := s.cfg.Store.Confirm(ctx, positionsOf(req.Shards))
 	took := s.endHold(ctx, req.ViewId)
 	if err != nil {
@@ -156,11 +153,12 @@ func (s *Service) ReleaseShards(ctx context.Context, req *pb.ReleaseShardsReques
 }
 
 // PublishPlan implements ViewPeerService.
-func (s *Service) PublishPlan(_ context.Context, req *pb.PublishPlanRequest) (*pb.PublishPlanResponse, error) {
+func (s *Service) PublishPlan(ctx context.Context, req *pb.PublishPlanRequest) (*pb.PublishPlanResponse, error) {
 	if err := checkID(req.Plan.GetViewId()); err != nil {
 		return nil, err
 	}
 	s.table.addPlan(newPlan(req.Plan))
+	s.endHold(ctx, req.Plan.ViewId)
 	_, err := s.table.copyOf(req.Plan.ViewId)
 	return &pb.PublishPlanResponse{}, err
 }

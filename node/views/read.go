@@ -60,10 +60,21 @@ func (p *plan) first(span wire.Span, reverse bool) *pb.ViewShard {
 
 // viewCopy reads what one node has of a view.
 type viewCopy struct {
-	node base.StoreID
-	plan *plan
-	data *engine.MultiView
-	work engine.Work
+	node      base.StoreID
+	plan      *plan
+	data      *engine.MultiView
+	followers *followerCopy // may be nil
+	work      engine.Work
+}
+
+// dataOf returns the part of the copy that has a shard.
+func (c *viewCopy) dataOf(sh *pb.ViewShard) *engine.MultiView {
+	if c.followers != nil {
+		if _, ok := slices.BinarySearch(c.followers.shards, base.ShardID(sh.ShardId)); ok {
+			return c.followers.data
+		}
+	}
+	return c.data
 }
 
 const notCopied = "the node's copy of the view does not include the shard"
@@ -95,7 +106,7 @@ func (c *viewCopy) overlayOf(sh *pb.ViewShard, span wire.Span) (*overlay, error)
 		}
 		var name engine.PartName
 		copy(name[:], counted.Name)
-		record, err := c.data.Part(base.ShardID(sh.ShardId), name)
+		record, err := c.dataOf(sh).Part(base.ShardID(sh.ShardId), name)
 		if err != nil {
 			return nil, err
 		}
@@ -182,7 +193,7 @@ func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 			out.add(over.rows[string(key)])
 			continue
 		}
-		h, value, err := c.data.Get(key)
+		h, value, err := c.dataOf(at).Get(key)
 		if err != nil {
 			return nil, err
 		}
@@ -206,7 +217,7 @@ func (c *viewCopy) scan(req *pb.ScanViewRequest, maxBytes int) (*pb.ScanViewResp
 	if err != nil {
 		return nil, err
 	}
-	it, err := c.data.NewPage(span.Start, span.End, req.Reverse, c.work)
+	it, err := c.dataOf(sh).NewPage(span.Start, span.End, req.Reverse, c.work)
 	if err != nil {
 		return nil, err
 	}

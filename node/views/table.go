@@ -3,8 +3,10 @@ package views
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,6 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/quota"
 )
@@ -48,9 +51,23 @@ type ending struct{ reason, text string }
 type entry struct {
 	plan            *plan             // nil: not published yet
 	data            *engine.MultiView // nil: the node only passes reads on
+	followers       *followerCopy     // nil: data has all shards of the node's copy
 	principal       string            // whose share the copy counts against; "": nobody's
 	opened, expires time.Duration
 	kept            uint64 // bytes, see sweep
+}
+
+// followerCopy has the shards that a node has copied after the write pause, because it does not lead them.
+type followerCopy struct {
+	data   *engine.MultiView
+	shards []base.ShardID // ascending
+}
+
+func (e *entry) closeData() error {
+	if e.followers != nil {
+		return errors.Join(e.data.Close(), e.followers.data.Close())
+	}
+	return e.data.Close()
 }
 
 // table has the views of a node.
@@ -114,6 +131,22 @@ func (t *table) diskShort() bool {
 func (t *table) addCopy(id, principal string, data *engine.MultiView) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	return t.addCopyLocked(id, principal, data)
+}
+
+// addFollowers is addCopy for a node that may already have a copy of the shards that it leads.
+func (t *table) addFollowers(id, principal string, c *followerCopy) error {
+	slices.Sort(c.shards)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if e := t.mu.entries[id]; e != nil && e.data != nil && e.followers == nil {
+		e.followers = c
+		return nil
+	}
+	return t.addCopyLocked(id, principal, c.data)
+}
+
+func (t *table) addCopyLocked(id, principal string, data *engine.MultiView) error {
 	if _, ended := t.mu.endings[id]; ended || t.mu.entries[id] != nil {
 		return status.Error(codeNoCopy, "the request to copy the view arrived too late")
 	}
@@ -159,7 +192,7 @@ func (t *table) copyOf(id string) (*viewCopy, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if e := t.mu.entries[id]; e != nil && e.plan != nil && e.data != nil {
-		return &viewCopy{node: t.cfg.Node, plan: e.plan, data: e.data, work: pageWork()}, nil
+		return &viewCopy{node: t.cfg.Node, plan: e.plan, data: e.data, followers: e.followers, work: pageWork()}, nil
 	}
 	why := t.mu.endings[id]
 	if why.reason == reasonClosed {
@@ -193,7 +226,7 @@ func (t *table) end(id string, why ending) {
 	}
 	t.mu.copies--
 	t.mu.Unlock()
-	if err := e.data.Close(); err != nil {
+	if err := e.closeData(); err != nil {
 		t.cfg.Logger.Warn("cannot close a view", "view", id, "err", err)
 	}
 	t.metrics.open.Dec()
@@ -294,7 +327,7 @@ func (t *table) close() {
 	defer t.mu.Unlock()
 	for _, e := range t.mu.entries {
 		if e.data != nil {
-			_ = e.data.Close() // the engine is closed next, and reports what is wrong with it
+			_ = e.closeData() // the engine is closed next, and reports what is wrong with it
 		}
 	}
 	clear(t.mu.entries)

@@ -1,10 +1,8 @@
 package views
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"math/rand/v2"
@@ -19,11 +17,10 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/router"
 )
 
-// Taking a view. Each phase is one call to each node that takes part. If the coordinator dies in between, holds end after
-// shard.MaxHold, and copies after unpublishedTTL.
+// Taking a view: the cut (cut.go), in which the leaders are copied, then the followers' copies, and then the plan. If the
+// coordinator dies in between, the copies end after unpublishedTTL.
 
 const (
 	maxRanges     = 1024
@@ -35,8 +32,10 @@ const (
 
 	// defaultTimeout is the life of a call that names none.
 	defaultTimeout = 10 * time.Second
-	// stragglerWait is how long nodes get that are not needed for a majority. No shard is held meanwhile.
-	stragglerWait = 20 * time.Millisecond
+	// stragglerWait is how long nodes get that are not needed for a majority. No shard is held meanwhile. For their copies, they
+	// get as long again as the majority has taken, up to maxStragglerWait.
+	stragglerWait    = 20 * time.Millisecond
+	maxStragglerWait = 100 * time.Millisecond
 	// The pause between two tries doubles from firstPause to lastPause.
 	firstPause = 2 * time.Millisecond
 	lastPause  = 200 * time.Millisecond
@@ -71,8 +70,12 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 	defer cancel()
 	var why error
 	for nodes, pause := o.likelyNodes(ctx), firstPause; ; nodes, pause = s.allNodes(), min(2*pause, lastPause) {
-		t := &try{order: o, id: fmt.Sprintf("%016x", rand.Uint64()), nodes: nodes}
-		resp, err := t.run(ctx)
+		t := o.newTry(nodes)
+		phases := append(t.cutPhases(), phase{"pin", t.pin}, phase{"publish", t.publish})
+		if !t.reserves {
+			phases = t.version4Phases()
+		}
+		resp, err := t.run(ctx, phases)
 		if err == nil || status.Code(err) == codes.ResourceExhausted {
 			return resp, err
 		}
@@ -95,6 +98,8 @@ type order struct {
 	rested bool       // it has waited for the rest of the shards since its last hold of full length
 	holds  uint32
 	heldUS uint64 // the longest of them
+
+	cutOnly bool // no copies are made
 }
 
 func (s *Service) newOrder(req *pb.OpenViewRequest, c Caller) (*order, error) {
@@ -148,79 +153,43 @@ func (o *order) likelyNodes(ctx context.Context) (nodes []base.StoreID) {
 // try is one attempt at a view, under an id of its own.
 type try struct {
 	*order
-	id     string
-	nodes  []base.StoreID // to survey
-	shards tiling         // as surveyed, then as held
-	read   tiling         // those with keys to be read
-	asked  []base.StoreID // to hold or to pin
-	pins   *replies[pb.PinShardsResponse]
-	brief  bool
+	id       string
+	reserves bool           // the cluster version allows reservations
+	nodes    []base.StoreID // to survey first
+	asked    []base.StoreID // may have a reservation, a hold or a copy
+	brief    bool
+
+	// What the leaders have reported; see learn.
+	shards       tiling
+	known        map[shardAt]*heldShard
+	withParts    map[*heldShard]struct{}
+	reservations map[base.StoreID]uint64
+
+	// What follows from that; see settle.
+	keys      wire.Spans
+	read      tiling // the shards with keys to be read
+	leaders   []base.StoreID
+	followers []base.StoreID // nodes that have replicas of the shards, but lead none
+
+	copied  []base.StoreID // have copied the shards that they lead
+	pins    *replies[pb.PinShardsResponse]
+	pinTook time.Duration // until a majority had responded
 }
 
-// heldShard is a shard as its leader has described it.
-type heldShard struct {
-	*pb.HeldShard
-	desc    *base.Descriptor
-	leader  base.StoreID
-	copies  []uint64 // nodes that have pinned it
-	counted []*pb.CountedPart
+func newViewID() string { return fmt.Sprintf("%016x", rand.Uint64()) }
+
+func (o *order) newTry(nodes []base.StoreID) *try {
+	return &try{order: o, id: newViewID(), nodes: nodes, reserves: o.s.cfg.Gate.Allows(clusterversion.V5)}
 }
 
-// majority returns how many copies the shard needs.
-func (h *heldShard) majority() int {
-	voters := 0
-	for _, rep := range h.desc.Replicas {
-		if rep.Role == base.RoleVoter || rep.Role == base.RoleIncoming {
-			voters++
-		}
-	}
-	return voters/2 + 1
+type phase struct {
+	name string
+	run  func(context.Context) error
 }
 
-// tiling is shards in key order.
-type tiling []*heldShard
-
-func (t *tiling) add(leader base.StoreID, shards []*pb.HeldShard) error {
-	for _, h := range shards {
-		d, _, err := base.DecodeDescriptor(h.EncodedDescriptor)
-		if err != nil {
-			return fmt.Errorf("descriptor from %s: %w", leader, err)
-		}
-		*t = append(*t, &heldShard{HeldShard: h, desc: d, leader: leader})
-	}
-	slices.SortFunc(*t, func(a, b *heldShard) int { return bytes.Compare(a.desc.Start, b.desc.Start) })
-	return nil
-}
-
-func (t tiling) keys() wire.Spans {
-	spans := make([]wire.Span, len(t))
-	for i, h := range t {
-		spans[i] = wire.Span{Start: h.desc.Start, End: h.desc.End}
-	}
-	return wire.Union(spans)
-}
-
-// check returns an error unless each key of spans lies in exactly one shard (C2). The error names no key, since the caller
-// may have no right to know.
-func (t tiling) check(spans wire.Spans) error {
-	for i := 1; i < len(t); i++ {
-		if a, b := t[i-1], t[i]; a.desc.Overlaps(b.desc) {
-			return fmt.Errorf("%s on %s and %s on %s claim the same keys", a.desc.Shard, a.leader, b.desc.Shard, b.leader)
-		}
-	}
-	have := t.keys()
-	if slices.ContainsFunc(spans, func(s wire.Span) bool { return !have.Covers(s) }) {
-		return errors.New("a shard has no leader, or is splitting, merging or changing its leader: see `shardctl health`")
-	}
-	return nil
-}
-
-func (t *try) run(ctx context.Context) (*pb.OpenViewResponse, error) {
+func (t *try) run(ctx context.Context, phases []phase) (*pb.OpenViewResponse, error) {
 	s, took := t.s, make(map[string]uint64)
-	for _, phase := range []struct {
-		name string
-		run  func(context.Context) error
-	}{{"survey", t.surveyRested}, {"hold", t.hold}, {"pin", t.pin}, {"release", t.release}, {"publish", t.publish}} {
+	for _, phase := range phases {
 		began := s.cfg.Clock.Boot()
 		if err := phase.run(ctx); err != nil {
 			if drops := s.dropCopies(t.asked, t.id, ""); t.brief {
@@ -245,112 +214,40 @@ func (t *try) run(ctx context.Context) (*pb.OpenViewResponse, error) {
 	}, nil
 }
 
-// surveyRested waits for the rest that the shards owe now (C4), but not for what others add meanwhile: a view of many shards
-// would never find all of them rested. Callers that wait for the same rest wake together, and their holds overlap.
-func (t *try) surveyRested(ctx context.Context) error {
-	rest, err := t.survey(ctx)
-	if err != nil || rest == 0 || t.rested {
-		return err
-	}
-	if t.rested = ctxutil.Sleep(ctx, rest); !t.rested {
-		return fmt.Errorf("the shards are in a cool-down of %s after earlier read snapshots: take fewer snapshots, or "+
-			"allow more time", rest.Round(time.Millisecond))
-	}
-	_, err = t.survey(ctx)
+// pin has the nodes copy the shards that they follow.
+func (t *try) pin(ctx context.Context) error {
+	began := t.s.cfg.Clock.Boot()
+	t.callPin()
+	err := t.awaitPins(ctx)
+	t.pinTook = t.s.cfg.Clock.Boot() - began
 	return err
 }
 
-// survey finds the leaders. A view that cannot be had fails here, before it has stopped any write.
-func (t *try) survey(ctx context.Context) (rest time.Duration, err error) {
-	s := t.s
-	t.shards, err = nil, errors.New("no node responded")
-	refusals := make(map[base.StoreID]string)
-	take := func(r reply[pb.SurveyShardsResponse]) {
-		if r.err != nil {
-			return
-		}
-		if r.resp.Refusal != "" {
-			refusals[r.node] = r.resp.Refusal
-		}
-		rest = max(rest, time.Duration(r.resp.RestUs)*time.Microsecond)
-		if err = t.shards.add(r.node, r.resp.Shards); err == nil {
-			err = t.shards.check(t.toHold)
-		}
-	}
-	req := &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold), Principal: t.caller.Principal}
-	rs := callAll(s, bind(s, s.SurveyShards, peerClient.SurveyShards), toEach(t.nodes, req))
-	rs.until(ctx, func(r reply[pb.SurveyShardsResponse]) bool {
-		take(r)
-		return err == nil
-	})
-	if len(refusals) > 0 {
-		rs.within(ctx, stragglerWait, take)
-	}
-	routes := make([]router.Route, len(t.shards))
-	for i, h := range t.shards {
-		routes[i] = router.Route{Desc: h.desc, Leader: h.leader}
-	}
-	s.cfg.Router.Learn(routes)
-	return rest, cmp.Or(err, t.shards.refused(refusals))
-}
-
-// refused returns an error if a shard cannot get its majority of copies without the nodes that refuse.
-func (t tiling) refused(refusals map[base.StoreID]string) error {
-	for _, h := range t {
-		willing := len(h.desc.Replicas)
-		for _, rep := range h.desc.Replicas {
-			if why, ok := refusals[rep.Store]; ok {
-				if willing--; willing < h.majority() {
-					return status.Errorf(codes.ResourceExhausted, "%s: %s", rep.Store, why)
-				}
-			}
-		}
-	}
-	return nil
-}
-
-func (t *try) hold(ctx context.Context) error {
-	s := t.s
-	for _, h := range t.shards {
-		t.asked = append(t.asked, h.leader)
-	}
-	req := &pb.HoldShardsRequest{ViewId: t.id, Ranges: rangesOf(t.toHold)}
-	deadline, _ := ctx.Deadline()
-	if t.brief = t.holds < briefHolds && time.Until(deadline) > briefUntil && !s.isSlow(); t.brief {
-		req.LimitUs = uint32((briefHold + time.Duration(len(t.shards))*briefPerShard).Microseconds())
-	}
-	// If each brief hold had to wait for the cool-down again, the deadline would pass before the first hold of full length.
-	t.shards, t.rested = nil, t.rested && t.brief
-	t.holds++
-	err := callAll(s, bind(s, s.HoldShards, peerClient.HoldShards), toEach(t.asked, req)).each(ctx,
-		func(node base.StoreID, resp *pb.HoldShardsResponse) error { return t.shards.add(node, resp.Shards) })
-	return cmp.Or(err, t.shards.check(t.toHold))
-}
-
-// pin has the nodes make their copies, and decides the open batches meanwhile. It waits for a majority of each shard only.
-func (t *try) pin(ctx context.Context) error {
+func (t *try) callPin() {
 	s := t.s
 	reqs := make(map[base.StoreID]*pb.PinShardsRequest)
-	for _, h := range t.shards {
-		if !t.spans.Meets(wire.Spans{{Start: h.desc.Start, End: h.desc.End}}) {
-			continue
+	for _, h := range t.read {
+		if slices.Contains(t.copied, h.leader) {
+			h.copies = append(h.copies, uint64(h.leader))
 		}
-		t.read = append(t.read, h)
 		for _, rep := range h.desc.Replicas {
 			if reqs[rep.Store] == nil {
-				reqs[rep.Store] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.caller.Principal}
+				reqs[rep.Store] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.caller.Principal, Reserved: t.reserves}
+			}
+			if t.reserves && rep.Store == h.leader {
+				continue // the leader has gone on, but the call makes it tell its followers what is committed
 			}
 			reqs[rep.Store].Shards = append(reqs[rep.Store].Shards, &pb.ShardPosition{
 				ShardId: uint64(h.desc.Shard), Index: h.Index, Wait: slices.Contains(h.CaughtUp, uint64(rep.Store)),
 			})
 		}
 	}
-	t.asked = distinct(slices.AppendSeq(t.asked, maps.Keys(reqs)))
+	t.asked = distinct(slices.AppendSeq(slices.Clone(t.asked), maps.Keys(reqs)))
 	t.pins = callAll(s, bind(s, s.PinShards, peerClient.PinShards), reqs)
-	if unsealed, err := countParts(ctx, t.shards, t.read, s.cfg.Seal); err != nil {
-		t.toHold = wire.Union(append(t.toHold, unsealed...))
-		return err
-	}
+}
+
+// awaitPins waits for a majority of each shard only.
+func (t *try) awaitPins(ctx context.Context) error {
 	var failure error
 	if t.pins.until(ctx, func(r reply[pb.PinShardsResponse]) bool {
 		t.takePin(r)
@@ -376,26 +273,9 @@ func (t *try) takePin(r reply[pb.PinShardsResponse]) {
 	}
 }
 
-// release ends the holds. Its beginning is the moment of the view.
-func (t *try) release(ctx context.Context) error {
-	s := t.s
-	reqs := make(map[base.StoreID]*pb.ReleaseShardsRequest)
-	for _, h := range t.shards {
-		if reqs[h.leader] == nil {
-			reqs[h.leader] = &pb.ReleaseShardsRequest{ViewId: t.id}
-		}
-		reqs[h.leader].Shards = append(reqs[h.leader].Shards, &pb.ShardPosition{ShardId: uint64(h.desc.Shard), Index: h.Index})
-	}
-	return callAll(s, bind(s, s.ReleaseShards, peerClient.ReleaseShards), reqs).each(ctx,
-		func(_ base.StoreID, resp *pb.ReleaseShardsResponse) error {
-			t.heldUS = max(t.heldUS, resp.HeldUs)
-			return nil
-		})
-}
-
 func (t *try) publish(ctx context.Context) error {
 	s := t.s
-	t.pins.within(ctx, stragglerWait, t.takePin)
+	t.pins.within(ctx, max(stragglerWait, min(t.pinTook, maxStragglerWait)), t.takePin)
 	p := &pb.ViewPlan{
 		ViewId: t.id, Owner: t.caller.Name, Principal: t.caller.Principal, TtlMs: uint32(t.ttl.Milliseconds()), Ranges: rangesOf(t.spans),
 	}

@@ -4,9 +4,12 @@
 // A view consists of a plan, which lists its shards and where they are, and of a copy on each node that has replicas of those
 // shards. The node that opens a view has no special role afterwards.
 //
-//	take.go     the coordinator's phases: survey, hold (the write pause), pin, release, publish
+//	take.go     the coordinator's attempts, and their last phases: pin, publish
+//	cut.go      their first phases, which find the shards' positions at one instant: survey, hold (the write pause), release
 //	batches.go  decides which unfinished cross-shard batches belong to the view
-//	peer.go     each node's side of those phases
+//	peer.go     the RPCs between nodes
+//	reserved.go each node's side of the phases
+//	version4.go the phases below cluster version 5
 //	table.go    a node's plans and copies, with their lifetimes and limits
 //	serve.go    the readers' RPCs, which any node forwards to a node with a copy
 //	read.go     gets and scans in a copy
@@ -173,7 +176,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	f := promutil.With(reg)
 	m := &metrics{
 		tries: f.CounterVec("shardd_view_tries_total",
-			"Attempts of this node to open a view, by result: ok, or the phase that failed. Elections, splits and merges cause "+
+			"Attempts of this node to open a view, by result: ok, or the phase that failed. Elections cause "+
 				"a few failures. If all attempts fail, see `shardctl health`.", "outcome"),
 		ended: f.CounterVec("shardd_view_ended_total",
 			"Copies of views that this node has freed, by reason: closed, unused, expired (the reader did not renew it) or "+
@@ -182,7 +185,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Duration of the write pauses that this node made to open views. If they are long, see shardd_view_phase_seconds.",
 			buckets),
 		phaseSeconds: f.HistogramVec("shardd_view_phase_seconds",
-			"Time per phase of the views that this node has opened. Writes wait during the phases hold, pin and release.",
+			"Time per phase of the views that this node has opened. Writes wait during the phase hold, and until release reaches them.",
 			buckets, "phase"),
 		open: f.Gauge("shardd_view_open",
 			"Views that this node has a copy of. The limit is max-views. `shardctl views list` shows their owners."),

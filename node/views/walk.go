@@ -147,7 +147,7 @@ func (c *viewCopy) state(sh *pb.ViewShard) (string, error) {
 	if len(sh.Parts) > 0 {
 		return "", nil
 	}
-	stamp, err := c.data.Stamp(base.ShardID(sh.ShardId))
+	stamp, err := c.dataOf(sh).Stamp(base.ShardID(sh.ShardId))
 	if err != nil {
 		return "", err
 	}
@@ -188,7 +188,7 @@ func (s *Service) mayGoOn(ctx context.Context, id string) error {
 }
 
 // nextStretch returns the first shard of a span, and the keys that can be read together with it. Adjacent shards share one
-// iterator if the copy has them and no open batch lies over them. The shard is nil if the view does not have all of the span.
+// iterator if one part of the copy has them and no open batch lies over them. The shard is nil if the view does not have all of the span.
 func (c *viewCopy) nextStretch(span wire.Span) (*pb.ViewShard, wire.Span) {
 	first := c.plan.first(span, false)
 	if first == nil {
@@ -198,7 +198,7 @@ func (c *viewCopy) nextStretch(span wire.Span) (*pb.ViewShard, wire.Span) {
 	last := first
 	for plain(last) && bytes.Compare(last.End, span.End) < 0 {
 		next := c.plan.first(wire.Span{Start: last.End, End: span.End}, false)
-		if !plain(next) {
+		if !plain(next) || c.dataOf(next) != c.dataOf(first) {
 			break
 		}
 		last = next
@@ -262,7 +262,7 @@ func (c *viewCopy) walk(sh *pb.ViewShard, span wire.Span, visit func(wire.Row) e
 	}
 	own := slices.SortedFunc(maps.Values(over.rows), func(a, b wire.Row) int { return bytes.Compare(a.Key, b.Key) })
 	own = slices.DeleteFunc(own, func(r wire.Row) bool { return r.Version == 0 })
-	it, err := c.data.NewPage(span.Start, span.End, false, c.work)
+	it, err := c.dataOf(sh).NewPage(span.Start, span.End, false, c.work)
 	if err != nil {
 		return err
 	}

@@ -25,10 +25,17 @@ func (s *shard) nextState() *state {
 
 func (s *shard) writable() bool { return !s.state.frozen && !s.leader.holds.stopped }
 
+// mayReshape reports whether the shard may begin a split or a merge. The product postpones them instead.
+func (s *shard) mayReshape() bool {
+	return s.writable() && (len(s.leader.reserved) == 0 || !s.w.has(c5))
+}
+
 // elect begins a term. The old leader commits nothing more, but only a lease check tells that to its readers and holds.
 func (s *shard) elect() {
 	old := s.leader
-	s.leader = &leader{w: s.w, shard: s, node: s.w.anyNode(), recovering: map[tryID]bool{}, resolving: map[tryID]int{}}
+	s.leader = &leader{
+		w: s.w, shard: s, node: s.w.anyNode(), reserved: map[int]*reservation{}, recovering: map[tryID]bool{}, resolving: map[tryID]int{},
+	}
 	if old != nil {
 		s.w.logf("%v has a new leader", s.state.keys)
 		old.last = s.state
@@ -46,6 +53,7 @@ type leader struct {
 	queue      []*request // for locks
 	inbox      []*request // on their way to the log
 	holds      holds
+	reserved   map[int]*reservation
 	recovering map[tryID]bool
 	resolving  map[tryID]int // the versions of the Resolves in the inbox; 0 aborts
 }
@@ -66,6 +74,12 @@ func (l *leader) serves(r *request) bool {
 func (l *leader) receive(r *request) {
 	w := l.w
 	switch {
+	case r.code == opSurvey:
+		r.reply(l.survey(r.hold))
+	case r.code == opHoldReserved:
+		r.reply(l.holdReserved(r.hold))
+	case r.code == opReleaseReserved:
+		l.releaseReserved(r)
 	case r.code == opHold:
 		r.reply(l.hold(r.hold))
 	case r.code == opRelease:

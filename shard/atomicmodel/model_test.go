@@ -70,7 +70,7 @@ func TestTheRulesHold(t *testing.T) {
 		"second coordinator", "plain and coordinated copies", "copy behind a head", "settled conflict",
 		"Prepare below the seal floor", "Resolve beyond a split", "part split and united", "abort by recovery",
 		"commit by recovery", "overlapping holds", "open batch in a snapshot", "Seal by a snapshot",
-		"write behind a Resolve", "read from a part",
+		"write behind a Resolve", "read from a part", "cut", "shard that a hold does not report",
 	} {
 		if seen[what] < walks/50 {
 			t.Errorf("%q %d times in %d walks: the model does not test what it is for", what, seen[what], walks)

@@ -148,6 +148,13 @@ func (o *oracle) releasedInTime(l *leader, view *state) {
 	}
 }
 
+// keptItsKeys wants no split or freeze to spoil a cut between its survey and its hold.
+func (o *oracle) keptItsKeys(surveyed, now *state) {
+	if !now.keys.covers(surveyed.keys) || now.frozen && !surveyed.frozen {
+		o.w.breaks("spoiled snapshot: %v has split or frozen while it was reserved", surveyed.keys)
+	}
+}
+
 // stoodStill wants snapshots to leave the writers of a shard their share of the time.
 func (o *oracle) stoodStill(l *leader, ticks int) {
 	if o.stopped[l] += ticks; o.stopped[l] > holdLimit+o.w.now/(1+restFactor) {

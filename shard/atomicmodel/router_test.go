@@ -54,6 +54,10 @@ const (
 	opSettle   opCode = "settle"
 	opHold     opCode = "hold"
 	opRelease  opCode = "release"
+
+	opSurvey          opCode = "survey"
+	opHoldReserved    opCode = "hold reserved"
+	opReleaseReserved opCode = "release reserved"
 )
 
 func (c opCode) endsLocks() bool { return c == opSeal || c == opResolve || c == opForget }

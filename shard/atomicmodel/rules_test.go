@@ -66,8 +66,13 @@ const (
 	c2Frozen    rule = "C2Frozen"    // a frozen shard takes no hold
 	c3Index     rule = "C3Index"     // Release compares the index
 	c3Lease     rule = "C3Lease"     // Release checks the lease
+	c3Written   rule = "C3Written"   // a hold reports the shards whose logs have grown since the survey
+	c3Same      rule = "C3Same"      // the hold belongs to the reservation that the survey has made
+	c3Grown     rule = "C3Grown"     // the end of a reserved shard's hold checks that its log has not grown
+	c3Term      rule = "C3Term"      // afterwards its leader must still be the leader
 	c4Overlap   rule = "C4Overlap"   // the log stands still until the last hold is released
 	c4Rest      rule = "C4Rest"      // a leader rests after a hold
+	c5          rule = "C5"          // a reserved shard begins no split or merge
 
 	sealOutside   rule = "SealOutside"   // a snapshot seals the parts in shards that it does not hold
 	sealWhileHeld rule = "SealWhileHeld" // it does so before it releases its holds
@@ -91,7 +96,7 @@ var removals = []struct {
 	{a1Conflicts, "second outcome", 116},
 	{a1OnlyResults, "wrong answer", 6},
 	{a2Split, "second outcome", 11},
-	{a2Sequence, "second outcome", 138},
+	{a2Sequence, "second outcome", 144},
 	{a2Born, "second outcome", 42256},
 	{a3Floor, "second outcome", 7},
 	{a3Ahead, "lasting record", 2},
@@ -104,10 +109,10 @@ var removals = []struct {
 	{a5Resent, "wrong answer", 1},
 	{a5Sealed, "wrong answer", 1532},
 	{a5Ambiguous, "wrong answer", 773},
-	{a5NoSession, "second outcome", 474},
+	{a5NoSession, "second outcome", 492},
 	{t1Locks, "torn batch", 4},
 	{t1Anchor, "torn batch", 4},
-	{t1Unite, "torn batch", 4},
+	{t1Unite, "torn batch", 33},
 	{t1Number, "torn batch", 5},
 	{t2Name, "torn batch", 146},
 	{t2Once, "torn batch", 2},
@@ -125,7 +130,7 @@ var removals = []struct {
 	{t7Locks, "wrong read", 2},
 	{t7Order, "wrong read", 40},
 	{t7Page, "wrong read", 1208},
-	{t7Descriptor, "wrong read", 39},
+	{t7Descriptor, "wrong read", 55},
 	{t7Freeze, "wrong read", 2},
 	{t7Lease, "wrong read", 7},
 	{t8, "no progress", 1},
@@ -140,17 +145,22 @@ var removals = []struct {
 	{c1Prepared, "wrong snapshot", 2},
 	{c1AllParts, "wrong snapshot", 17},
 	{c1Committed, "wrong snapshot", 106},
-	{c2Cover, "wrong snapshot", 9},
+	{c2Cover, "wrong snapshot", 11},
 	{c2Frozen, "wrong snapshot", 11},
 	{c3Index, "wrong snapshot", 202},
-	{c3Lease, "wrong snapshot", 10},
-	{c4Overlap, "spoiled snapshot", 25},
+	{c3Lease, "wrong snapshot", 21},
+	{c3Written, "wrong snapshot", 29},
+	{c3Same, "wrong snapshot", 233},
+	{c3Grown, "wrong snapshot", 805},
+	{c3Term, "wrong snapshot", 30},
+	{c4Overlap, "spoiled snapshot", 30},
 	{c4Rest, "starved writers", 21},
+	{c5, "spoiled snapshot", 3},
 	{sealOutside, "wrong snapshot", 2},
 	{sealWhileHeld, "wrong snapshot", 11},
 	{sharedLocks, "not serializable", 13},
 	{rangeCount, "not serializable", 2},
-	{rangeNewest, "not serializable", 5},
+	{rangeNewest, "not serializable", 11},
 	{freshCut, "no progress", 842},
 	{commitStamp, "falling version", 2},
 	{recovery, "no progress", 1},

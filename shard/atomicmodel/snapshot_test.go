@@ -49,19 +49,23 @@ func (l *leader) hold(id int) answer {
 // release ends a hold, and says whether its view still is the end of the log. Only this proves the snapshot; the hold
 // makes it likely.
 func (l *leader) release(id int, view *state) answer {
-	w, h := l.w, &l.holds
-	if slices.Contains(h.ids, id) {
+	w, grown := l.w, l.state() != view
+	if slices.Contains(l.holds.ids, id) {
 		w.oracle.releasedInTime(l, view)
 	}
-	grown := l.state() != view
-	h.ids = slices.DeleteFunc(h.ids, func(other int) bool { return other == id })
-	if len(h.ids) == 0 || !w.has(c4Overlap) {
-		l.resumeLog()
-	}
+	l.endHold(id)
 	if grown && w.has(c3Index) || !l.hasLease() && w.has(c3Lease) {
 		return answerOf(refused)
 	}
 	return answerOf(ok)
+}
+
+func (l *leader) endHold(id int) {
+	h := &l.holds
+	h.ids = slices.DeleteFunc(h.ids, func(other int) bool { return other == id })
+	if len(h.ids) == 0 || !l.w.has(c4Overlap) {
+		l.resumeLog()
+	}
 }
 
 func (l *leader) resumeLog() {
@@ -82,7 +86,11 @@ func (c *client) snapshot() {
 	w.spawn(c.node, func(p *process) {
 		defer w.after(0, c.resume)
 		p.mortal, p.deadline = true, c.deadline
-		for pause := 20; !p.timedOut() && !(&snapshot{process: p, keys: keys}).take(); pause = min(2*pause, 10*holdLimit) {
+		attempt := (*snapshot).cut
+		if w.profile.lastRelease {
+			attempt = (*snapshot).take
+		}
+		for pause := 20; !p.timedOut() && !attempt(&snapshot{process: p, keys: keys}); pause = min(2*pause, 10*holdLimit) {
 			p.sleep(w.upTo(pause))
 		}
 	})
@@ -97,6 +105,7 @@ type snapshot struct {
 	rows  rows
 }
 
+// take holds and describes all shards at once, as a cluster does that has nodes of the last release.
 func (s *snapshot) take() bool {
 	w, id, began := s.w, s.w.newID(), s.w.oracle.moment()
 	var asks, releases []op

@@ -46,7 +46,7 @@ type profile struct {
 	reshape, election, jump, expiry, impatience int
 
 	// lastRelease makes the nodes behave as those of the last release, which remain in a cluster during an upgrade. They lack
-	// T10, keep one removal stamp for a whole shard, and send no Seal after an abort.
+	// T10, keep one removal stamp for a whole shard, send no Seal after an abort, and reserve no shards.
 	lastRelease bool
 
 	habits []habit // of all clients; nil: each draws its own
@@ -177,7 +177,7 @@ func (w *world) disturb() {
 
 func (w *world) split(key int) {
 	s := w.shardOf(key)
-	if !s.writable() {
+	if !s.mayReshape() {
 		return
 	}
 	w.logf("%v splits at %d", s.state.keys, key)
@@ -189,7 +189,7 @@ func (w *world) split(key int) {
 // merge freezes a shard, and later merges it into its left neighbour or thaws it. A shard that is merged away stays
 // frozen, and stale routes still lead to it.
 func (w *world) merge(right *shard) {
-	if !right.writable() {
+	if !right.mayReshape() {
 		return
 	}
 	right.nextState().frozen = true

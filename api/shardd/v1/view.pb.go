@@ -147,7 +147,7 @@ type OpenViewResponse struct {
 	Tries uint32 `protobuf:"varint,4,opt,name=tries,proto3" json:"tries,omitempty"`
 	// The longest write pause of any node in any attempt, in microseconds.
 	HeldUs uint64 `protobuf:"varint,5,opt,name=held_us,json=heldUs,proto3" json:"held_us,omitempty"`
-	// The duration of each phase of the last attempt: survey, hold, pin, release, publish.
+	// The duration of each phase of the last attempt: survey, hold, release, pin, publish.
 	PhaseUs       map[string]uint64 `protobuf:"bytes,6,rep,name=phase_us,json=phaseUs,proto3" json:"phase_us,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -830,7 +830,11 @@ type SurveyShardsRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Ranges []*ViewRange           `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// The principal whose quota of views the copy would count against, if any.
-	Principal     string `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
+	Principal string `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
+	// If set, the node reserves the shards for this view, and describes them fully. Needs cluster version 5.
+	ViewId string `protobuf:"bytes,3,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	// With view_id: the parts of the ranges in which to look for shards.
+	Missing       []*ViewRange `protobuf:"bytes,4,rep,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -879,13 +883,29 @@ func (x *SurveyShardsRequest) GetPrincipal() string {
 	return ""
 }
 
+func (x *SurveyShardsRequest) GetViewId() string {
+	if x != nil {
+		return x.ViewId
+	}
+	return ""
+}
+
+func (x *SurveyShardsRequest) GetMissing() []*ViewRange {
+	if x != nil {
+		return x.Missing
+	}
+	return nil
+}
+
 type SurveyShardsResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Shards []*HeldShard           `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`
 	// The remaining cool-down of the shards after earlier write pauses.
 	RestUs uint64 `protobuf:"varint,2,opt,name=rest_us,json=restUs,proto3" json:"rest_us,omitempty"`
 	// If set, the reason why the node would refuse to create a copy.
-	Refusal       string `protobuf:"bytes,3,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	Refusal string `protobuf:"bytes,3,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	// Identifies the reservation. A node that has lost it, as in a restart, makes one with another number.
+	Reservation   uint64 `protobuf:"varint,4,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -941,13 +961,22 @@ func (x *SurveyShardsResponse) GetRefusal() string {
 	return ""
 }
 
+func (x *SurveyShardsResponse) GetReservation() uint64 {
+	if x != nil {
+		return x.Reservation
+	}
+	return 0
+}
+
 type HeldShard struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	EncodedDescriptor []byte                 `protobuf:"bytes,1,opt,name=encoded_descriptor,json=encodedDescriptor,proto3" json:"encoded_descriptor,omitempty"`
 	Index             uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
 	// Nodes whose Raft logs reach the index.
-	CaughtUp      []uint64    `protobuf:"varint,3,rep,packed,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
-	Parts         []*HeldPart `protobuf:"bytes,4,rep,name=parts,proto3" json:"parts,omitempty"`
+	CaughtUp []uint64    `protobuf:"varint,3,rep,packed,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
+	Parts    []*HeldPart `protobuf:"bytes,4,rep,name=parts,proto3" json:"parts,omitempty"`
+	// The shard's timestamp at the index. Older releases do not report it.
+	Stamp         uint64 `protobuf:"varint,5,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1010,6 +1039,13 @@ func (x *HeldShard) GetParts() []*HeldPart {
 	return nil
 }
 
+func (x *HeldShard) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
+}
+
 // HeldPart is a shard's record of its participant in a cross-shard batch.
 type HeldPart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1070,7 +1106,13 @@ type HoldShardsRequest struct {
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
 	Ranges []*ViewRange           `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// The time after which the write pause ends automatically. 0 means the maximum.
-	LimitUs       uint32 `protobuf:"varint,3,opt,name=limit_us,json=limitUs,proto3" json:"limit_us,omitempty"`
+	LimitUs uint32 `protobuf:"varint,3,opt,name=limit_us,json=limitUs,proto3" json:"limit_us,omitempty"`
+	// Pause the shards that the survey has reserved, and report only those that were written since. Needs cluster version 5.
+	Reserved bool `protobuf:"varint,4,opt,name=reserved,proto3" json:"reserved,omitempty"`
+	// With reserved: copy those shards now, and keep the node's followers from applying entries until PinShards.
+	Copy bool `protobuf:"varint,5,opt,name=copy,proto3" json:"copy,omitempty"`
+	// The principal whose quota of views the copy counts against, if any.
+	Principal     string `protobuf:"bytes,6,opt,name=principal,proto3" json:"principal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1126,9 +1168,34 @@ func (x *HoldShardsRequest) GetLimitUs() uint32 {
 	return 0
 }
 
+func (x *HoldShardsRequest) GetReserved() bool {
+	if x != nil {
+		return x.Reserved
+	}
+	return false
+}
+
+func (x *HoldShardsRequest) GetCopy() bool {
+	if x != nil {
+		return x.Copy
+	}
+	return false
+}
+
+func (x *HoldShardsRequest) GetPrincipal() string {
+	if x != nil {
+		return x.Principal
+	}
+	return ""
+}
+
 type HoldShardsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shards        []*HeldShard           `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Shards []*HeldShard           `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`
+	// As in SurveyShardsResponse.
+	Reservation uint64 `protobuf:"varint,2,opt,name=reservation,proto3" json:"reservation,omitempty"`
+	// The node has a copy of the shards that it has reserved.
+	Copied        bool `protobuf:"varint,3,opt,name=copied,proto3" json:"copied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1168,6 +1235,20 @@ func (x *HoldShardsResponse) GetShards() []*HeldShard {
 		return x.Shards
 	}
 	return nil
+}
+
+func (x *HoldShardsResponse) GetReservation() uint64 {
+	if x != nil {
+		return x.Reservation
+	}
+	return 0
+}
+
+func (x *HoldShardsResponse) GetCopied() bool {
+	if x != nil {
+		return x.Copied
+	}
+	return false
 }
 
 type ShardPosition struct {
@@ -1236,7 +1317,9 @@ type PinShardsRequest struct {
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
 	Shards []*ShardPosition       `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
 	// The principal whose quota of views the copy counts against, if any.
-	Principal     string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
+	Principal string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
+	// The write pause has ended, and the shards are those that the node follows. Needs cluster version 5.
+	Reserved      bool `protobuf:"varint,4,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1292,6 +1375,13 @@ func (x *PinShardsRequest) GetPrincipal() string {
 	return ""
 }
 
+func (x *PinShardsRequest) GetReserved() bool {
+	if x != nil {
+		return x.Reserved
+	}
+	return false
+}
+
 type PinShardsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ShardIds      []uint64               `protobuf:"varint,1,rep,packed,name=shard_ids,json=shardIds,proto3" json:"shard_ids,omitempty"`
@@ -1337,9 +1427,11 @@ func (x *PinShardsResponse) GetShardIds() []uint64 {
 }
 
 type ReleaseShardsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ViewId        string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	Shards        []*ShardPosition       `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	Shards []*ShardPosition       `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
+	// Release the reserved shards, which need not be listed. Needs cluster version 5.
+	Reserved      bool `protobuf:"varint,3,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1386,6 +1478,13 @@ func (x *ReleaseShardsRequest) GetShards() []*ShardPosition {
 		return x.Shards
 	}
 	return nil
+}
+
+func (x *ReleaseShardsRequest) GetReserved() bool {
+	if x != nil {
+		return x.Reserved
+	}
+	return false
 }
 
 type ReleaseShardsResponse struct {
@@ -2486,41 +2585,52 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"kept_bytes\x18\x06 \x03(\v2\".shardd.v1.ViewInfo.KeptBytesEntryR\tkeptBytes\x1a<\n" +
 	"\x0eKeptBytesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"a\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xaa\x01\n" +
 	"\x13SurveyShardsRequest\x12,\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12\x1c\n" +
-	"\tprincipal\x18\x02 \x01(\tR\tprincipal\"w\n" +
+	"\tprincipal\x18\x02 \x01(\tR\tprincipal\x12\x17\n" +
+	"\aview_id\x18\x03 \x01(\tR\x06viewId\x12.\n" +
+	"\amissing\x18\x04 \x03(\v2\x14.shardd.v1.ViewRangeR\amissing\"\x99\x01\n" +
 	"\x14SurveyShardsResponse\x12,\n" +
 	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.HeldShardR\x06shards\x12\x17\n" +
 	"\arest_us\x18\x02 \x01(\x04R\x06restUs\x12\x18\n" +
-	"\arefusal\x18\x03 \x01(\tR\arefusal\"\x98\x01\n" +
+	"\arefusal\x18\x03 \x01(\tR\arefusal\x12 \n" +
+	"\vreservation\x18\x04 \x01(\x04R\vreservation\"\xae\x01\n" +
 	"\tHeldShard\x12-\n" +
 	"\x12encoded_descriptor\x18\x01 \x01(\fR\x11encodedDescriptor\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x1b\n" +
 	"\tcaught_up\x18\x03 \x03(\x04R\bcaughtUp\x12)\n" +
-	"\x05parts\x18\x04 \x03(\v2\x13.shardd.v1.HeldPartR\x05parts\":\n" +
+	"\x05parts\x18\x04 \x03(\v2\x13.shardd.v1.HeldPartR\x05parts\x12\x14\n" +
+	"\x05stamp\x18\x05 \x01(\x04R\x05stamp\":\n" +
 	"\bHeldPart\x12\x16\n" +
 	"\x06record\x18\x01 \x01(\fR\x06record\x12\x16\n" +
-	"\x06writes\x18\x02 \x01(\bR\x06writes\"u\n" +
+	"\x06writes\x18\x02 \x01(\bR\x06writes\"\xc3\x01\n" +
 	"\x11HoldShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12,\n" +
 	"\x06ranges\x18\x02 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12\x19\n" +
-	"\blimit_us\x18\x03 \x01(\rR\alimitUs\"B\n" +
+	"\blimit_us\x18\x03 \x01(\rR\alimitUs\x12\x1a\n" +
+	"\breserved\x18\x04 \x01(\bR\breserved\x12\x12\n" +
+	"\x04copy\x18\x05 \x01(\bR\x04copy\x12\x1c\n" +
+	"\tprincipal\x18\x06 \x01(\tR\tprincipal\"|\n" +
 	"\x12HoldShardsResponse\x12,\n" +
-	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.HeldShardR\x06shards\"T\n" +
+	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.HeldShardR\x06shards\x12 \n" +
+	"\vreservation\x18\x02 \x01(\x04R\vreservation\x12\x16\n" +
+	"\x06copied\x18\x03 \x01(\bR\x06copied\"T\n" +
 	"\rShardPosition\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04wait\x18\x03 \x01(\bR\x04wait\"{\n" +
+	"\x04wait\x18\x03 \x01(\bR\x04wait\"\x97\x01\n" +
 	"\x10PinShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x120\n" +
 	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1c\n" +
-	"\tprincipal\x18\x03 \x01(\tR\tprincipal\"0\n" +
+	"\tprincipal\x18\x03 \x01(\tR\tprincipal\x12\x1a\n" +
+	"\breserved\x18\x04 \x01(\bR\breserved\"0\n" +
 	"\x11PinShardsResponse\x12\x1b\n" +
-	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\"a\n" +
+	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\"}\n" +
 	"\x14ReleaseShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x120\n" +
-	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\"0\n" +
+	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1a\n" +
+	"\breserved\x18\x03 \x01(\bR\breserved\"0\n" +
 	"\x15ReleaseShardsResponse\x12\x17\n" +
 	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xca\x01\n" +
 	"\bViewPlan\x12\x17\n" +
@@ -2674,63 +2784,64 @@ var file_shardd_v1_view_proto_depIdxs = []int32{
 	0,  // 5: shardd.v1.ViewInfo.ranges:type_name -> shardd.v1.ViewRange
 	44, // 6: shardd.v1.ViewInfo.kept_bytes:type_name -> shardd.v1.ViewInfo.KeptBytesEntry
 	0,  // 7: shardd.v1.SurveyShardsRequest.ranges:type_name -> shardd.v1.ViewRange
-	16, // 8: shardd.v1.SurveyShardsResponse.shards:type_name -> shardd.v1.HeldShard
-	17, // 9: shardd.v1.HeldShard.parts:type_name -> shardd.v1.HeldPart
-	0,  // 10: shardd.v1.HoldShardsRequest.ranges:type_name -> shardd.v1.ViewRange
-	16, // 11: shardd.v1.HoldShardsResponse.shards:type_name -> shardd.v1.HeldShard
-	20, // 12: shardd.v1.PinShardsRequest.shards:type_name -> shardd.v1.ShardPosition
-	20, // 13: shardd.v1.ReleaseShardsRequest.shards:type_name -> shardd.v1.ShardPosition
-	0,  // 14: shardd.v1.ViewPlan.ranges:type_name -> shardd.v1.ViewRange
-	26, // 15: shardd.v1.ViewPlan.shards:type_name -> shardd.v1.ViewShard
-	27, // 16: shardd.v1.ViewShard.parts:type_name -> shardd.v1.CountedPart
-	25, // 17: shardd.v1.PublishPlanRequest.plan:type_name -> shardd.v1.ViewPlan
-	25, // 18: shardd.v1.FetchPlanResponse.plan:type_name -> shardd.v1.ViewPlan
-	3,  // 19: shardd.v1.ReadCopyRequest.get:type_name -> shardd.v1.GetInViewRequest
-	5,  // 20: shardd.v1.ReadCopyRequest.scan:type_name -> shardd.v1.ScanViewRequest
-	5,  // 21: shardd.v1.ReadCopyRequest.walk:type_name -> shardd.v1.ScanViewRequest
-	35, // 22: shardd.v1.ReadCopyRequest.describe:type_name -> shardd.v1.DescribeCopyRequest
-	4,  // 23: shardd.v1.ReadCopyResponse.get:type_name -> shardd.v1.GetInViewResponse
-	6,  // 24: shardd.v1.ReadCopyResponse.scan:type_name -> shardd.v1.ScanViewResponse
-	34, // 25: shardd.v1.ReadCopyResponse.rows:type_name -> shardd.v1.CopiedRow
-	36, // 26: shardd.v1.ReadCopyResponse.shards:type_name -> shardd.v1.CopiedShard
-	13, // 27: shardd.v1.ListCopiesResponse.views:type_name -> shardd.v1.ViewInfo
-	1,  // 28: shardd.v1.ViewService.OpenView:input_type -> shardd.v1.OpenViewRequest
-	3,  // 29: shardd.v1.ViewService.GetInView:input_type -> shardd.v1.GetInViewRequest
-	5,  // 30: shardd.v1.ViewService.ScanView:input_type -> shardd.v1.ScanViewRequest
-	7,  // 31: shardd.v1.ViewService.RenewView:input_type -> shardd.v1.RenewViewRequest
-	9,  // 32: shardd.v1.ViewService.CloseView:input_type -> shardd.v1.CloseViewRequest
-	11, // 33: shardd.v1.ViewService.ListViews:input_type -> shardd.v1.ListViewsRequest
-	14, // 34: shardd.v1.ViewPeerService.SurveyShards:input_type -> shardd.v1.SurveyShardsRequest
-	18, // 35: shardd.v1.ViewPeerService.HoldShards:input_type -> shardd.v1.HoldShardsRequest
-	21, // 36: shardd.v1.ViewPeerService.PinShards:input_type -> shardd.v1.PinShardsRequest
-	23, // 37: shardd.v1.ViewPeerService.ReleaseShards:input_type -> shardd.v1.ReleaseShardsRequest
-	28, // 38: shardd.v1.ViewPeerService.PublishPlan:input_type -> shardd.v1.PublishPlanRequest
-	30, // 39: shardd.v1.ViewPeerService.FetchPlan:input_type -> shardd.v1.FetchPlanRequest
-	32, // 40: shardd.v1.ViewPeerService.ReadCopy:input_type -> shardd.v1.ReadCopyRequest
-	37, // 41: shardd.v1.ViewPeerService.RenewCopy:input_type -> shardd.v1.RenewCopyRequest
-	39, // 42: shardd.v1.ViewPeerService.DropCopy:input_type -> shardd.v1.DropCopyRequest
-	41, // 43: shardd.v1.ViewPeerService.ListCopies:input_type -> shardd.v1.ListCopiesRequest
-	2,  // 44: shardd.v1.ViewService.OpenView:output_type -> shardd.v1.OpenViewResponse
-	4,  // 45: shardd.v1.ViewService.GetInView:output_type -> shardd.v1.GetInViewResponse
-	6,  // 46: shardd.v1.ViewService.ScanView:output_type -> shardd.v1.ScanViewResponse
-	8,  // 47: shardd.v1.ViewService.RenewView:output_type -> shardd.v1.RenewViewResponse
-	10, // 48: shardd.v1.ViewService.CloseView:output_type -> shardd.v1.CloseViewResponse
-	12, // 49: shardd.v1.ViewService.ListViews:output_type -> shardd.v1.ListViewsResponse
-	15, // 50: shardd.v1.ViewPeerService.SurveyShards:output_type -> shardd.v1.SurveyShardsResponse
-	19, // 51: shardd.v1.ViewPeerService.HoldShards:output_type -> shardd.v1.HoldShardsResponse
-	22, // 52: shardd.v1.ViewPeerService.PinShards:output_type -> shardd.v1.PinShardsResponse
-	24, // 53: shardd.v1.ViewPeerService.ReleaseShards:output_type -> shardd.v1.ReleaseShardsResponse
-	29, // 54: shardd.v1.ViewPeerService.PublishPlan:output_type -> shardd.v1.PublishPlanResponse
-	31, // 55: shardd.v1.ViewPeerService.FetchPlan:output_type -> shardd.v1.FetchPlanResponse
-	33, // 56: shardd.v1.ViewPeerService.ReadCopy:output_type -> shardd.v1.ReadCopyResponse
-	38, // 57: shardd.v1.ViewPeerService.RenewCopy:output_type -> shardd.v1.RenewCopyResponse
-	40, // 58: shardd.v1.ViewPeerService.DropCopy:output_type -> shardd.v1.DropCopyResponse
-	42, // 59: shardd.v1.ViewPeerService.ListCopies:output_type -> shardd.v1.ListCopiesResponse
-	44, // [44:60] is the sub-list for method output_type
-	28, // [28:44] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	0,  // 8: shardd.v1.SurveyShardsRequest.missing:type_name -> shardd.v1.ViewRange
+	16, // 9: shardd.v1.SurveyShardsResponse.shards:type_name -> shardd.v1.HeldShard
+	17, // 10: shardd.v1.HeldShard.parts:type_name -> shardd.v1.HeldPart
+	0,  // 11: shardd.v1.HoldShardsRequest.ranges:type_name -> shardd.v1.ViewRange
+	16, // 12: shardd.v1.HoldShardsResponse.shards:type_name -> shardd.v1.HeldShard
+	20, // 13: shardd.v1.PinShardsRequest.shards:type_name -> shardd.v1.ShardPosition
+	20, // 14: shardd.v1.ReleaseShardsRequest.shards:type_name -> shardd.v1.ShardPosition
+	0,  // 15: shardd.v1.ViewPlan.ranges:type_name -> shardd.v1.ViewRange
+	26, // 16: shardd.v1.ViewPlan.shards:type_name -> shardd.v1.ViewShard
+	27, // 17: shardd.v1.ViewShard.parts:type_name -> shardd.v1.CountedPart
+	25, // 18: shardd.v1.PublishPlanRequest.plan:type_name -> shardd.v1.ViewPlan
+	25, // 19: shardd.v1.FetchPlanResponse.plan:type_name -> shardd.v1.ViewPlan
+	3,  // 20: shardd.v1.ReadCopyRequest.get:type_name -> shardd.v1.GetInViewRequest
+	5,  // 21: shardd.v1.ReadCopyRequest.scan:type_name -> shardd.v1.ScanViewRequest
+	5,  // 22: shardd.v1.ReadCopyRequest.walk:type_name -> shardd.v1.ScanViewRequest
+	35, // 23: shardd.v1.ReadCopyRequest.describe:type_name -> shardd.v1.DescribeCopyRequest
+	4,  // 24: shardd.v1.ReadCopyResponse.get:type_name -> shardd.v1.GetInViewResponse
+	6,  // 25: shardd.v1.ReadCopyResponse.scan:type_name -> shardd.v1.ScanViewResponse
+	34, // 26: shardd.v1.ReadCopyResponse.rows:type_name -> shardd.v1.CopiedRow
+	36, // 27: shardd.v1.ReadCopyResponse.shards:type_name -> shardd.v1.CopiedShard
+	13, // 28: shardd.v1.ListCopiesResponse.views:type_name -> shardd.v1.ViewInfo
+	1,  // 29: shardd.v1.ViewService.OpenView:input_type -> shardd.v1.OpenViewRequest
+	3,  // 30: shardd.v1.ViewService.GetInView:input_type -> shardd.v1.GetInViewRequest
+	5,  // 31: shardd.v1.ViewService.ScanView:input_type -> shardd.v1.ScanViewRequest
+	7,  // 32: shardd.v1.ViewService.RenewView:input_type -> shardd.v1.RenewViewRequest
+	9,  // 33: shardd.v1.ViewService.CloseView:input_type -> shardd.v1.CloseViewRequest
+	11, // 34: shardd.v1.ViewService.ListViews:input_type -> shardd.v1.ListViewsRequest
+	14, // 35: shardd.v1.ViewPeerService.SurveyShards:input_type -> shardd.v1.SurveyShardsRequest
+	18, // 36: shardd.v1.ViewPeerService.HoldShards:input_type -> shardd.v1.HoldShardsRequest
+	21, // 37: shardd.v1.ViewPeerService.PinShards:input_type -> shardd.v1.PinShardsRequest
+	23, // 38: shardd.v1.ViewPeerService.ReleaseShards:input_type -> shardd.v1.ReleaseShardsRequest
+	28, // 39: shardd.v1.ViewPeerService.PublishPlan:input_type -> shardd.v1.PublishPlanRequest
+	30, // 40: shardd.v1.ViewPeerService.FetchPlan:input_type -> shardd.v1.FetchPlanRequest
+	32, // 41: shardd.v1.ViewPeerService.ReadCopy:input_type -> shardd.v1.ReadCopyRequest
+	37, // 42: shardd.v1.ViewPeerService.RenewCopy:input_type -> shardd.v1.RenewCopyRequest
+	39, // 43: shardd.v1.ViewPeerService.DropCopy:input_type -> shardd.v1.DropCopyRequest
+	41, // 44: shardd.v1.ViewPeerService.ListCopies:input_type -> shardd.v1.ListCopiesRequest
+	2,  // 45: shardd.v1.ViewService.OpenView:output_type -> shardd.v1.OpenViewResponse
+	4,  // 46: shardd.v1.ViewService.GetInView:output_type -> shardd.v1.GetInViewResponse
+	6,  // 47: shardd.v1.ViewService.ScanView:output_type -> shardd.v1.ScanViewResponse
+	8,  // 48: shardd.v1.ViewService.RenewView:output_type -> shardd.v1.RenewViewResponse
+	10, // 49: shardd.v1.ViewService.CloseView:output_type -> shardd.v1.CloseViewResponse
+	12, // 50: shardd.v1.ViewService.ListViews:output_type -> shardd.v1.ListViewsResponse
+	15, // 51: shardd.v1.ViewPeerService.SurveyShards:output_type -> shardd.v1.SurveyShardsResponse
+	19, // 52: shardd.v1.ViewPeerService.HoldShards:output_type -> shardd.v1.HoldShardsResponse
+	22, // 53: shardd.v1.ViewPeerService.PinShards:output_type -> shardd.v1.PinShardsResponse
+	24, // 54: shardd.v1.ViewPeerService.ReleaseShards:output_type -> shardd.v1.ReleaseShardsResponse
+	29, // 55: shardd.v1.ViewPeerService.PublishPlan:output_type -> shardd.v1.PublishPlanResponse
+	31, // 56: shardd.v1.ViewPeerService.FetchPlan:output_type -> shardd.v1.FetchPlanResponse
+	33, // 57: shardd.v1.ViewPeerService.ReadCopy:output_type -> shardd.v1.ReadCopyResponse
+	38, // 58: shardd.v1.ViewPeerService.RenewCopy:output_type -> shardd.v1.RenewCopyResponse
+	40, // 59: shardd.v1.ViewPeerService.DropCopy:output_type -> shardd.v1.DropCopyResponse
+	42, // 60: shardd.v1.ViewPeerService.ListCopies:output_type -> shardd.v1.ListCopiesResponse
+	45, // [45:61] is the sub-list for method output_type
+	29, // [29:45] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_view_proto_init() }

@@ -1,0 +1,167 @@
+package node
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testutil"
+)
+
+func delayLinks(t *testing.T, ps []*proc) {
+	for _, from := range ps {
+		for _, to := range ps {
+			clusterOf(t).Net.ChangeLink(from.Host, to.Host, func(l *memnet.Link) { l.Latency = time.Millisecond })
+		}
+	}
+}
+
+// alternatingWriter puts the keys a and z in turn, which lie in two shards.
+type alternatingWriter struct {
+	mu       sync.Mutex
+	versions []uint64 // of the acknowledged puts
+}
+
+func (w *alternatingWriter) run(ctx context.Context, t *testing.T, p *proc) {
+	for n := 0; ctxutil.Sleep(ctx, time.Millisecond); n++ {
+		resp, err := p.kv().Put(t.Context(), &pb.PutRequest{Key: []byte{"az"[n%2]}})
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		w.mu.Lock()
+		w.versions = append(w.versions, resp.Version)
+		w.mu.Unlock()
+	}
+}
+
+func (w *alternatingWriter) acknowledged() int {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return len(w.versions)
+}
+
+// twoShardState is the highest version in each shard at one instant, which came after some puts were acknowledged.
+type twoShardState struct {
+	after  int
+	stamps [2]uint64
+}
+
+// check wants a state to have a prefix of the puts, with all that were acknowledged before it. The writer must have ended.
+func (w *alternatingWriter) check(t *testing.T, s twoShardState) {
+	t.Helper()
+	prefix := 0
+	for n, version := range w.versions {
+		if version > s.stamps[n%2] {
+			continue
+		}
+		if n > prefix {
+			t.Errorf("%+v has put %d, but not put %d", s, n, prefix)
+		}
+		prefix = n + 1
+	}
+	if prefix < s.after {
+		t.Errorf("%+v has only %d puts", s, prefix)
+	}
+}
+
+func TestEveryCutSucceedsAndIsOneInstantWhileLeadersChange(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startSettled(t, 3, 2)
+		views := ps[0].member().views
+		var moving uint64
+		eventually(t, "a first cut", func(ctx context.Context) error {
+			shards, err := views.Cut(ctx, nil)
+			if err == nil {
+				moving = uint64(shards[1].Desc.Shard)
+			}
+			return err
+		})
+		delayLinks(t, ps)
+		ctx, stop := context.WithCancel(t.Context())
+		var wg sync.WaitGroup
+		var w alternatingWriter
+		wg.Go(func() { w.run(ctx, t, ps[1]) })
+		transfers := 0
+		wg.Go(func() {
+			for n := uint64(0); ctxutil.Sleep(ctx, 5*time.Millisecond); n++ {
+				if _, err := ps[2].admin().TransferLeader(ctx, &pb.TransferLeaderRequest{ShardId: moving, ToNode: 1 + n%3}); err == nil {
+					transfers++
+				}
+			}
+		})
+		var states []twoShardState
+		for range 20 {
+			time.Sleep(7 * time.Millisecond)
+			after := w.acknowledged()
+			shards, err := views.Cut(ctx, nil)
+			if err != nil {
+				t.Error(err)
+				break
+			}
+			states = append(states, twoShardState{after, [2]uint64{shards[0].Stamp, shards[1].Stamp}})
+		}
+		stop()
+		wg.Wait()
+		for _, s := range states {
+			w.check(t, s)
+		}
+		if transfers < 5 || len(w.versions) < 10 {
+			t.Errorf("only %d transfers and %d puts have passed the cuts", transfers, len(w.versions))
+		}
+	})
+}
+
+func TestViewsAreOneInstantDuringAnUpgrade(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		var ps []*proc
+		for _, name := range []string{"a", "b", "c"} {
+			p := newProc(t, name)
+			p.made = func(n *Node) { n.versions.Supported.Greatest = clusterversion.V4 }
+			ps = append(ps, p.start())
+		}
+		initAll(t, ps[0], ps, 2)
+		settled(t, ps[0], 2)
+		if _, err := ps[0].member().views.Cut(t.Context(), nil); status.Code(err) != codes.FailedPrecondition {
+			t.Errorf("a cut below version 5: %v", err)
+		}
+		delayLinks(t, ps)
+		ctx, stop := context.WithCancel(t.Context())
+		defer stop()
+		var wg sync.WaitGroup
+		var w alternatingWriter
+		wg.Go(func() { w.run(ctx, t, ps[1]) })
+		views := pb.NewViewServiceClient(ps[0].conn)
+		var states []twoShardState
+		for range 5 {
+			time.Sleep(20 * time.Millisecond)
+			s := twoShardState{after: w.acknowledged()}
+			opened, err := views.OpenView(ctx, &pb.OpenViewRequest{})
+			testutil.Must(t, err)
+			got, err := views.GetInView(ctx, &pb.GetInViewRequest{ViewId: opened.ViewId, Keys: [][]byte{[]byte("a"), []byte("z")}})
+			testutil.Must(t, err)
+			if got.Answered < 2 { // the node has a copy of only one shard
+				rest, err := views.GetInView(ctx, &pb.GetInViewRequest{ViewId: opened.ViewId, Keys: [][]byte{[]byte("z")}})
+				testutil.Must(t, err)
+				got.Rows = append(got.Rows, rest.Rows...)
+			}
+			for _, row := range got.Rows {
+				s.stamps[row.Key[0]/'z'] = row.Version
+			}
+			states = append(states, s)
+		}
+		stop()
+		wg.Wait()
+		for _, s := range states {
+			w.check(t, s)
+		}
+	})
+}

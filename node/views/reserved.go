@@ -1,0 +1,146 @@
+package views
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/shard"
+)
+
+// A node's side of a cut and of the copies that are made from it. PublishPlan or DropCopy ends the node's reservation.
+
+const (
+	// maxReservation ends a reservation whose coordinator has died.
+	maxReservation = 2 * surveyTimeout
+	// maxFollowerWait ends it sooner once followers wait, which they do for the pause and then for their copy.
+	maxFollowerWait = 2 * shard.MaxHold
+)
+
+// reservation returns the node's reservation for an attempt, which it makes if there is none.
+func (s *Service) reservation(id string) (*hold, error) {
+	if err := checkID(id); err != nil {
+		return nil, err
+	}
+	if err := s.enter(); err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	h, known := s.mu.holds[id]
+	if !known {
+		h = &hold{shards: s.cfg.Store.Reserve(), number: rand.Uint64(), over: make(chan struct{})}
+		h.ctx, h.end = context.WithTimeout(s.ctx, maxReservation)
+		s.mu.holds[id] = h
+	}
+	s.mu.Unlock()
+	if known {
+		s.running.Done()
+	} else {
+		context.AfterFunc(h.ctx, func() {
+			defer s.running.Done()
+			h.shards.End(s.ctx)
+			s.finishHold(id, h, h.shards.Paused())
+		})
+	}
+	if s.table.hasEnded(id) { // DropCopy has overtaken this call
+		h.end()
+	}
+	if h.shards == nil || h.ctx.Err() != nil {
+		return nil, status.Error(codes.Unavailable, "the reservation of the shards has ended")
+	}
+	return h, nil
+}
+
+func (s *Service) reserve(req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse, error) {
+	h, err := s.reservation(req.ViewId)
+	if err != nil {
+		return nil, err
+	}
+	shards, rest, err := h.shards.Add(h.ctx, spansOf(req.Missing))
+	if err != nil {
+		return nil, err
+	}
+	return &pb.SurveyShardsResponse{
+		Shards: describeHeld(shards, spansOf(req.Ranges)), RestUs: uint64(rest.Microseconds()),
+		Refusal: textOf(s.table.room(req.Principal)), Reservation: h.number,
+	}, nil
+}
+
+func (s *Service) holdReserved(req *pb.HoldShardsRequest) (*pb.HoldShardsResponse, error) {
+	if err := s.enter(); err != nil {
+		return nil, err
+	}
+	defer s.running.Done()
+	h, err := s.reservation(req.ViewId)
+	if err != nil {
+		return nil, err
+	}
+	limit := limitOf(req)
+	ctx, cancel := context.WithTimeout(h.ctx, limit)
+	defer cancel()
+	resume := time.AfterFunc(limit, func() { _ = h.shards.Resume(h.ctx) }) // ReleaseShards learns whether that did harm
+	abandon := time.AfterFunc(maxFollowerWait, h.end)
+	context.AfterFunc(h.ctx, func() {
+		resume.Stop()
+		abandon.Stop()
+	})
+	spans := spansOf(req.Ranges)
+	followed := spans
+	if !req.Copy {
+		followed = nil
+	}
+	shards, err := h.shards.Pause(ctx, followed)
+	if err != nil {
+		h.end()
+		return nil, status.Errorf(codes.Unavailable, "the writes in flight were not applied in time: %v", err)
+	}
+	resp := &pb.HoldShardsResponse{Shards: describeHeld(shards, spans), Reservation: h.number}
+	if !req.Copy {
+		return resp, nil
+	}
+	// The followers' copies may be enough for a majority, so a failure here does not end the attempt.
+	data, err := h.shards.OpenView(spans)
+	if err == nil {
+		err = s.table.addCopy(req.ViewId, req.Principal, data)
+	}
+	if err != nil && data != nil {
+		_ = data.Close() // PinShards reports the refusal
+	}
+	resp.Copied = err == nil
+	return resp, nil
+}
+
+func (s *Service) releaseReserved(id string) (*pb.ReleaseShardsResponse, error) {
+	h, err := s.reservation(id)
+	if err != nil {
+		return nil, err
+	}
+	if err := h.shards.Resume(h.ctx); err != nil {
+		return nil, err
+	}
+	if err := h.shards.Confirm(h.ctx); err != nil {
+		return nil, err
+	}
+	return &pb.ReleaseShardsResponse{HeldUs: uint64(h.shards.Paused().Microseconds())}, nil
+}
+
+func (s *Service) pinFollowers(req *pb.PinShardsRequest) ([]base.ShardID, error) {
+	h, err := s.reservation(req.ViewId)
+	if err != nil {
+		return nil, err
+	}
+	data, pinned, err := h.shards.Pin(h.ctx, positionsOf(req.Shards))
+	if err != nil {
+		return nil, err
+	}
+	if err := s.table.addFollowers(req.ViewId, req.Principal, &followerCopy{data: data, shards: pinned}); err != nil {
+		_ = data.Close() // the refusal is the error to report
+		return nil, err
+	}
+	return pinned, nil
+}
