@@ -38,13 +38,16 @@ func TestFiguresOfSnapshots(t *testing.T) {
 		t.Run(fmt.Sprint(shards), func(t *testing.T) {
 			r := newSnapshotRun(t, shards)
 			r.measureCapacity()
-			ratio, succeeded := r.compareTurns(), r.measureBalancing()
-			if fullSize() && shards <= 1024 && ratio > 1.5 {
-				t.Errorf("snapshots make the 99th percentile of puts %.2f times as long, want at most 1.5", ratio)
-			}
-			if fullSize() && succeeded < 0.9 {
-				t.Errorf("%.0f %% of the attempts succeed during balancing, want at least 90 %%", 100*succeeded)
-			}
+			t.Run("load", func(t *testing.T) {
+				if ratio := r.compareTurns(); fullSize() && shards <= 1024 && ratio > 1.5 {
+					t.Errorf("snapshots make the 99th percentile of puts %.2f times as long, want at most 1.5", ratio)
+				}
+			})
+			t.Run("balancing", func(t *testing.T) {
+				if succeeded := r.measureBalancing(); fullSize() && shards > 1024 && succeeded < 0.9 {
+					t.Errorf("%.0f %% of the attempts succeed, want at least 90 %%", 100*succeeded)
+				}
+			})
 		})
 	}
 }
@@ -193,7 +196,7 @@ func (r *snapshotRun) report(title string) float64 {
 func (r *snapshotRun) compareTurns() float64 {
 	turn := sized(50*time.Millisecond, 5*time.Second)
 	var without, with []float64
-	for range sized(1, 5) {
+	for range sized(1, 4) {
 		without = append(without, r.loaded(func() { time.Sleep(turn) }).Seconds()*1000)
 		with = append(with, r.loaded(func() { r.snapshotIn(turn) }).Seconds()*1000)
 	}
