@@ -35,6 +35,7 @@ func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest)
 type hold struct {
 	shards *shard.Reservation // nil below cluster version 5
 	number uint64             // of the reservation
+	expiry *time.Timer        // ends the reservation
 
 	ctx  context.Context
 	end  context.CancelFunc
