@@ -358,7 +358,7 @@ func (s *Store) Hold(ctx context.Context, spans wire.Spans) (_ []HeldShard, rele
 	for _, l := range res.leaders() {
 		shards = append(shards, l.held)
 	}
-	return shards, res.End, res.notifyFollowers(ctx, 0)
+	return shards, res.End, res.notifyFollowers(ctx)
 }
 
 // answerQueue is a Waiter whose buffer holds all of its responses.
@@ -367,10 +367,10 @@ type answerQueue chan wire.Answer
 // Complete implements Waiter.
 func (q answerQueue) Complete(_ uint64, a wire.Answer) { q <- a }
 
-// awaitIndexes waits until replicas have applied their indexes or have ended, for about limit at most.
-func (hs *holds) awaitIndexes(ctx context.Context, replicas []*replica, limit time.Duration, index func(i int) uint64) {
+// awaitIndexes waits until replicas have applied their indexes or have ended, for about MaxHold at most.
+func (hs *holds) awaitIndexes(ctx context.Context, replicas []*replica, index func(i int) uint64) {
 	s := hs.store
-	answers, open, deadline := make(answerQueue, len(replicas)), 0, s.clock.Boot()+limit
+	answers, open, deadline := make(answerQueue, len(replicas)), 0, s.clock.Boot()+MaxHold
 	for i, r := range replicas {
 		if r.applied.Load() >= index(i) {
 			continue
@@ -399,10 +399,10 @@ type Position struct {
 
 // Pin opens one view, and returns the shards that are exactly at their positions in it. The caller closes the view.
 func (s *Store) Pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
-	return s.holds.pin(ctx, at, MaxHold)
+	return s.holds.Pin(ctx, at)
 }
 
-func (hs *holds) pin(ctx context.Context, at []Position, limit time.Duration) (*engine.MultiView, []base.ShardID, error) {
+func (hs *holds) Pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
 	var replicas []*replica
 	var wanted []Position
 	for _, p := range at {
@@ -410,7 +410,7 @@ func (hs *holds) pin(ctx context.Context, at []Position, limit time.Duration) (*
 			replicas, wanted = append(replicas, r), append(wanted, p)
 		}
 	}
-	hs.awaitIndexes(ctx, replicas, limit, func(i int) uint64 {
+	hs.awaitIndexes(ctx, replicas, func(i int) uint64 {
 		if !wanted[i].Wait {
 			return 0
 		}

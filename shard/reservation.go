@@ -11,7 +11,6 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -32,15 +31,6 @@ type Reservation struct {
 	shares []reservedShare // by worker
 	paused atomic.Int64
 }
-
-const (
-	// A commit notice costs the followers about as much as a write. Writers would notice if those of all shards came at once.
-	noticesPerStep = 32
-	maxNoticeSteps = 32
-	noticeGap      = 4 * time.Millisecond
-	// maxPinWait is how long followers get to reach their positions.
-	maxPinWait = 1500 * time.Millisecond
-)
 
 var errNotReserved = errors.New("the shards are no longer reserved for the view")
 
@@ -145,7 +135,7 @@ func (res *Reservation) Pause(ctx context.Context, followed wire.Spans) ([]HeldS
 	for i, l := range all {
 		replicas[i] = l.r
 	}
-	res.store.holds.awaitIndexes(ctx, replicas, MaxHold, func(i int) uint64 { return all[i].index })
+	res.store.holds.awaitIndexes(ctx, replicas, func(i int) uint64 { return all[i].index })
 	shards := make([]HeldShard, len(all))
 	if err := res.store.holds.onReplicas(ctx, replicas, func(_ *worker, i int) {
 		if l := all[i]; l.describe(l.index) {
@@ -242,8 +232,8 @@ func (res *Reservation) Confirm(ctx context.Context) error {
 	return nil
 }
 
-// notifyFollowers has the reserved leaders send the commit notices that they have delayed, in steps that are gap apart.
-func (res *Reservation) notifyFollowers(ctx context.Context, gap time.Duration) error {
+// notifyFollowers has the reserved leaders send the commit notices that they have delayed.
+func (res *Reservation) notifyFollowers(ctx context.Context) error {
 	byWorker := make([][]*replica, len(res.shares))
 	if err := res.onShares(ctx, func(w *worker, p *reservedShare) error {
 		for r := range p.leaders {
@@ -256,21 +246,11 @@ func (res *Reservation) notifyFollowers(ctx context.Context, gap time.Duration) 
 		return err
 	}
 	replicas := slices.Concat(byWorker...)
-	for step := max(noticesPerStep, len(replicas)/maxNoticeSteps); len(replicas) > 0; {
-		some := replicas[:min(step, len(replicas))]
-		if err := res.store.holds.onReplicas(ctx, some, func(w *worker, i int) {
-			if r := some[i]; leadsHere(r) {
-				w.out.endNotices(r, true)
-			}
-		}); err != nil {
-			return err
+	return res.store.holds.onReplicas(ctx, replicas, func(w *worker, i int) {
+		if r := replicas[i]; leadsHere(r) {
+			w.out.endNotices(r, true)
 		}
-		replicas = replicas[len(some):]
-		if len(replicas) > 0 && gap > 0 && !ctxutil.Sleep(ctx, gap) {
-			return ctx.Err()
-		}
-	}
-	return nil
+	})
 }
 
 // Pin is Store.Pin for the followers that Pause has stopped. They apply entries up to their positions, and go on once the view is
@@ -290,10 +270,10 @@ func (res *Reservation) Pin(ctx context.Context, at []Position) (*engine.MultiVi
 		return nil, nil, err
 	}
 	defer func() { _ = limit(nil) }() // if that fails, End has lifted the limits or will
-	if err := res.notifyFollowers(ctx, noticeGap); err != nil {
+	if err := res.notifyFollowers(ctx); err != nil {
 		return nil, nil, err
 	}
-	return res.store.holds.pin(ctx, at, maxPinWait)
+	return res.store.Pin(ctx, at)
 }
 
 // End ends the reservation and its pause. It waits until the workers know, or ctx ends.

@@ -278,7 +278,6 @@ func (sv *surveyor) reserveAll(ctx context.Context) {
 		t.asked = distinct(append(t.asked, nodes...))
 		sv.ask(nodes, &pb.SurveyShardsRequest{
 			Ranges: rangesOf(t.toHold), Principal: t.caller.Principal, ViewId: t.id, Missing: rangesOf(t.shards.gaps(t.toHold)),
-			Copy: !t.cutOnly,
 		})
 		round, cancel := context.WithTimeout(ctx, surveyRound)
 		done := sv.replies.until(round, sv.take)

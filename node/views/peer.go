@@ -35,7 +35,6 @@ func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest)
 type hold struct {
 	shards *shard.Reservation // nil below cluster version 5
 	number uint64             // of the reservation
-	expiry *time.Timer        // ends the reservation
 
 	ctx  context.Context
 	end  context.CancelFunc

@@ -15,11 +15,11 @@ import (
 
 // A node's side of a cut and of the copies that are made from it. PublishPlan or DropCopy ends the node's reservation.
 
-// If its coordinator dies, a reservation ends this long after the beginning of a phase.
 const (
-	afterSurvey = 2 * surveyTimeout
-	afterHold   = 2 * shard.MaxHold // followers wait meanwhile
-	afterPin    = callTimeout
+	// maxReservation ends a reservation whose coordinator has died.
+	maxReservation = 2 * surveyTimeout
+	// maxFollowerWait ends it sooner once followers wait, which they do for the pause and then for their copy.
+	maxFollowerWait = 2 * shard.MaxHold
 )
 
 // reservation returns the node's reservation for an attempt, which it makes if there is none.
@@ -34,8 +34,7 @@ func (s *Service) reservation(id string) (*hold, error) {
 	h, known := s.mu.holds[id]
 	if !known {
 		h = &hold{shards: s.cfg.Store.Reserve(), number: rand.Uint64(), over: make(chan struct{})}
-		h.ctx, h.end = context.WithCancel(s.ctx)
-		h.expiry = time.AfterFunc(afterSurvey, h.end)
+		h.ctx, h.end = context.WithTimeout(s.ctx, maxReservation)
 		s.mu.holds[id] = h
 	}
 	s.mu.Unlock()
@@ -44,7 +43,6 @@ func (s *Service) reservation(id string) (*hold, error) {
 	} else {
 		context.AfterFunc(h.ctx, func() {
 			defer s.running.Done()
-			h.expiry.Stop()
 			h.shards.End(s.ctx)
 			s.finishHold(id, h, h.shards.Paused())
 		})
@@ -59,19 +57,9 @@ func (s *Service) reservation(id string) (*hold, error) {
 }
 
 func (s *Service) reserve(req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse, error) {
-	if err := s.enter(); err != nil {
-		return nil, err
-	}
-	defer s.running.Done()
 	h, err := s.reservation(req.ViewId)
 	if err != nil {
 		return nil, err
-	}
-	if req.Copy {
-		// Opening a view moves the late records of all shards into Pebble. Most of that need not happen during the pause.
-		if empty, err := s.cfg.Engine.OpenMultiView(nil); err == nil {
-			_ = empty.Close() // if the engine has a problem, the copy reports it
-		}
 	}
 	shards, rest, err := h.shards.Add(h.ctx, spansOf(req.Missing))
 	if err != nil {
@@ -96,8 +84,11 @@ func (s *Service) holdReserved(req *pb.HoldShardsRequest) (*pb.HoldShardsRespons
 	ctx, cancel := context.WithTimeout(h.ctx, limit)
 	defer cancel()
 	resume := time.AfterFunc(limit, func() { _ = h.shards.Resume(h.ctx) }) // ReleaseShards learns whether that did harm
-	context.AfterFunc(h.ctx, func() { resume.Stop() })
-	h.expiry.Reset(afterHold)
+	abandon := time.AfterFunc(maxFollowerWait, h.end)
+	context.AfterFunc(h.ctx, func() {
+		resume.Stop()
+		abandon.Stop()
+	})
 	spans := spansOf(req.Ranges)
 	followed := spans
 	if !req.Copy {
@@ -143,7 +134,6 @@ func (s *Service) pinFollowers(req *pb.PinShardsRequest) ([]base.ShardID, error)
 	if err != nil {
 		return nil, err
 	}
-	h.expiry.Reset(afterPin)
 	data, pinned, err := h.shards.Pin(h.ctx, positionsOf(req.Shards))
 	if err != nil {
 		return nil, err

@@ -834,9 +834,7 @@ type SurveyShardsRequest struct {
 	// If set, the node reserves the shards for this view, and describes them fully. Needs cluster version 5.
 	ViewId string `protobuf:"bytes,3,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
 	// With view_id: the parts of the ranges in which to look for shards.
-	Missing []*ViewRange `protobuf:"bytes,4,rep,name=missing,proto3" json:"missing,omitempty"`
-	// With view_id: HoldShards will ask for a copy.
-	Copy          bool `protobuf:"varint,5,opt,name=copy,proto3" json:"copy,omitempty"`
+	Missing       []*ViewRange `protobuf:"bytes,4,rep,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -897,13 +895,6 @@ func (x *SurveyShardsRequest) GetMissing() []*ViewRange {
 		return x.Missing
 	}
 	return nil
-}
-
-func (x *SurveyShardsRequest) GetCopy() bool {
-	if x != nil {
-		return x.Copy
-	}
-	return false
 }
 
 type SurveyShardsResponse struct {
@@ -2594,13 +2585,12 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"kept_bytes\x18\x06 \x03(\v2\".shardd.v1.ViewInfo.KeptBytesEntryR\tkeptBytes\x1a<\n" +
 	"\x0eKeptBytesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xbe\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xaa\x01\n" +
 	"\x13SurveyShardsRequest\x12,\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12\x1c\n" +
 	"\tprincipal\x18\x02 \x01(\tR\tprincipal\x12\x17\n" +
 	"\aview_id\x18\x03 \x01(\tR\x06viewId\x12.\n" +
-	"\amissing\x18\x04 \x03(\v2\x14.shardd.v1.ViewRangeR\amissing\x12\x12\n" +
-	"\x04copy\x18\x05 \x01(\bR\x04copy\"\x99\x01\n" +
+	"\amissing\x18\x04 \x03(\v2\x14.shardd.v1.ViewRangeR\amissing\"\x99\x01\n" +
 	"\x14SurveyShardsResponse\x12,\n" +
 	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.HeldShardR\x06shards\x12\x17\n" +
 	"\arest_us\x18\x02 \x01(\x04R\x06restUs\x12\x18\n" +
