@@ -120,7 +120,7 @@ func TestEveryCutSucceedsAndIsOneInstantWhileLeadersChange(t *testing.T) {
 	})
 }
 
-func TestViewsAreOneInstantDuringAnUpgrade(t *testing.T) {
+func TestViewsAreOneInstantBelowClusterVersion5(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		var ps []*proc
 		for _, name := range []string{"a", "b", "c"} {
@@ -162,6 +162,38 @@ func TestViewsAreOneInstantDuringAnUpgrade(t *testing.T) {
 		wg.Wait()
 		for _, s := range states {
 			w.check(t, s)
+		}
+		if len(w.versions) < 10 {
+			t.Errorf("only %d puts have passed the views", len(w.versions))
+		}
+	})
+}
+
+// The node's copy of its followers has later rows of the shards that it leads, so it must not stand in for their lost copy.
+func TestANodeThatRestartsAfterTheCutGetsNoCopyOfTheView(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSettled(t, 1, 1)[0]
+		const id = "00000000000000aa"
+		ctx, all := testContext(t), []*pb.ViewRange{{}}
+		before := p.member().views
+		_, err := before.SurveyShards(ctx, &pb.SurveyShardsRequest{ViewId: id, Ranges: all, Missing: all})
+		testutil.Must(t, err)
+		held, err := before.HoldShards(ctx, &pb.HoldShardsRequest{ViewId: id, Ranges: all, Reserved: true, Copy: true})
+		if err != nil || !held.Copied {
+			t.Fatalf("%v, %v", held, err)
+		}
+		_, err = before.ReleaseShards(ctx, &pb.ReleaseShardsRequest{ViewId: id, Reserved: true})
+		testutil.Must(t, err)
+
+		p.kill(0, 0)
+		p.start()
+		settled(t, p, 1)
+		after := p.member().views
+		if _, err := after.PinShards(ctx, &pb.PinShardsRequest{ViewId: id, Reserved: true, LeadersCopied: true}); status.Code(err) != codes.NotFound {
+			t.Errorf("Pin after the restart: %v", err)
+		}
+		if _, err := after.PublishPlan(ctx, &pb.PublishPlanRequest{Plan: &pb.ViewPlan{ViewId: id, TtlMs: 1000}}); err == nil {
+			t.Error("the view was published")
 		}
 	})
 }

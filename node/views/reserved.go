@@ -138,7 +138,7 @@ func (s *Service) pinFollowers(req *pb.PinShardsRequest) ([]base.ShardID, error)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.table.addFollowers(req.ViewId, req.Principal, &followerCopy{data: data, shards: pinned}); err != nil {
+	if err := s.table.addFollowers(req.ViewId, req.Principal, &followerCopy{data: data, shards: pinned}, req.LeadersCopied); err != nil {
 		_ = data.Close() // the refusal is the error to report
 		return nil, err
 	}

@@ -134,14 +134,18 @@ func (t *table) addCopy(id, principal string, data *engine.MultiView) error {
 	return t.addCopyLocked(id, principal, data)
 }
 
-// addFollowers is addCopy for a node that may already have a copy of the shards that it leads.
-func (t *table) addFollowers(id, principal string, c *followerCopy) error {
+// addFollowers is addCopy for a node that may already have a copy of the shards that it leads. If the coordinator counts on that copy
+// and a restart has lost it, addFollowers fails. The new copy would be read in its place, although it has later rows of those shards.
+func (t *table) addFollowers(id, principal string, c *followerCopy, leadersCopied bool) error {
 	slices.Sort(c.shards)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if e := t.mu.entries[id]; e != nil && e.data != nil && e.followers == nil {
 		e.followers = c
 		return nil
+	}
+	if leadersCopied {
+		return status.Error(codeNoCopy, "the node has lost its copy of the shards that it leads")
 	}
 	return t.addCopyLocked(id, principal, c.data)
 }

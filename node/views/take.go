@@ -232,7 +232,9 @@ func (t *try) callPin() {
 		}
 		for _, rep := range h.desc.Replicas {
 			if reqs[rep.Store] == nil {
-				reqs[rep.Store] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.caller.Principal, Reserved: t.reserves}
+				reqs[rep.Store] = &pb.PinShardsRequest{
+					ViewId: t.id, Principal: t.caller.Principal, Reserved: t.reserves, LeadersCopied: slices.Contains(t.copied, rep.Store),
+				}
 			}
 			if t.reserves && rep.Store == h.leader {
 				continue // the leader has gone on, but the call makes it tell its followers what is committed

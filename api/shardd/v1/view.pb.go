@@ -1319,7 +1319,9 @@ type PinShardsRequest struct {
 	// The principal whose quota of views the copy counts against, if any.
 	Principal string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
 	// The write pause has ended, and the shards are those that the node follows. Needs cluster version 5.
-	Reserved      bool `protobuf:"varint,4,opt,name=reserved,proto3" json:"reserved,omitempty"`
+	Reserved bool `protobuf:"varint,4,opt,name=reserved,proto3" json:"reserved,omitempty"`
+	// With reserved: the node has reported a copy of the shards that it leads. The call fails if that copy is gone.
+	LeadersCopied bool `protobuf:"varint,5,opt,name=leaders_copied,json=leadersCopied,proto3" json:"leaders_copied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1378,6 +1380,13 @@ func (x *PinShardsRequest) GetPrincipal() string {
 func (x *PinShardsRequest) GetReserved() bool {
 	if x != nil {
 		return x.Reserved
+	}
+	return false
+}
+
+func (x *PinShardsRequest) GetLeadersCopied() bool {
+	if x != nil {
+		return x.LeadersCopied
 	}
 	return false
 }
@@ -2619,12 +2628,13 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\rShardPosition\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04wait\x18\x03 \x01(\bR\x04wait\"\x97\x01\n" +
+	"\x04wait\x18\x03 \x01(\bR\x04wait\"\xbe\x01\n" +
 	"\x10PinShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x120\n" +
 	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1c\n" +
 	"\tprincipal\x18\x03 \x01(\tR\tprincipal\x12\x1a\n" +
-	"\breserved\x18\x04 \x01(\bR\breserved\"0\n" +
+	"\breserved\x18\x04 \x01(\bR\breserved\x12%\n" +
+	"\x0eleaders_copied\x18\x05 \x01(\bR\rleadersCopied\"0\n" +
 	"\x11PinShardsResponse\x12\x1b\n" +
 	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\"}\n" +
 	"\x14ReleaseShardsRequest\x12\x17\n" +
