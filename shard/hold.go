@@ -136,11 +136,18 @@ func (l *heldLeaders) resume(p *reservedShare) {
 		}
 	}
 	now := l.w.now
+	running := slices.DeleteFunc(slices.Clone(l.shares), func(other *reservedShare) bool { return !other.paused || other.resumed })
 	l.w.peek(func() {
 		maps.DeleteFunc(l.rests, func(_ base.ShardID, owed coolDown) bool { return owed.until+MaxHold < now })
 		for r := range p.leaders {
 			owed := l.rests[r.shard]
-			from := max(p.since, owed.paid)
+			from := p.since
+			for _, other := range running { // its own end charges only the time from now on
+				if other.leaders[r] != nil {
+					from = min(from, other.since)
+				}
+			}
+			from = max(from, owed.paid)
 			l.rests[r.shard] = coolDown{paid: now, until: max(owed.until, from) + (1+restFactor)*min(now-from, maxCharged)}
 		}
 	})
@@ -167,6 +174,12 @@ func (l *heldLeaders) postpone(r *replica, again func(*replica)) bool {
 	waiting.calls = append(waiting.calls, again)
 	l.postponed[r] = waiting
 	return true
+}
+
+// hasPostponed reports whether changes of a replica wait for the end of its reservations.
+func (l *heldLeaders) hasPostponed(r *replica) bool {
+	_, ok := l.postponed[r]
+	return ok
 }
 
 // mayReserve reports whether a share may take a replica.

@@ -160,11 +160,11 @@ func TestAShardRestsTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 	}
 	began := lead.Boot()
 	_, first := c.holdAll(lead)
-	_, second := c.holdAll(lead) // holds that overlap count once
 	c.tick()
+	_, second := c.holdAll(lead) // holds that overlap count once, even if the later one ends first
 	c.tick()
-	first()
 	second()
+	first()
 	if got, want := rest(), 20*(lead.Boot()-began)-restCredit; got != want {
 		t.Errorf("rests for %s, want %s", got, want)
 	}

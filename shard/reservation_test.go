@@ -138,12 +138,23 @@ func TestChangesOfAReservedShardWaitForItsEnd(t *testing.T) {
 
 	second, _ := c.reserve(lead)
 	transfer := c.transfer(lead, 7, 2)
-	c.ticks(2)
+	c.ticks(2 * lead.store.cfg.ElectionTick) // longer than the time limit of a transfer
 	if c.leader(7) != lead {
 		t.Fatal("a reserved shard has changed its leader")
 	}
 	second.end()
 	testutil.Must(t, c.outcome(transfer).err)
+}
+
+func TestAStoreThatIsStoppingHandsOverItsReservedShards(t *testing.T) {
+	c, lead := liveShard(t, nil)
+	res, _ := c.reserve(lead)
+	defer res.end()
+	lead.store.PauseLeading(true)
+	c.until("another store leads", func() bool {
+		leader, _, _ := lead.store.Leader(7)
+		return leader != 0 && leader != lead.store.cfg.Store
+	})
 }
 
 func TestAFollowerIsCopiedAtThePauseIndexAfterWritesHaveGoneOn(t *testing.T) {

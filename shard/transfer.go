@@ -170,7 +170,8 @@ func (x *transfers) try(r *replica) {
 		t.reason = fmt.Sprintf("the target is %d entries behind, and the limit is %d", last-best.Match, maxTransferLag)
 		return
 	}
-	if w.holds.postpone(r, x.tryAgain) {
+	// A store that is stopping or being drained does not wait. The attempt to open the view then fails, which is safe.
+	if !w.store.paused.Load() && w.holds.postpone(r, x.tryAgain) {
 		t.reason = "the shard is reserved for a read snapshot"
 		return
 	}
@@ -199,7 +200,7 @@ func follows(pr *tracker.Progress, last uint64) bool {
 // tick tries again to start a transfer, and gives up one that takes too long.
 func (x *transfers) tick(r *replica, ticks int) {
 	t := r.worker.transfer
-	if ticks == 0 {
+	if ticks == 0 || !t.started && x.w.holds.hasPostponed(r) && !x.w.store.paused.Load() { // a reservation has its own time limit
 		return
 	}
 	if t.ticks -= ticks; t.ticks <= 0 {
