@@ -91,11 +91,13 @@ bench-release: ## updates and gets beside the last release, both clusters up and
 
 PGO = cd bench/peers && go run . builds --old ../../build/pgo/shardd --new ../../build/pgo/shardd --turns 1 --turn 8s --records 50000 \
 	--profiles ../../build/pgo
-pgo: ## renew the profile that guides the compiler, from updates and gets on 16 and 2,048 shards; about 4 minutes
+pgo: ## renew the profile that guides the compiler, from updates and gets on 16 and 2,048 shards and in a keyspace; about 5 minutes
 	rm -rf build/pgo
 	CGO_ENABLED=0 go build -trimpath -pgo=off -o build/pgo/shardd ./cmd/shardd
 	$(PGO) --only update-c64,a-c256,c-c256
 	$(PGO) --only uniform-update-c256 --shards 2048
+	cd bench/peers && go run . keyspaces --shardd ../../build/pgo/shardd --baseline ../../build/pgo/shardd --repeats 1 --duration 8s \
+		--keys 20000 --only get,puts --profiles ../../build/pgo
 	go tool pprof -proto -output cmd/shardd/default.pgo build/pgo/shardd build/pgo/*.pprof
 
 bench-atomic: ## batches over shards, hot keys, and transfers beside etcd's STM
