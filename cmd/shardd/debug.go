@@ -50,7 +50,7 @@ Exit codes: 0 no problems, 13 problems found or the directory is not a readable 
 			if output == "json" {
 				err = cli.JSON(c.OutOrStdout(), storeJSON(in))
 			} else {
-				err = printStore(c.OutOrStdout(), in)
+				_, err = io.WriteString(c.OutOrStdout(), storeText(in))
 			}
 			if err != nil {
 				return err
@@ -67,7 +67,7 @@ Exit codes: 0 no problems, 13 problems found or the directory is not a readable 
 	return c
 }
 
-func printStore(w io.Writer, in *engine.Inspection) error {
+func storeText(in *engine.Inspection) string {
 	pairs := []string{"directory", in.Dir}
 	if id := in.Ident; id != nil {
 		pairs = append(pairs, "cluster", id.Cluster.String(), "store", id.Store.String(),
@@ -94,24 +94,18 @@ func printStore(w io.Writer, in *engine.Inspection) error {
 	if len(in.Damaged) > 0 {
 		pairs = append(pairs, "damaged files", strings.Join(in.Damaged, " "))
 	}
-	if err := cli.Fields(w, pairs...); err != nil {
-		return err
-	}
+	text := cli.Fields(pairs...)
 	if len(in.Replicas) > 0 {
-		fmt.Fprintln(w)
-		if err := cli.Table(w, storeHeader(), storeRows(in)); err != nil {
-			return err
-		}
+		text += "\n" + cli.Table(storeHeader(), storeRows(in))
 	}
 	if len(in.Problems) > 0 {
-		fmt.Fprintln(w)
 		var rows [][]string
 		for _, p := range in.Problems {
 			rows = append(rows, []string{ofShard(p.Shard), p.Text})
 		}
-		return cli.Table(w, []string{"SHARD", "PROBLEM"}, rows)
+		text += "\n" + cli.Table([]string{"SHARD", "PROBLEM"}, rows)
 	}
-	return nil
+	return text
 }
 
 func storeHeader() []string {

@@ -89,12 +89,9 @@ func TestErrorsCarryCodesAndAdvice(t *testing.T) {
 }
 
 func TestTablesAlignWithoutTrailingBlanks(t *testing.T) {
-	var b bytes.Buffer
-	if err := Table(&b, []string{"ID", "STATE", ""}, [][]string{{"n1", "up", ""}, {"n10", "down", "x"}}); err != nil {
-		t.Fatal(err)
-	}
-	if want := "ID   STATE\nn1   up\nn10  down   x\n"; b.String() != want {
-		t.Errorf("got\n%s\nwant\n%s", b.String(), want)
+	got := Table([]string{"ID", "STATE", ""}, [][]string{{"n1", "up", ""}, {"n10", "down", "x"}})
+	if want := "ID   STATE\nn1   up\nn10  down   x\n"; got != want {
+		t.Errorf("got\n%s\nwant\n%s", got, want)
 	}
 	if got := Bytes(3565158); got != "3.4 MiB" {
 		t.Errorf("Bytes = %s", got)
@@ -102,12 +99,8 @@ func TestTablesAlignWithoutTrailingBlanks(t *testing.T) {
 }
 
 func TestTheLastColumnOfAWideTableIsBroken(t *testing.T) {
-	var b strings.Builder
 	long := strings.Repeat("word ", 25)
-	if err := Wrapped(&b, []string{"A", "B"}, [][]string{{"x", long}, {"y", "short"}}); err != nil {
-		t.Fatal(err)
-	}
-	lines := strings.Split(b.String(), "\n")
+	lines := strings.Split(Wrapped([]string{"A", "B"}, [][]string{{"x", long}, {"y", "short"}}), "\n")
 	if len(lines) != 5 || len(lines[1]) > Width || lines[2] != "   "+strings.TrimSpace(strings.Repeat("word ", 6)) || lines[3] != "y  short" {
 		t.Errorf("%q", lines)
 	}

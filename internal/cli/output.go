@@ -12,16 +12,16 @@ import (
 	"unicode/utf8"
 )
 
-// Table writes rows under a header, columns aligned by spaces, no trailing blanks.
-func Table(w io.Writer, header []string, rows [][]string) error {
-	return aligned(w, append([][]string{header}, rows...))
+// Table returns rows under a header, columns aligned by spaces, no trailing blanks.
+func Table(header []string, rows [][]string) string {
+	return aligned(append([][]string{header}, rows...))
 }
 
 // Width is how wide text for people may be.
 const Width = 100
 
 // Wrapped is like Table, but wraps the last column to fit into Width. The last column gets at least a third of Width.
-func Wrapped(w io.Writer, header []string, rows [][]string) error {
+func Wrapped(header []string, rows [][]string) string {
 	last := len(header) - 1
 	left := Width
 	for i := range last {
@@ -42,7 +42,7 @@ func Wrapped(w io.Writer, header []string, rows [][]string) error {
 			out = append(out, next)
 		}
 	}
-	return Table(w, header, out)
+	return Table(header, out)
 }
 
 // wordOrCommand matches what Wrap keeps on one line: a word, or a command in backquotes, which users copy.
@@ -64,32 +64,29 @@ func Wrap(text string, width int) []string {
 	return lines
 }
 
-// Fields writes name: value lines with the values aligned; pairs with an empty value are left out.
-func Fields(w io.Writer, pairs ...string) error {
+// Fields returns name: value lines with the values aligned; pairs with an empty value are left out.
+func Fields(pairs ...string) string {
 	var rows [][]string
 	for i := 0; i+1 < len(pairs); i += 2 {
 		if pairs[i+1] != "" {
 			rows = append(rows, pairs[i:i+2])
 		}
 	}
-	return aligned(w, rows)
+	return aligned(rows)
 }
 
-func aligned(w io.Writer, rows [][]string) error {
+func aligned(rows [][]string) string {
 	var b strings.Builder
 	tw := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
 	for _, r := range rows {
 		fmt.Fprintln(tw, strings.Join(r, "\t"))
 	}
-	if err := tw.Flush(); err != nil {
-		return err
-	}
+	_ = tw.Flush() // writing to a strings.Builder never fails
 	lines := strings.Split(b.String(), "\n")
 	for i, l := range lines {
 		lines[i] = strings.TrimRight(l, " ")
 	}
-	_, err := io.WriteString(w, strings.Join(lines, "\n"))
-	return err
+	return strings.Join(lines, "\n")
 }
 
 // Bytes shows a size for people: 512 B, 3.4 MiB.

@@ -142,7 +142,7 @@ func printList[T any](c backupCall, v any, columns render.Columns[T], rows []T, 
 		return c.print(v, "%s", none)
 	}
 	errs := slices.DeleteFunc(render.ListOf(rows, errorOf), func(e string) bool { return e == "" })
-	return cmp.Or(columns.Print(c.OutOrStdout(), rows), render.Section(c.OutOrStdout(), "Errors", errs))
+	return render.Write(c.OutOrStdout(), columns.Text(rows)+render.Section("Errors", errs))
 }
 
 // progress returns a function that shows how far something is: as a bar on a terminal, else in a line every few seconds.
@@ -258,7 +258,7 @@ func (c backupCall) follow(id string) error {
 		fmt.Fprintln(c.ErrOrStderr(), "shardctl:", j.Error)
 	}
 	if err != nil {
-		return render.Print(c.Command, c.asJSON, j, err, nil)
+		return render.Print(c.Command, c.asJSON, j, err, "")
 	}
 	if j.Deletes != "" {
 		return c.print(j, "backup %s is deleted", j.Deletes)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"slices"
@@ -200,9 +199,7 @@ the command verifies the newest backup. The exit code is 1 if anything is damage
 			}
 			err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. Other backups may share these files, so verify them too.",
 				"backup %s is damaged in %d of %s", out.ID, len(out.Problems), cli.Count(out.Files, "file"))
-			return render.Print(c.Command, c.asJSON, out, err, func(w io.Writer) error {
-				return render.Writef(w, "%s\n", strings.Join(out.Problems, "\n"))
-			})
+			return render.Print(c.Command, c.asJSON, out, err, strings.Join(out.Problems, "\n")+"\n")
 		}),
 	}
 	c.Flags().BoolVar(&direct, "direct", false, directFlag)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -61,13 +60,11 @@ run "shardctl nodes remove".`,
 					defer cancel()
 					return inventory(ctx, a)
 				})
-				if o.JSON() {
-					return render.Print(c, true, map[string]any{"ok": err == nil, "verdict": level.String(), "checks": checks}, err, nil)
-				}
-				if e, ok := errors.AsType[*cli.Error](err); ok {
+				if e, ok := errors.AsType[*cli.Error](err); ok && !o.JSON() {
 					e.Err = fmt.Errorf("%d of %d checks failed", verdict.Failed(checks), len(checks)) // the verdict says the rest
 				}
-				return cmp.Or(printVerdict(c.OutOrStdout(), level, why, checks, all), err)
+				out := map[string]any{"ok": err == nil, "verdict": level.String(), "checks": checks}
+				return render.Print(c, o.JSON(), out, err, verdictText(level, why, checks, all))
 			})
 		},
 	}
@@ -77,18 +74,14 @@ run "shardctl nodes remove".`,
 	return c
 }
 
-// printVerdict prints the verdict and then the failed checks, or all checks.
-func printVerdict(w io.Writer, level verdict.Level, why string, checks []verdict.Check, all bool) error {
+// verdictText gives the verdict and then the failed checks, or all checks.
+func verdictText(level verdict.Level, why string, checks []verdict.Check, all bool) string {
 	i := slices.IndexFunc(checks, func(k verdict.Check) bool { return k.Name == "a node to spare" })
 	if i >= 0 && level == verdict.Healthy {
 		why += "; " + checks[i].Detail // a small cluster is healthy although it cannot survive the loss of a node
 	}
 	shown := slices.DeleteFunc(slices.Clone(checks), func(k verdict.Check) bool { return k.OK && !all })
-	if err := render.Writef(w, "%s: %s\n", level, why); err != nil || len(shown) == 0 {
-		return err
-	}
-	fmt.Fprintln(w)
-	return checkColumns.PrintWrapped(w, shown)
+	return fmt.Sprintf("%s: %s\n", level, why) + render.Either(len(shown) == 0, "", "\n"+checkColumns.Wrapped(shown))
 }
 
 func inventory(ctx context.Context, a *admin.Client) (nodes []node, shards []*sharddv1.ShardInfo, err error) {
@@ -158,10 +151,7 @@ func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check,
 
 // PrintHealth prints checks as a list or as JSON.
 func PrintHealth(c *cobra.Command, checks []verdict.Check, asJSON bool) error {
-	if asJSON {
-		return cli.JSON(c.OutOrStdout(), map[string]any{"ok": verdict.Failed(checks) == 0, "checks": checks})
-	}
-	return checkColumns.PrintWrapped(c.OutOrStdout(), checks)
+	return render.Print(c, asJSON, map[string]any{"ok": verdict.Failed(checks) == 0, "checks": checks}, nil, checkColumns.Wrapped(checks))
 }
 
 // strangers returns a failed check for each endpoint that belongs to a different cluster than the one that responded. With such

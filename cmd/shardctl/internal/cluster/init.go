@@ -70,16 +70,13 @@ file has one key per line, quoted as shardctl prints keys, or in hex digits with
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), map[string]any{"cluster_id": r.GetClusterId(), "existed": r.GetExisted(),
-						"shards": r.GetShards(), "nodes": nodes})
-				}
 				state := render.Either(r.GetExisted(), "existed before, left as it is", "made")
-				_, err = fmt.Fprintf(c.OutOrStdout(), "cluster %s: %s, %s\n", r.GetClusterId(), state, cli.Count(r.GetShards(), "shard"))
-				if err == nil && len(nodes) == 1 && !r.GetExisted() {
-					_, err = fmt.Fprintf(c.OutOrStdout(), growText, nodes[0]+o.NodeTLSFlags())
+				text := fmt.Sprintf("cluster %s: %s, %s\n", r.GetClusterId(), state, cli.Count(r.GetShards(), "shard"))
+				if len(nodes) == 1 && !r.GetExisted() {
+					text += fmt.Sprintf(growText, nodes[0]+o.NodeTLSFlags())
 				}
-				return err
+				out := map[string]any{"cluster_id": r.GetClusterId(), "existed": r.GetExisted(), "shards": r.GetShards(), "nodes": nodes}
+				return render.Print(c, o.JSON(), out, nil, text)
 			})
 		},
 	}

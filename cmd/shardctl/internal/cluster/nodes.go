@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 
@@ -28,10 +27,7 @@ func newNodes(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), render.ListOf(nodes, render.ToNodeJSON))
-			}
-			return nodeTable(c, nodes)
+			return render.Print(c, o.JSON(), render.ListOf(nodes, render.ToNodeJSON), nil, nodeTable(nodes))
 		}),
 	}, newNodesDrain(o), newNodesUndrain(o), newNodesDecommission(o), newNodesRecommission(o), newNodesRemove(o),
 		newNodesLiveness(o), newNodesReclaim(o))
@@ -63,17 +59,14 @@ func named(n node) bool { return n.GetName() != "" }
 // alive reports whether the node's last report is current. The report of a node that is down only shows what it stores.
 func alive(n node) bool { return n.GetAlive() && render.Reported(n) }
 
-func nodeTable(c *cobra.Command, nodes []node) error {
+func nodeTable(nodes []node) string {
 	var ill []string
 	for _, n := range nodes {
 		if u := n.GetUnhealthy(); len(u) > render.LongReason && !render.Removed(n) {
 			ill = append(ill, cli.Wrap(render.NodeName(n.GetNodeId())+" is unhealthy: "+u, cli.Width)...)
 		}
 	}
-	if err := nodeColumns.Print(c.OutOrStdout(), nodes); err != nil || len(ill) == 0 {
-		return err
-	}
-	return render.Writef(c.OutOrStdout(), "\n%s\n", strings.Join(ill, "\n"))
+	return nodeColumns.Text(nodes) + render.Either(len(ill) == 0, "", "\n"+strings.Join(ill, "\n")+"\n")
 }
 
 // mixedVersions reports whether the nodes support different cluster versions, as they do during an upgrade.
@@ -185,17 +178,13 @@ but does not move replicas back.` + jobs.Help,
 func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.DecommissionNodeResponse, f *jobs.Flags,
 	asJSON bool) error {
 	job := r.GetJob()
-	if asJSON && !f.Wait {
-		out := decommissionJSON{Node: render.NodeName(node), Replicas: r.GetReplicas(), Leaders: r.GetLeaders(),
-			Bytes: r.GetBytes(), TookMS: r.GetTookMs(), Blocked: append([]string{}, r.GetBlocked()...)}
-		if !f.DryRun {
-			out.Job = new(jobs.ToJSON(job))
-		}
-		if err := cli.JSON(c.OutOrStdout(), out); err != nil {
-			return err
-		}
+	out := decommissionJSON{Node: render.NodeName(node), Replicas: r.GetReplicas(), Leaders: r.GetLeaders(),
+		Bytes: r.GetBytes(), TookMS: r.GetTookMs(), Blocked: append([]string{}, r.GetBlocked()...)}
+	if !f.DryRun {
+		out.Job = new(jobs.ToJSON(job))
 	}
-	if err := decommissionText(render.Messages(c, asJSON), node, r, f.DryRun); err != nil {
+	text := render.Either(asJSON, "", decommissionText(node, r, f.DryRun))
+	if err := render.Print(c, asJSON && !f.Wait, out, nil, text); err != nil {
 		return err
 	}
 	switch {
@@ -217,15 +206,12 @@ func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.Decomm
 		render.JobName(job.GetJobId()), render.JobTitle(job.GetSpec()))
 }
 
-func decommissionText(w io.Writer, node uint64, r *sharddv1.DecommissionNodeResponse, plan bool) error {
+func decommissionText(node uint64, r *sharddv1.DecommissionNodeResponse, plan bool) string {
 	verb := render.Either(plan, "would move", "move")
 	took := render.Either(r.GetTookMs() > 0, "about "+render.Duration(render.Millis(r.GetTookMs())), "")
-	if err := cli.Fields(w, "node", render.NodeName(node),
+	return cli.Fields("node", render.NodeName(node),
 		verb, fmt.Sprintf("%s, %d of them leaders, %s", cli.Count(r.GetReplicas(), "replica"), r.GetLeaders(), cli.Bytes(r.GetBytes())),
-		"takes", took); err != nil {
-		return err
-	}
-	return render.Section(w, "obstacles", r.GetBlocked())
+		"takes", took) + render.Section("obstacles", r.GetBlocked())
 }
 
 func newNodesRecommission(o *env.Conn) *cobra.Command {
@@ -285,7 +271,7 @@ If a shard has lost a majority of its replicas, use "shardctl unsafe recover-quo
 					text = fmt.Sprintf("%s: removed; %s had a replica there, and the cluster will create replacements on the other "+
 						"nodes\n`shardctl balance status` shows the progress.\n", name, cli.Count(shards, "shard"))
 				}
-				return render.Printf(c, o.JSON(), map[string]any{"node": name, "commission": "removed", "shards": shards}, "%s", text)
+				return render.Print(c, o.JSON(), map[string]any{"node": name, "commission": "removed", "shards": shards}, nil, text)
 			})
 		},
 	}

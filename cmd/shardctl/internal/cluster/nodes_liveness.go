@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"fmt"
-	"io"
 
 	"github.com/spf13/cobra"
 
@@ -54,30 +53,28 @@ second promise in the supporter's seventh process run. Nodes that are down are o
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return livenessText(w, out) })
+			return render.Print(c, o.JSON(), out, err, livenessText(out))
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
 	return c
 }
 
-func livenessText(w io.Writer, nodes []livenessJSON) error {
+func livenessText(nodes []livenessJSON) string {
 	var rows []peerRow
 	for _, n := range nodes {
 		rows = append(rows, render.ListOf(n.Peers, func(p peerLivenessJSON) peerRow { return peerRow{n.Node, p} })...)
 	}
-	if err := peerColumns.Print(w, rows); err != nil {
-		return err
-	}
+	text := peerColumns.Text(rows)
 	for _, n := range nodes {
 		switch {
 		case n.SupportMS == 0:
-			fmt.Fprintf(w, "%s takes no part in leases.\n", n.Node)
+			text += fmt.Sprintf("%s takes no part in leases.\n", n.Node)
 		case n.QuietMS > 0:
-			fmt.Fprintf(w, "%s has just started, and will not take part in elections for another %d ms.\n", n.Node, n.QuietMS)
+			text += fmt.Sprintf("%s has just started, and will not take part in elections for another %d ms.\n", n.Node, n.QuietMS)
 		}
 	}
-	return nil
+	return text
 }
 
 func toLivenessJSON(r *sharddv1.LivenessResponse) livenessJSON {

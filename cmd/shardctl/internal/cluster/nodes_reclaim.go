@@ -52,8 +52,7 @@ The command waits until the nodes finish, unless you pass --timeout. The nodes c
 			if err := followReclaims(c, o, nodes, progress); err != nil {
 				return err
 			}
-			return render.Print(c, o.JSON(), render.ListOf(nodes, (*reclaiming).toJSON), reclaimFailure(nodes),
-				func(w io.Writer) error { return reclaimColumns.Print(w, nodes) })
+			return render.Print(c, o.JSON(), render.ListOf(nodes, (*reclaiming).toJSON), reclaimFailure(nodes), reclaimColumns.Text(nodes))
 		},
 	}
 }

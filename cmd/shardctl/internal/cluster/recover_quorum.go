@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 
@@ -150,16 +149,16 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 		fmt.Fprintf(render.Messages(c, asJSON), "a recovery from the loss of %s is in progress: resuming it\n", render.NodeNames(failed))
 		return runRecovery(o, c, failed, plan, f, asJSON)
 	}
-	if err := recoveryText(render.Preview(c, asJSON, f.confirm == "" && !f.dryRun), plan, failed); err != nil {
+	if err := render.Write(render.Preview(c, asJSON, f.confirm == "" && !f.dryRun), recoveryText(plan, failed)); err != nil {
 		return err
 	}
 	switch {
 	case len(plan.GetProblems()) > 0 && (len(plan.GetShards()) == 0 || plan.GetPlanToken() == ""): // the plan cannot be started
 		err := cli.Fail(cli.ExitConflict, "Nothing was changed. Fix the listed problems and run the command again.",
 			"cannot recover from the loss of %s at the moment", render.NodeNames(failed))
-		return render.Print(c, asJSON, toRecoveryJSON(plan, failed), err, nil)
+		return render.Print(c, asJSON, toRecoveryJSON(plan, failed), err, "")
 	case f.dryRun, len(plan.GetShards()) == 0:
-		return render.Print(c, asJSON, toRecoveryJSON(plan, failed), nil, nil)
+		return render.Print(c, asJSON, toRecoveryJSON(plan, failed), nil, "")
 	}
 	want := phrase(plan, failed)
 	if f.confirm != "" && f.confirm != want {
@@ -182,8 +181,7 @@ func recoveryStatus(o *env.Conn, c *cobra.Command, asJSON bool) error {
 		if err != nil {
 			return err
 		}
-		return render.Print(c, asJSON, toRecoveryJSON(r, r.GetFailedNodes()), recoveryFailure(r),
-			func(w io.Writer) error { return recoveryProgress(w, r) })
+		return render.Print(c, asJSON, toRecoveryJSON(r, r.GetFailedNodes()), recoveryFailure(r), recoveryProgress(r))
 	})
 }
 
@@ -193,14 +191,12 @@ func cancelRecovery(o *env.Conn, c *cobra.Command, asJSON bool) error {
 		if err != nil {
 			return err
 		}
-		if asJSON {
-			return cli.JSON(c.OutOrStdout(), toRecoveryJSON(r, r.GetFailedNodes()))
-		}
+		out := toRecoveryJSON(r, r.GetFailedNodes())
 		if r.GetStage() == "cancelled" {
-			return render.Writef(c.OutOrStdout(), "the recovery is cancelled and no replica was changed: %s may rejoin\n",
+			return render.Printf(c, asJSON, out, "the recovery is cancelled and no replica was changed: %s may rejoin\n",
 				render.NodeNames(r.GetFailedNodes()))
 		}
-		return render.Writef(c.OutOrStdout(), "the recovery is stopped: %s recovered, and the other shards are unchanged; %s "+
+		return render.Printf(c, asJSON, out, "the recovery is stopped: %s recovered, and the other shards are unchanged; %s "+
 			"cannot rejoin\n", recovered(r), render.NodeNames(r.GetFailedNodes()))
 	})
 }
@@ -246,56 +242,35 @@ func toRecoveryJSON(r *sharddv1.RecoverQuorumResponse, failed []uint64) recovery
 	return out
 }
 
-// recoveryText prints the plan of a recovery.
-func recoveryText(w io.Writer, r *sharddv1.RecoverQuorumResponse, failed []uint64) error {
+// recoveryText describes the plan of a recovery.
+func recoveryText(r *sharddv1.RecoverQuorumResponse, failed []uint64) string {
 	if len(r.GetShards()) == 0 && len(r.GetProblems()) > 0 {
-		return render.Section(w, "obstacles", r.GetProblems())
+		return render.Section("obstacles", r.GetProblems())
 	}
 	if len(r.GetShards()) == 0 {
-		return render.Writef(w, "without %s no shard lacks a quorum: nothing to recover\n"+
+		return fmt.Sprintf("without %s no shard lacks a quorum: nothing to recover\n"+
 			"`shardctl nodes remove NODE --dead` takes a lost node out of the cluster.\n", render.NodeNames(failed))
 	}
-	if err := cli.Fields(w, "permanently lost", render.NodeNames(failed), "to recover",
-		cli.Count(len(r.GetShards()), "shard")+" without a quorum"); err != nil {
-		return err
-	}
 	losses := render.ListOf(r.GetShards(), func(s lostShard) string { return shardOf(s) + ": " + s.GetLoss() })
-	fmt.Fprintln(w)
-	if err := planColumns.Print(w, r.GetShards()); err != nil {
-		return err
-	}
-	if err := render.Section(w, "what may be lost", losses); err != nil {
-		return err
-	}
+	text := cli.Fields("permanently lost", render.NodeNames(failed), "to recover", cli.Count(len(r.GetShards()), "shard")+" without a quorum")
+	text += planColumns.Section(r.GetShards()) + render.Section("what may be lost", losses)
 	if r.GetPlanToken() == "" { // the plan cannot be started
-		return render.Section(w, "obstacles", r.GetProblems())
+		return text + render.Section("obstacles", r.GetProblems())
 	}
-	if err := render.Section(w, "problems", r.GetProblems()); err != nil {
-		return err
-	}
-	return render.Writef(w, "\nphrase: %s\n", phrase(r, failed))
+	return text + render.Section("problems", r.GetProblems()) + "\nphrase: " + phrase(r, failed) + "\n"
 }
 
 func recoveredRange(s *sharddv1.RecoverShard) string {
 	return render.KeyRange(&sharddv1.ShardInfo{Start: s.GetStart(), End: s.GetEnd()})
 }
 
-// recoveryProgress prints the progress of a recovery.
-func recoveryProgress(w io.Writer, r *sharddv1.RecoverQuorumResponse) error {
+// recoveryProgress describes the progress of a recovery.
+func recoveryProgress(r *sharddv1.RecoverQuorumResponse) string {
 	if r.GetStage() == "" {
-		return render.Writef(w, "no recovery is in progress\n")
+		return "no recovery is in progress\n"
 	}
-	if err := cli.Fields(w, "permanently lost", render.NodeNames(r.GetFailedNodes()), "stage", stageText(r.GetStage()),
-		"recovered", recovered(r)); err != nil {
-		return err
-	}
-	if len(r.GetShards()) > 0 {
-		fmt.Fprintln(w)
-		if err := recoveryColumns.Print(w, r.GetShards()); err != nil {
-			return err
-		}
-	}
-	return render.Section(w, "problems", r.GetProblems())
+	return cli.Fields("permanently lost", render.NodeNames(r.GetFailedNodes()), "stage", stageText(r.GetStage()), "recovered", recovered(r)) +
+		recoveryColumns.Section(r.GetShards()) + render.Section("problems", r.GetProblems())
 }
 
 // stageText is a stage with what happens in it.
@@ -377,7 +352,7 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 		err = cli.Fail(cli.ExitCancelled, "Shards that were already recovered stay recovered. Repeat the command to make a new plan.",
 			"the recovery was cancelled")
 	}
-	if err := render.Print(c, asJSON, toRecoveryJSON(r, r.GetFailedNodes()), err, nil); err != nil {
+	if err := render.Print(c, asJSON, toRecoveryJSON(r, r.GetFailedNodes()), err, ""); err != nil {
 		return err
 	}
 	return render.Writef(render.Messages(c, asJSON), "recovered %s. Each shard now has one replica. The placement driver adds "+

@@ -65,7 +65,7 @@ func newStatus(o *env.Conn) *cobra.Command {
 				}
 				return cli.JSON(c.OutOrStdout(), out)
 			}
-			if err := cli.Fields(c.OutOrStdout(),
+			summary := cli.Fields(
 				"cluster", st.GetClusterId(),
 				"version", versionLine(st),
 				"nodes", fmt.Sprintf("%d of %d up", alive, members),
@@ -73,16 +73,9 @@ func newStatus(o *env.Conn) *cobra.Command {
 				"replica down", strings.Join(shardNames(ill.down, render.MaxNames), " "),
 				"joint", strings.Join(shardNames(ill.joint, render.MaxNames), " "),
 				"driver", driverLine(driver),
-				"tls", tls, "tls, next", tlsNext, "access", accessLine(st)); err != nil {
-				return err
-			}
-			fmt.Fprintln(c.OutOrStdout())
+				"tls", tls, "tls, next", tlsNext, "access", accessLine(st))
 			left := slices.DeleteFunc(slices.Clone(st.GetNodes()), render.Removed)
-			if err := nodeTable(c, left); err != nil || len(running) == 0 {
-				return err
-			}
-			fmt.Fprintln(c.OutOrStdout())
-			return jobs.Columns.Print(c.OutOrStdout(), running)
+			return render.Write(c.OutOrStdout(), summary+"\n"+nodeTable(left)+jobs.Columns.Section(running))
 		}),
 	}
 }

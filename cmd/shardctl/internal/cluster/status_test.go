@@ -5,8 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spf13/cobra"
-
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/verdict"
 )
@@ -57,15 +55,10 @@ func TestStatusNamesTheNextStepToTLS(t *testing.T) {
 
 func TestATableOfNodesSaysOnlyWhatIsKnown(t *testing.T) {
 	why := "reachable: n1 and n2 cannot reach this node at 127.0.0.1:7409, the address that it gives out"
-	c := &cobra.Command{}
-	var b strings.Builder
-	c.SetOut(&b)
-	if err := nodeTable(c, []*sharddv1.NodeInfo{
+	got := nodeTable([]*sharddv1.NodeInfo{
 		{NodeId: 1, Address: "a:1", Alive: true, DiskBytes: 1, Unhealthy: why, Versions: &sharddv1.Versions{Greatest: 2}},
 		{NodeId: 2, Address: "a:2"},
-	}); err != nil {
-		t.Fatal(err)
-	}
+	})
 	want := `NODE  ADDRESS  STATE                     REPLICAS  LEADERS  DISK  FREE  REQ/S  CPU  LABELS
 n1    a:1      up, UNHEALTHY: reachable  0         0        1 B   -     -      -    -
 n2    a:2      down                      -         -        -     -     -      -    -
@@ -73,8 +66,8 @@ n2    a:2      down                      -         -        -     -     -      -
 n1 is unhealthy: reachable: n1 and n2 cannot reach this node at 127.0.0.1:7409, the address that it
 gives out
 `
-	if b.String() != want {
-		t.Errorf("got\n%s", b.String())
+	if got != want {
+		t.Errorf("got\n%s", got)
 	}
 }
 
@@ -91,9 +84,8 @@ func TestHealthPrintsTheVerdictAndThenOnlyFailedChecks(t *testing.T) {
 		{verdict.Degraded, []verdict.Check{engine, down}, false,
 			"degraded but safe: why\n\nWHERE  CHECK    STATE  DETAIL\nn3     answers  BAD    refused\n"},
 	} {
-		var out strings.Builder
-		if err := printVerdict(&out, tc.level, "why", tc.checks, tc.all); err != nil || out.String() != tc.want {
-			t.Errorf("got %q, %v; want %q", out.String(), err, tc.want)
+		if got := verdictText(tc.level, "why", tc.checks, tc.all); got != tc.want {
+			t.Errorf("got %q; want %q", got, tc.want)
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
@@ -133,11 +134,8 @@ func runVersion(o *env.Conn, f func(context.Context, *admin.Client) (*sharddv1.C
 		if err != nil {
 			return err
 		}
-		if o.JSON() {
-			return cli.JSON(c.OutOrStdout(), toClusterVersionJSON(v))
-		}
-		return cli.Fields(c.OutOrStdout(), "version", fmt.Sprint(v.GetCluster()), "next", nextVersion(v),
-			"waiting", strings.Join(v.GetWaiting(), "; "))
+		text := cli.Fields("version", fmt.Sprint(v.GetCluster()), "next", nextVersion(v), "waiting", strings.Join(v.GetWaiting(), "; "))
+		return render.Print(c, o.JSON(), toClusterVersionJSON(v), nil, text)
 	})
 }
 

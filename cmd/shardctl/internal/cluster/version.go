@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"io"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -52,7 +51,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 				pairs = append(pairs, "cluster version", versionsLine(cluster, o.Endpoints, supported))
 			}
 			out := map[string]any{"client": v, "servers": servers, "cluster_version": cluster, "speaks": supported}
-			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return cli.Fields(w, pairs...) })
+			return render.Print(c, o.JSON(), out, err, cli.Fields(pairs...))
 		},
 	}
 	c.Flags().BoolVar(&clientOnly, "client", false, "print only the version of shardctl, without contacting a node")

@@ -200,15 +200,7 @@ into one shard. This command does not contact the cluster.`,
 				return cli.Usagef("%w", err)
 			}
 			keys := render.ListOf(splits, cli.Quote)
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), keys)
-			}
-			for _, k := range keys {
-				if _, err := fmt.Fprintln(c.OutOrStdout(), k); err != nil {
-					return err
-				}
-			}
-			return nil
+			return render.Print(c, o.JSON(), keys, nil, strings.Join(append(keys, ""), "\n"))
 		},
 	}
 	f.add(c)

@@ -3,7 +3,6 @@ package diagnose
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
@@ -91,12 +90,10 @@ exact. Quantiles are interpolated within buckets that double in size.`,
 				slices.SortStableFunc(stages, func(a, b stageJSON) int { return cmp.Compare(b.Operation, a.Operation) }) // writes first
 				out = append(out, stages...)
 			}
-			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error {
-				if len(out) == 0 && err == nil {
-					return render.Writef(w, "No request was sampled in %s. Check that the cluster has any load.\n", over)
-				}
-				return stageColumns.Print(w, out)
-			})
+			if len(out) == 0 && err == nil {
+				return render.Printf(c, o.JSON(), out, "No request was sampled in %s. Check that the cluster has any load.\n", over)
+			}
+			return render.Print(c, o.JSON(), out, err, stageColumns.Text(out))
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")

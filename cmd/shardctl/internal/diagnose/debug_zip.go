@@ -2,7 +2,6 @@ package diagnose
 
 import (
 	"archive/zip"
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -53,11 +52,8 @@ and does not make the command fail. --timeout applies to each request.`,
 			if err := b.save(c.Context(), name); err != nil {
 				return o.Explain(c.Context(), err)
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), map[string]any{"file": name, "entries": b.entries, "missing": b.missing})
-			}
-			fmt.Fprintf(c.OutOrStdout(), "%s: %d files, without keys, values and secrets\n", name, b.entries)
-			return render.Section(c.OutOrStdout(), "not collected", b.missing)
+			return render.Printf(c, o.JSON(), map[string]any{"file": name, "entries": b.entries, "missing": b.missing},
+				"%s: %d files, without keys, values and secrets\n%s", name, b.entries, render.Section("not collected", b.missing))
 		},
 	}
 }
@@ -120,9 +116,8 @@ func (b *bundle) save(ctx context.Context, name string) (err error) {
 		}
 		b.addNode(ctx, dir, n, b.a.At(cmp.Or(s.endpoint[n], n.Relay, n.Address)))
 	}
-	report, text := toDoctorJSON(s, nil, false), new(bytes.Buffer) // of what addNode has redacted
-	_ = doctorText(text, report, true)                             // a buffer takes everything
-	b.add("doctor.txt", text.Bytes())
+	report := toDoctorJSON(s, nil, false) // of what addNode has redacted
+	b.add("doctor.txt", []byte(doctorText(report, true)))
 	b.add("doctor.json", report)
 	b.ask(ctx, "health.json", b.health)
 	b.ask(ctx, "locks.json", b.locks)

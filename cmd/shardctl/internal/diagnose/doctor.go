@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"sync"
@@ -67,7 +66,7 @@ A node that could not be checked is always reported. CHECK is a group such as di
 				if !report.OK {
 					err = cli.Fail(cli.ExitUnhealthy, "", "unhealthy: %s", tally(report.Checks))
 				}
-				return render.Print(c, o.JSON(), report, err, func(w io.Writer) error { return doctorText(w, report, all) })
+				return render.Print(c, o.JSON(), report, err, doctorText(report, all))
 			})
 		},
 	}
@@ -130,9 +129,9 @@ func tally(results []doctor.Result) string {
 	return strings.Join(parts, ", ")
 }
 
-// doctorText prints the checks and then the remedies, which are not wrapped so that their commands can be copied. Unless all
+// doctorText lists the checks and then the remedies, which are not wrapped so that their commands can be copied. Unless all
 // is set, the nodes that pass a check share a line.
-func doctorText(w io.Writer, report doctorJSON, all bool) error {
+func doctorText(report doctorJSON, all bool) string {
 	type remedy struct{ check, text string }
 	var remedies []remedy
 	var rows []doctor.Result
@@ -158,16 +157,13 @@ func doctorText(w io.Writer, report doctorJSON, all bool) error {
 		}
 		rows = append(rows, r)
 	}
-	if err := resultColumns.PrintWrapped(w, rows); err != nil {
-		return err
-	}
-	err := render.Section(w, "to fix", render.ListOf(remedies, func(m remedy) string {
+	text := resultColumns.Wrapped(rows) + render.Section("to fix", render.ListOf(remedies, func(m remedy) string {
 		return fmt.Sprintf("%s, %s: %s", m.check, strings.Join(needs[m], " "), m.text)
 	}))
-	if err == nil && report.OK { // otherwise the error has the tally
-		_, err = fmt.Fprintf(w, "\n%s\n", tally(report.Checks))
+	if report.OK { // otherwise the error has the tally
+		text += "\n" + tally(report.Checks) + "\n"
 	}
-	return err
+	return text
 }
 
 var resultColumns = render.Columns[doctor.Result]{

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"math"
 	"slices"
 	"strings"
@@ -101,35 +100,28 @@ requests. The share is an estimate, and its true value lies between the two figu
 			if err != nil {
 				return err
 			}
-			if !asJSON {
-				return hotKeysText(c.OutOrStdout(), id, r)
-			}
 			keys := []hotKeyJSON{}
 			for _, k := range r.GetKeys() {
 				keys = append(keys, hotKeyJSON{Key: render.UserKey(k.GetKey()), Share: k.GetShare(), Error: k.GetError(),
 					Plain: render.PlainJSON{}.With("key", k.GetKey())})
 			}
-			return cli.JSON(c.OutOrStdout(), map[string]any{"shard": render.ShardName(id), "node": render.NodeName(r.GetNodeId()),
-				"sampled": r.GetSampled(), "keys": keys})
+			out := map[string]any{"shard": render.ShardName(id), "node": render.NodeName(r.GetNodeId()), "sampled": r.GetSampled(), "keys": keys}
+			return render.Print(c, asJSON, out, nil, hotKeysText(id, r))
 		}),
 	}
 	c.Flags().Uint32Var(&limit, "limit", 0, "maximum number of rows to list; 0 means 20")
 	return c
 }
 
-func hotKeysText(w io.Writer, shard uint64, r *sharddv1.HotKeysResponse) error {
+func hotKeysText(id uint64, r *sharddv1.HotKeysResponse) string {
+	shard, leader := render.ShardName(id), render.NodeName(r.GetNodeId())
 	if r.GetSampled() == 0 {
-		return render.Writef(w, "%s: its leader %s has sampled no requests recently\n", render.ShardName(shard), render.NodeName(r.GetNodeId()))
+		return fmt.Sprintf("%s: its leader %s has sampled no requests recently\n", shard, leader)
 	}
 	if len(r.GetKeys()) == 0 {
-		return render.Writef(w, "%s: no key stands out in %d requests sampled at %s\n", render.ShardName(shard), r.GetSampled(),
-			render.NodeName(r.GetNodeId()))
+		return fmt.Sprintf("%s: no key stands out in %d requests sampled at %s\n", shard, r.GetSampled(), leader)
 	}
-	if err := hotKeyColumns.Print(w, r.GetKeys()); err != nil {
-		return err
-	}
-	return render.Writef(w, "of %d requests of %s sampled at %s\n", r.GetSampled(), render.ShardName(shard),
-		render.NodeName(r.GetNodeId()))
+	return hotKeyColumns.Text(r.GetKeys()) + fmt.Sprintf("of %d requests of %s sampled at %s\n", r.GetSampled(), shard, leader)
 }
 
 type hotMapFlags struct {
@@ -166,10 +158,7 @@ vertical line is a burst. Older data has a lower resolution.`,
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), toHotMapJSON(m))
-				}
-				return render.Writef(c.OutOrStdout(), "%s\n", strings.Join(drawHotMap(m, width, cli.Terminal(c.OutOrStdout())), "\n"))
+				return render.Printf(c, o.JSON(), toHotMapJSON(m), "%s\n", strings.Join(drawHotMap(m, width, cli.Terminal(c.OutOrStdout())), "\n"))
 			})
 		},
 	}

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -68,10 +67,7 @@ One reachable endpoint is enough. Keys that you may not read are hidden, and onl
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), toLocksJSON(r))
-				}
-				return locksText(c.OutOrStdout(), r, "")
+				return render.Print(c, o.JSON(), toLocksJSON(r), nil, locksText(r, ""))
 			})
 		},
 	}
@@ -162,23 +158,20 @@ func (l lockJSON) rows() (rows []lockRow) {
 	return rows
 }
 
-func locksText(w io.Writer, r *sharddv1.ListLocksResponse, indent string) error {
+func locksText(r *sharddv1.ListLocksResponse, indent string) string {
 	var rows []lockRow
 	for _, l := range r.GetLocks() {
 		rows = append(rows, toLockJSON(l).rows()...)
 	}
+	text := lockColumns.Indented(rows, indent)
 	if len(rows) == 0 {
-		fmt.Fprintln(w, indent+render.Either(len(r.GetUnreachableNodes()) > 0, "the nodes that responded have no locks",
-			"no key is locked, and no request is waiting"))
-	} else if err := lockColumns.PrintIndented(w, rows, indent); err != nil {
-		return err
+		text = indent + render.Either(len(r.GetUnreachableNodes()) > 0, "the nodes that responded have no locks\n",
+			"no key is locked, and no request is waiting\n")
 	}
 	for _, note := range lockNotes(r) {
-		if _, err := fmt.Fprintf(w, "\n%s%s\n", indent, strings.Join(cli.Wrap(note, cli.Width-len(indent)), "\n"+indent)); err != nil {
-			return err
-		}
+		text += "\n" + indent + strings.Join(cli.Wrap(note, cli.Width-len(indent)), "\n"+indent) + "\n"
 	}
-	return nil
+	return text
 }
 
 // lockNotes says what a list lacks, and what to do.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -42,8 +41,7 @@ to quit.`,
 			if every < 100*time.Millisecond {
 				return cli.Usagef("--every %s: want 100ms or more", every)
 			}
-			out := c.OutOrStdout()
-			if columns, _ := cli.Size(out); !o.JSON() && !once && columns > 0 && env.CanAsk(c.InOrStdin()) {
+			if columns, _ := cli.Size(c.OutOrStdout()); !o.JSON() && !once && columns > 0 && env.CanAsk(c.InOrStdin()) {
 				return watchTop(o, c, by, every)
 			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
@@ -51,10 +49,7 @@ to quit.`,
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(out, topJSON(t))
-				}
-				return topText(out, t)
+				return render.Print(c, o.JSON(), topJSON(t), nil, topText(t))
 			})
 		},
 	}
@@ -70,13 +65,9 @@ func topJSON(t *sharddv1.TopResponse) map[string]any {
 		"nodes": render.ListOf(t.GetNodes(), render.ToNodeJSON), "shards": render.ListOf(t.GetShards(), render.ToShardJSON)}
 }
 
-func topText(w io.Writer, t *sharddv1.TopResponse) error {
-	fmt.Fprintf(w, "%s\n\n", topSum(t))
-	if err := topNodeColumns.Print(w, slices.DeleteFunc(slices.Clone(t.GetNodes()), render.Removed)); err != nil {
-		return err
-	}
-	fmt.Fprintln(w)
-	return hotColumns.Print(w, t.GetShards())
+func topText(t *sharddv1.TopResponse) string {
+	nodes := slices.DeleteFunc(slices.Clone(t.GetNodes()), render.Removed)
+	return topSum(t) + "\n\n" + topNodeColumns.Text(nodes) + "\n" + hotColumns.Text(t.GetShards())
 }
 
 // topSum is the cluster in one line.

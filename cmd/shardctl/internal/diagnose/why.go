@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"slices"
 	"strings"
@@ -120,16 +119,14 @@ The driver remembers only its latest decisions. With --full, the output includes
 						out["keyspaces"] = keyspaces
 					}
 				}
-				return render.Print(c, o.JSON(), out, err, func(w io.Writer) error {
-					if err := whyText(w, s.name, r, time.Now(), full); err != nil || locks == nil {
-						return err
-					}
+				text := whyText(s.name, r, time.Now(), full)
+				if locks != nil {
 					if len(keyspaces) > 0 {
-						fmt.Fprintf(w, "\nkeyspaces\n%s", render.Indent(cli.Wrap(strings.Join(keyspaces, " "), cli.Width-2)))
+						text += render.Section("keyspaces", cli.Wrap(strings.Join(keyspaces, " "), cli.Width-2))
 					}
-					fmt.Fprintln(w, "\nlocks")
-					return locksText(w, locks, "  ")
-				})
+					text += "\nlocks\n" + locksText(locks, "  ")
+				}
+				return render.Print(c, o.JSON(), out, err, text)
 			})
 		},
 	}
@@ -210,59 +207,48 @@ func whySubject(c *cobra.Command, o *env.Conn, args []string) (_ subject, err er
 		strings.Join(args, " "))
 }
 
-func whyText(w io.Writer, name string, r *sharddv1.WhyResponse, now time.Time, full bool) error {
+func whyText(name string, r *sharddv1.WhyResponse, now time.Time, full bool) string {
 	summary := cmp.Or(r.GetSummary(), "nothing is known")
 	if !strings.HasPrefix(summary, name) {
 		summary = name + ": " + summary
 	}
-	fmt.Fprintln(w, render.Printable(summary))
+	text := render.Printable(summary) + "\n"
 	var decisions []*sharddv1.Decision
 	for _, d := range r.GetNow() {
 		if !found(d) {
 			decisions = append(decisions, d)
-		} else if err := findingColumns.PrintIndented(w, d.GetCandidates(), "  "); err != nil {
-			return err
+		} else {
+			text += findingColumns.Indented(d.GetCandidates(), "  ")
 		}
 	}
-	fmt.Fprintln(w, "\nwhat the driver would do now")
+	text += "\nwhat the driver would do now\n"
 	if len(decisions) == 0 {
-		fmt.Fprintln(w, "  nothing")
+		text += "  nothing\n"
 	}
 	for _, d := range decisions {
-		fmt.Fprintln(w, "  "+decisionLine(d))
-		if err := render.CandidateTable(w, d.GetCandidates(), "    "); err != nil {
-			return err
-		}
+		text += "  " + decisionLine(d) + "\n"
+		text += render.CandidateTable(d.GetCandidates(), "    ")
 	}
-	fmt.Fprintln(w, "\nwhat it decided before")
+	text += "\nwhat it decided before\n"
 	if len(r.GetPast()) == 0 {
-		return render.Writef(w, "  no recent decisions\n")
+		return text + "  no recent decisions\n"
 	}
 	width := 0
 	for _, d := range r.GetPast() {
 		width = max(width, len(render.Age(d.GetUnixMs(), now)))
 	}
 	for _, d := range r.GetPast() {
-		if err := render.Writef(w, "  %-*s  %s\n", width, render.Age(d.GetUnixMs(), now), decisionLine(d)); err != nil {
-			return err
-		}
+		text += fmt.Sprintf("  %-*s  %s\n", width, render.Age(d.GetUnixMs(), now), decisionLine(d))
 		if full {
-			if err := render.CandidateTable(w, d.GetCandidates(), strings.Repeat(" ", width+6)); err != nil {
-				return err
-			}
+			text += render.CandidateTable(d.GetCandidates(), strings.Repeat(" ", width+6))
 		}
 	}
-	return nil
+	return text
 }
 
 // found reports whether an entry holds findings of the checks and no decision: its lines have no verdict.
 func found(d *sharddv1.Decision) bool {
-	for _, k := range d.GetCandidates() {
-		if k.GetVerdict() != "" {
-			return false
-		}
-	}
-	return len(d.GetCandidates()) > 0
+	return len(d.GetCandidates()) > 0 && !slices.ContainsFunc(d.GetCandidates(), func(k *sharddv1.Candidate) bool { return k.GetVerdict() != "" })
 }
 
 func decisionLine(d *sharddv1.Decision) string {

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"io"
 	"strings"
 	"time"
 
@@ -74,11 +73,8 @@ func whyKeyspace(c *cobra.Command, o *env.Conn, name string) error {
 			}
 		}
 		out := map[string]any{"subject": name, "summary": summary, "shards": render.ListOf(shards, render.ToShardJSON)}
-		return render.Print(c, o.JSON(), out, nil, func(w io.Writer) error {
-			fmt.Fprintln(w, strings.Join(cli.Wrap(render.Printable(summary), cli.Width), "\n"))
-			fmt.Fprintln(w, "\nits shards; `shardctl why SHARD` explains each")
-			return keyspaceShardColumns.PrintIndented(w, shards, "  ")
-		})
+		return render.Printf(c, o.JSON(), out, "%s\n\nits shards; `shardctl why SHARD` explains each\n%s",
+			strings.Join(cli.Wrap(render.Printable(summary), cli.Width), "\n"), keyspaceShardColumns.Indented(shards, "  "))
 	})
 }
 

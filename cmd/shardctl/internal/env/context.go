@@ -135,10 +135,7 @@ any other cluster that later runs at the same addresses.`,
 			if err != nil {
 				return err
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), toContextJSON(made, current))
-			}
-			return addedText(c.OutOrStdout(), made, current)
+			return render.Print(c, o.JSON(), toContextJSON(made, current), nil, addedText(made, current))
 		},
 	}
 	f := c.Flags()
@@ -148,7 +145,7 @@ any other cluster that later runs at the same addresses.`,
 	return c
 }
 
-func addedText(w io.Writer, c *contexts.Context, current string) error {
+func addedText(c *contexts.Context, current string) string {
 	next := "`shardctl context use " + c.Name + "` makes it the current context, and `--context " + c.Name + "` selects it for " +
 		"one command."
 	if c.Name == current {
@@ -158,7 +155,7 @@ func addedText(w io.Writer, c *contexts.Context, current string) error {
 	if c.Cluster == "" {
 		which = "no cluster yet: no node responds at " + strings.Join(c.Endpoints, ", ")
 	}
-	return render.Writef(w, "context %s: %s\n%s\n", c.Name, which, next)
+	return fmt.Sprintf("context %s: %s\n%s\n", c.Name, which, next)
 }
 
 // contextOf builds a context from the flags and the environment, and checks that its files are valid.
@@ -249,13 +246,10 @@ func newContextList(o *Conn) *cobra.Command {
 				return err
 			}
 			all := render.ListOf(f.All(), func(c *contexts.Context) contextJSON { return toContextJSON(c, f.Current()) })
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), all)
-			}
 			if len(all) == 0 {
-				return render.Writef(c.OutOrStdout(), "There are no contexts in %s; `shardctl context add` creates a context.\n", f.Path())
+				return render.Printf(c, o.JSON(), all, "There are no contexts in %s; `shardctl context add` creates a context.\n", f.Path())
 			}
-			return contextColumns.Print(c.OutOrStdout(), all)
+			return render.Print(c, o.JSON(), all, nil, contextColumns.Text(all))
 		},
 	}
 }
@@ -278,11 +272,8 @@ flag, an environment variable, a context or the default.`,
 				if err != nil {
 					return aboutContext(err)
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), toContextJSON(x, f.Current()))
-				}
-				return cli.Fields(c.OutOrStdout(), "endpoints", strings.Join(x.Endpoints, ","), "tls-ca", x.CA, "tls-cert", x.Cert,
-					"tls-key", x.Key, "token-file", x.TokenFile, "cluster", x.Cluster)
+				return render.Print(c, o.JSON(), toContextJSON(x, f.Current()), nil, cli.Fields("endpoints", strings.Join(x.Endpoints, ","),
+					"tls-ca", x.CA, "tls-cert", x.Cert, "tls-key", x.Key, "token-file", x.TokenFile, "cluster", x.Cluster))
 			}
 			if err := o.check(); err != nil {
 				return err
@@ -311,11 +302,11 @@ func showSettled(w io.Writer, o *Conn, asJSON bool) error {
 			TokenFile: s.tokenFile, Cluster: o.Cluster}, cmp.Or(from.context, "-")),
 			map[string]string{"endpoints": from.endpoints, "tls_ca": from.ca, "credentials": from.who}})
 	}
-	return settingColumns.Print(w, slices.DeleteFunc([]setting{
+	return render.Write(w, settingColumns.Text(slices.DeleteFunc([]setting{
 		{"endpoints", strings.Join(o.Endpoints, ","), from.endpoints}, {"tls-ca", s.ca, from.ca},
 		{"tls-cert", s.cert, from.who}, {"tls-key", s.key, from.who}, {"token-file", s.tokenFile, from.who},
 		{"cluster", o.Cluster, "context " + from.context}, {"token", render.Either(s.token == "", "", "(secret)"), from.who},
-	}, func(s setting) bool { return s.value == "" }))
+	}, func(s setting) bool { return s.value == "" })))
 }
 
 func newContextRename(o *Conn) *cobra.Command {

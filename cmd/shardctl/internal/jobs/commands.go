@@ -70,30 +70,17 @@ func newJobsShow(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if asJSON {
-				return cli.JSON(c.OutOrStdout(), ToJSON(j))
-			}
-			return describeJob(c, j)
+			return render.Print(c, asJSON, ToJSON(j), nil, describeJob(j))
 		}),
 	}
 }
 
-func describeJob(c *cobra.Command, j *sharddv1.Job) error {
-	out := c.OutOrStdout()
+func describeJob(j *sharddv1.Job) string {
 	ended := render.Either(j.GetEndedUnixMs() == 0, "", render.LocalTime(j.GetEndedUnixMs()))
-	if err := cli.Fields(out, "job", render.JobName(j.GetJobId()), "what", render.JobTitle(j.GetSpec()),
+	return cli.Fields("job", render.JobName(j.GetJobId()), "what", render.JobTitle(j.GetSpec()),
 		"by", askedBy(j.GetSpec()), "why", j.GetSpec().GetReason(), "state", j.GetState(),
 		"error", strings.TrimSpace(j.GetError()), "started", render.LocalTime(j.GetStartedUnixMs()), "ended", ended,
-		"took", render.Clock(took(j))); err != nil {
-		return err
-	}
-	if len(j.GetSteps()) > 0 {
-		fmt.Fprintln(out)
-		if err := stepColumns.Print(out, stepsOf(j)); err != nil {
-			return err
-		}
-	}
-	return render.Section(out, "findings", j.GetFindings())
+		"took", render.Clock(took(j))) + stepColumns.Section(stepsOf(j)) + render.Section("findings", j.GetFindings())
 }
 
 func newJobsWatch(o *env.Conn) *cobra.Command {
@@ -150,7 +137,7 @@ The exit code is 0 if the job is or will be cancelled, and 6 if it had already e
 			}
 			if admin.Ended(j) && j.GetState() != admin.JobCancelled {
 				err := cli.Fail(cli.ExitConflict, "", "job %s has already ended: %s", render.JobName(id), j.GetState())
-				return render.Print(c, asJSON, ToJSON(j), err, nil)
+				return render.Print(c, asJSON, ToJSON(j), err, "")
 			}
 			return render.Printf(c, asJSON, ToJSON(j), "job %s: %s\n", render.JobName(id), j.GetState())
 		},

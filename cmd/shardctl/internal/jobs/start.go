@@ -3,7 +3,6 @@ package jobs
 import (
 	"context"
 	"fmt"
-	"io"
 
 	"github.com/spf13/cobra"
 
@@ -59,7 +58,7 @@ func start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 	}
 	switch {
 	case f.DryRun:
-		return render.Print(c, asJSON, ToJSON(started), planFailure(started), func(w io.Writer) error { return printPlan(w, started) })
+		return render.Print(c, asJSON, ToJSON(started), planFailure(started), planText(started))
 	case admin.Ended(started): // there was nothing to do, or the job cannot be done
 		return PrintResult(c, started, asJSON)
 	case f.Wait:
@@ -89,13 +88,12 @@ func planFailure(j *sharddv1.Job) error {
 	return nil
 }
 
-// printPlan prints the steps that a job would take.
-func printPlan(out io.Writer, j *sharddv1.Job) error {
+// planText lists the steps that a job would take.
+func planText(j *sharddv1.Job) string {
 	if len(j.GetSteps()) == 0 {
-		return render.Writef(out, "%s: nothing to do\n", render.JobTitle(j.GetSpec()))
+		return render.JobTitle(j.GetSpec()) + ": nothing to do\n"
 	}
-	fmt.Fprintf(out, "%s, not started:\n\n", render.JobTitle(j.GetSpec()))
-	return planColumns.Print(out, stepsOf(j))
+	return render.JobTitle(j.GetSpec()) + ", not started:\n" + planColumns.Section(stepsOf(j))
 }
 
 var planColumns = render.Columns[numberedStep]{

@@ -67,12 +67,7 @@ func (v *linesView) show(j *sharddv1.Job, elapsed time.Duration, trouble string)
 		lines = append(lines, render.JobName(j.GetJobId())+" "+render.Clock(elapsed)+"  "+trouble)
 	}
 	v.last, v.trouble = j, trouble != ""
-	for _, l := range lines {
-		if _, err := fmt.Fprintln(v.w, l); err != nil {
-			return err
-		}
-	}
-	return nil
+	return render.Write(v.w, strings.Join(append(lines, ""), "\n"))
 }
 
 // quietView shows nothing: the result alone is wanted.
@@ -119,7 +114,7 @@ func watchJob(o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *s
 // PrintResult prints a finished job, and returns the same error as Result.
 func PrintResult(c *cobra.Command, j *sharddv1.Job, asJSON bool) error {
 	if err := Result(j); err != nil {
-		return render.Print(c, asJSON, ToJSON(j), err, nil)
+		return render.Print(c, asJSON, ToJSON(j), err, "")
 	}
 	return render.Printf(c, asJSON, ToJSON(j), "job %s done in %s: %s\n", render.JobName(j.GetJobId()), render.Clock(took(j)),
 		render.JobTitle(j.GetSpec()))

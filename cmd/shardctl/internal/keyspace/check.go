@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -68,7 +67,7 @@ changes no key, and exits with 4 if it finds a problem.`,
 					err = cli.Fail(cli.ExitUnhealthy, "Restore it from a backup, or keep what is left with `shardctl keyspace activate "+args[0]+" --repair`.",
 						"keyspace %s is damaged", args[0])
 				}
-				return render.Print(c, o.JSON(), toCheckJSON(r), err, func(w io.Writer) error { return render.Writef(w, "%s", checkText(r)) })
+				return render.Print(c, o.JSON(), toCheckJSON(r), err, checkText(r))
 			})
 		},
 	}

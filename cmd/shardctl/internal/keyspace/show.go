@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"strconv"
 	"strings"
 
@@ -97,15 +96,11 @@ func newList(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return render.Print(c, o.JSON(), render.ListOf(all, toJSON), nil, func(w io.Writer) error {
-				if len(all) == 0 {
-					return render.Writef(w, "no keyspaces; `shardctl keyspace create NAME` creates one\n")
-				}
-				if err := columns.Print(w, all); err != nil {
-					return err
-				}
-				return render.Writef(w, "%s", strings.Join(render.ListOf(all, problemLine), ""))
-			})
+			text := columns.Text(all) + strings.Join(render.ListOf(all, problemLine), "")
+			if len(all) == 0 {
+				text = "no keyspaces; `shardctl keyspace create NAME` creates one\n"
+			}
+			return render.Print(c, o.JSON(), render.ListOf(all, toJSON), nil, text)
 		}),
 	}
 }
@@ -129,13 +124,13 @@ that orders the writes. The grant is what a principal needs in the access docume
 					keyspaceJSON
 					Shards []string `json:"shards"`
 				}{toJSON(resp.Keyspace), render.ListOf(resp.ShardIds, render.ShardName)}
-				return render.Print(c, o.JSON(), out, nil, func(w io.Writer) error { return describe(w, resp.Keyspace, out.Shards) })
+				return render.Print(c, o.JSON(), out, nil, describe(resp.Keyspace, out.Shards))
 			})
 		},
 	}
 }
 
-func describe(w io.Writer, k info, shards []string) error {
+func describe(k info, shards []string) string {
 	shardsText := strings.Join(shards[:min(len(shards), render.MaxNames)], " ")
 	if len(shards) > render.MaxNames {
 		shardsText += fmt.Sprintf(" and %d more", len(shards)-render.MaxNames)
@@ -148,8 +143,5 @@ func describe(w io.Writer, k info, shards []string) error {
 	}
 	fields = append(fields, "shards", shardsText, "sequencer", sequencerText(k), "prefix", k.Prefix,
 		"grant", fmt.Sprintf("{on: {prefix: %s}, may: [read, write]}", k.Prefix))
-	if err := cli.Fields(w, fields...); err != nil {
-		return err
-	}
-	return render.Writef(w, "%s", problemLine(k))
+	return cli.Fields(fields...) + problemLine(k)
 }

@@ -107,7 +107,7 @@ func runSteps(ctx context.Context, c *cobra.Command, db *client.DB, steps []txnS
 		err = cli.Fail(cli.ExitConflict, "Nothing was written.", "%s: %s does not hold: the key %s", s.place(),
 			cli.Cut(s.String(), 2*render.KeyWidth), found)
 		out := map[string]any{"committed": false, "failed": s.json(), "found": render.WithVersion(e.Version)}
-		return render.Print(c, asJSON, out, err, nil)
+		return render.Print(c, asJSON, out, err, "")
 	}
 	if err != nil {
 		return err

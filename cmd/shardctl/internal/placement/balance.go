@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 
@@ -92,17 +91,14 @@ shows. An operator named like t7 is a leader transfer. "shardctl why" explains b
 			if err != nil {
 				return err
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), toBalanceJSON(b))
-			}
-			return balanceText(c.OutOrStdout(), b, ended)
+			return render.Print(c, o.JSON(), toBalanceJSON(b), nil, balanceText(b, ended))
 		}),
 	}
 	c.Flags().IntVar(&ended, "ended", 10, "maximum number of finished operators to print; 0 prints all that the driver has kept")
 	return c
 }
 
-func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) error {
+func balanceText(b *sharddv1.BalanceStatusResponse, ended int) string {
 	round := ""
 	if b.GetRounds() > 0 {
 		round = fmt.Sprintf("%d in term %d, the last took %s", b.GetRounds(), b.GetTerm(), render.Micros(b.GetLastRoundMicros()))
@@ -111,25 +107,16 @@ func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) erro
 	if b.GetQuietRounds() > 0 || b.GetQuietMs() > 0 {
 		quiet = fmt.Sprintf("for %s, %d rounds", render.Duration(render.Millis(b.GetQuietMs())), b.GetQuietRounds())
 	}
-	if err := cli.Fields(w, "driver", render.DriverState(b), "paused", strings.Join(b.GetPaused(), " "), "rounds", round,
+	text := cli.Fields("driver", render.DriverState(b), "paused", strings.Join(b.GetPaused(), " "), "rounds", round,
 		"quiet", quiet, "problems", cmp.Or(render.DriverProblems(b), "none"),
 		"copysets", copysetsText(b),
 		"spread", fmt.Sprintf("Replica counts differ by %d between nodes, and leader counts by %d.", b.GetReplicaSpread(),
-			b.GetLeaderSpread())); err != nil {
-		return err
-	}
-	if err := operatorTable(w, "running", b.GetRunning()); err != nil {
-		return err
-	}
-	recent := b.GetRecent()
-	more := 0
+			b.GetLeaderSpread()))
+	recent, more := b.GetRecent(), ""
 	if ended > 0 && len(recent) > ended {
-		recent, more = recent[:ended], len(recent)-ended
+		recent, more = recent[:ended], fmt.Sprintf("and %d more\n", len(recent)-ended)
 	}
-	if err := operatorTable(w, "recently ended", recent); err != nil || more == 0 {
-		return err
-	}
-	return render.Writef(w, "and %d more\n", more)
+	return text + operatorTable("running", b.GetRunning()) + operatorTable("recently ended", recent) + more
 }
 
 // copysetsText is empty for a cluster that is too small for copysets.
@@ -142,12 +129,8 @@ func copysetsText(b *sharddv1.BalanceStatusResponse) string {
 }
 
 // operatorTable is a titled table of operators, nothing if there are none.
-func operatorTable(w io.Writer, title string, ops []*sharddv1.Operator) error {
-	if len(ops) == 0 {
-		return nil
-	}
-	fmt.Fprintf(w, "\n%s\n", title)
-	return operatorColumns.Print(w, ops)
+func operatorTable(title string, ops []*sharddv1.Operator) string {
+	return render.Either(len(ops) == 0, "", "\n"+title+operatorColumns.Section(ops))
 }
 
 // operatorTitle returns what an operator does, and why. A node may put a fuller description at the start of the reason.
@@ -221,8 +204,7 @@ func changeParts(o *env.Conn, pause bool) func(*cobra.Command, []string) error {
 }
 
 // setBalance makes the call and shows the settings that the driver then has.
-func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest,
-	show func(c *cobra.Command, r *sharddv1.SetBalanceResponse) error) error {
+func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest, text func(*sharddv1.SetBalanceResponse) string) error {
 	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 		r, err := a.SetBalance(ctx, req)
 		if err != nil {
@@ -231,17 +213,13 @@ func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest,
 		if req.GetResetSplitBytes() && r.GetLimits().GetSplitBytesReason() == "" {
 			return errors.New("split-bytes is unchanged, because the meta shard's leader runs an older release: upgrade all nodes first")
 		}
-		if o.JSON() {
-			return cli.JSON(c.OutOrStdout(), map[string]any{"paused": append([]string{}, r.GetPaused()...),
-				"limits": toLimitsJSON(r.GetLimits())})
-		}
-		return show(c, r)
+		out := map[string]any{"paused": append([]string{}, r.GetPaused()...), "limits": toLimitsJSON(r.GetLimits())}
+		return render.Print(c, o.JSON(), out, nil, text(r))
 	})
 }
 
-func pausedText(c *cobra.Command, r *sharddv1.SetBalanceResponse) error {
-	return render.Writef(c.OutOrStdout(), "driver: %s\n",
-		render.Either(len(r.GetPaused()) == 0, "nothing is paused", "paused: "+strings.Join(r.GetPaused(), " ")))
+func pausedText(r *sharddv1.SetBalanceResponse) string {
+	return "driver: " + render.Either(len(r.GetPaused()) == 0, "nothing is paused", "paused: "+strings.Join(r.GetPaused(), " ")) + "\n"
 }
 
 type operator = *sharddv1.Operator

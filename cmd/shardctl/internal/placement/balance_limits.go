@@ -165,14 +165,14 @@ func readLimits(sets []string) (*sharddv1.BalanceLimits, error) {
 	return limits, nil
 }
 
-func limitTable(c *cobra.Command, r *sharddv1.SetBalanceResponse) error {
-	err := render.Columns[balanceLimit]{
+func limitTable(r *sharddv1.SetBalanceResponse) string {
+	text := render.Columns[balanceLimit]{
 		{Header: "LIMIT", Value: func(l balanceLimit) string { return l.name }},
 		{Header: "VALUE", Value: func(l balanceLimit) string { return l.show(r.GetLimits()) }},
 		{Header: "", Value: func(l balanceLimit) string { return l.means }},
-	}.Print(c.OutOrStdout(), balanceLimits())
-	if why := r.GetLimits().GetSplitBytesReason(); err == nil && why != "" { // an older release gives no reason
-		return render.Writef(c.OutOrStdout(), "\nsplit-bytes: %s\n", render.Printable(why))
+	}.Text(balanceLimits())
+	if why := r.GetLimits().GetSplitBytesReason(); why != "" { // an older release gives no reason
+		text += "\nsplit-bytes: " + render.Printable(why) + "\n"
 	}
-	return err
+	return text
 }

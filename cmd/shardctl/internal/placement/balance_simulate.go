@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -76,10 +75,7 @@ the problems that remain. Added nodes get the next free IDs. A node's zone is it
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), simulationJSON(r))
-				}
-				return simulationText(c.OutOrStdout(), r, moves)
+				return render.Print(c, o.JSON(), simulationJSON(r), nil, simulationText(r, moves))
 			})
 		},
 	}
@@ -148,7 +144,7 @@ func simulationJSON(r *sharddv1.SimulateResponse) map[string]any {
 		"nodes": nodes, "problems": append([]string{}, r.GetProblems()...), "unfinished": r.GetUnfinished()}
 }
 
-func simulationText(w io.Writer, r *sharddv1.SimulateResponse, most int) error {
+func simulationText(r *sharddv1.SimulateResponse, most int) string {
 	total := max(r.GetMovesTotal(), uint64(len(r.GetMoves())))
 	took := render.Duration(render.Millis(r.GetTookMs()))
 	if r.GetUnfinished() {
@@ -157,29 +153,15 @@ func simulationText(w io.Writer, r *sharddv1.SimulateResponse, most int) error {
 	if total == 0 {
 		took = "" // nothing to wait for
 	}
-	if err := cli.Fields(w, "moves", fmt.Sprint(total), "bytes", cli.Bytes(r.GetBytes()), "time", took); err != nil {
-		return err
-	}
 	moves := r.GetMoves()
 	if most > 0 && len(moves) > most {
 		moves = moves[:most]
 	}
-	if len(moves) > 0 {
-		fmt.Fprintln(w)
-		if err := moveColumns.Print(w, moves); err != nil {
-			return err
-		}
-		if more := total - uint64(len(moves)); more > 0 {
-			fmt.Fprintf(w, "and %d more\n", more)
-		}
+	text := cli.Fields("moves", fmt.Sprint(total), "bytes", cli.Bytes(r.GetBytes()), "time", took) + moveColumns.Section(moves)
+	if more := total - uint64(len(moves)); len(moves) > 0 && more > 0 {
+		text += fmt.Sprintf("and %d more\n", more)
 	}
-	if len(r.GetNodes()) > 0 {
-		fmt.Fprintln(w)
-		if err := simulatedNodeColumns.Print(w, r.GetNodes()); err != nil {
-			return err
-		}
-	}
-	return render.Section(w, "remaining problems", r.GetProblems())
+	return text + simulatedNodeColumns.Section(r.GetNodes()) + render.Section("remaining problems", r.GetProblems())
 }
 
 // change returns "12 -> 9", or one number if both are equal.

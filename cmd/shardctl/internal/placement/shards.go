@@ -103,14 +103,12 @@ func newShardsLocate(o *env.Conn) *cobra.Command {
 				s := shards[0]
 				nodes := render.ListOf(s.Nodes, render.NodeName)
 				start, end := boundName(s.Start), boundName(s.End)
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), map[string]any{"key": cli.Quote(key), "shard": render.ShardName(s.ID), "start": start,
-						"end": end, "leader": render.NodeName(s.Leader), "nodes": nodes, "conf_ver": s.ConfVer, "version": s.Version,
-						"plain": render.WithKey(render.PlainRange(base.UserKey(s.Start), base.UserKey(s.End)), key)})
-				}
-				return cli.Fields(c.OutOrStdout(), "key", cli.Quote(key), "shard", render.ShardName(s.ID),
+				out := map[string]any{"key": cli.Quote(key), "shard": render.ShardName(s.ID), "start": start,
+					"end": end, "leader": render.NodeName(s.Leader), "nodes": nodes, "conf_ver": s.ConfVer, "version": s.Version,
+					"plain": render.WithKey(render.PlainRange(base.UserKey(s.Start), base.UserKey(s.End)), key)}
+				return render.Print(c, o.JSON(), out, nil, cli.Fields("key", cli.Quote(key), "shard", render.ShardName(s.ID),
 					"keys", cmp.Or(start, "first")+" .. "+cmp.Or(end, "last"), "leader", render.NodeName(s.Leader),
-					"nodes", strings.Join(nodes, " "))
+					"nodes", strings.Join(nodes, " ")))
 			})
 		},
 	}
@@ -134,15 +132,13 @@ behind the leader, and any Raft snapshot in flight.`,
 			if err != nil {
 				return err
 			}
-			if asJSON {
-				return cli.JSON(c.OutOrStdout(), map[string]any{"shard": render.ToShardJSON(d.GetShard()), "replicas": d.GetReplicas()})
-			}
-			return describe(c, d)
+			out := map[string]any{"shard": render.ToShardJSON(d.GetShard()), "replicas": d.GetReplicas()}
+			return render.Print(c, asJSON, out, nil, describe(d))
 		}),
 	}
 }
 
-func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
+func describe(d *sharddv1.DescribeShardResponse) string {
 	s := d.GetShard()
 	joint := render.Either(render.Joint(s), "yes: a membership change is in progress", "")
 	merging, hot, changed := "", "", ""
@@ -155,7 +151,7 @@ func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
 	if s.GetChangedMsAgo() > 0 {
 		changed = render.Duration(render.Millis(s.GetChangedMsAgo())) + " ago"
 	}
-	if err := cli.Fields(c.OutOrStdout(),
+	text := cli.Fields(
 		"shard", render.ShardName(s.GetShardId()),
 		"keys", render.KeyRange(s),
 		"leader", fmt.Sprintf("%s in term %d", render.NodeName(s.GetLeader()), s.GetTerm()),
@@ -167,23 +163,14 @@ func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
 		"put", cli.Bytes(s.GetPutBytes()),
 		"load", render.LoadLine(s.GetLoad()),
 		"hot key", hot,
-		"split or merged", changed); err != nil {
-		return err
-	}
-	fmt.Fprintln(c.OutOrStdout())
-	if err := replicaColumns(s).Print(c.OutOrStdout(), d.GetReplicas()); err != nil {
-		return err
-	}
+		"split or merged", changed)
+	text += "\n" + replicaColumns(s).Text(d.GetReplicas())
 	for _, r := range d.GetReplicas() {
-		if len(r.GetProgress()) == 0 {
-			continue
-		}
-		fmt.Fprintf(c.OutOrStdout(), "\nas the leader on %s sees them\n", render.NodeName(r.GetNodeId()))
-		if err := followerColumns(s, r).Print(c.OutOrStdout(), r.GetProgress()); err != nil {
-			return err
+		if len(r.GetProgress()) > 0 {
+			text += fmt.Sprintf("\nas the leader on %s sees them\n", render.NodeName(r.GetNodeId())) + followerColumns(s, r).Text(r.GetProgress())
 		}
 	}
-	return nil
+	return text
 }
 
 // stateOf returns the Raft state of a replica with its lease and sleep state, or the reason why it has none.

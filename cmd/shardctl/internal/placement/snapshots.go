@@ -3,7 +3,6 @@ package placement
 import (
 	"context"
 	"fmt"
-	"io"
 
 	"github.com/spf13/cobra"
 
@@ -67,7 +66,7 @@ its receiver. Nodes that are down are omitted.`,
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return snapshotColumns.Print(w, out) })
+			return render.Print(c, o.JSON(), out, err, snapshotColumns.Text(out))
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
@@ -115,7 +114,7 @@ Unless it is set, a rate adapts to the node's load, and this command shows its c
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return rateColumns.Print(w, out) })
+			return render.Print(c, o.JSON(), out, err, rateColumns.Text(out))
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")

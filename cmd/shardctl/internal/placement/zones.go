@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -61,10 +60,7 @@ rule, how well the replicas are spread, and why each other node has no replica.`
 			if err != nil {
 				return err
 			}
-			if asJSON {
-				return cli.JSON(c.OutOrStdout(), explainJSON(id, r))
-			}
-			return explainText(c.OutOrStdout(), id, r)
+			return render.Print(c, asJSON, explainJSON(id, r), nil, explainText(id, r))
 		}),
 	}
 }
@@ -88,29 +84,17 @@ func explainJSON(id uint64, r *sharddv1.ExplainZonesResponse) map[string]any {
 		"spread": append([]string{}, r.GetSpread()...)}
 }
 
-func explainText(w io.Writer, id uint64, r *sharddv1.ExplainZonesResponse) error {
+func explainText(id uint64, r *sharddv1.ExplainZonesResponse) string {
 	state := "all is well"
 	if n := len(r.GetProblems()); n > 0 {
 		state = render.Either(n == 1, "a problem", cli.Count(n, "problem")) + ", see below"
 	}
-	if err := cli.Fields(w, "shard", render.ShardName(id), "rule", r.GetRule(), "state", state,
-		"spread", strings.Join(r.GetSpread(), "; ")); err != nil {
-		return err
+	text := cli.Fields("shard", render.ShardName(id), "rule", r.GetRule(), "state", state, "spread", strings.Join(r.GetSpread(), "; "))
+	text += "\n" + fitColumns.Text(r.GetReplicas()) + render.Section("problems", r.GetProblems())
+	if len(r.GetOthers()) > 0 {
+		text += "\nnodes that have no replica\n" + render.CandidateTable(r.GetOthers(), "")
 	}
-	fmt.Fprintln(w)
-	if err := fitColumns.Print(w, r.GetReplicas()); err != nil {
-		return err
-	}
-	if err := render.Section(w, "problems", r.GetProblems()); err != nil {
-		return err
-	}
-	if len(r.GetOthers()) == 0 {
-		return nil
-	}
-	if _, err := fmt.Fprintln(w, "\nnodes that have no replica"); err != nil {
-		return err
-	}
-	return render.CandidateTable(w, r.GetOthers(), "")
+	return text
 }
 
 // appliedJSON is a change of the rules, planned or applied.
@@ -179,13 +163,13 @@ func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON 
 	}); err != nil {
 		return err
 	}
-	if err := zonesChange(render.Preview(c, asJSON, !yes && !dryRun), checked, revision); err != nil {
+	if err := render.Write(render.Preview(c, asJSON, !yes && !dryRun), zonesChange(checked, revision)); err != nil {
 		return err
 	}
 	if n := fatal(checked); n > 0 {
 		err := cli.Fail(cli.ExitConflict, "Change the rules, or add nodes first. Nothing was changed.",
 			"the current nodes can never satisfy these rules (errors: %d)", n)
-		return render.Print(c, asJSON, toAppliedJSON(checked, revision, false), err, nil)
+		return render.Print(c, asJSON, toAppliedJSON(checked, revision, false), err, "")
 	}
 	// A file that was cut off, or a variable that was not set, must not move every replica.
 	if saysNothing(yaml) && len(checked.GetDiff()) > 0 {
@@ -193,7 +177,7 @@ func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON 
 			"the file is empty, so applying it would remove all rules")
 	}
 	if dryRun || len(checked.GetDiff()) == 0 {
-		return render.Print(c, asJSON, toAppliedJSON(checked, revision, false), nil, nil)
+		return render.Print(c, asJSON, toAppliedJSON(checked, revision, false), nil, "")
 	}
 	if !yes {
 		if err := env.AskYesNo(c, "\nApply these rules?", "--yes"); err != nil {
@@ -236,12 +220,12 @@ func toAppliedJSON(r *sharddv1.ApplyZonesResponse, revision uint64, applied bool
 		Warnings: append([]string{}, r.GetWarnings()...)}
 }
 
-func zonesChange(w io.Writer, r *sharddv1.ApplyZonesResponse, revision uint64) error {
+func zonesChange(r *sharddv1.ApplyZonesResponse, revision uint64) string {
 	text := "what changes\n" + render.Indent(r.GetDiff())
 	if len(r.GetDiff()) == 0 {
 		text = fmt.Sprintf("nothing changes: these are the rules (revision %d)\n", revision)
 	}
-	return cmp.Or(render.Writef(w, "%s", text), render.Section(w, "what the present nodes cannot satisfy", r.GetWarnings()))
+	return text + render.Section("what the present nodes cannot satisfy", r.GetWarnings())
 }
 
 var fitColumns = render.Columns[*sharddv1.ExplainedReplica]{

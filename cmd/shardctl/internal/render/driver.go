@@ -3,7 +3,6 @@ package render
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"strings"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
@@ -54,12 +53,12 @@ func ToCandidatesJSON(candidates []*sharddv1.Candidate) []CandidateJSON {
 	})
 }
 
-// CandidateTable prints the candidates that the placement driver considered, if there are any.
-func CandidateTable(w io.Writer, candidates []*sharddv1.Candidate, indent string) error {
+// CandidateTable lists the candidates that the placement driver considered, if there are any.
+func CandidateTable(candidates []*sharddv1.Candidate, indent string) string {
 	if len(candidates) == 0 {
-		return nil
+		return ""
 	}
-	return candidateColumns.PrintIndented(w, candidates, indent)
+	return candidateColumns.Indented(candidates, indent)
 }
 
 var candidateColumns = Columns[*sharddv1.Candidate]{

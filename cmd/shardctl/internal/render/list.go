@@ -1,7 +1,6 @@
 package render
 
 import (
-	"io"
 	"slices"
 	"strings"
 
@@ -46,34 +45,33 @@ func (cs Columns[T]) cells(rows []T) (header []string, cells [][]string) {
 	})
 }
 
-// Print writes the header and the rows in aligned columns.
-func (cs Columns[T]) Print(w io.Writer, rows []T) error {
-	header, cells := cs.cells(rows)
-	return cli.Table(w, header, cells)
-}
+// Text returns the header and the rows in aligned columns.
+func (cs Columns[T]) Text(rows []T) string { return cli.Table(cs.cells(rows)) }
 
 // PrintList writes rows to standard output: as a JSON array if asJSON is set, and in the columns otherwise.
 func PrintList[T, J any](c *cobra.Command, asJSON bool, rows []T, toJSON func(T) J, columns Columns[T]) error {
-	return Print(c, asJSON, ListOf(rows, toJSON), nil, func(w io.Writer) error { return columns.Print(w, rows) })
+	if asJSON { // a list may be long, so only one form is built
+		return cli.JSON(c.OutOrStdout(), ListOf(rows, toJSON))
+	}
+	return Write(c.OutOrStdout(), columns.Text(rows))
 }
 
-// PrintWrapped is like Print, but wraps the last column so that the list fits into cli.Width.
-func (cs Columns[T]) PrintWrapped(w io.Writer, rows []T) error {
-	header, cells := cs.cells(rows)
-	return cli.Wrapped(w, header, cells)
+// Section is like Text, for a list that follows other text. It begins with a blank line, and is empty if there are no rows.
+func (cs Columns[T]) Section(rows []T) string {
+	return Either(len(rows) == 0, "", "\n"+cs.Text(rows))
 }
 
-// PrintIndented is like Print, but begins each line with indent.
-func (cs Columns[T]) PrintIndented(w io.Writer, rows []T, indent string) error {
-	_, err := io.WriteString(w, indent+strings.Join(cs.Lines(rows), "\n"+indent)+"\n")
-	return err
+// Wrapped is like Text, but wraps the last column so that the list fits into cli.Width.
+func (cs Columns[T]) Wrapped(rows []T) string { return cli.Wrapped(cs.cells(rows)) }
+
+// Indented is like Text, but begins each line with indent.
+func (cs Columns[T]) Indented(rows []T, indent string) string {
+	return indent + strings.Join(cs.Lines(rows), "\n"+indent) + "\n"
 }
 
-// Lines returns the lines that Print would write, without the header if all headers are empty.
+// Lines returns the lines of Text, without the header if all headers are empty.
 func (cs Columns[T]) Lines(rows []T) []string {
-	var b strings.Builder
-	_ = cs.Print(&b, rows) // writing to a strings.Builder never fails
-	return strings.Split(strings.Trim(b.String(), "\n"), "\n")
+	return strings.Split(strings.Trim(cs.Text(rows), "\n"), "\n")
 }
 
 // Either returns yes if the condition holds, and no otherwise.

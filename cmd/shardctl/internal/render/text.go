@@ -3,6 +3,7 @@
 package render
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"strings"
@@ -25,12 +26,12 @@ func Sentence(s string) string {
 	return s
 }
 
-// Section writes a blank line, a title and the indented lines. It writes nothing if there are no lines.
-func Section(w io.Writer, title string, lines []string) error {
+// Section returns a blank line, a title and the indented lines, or "" if there are no lines.
+func Section(title string, lines []string) string {
 	if len(lines) == 0 {
-		return nil
+		return ""
 	}
-	return Writef(w, "\n%s\n%s", title, Indent(lines))
+	return "\n" + title + "\n" + Indent(lines)
 }
 
 // Indent joins lines from a node into an indented block.
@@ -70,22 +71,25 @@ func Bar(part float64, cells int) string {
 	return "[" + b + "]"
 }
 
-// Print writes answers as JSON, or else calls text. It then returns err, so that a command can print partial results and still
-// fail. If text is nil, there is no output other than JSON.
-func Print(c *cobra.Command, asJSON bool, answers any, err error, text func(w io.Writer) error) error {
+// Print writes the result of a command to standard output: v if asJSON is set, and text otherwise. It then returns err, so that a
+// command can print partial results and still fail.
+func Print(c *cobra.Command, asJSON bool, v any, err error, text string) error {
 	if asJSON {
-		text = func(w io.Writer) error { return cli.JSON(w, answers) }
-	} else if text == nil {
-		return err
+		return cmp.Or(cli.JSON(c.OutOrStdout(), v), err)
 	}
-	if perr := text(c.OutOrStdout()); perr != nil {
-		return perr
-	}
-	return err
+	return cmp.Or(Write(c.OutOrStdout(), text), err)
 }
 
 // Printable replaces the characters that could control a terminal. Use it for text that comes from a node.
 func Printable(text string) string { return cli.Cut(text, 1<<16) }
+
+// Write writes text, if there is any.
+func Write(w io.Writer, text string) (err error) {
+	if text != "" {
+		_, err = io.WriteString(w, text)
+	}
+	return err
+}
 
 // Writef is fmt.Fprintf without the byte count.
 func Writef(w io.Writer, format string, args ...any) error {
@@ -93,9 +97,9 @@ func Writef(w io.Writer, format string, args ...any) error {
 	return err
 }
 
-// Printf writes the result of a command to standard output: v if asJSON is set, and the formatted text otherwise.
+// Printf is Print for a command that has succeeded, with a formatted text.
 func Printf(c *cobra.Command, asJSON bool, v any, format string, args ...any) error {
-	return Print(c, asJSON, v, nil, func(w io.Writer) error { return Writef(w, format, args...) })
+	return Print(c, asJSON, v, nil, fmt.Sprintf(format, args...))
 }
 
 // Optional returns the name of an ID, or "" if the ID is 0.

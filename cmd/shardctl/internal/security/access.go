@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strconv"
 	"strings"
@@ -68,29 +67,22 @@ when. The field "version" keeps your next change from undoing a change that anot
 				return err
 			}
 			at := render.Either(r.GetVersion() == 0, "", time.UnixMilli(int64(r.GetAppliedUnixMs())).UTC().Format(time.RFC3339))
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), accessJSON{r.GetVersion(), r.GetYaml(), r.GetAppliedBy(), at,
-					render.ListOf(r.GetBehind(), render.NodeName)})
+			out := accessJSON{r.GetVersion(), r.GetYaml(), r.GetAppliedBy(), at, render.ListOf(r.GetBehind(), render.NodeName)}
+			if o.JSON() || r.GetVersion() == 0 {
+				return render.Print(c, o.JSON(), out, nil, firstAccess+"\n")
 			}
-			if r.GetVersion() == 0 {
-				_, err := fmt.Fprintln(c.OutOrStdout(), firstAccess)
-				return err
-			}
-			if _, err := fmt.Fprintf(c.OutOrStdout(), "# applied by %s at %s\n%s\n", cli.Quote([]byte(r.GetAppliedBy())), at,
-				strings.TrimSpace(r.GetYaml())); err != nil {
-				return err
-			}
-			return notEverywhere(c.ErrOrStderr(), r.GetBehind())
+			text := fmt.Sprintf("# applied by %s at %s\n%s\n", cli.Quote([]byte(r.GetAppliedBy())), at, strings.TrimSpace(r.GetYaml()))
+			return cmp.Or(render.Write(c.OutOrStdout(), text), render.Write(c.ErrOrStderr(), notEverywhere(r.GetBehind())))
 		}),
 	}
 }
 
 // notEverywhere names the nodes that do not decide by the newest document.
-func notEverywhere(w io.Writer, behind []uint64) error {
+func notEverywhere(behind []uint64) string {
 	if len(behind) == 0 {
-		return nil
+		return ""
 	}
-	return render.Writef(w, "not yet in force on %s: a node loads the document within seconds once it can reach the others (`shardctl health`)\n",
+	return fmt.Sprintf("not yet in force on %s: a node loads the document within seconds once it can reach the others (`shardctl health`)\n",
 		strings.Join(render.ListOf(behind, render.NodeName), ", "))
 }
 
@@ -124,10 +116,7 @@ right with -. If FILE is -, the document is read from standard input.`,
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), toAppliedAccess(r, false))
-				}
-				return accessChange(c.OutOrStdout(), r)
+				return render.Print(c, o.JSON(), toAppliedAccess(r, false), nil, accessChange(r))
 			})
 		},
 	}
@@ -180,21 +169,17 @@ func applyAccess(o *env.Conn, c *cobra.Command, text string, dryRun, yes, asJSON
 	}); err != nil {
 		return err
 	}
-	out := render.Preview(c, asJSON, !yes && !dryRun)
-	if err := accessChange(out, checked); err != nil {
+	if err := render.Write(render.Preview(c, asJSON, !yes && !dryRun), accessChange(checked)); err != nil {
 		return err
 	}
 	for _, w := range checked.GetWarnings() {
 		if why, refused := strings.CutPrefix(w, "error: "); refused && len(checked.GetDiff()) > 0 {
 			err := cli.Fail(cli.ExitConflict, "Nothing was changed.", "%s", why)
-			return render.Print(c, asJSON && dryRun, toAppliedAccess(checked, false), err, nil)
+			return render.Print(c, asJSON && dryRun, toAppliedAccess(checked, false), err, "")
 		}
 	}
 	if dryRun || len(checked.GetDiff()) == 0 {
-		if asJSON {
-			return cli.JSON(c.OutOrStdout(), toAppliedAccess(checked, false))
-		}
-		return notEverywhere(out, checked.GetBehind())
+		return render.Print(c, asJSON, toAppliedAccess(checked, false), nil, notEverywhere(checked.GetBehind()))
 	}
 	if !yes {
 		if err := env.AskYesNo(c, "\nMake this the access document?", "--yes"); err != nil {
@@ -206,13 +191,7 @@ func applyAccess(o *env.Conn, c *cobra.Command, text string, dryRun, yes, asJSON
 		if err != nil {
 			return err
 		}
-		if asJSON {
-			return cli.JSON(c.OutOrStdout(), toAppliedAccess(r, true))
-		}
-		if _, err := fmt.Fprintf(c.OutOrStdout(), "\napplied: version %d\n", r.GetVersion()); err != nil {
-			return err
-		}
-		return notEverywhere(c.OutOrStdout(), r.GetBehind())
+		return render.Printf(c, asJSON, toAppliedAccess(r, true), "\napplied: version %d\n%s", r.GetVersion(), notEverywhere(r.GetBehind()))
 	})
 }
 
@@ -230,11 +209,11 @@ func toAppliedAccess(r *sharddv1.ApplyAccessResponse, applied bool) appliedAcces
 		render.ListOf(r.GetBehind(), render.NodeName)}
 }
 
-func accessChange(w io.Writer, r *sharddv1.ApplyAccessResponse) error {
+func accessChange(r *sharddv1.ApplyAccessResponse) string {
 	if len(r.GetDiff()) == 0 {
-		return render.Writef(w, "nothing changes: this is the access document (version %d)\n", r.GetVersion())
+		return fmt.Sprintf("nothing changes: this is the access document (version %d)\n", r.GetVersion())
 	}
-	return cmp.Or(render.Writef(w, "what changes\n%s", render.Indent(r.GetDiff())), render.Section(w, "look at this", r.GetWarnings()))
+	return "what changes\n" + render.Indent(r.GetDiff()) + render.Section("look at this", r.GetWarnings())
 }
 
 type explainedAccess struct {
@@ -277,18 +256,13 @@ key, exclusive. The output names the grant that allows the access, or the grant 
 				for i, g := range r.GetGrants() {
 					grants[i] = fmt.Sprintf("line %d: %s", g.GetLine(), g.GetGrant())
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), explainedAccess{r.GetAllowed(), r.GetWhy(), grants,
-						append([]string{}, r.GetMissing()...), r.GetRemedy(), r.GetVersion()})
+				text := cli.Fields("answer", render.Either(r.GetAllowed(), "allowed", "DENIED"), "why", r.GetWhy(), "to allow it", r.GetRemedy())
+				text += render.Section("grants (`shardctl access show`)", grants)
+				if len(r.GetMissing()) > 1 {
+					text += render.Section("not allowed", r.GetMissing())
 				}
-				answer := render.Either(r.GetAllowed(), "allowed", "DENIED")
-				if err := cli.Fields(c.OutOrStdout(), "answer", answer, "why", r.GetWhy(), "to allow it", r.GetRemedy()); err != nil {
-					return err
-				}
-				if err := render.Section(c.OutOrStdout(), "grants (`shardctl access show`)", grants); err != nil || len(r.GetMissing()) < 2 {
-					return err
-				}
-				return render.Section(c.OutOrStdout(), "not allowed", r.GetMissing())
+				out := explainedAccess{r.GetAllowed(), r.GetWhy(), grants, append([]string{}, r.GetMissing()...), r.GetRemedy(), r.GetVersion()}
+				return render.Print(c, o.JSON(), out, nil, text)
 			})
 		},
 	}
@@ -353,7 +327,7 @@ by their host. REFUSED is the number of requests that a limit has rejected. To c
 					out = append(out, usageOf(now, before[i])...)
 				}
 			}
-			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return usageTable(w, out) })
+			return render.Print(c, o.JSON(), out, err, render.Either(len(out) == 0, "Nobody is connected.\n", callerColumns.Text(out)))
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
@@ -400,13 +374,6 @@ func requestsOf(r *sharddv1.AccessUsageResponse, of *sharddv1.CallerUsage) uint6
 		}
 	}
 	return 0
-}
-
-func usageTable(w io.Writer, callers []callerJSON) error {
-	if len(callers) == 0 {
-		return render.Writef(w, "Nobody is connected.\n")
-	}
-	return callerColumns.Print(w, callers)
 }
 
 var callerColumns = render.Columns[callerJSON]{

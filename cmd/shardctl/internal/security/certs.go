@@ -4,11 +4,11 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"io"
 	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -137,42 +137,28 @@ The exit code is 4 if there is a problem.`,
 			if i := slices.IndexFunc(all, func(d pki.Description) bool { return len(d.Problems) > 0 }); i >= 0 {
 				err = cli.Fail(cli.ExitUnhealthy, "", "%s: %s", all[i].File, all[i].Problems[0])
 			}
-			return render.Print(c, o.JSON(), render.ListOf(all, toCertJSON), err, func(w io.Writer) error { return certsText(w, all) })
+			return render.Print(c, o.JSON(), render.ListOf(all, toCertJSON), err, strings.Join(render.ListOf(all, certText), "\n"))
 		},
 	}
 	c.Flags().StringVar(&ca, "ca", "", "CA certificate that must have signed the certificates (default: ca.crt in the same directory)")
 	return c
 }
 
-// certsText explains certificates, one below the other.
-func certsText(w io.Writer, all []pki.Description) error {
-	for i, d := range all {
-		if i > 0 {
-			fmt.Fprintln(w)
-		}
-		who := d.Identity.String()
-		switch {
-		case d.Key:
-			who = "private key"
-		case d.CA && d.Identity.Cluster.IsZero():
-			who = "CA for any cluster"
-		}
-		until := ""
-		if !d.Key {
-			until = ", until " + d.Until.UTC().Format(time.DateOnly)
-		}
-		fmt.Fprintf(w, "%s: %s%s\n", d.File, render.Printable(who), until)
-		if err := fieldColumns.Print(w, d.Fields); err != nil {
-			return err
-		}
-		if err := render.Section(w, "problems", d.Problems); err != nil {
-			return err
-		}
-		if err := render.Section(w, "notes", d.Notes); err != nil {
-			return err
-		}
+// certText explains a certificate or a key.
+func certText(d pki.Description) string {
+	who := d.Identity.String()
+	switch {
+	case d.Key:
+		who = "private key"
+	case d.CA && d.Identity.Cluster.IsZero():
+		who = "CA for any cluster"
 	}
-	return nil
+	until := ""
+	if !d.Key {
+		until = ", until " + d.Until.UTC().Format(time.DateOnly)
+	}
+	return fmt.Sprintf("%s: %s%s\n", d.File, render.Printable(who), until) + fieldColumns.Text(d.Fields) +
+		render.Section("problems", d.Problems) + render.Section("notes", d.Notes)
 }
 
 // principalFile is the name, without its end, of a principal's files. A name may hold what a file's may not.
