@@ -25,88 +25,67 @@ import (
 // turnsOff reports whether the value of a flag turns a limit off.
 func turnsOff(text string) bool { return text == "none" || text == "0" }
 
-// quotaFlag is a size in bytes. Zero means no quota.
-type quotaFlag int64
+// limitFlag is a flag that sets one limit. The help shows no default for a limit of zero.
+type limitFlag struct {
+	value  *int64
+	kind   string
+	parse  func(string) (int64, error)
+	format func(int64) string
+}
 
-func (*quotaFlag) Type() string { return "size" }
+func (l *limitFlag) Type() string { return l.kind }
 
-func (q *quotaFlag) String() string { return render.Either(*q == 0, "", cli.Bytes(uint64(*q))) }
+func (l *limitFlag) String() string { return render.Either(*l.value == 0, "", l.format(*l.value)) }
 
-func (q *quotaFlag) Set(text string) error {
+func (l *limitFlag) Set(text string) (err error) {
+	*l.value, err = l.parse(text)
+	return err
+}
+
+// parseQuota reads a size in bytes. Zero means no quota.
+func parseQuota(text string) (int64, error) {
 	if turnsOff(text) {
-		*q = 0
-		return nil
+		return 0, nil
 	}
 	n, err := config.ParseBytes(text)
 	if err != nil || n <= 0 || n == math.MaxInt64 {
-		return errors.New("want a size such as 500MiB or 8GiB, or none")
+		return 0, errors.New("want a size such as 500MiB or 8GiB, or none")
 	}
-	*q = quotaFlag(n)
-	return nil
+	return n, nil
 }
 
-// ageFlag is the age at which revisions are compacted. Zero means never.
-type ageFlag time.Duration
-
-func (*ageFlag) Type() string { return "duration" }
-
-func (a *ageFlag) String() string {
-	return render.Either(*a == 0, "", render.Duration(time.Duration(*a)))
-}
-
-func (a *ageFlag) Set(text string) error {
+// parseAge reads the age at which revisions are compacted, and returns milliseconds. Zero means never.
+func parseAge(text string) (int64, error) {
 	var d input.Lifetime
 	if !turnsOff(text) && (d.Set(text) != nil || time.Duration(d) < time.Second) {
-		return errors.New("want a time span from 1s to 100y, such as 30m, 12h or 7d, or none")
+		return 0, errors.New("want a time span from 1s to 100y, such as 30m, 12h or 7d, or none")
 	}
-	*a = ageFlag(d)
-	return nil
+	return time.Duration(d).Milliseconds(), nil
 }
 
-// opsFlag is the most operations of a transaction.
-type opsFlag int64
-
-func (*opsFlag) Type() string { return "int" }
-
-func (o *opsFlag) String() string {
-	return render.Either(*o == 0, "", strconv.FormatInt(int64(*o), 10))
-}
-
-func (o *opsFlag) Set(text string) error {
+// parseOps reads the most operations of a transaction.
+func parseOps(text string) (int64, error) {
 	n, err := strconv.ParseInt(text, 10, 64)
 	if err != nil || n <= 0 {
-		return fmt.Errorf("want a number from 1 to %d", base.KeyspaceMaxTxnOps)
+		return 0, fmt.Errorf("want a number from 1 to %d", base.KeyspaceMaxTxnOps)
 	}
-	*o = opsFlag(n)
-	return base.CheckKeyspaceRequestLimits(n, 0)
+	return n, base.CheckKeyspaceRequestLimits(n, 0)
 }
 
-// requestFlag is the largest request in bytes.
-type requestFlag int64
-
-func (*requestFlag) Type() string { return "size" }
-
-func (r *requestFlag) String() string { return render.Either(*r == 0, "", cli.Bytes(uint64(*r))) }
-
-func (r *requestFlag) Set(text string) error {
+// parseRequestBytes reads the size of the largest request.
+func parseRequestBytes(text string) (int64, error) {
 	n, err := config.ParseBytes(text)
 	if err != nil || n <= 0 {
-		return errors.New("want a size such as 2MiB")
+		return 0, errors.New("want a size such as 2MiB")
 	}
-	*r = requestFlag(n)
-	return base.CheckKeyspaceRequestLimits(0, n)
+	return n, base.CheckKeyspaceRequestLimits(0, n)
 }
 
-type limitFlags struct {
-	quota   quotaFlag
-	age     ageFlag
-	ops     opsFlag
-	request requestFlag
-}
+type limitFlags struct{ quota, ageMS, ops, request int64 }
 
 func defaultLimits() *limitFlags {
 	return &limitFlags{
-		quota: defaults.KeyspaceQuota, age: ageFlag(defaults.KeyspaceHistoryAge),
+		quota: defaults.KeyspaceQuota, ageMS: defaults.KeyspaceHistoryAge.Milliseconds(),
 		ops: base.KeyspaceDefaultTxnOps, request: base.KeyspaceDefaultRequestBytes,
 	}
 }
@@ -114,18 +93,23 @@ func defaultLimits() *limitFlags {
 // creation returns the request that creates a keyspace with these limits.
 func (f *limitFlags) creation(name string) *sharddv1.CreateKeyspaceRequest {
 	return &sharddv1.CreateKeyspaceRequest{
-		Name: name, QuotaBytes: int64(f.quota), HistoryAgeMs: f.ageMS(), MaxTxnOps: int64(f.ops), MaxRequestBytes: int64(f.request),
+		Name: name, QuotaBytes: f.quota, HistoryAgeMs: f.ageMS, MaxTxnOps: f.ops, MaxRequestBytes: f.request,
 	}
 }
 
 func (f *limitFlags) add(c *cobra.Command) {
-	c.Flags().Var(&f.quota, "quota", "reject puts once the keys and their history have this size; none for no quota")
-	c.Flags().Var(&f.age, "history-age", "compact revisions at this age; none compacts only on request and near the quota")
-	c.Flags().Var(&f.ops, "max-txn-ops", "reject transactions with more comparisons, or more operations in a branch; at most 4096")
-	c.Flags().Var(&f.request, "max-request-bytes", "reject writes above this size; at most 3MiB")
+	size := func(n int64) string { return cli.Bytes(uint64(n)) }
+	age := func(ms int64) string { return render.Duration(render.Millis(uint64(ms))) }
+	number := func(n int64) string { return strconv.FormatInt(n, 10) }
+	c.Flags().Var(&limitFlag{&f.quota, "size", parseQuota, size}, "quota",
+		"reject puts once the keys and their history have this size; none for no quota")
+	c.Flags().Var(&limitFlag{&f.ageMS, "duration", parseAge, age}, "history-age",
+		"compact revisions at this age; none compacts only on request and near the quota")
+	c.Flags().Var(&limitFlag{&f.ops, "int", parseOps, number}, "max-txn-ops",
+		"reject transactions with more comparisons, or more operations in a branch; at most 4096")
+	c.Flags().Var(&limitFlag{&f.request, "size", parseRequestBytes, size}, "max-request-bytes",
+		"reject writes above this size; at most 3MiB")
 }
-
-func (f *limitFlags) ageMS() int64 { return time.Duration(f.age).Milliseconds() }
 
 func limitsText(k *sharddv1.KeyspaceInfo) string {
 	text := "quota " + quotaText(k) + ", history age " + ageText(k)
@@ -179,18 +163,15 @@ alone exceed it, the keyspace rejects puts.`,
   shardctl keyspace set prod --history-age none`,
 		Args: oneName,
 		RunE: func(c *cobra.Command, args []string) error {
-			req := &sharddv1.SetKeyspaceLimitsRequest{Name: args[0]}
-			if c.Flags().Changed("quota") {
-				req.QuotaBytes = new(int64(f.quota))
+			given := func(flag string, value int64) *int64 {
+				if !c.Flags().Changed(flag) {
+					return nil
+				}
+				return &value
 			}
-			if c.Flags().Changed("history-age") {
-				req.HistoryAgeMs = new(f.ageMS())
-			}
-			if c.Flags().Changed("max-txn-ops") {
-				req.MaxTxnOps = new(int64(f.ops))
-			}
-			if c.Flags().Changed("max-request-bytes") {
-				req.MaxRequestBytes = new(int64(f.request))
+			req := &sharddv1.SetKeyspaceLimitsRequest{
+				Name: args[0], QuotaBytes: given("quota", f.quota), HistoryAgeMs: given("history-age", f.ageMS),
+				MaxTxnOps: given("max-txn-ops", f.ops), MaxRequestBytes: given("max-request-bytes", f.request),
 			}
 			if !slices.ContainsFunc(LimitFlagNames(), c.Flags().Changed) {
 				return cli.Usagef("nothing to change: pass --quota, --history-age, --max-txn-ops or --max-request-bytes")
