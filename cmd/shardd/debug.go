@@ -158,17 +158,14 @@ func ofShard(s base.ShardID) string {
 
 // members shows who is in a shard: n1/2, and the role of those that are not voters.
 func members(d *base.Descriptor) string {
-	var out string
+	names := make([]string, len(d.Replicas))
 	for i, r := range d.Replicas {
-		if i > 0 {
-			out += " "
-		}
-		out += r.Store.String() + "/" + r.Replica.String()
+		names[i] = r.Store.String() + "/" + r.Replica.String()
 		if r.Role != base.RoleVoter {
-			out += ":" + r.Role.String()
+			names[i] += ":" + r.Role.String()
 		}
 	}
-	return out
+	return strings.Join(names, " ")
 }
 
 // The JSON of `debug store`: ids are numbers, keys are quoted as in the table, absent records are absent.

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"os"
@@ -21,28 +22,19 @@ type Screen struct {
 
 // NewScreen returns a Screen on w, or nil if w is not a terminal that can move its cursor.
 func NewScreen(w io.Writer) *Screen {
-	f, ok := w.(*os.File)
-	if !ok || os.Getenv("TERM") == "dumb" || columns(f) == 0 {
+	width := func() int {
+		columns, _ := Size(w)
+		return columns
+	}
+	if width() == 0 {
 		return nil
 	}
-	return &Screen{w: w, width: func() int { return columns(f) }}
+	return &Screen{w: w, width: width}
 }
 
 // ScreenOf returns a Screen of a fixed width on any writer, for a terminal that is not this process's own.
 func ScreenOf(w io.Writer, width int) *Screen {
 	return &Screen{w: w, width: func() int { return width }}
-}
-
-// columns is the width of a terminal, 0 for anything else. A terminal that does not tell is taken for one of 80.
-func columns(f *os.File) int {
-	size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ)
-	switch {
-	case err != nil:
-		return 0
-	case size.Col == 0:
-		return 80
-	}
-	return int(size.Col)
 }
 
 // Width is how many columns a line may have: the last one stays free, since some terminals wrap on it.
@@ -100,11 +92,8 @@ func Size(w io.Writer) (columns, rows int) {
 		return 0, 0
 	}
 	size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ)
-	switch {
-	case err != nil:
+	if err != nil {
 		return 0, 0
-	case size.Col == 0 || size.Row == 0: // a terminal that does not tell
-		return 80, 24
 	}
-	return int(size.Col), int(size.Row)
+	return cmp.Or(int(size.Col), 80), cmp.Or(int(size.Row), 24) // a terminal that does not tell reports 0
 }

@@ -131,8 +131,7 @@ func (f *File) wrong(cause, remedy string) error {
 }
 
 func (f *File) unreadable(err error) error {
-	var p *fs.PathError
-	if errors.As(err, &p) {
+	if p, ok := errors.AsType[*fs.PathError](err); ok {
 		err = p.Err // without the path
 	}
 	return f.wrong("cannot be read: "+err.Error(),

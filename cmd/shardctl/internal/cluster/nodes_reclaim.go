@@ -49,7 +49,8 @@ The command waits until the nodes finish, unless you pass --timeout. The nodes c
 			if o.JSON() {
 				progress = io.Discard
 			}
-			if err := followReclaims(c, o, nodes, progress); err != nil {
+			err = o.WithAdminNoDeadline(c, func(ctx context.Context, a *admin.Client) error { return followReclaims(ctx, c, o, a, nodes, progress) })
+			if err != nil {
 				return err
 			}
 			return render.Print(c, o.JSON(), render.ListOf(nodes, (*reclaiming).toJSON), reclaimFailure(nodes), reclaimColumns.Text(nodes))
@@ -120,14 +121,7 @@ func startReclaims(c *cobra.Command, o *env.Conn, args []string) (nodes []*recla
 }
 
 // followReclaims shows the progress until all nodes have ended.
-func followReclaims(c *cobra.Command, o *env.Conn, nodes []*reclaiming, w io.Writer) error {
-	ctx, cancel := o.LongContext(c)
-	defer cancel()
-	a, err := o.OpenAdmin()
-	if err != nil {
-		return err
-	}
-	defer a.Close()
+func followReclaims(ctx context.Context, c *cobra.Command, o *env.Conn, a *admin.Client, nodes []*reclaiming, w io.Writer) error {
 	const goesOn = "The nodes continue to reclaim space. `shardctl nodes list` shows their disk usage."
 	screen := cli.NewScreen(w)
 	for {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 
@@ -145,9 +146,10 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 	}); err != nil {
 		return err
 	}
+	run := func(ctx context.Context, a *admin.Client) error { return runRecovery(ctx, o, c, a, failed, plan, f) }
 	if under && !f.dryRun {
 		fmt.Fprintf(render.Messages(c, asJSON), "a recovery from the loss of %s is in progress: resuming it\n", render.NodeNames(failed))
-		return runRecovery(o, c, failed, plan, f, asJSON)
+		return o.WithAdminNoDeadline(c, run)
 	}
 	if err := render.Write(render.Preview(c, asJSON, f.confirm == "" && !f.dryRun), recoveryText(plan, failed)); err != nil {
 		return err
@@ -171,7 +173,7 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 			return err
 		}
 	}
-	return runRecovery(o, c, failed, plan, f, asJSON)
+	return o.WithAdminNoDeadline(c, run)
 }
 
 // recoveryStatus shows the state of the recovery. It returns an error if the recovery of a shard has failed.
@@ -310,23 +312,17 @@ func recoveryFailure(r *sharddv1.RecoverQuorumResponse) error {
 // Like a job, a recovery runs in the cluster and continues if shardctl exits.
 
 // runRecovery starts or resumes the recovery of a plan, and follows it until it ends.
-func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.RecoverQuorumResponse,
-	f *recoverFlags, asJSON bool) error {
-	a, err := o.OpenAdmin()
-	if err != nil {
-		return o.Explain(c.Context(), err)
-	}
-	defer a.Close()
-	ctx, cancel := o.LongContext(c)
-	defer cancel()
+func runRecovery(ctx context.Context, o *env.Conn, c *cobra.Command, a *admin.Client, failed []uint64,
+	plan *sharddv1.RecoverQuorumResponse, f *recoverFlags) error {
 	r, err := a.StartRecoveryWith(ctx, failed, plan.GetPlanToken(), f.options())
 	if err != nil && !env.Retryable(err) {
-		return o.Explain(ctx, err)
+		return err
 	}
 	if err != nil {
 		r = plan // the next answer says whether the recovery has begun
 	}
-	v := &recoveryView{asJSON: asJSON, c: c, screen: cli.NewScreen(c.OutOrStdout())}
+	w := render.Messages(c, o.JSON())
+	v := &recoveryView{w: w, screen: cli.NewScreen(w)}
 	err = env.Poll(ctx, a.RecoveryStatus, func(now *sharddv1.RecoverQuorumResponse, trouble string) (bool, error) {
 		if trouble == "" {
 			r = now
@@ -345,31 +341,30 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 		return cli.Fail(cli.ExitUnreachable, "Start the surviving nodes, and repeat the command to resume the recovery.",
 			"no node has reported on the recovery for %s: %w", env.MaxSilence, err)
 	case err != nil:
-		return o.Explain(ctx, err)
+		return err
 	}
 	err = recoveryFailure(r)
 	if r.GetStage() == "" {
 		err = cli.Fail(cli.ExitCancelled, "Shards that were already recovered stay recovered. Repeat the command to make a new plan.",
 			"the recovery was cancelled")
 	}
-	if err := render.Print(c, asJSON, toRecoveryJSON(r, r.GetFailedNodes()), err, ""); err != nil {
+	if err := render.Print(c, o.JSON(), toRecoveryJSON(r, r.GetFailedNodes()), err, ""); err != nil {
 		return err
 	}
-	return render.Writef(render.Messages(c, asJSON), "recovered %s. Each shard now has one replica. The placement driver adds "+
+	return render.Writef(w, "recovered %s. Each shard now has one replica. The placement driver adds "+
 		"more when nodes are available,\nand `shardctl balance status` shows the progress.\n", recovered(r))
 }
 
 // recoveryView shows how far a recovery is: redrawn in place on a terminal, a line per change elsewhere, nothing for
 // JSON.
 type recoveryView struct {
-	c      *cobra.Command
+	w      io.Writer
 	screen *cli.Screen
-	asJSON bool
 	last   string
 }
 
 func (v *recoveryView) show(r *sharddv1.RecoverQuorumResponse, trouble string) error {
-	if v.asJSON || r.GetStage() == "" {
+	if r.GetStage() == "" {
 		return nil
 	}
 	line := stageText(r.GetStage()) + ", recovered " + recovered(r)
@@ -381,8 +376,7 @@ func (v *recoveryView) show(r *sharddv1.RecoverQuorumResponse, trouble string) e
 			return nil
 		}
 		v.last = line
-		_, err := fmt.Fprintln(v.c.OutOrStdout(), line)
-		return err
+		return render.Write(v.w, line+"\n")
 	}
 	lines := []string{line}
 	for _, s := range r.GetShards() {

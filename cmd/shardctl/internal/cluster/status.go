@@ -184,11 +184,7 @@ func illShards(ctx context.Context, a *admin.Client, nodes []*sharddv1.NodeInfo)
 
 // shardNames returns the names of the first most shards, or of all shards if most is 0, and then the number of omitted shards.
 func shardNames(ids []uint64, most int) []string {
-	names := render.ListOf(ids, render.ShardName)
-	if most > 0 && len(names) > most {
-		return append(names[:most], fmt.Sprintf("and %d more", len(ids)-most))
-	}
-	return names
+	return render.Abridge(render.ListOf(ids, render.ShardName), most)
 }
 
 const (

@@ -132,9 +132,7 @@ whole run.`,
 func (f *benchFlags) run(c *cobra.Command, o *env.Conn, p ycsb.Properties,
 	run func(context.Context, ycsb.Config) (*ycsb.Report, error)) error {
 	ctx := c.Context()
-	opening, cancel := context.WithTimeout(ctx, o.Timeout)
-	db, err := o.Open(opening)
-	cancel()
+	db, err := o.Open(ctx)
 	if err != nil {
 		return err
 	}

@@ -33,9 +33,7 @@ replica could not be compared and the others agree, the job fails and the comman
 				return nil, err
 			}
 		}
-		if spec.BytesPerSecond, err = input.BytesFlag("rate", rate); err != nil {
-			return nil, err
-		}
-		return spec, nil
+		spec.BytesPerSecond, err = input.BytesFlag("rate", rate)
+		return spec, err
 	})
 }

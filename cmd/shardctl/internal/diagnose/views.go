@@ -59,10 +59,7 @@ func toOpenViewJSON(v *sharddv1.ViewInfo) openViewJSON {
 func viewRanges(v view) string {
 	const shown = 2
 	ranges := render.ListOf(v.GetRanges(), func(r *sharddv1.ViewRange) string { return render.UserRange(r.GetStart(), r.GetEnd()) })
-	if len(ranges) > shown {
-		ranges = append(ranges[:shown], fmt.Sprintf("and %d more", len(ranges)-shown))
-	}
-	return strings.Join(ranges, " ")
+	return strings.Join(render.Abridge(ranges, shown), " ")
 }
 
 func viewNodes(v view) string {

@@ -83,7 +83,7 @@ func New(root *cobra.Command, getenv func(string) string, nw Network) *Conn {
 	f.StringVarP(&o.Output, "output", "o", "text", "output format: text or json")
 	o.credentials.addFlags(f)
 	f.StringVar(&o.context, "context", "", "name of the saved context to use ("+contextVariable+"; default: the current context)")
-	if err := root.RegisterFlagCompletionFunc("context", contextsOf(o).complete); err != nil {
+	if err := root.RegisterFlagCompletionFunc("context", o.completeContext); err != nil {
 		panic(err) // the flag was added just above
 	}
 	return o
@@ -110,7 +110,7 @@ func (o *Conn) check() error {
 // variables, the current context, and the default.
 func (o *Conn) settle() error {
 	flags := o.credentials
-	c, err := contextsOf(o).chosen(o.context)
+	c, err := o.chosenContext(o.context)
 	o.from = sources{err: err}
 	asked := c != nil && o.context != ""
 	name := ""
@@ -156,7 +156,7 @@ func (o *Conn) OpenAdmin() (*admin.Client, error) {
 	if o.from.err != nil {
 		return nil, o.from.err
 	}
-	opts := append(o.credentials.forAdmin(), admin.WithCluster(o.Cluster))
+	opts := append(clientOptions(&o.credentials, admin.WithTLS, admin.WithTokenFile, admin.WithToken), admin.WithCluster(o.Cluster))
 	return admin.Open(o.Endpoints, append(opts, o.Network.Options...)...)
 }
 
@@ -192,6 +192,17 @@ func (o *Conn) LongContext(c *cobra.Command) (context.Context, context.CancelFun
 func (o *Conn) WithAdmin(c *cobra.Command, f func(ctx context.Context, a *admin.Client) error) error {
 	ctx, cancel := context.WithTimeout(c.Context(), o.Timeout)
 	defer cancel()
+	return o.withAdmin(ctx, f)
+}
+
+// WithAdminNoDeadline is like WithAdmin, but f has a deadline only if the user passed --timeout.
+func (o *Conn) WithAdminNoDeadline(c *cobra.Command, f func(ctx context.Context, a *admin.Client) error) error {
+	ctx, cancel := o.LongContext(c)
+	defer cancel()
+	return o.withAdmin(ctx, f)
+}
+
+func (o *Conn) withAdmin(ctx context.Context, f func(ctx context.Context, a *admin.Client) error) error {
 	a, err := o.OpenAdmin()
 	if err != nil {
 		return o.Explain(ctx, err)
@@ -230,6 +241,17 @@ func (o *Conn) RunOnID(kind, prefix string,
 func (o *Conn) WithDB(c *cobra.Command, f func(ctx context.Context, db *client.DB) error) error {
 	ctx, cancel := context.WithTimeout(c.Context(), o.Timeout)
 	defer cancel()
+	return o.withDB(ctx, f)
+}
+
+// WithDBNoDeadline is like WithDB, but f has a deadline only if the user passed --timeout.
+func (o *Conn) WithDBNoDeadline(c *cobra.Command, f func(ctx context.Context, db *client.DB) error) error {
+	ctx, cancel := o.LongContext(c)
+	defer cancel()
+	return o.withDB(ctx, f)
+}
+
+func (o *Conn) withDB(ctx context.Context, f func(ctx context.Context, db *client.DB) error) error {
 	db, err := o.Open(ctx)
 	if err != nil {
 		return err
@@ -238,28 +260,16 @@ func (o *Conn) WithDB(c *cobra.Command, f func(ctx context.Context, db *client.D
 	return o.Explain(ctx, f(ctx, db))
 }
 
-// WithDBNoDeadline is like WithDB, but f has a deadline only if the user passed --timeout.
-func (o *Conn) WithDBNoDeadline(c *cobra.Command, f func(ctx context.Context, db *client.DB) error) error {
-	if c.Flags().Changed("timeout") {
-		return o.WithDB(c, f)
-	}
-	opening, cancel := context.WithTimeout(c.Context(), o.Timeout)
-	defer cancel()
-	db, err := o.Open(opening)
-	if err != nil {
-		return err
-	}
-	defer db.Close()
-	return o.Explain(c.Context(), f(c.Context(), db))
-}
-
-// Open connects to the cluster. The error, if any, has an exit code.
+// Open connects to the cluster within the timeout. The error, if any, has an exit code.
 func (o *Conn) Open(ctx context.Context) (*client.DB, error) {
 	if o.from.err != nil {
 		return nil, o.from.err
 	}
-	opts := append(o.credentials.forClient(), client.WithTimeout(o.Timeout), client.WithLabels(o.Labels), client.WithCluster(o.Cluster),
+	opts := clientOptions(&o.credentials, client.WithTLS, client.WithTokenFile, client.WithToken)
+	opts = append(opts, client.WithTimeout(o.Timeout), client.WithLabels(o.Labels), client.WithCluster(o.Cluster),
 		client.WithLogger(slog.New(o.notices)), client.WithDialOptions(o.Network.Options...))
+	ctx, stop := context.WithTimeout(ctx, o.Timeout)
+	defer stop()
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	watch := time.AfterFunc(joinTime, func() {

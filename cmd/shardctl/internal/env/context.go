@@ -116,7 +116,7 @@ any other cluster that later runs at the same addresses.`,
 				return err
 			}
 			current := ""
-			err = contextsOf(o).change(func(f *contexts.File) error {
+			err = o.changeContexts(func(f *contexts.File) error {
 				if _, err := f.Get(made.Name); err == nil && !replace {
 					return cli.Fail(cli.ExitConflict, "Nothing was changed. Pass --replace to overwrite the context.", "there is a context %s already",
 						made.Name)
@@ -215,10 +215,10 @@ func newContextUse(o *Conn) *cobra.Command {
 		Long: `Set the current context, which commands use unless you name another. After "shardctl context use ` + contexts.Default + `"
 there is no current context, and commands connect to ` + DefaultEndpoint + ` without TLS.`,
 		Args:              cobra.ExactArgs(1),
-		ValidArgsFunction: contextsOf(o).completeFirst,
+		ValidArgsFunction: o.completeFirstContext,
 		RunE: func(c *cobra.Command, args []string) error {
 			endpoints := []string{DefaultEndpoint}
-			if err := contextsOf(o).change(func(f *contexts.File) error {
+			if err := o.changeContexts(func(f *contexts.File) error {
 				if args[0] != contexts.Default {
 					made, err := f.Get(args[0])
 					if err != nil {
@@ -241,7 +241,7 @@ func newContextList(o *Conn) *cobra.Command {
 		Use:   "list",
 		Short: "List the contexts",
 		RunE: func(c *cobra.Command, _ []string) error {
-			f, err := contextsOf(o).read()
+			f, err := o.readContexts()
 			if err != nil {
 				return err
 			}
@@ -261,10 +261,10 @@ func newContextShow(o *Conn) *cobra.Command {
 		Long: `Show the contents of a context. Without NAME, show the connection settings in effect and the source of each setting: a
 flag, an environment variable, a context or the default.`,
 		Args:              cobra.MaximumNArgs(1),
-		ValidArgsFunction: contextsOf(o).completeFirst,
+		ValidArgsFunction: o.completeFirstContext,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				f, err := contextsOf(o).read()
+				f, err := o.readContexts()
 				if err != nil {
 					return err
 				}
@@ -314,12 +314,12 @@ func newContextRename(o *Conn) *cobra.Command {
 		Use:               "rename NAME NEW",
 		Short:             "Rename a context",
 		Args:              cobra.ExactArgs(2),
-		ValidArgsFunction: contextsOf(o).completeFirst,
+		ValidArgsFunction: o.completeFirstContext,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := contexts.CheckName(args[1]); err != nil {
 				return cli.Usagef("%w", err)
 			}
-			if err := contextsOf(o).change(func(f *contexts.File) error {
+			if err := o.changeContexts(func(f *contexts.File) error {
 				if _, err := f.Get(args[1]); err == nil {
 					return cli.Fail(cli.ExitConflict, "Nothing was changed.", "there is a context %s already", args[1])
 				}
@@ -340,9 +340,9 @@ func newContextRemove(o *Conn) *cobra.Command {
 		Long: `Remove a context. The command does not delete the credential files. You cannot remove the current context, because later
 commands would then connect to a different cluster.`,
 		Args:              cobra.ExactArgs(1),
-		ValidArgsFunction: contextsOf(o).completeFirst,
+		ValidArgsFunction: o.completeFirstContext,
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := contextsOf(o).change(func(f *contexts.File) error {
+			if err := o.changeContexts(func(f *contexts.File) error {
 				if f.Current() == args[0] {
 					return cli.Fail(cli.ExitConflict, "Nothing was changed. First switch to another context, for example with `shardctl "+
 						"context use "+contexts.Default+"`.",
@@ -382,20 +382,16 @@ type sources struct {
 	err                error  // why the context could not be read; reported when a command connects
 }
 
-// contextFile is the file of contexts that the environment names.
-type contextFile struct{ getenv func(string) string }
+// contextsPath returns the file of contexts that the environment names.
+func (o *Conn) contextsPath() (string, error) { return contexts.Path(o.Getenv(contexts.Variable)) }
 
-func contextsOf(o *Conn) contextFile { return contextFile{o.Getenv} }
-
-func (f contextFile) path() (string, error) { return contexts.Path(f.getenv(contexts.Variable)) }
-
-// chosen returns the context to use, or nil if there is none. flag is the value of --context.
-func (f contextFile) chosen(flag string) (*contexts.Context, error) {
-	name := cmp.Or(flag, f.getenv(contextVariable))
+// chosenContext returns the context to use, or nil if there is none. flag is the value of --context.
+func (o *Conn) chosenContext(flag string) (*contexts.Context, error) {
+	name := cmp.Or(flag, o.Getenv(contextVariable))
 	if name == contexts.Default {
 		return nil, nil
 	}
-	path, err := f.path()
+	path, err := o.contextsPath()
 	if err != nil {
 		if name == "" {
 			return nil, nil // the user did not ask for a context
@@ -446,9 +442,9 @@ func (f sources) line() string {
 	return strings.Join(parts, ", ")
 }
 
-// read returns what is in the file, for a command that is about it.
-func (f contextFile) read() (*contexts.File, error) {
-	path, err := f.path()
+// readContexts returns what is in the file, for a command that is about it.
+func (o *Conn) readContexts() (*contexts.File, error) {
+	path, err := o.contextsPath()
 	if err != nil {
 		return nil, err
 	}
@@ -456,19 +452,19 @@ func (f contextFile) read() (*contexts.File, error) {
 	return all, aboutContext(err)
 }
 
-// change changes the file.
-func (f contextFile) change(change func(*contexts.File) error) error {
-	path, err := f.path()
+// changeContexts changes the file.
+func (o *Conn) changeContexts(change func(*contexts.File) error) error {
+	path, err := o.contextsPath()
 	if err != nil {
 		return err
 	}
 	return aboutContext(contexts.Update(path, change))
 }
 
-// complete completes the name of a context.
-func (f contextFile) complete(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
+// completeContext completes the name of a context.
+func (o *Conn) completeContext(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	names := []string{contexts.Default}
-	if all, err := f.read(); err == nil {
+	if all, err := o.readContexts(); err == nil {
 		for _, c := range all.All() {
 			names = append(names, c.Name+"\t"+strings.Join(c.Endpoints, " "))
 		}
@@ -476,10 +472,10 @@ func (f contextFile) complete(*cobra.Command, []string, string) ([]string, cobra
 	return names, cobra.ShellCompDirectiveNoFileComp
 }
 
-// completeFirst is complete for the first argument.
-func (f contextFile) completeFirst(c *cobra.Command, args []string, start string) ([]string, cobra.ShellCompDirective) {
+// completeFirstContext is completeContext for the first argument.
+func (o *Conn) completeFirstContext(c *cobra.Command, args []string, start string) ([]string, cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	return f.complete(c, args, start)
+	return o.completeContext(c, args, start)
 }

@@ -5,8 +5,6 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
 )
@@ -89,32 +87,17 @@ func (s *credentials) check() error {
 	return nil
 }
 
-// forAdmin returns the options of admin clients.
-func (s *credentials) forAdmin() (out []admin.Option) {
+// clientOptions returns the credentials as options of the admin client or of the client for keys, given that package's constructors.
+func clientOptions[O any](s *credentials, tls func(ca, cert, key string) O, tokenFile, token func(string) O) []O {
 	if s.ca == "" {
 		return nil
 	}
-	out = append(out, admin.WithTLS(s.ca, s.cert, s.key))
+	out := []O{tls(s.ca, s.cert, s.key)}
 	switch {
 	case s.tokenFile != "":
-		out = append(out, admin.WithTokenFile(s.tokenFile))
+		out = append(out, tokenFile(s.tokenFile))
 	case s.token != "":
-		out = append(out, admin.WithToken(s.token))
-	}
-	return out
-}
-
-// forClient returns the options of clients.
-func (s *credentials) forClient() (out []client.Option) {
-	if s.ca == "" {
-		return nil
-	}
-	out = append(out, client.WithTLS(s.ca, s.cert, s.key))
-	switch {
-	case s.tokenFile != "":
-		out = append(out, client.WithTokenFile(s.tokenFile))
-	case s.token != "":
-		out = append(out, client.WithToken(s.token))
+		out = append(out, token(s.token))
 	}
 	return out
 }

@@ -78,11 +78,10 @@ func (o *Conn) Explain(ctx context.Context, err error) error {
 
 // tell adds the sources of the endpoints and credentials to a connection error.
 func (o *Conn) tell(err error) error {
-	var e *cli.Error
-	if line := o.from.line(); line != "" && errors.As(err, &e) {
+	if e, ok := errors.AsType[*cli.Error](err); ok && o.from.line() != "" {
 		switch e.Code {
 		case cli.ExitUnreachable, cli.ExitTimeout, cli.ExitDenied:
-			e.Next = strings.TrimPrefix(e.Next+"\n"+line, "\n")
+			e.Next = strings.TrimPrefix(e.Next+"\n"+o.from.line(), "\n")
 		}
 	}
 	return err

@@ -70,12 +70,7 @@ func start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 
 // Follow shows the progress of a job until it ends. It opens its own client, so that the timeout for one call does not apply.
 func Follow(o *env.Conn, c *cobra.Command, id uint64, last *sharddv1.Job, asJSON bool) error {
-	a, err := o.OpenAdmin()
-	if err != nil {
-		return o.Explain(c.Context(), err)
-	}
-	defer a.Close()
-	return o.Explain(c.Context(), watchJob(o, c, a, id, last, asJSON))
+	return o.WithAdminNoDeadline(c, func(ctx context.Context, a *admin.Client) error { return watchJob(ctx, o, c, a, id, last, asJSON) })
 }
 
 // planFailure returns an error if the job of a dry run would fail at once. An obstacle that the job would wait for is no error.

@@ -70,16 +70,8 @@ func (v *linesView) show(j *sharddv1.Job, elapsed time.Duration, trouble string)
 	return render.Write(v.w, strings.Join(append(lines, ""), "\n"))
 }
 
-// quietView shows nothing: the result alone is wanted.
-type quietView struct{}
-
-func (quietView) show(*sharddv1.Job, time.Duration, string) error { return nil }
-
-// newView is the view for the output of a command: nothing for JSON, bars on a terminal, lines elsewhere.
-func newView(w io.Writer, asJSON bool) jobView {
-	if asJSON {
-		return quietView{}
-	}
+// newView draws bars on a terminal, and prints lines elsewhere.
+func newView(w io.Writer) jobView {
 	if s := cli.NewScreen(w); s != nil {
 		return &barsView{screen: s}
 	}
@@ -87,11 +79,9 @@ func newView(w io.Writer, asJSON bool) jobView {
 }
 
 // watchJob follows a job, prints the result and returns the error with its exit code.
-func watchJob(o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *sharddv1.Job, asJSON bool) error {
-	ctx, cancel := o.LongContext(c)
-	defer cancel()
+func watchJob(ctx context.Context, o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *sharddv1.Job, asJSON bool) error {
 	get := func(ctx context.Context) (*sharddv1.Job, error) { return a.GetJob(ctx, id) }
-	j, err := follow(ctx, get, newView(c.OutOrStdout(), asJSON), last)
+	j, err := follow(ctx, get, newView(render.Messages(c, asJSON)), last)
 	name := render.JobName(id)
 	switch {
 	case c.Context().Err() != nil:

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -128,11 +129,11 @@ func TestAMoveAsLines(t *testing.T) {
 func TestWatchingGivesUpAfterLongSilenceOnly(t *testing.T) {
 	jobs := append(aMove()[:2:2], make([]*sharddv1.Job, 59)...)
 	jobs = append(jobs, aMove()[9])
-	if j, err := watchOf(t, jobs, quietView{}, func() {}); err != nil || j.GetState() != admin.JobDone {
+	if j, err := watchOf(t, jobs, newView(io.Discard), func() {}); err != nil || j.GetState() != admin.JobDone {
 		t.Errorf("after 59 s of silence: %v, %v", j, err)
 	}
 	jobs = append(aMove()[:2:2], make([]*sharddv1.Job, 200)...)
-	if j, err := watchOf(t, jobs, quietView{}, func() {}); !errors.Is(err, admin.ErrUnreachable) || j == nil {
+	if j, err := watchOf(t, jobs, newView(io.Discard), func() {}); !errors.Is(err, admin.ErrUnreachable) || j == nil {
 		t.Errorf("after 200 s of silence: %v, %v", j, err)
 	}
 }

@@ -39,9 +39,7 @@ func checkText(r *sharddv1.KeyspaceCheck) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "checked revision %d: %s, %s, %s, %s; %s\n", r.Revision, cli.Count(r.Keys, "key"), cli.Count(r.Versions, "version"),
 		cli.Count(r.Leases, "lease"), cli.Bytes(uint64(r.Bytes)), render.Either(r.ProblemCount == 0, "no problems", cli.Count(r.ProblemCount, "problem")))
-	for _, p := range r.Problems {
-		fmt.Fprintf(&b, "  %s\n", render.Printable(p))
-	}
+	b.WriteString(render.Indent(r.Problems))
 	if more := r.ProblemCount - int64(len(r.Problems)); more > 0 {
 		fmt.Fprintf(&b, "  and %d more\n", more)
 	}

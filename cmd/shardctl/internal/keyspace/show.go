@@ -131,10 +131,7 @@ that orders the writes. The grant is what a principal needs in the access docume
 }
 
 func describe(k info, shards []string) string {
-	shardsText := strings.Join(shards[:min(len(shards), render.MaxNames)], " ")
-	if len(shards) > render.MaxNames {
-		shardsText += fmt.Sprintf(" and %d more", len(shards)-render.MaxNames)
-	}
+	shardsText := strings.Join(render.Abridge(shards, render.MaxNames), " ")
 	fields := []string{"keyspace", k.Name, "state", k.State}
 	if hasHead(k) {
 		fields = append(fields, "revision", strconv.FormatInt(k.Revision, 10),

@@ -70,11 +70,9 @@ func shardTitle(s shard) string {
 }
 
 func replicaNodes(s shard) string {
-	var nodes []string
-	for _, r := range s.GetReplicas() {
-		nodes = append(nodes, render.NodeName(r.GetNodeId())+render.Either(r.GetRole() == "voter", "", ":"+r.GetRole()))
-	}
-	return strings.Join(nodes, " ")
+	return strings.Join(render.ListOf(s.GetReplicas(), func(r *sharddv1.ReplicaInfo) string {
+		return render.NodeName(r.GetNodeId()) + render.Either(r.GetRole() == "voter", "", ":"+r.GetRole())
+	}), " ")
 }
 
 func newShardsLocate(o *env.Conn) *cobra.Command {

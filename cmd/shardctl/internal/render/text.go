@@ -56,7 +56,15 @@ func Preview(c *cobra.Command, asJSON, asks bool) io.Writer {
 	return Messages(c, asJSON)
 }
 
-// Pad cuts or fills text to a width in columns.
+// Abridge returns the first most names, and then the number of omitted names. If most is 0, it returns all names.
+func Abridge(names []string, most int) []string {
+	if most <= 0 || len(names) <= most {
+		return names
+	}
+	return append(names[:most:most], fmt.Sprintf("and %d more", len(names)-most))
+}
+
+// Pad  cuts or fills text to a width in columns.
 func Pad(s string, width int) string {
 	s = cli.Cut(s, width)
 	return s + strings.Repeat(" ", max(0, width-utf8.RuneCountInString(s)))

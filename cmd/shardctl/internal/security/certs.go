@@ -52,11 +52,10 @@ certificates from your own PKI.`,
 
 // fileError turns what is wrong with a file into an error with advice.
 func fileError(err error) error {
-	var e *pki.FileError
-	if !errors.As(err, &e) {
-		return err
+	if e, ok := errors.AsType[*pki.FileError](err); ok {
+		return cli.Fail(cli.ExitFailed, render.Sentence(e.Remedy), "%s: %s", e.File, e.Cause)
 	}
-	return cli.Fail(cli.ExitFailed, render.Sentence(e.Remedy), "%s: %s", e.File, e.Cause)
+	return err
 }
 
 // certJSON is a certificate or a private key.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
 )
@@ -81,10 +82,7 @@ func (f *etcdExport) rows(ctx context.Context, db *client.DB, done *rowProgress)
 }
 
 func (f *etcdExport) run(ctx context.Context, c *cobra.Command, db *client.DB, w *etcd.Writer) error {
-	done := newRowProgress(c, "exported")
-	if f.dryRun {
-		done.verb = "checked"
-	}
+	done := newRowProgress(c, render.Either(f.dryRun, "checked", "exported"))
 	for row, err := range f.rows(ctx, db, done) {
 		if err != nil {
 			return err

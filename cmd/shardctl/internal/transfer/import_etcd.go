@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/keyspace"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
 	"github.com/shardd/shardd/internal/wire"
@@ -226,10 +227,7 @@ func looksLikeAddress(name string) bool {
 
 // pass reads the source once. It writes the rows to db, or without one names those that do not fit.
 func (f *etcdImport) pass(ctx context.Context, c *cobra.Command, db *client.DB) (*rowProgress, error) {
-	done := f.progress(c, "imported")
-	if db == nil {
-		done.verb = "checked"
-	}
+	done := f.progress(c, render.Either(db == nil, "checked", "imported"))
 	im := &importer{flags: &importFlags{parallel: f.parallel, priority: f.priority}, ctx: ctx, db: db, done: done}
 	err := f.source.Scan(ctx, f.stored, func(from etcd.Row) error {
 		row := importRow{key: f.mapped(from.Key), value: from.Value}
