@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"time"
@@ -78,23 +77,16 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 	}
 	var pair [2]*system
 	for i, binary := range []string{cfg.Old, cfg.New} {
-		dir := filepath.Join(work, fmt.Sprint(i))
-		if err := os.MkdirAll(dir, 0o755); err != nil {
-			return err
-		}
-		var secure *credentials
+		cluster := sharddCluster{binary: binary, dir: filepath.Join(work, fmt.Sprint(i)), flags: slices.Concat(cfg.Flags, cfg.Own[i])}
 		if cfg.Secure && i == 1 {
-			if secure, err = newCredentials(dir); err != nil {
+			if cluster.secure, err = newCredentials(cluster.dir); err != nil {
 				return err
 			}
 		}
-		if pair[i], err = startShardd(ctx, binary, dir, cfg.Shards, load, slices.Concat(cfg.Flags, cfg.Own[i]), secure); err != nil {
+		if pair[i], err = cluster.startLoaded(ctx, cfg.Shards, load); err != nil {
 			return fmt.Errorf("%s: %w", binary, err)
 		}
 		defer func() { err = errors.Join(err, pair[i].close()) }()
-		if err := pair[i].load(ctx, load); err != nil {
-			return fmt.Errorf("%s: %w", binary, err)
-		}
 	}
 	fmt.Printf("%s; %d records of 1 KiB, %d turns of %s each\n\n", ycsb.DescribeMachine(), cfg.Records, cfg.Turns, cfg.Turn)
 	fmt.Println("| cell | old ops/s | new ops/s | ratio (half of the pairs lie within) | server CPU us/op old / new | " +

@@ -134,7 +134,7 @@ func killOne(ctx context.Context, cfg failoverConfig, binary, work string, victi
 	if err != nil {
 		return t, err
 	}
-	s, err := startShardd(ctx, binary, dir, cfg.Shards, p, cfg.Flags, nil)
+	s, err := sharddCluster{binary: binary, dir: dir, flags: cfg.Flags}.startOver(ctx, cfg.Shards, p)
 	if err != nil {
 		return t, err
 	}

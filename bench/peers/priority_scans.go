@@ -132,14 +132,12 @@ func runScans(ctx context.Context, cfg priorityConfig, binary, work string) erro
 		if err != nil {
 			return err
 		}
-		if s.system, err = startShardd(ctx, binaries[i], dir, cfg.Shards, load, cfg.Flags, nil); err != nil {
+		cluster := sharddCluster{binary: binaries[i], dir: dir, flags: cfg.Flags}
+		if s.system, err = cluster.startLoaded(ctx, cfg.Shards, load); err != nil {
 			return err
 		}
 		defer s.close()
 		s.cells = map[scansLoad]*scansCell{}
-		if err := s.load(ctx, load); err != nil {
-			return err
-		}
 		for row, err := range s.shardd.All().Scan(ctx, client.KeysOnly()) {
 			if err != nil {
 				return err

@@ -234,16 +234,9 @@ func startLimited(ctx context.Context, cfg scaleConfig, binary, dir string) (*li
 	if err != nil {
 		return nil, err
 	}
-	splits, err := ycsb.Splits(p, nodes*cfg.Shards)
+	s, err := sharddCluster{binary: binary, dir: dir, flags: cfg.Flags, env: []string{"GOMAXPROCS=1"}}.startLoaded(ctx, nodes*cfg.Shards, p)
 	if err != nil {
 		return nil, err
-	}
-	s, err := sharddCluster{binary: binary, dir: dir, splits: splits, flags: cfg.Flags, env: []string{"GOMAXPROCS=1"}}.start(ctx)
-	if err != nil {
-		return nil, err
-	}
-	if err := s.load(ctx, p); err != nil {
-		return nil, errors.Join(err, s.close())
 	}
 	return &limitedCluster{system: s, cfg: cfg, updates: p}, nil
 }

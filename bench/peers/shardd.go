@@ -27,14 +27,24 @@ type sharddCluster struct {
 	secure *credentials
 }
 
-// startShardd starts three nodes with so many shards over the records that will be loaded, at the product's defaults.
-func startShardd(ctx context.Context, binary, dir string, shards int, p ycsb.Properties, flags []string,
-	secure *credentials) (*system, error) {
-	splits, err := ycsb.Splits(p, shards)
+// startOver starts the nodes with so many shards over the records of a workload.
+func (c sharddCluster) startOver(ctx context.Context, shards int, p ycsb.Properties) (_ *system, err error) {
+	if c.splits, err = ycsb.Splits(p, shards); err != nil {
+		return nil, err
+	}
+	return c.start(ctx)
+}
+
+// startLoaded is startOver that also stores the records.
+func (c sharddCluster) startLoaded(ctx context.Context, shards int, p ycsb.Properties) (*system, error) {
+	s, err := c.startOver(ctx, shards, p)
 	if err != nil {
 		return nil, err
 	}
-	return sharddCluster{binary: binary, dir: dir, splits: splits, flags: flags, secure: secure}.start(ctx)
+	if err := s.load(ctx, p); err != nil {
+		return nil, errors.Join(err, s.close())
+	}
+	return s, nil
 }
 
 // start starts the nodes, and waits until all shards have their replicas and a leader.

@@ -100,15 +100,12 @@ func (cfg shardsConfig) sizes() config {
 func (cfg shardsConfig) measure(ctx context.Context, etcd *system, binaries []string, dir string, shards int, load ycsb.Properties) (err error) {
 	systems := []*system{etcd}
 	for i, binary := range binaries {
-		own := filepath.Join(dir, fmt.Sprint(i))
+		cluster := sharddCluster{binary: binary, dir: filepath.Join(dir, fmt.Sprint(i)), flags: cfg.Flags}
 		var s *system
-		if s, err = startShardd(ctx, binary, own, shards, load, cfg.Flags, nil); err != nil {
+		if s, err = cluster.startLoaded(ctx, shards, load); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, s.close()) }()
-		if err := s.load(ctx, load); err != nil {
-			return err
-		}
 		systems = append(systems, s)
 	}
 	cells, err := inTurns(ctx, systems, cellSpec{uniformUpdates, cfg.Clients}, cfg.sizes(), cfg.Turns)

@@ -37,8 +37,7 @@ func (c *clientDB) Insert(ctx context.Context, key, record []byte) error {
 }
 
 func (c *clientDB) Update(ctx context.Context, key, record []byte) error {
-	_, err := c.keys.Put(ctx, key, record)
-	return err
+	return c.Insert(ctx, key, record)
 }
 
 func (c *clientDB) Scan(ctx context.Context, start []byte, count int, visit func(key, record []byte)) error {

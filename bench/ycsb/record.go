@@ -110,18 +110,13 @@ func (w *workload) appendField(buf []byte, r *rand.Rand, stream *words) []byte {
 // appendModified appends the record with one field replaced by a random one, or a random record if the given one is
 // not a record.
 func (w *workload) appendModified(buf, record []byte, r *rand.Rand) []byte {
-	pick := r.IntN(w.set.fieldCount)
-	rest := record
-	for range pick {
-		_, after, ok := cutField(rest)
-		if !ok {
+	var rest []byte // the record from the chosen field on
+	after, ok := record, true
+	for range r.IntN(w.set.fieldCount) + 1 {
+		rest = after
+		if _, after, ok = cutField(rest); !ok {
 			return w.appendRandom(buf, r)
 		}
-		rest = after
-	}
-	_, after, ok := cutField(rest)
-	if !ok {
-		return w.appendRandom(buf, r)
 	}
 	stream := words(r.Uint64())
 	buf = append(buf, record[:len(record)-len(rest)]...)

@@ -137,12 +137,10 @@ func (o *outcome) report(name string, elapsed time.Duration, openLoop bool) OpRe
 		r.OpsPerSec = float64(r.Count) / elapsed.Seconds()
 	}
 	if openLoop {
-		service := r.Latency
-		r.Latency, r.Service = o.intended.latency(), &service
+		r.Latency, r.Service = o.intended.latency(), new(r.Latency)
 	}
 	if o.failed.count > 0 {
-		failed := o.failed.latency()
-		r.Errors, r.ErrorLatency = o.classes, &failed
+		r.Errors, r.ErrorLatency = o.classes, new(o.failed.latency())
 	}
 	return r
 }
