@@ -68,16 +68,13 @@ func New(t testing.TB, bin Binaries, n int) *Cluster {
 	testutil.Must(t, err)
 	c := &Cluster{t: t, bin: bin, Dir: dir}
 	ports := FreePorts(t, 2*n)
-	var addrs []string
 	for i := range n {
 		nd := &Node{Index: i, Dir: filepath.Join(dir, fmt.Sprintf("node%d", i)), Addr: ports[2*i], HTTP: ports[2*i+1],
 			LogPath: filepath.Join(dir, fmt.Sprintf("node%d.log", i))}
 		c.Nodes = append(c.Nodes, nd)
-		addrs = append(addrs, nd.Addr)
 	}
-	if c.Admin, err = admin.Open(addrs); err != nil {
-		t.Fatal(err)
-	}
+	c.Admin, err = admin.Open(c.Addrs())
+	testutil.Must(t, err)
 	t.Cleanup(c.close)
 	return c
 }
@@ -212,9 +209,7 @@ func (c *Cluster) signal(i int, sig syscall.Signal) {
 // Until repeats try until it succeeds; the test fails after Patience.
 func (c *Cluster) Until(what string, try func(ctx context.Context) error) {
 	c.t.Helper()
-	if err := workload.Until(c.t.Context(), Patience, try); err != nil {
-		c.t.Fatalf("%s: %v", what, err)
-	}
+	workload.MustUntil(c.t, what, try)
 }
 
 // WaitHealthy waits until every node that runs has reported itself healthy, and every shard has a leader and all its replicas.

@@ -12,7 +12,6 @@ import (
 // PutOnFile gives node i, which has not been started yet, a disk of so many bytes that can also stall: an ext4 file system
 // in a file. The error says what this machine lacks for it: the right to mount, loop devices, or mkfs.ext4.
 func (c *Cluster) PutOnFile(i int, bytes int64) (*Disk, error) {
-	n := c.Nodes[i]
 	d := &Disk{c: c, path: filepath.Join(c.Dir, fmt.Sprintf("disk%d", i))}
 	image := d.path + ".img"
 	if err := os.MkdirAll(d.path, 0o755); err != nil {
@@ -29,14 +28,8 @@ func (c *Cluster) PutOnFile(i int, bytes int64) (*Disk, error) {
 			return nil, fmt.Errorf("%s: %w: %s", args[0], err, out)
 		}
 	}
-	// Detached, since the node still runs: the file system goes with its process.
-	c.t.Cleanup(func() {
-		d.Thaw()
-		if err := unix.Unmount(d.path, unix.MNT_DETACH); err != nil {
-			c.t.Errorf("unmount %s: %v", d.path, err)
-		}
-	})
-	n.Dir = filepath.Join(d.path, "data")
+	d.giveTo(c.Nodes[i])
+	c.t.Cleanup(d.Thaw) // runs before the unmount
 	return d, nil
 }
 

@@ -22,7 +22,6 @@ type Disk struct {
 // skipped if it may not mount one.
 func (c *Cluster) PutOnDisk(i int, bytes int64) *Disk {
 	c.t.Helper()
-	n := c.Nodes[i]
 	d := &Disk{c: c, path: filepath.Join(c.Dir, fmt.Sprintf("disk%d", i))}
 	testutil.Must(c.t, os.MkdirAll(d.path, 0o755))
 	err := unix.Mount("tmpfs", d.path, "tmpfs", 0, fmt.Sprintf("size=%d", bytes))
@@ -32,14 +31,19 @@ func (c *Cluster) PutOnDisk(i int, bytes int64) *Disk {
 	case err != nil:
 		c.t.Fatalf("mount a tmpfs at %s: %v", d.path, err)
 	}
+	d.giveTo(c.Nodes[i])
+	return d
+}
+
+// giveTo puts the data of a node on the mounted disk, and unmounts the disk at the end of the test.
+func (d *Disk) giveTo(n *Node) {
 	// Detached, since the node still runs: the file system goes with its process.
-	c.t.Cleanup(func() {
+	d.c.t.Cleanup(func() {
 		if err := unix.Unmount(d.path, unix.MNT_DETACH); err != nil {
-			c.t.Errorf("unmount %s: %v", d.path, err)
+			d.c.t.Errorf("unmount %s: %v", d.path, err)
 		}
 	})
 	n.Dir = filepath.Join(d.path, "data")
-	return d
 }
 
 func (d *Disk) junk() string { return filepath.Join(d.path, "junk") }

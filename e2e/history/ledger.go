@@ -33,13 +33,6 @@ func (l *Ledger) Maybe(key, value string) {
 	l.mu.Unlock()
 }
 
-// Len is the number of acknowledged writes.
-func (l *Ledger) Len() int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return len(l.acked)
-}
-
 // Compare judges everything that the cluster holds of the ledger's keys. It returns nil, or an error that names the
 // first keys that are lost, changed or were never written.
 func (l *Ledger) Compare(found map[string]string) error {

@@ -105,7 +105,7 @@ func watchRowExpire(c *txnClient) {
 // WaitSwept waits until no expiring row is left. It reads snapshots, which remove none.
 func (l *Transactions) WaitSwept() {
 	l.t.Helper()
-	mustUntil(l.t, "all expired rows are swept", func(ctx context.Context) error {
+	MustUntil(l.t, "all expired rows are swept", func(ctx context.Context) error {
 		ranges := rangesOf(l.db, expiringPrefixes...)
 		s, err := l.db.Snapshot(ctx, ranges...)
 		if err != nil {

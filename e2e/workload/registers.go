@@ -325,7 +325,7 @@ func (l *Registers) Gaps() []time.Duration {
 func (l *Registers) WaitWrites(why string) {
 	l.t.Helper()
 	from := l.Now()
-	mustUntil(l.t, "writes "+why, func(context.Context) error { return l.Written(from) })
+	MustUntil(l.t, "writes "+why, func(context.Context) error { return l.Written(from) })
 }
 
 // Written fails while the own client of a shard has no write acknowledged that it called since from.
@@ -384,7 +384,7 @@ func (l *Registers) Judge(round int) (operations int) {
 	for shard := range l.Shards {
 		for r := range l.Keys {
 			key := fmt.Sprintf("%02d/reg/%d/%d", shard, round, r)
-			mustUntil(l.t, "final read", func(ctx context.Context) error {
+			MustUntil(l.t, "final read", func(ctx context.Context) error {
 				if _, _, ok := c.get(ctx, key); !ok {
 					return fmt.Errorf("key %s cannot be read", key)
 				}
@@ -406,7 +406,7 @@ func (l *Registers) CompareLedger() {
 	found := map[string]string{}
 	for shard := range l.Shards {
 		prefix := fmt.Appendf(nil, "%02d/led/", shard)
-		mustUntil(l.t, "scan "+string(prefix), func(ctx context.Context) error {
+		MustUntil(l.t, "scan "+string(prefix), func(ctx context.Context) error {
 			return collect(l.DBs[0].Prefix(prefix).Scan(ctx), found)
 		})
 	}

@@ -183,7 +183,7 @@ func settle(t testing.TB, rnd *rand.Rand, r *repeatable) string {
 func (w *RequestIDs) check(t testing.TB, rnd *rand.Rand) {
 	for i, key := range additionCounters() {
 		var row *pb.GetResponse
-		mustUntil(t, "read a counter of the additions", func(ctx context.Context) error {
+		MustUntil(t, "read a counter of the additions", func(ctx context.Context) error {
 			return w.Ports.unary(rnd, func(kv pb.KVServiceClient) (err error) {
 				if row, err = kv.Get(ctx, &pb.GetRequest{Key: key}); status.Code(err) == codes.NotFound {
 					return nil

@@ -124,7 +124,7 @@ func (l *Transactions) AfterFault(name string, mended time.Time) {
 // waitFor waits until each of the operations has succeeded in a call since from.
 func (l *Transactions) waitFor(when string, from time.Duration, ops []string) {
 	l.t.Helper()
-	mustUntil(l.t, "transactions "+when, func(context.Context) error {
+	MustUntil(l.t, "transactions "+when, func(context.Context) error {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		for _, op := range ops {

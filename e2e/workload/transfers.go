@@ -72,7 +72,7 @@ func (l *TransferLedger) Start(t testing.TB, db *client.DB, pause time.Duration)
 	if l.Pace != nil {
 		least = 1
 	}
-	mustUntil(t, "all tellers work", func(context.Context) error {
+	MustUntil(t, "all tellers work", func(context.Context) error {
 		if counts := l.Counts(); slices.Min(counts) < least {
 			return fmt.Errorf("transfers: %v", counts)
 		}
@@ -99,7 +99,7 @@ func (l *TransferLedger) Check(t testing.TB, db *client.DB, prefix string, befor
 			keys = append(keys, append([]byte(prefix), l.key(teller, account)...))
 		}
 		got := make([]int64, len(keys))
-		mustUntil(t, "the ledger is read", func(ctx context.Context) error {
+		MustUntil(t, "the ledger is read", func(ctx context.Context) error {
 			values, err := all.MultiGet(ctx, keys)
 			for i, v := range values {
 				got[i], _ = strconv.ParseInt(string(v.Bytes), 10, 64) // an account without a row has nothing

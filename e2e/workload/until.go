@@ -36,8 +36,8 @@ func Until(ctx context.Context, patience time.Duration, try func(ctx context.Con
 	}
 }
 
-// mustUntil repeats try until it succeeds; the test fails after Patience.
-func mustUntil(t testing.TB, what string, try func(ctx context.Context) error) {
+// MustUntil repeats try until it succeeds; the test fails after Patience.
+func MustUntil(t testing.TB, what string, try func(ctx context.Context) error) {
 	t.Helper()
 	if err := Until(t.Context(), Patience, try); err != nil {
 		t.Fatalf("%s: %v", what, err)
