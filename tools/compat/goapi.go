@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"go/ast"
 	"go/parser"
@@ -29,10 +30,8 @@ func goAPI(old, today string) ([]string, error) {
 		wg.Go(func() { modules[i], errs[i] = loadAPI(dir) })
 	}
 	wg.Wait()
-	for _, err := range errs {
-		if err != nil {
-			return nil, err
-		}
+	if err := cmp.Or(errs[:]...); err != nil {
+		return nil, err
 	}
 	var out []string
 	for _, c := range apidiff.ModuleChanges(modules[0], modules[1]).Changes {

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -66,18 +66,13 @@ func readReleases(file string) ([]*release, error) {
 
 // forbidden returns what is not allowed.
 func (r *release) forbidden(found []string) []string {
-	var out []string
-next:
-	for _, f := range found {
-		for _, a := range r.allowed {
-			if a.re.MatchString(f) {
-				a.used = true
-				continue next
-			}
+	return slices.DeleteFunc(found, func(f string) bool {
+		i := slices.IndexFunc(r.allowed, func(a *allowance) bool { return a.re.MatchString(f) })
+		if i >= 0 {
+			r.allowed[i].used = true
 		}
-		out = append(out, f)
-	}
-	return out
+		return i >= 0
+	})
 }
 
 // checkOut puts the files of a commit of the repository at root into dir, which is empty.
@@ -94,12 +89,8 @@ func checkOut(root, commit, dir string) error {
 			"In a shallow clone `git fetch --unshallow` brings it; files without .git cannot be checked: clone the repository",
 			commit, err)
 	}
-	tmp, err := os.MkdirTemp("", "shardd-released-")
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(tmp)
-	archive := filepath.Join(tmp, "release.zip")
+	archive := dir + ".zip"
+	defer os.Remove(archive)
 	if err := git("archive", "--format=zip", "--output="+archive, commit); err != nil {
 		return err
 	}
