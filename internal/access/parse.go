@@ -190,6 +190,14 @@ func (p *parser) list(v *yaml.Node) []*yaml.Node {
 	})
 }
 
+// listOf reads each entry of a list.
+func listOf[T any](p *parser, v *yaml.Node, read func(*yaml.Node) T) (out []T) {
+	for _, item := range p.list(v) {
+		out = append(out, read(item))
+	}
+	return out
+}
+
 func (p *parser) document(d *Document, n *yaml.Node) {
 	p.fields(n, "the document", map[string]func(*yaml.Node){
 		"version": func(v *yaml.Node) {
@@ -198,22 +206,10 @@ func (p *parser) document(d *Document, n *yaml.Node) {
 				p.fail(v.Line, "version: want the number of the version that this document is based on, or leave the line out")
 			}
 		},
-		"limits": func(v *yaml.Node) { d.Limits = p.limits(v) },
-		"principals": func(v *yaml.Node) {
-			for _, item := range p.list(v) {
-				d.Principals = append(d.Principals, p.principal(item))
-			}
-		},
-		"revoked": func(v *yaml.Node) {
-			for _, item := range p.list(v) {
-				d.Revoked = append(d.Revoked, p.revocation(item))
-			}
-		},
-		"tokenKeys": func(v *yaml.Node) {
-			for _, item := range p.list(v) {
-				d.TokenKeys = append(d.TokenKeys, p.tokenKey(item))
-			}
-		},
+		"limits":     func(v *yaml.Node) { d.Limits = p.limits(v) },
+		"principals": func(v *yaml.Node) { d.Principals = listOf(p, v, p.principal) },
+		"revoked":    func(v *yaml.Node) { d.Revoked = listOf(p, v, p.revocation) },
+		"tokenKeys":  func(v *yaml.Node) { d.TokenKeys = listOf(p, v, p.tokenKey) },
 	})
 }
 
@@ -244,11 +240,7 @@ func (p *parser) principal(n *yaml.Node) Principal {
 	p.fields(n, "principal", map[string]func(*yaml.Node){
 		"name":   func(v *yaml.Node) { pr.Name = p.name(v, "name") },
 		"limits": func(v *yaml.Node) { pr.Limits = p.limits(v) },
-		"grants": func(v *yaml.Node) {
-			for _, item := range p.list(v) {
-				pr.Grants = append(pr.Grants, p.grant(item))
-			}
-		},
+		"grants": func(v *yaml.Node) { pr.Grants = listOf(p, v, p.grant) },
 	})
 	if pr.Name == "" && len(p.problems) == 0 {
 		p.fail(n.Line, "a principal has no name")

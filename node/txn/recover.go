@@ -3,6 +3,7 @@ package txn
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -110,11 +111,7 @@ func (c *Coordinator) overdue(tries map[wire.TxnID]*watched, now time.Duration) 
 			}
 		}
 	}
-	for id, w := range tries {
-		if !w.seen {
-			delete(tries, id)
-		}
-	}
+	maps.DeleteFunc(tries, func(_ wire.TxnID, w *watched) bool { return !w.seen })
 	c.metrics.oldest.Set(oldest.Seconds())
 	slices.SortFunc(due, func(a, b *watched) int { return cmp.Compare(a.tried, b.tried) })
 	return due

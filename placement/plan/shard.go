@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"slices"
 	"strings"
 	"time"
 
@@ -130,12 +131,7 @@ func (s *Shard) ListedOn(id base.StoreID) *Peer {
 
 // Joint reports whether the shard is between two configurations.
 func (s *Shard) Joint() bool {
-	for i := range s.Peers {
-		if r := s.Peers[i].Role; r == base.RoleIncoming || r == base.RoleOutgoing {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(s.Peers, func(p Peer) bool { return p.Role == base.RoleIncoming || p.Role == base.RoleOutgoing })
 }
 
 // Meta reports whether the shard holds the system's own data. It is never split or merged.

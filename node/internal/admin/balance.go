@@ -35,10 +35,7 @@ type Balance struct {
 }
 
 func (s *Balance) BalanceStatus(ctx context.Context, req *pb.BalanceStatusRequest) (*pb.BalanceStatusResponse, error) {
-	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.BalanceStatus); !local {
-		return resp, err
-	}
-	return s.Driver.Status(ctx, req)
+	return cluster.CallMetaLeader(ctx, s.Meta, req, s.Driver.Status, pb.AdminServiceClient.BalanceStatus)
 }
 
 func (s *Balance) SetBalance(ctx context.Context, req *pb.SetBalanceRequest) (*pb.SetBalanceResponse, error) {
@@ -98,10 +95,7 @@ func (s *Balance) SetBalance(ctx context.Context, req *pb.SetBalanceRequest) (*p
 func millis(ms uint64) time.Duration { return time.Duration(ms) * time.Millisecond }
 
 func (s *Balance) Why(ctx context.Context, req *pb.WhyRequest) (*pb.WhyResponse, error) {
-	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.Why); !local {
-		return resp, err
-	}
-	return s.Driver.Why(ctx, req)
+	return cluster.CallMetaLeader(ctx, s.Meta, req, s.Driver.Why, pb.AdminServiceClient.Why)
 }
 
 // maxAdded bounds the nodes of one simulation.

@@ -101,7 +101,7 @@ func (s *Manager) beginImport(ctx context.Context, name string, limits catalog.L
 			return 0, err
 		}
 	}
-	r, h, err := s.begin(ctx, name, limits)
+	r, h, err := s.begin(ctx, name, limits, rows.Loading)
 	if err != nil {
 		return 0, err
 	}

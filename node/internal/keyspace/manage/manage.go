@@ -86,7 +86,7 @@ func (s *Manager) Create(ctx context.Context, name string, limits catalog.Limits
 }
 
 func (s *Manager) create(ctx context.Context, name string, limits catalog.Limits) error {
-	r, h, err := s.beginAs(ctx, name, limits, rows.Creating)
+	r, h, err := s.begin(ctx, name, limits, rows.Creating)
 	if status.Code(err) == codes.AlreadyExists {
 		if k, findErr := s.cfg.Catalog.Locate(ctx, name); findErr == nil && k.Head.State == rows.Creating && k.Catalog.Version != 0 {
 			r, h, err = k.Rows, k.Head, nil
@@ -99,12 +99,8 @@ func (s *Manager) create(ctx context.Context, name string, limits catalog.Limits
 	return err
 }
 
-// begin creates a keyspace in the state Loading.
-func (s *Manager) begin(ctx context.Context, name string, limits catalog.Limits) (rows.Tables, rows.Head, error) {
-	return s.beginAs(ctx, name, limits, rows.Loading)
-}
-
-func (s *Manager) beginAs(ctx context.Context, name string, limits catalog.Limits, state rows.State) (rows.Tables, rows.Head, error) {
+// begin creates a keyspace in the given state.
+func (s *Manager) begin(ctx context.Context, name string, limits catalog.Limits, state rows.State) (rows.Tables, rows.Head, error) {
 	exists := status.Errorf(codes.AlreadyExists, "keyspace %s exists already", name)
 	if _, err := s.cfg.Catalog.Locate(ctx, name); status.Code(err) != codes.NotFound {
 		return rows.Tables{}, rows.Head{}, cmp.Or(err, exists)
