@@ -403,11 +403,6 @@ func (a *Answer) AppendHeader(buf []byte, n int) []byte {
 	return binary.BigEndian.AppendUint64(buf, a.Version)
 }
 
-// FinishAnswer sets the length of the answer whose header starts at offset at in buf, once its payload is appended.
-func FinishAnswer(buf []byte, at int) {
-	binary.BigEndian.PutUint32(buf[at:], uint32(len(buf)-at))
-}
-
 // CodeOf returns the code of the answer at the front of b, which has a whole header.
 func CodeOf(b []byte) Code { return Code(b[4]) }
 

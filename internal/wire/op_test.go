@@ -340,13 +340,11 @@ func TestFrameOfAnswersRoundTrips(t *testing.T) {
 		var frame, inPlace []byte
 		for i := range want {
 			frame = want[i].Append(frame)
-			at := len(inPlace)
-			inPlace = want[i].AppendHeader(inPlace, 0)
+			inPlace = want[i].AppendHeader(inPlace, len(want[i].Payload))
 			inPlace = append(inPlace, want[i].Payload...)
-			FinishAnswer(inPlace, at)
 		}
 		if !bytes.Equal(frame, inPlace) {
-			t.Fatal("an answer finished in place differs")
+			t.Fatal("an answer built in place differs")
 		}
 		for i, w := range want {
 			var got Answer
