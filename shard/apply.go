@@ -223,11 +223,11 @@ type answered struct {
 
 func newApplyWorker(s *Store) *applyWorker { return &applyWorker{store: s, busy: ctxutil.NewMutex()} }
 
-// applyBytes is about what one group adds to a batch. applyBatchBytes is what a batch of several groups may hold,
-// well below half a memtable.
+// applyBytes is about what one group adds to a batch. applyBatchBytes is what a batch of several groups may hold. Deferred
+// entries come in bursts, and the pooled batches and the buffers of the write-ahead log stay as large as the largest batch.
 const (
 	applyBytes      = 4 << 20
-	applyBatchBytes = 8 << 20
+	applyBatchBytes = 512 << 10
 )
 
 func (aw *applyWorker) process(keys []uint64) {

@@ -122,7 +122,7 @@ func TestABatchOfTheStateMachinesIsBounded(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
-	const groups, size = 24, 1 << 20
+	const groups, size = 24, applyBatchBytes / 8
 	c := newCluster(t, 1, nil)
 	n := c.nodes[1]
 	for i := range groups {
@@ -141,7 +141,7 @@ func TestABatchOfTheStateMachinesIsBounded(t *testing.T) {
 	n.hold = false
 	c.settle()
 	if got := batches() - before; a.missing() != 0 || got*applyBatchBytes < groups*size {
-		t.Fatalf("%d batches for %d MiB, %d writes unanswered", got, groups*size>>20, a.missing())
+		t.Fatalf("%d batches for %d KiB, %d writes unanswered", got, groups*size>>10, a.missing())
 	}
 }
 

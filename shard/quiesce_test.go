@@ -109,11 +109,11 @@ func TestAGroupThatSleepsKeepsNoEntriesInMemory(t *testing.T) {
 		t.Fatalf("%d bytes are cached", n)
 	}
 	c.put(7, "z", "1")
-	c.mustReadNow(lead, 7, "z", "1")
-	c.everywhere(7, "z", "1")
 	if cached() == 0 {
 		t.Fatal("nothing is cached once it is awake again")
 	}
+	c.mustReadNow(lead, 7, "z", "1")
+	c.everywhere(7, "z", "1")
 }
 
 // Otherwise its worker would read them from the disk to apply them, while all its other groups wait.

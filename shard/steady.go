@@ -146,6 +146,11 @@ func (s *steadyReplicas) look(r *replica) {
 		rw.ticks = w.store.cfg.HeartbeatTick - 1 // with the present tick, a heartbeat is due
 		return
 	}
+	unneeded := r.applied.Load()
+	if rw.leads {
+		unneeded = min(unneeded, rw.leading.acknowledged)
+	}
+	rw.log.UncacheTo(unneeded)
 	if r.hasRequests() {
 		w.sweep(r)
 	}
@@ -158,8 +163,8 @@ func (s *steadyReplicas) look(r *replica) {
 	}
 }
 
-// tidy truncates a replica's log and drops cached entries, at most once in the settle time. It returns false if the truncation
-// has to wait for a sync (R1), which only an awake replica can do.
+// tidy truncates a replica's log, at most once in the settle time. It returns false if the truncation has to wait for a sync (R1),
+// which only an awake replica can do.
 func (s *steadyReplicas) tidy(r *replica) bool {
 	w, rw := s.w, &r.worker
 	ticks := w.turns - rw.tidiedAt
@@ -169,11 +174,6 @@ func (s *steadyReplicas) tidy(r *replica) bool {
 	rw.tidiedAt = w.turns
 	done := w.logs.compact(r, int(ticks))
 	w.logs.count(r)
-	if applied := r.applied.Load(); rw.leads {
-		rw.log.UncacheTo(min(applied, rw.leading.acknowledged))
-	} else {
-		rw.log.UncacheTo(applied)
-	}
 	return done
 }
 

@@ -76,6 +76,26 @@ func TestAGroupThatIsWrittenSendsOnlyAppendsAndAcknowledgements(t *testing.T) {
 	})
 }
 
+// A cached entry keeps the whole frame that it came in, and a group that is written all the time never quiesces.
+func TestASteadyGroupCachesOnlyTheEntriesInFlight(t *testing.T) {
+	c, lead, tick := steadyShard(t)
+	const size = 4 << 10
+	for range 2 * maxSettleTicks {
+		c.put(7, "a", strings.Repeat("x", size))
+		c.each(func(n *testNode) {
+			most := int64(1) // the follower does not know yet that it is committed
+			if n == lead {
+				most = 2 * ackTicks
+			}
+			if got := n.eng.EntryCacheBytes() / size; got > most {
+				t.Fatalf("%s caches %d entries, want at most %d", n.id, got, most)
+			}
+		})
+		tick()
+		c.wantNoneAwake(7)
+	}
+}
+
 // Rule V11.
 func TestASteadyLeaderRepeatsALostAppendSoon(t *testing.T) {
 	for name, lostTo := range map[string]func(base.StoreID) bool{

@@ -705,7 +705,10 @@ func (w *worker) finish(r *replica) {
 		rd.committed = w.holds.applicable(r, rd.committed)
 	}
 	rw.withheld = len(rd.committed) < offered
-	if len(rd.committed) > 0 {
+	if n := len(rd.committed); n > 0 {
+		if !rw.awake && !rw.leads {
+			rw.log.UncacheTo(rd.committed[n-1].Index) // only apply needs them, and their frames can be freed right after it
+		}
 		if rw.confs = w.handToApply(r, rd.committed); rw.confs > 0 {
 			return // R2: not advanced until applied
 		}

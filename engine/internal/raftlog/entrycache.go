@@ -180,8 +180,8 @@ func (r *ring) dropLocked(k int) (freed int64) {
 		r.cache.stale.Add(int64(len(r.mu.starts)))
 		r.mu.starts = r.mu.starts[:0]
 	default:
-		if r.mu.dropped > n+64 { // the array in front holds more than the ring
-			r.mu.ents = append(make([]raftpb.Entry, 0, n+n/4), r.mu.ents...)
+		if r.mu.dropped >= n { // the front of the array keeps the data of the dropped entries in memory
+			r.mu.ents = append(make([]raftpb.Entry, 0, n+n/4+1), r.mu.ents...)
 			r.mu.dropped = 0
 		}
 		first := r.mu.ents[0].Index

@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"errors"
 	"math"
+	"runtime"
 	"testing"
+	"weak"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -145,6 +147,26 @@ func TestTheCacheKeepsTheNewestEntriesOfManySlowLogs(t *testing.T) {
 				t.Fatalf("entry %d of %s was evicted at once", index, l.shard)
 			}
 		}
+	}
+}
+
+func TestTheDataOfAnUncachedEntryIsFreed(t *testing.T) {
+	e := newStore(t, 8<<20)
+	l := e.newLog(t, 7)
+	const first = layout.InitialIndex + 1
+	data := make([]byte, 1<<10)
+	dropped := weak.Make(&data[0])
+	e.commit(t, func(b *batch.Batch) {
+		l.Append(b, []raftpb.Entry{{Term: 6, Index: first, Data: data}, {Term: 6, Index: first + 1}})
+	})
+	data = nil
+	l.UncacheTo(first)
+	runtime.GC()
+	if dropped.Value() != nil {
+		t.Error("the cache still refers to the data")
+	}
+	if _, ok := l.ring.term(first + 1); !ok {
+		t.Error("the next entry is no longer cached")
 	}
 }
 
