@@ -30,6 +30,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // lateShare is the part of a memtable's size that late records may take. The default of 8 MiB is enough for 20,000 written shards.
@@ -80,7 +81,7 @@ func Open(o Options) (*Engine, error) {
 	e.space.Poll()
 	e.syncs = wal.StartSyncWaiter(e.wal, e.witness)
 	e.checkpoints.Start()
-	e.probe = wal.StartProbe(e.syncs, o.ProbeInterval, e.space.Poll, e.writeProbe)
+	e.probe = wal.StartProbe(e.syncs, o.ProbeInterval, e.pollSpace, e.writeProbe)
 	e.reporter.Go(e.damage.Run)
 	e.startUpkeep()
 	return e, nil
@@ -99,7 +100,7 @@ func assemble(o Options) *Engine {
 	e.wal = wal.New(wal.Config{
 		Files: e.walFiles(), Disk: o.FS, State: e.state, Metrics: e.metrics.wal,
 		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, MostKept: o.mostKept,
-		SpaceIsLow: func() bool { return e.space.IsLow() },
+		ChangesBytes: o.KeptChangesBytes, SpaceIsLow: func() bool { return e.space.IsLow() },
 	})
 	e.flushes, e.witness = wal.NewFlushes(e.state), wal.NewWitness(e.wal)
 	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes)
@@ -277,6 +278,9 @@ func (e *Engine) finishOpen(state byte, logged *wal.Replay) error {
 		}
 	}
 	if e.wal.On() {
+		if batch.MayHaveKeys(e.db, wire.SpanOf(layout.RecordingKey())) {
+			e.wal.KeepAllChanges()
+		}
 		if err := e.checkpoints.Begin(); err != nil {
 			return err
 		}

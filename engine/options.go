@@ -63,6 +63,8 @@ type Options struct {
 	// StagingBytes bounds the snapshots that are being received, staged or announced, in bytes; default 64 GiB (256 MiB in
 	// memory). A shard larger than this cannot move to the store.
 	StagingBytes int64
+	// KeptChangesBytes bounds the segments of the write-ahead log that are kept only for an archive; default a tenth of the disk.
+	KeptChangesBytes uint64
 	// DiskSlow is how long a write or sync may take before it is reported as slow; default 2 s. Not used in memory.
 	DiskSlow time.Duration
 	// ScrubInterval is the time in which all tables and blob files are read once to find damage; default 24 h. Negative: never.

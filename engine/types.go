@@ -30,6 +30,8 @@ type (
 	Stats = layout.Stats
 	// Atomic summarizes a shard's client sessions, request records and participant records.
 	Atomic = layout.Atomic
+	// ClosedSpan is the keys that only a replay may write.
+	ClosedSpan = layout.ClosedSpan
 	// Freeze records that a shard is frozen so that it can be merged into its left neighbour.
 	Freeze = layout.Freeze
 	// MergeRecord is the outcome of one merge, as decided by the left shard.

@@ -177,5 +177,19 @@ func (c *ingestCommand) retry(h *halt, err error) {
 	time.AfterFunc(ingestRetry, func() { h.store.lifecycle.post(h.start) })
 }
 
-// decide implements boundaryCommand.
-func (c *ingestCommand) decide(*halt, *engine.Batch) (boundaryOutcome, error) { return c.outcome, nil }
+// decide implements boundaryCommand. Ingested rows have no change records, so their span is a hole for an archive.
+func (c *ingestCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error) {
+	if c.outcome.refused != nil {
+		return c.outcome, nil
+	}
+	m := h.r.machine
+	d, from, to := m.Descriptor(), m.Applied().Stamp, c.outcome.applied.Stamp
+	hole := wire.Span{Start: d.End, End: d.End}
+	if c.cmd.Rows > 0 {
+		hole = c.cmd.Span
+	}
+	m.RecordJump(b, wire.Span{Start: d.Start, End: hole.Start}, from, to)
+	m.RecordJump(b, hole, to, to) // it moves nothing, but shows the archive that the store is not idle
+	m.RecordJump(b, wire.Span{Start: hole.End, End: d.End}, from, to)
+	return c.outcome, nil
+}

@@ -139,6 +139,8 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 		return boundaryOutcome{refused: err}, nil
 	}
 	next := apply.MergeStates(d, &st, &right, c.CommitMerge)
+	l.machine.RecordJump(b, wire.Span{Start: d.Start, End: d.End}, st.Stamp, next.Stamp)
+	l.machine.RecordJump(b, wire.Span{Start: rd.Start, End: rd.End}, right.Stamp, next.Stamp)
 	b.MergeReplica(r.shard, l.shard)
 	if err := l.machine.MergeSessions(b, r.shard); err != nil {
 		return boundaryOutcome{}, fmt.Errorf("%s: %w", name, err)

@@ -33,6 +33,7 @@ const (
 	// V5 means that every node records in the meta shard which revisions keyspaces have reached, so activations can use lower ones.
 	// The times of a keyspace's changes may lag behind the wall clock. A restore can replace a keyspace. The head of a keyspace may
 	// have limits on requests, and a keyspace may have users. Backups may be encrypted. Views reserve their shards.
+	// Stores write change records for an archive, and shards apply replays.
 	V5 Version = 5
 
 	// Oldest and Latest are the range that this binary speaks.

@@ -35,11 +35,14 @@ type Event struct {
 var ErrMalformed = errors.New("it is truncated or damaged")
 
 // Append appends the encoded event.
-func (e *Event) Append(b []byte) []byte {
+func (e *Event) Append(b []byte) []byte { return append(e.AppendHead(b), e.Value...) }
+
+// AppendHead appends the encoded event up to the bytes of its value, which come last.
+func (e *Event) AppendHead(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(append(b, byte(e.Kind)), e.Version)
 	b = binary.AppendUvarint(b, e.Stamp-e.Version)
 	b = binary.AppendUvarint(b, e.Expiry)
-	return appendBytes(appendBytes(b, e.Key), e.Value)
+	return binary.AppendUvarint(appendBytes(b, e.Key), uint64(len(e.Value)))
 }
 
 // Size returns the bytes that Append appends.

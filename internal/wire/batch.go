@@ -98,6 +98,9 @@ func (o *Op) Steps() []byte {
 	case OpPrepare:
 		p, _ := DecodePart(o.Value)
 		return p.Steps
+	case OpReplay:
+		r, _ := DecodeReplay(o.Value)
+		return r.Steps
 	}
 	return nil
 }

@@ -230,6 +230,8 @@ func (o *Op) Validate() error {
 		return validateClaim(o)
 	case partValue:
 		return validatePartOp(o)
+	case replayValue:
+		return validateReplay(o)
 	}
 	return validateOperand(o.Code, o.Key, o.Value)
 }

@@ -47,6 +47,7 @@ const (
 	OpPutIfGreater OpCode = 28 // compares bytes
 	OpExpire       OpCode = 29 // the leader removes expired rows: Key is any key of the shard, Value has a Delete step per row
 	OpRotate       OpCode = 30 // the leader removes old request records: Key is any key of the shard, Arg its number of rotations
+	OpReplay       OpCode = 31 // writes changes from an archive; see Replay
 )
 
 // opInfo is one row of opTable.
@@ -105,12 +106,14 @@ const (
 	clusterID            // 16 bytes
 	claimValue           // see ClaimValue
 	partValue            // see part.go
+	replayValue          // see Replay
 )
 
 const (
 	v1 = clusterversion.V1
 	v2 = clusterversion.V2
 	v4 = clusterversion.V4
+	v5 = clusterversion.V5
 
 	readFlags  = flagsAnyReplica | FlagStamps | FlagExpiry
 	pointFlags = FlagSession | FlagIfVersion
@@ -132,6 +135,7 @@ var opTable = [256]opInfo{
 	OpClaim:       {name: "claim", since: v2, is: write | queues | usesClaim, operand: claimValue},
 	OpExpire:      {name: "expire", since: v2, is: write | nodesOnly, operand: stepList},
 	OpRotate:      {name: "rotate", since: v4, is: write | nodesOnly},
+	OpReplay:      {name: "replay", since: v5, is: write | nodesOnly | throttled, operand: replayValue},
 
 	OpPrepare: {name: "prepare", since: v2, is: write | nodesOnly | queues | usesClaim | throttled, operand: partValue,
 		flags: FlagNoWait | FlagReturnValue},

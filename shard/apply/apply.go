@@ -48,14 +48,19 @@ func (m *Machine) Apply(b *engine.Batch, ents []raftpb.Entry, sink Sink) error {
 	}
 	r := getRun(m, sink)
 	defer putRun(r)
+	timeline := m.timelineOf(m.desc.Start, m.desc.End)
 	for i := range ents {
 		e := &ents[i]
 		if err := m.checkNext(e.Index, e.Term); err != nil {
 			return m.fault(err)
 		}
 		r.ent = i
+		stamp, written := m.state.Stamp, len(r.writes)
 		if err := r.entry(e); err != nil {
 			return m.fault(fmt.Errorf("entry %d: %w", e.Index, err))
+		}
+		if timeline != 0 && m.state.Stamp != stamp {
+			r.recordEntry(b, timeline, e, stamp, r.writes[written:])
 		}
 		m.state.Index, m.state.Term = e.Index, e.Term
 	}
@@ -89,6 +94,7 @@ type run struct {
 	// seen indexes writes that are certain, own those of the Batch at hand.
 	seen, own overlay
 	readBuf   []byte
+	recordBuf []byte
 	decoded   wire.Op // the operation at hand: of its own it would be allocated for every entry
 	order     []int32 // scratch of emit
 
@@ -203,6 +209,9 @@ func (r *run) operation(op *wire.Op) error {
 			return err
 		}
 	}
+	if st.Atomic.Closed.End != "" && r.refuseClosed(op) {
+		return nil
+	}
 	if r.m.parts != nil && r.refuseLocked(op) {
 		return nil
 	}
@@ -225,6 +234,9 @@ func (r *run) operation(op *wire.Op) error {
 		return err
 	case wire.OpRotate:
 		r.rotate(op)
+		return nil
+	case wire.OpReplay:
+		r.replay(op)
 		return nil
 	case wire.OpClaim:
 		r.ok(op) // its owner now reads behind every write that was under way

@@ -93,6 +93,8 @@ func MergeStates(
 		Sessions:     min(left.Atomic.Sessions+right.Atomic.Sessions, 1<<30),
 		Rotations:    left.Atomic.Rotations,
 		Generations:  left.Atomic.Generations | right.Atomic.Generations,
+		ReplayEpoch:  max(left.Atomic.ReplayEpoch, right.Atomic.ReplayEpoch),
+		Closed:       newerClosed(left.Atomic.Closed, right.Atomic.Closed),
 	}
 	next.MergesForgotten = max(left.MergesForgotten, right.MergesForgotten)
 	next.EndSince = EndSince(c.Right, right)

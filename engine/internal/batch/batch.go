@@ -6,7 +6,6 @@ package batch
 import (
 	"fmt"
 	"sync"
-	"unsafe"
 
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
@@ -63,7 +62,7 @@ func (b *Batch) Len() int {
 
 // Empty reports whether nothing has been written to the batch.
 func (b *Batch) Empty() bool {
-	return len(b.w.LogOps) == 0 && len(b.w.Late) == 0 && (b.w.Keys == nil || b.w.Keys.Empty())
+	return len(b.w.LogOps) == 0 && len(b.w.Late) == 0 && len(b.w.Changes) == 0 && (b.w.Keys == nil || b.w.Keys.Empty())
 }
 
 // Err returns the first invalid write.
@@ -76,6 +75,11 @@ func (b *Batch) Reset() {
 	b.w.Late, b.w.LateCount, b.w.Direct = b.w.Late[:0], 0, b.w.Direct[:0]
 	if cap(b.w.Late) > batchRetainedBytes/8 {
 		b.w.Late = nil
+	}
+	clear(b.w.ChangedValues)
+	b.w.Changes, b.w.ChangedValues = b.w.Changes[:0], b.w.ChangedValues[:0]
+	if cap(b.w.Changes) > batchRetainedBytes/8 {
+		b.w.Changes = nil
 	}
 	b.w.Changed.Reset()
 	clear(b.w.LogOps)
@@ -196,19 +200,12 @@ func (b *Batch) SetDescriptor(d *base.Descriptor) {
 	copy(v, enc)
 }
 
-// minReference is the smallest value that is logged by reference. A replay reads each such value separately.
-const minReference = 128
-
 // PutFrom is Put for a value that may be a subslice of e.Data, where e is an entry of the shard's Raft log. The write-ahead log
 // already holds those bytes, and logs a reference to them. Any other value is logged in full.
 func (b *Batch) PutFrom(shard base.ShardID, e *raftpb.Entry, key []byte, h layout.ValueHeader, value []byte) {
 	end := b.put(key, h, value)
-	if end == 0 || len(value) < minReference || len(value) > len(e.Data) {
-		return
-	}
-	offset := uintptr(unsafe.Pointer(&value[0])) - uintptr(unsafe.Pointer(&e.Data[0]))
-	if offset <= uintptr(len(e.Data)-len(value)) {
-		b.w.Refs = append(b.w.Refs, ValueRef{shard, e.Index, e.Term, int(offset), end - len(value), len(value)})
+	if offset, ok := offsetIn(e, value); ok && end != 0 {
+		b.w.Refs = append(b.w.Refs, ValueRef{shard, e.Index, e.Term, offset, end - len(value), len(value)})
 	}
 }
 

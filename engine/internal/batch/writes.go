@@ -34,6 +34,9 @@ type Writes struct {
 	LateCount uint32         // of the records in Late
 	Direct    []base.ShardID // the shards whose applied state or session records Keys may change
 
+	Changes       []byte         // change records for an archive, which go only to the write-ahead log
+	ChangedValues []ChangedValue // in ascending order of position
+
 	DeletesRange bool // the batch deletes a range of keys, other than to shorten a Raft log
 	HasRoom      bool // the caller has waited for room in the write-ahead log, so the commit does not
 }

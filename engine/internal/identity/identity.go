@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -24,6 +25,8 @@ import (
 // Records holds the store's own records in memory. A change is made in memory and committed under one lock, so that both see the
 // same order. The waits for room in the write-ahead log and for the sync happen outside the lock, so they delay no reader.
 type Records struct {
+	recording atomic.Pointer[layout.Recording] // read by every apply
+
 	cfg Config
 	mu  struct {
 		sync.Mutex
@@ -109,6 +112,10 @@ func (r *Records) loadRecord(k, v []byte) (err error) {
 		id.Recovery, err = layout.DecodeRecovery(v)
 	case string(k) == string(layout.AccessKey()):
 		r.mu.access, err = layout.DecodeAccess(v)
+	case string(k) == string(layout.RecordingKey()):
+		var recording *layout.Recording
+		recording, err = layout.DecodeRecording(v)
+		r.recording.Store(recording)
 	default:
 		err = fmt.Errorf("unknown key %x in the store span: %w", k, base.ErrNewer)
 	}
@@ -472,6 +479,25 @@ func (r *Records) RecordAccess(doc []byte) error {
 		}
 		b.SetRecord(layout.AccessKey(), layout.EncodeAccess(doc))
 		r.mu.access = append([]byte{}, doc...)
+		return true, nil
+	})
+}
+
+// Recording returns the archive for which the store writes change records, or nil.
+func (r *Records) Recording() *layout.Recording { return r.recording.Load() }
+
+// SetRecording replaces the recording, and returns when that is durable.
+func (r *Records) SetRecording(next *layout.Recording) error {
+	return r.update("record changes for an archive", func(_ *layout.Ident, b *batch.Writes) (bool, error) {
+		switch {
+		case !r.cfg.Gate.Allows(clusterversion.V5):
+			return false, errors.New("record changes for an archive: the node has not reached cluster version 5")
+		case next == nil:
+			b.DeleteLocal(layout.RecordingKey())
+		default:
+			b.SetRecord(layout.RecordingKey(), layout.EncodeRecording(next))
+		}
+		r.recording.Store(next)
 		return true, nil
 	})
 }

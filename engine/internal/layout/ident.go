@@ -134,6 +134,31 @@ func DecodeAccess(b []byte) ([]byte, error) {
 	return append([]byte{}, body[1:]...), nil
 }
 
+// Recording says for which archive a store writes change records.
+type Recording struct {
+	Timeline   uint64 // is never 0
+	Start, End string // the routing keys that the archive covers
+}
+
+// EncodeRecording returns the record: u8 version | u64 timeline | u16 length of start | start | end | u32 crc.
+func EncodeRecording(r *Recording) []byte {
+	b := binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint64([]byte{V1}, r.Timeline), uint16(len(r.Start)))
+	return SealCRC(append(append(b, r.Start...), r.End...))
+}
+
+func DecodeRecording(b []byte) (*Recording, error) {
+	const what, fixed = "recording for an archive", 1 + 8 + 2
+	body, err := OpenRecord(what, b, fixed, false)
+	if err != nil {
+		return nil, err
+	}
+	keys, n := body[fixed:], int(binary.BigEndian.Uint16(body[9:]))
+	if n > len(keys) {
+		return nil, fmt.Errorf("%s is truncated: %w", what, storeerr.ErrCorrupt)
+	}
+	return &Recording{Timeline: U64At(body, 1), Start: string(keys[:n]), End: string(keys[n:])}, nil
+}
+
 // A fence is the tombstone of a store that is permanently gone: all its messages are ignored. A recovery rebuilds the shards that
 // have lost their quorum from the surviving replicas. Every store keeps both records itself, because the meta shard may be among
 // the lost shards.

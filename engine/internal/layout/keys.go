@@ -28,13 +28,14 @@ const (
 	RaftLog       byte = 'l'
 	RaftTruncated byte = 't'
 
-	storeAccess   byte = 'a'
-	StoreFence    byte = 'f'
-	storeIdent    byte = 'i'
-	storeMeta     byte = 'm'
-	StorePeer     byte = 'p'
-	storeRecovery byte = 'q'
-	StoreTally    byte = 't'
+	storeAccess    byte = 'a'
+	storeRecording byte = 'c'
+	StoreFence     byte = 'f'
+	storeIdent     byte = 'i'
+	storeMeta      byte = 'm'
+	StorePeer      byte = 'p'
+	storeRecovery  byte = 'q'
+	StoreTally     byte = 't'
 )
 
 const (
@@ -118,6 +119,9 @@ func IsDataKey(k []byte) bool {
 func TallyKey(s base.StoreID) []byte { return storeKey(StoreTally, s) }
 
 func AccessKey() []byte { return []byte{SpaceLocal, SpanStore, storeAccess} }
+
+// RecordingKey is the key of the store's Recording.
+func RecordingKey() []byte { return []byte{SpaceLocal, SpanStore, storeRecording} }
 
 // OwnsData reports whether the range lies within the data families and is not inverted.
 func OwnsData(d *base.Descriptor) bool {

@@ -59,7 +59,8 @@ type AppliedState struct {
 	Atomic   Atomic
 }
 
-// Atomic summarizes a shard's client sessions, request records and participant records (docs/design/atomic.md).
+// Atomic summarizes a shard's client sessions, request records and participant records (docs/design/atomic.md), and its replays
+// (docs/design/archive.md).
 type Atomic struct {
 	SessionFloor uint64 // sessions born at or below this timestamp are rejected; their records may be gone
 	SealFloor    uint64 // participants born at or below this timestamp are never prepared
@@ -67,6 +68,16 @@ type Atomic struct {
 	Parts        uint32 // number of participant records
 	Rotations    uint32 // how often the generations of request records were rotated; its parity is the current generation
 	Generations  uint8  // a bit for each generation that may have request records
+
+	ReplayEpoch uint64 // the highest epoch of a replay that has written to the shard
+	Closed      ClosedSpan
+}
+
+// ClosedSpan is the routing keys that only a replay may write, because the cluster is a standby for them. It may reach beyond the
+// shard, and End is empty if no keys are closed.
+type ClosedSpan struct {
+	Epoch      uint64 // of the replay that has set it
+	Start, End string
 }
 
 // MaxMerges is how many decided merges an AppliedState remembers.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // The encodings of replica state. Numbers are big-endian, and the layout version comes first:
@@ -42,6 +43,7 @@ const (
 	freezeLen       = 5 * 8
 	atomicLen       = 3 * 8
 	requestsLen     = 4 + 1
+	replayFixedLen  = 2*8 + 2*2 // both epochs, and the lengths of the closed span's bounds
 	mergesFixedLen  = 8 + 1
 	mergeLen        = 3*8 + 1
 	EntryHeaderLen  = 1 + 1 + 8
@@ -56,6 +58,7 @@ const (
 	partAtomic byte = 8 // the same
 
 	partRequests byte = 16 // written from clusterversion.V4 on
+	partReplay   byte = 32 // written from clusterversion.V5 on
 )
 
 // Check verifies that b has layout version 1 and want bytes. If exact is false, b may be longer.
@@ -221,6 +224,9 @@ func AppliedLen(a *AppliedState) int {
 	if hasRequests(&a.Atomic) {
 		n += requestsLen
 	}
+	if t := &a.Atomic; t.ReplayEpoch != 0 {
+		n += replayFixedLen + len(t.Closed.Start) + len(t.Closed.End)
+	}
 	return n
 }
 
@@ -286,6 +292,14 @@ func PutApplied(dst []byte, a *AppliedState) {
 		dst[at+4] = t.Generations
 		at += requestsLen
 	}
+	if t := &a.Atomic; t.ReplayEpoch != 0 {
+		*parts |= partReplay
+		put(t.ReplayEpoch, t.Closed.Epoch)
+		for _, bound := range [...]string{t.Closed.Start, t.Closed.End} {
+			binary.BigEndian.PutUint16(dst[at:], uint16(len(bound)))
+			at += 2 + copy(dst[at+2:], bound)
+		}
+	}
 	putConf(dst[at:], &a.Conf)
 }
 
@@ -321,7 +335,7 @@ func DecodeApplied(b []byte) (AppliedState, error) {
 func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error) {
 	fail := func(why string) ([]byte, error) { return nil, fmt.Errorf("%s: %s: %w", what, why, storeerr.ErrCorrupt) }
 	parts, b := b[0], b[1:]
-	if parts&^(partFreeze|partMerges|partEnd|partAtomic|partRequests) != 0 {
+	if parts&^(partFreeze|partMerges|partEnd|partAtomic|partRequests|partReplay) != 0 {
 		return nil, fmt.Errorf("%s: unknown parts %#x: %w", what, parts, base.ErrNewer)
 	}
 	if parts&partFreeze != 0 {
@@ -353,16 +367,25 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 		a.Atomic = Atomic{SessionFloor: U64At(b, 0), SealFloor: U64At(b, 8), Sessions: uint32(counts >> 32), Parts: uint32(counts)}
 		b = b[atomicLen:]
 	}
-	if parts&partRequests == 0 {
+	if parts&partRequests != 0 {
+		if len(b) >= requestsLen {
+			a.Atomic.Rotations, a.Atomic.Generations = binary.BigEndian.Uint32(b), b[4]
+		}
+		if !hasRequests(&a.Atomic) || a.Atomic.Generations >= 1<<RequestGenerations {
+			return fail("the generations of request records are truncated, zero or unknown")
+		}
+		b = b[requestsLen:]
+	}
+	if parts&partReplay == 0 {
 		return b, nil
 	}
-	if len(b) >= requestsLen {
-		a.Atomic.Rotations, a.Atomic.Generations = binary.BigEndian.Uint32(b), b[4]
+	in := wire.Reader{Rest: b}
+	bound := func() string { return string(in.Take(int(in.Fixed(2)))) }
+	a.Atomic.ReplayEpoch, a.Atomic.Closed = in.Fixed(8), ClosedSpan{Epoch: in.Fixed(8), Start: bound(), End: bound()}
+	if in.Err != nil || a.Atomic.ReplayEpoch == 0 {
+		return fail("the state of replays is truncated or zero")
 	}
-	if !hasRequests(&a.Atomic) || a.Atomic.Generations >= 1<<RequestGenerations {
-		return fail("the generations of request records are truncated, zero or unknown")
-	}
-	return b[requestsLen:], nil
+	return in.Rest, nil
 }
 
 func decodeMerges(a *AppliedState, b []byte) (rest []byte, err error) {

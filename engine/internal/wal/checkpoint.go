@@ -110,6 +110,7 @@ func (c *Checkpoints) Begin() error {
 	w.framing = framing{block: frameBlock(c.cfg.Disk), salt: rand.Uint64()}
 	w.mu.Lock()
 	w.mu.sizes, w.mu.free, w.mu.first, w.mu.open = sizes, nil, n, frame{pos: start}
+	w.mu.oldest, w.mu.lastChange = 0, start
 	w.mu.Unlock()
 	w.synced.Store(uint64(start))
 	if err := w.CloseFile(); err != nil { // left by a failed attempt
@@ -129,14 +130,7 @@ func (c *Checkpoints) Begin() error {
 	if err := storefs.SyncDir(c.cfg.Dir, c.cfg.Dir.Path); err != nil {
 		return err
 	}
-	return w.release(n, c.freeSegments())
-}
-
-func (c *Checkpoints) freeSegments() int {
-	if c.cfg.SpaceIsLow() {
-		return 0
-	}
-	return FreeSegments
+	return w.release(n)
 }
 
 // SwitchOver moves a running store from Pebble's log to the one that begin has made. Pebble closes and syncs its log with the
@@ -485,7 +479,7 @@ func (c *Checkpoints) settleLocked(n int) error {
 	}
 	c.mu.redoEpoch = epoch
 	c.cfg.Metrics.Checkpoints.Inc()
-	if err := c.wal.release(m.entries.Segment(), c.freeSegments()); err != nil {
+	if err := c.wal.release(m.entries.Segment()); err != nil {
 		c.cfg.Events.Log(slog.LevelWarn, "cannot delete an old segment of the write-ahead log; the next start will try again",
 			slog.String("error", err.Error()))
 	}

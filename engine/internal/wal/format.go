@@ -27,6 +27,8 @@ import (
 //	            'c' uv shard                                                             empties it
 //	            'b' uv length | bytes            \  together a batch of Pebble, as in Pebble's own log
 //	            'r' uv length | uv position      /  the bytes stand in an entry, earlier in the log
+//	            'x' uv length | bytes                   \  together the batch's change records (changes.go),
+//	            'v' uv length | uv position | u32 crc   /  which are written from cluster version 5 on
 //	CHECKPOINT  twice, 4 KiB apart: u8 version | u32 block | u64 salt | u64 entries | u64 redo | u64 synced | u32 crc
 //	            behind the first copy: u64 manifest | u64 its size | u32 crc, or zeros from a release that does not know them
 //
@@ -41,12 +43,14 @@ const (
 	MaxBlock = 4096
 	memBlock = 64
 
-	partEndOfRecord byte = 0
-	partEntries          = batch.OpAppend
-	partTruncate         = batch.OpTruncate
-	partClear            = batch.OpClear
-	partBytes       byte = 'b'
-	partReference   byte = 'r'
+	partEndOfRecord  byte = 0
+	partEntries           = batch.OpAppend
+	partTruncate          = batch.OpTruncate
+	partClear             = batch.OpClear
+	partBytes        byte = 'b'
+	partReference    byte = 'r'
+	partChanges      byte = 'x'
+	partChangedValue byte = 'v'
 
 	CheckpointName = "CHECKPOINT"
 	CheckpointLen  = 1 + checkpointFieldsLen + layout.CRCLen
@@ -134,6 +138,7 @@ type walPart struct {
 	bytes   []byte
 	length  int // of a reference
 	pos     Pos
+	crc     uint32
 }
 
 // partReader decodes the records of a frame.
@@ -171,13 +176,16 @@ func (r *partReader) next() (*walPart, error) {
 		p.shard, p.index = base.ShardID(r.Uvarint()), r.Uvarint()
 	case partClear:
 		p.shard = base.ShardID(r.Uvarint())
-	case partBytes:
+	case partBytes, partChanges:
 		p.bytes = r.Bytes()
-	case partReference:
+	case partReference, partChangedValue:
 		n := r.Uvarint()
 		p.length, p.pos = int(n), Pos(r.Uvarint())
 		if n > maxReference || p.pos >= from {
 			r.Fail("has an invalid reference")
+		}
+		if p.kind == partChangedValue {
+			p.crc = uint32(r.Fixed(4))
 		}
 	default:
 		r.Fail("has a part of an unknown kind")

@@ -164,7 +164,7 @@ func (r *Replay) Redo(into *pebble.Batch, full func() error) error {
 				logs.dropTo(p.shard, p.index)
 			case p.kind == partClear:
 				delete(logs, p.shard)
-			case !wanted:
+			case !wanted, p.kind == partChanges, p.kind == partChangedValue:
 			case p.kind == partBytes:
 				repr = append(repr, p.bytes...)
 			case p.kind == partReference:

@@ -38,7 +38,7 @@ type Files struct {
 	Corruptions prometheus.Counter // counts the Raft entries that fail their checksum
 }
 
-// Config is what a writer of the log needs. All fields but MostKept are required.
+// Config is what a writer of the log needs. All fields but MostKept and ChangesBytes are required.
 type Config struct {
 	Files               // its Dir must be guarded, see storefs.NewGuard
 	Disk    *storefs.FS // the file system below the guard
@@ -48,6 +48,7 @@ type Config struct {
 	SegmentBytes  int         // the size at which a segment is complete
 	MemTableBytes int64       // the least size of a memtable; commits wait while more than this is unwritten
 	MostKept      int         // for tests: replaces the bound that the size of the disk sets on the kept segments
+	ChangesBytes  uint64      // bounds the segments that are kept for an archive; 0 means a tenth of the disk
 	SpaceIsLow    func() bool // while it is true, segments are neither preallocated nor kept for reuse
 }
 
@@ -116,6 +117,7 @@ type Log struct {
 		spare   []byte
 		logs    recentLogs
 		first   uint32           // oldest segment that is needed
+		oldest  uint32           // the segments from here up to first are kept for an archive
 		free    []uint32         // older ones, kept for reuse
 		sizes   map[uint32]int64 // of all files
 		room    chan struct{}    // closed when full is cleared
@@ -124,6 +126,9 @@ type Log struct {
 		wanted       uint32          // the value that most moves towards
 		completed    []time.Duration // when the newest segments became complete, oldest first
 		rangeDeleted Pos             // behind the last batch with batch.Writes.DeletesRange
+
+		changesFrom Pos // an archive needs the change records from here on; 0 without an archive
+		lastChange  Pos // behind the last change record
 	}
 
 	writer struct { // held over write and sync
@@ -181,6 +186,9 @@ func (w *Log) Append(b *batch.Writes) (end Pos, due bool, err error) {
 	}
 	if b.HasKeys() || b.LateCount > 0 {
 		w.appendReprLocked(b)
+	}
+	if len(b.Changes) > 0 {
+		w.appendChangesLocked(b)
 	}
 	f.buf = append(f.grow(1), partEndOfRecord)
 	if b.DeletesRange {
@@ -328,12 +336,21 @@ func (w *Log) createSegment(n uint32) (file vfs.File, err error) {
 	return file, nil
 }
 
-// release gives up the segments before first, which a durable checkpoint has left behind.
-func (w *Log) release(first uint32, keep int) error {
+// release gives up the segments before first, which a durable checkpoint has left behind, unless an archive needs them.
+func (w *Log) release(first uint32) error {
+	keep, limit := 0, uint64(0)
+	if !w.cfg.SpaceIsLow() {
+		keep, limit = FreeSegments, w.cfg.changesLimit()
+	}
 	w.readers.Lock()
 	w.mu.Lock()
+	w.mu.first = max(w.mu.first, first)
+	w.mu.oldest = w.oldestKeptLocked(limit)
+	if keep > 0 && w.mu.changesFrom != 0 { // an archive frees the segments of a whole round at once
+		keep = max(keep, min(w.completedWithinLocked(roundTime), int(limit/uint64(w.cfg.SegmentBytes))))
+	}
 	for n := range w.mu.sizes {
-		if n < first && !slices.Contains(w.mu.free, n) {
+		if n < w.mu.oldest && !slices.Contains(w.mu.free, n) {
 			w.mu.free = append(w.mu.free, n)
 		}
 	}
@@ -345,7 +362,6 @@ func (w *Log) release(first uint32, keep int) error {
 	for _, n := range surplus {
 		delete(w.mu.sizes, n)
 	}
-	w.mu.first = first
 	w.moveLimitLocked()
 	w.mu.Unlock()
 	var err error
@@ -355,14 +371,14 @@ func (w *Log) release(first uint32, keep int) error {
 	return err
 }
 
-// Usage returns the number of segments that are needed, and the bytes of all files.
+// Usage returns the number of segments that a start would need, and the bytes of all files.
 func (w *Log) Usage() (segments int, bytes uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, n := range w.mu.sizes {
 		bytes += uint64(n)
 	}
-	return len(w.mu.sizes) - len(w.mu.free), bytes
+	return len(w.mu.sizes) - len(w.mu.free) - int(w.mu.first-w.mu.oldest), bytes
 }
 
 // WALStatus is the state of the write-ahead log.

@@ -1,0 +1,50 @@
+package apply
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+func replayOp(epoch uint64, r wire.Replay, steps ...wire.Sub) wire.Op {
+	o := op(wire.OpReplay, "b", "")
+	r.Steps = batchOp(steps...).Value
+	o.Arg, o.Value = epoch, r.Append(nil)
+	return o
+}
+
+// Rule H8.
+func TestAShardRejectsTheReplayOfAnEarlierEpoch(t *testing.T) {
+	s := newStore(t)
+	a := s.want(wire.OK, 10, replayOp(2, wire.Replay{Floor: 500}, step(wire.OpPut, "c", "new"), step(wire.OpPut, "x", "beyond the shard")))
+	if a.Arg != 501 || string(a.Payload) != string(testDescriptor().End) || strings.Contains(s.dump(), "beyond") {
+		t.Errorf("version %d, end %q, rows %s", a.Arg, a.Payload, s.dump())
+	}
+	s.crash(0, 1)
+	if a := s.want(wire.ConditionFailed, 11, replayOp(1, wire.Replay{}, step(wire.OpPut, "c", "old"))); a.Arg != 2 {
+		t.Errorf("the rejection names the epoch %d", a.Arg)
+	}
+	s.wantRow("c", "new")
+}
+
+func TestAClosedSpanTakesOnlyReplays(t *testing.T) {
+	s := newStore(t)
+	s.want(wire.OK, 10, replayOp(1, wire.Replay{SetsClosed: true, Closed: wire.UserSpan([]byte("c"), []byte("e"))}))
+	s.crash(0, 1)
+	for _, o := range []wire.Op{
+		op(wire.OpPut, "c", "x"), op(wire.OpDelete, "d", ""), op(wire.OpDeleteRange, "b", "f"), batchOp(step(wire.OpPut, "b", "x"), step(wire.OpPut, "d", "x")),
+	} {
+		s.want(wire.Invalid, 11, o)
+	}
+	s.want(wire.OK, 12, batchOp(step(wire.OpCheckAbsent, "c", ""), step(wire.OpPut, "e", "x")))
+	s.want(wire.OK, 13, replayOp(1, wire.Replay{}, step(wire.OpPut, "c", "replayed")))
+	s.want(wire.OK, 14, replayOp(2, wire.Replay{SetsClosed: true}))
+	s.want(wire.OK, 15, op(wire.OpPut, "c", "x"))
+
+	closed, opened := engine.ClosedSpan{Epoch: 1, Start: "a", End: "z"}, engine.ClosedSpan{Epoch: 2}
+	if newerClosed(closed, opened) != opened || newerClosed(opened, closed) != opened {
+		t.Error("a merge closes the keys of a promoted standby again")
+	}
+}
