@@ -117,7 +117,7 @@ func TestABackupKeepsItsKeyThroughARotationAndANewCoordinator(t *testing.T) {
 		s, err := backup.Open(".", backup.Access{Dir: c.dir, KeyFile: backupKeyFile(t, backupKey(1))})
 		c.check(err)
 		defer s.Close()
-		resp, err := backup.Verify(testContext(t), s, id, 0)
+		resp, err := backup.Verify(testContext(t), s, &pb.VerifyBackupRequest{Id: id})
 		if err != nil || j.Runs < 2 || len(resp.Problems) > 0 || resp.Backup.Rows != uint64(len(c.rows)) {
 			t.Errorf("%v with the first key alone: %v, %v", j, resp, err)
 		}

@@ -159,6 +159,10 @@ type Settings struct {
 	WatchHistoryBytes int64
 	// Backup lists the locations where backups may be written and read. Default: none.
 	Backup BackupAccess
+	// ArchiveInterval is the time between two restore points of a continuous backup, from 1 s to 1 min. Default 5 s.
+	ArchiveInterval time.Duration
+	// ArchiveDiskBytes bounds the changes that the node keeps until a continuous backup has them. Default: a tenth of the disk.
+	ArchiveDiskBytes uint64
 	// LogFactor, LogFloorBytes, LogShardCapBytes, LogStoreCapBytes and LogSpareBytes bound the Raft log that is kept for
 	// followers. See shard.Compaction for their meaning and defaults.
 	LogFactor        int
@@ -286,6 +290,8 @@ func (c Config) Validate() error {
 		bad("StreamOps, StreamBytes and ScanWorkers must be positive")
 	case s.DownAfter < 0 || s.MergeAge < 0 || s.PlanInterval < 0:
 		bad("down-after %s, merge-age %s and the plan interval %s may not be negative", s.DownAfter, s.MergeAge, s.PlanInterval)
+	case s.ArchiveInterval != 0 && (s.ArchiveInterval < time.Second || s.ArchiveInterval > time.Minute):
+		bad("archive-interval of %s: it must be between 1s and 1m", s.ArchiveInterval)
 	case s.ReportInterval <= 0:
 		bad("report interval %s must be positive", s.ReportInterval)
 	case s.StagingBytes < 0 || s.LogFactor < 0 || s.LogFloorBytes < 0 || s.LogShardCapBytes < 0 || s.LogStoreCapBytes < 0 ||

@@ -79,9 +79,9 @@ func TestEveryCutSucceedsAndIsOneInstantWhileLeadersChange(t *testing.T) {
 		views := ps[0].member().views
 		var moving uint64
 		eventually(t, "a first cut", func(ctx context.Context) error {
-			shards, err := views.Cut(ctx, nil)
+			cut, err := views.Cut(ctx, nil)
 			if err == nil {
-				moving = uint64(shards[1].Desc.Shard)
+				moving = cut.Shards[1].ShardId
 			}
 			return err
 		})
@@ -102,12 +102,12 @@ func TestEveryCutSucceedsAndIsOneInstantWhileLeadersChange(t *testing.T) {
 		for range 20 {
 			time.Sleep(7 * time.Millisecond)
 			after := w.acknowledged()
-			shards, err := views.Cut(ctx, nil)
+			cut, err := views.Cut(ctx, nil)
 			if err != nil {
 				t.Error(err)
 				break
 			}
-			states = append(states, twoShardState{after, [2]uint64{shards[0].Stamp, shards[1].Stamp}})
+			states = append(states, twoShardState{after, [2]uint64{cut.Shards[0].Stamp, cut.Shards[1].Stamp}})
 		}
 		stop()
 		wg.Wait()

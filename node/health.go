@@ -51,6 +51,7 @@ func (n *Node) addHealthChecks() {
 	add("admission", health.Finding, ofMember(func(m *member) result { return health.Admission(m.self, m.store.Admission()) }))
 	add("log", health.Finding, ofMember(func(*member) result { return health.WriteAheadLog(n.eng.WALStatus(), !s.NoOverlap) }))
 	add("backups", health.Finding, ofMember(func(m *member) result { return health.OnlyIfFailed(m.backups.Trouble()) }))
+	add("standby", health.Finding, ofMember(func(m *member) result { return health.OnlyIfFailed(m.restores.Trouble()) }))
 	add("reaches others", health.Metric, ofMember(func(m *member) result {
 		return health.ReachesOthers(m.reachability.ReachesOthers())
 	}))

@@ -211,6 +211,7 @@ func (m *member) loops() []func(context.Context) {
 		func(ctx context.Context) {
 			m.backups.Run(views.WithCaller(ctx, views.Caller{Name: "backup", Admin: true}))
 		},
+		func(ctx context.Context) { m.restores.Follow(ctx, m.leadsMeta) },
 		m.driver.Run,
 		m.roster.CallAbsent,
 		m.keyspaces.Run,

@@ -43,15 +43,17 @@ func newBackups(m *member) *backups.Service {
 	return backups.New(backups.Config{
 		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: cluster.MetaKV{Router: m.router},
 		Views: m.views, Describe: m.views.Describe, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
-		Leads: func() bool {
-			_, leads := m.meta.Leads()
-			return leads
-		},
-		LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
+		Leads: m.leadsMeta, LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
 
+		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Standby,
 		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield,
 		Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
 	})
+}
+
+func (m *member) leadsMeta() bool {
+	_, leads := m.meta.Leads()
+	return leads
 }
 
 func newRestores(m *member) *restore.Service {
@@ -60,8 +62,9 @@ func newRestores(m *member) *restore.Service {
 	keyspaces := manage.Restorer{Manager: m.keyspaceManager()}
 	return restore.New(restore.Config{
 		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate,
-		Storage: n.cfg.Settings.Backup, Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader,
+		Storage: n.cfg.Settings.Backup, Nodes: c.Nodes, Peers: m.peers.IDs, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader,
 		Rules: c.Rules, RulesAfter: c.RulesAfter, Split: c.Split, Scatter: c.Scatter,
+		OnPromoted: func(state *pb.ReplayState) { m.addEvent(eventlog.Promoted(state)) },
 		CheckNodes: m.backups.CheckNodes, Keyspaces: keyspaces, Admin: &m.admin, CheckAccess: n.auth.CheckRestored,
 		Replace: func(ctx context.Context, name string, head []byte) (restore.Replacement, error) {
 			return keyspaces.BeginReplacement(ctx, name, head)
@@ -83,6 +86,15 @@ func (s restoreService) Restore(req *pb.RestoreRequest, out pb.RestoreService_Re
 		return err
 	}
 	return s.n.auth.RunRestore(req, out, m.restore)
+}
+
+// Promote implements RestoreService.
+func (s restoreService) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.PromoteResponse, error) {
+	m, err := s.n.needMember()
+	if err != nil {
+		return nil, err
+	}
+	return m.restores.Promote(ctx, req)
 }
 
 // restore runs a restore, and adds its outcome to the event log unless it was rejected before it began.

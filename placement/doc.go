@@ -30,7 +30,9 @@
 //	'o' node        membership state of the node: decommissioning, decommissioned or removed
 //	'q'             id of the last recovery of lost quorums (node/internal/recovery)
 //	'r'             placement rules
-//	't' restore     the ingestions that an unfinished restore has proposed (node/restore)
+//	't' restore     the ingestions and the replay of an unfinished restore (node/restore)
+//	'S' standby     how far the cluster has followed an archive (node/restore)
+//	'R' epoch       the highest epoch of a replay (node/restore)
 //	'v'             the cluster's version
 //	'w' job         record of a job that has not ended
 //	'x' node        drain mode of the node: no leaders, or no leaders and no replicas

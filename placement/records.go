@@ -209,27 +209,29 @@ const MaxSplitKey = base.MaxKeySize - 3
 const maxIndexEnd = MaxSplitKey + 1
 
 const (
-	tagAccess     = 'a'
-	tagCluster    = 'c'
-	tagIndex      = 'd'
-	tagBootstrap  = 'f'
-	tagCounter    = 'i'
-	tagNonce      = 'j'
-	tagNode       = 'n'
-	tagName       = 'm'
-	tagLock       = 'l'
-	tagDrain      = 'x'
-	tagJob        = 'w'
-	tagEnded      = 'z'
-	tagBalance    = 'b'
-	tagBackups    = 'B'
-	tagLife       = 'e'
-	tagDriver     = 'g'
-	tagCommission = 'o'
-	tagRules      = 'r'
-	tagVersion    = 'v'
-	tagUnused     = 'u'
-	tagRecovery   = 'q'
+	tagAccess      = 'a'
+	tagCluster     = 'c'
+	tagIndex       = 'd'
+	tagBootstrap   = 'f'
+	tagCounter     = 'i'
+	tagNonce       = 'j'
+	tagNode        = 'n'
+	tagName        = 'm'
+	tagLock        = 'l'
+	tagDrain       = 'x'
+	tagJob         = 'w'
+	tagEnded       = 'z'
+	tagBalance     = 'b'
+	tagBackups     = 'B'
+	tagLife        = 'e'
+	tagDriver      = 'g'
+	tagCommission  = 'o'
+	tagRules       = 'r'
+	tagVersion     = 'v'
+	tagUnused      = 'u'
+	tagRecovery    = 'q'
+	tagStandby     = 'S'
+	tagReplayEpoch = 'R'
 )
 
 func tagKey(tag byte, rest ...byte) []byte {
@@ -243,6 +245,12 @@ func idKey[ID ~uint64](id ID, tag byte, rest ...byte) []byte {
 
 // BackupsKey is the routing key of the catalog of backup jobs and schedules.
 func BackupsKey() []byte { return tagKey(tagBackups) }
+
+// StandbyKey is the routing key of the state of a standby.
+func StandbyKey() []byte { return tagKey(tagStandby) }
+
+// ReplayEpochKey is the routing key of the highest epoch that a replay of an archive has used.
+func ReplayEpochKey() []byte { return tagKey(tagReplayEpoch) }
 
 // RecoveryKey is the routing key of the id of the last recovery of lost quorums.
 func RecoveryKey() []byte { return tagKey(tagRecovery) }

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -16,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
@@ -51,7 +53,7 @@ func (c *Client) CancelBackup(ctx context.Context, id string) (*sharddv1.BackupJ
 	return resp.GetJob(), err
 }
 
-// BackupStatus returns the recent backup jobs, the oldest first, and the schedules.
+// BackupStatus returns the recent backup jobs, the oldest first, the schedules, and the states of the archive and the standby.
 func (c *Client) BackupStatus(ctx context.Context) (*sharddv1.BackupCatalog, error) {
 	resp, err := askBackups(ctx, c, "backup status", quick, backupClient.BackupStatus, &sharddv1.BackupStatusRequest{})
 	return resp.GetCatalog(), err
@@ -83,8 +85,9 @@ func (c *Client) ListBackups(ctx context.Context, url string) ([]*sharddv1.Backu
 	return resp.GetBackups(), err
 }
 
-// VerifyBackup makes a node read all files of a backup, or of the newest backup if id is empty. The backup is intact if the
-// result has no Problems. If progress is not nil, it is called with the partial result every few seconds.
+// VerifyBackup makes a node read all files of a backup, or of the newest backup if id is empty, and the part of an archive
+// that builds on it. The backup is intact if the result has no Problems.
+// If progress is not nil, it is called with the partial result every few seconds.
 func (c *Client) VerifyBackup(ctx context.Context, url, id string, progress func(*sharddv1.VerifyBackupResponse),
 ) (*sharddv1.VerifyBackupResponse, error) {
 	var problems []string
@@ -94,20 +97,45 @@ func (c *Client) VerifyBackup(ctx context.Context, url, id string, progress func
 			return nil, err
 		}
 		problems = append(problems, resp.Problems...)
-		if resp.Problems = problems; resp.NextFile >= resp.Backup.GetFiles() {
+		if resp.Problems = problems; resp.NextFile >= resp.Backup.GetFiles() && resp.Archive.GetRound() == resp.Archive.GetLast() {
 			return resp, nil
 		}
-		if req.Id, req.FirstFile = resp.Backup.Id, resp.NextFile; progress != nil {
+		if req.Id, req.FirstFile, req.Archive = resp.Backup.Id, resp.NextFile, resp.Archive; progress != nil {
 			progress(resp)
 		}
 	}
 }
 
 // SetBackupSchedule adds a schedule, or replaces the schedule with the same name. A backup starts immediately if the schedule,
-// its URL or its range is new, or if its last backup failed.
+// its URL or its range is new, or if its last backup failed. A continuous schedule needs cluster version 5.
 func (c *Client) SetBackupSchedule(ctx context.Context, s *sharddv1.BackupSchedule) (*sharddv1.BackupSchedule, error) {
+	if s.GetContinuous() {
+		if err := c.requireArchives(ctx, "set backup schedule"); err != nil {
+			return nil, err
+		}
+	}
 	resp, err := askBackups(ctx, c, "set backup schedule", handOver, backupClient.SetBackupSchedule, &sharddv1.SetBackupScheduleRequest{Schedule: s})
 	return resp.GetSchedule(), err
+}
+
+// requireArchives fails if the cluster may have a node of an older release, which would ignore the fields about archives.
+func (c *Client) requireArchives(ctx context.Context, call string) error {
+	v, err := c.ClusterVersion(ctx)
+	if err != nil || v.Cluster >= uint32(clusterversion.V5) {
+		return err
+	}
+	return newError(call, nil, codes.FailedPrecondition,
+		fmt.Errorf("archives need cluster version 5, and the cluster is at %d: see `shardctl upgrade status`", v.Cluster))
+}
+
+// Promote ends the cluster's standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces.
+// It may be repeated. It fails with ErrConflict if the cluster is no standby, or cannot read its archive. With force it does not
+// read the archive, and the result is a state of the source only if its Cut is its Goal and not 0.
+func (c *Client) Promote(ctx context.Context, force bool) (*sharddv1.ReplayState, error) {
+	resp, err := call(ctx, c, "promote", storage, func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.PromoteResponse, error) {
+		return sharddv1.NewRestoreServiceClient(cc).Promote(ctx, &sharddv1.PromoteRequest{Force: force})
+	})
+	return resp.GetStandby(), err
 }
 
 // RemoveBackupSchedule removes a schedule, or fails with ErrNotFound. Its backups stay.
@@ -131,13 +159,22 @@ const (
 //
 // With req.WithConfiguration, it also applies the access document, the placement rules and the cluster settings of the backup. It
 // fails with ErrConflict before it changes anything if they cannot be applied, or if the backup has none.
+//
+// With req.At it restores a point of the archive at the URL. To resume that, also repeat the At of the progress. With req.Follow the
+// cluster becomes a standby, which goes on replaying the archive until Promote.
 func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, progress func(*sharddv1.RestoreResponse)) (
 	last *sharddv1.RestoreResponse, _ error) {
 	req = proto.CloneOf(req)
+	if req.At != "" || req.Follow {
+		req.Token = cmp.Or(req.Token, rand.Text())
+		if err := c.requireArchives(ctx, "restore"); err != nil {
+			return nil, err
+		}
+	}
 	var heard time.Time
 	for {
 		err := c.restoreOnce(ctx, req, func(p *sharddv1.RestoreResponse) {
-			last, heard, req.BackupId = p, time.Now(), p.BackupId
+			last, heard, req.BackupId, req.At = p, time.Now(), p.BackupId, p.At
 			if progress != nil {
 				progress(p)
 			}

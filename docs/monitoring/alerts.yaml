@@ -155,6 +155,17 @@ groups:
           description: "The schedule has missed two backups since its last successful one. `shardctl backup status` says why."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddbackupoverdue
 
+      - alert: SharddRestorePointOld
+        expr: >-
+          time() - max by (job) (shardd_backup_archive_restore_point_timestamp_seconds) > 300
+          or time() - max by (job) (shardd_restore_standby_restore_point_timestamp_seconds) > 300
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest restore point of the archive or the standby is {{ $value | humanizeDuration }} old"
+          description: "All later writes would be lost with the source cluster. `shardctl backup status` says why."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddrestorepointold
+
       - alert: SharddKeyspaceNearQuota
         expr: max by (job, keyspace) (shardd_keyspace_bytes / (shardd_keyspace_quota_bytes > 0)) > 0.8
         for: 5m

@@ -16,6 +16,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -178,7 +179,7 @@ func TestAnyDamageIsFound(t *testing.T) {
 			}
 		}
 		check(os.Remove(path))
-		if len(must(Verify(t.Context(), s, "", 0)).Problems) != 1 || len(must(Present(t.Context(), s, m.Shards))) != 1 {
+		if len(must(Verify(t.Context(), s, &pb.VerifyBackupRequest{Id: ""})).Problems) != 1 || len(must(Present(t.Context(), s, m.Shards))) != 1 {
 			t.Errorf("%s is not missed", o.Path)
 		}
 		check(os.WriteFile(path, good, 0o600))

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -100,20 +101,22 @@ func List(ctx context.Context, s Storage) (list []*pb.BackupInfo, _ error) {
 			return nil, err
 		}
 	}
+	if err == nil && slices.ContainsFunc(list, func(b *pb.BackupInfo) bool { return b.Schedule != "" }) {
+		err = addRestorable(ctx, s, list)
+	}
 	return list, err
 }
 
-// Verify checks files of a backup for some seconds, from the one with the number first on.
-func Verify(ctx context.Context, s Storage, id string, first uint32) (*pb.VerifyBackupResponse, error) {
-	m, err := ReadManifest(ctx, s, id)
+// Verify checks files of a backup for some seconds, and after them the rounds of an archive that build on the backup.
+func Verify(ctx context.Context, s Storage, req *pb.VerifyBackupRequest) (*pb.VerifyBackupResponse, error) {
+	m, err := ReadManifest(ctx, s, req.Id)
 	if err != nil {
 		return nil, err
 	}
-	s = WithKey(s, m.KeyID)
 	files, began := m.Files(), time.Now()
-	resp := &pb.VerifyBackupResponse{Backup: m.info(), NextFile: min(first, uint32(len(files)))}
+	resp := &pb.VerifyBackupResponse{Backup: m.info(), NextFile: min(req.FirstFile, uint32(len(files))), Archive: req.Archive}
 	for _, f := range files[resp.NextFile:] {
-		if err := VerifyFile(ctx, s, f); errors.Is(err, ErrDamaged) {
+		if err := VerifyFile(ctx, WithKey(s, m.KeyID), f); errors.Is(err, ErrDamaged) {
 			resp.Problems = append(resp.Problems, err.Error())
 		} else if err != nil {
 			return nil, err
@@ -122,5 +125,8 @@ func Verify(ctx context.Context, s Storage, id string, first uint32) (*pb.Verify
 			break
 		}
 	}
-	return resp, nil
+	if int(resp.NextFile) < len(files) || m.Schedule == "" {
+		return resp, nil
+	}
+	return resp, verifyRounds(ctx, s, m, resp, began.Add(verifyTime))
 }

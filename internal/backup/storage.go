@@ -8,6 +8,7 @@
 //	ID/data/*.rows     rows in key order
 //	ID/data/*.sums     a hash of each row, which later backups use to find changes
 //	ID/data/*.diff     the changes since a .rows file of an earlier backup
+//	archive/           the changes between the backups of a continuous schedule (archive.go)
 //
 // With a key file, all these objects are encrypted (encrypted.go). The keys of rows are user keys, and an empty end means the end
 // of the key space. The package never contacts a cluster.

@@ -317,6 +317,12 @@ func Table(c *Config) []*Setting {
 		{Name: "backup-s3-auth-endpoint", Value: stringVar(nil, ""), Field: "Backup.S3AuthEndpoint",
 			Doc: "URL of the token service or metadata service for backup-s3-auth. If empty, the node uses the provider's " +
 				"standard URL."},
+		{Name: "archive-interval", Value: durationVar(nil, defaults.ArchiveInterval), Field: "ArchiveInterval", Doc: "Time between two " +
+			"restore points of a continuous backup, from 1s to 1m. Each restore point pauses writes for a moment. The value of the " +
+			"node that leads the meta shard counts."},
+		{Name: "archive-disk-limit", Value: bytesVar(nil, 0), Field: "ArchiveDiskBytes", Doc: "Maximum disk space for changes that a " +
+			"continuous backup has not copied yet, as during an outage of its destination. Above the limit, the node drops the oldest " +
+			"changes, and the archive later copies the rows of their shards instead. 0 means a tenth of the disk."},
 
 		{Name: "log-factor", Value: intVar(nil, defaults.LogFactor, 1, 1000), Field: "LogFactor", Doc: "Amount of Raft log that a " +
 			"leader keeps for a lagging follower, as a multiple of the shard's size. A follower that is further behind gets a Raft " +

@@ -54,6 +54,9 @@ const (
 	MergeAge          = 10 * time.Minute
 )
 
+// ArchiveInterval is the time between two restore points of a continuous backup.
+const ArchiveInterval = 5 * time.Second
+
 // The limits of a new keyspace.
 const (
 	KeyspaceQuota      = 8 << 30

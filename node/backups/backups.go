@@ -11,6 +11,9 @@
 //	shard.go      how a node writes one shard or run
 //	track.go      which keys were written since the last backup
 //	configuration.go  the access document, placement rules and cluster settings that a backup carries
+//	archive.go    the timeline of a continuous schedule, on the meta shard's leader (docs/design/archive.md)
+//	round.go      how a round brings the archive up to a cut
+//	ship.go       how a node writes its changes to the archive
 //
 // Each node writes directly to the storage. It fetches rows from other nodes only for the small shards of a run.
 package backups
@@ -22,6 +25,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -37,8 +41,11 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/shard"
 )
 
 const (
@@ -58,7 +65,7 @@ type Views interface {
 	Walk(ctx context.Context, id string, start, end []byte, visit func(wire.Row) error) error
 }
 
-// Config says for which node backups are served. All fields are required.
+// Config says for which node backups are served. A field is required unless its comment says otherwise.
 type Config struct {
 	Cluster base.ClusterID
 	Node    base.StoreID
@@ -78,6 +85,14 @@ type Config struct {
 	Yield func(ctx context.Context, worked time.Duration)
 	// Describe is views.Service.Describe. If it is nil, each shard gets files of its own.
 	Describe func(context.Context, *pb.ViewPlan) []*pb.CopiedShard
+	// Cut and Overlay are those of views.Service, and Feeds is shard.Store.Feeds. If they are nil, no schedule can be continuous.
+	Cut     func(context.Context, []*pb.ViewRange) (*pb.ViewPlan, error)
+	Overlay func(id string, sh *pb.ViewShard) ([]feed.Event, error)
+	Feeds   func(wire.Span) []shard.Feed
+	// ArchiveInterval is the time between two restore points. 0 means 5 s.
+	ArchiveInterval time.Duration
+	// Standby is restore.Standby. If it is nil, BackupStatus shows no standby.
+	Standby func(context.Context, placement.KV) (*pb.ReplayState, error)
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
@@ -98,19 +113,26 @@ type Service struct {
 	writing chan struct{} // capacity 1: a node writes one shard at a time, which bounds its memory
 	writers sync.Pool     // of *fileWriter, for their buffers
 
+	wakeArchive chan struct{} // capacity 1
+	recording   chan struct{} // capacity 1: held while the store's recording is changed or released
+	shipping    chan struct{} // capacity 1: a node ships for one call at a time, which bounds its memory
+	polledAt    atomic.Int64  // on the boot clock
+
 	trackers trackers
 	time     timekeeper
 
 	mu struct {
 		sync.Mutex
-		schedules []*pb.BackupSchedule // as last shown
+		shown *pb.BackupCatalog // nil unless this node coordinates
 	}
 }
 
 // New returns a Service.
 func New(cfg Config) *Service {
+	cfg.ArchiveInterval = cmp.Or(cfg.ArchiveInterval, defaults.ArchiveInterval)
 	return &Service{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: make(chan struct{}, 1),
+		wakeArchive: make(chan struct{}, 1), recording: make(chan struct{}, 1), shipping: make(chan struct{}, 1),
 		time: timekeeper{clock: cfg.Clock},
 	}
 }
@@ -129,6 +151,13 @@ func (s *Service) WakeBackups(context.Context, *pb.WakeBackupsRequest) (*pb.Wake
 // Run coordinates whenever this node leads the meta shard, until ctx ends. Views are taken as the caller that ctx names.
 func (s *Service) Run(ctx context.Context) {
 	defer s.trackers.drop(func(*tracker) bool { return true })
+	var archive sync.WaitGroup
+	archive.Go(func() { s.runArchive(ctx) })
+	defer func() {
+		archive.Wait()
+		s.recording <- struct{}{}
+		s.shipping <- struct{}{}
+	}()
 	for ctx.Err() == nil {
 		s.time.read() // on every node, so that the next coordinator knows its clock already
 		wait := clock.UntilAligned(idlePoll)
@@ -145,7 +174,7 @@ func (s *Service) Run(ctx context.Context) {
 func (s *Service) poll(ctx context.Context) time.Duration {
 	var next *pb.BackupJob
 	var wait time.Duration
-	err := s.updateIn(ctx, cmp.Or(s.cfg.LeaderMeta, s.cfg.Meta), func(c catalog) error {
+	err := s.updateIn(ctx, s.leaderMeta(), func(c catalog) error {
 		r := s.time.read()
 		c.forgetFuture(r)
 		wait = c.queueDue(r.Now, time.Time{})
@@ -164,6 +193,8 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 	}
 	return wait
 }
+
+func (s *Service) leaderMeta() placement.KV { return cmp.Or(s.cfg.LeaderMeta, s.cfg.Meta) }
 
 func (s *Service) nowMS() uint64 { return unixMS(s.cfg.Clock.Wall()) }
 
@@ -232,4 +263,26 @@ func every(ctx context.Context, interval time.Duration, f func(context.Context))
 		cancel()
 		<-done
 	}
+}
+
+// receive passes the responses of a stream to take, until that is done. It gives up a node that is silent for too long.
+func receive[R any](ctx context.Context, limit time.Duration, open func(context.Context) (grpc.ServerStreamingClient[R], error),
+	take func(*R) (done bool, _ error)) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	silence := time.AfterFunc(limit, func() { cancel(status.Errorf(codes.Unavailable, "no response for %s", limit)) })
+	defer silence.Stop()
+	stream, err := open(ctx)
+	for err == nil {
+		var resp *R
+		if resp, err = stream.Recv(); err != nil {
+			break
+		}
+		silence.Reset(limit)
+		var done bool
+		if done, err = take(resp); done {
+			return err
+		}
+	}
+	return cmp.Or(context.Cause(ctx), err)
 }

@@ -146,6 +146,9 @@ func (c catalog) claim(node base.StoreID, nowMS uint64) *pb.BackupJob {
 	if j == nil {
 		return nil
 	}
+	if a := c.Archive; j.Runs == 0 && a.GetRound() > 0 && j.Schedule == a.Schedule && sameTarget(j.Spec, a.Target) {
+		j.Timeline, j.StartRound = a.Timeline, a.Round // H7: before its view opens
+	}
 	j.Coordinator, j.Runs, j.StartedMs = uint64(node), j.Runs+1, cmp.Or(j.StartedMs, nowMS)
 	if j.State == queued && j.Deletes != "" {
 		j.State = finishing
@@ -160,6 +163,9 @@ func (c catalog) noteEnd(j *pb.BackupJob) {
 	good := j.State == done && j.Deletes == ""
 	if good && j.Schedule == "" {
 		c.LastGoodMs = j.Progress.MomentMs
+	}
+	if j.State == done {
+		c.noteBase(j)
 	}
 	sc := c.scheduleOf(j)
 	if sc == nil {

@@ -10,6 +10,7 @@ import (
 	"sort"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -257,20 +258,8 @@ func (s *Service) backUpShardAt(ctx context.Context, node base.StoreID, req *pb.
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	silence := time.AfterFunc(silenceLimit, func() { cancel(status.Errorf(codes.Unavailable, "no response for %s", silenceLimit)) })
-	defer silence.Stop()
-	stream, err := peer.BackUpShard(ctx, req)
-	for err == nil {
-		var resp *pb.BackUpShardResponse
-		if resp, err = stream.Recv(); err != nil {
-			break
-		}
-		silence.Reset(silenceLimit)
-		if err = take(resp); len(resp.ShardJson) > 0 {
-			return err
-		}
+	open := func(ctx context.Context) (grpc.ServerStreamingClient[pb.BackUpShardResponse], error) {
+		return peer.BackUpShard(ctx, req)
 	}
-	return cmp.Or(context.Cause(ctx), err)
+	return receive(ctx, silenceLimit, open, func(resp *pb.BackUpShardResponse) (bool, error) { return len(resp.ShardJson) > 0, take(resp) })
 }

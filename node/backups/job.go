@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -256,14 +257,14 @@ func (j *job) cleanUp(ctx context.Context, st backup.Storage, state pb.BackupSta
 	return nil
 }
 
-// expire deletes the manifests that the job's schedule keeps no longer.
+// expire deletes the manifests that the job's schedule keeps no longer, and the rounds of its archive that only those needed.
 func (j *job) expire(ctx context.Context, st backup.Storage) error {
 	list, err := backup.List(ctx, st)
 	if err != nil {
 		return err
 	}
 	if b := find(list, func(b *pb.BackupInfo) bool { return b.Error != "" }); b != nil {
-		j.log.Warn("retention skips backups that it cannot read", "backup", b.Id, "err", b.Error)
+		j.log.Warn("retention skips backups that it cannot read, and keeps the part of an archive that follows them", "backup", b.Id, "err", b.Error)
 	}
 	if last, err := j.s.cfg.LastRestore(ctx, j.s.cfg.Meta); err != nil {
 		return err
@@ -280,11 +281,13 @@ func (j *job) expire(ctx context.Context, st backup.Storage) error {
 		return err
 	}
 	now := j.s.time.read()
-	for _, id := range expired(madeSince(list, timeOf(cluster.CreatedMS), now.Now), j.s.cfg.Cluster.String(), sc, now) {
+	created := timeOf(cluster.CreatedMS)
+	ids := expired(madeSince(slices.Clone(list), created, now.Now), j.s.cfg.Cluster.String(), sc, now)
+	for _, id := range ids {
 		if err := backup.DeleteManifest(ctx, st, id); err != nil {
 			return err
 		}
 		j.log.Info("backup deleted because its retention period ended", "backup", id, "schedule", sc.Name)
 	}
-	return nil
+	return j.pruneArchive(ctx, st, slices.DeleteFunc(list, func(b *pb.BackupInfo) bool { return slices.Contains(ids, b.Id) }), created)
 }

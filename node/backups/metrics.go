@@ -1,18 +1,22 @@
 package backups
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/promutil"
 )
 
 type metrics struct {
 	read, written     prometheus.Counter
 	untracked         prometheus.Counter
+	archived, imaged  prometheus.Counter
+	archiveMoment     *prometheus.GaugeVec
 	jobs              *prometheus.CounterVec
 	lastGood, overdue *prometheus.GaugeVec
 }
@@ -23,7 +27,17 @@ func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
 		"Memory used to track the keys written since the last backups. When it reaches 1/32 of `cache`, keys are merged into "+
 			"ranges and the next backup reads more data. To avoid that, back up more often.",
 		func() float64 { return float64(e.TrackedBytes()) })
+	f.GaugeFunc("shardd_backup_archive_kept_bytes",
+		"Disk space for changes that the archive does not have yet. At archive-disk-limit the oldest are dropped. If this keeps "+
+			"rising, see `shardctl backup status`.",
+		func() float64 { return float64(e.KeptChangesBytes()) })
 	m := &metrics{
+		archived: f.Counter("shardd_backup_archive_written_bytes_total", "Bytes that this node has written to the archive."),
+		imaged: f.Counter("shardd_backup_archive_image_bytes_total",
+			"Bytes of rows that this node has copied to the archive because their changes were missing. This is expected after a "+
+				"restore. Otherwise raise archive-disk-limit."),
+		archiveMoment: f.GaugeVec("shardd_backup_archive_restore_point_timestamp_seconds",
+			"Time of the archive's newest restore point, or of its beginning before the first. Only the meta shard's leader reports it."),
 		read: f.Counter("shardd_backup_read_bytes_total",
 			"Bytes of keys and values that this node has read for backups. If clients are slow during a backup, lower --rate."),
 		written: f.Counter("shardd_backup_written_bytes_total", "Bytes that this node has written to backup storage."),
@@ -49,18 +63,27 @@ func (s *Service) show(c *pb.BackupCatalog) {
 	defer s.mu.Unlock()
 	m := s.metrics
 	if c == nil || !s.cfg.Leads() {
-		s.mu.schedules = nil
+		s.mu.shown = nil
+		m.archiveMoment.Reset()
 		m.lastGood.Reset()
 		m.overdue.Reset()
 		return
 	}
-	for _, old := range s.mu.schedules {
+	for _, old := range s.mu.shown.GetSchedules() {
 		if (catalog{c}).schedule(old.Name) == nil {
 			m.lastGood.DeleteLabelValues(old.Name)
 			m.overdue.DeleteLabelValues(old.Name)
 		}
 	}
-	s.mu.schedules = c.Schedules
+	if (catalog{s.mu.shown}).continuous() == nil && (catalog{c}).continuous() != nil {
+		ctxutil.Poke(s.wakeArchive)
+	}
+	s.mu.shown = c
+	if a := c.Archive; a == nil {
+		m.archiveMoment.Reset()
+	} else {
+		m.archiveMoment.WithLabelValues().Set(float64(cmp.Or(a.MomentMs, a.BegunMs) / 1000))
+	}
 	m.lastGood.WithLabelValues("").Set(float64(c.LastGoodMs / 1000))
 	for _, sc := range c.Schedules {
 		m.lastGood.WithLabelValues(sc.Name).Set(float64(sc.LastGoodMs / 1000))
@@ -68,12 +91,19 @@ func (s *Service) show(c *pb.BackupCatalog) {
 	}
 }
 
-// Trouble returns what is wrong with the last backup of a schedule, or nil. Only the coordinator tells.
+// Trouble returns what is wrong with the last backup of a schedule or with the archive, or nil. Only the coordinator tells.
 func (s *Service) Trouble() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if sc := find(s.mu.schedules, func(sc *pb.BackupSchedule) bool { return sc.LastError != "" }); sc != nil {
+	if sc := find(s.mu.shown.GetSchedules(), func(sc *pb.BackupSchedule) bool { return sc.LastError != "" }); sc != nil {
 		return fmt.Errorf("the last backup of schedule %s failed: see `shardctl backup schedule list`", sc.Name)
 	}
-	return nil
+	return s.archiveTrouble(catalog{s.mu.shown})
+}
+
+// wantsArchive reports whether the catalog had a continuous schedule when this node last saw it as the coordinator.
+func (s *Service) wantsArchive() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.cfg.Cut != nil && (catalog{s.mu.shown}).continuous() != nil
 }

@@ -28,6 +28,10 @@ func invalid(format string, args ...any) error {
 	return status.Errorf(codes.InvalidArgument, format, args...)
 }
 
+func failedPrecondition(format string, args ...any) error {
+	return status.Errorf(codes.FailedPrecondition, format, args...)
+}
+
 // withStorage runs f on a location, and returns a status.
 func (s *Service) withStorage(url string, f func(backup.Storage) error) error {
 	return statusOf(withStorage(url, s.cfg.Access, f))
@@ -45,7 +49,7 @@ func withStorage(url string, access backup.Access, f func(backup.Storage) error)
 // change updates the catalog for an admin, and tells the coordinator.
 func (s *Service) change(ctx context.Context, f func(catalog) error) error {
 	if !s.cfg.Gate.Allows(clusterversion.V2) {
-		return status.Errorf(codes.FailedPrecondition, "backups need cluster version 2, and the cluster is at %s: upgrade all "+
+		return failedPrecondition("backups need cluster version 2, and the cluster is at %s: upgrade all "+
 			"nodes, and see `shardctl upgrade status`", s.cfg.Gate.Active())
 	}
 	if err := s.update(ctx, f); err != nil {
@@ -168,7 +172,7 @@ func (s *Service) queue(ctx context.Context, asked *pb.BackupJob, floor time.Tim
 			return nil
 		}
 		if open := slices.DeleteFunc(slices.Clone(c.Jobs), hasEnded); len(open) >= maxQueued {
-			return status.Errorf(codes.FailedPrecondition, "%d backup jobs are queued: wait, or cancel some (`shardctl backup status`)", len(open))
+			return failedPrecondition("%d backup jobs are queued: wait, or cancel some (`shardctl backup status`)", len(open))
 		}
 		j = asked
 		c.add(j, s.cfg.Clock.Wall(), floor)
@@ -220,7 +224,7 @@ func (s *Service) CancelBackup(ctx context.Context, req *pb.CancelBackupRequest)
 		case j.State == running:
 			j.State = cancelling
 		case j.State != cancelling && j.State != cancelled:
-			return status.Errorf(codes.FailedPrecondition, "it is too late to cancel %s (%s); `shardctl backup delete` removes a backup",
+			return failedPrecondition("it is too late to cancel %s (%s); `shardctl backup delete` removes a backup",
 				j.Id, stateName(j.State))
 		}
 		return nil
@@ -230,10 +234,14 @@ func (s *Service) CancelBackup(ctx context.Context, req *pb.CancelBackupRequest)
 // BackupStatus implements BackupService.
 func (s *Service) BackupStatus(ctx context.Context, _ *pb.BackupStatusRequest) (*pb.BackupStatusResponse, error) {
 	resp := &pb.BackupStatusResponse{}
-	return resp, s.update(ctx, func(c catalog) error {
+	err := s.update(ctx, func(c catalog) error {
 		resp.Catalog = c.BackupCatalog
 		return nil
 	})
+	if err == nil && s.cfg.Standby != nil {
+		resp.Catalog.Standby, err = s.cfg.Standby(ctx, s.cfg.Meta)
+	}
+	return resp, err
 }
 
 // ListBackups implements BackupService.
@@ -248,10 +256,10 @@ func (s *Service) ListBackups(ctx context.Context, req *pb.ListBackupsRequest) (
 // VerifyBackup implements BackupService.
 func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest) (resp *pb.VerifyBackupResponse, err error) {
 	err = s.withStorage(req.Url, func(st backup.Storage) (err error) {
-		resp, err = backup.Verify(ctx, st, req.Id, req.FirstFile)
+		resp, err = backup.Verify(ctx, st, req)
 		return err
 	})
-	if err == nil && resp.NextFile >= resp.Backup.Files {
+	if err == nil && resp.NextFile >= resp.Backup.Files && resp.Archive.GetRound() == resp.Archive.GetLast() {
 		if unseen := s.CheckNodes(ctx, req.Url, resp.Backup.Id); isFinal(unseen) {
 			resp.Warning = "a restore in this cluster may fail: " + textOf(unseen)
 		}
@@ -286,24 +294,32 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 		return nil, err
 	}
 	return resp, s.change(ctx, func(c catalog) error {
+		if err := s.checkContinuous(c, asked); err != nil {
+			return err
+		}
 		sc := c.schedule(asked.Name)
 		switch {
 		case sc.GetSpec().GetEncrypted() && !asked.Spec.Encrypted:
 			return invalid("schedule %s is encrypted, but no node has backup-key-file: give every node the key file. %s",
 				sc.Name, toStopEncrypting)
 		case sc == nil && len(c.Schedules) >= maxSchedules:
-			return status.Errorf(codes.FailedPrecondition, "there are %d schedules, which is the limit: remove one", maxSchedules)
+			return failedPrecondition("there are %d schedules, which is the limit: remove one", maxSchedules)
 		case sc == nil || !sameTarget(sc.Spec, asked.Spec):
 			c.Schedules = slices.DeleteFunc(c.Schedules, func(old *pb.BackupSchedule) bool { return old == sc })
 			sc = &pb.BackupSchedule{Name: asked.Name, CreatedMs: s.nowMS(), NextMs: s.nowMS()}
 			c.Schedules = append(c.Schedules, sc)
-		case sc.LastError != "":
+		case sc.LastError != "", sc.Continuous && c.Archive.GetRound() > 0 && c.Archive.Base+c.Archive.NextBase == "":
 			sc.NextMs = s.nowMS()
 		case sc.Cron != asked.Cron:
 			sc.NextMs = unixMS(nextRun(asked, s.cfg.Clock.Wall()))
 		}
 		sc.Spec, sc.Cron, sc.Keep, sc.KeepMs, sc.FullEveryMs = asked.Spec, asked.Cron, asked.Keep, asked.KeepMs, asked.FullEveryMs
+		sc.Continuous = asked.Continuous
+		c.dropStaleArchive()
 		resp.Schedule = proto.CloneOf(sc)
+		if sc.Continuous && c.Archive == nil && floor.IsZero() { // the first round brings the backup forward, usually within a second
+			sc.NextMs, resp.Schedule.NextMs = s.nowMS()+uint64(firstRoundWait.Milliseconds()), s.nowMS()
+		}
 		if !floor.IsZero() { // the coordinator does not look at the location before it chooses an id
 			c.queueDue(s.cfg.Clock.Wall(), floor)
 		}
@@ -319,6 +335,7 @@ func (s *Service) RemoveBackupSchedule(ctx context.Context, req *pb.RemoveBackup
 			return status.Errorf(codes.NotFound, "no schedule %.64q: see `shardctl backup schedule list`", req.Name)
 		}
 		c.Schedules = slices.DeleteFunc(c.Schedules, func(sc *pb.BackupSchedule) bool { return sc == resp.Schedule })
+		c.dropStaleArchive()
 		return nil
 	})
 }

@@ -14,10 +14,20 @@ import (
 // backupsView is the catalog of backups. It names its fields one by one, so that nothing secret is passed on by accident.
 type backupsView struct {
 	// NowMS is the time on this node, so that the ages do not depend on the browser's clock.
-	NowMS      int64         `json:"now_unix_ms"`
-	LastGoodMS uint64        `json:"last_good_unix_ms"` // the time that the newest successful backup shows
-	Schedules  []scheduleRow `json:"schedules"`
-	Jobs       []backupRow   `json:"jobs"` // newest first
+	NowMS      int64          `json:"now_unix_ms"`
+	LastGoodMS uint64         `json:"last_good_unix_ms"` // the time that the newest successful backup shows
+	Schedules  []scheduleRow  `json:"schedules"`
+	Jobs       []backupRow    `json:"jobs"` // newest first
+	Archive    *continuousRow `json:"archive,omitempty"`
+	Standby    *continuousRow `json:"standby,omitempty"`
+}
+
+// continuousRow is the archive of a continuous schedule, or a standby.
+type continuousRow struct {
+	URL      string `json:"url"`
+	State    string `json:"state"`
+	MomentMS uint64 `json:"restore_point_unix_ms"`
+	Error    string `json:"error"`
 }
 
 // backupTarget says what is backed up, and where. A node rejects a URL with credentials or parameters before it stores it.
@@ -71,6 +81,15 @@ func (r reader) backups(ctx context.Context) (any, int, error) {
 		catalog = resp.Catalog
 	}
 	view := backupsView{NowMS: time.Now().UnixMilli(), LastGoodMS: catalog.GetLastGoodMs(), Schedules: []scheduleRow{}, Jobs: []backupRow{}}
+	if a := catalog.GetArchive(); a != nil {
+		view.Archive = &continuousRow{a.Target.GetUrl(), "running", a.MomentMs, redact.Secrets(a.Error)}
+		if a.Base == "" {
+			view.Archive.State = "starting"
+		}
+	}
+	if s := catalog.GetStandby(); s.GetUrl() != "" {
+		view.Standby = &continuousRow{s.Url, strings.ToLower(strings.TrimPrefix(s.Phase.String(), "STANDBY_PHASE_")), s.MomentMs, redact.Secrets(s.Error)}
+	}
 	for _, s := range catalog.GetSchedules() {
 		view.LastGoodMS = max(view.LastGoodMS, s.LastGoodMs)
 		view.Schedules = append(view.Schedules, scheduleRow{

@@ -232,7 +232,7 @@ func (j *job) covers(k *savedKeyspace) bool {
 
 // readKeyspaces finds the keyspaces and the keys of the catalog that the backup has for a span below base.KeyspaceRoot. Any row that
 // would land among those of an existing keyspace counts as a row of that keyspace. Of a large keyspace, only the first and the last
-// files are read.
+// files are read. With a restore point, the result is that of the rows at that point.
 func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []existingKeyspace) (saved []*savedKeyspace, catalog [][]byte, _ error) {
 	occupied, active, listed := map[string]bool{}, map[string]bool{}, map[string]uint64{}
 	for _, e := range existing {
@@ -282,15 +282,33 @@ func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []exis
 		}
 		return nil
 	}
+	markers := &markerRows{rows: map[string]backup.Row{}}
 	err := j.readBackup(ctx, span, func(f plannedFile) bool {
 		return last == nil || bytes.Compare(f.target.End, slices.Concat(last.prefix, []byte(birthSuffix))) > 0
-	}, visit)
+	}, func(key []byte, row backup.Row) error {
+		before := last
+		err := visit(key, row)
+		if j.point != nil && (last != before || isMarker(key)) {
+			markers.put(key, row)
+		}
+		return err
+	})
+	if err != nil || j.point == nil {
+		return saved, catalog, err
+	}
+	if err := markers.advance(ctx, j, span); err != nil {
+		return nil, nil, err
+	}
+	saved, catalog, catalogBytes, last = nil, nil, 0, nil
+	clear(listed)
+	err = markers.each(visit)
 	return saved, catalog, err
 }
 
 // exclude removes what a survey leaves out from the work of the job.
 func (j *job) exclude(s *survey) {
 	occupied, skipped := wire.Union(s.occupied), wire.Union(s.skipped)
+	j.excluded = wire.Union(slices.Concat(occupied, skipped))
 	j.update(func(p *pb.RestoreResponse) {
 		j.done = wire.Union(slices.Concat(j.done, occupied, skipped))
 		p.KeptKeyspaces = s.kept
@@ -332,18 +350,9 @@ func (j *job) activateKeyspaces(ctx context.Context, added []*savedKeyspace) err
 		if !j.covers(k) || i > 0 && added[i-1].name == k.name {
 			continue
 		}
-		var info *pb.KeyspaceInfo
-		var note string
-		err := j.retry(ctx, func() (err error) {
-			info, note, err = j.cfg.Keyspaces.Activate(ctx, k.name)
-			return finalUnlessTransient(err)
-		})
-		switch {
-		case ctx.Err() != nil:
-			return status.FromContextError(ctx.Err()).Err()
-		case err != nil:
-			info = &pb.KeyspaceInfo{Name: k.name, Problem: status.Convert(err).Message()}
-			j.log.Warn("cannot activate a restored keyspace", "keyspace", k.name, "reason", info.Problem)
+		info, note, err := j.activate(ctx, j.retry, k.name)
+		if err != nil {
+			return err
 		}
 		j.update(func(p *pb.RestoreResponse) {
 			p.Keyspaces, p.Detail = append(p.Keyspaces, info), ""
@@ -353,4 +362,20 @@ func (j *job) activateKeyspaces(ctx context.Context, added []*savedKeyspace) err
 		})
 	}
 	return nil
+}
+
+// activate fails only if ctx ends. If the keyspace cannot be activated, the result has only its name and the problem.
+func (s *Service) activate(ctx context.Context, retry func(context.Context, func() error) error, name string) (info *pb.KeyspaceInfo, note string, _ error) {
+	err := retry(ctx, func() (err error) {
+		info, note, err = s.cfg.Keyspaces.Activate(ctx, name)
+		return finalUnlessTransient(err)
+	})
+	switch {
+	case ctx.Err() != nil:
+		return nil, "", status.FromContextError(ctx.Err()).Err()
+	case err != nil:
+		info = &pb.KeyspaceInfo{Name: name, Problem: status.Convert(err).Message()}
+		s.cfg.Logger.Warn("cannot activate a restored keyspace", "keyspace", name, "reason", info.Problem)
+	}
+	return info, note, nil
 }

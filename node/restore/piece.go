@@ -142,7 +142,7 @@ func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest)
 			return nil
 		}
 		switch st := status.Convert(a.err); {
-		case slices.Contains([]codes.Code{codes.InvalidArgument, codes.DataLoss, codes.NotFound, codes.ResourceExhausted}, st.Code()):
+		case slices.Contains(finalCodes, st.Code()):
 			return finalError{status.Errorf(st.Code(), "%s: %s", a.Store, st.Message())}
 		case a.err != nil:
 			err = fmt.Errorf("stage rows of %s on %s: %s", d.Shard, a.Store, st.Message())

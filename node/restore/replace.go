@@ -56,9 +56,10 @@ func (j *job) beginReplacement(ctx context.Context, k *savedKeyspace) (*replacin
 	from, to := slices.Concat(j.from, k.prefix[1+len(j.to):]), r.Prefix()
 	r.job = &job{
 		Service: j.Service, plan: newPlan(j.manifest, from, to, j.rulesAfter), meter: j.meter, req: j.req, log: j.log.With("keyspace", k.name),
-		manifest: j.manifest, rules: j.rules, records: slices.Concat(j.records, to), floor: j.floor, workers: j.workers,
+		manifest: j.manifest, point: j.point, rules: j.rules, records: slices.Concat(j.records, to), floor: j.floor, workers: j.workers,
 		done: wire.Spans{{Start: base.UserKey(slices.Concat(to, []byte(headSuffix))), End: base.UserKey(base.PrefixEnd(to))}},
 	}
+	r.job.excluded = slices.Clone(r.job.done)
 	j.update(func(p *pb.RestoreResponse) {
 		p.Rows, p.Bytes = p.Rows+1, p.Bytes+uint64(len(to)+len(headSuffix)+len(k.head))
 	})

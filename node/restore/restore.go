@@ -50,6 +50,7 @@ type job struct {
 	*plan
 	*meter
 	manifest *backup.Manifest
+	point    *backup.PointSource // nil unless an archive is replayed over the backup
 	req      *pb.RestoreRequest
 	log      *slog.Logger
 	rules    SplitRules
@@ -59,7 +60,8 @@ type job struct {
 
 	configuration *pb.BackupConfiguration // of the backup, for a dry run or to be applied; may be nil
 
-	done wire.Spans // restored or left out; guarded by meter.mu
+	excluded wire.Spans // left out
+	done     wire.Spans // restored or left out; guarded by meter.mu
 }
 
 // meter is the progress of one call, to which all its jobs add.
@@ -120,8 +122,21 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	m, err := chooseBackup(ctx, storage, req.BackupId, cluster)
+	standby, err := Standby(ctx, s.cfg.Meta)
+	if err == nil && req.Follow {
+		req, err = continueStandby(req, to, standby)
+	}
 	if err != nil {
+		return nil, err
+	}
+	var m *backup.Manifest
+	var point *backup.PointSource
+	if req.At != "" || req.Follow {
+		if point, err = s.findPoint(ctx, storage, req); err != nil {
+			return nil, err
+		}
+		m = point.Manifest
+	} else if m, err = chooseBackup(ctx, storage, req.BackupId, cluster); err != nil {
 		return nil, statusOf(err)
 	}
 	if m.KeyID != "" && !s.cfg.Gate.Allows(clusterversion.V5) { // a node of an older release would report damage
@@ -129,7 +144,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 			"see `shardctl upgrade status`", m.ID)
 	}
 	j := &job{
-		Service: s, meter: &meter{}, manifest: m, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
+		Service: s, meter: &meter{}, manifest: m, point: point, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
 		workers: max(s.cfg.Nodes(), stagers),
 	}
 	if err := j.readConfiguration(); err != nil {
@@ -151,13 +166,25 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if max(len(j.target.Start), len(j.target.End)) > 1+base.MaxKeySize {
 		return nil, statusOf(fmt.Errorf("keys would have more than %d bytes: %w", base.MaxKeySize, errBadKey))
 	}
+	if err := j.checkStandby(standby); err != nil {
+		return nil, err
+	}
 	if req.BytesPerSecond > 0 {
 		j.workers = int(min(uint64(j.workers), 1+req.BytesPerSecond/workerRate))
 	}
-	name := sha256.Sum256(fmt.Appendf(nil, "%s %x %x", m.SHA256, req.Prefix, to))
-	j.records = append([]byte{base.SpaceSystem, recordTag}, name[:16]...)
 	p := &pb.RestoreResponse{BackupId: m.ID, MomentMs: m.Moment.UnixMilli(), Phase: "checking", Start: j.target.Start[1:], End: j.target.End[1:]}
 	p.WithConfiguration = req.WithConfiguration
+	name := fmt.Appendf(nil, "%s %x %x", m.SHA256, req.Prefix, to)
+	if point != nil {
+		p.At, p.MomentMs, p.TotalRounds = point.At(), point.Last.Point().Time.UnixMilli(), point.Last.Number-point.Base.Start
+	}
+	if req.Follow { // its restore point moves on, and the records of an earlier standby must not count
+		name = append(name, req.Token...)
+	} else {
+		name = append(name, p.At...)
+	}
+	hash := sha256.Sum256(name)
+	j.records = append([]byte{base.SpaceSystem, recordTag}, hash[:16]...)
 	if j.isUnauthenticated() {
 		p.Notes = append(p.Notes, "the backup is not encrypted, so nothing proves that your cluster has written it")
 	}
@@ -210,8 +237,16 @@ func chooseBackup(ctx context.Context, storage backup.Storage, id string, own pl
 }
 
 func (j *job) run(ctx context.Context) error {
+	if j.req.Follow {
+		return j.seed(ctx)
+	}
 	var s *survey
 	err := j.retry(ctx, func() (err error) {
+		if j.point != nil {
+			if err := j.resumeReplay(ctx); err != nil {
+				return err
+			}
+		}
 		s, err = j.surveyKeyspaces(ctx)
 		return err
 	})
@@ -219,11 +254,10 @@ func (j *job) run(ctx context.Context) error {
 		return err
 	}
 	j.exclude(s)
-	if err := j.retry(ctx, func() error { return j.check(ctx, j.target) }); err != nil {
-		return err
+	if j.point != nil && j.req.OnlyKeyspaces && len(s.added)+len(s.replacing) == 0 {
+		return status.Errorf(codes.NotFound, "the keyspace does not exist at %s", j.point.Last.Point().Time.Format(backup.TimeLayout))
 	}
-	j.update(func(p *pb.RestoreResponse) { p.ResumedRows, p.ResumedBytes = p.Rows, p.Bytes })
-	if err := j.configure(ctx, true, append(j.placementParts(), j.accessPart())...); err != nil {
+	if err := j.checkTarget(ctx); err != nil {
 		return err
 	}
 	if j.req.DryRun {
@@ -266,7 +300,16 @@ func (j *job) run(ctx context.Context) error {
 	return j.activateKeyspaces(ctx, s.added)
 }
 
-// fill ingests all pieces.
+// checkTarget fails if the target has other rows than those of earlier calls, or if the configuration cannot be applied.
+func (j *job) checkTarget(ctx context.Context) error {
+	if err := j.retry(ctx, func() error { return j.check(ctx, j.target) }); err != nil {
+		return err
+	}
+	j.update(func(p *pb.RestoreResponse) { p.ResumedRows, p.ResumedBytes = p.Rows, p.Bytes })
+	return j.configure(ctx, true, append(j.placementParts(), j.accessPart())...)
+}
+
+// fill ingests all pieces, and brings them to the restore point if there is one. A standby replays later.
 func (j *job) fill(ctx context.Context) error {
 	j.update(func(p *pb.RestoreResponse) { p.Phase = "splitting" })
 	if err := j.presplit(ctx); err != nil {
@@ -278,7 +321,10 @@ func (j *job) fill(ctx context.Context) error {
 	for _, span := range j.pieces {
 		group.Go(func() error { return (&piece{job: j, span: span, above: j.floor}).restore(ingesting) })
 	}
-	return group.Wait()
+	if err := group.Wait(); err != nil || j.point == nil || j.req.Follow {
+		return err
+	}
+	return j.replay(ctx)
 }
 
 func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResponse) error) error {
@@ -307,7 +353,11 @@ func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResp
 }
 
 func (j *job) deleteRecords(ctx context.Context) error {
-	return j.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpDeleteRange, Key: j.records, Value: base.PrefixEnd(j.records)}})
+	return j.forgetIngestions(ctx, wire.Sub{Code: wire.OpDelete, Key: j.replayKey()})
+}
+
+func (j *job) forgetIngestions(ctx context.Context, more ...wire.Sub) error {
+	return j.cfg.Meta.Apply(ctx, append(more, wire.Sub{Code: wire.OpDeleteRange, Key: j.records, Value: base.PrefixEnd(j.records)}))
 }
 
 func (j *job) update(f func(*pb.RestoreResponse)) {

@@ -4,6 +4,8 @@
 // stage the rows, and then their leader proposes one Raft log entry. Rows never pass through the coordinator. Each shard decides
 // whether it accepts the rows, so an ingestion cannot overwrite or delete a row. Only the replacement of a keyspace deletes rows,
 // and only on request.
+//
+// A restore to a point of an archive then replays the changes since the backup (point.go), and a standby goes on doing so (standby.go).
 package restore
 
 import (
@@ -13,6 +15,7 @@ import (
 	"log/slog"
 	"math"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -42,7 +45,7 @@ const (
 	callTimeout    = 15 * time.Second
 )
 
-// Config is what a Service needs of its node. All fields but RulesAfter, Admin, CheckAccess and Activate are required.
+// Config is what a Service needs of its node. All fields but Peers, RulesAfter, Admin, CheckAccess and Activate are required.
 type Config struct {
 	Node    base.StoreID
 	Store   *shard.Store
@@ -54,6 +57,8 @@ type Config struct {
 
 	// Nodes returns the size of the cluster.
 	Nodes func() int
+	// Peers returns the other nodes. If it is nil, this node replays an archive alone.
+	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
 	// Locate returns the shard of a routing key, as its leader knows it.
 	Locate func(ctx context.Context, key []byte) (*base.Descriptor, error)
@@ -75,6 +80,8 @@ type Config struct {
 	// access document in force, and otherwise returns the version of the present one. Rules must see what Admin has just applied.
 	Admin       Admin
 	CheckAccess func(ctx context.Context, yaml string) (version uint64, err error)
+	// OnPromoted is called on the node that has promoted the standby. It may be nil.
+	OnPromoted func(*pb.ReplayState)
 	// Activate makes a restored keyspace serve requests. It is used only if Keyspaces is nil.
 	//
 	// Deprecated: Set Keyspaces, with which a restore also spares existing keyspaces.
@@ -92,15 +99,18 @@ type SplitRules func(key []byte) (start []byte, splitBytes uint64)
 type Service struct {
 	pb.UnimplementedRestorePeerServiceServer
 	cfg     Config
-	staging chan struct{} // a token for each set that is being written
+	staging chan struct{} // a token for each set that is being written, and for each call of ReplayChanges
 	staged  chan struct{} // capacity 1: there are tables to look after
 	missing chan missingTables
 	// Each call that uses the engine holds one unit of calls, and Run takes all of them for good at its end. Calls wait for
 	// the network meanwhile, so a mutex would stop the clock of a test in virtual time.
 	calls *semaphore.Weighted
 
-	running              prometheus.Gauge
-	stagedBytes, retries prometheus.Counter
+	shown atomic.Pointer[pb.ReplayState] // the standby, while this node leads the meta shard
+
+	running                        prometheus.Gauge
+	standbyMoment                  *prometheus.GaugeVec
+	stagedBytes, retries, replayed prometheus.Counter
 }
 
 // New returns a service that is not running yet.
@@ -112,6 +122,9 @@ func New(cfg Config) *Service {
 		running: f.Gauge("shardd_restore_running", "Restores that this node coordinates."),
 		stagedBytes: f.Counter("shardd_restore_staged_bytes_total",
 			"Bytes of keys and values that this node has read from backups and written as tables."),
+		replayed: f.Counter("shardd_restore_replayed_changes_total", "Changes from an archive that this node has sent to the shards."),
+		standbyMoment: f.GaugeVec("shardd_restore_standby_restore_point_timestamp_seconds",
+			"Time of the last restore point that the standby has reached. Only the meta shard's leader reports it."),
 		retries: f.Counter("shardd_restore_retries_total",
 			"Restore steps that were retried. If this keeps rising, see the process log and `shardctl health`."),
 	}
@@ -167,6 +180,9 @@ var errStopping = status.Error(codes.Unavailable, "the node is stopping")
 type finalError struct{ error }
 
 func (e finalError) GRPCStatus() *status.Status { return status.Convert(e.error) }
+
+// finalCodes are those of statusOf that are final.
+var finalCodes = []codes.Code{codes.InvalidArgument, codes.DataLoss, codes.NotFound, codes.ResourceExhausted}
 
 // statusOf gives an error of the storage or the disk its code. All but Unknown are final.
 func statusOf(err error) error {

@@ -23,16 +23,26 @@ import (
 
 // withStorage runs f on the location of the backup, and returns a status for retry.
 func (j *job) withStorage(f func(backup.Storage) error) error {
+	return j.withLocation(func(storage backup.Storage) error { return f(backup.WithKey(storage, j.manifest.KeyID)) })
+}
+
+// withLocation is withStorage for objects with any key.
+func (j *job) withLocation(f func(backup.Storage) error) error {
 	storage, err := backup.Open(j.req.Url, j.cfg.Storage)
 	if err == nil {
 		defer storage.Close()
-		err = f(backup.WithKey(storage, j.manifest.KeyID))
+		err = f(storage)
 	}
+	return j.storageError(err)
+}
+
+// storageError returns an error of the storage as a status for retry.
+func (s *Service) storageError(err error) error {
 	if err == nil {
 		return nil
 	}
 	st := status.Convert(statusOf(err))
-	failure := status.Errorf(st.Code(), "%s: %s", j.cfg.Node, st.Message())
+	failure := status.Errorf(st.Code(), "%s: %s", s.cfg.Node, st.Message())
 	if st.Code() == codes.Unknown || errors.Is(err, backup.ErrAuthentication) { // the keys may be in rotation
 		return failure
 	}
@@ -74,6 +84,11 @@ func (j *job) rehearse(ctx context.Context, s *survey) error {
 	}
 	if err := j.withStorage(func(storage backup.Storage) error { return j.findFiles(ctx, storage) }); err != nil {
 		return err
+	}
+	if j.point != nil { // reading the indexes checks them; only the replay can tell whether there are rows with the prefix
+		return j.withLocation(func(storage backup.Storage) error {
+			return j.eachChangeFile(ctx, storage, func(backup.ChangeFile) error { return nil })
+		})
 	}
 	// Only the first and the last file can be without a row that has the prefix.
 	if len(j.from) == 0 || len(j.files) > 2 {

@@ -32,19 +32,10 @@ const (
 	surveyRound = 100 * time.Millisecond
 )
 
-// CutShard is a shard as it was at the instant of a cut.
-type CutShard struct {
-	Desc   *base.Descriptor
-	Leader base.StoreID
-	Index  uint64 // of its last Raft log entry
-	Stamp  uint64 // its timestamp
-	// Parts are its unresolved participants whose batches were committed. Their writes belong to the cut.
-	Parts []*pb.CountedPart
-}
-
-// Cut returns the shards of ranges, in key order, as they were at one instant during the call. No ranges mean all keys. Cut pauses
-// writes as OpenView does, but makes one attempt and copies nothing. It needs cluster version 5.
-func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) ([]CutShard, error) {
+// Cut returns the shards of ranges as they were at one instant during the call. No ranges mean all keys. Each shard has its
+// timestamp, and its leader as its only node. Cut pauses writes as OpenView does, but makes one attempt and copies nothing, so the
+// plan's id serves only for Overlay. It needs cluster version 5.
+func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan, error) {
 	if !s.cfg.Gate.Allows(clusterversion.V5) {
 		return nil, status.Errorf(codes.FailedPrecondition, "a cut needs cluster version 5, but the cluster is at %s: "+
 			"upgrade all nodes, and see `shardctl upgrade status`", s.cfg.Gate.Active())
@@ -61,11 +52,13 @@ func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) ([]CutShard, 
 		return nil, status.Errorf(codes.Unavailable, "could not take a cut: %s", textOf(err))
 	}
 	s.dropCopies(t.asked, t.id, "")
-	out := make([]CutShard, len(t.read))
-	for i, h := range t.read {
-		out[i] = CutShard{Desc: h.desc, Leader: h.leader, Index: h.Index, Stamp: h.Stamp, Parts: h.counted}
+	plan := &pb.ViewPlan{ViewId: t.id}
+	for _, h := range t.read {
+		plan.Shards = append(plan.Shards, &pb.ViewShard{
+			ShardId: uint64(h.desc.Shard), Start: h.desc.Start, End: h.desc.End, Nodes: []uint64{uint64(h.leader)}, Parts: h.counted, Stamp: h.Stamp,
+		})
 	}
-	return out, nil
+	return plan, nil
 }
 
 func (t *try) cutPhases() []phase {

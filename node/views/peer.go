@@ -33,8 +33,9 @@ func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest)
 
 // hold is what this node holds for one try.
 type hold struct {
-	shards *shard.Reservation // nil below cluster version 5
-	number uint64             // of the reservation
+	shards *shard.Reservation               // nil below cluster version 5
+	number uint64                           // of the reservation
+	locked map[base.ShardID]shard.HeldShard // the described shards that had unresolved batches; guarded by Service.mu
 
 	ctx  context.Context
 	end  context.CancelFunc

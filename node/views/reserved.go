@@ -1,8 +1,10 @@
 package views
 
 import (
+	"bytes"
 	"context"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -10,7 +12,10 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/shard/apply"
 )
 
 // A node's side of a cut and of the copies that are made from it. PublishPlan or DropCopy ends the node's reservation.
@@ -33,7 +38,7 @@ func (s *Service) reservation(id string) (*hold, error) {
 	s.mu.Lock()
 	h, known := s.mu.holds[id]
 	if !known {
-		h = &hold{shards: s.cfg.Store.Reserve(), number: rand.Uint64(), over: make(chan struct{})}
+		h = &hold{shards: s.cfg.Store.Reserve(), number: rand.Uint64(), over: make(chan struct{}), locked: map[base.ShardID]shard.HeldShard{}}
 		h.ctx, h.end = context.WithTimeout(s.ctx, maxReservation)
 		s.mu.holds[id] = h
 	}
@@ -65,6 +70,7 @@ func (s *Service) reserve(req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse
 	if err != nil {
 		return nil, err
 	}
+	s.keepParts(h, shards)
 	return &pb.SurveyShardsResponse{
 		Shards: describeHeld(shards, spansOf(req.Ranges)), RestUs: uint64(rest.Microseconds()),
 		Refusal: textOf(s.table.room(req.Principal)), Reservation: h.number,
@@ -99,6 +105,7 @@ func (s *Service) holdReserved(req *pb.HoldShardsRequest) (*pb.HoldShardsRespons
 		h.end()
 		return nil, status.Errorf(codes.Unavailable, "the writes in flight were not applied in time: %v", err)
 	}
+	s.keepParts(h, shards)
 	resp := &pb.HoldShardsResponse{Shards: describeHeld(shards, spans), Reservation: h.number}
 	if !req.Copy {
 		return resp, nil
@@ -113,6 +120,53 @@ func (s *Service) holdReserved(req *pb.HoldShardsRequest) (*pb.HoldShardsRespons
 	}
 	resp.Copied = err == nil
 	return resp, nil
+}
+
+// keepParts keeps the unresolved batches of shards for Overlay.
+func (s *Service) keepParts(h *hold, shards []shard.HeldShard) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, described := range shards {
+		if id := described.Desc.Shard; len(described.Parts.Locked()) > 0 && described.Index >= h.locked[id].Index {
+			h.locked[id] = described
+		}
+	}
+}
+
+// Overlay returns the writes of a shard's counted participants, with their versions. This node must have led the shard in the cut
+// with that id. It knows the participants for only two seconds after the cut.
+func (s *Service) Overlay(id string, sh *pb.ViewShard) (writes []feed.Event, _ error) {
+	var parts []*apply.Part
+	s.mu.Lock()
+	if h := s.mu.holds[id]; h != nil {
+		parts = h.locked[base.ShardID(sh.ShardId)].Parts.Locked()
+	}
+	s.mu.Unlock()
+	for _, counted := range sh.Parts {
+		i := slices.IndexFunc(parts, func(p *apply.Part) bool {
+			name := apply.PartName(p.ID, p.Number)
+			return bytes.Equal(name[:], counted.Name)
+		})
+		if i < 0 {
+			return nil, status.Error(codes.Unavailable, "the node no longer has the unresolved batches of the cut")
+		}
+		for _, step := range wire.Steps(parts[i].Steps) {
+			e := feed.Event{Kind: feed.Put, Key: step.Key, Value: step.Value, Version: counted.Version}
+			switch step.Code {
+			case wire.OpPut:
+			case wire.OpPutUntil:
+				e.Expiry = step.Arg
+			case wire.OpDelete:
+				e.Kind = feed.Delete
+			case wire.OpDeleteRange:
+				e.Kind = feed.DeleteRange
+			default:
+				continue
+			}
+			writes = append(writes, e)
+		}
+	}
+	return writes, nil
 }
 
 func (s *Service) releaseReserved(id string) (*pb.ReleaseShardsResponse, error) {

@@ -193,10 +193,13 @@ type BackupJob struct {
 	Error       string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`
 	Coordinator uint64 `protobuf:"varint,8,opt,name=coordinator,proto3" json:"coordinator,omitempty"`
 	// How often a coordinator has taken it up. Only the last one may change it.
-	Runs          uint32          `protobuf:"varint,9,opt,name=runs,proto3" json:"runs,omitempty"`
-	StartedMs     uint64          `protobuf:"varint,10,opt,name=started_ms,json=startedMs,proto3" json:"started_ms,omitempty"`
-	EndedMs       uint64          `protobuf:"varint,11,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
-	Progress      *BackupProgress `protobuf:"bytes,12,opt,name=progress,proto3" json:"progress,omitempty"`
+	Runs      uint32          `protobuf:"varint,9,opt,name=runs,proto3" json:"runs,omitempty"`
+	StartedMs uint64          `protobuf:"varint,10,opt,name=started_ms,json=startedMs,proto3" json:"started_ms,omitempty"`
+	EndedMs   uint64          `protobuf:"varint,11,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
+	Progress  *BackupProgress `protobuf:"bytes,12,opt,name=progress,proto3" json:"progress,omitempty"`
+	// For a continuous schedule: the archive's timeline, and its last round before the backup began.
+	Timeline      uint64 `protobuf:"fixed64,13,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	StartRound    uint64 `protobuf:"varint,14,opt,name=start_round,json=startRound,proto3" json:"start_round,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -313,6 +316,20 @@ func (x *BackupJob) GetProgress() *BackupProgress {
 		return x.Progress
 	}
 	return nil
+}
+
+func (x *BackupJob) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *BackupJob) GetStartRound() uint64 {
+	if x != nil {
+		return x.StartRound
+	}
+	return 0
 }
 
 type BackupProgress struct {
@@ -463,6 +480,9 @@ type BackupSchedule struct {
 	KeepMs uint64 `protobuf:"varint,5,opt,name=keep_ms,json=keepMs,proto3" json:"keep_ms,omitempty"`
 	// With spec.incremental: a backup is full if the last full one is at least so old. 0 means never.
 	FullEveryMs uint64 `protobuf:"varint,6,opt,name=full_every_ms,json=fullEveryMs,proto3" json:"full_every_ms,omitempty"`
+	// Also keep an archive of all changes at the URL, so that any time between the backups can be restored. A cluster has at most one
+	// such schedule. It needs cluster version 5. A node of an older release ignores this field, so check it in the response.
+	Continuous bool `protobuf:"varint,12,opt,name=continuous,proto3" json:"continuous,omitempty"`
 	// The cluster sets the rest.
 	CreatedMs  uint64 `protobuf:"varint,7,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
 	NextMs     uint64 `protobuf:"varint,8,opt,name=next_ms,json=nextMs,proto3" json:"next_ms,omitempty"`
@@ -546,6 +566,13 @@ func (x *BackupSchedule) GetFullEveryMs() uint64 {
 	return 0
 }
 
+func (x *BackupSchedule) GetContinuous() bool {
+	if x != nil {
+		return x.Continuous
+	}
+	return false
+}
+
 func (x *BackupSchedule) GetCreatedMs() uint64 {
 	if x != nil {
 		return x.CreatedMs
@@ -588,7 +615,11 @@ type BackupCatalog struct {
 	Jobs      []*BackupJob      `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
 	Schedules []*BackupSchedule `protobuf:"bytes,2,rep,name=schedules,proto3" json:"schedules,omitempty"`
 	// The moment of the last good backup without a schedule.
-	LastGoodMs    uint64 `protobuf:"varint,3,opt,name=last_good_ms,json=lastGoodMs,proto3" json:"last_good_ms,omitempty"`
+	LastGoodMs uint64 `protobuf:"varint,3,opt,name=last_good_ms,json=lastGoodMs,proto3" json:"last_good_ms,omitempty"`
+	// Set while there is a continuous schedule.
+	Archive *ArchiveState `protobuf:"bytes,4,opt,name=archive,proto3" json:"archive,omitempty"`
+	// Set if the cluster is or was a standby. Only BackupStatus has it.
+	Standby       *ReplayState `protobuf:"bytes,5,opt,name=standby,proto3" json:"standby,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -644,6 +675,263 @@ func (x *BackupCatalog) GetLastGoodMs() uint64 {
 	return 0
 }
 
+func (x *BackupCatalog) GetArchive() *ArchiveState {
+	if x != nil {
+		return x.Archive
+	}
+	return nil
+}
+
+func (x *BackupCatalog) GetStandby() *ReplayState {
+	if x != nil {
+		return x.Standby
+	}
+	return nil
+}
+
+// ArchiveState is how far the archive of a continuous schedule has come.
+type ArchiveState struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the history. A quorum recovery or a start from old disks begins a new timeline. Commands show it as 16 hex digits.
+	Timeline uint64 `protobuf:"fixed64,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	Schedule string `protobuf:"bytes,2,opt,name=schedule,proto3" json:"schedule,omitempty"`
+	// Its URL and keys count.
+	Target  *BackupSpec `protobuf:"bytes,3,opt,name=target,proto3" json:"target,omitempty"`
+	BegunMs uint64      `protobuf:"varint,4,opt,name=begun_ms,json=begunMs,proto3" json:"begun_ms,omitempty"`
+	// The last round, which is 0 before the first.
+	Round uint64 `protobuf:"varint,5,opt,name=round,proto3" json:"round,omitempty"`
+	// The time of the newest cut that the archive has.
+	MomentMs uint64 `protobuf:"varint,6,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
+	// The newest backup from which that time can be restored. Empty: the timeline has no backup yet.
+	Base string `protobuf:"bytes,7,opt,name=base,proto3" json:"base,omitempty"`
+	// Why the last attempt has failed.
+	Error string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
+	// The rest is for the nodes, and may change with any release.
+	PreviousTimeline uint64 `protobuf:"fixed64,9,opt,name=previous_timeline,json=previousTimeline,proto3" json:"previous_timeline,omitempty"`
+	Recovery         []byte `protobuf:"bytes,10,opt,name=recovery,proto3" json:"recovery,omitempty"`
+	StateObjectJson  []byte `protobuf:"bytes,11,opt,name=state_object_json,json=stateObjectJson,proto3" json:"state_object_json,omitempty"`
+	// A backup that has finished, and that no round has named yet.
+	NextBase      string `protobuf:"bytes,12,opt,name=next_base,json=nextBase,proto3" json:"next_base,omitempty"`
+	NextBaseStart uint64 `protobuf:"varint,13,opt,name=next_base_start,json=nextBaseStart,proto3" json:"next_base_start,omitempty"`
+	NextBaseKeyId string `protobuf:"bytes,14,opt,name=next_base_key_id,json=nextBaseKeyId,proto3" json:"next_base_key_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ArchiveState) Reset() {
+	*x = ArchiveState{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ArchiveState) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ArchiveState) ProtoMessage() {}
+
+func (x *ArchiveState) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ArchiveState.ProtoReflect.Descriptor instead.
+func (*ArchiveState) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ArchiveState) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetSchedule() string {
+	if x != nil {
+		return x.Schedule
+	}
+	return ""
+}
+
+func (x *ArchiveState) GetTarget() *BackupSpec {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
+func (x *ArchiveState) GetBegunMs() uint64 {
+	if x != nil {
+		return x.BegunMs
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetRound() uint64 {
+	if x != nil {
+		return x.Round
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetMomentMs() uint64 {
+	if x != nil {
+		return x.MomentMs
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetBase() string {
+	if x != nil {
+		return x.Base
+	}
+	return ""
+}
+
+func (x *ArchiveState) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *ArchiveState) GetPreviousTimeline() uint64 {
+	if x != nil {
+		return x.PreviousTimeline
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetRecovery() []byte {
+	if x != nil {
+		return x.Recovery
+	}
+	return nil
+}
+
+func (x *ArchiveState) GetStateObjectJson() []byte {
+	if x != nil {
+		return x.StateObjectJson
+	}
+	return nil
+}
+
+func (x *ArchiveState) GetNextBase() string {
+	if x != nil {
+		return x.NextBase
+	}
+	return ""
+}
+
+func (x *ArchiveState) GetNextBaseStart() uint64 {
+	if x != nil {
+		return x.NextBaseStart
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetNextBaseKeyId() string {
+	if x != nil {
+		return x.NextBaseKeyId
+	}
+	return ""
+}
+
+// RestorableTimes is a span of time in which the archive has restore points.
+type RestorableTimes struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Timeline   string                 `protobuf:"bytes,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	FromMs     int64                  `protobuf:"varint,2,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
+	ToMs       int64                  `protobuf:"varint,3,opt,name=to_ms,json=toMs,proto3" json:"to_ms,omitempty"`
+	FirstRound uint64                 `protobuf:"varint,4,opt,name=first_round,json=firstRound,proto3" json:"first_round,omitempty"`
+	LastRound  uint64                 `protobuf:"varint,5,opt,name=last_round,json=lastRound,proto3" json:"last_round,omitempty"`
+	// The span has gaps after all. An archive lists only its latest gaps, but a restore to a time in any gap fails.
+	HasGaps       bool `protobuf:"varint,6,opt,name=has_gaps,json=hasGaps,proto3" json:"has_gaps,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestorableTimes) Reset() {
+	*x = RestorableTimes{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestorableTimes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestorableTimes) ProtoMessage() {}
+
+func (x *RestorableTimes) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestorableTimes.ProtoReflect.Descriptor instead.
+func (*RestorableTimes) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *RestorableTimes) GetTimeline() string {
+	if x != nil {
+		return x.Timeline
+	}
+	return ""
+}
+
+func (x *RestorableTimes) GetFromMs() int64 {
+	if x != nil {
+		return x.FromMs
+	}
+	return 0
+}
+
+func (x *RestorableTimes) GetToMs() int64 {
+	if x != nil {
+		return x.ToMs
+	}
+	return 0
+}
+
+func (x *RestorableTimes) GetFirstRound() uint64 {
+	if x != nil {
+		return x.FirstRound
+	}
+	return 0
+}
+
+func (x *RestorableTimes) GetLastRound() uint64 {
+	if x != nil {
+		return x.LastRound
+	}
+	return 0
+}
+
+func (x *RestorableTimes) GetHasGaps() bool {
+	if x != nil {
+		return x.HasGaps
+	}
+	return false
+}
+
 // BackupInfo sums up a manifest.
 type BackupInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -667,13 +955,17 @@ type BackupInfo struct {
 	KeyId string `protobuf:"bytes,14,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
 	// The backup has the cluster's configuration, which RestoreRequest.with_configuration applies.
 	HasConfiguration bool `protobuf:"varint,15,opt,name=has_configuration,json=hasConfiguration,proto3" json:"has_configuration,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The times that a restore reaches from this backup through the archive, until the next backup takes over.
+	Restorable []*RestorableTimes `protobuf:"bytes,16,rep,name=restorable,proto3" json:"restorable,omitempty"`
+	// Why the archive that builds on this backup cannot be read.
+	ArchiveError  string `protobuf:"bytes,17,opt,name=archive_error,json=archiveError,proto3" json:"archive_error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BackupInfo) Reset() {
 	*x = BackupInfo{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	mi := &file_shardd_v1_backup_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -685,7 +977,7 @@ func (x *BackupInfo) String() string {
 func (*BackupInfo) ProtoMessage() {}
 
 func (x *BackupInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	mi := &file_shardd_v1_backup_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -698,7 +990,7 @@ func (x *BackupInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupInfo.ProtoReflect.Descriptor instead.
 func (*BackupInfo) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *BackupInfo) GetId() string {
@@ -806,6 +1098,20 @@ func (x *BackupInfo) GetHasConfiguration() bool {
 	return false
 }
 
+func (x *BackupInfo) GetRestorable() []*RestorableTimes {
+	if x != nil {
+		return x.Restorable
+	}
+	return nil
+}
+
+func (x *BackupInfo) GetArchiveError() string {
+	if x != nil {
+		return x.ArchiveError
+	}
+	return ""
+}
+
 type CreateBackupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Spec  *BackupSpec            `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
@@ -817,7 +1123,7 @@ type CreateBackupRequest struct {
 
 func (x *CreateBackupRequest) Reset() {
 	*x = CreateBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[6]
+	mi := &file_shardd_v1_backup_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +1135,7 @@ func (x *CreateBackupRequest) String() string {
 func (*CreateBackupRequest) ProtoMessage() {}
 
 func (x *CreateBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[6]
+	mi := &file_shardd_v1_backup_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +1148,7 @@ func (x *CreateBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBackupRequest.ProtoReflect.Descriptor instead.
 func (*CreateBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CreateBackupRequest) GetSpec() *BackupSpec {
@@ -868,7 +1174,7 @@ type CreateBackupResponse struct {
 
 func (x *CreateBackupResponse) Reset() {
 	*x = CreateBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[7]
+	mi := &file_shardd_v1_backup_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -880,7 +1186,7 @@ func (x *CreateBackupResponse) String() string {
 func (*CreateBackupResponse) ProtoMessage() {}
 
 func (x *CreateBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[7]
+	mi := &file_shardd_v1_backup_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -893,7 +1199,7 @@ func (x *CreateBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBackupResponse.ProtoReflect.Descriptor instead.
 func (*CreateBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CreateBackupResponse) GetJob() *BackupJob {
@@ -914,7 +1220,7 @@ type DeleteBackupRequest struct {
 
 func (x *DeleteBackupRequest) Reset() {
 	*x = DeleteBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[8]
+	mi := &file_shardd_v1_backup_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -926,7 +1232,7 @@ func (x *DeleteBackupRequest) String() string {
 func (*DeleteBackupRequest) ProtoMessage() {}
 
 func (x *DeleteBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[8]
+	mi := &file_shardd_v1_backup_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -939,7 +1245,7 @@ func (x *DeleteBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBackupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DeleteBackupRequest) GetUrl() string {
@@ -972,7 +1278,7 @@ type DeleteBackupResponse struct {
 
 func (x *DeleteBackupResponse) Reset() {
 	*x = DeleteBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[9]
+	mi := &file_shardd_v1_backup_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1290,7 @@ func (x *DeleteBackupResponse) String() string {
 func (*DeleteBackupResponse) ProtoMessage() {}
 
 func (x *DeleteBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[9]
+	mi := &file_shardd_v1_backup_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1303,7 @@ func (x *DeleteBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBackupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeleteBackupResponse) GetJob() *BackupJob {
@@ -1016,7 +1322,7 @@ type CancelBackupRequest struct {
 
 func (x *CancelBackupRequest) Reset() {
 	*x = CancelBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[10]
+	mi := &file_shardd_v1_backup_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1028,7 +1334,7 @@ func (x *CancelBackupRequest) String() string {
 func (*CancelBackupRequest) ProtoMessage() {}
 
 func (x *CancelBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[10]
+	mi := &file_shardd_v1_backup_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1041,7 +1347,7 @@ func (x *CancelBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelBackupRequest.ProtoReflect.Descriptor instead.
 func (*CancelBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{10}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CancelBackupRequest) GetId() string {
@@ -1060,7 +1366,7 @@ type CancelBackupResponse struct {
 
 func (x *CancelBackupResponse) Reset() {
 	*x = CancelBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[11]
+	mi := &file_shardd_v1_backup_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1072,7 +1378,7 @@ func (x *CancelBackupResponse) String() string {
 func (*CancelBackupResponse) ProtoMessage() {}
 
 func (x *CancelBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[11]
+	mi := &file_shardd_v1_backup_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1085,7 +1391,7 @@ func (x *CancelBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelBackupResponse.ProtoReflect.Descriptor instead.
 func (*CancelBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{11}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CancelBackupResponse) GetJob() *BackupJob {
@@ -1103,7 +1409,7 @@ type BackupStatusRequest struct {
 
 func (x *BackupStatusRequest) Reset() {
 	*x = BackupStatusRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[12]
+	mi := &file_shardd_v1_backup_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1115,7 +1421,7 @@ func (x *BackupStatusRequest) String() string {
 func (*BackupStatusRequest) ProtoMessage() {}
 
 func (x *BackupStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[12]
+	mi := &file_shardd_v1_backup_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1128,7 +1434,7 @@ func (x *BackupStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatusRequest.ProtoReflect.Descriptor instead.
 func (*BackupStatusRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{12}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{14}
 }
 
 type BackupStatusResponse struct {
@@ -1140,7 +1446,7 @@ type BackupStatusResponse struct {
 
 func (x *BackupStatusResponse) Reset() {
 	*x = BackupStatusResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[13]
+	mi := &file_shardd_v1_backup_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1152,7 +1458,7 @@ func (x *BackupStatusResponse) String() string {
 func (*BackupStatusResponse) ProtoMessage() {}
 
 func (x *BackupStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[13]
+	mi := &file_shardd_v1_backup_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1165,7 +1471,7 @@ func (x *BackupStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatusResponse.ProtoReflect.Descriptor instead.
 func (*BackupStatusResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{13}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BackupStatusResponse) GetCatalog() *BackupCatalog {
@@ -1184,7 +1490,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[14]
+	mi := &file_shardd_v1_backup_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1196,7 +1502,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[14]
+	mi := &file_shardd_v1_backup_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1209,7 +1515,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{14}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListBackupsRequest) GetUrl() string {
@@ -1228,7 +1534,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[15]
+	mi := &file_shardd_v1_backup_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1240,7 +1546,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[15]
+	mi := &file_shardd_v1_backup_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1253,7 +1559,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{15}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*BackupInfo {
@@ -1267,15 +1573,17 @@ type VerifyBackupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
 	// Empty means the newest.
-	Id            string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	FirstFile     uint32 `protobuf:"varint,3,opt,name=first_file,json=firstFile,proto3" json:"first_file,omitempty"`
+	Id        string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	FirstFile uint32 `protobuf:"varint,3,opt,name=first_file,json=firstFile,proto3" json:"first_file,omitempty"`
+	// From the previous response.
+	Archive       *VerifiedRounds `protobuf:"bytes,4,opt,name=archive,proto3" json:"archive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *VerifyBackupRequest) Reset() {
 	*x = VerifyBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[16]
+	mi := &file_shardd_v1_backup_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1287,7 +1595,7 @@ func (x *VerifyBackupRequest) String() string {
 func (*VerifyBackupRequest) ProtoMessage() {}
 
 func (x *VerifyBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[16]
+	mi := &file_shardd_v1_backup_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1300,7 +1608,7 @@ func (x *VerifyBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyBackupRequest.ProtoReflect.Descriptor instead.
 func (*VerifyBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{16}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *VerifyBackupRequest) GetUrl() string {
@@ -1324,6 +1632,13 @@ func (x *VerifyBackupRequest) GetFirstFile() uint32 {
 	return 0
 }
 
+func (x *VerifyBackupRequest) GetArchive() *VerifiedRounds {
+	if x != nil {
+		return x.Archive
+	}
+	return nil
+}
+
 type VerifyBackupResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Backup *BackupInfo            `protobuf:"bytes,1,opt,name=backup,proto3" json:"backup,omitempty"`
@@ -1332,14 +1647,16 @@ type VerifyBackupResponse struct {
 	// One line for each damaged file.
 	Problems []string `protobuf:"bytes,3,rep,name=problems,proto3" json:"problems,omitempty"`
 	// Why a restore may fail although the files are intact: another node cannot see them. Only the last response has it.
-	Warning       string `protobuf:"bytes,4,opt,name=warning,proto3" json:"warning,omitempty"`
+	Warning string `protobuf:"bytes,4,opt,name=warning,proto3" json:"warning,omitempty"`
+	// Set once all files are read, if an archive builds on the backup. Go on until its round is its last.
+	Archive       *VerifiedRounds `protobuf:"bytes,5,opt,name=archive,proto3" json:"archive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *VerifyBackupResponse) Reset() {
 	*x = VerifyBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[17]
+	mi := &file_shardd_v1_backup_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1351,7 +1668,7 @@ func (x *VerifyBackupResponse) String() string {
 func (*VerifyBackupResponse) ProtoMessage() {}
 
 func (x *VerifyBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[17]
+	mi := &file_shardd_v1_backup_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1364,7 +1681,7 @@ func (x *VerifyBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyBackupResponse.ProtoReflect.Descriptor instead.
 func (*VerifyBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{17}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *VerifyBackupResponse) GetBackup() *BackupInfo {
@@ -1395,6 +1712,100 @@ func (x *VerifyBackupResponse) GetWarning() string {
 	return ""
 }
 
+func (x *VerifyBackupResponse) GetArchive() *VerifiedRounds {
+	if x != nil {
+		return x.Archive
+	}
+	return nil
+}
+
+// VerifiedRounds says that the rounds after start are verified up to round, and that those up to last are to follow.
+type VerifiedRounds struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Timeline uint64                 `protobuf:"fixed64,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	Start    uint64                 `protobuf:"varint,2,opt,name=start,proto3" json:"start,omitempty"`
+	Round    uint64                 `protobuf:"varint,3,opt,name=round,proto3" json:"round,omitempty"`
+	Last     uint64                 `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"`
+	// Of that round.
+	Sha256 string `protobuf:"bytes,5,opt,name=sha256,proto3" json:"sha256,omitempty"`
+	// The first restore point that builds on the backup.
+	FirstPoint    uint64 `protobuf:"varint,6,opt,name=first_point,json=firstPoint,proto3" json:"first_point,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifiedRounds) Reset() {
+	*x = VerifiedRounds{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifiedRounds) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifiedRounds) ProtoMessage() {}
+
+func (x *VerifiedRounds) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifiedRounds.ProtoReflect.Descriptor instead.
+func (*VerifiedRounds) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *VerifiedRounds) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *VerifiedRounds) GetStart() uint64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
+func (x *VerifiedRounds) GetRound() uint64 {
+	if x != nil {
+		return x.Round
+	}
+	return 0
+}
+
+func (x *VerifiedRounds) GetLast() uint64 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
+func (x *VerifiedRounds) GetSha256() string {
+	if x != nil {
+		return x.Sha256
+	}
+	return ""
+}
+
+func (x *VerifiedRounds) GetFirstPoint() uint64 {
+	if x != nil {
+		return x.FirstPoint
+	}
+	return 0
+}
+
 type SetBackupScheduleRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Schedule      *BackupSchedule        `protobuf:"bytes,1,opt,name=schedule,proto3" json:"schedule,omitempty"`
@@ -1404,7 +1815,7 @@ type SetBackupScheduleRequest struct {
 
 func (x *SetBackupScheduleRequest) Reset() {
 	*x = SetBackupScheduleRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[18]
+	mi := &file_shardd_v1_backup_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1416,7 +1827,7 @@ func (x *SetBackupScheduleRequest) String() string {
 func (*SetBackupScheduleRequest) ProtoMessage() {}
 
 func (x *SetBackupScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[18]
+	mi := &file_shardd_v1_backup_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1429,7 +1840,7 @@ func (x *SetBackupScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBackupScheduleRequest.ProtoReflect.Descriptor instead.
 func (*SetBackupScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{18}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SetBackupScheduleRequest) GetSchedule() *BackupSchedule {
@@ -1448,7 +1859,7 @@ type SetBackupScheduleResponse struct {
 
 func (x *SetBackupScheduleResponse) Reset() {
 	*x = SetBackupScheduleResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[19]
+	mi := &file_shardd_v1_backup_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1460,7 +1871,7 @@ func (x *SetBackupScheduleResponse) String() string {
 func (*SetBackupScheduleResponse) ProtoMessage() {}
 
 func (x *SetBackupScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[19]
+	mi := &file_shardd_v1_backup_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1473,7 +1884,7 @@ func (x *SetBackupScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBackupScheduleResponse.ProtoReflect.Descriptor instead.
 func (*SetBackupScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{19}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SetBackupScheduleResponse) GetSchedule() *BackupSchedule {
@@ -1492,7 +1903,7 @@ type RemoveBackupScheduleRequest struct {
 
 func (x *RemoveBackupScheduleRequest) Reset() {
 	*x = RemoveBackupScheduleRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[20]
+	mi := &file_shardd_v1_backup_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1504,7 +1915,7 @@ func (x *RemoveBackupScheduleRequest) String() string {
 func (*RemoveBackupScheduleRequest) ProtoMessage() {}
 
 func (x *RemoveBackupScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[20]
+	mi := &file_shardd_v1_backup_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1517,7 +1928,7 @@ func (x *RemoveBackupScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBackupScheduleRequest.ProtoReflect.Descriptor instead.
 func (*RemoveBackupScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{20}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RemoveBackupScheduleRequest) GetName() string {
@@ -1536,7 +1947,7 @@ type RemoveBackupScheduleResponse struct {
 
 func (x *RemoveBackupScheduleResponse) Reset() {
 	*x = RemoveBackupScheduleResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[21]
+	mi := &file_shardd_v1_backup_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1548,7 +1959,7 @@ func (x *RemoveBackupScheduleResponse) String() string {
 func (*RemoveBackupScheduleResponse) ProtoMessage() {}
 
 func (x *RemoveBackupScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[21]
+	mi := &file_shardd_v1_backup_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1561,7 +1972,7 @@ func (x *RemoveBackupScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBackupScheduleResponse.ProtoReflect.Descriptor instead.
 func (*RemoveBackupScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{21}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RemoveBackupScheduleResponse) GetSchedule() *BackupSchedule {
@@ -1579,7 +1990,7 @@ type WakeBackupsRequest struct {
 
 func (x *WakeBackupsRequest) Reset() {
 	*x = WakeBackupsRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[22]
+	mi := &file_shardd_v1_backup_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1591,7 +2002,7 @@ func (x *WakeBackupsRequest) String() string {
 func (*WakeBackupsRequest) ProtoMessage() {}
 
 func (x *WakeBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[22]
+	mi := &file_shardd_v1_backup_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1604,7 +2015,7 @@ func (x *WakeBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WakeBackupsRequest.ProtoReflect.Descriptor instead.
 func (*WakeBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{22}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{25}
 }
 
 type WakeBackupsResponse struct {
@@ -1615,7 +2026,7 @@ type WakeBackupsResponse struct {
 
 func (x *WakeBackupsResponse) Reset() {
 	*x = WakeBackupsResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[23]
+	mi := &file_shardd_v1_backup_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1627,7 +2038,7 @@ func (x *WakeBackupsResponse) String() string {
 func (*WakeBackupsResponse) ProtoMessage() {}
 
 func (x *WakeBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[23]
+	mi := &file_shardd_v1_backup_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1640,7 +2051,7 @@ func (x *WakeBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WakeBackupsResponse.ProtoReflect.Descriptor instead.
 func (*WakeBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{23}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{26}
 }
 
 type CheckBackupLocationRequest struct {
@@ -1653,7 +2064,7 @@ type CheckBackupLocationRequest struct {
 
 func (x *CheckBackupLocationRequest) Reset() {
 	*x = CheckBackupLocationRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[24]
+	mi := &file_shardd_v1_backup_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1665,7 +2076,7 @@ func (x *CheckBackupLocationRequest) String() string {
 func (*CheckBackupLocationRequest) ProtoMessage() {}
 
 func (x *CheckBackupLocationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[24]
+	mi := &file_shardd_v1_backup_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1678,7 +2089,7 @@ func (x *CheckBackupLocationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckBackupLocationRequest.ProtoReflect.Descriptor instead.
 func (*CheckBackupLocationRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{24}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CheckBackupLocationRequest) GetUrl() string {
@@ -1705,7 +2116,7 @@ type CheckBackupLocationResponse struct {
 
 func (x *CheckBackupLocationResponse) Reset() {
 	*x = CheckBackupLocationResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[25]
+	mi := &file_shardd_v1_backup_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1717,7 +2128,7 @@ func (x *CheckBackupLocationResponse) String() string {
 func (*CheckBackupLocationResponse) ProtoMessage() {}
 
 func (x *CheckBackupLocationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[25]
+	mi := &file_shardd_v1_backup_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1730,7 +2141,7 @@ func (x *CheckBackupLocationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckBackupLocationResponse.ProtoReflect.Descriptor instead.
 func (*CheckBackupLocationResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CheckBackupLocationResponse) GetKeyIds() []string {
@@ -1761,7 +2172,7 @@ type BackUpShardRequest struct {
 
 func (x *BackUpShardRequest) Reset() {
 	*x = BackUpShardRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[26]
+	mi := &file_shardd_v1_backup_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1773,7 +2184,7 @@ func (x *BackUpShardRequest) String() string {
 func (*BackUpShardRequest) ProtoMessage() {}
 
 func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[26]
+	mi := &file_shardd_v1_backup_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1786,7 +2197,7 @@ func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardRequest.ProtoReflect.Descriptor instead.
 func (*BackUpShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BackUpShardRequest) GetUrl() string {
@@ -1861,7 +2272,7 @@ type TrackWritesRequest struct {
 
 func (x *TrackWritesRequest) Reset() {
 	*x = TrackWritesRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[27]
+	mi := &file_shardd_v1_backup_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1873,7 +2284,7 @@ func (x *TrackWritesRequest) String() string {
 func (*TrackWritesRequest) ProtoMessage() {}
 
 func (x *TrackWritesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[27]
+	mi := &file_shardd_v1_backup_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1886,7 +2297,7 @@ func (x *TrackWritesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackWritesRequest.ProtoReflect.Descriptor instead.
 func (*TrackWritesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TrackWritesRequest) GetTarget() *BackupSpec {
@@ -1925,7 +2336,7 @@ type TrackWritesResponse struct {
 
 func (x *TrackWritesResponse) Reset() {
 	*x = TrackWritesResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[28]
+	mi := &file_shardd_v1_backup_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2348,7 @@ func (x *TrackWritesResponse) String() string {
 func (*TrackWritesResponse) ProtoMessage() {}
 
 func (x *TrackWritesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[28]
+	mi := &file_shardd_v1_backup_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2361,7 @@ func (x *TrackWritesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackWritesResponse.ProtoReflect.Descriptor instead.
 func (*TrackWritesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{31}
 }
 
 type BackUpShardResponse struct {
@@ -1966,7 +2377,7 @@ type BackUpShardResponse struct {
 
 func (x *BackUpShardResponse) Reset() {
 	*x = BackUpShardResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[29]
+	mi := &file_shardd_v1_backup_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1978,7 +2389,7 @@ func (x *BackUpShardResponse) String() string {
 func (*BackUpShardResponse) ProtoMessage() {}
 
 func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[29]
+	mi := &file_shardd_v1_backup_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1991,7 +2402,7 @@ func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardResponse.ProtoReflect.Descriptor instead.
 func (*BackUpShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{29}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *BackUpShardResponse) GetReadBytes() uint64 {
@@ -2015,11 +2426,377 @@ func (x *BackUpShardResponse) GetShardJson() []byte {
 	return nil
 }
 
+type PollArchiveRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Timeline uint64                 `protobuf:"fixed64,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	// An earlier bookmark of the node, before which the archive needs no records. 0 releases nothing.
+	Release       uint64 `protobuf:"varint,2,opt,name=release,proto3" json:"release,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PollArchiveRequest) Reset() {
+	*x = PollArchiveRequest{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PollArchiveRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PollArchiveRequest) ProtoMessage() {}
+
+func (x *PollArchiveRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PollArchiveRequest.ProtoReflect.Descriptor instead.
+func (*PollArchiveRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *PollArchiveRequest) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *PollArchiveRequest) GetRelease() uint64 {
+	if x != nil {
+		return x.Release
+	}
+	return 0
+}
+
+type PollArchiveResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// All later records lie behind it.
+	Bookmark uint64 `protobuf:"varint,1,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
+	// Differs after each record.
+	LastChange    uint64 `protobuf:"varint,2,opt,name=last_change,json=lastChange,proto3" json:"last_change,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PollArchiveResponse) Reset() {
+	*x = PollArchiveResponse{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PollArchiveResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PollArchiveResponse) ProtoMessage() {}
+
+func (x *PollArchiveResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PollArchiveResponse.ProtoReflect.Descriptor instead.
+func (*PollArchiveResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *PollArchiveResponse) GetBookmark() uint64 {
+	if x != nil {
+		return x.Bookmark
+	}
+	return 0
+}
+
+func (x *PollArchiveResponse) GetLastChange() uint64 {
+	if x != nil {
+		return x.LastChange
+	}
+	return 0
+}
+
+// ArchivePiece is a span of routing keys with the shard timestamps that the archive has reached, and is to reach.
+type ArchivePiece struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	At            uint64                 `protobuf:"varint,3,opt,name=at,proto3" json:"at,omitempty"`
+	Goal          uint64                 `protobuf:"varint,4,opt,name=goal,proto3" json:"goal,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ArchivePiece) Reset() {
+	*x = ArchivePiece{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ArchivePiece) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ArchivePiece) ProtoMessage() {}
+
+func (x *ArchivePiece) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ArchivePiece.ProtoReflect.Descriptor instead.
+func (*ArchivePiece) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *ArchivePiece) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *ArchivePiece) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *ArchivePiece) GetAt() uint64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *ArchivePiece) GetGoal() uint64 {
+	if x != nil {
+		return x.Goal
+	}
+	return 0
+}
+
+type ShipChangesRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Url      string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	KeyId    string                 `protobuf:"bytes,2,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
+	Timeline uint64                 `protobuf:"fixed64,3,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	Round    uint64                 `protobuf:"varint,4,opt,name=round,proto3" json:"round,omitempty"`
+	// In key order.
+	Pieces []*ArchivePiece `protobuf:"bytes,5,rep,name=pieces,proto3" json:"pieces,omitempty"`
+	// From the node's previous response about the same pieces and goals.
+	Cursor uint64 `protobuf:"varint,6,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Write the current rows of the pieces, because no node has their changes.
+	Image bool `protobuf:"varint,7,opt,name=image,proto3" json:"image,omitempty"`
+	// The cut that has just been taken, and those of the node's shards whose unresolved batches belong to it.
+	ViewId        string       `protobuf:"bytes,8,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	Overlay       []*ViewShard `protobuf:"bytes,9,rep,name=overlay,proto3" json:"overlay,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShipChangesRequest) Reset() {
+	*x = ShipChangesRequest{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShipChangesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShipChangesRequest) ProtoMessage() {}
+
+func (x *ShipChangesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShipChangesRequest.ProtoReflect.Descriptor instead.
+func (*ShipChangesRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *ShipChangesRequest) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *ShipChangesRequest) GetKeyId() string {
+	if x != nil {
+		return x.KeyId
+	}
+	return ""
+}
+
+func (x *ShipChangesRequest) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *ShipChangesRequest) GetRound() uint64 {
+	if x != nil {
+		return x.Round
+	}
+	return 0
+}
+
+func (x *ShipChangesRequest) GetPieces() []*ArchivePiece {
+	if x != nil {
+		return x.Pieces
+	}
+	return nil
+}
+
+func (x *ShipChangesRequest) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+func (x *ShipChangesRequest) GetImage() bool {
+	if x != nil {
+		return x.Image
+	}
+	return false
+}
+
+func (x *ShipChangesRequest) GetViewId() string {
+	if x != nil {
+		return x.ViewId
+	}
+	return ""
+}
+
+func (x *ShipChangesRequest) GetOverlay() []*ViewShard {
+	if x != nil {
+		return x.Overlay
+	}
+	return nil
+}
+
+type ShipChangesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Done  bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
+	// The pieces that have advanced.
+	Pieces []*ArchivePiece `protobuf:"bytes,2,rep,name=pieces,proto3" json:"pieces,omitempty"`
+	// Where to go on, if the node has stopped at the limit of one call.
+	Cursor        uint64 `protobuf:"varint,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	FilesJson     []byte `protobuf:"bytes,4,opt,name=files_json,json=filesJson,proto3" json:"files_json,omitempty"`
+	OverlayJson   []byte `protobuf:"bytes,5,opt,name=overlay_json,json=overlayJson,proto3" json:"overlay_json,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShipChangesResponse) Reset() {
+	*x = ShipChangesResponse{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShipChangesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShipChangesResponse) ProtoMessage() {}
+
+func (x *ShipChangesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShipChangesResponse.ProtoReflect.Descriptor instead.
+func (*ShipChangesResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *ShipChangesResponse) GetDone() bool {
+	if x != nil {
+		return x.Done
+	}
+	return false
+}
+
+func (x *ShipChangesResponse) GetPieces() []*ArchivePiece {
+	if x != nil {
+		return x.Pieces
+	}
+	return nil
+}
+
+func (x *ShipChangesResponse) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+func (x *ShipChangesResponse) GetFilesJson() []byte {
+	if x != nil {
+		return x.FilesJson
+	}
+	return nil
+}
+
+func (x *ShipChangesResponse) GetOverlayJson() []byte {
+	if x != nil {
+		return x.OverlayJson
+	}
+	return nil
+}
+
 var File_shardd_v1_backup_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\n" +
-	"\x16shardd/v1/backup.proto\x12\tshardd.v1\"\xa8\x01\n" +
+	"\x16shardd/v1/backup.proto\x12\tshardd.v1\x1a\x17shardd/v1/restore.proto\x1a\x14shardd/v1/view.proto\"\xa8\x01\n" +
 	"\n" +
 	"BackupSpec\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1b\n" +
@@ -2027,7 +2804,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\aend_key\x18\x03 \x01(\fR\x06endKey\x12 \n" +
 	"\vincremental\x18\x04 \x01(\bR\vincremental\x12\x12\n" +
 	"\x04rate\x18\x05 \x01(\x04R\x04rate\x12\x1c\n" +
-	"\tencrypted\x18\x06 \x01(\bR\tencrypted\"\xfd\x02\n" +
+	"\tencrypted\x18\x06 \x01(\bR\tencrypted\"\xba\x03\n" +
 	"\tBackupJob\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12)\n" +
 	"\x04spec\x18\x02 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x1a\n" +
@@ -2042,7 +2819,10 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"started_ms\x18\n" +
 	" \x01(\x04R\tstartedMs\x12\x19\n" +
 	"\bended_ms\x18\v \x01(\x04R\aendedMs\x125\n" +
-	"\bprogress\x18\f \x01(\v2\x19.shardd.v1.BackupProgressR\bprogress\"\xd9\x02\n" +
+	"\bprogress\x18\f \x01(\v2\x19.shardd.v1.BackupProgressR\bprogress\x12\x1a\n" +
+	"\btimeline\x18\r \x01(\x06R\btimeline\x12\x1f\n" +
+	"\vstart_round\x18\x0e \x01(\x04R\n" +
+	"startRound\"\xd9\x02\n" +
 	"\x0eBackupProgress\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x14\n" +
 	"\x05views\x18\x02 \x01(\rR\x05views\x12\x1b\n" +
@@ -2058,14 +2838,17 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"read_bytes\x18\n" +
 	" \x01(\x04R\treadBytes\x12#\n" +
 	"\rwritten_bytes\x18\v \x01(\x04R\fwrittenBytes\x12\x15\n" +
-	"\x06key_id\x18\f \x01(\tR\x05keyId\"\xcf\x02\n" +
+	"\x06key_id\x18\f \x01(\tR\x05keyId\"\xef\x02\n" +
 	"\x0eBackupSchedule\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12)\n" +
 	"\x04spec\x18\x02 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x12\n" +
 	"\x04cron\x18\x03 \x01(\tR\x04cron\x12\x12\n" +
 	"\x04keep\x18\x04 \x01(\rR\x04keep\x12\x17\n" +
 	"\akeep_ms\x18\x05 \x01(\x04R\x06keepMs\x12\"\n" +
-	"\rfull_every_ms\x18\x06 \x01(\x04R\vfullEveryMs\x12\x1d\n" +
+	"\rfull_every_ms\x18\x06 \x01(\x04R\vfullEveryMs\x12\x1e\n" +
+	"\n" +
+	"continuous\x18\f \x01(\bR\n" +
+	"continuous\x12\x1d\n" +
 	"\n" +
 	"created_ms\x18\a \x01(\x04R\tcreatedMs\x12\x17\n" +
 	"\anext_ms\x18\b \x01(\x04R\x06nextMs\x12 \n" +
@@ -2075,12 +2858,39 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"lastGoodMs\x12\x1d\n" +
 	"\n" +
-	"last_error\x18\v \x01(\tR\tlastError\"\x94\x01\n" +
+	"last_error\x18\v \x01(\tR\tlastError\"\xf9\x01\n" +
 	"\rBackupCatalog\x12(\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x14.shardd.v1.BackupJobR\x04jobs\x127\n" +
 	"\tschedules\x18\x02 \x03(\v2\x19.shardd.v1.BackupScheduleR\tschedules\x12 \n" +
 	"\flast_good_ms\x18\x03 \x01(\x04R\n" +
-	"lastGoodMs\"\x9c\x03\n" +
+	"lastGoodMs\x121\n" +
+	"\aarchive\x18\x04 \x01(\v2\x17.shardd.v1.ArchiveStateR\aarchive\x120\n" +
+	"\astandby\x18\x05 \x01(\v2\x16.shardd.v1.ReplayStateR\astandby\"\xd0\x03\n" +
+	"\fArchiveState\x12\x1a\n" +
+	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1a\n" +
+	"\bschedule\x18\x02 \x01(\tR\bschedule\x12-\n" +
+	"\x06target\x18\x03 \x01(\v2\x15.shardd.v1.BackupSpecR\x06target\x12\x19\n" +
+	"\bbegun_ms\x18\x04 \x01(\x04R\abegunMs\x12\x14\n" +
+	"\x05round\x18\x05 \x01(\x04R\x05round\x12\x1b\n" +
+	"\tmoment_ms\x18\x06 \x01(\x04R\bmomentMs\x12\x12\n" +
+	"\x04base\x18\a \x01(\tR\x04base\x12\x14\n" +
+	"\x05error\x18\b \x01(\tR\x05error\x12+\n" +
+	"\x11previous_timeline\x18\t \x01(\x06R\x10previousTimeline\x12\x1a\n" +
+	"\brecovery\x18\n" +
+	" \x01(\fR\brecovery\x12*\n" +
+	"\x11state_object_json\x18\v \x01(\fR\x0fstateObjectJson\x12\x1b\n" +
+	"\tnext_base\x18\f \x01(\tR\bnextBase\x12&\n" +
+	"\x0fnext_base_start\x18\r \x01(\x04R\rnextBaseStart\x12'\n" +
+	"\x10next_base_key_id\x18\x0e \x01(\tR\rnextBaseKeyId\"\xb6\x01\n" +
+	"\x0fRestorableTimes\x12\x1a\n" +
+	"\btimeline\x18\x01 \x01(\tR\btimeline\x12\x17\n" +
+	"\afrom_ms\x18\x02 \x01(\x03R\x06fromMs\x12\x13\n" +
+	"\x05to_ms\x18\x03 \x01(\x03R\x04toMs\x12\x1f\n" +
+	"\vfirst_round\x18\x04 \x01(\x04R\n" +
+	"firstRound\x12\x1d\n" +
+	"\n" +
+	"last_round\x18\x05 \x01(\x04R\tlastRound\x12\x19\n" +
+	"\bhas_gaps\x18\x06 \x01(\bR\ahasGaps\"\xfd\x03\n" +
 	"\n" +
 	"BackupInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -2100,7 +2910,11 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\vadded_bytes\x18\r \x01(\x04R\n" +
 	"addedBytes\x12\x15\n" +
 	"\x06key_id\x18\x0e \x01(\tR\x05keyId\x12+\n" +
-	"\x11has_configuration\x18\x0f \x01(\bR\x10hasConfiguration\"V\n" +
+	"\x11has_configuration\x18\x0f \x01(\bR\x10hasConfiguration\x12:\n" +
+	"\n" +
+	"restorable\x18\x10 \x03(\v2\x1a.shardd.v1.RestorableTimesR\n" +
+	"restorable\x12#\n" +
+	"\rarchive_error\x18\x11 \x01(\tR\farchiveError\"V\n" +
 	"\x13CreateBackupRequest\x12)\n" +
 	"\x04spec\x18\x01 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\">\n" +
@@ -2122,17 +2936,27 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x12ListBackupsRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\"F\n" +
 	"\x13ListBackupsResponse\x12/\n" +
-	"\abackups\x18\x01 \x03(\v2\x15.shardd.v1.BackupInfoR\abackups\"V\n" +
+	"\abackups\x18\x01 \x03(\v2\x15.shardd.v1.BackupInfoR\abackups\"\x8b\x01\n" +
 	"\x13VerifyBackupRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
-	"first_file\x18\x03 \x01(\rR\tfirstFile\"\x98\x01\n" +
+	"first_file\x18\x03 \x01(\rR\tfirstFile\x123\n" +
+	"\aarchive\x18\x04 \x01(\v2\x19.shardd.v1.VerifiedRoundsR\aarchive\"\xcd\x01\n" +
 	"\x14VerifyBackupResponse\x12-\n" +
 	"\x06backup\x18\x01 \x01(\v2\x15.shardd.v1.BackupInfoR\x06backup\x12\x1b\n" +
 	"\tnext_file\x18\x02 \x01(\rR\bnextFile\x12\x1a\n" +
 	"\bproblems\x18\x03 \x03(\tR\bproblems\x12\x18\n" +
-	"\awarning\x18\x04 \x01(\tR\awarning\"Q\n" +
+	"\awarning\x18\x04 \x01(\tR\awarning\x123\n" +
+	"\aarchive\x18\x05 \x01(\v2\x19.shardd.v1.VerifiedRoundsR\aarchive\"\xa5\x01\n" +
+	"\x0eVerifiedRounds\x12\x1a\n" +
+	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\x04R\x05start\x12\x14\n" +
+	"\x05round\x18\x03 \x01(\x04R\x05round\x12\x12\n" +
+	"\x04last\x18\x04 \x01(\x04R\x04last\x12\x16\n" +
+	"\x06sha256\x18\x05 \x01(\tR\x06sha256\x12\x1f\n" +
+	"\vfirst_point\x18\x06 \x01(\x04R\n" +
+	"firstPoint\"Q\n" +
 	"\x18SetBackupScheduleRequest\x125\n" +
 	"\bschedule\x18\x01 \x01(\v2\x19.shardd.v1.BackupScheduleR\bschedule\"R\n" +
 	"\x19SetBackupScheduleResponse\x125\n" +
@@ -2171,7 +2995,36 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"read_bytes\x18\x01 \x01(\x04R\treadBytes\x12#\n" +
 	"\rwritten_bytes\x18\x02 \x01(\x04R\fwrittenBytes\x12\x1d\n" +
 	"\n" +
-	"shard_json\x18\x03 \x01(\fR\tshardJson*\xfd\x01\n" +
+	"shard_json\x18\x03 \x01(\fR\tshardJson\"J\n" +
+	"\x12PollArchiveRequest\x12\x1a\n" +
+	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x18\n" +
+	"\arelease\x18\x02 \x01(\x04R\arelease\"R\n" +
+	"\x13PollArchiveResponse\x12\x1a\n" +
+	"\bbookmark\x18\x01 \x01(\x04R\bbookmark\x12\x1f\n" +
+	"\vlast_change\x18\x02 \x01(\x04R\n" +
+	"lastChange\"Z\n" +
+	"\fArchivePiece\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x0e\n" +
+	"\x02at\x18\x03 \x01(\x04R\x02at\x12\x12\n" +
+	"\x04goal\x18\x04 \x01(\x04R\x04goal\"\x97\x02\n" +
+	"\x12ShipChangesRequest\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x15\n" +
+	"\x06key_id\x18\x02 \x01(\tR\x05keyId\x12\x1a\n" +
+	"\btimeline\x18\x03 \x01(\x06R\btimeline\x12\x14\n" +
+	"\x05round\x18\x04 \x01(\x04R\x05round\x12/\n" +
+	"\x06pieces\x18\x05 \x03(\v2\x17.shardd.v1.ArchivePieceR\x06pieces\x12\x16\n" +
+	"\x06cursor\x18\x06 \x01(\x04R\x06cursor\x12\x14\n" +
+	"\x05image\x18\a \x01(\bR\x05image\x12\x17\n" +
+	"\aview_id\x18\b \x01(\tR\x06viewId\x12.\n" +
+	"\aoverlay\x18\t \x03(\v2\x14.shardd.v1.ViewShardR\aoverlay\"\xb4\x01\n" +
+	"\x13ShipChangesResponse\x12\x12\n" +
+	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
+	"\x06pieces\x18\x02 \x03(\v2\x17.shardd.v1.ArchivePieceR\x06pieces\x12\x16\n" +
+	"\x06cursor\x18\x03 \x01(\x04R\x06cursor\x12\x1d\n" +
+	"\n" +
+	"files_json\x18\x04 \x01(\fR\tfilesJson\x12!\n" +
+	"\foverlay_json\x18\x05 \x01(\fR\voverlayJson*\xfd\x01\n" +
 	"\vBackupState\x12\x1c\n" +
 	"\x18BACKUP_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13BACKUP_STATE_QUEUED\x10\x01\x12\x18\n" +
@@ -2190,12 +3043,14 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\vListBackups\x12\x1d.shardd.v1.ListBackupsRequest\x1a\x1e.shardd.v1.ListBackupsResponse\x12O\n" +
 	"\fVerifyBackup\x12\x1e.shardd.v1.VerifyBackupRequest\x1a\x1f.shardd.v1.VerifyBackupResponse\x12^\n" +
 	"\x11SetBackupSchedule\x12#.shardd.v1.SetBackupScheduleRequest\x1a$.shardd.v1.SetBackupScheduleResponse\x12g\n" +
-	"\x14RemoveBackupSchedule\x12&.shardd.v1.RemoveBackupScheduleRequest\x1a'.shardd.v1.RemoveBackupScheduleResponse2\xe5\x02\n" +
+	"\x14RemoveBackupSchedule\x12&.shardd.v1.RemoveBackupScheduleRequest\x1a'.shardd.v1.RemoveBackupScheduleResponse2\x83\x04\n" +
 	"\x11BackupPeerService\x12L\n" +
 	"\vWakeBackups\x12\x1d.shardd.v1.WakeBackupsRequest\x1a\x1e.shardd.v1.WakeBackupsResponse\x12d\n" +
 	"\x13CheckBackupLocation\x12%.shardd.v1.CheckBackupLocationRequest\x1a&.shardd.v1.CheckBackupLocationResponse\x12N\n" +
 	"\vBackUpShard\x12\x1d.shardd.v1.BackUpShardRequest\x1a\x1e.shardd.v1.BackUpShardResponse0\x01\x12L\n" +
-	"\vTrackWrites\x12\x1d.shardd.v1.TrackWritesRequest\x1a\x1e.shardd.v1.TrackWritesResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
+	"\vTrackWrites\x12\x1d.shardd.v1.TrackWritesRequest\x1a\x1e.shardd.v1.TrackWritesResponse\x12L\n" +
+	"\vPollArchive\x12\x1d.shardd.v1.PollArchiveRequest\x1a\x1e.shardd.v1.PollArchiveResponse\x12N\n" +
+	"\vShipChanges\x12\x1d.shardd.v1.ShipChangesRequest\x1a\x1e.shardd.v1.ShipChangesResponse0\x01B1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
 var (
 	file_shardd_v1_backup_proto_rawDescOnce sync.Once
@@ -2210,7 +3065,7 @@ func file_shardd_v1_backup_proto_rawDescGZIP() []byte {
 }
 
 var file_shardd_v1_backup_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_shardd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_shardd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_shardd_v1_backup_proto_goTypes = []any{
 	(BackupState)(0),                     // 0: shardd.v1.BackupState
 	(*BackupSpec)(nil),                   // 1: shardd.v1.BackupSpec
@@ -2218,31 +3073,41 @@ var file_shardd_v1_backup_proto_goTypes = []any{
 	(*BackupProgress)(nil),               // 3: shardd.v1.BackupProgress
 	(*BackupSchedule)(nil),               // 4: shardd.v1.BackupSchedule
 	(*BackupCatalog)(nil),                // 5: shardd.v1.BackupCatalog
-	(*BackupInfo)(nil),                   // 6: shardd.v1.BackupInfo
-	(*CreateBackupRequest)(nil),          // 7: shardd.v1.CreateBackupRequest
-	(*CreateBackupResponse)(nil),         // 8: shardd.v1.CreateBackupResponse
-	(*DeleteBackupRequest)(nil),          // 9: shardd.v1.DeleteBackupRequest
-	(*DeleteBackupResponse)(nil),         // 10: shardd.v1.DeleteBackupResponse
-	(*CancelBackupRequest)(nil),          // 11: shardd.v1.CancelBackupRequest
-	(*CancelBackupResponse)(nil),         // 12: shardd.v1.CancelBackupResponse
-	(*BackupStatusRequest)(nil),          // 13: shardd.v1.BackupStatusRequest
-	(*BackupStatusResponse)(nil),         // 14: shardd.v1.BackupStatusResponse
-	(*ListBackupsRequest)(nil),           // 15: shardd.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),          // 16: shardd.v1.ListBackupsResponse
-	(*VerifyBackupRequest)(nil),          // 17: shardd.v1.VerifyBackupRequest
-	(*VerifyBackupResponse)(nil),         // 18: shardd.v1.VerifyBackupResponse
-	(*SetBackupScheduleRequest)(nil),     // 19: shardd.v1.SetBackupScheduleRequest
-	(*SetBackupScheduleResponse)(nil),    // 20: shardd.v1.SetBackupScheduleResponse
-	(*RemoveBackupScheduleRequest)(nil),  // 21: shardd.v1.RemoveBackupScheduleRequest
-	(*RemoveBackupScheduleResponse)(nil), // 22: shardd.v1.RemoveBackupScheduleResponse
-	(*WakeBackupsRequest)(nil),           // 23: shardd.v1.WakeBackupsRequest
-	(*WakeBackupsResponse)(nil),          // 24: shardd.v1.WakeBackupsResponse
-	(*CheckBackupLocationRequest)(nil),   // 25: shardd.v1.CheckBackupLocationRequest
-	(*CheckBackupLocationResponse)(nil),  // 26: shardd.v1.CheckBackupLocationResponse
-	(*BackUpShardRequest)(nil),           // 27: shardd.v1.BackUpShardRequest
-	(*TrackWritesRequest)(nil),           // 28: shardd.v1.TrackWritesRequest
-	(*TrackWritesResponse)(nil),          // 29: shardd.v1.TrackWritesResponse
-	(*BackUpShardResponse)(nil),          // 30: shardd.v1.BackUpShardResponse
+	(*ArchiveState)(nil),                 // 6: shardd.v1.ArchiveState
+	(*RestorableTimes)(nil),              // 7: shardd.v1.RestorableTimes
+	(*BackupInfo)(nil),                   // 8: shardd.v1.BackupInfo
+	(*CreateBackupRequest)(nil),          // 9: shardd.v1.CreateBackupRequest
+	(*CreateBackupResponse)(nil),         // 10: shardd.v1.CreateBackupResponse
+	(*DeleteBackupRequest)(nil),          // 11: shardd.v1.DeleteBackupRequest
+	(*DeleteBackupResponse)(nil),         // 12: shardd.v1.DeleteBackupResponse
+	(*CancelBackupRequest)(nil),          // 13: shardd.v1.CancelBackupRequest
+	(*CancelBackupResponse)(nil),         // 14: shardd.v1.CancelBackupResponse
+	(*BackupStatusRequest)(nil),          // 15: shardd.v1.BackupStatusRequest
+	(*BackupStatusResponse)(nil),         // 16: shardd.v1.BackupStatusResponse
+	(*ListBackupsRequest)(nil),           // 17: shardd.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),          // 18: shardd.v1.ListBackupsResponse
+	(*VerifyBackupRequest)(nil),          // 19: shardd.v1.VerifyBackupRequest
+	(*VerifyBackupResponse)(nil),         // 20: shardd.v1.VerifyBackupResponse
+	(*VerifiedRounds)(nil),               // 21: shardd.v1.VerifiedRounds
+	(*SetBackupScheduleRequest)(nil),     // 22: shardd.v1.SetBackupScheduleRequest
+	(*SetBackupScheduleResponse)(nil),    // 23: shardd.v1.SetBackupScheduleResponse
+	(*RemoveBackupScheduleRequest)(nil),  // 24: shardd.v1.RemoveBackupScheduleRequest
+	(*RemoveBackupScheduleResponse)(nil), // 25: shardd.v1.RemoveBackupScheduleResponse
+	(*WakeBackupsRequest)(nil),           // 26: shardd.v1.WakeBackupsRequest
+	(*WakeBackupsResponse)(nil),          // 27: shardd.v1.WakeBackupsResponse
+	(*CheckBackupLocationRequest)(nil),   // 28: shardd.v1.CheckBackupLocationRequest
+	(*CheckBackupLocationResponse)(nil),  // 29: shardd.v1.CheckBackupLocationResponse
+	(*BackUpShardRequest)(nil),           // 30: shardd.v1.BackUpShardRequest
+	(*TrackWritesRequest)(nil),           // 31: shardd.v1.TrackWritesRequest
+	(*TrackWritesResponse)(nil),          // 32: shardd.v1.TrackWritesResponse
+	(*BackUpShardResponse)(nil),          // 33: shardd.v1.BackUpShardResponse
+	(*PollArchiveRequest)(nil),           // 34: shardd.v1.PollArchiveRequest
+	(*PollArchiveResponse)(nil),          // 35: shardd.v1.PollArchiveResponse
+	(*ArchivePiece)(nil),                 // 36: shardd.v1.ArchivePiece
+	(*ShipChangesRequest)(nil),           // 37: shardd.v1.ShipChangesRequest
+	(*ShipChangesResponse)(nil),          // 38: shardd.v1.ShipChangesResponse
+	(*ReplayState)(nil),                  // 39: shardd.v1.ReplayState
+	(*ViewShard)(nil),                    // 40: shardd.v1.ViewShard
 }
 var file_shardd_v1_backup_proto_depIdxs = []int32{
 	1,  // 0: shardd.v1.BackupJob.spec:type_name -> shardd.v1.BackupSpec
@@ -2251,46 +3116,59 @@ var file_shardd_v1_backup_proto_depIdxs = []int32{
 	1,  // 3: shardd.v1.BackupSchedule.spec:type_name -> shardd.v1.BackupSpec
 	2,  // 4: shardd.v1.BackupCatalog.jobs:type_name -> shardd.v1.BackupJob
 	4,  // 5: shardd.v1.BackupCatalog.schedules:type_name -> shardd.v1.BackupSchedule
-	1,  // 6: shardd.v1.CreateBackupRequest.spec:type_name -> shardd.v1.BackupSpec
-	2,  // 7: shardd.v1.CreateBackupResponse.job:type_name -> shardd.v1.BackupJob
-	2,  // 8: shardd.v1.DeleteBackupResponse.job:type_name -> shardd.v1.BackupJob
-	2,  // 9: shardd.v1.CancelBackupResponse.job:type_name -> shardd.v1.BackupJob
-	5,  // 10: shardd.v1.BackupStatusResponse.catalog:type_name -> shardd.v1.BackupCatalog
-	6,  // 11: shardd.v1.ListBackupsResponse.backups:type_name -> shardd.v1.BackupInfo
-	6,  // 12: shardd.v1.VerifyBackupResponse.backup:type_name -> shardd.v1.BackupInfo
-	4,  // 13: shardd.v1.SetBackupScheduleRequest.schedule:type_name -> shardd.v1.BackupSchedule
-	4,  // 14: shardd.v1.SetBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
-	4,  // 15: shardd.v1.RemoveBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
-	1,  // 16: shardd.v1.TrackWritesRequest.target:type_name -> shardd.v1.BackupSpec
-	7,  // 17: shardd.v1.BackupService.CreateBackup:input_type -> shardd.v1.CreateBackupRequest
-	9,  // 18: shardd.v1.BackupService.DeleteBackup:input_type -> shardd.v1.DeleteBackupRequest
-	11, // 19: shardd.v1.BackupService.CancelBackup:input_type -> shardd.v1.CancelBackupRequest
-	13, // 20: shardd.v1.BackupService.BackupStatus:input_type -> shardd.v1.BackupStatusRequest
-	15, // 21: shardd.v1.BackupService.ListBackups:input_type -> shardd.v1.ListBackupsRequest
-	17, // 22: shardd.v1.BackupService.VerifyBackup:input_type -> shardd.v1.VerifyBackupRequest
-	19, // 23: shardd.v1.BackupService.SetBackupSchedule:input_type -> shardd.v1.SetBackupScheduleRequest
-	21, // 24: shardd.v1.BackupService.RemoveBackupSchedule:input_type -> shardd.v1.RemoveBackupScheduleRequest
-	23, // 25: shardd.v1.BackupPeerService.WakeBackups:input_type -> shardd.v1.WakeBackupsRequest
-	25, // 26: shardd.v1.BackupPeerService.CheckBackupLocation:input_type -> shardd.v1.CheckBackupLocationRequest
-	27, // 27: shardd.v1.BackupPeerService.BackUpShard:input_type -> shardd.v1.BackUpShardRequest
-	28, // 28: shardd.v1.BackupPeerService.TrackWrites:input_type -> shardd.v1.TrackWritesRequest
-	8,  // 29: shardd.v1.BackupService.CreateBackup:output_type -> shardd.v1.CreateBackupResponse
-	10, // 30: shardd.v1.BackupService.DeleteBackup:output_type -> shardd.v1.DeleteBackupResponse
-	12, // 31: shardd.v1.BackupService.CancelBackup:output_type -> shardd.v1.CancelBackupResponse
-	14, // 32: shardd.v1.BackupService.BackupStatus:output_type -> shardd.v1.BackupStatusResponse
-	16, // 33: shardd.v1.BackupService.ListBackups:output_type -> shardd.v1.ListBackupsResponse
-	18, // 34: shardd.v1.BackupService.VerifyBackup:output_type -> shardd.v1.VerifyBackupResponse
-	20, // 35: shardd.v1.BackupService.SetBackupSchedule:output_type -> shardd.v1.SetBackupScheduleResponse
-	22, // 36: shardd.v1.BackupService.RemoveBackupSchedule:output_type -> shardd.v1.RemoveBackupScheduleResponse
-	24, // 37: shardd.v1.BackupPeerService.WakeBackups:output_type -> shardd.v1.WakeBackupsResponse
-	26, // 38: shardd.v1.BackupPeerService.CheckBackupLocation:output_type -> shardd.v1.CheckBackupLocationResponse
-	30, // 39: shardd.v1.BackupPeerService.BackUpShard:output_type -> shardd.v1.BackUpShardResponse
-	29, // 40: shardd.v1.BackupPeerService.TrackWrites:output_type -> shardd.v1.TrackWritesResponse
-	29, // [29:41] is the sub-list for method output_type
-	17, // [17:29] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	6,  // 6: shardd.v1.BackupCatalog.archive:type_name -> shardd.v1.ArchiveState
+	39, // 7: shardd.v1.BackupCatalog.standby:type_name -> shardd.v1.ReplayState
+	1,  // 8: shardd.v1.ArchiveState.target:type_name -> shardd.v1.BackupSpec
+	7,  // 9: shardd.v1.BackupInfo.restorable:type_name -> shardd.v1.RestorableTimes
+	1,  // 10: shardd.v1.CreateBackupRequest.spec:type_name -> shardd.v1.BackupSpec
+	2,  // 11: shardd.v1.CreateBackupResponse.job:type_name -> shardd.v1.BackupJob
+	2,  // 12: shardd.v1.DeleteBackupResponse.job:type_name -> shardd.v1.BackupJob
+	2,  // 13: shardd.v1.CancelBackupResponse.job:type_name -> shardd.v1.BackupJob
+	5,  // 14: shardd.v1.BackupStatusResponse.catalog:type_name -> shardd.v1.BackupCatalog
+	8,  // 15: shardd.v1.ListBackupsResponse.backups:type_name -> shardd.v1.BackupInfo
+	21, // 16: shardd.v1.VerifyBackupRequest.archive:type_name -> shardd.v1.VerifiedRounds
+	8,  // 17: shardd.v1.VerifyBackupResponse.backup:type_name -> shardd.v1.BackupInfo
+	21, // 18: shardd.v1.VerifyBackupResponse.archive:type_name -> shardd.v1.VerifiedRounds
+	4,  // 19: shardd.v1.SetBackupScheduleRequest.schedule:type_name -> shardd.v1.BackupSchedule
+	4,  // 20: shardd.v1.SetBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
+	4,  // 21: shardd.v1.RemoveBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
+	1,  // 22: shardd.v1.TrackWritesRequest.target:type_name -> shardd.v1.BackupSpec
+	36, // 23: shardd.v1.ShipChangesRequest.pieces:type_name -> shardd.v1.ArchivePiece
+	40, // 24: shardd.v1.ShipChangesRequest.overlay:type_name -> shardd.v1.ViewShard
+	36, // 25: shardd.v1.ShipChangesResponse.pieces:type_name -> shardd.v1.ArchivePiece
+	9,  // 26: shardd.v1.BackupService.CreateBackup:input_type -> shardd.v1.CreateBackupRequest
+	11, // 27: shardd.v1.BackupService.DeleteBackup:input_type -> shardd.v1.DeleteBackupRequest
+	13, // 28: shardd.v1.BackupService.CancelBackup:input_type -> shardd.v1.CancelBackupRequest
+	15, // 29: shardd.v1.BackupService.BackupStatus:input_type -> shardd.v1.BackupStatusRequest
+	17, // 30: shardd.v1.BackupService.ListBackups:input_type -> shardd.v1.ListBackupsRequest
+	19, // 31: shardd.v1.BackupService.VerifyBackup:input_type -> shardd.v1.VerifyBackupRequest
+	22, // 32: shardd.v1.BackupService.SetBackupSchedule:input_type -> shardd.v1.SetBackupScheduleRequest
+	24, // 33: shardd.v1.BackupService.RemoveBackupSchedule:input_type -> shardd.v1.RemoveBackupScheduleRequest
+	26, // 34: shardd.v1.BackupPeerService.WakeBackups:input_type -> shardd.v1.WakeBackupsRequest
+	28, // 35: shardd.v1.BackupPeerService.CheckBackupLocation:input_type -> shardd.v1.CheckBackupLocationRequest
+	30, // 36: shardd.v1.BackupPeerService.BackUpShard:input_type -> shardd.v1.BackUpShardRequest
+	31, // 37: shardd.v1.BackupPeerService.TrackWrites:input_type -> shardd.v1.TrackWritesRequest
+	34, // 38: shardd.v1.BackupPeerService.PollArchive:input_type -> shardd.v1.PollArchiveRequest
+	37, // 39: shardd.v1.BackupPeerService.ShipChanges:input_type -> shardd.v1.ShipChangesRequest
+	10, // 40: shardd.v1.BackupService.CreateBackup:output_type -> shardd.v1.CreateBackupResponse
+	12, // 41: shardd.v1.BackupService.DeleteBackup:output_type -> shardd.v1.DeleteBackupResponse
+	14, // 42: shardd.v1.BackupService.CancelBackup:output_type -> shardd.v1.CancelBackupResponse
+	16, // 43: shardd.v1.BackupService.BackupStatus:output_type -> shardd.v1.BackupStatusResponse
+	18, // 44: shardd.v1.BackupService.ListBackups:output_type -> shardd.v1.ListBackupsResponse
+	20, // 45: shardd.v1.BackupService.VerifyBackup:output_type -> shardd.v1.VerifyBackupResponse
+	23, // 46: shardd.v1.BackupService.SetBackupSchedule:output_type -> shardd.v1.SetBackupScheduleResponse
+	25, // 47: shardd.v1.BackupService.RemoveBackupSchedule:output_type -> shardd.v1.RemoveBackupScheduleResponse
+	27, // 48: shardd.v1.BackupPeerService.WakeBackups:output_type -> shardd.v1.WakeBackupsResponse
+	29, // 49: shardd.v1.BackupPeerService.CheckBackupLocation:output_type -> shardd.v1.CheckBackupLocationResponse
+	33, // 50: shardd.v1.BackupPeerService.BackUpShard:output_type -> shardd.v1.BackUpShardResponse
+	32, // 51: shardd.v1.BackupPeerService.TrackWrites:output_type -> shardd.v1.TrackWritesResponse
+	35, // 52: shardd.v1.BackupPeerService.PollArchive:output_type -> shardd.v1.PollArchiveResponse
+	38, // 53: shardd.v1.BackupPeerService.ShipChanges:output_type -> shardd.v1.ShipChangesResponse
+	40, // [40:54] is the sub-list for method output_type
+	26, // [26:40] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_backup_proto_init() }
@@ -2298,13 +3176,15 @@ func file_shardd_v1_backup_proto_init() {
 	if File_shardd_v1_backup_proto != nil {
 		return
 	}
+	file_shardd_v1_restore_proto_init()
+	file_shardd_v1_view_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_backup_proto_rawDesc), len(file_shardd_v1_backup_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   30,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -413,6 +413,8 @@ const (
 	BackupPeerService_CheckBackupLocation_FullMethodName = "/shardd.v1.BackupPeerService/CheckBackupLocation"
 	BackupPeerService_BackUpShard_FullMethodName         = "/shardd.v1.BackupPeerService/BackUpShard"
 	BackupPeerService_TrackWrites_FullMethodName         = "/shardd.v1.BackupPeerService/TrackWrites"
+	BackupPeerService_PollArchive_FullMethodName         = "/shardd.v1.BackupPeerService/PollArchive"
+	BackupPeerService_ShipChanges_FullMethodName         = "/shardd.v1.BackupPeerService/ShipChanges"
 )
 
 // BackupPeerServiceClient is the client API for BackupPeerService service.
@@ -429,6 +431,10 @@ type BackupPeerServiceClient interface {
 	BackUpShard(ctx context.Context, in *BackUpShardRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackUpShardResponse], error)
 	// TrackWrites has the node note the keys that are written after the moment of a backup, for the next one to read.
 	TrackWrites(ctx context.Context, in *TrackWritesRequest, opts ...grpc.CallOption) (*TrackWritesResponse, error)
+	// PollArchive makes the node record its changes for the catalog's timeline, and returns how far its records reach.
+	PollArchive(ctx context.Context, in *PollArchiveRequest, opts ...grpc.CallOption) (*PollArchiveResponse, error)
+	// ShipChanges writes the node's changes of some key spans to the archive. It sends an empty response each second until its last.
+	ShipChanges(ctx context.Context, in *ShipChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ShipChangesResponse], error)
 }
 
 type backupPeerServiceClient struct {
@@ -488,6 +494,35 @@ func (c *backupPeerServiceClient) TrackWrites(ctx context.Context, in *TrackWrit
 	return out, nil
 }
 
+func (c *backupPeerServiceClient) PollArchive(ctx context.Context, in *PollArchiveRequest, opts ...grpc.CallOption) (*PollArchiveResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PollArchiveResponse)
+	err := c.cc.Invoke(ctx, BackupPeerService_PollArchive_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *backupPeerServiceClient) ShipChanges(ctx context.Context, in *ShipChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ShipChangesResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &BackupPeerService_ServiceDesc.Streams[1], BackupPeerService_ShipChanges_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ShipChangesRequest, ShipChangesResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type BackupPeerService_ShipChangesClient = grpc.ServerStreamingClient[ShipChangesResponse]
+
 // BackupPeerServiceServer is the server API for BackupPeerService service.
 // All implementations must embed UnimplementedBackupPeerServiceServer
 // for forward compatibility.
@@ -502,6 +537,10 @@ type BackupPeerServiceServer interface {
 	BackUpShard(*BackUpShardRequest, grpc.ServerStreamingServer[BackUpShardResponse]) error
 	// TrackWrites has the node note the keys that are written after the moment of a backup, for the next one to read.
 	TrackWrites(context.Context, *TrackWritesRequest) (*TrackWritesResponse, error)
+	// PollArchive makes the node record its changes for the catalog's timeline, and returns how far its records reach.
+	PollArchive(context.Context, *PollArchiveRequest) (*PollArchiveResponse, error)
+	// ShipChanges writes the node's changes of some key spans to the archive. It sends an empty response each second until its last.
+	ShipChanges(*ShipChangesRequest, grpc.ServerStreamingServer[ShipChangesResponse]) error
 	mustEmbedUnimplementedBackupPeerServiceServer()
 }
 
@@ -523,6 +562,12 @@ func (UnimplementedBackupPeerServiceServer) BackUpShard(*BackUpShardRequest, grp
 }
 func (UnimplementedBackupPeerServiceServer) TrackWrites(context.Context, *TrackWritesRequest) (*TrackWritesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TrackWrites not implemented")
+}
+func (UnimplementedBackupPeerServiceServer) PollArchive(context.Context, *PollArchiveRequest) (*PollArchiveResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PollArchive not implemented")
+}
+func (UnimplementedBackupPeerServiceServer) ShipChanges(*ShipChangesRequest, grpc.ServerStreamingServer[ShipChangesResponse]) error {
+	return status.Error(codes.Unimplemented, "method ShipChanges not implemented")
 }
 func (UnimplementedBackupPeerServiceServer) mustEmbedUnimplementedBackupPeerServiceServer() {}
 func (UnimplementedBackupPeerServiceServer) testEmbeddedByValue()                           {}
@@ -610,6 +655,35 @@ func _BackupPeerService_TrackWrites_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _BackupPeerService_PollArchive_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PollArchiveRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(BackupPeerServiceServer).PollArchive(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: BackupPeerService_PollArchive_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(BackupPeerServiceServer).PollArchive(ctx, req.(*PollArchiveRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _BackupPeerService_ShipChanges_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ShipChangesRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(BackupPeerServiceServer).ShipChanges(m, &grpc.GenericServerStream[ShipChangesRequest, ShipChangesResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type BackupPeerService_ShipChangesServer = grpc.ServerStreamingServer[ShipChangesResponse]
+
 // BackupPeerService_ServiceDesc is the grpc.ServiceDesc for BackupPeerService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -629,11 +703,20 @@ var BackupPeerService_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "TrackWrites",
 			Handler:    _BackupPeerService_TrackWrites_Handler,
 		},
+		{
+			MethodName: "PollArchive",
+			Handler:    _BackupPeerService_PollArchive_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "BackUpShard",
 			Handler:       _BackupPeerService_BackUpShard_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "ShipChanges",
+			Handler:       _BackupPeerService_ShipChanges_Handler,
 			ServerStreams: true,
 		},
 	},

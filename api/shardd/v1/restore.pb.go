@@ -21,6 +21,63 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type StandbyPhase int32
+
+const (
+	StandbyPhase_STANDBY_PHASE_UNSPECIFIED StandbyPhase = 0
+	// The base backup is being restored, by a call of Restore.
+	StandbyPhase_STANDBY_PHASE_SEEDING   StandbyPhase = 1
+	StandbyPhase_STANDBY_PHASE_FOLLOWING StandbyPhase = 2
+	// The keys are being opened, and the keyspaces activated.
+	StandbyPhase_STANDBY_PHASE_PROMOTING StandbyPhase = 3
+	StandbyPhase_STANDBY_PHASE_PROMOTED  StandbyPhase = 4
+)
+
+// Enum value maps for StandbyPhase.
+var (
+	StandbyPhase_name = map[int32]string{
+		0: "STANDBY_PHASE_UNSPECIFIED",
+		1: "STANDBY_PHASE_SEEDING",
+		2: "STANDBY_PHASE_FOLLOWING",
+		3: "STANDBY_PHASE_PROMOTING",
+		4: "STANDBY_PHASE_PROMOTED",
+	}
+	StandbyPhase_value = map[string]int32{
+		"STANDBY_PHASE_UNSPECIFIED": 0,
+		"STANDBY_PHASE_SEEDING":     1,
+		"STANDBY_PHASE_FOLLOWING":   2,
+		"STANDBY_PHASE_PROMOTING":   3,
+		"STANDBY_PHASE_PROMOTED":    4,
+	}
+)
+
+func (x StandbyPhase) Enum() *StandbyPhase {
+	p := new(StandbyPhase)
+	*p = x
+	return p
+}
+
+func (x StandbyPhase) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StandbyPhase) Descriptor() protoreflect.EnumDescriptor {
+	return file_shardd_v1_restore_proto_enumTypes[0].Descriptor()
+}
+
+func (StandbyPhase) Type() protoreflect.EnumType {
+	return &file_shardd_v1_restore_proto_enumTypes[0]
+}
+
+func (x StandbyPhase) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StandbyPhase.Descriptor instead.
+func (StandbyPhase) EnumDescriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{0}
+}
+
 type RestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The location of the backup, as the nodes see it.
@@ -48,8 +105,16 @@ type RestoreRequest struct {
 	// the backup has none, if the nodes cannot satisfy the rules, if the caller would not stay an admin, or if a revocation would be
 	// undone. A node of an older release ignores this field, so check it in the first response.
 	WithConfiguration bool `protobuf:"varint,10,opt,name=with_configuration,json=withConfiguration,proto3" json:"with_configuration,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Restore a point of the archive: "latest", the last one up to a time in RFC 3339, TIMELINE or TIMELINE/ROUND. This field and
+	// follow need cluster version 5. A node of an older release ignores them, so check the cluster version first.
+	At string `protobuf:"bytes,11,opt,name=at,proto3" json:"at,omitempty"`
+	// Make the cluster a standby for the target. The call ends when the first restore point is reached, and the cluster then goes on
+	// replaying the archive until Promote.
+	Follow bool `protobuf:"varint,12,opt,name=follow,proto3" json:"follow,omitempty"`
+	// Up to 64 random characters. With at, a request that has the token of an interrupted call goes on with that call's replay.
+	Token         string `protobuf:"bytes,13,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoreRequest) Reset() {
@@ -152,12 +217,33 @@ func (x *RestoreRequest) GetWithConfiguration() bool {
 	return false
 }
 
+func (x *RestoreRequest) GetAt() string {
+	if x != nil {
+		return x.At
+	}
+	return ""
+}
+
+func (x *RestoreRequest) GetFollow() bool {
+	if x != nil {
+		return x.Follow
+	}
+	return false
+}
+
+func (x *RestoreRequest) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
 type RestoreResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	BackupId string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
-	// The moment of the backup, in Unix milliseconds.
+	// The moment of the backup or of the restore point, in Unix milliseconds.
 	MomentMs int64 `protobuf:"varint,2,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
-	// checking, splitting, ingesting, activating (only if keyspaces were restored) or done.
+	// checking, splitting, ingesting, replaying (only with at or follow), activating (only if keyspaces were restored) or done.
 	Phase string `protobuf:"bytes,3,opt,name=phase,proto3" json:"phase,omitempty"`
 	// The user keys of the target. An empty end is the end of all keys.
 	Start []byte `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
@@ -187,6 +273,12 @@ type RestoreResponse struct {
 	ConfigurationChanges []string `protobuf:"bytes,18,rep,name=configuration_changes,json=configurationChanges,proto3" json:"configuration_changes,omitempty"`
 	// The configuration in the backup, if it has one. Only the last response of a dry run has this field.
 	Configuration *BackupConfiguration `protobuf:"bytes,19,opt,name=configuration,proto3" json:"configuration,omitempty"`
+	// The restore point as TIMELINE/ROUND. To resume a restore, put it into the request.
+	At string `protobuf:"bytes,20,opt,name=at,proto3" json:"at,omitempty"`
+	// The rounds of the archive that are replayed, of how many, and the changes that this call has written.
+	Rounds        uint64 `protobuf:"varint,21,opt,name=rounds,proto3" json:"rounds,omitempty"`
+	TotalRounds   uint64 `protobuf:"varint,22,opt,name=total_rounds,json=totalRounds,proto3" json:"total_rounds,omitempty"`
+	Changes       uint64 `protobuf:"varint,23,opt,name=changes,proto3" json:"changes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -354,6 +446,363 @@ func (x *RestoreResponse) GetConfiguration() *BackupConfiguration {
 	return nil
 }
 
+func (x *RestoreResponse) GetAt() string {
+	if x != nil {
+		return x.At
+	}
+	return ""
+}
+
+func (x *RestoreResponse) GetRounds() uint64 {
+	if x != nil {
+		return x.Rounds
+	}
+	return 0
+}
+
+func (x *RestoreResponse) GetTotalRounds() uint64 {
+	if x != nil {
+		return x.TotalRounds
+	}
+	return 0
+}
+
+func (x *RestoreResponse) GetChanges() uint64 {
+	if x != nil {
+		return x.Changes
+	}
+	return 0
+}
+
+// ReplayState is how far a replay of an archive has come. The meta shard has one for a standby, and one for each restore to a point.
+type ReplayState struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Phase    StandbyPhase           `protobuf:"varint,1,opt,name=phase,proto3,enum=shardd.v1.StandbyPhase" json:"phase,omitempty"`
+	Url      string                 `protobuf:"bytes,2,opt,name=url,proto3" json:"url,omitempty"`
+	Timeline uint64                 `protobuf:"fixed64,3,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	BackupId string                 `protobuf:"bytes,4,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
+	Prefix   []byte                 `protobuf:"bytes,5,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	ToPrefix []byte                 `protobuf:"bytes,6,opt,name=to_prefix,json=toPrefix,proto3" json:"to_prefix,omitempty"`
+	// The user keys of the target. An empty end is the end of all keys.
+	StartKey []byte `protobuf:"bytes,7,opt,name=start_key,json=startKey,proto3" json:"start_key,omitempty"`
+	EndKey   []byte `protobuf:"bytes,8,opt,name=end_key,json=endKey,proto3" json:"end_key,omitempty"`
+	// The round that is being replayed to. The rows are a state of the source only if cut is that round too.
+	Goal uint64 `protobuf:"varint,9,opt,name=goal,proto3" json:"goal,omitempty"`
+	// The last restore point that was reached, and its time. Both are 0 before the first.
+	Cut      uint64 `protobuf:"varint,10,opt,name=cut,proto3" json:"cut,omitempty"`
+	MomentMs uint64 `protobuf:"varint,11,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
+	// Why the replay does not advance.
+	Error string `protobuf:"bytes,12,opt,name=error,proto3" json:"error,omitempty"`
+	// A promotion was requested, and whether with force.
+	Promote bool `protobuf:"varint,13,opt,name=promote,proto3" json:"promote,omitempty"`
+	Force   bool `protobuf:"varint,14,opt,name=force,proto3" json:"force,omitempty"`
+	// After a promotion, as in RestoreResponse.
+	Keyspaces []*KeyspaceInfo `protobuf:"bytes,15,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	Notes     []string        `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
+	// The rest is for the nodes, and may change with any release.
+	Token string `protobuf:"bytes,17,opt,name=token,proto3" json:"token,omitempty"`
+	// Identifies the coordinator that may change the record.
+	Owner uint64 `protobuf:"varint,18,opt,name=owner,proto3" json:"owner,omitempty"`
+	Epoch uint64 `protobuf:"varint,19,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// All files up to this round are replayed.
+	Round       uint64 `protobuf:"varint,20,opt,name=round,proto3" json:"round,omitempty"`
+	RoundSha256 string `protobuf:"bytes,21,opt,name=round_sha256,json=roundSha256,proto3" json:"round_sha256,omitempty"`
+	Encrypted   bool   `protobuf:"varint,22,opt,name=encrypted,proto3" json:"encrypted,omitempty"`
+	// Of a standby: the id of the cluster's last quorum recovery when it began.
+	Recovery []byte `protobuf:"bytes,23,opt,name=recovery,proto3" json:"recovery,omitempty"`
+	// The routing keys that the replay writes, as in ReplayChangesRequest.
+	Bounds        [][]byte `protobuf:"bytes,24,rep,name=bounds,proto3" json:"bounds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplayState) Reset() {
+	*x = ReplayState{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplayState) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplayState) ProtoMessage() {}
+
+func (x *ReplayState) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplayState.ProtoReflect.Descriptor instead.
+func (*ReplayState) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ReplayState) GetPhase() StandbyPhase {
+	if x != nil {
+		return x.Phase
+	}
+	return StandbyPhase_STANDBY_PHASE_UNSPECIFIED
+}
+
+func (x *ReplayState) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *ReplayState) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *ReplayState) GetBackupId() string {
+	if x != nil {
+		return x.BackupId
+	}
+	return ""
+}
+
+func (x *ReplayState) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *ReplayState) GetToPrefix() []byte {
+	if x != nil {
+		return x.ToPrefix
+	}
+	return nil
+}
+
+func (x *ReplayState) GetStartKey() []byte {
+	if x != nil {
+		return x.StartKey
+	}
+	return nil
+}
+
+func (x *ReplayState) GetEndKey() []byte {
+	if x != nil {
+		return x.EndKey
+	}
+	return nil
+}
+
+func (x *ReplayState) GetGoal() uint64 {
+	if x != nil {
+		return x.Goal
+	}
+	return 0
+}
+
+func (x *ReplayState) GetCut() uint64 {
+	if x != nil {
+		return x.Cut
+	}
+	return 0
+}
+
+func (x *ReplayState) GetMomentMs() uint64 {
+	if x != nil {
+		return x.MomentMs
+	}
+	return 0
+}
+
+func (x *ReplayState) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *ReplayState) GetPromote() bool {
+	if x != nil {
+		return x.Promote
+	}
+	return false
+}
+
+func (x *ReplayState) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+func (x *ReplayState) GetKeyspaces() []*KeyspaceInfo {
+	if x != nil {
+		return x.Keyspaces
+	}
+	return nil
+}
+
+func (x *ReplayState) GetNotes() []string {
+	if x != nil {
+		return x.Notes
+	}
+	return nil
+}
+
+func (x *ReplayState) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
+func (x *ReplayState) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
+}
+
+func (x *ReplayState) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ReplayState) GetRound() uint64 {
+	if x != nil {
+		return x.Round
+	}
+	return 0
+}
+
+func (x *ReplayState) GetRoundSha256() string {
+	if x != nil {
+		return x.RoundSha256
+	}
+	return ""
+}
+
+func (x *ReplayState) GetEncrypted() bool {
+	if x != nil {
+		return x.Encrypted
+	}
+	return false
+}
+
+func (x *ReplayState) GetRecovery() []byte {
+	if x != nil {
+		return x.Recovery
+	}
+	return nil
+}
+
+func (x *ReplayState) GetBounds() [][]byte {
+	if x != nil {
+		return x.Bounds
+	}
+	return nil
+}
+
+type PromoteRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Do not read the archive, and open the keys as they are. If a round is half replayed, transactions are torn.
+	Force         bool `protobuf:"varint,1,opt,name=force,proto3" json:"force,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteRequest) Reset() {
+	*x = PromoteRequest{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteRequest) ProtoMessage() {}
+
+func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteRequest.ProtoReflect.Descriptor instead.
+func (*PromoteRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *PromoteRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+type PromoteResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Standby       *ReplayState           `protobuf:"bytes,1,opt,name=standby,proto3" json:"standby,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteResponse) Reset() {
+	*x = PromoteResponse{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteResponse) ProtoMessage() {}
+
+func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteResponse.ProtoReflect.Descriptor instead.
+func (*PromoteResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *PromoteResponse) GetStandby() *ReplayState {
+	if x != nil {
+		return x.Standby
+	}
+	return nil
+}
+
 // BackupConfiguration is what admins had set for a cluster when it was backed up. A part that they had not set is empty.
 type BackupConfiguration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -367,7 +816,7 @@ type BackupConfiguration struct {
 
 func (x *BackupConfiguration) Reset() {
 	*x = BackupConfiguration{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	mi := &file_shardd_v1_restore_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -379,7 +828,7 @@ func (x *BackupConfiguration) String() string {
 func (*BackupConfiguration) ProtoMessage() {}
 
 func (x *BackupConfiguration) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	mi := &file_shardd_v1_restore_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -392,7 +841,7 @@ func (x *BackupConfiguration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupConfiguration.ProtoReflect.Descriptor instead.
 func (*BackupConfiguration) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{2}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *BackupConfiguration) GetAccessYaml() string {
@@ -435,7 +884,7 @@ type StageRowsRequest struct {
 
 func (x *StageRowsRequest) Reset() {
 	*x = StageRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	mi := &file_shardd_v1_restore_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -447,7 +896,7 @@ func (x *StageRowsRequest) String() string {
 func (*StageRowsRequest) ProtoMessage() {}
 
 func (x *StageRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	mi := &file_shardd_v1_restore_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -460,7 +909,7 @@ func (x *StageRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRowsRequest.ProtoReflect.Descriptor instead.
 func (*StageRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{3}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StageRowsRequest) GetShardId() uint64 {
@@ -531,7 +980,7 @@ type StageRowsResponse struct {
 
 func (x *StageRowsResponse) Reset() {
 	*x = StageRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	mi := &file_shardd_v1_restore_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -543,7 +992,7 @@ func (x *StageRowsResponse) String() string {
 func (*StageRowsResponse) ProtoMessage() {}
 
 func (x *StageRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	mi := &file_shardd_v1_restore_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -556,7 +1005,7 @@ func (x *StageRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRowsResponse.ProtoReflect.Descriptor instead.
 func (*StageRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{4}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StageRowsResponse) GetRows() uint64 {
@@ -593,7 +1042,7 @@ type IngestRowsRequest struct {
 
 func (x *IngestRowsRequest) Reset() {
 	*x = IngestRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	mi := &file_shardd_v1_restore_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -605,7 +1054,7 @@ func (x *IngestRowsRequest) String() string {
 func (*IngestRowsRequest) ProtoMessage() {}
 
 func (x *IngestRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	mi := &file_shardd_v1_restore_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -618,7 +1067,7 @@ func (x *IngestRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestRowsRequest.ProtoReflect.Descriptor instead.
 func (*IngestRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *IngestRowsRequest) GetShardId() uint64 {
@@ -650,7 +1099,7 @@ type IngestRowsResponse struct {
 
 func (x *IngestRowsResponse) Reset() {
 	*x = IngestRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[6]
+	mi := &file_shardd_v1_restore_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -662,7 +1111,7 @@ func (x *IngestRowsResponse) String() string {
 func (*IngestRowsResponse) ProtoMessage() {}
 
 func (x *IngestRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[6]
+	mi := &file_shardd_v1_restore_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -675,7 +1124,7 @@ func (x *IngestRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestRowsResponse.ProtoReflect.Descriptor instead.
 func (*IngestRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{9}
 }
 
 type CopyRowsRequest struct {
@@ -689,7 +1138,7 @@ type CopyRowsRequest struct {
 
 func (x *CopyRowsRequest) Reset() {
 	*x = CopyRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[7]
+	mi := &file_shardd_v1_restore_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -701,7 +1150,7 @@ func (x *CopyRowsRequest) String() string {
 func (*CopyRowsRequest) ProtoMessage() {}
 
 func (x *CopyRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[7]
+	mi := &file_shardd_v1_restore_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -714,7 +1163,7 @@ func (x *CopyRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRowsRequest.ProtoReflect.Descriptor instead.
 func (*CopyRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CopyRowsRequest) GetShardId() uint64 {
@@ -747,7 +1196,7 @@ type CopyRowsResponse struct {
 
 func (x *CopyRowsResponse) Reset() {
 	*x = CopyRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[8]
+	mi := &file_shardd_v1_restore_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -759,7 +1208,7 @@ func (x *CopyRowsResponse) String() string {
 func (*CopyRowsResponse) ProtoMessage() {}
 
 func (x *CopyRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[8]
+	mi := &file_shardd_v1_restore_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -772,7 +1221,7 @@ func (x *CopyRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRowsResponse.ProtoReflect.Descriptor instead.
 func (*CopyRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CopyRowsResponse) GetRows() []*StagedRow {
@@ -794,7 +1243,7 @@ type StagedRow struct {
 
 func (x *StagedRow) Reset() {
 	*x = StagedRow{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[9]
+	mi := &file_shardd_v1_restore_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -806,7 +1255,7 @@ func (x *StagedRow) String() string {
 func (*StagedRow) ProtoMessage() {}
 
 func (x *StagedRow) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[9]
+	mi := &file_shardd_v1_restore_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -819,7 +1268,7 @@ func (x *StagedRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagedRow.ProtoReflect.Descriptor instead.
 func (*StagedRow) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StagedRow) GetKey() []byte {
@@ -843,11 +1292,150 @@ func (x *StagedRow) GetExpiry() uint64 {
 	return 0
 }
 
+type ReplayChangesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	// In order, as in the index of a round.
+	FilesJson []byte `protobuf:"bytes,2,opt,name=files_json,json=filesJson,proto3" json:"files_json,omitempty"`
+	Prefix    []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	ToPrefix  []byte `protobuf:"bytes,4,opt,name=to_prefix,json=toPrefix,proto3" json:"to_prefix,omitempty"`
+	// The routing keys that may be written: a start and an end for each span, in key order.
+	Bounds        [][]byte `protobuf:"bytes,5,rep,name=bounds,proto3" json:"bounds,omitempty"`
+	Epoch         uint64   `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplayChangesRequest) Reset() {
+	*x = ReplayChangesRequest{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplayChangesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplayChangesRequest) ProtoMessage() {}
+
+func (x *ReplayChangesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplayChangesRequest.ProtoReflect.Descriptor instead.
+func (*ReplayChangesRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ReplayChangesRequest) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *ReplayChangesRequest) GetFilesJson() []byte {
+	if x != nil {
+		return x.FilesJson
+	}
+	return nil
+}
+
+func (x *ReplayChangesRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *ReplayChangesRequest) GetToPrefix() []byte {
+	if x != nil {
+		return x.ToPrefix
+	}
+	return nil
+}
+
+func (x *ReplayChangesRequest) GetBounds() [][]byte {
+	if x != nil {
+		return x.Bounds
+	}
+	return nil
+}
+
+func (x *ReplayChangesRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+type ReplayChangesResponse struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Changes uint64                 `protobuf:"varint,1,opt,name=changes,proto3" json:"changes,omitempty"`
+	// If set, a shard has rejected writes because it has seen this epoch.
+	HigherEpoch   uint64 `protobuf:"varint,2,opt,name=higher_epoch,json=higherEpoch,proto3" json:"higher_epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplayChangesResponse) Reset() {
+	*x = ReplayChangesResponse{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplayChangesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplayChangesResponse) ProtoMessage() {}
+
+func (x *ReplayChangesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplayChangesResponse.ProtoReflect.Descriptor instead.
+func (*ReplayChangesResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ReplayChangesResponse) GetChanges() uint64 {
+	if x != nil {
+		return x.Changes
+	}
+	return 0
+}
+
+func (x *ReplayChangesResponse) GetHigherEpoch() uint64 {
+	if x != nil {
+		return x.HigherEpoch
+	}
+	return 0
+}
+
 var File_shardd_v1_restore_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x15shardd/v1/admin.proto\x1a\x18shardd/v1/keyspace.proto\"\xf4\x02\n" +
+	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x15shardd/v1/admin.proto\x1a\x18shardd/v1/keyspace.proto\"\xb2\x03\n" +
 	"\x0eRestoreRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1b\n" +
 	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x12\x16\n" +
@@ -859,9 +1447,12 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x0ekeep_keyspaces\x18\b \x01(\bR\rkeepKeyspaces\x12%\n" +
 	"\x0eonly_keyspaces\x18\t \x01(\bR\ronlyKeyspaces\x12-\n" +
 	"\x12with_configuration\x18\n" +
-	" \x01(\bR\x11withConfigurationB\f\n" +
+	" \x01(\bR\x11withConfiguration\x12\x0e\n" +
+	"\x02at\x18\v \x01(\tR\x02at\x12\x16\n" +
+	"\x06follow\x18\f \x01(\bR\x06follow\x12\x14\n" +
+	"\x05token\x18\r \x01(\tR\x05tokenB\f\n" +
 	"\n" +
-	"_to_prefix\"\xb9\x05\n" +
+	"_to_prefix\"\x9e\x06\n" +
 	"\x0fRestoreResponse\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x1b\n" +
 	"\tmoment_ms\x18\x02 \x01(\x03R\bmomentMs\x12\x14\n" +
@@ -884,7 +1475,41 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x05notes\x18\x10 \x03(\tR\x05notes\x12-\n" +
 	"\x12with_configuration\x18\x11 \x01(\bR\x11withConfiguration\x123\n" +
 	"\x15configuration_changes\x18\x12 \x03(\tR\x14configurationChanges\x12D\n" +
-	"\rconfiguration\x18\x13 \x01(\v2\x1e.shardd.v1.BackupConfigurationR\rconfiguration\"\x87\x01\n" +
+	"\rconfiguration\x18\x13 \x01(\v2\x1e.shardd.v1.BackupConfigurationR\rconfiguration\x12\x0e\n" +
+	"\x02at\x18\x14 \x01(\tR\x02at\x12\x16\n" +
+	"\x06rounds\x18\x15 \x01(\x04R\x06rounds\x12!\n" +
+	"\ftotal_rounds\x18\x16 \x01(\x04R\vtotalRounds\x12\x18\n" +
+	"\achanges\x18\x17 \x01(\x04R\achanges\"\x95\x05\n" +
+	"\vReplayState\x12-\n" +
+	"\x05phase\x18\x01 \x01(\x0e2\x17.shardd.v1.StandbyPhaseR\x05phase\x12\x10\n" +
+	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1a\n" +
+	"\btimeline\x18\x03 \x01(\x06R\btimeline\x12\x1b\n" +
+	"\tbackup_id\x18\x04 \x01(\tR\bbackupId\x12\x16\n" +
+	"\x06prefix\x18\x05 \x01(\fR\x06prefix\x12\x1b\n" +
+	"\tto_prefix\x18\x06 \x01(\fR\btoPrefix\x12\x1b\n" +
+	"\tstart_key\x18\a \x01(\fR\bstartKey\x12\x17\n" +
+	"\aend_key\x18\b \x01(\fR\x06endKey\x12\x12\n" +
+	"\x04goal\x18\t \x01(\x04R\x04goal\x12\x10\n" +
+	"\x03cut\x18\n" +
+	" \x01(\x04R\x03cut\x12\x1b\n" +
+	"\tmoment_ms\x18\v \x01(\x04R\bmomentMs\x12\x14\n" +
+	"\x05error\x18\f \x01(\tR\x05error\x12\x18\n" +
+	"\apromote\x18\r \x01(\bR\apromote\x12\x14\n" +
+	"\x05force\x18\x0e \x01(\bR\x05force\x125\n" +
+	"\tkeyspaces\x18\x0f \x03(\v2\x17.shardd.v1.KeyspaceInfoR\tkeyspaces\x12\x14\n" +
+	"\x05notes\x18\x10 \x03(\tR\x05notes\x12\x14\n" +
+	"\x05token\x18\x11 \x01(\tR\x05token\x12\x14\n" +
+	"\x05owner\x18\x12 \x01(\x04R\x05owner\x12\x14\n" +
+	"\x05epoch\x18\x13 \x01(\x04R\x05epoch\x12\x14\n" +
+	"\x05round\x18\x14 \x01(\x04R\x05round\x12!\n" +
+	"\fround_sha256\x18\x15 \x01(\tR\vroundSha256\x12\x1c\n" +
+	"\tencrypted\x18\x16 \x01(\bR\tencrypted\x12\x1a\n" +
+	"\brecovery\x18\x17 \x01(\fR\brecovery\x12\x16\n" +
+	"\x06bounds\x18\x18 \x03(\fR\x06bounds\"&\n" +
+	"\x0ePromoteRequest\x12\x14\n" +
+	"\x05force\x18\x01 \x01(\bR\x05force\"C\n" +
+	"\x0fPromoteResponse\x120\n" +
+	"\astandby\x18\x01 \x01(\v2\x16.shardd.v1.ReplayStateR\astandby\"\x87\x01\n" +
 	"\x13BackupConfiguration\x12\x1f\n" +
 	"\vaccess_yaml\x18\x01 \x01(\tR\n" +
 	"accessYaml\x12\x1d\n" +
@@ -918,14 +1543,33 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\tStagedRow\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x16\n" +
-	"\x06expiry\x18\x03 \x01(\x04R\x06expiry2T\n" +
+	"\x06expiry\x18\x03 \x01(\x04R\x06expiry\"\xaa\x01\n" +
+	"\x14ReplayChangesRequest\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1d\n" +
+	"\n" +
+	"files_json\x18\x02 \x01(\fR\tfilesJson\x12\x16\n" +
+	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x1b\n" +
+	"\tto_prefix\x18\x04 \x01(\fR\btoPrefix\x12\x16\n" +
+	"\x06bounds\x18\x05 \x03(\fR\x06bounds\x12\x14\n" +
+	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\"T\n" +
+	"\x15ReplayChangesResponse\x12\x18\n" +
+	"\achanges\x18\x01 \x01(\x04R\achanges\x12!\n" +
+	"\fhigher_epoch\x18\x02 \x01(\x04R\vhigherEpoch*\x9e\x01\n" +
+	"\fStandbyPhase\x12\x1d\n" +
+	"\x19STANDBY_PHASE_UNSPECIFIED\x10\x00\x12\x19\n" +
+	"\x15STANDBY_PHASE_SEEDING\x10\x01\x12\x1b\n" +
+	"\x17STANDBY_PHASE_FOLLOWING\x10\x02\x12\x1b\n" +
+	"\x17STANDBY_PHASE_PROMOTING\x10\x03\x12\x1a\n" +
+	"\x16STANDBY_PHASE_PROMOTED\x10\x042\x96\x01\n" +
 	"\x0eRestoreService\x12B\n" +
-	"\aRestore\x12\x19.shardd.v1.RestoreRequest\x1a\x1a.shardd.v1.RestoreResponse0\x012\xee\x01\n" +
+	"\aRestore\x12\x19.shardd.v1.RestoreRequest\x1a\x1a.shardd.v1.RestoreResponse0\x01\x12@\n" +
+	"\aPromote\x12\x19.shardd.v1.PromoteRequest\x1a\x1a.shardd.v1.PromoteResponse2\xc2\x02\n" +
 	"\x12RestorePeerService\x12F\n" +
 	"\tStageRows\x12\x1b.shardd.v1.StageRowsRequest\x1a\x1c.shardd.v1.StageRowsResponse\x12I\n" +
 	"\n" +
 	"IngestRows\x12\x1c.shardd.v1.IngestRowsRequest\x1a\x1d.shardd.v1.IngestRowsResponse\x12E\n" +
-	"\bCopyRows\x12\x1a.shardd.v1.CopyRowsRequest\x1a\x1b.shardd.v1.CopyRowsResponse0\x01B1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
+	"\bCopyRows\x12\x1a.shardd.v1.CopyRowsRequest\x1a\x1b.shardd.v1.CopyRowsResponse0\x01\x12R\n" +
+	"\rReplayChanges\x12\x1f.shardd.v1.ReplayChangesRequest\x1a .shardd.v1.ReplayChangesResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
 var (
 	file_shardd_v1_restore_proto_rawDescOnce sync.Once
@@ -939,40 +1583,54 @@ func file_shardd_v1_restore_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_restore_proto_rawDescData
 }
 
-var file_shardd_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_shardd_v1_restore_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_shardd_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_shardd_v1_restore_proto_goTypes = []any{
-	(*RestoreRequest)(nil),      // 0: shardd.v1.RestoreRequest
-	(*RestoreResponse)(nil),     // 1: shardd.v1.RestoreResponse
-	(*BackupConfiguration)(nil), // 2: shardd.v1.BackupConfiguration
-	(*StageRowsRequest)(nil),    // 3: shardd.v1.StageRowsRequest
-	(*StageRowsResponse)(nil),   // 4: shardd.v1.StageRowsResponse
-	(*IngestRowsRequest)(nil),   // 5: shardd.v1.IngestRowsRequest
-	(*IngestRowsResponse)(nil),  // 6: shardd.v1.IngestRowsResponse
-	(*CopyRowsRequest)(nil),     // 7: shardd.v1.CopyRowsRequest
-	(*CopyRowsResponse)(nil),    // 8: shardd.v1.CopyRowsResponse
-	(*StagedRow)(nil),           // 9: shardd.v1.StagedRow
-	(*KeyspaceInfo)(nil),        // 10: shardd.v1.KeyspaceInfo
-	(*BalanceLimits)(nil),       // 11: shardd.v1.BalanceLimits
+	(StandbyPhase)(0),             // 0: shardd.v1.StandbyPhase
+	(*RestoreRequest)(nil),        // 1: shardd.v1.RestoreRequest
+	(*RestoreResponse)(nil),       // 2: shardd.v1.RestoreResponse
+	(*ReplayState)(nil),           // 3: shardd.v1.ReplayState
+	(*PromoteRequest)(nil),        // 4: shardd.v1.PromoteRequest
+	(*PromoteResponse)(nil),       // 5: shardd.v1.PromoteResponse
+	(*BackupConfiguration)(nil),   // 6: shardd.v1.BackupConfiguration
+	(*StageRowsRequest)(nil),      // 7: shardd.v1.StageRowsRequest
+	(*StageRowsResponse)(nil),     // 8: shardd.v1.StageRowsResponse
+	(*IngestRowsRequest)(nil),     // 9: shardd.v1.IngestRowsRequest
+	(*IngestRowsResponse)(nil),    // 10: shardd.v1.IngestRowsResponse
+	(*CopyRowsRequest)(nil),       // 11: shardd.v1.CopyRowsRequest
+	(*CopyRowsResponse)(nil),      // 12: shardd.v1.CopyRowsResponse
+	(*StagedRow)(nil),             // 13: shardd.v1.StagedRow
+	(*ReplayChangesRequest)(nil),  // 14: shardd.v1.ReplayChangesRequest
+	(*ReplayChangesResponse)(nil), // 15: shardd.v1.ReplayChangesResponse
+	(*KeyspaceInfo)(nil),          // 16: shardd.v1.KeyspaceInfo
+	(*BalanceLimits)(nil),         // 17: shardd.v1.BalanceLimits
 }
 var file_shardd_v1_restore_proto_depIdxs = []int32{
-	10, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	10, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	2,  // 2: shardd.v1.RestoreResponse.configuration:type_name -> shardd.v1.BackupConfiguration
-	11, // 3: shardd.v1.BackupConfiguration.limits:type_name -> shardd.v1.BalanceLimits
-	9,  // 4: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
-	0,  // 5: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
-	3,  // 6: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
-	5,  // 7: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
-	7,  // 8: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
-	1,  // 9: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
-	4,  // 10: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
-	6,  // 11: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
-	8,  // 12: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
-	9,  // [9:13] is the sub-list for method output_type
-	5,  // [5:9] is the sub-list for method input_type
-	5,  // [5:5] is the sub-list for extension type_name
-	5,  // [5:5] is the sub-list for extension extendee
-	0,  // [0:5] is the sub-list for field type_name
+	16, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	16, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	6,  // 2: shardd.v1.RestoreResponse.configuration:type_name -> shardd.v1.BackupConfiguration
+	0,  // 3: shardd.v1.ReplayState.phase:type_name -> shardd.v1.StandbyPhase
+	16, // 4: shardd.v1.ReplayState.keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	3,  // 5: shardd.v1.PromoteResponse.standby:type_name -> shardd.v1.ReplayState
+	17, // 6: shardd.v1.BackupConfiguration.limits:type_name -> shardd.v1.BalanceLimits
+	13, // 7: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
+	1,  // 8: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
+	4,  // 9: shardd.v1.RestoreService.Promote:input_type -> shardd.v1.PromoteRequest
+	7,  // 10: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
+	9,  // 11: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
+	11, // 12: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
+	14, // 13: shardd.v1.RestorePeerService.ReplayChanges:input_type -> shardd.v1.ReplayChangesRequest
+	2,  // 14: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
+	5,  // 15: shardd.v1.RestoreService.Promote:output_type -> shardd.v1.PromoteResponse
+	8,  // 16: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
+	10, // 17: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
+	12, // 18: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
+	15, // 19: shardd.v1.RestorePeerService.ReplayChanges:output_type -> shardd.v1.ReplayChangesResponse
+	14, // [14:20] is the sub-list for method output_type
+	8,  // [8:14] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_restore_proto_init() }
@@ -988,13 +1646,14 @@ func file_shardd_v1_restore_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_restore_proto_rawDesc), len(file_shardd_v1_restore_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   10,
+			NumEnums:      1,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   2,
 		},
 		GoTypes:           file_shardd_v1_restore_proto_goTypes,
 		DependencyIndexes: file_shardd_v1_restore_proto_depIdxs,
+		EnumInfos:         file_shardd_v1_restore_proto_enumTypes,
 		MessageInfos:      file_shardd_v1_restore_proto_msgTypes,
 	}.Build()
 	File_shardd_v1_restore_proto = out.File

@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	RestoreService_Restore_FullMethodName = "/shardd.v1.RestoreService/Restore"
+	RestoreService_Promote_FullMethodName = "/shardd.v1.RestoreService/Promote"
 )
 
 // RestoreServiceClient is the client API for RestoreService service.
@@ -32,6 +33,9 @@ type RestoreServiceClient interface {
 	// request goes on where that one has stopped. ALREADY_EXISTS: the target is not empty. DATA_LOSS: the backup is damaged.
 	// RESOURCE_EXHAUSTED: a disk is too full.
 	Restore(ctx context.Context, in *RestoreRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RestoreResponse], error)
+	// Promote ends the standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces. It may be
+	// repeated, and the promotion goes on if the call ends. FAILED_PRECONDITION: the cluster is no standby, or cannot read the archive.
+	Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*PromoteResponse, error)
 }
 
 type restoreServiceClient struct {
@@ -61,6 +65,16 @@ func (c *restoreServiceClient) Restore(ctx context.Context, in *RestoreRequest, 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RestoreService_RestoreClient = grpc.ServerStreamingClient[RestoreResponse]
 
+func (c *restoreServiceClient) Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*PromoteResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PromoteResponse)
+	err := c.cc.Invoke(ctx, RestoreService_Promote_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RestoreServiceServer is the server API for RestoreService service.
 // All implementations must embed UnimplementedRestoreServiceServer
 // for forward compatibility.
@@ -71,6 +85,9 @@ type RestoreServiceServer interface {
 	// request goes on where that one has stopped. ALREADY_EXISTS: the target is not empty. DATA_LOSS: the backup is damaged.
 	// RESOURCE_EXHAUSTED: a disk is too full.
 	Restore(*RestoreRequest, grpc.ServerStreamingServer[RestoreResponse]) error
+	// Promote ends the standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces. It may be
+	// repeated, and the promotion goes on if the call ends. FAILED_PRECONDITION: the cluster is no standby, or cannot read the archive.
+	Promote(context.Context, *PromoteRequest) (*PromoteResponse, error)
 	mustEmbedUnimplementedRestoreServiceServer()
 }
 
@@ -83,6 +100,9 @@ type UnimplementedRestoreServiceServer struct{}
 
 func (UnimplementedRestoreServiceServer) Restore(*RestoreRequest, grpc.ServerStreamingServer[RestoreResponse]) error {
 	return status.Error(codes.Unimplemented, "method Restore not implemented")
+}
+func (UnimplementedRestoreServiceServer) Promote(context.Context, *PromoteRequest) (*PromoteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Promote not implemented")
 }
 func (UnimplementedRestoreServiceServer) mustEmbedUnimplementedRestoreServiceServer() {}
 func (UnimplementedRestoreServiceServer) testEmbeddedByValue()                        {}
@@ -116,13 +136,36 @@ func _RestoreService_Restore_Handler(srv interface{}, stream grpc.ServerStream) 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RestoreService_RestoreServer = grpc.ServerStreamingServer[RestoreResponse]
 
+func _RestoreService_Promote_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PromoteRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RestoreServiceServer).Promote(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RestoreService_Promote_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RestoreServiceServer).Promote(ctx, req.(*PromoteRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // RestoreService_ServiceDesc is the grpc.ServiceDesc for RestoreService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
 var RestoreService_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "shardd.v1.RestoreService",
 	HandlerType: (*RestoreServiceServer)(nil),
-	Methods:     []grpc.MethodDesc{},
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Promote",
+			Handler:    _RestoreService_Promote_Handler,
+		},
+	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Restore",
@@ -134,9 +177,10 @@ var RestoreService_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	RestorePeerService_StageRows_FullMethodName  = "/shardd.v1.RestorePeerService/StageRows"
-	RestorePeerService_IngestRows_FullMethodName = "/shardd.v1.RestorePeerService/IngestRows"
-	RestorePeerService_CopyRows_FullMethodName   = "/shardd.v1.RestorePeerService/CopyRows"
+	RestorePeerService_StageRows_FullMethodName     = "/shardd.v1.RestorePeerService/StageRows"
+	RestorePeerService_IngestRows_FullMethodName    = "/shardd.v1.RestorePeerService/IngestRows"
+	RestorePeerService_CopyRows_FullMethodName      = "/shardd.v1.RestorePeerService/CopyRows"
+	RestorePeerService_ReplayChanges_FullMethodName = "/shardd.v1.RestorePeerService/ReplayChanges"
 )
 
 // RestorePeerServiceClient is the client API for RestorePeerService service.
@@ -151,6 +195,8 @@ type RestorePeerServiceClient interface {
 	IngestRows(ctx context.Context, in *IngestRowsRequest, opts ...grpc.CallOption) (*IngestRowsResponse, error)
 	// CopyRows sends staged rows to a replica that lacks them.
 	CopyRows(ctx context.Context, in *CopyRowsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CopyRowsResponse], error)
+	// ReplayChanges reads files of an archive, and writes their changes to the shards.
+	ReplayChanges(ctx context.Context, in *ReplayChangesRequest, opts ...grpc.CallOption) (*ReplayChangesResponse, error)
 }
 
 type restorePeerServiceClient struct {
@@ -200,6 +246,16 @@ func (c *restorePeerServiceClient) CopyRows(ctx context.Context, in *CopyRowsReq
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RestorePeerService_CopyRowsClient = grpc.ServerStreamingClient[CopyRowsResponse]
 
+func (c *restorePeerServiceClient) ReplayChanges(ctx context.Context, in *ReplayChangesRequest, opts ...grpc.CallOption) (*ReplayChangesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReplayChangesResponse)
+	err := c.cc.Invoke(ctx, RestorePeerService_ReplayChanges_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RestorePeerServiceServer is the server API for RestorePeerService service.
 // All implementations must embed UnimplementedRestorePeerServiceServer
 // for forward compatibility.
@@ -212,6 +268,8 @@ type RestorePeerServiceServer interface {
 	IngestRows(context.Context, *IngestRowsRequest) (*IngestRowsResponse, error)
 	// CopyRows sends staged rows to a replica that lacks them.
 	CopyRows(*CopyRowsRequest, grpc.ServerStreamingServer[CopyRowsResponse]) error
+	// ReplayChanges reads files of an archive, and writes their changes to the shards.
+	ReplayChanges(context.Context, *ReplayChangesRequest) (*ReplayChangesResponse, error)
 	mustEmbedUnimplementedRestorePeerServiceServer()
 }
 
@@ -230,6 +288,9 @@ func (UnimplementedRestorePeerServiceServer) IngestRows(context.Context, *Ingest
 }
 func (UnimplementedRestorePeerServiceServer) CopyRows(*CopyRowsRequest, grpc.ServerStreamingServer[CopyRowsResponse]) error {
 	return status.Error(codes.Unimplemented, "method CopyRows not implemented")
+}
+func (UnimplementedRestorePeerServiceServer) ReplayChanges(context.Context, *ReplayChangesRequest) (*ReplayChangesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReplayChanges not implemented")
 }
 func (UnimplementedRestorePeerServiceServer) mustEmbedUnimplementedRestorePeerServiceServer() {}
 func (UnimplementedRestorePeerServiceServer) testEmbeddedByValue()                            {}
@@ -299,6 +360,24 @@ func _RestorePeerService_CopyRows_Handler(srv interface{}, stream grpc.ServerStr
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RestorePeerService_CopyRowsServer = grpc.ServerStreamingServer[CopyRowsResponse]
 
+func _RestorePeerService_ReplayChanges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReplayChangesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RestorePeerServiceServer).ReplayChanges(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RestorePeerService_ReplayChanges_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RestorePeerServiceServer).ReplayChanges(ctx, req.(*ReplayChangesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // RestorePeerService_ServiceDesc is the grpc.ServiceDesc for RestorePeerService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -313,6 +392,10 @@ var RestorePeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "IngestRows",
 			Handler:    _RestorePeerService_IngestRows_Handler,
+		},
+		{
+			MethodName: "ReplayChanges",
+			Handler:    _RestorePeerService_ReplayChanges_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

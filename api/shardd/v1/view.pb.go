@@ -1633,8 +1633,10 @@ type ViewShard struct {
 	Start []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	End   []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
 	// Nodes whose copies have the shard.
-	Nodes         []uint64       `protobuf:"varint,4,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
-	Parts         []*CountedPart `protobuf:"bytes,5,rep,name=parts,proto3" json:"parts,omitempty"`
+	Nodes []uint64       `protobuf:"varint,4,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	Parts []*CountedPart `protobuf:"bytes,5,rep,name=parts,proto3" json:"parts,omitempty"`
+	// The shard's timestamp. Only a cut without copies has it.
+	Stamp         uint64 `protobuf:"varint,6,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1702,6 +1704,13 @@ func (x *ViewShard) GetParts() []*CountedPart {
 		return x.Parts
 	}
 	return nil
+}
+
+func (x *ViewShard) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
 }
 
 // CountedPart is an unresolved participant of a batch that was already committed when the view was opened.
@@ -2649,13 +2658,14 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\tprincipal\x18\x03 \x01(\tR\tprincipal\x12\x15\n" +
 	"\x06ttl_ms\x18\x04 \x01(\rR\x05ttlMs\x12,\n" +
 	"\x06ranges\x18\x05 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12,\n" +
-	"\x06shards\x18\x06 \x03(\v2\x14.shardd.v1.ViewShardR\x06shards\"\x92\x01\n" +
+	"\x06shards\x18\x06 \x03(\v2\x14.shardd.v1.ViewShardR\x06shards\"\xa8\x01\n" +
 	"\tViewShard\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\x12\x14\n" +
 	"\x05nodes\x18\x04 \x03(\x04R\x05nodes\x12,\n" +
-	"\x05parts\x18\x05 \x03(\v2\x16.shardd.v1.CountedPartR\x05parts\"c\n" +
+	"\x05parts\x18\x05 \x03(\v2\x16.shardd.v1.CountedPartR\x05parts\x12\x14\n" +
+	"\x05stamp\x18\x06 \x01(\x04R\x05stamp\"c\n" +
 	"\vCountedPart\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\fR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +

@@ -16,7 +16,22 @@ const advice = () => [
   h('code.command', 'shardctl backup create s3://BUCKET/PATH'),
 ];
 
-function summary({jobs, schedules, last_good_unix_ms: good}, ago) {
+function archiveCard(a, ago) {
+  return card(a.state === 'starting' ? 'The archive is waiting for its first backup' : `The newest restore point is ${ago(a.restore_point_unix_ms)} old`,
+    h('p.dim', 'The nodes copy all changes to ', h('code', a.url), '. ', linked('`shardctl backup list URL` shows the times that can be restored.')),
+    failure('Error', a.error));
+}
+
+function standbyCard(s, ago) {
+  const point = s.restore_point_unix_ms;
+  if (s.state === 'promoted') return card('This cluster was a standby', h('p.dim', 'It followed ', h('code', s.url), point > 0 && ` up to ${clock(point)}`, '.'));
+  return card(point ? `This standby is ${ago(point)} behind its source` : 'This standby has not reached a restore point yet',
+    h('p.dim', 'It follows ', h('code', s.url), '. ', linked('It rejects writes until `shardctl backup promote`.')),
+    failure('Error', s.error));
+}
+
+function summary({jobs, schedules, standby, last_good_unix_ms: good}, ago) {
+  if (!jobs.length && !schedules.length && standby && standby.state !== 'promoted') return null;
   if (!jobs.length && !schedules.length) return card('This cluster has no backups', advice());
   return card(good ? `The newest successful backup is ${ago(good)} old` : 'No backup has succeeded yet',
     good > 0 && h('p.dim', `It has the data as of ${clock(good)}.`),
@@ -46,6 +61,8 @@ export function backupsPage() {
   return loaded(state.views.backups, view => {
     const now = view.now_unix_ms, ago = ms => duration(now - ms);
     return [
+      view.standby && standbyCard(view.standby, ago),
+      view.archive && archiveCard(view.archive, ago),
       summary(view, ago),
       view.schedules.length > 0 && card('Schedules',
         table(['Name', 'State', 'When (UTC)', 'Keeps', 'Last success', 'Next', 'Location'], view.schedules.map(s => scheduleRow(s, ago, now))),

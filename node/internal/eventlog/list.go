@@ -7,6 +7,7 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -196,6 +197,11 @@ func Restored(req *pb.RestoreRequest, p *pb.RestoreResponse, err error) *pb.Clus
 		e.Summary, e.Warning = fmt.Sprintf("The restore of backup %s stopped after %s", p.BackupId, plural(p.Rows, "row")), true
 		e.Detail = join(e.Detail, redact.Secrets(status.Convert(err).Message()))
 	}
+	if req.Follow {
+		e.Detail = join(e.Detail, "as a standby")
+	} else if p.At != "" {
+		e.Detail = join(e.Detail, "to the time "+time.UnixMilli(p.MomentMs).UTC().Format(time.RFC3339))
+	}
 	if req.ToPrefix != nil {
 		e.Detail = join(e.Detail, fmt.Sprintf("prefix %.80q as %.80q", req.Prefix, req.ToPrefix))
 	} else if len(req.Prefix) > 0 {
@@ -213,6 +219,15 @@ func Restored(req *pb.RestoreRequest, p *pb.RestoreResponse, err error) *pb.Clus
 		}
 	}
 	return e
+}
+
+// Promoted returns the event of a standby's promotion.
+func Promoted(state *pb.ReplayState) *pb.ClusterEvent {
+	if state.Cut == 0 || state.Cut != state.Goal {
+		return &pb.ClusterEvent{Topic: Backups, Summary: "Promoted the standby by force, between two restore points", Detail: state.Url, Warning: true}
+	}
+	at := time.UnixMilli(int64(state.MomentMs)).UTC().Format(time.RFC3339)
+	return &pb.ClusterEvent{Topic: Backups, Summary: "Promoted the standby, with the data of " + at, Detail: state.Url}
 }
 
 // Recovered returns the event of a recovery from the loss of quorums.

@@ -104,6 +104,8 @@ var table = map[string]Policy{
 	pb.BackupPeerService_CheckBackupLocation_FullMethodName: {Allow: Nodes},
 	pb.BackupPeerService_BackUpShard_FullMethodName:         {Allow: Nodes},
 	pb.BackupPeerService_TrackWrites_FullMethodName:         {Allow: Nodes},
+	pb.BackupPeerService_PollArchive_FullMethodName:         {Allow: Nodes},
+	pb.BackupPeerService_ShipChanges_FullMethodName:         {Allow: Nodes},
 
 	pb.WatchService_Watch_FullMethodName:           {Allow: ByKeys}, // checked again before each response
 	pb.WatchService_ListWatches_FullMethodName:     {Allow: Admins, retry: readOnly},
@@ -130,10 +132,12 @@ var table = map[string]Policy{
 	pb.ViewService_CloseView_FullMethodName: {Allow: Principals}, // only admins may close the views of others
 	pb.ViewService_ListViews_FullMethodName: {Allow: Principals, Redact: redactViews},
 
-	pb.RestoreService_Restore_FullMethodName:        {Allow: Admins, retry: neverUnlessDryRun, AuditResult: restoreResult},
-	pb.RestorePeerService_StageRows_FullMethodName:  {Allow: Nodes},
-	pb.RestorePeerService_IngestRows_FullMethodName: {Allow: Nodes},
-	pb.RestorePeerService_CopyRows_FullMethodName:   {Allow: Nodes},
+	pb.RestoreService_Restore_FullMethodName:           {Allow: Admins, retry: neverUnlessDryRun, AuditResult: restoreResult},
+	pb.RestoreService_Promote_FullMethodName:           {Allow: Admins, retry: idempotent},
+	pb.RestorePeerService_ReplayChanges_FullMethodName: {Allow: Nodes},
+	pb.RestorePeerService_StageRows_FullMethodName:     {Allow: Nodes},
+	pb.RestorePeerService_IngestRows_FullMethodName:    {Allow: Nodes},
+	pb.RestorePeerService_CopyRows_FullMethodName:      {Allow: Nodes},
 
 	pb.ViewPeerService_SurveyShards_FullMethodName:  {Allow: Nodes},
 	pb.ViewPeerService_HoldShards_FullMethodName:    {Allow: Nodes},
@@ -241,6 +245,9 @@ func addKeyspace(result map[string]any, field string, start, end []byte) {
 func restoreResult(req, resp any) map[string]any {
 	asked, r := req.(*pb.RestoreRequest), resp.(*pb.RestoreResponse)
 	result := map[string]any{"backup_id": r.BackupId, "url": asked.Url}
+	if r.At != "" {
+		result["at"] = r.At
+	}
 	var changes []string
 	for _, line := range r.ConfigurationChanges {
 		part, change, _ := strings.Cut(line, ": ")

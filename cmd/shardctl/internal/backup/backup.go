@@ -36,7 +36,7 @@ If the nodes have the setting backup-key-file, they encrypt all backups.
 Start with "shardctl backup create URL". These commands require admin rights.`,
 	}
 	c.AddCommand(newBackupCreate(o), newBackupStatus(o), newBackupWatch(o), newBackupCancel(o), newBackupList(o), newBackupVerify(o),
-		newBackupRestore(o), newBackupDelete(o), newBackupSchedule(o))
+		newBackupRestore(o), newBackupPromote(o), newBackupDelete(o), newBackupSchedule(o))
 	return c
 }
 
@@ -202,6 +202,7 @@ type backupJobJSON struct {
 	ReadBytes       uint64 `json:"read_bytes"`
 	WrittenBytes    uint64 `json:"written_bytes"`
 	KeyID           string `json:"key_id,omitempty"`
+	LagMS           *int64 `json:"lag_ms,omitempty"` // of an archive or a standby: the age of Moment
 }
 
 func toBackupJobJSON(j *sharddv1.BackupJob) backupJobJSON {
@@ -315,14 +316,23 @@ func newBackupStatus(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
 		Short: "Show running, queued and recently finished backup jobs",
-		Long:  `Show running, queued and recently finished backup jobs, oldest first. To see the stored backups, run "shardctl backup list URL".`,
+		Long: `Show running, queued and recently finished backup jobs, oldest first. To see the stored backups, run "shardctl backup list URL".
+
+If the cluster has a continuous schedule or is a standby, the command first shows the age of its newest restore point.
+In JSON these are jobs of the kinds archive and standby.`,
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
 			if err != nil {
 				return err
 			}
-			jobs := render.ListOf(catalog.GetJobs(), toBackupJobJSON)
-			return printList(c, jobs, jobColumns, jobs, "no backup jobs; `shardctl backup create URL` starts one",
+			jobs, continuous := render.ListOf(catalog.GetJobs(), toBackupJobJSON), continuousJobs(catalog, time.Now())
+			if len(continuous) > 0 && !c.asJSON {
+				text := strings.Join(render.ListOf(continuous, describeContinuous), "\n")
+				if err := c.print(nil, "%s%s", text, render.Either(len(jobs) == 0, "", "\n")); err != nil || len(jobs) == 0 {
+					return err
+				}
+			}
+			return printList(c, slices.Insert(slices.Clone(jobs), 0, continuous...), jobColumns, jobs, "no backup jobs; `shardctl backup create URL` starts one",
 				func(j backupJobJSON) string { return render.Either(j.Error == "", "", j.ID+": "+j.Error) })
 		}),
 	}

@@ -102,12 +102,12 @@ func (d directReader) VerifyBackup(ctx context.Context, url, id string, progress
 ) (*sharddv1.VerifyBackupResponse, error) {
 	all := &sharddv1.VerifyBackupResponse{}
 	return all, d.with(url, func(s backup.Storage) error {
-		for all.Backup == nil || all.NextFile < all.Backup.Files {
-			some, err := backup.Verify(ctx, s, cmp.Or(all.Backup.GetId(), id), all.NextFile)
+		for all.Backup == nil || all.NextFile < all.Backup.Files || all.Archive.GetRound() < all.Archive.GetLast() {
+			some, err := backup.Verify(ctx, s, &sharddv1.VerifyBackupRequest{Id: cmp.Or(all.Backup.GetId(), id), FirstFile: all.NextFile, Archive: all.Archive})
 			if err != nil {
 				return err
 			}
-			all.Backup, all.NextFile, all.Problems = some.Backup, some.NextFile, append(all.Problems, some.Problems...)
+			all.Backup, all.NextFile, all.Archive, all.Problems = some.Backup, some.NextFile, some.Archive, append(all.Problems, some.Problems...)
 			progress(all)
 		}
 		return nil
@@ -129,14 +129,16 @@ type backupJSON struct {
 	AddedBytes  uint64 `json:"added_bytes"`
 	KeyID       string `json:"key_id,omitempty"`
 
-	HasConfiguration bool `json:"has_configuration,omitempty"`
+	HasConfiguration bool             `json:"has_configuration,omitempty"`
+	Restorable       []restorableJSON `json:"restorable,omitempty"`
+	ArchiveError     string           `json:"archive_error,omitempty"`
 }
 
 func toBackupJSON(b *sharddv1.BackupInfo) backupJSON {
 	return backupJSON{
 		ID: b.Id, Error: b.Error, Cluster: b.ClusterId, Schedule: b.Schedule, Base: b.Base, Moment: render.RFC3339(b.MomentMs),
 		RangeJSON: backupRangeJSON(b), Rows: b.Rows, Bytes: b.Bytes, Files: b.Files, StoredBytes: b.StoredBytes, AddedBytes: b.AddedBytes,
-		KeyID: b.KeyId, HasConfiguration: b.HasConfiguration,
+		KeyID: b.KeyId, HasConfiguration: b.HasConfiguration, Restorable: render.ListOf(b.Restorable, toRestorableJSON), ArchiveError: b.ArchiveError,
 	}
 }
 
@@ -148,7 +150,8 @@ func newBackupList(o *env.Conn) *cobra.Command {
 		Long: `List the complete backups at a URL, oldest first. A backup's ID is the time in UTC at which it was requested. IDs
 always increase, so an ID may be later than that if a clock was once ahead. SIZE is the size of the backup's keys and
 values, and ADDED is the space that the backup added to the storage. If there are encrypted backups, ENCRYPTION shows
-the id of the key that each backup needs.` + directHelp,
+the id of the key that each backup needs. If the URL has an archive, the command also lists the times that can be
+restored.` + directHelp,
 		Args: cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
 			list, err := c.reader(o, direct).ListBackups(c.long, c.args[0])
@@ -159,8 +162,13 @@ the id of the key that each backup needs.` + directHelp,
 			if slices.ContainsFunc(list, func(b backupInfo) bool { return b.KeyId != "" }) {
 				columns = slices.Concat(columns, encryptionColumn)
 			}
-			return printList(c, render.ListOf(list, toBackupJSON), columns, list,
-				"no backups at this URL; `shardctl backup status` shows the URLs of recent backups", backupInfo.GetError)
+			err = printList(c, render.ListOf(list, toBackupJSON), columns, list,
+				"no backups at this URL; `shardctl backup status` shows the URLs of recent backups",
+				func(b backupInfo) string { return cmp.Or(b.Error, b.ArchiveError) })
+			if err != nil || c.asJSON {
+				return err
+			}
+			return render.Write(c.OutOrStdout(), describeRestorable(list))
 		}),
 	}
 	c.Flags().BoolVar(&direct, "direct", false, directFlag)
@@ -173,7 +181,8 @@ func newBackupVerify(o *env.Conn) *cobra.Command {
 		Use:   "verify URL [ID]",
 		Short: "Read a whole backup and verify it (default: the newest backup)",
 		Long: `Read a whole backup as a restore would, and verify its checksums and the order and number of its rows. Without an ID,
-the command verifies the newest backup. The exit code is 1 if anything is damaged or missing.` + directHelp,
+the command verifies the newest backup. If an archive builds on the backup, the command also verifies its rounds up to
+the next backup. The exit code is 1 if anything is damaged or missing.` + directHelp,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
 			id := ""
@@ -182,6 +191,11 @@ the command verifies the newest backup. The exit code is 1 if anything is damage
 			}
 			show, erase := c.progress()
 			resp, err := c.reader(o, direct).VerifyBackup(c.long, c.args[0], id, func(r *sharddv1.VerifyBackupResponse) {
+				if a := r.Archive; a != nil {
+					done, of := uint32(a.Round-a.Start), uint32(a.Last-a.Start)
+					show(done, of, fmt.Sprintf("%d/%d rounds of the archive, %d files damaged", done, of, len(r.Problems)))
+					return
+				}
 				show(r.NextFile, r.Backup.Files, fmt.Sprintf("%d/%d files, %d damaged", r.NextFile, r.Backup.Files, len(r.Problems)))
 			})
 			if erase(); err != nil {
@@ -192,13 +206,15 @@ the command verifies the newest backup. The exit code is 1 if anything is damage
 				OK       bool     `json:"ok"`
 				Problems []string `json:"problems,omitempty"`
 				Warning  string   `json:"warning,omitempty"`
-			}{toBackupJSON(resp.Backup), len(resp.Problems) == 0, resp.Problems, resp.Warning}
+				Rounds   uint64   `json:"archive_rounds,omitempty"`
+			}{toBackupJSON(resp.Backup), len(resp.Problems) == 0, resp.Problems, resp.Warning, resp.Archive.GetLast() - resp.Archive.GetStart()}
+			archive := render.Either(out.Rounds == 0, "", ", and "+cli.Count(out.Rounds, "round")+" of the archive")
 			if out.OK {
-				return c.print(out, "backup %s is intact: %s, %s in %s%s", out.ID, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes),
-					cli.Count(out.Files, "file"), render.Either(out.Warning == "", "", "\nwarning: "+out.Warning))
+				return c.print(out, "backup %s is intact: %s, %s in %s%s%s", out.ID, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes),
+					cli.Count(out.Files, "file"), archive, render.Either(out.Warning == "", "", "\nwarning: "+out.Warning))
 			}
 			err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. Other backups may share these files, so verify them too.",
-				"backup %s is damaged in %d of %s", out.ID, len(out.Problems), cli.Count(out.Files, "file"))
+				"backup %s is damaged in %d of %s%s", out.ID, len(out.Problems), cli.Count(out.Files, "file"), archive)
 			return render.Print(c.Command, c.asJSON, out, err, strings.Join(out.Problems, "\n")+"\n")
 		}),
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"time"
 
@@ -41,11 +42,17 @@ loses all writes since the backup. If the restore fails or is interrupted before
 
 A backup of all keys also has the cluster's access document, placement rules and settings. --with-configuration applies
 them. It fails before any change if the nodes cannot satisfy the rules, or if you would no longer be an admin. To get
-the documents as text, use --dry-run -o json.`,
+the documents as text, use --dry-run -o json.
+
+If the URL has an archive (see "shardctl backup schedule set --continuous"), --at restores the last restore point up to
+a time. With --follow, the cluster becomes a standby: it goes on replaying the archive after the command has ended, and
+rejects writes to the target until "shardctl backup promote".`,
 		Example: `  shardctl backup restore s3://backups/prod --with-configuration
   shardctl backup restore nightly orders/ --prefix --to-prefix orders-monday/ --rate 32MiB
   shardctl backup restore nightly --keyspace prod --to-keyspace prod-monday
-  shardctl backup restore nightly --keyspace prod --replace-keyspaces`,
+  shardctl backup restore nightly --keyspace prod --replace-keyspaces
+  shardctl backup restore s3://backups/prod --at 2030-01-31T11:58:00Z --keyspace prod --replace-keyspaces
+  shardctl backup restore s3://backups/prod --follow --endpoints standby1:7100`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			if req.Url = args[0]; len(args) > 1 {
@@ -53,6 +60,15 @@ the documents as text, use --dry-run -o json.`,
 			}
 			if err := backup.CheckURL(req.Url); err != nil {
 				return cli.Usagef("%w", err)
+			}
+			if _, err := backup.ParseAt(req.At); err != nil && c.Flags().Changed("at") {
+				return cli.Usagef("--at: %w", err)
+			}
+			if _, err := backup.ParseAt(req.BackupId); err == nil {
+				return cli.Usagef("%s is not the ID of a backup: to restore that point of the archive, give it with --at", req.BackupId)
+			}
+			if req.Follow && req.At != "" && !regexp.MustCompile(`^(latest|[[:xdigit:]]{16})$`).MatchString(req.At) {
+				return cli.Usagef("a standby follows the newest restore point, so with --follow, --at can only choose a timeline")
 			}
 			if req.Prefix, err = enc.Read(prefix); err != nil {
 				return err
@@ -76,6 +92,8 @@ the documents as text, use --dry-run -o json.`,
 	fl := c.Flags()
 	input.AddPrefix(c, &prefix, 1)
 	fl.StringVar(&toPrefix, "to-prefix", "", "replace the prefix KEY with this text; without --prefix, prepend this text to each key")
+	fl.StringVar(&req.At, "at", "", `restore the archive to a time such as 2030-01-31T11:58:00Z, to "latest", or to TIMELINE/ROUND`)
+	fl.BoolVar(&req.Follow, "follow", false, "make the cluster a standby that goes on replaying the archive")
 	fl.StringVar(&keyspace, "keyspace", "", "restore only this keyspace")
 	fl.StringVar(&toKeyspace, "to-keyspace", "", "give the keyspace of --keyspace this name (default: the name in the backup)")
 	fl.BoolVar(&req.ReplaceKeyspaces, "replace-keyspaces", false, "replace the keyspaces that exist with those of the backup")
@@ -122,6 +140,8 @@ type restoreJSON struct {
 	Bytes       uint64    `json:"bytes"`
 	ResumedRows uint64    `json:"resumed_rows"`
 	TookMS      int64     `json:"took_ms"`
+	At          string    `json:"at,omitempty"` // the restore point; Moment is then its time
+	Replayed    uint64    `json:"replayed_changes,omitempty"`
 	render.RangeJSON
 	Keyspaces []restoredKeyspaceJSON `json:"keyspaces,omitempty"`
 	Replaced  []string               `json:"replaced_keyspaces,omitempty"`
@@ -145,16 +165,24 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	activating := false
 	p, err := c.admin.Restore(c.long, req, func(p *sharddv1.RestoreResponse) {
 		activating = activating || p.Phase == "activating"
+		if p.Phase == "replaying" {
+			show(uint32(p.Rounds), uint32(p.TotalRounds), meter.describe(p))
+			return
+		}
 		show(uint32(100*p.Bytes/max(p.TotalBytes, 1)), 100, meter.describe(p))
 	})
 	if erase(); err != nil {
 		return explainRestore(c, o, req, p, activating, err)
 	}
 	keyspace, _ := c.Flags().GetString("keyspace")
-	if keyspace != "" && (p.TotalRows == 0 || !req.DryRun && p.Rows == 0) {
+	empty := p.TotalRows == 0 || !req.DryRun && p.Rows == 0
+	if p.At != "" { // the rows may have been written after the backup
+		empty = !req.DryRun && !req.Follow && p.Rows+p.Changes == 0
+	}
+	if keyspace != "" && empty {
 		return cli.Fail(cli.ExitNotFound, "Check --keyspace, and the ID of the backup.", "backup %s has no keyspace %s", p.BackupId, keyspace)
 	}
-	if len(req.Prefix) > 0 && !req.KeepKeyspaces && (p.TotalRows == 0 || !req.DryRun && p.Rows == 0) {
+	if len(req.Prefix) > 0 && !req.KeepKeyspaces && empty {
 		return cli.Fail(cli.ExitNotFound, "Check --prefix, and the ID of the backup.", "backup %s has no row that begins with %s",
 			p.BackupId, cli.Quote(req.Prefix))
 	}
@@ -162,7 +190,7 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	out := restoreJSON{
 		Backup: p.BackupId, Moment: time.UnixMilli(p.MomentMs).UTC(), DryRun: req.DryRun, Rows: p.Rows, Bytes: p.Bytes,
 		ResumedRows: p.ResumedRows, TookMS: took.Milliseconds(), RangeJSON: render.ToRangeJSON(p.Start, p.End),
-		Kept: p.KeptKeyspaces, Notes: p.Notes, Changes: p.ConfigurationChanges,
+		Kept: p.KeptKeyspaces, Notes: p.Notes, Changes: p.ConfigurationChanges, At: p.At, Replayed: p.Changes,
 	}
 	if saved := p.Configuration; saved != nil {
 		out.Configuration = &configurationJSON{saved.AccessYaml, saved.RulesYaml, saved.Limits}
@@ -174,6 +202,15 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	if p.ResumedRows > 0 {
 		rest += fmt.Sprintf("; an earlier run has restored %d of them", p.ResumedRows)
 	}
+	switch moment := pointTime(p.MomentMs); {
+	case p.At == "":
+	case req.DryRun:
+		rest += fmt.Sprintf("\nwould replay %s of the archive, up to %s", cli.Count(p.TotalRounds, "round"), moment)
+	case req.Follow:
+		rest += "\nthe cluster is a standby, and has the data of " + moment
+	default:
+		rest += fmt.Sprintf("\nreplayed %s of the archive; the data is that of %s", cli.Count(p.Changes, "change"), moment)
+	}
 	for _, k := range p.ReplacedKeyspaces {
 		out.Replaced = append(out.Replaced, k.Name)
 		rest += fmt.Sprintf("\nkeyspace %s %s replaced at revision %d", k.Name, render.Either(req.DryRun, "would be", "was"), k.Revision)
@@ -181,31 +218,24 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	for _, name := range p.KeptKeyspaces {
 		rest += "\nkeyspace " + name + " is left as it is"
 	}
-	var inactive []string
-	for _, k := range p.Keyspaces {
-		j := restoredKeyspaceJSON{Name: k.Name, Active: k.State == "active", Revision: k.Revision, Problem: k.Problem}
-		if out.Keyspaces = append(out.Keyspaces, j); j.Active {
-			rest += fmt.Sprintf("\nkeyspace %s is active at revision %d", k.Name, k.Revision)
-		} else {
-			rest, inactive = rest+fmt.Sprintf("\nkeyspace %s is not active: %s", k.Name, k.Problem), append(inactive, k.Name)
-		}
-	}
+	keyspaces, lines, inactive := describeKeyspaces(p.Keyspaces)
+	out.Keyspaces, rest = keyspaces, rest+lines
 	if req.WithConfiguration && len(p.ConfigurationChanges) == 0 {
 		rest += "\nthe cluster has the configuration of the backup"
 	} else if req.WithConfiguration {
 		rest += "\nthe configuration " + render.Either(req.DryRun, "would change", "has changed") + ":\n  " +
 			strings.Join(p.ConfigurationChanges, "\n  ")
 	}
-	for _, note := range p.Notes {
-		rest += "\nnote: " + note
+	rest += describeNotes(p.Notes)
+	if req.Follow && !req.DryRun {
+		rest += "\nNext: shardctl backup status"
 	}
 	err = c.print(out, "%s %s (%s) of backup %s into %s%s", verb, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes), out.Backup,
 		render.UserRange(p.Start, p.End), rest)
 	switch {
-	case len(inactive) > 0:
-		return cli.Fail(cli.ExitFailed, "Do not repeat the restore. Fix the cause, and run `shardctl keyspace activate NAME`.",
-			"all rows are restored, but these keyspaces are not active: %s", strings.Join(inactive, ", "))
-	case keyspace != "" && !req.DryRun && len(p.Keyspaces) == 0:
+	case inactive != nil:
+		return inactive
+	case keyspace != "" && !req.DryRun && !req.Follow && len(p.Keyspaces) == 0:
 		return cli.Fail(cli.ExitFailed, "Run `shardctl keyspace delete NAME`, and restore a backup that covers the whole keyspace.",
 			"keyspace %s was not activated: the backup covers only a part of it, or the node runs an older release", keyspace)
 	}
@@ -231,6 +261,16 @@ func explainRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest, p *
 	case p.Phase == "checking" && e.Code == cli.ExitConflict && req.OnlyKeyspaces && !req.ReplaceKeyspaces:
 		e.Next = "Replace the keyspace with --replace-keyspaces, or choose another name with --to-keyspace. " +
 			"If an earlier restore of it was interrupted at its end, run `shardctl keyspace activate NAME`."
+	case req.Follow && p.Phase == "replaying":
+		e.Next = strings.TrimSpace(e.Next + " The standby goes on without this command: see `shardctl backup status`.")
+	case req.Follow && p.Phase != "checking":
+		e.Next = strings.TrimSpace(e.Next + " The standby is incomplete, and rejects writes. Run the same command to resume it, or " +
+			"`shardctl backup promote --force` to give it up.")
+	case p.Phase == "replaying":
+		e.Next = strings.TrimSpace(e.Next + " The restore is incomplete, and its rows are not consistent. Delete the rows and keyspaces that " +
+			"it has restored, and run the command again with --at " + p.At + ".")
+	case p.Phase != "checking" && p.At != "":
+		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete. To resume it, run the same command with --at %s.", e.Next, p.At))
 	case p.Phase != "checking":
 		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete (%d of %d rows). To resume it, run the same command with "+
 			"the ID %s.",
@@ -248,6 +288,8 @@ type restoreMeter struct {
 func (m *restoreMeter) describe(p *sharddv1.RestoreResponse) string {
 	line := fmt.Sprintf("backup %s: %s, %s of %s", p.BackupId, p.Phase, cli.Bytes(p.Bytes), cli.Bytes(p.TotalBytes))
 	switch {
+	case p.Phase == "replaying":
+		line = fmt.Sprintf("archive: replaying, %d of %s", p.Rounds, cli.Count(p.TotalRounds, "round"))
 	case p.Phase != "ingesting":
 	case m.since.IsZero():
 		m.since, m.first = time.Now(), p.Bytes

@@ -27,6 +27,7 @@ type scheduleJSON struct {
 	Cron        string `json:"cron"`
 	Rate        uint64 `json:"rate"`
 	Incremental bool   `json:"incremental"`
+	Continuous  bool   `json:"continuous,omitempty"`
 	Encrypted   bool   `json:"encrypted,omitempty"`
 	FullEveryMS uint64 `json:"full_every_ms"`
 	Keep        uint32 `json:"keep"`
@@ -39,7 +40,7 @@ type scheduleJSON struct {
 func toScheduleJSON(s *sharddv1.BackupSchedule) scheduleJSON {
 	return scheduleJSON{
 		Name: s.Name, URL: s.Spec.GetUrl(), RangeJSON: backupRangeJSON(s.Spec), Cron: s.Cron, Rate: s.Spec.GetRate(),
-		Incremental: s.Spec.GetIncremental(), FullEveryMS: s.FullEveryMs, Keep: s.Keep, KeepForMS: s.KeepMs,
+		Incremental: s.Spec.GetIncremental(), Continuous: s.Continuous, FullEveryMS: s.FullEveryMs, Keep: s.Keep, KeepForMS: s.KeepMs,
 		Next: render.RFC3339(s.NextMs), LastGood: render.RFC3339(s.LastGoodMs), LastError: s.LastError, Encrypted: s.Spec.GetEncrypted(),
 	}
 }
@@ -70,9 +71,14 @@ backup failed. If neither day field of --cron is a plain *, a day that matches e
 */2 * 1" runs on odd days and also on Mondays.
 
 After each successful backup, the schedule deletes its older backups, except for the newest --keep and any that are
-younger than --keep-for. It never deletes files that a retained backup needs, or backups that it did not create.`,
+younger than --keep-for. It never deletes files that a retained backup needs, or backups that it did not create.
+
+With --continuous, the nodes also copy all changes to an archive at the URL, every few seconds. Any time since the oldest
+retained backup can then be restored, and a second cluster can follow as a standby. A restore replays the changes since
+the last backup before its time, so frequent backups make it faster. Only one schedule of a cluster can be continuous.`,
 		Example: `  shardctl backup schedule set nightly s3://backups/prod --cron "30 2 * * *" --keep 14
-  shardctl backup schedule set hourly s3://backups/prod --cron @hourly --incremental --keep-for 3d`,
+  shardctl backup schedule set hourly s3://backups/prod --cron @hourly --incremental --keep-for 3d
+  shardctl backup schedule set prod s3://backups/prod --cron @hourly --incremental --keep-for 7d --continuous`,
 		Args: cobra.ExactArgs(2),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) (err error) {
 			s.Name, s.KeepMs, s.FullEveryMs = c.args[0], uint64(time.Duration(keepFor).Milliseconds()), uint64(time.Duration(fullEvery).Milliseconds())
@@ -93,6 +99,7 @@ younger than --keep-for. It never deletes files that a retained backup needs, or
 	f.add(c, 2)
 	fl := c.Flags()
 	fl.StringVar(&s.Cron, "cron", "@daily", `backup times in UTC: five fields as in crontab, @hourly, @daily, @weekly or "@every 6h"`)
+	fl.BoolVar(&s.Continuous, "continuous", false, "also copy all changes to the URL, so that any time between the backups can be restored")
 	fl.Uint32Var(&s.Keep, "keep", 7, "keep this many backups, regardless of their age")
 	fl.Var(&keepFor, "keep-for", "also keep all backups younger than this, such as 30d")
 	fl.Var(&fullEvery, "full-every", "with --incremental, create a full backup when the last full backup is this old")
@@ -138,7 +145,9 @@ type schedule = *sharddv1.BackupSchedule
 var scheduleColumns = render.Columns[schedule]{
 	{Header: "NAME", Value: schedule.GetName},
 	{Header: "WHEN", Value: schedule.GetCron},
-	{Header: "KIND", Value: func(s schedule) string { return backupKind(s.Spec.GetIncremental()) }},
+	{Header: "KIND", Value: func(s schedule) string {
+		return backupKind(s.Spec.GetIncremental()) + render.Either(s.Continuous, ", continuous", "")
+	}},
 	{Header: "KEEPS", Value: scheduleKeeps},
 	{Header: "LAST GOOD", Value: func(s schedule) string {
 		return render.Either(s.LastGoodMs == 0, "never", render.Age(s.LastGoodMs, time.Now()))

@@ -1,0 +1,532 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/backup/s3test"
+	"github.com/shardd/shardd/internal/ctxutil"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+)
+
+// archiveCluster is a cluster with an S3 service in memory. Its archive covers the keys that begin with k, unless a test says otherwise.
+type archiveCluster struct {
+	*backupCluster
+	s3     *s3test.Server
+	access backup.Access
+}
+
+func newArchiveStorage(t *testing.T) archiveCluster {
+	s3, keys := new(s3test.Server), filepath.Join(t.TempDir(), "keys")
+	s3test.WriteKeys(t, keys, "FIRST")
+	return archiveCluster{s3: s3, access: backup.WithS3Transport(backup.Access{S3Endpoint: "http://s3.test", S3Region: "test", S3CredentialsFile: keys}, s3)}
+}
+
+// startCluster starts another cluster with the same storage.
+func (c archiveCluster) startCluster(t *testing.T, name string, nodes, shards int, tune func(*Config)) archiveCluster {
+	var procs []*proc
+	for i := range nodes {
+		p := newProc(t, fmt.Sprint(name, i))
+		p.tune = func(cfg *Config) {
+			cfg.Settings.Backup, cfg.Settings.ArchiveInterval = c.access, time.Second
+			if tune != nil {
+				tune(cfg)
+			}
+		}
+		procs = append(procs, p.start())
+	}
+	initAll(t, procs[0], procs, shards)
+	return c.connect(t, procs)
+}
+
+func (c archiveCluster) connect(t *testing.T, procs []*proc) archiveCluster {
+	c.backupCluster = &backupCluster{t: t, procs: procs, rows: map[string]string{}}
+	c.admin = testutil.Result(admin.Open(addrs(procs), inMemory(t)))(t)
+	c.db = testutil.Result(openDB(testContext(t), t, addrs(procs)))(t)
+	t.Cleanup(func() { testutil.Must(t, c.admin.Close(), c.db.Close()) })
+	return c
+}
+
+func continuousSchedule() *pb.BackupSchedule {
+	return &pb.BackupSchedule{
+		Name: "prod", Cron: "@daily", Keep: 2, Continuous: true, Spec: &pb.BackupSpec{Url: s3URL, StartKey: []byte("k"), EndKey: []byte("l"), Incremental: true},
+	}
+}
+
+func (c archiveCluster) startArchive(sc *pb.BackupSchedule) *pb.ArchiveState {
+	c.t.Helper()
+	testutil.Result(c.admin.SetBackupSchedule(testContext(c.t), sc))(c.t)
+	return c.awaitPoint()
+}
+
+func (c archiveCluster) awaitStatus(what string, holds func(*pb.BackupCatalog) bool) (catalog *pb.BackupCatalog) {
+	c.t.Helper()
+	eventually(c.t, what, func(ctx context.Context) (err error) {
+		if catalog, err = c.admin.BackupStatus(ctx); err == nil && !holds(catalog) {
+			err = fmt.Errorf("archive %v, standby %v, jobs %v", catalog.Archive, catalog.Standby, catalog.Jobs)
+		}
+		return err
+	})
+	return catalog
+}
+
+// awaitPoint waits for a restore point that has all writes so far. It writes a row, because an idle cluster makes few points.
+func (c archiveCluster) awaitPoint() *pb.ArchiveState {
+	c.t.Helper()
+	time.Sleep(2 * time.Millisecond) // the time of a point is rounded up
+	since := uint64(time.Now().UnixMilli())
+	c.put(0, "tick", "")
+	state := c.awaitStatus("a restore point", func(s *pb.BackupCatalog) bool { return s.Archive.GetBase() != "" && s.Archive.MomentMs > since+1 }).Archive
+	eventually(c.t, "the point is published", func(ctx context.Context) error {
+		_, err := backup.ReadRound(ctx, c.storage(), backup.Timeline(state.Timeline), state.Round)
+		return err
+	})
+	return state
+}
+
+func (c archiveCluster) storage() backup.Storage {
+	s := testutil.Result(backup.Open(s3URL, c.access))(c.t)
+	c.t.Cleanup(func() { s.Close() })
+	return s
+}
+
+// scan returns the rows with a prefix, under keys that have k in its place.
+func (c archiveCluster) scan(prefix string) map[string]string {
+	c.t.Helper()
+	rows := map[string]string{}
+	for row, err := range c.db.Prefix([]byte(prefix)).Scan(testContext(c.t)) {
+		c.check(err)
+		rows["k"+strings.TrimPrefix(string(row.Key), prefix)] = string(row.Value)
+		if !row.Expires.IsZero() {
+			rows["expiry of k"+strings.TrimPrefix(string(row.Key), prefix)] = row.Expires.UTC().String()
+		}
+	}
+	return rows
+}
+
+func (c archiveCluster) restoreAt(at, to string) (*pb.RestoreResponse, error) {
+	return c.admin.Restore(testContext(c.t), &pb.RestoreRequest{Url: s3URL, At: at, Prefix: []byte("k"), ToPrefix: []byte(to)}, nil)
+}
+
+func (c archiveCluster) wantRestored(at, to string, want map[string]string) {
+	c.t.Helper()
+	testutil.Result(c.restoreAt(at, to))(c.t)
+	wantRows(c.t, "the restore to "+at, c.scan(to), want)
+}
+
+func wantRows(t *testing.T, what string, got, want map[string]string) {
+	t.Helper()
+	for _, key := range slices.Sorted(maps.Keys(want)) {
+		if value, ok := got[key]; !ok || value != want[key] {
+			t.Fatalf("%s: %q is %.20q (%t), want %.20q", what, key, value, ok, want[key])
+		}
+	}
+	if len(got) != len(want) {
+		t.Fatalf("%s has the keys %q, want %q", what, slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want)))
+	}
+}
+
+func (c archiveCluster) total(metric string) (sum float64) {
+	for _, p := range c.procs {
+		sum += testutil.Sum(c.t, p.n.reg, metric)
+	}
+	return sum
+}
+
+const imageBytes = "shardd_backup_archive_image_bytes_total"
+
+func timeOfPoint(s *pb.ArchiveState) string {
+	return time.UnixMilli(int64(s.MomentMs)).UTC().Format(backup.TimeLayout)
+}
+
+// writeAtRandom makes all kinds of writes to four shards.
+func (c archiveCluster) writeAtRandom(rng *rand.Rand, n int) {
+	c.t.Helper()
+	key := func() []byte { return fmt.Appendf(nil, "k%03d-%d", rng.IntN(4), rng.IntN(10)) }
+	for range n {
+		b, value := new(client.Batch), []byte(strings.Repeat(fmt.Sprint(rng.IntN(1000)), 1+rng.IntN(2)*300))
+		switch rng.IntN(8) {
+		case 0:
+			b.Delete(key())
+		case 1:
+			lo := key()
+			b.DeleteRange(lo, append(lo[:4:4], '~')).Put(lo, value)
+		case 2:
+			b.PutWith(key(), value, client.TTL(time.Hour))
+		case 3:
+			b.Append(key(), value).Put(key(), value).Delete(key())
+		default:
+			b.Put(key(), value)
+		}
+		eventually(c.t, "a write", func(ctx context.Context) error {
+			_, err := c.db.All().Batch(ctx, b)
+			return err
+		})
+	}
+}
+
+func TestAnArchiveRestoresEachTimeAcrossSplitsMergesAndCrashes(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage, seed := newArchiveStorage(t), startSeed(t)
+		storage.access.KeyFile = backupKeyFile(t, backupKey(1))
+		c, rng := storage.startCluster(t, "p", 3, 4, nil), rand.New(rand.NewPCG(uint64(seed), 1))
+		c.writeAtRandom(rng, 20)
+		first := c.startArchive(continuousSchedule())
+		states := map[string]map[string]string{}
+		for _, event := range []func(){
+			func() { splitAt(t, c.procs, []uint64{100}, "k001-5") },
+			func() { mergeFirst(t, c.procs[0]) },
+			func() { testutil.WriteFile(t, storage.access.KeyFile, backupKey(2)+backupKey(1)) },
+			func() {
+				for _, p := range c.procs {
+					p.kill(0, seed)
+				}
+				for _, p := range c.procs {
+					p.start()
+				}
+			},
+		} {
+			c.writeAtRandom(rng, 15)
+			event()
+			c.writeAtRandom(rng, 15)
+			states[timeOfPoint(c.awaitPoint())] = c.scan("k")
+			time.Sleep(2 * time.Millisecond)
+		}
+		for i, at := range slices.Sorted(maps.Keys(states)) {
+			c.wantRestored(at, fmt.Sprint("r", i, "/"), states[at])
+		}
+		if n := c.total(imageBytes); n > 0 {
+			t.Errorf("%g bytes of images, although no change was lost", n)
+		}
+		verified := testutil.Result(c.admin.VerifyBackup(testContext(t), s3URL, "", nil))(t)
+		if len(verified.Problems) > 0 || verified.Archive.GetRound() < first.Round+4 {
+			t.Errorf("verified: %v", verified)
+		}
+		for at, says := range map[string]string{
+			"1999-01-01T00:00:00Z": "before the oldest restore point", "2040-01-01T00:00:00Z": "after the newest restore point",
+			"2000-01-01 00:00": "no time zone", backup.Timeline(first.Timeline).String() + "/9999": "ends with round",
+		} {
+			if _, err := c.restoreAt(at, "none/"); err == nil || !strings.Contains(err.Error(), says) {
+				t.Errorf("restore to %s: %v, want %q", at, err, says)
+			}
+		}
+	})
+}
+
+func TestAnArchiveOutlastsAnOutageOfItsDestination(t *testing.T) {
+	for name, limit := range map[string]uint64{"within the disk limit": 0, "beyond the disk limit": 1 << 20} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			c := newArchiveStorage(t).startCluster(t, "p", 1, 2, func(cfg *Config) { cfg.Settings.ArchiveDiskBytes = limit })
+			c.put(1, "deleted", "soon")
+			before := c.startArchive(continuousSchedule())
+			c.s3.SetHook(func(w http.ResponseWriter, _ *http.Request, _ string) bool {
+				s3test.Error(w, http.StatusForbidden, "AccessDenied")
+				return true
+			})
+			c.check(c.db.All().Delete(testContext(t), []byte("k001-deleted")))
+			for i := range 50 {
+				c.put(i%2, fmt.Sprint(i%10), strings.Repeat(fmt.Sprint(i%7), 256<<10))
+				time.Sleep(500 * time.Millisecond)
+			}
+			kept := c.total("shardd_backup_archive_kept_bytes")
+			if limit == 0 && kept < 2<<20 || limit > 0 && kept > float64(limit) {
+				t.Errorf("%g bytes are kept, with a limit of %d", kept, limit)
+			}
+			c.awaitStatus("the error", func(s *pb.BackupCatalog) bool { return s.Archive.Error != "" })
+			if err := c.procs[0].member().backups.Trouble(); err == nil {
+				t.Error("the health check has no finding")
+			}
+			c.s3.SetHook(nil)
+			after := c.awaitPoint()
+			c.wantRestored("latest", "r/", c.scan("k"))
+			if imaged := c.total(imageBytes) > 0; imaged != (limit > 0) || after.Timeline != before.Timeline {
+				t.Errorf("images: %t; timelines %x and %x", imaged, before.Timeline, after.Timeline)
+			}
+			during := time.UnixMilli(int64(before.MomentMs)).Add(10 * time.Second).UTC().Format(time.RFC3339)
+			if _, err := c.restoreAt(during, "gap/"); err == nil || !strings.Contains(err.Error(), "has a gap") {
+				t.Errorf("restore into the outage: %v", err)
+			}
+			eventually(t, "the release of all but the segment that later records may refer to", func(context.Context) error {
+				if kept := c.total("shardd_backup_archive_kept_bytes"); kept > 1<<20 {
+					return fmt.Errorf("%g bytes are kept", kept)
+				}
+				return nil
+			})
+		})
+	}
+}
+
+func TestAnArchiveHasTheRowsOfARestore(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 2, nil)
+		c.put(1, "a", "first")
+		at := timeOfPoint(c.startArchive(continuousSchedule()))
+		want := c.scan("k")
+		c.check(c.db.Prefix([]byte("k")).DeleteAll(testContext(t)))
+		c.wantRestored(at, "k", want) // into the archive's own range, by an ingestion
+		c.awaitPoint()
+		c.wantRestored("latest", "r/", want)
+	})
+}
+
+func TestRetentionDeletesTheRoundsThatNoBackupNeeds(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil)
+		sc := continuousSchedule()
+		sc.Cron = "@every 20s"
+		first := c.startArchive(sc)
+		for i := 0; c.awaitPoint().Round < 125; i++ {
+			c.put(0, fmt.Sprint(i), "x")
+		}
+		timeline := backup.Timeline(first.Timeline)
+		if _, err := backup.ReadRound(testContext(t), c.storage(), timeline, 63); !errors.Is(err, os.ErrNotExist) {
+			t.Errorf("round 63: %v", err)
+		}
+		list := testutil.Result(c.admin.ListBackups(testContext(t), s3URL))(t)
+		oldest := list[0].Restorable[0]
+		testutil.Result(c.restoreAt(time.UnixMilli(oldest.FromMs).UTC().Format(backup.TimeLayout), "oldest/"))(t)
+		c.wantRestored("latest", "r/", c.scan("k"))
+		if _, err := c.restoreAt(timeOfPoint(first), "none/"); err == nil || !strings.Contains(err.Error(), "before the oldest") {
+			t.Errorf("restore to a deleted point: %v", err)
+		}
+
+		c.check(c.admin.RemoveBackupSchedule(testContext(t), sc.Name))
+		time.Sleep(2 * time.Minute)
+		eventually(t, "the end of the recording", func(context.Context) error {
+			if r := c.procs[0].n.eng.Recording(); r != nil {
+				return fmt.Errorf("%+v", r)
+			}
+			return nil
+		})
+	})
+}
+
+// runBank moves money between accounts in different shards until stop is called. Each transfer also counts itself.
+func (c archiveCluster) runBank() (stop func()) {
+	ctx, cancel := context.WithCancel(c.t.Context())
+	var wg sync.WaitGroup
+	for worker := range 2 {
+		wg.Go(func() {
+			for n := 0; ctxutil.Sleep(ctx, 40*time.Millisecond); n++ {
+				account := func(shard int) []byte { return fmt.Appendf(nil, "k%03d-account%d", shard%3, worker) }
+				_, _ = c.db.All().Batch(ctx, new(client.Batch).Add(account(n), int64(n)).Add(account(n+1), int64(-n))) // the sum holds either way
+			}
+		})
+	}
+	return func() {
+		cancel()
+		wg.Wait()
+	}
+}
+
+func wantBalance(t *testing.T, rows map[string]string) {
+	t.Helper()
+	sum, accounts := 0, 0
+	for key, value := range rows {
+		if n, err := strconv.Atoi(value); err == nil && strings.Contains(key, "account") {
+			sum, accounts = sum+n, accounts+1
+		}
+	}
+	if sum != 0 || accounts != 6 {
+		t.Errorf("%d accounts sum up to %d: %v", accounts, sum, rows)
+	}
+}
+
+func TestAStandbyTakesOverAfterTheLossOfItsSource(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		source, standby := storage.startCluster(t, "p", 3, 3, nil), storage.startCluster(t, "s", 3, 2, nil)
+		delayLinks(t, source.procs)
+		stop := source.runBank()
+		defer stop()
+		source.startArchive(continuousSchedule())
+		ctx, follow := testContext(t), &pb.RestoreRequest{Url: s3URL, Follow: true}
+		if _, err := source.admin.Restore(ctx, follow, nil); err == nil || !strings.Contains(err.Error(), "cannot follow it") {
+			t.Errorf("the source follows itself: %v", err)
+		}
+		if _, err := standby.admin.Promote(ctx, false); !errors.Is(err, admin.ErrConflict) {
+			t.Errorf("promotion without a standby: %v", err)
+		}
+		testutil.Result(standby.admin.Restore(ctx, follow, nil))(t)
+		splitAt(t, standby.procs, []uint64{100}, "k002-x")
+		mergeFirst(t, standby.procs[0])
+		for _, b := range []*client.Batch{
+			new(client.Batch).Put([]byte("k000"), nil), new(client.Batch).Delete([]byte("k002-y")), new(client.Batch).Put([]byte("a"), nil).Put([]byte("k002-y"), nil),
+		} {
+			if _, err := standby.db.All().Batch(ctx, b); !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "backup promote") {
+				t.Errorf("a write to the standby: %v", err)
+			}
+		}
+		testutil.Result(standby.db.All().Put(ctx, []byte("outside"), nil))(t)
+		leader := leaderOf(t, standby.procs, 1)
+		leader.kill(0, 1)
+		source.put(1, "acknowledged", "before the point")
+		source.awaitPoint()
+		leader.start()
+		for _, p := range source.procs {
+			p.halt()
+		}
+		promoted := testutil.Result(standby.admin.Promote(testContext(t), false))(t)
+		rows := standby.scan("k")
+		if wantBalance(t, rows); rows["k001-acknowledged"] == "" || promoted.Cut != promoted.Goal {
+			t.Errorf("promoted %v with the rows %v", promoted, rows)
+		}
+		standby.put(2, "y", "open")
+		testutil.Result(standby.admin.Promote(testContext(t), false))(t)
+	})
+}
+
+func TestAStandbyWithoutItsArchiveIsPromotedOnlyByForce(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		source, standby := storage.startCluster(t, "p", 1, 1, nil), storage.startCluster(t, "s", 1, 1, nil)
+		source.startArchive(continuousSchedule())
+		standby.put(0, "own", "row")
+		follow := &pb.RestoreRequest{Url: s3URL, Follow: true}
+		if _, err := standby.admin.Restore(testContext(t), follow, nil); !errors.Is(err, admin.ErrConflict) {
+			t.Fatalf("a standby with a row of its own: %v", err)
+		}
+		standby.check(standby.db.All().Delete(testContext(t), []byte("k000-own")))
+		testutil.Result(standby.admin.Restore(testContext(t), follow, nil))(t)
+		storage.s3.SetHook(func(w http.ResponseWriter, _ *http.Request, _ string) bool {
+			s3test.Error(w, http.StatusForbidden, "AccessDenied")
+			return true
+		})
+		if _, err := standby.admin.Promote(testContext(t), false); !errors.Is(err, admin.ErrConflict) || !strings.Contains(err.Error(), "Its rows are those of") {
+			t.Errorf("promotion without the archive: %v", err)
+		}
+		if _, err := standby.db.All().Put(testContext(t), []byte("k"), nil); err == nil {
+			t.Error("a failed promotion has opened the keys")
+		}
+		testutil.Result(standby.admin.Promote(testContext(t), true))(t)
+		wantRows(t, "the standby", standby.scan("k"), source.scan("k"))
+		standby.put(0, "own", "row")
+	})
+}
+
+// Rule H6.
+func TestLostWritesEndTheTimelineAndStopTheStandby(t *testing.T) {
+	for name, lose := range map[string]func(c archiveCluster, old []*engine.FS) archiveCluster{
+		"old disks": func(c archiveCluster, old []*engine.FS) archiveCluster {
+			for i, p := range c.procs {
+				p.halt()
+				p.SetDisk(old[i])
+			}
+			for _, p := range c.procs {
+				p.start()
+			}
+			return c
+		},
+		"a recovery": func(c archiveCluster, _ []*engine.FS) archiveCluster {
+			caughtUp(c.t, c.procs)
+			failed := []uint64{c.procs[1].id(c.t), c.procs[2].id(c.t)}
+			c.procs[1].halt()
+			c.procs[2].halt()
+			begin(c.t, c.procs[0], failed, planned(c.t, c.procs[0], failed))
+			recovered(c.t, c.procs[0])
+			return c.connect(c.t, c.procs[:1])
+		},
+	} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			storage := newArchiveStorage(t)
+			source, standby := storage.startCluster(t, "p", 3, 2, nil), storage.startCluster(t, "s", 1, 1, nil)
+			first := source.startArchive(continuousSchedule())
+			testutil.Result(standby.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, Follow: true}, nil))(t)
+			var old []*engine.FS
+			for _, p := range source.procs {
+				old = append(old, p.Disk().CrashClone(100, 1))
+			}
+			source.put(1, "later", "may be lost")
+			source.awaitPoint()
+			want := source.scan("k")
+
+			source = lose(source, old)
+			source.awaitStatus("a new timeline", func(s *pb.BackupCatalog) bool { return s.Archive.Timeline != first.Timeline })
+			source.put(1, "new", "in the new timeline")
+			source.awaitPoint()
+			source.wantRestored("latest", "r/", source.scan("k"))
+			standby.awaitStatus("the standby stops", func(s *pb.BackupCatalog) bool { return strings.Contains(s.Standby.Error, "new timeline") })
+			testutil.Result(standby.admin.Promote(testContext(t), false))(t)
+			wantRows(t, "the standby", standby.scan("k"), want)
+		})
+	}
+}
+
+func TestKeyspacesComeBackFromAnArchiveWithoutReusingARevision(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.Backup, cfg.Settings.ArchiveInterval = storage.access, time.Second })[0]
+		source, standby := storage.connect(t, []*proc{p.proc}), storage.startCluster(t, "s", 1, 1, nil)
+		manager := p.member().keyspaceManager()
+		source.check(manager.Create(testContext(t), "gone", catalog.Limits{QuotaBytes: 1 << 30}))
+		p.mustPut("early", "1", 0)
+		sc := continuousSchedule()
+		sc.Spec.StartKey, sc.Spec.EndKey = nil, nil
+		source.startArchive(sc)
+		testutil.Result(standby.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, Follow: true}, nil))(t)
+
+		source.check(manager.Create(testContext(t), "late", catalog.Limits{QuotaBytes: 1 << 30}))
+		testutil.Result(pb.NewKeyspaceServiceClient(p.conn).DeleteKeyspace(testContext(t), &pb.DeleteKeyspaceRequest{Name: "gone"}))(t)
+		p.mustPut("namespace", "2", 0)
+		at := timeOfPoint(source.awaitPoint())
+		time.Sleep(2 * time.Millisecond)
+		testutil.Result(p.DeleteRange(testContext(t), &etcdpb.DeleteRangeRequest{Key: []byte("namespace")}))(t)
+		last := p.mustPut("after", "3", 0)
+		source.awaitPoint()
+
+		if _, err := pb.NewKeyspaceServiceClient(standby.procs[0].conn).ActivateKeyspace(testContext(t), &pb.ActivateKeyspaceRequest{Name: testKeyspace}); err == nil {
+			t.Error("a keyspace of a standby was activated")
+		}
+		names := func(keyspaces []*pb.KeyspaceInfo) (active []string) {
+			for _, k := range keyspaces {
+				if k.State == "active" && (k.Name != testKeyspace || k.Revision > last) {
+					active = append(active, k.Name)
+				}
+			}
+			return active
+		}
+		promoted := testutil.Result(standby.admin.Promote(testContext(t), false))(t)
+		if !slices.Equal(names(promoted.Keyspaces), []string{"late", testKeyspace}) {
+			t.Errorf("promoted with the keyspaces %v", promoted.Keyspaces)
+		}
+		fresh := storage.startCluster(t, "f", 1, 1, nil)
+		restored := testutil.Result(fresh.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, At: at}, nil))(t)
+		if listed := testutil.Result(fresh.admin.ListKeyspaces(testContext(t)))(t); len(listed) != 2 || !slices.Equal(names(restored.Keyspaces), []string{"late", testKeyspace}) {
+			t.Errorf("restored the keyspaces %v, and has %v", restored.Keyspaces, listed)
+		}
+
+		one := func(name string) *pb.RestoreRequest {
+			return &pb.RestoreRequest{Url: s3URL, At: at, Prefix: []byte("_etcd/" + name + "/"), OnlyKeyspaces: true, ReplaceKeyspaces: true}
+		}
+		if _, err := source.admin.Restore(testContext(t), one("gone"), nil); !errors.Is(err, admin.ErrNotFound) {
+			t.Errorf("restore of a keyspace that was deleted before the point: %v", err)
+		}
+		testutil.Result(source.admin.Restore(testContext(t), one(testKeyspace), nil))(t)
+		eventually(t, "the keys of the restore point", func(ctx context.Context) error {
+			resp, err := p.Range(ctx, &etcdpb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z")})
+			if err == nil && (len(resp.Kvs) != 2 || string(resp.Kvs[1].Key) != "namespace" || resp.Header.Revision <= last) {
+				err = fmt.Errorf("the keyspace has %v", resp)
+			}
+			return err
+		})
+	})
+}

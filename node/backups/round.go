@@ -1,0 +1,384 @@
+package backups
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// A round brings the archive's frontier up to a cut.
+//
+//	Poll     each node returns a bookmark; if no node has new records, there is nothing to do
+//	Cut      the views find each shard's timestamp at one instant
+//	Ship     the leaders write the changes up to those timestamps, and then any node writes what is still missing
+//	Image    where no node has the changes, the leader writes the rows themselves
+//	Commit   archive.go; the round is a restore point only if the frontier equals the cut (H3)
+//	Release  with the next poll, the nodes free the records before their bookmarks (H4)
+//
+// An archive that is far behind commits several rounds on its way to one cut.
+
+const (
+	// pollTimeout is short, since a node that is down delays every round by it.
+	pollTimeout = time.Second
+	// shipSilence is how long a node that ships changes may say nothing.
+	shipSilence = 5 * time.Second
+	// shipTimeout gives up a node whose way to the destination hangs. It leaves the last file of a call 50 s for its upload.
+	shipTimeout = 6 * shipTime
+	// holeWait is how long missing changes are expected from a node that does not respond.
+	holeWait = time.Minute
+)
+
+// round is the way to one cut.
+type round struct {
+	*archiver
+	storage backup.Storage
+	keyID   string
+	span    wire.Span        // the routing keys of the archive
+	asked   *pb.ArchiveState // the catalog's state before the cut, or after the last commit since
+
+	nodes   []base.StoreID
+	polls   map[base.StoreID]*pb.PollArchiveResponse // of the nodes that have responded
+	cut     *pb.ViewPlan
+	reached feed.Map[uint64] // the frontier with what is not committed yet
+	waves   [][]backup.Stream
+	overlay backup.Stream
+	unsent  map[base.StoreID][]*pb.ViewShard // the overlay that leaders have yet to write
+	failed  map[base.StoreID]bool            // nodes whose calls have failed; they get no more
+	failure error                            // of the last call that has failed
+}
+
+// shipment is what is asked of each node in one wave.
+type shipment map[base.StoreID]*pb.ShipChangesRequest
+
+// run returns whether the next round should follow at once.
+func (r *round) run(ctx context.Context) (hurry bool, _ error) {
+	clock := r.s.cfg.Clock
+	began, nextBase := clock.Wall(), backup.Base{ID: r.asked.NextBase, Start: r.asked.NextBaseStart, KeyID: r.asked.NextBaseKeyId}
+	r.poll(ctx)
+	if r.isQuiet() {
+		r.currentAt = began
+		r.releaseBookmarks()
+		if nextBase.ID == "" && r.asked.Error == "" && clock.Boot()-r.closedAt < idleInterval {
+			return false, nil
+		}
+	}
+	r.settled = nil
+	var err error
+	target := r.asked.Target
+	if r.cut, err = r.s.cfg.Cut(ctx, []*pb.ViewRange{{Start: target.StartKey, End: target.EndKey}}); err != nil {
+		return false, err
+	}
+	at := timeOf(r.s.nowMS() + 1) // never before the instant of the cut
+	if err := r.begin(ctx); err != nil {
+		return false, err
+	}
+	if err := r.shipFromLeaders(ctx); err != nil {
+		return false, err
+	}
+	everyNodeAsked, err := r.shipFromAnyNode(ctx)
+	if err != nil {
+		return false, err
+	}
+	holes := r.byLeader()
+	// A leader that could not write its changes may well have them, so only the pieces of the others are holes.
+	onlyHoles := len(holes) > 0 && !slices.ContainsFunc(r.nodes, func(node base.StoreID) bool { return r.failed[node] && holes[node] != nil })
+	imaged := onlyHoles && (everyNodeAsked || r.holeSince != 0 && clock.Boot()-r.holeSince >= holeWait) && r.image(ctx, holes)
+	complete := len(r.byLeader()) == 0
+
+	index := r.nextIndex()
+	closes := complete && len(r.unsent) == 0 && r.isAtCut()
+	if closes {
+		index.Overlay = r.overlay
+		unchanged := r.last != nil && r.last.Point().Round == r.last.Number && len(index.Waves)+len(r.overlay) == 0
+		index.Close(at, !unchanged && at.Sub(r.currentAt) > graceTime+3*r.s.cfg.ArchiveInterval)
+		if nextBase.ID != "" { // H7: the backup had finished before the cut began
+			nextBase.Named = index.Point()
+			index.Base = nextBase
+		}
+	}
+	if err := r.commit(ctx, index, r.reached); err != nil {
+		return false, err
+	}
+	if complete {
+		r.holeSince = 0
+	} else if onlyHoles && r.holeSince == 0 {
+		r.holeSince = clock.Boot()
+	}
+	if complete || imaged { // the records of a span that gets an image are of no use
+		r.releaseBookmarks()
+	}
+	if closes {
+		r.closedAt, r.currentAt, r.settled = clock.Boot(), at, r.lastChanges()
+		return false, nil
+	} else if imaged {
+		return true, nil
+	}
+	return false, cmp.Or(r.failure, errors.New("some changes are only on a node that does not respond"))
+}
+
+// poll also makes the nodes record their changes, and passes on what they may release.
+func (r *round) poll(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
+	defer cancel()
+	s := r.s
+	r.nodes, r.polls = s.nodes(), make(map[base.StoreID]*pb.PollArchiveResponse)
+	r.eachNode(r.nodes, func(node base.StoreID) (record func()) {
+		req := &pb.PollArchiveRequest{Timeline: r.asked.Timeline, Release: r.release[node]}
+		var resp *pb.PollArchiveResponse
+		var peer pb.BackupPeerServiceClient
+		var err error
+		if node == s.cfg.Node {
+			resp, err = s.PollArchive(ctx, req)
+		} else if peer, err = s.peer(node); err == nil {
+			resp, err = peer.PollArchive(ctx, req)
+		}
+		return func() {
+			if err == nil {
+				r.polls[node] = resp
+			}
+		}
+	})
+}
+
+// eachNode calls f for all nodes at the same time, and then the results of f one after the other.
+func (r *round) eachNode(nodes []base.StoreID, f func(base.StoreID) (record func())) {
+	records := make([]func(), len(nodes))
+	var wg sync.WaitGroup
+	for i, node := range nodes {
+		wg.Go(func() { records[i] = f(node) })
+	}
+	wg.Wait()
+	for _, record := range records {
+		record()
+	}
+}
+
+func (r *round) lastChanges() map[base.StoreID]uint64 {
+	last := make(map[base.StoreID]uint64)
+	for node, poll := range r.polls {
+		last[node] = poll.LastChange
+	}
+	return last
+}
+
+// isQuiet reports whether the last restore point is known to have all changes.
+func (r *round) isQuiet() bool {
+	return r.settled != nil && len(r.polls) == len(r.nodes) && maps.Equal(r.settled, r.lastChanges())
+}
+
+// releaseBookmarks is for after a commit that has all that the nodes had applied when they were polled.
+func (r *round) releaseBookmarks() {
+	r.release = make(map[base.StoreID]uint64)
+	for node, poll := range r.polls {
+		r.release[node] = poll.Bookmark
+	}
+}
+
+// keysOf returns the routing keys that a shard of the cut shares with the archive.
+func (r *round) keysOf(sh *pb.ViewShard) (start, end string) {
+	return max(string(sh.Start), string(r.span.Start)), min(string(sh.End), string(r.span.End))
+}
+
+func leaderOf(sh *pb.ViewShard) base.StoreID { return base.StoreID(sh.Nodes[0]) }
+
+// begin compares the cut with the frontier. The first cut of a timeline is its first frontier.
+func (r *round) begin(ctx context.Context) error {
+	r.reached, r.unsent, r.failed = slices.Clone(r.frontier), make(map[base.StoreID][]*pb.ViewShard), make(map[base.StoreID]bool)
+	for _, sh := range r.cut.Shards {
+		start, end := r.keysOf(sh)
+		if r.last == nil {
+			if r.polls[leaderOf(sh)] == nil {
+				return fmt.Errorf("%s has not begun to record its changes", leaderOf(sh))
+			}
+			r.reached = r.reached.Add(start, end, sh.Stamp)
+			continue
+		}
+		if slices.ContainsFunc(r.frontier.Within(start, end), func(p feed.Piece[uint64]) bool { return p.Value > sh.Stamp }) {
+			return r.endTimeline(ctx, fmt.Sprintf("%s has lost writes that the archive has", base.ShardID(sh.ShardId)))
+		}
+		if len(sh.Parts) > 0 {
+			r.unsent[leaderOf(sh)] = append(r.unsent[leaderOf(sh)], sh)
+		}
+	}
+	return nil
+}
+
+// byLeader returns a request to each leader for the pieces that are behind the cut.
+func (r *round) byLeader() shipment {
+	all := make(shipment)
+	r.eachBehind(func(leader base.StoreID, piece *pb.ArchivePiece) {
+		if all[leader] == nil {
+			all[leader] = &pb.ShipChangesRequest{}
+		}
+		all[leader].Pieces = append(all[leader].Pieces, piece)
+	})
+	return all
+}
+
+func (r *round) eachBehind(visit func(leader base.StoreID, piece *pb.ArchivePiece)) {
+	for _, sh := range r.cut.Shards {
+		for _, p := range r.reached.Within(r.keysOf(sh)) {
+			if p.Value < sh.Stamp {
+				visit(leaderOf(sh), &pb.ArchivePiece{Start: []byte(p.Start), End: []byte(p.End), At: p.Value, Goal: sh.Stamp})
+			}
+		}
+	}
+}
+
+// isAtCut reports whether no image has taken the frontier beyond the cut (H3).
+func (r *round) isAtCut() bool {
+	return !slices.ContainsFunc(r.cut.Shards, func(sh *pb.ViewShard) bool {
+		return slices.ContainsFunc(r.reached.Within(r.keysOf(sh)), func(p feed.Piece[uint64]) bool { return p.Value != sh.Stamp })
+	})
+}
+
+func (r *round) shipFromLeaders(ctx context.Context) error {
+	next := r.byLeader()
+	for leader, shards := range r.unsent {
+		next[leader] = cmp.Or(next[leader], &pb.ShipChangesRequest{})
+		next[leader].ViewId, next[leader].Overlay = r.cut.ViewId, shards
+	}
+	for len(next) > 0 {
+		cursors, _, _ := r.wave(ctx, next)
+		next = r.byLeader()
+		maps.DeleteFunc(next, func(node base.StoreID, _ *pb.ShipChangesRequest) bool { return cursors[node] == 0 })
+		for node, req := range next {
+			req.Cursor = cursors[node]
+		}
+		if len(next) > 0 {
+			if err := r.commitProgress(ctx); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// shipFromAnyNode asks one node after the other for all that is missing, until a whole lap brings nothing. A former replica may be
+// the only one with some records, and the records of one span may alternate between nodes.
+func (r *round) shipFromAnyNode(ctx context.Context) (everyNodeAsked bool, _ error) {
+	nodes := slices.DeleteFunc(slices.Sorted(maps.Keys(r.polls)), func(node base.StoreID) bool { return r.failed[node] })
+	everyNodeAsked = len(nodes) == len(r.nodes)
+	var cursor uint64
+	for turn, fruitless := 0, 0; fruitless < len(nodes); {
+		req := &pb.ShipChangesRequest{Cursor: cursor}
+		r.eachBehind(func(_ base.StoreID, piece *pb.ArchivePiece) { req.Pieces = append(req.Pieces, piece) })
+		if len(req.Pieces) == 0 {
+			break
+		}
+		node := nodes[turn%len(nodes)]
+		cursors, advanced, ok := r.wave(ctx, shipment{node: req})
+		if everyNodeAsked = everyNodeAsked && ok; advanced {
+			fruitless = 0
+		}
+		if cursor = cursors[node]; cursor == 0 {
+			turn, fruitless = turn+1, fruitless+1
+		} else if err := r.commitProgress(ctx); err != nil {
+			return false, err
+		}
+	}
+	return everyNodeAsked, nil
+}
+
+// image has the leaders write rows in place of the changes that are lost. It reports whether all of them have done so.
+func (r *round) image(ctx context.Context, holes shipment) bool {
+	spans := 0
+	for _, req := range holes {
+		req.Image, spans = true, spans+len(req.Pieces)
+	}
+	r.s.cfg.Logger.Warn("the archive lacks some changes, and copies the rows of their shards instead; this is expected after a restore, "+
+		"or after an outage that exceeded archive-disk-limit", "spans", spans)
+	_, _, ok := r.wave(ctx, holes)
+	return ok
+}
+
+// wave has nodes ship at the same time. ok is false if one of them has failed, which only leaves its pieces behind.
+func (r *round) wave(ctx context.Context, reqs shipment) (cursors map[base.StoreID]uint64, advanced, ok bool) {
+	var streams []backup.Stream
+	cursors, ok = make(map[base.StoreID]uint64), true
+	r.eachNode(slices.Sorted(maps.Keys(reqs)), func(node base.StoreID) (record func()) {
+		req := reqs[node]
+		req.Url, req.KeyId, req.Timeline, req.Round = r.asked.Target.Url, r.keyID, r.asked.Timeline, r.asked.Round+1
+		var files, overlay backup.Stream
+		resp, err := r.s.shipAt(ctx, node, req)
+		if err == nil {
+			err = errors.Join(json.Unmarshal(resp.FilesJson, &files), json.Unmarshal(resp.OverlayJson, &overlay))
+		}
+		return func() {
+			if err != nil {
+				r.failed[node], r.failure, ok = true, atNode(node, err), false
+				return
+			}
+			for _, p := range resp.Pieces {
+				r.reached.Set(string(p.Start), string(p.End), p.At)
+			}
+			if len(files) > 0 {
+				streams = append(streams, files)
+			}
+			if len(req.Overlay) > 0 {
+				r.overlay = append(r.overlay, overlay...)
+				delete(r.unsent, node)
+			}
+			cursors[node], advanced = resp.Cursor, advanced || len(resp.Pieces) > 0
+		}
+	})
+	if len(streams) > 0 {
+		r.waves = append(r.waves, streams)
+	}
+	return cursors, advanced, ok
+}
+
+func (s *Service) shipAt(ctx context.Context, node base.StoreID, req *pb.ShipChangesRequest) (last *pb.ShipChangesResponse, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, shipTimeout)
+	defer cancel()
+	if node == s.cfg.Node {
+		return s.ship(ctx, req)
+	}
+	peer, err := s.peer(node)
+	if err != nil {
+		return nil, err
+	}
+	open := func(ctx context.Context) (grpc.ServerStreamingClient[pb.ShipChangesResponse], error) {
+		return peer.ShipChanges(ctx, req)
+	}
+	err = receive(ctx, shipSilence, open, func(resp *pb.ShipChangesResponse) (done bool, _ error) {
+		last = resp
+		return resp.Done, nil
+	})
+	return last, err
+}
+
+// nextIndex returns the index for the waves since the last commit.
+func (r *round) nextIndex() *backup.Round {
+	index := &backup.Round{
+		Timeline: r.timeline(), Number: 1, Cluster: r.s.cfg.Cluster.String(), Schedule: r.asked.Schedule, Begun: timeOf(r.asked.BegunMs),
+		Previous: backup.Timeline(r.asked.PreviousTimeline), Span: spanOf(r.asked.Target),
+	}
+	if r.last != nil {
+		index = r.last.Next()
+	}
+	index.Waves, r.waves = r.waves, nil
+	return index
+}
+
+// commitProgress commits the files so far in a round that is no restore point.
+func (r *round) commitProgress(ctx context.Context) error {
+	if len(r.waves) == 0 {
+		return ctx.Err()
+	}
+	return r.commit(ctx, r.nextIndex(), r.reached)
+}

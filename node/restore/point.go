@@ -1,0 +1,186 @@
+package restore
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// A restore to a point of an archive restores the point's base like any backup, and then replays the rounds (replay.go). It decides
+// about keyspaces by their rows at that point.
+
+const maxToken = 64
+
+// findPoint returns the restore point that a request selects.
+func (s *Service) findPoint(ctx context.Context, storage backup.Storage, req *pb.RestoreRequest) (*backup.PointSource, error) {
+	at, err := backup.ParseAt(req.At)
+	switch {
+	case req.At != "" && err != nil:
+		return nil, status.Error(codes.InvalidArgument, err.Error())
+	case len(req.Token) > maxToken:
+		return nil, status.Errorf(codes.InvalidArgument, "the token has %d bytes, but the limit is %d", len(req.Token), maxToken)
+	case !s.cfg.Gate.Allows(clusterversion.V5):
+		return nil, status.Error(codes.FailedPrecondition, "a restore from an archive needs cluster version 5: see `shardctl upgrade status`")
+	}
+	source, err := backup.FindPoint(ctx, storage, at, req.BackupId)
+	if err != nil {
+		return nil, statusOf(err)
+	}
+	return source, nil
+}
+
+// replayKey returns the key of the record of the job's replay. LastActive counts it as an unfinished restore.
+func (j *job) replayKey() []byte {
+	name := sha256.Sum256(j.records)
+	return append([]byte{base.SpaceSystem, recordTag}, name[:16]...)
+}
+
+// newState returns the record of a replay that has not begun.
+func (j *job) newState() *pb.ReplayState {
+	chain := j.point.Chain()
+	state := &pb.ReplayState{
+		Url: j.req.Url, Timeline: uint64(chain.Timeline), BackupId: j.manifest.ID, Prefix: j.from, ToPrefix: j.to,
+		StartKey: j.target.Start[1:], EndKey: j.target.End[1:], Token: j.req.Token, Round: chain.Round, Encrypted: chain.Encrypted,
+	}
+	for _, span := range without(j.target, j.excluded) {
+		state.Bounds = append(state.Bounds, span.Start, span.End)
+	}
+	return state
+}
+
+// continuesReplay reports whether a record is that of an earlier call of the same caller. For any other caller, the rows in the
+// target may have been written since, so they do not count as restored.
+func (j *job) continuesReplay(old *pb.ReplayState) bool {
+	return j.req.Token != "" && old.GetToken() == j.req.Token
+}
+
+// resumeReplay marks the keys of a replay as ingested if an earlier call has begun it.
+func (j *job) resumeReplay(ctx context.Context) error {
+	old, _, err := readState(ctx, j.cfg.Meta, j.replayKey())
+	if j.continuesReplay(old) {
+		j.update(func(p *pb.RestoreResponse) { j.done, p.Rows, p.Bytes = spansOf(old.Bounds), p.TotalRows, p.TotalBytes })
+	}
+	return err
+}
+
+// replay brings the ingested rows to the restore point.
+func (j *job) replay(ctx context.Context) error {
+	j.update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
+	r := &replayer{Service: j.Service, key: j.replayKey(), rate: j.req.BytesPerSecond, retry: j.retry}
+	r.report = func(round, changes uint64) {
+		j.update(func(p *pb.RestoreResponse) {
+			if p.Changes, p.Detail = p.Changes+changes, ""; round != 0 {
+				p.Rounds = round - j.point.Base.Start
+			}
+		})
+	}
+	if err := r.claim(ctx, func(old *pb.ReplayState) (*pb.ReplayState, error) {
+		if j.continuesReplay(old) {
+			return old, nil
+		}
+		return j.newState(), nil
+	}); err != nil {
+		return err
+	}
+	// From here on, a row of an ingestion no longer proves that its span is as the ingestion has left it.
+	if err := j.retry(ctx, func() error { return j.forgetIngestions(ctx) }); err != nil {
+		return err
+	}
+	storage, err := backup.Open(j.req.Url, j.cfg.Storage)
+	if err != nil {
+		return j.storageError(err)
+	}
+	defer storage.Close()
+	return r.replayTo(ctx, storage, j.point.Last)
+}
+
+// eachChangeFile passes to visit the files that a restore to the job's point replays, in order.
+func (j *job) eachChangeFile(ctx context.Context, storage backup.Storage, visit func(backup.ChangeFile) error) error {
+	chain := j.point.Chain()
+	return chain.Follow(ctx, storage, j.point.Last.Number, func(r *backup.Round) error {
+		files := r.Files()
+		if r.Number == j.point.Last.Number {
+			files = append(files, r.Overlay...)
+		}
+		for _, f := range files {
+			if err := visit(f); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// markerRows are the few rows below base.KeyspaceRoot that show which keyspaces exist, by their routing keys in the target.
+type markerRows struct {
+	rows map[string]backup.Row
+	keys []string // sorted; some may have no row any more
+}
+
+func isMarker(key []byte) bool {
+	if bytes.HasPrefix(key, catalogKey("")) {
+		return true
+	}
+	rest, ok := bytes.CutPrefix(key[1:], []byte(base.KeyspaceRoot))
+	if !ok || !bytes.HasSuffix(rest, []byte("/"+birthSuffix)) && !bytes.HasSuffix(rest, []byte("/"+headSuffix)) {
+		return false
+	}
+	return len(rowKey.Find(rest)) == len(rest)-1
+}
+
+func (m *markerRows) put(key []byte, row backup.Row) {
+	if i, found := slices.BinarySearch(m.keys, string(key)); !found {
+		m.keys = slices.Insert(m.keys, i, string(key))
+	}
+	m.rows[string(key)] = backup.Row{Value: bytes.Clone(row.Value), Version: row.Version}
+}
+
+// advance applies the changes up to the job's restore point to the rows of a span.
+func (m *markerRows) advance(ctx context.Context, j *job, span wire.Span) error {
+	moved := !bytes.Equal(j.from, j.to) && !bytes.HasPrefix(j.from, []byte(base.KeyspaceRoot)) // other keys may land below the root
+	apply := func(e *feed.Event) error {
+		switch step, ok := j.step(e); {
+		case !ok:
+		case e.Kind == feed.DeleteRange:
+			from, _ := slices.BinarySearch(m.keys, string(step.Key))
+			for ; from < len(m.keys) && m.keys[from] < string(step.Value); from++ {
+				delete(m.rows, m.keys[from])
+			}
+		case e.Kind == feed.Delete:
+			delete(m.rows, string(step.Key))
+		case span.Contains(step.Key) && isMarker(step.Key):
+			m.put(step.Key, backup.Row{Value: step.Value, Version: e.Version})
+		}
+		return nil
+	}
+	return j.withLocation(func(storage backup.Storage) error {
+		return j.eachChangeFile(ctx, storage, func(f backup.ChangeFile) error {
+			target, ok := j.translate(f.Span)
+			if _, overlaps := target.Within(span.Start, span.End); !ok || !overlaps || !f.Keyspaces && !moved {
+				return nil
+			}
+			return backup.ReadChanges(ctx, storage, f, apply)
+		})
+	})
+}
+
+func (m *markerRows) each(visit func(key []byte, row backup.Row) error) error {
+	for _, key := range slices.Sorted(maps.Keys(m.rows)) {
+		if err := visit([]byte(key), m.rows[key]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
