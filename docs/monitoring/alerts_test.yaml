@@ -258,6 +258,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddBackupOverdue", severity="warning"}', value: 1}
 
+  - name: an archive and a standby that stop
+    interval: 1m
+    input_series:
+      - {series: 'shardd_backup_archive_restore_point_timestamp_seconds{job="source", instance="n1"}', values: '0+60x10 600x20'}
+      - {series: 'shardd_restore_standby_restore_point_timestamp_seconds{job="standby", instance="n1"}', values: '0+60x10 600x20'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="SharddRestorePointOld", severity="warning"}', value: 2}
+
   - name: a keyspace that grows
     interval: 1m
     input_series:

@@ -8,7 +8,7 @@ import (
 )
 
 // The shard's side of a replay (docs/design/archive.md). The highest epoch that a shard has seen keeps out the late writes of a
-// worker that was given up (H8). The closed span keeps out all other writers while the cluster is a standby. Splits copy both, and
+// worker that was given up (H8). The closed span keeps out all other writers while the cluster is a standby (H9). Splits copy both, and
 // merges keep the newer ones.
 
 func (r *run) replay(op *wire.Op) {
