@@ -50,7 +50,14 @@ func recordedIndexes(t *testing.T, e *Engine) (indexes []uint64) {
 		indexes = append(indexes, index)
 		return nil
 	}
-	enough := func() bool { return len(indexes)%7 == 0 }
+	stopped := 0
+	enough := func() bool {
+		if len(indexes) < stopped+7 {
+			return false
+		}
+		stopped = len(indexes)
+		return true
+	}
 	for next := testutil.Result(e.ReadChanges(0, visit, enough))(t); next != 0; {
 		next = testutil.Result(e.ReadChanges(next, visit, enough))(t)
 	}

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -152,6 +153,11 @@ func (c archiveCluster) total(metric string) (sum float64) {
 	return sum
 }
 
+func denyAll(w http.ResponseWriter, _ *http.Request, _ string) bool {
+	s3test.Error(w, http.StatusForbidden, "AccessDenied")
+	return true
+}
+
 const imageBytes = "shardd_backup_archive_image_bytes_total"
 
 func timeOfPoint(s *pb.ArchiveState) string {
@@ -238,10 +244,7 @@ func TestAnArchiveOutlastsAnOutageOfItsDestination(t *testing.T) {
 			c := newArchiveStorage(t).startCluster(t, "p", 1, 2, func(cfg *Config) { cfg.Settings.ArchiveDiskBytes = limit })
 			c.put(1, "deleted", "soon")
 			before := c.startArchive(continuousSchedule())
-			c.s3.SetHook(func(w http.ResponseWriter, _ *http.Request, _ string) bool {
-				s3test.Error(w, http.StatusForbidden, "AccessDenied")
-				return true
-			})
+			c.s3.SetHook(denyAll)
 			c.check(c.db.All().Delete(testContext(t), []byte("k001-deleted")))
 			for i := range 50 {
 				c.put(i%2, fmt.Sprint(i%10), strings.Repeat(fmt.Sprint(i%7), 256<<10))
@@ -351,6 +354,101 @@ func wantBalance(t *testing.T, rows map[string]string) {
 	}
 }
 
+// Rules H1 and H3. The bank goes on while the archive writes an image, and after that.
+func TestARestorePointHasTheBatchesThatAreNotResolvedYet(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 3, 3, func(cfg *Config) { cfg.Settings.ArchiveDiskBytes = 1 })
+		delayLinks(t, c.procs)
+		stop := c.runBank()
+		defer stop()
+		first := c.startArchive(continuousSchedule())
+		c.s3.SetHook(denyAll)
+		for i := range 40 { // so that all nodes drop changes of every shard
+			c.put(i%3, "large", strings.Repeat("x", 256<<10))
+		}
+		c.s3.SetHook(nil)
+		var checked []*backup.Round
+		chain := backup.Chain{Timeline: backup.Timeline(first.Timeline), Round: first.Round}
+		for overlays := 0; overlays < 2 && len(checked) < 10; {
+			c.check(chain.Follow(testContext(t), c.storage(), c.awaitPoint().Round, func(r *backup.Round) error {
+				if overlays += len(r.Overlay); r.Point().Round == r.Number && (len(r.Overlay) > 0 || len(checked) < 2) {
+					checked = append(checked, r)
+				}
+				return nil
+			}))
+		}
+		stop()
+		if c.total(imageBytes) == 0 {
+			t.Error("there was no image")
+		}
+		for i, r := range checked {
+			testutil.Result(c.restoreAt(fmt.Sprint(r.Timeline, "/", r.Number), fmt.Sprint("r", i, "/")))(t)
+			wantBalance(t, c.scan(fmt.Sprint("r", i, "/")))
+		}
+	})
+}
+
+type roundTripFunc func(*http.Request) (*http.Response, error)
+
+func (f roundTripFunc) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
+
+// Rule H5.
+func TestADeposedCoordinatorCommitsNoRound(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		var armed atomic.Bool
+		held, release := make(chan struct{}), make(chan struct{})
+		storage.access = backup.WithS3Transport(storage.access, roundTripFunc(func(r *http.Request) (*http.Response, error) {
+			if r.Method == http.MethodPut && strings.HasSuffix(r.URL.Path, ".state") && armed.CompareAndSwap(true, false) {
+				close(held)
+				<-release
+			}
+			return storage.s3.RoundTrip(r)
+		}))
+		c := storage.startCluster(t, "p", 3, 1, nil)
+		first := c.startArchive(continuousSchedule())
+		armed.Store(true)
+		c.put(0, "a", "in the held round")
+		<-held
+		old := leaderOf(t, c.procs, 1)
+		eventually(t, "another coordinator", func(ctx context.Context) error {
+			_, err := old.admin().TransferLeader(ctx, &pb.TransferLeaderRequest{ShardId: 1, ToNode: 1 + old.id(t)%3})
+			return err
+		})
+		c.put(0, "b", "only in the round of the new coordinator")
+		c.awaitPoint()
+		close(release)
+		c.put(0, "c", "later")
+		if last := c.awaitPoint(); last.Timeline != first.Timeline {
+			t.Errorf("the timeline has changed: %v", last)
+		}
+		c.wantRestored("latest", "r/", c.scan("k"))
+	})
+}
+
+func TestARestoreToAPointGoesOnAtAnotherNodeButNotOverOtherRows(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 3, 2, nil)
+		c.put(0, "a", "in the backup")
+		c.startArchive(continuousSchedule())
+		c.put(1, "b", "in the archive")
+		at := timeOfPoint(c.awaitPoint())
+		c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			return r.Method == http.MethodGet && strings.HasSuffix(key, ".changes") && denyAll(w, r, key)
+		})
+		req := &pb.RestoreRequest{Url: s3URL, At: at, Prefix: []byte("k"), ToPrefix: []byte("r/"), Token: "first"}
+		if last, err := c.procs[0].restoreUntil(req, func(p *pb.RestoreResponse) bool { return p.Phase == "replaying" }); err == nil || last.GetPhase() != "replaying" {
+			t.Fatalf("the restore has ended with %v: %v", last, err)
+		}
+		c.s3.SetHook(nil)
+		if _, err := c.restoreAt(at, "r/"); !errors.Is(err, admin.ErrConflict) {
+			t.Errorf("another caller's restore over the rows: %v", err)
+		}
+		c.procs[1].mustRestore(req)
+		wantRows(t, "the resumed restore", c.scan("r/"), c.scan("k"))
+	})
+}
+
 func TestAStandbyTakesOverAfterTheLossOfItsSource(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		storage := newArchiveStorage(t)
@@ -407,10 +505,7 @@ func TestAStandbyWithoutItsArchiveIsPromotedOnlyByForce(t *testing.T) {
 		}
 		standby.check(standby.db.All().Delete(testContext(t), []byte("k000-own")))
 		testutil.Result(standby.admin.Restore(testContext(t), follow, nil))(t)
-		storage.s3.SetHook(func(w http.ResponseWriter, _ *http.Request, _ string) bool {
-			s3test.Error(w, http.StatusForbidden, "AccessDenied")
-			return true
-		})
+		storage.s3.SetHook(denyAll)
 		if _, err := standby.admin.Promote(testContext(t), false); !errors.Is(err, admin.ErrConflict) || !strings.Contains(err.Error(), "Its rows are those of") {
 			t.Errorf("promotion without the archive: %v", err)
 		}
@@ -420,6 +515,11 @@ func TestAStandbyWithoutItsArchiveIsPromotedOnlyByForce(t *testing.T) {
 		testutil.Result(standby.admin.Promote(testContext(t), true))(t)
 		wantRows(t, "the standby", standby.scan("k"), source.scan("k"))
 		standby.put(0, "own", "row")
+		storage.s3.SetHook(nil)
+		if _, err := standby.admin.Restore(testContext(t), follow, nil); !errors.Is(err, admin.ErrConflict) {
+			t.Errorf("a promoted cluster follows again: %v", err)
+		}
+		standby.put(0, "own", "still open")
 	})
 }
 

@@ -219,6 +219,7 @@ func (s Settings) withDefaults() Settings {
 	s.DownAfter = cmp.Or(s.DownAfter, defaults.DownAfter)
 	s.MergeAge = cmp.Or(s.MergeAge, defaults.MergeAge)
 	s.MaxViews = cmp.Or(s.MaxViews, defaults.MaxViews)
+	s.ArchiveInterval = cmp.Or(s.ArchiveInterval, defaults.ArchiveInterval)
 	s.ReportInterval = cmp.Or(s.ReportInterval, time.Second)
 	s.PlanInterval = cmp.Or(s.PlanInterval, time.Second)
 	s.StreamOps = cmp.Or(s.StreamOps, 16384)

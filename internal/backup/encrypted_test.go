@@ -19,6 +19,8 @@ import (
 	"testing/iotest"
 	"time"
 	"unicode/utf16"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
 )
 
 // The backups in testdata/encrypted1 have goldenKey.
@@ -232,7 +234,7 @@ func TestAMissingKeyAndDamageAreToldApart(t *testing.T) {
 	right, _ := openWithKeys(t, dir, goldenKey)
 	wrong, _ := openWithKeys(t, dir, otherKey)
 	for _, s := range []Storage{wrong, openDir(t, dir)} {
-		_, err := Verify(t.Context(), s, "", 0)
+		_, err := Verify(t.Context(), s, &pb.VerifyBackupRequest{Id: ""})
 		if !errors.Is(err, ErrKey) || errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), goldenKeyID+", but backup-key-file") {
 			t.Errorf("without the key: %v", err)
 		}
@@ -260,7 +262,7 @@ func TestAMissingKeyAndDamageAreToldApart(t *testing.T) {
 		}
 		for _, b := range bad {
 			check(errors.Join(os.Remove(path), os.WriteFile(path, b, 0o600)))
-			resp, err := Verify(t.Context(), right, m.ID, 0)
+			resp, err := Verify(t.Context(), right, &pb.VerifyBackupRequest{Id: m.ID})
 			if !errors.Is(err, ErrDamaged) && len(resp.GetProblems()) != 1 {
 				t.Fatalf("%s as %q: %v, %v", name, b, resp, err)
 			}

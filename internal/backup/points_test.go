@@ -2,8 +2,10 @@ package backup
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -41,7 +43,7 @@ func TestATimeIsReadOrItsFaultIsNamed(t *testing.T) {
 
 var archiveBegun = time.Date(2030, 1, 31, 12, 0, 0, 0, time.UTC)
 
-// writeArchive stores a backup, and a round with one change for each of seconds. The second round names the backup,
+// writeArchive stores a backup, and a round with three changes for each of seconds. The second round names the backup,
 // and each full thousand of seconds follows a gap.
 func writeArchive(t *testing.T, dir string, seconds ...int) Storage {
 	s, ctx := testutil.Result(Open(".", Access{Dir: dir}))(t), t.Context()
@@ -51,7 +53,9 @@ func writeArchive(t *testing.T, dir string, seconds ...int) Storage {
 	r := &Round{Timeline: 1, Number: 1, Cluster: "c"}
 	for _, second := range seconds {
 		w := &ChangeWriter{Storage: s, Timeline: r.Timeline, Round: r.Number}
-		testutil.Must(t, w.Add(ctx, &feed.Event{Kind: feed.Put, Key: []byte("\x02k"), Value: []byte("value"), Version: r.Number}))
+		testutil.Must(t, w.Add(ctx, &feed.Event{Kind: feed.DeleteRange, Key: []byte("\x02"), Value: []byte("\x03")}),
+			w.Add(ctx, &feed.Event{Kind: feed.Put, Key: []byte("\x02k"), Value: []byte("value"), Version: r.Number, Expiry: 99}),
+			w.Add(ctx, &feed.Event{Kind: feed.Delete, Key: []byte("\x02gone")}))
 		r.Waves = [][]Stream{{testutil.Result(w.Flush(ctx))(t)}}
 		r.Close(archiveBegun.Add(time.Duration(second)*time.Second), second%1000 == 0)
 		if r.Number == 2 {
@@ -122,6 +126,27 @@ func TestVerifyFindsDamageInAnArchive(t *testing.T) {
 				t.Errorf("problems: %q", resp.Problems)
 			}
 		})
+	}
+}
+
+// The files in testdata/archive1 must never change, because every later release has to read them.
+func TestTheFirstFormatOfArchivesIsRead(t *testing.T) {
+	s := testutil.Result(Open("archive1", Access{Dir: "testdata"}))(t)
+	defer s.Close()
+	source := testutil.Result(FindPoint(t.Context(), s, At{Time: archiveBegun.Add(25 * time.Second)}, ""))(t)
+	var got []string
+	chain := source.Chain()
+	testutil.Must(t, chain.Follow(t.Context(), s, source.Last.Number, func(r *Round) error {
+		return ReadChanges(t.Context(), s, r.Files()[0], func(e *feed.Event) error {
+			got = append(got, fmt.Sprintf("%d %q %q %d %d", e.Kind, e.Key, e.Value, e.Version, e.Expiry))
+			return nil
+		})
+	}))
+	round := func(n int) []string {
+		return []string{`3 "\x02" "\x03" 0 0`, fmt.Sprintf(`1 "\x02k" "value" %d 99`, n), `2 "\x02gone" "" 0 0`}
+	}
+	if want := append(round(2), round(3)...); !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }
 

@@ -1,0 +1,69 @@
+package main
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/node"
+)
+
+func TestARestoreToATimeAndAStandby(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		dir := t.TempDir()
+		tune := func(c *node.Config) { c.Settings.Backup.Dir = dir }
+		u, standby := newBackupUser(t, tune), newBackupUser(t, tune)
+		u.run("backup restore prod --at latest", cli.ExitNotFound, "has no restore points")
+		u.run("backup schedule set prod prod --continuous --prefix user/", 0, "a backup begins now")
+		u.run("backup schedule set other prod --continuous", cli.ExitConflict, "only one archive")
+		u.run("backup schedule list", 0, "full, continuous")
+		awaitPoint := func() (at string) {
+			since := time.Now().UTC().Add(time.Millisecond).Format(backup.TimeLayout)
+			u.until("a restore point", func() bool {
+				m := regexp.MustCompile(`the newest restore point is (\S+), .* ago`).FindStringSubmatch(u.run("backup status", 0, "archive at prod"))
+				if m != nil {
+					at = m[1]
+				}
+				return at > since
+			})
+			return at
+		}
+		awaitPoint()
+		u.run("put user/1 ada", 0, "")
+		before := awaitPoint()
+		u.run("del user/1", 0, "")
+		u.run("put user/2 bob", 0, "")
+		awaitPoint()
+		u.run("backup status -o json", 0, `"kind": ?"archive"(?s:.*)"lag_ms"`)
+		u.run("backup list prod", 0, `restore --at.*\n +\S+Z to \S+Z \(timeline [0-9a-f]{16}, rounds \d+ to \d+\)`)
+		u.run("backup verify prod", 0, `is intact: .* and \d+ rounds of the archive`)
+		u.run("backup verify --direct "+dir+"/prod", 0, "rounds of the archive")
+
+		restore := "backup restore prod user/ --prefix --to-prefix old/ "
+		u.run(restore+"--at 2030-01-31T11:58", cli.ExitUsage, "no time zone")
+		u.run(restore+"--at=", cli.ExitUsage, "not a time")
+		u.run(restore+"--at 2040-01-31T11:58Z", cli.ExitNotFound, "after the newest restore point")
+		u.run("backup restore prod "+before, cli.ExitUsage, "give it with --at")
+		u.run(restore+"--dry-run --at "+before, 0, "would replay .* up to "+before)
+		u.run(restore+"--at "+before, 0, "replayed 1 change of the archive; the data is that of "+before)
+		if rows := u.run("scan old/ --prefix", 0, "ada"); strings.Contains(rows, "bob") {
+			t.Errorf("restored %s", rows)
+		}
+
+		standby.run("backup promote --yes --force", cli.ExitConflict, "not a standby")
+		standby.run("backup restore prod --follow --at "+before, cli.ExitUsage, "only choose a timeline")
+		standby.run("backup restore prod --follow", 0, "the cluster is a standby, and has the data of")
+		standby.run("backup status", 0, "standby of prod: following, at .* ago")
+		standby.run("put user/3 eve", cli.ExitUsage, "until `shardctl backup promote`")
+		standby.run("backup restore prod", cli.ExitConflict, "is a standby for keys of the target")
+		standby.run("backup promote", cli.ExitUsage, "--yes")
+		standby.run("backup promote --yes", 0, "the standby is promoted, and has the data of")
+		standby.run("put user/3 eve", 0, "")
+		standby.run("get user/2", 0, "bob")
+		standby.run("backup status", 0, "standby of prod: promoted")
+	})
+}
