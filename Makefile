@@ -36,8 +36,9 @@ test-languages: ## the Python and Node.js programs of the docs, and curl, while 
 ci: ## what has to pass before a change lands
 	bash .ci/run
 
+# The only place that has the version. The release program puts it into the binaries, the image and the chart.
 VERSION = 0.2.0
-release: ## archives, packages, image and manifests, into build/release-VERSION; takes Go and git
+release: ## archives, packages, image, chart and manifests, into build/release-VERSION; takes Go and git
 	go run -C tools ./release $(VERSION)
 
 release-check: ## install, start, upgrade and remove each of them in a throw-away root; the script lists the tools that it takes

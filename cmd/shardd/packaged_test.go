@@ -105,33 +105,7 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 			nodes++
 		}
 	}
-	dec := yaml.NewDecoder(strings.NewReader(packaged(t, "kubernetes/shardd.yaml")))
-	for {
-		var object struct {
-			Kind string
-			Spec struct {
-				Template struct {
-					Spec struct {
-						Containers []struct{ Args []string }
-						SharePIDs  bool `yaml:"shareProcessNamespace"`
-					}
-				}
-			}
-		}
-		if dec.Decode(&object) != nil {
-			break // the end; the test of tools/release reads the manifests strictly
-		}
-		if object.Kind == "StatefulSet" {
-			args := strings.Join(object.Spec.Template.Spec.Containers[0].Args, "\n")
-			args = strings.NewReplacer("$(POD_NAME)", "shardd-0", "$(POD_NAMESPACE)", "default").Replace(args)
-			checkStart(t, "kubernetes/shardd.yaml", strings.Split(args, "\n"))
-			if !object.Spec.Template.Spec.SharePIDs {
-				t.Error("kubernetes/shardd.yaml: the node runs as process 1, which a crash ends with exit code 2")
-			}
-			nodes++
-		}
-	}
-	if nodes != 4 {
-		t.Errorf("%d nodes found, want three of compose.yaml and one of Kubernetes", nodes)
+	if nodes != 3 {
+		t.Errorf("%d nodes found in compose.yaml, want three", nodes)
 	}
 }

@@ -144,15 +144,6 @@ func (r *release) image() error {
 	return writeTar(filepath.Join(r.out, "shardd-"+r.version+"-image.tar.gz"), "", all, r.date)
 }
 
-// manifests copies what `kubectl apply` takes.
-func (r *release) manifests() error {
-	b, err := os.ReadFile(r.file("kubernetes/shardd.yaml"))
-	if err != nil {
-		return err
-	}
-	return os.WriteFile(filepath.Join(r.out, "shardd-"+r.version+"-kubernetes.yaml"), b, 0o644)
-}
-
 // checksums lists all files as `sha256sum --check` reads them.
 func (r *release) checksums() error {
 	files, err := filepath.Glob(filepath.Join(r.out, "*"))

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"compress/gzip"
 	_ "embed"
 	"errors"
@@ -74,6 +75,24 @@ func (r *release) compile(t target) error {
 		"GOTOOLCHAIN=" + strings.TrimSpace(toolchain)},
 		"go", "build", "-trimpath", "-buildvcs=true", "-ldflags=-s -w", "-o", r.binaries(t)+string(filepath.Separator), "./cmd/shardd", "./cmd/shardctl")
 	return err
+}
+
+// noVersion stands for the version in the files that a release ships.
+const noVersion = "0.0.0-dev"
+
+// writeVersion puts the version into those files of the clone. It must run after the compiler, which would otherwise mark the
+// binaries as built from a modified checkout.
+func (r *release) writeVersion() error {
+	for _, name := range []string{"chart/Chart.yaml", "image/Dockerfile", "image/compose.yaml"} {
+		text, err := os.ReadFile(r.file(name))
+		if err != nil {
+			return err
+		}
+		if err := os.WriteFile(r.file(name), bytes.ReplaceAll(text, []byte(noVersion), []byte(r.version)), 0o644); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (r *release) binaries(t target) string { return filepath.Join(r.bin, t.os+"-"+t.arch) }

@@ -1,8 +1,8 @@
 // Command release builds what users install, out of the last commit: archives for Linux and macOS, .deb and .rpm packages, the
-// context of a container image and Kubernetes manifests, with their checksums. It needs Go and git only, uploads nothing and
-// tags nothing.
+// context of a container image, a Helm chart and Kubernetes manifests, with their checksums. It needs Go and git only, uploads
+// nothing and tags nothing. `make release` runs it with the version in the Makefile:
 //
-//	go run -C tools ./release 0.2.0
+//	go run -C tools ./release VERSION
 //
 // All of it lies in build/release-VERSION then. The same commit gives the same bytes.
 package main
@@ -37,7 +37,7 @@ var versions = regexp.MustCompile(`^[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?$`)
 
 func run(root, version string, targets []string) (err error) {
 	if !versions.MatchString(version) {
-		return fmt.Errorf("version %q: want three numbers, such as 0.2.0 or 0.2.0-rc.1", version)
+		return fmt.Errorf("version %q: want three numbers, such as 1.2.3 or 1.2.3-rc.1", version)
 	}
 	if root, err = filepath.Abs(root); err != nil {
 		return err
@@ -65,7 +65,9 @@ func run(root, version string, targets []string) (err error) {
 			return err
 		}
 	}
-	steps := []func() error{r.writeManual, r.writeLicenses, r.archives, r.packages, r.image, r.manifests, r.checksums}
+	steps := []func() error{
+		r.writeManual, r.writeLicenses, r.writeVersion, r.archives, r.packages, r.image, r.helmChart, r.manifests, r.checksums,
+	}
 	for _, step := range steps {
 		if err := step(); err != nil {
 			return err

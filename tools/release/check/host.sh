@@ -93,9 +93,8 @@ check_compose() {
 }
 
 # A real API server validates more than a schema does: immutable fields and the "restricted" pod security standard. No pod runs.
-check_kubernetes() {
-	local manifest=$RELEASE_DIR/shardd-$VERSION-kubernetes.yaml
-	local kubectl=(kubectl --kubeconfig /dev/null --cache-dir cache --server https://127.0.0.1:6443
+start_apiserver() {
+	kubectl=(kubectl --kubeconfig /dev/null --cache-dir cache --server https://127.0.0.1:6443
 		--certificate-authority certs/apiserver.crt --token check --warnings-as-errors)
 	hash etcd kube-apiserver kubectl
 	openssl genrsa -out accounts.key 2048
@@ -106,6 +105,11 @@ check_kubernetes() {
 		--service-account-key-file accounts.key --service-account-signing-key-file accounts.key &
 	eventually "${kubectl[@]}" get --raw /readyz
 	eventually "${kubectl[@]}" label namespace default pod-security.kubernetes.io/warn=restricted
+}
+
+check_kubernetes() {
+	local manifest=$RELEASE_DIR/shardd-$VERSION-kubernetes.yaml
+	start_apiserver
 	"${kubectl[@]}" apply --validate=strict -f "$manifest"
 
 	# No controller runs here that would delete the finished job.
@@ -113,6 +117,27 @@ check_kubernetes() {
 	"${kubectl[@]}" delete job shardd-init
 	sed "s/image: shardd:$VERSION/image: shardd:next/" "$manifest" | "${kubectl[@]}" apply -f - | grep 'statefulset.* configured'
 	"${kubectl[@]}" delete -f "$manifest"
+}
+
+# The chart takes over from the plain manifests, and is then upgraded while its job still exists.
+check_helm() {
+	local chart=$RELEASE_DIR/shardd-$VERSION-chart.tgz
+	local helm=(env HOME="$PWD" helm --kubeconfig /dev/null --kube-apiserver https://127.0.0.1:6443 --kube-ca-file certs/apiserver.crt
+		--kube-token check)
+	local features=(--set tls.secret=nodes,tls.adminSecret=admin,etcd.enabled=true,spread.zoneLabel=true
+		--set backup.url=prod,backup.claim=shared,backup.keySecret=keys,backup.incremental=true)
+	hash helm
+	start_apiserver
+	"${helm[@]}" template other "$chart" "${features[@]}" | "${kubectl[@]}" apply --validate=strict --dry-run=server -f -
+
+	"${kubectl[@]}" apply -f "$RELEASE_DIR/shardd-$VERSION-kubernetes.yaml"
+	"${kubectl[@]}" delete job shardd-init
+	"${helm[@]}" install shardd "$chart" --set etcd.enabled=true --take-ownership --force-conflicts
+	"${kubectl[@]}" get statefulset shardd -o yaml | grep "image: shardd:$VERSION"
+	"${helm[@]}" upgrade shardd "$chart" "${features[@]}" --set image.tag=next,replicas=5
+	[ "$("${kubectl[@]}" get jobs -o name)" = job.batch/shardd-init-2 ]
+	"${helm[@]}" uninstall shardd
+	[ -z "$("${kubectl[@]}" get statefulsets,jobs -o name)" ]
 }
 
 # The last commit is served as the release by a module proxy in a directory. The module cache is a private one, since the real one

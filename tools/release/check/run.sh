@@ -13,6 +13,7 @@
 #   image           buildah
 #   compose         docker-compose (version 2 or later), no engine
 #   kubernetes      etcd, kube-apiserver, kubectl, openssl
+#   helm            the same, and helm (version 4 or later)
 #   module          go
 #
 # RELEASE_DIR names another directory of release files. WORK_DIR keeps the logs, the Debian root (debian/) and the binaries of the
@@ -21,7 +22,7 @@ set -euo pipefail
 
 export VERSION=${1:?usage: run.sh VERSION [CHECK...]}
 shift
-[ $# -gt 0 ] || set -- files tar deb rpm arm64 image compose kubernetes module
+[ $# -gt 0 ] || set -- files tar deb rpm arm64 image compose kubernetes helm module
 if [ "$(id -u)" != 0 ]; then
 	echo "the checks make namespaces and boot a container: run them as root" >&2
 	exit 2

@@ -1,6 +1,6 @@
 # The image contains only the two static binaries and the public CA roots. It has no shell and no packages.
 #
-#   docker build -t shardd:0.2.0 - <shardd-0.2.0-image.tar.gz
+#   docker build -t shardd:0.0.0-dev - <shardd-0.0.0-dev-image.tar.gz
 FROM scratch
 ARG TARGETARCH
 COPY LICENSE THIRD-PARTY-LICENSES /licenses/

@@ -7,7 +7,7 @@
 name: shardd
 
 x-node: &node
-  image: shardd:0.2.0
+  image: shardd:0.0.0-dev
   build: .
   restart: unless-stopped
   init: true # as PID 1, a crashing node would exit with code 2, which means a bad setting
@@ -32,7 +32,7 @@ services: # with --join, a node that has lost its volume returns as a new node
     command: [start, --advertise=n3:7400, "--join=n1:7400,n2:7400"]
     volumes: ["n3:/data"]
   init: # creates the cluster and exits; running it again changes nothing
-    image: shardd:0.2.0
+    image: shardd:0.0.0-dev
     entrypoint: [/usr/bin/shardctl]
     command: [init, "n1:7400", "n2:7400", "n3:7400"]
     restart: on-failure

@@ -1,0 +1,156 @@
+package main
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"text/template"
+
+	"github.com/Masterminds/sprig/v3"
+	"sigs.k8s.io/yaml"
+)
+
+// helmChart packs the chart, together with the schema of its values.
+func (r *release) helmChart() error {
+	dir := r.file("chart")
+	defaults, err := readValues(dir)
+	if err != nil {
+		return err
+	}
+	root := schemaOf(defaults)
+	root.Properties["global"] = schema{Type: "object"}    // Helm passes it to a chart that is part of another one
+	root.Properties["resources"] = schema{Type: "object"} // Kubernetes knows more resources than the defaults name
+	text, err := json.MarshalIndent(root, "", "  ")
+	if err != nil {
+		return err
+	}
+	const schemaName = "values.schema.json"
+	if err := os.WriteFile(filepath.Join(r.manual, schemaName), text, 0o644); err != nil {
+		return err
+	}
+	all := []entry{{schemaName, filepath.Join(r.manual, schemaName), 0o644}, {"LICENSE", filepath.Join(r.src, "LICENSE"), 0o644}}
+	err = fs.WalkDir(os.DirFS(dir), ".", func(name string, d fs.DirEntry, err error) error {
+		if err == nil && !d.IsDir() {
+			all = append(all, entry{name, filepath.Join(dir, filepath.FromSlash(name)), 0o644})
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return writeTar(filepath.Join(r.out, "shardd-"+r.version+"-chart.tgz"), "shardd", all, r.date)
+}
+
+// values are the values of a chart, as decoded from YAML.
+type values = map[string]any
+
+func readValues(chart string) (v values, err error) {
+	text, err := os.ReadFile(filepath.Join(chart, "values.yaml"))
+	if err != nil {
+		return nil, err
+	}
+	err = yaml.UnmarshalStrict(text, &v)
+	return v, err
+}
+
+// schema is a JSON schema.
+type schema struct {
+	Type       string            `json:"type"`
+	Properties map[string]schema `json:"properties,omitempty"`
+	Additional *bool             `json:"additionalProperties,omitempty"`
+}
+
+// schemaOf derives a schema from a default value, so that Helm rejects a misspelt name or a wrong type. A map whose default is empty
+// may have any keys.
+func schemaOf(value any) schema {
+	switch value := value.(type) {
+	case values:
+		s := schema{Type: "object", Properties: map[string]schema{}, Additional: new(len(value) == 0)}
+		for name, v := range value {
+			s.Properties[name] = schemaOf(v)
+		}
+		return s
+	case []any:
+		return schema{Type: "array"}
+	case bool:
+		return schema{Type: "boolean"}
+	case float64:
+		return schema{Type: "integer"}
+	}
+	return schema{Type: "string"}
+}
+
+const manifestsHeader = `# A Shardd cluster of three nodes:
+#
+#   kubectl apply -f shardd-%[1]s-kubernetes.yaml
+#   kubectl exec shardd-0 -- shardctl health --wait --timeout 2m
+#
+# Programs in Kubernetes reach it at shardd-client.NAMESPACE.svc:7400. The image is built from shardd-%[1]s-image.tar.gz; put the
+# registry to which you push it before its name.
+#
+# Without certificates, anyone who can reach the pods has full access. This file is the Helm chart shardd-%[1]s-chart.tgz with its
+# default values. Use the chart for TLS, the etcd port and backups.
+`
+
+// manifests writes what `kubectl apply` takes, which is the chart with its default values.
+func (r *release) manifests() error {
+	defaults, err := readValues(r.file("chart"))
+	if err != nil {
+		return err
+	}
+	objects, err := r.render(helmRelease{Name: "shardd", Revision: 1, IsInstall: true}, defaults)
+	if err != nil {
+		return err
+	}
+	text := fmt.Appendf(nil, manifestsHeader, r.version)
+	for _, name := range slices.Sorted(maps.Keys(objects)) {
+		text = fmt.Appendf(text, "---\n%s\n", objects[name])
+	}
+	return os.WriteFile(filepath.Join(r.out, "shardd-"+r.version+"-kubernetes.yaml"), text, 0o644)
+}
+
+// helmRelease is one installation of the chart, which templates see as .Release.
+type helmRelease struct {
+	Name      string
+	Revision  int
+	IsInstall bool
+}
+
+// render does the work of `helm template`, so that neither a release nor its tests need Helm. It returns the Kubernetes objects by the
+// names of their templates. Unlike Helm, it fails if a template uses a value that v lacks.
+func (r *release) render(as helmRelease, v values) (map[string]string, error) {
+	t := template.New("").Option("missingkey=error")
+	include := func(name string, data any) (string, error) {
+		var b strings.Builder
+		err := t.ExecuteTemplate(&b, name, data)
+		return b.String(), err
+	}
+	toYAML := func(v any) (string, error) {
+		text, err := yaml.Marshal(v)
+		return string(bytes.TrimSuffix(text, []byte("\n"))), err
+	}
+	t.Funcs(sprig.HermeticTxtFuncMap()).Funcs(template.FuncMap{"include": include, "toYaml": toYAML})
+	if _, err := t.ParseFS(os.DirFS(r.file("chart/templates")), "*"); err != nil {
+		return nil, err
+	}
+	data := map[string]any{"Values": v, "Release": as, "Chart": struct{ AppVersion string }{r.version}}
+	objects := map[string]string{}
+	for _, file := range t.Templates() {
+		if path.Ext(file.Name()) != ".yaml" {
+			continue
+		}
+		text, err := include(file.Name(), data)
+		if err != nil {
+			return nil, err
+		}
+		objects[file.Name()] = strings.TrimSpace(text)
+	}
+	return objects, nil
+}

@@ -1,0 +1,71 @@
+{{/* Rejects values that are out of range or contradict each other. The schema of a released chart rejects unknown names and wrong types. */}}
+{{- define "shardd.check" }}
+{{- $name := include "shardd.name" . }}
+{{- if not (regexMatch "^[a-z]([a-z0-9-]{0,50}[a-z0-9])?$" $name) }}
+  {{- fail (printf "%q cannot name a StatefulSet and a Service: set fullnameOverride to at most 52 lower-case letters, digits and hyphens that begin with a letter" $name) }}
+{{- end }}
+{{- if lt (int .Values.replicas) 1 }}
+  {{- fail "replicas must be at least 1" }}
+{{- end }}
+{{- range $key, $value := pick .Values.spread "machines" "zones" }}
+  {{- if not (has $value (list "required" "preferred")) }}
+    {{- fail (printf "spread.%s is %q: give required or preferred" $key $value) }}
+  {{- end }}
+{{- end }}
+
+{{- with .Values.tls }}
+  {{- if ne (empty .secret) (empty .adminSecret) }}
+    {{- fail "tls.secret and tls.adminSecret are needed together: the first has the certificates of the nodes, and the second that of an admin" }}
+  {{- end }}
+{{- end }}
+
+{{- with .Values.etcd }}
+  {{- if and (not .enabled) (or .advertise (not (has .keyspace (list "default" "")))) }}
+    {{- fail "etcd.keyspace and etcd.advertise have no effect without the etcd port: set etcd.enabled to true" }}
+  {{- end }}
+  {{- if and .keyspace (not (regexMatch "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$" .keyspace)) }}
+    {{- fail (printf "etcd.keyspace is %q: give up to 63 lower-case letters, digits and hyphens that begin with a letter" .keyspace) }}
+  {{- end }}
+  {{- if and .advertise (not (regexMatch "^[^/]+:[0-9]+$" .advertise)) }}
+    {{- fail (printf "etcd.advertise is %q: give HOST:PORT, without a scheme" .advertise) }}
+  {{- end }}
+{{- end }}
+
+{{- with .Values.backup }}
+  {{- if not .url }}
+    {{- range $key, $value := . }}
+      {{- if and (kindIs "bool" $value) $value }}
+        {{- fail (printf "backup.%s has no effect without scheduled backups: set backup.url" $key) }}
+      {{- end }}
+    {{- end }}
+  {{- else if not (regexMatch "^(s3://[^/?@][^?@]*|\\w[\\w.-]*(/\\w[\\w.-]*)*)$" .url) }}
+    {{- fail "backup.url must be s3://BUCKET/PATH without credentials, or the name of a directory in the volume backup.claim" }}
+  {{- else if and (hasPrefix "s3://" .url) (not .s3.endpoint) }}
+    {{- fail "backup.url is in S3: set backup.s3.endpoint" }}
+  {{- else if and (not (hasPrefix "s3://" .url)) (not .claim) }}
+    {{- fail "backup.url names a directory: set backup.claim to a volume that all nodes share, or give s3://BUCKET/PATH" }}
+  {{- end }}
+  {{- if not (regexMatch "^\\s*(@[a-z]+|@every\\s+\\S+|\\S+(\\s+\\S+){4})\\s*$" .cron) }}
+    {{- fail (printf "backup.cron is %q: give the five fields of crontab, @hourly, @daily, @weekly or \"@every 6h\"" .cron) }}
+  {{- end }}
+  {{- if lt (int .keep) 1 }}
+    {{- fail "backup.keep must be at least 1" }}
+  {{- end }}
+  {{- if and .keySecret (not (or .claim .s3.endpoint)) }}
+    {{- fail "backup.keySecret has no effect without a place for backups: set backup.claim or backup.s3.endpoint" }}
+  {{- end }}
+{{- end }}
+
+{{- with .Values.backup.s3 }}
+  {{- $role := not (has (get $.Values.settings "backup-s3-auth") (list "" "keys")) }}
+  {{- if not .endpoint }}
+    {{- if or .region .credentialsSecret .caSecret }}
+      {{- fail "the values in backup.s3 have no effect without backup.s3.endpoint: set it to https://HOST[:PORT]" }}
+    {{- end }}
+  {{- else if not (regexMatch "^https?://[^/?@]+/?$" .endpoint) }}
+    {{- fail "backup.s3.endpoint must have the form https://HOST[:PORT] or http://HOST[:PORT]" }}
+  {{- else if eq $role (not (empty .credentialsSecret)) }}
+    {{- fail "S3 needs one source of credentials: set either backup.s3.credentialsSecret, or settings.backup-s3-auth for a role" }}
+  {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,9 @@
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ include "shardd.name" . | quote }}
+  labels: {{ include "shardd.labels" . }}
+spec: # a shard is available while a majority of its replicas are up
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{ include "shardd.labels" . }}

@@ -1,0 +1,80 @@
+{{- /*
+The Job is not a hook, because "helm install --wait" runs hooks only once the pods are ready, and they become ready only once the Job
+has run. Its pod template is immutable, so each upgrade gets a Job with a new name. The image has no shell, so each command has a
+container of its own. All commands are idempotent, and Kubernetes repeats those that fail.
+*/}}
+{{- $name := include "shardd.name" . }}
+
+{{- /* The first three nodes found the cluster, and the others join it. */}}
+{{- $founders := list }}
+{{- range until (min 3 .Values.replicas | int) }}
+  {{- $founders = append $founders (printf "%s-%d.%[1]s:7400" $name .) }}
+{{- end }}
+{{- $init := concat (list "init" "--timeout=1m") $founders }}
+{{- $connect := list "--timeout=1m" (print "--endpoints=" (join "," $founders)) }}
+
+{{- /* These commands run side by side after init. */}}
+{{- $commands := dict }}
+{{- with .Values.etcd }}
+  {{- /* An upgrade must not replace a deleted keyspace by an empty one, and "create" fails once the limits have been changed. */}}
+  {{- if and .enabled .keyspace .createKeyspace $.Release.IsInstall }}
+    {{- $_ := set $commands "keyspace" (concat (list "keyspace" "create" .keyspace) $connect) }}
+  {{- end }}
+{{- end }}
+{{- with .Values.backup }}
+  {{- if .url }}
+    {{- $args := list "backup" "schedule" "set" $name .url (print "--cron=" .cron) (print "--keep=" (int .keep)) }}
+    {{- if .incremental }}{{ $args = append $args "--incremental" }}{{ end }}
+    {{- $_ := set $commands "backup" (concat $args $connect) }}
+  {{- end }}
+{{- end }}
+
+{{- define "shardd.shardctl" -}}
+- name: {{ .name }}
+  image: {{ include "shardd.image" .root }}
+  command: [/usr/bin/shardctl]
+  args: {{ toJson .args }}
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {memory: 128Mi}
+  {{- include "shardd.containerSecurity" . | nindent 2 }}
+  {{- if .root.Values.tls.secret }}
+  env: {{- include "shardd.adminEnv" . | nindent 4 }}
+  volumeMounts:
+    - {name: secrets, mountPath: /etc/shardd, readOnly: true}
+  {{- end }}
+{{- end -}}
+
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-init{{ if not .Release.IsInstall }}-{{ .Release.Revision }}{{ end }}
+  labels: {app.kubernetes.io/name: {{ $name }}-init}
+spec: # creates the cluster, unless it exists
+  backoffLimit: 30
+  ttlSecondsAfterFinished: 300 # a Job's image is immutable, so a leftover Job would break applying the next release
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: {{ $name }}-init}
+    spec:
+      restartPolicy: OnFailure
+      {{- include "shardd.pod" . | nindent 6 }}
+      {{ if $commands }}initContainers{{ else }}containers{{ end }}:
+        {{- include "shardd.shardctl" (dict "root" $ "name" "init" "args" $init) | nindent 8 }}
+      {{- with $commands }}
+      containers:
+        {{- range $container, $args := . }}
+        {{- include "shardd.shardctl" (dict "root" $ "name" $container "args" $args) | nindent 8 }}
+        {{- end }}
+      {{- end }}
+      {{- with .Values.tls.secret }}
+      volumes:
+        - name: secrets
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - secret:
+                  name: {{ quote . }}
+                  items: [{key: ca.crt, path: ca.crt}]
+              {{- include "shardd.adminFiles" $ | nindent 14 }}
+      {{- end }}
