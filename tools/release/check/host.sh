@@ -132,7 +132,7 @@ check_helm() {
 
 	"${kubectl[@]}" apply -f "$RELEASE_DIR/shardd-$VERSION-kubernetes.yaml"
 	"${kubectl[@]}" delete job shardd-init
-	"${helm[@]}" install shardd "$chart" --set etcd.enabled=true --take-ownership --force-conflicts
+	"${helm[@]}" install shardd "$chart" --set etcd.enabled=true --take-ownership --server-side=false
 	"${kubectl[@]}" get statefulset shardd -o yaml | grep "image: shardd:$VERSION"
 	"${helm[@]}" upgrade shardd "$chart" "${features[@]}" --set image.tag=next,replicas=5
 	[ "$("${kubectl[@]}" get jobs -o name)" = job.batch/shardd-init-2 ]
