@@ -33,9 +33,9 @@ var examples = []example{
 	{name: "folder", values: `
 tls: {secret: nodes, adminSecret: admin}
 etcd: {enabled: true, keyspace: prod, advertise: "$(POD_NAME).example.com:12379"}
-backup: {url: nightly, claim: shared, keySecret: keys, cron: "30 2 * * *", incremental: true, keep: 14}`,
+backup: {url: nightly, claim: shared, keySecret: keys, cron: "30 2 * * *", incremental: true, continuous: true, keep: 14}`,
 		has: []string{"--tls-cert=", "--etcd-keyspace=prod", "--etcd-advertise=$(POD_NAME).example.com:12379", `"keyspace","create","prod"`,
-			"--backup-dir=", "--backup-key-file=", `"nightly","--cron=30 2 * * *","--keep=14","--incremental"`}},
+			"--backup-dir=", "--backup-key-file=", `"nightly","--cron=30 2 * * *","--keep=14","--incremental","--continuous"`}},
 	{name: "S3", values: `
 etcd: {enabled: true, keyspace: ""}
 backup:

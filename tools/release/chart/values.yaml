@@ -63,6 +63,7 @@ backup:
   url: ""
   cron: "@daily" # in UTC
   incremental: false
+  continuous: false # also copy all changes, so that any time since the oldest backup can be restored
   keep: 7 # number of backups
   # Existing PersistentVolumeClaim for backups to a directory. It must be ReadWriteMany, and writable for user 65532.
   claim: ""

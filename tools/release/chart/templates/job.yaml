@@ -25,6 +25,7 @@ container of its own. All commands are idempotent, and Kubernetes repeats those 
   {{- if .url }}
     {{- $args := list "backup" "schedule" "set" $name .url (print "--cron=" .cron) (print "--keep=" (int .keep)) }}
     {{- if .incremental }}{{ $args = append $args "--incremental" }}{{ end }}
+    {{- if .continuous }}{{ $args = append $args "--continuous" }}{{ end }}
     {{- $_ := set $commands "backup" (concat $args $connect) }}
   {{- end }}
 {{- end }}
