@@ -114,7 +114,7 @@ func (c archiveCluster) storage() backup.Storage {
 func (c archiveCluster) scan(prefix string) map[string]string {
 	c.t.Helper()
 	rows := map[string]string{}
-	for row, err := range c.db.Prefix([]byte(prefix)).Scan(testContext(c.t)) {
+	for row, err := range c.db.Prefix([]byte(prefix)).Scan(testContext(c.t), client.WithExpiry()) {
 		c.check(err)
 		rows["k"+strings.TrimPrefix(string(row.Key), prefix)] = string(row.Value)
 		if !row.Expires.IsZero() {
