@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -20,6 +21,7 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const (
@@ -31,13 +33,15 @@ const (
 	// faultsPerRound come one after the other under one load, whose history is judged at the end of the round. The short run
 	// has all kinds of faults in one round.
 	faultsPerRound = 6
+	// criticalSpace is the free space of a full disk, which is below the nodes' critical limit.
+	criticalSpace = 12 << 20
 )
 
 // nemesis hurts a cluster of five nodes and 64 shards in every way that the other tests try alone, one after the other and
 // under load, while the placement driver works. After each fault every shard takes writes within ten seconds, and
 // `shardctl health` tells the truth: it fails while something is wrong, and passes once that is mended. The nodes
 // begin with the first release. Once all are upgraded, transactions, counters, expiring rows and watches run beside the
-// plain load.
+// plain load, and a continuous schedule archives all keys.
 type nemesis struct {
 	t        *testing.T
 	c        *harness.Cluster
@@ -46,6 +50,7 @@ type nemesis struct {
 	counted  *txnMetrics            // set with txns
 	rnd      *rand.Rand
 	disks    []*harness.Disk // nil where this machine lets a test make none
+	full     *harness.Disk   // the disk that is being kept full
 	older    []int           // nodes that still run the release before
 	rotten   int             // the node whose disk flips bits: damage is met late, and two such disks may hold two replicas of three
 	flipped  []int           // nodes whose logs may hold damage that nothing has met
@@ -89,6 +94,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	n := &nemesis{t: t, c: harness.New(t, today, nemesisNodes), rnd: rand.New(rand.NewPCG(seed, 0)),
 		count: map[string]int{}, jobsDone: map[string]int{}, worst: map[string]time.Duration{}}
 	n.rotten = n.victim()
+	testutil.Must(t, os.Mkdir(n.backupDir(), 0o700))
 	for i, nd := range n.c.Nodes {
 		nd.Balance = true
 		nd.Args = append(nd.Args, "--memtable", "8MiB", "--cache", "16MiB", "--entry-cache", "16MiB", "--row-cache", "8MiB",
@@ -171,6 +177,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	if n.txns != nil {
 		n.counted.waitNoParts()
 		n.txns.WaitSwept()
+		n.checkArchive()
 		n.txns.Report()
 		n.counted.report()
 		t.Logf("jobs done beside transactions: %v", n.jobsDone)
@@ -197,6 +204,9 @@ func (n *nemesis) run(f *fault) {
 	if f.ill {
 		n.c.Until("health fails during: "+f.name, func(context.Context) error {
 			if out, _, code := n.c.Ctl("health"); code != 4 {
+				if n.full != nil { // the node has freed the log that it kept for the archive
+					n.full.Fill(criticalSpace)
+				}
 				time.Sleep(healthGap)
 				return fmt.Errorf("exit code %d:\n%s", code, out)
 			}
@@ -316,9 +326,12 @@ func (n *nemesis) cut() (mend func()) {
 }
 
 func (n *nemesis) fill() (mend func()) {
-	d := n.disks[n.victim()]
-	d.Fill(12 << 20) // below the critical limit
-	return d.Empty
+	n.full = n.disks[n.victim()]
+	n.full.Fill(criticalSpace)
+	return func() {
+		n.full.Empty()
+		n.full = nil
+	}
 }
 
 func (n *nemesis) stall() (mend func()) {
@@ -496,6 +509,7 @@ func (n *nemesis) upgrade() {
 	n.run(&fault{name: "upgrade", hurt: func(n *nemesis) (mend func()) {
 		n.stop(v)
 		n.c.Use(v, binaries(n.t))
+		n.c.Nodes[v].Args = append(n.c.Nodes[v].Args, "--backup-dir", n.backupDir(), "--archive-interval", "2s")
 		return func() { n.c.Start(v) }
 	}})
 	if len(n.older) > 0 {
@@ -505,5 +519,6 @@ func (n *nemesis) upgrade() {
 	if out, stderr, code := n.c.Ctl("upgrade", "finalize", "--timeout", "60s"); code != 0 {
 		n.t.Fatalf("finalize the upgrade: exit code %d\n%s%s", code, out, stderr)
 	}
-	n.c.WaitVersion(2)
+	n.c.WaitVersion(5)
+	n.startArchive()
 }
