@@ -29,6 +29,7 @@ func idleGauges() []string {
 		"shardd_keyspace_reserved_bytes", "shardd_keyspace_node_watchers",
 		// Disk.
 		"shardd_view_kept_bytes", "shardd_engine_staging_bytes", "shardd_snapshotter_reserved_bytes", "shardd_node_orphans",
+		"shardd_backup_archive_kept_bytes",
 		// Work.
 		"shardd_snapshotter_active", "shardd_snapshotter_waiting", "shardd_restore_running",
 	}

@@ -77,8 +77,8 @@ func (m *member) String() string {
 	return fmt.Sprint("n", m.id.Load())
 }
 
-func startCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *slog.Logger) *cluster {
-	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed), backups: newBackupStorage(t, seed)}
+func startCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *slog.Logger, backups backupStorage) *cluster {
+	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed), backups: backups}
 	c.network = newNetwork(c.machines.Net, s.latency)
 	t.Cleanup(func() {
 		c.machines.Net.Heal()

@@ -86,7 +86,7 @@ func (in *incident) victim() *member {
 // strike returns when clients have operations in flight, and notes what is about to happen to them.
 func (in *incident) strike(format string, args ...any) {
 	in.storm.rhythm.pulse()
-	if in.dice.oneIn(3) { // the instant of an acknowledgement, when the write is least safe
+	if in.dice.oneIn(3) && in.storm.registers != nil { // the instant of an acknowledgement, when the write is least safe
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
 		in.storm.registers.Insert(ctx, in.dice.IntN(registerPrefixes))

@@ -45,6 +45,7 @@ func (s *simulation) tryBacklog() {
 // tryFullDisks leaves all disks so little space that the nodes refuse puts. The space is low or critical, but never so short that
 // a node could not even record a deletion.
 func (s *simulation) tryFullDisks() {
+	defer s.archive.excuseImages()()
 	s.keyspace.AbandonLockOnFullDisks(func() {
 		percent := pick[uint64](s.keyspace.dice, 50, 20)
 		s.timeline.Logf("the free space of all disks is %d %% of the low threshold", percent)

@@ -177,6 +177,27 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "H2",
+			what: "A node ships a change record although the records between the frontier and that one are missing.",
+			edits: []edit{
+				{"node/backups/ship.go", "p.at != r.From ||", "p.at > r.From ||"},
+			},
+		},
+		{
+			code: "H3",
+			what: "A round is a restore point although an image has taken the frontier beyond its cut.",
+			edits: []edit{
+				{"node/backups/round.go", "return p.Value != sh.Stamp", "return p.Value < sh.Stamp"},
+			},
+		},
+		{
+			code: "H8",
+			what: "A shard applies a write of a replay although it has seen a higher epoch.",
+			edits: []edit{
+				{"shard/apply/replay.go", "if op.Arg < st.Atomic.ReplayEpoch {", "if false {"},
+			},
+		},
+		{
 			code: "N1",
 			what: "A node serves a watcher from a history that does not reach back to the watcher's position, and reports no gap.",
 			edits: []edit{

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/backup"
 )
 
 const (
@@ -44,12 +45,13 @@ type simulation struct {
 	transfers    *workload.TransferLedger
 	requestIDs   *workload.RequestIDs
 	keyspace     *keyspace // nil if the seed has none
+	archive      *archive  // nil if the seed has none
 	result       result
 }
 
 // simulate runs a seed. It must be called in virtual time.
 func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
-	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{t}
+	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{T: t}
 	scenario := newScenario(d)
 	if isLarge(seed) {
 		scenario.enlarge(d)
@@ -58,7 +60,12 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 		scenario.addKeyspaces()
 	}
 	tl.Logf("seed %d\n%s", seed, scenario)
-	s := &simulation{cluster: startCluster(t, seed, scenario, tl, nodeLog), dice: d, rhythm: newRhythm(d.fork(), scenario.workloads)}
+	s, backups := &simulation{dice: d}, newBackupStorage(t, seed)
+	if hasArchive(seed) {
+		s.archive = newArchive(seed, scenario, backups.s3)
+		backups.access, nodeLog = backup.WithS3Transport(backups.access, s.archive), slog.New(imageWatcher{nodeLog.Handler(), s.archive})
+	}
+	s.cluster, s.rhythm = startCluster(t, seed, scenario, tl, nodeLog, backups), newRhythm(d.fork(), scenario.workloads)
 	s.result.Faults = map[string]int{}
 	s.repair()
 
@@ -67,9 +74,11 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if scenario.keyspace {
 		s.keyspace = s.startKeyspace(seed)
 	}
+	finishArchive := s.startArchive()
 	for round := 1; round <= rounds; round++ {
 		s.runRound(round)
 	}
+	finishArchive()
 	stopTransfers()
 	s.transfers.Check(tl, s.db, "", s.transfers.Counts(), s.transfers.Counts())
 	s.transactions.Report()
@@ -101,6 +110,9 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 		if scenario.nodes > 1 {
 			s.result.Operations["keyspace: takeover between two sequencers"] = int(s.keyspace.takeovers.Load())
 		}
+	}
+	if s.archive != nil {
+		maps.Copy(s.result.Operations, s.archive.counts())
 	}
 	return s.result
 }
@@ -134,8 +146,12 @@ func (s *simulation) runRound(round int) {
 	s.timeline.Logf("---- round %d", round)
 	stopRegisters, finishTransactions := s.registers.Run(round), s.transactions.Run(round)
 	finishKeyspace, finishRequestIDs := s.keyspace.run(round), s.requestIDs.Run(s.timeline, round)
-	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, registers: s.registers, transfers: s.transfers, keyspace: s.keyspace}
+	finishStandby := s.runStandby(round)
+	storm := &storm{
+		cluster: s.cluster, round: round, rhythm: s.rhythm, registers: s.registers, transfers: s.transfers, keyspace: s.keyspace, archive: s.archive,
+	}
 	began := time.Now()
+	storm.begin()
 	storm.run(s.dice.fork())
 	ended := time.Now()
 	s.result.StormTime += ended.Sub(began)
@@ -148,6 +164,7 @@ func (s *simulation) runRound(round int) {
 	s.openAdmin()
 	if !slices.ContainsFunc(s.all(), func(m *member) bool { return m.damaged }) {
 		s.checkEveryKeyIsServed(s.db)
+		s.checkAPointIsMade()
 	} else {
 		time.Sleep(scrubbedWithin) // or damage may come to light after the operator has left
 	}
@@ -186,6 +203,8 @@ func (s *simulation) runRound(round int) {
 			return s.db.Prefix([]byte(restored.prefix)).DeleteAll(ctx)
 		})
 	}
+	s.checkArchiveAtRest()
+	finishStandby()
 	s.must("round", nil)
 }
 

@@ -21,9 +21,10 @@ type storm struct {
 	cluster   *cluster
 	round     int
 	rhythm    *rhythm
-	registers *workload.Registers
+	registers *workload.Registers // nil in a standby
 	transfers *workload.TransferLedger
 	keyspace  *keyspace // nil if the seed has none
+	archive   *archive  // nil if the seed has none
 	nodes     []uint64  // the ids of the members at the beginning
 	// suspect is the id of a node that still has a damaged file from an earlier storm, or 0. That damage may be met at any time,
 	// so no other node may lose data.
@@ -68,8 +69,8 @@ func (s *storm) listShards(ctx context.Context) error {
 	return err
 }
 
-// run returns when all faults have ended.
-func (s *storm) run(d dice) {
+// begin looks at the cluster. It belongs on the goroutine of the test.
+func (s *storm) begin() {
 	c := s.cluster
 	s.done, s.happened = map[string]bool{}, map[string]int{}
 	for _, m := range c.all() {
@@ -82,6 +83,15 @@ func (s *storm) run(d dice) {
 		}
 	}
 	c.await("the shards are listed", time.Minute, s.listShards)
+}
+
+// run returns when all faults have ended.
+func (s *storm) run(d dice) {
+	c := s.cluster
+	if s.archive != nil {
+		s.archive.setStorming(true)
+		defer s.archive.setStorming(false)
+	}
 	defer every(d.fork(), pulsePeriod, s.rhythm.pulse)()
 	defer every(d.fork(), 5*time.Second, func() {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
@@ -92,6 +102,9 @@ func (s *storm) run(d dice) {
 	inject := func(d dice, f fault) {
 		in := &incident{cluster: c, storm: s, dice: d.fork(), lasts: d.between(200*time.Millisecond, time.Minute).Round(time.Millisecond)}
 		incidents.Go(func() {
+			if losesChanges(f.name) {
+				defer s.archive.excuseImages()()
+			}
 			happened := f.run(in)
 			c.release(in.victims...)
 			if happened {
@@ -105,6 +118,11 @@ func (s *storm) run(d dice) {
 		inject(d, pick(d, c.scenario.faults...))
 		if k := s.keyspace; k != nil && i%3 == 0 {
 			inject(k.dice, k.nextFault())
+		}
+		if a := s.archive; a != nil && i%8 == 2 {
+			inject(a.dice, fault{name: "outage of the archive", run: (*incident).outageOfArchive})
+		} else if a != nil && i == faultsPerStorm/2 && a.dice.oneIn(2) {
+			inject(a.dice, fault{name: "restore of a point", run: (*incident).restorePoint})
 		}
 		if d.oneIn(3) { // the next fault meets the first steps of this one
 			time.Sleep(d.between(time.Millisecond, 500*time.Millisecond))

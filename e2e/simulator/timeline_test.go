@@ -12,12 +12,15 @@ const failureMark = "FAILURE: "
 
 // timeline writes what happens to the output of the test, with the virtual time that the log of the nodes also shows. It is
 // the testing.TB of the workloads, so their findings appear in it too.
-type timeline struct{ *testing.T }
+type timeline struct {
+	*testing.T
+	prefix string // names a cluster other than the simulated one
+}
 
 func (tl *timeline) Logf(format string, args ...any) {
 	const layout = "15:04:05.000  "
 	text := strings.ReplaceAll(strings.TrimSpace(fmt.Sprintf(format, args...)), "\n", "\n"+strings.Repeat(" ", len(layout)))
-	fmt.Fprintln(tl.Output(), time.Now().UTC().Format(layout)+text)
+	fmt.Fprintln(tl.Output(), time.Now().UTC().Format(layout)+tl.prefix+text)
 }
 
 // Errorf notes a failure. The simulation runs on until its next check.

@@ -21,6 +21,7 @@ const (
 	listLife       = 256 // elements that are given out before all lists are replaced, so that they stay short
 	hotLists       = 6   // that the clients of one beat choose from
 	listBeat       = 530 * time.Millisecond
+	listInfix      = "/list/" // is in the key of each list
 )
 
 // appendLists appends unique elements to lists in every way that there is to write, reads them in every way, and records
@@ -45,7 +46,7 @@ func (a *appendLists) workload() clientSet {
 }
 
 func slotPrefix(slot int) []byte {
-	return fmt.Appendf(nil, "%02d/list/%d/", firstListShard+slot/2, slot%2)
+	return fmt.Appendf(nil, "%02d%s%d/", firstListShard+slot/2, listInfix, slot%2)
 }
 
 func listBoundaries() (keys [][]byte) {

@@ -2,6 +2,7 @@
 // single keys. Transactions runs a bank, a unique index, append-only lists, expiring rows, watches and long snapshots.
 // RequestIDs repeats writes over unary gRPC and HTTP. Keyspace, LimitedKeyspace, LockService and Tenants use etcd's API, and
 // WideRanges reads and deletes the keys around them. All check what their clients saw, and fail the test if the store broke a guarantee.
+// Chain and Rows check copies of a cluster, such as restore points.
 //
 // The package reaches the cluster only through its public APIs. It never starts a node or injects a fault, so it works with real
 // processes and inside testing/synctest alike.

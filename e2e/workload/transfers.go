@@ -92,26 +92,42 @@ func (l *TransferLedger) Counts() (counts []int64) {
 // Check fails the test unless the ledger under a prefix is a consistent snapshot from between two results of Counts.
 func (l *TransferLedger) Check(t testing.TB, db *client.DB, prefix string, before, after []int64) {
 	t.Helper()
-	all := db.All()
+	rows := Rows{}
 	for teller := range l.acked {
 		keys := [][]byte{append([]byte(prefix), l.countKey(teller)...)}
 		for account := range l.Shards {
 			keys = append(keys, append([]byte(prefix), l.key(teller, account)...))
 		}
-		got := make([]int64, len(keys))
 		MustUntil(t, "the ledger is read", func(ctx context.Context) error {
-			values, err := all.MultiGet(ctx, keys)
+			values, err := db.All().MultiGet(ctx, keys)
 			for i, v := range values {
-				got[i], _ = strconv.ParseInt(string(v.Bytes), 10, 64) // an account without a row has nothing
+				rows[string(keys[i][len(prefix):])] = string(v.Bytes)
 			}
 			return err
 		})
-		want := make([]int64, len(l.Shards))
-		for n := range got[0] {
+	}
+	if err := l.CheckRows(rows, before, after); err != nil {
+		t.Fatalf("%v", err)
+	}
+}
+
+// CheckRows is Check for a copy of the rows.
+func (l *TransferLedger) CheckRows(rows Rows, before, after []int64) error {
+	number := func(key []byte) int64 {
+		n, _ := strconv.ParseInt(rows[string(key)], 10, 64) // an account without a row has nothing
+		return n
+	}
+	for teller := range l.acked {
+		count, got, want := number(l.countKey(teller)), make([]int64, len(l.Shards)), make([]int64, len(l.Shards))
+		for account := range got {
+			got[account] = number(l.key(teller, account))
+		}
+		for n := range count {
 			l.book(want, teller, n+1)
 		}
-		if got[0] < before[teller] || got[0] > after[teller]+1 || !slices.Equal(got[1:], want) {
-			t.Fatalf("teller %d has %v after %d transfers, want %v after %d to %d", teller, got[1:], got[0], want, before[teller], after[teller]+1)
+		if count < before[teller] || count > after[teller]+1 || !slices.Equal(got, want) {
+			return fmt.Errorf("teller %d has %v after %d transfers, want %v after %d to %d", teller, got, count, want, before[teller], after[teller]+1)
 		}
 	}
+	return nil
 }
