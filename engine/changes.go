@@ -53,9 +53,9 @@ func (e *Engine) KeptChangesBytes() uint64 { return e.wal.KeptBytes() }
 // ReadChanges syncs the write-ahead log, and passes to visit the change records of each batch, in the order of the commits. They
 // are valid during the call. Records that are damaged or were dropped are left out, and old ones may be repeated.
 //
-// from is 0 for the oldest records, or the result of an earlier call. ReadChanges asks enough from time to time, and if that is
-// true it returns where to go on. It returns 0 at the end of the log.
-func (e *Engine) ReadChanges(from uint64, visit func([]byte) error, enough func() bool) (next uint64, err error) {
+// from is 0 for the oldest records, or the result of an earlier call. ReadChanges asks enough from time to time, with an estimate
+// of the bytes of the log that are left. If that is true, it returns where to go on. It returns 0 at the end of the log.
+func (e *Engine) ReadChanges(from uint64, visit func([]byte) error, enough func(unread int64) bool) (next uint64, err error) {
 	if !e.writeProbe() {
 		return 0, e.state.StopErr()
 	}

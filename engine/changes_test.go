@@ -51,7 +51,7 @@ func recordedIndexes(t *testing.T, e *Engine) (indexes []uint64) {
 		return nil
 	}
 	stopped := 0
-	enough := func() bool {
+	enough := func(int64) bool {
 		if len(indexes) < stopped+7 {
 			return false
 		}

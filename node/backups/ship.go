@@ -18,6 +18,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -28,6 +29,9 @@ const (
 	// A call of ShipChanges ends after so many bytes of changes, or after so much time.
 	shipBytes = 256 << 20
 	shipTime  = 10 * time.Second
+	// A node reads its log in steps of paceBytes, and pauses for at most maxPacePause after each.
+	paceBytes    = 128 << 10
+	maxPacePause = 8 * time.Millisecond
 	// imagePageBytes bounds the rows that an image reads at one instant.
 	imagePageBytes = 1 << 20
 	// unpolledFor is the time without a poll after which a node looks in the catalog whether there still is an archive.
@@ -165,6 +169,8 @@ type shipper struct {
 	out   backup.ChangeWriter
 	bytes int // added so far
 
+	unread int64 // bytes of the log at the last pause
+
 	pieces []shippedPiece // in key order
 	behind int            // how many of them have not reached their goals
 }
@@ -204,6 +210,22 @@ func (w *shipper) hasDoneEnough() bool {
 	return w.bytes >= shipBytes || w.s.cfg.Clock.Boot()-w.began >= shipTime || w.ctx.Err() != nil
 }
 
+// pace spreads the reading of the log over the first half of the round, because one burst of work would delay the clients' writes.
+// An archive that is behind is past that time, and does not pause.
+func (w *shipper) pace(unread int64) {
+	read := w.unread - unread
+	if 0 <= read && read < paceBytes {
+		return
+	}
+	w.unread = unread
+	left := time.Duration(w.s.polledAt.Load()) + w.s.cfg.ArchiveInterval/2 - w.s.cfg.Clock.Boot()
+	if read < 0 || left <= 0 {
+		runtime.Gosched()
+		return
+	}
+	ctxutil.Sleep(w.ctx, min(maxPacePause, left/time.Duration(1+max(unread, 0)/read)))
+}
+
 // changes writes the store's records of the pieces, as far as they follow each other without a gap.
 func (w *shipper) changes(asked []*pb.ArchivePiece, cursor uint64) (advanced []*pb.ArchivePiece, next uint64, err error) {
 	for _, p := range asked {
@@ -212,8 +234,8 @@ func (w *shipper) changes(asked []*pb.ArchivePiece, cursor uint64) (advanced []*
 	if w.behind = len(asked); w.behind == 0 {
 		return nil, 0, nil
 	}
-	next, err = w.s.cfg.Engine.ReadChanges(cursor, w.takeRecords, func() bool {
-		runtime.Gosched()
+	next, err = w.s.cfg.Engine.ReadChanges(cursor, w.takeRecords, func(unread int64) bool {
+		w.pace(unread)
 		return w.behind == 0 || w.hasDoneEnough()
 	})
 	for _, p := range w.pieces {

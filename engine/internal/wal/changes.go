@@ -123,8 +123,9 @@ func (w *Log) oldestKeptLocked(limit uint64) uint32 {
 }
 
 // ReadChanges passes to visit the change records of each durable batch behind a position. They are valid during the call. After
-// each frame it asks enough, and if that is true it returns the position at which to go on. At the end of the log it returns 0.
-func (w *Log) ReadChanges(from Pos, visit func([]byte) error, enough func() bool) (next Pos, err error) {
+// each frame it tells enough about how many bytes are left, and if that is true it returns the position at which to go on. At the
+// end of the log it returns 0.
+func (w *Log) ReadChanges(from Pos, visit func([]byte) error, enough func(unread int64) bool) (next Pos, err error) {
 	w.mu.Lock()
 	from = max(from, w.mu.changesFrom, posOf(w.mu.oldest, 0))
 	segments := slices.Sorted(maps.Keys(w.mu.sizes))
@@ -149,7 +150,8 @@ func (w *Log) ReadChanges(from Pos, visit func([]byte) error, enough func() bool
 			if err := r.visitFrame(frame, pos, visit); err != nil {
 				return 0, err
 			}
-			if pos = f.behind(pos, len(frame)); enough() {
+			pos = f.behind(pos, len(frame))
+			if enough(int64(end.Segment()-n)*int64(w.cfg.SegmentBytes) + int64(end.offset()-pos.offset())) {
 				return pos, nil
 			}
 		}
