@@ -15,6 +15,7 @@ test-console: ## the web console in Chromium, with screenshots in build/console;
 test-s3: ## backups against a real S3 server on loopback; needs minio on PATH
 	@command -v minio >/dev/null || { echo "the MinIO server (minio) is not on PATH"; exit 1; }
 	go test -count 1 -v -run InS3 ./cmd/shardctl
+	SHARDD_E2E=short go test -count 1 -v -run InS3 ./e2e
 
 test-etcd: ## keyspaces against a real etcd, Kubernetes' storage tests and etcd's robustness validator; ARGS=-short for a quick run
 	CGO_ENABLED=0 go test -C e2e/etcd -count 1 -timeout 1h $(ARGS) .
