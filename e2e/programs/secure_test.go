@@ -28,6 +28,12 @@ type secureCluster struct {
 // adjacent.
 func startSecureCluster(t *testing.T, keyspaces ...string) *secureCluster {
 	t.Helper()
+	return startSecureClusterWith(t, nil, keyspaces...)
+}
+
+// startSecureClusterWith also gives each node some flags.
+func startSecureClusterWith(t *testing.T, flags []string, keyspaces ...string) *secureCluster {
+	t.Helper()
 	c := &secureCluster{Cluster: harness.New(t, harness.Built(), len(keyspaces)), t: t, ca: pkitest.New(t, base.ClusterID{})}
 	tlsFlags := func(f pki.Files) []string {
 		return []string{"--tls-ca", f.CA, "--tls-cert", f.Cert, "--tls-key", f.Key}
@@ -35,7 +41,7 @@ func startSecureCluster(t *testing.T, keyspaces ...string) *secureCluster {
 	backups := filepath.Join(c.Dir, "backups")
 	testutil.Must(t, os.Mkdir(backups, 0o755))
 	for i, n := range c.Nodes {
-		n.Args = slices.Concat(smallNode, tlsFlags(c.ca.Node(base.StoreID(i+1), "127.0.0.1")), []string{"--backup-dir", backups})
+		n.Args = slices.Concat(smallNode, flags, tlsFlags(c.ca.Node(base.StoreID(i+1), "127.0.0.1")), []string{"--backup-dir", backups})
 		c.ServeEtcd(i, keyspaces[i])
 	}
 	operator := c.ca.Client("admin")
