@@ -58,11 +58,8 @@ func failOver(t *testing.T, url string, flags ...string) {
 		t.Fatalf("a write to the standby: exit code %d, %s", code, errOut)
 	}
 
-	// The first point may have its cut before the transfers were counted. The second has them, and is published before the third.
-	before, point := l.Counts(), time.Now()
-	for range 3 {
-		point = source.AwaitRestorePoint(point)
-	}
+	before := l.Counts()
+	source.AwaitRestorePoint(source.AwaitRestorePoint(time.Now())) // the first may have its cut before the transfers were counted
 	expect(source, "the newest restore point is", "backup", "status")
 	source.KillAll()
 	stop()

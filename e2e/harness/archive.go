@@ -38,19 +38,31 @@ func StartMinIO(t testing.TB) (url string, flags []string) {
 	return "s3://" + bucket, []string{"--backup-s3-endpoint", "http://" + addr, "--backup-s3-region", "us-east-1", "--backup-s3-credentials-file", keys}
 }
 
-// AwaitRestorePoint waits until the cluster's archive has a backup to build on, and a restore point that is later than a time. An idle
-// cluster makes only one a minute.
+// AwaitRestorePoint waits until the destination of the cluster's archive has a restore point that is later than a time, and returns
+// its time. An idle cluster makes only one a minute.
 func (c *Cluster) AwaitRestorePoint(after time.Time) time.Time {
 	c.t.Helper()
 	var point time.Time
 	c.Until("a restore point", func(ctx context.Context) error {
 		status, err := c.Admin.BackupStatus(ctx)
+		if err != nil {
+			return err
+		}
 		a := status.GetArchive()
 		point = time.UnixMilli(int64(a.GetMomentMs()))
-		if err == nil && (a.GetBase() == "" || !point.After(after)) {
-			err = fmt.Errorf("the archive is %v", a)
+		if a.GetBase() == "" || !point.After(after) {
+			return fmt.Errorf("the archive is %v", a)
 		}
-		return err
+		// The cluster knows a point a moment before the destination has it.
+		list, err := c.Admin.ListBackups(ctx, a.Target.Url)
+		for _, b := range list {
+			for _, times := range b.Restorable {
+				if times.ToMs >= point.UnixMilli() {
+					return nil
+				}
+			}
+		}
+		return cmp.Or(err, fmt.Errorf("%s does not list the restore point of %s", a.Target.Url, point))
 	})
 	return point
 }
