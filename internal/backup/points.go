@@ -48,7 +48,7 @@ func ParseAt(text string) (at At, _ error) {
 	case m == nil:
 		return at, fmt.Errorf(`%.40q is not a time: give one like %s, or "latest"`, text, example)
 	case m[2] == "":
-		return at, fmt.Errorf("%q has no time of day: give one with its zone, as in %sT11:58:00Z", text, m[1])
+		return at, fmt.Errorf("%q has no time of day: give one with its zone and no space, as in %sT11:58:00Z", text, m[1])
 	case m[4] == "":
 		return at, fmt.Errorf("%q is ambiguous, because it has no time zone: add Z for UTC, or an offset such as +01:00", text)
 	case m[4] == "UTC" || m[4] == "Z":
@@ -95,11 +95,14 @@ func FindPoint(ctx context.Context, s Storage, at At, id string) (*PointSource, 
 		newest, err := NewestRound(ctx, s, t)
 		if errors.Is(err, fs.ErrNotExist) && at.Timeline == 0 {
 			continue
-		} else if err != nil {
-			return nil, err
 		}
-		points, err := at.pointsOf(ctx, s, newest)
-		if err != nil {
+		var points []*Round
+		if err == nil {
+			points, err = at.pointsOf(ctx, s, newest)
+		}
+		if err != nil && at.Timeline == 0 && hasLostItsBases(ctx, s, t) {
+			continue
+		} else if err != nil {
 			return nil, err
 		}
 		for _, r := range points {
@@ -121,11 +124,23 @@ func FindPoint(ctx context.Context, s Storage, at At, id string) (*PointSource, 
 	}
 	var choices []string
 	for _, source := range found {
-		r := source.Last
-		choices = append(choices, fmt.Sprintf("%s (cluster %.8s at %s)", source.At(), r.Cluster, r.Point().Time.Format(TimeLayout)))
+		r, choice := source.Last, source.At()
+		if at.Time.IsZero() { // a standby takes no round
+			choice = r.Timeline.String()
+		}
+		choices = append(choices, fmt.Sprintf("%s (cluster %.8s at %s)", choice, r.Cluster, r.Point().Time.Format(TimeLayout)))
 	}
-	return nil, fmt.Errorf("%w: the time is ambiguous, because several clusters use the location or a clock was set back: give one of %s",
-		ErrLocation, strings.Join(choices, ", "))
+	return nil, fmt.Errorf("%w: the restore point is ambiguous, because several clusters have used the location or a clock was set back: "+
+		"choose one of %s with --at", ErrLocation, strings.Join(choices, ", "))
+}
+
+// hasLostItsBases reports whether a timeline is known to have no backup any more, so that nothing can be restored from it.
+func hasLostItsBases(ctx context.Context, s Storage, t Timeline) bool {
+	bases, err := Bases(ctx, s, t)
+	return err == nil && !slices.ContainsFunc(bases, func(b Base) bool {
+		_, err := ReadListed(ctx, s, b.ID)
+		return !errors.Is(err, fs.ErrNotExist)
+	})
 }
 
 // Follows reports whether r is of a later timeline of the same cluster and keys as other. A timeline that is not encrypted never
@@ -251,7 +266,7 @@ func explainNoPoint(ctx context.Context, s Storage, at At, id string) error {
 	case id != "":
 		return notFoundError(fmt.Sprintf("that restore point cannot be reached from backup %s: leave out the ID, or %s", id, see))
 	case before.IsZero() && after.IsZero():
-		return notFoundError(s.URL() + " has no restore points: they need a schedule with --continuous whose first backup has finished")
+		return notFoundError(s.URL() + " has no restore points: check the URL, and that the first backup of a schedule with --continuous has finished")
 	case at.Time.IsZero():
 		return notFoundError("no backup leads to that restore point: " + see)
 	case after.IsZero():

@@ -95,6 +95,20 @@ func TestAGapIsReportedAfterTheIndexHasStoppedListingIt(t *testing.T) {
 	}
 }
 
+func TestAnUnreadableTimelineWithoutBackupsHidesNoOther(t *testing.T) {
+	dir := t.TempDir()
+	s := writeArchive(t, dir, 0, 10, 20)
+	testutil.Must(t, os.CopyFS(filepath.Join(dir, Timeline(2).dir(roundsDir)), os.DirFS(filepath.Join(dir, Timeline(1).dir(roundsDir)))))
+	testutil.WriteFile(t, filepath.Join(dir, Timeline(2).roundName(3)), "damaged")
+	if source := testutil.Result(FindPoint(t.Context(), s, At{}, ""))(t); source.Last.Timeline != 1 {
+		t.Errorf("found %s", source.At())
+	}
+	testutil.WriteFile(t, filepath.Join(dir, Timeline(1).roundName(3)), "damaged")
+	if _, err := FindPoint(t.Context(), s, At{}, ""); !errors.Is(err, ErrDamaged) {
+		t.Errorf("a damaged timeline that has a backup: %v", err)
+	}
+}
+
 func TestVerifyFindsDamageInAnArchive(t *testing.T) {
 	flip := func(t *testing.T, path string) {
 		text := []byte(testutil.ReadFile(t, path))

@@ -324,10 +324,15 @@ func (r *round) commit(ctx context.Context, index *backup.Round, frontier feed.M
 	return nil
 }
 
-// pruneArchive deletes the rounds of the job's schedule that no backup needs. kept lists the backups that are left.
-func (j *job) pruneArchive(ctx context.Context, st backup.Storage, kept []*pb.BackupInfo, created time.Time) error {
+// pruneArchive deletes the rounds that no backup needs. kept lists the backups that are left. A job of a schedule looks only at the
+// timelines of that schedule, and a job that deletes a backup looks at all of the cluster.
+func (j *job) pruneArchive(ctx context.Context, st backup.Storage, kept []*pb.BackupInfo) error {
 	timelines, err := backup.Timelines(ctx, st)
 	if err != nil || len(timelines) == 0 {
+		return err
+	}
+	created, err := j.clusterCreated(ctx)
+	if err != nil {
 		return err
 	}
 	var current *pb.ArchiveState
@@ -342,7 +347,8 @@ func (j *job) pruneArchive(ctx context.Context, st backup.Storage, kept []*pb.Ba
 		} else if err != nil {
 			return err
 		}
-		if newest.Cluster != j.s.cfg.Cluster.String() || newest.Schedule != j.claimed.Schedule || !newest.Equal(spanOf(j.claimed.Spec)) ||
+		if newest.Cluster != j.s.cfg.Cluster.String() ||
+			j.claimed.Deletes == "" && (newest.Schedule != j.claimed.Schedule || !newest.Equal(spanOf(j.claimed.Spec))) ||
 			uint64(t) != current.GetTimeline() && clock.IsFuture(created, newest.Begun) {
 			continue
 		}

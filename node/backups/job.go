@@ -234,6 +234,12 @@ func (j *job) cleanUp(ctx context.Context, st backup.Storage, state pb.BackupSta
 		first, last = "", j.claimed.Deletes
 		if cluster, err = backup.Owner(ctx, st, last); errors.Is(err, fs.ErrNotExist) {
 			return nil // an earlier run has removed it, as the last file
+		} else if err != nil {
+			return err
+		}
+		var left []*pb.BackupInfo
+		if left, err = backup.List(ctx, st); err == nil {
+			err = j.pruneArchive(ctx, st, left)
 		}
 	} else if state == done && j.claimed.Schedule != "" {
 		first, err = "", j.expire(ctx, st)
@@ -273,21 +279,28 @@ func (j *job) expire(ctx context.Context, st backup.Storage) error {
 		return nil
 	}
 	var sc *pb.BackupSchedule
-	if err := j.record(ctx, func(c catalog, r *pb.BackupJob) { sc = c.scheduleOf(r) }); err != nil || sc == nil {
+	var base string
+	if err := j.record(ctx, func(c catalog, r *pb.BackupJob) { sc, base = c.scheduleOf(r), c.Archive.GetBase() }); err != nil || sc == nil {
 		return err
 	}
-	cluster, err := placement.NewDirectory(j.s.cfg.Meta).Cluster(ctx)
+	created, err := j.clusterCreated(ctx)
 	if err != nil {
 		return err
 	}
 	now := j.s.time.read()
-	created := timeOf(cluster.CreatedMS)
 	ids := expired(madeSince(slices.Clone(list), created, now.Now), j.s.cfg.Cluster.String(), sc, now)
+	// Until a restore point names a newer backup, this one is the only way to the newest points.
+	ids = slices.DeleteFunc(ids, func(id string) bool { return id == base })
 	for _, id := range ids {
 		if err := backup.DeleteManifest(ctx, st, id); err != nil {
 			return err
 		}
 		j.log.Info("backup deleted because its retention period ended", "backup", id, "schedule", sc.Name)
 	}
-	return j.pruneArchive(ctx, st, slices.DeleteFunc(list, func(b *pb.BackupInfo) bool { return slices.Contains(ids, b.Id) }), created)
+	return j.pruneArchive(ctx, st, slices.DeleteFunc(list, func(b *pb.BackupInfo) bool { return slices.Contains(ids, b.Id) }))
+}
+
+func (j *job) clusterCreated(ctx context.Context) (time.Time, error) {
+	cluster, err := placement.NewDirectory(j.s.cfg.Meta).Cluster(ctx)
+	return timeOf(cluster.CreatedMS), err
 }

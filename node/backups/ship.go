@@ -211,7 +211,7 @@ func (w *shipper) hasDoneEnough() bool {
 }
 
 // pace spreads the reading of the log over the first half of the round, because one burst of work would delay the clients' writes.
-// An archive that is behind is past that time, and does not pause.
+// A request that arrives after that time does not pause.
 func (w *shipper) pace(unread int64) {
 	read := w.unread - unread
 	if 0 <= read && read < paceBytes {
