@@ -158,6 +158,10 @@ func denyAll(w http.ResponseWriter, _ *http.Request, _ string) bool {
 	return true
 }
 
+func denyChanges(w http.ResponseWriter, r *http.Request, key string) bool {
+	return r.Method == http.MethodGet && strings.HasSuffix(key, ".changes") && denyAll(w, r, key)
+}
+
 const imageBytes = "shardd_backup_archive_image_bytes_total"
 
 func timeOfPoint(s *pb.ArchiveState) string {
@@ -323,6 +327,34 @@ func TestRetentionDeletesTheRoundsThatNoBackupNeeds(t *testing.T) {
 	})
 }
 
+func TestTheLastBaseStaysUntilItIsReplacedOrDeletedWithItsArchive(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil)
+		sc := continuousSchedule()
+		sc.Cron, sc.Keep = "@every 20s", 1
+		c.startArchive(sc)
+		c.put(0, "a", "archived")
+		c.awaitPoint()
+		c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			return r.Method == http.MethodPut && strings.Contains(key, "archive/") && denyAll(w, r, key)
+		})
+		time.Sleep(2 * time.Minute) // backups go on, but none of them becomes a base
+		c.wantRestored("latest", "r/", c.scan("k"))
+
+		c.s3.SetHook(nil)
+		c.check(c.admin.RemoveBackupSchedule(testContext(t), sc.Name))
+		c.awaitStatus("the end of the jobs", func(s *pb.BackupCatalog) bool {
+			return !slices.ContainsFunc(s.Jobs, func(j *pb.BackupJob) bool { return j.EndedMs == 0 })
+		})
+		for _, b := range testutil.Result(c.admin.ListBackups(testContext(t), s3URL))(t) {
+			c.wait(testutil.Result(c.admin.DeleteBackup(testContext(t), s3URL, b.Id))(t).Id, pb.BackupState_BACKUP_STATE_DONE)
+		}
+		if left := testutil.Result(backup.Timelines(testContext(t), c.storage()))(t); len(left) > 0 {
+			t.Errorf("the timelines %v have outlived their backups", left)
+		}
+	})
+}
+
 // runBank moves money between accounts in different shards until stop is called. Each transfer also counts itself.
 func (c archiveCluster) runBank() (stop func()) {
 	ctx, cancel := context.WithCancel(c.t.Context())
@@ -433,9 +465,7 @@ func TestARestoreToAPointGoesOnAtAnotherNodeButNotOverOtherRows(t *testing.T) {
 		c.startArchive(continuousSchedule())
 		c.put(1, "b", "in the archive")
 		at := timeOfPoint(c.awaitPoint())
-		c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
-			return r.Method == http.MethodGet && strings.HasSuffix(key, ".changes") && denyAll(w, r, key)
-		})
+		c.s3.SetHook(denyChanges)
 		req := &pb.RestoreRequest{Url: s3URL, At: at, Prefix: []byte("k"), ToPrefix: []byte("r/"), Token: "first"}
 		if last, err := c.procs[0].restoreUntil(req, func(p *pb.RestoreResponse) bool { return p.Phase == "replaying" }); err == nil || last.GetPhase() != "replaying" {
 			t.Fatalf("the restore has ended with %v: %v", last, err)
@@ -490,6 +520,11 @@ func TestAStandbyTakesOverAfterTheLossOfItsSource(t *testing.T) {
 		}
 		standby.put(2, "y", "open")
 		testutil.Result(standby.admin.Promote(testContext(t), false))(t)
+
+		standby = standby.loseQuorums()
+		if again := testutil.Result(standby.admin.Promote(testContext(t), true))(t); again.Epoch <= promoted.Epoch {
+			t.Errorf("the keys were not opened again after a recovery: %v", again)
+		}
 	})
 }
 
@@ -523,6 +558,46 @@ func TestAStandbyWithoutItsArchiveIsPromotedOnlyByForce(t *testing.T) {
 	})
 }
 
+func TestAStandbyReportsAMissingPartOfItsArchive(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		source, standby := storage.startCluster(t, "p", 1, 1, nil), storage.startCluster(t, "s", 1, 1, nil)
+		source.startArchive(continuousSchedule())
+		source.put(0, "a", "archived")
+		source.awaitPoint()
+		follow := &pb.RestoreRequest{Url: s3URL, Follow: true}
+		storage.s3.SetHook(denyChanges)
+		if _, err := standby.procs[0].tryRestore(follow); err == nil || !strings.Contains(err.Error(), "does not reach a restore point") {
+			t.Fatalf("a standby that cannot read the changes: %v", err)
+		}
+		storage.s3.SetHook(nil)
+		standby.procs[0].mustRestore(follow)
+
+		last := source.awaitPoint().Round
+		standby.awaitStatus("the last round", func(s *pb.BackupCatalog) bool { return s.Standby.Cut == last })
+		storage.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			return r.Method == http.MethodGet && strings.HasSuffix(key, fmt.Sprintf("0%d.json", last+1)) && denyAll(w, r, key)
+		})
+		source.put(0, "b", "not replayed")
+		source.awaitStatus("one more round", func(s *pb.BackupCatalog) bool { return s.Archive.Round > last })
+		source.awaitPoint()
+		if _, err := standby.admin.Promote(testContext(t), false); err == nil || !strings.Contains(err.Error(), "Its rows are those of") {
+			t.Errorf("promotion at a restore point, without the next round: %v", err)
+		}
+	})
+}
+
+// loseQuorums stops two of three nodes, and recovers the cluster on the first.
+func (c archiveCluster) loseQuorums() archiveCluster {
+	caughtUp(c.t, c.procs)
+	failed := []uint64{c.procs[1].id(c.t), c.procs[2].id(c.t)}
+	c.procs[1].halt()
+	c.procs[2].halt()
+	begin(c.t, c.procs[0], failed, planned(c.t, c.procs[0], failed))
+	recovered(c.t, c.procs[0])
+	return c.connect(c.t, c.procs[:1])
+}
+
 // Rule H6.
 func TestLostWritesEndTheTimelineAndStopTheStandby(t *testing.T) {
 	for name, lose := range map[string]func(c archiveCluster, old []*engine.FS) archiveCluster{
@@ -536,15 +611,7 @@ func TestLostWritesEndTheTimelineAndStopTheStandby(t *testing.T) {
 			}
 			return c
 		},
-		"a recovery": func(c archiveCluster, _ []*engine.FS) archiveCluster {
-			caughtUp(c.t, c.procs)
-			failed := []uint64{c.procs[1].id(c.t), c.procs[2].id(c.t)}
-			c.procs[1].halt()
-			c.procs[2].halt()
-			begin(c.t, c.procs[0], failed, planned(c.t, c.procs[0], failed))
-			recovered(c.t, c.procs[0])
-			return c.connect(c.t, c.procs[:1])
-		},
+		"a recovery": func(c archiveCluster, _ []*engine.FS) archiveCluster { return c.loseQuorums() },
 	} {
 		runInVirtualTime(t, name, func(t *testing.T) {
 			storage := newArchiveStorage(t)
@@ -565,7 +632,9 @@ func TestLostWritesEndTheTimelineAndStopTheStandby(t *testing.T) {
 			source.awaitPoint()
 			source.wantRestored("latest", "r/", source.scan("k"))
 			standby.awaitStatus("the standby stops", func(s *pb.BackupCatalog) bool { return strings.Contains(s.Standby.Error, "new timeline") })
-			testutil.Result(standby.admin.Promote(testContext(t), false))(t)
+			if notes := testutil.Result(standby.admin.Promote(testContext(t), false))(t).Notes; !strings.Contains(fmt.Sprint(notes), "new timeline") {
+				t.Errorf("the notes of the promotion: %q", notes)
+			}
 			wantRows(t, "the standby", standby.scan("k"), want)
 		})
 	}
@@ -596,6 +665,10 @@ func TestKeyspacesComeBackFromAnArchiveWithoutReusingARevision(t *testing.T) {
 		if _, err := pb.NewKeyspaceServiceClient(standby.procs[0].conn).ActivateKeyspace(testContext(t), &pb.ActivateKeyspaceRequest{Name: testKeyspace}); err == nil {
 			t.Error("a keyspace of a standby was activated")
 		}
+		findings := standby.procs[0].member().keyspaceManager().Findings(testContext(t))
+		if len(findings) == 0 || slices.ContainsFunc(findings, func(f *pb.HealthCheck) bool { return !f.Ok }) {
+			t.Errorf("the health of a standby's keyspaces: %v", findings)
+		}
 		names := func(keyspaces []*pb.KeyspaceInfo) (active []string) {
 			for _, k := range keyspaces {
 				if k.State == "active" && (k.Name != testKeyspace || k.Revision > last) {
@@ -609,9 +682,20 @@ func TestKeyspacesComeBackFromAnArchiveWithoutReusingARevision(t *testing.T) {
 			t.Errorf("promoted with the keyspaces %v", promoted.Keyspaces)
 		}
 		fresh := storage.startCluster(t, "f", 1, 1, nil)
-		restored := testutil.Result(fresh.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, At: at}, nil))(t)
-		if listed := testutil.Result(fresh.admin.ListKeyspaces(testContext(t)))(t); len(listed) != 2 || !slices.Equal(names(restored.Keyspaces), []string{"late", testKeyspace}) {
-			t.Errorf("restored the keyspaces %v, and has %v", restored.Keyspaces, listed)
+		// The first call ends before its replay would delete the keyspace "gone".
+		all := &pb.RestoreRequest{Url: s3URL, At: at, Token: "first"}
+		storage.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			_, _, reserved, _ := fresh.procs[0].n.eng.Get(catalog.Key("late"), nil)
+			return reserved && denyChanges(w, r, key)
+		})
+		if _, err := fresh.procs[0].tryRestore(all); err == nil {
+			t.Fatal("the restore has not needed the changes")
+		}
+		storage.s3.SetHook(nil)
+		restored := fresh.procs[0].mustRestore(all)
+		if listed := testutil.Result(fresh.admin.ListKeyspaces(testContext(t)))(t); len(listed) != 2 || len(restored.KeptKeyspaces) > 0 ||
+			!slices.Equal(names(restored.Keyspaces), []string{"late", testKeyspace}) {
+			t.Errorf("restored %v, and has the keyspaces %v", restored, listed)
 		}
 
 		one := func(name string) *pb.RestoreRequest {

@@ -8,9 +8,11 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/manage"
+	"github.com/shardd/shardd/node/restore"
 )
 
 // newKeyspaces creates the service for keyspaces. Every node has one, even without an etcd port, because the node that leads the
@@ -35,6 +37,9 @@ func (m *member) keyspaceManager() *manage.Manager {
 		Router: m.router, Catalog: m.keyspaces.Catalog(), Views: m.views, Served: m.keyspaces, Gate: m.gate, Clock: m.clock, Logger: m.log,
 		Event: func(summary, detail string) {
 			m.addEvent(&pb.ClusterEvent{Topic: eventlog.Cluster, Summary: summary, Detail: detail})
+		},
+		Follows: func(ctx context.Context, key []byte) bool {
+			return restore.Follows(ctx, cluster.MetaKV{Router: m.router}, key)
 		},
 	})
 }

@@ -112,11 +112,12 @@ func (j *job) surveyKeyspaces(ctx context.Context) (*survey, error) {
 		if err != nil {
 			return nil, finalUnlessTransient(err)
 		}
-		saved, catalog, err = j.readKeyspaces(ctx, span, existing)
+		saved, catalog, s.skipped, err = j.readKeyspaces(ctx, span, existing)
 		if err != nil {
 			return nil, err
 		}
 	}
+	hasKeyspaces := len(existing)+len(saved)+len(s.skipped) > 0
 	byName := map[string][]*savedKeyspace{}
 	for _, k := range saved {
 		byName[k.name] = append(byName[k.name], k)
@@ -143,7 +144,7 @@ func (j *job) surveyKeyspaces(ctx context.Context) (*survey, error) {
 			wanted = append(wanted, prefixSpan(k.prefix))
 		}
 		s.skipped = append(s.skipped, without(j.target, wire.Union(wanted))...)
-	case len(existing)+len(saved) > 0: // the catalog is skipped, except for the rows that name no keyspace of the backup
+	case hasKeyspaces: // the catalog is skipped, except for the rows that name no keyspace of the backup
 		all := prefixSpan(catalogKey(""))
 		for _, key := range catalog {
 			if byName[string(key[len(all.Start):])] == nil {
@@ -232,8 +233,11 @@ func (j *job) covers(k *savedKeyspace) bool {
 
 // readKeyspaces finds the keyspaces and the keys of the catalog that the backup has for a span below base.KeyspaceRoot. Any row that
 // would land among those of an existing keyspace counts as a row of that keyspace. Of a large keyspace, only the first and the last
-// files are read. With a restore point, the result is that of the rows at that point.
-func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []existingKeyspace) (saved []*savedKeyspace, catalog [][]byte, _ error) {
+// files are read. With a restore point, the result is that of the rows at that point, and gone has the rows of the keyspaces
+// that were deleted before it. A restore never writes those, because a resumed call would take them for keyspaces of the cluster.
+func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []existingKeyspace) (
+	saved []*savedKeyspace, catalog [][]byte, gone []wire.Span, _ error,
+) {
 	occupied, active, listed := map[string]bool{}, map[string]bool{}, map[string]uint64{}
 	for _, e := range existing {
 		for i, prefix := range e.prefixes {
@@ -282,7 +286,7 @@ func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []exis
 		}
 		return nil
 	}
-	markers := &markerRows{rows: map[string]backup.Row{}}
+	markers := &markerRows{rows: map[string]backup.Row{}, keyspaces: map[string]bool{}}
 	err := j.readBackup(ctx, span, func(f plannedFile) bool {
 		return last == nil || bytes.Compare(f.target.End, slices.Concat(last.prefix, []byte(birthSuffix))) > 0
 	}, func(key []byte, row backup.Row) error {
@@ -294,15 +298,24 @@ func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []exis
 		return err
 	})
 	if err != nil || j.point == nil {
-		return saved, catalog, err
+		return saved, catalog, nil, err
 	}
 	if err := markers.advance(ctx, j, span); err != nil {
-		return nil, nil, err
+		return nil, nil, nil, err
+	}
+	for _, k := range saved {
+		markers.keyspaces[string(k.prefix)] = true
 	}
 	saved, catalog, catalogBytes, last = nil, nil, 0, nil
 	clear(listed)
 	err = markers.each(visit)
-	return saved, catalog, err
+	for _, k := range saved {
+		delete(markers.keyspaces, string(k.prefix))
+	}
+	for prefix := range markers.keyspaces {
+		gone = append(gone, prefixSpan([]byte(prefix)))
+	}
+	return saved, catalog, gone, err
 }
 
 // exclude removes what a survey leaves out from the work of the job.

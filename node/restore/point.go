@@ -127,6 +127,8 @@ func (j *job) eachChangeFile(ctx context.Context, storage backup.Storage, visit 
 type markerRows struct {
 	rows map[string]backup.Row
 	keys []string // sorted; some may have no row any more
+	// keyspaces has the prefix of each keyspace that has existed at some time.
+	keyspaces map[string]bool
 }
 
 func isMarker(key []byte) bool {
@@ -162,6 +164,9 @@ func (m *markerRows) advance(ctx context.Context, j *job, span wire.Span) error 
 			delete(m.rows, string(step.Key))
 		case span.Contains(step.Key) && isMarker(step.Key):
 			m.put(step.Key, backup.Row{Value: step.Value, Version: e.Version})
+			if end := len(step.Key) - 1; !bytes.HasPrefix(step.Key, catalogKey("")) && j.cfg.Keyspaces.Recognize(step.Key[end:], step.Value) {
+				m.keyspaces[string(step.Key[:end])] = true
+			}
 		}
 		return nil
 	}

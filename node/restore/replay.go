@@ -58,6 +58,7 @@ type replayer struct {
 	retry  func(context.Context, func() error) error
 	report func(round, changes uint64)
 
+	goal    uint64                         // the round that replayTo is to reach
 	shunned map[base.StoreID]time.Duration // until when
 	savedAt time.Duration
 }
@@ -192,12 +193,11 @@ func (r *replayer) setClosed(ctx context.Context, span, closed wire.Span) error 
 
 // replayTo brings the rows to a restore point.
 func (r *replayer) replayTo(ctx context.Context, storage backup.Storage, goal *backup.Round) error {
-	if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Goal = goal.Number }); err != nil {
-		return err
-	}
+	r.goal = goal.Number
 	chain := backup.Chain{Timeline: goal.Timeline, Round: r.state.Round, SHA256: r.state.RoundSha256, Encrypted: r.state.Encrypted}
 	note := func(state *pb.ReplayState, _ uint64) {
 		state.Round, state.RoundSha256, state.Encrypted = chain.Round, chain.SHA256, chain.Encrypted
+		state.Error = ""
 	}
 	var small backup.Stream // of the last waves, which are written as one
 	flush := func() error {
@@ -245,7 +245,7 @@ func (r *replayer) replayTo(ctx context.Context, storage backup.Storage, goal *b
 	r.report(goal.Number, 0)
 	return r.save(ctx, func(state *pb.ReplayState, epoch uint64) {
 		note(state, epoch)
-		state.Cut, state.MomentMs, state.Error = goal.Number, uint64(goal.Point().Time.UnixMilli()), ""
+		state.Goal, state.Cut, state.MomentMs = goal.Number, goal.Number, uint64(goal.Point().Time.UnixMilli())
 	})
 }
 
@@ -279,6 +279,12 @@ func (r *replayer) replayWave(ctx context.Context, wave []backup.Stream) error {
 	for _, stream := range wave {
 		if stream = r.wanted(stream); len(stream) > 0 {
 			left, size = append(left, stream), size+memoryOf(stream)
+		}
+	}
+	// The goal is stored before the first write (H8), but no earlier: until then the rows are still those of the last restore point.
+	if len(left) > 0 && r.state.Goal != r.goal {
+		if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Goal = r.goal }); err != nil {
+			return err
 		}
 	}
 	began := r.cfg.Clock.Boot()

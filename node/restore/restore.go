@@ -255,7 +255,8 @@ func (j *job) run(ctx context.Context) error {
 	}
 	j.exclude(s)
 	if j.point != nil && j.req.OnlyKeyspaces && len(s.added)+len(s.replacing) == 0 {
-		return status.Errorf(codes.NotFound, "the keyspace does not exist at %s", j.point.Last.Point().Time.Format(backup.TimeLayout))
+		return status.Errorf(codes.NotFound, "the keyspace does not exist at %s: check its name, or choose another time",
+			j.point.Last.Point().Time.Format(backup.TimeLayout))
 	}
 	if err := j.checkTarget(ctx); err != nil {
 		return err

@@ -61,6 +61,12 @@ func Standby(ctx context.Context, meta placement.KV) (*pb.ReplayState, error) {
 	return state, err
 }
 
+// Follows reports whether the cluster is known to be a standby for a routing key.
+func Follows(ctx context.Context, meta placement.KV, key []byte) bool {
+	state, err := Standby(ctx, meta)
+	return err == nil && isStandby(state) && targetOf(state).Contains(key)
+}
+
 // continueStandby returns the request with the base and the token of the standby that an earlier call has begun, or with a new token.
 func continueStandby(req *pb.RestoreRequest, to []byte, standby *pb.ReplayState) (*pb.RestoreRequest, error) {
 	req = proto.CloneOf(req)
@@ -113,7 +119,7 @@ func (j *job) seed(ctx context.Context) error {
 		return nil
 	}
 	j.update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
-	for ; ctx.Err() == nil; ctxutil.Sleep(ctx, followInterval/4) {
+	for fineAt := j.cfg.Clock.Boot(); ctx.Err() == nil; ctxutil.Sleep(ctx, followInterval/4) {
 		state, err := Standby(ctx, j.cfg.Meta)
 		if err != nil {
 			continue
@@ -125,10 +131,16 @@ func (j *job) seed(ctx context.Context) error {
 				p.MomentMs = int64(state.MomentMs)
 			}
 		})
-		if state.GetCut() != 0 {
+		switch now := j.cfg.Clock.Boot(); {
+		case state.GetCut() != 0:
 			return nil
-		} else if state.GetPhase() != following {
+		case state.GetPhase() != following:
 			return errNotOwner
+		case state.Error == "":
+			fineAt = now
+		case now-fineAt > patience:
+			return status.Errorf(codes.FailedPrecondition, "the standby does not reach a restore point: %s. It keeps trying: "+
+				"see `shardctl backup status`, or give it up with `shardctl backup promote --force`", strings.TrimSuffix(state.Error, "."))
 		}
 	}
 	return status.FromContextError(ctx.Err()).Err()
@@ -330,8 +342,9 @@ func successorOf(ctx context.Context, storage backup.Storage, last *backup.Round
 	timelines, err := backup.Timelines(ctx, storage)
 	for _, t := range slices.DeleteFunc(timelines, func(t backup.Timeline) bool { return t == last.Timeline }) {
 		if other, err := backup.NewestRound(ctx, storage, t); err == nil && other.Follows(last) {
-			return fmt.Sprintf("the source has begun the new timeline %s, as it does after a quorum recovery or a start from old disks. "+
-				"This standby stays at the end of the old one, and may have writes that the source has lost: promote it, or build a new standby", t), nil
+			return fmt.Sprintf("the source has begun the new timeline %s, and this standby stays at the end of the old one: build a new standby. "+
+				"If the cause was a quorum recovery or a start from old disks, and not a change of the schedule, this standby may have writes "+
+				"that the source has lost", t), nil
 		}
 	}
 	return "", err
@@ -340,6 +353,9 @@ func successorOf(ctx context.Context, storage backup.Storage, last *backup.Round
 // promote is the phase promoting. Its new epoch keeps out all earlier writes of the replay, and lets the open span win in merges.
 func (r *replayer) promote(ctx context.Context) error {
 	if err := r.save(ctx, func(state *pb.ReplayState, epoch uint64) {
+		if state.Phase == following && state.Error != "" {
+			state.Notes = []string{"the standby had stopped before the promotion: " + state.Error}
+		}
 		state.Phase, state.Epoch, state.Error = promoting, epoch+1, ""
 	}); err != nil {
 		return err
@@ -349,7 +365,7 @@ func (r *replayer) promote(ctx context.Context) error {
 		return err
 	}
 	var keyspaces []*pb.KeyspaceInfo
-	var notes []string
+	notes := slices.Clone(r.state.Notes)
 	if span, ok := prefixSpan(base.UserKey([]byte(base.KeyspaceRoot))).Within(target.Start, target.End); ok && r.state.Timeline != 0 {
 		var names []string
 		if err := r.retry(ctx, func() error {
@@ -362,14 +378,25 @@ func (r *replayer) promote(ctx context.Context) error {
 		}); err != nil {
 			return err
 		}
+		var transient error // the next term tries again
+		retry := func(ctx context.Context, step func() error) error {
+			err := r.retry(ctx, step)
+			if _, final := errors.AsType[finalError](err); err != nil && !final {
+				transient = err
+			}
+			return err
+		}
 		for _, name := range names {
-			info, note, err := r.activate(ctx, r.retry, name)
+			info, note, err := r.activate(ctx, retry, name)
 			if err != nil {
 				return err
 			}
 			if keyspaces = append(keyspaces, info); note != "" {
 				notes = append(notes, note)
 			}
+		}
+		if transient != nil {
+			return transient
 		}
 	}
 	if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) {
@@ -406,6 +433,9 @@ func (s *Service) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.Prom
 				"To give the standby up instead, pass --force")
 		case state.Phase != promoted:
 			state.Promote, state.Force = true, state.Force || req.Force
+		case req.Force && recovered != 0:
+			// A recovery may have kept a replica that had missed the promotion.
+			state.Phase, state.Force = promoting, true
 		}
 		return state, nil
 	})

@@ -117,7 +117,7 @@ func (f *Fixture) start() {
 	})
 	f.Admin = manage.Admin{Gate: gate, Manager: manage.New(manage.Config{
 		Router: f.Router, Catalog: f.Service.Catalog(), Views: snapshots, Served: f.Service, Gate: gate,
-		Event: func(summary, detail string) {}, Clock: now, Logger: log,
+		Event: func(summary, detail string) {}, Follows: func(context.Context, []byte) bool { return false }, Clock: now, Logger: log,
 	})}
 	time.Sleep(time.Second) // for the election
 	f.Service.LeadersChanged()

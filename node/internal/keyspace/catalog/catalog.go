@@ -210,7 +210,7 @@ func errInactive(name string, s rows.State) error {
 	why := map[rows.State]string{
 		rows.Loading:    "is still being imported: if that has failed, run `shardctl keyspace delete %[1]s` and start again",
 		rows.Incomplete: "is being deleted or restored: if that was interrupted, repeat the restore or run `shardctl keyspace delete %[1]s`",
-		rows.Restored:   "was restored and is not active yet: once the restore has ended, " + activate,
+		rows.Restored:   "was restored and is not active yet: once the restore has ended, " + activate + ", or promote the cluster if it is a standby",
 		rows.Recovered:  "may have lost writes in a recovery of lost quorums: " + activate,
 		rows.Creating:   "is still being created: if that was interrupted, run `shardctl keyspace create %[1]s` again",
 		rows.Damaged: "is damaged, unless a restore is still running: restore it from a backup, or keep what is left with " +

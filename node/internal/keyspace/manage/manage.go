@@ -47,9 +47,11 @@ type Config struct {
 	Served servedKeyspaces
 	Gate   *clusterversion.Gate
 	// Event adds an event for the console. Every principal may read the summary, so only the detail may name a keyspace.
-	Event  func(summary, detail string)
-	Clock  clock.Clock
-	Logger *slog.Logger
+	Event func(summary, detail string)
+	// Follows reports whether the cluster is a standby for a routing key.
+	Follows func(ctx context.Context, key []byte) bool
+	Clock   clock.Clock
+	Logger  *slog.Logger
 }
 
 // servedKeyspaces is the part of a node that serves active keyspaces.
@@ -207,7 +209,9 @@ func (s *Manager) Findings(ctx context.Context) (findings []*pb.HealthCheck) {
 	}
 	all, err := s.List(ctx)
 	for _, info := range all {
-		if problem := info.Problem(); problem != "" {
+		if problem := info.Problem(); problem != "" && s.cfg.Follows(ctx, base.UserKey(base.KeyspacePrefix(info.Name))) {
+			add(true, fmt.Sprintf("keyspace %s is part of the standby, and serves after `shardctl backup promote`", info.Name))
+		} else if problem != "" {
 			add(false, problem)
 		}
 	}
