@@ -65,5 +65,6 @@ func TestARestoreToATimeAndAStandby(t *testing.T) {
 		standby.run("put user/3 eve", 0, "")
 		standby.run("get user/2", 0, "bob")
 		standby.run("backup status", 0, "standby of prod: promoted")
+		u.run("backup schedule set prod prod --prefix user/", 0, "this ends the schedule's archive")
 	})
 }

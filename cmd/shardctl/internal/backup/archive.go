@@ -124,7 +124,7 @@ Stop the source cluster or its clients first. The standby never gets the writes 
 If the archive cannot be read, the command fails and says which data the standby has. --force then promotes it with that
 data. It also gives up a standby whose restore has not finished. Transactions are torn if the standby is between two
 restore points at that moment, and the command says so.`,
-		Example: "  shardctl backup promote --endpoints standby1:7100",
+		Example: "  shardctl backup promote --endpoints standby1:7400",
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
 			if s := catalog.GetStandby(); s != nil && s.Phase != sharddv1.StandbyPhase_STANDBY_PHASE_PROMOTED && !yes {

@@ -214,7 +214,11 @@ the next backup. The exit code is 1 if anything is damaged or missing.` + direct
 					cli.Count(out.Files, "file"), archive, render.Either(out.Warning == "", "", "\nwarning: "+out.Warning))
 			}
 			err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. Other backups may share these files, so verify them too.",
-				"backup %s is damaged in %d of %s%s", out.ID, len(out.Problems), cli.Count(out.Files, "file"), archive)
+				"backup %s is damaged in %d of %s", out.ID, len(out.Problems), cli.Count(out.Files, "file"))
+			if out.Rounds > 0 {
+				err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. A damaged file of the archive affects only the times after it.",
+					"backup %s and its %s of the archive have %s", out.ID, cli.Count(out.Rounds, "round"), cli.Count(len(out.Problems), "damaged file"))
+			}
 			return render.Print(c.Command, c.asJSON, out, err, strings.Join(out.Problems, "\n")+"\n")
 		}),
 	}

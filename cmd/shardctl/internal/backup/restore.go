@@ -52,7 +52,7 @@ rejects writes to the target until "shardctl backup promote".`,
   shardctl backup restore nightly --keyspace prod --to-keyspace prod-monday
   shardctl backup restore nightly --keyspace prod --replace-keyspaces
   shardctl backup restore s3://backups/prod --at 2030-01-31T11:58:00Z --keyspace prod --replace-keyspaces
-  shardctl backup restore s3://backups/prod --follow --endpoints standby1:7100`,
+  shardctl backup restore s3://backups/prod --follow --endpoints standby1:7400`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			if req.Url = args[0]; len(args) > 1 {
@@ -178,6 +178,9 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	empty := p.TotalRows == 0 || !req.DryRun && p.Rows == 0
 	if p.At != "" { // the rows may have been written after the backup
 		empty = !req.DryRun && !req.Follow && p.Rows+p.Changes == 0
+	}
+	if p.At != "" && len(req.Prefix) > 0 && !req.KeepKeyspaces && empty {
+		return cli.Fail(cli.ExitNotFound, "Check --prefix and --at.", "no row begins with %s at that time", cli.Quote(req.Prefix))
 	}
 	if keyspace != "" && empty {
 		return cli.Fail(cli.ExitNotFound, "Check --keyspace, and the ID of the backup.", "backup %s has no keyspace %s", p.BackupId, keyspace)

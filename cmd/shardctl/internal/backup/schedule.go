@@ -52,6 +52,14 @@ func scheduleKeeps(s *sharddv1.BackupSchedule) string {
 	return fmt.Sprintf("newest %d and last %s", s.Keep, render.Duration(render.Millis(s.KeepMs)))
 }
 
+// endsArchive reports whether a schedule replaces a continuous one whose timeline it does not continue.
+func endsArchive(before *sharddv1.BackupCatalog, s *sharddv1.BackupSchedule) bool {
+	return slices.ContainsFunc(before.GetSchedules(), func(old *sharddv1.BackupSchedule) bool {
+		return old.Name == s.Name && old.Continuous && (!s.Continuous || old.Spec.Url != s.Spec.Url ||
+			!slices.Equal(old.Spec.StartKey, s.Spec.StartKey) || !slices.Equal(old.Spec.EndKey, s.Spec.EndKey))
+	})
+}
+
 func scheduleNext(s *sharddv1.BackupSchedule) string {
 	if left := time.Until(time.UnixMilli(int64(s.NextMs))); left > 0 {
 		return "in " + render.Duration(left)
@@ -88,12 +96,14 @@ the last backup before its time, so frequent backups make it faster. Only one sc
 			if err := f.checkKeyspace(ctx, c); err != nil {
 				return err
 			}
+			before, _ := c.admin.BackupStatus(ctx) // only for a warning
 			set, err := c.admin.SetBackupSchedule(ctx, s)
 			if err != nil {
 				return err
 			}
-			return c.print(toScheduleJSON(set), "schedule %s is set and keeps the %s; a backup begins %s\nNext: shardctl backup status",
-				set.Name, scheduleKeeps(set), scheduleNext(set))
+			return c.print(toScheduleJSON(set), "schedule %s is set and keeps the %s; a backup begins %s%s\nNext: shardctl backup status",
+				set.Name, scheduleKeeps(set), scheduleNext(set), render.Either(endsArchive(before, set),
+					"\nwarning: this ends the schedule's archive, so a standby that follows it must be built again", ""))
 		}),
 	}
 	f.add(c, 2)
