@@ -116,6 +116,9 @@ func (s *Service) ShipChanges(req *pb.ShipChangesRequest, stream grpc.ServerStre
 }
 
 func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest) (*pb.ShipChangesResponse, error) {
+	if req.Timeline == 0 {
+		return nil, status.Error(codes.InvalidArgument, "the request names no timeline")
+	}
 	var overlay []feed.Event
 	for _, sh := range req.Overlay { // first, because the views soon forget them
 		writes, err := s.cfg.Overlay(req.ViewId, sh)
