@@ -92,8 +92,14 @@ func (f *demoFlags) properties() (ycsb.Properties, error) {
 	if err != nil {
 		return nil, cli.Usagef("--workload: %w", err)
 	}
-	p["recordcount"], p["threadcount"] = fmt.Sprint(f.records), fmt.Sprint(f.threads)
-	p.Bound(0, f.duration)
+	for k, v := range map[string]string{
+		"recordcount": fmt.Sprint(f.records), "threadcount": fmt.Sprint(f.threads), "operationcount": "0",
+		"maxexecutiontime": f.duration.String(),
+	} {
+		if err := p.Set(k, v); err != nil {
+			return nil, cli.Usagef("%w", err)
+		}
+	}
 	if err := p.Validate(); err != nil {
 		return nil, cli.Usagef("%w", err)
 	}
