@@ -407,12 +407,12 @@ func (q *wakeQueue) retryCampaign(r *replica, ticks int) {
 		return
 	}
 	if rw.deferring > 0 {
-		if rw.deferring = max(rw.deferring-ticks, 0); rw.deferring == 0 {
+		if rw.deferring = max(rw.deferring-int32(ticks), 0); rw.deferring == 0 {
 			_ = rw.rn.Campaign()
 		}
 		return
 	}
-	if rw.retryIn -= ticks; rw.retryIn > 0 {
+	if rw.retryIn -= int32(ticks); rw.retryIn > 0 {
 		return
 	}
 	rw.retries--

@@ -620,9 +620,9 @@ func (w *worker) notifyHigherTerm(r *replica, ticks int) {
 		rw.notifyIn = 0
 		return
 	}
-	if rw.notifyIn -= ticks; rw.notifyIn > 0 {
+	if rw.notifyIn -= int32(ticks); rw.notifyIn > 0 {
 		return
 	}
-	rw.notifyIn = w.store.cfg.ElectionTick
+	rw.notifyIn = int32(w.store.cfg.ElectionTick)
 	w.out.send(r, &raftpb.Message{Type: raftpb.MsgAppResp, From: uint64(r.id), To: uint64(p.replica), Term: st.Term})
 }

@@ -142,10 +142,10 @@ type replicaWorker struct {
 	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason
 	released    releasedBy      // the last leader that gave up its lease
 	election    pendingElection // the election that it is queued for
-	retries     int             // remaining retries of a campaign that got no response
-	retryIn     int             // ticks until the next retry
-	deferring   int             // ticks during which another candidate goes first
-	notifyIn    int             // ticks until a leader of an earlier term is notified again
+	retries     int32           // remaining retries of a campaign that got no response
+	retryIn     int32           // ticks until the next retry
+	deferring   int32           // ticks during which another candidate goes first
+	notifyIn    int32           // ticks until a leader of an earlier term is notified again
 	campaign    campaignMode
 	waking      bool // in worker.queue.wakes
 	inElections bool // in worker.queue.elections
