@@ -23,8 +23,8 @@ import (
 const (
 	// diskPerChanges is how many times larger than the segments kept for an archive the disk is, unless a limit is set.
 	diskPerChanges = 10
-	// roundTime is about how long an archive that keeps up needs a segment. That many segments are kept for reuse.
-	roundTime = 10 * time.Second
+	// spareTime is how long the segments that an archive has freed are kept for reuse. It bridges the pauses of an uneven load.
+	spareTime = time.Minute
 	// recentFrameBytes is how much of the log a reader keeps in memory, for the values that change records refer to.
 	recentFrameBytes = 4 << 20
 )
