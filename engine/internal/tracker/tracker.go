@@ -22,6 +22,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -321,17 +322,35 @@ func (l spanList) next() (wire.Span, spanList) {
 	return wire.Span{Start: b[:n:n], End: b[n : n+m : n+m]}, b[n+m:]
 }
 
-// sorted returns the offsets of the spans, in the order of their starts.
-func (l spanList) sorted() (offsets []int) {
+// place is where a span lies in a list. head has the first bytes in which the starts of the list differ, and decides most comparisons.
+type place struct {
+	head   uint64
+	offset int
+}
+
+// sorted returns the places of the spans of a list that is not empty, in the order of their starts.
+func (l spanList) sorted() []place {
+	shared, count := l.start(), 0
 	for rest := l; len(rest) > 0; _, rest = rest.next() {
-		offsets = append(offsets, len(l)-len(rest))
+		shared, count = shared[:base.CommonPrefix(shared, rest.start())], count+1
 	}
-	slices.SortFunc(offsets, func(a, b int) int { return bytes.Compare(l[a:].start(), l[b:].start()) })
-	return offsets
+	places := make([]place, 0, count)
+	for rest := l; len(rest) > 0; _, rest = rest.next() {
+		var head [8]byte
+		copy(head[:], rest.start()[len(shared):])
+		places = append(places, place{binary.BigEndian.Uint64(head[:]), len(l) - len(rest)})
+	}
+	slices.SortFunc(places, func(a, b place) int {
+		if a.head != b.head {
+			return cmp.Compare(a.head, b.head)
+		}
+		return bytes.Compare(l[a.offset:].start(), l[b.offset:].start())
+	})
+	return places
 }
 
 // union merges the sorted list l with the parts of other that lie in the span within. order is the result of other.sorted.
-func (l spanList) union(other spanList, order []int, within wire.Span) spanList {
+func (l spanList) union(other spanList, order []place, within wire.Span) spanList {
 	out := make(spanList, 0, len(l)+len(other))
 	var last wire.Span // not in out yet
 	take := func(s wire.Span) {
@@ -346,12 +365,12 @@ func (l spanList) union(other spanList, order []int, within wire.Span) spanList 
 	}
 	for len(l) > 0 || len(order) > 0 {
 		var s wire.Span
-		if len(order) == 0 || len(l) > 0 && bytes.Compare(l.start(), other[order[0]:].start()) <= 0 {
+		if len(order) == 0 || len(l) > 0 && bytes.Compare(l.start(), other[order[0].offset:].start()) <= 0 {
 			s, l = l.next()
 			take(s)
 			continue
 		}
-		s, _ = other[order[0]:].next()
+		s, _ = other[order[0].offset:].next()
 		if s, ok := s.Within(within.Start, within.End); ok {
 			take(s)
 		}
