@@ -157,11 +157,11 @@ func (a *archive) setStorming(storming bool) {
 	a.mu.storming = storming
 }
 
-// losesChanges reports whether a fault may destroy the only record of a change, adds a node, or ingests rows.
+// losesChanges reports whether a fault may destroy the only record of a change, or ingests rows.
 func losesChanges(fault string) bool {
 	return slices.Contains([]string{
 		"low disk space", "full disk", "start on a full disk", "keyspace: fault of the sequencer's node",
-		"damaged file", "zeroed values", "file loses its end", "damaged log after a stop", "lost node", "new node",
+		"damaged file", "zeroed values", "file loses its end", "damaged log after a stop", "lost node",
 		"backup and restore", "restore of a point",
 	}, fault)
 }
@@ -180,14 +180,13 @@ func (a *archive) excuseImages() (end func()) {
 	return func() { add(-1) }
 }
 
-// noteImage fails unless changes may have been lost since the cut of the last restore point. A new node counts too, because it
-// records no changes until a round has polled it.
+// noteImage fails unless changes may have been lost since the cut of the last restore point.
 func (a *archive) noteImage() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.mu.counts["archive: image"]++
 	since := a.mu.points[max(0, len(a.mu.points)-2)].time
-	if a.scenario.settings.ArchiveDiskBytes == 0 && a.mu.losing == 0 && a.mu.lostAt.Before(since) && !a.hasGrownSince(since) {
+	if a.scenario.settings.ArchiveDiskBytes == 0 && a.mu.losing == 0 && a.mu.lostAt.Before(since) {
 		a.timeline.Errorf("the archive needs an image, although no fault has destroyed changes since %s", since.UTC().Format(time.TimeOnly))
 	}
 }

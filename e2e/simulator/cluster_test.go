@@ -46,7 +46,6 @@ type cluster struct {
 	mu      sync.Mutex
 	members []*member
 	added   int
-	addedAt time.Time
 }
 
 // member is a node of the cluster. A fault claims it before it touches the process or the disk.
@@ -124,7 +123,7 @@ func (c *cluster) openClient(name string, opts ...client.Option) *client.DB {
 func (c *cluster) addMember() *member {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.added, c.addedAt = c.added+1, time.Now()
+	c.added++
 	m := &member{Machine: c.machines.Add(fmt.Sprint("machine", c.added)), claimed: c.admin != nil}
 	if sizes := c.scenario.capacities; len(sizes) > 0 {
 		m.capacity = sizes[c.added%len(sizes)]
@@ -139,12 +138,6 @@ func (c *cluster) addMember() *member {
 	c.network.addHost(m.Host)
 	c.members = append(c.members, m)
 	return m
-}
-
-func (c *cluster) hasGrownSince(t time.Time) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.addedAt.After(t)
 }
 
 func (c *cluster) forget(m *member) {

@@ -16,6 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -38,6 +39,9 @@ const (
 	shipSilence = 5 * time.Second
 	// shipTimeout gives up a node whose way to the destination hangs. It leaves the last file of a call 50 s for its upload.
 	shipTimeout = 6 * shipTime
+	// applyWait is how long followers get to apply the changes that their leader has no records of. A new node has none until its
+	// first poll, and a busy follower defers its apply for about 2 s.
+	applyWait = 3 * time.Second
 	// holeWait is how long missing changes are expected from a node that does not respond.
 	holeWait = time.Minute
 )
@@ -90,6 +94,9 @@ func (r *round) run(ctx context.Context) (hurry bool, _ error) {
 		return false, err
 	}
 	everyNodeAsked, err := r.shipFromAnyNode(ctx)
+	if err == nil && everyNodeAsked && r.holeSince == 0 && len(r.byLeader()) > 0 && ctxutil.Sleep(ctx, applyWait) {
+		everyNodeAsked, err = r.shipFromAnyNode(ctx)
+	}
 	if err != nil {
 		return false, err
 	}
