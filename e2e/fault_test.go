@@ -58,6 +58,7 @@ func newLoad(t *testing.T, db *client.DB) *workload.Registers {
 func newCluster(t *testing.T) *harness.Cluster {
 	t.Helper()
 	c := harness.New(t, binaries(t), 3)
+	allowArchive(c, c.Nodes...)
 	c.StartAll()
 	c.Init(workload.Splits(shards))
 	return c
@@ -102,6 +103,7 @@ func TestKillingTheBusiestNodeLosesNothing(t *testing.T) {
 	c := newCluster(t)
 	l := newLoad(t, c.DB(client.WithTimeout(20*time.Second)))
 	file := openResults(t, "kill-leader")
+	verifyArchive := archiveIfLong(c)
 	for round := len(file.Rounds) + 1; round <= scale(1, 60) && !t.Failed(); round++ {
 		file.add(faultRound(c, l, round, c.Kill, c.Start))
 	}
@@ -112,6 +114,7 @@ func TestKillingTheBusiestNodeLosesNothing(t *testing.T) {
 	c.StartAll()
 	c.WaitHealthy()
 	l.CompareLedger()
+	verifyArchive()
 	file.finish()
 }
 
@@ -120,9 +123,11 @@ func TestAPausedLeaderNeitherBlocksNorLies(t *testing.T) {
 	c := newCluster(t)
 	l := newLoad(t, c.DB(client.WithTimeout(20*time.Second)))
 	file := openResults(t, "pause-leader")
+	verifyArchive := archiveIfLong(c)
 	for round := len(file.Rounds) + 1; round <= scale(1, 30) && !t.Failed(); round++ {
 		file.add(faultRound(c, l, round, c.Pause, c.Resume))
 	}
+	verifyArchive()
 	file.finish()
 }
 

@@ -101,6 +101,7 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 		Command: "SHARDD_E2E=long go test -timeout 4h -run " + t.Name() + " ./e2e"}
 	f.open(t)
 	c := harness.New(t, binaries(t), f.Nodes)
+	allowArchive(c, c.Nodes...)
 	for _, n := range c.Nodes {
 		n.Args = append(n.Args, "--memtable", "16MiB", "--cache", "32MiB", "--entry-cache", "32MiB")
 	}
@@ -115,6 +116,7 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 		workload.Fill(t, db, i, 1*mib)
 	}
 	l := newRegisters(t, db, shards, roamers)
+	verifyArchive := archiveIfLong(c)
 	joint := watchJoint(t, c)
 	for round := len(f.Rounds) + 1; round <= moves/movesPerRound && !t.Failed(); round++ {
 		r := movesUnderLoad(c, l, round)
@@ -130,6 +132,7 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 	c.WaitHealthy()
 	c.Verify()
 	l.CompareLedger()
+	verifyArchive()
 	c.WaitSettled()
 	c.StopAll()
 	if err := c.CheckStores(); err != nil {

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -21,7 +20,6 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/seeds"
-	"github.com/shardd/shardd/internal/testutil"
 )
 
 const (
@@ -94,7 +92,6 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	n := &nemesis{t: t, c: harness.New(t, today, nemesisNodes), rnd: rand.New(rand.NewPCG(seed, 0)),
 		count: map[string]int{}, jobsDone: map[string]int{}, worst: map[string]time.Duration{}}
 	n.rotten = n.victim()
-	testutil.Must(t, os.Mkdir(n.backupDir(), 0o700))
 	for i, nd := range n.c.Nodes {
 		nd.Balance = true
 		nd.Args = append(nd.Args, "--memtable", "8MiB", "--cache", "16MiB", "--entry-cache", "16MiB", "--row-cache", "8MiB",
@@ -177,7 +174,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	if n.txns != nil {
 		n.counted.waitNoParts()
 		n.txns.WaitSwept()
-		n.checkArchive()
+		checkArchive(n.c)
 		n.txns.Report()
 		n.counted.report()
 		t.Logf("jobs done beside transactions: %v", n.jobsDone)
@@ -509,7 +506,7 @@ func (n *nemesis) upgrade() {
 	n.run(&fault{name: "upgrade", hurt: func(n *nemesis) (mend func()) {
 		n.stop(v)
 		n.c.Use(v, binaries(n.t))
-		n.c.Nodes[v].Args = append(n.c.Nodes[v].Args, "--backup-dir", n.backupDir(), "--archive-interval", "2s")
+		allowArchive(n.c, n.c.Nodes[v])
 		return func() { n.c.Start(v) }
 	}})
 	if len(n.older) > 0 {
@@ -520,5 +517,5 @@ func (n *nemesis) upgrade() {
 		n.t.Fatalf("finalize the upgrade: exit code %d\n%s%s", code, out, stderr)
 	}
 	n.c.WaitVersion(5)
-	n.startArchive()
+	startArchive(n.c)
 }

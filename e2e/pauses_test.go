@@ -77,6 +77,7 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 		return
 	}
 	c := harness.New(t, binaries(t), nodes)
+	allowArchive(c, c.Nodes...)
 	c.StartAll()
 	c.Init(workload.Splits(shards))
 	l := newRegisters(t, c.DB(), shards, roamers)
@@ -84,6 +85,7 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 		l.DBs = append(l.DBs, c.DB())
 	}
 	l.Timeout = leaseLength // so that clients go on to the next leader while the last one is stopped
+	verifyArchive := archiveIfLong(c)
 	for group := len(f.Groups) + 1; f.pauses() < pauses && !t.Failed(); group++ {
 		g := pauseGroup(c, l, group, min(perGroup, pauses-f.pauses()))
 		t.Logf("group %d: %+v", group, g)
@@ -96,6 +98,7 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 		t.Error("no read was answered by a lease: the pauses show nothing about leases")
 	}
 	c.WaitHealthy()
+	verifyArchive()
 	c.StopAll()
 	if err := c.CheckStores(); err != nil {
 		t.Error(err)

@@ -71,6 +71,7 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 		harness.ReadResult(t, path, f)
 	}
 	c := harness.New(t, binaries(t), nodes)
+	allowArchive(c, c.Nodes...)
 	var links []*harness.Proxy
 	for i, n := range c.Nodes {
 		n.Args = append(n.Args, "--memtable", "16MiB", "--cache", "32MiB", "--entry-cache", "32MiB")
@@ -85,6 +86,7 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 		workload.Fill(t, db, i, mib/2)
 	}
 	l := newRegisters(t, db, shards, roamers)
+	verifyArchive := archiveIfLong(c)
 	for group := len(f.Groups) + 1; f.rounds() < rounds && !t.Failed(); group++ {
 		g := splitMergeGroup(c, links, l, group, min(roundsPerGroup, rounds-f.rounds()))
 		t.Logf("group %d: %+v", group, g)
@@ -98,6 +100,7 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 	for i := range shards {
 		workload.CheckFill(t, db, i, mib/2)
 	}
+	verifyArchive()
 	c.WaitSettled()
 	c.StopAll()
 	if err := c.CheckStores(); err != nil {
