@@ -85,6 +85,17 @@ func (f archiveFigures) wantNoImages(r *putCluster) {
 	}
 }
 
+// settle waits until a cluster has finished the work that its puts have left, which would slow down the next cluster's turn.
+func (f archiveFigures) settle(r *putCluster) {
+	const step, idle = time.Second, 0.1 // of a core
+	for busy, cpu := fullSize(), r.metrics()[cpuSeconds]; busy; {
+		time.Sleep(step)
+		before := cpu
+		cpu = r.metrics()[cpuSeconds]
+		busy = cpu-before > idle*step.Seconds()
+	}
+}
+
 // compareRates has 256 clients put into 16 shards. Each measured turn follows one that is not, so that its round has a whole
 // interval's changes to ship. Three new nodes then replay all of those puts.
 func (f archiveFigures) compareRates() {
@@ -105,7 +116,7 @@ func (f archiveFigures) compareRates() {
 	}
 	f.startArchive(on.putCluster, archiveURL)
 	inBase := on.puts.Load()
-	for repeat := range sized(1, 4) {
+	for repeat := range sized(1, 6) {
 		for i := range sides {
 			s := sides[(repeat+i)%len(sides)]
 			s.saturated(sized(4, 256), func() {
@@ -115,6 +126,10 @@ func (f archiveFigures) compareRates() {
 				n := float64(s.puts.Load() - puts)
 				s.rates, s.cpu = append(s.rates, n/time.Since(began).Seconds()), append(s.cpu, (s.metrics()[cpuSeconds]-cpu)/n*1e6)
 			})
+			if s == on {
+				f.awaitPoint(on.putCluster)
+			}
+			f.settle(s.putCluster)
 		}
 	}
 	peak := 0.0
@@ -128,7 +143,6 @@ func (f archiveFigures) compareRates() {
 		}
 	}
 
-	f.awaitPoint(on.putCluster)
 	f.wantNoImages(on.putCluster)
 	for _, s := range sides {
 		s.kill()
@@ -153,12 +167,16 @@ func (f archiveFigures) compareLatencies(shards int) {
 	off.measureCapacity()
 	on.rate = off.rate
 	p99 := make(map[*putCluster][]float64)
-	for range sized(1, 3) {
+	for range sized(1, 4) {
 		for _, r := range []*putCluster{on, off} {
-			r.loaded(f.turn) // the other cluster ends its work, and this one gathers changes for a whole round
+			r.loaded(f.turn) // gathers changes for a whole round
 			for range 2 {
 				p99[r] = append(p99[r], r.loaded(f.turn).Seconds()*1000)
 			}
+			if r == on {
+				f.awaitPoint(on)
+			}
+			f.settle(r)
 		}
 	}
 	f.wantNoImages(on)
