@@ -36,16 +36,18 @@ type ChangeFile struct {
 func (f *ChangeFile) Memory() int64 { return f.Bytes + f.Changes*changeOverhead }
 
 // ChangeWriter stores changes in files of a round. It is not safe for concurrent use, and is useless after an error.
+// After a Flush, it may be given other fields, and then reuses its buffers.
 type ChangeWriter struct {
 	Storage  Storage // from Open
 	KeyID    string
 	Timeline Timeline
 	Round    uint64
 
-	enc   encoder
-	file  ChangeFile
-	hull  wire.Span
-	files []ChangeFile
+	enc    encoder
+	sealed []byte
+	file   ChangeFile
+	hull   wire.Span
+	files  []ChangeFile
 }
 
 // Add appends a Put, Delete or DeleteRange of routing keys in the user space.
@@ -83,7 +85,7 @@ func (w *ChangeWriter) store(ctx context.Context) error {
 	if f.Start = bytes.Clone(w.hull.Start[1:]); !bytes.Equal(w.hull.End, base.UserEnd()) {
 		f.End = wire.SpanOf(w.hull.End[1:]).End
 	}
-	if err := WithKey(w.Storage, w.KeyID).Put(ctx, f.Path, w.enc.out); err != nil {
+	if err := withKey(w.Storage, w.KeyID).putThrough(ctx, &w.sealed, f.Path, w.enc.out); err != nil {
 		return err
 	}
 	w.enc.reset()

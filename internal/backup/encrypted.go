@@ -31,12 +31,27 @@ type encrypted struct {
 
 // WithKey returns the location, which Open has returned, for the objects of one backup. If keyID is not empty, Put encrypts with
 // that key, Get takes an object without that key for damaged, and List has the sizes of the contents. Closing either closes both.
-func WithKey(s Storage, keyID string) Storage {
+func WithKey(s Storage, keyID string) Storage { return withKey(s, keyID) }
+
+func withKey(s Storage, keyID string) *encrypted {
 	e := s.(*encrypted)
 	return &encrypted{Storage: e.Storage, ring: e.ring, oneBackup: true, keyID: keyID}
 }
 
 func (e *encrypted) Put(ctx context.Context, name string, data []byte) error {
+	buf, ok := e.buffers.Get().(*[]byte)
+	if !ok {
+		buf = new([]byte)
+	}
+	if err := e.putThrough(ctx, buf, name, data); err != nil {
+		return err
+	}
+	e.buffers.Put(buf)
+	return nil
+}
+
+// putThrough is Put with a buffer for the sealed object. After an error, the storage may still read that buffer.
+func (e *encrypted) putThrough(ctx context.Context, buf *[]byte, name string, data []byte) error {
 	if e.keyID == "" && len(e.ring) > 0 {
 		return keyError("this node has backup-key-file and writes no clear text, but the backup was started without encryption: " +
 			"give every node the key file, and check that `shardctl upgrade status` shows cluster version 5 or later")
@@ -47,10 +62,6 @@ func (e *encrypted) Put(ctx context.Context, name string, data []byte) error {
 	if err != nil {
 		return err
 	}
-	buf, ok := e.buffers.Get().(*[]byte)
-	if !ok {
-		buf = new([]byte)
-	}
 	if *buf, err = seal(*buf, key, name, data); err != nil {
 		return err
 	}
@@ -60,11 +71,7 @@ func (e *encrypted) Put(ctx context.Context, name string, data []byte) error {
 			return err
 		}
 	}
-	if err := e.Storage.Put(ctx, name, stored); err != nil {
-		return err // it may still read the buffer
-	}
-	e.buffers.Put(buf)
-	return nil
+	return e.Storage.Put(ctx, name, stored)
 }
 
 // Get decrypts an object if it is encrypted. It fails with ErrKey if the key is missing.

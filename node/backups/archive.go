@@ -71,6 +71,7 @@ func (s *Service) runArchive(ctx context.Context) {
 			a.state = nil
 		}
 		s.endUnpolledRecording(ctx)
+		s.dropIdleWriter()
 		ctxutil.SleepOrWake(ctx, wait, s.wakeArchive)
 	}
 }

@@ -117,6 +117,7 @@ type Service struct {
 	recording   chan struct{} // capacity 1: held while the store's recording is changed or released
 	shipping    chan struct{} // capacity 1: a node ships for one call at a time, which bounds its memory
 	polledAt    atomic.Int64  // on the boot clock
+	spareWriter spareWriter   // guarded by the token shipping
 
 	trackers trackers
 	time     timekeeper

@@ -138,8 +138,9 @@ func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest) (*pb.Shi
 	}
 	resp := &pb.ShipChangesResponse{Done: true}
 	err = withStorage(req.Url, s.cfg.Access, func(st backup.Storage) (err error) {
-		w := &shipper{s: s, ctx: ctx, began: s.cfg.Clock.Boot()}
-		w.out = backup.ChangeWriter{Storage: st, KeyID: req.KeyId, Timeline: backup.Timeline(req.Timeline), Round: req.Round}
+		w := &shipper{s: s, ctx: ctx, began: s.cfg.Clock.Boot(), out: s.spareWriter.ChangeWriter}
+		s.spareWriter = spareWriter{}
+		w.out.Storage, w.out.KeyID, w.out.Timeline, w.out.Round = st, req.KeyId, backup.Timeline(req.Timeline), req.Round
 		if err := checkLocation(ctx, st, w.out.Timeline); err != nil {
 			return err
 		}
@@ -159,9 +160,29 @@ func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest) (*pb.Shi
 		if err == nil {
 			resp.FilesJson, err = w.flush()
 		}
+		if err == nil {
+			s.spareWriter = spareWriter{w.out, s.cfg.Clock.Boot()}
+		}
 		return err
 	})
 	return resp, statusOf(err)
+}
+
+// spareWriter keeps the buffers of the last call of ShipChanges. Allocating that much in each round would delay the clients' writes.
+type spareWriter struct {
+	backup.ChangeWriter
+	since time.Duration
+}
+
+func (s *Service) dropIdleWriter() {
+	select {
+	case s.shipping <- struct{}{}:
+		if s.cfg.Clock.Boot()-s.spareWriter.since > idleInterval {
+			s.spareWriter = spareWriter{}
+		}
+		<-s.shipping
+	default:
+	}
 }
 
 // shipper is one call of ShipChanges.
