@@ -27,6 +27,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // archiveCluster is a cluster with an S3 service in memory. Its archive covers the keys that begin with k, unless a test says otherwise.
@@ -712,5 +713,30 @@ func TestKeyspacesComeBackFromAnArchiveWithoutReusingARevision(t *testing.T) {
 			}
 			return err
 		})
+	})
+}
+
+func TestRowsOfAKeyspaceThatCannotServeAreRestoredAsKeys(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.Backup, cfg.Settings.ArchiveInterval = storage.access, time.Second })[0]
+		source, fresh := storage.connect(t, []*proc{p.proc}), storage.startCluster(t, "f", 1, 1, nil)
+		p.mustPut("first", "1", 0)
+		p.mustPut("second", "2", 0)
+		sc := continuousSchedule()
+		sc.Spec.StartKey, sc.Spec.EndKey = nil, nil
+		source.startArchive(sc)
+		testutil.Result(p.DeleteRange(testContext(t), &etcdpb.DeleteRangeRequest{Key: []byte("first")}))(t)
+		source.awaitPoint()
+
+		all := "_etcd/" + testKeyspace + "/"
+		firstKey := slices.Min(slices.Collect(maps.Keys(source.scan(all))))
+		table := all + firstKey[1:len("k00000000/")] + string(rune(rows.TableCurrent))
+		for from, to := range map[string]string{all: "_etcd/invalid-/", table: table} {
+			fresh.procs[0].mustRestore(&pb.RestoreRequest{Url: s3URL, At: "latest", Prefix: []byte(from), ToPrefix: []byte(to)})
+			if want := source.scan(from); len(want) == 0 || len(fresh.scan(to)) != len(want) {
+				t.Errorf("%q has %d of the %d rows of %q", to, len(fresh.scan(to)), len(want), from)
+			}
+		}
 	})
 }

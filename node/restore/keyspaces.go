@@ -304,7 +304,9 @@ func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []exis
 		return nil, nil, nil, err
 	}
 	for _, k := range saved {
-		markers.keyspaces[string(k.prefix)] = true
+		if k.head != nil { // without its head, a keyspace may only have lost the row by which it was recognized
+			markers.keyspaces[string(k.prefix)] = true
+		}
 	}
 	saved, catalog, catalogBytes, last = nil, nil, 0, nil
 	clear(listed)
@@ -313,7 +315,9 @@ func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []exis
 		delete(markers.keyspaces, string(k.prefix))
 	}
 	for prefix := range markers.keyspaces {
-		gone = append(gone, prefixSpan([]byte(prefix)))
+		if name := rowKey.FindStringSubmatch(prefix[root:])[1]; base.CheckKeyspaceName(name) == nil {
+			gone = append(gone, prefixSpan([]byte(prefix)))
+		}
 	}
 	return saved, catalog, gone, err
 }
