@@ -88,9 +88,13 @@ func (w *Log) DropChangesIfSpaceIsLow() error {
 }
 
 // KeptBytes returns the size of the segments that only an archive needs.
-func (w *Log) KeptBytes() (bytes uint64) {
+func (w *Log) KeptBytes() uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	return w.keptBytesLocked()
+}
+
+func (w *Log) keptBytesLocked() (bytes uint64) {
 	for n := w.mu.oldest; n < w.mu.first; n++ {
 		bytes += uint64(w.mu.sizes[n])
 	}

@@ -347,7 +347,7 @@ func (w *Log) release(first uint32) error {
 	w.mu.first = max(w.mu.first, first)
 	w.mu.oldest = w.oldestKeptLocked(limit)
 	if keep > 0 && w.mu.changesFrom != 0 { // an archive frees the segments of a whole round at once
-		keep = max(keep, min(w.completedWithinLocked(spareTime), int(limit/uint64(w.cfg.SegmentBytes))))
+		keep = max(keep, min(w.completedWithinLocked(spareTime), int((limit-w.keptBytesLocked())/uint64(w.cfg.SegmentBytes))))
 	}
 	for n := range w.mu.sizes {
 		if n < w.mu.oldest && !slices.Contains(w.mu.free, n) {
