@@ -15,6 +15,9 @@ import (
 // windowBytes bounds the bytes that one direction of a connection holds. Beyond it, Write waits for the reader.
 const windowBytes = 1 << 20
 
+// slicesPerSecond is how often a thin link delivers a part of a large packet.
+const slicesPerSecond = 50
+
 // packet is one write on its way. A packet without data ends the stream.
 type packet struct {
 	data []byte
@@ -27,6 +30,7 @@ type stream struct {
 	route, dialled route
 	packets        []packet
 	bytes          int
+	busyUntil      time.Time   // a thin link delivers nothing before
 	changed        sync.Cond   // the reader and the writer wait on it
 	timer          *time.Timer // wakes the reader when the first packet is due
 }
@@ -75,6 +79,9 @@ func (s *stream) arrivedLocked() bool {
 		return false
 	}
 	left := BaseLatency + s.net.links[s.route].Latency - time.Since(s.packets[0].sent)
+	if s.net.links[s.route].BytesPerSecond > 0 {
+		left = max(left, time.Until(s.busyUntil))
+	}
 	switch {
 	case left <= 0:
 		return true
@@ -88,6 +95,10 @@ func (s *stream) arrivedLocked() bool {
 
 // receiveLocked moves the data that has arrived into b.
 func (s *stream) receiveLocked(b []byte) (n int) {
+	rate := s.net.links[s.route].BytesPerSecond
+	if rate > 0 {
+		b = b[:min(len(b), max(rate/slicesPerSecond, 1))]
+	}
 	for n < len(b) && s.arrivedLocked() && s.packets[0].data != nil {
 		first := &s.packets[0]
 		copied := copy(b[n:], first.data)
@@ -101,6 +112,9 @@ func (s *stream) receiveLocked(b []byte) (n int) {
 		s.changed.Broadcast()
 	}
 	s.bytes -= n
+	if rate > 0 {
+		s.busyUntil = time.Now().Add(time.Duration(n) * time.Second / time.Duration(rate))
+	}
 	return n
 }
 
@@ -111,6 +125,9 @@ func (s *stream) endArrivedLocked() bool {
 	}
 	// The end must not overtake a delayed packet. Otherwise writes would fail while reads still wait, and gRPC retries calls on
 	// such a connection in a loop that stops virtual time.
+	if s.net.links[s.route].BytesPerSecond > 0 && (s.bytes > 0 || time.Now().Before(s.busyUntil)) {
+		return false
+	}
 	inFlight := func(p packet) bool { return time.Since(p.sent) < BaseLatency+s.net.links[s.route].Latency }
 	return s.packets[len(s.packets)-1].data == nil && !slices.ContainsFunc(s.packets, inFlight)
 }

@@ -41,6 +41,8 @@ type Link struct {
 	Jitter time.Duration
 	// Loss is the probability, from 0 to 1, that a packet must be sent again. Each write is one packet.
 	Loss float64
+	// BytesPerSecond limits each connection, as a thin link with fair queuing does. 0 means no limit.
+	BytesPerSecond int
 	// Cut holds all packets back until it is lifted. Packets in the other direction still arrive, but no new connection
 	// is made in either direction, because a handshake needs both.
 	Cut bool
