@@ -139,7 +139,8 @@ func (m *member) announceReady(ctx context.Context) {
 	}
 }
 
-// checkReady returns nil if the cluster is complete, the meta shard has a quorum, and /readyz would succeed.
+// checkReady returns nil if the cluster is complete, the meta shard has a quorum, and the node serves. Unlike /readyz, it does not
+// wait for replicas to catch up, which would hold up the start of the embedding program for an unbounded time.
 func (m *member) checkReady(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 	defer cancel()
@@ -152,5 +153,5 @@ func (m *member) checkReady(ctx context.Context) error {
 	if m.peers.LastReport() == 0 {
 		m.reportNow.Poke() // readiness needs an accepted report, and the next one may be a second away
 	}
-	return m.n.checks.Ready()
+	return m.n.checks.Serves()
 }

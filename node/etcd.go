@@ -100,7 +100,7 @@ func (n *Node) openEtcd() (err error) {
 			DecodedBytes: n.memory.etcdDecoded, UnreadBytes: n.memory.etcdUnread,
 		},
 		Traffic: n.traffic,
-		Health:  n.health, Livez: n.livez, Readyz: n.readyz, Logger: n.log.With("listener", "etcd"), Registerer: n.reg,
+		Health:  n.etcdHealth, Livez: n.livez, Readyz: n.readyz, Logger: n.log.With("listener", "etcd"), Registerer: n.reg,
 		Gatherer: n.reg,
 	})
 	return err

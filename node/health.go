@@ -1,6 +1,8 @@
 package node
 
 import (
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/shardops"
@@ -37,8 +39,9 @@ func (n *Node) addHealthChecks() {
 		return health.FromError(m.reachability.Check())
 	}))
 	add("meta", health.Readiness, whileServing(func(m *member) result {
-		return health.Meta(m.peers.LastReport(), n.born, m.clock.Boot(), s.ReportInterval, m.peers.Isolated)
+		return health.Meta(m.peers.LastReport(), m.clock.Boot(), s.ReportInterval, m.peers.Isolated, m.knowsALeader)
 	}))
+	add("rejoined", health.Startup, whileServing(func(m *member) result { return m.account.Rejoined() }))
 	add("files", health.Node, n.filesCheck)
 	add("certificate", health.Node, func() result { return health.Certificate(n.secure.own) })
 	add("audit log", health.Node, func() result { return health.AuditLog(n.audit) })
@@ -89,6 +92,23 @@ func (n *Node) damageCheck() health.Result {
 		stopped = m.store.Faulted()
 	}
 	return health.Damage(n.eng, stopped)
+}
+
+// newAccountWatcher creates the part that reads the cluster's account of its data.
+func newAccountWatcher(m *member) *health.Watcher {
+	replicas, _ := m.store.Counts()
+	return &health.Watcher{
+		Self: m.self, Empty: replicas == 0, Status: m.admin.ClusterStatus, LeadsMeta: m.leadsMeta, Clock: m.clock,
+		Reported: func() bool { return m.peers.LastReport() != 0 },
+		OnReady:  m.reportNow.Poke, // each report updates grpc.health.v1
+		Failed: promutil.With(m.n.reg).GaugeVec("shardd_driver_failed_check",
+			"1 while the named health check of the cluster fails, otherwise 0. The meta leader updates it every 30 seconds.", "check"),
+	}
+}
+
+func (m *member) knowsALeader() bool {
+	live := m.reachability.LivePeers()
+	return m.store.KnowsALeader(func(s base.StoreID) bool { return live == nil || live[s] })
 }
 
 // weakness returns why the node should be given no leaderships, or "" if it may lead.

@@ -16,7 +16,7 @@ func TestTheDocsListEveryHealthCheck(t *testing.T) {
 	const page = "../docs/reference/health.md"
 	words := map[health.Scope]string{
 		health.Readiness: "readiness", health.Advisory: "advisory", health.Node: "node", health.Finding: "finding",
-		health.Metric: "metric", health.Finding | health.Metric: "finding, metric",
+		health.Startup: "startup", health.Metric: "metric", health.Finding | health.Metric: "finding, metric",
 	}
 	want := map[string]string{"answers": "finding", "reaches nX": "finding"} // one of each for every node
 	want["keyspaces"] = "finding"                                            // it reads shards, so it is not in the registry
@@ -28,7 +28,7 @@ func TestTheDocsListEveryHealthCheck(t *testing.T) {
 			want[name] += ", placement"
 		}
 	}
-	for _, c := range verdict.OfCluster(&pb.ClusterStatusResponse{Findings: health.NewShardChecks(nil).Results()}) {
+	for _, c := range verdict.OfCluster(&pb.ClusterStatusResponse{Findings: health.NewAccount(nil).Results()}) {
 		want[c.Name] = "cluster"
 	}
 	text, err := os.ReadFile(page)

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/eventlog"
+	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
@@ -88,6 +89,7 @@ type member struct {
 	reporter  *report.Reporter
 	reportNow cluster.Wakeup // wakes reporter
 	cpu       cpuMeter
+	account   *health.Watcher
 	access    *authz.Distributor
 
 	// The parts that work mainly while this node is the meta leader.
@@ -198,6 +200,8 @@ func (m *member) loops() []func(context.Context) {
 	n := m.n
 	return []func(context.Context){
 		m.reporter.Run,
+		m.account.AwaitRejoin,
+		m.account.Measure,
 		m.bootstrapper.Run,
 		m.access.WriteFirst,
 		m.peers.Rejoin,

@@ -50,24 +50,25 @@ type Node struct {
 	addr string               // advertised
 	born time.Duration        // when New was called, on the boot clock
 
-	secure  security
-	audit   *audit.Log // nil: off
-	auth    *authz.Authorizer
-	tracers tracers
-	files   fileLimits
-	memory  memoryLimits
-	lis     net.Listener
-	intake  *intake.Listener // lis, as the gRPC server sees it
-	httpLis net.Listener     // nil: none
-	etcdLis net.Listener     // nil: none
-	etcd    *etcdapi.Server  // nil without etcdLis
-	server  *grpcServer
-	late    *lateServices // the transport's services, which exist only once the node is a member
-	health  *grpchealth.Server
-	checks  health.Registry
-	conns   *cluster.ConnPool
-	bulk    *cluster.ConnPool // only for Raft snapshots
-	metrics *metrics
+	secure     security
+	audit      *audit.Log // nil: off
+	auth       *authz.Authorizer
+	tracers    tracers
+	files      fileLimits
+	memory     memoryLimits
+	lis        net.Listener
+	intake     *intake.Listener // lis, as the gRPC server sees it
+	httpLis    net.Listener     // nil: none
+	etcdLis    net.Listener     // nil: none
+	etcd       *etcdapi.Server  // nil without etcdLis
+	server     *grpcServer
+	late       *lateServices // the transport's services, which exist only once the node is a member
+	health     *grpchealth.Server
+	etcdHealth *grpchealth.Server
+	checks     health.Registry
+	conns      *cluster.ConnPool
+	bulk       *cluster.ConnPool // only for Raft snapshots
+	metrics    *metrics
 
 	versions *membership.LocalVersions
 	enroller *membership.Enroller
@@ -375,13 +376,17 @@ func (n *Node) awaitIdent(ctx context.Context) error {
 	return nil
 }
 
-// setHealth sets the status that grpc.health.v1 reports.
-func (n *Node) setHealth(ok bool) {
-	s := healthpb.HealthCheckResponse_NOT_SERVING
+// setHealth sets the status that grpc.health.v1 reports. At the etcd port it needs no quorum, as in etcd, where liveness probes use it.
+func (n *Node) setHealth(ready bool) {
+	n.health.SetServingStatus("", servingStatus(ready))
+	n.etcdHealth.SetServingStatus("", servingStatus(ready || n.member.Load() != nil && n.storeCheck().OK))
+}
+
+func servingStatus(ok bool) healthpb.HealthCheckResponse_ServingStatus {
 	if ok {
-		s = healthpb.HealthCheckResponse_SERVING
+		return healthpb.HealthCheckResponse_SERVING
 	}
-	n.health.SetServingStatus("", s)
+	return healthpb.HealthCheckResponse_NOT_SERVING
 }
 
 // publicHTTP returns the HTTP address that others should use, or "" if there is no HTTP server. If the listener is bound to all

@@ -681,16 +681,10 @@ func testHealthNamesTheRemedyForShardsWithoutAQuorum(t *testing.T) {
 	ps[2].kill(100, seed)
 	want := fmt.Sprintf("shardctl unsafe recover-quorum --failed n%d --dry-run", failed[0])
 	eventually(t, "the command", func(ctx context.Context) error {
-		resp, err := ps[1].admin().Health(ctx, &pb.HealthRequest{})
-		if err != nil {
-			return err
+		if advice := surveyAt(ctx, ps[1]).Advice(); !strings.Contains(fmt.Sprint(advice), want) {
+			return fmt.Errorf("%q", advice)
 		}
-		for _, c := range resp.Checks {
-			if c.Name == "quorums" && !c.Ok && strings.Contains(c.Detail, want) {
-				return nil
-			}
-		}
-		return fmt.Errorf("%v", resp.Checks)
+		return nil
 	})
 	plan := planned(t, ps[0], failed)
 	if len(plan.Shards) != 2 {

@@ -33,7 +33,7 @@ func (n *Node) newServer() {
 		grpc.ChainUnaryInterceptor(unary...),
 		grpc.ChainStreamInterceptor(stream...),
 	))
-	n.health = health.NewServer()
+	n.health, n.etcdHealth = health.NewServer(), health.NewServer()
 	n.setHealth(false)
 	healthpb.RegisterHealthServer(n.server, n.health)
 	n.server.RegisterService(n.adminService(), nil)

@@ -69,6 +69,7 @@ func newMember(n *Node) (*member, error) {
 	m.reporter = newReporter(m)
 	m.keyspaces = newKeyspaces(m)
 	m.wireAdmin()
+	m.account = newAccountWatcher(m)
 	m.restores = newRestores(m)
 	m.bootstrapper = m.newBootstrapper()
 	m.wireInternalService()

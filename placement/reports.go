@@ -95,6 +95,10 @@ type ShardState struct {
 	Live     int    // replicas on live stores, faulted ones left out, and those that the leader does not hear
 	// LiveAt has a bit for each live replica, at the position of the replica in the descriptor.
 	LiveAt uint64
+	// CaughtUpAt has a bit for each live replica that has the recent writes, and FaultedAt for each that has stopped. Refusal says
+	// why the leader accepts no puts, and is empty if it does. StoreReports sets none of the three.
+	CaughtUpAt, FaultedAt uint64
+	Refusal               string
 	// Fault says why a replica on a live store has stopped, and FaultOn names the store. FaultOn is 0 if none has.
 	Fault   string
 	FaultOn base.StoreID

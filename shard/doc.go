@@ -41,6 +41,7 @@
 //	fault.go, verify.go               stopping damaged replicas; comparing checksums        faults
 //	space.go                          full disks, here and on other stores                  space
 //	status.go, load.go                status, size and load of replicas                     changes
+//	standing.go                       what leaders tell about followers and refused puts
 //
 // # Threads
 //

@@ -230,6 +230,7 @@ func (r *replica) refuseForSize(op *wire.Op, now time.Duration) (a wire.Answer, 
 	if size < limit {
 		return a, true
 	}
+	s.changes.mark(r) // so that the node reports the refusal
 	a = s.busy("shard-size", busySizeMs)
 	if !addsBytes(op) || r.size.rows.bytes() < limit {
 		a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes with its records of request ids, and its limit is %d; until it is "+

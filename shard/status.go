@@ -5,7 +5,6 @@ import (
 	"container/heap"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -136,42 +135,6 @@ func (s *Store) Progress(ctx context.Context, shard base.ShardID) ([]Progress, e
 	case <-ctx.Done():
 		return nil, fmt.Errorf("progress of %s: %w", shard, ctx.Err())
 	}
-}
-
-// ProgressOf is Progress for many shards, with one question to each worker. Shards without a known progress are left
-// out, and so are those of workers that have not answered when ctx ends.
-func (s *Store) ProgressOf(ctx context.Context, shards []base.ShardID) map[base.ShardID][]Progress {
-	parts := make([][]*replica, len(s.workers))
-	for _, id := range shards {
-		if r, err := s.replicas.find(id); err == nil {
-			i := s.pool.Worker(uint64(id))
-			parts[i] = append(parts[i], r)
-		}
-	}
-	ch := make(chan map[base.ShardID][]Progress, len(parts))
-	asked := 0
-	for i, part := range parts {
-		w := s.workers[i]
-		if len(part) > 0 && w.peek(func() {
-			a := make(map[base.ShardID][]Progress, len(part))
-			for _, r := range part {
-				a[r.shard] = progressOf(r, w.now)
-			}
-			ch <- a
-		}) {
-			asked++
-		}
-	}
-	out := make(map[base.ShardID][]Progress, len(shards))
-	for range asked {
-		select {
-		case a := <-ch:
-			maps.Copy(out, a)
-		case <-ctx.Done():
-			return out
-		}
-	}
-	return out
 }
 
 var progressStates = [...]string{tracker.StateProbe: "probe", tracker.StateReplicate: "replicate", tracker.StateSnapshot: "snapshot"}

@@ -16,13 +16,37 @@ groups:
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnodedown
 
       - alert: SharddNoQuorum
-        expr: max by (job) (shardd_driver_problem_shards{kind="without_quorum"} or shardd_node_failed_check{check="quorums"}) > 0
+        # A node that is cut off sees no quorum either, so its view counts only while no meta leader knows better.
+        expr: |
+          max by (job) (
+            shardd_driver_problem_shards{kind="without_quorum"} or shardd_driver_failed_check{check="leaders"}
+              or (shardd_node_failed_check{check="quorums"} unless on (job) shardd_driver_active == 1)
+          ) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Shards of {{ $labels.job }} have no quorum"
           description: "For some shards, a majority of the replicas is on nodes that are down or partitioned. Reads and writes of these shards time out."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnoquorum
+
+      - alert: SharddWritesRefused
+        expr: max by (job) (shardd_driver_failed_check{check="writes"}) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Shards of {{ $labels.job }} accept no puts"
+          description: "Some shards have a leader, but refuse puts or cannot replicate them. `shardctl health` says why."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddwritesrefused
+
+      - alert: SharddNoNodeToSpare
+        # A node that is down has an alert of its own.
+        expr: max by (job) (shardd_driver_failed_check{check="a node to spare"}) == 1 unless on (job) up{job=~"shardd.*"} == 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} cannot spare a node"
+          description: "All nodes run, but some shards would stop if one of them failed. `shardctl health` names the voters that lag or are missing."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnonodetospare
 
       - alert: SharddNoDriver
         expr: max by (job) (shardd_driver_active) == 0

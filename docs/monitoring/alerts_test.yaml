@@ -66,6 +66,36 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddNoQuorum", severity="critical"}', value: 1}
 
+  - name: only a node that is cut off sees no quorum
+    interval: 1m
+    input_series:
+      - {series: 'shardd_node_failed_check{job="shardd", instance="n1", check="quorums"}', values: '1x60'}
+      - {series: 'shardd_driver_active{job="shardd", instance="n2"}', values: '1x60'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+
+  - name: refused puts
+    interval: 1m
+    input_series:
+      - {series: 'shardd_driver_failed_check{job="shardd", instance="n1", check="writes"}', values: '0x10 1x60'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="SharddWritesRefused", severity="critical"}', value: 1}
+
+  - name: a node that does not catch up
+    interval: 1m
+    input_series:
+      - {series: 'shardd_driver_failed_check{job="shardd", instance="n1", check="a node to spare"}', values: '0x10 1x60'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="SharddNoNodeToSpare", severity="critical"}', value: 1}
+
   - name: the meta shard has no leader
     interval: 1m
     input_series:

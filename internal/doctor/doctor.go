@@ -5,6 +5,7 @@ package doctor
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -18,6 +19,8 @@ type Cluster struct {
 	Nodes []*Node
 	// MetaError is the error from listing the nodes in the meta shard, if any.
 	MetaError string
+	// Status has the cluster's account of its data; nil: it is not known.
+	Status *pb.ClusterStatusResponse
 	// Driver is the state of the placement driver; nil: it is not known.
 	Driver *pb.BalanceStatusResponse
 }
@@ -100,6 +103,7 @@ var checks = []check{
 	{name: "node.answers", node: answers},
 	{name: "node.health", report: health},
 	{name: "cluster.meta", cluster: meta},
+	{name: "cluster.shards", cluster: shards},
 	{name: "disk.sync", report: diskSync},
 	{name: "disk.space", report: diskSpace},
 	{name: "disk.filesystem", report: fileSystem},
@@ -193,13 +197,34 @@ func meta(c *Cluster) []Result {
 	if c.MetaError == "" {
 		return []Result{result(OK, "", "the meta shard answers")}
 	}
+	if !slices.ContainsFunc(c.Nodes, func(n *Node) bool { return n.ID != 0 }) {
+		return []Result{result(Skipped, "", "there is no cluster yet")}
+	}
+	var silent []string
 	for _, n := range c.Nodes {
-		if n.ID != 0 {
-			return []Result{result(Bad, "start the nodes that are down; if they are permanently lost, read "+
-				"docs/runbooks/quorum-loss.md and run `shardctl unsafe recover-quorum --dry-run --failed NODE,...`", "the meta shard does not answer: %s", c.MetaError)}
+		if n.ID != 0 && n.Error != "" {
+			silent = append(silent, n.String())
 		}
 	}
-	return []Result{result(Skipped, "", "there is no cluster yet")}
+	return []Result{result(Bad, verdict.QuorumRemedy(silent), "the meta shard does not answer: %s", c.MetaError)}
+}
+
+func shards(c *Cluster) []Result {
+	if c.Status == nil {
+		return []Result{result(Skipped, "", "the meta shard does not answer")}
+	}
+	var failed []string
+	stopped := false
+	for _, k := range verdict.OfCluster(c.Status) {
+		if !k.OK {
+			failed = append(failed, k.Name+": "+k.Detail)
+			stopped = stopped || k.Level() > verdict.Degraded
+		}
+	}
+	if len(failed) == 0 {
+		return []Result{result(OK, "", "all %d shards accept writes, and their voters have caught up", c.Status.GetShards())}
+	}
+	return []Result{result(grade(true, stopped), "`shardctl health` names the nodes that cause this", "%s", strings.Join(failed, "; "))}
 }
 
 // micros returns a measurement with three significant digits.

@@ -13,7 +13,7 @@ import (
 
 // sound returns three nodes with default settings and nothing to find.
 func sound() *Cluster {
-	c := &Cluster{Driver: &pb.BalanceStatusResponse{}}
+	c := &Cluster{Status: &pb.ClusterStatusResponse{}, Driver: &pb.BalanceStatusResponse{}}
 	for id := uint64(1); id <= 3; id++ {
 		r := &pb.DiagnoseResponse{
 			Status:   &pb.NodeStatusResponse{Tls: &pb.TLS{Mode: "off"}},
@@ -59,6 +59,8 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		{"node.answers n1 skipped", "older release", func() { n.Report = nil }},
 		{"node.answers n1 warn", "only through b:1", func() { n.Relay = "b:1" }},
 		{"node.health n1 bad", "damage: 7.sst", func() { r.Checks = []*pb.HealthCheck{{Name: "damage", Detail: "7.sst"}} }},
+		{"cluster.shards cluster warn", "a replica down", func() { c.Status.ShardsUnderReplicated = 1 }},
+		{"cluster.shards cluster bad", "writes: full", func() { c.Status.Findings = []*pb.HealthCheck{{Name: "writes", Detail: "full"}} }},
 		{"cluster.meta cluster bad", "no leader", func() { c.MetaError = "no leader" }},
 		{"disk.sync n1 warn", "median 12.3ms", func() { r.Disk.SyncMicros[0] = 12_345 }},
 		{"disk.sync n1 bad", "300ms", func() { r.Disk.SyncMicros = []uint64{300_000} }},

@@ -25,18 +25,20 @@ func (l Level) String() string {
 	return [...]string{"healthy", "degraded but safe", "at risk", "unavailable"}[l]
 }
 
-// levelOf returns the level that a failed check implies. An unlisted check means AtRisk, so that a new check never
+// Level returns the level that a failed check implies. An unlisted check means AtRisk, so that a new check never
 // reports a cluster as safe by accident.
-func levelOf(c Check) Level {
+func (c Check) Level() Level {
 	switch c.Name {
 	case "answers":
 		if c.Where == "cluster" {
 			return Unavailable
 		}
 		return Degraded
-	case "leaders", "shards made", "quorums", "merges":
+	case "leaders", "shards made", "merges":
 		return Unavailable
-	case "replicas", "replicas wanted", "a node to spare", "reachable", "meta", "ident", "admission", "log":
+	case "quorums": // one node's view; the cluster's own checks show whether the shards serve
+		return Degraded
+	case "replicas", "replicas wanted", CaughtUp, NodeToSpare, "reachable", "meta", "ident", "admission", "log":
 		return Degraded
 	}
 	if strings.HasPrefix(c.Name, "reaches ") {
@@ -50,8 +52,8 @@ func levelOf(c Check) Level {
 func Judge(checks []Check, inventory func() ([]*pb.NodeInfo, []*pb.ShardInfo, error)) (Level, string) {
 	level, worst := Healthy, Check{}
 	for _, c := range checks {
-		if !c.OK && levelOf(c) > level {
-			level, worst = levelOf(c), c
+		if !c.OK && c.Level() > level {
+			level, worst = c.Level(), c
 		}
 	}
 	const stopped = "some shards cannot serve reads or writes"
@@ -66,30 +68,38 @@ func Judge(checks []Check, inventory func() ([]*pb.NodeInfo, []*pb.ShardInfo, er
 		return AtRisk, "a check fails, and the list of shards, which would show whether the data is safe, is not available"
 	}
 	// The cluster reports a dead node as alive for a few seconds, so a node that did not respond may already be down.
-	responding := slices.DeleteFunc(slices.Clone(nodes), func(n *pb.NodeInfo) bool {
-		id := base.StoreID(n.GetNodeId()).String()
-		return slices.ContainsFunc(checks, func(c Check) bool { return !c.OK && c.Name == "answers" && c.Where == id })
-	})
+	responding := slices.DeleteFunc(slices.Clone(nodes), func(n *pb.NodeInfo) bool { return !responds(checks, n) })
 	single, doubtful := 0, 0
 	for _, s := range shards {
 		running, quorum := runningVoters(s, nodes)
 		if !quorum {
 			return Unavailable, stopped
-		} else if running == 1 {
+		} else if running == 1 || caughtUpVoters(s) == 1 {
 			single++
 		} else if running, quorum = runningVoters(s, responding); !quorum || running == 1 {
 			doubtful++
 		}
 	}
 	switch {
+	case slices.ContainsFunc(checks, func(c Check) bool { return !c.OK && c.Name == Writes }):
+		return AtRisk, "some shards accept no puts"
 	case doubtful > 0:
 		return AtRisk, fmt.Sprintf("%d of %d shards may stop, because too few of their voters respond", doubtful, len(shards))
 	case single > 0:
-		return AtRisk, fmt.Sprintf("all shards serve, but %d of %d have only one running voter", single, len(shards))
+		return AtRisk, fmt.Sprintf("all shards serve, but %d of %d have only one running voter with their recent writes", single, len(shards))
 	case level == AtRisk:
 		return level, fmt.Sprintf("all shards serve, but the check %q fails (%s)", worst.Name, worst.Where)
 	}
 	return level, "every shard has a quorum, and its data is on at least two running nodes"
+}
+
+func caughtUpVoters(s *pb.ShardInfo) (n int) {
+	for _, r := range s.GetReplicas() {
+		if r.GetRole() != "learner" && !r.GetBehind() {
+			n++
+		}
+	}
+	return n
 }
 
 // runningVoters counts the voters of a shard that are up. During a membership change, a quorum needs a majority of both the

@@ -30,10 +30,11 @@ type Answerer struct {
 	Node    uint64 `json:"node_id,omitempty"`
 }
 
-// The detail and the remedy for a cluster whose meta shard does not respond.
+// The names of the checks that follow from the cluster's account of its data.
 const (
-	NoMetaLeader = "the meta shard (s1), which stores the cluster's metadata, has no leader"
-	NoMetaRemedy = "Check that a majority of the nodes is running. If they are permanently lost, follow docs/runbooks/quorum-loss.md."
+	Writes      = "writes"
+	CaughtUp    = "caught up"
+	NodeToSpare = "a node to spare"
 )
 
 // Failed counts the checks that fail.
@@ -70,7 +71,9 @@ func appendChecks(checks []Check, where string, more []*pb.HealthCheck) []Check 
 
 // Node is a client for the node at one address.
 type Node interface {
+	ClusterStatus(context.Context) (*pb.ClusterStatusResponse, error)
 	NodeStatus(context.Context) (*pb.NodeStatusResponse, error)
+	Health(context.Context) (*pb.HealthResponse, error)
 	Findings(context.Context) (*pb.HealthResponse, error)
 }
 
@@ -117,6 +120,7 @@ func (a Asker) OfNode(ctx context.Context, cluster string, n *pb.NodeInfo) []Che
 	case first.OK:
 	case err != nil && TLSCause(err.Error()) != "":
 		first.Detail += "; " + TLSRemedy
+	case first.Answers != nil && first.Answers.Cluster == cluster: // the detail has the remedy
 	case out != "":
 		first.Detail += "; " + out
 	}
@@ -150,7 +154,8 @@ func (a Asker) ask(ctx context.Context, cluster string, n *pb.NodeInfo) (c Check
 		c.Detail = fmt.Sprintf("the node at %s is %s of another cluster, %s: restart %s at an address of its own",
 			at, got, st.GetClusterId(), want)
 	default:
-		c.Detail = fmt.Sprintf("the node at %s is %s, not %s: restart %s, with --join if its address has changed", at, got, want, want)
+		c.Detail = fmt.Sprintf("the node at %s is %s, not %s: restart %[3]s, with --join if its address has changed; if its data is lost, "+
+			"run `shardctl nodes remove %[3]s --dead`", at, got, want)
 	}
 	return c, health, err
 }

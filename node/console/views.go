@@ -295,13 +295,6 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 		return report(verdict.Check{Where: "cluster", Name: "exists",
 			Detail: "this node belongs to no cluster yet: run `shardctl init`, or start it with --join"}), 1, nil
 	}
-	// The cluster gets half of the time, so that this node can still be asked if the cluster does not answer.
-	ask, cancel := context.WithTimeout(ctx, readTimeout/2)
-	cluster, err := r.Client.ClusterStatus(ask, &pb.ClusterStatusRequest{})
-	cancel()
-	if denied(err) {
-		return nil, 0, err
-	}
 	asker := verdict.Asker{NoAnswer: noAnswer, At: func(n *pb.NodeInfo) (verdict.Node, error) {
 		if n.NodeId == self.NodeId {
 			return askedNode{r.Client}, nil
@@ -309,14 +302,15 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 		peer, err := r.backend.Peer(n.Address)
 		return askedNode{peer}, err
 	}}
-	if err != nil {
-		checks := asker.OfNode(ctx, self.ClusterId, &pb.NodeInfo{NodeId: self.NodeId, Address: self.Address})
-		checks = append(checks, verdict.Check{Where: "cluster", Name: "answers", Detail: verdict.NoMetaLeader + ". " + verdict.NoMetaRemedy})
-		return report(checks...), 1, nil
+	s := asker.Survey(ctx, askedNode{r.Client}, self, readTimeout/2)
+	if denied(s.Err) {
+		return nil, 0, s.Err
 	}
-	checks := append(asker.OfNodes(ctx, cluster), verdict.OfCluster(cluster)...)
+	if s.Status == nil {
+		s.Checks[len(s.Checks)-1].Detail += ". This is the view of one node. Run `shardctl health` on a machine that reaches all nodes."
+	}
 	// Each node calls every other one for its findings, so a larger cluster is asked less often.
-	return report(checks...), max(2, len(cluster.Nodes)/6, shardIntervals(int(cluster.Shards))), nil
+	return report(s.Checks...), max(2, len(s.Nodes)/6, shardIntervals(int(s.Status.GetShards()))), nil
 }
 
 func noAnswer(address string, err error) string {
@@ -332,6 +326,14 @@ type askedNode struct{ client pb.AdminServiceClient }
 
 func (n askedNode) NodeStatus(ctx context.Context) (*pb.NodeStatusResponse, error) {
 	return n.client.NodeStatus(ctx, &pb.NodeStatusRequest{})
+}
+
+func (n askedNode) ClusterStatus(ctx context.Context) (*pb.ClusterStatusResponse, error) {
+	return n.client.ClusterStatus(ctx, &pb.ClusterStatusRequest{})
+}
+
+func (n askedNode) Health(ctx context.Context) (*pb.HealthResponse, error) {
+	return n.client.Health(ctx, &pb.HealthRequest{})
 }
 
 func (n askedNode) Findings(ctx context.Context) (*pb.HealthResponse, error) {

@@ -124,7 +124,7 @@ func staysWithinTolerance(of []*projectedStore, by func(*projectedStore) int, fr
 func (r *round) movable(sh *Shard) bool {
 	const first = NeedLeaveJoint | NeedRepair | NeedPlace | NeedTrim | NeedUnavailable
 	return sh.need&first == 0 && !sh.superseded && sh.End != "" && !sh.Meta() && sh.class&classFrozen == 0 && sh.rule != nil &&
-		!sh.Joint() && r.mayBalance(sh) && !r.splitsOrMergesSoon(sh)
+		!sh.Joint() && r.mayBalance(sh) && !r.splitsOrMergesSoon(sh) && !r.v.hasDeadReplica(sh)
 }
 
 // splitsOrMergesSoon reports whether a shard is about to be split, or merged with one of its neighbours. Balance

@@ -168,3 +168,28 @@ func TestLimitsPerStoreHoldAcrossWorkInFlight(t *testing.T) {
 		w.advanceTo(w.now + time.Second)
 	}
 }
+
+// n4 is new and empty, so balance wants to give it replicas. Meanwhile n3 has stopped, but has not been silent for long.
+func TestOnlyARepairMovesAShardThatHasADeadReplica(t *testing.T) {
+	v := newTestView(zones(4, 1), 20, func(int) ([]base.StoreID, uint64, Load) { return []base.StoreID{1, 2, 3}, 100 << 20, Load{} })
+	cfg := Config{Off: PartMerge | PartLeaders}
+	if len(Plan(v, cfg, 0).Ops) == 0 {
+		t.Fatal("balance moves nothing while all nodes run")
+	}
+	if _, err := v.Report(&StoreReport{Store: 1, Incarnation: 1, Contacts: map[base.StoreID]uint64{2: 1}}); err != nil {
+		t.Fatal(err)
+	}
+	if ops := Plan(v, cfg, time.Second).Ops; len(ops) > 0 {
+		t.Errorf("the leaders do not hear n3, but the planner proposes %v", ops)
+	}
+	v.SetMember(Member{ID: 3, Labels: v.Store(3).Labels, ReplacedBy: 4}, time.Second)
+	ops := Plan(v, cfg, time.Second).Ops
+	if len(ops) == 0 {
+		t.Error("n4 has replaced n3, but nothing is repaired")
+	}
+	for _, op := range ops {
+		if op.Kind != OpMove || op.From != 3 || op.To != 4 {
+			t.Errorf("not a repair: %v", op)
+		}
+	}
+}

@@ -304,6 +304,8 @@ func (v *View) whyLost(sh *Shard, p *Peer) string {
 	switch {
 	case s.Commission == Removed:
 		return p.Store.String() + " was removed"
+	case s.ReplacedBy != 0:
+		return fmt.Sprintf("%s responds at the address of %s", s.ReplacedBy, p.Store)
 	case s.down && !s.Known:
 		return p.Store.String() + " has never reported to this placement driver"
 	case s.down:

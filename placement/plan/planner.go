@@ -144,7 +144,7 @@ func (p *Planner) missingReports(v *View, cfg *Config) string {
 	missing, listed := 0, 0
 	var first base.StoreID
 	for _, s := range v.order {
-		if !s.Listed || s.Commission == Removed || s.Commission == Decommissioned {
+		if !s.Listed || s.Commission == Removed || s.Commission == Decommissioned || s.ReplacedBy != 0 {
 			continue
 		}
 		listed++

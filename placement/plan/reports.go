@@ -3,6 +3,7 @@ package plan
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -32,6 +33,9 @@ type StoreReport struct {
 	// well.
 	Unhealthy, Slow string
 	CPUMillis       uint64
+	// Contacts has the incarnation of each store that this store hears. What its leaders say about followers holds only for these.
+	// It is nil if the store does not say. The view keeps the map.
+	Contacts map[base.StoreID]uint64
 }
 
 // ReplicaReport describes one replica. The view copies what it keeps, so the caller may reuse the memory.
@@ -57,6 +61,10 @@ type ReplicaReport struct {
 	HotKey, SplitKey []byte
 	// Silent are the replicas that the leader has not heard from lately. Behind are those that need a snapshot.
 	Silent, Behind []base.ReplicaID
+	// Lagging are the replicas that lack entries which are seconds old, or have not confirmed their position.
+	Lagging []base.ReplicaID
+	// Refusal says why the shard accepts no puts. It is empty if the shard accepts them.
+	Refusal string
 }
 
 // Report applies the report of a store. wantFull asks the store for a full report: either the view does not know the
@@ -76,7 +84,7 @@ func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
 	if r.Incarnation != s.Incarnation {
 		// The replicas of the old incarnation still count until the new one has reported all of its own. It leads no shard
 		// yet.
-		s.Incarnation, s.Full = r.Incarnation, false
+		s.Incarnation, s.Full, s.contacts = r.Incarnation, false, nil
 		for _, sh := range s.shards {
 			if sh.Leader == s.ID {
 				v.setLeader(sh, 0, sh.Term)
@@ -99,6 +107,10 @@ func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
 		return true, nil
 	}
 	s.Full = true
+	if r.Contacts != nil && (s.contacts == nil || !maps.Equal(s.contacts, r.Contacts)) {
+		s.contacts = r.Contacts
+		v.revision++
+	}
 	// Shards that the view does not know come first. While the old range of their parent is still in the view, the
 	// parent can be found.
 	for i := range r.Replicas {
@@ -166,7 +178,7 @@ func (v *View) applyReplicaReport(s *Store, r *ReplicaReport) {
 	if p.Replica == r.Replica {
 		own := PeerFlags(bit(r.Faulted != "", uint8(PeerFaulted)) | bit(r.Uninitialised, uint8(PeerUninitialised)) |
 			bit(r.MergeID != 0, uint8(PeerFrozen)))
-		v.setFlags(sh, p, p.Flags&(PeerSilent|PeerBehind)|own)
+		v.setFlags(sh, p, p.Flags&leaderFlags|own)
 		v.setFault(sh, s.ID, r.Faulted)
 	}
 	switch {
@@ -187,7 +199,7 @@ func (v *View) applyLeaderReport(sh *Shard, r *ReplicaReport) {
 		sh.sizeIsCurrent = true
 		v.classify(sh)
 	}
-	if sh.rare != nil || len(r.HotKey) > 0 || len(r.SplitKey) > 0 || r.MergeID != 0 {
+	if sh.rare != nil || len(r.HotKey) > 0 || len(r.SplitKey) > 0 || r.MergeID != 0 || r.Refusal != "" {
 		x := sh.ensureRare()
 		if x.hotKey != string(r.HotKey) {
 			x.hotKey = string(r.HotKey)
@@ -195,19 +207,22 @@ func (v *View) applyLeaderReport(sh *Shard, r *ReplicaReport) {
 		if x.splitKey != string(r.SplitKey) {
 			x.splitKey = string(r.SplitKey)
 		}
-		x.mergingInto, x.mergeID = r.MergingInto, r.MergeID
+		x.mergingInto, x.mergeID, x.refusal = r.MergingInto, r.MergeID, r.Refusal
 	}
 	for i := range sh.Peers {
 		p := &sh.Peers[i]
 		if p.Role == 0 {
 			continue
 		}
-		f := p.Flags &^ (PeerSilent | PeerBehind)
+		f := p.Flags &^ leaderFlags
 		if slices.Contains(r.Silent, p.Replica) {
 			f |= PeerSilent
 		}
 		if slices.Contains(r.Behind, p.Replica) {
 			f |= PeerBehind
+		}
+		if slices.Contains(r.Lagging, p.Replica) {
+			f |= PeerLagging
 		}
 		v.setFlags(sh, p, f)
 	}
@@ -442,7 +457,7 @@ func (v *View) removeReplica(s *Store, sh *Shard) {
 	v.setFault(sh, s.ID, "")
 	v.markDirty(sh)
 	if p.Role != 0 {
-		v.setFlags(sh, p, p.Flags&(PeerSilent|PeerBehind))
+		v.setFlags(sh, p, p.Flags&leaderFlags)
 	} else {
 		pos := p.pos
 		sh.Peers = slices.DeleteFunc(sh.Peers, func(o Peer) bool { return o.Store == s.ID })

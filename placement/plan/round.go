@@ -261,7 +261,7 @@ func betterTarget(a *projectedStore, fa Fit, b *projectedStore, fb Fit) bool {
 func (r *round) canLead(sh *Shard, p *Peer) (filter, bool) {
 	s := r.v.stores[p.Store]
 	switch {
-	case p.Role != base.RoleVoter || p.Flags&(PeerFaulted|PeerUninitialised|PeerSilent|PeerBehind) != 0:
+	case p.Role != base.RoleVoter || p.Flags&(PeerFaulted|PeerUninitialised|leaderFlags) != 0:
 		return filterUnhealthy, false
 	case !s.alive:
 		return filterDead, false

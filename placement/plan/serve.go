@@ -226,6 +226,10 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 // improve proposes the move that improves the fit most. reason is completed with the node that gives up its replica. If no move
 // helps, it records unserved.
 func (r *round) improve(sh *Shard, now []Placed, fit Fit, tr *trace, reason, unserved string) {
+	if r.v.hasDeadReplica(sh) {
+		tr.note("replicas", "no replica moves while another one does not respond")
+		return
+	}
 	from, to, t := r.bestImprovement(sh, now, fit, tr)
 	if to == nil {
 		if t.rejected[filterLimit] == 0 {
@@ -412,7 +416,7 @@ func (r *round) merge(l *Shard, tr *trace) {
 			to = p
 		}
 	}
-	if to == nil || r.projected(r.v.stores[from.Store]).out >= r.cfg.StoreSnapshots {
+	if to == nil || r.v.hasDeadReplica(mover) || r.projected(r.v.stores[from.Store]).out >= r.cfg.StoreSnapshots {
 		return
 	}
 	op := Operator{

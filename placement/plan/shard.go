@@ -11,13 +11,16 @@ import (
 // PeerFlags hold what the reports say about one replica.
 type PeerFlags uint8
 
-// The leader reports Silent and Behind. The store of the replica reports the other flags.
+// The leader reports Silent, Behind and Lagging. The store of the replica reports the other flags.
 const (
 	PeerFaulted       PeerFlags = 1 << iota // stopped, must be replaced
 	PeerUninitialised                       // waits for its first snapshot or split
 	PeerSilent                              // the leader has not heard of it lately
 	PeerBehind                              // needs a snapshot
 	PeerFrozen                              // frozen for a merge
+	PeerLagging                             // lacks entries that are seconds old, or has not confirmed its position
+
+	leaderFlags = PeerSilent | PeerBehind | PeerLagging
 )
 
 // Peer is one replica of a shard. Either the descriptor lists it, or only its store reports it (a stray, with Role 0).
@@ -77,6 +80,7 @@ type Shard struct {
 
 type rare struct {
 	hotKey, splitKey string
+	refusal          string
 	mergingInto      base.ShardID
 	mergeID          uint64
 	faults           map[base.StoreID]string
@@ -167,6 +171,14 @@ func (s *Shard) SplitKey() string {
 		return ""
 	}
 	return s.rare.splitKey
+}
+
+// Refusal says why the shard accepts no puts, as its last leader has reported. It is empty if the shard accepts them.
+func (s *Shard) Refusal() string {
+	if s.rare == nil {
+		return ""
+	}
+	return s.rare.refusal
 }
 
 // MergingInto returns the shard into which this one is being merged, and the id of the merge; zeroes if there is no

@@ -87,6 +87,8 @@ type Member struct {
 	Labels     map[string]string
 	Commission Commission
 	Drain      Drain
+	// ReplacedBy is another member that responds at the address of this one, or 0. The store then counts as down at once.
+	ReplacedBy base.StoreID
 }
 
 // Store is one store of the view. Other packages may only read it.
@@ -123,7 +125,8 @@ type Store struct {
 	capacity uint64
 	weight   copyset.Weight
 
-	digest uint64
+	digest   uint64
+	contacts map[base.StoreID]uint64 // see StoreReport.Contacts
 	// shards are the shards that list the store in their descriptor, or that the store has reported. Peer.pos is an
 	// index into it.
 	shards []*Shard

@@ -288,12 +288,33 @@ func (v *View) Forgive(deaf, now time.Duration) {
 
 // isDown reports whether the replicas of a store have to be replaced.
 func (v *View) isDown(s *Store, cfg *Config) bool {
-	return s.Commission == Removed || v.now-s.Seen > cfg.DownAfter
+	return s.Commission == Removed || s.ReplacedBy != 0 || v.now-s.Seen > cfg.DownAfter
 }
 
 // Alive reports whether a store has reported within cfg.AliveFor.
 func (v *View) Alive(s *Store, cfg *Config) bool {
-	return s.Known && s.Commission != Removed && v.now-s.Seen <= cfg.AliveFor
+	return s.Known && s.Commission != Removed && s.ReplacedBy == 0 && v.now-s.Seen <= cfg.AliveFor
+}
+
+// CaughtUp reports whether a replica has the recent writes of its shard, as far as the leader's last report goes. It does not check
+// that the two stores are still alive.
+func (v *View) CaughtUp(sh *Shard, p *Peer) bool {
+	return sh.Leader != 0 && v.stores[p.Store].Full && p.Flags&(PeerFaulted|PeerUninitialised|leaderFlags) == 0 && v.leaderHears(sh, p)
+}
+
+// leaderHears returns false if the leader's store has reported that it does not hear the present incarnation of a replica's store.
+func (v *View) leaderHears(sh *Shard, p *Peer) bool {
+	leader := v.stores[sh.Leader]
+	return leader == nil || leader.contacts == nil || p.Store == sh.Leader || leader.contacts[p.Store] == v.stores[p.Store].Incarnation
+}
+
+// hasDeadReplica reports whether a replica of a shard does not run or does not respond, even if it does not count as lost yet.
+// Only repairs and drains move the replicas of such a shard. Any other move would keep the shard locked, and might take the
+// store that its repair needs.
+func (v *View) hasDeadReplica(sh *Shard) bool {
+	return slices.ContainsFunc(sh.Listed(), func(p Peer) bool {
+		return !v.stores[p.Store].alive || p.Flags&(PeerFaulted|PeerSilent) != 0 || !v.leaderHears(sh, &p)
+	})
 }
 
 // Down reports whether the replicas of a store are to be replaced, as of the last Tick.

@@ -784,7 +784,10 @@ type NodeInfo struct {
 	Versions *Versions `protobuf:"bytes,40,opt,name=versions,proto3" json:"versions,omitempty"`
 	Tls      *TLS      `protobuf:"bytes,41,opt,name=tls,proto3" json:"tls,omitempty"`
 	// What the operator calls the node (shardd start --name), as last reported; empty: it has no name. Not always unique.
-	Name          string `protobuf:"bytes,22,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,22,opt,name=name,proto3" json:"name,omitempty"`
+	// Shards that wait for this node: its voter has not caught up, or they still list a node that it has replaced. Only
+	// ClusterStatus sets it.
+	ShardsBehind  uint32 `protobuf:"varint,23,opt,name=shards_behind,json=shardsBehind,proto3" json:"shards_behind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -987,6 +990,13 @@ func (x *NodeInfo) GetName() string {
 	return ""
 }
 
+func (x *NodeInfo) GetShardsBehind() uint32 {
+	if x != nil {
+		return x.ShardsBehind
+	}
+	return 0
+}
+
 // Load is what a shard or a node does per second, averaged over the last half minute or so.
 type Load struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -1172,10 +1182,12 @@ func (x *ListShardsResponse) GetNext() []byte {
 }
 
 type ReplicaInfo struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ReplicaId     uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
-	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Role          string                 `protobuf:"bytes,3,opt,name=role,proto3" json:"role,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ReplicaId uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	NodeId    uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Role      string                 `protobuf:"bytes,3,opt,name=role,proto3" json:"role,omitempty"`
+	// The replica is not known to have the shard's recent writes. Only ListShards sets it.
+	Behind        bool `protobuf:"varint,4,opt,name=behind,proto3" json:"behind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1229,6 +1241,13 @@ func (x *ReplicaInfo) GetRole() string {
 		return x.Role
 	}
 	return ""
+}
+
+func (x *ReplicaInfo) GetBehind() bool {
+	if x != nil {
+		return x.Behind
+	}
+	return false
 }
 
 type ShardInfo struct {
@@ -2136,10 +2155,12 @@ func (x *HealthCheck) GetDetail() string {
 }
 
 type HealthResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ok            bool                   `protobuf:"varint,1,opt,name=ok,proto3" json:"ok,omitempty"`
-	Checks        []*HealthCheck         `protobuf:"bytes,2,rep,name=checks,proto3" json:"checks,omitempty"`
-	Findings      []*HealthCheck         `protobuf:"bytes,3,rep,name=findings,proto3" json:"findings,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Ok       bool                   `protobuf:"varint,1,opt,name=ok,proto3" json:"ok,omitempty"`
+	Checks   []*HealthCheck         `protobuf:"bytes,2,rep,name=checks,proto3" json:"checks,omitempty"`
+	Findings []*HealthCheck         `protobuf:"bytes,3,rep,name=findings,proto3" json:"findings,omitempty"`
+	// The addresses of the members that this node knows, by node id, including its own.
+	Peers         map[uint64]string `protobuf:"bytes,4,rep,name=peers,proto3" json:"peers,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2191,6 +2212,13 @@ func (x *HealthResponse) GetChecks() []*HealthCheck {
 func (x *HealthResponse) GetFindings() []*HealthCheck {
 	if x != nil {
 		return x.Findings
+	}
+	return nil
+}
+
+func (x *HealthResponse) GetPeers() map[uint64]string {
+	if x != nil {
+		return x.Peers
 	}
 	return nil
 }
@@ -9438,7 +9466,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x0eaccess_version\x18< \x01(\x04R\raccessVersion\"\x12\n" +
 	"\x10ListNodesRequest\">\n" +
 	"\x11ListNodesResponse\x12)\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x13.shardd.v1.NodeInfoR\x05nodes\"\xcf\x06\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x13.shardd.v1.NodeInfoR\x05nodes\"\xf4\x06\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12!\n" +
@@ -9472,7 +9500,8 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"shardBytes\x12/\n" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x12 \n" +
 	"\x03tls\x18) \x01(\v2\x0e.shardd.v1.TLSR\x03tls\x12\x12\n" +
-	"\x04name\x18\x16 \x01(\tR\x04name\x1a9\n" +
+	"\x04name\x18\x16 \x01(\tR\x04name\x12#\n" +
+	"\rshards_behind\x18\x17 \x01(\rR\fshardsBehind\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x93\x01\n" +
@@ -9490,12 +9519,13 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\"V\n" +
 	"\x12ListShardsResponse\x12,\n" +
 	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.ShardInfoR\x06shards\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\fR\x04next\"Y\n" +
+	"\x04next\x18\x02 \x01(\fR\x04next\"q\n" +
 	"\vReplicaInfo\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x12\n" +
-	"\x04role\x18\x03 \x01(\tR\x04role\"\xfe\x03\n" +
+	"\x04role\x18\x03 \x01(\tR\x04role\x12\x16\n" +
+	"\x06behind\x18\x04 \x01(\bR\x06behind\"\xfe\x03\n" +
 	"\tShardInfo\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -9576,11 +9606,16 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\vHealthCheck\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02ok\x18\x02 \x01(\bR\x02ok\x12\x16\n" +
-	"\x06detail\x18\x03 \x01(\tR\x06detail\"\x84\x01\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xfa\x01\n" +
 	"\x0eHealthResponse\x12\x0e\n" +
 	"\x02ok\x18\x01 \x01(\bR\x02ok\x12.\n" +
 	"\x06checks\x18\x02 \x03(\v2\x16.shardd.v1.HealthCheckR\x06checks\x122\n" +
-	"\bfindings\x18\x03 \x03(\v2\x16.shardd.v1.HealthCheckR\bfindings\"Q\n" +
+	"\bfindings\x18\x03 \x03(\v2\x16.shardd.v1.HealthCheckR\bfindings\x12:\n" +
+	"\x05peers\x18\x04 \x03(\v2$.shardd.v1.HealthResponse.PeersEntryR\x05peers\x1a8\n" +
+	"\n" +
+	"PeersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"Q\n" +
 	"\rLookupRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x18\n" +
@@ -10215,7 +10250,7 @@ func file_shardd_v1_admin_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_admin_proto_rawDescData
 }
 
-var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 138)
+var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 139)
 var file_shardd_v1_admin_proto_goTypes = []any{
 	(*Versions)(nil),                  // 0: shardd.v1.Versions
 	(*TLS)(nil),                       // 1: shardd.v1.TLS
@@ -10351,10 +10386,11 @@ var file_shardd_v1_admin_proto_goTypes = []any{
 	(*LockedKeys)(nil),                // 131: shardd.v1.LockedKeys
 	nil,                               // 132: shardd.v1.NodeStatusResponse.LabelsEntry
 	nil,                               // 133: shardd.v1.NodeInfo.LabelsEntry
-	nil,                               // 134: shardd.v1.LookupResponse.AddressesEntry
-	nil,                               // 135: shardd.v1.LookupResponse.LabelsEntry
-	nil,                               // 136: shardd.v1.NodeLabels.LabelsEntry
-	nil,                               // 137: shardd.v1.DiagnoseResponse.SettingsEntry
+	nil,                               // 134: shardd.v1.HealthResponse.PeersEntry
+	nil,                               // 135: shardd.v1.LookupResponse.AddressesEntry
+	nil,                               // 136: shardd.v1.LookupResponse.LabelsEntry
+	nil,                               // 137: shardd.v1.NodeLabels.LabelsEntry
+	nil,                               // 138: shardd.v1.DiagnoseResponse.SettingsEntry
 }
 var file_shardd_v1_admin_proto_depIdxs = []int32{
 	132, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
@@ -10375,156 +10411,157 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	21,  // 15: shardd.v1.ReplicaStatus.progress:type_name -> shardd.v1.FollowerProgress
 	25,  // 16: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
 	25,  // 17: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
-	30,  // 18: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
-	134, // 19: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
-	135, // 20: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
-	136, // 21: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
-	31,  // 22: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
-	32,  // 23: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
-	31,  // 24: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
-	33,  // 25: shardd.v1.StartJobResponse.job:type_name -> shardd.v1.Job
-	33,  // 26: shardd.v1.ListJobsResponse.jobs:type_name -> shardd.v1.Job
-	33,  // 27: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
-	33,  // 28: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
-	48,  // 29: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	51,  // 30: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
-	54,  // 31: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
-	55,  // 32: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
-	55,  // 33: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
-	58,  // 34: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
-	61,  // 35: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
-	62,  // 36: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
-	62,  // 37: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
-	65,  // 38: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
-	64,  // 39: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
-	64,  // 40: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
-	68,  // 41: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
-	68,  // 42: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
-	71,  // 43: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
-	70,  // 44: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
-	71,  // 45: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
-	71,  // 46: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
-	75,  // 47: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
-	76,  // 48: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
-	83,  // 49: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
-	65,  // 50: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
-	90,  // 51: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
-	94,  // 52: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
-	95,  // 53: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
-	97,  // 54: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
-	10,  // 55: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
-	15,  // 56: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
-	11,  // 57: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
-	102, // 58: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
-	33,  // 59: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
-	113, // 60: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
-	116, // 61: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
-	5,   // 62: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
-	123, // 63: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
-	124, // 64: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
-	125, // 65: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
-	137, // 66: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
-	25,  // 67: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
-	130, // 68: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
-	131, // 69: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
-	29,  // 70: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
-	2,   // 71: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
-	4,   // 72: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
-	6,   // 73: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
-	8,   // 74: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
-	12,  // 75: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
-	18,  // 76: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
-	22,  // 77: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
-	16,  // 78: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
-	24,  // 79: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
-	34,  // 80: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
-	36,  // 81: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
-	38,  // 82: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
-	40,  // 83: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
-	42,  // 84: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
-	44,  // 85: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
-	46,  // 86: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
-	119, // 87: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
-	59,  // 88: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
-	49,  // 89: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
-	52,  // 90: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
-	56,  // 91: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
-	63,  // 92: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
-	67,  // 93: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
-	72,  // 94: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
-	74,  // 95: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
-	78,  // 96: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
-	80,  // 97: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
-	82,  // 98: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
-	85,  // 99: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
-	87,  // 100: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
-	89,  // 101: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
-	92,  // 102: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
-	96,  // 103: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
-	99,  // 104: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
-	101, // 105: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
-	104, // 106: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
-	106, // 107: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
-	108, // 108: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
-	110, // 109: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
-	112, // 110: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
-	115, // 111: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
-	117, // 112: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
-	121, // 113: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
-	126, // 114: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
-	128, // 115: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
-	27,  // 116: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
-	3,   // 117: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
-	5,   // 118: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
-	7,   // 119: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
-	9,   // 120: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
-	13,  // 121: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
-	19,  // 122: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
-	23,  // 123: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
-	17,  // 124: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
-	26,  // 125: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
-	35,  // 126: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
-	37,  // 127: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
-	39,  // 128: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
-	41,  // 129: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
-	43,  // 130: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
-	45,  // 131: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
-	47,  // 132: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
-	120, // 133: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
-	60,  // 134: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
-	50,  // 135: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
-	53,  // 136: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
-	57,  // 137: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
-	66,  // 138: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
-	69,  // 139: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
-	73,  // 140: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
-	77,  // 141: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
-	79,  // 142: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
-	81,  // 143: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
-	84,  // 144: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
-	86,  // 145: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
-	88,  // 146: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
-	91,  // 147: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
-	93,  // 148: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
-	98,  // 149: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
-	100, // 150: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
-	103, // 151: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
-	105, // 152: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
-	107, // 153: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
-	109, // 154: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
-	111, // 155: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
-	114, // 156: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
-	116, // 157: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
-	118, // 158: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
-	122, // 159: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
-	127, // 160: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
-	129, // 161: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
-	28,  // 162: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
-	117, // [117:163] is the sub-list for method output_type
-	71,  // [71:117] is the sub-list for method input_type
-	71,  // [71:71] is the sub-list for extension type_name
-	71,  // [71:71] is the sub-list for extension extendee
-	0,   // [0:71] is the sub-list for field type_name
+	134, // 18: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
+	30,  // 19: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
+	135, // 20: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
+	136, // 21: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
+	137, // 22: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
+	31,  // 23: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
+	32,  // 24: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
+	31,  // 25: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
+	33,  // 26: shardd.v1.StartJobResponse.job:type_name -> shardd.v1.Job
+	33,  // 27: shardd.v1.ListJobsResponse.jobs:type_name -> shardd.v1.Job
+	33,  // 28: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
+	33,  // 29: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
+	48,  // 30: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
+	51,  // 31: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
+	54,  // 32: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
+	55,  // 33: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
+	55,  // 34: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
+	58,  // 35: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
+	61,  // 36: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
+	62,  // 37: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
+	62,  // 38: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
+	65,  // 39: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
+	64,  // 40: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
+	64,  // 41: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
+	68,  // 42: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
+	68,  // 43: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
+	71,  // 44: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
+	70,  // 45: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
+	71,  // 46: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
+	71,  // 47: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
+	75,  // 48: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
+	76,  // 49: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
+	83,  // 50: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
+	65,  // 51: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
+	90,  // 52: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
+	94,  // 53: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
+	95,  // 54: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
+	97,  // 55: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
+	10,  // 56: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
+	15,  // 57: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
+	11,  // 58: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
+	102, // 59: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
+	33,  // 60: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
+	113, // 61: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
+	116, // 62: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
+	5,   // 63: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
+	123, // 64: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
+	124, // 65: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
+	125, // 66: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
+	138, // 67: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
+	25,  // 68: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
+	130, // 69: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
+	131, // 70: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
+	29,  // 71: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
+	2,   // 72: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
+	4,   // 73: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
+	6,   // 74: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
+	8,   // 75: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
+	12,  // 76: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
+	18,  // 77: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
+	22,  // 78: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
+	16,  // 79: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
+	24,  // 80: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
+	34,  // 81: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
+	36,  // 82: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
+	38,  // 83: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
+	40,  // 84: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
+	42,  // 85: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
+	44,  // 86: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
+	46,  // 87: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
+	119, // 88: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
+	59,  // 89: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
+	49,  // 90: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
+	52,  // 91: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
+	56,  // 92: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
+	63,  // 93: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
+	67,  // 94: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
+	72,  // 95: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
+	74,  // 96: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
+	78,  // 97: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
+	80,  // 98: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
+	82,  // 99: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
+	85,  // 100: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
+	87,  // 101: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
+	89,  // 102: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
+	92,  // 103: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
+	96,  // 104: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
+	99,  // 105: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
+	101, // 106: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
+	104, // 107: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
+	106, // 108: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
+	108, // 109: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
+	110, // 110: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
+	112, // 111: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
+	115, // 112: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
+	117, // 113: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
+	121, // 114: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
+	126, // 115: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
+	128, // 116: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
+	27,  // 117: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
+	3,   // 118: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
+	5,   // 119: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
+	7,   // 120: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
+	9,   // 121: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
+	13,  // 122: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
+	19,  // 123: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
+	23,  // 124: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
+	17,  // 125: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
+	26,  // 126: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
+	35,  // 127: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
+	37,  // 128: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
+	39,  // 129: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
+	41,  // 130: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
+	43,  // 131: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
+	45,  // 132: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
+	47,  // 133: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
+	120, // 134: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
+	60,  // 135: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
+	50,  // 136: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
+	53,  // 137: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
+	57,  // 138: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
+	66,  // 139: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
+	69,  // 140: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
+	73,  // 141: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
+	77,  // 142: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
+	79,  // 143: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
+	81,  // 144: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
+	84,  // 145: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
+	86,  // 146: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
+	88,  // 147: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
+	91,  // 148: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
+	93,  // 149: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
+	98,  // 150: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
+	100, // 151: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
+	103, // 152: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
+	105, // 153: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
+	107, // 154: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
+	109, // 155: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
+	111, // 156: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
+	114, // 157: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
+	116, // 158: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
+	118, // 159: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
+	122, // 160: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
+	127, // 161: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
+	129, // 162: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
+	28,  // 163: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
+	118, // [118:164] is the sub-list for method output_type
+	72,  // [72:118] is the sub-list for method input_type
+	72,  // [72:72] is the sub-list for extension type_name
+	72,  // [72:72] is the sub-list for extension extendee
+	0,   // [0:72] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_admin_proto_init() }
@@ -10548,7 +10585,7 @@ func file_shardd_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_admin_proto_rawDesc), len(file_shardd_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   138,
+			NumMessages:   139,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -1577,7 +1577,9 @@ type ReportRequest struct {
 	Versions      *Versions `protobuf:"bytes,40,opt,name=versions,proto3" json:"versions,omitempty"`
 	Tls           *TLS      `protobuf:"bytes,41,opt,name=tls,proto3" json:"tls,omitempty"`
 	// What the operator calls the node; empty: it has no name.
-	Name          string `protobuf:"bytes,25,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,25,opt,name=name,proto3" json:"name,omitempty"`
+	// Absent from a report without replicas, and from a node of an older release.
+	Contacts      *Contacts `protobuf:"bytes,26,opt,name=contacts,proto3" json:"contacts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1808,6 +1810,59 @@ func (x *ReportRequest) GetName() string {
 	return ""
 }
 
+func (x *ReportRequest) GetContacts() *Contacts {
+	if x != nil {
+		return x.Contacts
+	}
+	return nil
+}
+
+// The nodes that a node hears. What it reports about its followers holds only for those on these nodes.
+type Contacts struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// By node id.
+	Incarnations  map[uint64]uint64 `protobuf:"bytes,1,rep,name=incarnations,proto3" json:"incarnations,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Contacts) Reset() {
+	*x = Contacts{}
+	mi := &file_shardd_v1_internal_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Contacts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Contacts) ProtoMessage() {}
+
+func (x *Contacts) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_internal_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Contacts.ProtoReflect.Descriptor instead.
+func (*Contacts) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Contacts) GetIncarnations() map[uint64]uint64 {
+	if x != nil {
+		return x.Incarnations
+	}
+	return nil
+}
+
 type ReplicaReport struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Descriptor_ []byte                 `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"`
@@ -1830,13 +1885,17 @@ type ReplicaReport struct {
 	Uninitialised bool     `protobuf:"varint,14,opt,name=uninitialised,proto3" json:"uninitialised,omitempty"`
 	ReplicaId     uint64   `protobuf:"varint,15,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
 	ShardId       uint64   `protobuf:"varint,16,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
+	// Of leaders: replicas that lack entries older than two seconds, or have not confirmed their position yet.
+	Lagging []uint64 `protobuf:"varint,17,rep,packed,name=lagging,proto3" json:"lagging,omitempty"`
+	// Of leaders: why the shard accepts no puts; empty if it does.
+	Refusal       string `protobuf:"bytes,18,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReplicaReport) Reset() {
 	*x = ReplicaReport{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[23]
+	mi := &file_shardd_v1_internal_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1848,7 +1907,7 @@ func (x *ReplicaReport) String() string {
 func (*ReplicaReport) ProtoMessage() {}
 
 func (x *ReplicaReport) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[23]
+	mi := &file_shardd_v1_internal_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1861,7 +1920,7 @@ func (x *ReplicaReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaReport.ProtoReflect.Descriptor instead.
 func (*ReplicaReport) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{23}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReplicaReport) GetDescriptor_() []byte {
@@ -1976,6 +2035,20 @@ func (x *ReplicaReport) GetShardId() uint64 {
 	return 0
 }
 
+func (x *ReplicaReport) GetLagging() []uint64 {
+	if x != nil {
+		return x.Lagging
+	}
+	return nil
+}
+
+func (x *ReplicaReport) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
+}
+
 type ReportResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Addresses map[uint64]string      `protobuf:"bytes,1,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -2008,7 +2081,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[24]
+	mi := &file_shardd_v1_internal_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2020,7 +2093,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[24]
+	mi := &file_shardd_v1_internal_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2033,7 +2106,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{24}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ReportResponse) GetAddresses() map[uint64]string {
@@ -2130,7 +2203,7 @@ type ReplicaRequest struct {
 
 func (x *ReplicaRequest) Reset() {
 	*x = ReplicaRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[25]
+	mi := &file_shardd_v1_internal_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2142,7 +2215,7 @@ func (x *ReplicaRequest) String() string {
 func (*ReplicaRequest) ProtoMessage() {}
 
 func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[25]
+	mi := &file_shardd_v1_internal_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2155,7 +2228,7 @@ func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReplicaRequest) GetClusterId() []byte {
@@ -2185,7 +2258,7 @@ type ReplicaResponse struct {
 
 func (x *ReplicaResponse) Reset() {
 	*x = ReplicaResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[26]
+	mi := &file_shardd_v1_internal_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2197,7 +2270,7 @@ func (x *ReplicaResponse) String() string {
 func (*ReplicaResponse) ProtoMessage() {}
 
 func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[26]
+	mi := &file_shardd_v1_internal_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2210,7 +2283,7 @@ func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReplicaResponse) GetStatus() *ReplicaStatus {
@@ -2245,7 +2318,7 @@ type TransferRequest struct {
 
 func (x *TransferRequest) Reset() {
 	*x = TransferRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[27]
+	mi := &file_shardd_v1_internal_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2257,7 +2330,7 @@ func (x *TransferRequest) String() string {
 func (*TransferRequest) ProtoMessage() {}
 
 func (x *TransferRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[27]
+	mi := &file_shardd_v1_internal_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2270,7 +2343,7 @@ func (x *TransferRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferRequest.ProtoReflect.Descriptor instead.
 func (*TransferRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TransferRequest) GetClusterId() []byte {
@@ -2305,7 +2378,7 @@ type TransferResponse struct {
 
 func (x *TransferResponse) Reset() {
 	*x = TransferResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[28]
+	mi := &file_shardd_v1_internal_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2317,7 +2390,7 @@ func (x *TransferResponse) String() string {
 func (*TransferResponse) ProtoMessage() {}
 
 func (x *TransferResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[28]
+	mi := &file_shardd_v1_internal_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2330,7 +2403,7 @@ func (x *TransferResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferResponse.ProtoReflect.Descriptor instead.
 func (*TransferResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TransferResponse) GetTerm() uint64 {
@@ -2360,7 +2433,7 @@ type ReplicaChange struct {
 
 func (x *ReplicaChange) Reset() {
 	*x = ReplicaChange{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[29]
+	mi := &file_shardd_v1_internal_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2372,7 +2445,7 @@ func (x *ReplicaChange) String() string {
 func (*ReplicaChange) ProtoMessage() {}
 
 func (x *ReplicaChange) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[29]
+	mi := &file_shardd_v1_internal_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2385,7 +2458,7 @@ func (x *ReplicaChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaChange.ProtoReflect.Descriptor instead.
 func (*ReplicaChange) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{29}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReplicaChange) GetOp() string {
@@ -2422,7 +2495,7 @@ type ChangeReplicasRequest struct {
 
 func (x *ChangeReplicasRequest) Reset() {
 	*x = ChangeReplicasRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[30]
+	mi := &file_shardd_v1_internal_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2434,7 +2507,7 @@ func (x *ChangeReplicasRequest) String() string {
 func (*ChangeReplicasRequest) ProtoMessage() {}
 
 func (x *ChangeReplicasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[30]
+	mi := &file_shardd_v1_internal_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2447,7 +2520,7 @@ func (x *ChangeReplicasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReplicasRequest.ProtoReflect.Descriptor instead.
 func (*ChangeReplicasRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{30}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ChangeReplicasRequest) GetClusterId() []byte {
@@ -2491,7 +2564,7 @@ type ChangeReplicasResponse struct {
 
 func (x *ChangeReplicasResponse) Reset() {
 	*x = ChangeReplicasResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[31]
+	mi := &file_shardd_v1_internal_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2503,7 +2576,7 @@ func (x *ChangeReplicasResponse) String() string {
 func (*ChangeReplicasResponse) ProtoMessage() {}
 
 func (x *ChangeReplicasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[31]
+	mi := &file_shardd_v1_internal_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2516,7 +2589,7 @@ func (x *ChangeReplicasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReplicasResponse.ProtoReflect.Descriptor instead.
 func (*ChangeReplicasResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{31}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ChangeReplicasResponse) GetDescriptor_() []byte {
@@ -2551,7 +2624,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[32]
+	mi := &file_shardd_v1_internal_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2563,7 +2636,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[32]
+	mi := &file_shardd_v1_internal_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2576,7 +2649,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{32}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *VerifyRequest) GetClusterId() []byte {
@@ -2613,7 +2686,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[33]
+	mi := &file_shardd_v1_internal_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2625,7 +2698,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[33]
+	mi := &file_shardd_v1_internal_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2638,7 +2711,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{33}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *VerifyResponse) GetVerifyId() uint64 {
@@ -2680,7 +2753,7 @@ type ChecksumRequest struct {
 
 func (x *ChecksumRequest) Reset() {
 	*x = ChecksumRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[34]
+	mi := &file_shardd_v1_internal_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2692,7 +2765,7 @@ func (x *ChecksumRequest) String() string {
 func (*ChecksumRequest) ProtoMessage() {}
 
 func (x *ChecksumRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[34]
+	mi := &file_shardd_v1_internal_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2705,7 +2778,7 @@ func (x *ChecksumRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChecksumRequest.ProtoReflect.Descriptor instead.
 func (*ChecksumRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{34}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ChecksumRequest) GetClusterId() []byte {
@@ -2751,7 +2824,7 @@ type ChecksumResponse struct {
 
 func (x *ChecksumResponse) Reset() {
 	*x = ChecksumResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[35]
+	mi := &file_shardd_v1_internal_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2763,7 +2836,7 @@ func (x *ChecksumResponse) String() string {
 func (*ChecksumResponse) ProtoMessage() {}
 
 func (x *ChecksumResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[35]
+	mi := &file_shardd_v1_internal_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2776,7 +2849,7 @@ func (x *ChecksumResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChecksumResponse.ProtoReflect.Descriptor instead.
 func (*ChecksumResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{35}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ChecksumResponse) GetState() string {
@@ -2847,7 +2920,7 @@ type SpanSum struct {
 
 func (x *SpanSum) Reset() {
 	*x = SpanSum{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[36]
+	mi := &file_shardd_v1_internal_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2859,7 +2932,7 @@ func (x *SpanSum) String() string {
 func (*SpanSum) ProtoMessage() {}
 
 func (x *SpanSum) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[36]
+	mi := &file_shardd_v1_internal_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2872,7 +2945,7 @@ func (x *SpanSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SpanSum.ProtoReflect.Descriptor instead.
 func (*SpanSum) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{36}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SpanSum) GetLast() []byte {
@@ -2905,7 +2978,7 @@ type SnapshotsRequest struct {
 
 func (x *SnapshotsRequest) Reset() {
 	*x = SnapshotsRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[37]
+	mi := &file_shardd_v1_internal_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2917,7 +2990,7 @@ func (x *SnapshotsRequest) String() string {
 func (*SnapshotsRequest) ProtoMessage() {}
 
 func (x *SnapshotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[37]
+	mi := &file_shardd_v1_internal_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2930,7 +3003,7 @@ func (x *SnapshotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotsRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{37}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SnapshotsRequest) GetClusterId() []byte {
@@ -2967,7 +3040,7 @@ type SplitShardRequest struct {
 
 func (x *SplitShardRequest) Reset() {
 	*x = SplitShardRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[38]
+	mi := &file_shardd_v1_internal_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2979,7 +3052,7 @@ func (x *SplitShardRequest) String() string {
 func (*SplitShardRequest) ProtoMessage() {}
 
 func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[38]
+	mi := &file_shardd_v1_internal_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2992,7 +3065,7 @@ func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardRequest.ProtoReflect.Descriptor instead.
 func (*SplitShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{38}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SplitShardRequest) GetClusterId() []byte {
@@ -3091,7 +3164,7 @@ type SplitShardResponse struct {
 
 func (x *SplitShardResponse) Reset() {
 	*x = SplitShardResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[39]
+	mi := &file_shardd_v1_internal_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3103,7 +3176,7 @@ func (x *SplitShardResponse) String() string {
 func (*SplitShardResponse) ProtoMessage() {}
 
 func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[39]
+	mi := &file_shardd_v1_internal_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3116,7 +3189,7 @@ func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardResponse.ProtoReflect.Descriptor instead.
 func (*SplitShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{39}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SplitShardResponse) GetDescriptors() [][]byte {
@@ -3157,7 +3230,7 @@ type FreezeShardRequest struct {
 
 func (x *FreezeShardRequest) Reset() {
 	*x = FreezeShardRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[40]
+	mi := &file_shardd_v1_internal_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3169,7 +3242,7 @@ func (x *FreezeShardRequest) String() string {
 func (*FreezeShardRequest) ProtoMessage() {}
 
 func (x *FreezeShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[40]
+	mi := &file_shardd_v1_internal_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3182,7 +3255,7 @@ func (x *FreezeShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeShardRequest.ProtoReflect.Descriptor instead.
 func (*FreezeShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{40}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *FreezeShardRequest) GetClusterId() []byte {
@@ -3253,7 +3326,7 @@ type FreezeShardResponse struct {
 
 func (x *FreezeShardResponse) Reset() {
 	*x = FreezeShardResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[41]
+	mi := &file_shardd_v1_internal_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3265,7 +3338,7 @@ func (x *FreezeShardResponse) String() string {
 func (*FreezeShardResponse) ProtoMessage() {}
 
 func (x *FreezeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[41]
+	mi := &file_shardd_v1_internal_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3278,7 +3351,7 @@ func (x *FreezeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeShardResponse.ProtoReflect.Descriptor instead.
 func (*FreezeShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{41}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *FreezeShardResponse) GetIndex() uint64 {
@@ -3322,7 +3395,7 @@ type FreezeStateRequest struct {
 
 func (x *FreezeStateRequest) Reset() {
 	*x = FreezeStateRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[42]
+	mi := &file_shardd_v1_internal_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3334,7 +3407,7 @@ func (x *FreezeStateRequest) String() string {
 func (*FreezeStateRequest) ProtoMessage() {}
 
 func (x *FreezeStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[42]
+	mi := &file_shardd_v1_internal_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3347,7 +3420,7 @@ func (x *FreezeStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeStateRequest.ProtoReflect.Descriptor instead.
 func (*FreezeStateRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{42}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *FreezeStateRequest) GetClusterId() []byte {
@@ -3397,7 +3470,7 @@ type FreezeStateResponse struct {
 
 func (x *FreezeStateResponse) Reset() {
 	*x = FreezeStateResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[43]
+	mi := &file_shardd_v1_internal_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3409,7 +3482,7 @@ func (x *FreezeStateResponse) String() string {
 func (*FreezeStateResponse) ProtoMessage() {}
 
 func (x *FreezeStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[43]
+	mi := &file_shardd_v1_internal_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3422,7 +3495,7 @@ func (x *FreezeStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeStateResponse.ProtoReflect.Descriptor instead.
 func (*FreezeStateResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{43}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *FreezeStateResponse) GetFrozen() bool {
@@ -3462,7 +3535,7 @@ type CommitMergeRequest struct {
 
 func (x *CommitMergeRequest) Reset() {
 	*x = CommitMergeRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[44]
+	mi := &file_shardd_v1_internal_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3474,7 +3547,7 @@ func (x *CommitMergeRequest) String() string {
 func (*CommitMergeRequest) ProtoMessage() {}
 
 func (x *CommitMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[44]
+	mi := &file_shardd_v1_internal_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3487,7 +3560,7 @@ func (x *CommitMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitMergeRequest.ProtoReflect.Descriptor instead.
 func (*CommitMergeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{44}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CommitMergeRequest) GetClusterId() []byte {
@@ -3550,7 +3623,7 @@ type CommitMergeResponse struct {
 
 func (x *CommitMergeResponse) Reset() {
 	*x = CommitMergeResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[45]
+	mi := &file_shardd_v1_internal_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3562,7 +3635,7 @@ func (x *CommitMergeResponse) String() string {
 func (*CommitMergeResponse) ProtoMessage() {}
 
 func (x *CommitMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[45]
+	mi := &file_shardd_v1_internal_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3575,7 +3648,7 @@ func (x *CommitMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitMergeResponse.ProtoReflect.Descriptor instead.
 func (*CommitMergeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{45}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CommitMergeResponse) GetDescriptor_() []byte {
@@ -3615,7 +3688,7 @@ type AbortMergeRequest struct {
 
 func (x *AbortMergeRequest) Reset() {
 	*x = AbortMergeRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[46]
+	mi := &file_shardd_v1_internal_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3627,7 +3700,7 @@ func (x *AbortMergeRequest) String() string {
 func (*AbortMergeRequest) ProtoMessage() {}
 
 func (x *AbortMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[46]
+	mi := &file_shardd_v1_internal_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3640,7 +3713,7 @@ func (x *AbortMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMergeRequest.ProtoReflect.Descriptor instead.
 func (*AbortMergeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{46}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *AbortMergeRequest) GetClusterId() []byte {
@@ -3704,7 +3777,7 @@ type AbortMergeResponse struct {
 
 func (x *AbortMergeResponse) Reset() {
 	*x = AbortMergeResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[47]
+	mi := &file_shardd_v1_internal_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3716,7 +3789,7 @@ func (x *AbortMergeResponse) String() string {
 func (*AbortMergeResponse) ProtoMessage() {}
 
 func (x *AbortMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[47]
+	mi := &file_shardd_v1_internal_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3729,7 +3802,7 @@ func (x *AbortMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMergeResponse.ProtoReflect.Descriptor instead.
 func (*AbortMergeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{47}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *AbortMergeResponse) GetDecision() string {
@@ -3771,7 +3844,7 @@ type MergeDecisionRequest struct {
 
 func (x *MergeDecisionRequest) Reset() {
 	*x = MergeDecisionRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[48]
+	mi := &file_shardd_v1_internal_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3783,7 +3856,7 @@ func (x *MergeDecisionRequest) String() string {
 func (*MergeDecisionRequest) ProtoMessage() {}
 
 func (x *MergeDecisionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[48]
+	mi := &file_shardd_v1_internal_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3796,7 +3869,7 @@ func (x *MergeDecisionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeDecisionRequest.ProtoReflect.Descriptor instead.
 func (*MergeDecisionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{48}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *MergeDecisionRequest) GetClusterId() []byte {
@@ -3867,7 +3940,7 @@ type MergeDecisionResponse struct {
 
 func (x *MergeDecisionResponse) Reset() {
 	*x = MergeDecisionResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[49]
+	mi := &file_shardd_v1_internal_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3879,7 +3952,7 @@ func (x *MergeDecisionResponse) String() string {
 func (*MergeDecisionResponse) ProtoMessage() {}
 
 func (x *MergeDecisionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[49]
+	mi := &file_shardd_v1_internal_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3892,7 +3965,7 @@ func (x *MergeDecisionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeDecisionResponse.ProtoReflect.Descriptor instead.
 func (*MergeDecisionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{49}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *MergeDecisionResponse) GetDecision() string {
@@ -3929,7 +4002,7 @@ type ShardKeysRequest struct {
 
 func (x *ShardKeysRequest) Reset() {
 	*x = ShardKeysRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[50]
+	mi := &file_shardd_v1_internal_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3941,7 +4014,7 @@ func (x *ShardKeysRequest) String() string {
 func (*ShardKeysRequest) ProtoMessage() {}
 
 func (x *ShardKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[50]
+	mi := &file_shardd_v1_internal_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3954,7 +4027,7 @@ func (x *ShardKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardKeysRequest.ProtoReflect.Descriptor instead.
 func (*ShardKeysRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{50}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ShardKeysRequest) GetClusterId() []byte {
@@ -3997,7 +4070,7 @@ type ShardKeysResponse struct {
 
 func (x *ShardKeysResponse) Reset() {
 	*x = ShardKeysResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[51]
+	mi := &file_shardd_v1_internal_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4009,7 +4082,7 @@ func (x *ShardKeysResponse) String() string {
 func (*ShardKeysResponse) ProtoMessage() {}
 
 func (x *ShardKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[51]
+	mi := &file_shardd_v1_internal_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4022,7 +4095,7 @@ func (x *ShardKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardKeysResponse.ProtoReflect.Descriptor instead.
 func (*ShardKeysResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{51}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ShardKeysResponse) GetKeys() []*HotKey {
@@ -4081,7 +4154,7 @@ type RecoverReplicaRequest struct {
 
 func (x *RecoverReplicaRequest) Reset() {
 	*x = RecoverReplicaRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[52]
+	mi := &file_shardd_v1_internal_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4093,7 +4166,7 @@ func (x *RecoverReplicaRequest) String() string {
 func (*RecoverReplicaRequest) ProtoMessage() {}
 
 func (x *RecoverReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[52]
+	mi := &file_shardd_v1_internal_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4106,7 +4179,7 @@ func (x *RecoverReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverReplicaRequest.ProtoReflect.Descriptor instead.
 func (*RecoverReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{52}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RecoverReplicaRequest) GetClusterId() []byte {
@@ -4188,7 +4261,7 @@ type RecoverReplicaResponse struct {
 
 func (x *RecoverReplicaResponse) Reset() {
 	*x = RecoverReplicaResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[53]
+	mi := &file_shardd_v1_internal_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4200,7 +4273,7 @@ func (x *RecoverReplicaResponse) String() string {
 func (*RecoverReplicaResponse) ProtoMessage() {}
 
 func (x *RecoverReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[53]
+	mi := &file_shardd_v1_internal_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4213,7 +4286,7 @@ func (x *RecoverReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverReplicaResponse.ProtoReflect.Descriptor instead.
 func (*RecoverReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{53}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RecoverReplicaResponse) GetDescriptor_() []byte {
@@ -4242,7 +4315,7 @@ type FenceStoresRequest struct {
 
 func (x *FenceStoresRequest) Reset() {
 	*x = FenceStoresRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[54]
+	mi := &file_shardd_v1_internal_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4254,7 +4327,7 @@ func (x *FenceStoresRequest) String() string {
 func (*FenceStoresRequest) ProtoMessage() {}
 
 func (x *FenceStoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[54]
+	mi := &file_shardd_v1_internal_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4267,7 +4340,7 @@ func (x *FenceStoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceStoresRequest.ProtoReflect.Descriptor instead.
 func (*FenceStoresRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{54}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *FenceStoresRequest) GetClusterId() []byte {
@@ -4334,7 +4407,7 @@ type FenceStoresResponse struct {
 
 func (x *FenceStoresResponse) Reset() {
 	*x = FenceStoresResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[55]
+	mi := &file_shardd_v1_internal_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4346,7 +4419,7 @@ func (x *FenceStoresResponse) String() string {
 func (*FenceStoresResponse) ProtoMessage() {}
 
 func (x *FenceStoresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[55]
+	mi := &file_shardd_v1_internal_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4359,7 +4432,7 @@ func (x *FenceStoresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceStoresResponse.ProtoReflect.Descriptor instead.
 func (*FenceStoresResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{55}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{56}
 }
 
 type InventoryRequest struct {
@@ -4377,7 +4450,7 @@ type InventoryRequest struct {
 
 func (x *InventoryRequest) Reset() {
 	*x = InventoryRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[56]
+	mi := &file_shardd_v1_internal_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4389,7 +4462,7 @@ func (x *InventoryRequest) String() string {
 func (*InventoryRequest) ProtoMessage() {}
 
 func (x *InventoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[56]
+	mi := &file_shardd_v1_internal_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4402,7 +4475,7 @@ func (x *InventoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InventoryRequest.ProtoReflect.Descriptor instead.
 func (*InventoryRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{56}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *InventoryRequest) GetClusterId() []byte {
@@ -4460,7 +4533,7 @@ type InventoryResponse struct {
 
 func (x *InventoryResponse) Reset() {
 	*x = InventoryResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[57]
+	mi := &file_shardd_v1_internal_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4472,7 +4545,7 @@ func (x *InventoryResponse) String() string {
 func (*InventoryResponse) ProtoMessage() {}
 
 func (x *InventoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[57]
+	mi := &file_shardd_v1_internal_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4485,7 +4558,7 @@ func (x *InventoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InventoryResponse.ProtoReflect.Descriptor instead.
 func (*InventoryResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{57}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *InventoryResponse) GetNodeId() uint64 {
@@ -4624,7 +4697,7 @@ type LocalReplica struct {
 
 func (x *LocalReplica) Reset() {
 	*x = LocalReplica{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[58]
+	mi := &file_shardd_v1_internal_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4636,7 +4709,7 @@ func (x *LocalReplica) String() string {
 func (*LocalReplica) ProtoMessage() {}
 
 func (x *LocalReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[58]
+	mi := &file_shardd_v1_internal_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4649,7 +4722,7 @@ func (x *LocalReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalReplica.ProtoReflect.Descriptor instead.
 func (*LocalReplica) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{58}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *LocalReplica) GetShardId() uint64 {
@@ -4773,7 +4846,7 @@ type SnapshotsResponse struct {
 
 func (x *SnapshotsResponse) Reset() {
 	*x = SnapshotsResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[59]
+	mi := &file_shardd_v1_internal_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4785,7 +4858,7 @@ func (x *SnapshotsResponse) String() string {
 func (*SnapshotsResponse) ProtoMessage() {}
 
 func (x *SnapshotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[59]
+	mi := &file_shardd_v1_internal_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4798,7 +4871,7 @@ func (x *SnapshotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotsResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{59}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SnapshotsResponse) GetSnapshots() []*SnapshotProgress {
@@ -4818,7 +4891,7 @@ type EndFreezeRequest struct {
 
 func (x *EndFreezeRequest) Reset() {
 	*x = EndFreezeRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[60]
+	mi := &file_shardd_v1_internal_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4830,7 +4903,7 @@ func (x *EndFreezeRequest) String() string {
 func (*EndFreezeRequest) ProtoMessage() {}
 
 func (x *EndFreezeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[60]
+	mi := &file_shardd_v1_internal_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4843,7 +4916,7 @@ func (x *EndFreezeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndFreezeRequest.ProtoReflect.Descriptor instead.
 func (*EndFreezeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{60}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *EndFreezeRequest) GetClusterId() []byte {
@@ -4874,7 +4947,7 @@ type EndFreezeResponse struct {
 
 func (x *EndFreezeResponse) Reset() {
 	*x = EndFreezeResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[61]
+	mi := &file_shardd_v1_internal_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4886,7 +4959,7 @@ func (x *EndFreezeResponse) String() string {
 func (*EndFreezeResponse) ProtoMessage() {}
 
 func (x *EndFreezeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[61]
+	mi := &file_shardd_v1_internal_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4899,7 +4972,7 @@ func (x *EndFreezeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndFreezeResponse.ProtoReflect.Descriptor instead.
 func (*EndFreezeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{61}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *EndFreezeResponse) GetThawed() bool {
@@ -4946,7 +5019,7 @@ type PingRequest struct {
 
 func (x *PingRequest) Reset() {
 	*x = PingRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[62]
+	mi := &file_shardd_v1_internal_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4958,7 +5031,7 @@ func (x *PingRequest) String() string {
 func (*PingRequest) ProtoMessage() {}
 
 func (x *PingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[62]
+	mi := &file_shardd_v1_internal_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4971,7 +5044,7 @@ func (x *PingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
 func (*PingRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{62}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *PingRequest) GetClusterId() []byte {
@@ -4992,7 +5065,7 @@ type PingResponse struct {
 
 func (x *PingResponse) Reset() {
 	*x = PingResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[63]
+	mi := &file_shardd_v1_internal_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5004,7 +5077,7 @@ func (x *PingResponse) String() string {
 func (*PingResponse) ProtoMessage() {}
 
 func (x *PingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[63]
+	mi := &file_shardd_v1_internal_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5017,7 +5090,7 @@ func (x *PingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingResponse.ProtoReflect.Descriptor instead.
 func (*PingResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{63}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *PingResponse) GetWallUnixMicros() int64 {
@@ -5052,7 +5125,7 @@ type EtcdPort struct {
 
 func (x *EtcdPort) Reset() {
 	*x = EtcdPort{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[64]
+	mi := &file_shardd_v1_internal_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5064,7 +5137,7 @@ func (x *EtcdPort) String() string {
 func (*EtcdPort) ProtoMessage() {}
 
 func (x *EtcdPort) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[64]
+	mi := &file_shardd_v1_internal_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5077,7 +5150,7 @@ func (x *EtcdPort) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPort.ProtoReflect.Descriptor instead.
 func (*EtcdPort) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{64}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *EtcdPort) GetAddress() string {
@@ -5241,7 +5314,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x06access\x18< \x01(\fR\x06access\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf9\a\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xaa\b\n" +
 	"\rReportRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x17\n" +
@@ -5275,10 +5348,16 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x0eaccess_version\x18< \x01(\x04R\raccessVersion\x12/\n" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x12 \n" +
 	"\x03tls\x18) \x01(\v2\x0e.shardd.v1.TLSR\x03tls\x12\x12\n" +
-	"\x04name\x18\x19 \x01(\tR\x04name\x1a9\n" +
+	"\x04name\x18\x19 \x01(\tR\x04name\x12/\n" +
+	"\bcontacts\x18\x1a \x01(\v2\x13.shardd.v1.ContactsR\bcontacts\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe1\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x96\x01\n" +
+	"\bContacts\x12I\n" +
+	"\fincarnations\x18\x01 \x03(\v2%.shardd.v1.Contacts.IncarnationsEntryR\fincarnations\x1a?\n" +
+	"\x11IncarnationsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x95\x04\n" +
 	"\rReplicaReport\x12\x1e\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\fR\n" +
@@ -5300,7 +5379,9 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\runinitialised\x18\x0e \x01(\bR\runinitialised\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x0f \x01(\x04R\treplicaId\x12\x19\n" +
-	"\bshard_id\x18\x10 \x01(\x04R\ashardId\"\x9b\x04\n" +
+	"\bshard_id\x18\x10 \x01(\x04R\ashardId\x12\x18\n" +
+	"\alagging\x18\x11 \x03(\x04R\alagging\x12\x18\n" +
+	"\arefusal\x18\x12 \x01(\tR\arefusal\"\x9b\x04\n" +
 	"\x0eReportResponse\x12F\n" +
 	"\taddresses\x18\x01 \x03(\v2(.shardd.v1.ReportResponse.AddressesEntryR\taddresses\x12\x1b\n" +
 	"\twant_full\x18\x02 \x01(\bR\bwantFull\x12\x1d\n" +
@@ -5658,7 +5739,7 @@ func file_shardd_v1_internal_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_internal_proto_rawDescData
 }
 
-var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
+var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
 var file_shardd_v1_internal_proto_goTypes = []any{
 	(*Memory)(nil),                 // 0: shardd.v1.Memory
 	(*Life)(nil),                   // 1: shardd.v1.Life
@@ -5683,61 +5764,63 @@ var file_shardd_v1_internal_proto_goTypes = []any{
 	(*JoinRequest)(nil),            // 20: shardd.v1.JoinRequest
 	(*JoinResponse)(nil),           // 21: shardd.v1.JoinResponse
 	(*ReportRequest)(nil),          // 22: shardd.v1.ReportRequest
-	(*ReplicaReport)(nil),          // 23: shardd.v1.ReplicaReport
-	(*ReportResponse)(nil),         // 24: shardd.v1.ReportResponse
-	(*ReplicaRequest)(nil),         // 25: shardd.v1.ReplicaRequest
-	(*ReplicaResponse)(nil),        // 26: shardd.v1.ReplicaResponse
-	(*TransferRequest)(nil),        // 27: shardd.v1.TransferRequest
-	(*TransferResponse)(nil),       // 28: shardd.v1.TransferResponse
-	(*ReplicaChange)(nil),          // 29: shardd.v1.ReplicaChange
-	(*ChangeReplicasRequest)(nil),  // 30: shardd.v1.ChangeReplicasRequest
-	(*ChangeReplicasResponse)(nil), // 31: shardd.v1.ChangeReplicasResponse
-	(*VerifyRequest)(nil),          // 32: shardd.v1.VerifyRequest
-	(*VerifyResponse)(nil),         // 33: shardd.v1.VerifyResponse
-	(*ChecksumRequest)(nil),        // 34: shardd.v1.ChecksumRequest
-	(*ChecksumResponse)(nil),       // 35: shardd.v1.ChecksumResponse
-	(*SpanSum)(nil),                // 36: shardd.v1.SpanSum
-	(*SnapshotsRequest)(nil),       // 37: shardd.v1.SnapshotsRequest
-	(*SplitShardRequest)(nil),      // 38: shardd.v1.SplitShardRequest
-	(*SplitShardResponse)(nil),     // 39: shardd.v1.SplitShardResponse
-	(*FreezeShardRequest)(nil),     // 40: shardd.v1.FreezeShardRequest
-	(*FreezeShardResponse)(nil),    // 41: shardd.v1.FreezeShardResponse
-	(*FreezeStateRequest)(nil),     // 42: shardd.v1.FreezeStateRequest
-	(*FreezeStateResponse)(nil),    // 43: shardd.v1.FreezeStateResponse
-	(*CommitMergeRequest)(nil),     // 44: shardd.v1.CommitMergeRequest
-	(*CommitMergeResponse)(nil),    // 45: shardd.v1.CommitMergeResponse
-	(*AbortMergeRequest)(nil),      // 46: shardd.v1.AbortMergeRequest
-	(*AbortMergeResponse)(nil),     // 47: shardd.v1.AbortMergeResponse
-	(*MergeDecisionRequest)(nil),   // 48: shardd.v1.MergeDecisionRequest
-	(*MergeDecisionResponse)(nil),  // 49: shardd.v1.MergeDecisionResponse
-	(*ShardKeysRequest)(nil),       // 50: shardd.v1.ShardKeysRequest
-	(*ShardKeysResponse)(nil),      // 51: shardd.v1.ShardKeysResponse
-	(*RecoverReplicaRequest)(nil),  // 52: shardd.v1.RecoverReplicaRequest
-	(*RecoverReplicaResponse)(nil), // 53: shardd.v1.RecoverReplicaResponse
-	(*FenceStoresRequest)(nil),     // 54: shardd.v1.FenceStoresRequest
-	(*FenceStoresResponse)(nil),    // 55: shardd.v1.FenceStoresResponse
-	(*InventoryRequest)(nil),       // 56: shardd.v1.InventoryRequest
-	(*InventoryResponse)(nil),      // 57: shardd.v1.InventoryResponse
-	(*LocalReplica)(nil),           // 58: shardd.v1.LocalReplica
-	(*SnapshotsResponse)(nil),      // 59: shardd.v1.SnapshotsResponse
-	(*EndFreezeRequest)(nil),       // 60: shardd.v1.EndFreezeRequest
-	(*EndFreezeResponse)(nil),      // 61: shardd.v1.EndFreezeResponse
-	(*PingRequest)(nil),            // 62: shardd.v1.PingRequest
-	(*PingResponse)(nil),           // 63: shardd.v1.PingResponse
-	(*EtcdPort)(nil),               // 64: shardd.v1.EtcdPort
-	nil,                            // 65: shardd.v1.AdoptRequest.AddressesEntry
-	nil,                            // 66: shardd.v1.JoinRequest.LabelsEntry
-	nil,                            // 67: shardd.v1.JoinResponse.AddressesEntry
-	nil,                            // 68: shardd.v1.ReportRequest.LabelsEntry
-	nil,                            // 69: shardd.v1.ReportResponse.AddressesEntry
-	nil,                            // 70: shardd.v1.InventoryResponse.AddressesEntry
-	nil,                            // 71: shardd.v1.InventoryResponse.LabelsEntry
-	(*Versions)(nil),               // 72: shardd.v1.Versions
-	(*Load)(nil),                   // 73: shardd.v1.Load
-	(*TLS)(nil),                    // 74: shardd.v1.TLS
-	(*ReplicaStatus)(nil),          // 75: shardd.v1.ReplicaStatus
-	(*HotKey)(nil),                 // 76: shardd.v1.HotKey
-	(*SnapshotProgress)(nil),       // 77: shardd.v1.SnapshotProgress
+	(*Contacts)(nil),               // 23: shardd.v1.Contacts
+	(*ReplicaReport)(nil),          // 24: shardd.v1.ReplicaReport
+	(*ReportResponse)(nil),         // 25: shardd.v1.ReportResponse
+	(*ReplicaRequest)(nil),         // 26: shardd.v1.ReplicaRequest
+	(*ReplicaResponse)(nil),        // 27: shardd.v1.ReplicaResponse
+	(*TransferRequest)(nil),        // 28: shardd.v1.TransferRequest
+	(*TransferResponse)(nil),       // 29: shardd.v1.TransferResponse
+	(*ReplicaChange)(nil),          // 30: shardd.v1.ReplicaChange
+	(*ChangeReplicasRequest)(nil),  // 31: shardd.v1.ChangeReplicasRequest
+	(*ChangeReplicasResponse)(nil), // 32: shardd.v1.ChangeReplicasResponse
+	(*VerifyRequest)(nil),          // 33: shardd.v1.VerifyRequest
+	(*VerifyResponse)(nil),         // 34: shardd.v1.VerifyResponse
+	(*ChecksumRequest)(nil),        // 35: shardd.v1.ChecksumRequest
+	(*ChecksumResponse)(nil),       // 36: shardd.v1.ChecksumResponse
+	(*SpanSum)(nil),                // 37: shardd.v1.SpanSum
+	(*SnapshotsRequest)(nil),       // 38: shardd.v1.SnapshotsRequest
+	(*SplitShardRequest)(nil),      // 39: shardd.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),     // 40: shardd.v1.SplitShardResponse
+	(*FreezeShardRequest)(nil),     // 41: shardd.v1.FreezeShardRequest
+	(*FreezeShardResponse)(nil),    // 42: shardd.v1.FreezeShardResponse
+	(*FreezeStateRequest)(nil),     // 43: shardd.v1.FreezeStateRequest
+	(*FreezeStateResponse)(nil),    // 44: shardd.v1.FreezeStateResponse
+	(*CommitMergeRequest)(nil),     // 45: shardd.v1.CommitMergeRequest
+	(*CommitMergeResponse)(nil),    // 46: shardd.v1.CommitMergeResponse
+	(*AbortMergeRequest)(nil),      // 47: shardd.v1.AbortMergeRequest
+	(*AbortMergeResponse)(nil),     // 48: shardd.v1.AbortMergeResponse
+	(*MergeDecisionRequest)(nil),   // 49: shardd.v1.MergeDecisionRequest
+	(*MergeDecisionResponse)(nil),  // 50: shardd.v1.MergeDecisionResponse
+	(*ShardKeysRequest)(nil),       // 51: shardd.v1.ShardKeysRequest
+	(*ShardKeysResponse)(nil),      // 52: shardd.v1.ShardKeysResponse
+	(*RecoverReplicaRequest)(nil),  // 53: shardd.v1.RecoverReplicaRequest
+	(*RecoverReplicaResponse)(nil), // 54: shardd.v1.RecoverReplicaResponse
+	(*FenceStoresRequest)(nil),     // 55: shardd.v1.FenceStoresRequest
+	(*FenceStoresResponse)(nil),    // 56: shardd.v1.FenceStoresResponse
+	(*InventoryRequest)(nil),       // 57: shardd.v1.InventoryRequest
+	(*InventoryResponse)(nil),      // 58: shardd.v1.InventoryResponse
+	(*LocalReplica)(nil),           // 59: shardd.v1.LocalReplica
+	(*SnapshotsResponse)(nil),      // 60: shardd.v1.SnapshotsResponse
+	(*EndFreezeRequest)(nil),       // 61: shardd.v1.EndFreezeRequest
+	(*EndFreezeResponse)(nil),      // 62: shardd.v1.EndFreezeResponse
+	(*PingRequest)(nil),            // 63: shardd.v1.PingRequest
+	(*PingResponse)(nil),           // 64: shardd.v1.PingResponse
+	(*EtcdPort)(nil),               // 65: shardd.v1.EtcdPort
+	nil,                            // 66: shardd.v1.AdoptRequest.AddressesEntry
+	nil,                            // 67: shardd.v1.JoinRequest.LabelsEntry
+	nil,                            // 68: shardd.v1.JoinResponse.AddressesEntry
+	nil,                            // 69: shardd.v1.ReportRequest.LabelsEntry
+	nil,                            // 70: shardd.v1.Contacts.IncarnationsEntry
+	nil,                            // 71: shardd.v1.ReportResponse.AddressesEntry
+	nil,                            // 72: shardd.v1.InventoryResponse.AddressesEntry
+	nil,                            // 73: shardd.v1.InventoryResponse.LabelsEntry
+	(*Versions)(nil),               // 74: shardd.v1.Versions
+	(*Load)(nil),                   // 75: shardd.v1.Load
+	(*TLS)(nil),                    // 76: shardd.v1.TLS
+	(*ReplicaStatus)(nil),          // 77: shardd.v1.ReplicaStatus
+	(*HotKey)(nil),                 // 78: shardd.v1.HotKey
+	(*SnapshotProgress)(nil),       // 79: shardd.v1.SnapshotProgress
 }
 var file_shardd_v1_internal_proto_depIdxs = []int32{
 	1,  // 0: shardd.v1.Memory.lives:type_name -> shardd.v1.Life
@@ -5753,85 +5836,87 @@ var file_shardd_v1_internal_proto_depIdxs = []int32{
 	13, // 10: shardd.v1.StreamResponse.staged:type_name -> shardd.v1.SnapshotStaged
 	14, // 11: shardd.v1.StreamResponse.installed:type_name -> shardd.v1.SnapshotInstalled
 	15, // 12: shardd.v1.AdoptRequest.meta_data:type_name -> shardd.v1.KeyValue
-	65, // 13: shardd.v1.AdoptRequest.addresses:type_name -> shardd.v1.AdoptRequest.AddressesEntry
-	72, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
-	66, // 15: shardd.v1.JoinRequest.labels:type_name -> shardd.v1.JoinRequest.LabelsEntry
-	72, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
-	67, // 17: shardd.v1.JoinResponse.addresses:type_name -> shardd.v1.JoinResponse.AddressesEntry
-	72, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
-	68, // 19: shardd.v1.ReportRequest.labels:type_name -> shardd.v1.ReportRequest.LabelsEntry
-	23, // 20: shardd.v1.ReportRequest.replicas:type_name -> shardd.v1.ReplicaReport
-	73, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
-	72, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
-	74, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
-	73, // 24: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
-	69, // 25: shardd.v1.ReportResponse.addresses:type_name -> shardd.v1.ReportResponse.AddressesEntry
-	72, // 26: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
-	75, // 27: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
-	29, // 28: shardd.v1.ChangeReplicasRequest.changes:type_name -> shardd.v1.ReplicaChange
-	36, // 29: shardd.v1.ChecksumResponse.spans:type_name -> shardd.v1.SpanSum
-	76, // 30: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
-	15, // 31: shardd.v1.RecoverReplicaRequest.meta_data:type_name -> shardd.v1.KeyValue
-	58, // 32: shardd.v1.InventoryResponse.replicas:type_name -> shardd.v1.LocalReplica
-	70, // 33: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
-	71, // 34: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
-	77, // 35: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	64, // 36: shardd.v1.PingResponse.etcd:type_name -> shardd.v1.EtcdPort
-	16, // 37: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
-	18, // 38: shardd.v1.InternalService.CreateReplicas:input_type -> shardd.v1.CreateReplicasRequest
-	20, // 39: shardd.v1.InternalService.Join:input_type -> shardd.v1.JoinRequest
-	22, // 40: shardd.v1.InternalService.Report:input_type -> shardd.v1.ReportRequest
-	25, // 41: shardd.v1.InternalService.Replica:input_type -> shardd.v1.ReplicaRequest
-	27, // 42: shardd.v1.InternalService.Transfer:input_type -> shardd.v1.TransferRequest
-	30, // 43: shardd.v1.InternalService.ChangeReplicas:input_type -> shardd.v1.ChangeReplicasRequest
-	32, // 44: shardd.v1.InternalService.Verify:input_type -> shardd.v1.VerifyRequest
-	34, // 45: shardd.v1.InternalService.Checksum:input_type -> shardd.v1.ChecksumRequest
-	37, // 46: shardd.v1.InternalService.Snapshots:input_type -> shardd.v1.SnapshotsRequest
-	38, // 47: shardd.v1.InternalService.SplitShard:input_type -> shardd.v1.SplitShardRequest
-	40, // 48: shardd.v1.InternalService.FreezeShard:input_type -> shardd.v1.FreezeShardRequest
-	42, // 49: shardd.v1.InternalService.FreezeState:input_type -> shardd.v1.FreezeStateRequest
-	44, // 50: shardd.v1.InternalService.CommitMerge:input_type -> shardd.v1.CommitMergeRequest
-	46, // 51: shardd.v1.InternalService.AbortMerge:input_type -> shardd.v1.AbortMergeRequest
-	48, // 52: shardd.v1.InternalService.MergeDecision:input_type -> shardd.v1.MergeDecisionRequest
-	60, // 53: shardd.v1.InternalService.EndFreeze:input_type -> shardd.v1.EndFreezeRequest
-	50, // 54: shardd.v1.InternalService.ShardKeys:input_type -> shardd.v1.ShardKeysRequest
-	52, // 55: shardd.v1.InternalService.RecoverReplica:input_type -> shardd.v1.RecoverReplicaRequest
-	54, // 56: shardd.v1.InternalService.FenceStores:input_type -> shardd.v1.FenceStoresRequest
-	56, // 57: shardd.v1.InternalService.Inventory:input_type -> shardd.v1.InventoryRequest
-	4,  // 58: shardd.v1.InternalService.Recall:input_type -> shardd.v1.RecallRequest
-	2,  // 59: shardd.v1.InternalService.Forgotten:input_type -> shardd.v1.ForgottenRequest
-	62, // 60: shardd.v1.InternalService.Ping:input_type -> shardd.v1.PingRequest
-	6,  // 61: shardd.v1.SnapshotService.Stream:input_type -> shardd.v1.StreamRequest
-	17, // 62: shardd.v1.InternalService.Adopt:output_type -> shardd.v1.AdoptResponse
-	19, // 63: shardd.v1.InternalService.CreateReplicas:output_type -> shardd.v1.CreateReplicasResponse
-	21, // 64: shardd.v1.InternalService.Join:output_type -> shardd.v1.JoinResponse
-	24, // 65: shardd.v1.InternalService.Report:output_type -> shardd.v1.ReportResponse
-	26, // 66: shardd.v1.InternalService.Replica:output_type -> shardd.v1.ReplicaResponse
-	28, // 67: shardd.v1.InternalService.Transfer:output_type -> shardd.v1.TransferResponse
-	31, // 68: shardd.v1.InternalService.ChangeReplicas:output_type -> shardd.v1.ChangeReplicasResponse
-	33, // 69: shardd.v1.InternalService.Verify:output_type -> shardd.v1.VerifyResponse
-	35, // 70: shardd.v1.InternalService.Checksum:output_type -> shardd.v1.ChecksumResponse
-	59, // 71: shardd.v1.InternalService.Snapshots:output_type -> shardd.v1.SnapshotsResponse
-	39, // 72: shardd.v1.InternalService.SplitShard:output_type -> shardd.v1.SplitShardResponse
-	41, // 73: shardd.v1.InternalService.FreezeShard:output_type -> shardd.v1.FreezeShardResponse
-	43, // 74: shardd.v1.InternalService.FreezeState:output_type -> shardd.v1.FreezeStateResponse
-	45, // 75: shardd.v1.InternalService.CommitMerge:output_type -> shardd.v1.CommitMergeResponse
-	47, // 76: shardd.v1.InternalService.AbortMerge:output_type -> shardd.v1.AbortMergeResponse
-	49, // 77: shardd.v1.InternalService.MergeDecision:output_type -> shardd.v1.MergeDecisionResponse
-	61, // 78: shardd.v1.InternalService.EndFreeze:output_type -> shardd.v1.EndFreezeResponse
-	51, // 79: shardd.v1.InternalService.ShardKeys:output_type -> shardd.v1.ShardKeysResponse
-	53, // 80: shardd.v1.InternalService.RecoverReplica:output_type -> shardd.v1.RecoverReplicaResponse
-	55, // 81: shardd.v1.InternalService.FenceStores:output_type -> shardd.v1.FenceStoresResponse
-	57, // 82: shardd.v1.InternalService.Inventory:output_type -> shardd.v1.InventoryResponse
-	5,  // 83: shardd.v1.InternalService.Recall:output_type -> shardd.v1.RecallResponse
-	3,  // 84: shardd.v1.InternalService.Forgotten:output_type -> shardd.v1.ForgottenResponse
-	63, // 85: shardd.v1.InternalService.Ping:output_type -> shardd.v1.PingResponse
-	10, // 86: shardd.v1.SnapshotService.Stream:output_type -> shardd.v1.StreamResponse
-	62, // [62:87] is the sub-list for method output_type
-	37, // [37:62] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	66, // 13: shardd.v1.AdoptRequest.addresses:type_name -> shardd.v1.AdoptRequest.AddressesEntry
+	74, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
+	67, // 15: shardd.v1.JoinRequest.labels:type_name -> shardd.v1.JoinRequest.LabelsEntry
+	74, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
+	68, // 17: shardd.v1.JoinResponse.addresses:type_name -> shardd.v1.JoinResponse.AddressesEntry
+	74, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
+	69, // 19: shardd.v1.ReportRequest.labels:type_name -> shardd.v1.ReportRequest.LabelsEntry
+	24, // 20: shardd.v1.ReportRequest.replicas:type_name -> shardd.v1.ReplicaReport
+	75, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
+	74, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
+	76, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
+	23, // 24: shardd.v1.ReportRequest.contacts:type_name -> shardd.v1.Contacts
+	70, // 25: shardd.v1.Contacts.incarnations:type_name -> shardd.v1.Contacts.IncarnationsEntry
+	75, // 26: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
+	71, // 27: shardd.v1.ReportResponse.addresses:type_name -> shardd.v1.ReportResponse.AddressesEntry
+	74, // 28: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
+	77, // 29: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
+	30, // 30: shardd.v1.ChangeReplicasRequest.changes:type_name -> shardd.v1.ReplicaChange
+	37, // 31: shardd.v1.ChecksumResponse.spans:type_name -> shardd.v1.SpanSum
+	78, // 32: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
+	15, // 33: shardd.v1.RecoverReplicaRequest.meta_data:type_name -> shardd.v1.KeyValue
+	59, // 34: shardd.v1.InventoryResponse.replicas:type_name -> shardd.v1.LocalReplica
+	72, // 35: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
+	73, // 36: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
+	79, // 37: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
+	65, // 38: shardd.v1.PingResponse.etcd:type_name -> shardd.v1.EtcdPort
+	16, // 39: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
+	18, // 40: shardd.v1.InternalService.CreateReplicas:input_type -> shardd.v1.CreateReplicasRequest
+	20, // 41: shardd.v1.InternalService.Join:input_type -> shardd.v1.JoinRequest
+	22, // 42: shardd.v1.InternalService.Report:input_type -> shardd.v1.ReportRequest
+	26, // 43: shardd.v1.InternalService.Replica:input_type -> shardd.v1.ReplicaRequest
+	28, // 44: shardd.v1.InternalService.Transfer:input_type -> shardd.v1.TransferRequest
+	31, // 45: shardd.v1.InternalService.ChangeReplicas:input_type -> shardd.v1.ChangeReplicasRequest
+	33, // 46: shardd.v1.InternalService.Verify:input_type -> shardd.v1.VerifyRequest
+	35, // 47: shardd.v1.InternalService.Checksum:input_type -> shardd.v1.ChecksumRequest
+	38, // 48: shardd.v1.InternalService.Snapshots:input_type -> shardd.v1.SnapshotsRequest
+	39, // 49: shardd.v1.InternalService.SplitShard:input_type -> shardd.v1.SplitShardRequest
+	41, // 50: shardd.v1.InternalService.FreezeShard:input_type -> shardd.v1.FreezeShardRequest
+	43, // 51: shardd.v1.InternalService.FreezeState:input_type -> shardd.v1.FreezeStateRequest
+	45, // 52: shardd.v1.InternalService.CommitMerge:input_type -> shardd.v1.CommitMergeRequest
+	47, // 53: shardd.v1.InternalService.AbortMerge:input_type -> shardd.v1.AbortMergeRequest
+	49, // 54: shardd.v1.InternalService.MergeDecision:input_type -> shardd.v1.MergeDecisionRequest
+	61, // 55: shardd.v1.InternalService.EndFreeze:input_type -> shardd.v1.EndFreezeRequest
+	51, // 56: shardd.v1.InternalService.ShardKeys:input_type -> shardd.v1.ShardKeysRequest
+	53, // 57: shardd.v1.InternalService.RecoverReplica:input_type -> shardd.v1.RecoverReplicaRequest
+	55, // 58: shardd.v1.InternalService.FenceStores:input_type -> shardd.v1.FenceStoresRequest
+	57, // 59: shardd.v1.InternalService.Inventory:input_type -> shardd.v1.InventoryRequest
+	4,  // 60: shardd.v1.InternalService.Recall:input_type -> shardd.v1.RecallRequest
+	2,  // 61: shardd.v1.InternalService.Forgotten:input_type -> shardd.v1.ForgottenRequest
+	63, // 62: shardd.v1.InternalService.Ping:input_type -> shardd.v1.PingRequest
+	6,  // 63: shardd.v1.SnapshotService.Stream:input_type -> shardd.v1.StreamRequest
+	17, // 64: shardd.v1.InternalService.Adopt:output_type -> shardd.v1.AdoptResponse
+	19, // 65: shardd.v1.InternalService.CreateReplicas:output_type -> shardd.v1.CreateReplicasResponse
+	21, // 66: shardd.v1.InternalService.Join:output_type -> shardd.v1.JoinResponse
+	25, // 67: shardd.v1.InternalService.Report:output_type -> shardd.v1.ReportResponse
+	27, // 68: shardd.v1.InternalService.Replica:output_type -> shardd.v1.ReplicaResponse
+	29, // 69: shardd.v1.InternalService.Transfer:output_type -> shardd.v1.TransferResponse
+	32, // 70: shardd.v1.InternalService.ChangeReplicas:output_type -> shardd.v1.ChangeReplicasResponse
+	34, // 71: shardd.v1.InternalService.Verify:output_type -> shardd.v1.VerifyResponse
+	36, // 72: shardd.v1.InternalService.Checksum:output_type -> shardd.v1.ChecksumResponse
+	60, // 73: shardd.v1.InternalService.Snapshots:output_type -> shardd.v1.SnapshotsResponse
+	40, // 74: shardd.v1.InternalService.SplitShard:output_type -> shardd.v1.SplitShardResponse
+	42, // 75: shardd.v1.InternalService.FreezeShard:output_type -> shardd.v1.FreezeShardResponse
+	44, // 76: shardd.v1.InternalService.FreezeState:output_type -> shardd.v1.FreezeStateResponse
+	46, // 77: shardd.v1.InternalService.CommitMerge:output_type -> shardd.v1.CommitMergeResponse
+	48, // 78: shardd.v1.InternalService.AbortMerge:output_type -> shardd.v1.AbortMergeResponse
+	50, // 79: shardd.v1.InternalService.MergeDecision:output_type -> shardd.v1.MergeDecisionResponse
+	62, // 80: shardd.v1.InternalService.EndFreeze:output_type -> shardd.v1.EndFreezeResponse
+	52, // 81: shardd.v1.InternalService.ShardKeys:output_type -> shardd.v1.ShardKeysResponse
+	54, // 82: shardd.v1.InternalService.RecoverReplica:output_type -> shardd.v1.RecoverReplicaResponse
+	56, // 83: shardd.v1.InternalService.FenceStores:output_type -> shardd.v1.FenceStoresResponse
+	58, // 84: shardd.v1.InternalService.Inventory:output_type -> shardd.v1.InventoryResponse
+	5,  // 85: shardd.v1.InternalService.Recall:output_type -> shardd.v1.RecallResponse
+	3,  // 86: shardd.v1.InternalService.Forgotten:output_type -> shardd.v1.ForgottenResponse
+	64, // 87: shardd.v1.InternalService.Ping:output_type -> shardd.v1.PingResponse
+	10, // 88: shardd.v1.SnapshotService.Stream:output_type -> shardd.v1.StreamResponse
+	64, // [64:89] is the sub-list for method output_type
+	39, // [39:64] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_internal_proto_init() }
@@ -5851,14 +5936,14 @@ func file_shardd_v1_internal_proto_init() {
 		(*StreamResponse_Staged)(nil),
 		(*StreamResponse_Installed)(nil),
 	}
-	file_shardd_v1_internal_proto_msgTypes[24].OneofWrappers = []any{}
+	file_shardd_v1_internal_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_internal_proto_rawDesc), len(file_shardd_v1_internal_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   72,
+			NumMessages:   74,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -11,7 +11,7 @@ export function verdict() {
   if (state.lost) return ['warn', 'No connection to this node', [`${state.lost}. Reconnecting. The data on this page may be out of date.`, otherConsoles()]];
   if (!health) return ['dim', 'Checking…', ['Checking every node.']];
   if (health.code) return ['warn', 'Health is unknown', [health.error]];
-  if (health.ok) return ['good', 'Healthy', [`All ${health.checks.length} checks pass: every node responds, and every shard has a leader and its replicas.`]];
+  if (health.ok) return ['good', 'Healthy', [`All ${health.checks.length} checks pass: every node responds, and every shard accepts writes and has its replicas.`]];
   // What does not answer is the likely cause of the rest.
   const rank = c => c.name === 'answers' ? 0 : c.where === 'cluster' ? 1 : 2;
   const bad = health.checks.filter(c => !c.ok).sort((a, b) => rank(a) - rank(b));

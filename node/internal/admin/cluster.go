@@ -42,7 +42,7 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 		ClusterId: s.Self.Cluster.String(), Nodes: nodes, MetaLeader: uint64(s.Meta.Leader()), ClusterVersion: uint32(s.Gate.Active()),
 		AccessVersion: s.Authorizer.Version(),
 	}
-	findings, policy := health.NewShardChecks(nodes), s.Policy.Cached()
+	account, policy := health.NewAccount(nodes), s.Policy.Cached()
 	for after := []byte(nil); ; {
 		page, next, err := s.Dir.ListShards(ctx, after, listPage)
 		if err != nil {
@@ -59,10 +59,10 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 			if !info.creating && info.live < len(info.desc.Replicas) {
 				resp.ShardsUnderReplicated++
 			}
-			findings.Add(info.desc, &info.state, info.creating, policy.Effective(info.desc.Start).Replicas)
+			account.Add(info.desc, &info.state, info.creating, policy.Effective(info.desc.Start).Replicas)
 		}
 		if after = next; next == nil {
-			resp.Findings = findings.Results()
+			resp.Findings = account.Results()
 			return resp, nil
 		}
 	}

@@ -70,7 +70,12 @@ func (s *Local) Init(ctx context.Context, req *pb.InitRequest) (*pb.InitResponse
 func (s *Local) Health(ctx context.Context, req *pb.HealthRequest) (*pb.HealthResponse, error) {
 	checks := s.Checks.Checks()
 	resp := &pb.HealthResponse{Ok: health.AllPass(checks), Checks: checks}
-	if peers, _ := s.Peers(); req.Findings && peers != nil {
+	peers, _ := s.Peers()
+	if peers == nil {
+		return resp, nil
+	}
+	resp.Peers = peers.Addresses()
+	if req.Findings {
 		resp.Findings = append(health.Peers(ctx, peers), s.Checks.Findings()...)
 		resp.Findings = append(resp.Findings, s.KeyspaceFindings(ctx)...)
 	}

@@ -192,9 +192,9 @@ func (i *shardInfo) proto() *pb.ShardInfo {
 		Version: i.desc.Epoch.Version, NextReplicaId: uint64(i.desc.NextReplicaID), Leader: uint64(i.leader),
 		Term: i.term, PutBytes: i.putBytes, Creating: i.creating,
 	}
-	for _, r := range i.desc.Replicas {
+	for at, r := range i.desc.Replicas {
 		out.Replicas = append(out.Replicas, &pb.ReplicaInfo{
-			ReplicaId: uint64(r.Replica), NodeId: uint64(r.Store), Role: r.Role.String(),
+			ReplicaId: uint64(r.Replica), NodeId: uint64(r.Store), Role: r.Role.String(), Behind: i.state.CaughtUpAt&(1<<at) == 0,
 		})
 	}
 	return out

@@ -67,6 +67,12 @@ func (b *AddressBook) LastAddr(id base.StoreID) (string, bool) {
 	return p.Addr, p.Addr != ""
 }
 
+// Incarnation returns the latest incarnation of a node that has connected to this one, or 0.
+func (b *AddressBook) Incarnation(id base.StoreID) uint64 {
+	p, _ := b.get(id)
+	return p.Incarnation
+}
+
 // IsFenced reports whether a node was removed from the cluster.
 func (b *AddressBook) IsFenced(id base.StoreID) bool {
 	_, fenced := b.get(id)

@@ -120,6 +120,12 @@ type Peers struct {
 	lastReport  atomic.Int64
 }
 
+// Contact identifies a period in which this node has heard a peer without a break.
+type Contact struct {
+	Incarnation uint64 // of the peer
+	Epoch       uint64 // of its support for this node's leases; 0 without leases
+}
+
 // NewPeers returns the Peers of a node.
 func NewPeers(cfg PeersConfig) *Peers {
 	ps := &Peers{PeersConfig: cfg}

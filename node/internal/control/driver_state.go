@@ -30,6 +30,8 @@ type driverState struct {
 	token    placement.DriverToken
 	hasToken bool
 
+	successors map[base.StoreID]base.StoreID // see findSuccessors; as of the last round
+
 	running      map[uint64]*runningOperator     // by id, including the adopted jobs of an earlier driver
 	starting     map[*runningOperator]bool       // operators whose job has no id yet
 	early        map[uint64]*placement.Job       // jobs that ended while operators were starting

@@ -244,6 +244,12 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 	if err != nil {
 		return err
 	}
+	asked := r.clock.Boot()
+	successors := findSuccessors(ctx, r.Peers, records)
+	for id := range successors {
+		r.Latest.Silent(id, asked)
+	}
+	r.View.inTerm(term, func(st *driverState) { st.successors = successors })
 	r.View.setMembers(term, records, marks, r.clock.Boot())
 	return nil
 }
@@ -255,19 +261,19 @@ func (c *View) setMembers(term uint64, records []placement.Node, marks jobs.Node
 		return
 	}
 	c.enterLocked(term)
+	c.reported.Lock() // SetMember may add a store
+	defer c.reported.Unlock()
 	listed := make(map[base.StoreID]bool, len(records))
 	for _, rec := range records {
 		listed[rec.ID] = true
 		c.view.SetMember(plan.Member{
 			ID: rec.ID, Labels: rec.Labels, Commission: plan.Commission(marks.Commissions[rec.ID]),
-			Drain: plan.Drain(marks.Modes[rec.ID]),
+			Drain: plan.Drain(marks.Modes[rec.ID]), ReplacedBy: c.successors[rec.ID],
 		}, now)
 	}
 	for _, s := range c.view.Stores() {
 		if s.Listed && !listed[s.ID] {
-			c.reported.Lock()
 			c.view.Forget(s.ID)
-			c.reported.Unlock()
 			break // Forget changed the slice, so any other node is forgotten in a later round
 		}
 	}
@@ -280,6 +286,12 @@ func planReport(req *pb.ReportRequest) (*plan.StoreReport, error) {
 		DiskBytes: req.DiskBytes, DiskFree: req.DiskFreeBytes, DiskCapacity: req.DiskCapacityBytes, DiskLow: req.DiskLowBytes,
 		Disk: plan.ParseDisk(req.DiskLevel), Unhealthy: req.Unhealthy, Slow: req.Slow, CPUMillis: req.CpuMillis,
 		Replicas: make([]plan.ReplicaReport, len(req.Replicas)),
+	}
+	if req.Contacts != nil {
+		r.Contacts = make(map[base.StoreID]uint64, len(req.Contacts.Incarnations))
+		for id, incarnation := range req.Contacts.Incarnations {
+			r.Contacts[base.StoreID(id)] = incarnation
+		}
 	}
 	for i, rep := range req.Replicas {
 		var d *base.Descriptor
@@ -298,6 +310,7 @@ func planReport(req *pb.ReportRequest) (*plan.StoreReport, error) {
 			Term: rep.Term, Faulted: rep.Faulted, Uninitialised: rep.Uninitialised, Put: rep.PutBytes, Size: rep.SizeBytes,
 			MergingInto: base.ShardID(rep.MergingInto), MergeID: rep.MergeId, Load: planLoad(rep.Load),
 			HotKey: rep.HotKey, SplitKey: rep.LoadSplitKey, Silent: replicaIDs(rep.Silent), Behind: replicaIDs(rep.Behind),
+			Lagging: replicaIDs(rep.Lagging), Refusal: rep.Refusal,
 		}
 	}
 	for _, id := range req.Removed {

@@ -99,7 +99,7 @@ func (c *View) Shards(descs []*base.Descriptor) []placement.ShardState {
 
 func (c *View) shardState(d *base.Descriptor, sh *plan.Shard) placement.ShardState {
 	out := placement.ShardState{PutBytes: sh.Put}
-	var silent uint64
+	var silent, caughtUp uint64
 	for i, r := range d.Replicas {
 		p := sh.On(r.Store)
 		switch {
@@ -107,16 +107,21 @@ func (c *View) shardState(d *base.Descriptor, sh *plan.Shard) placement.ShardSta
 			continue
 		case p.Flags&plan.PeerFaulted != 0:
 			out.Fault, out.FaultOn = sh.Fault(r.Store), r.Store
+			out.FaultedAt |= 1 << i
 			continue
 		case r.Store == sh.Leader:
-			out.Leader, out.Term = sh.Leader, sh.Term
+			out.Leader, out.Term, out.Refusal = sh.Leader, sh.Term, sh.Refusal()
 		case p.Flags&plan.PeerSilent != 0:
 			silent |= 1 << i
 		}
 		out.LiveAt |= 1 << i
+		if c.view.CaughtUp(sh, p) {
+			caughtUp |= 1 << i
+		}
 	}
 	if out.Leader != 0 { // what a former leader has heard no longer counts
 		out.LiveAt &^= silent
+		out.CaughtUpAt = caughtUp
 	}
 	out.Live = bits.OnesCount64(out.LiveAt)
 	return out

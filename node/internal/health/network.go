@@ -17,25 +17,27 @@ import (
 const (
 	// metaSilence is how long the leader of the meta shard may ignore reports before the check fails.
 	metaSilence = 5 * time.Second
-	// metaGrace is how long a node that has just started waits for the leader of the meta shard before it calls itself ready
-	// anyway. A rolling restart proceeds once the node is ready, and the node should be back in the cluster by then.
-	metaGrace = 10 * time.Second
+	// cutOffAfter is how long a node without any leader stays ready. It is longer than an election.
+	cutOffAfter = 10 * time.Second
 )
 
-// Meta fails if the leader of the meta shard has not responded to a report lately. Readiness counts the failure only just after
-// the start: a node serves its own shards without the meta shard. Times are boot times, and lastReport is 0 if there was none.
-func Meta(lastReport, started, now, reportInterval time.Duration, isolated func() error) (r Result) {
+// Meta fails if the leader of the meta shard has not responded to a report lately. A node serves its own shards without the meta shard,
+// so readiness counts the failure only before the first response, or if none of those shards has a leader either. Times are boot times,
+// and lastReport is 0 if there was no response.
+func Meta(lastReport, now, reportInterval time.Duration, isolated func() error, knowsALeader func() bool) Result {
 	const remedy = "check that a majority of the nodes is running and reachable"
 	switch age := now - lastReport; {
 	case lastReport == 0:
-		r = Fail("the meta shard's leader has not answered yet: %v", cmp.Or(isolated(), errors.New(remedy)))
+		return Fail("the meta shard's leader has not answered yet: %v", cmp.Or(isolated(), errors.New(remedy)))
+	case age > cutOffAfter+reportInterval && !knowsALeader():
+		return Fail("this node is cut off: the meta shard's leader has not answered it for %s, and it hears no other leader: %s",
+			age.Round(time.Second), remedy)
 	case age > metaSilence+reportInterval:
-		r = Fail("the meta shard's leader has not answered for %s: %s", age.Round(time.Second), remedy)
-	default:
-		return Pass("ok")
+		r := Fail("the meta shard's leader has not answered for %s: %s", age.Round(time.Second), remedy)
+		r.Tolerated = true
+		return r
 	}
-	r.Tolerated = lastReport != 0 || now-started > metaGrace
-	return r
+	return Pass("ok")
 }
 
 // ReachesOthers turns the result of the node's background probes into a check, which is left out until that result is known.

@@ -2,12 +2,13 @@
 // and as a metric. A check is a function that is added to a Registry with a name and a Scope. The table of all checks is in
 // node/health.go, and docs/reference/health.md describes them.
 //
-// Checks only observe: they change nothing, and only Peers makes network calls.
+// Checks only observe: they change nothing, and only Peers and the Watcher make network calls.
 package health
 
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -35,6 +36,8 @@ const (
 	Advisory = Node | inReadyz
 	// Readiness checks make the node unready (/readyz, grpc.health.v1) when they fail.
 	Readiness = Advisory | counted
+	// Startup checks make the node unready too. `shardctl health` leaves them out, because the checks of the cluster say the same.
+	Startup = Metric | inReadyz | counted
 )
 
 // Result is the outcome of a check. The zero Result means that the check does not apply now, and is left out.
@@ -108,8 +111,16 @@ func (r *Registry) Findings() []*pb.HealthCheck { return r.run(Finding) }
 func (r *Registry) Readiness() []*pb.HealthCheck { return r.run(inReadyz) }
 
 // Ready returns the first failed check that counts for readiness, or nil if the node is ready.
-func (r *Registry) Ready() error {
-	if failed := firstFailure(r.Readiness()); failed != "" {
+func (r *Registry) Ready() error { return errorOf(r.Readiness()) }
+
+// Serves is Ready without the checks of the scope Startup.
+func (r *Registry) Serves() error {
+	scopes := r.Scopes()
+	return errorOf(slices.DeleteFunc(r.Readiness(), func(c *pb.HealthCheck) bool { return scopes[c.Name] == Startup }))
+}
+
+func errorOf(checks []*pb.HealthCheck) error {
+	if failed := firstFailure(checks); failed != "" {
 		return errors.New(failed)
 	}
 	return nil
@@ -156,10 +167,13 @@ func (r *Registry) Describe(ch chan<- *prometheus.Desc) { ch <- failedCheck }
 // Collect implements prometheus.Collector. It runs the checks of the scope Metric.
 func (r *Registry) Collect(ch chan<- prometheus.Metric) {
 	for _, c := range r.run(Metric) {
-		failed := 1.0
-		if c.Ok {
-			failed = 0
-		}
-		ch <- prometheus.MustNewConstMetric(failedCheck, prometheus.GaugeValue, failed, c.Name)
+		ch <- prometheus.MustNewConstMetric(failedCheck, prometheus.GaugeValue, failureValue(c.Ok), c.Name)
 	}
+}
+
+func failureValue(ok bool) float64 {
+	if ok {
+		return 0
+	}
+	return 1
 }

@@ -49,18 +49,20 @@ func TestTheScopeDecidesWhereAFailureAppears(t *testing.T) {
 	}
 }
 
-func TestASilentMetaShardDelaysReadinessOnlyAfterTheStart(t *testing.T) {
+func TestASilentMetaShardMakesANodeUnreadyOnlyAtItsStartOrIfItIsCutOff(t *testing.T) {
 	const s = time.Second
 	for _, tc := range []struct {
-		lastReport, now time.Duration
-		ok, tolerated   bool
+		lastReport, now       time.Duration
+		leader, ok, tolerated bool
 	}{
-		{0, 2 * s, false, false},
-		{0, 2*s + metaGrace, false, true},
-		{2 * s, 3 * s, true, false},
-		{2 * s, 4*s + metaSilence, false, true},
+		{0, time.Hour, true, false, false},
+		{2 * s, 3 * s, true, true, false},
+		{2 * s, 4*s + metaSilence, false, false, true},
+		{2 * s, time.Hour, true, false, true},
+		{2 * s, 4*s + cutOffAfter, false, false, false},
 	} {
-		if r := Meta(tc.lastReport, s, tc.now, s, func() error { return nil }); r.OK != tc.ok || r.Tolerated != tc.tolerated {
+		r := Meta(tc.lastReport, tc.now, s, func() error { return nil }, func() bool { return tc.leader })
+		if r.OK != tc.ok || r.Tolerated != tc.tolerated {
 			t.Errorf("%+v: %+v", tc, r)
 		}
 	}

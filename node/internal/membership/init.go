@@ -212,7 +212,8 @@ func (b *Bootstrapper) awaitLeaders(ctx context.Context, draining <-chan struct{
 	ctx = metadata.NewIncomingContext(ctx, nil) // Init may have been forwarded, and this request may need forwarding too
 	for {
 		st, err := b.cfg.ClusterStatus(ctx, &pb.ClusterStatusRequest{})
-		if err == nil && st.ShardsWithoutLeader == 0 && st.ShardsUnderReplicated == 0 {
+		behind := slices.ContainsFunc(st.GetNodes(), func(n *pb.NodeInfo) bool { return n.ShardsBehind > 0 })
+		if err == nil && st.ShardsWithoutLeader == 0 && st.ShardsUnderReplicated == 0 && !behind {
 			return
 		}
 		if !ctxutil.SleepOrWake(ctx, cluster.PollInterval, draining) || ctxutil.IsClosed(draining) {

@@ -93,6 +93,25 @@ func (rc *Reachability) LivePeers() map[base.StoreID]bool {
 	return live
 }
 
+// Contacts returns the nodes that share a shard with this node, except for those whose support has run out. Without leases it
+// returns all of them, and the leaders, which are then always awake, notice a silent follower themselves.
+func (rc *Reachability) Contacts() map[base.StoreID]cluster.Contact {
+	out := make(map[base.StoreID]cluster.Contact)
+	for _, s := range rc.cfg.Store.PeerStores() {
+		out[s] = cluster.Contact{Incarnation: rc.cfg.Peers.Book.Incarnation(s)}
+	}
+	for _, p := range rc.cfg.Liveness.Status(rc.cfg.Clock.Boot()) {
+		switch c, ok := out[p.Store]; {
+		case !ok || c.Incarnation != p.Incarnation:
+		case p.HeldEpoch == 0 && rc.cfg.Liveness.Held(p.Store) != nil:
+			delete(out, p.Store)
+		default:
+			out[p.Store] = cluster.Contact{Incarnation: c.Incarnation, Epoch: p.HeldEpoch}
+		}
+	}
+	return out
+}
+
 // missed describes consecutive failed probes of a peer.
 type missed struct {
 	probes      int

@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard"
 )
@@ -21,12 +22,13 @@ const (
 	dropInterval = time.Second
 )
 
-// replicaSource is the part of shard.Store from which reports are built.
+// replicaSource is what reports are built from: a part of shard.Store, and Config.Contacts.
 type replicaSource interface {
 	Changed() ([]shard.Summary, []base.ShardID)
 	Summaries() []shard.Summary
 	Summary(base.ShardID) (shard.Summary, bool)
-	ProgressOf(context.Context, []base.ShardID) map[base.ShardID][]shard.Progress
+	Standings(context.Context, []base.ShardID) map[base.ShardID]shard.Standing
+	Contacts() map[base.StoreID]cluster.Contact
 }
 
 // delta tracks what the meta leader knows about the local replicas, and selects the replicas for the next report.
@@ -54,12 +56,16 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 		s.open = make(map[base.ShardID]bool)
 	}
 	seen := make(map[base.ShardID]bool, len(sums))
+	var touched []base.ShardID
 	for i := range sums {
 		seen[sums[i].Shard] = true
-		s.current.lead(&sums[i])
+		s.noteLeadership(&sums[i])
+		if sums[i].Leads {
+			touched = append(touched, sums[i].Shard)
+		}
 	}
 	// Also read the unchanged replicas whose followers have changed, whose recheck is due, or that are open and due.
-	again := append(s.followers.check(ctx, from, s.current.ledShards()), s.nextRechecks()...)
+	again := append(s.followers.check(ctx, from, s.current.ledShards(), touched, now), s.nextRechecks()...)
 	again = s.appendOpen(again, now)
 	for _, id := range again {
 		if seen[id] || s.current.all[id] == nil {
@@ -68,7 +74,7 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 		seen[id] = true
 		if sum, ok := from.Summary(id); ok {
 			sums = append(sums, sum)
-			s.current.lead(&sum)
+			s.noteLeadership(&sum)
 		} else {
 			gone = append(gone, id)
 		}
@@ -106,7 +112,7 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 			removed = append(removed, id)
 		}
 	}
-	req.Full, req.Replicas = full, replicas
+	req.Full, req.Replicas, req.Contacts = full, replicas, s.followers.contactsProto()
 	req.ReplicaCount, req.LeaderCount = uint32(s.current.replicas), uint32(s.current.leaders)
 	req.Digest, req.Load = s.current.digest.Sum(), loadProto(s.current.load())
 	for _, id := range removed {
@@ -129,6 +135,15 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 		if len(s.open) == 0 {
 			s.open = nil // a map never shrinks
 		}
+	}
+}
+
+// noteLeadership starts or ends the monitoring of a shard. Nothing is known about the followers of a new leader.
+func (s *delta) noteLeadership(sum *shard.Summary) {
+	leads := sum.Leads && sum.Faulted == "" && sum.Desc != nil
+	s.current.setLed(sum.Shard, leads)
+	if was := s.current.all[sum.Shard]; leads && (was == nil || !was.leads || was.term != sum.Term) {
+		s.followers.doubt(sum.Shard)
 	}
 }
 
@@ -192,11 +207,6 @@ func (h *totals) init() {
 		h.loads = make(map[base.ShardID]shard.Load)
 		h.led = make(map[base.ShardID]bool)
 	}
-}
-
-// lead records whether the followers of a shard need monitoring.
-func (h *totals) lead(s *shard.Summary) {
-	h.setLed(s.Shard, s.Leads && s.Faulted == "" && s.Desc != nil && len(s.Desc.Replicas) > 1)
 }
 
 func (h *totals) setLed(id base.ShardID, led bool) {

@@ -7,7 +7,9 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -20,76 +22,147 @@ const (
 	// the activity of all followers at each election timeout.
 	silentAfter = 5
 	// progressTimeout bounds the wait for the store's workers.
-	progressTimeout = 50 * time.Millisecond
+	progressTimeout = 250 * time.Millisecond
+	// lagLimit is the age of the oldest entry that a follower may lack, and still count as caught up.
+	lagLimit = 2 * time.Second
 )
 
-// followers monitors the followers of the shards that this node leads. A follower is silent if it does not respond to its
-// leader, and behind if it needs a Raft snapshot.
+// followers monitors the shards that this node leads. A follower is silent if it does not respond to its leader, and behind if it
+// needs a Raft snapshot. It is lagging if it lacks an entry that is older than lagLimit.
+//
+// Entries carry no time, so the monitor notes the end of the log at each check, for as long as some follower lacks an entry. That
+// says nothing about the time before a leadership began, or before a peer returned. The shard is then in doubt: every entry counts
+// as old, and its followers count as lagging until they have confirmed that they have them.
+//
+// A peer that is down costs nothing per shard. The report leaves it out of its contacts instead.
 type followers struct {
-	next  int // the position of the round-robin check
-	known map[base.ShardID]*followerProblems
+	next     int // the position of the round-robin check
+	known    map[base.ShardID]*followerProblems
+	contacts map[base.StoreID]cluster.Contact // at the last check
+	// confirming says that the last check has found a follower that is likely to confirm its position in a moment.
+	confirming bool
+}
+
+// findings is what a leader reports about its shard. The lists are made by packIDs.
+type findings struct {
+	silent, behind, lagging string
+	refusal                 string
+	unchecked               bool // the shard is in doubt, and its worker has not responded since
+	overdue                 bool // the lagging followers have had lagLimit to confirm their position
 }
 
 // followerProblems is the result of the latest checks of one shard.
 type followerProblems struct {
-	missed         map[base.ReplicaID]int // consecutive checks that found the follower inactive
-	silent, behind string                 // see packIDs
+	findings
+	missed  map[base.ReplicaID]int // consecutive checks that found the follower inactive
+	due     uint64                 // a follower without this entry is lagging
+	ends    []logEnd               // younger than lagLimit, oldest first
+	graceTo time.Duration          // lagLimit after the first check of the last doubt
 }
 
-func (f *followers) of(id base.ShardID) (silent, behind string) {
+// logEnd is the last index of a leader's log at a Boot time.
+type logEnd struct {
+	index uint64
+	at    time.Duration
+}
+
+func (f *followers) of(id base.ShardID) findings {
 	if k := f.known[id]; k != nil {
-		return k.silent, k.behind
+		return k.findings
 	}
-	return "", ""
+	return findings{}
 }
 
-// check reads the progress of the next shards in turn, and of those with a known problem. It returns the shards for which
-// the result has changed.
-func (f *followers) check(ctx context.Context, s replicaSource, led []base.ShardID) (changed []base.ShardID) {
+func (f *followers) track(id base.ShardID) *followerProblems {
 	if f.known == nil {
 		f.known = make(map[base.ShardID]*followerProblems)
 	}
-	ask := make(map[base.ShardID]bool)
+	if f.known[id] == nil {
+		f.known[id] = &followerProblems{}
+	}
+	return f.known[id]
+}
+
+// doubt makes the followers of a shard confirm their position.
+func (f *followers) doubt(id base.ShardID) { f.track(id).unchecked = true }
+
+// check reads the standing of the touched shards, of the next shards in turn, of those with a known problem, and of all if a peer has
+// returned. It returns the shards whose findings have changed.
+func (f *followers) check(ctx context.Context, s replicaSource, led, touched []base.ShardID, now time.Duration) (changed []base.ShardID) {
+	leads := func(id base.ShardID) bool {
+		_, ok := slices.BinarySearch(led, id)
+		return ok
+	}
+	before := make(map[base.ShardID]findings, len(f.known))
 	for id, k := range f.known {
-		if _, ok := slices.BinarySearch(led, id); ok {
-			ask[id] = true
-		} else {
+		before[id] = k.findings
+		if !leads(id) {
 			delete(f.known, id)
-			if k.silent+k.behind != "" {
-				changed = append(changed, id)
-			}
 		}
 	}
+	returned := f.setContacts(s.Contacts())
+	if returned {
+		for _, id := range led {
+			f.doubt(id)
+		}
+	}
+	ask := slices.AppendSeq(touched, maps.Keys(f.known))
 	for range min(len(led), max(minFollowerChecks, len(led)/followerCycle)) {
 		f.next = (f.next + 1) % len(led)
-		ask[led[f.next]] = true
+		ask = append(ask, led[f.next])
 	}
+	slices.Sort(ask)
 	ctx, cancel := context.WithTimeout(ctx, progressTimeout)
 	defer cancel()
+	f.confirming = false
 	// A busy worker may miss the timeout. Its shards are then checked in a later report.
-	for id, ps := range s.ProgressOf(ctx, slices.Collect(maps.Keys(ask))) {
-		silent, behind := f.of(id)
-		f.update(id, ps)
-		if a, b := f.of(id); a != silent || b != behind {
+	for id, standing := range s.Standings(ctx, slices.Compact(ask)) {
+		if leads(id) && len(standing.Progress) > 0 {
+			f.update(id, standing, now)
+		}
+	}
+	for id, k := range f.known {
+		if k.findings != before[id] {
+			changed = append(changed, id)
+		}
+	}
+	for id, was := range before {
+		if f.known[id] == nil && was != (findings{}) {
 			changed = append(changed, id)
 		}
 	}
 	return changed
 }
 
-// update records the progress of one shard's followers.
-func (f *followers) update(id base.ShardID, ps []shard.Progress) {
-	k := f.known[id]
-	if k == nil {
-		k = &followerProblems{missed: make(map[base.ReplicaID]int)}
+// setContacts reports whether a peer is new, has restarted, or is heard again.
+func (f *followers) setContacts(contacts map[base.StoreID]cluster.Contact) (returned bool) {
+	for id, c := range contacts {
+		returned = returned || f.contacts[id] != c
 	}
-	var silent, behind []base.ReplicaID
-	missed := make(map[base.ReplicaID]int)
+	f.contacts = contacts
+	return returned
+}
+
+func (f *followers) contactsProto() *pb.Contacts {
+	out := &pb.Contacts{Incarnations: make(map[uint64]uint64, len(f.contacts))}
+	for id, c := range f.contacts {
+		out.Incarnations[uint64(id)] = c.Incarnation
+	}
+	return out
+}
+
+// update records the standing of one shard.
+func (f *followers) update(id base.ShardID, standing shard.Standing, now time.Duration) {
+	k := f.track(id)
 	last := uint64(0)
-	for _, p := range ps {
+	for _, p := range standing.Progress {
 		last = max(last, p.Match)
 	}
-	for _, p := range ps {
+	awaited := k.noteEnd(last, now)
+	var silent, behind, lagging []base.ReplicaID
+	missed := make(map[base.ReplicaID]int)
+	keepUp := true
+	for _, p := range standing.Progress {
 		// Heartbeats use a separate connection, so a follower may respond to them and still never receive an append.
 		if stuck := p.State == "probe" && p.Match < last; stuck || !p.Active {
 			missed[p.Replica] = k.missed[p.Replica] + 1
@@ -100,13 +173,73 @@ func (f *followers) update(id base.ShardID, ps []shard.Progress) {
 		if p.PendingSnapshot != 0 {
 			behind = append(behind, p.Replica)
 		}
+		if _, heard := f.contacts[p.Store]; !heard || p.Learner {
+			continue
+		}
+		if p.Match < k.due {
+			lagging = append(lagging, p.Replica)
+		}
+		keepUp = keepUp && p.Match >= awaited
 	}
-	if len(missed) == 0 && len(behind) == 0 {
+	if keepUp && len(missed) == 0 && len(behind) == 0 && standing.Refusal == "" {
 		delete(f.known, id)
 		return
 	}
-	k.missed, k.silent, k.behind = missed, packIDs(silent), packIDs(behind)
-	f.known[id] = k
+	k.missed = missed
+	k.findings = findings{
+		silent: packIDs(silent), behind: packIDs(behind), lagging: packIDs(lagging), refusal: standing.Refusal,
+		overdue: len(lagging) > 0 && now >= k.graceTo,
+	}
+	f.confirming = f.confirming || len(lagging) > 0 && k.graceTo-now > lagLimit-confirmWithin
+}
+
+// noteEnd records the end of the log and advances due. It returns the end at the previous check, or else the present one. Followers
+// that have that entry need no further monitoring.
+func (k *followerProblems) noteEnd(last uint64, now time.Duration) (awaited uint64) {
+	if k.unchecked {
+		k.due, k.ends, k.graceTo = last, nil, now+lagLimit
+	}
+	awaited = last
+	if n := len(k.ends); n > 0 {
+		awaited = k.ends[n-1].index
+	}
+	for len(k.ends) > 0 && now-k.ends[0].at >= lagLimit {
+		k.due, k.ends = k.ends[0].index, k.ends[1:]
+	}
+	if last > k.due && (len(k.ends) == 0 || last > awaited) {
+		k.ends = append(k.ends, logEnd{last, now})
+	}
+	return awaited
+}
+
+// toReport returns the findings of a leader, completed from its descriptor.
+func (f *followers) toReport(s *shard.Summary) findings {
+	x := f.of(s.Shard)
+	if s.Desc == nil {
+		return findings{}
+	}
+	if x.overdue && x.refusal == "" {
+		lagging := unpackIDs(x.lagging)
+		keepsUp := func(on base.StoreID) bool {
+			r, _ := s.Desc.ReplicaOn(on)
+			_, heard := f.contacts[on]
+			return r.Replica == s.Replica || heard && !slices.Contains(lagging, uint64(r.Replica))
+		}
+		if !base.HasQuorum(s.Desc, keepsUp) {
+			x.refusal = "its writes have waited for a quorum for over " + lagLimit.String() + "; check the disks and links of its nodes"
+		}
+	}
+	if x.unchecked {
+		var others []base.ReplicaID
+		for _, r := range s.Desc.Replicas {
+			if r.Replica != s.Replica {
+				others = append(others, r.Replica)
+			}
+		}
+		x.lagging = packIDs(others)
+	}
+	x.unchecked, x.overdue = false, false
+	return x
 }
 
 // packIDs sorts ids and encodes them as a string, which keeps reportDetail comparable.

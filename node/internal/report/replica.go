@@ -38,12 +38,12 @@ type replicaReport struct {
 }
 
 type reportDetail struct {
-	load           shard.Load
-	faulted        string
-	into           base.ShardID // the replica is frozen for a merge into this shard
-	merge          uint64
-	hot, split     string // routing keys
-	silent, behind string // see packIDs
+	load       shard.Load
+	faulted    string
+	into       base.ShardID // the replica is frozen for a merge into this shard
+	merge      uint64
+	hot, split string // routing keys
+	findings
 }
 
 // details returns the detail, or the zero value if r or its detail is nil.
@@ -76,7 +76,7 @@ func reportOf(s *shard.Summary, followers *followers, now time.Duration) *replic
 	}
 	if s.Leads {
 		d.load, d.hot, d.split = quietLoad(s.Load), string(s.HotKey), string(s.LoadSplitKey)
-		d.silent, d.behind = followers.of(s.Shard)
+		d.findings = followers.toReport(s)
 	}
 	if d != (reportDetail{}) {
 		r.detail = &d
@@ -123,6 +123,7 @@ func (r *replicaReport) proto(id base.ShardID, d *base.Descriptor) *pb.ReplicaRe
 		ShardId: uint64(id), ReplicaId: uint64(r.replica), Leads: r.leads, Term: r.term, PutBytes: r.put,
 		Faulted: more.faulted, SizeBytes: r.size, MergingInto: uint64(more.into), MergeId: more.merge,
 		Silent: unpackIDs(more.silent), Behind: unpackIDs(more.behind), Uninitialised: r.uninitialised,
+		Lagging: unpackIDs(more.lagging), Refusal: more.refusal,
 	}
 	if d != nil {
 		out.Descriptor_ = d.Append(nil)

@@ -101,9 +101,8 @@ func TestAFollowerCountsAsSilentAfterSeveralLooks(t *testing.T) {
 	var f followers
 	f.known = make(map[base.ShardID]*followerProblems)
 	look := func(active bool, pending uint64) (silent, behind []uint64) {
-		f.update(4, []shard.Progress{{Replica: 1, Active: true}, {Replica: 2, Active: active, PendingSnapshot: pending}})
-		s, b := f.of(4)
-		return unpackIDs(s), unpackIDs(b)
+		f.update(4, shard.Standing{Progress: []shard.Progress{{Replica: 1, Active: true}, {Replica: 2, Active: active, PendingSnapshot: pending}}}, 0)
+		return unpackIDs(f.of(4).silent), unpackIDs(f.of(4).behind)
 	}
 	for i := range silentAfter - 1 {
 		if silent, _ := look(false, 0); len(silent) > 0 {
@@ -125,6 +124,9 @@ type toldStore struct {
 	gone     []base.ShardID
 	progress map[base.ShardID][]shard.Progress
 	looks    int
+	asked    int    // shards in the last call of Standings
+	busy     bool   // the workers do not respond
+	restarts uint64 // of n2
 }
 
 func (s *toldStore) Changed() (sums []shard.Summary, gone []base.ShardID) {
@@ -143,8 +145,61 @@ func (s *toldStore) Summary(id base.ShardID) (shard.Summary, bool) {
 	return sum, ok
 }
 
-func (s *toldStore) ProgressOf(context.Context, []base.ShardID) map[base.ShardID][]shard.Progress {
-	return s.progress
+func (s *toldStore) Standings(_ context.Context, ids []base.ShardID) map[base.ShardID]shard.Standing {
+	s.asked = len(ids)
+	if s.busy {
+		return nil
+	}
+	out := make(map[base.ShardID]shard.Standing)
+	for _, id := range ids {
+		out[id] = shard.Standing{Progress: []shard.Progress{{Replica: 3, Active: true}}}
+	}
+	for id, progress := range s.progress {
+		out[id] = shard.Standing{Progress: progress}
+	}
+	return out
+}
+
+func (s *toldStore) Contacts() map[base.StoreID]cluster.Contact {
+	return map[base.StoreID]cluster.Contact{2: {Incarnation: 1 + s.restarts}}
+}
+
+func TestAFollowerLagsIfItLacksOldEntriesOrHasNotConfirmedItsPosition(t *testing.T) {
+	const shards = 1000
+	s, r, report := newTeller(shards)
+	report(true)
+	for second, step := range []struct {
+		what             string
+		leader, follower uint64
+		restart, busy    bool
+		lags, refuses    bool
+	}{
+		{what: "a write is in flight", leader: 10, follower: 9},
+		{what: "it stays one second behind", leader: 20, follower: 10},
+		{what: "it stops", leader: 30, follower: 10},
+		{what: "for one second", leader: 30, follower: 10},
+		{what: "for two seconds", leader: 30, follower: 10, lags: true, refuses: true},
+		{what: "it catches up", leader: 31, follower: 30},
+		{what: "it restarts while the worker is busy", leader: 31, follower: 31, restart: true, busy: true, lags: true},
+		{what: "it lacks an entry of unknown age", leader: 32, follower: 31, lags: true},
+		{what: "it confirms", leader: 33, follower: 32},
+		{what: "all is idle", leader: 33, follower: 33},
+	} {
+		s.busy = step.busy
+		if step.restart {
+			s.restarts++
+		}
+		s.progress = map[base.ShardID][]shard.Progress{1: {
+			{Replica: 3, Store: 1, Active: true, Match: step.leader}, {Replica: 4, Store: 2, Active: true, Match: step.follower},
+		}}
+		r.addReplicas(t.Context(), s, &pb.ReportRequest{}, time.Duration(second)*time.Second)()
+		if got := r.acked[1].details(); (got.lagging != "") != step.lags || (got.refusal != "") != step.refuses {
+			t.Errorf("%s: lagging %v, refusal %q", step.what, unpackIDs(got.lagging), got.refusal)
+		}
+	}
+	if s.asked > minFollowerChecks {
+		t.Errorf("a report has checked %d of %d idle shards", s.asked, shards)
+	}
 }
 
 // newTeller returns a store of so many led shards, and a report of it as the meta leader answers or does not.
@@ -276,7 +331,7 @@ func TestEveryPartOfAReplicaReportCounts(t *testing.T) {
 	}
 	for name, d := range map[string]reportDetail{
 		"load": {load: shard.Load{Writes: 2}}, "fault": {faulted: "disk"}, "into": {into: 4}, "merge": {merge: 5}, "hot": {hot: "k"},
-		"split": {split: "k"}, "silent": {silent: "12345678"}, "behind": {behind: "12345678"},
+		"split": {split: "k"}, "silent": {findings: findings{silent: "12345678"}}, "behind": {findings: findings{behind: "12345678"}},
 	} {
 		r := plain
 		if r.detail = &d; r.equal(&plain) || !r.worthSending(&plain) {

@@ -32,6 +32,9 @@ const (
 	retryInterval = 50 * time.Millisecond
 	// reportGap is the minimum time between two reports. Changes within that time share one report.
 	reportGap = 5 * time.Millisecond
+	// confirmWithin is how long a follower that has caught up usually needs to confirm its position. While one is expected to, the
+	// next report follows after half of that time.
+	confirmWithin = 200 * time.Millisecond
 )
 
 // Config has the dependencies of a Reporter. All fields are required.
@@ -46,6 +49,8 @@ type Config struct {
 	Receive func(context.Context, *pb.ReportRequest) (*pb.ReportResponse, error)
 	// Describe returns a report with the state of the node itself. The Reporter adds the ids and the replicas.
 	Describe func() *pb.ReportRequest
+	// Contacts returns the peers that this node hears. The Reporter keeps the map.
+	Contacts func() map[base.StoreID]cluster.Contact
 	// OnResponse is called with every response, even from a node that does not lead. An error fails the report.
 	OnResponse func(*pb.ReportResponse) error
 	// OnAccepted is called with the meta leader's response to a report of the replicas.
@@ -60,7 +65,8 @@ type Config struct {
 
 // Reporter reports to the meta leader periodically, and at once after Config.Wake. Its methods are safe for concurrent use.
 type Reporter struct {
-	cfg Config
+	cfg    Config
+	source replicaSource
 	// unfit holds the nodes that should get no leaderships, according to the meta leader.
 	unfit atomic.Pointer[[]uint64]
 
@@ -72,7 +78,17 @@ type Reporter struct {
 }
 
 // New returns a Reporter. It sends nothing before Run.
-func New(cfg Config) *Reporter { return &Reporter{cfg: cfg, delta: delta{full: true}} }
+func New(cfg Config) *Reporter {
+	return &Reporter{cfg: cfg, source: storeSource{cfg.Store, cfg.Contacts}, delta: delta{full: true}}
+}
+
+// storeSource implements replicaSource.
+type storeSource struct {
+	*shard.Store
+	contacts func() map[base.StoreID]cluster.Contact
+}
+
+func (s storeSource) Contacts() map[base.StoreID]cluster.Contact { return s.contacts() }
 
 // MayLead reports whether a node may be given leaderships. It serves as shard.Config.MayLead.
 func (rp *Reporter) MayLead(id base.StoreID) bool {
@@ -94,6 +110,9 @@ func (rp *Reporter) Run(ctx context.Context) {
 			cfg.Peers.NoteReport()
 			cfg.Reports.WithLabelValues("answered").Inc()
 			last = ""
+			if rp.delta.followers.confirming {
+				wait = min(wait, confirmWithin/2)
+			}
 		} else {
 			cfg.Reports.WithLabelValues("failed").Inc()
 			if cfg.Peers.LastReport() == 0 || cfg.Meta.Leader() == 0 {
@@ -137,7 +156,7 @@ func (rp *Reporter) report(ctx context.Context) error {
 	if lead == 0 {
 		var err error
 		if lead, err = rp.findMetaLeader(ctx); err != nil {
-			rp.delta.dropChanges(rp.cfg.Store, rp.cfg.Clock.Boot())
+			rp.delta.dropChanges(rp.source, rp.cfg.Clock.Boot())
 			return err
 		}
 	}
@@ -145,7 +164,7 @@ func (rp *Reporter) report(ctx context.Context) error {
 		rp.to, rp.delta.full = lead, true
 	}
 	req := rp.newReport()
-	acked := rp.delta.addReplicas(ctx, rp.cfg.Store, req, rp.cfg.Clock.Boot())
+	acked := rp.delta.addReplicas(ctx, rp.source, req, rp.cfg.Clock.Boot())
 	addr, _ := rp.cfg.Peers.Book.Addr(lead)
 	resp, err := rp.send(ctx, cluster.NodeAddr{ID: lead, Addr: addr}, req)
 	if err != nil {

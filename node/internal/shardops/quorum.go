@@ -16,7 +16,7 @@ import (
 // A shard can lack a quorum although its nodes are running, because a faulted replica does not vote and only a leader can
 // replace it. If one of two voters is faulted, the other voter continues alone. That is safe because every quorum included
 // both voters. With more voters, some acknowledged writes may exist only on the faulted replicas. An operator must then
-// decide, and the process log names the command to use.
+// decide, and `shardctl health` names the command to use.
 
 // removeFaultedVoter makes the local replica the only voter, if the shard has two voters and the other voter is faulted.
 func (or *Orphans) removeFaultedVoter(ctx context.Context, o shard.Orphan) {
@@ -72,7 +72,8 @@ func isFaulted(st *pb.ReplicaStatus, id base.ReplicaID) bool {
 	return st != nil && st.Faulted != "" && !base.IsKeptAside(st.Faulted) && base.ReplicaID(st.ReplicaId) == id
 }
 
-// CheckQuorums returns an error that names the remedy if a shard with a replica on this node cannot elect a leader.
+// CheckQuorums returns an error if this node reaches no quorum of a shard that has a replica here. That is only this node's view, so
+// the error advises no recovery: the other nodes may be serving the shard.
 func (or *Orphans) CheckQuorums() error {
 	alive := or.LivePeers()
 	if alive == nil {
@@ -125,8 +126,8 @@ func (or *Orphans) CheckQuorums() error {
 	if faulted > 0 {
 		what += fmt.Sprintf(" (%d with a faulted replica here)", faulted)
 	}
-	return fmt.Errorf("no quorum for %s: cannot reach %s. Start the nodes that are down. If they are permanently lost, run: "+
-		"shardctl unsafe recover-quorum --failed %s --dry-run", what, strings.Join(names, " and "), strings.Join(names, ","))
+	return fmt.Errorf("this node sees no quorum for %s: it cannot reach %s. Either they are down, or this node is cut off; "+
+		"`shardctl health` tells which, and what to do", what, strings.Join(names, " and "))
 }
 
 // logQuorums logs the result of CheckQuorums whenever that result changes.

@@ -32,7 +32,7 @@ if the output is not a terminal, it prints all checks. The verdict is one of:
 
   healthy            all checks pass
   degraded but safe  a check fails, but every shard has a quorum and its data is on at least two running nodes
-  at risk            a shard has only one running voter or too few that respond, or there is a fault such as a full disk
+  at risk            a shard refuses puts or has only one voter that keeps up, or there is a fault such as a full disk
   unavailable        at least one shard cannot serve reads and writes
 
 The exit code is 0 if the cluster is healthy, 4 for every other verdict, and 7 if no endpoint responds. A cluster of one or two
@@ -49,7 +49,8 @@ run "shardctl nodes remove".`,
 			whole := round
 			whole.Timeout += max(limit, 0)
 			return whole.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				checks, err := waitHealthy(ctx, a, &round, limit)
+				s, err := waitHealthy(ctx, a, &round, limit)
+				checks := s.Checks
 				if len(checks) == 0 {
 					return err
 				} else if !o.JSON() && !env.IsTerminal(c.OutOrStdout()) {
@@ -58,6 +59,9 @@ run "shardctl nodes remove".`,
 				level, why := verdict.Judge(checks, func() ([]node, []*sharddv1.ShardInfo, error) {
 					ctx, cancel := context.WithTimeout(c.Context(), round.Timeout) // a node that hangs may have used up the first timeout
 					defer cancel()
+					if s.Via != "" {
+						return inventory(ctx, a.At(s.Via))
+					}
 					return inventory(ctx, a)
 				})
 				if e, ok := errors.AsType[*cli.Error](err); ok && !o.JSON() {
@@ -76,7 +80,7 @@ run "shardctl nodes remove".`,
 
 // verdictText gives the verdict and then the failed checks, or all checks.
 func verdictText(level verdict.Level, why string, checks []verdict.Check, all bool) string {
-	i := slices.IndexFunc(checks, func(k verdict.Check) bool { return k.Name == "a node to spare" })
+	i := slices.IndexFunc(checks, func(k verdict.Check) bool { return k.Name == verdict.NodeToSpare })
 	if i >= 0 && level == verdict.Healthy {
 		why += "; " + checks[i].Detail // a small cluster is healthy although it cannot survive the loss of a node
 	}
@@ -95,16 +99,16 @@ func inventory(ctx context.Context, a *admin.Client) (nodes []node, shards []*sh
 	return nodes, shards, err
 }
 
-func waitHealthy(ctx context.Context, a *admin.Client, o *env.Conn, wait time.Duration) ([]verdict.Check, error) {
+func waitHealthy(ctx context.Context, a *admin.Client, o *env.Conn, wait time.Duration) (*verdict.Survey, error) {
 	deadline := time.Now().Add(wait)
 	for {
 		one, cancel := context.WithTimeout(ctx, o.Timeout)
-		checks, err := Health(one, a, o)
+		s, err := survey(one, a, o)
 		cancel()
 		if err == nil || time.Now().After(deadline) || ctx.Err() != nil || errors.Is(err, admin.ErrDenied) {
-			return checks, err
+			return s, err
 		}
-		ctxutil.Sleep(ctx, healthPause(len(checks), time.Until(deadline)))
+		ctxutil.Sleep(ctx, healthPause(len(s.Checks), time.Until(deadline)))
 	}
 }
 
@@ -116,37 +120,36 @@ func healthPause(checks int, left time.Duration) time.Duration {
 
 // Health runs the checks of every node and of the cluster. If a check fails, it also returns an error with the exit code.
 func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check, error) {
-	if err := o.RequireCluster(ctx, a); err != nil {
-		return nil, err
-	}
-	// The cluster gets half of the time, so that the nodes can still be asked if it does not answer.
-	ask, cancel := context.WithTimeout(ctx, o.Timeout/2)
-	st, err := a.ClusterStatus(ask)
-	cancel()
-	asker := verdict.Asker{
+	s, err := survey(ctx, a, o)
+	return s.Checks, err
+}
+
+// Asker returns the way to ask each node at its own address.
+func Asker(a *admin.Client) verdict.Asker {
+	return verdict.Asker{
 		At:       func(n *sharddv1.NodeInfo) (verdict.Node, error) { return a.At(n.GetAddress()), nil },
 		NoAnswer: func(address string, err error) string { return "at " + address + ": " + env.DialReason(err.Error()) },
 	}
+}
+
+func survey(ctx context.Context, a *admin.Client, o *env.Conn) (*verdict.Survey, error) {
+	self, err := o.Member(ctx, a)
 	if err != nil {
-		var checks []verdict.Check
-		for _, e := range o.Endpoints { // only the cluster knows its other nodes
-			checks = append(checks, asker.OfNode(ctx, "", &sharddv1.NodeInfo{Address: e})...)
-		}
-		checks = append(checks, verdict.Check{Where: "cluster", Name: "answers", Detail: verdict.NoMetaLeader})
-		return checks, cli.Fail(cli.ExitUnhealthy, verdict.NoMetaRemedy, "the cluster does not answer: a majority of its nodes "+
-			"must be running")
+		return &verdict.Survey{}, err
 	}
-	checks := slices.Concat(asker.OfNodes(ctx, st), strangers(o, st), verdict.OfCluster(st))
-	if bad := verdict.Failed(checks); bad > 0 {
-		var next []string // the table wraps its lines, and these commands are to be copied
-		for _, n := range st.GetNodes() {
-			if out := verdict.WayOut(n); out != "" {
-				next = append(next, out+".")
-			}
-		}
-		return checks, cli.Fail(cli.ExitUnhealthy, strings.Join(next, "\n"), "unhealthy: %d of %d checks failed", bad, len(checks))
+	s := Asker(a).Survey(ctx, a, self, o.Timeout/2)
+	advice := strings.Join(s.Advice(), "\n") // the table wraps its lines, and these commands are to be copied
+	switch {
+	case errors.Is(s.Err, admin.ErrDenied):
+		return &verdict.Survey{}, s.Err
+	case s.Status == nil:
+		return s, cli.Fail(cli.ExitUnhealthy, advice, "the cluster does not answer: a majority of its nodes must be running")
 	}
-	return checks, nil
+	s.Checks = append(strangers(o, s.Status), s.Checks...)
+	if bad := verdict.Failed(s.Checks); bad > 0 {
+		return s, cli.Fail(cli.ExitUnhealthy, advice, "unhealthy: %d of %d checks failed", bad, len(s.Checks))
+	}
+	return s, nil
 }
 
 // PrintHealth prints checks as a list or as JSON.

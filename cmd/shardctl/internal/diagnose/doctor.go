@@ -14,6 +14,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/cluster"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
@@ -190,11 +191,13 @@ func takeSurvey(ctx context.Context, o *env.Conn, a *admin.Client) (*survey, err
 	var listed []*sharddv1.NodeInfo
 	var wg sync.WaitGroup
 	wg.Go(func() {
-		var err error
-		if listed, err = a.ListNodes(first); err != nil {
-			s.MetaError = cause(err)
+		self, _ := a.NodeStatus(first) // without it, only the endpoints' view counts
+		found := cluster.Asker(a).FindStatus(first, a, self)
+		if found.Status == nil {
+			s.MetaError = cause(found.Err)
 			return
 		}
+		s.Status, listed = found.Status, found.Nodes
 		s.Driver, _ = a.BalanceStatus(first) // without it, its check is skipped
 	})
 	endpoints, errs := make([]*doctor.Node, len(o.Endpoints)), make([]error, len(o.Endpoints))

@@ -177,14 +177,17 @@ func DialReason(text string) string {
 
 // RequireCluster fails with advice if the node that answers belongs to no cluster yet.
 func (o *Conn) RequireCluster(ctx context.Context, a *admin.Client) error {
+	_, err := o.Member(ctx, a)
+	return err
+}
+
+// Member is RequireCluster, and also returns the status of the node that has responded.
+func (o *Conn) Member(ctx context.Context, a *admin.Client) (*sharddv1.NodeStatusResponse, error) {
 	st, err := a.NodeStatus(ctx)
-	if err != nil {
-		return err
+	if err == nil && st.GetClusterId() == "" {
+		err = noCluster(cli.ExitUnhealthy, st)
 	}
-	if st.GetClusterId() == "" {
-		return noCluster(cli.ExitUnhealthy, st)
-	}
-	return nil
+	return st, err
 }
 
 // notices is the log handler of the client. While a command keeps retrying, it shows the warnings that have a remedy, for example

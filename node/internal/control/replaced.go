@@ -1,0 +1,90 @@
+package control
+
+import (
+	"context"
+	"slices"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/plan"
+)
+
+// A node that starts on an empty volume joins under a new id, at the address of its former self. The driver need not wait for the old
+// node to return, so it replaces the old replicas at once.
+//
+// The premise can be false, because addresses are reused, and the old node may return elsewhere. A repair costs only copies then, and
+// stops when that node reports. A removal cannot be undone. So the old node is removed only when no shard lists it any more, and
+// only if the operator has given the new node the same name, as Kubernetes does.
+
+// findSuccessors returns, for each member at whose address another member responds, that other member. It calls only addresses that
+// two records share.
+func findSuccessors(ctx context.Context, peers *cluster.Peers, records []placement.Node) map[base.StoreID]base.StoreID {
+	byAddress := make(map[string][]base.StoreID, len(records))
+	var shared []string
+	for _, n := range records {
+		if peers.Book.IsFenced(n.ID) {
+			continue
+		}
+		byAddress[n.Address] = append(byAddress[n.Address], n.ID)
+		if len(byAddress[n.Address]) == 2 {
+			shared = append(shared, n.Address)
+		}
+	}
+	if len(shared) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, lateProbeTimeout)
+	defer cancel()
+	responders := ctxutil.Gather(shared, func(addr string) base.StoreID {
+		st, err := peers.Conns.NodeStatus(ctx, addr)
+		if err != nil || st.ClusterId != peers.Self.Cluster.String() {
+			return 0
+		}
+		return base.StoreID(st.NodeId)
+	})
+	successors := make(map[base.StoreID]base.StoreID)
+	for i, addr := range shared {
+		for _, id := range byAddress[addr] {
+			if id != responders[i] && id != peers.Self.Store && slices.Contains(byAddress[addr], responders[i]) {
+				successors[id] = responders[i]
+			}
+		}
+	}
+	return successors
+}
+
+// removeReplaced removes the members that have no replicas left, and whose successor has their name. The next call retries a failure.
+func (ro *Roster) removeReplaced(ctx context.Context) {
+	var emptied []plan.Member
+	ro.View.Read(func(v *plan.View) {
+		for _, s := range v.Stores() {
+			if s.ReplacedBy != 0 && s.Replicas == 0 && s.Commission != plan.Removed {
+				emptied = append(emptied, s.Member)
+			}
+		}
+	})
+	if len(emptied) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, metaTimeout)
+	defer cancel()
+	names, err := ro.Dir.NodeNames(ctx)
+	if err != nil {
+		return
+	}
+	for _, old := range emptied {
+		if names[old.ID] == "" || names[old.ID] != names[old.ReplacedBy] {
+			continue
+		}
+		// The view of a new meta leader may lack shards, so the index decides.
+		listing, err := ro.shardsListing(ctx, old.ID)
+		if err == nil && len(listing) == 0 {
+			_, err = ro.Remove(ctx, old.ID, true)
+		}
+		if err != nil {
+			ro.Logger.Info("cannot remove a replaced node yet", "replaced", old.ID.String(), "err", err)
+		}
+	}
+}

@@ -1,0 +1,149 @@
+package health
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/placement"
+)
+
+// Account sums up two facts about every shard: whether it accepts writes, and which of its voters have caught up. Leaders report these
+// facts, and the meta leader adds them up for ClusterStatus. Every verdict about the data follows from that response: those of
+// `shardctl health`, doctor and the console directly, and readiness and the alerts through a Watcher.
+type Account struct {
+	nodes     map[base.StoreID]*pb.NodeInfo
+	byAddress map[string][]*pb.NodeInfo
+	members   int // the nodes that are meant to hold replicas
+
+	refusing, fragile, short, stopped NameList
+	refusal                           string               // of the first shard in refusing
+	lagging                           map[base.StoreID]int // running voters that have not caught up
+	fewByRule                         bool                 // the rules of some shards ask for fewer than three replicas
+}
+
+// NewAccount returns the account of a cluster with the given nodes and no shards yet. Add updates their field ShardsBehind.
+func NewAccount(nodes []*pb.NodeInfo) *Account {
+	a := &Account{nodes: map[base.StoreID]*pb.NodeInfo{}, byAddress: map[string][]*pb.NodeInfo{}, lagging: map[base.StoreID]int{}}
+	for _, n := range nodes {
+		a.nodes[base.StoreID(n.NodeId)] = n
+		if n.Commission != placement.InCommission.String() {
+			continue
+		}
+		if len(a.byAddress[n.Address]) == 0 { // a node and its successor are one machine
+			a.members++
+		}
+		a.byAddress[n.Address] = append(a.byAddress[n.Address], n)
+	}
+	return a
+}
+
+// among turns a set of positions in a descriptor into a predicate on stores.
+func among(d *base.Descriptor, set uint64) func(base.StoreID) bool {
+	return func(s base.StoreID) bool {
+		at := slices.IndexFunc(d.Replicas, func(r base.ReplicaDesc) bool { return r.Store == s })
+		return at >= 0 && set&(1<<at) != 0
+	}
+}
+
+// Add checks one shard, whose placement rule asks for the given number of replicas. A shard need not survive the loss of a node
+// if its rule or the size of the cluster allows no spare voter.
+func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating bool, replicas int) {
+	if st.FaultOn != 0 {
+		a.stopped.Add(fmt.Sprintf("%s on %s (%s)", d.Shard, st.FaultOn, st.Fault))
+	}
+	if creating {
+		return
+	}
+	if st.Refusal != "" {
+		if a.refusing.Count == 0 {
+			a.refusal = fmt.Sprintf("%s: %s", d.Shard, st.Refusal)
+		}
+		a.refusing.Add(d.Shard.String())
+	}
+	a.addVoters(d, st)
+	voters := 0
+	for _, r := range d.Replicas {
+		if r.Role == base.RoleVoter || r.Role == base.RoleIncoming {
+			voters++
+		}
+	}
+	want := min(replicas, a.members)
+	if voters < want {
+		a.short.Add(d.Shard.String())
+	}
+	if want < 3 {
+		a.fewByRule = true
+		return
+	}
+	caughtUp := among(d, st.CaughtUpAt)
+	for _, r := range d.Replicas {
+		if !base.HasQuorum(d, func(s base.StoreID) bool { return s != r.Store && caughtUp(s) && a.nodes[s].GetUnhealthy() == "" }) {
+			a.fragile.Add(d.Shard.String())
+			return
+		}
+	}
+}
+
+// addVoters notes for which nodes a shard waits. A voter cannot catch up if it has stopped, or if its shard has lost its quorum, so
+// the shard does not wait for it then.
+func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState) {
+	canLead := st.Leader != 0 || base.HasQuorum(d, among(d, st.LiveAt))
+	for i, r := range d.Replicas {
+		n := a.nodes[r.Store]
+		if n == nil || r.Role == base.RoleLearner {
+			continue
+		}
+		if n.Alive && canLead && st.CaughtUpAt&(1<<i) == 0 && st.FaultedAt&(1<<i) == 0 {
+			n.ShardsBehind++
+			if st.Leader != 0 {
+				a.lagging[r.Store]++
+			}
+		}
+		for _, successor := range a.byAddress[n.Address] {
+			if own, _ := d.ReplicaOn(base.StoreID(successor.NodeId)); successor != n && successor.Alive && own.Role != base.RoleVoter {
+				successor.ShardsBehind++
+			}
+		}
+	}
+}
+
+// Results returns the checks for the shards added so far.
+func (a *Account) Results() []*pb.HealthCheck {
+	writes, current := Pass("no leader refuses puts"), Pass("no running voter lags")
+	spare, short, stopped := Pass("any one node may be lost"), Pass("as the placement rules require"), Pass("none")
+	if a.refusing.Count > 0 {
+		writes = Fail("%d shards accept no puts: %s; %s", a.refusing.Count, &a.refusing, a.refusal)
+	}
+	if len(a.lagging) > 0 {
+		var nodes NameList
+		for _, id := range slices.Sorted(maps.Keys(a.lagging)) {
+			nodes.Add(fmt.Sprintf("%s (%d shards)", id, a.lagging[id]))
+		}
+		current = Fail("voters have not caught up on %s; if that lasts, check the disk and the links there", &nodes)
+	}
+	switch {
+	case a.fragile.Count > 0:
+		spare = Fail("%d shards would stop if one more node failed: %s; stop no node until their voters run, have caught up and "+
+			"pass their checks", a.fragile.Count, &a.fragile)
+	case a.members < 3:
+		spare = Pass("a cluster of %d cannot survive the loss of a node; that takes three or more nodes", a.members)
+	case a.fewByRule:
+		spare = Pass("any one node may be lost, except for shards whose rule asks for fewer than 3 replicas")
+	}
+	if a.short.Count > 0 {
+		short = Fail("%d shards have fewer replicas than their rule asks for: %s; `shardctl balance status` shows the repair",
+			a.short.Count, &a.short)
+	}
+	if a.stopped.Count > 0 {
+		stopped = Fail("%d replicas stopped after a fault: %s; `shardctl why SHARD` says whether the placement driver can replace them",
+			a.stopped.Count, &a.stopped)
+	}
+	return []*pb.HealthCheck{
+		spare.named(verdict.NodeToSpare), short.named("replicas wanted"), stopped.named("replicas stopped"),
+		writes.named(verdict.Writes), current.named(verdict.CaughtUp),
+	}
+}

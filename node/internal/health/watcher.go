@@ -1,0 +1,128 @@
+package health
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/node/internal/cluster"
+)
+
+const (
+	// othersTimeout is how long a restarted node that has caught up waits for the other nodes.
+	othersTimeout = 10 * time.Second
+	// A starting node reads the account after pauses that grow from minPause to maxPause. Each read walks all shards, so the pause
+	// is also at least pausePerShard for each shard.
+	minPause      = 50 * time.Millisecond
+	maxPause      = time.Second
+	pausePerShard = 50 * time.Microsecond
+	// metricInterval is how often the meta leader reads the account for its metric.
+	metricInterval = 30 * time.Second
+)
+
+// Watcher reads the cluster's Account for a node: for its readiness after a start, and for the alerts while it is the meta leader.
+//
+// Kubernetes stops the next node as soon as this one is ready. So a node that starts is unready until the cluster can spare another
+// node. It waits for its own part without a time limit, because a limit would only postpone the loss of data. It waits for the faults of
+// other nodes for othersTimeout, because those must not take it out of service. A node that has been ready once does not wait again.
+type Watcher struct {
+	Self base.StoreID
+	// Empty says that the node has started without replicas. It may be meant to replace a node at another address, so it has no
+	// time limit while a replica is down.
+	Empty     bool
+	Status    func(context.Context, *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error)
+	Reported  func() bool // whether a meta leader has accepted a report of this process
+	LeadsMeta func() bool
+	OnReady   func()
+	Clock     clock.Clock
+	Failed    *prometheus.GaugeVec // by check of the cluster
+
+	rejoined atomic.Pointer[Result]
+}
+
+// Rejoined is the check that keeps a node unready after its start.
+func (w *Watcher) Rejoined() Result {
+	if r := w.rejoined.Load(); r != nil {
+		return *r
+	}
+	return Fail("the meta shard's leader has not said yet whether this node has caught up")
+}
+
+// AwaitRejoin returns when Rejoined passes, or ctx has ended.
+func (w *Watcher) AwaitRejoin(ctx context.Context) {
+	for !w.Reported() && ctx.Err() == nil { // until then, the account describes the previous process
+		ctxutil.Sleep(ctx, clock.UntilAligned(minPause))
+	}
+	deadline := w.Clock.Boot() + othersTimeout
+	for pause := minPause; ctx.Err() == nil; pause = min(pause*5/4, maxPause) {
+		st, err := w.read(ctx)
+		r, onlyOthers := w.judge(st, err)
+		if !onlyOthers {
+			deadline = w.Clock.Boot() + othersTimeout
+		} else if w.Clock.Boot() >= deadline {
+			r = Pass("ok")
+		}
+		w.rejoined.Store(&r)
+		if r.OK {
+			w.OnReady()
+			return
+		}
+		ctxutil.Sleep(ctx, max(pause, time.Duration(st.GetShards())*pausePerShard))
+	}
+}
+
+// judge returns whether the cluster can spare another node. onlyOthers means that it cannot, although this node has done its part.
+func (w *Watcher) judge(st *pb.ClusterStatusResponse, err error) (r Result, onlyOthers bool) {
+	if err != nil {
+		return Fail("the meta shard's leader cannot say whether this node has caught up: %s", status.Convert(err).Message()), false
+	}
+	at := slices.IndexFunc(st.Nodes, func(n *pb.NodeInfo) bool { return base.StoreID(n.NodeId) == w.Self })
+	switch {
+	case at < 0 || !st.Nodes[at].Alive:
+		return Fail("the meta shard's leader does not hear this node; check the network"), false
+	case st.ShardsCreating > 0:
+		return Fail("%d shards are still being created", st.ShardsCreating), false
+	case st.Nodes[at].ShardsBehind > 0:
+		return Fail("%d shards wait for this node to catch up, or for the repair of the node that it replaces; stop no other node. "+
+			"`shardctl health` and `shardctl balance status` show the progress", st.Nodes[at].ShardsBehind), false
+	}
+	for _, c := range st.Findings {
+		if c.Name == verdict.NodeToSpare && !c.Ok {
+			return Fail("%s", c.Detail), !w.Empty || st.ShardsUnderReplicated == 0
+		}
+	}
+	return Pass("ok"), false
+}
+
+func (w *Watcher) read(ctx context.Context) (*pb.ClusterStatusResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
+	defer cancel()
+	return w.Status(ctx, &pb.ClusterStatusRequest{})
+}
+
+// Measure keeps Failed up to date until ctx ends.
+func (w *Watcher) Measure(ctx context.Context) {
+	for ctxutil.Sleep(ctx, clock.UntilAligned(metricInterval)) {
+		var checks []verdict.Check
+		if w.LeadsMeta() {
+			if st, err := w.read(ctx); err == nil {
+				checks = verdict.OfCluster(st)
+			}
+		}
+		if checks == nil {
+			w.Failed.Reset()
+		}
+		for _, c := range checks {
+			w.Failed.WithLabelValues(c.Name).Set(failureValue(c.OK))
+		}
+	}
+}

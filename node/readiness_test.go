@@ -1,0 +1,171 @@
+package node
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	adminclient "github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/verdict"
+)
+
+func awaitReady(t *testing.T, ps ...*proc) {
+	t.Helper()
+	for _, p := range ps {
+		eventually(t, p.name+" is ready", func(context.Context) error { return p.n.checks.Ready() })
+	}
+}
+
+// awaitFinding waits until a check of the cluster or of the node fails with a text.
+func awaitFinding(t *testing.T, p *proc, check, text string) {
+	t.Helper()
+	eventually(t, check+" fails", func(ctx context.Context) error {
+		if bad, err := failed(ctx, p); !strings.Contains(bad[check], text) {
+			return fmt.Errorf("%v %v", bad, err)
+		}
+		return nil
+	})
+}
+
+// surveyAt runs the checks of `shardctl health` with one endpoint.
+func surveyAt(ctx context.Context, p *proc) *verdict.Survey {
+	a, err := adminclient.Open([]string{p.Addr()}, inMemory(p.t))
+	if err != nil {
+		p.t.Fatal(err)
+	}
+	defer a.Close()
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	self, _ := a.NodeStatus(ctx) // a failure shows in the checks
+	return verdict.Asker{
+		At:       func(n *pb.NodeInfo) (verdict.Node, error) { return a.At(n.Address), nil },
+		NoAnswer: func(_ string, err error) string { return err.Error() },
+	}.Survey(ctx, a, self, 5*time.Second)
+}
+
+func putRandom(ctx context.Context, p *proc, key string, size int) error {
+	value := make([]byte, size)
+	rand.Read(value) // never fails
+	_, err := p.kv().Put(ctx, &pb.PutRequest{Key: []byte(key), Value: value})
+	return err
+}
+
+// startBalanced starts a cluster whose placement driver works. Each node can join again after it has lost its data.
+func startBalanced(t *testing.T, nodes, shards int, tune func(*proc, *Config)) (ps []*proc) {
+	for i := range nodes {
+		p := newProc(t, fmt.Sprint("p", i))
+		p.tune = func(c *Config) {
+			c.Settings.NoBalance = false
+			tune(p, c)
+		}
+		ps = append(ps, p.start())
+	}
+	initAll(t, ps[0], ps, shards)
+	awaitReady(t, ps...)
+	for _, p := range ps {
+		p.join = addrs(ps)
+	}
+	return ps
+}
+
+func TestARestartedNodeIsReadyOnceItHasCaughtUp(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startSettled(t, 3, 2)
+		awaitReady(t, ps...)
+		late := ps[2]
+		late.halt()
+		for i := range 40 {
+			eventually(t, "put", func(ctx context.Context) error { return putRandom(ctx, ps[0], fmt.Sprint("a", i), 8<<10) })
+		}
+		for _, p := range ps[:2] {
+			clusterOf(t).Net.ChangeLink(p.Host, late.Host, func(l *memnet.Link) { l.BytesPerSecond = 8 << 10 })
+		}
+		late.start()
+		for range 15 { // longer than a node waits for the faults of others
+			time.Sleep(time.Second)
+			if late.n.checks.Ready() == nil {
+				t.Fatal("the node is ready before it can have received the writes")
+			}
+			if err := errors.Join(ps[0].n.checks.Ready(), ps[1].n.checks.Ready()); err != nil {
+				t.Fatal(err)
+			}
+		}
+		awaitFinding(t, ps[0], verdict.CaughtUp, late.n.self().String())
+		awaitFinding(t, ps[0], verdict.NodeToSpare, "would stop")
+		clusterOf(t).Net.Heal()
+		awaitReady(t, late)
+
+		// A majority that starts at once becomes ready without the third node.
+		for _, p := range ps {
+			p.halt()
+		}
+		awaitReady(t, ps[0].start(), ps[1].start())
+	})
+}
+
+func TestReadinessIsEnoughToReplaceAllVolumes(t *testing.T) {
+	for _, tc := range []struct {
+		nodes int
+		named bool
+	}{{3, true}, {5, false}} {
+		runInVirtualTime(t, fmt.Sprint(tc.nodes, " nodes"), func(t *testing.T) {
+			if testing.Short() && tc.nodes > 3 {
+				t.Skip("not with -short")
+			}
+			const shards = 6
+			ps := startBalanced(t, tc.nodes, shards, func(p *proc, c *Config) {
+				if tc.named {
+					c.Name = p.name
+				}
+			})
+			rows := newLedger(startSeed(t))
+			for i, p := range ps {
+				if err := p.term(); err != nil {
+					t.Fatal(err)
+				}
+				p.SetDisk(engine.NewMemFS())
+				p.start()
+				began := time.Now()
+				rows.put(t, ps[(i+1)%len(ps)], 4*shards, shards)
+				if took := time.Since(began); took > 3*time.Second {
+					t.Errorf("puts took %s after the stop of %s", took, p.name)
+				}
+				awaitReady(t, p)
+			}
+			rows.check(t, ps[0])
+			eventually(t, "the old ids are removed if, and only if, the new nodes have their names", func(ctx context.Context) error {
+				st, err := ps[0].admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{})
+				if slices.ContainsFunc(st.GetNodes(), func(n *pb.NodeInfo) bool { return (n.Commission == "removed") != (tc.named && !n.Alive) }) {
+					return fmt.Errorf("%v", st.Nodes)
+				}
+				return err
+			})
+		})
+	}
+}
+
+func TestHealthFailsWhileAFullShardRefusesPuts(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := newProc(t, "p")
+		p.tune = func(c *Config) { c.Settings.SplitBytes = 1 << 20 }
+		initAll(t, p.start(), []*proc{p}, 1)
+		var refusal error
+		for i := 0; refusal == nil && i < 100; i++ {
+			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+			refusal = putRandom(ctx, p, fmt.Sprint("a", i), 64<<10)
+			cancel()
+		}
+		if refusal == nil {
+			t.Fatal("the shard does not fill up")
+		}
+		awaitFinding(t, p, verdict.Writes, "twice the split size")
+	})
+}

@@ -1,0 +1,113 @@
+package shard
+
+import (
+	"context"
+	"maps"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Standing is a leader's account of its shard: how far the replicas are, and whether the shard accepts puts.
+type Standing struct {
+	Progress []Progress // empty if this store does not lead the shard
+	Refusal  string     // why the leader refuses puts; empty if it accepts them
+}
+
+// Standings returns the standing of the given shards, and of all shards whose leader is here and awake. A leader wakes within two ticks
+// if a live follower does not keep up (V11), so a caller finds every such follower without asking about idle shards.
+// The shards of workers that have not responded when ctx ends are left out.
+func (s *Store) Standings(ctx context.Context, shards []base.ShardID) map[base.ShardID]Standing {
+	out := make(map[base.ShardID]Standing, len(shards))
+	for id, progress := range s.askProgress(ctx, shards, true) {
+		if r := s.replicas.lookup(id); r != nil {
+			out[id] = Standing{Progress: progress, Refusal: s.refusal(r)}
+		}
+	}
+	return out
+}
+
+// refusal returns why a leader refuses puts until disk space is freed or its shard is split, or "".
+func (s *Store) refusal(r *replica) string {
+	if r.shard == base.MetaShard || !r.lead.Load().leads || r.uninitialised() {
+		return ""
+	}
+	if s.space.tight.Load() {
+		if answer, ok := s.space.refuseGrowth(r); !ok {
+			return string(answer.Payload)
+		}
+	}
+	if limit := s.splitLimits().fullBytes(); limit > 0 && r.size.rows.bytes() >= limit {
+		return "the shard has twice the split size; `shardctl why " + r.shard.String() + "` says why it has not been split"
+	}
+	return ""
+}
+
+// ProgressOf is Progress for many shards, with one request to each worker. Shards without a known progress are left
+// out, and so are those of workers that have not responded when ctx ends.
+func (s *Store) ProgressOf(ctx context.Context, shards []base.ShardID) map[base.ShardID][]Progress {
+	return s.askProgress(ctx, shards, false)
+}
+
+func (s *Store) askProgress(ctx context.Context, shards []base.ShardID, alsoAwake bool) map[base.ShardID][]Progress {
+	parts := make([][]*replica, len(s.workers))
+	for _, id := range shards {
+		if r, err := s.replicas.find(id); err == nil {
+			i := s.pool.Worker(uint64(id))
+			parts[i] = append(parts[i], r)
+		}
+	}
+	ch := make(chan map[base.ShardID][]Progress, len(parts))
+	asked := 0
+	for i, part := range parts {
+		if len(part) == 0 && !alsoAwake {
+			continue
+		}
+		w := s.workers[i]
+		queued := w.peek(func() { ch <- w.progressOfAll(part, alsoAwake) })
+		if queued {
+			asked++
+		}
+	}
+	out := make(map[base.ShardID][]Progress, len(shards))
+	for range asked {
+		select {
+		case part := <-ch:
+			maps.Copy(out, part)
+		case <-ctx.Done():
+			return out
+		}
+	}
+	return out
+}
+
+func (w *worker) progressOfAll(replicas []*replica, alsoAwake bool) map[base.ShardID][]Progress {
+	out := make(map[base.ShardID][]Progress, len(replicas))
+	for _, r := range replicas {
+		out[r.shard] = progressOf(r, w.now)
+	}
+	if !alsoAwake {
+		return out
+	}
+	for _, r := range w.awake {
+		if r.lead.Load().leads && out[r.shard] == nil {
+			out[r.shard] = progressOf(r, w.now)
+		}
+	}
+	return out
+}
+
+// KnowsALeader reports whether a voter on this store leads its shard, or follows a leader on a store that heard accepts.
+func (s *Store) KnowsALeader(heard func(base.StoreID) bool) bool {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	for _, r := range s.replicas.byShard {
+		l, d := r.lead.Load(), r.desc.Load()
+		if l.leader == 0 || d == nil || r.faulted.Load() != nil || !heard(l.store) {
+			continue
+		}
+		if own, ok := d.Replica(r.id); ok && own.Role != base.RoleLearner { // a learner never forgets its leader
+			return true
+		}
+	}
+	return false
+}
