@@ -244,7 +244,7 @@ func (c *cluster) launch(m *member) error {
 		m.node, err = node.New(node.Config{
 			DataDir: dataDir, FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 			Join: join, Settings: settings, Version: "simulated", Logger: c.nodeLog.With("machine", m.Machine.String()),
-			Etcd: etcd, HTTPListener: web, Fatal: func(err error) { fatal <- err },
+			Name: m.Machine.String(), Etcd: etcd, HTTPListener: web, Fatal: func(err error) { fatal <- err },
 		})
 		return m.node, err
 	})

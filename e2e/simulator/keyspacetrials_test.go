@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/http"
 	"slices"
 	"time"
@@ -73,27 +72,13 @@ func (s *simulation) awaitAlarm(want bool) {
 			if slices.ContainsFunc(resp.Alarms, func(a *etcdpb.AlarmMember) bool { return a.Alarm == etcdpb.AlarmType_NOSPACE }) != want {
 				return fmt.Errorf("its alarms are %v", resp.Alarms)
 			}
-			code, err := s.etcdHealth(ctx, m)
+			code, _, err := s.getPage(ctx, m.etcdAddr+"/health")
 			if err == nil && (code != http.StatusOK) != want {
 				err = errors.New("its /health has the status " + http.StatusText(code))
 			}
 			return err
 		})
 	}
-}
-
-// etcdHealth returns the status of /health at the etcd port of a node.
-func (c *cluster) etcdHealth(ctx context.Context, m *member) (code int, _ error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+m.etcdAddr+"/health", nil)
-	if err != nil {
-		return 0, err
-	}
-	dial := func(_ context.Context, _, addr string) (net.Conn, error) { return c.machines.Dial(ctx, addr) }
-	resp, err := (&http.Transport{DialContext: dial, DisableKeepAlives: true}).RoundTrip(req)
-	if err != nil {
-		return 0, err
-	}
-	return resp.StatusCode, resp.Body.Close()
 }
 
 // tryFreezes suspends all machines for longer than the TTL of a lock. It does so twice, because an election may save the lock by

@@ -1,6 +1,7 @@
 package simulator
 
 import (
+	"cmp"
 	"slices"
 	"sync"
 	"time"
@@ -74,6 +75,7 @@ func (n *network) change(edit func()) {
 					sum.Latency += f.link.Latency
 					sum.Jitter += f.link.Jitter
 					sum.Loss = max(sum.Loss, f.link.Loss)
+					sum.BytesPerSecond = cmp.Or(f.link.BytesPerSecond, sum.BytesPerSecond)
 					sum.Cut = sum.Cut || f.link.Cut
 					sum.Firewalled = sum.Firewalled || f.link.Firewalled
 				}

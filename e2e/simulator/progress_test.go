@@ -28,17 +28,20 @@ func (c *cluster) health(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	asker := verdict.Asker{
-		At:       func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.GetAddress()), nil },
-		NoAnswer: func(_ string, err error) string { return err.Error() },
-	}
 	var errs []error
-	for _, check := range append(verdict.OfCluster(st), asker.OfNodes(ctx, st)...) {
+	for _, check := range append(verdict.OfCluster(st), c.asker().OfNodes(ctx, st)...) {
 		if !check.OK {
 			errs = append(errs, fmt.Errorf("%s %s: %s", check.Where, check.Name, check.Detail))
 		}
 	}
 	return errors.Join(errs...)
+}
+
+func (c *cluster) asker() verdict.Asker {
+	return verdict.Asker{
+		At:       func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.GetAddress()), nil },
+		NoAnswer: func(_ string, err error) string { return err.Error() },
+	}
 }
 
 // repair does what an operator would do after a storm, and no more. It ends drains, removes decommissioned nodes, replaces

@@ -315,6 +315,42 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "caught-up",
+			what: "A voter counts as caught up as soon as it runs.",
+			edits: []edit{
+				{"node/internal/control/view.go", "if c.view.CaughtUp(sh, p) {", "if true {"},
+			},
+		},
+		{
+			code: "rejoined",
+			what: "A node on an empty volume is ready before the shards have been repaired.",
+			edits: []edit{
+				{"node/internal/health/watcher.go", "case at < 0 ||", "case w.Empty:\nreturn Pass(\"ok\"), false\ncase at < 0 ||"},
+			},
+		},
+		{
+			code: "replaced",
+			what: "The placement driver waits for a node although another one responds at its address.",
+			edits: []edit{
+				{"node/internal/control/replaced.go", "if len(shared) == 0 {", "if true {"},
+			},
+		},
+		{
+			code: "refused-puts",
+			what: "Health passes although disks that are short of space make all shards refuse puts.",
+			edits: []edit{
+				{"node/internal/health/account.go", `if st.Refusal != "" {`, "if false {"},
+				{"node/internal/health/disk.go", "case level != engine.SpaceOK:", "case level == engine.SpaceCritical:"},
+			},
+		},
+		{
+			code: "cut-off",
+			what: "Health takes the view of a node that is cut off for that of the cluster.",
+			edits: []edit{
+				{"internal/verdict/survey.go", "hedge.Call(ctx, 2,", "hedge.Call(ctx, 1,"},
+			},
+		},
+		{
 			code: "L6",
 			what: "A leader cuts its log to the budget as soon as a snapshot is installed, although the follower lacks it.",
 			edits: []edit{

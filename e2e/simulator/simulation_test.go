@@ -152,7 +152,9 @@ func (s *simulation) runRound(round int) {
 	}
 	began := time.Now()
 	storm.begin()
+	stopAudit := s.auditHealth(storm)
 	storm.run(s.dice.fork())
+	stopAudit()
 	ended := time.Now()
 	s.result.StormTime += ended.Sub(began)
 	for name, n := range storm.happened {
@@ -176,6 +178,8 @@ func (s *simulation) runRound(round int) {
 	if s.keyspace != nil {
 		s.runTrialOf(round)
 	}
+
+	s.tryVerdicts(round)
 
 	stopPulses := every(s.dice.fork(), 2*time.Second, s.rhythm.pulseAll)
 	defer stopPulses()
