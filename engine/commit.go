@@ -142,7 +142,8 @@ func (e *Engine) check(b *Batch) error {
 	return b.Err()
 }
 
-// SyncAge returns how long the oldest unfinished sync, probe or write stall has lasted, or 0 if there is none.
+// SyncAge returns how long the oldest unfinished sync, probe or write stall has lasted, or 0 if there is none. The wait behind
+// a sync that has finished does not count, so a slow disk does not look stalled.
 func (e *Engine) SyncAge() time.Duration {
 	now := e.state.Now()
 	age := func(start time.Duration) time.Duration {
@@ -151,8 +152,12 @@ func (e *Engine) SyncAge() time.Duration {
 		}
 		return max(now-start, 1)
 	}
-	return max(age(e.syncs.Oldest()), age(e.probe.Started()), age(time.Duration(e.stallStart.Load())), age(e.wal.FullSince()))
+	syncing := min(max(age(e.syncs.Oldest()), age(e.probe.Started())), max(now-e.syncs.Finished(), 1))
+	return max(syncing, age(time.Duration(e.stallStart.Load())), age(e.wal.FullSince()))
 }
+
+// SyncTime returns about how long the last few syncs of the write-ahead log have taken each. Probes keep it current on an idle store.
+func (e *Engine) SyncTime() time.Duration { return e.syncs.SyncTime() }
 
 // writeProbe commits a record that exists only in the write-ahead log, and waits until it is durable.
 func (e *Engine) writeProbe() (ok bool) {

@@ -143,7 +143,7 @@ func (w *worker) tickMembership(r *replica, ticks int) {
 		if rw.nonvoter {
 			w.tickNonvoter(r, ticks)
 		} else {
-			w.tickLeaseless(r, ticks)
+			w.tickLeaseless(r, w.slowedTicks(r, ticks))
 			w.tickJoint(r, ticks)
 			w.transfers.shed(r, ticks)
 			w.strains.tick(r, ticks)

@@ -66,7 +66,8 @@ type Store struct {
 	contexts    atomic.Uint64 // of read indexes, unique in this incarnation
 	sends       atomic.Uint64 // ids of snapshots in flight
 	started     atomic.Bool
-	stalled     atomic.Bool // the disk has not synced for a while, as of the last tick
+	stalled     atomic.Bool                                    // the disk has not synced for a while, as of the last tick
+	syncTimes   atomic.Pointer[map[base.StoreID]time.Duration] // see SetSyncTimes; nil while all are short
 
 	split    atomic.Pointer[SplitLimits]
 	paused   atomic.Bool     // leads only where nobody else can

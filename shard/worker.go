@@ -499,10 +499,10 @@ func (w *worker) step(r *replica) {
 	}
 	if r.worker.ticks > 0 {
 		r.worker.awakeFor = min(r.worker.awakeFor+int32(r.worker.ticks), wakeTicks)
-		w.tickRaft(r, r.worker.ticks)
+		w.tickRaft(r, w.slowedTicks(r, r.worker.ticks))
 	}
 	if r.worker.transfer != nil {
-		w.transfers.tick(r, r.worker.ticks)
+		w.transfers.tick(r, w.slowedTicks(r, r.worker.ticks))
 	}
 	if r.worker.ticks > 0 {
 		w.tickMembership(r, r.worker.ticks)

@@ -33,6 +33,7 @@ type SyncWaiter struct {
 	cfg      *Config
 	oldest   atomic.Int64 // start of the oldest unfinished sync, 0 none
 	finished atomic.Int64 // when the last successful sync ended
+	took     atomic.Int64 // see SyncTime
 	joined   chan struct{}
 
 	mu struct {
@@ -55,6 +56,12 @@ func StartSyncWaiter(log *Log, witness *Witness) *SyncWaiter {
 
 // Oldest returns the time, on the engine's clock, at which the oldest unfinished sync began. It returns 0 if there is none.
 func (w *SyncWaiter) Oldest() time.Duration { return time.Duration(w.oldest.Load()) }
+
+// Finished returns the time, on the engine's clock, at which the last sync ended.
+func (w *SyncWaiter) Finished() time.Duration { return time.Duration(w.finished.Load()) }
+
+// SyncTime returns a moving average of the last few syncs, without the time for which they waited behind others.
+func (w *SyncWaiter) SyncTime() time.Duration { return time.Duration(w.took.Load()) }
 
 // Push queues a batch.
 func (w *SyncWaiter) Push(it SyncItem) {
@@ -111,7 +118,8 @@ func (w *SyncWaiter) run() {
 // the process is about to exit, and the next start decides from what is on disk.
 func (w *SyncWaiter) finish(it *SyncItem) {
 	w.oldest.Store(int64(it.Start))
-	if d := storefs.LogSyncDelay(w.cfg.Disk); d > 0 && Pos(w.log.synced.Load()) < it.Pos {
+	syncs := Pos(w.log.synced.Load()) < it.Pos
+	if d := storefs.LogSyncDelay(w.cfg.Disk); d > 0 && syncs {
 		select {
 		case <-time.After(d):
 		case <-w.cfg.State.Closing():
@@ -127,6 +135,10 @@ func (w *SyncWaiter) finish(it *SyncItem) {
 		return
 	}
 	now := w.cfg.State.Now()
+	if syncs {
+		took := now - max(it.Start, w.Finished())
+		w.took.Store(int64(w.SyncTime()+took) / 2)
+	}
 	w.finished.Store(int64(now))
 	if it.Data {
 		w.witness.committed.Store(true)
