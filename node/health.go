@@ -1,6 +1,8 @@
 package node
 
 import (
+	"cmp"
+
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/health"
@@ -50,6 +52,7 @@ func (n *Node) addHealthChecks() {
 		return health.Merges(m.store.Frozen(), shardops.MergeTicks*s.Tick)
 	}))
 	add("damage", health.Finding|health.Metric, n.damageCheck)
+	add("speed", health.Finding|health.Metric, ofMember(func(m *member) result { return health.Speed(m.fitness.Verdict()) }))
 	add("access", health.Finding, ofMember(func(*member) result { return health.Access(n.auth.Version()) }))
 	add("admission", health.Finding, ofMember(func(m *member) result { return health.Admission(m.self, m.store.Admission()) }))
 	add("log", health.Finding, ofMember(func(*member) result { return health.WriteAheadLog(n.eng.WALStatus(), !s.NoOverlap) }))
@@ -116,5 +119,5 @@ func (m *member) weakness() string {
 	if err := m.reachability.Check(); err != nil {
 		return err.Error()
 	}
-	return m.diskStalls.recent(m.clock.Boot())
+	return cmp.Or(m.fitness.Verdict().Resting, m.diskStalls.recent(m.clock.Boot()))
 }

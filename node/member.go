@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/eventlog"
+	"github.com/shardd/shardd/node/internal/fitness"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/membership"
@@ -72,6 +73,7 @@ type member struct {
 	fences       *cluster.Fences
 	liveness     *membership.Liveness
 	reachability *membership.Reachability
+	fitness      *fitness.Monitor
 	bootstrapper *membership.Bootstrapper
 
 	// The shards on this store.
@@ -80,6 +82,7 @@ type member struct {
 	orphans    *shardops.Orphans
 	recoverer  *recovery.Recoverer
 	drained    atomic.Bool // the meta leader has told this node to lead no shards
+	pausing    sync.Mutex  // orders the calls of updateLeading
 	diskStalls diskStalls
 
 	// The meta shard, and the reports to its leader.
@@ -224,6 +227,7 @@ func (m *member) loops() []func(context.Context) {
 		m.liveness.TrackPeers,
 		n.rollback.RunCounter,
 		m.reachability.Run,
+		m.fitness.Run,
 		n.traffic.Run,
 		m.recorder.Run,
 		m.announceReady,
@@ -252,14 +256,21 @@ func (m *member) drainServer(limit time.Duration) {
 	<-done
 }
 
+// updateLeading tells the store and the meta leader whether this node should lead shards, after one of the reasons has changed.
+func (m *member) updateLeading() {
+	m.pausing.Lock()
+	defer m.pausing.Unlock()
+	m.store.PauseLeading(m.n.leaving.Load() || m.drained.Load() || m.reachability.CutOff() || m.fitness.Verdict().Resting != "")
+	m.reportNow.Poke()
+}
+
 // handLeadershipsOver marks the node as not ready and transfers its leaderships to healthy voters, including any leadership that it
 // gains meanwhile. The node keeps serving requests. Leaders that are not transferred within limit are replaced by elections.
 // Within the same limit, the sequencers of keyspaces finish the writes that they have begun.
 func (m *member) handLeadershipsOver(ctx context.Context, limit time.Duration) {
 	m.n.leaving.Store(true)
 	m.n.setHealth(false)
-	m.store.PauseLeading(true)
-	m.reportNow.Poke()
+	m.updateLeading()
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	from := m.clock.Boot()

@@ -80,5 +80,5 @@ func (m *member) applyDrainMode(mode string) {
 		return
 	}
 	m.log.Info("draining", "mode", mode)
-	m.store.PauseLeading(paused || m.reachability.CutOff())
+	m.updateLeading()
 }

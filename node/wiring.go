@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/eventlog"
+	"github.com/shardd/shardd/node/internal/fitness"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/membership"
@@ -107,8 +108,11 @@ func (m *member) wireStore() (err error) {
 	m.fences = &cluster.Fences{Peers: m.peers, OnChange: m.enforceFences}
 	m.reachability = membership.NewReachability(membership.ReachabilityConfig{
 		Peers: m.peers, Store: m.store, Transport: m.transport, Liveness: m.liveness, Rollback: n.rollback,
-		Dial: n.cfg.Dial, ReportInterval: s.ReportInterval, ReportNow: m.reportNow,
-		StayPaused: func() bool { return m.drained.Load() || n.leaving.Load() }, Clock: m.clock, Logger: log,
+		Dial: n.cfg.Dial, ReportInterval: s.ReportInterval, OnChange: m.updateLeading, Clock: m.clock, Logger: log,
+	})
+	m.fitness = fitness.New(fitness.Config{
+		Self: m.self, Peers: m.store.PeerStores, Links: m.transport, SyncTime: n.eng.SyncTime, OnSyncTimes: m.store.SetSyncTimes,
+		OnChange: m.updateLeading, Clock: m.clock, Logger: log,
 	})
 	return nil
 }
@@ -299,7 +303,9 @@ func (c storeCalls) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.
 	c.m.merges.AskMerge(q, abort, done)
 }
 
-func (c storeCalls) mayLead(id base.StoreID) bool { return c.m.reporter.MayLead(id) }
+func (c storeCalls) mayLead(id base.StoreID) bool {
+	return c.m.reporter.MayLead(id) && c.m.fitness.MayLead(id)
+}
 
 func (c storeCalls) onVerify(run shard.VerifyRun) { c.m.shards.Checksums.Add(run) }
 

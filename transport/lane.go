@@ -429,11 +429,6 @@ func (l *lane) serve(ctx context.Context, k *link) error {
 			return k.reason()
 		case <-l.wake:
 		}
-		if k.pingDue.Swap(false) {
-			if err := k.ping(); err != nil {
-				return k.reason()
-			}
-		}
 		if err := l.drain(k); err != nil {
 			return k.reason()
 		}
@@ -474,8 +469,14 @@ func (l *lane) drain(k *link) error {
 	}
 }
 
-// drainLiveness sends the liveness body that waits, if there is one.
+// drainLiveness sends the ping that is due and the liveness body that waits, if there are any.
 func (l *lane) drainLiveness(k *link) error {
+	due := k.pingDue.Load() && k.pingDue.Swap(false)
+	if due {
+		if err := k.ping(); err != nil {
+			return err
+		}
+	}
 	payload := l.takeLiveness()
 	if payload == nil {
 		return nil

@@ -223,7 +223,7 @@ func (k *link) send(f *outgoing) error {
 }
 
 func (k *link) ping() error {
-	if err := k.write(k.lane.t.ping()); err != nil {
+	if err := k.write(k.lane.t.ping(k.lane.kind)); err != nil {
 		k.cancel(err)
 		return err
 	}

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"encoding/binary"
+	"time"
 
 	"google.golang.org/grpc/mem"
 
@@ -9,21 +10,29 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Pings carry the tally of the store that sends them (engine.Tally): u64 count, u64 life. Without one, and from older
-// versions, they are empty. Who receives a ping looks at nothing but its kind, unless it wants to know.
-const tallySize = 16
+// The body of a ping is:
+//
+//	 0 u64 count | 8 u64 life   the tally of the sender (engine.Tally); zero if it has none
+//	16 u64                      when it was sent, in microseconds on a clock of the sender
+//	24 ...                      control lane: the sender's vitals; bulk lane: padding (vitals.go)
+//
+// Older releases end the body after the tally or send none, and ignore what follows it.
+const (
+	tallySize = 16
+	pingFixed = tallySize + 8
+)
 
-// ping returns a ping that tells what the store has to tell.
-func (t *Transport) ping() mem.BufferSlice {
+// ping returns a ping for a lane.
+func (t *Transport) ping(lane laneKind) mem.BufferSlice {
 	var count, life uint64
 	if t.cfg.Tally != nil {
 		count, life = t.cfg.Tally()
 	}
-	if count == 0 {
-		return smallFrame(kindPing)
-	}
-	b := binary.BigEndian.AppendUint64(make([]byte, headerSize, headerSize+tallySize), count)
+	tail := t.gauges.tail(lane)
+	b := binary.BigEndian.AppendUint64(make([]byte, headerSize, headerSize+pingFixed+len(tail)), count)
 	b = binary.BigEndian.AppendUint64(b, life)
+	b = binary.BigEndian.AppendUint64(b, uint64(t.gauges.now().Microseconds()))
+	b = append(b, tail...)
 	finishSmall(b, 0, kindPing)
 	return mem.BufferSlice{mem.SliceBuffer(b)}
 }
@@ -33,7 +42,10 @@ func (t *Transport) pinged(in *inbound, body []byte) {
 	if in.lane == controlLane {
 		in.pings.Add(1)
 	}
-	if t.cfg.Told != nil && len(body) >= tallySize {
+	if len(body) >= pingFixed {
+		t.gauges.pinged(in, time.Duration(binary.BigEndian.Uint64(body[tallySize:]))*time.Microsecond, body[pingFixed:])
+	}
+	if t.cfg.Told != nil && len(body) >= tallySize && binary.BigEndian.Uint64(body) != 0 {
 		t.cfg.Told(in.peer.store, binary.BigEndian.Uint64(body), binary.BigEndian.Uint64(body[8:]))
 	}
 }

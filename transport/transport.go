@@ -113,6 +113,7 @@ type Transport struct {
 	dial     []grpc.DialOption
 	registry registry
 	reports  reports
+	gauges   gauges
 	beats    chan struct{} // capacity 1: a lane has heartbeats to send
 	flushes  atomic.Uint64 // of beatLoop
 
@@ -138,6 +139,7 @@ func New(cfg Config) *Transport {
 		reports: reports{wake: make(chan struct{}, 1)},
 		beats:   make(chan struct{}, 1),
 	}
+	t.gauges.born, t.gauges.mu.from = time.Now(), make(map[base.StoreID]*gauge)
 	t.registry.mu.stores = make(map[base.StoreID]*identity)
 	t.registry.mu.fenced = make(map[base.StoreID]bool)
 	t.mu.peers = make(map[base.StoreID]*peer)

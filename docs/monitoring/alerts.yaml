@@ -134,6 +134,15 @@ groups:
           description: "These shards have reached twice the split size. They reject writes that add data until they have been split."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddfullshard
 
+      - alert: SharddSlowNode
+        expr: avg_over_time(shardd_node_failed_check{check="speed"}[5m]) > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is slow or half connected"
+          description: "The disk, the CPU or the links of {{ $labels.instance }} are much worse than those of its peers, so it has given up its leaderships. `shardctl health` says which."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddslownode
+
       - alert: SharddSlowDisk
         expr: rate(shardd_engine_commit_sync_seconds_sum[5m]) / rate(shardd_engine_commit_sync_seconds_count[5m]) > 0.1
         for: 10m
@@ -219,7 +228,7 @@ groups:
 
       # All other checks of a node, so that none goes unnoticed.
       - alert: SharddFailedCheck
-        expr: shardd_node_failed_check{check!~"space|damage|copies|reachable|reaches others|merges|certificate|quorums"} == 1
+        expr: shardd_node_failed_check{check!~"space|damage|copies|reachable|reaches others|merges|certificate|quorums|speed"} == 1
         for: 10m
         labels: {severity: warning}
         annotations:

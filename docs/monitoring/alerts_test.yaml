@@ -76,6 +76,16 @@ tests:
         eval_time: 30m
         exp_samples: []
 
+  - name: a slow node
+    interval: 1m
+    input_series:
+      - {series: 'shardd_node_failed_check{job="shardd", instance="n1", check="speed"}', values: '0x10 1x60'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="SharddSlowNode", severity="warning"}', value: 1}
+
   - name: refused puts
     interval: 1m
     input_series:

@@ -296,7 +296,7 @@ func (r *round) pickStoreForNeeded(sh *Shard, keep []Placed, learner bool, tr *t
 		to, _, t = r.pickStore(sh, keep, learner, nil, tr)
 	}
 	if to == nil && t.rejected[filterUnhealthy] > 0 {
-		// A store that was unwell a moment ago is better than a replica too few.
+		// A store that is slow, or was unwell a moment ago, is better than a replica too few.
 		r.recovered = true
 		to, _, t = r.pickStore(sh, keep, learner, nil, tr)
 		r.recovered = false

@@ -43,7 +43,7 @@ type round struct {
 	scanned               int
 	leading               []*projectedStore // eligibleToLead, once overloads has needed it
 	swaps                 int               // shards looked at for a swap of leaderships
-	recovered             bool              // stores may be chosen that have been well again for a short time only
+	recovered             bool              // stores may be chosen that are slow, or have been well again for a short time only
 
 	// mayReceive reuses placed, and remembers the present fit of the last shard that it was asked about.
 	placed []Placed
@@ -188,7 +188,7 @@ func (r *round) rejects(sh *Shard, s *Store, balance bool) (filter, bool) {
 		return filterLeaving, true
 	case !s.alive:
 		return filterDead, true
-	case s.slow && (!r.recovered || s.Unhealthy != "" || s.Slow != ""):
+	case s.slow && (!r.recovered || s.Unhealthy != ""):
 		return filterUnhealthy, true
 	case !a.hasRoom(sh.Size, r.cfg, balance):
 		return filterSpace, true

@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/fitness"
 )
 
 const (
@@ -36,6 +37,17 @@ func Meta(lastReport, now, reportInterval time.Duration, isolated func() error, 
 		r := Fail("the meta shard's leader has not answered for %s: %s", age.Round(time.Second), remedy)
 		r.Tolerated = true
 		return r
+	}
+	return Pass("ok")
+}
+
+// Speed fails while the node is much slower than its peers, or half connected.
+func Speed(v fitness.Verdict) Result {
+	switch {
+	case v.Fault != "":
+		return Fail("the node should lead no shards, because %s", v.Fault)
+	case v.Resting != "":
+		return Pass("the node has recovered, and leads again once that has lasted; its last fault: %s", v.Resting)
 	}
 	return Pass("ok")
 }

@@ -25,10 +25,9 @@ const (
 	probeFailures = 2               // consecutive failures after which a peer counts as unreachable
 )
 
-// pausableStore is the part of shard.Store that Reachability uses.
-type pausableStore interface {
+// peerLister is the part of shard.Store that Reachability uses.
+type peerLister interface {
 	PeerStores() []base.StoreID
-	PauseLeading(bool)
 }
 
 // pingCounter is the part of transport.Transport that Reachability uses.
@@ -39,15 +38,14 @@ type pingCounter interface {
 // ReachabilityConfig holds the dependencies of [Reachability].
 type ReachabilityConfig struct {
 	Peers     *cluster.Peers
-	Store     pausableStore
+	Store     peerLister
 	Transport pingCounter
 	Liveness  *Liveness // tells the peers about the failed probes
 	Rollback  *RollbackDetector
 	Dial      func(ctx context.Context, addr string) (net.Conn, error) // nil means TCP
 
 	ReportInterval time.Duration
-	ReportNow      cluster.Wakeup // sends a report to the meta leader soon
-	StayPaused     func() bool    // reports whether this node must lead no shards for another reason
+	OnChange       func() // called when CutOff has changed
 
 	Clock  clock.Clock
 	Logger *slog.Logger
@@ -264,8 +262,7 @@ func (rc *Reachability) apply() {
 		if old != nil {
 			rc.cutOff.Store(nil)
 			rc.cfg.Logger.Info("other nodes can open connections to this node again")
-			rc.cfg.Store.PauseLeading(rc.cfg.StayPaused())
-			rc.cfg.ReportNow.Poke()
+			rc.cfg.OnChange()
 		}
 		return
 	}
@@ -277,8 +274,7 @@ func (rc *Reachability) apply() {
 	rc.cutOff.Store(&text)
 	rc.cfg.Logger.Warn("other nodes cannot open connections to this node, so it gives up its leaderships",
 		"nodes", text, "addr", rc.cfg.Peers.Self.Addr)
-	rc.cfg.Store.PauseLeading(true)
-	rc.cfg.ReportNow.Poke()
+	rc.cfg.OnChange()
 }
 
 // Check fails if most peers cannot connect to this node. The error names those peers.

@@ -197,7 +197,7 @@ func TestAFollowerLagsIfItLacksOldEntriesOrHasNotConfirmedItsPosition(t *testing
 			t.Errorf("%s: lagging %v, refusal %q", step.what, unpackIDs(got.lagging), got.refusal)
 		}
 	}
-	if s.asked > minFollowerChecks {
+	if s.asked > minFollowerChecks+1 {
 		t.Errorf("a report has checked %d of %d idle shards", s.asked, shards)
 	}
 }

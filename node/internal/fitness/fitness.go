@@ -1,0 +1,163 @@
+// Package fitness decides whether a node that runs should lead shards. Once a second, a node measures its disk, its CPU and its links,
+// and compares them with what its peers have measured. A node that is much worse than most of them rests: it gives up its leaderships
+// until it has been well for a while. docs/design/slow-nodes.md explains the rules.
+//
+// The package only chooses leaders. It never affects what commits, who votes, or when a lease ends. Each node judges only itself,
+// so no decision needs the meta leader, which may be the slow node.
+package fitness
+
+import (
+	"context"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/transport"
+)
+
+const (
+	interval = time.Second
+	// A node rests until it has been well for firstRest. That time doubles with each relapse, up to longestRest. A node that has
+	// been well for twice longestRest starts over.
+	firstRest   = 15 * time.Second
+	longestRest = 30 * time.Minute
+)
+
+// Links is the part of transport.Transport that a Monitor uses.
+type Links interface {
+	Reception(from base.StoreID) transport.Reception
+	SetVitals(vitals []byte, padded bool)
+}
+
+// Config has the dependencies of a Monitor. All fields are required.
+type Config struct {
+	Self     base.StoreID
+	Peers    func() []base.StoreID // the nodes that share a shard with this one
+	Links    Links
+	SyncTime func() time.Duration
+	// OnSyncTimes receives the sync times of this node and of the peers that it hears, and may keep the map.
+	OnSyncTimes func(map[base.StoreID]time.Duration)
+	// OnChange is called when the node begins or ends a rest.
+	OnChange func()
+
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
+// Verdict is what a node thinks of itself.
+type Verdict struct {
+	// Fault names the cause and the remedy while the node is slow. Resting does so until the node takes leaderships again.
+	Fault, Resting string
+}
+
+// symptom is one reason for a rest. Its score rises by two in each interval that shows it, and falls by one in each other. So a fault
+// that comes and goes adds up too.
+type symptom struct {
+	find  func(*picture) string
+	after int // intervals in a row after which it counts
+	score int
+}
+
+// Monitor judges one node. Its methods are safe for concurrent use.
+type Monitor struct {
+	cfg     Config
+	verdict atomic.Pointer[Verdict]
+	picture atomic.Pointer[picture]
+
+	// Only Run uses these fields.
+	symptoms  []symptom
+	lastFault string
+	faultAt   time.Duration // Boot time
+	rest      time.Duration // how long the node must be well after faultAt
+}
+
+// New returns a Monitor. It measures nothing before Run.
+func New(cfg Config) *Monitor {
+	m := &Monitor{cfg: cfg, symptoms: []symptom{
+		{find: (*picture).slowLinks, after: 6}, {find: (*picture).halfConnected, after: 5},
+		{find: (*picture).slowCPU, after: 10}, {find: (*picture).slowDisk, after: 10},
+	}}
+	m.verdict.Store(&Verdict{})
+	m.picture.Store(&picture{own: &vitals{}})
+	return m
+}
+
+// Verdict returns the result of the last interval.
+func (m *Monitor) Verdict() Verdict { return *m.verdict.Load() }
+
+// MayLead returns false for a peer that rests.
+func (m *Monitor) MayLead(id base.StoreID) bool { return m.picture.Load().mayLead(id) }
+
+// Run measures and judges until ctx ends.
+func (m *Monitor) Run(ctx context.Context) {
+	for late := time.Duration(0); ctx.Err() == nil; {
+		m.step(m.cfg.Clock.Boot(), late)
+		wait := clock.NextAligned(interval)
+		due := time.Now().Add(wait)
+		ctxutil.Sleep(ctx, wait)
+		late = min(max(time.Since(due), 0), interval) // one long pause must not count for many intervals
+	}
+}
+
+func (m *Monitor) step(now, late time.Duration) {
+	p := m.measure(late)
+	was, v := m.Verdict(), m.judge(p, now)
+	p.own.resting = v.Resting != ""
+	m.picture.Store(p)
+	m.verdict.Store(&v)
+	m.cfg.Links.SetVitals(p.own.encode(), p.own.resting && len(p.peers) >= 2)
+	switch {
+	case was.Resting == "" && v.Resting != "":
+		m.cfg.Logger.Warn("this node is slow, so it gives up its leaderships", "reason", v.Resting)
+		m.cfg.OnChange()
+	case was.Resting != "" && v.Resting == "":
+		m.cfg.Logger.Info("this node accepts leaderships again")
+		m.cfg.OnChange()
+	}
+}
+
+func (m *Monitor) measure(late time.Duration) *picture {
+	own := &vitals{sync: m.cfg.SyncTime(), cpu: (m.picture.Load().own.cpu + late) / 2, delays: make(map[base.StoreID]time.Duration)}
+	p := &picture{self: m.cfg.Self, own: own, peers: make(map[base.StoreID]*vitals)}
+	syncTimes := map[base.StoreID]time.Duration{p.self: own.sync}
+	for _, id := range m.cfg.Peers() {
+		r := m.cfg.Links.Reception(id)
+		own.delays[id] = silent
+		if v := decode(r.Vitals); v != nil {
+			p.peers[id], own.delays[id], syncTimes[id] = v, min(r.Delay, silent/2), v.sync
+		}
+	}
+	m.cfg.OnSyncTimes(syncTimes)
+	return p
+}
+
+func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
+	for i := range m.symptoms {
+		s := &m.symptoms[i]
+		found := s.find(p)
+		if found == "" {
+			s.score = max(s.score-1, 0)
+			continue
+		}
+		s.score = min(s.score+2, 2*s.after)
+		if s.score == 2*s.after {
+			v.Fault = found
+		}
+	}
+	if v.Fault != "" {
+		switch well := now - m.faultAt; {
+		case m.rest == 0 || well >= 2*longestRest:
+			m.rest = firstRest
+		case well >= m.rest:
+			m.rest = min(2*m.rest, longestRest)
+		}
+		m.lastFault, m.faultAt = v.Fault, now
+	}
+	if now-m.faultAt < m.rest && p.hasSuccessor() {
+		v.Resting = m.lastFault
+	}
+	return v
+}

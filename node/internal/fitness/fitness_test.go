@@ -1,0 +1,130 @@
+package fitness
+
+import (
+	"encoding/hex"
+	"fmt"
+	"log/slog"
+	"reflect"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/transport"
+)
+
+// world holds monitors whose measurements a test sets. Index 0 stands for all nodes.
+type world struct {
+	monitors   []*Monitor
+	now        time.Duration
+	sync, late [6]time.Duration
+	delay      [6][6]time.Duration // from, to
+	told       [6][]byte
+}
+
+type linksOf struct {
+	*world
+	id base.StoreID
+}
+
+func (l linksOf) SetVitals(b []byte, _ bool) { l.told[l.id] = b }
+
+func (l linksOf) Reception(from base.StoreID) transport.Reception {
+	delay := max(l.delay[from][l.id], l.delay[from][0], l.delay[0][l.id], l.delay[0][0])
+	if delay == silent {
+		return transport.Reception{}
+	}
+	return transport.Reception{Vitals: l.told[from], Delay: delay}
+}
+
+func newWorld(nodes base.StoreID) *world {
+	w := &world{}
+	for id := base.StoreID(1); id <= nodes; id++ {
+		var peers []base.StoreID
+		for step := range nodes - 1 {
+			peers = append(peers, (id+step)%nodes+1)
+		}
+		w.monitors = append(w.monitors, New(Config{
+			Self: id, Peers: func() []base.StoreID { return peers }, Links: linksOf{w, id}, Logger: slog.New(slog.DiscardHandler),
+			SyncTime:    func() time.Duration { return max(w.sync[id], w.sync[0]) },
+			OnSyncTimes: func(map[base.StoreID]time.Duration) {}, OnChange: func() {},
+		}))
+	}
+	return w
+}
+
+// run lets time pass, and returns the nodes that rest then.
+func (w *world) run(d time.Duration) (resting string) {
+	for range d / interval {
+		w.now += interval
+		for i, m := range w.monitors {
+			m.step(w.now, max(w.late[i+1], w.late[0]))
+		}
+	}
+	for i, m := range w.monitors {
+		if m.Verdict().Resting != "" {
+			resting += fmt.Sprint(i + 1)
+		}
+	}
+	return resting
+}
+
+func TestOnlyTheNodeAtFaultRests(t *testing.T) {
+	const slow = 300 * time.Millisecond
+	for _, tc := range []struct {
+		name, ofThree, ofFive, reason string
+		fault                         func(*world)
+	}{
+		{"a slow disk", "1", "1", "disk", func(w *world) { w.sync[1] = slow }},
+		{"a disk that is slower, but fast enough", "", "", "", func(w *world) { w.sync[1] = syncLimit }},
+		{"two slow disks", "", "12", "disk", func(w *world) { w.sync[1], w.sync[2] = slow, slow }},
+		{"a slow disk beside a dead node", "", "1", "disk", func(w *world) { w.sync[1], w.delay[2][0], w.delay[0][2] = slow, silent, silent }},
+		{"a slow CPU", "1", "1", "CPU", func(w *world) { w.late[1] = slow }},
+		{"everything is slow", "", "", "", func(w *world) { w.sync[0], w.late[0], w.delay[0][0] = slow, slow, slow }},
+		{"slow sending", "1", "1", "MTU", func(w *world) { w.delay[1][0] = slow }},
+		{"slow receiving", "1", "1", "MTU", func(w *world) { w.delay[0][1] = slow }},
+		{"one full link", "", "", "", func(w *world) { w.delay[1][2] = slow }},
+		{"one cut link", "12", "12", "link to n2", func(w *world) { w.delay[1][2], w.delay[2][1] = silent, silent }},
+		{"a link that works one way", "12", "12", "link to n2", func(w *world) { w.delay[1][2] = silent }},
+		{"a dead node, or one of an older release", "", "", "", func(w *world) { w.delay[1][0], w.delay[0][1] = silent, silent }},
+	} {
+		for nodes, want := range map[base.StoreID]string{3: tc.ofThree, 5: tc.ofFive} {
+			w := newWorld(nodes)
+			tc.fault(w)
+			got, reason := w.run(12*time.Second), w.monitors[0].Verdict().Fault
+			if got != want || want != "" && (!strings.Contains(reason, tc.reason) || w.monitors[2].MayLead(1)) {
+				t.Errorf("%s, %d nodes: %q rest, want %q; n1 says %q", tc.name, nodes, got, want, reason)
+			}
+		}
+	}
+}
+
+func TestARestDoublesWithEachRelapse(t *testing.T) {
+	w := newWorld(3)
+	for _, rest := range []time.Duration{firstRest, 2 * firstRest, 4 * firstRest} {
+		w.sync[1] = time.Second
+		w.run(time.Minute)
+		w.sync[1] = 0
+		if before, after := w.run(rest-interval), w.run(interval); before != "1" || after != "" {
+			t.Errorf("%q rest just before %s have passed, and %q afterwards", before, rest, after)
+		}
+	}
+}
+
+func FuzzVitals(f *testing.F) {
+	golden := (&vitals{true, 300 * time.Millisecond, time.Millisecond, map[base.StoreID]time.Duration{2: 0, 3: silent}}).encode()
+	if got := hex.EncodeToString(golden); got != "01ac020102020003e0d403" {
+		f.Errorf("the encoding has changed to %s", got)
+	}
+	for size := range golden {
+		if decode(golden[:size]) != nil {
+			f.Errorf("the first %d bytes are accepted", size)
+		}
+	}
+	f.Add(golden)
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if v := decode(b); v != nil && !reflect.DeepEqual(decode(v.encode()), v) {
+			t.Errorf("%+v does not survive its encoding", v)
+		}
+	})
+}

@@ -1,0 +1,168 @@
+package fitness
+
+import (
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+const (
+	// A measurement is bad if it is above its limit, and worseFactor times that of most other nodes.
+	worseFactor = 5
+	syncLimit   = 50 * time.Millisecond
+	cpuLimit    = 50 * time.Millisecond
+	delayLimit  = 150 * time.Millisecond
+
+	// silent is the delay of a link on which nothing arrives. Measurements are shorter.
+	silent = time.Minute
+)
+
+// vitals is what a node measures, and tells its peers.
+type vitals struct {
+	resting bool                           // it has given up its leaderships
+	sync    time.Duration                  // of its disk
+	cpu     time.Duration                  // how late its timers fire
+	delays  map[base.StoreID]time.Duration // of the link from each peer
+}
+
+// encode returns uvarints: flags, sync, cpu, the number of peers, and the id and delay of each. Times are in milliseconds. A later
+// release may append more.
+func (v *vitals) encode() (b []byte) {
+	var flags uint64
+	if v.resting {
+		flags = 1
+	}
+	numbers := []uint64{flags, uint64(v.sync.Milliseconds()), uint64(v.cpu.Milliseconds()), uint64(len(v.delays))}
+	for _, id := range slices.Sorted(maps.Keys(v.delays)) {
+		numbers = append(numbers, uint64(id), uint64(v.delays[id].Milliseconds()))
+	}
+	for _, n := range numbers {
+		b = binary.AppendUvarint(b, n)
+	}
+	return b
+}
+
+// decode returns nil unless b begins with complete vitals.
+func decode(b []byte) *vitals {
+	ok := true
+	number := func() uint64 {
+		n, size := binary.Uvarint(b)
+		ok, b = ok && size > 0, b[max(size, 0):]
+		return n
+	}
+	duration := func() time.Duration {
+		return time.Duration(min(number(), uint64(silent.Milliseconds()))) * time.Millisecond
+	}
+	v := &vitals{resting: number()&1 != 0, sync: duration(), cpu: duration(), delays: make(map[base.StoreID]time.Duration)}
+	for left := number(); ok && left > 0; left-- {
+		id := base.StoreID(number())
+		v.delays[id] = duration()
+	}
+	if !ok {
+		return nil
+	}
+	return v
+}
+
+// picture holds the vitals of a node, and of the peers that it hears. It is immutable.
+type picture struct {
+	self  base.StoreID
+	own   *vitals
+	peers map[base.StoreID]*vitals
+}
+
+// link returns the delay between two nodes in the worse direction. v are the vitals of a.
+func (p *picture) link(a base.StoreID, v *vitals, b base.StoreID) (delay time.Duration, known bool) {
+	delay, known = v.delays[b]
+	if other := p.peers[b]; other != nil {
+		delay = max(delay, other.delays[a])
+	}
+	return delay, known
+}
+
+// standsOut reports whether a measurement of this node is bad. With only one peer there is no quorum without this node, so nothing is.
+func (p *picture) standsOut(limit time.Duration, of func(*vitals) time.Duration) bool {
+	better := 0
+	for _, v := range p.peers {
+		if worseFactor*of(v) < of(p.own) {
+			better++
+		}
+	}
+	return of(p.own) > limit && better >= 2 && 2*better > len(p.peers)
+}
+
+func (p *picture) slowDisk() string {
+	if !p.standsOut(syncLimit, func(v *vitals) time.Duration { return v.sync }) {
+		return ""
+	}
+	return fmt.Sprintf("its disk takes %s for a sync, over %d times as long as those of its peers; check the disk and its load",
+		p.own.sync.Round(time.Millisecond), worseFactor)
+}
+
+func (p *picture) slowCPU() string {
+	if !p.standsOut(cpuLimit, func(v *vitals) time.Duration { return v.cpu }) {
+		return ""
+	}
+	return fmt.Sprintf("it waits %s for a CPU, over %d times as long as its peers; check its CPU limit and the machine's load",
+		p.own.cpu.Round(time.Millisecond), worseFactor)
+}
+
+// badLinks returns the peers whose link to this node has at least the given delay, and is much worse than their links to most other
+// nodes. That leaves out a peer that is down, or has only bad links itself.
+func (p *picture) badLinks(least time.Duration) (bad []base.StoreID) {
+	for peer := range p.own.delays {
+		own, _ := p.link(p.self, p.own, peer)
+		if own < least {
+			continue
+		}
+		votes := 0
+		for id, v := range p.peers {
+			switch theirs, known := p.link(id, v, peer); {
+			case !known:
+			case worseFactor*theirs < own && theirs < time.Second:
+				votes++
+			default:
+				votes--
+			}
+		}
+		if votes > 0 {
+			bad = append(bad, peer)
+		}
+	}
+	slices.Sort(bad)
+	return bad
+}
+
+func (p *picture) halfConnected() string {
+	cut := p.badLinks(silent)
+	if len(cut) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("it has no working link to %s, which other nodes reach; check the network between the two", cut[0])
+}
+
+// slowLinks needs most links to be slow. A single one may only be full, because the peer is catching up.
+func (p *picture) slowLinks() string {
+	slow := p.badLinks(delayLimit)
+	if len(slow) < 2 || 2*len(slow) <= len(p.peers) {
+		return ""
+	}
+	delay, _ := p.link(p.self, p.own, slow[0])
+	return fmt.Sprintf("replication with %d peers is held up, by %s with %s; check the bandwidth, packet loss and MTU of its network",
+		len(slow), delay.Round(time.Millisecond), slow[0])
+}
+
+// mayLead reports whether a peer would be a good leader, as far as this node knows.
+func (p *picture) mayLead(id base.StoreID) bool {
+	v := p.peers[id]
+	return v == nil || !v.resting
+}
+
+// hasSuccessor reports whether any peer that this node hears would be a good leader.
+func (p *picture) hasSuccessor() bool {
+	return slices.ContainsFunc(slices.Collect(maps.Keys(p.peers)), p.mayLead)
+}

@@ -1,0 +1,113 @@
+package transport
+
+import (
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// Pings measure the links, and carry what stores tell each other about their fitness to lead.
+//
+// A ping of the bulk lane waits behind the appends before it, and shares their lost packets. Its receiver subtracts the time in the ping
+// from its own clock. The lowest such difference of late, on either lane, is the offset of the clocks plus the distance between the
+// stores. The rest is the delay of the link. So stores that are merely far apart measure no delay.
+
+const (
+	// paddingBytes make a ping larger than an Ethernet packet.
+	paddingBytes = 2 << 10
+	// silentPings is the number of ping intervals without a ping after which a store counts as silent.
+	silentPings = 3
+	// The lowest difference rises by 1/driftShare of the time that passes, since clocks drift and routes change.
+	driftShare = 100
+)
+
+// Reception is how a store hears another one.
+type Reception struct {
+	// Vitals is what the other store last gave to SetVitals. It is nil if that store is silent, or runs a release without vitals.
+	Vitals []byte
+	// Delay is how much longer bulk data from that store takes than it would on an empty link without losses.
+	Delay time.Duration
+}
+
+type gauges struct {
+	born time.Time
+	mu   struct {
+		sync.Mutex
+		tails [numLanes][]byte
+		from  map[base.StoreID]*gauge
+	}
+}
+
+// gauge holds the last pings of one process.
+type gauge struct {
+	process uint64
+	at      [numLanes]time.Duration // when they arrived
+	lowest  time.Duration
+	delays  [3]time.Duration // of the last pings of the bulk lane; a lossy link delays only some
+	vitals  []byte
+}
+
+func (g *gauges) now() time.Duration { return time.Since(g.born) }
+
+func (g *gauges) tail(lane laneKind) []byte {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.mu.tails[lane]
+}
+
+func (g *gauges) pinged(in *inbound, sent time.Duration, tail []byte) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	now, p := g.now(), g.mu.from[in.peer.store]
+	if p == nil || p.process != in.peer.process {
+		p = &gauge{process: in.peer.process, at: [numLanes]time.Duration{now, now}, lowest: now - sent}
+		g.mu.from[in.peer.store] = p
+	}
+	p.lowest = min(now-sent, p.lowest+(now-max(p.at[bulkLane], p.at[controlLane]))/driftShare)
+	p.at[in.lane] = now
+	if in.lane == bulkLane {
+		p.delays = [...]time.Duration{now - sent - p.lowest, p.delays[0], p.delays[1]}
+	} else if len(tail) > 0 {
+		p.vitals = tail
+	}
+}
+
+// SetVitals sets the bytes that the pings of the control lane carry. They should fit into one packet, and must not change afterwards.
+// With padded, the pings of the bulk lane are larger than a packet, so that an idle link shows whether it would carry appends.
+func (t *Transport) SetVitals(vitals []byte, padded bool) {
+	t.gauges.mu.Lock()
+	defer t.gauges.mu.Unlock()
+	t.gauges.mu.tails = [numLanes][]byte{controlLane: vitals}
+	if padded {
+		t.gauges.mu.tails[bulkLane] = make([]byte, paddingBytes)
+	}
+}
+
+// Reception returns how this store hears another one. It also opens both lanes to that store, so that it can measure this one.
+func (t *Transport) Reception(from base.StoreID) Reception {
+	for _, l := range t.peerOf(from) {
+		l.open()
+	}
+	g := &t.gauges
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	now, p := g.now(), g.mu.from[from]
+	if p == nil || now-p.at[controlLane] > silentPings*t.cfg.PingInterval {
+		return Reception{}
+	}
+	overdue := now - p.at[bulkLane] - t.cfg.PingInterval
+	return Reception{Vitals: p.vitals, Delay: max(slices.Max(p.delays[:]), overdue)}
+}
+
+// open makes a lane connect although it has nothing to send.
+func (l *lane) open() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.mu.up == nil {
+		l.mu.wanted = true
+		ctxutil.Poke(l.wake)
+	}
+}
