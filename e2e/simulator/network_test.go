@@ -76,6 +76,7 @@ func (n *network) change(edit func()) {
 					sum.Jitter += f.link.Jitter
 					sum.Loss = max(sum.Loss, f.link.Loss)
 					sum.BytesPerSecond = cmp.Or(f.link.BytesPerSecond, sum.BytesPerSecond)
+					sum.MaxPacket = cmp.Or(f.link.MaxPacket, sum.MaxPacket)
 					sum.Cut = sum.Cut || f.link.Cut
 					sum.Firewalled = sum.Firewalled || f.link.Firewalled
 				}

@@ -12,7 +12,6 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
 )
 
@@ -136,7 +135,7 @@ func (c *cluster) checkEveryKeyIsServed(db *client.DB) {
 			return err
 		}
 		for _, s := range shards[1:] {
-			key := append(s.GetStart()[len(base.UserStart()):], 0) // no workload has such a key
+			key := unusedKey(s)
 			if err := db.All().Delete(ctx, key); err != nil {
 				return fmt.Errorf("s%d: %w", s.GetShardId(), err)
 			}

@@ -41,14 +41,22 @@ func (c *cluster) openProbe() *client.DB {
 	return db
 }
 
+// unusedKey returns a key of a shard that no workload has.
+func unusedKey(s *pb.ShardInfo) []byte {
+	return slices.Concat(s.GetStart()[len(base.UserStart()):], []byte{0})
+}
+
 // putToAll sends a put to each shard of user keys. The puts have a false condition, so they take the whole path of a write, but leave
 // the rows of the workloads alone.
 func putToAll(db *client.DB, shards []*pb.ShardInfo, limit time.Duration) error {
+	return putValueToAll(db, shards, []byte("probe"), limit)
+}
+
+func putValueToAll(db *client.DB, shards []*pb.ShardInfo, value []byte, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	return errors.Join(ctxutil.Gather(shards[1:], func(s *pb.ShardInfo) error {
-		key := slices.Concat(s.GetStart()[len(base.UserStart()):], []byte{0})
-		if _, err := db.All().CompareAndSwap(ctx, key, math.MaxInt64, []byte("probe")); !errors.Is(err, client.ErrConflict) {
+		if _, err := db.All().CompareAndSwap(ctx, unusedKey(s), math.MaxInt64, value); !errors.Is(err, client.ErrConflict) {
 			return fmt.Errorf("a put to s%d: %v", s.GetShardId(), err)
 		}
 		return nil
@@ -144,6 +152,11 @@ func (s *simulation) tryVerdicts(round int) {
 		s.tryRollingUpdate(d, db, shards)
 	case round == 2:
 		s.tryCutOff(pick(d, s.all()...))
+	case round == 3:
+		l, members := pick(d, allLimps()...), shuffled(d, s.all())
+		defer every(d.fork(), pulsePeriod, s.rhythm.pulse)()
+		s.tryLimp(l, pick(d, alone, flapping), members, db, shards)
+		s.result.Faults["trial: "+l.name]++
 	}
 	s.repair()
 }

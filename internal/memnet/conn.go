@@ -75,7 +75,7 @@ func (s *stream) sendLocked(data []byte) {
 
 // arrivedLocked reports whether the first packet can be read. If it is still in flight, the timer is set for its arrival.
 func (s *stream) arrivedLocked() bool {
-	if len(s.packets) == 0 || s.net.blockedLocked(s.route, s.dialled) {
+	if len(s.packets) == 0 || s.net.blockedLocked(s.route, s.dialled) || s.tooLargeLocked(s.packets[0]) {
 		return false
 	}
 	left := BaseLatency + s.net.links[s.route].Latency - time.Since(s.packets[0].sent)
@@ -91,6 +91,11 @@ func (s *stream) arrivedLocked() bool {
 		s.timer.Reset(left)
 	}
 	return false
+}
+
+func (s *stream) tooLargeLocked(p packet) bool {
+	limit := s.net.links[s.route].MaxPacket
+	return limit > 0 && len(p.data) > limit
 }
 
 // receiveLocked moves the data that has arrived into b.
@@ -128,7 +133,9 @@ func (s *stream) endArrivedLocked() bool {
 	if s.net.links[s.route].BytesPerSecond > 0 && (s.bytes > 0 || time.Now().Before(s.busyUntil)) {
 		return false
 	}
-	inFlight := func(p packet) bool { return time.Since(p.sent) < BaseLatency+s.net.links[s.route].Latency }
+	inFlight := func(p packet) bool {
+		return time.Since(p.sent) < BaseLatency+s.net.links[s.route].Latency || s.tooLargeLocked(p)
+	}
 	return s.packets[len(s.packets)-1].data == nil && !slices.ContainsFunc(s.packets, inFlight)
 }
 

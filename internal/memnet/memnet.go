@@ -43,6 +43,8 @@ type Link struct {
 	Loss float64
 	// BytesPerSecond limits each connection, as a thin link with fair queuing does. 0 means no limit.
 	BytesPerSecond int
+	// MaxPacket holds back a write of more bytes, and all that follows it on its connection, as a wrong MTU does. 0 means no limit.
+	MaxPacket int
 	// Cut holds all packets back until it is lifted. Packets in the other direction still arrive, but no new connection
 	// is made in either direction, because a handshake needs both.
 	Cut bool

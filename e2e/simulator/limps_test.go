@@ -1,0 +1,188 @@
+package simulator
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/node"
+)
+
+// limp is a fault of one node that lasts, while the simulator checks the service.
+type limp struct {
+	name   string
+	inject func(c *cluster, m, peer *member) (heal func())
+	// withinIfNeeded is how long a put may take if its quorum needs the node. It is 0 if such a quorum cannot work.
+	withinIfNeeded time.Duration
+}
+
+func allLimps() []limp {
+	allLinks := func(link memnet.Link) func(*cluster, *member, *member) func() {
+		return func(c *cluster, m, _ *member) func() {
+			own := []*memnet.Host{m.Host}
+			return c.network.injectBetween(own, without(hostsOf(c.all()), own), link)
+		}
+	}
+	oneLink := func(link memnet.Link) func(*cluster, *member, *member) func() {
+		return func(c *cluster, m, peer *member) func() {
+			return c.network.inject([]*memnet.Host{m.Host}, []*memnet.Host{peer.Host}, link)
+		}
+	}
+	return []limp{
+		{"slow disk", func(c *cluster, m, _ *member) func() {
+			m.Disk().DelayLogSyncs(600 * time.Millisecond)
+			return func() { m.Disk().DelayLogSyncs(c.scenario.syncTime) }
+		}, 15 * time.Second},
+		{"thin links", allLinks(memnet.Link{BytesPerSecond: 8 << 10}), 15 * time.Second},
+		{"lossy links", allLinks(memnet.Link{Loss: 0.3}), time.Minute},
+		{"lost large packets", allLinks(memnet.Link{MaxPacket: 1400}), 0},
+		{"one cut link", oneLink(memnet.Link{Cut: true}), 0},
+		{"a link that can be dialled one way", oneLink(memnet.Link{Firewalled: true}), 0},
+	}
+}
+
+type limpMode string
+
+const (
+	alone      limpMode = "alone"
+	flapping   limpMode = "flapping"
+	besideDead limpMode = "beside a dead node"
+)
+
+// adaptedWithin is how long a limping node may slow the service down.
+const adaptedWithin = 20 * time.Second
+
+// tryLimp lets the first of the members limp, and puts values to all shards. After a while, the puts must be about as quick as
+// without the fault. Beside a dead node, some quorums need the limping one, so the puts only have to succeed.
+func (c *cluster) tryLimp(l limp, mode limpMode, members []*member, db *client.DB, shards []*pb.ShardInfo) {
+	m, settle, limit := members[0], adaptedWithin, 100*time.Millisecond+4*c.scenario.writeTime()
+	c.timeline.Logf("%s limps: %s, %s", m, l.name, mode)
+	ctx, cancel := context.WithCancel(context.Background())
+	var faults sync.WaitGroup
+	defer faults.Wait()
+	defer cancel()
+	on := time.Hour
+	switch mode {
+	case flapping:
+		on, settle = 7*time.Second, 2*adaptedWithin
+	case besideDead:
+		settle, limit = 0, l.withinIfNeeded
+		c.ended(members[2], members[2].Crash(100, 0))
+		defer c.restart(members[2])
+	}
+	faults.Go(func() {
+		for ; ctx.Err() == nil; ctxutil.Sleep(ctx, 2*time.Second) {
+			heal := l.inject(c, m, members[1])
+			ctxutil.Sleep(ctx, on)
+			heal()
+		}
+	})
+	value := make([]byte, 3<<10)
+	var lastSlow time.Duration
+	var failures []error
+	slow := 0
+	for began := time.Now(); time.Since(began) < settle+10*time.Second; time.Sleep(250 * time.Millisecond) {
+		rand.Read(value) // never fails
+		sent := time.Since(began)
+		if err := putValueToAll(db, shards, value, limit); err != nil {
+			lastSlow = sent
+			slow++
+			if sent >= settle {
+				failures = append(failures, err)
+			}
+		}
+	}
+	c.timeline.Logf("the last put that took over %s came %s after the fault", limit, lastSlow.Round(time.Second))
+	if len(failures) > 2 || len(failures) > 0 && mode == besideDead { // a move or a transfer may delay a few
+		c.describe()
+		c.must(fmt.Sprintf("%d rounds of puts were slow beside a limping node", len(failures)), failures[0])
+	}
+	if mode != alone {
+		return
+	}
+	for _, gateway := range members[1:] {
+		c.await(gateway.String()+" forwards requests to all shards", failoverWithin, func(ctx context.Context) error {
+			return c.readThrough(ctx, gateway, shards)
+		})
+	}
+	if slow > 2 {
+		c.await("health names "+m.String(), adaptedWithin, func(ctx context.Context) error {
+			if err := c.health(ctx); err == nil || !strings.Contains(err.Error(), m.String()) {
+				return errors.Join(errors.New("it does not"), err)
+			}
+			return nil
+		})
+	}
+}
+
+// readThrough has a node forward a read to the leader of each shard.
+func (c *cluster) readThrough(ctx context.Context, m *member, shards []*pb.ShardInfo) error {
+	conn, err := grpc.NewClient("passthrough:///"+m.Addr(), grpc.WithContextDialer(c.machines.Dial),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return errors.Join(ctxutil.Gather(shards[1:], func(s *pb.ShardInfo) error {
+		_, err := pb.NewKVServiceClient(conn).Get(ctx, &pb.GetRequest{Key: unusedKey(s)})
+		return err
+	})...)
+}
+
+// TestLastingFaults runs each limp alone on three nodes, and a slow disk beside a dead node. SHARDD_E2E=long runs all combinations.
+func TestLastingFaults(t *testing.T) {
+	for _, nodes := range []int{3, 5} {
+		for i, l := range allLimps() {
+			for _, mode := range []limpMode{alone, flapping, besideDead} {
+				usual := nodes == 3 && (mode == alone || mode == besideDead && i == 0)
+				if mode == besideDead && l.withinIfNeeded == 0 || !usual && os.Getenv("SHARDD_E2E") != "long" {
+					continue
+				}
+				t.Run(fmt.Sprintf("%s, %s, %d nodes", l.name, mode, nodes), func(t *testing.T) {
+					testcluster.Run(t, func(t *testing.T) { runLimp(t, l, mode, nodes) })
+				})
+			}
+		}
+	}
+}
+
+func runLimp(t *testing.T, l limp, mode limpMode, nodes int) {
+	s := &scenario{nodes: nodes, syncTime: time.Millisecond, splits: bytes.Fields([]byte("b c d e f"))}
+	s.settings = node.Settings{Workers: 1, ApplyWorkers: 1, CacheBytes: 1 << 20, MemTableBytes: 1 << 20, ReserveBytes: -1}
+	c := startCluster(t, 1, s, &timeline{T: t}, slog.New(slog.DiscardHandler), backupStorage{})
+	c.repair()
+	db := c.openProbe()
+	defer db.Close()
+	shards, err := c.shards(t.Context())
+	c.must("list the shards", err)
+	c.must("put", putToAll(db, shards, failoverWithin))
+	c.tryLimp(l, mode, c.all(), db, shards) // the first node leads the meta shard
+	c.repair()
+	if mode != alone || nodes > 3 { // with more nodes, so few leaders may be balanced without this one
+		return
+	}
+	c.await("leaders return to the node", healthyWithin, func(ctx context.Context) error {
+		shards, err := c.shards(ctx)
+		if !slices.ContainsFunc(shards, func(s *pb.ShardInfo) bool { return s.GetLeader() == c.all()[0].id.Load() }) {
+			return errors.Join(errors.New("it leads no shard"), err)
+		}
+		return nil
+	})
+}
