@@ -604,10 +604,10 @@ func (q *wakeQueue) awaitsElection(r *replica) bool {
 	return r.worker.election.queued
 }
 
-// leavesElection reports whether the replica leaves an election to others, as a replica on a drained store does for a
-// while.
+// leavesElection reports whether the replica leaves an election to others, as a replica on a drained or slow store does
+// for a while.
 func (w *worker) leavesElection(r *replica) bool {
-	return w.store.paused.Load() && r.silent.Load() <= int64(quietElections*w.store.cfg.ElectionTick)
+	return (w.store.paused.Load() || w.store.hasQuickerVoter(r)) && r.silent.Load() <= int64(quietElections*w.store.cfg.ElectionTick)
 }
 
 // notifyHigherTerm tells a leader that this replica knows a higher term without a leader. The replica must not act on

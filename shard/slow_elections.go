@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -50,4 +51,17 @@ func (w *worker) slowedTicks(r *replica, ticks int) int {
 		}
 	}
 	return ticks
+}
+
+// hasQuickerVoter reports whether this store's disk slows elections down, and another voter of the group has a disk that does not. That
+// voter should campaign first: it is the better leader, and two slow campaigns would overlap and split the vote.
+func (s *Store) hasQuickerVoter(r *replica) bool {
+	times, d := s.syncTimes.Load(), r.desc.Load()
+	if times == nil || d == nil || s.slowdownFor((*times)[s.cfg.Store]) == 1 {
+		return false
+	}
+	return slices.ContainsFunc(d.Replicas, func(rep base.ReplicaDesc) bool {
+		sync, told := (*times)[rep.Store]
+		return told && rep.Role == base.RoleVoter && s.slowdownFor(sync) == 1
+	})
 }
