@@ -7,12 +7,14 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	adminclient "github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/verdict"
 )
@@ -126,20 +128,36 @@ func TestReadinessIsEnoughToReplaceAllVolumes(t *testing.T) {
 					c.Name = p.name
 				}
 			})
-			rows := newLedger(startSeed(t))
-			for i, p := range ps {
+			db, err := openDB(t.Context(), t, addrs(ps))
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer db.Close()
+			rows := newLedger(0)
+			ctx, stop := context.WithCancel(t.Context())
+			var load sync.WaitGroup
+			defer load.Wait()
+			defer stop()
+			load.Go(func() {
+				for i := 0; ctxutil.Sleep(ctx, 50*time.Millisecond); i++ {
+					key, began := fmt.Sprintf("k%03d-%d", i%shards, i), time.Now()
+					_, err := db.All().Put(t.Context(), []byte(key), []byte(key))
+					if took := time.Since(began); err != nil || took > 3*time.Second {
+						t.Errorf("a put took %s: %v", took, err)
+						return
+					}
+					rows.rows[key] = key
+				}
+			})
+			for _, p := range ps {
 				if err := p.term(); err != nil {
 					t.Fatal(err)
 				}
 				p.SetDisk(engine.NewMemFS())
-				p.start()
-				began := time.Now()
-				rows.put(t, ps[(i+1)%len(ps)], 4*shards, shards)
-				if took := time.Since(began); took > 3*time.Second {
-					t.Errorf("puts took %s after the stop of %s", took, p.name)
-				}
-				awaitReady(t, p)
+				awaitReady(t, p.start())
 			}
+			stop()
+			load.Wait()
 			rows.check(t, ps[0])
 			eventually(t, "the old ids are removed if, and only if, the new nodes have their names", func(ctx context.Context) error {
 				st, err := ps[0].admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{})
