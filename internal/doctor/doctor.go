@@ -215,14 +215,15 @@ func shards(c *Cluster) []Result {
 	}
 	var failed []string
 	stopped := false
-	for _, k := range verdict.OfCluster(c.Status) {
+	checks := verdict.OfCluster(c.Status)
+	for _, k := range checks {
 		if !k.OK {
 			failed = append(failed, k.Name+": "+k.Detail)
 			stopped = stopped || k.Level() > verdict.Degraded
 		}
 	}
 	if len(failed) == 0 {
-		return []Result{result(OK, "", "all %d shards accept writes, and their voters have caught up", c.Status.GetShards())}
+		return []Result{result(OK, "", "all %d shards pass the %d checks of the cluster", c.Status.GetShards(), len(checks))}
 	}
 	return []Result{result(grade(true, stopped), "`shardctl health` names the nodes that cause this", "%s", strings.Join(failed, "; "))}
 }

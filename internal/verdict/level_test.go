@@ -52,3 +52,17 @@ func TestJudgeTellsDegradedFromAtRiskAndUnavailable(t *testing.T) {
 		}
 	}
 }
+
+func TestAdviceGivesUpOnlyNodesThatNobodyHears(t *testing.T) {
+	nodes := []*pb.NodeInfo{{NodeId: 1, Alive: true}, {NodeId: 2}, {NodeId: 3}, {NodeId: 4}}
+	checks := []Check{
+		{Where: "n1", Name: "answers"}, {Where: "n2", Name: "quorums"}, {Where: "n3", Name: "answers", Detail: "TLS: expired"},
+		{Where: "n4", Name: "answers"},
+	}
+	for _, st := range []*pb.ClusterStatusResponse{nil, {ShardsWithoutLeader: 1}} {
+		advice := strings.Join((&Survey{Status: st, Nodes: nodes, Checks: checks}).Advice(), " ")
+		if !strings.Contains(advice, "--failed n4 ") || strings.Count(advice, "--dead") != 1 {
+			t.Error(advice)
+		}
+	}
+}

@@ -9,8 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/status"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -25,7 +23,7 @@ type Survey struct {
 	Status *pb.ClusterStatusResponse // nil if no node that responds reaches the meta leader
 	Err    error                     // why the first node has not returned the status; only if Status is nil
 	Via    string                    // the address of the node that has returned Status, unless that was the first node
-	Nodes  []*pb.NodeInfo            // from Status, or else those that the first node knows
+	Nodes  []*pb.NodeInfo            // from Status, or else the first node and then its peers
 	Checks []Check
 }
 
@@ -41,8 +39,7 @@ func (a Asker) Survey(ctx context.Context, first Node, self *pb.NodeStatusRespon
 	}
 	s.Checks = a.OfNodes(ctx, &pb.ClusterStatusResponse{ClusterId: self.GetClusterId(), Nodes: s.Nodes})
 	s.Checks = append(s.Checks, Check{Where: "cluster", Name: "answers", Detail: fmt.Sprintf(
-		"the meta shard (s1), which stores the cluster's metadata, has no leader as far as the nodes that respond can tell: %s",
-		status.Convert(s.Err).Message())})
+		"the meta shard (s1), which stores the cluster's metadata, has no leader as far as the nodes that respond can tell: %v", s.Err)})
 	return s
 }
 
@@ -109,9 +106,12 @@ func responds(checks []Check, n *pb.NodeInfo) bool {
 // has responded.
 func (s *Survey) Advice() (advice []string) {
 	var silent []string
-	for _, n := range s.Nodes {
+	for i, n := range s.Nodes {
 		id, out := base.StoreID(n.GetNodeId()), WayOut(n)
-		if !responds(s.Checks, n) {
+		// A node also runs if the cluster hears it, if it is the first node, or if it rejects a certificate.
+		runs := responds(s.Checks, n) || s.Status != nil && n.GetAlive() || s.Status == nil && i == 0 ||
+			slices.ContainsFunc(s.Checks, func(c Check) bool { return c.Where == id.String() && TLSCause(c.Detail) != "" })
+		if !runs {
 			silent = append(silent, id.String())
 		} else if out != "" && n.GetCommission() == "" {
 			out = fmt.Sprintf("%s runs, but is cut off from the other nodes: check the network between them", id)

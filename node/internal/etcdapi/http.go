@@ -152,8 +152,8 @@ func (s *Server) whyUnhealthy(r *http.Request) string {
 		probe = s.cfg.Livez
 	}
 	if serializable || s.cfg.Port.Keyspace == "" {
-		if why := failureOf(probe, r); why != "" {
-			return why
+		if code, text := probe(r); code != http.StatusOK {
+			return strings.TrimSpace(text)
 		}
 	}
 	if s.cfg.Port.Keyspace == "" {
@@ -174,14 +174,6 @@ func (s *Server) whyUnhealthy(r *http.Request) string {
 		return status.Convert(err).Message()
 	case alarms && info.NoSpace():
 		return noSpace
-	}
-	return failureOf(probe, r)
-}
-
-// failureOf returns the text of a probe that fails, or "".
-func failureOf(probe transport.Probe, r *http.Request) string {
-	if code, text := probe(r); code != http.StatusOK {
-		return strings.TrimSpace(text)
 	}
 	return ""
 }

@@ -120,7 +120,8 @@ func (m *Monitor) step(now, late time.Duration) {
 }
 
 func (m *Monitor) measure(late time.Duration) *picture {
-	own := &vitals{sync: m.cfg.SyncTime(), cpu: (m.picture.Load().own.cpu + late) / 2, delays: make(map[base.StoreID]time.Duration)}
+	last := m.picture.Load().own
+	own := &vitals{resting: last.resting, sync: m.cfg.SyncTime(), cpu: (last.cpu + late) / 2, delays: make(map[base.StoreID]time.Duration)}
 	p := &picture{self: m.cfg.Self, own: own, peers: make(map[base.StoreID]*vitals)}
 	syncTimes := map[base.StoreID]time.Duration{p.self: own.sync}
 	for _, id := range m.cfg.Peers() {
@@ -156,7 +157,7 @@ func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
 		}
 		m.lastFault, m.faultAt = v.Fault, now
 	}
-	if now-m.faultAt < m.rest && p.hasSuccessor() {
+	if now-m.faultAt < m.rest && p.mayRest() {
 		v.Resting = m.lastFault
 	}
 	return v

@@ -111,6 +111,26 @@ func TestARestDoublesWithEachRelapse(t *testing.T) {
 	}
 }
 
+func TestLeadersDoNotMoveInCircles(t *testing.T) {
+	w := newWorld(3)
+	w.delay[1][0] = time.Second
+	w.run(10 * time.Second)
+	w.delay[1][0], w.delay[2][0] = 0, time.Second
+	if got := w.run(12 * time.Second); got != "1" {
+		t.Errorf("the load has followed the leaders to n2, and %q rest", got)
+	}
+
+	w = newWorld(3)
+	w.delay[1][2] = silent
+	w.run(10 * time.Second)
+	w.delay[1][2], w.delay[3][0], w.delay[0][3] = 0, silent, silent
+	for range 10 {
+		if got := w.run(interval); got != "2" {
+			t.Fatalf("two nodes are left that both want to rest, and %q rest", got)
+		}
+	}
+}
+
 func FuzzVitals(f *testing.F) {
 	golden := (&vitals{true, 300 * time.Millisecond, time.Millisecond, map[base.StoreID]time.Duration{2: 0, 3: silent}}).encode()
 	if got := hex.EncodeToString(golden); got != "01ac020102020003e0d403" {

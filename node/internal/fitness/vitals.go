@@ -16,6 +16,8 @@ const (
 	syncLimit   = 50 * time.Millisecond
 	cpuLimit    = 50 * time.Millisecond
 	delayLimit  = 150 * time.Millisecond
+	// blockedAfter is the delay from which a link counts as blocked, and not just full.
+	blockedAfter = 2 * time.Second
 
 	// silent is the delay of a link on which nothing arrives. Measurements are shorter.
 	silent = time.Minute
@@ -145,9 +147,14 @@ func (p *picture) halfConnected() string {
 	return fmt.Sprintf("it has no working link to %s, which other nodes reach; check the network between the two", cut[0])
 }
 
-// slowLinks needs most links to be slow. A single one may only be full, because the peer is catching up.
+// slowLinks needs most links to be slow. A single one may only be full, because the peer is catching up. While a peer rests,
+// the links must even be blocked. The load may have filled that peer's links, and would follow the leaders from node to node.
 func (p *picture) slowLinks() string {
-	slow := p.badLinks(delayLimit)
+	limit := delayLimit
+	if !p.own.resting && p.anyPeer(func(id base.StoreID) bool { return !p.mayLead(id) }) {
+		limit = blockedAfter
+	}
+	slow := p.badLinks(limit)
 	if len(slow) < 2 || 2*len(slow) <= len(p.peers) {
 		return ""
 	}
@@ -162,7 +169,11 @@ func (p *picture) mayLead(id base.StoreID) bool {
 	return v == nil || !v.resting
 }
 
-// hasSuccessor reports whether any peer that this node hears would be a good leader.
-func (p *picture) hasSuccessor() bool {
-	return slices.ContainsFunc(slices.Collect(maps.Keys(p.peers)), p.mayLead)
+// mayRest reports whether a peer can lead instead. If all nodes want to rest, the one with the lowest id does not.
+func (p *picture) mayRest() bool {
+	return p.anyPeer(func(id base.StoreID) bool { return p.mayLead(id) || id < p.self })
+}
+
+func (p *picture) anyPeer(f func(base.StoreID) bool) bool {
+	return slices.ContainsFunc(slices.Collect(maps.Keys(p.peers)), f)
 }

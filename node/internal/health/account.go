@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/placement"
@@ -81,7 +82,11 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 	}
 	caughtUp := among(d, st.CaughtUpAt)
 	for _, r := range d.Replicas {
-		if !base.HasQuorum(d, func(s base.StoreID) bool { return s != r.Store && caughtUp(s) && a.nodes[s].GetUnhealthy() == "" }) {
+		remains := func(s base.StoreID) bool { return s != r.Store && caughtUp(s) && a.nodes[s].GetUnhealthy() == "" }
+		takesPuts := func(o base.ReplicaDesc) bool {
+			return remains(o.Store) && a.nodes[o.Store].GetDiskLevel() != engine.SpaceLow.String()
+		}
+		if !base.HasQuorum(d, remains) || !slices.ContainsFunc(d.Replicas, takesPuts) {
 			a.fragile.Add(d.Shard.String())
 			return
 		}
@@ -91,13 +96,15 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 // addVoters notes for which nodes a shard waits. A voter cannot catch up if it has stopped, or if its shard has lost its quorum, so
 // the shard does not wait for it then.
 func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState) {
-	canLead := st.Leader != 0 || base.HasQuorum(d, among(d, st.LiveAt))
+	if st.Leader == 0 && !base.HasQuorum(d, among(d, st.LiveAt)) {
+		return
+	}
 	for i, r := range d.Replicas {
 		n := a.nodes[r.Store]
 		if n == nil || r.Role == base.RoleLearner {
 			continue
 		}
-		if n.Alive && canLead && st.CaughtUpAt&(1<<i) == 0 && st.FaultedAt&(1<<i) == 0 {
+		if n.Alive && st.CaughtUpAt&(1<<i) == 0 && st.FaultedAt&(1<<i) == 0 {
 			n.ShardsBehind++
 			if st.Leader != 0 {
 				a.lagging[r.Store]++

@@ -45,7 +45,7 @@ type Result struct {
 	OK bool
 	// Detail is a sentence for the operator. For a failure, it names the cause and the remedy.
 	Detail string
-	// Tolerated makes readiness ignore this failure of a Readiness check.
+	// Tolerated makes readiness and the placement driver ignore this failure.
 	Tolerated bool
 }
 
@@ -138,7 +138,7 @@ func (r *Registry) run(in Scope) (out []*pb.HealthCheck) {
 		if res == (Result{}) {
 			continue
 		}
-		if in == inReadyz && !res.OK && (res.Tolerated || c.scope&counted == 0) {
+		if !res.OK && (in == inReadyz && (res.Tolerated || c.scope&counted == 0) || in == Placement && res.Tolerated) {
 			res = Pass("not counted: %s", res.Detail)
 		}
 		out = append(out, res.named(c.name))

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/placement"
 )
 
 const (
@@ -95,9 +96,11 @@ func (w *Watcher) judge(st *pb.ClusterStatusResponse, err error) (r Result, only
 		return Fail("%d shards wait for this node to catch up, or for the repair of the node that it replaces; stop no other node. "+
 			"`shardctl health` and `shardctl balance status` show the progress", st.Nodes[at].ShardsBehind), false
 	}
+	own := st.Nodes[at]
+	mayReplace := w.Empty && own.Commission == "" && own.Draining == placement.DrainNone.String() && st.ShardsUnderReplicated > 0
 	for _, c := range st.Findings {
 		if c.Name == verdict.NodeToSpare && !c.Ok {
-			return Fail("%s", c.Detail), !w.Empty || st.ShardsUnderReplicated == 0
+			return Fail("%s", c.Detail), !mayReplace
 		}
 	}
 	return Pass("ok"), false

@@ -34,7 +34,7 @@ const (
 // says nothing about the time before a leadership began, or before a peer returned. The shard is then in doubt: every entry counts
 // as old, and its followers count as lagging until they have confirmed that they have them.
 //
-// A peer that is down costs nothing per shard. The report leaves it out of its contacts instead.
+// The report leaves a peer that is down out of its contacts, which covers all shards at once.
 type followers struct {
 	next     int // the position of the round-robin check
 	known    map[base.ShardID]*followerProblems
