@@ -58,13 +58,9 @@ func (f *benchFlags) add(c *cobra.Command) {
 
 // set gathers the properties: workload < files < -p < the short forms.
 func (f *benchFlags) set(c *cobra.Command) (ycsb.Properties, error) {
-	p := ycsb.Properties{}
-	// A property file replaces the built-in workload, unless both were asked for.
-	if len(f.files) == 0 || c.Flags().Changed("workload") {
-		var err error
-		if p, err = ycsb.Workload(f.workload); err != nil {
-			return nil, cli.Usagef("%w", err)
-		}
+	p, err := ycsb.Workload(f.workload)
+	if err != nil {
+		return nil, cli.Usagef("%w", err)
 	}
 	for _, file := range f.files {
 		if err := p.Load(file); err != nil {
