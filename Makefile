@@ -3,7 +3,7 @@
 .PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
 
 test: ## all tests but the long end-to-end ones
-	go test ./...
+	CGO_ENABLED=0 go test ./...
 
 MINUTES = 10
 simulate: ## random clusters under random faults, in virtual time, for MINUTES of real time
@@ -44,6 +44,10 @@ release: ## archives, packages, image, chart and manifests, into build/release-V
 
 release-check: ## install, start, upgrade and remove each of them in a throw-away root; the script lists the tools that it takes
 	bash tools/release/check/run.sh $(VERSION) $(CHECKS)
+
+# Benchmarks measure shardd with the compiler's profile, as it is released.
+PROFILE = cmd/shardd/release.pgo
+BUILD_AS_RELEASED = CGO_ENABLED=0 go build -pgo=$(PROFILE) -o build/shardd ./cmd/shardd
 
 bench: ## micro-benchmarks of each stage, with allocations
 	go test -run NONE -bench . -benchmem ./bench ./engine ./shard/apply
@@ -87,23 +91,23 @@ RELEASE = $(shell head -n 1 api/released.txt)
 bench-release: ## updates and gets beside the last release, both clusters up and loaded in turns; about 15 minutes
 	rm -rf build/release && mkdir -p build/release/src
 	git archive $(RELEASE) | tar -x -C build/release/src
-	cd build/release/src && CGO_ENABLED=0 go build -buildvcs=false -o .. ./cmd/shardd
-	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
+	cd build/release/src && CGO_ENABLED=0 go build -buildvcs=false -pgo="$$(ls cmd/shardd/*.pgo)" -o .. ./cmd/shardd
+	$(BUILD_AS_RELEASED)
 	cd bench/peers && go run . builds --old ../../build/release/shardd --new ../../build/shardd $(ARGS)
 
 PGO = cd bench/peers && go run . builds --old ../../build/pgo/shardd --new ../../build/pgo/shardd --turns 1 --turn 8s --records 50000 \
 	--profiles ../../build/pgo
 pgo: ## renew the profile that guides the compiler, from updates and gets on 16 and 2,048 shards and in a keyspace; about 5 minutes
 	rm -rf build/pgo
-	CGO_ENABLED=0 go build -trimpath -pgo=off -o build/pgo/shardd ./cmd/shardd
+	CGO_ENABLED=0 go build -trimpath -o build/pgo/shardd ./cmd/shardd
 	$(PGO) --only update-c64,a-c256,c-c256
 	$(PGO) --only uniform-update-c256 --shards 2048
 	cd bench/peers && go run . keyspaces --shardd ../../build/pgo/shardd --baseline ../../build/pgo/shardd --repeats 1 --duration 8s \
 		--keys 20000 --only get,puts --profiles ../../build/pgo
-	go tool pprof -proto -output cmd/shardd/default.pgo build/pgo/shardd build/pgo/*.pprof
+	go tool pprof -proto -output $(PROFILE) build/pgo/shardd build/pgo/*.pprof
 
 bench-atomic: ## batches over shards, hot keys, and transfers beside etcd's STM
-	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
+	$(BUILD_AS_RELEASED)
 	cd bench/peers && go build -o ../../build/etcdnode ./etcdnode && go run . atomic --shardd ../../build/shardd --etcd ../../build/etcdnode
 
 bench-keyspaces: ## keyspaces beside etcd, both through etcd's own client; about 15 minutes and 45 GiB of disk
@@ -120,5 +124,5 @@ bench-priority: ## small puts alone and beside a bulk import, and gets alone and
 	cd bench/peers && go run . priority --shardctl ../../build/shardctl $(ARGS)
 
 bench-secure: ## updates and gets with TLS and an access document beside a plain cluster; about 10 minutes
-	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
+	$(BUILD_AS_RELEASED)
 	cd bench/peers && go run . builds --secure --old ../../build/shardd --new ../../build/shardd $(ARGS)

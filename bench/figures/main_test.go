@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"flag"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/shardd/shardd/e2e/harness"
@@ -23,7 +25,21 @@ func TestMain(m *testing.M) {
 	if !enabled() {
 		os.Exit(m.Run())
 	}
+	if fullSize() {
+		if err := buildAsReleased(); err != nil {
+			panic(err)
+		}
+	}
 	os.Exit(harness.RunWithBinaries(m))
+}
+
+// buildAsReleased makes the builds of this process use the compiler's profile, unless GOFLAGS has a -pgo of its own.
+func buildAsReleased() error {
+	flags, err := exec.Command("go", "env", "GOFLAGS").Output()
+	if err != nil {
+		return err
+	}
+	return os.Setenv("GOFLAGS", "-pgo=cmd/shardd/release.pgo "+strings.TrimSpace(string(flags)))
 }
 
 func enabled() bool { return os.Getenv("SHARDD_E2E") != "" && !testing.Short() }

@@ -86,15 +86,15 @@ func build(ctx context.Context, system, dir string) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("%w; run this in bench/peers, or give --shardd and --bin", err)
 	}
-	module, pkg := filepath.Join("bench", "peers"), contenderOf(system).pkg
+	module, pkg, profile := filepath.Join("bench", "peers"), contenderOf(system).pkg, "auto"
 	if system == "shardd" {
-		module, pkg = "", "./cmd/shardd"
+		module, pkg, profile = "", "./cmd/shardd", "cmd/shardd/release.pgo"
 	}
 	out, err := filepath.Abs(filepath.Join(dir, system+"node"))
 	if err != nil {
 		return "", err
 	}
-	return out, harness.GoBuild(ctx, filepath.Join(root, module), "-o", out, pkg)
+	return out, harness.GoBuild(ctx, filepath.Join(root, module), "-pgo="+profile, "-o", out, pkg)
 }
 
 // revision names the commit of a shardd binary. Go stamps none into what is built in a linked worktree or from an archive; then

@@ -68,12 +68,14 @@ func (r *release) checkOut(root string) error {
 //go:embed toolchain.txt
 var toolchain string
 
-// compile has the Go tool make static binaries of both commands. GOFLAGS may say what other settings do not undo.
+// compile has the Go tool make static binaries of both commands. Both get the profile, so they share their compiled packages.
+// GOFLAGS may say what other settings do not undo.
 func (r *release) compile(t target) error {
 	fmt.Printf("building for %s/%s\n", t.os, t.arch)
 	_, err := r.command([]string{"CGO_ENABLED=0", "GOFLAGS=", "GOWORK=off", "GOOS=" + t.os, "GOARCH=" + t.arch,
 		"GOTOOLCHAIN=" + strings.TrimSpace(toolchain)},
-		"go", "build", "-trimpath", "-buildvcs=true", "-ldflags=-s -w", "-o", r.binaries(t)+string(filepath.Separator), "./cmd/shardd", "./cmd/shardctl")
+		"go", "build", "-trimpath", "-buildvcs=true", "-pgo=cmd/shardd/release.pgo", "-ldflags=-s -w",
+		"-o", r.binaries(t)+string(filepath.Separator), "./cmd/shardd", "./cmd/shardctl")
 	return err
 }
 

@@ -24,7 +24,7 @@ type kubelet struct {
 func newKubelet(t *testing.T) *kubelet {
 	t.Helper()
 	k := &kubelet{bin: t.TempDir()}
-	build := exec.Command("go", "build", "-C", "../..", "-pgo=off", "-buildvcs=false", "-ldflags=-s -w", "-o", k.bin,
+	build := exec.Command("go", "build", "-C", "../..", "-buildvcs=false", "-ldflags=-s -w", "-o", k.bin,
 		"./cmd/shardd", "./cmd/shardctl")
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("go build: %v: %s", err, out)

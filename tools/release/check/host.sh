@@ -11,6 +11,7 @@ check_files() {
 		for name in shardd shardctl; do
 			file -b "shardd-$VERSION-$target/$name" | grep -E "$kind"
 			go version -m "shardd-$VERSION-$target/$name" | grep -P "^\tmod\t.*\tv$VERSION\t"
+			go version -m "shardd-$VERSION-$target/$name" | grep -P '^\tbuild\t-pgo=.*release.pgo'
 		done
 	done <<-END
 		linux-amd64 ELF.*x86-64.*statically
@@ -152,7 +153,6 @@ check_module() {
 	mapfile -t nested < <(git -C "$REPO" ls-files '*/go.mod' | sed 's|^|:!|; s|/go.mod$||')
 	git -C "$REPO" archive --prefix "$module@v$VERSION/" -o "$at/v$VERSION.zip" HEAD . "${nested[@]}"
 	downloads=$(go env GOMODCACHE)/cache/download
-	# With the flags of the release, its build cache serves for the dependencies.
 	GOPROXY=file://$PWD/proxy,file://$downloads GOSUMDB=off GOMODCACHE=$PWD/modules GOBIN=$PWD CGO_ENABLED=0 GOFLAGS=-trimpath \
 		go install "$module/cmd/...@v$VERSION"
 	./shardd start --data-dir data &
