@@ -12,11 +12,9 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -57,31 +55,47 @@ func withEachKeyspaceFixture(t *testing.T, test func(*testing.T, keyspaceFixture
 }
 
 // start starts a node with an etcd port, a minute after the node of the fixture was killed.
-func (f keyspaceFixture) start(t *testing.T, p *proc) etcdpb.KVClient {
+func (f keyspaceFixture) start(t *testing.T, p *proc) userClient {
 	addr, tune := clusterOf(t).Net.NewAddr(), p.tune
 	p.tune = func(cfg *Config) {
 		if tune != nil {
 			tune(cfg)
 		}
 		cfg.Etcd, cfg.Settings.Backup.Dir = Etcd{Listen: addr, Keyspace: testKeyspace}, filepath.Join(f.dir, "backups")
+		if f.has("backup.keys") {
+			cfg.Settings.Backup.KeyFile = filepath.Join(f.dir, "backup.keys")
+		}
 	}
 	setWall(wire.TimeOf(f.putVersion).Add(time.Minute), p)
 	p.start()
-	conn, err := grpc.NewClient("passthrough:///"+addr, inMemory(t), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
+	return usersAt(dialPort(t, addr, nil), t)
+}
+
+// has reports whether the release has written a file. Older releases have no users, no archive and no encryption.
+func (f keyspaceFixture) has(name string) bool {
+	_, err := os.Stat(filepath.Join(f.dir, name))
+	return err == nil
+}
+
+// checkUsers checks the passwords and permissions, and returns a client that may read all keys.
+func (f keyspaceFixture) checkUsers(t *testing.T, nobody userClient) userClient {
+	t.Helper()
+	if !f.has("root-token.txt") {
+		return nobody
 	}
-	t.Cleanup(func() { _ = conn.Close() })
-	return etcdpb.NewKVClient(conn)
+	reader := nobody.logIn("reader", "reader")
+	reader.must(nil, reader.get("long", false))
+	wantEtcdError(t, "another key", reader.get("short", false), rpctypes.ErrGRPCPermissionDenied)
+	return nobody.logIn("root", "root")
 }
 
 // compare checks that the keys at a revision are those in a file of the fixture.
-func (f keyspaceFixture) compare(t *testing.T, kv etcdpb.KVClient, revision int64, file string) {
+func (f keyspaceFixture) compare(t *testing.T, kv userClient, revision int64, file string) {
 	t.Helper()
 	want := readJSONLines[struct{ Kvs []fixtureKey }](t, filepath.Join(f.dir, file))[0].Kvs
 	var resp *etcdpb.RangeResponse
 	eventually(t, "the keyspace serves", func(ctx context.Context) (err error) {
-		resp, err = kv.Range(ctx, &etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys, Revision: revision})
+		resp, err = kv.Range(withEtcdToken(ctx, kv.token), &etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys, Revision: revision})
 		return err
 	})
 	if len(want) == 0 || len(resp.Kvs) != len(want) {
@@ -99,8 +113,11 @@ func TestAKeyspaceAndRequestIDsOfAnEarlierReleaseOpenWhole(t *testing.T) {
 	withEachKeyspaceFixture(t, func(t *testing.T, f keyspaceFixture) {
 		p, _ := fixtureProc(t, f.dir, 1)
 		kv := f.start(t, p)
+		if token, err := os.ReadFile(filepath.Join(f.dir, "root-token.txt")); err == nil {
+			kv.token = string(token) // a token outlives the upgrade
+		}
 		f.compare(t, kv, 0, "present.json")
-		f.compare(t, kv, 3, "past.json")
+		f.compare(t, f.checkUsers(t, kv), 3, "past.json")
 
 		put, err := p.kv().Put(testContext(t), &pb.PutRequest{Key: []byte("once"), Value: []byte("value"), RequestId: "first"})
 		if err != nil || put.Version != f.putVersion {
@@ -108,7 +125,7 @@ func TestAKeyspaceAndRequestIDsOfAnEarlierReleaseOpenWhole(t *testing.T) {
 		}
 
 		time.Sleep(125 * time.Second)
-		left, err := kv.Range(testContext(t), &etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys})
+		left, err := kv.Range(kv.ctx(), &etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys})
 		if err != nil || len(left.Kvs) != 2 || string(left.Kvs[0].Key) != "long" {
 			t.Errorf("after the short lease has ended, the keys are %v: %v", left.GetKvs(), err)
 		}
@@ -116,18 +133,30 @@ func TestAKeyspaceAndRequestIDsOfAnEarlierReleaseOpenWhole(t *testing.T) {
 }
 
 func TestAKeyspaceInABackupOfAnEarlierReleaseIsRestored(t *testing.T) {
+	withEachKeyspaceFixture(t, func(t *testing.T, f keyspaceFixture) { f.restore(t, &pb.RestoreRequest{Url: "prod"}) })
+}
+
+func TestTheArchiveOfAnEarlierReleaseIsReplayed(t *testing.T) {
 	withEachKeyspaceFixture(t, func(t *testing.T, f keyspaceFixture) {
-		p := newProc(t, "target")
-		kv := f.start(t, p)
-		initAll(t, p, []*proc{p}, 1)
-		settled(t, p, 1)
-		progress, err := pb.NewRestoreServiceClient(p.conn).Restore(testContext(t), &pb.RestoreRequest{Url: "prod"})
-		for err == nil {
-			_, err = progress.Recv()
+		if !f.has("backups/continuous") {
+			t.Skip("this release has no continuous backups")
 		}
-		if !errors.Is(err, io.EOF) {
-			t.Fatal(err)
-		}
-		f.compare(t, kv, 0, "present.json")
+		f.restore(t, &pb.RestoreRequest{Url: "continuous", At: "latest"})
 	})
+}
+
+// restore restores into a new cluster, and checks its keys and users.
+func (f keyspaceFixture) restore(t *testing.T, req *pb.RestoreRequest) {
+	p := newProc(t, "target")
+	kv := f.start(t, p)
+	initAll(t, p, []*proc{p}, 1)
+	settled(t, p, 1)
+	progress, err := pb.NewRestoreServiceClient(p.conn).Restore(testContext(t), req)
+	for err == nil {
+		_, err = progress.Recv()
+	}
+	if !errors.Is(err, io.EOF) {
+		t.Fatal(err)
+	}
+	f.compare(t, f.checkUsers(t, kv), 0, "present.json")
 }

@@ -46,7 +46,7 @@ func unpack(t *testing.T, name string) (dir string) {
 		} else if err == nil {
 			var b []byte
 			if b, err = io.ReadAll(r); err == nil {
-				err = os.WriteFile(filepath.Join(dir, h.Name), b, 0o644)
+				err = os.WriteFile(filepath.Join(dir, h.Name), b, 0o600)
 			}
 		}
 		if err != nil {
@@ -149,7 +149,7 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 	for _, release := range []struct {
 		name    string
 		version clusterversion.Version // that its clusters are at
-	}{{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}, {"052e249f", clusterversion.V4}} {
+	}{{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}, {"052e249f", clusterversion.V4}, {"6c442d71", clusterversion.V5}} {
 		runInVirtualTime(t, release.name, func(t *testing.T) {
 			from := filepath.Join("testdata", release.name)
 			dir := unpack(t, filepath.Join(from, "cluster.tar.gz"))
