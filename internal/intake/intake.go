@@ -52,8 +52,8 @@ type Accounts interface {
 	// The error says why there may be no more.
 	Enter(host, principal string) (leave func(), err error)
 	// Refused is told with the error of Enter that a connection is closed for it. It returns the frames that answer the only
-	// request that was looked at; stream 0: there is none.
-	Refused(why error, stream uint32) []byte
+	// request that was looked at, which has the given stream and path. The stream is 0 if there is none.
+	Refused(why error, stream uint32, path string) []byte
 }
 
 // Other is who is at the other end of a connection, as far as its opening shows.
@@ -126,7 +126,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		l.open.Store(from, c)
 		out, ok := l.admit(c)
 		if out != nil {
-			go out.turnAway(0, trialLeast) // Accept must not wait for a client that does not read
+			go out.turnAway(0, "", trialLeast) // Accept must not wait for a client that does not read
 		}
 		if !ok {
 			l.open.CompareAndDelete(from, c)
@@ -173,7 +173,7 @@ func (l *Listener) Confirm(accepted net.Conn) error {
 		l.turnedAway()
 		return errTurnedAway
 	}
-	l.cfg.Accounts.Refused(why, 0)
+	l.cfg.Accounts.Refused(why, 0, "")
 	return why
 }
 
@@ -355,7 +355,7 @@ func (c *conn) Read(b []byte) (int, error) {
 	if first {
 		isNode := c.other.MayBeNode && c.l.cfg.Node(path)
 		if !c.l.asked(c, isNode) {
-			c.turnAway(c.frames.first, trialMost)
+			c.turnAway(c.frames.first, path, trialMost)
 			return 0, errTurnedAway
 		}
 		if isNode {
@@ -399,7 +399,7 @@ func (c *conn) leave() {
 //
 // The write may take as long as wait. That must be far longer than a busy machine delays a goroutine, because the write is not
 // even tried once its deadline has passed.
-func (c *conn) turnAway(stream uint32, wait time.Duration) {
+func (c *conn) turnAway(stream uint32, path string, wait time.Duration) {
 	c.once.Do(func() {
 		c.l.mu.Lock()
 		inner, why := c.inner, c.over
@@ -407,7 +407,7 @@ func (c *conn) turnAway(stream uint32, wait time.Duration) {
 		last := goAway
 		if why == nil {
 			c.l.turnedAway()
-		} else if answer := c.l.cfg.Accounts.Refused(why, stream); stream != 0 {
+		} else if answer := c.l.cfg.Accounts.Refused(why, stream, path); stream != 0 {
 			last = answer
 		}
 		if err := c.Conn.SetWriteDeadline(time.Now().Add(wait)); err == nil && inner != nil {
@@ -420,7 +420,7 @@ func (c *conn) turnAway(stream uint32, wait time.Duration) {
 // expire ends a trial that has brought nothing.
 func (c *conn) expire() {
 	if c.l.giveUp(c) {
-		c.turnAway(0, trialMost)
+		c.turnAway(0, "", trialMost)
 	}
 }
 

@@ -39,7 +39,7 @@ func (l *Lobby) Adopt(from, principal string) (*Slot, error) {
 	main.mu.Unlock()
 	switch why := s.place.over; {
 	case why != nil:
-		main.cfg.Accounts.Refused(why, 0)
+		main.cfg.Accounts.Refused(why, 0, "")
 		return nil, why
 	case !ok:
 		main.turnedAway()

@@ -103,7 +103,7 @@ func (q *Quotas) Enter(host, principal string) (leave func(), err error) {
 }
 
 // Refused implements intake.Accounts.
-func (q *Quotas) Refused(why error, stream uint32) []byte {
+func (q *Quotas) Refused(why error, stream uint32, _ string) []byte {
 	return transport.LastAnswer(stream, overLimit(why.(*quota.Refusal)))
 }
 

@@ -9,7 +9,9 @@ import (
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
+	"github.com/shardd/shardd/transport"
 )
 
 // nodeHeader returns the header of a response that concerns no keyspace.
@@ -53,17 +55,61 @@ func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest
 	}
 	isPrincipal := c.conn.auth.UsesTokens() && c.conn.auth.Identify(r.Password).Admitted()
 	c.caller = c.conn.auth.Identify("") // a client that logs in again still sends its old token
+	inactive := false
 	if !isPrincipal && c.caller.MayBeUser() {
 		resp, decided, err := s.logInAsUser(c, member, name, r)
 		if decided {
 			return resp, err
 		}
+		inactive = status.Code(err) == codes.FailedPrecondition && !errors.Is(err, rpctypes.ErrGRPCAuthNotEnabled)
 	}
 	token, err := c.conn.auth.Authenticate(name, r.Name, r.Password)
+	// The password may be right. But a stranger who chooses the keyspace by a host name must not learn that it exists.
+	if inactive && err == authz.ErrLoginFailed && s.cfg.Port.Keyspace != "" {
+		return nil, errInactiveAtLogin
+	}
 	if err != nil {
 		return nil, denial(err)
 	}
 	return &etcdpb.AuthenticateResponse{Header: nodeHeader(member), Token: token}, nil
+}
+
+var errInactiveAtLogin = status.Error(codes.Unavailable, "the keyspace is not active (see `shardctl keyspace list`)")
+
+// clientError returns the error that the caller of a unary RPC gets. It changes only the transient failures of a login.
+//
+// etcd's Go client logs in whenever it opens a stream, and ends all watches for good unless a failure has the code Unavailable or
+// Internal. It drops the code of every error whose text it knows, so the text must differ from etcd's too.
+func (m *method) clientError(ctx context.Context, err error) error {
+	if !m.login {
+		return err
+	}
+	if errors.Is(err, rpctypes.ErrGRPCNoLeader) && header(ctx, rpctypes.MetadataRequireLeaderKey) == rpctypes.MetadataHasLeader {
+		return err // the caller has asked for its watch to end with this error
+	}
+	switch s := status.Convert(err); s.Code() {
+	case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded, codes.Canceled:
+		if ctx.Err() == nil {
+			return retryLogin(s.Message())
+		}
+	}
+	return err
+}
+
+func retryLogin(why string) error {
+	return status.Error(codes.Unavailable, "cannot log in now, try again: "+why)
+}
+
+// accounts applies the rule of clientError to a connection above its caller's limit, whose call reaches no interceptor.
+type accounts struct{ *authz.Quotas }
+
+// Refused implements intake.Accounts.
+func (a accounts) Refused(why error, stream uint32, path string) []byte {
+	frames := a.Quotas.Refused(why, stream, path) // counts the refusal
+	if path == etcdpb.Auth_Authenticate_FullMethodName {
+		return transport.LastAnswer(stream, retryLogin(why.Error()))
+	}
+	return frames
 }
 
 // logInAsUser decides a login, unless the call has no keyspace in which authentication is enabled.

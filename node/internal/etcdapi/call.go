@@ -71,7 +71,7 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	}()
 	c, err = s.enter(ctx, m, req.(proto.Message))
 	if err != nil {
-		return nil, err
+		return nil, m.clientError(ctx, err)
 	}
 	defer c.done()
 	defer c.output.Release()
@@ -84,7 +84,7 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	resp, err := handler(c, req)
 	c.record(m, req.(proto.Message), err)
 	if err != nil {
-		return nil, err
+		return nil, m.clientError(ctx, err)
 	}
 	if spilled := c.output.Spilled; spilled != nil {
 		c.output.Spilled = nil

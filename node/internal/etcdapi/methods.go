@@ -28,6 +28,7 @@ type policy struct {
 	public  bool        // anybody may call it, and it has no keyspace
 	audited bool        // calls that are allowed are recorded too
 	waits   bool        // a unary call may wait without limit, so it ends like a stream
+	login   bool        // clients must retry its transient failures; see clientError
 	refusal error       // the RPC is not served
 }
 
@@ -85,7 +86,7 @@ var policies = map[string]policy{
 	"Maintenance/Downgrade":  refused("the version of a keyspace is that of its Shardd cluster: see `shardctl upgrade status`"),
 
 	"Auth/AuthStatus":           {public: true},
-	"Auth/Authenticate":         {public: true},
+	"Auth/Authenticate":         {public: true, login: true},
 	"Auth/AuthEnable":           {admin: true, audited: true},
 	"Auth/AuthDisable":          {admin: true, audited: true},
 	"Auth/UserAdd":              {admin: true, audited: true},

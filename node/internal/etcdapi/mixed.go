@@ -1,6 +1,7 @@
 package etcdapi
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"io"
@@ -49,10 +50,12 @@ var errNeedsHTTP2 = status.Error(codes.InvalidArgument, "gRPC needs HTTP/2: let 
 
 func (s *Server) serveMixedCall(w http.ResponseWriter, r *http.Request) {
 	if why := connOf(r.Context()).refusal; why != nil {
+		m := cmp.Or(s.methods[r.URL.Path], s.unknown)
+		refusal := status.Convert(m.clientError(r.Context(), status.Error(codes.ResourceExhausted, why.Error())))
 		h := w.Header()
 		h.Set("Content-Type", "application/grpc")
-		h.Set("Grpc-Status", strconv.Itoa(int(codes.ResourceExhausted)))
-		h.Set("Grpc-Message", url.PathEscape(why.Error()))
+		h.Set("Grpc-Status", strconv.Itoa(int(refusal.Code())))
+		h.Set("Grpc-Message", url.PathEscape(refusal.Message()))
 		h.Set("Connection", "close")
 		return
 	}

@@ -164,7 +164,7 @@ func New(cfg Config) (*Server, error) {
 	s.stopped, s.stop = context.WithCancel(context.Background())
 	s.draining, s.drain = context.WithCancel(s.stopped)
 	s.intake = intake.Listen(cfg.Listener, intake.Config{
-		Conns: cfg.Limits.Connections, Remedy: cfg.Limits.MoreConnections, Accounts: cfg.Authorizer.Quotas, Opened: true,
+		Conns: cfg.Limits.Connections, Remedy: cfg.Limits.MoreConnections, Accounts: accounts{cfg.Authorizer.Quotas}, Opened: true,
 		MessageBytes: cfg.Limits.MessageBytes, MaxMessage: maxMessageBytes, UserTimeout: transport.ClientUserTimeout,
 		Node: func(string) bool { return false }, Logger: cfg.Logger, Registerer: cfg.Registerer, Subsystem: "etcd",
 	})
