@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -85,8 +86,8 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 
 	var compose struct {
 		Services map[string]struct {
-			Entrypoint, Command []string
-			Init                bool
+			Entrypoint, Command, Volumes []string
+			Init                         bool
 		}
 	}
 	if err := yaml.Unmarshal([]byte(packaged(t, "image/compose.yaml")), &compose); err != nil {
@@ -101,6 +102,11 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 			}
 			if !s.Init {
 				t.Errorf("compose.yaml: %s runs as process 1, which a crash ends with exit code 2", name)
+			}
+			for _, dir := range []string{"/tmp", "/.config"} {
+				if !slices.Contains(s.Volumes, dir) || !strings.Contains(packaged(t, "image/Dockerfile"), "--chown=65532:65532 data "+dir+"\n") {
+					t.Errorf("compose.yaml: shardctl cannot write to %s in %s", dir, name)
+				}
 			}
 			nodes++
 		}

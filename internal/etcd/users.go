@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd/api/authpb"
 	pb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
@@ -101,7 +102,8 @@ func (l *live) Users(ctx context.Context) (*sharddv1.KeyspaceUsers, error) {
 	}
 	file, err := os.CreateTemp("", "etcd-snapshot-")
 	if err != nil {
-		return nil, err
+		return nil, cli.Fail(cli.ExitFailed, "Set TMPDIR to a writable directory with room for etcd's database, or pass --skip-users.",
+			"etcd's users can be read only from a snapshot, which needs a temporary file: %v", err)
 	}
 	defer os.Remove(file.Name())
 	err = l.c.saveSnapshot(ctx, file)

@@ -25,8 +25,11 @@ func (r *release) helmChart() error {
 		return err
 	}
 	root := schemaOf(defaults)
-	root.Properties["global"] = schema{Type: "object"}    // Helm passes it to a chart that is part of another one
-	root.Properties["resources"] = schema{Type: "object"} // Kubernetes knows more resources than the defaults name
+	root.Properties["global"] = schema{Type: "object"} // Helm passes it to a chart that is part of another one
+	// Kubernetes knows more fields of these than the defaults name.
+	for _, name := range []string{"resources", "podSecurityContext", "securityContext", "startupProbe", "livenessProbe", "readinessProbe"} {
+		root.Properties[name] = schema{Type: "object"}
+	}
 	text, err := json.MarshalIndent(root, "", "  ")
 	if err != nil {
 		return err
@@ -119,6 +122,7 @@ func (r *release) manifests() error {
 // helmRelease is one installation of the chart, which templates see as .Release.
 type helmRelease struct {
 	Name      string
+	Namespace string
 	Revision  int
 	IsInstall bool
 }
@@ -150,7 +154,9 @@ func (r *release) render(as helmRelease, v values) (map[string]string, error) {
 		if err != nil {
 			return nil, err
 		}
-		objects[file.Name()] = strings.TrimSpace(text)
+		if object := strings.TrimSpace(text); object != "" {
+			objects[file.Name()] = object
+		}
 	}
 	return objects, nil
 }

@@ -198,7 +198,7 @@ func TestTheProgramsAcceptWhatTheChartGivesThem(t *testing.T) {
 		t.Run(e.name, func(t *testing.T) { k.checkPods(t, install(t, firstInstall, withDefaults(t, e.values))) })
 	}
 	t.Run("all switches", func(t *testing.T) {
-		v := withDefaults(t, `backup: {url: prod, claim: shared}`)
+		v := withDefaults(t, `{backup: {url: prod, claim: shared}, networkPolicy: {httpClients: [{podSelector: {}}]}}`)
 		switchOn(v)
 		k.checkPods(t, install(t, firstInstall, v))
 	})

@@ -16,6 +16,7 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	batchv1 "k8s.io/api/batch/v1"
 	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
 	policyv1 "k8s.io/api/policy/v1"
 	"sigs.k8s.io/yaml"
 )
@@ -27,7 +28,10 @@ type example struct {
 }
 
 var examples = []example{
-	{name: "defaults", values: `{}`, has: []string{"image: shardd:1.2.3"}, lacks: []string{"--tls", "--etcd", "--backup", "volumes:"}},
+	{name: "defaults", values: `{}`, has: []string{"image: shardd:1.2.3"}, lacks: []string{"--tls", "--etcd", "--backup", "projected:",
+		"imagePullPolicy", "kind: ServiceAccount", "PodMonitor", "NetworkPolicy"}},
+	{name: "pods", values: podValues},
+	{name: "monitored", values: monitoredValues},
 	{name: "one node", values: `{replicas: 1, spread: {machines: preferred}, etcd: {enabled: true}}`,
 		has: []string{"preferredDuring", `"keyspace","create","default"`}, lacks: []string{"requiredDuring"}},
 	{name: "folder", values: `
@@ -67,7 +71,7 @@ settings: {http-data: off, pprof: true, cache: 1GiB, split-load-requests: 100000
 }
 
 var (
-	firstInstall = helmRelease{Name: "shardd", Revision: 1, IsInstall: true}
+	firstInstall = helmRelease{Name: "shardd", Namespace: "default", Revision: 1, IsInstall: true}
 	thisCheckout = &release{src: "../..", version: "1.2.3"}
 )
 
@@ -88,7 +92,9 @@ func withDefaults(t *testing.T, text string) values {
 	var merge func(into, from values)
 	merge = func(into, from values) {
 		for name, v := range from {
-			if inner, ok := into[name].(values); ok {
+			if v == nil {
+				delete(into, name)
+			} else if inner, ok := into[name].(values); ok {
 				merge(inner, v.(values))
 			} else {
 				into[name] = v
@@ -105,6 +111,9 @@ type objects struct {
 	set      appsv1.StatefulSet
 	budget   policyv1.PodDisruptionBudget
 	job      batchv1.Job
+	account  corev1.ServiceAccount
+	policy   networkingv1.NetworkPolicy
+	monitor  podMonitor
 	services map[string]corev1.Service
 }
 
@@ -124,7 +133,8 @@ func decode(t *testing.T, docs []string) objects {
 		check(t, yaml.Unmarshal([]byte(doc), &kind))
 		var service corev1.Service
 		into := map[string]any{"v1 Service": &service, "apps/v1 StatefulSet": &o.set, "policy/v1 PodDisruptionBudget": &o.budget,
-			"batch/v1 Job": &o.job}[kind.APIVersion+" "+kind.Kind]
+			"batch/v1 Job": &o.job, "v1 ServiceAccount": &o.account, "networking.k8s.io/v1 NetworkPolicy": &o.policy,
+			"monitoring.coreos.com/v1 PodMonitor": &o.monitor}[kind.APIVersion+" "+kind.Kind]
 		if into == nil {
 			t.Fatalf("unexpected %q of %q", kind.Kind, kind.APIVersion)
 		}
@@ -166,8 +176,14 @@ func (o objects) checkNames(t *testing.T) {
 			t.Errorf("service %s and the node disagree about the etcd port", name)
 		}
 	}
+	if o.policy.Name != "" {
+		selectors["the network policy"] = o.policy.Spec.PodSelector.MatchLabels
+	}
+	if o.monitor.Kind != "" {
+		selectors["the monitor"] = o.monitor.Spec.Selector.MatchLabels
+	}
 	for what, selector := range selectors {
-		if len(selector) == 0 || !maps.Equal(selector, pod.Labels) || maps.Equal(selector, o.job.Spec.Template.Labels) {
+		if len(selector) != 1 || !selects(selector, pod.Labels) || selects(selector, o.job.Spec.Template.Labels) {
 			t.Errorf("%s selects %v, which are not the nodes", what, selector)
 		}
 	}
@@ -273,28 +289,37 @@ volumeClaimTemplates:
 func TestBadValuesAreRejectedWithTheRemedy(t *testing.T) {
 	const s3 = `endpoint: "https://s3.example.com"`
 	for text, want := range map[string]string{
-		`fullnameOverride: db.prod`:                               "set fullnameOverride",
-		`replicas: 0`:                                             "at least 1",
-		`spread: {zones: always}`:                                 `spread.zones is "always"`,
-		`tls: {secret: nodes}`:                                    "needed together",
-		`tls: {adminSecret: admin}`:                               "needed together",
-		`etcd: {keyspace: prod}`:                                  "set etcd.enabled",
-		`etcd: {enabled: true, keyspace: Prod}`:                   "lower-case",
-		`etcd: {enabled: true, advertise: "https://db:2379"}`:     "without a scheme",
-		`backup: {claim: shared, incremental: true}`:              "backup.incremental has no effect",
-		`backup: {url: prod}`:                                     "set backup.claim",
-		`backup: {url: /mnt/prod, claim: shared}`:                 "backup.url must be",
-		`backup: {url: "s3://id:key@bucket/prod"}`:                "without credentials",
-		`backup: {url: "s3://bucket/prod", claim: shared}`:        "set backup.s3.endpoint",
-		`backup: {url: prod, claim: shared, cron: daily}`:         "five fields",
-		`backup: {url: prod, claim: shared, keep: 0}`:             "at least 1",
-		`backup: {keySecret: keys}`:                               "without a place for backups",
-		`backup: {s3: {credentialsSecret: s3}}`:                   "without backup.s3.endpoint",
-		`backup: {s3: {endpoint: s3.example.com}}`:                "must have the form",
-		`backup: {s3: {` + s3 + `}}`:                              "one source of credentials",
-		`settings: {data-dir: /other}`:                            "settings.data-dir contradicts the flag --data-dir",
-		`{settings: {labels: rack=1}, spread: {zoneLabel: true}}`: "settings.labels contradicts",
-		`settings: {labels: {rack: a}}`:                           "settings.labels must be one value",
+		`fullnameOverride: db.prod`:                        "set fullnameOverride",
+		`image: {pullPolicy: always}`:                      "give Always",
+		`podLabels: {app.kubernetes.io/name: db}`:          "set fullnameOverride instead",
+		`serviceAccount: {annotations: {role: a}}`:         "set serviceAccount.create",
+		`readinessProbe: null`:                             "keep that probe",
+		`livenessProbe: {httpGet: {path: /readyz}}`:        "use /livez",
+		`extraVolumes: [{name: data}]`:                     "choose another name",
+		`extraVolumeMounts: [{name: a, mountPath: /tmp/}]`: "tmpVolume",
+		`podMonitor: {enabled: true, tlsSecret: client}`:   "set both",
+		`replicas: 0`:                                                   "at least 1",
+		`spread: {zones: always}`:                                       `spread.zones is "always"`,
+		`tls: {secret: nodes}`:                                          "needed together",
+		`tls: {adminSecret: admin}`:                                     "needed together",
+		`etcd: {keyspace: prod}`:                                        "set etcd.enabled",
+		`etcd: {enabled: true, keyspace: Prod}`:                         "lower-case",
+		`etcd: {enabled: true, advertise: "https://db:2379"}`:           "without a scheme",
+		`backup: {claim: shared, incremental: true}`:                    "backup.incremental has no effect",
+		`backup: {url: prod}`:                                           "set backup.claim",
+		`backup: {url: /mnt/prod, claim: shared}`:                       "backup.url must be",
+		`backup: {url: "s3://id:key@bucket/prod"}`:                      "without credentials",
+		`backup: {url: "s3://bucket/prod", claim: shared}`:              "set backup.s3.endpoint",
+		`backup: {url: prod, claim: shared, cron: daily}`:               "five fields",
+		`backup: {url: prod, claim: shared, keep: 0}`:                   "at least 1",
+		`backup: {keySecret: keys}`:                                     "without a place for backups",
+		`backup: {s3: {credentialsSecret: s3}}`:                         "without backup.s3.endpoint",
+		`backup: {s3: {endpoint: s3.example.com}}`:                      "must have the form",
+		`backup: {s3: {` + s3 + `}}`:                                    "one source of credentials",
+		`settings: {data-dir: /other}`:                                  "settings.data-dir contradicts the flag --data-dir",
+		`{settings: {labels: rack=1}, spread: {zoneLabel: true}}`:       "settings.labels contradicts",
+		`settings: {labels: {rack: a}}`:                                 "settings.labels must be one value",
+		`{podMonitor: {enabled: true}, networkPolicy: {enabled: true}}`: "networkPolicy.httpClients",
 		`{settings: {backup-s3-auth: web-identity}, backup: {s3: {credentialsSecret: s3, ` + s3 + `}}}`: "one source of credentials",
 	} {
 		if _, err := thisCheckout.render(firstInstall, withDefaults(t, text)); err == nil || !strings.Contains(err.Error(), want) {

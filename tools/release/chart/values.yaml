@@ -7,6 +7,7 @@ replicas: 3
 image:
   repository: shardd
   tag: "" # the default is the version of the chart
+  pullPolicy: "" # Always, IfNotPresent or Never; the default is that of Kubernetes
   pullSecrets: [] # names of Secrets
 
 # The volume of each node. Kubernetes rejects a change to these values after the installation.
@@ -30,8 +31,71 @@ spread:
 
 nodeSelector: {}
 tolerations: []
-podAnnotations: {}
+# These rules are added to the one from spread.machines. The Job gets only nodeAffinity.
+affinity: {}
+priorityClassName: ""
+
+commonLabels: {} # of all objects and pods, but not of the volumes
+podLabels: {} # of the pods of the nodes and of the Job
+podAnnotations: {} # of the pods of the nodes
+
 serviceAccountName: "" # of the nodes, for example for a role that may use S3
+serviceAccount:
+  create: false # its name is serviceAccountName, or else that of the StatefulSet
+  annotations: {}
+  automountToken: false # Shardd does not call the Kubernetes API, but an injected sidecar may
+
+# Of the nodes and of the Job. Your fields are merged with these, and null removes one.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# These are merged in the same way. The node serves both paths without TLS, even when it has certificates.
+startupProbe: # crash recovery can be slow, and a restart would only start it over
+  httpGet: {path: /livez, port: http}
+  periodSeconds: 5
+  timeoutSeconds: 4
+  failureThreshold: 720
+livenessProbe: # fails while the disk hangs
+  httpGet: {path: /livez, port: http}
+  periodSeconds: 10
+  timeoutSeconds: 4
+  failureThreshold: 18
+readinessProbe: # fails until the node's replicas have caught up
+  httpGet: {path: /readyz, port: http}
+  periodSeconds: 5
+  timeoutSeconds: 4
+  failureThreshold: 2
+
+# Added to the pods of the nodes, in the form of Kubernetes' env, envFrom, volumes and volumeMounts.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+# The source of the volume at /tmp, such as {emptyDir: {sizeLimit: 10Gi}}. The default is an emptyDir without a limit.
+tmpVolume: {}
+
+# A PodMonitor for the Prometheus Operator.
+podMonitor:
+  enabled: false
+  labels: {} # by which your Prometheus selects it
+  interval: 15s
+  tlsSecret: "" # with TLS: Secret with tls.crt and tls.key of a client, which needs no grants
+
+# A NetworkPolicy for connections to the nodes. It always admits the nodes and the Job. Both lists have the form of a rule's "from",
+# but an empty list admits nobody else.
+networkPolicy:
+  enabled: false
+  clients: [{podSelector: {}}] # may reach the gRPC port and the etcd port; the default is all pods of the namespace
+  httpClients: [] # may reach the HTTP port, which has the metrics and the console
 
 # The Service NAME-client, which routes to the nodes that are ready.
 service:

@@ -75,6 +75,7 @@ check_image() {
 
 	"${buildah[@]}" run node $entrypoint &
 	first_use "${buildah[@]}" run client shardctl
+	"${buildah[@]}" run client shardctl debug zip /tmp/report.zip
 	stop_container
 
 	write_old_data old
@@ -126,7 +127,8 @@ check_helm() {
 	local helm=(env HOME="$PWD" helm --kubeconfig /dev/null --kube-apiserver https://127.0.0.1:6443 --kube-ca-file certs/apiserver.crt
 		--kube-token check)
 	local features=(--set tls.secret=nodes,tls.adminSecret=admin,etcd.enabled=true,spread.zoneLabel=true
-		--set backup.url=prod,backup.claim=shared,backup.keySecret=keys,backup.incremental=true)
+		--set backup.url=prod,backup.claim=shared,backup.keySecret=keys,backup.incremental=true
+		--set networkPolicy.enabled=true,serviceAccount.create=true,commonLabels.team=storage,image.pullPolicy=Always)
 	hash helm
 	start_apiserver
 	"${helm[@]}" template other "$chart" "${features[@]}" | "${kubectl[@]}" apply --validate=strict --dry-run=server -f -

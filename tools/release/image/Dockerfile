@@ -8,6 +8,9 @@ COPY etc/ /etc/
 COPY ${TARGETARCH}/ /usr/bin/
 # A new volume inherits the owner of the directory that it is mounted on.
 COPY --chown=65532:65532 data /data
+# shardctl writes temporary files and its contexts to these directories, which begin empty too.
+COPY --chown=65532:65532 data /tmp
+COPY --chown=65532:65532 data /.config
 USER 65532:65532
 ENV PATH=/usr/bin HOME=/ SHARDD_DATA_DIR=/data SHARDD_LISTEN=0.0.0.0:7400 SHARDD_HTTP=0.0.0.0:7410
 # A node that listens on 0.0.0.0 needs an advertised address. This value suits a single node. In a cluster, set it for

@@ -22,15 +22,15 @@ services: # with --join, a node that has lost its volume returns as a new node
     <<: *node
     command: [start, --advertise=n1:7400, "--join=n2:7400,n3:7400"]
     ports: ["127.0.0.1:7400:7400", "127.0.0.1:7410:7410"]
-    volumes: ["n1:/data"]
+    volumes: ["n1:/data", /tmp, /.config]
   n2:
     <<: *node
     command: [start, --advertise=n2:7400, "--join=n1:7400,n3:7400"]
-    volumes: ["n2:/data"]
+    volumes: ["n2:/data", /tmp, /.config]
   n3:
     <<: *node
     command: [start, --advertise=n3:7400, "--join=n1:7400,n2:7400"]
-    volumes: ["n3:/data"]
+    volumes: ["n3:/data", /tmp, /.config]
   init: # creates the cluster and exits; running it again changes nothing
     image: shardd:0.0.0-dev
     entrypoint: [/usr/bin/shardctl]

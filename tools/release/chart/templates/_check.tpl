@@ -1,5 +1,8 @@
 {{/* Rejects values that are out of range or contradict each other. The schema of a released chart rejects unknown names and wrong types. */}}
 {{- define "shardd.check" }}
+{{- if not (hasKey .Values "serviceAccount") }}
+  {{- fail "the defaults of this chart are missing: upgrade with --reset-then-reuse-values instead of --reuse-values" }}
+{{- end }}
 {{- $name := include "shardd.name" . }}
 {{- if not (regexMatch "^[a-z]([a-z0-9-]{0,50}[a-z0-9])?$" $name) }}
   {{- fail (printf "%q cannot name a StatefulSet and a Service: set fullnameOverride to at most 52 lower-case letters, digits and hyphens that begin with a letter" $name) }}
@@ -10,6 +13,47 @@
 {{- range $key, $value := pick .Values.spread "machines" "zones" }}
   {{- if not (has $value (list "required" "preferred")) }}
     {{- fail (printf "spread.%s is %q: give required or preferred" $key $value) }}
+  {{- end }}
+{{- end }}
+
+{{- if not (has .Values.image.pullPolicy (list "" "Always" "IfNotPresent" "Never")) }}
+  {{- fail (printf "image.pullPolicy is %q: give Always, IfNotPresent or Never" .Values.image.pullPolicy) }}
+{{- end }}
+{{- range $key, $labels := pick .Values "commonLabels" "podLabels" }}
+  {{- if hasKey $labels "app.kubernetes.io/name" }}
+    {{- fail (printf "%s has app.kubernetes.io/name, by which the chart selects its pods: set fullnameOverride instead" $key) }}
+  {{- end }}
+{{- end }}
+{{- if and .Values.serviceAccount.annotations (not .Values.serviceAccount.create) }}
+  {{- fail "serviceAccount.annotations has no effect on an existing account: set serviceAccount.create to true" }}
+{{- end }}
+
+{{- if not (get .Values "readinessProbe") }}
+  {{- fail "without readinessProbe, an upgrade would stop a node before the last one has caught up: keep that probe" }}
+{{- end }}
+{{- range $key, $probe := pick .Values "startupProbe" "livenessProbe" }}
+  {{- if contains "/readyz" (toJson $probe) }}
+    {{- fail (printf "%s asks /readyz, so Kubernetes would restart a node that is catching up: use /livez" $key) }}
+  {{- end }}
+{{- end }}
+
+{{- range .Values.extraVolumes }}
+  {{- if has .name (list "data" "tmp" "secrets" "backups") }}
+    {{- fail (printf "extraVolumes has the name %s, which the chart uses itself: choose another name" .name) }}
+  {{- end }}
+{{- end }}
+{{- range .Values.extraVolumeMounts }}
+  {{- if has (clean .mountPath) (list "/data" "/tmp") }}
+    {{- fail (printf "extraVolumeMounts has the path %s, which the chart mounts itself: set storage or tmpVolume instead" .mountPath) }}
+  {{- end }}
+{{- end }}
+
+{{- if .Values.podMonitor.enabled }}
+  {{- if ne (empty .Values.tls.secret) (empty .Values.podMonitor.tlsSecret) }}
+    {{- fail "Prometheus needs a certificate if the nodes use TLS, and only then: set both tls.secret and podMonitor.tlsSecret, or neither" }}
+  {{- end }}
+  {{- if and .Values.networkPolicy.enabled (not .Values.networkPolicy.httpClients) }}
+    {{- fail "the NetworkPolicy would keep Prometheus from the metrics: add its pods to networkPolicy.httpClients" }}
   {{- end }}
 {{- end }}
 

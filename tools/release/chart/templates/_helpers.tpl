@@ -7,26 +7,28 @@ Sprig's functions, include and toYaml, and only the fields of .Release and .Char
 {{ .Values.fullnameOverride | default .Release.Name }}
 {{- end }}
 
-{{/* These labels are also the selector, which Kubernetes does not allow to change. */}}
-{{- define "shardd.labels" -}}
+{{/* Kubernetes does not allow the selector of the nodes to change. */}}
+{{- define "shardd.selector" -}}
 {app.kubernetes.io/name: {{ include "shardd.name" . | quote }}}
 {{- end }}
 
-{{- define "shardd.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- define "shardd.labels" -}}
+{{ merge (dict "app.kubernetes.io/name" (include "shardd.name" .)) .Values.commonLabels | toJson }}
+{{- end }}
+
+{{- define "shardd.serviceAccount" -}}
+{{ .Values.serviceAccountName | default (ternary (include "shardd.name" .) "" .Values.serviceAccount.create) }}
 {{- end }}
 
 {{/* The fields that the pods of the nodes and of the Job have in common. */}}
 {{- define "shardd.pod" -}}
-automountServiceAccountToken: false
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.podSecurityContext }}
+securityContext: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
@@ -41,11 +43,15 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{- define "shardd.containerSecurity" -}}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+{{/* The fields that all containers have in common. */}}
+{{- define "shardd.container" -}}
+image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- with .Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+{{- with .Values.securityContext }}
+securityContext: {{- toYaml . | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{/* The admin's certificate, as a source of the volume at /etc/shardd, and the variables that make shardctl use it. */}}

@@ -8,7 +8,7 @@
 # Without TLS, only callers in the pod get data here. If the pod has a proxy, set http-data to off.
 - --http=0.0.0.0:7410
 # Used by nodes that are added later, and by a node that has lost its volume.
-- --join={{ $name }}-0.{{ $name }}:7400,{{ $name }}-1.{{ $name }}:7400
+- --join={{ $name }}-0.{{ $name }}:7400,{{ $name }}-1.{{ $name }}:7400,{{ $name }}-2.{{ $name }}:7400
 {{- if .Values.spread.zoneLabel }}
 - --labels=zone=$(POD_ZONE)
 {{- end }}
@@ -90,4 +90,18 @@
     name: {{ quote . }}
     items: [{key: ca.crt, path: s3/ca.crt}]
 {{- end }}
+{{- end }}
+
+{{/* The user's affinity, with the rule that keeps the nodes on separate machines. */}}
+{{- define "shardd.affinity" }}
+{{- $selector := dict "matchLabels" (dict "app.kubernetes.io/name" (include "shardd.name" .)) }}
+{{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
+{{- if eq .Values.spread.machines "preferred" }}
+  {{- $rule = dict "weight" 100 "podAffinityTerm" $rule }}
+{{- end }}
+{{- $kind := print .Values.spread.machines "DuringSchedulingIgnoredDuringExecution" }}
+{{- $affinity := deepCopy .Values.affinity }}
+{{- $anti := get $affinity "podAntiAffinity" | default dict }}
+{{- $_ := set $anti $kind (append (get $anti $kind | default list) $rule) }}
+{{- set $affinity "podAntiAffinity" $anti | toYaml }}
 {{- end }}

@@ -4,6 +4,7 @@ has run. Its pod template is immutable, so each upgrade gets a Job with a new na
 container of its own. All commands are idempotent, and Kubernetes repeats those that fail.
 */}}
 {{- $name := include "shardd.name" . }}
+{{- $own := dict "app.kubernetes.io/name" (print $name "-init") }}
 
 {{- /* The first three nodes found the cluster, and the others join it. */}}
 {{- $founders := list }}
@@ -32,13 +33,12 @@ container of its own. All commands are idempotent, and Kubernetes repeats those 
 
 {{- define "shardd.shardctl" -}}
 - name: {{ .name }}
-  image: {{ include "shardd.image" .root }}
+  {{- include "shardd.container" .root | nindent 2 }}
   command: [/usr/bin/shardctl]
   args: {{ toJson .args }}
   resources:
     requests: {cpu: 50m, memory: 64Mi}
     limits: {memory: 128Mi}
-  {{- include "shardd.containerSecurity" . | nindent 2 }}
   {{- if .root.Values.tls.secret }}
   env: {{- include "shardd.adminEnv" . | nindent 4 }}
   volumeMounts:
@@ -50,15 +50,19 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-init{{ if not .Release.IsInstall }}-{{ .Release.Revision }}{{ end }}
-  labels: {app.kubernetes.io/name: {{ $name }}-init}
+  labels: {{ merge (dict) $own .Values.commonLabels | toJson }}
 spec: # creates the cluster, unless it exists
   backoffLimit: 30
   ttlSecondsAfterFinished: 300 # a Job's image is immutable, so a leftover Job would break applying the next release
   template:
     metadata:
-      labels: {app.kubernetes.io/name: {{ $name }}-init}
+      labels: {{ merge (dict) $own .Values.podLabels .Values.commonLabels | toJson }}
     spec:
       restartPolicy: OnFailure
+      automountServiceAccountToken: false
+      {{- with pick .Values.affinity "nodeAffinity" }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
       {{- include "shardd.pod" . | nindent 6 }}
       {{ if $commands }}initContainers{{ else }}containers{{ end }}:
         {{- include "shardd.shardctl" (dict "root" $ "name" "init" "args" $init) | nindent 8 }}

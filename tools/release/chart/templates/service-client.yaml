@@ -8,7 +8,7 @@ metadata:
   {{- end }}
 spec: # routes clients to nodes that are ready
   type: {{ .Values.service.type }}
-  selector: {{ include "shardd.labels" . }}
+  selector: {{ include "shardd.selector" . }}
   ports:
     - {name: grpc, port: 7400}
     {{- if .Values.etcd.enabled }}

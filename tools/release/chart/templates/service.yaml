@@ -6,7 +6,7 @@ metadata:
 spec: # gives each node a DNS name
   clusterIP: None
   publishNotReadyAddresses: true # nodes must find each other before they are ready
-  selector: {{ include "shardd.labels" . }}
+  selector: {{ include "shardd.selector" . }}
   ports:
     - {name: grpc, port: 7400}
     - {name: http, port: 7410}

@@ -1,58 +1,45 @@
 {{- include "shardd.check" . }}
-{{- $labels := include "shardd.labels" . }}
+{{- $selector := include "shardd.selector" . }}
 {{- $files := include "shardd.files" . | trim -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "shardd.name" . | quote }}
-  labels: {{ $labels }}
+  labels: {{ include "shardd.labels" . }}
 spec:
   serviceName: {{ include "shardd.name" . | quote }}
   replicas: {{ int .Values.replicas }}
   podManagementPolicy: Parallel # no node becomes ready until all nodes have started and formed the cluster
   minReadySeconds: 10
   selector:
-    matchLabels: {{ $labels }}
+    matchLabels: {{ $selector }}
   template:
     metadata:
-      labels: {{ $labels }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      labels: {{ merge (dict "app.kubernetes.io/name" (include "shardd.name" .)) .Values.podLabels .Values.commonLabels | toJson }}
+      {{- $evictable := dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "tmp" }}
+      annotations: {{- merge (dict) .Values.podAnnotations $evictable | toYaml | nindent 8 }}
     spec:
       {{- include "shardd.pod" . | nindent 6 }}
-      {{- with .Values.serviceAccountName }}
+      automountServiceAccountToken: {{ .Values.serviceAccount.automountToken }}
+      {{- with include "shardd.serviceAccount" . }}
       serviceAccountName: {{ quote . }}
       {{- end }}
       shareProcessNamespace: true # as PID 1, a crashing node would exit with code 2, which means a bad setting
       terminationGracePeriodSeconds: 60 # more than --stop-timeout
-      affinity:
-        podAntiAffinity:
-          {{- if eq .Values.spread.machines "required" }}
-          # One node per machine. To try the cluster on a single machine, use a preferred rule instead, or remove this rule.
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{ $labels }}
-          {{- else }}
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {{ $labels }}
-          {{- end }}
+      # One node per machine. To try the cluster on a single machine, use a preferred rule, or remove the rule.
+      affinity: {{- include "shardd.affinity" . | nindent 8 }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
           labelSelector:
-            matchLabels: {{ $labels }}
+            matchLabels: {{ $selector }}
       containers:
         - name: shardd
-          image: {{ include "shardd.image" . }}
+          {{- include "shardd.container" . | nindent 10 }}
           args: {{- include "shardd.args" . | nindent 12 }}
           env:
+            - {name: HOME, value: /tmp} # for the contexts of shardctl
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
@@ -64,38 +51,36 @@ spec:
             {{- if .Values.tls.secret }}
             {{- include "shardd.adminEnv" . | nindent 12 }}
             {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          {{- with .Values.extraEnvFrom }}
+          envFrom: {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: http, containerPort: 7410}
             {{- if .Values.etcd.enabled }}
             - {name: etcd, containerPort: 2379}
             {{- end }}
-          # The node serves these two paths without TLS, even when it has certificates.
-          startupProbe: # crash recovery can be slow, and a restart would only start it over
-            httpGet: {path: /livez, port: http}
-            periodSeconds: 5
-            failureThreshold: 720
-          livenessProbe: # fails while the disk hangs
-            httpGet: {path: /livez, port: http}
-            periodSeconds: 10
-            failureThreshold: 18
-          readinessProbe:
-            httpGet: {path: /readyz, port: http}
-            periodSeconds: 5
-            failureThreshold: 2
+          {{- pick .Values "startupProbe" "livenessProbe" "readinessProbe" | toYaml | nindent 10 }}
           resources: # the node sizes its caches from the memory limit
             {{- toYaml .Values.resources | nindent 12 }}
-          {{- include "shardd.containerSecurity" . | nindent 10 }}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
             {{- if $files }}
             - {name: secrets, mountPath: /etc/shardd, readOnly: true}
             {{- end }}
             {{- if .Values.backup.claim }}
             - {name: backups, mountPath: /backups}
             {{- end }}
-      {{- if or $files .Values.backup.claim }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
+        - name: tmp
+          {{- .Values.tmpVolume | default (dict "emptyDir" (dict)) | toYaml | nindent 10 }}
         {{- with $files }}
         - name: secrets
           projected:
@@ -106,7 +91,9 @@ spec:
         - name: backups
           persistentVolumeClaim: {claimName: {{ quote . }}}
         {{- end }}
-      {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
