@@ -1,9 +1,19 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
+.PHONY: demo build test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
+
+# These three targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
+# which take a sixth of the compiler's time. Stack traces and profiles do not need them.
+QUICK = CGO_ENABLED=0 GOFLAGS="$$(go env GOFLAGS) -gcflags=all=-dwarf=false"
 
 test: ## all tests but the long end-to-end ones
-	CGO_ENABLED=0 go test ./...
+	$(QUICK) go test ./...
+
+demo: ## three nodes in one process under load, with a summary
+	$(QUICK) go run ./cmd/shardd demo --exit --records 20000 --duration 5s
+
+build: ## ./shardd and ./shardctl
+	$(QUICK) go build -o . ./cmd/shardd ./cmd/shardctl
 
 MINUTES = 10
 simulate: ## random clusters under random faults, in virtual time, for MINUTES of real time

@@ -237,9 +237,6 @@ func (f *demoFlags) next(out io.Writer, addrs []string, etcdAddr string) {
 		switch beside := filepath.Join(filepath.Dir(exe), "shardctl"); {
 		case strings.Contains(exe, "go-build"): // `go run`
 			ctl = "go run ./cmd/shardctl"
-			if os.Getenv("CGO_ENABLED") == "0" { // with another value, most packages would be compiled again
-				ctl = "CGO_ENABLED=0 " + ctl
-			}
 		case exists(beside):
 			ctl = beside
 		}

@@ -31,15 +31,15 @@ func TestOnlyReleasesAndBenchmarksUseTheProfile(t *testing.T) {
 	}
 }
 
-// The end-to-end tests build without cgo. A command with cgo would compile most packages a second time.
+// A command with other flags would compile all packages again.
 func TestTheCommandsOfTheREADMEShareOneBuild(t *testing.T) {
-	commands := regexp.MustCompile(`(?m)^    .*\bgo (run|test|build) .*`).FindAllString(fileText(t, "README.md"), -1)
+	commands := regexp.MustCompile(`(?m)^    make (\w+)$`).FindAllStringSubmatch(fileText(t, "README.md"), -1)
 	if len(commands) < 2 {
 		t.Fatalf("found only the commands %q", commands)
 	}
 	for _, command := range commands {
-		if !strings.HasPrefix(command, "    CGO_ENABLED=0 go ") {
-			t.Errorf("%q does not begin with CGO_ENABLED=0", command)
+		if !regexp.MustCompile(`\n` + command[1] + `:.*\n\t\$\(QUICK\) go `).MatchString(fileText(t, "Makefile")) {
+			t.Errorf("make %s does not run go with $(QUICK)", command[1])
 		}
 	}
 }
