@@ -24,7 +24,7 @@ type kubelet struct {
 func newKubelet(t *testing.T) *kubelet {
 	t.Helper()
 	k := &kubelet{bin: t.TempDir()}
-	build := exec.Command("go", "build", "-C", "../..", "-pgo=off", "-buildvcs=false", "-ldflags=-s -w", "-o", k.bin,
+	build := exec.Command("go", "build", "-C", "../..", "-buildvcs=false", "-ldflags=-s -w", "-o", k.bin,
 		"./cmd/shardd", "./cmd/shardctl")
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("go build: %v: %s", err, out)
@@ -198,7 +198,7 @@ func TestTheProgramsAcceptWhatTheChartGivesThem(t *testing.T) {
 		t.Run(e.name, func(t *testing.T) { k.checkPods(t, install(t, firstInstall, withDefaults(t, e.values))) })
 	}
 	t.Run("all switches", func(t *testing.T) {
-		v := withDefaults(t, `backup: {url: prod, claim: shared}`)
+		v := withDefaults(t, `{backup: {url: prod, claim: shared}, networkPolicy: {httpClients: [{podSelector: {}}]}}`)
 		switchOn(v)
 		k.checkPods(t, install(t, firstInstall, v))
 	})

@@ -11,6 +11,7 @@ check_files() {
 		for name in shardd shardctl; do
 			file -b "shardd-$VERSION-$target/$name" | grep -E "$kind"
 			go version -m "shardd-$VERSION-$target/$name" | grep -P "^\tmod\t.*\tv$VERSION\t"
+			go version -m "shardd-$VERSION-$target/$name" | grep -P '^\tbuild\t-pgo=.*release.pgo'
 		done
 	done <<-END
 		linux-amd64 ELF.*x86-64.*statically
@@ -74,6 +75,7 @@ check_image() {
 
 	"${buildah[@]}" run node $entrypoint &
 	first_use "${buildah[@]}" run client shardctl
+	"${buildah[@]}" run client shardctl debug zip /tmp/report.zip
 	stop_container
 
 	write_old_data old
@@ -125,7 +127,8 @@ check_helm() {
 	local helm=(env HOME="$PWD" helm --kubeconfig /dev/null --kube-apiserver https://127.0.0.1:6443 --kube-ca-file certs/apiserver.crt
 		--kube-token check)
 	local features=(--set tls.secret=nodes,tls.adminSecret=admin,etcd.enabled=true,spread.zoneLabel=true
-		--set backup.url=prod,backup.claim=shared,backup.keySecret=keys,backup.incremental=true)
+		--set backup.url=prod,backup.claim=shared,backup.keySecret=keys,backup.incremental=true
+		--set networkPolicy.enabled=true,serviceAccount.create=true,commonLabels.team=storage,image.pullPolicy=Always)
 	hash helm
 	start_apiserver
 	"${helm[@]}" template other "$chart" "${features[@]}" | "${kubectl[@]}" apply --validate=strict --dry-run=server -f -
@@ -152,7 +155,6 @@ check_module() {
 	mapfile -t nested < <(git -C "$REPO" ls-files '*/go.mod' | sed 's|^|:!|; s|/go.mod$||')
 	git -C "$REPO" archive --prefix "$module@v$VERSION/" -o "$at/v$VERSION.zip" HEAD . "${nested[@]}"
 	downloads=$(go env GOMODCACHE)/cache/download
-	# With the flags of the release, its build cache serves for the dependencies.
 	GOPROXY=file://$PWD/proxy,file://$downloads GOSUMDB=off GOMODCACHE=$PWD/modules GOBIN=$PWD CGO_ENABLED=0 GOFLAGS=-trimpath \
 		go install "$module/cmd/...@v$VERSION"
 	./shardd start --data-dir data &
