@@ -4,13 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // Disks fill up: first that of one node, which hands its leaderships over and at last takes no appends any more, then
@@ -179,4 +184,55 @@ func TestTwoFullDisksOfThreeServeReadsAndDeletes(t *testing.T) {
 	}
 	c.WaitHealthy()
 	c.Verify()
+}
+
+// With default settings, a load at full speed is refused before a write to the disk fails.
+func TestASmallVolumeHoldsMostlyRows(t *testing.T) {
+	const valueBytes, writers = 64 << 10, 32
+	c := harness.New(t, binaries(t), 1)
+	disk := c.PutOnDisk(0, 1024*mib)
+	c.StartAll()
+	c.Init(workload.Splits(4))
+	rows := c.DB().All()
+	key := func(i int64) []byte { return fmt.Appendf(nil, "%02d/%06d", i%4, i) }
+	var keys atomic.Int64
+	var wg sync.WaitGroup
+	for w := range writers {
+		wg.Go(func() {
+			value, noise := make([]byte, valueBytes), rand.NewChaCha8([32]byte{byte(w)})
+			var err error
+			for err == nil {
+				_, _ = noise.Read(value) // it never fails
+				_, err = rows.Put(t.Context(), key(keys.Add(1)), value)
+			}
+			if !errors.Is(err, client.ErrDiskFull) || !strings.Contains(err.Error(), "disk-low is") {
+				t.Errorf("the load ends with: %v", err)
+			}
+		})
+	}
+	wg.Wait()
+	taken := (keys.Load() - writers) * valueBytes
+	t.Logf("the node took %d MB of rows, and %d MiB are free", taken/1e6, disk.Free()/mib)
+	if taken < 400e6 {
+		t.Error("want at least 400 MB")
+	}
+
+	c.Kill(0)
+	c.Start(0)
+	for i := range keys.Load() {
+		if i%5 != 0 { // every file keeps live rows, which the node has to copy
+			testutil.Must(t, rows.Delete(t.Context(), key(i)))
+		}
+	}
+	c.MustCtl("nodes", "reclaim")
+	c.Until("the space returns, and puts succeed", func(ctx context.Context) error {
+		if free := disk.Free(); free < 512*mib {
+			return fmt.Errorf("%d MiB are free", free/mib)
+		}
+		_, err := rows.Put(ctx, key(0), []byte("v"))
+		return err
+	})
+	if strings.Contains(testutil.ReadFile(t, c.Nodes[0].LogPath), syscall.ENOSPC.Error()) {
+		t.Error("a write has found the disk full")
+	}
 }

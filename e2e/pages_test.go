@@ -12,10 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/placement/plan"
 )
 
 // TestThePageOnSecurityWorksAsPrinted types every command of the page into one shell, in a folder with the binaries.
@@ -39,7 +36,6 @@ func TestThePageOnSecurityWorksAsPrinted(t *testing.T) {
 		t.Fatalf("only %d commands found:\n%s", n, commands)
 	}
 	dir := t.TempDir()
-	needRoomForReplicas(t, dir)
 	for name, binary := range map[string]string{"shardd": b.Shardd, "shardctl": b.Shardctl} {
 		if err := os.Symlink(binary, filepath.Join(dir, name)); err != nil {
 			t.Fatal(err)
@@ -49,21 +45,6 @@ func TestThePageOnSecurityWorksAsPrinted(t *testing.T) {
 	out, err := typed(t, dir, commands)
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
-	}
-}
-
-// needRoomForReplicas skips the test if the placement driver would add no replicas on the disk of dir. A cluster that grows from one
-// node is then rightly unhealthy.
-func needRoomForReplicas(t *testing.T, dir string) {
-	t.Helper()
-	var fs unix.Statfs_t
-	if err := unix.Statfs(dir, &fs); err != nil {
-		t.Fatal(err)
-	}
-	cfg, block := plan.Config{}.WithDefaults(), uint64(fs.Bsize)
-	free, need := fs.Bavail*block, min(fs.Blocks*block/100*uint64(cfg.LowSpacePercent), cfg.LowSpaceBytes)
-	if free < need {
-		t.Skipf("the disk of %s has %d MiB free, and a node gets new replicas only with %d MiB", dir, free>>20, need>>20)
 	}
 }
 

@@ -240,5 +240,11 @@ func (e *Engine) Space() (level SpaceLevel, free, low, critical uint64) {
 	return e.space.Space()
 }
 
+// SpaceChanged returns a channel, for one reader, that is signalled when the level of free space changes.
+func (e *Engine) SpaceChanged() <-chan struct{} { return e.space.Changed() }
+
+// DescribeSpace returns a clause for messages, with the free space, the thresholds and the names of their settings.
+func (e *Engine) DescribeSpace() string { return e.space.Describe() }
+
 // DiskCapacity returns the size of the store's file system in bytes, or 0 if it is unknown.
 func (e *Engine) DiskCapacity() uint64 { return e.space.DiskCapacity() }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/raftlog"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/promutil"
 )
 
@@ -112,6 +113,8 @@ type collector struct {
 	staged *prometheus.Desc
 	free   *prometheus.Desc
 	space  *prometheus.Desc
+	low    *prometheus.Desc
+	margin *prometheus.Desc
 }
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
@@ -134,6 +137,8 @@ func newCollector(e *Engine) *collector {
 		staged: desc("staging_bytes", "Bytes of incoming Raft snapshots that are in the staging directory or are still expected."),
 		free:   desc("disk_free_bytes", "Bytes free on the store's file system."),
 		space:  desc("disk_space_level", "Level of free disk space: 0 enough, 1 low, 2 critical."),
+		low:    desc("disk_low_bytes", "Free space below which the node rejects writes that add data: the value of disk-low in effect."),
+		margin: desc("disk_margin_bytes", "Free space below which the node gets no new replicas."),
 		gauges: []gauge{
 			g("block_cache_bytes", "Bytes in the block cache.", G,
 				func(m *M) float64 { return float64(m.BlockCache.Size) }),
@@ -212,7 +217,7 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, g := range c.gauges {
 		ch <- g.desc
 	}
-	for _, d := range []*prometheus.Desc{c.level, c.fsync, c.cache, c.drops, c.age, c.staged, c.free, c.space} {
+	for _, d := range []*prometheus.Desc{c.level, c.fsync, c.cache, c.drops, c.age, c.staged, c.free, c.space, c.low, c.margin} {
 		ch <- d
 	}
 }
@@ -222,9 +227,11 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(c.cache, prometheus.GaugeValue, float64(c.e.EntryCacheBytes()))
 	ch <- prometheus.MustNewConstMetric(c.drops, prometheus.CounterValue, float64(c.e.events.Dropped()))
 	ch <- prometheus.MustNewConstMetric(c.age, prometheus.GaugeValue, c.e.SyncAge().Seconds())
-	if level, free, _, _ := c.e.Space(); free != math.MaxUint64 {
+	if level, free, low, _ := c.e.Space(); free != math.MaxUint64 {
 		ch <- prometheus.MustNewConstMetric(c.free, prometheus.GaugeValue, float64(free))
 		ch <- prometheus.MustNewConstMetric(c.space, prometheus.GaugeValue, float64(level))
+		ch <- prometheus.MustNewConstMetric(c.low, prometheus.GaugeValue, float64(low))
+		ch <- prometheus.MustNewConstMetric(c.margin, prometheus.GaugeValue, float64(freespace.Margin(low)))
 	}
 	ch <- prometheus.MustNewConstMetric(c.staged, prometheus.GaugeValue, float64(c.e.StagedBytes()))
 	m := c.e.pebbleMetrics()

@@ -48,8 +48,13 @@ func Open(o Options) (*Engine, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
 	}
-	o = o.withDefaults()
+	wanted := o.withDefaults().MemTableBytes
+	o = o.fitToDisk().withDefaults()
 	e := assemble(o)
+	if o.MemTableBytes < wanted {
+		e.events.Log(slog.LevelInfo, "using a smaller memtable until the next start, because the disk has little room",
+			slog.Int64("memtable_bytes", o.MemTableBytes))
+	}
 	if err := e.openDB(); err != nil {
 		e.events.Close()
 		return nil, storeerr.Classify(o.Dir, err)
@@ -108,7 +113,7 @@ func assemble(o Options) *Engine {
 	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, e.sizes)
 	e.space = space.NewMonitor(space.Config{
 		Dir: e.dir, Disk: o.FS, State: e.state, Events: e.events, WAL: e.wal, Limits: o.spaceLimits(), RetryWait: o.spaceWait,
-		CompactionBytes: e.sizes.compactionBytes.Load,
+		Needs: e.sizes.needs,
 	})
 	e.damage = damage.New(damage.Config{
 		Dir: storefs.Dir{FS: storefs.Raw(o.FS), Path: o.Dir}, State: e.state, Events: e.events, Hold: o.damageHold,

@@ -43,7 +43,8 @@ type Options struct {
 	// in memory). Negative: none.
 	RowCacheBytes int64
 	// MemTableBytes is the size of one memtable; default 32 MiB (4 MiB in memory). Smaller ones cost write
-	// amplification: 16 MiB was measured slower. A batch above half of it bypasses the memtable.
+	// amplification: 16 MiB was measured slower. A batch above half of it bypasses the memtable. If the free space and the store
+	// together are less than 256 memtables, Open lowers a size of up to 32 MiB to fit, but not below 8 MiB, and it does not grow.
 	MemTableBytes int64
 	// MaxMemTableBytes lets the memtable grow from MemTableBytes to 1/128 of the store's size, up to this many bytes and to 1/1024
 	// of the disk. A large store needs that to keep its write rate. If the bound is below seven times MemTableBytes, the growth
@@ -70,15 +71,15 @@ type Options struct {
 	// ScrubInterval is the time in which all tables and blob files are read once to find damage; default 24 h. Negative: never.
 	ScrubInterval time.Duration
 
-	// LowSpaceBytes is the free space on the disk below which Space says SpaceLow, in bytes; default 3 % of the disk,
-	// at least 512 MiB and at most 8 GiB. The default rises with the size of the tables, so that one compaction fits above
+	// LowSpaceBytes is the free space on the disk below which Space says SpaceLow, in bytes; default eight memtables or 1/32
+	// of the store, from 128 MiB to 8 GiB. The default rises with the size of the tables, so that one compaction fits above
 	// CriticalSpaceBytes. Raise it if operators need more time to react.
 	LowSpaceBytes int64
 	// CriticalSpaceBytes is the free space below which Space says SpaceCritical, in bytes; default a quarter of
 	// LowSpaceBytes before that rise. It must fit the writes in flight: a few memtables.
 	CriticalSpaceBytes int64
 	// ReserveBytes is the size of the file that is kept to be freed when the store starts on a full disk, in bytes;
-	// default what a replay of the write-ahead log needs, and at least 1 % of the disk or 256 MiB, whichever is less.
+	// default what a replay of the write-ahead log needs, and at least 1 % of the store or 256 MiB, whichever is less.
 	// Negative: none.
 	ReserveBytes int64
 

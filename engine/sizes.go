@@ -6,6 +6,9 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // The block cache, the memtable and the limit of blob depth grow with the store, so that a small store on a large machine stays
@@ -23,7 +26,27 @@ const (
 	diskPerMemTable = 1024
 	// roomToGrow is the ratio of the largest memtable to the least from which the half-empty memtables of a small store do not matter.
 	roomToGrow = 7
+
+	// roomPerMemTable is how many times larger than the memtable the room of a store must be. The write-ahead log, the reserve and the
+	// low threshold together take about 30 memtables, and several stores may count on the same free space.
+	roomPerMemTable = 256
+	// leastFittedMemTable is the size below which fitToDisk does not go.
+	leastFittedMemTable = 8 << 20
 )
+
+// fitToDisk shrinks the memtable for one process run if the store has little room, which is the free space plus its own files. The
+// log, the reserve and the tables shrink with it. A size above the default is the operator's choice, and stays.
+func (o Options) fitToDisk() Options {
+	full := o.withDefaults()
+	if full.MemTableBytes <= leastFittedMemTable || full.MemTableBytes > defaults.MemTableBytes {
+		return o
+	}
+	room := storefs.Room(full.FS, o.Dir, uint64(full.MemTableBytes)*roomPerMemTable)
+	if size := max(int64(room/roomPerMemTable)>>20<<20, leastFittedMemTable); size < full.MemTableBytes {
+		o.MemTableBytes, o.MaxMemTableBytes = size, size
+	}
+	return o
+}
 
 // memTableSize narrows the range of memtable sizes for one process run. diskBytes is 0 if it is unknown. If there is little room to
 // grow, a small store keeps a fixed size until a later start finds that the store has become large.
@@ -65,6 +88,7 @@ type sizes struct {
 	releaseCache func() // ends the reservation of the unused part
 
 	memTableBytes, cacheBytes atomic.Int64
+	storeBytes                atomic.Uint64
 	compactionBytes           atomic.Uint64 // the disk space that one compaction may need
 }
 
@@ -94,6 +118,12 @@ func (s *sizes) Follow(m *pebble.Metrics) {
 
 func (s *sizes) followTables(m *pebble.Metrics) {
 	s.compactionBytes.Store(compactsched.CompactionBytes(m))
+	s.storeBytes.Store(uint64(compactsched.StoreBytes(m)))
+}
+
+// needs returns the sizes from which the thresholds of free space follow.
+func (s *sizes) needs() freespace.Needs {
+	return freespace.Needs{Store: s.storeBytes.Load(), MemTable: uint64(s.memTableBytes.Load()), Compaction: s.compactionBytes.Load()}
 }
 
 func (s *sizes) resize(storeBytes, inMemTables int64) {

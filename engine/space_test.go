@@ -63,17 +63,17 @@ func TestTheSpaceLevelFollowsFreeBytesWithHysteresis(t *testing.T) {
 
 func TestTheProbeLooksAtTheDiskWithoutBeingAsked(t *testing.T) {
 	fs := NewMemFS()
-	storefs.Raw(fs).(*vfs.MemFS).TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 1 << 30, TotalBytes: 1 << 40})
+	storefs.Raw(fs).(*vfs.MemFS).TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 1 << 20, TotalBytes: 1 << 40})
 	o := testOptions(t, fs)
 	o.ProbeInterval = time.Millisecond
 	o.ReserveBytes = -1
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
 	level, free, low, _ := e.Space()
-	if level != SpaceCritical || free != 1<<30 || low != 8<<30 {
+	if level != SpaceCritical || free != 1<<20 || low != 128<<20 {
 		t.Fatalf("%s, %d free, low %d", level, free, low)
 	}
-	storefs.Raw(fs).(*vfs.MemFS).TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 1 << 39, TotalBytes: 1 << 40})
+	storefs.Raw(fs).(*vfs.MemFS).TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 1 << 30, TotalBytes: 1 << 40})
 	waitFor(t, "the level rises", func() bool { level, _, _, _ := e.Space(); return level == SpaceOK })
 }
 

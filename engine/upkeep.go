@@ -50,8 +50,8 @@ func (e *Engine) assembleUpkeep() {
 		UsedBytes: func() uint64 { _, used := e.DiskStats(); return used },
 		LogBytes:  func() uint64 { _, size := e.wal.Usage(); return size },
 		Free: func() (free, low, critical uint64) {
-			free, total, _ := storefs.Usage(o.FS, o.Dir)
-			low, critical = e.space.Thresholds(total)
+			free, _, _ = storefs.Usage(o.FS, o.Dir)
+			low, critical = e.space.Thresholds()
 			return free, low, critical
 		},
 	})

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -118,18 +119,18 @@ func TestADrainAvoidsANodeInsideTheMarginOfFreeSpace(t *testing.T) {
 	inVirtualTime(t, testADrainAvoidsANodeInsideTheMarginOfFreeSpace)
 }
 
-// The second node has no replicas and accepts writes, but the driver wants a tenth of its disk to stay free.
+// The second node has no replicas and accepts writes, but the driver wants a margin above disk-low.
 func testADrainAvoidsANodeInsideTheMarginOfFreeSpace(t *testing.T) {
-	const shards, capacity = 2, 150 << 30
+	const shards, capacity, free = 2, 150 << 30, freespace.LeastLow * 3 / 2
 	ps := growProcs(t, 3, shards)
 	from, tight, roomy := ps[0], ps[1], ps[2]
 	roomy.job(&pb.JobSpec{Kind: "move", ShardId: 2, FromNode: uint64(from.store()), ToNode: uint64(roomy.store())})
 	tight.Disk().SetCapacity(capacity)
-	tight.Disk().SetFree(capacity / 11)
+	tight.Disk().SetFree(free)
 	eventually(t, "the node reports its free space", func(ctx context.Context) error {
 		list, err := from.admin().ListNodes(ctx, &pb.ListNodesRequest{})
 		if err == nil && !slices.ContainsFunc(list.Nodes, func(n *pb.NodeInfo) bool {
-			return n.DiskFreeBytes == capacity/11 && n.DiskLevel == placement.LevelOK
+			return n.DiskFreeBytes == free && n.DiskLevel == placement.LevelOK
 		}) {
 			err = fmt.Errorf("%v", list.Nodes)
 		}

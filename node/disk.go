@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // spaceLoop tells the store how full the disk is and records disk stalls, until ctx ends.
@@ -19,7 +18,11 @@ func (m *member) spaceLoop(ctx context.Context) {
 		m.store.SetSpace(level)
 		ok, detail := m.store.SyncHealthy()
 		m.diskStalls.record(ok, detail, m.clock.Boot())
-		ctxutil.Sleep(ctx, clock.UntilAligned(every))
+		select {
+		case <-time.After(clock.UntilAligned(every)):
+		case <-m.n.eng.SpaceChanged():
+		case <-ctx.Done():
+		}
 	}
 }
 

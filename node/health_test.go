@@ -621,11 +621,14 @@ func testOnlyNodeShortOfSpaceServesReadsAndDeletes(t *testing.T) {
 		ctx, cancel := context.WithTimeout(ctx, patience/100)
 		defer cancel()
 		_, err := p.kv().Put(ctx, &pb.PutRequest{Key: []byte("more"), Value: []byte("v")})
-		if status.Code(err) != codes.ResourceExhausted {
+		if status.Code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), "512 MiB are free, disk-low is 1024 MiB") {
 			return fmt.Errorf("put: %v", err)
 		}
 		return nil
 	})
+	if h, err := p.admin().Health(testContext(t), &pb.HealthRequest{}); err != nil || h.Ok || !strings.Contains(h.String(), "disk-low") {
+		t.Errorf("the health of a node that refuses puts: %v, %v", h, err)
+	}
 	l.check(t, p)
 	for key := range l.rows {
 		if _, err := p.kv().Delete(testContext(t), &pb.DeleteRequest{Key: []byte(key)}); err != nil {

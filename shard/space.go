@@ -93,7 +93,8 @@ type space struct {
 	live  *liveness.Monitor
 	gate  *clusterversion.Gate
 
-	upkeep func(steps []byte) (bytes int64, ok bool) // see Config.Upkeep
+	upkeep   func(steps []byte) (bytes int64, ok bool) // see Config.Upkeep
+	describe func() string                             // the free space and the thresholds of this store
 
 	own              atomic.Uint32          // engine.SpaceLevel of this store's disk
 	declineSnapshots atomic.Pointer[string] // why this store takes no snapshots; nil: it does
@@ -345,7 +346,7 @@ const maxBorrowed = 4 << 20
 
 // admitUpkeep counts the bytes of upkeep on a disk that is short of space, or refuses them if they do not fit.
 func (g *space) admitUpkeep(r *replica, op *wire.Op, size int64) (a wire.Answer, ok bool) {
-	a = answerText(wire.DiskFull, "too little disk space is left even to record a deletion. Free disk space or add nodes")
+	a = g.refusal("too little disk space is left even to record a deletion, which must leave half of disk-critical free")
 	borrows := g.isStrained(r) || !base.HasQuorum(r.desc.Load(), func(o base.StoreID) bool {
 		return o == g.self || g.diskOf(o) != engine.SpaceCritical && g.answers(o)
 	})
@@ -367,11 +368,20 @@ func (g *space) admitUpkeep(r *replica, op *wire.Op, size int64) (a wire.Answer,
 	return wire.Answer{}, true
 }
 
+// refusal adds the thresholds and the remedy to the reason for refusing a write. A store knows only the levels of other disks.
+func (g *space) refusal(reason string) wire.Answer {
+	figures := "A disk is full below disk-critical, whose value on each node `shardctl health` shows"
+	if g.level() != engine.SpaceOK {
+		figures = fmt.Sprintf("On %s, %s", g.self, g.describe())
+	}
+	return answerText(wire.DiskFull, reason+". "+figures+". Free disk space or add nodes")
+}
+
 // refuseGrowth returns the answer to a write that adds bytes, if a leader has no room for it.
 func (g *space) refuseGrowth(r *replica) (a wire.Answer, ok bool) {
 	d := r.desc.Load()
 	refuse := func(arg uint64, format string, args ...any) (wire.Answer, bool) {
-		a := answerText(wire.DiskFull, fmt.Sprintf(format, args...)+"; reads and deletes still work. Free disk space or add nodes")
+		a := g.refusal(fmt.Sprintf(format, args...) + "; reads and deletes still work")
 		a.Arg = arg
 		return a, false
 	}

@@ -118,7 +118,7 @@ func (s *Store) initParts() {
 	s.feeds.recent = changelog.NewRecent(cfg.RecentChangesBytes, s.engine.Pin)
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
 	s.locks.init(cfg.Limits.StoreApply/8, cfg.Registerer)
-	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, gate: cfg.Gate, upkeep: cfg.Upkeep}
+	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, gate: cfg.Gate, upkeep: cfg.Upkeep, describe: s.engine.DescribeSpace}
 	s.suspects = suspects{replicas: &s.replicas, tick: cfg.Tick, electionTick: cfg.ElectionTick}
 	s.sweeper = sweeper{engine: s.engine, replicas: &s.replicas, write: s.Write, admissions: &s.admissions, clock: s.clock, log: s.log}
 	s.sweeper.init(cfg.Registerer)

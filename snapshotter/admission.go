@@ -154,7 +154,7 @@ type room struct {
 // told so has taken nothing, and does no harm to what is under way.
 func (s *Service) takeRoom(sn *session, m *engine.SnapshotMeta, total uint64) *refusal {
 	_, free, low, critical := s.cfg.Engine.Space()
-	limit, name := low, "low limit"
+	limit, name := low, "disk-low"
 	if rep, ok := m.Desc.Replica(m.To); ok && rep.Role != base.RoleLearner {
 		limit, name = voterLimit(low, critical), voterLimitName
 	}
@@ -186,7 +186,7 @@ func (s *Service) leaveRoom(sn *session, n uint64) {
 	s.room.coming -= n
 }
 
-const voterLimitName = "limit for voters that catch up"
+const voterLimitName = "limit for voters that catch up, halfway between disk-low and disk-critical"
 
 func voterLimit(low, critical uint64) uint64 { return critical + (low-critical)/2 }
 

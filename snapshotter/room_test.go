@@ -41,7 +41,7 @@ func TestASnapshotThatWouldFillTheDiskIsDeclined(t *testing.T) {
 	want := contents(t, p.from.engine, d)
 	_, _, low, critical := p.to.engine.Space()
 	p.to.fs.SetFree(low + 100_000)
-	p.declinedForRoom(d, "must stay free (low limit)")
+	p.declinedForRoom(d, "must stay free (disk-low)")
 
 	// A voter is nowhere else: it may have what the low limit keeps free, down to the middle.
 	d.Replicas[1].Role = base.RoleVoter

@@ -157,9 +157,8 @@ func TestNoSecretGetsIntoLogsErrorsMetricsOrData(t *testing.T) {
 			cfg.TLS = node.TLS{Cert: own.Cert, Key: own.Key, CA: own.CA, Mode: "accept"}
 			cfg.Audit.Log = filepath.Join(data, "audit.log")
 			cfg.Logger = slog.New(slog.NewJSONHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-			// The test searches real files. Their disk may be nearly full.
+			// The test searches real files.
 			cfg.FS, cfg.DataDir = nil, data
-			cfg.Settings.LowSpaceBytes = 128 << 20
 		})[0]
 		run := func(want int, env map[string]string, args ...string) {
 			t.Helper()

@@ -70,21 +70,21 @@ groups:
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddunderreplicated
 
       - alert: SharddDiskFull
-        expr: shardd_engine_disk_space_level == 2
+        expr: shardd_engine_disk_space_level >= 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
-          description: "{{ $labels.instance }} rejects writes that add data. It still serves reads and deletes."
+          description: "{{ $labels.instance }} has less free space than disk-low, and rejects writes that add data. It still serves reads and deletes."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#shardddiskfull
 
       - alert: SharddDiskLow
-        expr: shardd_engine_disk_space_level == 1
+        expr: shardd_engine_disk_free_bytes < shardd_engine_disk_margin_bytes and shardd_engine_disk_space_level == 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is filling up"
-          description: "{{ $labels.instance }} receives no new replicas. Once its disk is full, it rejects writes."
+          description: "{{ $labels.instance }} receives no new replicas. Once its free space is below disk-low, it rejects writes."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#shardddisklow
 
       - alert: SharddDamage

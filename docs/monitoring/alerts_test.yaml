@@ -141,7 +141,9 @@ tests:
   - name: a disk that fills up
     interval: 1m
     input_series:
-      - {series: 'shardd_engine_disk_space_level{job="shardd", instance="n1"}', values: '0x10 1x60 2x60'}
+      - {series: 'shardd_engine_disk_space_level{job="shardd", instance="n1"}', values: '0x70'}
+      - {series: 'shardd_engine_disk_free_bytes{job="shardd", instance="n1"}', values: '600x10 400x60'}
+      - {series: 'shardd_engine_disk_margin_bytes{job="shardd", instance="n1"}', values: '512x70'}
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -154,7 +156,7 @@ tests:
   - name: a full disk
     interval: 1m
     input_series:
-      - {series: 'shardd_engine_disk_space_level{job="shardd", instance="n1"}', values: '0x10 2x60'}
+      - {series: 'shardd_engine_disk_space_level{job="shardd", instance="n1"}', values: '0x10 1x9 2x50'}
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 11m

@@ -61,7 +61,7 @@ type Cluster struct {
 }
 
 // New prepares a cluster of n nodes; nothing runs yet. All its processes are killed at the end of the test, and its
-// folder is removed unless the test failed or SHARDD_E2E_KEEP is set.
+// folder is removed unless SHARDD_E2E_KEEP is set. A failed test keeps the logs.
 func New(t testing.TB, bin Binaries, n int) *Cluster {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "shardd-e2e-")
@@ -89,19 +89,35 @@ func (c *Cluster) close() {
 			n.Proc.Kill()
 		}
 	}
-	if c.t.Failed() || os.Getenv("SHARDD_E2E_KEEP") != "" {
-		c.t.Logf("logs and data are kept in %s", c.Dir)
-		for _, n := range c.Nodes {
-			if n.Proc == nil {
-				continue
-			}
+	for _, n := range c.Nodes {
+		if n.Proc != nil && c.t.Failed() {
 			c.t.Logf("last lines of %s:\n%s", n.LogPath, Tail(n.LogPath, 15))
 		}
-		return
 	}
-	if err := os.RemoveAll(c.Dir); err != nil {
-		c.t.Errorf("remove %s: %v", c.Dir, err)
+	var err error
+	switch {
+	case os.Getenv("SHARDD_E2E_KEEP") != "":
+		c.t.Logf("logs and data are kept in %s", c.Dir)
+	case c.t.Failed():
+		c.t.Logf("logs are kept in %s; SHARDD_E2E_KEEP=1 keeps the data too", c.Dir)
+		err = keepOnlyLogs(c.Dir)
+	default:
+		err = os.RemoveAll(c.Dir)
 	}
+	if err != nil {
+		c.t.Errorf("clean up %s: %v", c.Dir, err)
+	}
+}
+
+// keepOnlyLogs removes everything but the process logs at the top of dir. Files named *.log further down are a store's data.
+func keepOnlyLogs(dir string) error {
+	entries, err := os.ReadDir(dir)
+	for _, e := range entries {
+		if filepath.Ext(e.Name()) != ".log" {
+			err = errors.Join(err, os.RemoveAll(filepath.Join(dir, e.Name())))
+		}
+	}
+	return err
 }
 
 // Tail returns the last lines of a file.

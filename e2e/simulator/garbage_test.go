@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // Ballast is large rows that are written to be deleted or overwritten with small values.
@@ -19,7 +20,7 @@ const (
 	// The limits within which their space must return.
 	reclaimedWithin, reclaimedWhenLowWithin = 10 * time.Minute, time.Minute
 	// lowBytes of free space are below the low threshold, and above the critical one.
-	lowBytes = 256 << 20
+	lowBytes = freespace.LeastLow / 2
 )
 
 // ballast returns a row whose value does not compress.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // A trial is a fault that strikes a healthy cluster alone. In a storm, another fault could excuse whatever happens to a lease, an
@@ -49,8 +50,7 @@ func (s *simulation) tryFullDisks() {
 		percent := pick[uint64](s.keyspace.dice, 50, 20)
 		s.timeline.Logf("the free space of all disks is %d %% of the low threshold", percent)
 		for _, m := range s.all() {
-			low := min(max(m.capacity*3/100, 512<<20), 8<<30) // the default of disk-low
-			m.Disk().SetFree(low * percent / 100)
+			m.Disk().SetFree(freespace.LeastLow * percent / 100)
 		}
 	})
 	s.awaitAlarm(true)

@@ -128,7 +128,7 @@ func (in *incident) startOnFullDisk() bool {
 	// A node that starts with little space keeps no spare segments, which would be enough for a small replay.
 	in.strike("%s is killed, and starts with little space, for %s", m, in.lasts)
 	in.ended(m, m.Crash(100, 0))
-	m.Disk().SetFree(256 << 20)
+	m.Disk().SetFree(lowBytes)
 	if err := in.launch(m); err != nil {
 		in.ended(m, err)
 	}

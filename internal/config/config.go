@@ -245,7 +245,9 @@ func Table(c *Config) []*Setting {
 			Doc: "Size at which a memtable is flushed; up to four memtables may exist. A larger size means fewer flushes, but a " +
 				"slower start after a crash. The write-ahead log uses about seven times this size on disk, and more " +
 				"while writes are fast. With less than 1GiB of " +
-				"memory, the default is 1/32 of the memory. If you set memtable and not memtable-max, the memtable does not grow."},
+				"memory, the default is 1/32 of the memory. If you set memtable and not memtable-max, the memtable does not grow. " +
+				"If the store and the free disk space together are less than 256 memtables, the node lowers a size of up to 32MiB " +
+				"to fit when it starts, but not below 8MiB."},
 		{Name: "memtable-max", Value: bytesVar(&c.MaxMemTableBytes, 0), Field: "MaxMemTableBytes", Doc: "Size up to which the " +
 			"memtable grows with the store, so that a large store keeps its write rate. The memtable is 1/128 of the store's size, " +
 			"but at least the setting memtable, and it stops growing at 1/1024 of the disk. If it cannot grow sevenfold, growth " +
@@ -341,13 +343,13 @@ func Table(c *Config) []*Setting {
 			"memtables of later writes."},
 
 		{Name: "disk-low", Value: bytesVar(nil, 0), Field: "LowSpaceBytes", Doc: "Free disk space below which leaders on the node " +
-			"reject writes that add data, and no replicas are moved to the node. 0 means 3% of the disk, but between 512MiB and " +
-			"8GiB, or more if one compaction needs more."},
+			"reject writes that add data. Below twice this size, or 8GiB above it, the node gets no new replicas. 0 means eight " +
+			"memtables or 1/32 of the store, whichever is more, but between 128MiB and 8GiB, or more if one compaction needs more."},
 		{Name: "disk-critical", Value: bytesVar(nil, 0), Field: "CriticalSpaceBytes", Doc: "Free disk space below which followers " +
 			"on the node also reject new Raft entries. 0 means a quarter of disk-low, without what that adds for a compaction."},
 		{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Field: "ReserveBytes", Doc: "Size of a placeholder file that " +
-			"the node deletes when it starts on a full disk, to free space for recovery. With 0, the file starts at 1% of the " +
-			"disk or 256MiB, whichever is less, and grows to the space needed to replay the write-ahead log. -1 disables the file."},
+			"the node deletes when it starts on a full disk, to free space for recovery. With 0, the file grows to the " +
+			"space needed to replay the write-ahead log. -1 disables the file."},
 		{Name: "scrub-interval", Value: durationVar(&c.ScrubInterval, defaults.ScrubInterval), Field: "ScrubInterval", ZeroIsOff: true,
 			Doc: "Period in which the node reads all its data files once, to find corruption while other replicas are still " +
 				"intact. The first scrub begins one minute after the node starts. 0 disables scrubbing."},

@@ -17,7 +17,7 @@ func sound() *Cluster {
 	for id := uint64(1); id <= 3; id++ {
 		r := &pb.DiagnoseResponse{
 			Status:   &pb.NodeStatusResponse{Tls: &pb.TLS{Mode: "off"}},
-			Disk:     &pb.DiskStats{SyncMicros: []uint64{900, 40_000, 800}, CapacityBytes: 100 << 30, FreeBytes: 50 << 30, LowBytes: 3 << 30, FileSystem: "xfs"},
+			Disk:     &pb.DiskStats{SyncMicros: []uint64{900, 40_000, 800}, CapacityBytes: 100 << 30, FreeBytes: 7 << 30, LowBytes: 3 << 30, FileSystem: "xfs"},
 			System:   &pb.SystemStats{OpenFiles: 50, MaxFiles: 65536, MemoryBytes: 8 << 30, ResidentBytes: 1 << 30, Cpus: 4, MaxProcs: 4},
 			Settings: map[string]string{},
 		}
@@ -65,7 +65,8 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		{"disk.sync n1 warn", "median 12.3ms", func() { r.Disk.SyncMicros[0] = 12_345 }},
 		{"disk.sync n1 bad", "300ms", func() { r.Disk.SyncMicros = []uint64{300_000} }},
 		{"disk.sync n1 bad", "hangs", func() { r.Disk.SyncError = "hangs" }},
-		{"disk.space n1 warn", "9.0 GiB of 100", func() { r.Disk.FreeBytes = 9 << 30 }},
+		{"disk.space n1 warn", "5.0 GiB of 100", func() { r.Disk.FreeBytes = 5 << 30 }},
+		{"disk.space n1 bad", "3.0 GiB (disk-low)", func() { r.Disk.FreeBytes, r.Status.DiskLevel = 3<<30+1, "low" }},
 		{"disk.space n1 bad", "0 B of", func() { r.Disk.FreeBytes = 0 }},
 		{"disk.filesystem n1 bad", "tmpfs", func() { r.Disk.FileSystem = "tmpfs" }},
 		{"disk.filesystem n1 bad", "nobarrier", func() { r.Disk.UnsafeOptions = []string{"nobarrier"} }},

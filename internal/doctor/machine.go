@@ -8,6 +8,7 @@ import (
 
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 const (
@@ -38,9 +39,11 @@ func diskSpace(_ *Cluster, n *Node) Result {
 	if all == 0 {
 		return unknown()
 	}
-	return result(grade(free < max(all/10, 2*low), free < low),
+	level := n.Report.GetStatus().GetDiskLevel() // it stays low until a little more than the threshold is free
+	return result(grade(free < freespace.Margin(low), free < low || level == "low" || level == "critical"),
 		fmt.Sprintf("grow the disk, or add a node and move data off this one: `shardctl nodes drain %s --replicas`", n),
-		"%s of %s free; writes stop below %s", cli.Bytes(free), cli.Bytes(all), cli.Bytes(low))
+		"%s of %s free; new replicas stop below %s, and writes below %s (disk-low)",
+		cli.Bytes(free), cli.Bytes(all), cli.Bytes(freespace.Margin(low)), cli.Bytes(low))
 }
 
 func fileSystem(_ *Cluster, n *Node) Result {

@@ -71,8 +71,8 @@ type Config struct {
 	// store with fewer than HotFloor requests per second (1,000) is never busy enough for that.
 	HotTolerancePercent int
 	HotFloor            uint64
-	// LowSpacePercent is the part of a disk that must stay free for a store to get more replicas (10). On a large disk
-	// LowSpaceBytes is enough (16 GiB, twice the free space below which a store refuses writes).
+	// A store gets replicas while it has a margin of free space above its own threshold, StoreReport.DiskLow. If it reports none, or
+	// if one of these fields is set, LowSpacePercent of its disk (10) must stay free instead, but at most LowSpaceBytes (16 GiB).
 	LowSpacePercent int
 	LowSpaceBytes   uint64
 
@@ -151,8 +151,6 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.ByteTolerancePercent, 20)
 	setDefault(&c.HotTolerancePercent, 25)
 	setDefault(&c.HotFloor, 1000)
-	setDefault(&c.LowSpacePercent, 10)
-	setDefault(&c.LowSpaceBytes, 16<<30)
 	setDefault(&c.SnapshotRate, 4<<20)
 	setDefault(&c.JournalBytes, 4<<20)
 	setDefault(&c.ScanPerRound, 2000)

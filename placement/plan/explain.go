@@ -300,8 +300,11 @@ func (r *round) whyIneligible(a *projectedStore) string {
 	if a.DiskCapacity == 0 {
 		return filterWhy[filterSpace]
 	}
-	return fmt.Sprintf("%s (%s are free, and %s must stay free)", filterWhy[filterSpace],
-		formatBytes(a.DiskFree), formatBytes(a.keepFree(r.cfg, true)))
+	figures := fmt.Sprintf("%s are free, and %s must stay free", formatBytes(a.DiskFree), formatBytes(a.keepFree(r.cfg, true)))
+	if a.DiskLow > 0 {
+		figures += fmt.Sprintf(", or %s for a repair, because disk-low is %s", formatBytes(a.keepFree(r.cfg, false)), formatBytes(a.DiskLow))
+	}
+	return fmt.Sprintf("%s (%s)", filterWhy[filterSpace], figures)
 }
 
 // WhyOperator returns the journal's entries about an operator, the newest first, and false if there are none.

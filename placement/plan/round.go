@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // projectedStore is a store as it will be when all running operators are done, with the number of snapshots and
@@ -152,10 +153,12 @@ func (a *projectedStore) hasRoom(n uint64, cfg *Config, balance bool) bool {
 	return a.DiskFree >= a.keepFree(cfg, balance)+n+a.incoming
 }
 
-// keepFree returns how much of a store's disk must stay free. A percentage of a large disk is more than a store needs,
-// so LowSpaceBytes limits it. The store refuses replicas below its own limit, DiskLow, so the result is never less.
+// keepFree returns how much of a store's disk must stay free: the margin above the threshold that the store reports.
 func (s *Store) keepFree(cfg *Config, balance bool) uint64 {
-	keep := max(min(s.DiskCapacity/100*uint64(cfg.LowSpacePercent), cfg.LowSpaceBytes), s.DiskLow)
+	keep := freespace.Margin(s.DiskLow)
+	if s.DiskLow == 0 || cfg.LowSpacePercent != 0 || cfg.LowSpaceBytes != 0 {
+		keep = max(min(s.DiskCapacity/100*uint64(cmp.Or(cfg.LowSpacePercent, 10)), cmp.Or(cfg.LowSpaceBytes, 16<<30)), s.DiskLow)
+	}
 	if balance {
 		keep += keep / 2
 	}

@@ -136,12 +136,12 @@ func (w *simulation) nextBackoffEnd(at time.Duration) time.Duration {
 // applyTrial makes the change and returns the nodes as they were before.
 func (w *simulation) applyTrial(t *Trial) map[base.StoreID]*TrialNode {
 	nodes := make(map[base.StoreID]*TrialNode)
-	var capacity uint64
+	var capacity, low uint64
 	var highest base.StoreID
 	for _, s := range w.v.order {
 		n := &TrialNode{ID: s.ID, Labels: s.Labels, Before: TrialCounts{s.Replicas, s.Leaders, s.Bytes}}
 		nodes[s.ID] = n
-		capacity, highest = max(capacity, s.DiskCapacity), max(highest, s.ID)
+		capacity, low, highest = max(capacity, s.DiskCapacity), max(low, s.DiskLow), max(highest, s.ID)
 		if !w.v.Alive(s, &w.cfg) {
 			w.dead[s.ID] = true
 			n.Note = "down"
@@ -151,7 +151,7 @@ func (w *simulation) applyTrial(t *Trial) map[base.StoreID]*TrialNode {
 		highest++
 		w.v.SetMember(Member{ID: highest, Labels: maps.Clone(labels)}, w.now)
 		s := w.v.stores[highest]
-		s.Known, s.Full, s.DiskCapacity, s.DiskFree = true, true, capacity, capacity
+		s.Known, s.Full, s.DiskCapacity, s.DiskFree, s.DiskLow = true, true, capacity, capacity, low
 		s.noteCapacity(capacity)
 		nodes[highest] = &TrialNode{ID: highest, Labels: labels, Note: "added"}
 	}

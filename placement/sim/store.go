@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/placement/plan"
 )
 
@@ -230,10 +232,12 @@ func (c *Cluster) reportOf(s *store) {
 	if s.capacity > 0 {
 		r.DiskCapacity = s.capacity
 		r.DiskFree = s.capacity - min(s.bytes, s.capacity)
+		low, critical := freespace.Needs{Store: s.bytes, MemTable: defaults.MemTableBytes}.Thresholds(0, 0)
+		r.DiskLow = low
 		switch {
-		case r.DiskFree < s.capacity/100:
+		case r.DiskFree < critical:
 			r.Disk = plan.DiskCritical
-		case r.DiskFree < s.capacity*3/100:
+		case r.DiskFree < low:
 			r.Disk = plan.DiskLow
 		}
 	}

@@ -23,7 +23,8 @@ import (
 // A start first computes how much space it needs. If that is not available, it changes nothing and says how much to free, because
 // a replay that failed half-way would leave tables behind.
 const (
-	reserveFraction = 0.01
+	// A start also writes a manifest, which grows with the store.
+	storePerReserve = 100
 	maxBaseReserve  = 256 << 20
 
 	// manifestBytesPerFile is a generous size of the entry for one table or blob file, without its keys.
@@ -36,34 +37,26 @@ type reserve struct {
 	size int64 // of the file
 }
 
-// reserveBytes returns the least size of the RESERVE file on a disk of total bytes, 0 for none.
-func (l *Limits) reserveBytes(total uint64) int64 {
-	switch {
-	case l.ReserveBytes < 0:
-		return 0
-	case l.ReserveBytes > 0:
-		return l.ReserveBytes
-	}
-	return min(int64(reserveFraction*float64(total)), maxBaseReserve)
-}
-
 // reserveFor returns the size of the RESERVE file beside a write-ahead log of so many segments. A replay writes a value at most
 // twice, as a raft entry and as a row. One more segment allows for growth until the next look at the disk.
-func (l *Limits) reserveFor(total uint64, segments int) int64 {
-	size := l.reserveBytes(total)
-	if l.ReserveBytes != 0 || size == 0 {
-		return size
+func (l *Limits) reserveFor(storeBytes uint64, segments int) int64 {
+	if l.ReserveBytes != 0 {
+		return max(l.ReserveBytes, 0)
 	}
-	return max(size, 2*int64(segments+1)*int64(l.SegmentBytes)+wal.StartBytes)
+	least := int64(min(storeBytes/storePerReserve, maxBaseReserve))
+	return max(least, 2*int64(segments+1)*int64(l.SegmentBytes)+wal.StartBytes)
 }
 
 // grow makes or extends the file if the disk has room for that above low. A failure is of no consequence.
 func (r *reserve) grow(free, total, low uint64) {
+	if total == 0 && r.cfg.ReserveBytes == 0 { // a file system in memory
+		return
+	}
 	segments, _ := r.cfg.WAL.Usage()
 	if !r.cfg.WAL.On() {
 		segments = compactsched.MaxMemTables // Pebble's logs hold as much as the memtables, and each byte is replayed once
 	}
-	want := r.cfg.reserveFor(total, segments)
+	want := r.cfg.reserveFor(r.cfg.Needs().Store, segments)
 	if want <= r.size || free < uint64(want-r.size)+low {
 		return
 	}
@@ -133,7 +126,7 @@ func (s *Monitor) PrepareStart(found *precheck.Result) (short bool, err error) {
 		return false, err
 	}
 	free, total, known := storefs.Usage(r.cfg.Disk, r.cfg.Dir.Path)
-	low, critical := s.Thresholds(total)
+	low, critical := s.Thresholds()
 	var plan startPlan
 	if known {
 		if plan, err = PlanStart(r.cfg.Dir, found, free); err != nil {
@@ -152,12 +145,13 @@ func (s *Monitor) PrepareStart(found *precheck.Result) (short bool, err error) {
 			}
 		}
 	}
+	largest := r.cfg.reserveFor(total, r.cfg.WAL.LongestSegments(r.cfg.MaxMemTableBytes)+1) // of a store that fills the disk
 	switch {
 	case r.size > 0 && free < max(critical, plan.Need):
 		r.cfg.Events.Log(slog.LevelWarn, "the disk is almost full; deleting the RESERVE file so that the store can start",
 			slog.Int64("reserve_bytes", r.size), slog.Uint64("free_bytes", free), slog.Uint64("needed_bytes", plan.Need))
 		err = r.remove()
-	case r.size > r.cfg.reserveFor(total, r.cfg.WAL.LongestSegments(r.cfg.MaxMemTableBytes)+1): // the settings have changed
+	case r.size > largest: // the settings have changed
 		err = r.remove()
 	}
 	return short, err

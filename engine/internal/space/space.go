@@ -3,6 +3,7 @@
 package space
 
 import (
+	"fmt"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -14,28 +15,11 @@ import (
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
-// Two thresholds of free space tell the layers above to reject growth long before a write fails. A failed write of the
-// write-ahead log or of the manifest ends the process, because its outcome is unknown.
-//
-//	free >= low              SpaceOK
-//	critical <= free < low   SpaceLow       writes that add bytes are refused, leaderships and moves go elsewhere
-//	free < critical          SpaceCritical  only what frees space or is tiny may be written
-//
-// By default, low also leaves room for one compaction above critical. Otherwise a large store could not compact at the very time
-// when it has to drop deleted rows.
-//
-// The level improves only when the free space is an eighth above the threshold, so that the level does not flap.
-const (
-	lowFraction   = 0.03
-	minLowSpace   = 512 << 20
-	maxLowSpace   = 8 << 30
-	criticalOfLow = 4
-	hysteresisOf  = 8
-)
-
-// SpaceLevel says how full the store's disk is.
+// SpaceLevel says how full the store's disk is, by the rule of package freespace. The layers above reject growth long before a write
+// fails, because a failed write of the write-ahead log or of the manifest ends the process.
 type SpaceLevel uint8
 
 // The levels, from enough to almost nothing.
@@ -56,10 +40,13 @@ func (l SpaceLevel) String() string {
 	return "critical"
 }
 
-// Monitor holds the result of the latest poll of the disk. The engine calls Poll once a second.
+// Monitor holds the result of the latest poll of the disk. The engine calls Poll once a second. That is too rare for a
+// fast load, so the write-ahead log also has the disk measured for each segment (IsLow).
 type Monitor struct {
 	cfg           Config
 	mu            sync.Mutex // held during a poll
+	measuring     sync.Mutex // taken after mu; never held while the reserve grows
+	changed       chan struct{}
 	level         atomic.Uint32
 	free          atomic.Uint64
 	total         atomic.Uint64
@@ -79,19 +66,18 @@ type Limits struct {
 // Config is what a Monitor needs. All fields are required.
 type Config struct {
 	Limits
-	Dir    storefs.Dir
-	Disk   *storefs.FS // the file system below the guard
-	State  *lifecycle.State
-	Events *eventlog.Log
-	WAL    *wal.Log // the reserve grows with it
-	// CompactionBytes returns the space that one compaction may need.
-	CompactionBytes func() uint64
-	RetryWait       time.Duration // between polls while the creation of tables is paused
+	Dir       storefs.Dir
+	Disk      *storefs.FS // the file system below the guard
+	State     *lifecycle.State
+	Events    *eventlog.Log
+	WAL       *wal.Log // the reserve grows with it
+	Needs     func() freespace.Needs
+	RetryWait time.Duration // between polls while the creation of tables is paused
 }
 
 // NewMonitor returns a Monitor that has not polled the disk yet.
 func NewMonitor(cfg Config) *Monitor {
-	s := &Monitor{cfg: cfg}
+	s := &Monitor{cfg: cfg, changed: make(chan struct{}, 1)}
 	s.reserve.cfg = &s.cfg
 	return s
 }
@@ -104,30 +90,26 @@ func (s *Monitor) Space() (level SpaceLevel, free, low, critical uint64) {
 // DiskCapacity returns the size of the store's file system in bytes, as of the latest poll, or 0 if it is unknown.
 func (s *Monitor) DiskCapacity() uint64 { return s.total.Load() }
 
-// thresholds returns the free bytes below which space is low and critical, on a disk of total bytes, 0 if unknown.
-// compaction is the space that one compaction may need.
-func (l *Limits) thresholds(total, compaction uint64) (low, critical uint64) {
-	low = min(max(uint64(lowFraction*float64(total)), minLowSpace), maxLowSpace)
-	if l.LowBytes > 0 {
-		low = uint64(l.LowBytes)
+// Changed returns a channel, for one reader, that is signalled when the level changes.
+func (s *Monitor) Changed() <-chan struct{} { return s.changed }
+
+// Describe compares the free space of the latest poll with the thresholds, and names their settings.
+func (s *Monitor) Describe() string {
+	level, free, low, critical := s.Space()
+	text := fmt.Sprintf("%d MiB are free, disk-low is %d MiB and disk-critical is %d MiB", free>>20, wal.WholeMiB(low), wal.WholeMiB(critical))
+	if level != SpaceOK {
+		text += fmt.Sprintf("; writes resume at %d MiB", wal.WholeMiB(freespace.Recovery(low)))
 	}
-	critical = low / criticalOfLow
-	if l.CriticalBytes > 0 {
-		critical = min(uint64(l.CriticalBytes), low)
-	}
-	if l.LowBytes == 0 {
-		low = max(low, critical+compaction)
-	}
-	return low, critical
+	return text
 }
 
 // levelOf returns the level that free bytes mean after the level old.
 func levelOf(old SpaceLevel, free, low, critical uint64) SpaceLevel {
 	if old >= SpaceLow {
-		low += low / hysteresisOf
+		low = freespace.Recovery(low)
 	}
 	if old == SpaceCritical {
-		critical += critical / hysteresisOf
+		critical = freespace.Recovery(critical)
 	}
 	switch {
 	case free < critical:
@@ -138,17 +120,27 @@ func levelOf(old SpaceLevel, free, low, critical uint64) SpaceLevel {
 	return SpaceOK
 }
 
-// Thresholds returns the free bytes below which space is low and critical on a disk of total bytes.
-func (s *Monitor) Thresholds(total uint64) (low, critical uint64) {
-	return s.cfg.thresholds(total, s.cfg.CompactionBytes())
+// Thresholds returns the free bytes below which space is low and critical.
+func (s *Monitor) Thresholds() (low, critical uint64) {
+	return s.cfg.Needs().Thresholds(uint64(s.cfg.LowBytes), uint64(s.cfg.CriticalBytes))
 }
 
 // Poll reads the free space, updates the level and grows the reserve.
 func (s *Monitor) Poll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	known := s.measure()
+	if level, free, low, _ := s.Space(); known && level == SpaceOK && !s.cfg.State.Stopped() {
+		s.reserve.grow(free, s.total.Load(), freespace.Recovery(low))
+	}
+}
+
+// measure reads the free space and updates the level. It reports whether the file system tells its usage.
+func (s *Monitor) measure() bool {
+	s.measuring.Lock()
+	defer s.measuring.Unlock()
 	free, total, known := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path)
-	low, critical := s.Thresholds(total)
+	low, critical := s.Thresholds()
 	old := SpaceLevel(s.level.Load())
 	level := SpaceOK
 	if known {
@@ -169,17 +161,19 @@ func (s *Monitor) Poll() {
 		s.cfg.Events.Log(severity, "level of free disk space has changed", slog.String("from", old.String()),
 			slog.String("to", level.String()), slog.Uint64("free_bytes", free), slog.Uint64("low_bytes", low),
 			slog.Uint64("critical_bytes", critical))
+		select {
+		case s.changed <- struct{}{}:
+		default:
+		}
 	}
-	if known && level == SpaceOK && !s.cfg.State.Stopped() {
-		s.reserve.grow(free, total, low)
-	}
+	return known
 }
 
-// IsLow looks at the disk, and reports whether less than the low threshold is free.
+// IsLow measures the disk, and reports whether space is low or nearly so. The log then gives up the files that it can do without,
+// before writes are rejected because of them.
 func (s *Monitor) IsLow() bool {
-	free, total, _ := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path)
-	low, _ := s.Thresholds(total)
-	return free < low
+	s.measure()
+	return s.free.Load() < freespace.Recovery(s.low.Load())
 }
 
 // Pebble immediately retries a flush or compaction that finds the disk full. So after a failed write of a table, the creation of

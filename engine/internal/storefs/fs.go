@@ -83,6 +83,26 @@ func Usage(f *FS, dir string) (free, total uint64, known bool) {
 	return free, total, known
 }
 
+// Room returns the free space plus the size of the files in dir, which need not exist yet. It stops counting at enough, and returns
+// that too if the free space is unknown.
+func Room(f *FS, dir string, enough uint64) uint64 {
+	room, _, known := Usage(f, dir)
+	for at := dir; !known && f.inner.PathDir(at) != at; {
+		at = f.inner.PathDir(at)
+		room, _, known = Usage(f, at)
+	}
+	names, _ := f.inner.List(dir) // Open reports a directory that cannot be read
+	for _, name := range names {
+		if room >= enough {
+			break
+		}
+		if info, err := f.inner.Stat(f.inner.PathJoin(dir, name)); err == nil {
+			room += uint64(info.Size())
+		}
+	}
+	return min(room, enough)
+}
+
 // Dir is a data directory together with the file system through which it is reached.
 type Dir struct {
 	vfs.FS

@@ -165,7 +165,7 @@ func (t *Store) Stage(set TableSet, size uint64, fill func(add RowFunc) error) e
 
 func (t *Store) checkSpace(coming uint64) error {
 	if _, free, low, _ := t.Space(); free < low+coming {
-		return fmt.Errorf("%w: %d MiB are free, transfers in progress need %d MiB, and %d MiB must stay free",
+		return fmt.Errorf("%w: %d MiB are free, transfers in progress need %d MiB, and %d MiB must stay free (disk-low)",
 			ErrNoRoom, free>>20, coming>>20, low>>20)
 	}
 	return nil

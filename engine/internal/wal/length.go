@@ -25,6 +25,8 @@ const (
 	longestKeptTime = 40 * time.Second
 	// diskPerKept is how many times larger than the kept segments the disk must be, if more than keptSegments are kept.
 	diskPerKept = 100
+	// freePerKept is the same for the free space. The reserve takes twice as much again.
+	freePerKept = 64
 
 	// flushSegments is how many further segments may wait for a memtable of the least size to fill.
 	flushSegments = 6
@@ -79,7 +81,8 @@ func (w *Log) completedWithinLocked(d time.Duration) int {
 func (w *Log) adaptLength(memTableBytes int64, spaceIsLow bool) length {
 	mostKept := keptSegments
 	if !spaceIsLow {
-		mostKept = w.cfg.mostKept()
+		free, _, _ := storefs.Usage(w.cfg.Disk, w.cfg.Dir.Path)
+		mostKept = int(min(uint64(w.cfg.mostKept()), max(free/freePerKept/uint64(w.cfg.SegmentBytes), keptSegments)))
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/admission"
 )
@@ -24,14 +25,14 @@ func DiskStall(eng *engine.Engine) error {
 	return nil
 }
 
-// Space fails when the disk is so full that the node rejects writes. When space is only low, it passes with a warning.
+// Space fails while the node rejects writes for lack of disk space. Shortly before that, it passes with a warning.
 func Space(eng *engine.Engine) Result {
-	switch level, free, low, critical := eng.Space(); level {
-	case engine.SpaceCritical:
-		return Fail("%d bytes are free, and the critical limit is %d, so the store accepts only writes that free space; "+
-			"free disk space or drain the node", free, critical)
-	case engine.SpaceLow:
-		return Pass("%d bytes are free, and the low limit is %d, so leaders reject writes that add data", free, low)
+	const remedy = "Free disk space, delete rows or add nodes"
+	switch level, free, low, _ := eng.Space(); {
+	case level != engine.SpaceOK:
+		return Fail("disk space is %s, so the node rejects writes that add data: %s. %s", level, eng.DescribeSpace(), remedy)
+	case free < freespace.Margin(low):
+		return Pass("the node gets no new replicas with less than %d MiB free: %s. %s", freespace.Margin(low)>>20, eng.DescribeSpace(), remedy)
 	}
 	return Pass("ok")
 }
