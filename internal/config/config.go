@@ -109,6 +109,8 @@ type Setting struct {
 	Field string
 	// ZeroIsOff says that 0 turns the setting off. Field then receives -1, because 0 selects the default in node.Settings.
 	ZeroIsOff bool
+	// Least is the smallest size above 0 with which a node can work.
+	Least int64
 }
 
 // Env is the environment variable of a setting: SHARDD_DATA_DIR for data-dir.
@@ -189,9 +191,10 @@ func Table(c *Config) []*Setting {
 			Doc: "Maximum number of requests that the node traces per second, including requests that callers have sampled. " +
 				"Further requests are served without tracing."},
 
-		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Doc: "Soft memory limit: near it, the Go GC runs more often instead " +
-			"of letting the heap grow. 0 means half of the memory of the machine or cgroup, or three quarters if the memory is less " +
-			"than 2GiB. -1 means no limit."},
+		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Least: 32 << 20,
+			Doc: "Soft memory limit: near it, the Go GC runs more often instead " +
+				"of letting the heap grow. 0 means half of the memory of the machine or cgroup, or three quarters if the memory is less " +
+				"than 2GiB. -1 means no limit."},
 		{Name: "gc-percent", Value: intVar(&c.GCPercent, defaults.GCPercent, 10, 10000), Doc: "Upper limit for GOGC. With a small " +
 			"heap, a higher value saves CPU time: at Go's default of 100, the GC uses a fifth of the CPU time. GOGC in the " +
 			"environment overrides the defaults of gc-percent and gc-slack."},
@@ -271,14 +274,14 @@ func Table(c *Config) []*Setting {
 				"than 2GiB of memory, the default is 1/32 of the memory. With more than 32GiB, it is 1/512 of the memory, but at most " +
 				"1GiB."},
 
-		{Name: "snapshot-send-limit", Value: bytesVar(nil, 0), Field: "SnapshotSendBytes",
+		{Name: "snapshot-send-limit", Value: bytesVar(nil, 0), Field: "SnapshotSendBytes", Least: LeastRate,
 			Doc: "Maximum total rate at which the node sends Raft snapshots, in bytes per second. With 0, the rate adapts to the " +
 				"node's load: between 32MiB and 1GiB for repair, and between 16MiB and 256MiB for other moves. `shardctl` can " +
 				"change the limit while the node runs."},
-		{Name: "snapshot-receive-limit", Value: bytesVar(nil, 0), Field: "SnapshotReceiveBytes",
+		{Name: "snapshot-receive-limit", Value: bytesVar(nil, 0), Field: "SnapshotReceiveBytes", Least: LeastRate,
 			Doc: "Maximum total rate at which the node receives Raft snapshots, in bytes per second. With 0, the rate adapts " +
 				"like that of snapshot-send-limit. `shardctl` can change the limit while the node runs."},
-		{Name: "snapshot-staging", Value: bytesVar(nil, defaults.StagingBytes), Field: "StagingBytes",
+		{Name: "snapshot-staging", Value: bytesVar(nil, defaults.StagingBytes), Field: "StagingBytes", Least: 1 << 20,
 			Doc: "Maximum disk space for received Raft snapshots that are waiting to be installed. A larger shard cannot be moved " +
 				"to the node."},
 

@@ -161,7 +161,11 @@ func TestDumpReadsBack(t *testing.T) {
 }
 
 func TestBytesRoundTrip(t *testing.T) {
-	for text, want := range map[string]int64{"0": 0, "-1": -1, "1": 1, "1k": 1024, "1.5GiB": 3 << 29, " 2 mb ": 2 << 20} {
+	for text, want := range map[string]int64{
+		"0": 0, "-1": -1, "1": 1, "1k": 1024, "1.5GiB": 3 << 29, " 2 mb ": 2 << 20,
+		"4Ki": 4096, "512Mi": 512 << 20, "0.5Gi": 1 << 29, "2Ti": 2 << 40, "1Pi": 1 << 50, "1Ei": 1 << 60, "129e6": 129e6,
+		"1.073741824e+09": 1 << 30, "1\u00a0gi": 1 << 30, "0.1Ki": 102,
+	} {
 		got, err := ParseBytes(strings.TrimSpace(text))
 		if err != nil || got != want {
 			t.Errorf("ParseBytes(%q) = %d, %v, want %d", text, got, err, want)
@@ -170,7 +174,7 @@ func TestBytesRoundTrip(t *testing.T) {
 			t.Errorf("%q does not read back: %d, %v", FormatBytes(got), back, err)
 		}
 	}
-	for _, bad := range []string{"", "k", "1x", "1e30", "99999999TiB"} {
+	for _, bad := range []string{"", "k", "1x", "1e30", "99999999TiB", "0.5", "1.5", "0.0001Ki", "1i", "1iB", "1,5Gi", "10%", "NaN Gi", "Inf Gi"} {
 		if n, err := ParseBytes(bad); err == nil {
 			t.Errorf("ParseBytes(%q) = %d, want an error", bad, n)
 		}

@@ -83,7 +83,7 @@ func Load(flags *pflag.FlagSet, environ []string) (*Config, []*Setting, error) {
 	if err := errors.Join(errs...); err != nil {
 		return nil, nil, err
 	}
-	return c, table, c.Validate()
+	return c, table, cmp.Or(c.Validate(), checkSizes(table))
 }
 
 func fromFile(table []*Setting, path string) error {

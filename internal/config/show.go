@@ -51,7 +51,8 @@ A setting has the same name in every source. Later sources override earlier ones
 
 A name that is not in this table is rejected, and the error suggests the closest name. ` + "`shardd config check`" + ` validates
 the settings. ` + "`shardd config dump`" + ` prints them as a settings file, with their help texts and the source of each
-value. Sizes accept the units KiB, MiB and GiB. Durations accept ms, s, m and h.
+value. Durations accept ms, s, m and h. Sizes accept Ki, Mi, Gi and Ti, as in Kubernetes. All units are powers of 1024, so 1Gi, 1GiB,
+1G and 1GB are the same. A size without a unit is in bytes.
 
 | setting | variable | value | default | description |
 | --- | --- | --- | --- | --- |

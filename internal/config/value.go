@@ -238,29 +238,3 @@ func mapVar(at *map[string]string) Value {
 			return show(m), nil
 		}}
 }
-
-// ParseBytes reads a number of bytes with an optional unit: 64MiB, 1.5GiB, 512k (binary units throughout), 0, -1.
-func ParseBytes(s string) (int64, error) {
-	digits := strings.TrimRight(s, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ ")
-	unit := strings.TrimSpace(strings.ToLower(s[len(digits):]))
-	shift, ok := map[string]uint{"": 0, "b": 0, "k": 10, "kb": 10, "kib": 10, "m": 20, "mb": 20, "mib": 20, "g": 30,
-		"gb": 30, "gib": 30, "t": 40, "tb": 40, "tib": 40}[unit]
-	f, err := strconv.ParseFloat(digits, 64)
-	if err != nil || !ok || f*float64(int64(1)<<shift) >= 1<<62 || f*float64(int64(1)<<shift) <= -(1<<62) {
-		return 0, fmt.Errorf("%q is not a size (such as 512MiB or 2GiB)", s)
-	}
-	return int64(f * float64(int64(1)<<shift)), nil
-}
-
-// FormatBytes is the shortest exact form that ParseBytes reads back.
-func FormatBytes(n int64) string {
-	for _, u := range []struct {
-		name  string
-		shift uint
-	}{{"TiB", 40}, {"GiB", 30}, {"MiB", 20}, {"KiB", 10}} {
-		if n > 0 && n%(1<<u.shift) == 0 {
-			return strconv.FormatInt(n>>u.shift, 10) + u.name
-		}
-	}
-	return strconv.FormatInt(n, 10)
-}

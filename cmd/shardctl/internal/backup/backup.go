@@ -85,7 +85,7 @@ func (f *backupFlags) spec(url string) (_ *sharddv1.BackupSpec, err error) {
 		return nil, err
 	}
 	if f.rate != "0" {
-		spec.Rate, err = input.BytesFlag("rate", strings.TrimSuffix(f.rate, "/s"))
+		spec.Rate, err = input.RateFlag("rate", f.rate)
 	}
 	return spec, err
 }

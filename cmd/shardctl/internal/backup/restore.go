@@ -82,7 +82,7 @@ rejects writes to the target until "shardctl backup promote".`,
 				return err
 			}
 			if rate != "0" {
-				if req.BytesPerSecond, err = input.BytesFlag("rate", strings.TrimSuffix(rate, "/s")); err != nil {
+				if req.BytesPerSecond, err = input.RateFlag("rate", rate); err != nil {
 					return err
 				}
 			}

@@ -33,7 +33,7 @@ replica could not be compared and the others agree, the job fails and the comman
 				return nil, err
 			}
 		}
-		spec.BytesPerSecond, err = input.BytesFlag("rate", rate)
+		spec.BytesPerSecond, err = input.RateFlag("rate", rate)
 		return spec, err
 	})
 }

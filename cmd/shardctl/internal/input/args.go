@@ -89,6 +89,15 @@ func BytesFlag(flag, text string) (uint64, error) {
 	return uint64(n), nil
 }
 
+// RateFlag parses the bytes per second in a flag, with or without "/s". An empty text gives 0.
+func RateFlag(flag, text string) (uint64, error) {
+	n, err := BytesFlag(flag, strings.TrimSuffix(text, "/s"))
+	if n > 0 && n < config.LeastRate {
+		return 0, cli.Usagef("--%s %q is only %d bytes per second: give a unit, as in %[3]dMiB", flag, text, n)
+	}
+	return n, err
+}
+
 // MaxValue is the limit of one value; the cluster checks it again.
 const MaxValue = 1 << 20
 

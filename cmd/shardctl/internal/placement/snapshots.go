@@ -94,11 +94,11 @@ Unless it is set, a rate adapts to the node's load, and this command shows its c
   shardctl snapshots limits --send 16MiB --receive 16MiB
   shardctl snapshots limits --node n3 --receive 128MiB`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			sendRate, err := input.BytesFlag("send", send)
+			sendRate, err := input.RateFlag("send", send)
 			if err != nil {
 				return err
 			}
-			receiveRate, err := input.BytesFlag("receive", receive)
+			receiveRate, err := input.RateFlag("receive", receive)
 			if err != nil {
 				return err
 			}
