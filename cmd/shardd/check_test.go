@@ -6,8 +6,11 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/fstest"
 
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestConfigCheckSaysWhatStartSays(t *testing.T) {
@@ -20,6 +23,11 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 		"--memtable 2GiB":                         "memtable",
 		"--disk-low 1GiB --disk-critical 2GiB":    "critical",
 		"--log-floor=-5":                          "negative",
+		"--memory-limit 2048":                     "2048 bytes, but must be at least 32MiB",
+		"--snapshot-staging 64":                   "at least 1MiB",
+		"--snapshot-send-limit 100":               "at least 1KiB",
+		"--view-disk-limit=-1Gi":                  "negative",
+		"--disk-low 0.1":                          "not a whole number",
 		"--heartbeat-ticks 4":                     "three times",
 		"--labels a=" + strings.Repeat("x", 2000): "1024 bytes",
 		"--labels a=\xff":                         "not UTF-8",
@@ -87,5 +95,27 @@ func TestConfigCheckRefusesAMalformedS3Endpoint(t *testing.T) {
 	args := []string{"config", "check", "--data-dir", t.TempDir(), "--backup-s3-endpoint", "s3.test:9000"}
 	if code := cli.Execute(t.Context(), newRoot(), args, nil, &out, &out); code != 2 || !strings.Contains(out.String(), "https://HOST") {
 		t.Errorf("exit code %d: %s", code, &out)
+	}
+}
+
+func TestSettingsAndLimitsThatFailLaterGetAWarning(t *testing.T) {
+	for _, c := range []struct{ name, value, tasks, want string }{
+		{"cache", "1Gi", "4915", ""},
+		{"cache", "4Gi", "max", "the cgroup allows only 2048 MiB"},
+		{"disk-low", "10", "max", "disk-low is only 10 bytes"},
+		{"data-dir", "/var/lib/shardd", "32", "raise TasksMax"},
+		{"backup-dir", "/tmp", "max", "systemd deletes backup-dir /tmp"},
+	} {
+		cfg := &config.Config{}
+		table := config.Table(cfg)
+		testutil.Must(t, setting(table, c.name).Value.Set(c.value))
+		root := fstest.MapFS{
+			"sys/fs/cgroup/pids.max": {Data: []byte(c.tasks)},
+			"proc/self/mountinfo":    {Data: []byte("2 1 8:1 /tmp/systemd-private-1f/tmp /tmp rw")},
+		}
+		got := strings.Join(hazards(root, cfg, table, memory{2 << 30, "the cgroup"}), "\n")
+		if !strings.Contains(got, c.want) || c.want == "" && got != "" {
+			t.Errorf("%+v: %q", c, got)
+		}
 	}
 }

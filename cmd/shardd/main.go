@@ -83,6 +83,9 @@ it cannot detect a port that is in use, corrupt data, or a certificate that belo
 			for _, w := range warnings {
 				fmt.Fprintln(c.ErrOrStderr(), "warning: start would fail here: "+w)
 			}
+			for _, w := range hazards(os.DirFS("/"), cfg, table, fitMachine(cfg, table)) {
+				fmt.Fprintln(c.ErrOrStderr(), "warning: "+w)
+			}
 			if err := backup.CheckEndpoint(cfg.BackupS3Endpoint); err != nil {
 				return badConfig(fmt.Errorf("backups to S3 would fail: %w", err))
 			}

@@ -3,9 +3,10 @@ package main
 import (
 	"math"
 	"os"
-	"path"
 	"strconv"
 	"strings"
+
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // memory is the most that this process may use, in bytes, and the source of that limit. 0 bytes: it is unknown.
@@ -33,49 +34,10 @@ func machineMemory() memory {
 	if m.bytes == 0 {
 		return memory{}
 	}
-	groups, _ := os.ReadFile("/proc/self/cgroup")
-	for _, file := range cgroupLimits(string(groups)) {
-		b, err := os.ReadFile(file)
-		if err != nil {
-			continue // what does not exist limits nothing
-		}
-		if n, err := strconv.ParseInt(strings.TrimSpace(string(b)), 10, 64); err == nil && n > 0 && n < m.bytes {
-			m = memory{n, "the cgroup"}
-		}
+	if n := sysinfo.CgroupLimits(os.DirFS("/")).MemoryBytes; n > 0 && n < m.bytes {
+		m = memory{n, "the cgroup"}
 	}
 	return m
-}
-
-// cgroupLimits lists the files that may hold a limit, given /proc/self/cgroup: those of the process's group and of all
-// groups around it, in version 2 and in version 1. In a container the root of the tree is the container's own group.
-func cgroupLimits(groups string) []string {
-	const root = "/sys/fs/cgroup"
-	var files []string
-	around := func(tree, group, name string) {
-		for group = path.Clean("/" + group); ; group = path.Dir(group) {
-			files = append(files, path.Join(tree, group, name))
-			if group == "/" {
-				return
-			}
-		}
-	}
-	around(root, "/", "memory.max")
-	around(root+"/memory", "/", "memory.limit_in_bytes")
-	for line := range strings.Lines(groups) {
-		parts := strings.SplitN(strings.TrimSpace(line), ":", 3) // number, controllers, group
-		if len(parts) != 3 || parts[2] == "/" {
-			continue
-		}
-		if parts[1] == "" {
-			around(root, parts[2], "memory.max")
-		}
-		for _, c := range strings.Split(parts[1], ",") {
-			if c == "memory" {
-				around(root+"/memory", parts[2], "memory.limit_in_bytes")
-			}
-		}
-	}
-	return files
 }
 
 // goMemLimit reads a limit as the Go runtime does; 0: none.

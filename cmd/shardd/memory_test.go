@@ -52,20 +52,15 @@ func TestWhatIsSetIsNotFitted(t *testing.T) {
 	}
 }
 
-// Version 1 names its groups by controller, and limits hold for all groups within.
-func TestLimitsOfAllGroupsAroundCount(t *testing.T) {
-	for groups, want := range map[string][]string{
-		"0::/":                          nil,
-		"0::/a/b\n":                     {"/sys/fs/cgroup/a/b/memory.max", "/sys/fs/cgroup/a/memory.max"},
-		"5:cpu:/x\n4:memory:/p/q\n0::/": {"/sys/fs/cgroup/memory/p/q/memory.limit_in_bytes", "/sys/fs/cgroup/memory/p/memory.limit_in_bytes"},
-	} {
-		got := cgroupLimits(groups)
-		for _, file := range append(want, "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes") {
-			if !slices.Contains(got, file) {
-				t.Errorf("%q: %s is not looked at: %v", groups, file, got)
-			}
+func TestTheCPUsFollowTheQuota(t *testing.T) {
+	for quota, want := range map[float64]int{0: 64, 0.5: 2, 2.5: 3, 8: 8, 100: 64} {
+		if got := cpusWithin(64, quota); got != want {
+			t.Errorf("a quota of %g CPUs gives %d, want %d", quota, got, want)
 		}
 	}
+}
+
+func TestGOMEMLIMITIsReadAsTheRuntimeReadsIt(t *testing.T) {
 	for s, want := range map[string]int64{"": 0, "off": 0, "512MiB": 512 << 20, "1GiB": 1 << 30, "1000B": 1000, "77": 77, "-1": 0} {
 		if got := goMemLimit(s); got != want {
 			t.Errorf("GOMEMLIMIT=%s: %d, want %d", s, got, want)

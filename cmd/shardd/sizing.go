@@ -4,12 +4,15 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math"
+	"os"
 	"runtime"
 	"slices"
 	"strconv"
 
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // This file derives defaults from the memory and the CPUs of the process. docs/howto/sizing.md lists the results.
@@ -47,8 +50,21 @@ func fitMachine(cfg *config.Config, table []*config.Setting) memory {
 	if m.bytes > 0 {
 		fit(table, m)
 	}
-	explainCPUs(table, runtime.GOMAXPROCS(0)) // which follows the CPU limit of the cgroup
+	// The runtime follows the quota of the process's own cgroup, but not that of a group around it.
+	cpus := runtime.GOMAXPROCS(0)
+	if n := cpusWithin(cpus, sysinfo.CgroupLimits(os.DirFS("/")).CPUs); n < cpus && os.Getenv("GOMAXPROCS") == "" {
+		runtime.GOMAXPROCS(n)
+	}
+	explainCPUs(table, runtime.GOMAXPROCS(0))
 	return m
+}
+
+// cpusWithin returns how many of the CPUs to use under a quota, 0 for none. Like the runtime, it rounds up and keeps at least two.
+func cpusWithin(cpus int, quota float64) int {
+	if quota == 0 {
+		return cpus
+	}
+	return min(cpus, max(int(math.Ceil(quota)), 2))
 }
 
 // fit derives the sizes of caches and memtables from the memory.

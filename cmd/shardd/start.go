@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	_ "net/http/pprof" // for --pprof; the node never serves http.DefaultServeMux itself
 	"os"
 	"path/filepath"
+	"syscall"
 
 	"github.com/spf13/cobra"
 
@@ -58,6 +60,9 @@ func start(c *cobra.Command, cfg *config.Config, table []*config.Setting) error 
 	defer flush()
 	mem := fitMachine(cfg, table)
 	logMemory(c.Context(), log, mem, cfg, table)
+	for _, w := range hazards(os.DirFS("/"), cfg, table, mem) {
+		log.Warn(w)
+	}
 	stopTuning := limitMemory(cfg, log, table)
 	defer stopTuning()
 	relaxTimers()
@@ -136,6 +141,10 @@ func nodeSettings(table []*config.Setting) (s node.Settings) {
 
 // startError gives an error its exit code. The engine's text names the directory and what to do.
 func startError(err error) error {
+	if underSystemd := os.Getenv("INVOCATION_ID") != ""; underSystemd && (errors.Is(err, syscall.EROFS) || errors.Is(err, os.ErrPermission)) {
+		err = fmt.Errorf("%w. Under the packaged unit, a directory must belong to the user shardd, lie outside /home and /root, and "+
+			"be named in ReadWritePaths= (`systemctl edit shardd`); a port must be 1024 or higher", err)
+	}
 	return &cli.Error{Code: max(engine.ExitCode(err), cli.ExitFailed), Err: err}
 }
 

@@ -237,6 +237,10 @@ func (f *folder) mkdir(dir string) error {
 
 // explainDenial adds the remedy to an error about permissions.
 func explainDenial(err error) error {
+	if errors.Is(err, syscall.EROFS) {
+		return fmt.Errorf("%w. Mount backup-dir writable; under systemd, name it in ReadWritePaths= with `systemctl edit shardd`, and "+
+			"restart the node", err)
+	}
 	if !errors.Is(err, fs.ErrPermission) {
 		return err
 	}

@@ -26,14 +26,9 @@ func System(root fs.FS) *pb.SystemStats {
 	if f := strings.Fields(read(root, "proc/loadavg")); len(f) > 1 {
 		s.LoadAverage, _ = strconv.ParseFloat(f[1], 64)
 	}
-	for line := range strings.Lines(read(root, "proc/self/cgroup")) {
-		f := strings.SplitN(strings.TrimSpace(line), ":", 3) // number, controllers (none in version 2), group
-		if len(f) != 3 || f[1] != "" && !slices.Contains(strings.Split(f[1], ","), "cpu") {
-			continue
-		}
-		// A group around the process may have the quota. In a container the root of the tree is the container's own group.
-		for group, last := path.Clean("/"+f[2]), ""; s.CpuPeriods == 0 && group != last; group, last = path.Dir(group), group {
-			stat := read(root, path.Join("sys/fs/cgroup", f[1], group, "cpu.stat"))
+	for _, dir := range cgroups(root, "cpu") { // a group around the process may have the quota
+		if s.CpuPeriods == 0 {
+			stat := read(root, path.Join(dir, "cpu.stat"))
 			s.CpuPeriods, s.CpuThrottledPeriods = field(stat, "nr_periods"), field(stat, "nr_throttled")
 		}
 	}
@@ -59,6 +54,21 @@ func Mount(root fs.FS, dir string) (kind string, unsafe []string) {
 		}
 	}
 	return kind, unsafe
+}
+
+// InPrivateTmp reports whether an absolute path is in a directory of systemd's PrivateTmp, which is deleted when the service stops.
+func InPrivateTmp(root fs.FS, name string) (private bool) {
+	longest := 0
+	for line := range strings.Lines(read(root, "proc/self/mountinfo")) {
+		f := strings.Fields(line) // id, parent, device, mounted directory, mount point
+		if len(f) < 5 {
+			continue
+		}
+		if at := strings.TrimSuffix(f[4], "/") + "/"; strings.HasPrefix(name+"/", at) && len(at) >= longest {
+			longest, private = len(at), strings.Contains(f[3], "/systemd-private-")
+		}
+	}
+	return private
 }
 
 func read(root fs.FS, name string) string {
