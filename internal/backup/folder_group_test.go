@@ -35,6 +35,9 @@ func TestAFolderOfAGroupStaysOpenToTheGroup(t *testing.T) {
 			return err
 		}))
 	}
+	if err := explainDenial(syscall.EROFS); !strings.Contains(err.Error(), "ReadWritePaths") {
+		t.Errorf("a read-only directory: %v", err)
+	}
 	if err := explainDenial(syscall.EACCES); !strings.Contains(err.Error(), "same user id") {
 		t.Errorf("a denial names no remedy: %v", err)
 	}

@@ -33,6 +33,83 @@ check_tar() {
 unit() { systemctl show --value --property "$1" shardd; }
 restarted() { [ "$(unit NRestarts) $(unit ActiveState)" = "$1 active" ]; }
 
+# fails_with TEXT COMMAND... expects the command to fail, and to print the text.
+fails_with() {
+	if "${@:2}" >out 2>&1; then return 1; fi
+	grep -F "$1" out
+}
+logged() { journalctl --no-pager --unit shardd | grep -F "$1"; }
+# restart is for steps that follow each other faster than systemd's limit on starts allows.
+restart() {
+	systemctl reset-failed shardd
+	systemctl restart shardd
+}
+add_to_unit() {
+	mkdir -p /etc/systemd/system/shardd.service.d
+	printf '%s\n' '[Service]' "$@" >>/etc/systemd/system/shardd.service.d/override.conf
+	systemctl daemon-reload
+}
+
+# procedures follows the manual within the sandbox of the unit. It needs a running node that has the key greeting.
+procedures() {
+	local settings=/etc/shardd/shardd.yaml
+	local admin=(--tls-ca certs/ca.crt --tls-cert certs/client-admin.crt --tls-key certs/client-admin.key)
+	cp $settings settings.yaml
+
+	install -d -o shardd -g shardd /mnt/backups
+	od -An -N32 -tx1 /dev/urandom | tr -d ' \n' >backup.keys
+	install -o shardd -m 600 backup.keys /etc/shardd
+	printf '%s\n' 'backup-dir: /mnt/backups' 'backup-key-file: /etc/shardd/backup.keys' >>$settings
+	restart
+	shardctl health --wait --timeout 2m
+	fails_with ReadWritePaths shardctl backup create prod
+	add_to_unit ReadWritePaths=/mnt/backups LimitNOFILE=1024
+	restart
+	shardctl health --wait --timeout 2m
+	shardctl backup create prod
+	shardctl del greeting
+	shardctl backup restore prod
+	[ "$(shardctl get --raw greeting)" = hello ]
+	shardctl debug zip debug.zip
+
+	systemctl stop shardd
+	shardd debug store /var/lib/shardd
+	shardd debug salvage /var/lib/shardd rows.jsonl
+	find /var/lib/shardd ! -user shardd | diff /dev/null -
+	mv /var/lib/shardd /var/lib/shardd-damaged
+	restart
+	shardctl init
+	shardctl import rows.jsonl
+
+	systemctl stop shardd
+	mv /var/lib/shardd /mnt/data
+	sed -i 's|^data-dir: .*|data-dir: /mnt/data|' $settings
+	fails_with 'shardd.service failed' restart
+	eventually logged 'be named in ReadWritePaths'
+	add_to_unit ReadWritePaths=/mnt/data
+	restart
+	[ "$(shardctl get --raw greeting --timeout 2m)" = hello ]
+
+	shardctl certs ca --cluster "$(shardctl status | grep -oEm 1 '[0-9a-f]{32}')"
+	shardctl certs node 1
+	shardctl certs client admin
+	install -o shardd -m 600 certs/{ca.crt,node-1.crt,node-1.key} /etc/shardd
+	printf 'tls-%s: /etc/shardd/%s\n' ca ca.crt cert node-1.crt key node-1.key >>$settings
+	restart
+	eventually shardctl "${admin[@]}" get greeting
+	shardctl certs node 1 --renew --ttl 2y
+	install -o shardd -m 600 certs/node-1.{crt,key} /etc/shardd
+	eventually sh -c "shardctl ${admin[*]} health | grep 'certificate.*$(date -u -d '730 days' +%Y-)'"
+
+	sed -i 's|^backup-dir: .*|backup-dir: /var/tmp|' $settings
+	restart
+	eventually logged 'systemd deletes backup-dir'
+
+	cp settings.yaml $settings
+	rm -r /etc/systemd/system/shardd.service.d /etc/shardd/{backup.keys,ca.crt,node-1.crt,node-1.key}
+	systemctl daemon-reload
+}
+
 # package INSTALL UPGRADE REMOVE takes a package through its life with these three commands.
 package() {
 	local pid
@@ -52,6 +129,7 @@ package() {
 	systemctl kill --signal ABRT --kill-who main shardd # as the watchdog does
 	eventually restarted 2
 	[ "$(shardctl get --raw greeting --timeout 2m)" = hello ]
+	procedures
 
 	systemctl stop shardd
 	[ "$(unit Result)" = success ]
