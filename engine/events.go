@@ -134,9 +134,7 @@ func newListener(e *Engine) *pebble.EventListener {
 			log.Log(slog.LevelWarn, "slow disk", slog.String("op", i.OpType.String()), slog.String("file", i.Path),
 				slog.Duration("for", i.Duration))
 		},
-		LowDiskSpace: func(i pebble.LowDiskSpaceInfo) {
-			log.Log(slog.LevelWarn, "disk is getting full", slog.String("detail", i.String()))
-		},
+		LowDiskSpace: func(pebble.LowDiskSpaceInfo) {}, // Pebble goes by the size of the disk; package space logs the levels
 		PossibleAPIMisuse: func(i pebble.PossibleAPIMisuseInfo) {
 			log.Log(slog.LevelWarn, "possible misuse of pebble", slog.String("detail", i.String()))
 		},

@@ -178,3 +178,18 @@ func TestARewriteOfValuesThatBeginsDuringCloseIsCancelled(t *testing.T) {
 		t.Errorf("the check ends with %v", err)
 	}
 }
+
+func TestAPassBeginsEarlyWhenWritesUseUpTheFreeSpace(t *testing.T) {
+	r := newReclaimer(t)
+	for _, step := range []struct {
+		free uint64
+		pass bool
+	}{{1100, false}, {900, false}, {800, true}, {700, false}, {600, true}} {
+		r.Free = func() (free, low, critical uint64) { return step.free << 20, 100 << 20, 25 << 20 }
+		r.NoteWrite()
+		r.Poll(t.Context())
+		if passed := !r.loop.changed; passed != step.pass {
+			t.Errorf("with %d MiB free, a pass has run: %t", step.free, passed)
+		}
+	}
+}

@@ -133,6 +133,7 @@ type Reclaimer struct {
 		changed           bool // something was written, or space became short, since the last pass began
 		again             bool // the last pass has found garbage, and may have left some
 		left              []region
+		room              uint64        // the most free space above the low threshold since the last pass
 		obsolete          uint64        // obsoleteBytes at the last check
 		obsoleteSince     time.Duration // when obsolete last changed
 		wrote, ended, due time.Duration // when keys last changed, when the last pass ended, and when its cool-down ends
@@ -215,6 +216,10 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	}
 	l.changed = l.changed || level > l.level
 	l.level = level
+	// Overwrites can use up the free space long before MaxInterval has passed.
+	room := r.room()
+	l.room = max(l.room, room)
+	pressed := level != space.SpaceOK || room < l.room/4*3
 	r.deleteReleasedFiles()
 	p := &pass{Reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest()}
 	quiet := now-l.wrote >= quietTime
@@ -223,7 +228,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 		p.tolerance = tolerance{keys: 0.01, values: 0.01}
 	case !l.changed && !l.again && len(l.left) == 0:
 		return
-	case level != space.SpaceOK && now >= min(l.due, l.ended+maxIntervalWhenLow):
+	case pressed && now >= min(l.due, l.ended+maxIntervalWhenLow):
 	case l.changed && quiet && now >= l.due:
 	case now-l.ended < MaxInterval:
 		return
@@ -243,7 +248,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	// If nothing was compacted, another pass would not help. That happens with a table of the local space that has nothing above it.
 	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions
 	l.changed, l.left = p.postponed, p.regions
-	l.ended = r.State.Now()
+	l.ended, l.room = r.State.Now(), r.room()
 	l.due = l.ended + time.Duration(p.scanned)*coolDownPerEntry
 	if p.large {
 		l.due = l.ended + MaxInterval // every pass over a large store flushes
@@ -263,6 +268,12 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	if err != nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
 	}
+}
+
+// room returns the free space above the low threshold.
+func (r *Reclaimer) room() uint64 {
+	free, low, _ := r.Free()
+	return free - min(free, low)
 }
 
 // obsoleteBytes returns the size of the files that no reader needs any more.
