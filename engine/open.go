@@ -110,7 +110,7 @@ func assemble(o Options) *Engine {
 	e.flushes, e.witness = wal.NewFlushes(e.state), wal.NewWitness(e.wal)
 	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes)
 	e.sizes = newSizes(o, e.blobDepth)
-	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, e.sizes)
+	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, storeFollower{e.sizes, e})
 	e.space = space.NewMonitor(space.Config{
 		Dir: e.dir, Disk: o.FS, State: e.state, Events: e.events, WAL: e.wal, Limits: o.spaceLimits(), RetryWait: o.spaceWait,
 		Needs: e.sizes.needs,

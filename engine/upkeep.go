@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/engine/internal/salvage"
@@ -55,6 +57,26 @@ func (e *Engine) assembleUpkeep() {
 			return free, low, critical
 		},
 	})
+}
+
+// storeFollower receives Pebble's metrics from the checkpoints, which read them as often as the load requires.
+type storeFollower struct {
+	*sizes
+	e *Engine
+}
+
+func (f storeFollower) Follow(m *pebble.Metrics) {
+	f.sizes.Follow(m)
+	f.e.releaseCostlyPins(m)
+}
+
+// releaseCostlyPins releases the pins before their files bring the disk to the low threshold. Compactions can rewrite a small store
+// several times while one pin lives.
+func (e *Engine) releaseCostlyPins(m *pebble.Metrics) {
+	_, free, low, _ := e.space.Space()
+	if room := free - min(free, low); m.Table.ZombieSize+m.BlobFiles.ZombieSize > room/2 {
+		e.pins.ReleaseAll()
+	}
 }
 
 // startUpkeep starts the loops that reclaim space, repair blob files and scrub. They end when they are cancelled or the store fails.

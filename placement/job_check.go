@@ -36,7 +36,7 @@ func (n *NodeStatus) unfit(bytes uint64) (reason, remedy string) {
 	case n.Draining != DrainNone:
 		return "is being drained", fmt.Sprintf("run shardctl nodes undrain %s, or choose another node", n.ID)
 	case n.Level != "" && n.Level != LevelOK:
-		return "is low on disk (" + n.Level + ")", "free more space than its disk-low, which shardctl health shows, or choose another node"
+		return "is low on disk (" + n.Level + ")", "free space until shardctl health shows the node above its disk-low, or choose another node"
 	case n.FreeBytes > 0 && bytes > n.FreeBytes:
 		return fmt.Sprintf("has %d MiB free and the shard takes %d MiB", n.FreeBytes>>20, bytes>>20),
 			"free space on the node, or choose another node"
