@@ -109,6 +109,8 @@ type Setting struct {
 	Field string
 	// ZeroIsOff says that 0 turns the setting off. Field then receives -1, because 0 selects the default in node.Settings.
 	ZeroIsOff bool
+	// Least is the smallest size above 0 with which a node can work.
+	Least int64
 }
 
 // Env is the environment variable of a setting: SHARDD_DATA_DIR for data-dir.
@@ -189,9 +191,10 @@ func Table(c *Config) []*Setting {
 			Doc: "Maximum number of requests that the node traces per second, including requests that callers have sampled. " +
 				"Further requests are served without tracing."},
 
-		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Doc: "Soft memory limit: near it, the Go GC runs more often instead " +
-			"of letting the heap grow. 0 means half of the memory of the machine or cgroup, or three quarters if the memory is less " +
-			"than 2GiB. -1 means no limit."},
+		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Least: 32 << 20,
+			Doc: "Soft memory limit: near it, the Go GC runs more often instead " +
+				"of letting the heap grow. 0 means half of the memory of the machine or cgroup, or three quarters if the memory is less " +
+				"than 2GiB. -1 means no limit."},
 		{Name: "gc-percent", Value: intVar(&c.GCPercent, defaults.GCPercent, 10, 10000), Doc: "Upper limit for GOGC. With a small " +
 			"heap, a higher value saves CPU time: at Go's default of 100, the GC uses a fifth of the CPU time. GOGC in the " +
 			"environment overrides the defaults of gc-percent and gc-slack."},
@@ -245,7 +248,9 @@ func Table(c *Config) []*Setting {
 			Doc: "Size at which a memtable is flushed; up to four memtables may exist. A larger size means fewer flushes, but a " +
 				"slower start after a crash. The write-ahead log uses about seven times this size on disk, and more " +
 				"while writes are fast. With less than 1GiB of " +
-				"memory, the default is 1/32 of the memory. If you set memtable and not memtable-max, the memtable does not grow."},
+				"memory, the default is 1/32 of the memory. If you set memtable and not memtable-max, the memtable does not grow. " +
+				"If the store and the free disk space together are less than 256 memtables, the node lowers a size of up to 32MiB " +
+				"to fit when it starts, but not below 8MiB."},
 		{Name: "memtable-max", Value: bytesVar(&c.MaxMemTableBytes, 0), Field: "MaxMemTableBytes", Doc: "Size up to which the " +
 			"memtable grows with the store, so that a large store keeps its write rate. The memtable is 1/128 of the store's size, " +
 			"but at least the setting memtable, and it stops growing at 1/1024 of the disk. If it cannot grow sevenfold, growth " +
@@ -269,14 +274,14 @@ func Table(c *Config) []*Setting {
 				"than 2GiB of memory, the default is 1/32 of the memory. With more than 32GiB, it is 1/512 of the memory, but at most " +
 				"1GiB."},
 
-		{Name: "snapshot-send-limit", Value: bytesVar(nil, 0), Field: "SnapshotSendBytes",
+		{Name: "snapshot-send-limit", Value: bytesVar(nil, 0), Field: "SnapshotSendBytes", Least: LeastRate,
 			Doc: "Maximum total rate at which the node sends Raft snapshots, in bytes per second. With 0, the rate adapts to the " +
 				"node's load: between 32MiB and 1GiB for repair, and between 16MiB and 256MiB for other moves. `shardctl` can " +
 				"change the limit while the node runs."},
-		{Name: "snapshot-receive-limit", Value: bytesVar(nil, 0), Field: "SnapshotReceiveBytes",
+		{Name: "snapshot-receive-limit", Value: bytesVar(nil, 0), Field: "SnapshotReceiveBytes", Least: LeastRate,
 			Doc: "Maximum total rate at which the node receives Raft snapshots, in bytes per second. With 0, the rate adapts " +
 				"like that of snapshot-send-limit. `shardctl` can change the limit while the node runs."},
-		{Name: "snapshot-staging", Value: bytesVar(nil, defaults.StagingBytes), Field: "StagingBytes",
+		{Name: "snapshot-staging", Value: bytesVar(nil, defaults.StagingBytes), Field: "StagingBytes", Least: 1 << 20,
 			Doc: "Maximum disk space for received Raft snapshots that are waiting to be installed. A larger shard cannot be moved " +
 				"to the node."},
 
@@ -341,13 +346,13 @@ func Table(c *Config) []*Setting {
 			"memtables of later writes."},
 
 		{Name: "disk-low", Value: bytesVar(nil, 0), Field: "LowSpaceBytes", Doc: "Free disk space below which leaders on the node " +
-			"reject writes that add data, and no replicas are moved to the node. 0 means 3% of the disk, but between 512MiB and " +
-			"8GiB, or more if one compaction needs more."},
+			"reject writes that add data. Below twice this size, or 8GiB above it, the node gets no new replicas. 0 means eight " +
+			"memtables or 1/32 of the store, whichever is more, but between 128MiB and 8GiB, or more if one compaction needs more."},
 		{Name: "disk-critical", Value: bytesVar(nil, 0), Field: "CriticalSpaceBytes", Doc: "Free disk space below which followers " +
 			"on the node also reject new Raft entries. 0 means a quarter of disk-low, without what that adds for a compaction."},
 		{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Field: "ReserveBytes", Doc: "Size of a placeholder file that " +
-			"the node deletes when it starts on a full disk, to free space for recovery. With 0, the file starts at 1% of the " +
-			"disk or 256MiB, whichever is less, and grows to the space needed to replay the write-ahead log. -1 disables the file."},
+			"the node deletes when it starts on a full disk, to free space for recovery. With 0, the file grows to the " +
+			"space needed to replay the write-ahead log. -1 disables the file."},
 		{Name: "scrub-interval", Value: durationVar(&c.ScrubInterval, defaults.ScrubInterval), Field: "ScrubInterval", ZeroIsOff: true,
 			Doc: "Period in which the node reads all its data files once, to find corruption while other replicas are still " +
 				"intact. The first scrub begins one minute after the node starts. 0 disables scrubbing."},
