@@ -291,7 +291,7 @@ func (p *Planner) recordResult(s base.StoreID, failed bool, now time.Duration, c
 // failed, it tries them again.
 func (r *round) pickStoreForNeeded(sh *Shard, keep []Placed, learner bool, tr *trace) (*Store, tally) {
 	to, _, t := r.pickStore(sh, keep, learner, nil, tr)
-	if to == nil && t.rejected[filterFailed] > 0 {
+	if to == nil && t.rejected[filterFailed] > 0 && t.rejected[filterLimit] == 0 { // a store at its limit is worth the wait
 		r.p.backoffs[sh.ID].failed = nil
 		to, _, t = r.pickStore(sh, keep, learner, nil, tr)
 	}
