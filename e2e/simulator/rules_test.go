@@ -340,6 +340,7 @@ func removedRules() []removedRule {
 			what: "Health passes although disks that are short of space make all shards refuse puts.",
 			edits: []edit{
 				{"node/internal/health/account.go", `if st.Refusal != "" {`, "if false {"},
+				{"node/internal/health/account.go", "!= engine.SpaceLow.String()", "!= engine.SpaceCritical.String()"},
 				{"node/internal/health/disk.go", "case level != engine.SpaceOK:", "case level == engine.SpaceCritical:"},
 			},
 		},

@@ -30,7 +30,9 @@ func Space(eng *engine.Engine) Result {
 	const remedy = "Free disk space, delete rows or add nodes"
 	switch level, free, low, _ := eng.Space(); {
 	case level != engine.SpaceOK:
-		return Fail("disk space is %s, so the node rejects writes that add data: %s. %s", level, eng.DescribeSpace(), remedy)
+		r := Fail("disk space is %s, so the node rejects writes that add data: %s. %s", level, eng.DescribeSpace(), remedy)
+		r.Tolerated = level == engine.SpaceLow // it still replicates, and can lead if all disks are low
+		return r
 	case free < freespace.Margin(low):
 		return Pass("the node gets no new replicas with less than %d MiB free: %s. %s", freespace.Margin(low)>>20, eng.DescribeSpace(), remedy)
 	}
