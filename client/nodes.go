@@ -72,7 +72,7 @@ func (n *nodes) conn(addr string) (*rpc.Conn, error) {
 	if cc := n.mu.conns[addr]; cc != nil {
 		return cc, nil
 	}
-	cc, err := grpc.NewClient(addr, n.dial...)
+	cc, err := rpc.NewClient(addr, n.dial...)
 	if err != nil {
 		return nil, fmt.Errorf("endpoint %q: %w: %w", addr, err, ErrInvalid)
 	}

@@ -78,7 +78,7 @@ func TestReflectionDescribesEveryServiceThatItLists(t *testing.T) {
 				t.Fatal(err)
 			}
 			for name := range p.n.server.GetServiceInfo() {
-				if rawFrames := name == "shardd.v1.Ops"; slices.Contains(listed, name) == rawFrames {
+				if rawFrames := name == "shardd.v1.Ops" || name == "shardd.v1.Relay"; slices.Contains(listed, name) == rawFrames {
 					t.Errorf("reflection %s lists %s: %t", version, name, rawFrames)
 				}
 			}

@@ -39,6 +39,7 @@ func (n *Node) newServer() {
 	n.server.RegisterService(n.adminService(), nil)
 	n.server.RegisterService(n.internalService(), nil)
 	n.server.RegisterService(n.routeService(), nil)
+	n.server.RegisterService(n.tunnelService(), nil)
 	n.requests.Register(n.server)
 	registerServices(n)
 	registerReflection(n.server.Server)

@@ -97,7 +97,7 @@ func (c *conns) get(addr string) (grpc.ClientConnInterface, error) {
 	if cc := c.mu.byAddr[addr]; cc != nil {
 		return c.caller.To(cc, 0), nil
 	}
-	cc, err := grpc.NewClient(addr, c.dial...)
+	cc, err := rpc.NewClient(addr, c.dial...)
 	if err != nil {
 		return nil, fmt.Errorf("endpoint %q: %w", addr, err)
 	}

@@ -11,8 +11,11 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/internal/audit"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
@@ -117,6 +120,22 @@ func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (w
 	done, err = a.Quotas.call(id, req)
 	fence := a.cfg.Fence.For(g).Watch(req.Start, req.End)
 	return watch.Caller{Name: id.Name(), Principal: id.Principal, Allowed: allowed, Fence: fence}, done, err
+}
+
+// AdmitTunnel counts a tunnel against the caller's quota until done is called. It records the tunnel in the audit log, because
+// the node at the far end sees this node's host instead of the caller's.
+func (a *Authorizer) AdmitTunnel(stream context.Context, to base.StoreID) (done func(), err error) {
+	p, err := a.admit(stream, rpc.TunnelMethod)
+	if err != nil {
+		return nil, err
+	}
+	done, err = a.Quotas.call(p.who, nil)
+	if err == nil && a.audit.log != nil {
+		e := eventOf(p.who, callName(rpc.TunnelMethod))
+		e.Outcome, e.Result = audit.OK, map[string]any{"node_id": to.String()}
+		a.audit.log.Add(e)
+	}
+	return done, err
 }
 
 // RunRestore runs a restore for as long as its caller is allowed to. The Stream interceptor audits only denials, so RunRestore

@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/rules"
@@ -39,6 +40,7 @@ var table = map[string]Policy{
 	pb.KVService_Claim_FullMethodName:        {Allow: ByKeys},
 	pb.RouteService_Lookup_FullMethodName:    {Allow: Principals, NarrowRoutes: true},
 	ClientStream:                             {Allow: Principals}, // each operation is checked by its keys
+	rpc.TunnelMethod:                         {Allow: Principals}, // the node at its far end checks each call
 	"/shardd.v1.Ops/Node":                    {Allow: Nodes},
 	"/shardd.v1.Peer/Control":                {Allow: Nodes, AllowRemoved: true},
 	"/shardd.v1.Peer/Bulk":                   {Allow: Nodes, AllowRemoved: true},

@@ -11,10 +11,11 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
-// rawStreams are the streams of package transport, which no .proto file describes.
-var rawStreams = []string{ClientStream, "/shardd.v1.Ops/Node", "/shardd.v1.Peer/Control", "/shardd.v1.Peer/Bulk"}
+// rawStreams are the streams that no .proto file describes.
+var rawStreams = []string{ClientStream, rpc.TunnelMethod, "/shardd.v1.Ops/Node", "/shardd.v1.Peer/Control", "/shardd.v1.Peer/Bulk"}
 
 // described returns the methods of all services in the linked .proto files, by their full names.
 func described() map[string]protoreflect.MethodDescriptor {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -58,14 +59,23 @@ file has one key per line, quoted as shardctl prints keys, or in hex digits with
 			if err != nil {
 				return err
 			}
-			// Contact the given nodes directly, so that the user need not pass --endpoints too.
+			named := len(args)+len(f.nodes) > 0
 			asked := *o
 			asked.Cluster = "" // a new node has no cluster ID yet
-			if len(args)+len(f.nodes) > 0 {
-				asked.Endpoints = nodes
+			if named {
+				asked.Endpoints = waysTo(c.Context(), o, nodes)
 			}
 			return asked.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				awaitListening(ctx, nodes, o.Network.Probe)
+				if named {
+					awaitListening(ctx, asked.Endpoints, o.Network.Probe)
+				} else {
+					awaitListening(ctx, nodes, o.Network.Probe)
+					founder, err := soleFounder(o)
+					if err != nil {
+						return err
+					}
+					nodes = []string{founder}
+				}
 				r, err := a.Init(ctx, nodes, splits)
 				if err != nil {
 					return err
@@ -90,6 +100,39 @@ file has one key per line, quoted as shardctl prints keys, or in hex digits with
 	c.MarkFlagsMutuallyExclusive("shards", "split")
 	c.MarkFlagsMutuallyExclusive("shards", "splits-file")
 	return c
+}
+
+// waysTo returns the endpoints for creating a cluster of nodes. These are the nodes themselves, so that the user need not pass
+// --endpoints too. If they cannot be reached, an endpoint may be a forwarded port to one of them.
+func waysTo(ctx context.Context, o *env.Conn, nodes []string) []string {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	if slices.Contains(ctxutil.Gather(nodes, func(addr string) error { return o.Network.Probe(ctx, addr) }), nil) {
+		return nodes
+	}
+	for i, st := range o.EndpointStatuses() {
+		if slices.Contains(nodes, st.GetAddress()) && !slices.Contains(nodes, o.Endpoints[i]) {
+			return o.Endpoints[i : i+1]
+		}
+	}
+	return nodes
+}
+
+// soleFounder returns the address that the first endpoint advertises. It fails if that node is empty while another endpoint
+// belongs to a cluster, because the endpoints would then lead to two clusters.
+func soleFounder(o *env.Conn) (string, error) {
+	all := o.EndpointStatuses()
+	if all[0] == nil {
+		return o.Endpoints[0], nil // Init reports why
+	}
+	for i, st := range all {
+		if all[0].GetClusterId() == "" && st.GetClusterId() != "" {
+			return "", cli.Fail(cli.ExitConflict, fmt.Sprintf("Nothing was changed. Start the node with --join %s. If you do want a second "+
+				"cluster, pass the node's address to init.", st.GetAddress()), "the node at %s is empty, but the endpoint %s belongs to cluster %s",
+				o.Endpoints[0], o.Endpoints[i], st.GetClusterId())
+		}
+	}
+	return all[0].GetAddress(), nil
 }
 
 // awaitListening waits while a node refuses connections, for at most half of the time that ctx leaves. Without it

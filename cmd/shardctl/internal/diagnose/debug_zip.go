@@ -183,8 +183,12 @@ func (b *bundle) addNode(ctx context.Context, dir string, n *doctor.Node, at *ad
 		b.lack(dir, n.Error)
 		return
 	}
-	if n.Relay == "" && n.ID != 0 { // nodes do not pass this call on
-		b.ask(ctx, dir+"liveness.json", func(ctx context.Context) (any, error) { return at.Liveness(ctx) })
+	itself := at
+	if n.Relay != "" {
+		itself = b.a.At(n.Address) // nodes do not pass Liveness on, so it needs a tunnel
+	}
+	if n.ID != 0 {
+		b.ask(ctx, dir+"liveness.json", func(ctx context.Context) (any, error) { return itself.Liveness(ctx) })
 	}
 	if n.Report == nil {
 		b.lack(dir, "the node runs an older release, which does not report its settings, metrics, goroutines or log")

@@ -183,6 +183,11 @@ type survey struct {
 // takeSurvey has every node measure, within the time-out. It asks the endpoints first, and then the members that the meta
 // shard or the endpoints know of. It fails only if no endpoint answers or the caller is denied.
 func takeSurvey(ctx context.Context, o *env.Conn, a *admin.Client) (*survey, error) {
+	direct, err := o.OpenDirect()
+	if err != nil {
+		return nil, err
+	}
+	defer direct.Close()
 	ctx, cancel := context.WithTimeout(ctx, o.Timeout)
 	defer cancel()
 	first, cancel := context.WithTimeout(ctx, o.Timeout*2/5)
@@ -239,7 +244,7 @@ func takeSurvey(ctx context.Context, o *env.Conn, a *admin.Client) (*survey, err
 	for _, n := range members {
 		s.Nodes = append(s.Nodes, n)
 		if s.endpoint[n] == "" {
-			wg.Go(func() { surveyMember(ctx, a, n, s.endpoint[relay], o.Timeout/5) })
+			wg.Go(func() { surveyMember(ctx, a, direct, n, s.endpoint[relay], o.Timeout/5) })
 		}
 	}
 	wg.Wait()
@@ -271,10 +276,10 @@ func surveyEndpoint(ctx context.Context, a *admin.Client, address string) (*doct
 }
 
 // surveyMember asks a node at its address or, if it does not answer there within timeout, through the endpoint relay.
-func surveyMember(ctx context.Context, a *admin.Client, n *doctor.Node, relay string, timeout time.Duration) {
-	direct, cancel := context.WithTimeout(ctx, timeout)
+func surveyMember(ctx context.Context, a, direct *admin.Client, n *doctor.Node, relay string, timeout time.Duration) {
+	probe, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if st, err := a.At(n.Address).NodeStatus(direct); err != nil || st.GetNodeId() != n.ID {
+	if st, err := direct.At(n.Address).NodeStatus(probe); err != nil || st.GetNodeId() != n.ID {
 		n.Relay = relay
 		if err != nil {
 			n.DirectError = cause(err)

@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/contexts"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 const DefaultEndpoint = defaults.Listen
@@ -33,14 +34,16 @@ type Network struct {
 	Options []admin.Option // options that make the clients use Dial
 }
 
-// Probe opens a connection to addr and closes it.
-func (n Network) Probe(ctx context.Context, addr string) error {
-	if n.Dial == nil {
-		n.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "tcp", addr)
-		}
+func (n Network) dial(ctx context.Context, addr string) (net.Conn, error) {
+	if n.Dial != nil {
+		return n.Dial(ctx, addr)
 	}
-	c, err := n.Dial(ctx, addr)
+	return new(net.Dialer).DialContext(ctx, "tcp", addr)
+}
+
+// Probe opens a direct connection to addr and closes it.
+func (n Network) Probe(ctx context.Context, addr string) error {
+	c, err := n.dial(ctx, addr)
 	if err != nil {
 		return err
 	}
@@ -151,13 +154,23 @@ func (o *Conn) settle() error {
 	return s.check()
 }
 
+// withTunnels returns the dial options for one client that reaches the other nodes through an endpoint if it has to.
+func (o *Conn) withTunnels() []admin.Option {
+	return append(slices.Clip(o.Network.Options), &rpc.Tunnels{Endpoints: o.Endpoints, Dial: o.Network.dial})
+}
+
 // OpenAdmin returns an admin client of the endpoints.
-func (o *Conn) OpenAdmin() (*admin.Client, error) {
+func (o *Conn) OpenAdmin() (*admin.Client, error) { return o.openAdmin(o.withTunnels()) }
+
+// OpenDirect returns an admin client that uses no tunnels, to find out what this machine can reach by itself.
+func (o *Conn) OpenDirect() (*admin.Client, error) { return o.openAdmin(o.Network.Options) }
+
+func (o *Conn) openAdmin(network []admin.Option) (*admin.Client, error) {
 	if o.from.err != nil {
 		return nil, o.from.err
 	}
 	opts := append(clientOptions(&o.credentials, admin.WithTLS, admin.WithTokenFile, admin.WithToken), admin.WithCluster(o.Cluster))
-	return admin.Open(o.Endpoints, append(opts, o.Network.Options...)...)
+	return admin.Open(o.Endpoints, append(opts, network...)...)
 }
 
 // ExtraFormat is the annotation of a command that takes a value for -o in addition to text and json.
@@ -267,7 +280,7 @@ func (o *Conn) Open(ctx context.Context) (*client.DB, error) {
 	}
 	opts := clientOptions(&o.credentials, client.WithTLS, client.WithTokenFile, client.WithToken)
 	opts = append(opts, client.WithTimeout(o.Timeout), client.WithLabels(o.Labels), client.WithCluster(o.Cluster),
-		client.WithLogger(slog.New(o.notices)), client.WithDialOptions(o.Network.Options...))
+		client.WithLogger(slog.New(o.notices)), client.WithDialOptions(o.withTunnels()...))
 	ctx, stop := context.WithTimeout(ctx, o.Timeout)
 	defer stop()
 	opening, cancel := context.WithCancelCause(ctx)

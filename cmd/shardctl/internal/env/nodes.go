@@ -21,19 +21,23 @@ import (
 )
 
 // ReachableNodes returns the status of each endpoint that responds within a second.
-func (o *Conn) ReachableNodes() (up []*sharddv1.NodeStatusResponse) {
+func (o *Conn) ReachableNodes() []*sharddv1.NodeStatusResponse {
+	return slices.DeleteFunc(o.EndpointStatuses(), func(st *sharddv1.NodeStatusResponse) bool { return st == nil })
+}
+
+// EndpointStatuses returns the status of each endpoint in order, with nil for one that does not respond within a second.
+func (o *Conn) EndpointStatuses() []*sharddv1.NodeStatusResponse {
 	a, err := o.OpenAdmin()
 	if err != nil {
-		return nil // the command has failed with the same error
+		return make([]*sharddv1.NodeStatusResponse, len(o.Endpoints)) // the command fails with the same error
 	}
 	defer a.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	all := ctxutil.Gather(o.Endpoints, func(e string) *sharddv1.NodeStatusResponse {
+	return ctxutil.Gather(o.Endpoints, func(e string) *sharddv1.NodeStatusResponse {
 		st, _ := a.At(e).NodeStatus(ctx) // nil after an error
 		return st
 	})
-	return slices.DeleteFunc(all, func(st *sharddv1.NodeStatusResponse) bool { return st == nil })
 }
 
 // EachNode calls ask for the node only or, if only is empty, for each node that is up. It continues after a failure, and then
