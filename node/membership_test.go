@@ -455,3 +455,23 @@ func testADecommissionedNodeIsRemovedWhileItRuns(t *testing.T) {
 		t.Errorf("it ended with %v", victim.Wait())
 	}
 }
+
+// A node that responds is of no use to a shard whose replica there has faulted.
+func TestANodeIsNotRemovedAsDeadBesideAFaultedReplica(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startSettled(t, 3, 1)
+		down := ps[2].id(t)
+		ps[2].kill(50, startSeed(t))
+		ps[1].member().store.QuarantineRange(base.UserKey([]byte("a")), base.UserKey([]byte("b")), "bad disk")
+		eventually(t, "refusal", func(ctx context.Context) error {
+			_, err := ps[0].admin().RemoveNode(ctx, &pb.RemoveNodeRequest{NodeId: down, Dead: true})
+			if err == nil {
+				t.Fatal("the node was removed, so s2 can never have a quorum again")
+			}
+			if !strings.Contains(err.Error(), "s2 has no quorum without") {
+				return err
+			}
+			return nil
+		})
+	})
+}

@@ -95,14 +95,14 @@ func (c *conns) get(addr string) (grpc.ClientConnInterface, error) {
 		return nil, errors.New("the client is closed")
 	}
 	if cc := c.mu.byAddr[addr]; cc != nil {
-		return c.caller.To(cc, 0), nil
+		return c.caller.ToAny(cc), nil
 	}
 	cc, err := rpc.NewClient(addr, c.dial...)
 	if err != nil {
 		return nil, fmt.Errorf("endpoint %q: %w", addr, err)
 	}
 	c.mu.byAddr[addr] = rpc.NewConn(addr, cc)
-	return c.caller.To(c.mu.byAddr[addr], 0), nil
+	return c.caller.ToAny(c.mu.byAddr[addr]), nil
 }
 
 // Init creates a cluster from the nodes at the given addresses, and divides the key space at the user keys in splits. It is

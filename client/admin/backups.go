@@ -234,7 +234,8 @@ func restoreError(req *sharddv1.RestoreRequest, endpoints []string, s *status.St
 		case req.OnlyKeyspaces:
 			e.Remedy = "restore the keyspace under another name (--to-keyspace)"
 		default:
-			e.Remedy = "delete the existing rows in the target range, or restore under another prefix (--to-prefix)"
+			e.Remedy = "check that this is the cluster you meant, and restore under another prefix (--to-prefix); " +
+				"delete the existing rows only if you no longer need them and `shardctl backup verify` passes"
 		}
 	case codes.DataLoss:
 		e.Remedy = "check that all nodes see the same files, and run `shardctl backup verify`"

@@ -137,12 +137,23 @@ func call[R any](ctx context.Context, c *Client, name string, p pace,
 			return r, nil
 		}
 		code = status.Code(err)
-		if !elsewhere(code) || ctx.Err() != nil {
+		if !elsewhere(code) {
 			return zero, newError(name, []string{ep}, code, errors.New(status.Convert(err).Message()))
 		}
-		errs = append(errs, fmt.Errorf("%s: %s", ep, status.Convert(err).Message()))
+		errs = append(errs, failureAt(ep, err))
+		if ctx.Err() != nil {
+			break
+		}
 	}
 	return zero, newError(name, asked, code, errors.Join(errs...))
+}
+
+// failureAt names the endpoint in its error. A response keeps its type, so that shardctl can tell it from a failed connection.
+func failureAt(endpoint string, err error) error {
+	if response, ok := errors.AsType[*rpc.ResponseError](err); ok {
+		return response
+	}
+	return fmt.Errorf("%s: %s", endpoint, status.Convert(err).Message())
 }
 
 // Read makes a call of AdminService that changes nothing, for RPCs that Client has no method for. If an endpoint is slow, Read
@@ -302,7 +313,7 @@ func hedged[R any](ctx context.Context, c *Client, name string, limit time.Durat
 		return do(ctx, cc)
 	}, func(at int, r R, e error) bool {
 		last, resp, err, code = at, r, e, status.Code(e)
-		errs = append(errs, fmt.Errorf("%s: %s", endpoints[at], status.Convert(e).Message()))
+		errs = append(errs, failureAt(endpoints[at], e))
 		return err == nil || !elsewhere(code)
 	})
 	switch {

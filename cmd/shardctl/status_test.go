@@ -100,7 +100,7 @@ func TestAnUnreachableClusterIsToldFromOneThatIsNotMadeYet(t *testing.T) {
 			want      string
 		}{
 			{[]string{gone, fresh}, "the node at " + fresh + " belongs to no cluster"},
-			{[]string{fresh, member}, "the node at " + fresh + " answers, but finds no leader"},
+			{[]string{fresh, member}, "the node at " + fresh + " answers, but cannot serve the request: " + refused.Error()},
 			{[]string{gone}, "no answer from " + gone + ": connection refused"},
 		} {
 			err := (&env.Conn{Network: networkOf(s.Dial), Endpoints: tc.endpoints}).Unreachable(refused)

@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"log/slog"
 
 	"google.golang.org/grpc/codes"
@@ -75,6 +76,9 @@ func (s *Shards) DescribeShard(ctx context.Context, req *pb.DescribeShardRequest
 	resp := &pb.DescribeShardResponse{}
 	for i, r := range d.Replicas {
 		st := answers[i].Status
+		if st.Error != "" { // another node may reach the replica
+			st.Error = fmt.Sprintf("asked by %s: %s", s.Routes.Self.Store, st.Error)
+		}
 		st.ReplicaId = cmp.Or(st.ReplicaId, uint64(r.Replica))
 		st.NodeId, st.Role = uint64(r.Store), r.Role.String()
 		info.putBytes = max(info.putBytes, st.PutBytes)

@@ -171,6 +171,10 @@ func CallMetaLeader[Req, Resp any](
 				limit = ctx // a timeout of our own would leave the outcome unknown
 			}
 			resp, err = remote(pb.NewAdminServiceClient(ps.To(NodeAddr{lead, addr})), caller.Forward(limit), req, grpc.Peer(&at))
+			if status.Code(err) == codes.DeadlineExceeded && limit.Err() != nil {
+				return resp, status.Errorf(codes.DeadlineExceeded, "%s got no response in time from %s, its last known leader of the meta shard",
+					meta.self, lead)
+			}
 			if status.Code(err) != codes.Unavailable {
 				return resp, err
 			}
@@ -179,9 +183,9 @@ func CallMetaLeader[Req, Resp any](
 			}
 		}
 		if !ctxutil.Sleep(wait, PollInterval) {
-			text := "the meta shard has no leader that this node knows of"
+			text := fmt.Sprintf("%s knows no leader of the meta shard", meta.self)
 			if lead != 0 {
-				text = fmt.Sprintf("%s, the last known leader of the meta shard, is unreachable", lead)
+				text = fmt.Sprintf("%s cannot reach %s, its last known leader of the meta shard", meta.self, lead)
 			}
 			if err != nil {
 				text += ": " + status.Convert(err).Message()

@@ -74,7 +74,7 @@ func (ps *Peers) Rejoin(ctx context.Context) {
 				ps.learnAddress(st)
 			case foreign == nil:
 				foreign = fmt.Errorf("--join names %s of cluster %s, but this directory belongs to cluster %s: "+
-					"use an empty directory, or join the cluster of this directory", addr, st.ClusterId, ps.Self.Cluster)
+					"correct --join, or keep this directory and start on an empty one", addr, st.ClusterId, ps.Self.Cluster)
 			}
 			return true
 		})

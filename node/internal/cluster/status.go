@@ -76,7 +76,8 @@ func StoreStatus(err error) error {
 // WrongCluster is the status with which the node at addr, a member of cluster have, rejects a caller from cluster want.
 func WrongCluster(addr string, have, want base.ClusterID) error {
 	return status.Errorf(codes.FailedPrecondition,
-		"node %s belongs to cluster %s and rejects requests of cluster %s (exit code %d): use an empty data directory",
+		"node %s belongs to cluster %s and rejects requests of cluster %s (exit code %d): check the address, "+
+			"and that both nodes run on the right data directories",
 		addr, have, want, engine.ExitOtherCluster)
 }
 

@@ -32,7 +32,7 @@ func (ro *Roster) Remove(ctx context.Context, id base.StoreID, dead bool) (shard
 	}
 	if id == ro.Peers.Self.Store {
 		return 0, status.Errorf(codes.FailedPrecondition,
-			"%s leads the meta shard: decommission it, or stop its process, and try again", id)
+			"%s leads the meta shard: decommission it, and try again", id)
 	}
 	listing, err := ro.shardsListing(ctx, id)
 	if err != nil {
@@ -110,7 +110,7 @@ func (ro *Roster) checkEmpty(ctx context.Context, id base.StoreID, listing []*ba
 // report may be seconds old, so checkDead calls every node that matters.
 func (ro *Roster) checkDead(ctx context.Context, nodes []placement.Node, id base.StoreID, listing []*base.Descriptor) error {
 	if st := ro.Reports.Stores()[id]; st.Alive {
-		return status.Errorf(codes.FailedPrecondition, "%s is alive and reported %s ago: decommission it, or stop it first",
+		return status.Errorf(codes.FailedPrecondition, "%s is alive and reported %s ago: decommission it instead",
 			id, st.LastSeen.Round(1e6))
 	}
 	// Nodes that have not reported are asked too, because this node may have become the meta leader only a moment ago.
@@ -121,16 +121,23 @@ func (ro *Roster) checkDead(ctx context.Context, nodes []placement.Node, id base
 		})
 	})
 	if answers[id] {
-		return status.Errorf(codes.FailedPrecondition, "%s is alive and responds: decommission it, or stop it first", id)
+		return status.Errorf(codes.FailedPrecondition, "%s is alive and responds: decommission it instead", id)
 	}
-	for _, d := range listing {
-		if !base.HasQuorum(d, func(s base.StoreID) bool { return s != id && (s == ro.Peers.Self.Store || answers[s]) }) {
-			return status.Errorf(codes.FailedPrecondition,
-				"%s has no quorum without %s: start the shard's other nodes first, or see `shardctl unsafe recover-quorum`",
-				d.Shard, id)
+	answers[ro.Peers.Self.Store] = true
+	return cluster.InParallel(listing, func(d *base.Descriptor) error {
+		if !base.HasQuorum(d, func(s base.StoreID) bool { return answers[s] && ro.canVote(ctx, s, d.Shard) }) {
+			return status.Errorf(codes.FailedPrecondition, "as %s sees it, %s has no quorum without %s: bring back one of the replicas that "+
+				"`shardctl shards show %[2]s` lists as silent or faulted. Only if they are permanently lost, see `shardctl unsafe recover-quorum`",
+				ro.Peers.Self.Store, d.Shard, id)
 		}
-	}
-	return nil
+		return nil
+	})
+}
+
+// canVote asks a node whether its replica of a shard has not faulted. A replica that does not exist yet is created on demand.
+func (ro *Roster) canVote(ctx context.Context, at base.StoreID, id base.ShardID) bool {
+	resp, err := ro.Ops.Replica(ctx, at, id)
+	return err == nil && resp.GetStatus().GetFaulted() == "" || status.Code(err) == codes.NotFound
 }
 
 // CancelJobsFor ends the jobs that would give replicas to removed nodes, or empty them. They would wait for those nodes

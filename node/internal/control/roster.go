@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -27,6 +28,7 @@ type Roster struct {
 	View           *View
 	Fences         *cluster.Fences
 	Peers          *cluster.Peers
+	Ops            *shardops.Client
 	DescribeTLS    func([]*pb.NodeInfo) // adds the state of each node's certificate
 	ReportInterval time.Duration
 	Clock          clock.Clock

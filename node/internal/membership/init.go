@@ -42,6 +42,9 @@ func (e *Enroller) Init(ctx context.Context, req *pb.InitRequest) (*pb.InitRespo
 	slices.Sort(nodes)
 	nodes = slices.Compact(nodes)
 	if _, ok := e.cfg.Engine.Ident(); !ok && !caller.IsForwarded(ctx) && nodes[0] != e.cfg.Node.Address {
+		if _, err := e.cfg.Conns.NodeStatus(ctx, nodes[0]); err != nil {
+			return nil, silentNode(nodes[0], err)
+		}
 		cc, err := e.cfg.Conns.To(nodes[0])
 		if err != nil {
 			return nil, status.Error(codes.Unavailable, err.Error())
@@ -66,6 +69,10 @@ func (e *Enroller) Found(ctx context.Context, nodes []string) error {
 		return err
 	}
 	return nil
+}
+
+func silentNode(addr string, err error) error {
+	return status.Errorf(codes.Unavailable, "node %s does not respond, so nothing was changed: %s", addr, status.Convert(err).Message())
 }
 
 var errInitInterrupted = status.Error(codes.Unavailable, "the node is stopping; init continues when the node restarts")
@@ -125,8 +132,7 @@ func (e *Enroller) preflight(ctx context.Context, nodes []string) ([]placement.N
 		}
 		st, err := e.cfg.Conns.NodeStatus(ctx, addr)
 		if err != nil {
-			return nil, 0, status.Errorf(codes.Unavailable, "node %s does not respond, so nothing was changed: %v",
-				addr, status.Convert(err).Message())
+			return nil, 0, silentNode(addr, err)
 		}
 		if st.ClusterId != "" {
 			return nil, 0, status.Errorf(codes.FailedPrecondition,

@@ -56,7 +56,7 @@ func (r *Recoverer) tellNewcomers(ctx context.Context, rec *engine.Recovery) err
 		_, err := r.cfg.Peers.InternalAt(cluster.NodeAddr{ID: n.ID, Addr: n.Address}).FenceStores(ctx, req)
 		if err != nil {
 			return status.Errorf(codes.Unavailable, "%s at %s has joined since the plan was made, and does not respond (%s): start it, "+
-				"or list it as failed too", n.ID, n.Address, status.Convert(err).Message())
+				"or list it as failed too if it is permanently lost", n.ID, n.Address, status.Convert(err).Message())
 		}
 		return nil
 	})

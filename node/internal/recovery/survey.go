@@ -62,7 +62,8 @@ func (r *Recoverer) takeSurvey(ctx context.Context, failed, survivors []base.Sto
 	for id, err := range silent {
 		if !fenced[id] { // else a survivor knows that it was removed
 			g.problems = append(g.problems, fmt.Sprintf(
-				"%s at %s does not answer (%v): start it, or list it as failed too", id, g.addrs[id], err))
+				"%s at %s does not answer %s (%v): start it or repair the network; list it as failed only if it is permanently lost",
+				id, g.addrs[id], r.self.Store, err))
 		}
 	}
 	for _, s := range survivors {
@@ -125,7 +126,7 @@ func (r *Recoverer) probe(ctx context.Context, g *survey, failed []base.StoreID)
 		case addr == "":
 			return fmt.Sprintf("%s is not known to any node that answers", f)
 		case r.cfg.Peers.Responds(ctx, cluster.NodeAddr{ID: f, Addr: addr}):
-			return fmt.Sprintf("%s is alive, it answers at %s: stop it first if you want to give up its data", f, addr)
+			return fmt.Sprintf("%s is alive, it answers at %s: do not list it as failed", f, addr)
 		}
 		return ""
 	})

@@ -404,12 +404,13 @@ func newBackupDelete(o *env.Conn) *cobra.Command {
 		Use:   "delete URL ID",
 		Short: "Delete a backup, except for files that other backups need",
 		Long: `Delete a backup, except for files that other backups need. You may delete any backup, even one that incremental
-backups are based on. If a backup is running, the deletion waits for it.`,
+backups are based on. An archive loses the restore points that depend on this backup. If a backup is running, the
+deletion waits for it.`,
 		Args: cobra.ExactArgs(2),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			_, err := c.admin.BackupStatus(ctx) // no question without a cluster
 			if err == nil && !yes {
-				err = env.AskYesNo(c.Command, "Delete the backup "+c.args[1]+"?", "--yes")
+				err = env.AskYesNo(c.Command, "Delete the backup "+c.args[1]+", and any restore points of an archive that depend on it?", "--yes")
 			}
 			if err != nil {
 				return err

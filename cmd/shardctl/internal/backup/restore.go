@@ -271,7 +271,7 @@ func explainRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest, p *
 			"`shardctl backup promote --force` to give it up.")
 	case p.Phase == "replaying":
 		e.Next = strings.TrimSpace(e.Next + " The restore is incomplete, and its rows are not consistent. Delete the rows and keyspaces that " +
-			"it has restored, and run the command again with --at " + p.At + ".")
+			"it has restored, unless clients have written there since, and run the command again with --at " + p.At + ".")
 	case p.Phase != "checking" && p.At != "":
 		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete. To resume it, run the same command with --at %s.", e.Next, p.At))
 	case p.Phase != "checking":

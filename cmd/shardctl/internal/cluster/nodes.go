@@ -66,6 +66,11 @@ func nodeTable(nodes []node) string {
 			ill = append(ill, cli.Wrap(render.NodeName(n.GetNodeId())+" is unhealthy: "+u, cli.Width)...)
 		}
 	}
+	up, all := render.NodesUp(nodes)
+	if at := slices.IndexFunc(nodes, node.GetMetaLeader); up < all && at >= 0 {
+		ill = append(ill, fmt.Sprintf("A node is down if it does not report to %s, the meta leader. It may be running, but cut off.",
+			render.NodeName(nodes[at].GetNodeId())))
+	}
 	return nodeColumns.Text(nodes) + render.Either(len(ill) == 0, "", "\n"+strings.Join(ill, "\n")+"\n")
 }
 

@@ -54,6 +54,9 @@ A faulted replica cannot be used, although it may have only one bad block. If a 
 range, the recovery does not start. Restart its node to reopen the replica, or pass --give-up-damaged to discard its
 data.
 
+The command refuses if a failed node responds to a surviving node or to this machine. It warns if this machine cannot
+check that, as behind a forwarded port.
+
 The command prints a plan with the possible losses of each shard, and asks you to type a phrase. In a script, pass the
 phrase with --confirm. The recovery first removes the failed nodes, and they can never rejoin. If you can restore their
 disks, do that instead. docs/runbooks/quorum-loss.md describes the procedure.
@@ -146,12 +149,30 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 	}); err != nil {
 		return err
 	}
-	run := func(ctx context.Context, a *admin.Client) error { return runRecovery(ctx, o, c, a, failed, plan, f) }
+	var found search
+	run := func(ctx context.Context, a *admin.Client) error {
+		return runRecovery(ctx, o, c, a, failed, plan, f, found)
+	}
+	refuseIfAlive := func() (err error) {
+		found, err = searchFailed(c.Context(), o, failed)
+		if err != nil || len(found.alive) == 0 {
+			return err
+		}
+		refusal := &sharddv1.RecoverQuorumResponse{Problems: found.alive}
+		err = cli.Fail(cli.ExitConflict, "Nothing was changed. Repair the network between the nodes: a recovery would destroy "+
+			"the writes that the running nodes have acknowledged.", "a node that was named as failed is running")
+		return render.Print(c, asJSON, toRecoveryJSON(refusal, failed), err, recoveryText(refusal, failed))
+	}
 	if under && !f.dryRun {
 		fmt.Fprintf(render.Messages(c, asJSON), "a recovery from the loss of %s is in progress: resuming it\n", render.NodeNames(failed))
 		return o.WithAdminNoDeadline(c, run)
 	}
-	if err := render.Write(render.Preview(c, asJSON, f.confirm == "" && !f.dryRun), recoveryText(plan, failed)); err != nil {
+	if plan.GetPlanToken() != "" {
+		if err := refuseIfAlive(); err != nil {
+			return err
+		}
+	}
+	if err := render.Write(render.Preview(c, asJSON, f.confirm == "" && !f.dryRun), found.warning()+recoveryText(plan, failed)); err != nil {
 		return err
 	}
 	switch {
@@ -160,7 +181,7 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 			"cannot recover from the loss of %s at the moment", render.NodeNames(failed))
 		return render.Print(c, asJSON, toRecoveryJSON(plan, failed), err, "")
 	case f.dryRun, len(plan.GetShards()) == 0:
-		return render.Print(c, asJSON, toRecoveryJSON(plan, failed), nil, "")
+		return render.Print(c, asJSON, toRecoveryJSON(plan, failed).with(found), nil, "")
 	}
 	want := phrase(plan, failed)
 	if f.confirm != "" && f.confirm != want {
@@ -170,6 +191,9 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 	if f.confirm == "" {
 		question := fmt.Sprintf("\nAfter this, %s can never rejoin the cluster, and the listed data may be lost.", render.NodeNames(failed))
 		if err := env.AskPhrase(c, question, want, "--confirm PHRASE"); err != nil {
+			return err
+		}
+		if err := refuseIfAlive(); err != nil { // a node may have started while the prompt waited
 			return err
 		}
 	}
@@ -210,6 +234,13 @@ type recoveryJSON struct {
 	Phrase   string               `json:"phrase,omitempty"` // what --confirm takes
 	Shards   []recoveredShardJSON `json:"shards"`
 	Problems []string             `json:"problems"`
+	// Unchecked says why this machine could not check that the failed nodes are down.
+	Unchecked []string `json:"unchecked,omitempty"`
+}
+
+func (j recoveryJSON) with(s search) recoveryJSON {
+	j.Unchecked = s.unchecked
+	return j
 }
 
 type recoveredShardJSON struct {
@@ -313,7 +344,7 @@ func recoveryFailure(r *sharddv1.RecoverQuorumResponse) error {
 
 // runRecovery starts or resumes the recovery of a plan, and follows it until it ends.
 func runRecovery(ctx context.Context, o *env.Conn, c *cobra.Command, a *admin.Client, failed []uint64,
-	plan *sharddv1.RecoverQuorumResponse, f *recoverFlags) error {
+	plan *sharddv1.RecoverQuorumResponse, f *recoverFlags, found search) error {
 	r, err := a.StartRecoveryWith(ctx, failed, plan.GetPlanToken(), f.options())
 	if err != nil && !env.Retryable(err) {
 		return err
@@ -348,7 +379,7 @@ func runRecovery(ctx context.Context, o *env.Conn, c *cobra.Command, a *admin.Cl
 		err = cli.Fail(cli.ExitCancelled, "Shards that were already recovered stay recovered. Repeat the command to make a new plan.",
 			"the recovery was cancelled")
 	}
-	if err := render.Print(c, o.JSON(), toRecoveryJSON(r, r.GetFailedNodes()), err, ""); err != nil {
+	if err := render.Print(c, o.JSON(), toRecoveryJSON(r, r.GetFailedNodes()).with(found), err, ""); err != nil {
 		return err
 	}
 	return render.Writef(w, "recovered %s. Each shard now has one replica. The placement driver adds "+

@@ -231,6 +231,7 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 		}
 	}
 	modes = strings.Join(parts, ", ")
+	up, members := render.NodesUp(nodes)
 	switch {
 	case len(off) == all:
 		modes += ": anyone who can connect to a node can read and change all data"
@@ -238,6 +239,9 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 	case len(off) > 0 && len(require) > 0:
 		modes += ": these nodes cannot connect to each other"
 		next = "start " + strings.Join(require, " ") + " with tls-mode accept"
+	case up < members && len(off)+len(accept) > 0:
+		// A restart could cost the quorum, and the mode of a node that does not report is unknown.
+		next = "bring back or remove the nodes that are down before you restart another node"
 	case len(off) > 0:
 		next = "start " + off[0] + " with its certificate and tls-mode accept"
 	case len(accept) > 0 && len(plain) > 0:

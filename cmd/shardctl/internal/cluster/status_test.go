@@ -31,13 +31,14 @@ func TestStatusNamesTheNextStepToTLS(t *testing.T) {
 		{"accept on all nodes", "clients connected to n2 without TLS", []string{"a:1 accept", "b:1 accept plain"}},
 		{"accept on all nodes", "start n1 without tls-mode", []string{"a:1 accept", "b:1 accept"}},
 		{"accept on n2, require on n1", "start n2 without tls-mode", []string{"a:1 require", "b:1 accept"}},
+		{"accept on all nodes", "before you restart", []string{"a:1 accept", "b:1 accept", "down:1 accept"}},
 		{"require on all nodes", "", []string{"a:1 require", "b:1 require"}},
 		{"off on n1, require on n2: these nodes cannot connect", "start n2 with tls-mode accept", []string{"a:1 off", "b:1 require"}},
 	} {
 		var nodes []*sharddv1.NodeInfo
 		for i, n := range c.nodes {
 			f := strings.Fields(n)
-			info := &sharddv1.NodeInfo{NodeId: uint64(i + 1), Address: f[0], LastSeenMs: 1}
+			info := &sharddv1.NodeInfo{NodeId: uint64(i + 1), Address: f[0], LastSeenMs: 1, Alive: f[0] != "down:1"}
 			if len(f) > 1 {
 				info.Tls = &sharddv1.TLS{Mode: f[1]}
 			}

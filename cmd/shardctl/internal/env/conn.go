@@ -15,7 +15,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
@@ -313,7 +312,7 @@ const joinTime = 1500 * time.Millisecond
 // nowhere returns an error with advice if no endpoint belongs to a cluster, so that the user need not wait for the timeout.
 func (o *Conn) nowhere() error {
 	up := o.ReachableNodes()
-	if len(up) < len(o.Endpoints) || slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool { return st.GetClusterId() != "" }) {
+	if len(up) < len(o.Endpoints) || slices.ContainsFunc(up, isMember) {
 		return nil
 	}
 	return noCluster(cli.ExitUnreachable, up[0])

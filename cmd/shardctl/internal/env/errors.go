@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/transport"
 )
@@ -69,7 +70,9 @@ func (o *Conn) Explain(ctx context.Context, err error) error {
 	case errors.Is(err, client.ErrUnavailable), errors.Is(err, context.DeadlineExceeded),
 		errors.Is(err, admin.ErrTimedOut):
 		code, next = cli.ExitTimeout, "`shardctl health` shows what is wrong. To wait longer, raise --timeout."
-		if e := new(admin.Error); errors.As(err, &e) && e.Err != nil && DialReason(e.Err.Error()) == "timed out" {
+		if said := statements(err); len(said) > 0 {
+			err = fmt.Errorf("timed out: %s", strings.Join(said, "; "))
+		} else if e := new(admin.Error); errors.As(err, &e) && e.Err != nil && DialReason(e.Err.Error()) == "timed out" {
 			err = fmt.Errorf("no answer from %s within %s", strings.Join(e.Endpoints, ", "), o.Timeout)
 		}
 	}
@@ -87,8 +90,33 @@ func (o *Conn) tell(err error) error {
 	return err
 }
 
-const SeeHealth = "`shardctl health` shows what is wrong. A majority of the nodes must be running. If they are permanently " +
-	"lost, see docs/runbooks/quorum-loss.md."
+// SeeHealth is the advice when nodes respond but cannot serve. It names no recovery, because the rest of the cluster may be working.
+const SeeHealth = "A node that is cut off reports this even while the others work, so try other nodes with --endpoints. " +
+	"`shardctl health` shows what is wrong."
+
+// statements returns the distinct errors that nodes have sent, each with the first endpoint that sent it.
+func statements(err error) (said []string) {
+	seen := make(map[string]bool)
+	for _, r := range rpc.Responses(err) {
+		if !seen[r.Status.Message()] {
+			seen[r.Status.Message()] = true
+			said = append(said, r.Error())
+		}
+	}
+	return said
+}
+
+// onlyWaiting reports whether the nodes have sent nothing in err but the state that their status shows too.
+func onlyWaiting(err error, up []*sharddv1.NodeStatusResponse) bool {
+	for _, r := range rpc.Responses(err) {
+		if !slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool {
+			return strings.HasSuffix(r.Status.Message(), st.GetWaiting())
+		}) {
+			return false
+		}
+	}
+	return true
+}
 
 // Unreachable says why no endpoint could serve a call, and where the endpoints came from.
 func (o *Conn) Unreachable(err error) error { return o.tell(o.whyUnreachable(err)) }
@@ -101,13 +129,19 @@ func (o *Conn) whyUnreachable(err error) error {
 	if errors.As(err, &e) && e.Err != nil {
 		text = e.Err.Error() // a line for each endpoint
 	}
-	var said []string
+	said := statements(err)
+	for _, r := range rpc.Responses(err) { // what a node says about its own connections is not about ours
+		text = strings.Replace(text, r.Error(), "", 1)
+	}
+	responded := len(said) > 0
 	for l := range strings.Lines(text) {
 		if l = strings.TrimSpace(l); l != "" && DialReason(l) == l && !slices.Contains(said, l) {
 			said = append(said, l)
 		}
 	}
-	if what, next := o.credentials.mismatch(text); what != "" {
+	if what, next := o.credentials.mismatch(text); what != "" && responded {
+		said = append(said, what)
+	} else if what != "" {
 		if transport.CertificateRefused(errors.New(text)) {
 			return cli.Fail(cli.ExitDenied, next, "%s", what)
 		}
@@ -115,7 +149,11 @@ func (o *Conn) whyUnreachable(err error) error {
 	}
 	up := o.ReachableNodes()
 	switch {
-	case len(up) > 0 && !slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool { return st.GetClusterId() != "" }):
+	case len(up) > 0 && !slices.ContainsFunc(up, isMember):
+		if !onlyWaiting(err, up) {
+			return cli.Fail(cli.ExitUnreachable, "Check that the nodes are running and can reach each other, and repeat the command.",
+				"%s", strings.Join(said, "\n"))
+		}
 		return noCluster(cli.ExitUnreachable, up[0])
 	case o.Cluster != "" && len(up) > 0 && !slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool {
 		return st.GetClusterId() == o.Cluster
@@ -126,18 +164,19 @@ func (o *Conn) whyUnreachable(err error) error {
 	case e != nil && len(said) > 0:
 		return cli.Fail(cli.ExitUnreachable, SeeHealth, "no endpoint could serve the request: %s", strings.Join(said, "; "))
 	case e == nil && len(up) > 0:
-		return cli.Fail(cli.ExitUnreachable, SeeHealth, "the node at %s answers, but finds no leader that could serve the request",
-			up[0].GetAddress())
+		return cli.Fail(cli.ExitUnreachable, SeeHealth, "the node at %s answers, but cannot serve the request: %w", up[0].GetAddress(), err)
 	}
 	return cli.Fail(cli.ExitUnreachable, "Check that a node is running there, or set other addresses with --endpoints or "+
-		"SHARDCTL_ENDPOINTS. New nodes need `shardctl init`.", "no answer from %s: %s", strings.Join(o.Endpoints, ", "),
+		"SHARDCTL_ENDPOINTS.", "no answer from %s: %s", strings.Join(o.Endpoints, ", "),
 		DialReason(text))
 }
 
+func isMember(st *sharddv1.NodeStatusResponse) bool { return st.GetClusterId() != "" }
+
 // noCluster says what to do with a node that belongs to no cluster yet.
 func noCluster(code int, st *sharddv1.NodeStatusResponse) error {
-	return cli.Fail(code, "Create a cluster with `shardctl init "+st.GetAddress()+"`, or add the node to an existing cluster "+
-		"with `shardd start --join`.",
+	return cli.Fail(code, "If the node is to join a cluster or has lost its data, start it with `shardd start --join`. "+
+		"Only if there is no cluster yet, create one with `shardctl init "+st.GetAddress()+"`.",
 		"the node at %s belongs to no cluster: %s", st.GetAddress(), cmp.Or(st.GetWaiting(), "it waits"))
 }
 
@@ -175,7 +214,7 @@ func DialReason(text string) string {
 	return text
 }
 
-// RequireCluster fails with advice if the node that answers belongs to no cluster yet.
+// RequireCluster fails with advice if none of the endpoints that answer belongs to a cluster.
 func (o *Conn) RequireCluster(ctx context.Context, a *admin.Client) error {
 	_, err := o.Member(ctx, a)
 	return err
@@ -184,10 +223,14 @@ func (o *Conn) RequireCluster(ctx context.Context, a *admin.Client) error {
 // Member is RequireCluster, and also returns the status of the node that has responded.
 func (o *Conn) Member(ctx context.Context, a *admin.Client) (*sharddv1.NodeStatusResponse, error) {
 	st, err := a.NodeStatus(ctx)
-	if err == nil && st.GetClusterId() == "" {
-		err = noCluster(cli.ExitUnhealthy, st)
+	if err != nil || isMember(st) {
+		return st, err
 	}
-	return st, err
+	up := o.ReachableNodes()
+	if at := slices.IndexFunc(up, isMember); at >= 0 {
+		return up[at], nil
+	}
+	return st, noCluster(cli.ExitUnhealthy, st)
 }
 
 // notices is the log handler of the client. While a command keeps retrying, it shows the warnings that have a remedy, for example

@@ -91,7 +91,8 @@ the keys. An empty KEY matches every key, so the command then asks for confirmat
 				return err
 			}
 			if prefix && len(key) == 0 && !yes {
-				if err := env.AskPhrase(c, "This removes every key of the cluster.", "remove everything", "--yes"); err != nil {
+				question := "This removes every key of the cluster at " + o.Endpoints[0] + "."
+				if err := env.AskPhrase(c, question, "remove everything", "--yes"); err != nil {
 					return err
 				}
 			}

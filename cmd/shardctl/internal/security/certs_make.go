@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -197,8 +198,27 @@ func (m *making) onlyNew(c *cobra.Command, asJSON bool) error {
 	if err := pki.Save(cert, p.CertPEM(), false, true); err != nil {
 		return err
 	}
-	return made(c, asJSON, cert, key, fmt.Sprintf(
-		"%s holds only this CA. Copy it to all nodes and clients, which then reject certificates from the old CA.\n", cert))
+	next := cert + " holds only this CA. Copy it to all nodes and clients, which then reject certificates from the old CA.\n"
+	if old := m.signedByOthers(p.Cert); len(old) > 0 {
+		next = cert + " holds only this CA. Do not copy it to the nodes yet: they would reject these certificates.\n" + render.Indent(old) +
+			"First replace those that are in use (--renew).\n"
+	}
+	return made(c, asJSON, cert, key, next)
+}
+
+// signedByOthers returns the certificates in the folder that ca has not signed.
+func (m *making) signedByOthers(ca *x509.Certificate) (files []string) {
+	entries, _ := os.ReadDir(m.file(".")) // ca was just read from there
+	for _, e := range entries {
+		if filepath.Ext(e.Name()) != ".crt" {
+			continue
+		}
+		certs, err := pki.ReadCerts(m.file(e.Name()))
+		if err == nil && len(certs) > 0 && !certs[0].IsCA && certs[0].CheckSignatureFrom(ca) != nil {
+			files = append(files, m.file(e.Name()))
+		}
+	}
+	return files
 }
 
 func newCertsNode(o *env.Conn, d *folder) *cobra.Command {

@@ -13,6 +13,7 @@ import (
 	"io/fs"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 	"unicode"
@@ -142,7 +143,8 @@ func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db
 			if e := new(cli.Error); errors.As(err, &e) && f.requireSnapshot {
 				e.Next = strings.TrimSpace(e.Next + " The export is incomplete: delete its output, and start over.")
 			} else if errors.As(err, &e) && name != "-" && f.format != "csv" {
-				e.Next = fmt.Sprintf("To continue after the last row in the file, run `shardctl export %s --resume` with the same --prefix.", name)
+				e.Next = strings.TrimSpace(fmt.Sprintf("%s\nTo continue after the last row in the file, run `shardctl export %s --resume` "+
+					"with the same --prefix.", e.Next, name))
 			}
 			return err
 		}
@@ -163,7 +165,7 @@ func (f *exportFlags) open(name string) (file *os.File, last []byte, err error) 
 	if !f.resume {
 		file, err = os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 		if errors.Is(err, fs.ErrExist) {
-			return nil, nil, cli.Fail(cli.ExitUsage, "Pass --resume to continue the export, or delete the file to start over.", "%s exists", name)
+			return nil, nil, cli.Fail(cli.ExitUsage, "Pass --resume to continue the export, or name another file.", "%s exists", name)
 		}
 		return file, nil, err
 	}
@@ -185,11 +187,15 @@ func (f *exportFlags) open(name string) (file *os.File, last []byte, err error) 
 		return nil, nil, err
 	}
 	end := bytes.LastIndexByte(tail, '\n') + 1
+	foreign := cli.Usagef("%s does not end with an exported row, and was left unchanged: check the name, or export to another file", name)
+	if end == 0 && !beginsRow(tail) {
+		return nil, nil, foreign
+	}
 	if end > 0 {
 		line := tail[bytes.LastIndexByte(tail[:end-1], '\n')+1 : end]
 		var row jsonRow
 		if err := json.Unmarshal(line, &row); err != nil || row.key() == nil {
-			return nil, nil, cli.Usagef("%s does not end with an exported row: delete the file to start over", name)
+			return nil, nil, foreign
 		}
 		last = row.key()
 	}
@@ -198,6 +204,14 @@ func (f *exportFlags) open(name string) (file *os.File, last []byte, err error) 
 	}
 	_, err = file.Seek(0, io.SeekEnd)
 	return file, last, err
+}
+
+// beginsRow reports whether b may be the start of a line that jsonRows has written.
+func beginsRow(b []byte) bool {
+	return slices.ContainsFunc([]string{`{"key":"`, `{"key_base64":"`}, func(start string) bool {
+		n := min(len(b), len(start))
+		return string(b[:n]) == start[:n]
+	})
 }
 
 // jsonRow is a line of a file of rows.
