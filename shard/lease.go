@@ -89,7 +89,7 @@ type followerStamp struct {
 	heard   time.Duration // when it last answered anything
 }
 
-// leading is the state from which a leader's worker computes the lease.
+// leading is the state of one leadership. It is reset as a whole when the leadership begins and ends.
 type leading struct {
 	term   uint64
 	first  uint64 // index of the first entry of the term; not 0 while this replica leads
@@ -103,6 +103,8 @@ type leading struct {
 	acknowledged uint64 // they have the entries up to this index
 	awaited      uint64 // they must have this entry at the next look
 	replicated   bool   // they have the whole log
+
+	confIndex uint64 // of the last conf change that it proposed; the next leader may overwrite that entry
 }
 
 // takeStamp records that a follower has answered, and the lease grant that the answer carries.

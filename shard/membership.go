@@ -236,7 +236,7 @@ func (r *replica) confBusy(st *raft.BasicStatus) string {
 		return "a leadership transfer is in progress"
 	case applied.Term != st.Term:
 		return "the leader has not applied an entry of its term yet"
-	case r.worker.confIndex > applied.Index:
+	case r.worker.leading.confIndex > applied.Index:
 		return "another change of replicas is in progress"
 	case r.store.workerOf(r.shard).holds.has(r):
 		return heldReason

@@ -763,3 +763,34 @@ func TestAShardGrowsFromOneVoterToThreeAndMovesToOtherStores(t *testing.T) {
 	c.until("a leader", func() bool { return c.leader(7) != nil })
 	c.mustGet(7, "end", "x")
 }
+
+func TestAnOverwrittenChangeDoesNotOutliveItsLeadership(t *testing.T) {
+	c := newLiveCluster(t, 4, nil)
+	c.create(desc(7, "", "", 1, 2, 3))
+	c.put(7, "k", "old")
+	deposed, a := c.leader(7), newAnswers(t)
+	r := deposed.store.replicas.lookup(7)
+	deposed.filter(func(*raftwire.RaftMessage) bool { return false })
+	for range 20 { // they give the change an index that the log does not reach again
+		c.write(deposed, op(wire.OpPut, 7, "k", "unsent"), a, time.Hour)
+		c.settle()
+	}
+	c.change(deposed, 7, 0, add(4))
+	c.settle()
+	at := r.worker.confEntry
+	c.net.Isolate(deposed.id)
+	c.until("a successor", func() bool { return c.leader(7) != nil && c.leader(7) != deposed })
+	deposed.filter(nil)
+	c.net.HealAll()
+	c.put(7, "k", "new")
+	c.everywhere(7, "k", "new")
+	c.ticks(30)
+	c.leads(7, deposed.id)
+	c.put(7, "k", "again")
+	if r.lastIndex() >= at {
+		t.Fatalf("the log ends at %d, not before the lost change at %d", r.lastIndex(), at)
+	}
+	if err := c.decided(c.change(deposed, 7, 0, add(4))).err; err != nil {
+		t.Fatal(err)
+	}
+}

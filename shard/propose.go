@@ -570,8 +570,7 @@ type tracked struct {
 
 // trackedEntries are the tracked entries of a replica, in the order in which they were proposed. Its worker owns them.
 type trackedEntries struct {
-	tracked   []*tracked
-	confIndex uint64 // of the last conf change proposed here
+	tracked []*tracked
 }
 
 // track remembers an entry that was just proposed, so that bindTracked finds it in the Ready of this step.
@@ -604,7 +603,7 @@ func isVerify(e *raftpb.Entry) bool {
 
 // bindTracked gives the tracked entries of this step the term and index that they have in the Ready. Nothing was
 // stepped in between, so raft has replaced an entry that is missing there.
-func (l *trackedEntries) bindTracked(shard base.ShardID, ents []raftpb.Entry) {
+func (l *trackedEntries) bindTracked(shard base.ShardID, ents []raftpb.Entry, ld *leading) {
 	for i := range ents {
 		id := trackedID(&ents[i])
 		if id == 0 {
@@ -614,7 +613,7 @@ func (l *trackedEntries) bindTracked(shard base.ShardID, ents []raftpb.Entry) {
 			if t.index == 0 && t.id == id {
 				t.index, t.term = ents[i].Index, ents[i].Term
 				if t.conf {
-					l.confIndex = t.index
+					ld.confIndex = t.index
 				}
 			}
 		}

@@ -600,7 +600,7 @@ func (w *worker) ready(r *replica) bool {
 	}
 	writes := w.bind(r, rd.Entries)
 	if len(rw.tracked) > 0 {
-		rw.bindTracked(r.shard, rd.Entries)
+		rw.bindTracked(r.shard, rd.Entries, &rw.leading)
 	}
 	w.publishLeader(r, &rd)
 	if rw.leads && len(rd.Entries) > 0 {
