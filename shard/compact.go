@@ -425,10 +425,13 @@ func (s raftStorage) FirstIndex() (uint64, error) { return s.r.worker.log.FirstI
 // Snapshot implements raft.Storage.
 func (s raftStorage) Snapshot() (raftpb.Snapshot, error) { return s.r.worker.log.Snapshot() }
 
-// Entries implements raft.Storage. A leader that is being stepped asks for a follower; all else is for apply, or for an
-// election, and must be whole.
+// Entries implements raft.Storage. A leader that is being stepped asks for a follower; any other replica asks for apply or,
+// without a limit, before a campaign.
 func (s raftStorage) Entries(lo, hi, maxSize uint64) ([]raftpb.Entry, error) {
 	rw := &s.r.worker
+	if maxSize == math.MaxUint64 && rw.rn.BasicStatus().RaftState != raft.StateLeader {
+		return s.entriesBeforeCampaign(lo, hi)
+	}
 	if !rw.stepping || rw.rn.BasicStatus().RaftState != raft.StateLeader {
 		return rw.log.Entries(lo, hi, maxSize)
 	}
@@ -445,6 +448,32 @@ func (s raftStorage) Entries(lo, hi, maxSize uint64) ([]raftpb.Entry, error) {
 		f.sent = append(f.sent, m)
 	}
 	return ents, err
+}
+
+// entriesBeforeCampaign stands in for the committed entries [lo, hi) that are not applied, which may not fit into memory (R7).
+// Raft only looks for a conf change among them, and does not campaign if it finds one (R2).
+func (s raftStorage) entriesBeforeCampaign(lo, hi uint64) ([]raftpb.Entry, error) {
+	rw := &s.r.worker
+	page, err := rw.log.Entries(lo, hi, maxCommittedPerReady)
+	if err != nil || uint64(len(page)) == hi-lo {
+		return page, err
+	}
+	if rw.rn.BasicStatus().Commit >= hi {
+		// Some committed entries have only just arrived, and Raft skips them after a short result. They may hold a conf change.
+		return []raftpb.Entry{{Index: lo, Type: raftpb.EntryConfChangeV2}}, nil
+	}
+	for e, err := range s.r.entries(lo, min(hi-1, rw.confEntry)) {
+		if err != nil {
+			return nil, err
+		}
+		if e.Type != raftpb.EntryNormal {
+			return []raftpb.Entry{*e}, nil
+		}
+	}
+	if rw.confEntry < hi {
+		rw.confEntry = min(rw.confEntry, lo-1) // the next campaign need not search again
+	}
+	return page, nil
 }
 
 // feedingFrom finds the follower that gets the entry at next, nil if it is only being probed. full: none that could be it

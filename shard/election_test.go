@@ -2,9 +2,11 @@ package shard
 
 import (
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"runtime"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -13,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 )
@@ -710,5 +713,47 @@ func TestIdleShardsKeepTheirLeadersWithoutProcessorTime(t *testing.T) {
 			t.Errorf("longer promises %t: %d elections of idle shards in a minute", longer, changes)
 		}
 		c.eachStore(func(n *testNode) { n.paused = false })
+	}
+}
+
+// Rules R2 and R7.
+func TestACampaignDoesNotLoadTheBacklogButHeedsItsChanges(t *testing.T) {
+	for _, change := range []string{"none", "in the log", "just received"} {
+		t.Run(change, func(t *testing.T) {
+			c := newLiveCluster(t, 4, func(cfg *Config) { cfg.Limits.GroupApply = 8 << 10 })
+			c.create(desc(7, "", "", 1, 2, 3))
+			lead, behind := c.leader(7), c.nodes[3]
+			behind.hold = true
+			for range 16 {
+				c.put(7, "k", strings.Repeat("v", maxCommittedPerReady/8))
+			}
+			if change == "in the log" {
+				testutil.Must(t, c.decided(c.change(lead, 7, 0, add(4))).err)
+			}
+			c.ticks(10)
+			r := behind.store.replicas.lookup(7)
+			rn, last := r.worker.rn, r.lastIndexInLog()
+			st := rn.BasicStatus()
+			if st.Commit != last || last-st.Applied < 12 {
+				t.Fatalf("no backlog: applied %d, committed %d of %d", st.Applied, st.Commit, last)
+			}
+			loaded := 0
+			for _, e := range testutil.Result(raftStorage{r}.Entries(st.Applied+1, last+1, math.MaxUint64))(t) {
+				loaded += len(e.Data)
+			}
+			if loaded > maxCommittedPerReady {
+				t.Errorf("Raft gets %d bytes at once", loaded)
+			}
+			if change == "just received" {
+				testutil.Must(t, rn.Step(raftpb.Message{
+					Type: raftpb.MsgApp, From: st.Lead, To: st.ID, Term: st.Term, LogTerm: st.Term, Index: last, Commit: last + 1,
+					Entries: []raftpb.Entry{{Term: st.Term, Index: last + 1, Type: raftpb.EntryConfChangeV2}},
+				}))
+			}
+			testutil.Must(t, rn.Campaign())
+			if campaigns := rn.BasicStatus().Lead == 0; campaigns != (change == "none") {
+				t.Errorf("it campaigns: %t", campaigns)
+			}
+		})
 	}
 }
