@@ -120,7 +120,7 @@ func TestWhatOthersWaitForIsNotHeldBack(t *testing.T) {
 }
 
 func TestALeaderKeepsToTheRateOfAFollowerWhileThatAnswers(t *testing.T) {
-	c := newLiveCluster(t, 4, nil)
+	c := newCluster(t, 4, nil)
 	c.create(desc(7, "a", "b", 1, 2, 3))
 	c.create(desc(8, "b", "c", 1, 2, 4))
 	c.put(7, "a", "")

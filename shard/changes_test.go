@@ -12,7 +12,7 @@ import (
 
 func TestChangedExaminesManyRarelyWrittenShardsInTurns(t *testing.T) {
 	const shards = queuedPerCall + 20
-	c := newLiveCluster(t, 1, nil)
+	c := newCluster(t, 1, nil)
 	for i := range shards {
 		c.create(desc(base.ShardID(10+i), fmt.Sprintf("%03d", i), fmt.Sprintf("%03d", i+1), 1))
 	}
@@ -62,7 +62,7 @@ func TestUrgentChangesPassTheQueueOfChanged(t *testing.T) {
 		}, func(s Summary) bool { return s.Load.Requests() >= urgentRequests }},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := newLiveCluster(t, 3, nil)
+			c := newCluster(t, 3, nil)
 			c.create(desc(6, "", "m", 1, 2, 3))
 			c.create(desc(7, "m", "", 1, 2, 3))
 			c.put(7, "m", "v")

@@ -146,7 +146,7 @@ func (c *cluster) installs() (n float64) {
 }
 
 func TestALogThatAllMembersHaveIsKeptShort(t *testing.T) {
-	c := newCluster(t, 3, roomy)
+	c := newLeaselessCluster(t, 3, roomy) // a replica that sleeps keeps up to FloorBytes
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.settled()
 	for range 15 {
@@ -179,7 +179,7 @@ func TestALogThatAStoppedMemberLacksIsKept(t *testing.T) {
 	}{{"follower", 3}, {"leader", 1}} {
 		t.Run(c.name, func(t *testing.T) {
 			stop := c.stop
-			c := newCluster(t, 3, roomy)
+			c := newLeaselessCluster(t, 3, roomy) // a replica that sleeps keeps up to FloorBytes
 			c.create(desc(7, "", "", 1, 2, 3))
 			c.leads(7, 1)
 			c.settled()
@@ -299,7 +299,7 @@ func TestNothingIsTruncatedThatIsNotApplied(t *testing.T) {
 	}
 	n.hold = false
 	c.until("the writes", func() bool { return a.missing() == 0 })
-	c.tick()
+	c.ticks(2 * ackTicks) // a steady replica truncates at its next look
 	c.checkLogs(7)
 	if _, _, bytes := n.log(7); bytes > 2*(16<<10) {
 		t.Fatalf("%d bytes of log once it is applied", bytes)

@@ -23,7 +23,7 @@ import (
 // manyShards is a cluster of three with so many shards, all led and leased by store 1 and asleep.
 func manyShards(t *testing.T, shards int) (c *cluster, ids []base.ShardID) {
 	t.Helper()
-	c = newLiveCluster(t, 3, nil)
+	c = newCluster(t, 3, nil)
 	for i := range shards {
 		id := shardID(10 + i)
 		ids = append(ids, id)
@@ -339,7 +339,7 @@ func TestALeadershipIsHandedToAStoreThatKeepsQuiet(t *testing.T) {
 
 // Rule V7.
 func TestAGroupOfOneVoterNeedNotKeepQuiet(t *testing.T) {
-	c := newLiveCluster(t, 1, nil)
+	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
 	c.put(7, "a", "1")
 	n := c.nodes[1]
@@ -396,7 +396,7 @@ func TestAStoreWithAStalledDiskLosesItsSupportAndItsLeases(t *testing.T) {
 
 // A store that takes no part in leases is no worse off than before there were any.
 func TestAStoreWithoutLeasesWorksWithOthersThatHaveThem(t *testing.T) {
-	c := newLiveCluster(t, 3, nil)
+	c := newCluster(t, 3, nil)
 	three := c.nodes[3]
 	c.crash(three, 100)
 	three.promise = -1
@@ -653,7 +653,7 @@ func (noRecord) LowerPromise(time.Duration) error                  { return nil 
 func TestIdleShardsKeepTheirLeadersWithoutProcessorTime(t *testing.T) {
 	const shards = 20
 	for _, longer := range []bool{false, true} {
-		c := newLiveCluster(t, 3, nil)
+		c := newCluster(t, 3, nil)
 		for i := range shards {
 			c.create(desc(shardID(10+i), string(rune('a'+i)), string(rune('b'+i)), 1, 2, 3))
 		}
@@ -720,7 +720,7 @@ func TestIdleShardsKeepTheirLeadersWithoutProcessorTime(t *testing.T) {
 func TestACampaignDoesNotLoadTheBacklogButHeedsItsChanges(t *testing.T) {
 	for _, change := range []string{"none", "in the log", "just received"} {
 		t.Run(change, func(t *testing.T) {
-			c := newLiveCluster(t, 4, func(cfg *Config) { cfg.Limits.GroupApply = 8 << 10 })
+			c := newCluster(t, 4, func(cfg *Config) { cfg.Limits.GroupApply = 8 << 10 })
 			c.create(desc(7, "", "", 1, 2, 3))
 			lead, behind := c.leader(7), c.nodes[3]
 			behind.hold = true

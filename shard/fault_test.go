@@ -29,7 +29,7 @@ func (c *cluster) restore(n *testNode, disk *engine.FS) {
 
 // Two of three stores come back from old copies and elect a leader. What the third one has committed is not overwritten.
 func TestAReplicaWithMoreThanItsLeaderIsKeptAside(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "a", "z", 1, 2, 3))
 	c.put(7, "b", "old")
 	c.everywhere(7, "b", "old")
@@ -65,7 +65,7 @@ func TestAReplicaWithMoreThanItsLeaderIsKeptAside(t *testing.T) {
 }
 
 func TestASnapshotThatLacksWritesIsNotTaken(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "a", "z", 1, 2, 3))
 	c.put(7, "b", "x")
 	c.everywhere(7, "b", "x")
@@ -106,7 +106,7 @@ func TestASnapshotThatLacksWritesIsNotTaken(t *testing.T) {
 // A follower comes back without entries that its leader has its acknowledgement of.
 func TestForgottenAcknowledgementsAreNotCounted(t *testing.T) {
 	var told []Forgotten
-	c := newPlainCluster(t, 3, func(cfg *Config) {
+	c := newLeaselessCluster(t, 3, func(cfg *Config) {
 		cfg.Forgotten = func(_ base.StoreID, f Forgotten) { told = append(told, f) }
 	})
 	c.create(desc(7, "a", "z", 1, 2, 3))
@@ -155,7 +155,7 @@ func TestForgottenAcknowledgementsAreNotCounted(t *testing.T) {
 // A follower that has forgotten writes must not help the one that never had them to be elected: only the leader has them.
 func TestAFollowerThatHasForgottenWritesElectsNobodyWithoutThem(t *testing.T) {
 	var noticed atomic.Bool
-	c := newPlainCluster(t, 3, func(cfg *Config) { cfg.Forgotten = func(base.StoreID, Forgotten) { noticed.Store(true) } })
+	c := newLeaselessCluster(t, 3, func(cfg *Config) { cfg.Forgotten = func(base.StoreID, Forgotten) { noticed.Store(true) } })
 	c.create(desc(7, "a", "z", 1, 2, 3))
 	c.put(7, "b", "old")
 	c.everywhere(7, "b", "old")

@@ -165,7 +165,9 @@ func TestAFollowerReadWithoutAnAnswerOfTheLeaderEnds(t *testing.T) {
 }
 
 func TestAStaleReadIsServedWhileItsAgeIsProved(t *testing.T) {
-	c, q := newFollowers(t, 3)
+	q := &asker{}
+	c := newLeaselessCluster(t, 3, func(cfg *Config) { cfg.Indexes = q }) // time passes without heartbeats, so support would lapse
+	q.c = c
 	c.create(desc(7, "", "", 1, 2, 3))
 	a, f := newAnswers(t), c.nodes[2]
 	const d = time.Second

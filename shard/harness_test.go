@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"flag"
 	"fmt"
 	"runtime"
 	"slices"
@@ -70,22 +69,36 @@ type testNode struct {
 	onBoot   func()       // its clock is about to be read
 }
 
+// newCluster returns stores with store liveness, as in production, once they support each other.
 func newCluster(t *testing.T, stores int, tune func(*Config)) *cluster {
 	t.Helper()
-	if *allLive {
-		return newLiveCluster(t, stores, tune)
-	}
-	return newPlainCluster(t, stores, tune)
+	c := makeCluster(t, stores, tune, true, 0)
+	c.until("the stores support each other", func() bool {
+		all := true
+		c.each(func(n *testNode) {
+			for _, id := range c.ids() {
+				s := n.live.Held(id)
+				all = all && (id == n.id || s != nil && s.Until > n.Boot())
+			}
+		})
+		return all
+	})
+	return c
 }
 
-// newPlainCluster is newCluster, always without store liveness: there are no leases, so that reads wait for a quorum, and
-// nothing sleeps.
+// newLeaselessCluster turns leases off as a node's setting does: reads wait for a quorum, and nothing sleeps.
+func newLeaselessCluster(t *testing.T, stores int, tune func(*Config)) *cluster {
+	t.Helper()
+	return makeCluster(t, stores, tune, true, -1)
+}
+
+// newPlainCluster leaves Config.Liveness nil, which the API allows but no node does. Each use states its reason.
 func newPlainCluster(t *testing.T, stores int, tune func(*Config)) *cluster {
 	t.Helper()
-	return makeCluster(t, stores, tune, false)
+	return makeCluster(t, stores, tune, false, 0)
 }
 
-func makeCluster(t *testing.T, stores int, tune func(*Config), live bool) *cluster {
+func makeCluster(t *testing.T, stores int, tune func(*Config), live bool, promise time.Duration) *cluster {
 	t.Helper()
 	seed := seeds.One(t)
 	c := &cluster{
@@ -93,7 +106,7 @@ func makeCluster(t *testing.T, stores int, tune func(*Config), live bool) *clust
 	}
 	c.clock.now.Store(int64(time.Hour))
 	for i := range stores {
-		n := &testNode{c: c, id: base.StoreID(i + 1), fs: engine.NewMemFS()}
+		n := &testNode{c: c, id: base.StoreID(i + 1), fs: engine.NewMemFS(), promise: promise}
 		c.nodes[n.id] = n
 	}
 	for _, id := range c.ids() {
@@ -561,25 +574,6 @@ func (c *cluster) everywhere(shard base.ShardID, key, want string) {
 }
 
 func shardID(i int) base.ShardID { return base.ShardID(i) }
-
-var allLive = flag.Bool("shard.live", false, "the stores of all tests have store liveness")
-
-// newLiveCluster is newCluster with store liveness, so that there are leases and sleep.
-func newLiveCluster(t *testing.T, stores int, tune func(*Config)) *cluster {
-	t.Helper()
-	c := makeCluster(t, stores, tune, true)
-	c.until("the stores support each other", func() bool {
-		all := true
-		c.each(func(n *testNode) {
-			for _, id := range c.ids() {
-				s := n.live.Held(id)
-				all = all && (id == n.id || s != nil && s.Until > n.Boot())
-			}
-		})
-		return all
-	})
-	return c
-}
 
 const testPromise = 800 * time.Millisecond
 

@@ -61,13 +61,14 @@ func TestReadersAtTheLeaderKnowACommitBeforeFollowersDo(t *testing.T) {
 // With a learner beside it, the only voter elects itself without asking anybody. Its appends must wait for its term: after
 // a crash it could lead in the same term again, with other entries at the same indexes.
 func TestNoMessageLeavesBeforeItsTermIsOnDisk(t *testing.T) {
-	c := newPlainCluster(t, 2, nil)
+	c := newCluster(t, 2, nil)
 	c.create(withLearner(7))
 	c.put(7, "a", "1")
 	c.settle()
 	n := c.nodes[1]
 	c.crash(n, 100)
 	c.start(n)
+	c.pass(n.live.QuietUntil() - n.Boot()) // V7
 	term := n.store.replicas.lookup(7).worker.term
 	n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
@@ -108,7 +109,7 @@ func TestALeaderCountsItselfOnlyWhereItIsAVoter(t *testing.T) {
 // The target of a transfer needs votes of followers whose promise to the old leader still binds. If they ignored it, the
 // shard would have no leader until the promise ends.
 func TestATransferWinsTheVotesOfBoundFollowers(t *testing.T) {
-	c := newLiveCluster(t, 5, nil)
+	c := newCluster(t, 5, nil)
 	c.create(desc(7, "", "", 1, 2, 3, 4, 5))
 	c.put(7, "a", "1")
 	lead := c.leased(7)
@@ -344,7 +345,7 @@ func TestFollowersRenewAPromiseThatNamesAnEarlierEpochOrTerm(t *testing.T) {
 
 // A quorum of the voters of before is none of those of now.
 func TestALeaseFollowsTheConfigurationAtOnce(t *testing.T) {
-	c := newLiveCluster(t, 4, nil)
+	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead := c.leased(7)
@@ -397,7 +398,7 @@ func TestOnlyAppliedConfirmationsProveAnAge(t *testing.T) {
 }
 
 func TestTheAgeOfAReadIndexCountsFromItsQuestion(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead := c.leader(7)

@@ -56,7 +56,7 @@ func (c *cluster) mustReadNow(n *testNode, shard base.ShardID, key, want string)
 
 // liveShard is a cluster of three with shard 7, led and leased by store 1, and "a" = "1" in it.
 func liveShard(t *testing.T, tune func(*Config)) (c *cluster, lead *testNode) {
-	c = newLiveCluster(t, 3, tune)
+	c = newCluster(t, 3, tune)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead = c.leased(7)
@@ -241,7 +241,7 @@ func TestALeaseReadSeesTheTermsFirstEntryApplied(t *testing.T) {
 
 // Rule V3.
 func TestEveryHalfOfAJointConfigurationNeedsACountedQuorum(t *testing.T) {
-	c := newLiveCluster(t, 5, nil)
+	c := newCluster(t, 5, nil)
 	one := c.nodes[1]
 	good := func(id base.StoreID) leaseVoter { return leaseVoter{id, one.live.Held(id).Epoch} }
 	stale := func(id base.StoreID) leaseVoter { return leaseVoter{id, one.live.Held(id).Epoch - 1} }
@@ -334,7 +334,7 @@ func TestALeaderThatCannotHandOverFreesItsFollowers(t *testing.T) {
 
 // Rule V4.
 func TestAnOnlyVoterRegainsItsLeaseAfterAFailedTransfer(t *testing.T) {
-	c := newLiveCluster(t, 1, nil)
+	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
 	c.put(7, "a", "1")
 	lead := c.leased(7)
@@ -618,7 +618,7 @@ func TestAQueuedElectionIsCheckedAgainWhenItsTurnComes(t *testing.T) {
 }
 
 func TestMovesKeepLeasesSafe(t *testing.T) {
-	c := newLiveCluster(t, 4, nil)
+	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	for i := range 3 {
 		c.put(7, "k", fmt.Sprint(i))

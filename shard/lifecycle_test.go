@@ -322,7 +322,7 @@ func TestCreationsByMessageAreBounded(t *testing.T) {
 }
 
 func TestOrphansAskInTime(t *testing.T) {
-	c := newPlainCluster(t, 4, nil)
+	c := newLeaselessCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	lead := c.leader(7)
 	var other *testNode
@@ -529,7 +529,7 @@ func TestMessagesForOtherReplicasOrFromStrangersAreDropped(t *testing.T) {
 // Rule I7. Whoever parks a replica reads its HardState and writes over its state: what is still under way would be lost, or
 // would come after it.
 func TestAParkedReplicaHasNothingUnderWayAndTakesNothing(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	c.settle()

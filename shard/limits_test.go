@@ -178,7 +178,7 @@ func groupKey(i int) string { return fmt.Sprintf("%02d", i) }
 
 // newBudgetCluster has many groups, all led by the first store, with one limit for all of them together.
 func newBudgetCluster(t *testing.T, stores int, limits Limits) (c *cluster, lead *testNode) {
-	c = newPlainCluster(t, stores, func(cfg *Config) {
+	c = newLeaselessCluster(t, stores, func(cfg *Config) {
 		cfg.Limits, cfg.EntryBytes, cfg.MaxSizePerMsg = limits, budgetItem, budgetItem
 	})
 	on := []base.StoreID{1, 2, 3}[:stores]

@@ -158,7 +158,7 @@ func TestChangesThatWouldHurtAreRefusedWithTheirReason(t *testing.T) {
 	// go on, and not to lose one more.
 	c.net.Isolate(4)
 	forget := func() { // raft asks twice in an election timeout or two who has been heard of
-		c.ticks(2 * lead.store.cfg.ElectionTick)
+		c.ticks(2*lead.store.cfg.ElectionTick + 1)
 	}
 	forget()
 	refused(lead, true, "the learner on n4 has not responded", 0, promote(4))
@@ -561,7 +561,7 @@ func TestAPromotedLearnerThatDoesNotKnowItVotes(t *testing.T) {
 
 // V13: a leader whose membership ended serves nobody, feeds the others, and goes.
 func TestALeaderThatIsNoVoterAnyMoreServesNobodyAndHandsOver(t *testing.T) {
-	c := newCluster(t, 3, nil)
+	c := newPlainCluster(t, 3, nil) // with liveness, the failed transfer ends the leadership first (tickLeaseless)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	c.leads(7, 1)
@@ -765,7 +765,7 @@ func TestAShardGrowsFromOneVoterToThreeAndMovesToOtherStores(t *testing.T) {
 }
 
 func TestAnOverwrittenChangeDoesNotOutliveItsLeadership(t *testing.T) {
-	c := newLiveCluster(t, 4, nil)
+	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "k", "old")
 	deposed, a := c.leader(7), newAnswers(t)

@@ -391,7 +391,9 @@ func TestAFrozenShardWhoseLeftNeighbourWasMergedAwayThaws(t *testing.T) {
 
 // Requests that wait at a shard when it is merged away are told where its range is, and that they have not happened.
 func TestWhoWaitsAtAMergedShardIsSentToItsNeighbour(t *testing.T) {
-	c := newPair(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil) // a lease would answer the read at once
+	c.create(desc(7, "a", "m", 1, 2, 3))
+	c.create(desc(8, "m", "z", 1, 2, 3))
 	c.put(8, "x", "1")
 	cmd := c.mustFreeze(1, 8, 7)
 	lead := c.leader(8)

@@ -173,7 +173,7 @@ func TestAFollowerAcknowledgesAndAppliesOnlyWhatItHasSynced(t *testing.T) {
 
 // Rule R1.
 func TestAnOnlyVoterServesReadsWhileItsWriteSyncs(t *testing.T) {
-	c := newLiveCluster(t, 1, nil)
+	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
 	c.put(7, "a", "1")
 	n, a := c.nodes[1], newAnswers(t)

@@ -165,7 +165,7 @@ func TestElectionsWithoutAQuorumFreeTheWindowAfterATick(t *testing.T) {
 }
 
 func TestDescriptorsFromAKeyEndAtAGap(t *testing.T) {
-	c := newPlainCluster(t, 1, nil)
+	c := newCluster(t, 1, nil)
 	for i, bounds := range []string{"bc", "cd", "de", "fg"} {
 		c.create(desc(shardID(10+i), bounds[:1], bounds[1:], 1))
 	}

@@ -110,7 +110,7 @@ func TestALargeQueueIsCutIntoEntriesOfBoundedSize(t *testing.T) {
 }
 
 func TestWaitingReadsShareOneReadIndex(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	n := c.leader(7)
@@ -211,7 +211,7 @@ func TestAWriteOfALostLeaderThatTheNextOneCommitsIsAcknowledged(t *testing.T) {
 }
 
 func TestDeadlinesAreAmbiguousOnceProposedAndDefiniteBefore(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead := c.leader(7)
@@ -248,7 +248,7 @@ func TestDeadlinesAreAmbiguousOnceProposedAndDefiniteBefore(t *testing.T) {
 }
 
 func TestAStoppingStoreAnswersEverybodyOnce(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead := c.leader(7)
@@ -332,7 +332,7 @@ func TestAFollowedWriteHasEveryStage(t *testing.T) {
 }
 
 func TestAFollowedReadHasItsStages(t *testing.T) {
-	c := newCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil) // a read under a lease skips two stages
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	c.settled()

@@ -270,7 +270,7 @@ func TestAnIgnoredVoteWakesTheLeader(t *testing.T) {
 
 // Rule V12.
 func TestAStartedStoreLearnsItsLeadersWithoutAnElection(t *testing.T) {
-	c := newLiveCluster(t, 3, nil)
+	c := newCluster(t, 3, nil)
 	const shards = 20
 	for i := range shards {
 		c.create(desc(shardID(10+i), fmt.Sprintf("%02d", i), fmt.Sprintf("%02d", i+1), 1, 2, 3))
@@ -302,7 +302,7 @@ func TestAStartedStoreLearnsItsLeadersWithoutAnElection(t *testing.T) {
 }
 
 func TestAnOnlyVoterLeadsAfterAStartWithoutAnElectionTimeout(t *testing.T) {
-	c := newLiveCluster(t, 1, nil)
+	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
 	c.put(7, "a", "1")
 	one := c.nodes[1]
@@ -316,7 +316,7 @@ func TestAnOnlyVoterLeadsAfterAStartWithoutAnElectionTimeout(t *testing.T) {
 
 // A replica of which nobody knows that it missed its removal must not sleep in the belief that all is well (I5).
 func TestAReplicaThatMissedItsRemovalDoesNotSleepForEver(t *testing.T) {
-	c := newLiveCluster(t, 4, nil)
+	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3, 4))
 	c.put(7, "a", "1")
 	lead := c.leased(7)
@@ -335,7 +335,7 @@ func TestAReplicaThatMissedItsRemovalDoesNotSleepForEver(t *testing.T) {
 
 // The word of its removal may be lost altogether: it asks its leader from time to time, which does not lead it any more.
 func TestAReplicaThatWasRemovedIsNotLed(t *testing.T) {
-	c := newLiveCluster(t, 4, nil)
+	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3, 4))
 	lead := c.leased(7)
 	gone := c.nodes[lead.id%4+1]
@@ -376,7 +376,7 @@ func TestAReplicaThatWasRemovedIsNotLed(t *testing.T) {
 // An old message of its leader's comes after the word that it was removed: it follows that leader again, as far as it knows,
 // and only its own question can bring the truth to light.
 func TestARemovedReplicaThatFollowsAnOldMessageWakesAgain(t *testing.T) {
-	c := newLiveCluster(t, 4, nil)
+	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3, 4))
 	c.put(7, "a", "1")
 	lead := c.leased(7)
@@ -411,7 +411,7 @@ func TestALeaderIsToldOfEachStoreThatTakesPart(t *testing.T) {
 }
 
 func TestSleepersOverTheStoresCapAreWokenToCutTheirLogs(t *testing.T) {
-	c := newLiveCluster(t, 1, small)
+	c := newCluster(t, 1, small)
 	c.create(desc(7, "a", "b", 1))
 	c.create(desc(8, "b", "c", 1))
 	c.fill(7, 12<<10)
@@ -423,7 +423,7 @@ func TestSleepersOverTheStoresCapAreWokenToCutTheirLogs(t *testing.T) {
 }
 
 func TestSleepersWhoseLogsCannotBeCutSleepOnOverTheStoresCap(t *testing.T) {
-	c := newLiveCluster(t, 1, small)
+	c := newCluster(t, 1, small)
 	c.create(desc(7, "", "", 1))
 	c.fill(7, 12<<10)
 	n := c.nodes[1]

@@ -325,7 +325,7 @@ func TestFaultedAndUninitialisedReplicasGoOnProofToo(t *testing.T) {
 
 // TestRequestsAtARemovedReplicaAreAnswered: what never was proposed goes elsewhere, what was is ambiguous.
 func TestRequestsAtARemovedReplicaAreAnswered(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	n := c.leader(7)
 	c.net.Isolate(n.id)

@@ -233,7 +233,7 @@ func stored(t *testing.T, n *testNode) (commit, applied uint64) {
 
 // Rule R4.
 func TestReadContextsAreNeverReused(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	seen := map[string]int{} // context -> life of the store that sent it
 	watch := func(n *testNode) {
 		life := int(n.life)
@@ -274,7 +274,7 @@ func TestReadContextsAreNeverReused(t *testing.T) {
 
 // Rule R5.
 func TestPendingReadsFailWhenLeadershipIsLost(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	old := c.leader(7)
@@ -301,7 +301,7 @@ func TestPendingReadsFailWhenLeadershipIsLost(t *testing.T) {
 // Rule R5.
 func TestReadsBeforeTheFirstCommitOfATermWaitOutsideRaft(t *testing.T) {
 	const limit = 5
-	c := newPlainCluster(t, 3, func(cfg *Config) { cfg.Limits.GroupReads = limit })
+	c := newLeaselessCluster(t, 3, func(cfg *Config) { cfg.Limits.GroupReads = limit })
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	old := c.leader(7)

@@ -857,7 +857,7 @@ func (k *stuckInstall) persist(t *testing.T, what string, f func() error) {
 var waitUntil = testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until
 
 func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
-	c := newLiveCluster(t, 5, nil)
+	c := newCluster(t, 5, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	lead := c.leader(7)
 	lead.ship.hold = true

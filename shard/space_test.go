@@ -86,13 +86,18 @@ func TestAStoreShortOfSpaceGivesItsLeadershipsToFitStores(t *testing.T) {
 }
 
 func TestAFollowerWithAFullDiskTakesNoEntriesUntilItHasRoom(t *testing.T) {
-	c := newCluster(t, 3, nil)
+	t.Run("the leader spares it", func(t *testing.T) { testAFullFollower(t, newCluster(t, 3, nil)) })
+	t.Run("it drops them", func(t *testing.T) { testAFullFollower(t, newLeaselessCluster(t, 3, nil)) })
+}
+
+func testAFullFollower(t *testing.T, c *cluster) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	c.leads(7, 1)
 	c.everywhere(7, "a", "1")
 	n := c.nodes[3]
 	n.store.SetSpace(engine.SpaceCritical)
+	c.tick() // a heartbeat tells the leader
 	_, last, _ := n.log(7)
 	for range 5 {
 		c.put(7, "b", "2")
@@ -109,7 +114,7 @@ func TestAFollowerWithAFullDiskTakesNoEntriesUntilItHasRoom(t *testing.T) {
 }
 
 func TestADrainedStoreLeadsOnlyWhereNobodyElseCan(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "a", "b", 1, 2, 3))
 	c.create(desc(8, "b", "c", 1))
 	c.leads(7, 1)
@@ -158,7 +163,8 @@ func TestADrainedStoreLeadsOnlyWhereNobodyElseCan(t *testing.T) {
 // Heartbeats and appends have connections of their own. One whose appends nobody answers is still in touch with a quorum,
 // and has nobody to transfer its leadership to.
 func TestADrainedStoreLeavesWhatItCannotCommit(t *testing.T) {
-	for name, c := range map[string]*cluster{"plain": newPlainCluster(t, 3, nil), "with leases": newLiveCluster(t, 3, nil)} {
+	// A store must also drain with a nil Liveness.
+	for name, c := range map[string]*cluster{"plain": newPlainCluster(t, 3, nil), "with leases": newCluster(t, 3, nil)} {
 		t.Run(name, func(t *testing.T) {
 			c.create(desc(7, "", "", 1, 2, 3))
 			c.leads(7, 2)
@@ -199,7 +205,7 @@ func TestAllStoresDrainedStillElect(t *testing.T) {
 // fullWorld is three stores with three shards, each led by another one, that all hold a value.
 func fullWorld(t *testing.T) *cluster {
 	t.Helper()
-	c := newLiveCluster(t, 3, nil)
+	c := newCluster(t, 3, nil)
 	c.create(desc(7, "a", "b", 1, 2, 3))
 	c.create(desc(8, "b", "c", 2, 3, 1))
 	c.create(desc(9, "c", "d", 3, 1, 2))

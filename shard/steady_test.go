@@ -23,7 +23,7 @@ func alwaysBusy(cfg *Config) { cfg.BusyBytes = 1 }
 // steadyShard is shard 7, led by store 1, on stores that another shard keeps busy. tick writes to that shard and ticks.
 func steadyShard(t *testing.T) (c *cluster, lead *testNode, tick func()) {
 	t.Helper()
-	c = newLiveCluster(t, 3, alwaysBusy)
+	c = newCluster(t, 3, alwaysBusy)
 	c.create(desc(7, "a", "m", 1, 2, 3))
 	c.create(desc(8, "m", "", 1, 2, 3))
 	lead = c.leased(7)
@@ -240,7 +240,7 @@ func TestAShardCostsOnlyWhatItsWritesCost(t *testing.T) {
 		{8192, shards / 8, 400, map[string]float64{"visits": 6.7, "Readies": 4.6, "heartbeat messages": 0.5, "truncations": 0.65, "keys": 4}},
 	} {
 		t.Run(fmt.Sprint(tc.standsFor, " shards"), func(t *testing.T) {
-			c := newLiveCluster(t, 3, func(cfg *Config) {
+			c := newCluster(t, 3, func(cfg *Config) {
 				alwaysBusy(cfg)
 				cfg.Compaction.SpareBytes = Compaction{}.withDefaults().SpareBytes * shards / uint64(tc.standsFor)
 			})

@@ -318,7 +318,7 @@ func TestAStalledStoreHandsItsLeadershipsOver(t *testing.T) {
 	for _, tc := range []struct{ live, asleep bool }{{false, false}, {true, false}, {true, true}} {
 		for _, groups := range []int{1, 100} {
 			t.Run(fmt.Sprintf("leases %t, asleep %t, PipelineGroups %d", tc.live, tc.asleep, groups), func(t *testing.T) {
-				c := makeCluster(t, 3, func(cfg *Config) { cfg.PipelineGroups = groups }, tc.live)
+				c := makeCluster(t, 3, func(cfg *Config) { cfg.PipelineGroups = groups }, tc.live, 0) // a nil Liveness has its own way to hand over
 				c.ticks(10)
 				n := c.nodes[1]
 				for i := range shards {
@@ -378,7 +378,7 @@ func TestAStalledStoreHandsItsLeadershipsOver(t *testing.T) {
 // Nobody else may have taken over: the store leads again by an election, since its leases of the term are gone.
 func TestALeadershipThatWasGivenAwayInVainEndsWithTheStall(t *testing.T) {
 	for _, live := range []bool{false, true} {
-		c := makeCluster(t, 3, nil, live)
+		c := makeCluster(t, 3, nil, live, 0) // a nil Liveness has its own way to step down
 		c.ticks(10)
 		c.create(desc(7, "", "", 1, 2, 3))
 		c.put(7, "a", "1")
@@ -428,7 +428,7 @@ func TestWritesAtALeaderThatIsCutOffEndSoonAfterItStepsDown(t *testing.T) {
 
 // Stores that share a slow disk stand still together. Nobody could take over, so the leaders stay, and go on with the disk.
 func TestLeadershipsStayWhereAllDisksStandStill(t *testing.T) {
-	c := newLiveCluster(t, 3, nil)
+	c := newCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	n, a := c.leader(7), newAnswers(t)

@@ -10,7 +10,7 @@ import (
 
 func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	// The value of the only step says how many MiB a write counts as.
-	c := newLiveCluster(t, 3, func(cfg *Config) {
+	c := newCluster(t, 3, func(cfg *Config) {
 		cfg.Upkeep = func(steps []byte) (int64, bool) { return int64(steps[len(steps)-1]) << 20, true }
 	})
 	c.create(desc(7, "", "", 1, 2, 3))
