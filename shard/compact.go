@@ -274,7 +274,7 @@ func (c *logCompactor) levelLogs() {
 	c.logLevel = min(c.logLevel, level(sizes, limit))
 	for _, r := range c.w.replicas {
 		rw := &r.worker
-		if rw.awake || rw.waking || rw.disposed || rw.parked || rw.inflight || r.uninitialised() || r.logBytes() <= c.logLevel {
+		if rw.awake() || rw.waking || rw.disposed() || rw.parked() || rw.inflight() || r.uninitialised() || r.logBytes() <= c.logLevel {
 			continue
 		}
 		if _, _, conf := c.cut(r); conf != nil { // a log that cannot be cut would wake the replica in vain, again and again

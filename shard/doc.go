@@ -99,6 +99,10 @@
 //
 // Rules V1 to V13 in docs/design/rules.md give details. Without Config.Liveness there are no leases, and nothing quiesces.
 //
+// # States
+//
+// states.go names the states of a replica and their invariants. Tests that are built with -tags invariants check them at every step.
+//
 // # Locks
 //
 // The lock order, outermost first, is Store.replicas, replica.in, worker.mu, lifecycle.mu, replica.wait, replica.applyQueue,

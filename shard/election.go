@@ -89,8 +89,8 @@ func (q *wakeQueue) takeLeaderRelease(r *replica, from base.StoreID, g *liveness
 	if p == nil || p.store != from || p.term > term {
 		return
 	}
-	switch ended := rw.disposed || rw.rn == nil; {
-	case ended || rw.parked || rw.readyInFlight():
+	switch ended := rw.disposed() || rw.rn == nil; {
+	case ended || rw.parked() || rw.readyInFlight():
 		// The raft group cannot be touched now: it is gone, parked, or has a Ready in flight. The grant ends all the same,
 		// also for the object that takes this one's place. The queued election does the rest.
 		if r.grant.Store(&leaseGrant{store: p.store, replica: p.replica, term: p.term}); ended {
@@ -109,7 +109,7 @@ func (q *wakeQueue) takeLeaderRelease(r *replica, from base.StoreID, g *liveness
 // addElection has a follower campaign when its turn comes, unless it is queued already.
 func (q *wakeQueue) addElection(r *replica, lost base.StoreID) {
 	rw := &r.worker
-	if rw.election.queued || rw.disposed || rw.rn == nil {
+	if rw.election.queued || rw.disposed() || rw.rn == nil {
 		return
 	}
 	q.addElectionAt(r, lost, q.w.now)
@@ -149,7 +149,7 @@ func (q *wakeQueue) cancelElection(r *replica) {
 func (q *wakeQueue) addWake(r *replica, store base.StoreID) {
 	rw := &r.worker
 	switch {
-	case rw.awake:
+	case rw.awake():
 	case !rw.waking:
 		rw.waking, rw.wakeFor = true, store
 		q.wakes = append(q.wakes, r)
@@ -242,7 +242,7 @@ func (q *wakeQueue) startDueElections() {
 // at the time at. Otherwise it has had its turn, or the reason for one is gone.
 func (q *wakeQueue) startElectionIfDue(r *replica) (at time.Duration, waits bool) {
 	rw := &r.worker
-	if rw.disposed || rw.rn == nil || !rw.election.queued {
+	if rw.disposed() || rw.rn == nil || !rw.election.queued {
 		q.cancelElection(r)
 		return 0, false
 	}
@@ -326,7 +326,7 @@ func shardTurn(shard base.ShardID, n int) int {
 func (q *wakeQueue) mustWake(r *replica, store base.StoreID) bool {
 	rw := &r.worker
 	switch {
-	case rw.disposed || rw.rn == nil || rw.awake:
+	case rw.disposed() || rw.rn == nil || rw.awake():
 		return false
 	case store == 0:
 		return true

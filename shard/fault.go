@@ -80,10 +80,10 @@ func (w *worker) cleanUp(r *replica) {
 // Ambiguous, unless the shard was merged away, which decides all of them. The caller owns the worker's state.
 func (r *replica) dispose(code wire.Code, reason string, err error) {
 	rw := &r.worker
-	if rw.disposed {
+	if rw.disposed() {
 		return
 	}
-	rw.disposed = true
+	rw.life.to(rw.life | lifeDisposed)
 	s := r.store
 	r.in.Lock()
 	r.in.closed, r.in.reason = code, reason
@@ -344,7 +344,7 @@ func (s *Store) Forget(what Forgotten) (stopped bool, err error) {
 	done := make(chan bool, 1)
 	w := s.workerOf(what.Shard)
 	if !w.peek(func() {
-		if r.id != what.Replica || r.worker.disposed || r.worker.parked || r.worker.readyInFlight() {
+		if r.id != what.Replica || r.worker.disposed() || r.worker.parked() || r.worker.readyInFlight() {
 			done <- false // a leader is writing to the log, so it is too late to tell
 			return
 		}

@@ -310,6 +310,15 @@ func (c *cluster) tick() {
 	if c.live {
 		c.checkHolders()
 	}
+	c.each(func(n *testNode) {
+		for _, w := range n.store.workers {
+			for _, r := range w.replicas {
+				if broken := w.brokenInvariant(r); broken != "" {
+					c.t.Fatalf("%s on %s: %s", r, n.id, broken)
+				}
+			}
+		}
+	})
 }
 
 // ticks lets so many ticks pass.

@@ -164,7 +164,7 @@ func (l *heldLeaders) isReserved(r *replica) bool {
 
 // postpone reports whether a replica is reserved (C5). If so, it calls again once the replica is free.
 func (l *heldLeaders) postpone(r *replica, again func(*replica)) bool {
-	if r.worker.disposed || !l.isReserved(r) {
+	if r.worker.disposed() || !l.isReserved(r) {
 		return false
 	}
 	waiting, ok := l.postponed[r]
@@ -238,7 +238,7 @@ func (l *heldLeaders) leave(p *reservedShare) {
 
 // leadsHere reports whether a replica leads, and its worker may look at its raft group.
 func leadsHere(r *replica) bool {
-	return r.lead.Load().leads && !r.worker.disposed && !r.worker.parked && r.faulted.Load() == nil
+	return r.lead.Load().leads && !r.worker.disposed() && !r.worker.parked() && r.faulted.Load() == nil
 }
 
 // mayHold reports whether a replica leads, and will still own its range when its log is applied (C2). A split or freeze

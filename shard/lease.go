@@ -91,20 +91,23 @@ type followerStamp struct {
 
 // leading is the state of one leadership. It is reset as a whole when the leadership begins and ends.
 type leading struct {
-	term   uint64
-	first  uint64 // index of the first entry of the term; not 0 while this replica leads
-	stamps []followerStamp
-	gaveUp bool   // no lease for the rest of the term (V4)
-	again  bool   // another transfer was tried since
-	since  int32  // ticks since then
-	shed   uint64 // last index when the leadership was last to be given away, see transfers.shed
+	term    uint64
+	first   uint64 // index of the first entry of the term; not 0 while this replica leads
+	stamps  []followerStamp
+	gaveUp  bool   // no lease for the rest of the term (V4)
+	again   bool   // another transfer was tried since
+	yielded bool   // it has started a transfer because its disk has stalled
+	since   int32  // ticks since it gave up the lease
+	shed    uint64 // last index when the leadership was last to be given away, see transfers.shed
 
 	// The progress of all live followers, as of the last look or tick (steady.go).
 	acknowledged uint64 // they have the entries up to this index
 	awaited      uint64 // they must have this entry at the next look
 	replicated   bool   // they have the whole log
 
-	confIndex uint64 // of the last conf change that it proposed; the next leader may overwrite that entry
+	confIndex uint64      // of the last conf change that it proposed; the next leader may overwrite that entry
+	joint     *jointState // nil unless the configuration is joint
+	thaw      *thawing    // its progress in ending a freeze
 }
 
 // takeStamp records that a follower has answered, and the lease grant that the answer carries.
@@ -306,20 +309,20 @@ func (w *worker) publishLeader(r *replica, rd *raft.Ready) {
 	if rd.SoftState != nil {
 		l.leader = base.ReplicaID(rd.SoftState.Lead)
 		r.worker.leads = rd.SoftState.RaftState == raft.StateLeader
-		l.leads = r.worker.leads && !r.worker.nonvoter && !r.worker.yielded
+		l.leads = r.worker.leads && !r.worker.nonvoter && !r.worker.leading.yielded
 	}
 	if !raft.IsEmptyHardState(rd.HardState) {
 		l.term = rd.HardState.Term
 	}
 	if l.leader != 0 {
 		l.store = r.storeOf(l.leader)
-	} else if !r.worker.yielded { // else it is who was told to take over
+	} else if !r.worker.leading.yielded { // else it is who was told to take over
 		l.store = 0
 	}
 	if led && (!r.worker.leads || l.term != old.term) {
+		yielded := r.worker.leading.yielded
 		w.endLeading(r, old.term) // V4: before anything of the new term leaves
-		if r.worker.yielded {
-			r.worker.yielded = false
+		if yielded {
 			l.leads = r.worker.leads && !r.worker.nonvoter
 			r.worker.loseTracked(r) // what came in between
 		}
@@ -335,7 +338,7 @@ func (w *worker) publishLeader(r *replica, rd *raft.Ready) {
 func (w *worker) publishRole(r *replica) {
 	old := r.lead.Load()
 	l := *old
-	l.leads = r.worker.leads && !r.worker.nonvoter && !r.worker.yielded
+	l.leads = r.worker.leads && !r.worker.nonvoter && !r.worker.leading.yielded
 	if l.leader != 0 {
 		l.store = r.storeOf(l.leader)
 	}
@@ -576,7 +579,7 @@ func (w *worker) tickRaft(r *replica, ticks int) {
 	tick := rn.Tick
 	switch {
 	case state == raft.StateLeader:
-		if rw.yielded {
+		if rw.leading.yielded {
 			return // no heartbeats: the followers are to elect
 		}
 	case w.store.live != nil && r.activeGrant(w.now) != nil:

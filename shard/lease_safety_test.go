@@ -86,8 +86,8 @@ func TestNoMessageLeavesBeforeItsTermIsOnDisk(t *testing.T) {
 		}
 	})
 	c.drain()
-	if got := r.worker.term; got == term || !r.worker.inflight {
-		t.Fatalf("term %d, in flight %t: it has not campaigned", got, r.worker.inflight)
+	if got := r.worker.term; got == term || !r.worker.inflight() {
+		t.Fatalf("term %d, in flight %t: it has not campaigned", got, r.worker.inflight())
 	}
 	n.tap(nil)
 	release()

@@ -553,8 +553,8 @@ func TestAReleaseReachesAReplicaThatHasStopped(t *testing.T) {
 	three.store.pool.Enqueue(7)
 	three.passes()
 	three.faults = nil
-	if !r.worker.disposed || r.activeGrant(three.Boot()) == nil {
-		t.Fatalf("disposed %t, bound %v", r.worker.disposed, r.activeGrant(three.Boot()))
+	if !r.worker.disposed() || r.activeGrant(three.Boot()) == nil {
+		t.Fatalf("disposed %t, bound %v", r.worker.disposed(), r.activeGrant(three.Boot()))
 	}
 	three.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	three.passes()

@@ -327,7 +327,7 @@ func (w *worker) tryPark(r *replica) bool {
 // its messages are sent, so only the conf change is open. It is applied once the replica goes on, or never if the
 // replica is replaced.
 func (w *worker) tryParkHalted(r *replica) {
-	if !r.worker.synced || !r.in.parking.Load() {
+	if !r.worker.synced() || !r.in.parking.Load() {
 		return
 	}
 	r.applyQueue.wakeWorker.Store(true) // the halt wakes us
@@ -339,7 +339,7 @@ func (w *worker) tryParkHalted(r *replica) {
 // parkAtPassEnd stops the replica and calls f at the end of the pass. By then everything that this worker has written
 // about the replica is in the engine's log, and the writes of f's step come after it.
 func (w *worker) parkAtPassEnd(r *replica, f func()) {
-	r.worker.parked = true
+	r.worker.life.to(r.worker.life | lifeParked)
 	w.onParked = append(w.onParked, f)
 }
 
@@ -362,7 +362,7 @@ func (w *worker) retire(l *retirement) {
 	r.dispose(l.code, l.reason, l.err)
 	r.applyQueue.close(r, l.reason)
 	w.logs.total -= r.worker.logSeen
-	r.worker.retired = true
+	r.worker.life.to(r.worker.life | lifeRetired)
 	if r.worker.rn != nil {
 		r.worker.log.Close() // its share of the entry cache
 		r.worker.rn, r.worker.ready, r.worker.held, r.worker.sending = nil, inflightReady{}, nil, nil
@@ -680,12 +680,13 @@ func (l *lifecycle) boot() error {
 		return err
 	}
 	for _, r := range all {
-		if r.worker.starting = r.startsQuiesced(); !r.worker.starting {
+		if !r.startsQuiesced() {
 			d := r.desc.Load()
 			r.in.campaign = d != nil && r.worker.rn != nil && onlyVoter(d, r.id) // there is no leader that it could wait for
 			l.publish(r, nil, "")
 			continue
 		}
+		r.worker.activity.to(activityStarting)
 		s.replicas.Lock()
 		s.feeds.invalidateHistoryLocked(r)
 		l.publishLocked(r, nil, "")

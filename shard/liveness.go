@@ -216,7 +216,7 @@ func (q *wakeQueue) takeEvents(events []liveEvent) {
 			}
 		default:
 			for _, r := range q.matching(func(r *replica) bool { return e.kind == wakeAll || r.worker.leads && r.livesOn(e.store) }) {
-				if e.kind == storeSupports && r.worker.awake {
+				if e.kind == storeSupports && r.worker.awake() {
 					q.w.heartbeatNow(r, e.store)
 				} else {
 					q.addWake(r, e.store)
@@ -235,7 +235,7 @@ func (q *wakeQueue) matching(match func(*replica) bool) []*replica {
 	var awake, quiesced []*replica
 	for _, r := range q.w.replicas {
 		switch {
-		case r.worker.disposed || r.uninitialised() || !match(r):
+		case r.worker.disposed() || r.uninitialised() || !match(r):
 		case !r.quiesced.Load():
 			awake = append(awake, r)
 		default:

@@ -105,7 +105,7 @@ func (s *Store) ChangeReplicas(
 // startChange takes a request on the worker.
 func (w *worker) startChange(r *replica, req *changeRequest) {
 	switch {
-	case r.worker.disposed || r.worker.rn == nil:
+	case r.worker.disposed() || r.worker.rn == nil:
 		req.done(nil, r.endError())
 	case r.worker.change != nil:
 		req.done(nil, &ChangeError{Shard: r.shard, Reason: "another change of replicas is being checked", Retry: true})
@@ -478,7 +478,7 @@ func (w *worker) proposeConf(r *replica, c *confContext, done func(*base.Descrip
 // takeConfResults goes on with a Ready once apply has decided about its conf changes.
 func (w *worker) takeConfResults(r *replica) {
 	rw := &r.worker
-	if !rw.synced || rw.confs == 0 {
+	if !rw.synced() || rw.confs == 0 {
 		return
 	}
 	r.in.Lock()
@@ -775,13 +775,13 @@ func (w *worker) tickJoint(r *replica, ticks int) {
 	d := r.desc.Load()
 	st := rw.rn.BasicStatus()
 	if !isJoint(d) || st.RaftState != raft.StateLeader {
-		rw.joint = nil
+		rw.leading.joint = nil
 		return
 	}
-	j := rw.joint
+	j := rw.leading.joint
 	if j == nil || j.term != st.Term || j.confVer != d.Epoch.ConfVer {
 		j = &jointState{term: st.Term, confVer: d.Epoch.ConfVer}
-		rw.joint = j
+		rw.leading.joint = j
 	}
 	j.ticks += ticks
 	j.wait -= ticks

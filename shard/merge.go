@@ -581,15 +581,15 @@ func (m *merges) tickFrozen(r *replica, ticks int) {
 	f := r.frozen.Load()
 	rw := &r.worker
 	if f == nil {
-		rw.thaw = nil
+		rw.leading.thaw = nil
 		return
 	}
 	cfg := &m.store.cfg
-	t := rw.thaw
+	t := rw.leading.thaw
 	if t == nil || t.id != f.ID || t.term != rw.term {
 		// The first question waits, since a merge that goes well is over long before.
 		t = &thawing{id: f.ID, term: rw.term, wait: ticksOf(cfg, askPause), pause: ticksOf(cfg, askPause)}
-		rw.thaw = t
+		rw.leading.thaw = t
 	}
 	t.ticks += ticks
 	t.wait -= ticks
@@ -608,7 +608,7 @@ func (m *merges) tickFrozen(r *replica, ticks int) {
 	abort := t.ticks >= ticksOf(cfg, cfg.MergeTimeout)
 	cfg.Merges.AskMerge(q, abort, func(out MergeOutcome) {
 		m.store.call(r, func(r *replica) {
-			if r.worker.thaw != t {
+			if r.worker.leading.thaw != t {
 				return // another leadership, or another merge
 			}
 			t.asking, t.wait = false, t.pause
@@ -629,7 +629,7 @@ func ticksOf(cfg *Config, d time.Duration) int { return max(1, int(d/cfg.Tick)) 
 
 // onMergeOutcome acts on what the leader of a frozen shard has learned.
 func (m *merges) onMergeOutcome(r *replica, f *engine.Freeze, out MergeOutcome) {
-	t := r.worker.thaw
+	t := r.worker.leading.thaw
 	if out != apply.MergeAborted || t == nil || t.proposed || r.frozen.Load() != f {
 		return
 	}
@@ -652,7 +652,7 @@ func (m *merges) wakeFrozenInto(left, taken base.ShardID) {
 	for _, r := range m.store.replicas.all() {
 		if f := r.frozen.Load(); f != nil && (f.Into == left || f.Into == taken) {
 			m.store.call(r, func(r *replica) {
-				if r.worker.leads && !r.worker.disposed {
+				if r.worker.leads && !r.worker.disposed() {
 					m.tickFrozen(r, 0)
 				}
 			})

@@ -199,7 +199,7 @@ func (o *outbox) holdNotice(r *replica, m *raftpb.Message) {
 		rw.notices[at] = held
 	}
 	r.hasNotices.Store(true)
-	if !rw.awake && o.w.deferred.busy {
+	if !rw.awake() && o.w.deferred.busy {
 		rw.noticeDue = never
 		return
 	}
@@ -249,7 +249,7 @@ func (o *outbox) endNotices(r *replica, asked bool) {
 	held := rw.notices
 	rw.notices = nil
 	r.hasNotices.Store(false)
-	if !rw.disposed && rw.leads {
+	if !rw.disposed() && rw.leads {
 		for i := range held {
 			if n := &held[i]; n.term == rw.term && (asked || !n.told) {
 				m := n.message(r.id)

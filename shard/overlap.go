@@ -19,7 +19,7 @@ func (w *worker) overlaps() bool {
 // gathers, and also behind anything else that waits, so that the group's writes come to an end and that gets its turn.
 func (w *worker) stepDuringSync(r *replica) {
 	rw, in := &r.worker, &r.in
-	if !w.overlaps() || rw.inflight || rw.parked || rw.disposed || rw.yielded || rw.transfer != nil ||
+	if !w.overlaps() || rw.inflight() || rw.parked() || rw.disposed() || rw.leading.yielded || rw.transfer != nil ||
 		in.parking.Load() || r.faulted.Load() != nil || r.uninitialised() {
 		w.awaitSync(r)
 		return
@@ -48,7 +48,7 @@ func (w *worker) stepDuringSync(r *replica) {
 	if waits || len(rw.writes) > 0 && !mayWrite {
 		w.awaitSync(r)
 	}
-	rw.stepping = true
+	r.beginStepping()
 	w.stepMessages(r)
 	if len(rw.writes) > 0 && mayWrite {
 		w.propose(r)

@@ -98,7 +98,7 @@ func (q *wakeQueue) collectFinished() {
 func (q *wakeQueue) hasFinished(s startedWake) bool {
 	r, now := s.r, q.w.now
 	switch {
-	case r.worker.disposed:
+	case r.worker.disposed():
 		return true
 	case !r.worker.leads:
 		return r.activeGrant(now) != nil

@@ -126,7 +126,7 @@ func TestSteadyFollowersOfALostLeaderGetNoTicksBeforeTheirTurn(t *testing.T) {
 	c.loseStore1()
 	c.tick()
 	for _, id := range ids {
-		if r := two.store.replicas.lookup(id); !r.worker.awake {
+		if r := two.store.replicas.lookup(id); !r.worker.awake() {
 			w.steady.lookAt(r, w.turns+1) // as after a write to a busy worker
 		}
 	}

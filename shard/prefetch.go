@@ -42,10 +42,10 @@ func (w *worker) prefetchSynced(groups []written, i int) {
 	prefetch.Ahead(groups, i,
 		func(g written) {
 			rw := &g.r.worker
-			prefetch.Load(prefetch.Between(&g.r.store, &g.r.strained), prefetch.Between(&rw.rn, &rw.leading), prefetch.Of(&rw.peers))
+			prefetch.Load(prefetch.Between(&g.r.store, &g.r.strained), prefetch.Between(&rw.rn, &rw.leading.replicated), prefetch.Of(&rw.peers))
 		},
 		func(g written) {
-			if rw := &g.r.worker; !rw.parked && len(rw.held) > 0 {
+			if rw := &g.r.worker; !rw.parked() && len(rw.held) > 0 {
 				prefetch.Load(prefetch.Slice(rw.held), prefetch.Slice(rw.peers), prefetch.Of(g.r.grant.Load()))
 				prefetch.Load(rw.raftMemory...)
 			}
@@ -54,7 +54,7 @@ func (w *worker) prefetchSynced(groups []written, i int) {
 
 // prefetchActivation loads what worker.activate reads.
 func (r *replica) prefetchActivation() {
-	prefetch.Load(prefetch.Of(&r.shard), prefetch.Between(&r.worker.disposed, &r.worker.visited), prefetch.Of(&r.worker.leads))
+	prefetch.Load(prefetch.Of(&r.shard), prefetch.Between(&r.worker.life, &r.worker.visited), prefetch.Of(&r.worker.leads))
 }
 
 func (r *replica) prefetchForWorker() {
@@ -65,7 +65,7 @@ func (r *replica) prefetchForWorker() {
 // prefetchReferenced loads what the replica itself points to.
 func (r *replica) prefetchReferenced() {
 	rw := &r.worker
-	if rw.parked || rw.disposed {
+	if rw.parked() || rw.disposed() {
 		return
 	}
 	prefetch.Load(prefetch.Slice(rw.raftMemory), prefetch.Of(rw.log), prefetch.Slice(rw.peers), prefetch.Of(r.lead.Load()))
@@ -80,7 +80,7 @@ func (r *replica) prefetchReferenced() {
 // prefetchRaft loads the replica's RawNode and the end of its Raft log.
 func (r *replica) prefetchRaft() {
 	rw := &r.worker
-	if rw.parked || rw.disposed || rw.raftMemory == nil {
+	if rw.parked() || rw.disposed() || rw.raftMemory == nil {
 		return
 	}
 	prefetch.Load(rw.raftMemory...)
@@ -91,7 +91,7 @@ func (r *replica) prefetchRaft() {
 // change, and such a visit forgets them. A worker with few writes saves the memory.
 func (w *worker) locateRaft(r *replica) {
 	rw := &r.worker
-	if rw.raftMemory != nil || !w.deferred.busy || !w.prefetches() || rw.awake || rw.parked || rw.disposed || rw.rn == nil {
+	if rw.raftMemory != nil || !w.deferred.busy || !w.prefetches() || rw.awake() || rw.parked() || rw.disposed() || rw.rn == nil {
 		return
 	}
 	depth := followerDepth

@@ -692,7 +692,7 @@ func (l *trackedEntries) endTracked(why func(*tracked) error) {
 
 // leaderStatus returns Raft's status, or an error if this replica does not lead its shard. It runs on the worker.
 func (r *replica) leaderStatus() (st raft.BasicStatus, err error) {
-	if r.worker.disposed || r.worker.rn == nil {
+	if r.worker.disposed() || r.worker.rn == nil {
 		return st, r.endError()
 	}
 	if st = r.worker.rn.BasicStatus(); st.RaftState != raft.StateLeader || r.worker.nonvoter {

@@ -35,10 +35,10 @@ const (
 func (w *worker) wake(r *replica) {
 	rw := &r.worker
 	rw.awakeFor, rw.activeAt = min(rw.awakeFor, 0), w.turns
-	if rw.awake || rw.disposed {
+	if rw.awake() || rw.disposed() {
 		return
 	}
-	rw.awake = true
+	rw.activity.to(activityAwake)
 	w.steady.remove(r)
 	r.unquiesce()
 	w.store.changes.mark(r)
@@ -51,7 +51,7 @@ func (w *worker) wake(r *replica) {
 // checkQuorum keeps a leader awake until Raft has asked all followers again. A leader whose followers are faulted would otherwise
 // keep its lease, and never notice that it has no quorum.
 func (w *worker) checkQuorum(r *replica) {
-	if rw := &r.worker; rw.leads && !rw.disposed {
+	if rw := &r.worker; rw.leads && !rw.disposed() {
 		w.wake(r)
 		rw.awakeFor = -int32(w.store.cfg.ElectionTick)
 	}
@@ -95,6 +95,7 @@ func nilIfEmpty[T any](s []T) []T {
 }
 
 func (r *replica) quiesce() {
+	r.worker.activity.to(activityQuiesced)
 	if !r.quiesced.Swap(true) {
 		r.store.quiescedReplicas.Add(1)
 	}
@@ -154,7 +155,7 @@ func (w *worker) allLiveFollowers(r *replica, caughtUp func(match, commit uint64
 // nothing else to a follower that it has lost until the follower has answered a heartbeat, and the next regular one may
 // be 200 ms away.
 func (w *worker) heartbeatNow(r *replica, store base.StoreID) {
-	if r.worker.parked {
+	if r.worker.parked() {
 		return
 	}
 	rn := r.worker.rn
@@ -181,7 +182,7 @@ func (c *logCompactor) isLong(r *replica) bool {
 // count updates the sum of the log sizes. The log of a quiesced replica does not change.
 func (c *logCompactor) count(r *replica) {
 	rw := &r.worker
-	if rw.retired {
+	if rw.retired() {
 		return
 	}
 	bytes := r.logBytes()
@@ -200,8 +201,11 @@ func (w *worker) tick(ticks int) {
 	for _, r := range w.awake {
 		rw := &r.worker
 		w.logs.count(r)
-		if rw.disposed || !rw.awake {
-			rw.listed, rw.awake = false, false
+		if rw.disposed() && rw.awake() {
+			rw.activity.to(activitySteady) // its ticks end, and no look is scheduled
+		}
+		if !rw.awake() {
+			rw.listed = false
 			continue
 		}
 		keep = append(keep, r)

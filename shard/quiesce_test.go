@@ -534,7 +534,7 @@ func TestAHeartbeatAndItsAnswerWakeNoQuiescedReplica(t *testing.T) {
 		c.nodes[2].store.Step([]raftwire.RaftMessage{beat})
 		c.settle()
 		c.each(func(n *testNode) {
-			if n.store.replicas.lookup(7).worker.awake {
+			if n.store.replicas.lookup(7).worker.awake() {
 				t.Fatalf("the replica on %s was woken", n.id)
 			}
 		})

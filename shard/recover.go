@@ -390,7 +390,7 @@ func (s *Store) Inventory(ctx context.Context, after base.ShardID, limit int) []
 
 // inventory fills in what only the worker knows.
 func inventory(r *replica, inv Inventory) Inventory {
-	if r.worker.disposed || r.worker.rn == nil {
+	if r.worker.disposed() || r.worker.rn == nil {
 		inv.Busy = true // another object takes its place
 		return inv
 	}

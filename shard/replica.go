@@ -22,16 +22,16 @@ import (
 	"github.com/shardd/shardd/shard/overlap"
 )
 
-// replica is one member of one Raft group on this store. lifecycle.go describes its states. When its state on disk is replaced, for
+// replica is one member of one Raft group on this store. states.go describes its states. When its state on disk is replaced, for
 // example by a Raft snapshot, a new object replaces this one. A store has tens of thousands of replicas, and most are quiesced. To
 // keep them small, rarely used state is behind pointers, and flags are adjacent (TestAReplicaThatSleepsTakesLittleMemory).
 //
-// INVARIANT(parked): while worker.parked is set, raft group and log belong to the caller of park.
+// INVARIANT(parked): while the replica is parked, raft group and log belong to the caller of park.
 //
 // INVARIANT(home): only the worker that owns the shard touches the field worker. The machine belongs to the apply
 // worker while it is not halted, or to the worker if nothing is handed to apply or worker.run holds all of it.
 //
-// INVARIANT(inflight): while worker.inflight is set, nothing is stepped into worker.rn. While worker.disk is syncing, only
+// INVARIANT(inflight): while a Ready is in flight, nothing is stepped into worker.rn. While worker.disk is syncing, only
 // stepDuringSync steps (R1).
 //
 // INVARIANT(applied): applied never exceeds the index of the last committed batch of the state machine.
@@ -86,8 +86,8 @@ type replica struct {
 	worker replicaWorker
 }
 
-// replicaWorker is the state of a replica that only its worker touches. The flags of neighbouring groups are adjacent, eight
-// bytes at a time, so that the struct has no padding.
+// replicaWorker is the state of a replica that only its worker touches. The flags of neighbouring groups are adjacent,
+// so that the struct has little padding.
 type replicaWorker struct {
 	// Raft state.
 	rn            *raft.RawNode
@@ -100,13 +100,10 @@ type replicaWorker struct {
 
 	// Life cycle.
 	predecessor *replica // the replaced object, whose lease grant this one inherits; nil if none
-	disposed    bool     // replaced, removed, stopped, or cleaned up after a fault
-	parked      bool     // nothing is stepped; the Raft group and log belong to the caller of park
-	retired     bool
-	starting    bool // loaded when the store started; quiesced until a message arrives
+	life        lifeState
 
 	// Ticks and quiescence (quiesce.go, steady.go).
-	awake    bool   // receives ticks
+	activity activity
 	listed   bool   // in worker.awake
 	unusual  bool   // the visit at hand does more than replicate writes, so the replica may have to wake
 	steadyAt int32  // position in worker.steady, plus 1; 0 unless it is steady
@@ -125,18 +122,16 @@ type replicaWorker struct {
 	noticeDue    time.Duration    // when notices must be sent; may be never
 	noticeQueued bool             // in outbox.noticed
 	awaitsSync   bool
-	inflight     bool // an exclusive Ready waits for the group's syncs, or for its conf change
-	synced       bool // the Ready in flight waits for no sync
+	readyState   readyState
 	withheld     bool // committed entries wait until apply has capacity, until they are durable here, or for a view
 	stepping     bool // Raft is being stepped, so any entries that it reads from the log are for followers
 
 	// Leadership (lease.go, transfer.go).
 	leads    bool    // according to Raft; requests see replica.lead
-	yielded  bool    // the leader has started a transfer because its disk has stalled
 	leading  leading // state of the current leadership
 	transfer *transfer
 	asked    []transferRequest // taken from the inbox, not started
-	shedWait int               // ticks until the next attempt to give the leadership away
+	shedWait int               // ticks until the next attempt to give the leadership away; it outlasts a leadership on purpose
 
 	// Wake-ups and elections (election.go).
 	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason
@@ -169,8 +164,6 @@ type replicaWorker struct {
 	confEntry uint64            // highest log index that may hold a conf change
 	history   confHistory
 	change    *changeRequest // waits for its checks to pass
-	joint     *jointState    // nil unless it leads, or has led, in a joint configuration
-	thaw      *thawing       // this leader's progress in ending a freeze
 
 	// Lagging followers and Raft log truncation (catchup.go, snapshot.go, compact.go).
 	feeds *feeding // list of followers that lag
@@ -180,7 +173,7 @@ type replicaWorker struct {
 }
 
 // readyInFlight reports whether a Ready of the group is not advanced, or not durable.
-func (rw *replicaWorker) readyInFlight() bool { return rw.inflight || rw.disk.Syncing() }
+func (rw *replicaWorker) readyInFlight() bool { return rw.inflight() || rw.disk.Syncing() }
 
 // inflightReady is the part of a Ready that is needed until it is advanced. A whole raft.Ready is four times as large,
 // since it has room for a snapshot, which no Ready here ever has.

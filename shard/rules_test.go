@@ -130,16 +130,16 @@ func TestAReadyWithAConfChangeWaitsForApply(t *testing.T) {
 	r := lead.store.replicas.lookup(7)
 	c.confChange(lead, 7, confContext{confVer: 1, ops: []confOp{{AddLearner, 4, 9}}})
 	c.settle()
-	if !r.worker.inflight || r.worker.confs != 1 {
+	if !r.worker.inflight() || r.worker.confs != 1 {
 		t.Fatalf("in flight %t with %d conf changes, want the Ready held until apply has run",
-			r.worker.inflight, r.worker.confs)
+			r.worker.inflight(), r.worker.confs)
 	}
 	if cs := r.worker.rn.Status().Config; len(cs.Learners) != 0 {
 		t.Fatalf("raft has configuration %s before it is applied", cs)
 	}
 	lead.hold = false
 	c.settle()
-	if r.worker.inflight {
+	if r.worker.inflight() {
 		t.Fatal("still in flight after apply")
 	}
 	if cs := r.worker.rn.Status().Config; len(cs.Learners) != 1 {

@@ -109,7 +109,7 @@ func TestAFailedIngestChangesNothing(t *testing.T) {
 	if err := c.install(m, st); err == nil {
 		t.Fatal("installed from nothing")
 	}
-	if n.store.replicas.lookup(7) != r || r.worker.rn.BasicStatus().HardState != before || r.worker.parked || len(n.faults) > 0 {
+	if n.store.replicas.lookup(7) != r || r.worker.rn.BasicStatus().HardState != before || r.worker.parked() || len(n.faults) > 0 {
 		t.Fatalf("the replica changed: %v, faults %v", n.store.replicas.lookup(7), n.faults)
 	}
 	c.net.HealAll()

@@ -642,7 +642,7 @@ func TestAnInstallationIsCalledOffWithItsContext(t *testing.T) {
 	c.noStagings(n)
 	c.settle()
 	r := n.store.replicas.lookup(7)
-	if r == nil || !r.uninitialised() || r.worker.parked || len(n.store.lifecycle.steps) > 0 {
+	if r == nil || !r.uninitialised() || r.worker.parked() || len(n.store.lifecycle.steps) > 0 {
 		t.Fatalf("replica %v, busy %v", r, n.store.lifecycle.steps)
 	}
 	m, st = c.stage(7)

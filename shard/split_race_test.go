@@ -269,7 +269,7 @@ func halted(t *testing.T, tune func(*Config)) (c *cluster, n *testNode, release 
 		t.Fatal(res.err, out.err)
 	}
 	r := n.store.replicas.lookup(7)
-	c.until("n3 halts", func() bool { return r.applyQueue.halted.Load() && r.worker.inflight && r.worker.synced })
+	c.until("n3 halts", func() bool { return r.applyQueue.halted.Load() && r.worker.inflight() && r.worker.synced() })
 	if d := r.desc.Load(); d.Epoch.Version != 1 {
 		t.Fatalf("it went on: %s", d)
 	}
@@ -297,7 +297,7 @@ func (c *cluster) idle(n *testNode) {
 		c.t.Errorf("%s: %d bytes in apply, %d steps, faults %v", n.id, used, len(n.store.lifecycle.steps), n.faults)
 	}
 	for _, r := range n.store.replicas.byShard {
-		if r.applyQueue.halted.Load() || r.worker.parked || r.in.parking.Load() {
+		if r.applyQueue.halted.Load() || r.worker.parked() || r.in.parking.Load() {
 			c.t.Errorf("%s stands still", r)
 		}
 	}

@@ -497,7 +497,7 @@ func TestAVoteAskedForDuringTheSplitIsGivenAfterIt(t *testing.T) {
 	release := c.holdSyncs(n)
 	n.lazy = false
 	c.drain()
-	if r := n.store.replicas.lookup(8); !r.uninitialised() || !r.worker.parked {
+	if r := n.store.replicas.lookup(8); !r.uninitialised() || !r.worker.parked() {
 		t.Fatal("the split is not under way")
 	}
 	sent := n.sentBy()

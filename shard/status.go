@@ -141,7 +141,7 @@ var progressStates = [...]string{tracker.StateProbe: "probe", tracker.StateRepli
 
 // progressOf runs on the worker. The replica may be in any state.
 func progressOf(r *replica, now time.Duration) []Progress {
-	if r.worker.disposed || r.worker.rn == nil || r.worker.rn.BasicStatus().RaftState != raft.StateLeader {
+	if r.worker.disposed() || r.worker.rn == nil || r.worker.rn.BasicStatus().RaftState != raft.StateLeader {
 		return nil
 	}
 	var out []Progress

@@ -65,6 +65,7 @@ func (s *steadyReplicas) lookAt(r *replica, turn uint64) {
 	s.list = append(s.list, steadyReplica{r, turn})
 	rw.steadyAt, rw.tidiedAt = int32(len(s.list)), s.w.turns
 	if r.quiesced.Load() {
+		rw.activity.to(activitySteady)
 		r.unquiesce()
 		s.w.store.changes.mark(r)
 	}
@@ -75,7 +76,7 @@ func (s *steadyReplicas) lookAt(r *replica, turn uint64) {
 func (s *steadyReplicas) touch(r *replica) {
 	rw := &r.worker
 	switch turn := s.w.turns + ackTicks; {
-	case rw.disposed:
+	case rw.disposed():
 	case rw.leads && (rw.steadyAt == 0 || turn < s.list[rw.steadyAt-1].turn):
 		s.lookAt(r, turn)
 	case rw.steadyAt == 0:
@@ -90,7 +91,7 @@ func (s *steadyReplicas) await(r *replica, last uint64) {
 		return // an earlier entry is awaited
 	}
 	rw.leading.replicated, rw.leading.awaited = false, last
-	if !rw.awake {
+	if !rw.awake() {
 		s.lookAt(r, s.w.turns+ackTicks)
 	}
 }
@@ -125,7 +126,7 @@ func (s *steadyReplicas) lookAtDue() {
 func (s *steadyReplicas) look(r *replica) {
 	w, rw := s.w, &r.worker
 	defer w.recoverFault(r)
-	if rw.disposed {
+	if rw.disposed() {
 		w.logs.count(r)
 		s.remove(r)
 		return
@@ -218,7 +219,7 @@ func (w *worker) trySteady(r *replica) {
 	if !w.maySkipTicks(r) || !w.followersKeepUp(r) || rw.awakeFor < wakeTicks {
 		return
 	}
-	rw.awake = false                                                    // the next tick removes it from the list
+	rw.activity.to(activitySteady)                                      // the next tick removes it from the list
 	rw.compaction.follow(rw.leads, rw.term, w.store.cfg.ElectionTick+1) // every live follower has answered
 	w.steady.schedule(r)
 }
@@ -227,7 +228,7 @@ func (w *worker) trySteady(r *replica) {
 func (w *worker) hasNoOtherWork(r *replica) bool {
 	rw := &r.worker
 	switch {
-	case rw.parked || rw.disposed || r.uninitialised() || r.in.parking.Load() || r.faulted.Load() != nil,
+	case rw.parked() || rw.disposed() || r.uninitialised() || r.in.parking.Load() || r.faulted.Load() != nil,
 		rw.confs > 0 || rw.campaign != noCampaign || rw.transfer != nil || rw.change != nil:
 		return false
 	}
@@ -247,7 +248,7 @@ func (w *worker) maySkipTicks(r *replica) bool {
 			len(rw.writes)+len(rw.pending) == 0
 	}
 	switch {
-	case r.frozen.Load() != nil || rw.freezing || rw.thaw != nil || isJoint(r.desc.Load()) || rw.confEntry > r.applied.Load(),
+	case r.frozen.Load() != nil || rw.freezing || rw.leading.thaw != nil || isJoint(r.desc.Load()) || rw.confEntry > r.applied.Load(),
 		s.paused.Load() || s.stalled.Load() || s.space.level() != engine.SpaceOK,
 		s.space.isStrained(r) && w.turns < rw.activeAt+wakeTicks: // only ticks renew the strain
 		return false

@@ -40,7 +40,7 @@ func steadyShard(t *testing.T) (c *cluster, lead *testNode, tick func()) {
 func (c *cluster) wantNoneAwake(shard base.ShardID) {
 	c.t.Helper()
 	c.each(func(n *testNode) {
-		if n.store.replicas.lookup(shard).worker.awake {
+		if n.store.replicas.lookup(shard).worker.awake() {
 			c.t.Fatalf("the replica of %s on %s is awake", shard, n.id)
 		}
 	})

@@ -185,7 +185,7 @@ func (x *transfers) try(r *replica) {
 
 // tryAgain starts a transfer that a reservation has postponed, unless it has ended meanwhile.
 func (x *transfers) tryAgain(r *replica) {
-	if rw := &r.worker; !rw.disposed && rw.transfer != nil && !rw.transfer.started && rw.rn.BasicStatus().RaftState == raft.StateLeader {
+	if rw := &r.worker; !rw.disposed() && rw.transfer != nil && !rw.transfer.started && rw.rn.BasicStatus().RaftState == raft.StateLeader {
 		x.try(r)
 	}
 }
@@ -436,7 +436,7 @@ func (x *transfers) yieldAll() {
 		if left == 0 {
 			return
 		}
-		if r.worker.leads && !r.worker.yielded && x.yield(r) {
+		if r.worker.leads && !r.worker.leading.yielded && x.yield(r) {
 			left--
 		}
 	}
@@ -447,7 +447,7 @@ func (x *transfers) yield(r *replica) bool {
 	w := x.w
 	defer w.recoverFault(r)
 	rw := &r.worker
-	if rw.disposed || rw.parked || rw.rn == nil || r.uninitialised() {
+	if rw.disposed() || rw.parked() || rw.rn == nil || r.uninitialised() {
 		return false
 	}
 	st := rw.rn.BasicStatus()
@@ -459,7 +459,7 @@ func (x *transfers) yield(r *replica) bool {
 		return false
 	}
 	w.wake(r)
-	rw.yielded = true
+	rw.leading.yielded = true
 	r.giveUpLease()
 	w.out.send(r, &raftpb.Message{Type: raftpb.MsgTimeoutNow, From: uint64(r.id), To: uint64(to), Term: st.Term})
 	w.store.peerStores.release(r, st.Term)

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/invariant"
 	"github.com/shardd/shardd/shard/overlap"
 )
 
@@ -133,6 +134,9 @@ func (w *worker) process(keys []uint64) {
 	for i, r := range w.active {
 		w.prefetchVisits(w.active, i)
 		w.visit(r)
+		if invariant.Enabled {
+			w.check(r)
+		}
 		if w.out.bytes >= s.cfg.PassBytes {
 			w.out.flush(s.cfg.Sender) // many followers may catch up at once; the queues of the peers are bounded and drop messages (L2)
 		}
@@ -191,7 +195,7 @@ func (w *worker) collect() {
 	}
 	clear(w.retiring)
 	for _, r := range w.released {
-		r.worker.parked = false
+		r.worker.life.to(r.worker.life &^ lifeParked)
 		w.activate(r)
 	}
 	clear(w.released)
@@ -203,7 +207,7 @@ func (w *worker) collect() {
 		w.replicas = slices.Insert(w.replicas, at, r)
 		w.byShard[uint64(r.shard)] = r
 		w.logs.count(r)
-		if r.worker.starting {
+		if r.worker.activity == activityStarting {
 			w.startQuiesced(r)
 		} else {
 			w.wake(r)
@@ -263,10 +267,10 @@ func (w *worker) runParked() {
 }
 
 func (w *worker) activate(r *replica) {
-	if r.worker.visited != w.passes && (!r.worker.disposed || r.in.parking.Load()) {
+	if r.worker.visited != w.passes && (!r.worker.disposed() || r.in.parking.Load()) {
 		r.worker.visited = w.passes
 		w.active = append(w.active, r)
-		if !r.worker.awake {
+		if !r.worker.awake() {
 			w.steady.touch(r)
 		}
 	}
@@ -372,9 +376,9 @@ func (w *worker) finishPass(p *pass) {
 		w.prefetchSynced(p.groups, i)
 		rw := &g.r.worker
 		rw.disk.Synced(g.last)
-		waits := rw.inflight || rw.withheld // all else that waits for the sync is in awaitingSync
+		waits := rw.inflight() || rw.withheld // all else that waits for the sync is in awaitingSync
 		w.finishSynced(g.r)
-		if waits || rw.awake || g.r.faulted.Load() != nil {
+		if waits || rw.awake() || g.r.faulted.Load() != nil {
 			w.activate(g.r)
 		}
 	}
@@ -395,7 +399,7 @@ func (w *worker) visit(r *replica) {
 	}
 	if rw := &r.worker; rw.unusual {
 		rw.unusual, rw.raftMemory = false, nil
-		if !rw.awake && !w.maySkipTicks(r) {
+		if !rw.awake() && !w.maySkipTicks(r) {
 			w.wake(r)
 		}
 	} else {
@@ -405,19 +409,19 @@ func (w *worker) visit(r *replica) {
 
 // stepWhole is the visit of a pass that may start a sync.
 func (w *worker) stepWhole(r *replica) {
-	if r.worker.parked {
+	if r.worker.parked() {
 		return // it belongs to the caller of park
 	}
 	if _, bad := r.faultReason(); bad {
 		w.cleanUp(r)
 	}
-	if r.worker.disposed {
+	if r.worker.disposed() {
 		w.tryPark(r)
 		return
 	}
-	if r.worker.inflight {
+	if r.worker.inflight() {
 		w.takeConfResults(r)
-		if r.worker.inflight {
+		if r.worker.inflight() {
 			w.tryParkHalted(r)
 			return // R1: messages wait in the inbox
 		}
@@ -430,11 +434,11 @@ func (w *worker) stepWhole(r *replica) {
 		return
 	}
 	ticked := r.worker.ticks > 0
-	r.worker.stepping = true
+	r.beginStepping()
 	w.step(r)
 	r.worker.stepping = false
 	w.ready(r)
-	if ticked && r.worker.awake {
+	if ticked && r.worker.awake() {
 		w.trySteady(r)
 	}
 }
@@ -442,14 +446,14 @@ func (w *worker) stepWhole(r *replica) {
 // finishSynced does what has waited for a write of the group.
 func (w *worker) finishSynced(r *replica) {
 	defer w.recoverFault(r)
-	if _, bad := r.faultReason(); bad || r.worker.disposed {
+	if _, bad := r.faultReason(); bad || r.worker.disposed() {
 		return // visit cleans up
 	}
 	switch rw := &r.worker; {
-	case !rw.inflight:
+	case !rw.inflight():
 		w.sendReleased(r)
 	case !rw.disk.Syncing():
-		rw.synced = true
+		rw.readyState.to(readySynced)
 		w.finish(r)
 	}
 }
@@ -457,6 +461,9 @@ func (w *worker) finishSynced(r *replica) {
 // recoverFault turns a panic of raft into a fault of the replica. Everything that calls into raft defers it.
 func (w *worker) recoverFault(r *replica) {
 	if v := recover(); v != nil {
+		if _, ok := v.(invariant.Violation); ok {
+			panic(v)
+		}
 		if why, ok := v.(diverged); ok {
 			w.store.faults.quarantine(r, string(why))
 		} else if why, unknown := faultOf(v); unknown {
@@ -507,7 +514,7 @@ func (w *worker) step(r *replica) {
 	if r.worker.ticks > 0 {
 		w.tickMembership(r, r.worker.ticks)
 	}
-	if r.worker.yielded {
+	if r.worker.leading.yielded {
 		w.transfers.endYield(r)
 	}
 	r.worker.ticks = 0
@@ -616,7 +623,11 @@ func (w *worker) ready(r *replica) bool {
 	}
 	rd.Messages = dropSuperseded(rd.Messages)
 	rw.ready = inflightReady{hard: rd.HardState, entries: rd.Entries, committed: rd.CommittedEntries}
-	rw.inflight, rw.synced = true, !exclusive
+	if exclusive {
+		rw.readyState.to(readySyncing)
+	} else {
+		rw.readyState.to(readySynced)
+	}
 
 	if stores {
 		w.write(r, &rd, termOrVote)
@@ -706,7 +717,7 @@ func (w *worker) finish(r *replica) {
 	}
 	rw.withheld = len(rd.committed) < offered
 	if n := len(rd.committed); n > 0 {
-		if !rw.awake && !rw.leads {
+		if !rw.awake() && !rw.leads {
 			rw.log.UncacheTo(rd.committed[n-1].Index) // only apply needs them, and their frames can be freed right after it
 		}
 		if rw.confs = w.handToApply(r, rd.committed); rw.confs > 0 {
@@ -720,7 +731,7 @@ func (w *worker) advance(r *replica) {
 	rw := &r.worker
 	rw.rn.Advance(rw.ready.asReady())
 	rw.ready = inflightReady{}
-	rw.inflight = false
+	rw.readyState.to(readyNone)
 	if !rw.withheld && rw.rn.HasReady() {
 		w.store.pool.Enqueue(uint64(r.shard))
 	}
