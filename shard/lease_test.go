@@ -56,7 +56,7 @@ func (c *cluster) mustReadNow(n *testNode, shard base.ShardID, key, want string)
 
 // liveShard is a cluster of three with shard 7, led and leased by store 1, and "a" = "1" in it.
 func liveShard(t *testing.T, tune func(*Config)) (c *cluster, lead *testNode) {
-	c = newLiveCluster(t, 3, tune)
+	c = newCluster(t, 3, tune)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead = c.leased(7)
@@ -241,7 +241,7 @@ func TestALeaseReadSeesTheTermsFirstEntryApplied(t *testing.T) {
 
 // Rule V3.
 func TestEveryHalfOfAJointConfigurationNeedsACountedQuorum(t *testing.T) {
-	c := newLiveCluster(t, 5, nil)
+	c := newCluster(t, 5, nil)
 	one := c.nodes[1]
 	good := func(id base.StoreID) leaseVoter { return leaseVoter{id, one.live.Held(id).Epoch} }
 	stale := func(id base.StoreID) leaseVoter { return leaseVoter{id, one.live.Held(id).Epoch - 1} }
@@ -334,7 +334,7 @@ func TestALeaderThatCannotHandOverFreesItsFollowers(t *testing.T) {
 
 // Rule V4.
 func TestAnOnlyVoterRegainsItsLeaseAfterAFailedTransfer(t *testing.T) {
-	c := newLiveCluster(t, 1, nil)
+	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
 	c.put(7, "a", "1")
 	lead := c.leased(7)
@@ -553,8 +553,8 @@ func TestAReleaseReachesAReplicaThatHasStopped(t *testing.T) {
 	three.store.pool.Enqueue(7)
 	three.passes()
 	three.faults = nil
-	if !r.worker.disposed || r.activeGrant(three.Boot()) == nil {
-		t.Fatalf("disposed %t, bound %v", r.worker.disposed, r.activeGrant(three.Boot()))
+	if !r.worker.disposed() || r.activeGrant(three.Boot()) == nil {
+		t.Fatalf("disposed %t, bound %v", r.worker.disposed(), r.activeGrant(three.Boot()))
 	}
 	three.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	three.passes()
@@ -618,7 +618,7 @@ func TestAQueuedElectionIsCheckedAgainWhenItsTurnComes(t *testing.T) {
 }
 
 func TestMovesKeepLeasesSafe(t *testing.T) {
-	c := newLiveCluster(t, 4, nil)
+	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	for i := range 3 {
 		c.put(7, "k", fmt.Sprint(i))

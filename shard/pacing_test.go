@@ -126,7 +126,7 @@ func TestSteadyFollowersOfALostLeaderGetNoTicksBeforeTheirTurn(t *testing.T) {
 	c.loseStore1()
 	c.tick()
 	for _, id := range ids {
-		if r := two.store.replicas.lookup(id); !r.worker.awake {
+		if r := two.store.replicas.lookup(id); !r.worker.awake() {
 			w.steady.lookAt(r, w.turns+1) // as after a write to a busy worker
 		}
 	}
@@ -165,7 +165,7 @@ func TestElectionsWithoutAQuorumFreeTheWindowAfterATick(t *testing.T) {
 }
 
 func TestDescriptorsFromAKeyEndAtAGap(t *testing.T) {
-	c := newPlainCluster(t, 1, nil)
+	c := newCluster(t, 1, nil)
 	for i, bounds := range []string{"bc", "cd", "de", "fg"} {
 		c.create(desc(shardID(10+i), bounds[:1], bounds[1:], 1))
 	}

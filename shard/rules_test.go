@@ -130,16 +130,16 @@ func TestAReadyWithAConfChangeWaitsForApply(t *testing.T) {
 	r := lead.store.replicas.lookup(7)
 	c.confChange(lead, 7, confContext{confVer: 1, ops: []confOp{{AddLearner, 4, 9}}})
 	c.settle()
-	if !r.worker.inflight || r.worker.confs != 1 {
+	if !r.worker.inflight() || r.worker.confs != 1 {
 		t.Fatalf("in flight %t with %d conf changes, want the Ready held until apply has run",
-			r.worker.inflight, r.worker.confs)
+			r.worker.inflight(), r.worker.confs)
 	}
 	if cs := r.worker.rn.Status().Config; len(cs.Learners) != 0 {
 		t.Fatalf("raft has configuration %s before it is applied", cs)
 	}
 	lead.hold = false
 	c.settle()
-	if r.worker.inflight {
+	if r.worker.inflight() {
 		t.Fatal("still in flight after apply")
 	}
 	if cs := r.worker.rn.Status().Config; len(cs.Learners) != 1 {
@@ -233,7 +233,7 @@ func stored(t *testing.T, n *testNode) (commit, applied uint64) {
 
 // Rule R4.
 func TestReadContextsAreNeverReused(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	seen := map[string]int{} // context -> life of the store that sent it
 	watch := func(n *testNode) {
 		life := int(n.life)
@@ -274,7 +274,7 @@ func TestReadContextsAreNeverReused(t *testing.T) {
 
 // Rule R5.
 func TestPendingReadsFailWhenLeadershipIsLost(t *testing.T) {
-	c := newPlainCluster(t, 3, nil)
+	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	old := c.leader(7)
@@ -301,7 +301,7 @@ func TestPendingReadsFailWhenLeadershipIsLost(t *testing.T) {
 // Rule R5.
 func TestReadsBeforeTheFirstCommitOfATermWaitOutsideRaft(t *testing.T) {
 	const limit = 5
-	c := newPlainCluster(t, 3, func(cfg *Config) { cfg.Limits.GroupReads = limit })
+	c := newLeaselessCluster(t, 3, func(cfg *Config) { cfg.Limits.GroupReads = limit })
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	old := c.leader(7)

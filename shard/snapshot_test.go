@@ -642,7 +642,7 @@ func TestAnInstallationIsCalledOffWithItsContext(t *testing.T) {
 	c.noStagings(n)
 	c.settle()
 	r := n.store.replicas.lookup(7)
-	if r == nil || !r.uninitialised() || r.worker.parked || len(n.store.lifecycle.steps) > 0 {
+	if r == nil || !r.uninitialised() || r.worker.parked() || len(n.store.lifecycle.steps) > 0 {
 		t.Fatalf("replica %v, busy %v", r, n.store.lifecycle.steps)
 	}
 	m, st = c.stage(7)
@@ -857,7 +857,7 @@ func (k *stuckInstall) persist(t *testing.T, what string, f func() error) {
 var waitUntil = testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until
 
 func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
-	c := newLiveCluster(t, 5, nil)
+	c := newCluster(t, 5, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	lead := c.leader(7)
 	lead.ship.hold = true
