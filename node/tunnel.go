@@ -85,6 +85,10 @@ func (n *Node) tunnelTarget(ctx context.Context) (cluster.NodeAddr, error) {
 func (n *Node) dialMember(ctx context.Context, addr string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
 	defer cancel()
+	// Another program may have the address by now, and without TLS anybody can register an address.
+	if _, err := n.conns.NodeStatus(ctx, addr); err != nil {
+		return nil, err
+	}
 	if n.cfg.Dial != nil {
 		return n.cfg.Dial(ctx, addr)
 	}

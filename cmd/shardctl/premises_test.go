@@ -46,6 +46,16 @@ func TestANodeThatIsCutOffDoesNotSpeakForTheCluster(t *testing.T) {
 		alone.want(0, "no recovery", "unsafe recover-quorum --status")
 		majority.want(0, "yes", "get paid")
 
+		// The operator is on the same side as n1.
+		cutOperator := func(cut bool) {
+			for _, m := range others {
+				s.Net.ChangeLink(s.Clients, m.Host, func(l *memnet.Link) { l.Cut = cut })
+			}
+		}
+		cutOperator(true)
+		alone.want(0, "cannot check that the failed nodes are down.*may be cut off from it too", recovery+" --dry-run")
+		cutOperator(false)
+
 		// Now they are lost, and their addresses belong to n1 and n2 of another cluster.
 		for _, m := range others {
 			if err := m.Kill(); err != nil {

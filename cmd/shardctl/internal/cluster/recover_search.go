@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
+	"syscall"
 	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
@@ -67,6 +69,8 @@ func searchFailed(ctx context.Context, o *env.Conn, failed []uint64) (s search, 
 		case rejects(replyAt(addr).err):
 			s.unchecked = append(s.unchecked, fmt.Sprintf("%s: a process runs at %s, but does not say which node it is: %s",
 				name, addr, env.DialReason(replyAt(addr).err.Error())))
+		case isSilence(replyAt(addr).err):
+			s.unchecked = append(s.unchecked, fmt.Sprintf("%s: nothing responds at %s, but this machine may be cut off from it too", name, addr))
 		}
 	}
 	return s, o.Explain(ctx, ctx.Err())
@@ -74,6 +78,12 @@ func searchFailed(ctx context.Context, o *env.Conn, failed []uint64) (s search, 
 
 // rejects reports whether an error shows that a server is running.
 func rejects(err error) bool { return err != nil && (!env.Retryable(err) || rpc.TLSMismatch(err)) }
+
+// isSilence reports whether a call has failed without the word of the other machine that no process listens. gRPC keeps only the text
+// of that error.
+func isSilence(err error) bool {
+	return err != nil && !strings.Contains(err.Error(), syscall.ECONNREFUSED.Error())
+}
 
 // knownAddresses returns a member of the cluster, and the addresses that it has for some nodes. It needs no quorum.
 func knownAddresses(ctx context.Context, a *admin.Client, of []uint64) (*sharddv1.NodeStatusResponse, map[uint64]string, error) {
