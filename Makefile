@@ -17,7 +17,7 @@ build: ## ./shardd and ./shardctl
 
 MINUTES = 10
 simulate: ## random clusters under random faults, in virtual time, for MINUTES of real time
-	SHARDD_TORTURE=$(MINUTES) go test -count 1 -timeout 0 -v -run TestSimulation ./e2e/simulator
+	SHARDD_TORTURE=$(MINUTES) go test -tags invariants -count 1 -timeout 0 -v -run TestSimulation ./e2e/simulator
 
 test-console: ## the web console in Chromium, with screenshots in build/console; a few minutes
 	go test -C tools/browser -count 1 -v .

@@ -15,7 +15,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
@@ -142,6 +144,9 @@ func (c *cluster) readThrough(ctx context.Context, m *member, shards []*pb.Shard
 	defer conn.Close()
 	return errors.Join(ctxutil.Gather(shards[1:], func(s *pb.ShardInfo) error {
 		_, err := pb.NewKVServiceClient(conn).Get(ctx, &pb.GetRequest{Key: unusedKey(s)})
+		if status.Code(err) == codes.NotFound {
+			return nil
+		}
 		return err
 	})...)
 }

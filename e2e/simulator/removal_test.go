@@ -60,7 +60,7 @@ func (r *removedRule) build(t *testing.T) (binary string) {
 		t.Fatal(err)
 	}
 	binary = filepath.Join(dir, "simulator.test")
-	if out, err := exec.Command("go", "test", "-c", "-vet=off", "-overlay", write("overlay.json", string(text)), "-o", binary).CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "test", "-c", "-vet=off", "-tags=invariants", "-overlay", write("overlay.json", string(text)), "-o", binary).CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}
 	return binary
