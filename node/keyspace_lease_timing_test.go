@@ -16,6 +16,9 @@ import (
 // slowCommits makes each commit of a leader take a round trip of rtt. Its reads stay fast, because it has a lease.
 func (p *etcdProc) slowCommits(followers []*etcdProc, rtt time.Duration) {
 	p.changeLinks(followers, func(l *memnet.Link) { l.Latency = rtt / 2 })
+	if len(followers) > 1 { // the others become as slow, or the leader would give up its leaderships
+		followers[0].slowCommits(followers[1:], rtt)
+	}
 }
 
 // startBacklog sends puts that each fill a group of the sequencer.
