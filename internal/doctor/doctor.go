@@ -177,8 +177,8 @@ func answers(n *Node) Result {
 
 func health(_ *Cluster, n *Node) Result {
 	if n.ID == 0 {
-		return result(Bad, fmt.Sprintf("create a cluster with `shardctl init %s`, or add the node to a cluster with `shardd start "+
-			"--join ADDR`", n.Address),
+		return result(Bad, fmt.Sprintf("add the node to your cluster with `shardd start --join ADDR`; only if there is no cluster "+
+			"yet, run `shardctl init %s`", n.Address),
 			"the node belongs to no cluster")
 	}
 	var failed []string

@@ -293,7 +293,7 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 	}
 	if self.ClusterId == "" {
 		return report(verdict.Check{Where: "cluster", Name: "exists",
-			Detail: "this node belongs to no cluster yet: run `shardctl init`, or start it with --join"}), 1, nil
+			Detail: "this node belongs to no cluster yet: start it with --join or, if there is no cluster yet, run `shardctl init`"}), 1, nil
 	}
 	asker := verdict.Asker{NoAnswer: noAnswer, At: func(n *pb.NodeInfo) (verdict.Node, error) {
 		if n.NodeId == self.NodeId {

@@ -50,7 +50,7 @@ func remedies(code int) string {
 	case ExitOtherStore:
 		return "the directory belongs to another store or to a removed store, or is an old copy: choose another directory"
 	case ExitCorrupt:
-		return "damaged or not a shardd directory: keep it for inspection and start this node on an empty one; " +
+		return "damaged or not a shardd directory: keep it for inspection and start this node on an empty one with --join; " +
 			"if no other node has its data, `shardd debug salvage` reads out the rows that are left"
 	case ExitNoSpace:
 		return "no space left: free some disk space and start again"

@@ -69,7 +69,8 @@ func Damage(eng *engine.Engine, stoppedReplicas int) Result {
 			"them and add them again", stoppedReplicas))
 	}
 	if len(files) > 0 {
-		says = append(says, "If damage comes back, replace the disk and start the node on an empty directory with --join")
+		says = append(says, "If damage comes back and other nodes have the same shards, replace the disk and start the node on an "+
+			"empty directory with --join")
 	}
 	return Fail("%s", strings.Join(says, ". "))
 }
