@@ -91,7 +91,7 @@ func (m *member) wireStore() (err error) {
 	}
 	m.snapshots, err = snapshotter.New(snapshotter.Config{
 		Engine: n.eng, Cluster: m.cluster, Store: m.self, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
-		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes,
+		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes, Received: n.intake.Received,
 		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Strained: m.store.Strained, Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	if err != nil {
@@ -102,7 +102,7 @@ func (m *member) wireStore() (err error) {
 		Peers: n.rollback.VerifiedPeers(m.peers), Tally: n.rollback.Counter, Told: n.rollback.NotePeerCounter,
 		Fenced: m.peers.Rejected, Misplaced: m.peers.Misplaced, HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer,
 		Gate: n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reportNow.Poke() },
-		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial), Logger: log, Registerer: n.reg,
+		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial), Received: n.intake.Received, Logger: log, Registerer: n.reg,
 	})
 	m.liveness.Attach(m.store, m.transport)
 	m.fences = &cluster.Fences{Peers: m.peers, OnChange: m.enforceFences}

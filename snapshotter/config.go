@@ -67,9 +67,10 @@ type Timeouts struct {
 	Resume time.Duration
 	// Install bounds Target.InstallSnapshot; default 5 min.
 	Install time.Duration
-	// Snapshot bounds a whole snapshot from its grant on; a second is added for every SlowestRate bytes. Default 5 min.
+	// Snapshot is how long a granted snapshot may go without sending or staging anything new; default 5 min. To allow for the
+	// installation, a second is added for every SlowestRate bytes.
 	Snapshot time.Duration
-	// SlowestRate is the rate, in bytes per second, below which a snapshot is given up in the long run; default 1 MiB/s,
+	// SlowestRate extends Snapshot for large shards, in bytes per second; default 1 MiB/s,
 	// and never more than a quarter of what the send limit leaves for one of MaxSending streams.
 	SlowestRate uint64
 }
@@ -95,6 +96,9 @@ type Config struct {
 	// a heartbeat would delay it (L1). It is called for every stream, must not block for long, and keeps the connection:
 	// snapshotter never closes one. Required.
 	Dial func(base.StoreID) (grpc.ClientConnInterface, error)
+	// Received returns how many bytes have arrived on the accepted connection with a remote address. nil: only
+	// whole messages, of up to 1 MiB, count as progress.
+	Received func(from string) uint64
 
 	Logger     *slog.Logger          // nil: none
 	Registerer prometheus.Registerer // nil: none

@@ -22,6 +22,8 @@
 //
 //   - If the stream breaks, the sender keeps the pinned state and the receiver keeps the staged chunks, both for
 //     Timeouts.Resume. The sender reconnects with the same id and resumes after the last staged chunk.
+//   - A slow stream is no failure. The receiver responds every 2 s while bytes arrive, and the sender's timeout counts from the
+//     last progress.
 //   - If the receiver restarts, engine.Open removes the staged chunks. The receiver grants chunk 0, and the sender starts over
 //     from the same pinned state.
 //   - If the sender restarts, the receiver drops the staged chunks after Timeouts.Resume.

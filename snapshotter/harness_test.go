@@ -21,6 +21,8 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/transport"
 )
@@ -118,8 +120,9 @@ type pair struct {
 
 // options of a pair; the zero value is small chunks in memory without a limit.
 type options struct {
-	disk   bool
-	config func(*Config)
+	disk             bool
+	config           func(*Config)
+	sender, receiver *memnet.Host // nil: loopback TCP
 }
 
 func testConfig() Config {
@@ -155,7 +158,7 @@ func newPair(t testing.TB, o options) *pair {
 		x.start(o)
 		*h.at = x
 	}
-	p.dial()
+	p.dial(o.sender)
 	t.Cleanup(func() {
 		p.from.close()
 		p.to.close()
@@ -195,11 +198,19 @@ func (h *host) start(o options) {
 	if o.config != nil {
 		o.config(&cfg)
 	}
-	s, err := New(cfg)
+	listen := func() (net.Listener, error) { return net.Listen("tcp", "127.0.0.1:0") }
+	if o.receiver != nil {
+		listen = func() (net.Listener, error) { return o.receiver.Listen("127.0.0.1:0") }
+	}
+	raw, err := listen()
 	if err != nil {
 		h.t.Fatal(err)
 	}
-	l, err := (&net.ListenConfig{}).Listen(h.t.Context(), "tcp", "127.0.0.1:0")
+	l := intake.Listen(raw, intake.Config{
+		Conns: 100, MessageBytes: transport.MaxMessageSize, MaxMessage: transport.MaxMessageSize, Node: func(string) bool { return true },
+	})
+	cfg.Received = l.Received
+	s, err := New(cfg)
 	if err != nil {
 		h.t.Fatal(err)
 	}
@@ -252,12 +263,15 @@ func (h *host) close() {
 	}
 }
 
-func (p *pair) dial() {
+func (p *pair) dial(from *memnet.Host) {
 	o := append(DialOptions(), grpc.WithStreamInterceptor(p.faults.intercept),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			p.mu.Lock()
 			addr := p.addr
 			p.mu.Unlock()
+			if from != nil {
+				return from.Dial(ctx, addr)
+			}
 			return (&net.Dialer{}).DialContext(ctx, "tcp", addr)
 		}))
 	conn, err := grpc.NewClient("passthrough:///sink", o...)

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	mathrand "math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -135,7 +136,9 @@ type transfer struct {
 	meta  []byte          // what the view, or small, holds; nil before
 	total uint64
 
-	granted time.Duration // boot time; 0 before
+	advanced atomic.Int64 // boot time at which the snapshot was granted, or last got further than ever
+	furthest uint64       // the highest position that was sent, in bytes
+
 	alive   time.Duration // boot time of the last progress
 	staged  uint32        // chunks that the receiver has said to have
 	damaged int           // streams that broke by damage on the way, since the last progress
@@ -199,7 +202,7 @@ func (s *Service) sendSnapshot(j *job) (err error) {
 		if t.staged > staged {
 			pause = firstPause
 		}
-		if idle := s.cfg.Clock.Boot() - t.alive; idle+pause > s.cfg.Timeouts.Resume {
+		if idle := s.cfg.Clock.Boot() - max(t.alive, time.Duration(t.advanced.Load())); idle+pause > s.cfg.Timeouts.Resume {
 			return fmt.Errorf("no progress for %s: %w", idle.Round(time.Millisecond), err)
 		}
 		j.resumes++

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
@@ -42,6 +43,14 @@ const (
 	retrySoon = time.Second
 	retryBusy = 2 * time.Second
 	retryFull = 10 * time.Second
+)
+
+const (
+	// lookEvery is how often a receiver confirms that bytes arrive. After 10 s of silence, the sender's gRPC would send a ping and
+	// close the connection, because on a thin link the ping waits behind the data.
+	lookEvery = 2 * time.Second
+	// leastProgress is how many bytes count as progress. The pings of an idle connection come to far less.
+	leastProgress = 4 << 10
 )
 
 // refusal is an answer that ends a snapshot at the receiver.
@@ -77,11 +86,15 @@ type recvStream struct {
 	cancel context.CancelCauseFunc
 	events chan event    // closed by the reader
 	open   chan struct{} // closed when granted: parts are taken from then on
-	idle   *time.Timer
-	fault  error // why the reader ended; read after events is closed
+	idle   *time.Timer   // runs while the reader waits for a message
+	fault  error         // why the reader ended; read after events is closed
 
 	sn       *session // nil before the reserve
 	priority Priority // set before open is closed
+
+	look    *time.Ticker  // has the handler look for progress within a chunk
+	arrived uint64        // bytes at the last progress
+	moved   time.Duration // boot time of the last progress
 }
 
 // event is what the reader hands to the handler: one of the three.
@@ -107,7 +120,9 @@ func (s *Service) Stream(ss sharddv1.SnapshotService_StreamServer) error {
 	r := &recvStream{
 		s: s, grpc: ss, run: running, ctx: ctx, cancel: cancel, events: make(chan event), open: make(chan struct{}),
 	}
-	r.idle = time.AfterFunc(s.cfg.Timeouts.Idle, func() { cancel(errSilent) })
+	r.idle = time.NewTimer(s.cfg.Timeouts.Idle)
+	r.look = time.NewTicker(min(max(s.cfg.Timeouts.Idle/3, time.Millisecond), lookEvery))
+	defer r.look.Stop()
 	defer r.idle.Stop()
 	s.tasks.Go(r.read)
 
@@ -134,19 +149,45 @@ func (s *Service) Stream(ss sharddv1.SnapshotService_StreamServer) error {
 	return err // a status already
 }
 
-// next waits for the reader.
+// next waits for the reader, for as long as bytes arrive.
 func (r *recvStream) next() (event, error) {
-	select {
-	case ev, ok := <-r.events:
-		if ok {
-			return ev, nil
+	for {
+		select {
+		case ev, ok := <-r.events:
+			if ok {
+				return ev, nil
+			}
+			if err := context.Cause(r.ctx); err != nil {
+				return event{}, err
+			}
+			return event{}, r.fault
+		case <-r.look.C:
+			r.confirmProgress()
+		case <-r.idle.C:
+			r.confirmProgress()
+			if left := r.moved + r.s.cfg.Timeouts.Idle - r.s.cfg.Clock.Boot(); r.arrived > 0 && left > 0 {
+				r.idle.Reset(left)
+			} else {
+				r.cancel(errSilent)
+			}
+		case <-r.ctx.Done():
+			return event{}, context.Cause(r.ctx)
 		}
-		if err := context.Cause(r.ctx); err != nil {
-			return event{}, err
-		}
-		return event{}, r.fault
-	case <-r.ctx.Done():
-		return event{}, context.Cause(r.ctx)
+	}
+}
+
+// confirmProgress responds to the sender if more bytes have arrived.
+func (r *recvStream) confirmProgress() {
+	if r.sn == nil {
+		return
+	}
+	arrived := r.sn.meter.progress().Done
+	if from, ok := peer.FromContext(r.ctx); ok && r.s.cfg.Received != nil {
+		arrived += r.s.cfg.Received(from.Addr.String())
+	}
+	if arrived >= r.arrived+leastProgress {
+		r.arrived, r.moved = arrived, r.s.cfg.Clock.Boot()
+		_ = r.staged() // if the stream is gone, the reader says so
 	}
 }
 
@@ -154,13 +195,11 @@ func (r *recvStream) next() (event, error) {
 func (r *recvStream) during(f func() error) error {
 	done := make(chan error, 1)
 	r.s.tasks.Go(func() { done <- f() })
-	alive := time.NewTicker(max(r.s.cfg.Timeouts.Idle/3, time.Millisecond))
-	defer alive.Stop()
 	for {
 		select {
 		case err := <-done:
 			return err
-		case <-alive.C:
+		case <-r.look.C:
 			_ = r.staged() // if the stream is gone, the reader says so
 		}
 	}

@@ -27,7 +27,7 @@ type sendStream struct {
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	idle   *time.Timer
-	over   *time.Timer // ends a snapshot that takes too long; nil before the grant
+	over   *time.Timer // ends a snapshot that makes no progress; nil before the grant
 
 	granted chan *sharddv1.SnapshotGranted // one
 	heard   chan struct{}                  // closed when the listener has ended
@@ -99,6 +99,7 @@ func (a *sendStream) listen() {
 		case *sharddv1.StreamResponse_Staged:
 			if n := f.Staged.GetChunks(); n > a.t.staged {
 				a.t.staged, a.t.alive, a.t.damaged = n, a.s.cfg.Clock.Boot(), 0
+				a.advance()
 			}
 		case *sharddv1.StreamResponse_Installed:
 			a.installed = true
@@ -183,14 +184,22 @@ func (a *sendStream) pin() error {
 	}
 	m := a.s.metaOf(a.j, v, v.ApproxBytes())
 	a.t.view, a.t.meta, a.t.total = v, m.Append(nil), m.ApproxBytes
-	a.t.granted = a.s.cfg.Clock.Boot()
+	a.advance()
 	return a.reserve(a.t.meta, a.t.total)
 }
 
-// limitTime ends the snapshot when it has taken too long for its size. The limit follows the rate that is set.
+// advance notes that the snapshot has made progress.
+func (a *sendStream) advance() { a.t.advanced.Store(int64(a.s.cfg.Clock.Boot())) }
+
+// stalledFor returns the time since the last progress.
+func (a *sendStream) stalledFor() time.Duration {
+	return a.s.cfg.Clock.Boot() - time.Duration(a.t.advanced.Load())
+}
+
+// limitTime ends the snapshot when it has made no progress for too long. The limit follows the rate that is set.
 func (a *sendStream) limitTime() {
 	left := func() time.Duration {
-		return a.t.granted + a.s.allowance(max(a.t.total, a.j.meter.progress().Done)) - a.s.cfg.Clock.Boot()
+		return a.s.allowance(max(a.t.total, a.j.meter.progress().Done)) - a.stalledFor()
 	}
 	ready := make(chan struct{})
 	a.over = time.AfterFunc(left(), func() {
@@ -199,7 +208,7 @@ func (a *sendStream) limitTime() {
 			a.over.Reset(d)
 			return
 		}
-		a.cancel(fmt.Errorf("%w: %s have passed since the receiver accepted the snapshot", ErrTimeout, a.s.cfg.Clock.Boot()-a.t.granted))
+		a.cancel(fmt.Errorf("%w: no progress for %s; check the disk of %s and the link to it", ErrTimeout, a.stalledFor(), a.j.req.ToStore))
 	})
 	close(ready)
 }
@@ -210,7 +219,7 @@ func (a *sendStream) stopLimit() {
 	}
 }
 
-// allowance is how long a snapshot of a size may take from its grant on.
+// allowance is how long a snapshot of a size may go without progress.
 func (s *Service) allowance(bytes uint64) time.Duration {
 	rate := min(s.cfg.Timeouts.SlowestRate, s.send.limit.Load()/uint64(4*s.cfg.MaxSending))
 	return s.cfg.Timeouts.Snapshot + time.Duration(float64(bytes)/float64(max(rate, 1))*float64(time.Second))
@@ -218,7 +227,9 @@ func (s *Service) allowance(bytes uint64) time.Duration {
 
 // talkSmall sends everything without waiting for the grant.
 func (a *sendStream) talkSmall() error {
-	a.t.granted = a.s.cfg.Clock.Boot()
+	if a.t.advanced.Load() == 0 {
+		a.advance()
+	}
 	a.limitTime()
 	a.j.meter.setDone(0)
 	a.j.meter.enter(Streaming)
@@ -303,6 +314,10 @@ func (a *sendStream) push(c *engine.Chunk, release func()) error {
 			return err
 		}
 		at += n
+		if position := a.t.before(c.Seq) + uint64(at); position > a.t.furthest {
+			a.t.furthest = position
+			a.advance()
+		}
 		a.j.sent += uint64(n)
 		a.j.meter.add(n)
 		a.s.metrics.send.bytes.Add(float64(n))

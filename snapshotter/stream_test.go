@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -15,6 +16,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/seeds"
 )
 
@@ -309,7 +311,7 @@ func TestASilentReceiverIsGivenUp(t *testing.T) {
 	}
 }
 
-func TestASnapshotThatTakesTooLongForItsSizeEnds(t *testing.T) {
+func TestASnapshotThatMakesNoProgressEnds(t *testing.T) {
 	p := newPair(t, options{config: func(c *Config) {
 		c.Timeouts.Snapshot, c.Timeouts.SlowestRate = 100*time.Millisecond, 1<<40
 	}})
@@ -321,4 +323,25 @@ func TestASnapshotThatTakesTooLongForItsSizeEnds(t *testing.T) {
 	if !errors.Is(err, ErrTimeout) {
 		t.Fatalf("got %v", err)
 	}
+}
+
+// On this link, one message takes longer than Timeouts.Idle, and the snapshot longer than Timeouts.Snapshot.
+func TestASnapshotOverAThinLinkArrivesInOneStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		network := memnet.New(1)
+		sender, receiver := network.NewHost("sender"), network.NewHost("receiver")
+		network.ChangeLink(sender, receiver, func(l *memnet.Link) { l.BytesPerSecond = 20 << 10 })
+		p := newPair(t, options{sender: sender, receiver: receiver, config: func(c *Config) {
+			c.ChunkBytes, c.Timeouts = 1<<20, Timeouts{Snapshot: 90 * time.Second}
+		}})
+		d := p.testShard(10, 200, 20_000)
+		want, began := contents(t, p.from.engine, d), time.Now()
+		if err := <-p.send(d); err != nil {
+			t.Fatal(err)
+		}
+		p.same(d, want, 100)
+		if took := time.Since(began); p.faults.streams != 1 || took < 2*time.Minute {
+			t.Errorf("%d streams in %s, want one that outlasts the timeouts", p.faults.streams, took)
+		}
+	})
 }

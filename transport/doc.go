@@ -20,8 +20,9 @@
 //
 // The first frame in each direction is a Hello. No Raft message is decoded until both sides have accepted it. A store refuses a
 // peer, with a reason (see Refusal), if the peer belongs to another cluster, expects another store, has a lower incarnation than
-// before, or has the same incarnation as another process (a copied data directory). The accepting side acknowledges pings and
-// every 256 KiB received, so the dialing side detects a half-open connection within seconds.
+// before, or has the same incarnation as another process (a copied data directory). The accepting side acknowledges pings, every
+// 256 KiB of frames, and any second in which bytes have arrived. So the dialing side detects a half-open connection
+// within seconds, but keeps a thin link however long a frame takes.
 //
 // # TLS
 //

@@ -5,8 +5,16 @@ import (
 	"net"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"go.etcd.io/etcd/raft/v3/raftpb"
+	"google.golang.org/grpc"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -139,4 +147,37 @@ func TestIdleLinkThatIsHalfOpenIsGivenUp(t *testing.T) {
 	p.swallow()
 	untilMetric(t, "the control link's end", one.tr.metrics.lanes[controlLane].disconnects)
 	untilMetric(t, "the bulk link's end", one.tr.metrics.lanes[bulkLane].disconnects)
+}
+
+func TestALinkIsAliveForAsLongAsBytesMove(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		network, b := memnet.New(1), newBook()
+		run := func(id base.StoreID) (*store, *memnet.Host) {
+			host := network.NewHost(id.String())
+			raw, err := host.Listen(network.NewAddr())
+			if err != nil {
+				t.Fatal(err)
+			}
+			lis := intake.Listen(raw, intake.Config{Conns: 10, MaxMessage: MaxMessageSize, Node: func(string) bool { return true }})
+			return startOn(t, b, id, lis, func(c *Config) {
+				c.Received, c.CompressMin, c.DialOptions = lis.Received, -1, []grpc.DialOption{grpc.WithContextDialer(host.Dial)}
+			}), host
+		}
+		one, from := run(1)
+		two, to := run(2)
+		disconnects := one.tr.metrics.lanes[bulkLane].disconnects
+		network.ChangeLink(from, to, func(l *memnet.Link) { l.BytesPerSecond = 20 << 10 })
+		data := make([]byte, 1<<20) // takes 51 s
+		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, 1, data), appendMsg(1, 2, data)})
+		time.Sleep(time.Minute)
+		if n := testutil.Value(t, disconnects); n != 0 || !two.rec.has(raftpb.MsgApp, 1) {
+			t.Fatalf("%v links were given up, and %d frames have arrived", n, len(two.rec.stepped()))
+		}
+
+		network.ChangeLink(from, to, func(l *memnet.Link) { l.Cut = true }) // pongs could still pass
+		time.Sleep((bulkMisses + 3) * time.Second)
+		if k := one.tr.peerOf(2)[bulkLane].link(); k != nil && k.stream.Context().Err() == nil {
+			t.Error("a link that stopped in the middle of a frame is still up")
+		}
+	})
 }

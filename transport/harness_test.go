@@ -189,6 +189,11 @@ func start(t testing.TB, b *book, id base.StoreID, addr string, edit func(*Confi
 	if err != nil {
 		t.Fatal(err)
 	}
+	return startOn(t, b, id, lis, edit, opts...)
+}
+
+// startOn is start with any listener.
+func startOn(t testing.TB, b *book, id base.StoreID, lis net.Listener, edit func(*Config), opts ...grpc.ServerOption) *store {
 	s := &store{t: t, id: id, addr: lis.Addr().String(), rec: newRecorder(), fenced: make(chan error, 100)}
 	cfg := Config{
 		Cluster: testCluster, Store: id, Incarnation: 1, Address: s.addr, Handler: s.rec, Peers: b,

@@ -10,8 +10,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
+	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
 )
@@ -77,6 +80,9 @@ func (t *Transport) receive(in *inbound, ss grpc.ServerStream, greeted chan stru
 	defer t.registry.leave(in)
 	t.log.Debug("peer accepted", slog.String("peer", in.peer.store.String()), slog.String("lane", in.lane.String()),
 		slog.Uint64("incarnation", in.peer.incarnation))
+	if from, ok := grpcpeer.FromContext(ss.Context()); ok && t.cfg.Received != nil {
+		t.inbounds.Go(func() { t.acknowledgeBytes(in, ss, from.Addr.String()) })
+	}
 	err := t.stepAll(in, ss)
 	switch {
 	case errors.Is(err, ErrFrame):
@@ -142,7 +148,6 @@ func (t *Transport) stepAll(in *inbound, ss grpc.ServerStream) error {
 		frame rpc.InFrame
 		msgs  []raftwire.RaftMessage
 		acked = ackBytes // bytes until the next acknowledgement
-		pong  rpc.OutFrame
 	)
 	for {
 		frame.Bytes = nil
@@ -168,12 +173,31 @@ func (t *Transport) stepAll(in *inbound, ss grpc.ServerStream) error {
 			return err
 		}
 		if answer {
-			pong.Buffers = smallFrame(kindPong)
-			if err := ss.SendMsg(&pong); err != nil {
+			in.ponged.Store(true)
+			if err := in.pong(ss); err != nil {
 				return err
 			}
 		}
 	}
+}
+
+// acknowledgeBytes sends a pong for each PingInterval in which bytes have arrived without causing one, until the stream ends. On a
+// thin link, the dialler's pings may wait behind one frame for longer than its timeout.
+func (t *Transport) acknowledgeBytes(in *inbound, ss grpc.ServerStream, from string) {
+	before := t.cfg.Received(from)
+	for ctxutil.Sleep(ss.Context(), clock.NextAligned(t.cfg.PingInterval)) {
+		received, ponged := t.cfg.Received(from), in.ponged.Swap(false)
+		if received > before && !ponged {
+			_ = in.pong(ss) // if the stream has failed, its receiver reports that
+		}
+		before = received
+	}
+}
+
+func (in *inbound) pong(ss grpc.ServerStream) error {
+	in.send.Lock()
+	defer in.send.Unlock()
+	return ss.SendMsg(&rpc.OutFrame{Buffers: smallFrame(kindPong)})
 }
 
 // stepFrame hands one frame to the handler; msgs is room for its messages. It reports whether the stream goes on.

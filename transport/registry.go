@@ -33,6 +33,9 @@ type inbound struct {
 	evicted chan struct{} // closed when a later stream or incarnation takes its place
 	step    sync.Mutex    // held while a frame goes to the handler
 	pings   atomic.Uint64 // that have come
+
+	send   sync.Mutex  // held while a pong is sent
+	ponged atomic.Bool // since acknowledgeBytes last looked
 }
 
 // checkLocked refuses a Hello that an earlier one contradicts.

@@ -66,6 +66,9 @@ type Config struct {
 	// PingInterval is how often a silent link is probed; a link is given up after three unanswered probes (five on the
 	// bulk lane). Default 1 s.
 	PingInterval time.Duration
+	// Received returns how many bytes have arrived on the accepted connection with a remote address. A link
+	// then stays up for as long as bytes arrive. nil: only whole frames count.
+	Received func(from string) uint64
 	// QueueBytes bounds the bulk queue of one peer, encoded bytes; default 64 MiB.
 	QueueBytes int
 	// ControlQueueBytes bounds the control queue of one peer; default 8 MiB.

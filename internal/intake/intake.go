@@ -157,6 +157,16 @@ func (l *Listener) Gone(from string, still time.Duration) bool {
 	return true
 }
 
+// Received returns how many bytes have arrived on the connection from an address, or 0 if it is closed. A gRPC handler sees only
+// whole messages, which may take long on a thin link.
+func (l *Listener) Received(from string) uint64 {
+	v, ok := l.open.Load(from)
+	if !ok {
+		return 0
+	}
+	return v.(*conn).received.Load()
+}
+
 // Confirm is for an accepted connection that carries other requests than gRPC's, and that nobody reads yet. It
 // returns why the client may not have the connection. The server then tells the client, and closes the connection.
 func (l *Listener) Confirm(accepted net.Conn) error {
@@ -311,11 +321,12 @@ type conn struct {
 	inner net.Conn
 	other Other
 
-	frames  frames
-	answers answers
-	large   large
-	isNode  atomic.Bool
-	wrote   atomic.Int64 // when the last bytes got away, in nanoseconds since born; of clients only
+	frames   frames
+	answers  answers
+	large    large
+	isNode   atomic.Bool
+	wrote    atomic.Int64  // when the last bytes got away, in nanoseconds since born; of clients only
+	received atomic.Uint64 // bytes
 
 	once sync.Once
 	err  error
@@ -348,6 +359,7 @@ var errTurnedAway = errors.New("too many client connections")
 // Read looks at what it hands on: at everything from clients, and from nodes at nothing behind the first request.
 func (c *conn) Read(b []byte) (int, error) {
 	n, err := c.inner.Read(b)
+	c.received.Add(uint64(n))
 	if n == 0 || c.frames.off {
 		return n, err
 	}
