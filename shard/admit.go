@@ -2,6 +2,7 @@ package shard
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,6 +21,9 @@ import (
 // controller gives the rate that this store takes from each leader. Tell: the beats of store liveness carry it to the other
 // stores. Hold: a leader lets a write wait until every store of its shard has room for it. Release: the write goes through
 // Write's checks again. Nothing that waits is in a log, so a crash loses only the request, and every refusal is definite.
+//
+// A foreground write does not wait for a slow or drained follower that the quorum can spare. Flow control then keeps the appends
+// to that follower within its rate (flow.go).
 
 const (
 	// sampleEvery is the time between two samples of a store that is behind.
@@ -159,15 +163,17 @@ func (s *Store) behind(slowest base.StoreID, shard base.ShardID, wait time.Durat
 // holdBack is receive for a foreground write while there are write rate limits.
 func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {
 	s, d, size := g.store, r.desc.Load(), int64(len(req.Raw))
+	var few [4]base.StoreID
+	spared := g.appendSpared(few[:0], d)
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.mu.closed {
 		return a, true, false
 	}
 	q := &g.mu.queue
-	turn, slowest, wait := q.Turn(d, now)
+	turn, slowest, wait := q.TurnWithout(d, spared, now)
 	if !wait {
-		q.Charge(d, size, now)
+		q.ChargeWithout(d, spared, size, now)
 		return a, true, false
 	}
 	ahead := turn - now
@@ -180,10 +186,47 @@ func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) 
 	if first, waits := q.Next(); !waits || turn < first {
 		ctxutil.Poke(g.wake)
 	}
-	q.Charge(d, size, now)
+	q.ChargeWithout(d, spared, size, now)
 	req.state.granted = true
 	q.Add(admission.Waiting[WriteRequest]{Write: *req, Shard: r.shard, Size: size, Since: now, Turn: turn})
 	return a, true, true
+}
+
+// isWeak reports whether another store is drained, slow or short of space. A rate limit alone does not make a store weak: under
+// a bulk load every store has one at times, and whichever was left behind would need Raft snapshots.
+func (g *admissions) isWeak(store base.StoreID) bool {
+	cfg := &g.store.cfg
+	return store != cfg.Store && cfg.MayLead != nil && !cfg.MayLead(store)
+}
+
+// appendSpared appends the weak stores of a shard, as far as it has a live quorum without them.
+func (g *admissions) appendSpared(spared []base.StoreID, d *base.Descriptor) []base.StoreID {
+	for i := range d.Replicas {
+		store := d.Replicas[i].Store
+		if g.isWeak(store) && base.HasQuorum(d, func(o base.StoreID) bool {
+			return o != store && !slices.Contains(spared, o) && g.store.space.takesEntries(o)
+		}) {
+			spared = append(spared, store)
+		}
+	}
+	return spared
+}
+
+// pacesAppends reports whether appends to a store have to ask mayAppend.
+func (g *admissions) pacesAppends(store base.StoreID) bool {
+	return g.limiting.Load() && g.isWeak(store)
+}
+
+func (g *admissions) mayAppend(store base.StoreID, now time.Duration) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.mu.queue.MayAppend(store, now)
+}
+
+func (g *admissions) chargeAppend(store base.StoreID, size int64, now time.Duration) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.mu.queue.ChargeAppend(store, size, now)
 }
 
 // WriteRate is the function for liveness.Config.WriteRate: the bytes a second that this store takes from each other one, or

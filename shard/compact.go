@@ -376,35 +376,6 @@ func (h *confHistory) truncated(to uint64) {
 	h.changes = slices.Delete(h.changes, 0, n)
 }
 
-// Followers that lag are fed from the log. Raft 3.5 bounds what is on its way to one by the number of messages alone, and a
-// message has at least one entry: with values of 1 MiB the leader's worker, for which other groups wait, reads 128 MiB from the disk
-// in one step. That is more than the queues on the way take, so most of it is dropped, and then read again.
-//
-// So raft is told of no more entries once enough bytes are on their way. It asks again with the next answer of the follower.
-
-// feeding lists the messages that were last read from the Raft log for a follower, in order.
-type feeding struct {
-	to   uint64
-	sent []fed
-	next *feeding
-}
-
-// fed describes one such message: the index of its last entry, and the size of all its entries.
-type fed struct{ last, bytes uint64 }
-
-// inFlightBytes sums up what the follower has not acknowledged. What raft will send again, from next on, is forgotten.
-func (f *feeding) inFlightBytes(match, next uint64) (bytes uint64) {
-	kept := f.sent[:0]
-	for _, m := range f.sent {
-		if m.last > match && m.last < next {
-			kept = append(kept, m)
-			bytes += m.bytes
-		}
-	}
-	f.sent = kept
-	return bytes
-}
-
 // raftStorage presents the log to Raft. It is a single pointer, for the reason given at raftLogger.
 type raftStorage struct{ r *replica }
 
@@ -435,19 +406,7 @@ func (s raftStorage) Entries(lo, hi, maxSize uint64) ([]raftpb.Entry, error) {
 	if !rw.stepping || rw.rn.BasicStatus().RaftState != raft.StateLeader {
 		return rw.log.Entries(lo, hi, maxSize)
 	}
-	f, full := s.feedingFrom(lo)
-	if full {
-		return nil, nil
-	}
-	ents, err := rw.log.Entries(lo, hi, maxSize)
-	if f != nil && len(ents) > 0 {
-		m := fed{last: ents[len(ents)-1].Index}
-		for i := range ents {
-			m.bytes += uint64(len(ents[i].Data))
-		}
-		f.sent = append(f.sent, m)
-	}
-	return ents, err
+	return s.r.store.workerOf(s.r.shard).flows.read(s.r, lo, hi, maxSize)
 }
 
 // entriesBeforeCampaign stands in for the committed entries [lo, hi) that are not applied, which may not fit into memory (R7).
@@ -474,38 +433,4 @@ func (s raftStorage) entriesBeforeCampaign(lo, hi uint64) ([]raftpb.Entry, error
 		rw.confEntry = min(rw.confEntry, lo-1) // the next campaign need not search again
 	}
 	return page, nil
-}
-
-// feedingFrom finds the follower that gets the entry at next, nil if it is only being probed. full: none that could be it
-// has room.
-func (s raftStorage) feedingFrom(next uint64) (f *feeding, full bool) {
-	rw := &s.r.worker
-	window := s.r.store.cfg.feedBytes()
-	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
-		if f != nil || id == uint64(s.r.id) || pr.Next != next || pr.State != tracker.StateReplicate {
-			return
-		}
-		at := rw.feedingOf(id)
-		if at.inFlightBytes(pr.Match, pr.Next) >= window {
-			full = true
-			return
-		}
-		f = at
-	})
-	return f, full && f == nil
-}
-
-func (rw *replicaWorker) feedingOf(id uint64) *feeding {
-	for f := rw.feeds; f != nil; f = f.next {
-		if f.to == id {
-			return f
-		}
-	}
-	rw.feeds = &feeding{to: id, next: rw.feeds}
-	return rw.feeds
-}
-
-// feedBytes is how much may be on its way to a follower: what small entries come to as well, and what its inbox takes.
-func (c *Config) feedBytes() uint64 {
-	return min(c.MaxSizePerMsg*uint64(c.MaxInflightMsgs), uint64(c.Limits.GroupInbox)/2)
 }

@@ -177,7 +177,8 @@ type Config struct {
 	OnMissingTables func(set engine.TableSet, leader base.StoreID)
 
 	// MayLead reports whether a store may be given leaderships that this store should not have, which a drained store
-	// or one short of space may not. It is called by workers and must not block. Nil means that every store may.
+	// or one short of space may not. Foreground writes also ignore the write rate limit of such a store if a quorum can
+	// spare it. It is called by workers and by Write, and must not block. Nil means that every store may.
 	MayLead func(base.StoreID) bool
 
 	// Upkeep recognizes the writes that have to store a little in order to free space. It gets the encoded steps of a write, and

@@ -13,6 +13,7 @@
 //	replica.go, replica_table.go      the state of a replica; lookup by shard and key       replicas
 //	worker.go, overlap.go             a worker's pass; work that continues during a sync
 //	inbox.go, outbox.go               incoming and outgoing Raft messages
+//	flow.go                           flow control of appends, for each peer
 //	propose.go, apply.go, trace.go    the path of a write
 //	deferred.go                       busy followers apply several entries together
 //	admit.go                          backpressure while compactions are behind             admissions

@@ -84,6 +84,7 @@ func (r *replica) dispose(code wire.Code, reason string, err error) {
 		return
 	}
 	rw.life.to(rw.life | lifeDisposed)
+	rw.endFlows()
 	s := r.store
 	r.in.Lock()
 	r.in.closed, r.in.reason = code, reason

@@ -205,6 +205,7 @@ func (w *worker) beginLeading(r *replica, term uint64, ents []raftpb.Entry) {
 func (w *worker) endLeading(r *replica, term uint64) {
 	r.lease.Store(nil)
 	r.worker.leading = leading{}
+	r.worker.endFlows()
 	r.store.peerStores.release(r, term)
 }
 

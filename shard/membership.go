@@ -566,7 +566,7 @@ func (w *worker) sendOwnRemoval(r *replica, c *confResult) {
 				return
 			}
 		}
-		w.out.send(r, &m)
+		w.out.post(r, &m)
 	})
 }
 

@@ -54,10 +54,11 @@ func (o *outbox) flush(s Sender) {
 	}
 }
 
-// send puts one of raft's messages into the outbox with its full address.
+// send puts one of raft's messages into the outbox, unless flow control holds it back.
 func (o *outbox) send(r *replica, m *raftpb.Message) {
 	w := o.w
 	if m.Type == raftpb.MsgSnap {
+		r.worker.restartFlow(m.To)
 		r.worker.sendSnapshot(r, m, w.now)
 		return
 	}
@@ -67,14 +68,22 @@ func (o *outbox) send(r *replica, m *raftpb.Message) {
 	if len(r.worker.notices) > 0 && (m.Type == raftpb.MsgApp || m.Type == raftpb.MsgHeartbeat) {
 		o.dropNotice(r, m)
 	}
-	to := base.ReplicaID(m.To)
+	if len(m.Entries) > 0 && w.store.space.sparesFull(r, r.storeOf(base.ReplicaID(m.To))) {
+		r.worker.restartFlow(m.To)
+		return // a full disk drops them; raft offers them again with each answer to a heartbeat
+	}
+	if m.Type != raftpb.MsgApp || w.flows.offer(r, m) {
+		o.post(r, m)
+	}
+}
+
+// post puts a message into the outbox with its full address.
+func (o *outbox) post(r *replica, m *raftpb.Message) {
+	w, to := o.w, base.ReplicaID(m.To)
 	store := r.storeOf(to)
 	if store == 0 || store == w.store.cfg.Store {
 		w.store.metrics.dropped("no-address")
 		return
-	}
-	if m.Type == raftpb.MsgApp && len(m.Entries) > 0 && w.store.space.sparesFull(r, store) {
-		return // a full disk drops them; raft offers them again with each answer to a heartbeat
 	}
 	r.worker.compaction.noteIngestsSent(r, m.Entries)
 	o.add(store, raftwire.RaftMessage{

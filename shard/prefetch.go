@@ -73,7 +73,7 @@ func (r *replica) prefetchReferenced() {
 		prefetch.Load(prefetch.Of(r.grant.Load()))
 		return
 	}
-	prefetch.Load(prefetch.Of(r.lease.Load()), prefetch.Slice(rw.leading.stamps), prefetch.Of(rw.feeds), prefetch.End(rw.pending),
+	prefetch.Load(prefetch.Of(r.lease.Load()), prefetch.Slice(rw.leading.stamps), prefetch.Of(rw.flows), prefetch.End(rw.pending),
 		prefetch.Slice(rw.notices))
 }
 

@@ -84,7 +84,8 @@ func (r *replica) releaseBuffers() {
 	rw.held, rw.notices = nilIfEmpty(rw.held), nilIfEmpty(rw.notices)
 	// mayQuiesce has seen that these are empty.
 	rw.writes, rw.unbound, rw.pending, rw.tracked, rw.asked, rw.calls = nil, nil, nil, nil, nil, nil
-	rw.reads, rw.indexes, rw.sending, rw.catching, rw.reports, rw.feeds = nil, nil, nil, nil, nil, nil
+	rw.reads, rw.indexes, rw.sending, rw.catching, rw.reports = nil, nil, nil, nil, nil
+	rw.endFlows()
 }
 
 func nilIfEmpty[T any](s []T) []T {
@@ -212,6 +213,7 @@ func (w *worker) tick(ticks int) {
 	}
 	clear(w.awake[len(keep):])
 	w.awake = keep
+	w.flows.tick()
 	w.logs.levelLogs()
 	w.logs.levelSpare()
 	w.steady.lookAtDue()

@@ -166,7 +166,7 @@ type replicaWorker struct {
 	change    *changeRequest // waits for its checks to pass
 
 	// Lagging followers and Raft log truncation (catchup.go, snapshot.go, compact.go).
-	feeds *feeding // list of followers that lag
+	flows *flow // list of a leader's streams of entries (flow.go)
 	followerSnapshots
 	compaction compaction
 	logSeen    uint64 // bytes of this Raft log that worker.total counts

@@ -180,10 +180,15 @@ func (g *space) hasRoom(d *base.Descriptor) bool {
 	return base.HasQuorum(d, func(o base.StoreID) bool { return g.diskOf(o) != engine.SpaceCritical })
 }
 
+// takesEntries reports whether a store is alive and has room for entries.
+func (g *space) takesEntries(store base.StoreID) bool {
+	return g.diskOf(store) != engine.SpaceCritical && g.answers(store)
+}
+
 // canSpare reports whether a shard has a live quorum with room for entries without the replica on a store.
 func (g *space) canSpare(d *base.Descriptor, store base.StoreID) bool {
 	return base.HasQuorum(d, func(o base.StoreID) bool {
-		return o != store && g.diskOf(o) != engine.SpaceCritical && g.answers(o)
+		return o != store && g.takesEntries(o)
 	})
 }
 
@@ -303,11 +308,7 @@ func (g *space) refuseEntries(r *replica, m *raftwire.RaftMessage) bool {
 	if d == nil || g.live == nil || g.live.Promise() == 0 || !g.gate.Allows(clusterversion.V2) {
 		return true
 	}
-	size := int64(0)
-	for i := range m.Msg.Entries {
-		size += int64(len(m.Msg.Entries[i].Data))
-	}
-	return !g.takeSpare(size)
+	return !g.takeSpare(dataBytes(m.Msg.Entries))
 }
 
 // refuseWrite refuses a write for which there is no room on this disk or on those of a quorum. Arg of the answer
@@ -348,7 +349,7 @@ const maxBorrowed = 4 << 20
 func (g *space) admitUpkeep(r *replica, op *wire.Op, size int64) (a wire.Answer, ok bool) {
 	a = g.refusal("too little disk space is left even to record a deletion, which must leave half of disk-critical free")
 	borrows := g.isStrained(r) || !base.HasQuorum(r.desc.Load(), func(o base.StoreID) bool {
-		return o == g.self || g.diskOf(o) != engine.SpaceCritical && g.answers(o)
+		return o == g.self || g.takesEntries(o)
 	})
 	if size > g.fullSpare.Load() || borrows && g.borrowed.Load()+size > maxBorrowed {
 		a.Arg = wire.DiskFullForGood
@@ -401,7 +402,7 @@ func (g *space) refuseGrowth(r *replica) (a wire.Answer, ok bool) {
 		return rep.Role != base.RoleLearner && g.diskOf(rep.Store) == engine.SpaceCritical
 	}
 	if slices.ContainsFunc(d.Replicas, full) && (g.isStrained(r) ||
-		!base.HasQuorum(d, func(o base.StoreID) bool { return g.diskOf(o) != engine.SpaceCritical && g.answers(o) })) {
+		!base.HasQuorum(d, func(o base.StoreID) bool { return g.takesEntries(o) })) {
 		return refuse(0, "%s, and other nodes do not respond: no quorum of %s has free space",
 			g.votersShort(d, engine.SpaceCritical), r.shard)
 	}

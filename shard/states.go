@@ -148,6 +148,8 @@ func (w *worker) brokenInvariant(r *replica) string {
 		return "only a leader serves, holds a lease or yields"
 	case rw.leading.confIndex > r.lastIndex():
 		return "the change that a leader has proposed is in its log"
+	case !rw.flowsAreSound():
+		return "flows count the entries that a leader has in flight"
 	case r.applied.Load() > r.commit.Load():
 		return "only committed entries are applied"
 	}

@@ -53,6 +53,7 @@ type worker struct {
 	gathering    bool          // the pass at hand starts no sync: new entries wait for a larger one
 	now          time.Duration
 	out          outbox
+	flows        flowControl
 	applier      *applyWorker // applies what the pass keeps for itself
 	traces       []*Trace     // of traced writes that the pass has proposed
 	logs         logCompactor
@@ -97,6 +98,7 @@ func newWorker(s *Store, i int) *worker {
 		orphanLimit: max(2*s.cfg.ElectionTick, int(orphanTime/s.cfg.Tick)),
 	}
 	w.logs.w, w.out.w, w.transfers.w, w.strains.w, w.holds.w, w.deferred.w = w, w, w, w, w, w
+	w.flows = newFlowControl(w)
 	w.steady = steadyReplicas{w: w, settle: ackTicks}
 	w.queue = wakeQueue{w: w, wakeBatch: wakeBatch, electionDue: never}
 	return w
@@ -120,6 +122,7 @@ func (w *worker) process(keys []uint64) {
 		}
 		clear(w.active)
 		w.out.sendDueNotices()
+		w.flows.serve()
 		w.out.flush(s.cfg.Sender) // what finished syncs released
 		w.applyNow()
 		w.runParked()
@@ -154,6 +157,7 @@ func (w *worker) process(keys []uint64) {
 	s.metrics.passGroups.Observe(float64(len(w.active)))
 	w.logs.commitTruncations()
 	w.out.sendDueNotices()
+	w.flows.serve()
 	// Flush before the commit, so that appends travel while the disk works (R1). The same flush carries messages that
 	// needed no sync and those that earlier syncs have released, so that a peer gets one frame per pass.
 	w.out.flush(s.cfg.Sender)
@@ -496,6 +500,7 @@ func (w *worker) step(r *replica) {
 
 	w.stepMessages(r)
 	for _, id := range seldom.unreachable {
+		r.worker.restartFlow(uint64(id))
 		rn.ReportUnreachable(uint64(id))
 	}
 	if len(seldom.sent) > 0 {
@@ -562,6 +567,7 @@ func (w *worker) stepMessages(r *replica) {
 		} else if m.msg.Reject && m.msg.Type == raftpb.MsgAppResp && w.forgotten(r, &m.msg) {
 			continue
 		}
+		w.flows.noteResponse(r, &m.msg)
 		// Step fails only for an answer of a removed replica and for a refused proposal, and no proposals come this way.
 		_ = r.worker.rn.Step(m.msg)
 		if w.store.live != nil {

@@ -40,6 +40,7 @@ type bucket struct {
 	paid  time.Duration // when the foreground writes that were charged are paid for
 	all   time.Duration // the same for the writes of both priorities
 	low   time.Duration // the same for low-priority writes, at their guaranteed share of the rate
+	sent  time.Duration // the same for the appends to replicas that writes do not wait for
 }
 
 func (b *bucket) cost(size int64) time.Duration {
@@ -113,9 +114,15 @@ func (q *Queue[T]) Bytes() int64 { return q.bytes }
 // Turn returns when the next write to a shard may go on, and the store that it waits for longest, or 0. wait is false if
 // it may go on at once. The size of a write delays those behind it, not itself, so that no write is too large for a rate.
 func (q *Queue[T]) Turn(d *base.Descriptor, now time.Duration) (turn time.Duration, slowest base.StoreID, wait bool) {
+	return q.TurnWithout(d, nil, now)
+}
+
+// TurnWithout is Turn for a write that does not wait for the spared stores.
+func (q *Queue[T]) TurnWithout(d *base.Descriptor, spared []base.StoreID, now time.Duration) (
+	turn time.Duration, slowest base.StoreID, wait bool) {
 	turn = now
 	for i := range d.Replicas {
-		if b := q.buckets[d.Replicas[i].Store]; b != nil && b.paid > turn {
+		if b := q.buckets[d.Replicas[i].Store]; b != nil && b.paid > turn && !slices.Contains(spared, d.Replicas[i].Store) {
 			turn, slowest = b.paid, d.Replicas[i].Store
 		}
 	}
@@ -127,11 +134,32 @@ func (q *Queue[T]) Turn(d *base.Descriptor, now time.Duration) (turn time.Durati
 
 // Charge takes the size of a write from the buckets of the stores of its shard.
 func (q *Queue[T]) Charge(d *base.Descriptor, size int64, now time.Duration) {
+	q.ChargeWithout(d, nil, size, now)
+}
+
+// ChargeWithout is Charge for a write that does not wait for the spared stores. There it delays only low-priority writes, so no
+// debt is left for the time when a quorum needs those stores again.
+func (q *Queue[T]) ChargeWithout(d *base.Descriptor, spared []base.StoreID, size int64, now time.Duration) {
 	for i := range d.Replicas {
 		if b := q.buckets[d.Replicas[i].Store]; b != nil {
-			b.paid = max(b.paid, now-burst) + b.cost(size)
+			if !slices.Contains(spared, d.Replicas[i].Store) {
+				b.paid = max(b.paid, now-burst) + b.cost(size)
+			}
 			b.chargeAll(b.cost(size), now)
 		}
+	}
+}
+
+// MayAppend reports whether the limit of a spared store allows more entries to be sent to it.
+func (q *Queue[T]) MayAppend(store base.StoreID, now time.Duration) bool {
+	b := q.buckets[store]
+	return b == nil || b.sent <= now
+}
+
+// ChargeAppend counts entries that were sent to a spared store.
+func (q *Queue[T]) ChargeAppend(store base.StoreID, size int64, now time.Duration) {
+	if b := q.buckets[store]; b != nil {
+		b.sent = max(b.sent, now-burst) + b.cost(size)
 	}
 }
 
