@@ -31,6 +31,8 @@ const (
 	flowPeriod = time.Second
 	// silentElections is after how many election timeouts without any response a follower loses its share of a window.
 	silentElections = 3
+	// mostEmpties bounds the count of unanswered empty appends. Each that was lost delays the discovery of the next loss by a round trip.
+	mostEmpties = 64
 )
 
 // flowQueue says in which queue of its peer a flow waits.
@@ -42,7 +44,7 @@ const (
 	neededQueue           // it does not, so the flow goes first
 )
 
-// flow is the stream of entries from a leader to one follower. It ends with the leadership, or when the leader quiesces.
+// flow is the stream of entries from a leader to one follower. It ends with the leadership, or in quiesceFlows.
 //
 // INVARIANT(flow): start <= acked <= sent <= offered.
 type flow struct {
@@ -60,7 +62,13 @@ type flow struct {
 	checkAt time.Duration // when a check may be repeated; 0: none has followed the last entries
 	queue   flowQueue
 	silent  bool // nothing is sent until the follower responds
+
+	// A rejection names only an index. If entries were sent again, it may belong to an empty append from before that.
+	empties uint8 // unanswered empty appends behind the last entries
+	stale   uint8 // those ahead of them
 }
+
+func (f *flow) noteEmpty() { f.empties = min(f.empties+1, mostEmpties) }
 
 func (f *flow) owes() bool { return f.sent < f.offered }
 
@@ -76,6 +84,12 @@ func (f *flow) restart(at uint64) {
 	f.start, f.acked, f.sent, f.offered, f.checkAt, f.silent = at, at, at, at, 0, false
 }
 
+// suspend gives up the flow's share of the window until the follower responds. It keeps the position.
+func (f *flow) suspend() {
+	f.release(f.bytes)
+	f.silent = true
+}
+
 // noteSent puts the entries that follow sent into flight.
 func (f *flow) noteSent(ents []raftpb.Entry, now time.Duration) {
 	if f.bytes == 0 {
@@ -86,10 +100,12 @@ func (f *flow) noteSent(ents []raftpb.Entry, now time.Duration) {
 	f.peer.bytes += size
 	f.sent += uint64(len(ents))
 	f.offered, f.checkAt = max(f.offered, f.sent), 0
+	f.stale, f.empties = f.empties, 0
 }
 
 // noteAcked takes entries out of flight. It counts them at the average size, which saves a record of each message.
 func (f *flow) noteAcked(index uint64) {
+	f.stale, f.empties = 0, 0
 	if index <= f.acked {
 		return
 	}
@@ -141,6 +157,29 @@ func (rw *replicaWorker) endFlows() {
 		f.restart(0)
 	}
 	rw.flows = nil
+}
+
+// quiesceFlows frees the flows of a leader that quiesces, except those with entries in flight. Their follower's support has
+// lapsed, but a congested link causes that too, and still delivers the entries.
+func (rw *replicaWorker) quiesceFlows() {
+	for link := &rw.flows; *link != nil; {
+		if f := *link; f.acked < f.sent {
+			f.suspend()
+			link = &f.next
+		} else {
+			f.restart(0)
+			*link = f.next
+		}
+	}
+}
+
+// suspendFlows suspends the flows that have waited for any response since before a time.
+func (rw *replicaWorker) suspendFlows(since time.Duration) {
+	for f := rw.flows; f != nil; f = f.next {
+		if f.bytes > 0 && f.heard < since {
+			f.suspend()
+		}
+	}
 }
 
 // peerWindow bounds what the leaders of one worker have in flight to one store.
@@ -214,6 +253,7 @@ func (c *flowControl) offer(r *replica, m *raftpb.Message) bool {
 	f.read = 0
 	if len(m.Entries) == 0 {
 		if !f.owes() {
+			f.noteEmpty()
 			return true
 		}
 	} else {
@@ -248,6 +288,8 @@ func (c *flowControl) post(f *flow, ents []raftpb.Entry) {
 	})
 	if len(ents) > 0 {
 		f.noteSent(ents, c.w.now)
+	} else {
+		f.noteEmpty()
 	}
 }
 
@@ -259,7 +301,7 @@ func (c *flowControl) noteResponse(r *replica, m *raftpb.Message) {
 	}
 	f.heard, f.silent = c.w.now, false
 	if m.Reject {
-		f.noteRejected(m)
+		c.noteRejected(f, m)
 	} else if m.Type == raftpb.MsgAppResp {
 		f.noteAcked(m.Index)
 	}
@@ -267,17 +309,25 @@ func (c *flowControl) noteResponse(r *replica, m *raftpb.Message) {
 }
 
 // noteRejected restarts the flow, unless the rejection is stale: one loss causes the rejection of all appends behind it.
-func (f *flow) noteRejected(m *raftpb.Message) {
+func (c *flowControl) noteRejected(f *flow, m *raftpb.Message) {
 	rn, current := f.r.worker.rn, false
 	rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if id == f.to {
 			current = m.Index == pr.Next-1 || pr.State == tracker.StateReplicate && m.Index > pr.Match
 		}
 	})
+	checked, stale := m.Index == f.sent && f.checkAt != 0, f.stale > 0
+	if stale {
+		f.stale--
+	} else if f.empties > 0 {
+		f.empties--
+	}
 	switch {
 	case current:
 		f.restart(0)
-	case m.Index == f.sent && f.checkAt != 0:
+	case checked && stale:
+		c.post(f, nil) // if the earlier appends were lost, this was the response to a check after all
+	case checked:
 		// Raft knows nothing of the check, and would repeat its lost probe only after the next heartbeat. A response without a
 		// context confirms no read, and the rejection marks the follower as active anyway.
 		f.restart(0)
@@ -378,13 +428,11 @@ func (c *flowControl) tick() {
 		return
 	}
 	since := w.now - time.Duration(silentElections*cfg.ElectionTick)*cfg.Tick
-	for _, r := range w.awake { // a leader wakes if a live follower lags
-		for f := r.worker.flows; f != nil; f = f.next {
-			if f.bytes > 0 && f.heard < since {
-				f.release(f.bytes)
-				f.silent = true
-			}
-		}
+	for _, r := range w.awake {
+		r.worker.suspendFlows(since)
+	}
+	for _, s := range w.steady.list {
+		s.r.worker.suspendFlows(since)
 	}
 }
 

@@ -124,6 +124,47 @@ func TestEntriesThatAreLostUnnoticedAreSentAgain(t *testing.T) {
 	}
 }
 
+func TestAProbeInFlightIsNotRepeated(t *testing.T) {
+	for name, disturb := range map[string]func(c *cluster, early []raftwire.RaftMessage){
+		"after a late rejection": func(c *cluster, early []raftwire.RaftMessage) { c.nodes[3].store.Step(early) },
+		"after a lapse of support": func(c *cluster, _ []raftwire.RaftMessage) {
+			c.nodes[3].paused, c.nodes[3].mute = true, true
+			c.until("the leader quiesces", c.nodes[1].store.replicas.lookup(7).quiesced.Load)
+			c.nodes[3].paused, c.nodes[3].mute = false, false
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCluster(t, 3, nil)
+			c.create(desc(7, "", "", 1, 2, 3))
+			c.ticks(10)
+			var empty []raftwire.RaftMessage
+			copies := 0
+			c.nodes[1].filter(func(m *raftwire.RaftMessage) bool {
+				switch {
+				case m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp:
+					return true
+				case len(m.Msg.Entries) == 0:
+					empty = append(empty, *m)
+				default:
+					copies++
+				}
+				return false
+			})
+			c.put(7, "a", "1") // the first copy is lost
+			c.until("empty appends follow", func() bool { return len(empty) >= 3 })
+			c.nodes[3].store.Step(empty[:1]) // its rejection starts the probe
+			c.ticks(4)
+			disturb(c, empty[1:3])
+			c.ticks(20)
+			if copies != 2 {
+				t.Errorf("the entry was sent %d times, want the lost copy and one probe", copies)
+			}
+			c.nodes[1].filter(nil) // the probe is lost too
+			c.everywhere(7, "a", "1")
+		})
+	}
+}
+
 func TestAShardWhoseCommitNeedsThePeerGoesFirst(t *testing.T) {
 	l := newBacklog(t, false)
 	l.stop(l.nodes[2])

@@ -85,7 +85,7 @@ func (r *replica) releaseBuffers() {
 	// mayQuiesce has seen that these are empty.
 	rw.writes, rw.unbound, rw.pending, rw.tracked, rw.asked, rw.calls = nil, nil, nil, nil, nil, nil
 	rw.reads, rw.indexes, rw.sending, rw.catching, rw.reports = nil, nil, nil, nil, nil
-	rw.endFlows()
+	rw.quiesceFlows()
 }
 
 func nilIfEmpty[T any](s []T) []T {
