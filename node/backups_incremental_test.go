@@ -140,6 +140,14 @@ func testIncrementalBackupsMissNothing(t *testing.T) {
 	}
 	rng.Shuffle(len(events), func(i, j int) { events[i], events[j] = events[j], events[i] })
 	write(600)
+	eventually(t, "the batch is resolved", func(ctx context.Context) error { // rows that it writes later count as changed
+		for _, p := range c.procs {
+			if resp, err := p.admin().ListLocks(ctx, &pb.ListLocksRequest{}); err != nil || len(resp.Locks) > 0 {
+				return errPending
+			}
+		}
+		return nil
+	})
 	caughtUp(t, c.procs)
 	backUp("the first writes")
 	for _, event := range events {
