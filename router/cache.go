@@ -29,6 +29,7 @@ func (e *entry) forget(store base.StoreID) { e.leader.CompareAndSwap(uint64(stor
 //
 // INVARIANT(overlap): no two entries overlap. Of two descriptors that do, the one with the newer epoch stays: it knows
 // of a split or merge that the other does not. Gaps are normal; they are filled by the Directory.
+// TestCacheKeepsTheNewestOfWhatOverlapsInAnyOrderOfArrival tests this.
 type cache struct {
 	mu struct {
 		sync.RWMutex

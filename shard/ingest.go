@@ -21,6 +21,8 @@ import (
 //
 // INVARIANT(staged): for each ingest entry with rows in a replica's log, the store has its set, or the shard's stamp has
 // reached its version. Stamps never fall, so in that case the entry is applied already or will be refused.
+// TestAnIngestionCommitsOnlyOnceAQuorumHasTheTables tests that the set comes before the entry, and
+// TestAllReplicasMayCrashBeforeTheyApplyAnIngestion tests that it is kept.
 
 const (
 	ingestName = "ingest into"

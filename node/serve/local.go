@@ -191,7 +191,7 @@ func (r *localRead) respond(buf []byte) {
 // row, so a goroutine that has finished a read takes the next one.
 //
 // INVARIANT: while reads wait, a goroutine has been started that has not taken a read yet. So no read waits for another one, even
-// if that one waits for the disk.
+// if that one waits for the disk. TestNoLocalReadWaitsForAnother tests this.
 type readQueue struct {
 	running sync.WaitGroup
 

@@ -579,7 +579,9 @@ func putRun(r *run) {
 // shard, and is not safe for concurrent use.
 //
 // INVARIANT(applied): state.Index is the index of the last entry whose effects went into a batch.
+// TestCutsAndCrashesDoNotShow tests this.
 // INVARIANT(stamp): state.Stamp is at least the version of every value of the shard.
+// TestStampsRiseWhateverTheLeadersClockDoes tests this for writes.
 type Machine struct {
 	engine *engine.Engine
 	desc   *base.Descriptor

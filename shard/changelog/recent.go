@@ -36,6 +36,8 @@ const (
 //
 // INVARIANT(recent): a change that is committed after a segment has pinned the rows is in that segment or a later one, or a
 // skip in one of them covers its key, or its key is in keyspaceRows and leftOut is set.
+// TestAPastBeginsAfterASkipAndCountsRemovalsThatItsRowsMayShow tests the first two cases, and
+// TestChangesOfKeyspacesAreLeftOutAndTheirRowsHaveNoPast tests the third.
 //
 // A store without writes has no segment and no timer. Recent is safe for concurrent use. A nil Recent keeps nothing.
 type Recent struct {

@@ -183,7 +183,7 @@ const maxPending = 16 << 10
 
 // list holds the numbered items that one peer has not acknowledged yet.
 // list is what one peer has yet to acknowledge, numbered. INVARIANT(list): items[i] has number first + i, and numbers
-// never repeat within a life.
+// never repeat within a life. TestHintsArriveInOrderAndOnceUnderFaults tests this.
 type list struct {
 	items []Group
 	first uint64 // number of items[0], or of the next item

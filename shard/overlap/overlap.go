@@ -28,6 +28,7 @@ import (
 // Disk tracks how much of a replica's Raft log is durable. The zero value describes a replica with no write in flight.
 //
 // INVARIANT(prefix): while syncs > 0, the entries up to durable are on disk as raft has them.
+// TestNoCrashTakesAnythingBack tests this.
 type Disk struct {
 	durable uint64 // means nothing while syncs is 0: then the whole log is durable, whatever a snapshot has made of it
 	syncs   int

@@ -11,6 +11,8 @@
 //   - before they are read from Pebble;
 //   - before a batch or an ingestion changes the records of their shard in Pebble, because a later drain would undo that change.
 //
+// TestLateRecordsAreNeverMissedAndNeverComeBack in package engine tests all three cases.
+//
 // The lock order is wal.Log.Commits, Records.commits, Records.mu. The package never syncs, and never decodes a value.
 package late
 

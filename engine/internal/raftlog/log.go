@@ -27,6 +27,7 @@ import (
 // Bounds. The first and last index are kept in memory, so that no read seeks over the tombstones of truncated entries.
 //
 // INVARIANT(log): entries first..last exist without a gap, first-1 is the truncated index, applied >= first-1.
+// TestACrashAroundTruncationLeavesALogThatStartsAtOrBelowWhatIsApplied in package engine tests this.
 type Log struct {
 	logs  *Logs
 	shard base.ShardID

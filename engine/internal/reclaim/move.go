@@ -22,6 +22,7 @@ import (
 // A move is invisible to readers. It therefore needs no record in the write-ahead log, and views, caches and trackers are not told.
 //
 // INVARIANT(move): no commit and no ingestion comes between the read of a row and its write (S5).
+// TestMovingRowsChangesNoRow in package engine tests this.
 const (
 	// moveRows and moveBytes bound one move, during which commits wait.
 	moveRows, moveBytes = 256, 256 << 10

@@ -5,7 +5,7 @@
 // closes the gates of its rows and drops the rows, then makes its write visible, and then calls End. A reader that misses gets a
 // Ticket with the gate's version before its look-up, and Put admits the row only if the gate has not been closed since. So a
 // reader that has seen one change of a batch never sees an older row of that batch. All commits and ingestions follow this
-// protocol.
+// protocol. TestReadersNeverMeetARowOlderThanAnotherOfItsBatch in package engine tests this for commits.
 //
 // While the cache has free space, it admits a row at the first miss. A full cache admits a row at the second miss, so that reads
 // scattered over a large store neither evict hot rows nor create garbage.

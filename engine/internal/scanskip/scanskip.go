@@ -24,6 +24,7 @@ import (
 // INVARIANT: an iterator that was opened after the gap [lo, hi) was learned has no key in that range. A writer shortens the gaps
 // that contain its keys before its write becomes visible, and a scan looks for gaps after it has opened its iterator. A scan
 // ignores gaps that were learned after it opened its iterator, because their keys may have been deleted in between.
+// TestAWriteShortensAGapAlsoWhileTheGapIsBeingLearned tests this.
 //
 // A scan finds a gap in a past state of the database. So the scan registers a Watch before it opens its iterator, and waits for
 // the writers that may not have seen the Watch. Writers are counted in two alternating turns, as in read-copy-update. Later

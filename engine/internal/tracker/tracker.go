@@ -32,6 +32,7 @@ import (
 // INVARIANT(tracked): take two views that were both opened after Track returned. If a row differs between them, then Written
 // includes the row once the second view is open. Data changes only by commits and ingestions, which register their keys before
 // the keys become visible. Track waits for the writers that may have missed the new tracker.
+// TestATrackerWaitsForWritersThatHaveMissedIt tests the wait, and TestATrackerMissesNoWrite in package engine tests the commits.
 type WriteTracker struct {
 	set      *Set
 	span     wire.Span

@@ -11,4 +11,5 @@
 // data (witness.go). The package never retries a sync, and never reports a batch as durable after a failure.
 //
 // INVARIANT(wal): the log is durable at least as far as Pebble's tables are (rule D1).
+// TestNoTableIsWrittenBeforeTheLogIsDurable in package engine tests this.
 package wal

@@ -184,6 +184,7 @@ func (s *delta) dropChanges(from replicaSource, now time.Duration) {
 // totals holds the latest state of every local replica, and maintains the sums over them incrementally.
 //
 // INVARIANT(sums): digest, replicas and leaders match all, and loads has the load of every leader that has any load.
+// TestReportsFindChangesThatTheStoreDidNotAnnounce tests the count of leaders only.
 type totals struct {
 	all               map[base.ShardID]*replicaReport
 	digest            plan.Digest
