@@ -404,6 +404,7 @@ func (c *flowControl) serveNext(p *peerWindow, queue flowQueue) int64 {
 	}
 	defer c.w.recoverFault(r)
 	ents, err := r.worker.log.Entries(f.sent+1, f.offered+1, s.cfg.MaxSizePerMsg)
+	// An error is no fault: the cache may have dropped entries whose batch this pass has not committed yet.
 	if err != nil || s.space.sparesFull(r, p.store) {
 		f.restart(0)
 		return 0

@@ -179,6 +179,12 @@ func TestAShardWhoseCommitNeedsThePeerGoesFirst(t *testing.T) {
 func TestAWindowIsFreedWithoutAcknowledgements(t *testing.T) {
 	for name, end := range map[string]func(*cluster){
 		"the follower is silent": func(*cluster) {},
+		"the follower is removed": func(c *cluster) {
+			c.removed(7, 3)
+			if n := c.nodes[1].store.workers[0].flows.windowOf(3).bytes; n > 0 {
+				c.t.Errorf("%d bytes still count as in flight", n)
+			}
+		},
 		"the leader has stopped": func(c *cluster) {
 			s := c.nodes[1].store
 			s.faults.fault(s.replicas.lookup(7), "for the test", nil)

@@ -511,6 +511,9 @@ func (w *worker) takeConfResults(r *replica) {
 		w.publishRole(r)
 		r.leaseDesc.Store(ruled)
 		w.releaseRemoved(r, gone) // the lease does not count them any more
+		for _, p := range gone {
+			rw.restartFlow(uint64(p.replica)) // no acknowledgement will free its share of the window
+		}
 	}
 	if rw.confs == 0 {
 		w.advance(r)
