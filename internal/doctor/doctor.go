@@ -159,8 +159,8 @@ func answers(n *Node) Result {
 	case n.Error != "" && n.ID == 0:
 		return result(Warn, "start the node, or leave the address out of `--endpoints`", "%s", n.Error)
 	case n.Error != "":
-		remedy := fmt.Sprintf("start the node, for example with `systemctl start shardd`; if it is permanently lost, run `shardctl "+
-			"nodes remove %s --dead`", n)
+		remedy := fmt.Sprintf("start the node, for example with `systemctl start shardd`; if it is permanently lost and the "+
+			"others have a quorum, run `shardctl nodes remove %s --dead`", n)
 		return result(Bad, cmp.Or(n.WayOut, remedy), "at %s: %s", n.Address, n.Error)
 	case verdict.TLSCause(n.DirectError) != "":
 		return result(Bad, verdict.TLSRemedy, "only through %s; at %s: %s", n.Relay, n.Address, n.DirectError)

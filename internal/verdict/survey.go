@@ -134,5 +134,5 @@ func QuorumRemedy(silent []string) string {
 	}
 	return fmt.Sprintf("There is no response from %s: start each node that is down, or repair the network. A node that you cannot reach "+
 		"may still be serving. Only if the data there is permanently lost, read docs/runbooks/quorum-loss.md and run "+
-		"`shardctl unsafe recover-quorum --failed %s --dry-run`.", strings.Join(silent, " and "), strings.Join(silent, ","))
+		"`shardctl unsafe recover-quorum --failed %s --dry-run`.", strings.Join(silent, ", "), strings.Join(silent, ","))
 }

@@ -31,7 +31,7 @@ func Meta(lastReport, now, reportInterval time.Duration, isolated func() error, 
 	case lastReport == 0:
 		return Fail("the meta shard's leader has not answered yet: %v", cmp.Or(isolated(), errors.New(remedy)))
 	case age > cutOffAfter+reportInterval && !knowsALeader():
-		return Fail("this node is cut off: the meta shard's leader has not answered it for %s, and it hears no other leader: %s",
+		return Fail("this node is cut off, or its peers are down: the meta shard's leader has not answered it for %s, and it hears no other leader: %s",
 			age.Round(time.Second), remedy)
 	case age > metaSilence+reportInterval:
 		r := Fail("the meta shard's leader has not answered for %s: %s", age.Round(time.Second), remedy)

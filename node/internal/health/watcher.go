@@ -93,14 +93,18 @@ func (w *Watcher) judge(st *pb.ClusterStatusResponse, err error) (r Result, only
 	case st.ShardsCreating > 0:
 		return Fail("%d shards are still being created", st.ShardsCreating), false
 	case st.Nodes[at].ShardsBehind > 0:
-		return Fail("%d shards wait for this node to catch up, or for the repair of the node that it replaces; stop no other node. "+
+		return Fail("this node has not caught up with %d of the shards; stop no other node. "+
 			"`shardctl health` and `shardctl balance status` show the progress", st.Nodes[at].ShardsBehind), false
 	}
 	own := st.Nodes[at]
 	mayReplace := w.Empty && own.Commission == "" && own.Draining == placement.DrainNone.String() && st.ShardsUnderReplicated > 0
 	for _, c := range st.Findings {
-		if c.Name == verdict.NodeToSpare && !c.Ok {
-			return Fail("%s", c.Detail), !mayReplace
+		switch {
+		case c.Name != verdict.NodeToSpare || c.Ok:
+		case mayReplace:
+			return Fail("%s. The replicas of a node that is down are replaced after down-after, or when it is removed", c.Detail), false
+		default:
+			return Fail("%s", c.Detail), true
 		}
 	}
 	return Pass("ok"), false

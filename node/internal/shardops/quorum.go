@@ -127,7 +127,7 @@ func (or *Orphans) CheckQuorums() error {
 		what += fmt.Sprintf(" (%d with a faulted replica here)", faulted)
 	}
 	return fmt.Errorf("this node sees no quorum for %s: it cannot reach %s. Either they are down, or this node is cut off; "+
-		"`shardctl health` tells which, and what to do", what, strings.Join(names, " and "))
+		"`shardctl health` asks them directly", what, strings.Join(names, " and "))
 }
 
 // logQuorums logs the result of CheckQuorums whenever that result changes.
