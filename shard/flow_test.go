@@ -180,7 +180,9 @@ func TestAWindowIsFreedWithoutAcknowledgements(t *testing.T) {
 	for name, end := range map[string]func(*cluster){
 		"the follower is silent": func(*cluster) {},
 		"the follower is removed": func(c *cluster) {
-			c.removed(7, 3)
+			c.mustChange(7, demote(3))
+			c.until("the joint configuration ends", func() bool { return !isJoint(c.nodes[1].store.replicas.lookup(7).desc.Load()) })
+			c.mustChange(7, remove(3))
 			if n := c.nodes[1].store.workers[0].flows.windowOf(3).bytes; n > 0 {
 				c.t.Errorf("%d bytes still count as in flight", n)
 			}
