@@ -46,7 +46,7 @@ type gauge struct {
 	process uint64
 	at      [numLanes]time.Duration // when they arrived
 	lowest  time.Duration
-	delays  [3]time.Duration // of the last pings of the bulk lane; a lossy link delays only some
+	delays  [numLanes][3]time.Duration // of the last pings; a lossy link delays only some
 	vitals  []byte
 }
 
@@ -68,9 +68,9 @@ func (g *gauges) pinged(in *inbound, sent time.Duration, tail []byte) {
 	}
 	p.lowest = min(now-sent, p.lowest+(now-max(p.at[bulkLane], p.at[controlLane]))/driftShare)
 	p.at[in.lane] = now
-	if in.lane == bulkLane {
-		p.delays = [...]time.Duration{now - sent - p.lowest, p.delays[0], p.delays[1]}
-	} else if len(tail) > 0 {
+	d := &p.delays[in.lane]
+	d[0], d[1], d[2] = now-sent-p.lowest, d[0], d[1]
+	if in.lane == controlLane && len(tail) > 0 {
 		p.vitals = tail
 	}
 }
@@ -99,7 +99,7 @@ func (t *Transport) Reception(from base.StoreID) Reception {
 		return Reception{}
 	}
 	overdue := now - p.at[bulkLane] - t.cfg.PingInterval
-	return Reception{Vitals: p.vitals, Delay: max(slices.Max(p.delays[:]), overdue)}
+	return Reception{Vitals: p.vitals, Delay: max(slices.Max(p.delays[bulkLane][:]), slices.Max(p.delays[controlLane][:]), overdue)}
 }
 
 // open makes a lane connect although it has nothing to send.

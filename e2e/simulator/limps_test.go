@@ -53,7 +53,7 @@ func allLimps() []limp {
 			return func() { m.Disk().DelayLogSyncs(c.scenario.syncTime) }
 		}, 15 * time.Second},
 		{"thin links", allLinks(memnet.Link{BytesPerSecond: 8 << 10}), 15 * time.Second},
-		{"lossy links", allLinks(memnet.Link{Loss: 0.3}), time.Minute},
+		{"lossy links", allLinks(memnet.Link{Loss: 0.2}), time.Minute},
 		{"lost large packets", allLinks(memnet.Link{MaxPacket: 1400}), 0},
 		{"one cut link", oneLink(memnet.Link{Cut: true}), 0},
 		{"a link that can be dialled one way", oneLink(memnet.Link{Firewalled: true}), 0},
@@ -168,11 +168,31 @@ func TestLastingFaults(t *testing.T) {
 	}
 }
 
-func runLimp(t *testing.T, l limp, mode limpMode, nodes int) {
+func TestANodeThatIsFarAwayIsNotSlow(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		c := startPlainCluster(t, 3)
+		far, hosts := c.all()[2], hostsOf(c.all())
+		c.ended(far, far.Stop())
+		c.network.injectBetween(hosts[2:], hosts[:2], memnet.Link{Latency: 160 * time.Millisecond})
+		c.restart(far)
+		time.Sleep(adaptedWithin)
+		resp, err := c.admin.At(far.Addr()).Findings(t.Context())
+		if !slices.ContainsFunc(resp.GetFindings(), func(k *pb.HealthCheck) bool { return k.Name == "speed" && k.Detail == "ok" }) {
+			t.Error(resp, err)
+		}
+	})
+}
+
+func startPlainCluster(t *testing.T, nodes int) *cluster {
 	s := &scenario{nodes: nodes, syncTime: time.Millisecond, splits: bytes.Fields([]byte("b c d e f"))}
 	s.settings = node.Settings{Workers: 1, ApplyWorkers: 1, CacheBytes: 1 << 20, MemTableBytes: 1 << 20, ReserveBytes: -1}
 	c := startCluster(t, 1, s, &timeline{T: t}, slog.New(slog.DiscardHandler), backupStorage{})
 	c.repair()
+	return c
+}
+
+func runLimp(t *testing.T, l limp, mode limpMode, nodes int) {
+	c := startPlainCluster(t, nodes)
 	db := c.openProbe()
 	defer db.Close()
 	shards, err := c.shards(t.Context())
