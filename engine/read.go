@@ -72,7 +72,7 @@ func (e *Engine) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
 }
 
 // Pin pins the current rows, which costs as much as opening an iterator. The engine releases all pins when it closes, and when
-// it reclaims space on request, for lack of space, or on an idle store.
+// it reclaims space on request, for lack of space, or on an idle store. It releases the oldest pins if they keep too many memtables.
 func (e *Engine) Pin() *Pin { return e.pins.Pin(e.reader) }
 
 // KeptBytes returns the size of the files that only open views and iterators still need.

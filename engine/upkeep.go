@@ -68,6 +68,7 @@ type storeFollower struct {
 func (f storeFollower) Follow(m *pebble.Metrics) {
 	f.sizes.Follow(m)
 	f.e.releaseCostlyPins(m)
+	f.e.limitPinnedMemTables(m, f.sizes)
 }
 
 // releaseCostlyPins releases the pins before their files bring the disk to the low threshold. Compactions can rewrite a small store

@@ -2,6 +2,7 @@ package read
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -23,7 +24,7 @@ type Pin struct {
 type Pins struct {
 	mu     sync.Mutex
 	reader *Reader
-	held   map[*Pin]struct{}
+	held   []*Pin // the oldest first
 	closed bool
 }
 
@@ -39,10 +40,7 @@ func (s *Pins) Pin(r *Reader) *Pin {
 		p.released.Store(true)
 		return p
 	}
-	if s.held == nil {
-		s.reader, s.held = r, make(map[*Pin]struct{})
-	}
-	s.held[p] = struct{}{}
+	s.reader, s.held = r, append(s.held, p)
 	return p
 }
 
@@ -50,9 +48,20 @@ func (s *Pins) Pin(r *Reader) *Pin {
 func (s *Pins) ReleaseAll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for p := range s.held {
-		p.releaseLocked()
+	for len(s.held) > 0 {
+		s.held[0].releaseLocked()
 	}
+}
+
+// ReleaseOldest releases one pin, and returns false if there is none.
+func (s *Pins) ReleaseOldest() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.held) == 0 {
+		return false
+	}
+	s.held[0].releaseLocked()
+	return true
 }
 
 // Close releases all pins, and prevents new ones.
@@ -77,7 +86,7 @@ func (p *Pin) releaseLocked() {
 	if p.released.Swap(true) {
 		return
 	}
-	delete(p.pins.held, p)
+	p.pins.held = slices.DeleteFunc(p.pins.held, func(other *Pin) bool { return other == p })
 	if !p.pins.reader.state.PebbleDead() { // its locks may be held for ever
 		_ = p.it.Close() // it has read nothing, so it has no error
 	}

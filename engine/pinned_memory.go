@@ -1,0 +1,21 @@
+package engine
+
+import (
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/compactsched"
+)
+
+// leastMemTableLimit keeps tiny memtables from ending pins whose memory does not matter.
+const leastMemTableLimit = 32 << 20
+
+// limitPinnedMemTables releases the oldest pins while the memtables take too much memory. Each pin keeps all memtables of its instant,
+// so during fast writes the pins would together keep several times as many as Pebble itself. Pebble takes the memory of memtables from
+// the block cache, so they cost nothing extra up to its size.
+func (e *Engine) limitPinnedMemTables(m *pebble.Metrics, s *sizes) {
+	const recycled = 1
+	limit := uint64(max(s.mostCache, (compactsched.MaxMemTables+recycled)*s.memTable.Most, leastMemTableLimit))
+	for m.MemTable.Size+m.MemTable.ZombieSize > limit && e.pins.ReleaseOldest() {
+		m = e.db.Metrics()
+	}
+}
