@@ -85,7 +85,12 @@ func check(t *testing.T, err error) {
 // withDefaults merges values into those of the chart, as Helm does.
 func withDefaults(t *testing.T, text string) values {
 	t.Helper()
-	all, err := readValues("chart")
+	return withDefaultsOf(t, "chart", text)
+}
+
+func withDefaultsOf(t *testing.T, chart, text string) values {
+	t.Helper()
+	all, err := readValues(chart)
 	check(t, err)
 	var given values
 	check(t, yaml.UnmarshalStrict([]byte(text), &given))
@@ -283,6 +288,17 @@ volumeClaimTemplates:
 	names := append([]string{o.set.Name, o.budget.Name, o.job.Name}, slices.Sorted(maps.Keys(o.services))...)
 	if want := []string{"shardd", "shardd", "shardd-init", "shardd", "shardd-client"}; !slices.Equal(names, want) {
 		t.Errorf("the objects are called %q, want %q", names, want)
+	}
+}
+
+// Hazard: with --reuse-values, Helm takes the defaults of the installed chart instead of ours.
+func TestAnUpgradeMayReuseTheValuesOfARelease(t *testing.T) {
+	for _, text := range []string{`{}`, `{replicas: 5, securityContext: {readOnlyRootFilesystem: false}, networkPolicy: {clients: []}}`} {
+		reused := withDefaultsOf(t, "testdata/0.3.0", text)
+		install(t, firstInstall, reused)
+		if want := withDefaults(t, text); !reflect.DeepEqual(reused, want) {
+			t.Errorf("%s: _defaults.tpl gives\n%v, want\n%v", text, reused, want)
+		}
 	}
 }
 

@@ -1,8 +1,5 @@
 {{/* Rejects values that are out of range or contradict each other. The schema of a released chart rejects unknown names and wrong types. */}}
 {{- define "shardd.check" }}
-{{- if not (hasKey .Values "serviceAccount") }}
-  {{- fail "the defaults of this chart are missing: upgrade with --reset-then-reuse-values instead of --reuse-values" }}
-{{- end }}
 {{- $name := include "shardd.name" . }}
 {{- if not (regexMatch "^[a-z]([a-z0-9-]{0,50}[a-z0-9])?$" $name) }}
   {{- fail (printf "%q cannot name a StatefulSet and a Service: set fullnameOverride to at most 52 lower-case letters, digits and hyphens that begin with a letter" $name) }}

@@ -1,3 +1,4 @@
+{{- include "shardd.addDefaults" . -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,3 +1,4 @@
+{{- include "shardd.addDefaults" . -}}
 {{- /*
 The Job is not a hook, because "helm install --wait" runs hooks only once the pods are ready, and they become ready only once the Job
 has run. Its pod template is immutable, so each upgrade gets a Job with a new name. The image has no shell, so each command has a

@@ -1,3 +1,4 @@
+{{- include "shardd.addDefaults" . -}}
 {{- if .Values.podMonitor.enabled }}
 {{- $name := include "shardd.name" . -}}
 apiVersion: monitoring.coreos.com/v1

@@ -1,3 +1,4 @@
+{{- include "shardd.addDefaults" . -}}
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,3 +1,4 @@
+{{- include "shardd.addDefaults" . -}}
 {{- if .Values.serviceAccount.create -}}
 apiVersion: v1
 kind: ServiceAccount

@@ -1,3 +1,4 @@
+{{- include "shardd.addDefaults" . -}}
 {{- include "shardd.check" . }}
 {{- $selector := include "shardd.selector" . }}
 {{- $files := include "shardd.files" . | trim -}}
