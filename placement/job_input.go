@@ -120,6 +120,8 @@ type JobInput struct {
 	VoterDown                 base.StoreID
 	// TargetFault says why the replica on the node To has stopped for good. It is empty unless that is known.
 	TargetFault string
+	// SourceFault is the same for the node From.
+	SourceFault string
 	// Trouble says why the last attempt at the present step failed. It is only shown to people.
 	Trouble string
 	Limits  Limits

@@ -149,7 +149,7 @@ func (w faultyNode) Shard(ctx context.Context, id base.ShardID) (*placement.Shar
 
 func (w faultyNode) Fault(_ context.Context, _ base.ShardID, replica base.ReplicaDesc) string {
 	if replica.Store == w.on {
-		return "its records are damaged"
+		return base.KeptAside + "it has more entries"
 	}
 	return ""
 }
@@ -161,8 +161,9 @@ func TestAJobDoesNotKeepItsShardLockedForAFaultedReplica(t *testing.T) {
 		why  string
 	}{
 		"the learner of a move": {
-			placement.JobSpec{Kind: placement.JobMove, Shard: 2, From: 1, To: 4}, 4, "on n4 stopped before it was ready (its records are damaged)",
+			placement.JobSpec{Kind: placement.JobMove, Shard: 2, From: 1, To: 4}, 4, "on n4 stopped before it was ready (kept aside: it has more",
 		},
+		"the source of a move":         {placement.JobSpec{Kind: placement.JobMove, Shard: 2, From: 2, To: 4}, 2, "would discard the replica"},
 		"a voter that a removal needs": {placement.JobSpec{Kind: placement.JobRemoveReplica, Shard: 2, From: 2}, 3, "down: n3"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -65,8 +65,8 @@ func Damage(eng *engine.Engine, stoppedReplicas int) Result {
 			"If a shard has no other replica, overwrite, delete or restore those rows, which the process log names")
 	}
 	if stoppedReplicas > 0 {
-		says = append(says, fmt.Sprintf("%d replicas have stopped: wait for the placement driver to replace them, or remove "+
-			"them and add them again", stoppedReplicas))
+		says = append(says, fmt.Sprintf("%d replicas have stopped: `shardctl why SHARD` says whether the placement driver "+
+			"can replace them", stoppedReplicas))
 	}
 	if len(files) > 0 {
 		says = append(says, "If damage comes back and other nodes have the same shards, replace the disk and start the node on an "+
