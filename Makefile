@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: demo build test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
+.PHONY: demo build test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-degraded bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
 
 # These three targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -90,6 +90,9 @@ bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a C
 
 bench-failover: ## time until puts succeed again after a kill, on slow nodes with 8,192 shards; needs the right to create cgroups; about 3 minutes
 	cd bench/peers && go run . failover $(ARGS)
+
+bench-degraded: ## service while one node is slow or half connected, beside etcd; as root, with iproute2 and nftables; about 25 minutes
+	cd bench/peers && go run . degraded $(ARGS)
 
 bench-big: ## YCSB A and C on eight times the memory, beside etcd; needs the right to create cgroups; about 12 minutes and 25 GiB of disk
 	cd bench/peers && go run . big $(ARGS)

@@ -12,6 +12,7 @@
 //	peers overload                 goodput of puts as the offered load rises above the capacity
 //	peers priority                 latency of small puts beside a bulk import, and of gets beside full scans
 //	peers failover                 time until puts succeed again after one of three slow nodes is killed
+//	peers degraded                 service while one of three nodes is slow or half connected, beside etcd
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
 //
 // A repeat of a system is one fresh cluster, one load and a fixed number of updates; then its cells follow one another.
@@ -33,7 +34,7 @@ func main() {
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
 	root.AddCommand(scaleCommand(), keyspacesCommand())
-	root.AddCommand(overloadCommand(), priorityCommand(), failoverCommand())
+	root.AddCommand(overloadCommand(), priorityCommand(), failoverCommand(), degradedCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		os.Exit(1)

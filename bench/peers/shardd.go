@@ -24,6 +24,7 @@ type sharddCluster struct {
 	flags  []string
 	etcd   []string // the address of each node's etcd port, if they have one
 	env    []string // added to the environment of the nodes
+	hosts  network
 	secure *credentials
 }
 
@@ -58,7 +59,7 @@ func (c sharddCluster) start(ctx context.Context) (_ *system, err error) {
 		return nil, err
 	}
 	nodes := len(c.ports) / 2
-	s := &system{name: "shardd", endpoints: slices.Clone(c.ports[:nodes]), http: slices.Clone(c.ports[nodes:]), env: c.env}
+	s := &system{name: "shardd", endpoints: slices.Clone(c.ports[:nodes]), http: slices.Clone(c.ports[nodes:]), env: c.env, hosts: c.hosts}
 	for i := range nodes {
 		data := fmt.Sprintf("%s/n%d", c.dir, i)
 		args := []string{"start", "--data-dir", data, "--listen", s.endpoints[i], "--http", s.http[i]}
