@@ -86,8 +86,13 @@ func (c *cluster) tryLimp(l limp, mode limpMode, members []*member, db *client.D
 		on, settle = 7*time.Second, 2*adaptedWithin
 	case besideDead:
 		settle, limit = 0, l.withinIfNeeded
-		c.ended(members[2], members[2].Crash(100, 0))
-		defer c.restart(members[2])
+		dead := members[2]
+		if limit == 0 {
+			dead, settle, limit = members[len(members)-1], adaptedWithin, failoverWithin
+			shards = withQuorum(shards, m, dead)
+		}
+		c.ended(dead, dead.Crash(100, 0))
+		defer c.restart(dead)
 	}
 	faults.Go(func() {
 		for ; ctx.Err() == nil; ctxutil.Sleep(ctx, 2*time.Second) {
@@ -134,6 +139,15 @@ func (c *cluster) tryLimp(l limp, mode limpMode, members []*member, db *client.D
 	}
 }
 
+// withQuorum returns the meta shard, and the shards that do not have replicas on both of two nodes.
+func withQuorum(shards []*pb.ShardInfo, a, b *member) []*pb.ShardInfo {
+	return slices.DeleteFunc(slices.Clone(shards), func(s *pb.ShardInfo) bool { return s != shards[0] && a.holds(s) && b.holds(s) })
+}
+
+func (m *member) holds(s *pb.ShardInfo) bool {
+	return slices.ContainsFunc(s.GetReplicas(), func(r *pb.ReplicaInfo) bool { return r.GetNodeId() == m.id.Load() })
+}
+
 // readThrough has a node forward a read to the leader of each shard.
 func (c *cluster) readThrough(ctx context.Context, m *member, shards []*pb.ShardInfo) error {
 	conn, err := grpc.NewClient("passthrough:///"+m.Addr(), grpc.WithContextDialer(c.machines.Dial),
@@ -157,7 +171,7 @@ func TestLastingFaults(t *testing.T) {
 		for i, l := range allLimps() {
 			for _, mode := range []limpMode{alone, flapping, besideDead} {
 				usual := nodes == 3 && (mode == alone || mode == besideDead && i == 0)
-				if mode == besideDead && l.withinIfNeeded == 0 || !usual && os.Getenv("SHARDD_E2E") != "long" {
+				if !usual && os.Getenv("SHARDD_E2E") != "long" {
 					continue
 				}
 				t.Run(fmt.Sprintf("%s, %s, %d nodes", l.name, mode, nodes), func(t *testing.T) {
@@ -184,7 +198,7 @@ func TestANodeThatIsFarAwayIsNotSlow(t *testing.T) {
 }
 
 func startPlainCluster(t *testing.T, nodes int) *cluster {
-	s := &scenario{nodes: nodes, syncTime: time.Millisecond, splits: bytes.Fields([]byte("b c d e f"))}
+	s := &scenario{nodes: nodes, keyspace: true, syncTime: time.Millisecond, splits: bytes.Fields([]byte("b c d e f"))}
 	s.settings = node.Settings{Workers: 1, ApplyWorkers: 1, CacheBytes: 1 << 20, MemTableBytes: 1 << 20, ReserveBytes: -1}
 	c := startCluster(t, 1, s, &timeline{T: t}, slog.New(slog.DiscardHandler), backupStorage{})
 	c.repair()
