@@ -35,6 +35,8 @@ import (
 // stepDuringSync steps (R1).
 //
 // INVARIANT(applied): applied never exceeds the index of the last committed batch of the state machine.
+//
+// states.go checks these.
 type replica struct {
 	store *Store
 	shard base.ShardID

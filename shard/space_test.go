@@ -437,3 +437,17 @@ func TestAFullDiskHelpsWhereAnotherReplicaHasStopped(t *testing.T) {
 		return c.ask(wire.OpPut, 7, "anewer", "3").Code == wire.OK
 	})
 }
+
+func TestAnEarlierLackOfSpaceDoesNotDelayAHandOver(t *testing.T) {
+	c, lead := liveShard(t, nil)
+	lead.store.SetSpace(engine.SpaceLow)
+	c.until("it is handed over", func() bool { n := c.leader(7); return n != nil && n != lead })
+	lead.store.SetSpace(engine.SpaceOK)
+	c.outcome(c.transfer(c.leader(7), 7, lead.id))
+	c.until("it is back", func() bool { return c.leader(7) == lead })
+	lead.store.PauseLeading(true)
+	c.ticks(5 * lead.store.cfg.ElectionTick)
+	if c.leader(7) == lead {
+		t.Error("the store still leads")
+	}
+}

@@ -126,6 +126,8 @@ func (w *worker) check(r *replica) {
 func (w *worker) brokenInvariant(r *replica) string {
 	rw := &r.worker
 	switch {
+	case w.store.workerOf(r.shard) != w:
+		return "only its own worker visits a replica"
 	case rw.disposed() && (r.lease.Load() != nil || r.lead.Load().leads):
 		return "a disposed replica serves nobody"
 	case rw.disposed() && len(rw.writes)+len(rw.pending)+len(rw.reads) > 0:
@@ -150,6 +152,8 @@ func (w *worker) brokenInvariant(r *replica) string {
 		return "the change that a leader has proposed is in its log"
 	case !rw.flowsAreSound():
 		return "flows count the entries that a leader has in flight"
+	case r.applied.Load() > r.appliedState().Index:
+		return "the applied index follows the committed batch"
 	case r.applied.Load() > r.commit.Load():
 		return "only committed entries are applied"
 	}

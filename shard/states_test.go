@@ -61,4 +61,11 @@ func TestStatesThatDoNotFitTogetherAreFound(t *testing.T) {
 		}
 		*rw = sound
 	}
+	if got := (&worker{store: s}).brokenInvariant(r); !strings.Contains(got, "own worker") {
+		t.Errorf("another worker: %q", got)
+	}
+	defer r.applied.Store(r.applied.Add(1) - 1)
+	if got := w.brokenInvariant(r); !strings.Contains(got, "committed batch") {
+		t.Errorf("an index that is not applied: %q", got)
+	}
 }

@@ -516,7 +516,10 @@ func (x *transfers) endYield(r *replica) {
 func (x *transfers) shed(r *replica, ticks int) {
 	rw, s := &r.worker, x.w.store
 	rw.shedWait -= ticks
-	paused := s.paused.Load()
+	paused, pausedWait := s.paused.Load(), 3*s.cfg.ElectionTick
+	if paused { // the longer wait of an earlier lack of space does not count
+		rw.shedWait = min(rw.shedWait, pausedWait)
+	}
 	if rw.transfer != nil || rw.shedWait > 0 || !paused && (s.space.level() == engine.SpaceOK || !s.space.hasRoom(r.desc.Load())) ||
 		rw.rn.BasicStatus().RaftState != raft.StateLeader {
 		return
@@ -524,7 +527,7 @@ func (x *transfers) shed(r *replica, ticks int) {
 	// If room is short on every store, leaderships must not go round in circles.
 	rw.shedWait = 60 * s.cfg.ElectionTick
 	if paused {
-		rw.shedWait = 3 * s.cfg.ElectionTick
+		rw.shedWait = pausedWait
 		if st := rw.rn.BasicStatus(); st.Commit < rw.leading.shed {
 			x.w.stepDown(r, &st)
 			return
