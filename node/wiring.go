@@ -112,7 +112,7 @@ func (m *member) wireStore() (err error) {
 	})
 	m.fitness = fitness.New(fitness.Config{
 		Self: m.self, Peers: m.store.PeerStores, Links: m.transport, SyncTime: n.eng.SyncTime, OnSyncTimes: m.store.SetSyncTimes,
-		OnChange: m.updateLeading, Clock: m.clock, Logger: log,
+		OnChange: m.updateLeading, Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	return nil
 }

@@ -135,12 +135,12 @@ groups:
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddfullshard
 
       - alert: SharddSlowNode
-        expr: avg_over_time(shardd_node_failed_check{check="speed"}[5m]) > 0.25
+        expr: avg_over_time(shardd_node_slow[5m]) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is slow or half connected"
-          description: "The disk, the CPU or the links of {{ $labels.instance }} are much worse than those of its peers, so it has given up its leaderships. `shardctl health` says which."
+          summary: "{{ $labels.instance }} has {{ $labels.cause }}"
+          description: "{{ $labels.instance }} has given up its leaderships because of {{ $labels.cause }}. `shardctl health` shows the measurement."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddslownode
 
       - alert: SharddSlowDisk

@@ -79,7 +79,7 @@ tests:
   - name: a slow node
     interval: 1m
     input_series:
-      - {series: 'shardd_node_failed_check{job="shardd", instance="n1", check="speed"}', values: '0x10 1x60'}
+      - {series: 'shardd_node_slow{job="shardd", instance="n1", cause="a slow disk"}', values: '0x10 1x60'}
     promql_expr_test:
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
         eval_time: 30m

@@ -12,14 +12,18 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/transport"
 )
 
 const (
 	interval = time.Second
+	cpuProbe = 20 * time.Millisecond
 	// A node rests until it has been well for firstRest. That time doubles with each relapse, up to longestRest. A node that has
 	// been well for twice longestRest starts over.
 	firstRest   = 15 * time.Second
@@ -43,8 +47,9 @@ type Config struct {
 	// OnChange is called when the node begins or ends a rest.
 	OnChange func()
 
-	Clock  clock.Clock
-	Logger *slog.Logger
+	Clock      clock.Clock
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
 }
 
 // Verdict is what a node thinks of itself.
@@ -56,6 +61,7 @@ type Verdict struct {
 // symptom is one reason for a rest. Its score rises by two in each interval that shows it, and falls by one in each other. So a fault
 // that comes and goes adds up too.
 type symptom struct {
+	cause string // for the metric
 	find  func(*picture) string
 	after int // intervals in a row after which it counts
 	score int
@@ -64,6 +70,7 @@ type symptom struct {
 // Monitor judges one node. Its methods are safe for concurrent use.
 type Monitor struct {
 	cfg     Config
+	slow    *prometheus.GaugeVec
 	verdict atomic.Pointer[Verdict]
 	picture atomic.Pointer[picture]
 
@@ -77,9 +84,13 @@ type Monitor struct {
 // New returns a Monitor. It measures nothing before Run.
 func New(cfg Config) *Monitor {
 	m := &Monitor{cfg: cfg, symptoms: []symptom{
-		{find: (*picture).slowLinks, after: 6}, {find: (*picture).halfConnected, after: 5},
-		{find: (*picture).slowCPU, after: 10}, {find: (*picture).slowDisk, after: 10},
+		{cause: "slow links", find: (*picture).slowLinks, after: 6},
+		{cause: "a cut link", find: (*picture).halfConnected, after: 5},
+		{cause: "a slow disk", find: (*picture).slowDisk, after: 10},
+		{cause: "a slow CPU", find: (*picture).slowCPU, after: 5}, // the last one found counts, and this one causes the others
 	}}
+	m.slow = promutil.With(cfg.Registerer).GaugeVec("shardd_node_slow",
+		"1 while the named cause makes this node much slower than its peers, otherwise 0.", "cause")
 	m.verdict.Store(&Verdict{})
 	m.picture.Store(&picture{own: &vitals{}})
 	return m
@@ -95,11 +106,21 @@ func (m *Monitor) MayLead(id base.StoreID) bool { return m.picture.Load().mayLea
 func (m *Monitor) Run(ctx context.Context) {
 	for late := time.Duration(0); ctx.Err() == nil; {
 		m.step(m.cfg.Clock.Boot(), late)
-		wait := clock.NextAligned(interval)
-		due := time.Now().Add(wait)
-		ctxutil.Sleep(ctx, wait)
-		late = min(max(time.Since(due), 0), interval) // one long pause must not count for many intervals
+		late = 0
+		// A CPU limit stops a process for the same part of each period, which an aligned timer may always miss. Further timers would
+		// wake an idle node, so they run only while something is slow.
+		if m.picture.Load().own.delayed() {
+			late = min(lateness(ctx, cpuProbe), lateness(ctx, cpuProbe))
+		}
+		late = max(late, lateness(ctx, clock.NextAligned(interval)))
 	}
+}
+
+// lateness sleeps, and returns how much longer that took than it should. One long pause must not count for many intervals.
+func lateness(ctx context.Context, wait time.Duration) time.Duration {
+	due := time.Now().Add(wait)
+	ctxutil.Sleep(ctx, wait)
+	return min(max(time.Since(due), 0), interval)
 }
 
 func (m *Monitor) step(now, late time.Duration) {
@@ -136,6 +157,7 @@ func (m *Monitor) measure(late time.Duration) *picture {
 }
 
 func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
+	var cause string
 	for i := range m.symptoms {
 		s := &m.symptoms[i]
 		found := s.find(p)
@@ -145,7 +167,14 @@ func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
 		}
 		s.score = min(s.score+2, 2*s.after)
 		if s.score == 2*s.after {
-			v.Fault = found
+			v.Fault, cause = found, s.cause
+		}
+	}
+	for _, s := range m.symptoms {
+		if s.cause == cause {
+			m.slow.WithLabelValues(s.cause).Set(1)
+		} else {
+			m.slow.WithLabelValues(s.cause).Set(0)
 		}
 	}
 	if v.Fault != "" {

@@ -80,6 +80,7 @@ func TestOnlyTheNodeAtFaultRests(t *testing.T) {
 		{"two slow disks", "", "12", "disk", func(w *world) { w.sync[1], w.sync[2] = slow, slow }},
 		{"a slow disk beside a dead node", "", "1", "disk", func(w *world) { w.sync[1], w.delay[2][0], w.delay[0][2] = slow, silent, silent }},
 		{"a slow CPU", "1", "1", "CPU", func(w *world) { w.late[1] = slow }},
+		{"a slow CPU that delays everything", "1", "1", "CPU", func(w *world) { w.late[1], w.sync[1], w.delay[0][1] = slow, slow, slow }},
 		{"everything is slow", "", "", "", func(w *world) { w.sync[0], w.late[0], w.delay[0][0] = slow, slow, slow }},
 		{"slow sending", "1", "1", "MTU", func(w *world) { w.delay[1][0] = slow }},
 		{"slow receiving", "1", "1", "MTU", func(w *world) { w.delay[0][1] = slow }},

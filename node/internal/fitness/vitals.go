@@ -31,6 +31,11 @@ type vitals struct {
 	delays  map[base.StoreID]time.Duration // of the link from each peer
 }
 
+// delayed reports whether a link that works has a delay which a slow CPU would explain.
+func (v *vitals) delayed() bool {
+	return slices.ContainsFunc(slices.Collect(maps.Values(v.delays)), func(d time.Duration) bool { return d > cpuLimit && d < silent })
+}
+
 // encode returns uvarints: flags, sync, cpu, the number of peers, and the id and delay of each. Times are in milliseconds. A later
 // release may append more.
 func (v *vitals) encode() (b []byte) {
