@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 // baselineWithin is how long a cluster without clients and faults may take to give up what it has held for them.
@@ -90,6 +91,7 @@ func (c *cluster) checkNodeAtRest(m *member, replicas float64, liveBytes int) er
 	}
 	// The write-ahead log keeps up to 15 segments, and each level of Pebble may hold a version of a row.
 	limit := float64(4*liveBytes) + 4*float64(c.scenario.settings.MemTableBytes) + 1<<20
+	limit += min(gauges["shardd_shard_log_bytes"], replicas*defaults.LogFloorBytes) // the probes of a trial stay in the Raft logs
 	if got := gauges["shardd_engine_disk_used_bytes"]; got > limit {
 		err = errors.Join(err, fmt.Errorf("it uses %.0f bytes of disk, want at most %.0f", got, limit))
 	}

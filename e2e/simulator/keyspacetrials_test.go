@@ -48,6 +48,9 @@ func (s *simulation) tryFullDisks() {
 	defer s.archive.excuseImages()()
 	s.keyspace.AbandonLockOnFullDisks(func() {
 		percent := pick[uint64](s.keyspace.dice, 50, 20)
+		if s.scenario.settings.NoLeases { // nothing commits then below disk-critical; see docs/howto/disk-space.md
+			percent = 50
+		}
 		s.timeline.Logf("the free space of all disks is %d %% of the low threshold", percent)
 		for _, m := range s.all() {
 			m.Disk().SetFree(freespace.LeastLow * percent / 100)
