@@ -388,7 +388,7 @@ func testARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
 	problem := func(what, want string, p *proc, failed ...uint64) {
 		t.Helper()
 		plan, err := ask(p, "plan", "", failed...)
-		if err != nil || plan.PlanToken != "" || !strings.Contains(strings.Join(plan.Problems, "\n"), want) {
+		if err != nil || plan.PlanToken != "" || len(plan.Shards) > 0 || !strings.Contains(strings.Join(plan.Problems, "\n"), want) {
 			t.Errorf("%s: %v %v, want %q", what, plan, err, want)
 		}
 		if _, err := ask(p, "start", "x", failed...); status.Code(err) != codes.FailedPrecondition {
@@ -396,6 +396,7 @@ func testARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
 		}
 	}
 	problem("a live node", "is alive, it answers", ps[0], ids[1])
+	problem("a live majority", "is alive, it answers", ps[0], ids[1], ids[2])
 	problem("the node itself", "is alive, it is the node that received this request", ps[0], ids[0])
 	problem("an unknown node", "not known to any node", ps[0], 99)
 	ps[2].kill(50, seed)

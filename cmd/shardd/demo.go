@@ -301,6 +301,11 @@ func newDemoCluster(ctx context.Context, dir string, count int, etcdListen strin
 	b, err := userfile.Read(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
+		// The demo would load and rearrange a real cluster that it finds there.
+		if found, _ := fs.Glob(os.DirFS(dir), "node[1-9]/*"); len(found) > 0 {
+			return nil, cli.Usagef("%s has files, but %s is missing, so they may not be a demo's: give another --data-dir",
+				filepath.Join(dir, filepath.Dir(found[0])), path)
+		}
 	case err != nil:
 		return nil, err
 	default:

@@ -153,7 +153,7 @@ func (s *salvage) report(err error) error {
 		return err
 	}
 	if s.doubts > 0 {
-		return cli.Fail(engine.ExitCorrupt, "Load the rows with `shardctl import`, then check the keys that are in doubt.",
+		return cli.Fail(engine.ExitCorrupt, "Load the rows into a new cluster with `shardctl import`, then check the keys that are in doubt.",
 			"salvaged %s, with %s of keys in doubt", cli.Count(s.rows, "row"), cli.Count(s.doubts, "range"))
 	}
 	_, err = fmt.Fprintf(s.c.ErrOrStderr(), "salvaged %s; nothing is in doubt\n", cli.Count(s.rows, "row"))

@@ -48,14 +48,16 @@ func diskSpace(_ *Cluster, n *Node) Result {
 
 func fileSystem(_ *Cluster, n *Node) Result {
 	const move = "stop the node, move its data directory to a local ext4 or XFS volume, and run `shardd start --data-dir DIR`"
+	// The directory may vanish when its container stops.
+	replace := fmt.Sprintf("add a node with a persistent volume, and run `shardctl nodes decommission %s --wait` before you stop this one", n)
 	d := n.Report.GetDisk()
 	switch fs := d.GetFileSystem(); {
 	case fs == "":
 		return unknown()
 	case fs == "tmpfs" || fs == "ramfs":
-		return result(Bad, move, "%s keeps the data in memory: a reboot loses it", fs)
+		return result(Bad, replace, "%s keeps the data in memory: a reboot loses it", fs)
 	case fs == "overlay":
-		return result(grade(true, len(d.GetUnsafeOptions()) > 0), move, "%s: the data is lost with the container",
+		return result(grade(true, len(d.GetUnsafeOptions()) > 0), replace, "%s: the data is lost with the container",
 			strings.Join(append([]string{fs}, d.GetUnsafeOptions()...), ", "))
 	case len(d.GetUnsafeOptions()) > 0:
 		return result(Bad, "run `mount -o remount,barrier MOUNTPOINT`, and remove the unsafe option from /etc/fstab",

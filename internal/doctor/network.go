@@ -84,7 +84,7 @@ func latency(_ *Cluster, n *Node) Result {
 	trip, election := micros(worst.GetRoundTripMicros()), n.electionTimeout()
 	tick := (2 * trip).Round(time.Millisecond)
 	return result(grade(10*trip > election, 2*trip > election),
-		fmt.Sprintf("if the nodes are really that far apart, restart all of them with `shardd start --tick %s --election-ticks 10 "+
+		fmt.Sprintf("if the nodes are really that far apart, restart one at a time with `shardd start --tick %s --election-ticks 10 "+
 			"--lease-support %s`", tick, 8*tick),
 		"longest round trip %s, to n%d; election timeout %s", trip, worst.GetNodeId(), election)
 }

@@ -66,7 +66,8 @@ func unsafeSettings(_ *Cluster, n *Node) Result {
 	if len(found) == 0 {
 		return result(OK, "", "none")
 	}
-	return result(Warn, "restart the node with `shardd start "+strings.Join(flags, " ")+"`", "%s", strings.Join(found, "; "))
+	return result(Warn, "restart the node with `shardd start "+strings.Join(flags, " ")+"`, one node at a time",
+		"%s", strings.Join(found, "; "))
 }
 
 // driverSettings judges what was set for the whole cluster with `shardctl balance`, which overrides the settings of the nodes.
@@ -147,7 +148,8 @@ func differingSettings(c *Cluster) (out []Result) {
 			odd = append(odd, g.nodes...)
 		}
 		out = append(out, result(grade(true, slices.Contains(timingSettings, name)),
-			fmt.Sprintf("restart %s with `shardd start --%s=%s`", strings.Join(odd, " "), name, groups[0].value), "%s is %s", name, describe(groups)))
+			fmt.Sprintf("restart %s with `shardd start --%s=%s`, one node at a time", strings.Join(odd, " "), name, groups[0].value),
+			"%s is %s", name, describe(groups)))
 	}
 	switch {
 	case len(out) > 0:

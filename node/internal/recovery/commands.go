@@ -47,11 +47,12 @@ func (r *Recoverer) prepare(ctx context.Context, failed []base.StoreID, giveUpDa
 	}
 	g := r.takeSurvey(ctx, failed, nil, 0)
 	g.in.GiveUpDamaged = giveUpDamaged
-	plan := planner.Make(g.in)
 	resp := &pb.RecoverQuorumResponse{Problems: g.problems, FailedNodes: numbers(failed)}
-	if len(g.problems) == 0 { // the plan's problems are meaningless after an incomplete survey
-		resp.Problems = plan.Problems
+	if len(g.problems) > 0 { // a plan from an incomplete survey would announce losses that may not exist
+		return g, resp, nil
 	}
+	plan := planner.Make(g.in)
+	resp.Problems = plan.Problems
 	for i := range plan.Shards {
 		resp.Shards = append(resp.Shards, planShard(&plan.Shards[i]))
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/jobs"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 func newNodes(o *env.Conn) *cobra.Command {
@@ -108,12 +109,30 @@ decommission".` + jobs.Help,
 		Args: cobra.ExactArgs(1),
 	}
 	c.Flags().BoolVar(&replicas, "replicas", false, "move the replicas as well as the leaders")
+	c.PostRun = func(c *cobra.Command, _ []string) {
+		if !replicas && !o.JSON() {
+			warnIfNoNodeToSpare(o, c)
+		}
+	}
 	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
 		node, err := env.NodeID(c, o, args[0])
 		if err != nil {
 			return nil, err
 		}
 		return &sharddv1.JobSpec{Kind: admin.KindDrain, FromNode: node, Replicas: replicas}, nil
+	})
+}
+
+// warnIfNoNodeToSpare follows a drain, which succeeds even if a quorum still needs the drained node's replicas.
+func warnIfNoNodeToSpare(o *env.Conn, c *cobra.Command) {
+	_ = o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error { // the drain has succeeded in any case
+		st, err := a.ClusterStatus(ctx)
+		for _, check := range st.GetFindings() {
+			if check.GetName() == verdict.NodeToSpare && !check.GetOk() {
+				c.PrintErrln("warning: run `shardctl health` before you stop the node:", render.Printable(check.GetDetail()))
+			}
+		}
+		return err
 	})
 }
 

@@ -36,7 +36,10 @@ func newBench(o *env.Conn) *cobra.Command {
 		Short: "Run the YCSB core workloads A to F",
 		Long: `Run the YCSB core workloads A to F, with the request distributions, key names, record sizes and property names of the
 published benchmark. "load" inserts the records, and "run" runs the workload's operations on them. "splits" prints the
-keys that divide the records evenly into shards.`,
+keys that divide the records evenly into shards.
+
+The records overwrite keys that consist of "user" and digits, and stay afterwards. In a cluster with other data, pass
+-p table=bench, which puts them below the prefix "bench:".`,
 		Example: `  shardctl bench ycsb splits --shards 16 | shardctl init a:7400 b:7400 c:7400 --splits-file -
   shardctl bench ycsb load --workload a --records 100000 --threads 64
   shardctl bench ycsb run --workload a --records 100000 --threads 64 --duration 1m

@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -82,7 +83,8 @@ func newDel(o *env.Conn) *cobra.Command {
 		Long: `Delete a key. The command succeeds even if the key does not exist.
 
 With --prefix, the command deletes all keys that begin with KEY. It works shard by shard, so an error may leave some of
-the keys. An empty KEY matches every key, so the command then asks for confirmation unless you pass --yes.`,
+the keys. An empty KEY matches every key, so the command then asks for confirmation unless you pass --yes. On a
+terminal, it also asks before it deletes the prefix of a keyspace.`,
 		Example: "  shardctl del greeting\n  shardctl del user/ --prefix",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -93,6 +95,11 @@ the keys. An empty KEY matches every key, so the command then asks for confirmat
 			if prefix && len(key) == 0 && !yes {
 				question := "This removes every key of the cluster at " + o.Endpoints[0] + "."
 				if err := env.AskPhrase(c, question, "remove everything", "--yes"); err != nil {
+					return err
+				}
+			}
+			if name := base.KeyspaceOfRange(key, base.PrefixEnd(key)); prefix && name != "" && !yes && env.CanAsk(c.InOrStdin()) {
+				if err := env.AskPhrase(c, "This removes all data of the keyspace "+name+", if there is one.", name, "--yes"); err != nil {
 					return err
 				}
 			}

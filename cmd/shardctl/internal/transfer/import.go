@@ -132,8 +132,8 @@ has stays as it is.`,
 					return cmp.Or(im.done.end(o.JSON()), err)
 				}
 				err = o.Explain(ctx, err)
-				if e := new(cli.Error); errors.As(err, &e) && im.stored > 0 {
-					e.Next = fmt.Sprintf("All rows up to line %d are stored. To resume, pass --from-line %d.", im.stored, im.stored+1)
+				if im.stored > 0 {
+					err = advise(err, "All rows up to line %d are stored. To resume, pass --from-line %d.", im.stored, im.stored+1)
 				}
 				return err
 			})

@@ -252,8 +252,8 @@ func (im *keyspaceImport) load(ctx context.Context, o *env.Conn, a *admin.Client
 		done.keyspace, err = target.Finish(ctx)
 	}
 	if err != nil {
-		return nil, advise(o.Explain(ctx, err), "Keyspace %s serves nothing until an import has finished. Repeat the command to start "+
-			"over, or remove the keyspace with `shardctl keyspace delete %[1]s`.", im.keyspace)
+		return nil, advise(o.Explain(ctx, err), "`shardctl keyspace show %s` says whether the import has finished. If not, repeat the "+
+			"command to start over, or remove the keyspace with `shardctl keyspace delete %[1]s`.", im.keyspace)
 	}
 	return done, nil
 }
