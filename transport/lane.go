@@ -76,6 +76,9 @@ type lane struct {
 		stopped bool
 		up      *link
 		lost    map[group]struct{} // reported lost, and no append accepted on a live link since
+
+		endedAt   time.Time // of the last link; zero if its process has been reached again
+		endedWith uint64    // that process
 	}
 	said string // last state that was logged; owned by run
 }
@@ -362,6 +365,12 @@ func (l *lane) say(state string, attrs ...any) bool {
 func (l *lane) setUp(k *link) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if old := l.mu.up; old != nil {
+		l.mu.endedAt, l.mu.endedWith = time.Now(), old.peer.process
+	}
+	if k != nil && k.peer.process == l.mu.endedWith {
+		l.mu.endedAt = time.Time{}
+	}
 	l.mu.up = k
 	if k == nil {
 		l.metrics().links.Dec()

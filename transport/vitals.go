@@ -111,3 +111,13 @@ func (l *lane) open() {
 		ctxutil.Poke(l.wake)
 	}
 }
+
+// LostWithin reports whether the control lane to a store has broken within d, and has not reached the same process again.
+func (t *Transport) LostWithin(s base.StoreID, d time.Duration) (lost bool) {
+	t.eachLane(s, func(l *lane) {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		lost = lost || l.kind == controlLane && time.Since(l.mu.endedAt) <= d
+	})
+	return lost
+}

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -22,6 +24,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
 )
 
@@ -246,4 +249,19 @@ func (s *simulation) tryRollingUpdate(d dice, db *client.DB, shards []*pb.ShardI
 		}
 		s.result.Faults["trial: "+how+" in a rolling update"]++
 	}
+}
+
+func TestACrashLeavesNoNodeToSpareAtOnce(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		c := startPlainCluster(t, 3)
+		c.await("the cluster can spare a node", rejoinedWithin, c.canSpareANode)
+		m := c.all()[2]
+		c.ended(m, m.Crash(0, 0))
+		synctest.Wait()
+		if c.canSpareANode(t.Context()) == nil {
+			t.Error("the cluster can still spare a node")
+		}
+		c.restart(m)
+		c.await("the cluster can spare a node again", rejoinedWithin, c.canSpareANode)
+	})
 }

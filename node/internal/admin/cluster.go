@@ -2,8 +2,10 @@ package admin
 
 import (
 	"context"
+	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -28,6 +30,7 @@ type Cluster struct {
 	Recoverer  *recovery.Recoverer
 	Self       cluster.Self
 	Gate       *clusterversion.Gate
+	LostWithin func(base.StoreID, time.Duration) bool // see transport.Transport
 }
 
 func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
@@ -43,6 +46,7 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 		AccessVersion: s.Authorizer.Version(),
 	}
 	account, policy := health.NewAccount(nodes), s.Policy.Cached()
+	account.DoubtLost(s.LostWithin)
 	for after := []byte(nil); ; {
 		page, next, err := s.Dir.ListShards(ctx, after, listPage)
 		if err != nil {

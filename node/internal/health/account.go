@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
@@ -18,6 +19,7 @@ import (
 type Account struct {
 	nodes     map[base.StoreID]*pb.NodeInfo
 	byAddress map[string][]*pb.NodeInfo
+	doubted   map[base.StoreID]bool
 	members   int // the nodes that are meant to hold replicas
 
 	refusing, fragile, short, stopped NameList
@@ -40,6 +42,15 @@ func NewAccount(nodes []*pb.NodeInfo) *Account {
 		a.byAddress[n.Address] = append(a.byAddress[n.Address], n)
 	}
 	return a
+}
+
+// DoubtLost must precede Add. It makes the account not count on the nodes whose connection has broken since their last report. Such a
+// node may have crashed, or may even run again with replicas that lag.
+func (a *Account) DoubtLost(lostWithin func(base.StoreID, time.Duration) bool) {
+	a.doubted = make(map[base.StoreID]bool)
+	for id, n := range a.nodes {
+		a.doubted[id] = lostWithin(id, time.Duration(n.LastSeenMs+1)*time.Millisecond)
+	}
 }
 
 // among turns a set of positions in a descriptor into a predicate on stores.
@@ -82,7 +93,9 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 	}
 	caughtUp := among(d, st.CaughtUpAt)
 	for _, r := range d.Replicas {
-		remains := func(s base.StoreID) bool { return s != r.Store && caughtUp(s) && a.nodes[s].GetUnhealthy() == "" }
+		remains := func(s base.StoreID) bool {
+			return s != r.Store && caughtUp(s) && !a.doubted[s] && a.nodes[s].GetUnhealthy() == ""
+		}
 		takesPuts := func(o base.ReplicaDesc) bool {
 			return remains(o.Store) && a.nodes[o.Store].GetDiskLevel() != engine.SpaceLow.String()
 		}
