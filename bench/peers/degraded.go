@@ -31,6 +31,7 @@ const healthySeconds = 5
 type degradedConfig struct {
 	config        // Duration and Warmup are those of a peak rate
 	Sizes         []int
+	AlwaysLimit   bool
 	Lasts         time.Duration
 	Quota, Period time.Duration
 }
@@ -47,6 +48,7 @@ func degradedCommand() *cobra.Command {
 	f.IntSliceVar(&cfg.Sizes, "shards", []int{16, 1024, 0}, "numbers of shards; 0 stands for etcd")
 	f.DurationVar(&cfg.Lasts, "lasts", 30*time.Second, "time under load after the fault begins")
 	f.DurationVar(&cfg.Duration, "duration", 4*time.Second, "measured time of a peak rate")
+	f.BoolVar(&cfg.AlwaysLimit, "always-limit", false, "apply the CPU limit from the start, and not only to the peak rates of updates")
 	f.DurationVar(&cfg.Quota, "quota", 3*time.Millisecond, "CPU time that a node may use in each period")
 	f.DurationVar(&cfg.Period, "period", 10*time.Millisecond, "period of the CPU limit")
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start, to try a setting; repeatable")
@@ -128,10 +130,14 @@ func sizeName(shards int) string {
 }
 
 func (cfg degradedConfig) heading() string {
-	text := fmt.Sprintf("%s. Three nodes, each with %s of CPU time in %s, and YCSB A at half the healthy peak rate for %s. One run each. "+
+	when := " for the rates of updates"
+	if cfg.AlwaysLimit {
+		when = ""
+	}
+	text := fmt.Sprintf("%s. Three nodes, each with %s of CPU time in %s%s. YCSB A at half the healthy peak rate for %s, one run each. "+
 		"A cell has the time until no request fails and p99 is within twice the healthy one, and the peak rate of updates as a share of "+
 		"that with the node dead. Beside a dead node, it has the time until all shards have taken a write.\n\n| one node has |",
-		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Lasts)
+		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, when, cfg.Lasts)
 	for _, shards := range cfg.Sizes {
 		text += " " + sizeName(shards) + " |"
 	}
@@ -206,6 +212,9 @@ func (t *trial) measureService(ctx context.Context, c *faultyCluster, f fault, l
 	note("p99 of each second in ms, with ! for a failure, at %.0f requests a second: %v, and with the fault %v",
 		t.Offered, seconds[:before], seconds[before:])
 
+	if err := c.limitAll(); err != nil {
+		return err
+	}
 	if t.Updates, err = peakRate(ctx, c.system, "update", c.cfg.config); err != nil {
 		return err
 	}

@@ -38,7 +38,7 @@ func faults() []fault {
 			return nil
 		}},
 		{name: "disk", title: "syncs of 300 ms", syncTime: 300 * time.Millisecond},
-		{name: "cpu", title: "a tenth of its CPU time", inject: func(c *faultyCluster) error { return c.limit(victim, 10*c.cfg.Period) }},
+		{name: "cpu", title: "a tenth of the CPU limit", inject: func(c *faultyCluster) error { return c.limit(victim, 10*c.cfg.Period) }},
 		{name: "thin", title: "links of 2 Mbit/s", inject: onAllLinks(func(n network, from, to int) error { return n.throttle(from, to, 2) })},
 		{name: "lossy", title: "10 % of packets lost", inject: dropping("numgen random mod 100 < 10")},
 		{name: "mtu", title: "large packets lost", inject: dropping("meta length > 1400")},
@@ -50,14 +50,14 @@ func faults() []fault {
 	}
 }
 
-// faultyCluster is a cluster whose nodes each have a host and a CPU limit. Without the limit, a dead node would leave its CPU time to
-// the others, which no machine does.
+// faultyCluster is a cluster whose nodes each have a host.
 type faultyCluster struct {
 	*system
-	cfg    degradedConfig
-	net    network
-	syncs  *slowSyncs // nil unless the fault needs it
-	groups []*harness.Cgroup
+	cfg     degradedConfig
+	net     network
+	syncs   *slowSyncs // nil unless the fault needs it
+	groups  []*harness.Cgroup
+	limited [clientHost]bool
 }
 
 // start starts and loads Shardd with so many shards, or etcd for 0. The caller must close c, also after an error.
@@ -86,8 +86,19 @@ func (c *faultyCluster) start(ctx context.Context, binary, dir string, shards in
 			return err
 		}
 	}
-	for i := range c.procs {
-		err = errors.Join(err, c.limit(i, c.cfg.Period))
+	if c.cfg.AlwaysLimit {
+		return c.limitAll()
+	}
+	return nil
+}
+
+// limitAll gives a CPU limit to each node that has none. Otherwise a dead node would leave its CPU time to the others, which no
+// machine does.
+func (c *faultyCluster) limitAll() (err error) {
+	for i, p := range c.procs {
+		if p.Running() && !c.limited[i] {
+			err = errors.Join(err, c.limit(i, c.cfg.Period))
+		}
 	}
 	return err
 }
@@ -107,7 +118,7 @@ func (c *faultyCluster) limit(i int, period time.Duration) error {
 	if err != nil {
 		return err
 	}
-	c.groups = append(c.groups, g)
+	c.groups, c.limited[i] = append(c.groups, g), true
 	return g.Add(c.procs[i])
 }
 
