@@ -197,6 +197,25 @@ func TestANodeThatIsFarAwayIsNotSlow(t *testing.T) {
 	})
 }
 
+func TestBalanceGivesNoLeadersToASlowDiskThatQuorumsNeed(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		c := startPlainCluster(t, 3)
+		slow, dead := c.all()[1], c.all()[2]
+		leadersAfter := func(d time.Duration) float64 {
+			time.Sleep(d)
+			gauges, err := slow.gauges()
+			c.must("metrics", err)
+			return gauges["shardd_shard_leaders"]
+		}
+		slow.Disk().DelayLogSyncs(300 * time.Millisecond)
+		before := leadersAfter(adaptedWithin)
+		c.ended(dead, dead.Crash(100, 0))
+		if after := leadersAfter(2 * time.Minute); before+after > 0 {
+			t.Errorf("the slow node leads %g shards beside two nodes, and %g beside one", before, after)
+		}
+	})
+}
+
 func startPlainCluster(t *testing.T, nodes int) *cluster {
 	s := &scenario{nodes: nodes, keyspace: true, syncTime: time.Millisecond, splits: bytes.Fields([]byte("b c d e f"))}
 	s.settings = node.Settings{Workers: 1, ApplyWorkers: 1, CacheBytes: 1 << 20, MemTableBytes: 1 << 20, ReserveBytes: -1}

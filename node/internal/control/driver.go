@@ -61,6 +61,8 @@ type DriverConfig struct {
 	Bootstrap func() (*placement.Bootstrap, error)
 	// EachRound is called in every round, before the planner runs. stillLeads reports whether the term is still current.
 	EachRound func(ctx context.Context, term uint64, stillLeads func() bool)
+	// SyncTime returns how long a sync takes on a node, or 0 if that is unknown.
+	SyncTime func(base.StoreID) time.Duration
 
 	Clock      clock.Clock
 	Logger     *slog.Logger

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -70,6 +71,10 @@ func (w *leadership) createJob(f *runningOperator) error {
 	return nil
 }
 
+// slowSync is the sync time of a target from which a transfer pauses writes for over a second. Balance is not worth that. A node does
+// not count as slow while quorums need it, so the planner may choose such a target.
+const slowSync = 250 * time.Millisecond
+
 // transfer runs a leader transfer.
 func (w *leadership) transfer(f *runningOperator) error {
 	ctx, cancel := context.WithTimeout(w.ctx, leaderTimeout)
@@ -78,6 +83,9 @@ func (w *leadership) transfer(f *runningOperator) error {
 		return errLostLeadership
 	}
 	w.metrics.started.WithLabelValues(f.Kind.String()).Inc()
+	if took := w.cfg.SyncTime(f.To); f.Priority == plan.Balance && took >= slowSync {
+		return fmt.Errorf("a sync takes %s on %s, so a transfer would pause writes for too long", took.Round(time.Millisecond), f.To)
+	}
 	if f.Shard == base.MetaShard {
 		w.cfg.Logger.Info("the placement driver is transferring the leadership of the meta shard",
 			"to", f.To.String(), "reason", f.Reason)

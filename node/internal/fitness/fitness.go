@@ -102,6 +102,17 @@ func (m *Monitor) Verdict() Verdict { return *m.verdict.Load() }
 // MayLead returns false for a peer that rests.
 func (m *Monitor) MayLead(id base.StoreID) bool { return m.picture.Load().mayLead(id) }
 
+// SyncTime returns the last sync time of this node or of a peer, or 0 if it is unknown.
+func (m *Monitor) SyncTime(id base.StoreID) time.Duration {
+	switch p := m.picture.Load(); {
+	case id == p.self:
+		return p.own.sync
+	case p.peers[id] != nil:
+		return p.peers[id].sync
+	}
+	return 0
+}
+
 // Run measures and judges until ctx ends.
 func (m *Monitor) Run(ctx context.Context) {
 	for late := time.Duration(0); ctx.Err() == nil; {
