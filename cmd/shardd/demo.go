@@ -306,13 +306,16 @@ func newDemoCluster(ctx context.Context, dir string, count int, etcdListen strin
 			return nil, cli.Usagef("%s has files, but %s is missing, so they may not be a demo's: give another --data-dir",
 				filepath.Join(dir, filepath.Dir(found[0])), path)
 		}
+		if err := errors.Join(os.MkdirAll(dir, 0o700), os.WriteFile(path, []byte("{}\n"), 0o644)); err != nil { // a failed start leaves files
+			return nil, err
+		}
 	case err != nil:
 		return nil, err
 	default:
 		if err := json.Unmarshal(b, &st); err != nil {
 			return nil, fmt.Errorf("%s: %w", path, err)
 		}
-		if len(st.Nodes) != count {
+		if len(st.Nodes) > 0 && len(st.Nodes) != count {
 			return nil, cli.Usagef("%s holds a demo of %d nodes: give --nodes %[2]d or another --data-dir", dir, len(st.Nodes))
 		}
 	}
