@@ -110,9 +110,13 @@ func (m *member) wireStore() (err error) {
 		Peers: m.peers, Store: m.store, Transport: m.transport, Liveness: m.liveness, Rollback: n.rollback,
 		Dial: n.cfg.Dial, ReportInterval: s.ReportInterval, OnChange: m.updateLeading, Clock: m.clock, Logger: log,
 	})
+	var onDisk func(base.StoreID, uint8)
+	if s.NoLeases {
+		onDisk = m.store.OnDisk
+	}
 	m.fitness = fitness.New(fitness.Config{
 		Self: m.self, Peers: m.store.PeerStores, Links: m.transport, SyncTime: n.eng.SyncTime, OnSyncTimes: m.store.SetSyncTimes,
-		OnChange: m.updateLeading, Clock: m.clock, Logger: log, Registerer: n.reg,
+		DiskLevel: m.store.DiskLevel, OnDisk: onDisk, OnChange: m.updateLeading, Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	return nil
 }

@@ -79,7 +79,7 @@ func (s *Store) DiskLevel() uint8 { return uint8(s.space.level()) }
 
 // answers reports whether a store is alive, as far as store liveness knows.
 func (g *space) answers(store base.StoreID) bool {
-	if store == g.self || g.live == nil {
+	if store == g.self || g.live == nil || g.live.Promise() == 0 {
 		return true
 	}
 	held := g.live.Held(store)
@@ -303,7 +303,7 @@ func (g *space) refuseEntries(r *replica, m *raftwire.RaftMessage) bool {
 		return false
 	}
 	d := r.desc.Load()
-	// Without leases leaders do not know about this disk, and a leader of the first release would go on to send writes that
+	// Without leases a leader may not know about this disk, and a leader of the first release would go on to send writes that
 	// add bytes. All other leaders send entries here only because their shard needs this replica.
 	if d == nil || g.live == nil || g.live.Promise() == 0 || !g.gate.Allows(clusterversion.V2) {
 		return true
@@ -382,7 +382,11 @@ func (g *space) refusal(reason string) wire.Answer {
 func (g *space) refuseGrowth(r *replica) (a wire.Answer, ok bool) {
 	d := r.desc.Load()
 	refuse := func(arg uint64, format string, args ...any) (wire.Answer, bool) {
-		a := g.refusal(fmt.Sprintf(format, args...) + "; reads and deletes still work")
+		reason := fmt.Sprintf(format, args...)
+		if g.live == nil || g.live.Promise() > 0 || g.hasRoom(d) { // see refuseEntries
+			reason += "; reads and deletes still work"
+		}
+		a := g.refusal(reason)
 		a.Arg = arg
 		return a, false
 	}

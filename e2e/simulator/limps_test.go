@@ -216,9 +216,12 @@ func TestBalanceGivesNoLeadersToASlowDiskThatQuorumsNeed(t *testing.T) {
 	})
 }
 
-func startPlainCluster(t *testing.T, nodes int) *cluster {
+func startPlainCluster(t *testing.T, nodes int, changes ...func(*node.Settings)) *cluster {
 	s := &scenario{nodes: nodes, keyspace: true, syncTime: time.Millisecond, splits: bytes.Fields([]byte("b c d e f"))}
 	s.settings = node.Settings{Workers: 1, ApplyWorkers: 1, CacheBytes: 1 << 20, MemTableBytes: 1 << 20, ReserveBytes: -1}
+	for _, change := range changes {
+		change(&s.settings)
+	}
 	c := startCluster(t, 1, s, &timeline{T: t}, slog.New(slog.DiscardHandler), backupStorage{})
 	c.repair()
 	return c

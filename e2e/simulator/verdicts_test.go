@@ -26,6 +26,7 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/node"
 )
 
 // The simulator compares what the cluster says about itself with what a client gets. That client is on the operator's machine, so the
@@ -263,5 +264,23 @@ func TestACrashLeavesNoNodeToSpareAtOnce(t *testing.T) {
 		}
 		c.restart(m)
 		c.await("the cluster can spare a node again", rejoinedWithin, c.canSpareANode)
+	})
+}
+
+// Hazard: clients and the etcd port's alarm wait for a leader with free space, although there is none.
+func TestLeadersKnowFullDisksWithoutLeases(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		c := startPlainCluster(t, 3, func(s *node.Settings) { s.NoLeases = true })
+		db := c.openProbe()
+		defer db.Close()
+		for _, m := range c.all() {
+			m.Disk().SetFree(lowBytes)
+		}
+		c.await("a put is refused at once", healthNotices, func(ctx context.Context) error {
+			if _, err := db.All().Put(ctx, []byte("k"), nil); !errors.Is(err, client.ErrDiskFull) || ctx.Err() != nil {
+				return fmt.Errorf("it returns %v", err)
+			}
+			return nil
+		})
 	})
 }

@@ -36,7 +36,7 @@ type Links interface {
 	SetVitals(vitals []byte, padded bool)
 }
 
-// Config has the dependencies of a Monitor. All fields are required.
+// Config has the dependencies of a Monitor. All fields but OnDisk are required.
 type Config struct {
 	Self     base.StoreID
 	Peers    func() []base.StoreID // the nodes that share a shard with this one
@@ -44,6 +44,10 @@ type Config struct {
 	SyncTime func() time.Duration
 	// OnSyncTimes receives the sync times of this node and of the peers that it hears, and may keep the map.
 	OnSyncTimes func(map[base.StoreID]time.Duration)
+	// DiskLevel returns this node's level of free space, and OnDisk receives the changes of its peers' levels. Only a node without
+	// leases needs OnDisk, because store liveness tells the levels sooner.
+	DiskLevel func() uint8
+	OnDisk    func(base.StoreID, uint8)
 	// OnChange is called when the node begins or ends a rest.
 	OnChange func()
 
@@ -76,6 +80,7 @@ type Monitor struct {
 
 	// Only Run uses these fields.
 	symptoms  []symptom
+	disks     map[base.StoreID]uint8 // what OnDisk was told
 	lastFault string
 	faultAt   time.Duration // Boot time
 	rest      time.Duration // how long the node must be well after faultAt
@@ -83,7 +88,7 @@ type Monitor struct {
 
 // New returns a Monitor. It measures nothing before Run.
 func New(cfg Config) *Monitor {
-	m := &Monitor{cfg: cfg, symptoms: []symptom{
+	m := &Monitor{cfg: cfg, disks: make(map[base.StoreID]uint8), symptoms: []symptom{
 		{cause: "slow links", find: (*picture).slowLinks, after: 6},
 		{cause: "a cut link", find: (*picture).halfConnected, after: 5},
 		{cause: "a slow disk", find: (*picture).slowDisk, after: 10},
@@ -153,7 +158,10 @@ func (m *Monitor) step(now, late time.Duration) {
 
 func (m *Monitor) measure(late time.Duration) *picture {
 	last := m.picture.Load().own
-	own := &vitals{resting: last.resting, sync: m.cfg.SyncTime(), cpu: (last.cpu + late) / 2, delays: make(map[base.StoreID]time.Duration)}
+	own := &vitals{
+		resting: last.resting, disk: m.cfg.DiskLevel(), sync: m.cfg.SyncTime(), cpu: (last.cpu + late) / 2,
+		delays: make(map[base.StoreID]time.Duration),
+	}
 	p := &picture{self: m.cfg.Self, own: own, peers: make(map[base.StoreID]*vitals)}
 	syncTimes := map[base.StoreID]time.Duration{p.self: own.sync}
 	for _, id := range m.cfg.Peers() {
@@ -161,6 +169,10 @@ func (m *Monitor) measure(late time.Duration) *picture {
 		own.delays[id] = silent
 		if v := decode(r.Vitals); v != nil {
 			p.peers[id], own.delays[id], syncTimes[id] = v, min(r.Delay, silent/2), v.sync
+			if m.cfg.OnDisk != nil && m.disks[id] != v.disk {
+				m.disks[id] = v.disk
+				m.cfg.OnDisk(id, v.disk)
+			}
 		}
 	}
 	m.cfg.OnSyncTimes(syncTimes)

@@ -47,7 +47,7 @@ func newWorld(nodes base.StoreID) *world {
 		w.monitors = append(w.monitors, New(Config{
 			Self: id, Peers: func() []base.StoreID { return peers }, Links: linksOf{w, id}, Logger: slog.New(slog.DiscardHandler),
 			SyncTime:    func() time.Duration { return max(w.sync[id], w.sync[0]) },
-			OnSyncTimes: func(map[base.StoreID]time.Duration) {}, OnChange: func() {},
+			OnSyncTimes: func(map[base.StoreID]time.Duration) {}, OnChange: func() {}, DiskLevel: func() uint8 { return 0 },
 		}))
 	}
 	return w

@@ -26,6 +26,7 @@ const (
 // vitals is what a node measures, and tells its peers.
 type vitals struct {
 	resting bool                           // it has given up its leaderships
+	disk    uint8                          // its engine.SpaceLevel
 	sync    time.Duration                  // of its disk
 	cpu     time.Duration                  // how late its timers fire
 	delays  map[base.StoreID]time.Duration // of the link from each peer
@@ -37,11 +38,11 @@ func (v *vitals) delayed() bool {
 }
 
 // encode returns uvarints: flags, sync, cpu, the number of peers, and the id and delay of each. Times are in milliseconds. A later
-// release may append more.
+// release may append more. Bit 0 of the flags is resting, and the next two are disk.
 func (v *vitals) encode() (b []byte) {
-	var flags uint64
+	flags := uint64(v.disk) << 1
 	if v.resting {
-		flags = 1
+		flags |= 1
 	}
 	numbers := []uint64{flags, uint64(v.sync.Milliseconds()), uint64(v.cpu.Milliseconds()), uint64(len(v.delays))}
 	for _, id := range slices.Sorted(maps.Keys(v.delays)) {
@@ -64,7 +65,8 @@ func decode(b []byte) *vitals {
 	duration := func() time.Duration {
 		return time.Duration(min(number(), uint64(silent.Milliseconds()))) * time.Millisecond
 	}
-	v := &vitals{resting: number()&1 != 0, sync: duration(), cpu: duration(), delays: make(map[base.StoreID]time.Duration)}
+	flags := number()
+	v := &vitals{resting: flags&1 != 0, disk: uint8(flags >> 1 & 3), sync: duration(), cpu: duration(), delays: make(map[base.StoreID]time.Duration)}
 	for left := number(); ok && left > 0; left-- {
 		id := base.StoreID(number())
 		v.delays[id] = duration()
