@@ -109,6 +109,9 @@ func (c *cluster) tryLimp(l limp, mode limpMode, members []*member, db *client.D
 		rand.Read(value) // never fails
 		sent := time.Since(began)
 		if err := putValueToAll(db, shards, value, limit); err != nil {
+			if slow == 0 && mode != besideDead { // a thin link shows only once the node has leaders, which it may get late
+				settle += sent
+			}
 			lastSlow = sent
 			slow++
 			if sent >= settle {
