@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/shardd/shardd/e2e/harness"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // After `shardd start --etcd-listen ADDR --etcd-keyspace NAME`, `shardctl init` and `shardctl keyspace create NAME`, a client of

@@ -14,8 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -38,10 +37,10 @@ func TestTheEtcdPortRefusesTooManyElementsBeforeItDecodesThem(t *testing.T) {
 		wantPortError(t, "a small transaction", c.callAny(ctx, etcdpb.KV_Txn_FullMethodName, emptyElements(2, 1)), codes.NotFound, "keyspace")
 		for field := range protowire.Number(3) {
 			err := c.callAny(ctx, etcdpb.KV_Txn_FullMethodName, emptyElements(field+1, 1_000_000))
-			wantEtcdError(t, "a large transaction", err, rpctypes.ErrGRPCTooManyOps)
+			wantEtcdError(t, "a large transaction", err, etcdpb.ErrTooManyOps)
 		}
 		err := c.callAny(ctx, etcdpb.Cluster_MemberAdd_FullMethodName, emptyElements(1, 1_000_000))
-		wantEtcdError(t, "many addresses", err, rpctypes.ErrGRPCRequestTooLarge)
+		wantEtcdError(t, "many addresses", err, etcdpb.ErrRequestTooLarge)
 
 		for _, test := range []struct{ path, body, want string }{
 			{"v3/kv/txn", `{"success":[` + strings.Repeat("{},", 200_000) + "{}]}", "too many operations"},
@@ -62,7 +61,7 @@ func TestAWatchWithTooManyFiltersEndsItsStream(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err := w.Recv()
-		wantEtcdError(t, "the stream", err, rpctypes.ErrGRPCRequestTooLarge)
+		wantEtcdError(t, "the stream", err, etcdpb.ErrRequestTooLarge)
 	})
 }
 

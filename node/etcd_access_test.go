@@ -30,11 +30,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/pki/tokens"
@@ -122,7 +118,7 @@ func (p *securedPort) tokenOf(principal string, from time.Time, ttl time.Duratio
 }
 
 func withEtcdToken(ctx context.Context, token string) context.Context {
-	return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
+	return metadata.AppendToOutgoingContext(ctx, etcdpb.TokenKey, token)
 }
 
 // documentedRPC is a row of the table in the reference page.
@@ -158,19 +154,19 @@ func sampleRequest(method string) proto.Message {
 	case etcdpb.KV_Txn_FullMethodName:
 		return &etcdpb.TxnRequest{Compare: []*etcdpb.Compare{{Key: key}}}
 	case etcdpb.Auth_UserAdd_FullMethodName:
-		return &etcdpb.AuthUserAddRequest{Name: "sample", Options: &authpb.UserAddOptions{NoPassword: true}}
-	case v3lockpb.Lock_Lock_FullMethodName:
-		return &v3lockpb.LockRequest{Name: key, Lease: 1}
-	case v3lockpb.Lock_Unlock_FullMethodName:
-		return &v3lockpb.UnlockRequest{Key: key}
-	case v3electionpb.Election_Campaign_FullMethodName:
-		return &v3electionpb.CampaignRequest{Name: key, Lease: 1}
-	case v3electionpb.Election_Proclaim_FullMethodName:
-		return &v3electionpb.ProclaimRequest{Leader: &v3electionpb.LeaderKey{Key: []byte("absent"), Lease: 1}}
-	case v3electionpb.Election_Resign_FullMethodName:
-		return &v3electionpb.ResignRequest{Leader: &v3electionpb.LeaderKey{Key: key}}
-	case v3electionpb.Election_Leader_FullMethodName, v3electionpb.Election_Observe_FullMethodName:
-		return &v3electionpb.LeaderRequest{Name: []byte("elected")}
+		return &etcdpb.AuthUserAddRequest{Name: "sample", Options: &etcdpb.UserAddOptions{NoPassword: true}}
+	case etcdpb.Lock_Lock_FullMethodName:
+		return &etcdpb.LockRequest{Name: key, Lease: 1}
+	case etcdpb.Lock_Unlock_FullMethodName:
+		return &etcdpb.UnlockRequest{Key: key}
+	case etcdpb.Election_Campaign_FullMethodName:
+		return &etcdpb.CampaignRequest{Name: key, Lease: 1}
+	case etcdpb.Election_Proclaim_FullMethodName:
+		return &etcdpb.ProclaimRequest{Leader: &etcdpb.LeaderKey{Key: []byte("absent"), Lease: 1}}
+	case etcdpb.Election_Resign_FullMethodName:
+		return &etcdpb.ResignRequest{Leader: &etcdpb.LeaderKey{Key: key}}
+	case etcdpb.Election_Leader_FullMethodName, etcdpb.Election_Observe_FullMethodName:
+		return &etcdpb.LeaderRequest{Name: []byte("elected")}
 	}
 	return &emptypb.Empty{}
 }
@@ -220,8 +216,8 @@ func portOutcome(err error) string {
 		return "served"
 	}
 	for _, ofHandler := range []error{
-		rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCLeaseNotFound, rpctypes.ErrGRPCAuthFailed, rpctypes.ErrGRPCUserAlreadyExist,
-		rpctypes.ErrGRPCUserNotFound, rpctypes.ErrGRPCRoleEmpty, rpctypes.ErrGRPCRoleNotFound, rpctypes.ErrGRPCPermissionNotGiven,
+		etcdpb.ErrCompacted, etcdpb.ErrLeaseNotFound, etcdpb.ErrAuthFailed, etcdpb.ErrUserAlreadyExist,
+		etcdpb.ErrUserNotFound, etcdpb.ErrRoleEmpty, etcdpb.ErrRoleNotFound, etcdpb.ErrPermissionNotGiven,
 	} {
 		if status.Convert(err).Message() == status.Convert(ofHandler).Message() {
 			return "served"
@@ -303,12 +299,12 @@ revoked: [{principal: eve}]`)
 		}
 		// The users exist from the start, but count only once authentication is enabled.
 		admin := usersAt(p.as("ops"), t)
-		admin.addRole("all", authpb.Permission_READWRITE, "\x00", "\x00")
+		admin.addRole("all", etcdpb.Permission_READWRITE, "\x00", "\x00")
 		for name, role := range map[string]string{"root": "root", "eve": "root", "tenant": "all", "both": "all", "idle": ""} {
 			admin.addUser(name, "", role)
 		}
 		const everything = "any read write watch"
-		denied, valid := rpctypes.ErrGRPCPermissionDenied, p.tokenOf("app", time.Now(), time.Hour)
+		denied, valid := etcdpb.ErrPermissionDenied, p.tokenOf("app", time.Now(), time.Hour)
 		callers := []portCaller{
 			{name: "admin", files: p.ca.Client("ops"), may: everything + " admin"},
 			{name: "node", files: p.ca.Node(1), may: everything + " admin"},
@@ -321,10 +317,10 @@ revoked: [{principal: eve}]`)
 			{name: "partial", files: p.ca.Client("partial"), denial: denied},
 			{name: "stranger", files: p.ca.Client("stranger"), denial: denied},
 			{name: "revoked", files: p.ca.Client("eve"), denial: denied},
-			{name: "nobody", denial: rpctypes.ErrGRPCUserEmpty},
-			{name: "token without TLS", token: valid, plain: true, denial: rpctypes.ErrGRPCUserEmpty},
-			{name: "expired token", token: p.tokenOf("app", time.Now().Add(-2*time.Hour), time.Hour), denial: rpctypes.ErrGRPCInvalidAuthToken},
-			{name: "forged token", token: valid[:len(valid)-8], denial: rpctypes.ErrGRPCInvalidAuthToken},
+			{name: "nobody", denial: etcdpb.ErrUserEmpty},
+			{name: "token without TLS", token: valid, plain: true, denial: etcdpb.ErrUserEmpty},
+			{name: "expired token", token: p.tokenOf("app", time.Now().Add(-2*time.Hour), time.Hour), denial: etcdpb.ErrInvalidAuthToken},
+			{name: "forged token", token: valid[:len(valid)-8], denial: etcdpb.ErrInvalidAuthToken},
 		}
 		byCertificate := []portCaller{
 			{name: "user root", files: p.ca.Client("root"), asUser: "login keys root", denial: denied},
@@ -349,7 +345,7 @@ revoked: [{principal: eve}]`)
 			{name: "stranger as a user", files: p.ca.Client("stranger"), token: ofAda, asUser: "login keys", denial: denied},
 			{name: "admin as a user", files: p.ca.Client("ops"), token: ofAda, asUser: "login keys", denial: denied},
 			{name: "revoked as a user", files: p.ca.Client("eve"), token: ofAda, denial: denied},
-			{name: "user without TLS", token: ofAda, plain: true, denial: rpctypes.ErrGRPCUserEmpty},
+			{name: "user without TLS", token: ofAda, plain: true, denial: etcdpb.ErrUserEmpty},
 		} {
 			p.wantAccess(rpcs, who)
 		}
@@ -389,7 +385,7 @@ func TestAuthenticateTakesATokenForThePassword(t *testing.T) {
 		}
 		wantEnabled(false)
 		_, err := logIn(certified, "app", "old password")
-		wantEtcdError(t, "without an access document", err, rpctypes.ErrGRPCAuthNotEnabled)
+		wantEtcdError(t, "without an access document", err, etcdpb.ErrAuthNotEnabled)
 		if err := errors.Join(certified.readKey(ctx), plain.readKey(ctx)); err != nil {
 			t.Error(err)
 		}
@@ -404,14 +400,14 @@ func TestAuthenticateTakesATokenForThePassword(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		wantEtcdError(t, "the same connection without the token", nobody.readKey(ctx), rpctypes.ErrGRPCUserEmpty)
+		wantEtcdError(t, "the same connection without the token", nobody.readKey(ctx), etcdpb.ErrUserEmpty)
 		if err := nobody.readKey(metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)); err != nil {
 			t.Error(err)
 		}
 		_, err = logIn(nobody, "app", "old password")
-		wantEtcdError(t, "a password", err, rpctypes.ErrGRPCAuthFailed)
+		wantEtcdError(t, "a password", err, etcdpb.ErrAuthFailed)
 		_, err = logIn(nobody, "ops", token)
-		wantEtcdError(t, "another user", err, rpctypes.ErrGRPCAuthFailed)
+		wantEtcdError(t, "another user", err, etcdpb.ErrAuthFailed)
 		_, err = logIn(plain, "app", token)
 		wantPortError(t, "without TLS", err, codes.FailedPrecondition, "only over TLS")
 
@@ -460,8 +456,8 @@ func TestCredentialsChooseTheKeyspace(t *testing.T) {
 		host := func(label string) grpc.DialOption { return grpc.WithAuthority(label + ".db1.example.com") }
 		wantKeyspace(p.as("app"), testKeyspace)
 		wantKeyspace(p.as("both", host("other")), "other")
-		wantEtcdError(t, "the host of another keyspace", p.as("app", host("other")).readKey(ctx), rpctypes.ErrGRPCPermissionDenied)
-		wantEtcdError(t, "no grant", p.as("shop").readKey(ctx), rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "the host of another keyspace", p.as("app", host("other")).readKey(ctx), etcdpb.ErrPermissionDenied)
+		wantEtcdError(t, "no grant", p.as("shop").readKey(ctx), etcdpb.ErrPermissionDenied)
 		for _, principal := range []string{"both", "team", "ops"} {
 			wantPortError(t, principal, p.as(principal).readKey(ctx), codes.NotFound, "names no keyspace")
 		}
@@ -496,7 +492,7 @@ func TestLosingARightEndsEtcdStreams(t *testing.T) {
 
 		grantApp("read", fmt.Sprintf("revoked: [{serial: %q}]", serialOf(t, stolen)))
 		_, err := renewals.Recv()
-		wantEtcdError(t, "renewals without the right to write", err, rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "renewals without the right to write", err, etcdpb.ErrPermissionDenied)
 		_, err = ofStolen.Recv()
 		if code := status.Code(err); code != codes.Unavailable && code != codes.PermissionDenied { // its connection is closed too
 			t.Errorf("a revoked certificate: %v", err)
@@ -516,9 +512,9 @@ func TestLosingARightEndsEtcdStreams(t *testing.T) {
 		wantStreamed(t, lines, `"events":`)
 		grantApp("write", "")
 		_, err = watch.Recv()
-		wantEtcdError(t, "a watch without the right to watch", err, rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "a watch without the right to watch", err, etcdpb.ErrPermissionDenied)
 		wantStreamed(t, lines, "etcdserver: permission denied")
-		wantEtcdError(t, "a read on the same connection", app.readKey(ctx), rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "a read on the same connection", app.readKey(ctx), etcdpb.ErrPermissionDenied)
 	})
 }
 
@@ -528,8 +524,8 @@ func TestTheEtcdPortAuditsDenialsCompactionsAndSnapshots(t *testing.T) {
 		p.grant("  - {name: reader, grants: [{on: {prefix: _etcd/test/}, may: read}]}")
 		reader, ops, expired := p.as("reader"), p.as("ops"), p.tokenOf("reader", time.Now().Add(-2*time.Hour), time.Hour)
 		_, err := reader.Put(ctx, &etcdpb.PutRequest{Key: []byte("private")})
-		wantEtcdError(t, "put", err, rpctypes.ErrGRPCPermissionDenied)
-		wantEtcdError(t, "read", p.as("").readKey(withEtcdToken(ctx, expired)), rpctypes.ErrGRPCInvalidAuthToken)
+		wantEtcdError(t, "put", err, etcdpb.ErrPermissionDenied)
+		wantEtcdError(t, "read", p.as("").readKey(withEtcdToken(ctx, expired)), etcdpb.ErrInvalidAuthToken)
 		_, err = ops.Compact(ctx, &etcdpb.CompactionRequest{Revision: 1})
 		err = errors.Join(err, reader.readKey(ctx), reader.callAny(ctx, etcdpb.Maintenance_Snapshot_FullMethodName, &emptypb.Empty{}))
 		if err = errors.Join(err, p.term()); err != nil {

@@ -9,8 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 func TestAHostNameOfAnotherKeyspaceNeverLeadsToTheGrantedOne(t *testing.T) {
@@ -37,7 +36,7 @@ func TestAHostNameOfAnotherKeyspaceNeverLeadsToTheGrantedOne(t *testing.T) {
 
 		mustCreateKeyspace(p.etcdProc, "events")
 		mustCreateKeyspace(p.etcdProc, "db1")
-		wantEtcdError(t, "without a grant", put("events.db1.example.com"), rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "without a grant", put("events.db1.example.com"), etcdpb.ErrPermissionDenied)
 		readAtNode()
 
 		if err := p.member().keyspaceManager().Delete(ctx, "events"); err != nil {

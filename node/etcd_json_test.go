@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 func TestJSONErrorsAlsoHaveTheFieldsOfOlderEtcd(t *testing.T) {

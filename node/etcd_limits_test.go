@@ -16,8 +16,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 func TestBadInputAtTheEtcdPortHarmsNothing(t *testing.T) {
@@ -27,7 +26,7 @@ func TestBadInputAtTheEtcdPortHarmsNothing(t *testing.T) {
 		p.mustPut("k", "v", 0)
 
 		_, err := c.Put(ctx, &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, 1600<<10)})
-		wantEtcdError(t, "a large put", err, rpctypes.ErrGRPCRequestTooLarge)
+		wantEtcdError(t, "a large put", err, etcdpb.ErrRequestTooLarge)
 		_, err = c.Put(ctx, &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, 2<<20)})
 		wantPortError(t, "a larger put", err, codes.ResourceExhausted, "larger than max")
 		nested := func(depth int) *etcdpb.TxnRequest {
@@ -38,9 +37,9 @@ func TestBadInputAtTheEtcdPortHarmsNothing(t *testing.T) {
 			return txn
 		}
 		_, err = c.Txn(ctx, nested(1000))
-		wantEtcdError(t, "a deep transaction", err, rpctypes.ErrGRPCTooManyOps)
+		wantEtcdError(t, "a deep transaction", err, etcdpb.ErrTooManyOps)
 		_, err = c.Txn(ctx, nested(6000))
-		wantEtcdError(t, "a deeper transaction", err, rpctypes.ErrGRPCTooManyOps)
+		wantEtcdError(t, "a deeper transaction", err, etcdpb.ErrTooManyOps)
 		garbage := &emptypb.Empty{}
 		garbage.ProtoReflect().SetUnknown([]byte{0x0a, 0xff, 0xff})
 		wantPortError(t, "garbage", c.callAny(ctx, etcdpb.KV_Put_FullMethodName, garbage), codes.Internal, "invalid wire-format")
@@ -170,13 +169,13 @@ func TestUnreadEtcdResponsesHoldMemoryUntilOthersNeedIt(t *testing.T) {
 
 		for unread := int64(0); ; unread += 1_000_000 {
 			if s, responded := request(); !responded {
-				wantEtcdError(t, "a read beyond the budget", s.RecvMsg(&etcdpb.RangeResponse{}), rpctypes.ErrGRPCRequestTooManyRequests)
+				wantEtcdError(t, "a read beyond the budget", s.RecvMsg(&etcdpb.RangeResponse{}), etcdpb.ErrTooManyRequests)
 				break
 			} else if unread > p.n.memory.keyspaceRequests {
 				t.Fatalf("%d bytes of responses are unread", unread)
 			}
 		}
-		wantEtcdError(t, "another client of the keyspace", healthy.readKey(ctx), rpctypes.ErrGRPCRequestTooManyRequests)
+		wantEtcdError(t, "another client of the keyspace", healthy.readKey(ctx), etcdpb.ErrTooManyRequests)
 		if err := neighbour.readKey(ctx); err != nil {
 			t.Errorf("another keyspace: %v", err)
 		}

@@ -15,10 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testutil"
 )
@@ -50,14 +47,14 @@ func startLockCall(ctx context.Context, t *testing.T, lease int64, call func(con
 
 func (c *portClient) lock(ctx context.Context, t *testing.T, lease int64) *lockCall {
 	return startLockCall(ctx, t, lease, func(ctx context.Context) ([]byte, error) {
-		resp, err := v3lockpb.NewLockClient(c.conn).Lock(ctx, &v3lockpb.LockRequest{Name: lockName, Lease: lease})
+		resp, err := etcdpb.NewLockClient(c.conn).Lock(ctx, &etcdpb.LockRequest{Name: lockName, Lease: lease})
 		return resp.GetKey(), err
 	})
 }
 
 func (c *portClient) campaign(ctx context.Context, t *testing.T, lease int64) *lockCall {
 	return startLockCall(ctx, t, lease, func(ctx context.Context) ([]byte, error) {
-		resp, err := v3electionpb.NewElectionClient(c.conn).Campaign(ctx, &v3electionpb.CampaignRequest{Name: lockName, Lease: lease})
+		resp, err := etcdpb.NewElectionClient(c.conn).Campaign(ctx, &etcdpb.CampaignRequest{Name: lockName, Lease: lease})
 		return resp.GetLeader().GetKey(), err
 	})
 }
@@ -69,8 +66,8 @@ func (p *etcdProc) lock() *lockCall {
 
 func (p *etcdProc) unlock(holder *lockCall) {
 	p.t.Helper()
-	locks := v3lockpb.NewLockClient(dialPort(p.t, p.etcdAddr, nil).conn)
-	if _, err := locks.Unlock(testContext(p.t), &v3lockpb.UnlockRequest{Key: holder.key}); err != nil {
+	locks := etcdpb.NewLockClient(dialPort(p.t, p.etcdAddr, nil).conn)
+	if _, err := locks.Unlock(testContext(p.t), &etcdpb.UnlockRequest{Key: holder.key}); err != nil {
 		p.t.Fatal(err)
 	}
 }
@@ -245,7 +242,7 @@ func TestACanceledCallDoesNotReleaseTheLockThatItsRetryHolds(t *testing.T) {
 		sequencer.slowCommits(others, 300*time.Millisecond)
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
-		_, err := v3lockpb.NewLockClient(client.conn).Lock(ctx, &v3lockpb.LockRequest{Name: lockName, Lease: lease})
+		_, err := etcdpb.NewLockClient(client.conn).Lock(ctx, &etcdpb.LockRequest{Name: lockName, Lease: lease})
 		wantPortError(t, "the first call", err, codes.DeadlineExceeded, "")
 		holder := client.lock(t.Context(), t, lease).wantHeld()
 		next := sequencer.lock()
@@ -255,7 +252,7 @@ func TestACanceledCallDoesNotReleaseTheLockThatItsRetryHolds(t *testing.T) {
 }
 
 // nextLeader fails unless the next response of an observer has a value.
-func nextLeader(t *testing.T, observer v3electionpb.Election_ObserveClient, value string) {
+func nextLeader(t *testing.T, observer etcdpb.Election_ObserveClient, value string) {
 	t.Helper()
 	if resp, err := observer.Recv(); err != nil || string(resp.Kv.Value) != value {
 		t.Fatalf("the observer gets %v, %v, want the value %q", resp, err, value)
@@ -271,9 +268,9 @@ func TestWaitersAndObserversOutlastAPartitionAndACompaction(t *testing.T) {
 			c := dialPort(t, p.etcdAddr, nil)
 			holder := sequencer.lock().wantHeld()
 			waiter := p.lock()
-			hasLeader := metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
+			hasLeader := metadata.AppendToOutgoingContext(ctx, etcdpb.RequireLeaderKey, etcdpb.RequireLeaderValue)
 			demanding := c.lock(hasLeader, t, p.mustGrant(3600))
-			observer := testutil.Result(v3electionpb.NewElectionClient(c.conn).Observe(ctx, &v3electionpb.LeaderRequest{Name: lockName}))(t)
+			observer := testutil.Result(etcdpb.NewElectionClient(c.conn).Observe(ctx, &etcdpb.LeaderRequest{Name: lockName}))(t)
 			nextLeader(t, observer, "")
 
 			peers := []*etcdProc{sequencer, others[1]}
@@ -293,7 +290,7 @@ func TestWaitersAndObserversOutlastAPartitionAndACompaction(t *testing.T) {
 			}
 			_, err := observer.Recv()
 			wantPortError(t, "the observer", err, codes.Unavailable, "")
-			wantEtcdError(t, "a waiter that requires a leader", demanding.result(), rpctypes.ErrGRPCNoLeader)
+			wantEtcdError(t, "a waiter that requires a leader", demanding.result(), etcdpb.ErrNoLeader)
 		})
 	}
 }
@@ -301,23 +298,23 @@ func TestWaitersAndObserversOutlastAPartitionAndACompaction(t *testing.T) {
 func TestAnObserverSeesEachLeaderAndItsValues(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		ps, ctx := startEtcd(t, 3, nil), testContext(t)
-		elections, name := v3electionpb.NewElectionClient(dialPort(t, ps[0].etcdAddr, nil).conn), &v3electionpb.LeaderRequest{Name: lockName}
-		observer := testutil.Result(v3electionpb.NewElectionClient(dialPort(t, ps[1].etcdAddr, nil).conn).Observe(ctx, name))(t)
+		elections, name := etcdpb.NewElectionClient(dialPort(t, ps[0].etcdAddr, nil).conn), &etcdpb.LeaderRequest{Name: lockName}
+		observer := testutil.Result(etcdpb.NewElectionClient(dialPort(t, ps[1].etcdAddr, nil).conn).Observe(ctx, name))(t)
 		_, err := elections.Leader(ctx, name)
 		wantPortError(t, "no leader", err, codes.Unknown, "election: no leader")
 		time.Sleep(time.Second)
 
-		campaign := &v3electionpb.CampaignRequest{Name: lockName, Lease: ps[0].mustGrant(3600), Value: []byte("a")}
+		campaign := &etcdpb.CampaignRequest{Name: lockName, Lease: ps[0].mustGrant(3600), Value: []byte("a")}
 		leader := testutil.Result(elections.Campaign(ctx, campaign))(t).Leader
 		campaign.Value = []byte("b")
 		testutil.Result(elections.Campaign(ctx, campaign))(t)
 		next := ps[2].lock()
-		proclaim := &v3electionpb.ProclaimRequest{Leader: leader, Value: []byte("c")}
+		proclaim := &etcdpb.ProclaimRequest{Leader: leader, Value: []byte("c")}
 		testutil.Result(elections.Proclaim(ctx, proclaim))(t)
 		if resp, err := elections.Leader(ctx, name); err != nil || string(resp.Kv.Value) != "c" || resp.Kv.CreateRevision != leader.Rev {
 			t.Errorf("the leader is %v, %v", resp, err)
 		}
-		testutil.Result(elections.Resign(ctx, &v3electionpb.ResignRequest{Leader: leader}))(t)
+		testutil.Result(elections.Resign(ctx, &etcdpb.ResignRequest{Leader: leader}))(t)
 		next.wantHeld()
 		for _, value := range []string{"a", "b", "c", ""} {
 			nextLeader(t, observer, value)
@@ -335,7 +332,7 @@ func TestAGracefulStopRemovesTheWaitersOfItsNode(t *testing.T) {
 		if err := sequencer.term(); err != nil {
 			t.Fatal(err)
 		}
-		wantEtcdError(t, "the waiter", ending.result(), rpctypes.ErrGRPCStopped)
+		wantEtcdError(t, "the waiter", ending.result(), etcdpb.ErrStopped)
 		others[0].wantQueue(holder, staying)
 	})
 }
@@ -350,7 +347,7 @@ func TestAWaiterThatLosesItsRightsLeavesTheQueue(t *testing.T) {
 		waiter := p.as("app").lock(ctx, t, p.mustGrant(3600))
 		p.wantQueue(holder, waiter)
 		p.grant("  - {name: app, grants: [{on: {prefix: _etcd/test/}, may: read}]}")
-		wantEtcdError(t, "the waiter", waiter.result(), rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "the waiter", waiter.result(), etcdpb.ErrPermissionDenied)
 		p.wantQueue(holder)
 	})
 }

@@ -11,8 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -21,10 +20,10 @@ func (c *portClient) tryLogin(ctx context.Context) error {
 	return err
 }
 
-// wantRetriedLogin converts an error as etcd's Go client does before it decides whether its watches go on.
+// wantRetriedLogin checks that etcd's Go client keeps its watches after an error. It drops the code of an error with one of etcd's texts.
 func wantRetriedLogin(t *testing.T, err error, cause string) {
 	t.Helper()
-	if status.Code(rpctypes.Error(err)) != codes.Unavailable || !strings.Contains(err.Error(), cause) {
+	if status.Code(err) != codes.Unavailable || strings.HasPrefix(etcdpb.Text(err), "etcdserver:") || !strings.Contains(err.Error(), cause) {
 		t.Errorf("got %v, want an error with %q after which etcd's client tries again", err, cause)
 	}
 }
@@ -38,8 +37,8 @@ func TestALoginWithoutAQuorumIsRetried(t *testing.T) {
 		ps[0].start()
 		ports[0] = dialPort(t, ps[0].etcdAddr, nil, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 		wantRetriedLogin(t, ports[0].tryLogin(testContext(t)), "no leader")
-		needsLeader := metadata.AppendToOutgoingContext(testContext(t), rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
-		wantEtcdError(t, "a caller that requires a leader", ports[0].tryLogin(needsLeader), rpctypes.ErrGRPCNoLeader)
+		needsLeader := metadata.AppendToOutgoingContext(testContext(t), etcdpb.RequireLeaderKey, etcdpb.RequireLeaderValue)
+		wantEtcdError(t, "a caller that requires a leader", ports[0].tryLogin(needsLeader), etcdpb.ErrNoLeader)
 		ps[1].start()
 		eventually(t, "a login with a quorum", ports[0].tryLogin)
 	})
@@ -67,7 +66,7 @@ func TestALoginToAnInactiveKeyspaceIsRetriedUnlessThatRevealsIt(t *testing.T) {
 			testutil.Must(t, err)
 			err = p.as("", grpc.WithAuthority("next.db1.example.com")).tryLogin(ctx)
 			if bound == "" {
-				wantEtcdError(t, "a stranger", err, rpctypes.ErrGRPCAuthFailed)
+				wantEtcdError(t, "a stranger", err, etcdpb.ErrAuthFailed)
 			} else {
 				wantRetriedLogin(t, err, "not active")
 			}

@@ -22,8 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
@@ -334,9 +333,9 @@ func TestAGracefulStopFinishesEtcdCallsAndEndsStreams(t *testing.T) {
 		stopped := make(chan error, 1)
 		go func() { stopped <- p.term() }()
 		_, err = watch.Recv()
-		wantEtcdError(t, "watch", err, rpctypes.ErrGRPCStopped)
+		wantEtcdError(t, "watch", err, etcdpb.ErrStopped)
 		_, err = renewals.Recv()
-		wantEtcdError(t, "renewals", err, rpctypes.ErrGRPCStopped)
+		wantEtcdError(t, "renewals", err, etcdpb.ErrStopped)
 		wantStreamed(t, lines, "etcdserver: server stopped")
 		time.Sleep(time.Second)
 		if err = put.SendMsg(&etcdpb.PutRequest{Key: []byte("k")}); err == nil {

@@ -17,8 +17,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // offeringBoth returns the configuration of a client that offers both HTTP/1.1 and h2.
@@ -55,7 +54,7 @@ func TestAGRPCClientThatOffersBothProtocolsIsServedAtBothPorts(t *testing.T) {
 			t.Errorf("a watch that was idle: %v", err)
 		}
 		_, err := dialPort(t, p.etcdAddr, p.offeringBoth("reader")).Put(ctx, put)
-		wantEtcdError(t, "a reader's put", err, rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "a reader's put", err, etcdpb.ErrPermissionDenied)
 		_, err = c.Put(ctx, &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, 3<<20)})
 		wantPortError(t, "an oversized put", err, codes.ResourceExhausted, "larger than max")
 
@@ -63,7 +62,7 @@ func TestAGRPCClientThatOffersBothProtocolsIsServedAtBothPorts(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = watch.Recv()
-		wantEtcdError(t, "a watch at a node that stops", err, rpctypes.ErrGRPCStopped)
+		wantEtcdError(t, "a watch at a node that stops", err, etcdpb.ErrStopped)
 	})
 }
 

@@ -16,8 +16,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
@@ -166,7 +165,7 @@ func TestSerializableReadsWithoutAQuorumEqualLinearizableOnes(t *testing.T) {
 			t.Errorf("a transaction: %v, %v", txn, err)
 		}
 		_, err = p.Txn(testContext(t), txnOfRange(&etcdpb.RangeRequest{Key: []byte("large")}))
-		wantEtcdError(t, "a linearizable transaction", err, rpctypes.ErrGRPCNoLeader)
+		wantEtcdError(t, "a linearizable transaction", err, etcdpb.ErrNoLeader)
 
 		stream, err := p.RangeStream(testContext(t), requests[4])
 		streamed := &etcdpb.RangeResponse{}
@@ -248,7 +247,7 @@ func TestASerializableReadHasWhatItsNodeHasShown(t *testing.T) {
 			read := serializableGet("k")
 			read.Revision = revision - 1
 			_, err := p.Range(ctx, read)
-			wantEtcdError(t, "after its own compaction", err, rpctypes.ErrGRPCCompacted)
+			wantEtcdError(t, "after its own compaction", err, etcdpb.ErrCompacted)
 
 			read.Revision = sequencer.mustPut("k", "elsewhere", 0)
 			if resp, err := p.Range(ctx, read); err != nil || string(resp.Kvs[0].Value) != "elsewhere" {
@@ -270,7 +269,7 @@ func TestK9ASerializableReadOfASplitKeyspaceNeedsAQuorum(t *testing.T) {
 		}
 		loseQuorum(t, ps, p)
 		_, err := p.Range(testContext(t), serializableGet("k"))
-		wantEtcdError(t, "without a quorum", err, rpctypes.ErrGRPCNoLeader)
+		wantEtcdError(t, "without a quorum", err, etcdpb.ErrNoLeader)
 		if s, err := p.Status(testContext(t), &etcdpb.StatusRequest{}); err != nil || s.Header.Revision != revision {
 			t.Errorf("status %v, %v", s, err)
 		}

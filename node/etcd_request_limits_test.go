@@ -17,8 +17,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 func txnOfPuts(n int) *etcdpb.TxnRequest {
@@ -59,13 +58,13 @@ func TestAChangeOfTheLimitsOnRequestsAppliesAtOnceOnEveryNode(t *testing.T) {
 						t.Errorf("%s: %v", what, err)
 					}
 					_, err := p.Txn(ctx, txnOf(limit.ops+1))
-					wantEtcdError(t, what, err, rpctypes.ErrGRPCTooManyOps)
+					wantEtcdError(t, what, err, etcdpb.ErrTooManyOps)
 				}
 				if _, err := p.Put(ctx, putOfSize(limit.bytes-32)); err != nil {
 					t.Errorf("%s: %v", what, err)
 				}
 				_, err := p.Put(ctx, putOfSize(limit.bytes))
-				wantEtcdError(t, what, err, rpctypes.ErrGRPCRequestTooLarge)
+				wantEtcdError(t, what, err, etcdpb.ErrRequestTooLarge)
 				_, err = p.Put(ctx, putOfSize(3<<20))
 				wantPortError(t, what, err, codes.ResourceExhausted, fmt.Sprintf("vs. %d)", limit.bytes+512<<10))
 				p.mustPut("k", "small", 0)
@@ -117,7 +116,7 @@ func TestTheLargestRequestsFitTheSmallestNode(t *testing.T) {
 		txn = txnOfPuts(base.KeyspaceMaxTxnOps)
 		txn.Success[0].GetRequestPut().Value = make([]byte, 2<<20)
 		_, err = c.Txn(ctx, txn)
-		wantEtcdError(t, "a wide and large transaction", err, rpctypes.ErrGRPCRequestTooLarge)
+		wantEtcdError(t, "a wide and large transaction", err, etcdpb.ErrRequestTooLarge)
 	})
 }
 

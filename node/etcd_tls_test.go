@@ -12,8 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 )
@@ -34,7 +33,7 @@ func TestOnlyTheEtcdPortAcceptsTLS12(t *testing.T) {
 		}
 		web := webClient(t, upTo(tls.VersionTLS12, "app"))
 		wantHTTP(t, sendHTTP(t, web, "https://"+p.etcdAddr+"/v3/kv/range", strings.NewReader(`{"key":"aw=="}`)), http.StatusOK, `"header"`)
-		wantEtcdError(t, "an unknown principal", read(p.etcdAddr, upTo(tls.VersionTLS12, "stranger")), rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "an unknown principal", read(p.etcdAddr, upTo(tls.VersionTLS12, "stranger")), etcdpb.ErrPermissionDenied)
 
 		cbc := upTo(tls.VersionTLS12, "app", tls.TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA, tls.TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA)
 		wantPortError(t, "a cipher suite with CBC", read(p.etcdAddr, cbc), codes.Unavailable, "handshake failure")
@@ -76,7 +75,7 @@ func checkUserCerts(t *testing.T, tlsMode string, optional bool) {
 			if tlsMode == "accept" && !optional {
 				wantPortError(t, what+" calls "+method, err, codes.Unauthenticated, "--etcd-user-certs optional")
 			} else {
-				wantEtcdError(t, what+" calls "+method, err, rpctypes.ErrGRPCUserEmpty)
+				wantEtcdError(t, what+" calls "+method, err, etcdpb.ErrUserEmpty)
 			}
 		}
 	}

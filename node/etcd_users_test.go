@@ -19,10 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
@@ -61,25 +58,25 @@ func cheapHash(t *testing.T, password string) string {
 func (u userClient) addUser(name, password, role string) {
 	u.t.Helper()
 	u.must(u.UserAdd(u.ctx(), &etcdpb.AuthUserAddRequest{
-		Name: name, HashedPassword: cheapHash(u.t, password), Options: &authpb.UserAddOptions{NoPassword: password == ""},
+		Name: name, HashedPassword: cheapHash(u.t, password), Options: &etcdpb.UserAddOptions{NoPassword: password == ""},
 	}))
 	if role != "" {
 		u.must(u.UserGrantRole(u.ctx(), &etcdpb.AuthUserGrantRoleRequest{User: name, Role: role}))
 	}
 }
 
-func (u userClient) addRole(name string, may authpb.Permission_Type, key, end string) {
+func (u userClient) addRole(name string, may etcdpb.Permission_Type, key, end string) {
 	u.t.Helper()
 	u.must(u.RoleAdd(u.ctx(), &etcdpb.AuthRoleAddRequest{Name: name}))
 	u.must(u.RoleGrantPermission(u.ctx(), &etcdpb.AuthRoleGrantPermissionRequest{
-		Name: name, Perm: &authpb.Permission{PermType: may, Key: []byte(key), RangeEnd: []byte(end)},
+		Name: name, Perm: &etcdpb.Permission{PermType: may, Key: []byte(key), RangeEnd: []byte(end)},
 	}))
 }
 
 // addTenant adds a user whose password is its name, and who has the keys below that name.
 func (u userClient) addTenant(name string) {
 	u.t.Helper()
-	u.addRole(name, authpb.Permission_READWRITE, name+"/", name+"0")
+	u.addRole(name, etcdpb.Permission_READWRITE, name+"/", name+"0")
 	u.addUser(name, name, name)
 }
 
@@ -161,7 +158,7 @@ func TestK10ARevocationHoldsAtEveryNodeOnceItIsAcknowledged(t *testing.T) {
 		for _, port := range ports {
 			wantAll(nil)
 			root.must(port.UserRevokeRole(root.ctx(), &etcdpb.AuthUserRevokeRoleRequest{Name: "blue", Role: "blue"}))
-			wantAll(rpctypes.ErrGRPCPermissionDenied)
+			wantAll(etcdpb.ErrPermissionDenied)
 			root.must(port.UserGrantRole(root.ctx(), &etcdpb.AuthUserGrantRoleRequest{User: "blue", Role: "blue"}))
 		}
 
@@ -173,7 +170,7 @@ func TestK10ARevocationHoldsAtEveryNodeOnceItIsAcknowledged(t *testing.T) {
 				for err == nil {
 					err = blue.at(ports[i%3]).put(fmt.Sprint("blue/", i), 0)
 				}
-				wantEtcdError(t, "the last put", err, rpctypes.ErrGRPCPermissionDenied)
+				wantEtcdError(t, "the last put", err, etcdpb.ErrPermissionDenied)
 			})
 		}
 		revoked, err := root.RoleDelete(root.ctx(), &etcdpb.AuthRoleDeleteRequest{Role: "blue"})
@@ -188,7 +185,7 @@ func TestK10ARevocationHoldsAtEveryNodeOnceItIsAcknowledged(t *testing.T) {
 func TestUsersCannotReachEachOtherThroughLeasesAndLocks(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		_, ports, root, blue, red := startTenants(t, 1)
-		denied := rpctypes.ErrGRPCPermissionDenied
+		denied := etcdpb.ErrPermissionDenied
 		for _, ttl := range []int64{60, 3600} { // the renewal of a long lease takes another path
 			lease, err := blue.LeaseGrant(blue.ctx(), &etcdpb.LeaseGrantRequest{TTL: ttl})
 			blue.must(lease, err)
@@ -225,14 +222,14 @@ func TestUsersCannotReachEachOtherThroughLeasesAndLocks(t *testing.T) {
 			}
 		}
 
-		locks, lock := v3lockpb.NewLockClient(ports[0].conn), &v3lockpb.LockRequest{Name: []byte("blue/lock")}
+		locks, lock := etcdpb.NewLockClient(ports[0].conn), &etcdpb.LockRequest{Name: []byte("blue/lock")}
 		held, err := locks.Lock(blue.ctx(), lock)
 		blue.must(held, err)
 		_, err = locks.Lock(red.ctx(), lock)
 		wantEtcdError(t, "lock", err, denied)
-		_, err = locks.Unlock(red.ctx(), &v3lockpb.UnlockRequest{Key: held.Key})
+		_, err = locks.Unlock(red.ctx(), &etcdpb.UnlockRequest{Key: held.Key})
 		wantEtcdError(t, "unlock", err, denied)
-		time.AfterFunc(time.Second, func() { _, _ = locks.Unlock(blue.ctx(), &v3lockpb.UnlockRequest{Key: held.Key}) })
+		time.AfterFunc(time.Second, func() { _, _ = locks.Unlock(blue.ctx(), &etcdpb.UnlockRequest{Key: held.Key}) })
 		blue.must(locks.Lock(blue.ctx(), lock))
 	})
 }
@@ -240,9 +237,9 @@ func TestUsersCannotReachEachOtherThroughLeasesAndLocks(t *testing.T) {
 func TestTheTokenOfAUserOutlivesARestartButNotItsPassword(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		ps, ports, root, blue, red := startTenants(t, 1)
-		nobody, invalid := usersAt(ports[0], t), rpctypes.ErrGRPCInvalidAuthToken
-		wantEtcdError(t, "no token", nobody.get("blue/k", true), rpctypes.ErrGRPCUserEmpty)
-		wantEtcdError(t, "no token", nobody.put("blue/k", 0), rpctypes.ErrGRPCUserEmpty)
+		nobody, invalid := usersAt(ports[0], t), etcdpb.ErrInvalidAuthToken
+		wantEtcdError(t, "no token", nobody.get("blue/k", true), etcdpb.ErrUserEmpty)
+		wantEtcdError(t, "no token", nobody.put("blue/k", 0), etcdpb.ErrUserEmpty)
 		wantEtcdError(t, "garbage", userClient{ports[0], t, "garbage"}.put("blue/k", 0), invalid)
 		if err := ps[0].term(); err != nil {
 			t.Fatal(err)
@@ -255,7 +252,7 @@ func TestTheTokenOfAUserOutlivesARestartButNotItsPassword(t *testing.T) {
 		root.must(root.UserChangePassword(root.ctx(), &etcdpb.AuthUserChangePasswordRequest{Name: "blue", Password: "new"}))
 		wantEtcdError(t, "after a new password", blue.put("blue/k", 0), invalid)
 		_, err := blue.Authenticate(blue.ctx(), &etcdpb.AuthenticateRequest{Name: "blue", Password: "blue"})
-		wantEtcdError(t, "the old password", err, rpctypes.ErrGRPCAuthFailed)
+		wantEtcdError(t, "the old password", err, etcdpb.ErrAuthFailed)
 		blue = blue.logIn("blue", "new")
 		blue.must(nil, errors.Join(blue.put("blue/k", 0), red.put("red/k", 0)))
 
@@ -296,7 +293,7 @@ func TestAUserCannotReadWithoutAQuorum(t *testing.T) {
 		}
 		blue.must(blue.Status(blue.ctx(), &etcdpb.StatusRequest{}))
 		_, err := nobody.Status(nobody.ctx(), &etcdpb.StatusRequest{})
-		wantEtcdError(t, "Status without a user", err, rpctypes.ErrGRPCUserEmpty)
+		wantEtcdError(t, "Status without a user", err, etcdpb.ErrUserEmpty)
 	})
 }
 
@@ -320,7 +317,7 @@ func TestConcurrentChangesOfUsersAtAllNodesAreAllKept(t *testing.T) {
 
 func TestUsersCountOnlyWhileAnAdminHasEnabledThem(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		p, denied := startSecuredPort(t, "require", "", withOptionalUserCerts), rpctypes.ErrGRPCPermissionDenied
+		p, denied := startSecuredPort(t, "require", "", withOptionalUserCerts), etcdpb.ErrPermissionDenied
 		mustCreateKeyspace(p.etcdProc, "other")
 		p.grant("  - {name: app, grants: [{on: {prefix: _etcd/test/}, may: [read, write]}]}")
 		as := func(principal, keyspace string) userClient {
@@ -333,7 +330,7 @@ func TestUsersCountOnlyWhileAnAdminHasEnabledThem(t *testing.T) {
 		}
 		wantEtcdError(t, "before AuthEnable", certified.put("blue/k", 0), denied)
 		_, err := as("", testKeyspace).Authenticate(testContext(t), &etcdpb.AuthenticateRequest{Name: "blue", Password: "blue"})
-		wantEtcdError(t, "a login before AuthEnable", err, rpctypes.ErrGRPCAuthFailed)
+		wantEtcdError(t, "a login before AuthEnable", err, etcdpb.ErrAuthFailed)
 		if resp, err := ops.AuthStatus(ops.ctx(), &etcdpb.AuthStatusRequest{}); err != nil || resp.Enabled {
 			t.Errorf("AuthStatus for an admin: %v, %v", resp, err)
 		}
@@ -345,7 +342,7 @@ func TestUsersCountOnlyWhileAnAdminHasEnabledThem(t *testing.T) {
 		wantEtcdError(t, "another keyspace", as("blue", "other").put("blue/k", 0), denied)
 		wantEtcdError(t, "a keyspace that does not exist", as("blue", "absent").put("blue/k", 0), denied)
 		opsOfOther.enable()
-		wantEtcdError(t, "the token in another keyspace", blue.at(as("", "other").portClient).put("blue/k", 0), rpctypes.ErrGRPCInvalidAuthToken)
+		wantEtcdError(t, "the token in another keyspace", blue.at(as("", "other").portClient).put("blue/k", 0), etcdpb.ErrInvalidAuthToken)
 
 		// Not even root gets anything at the node's own port.
 		_, err = pb.NewKVServiceClient(p.connect(dialAs(t, p.ca.Client("root"))...)).Get(testContext(t), &pb.GetRequest{Key: []byte("blue/k")})
@@ -365,9 +362,9 @@ func TestUsersCountOnlyWhileAnAdminHasEnabledThem(t *testing.T) {
 		root := as("root", testKeyspace)
 		root.must(root.AuthDisable(root.ctx(), &etcdpb.AuthDisableRequest{}))
 		wantEtcdError(t, "a certificate after AuthDisable", certified.put("blue/k", 0), denied)
-		wantEtcdError(t, "a token after AuthDisable", blue.get("blue/k", true), rpctypes.ErrGRPCUserEmpty)
+		wantEtcdError(t, "a token after AuthDisable", blue.get("blue/k", true), etcdpb.ErrUserEmpty)
 		ops.enable()
-		wantEtcdError(t, "an old token after AuthEnable", blue.put("blue/k", 0), rpctypes.ErrGRPCInvalidAuthToken)
+		wantEtcdError(t, "an old token after AuthEnable", blue.put("blue/k", 0), etcdpb.ErrInvalidAuthToken)
 
 		ops.must(nil, p.term())
 		text, lines := auditLines(t, p.auditLog)
@@ -396,14 +393,14 @@ func TestAResponseInAFileNeedsTheSamePermissions(t *testing.T) {
 		nobody := usersAt(dialPort(t, p.etcdAddr, nil, grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30))), t)
 		nobody.addUser("root", "", "root")
 		nobody.addTenant("blue")
-		nobody.addRole("writer", authpb.Permission_WRITE, "blue/", "blue0")
+		nobody.addRole("writer", etcdpb.Permission_WRITE, "blue/", "blue0")
 		nobody.addUser("writer", "writer", "writer")
 		nobody.enable()
 		blue, writer := nobody.logIn("blue", "blue"), nobody.logIn("writer", "writer")
 		all := &etcdpb.RangeRequest{Key: []byte("blue/"), RangeEnd: []byte("blue0")}
 		deletion := &etcdpb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true}
 		_, err := writer.DeleteRange(writer.ctx(), deletion)
-		wantEtcdError(t, "a deletion with prev_kv", err, rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "a deletion with prev_kv", err, etcdpb.ErrPermissionDenied)
 		if resp, err := blue.Range(blue.ctx(), all); len(resp.GetKvs()) != keys {
 			t.Errorf("read %d keys: %v", len(resp.GetKvs()), err)
 		}

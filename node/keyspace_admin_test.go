@@ -16,8 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -210,7 +209,7 @@ func TestHealthAndMetricsShowAFullKeyspace(t *testing.T) {
 		}
 		setQuota(90)
 		time.Sleep(time.Second) // the keyspace compacts and sweeps its history, in three groups
-		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("b")}); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
+		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("b")}); !errors.Is(err, etcdpb.ErrNoSpace) {
 			t.Errorf("a put at the quota: %v", err)
 		}
 		if got := keyspaceFindings(p); !strings.HasPrefix(got, "false: ") || !strings.Contains(got, "shardctl keyspace set test --quota") {

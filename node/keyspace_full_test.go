@@ -14,8 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 func (p *etcdProc) setKeyspaceLimits(limits *pb.KeyspaceLimits) {
@@ -44,7 +43,7 @@ func (p *etcdProc) wantNoSpace(want bool) {
 	health := sendHTTP(t, webClient(t, nil), "http://"+p.etcdAddr+"/health", nil)
 	var refusal error
 	if want {
-		refusal = rpctypes.ErrGRPCNoSpace
+		refusal = etcdpb.ErrNoSpace
 		wantHTTP(t, health, http.StatusServiceUnavailable, "ALARM NOSPACE")
 	} else {
 		wantHTTP(t, health, http.StatusOK, `"true"`)
@@ -185,7 +184,7 @@ func TestAPutOnAFullDiskDoesNotFailTheRestOfItsGroup(t *testing.T) {
 				}
 			})
 			clients.Go(func() {
-				if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: key}); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
+				if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: key}); !errors.Is(err, etcdpb.ErrNoSpace) {
 					t.Errorf("put %s: %v", key, err)
 				}
 			})
@@ -222,7 +221,7 @@ func TestTombstonesLeaveTheLastOfADiskAlone(t *testing.T) {
 		revision := p.mustPut("k", "2", p.mustGrant(5))
 		setFreeSpace(ps, 7<<20, engine.SpaceCritical)
 		time.Sleep(5 * time.Second) // from now on the expiry fails again and again
-		if _, err := p.DeleteRange(ctx, &etcdpb.DeleteRangeRequest{Key: []byte("k")}); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
+		if _, err := p.DeleteRange(ctx, &etcdpb.DeleteRangeRequest{Key: []byte("k")}); !errors.Is(err, etcdpb.ErrNoSpace) {
 			t.Errorf("a deletion gets %v", err)
 		}
 		if _, err := p.Compact(ctx, &etcdpb.CompactionRequest{Revision: revision, Physical: true}); err != nil {
@@ -245,7 +244,7 @@ func TestALargeDeletionOnAFullDiskBeginsOnlyIfAllOfItFits(t *testing.T) {
 		p.putMany(300, func(i int) string { return fmt.Sprintf("%03000d", i) }, "", 0)
 		setFreeSpace(ps, 15<<20, engine.SpaceCritical) // there is room for each batch, but not for all three rows of each key
 		term, all := p.keyspaceInfo().Term, &etcdpb.DeleteRangeRequest{Key: allKeys, RangeEnd: allKeys}
-		if _, err := p.DeleteRange(ctx, all); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
+		if _, err := p.DeleteRange(ctx, all); !errors.Is(err, etcdpb.ErrNoSpace) {
 			t.Errorf("the deletion of all keys gets %v", err)
 		}
 		half := &etcdpb.DeleteRangeRequest{Key: allKeys, RangeEnd: fmt.Appendf(nil, "%03000d", 150)}

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // Each client sends its next put a moment after its response, when the next group would already have begun.

@@ -13,8 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
@@ -49,7 +48,7 @@ func TestALargeListCompletesWhileTheKeyspaceCompactsForItsQuota(t *testing.T) {
 		defer stop()
 		writers.Go(func() {
 			for ctxutil.Sleep(writing, 10*time.Millisecond) {
-				if err := sequencer.tryPut("busy", busy); err != nil && !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
+				if err := sequencer.tryPut("busy", busy); err != nil && !errors.Is(err, etcdpb.ErrNoSpace) {
 					t.Errorf("put: %v", err)
 					return
 				}

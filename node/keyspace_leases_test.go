@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // renewLease renews a lease once, and returns its TTL.

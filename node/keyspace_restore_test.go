@@ -20,8 +20,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -147,7 +146,7 @@ func (p *etcdProc) keepPutting(pause time.Duration) (stop func() int) {
 			began := time.Now()
 			resp, err := p.Put(testContext(p.t), &etcdpb.PutRequest{Key: []byte("busy")})
 			switch took := time.Since(began); {
-			case took < 2*time.Second && !unknown && errors.Is(err, rpctypes.ErrGRPCTimeout):
+			case took < 2*time.Second && !unknown && errors.Is(err, etcdpb.ErrTimeout):
 				unknown = true
 			case took >= 2*time.Second || err != nil || resp.Header.Revision <= last:
 				p.t.Errorf("the put after revision %d took %s: %v, %v", last, took, resp, err)

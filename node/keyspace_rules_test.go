@@ -8,8 +8,7 @@ import (
 	"testing"
 	"time"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
@@ -95,7 +94,7 @@ func TestK4AReadThatTheSweepOvertakesFailsAsCompacted(t *testing.T) {
 			compacted <- err
 		}()
 		resp, err := reader.Range(ctx, &etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys, Revision: past, CountOnly: true})
-		if !errors.Is(err, rpctypes.ErrGRPCCompacted) {
+		if !errors.Is(err, etcdpb.ErrCompacted) {
 			t.Errorf("the read returns %v, %v", resp, err)
 		}
 		if err := <-compacted; err != nil {
@@ -114,7 +113,7 @@ func TestAPhysicalCompactionThatHasHappenedGetsNoDefiniteError(t *testing.T) {
 			others[0].changeLinks([]*etcdProc{sequencer, others[1]}, func(l *memnet.Link) { l.Cut = true })
 		})
 		_, err := others[0].Compact(testContext(t), &etcdpb.CompactionRequest{Revision: last, Physical: true})
-		if got := sequencer.keyspaceInfo().Compacted; got != last || !errors.Is(err, rpctypes.ErrGRPCTimeout) {
+		if got := sequencer.keyspaceInfo().Compacted; got != last || !errors.Is(err, etcdpb.ErrTimeout) {
 			t.Errorf("a compaction to %d returns %v, and the keyspace is compacted to %d", last, err, got)
 		}
 		clusterOf(t).Net.Heal()

@@ -13,8 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
@@ -136,7 +135,7 @@ func TestALargeDeletionIsAtomicWhenTheSequencerDies(t *testing.T) {
 				}
 			}
 			sequencer.kill(0, 0)
-			if revoking.Wait(); !errors.Is(revokeErr, rpctypes.ErrGRPCTimeoutDueToConnectionLost) && !errors.Is(revokeErr, rpctypes.ErrGRPCTimeout) {
+			if revoking.Wait(); !errors.Is(revokeErr, etcdpb.ErrTimeoutDueToConnectionLost) && !errors.Is(revokeErr, etcdpb.ErrTimeout) {
 				t.Fatalf("the revocation has ended with %v", revokeErr)
 			}
 
@@ -205,7 +204,7 @@ func TestAWriteWithoutAQuorumFailsWithEtcdsError(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 		defer cancel()
-		if _, err := sequencer.Put(ctx, &etcdpb.PutRequest{Key: []byte("lost")}); !errors.Is(err, rpctypes.ErrGRPCNoLeader) {
+		if _, err := sequencer.Put(ctx, &etcdpb.PutRequest{Key: []byte("lost")}); !errors.Is(err, etcdpb.ErrNoLeader) {
 			t.Errorf("a put without a quorum gets %v", err)
 		}
 		others[0].Host.Plug()

@@ -11,8 +11,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
@@ -79,17 +78,17 @@ func TestANodeThatIsCutOffEndsItsWatches(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		ps, ctx := startEtcd(t, 3, nil), testContext(t)
 		create := &etcdpb.WatchCreateRequest{Key: []byte("k")}
-		strict := ps[0].openWatch(metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader), create)
+		strict := ps[0].openWatch(metadata.AppendToOutgoingContext(ctx, etcdpb.RequireLeaderKey, etcdpb.RequireLeaderValue), create)
 		plain := ps[0].openWatch(ctx, create)
 		for _, other := range ps[1:] {
 			clusterOf(t).Net.ChangeLink(ps[0].Host, other.Host, func(l *memnet.Link) { l.Cut = true })
 			clusterOf(t).Net.ChangeLink(other.Host, ps[0].Host, func(l *memnet.Link) { l.Cut = true })
 		}
 		began := time.Now()
-		if _, err := strict.Recv(); !errors.Is(err, rpctypes.ErrGRPCNoLeader) || time.Since(began) > 20*time.Second {
+		if _, err := strict.Recv(); !errors.Is(err, etcdpb.ErrNoLeader) || time.Since(began) > 20*time.Second {
 			t.Errorf("the watch that requires a leader ends after %s with %v", time.Since(began), err)
 		}
-		if _, err := plain.Recv(); status.Code(err) != codes.Unavailable || errors.Is(err, rpctypes.ErrGRPCNoLeader) {
+		if _, err := plain.Recv(); status.Code(err) != codes.Unavailable || errors.Is(err, etcdpb.ErrNoLeader) {
 			t.Errorf("the other watch ends with %v", err)
 		}
 	})

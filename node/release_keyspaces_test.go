@@ -13,8 +13,7 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -85,7 +84,7 @@ func (f keyspaceFixture) checkUsers(t *testing.T, nobody userClient) userClient 
 	}
 	reader := nobody.logIn("reader", "reader")
 	reader.must(nil, reader.get("long", false))
-	wantEtcdError(t, "another key", reader.get("short", false), rpctypes.ErrGRPCPermissionDenied)
+	wantEtcdError(t, "another key", reader.get("short", false), etcdpb.ErrPermissionDenied)
 	return nobody.logIn("root", "root")
 }
 

@@ -16,8 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace"
@@ -173,7 +172,7 @@ func TestListsThatYieldLeaveMemoryForPutsAndGets(t *testing.T) {
 				var out keyspace.Output
 				defer out.Release()
 				_, err := p.keyspaces().Range(t.Context(), testKeyspace, &etcdpb.RangeRequest{Key: []byte("list/"), RangeEnd: []byte("list0")}, &out)
-				if errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
+				if errors.Is(err, etcdpb.ErrTooManyRequests) {
 					refused.Add(1)
 				}
 			})

@@ -78,7 +78,7 @@ func newGRPCServer(sizes poolSizes, options []grpc.ServerOption) *grpcServer {
 
 // RegisterService implements grpc.ServiceRegistrar.
 func (s *grpcServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
-	s.Server.RegisterService(decoding.Bound(desc, s.limitOf), impl)
+	s.Server.RegisterService(decoding.Bound(desc, decoding.Registered, s.limitOf), impl)
 }
 
 func (s *grpcServer) limitOf(method string) decoding.Limit {

@@ -27,9 +27,8 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/etcd/etcdtest"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
@@ -453,7 +452,7 @@ func (c etcdClient) requireCompacted(revision int64) {
 	c.t.Helper()
 	ctx, cancel := context.WithCancel(c.t.Context())
 	defer cancel()
-	if _, err := c.kv.Range(ctx, &etcdpb.RangeRequest{Key: []byte("a"), Revision: revision}); !errors.Is(err, rpctypes.ErrGRPCCompacted) {
+	if _, err := c.kv.Range(ctx, &etcdpb.RangeRequest{Key: []byte("a"), Revision: revision}); !errors.Is(err, etcdpb.ErrCompacted) {
 		c.t.Errorf("a read at revision %d: %v", revision, err)
 	}
 	w, err := c.watch.Watch(ctx)

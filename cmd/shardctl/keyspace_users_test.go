@@ -12,10 +12,8 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/internal/etcd/etcdtest"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/testcluster"
 )
 
@@ -25,7 +23,7 @@ func (c etcdClient) enableUsers() {
 	c.put("blue/k", "v", 0)
 	must(c.auth.RoleAdd(ctx, &etcdpb.AuthRoleAddRequest{Name: "blue"}))
 	must(c.auth.RoleGrantPermission(ctx, &etcdpb.AuthRoleGrantPermissionRequest{
-		Name: "blue", Perm: &authpb.Permission{PermType: authpb.Permission_READWRITE, Key: []byte("blue/"), RangeEnd: []byte("blue0")},
+		Name: "blue", Perm: &etcdpb.Permission{PermType: etcdpb.Permission_READWRITE, Key: []byte("blue/"), RangeEnd: []byte("blue0")},
 	}))
 	for _, name := range []string{"root", "blue"} {
 		must(c.auth.UserAdd(ctx, &etcdpb.AuthUserAddRequest{Name: name, Password: name}))
@@ -38,7 +36,7 @@ func (c etcdClient) logIn(name string) context.Context {
 	c.t.Helper()
 	resp, err := c.auth.Authenticate(c.t.Context(), &etcdpb.AuthenticateRequest{Name: name, Password: name})
 	c.must(err)
-	return metadata.AppendToOutgoingContext(c.t.Context(), rpctypes.TokenFieldNameGRPC, resp.Token)
+	return metadata.AppendToOutgoingContext(c.t.Context(), etcdpb.TokenKey, resp.Token)
 }
 
 func (c etcdClient) wantPut(ctx context.Context, key string, want error) {
@@ -53,8 +51,8 @@ func (c etcdClient) wantUsers() {
 	c.t.Helper()
 	blue := c.logIn("blue")
 	c.wantPut(blue, "blue/k", nil)
-	c.wantPut(blue, "red/k", rpctypes.ErrGRPCPermissionDenied)
-	c.wantPut(c.t.Context(), "blue/k", rpctypes.ErrGRPCUserEmpty)
+	c.wantPut(blue, "red/k", etcdpb.ErrPermissionDenied)
+	c.wantPut(c.t.Context(), "blue/k", etcdpb.ErrUserEmpty)
 }
 
 func (c etcdClient) snapshotAsRoot() string {
@@ -85,7 +83,7 @@ func TestSnapshotsImportsAndBackupsKeepTheUsers(t *testing.T) {
 		u.run("backup create b1 --keyspace a", 0, "")
 		u.run("backup restore b1 --keyspace a --to-keyspace e", 0, "")
 		u.client("e").wantUsers()
-		u.client("e").wantPut(old, "blue/k", rpctypes.ErrGRPCInvalidAuthToken)
+		u.client("e").wantPut(old, "blue/k", etcdpb.ErrInvalidAuthToken)
 	})
 }
 

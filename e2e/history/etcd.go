@@ -14,9 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // EtcdResponse is the response to a call of etcd's API.
@@ -61,7 +59,7 @@ func EtcdOutcome(err error) Outcome {
 	case codes.InvalidArgument, codes.FailedPrecondition, codes.OutOfRange, codes.NotFound, codes.ResourceExhausted:
 		return Aborted
 	}
-	if errors.Is(err, rpctypes.ErrGRPCNoLeader) {
+	if errors.Is(err, etcdpb.ErrNoLeader) {
 		return Aborted
 	}
 	return Ambiguous
@@ -70,7 +68,7 @@ func EtcdOutcome(err error) Outcome {
 // EtcdExcused reports whether a fault explains the error of a valid request.
 func EtcdExcused(err error) bool {
 	return slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.Canceled}, status.Code(err)) ||
-		errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) || errors.Is(err, rpctypes.ErrGRPCNoSpace)
+		errors.Is(err, etcdpb.ErrTooManyRequests) || errors.Is(err, etcdpb.ErrNoSpace)
 }
 
 // never is later than all times of a history.
@@ -80,7 +78,7 @@ const never = time.Duration(math.MaxInt64)
 type etcdChecker struct {
 	calls  []*EtcdCall
 	store  etcdStore
-	events [][]*mvccpb.Event // by revision, without previous values
+	events [][]*etcdpb.Event // by revision, without previous values
 	// seen is, by revision, when a client first saw that revision or a later one. It has one more element than events.
 	seen        []time.Duration
 	writer      map[int64]*EtcdCall // by revision
@@ -123,7 +121,7 @@ func CheckEtcd(calls []*EtcdCall, watches []*EtcdWatch, limits EtcdLimits) error
 
 // collectEvents takes each revision from the first response that has it. checkWatch compares all other responses with that one.
 func (c *etcdChecker) collectEvents(watches []*EtcdWatch) error {
-	byRevision := map[int64][]*mvccpb.Event{}
+	byRevision := map[int64][]*etcdpb.Event{}
 	for _, w := range watches {
 		if !w.complete() {
 			continue
@@ -136,7 +134,7 @@ func (c *etcdChecker) collectEvents(watches []*EtcdWatch) error {
 			}
 		}
 	}
-	c.events = make([][]*mvccpb.Event, 2, 2+len(byRevision))
+	c.events = make([][]*etcdpb.Event, 2, 2+len(byRevision))
 	for rev := int64(2); rev < int64(2+len(byRevision)); rev++ {
 		if byRevision[rev] == nil {
 			return fmt.Errorf("the watches of all keys have missed revision %d", rev)
@@ -263,8 +261,8 @@ func stripHeaders(t *etcdpb.TxnResponse) (wrote bool) {
 	return wrote
 }
 
-func sameEvents(a, b []*mvccpb.Event) bool {
-	return slices.EqualFunc(a, b, func(a, b *mvccpb.Event) bool { return proto.Equal(a, b) })
+func sameEvents(a, b []*etcdpb.Event) bool {
+	return slices.EqualFunc(a, b, func(a, b *etcdpb.Event) bool { return proto.Equal(a, b) })
 }
 
 // operations returns the operations of all branches of a transaction, and none for any other request.
@@ -294,15 +292,15 @@ func (c *etcdChecker) checkError(call *EtcdCall) error {
 		named, compacted = []int64{req.Revision}, compacted+1
 	}
 	switch {
-	case errors.Is(call.Err, rpctypes.ErrGRPCCompacted):
+	case errors.Is(call.Err, etcdpb.ErrCompacted):
 		if len(named) == 0 || slices.Min(named) >= compacted {
 			return errors.New("a revision is said to be compacted, but neither a client nor a limit explains that")
 		}
-	case errors.Is(call.Err, rpctypes.ErrGRPCFutureRev):
+	case errors.Is(call.Err, etcdpb.ErrFutureRev):
 		if len(named) == 0 || c.seenAt(slices.Max(named)) < call.Call {
 			return errors.New("a revision is said to be in the future, but a client had seen it")
 		}
-	case errors.Is(call.Err, rpctypes.ErrGRPCLeaseNotFound), EtcdExcused(call.Err):
+	case errors.Is(call.Err, etcdpb.ErrLeaseNotFound), EtcdExcused(call.Err):
 	default:
 		return errors.New("no fault explains the error of a call")
 	}
@@ -362,7 +360,7 @@ func (c *etcdChecker) checkOtherRevisions() error {
 			continue
 		}
 		candidates, why := byKey[string(events[0].Kv.Key)], "no ambiguous call is left that deletes these keys"
-		if i := slices.IndexFunc(events, func(e *mvccpb.Event) bool { return e.Type == mvccpb.Event_PUT }); i >= 0 {
+		if i := slices.IndexFunc(events, func(e *etcdpb.Event) bool { return e.Type == etcdpb.Event_PUT }); i >= 0 {
 			candidates, why = nil, "no call has put its value"
 			if call := byValue[string(events[i].Kv.Value)]; call != nil {
 				if why = "its value is that of " + call.String(); EtcdOutcome(call.Err) == Ambiguous {
@@ -383,8 +381,8 @@ func (c *etcdChecker) checkOtherRevisions() error {
 }
 
 // revisionsOf iterates over the runs of events that have the same revision.
-func revisionsOf(events []*mvccpb.Event) iter.Seq2[int64, []*mvccpb.Event] {
-	return func(yield func(int64, []*mvccpb.Event) bool) {
+func revisionsOf(events []*etcdpb.Event) iter.Seq2[int64, []*etcdpb.Event] {
+	return func(yield func(int64, []*etcdpb.Event) bool) {
 		for start, end := 0, 0; start < len(events); start = end {
 			rev := events[start].Kv.ModRevision
 			for end < len(events) && events[end].Kv.ModRevision == rev {
@@ -397,9 +395,9 @@ func revisionsOf(events []*mvccpb.Event) iter.Seq2[int64, []*mvccpb.Event] {
 	}
 }
 
-func withoutPrevious(events []*mvccpb.Event) (out []*mvccpb.Event) {
+func withoutPrevious(events []*etcdpb.Event) (out []*etcdpb.Event) {
 	for _, e := range events {
-		out = append(out, &mvccpb.Event{Type: e.Type, Kv: e.Kv})
+		out = append(out, &etcdpb.Event{Type: e.Type, Kv: e.Kv})
 	}
 	return out
 }

@@ -6,9 +6,7 @@ import (
 	"slices"
 	"time"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // EtcdLimits says when a keyspace may compact its own history. With the zero value, only clients compact.
@@ -42,7 +40,7 @@ func (c *etcdChecker) collectCompactions(limits EtcdLimits) {
 				certain = append(certain, timedRevision{call.Return, req.Revision})
 			}
 		}
-		if named := pastRevisions(call); len(named) > 0 && errors.Is(call.Err, rpctypes.ErrGRPCCompacted) {
+		if named := pastRevisions(call); len(named) > 0 && errors.Is(call.Err, etcdpb.ErrCompacted) {
 			certain = append(certain, timedRevision{call.Return, slices.Min(named) + 1})
 		}
 	}
@@ -84,7 +82,7 @@ func (c *etcdChecker) earliestWrites() []time.Duration {
 	for rev := 2; rev < len(written); rev++ {
 		written[rev] = written[rev-1]
 		for _, e := range c.events[rev] {
-			if e.Type == mvccpb.Event_PUT {
+			if e.Type == etcdpb.Event_PUT {
 				written[rev] = max(written[rev], began[string(e.Kv.Value)])
 			}
 		}
@@ -94,7 +92,7 @@ func (c *etcdChecker) earliestWrites() []time.Duration {
 
 // storedBytes returns the size of the versions that a keyspace keeps at a revision, if it is compacted to an earlier one.
 func (c *etcdChecker) storedBytes(compacted, rev int64) (size int64) {
-	add := func(kv *mvccpb.KeyValue) { size += int64(len(kv.Key) + len(kv.Value) + versionOverhead) }
+	add := func(kv *etcdpb.KeyValue) { size += int64(len(kv.Key) + len(kv.Value) + versionOverhead) }
 	for _, kv := range c.store.at(compacted) {
 		add(kv)
 	}

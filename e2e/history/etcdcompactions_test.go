@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // In the example, the put of revision 3 begins at 2 s, and a read that returns at 8.5 s finds revision 2 compacted. The four versions
@@ -14,7 +14,7 @@ func TestOnlyItsLimitsLetAKeyspaceCompactItself(t *testing.T) {
 	const unexplained = "neither a client nor a limit"
 	refuseRead := func(e *etcdExample, at float64, rev int64) {
 		e.calls[fmt.Sprint("refused read of ", rev)] = &EtcdCall{
-			Call: second(at), Return: second(at + 0.1), Request: txnOf(rangeAt(rev)), Err: rpctypes.ErrGRPCCompacted,
+			Call: second(at), Return: second(at + 0.1), Request: txnOf(rangeAt(rev)), Err: etcdpb.ErrCompacted,
 		}
 	}
 	for _, c := range []struct {

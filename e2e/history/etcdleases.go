@@ -6,8 +6,7 @@ import (
 	"slices"
 	"time"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // leaseLife is what clients know of a lease whose grant was acknowledged. Clients use no other leases.
@@ -71,7 +70,7 @@ func (l *leaseLife) note(call *EtcdCall) {
 	if _, ok := call.Request.(*etcdpb.LeaseRevokeRequest); ok && EtcdOutcome(call.Err) != Aborted {
 		l.revoked = min(l.revoked, call.Call)
 	}
-	alive, ended := false, errors.Is(call.Err, rpctypes.ErrGRPCLeaseNotFound)
+	alive, ended := false, errors.Is(call.Err, etcdpb.ErrLeaseNotFound)
 	if call.Err == nil {
 		switch resp := call.Response.(type) {
 		case *etcdpb.LeaseKeepAliveResponse:

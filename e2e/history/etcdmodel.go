@@ -7,24 +7,23 @@ import (
 	"slices"
 	"sort"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // This file is a model of etcd's key-value store. It shares no code with the product. It has no sorting, no filters by revision,
 // and no puts that keep the value or the lease.
 
 // etcdStore holds the events of each key, in order. It never compacts.
-type etcdStore map[string][]*mvccpb.Event
+type etcdStore map[string][]*etcdpb.Event
 
 // etcdState is the keys that exist at one revision.
-type etcdState map[string]*mvccpb.KeyValue
+type etcdState map[string]*etcdpb.KeyValue
 
 // get returns a key as it was at a revision, or nil.
-func (s etcdStore) get(key string, rev int64) *mvccpb.KeyValue {
+func (s etcdStore) get(key string, rev int64) *etcdpb.KeyValue {
 	events := s[key]
 	n := sort.Search(len(events), func(i int) bool { return events[i].Kv.ModRevision > rev })
-	if n == 0 || events[n-1].Type == mvccpb.Event_DELETE {
+	if n == 0 || events[n-1].Type == etcdpb.Event_DELETE {
 		return nil
 	}
 	return events[n-1].Kv
@@ -49,18 +48,18 @@ func inRange(key, start, end []byte) bool {
 }
 
 // where returns the matching keys in order.
-func (s etcdState) where(match func(*mvccpb.KeyValue) bool) []*mvccpb.KeyValue {
-	kvs := slices.DeleteFunc(slices.Collect(maps.Values(s)), func(kv *mvccpb.KeyValue) bool { return !match(kv) })
-	slices.SortFunc(kvs, func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
+func (s etcdState) where(match func(*etcdpb.KeyValue) bool) []*etcdpb.KeyValue {
+	kvs := slices.DeleteFunc(slices.Collect(maps.Values(s)), func(kv *etcdpb.KeyValue) bool { return !match(kv) })
+	slices.SortFunc(kvs, func(a, b *etcdpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
 	return kvs
 }
 
-func (s etcdState) between(start, end []byte) []*mvccpb.KeyValue {
-	return s.where(func(kv *mvccpb.KeyValue) bool { return inRange(kv.Key, start, end) })
+func (s etcdState) between(start, end []byte) []*etcdpb.KeyValue {
+	return s.where(func(kv *etcdpb.KeyValue) bool { return inRange(kv.Key, start, end) })
 }
 
-func (s etcdState) leased(id int64) []*mvccpb.KeyValue {
-	return s.where(func(kv *mvccpb.KeyValue) bool { return kv.Lease == id })
+func (s etcdState) leased(id int64) []*etcdpb.KeyValue {
+	return s.where(func(kv *etcdpb.KeyValue) bool { return kv.Lease == id })
 }
 
 // holds evaluates a comparison.
@@ -70,9 +69,9 @@ func (s etcdState) holds(c *etcdpb.Compare) bool {
 		if c.Target == etcdpb.Compare_VALUE {
 			return false
 		}
-		kvs = []*mvccpb.KeyValue{{}}
+		kvs = []*etcdpb.KeyValue{{}}
 	}
-	return !slices.ContainsFunc(kvs, func(kv *mvccpb.KeyValue) bool {
+	return !slices.ContainsFunc(kvs, func(kv *etcdpb.KeyValue) bool {
 		order := map[etcdpb.Compare_CompareTarget]int{
 			etcdpb.Compare_VERSION: cmp.Compare(kv.Version, c.GetVersion()),
 			etcdpb.Compare_CREATE:  cmp.Compare(kv.CreateRevision, c.GetCreateRevision()),
@@ -92,7 +91,7 @@ type etcdStep struct {
 	store         etcdStore
 	rev           int64 // before the request
 	before, after etcdState
-	events        []*mvccpb.Event // without previous values
+	events        []*etcdpb.Event // without previous values
 	pastReads     []int64         // the revisions that ranges have named
 }
 
@@ -140,7 +139,7 @@ func (s *etcdStep) read(r *etcdpb.RangeRequest) *etcdpb.RangeResponse {
 	}
 	for _, kv := range kvs {
 		if r.KeysOnly {
-			kv = &mvccpb.KeyValue{Key: kv.Key, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version}
+			kv = &etcdpb.KeyValue{Key: kv.Key, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version}
 		}
 		resp.Kvs = append(resp.Kvs, kv)
 	}
@@ -149,11 +148,11 @@ func (s *etcdStep) read(r *etcdpb.RangeRequest) *etcdpb.RangeResponse {
 
 func (s *etcdStep) put(p *etcdpb.PutRequest) *etcdpb.PutResponse {
 	prev := s.after[string(p.Key)]
-	kv := &mvccpb.KeyValue{
+	kv := &etcdpb.KeyValue{
 		Key: p.Key, Value: p.Value, Lease: p.Lease,
 		CreateRevision: cmp.Or(prev.GetCreateRevision(), s.rev+1), ModRevision: s.rev + 1, Version: prev.GetVersion() + 1,
 	}
-	s.after[string(p.Key)], s.events = kv, append(s.events, &mvccpb.Event{Kv: kv})
+	s.after[string(p.Key)], s.events = kv, append(s.events, &etcdpb.Event{Kv: kv})
 	if p.PrevKv {
 		return &etcdpb.PutResponse{PrevKv: prev}
 	}
@@ -173,9 +172,9 @@ func (s *etcdStep) deleteRange(d *etcdpb.DeleteRangeRequest) *etcdpb.DeleteRange
 // endLease deletes the keys of a lease.
 func (s *etcdStep) endLease(id int64) { s.delete(s.after.leased(id)) }
 
-func (s *etcdStep) delete(kvs []*mvccpb.KeyValue) {
+func (s *etcdStep) delete(kvs []*etcdpb.KeyValue) {
 	for _, kv := range kvs {
 		delete(s.after, string(kv.Key))
-		s.events = append(s.events, &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: kv.Key, ModRevision: s.rev + 1}})
+		s.events = append(s.events, &etcdpb.Event{Type: etcdpb.Event_DELETE, Kv: &etcdpb.KeyValue{Key: kv.Key, ModRevision: s.rev + 1}})
 	}
 }

@@ -9,8 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // EtcdWatch is one watch on one stream. A watch that resumes on another stream is a new EtcdWatch with a start revision.
@@ -34,16 +33,16 @@ func (w *EtcdWatch) complete() bool {
 	return string(w.Request.Key) == "\x00" && string(w.Request.RangeEnd) == "\x00" && len(w.Request.Filters) == 0
 }
 
-func (w *EtcdWatch) wants(e *mvccpb.Event) bool {
+func (w *EtcdWatch) wants(e *etcdpb.Event) bool {
 	filter := etcdpb.WatchCreateRequest_NOPUT
-	if e.Type == mvccpb.Event_DELETE {
+	if e.Type == etcdpb.Event_DELETE {
 		filter = etcdpb.WatchCreateRequest_NODELETE
 	}
 	return inRange(e.Kv.Key, w.Request.Key, w.Request.RangeEnd) && !slices.Contains(w.Request.Filters, filter)
 }
 
 // wanted returns the events of a watch from one revision through another.
-func (c *etcdChecker) wanted(w *EtcdWatch, from, through int64) (events []*mvccpb.Event) {
+func (c *etcdChecker) wanted(w *EtcdWatch, from, through int64) (events []*etcdpb.Event) {
 	for rev := from; rev <= through; rev++ {
 		for _, e := range c.events[rev] {
 			if w.wants(e) {
@@ -96,7 +95,7 @@ func (c *etcdChecker) checkWatch(w *EtcdWatch) error {
 func (c *etcdChecker) checkPrevious(w *EtcdWatch, r EtcdWatchResponse) error {
 	for _, e := range r.Events {
 		rev := e.Kv.ModRevision
-		var want *mvccpb.KeyValue
+		var want *etcdpb.KeyValue
 		if w.Request.PrevKv && e.Kv.CreateRevision != rev {
 			want = c.store.get(string(e.Kv.Key), rev-1)
 		}

@@ -21,7 +21,7 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
@@ -259,7 +259,7 @@ func (s *simulation) countKeyspaceRows(ctx context.Context) (map[string]int, err
 }
 
 // checkOnlyLiveRowsRemain checks a keyspace that was compacted physically to its last revision, which has one put.
-func (s *simulation) checkOnlyLiveRowsRemain(live []*mvccpb.KeyValue) {
+func (s *simulation) checkOnlyLiveRowsRemain(live []*etcdpb.KeyValue) {
 	const overhead = 96 // that the quota counts for each version
 	wantRows, wantBytes := map[string]int{"c": len(live), "v": len(live), "x": 1, "y": 1, "z": 1}, int64(0)
 	for _, kv := range live {

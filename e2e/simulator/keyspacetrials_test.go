@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/freespace"
 )
 

@@ -16,8 +16,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
@@ -25,7 +24,7 @@ import (
 // keyspaceContent is what the clients of a keyspace have last read.
 type keyspaceContent struct {
 	name     string
-	keys     []*mvccpb.KeyValue
+	keys     []*etcdpb.KeyValue
 	revision int64
 }
 
@@ -144,7 +143,7 @@ func (k *keyspaceContent) checkCopy(ctx context.Context, kv etcdpb.KVClient) err
 	if err != nil {
 		return err
 	}
-	if all.Header.Revision <= k.revision || !slices.EqualFunc(all.Kvs, k.keys, func(a, b *mvccpb.KeyValue) bool { return proto.Equal(a, b) }) {
+	if all.Header.Revision <= k.revision || !slices.EqualFunc(all.Kvs, k.keys, func(a, b *etcdpb.KeyValue) bool { return proto.Equal(a, b) }) {
 		return fmt.Errorf("it has %v at revision %d, want %v at a revision above %d", all.Kvs, all.Header.Revision, k.keys, k.revision)
 	}
 	_, err = kv.Put(ctx, &etcdpb.PutRequest{Key: []byte("salvaged")})

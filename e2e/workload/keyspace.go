@@ -15,8 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/e2e/history"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // KeyspaceName is the name with which a Keyspace calls its Pacer.
@@ -88,7 +87,7 @@ func (k *Keyspace) check(c *etcdClient, watchers []*etcdWatcher) {
 
 // Finish waits until all leases have expired, deletes the large keys, and compacts physically to a last revision that has one put.
 // It checks the history, and returns the keys that are left.
-func (k *Keyspace) Finish() (live []*mvccpb.KeyValue) {
+func (k *Keyspace) Finish() (live []*etcdpb.KeyValue) {
 	c := k.newClient(k.t.Context())
 	c.awaitExpiry(longTTL*time.Second+Patience, func(int64) bool { return true })
 	c.until("no lease is left", longTTL*time.Second+Patience, func() error {
@@ -111,7 +110,7 @@ func (k *Keyspace) Finish() (live []*mvccpb.KeyValue) {
 	return live
 }
 
-func (c *etcdClient) readAll() (live []*mvccpb.KeyValue) {
+func (c *etcdClient) readAll() (live []*etcdpb.KeyValue) {
 	c.until("all keys are read", Patience, func() error {
 		call := c.one("range", rangeOp(&etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys}))
 		live = rangeOf(call).GetKvs()

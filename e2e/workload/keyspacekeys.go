@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/e2e/history"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // The keys of a Keyspace are in three ranges, in this order: large keys and values, keys that only leases use, and a few keys that

@@ -11,9 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/e2e/history"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 const (
@@ -105,7 +103,7 @@ func (l *LimitedKeyspace) findOldest(c *etcdClient) error {
 		switch {
 		case err == nil:
 			readable = rev
-		case errors.Is(err, rpctypes.ErrGRPCCompacted):
+		case errors.Is(err, etcdpb.ErrCompacted):
 			c.count("read of a compacted revision", true)
 			l.oldest = rev + 1
 		default:
@@ -146,7 +144,7 @@ func (l *LimitedKeyspace) CheckHistoryAge(setClocks func(offset time.Duration), 
 }
 
 // Keys returns the live keys, and the revision. No round may be running.
-func (l *LimitedKeyspace) Keys() (live []*mvccpb.KeyValue, revision int64) {
+func (l *LimitedKeyspace) Keys() (live []*etcdpb.KeyValue, revision int64) {
 	live = l.k.newClient(l.k.t.Context()).readAll()
 	return live, l.k.Revision()
 }

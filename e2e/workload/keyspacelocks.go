@@ -9,8 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // A lock is a key with a short lease. The checks in this file say when a lock must last and when it must end, so they need a cluster
@@ -123,7 +122,7 @@ func (k *Keyspace) AbandonLockOnFullDisks(fill func()) {
 	c := k.newClient(k.t.Context())
 	id := c.lock()
 	refused := func() error {
-		if err := c.put(c.key(), 0).Err; !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
+		if err := c.put(c.key(), 0).Err; !errors.Is(err, etcdpb.ErrNoSpace) {
 			return fmt.Errorf("a put returns the error %v", err)
 		}
 		return nil

@@ -13,8 +13,7 @@ import (
 
 	"github.com/shardd/shardd/e2e/history"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // etcdWatcher is some watches that share a stream. When the stream ends, they resume on another one.
@@ -152,10 +151,10 @@ func (c *etcdClient) stream(watches []*etcdWatch, done func() bool, drive func(c
 }
 
 // deletesAllLongKeys reports whether one revision among the events deletes as many keys as FillLarge writes.
-func deletesAllLongKeys(events []*mvccpb.Event) bool {
+func deletesAllLongKeys(events []*etcdpb.Event) bool {
 	deletions := map[int64]int{}
 	for _, e := range events {
-		if e.Type == mvccpb.Event_DELETE {
+		if e.Type == etcdpb.Event_DELETE {
 			if deletions[e.Kv.ModRevision]++; deletions[e.Kv.ModRevision] == LargeChangeKeys {
 				return true
 			}

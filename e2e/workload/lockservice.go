@@ -14,10 +14,7 @@ import (
 
 	"github.com/shardd/shardd/e2e/history"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // LockServiceName is the name with which a LockService calls its Pacer.
@@ -76,18 +73,18 @@ func (c *etcdClient) contend(ttl int64) error {
 	if err != nil {
 		return err
 	}
-	leader := &v3electionpb.LeaderKey{Name: []byte(queueName), Lease: lease.ID}
+	leader := &etcdpb.LeaderKey{Name: []byte(queueName), Lease: lease.ID}
 	byLock := c.oneIn(2)
 	if byLock {
-		resp, err := callLockService(c, "lock", v3lockpb.NewLockClient(c.conn).Lock, &v3lockpb.LockRequest{Name: leader.Name, Lease: lease.ID})
+		resp, err := callLockService(c, "lock", etcdpb.NewLockClient(c.conn).Lock, &etcdpb.LockRequest{Name: leader.Name, Lease: lease.ID})
 		if err != nil {
 			return err
 		}
 		leader.Key = resp.Key
 		c.checkHeldAt(resp.Key, resp.Header.Revision)
 	} else {
-		resp, err := callLockService(c, "campaign", v3electionpb.NewElectionClient(c.conn).Campaign,
-			&v3electionpb.CampaignRequest{Name: leader.Name, Lease: lease.ID, Value: []byte("elected")})
+		resp, err := callLockService(c, "campaign", etcdpb.NewElectionClient(c.conn).Campaign,
+			&etcdpb.CampaignRequest{Name: leader.Name, Lease: lease.ID, Value: []byte("elected")})
 		if err != nil {
 			return err
 		}
@@ -96,13 +93,13 @@ func (c *etcdClient) contend(ttl int64) error {
 	c.reconnect()
 	c.useLock(leader.Key)
 	// If the release fails, the lease expires.
-	switch elections := v3electionpb.NewElectionClient(c.conn); {
+	switch elections := etcdpb.NewElectionClient(c.conn); {
 	case c.oneIn(8):
 	case byLock:
-		_, _ = callLockService(c, "unlock", v3lockpb.NewLockClient(c.conn).Unlock, &v3lockpb.UnlockRequest{Key: leader.Key})
+		_, _ = callLockService(c, "unlock", etcdpb.NewLockClient(c.conn).Unlock, &etcdpb.UnlockRequest{Key: leader.Key})
 	default:
-		_, _ = callLockService(c, "proclaim", elections.Proclaim, &v3electionpb.ProclaimRequest{Leader: leader, Value: []byte("leaving")})
-		_, _ = callLockService(c, "resign", elections.Resign, &v3electionpb.ResignRequest{Leader: leader})
+		_, _ = callLockService(c, "proclaim", elections.Proclaim, &etcdpb.ProclaimRequest{Leader: leader, Value: []byte("leaving")})
+		_, _ = callLockService(c, "resign", elections.Resign, &etcdpb.ResignRequest{Leader: leader})
 	}
 	return nil
 }
@@ -115,8 +112,8 @@ func queueAt(revision int64) *etcdpb.RequestOp {
 // checkOldest reports an error unless a key is the oldest one in the response to queueAt.
 func (c *etcdClient) checkOldest(key []byte, resp *etcdpb.ResponseOp) {
 	queue := resp.GetResponseRange().Kvs
-	own := slices.IndexFunc(queue, func(kv *mvccpb.KeyValue) bool { return bytes.Equal(kv.Key, key) })
-	if own < 0 || slices.ContainsFunc(queue, func(kv *mvccpb.KeyValue) bool { return kv.CreateRevision < queue[own].CreateRevision }) {
+	own := slices.IndexFunc(queue, func(kv *etcdpb.KeyValue) bool { return bytes.Equal(kv.Key, key) })
+	if own < 0 || slices.ContainsFunc(queue, func(kv *etcdpb.KeyValue) bool { return kv.CreateRevision < queue[own].CreateRevision }) {
 		c.t.Errorf("the %s: %s has got the lock, but the queue is %v", c.name, key, queue)
 	}
 }
@@ -156,9 +153,9 @@ func (c *etcdClient) useLock(key []byte) {
 func (c *etcdClient) observe() {
 	ctx, cancel := context.WithTimeout(c.ctx, 30*time.Second)
 	defer cancel()
-	stream, err := v3electionpb.NewElectionClient(c.conn).Observe(ctx, &v3electionpb.LeaderRequest{Name: []byte(queueName)})
-	for last := (&mvccpb.KeyValue{}); err == nil; {
-		var resp *v3electionpb.LeaderResponse
+	stream, err := etcdpb.NewElectionClient(c.conn).Observe(ctx, &etcdpb.LeaderRequest{Name: []byte(queueName)})
+	for last := (&etcdpb.KeyValue{}); err == nil; {
+		var resp *etcdpb.LeaderResponse
 		if resp, err = stream.Recv(); err != nil {
 			break
 		}

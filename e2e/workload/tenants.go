@@ -17,9 +17,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/shardd/shardd/e2e/history"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // TenantsName is the name with which Tenants calls its Pacer.
@@ -79,7 +77,7 @@ func NewTenants(t testing.TB, seed uint64, pace Pacer, connect func(*rand.Rand) 
 	}
 	c.until("authentication is enabled", Patience, func() error {
 		_, err := etcdpb.NewAuthClient(c.conn).AuthEnable(c.ctx, &etcdpb.AuthEnableRequest{})
-		return unless(err, rpctypes.ErrGRPCUserEmpty) // an earlier attempt has enabled it
+		return unless(err, etcdpb.ErrUserEmpty) // an earlier attempt has enabled it
 	})
 	return w
 }
@@ -102,7 +100,7 @@ func (c *etcdClient) addUser(name string) error {
 	_, userErr := auth.UserAdd(c.ctx, &etcdpb.AuthUserAddRequest{Name: name, HashedPassword: base64.StdEncoding.EncodeToString(hash)})
 	_, roleErr := auth.RoleAdd(c.ctx, &etcdpb.AuthRoleAddRequest{Name: name})
 	_, err = auth.UserGrantRole(c.ctx, &etcdpb.AuthUserGrantRoleRequest{User: name, Role: name})
-	return errors.Join(unless(userErr, rpctypes.ErrGRPCUserAlreadyExist), unless(roleErr, rpctypes.ErrGRPCRoleAlreadyExist), err)
+	return errors.Join(unless(userErr, etcdpb.ErrUserAlreadyExist), unless(roleErr, etcdpb.ErrRoleAlreadyExist), err)
 }
 
 // Run starts the clients. Call finish once all faults have ended. It stops the clients, and checks all grants and keys.
@@ -133,9 +131,9 @@ func (w *Tenants) as(c *etcdClient, user, what string, expected error, call func
 	l, err := w.loginOf(ctx, c, user)
 	if err == nil {
 		c.reconnect()
-		err = call(metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, l.token))
+		err = call(metadata.AppendToOutgoingContext(ctx, etcdpb.TokenKey, l.token))
 	}
-	if errors.Is(err, rpctypes.ErrGRPCInvalidAuthToken) && time.Since(l.began)+2*w.ClockError >= tokenTTL {
+	if errors.Is(err, etcdpb.ErrInvalidAuthToken) && time.Since(l.began)+2*w.ClockError >= tokenTTL {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		delete(w.logins, user)
@@ -202,7 +200,7 @@ func (w *Tenants) grant(c *etcdClient) *grant {
 				return err
 			}
 		}
-		perm := &authpb.Permission{PermType: authpb.Permission_READWRITE}
+		perm := &etcdpb.Permission{PermType: etcdpb.Permission_READWRITE}
 		perm.Key, perm.RangeEnd = g.keys()
 		_, err := auth.RoleGrantPermission(ctx, &etcdpb.AuthRoleGrantPermissionRequest{Name: role, Perm: perm})
 		return err
@@ -220,9 +218,9 @@ func (w *Tenants) grant(c *etcdClient) *grant {
 func (w *Tenants) revoke(c *etcdClient, g *grant) {
 	repeated := g.revoking.Swap(true)
 	err := w.as(c, rootUser, "the revocation of "+g.prefix, nil, func(ctx context.Context) (err error) {
-		auth, gone := etcdpb.NewAuthClient(c.conn), rpctypes.ErrGRPCPermissionNotGranted
+		auth, gone := etcdpb.NewAuthClient(c.conn), etcdpb.ErrPermissionNotGranted
 		if g.ownRole {
-			gone = rpctypes.ErrGRPCRoleNotFound
+			gone = etcdpb.ErrRoleNotFound
 			_, err = auth.RoleDelete(ctx, &etcdpb.AuthRoleDeleteRequest{Role: g.prefix})
 		} else {
 			key, end := g.keys()
@@ -249,7 +247,7 @@ func (w *Tenants) use(c *etcdClient, user string, g *grant) error {
 	kind, mustBeDenied := oneOf(c.rnd, "put", "put", "range", "txn", "watch"), user != g.user || g.revoked.Load()
 	key, end := g.keys()
 	written := fmt.Sprint(string(key), c.serials.Add(1))
-	err := w.as(c, user, "a "+kind+" below "+g.prefix, rpctypes.ErrGRPCPermissionDenied, func(ctx context.Context) (err error) {
+	err := w.as(c, user, "a "+kind+" below "+g.prefix, etcdpb.ErrPermissionDenied, func(ctx context.Context) (err error) {
 		kv, read := etcdpb.NewKVClient(c.conn), &etcdpb.RangeRequest{Key: key, RangeEnd: end}
 		switch kind {
 		case "put":
@@ -263,7 +261,7 @@ func (w *Tenants) use(c *etcdClient, user string, g *grant) error {
 		}
 		return err
 	})
-	allowed, denied := err == nil, errors.Is(err, rpctypes.ErrGRPCPermissionDenied)
+	allowed, denied := err == nil, errors.Is(err, etcdpb.ErrPermissionDenied)
 	c.count("allowed "+kind, allowed)
 	c.count("denied "+kind, denied)
 	switch {
@@ -292,7 +290,7 @@ func createWatch(ctx context.Context, conn grpc.ClientConnInterface, r *etcdpb.W
 	if err != nil || !resp.Canceled {
 		return err
 	}
-	for _, known := range []error{rpctypes.ErrGRPCPermissionDenied, rpctypes.ErrGRPCInvalidAuthToken} {
+	for _, known := range []error{etcdpb.ErrPermissionDenied, etcdpb.ErrInvalidAuthToken} {
 		if resp.CancelReason == known.Error() {
 			return known
 		}

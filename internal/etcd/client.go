@@ -20,8 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/cli"
-	pb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	pb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/userfile"
 )
 
@@ -136,9 +135,9 @@ func (c *Client) call(ctx context.Context, method string, req any, resp response
 		attempts++
 		at := c.current.Load()
 		switch err = c.attempt(ctx, c.conns[at], method, req, resp); {
-		case err == nil, errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests):
-		case errors.Is(err, rpctypes.ErrGRPCInvalidAuthToken), strings.Contains(err.Error(), "revision in header is old"),
-			errors.Is(err, rpctypes.ErrGRPCAuthOldRevision): // etcd 3.4 has only the text
+		case err == nil, errors.Is(err, pb.ErrTooManyRequests):
+		case errors.Is(err, pb.ErrInvalidAuthToken), strings.Contains(err.Error(), "revision in header is old"),
+			errors.Is(err, pb.ErrAuthOldRevision): // etcd 3.4 has only the text
 			c.token.Store(nil)
 		case unanswered(err) && (c.cluster.Load() != 0 || attempts < len(c.conns)):
 			c.current.CompareAndSwap(at, (at+1)%int64(len(c.conns)))
@@ -166,14 +165,14 @@ func (c *Client) attempt(ctx context.Context, conn *grpc.ClientConn, method stri
 	token := c.token.Load()
 	if token == nil && c.cfg.User != "" {
 		login, err := pb.NewAuthClient(conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: c.cfg.User, Password: c.cfg.Password})
-		if err != nil && !errors.Is(err, rpctypes.ErrGRPCAuthNotEnabled) {
+		if err != nil && !errors.Is(err, pb.ErrAuthNotEnabled) {
 			return err
 		}
 		token = new(login.GetToken())
 		c.token.Store(token)
 	}
 	if token != nil && *token != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, *token)
+		ctx = metadata.AppendToOutgoingContext(ctx, pb.TokenKey, *token)
 	}
 	return conn.Invoke(ctx, method, req, resp)
 }
@@ -187,13 +186,13 @@ func (c *Client) explain(err error) error {
 	code, next, text := cli.ExitFailed, "", strings.TrimPrefix(st.Message(), "etcdserver: ")
 	text = strings.NewReplacer(`connection error: desc = `, "", "transport: ", "", "Error while dialing: ", "", `"`, "").Replace(text)
 	switch {
-	case errors.Is(err, rpctypes.ErrGRPCUserEmpty), errors.Is(err, rpctypes.ErrGRPCAuthFailed):
+	case errors.Is(err, pb.ErrUserEmpty), errors.Is(err, pb.ErrAuthFailed):
 		code, next = cli.ExitDenied, "Log in with --etcd-user and --etcd-password-file."
 	case st.Code() == codes.PermissionDenied:
 		code, next = cli.ExitDenied, "--etcd-user needs a role for all keys with the prefix: `etcdctl role get ROLE` shows its keys."
-	case errors.Is(err, rpctypes.ErrGRPCNoSpace):
+	case errors.Is(err, pb.ErrNoSpace):
 		next = "Raise etcd's --quota-backend-bytes, then run `etcdctl alarm disarm`."
-	case errors.Is(err, rpctypes.ErrGRPCFutureRev):
+	case errors.Is(err, pb.ErrFutureRev):
 		code, next = cli.ExitUsage, "Resume with the same etcd cluster that the import started with."
 	case st.Code() == codes.Unimplemented:
 		code, next = cli.ExitUnreachable, "That address is not the client port of an etcd 3 server."

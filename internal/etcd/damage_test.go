@@ -19,8 +19,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 	"github.com/shardd/shardd/internal/etcd/etcdtest"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 const testPageSize = 1024
@@ -43,7 +43,7 @@ func change(name string, f func(keys, meta, leases *bbolt.Bucket)) {
 // 'v', and keys are so unlike that no damage makes one of another.
 func memberFile(t *testing.T, rng *rand.Rand) (name string) {
 	name = fileOf(t, nil)
-	live, revision := make(map[int]*mvccpb.KeyValue), int64(1)
+	live, revision := make(map[int]*etcdpb.KeyValue), int64(1)
 	for round := range 20 {
 		change(name, func(keys, meta, leases *bbolt.Bucket) {
 			check(leases.Put(binary.BigEndian.AppendUint64(nil, 7), protowire.AppendVarint([]byte{1 << 3, 7, 2 << 3}, 600)))
@@ -51,11 +51,11 @@ func memberFile(t *testing.T, rng *rand.Rand) (name string) {
 				revision++
 				for place, i := range rng.Perm(100)[:1+rng.IntN(2)] {
 					sum := sha256.Sum256([]byte{byte(i)})
-					kv := &mvccpb.KeyValue{Key: fmt.Appendf(nil, "%x", sum[:4]), CreateRevision: revision, ModRevision: revision, Version: 1,
+					kv := &etcdpb.KeyValue{Key: fmt.Appendf(nil, "%x", sum[:4]), CreateRevision: revision, ModRevision: revision, Version: 1,
 						Value: bytes.Repeat([]byte("v"), []int{0, 10, 30, 60, 1200}[rng.IntN(41)/10]), Lease: 7 * int64(i%2)}
 					record, old := recordName(revision, int64(place)), live[i]
 					if live[i] = kv; old != nil && rng.IntN(4) == 0 {
-						record, kv, live[i] = append(record, 't'), &mvccpb.KeyValue{Key: kv.Key}, nil
+						record, kv, live[i] = append(record, 't'), &etcdpb.KeyValue{Key: kv.Key}, nil
 					} else if old != nil {
 						kv.CreateRevision, kv.Version = old.CreateRevision, old.Version+1
 					}
@@ -67,7 +67,7 @@ func memberFile(t *testing.T, rng *rand.Rand) (name string) {
 			}
 			var dead [][]byte
 			check(keys.ForEach(func(name, _ []byte) error {
-				if !slices.ContainsFunc(slices.Collect(maps.Values(live)), func(kv *mvccpb.KeyValue) bool {
+				if !slices.ContainsFunc(slices.Collect(maps.Values(live)), func(kv *etcdpb.KeyValue) bool {
 					return kv != nil && bytes.HasSuffix(keys.Get(name), must(proto.Marshal(kv)))
 				}) {
 					dead = append(dead, bytes.Clone(name))
@@ -162,7 +162,7 @@ func TestDamageWithoutAHashCostsNoRowsSilently(t *testing.T) {
 
 func TestAHistoryThatEtcdCannotHaveWrittenIsRefused(t *testing.T) {
 	put := func(key string, created, revision, version, lease int64) []byte {
-		return must(proto.Marshal(&mvccpb.KeyValue{Key: []byte(key), CreateRevision: created, ModRevision: revision, Version: version, Lease: lease}))
+		return must(proto.Marshal(&etcdpb.KeyValue{Key: []byte(key), CreateRevision: created, ModRevision: revision, Version: version, Lease: lease}))
 	}
 	for _, tc := range []struct {
 		name, record []byte

@@ -18,9 +18,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	pb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	pb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // etcd limits a page by rows, not by bytes, and counts all keys behind it each time. So pages begin small and grow as far as the
@@ -74,7 +72,7 @@ func (l *live) Scan(ctx context.Context, after []byte, each func(Row) error) err
 		case status.Code(err) == codes.ResourceExhausted && req.Limit > 1: // over maxAnswerBytes
 			req.Limit = max(1, req.Limit/16)
 			continue
-		case errors.Is(err, rpctypes.ErrGRPCCompacted):
+		case errors.Is(err, pb.ErrCompacted):
 			return fmt.Errorf("read revision %d: %w", l.revision, ErrCompacted)
 		case err != nil:
 			return l.c.explain(err)
@@ -122,7 +120,7 @@ func (l *live) Leases(ctx context.Context) (map[int64]Lease, error) {
 }
 
 // timesToLive returns Row.TTL for the leases of some keys. Leases have no revisions, so these are their times now.
-func (c *Client) timesToLive(ctx context.Context, kvs []*mvccpb.KeyValue) (map[int64]*time.Duration, error) {
+func (c *Client) timesToLive(ctx context.Context, kvs []*pb.KeyValue) (map[int64]*time.Duration, error) {
 	ttls := map[int64]*time.Duration{0: new(time.Duration)}
 	calls, ctx := errgroup.WithContext(ctx)
 	calls.SetLimit(leaseCalls)
@@ -154,7 +152,7 @@ type Row struct {
 	CreateRevision, ModRevision, Version, Lease int64
 }
 
-func rowOf(kv *mvccpb.KeyValue, ttl time.Duration) Row {
+func rowOf(kv *pb.KeyValue, ttl time.Duration) Row {
 	return Row{
 		Key: kv.Key, Value: kv.Value, TTL: ttl,
 		CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version, Lease: kv.Lease,

@@ -19,7 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 const (
@@ -243,7 +243,7 @@ func (s *Snapshot) countRecords(ctx context.Context) error {
 }
 
 // decode reads a record. It leaves kv without a key for the placeholder of `etcdutl snapshot restore --bump-revision`.
-func (s *Snapshot) decode(name, record []byte, kv *mvccpb.KeyValue) error {
+func (s *Snapshot) decode(name, record []byte, kv *etcdpb.KeyValue) error {
 	revision, err := revisionOf(name), proto.Unmarshal(record, kv)
 	if len(record) == 0 && revision <= s.compacted {
 		return nil
@@ -280,7 +280,7 @@ func (s *Snapshot) findLatest(ctx context.Context, perPass int) error {
 	s.latest = make([]byte, s.records/8+1)
 	passes := uint64(s.records/perPass + 1)
 	seen := make(map[[16]byte]successor)
-	var kv mvccpb.KeyValue
+	var kv etcdpb.KeyValue
 	for pass := range passes {
 		clear(seen)
 		c, i := s.keys.Cursor(), s.records
@@ -368,7 +368,7 @@ func (s *Snapshot) Scan(ctx context.Context, after []byte, each func(Row) error)
 }
 
 func (s *Snapshot) row(record []byte) (Row, error) {
-	var kv mvccpb.KeyValue
+	var kv etcdpb.KeyValue
 	if err := proto.Unmarshal(record, &kv); err != nil {
 		return Row{}, s.damaged("%v", err)
 	}

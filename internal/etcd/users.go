@@ -18,9 +18,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	pb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	pb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // ErrNotRoot means that a running etcd does not show its users to the caller.
@@ -36,7 +34,7 @@ func (s *Snapshot) Users(context.Context) (*sharddv1.KeyspaceUsers, error) {
 				all.Revision = binary.BigEndian.Uint64(revision)
 			}
 		}
-		var user authpb.User
+		var user pb.User
 		err := s.eachNamed("authUsers", &user, func() {
 			all.Users = append(all.Users, &sharddv1.KeyspaceUser{
 				Name: string(user.Name), PasswordHash: user.Password, NoPassword: user.Options.GetNoPassword(),
@@ -46,7 +44,7 @@ func (s *Snapshot) Users(context.Context) (*sharddv1.KeyspaceUsers, error) {
 		if err != nil {
 			return err
 		}
-		var role authpb.Role
+		var role pb.Role
 		return s.eachNamed("authRoles", &role, func() { all.Roles = append(all.Roles, roleOf(&role)) })
 	})
 	if err != nil || len(all.Users)+len(all.Roles) == 0 && !all.Enabled {
@@ -55,7 +53,7 @@ func (s *Snapshot) Users(context.Context) (*sharddv1.KeyspaceUsers, error) {
 	return all, nil
 }
 
-func roleOf(role *authpb.Role) *sharddv1.KeyspaceRole {
+func roleOf(role *pb.Role) *sharddv1.KeyspaceRole {
 	r := &sharddv1.KeyspaceRole{Name: string(role.Name)}
 	for _, p := range role.KeyPermission {
 		r.Permissions = append(r.Permissions, &sharddv1.KeyspacePermission{Type: int32(p.PermType), Key: p.Key, RangeEnd: p.RangeEnd})
@@ -125,7 +123,7 @@ func (c *Client) saveSnapshot(ctx context.Context, w io.Writer) error {
 	silence := time.AfterFunc(c.cfg.Timeout, cancel)
 	defer silence.Stop()
 	if token := c.token.Load(); token != nil && *token != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, *token)
+		ctx = metadata.AppendToOutgoingContext(ctx, pb.TokenKey, *token)
 	}
 	stream, err := pb.NewMaintenanceClient(c.conns[c.current.Load()]).Snapshot(ctx, &pb.SnapshotRequest{})
 	if err != nil {

@@ -10,8 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/cli"
-	pb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	pb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // A transaction stays within etcd's defaults for --max-txn-ops and --max-request-bytes.
@@ -72,7 +71,7 @@ func (w *Writer) Flush(ctx context.Context) error {
 // write stores rows, in halves if this etcd has lower limits than the defaults.
 func (w *Writer) write(ctx context.Context, rows []pendingRow) error {
 	err := w.commit(ctx, rows)
-	for try := 0; errors.Is(err, rpctypes.ErrGRPCLeaseNotFound) && try < 5; try++ { // one has ended since it was granted
+	for try := 0; errors.Is(err, pb.ErrLeaseNotFound) && try < 5; try++ { // one has ended since it was granted
 		for _, row := range rows {
 			delete(w.leases, row.end)
 		}
@@ -96,9 +95,9 @@ func (w *Writer) write(ctx context.Context, rows []pendingRow) error {
 
 func tooLarge(err error) bool {
 	if status.Code(err) == codes.ResourceExhausted { // gRPC's limit, unless it is one of these
-		return !errors.Is(err, rpctypes.ErrGRPCNoSpace) && !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests)
+		return !errors.Is(err, pb.ErrNoSpace) && !errors.Is(err, pb.ErrTooManyRequests)
 	}
-	return errors.Is(err, rpctypes.ErrGRPCTooManyOps) || errors.Is(err, rpctypes.ErrGRPCRequestTooLarge)
+	return errors.Is(err, pb.ErrTooManyOps) || errors.Is(err, pb.ErrRequestTooLarge)
 }
 
 func (w *Writer) commit(ctx context.Context, rows []pendingRow) error {

@@ -50,11 +50,6 @@ var guestExceptions = map[string]string{
 	"engine/open.go: os.Exit":                                  "only without Options.Fatal, which package embed always sets",
 	"internal/tracing/otlp/otlp.go: os.Setenv":                 "not with KeepEnvironment, which is set for an embedded node",
 	"node/internal/profiles/profiles.go: http.DefaultServeMux": "it only looks for the handlers of net/http/pprof",
-
-	"internal/etcd/api/etcdserverpb/gw/rpc.pb.gw.go: grpclog.Errorf": "etcd's gateway only writes to gRPC's log, as gRPC itself does",
-
-	"internal/etcd/api/v3lockpb/gw/v3lock.pb.gw.go: grpclog.Errorf":         "the same",
-	"internal/etcd/api/v3electionpb/gw/v3election.pb.gw.go: grpclog.Errorf": "the same",
 }
 
 func TestWhatAProgramLinksLeavesItsProcessAlone(t *testing.T) {

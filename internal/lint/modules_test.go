@@ -10,7 +10,7 @@ import (
 func TestTheModuleRequiresNoPartOfEtcdsClient(t *testing.T) {
 	for line := range strings.Lines(string(read(t, "go.mod"))) {
 		if strings.Contains(line, "go.etcd.io/etcd/") && !strings.Contains(line, "go.etcd.io/etcd/raft/v3 ") {
-			t.Errorf("go.mod requires %s: import the copy in internal/etcd/api instead, and run go mod tidy", strings.TrimSpace(line))
+			t.Errorf("go.mod requires %s: import internal/etcd/protocol instead, and run go mod tidy", strings.TrimSpace(line))
 		}
 	}
 }

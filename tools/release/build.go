@@ -173,9 +173,8 @@ func (r *release) writeLicenses() error {
 	}
 	modules := strings.Split(list, "\n")
 	slices.Sort(modules)
-	others := []string{"Go\t" + goroot, "go.etcd.io/etcd/api/v3 (a copy)\t" + filepath.Join(r.src, "internal", "etcd", "api")}
 	var b strings.Builder
-	for _, m := range append(others, slices.Compact(modules)...) {
+	for _, m := range append([]string{"Go\t" + goroot}, slices.Compact(modules)...) {
 		name, dir, ok := strings.Cut(m, "\t")
 		if !ok {
 			continue // a package of the standard library or of ours

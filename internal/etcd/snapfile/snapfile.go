@@ -15,12 +15,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // Record is a put or a deletion. A deletion has version 0.
 type Record struct {
-	*mvccpb.KeyValue
+	*etcdpb.KeyValue
 	// Step orders the records of one revision.
 	Step uint32
 }
@@ -38,9 +38,9 @@ func (r Record) AppendValue(b []byte) ([]byte, error) {
 	return proto.MarshalOptions{}.MarshalAppend(b, r.message())
 }
 
-func (r Record) message() *mvccpb.KeyValue {
+func (r Record) message() *etcdpb.KeyValue {
 	if r.Version == 0 {
-		return &mvccpb.KeyValue{Key: r.Key}
+		return &etcdpb.KeyValue{Key: r.Key}
 	}
 	return r.KeyValue
 }
@@ -149,7 +149,7 @@ func addRecords(t *tree, c Contents) error {
 	}
 	// etcdutl takes the revision from the last record. The deletion of the empty key, which no client can name, stands in for it.
 	if last < c.Revision {
-		t.add(Record{KeyValue: &mvccpb.KeyValue{ModRevision: c.Revision}}.AppendName(nil), nil)
+		t.add(Record{KeyValue: &etcdpb.KeyValue{ModRevision: c.Revision}}.AppendName(nil), nil)
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"github.com/shardd/shardd/internal/etcd"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/etcd/snapfile"
 	"github.com/shardd/shardd/internal/testutil"
 )
@@ -23,7 +23,7 @@ func contents(keys, valueSize int) snapfile.Contents {
 		Revision: int64(keys) + 5,
 		Records: func(yield func(snapfile.Record, error) bool) {
 			for i := range int64(keys) {
-				kv := &mvccpb.KeyValue{
+				kv := &etcdpb.KeyValue{
 					Key: fmt.Append(nil, i), Value: bytes.Repeat([]byte{byte(i)}, valueSize), CreateRevision: 2, ModRevision: i + 2, Version: i + 1, Lease: -1,
 				}
 				if !yield(snapfile.Record{KeyValue: kv}, nil) {

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // addAuthState adds whether authentication is enabled, and its revision. A new etcd is at revision 1, and needs neither.
@@ -22,10 +22,10 @@ func addAuthState(t *tree, users *pb.KeyspaceUsers) {
 
 func addRoles(t *tree, roles []*pb.KeyspaceRole) {
 	for _, r := range roles {
-		role := &authpb.Role{Name: []byte(r.Name)}
+		role := &etcdpb.Role{Name: []byte(r.Name)}
 		for _, p := range r.Permissions {
 			role.KeyPermission = append(role.KeyPermission,
-				&authpb.Permission{PermType: authpb.Permission_Type(p.Type), Key: p.Key, RangeEnd: p.RangeEnd})
+				&etcdpb.Permission{PermType: etcdpb.Permission_Type(p.Type), Key: p.Key, RangeEnd: p.RangeEnd})
 		}
 		addMessage(t, role.Name, role)
 	}
@@ -33,8 +33,8 @@ func addRoles(t *tree, roles []*pb.KeyspaceRole) {
 
 func addUsers(t *tree, users []*pb.KeyspaceUser) {
 	for _, u := range users {
-		user := &authpb.User{
-			Name: []byte(u.Name), Password: u.PasswordHash, Roles: u.Roles, Options: &authpb.UserAddOptions{NoPassword: u.NoPassword},
+		user := &etcdpb.User{
+			Name: []byte(u.Name), Password: u.PasswordHash, Roles: u.Roles, Options: &etcdpb.UserAddOptions{NoPassword: u.NoPassword},
 		}
 		addMessage(t, user.Name, user)
 	}

@@ -11,10 +11,13 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/shardd/shardd/internal/budget"
 )
@@ -67,19 +70,29 @@ func (l *Limit) AdmitJSON(ctx context.Context, body []byte) (release func(), err
 	return held.Release, err
 }
 
-// Bound returns a copy of a service whose handlers apply limits. The server must use the codec of package rpc. Bound calls
-// limitOf with the full name of each RPC whose request has repeated fields. The other RPCs need no limit, and stay as they are.
-func Bound(service *grpc.ServiceDesc, limitOf func(method string) Limit) *grpc.ServiceDesc {
-	bounded, known := *service, shapes{}
+// Registered returns the request of an RPC whose service is in protobuf's global registry, and otherwise nil.
+func Registered(method string) protoreflect.MessageDescriptor {
+	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(strings.ReplaceAll(method[1:], "/", ".")))
+	if m, ok := d.(protoreflect.MethodDescriptor); ok {
+		return m.Input()
+	}
+	return nil
+}
+
+// Bound returns a copy of a service whose handlers apply limits. The server must use the codec of package rpc. Both functions get the
+// full name of an RPC. An RPC whose request has no repeated fields needs no limit, and stays as it is.
+func Bound(service *grpc.ServiceDesc, requestOf func(method string) protoreflect.MessageDescriptor,
+	limitOf func(method string) Limit) *grpc.ServiceDesc {
+	bounded, known, prefix := *service, shapes{}, "/"+service.ServiceName+"/"
 	bounded.Methods, bounded.Streams = slices.Clone(service.Methods), slices.Clone(service.Streams)
 	for i, m := range service.Methods {
-		if s := known.ofRequest(service.ServiceName, m.MethodName); s != nil {
-			bounded.Methods[i].Handler = boundUnary(m.Handler, s, limitOf("/"+service.ServiceName+"/"+m.MethodName))
+		if s := known.ofRequest(requestOf(prefix + m.MethodName)); s != nil {
+			bounded.Methods[i].Handler = boundUnary(m.Handler, s, limitOf(prefix+m.MethodName))
 		}
 	}
 	for i, m := range service.Streams {
-		if s := known.ofRequest(service.ServiceName, m.StreamName); s != nil {
-			limit := limitOf("/" + service.ServiceName + "/" + m.StreamName)
+		if s := known.ofRequest(requestOf(prefix + m.StreamName)); s != nil {
+			limit := limitOf(prefix + m.StreamName)
 			limit.Budget = nil
 			bounded.Streams[i].Handler = func(impl any, stream grpc.ServerStream) error {
 				return m.Handler(impl, &boundedStream{stream, s, &limit})

@@ -27,7 +27,7 @@ func (s slowBatches) Batch(_ context.Context, req *pb.BatchRequest) (*pb.BatchRe
 func TestADecodedRequestHoldsTheBudgetUntilItsCallEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limit := Limit{MaxBytes: 4 << 20, Budget: budget.New(1<<20, 0), Refuse: func(err error) error { return err }}
-		service, impl := Bound(&pb.KVService_ServiceDesc, func(string) Limit { return limit }), slowBatches{done: make(chan struct{})}
+		service, impl := Bound(&pb.KVService_ServiceDesc, Registered, func(string) Limit { return limit }), slowBatches{done: make(chan struct{})}
 		call := func(steps int, slow bool) (err error) {
 			b := encode(t, &pb.BatchRequest{Steps: slices.Repeat([]*pb.BatchStep{{}}, steps), ReturnValue: slow})
 			for _, m := range service.Methods {

@@ -8,8 +8,6 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
-
-	etcdapi "github.com/shardd/shardd/internal/etcd/api"
 )
 
 // What an element takes once it is decoded, in bytes. The figures include the spare capacity of a growing slice.
@@ -44,18 +42,12 @@ type field struct {
 // shapes holds the shapes that are known, or are being built.
 type shapes map[protoreflect.FullName]*shape
 
-// ofRequest returns the shape of the request of an RPC. It returns nil if the request needs no limit, or is not protobuf.
-func (known shapes) ofRequest(service, method string) *shape {
-	// etcd's API comes first, because a program that embeds the node may have registered another version of it globally.
-	name := protoreflect.FullName(service + "." + method)
-	d, err := etcdapi.Files.FindDescriptorByName(name)
-	if err != nil {
-		d, err = protoregistry.GlobalFiles.FindDescriptorByName(name)
+// ofRequest returns the shape of a request, or nil if it needs no limit. d is nil for a request that is not protobuf.
+func (known shapes) ofRequest(d protoreflect.MessageDescriptor) *shape {
+	if d == nil || !known.of(d).repeats {
+		return nil
 	}
-	if m, ok := d.(protoreflect.MethodDescriptor); err == nil && ok && known.of(m.Input()).repeats {
-		return known.of(m.Input())
-	}
-	return nil
+	return known.of(d)
 }
 
 func (known shapes) of(d protoreflect.MessageDescriptor) *shape {
@@ -64,10 +56,7 @@ func (known shapes) of(d protoreflect.MessageDescriptor) *shape {
 	}
 	s := &shape{bytes: mapEntryBytes, repeats: true} // that is what a field of the same type finds
 	known[d.FullName()] = s
-	t, err := etcdapi.Types.FindMessageByName(d.FullName())
-	if err != nil {
-		t, err = protoregistry.GlobalTypes.FindMessageByName(d.FullName())
-	}
+	t, err := protoregistry.GlobalTypes.FindMessageByName(d.FullName())
 	if err == nil {
 		s.bytes = int64(reflect.TypeOf(t.Zero().Interface()).Elem().Size()) + messageOverhead
 	}

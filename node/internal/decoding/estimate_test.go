@@ -62,11 +62,11 @@ func TestTheEstimateCoversTheMemoryOfTheDecodedRequest(t *testing.T) {
 
 func TestOnlyRequestsWithRepeatedFieldsNeedALimit(t *testing.T) {
 	for method, want := range map[string]bool{"Get": false, "Put": false, "Scan": false, "MultiGet": true, "Batch": true, "Commit": true} {
-		if got := (shapes{}).ofRequest(pb.KVService_ServiceDesc.ServiceName, method) != nil; got != want {
+		if got := (shapes{}).ofRequest(Registered("/shardd.v1.KVService/"+method)) != nil; got != want {
 			t.Errorf("%s needs a limit: %t, want %t", method, got, want)
 		}
 	}
-	if (shapes{}).ofRequest(pb.AdminService_ServiceDesc.ServiceName, "StartJob") == nil {
+	if (shapes{}).ofRequest(Registered(pb.AdminService_StartJob_FullMethodName)) == nil {
 		t.Error("a list inside a nested message needs no limit")
 	}
 }

@@ -11,8 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/keyspace"
@@ -171,15 +170,15 @@ func (c *call) auditedFields(req proto.Message) map[string]any {
 func denial(err error) error {
 	switch err {
 	case authz.ErrNoCredentials:
-		return rpctypes.ErrGRPCUserEmpty
+		return etcdpb.ErrUserEmpty
 	case authz.ErrInvalidToken:
-		return rpctypes.ErrGRPCInvalidAuthToken
+		return etcdpb.ErrInvalidAuthToken
 	case authz.ErrDenied:
-		return rpctypes.ErrGRPCPermissionDenied
+		return etcdpb.ErrPermissionDenied
 	case authz.ErrLoginFailed:
-		return rpctypes.ErrGRPCAuthFailed
+		return etcdpb.ErrAuthFailed
 	case authz.ErrNoDocument:
-		return rpctypes.ErrGRPCAuthNotEnabled
+		return etcdpb.ErrAuthNotEnabled
 	}
 	return err
 }
@@ -188,7 +187,7 @@ func denial(err error) error {
 // token by then.
 func endOfRights(why error) error {
 	if why == authz.ErrInvalidToken {
-		return status.Error(codes.Unavailable, rpctypes.ErrInvalidAuthToken.Error())
+		return status.Error(codes.Unavailable, etcdpb.Text(etcdpb.ErrInvalidAuthToken))
 	}
 	return denial(why)
 }
@@ -196,10 +195,10 @@ func endOfRights(why error) error {
 // tokenOf returns the token of a call. etcd's clients send it as the metadata "token", or as an Authorization header without a
 // scheme.
 func tokenOf(ctx context.Context) string {
-	if token := header(ctx, rpctypes.TokenFieldNameGRPC); token != "" {
+	if token := header(ctx, etcdpb.TokenKey); token != "" {
 		return token
 	}
-	token := header(ctx, rpctypes.TokenFieldNameSwagger)
+	token := header(ctx, etcdpb.AuthorizationKey)
 	if strings.Contains(token, " ") {
 		return caller.TokenIn([]string{token})
 	}

@@ -7,8 +7,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/transport"
@@ -61,7 +60,7 @@ func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest
 		if decided {
 			return resp, err
 		}
-		inactive = status.Code(err) == codes.FailedPrecondition && !errors.Is(err, rpctypes.ErrGRPCAuthNotEnabled)
+		inactive = status.Code(err) == codes.FailedPrecondition && !errors.Is(err, etcdpb.ErrAuthNotEnabled)
 	}
 	token, err := c.conn.auth.Authenticate(name, r.Name, r.Password)
 	// The password may be right. But a stranger who chooses the keyspace by a host name must not learn that it exists.
@@ -84,7 +83,7 @@ func (m *method) clientError(ctx context.Context, err error) error {
 	if !m.login {
 		return err
 	}
-	if errors.Is(err, rpctypes.ErrGRPCNoLeader) && header(ctx, rpctypes.MetadataRequireLeaderKey) == rpctypes.MetadataHasLeader {
+	if errors.Is(err, etcdpb.ErrNoLeader) && header(ctx, etcdpb.RequireLeaderKey) == etcdpb.RequireLeaderValue {
 		return err // the caller has asked for its watch to end with this error
 	}
 	switch s := status.Convert(err); s.Code() {
@@ -120,7 +119,7 @@ func (s *Server) logInAsUser(c *call, member Member, name string, req *etcdpb.Au
 		return nil, !isAbsent(err), err
 	}
 	resp, err = member.Keyspaces.Authenticate(c, r.name, req)
-	if errors.Is(err, rpctypes.ErrGRPCAuthFailed) {
+	if errors.Is(err, etcdpb.ErrAuthFailed) {
 		c.caller.DenyUser(name, r.name, "", err) // the name may be a password that was typed in the wrong place
 	}
 	return resp, !isAbsent(err) || errors.Is(err, users.ErrCostTooHigh), err

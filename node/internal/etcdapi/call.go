@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
@@ -98,7 +98,7 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 // and its cause is then the error for the client. The caller must call stop when the call has ended.
 func (s *Server) whileServed(c *call, m *method) (ctx context.Context, stop func()) {
 	ctx, end := context.WithCancelCause(c)
-	stopDrain, stopRights := context.AfterFunc(s.draining, func() { end(rpctypes.ErrGRPCStopped) }), func() {}
+	stopDrain, stopRights := context.AfterFunc(s.draining, func() { end(etcdpb.ErrStopped) }), func() {}
 	if !m.public {
 		stopRights = c.caller.WhileAllowed(m.call, c.name, m.needs, c.credentials.GetNeedsUser(), func(why error) { end(endOfRights(why)) })
 	}

@@ -3,7 +3,7 @@ package etcdapi
 import (
 	"context"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // HashKV implements etcd's Maintenance service.

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"io"
 	"log/slog"
 	"net"
@@ -20,13 +19,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/shardd/shardd/internal/budget"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	etcdgw "github.com/shardd/shardd/internal/etcd/api/etcdserverpb/gw"
-	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
-	electiongw "github.com/shardd/shardd/internal/etcd/api/v3electionpb/gw"
-	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
-	lockgw "github.com/shardd/shardd/internal/etcd/api/v3lockpb/gw"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/transport"
 )
@@ -45,23 +38,10 @@ const (
 // jsonFormat is the format of etcd's JSON responses.
 var jsonFormat = protojson.MarshalOptions{UseProtoNames: true}
 
-// newHTTP builds the HTTP server. The gateway is etcd's generated code, with etcd's options.
+// newHTTP builds the HTTP server.
 func (s *Server) newHTTP() (*http.Server, error) {
-	codec := jsonCodec{&gateway.JSONPb{
-		MarshalOptions:   jsonFormat,
-		UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
-	}}
-	api, local := gateway.NewServeMux(gateway.WithMarshalerOption(gateway.MIMEWildcard, codec)), localConn{}
-	if err := errors.Join(
-		etcdgw.RegisterKVHandlerClient(s.stopped, api, etcdpb.NewKVClient(local)),
-		etcdgw.RegisterWatchHandlerClient(s.stopped, api, etcdpb.NewWatchClient(local)),
-		etcdgw.RegisterLeaseHandlerClient(s.stopped, api, etcdpb.NewLeaseClient(local)),
-		etcdgw.RegisterClusterHandlerClient(s.stopped, api, etcdpb.NewClusterClient(local)),
-		etcdgw.RegisterMaintenanceHandlerClient(s.stopped, api, etcdpb.NewMaintenanceClient(local)),
-		etcdgw.RegisterAuthHandlerClient(s.stopped, api, etcdpb.NewAuthClient(local)),
-		lockgw.RegisterLockHandlerClient(s.stopped, api, v3lockpb.NewLockClient(local)),
-		electiongw.RegisterElectionHandlerClient(s.stopped, api, v3electionpb.NewElectionClient(local)),
-	); err != nil {
+	api, err := s.newGateway()
+	if err != nil {
 		return nil, err
 	}
 	mux := http.NewServeMux()
@@ -210,7 +190,7 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 			return bodyError(err)
 		}
 		if len(whole) > freeBodyBytes && waitsWithoutLimit(r.URL.Path) {
-			return rpctypes.ErrGRPCRequestTooLarge // it would hold its share of the budget for as long as it waits
+			return etcdpb.ErrRequestTooLarge // it would hold its share of the budget for as long as it waits
 		}
 		if !streamed { // the messages of a stream are small
 			release, err := s.admitJSON(r, whole)
@@ -283,7 +263,7 @@ type countedBody struct {
 
 func (b *countedBody) readAll(announced int64) ([]byte, error) {
 	if announced > maxBodyBytes {
-		return nil, rpctypes.ErrGRPCRequestTooLarge
+		return nil, etcdpb.ErrRequestTooLarge
 	}
 	return io.ReadAll(b)
 }
@@ -293,10 +273,10 @@ func (b *countedBody) Read(p []byte) (int, error) {
 	n, err := b.source.Read(p[:min(len(p), freeBodyBytes)])
 	read := b.memory.Size() + int64(n)
 	if read > maxBodyBytes {
-		return 0, rpctypes.ErrGRPCRequestTooLarge
+		return 0, etcdpb.ErrRequestTooLarge
 	}
 	if !b.memory.Resize(read) {
-		return 0, rpctypes.ErrGRPCRequestTooManyRequests
+		return 0, etcdpb.ErrTooManyRequests
 	}
 	return n, err
 }
@@ -311,30 +291,9 @@ type streamBody struct {
 // Read implements io.Reader.
 func (b *streamBody) Read(p []byte) (int, error) {
 	if b.message >= maxStreamedBytes {
-		return 0, rpctypes.ErrGRPCRequestTooLarge
+		return 0, etcdpb.ErrRequestTooLarge
 	}
 	n, err := b.ReadCloser.Read(p[:min(len(p), maxStreamedBytes-b.message)])
 	b.message += n
 	return n, err
-}
-
-// jsonCodec is etcd's marshaler. It differs in the fields of errors (jsonerrors.go), and in that a bad message ends a stream with an
-// error. The gateway would only log that message, and leave the client waiting.
-type jsonCodec struct{ *gateway.JSONPb }
-
-// NewDecoder implements gateway.Marshaler.
-func (c jsonCodec) NewDecoder(r io.Reader) gateway.Decoder {
-	decoder := c.JSONPb.NewDecoder(r)
-	body, ok := r.(*streamBody)
-	if !ok {
-		return decoder
-	}
-	return gateway.DecoderFunc(func(v any) error {
-		err := decoder.Decode(v)
-		if body.message = 0; err != nil && !errors.Is(err, io.EOF) {
-			body.fail(bodyError(err))
-			return io.EOF
-		}
-		return err
-	})
 }

@@ -6,7 +6,7 @@ import (
 	"io"
 	"sync"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // Range implements etcd's KV service.

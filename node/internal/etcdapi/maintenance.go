@@ -7,8 +7,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
@@ -72,7 +71,7 @@ func (s *Server) Status(ctx context.Context, r *etcdpb.StatusRequest) (*etcdpb.S
 		DbSize: sizeOf(info), DbSizeInUse: sizeOf(info), DbSizeQuota: info.QuotaBytes, DowngradeInfo: &etcdpb.DowngradeInfo{},
 	}
 	if known.Leader == 0 {
-		resp.Errors = []string{rpctypes.ErrNoLeader.Error()}
+		resp.Errors = []string{etcdpb.Text(etcdpb.ErrNoLeader)}
 	} else {
 		c.keyspaces.Catalog().CheckDisks(ctx, info)
 	}

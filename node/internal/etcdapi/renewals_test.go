@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // slowQueue renews the leases from firstLong on only in its queue, which takes delay. The revision of such a response says after

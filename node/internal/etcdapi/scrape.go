@@ -15,8 +15,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace"
 )
 
@@ -67,7 +66,7 @@ func (s *callSeries) of(m *method) *methodSeries {
 		return known.(*methodSeries)
 	}
 	series := &methodSeries{succeeded: s.counter(m, codes.OK)}
-	if !m.stream {
+	if m.stream == nil {
 		series.duration = s.durations.WithLabelValues(m.labels[:]...)
 	}
 	s.byMethod.Store(m, series)
@@ -112,7 +111,7 @@ func isProposal(req proto.Message) bool {
 // serveMetrics serves /metrics.
 func (s *Server) serveMetrics(w http.ResponseWriter, r *http.Request) {
 	ctx := metadata.NewIncomingContext(r.Context(),
-		metadata.Pairs(":authority", r.Host, rpctypes.TokenFieldNameSwagger, r.Header.Get("Authorization")))
+		metadata.Pairs(":authority", r.Host, etcdpb.AuthorizationKey, r.Header.Get("Authorization")))
 	families, err := s.gather(ctx)
 	if err != nil {
 		writeError(w, r, toStatus(err).Err())

@@ -5,7 +5,7 @@
 //	server.go       the life cycle of the port
 //	conn.go         accepting a connection, and handing it to the gRPC or the HTTP server
 //	mixed.go        connections that carry both gRPC and JSON
-//	methods.go      the table of all RPCs: the rights that each needs, or why it is refused
+//	methods.go      the table of all RPCs: their messages, their JSON paths, and the rights that each needs
 //	call.go         the interceptors, which every call passes
 //	admit.go        who the caller is, and whether a grant or a user of the keyspace admits it
 //	route.go        the choice of the keyspace
@@ -21,10 +21,10 @@
 //	hash.go         HashKV
 //	snapshot.go     Snapshot
 //	members.go      MemberList
-//	http.go         the HTTP server: the JSON gateway, /version and the probes
+//	http.go         the HTTP server: the limits on bodies, /version and the probes
 //	jsonerrors.go   the JSON of errors
 //	jsonwriter.go   sending a JSON response
-//	local.go        the calls of the JSON gateway
+//	gateway.go      the JSON gateway
 //	metrics.go      the metrics
 //	scrape.go       /metrics, which describes a keyspace under etcd's names
 package etcdapi
@@ -46,7 +46,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/budget"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/traffic"

@@ -6,7 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // The port receives a request before it knows the keyspace. So its servers accept what any keyspace could allow, and the
@@ -36,7 +36,7 @@ func (c *call) checkSize(req proto.Message) error {
 	case size <= limit:
 		return nil
 	case c.Value(localConnKey{}) != nil: // it came as JSON
-		return rpctypes.ErrGRPCRequestTooLarge
+		return etcdpb.ErrRequestTooLarge
 	}
 	return status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", size, limit)
 }

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // snapshotBlobBytes bounds the bytes of one response.

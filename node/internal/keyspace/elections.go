@@ -8,9 +8,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3electionpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -24,14 +22,14 @@ var (
 )
 
 // Campaign waits until the caller leads an election. It removes the value from the request, so that a waiter holds little memory.
-func (s *Service) Campaign(ctx context.Context, name string, r *v3electionpb.CampaignRequest) (*v3electionpb.CampaignResponse, error) {
+func (s *Service) Campaign(ctx context.Context, name string, r *etcdpb.CampaignRequest) (*etcdpb.CampaignResponse, error) {
 	c, err := queue{s, name, r.Name}.join(ctx, r.Lease, r.Value)
 	if err != nil {
 		return nil, err
 	}
-	leader := &v3electionpb.LeaderKey{Name: r.Name, Key: c.key, Rev: c.created, Lease: c.lease}
+	leader := &etcdpb.LeaderKey{Name: r.Name, Key: c.key, Rev: c.created, Lease: c.lease}
 	if c.stale {
-		if _, err := s.Proclaim(ctx, name, &v3electionpb.ProclaimRequest{Leader: leader, Value: r.Value}); err != nil {
+		if _, err := s.Proclaim(ctx, name, &etcdpb.ProclaimRequest{Leader: leader, Value: r.Value}); err != nil {
 			if !c.won { // otherwise an earlier call may lead with this key
 				c.withdraw()
 			}
@@ -42,11 +40,11 @@ func (s *Service) Campaign(ctx context.Context, name string, r *v3electionpb.Cam
 	if _, err := c.awaitTurn(ctx, errNotElected); err != nil {
 		return nil, err
 	}
-	return &v3electionpb.CampaignResponse{Header: c.joined, Leader: leader}, nil
+	return &etcdpb.CampaignResponse{Header: c.joined, Leader: leader}, nil
 }
 
 // Proclaim changes the value of a leader. Like etcd, it only checks that the key still has its create revision.
-func (s *Service) Proclaim(ctx context.Context, name string, r *v3electionpb.ProclaimRequest) (*v3electionpb.ProclaimResponse, error) {
+func (s *Service) Proclaim(ctx context.Context, name string, r *etcdpb.ProclaimRequest) (*etcdpb.ProclaimResponse, error) {
 	if r.Leader == nil {
 		return nil, errNoLeaderKey
 	}
@@ -63,11 +61,11 @@ func (s *Service) Proclaim(ctx context.Context, name string, r *v3electionpb.Pro
 	case !resp.Succeeded:
 		return nil, errNotElected
 	}
-	return &v3electionpb.ProclaimResponse{Header: resp.Header}, nil
+	return &etcdpb.ProclaimResponse{Header: resp.Header}, nil
 }
 
 // Resign deletes the key of a leader. It also succeeds if that key is gone already.
-func (s *Service) Resign(ctx context.Context, name string, r *v3electionpb.ResignRequest) (*v3electionpb.ResignResponse, error) {
+func (s *Service) Resign(ctx context.Context, name string, r *etcdpb.ResignRequest) (*etcdpb.ResignResponse, error) {
 	if r.Leader == nil {
 		return nil, errNoLeaderKey
 	}
@@ -75,11 +73,11 @@ func (s *Service) Resign(ctx context.Context, name string, r *v3electionpb.Resig
 	if err != nil {
 		return nil, err
 	}
-	return &v3electionpb.ResignResponse{Header: resp.Header}, nil
+	return &etcdpb.ResignResponse{Header: resp.Header}, nil
 }
 
 // Leader returns the key of the leader.
-func (s *Service) Leader(ctx context.Context, name string, r *v3electionpb.LeaderRequest) (*v3electionpb.LeaderResponse, error) {
+func (s *Service) Leader(ctx context.Context, name string, r *etcdpb.LeaderRequest) (*etcdpb.LeaderResponse, error) {
 	resp, err := queue{s, name, r.Name}.leader(ctx)
 	if err == nil && resp.Kv == nil {
 		return nil, errNobodyElected
@@ -88,18 +86,18 @@ func (s *Service) Leader(ctx context.Context, name string, r *v3electionpb.Leade
 }
 
 // leader reads the first key of the queue. The response has no key if the queue is empty.
-func (q queue) leader(ctx context.Context) (*v3electionpb.LeaderResponse, error) {
+func (q queue) leader(ctx context.Context) (*etcdpb.LeaderResponse, error) {
 	resp, err := q.service.smallTxn(ctx, q.keyspace, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{rangeOp(q.first())}})
 	if err != nil {
 		return nil, err
 	}
-	return &v3electionpb.LeaderResponse{Header: resp.Header, Kv: keyIn(resp, 0)}, nil
+	return &etcdpb.LeaderResponse{Header: resp.Header, Kv: keyIn(resp, 0)}, nil
 }
 
 // Observe sends the key of the leader whenever the leader or its value changes, until it fails or ctx ends. As in etcd, it may skip a
 // leader that is gone before its turn has been noticed.
-func (s *Service) Observe(ctx context.Context, name string, r *v3electionpb.LeaderRequest,
-	send func(*v3electionpb.LeaderResponse) error) error {
+func (s *Service) Observe(ctx context.Context, name string, r *etcdpb.LeaderRequest,
+	send func(*etcdpb.LeaderResponse) error) error {
 	if !rows.KeyFits(r.Name) { // nobody could ever lead, and the name would hold memory
 		return errKeyTooLong
 	}
@@ -114,7 +112,7 @@ func (s *Service) Observe(ctx context.Context, name string, r *v3electionpb.Lead
 // observer serves one call of Observe.
 type observer struct {
 	queue
-	send func(*v3electionpb.LeaderResponse) error
+	send func(*etcdpb.LeaderResponse) error
 
 	// These describe the last response.
 	key      []byte
@@ -133,8 +131,8 @@ func (o *observer) followLeader(ctx context.Context) error {
 	if err := o.report(leader.Header, leader.Kv); err != nil {
 		return err
 	}
-	return o.watch(ctx, leader.Header.Revision, func(header *etcdpb.ResponseHeader, e *mvccpb.Event) error {
-		if e.Type == mvccpb.Event_DELETE {
+	return o.watch(ctx, leader.Header.Revision, func(header *etcdpb.ResponseHeader, e *etcdpb.Event) error {
+		if e.Type == etcdpb.Event_DELETE {
 			return errWatchDone
 		}
 		return o.report(header, e.Kv)
@@ -142,9 +140,9 @@ func (o *observer) followLeader(ctx context.Context) error {
 }
 
 // awaitFirstPut fills the response for an empty queue with the next key that joins it, unless that change is compacted.
-func (o *observer) awaitFirstPut(ctx context.Context, empty *v3electionpb.LeaderResponse) error {
+func (o *observer) awaitFirstPut(ctx context.Context, empty *etcdpb.LeaderResponse) error {
 	key, end := o.bounds()
-	return o.watch(ctx, empty.Header.Revision, func(header *etcdpb.ResponseHeader, e *mvccpb.Event) error {
+	return o.watch(ctx, empty.Header.Revision, func(header *etcdpb.ResponseHeader, e *etcdpb.Event) error {
 		empty.Header, empty.Kv = proto.CloneOf(header), e.Kv // in an empty queue, the first event is a put
 		empty.Header.Revision = e.Kv.ModRevision
 		return errWatchDone
@@ -152,10 +150,10 @@ func (o *observer) awaitFirstPut(ctx context.Context, empty *v3electionpb.Leader
 }
 
 // report sends a key, unless the client has it already.
-func (o *observer) report(header *etcdpb.ResponseHeader, kv *mvccpb.KeyValue) error {
+func (o *observer) report(header *etcdpb.ResponseHeader, kv *etcdpb.KeyValue) error {
 	if kv.ModRevision == o.modified && slices.Equal(kv.Key, o.key) {
 		return nil
 	}
 	o.key, o.modified = kv.Key, kv.ModRevision
-	return o.send(&v3electionpb.LeaderResponse{Header: header, Kv: kv})
+	return o.send(&etcdpb.LeaderResponse{Header: header, Kv: kv})
 }

@@ -7,13 +7,13 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/router"
 )
 
 var (
-	errTooManyRequests = rpctypes.ErrGRPCRequestTooManyRequests
-	errStopped         = rpctypes.ErrGRPCStopped
+	errTooManyRequests = etcdpb.ErrTooManyRequests
+	errStopped         = etcdpb.ErrStopped
 
 	// errNotSequencer means that a request has had no effect, and may be sent to the sequencer again.
 	errNotSequencer = errors.New("this node is not the sequencer")
@@ -29,17 +29,17 @@ func toStatus(ctx context.Context, err error) error {
 	}
 	switch {
 	case errors.Is(ctx.Err(), context.DeadlineExceeded):
-		return rpctypes.ErrGRPCDeadlineExceeded
+		return etcdpb.ErrDeadlineExceeded
 	case ctx.Err() != nil:
-		return rpctypes.ErrGRPCCanceled
+		return etcdpb.ErrCanceled
 	case errors.Is(err, router.ErrAmbiguous):
-		return rpctypes.ErrGRPCTimeout
+		return etcdpb.ErrTimeout
 	case errors.Is(err, router.ErrOverloaded):
 		return errTooManyRequests
 	case errors.Is(err, router.ErrDiskFull):
-		return rpctypes.ErrGRPCNoSpace
+		return etcdpb.ErrNoSpace
 	case errors.Is(err, router.ErrUnavailable), errors.Is(err, errNotSequencer):
-		return rpctypes.ErrGRPCNoLeader
+		return etcdpb.ErrNoLeader
 	}
 	return status.Error(codes.Internal, err.Error())
 }

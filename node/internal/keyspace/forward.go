@@ -17,8 +17,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -225,7 +224,7 @@ func (s remoteSequencer) Follow(ctx context.Context, node base.StoreID, after in
 }
 
 // errLinkBroken means that a call was sent, but its reply will never come.
-var errLinkBroken = rpctypes.ErrGRPCTimeoutDueToConnectionLost
+var errLinkBroken = etcdpb.ErrTimeoutDueToConnectionLost
 
 // links holds the open link to each node.
 type links struct {

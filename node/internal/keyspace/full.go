@@ -4,8 +4,7 @@ import (
 	"context"
 	"errors"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
@@ -78,7 +77,7 @@ func (g *group) checkDisk(ctx context.Context, r *request) error {
 	}
 	if !g.addsData(r) {
 		if large && g.steps > 0 && !g.s.k.rows.HasRoomToDelete(ctx, g.changes[len(g.changes)-int(g.steps):]) {
-			return rpctypes.ErrGRPCNoSpace
+			return etcdpb.ErrNoSpace
 		}
 		return nil
 	}
@@ -86,7 +85,7 @@ func (g *group) checkDisk(ctx context.Context, r *request) error {
 		known.disk, g.probed = g.s.k.rows.DiskIsFull(ctx), true
 	}
 	if known.disk {
-		return rpctypes.ErrGRPCNoSpace
+		return etcdpb.ErrNoSpace
 	}
 	return nil
 }

@@ -14,8 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
@@ -97,7 +96,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			return served, requests[i:]
 		}
 		if r.deadline != 0 && g.s.now() > r.deadline {
-			r.finish(nil, rpctypes.ErrGRPCDeadlineExceeded)
+			r.finish(nil, etcdpb.ErrDeadlineExceeded)
 			continue
 		}
 		before, reserved := g.mark(), r.memory.Size()
@@ -139,7 +138,7 @@ func (g *group) checkSize(r *request) error {
 		}
 	}
 	if size > batchBytes {
-		return rpctypes.ErrGRPCRequestTooLarge
+		return etcdpb.ErrRequestTooLarge
 	}
 	return nil
 }

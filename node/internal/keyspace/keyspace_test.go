@@ -15,8 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/node/internal/testkeyspace"
@@ -144,7 +143,7 @@ func TestAValueAboveTheLimitOfARowIsStoredWhole(t *testing.T) {
 			t.Fatalf("the value has not come back: %v", err)
 		}
 		_, err := f.Service.Put(f.Ctx, testKeyspace, &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, base.KeyspaceDefaultRequestBytes)})
-		if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) {
+		if !errors.Is(err, etcdpb.ErrRequestTooLarge) {
 			t.Errorf("a request above etcd's limit gets %v", err)
 		}
 		if _, err := f.Service.Put(f.Ctx, testKeyspace, &etcdpb.PutRequest{Key: make([]byte, rows.MaxKeyBytes)}); status.Code(err) != codes.InvalidArgument {
@@ -165,7 +164,7 @@ func TestSpaceReturnsAndTheAlarmEndsAfterACompaction(t *testing.T) {
 			f.PutMany(1000, func(i int) string { return fmt.Sprint("old", i) }, strings.Repeat("v", 100))
 		}
 		f.SetLimits(&pb.KeyspaceLimits{QuotaBytes: new(int64(200_000))}) // the live keys alone exceed this quota
-		if _, err := f.Service.Put(f.Ctx, testKeyspace, &etcdpb.PutRequest{Key: []byte("more")}); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
+		if _, err := f.Service.Put(f.Ctx, testKeyspace, &etcdpb.PutRequest{Key: []byte("more")}); !errors.Is(err, etcdpb.ErrNoSpace) {
 			t.Fatalf("a put at the quota gets %v", err)
 		}
 		deleted := f.Delete("old", "ole")

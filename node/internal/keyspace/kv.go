@@ -15,8 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
@@ -291,8 +290,8 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 		}
 	})
 	// The compaction has happened, so the error must not be one that says the opposite.
-	if errors.Is(err, rpctypes.ErrGRPCNoLeader) || errors.Is(err, errTooManyRequests) {
-		return nil, rpctypes.ErrGRPCTimeout
+	if errors.Is(err, etcdpb.ErrNoLeader) || errors.Is(err, errTooManyRequests) {
+		return nil, etcdpb.ErrTimeout
 	}
 	return resp, err
 }
@@ -300,7 +299,7 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 // LeaseGrant creates a lease.
 func (s *Service) LeaseGrant(ctx context.Context, name string, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
 	if r.TTL > rows.MaxLeaseTTL {
-		return nil, rpctypes.ErrGRPCLeaseTTLTooLarge
+		return nil, etcdpb.ErrLeaseTTLTooLarge
 	}
 	return sequence[*etcdpb.LeaseGrantResponse](ctx, s, name, pb.SequencerCall_KIND_GRANT, r)
 }
@@ -382,13 +381,13 @@ func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdp
 	}
 	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
 	err = toStatus(ctx, err)
-	if errors.Is(err, rpctypes.ErrGRPCNoLeader) && !requiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
-		return rpctypes.ErrGRPCTimeout
+	if errors.Is(err, etcdpb.ErrNoLeader) && !requiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
+		return etcdpb.ErrTimeout
 	}
 	return err
 }
 
 func requiresLeader(ctx context.Context) bool {
-	values := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)
-	return len(values) > 0 && values[0] == rpctypes.MetadataHasLeader
+	values := metadata.ValueFromIncomingContext(ctx, etcdpb.RequireLeaderKey)
+	return len(values) > 0 && values[0] == etcdpb.RequireLeaderValue
 }

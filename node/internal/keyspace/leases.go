@@ -18,8 +18,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -342,9 +341,9 @@ func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest) (*etcdpb
 	id, ttl := cmp.Or(r.ID, rand.Int64N(math.MaxInt64)+1), max(r.TTL, rows.MinLeaseTTL)
 	switch _, exists := g.lease(id); {
 	case g.atQuota(ctx):
-		return nil, rpctypes.ErrGRPCNoSpace
+		return nil, etcdpb.ErrNoSpace
 	case exists:
-		return nil, rpctypes.ErrGRPCLeaseExist
+		return nil, etcdpb.ErrLeaseExist
 	case g.s.leases.count() >= maxLeases:
 		return nil, errTooManyLeases
 	}
@@ -385,7 +384,7 @@ func (g *group) attached(ctx context.Context, v *view, id int64) (keys [][]byte,
 func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*etcdpb.LeaseRevokeResponse, error) {
 	l, exists := g.lease(id)
 	if !exists {
-		return nil, rpctypes.ErrGRPCLeaseNotFound
+		return nil, etcdpb.ErrLeaseNotFound
 	}
 	keys, whole, err := g.attached(ctx, v, id)
 	if err != nil {

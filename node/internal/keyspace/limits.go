@@ -4,8 +4,7 @@ import (
 	"context"
 	"errors"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -31,7 +30,7 @@ func (s *Service) requestLimits(ctx context.Context, name string, serializable b
 // admitTxn validates a transaction at the node that a client has called.
 func (s *Service) admitTxn(ctx context.Context, name string, t *etcdpb.TxnRequest) error {
 	err := validateTxn(t, rows.RequestLimits{})
-	if !errors.Is(err, rpctypes.ErrGRPCTooManyOps) {
+	if !errors.Is(err, etcdpb.ErrTooManyOps) {
 		return err
 	}
 	limits, err := s.requestLimits(ctx, name, isSerializable(t))
@@ -55,7 +54,7 @@ func (k *Keyspace) admitSize(ctx context.Context, size int) error {
 
 func checkRequestSize(size int, limits rows.RequestLimits) error {
 	if int64(size) > limits.RequestBytes() {
-		return rpctypes.ErrGRPCRequestTooLarge
+		return etcdpb.ErrRequestTooLarge
 	}
 	return nil
 }

@@ -13,10 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3lockpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
 )
 
@@ -45,7 +42,7 @@ var errSessionExpired = status.Error(codes.Unknown, "mutex: session is expired")
 
 // Lock waits until the caller holds a lock. The revision of the response is one at which it held the lock, so it rises from each
 // holder to the next.
-func (s *Service) Lock(ctx context.Context, name string, r *v3lockpb.LockRequest) (*v3lockpb.LockResponse, error) {
+func (s *Service) Lock(ctx context.Context, name string, r *etcdpb.LockRequest) (*etcdpb.LockResponse, error) {
 	c, err := queue{s, name, r.Name}.join(ctx, r.Lease, nil)
 	if err != nil {
 		return nil, err
@@ -54,16 +51,16 @@ func (s *Service) Lock(ctx context.Context, name string, r *v3lockpb.LockRequest
 	if err != nil {
 		return nil, err
 	}
-	return &v3lockpb.LockResponse{Header: header, Key: c.key}, nil
+	return &etcdpb.LockResponse{Header: header, Key: c.key}, nil
 }
 
 // Unlock deletes the key of a lock. Like etcd, it accepts any key.
-func (s *Service) Unlock(ctx context.Context, name string, r *v3lockpb.UnlockRequest) (*v3lockpb.UnlockResponse, error) {
+func (s *Service) Unlock(ctx context.Context, name string, r *etcdpb.UnlockRequest) (*etcdpb.UnlockResponse, error) {
 	resp, err := s.smallTxn(ctx, name, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{deleteKeyOp(r.Key)}})
 	if err != nil {
 		return nil, err
 	}
-	return &v3lockpb.UnlockResponse{Header: resp.Header}, nil
+	return &etcdpb.UnlockResponse{Header: resp.Header}, nil
 }
 
 // queue is a lock or an election.
@@ -153,7 +150,7 @@ func (c *contender) awaitTurn(ctx context.Context, lost error) (*etcdpb.Response
 			continue
 		}
 		// A waiter keeps its place while the keyspace is unavailable, unless its client would rather go to another node.
-		giveUp := !mayRecover(err) || errors.Is(err, rpctypes.ErrGRPCNoLeader) && requiresLeader(ctx)
+		giveUp := !mayRecover(err) || errors.Is(err, etcdpb.ErrNoLeader) && requiresLeader(ctx)
 		if giveUp || !ctxutil.Sleep(ctx, queueRetry) {
 			c.withdraw()
 			return nil, toStatus(ctx, cmp.Or(ctx.Err(), err))
@@ -164,7 +161,7 @@ func (c *contender) awaitTurn(ctx context.Context, lost error) (*etcdpb.Response
 // awaitDeletion returns nil once the contender's key or the previous one may have been deleted after a revision.
 func (c *contender) awaitDeletion(ctx context.Context, after int64, previous []byte) error {
 	noPuts := []etcdpb.WatchCreateRequest_FilterType{etcdpb.WatchCreateRequest_NOPUT}
-	return c.watch(ctx, after, func(*etcdpb.ResponseHeader, *mvccpb.Event) error { return errWatchDone },
+	return c.watch(ctx, after, func(*etcdpb.ResponseHeader, *etcdpb.Event) error { return errWatchDone },
 		&etcdpb.WatchCreateRequest{Key: previous, Filters: noPuts}, &etcdpb.WatchCreateRequest{Key: c.key, Filters: noPuts})
 }
 
@@ -186,12 +183,12 @@ func (q queue) settle(caller *pb.KeyspaceCaller, t *etcdpb.TxnRequest, insist bo
 		switch {
 		case err == nil:
 			return resp, nil
-		case !insist && (errors.Is(err, rpctypes.ErrGRPCNoLeader) || errors.Is(err, errTooManyRequests)):
+		case !insist && (errors.Is(err, etcdpb.ErrNoLeader) || errors.Is(err, errTooManyRequests)):
 			return nil, err
 		case ctx.Err() == nil && !mayRecover(err):
 			return nil, err
 		case !ctxutil.Sleep(ctx, queueRetry):
-			return nil, rpctypes.ErrGRPCTimeout // any of the attempts may have had an effect
+			return nil, etcdpb.ErrTimeout // any of the attempts may have had an effect
 		}
 	}
 }
@@ -221,7 +218,7 @@ func (q queue) watch(ctx context.Context, after int64, visit eventVisitor, watch
 	return err
 }
 
-type eventVisitor func(*etcdpb.ResponseHeader, *mvccpb.Event) error
+type eventVisitor func(*etcdpb.ResponseHeader, *etcdpb.Event) error
 
 // eventReader is the watch.Client of a queue.
 type eventReader struct {
@@ -272,7 +269,7 @@ func (s *Service) smallTxn(ctx context.Context, name string, t *etcdpb.TxnReques
 }
 
 // keyIn returns the first key that an operation of a transaction has read, or nil.
-func keyIn(resp *etcdpb.TxnResponse, op int) *mvccpb.KeyValue {
+func keyIn(resp *etcdpb.TxnResponse, op int) *etcdpb.KeyValue {
 	if kvs := resp.Responses[op].GetResponseRange().GetKvs(); len(kvs) > 0 {
 		return kvs[0]
 	}

@@ -6,7 +6,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -29,7 +29,7 @@ func (f *figures) show(h *rows.Head) {
 // countRefusal counts the error of a request if the keyspace, and not the request, is the cause.
 func (f *figures) countRefusal(err error) {
 	switch {
-	case errors.Is(err, rpctypes.ErrGRPCNoSpace):
+	case errors.Is(err, etcdpb.ErrNoSpace):
 		f.refusedAtQuota.Add(1)
 	case errors.Is(err, errTooManyRequests):
 		f.refusedAsBusy.Add(1)

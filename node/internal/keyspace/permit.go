@@ -7,8 +7,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -100,8 +99,8 @@ func (k *Keyspace) watchDenial(ctx context.Context, h *rows.Head, keys rows.KeyR
 
 // IsDenial reports whether an error says that a caller is no user of a keyspace, or lacks a permission.
 func IsDenial(err error) bool {
-	return errors.Is(err, rpctypes.ErrGRPCPermissionDenied) || errors.Is(err, rpctypes.ErrGRPCInvalidAuthToken) ||
-		errors.Is(err, rpctypes.ErrGRPCUserEmpty)
+	return errors.Is(err, etcdpb.ErrPermissionDenied) || errors.Is(err, etcdpb.ErrInvalidAuthToken) ||
+		errors.Is(err, etcdpb.ErrUserEmpty)
 }
 
 // Permit checks a request that concerns no keys, under the head that an Info describes. It needs no quorum if this node knows the
@@ -207,7 +206,7 @@ func (g *group) permitLease(ctx context.Context, u *users.User, access users.Acc
 			continue
 		}
 		if _, permitted := u.Reach(access, c.Key); !permitted {
-			return rpctypes.ErrGRPCPermissionDenied
+			return etcdpb.ErrPermissionDenied
 		}
 	}
 	return g.s.k.permitAttached(ctx, u, access, id, func(key []byte) bool { return g.entryOf(key, g.revision()) != nil })
@@ -237,7 +236,7 @@ func (k *Keyspace) permitAttached(ctx context.Context, u *users.User, access use
 		case changed(key):
 			rest.Start = k.rows.AttachmentKey(id, append(key, 0))
 		default:
-			return rpctypes.ErrGRPCPermissionDenied
+			return etcdpb.ErrPermissionDenied
 		}
 	}
 }
@@ -295,7 +294,7 @@ func (k *Keyspace) permitAllLeases(ctx context.Context) error {
 			return err
 		}
 		if _, permitted := u.Reach(users.Read, row.Key[min(keyAt, len(row.Key)):]); !permitted {
-			return rpctypes.ErrGRPCPermissionDenied
+			return etcdpb.ErrPermissionDenied
 		}
 	}
 	return nil

@@ -12,8 +12,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
@@ -335,7 +334,7 @@ func (s *sequencer) poll() (worked bool, err error) {
 	case err == nil:
 		s.leases.markAvailable(before)
 	case g.decided || errors.Is(err, router.ErrAmbiguous):
-		outcome = rpctypes.ErrGRPCTimeout
+		outcome = etcdpb.ErrTimeout
 	case errors.Is(err, router.ErrOverloaded), errors.Is(err, router.ErrDiskFull), errors.Is(err, router.ErrUnavailable):
 		// Nothing was written, so the term can go on. A new term would give every lease its full TTL again.
 		if s.pausedUntil = s.now() + failurePause; !g.large {

@@ -9,8 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -75,7 +74,7 @@ func withReader[T any](ctx context.Context, s *Service, name string, serializabl
 		if local, k := s.localReader(ctx, name); k != nil {
 			result, err := use(local, k)
 			// The client may know a revision from another node that the replica has not reached yet.
-			if !errors.Is(err, rows.ErrNotLocal) && !errors.Is(err, rpctypes.ErrGRPCFutureRev) && !rows.IsDamage(err) {
+			if !errors.Is(err, rows.ErrNotLocal) && !errors.Is(err, etcdpb.ErrFutureRev) && !rows.IsDamage(err) {
 				err = toStatus(ctx, err)
 				k.figures.countRefusal(err)
 				return result, err

@@ -16,9 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
@@ -146,7 +144,7 @@ func (s *Service) writeAnySize(ctx context.Context, name string, t *etcdpb.TxnRe
 	}
 	build := func(s *spiller) (*spill.Message, error) {
 		if before < s.v.compacted() || s.v.k.birth != outline.Header.ClusterId {
-			return nil, rpctypes.ErrGRPCCompacted
+			return nil, etcdpb.ErrCompacted
 		}
 		if err := s.v.permit(ctx, t); err != nil { // the outline has read fewer keys
 			return nil, err
@@ -407,7 +405,7 @@ func (p *page) add(ctx context.Context, entries []*rows.Entry) (err error) {
 	return err
 }
 
-func (p *page) write(kvs []*mvccpb.KeyValue) error {
+func (p *page) write(kvs []*etcdpb.KeyValue) error {
 	fields := &etcdpb.RangeResponse{Kvs: kvs}
 	if p.mayEndEarly && p.resp.Size() > 0 && !p.resp.HasRoomFor(fields) {
 		return errPageFull

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -40,9 +40,9 @@ type sweepResult struct {
 func (g *group) compact(rev int64) error {
 	switch {
 	case rev <= g.head.Compacted:
-		return rpctypes.ErrGRPCCompacted
+		return etcdpb.ErrCompacted
 	case rev > g.head.Revision:
-		return rpctypes.ErrGRPCFutureRev
+		return etcdpb.ErrFutureRev
 	}
 	g.head.Compacted = rev
 	return nil

@@ -10,9 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -23,9 +21,9 @@ func (v *view) checkRevision(rev int64) (int64, error) {
 	case rev <= 0:
 		return v.revision(), nil
 	case rev > v.revision():
-		return 0, rpctypes.ErrGRPCFutureRev
+		return 0, etcdpb.ErrFutureRev
 	case rev < v.compacted():
-		return 0, rpctypes.ErrGRPCCompacted
+		return 0, etcdpb.ErrCompacted
 	}
 	return rev, nil
 }
@@ -46,7 +44,7 @@ func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.R
 	}
 	keys, resp := rows.KeyRange{Key: r.Key, End: r.RangeEnd}, &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
 	if e := v.known; e != nil && e.Loaded && !hasFilters(r) { // a get whose round has read the value
-		resp.Count, resp.Kvs = 1, []*mvccpb.KeyValue{e.KeyValue()}
+		resp.Count, resp.Kvs = 1, []*etcdpb.KeyValue{e.KeyValue()}
 		return resp, v.memory.Take(v.k.memory, len(e.Key)+len(e.Value)+budget.ItemOverhead)
 	}
 	if r.CountOnly {
@@ -105,7 +103,7 @@ func filter(r *etcdpb.RangeRequest, entries []*rows.Entry) []*rows.Entry {
 }
 
 // responseKeys returns entries as the response to a range has them.
-func responseKeys(r *etcdpb.RangeRequest, entries []*rows.Entry) []*mvccpb.KeyValue {
+func responseKeys(r *etcdpb.RangeRequest, entries []*rows.Entry) []*etcdpb.KeyValue {
 	kvs := keyValues(entries)
 	if !r.KeysOnly {
 		return kvs
@@ -155,8 +153,8 @@ func orderOf(r *etcdpb.RangeRequest) (compare func(a, b *rows.Entry) int) {
 	return func(a, b *rows.Entry) int { return ascending(b, a) }
 }
 
-func keyValues(entries []*rows.Entry) []*mvccpb.KeyValue {
-	kvs := make([]*mvccpb.KeyValue, len(entries))
+func keyValues(entries []*rows.Entry) []*etcdpb.KeyValue {
+	kvs := make([]*etcdpb.KeyValue, len(entries))
 	for i, e := range entries {
 		kvs[i] = e.KeyValue()
 	}
@@ -264,7 +262,7 @@ func (v *view) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.T
 		switch op := op.Request.(type) {
 		case *etcdpb.RequestOp_RequestRange:
 			if _, err = v.checkRevision(op.RequestRange.Revision); op.RequestRange.Revision < min(0, v.compacted()) {
-				err = rpctypes.ErrGRPCCompacted
+				err = etcdpb.ErrCompacted
 			}
 		case *etcdpb.RequestOp_RequestPut:
 			err = v.checkPut(ctx, op.RequestPut)
@@ -282,17 +280,17 @@ func (v *view) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.T
 
 func (v *view) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
 	if v.group.atQuota(ctx) {
-		return rpctypes.ErrGRPCNoSpace
+		return etcdpb.ErrNoSpace
 	}
 	if _, exists := v.group.lease(p.Lease); p.Lease != 0 && !exists {
-		return rpctypes.ErrGRPCLeaseNotFound
+		return etcdpb.ErrLeaseNotFound
 	}
 	if !p.IgnoreValue && !p.IgnoreLease {
 		return nil
 	}
 	e, err := v.one(ctx, p.Key, v.revision())
 	if err == nil && !e.Live() {
-		return rpctypes.ErrGRPCKeyNotFound
+		return etcdpb.ErrKeyNotFound
 	}
 	return err
 }
@@ -332,7 +330,7 @@ func (v *view) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutRespon
 		return nil, err
 	}
 	if !prev.Live() && (p.IgnoreValue || p.IgnoreLease) { // the transaction has deleted the key
-		return nil, rpctypes.ErrGRPCKeyNotFound
+		return nil, etcdpb.ErrKeyNotFound
 	}
 	value, lease := p.Value, p.Lease
 	if p.IgnoreValue {

@@ -9,8 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
@@ -266,7 +265,7 @@ func (k *Keyspace) usersForSnapshot(ctx context.Context, admin bool) (*rows.Head
 		return nil, nil, err
 	}
 	if isRoot := callerOf(ctx) != nil && h.Users.Enabled; !admin && !isRoot && t.HasPasswords() {
-		return nil, nil, rpctypes.ErrGRPCPermissionDenied
+		return nil, nil, etcdpb.ErrPermissionDenied
 	}
 	return h, t, nil
 }

@@ -6,8 +6,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -17,9 +16,9 @@ var errKeyTooLong = status.Errorf(codes.InvalidArgument,
 func validateRange(r *etcdpb.RangeRequest) error {
 	switch {
 	case len(r.GetKey()) == 0:
-		return rpctypes.ErrGRPCEmptyKey
+		return etcdpb.ErrEmptyKey
 	case etcdpb.RangeRequest_SortOrder_name[int32(r.SortOrder)] == "", etcdpb.RangeRequest_SortTarget_name[int32(r.SortTarget)] == "":
-		return rpctypes.ErrGRPCInvalidSortOption
+		return etcdpb.ErrInvalidSortOption
 	}
 	return nil
 }
@@ -27,11 +26,11 @@ func validateRange(r *etcdpb.RangeRequest) error {
 func validatePut(p *etcdpb.PutRequest) error {
 	switch {
 	case len(p.GetKey()) == 0:
-		return rpctypes.ErrGRPCEmptyKey
+		return etcdpb.ErrEmptyKey
 	case p.IgnoreValue && len(p.Value) > 0:
-		return rpctypes.ErrGRPCValueProvided
+		return etcdpb.ErrValueProvided
 	case p.IgnoreLease && p.Lease != 0:
-		return rpctypes.ErrGRPCLeaseProvided
+		return etcdpb.ErrLeaseProvided
 	case !rows.KeyFits(p.Key):
 		return errKeyTooLong
 	}
@@ -47,7 +46,7 @@ func validateTxn(t *etcdpb.TxnRequest, limits rows.RequestLimits) error {
 			continue
 		}
 		if _, overlap := writesOf(ops); overlap {
-			return rpctypes.ErrGRPCDuplicateKey
+			return etcdpb.ErrDuplicateKey
 		}
 	}
 	return nil
@@ -55,10 +54,10 @@ func validateTxn(t *etcdpb.TxnRequest, limits rows.RequestLimits) error {
 
 func validateOps(t *etcdpb.TxnRequest, limit int) error {
 	if limit -= max(len(t.GetCompare()), len(t.GetSuccess()), len(t.GetFailure())); limit < 0 {
-		return rpctypes.ErrGRPCTooManyOps
+		return etcdpb.ErrTooManyOps
 	}
 	if slices.ContainsFunc(t.GetCompare(), func(c *etcdpb.Compare) bool { return len(c.GetKey()) == 0 }) {
-		return rpctypes.ErrGRPCEmptyKey
+		return etcdpb.ErrEmptyKey
 	}
 	for op := range branches(t) {
 		var err error
@@ -69,12 +68,12 @@ func validateOps(t *etcdpb.TxnRequest, limit int) error {
 			err = validatePut(op.RequestPut)
 		case *etcdpb.RequestOp_RequestDeleteRange:
 			if len(op.RequestDeleteRange.GetKey()) == 0 {
-				err = rpctypes.ErrGRPCEmptyKey
+				err = etcdpb.ErrEmptyKey
 			}
 		case *etcdpb.RequestOp_RequestTxn:
 			err = validateOps(op.RequestTxn, limit)
 		default:
-			err = rpctypes.ErrGRPCKeyNotFound // as in etcd
+			err = etcdpb.ErrKeyNotFound // as in etcd
 		}
 		if err != nil {
 			return err

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/budget"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // pool names one of the node's budgets. Watches have their own, so that a client that does not read its events cannot stop writes.
@@ -153,7 +153,7 @@ func (r *Reservation) Take(a *Account, bytes int) error {
 		a.budget.shortages.Add(1)
 	}
 	a.shortages.Add(1)
-	return rpctypes.ErrGRPCRequestTooManyRequests
+	return etcdpb.ErrTooManyRequests
 }
 
 // NeverFits reports whether a request was refused for its size, and not because the node is busy or the keyspace is full. It relies

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
@@ -29,7 +29,7 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 		for {
 			var r Reservation
 			if err := r.Take(a, piece); err != nil {
-				if r.Release(); err != rpctypes.ErrGRPCRequestTooManyRequests {
+				if r.Release(); err != etcdpb.ErrTooManyRequests {
 					t.Fatalf("a small request is refused with %v", err)
 				}
 				return held

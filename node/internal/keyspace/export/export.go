@@ -19,8 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/etcd/snapfile"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -334,9 +333,9 @@ func (x *export) hash(rev int64) (*etcdpb.HashKVResponse, error) {
 	h := x.head
 	switch {
 	case rev > 0 && rev < h.Compacted:
-		return nil, rpctypes.ErrGRPCCompacted
+		return nil, etcdpb.ErrCompacted
 	case rev > h.Revision:
-		return nil, rpctypes.ErrGRPCFutureRev
+		return nil, etcdpb.ErrFutureRev
 	case rev == 0:
 		rev = h.Revision
 	}

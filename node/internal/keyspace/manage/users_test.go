@@ -6,8 +6,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
@@ -22,7 +21,7 @@ func TestARepairOfTheUsersNeverOpensTheKeyspace(t *testing.T) {
 			return f.Rows(base.KeyspacePrefix(testKeyspace))
 		}
 		f.Put("k", "v", 0)
-		before := change(&etcdpb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}},
+		before := change(&etcdpb.AuthUserAddRequest{Name: "root", Options: &etcdpb.UserAddOptions{NoPassword: true}},
 			&etcdpb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
 		after := change(&etcdpb.AuthEnableRequest{})
 		garbage := []wire.Row{{Key: inTables(after, "u")[0].Key, Value: []byte{0x80}}}

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -227,11 +227,11 @@ type Entry struct {
 	Loaded bool // the value is present
 }
 
-func (e *Entry) KeyValue() *mvccpb.KeyValue {
+func (e *Entry) KeyValue() *etcdpb.KeyValue {
 	if !e.Live() {
-		return &mvccpb.KeyValue{Key: e.Key, ModRevision: e.At.Rev}
+		return &etcdpb.KeyValue{Key: e.Key, ModRevision: e.At.Rev}
 	}
-	return &mvccpb.KeyValue{Key: e.Key, Value: e.Value, CreateRevision: e.Create, ModRevision: e.At.Rev, Version: e.Version, Lease: e.Lease}
+	return &etcdpb.KeyValue{Key: e.Key, Value: e.Value, CreateRevision: e.Create, ModRevision: e.At.Rev, Version: e.Version, Lease: e.Lease}
 }
 
 // Change is a put or a deletion. Without its value, it is the content of a change row.

@@ -8,8 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 )
 
@@ -22,9 +21,9 @@ func TestAMessageIsReadAsItWasBuiltUnlessItsFileIsDamaged(t *testing.T) {
 	}
 	inner, outer, want := file.NewMessage(), file.NewMessage(), &etcdpb.RangeResponse{}
 	for i := range 5 {
-		kv := &mvccpb.KeyValue{Value: bytes.Repeat([]byte{byte(i)}, 100_000)}
+		kv := &etcdpb.KeyValue{Value: bytes.Repeat([]byte{byte(i)}, 100_000)}
 		want.Kvs = append(want.Kvs, kv)
-		err = errors.Join(err, inner.Add(&etcdpb.RangeResponse{Kvs: []*mvccpb.KeyValue{kv}}))
+		err = errors.Join(err, inner.Add(&etcdpb.RangeResponse{Kvs: []*etcdpb.KeyValue{kv}}))
 	}
 	var got etcdpb.ResponseOp
 	if err = errors.Join(err, outer.Nest(1, inner), outer.Decode(&got)); err != nil || !proto.Equal(got.GetResponseRange(), want) {

@@ -8,9 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -70,7 +68,7 @@ func (d *draft) apply(req Request, hash []byte) error {
 func (d *draft) user(name string) (*pb.KeyspaceUser, error) {
 	i, found := find(d.Users, name)
 	if !found {
-		return nil, rpctypes.ErrGRPCUserNotFound
+		return nil, etcdpb.ErrUserNotFound
 	}
 	return d.Users[i], nil
 }
@@ -78,7 +76,7 @@ func (d *draft) user(name string) (*pb.KeyspaceUser, error) {
 func (d *draft) role(name string) (*pb.KeyspaceRole, error) {
 	i, found := find(d.Roles, name)
 	if !found {
-		return nil, rpctypes.ErrGRPCRoleNotFound
+		return nil, etcdpb.ErrRoleNotFound
 	}
 	return d.Roles[i], nil
 }
@@ -88,9 +86,9 @@ func (d *draft) enable() error {
 	case d.Enabled:
 		d.unchanged = true
 	case err != nil:
-		return rpctypes.ErrGRPCRootUserNotExist
+		return etcdpb.ErrRootUserNotExist
 	case !slices.Contains(u.Roles, root):
-		return rpctypes.ErrGRPCRootRoleNotExist
+		return etcdpb.ErrRootRoleNotExist
 	}
 	d.Enabled = true
 	d.Revision-- // etcd does not count this change
@@ -101,9 +99,9 @@ func (d *draft) addUser(name string, hash []byte, noPassword bool) error {
 	i, found := find(d.Users, name)
 	switch {
 	case name == "":
-		return rpctypes.ErrGRPCUserEmpty
+		return etcdpb.ErrUserEmpty
 	case found:
-		return rpctypes.ErrGRPCUserAlreadyExist
+		return etcdpb.ErrUserAlreadyExist
 	}
 	d.Users = slices.Insert(d.Users, i, &pb.KeyspaceUser{Name: name, PasswordHash: hash, NoPassword: noPassword, PasswordVersion: d.Version})
 	return nil
@@ -113,9 +111,9 @@ func (d *draft) deleteUser(name string) error {
 	i, found := find(d.Users, name)
 	switch {
 	case d.Enabled && name == root:
-		return rpctypes.ErrGRPCInvalidAuthMgmt
+		return etcdpb.ErrInvalidAuthMgmt
 	case !found:
-		return rpctypes.ErrGRPCUserNotFound
+		return etcdpb.ErrUserNotFound
 	}
 	d.Users = slices.Delete(d.Users, i, i+1)
 	return nil
@@ -146,11 +144,11 @@ func (d *draft) grantRole(name, role string) error {
 func (d *draft) revokeRole(name, role string) error {
 	switch u, err := d.user(name); {
 	case d.Enabled && name == root && role == root:
-		return rpctypes.ErrGRPCInvalidAuthMgmt
+		return etcdpb.ErrInvalidAuthMgmt
 	case err != nil:
 		return err
 	case !slices.Contains(u.Roles, role):
-		return rpctypes.ErrGRPCRoleNotGranted
+		return etcdpb.ErrRoleNotGranted
 	default:
 		dropRole(u, role)
 		return nil
@@ -165,9 +163,9 @@ func (d *draft) addRole(name string) error {
 	i, found := find(d.Roles, name)
 	switch {
 	case name == "":
-		return rpctypes.ErrGRPCRoleEmpty
+		return etcdpb.ErrRoleEmpty
 	case found:
-		return rpctypes.ErrGRPCRoleAlreadyExist
+		return etcdpb.ErrRoleAlreadyExist
 	}
 	d.Roles = slices.Insert(d.Roles, i, &pb.KeyspaceRole{Name: name})
 	return nil
@@ -177,9 +175,9 @@ func (d *draft) deleteRole(name string) error {
 	i, found := find(d.Roles, name)
 	switch {
 	case d.Enabled && name == root:
-		return rpctypes.ErrGRPCInvalidAuthMgmt
+		return etcdpb.ErrInvalidAuthMgmt
 	case !found:
-		return rpctypes.ErrGRPCRoleNotFound
+		return etcdpb.ErrRoleNotFound
 	}
 	d.Roles = slices.Delete(d.Roles, i, i+1)
 	for _, u := range d.Users {
@@ -190,12 +188,12 @@ func (d *draft) deleteRole(name string) error {
 
 // grantPermission adds a permission, or changes its type. Like etcd, it looks for the range only in the first permission that has
 // its key, so a role can have a range twice. revokePermission removes both.
-func (d *draft) grantPermission(name string, p *authpb.Permission) error {
+func (d *draft) grantPermission(name string, p *etcdpb.Permission) error {
 	if p == nil {
-		return rpctypes.ErrGRPCPermissionNotGiven
+		return etcdpb.ErrPermissionNotGiven
 	}
 	if len(p.Key) == 0 || !endsAfter(spanOf(rows.KeyRange{Key: p.Key, End: p.RangeEnd}).end, p.Key) {
-		return rpctypes.ErrGRPCInvalidAuthMgmt
+		return etcdpb.ErrInvalidAuthMgmt
 	}
 	r, err := d.role(name)
 	if err != nil {
@@ -220,7 +218,7 @@ func (d *draft) revokePermission(name string, key, rangeEnd []byte) error {
 		return bytes.Equal(p.Key, key) && bytes.Equal(p.RangeEnd, rangeEnd)
 	}
 	if !slices.ContainsFunc(r.Permissions, matches) {
-		return rpctypes.ErrGRPCPermissionNotGranted
+		return etcdpb.ErrPermissionNotGranted
 	}
 	r.Permissions = slices.DeleteFunc(r.Permissions, matches)
 	return nil

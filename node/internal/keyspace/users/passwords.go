@@ -10,8 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 const (
@@ -62,7 +61,7 @@ func (h *Hasher) run(ctx context.Context, f func() error) error {
 	waiting := h.waiting.Add(1)
 	defer h.waiting.Add(-1)
 	if waiting > maxWaiting {
-		return rpctypes.ErrGRPCRequestTooManyRequests
+		return etcdpb.ErrTooManyRequests
 	}
 	for _, slots := range []*semaphore.Weighted{h.turns, h.workers.free} {
 		if err := slots.Acquire(ctx, 1); err != nil {
@@ -118,9 +117,9 @@ func (h *Hasher) Verify(ctx context.Context, t *Table, name, password string) (*
 	u := t.users[name]
 	switch {
 	case !t.stored.Enabled:
-		return nil, rpctypes.ErrGRPCAuthNotEnabled
+		return nil, etcdpb.ErrAuthNotEnabled
 	case u == nil:
-		return nil, rpctypes.ErrGRPCAuthFailed
+		return nil, etcdpb.ErrAuthFailed
 	case u.stored.NoPassword:
 		return nil, errNoPasswordUser
 	}
@@ -129,7 +128,7 @@ func (h *Hasher) Verify(ctx context.Context, t *Table, name, password string) (*
 	}
 	err := h.run(ctx, func() error {
 		if bcrypt.CompareHashAndPassword(u.stored.PasswordHash, []byte(password)) != nil {
-			return rpctypes.ErrGRPCAuthFailed
+			return etcdpb.ErrAuthFailed
 		}
 		return nil
 	})

@@ -6,9 +6,7 @@ import (
 	"sort"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -45,14 +43,14 @@ type role [2][]span
 func newRole(stored *pb.KeyspaceRole) *role {
 	var r role
 	for _, p := range stored.Permissions {
-		s, kind := spanOf(rows.KeyRange{Key: p.Key, End: p.RangeEnd}), authpb.Permission_Type(p.Type)
+		s, kind := spanOf(rows.KeyRange{Key: p.Key, End: p.RangeEnd}), etcdpb.Permission_Type(p.Type)
 		if len(s.start) == 0 || !endsAfter(s.end, s.start) { // only older releases of etcd have accepted these
 			continue
 		}
-		if kind == authpb.Permission_READ || kind == authpb.Permission_READWRITE {
+		if kind == etcdpb.Permission_READ || kind == etcdpb.Permission_READWRITE {
 			r[Read] = append(r[Read], s)
 		}
-		if kind == authpb.Permission_WRITE || kind == authpb.Permission_READWRITE {
+		if kind == etcdpb.Permission_WRITE || kind == etcdpb.Permission_READWRITE {
 			r[Write] = append(r[Write], s)
 		}
 	}
@@ -171,7 +169,7 @@ func (u *User) Check(req Request) error {
 		permitted = slices.Contains(u.stored.Roles, r.Role)
 	}
 	if !permitted {
-		return rpctypes.ErrGRPCPermissionDenied
+		return etcdpb.ErrPermissionDenied
 	}
 	return nil
 }

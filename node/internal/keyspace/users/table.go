@@ -21,8 +21,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -164,22 +163,22 @@ func (t *Table) RoleNames() []string { return names(t.stored.Roles) }
 func (t *Table) RolesOf(name string) ([]string, error) {
 	u := t.users[name]
 	if u == nil {
-		return nil, rpctypes.ErrGRPCUserNotFound
+		return nil, etcdpb.ErrUserNotFound
 	}
 	return u.stored.Roles, nil
 }
 
 // PermissionsOf returns the permissions of a role. The role root has all keys, whatever was granted to it.
-func (t *Table) PermissionsOf(name string) (permissions []*authpb.Permission, err error) {
+func (t *Table) PermissionsOf(name string) (permissions []*etcdpb.Permission, err error) {
 	i, found := find(t.stored.Roles, name)
 	switch {
 	case !found:
-		return nil, rpctypes.ErrGRPCRoleNotFound
+		return nil, etcdpb.ErrRoleNotFound
 	case name == root:
-		return []*authpb.Permission{{PermType: authpb.Permission_READWRITE, RangeEnd: []byte{0}}}, nil
+		return []*etcdpb.Permission{{PermType: etcdpb.Permission_READWRITE, RangeEnd: []byte{0}}}, nil
 	}
 	for _, p := range t.stored.Roles[i].Permissions {
-		permissions = append(permissions, &authpb.Permission{PermType: authpb.Permission_Type(p.Type), Key: p.Key, RangeEnd: p.RangeEnd})
+		permissions = append(permissions, &etcdpb.Permission{PermType: etcdpb.Permission_Type(p.Type), Key: p.Key, RangeEnd: p.RangeEnd})
 	}
 	return permissions, nil
 }

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // A token is tokenPrefix and then, in base64:
@@ -35,7 +35,7 @@ const (
 
 // ErrDisabled denies a caller that only a user could admit, because authentication is not enabled. A client cannot tell it from
 // other denials.
-var ErrDisabled = status.Convert(rpctypes.ErrGRPCPermissionDenied).Err()
+var ErrDisabled = status.Convert(etcdpb.ErrPermissionDenied).Err()
 
 // Scope identifies a keyspace from one activation to the next.
 type Scope struct {
@@ -111,20 +111,20 @@ func (t *Table) Identify(in Scope, c *pb.KeyspaceCaller) (*User, error) {
 	case !t.stored.Enabled:
 		return nil, WhileDisabled(c)
 	case c.BadToken:
-		return nil, rpctypes.ErrGRPCInvalidAuthToken
+		return nil, etcdpb.ErrInvalidAuthToken
 	case c.Token != "":
 		parsed, _ := parseToken(c.Token) // no user has the empty name
 		u := t.users[string(parsed.user)]
 		if u == nil || !hmac.Equal(parsed.mac, t.mac(in, u, parsed.expiry)) {
-			return nil, rpctypes.ErrGRPCInvalidAuthToken
+			return nil, etcdpb.ErrInvalidAuthToken
 		}
 		return u, nil
 	case c.CertificateName == "":
-		return nil, rpctypes.ErrGRPCUserEmpty
+		return nil, etcdpb.ErrUserEmpty
 	}
 	u := t.users[c.CertificateName]
 	if u == nil {
-		return nil, rpctypes.ErrGRPCPermissionDenied
+		return nil, etcdpb.ErrPermissionDenied
 	}
 	return u, nil
 }

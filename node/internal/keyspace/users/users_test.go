@@ -15,9 +15,7 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -76,7 +74,7 @@ func TestATokenIsValidOnlyUnchangedAndInItsKeyspace(t *testing.T) {
 		raw[i] ^= 3
 	}
 	for i, err := range errs {
-		if err != rpctypes.ErrGRPCInvalidAuthToken {
+		if err != etcdpb.ErrInvalidAuthToken {
 			t.Errorf("case %d: %v", i, err)
 		}
 	}
@@ -162,7 +160,7 @@ func TestATransactionNeedsThePermissionsOfAllItsParts(t *testing.T) {
 
 func TestChangesHaveTheErrorsAndRevisionsOfEtcd(t *testing.T) {
 	grant := func(key, end string) Request {
-		return &etcdpb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{Key: []byte(key), RangeEnd: []byte(end)}}
+		return &etcdpb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &etcdpb.Permission{Key: []byte(key), RangeEnd: []byte(end)}}
 	}
 	table := None()
 	for _, step := range []struct {
@@ -171,30 +169,30 @@ func TestChangesHaveTheErrorsAndRevisionsOfEtcd(t *testing.T) {
 		revision uint64
 	}{
 		{&etcdpb.AuthDisableRequest{}, nil, 1},
-		{&etcdpb.AuthEnableRequest{}, rpctypes.ErrGRPCRootUserNotExist, 1},
-		{&etcdpb.AuthUserAddRequest{}, rpctypes.ErrGRPCUserEmpty, 1},
+		{&etcdpb.AuthEnableRequest{}, etcdpb.ErrRootUserNotExist, 1},
+		{&etcdpb.AuthUserAddRequest{}, etcdpb.ErrUserEmpty, 1},
 		{&etcdpb.AuthUserAddRequest{Name: strings.Repeat("n", maxNameBytes+1)}, errNameTooLong, 1},
 		{&etcdpb.AuthUserAddRequest{Name: root}, nil, 2},
-		{&etcdpb.AuthUserAddRequest{Name: root}, rpctypes.ErrGRPCUserAlreadyExist, 2},
-		{&etcdpb.AuthEnableRequest{}, rpctypes.ErrGRPCRootRoleNotExist, 2},
-		{&etcdpb.AuthUserGrantRoleRequest{User: root, Role: "r"}, rpctypes.ErrGRPCRoleNotFound, 2},
+		{&etcdpb.AuthUserAddRequest{Name: root}, etcdpb.ErrUserAlreadyExist, 2},
+		{&etcdpb.AuthEnableRequest{}, etcdpb.ErrRootRoleNotExist, 2},
+		{&etcdpb.AuthUserGrantRoleRequest{User: root, Role: "r"}, etcdpb.ErrRoleNotFound, 2},
 		{&etcdpb.AuthUserGrantRoleRequest{User: root, Role: root}, nil, 3},
 		{&etcdpb.AuthUserGrantRoleRequest{User: root, Role: root}, nil, 3},
 		{&etcdpb.AuthEnableRequest{}, nil, 3},
-		{&etcdpb.AuthUserDeleteRequest{Name: root}, rpctypes.ErrGRPCInvalidAuthMgmt, 3},
-		{&etcdpb.AuthRoleDeleteRequest{Role: root}, rpctypes.ErrGRPCInvalidAuthMgmt, 3},
-		{&etcdpb.AuthUserRevokeRoleRequest{Name: root, Role: root}, rpctypes.ErrGRPCInvalidAuthMgmt, 3},
+		{&etcdpb.AuthUserDeleteRequest{Name: root}, etcdpb.ErrInvalidAuthMgmt, 3},
+		{&etcdpb.AuthRoleDeleteRequest{Role: root}, etcdpb.ErrInvalidAuthMgmt, 3},
+		{&etcdpb.AuthUserRevokeRoleRequest{Name: root, Role: root}, etcdpb.ErrInvalidAuthMgmt, 3},
 		{&etcdpb.AuthRoleAddRequest{Name: "r"}, nil, 4},
-		{&etcdpb.AuthRoleAddRequest{Name: "r"}, rpctypes.ErrGRPCRoleAlreadyExist, 4},
-		{grant("", ""), rpctypes.ErrGRPCInvalidAuthMgmt, 4},
-		{grant("b", "b"), rpctypes.ErrGRPCInvalidAuthMgmt, 4},
+		{&etcdpb.AuthRoleAddRequest{Name: "r"}, etcdpb.ErrRoleAlreadyExist, 4},
+		{grant("", ""), etcdpb.ErrInvalidAuthMgmt, 4},
+		{grant("b", "b"), etcdpb.ErrInvalidAuthMgmt, 4},
 		{grant(strings.Repeat("k", maxBytes), ""), errTooLarge, 4},
 		{grant("b", "\x00"), nil, 5},
-		{&etcdpb.AuthRoleRevokePermissionRequest{Role: "r", Key: []byte("b")}, rpctypes.ErrGRPCPermissionNotGranted, 5},
+		{&etcdpb.AuthRoleRevokePermissionRequest{Role: "r", Key: []byte("b")}, etcdpb.ErrPermissionNotGranted, 5},
 		{&etcdpb.AuthRoleRevokePermissionRequest{Role: "r", Key: []byte("b"), RangeEnd: []byte{0}}, nil, 6},
 		{&etcdpb.AuthUserGrantRoleRequest{User: root, Role: "r"}, nil, 7},
 		{&etcdpb.AuthRoleDeleteRequest{Role: "r"}, nil, 8},
-		{&etcdpb.AuthUserRevokeRoleRequest{Name: root, Role: "r"}, rpctypes.ErrGRPCRoleNotGranted, 8},
+		{&etcdpb.AuthUserRevokeRoleRequest{Name: root, Role: "r"}, etcdpb.ErrRoleNotGranted, 8},
 		{&etcdpb.AuthDisableRequest{}, nil, 9},
 		{&etcdpb.AuthUserDeleteRequest{Name: root}, nil, 10},
 	} {
@@ -238,7 +236,7 @@ func TestAFloodOfLoginsDelaysAnotherKeyspaceByOneHash(t *testing.T) {
 			go func() { _ = flooded.run(ctx, hash) }()
 		}
 		synctest.Wait()
-		if err := flooded.run(ctx, hash); !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
+		if err := flooded.run(ctx, hash); !errors.Is(err, etcdpb.ErrTooManyRequests) {
 			t.Errorf("one login too many: %v", err)
 		}
 		began := time.Now()

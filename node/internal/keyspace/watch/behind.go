@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
@@ -177,7 +177,7 @@ func entriesOf(changes []*rows.Change) []*rows.Entry {
 // errCompacted means that the changes of a revision can no longer be read.
 type errCompacted struct{ compacted int64 }
 
-func (errCompacted) Error() string { return rpctypes.ErrCompacted.Error() }
+func (errCompacted) Error() string { return etcdpb.Text(etcdpb.ErrCompacted) }
 
 // checkNotSwept returns errCompacted if the sweep may have deleted rows during a read of the changes from a revision on. Otherwise it
 // returns the error of that read.

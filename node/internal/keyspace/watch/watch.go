@@ -15,9 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -179,7 +177,7 @@ func (s *watchStream) run(requests <-chan *etcdpb.WatchRequest) error {
 		}
 	}
 	if err = cmp.Or(context.Cause(s.ctx), err); err == errSilent {
-		return rpctypes.ErrGRPCNoLeader
+		return etcdpb.ErrNoLeader
 	}
 	return err
 }
@@ -232,7 +230,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 	resp := &etcdpb.WatchResponse{Header: s.feed.cfg.Header(h.Revision, h.Term), WatchId: noWatch, Created: true}
 	switch {
 	case r.StartRevision < 0:
-		resp.CancelReason = rpctypes.ErrCompacted.Error()
+		resp.CancelReason = etcdpb.Text(etcdpb.ErrCompacted)
 	case denial != "":
 		resp.CancelReason = denial
 	case !w.keys.Single() && !w.keys.ToEnd() && bytes.Compare(w.keys.Key, w.keys.End) >= 0:
@@ -356,7 +354,7 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 	switch compacted, isCompacted := errors.AsType[errCompacted](err); {
 	case isCompacted:
 		return upTo, s.cancel(w, &etcdpb.WatchResponse{CompactRevision: compacted.compacted})
-	case err == rpctypes.ErrGRPCRequestTooManyRequests:
+	case err == etcdpb.ErrTooManyRequests:
 		memory.Release()
 		ctxutil.Sleep(s.ctx, memoryRetry)
 		return w.next - 1, nil
@@ -373,7 +371,7 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 }
 
 // nextEvents returns the next events of a watcher up to a revision, and the last revision that they cover.
-func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservation) (events []*mvccpb.Event, through int64, err error) {
+func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservation) (events []*etcdpb.Event, through int64, err error) {
 	changes, _, ok := s.feed.recentFrom(w.next)
 	load := s.feed.cfg.Versions.LoadValues
 	if ok {
@@ -390,13 +388,13 @@ func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservat
 
 // events turns changes into events. The previous value of an event is the one before its revision, and load reads it.
 func (s *watchStream) events(w *watcher, changes []*rows.Change, load func(context.Context, []*rows.Entry) error,
-	memory *budget.Reservation) (events []*mvccpb.Event, err error) {
-	events = make([]*mvccpb.Event, len(changes))
+	memory *budget.Reservation) (events []*etcdpb.Event, err error) {
+	events = make([]*etcdpb.Event, len(changes))
 	var previous []*rows.Entry
-	var owners []*mvccpb.Event
+	var owners []*etcdpb.Event
 	for i, c := range changes {
-		if events[i] = (&mvccpb.Event{Kv: c.KeyValue()}); !c.Live() {
-			events[i].Type = mvccpb.Event_DELETE
+		if events[i] = (&etcdpb.Event{Kv: c.KeyValue()}); !c.Live() {
+			events[i].Type = etcdpb.Event_DELETE
 		}
 		if !w.prevKV || c.PrevAt.Rev == 0 || c.Live() && c.Create == c.At.Rev || c.At.Rev <= w.compacted {
 			continue
@@ -438,7 +436,7 @@ func (s *watchStream) eventsHeader(w *watcher, through int64) *etcdpb.ResponseHe
 }
 
 // sendEvents sends events in one response, or in fragments if the watcher allows them. Unless last is set, further fragments follow.
-func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Event, last bool) error {
+func (s *watchStream) sendEvents(w *watcher, through int64, events []*etcdpb.Event, last bool) error {
 	header := s.eventsHeader(w, through)
 	for len(events) > 0 {
 		n := len(events)
