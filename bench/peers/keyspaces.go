@@ -21,6 +21,7 @@ import (
 //	keyspaces.go          the command, the turns and the table
 //	keyspaces_sides.go    starts the two systems
 //	keyspaces_cells.go    the loads, and the checks of their responses
+//	keyspaces_ranges.go   ranges with a limit, beside inserts
 //	keyspaces_streams.go  renewals of leases, and watches that resume
 //	keyspaces_many.go     the load of many small keyspaces
 
@@ -48,6 +49,7 @@ type keyspacesPart struct {
 func keyspacesParts() []keyspacesPart {
 	return []keyspacesPart{
 		{[]string{"list", "get", "put", "watch", "puts", "update", "compact", "split-puts"}, (*keyspacesRun).measureSmall},
+		{[]string{"range"}, (*keyspacesRun).measureRanges},
 		{[]string{"resume", "renew", "renew-forwarded", "renew-long"}, (*keyspacesRun).measureStreams},
 		{[]string{"large", "large-compact"}, (*keyspacesRun).measureLarge},
 		{[]string{"many"}, (*keyspacesRun).measureMany},
@@ -70,7 +72,8 @@ func keyspacesCommand() *cobra.Command {
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each cell")
 	f.DurationVar(&cfg.Duration, "duration", 0,
 		"measured time of a repeat (default: 1s for renewals, 1.5s for put and watch, 10s for the large cells and many, 3s for the others)")
-	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells from list to split-puts, and changes that the cell resume is behind")
+	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells from list to split-puts, and changes that the cell resume is behind; "+
+		"the cell range has half as many")
 	f.Float64Var(&cfg.GiB, "gib", 10, "size of the keyspace in the large cells; etcd gets the same, but at most 1 GiB")
 	f.IntVar(&cfg.Keyspaces, "keyspaces", 30, "keyspaces in the cell many")
 	f.IntVar(&cfg.Clusters, "clusters", 5, "etcd clusters that run in the cell many; their figures are scaled up to --keyspaces. "+

@@ -23,6 +23,7 @@
 //	rows      the keys and values of the rows, and access to them
 //	budget    the memory of requests and responses, and caches
 //	versions  reading the keys of a revision, and their values
+//	counts    counting the keys of a range without reading them all
 //	spill     temporary files for responses and sorts that do not fit in memory
 //	users     etcd's rules for users, roles, passwords and tokens
 //	catalog   finding a keyspace, and its state

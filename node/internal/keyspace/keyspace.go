@@ -3,6 +3,7 @@ package keyspace
 import (
 	"context"
 	"errors"
+	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -30,6 +31,7 @@ type Keyspace struct {
 	service *Service
 	name    string
 	birth   uint64
+	serial  uint64 // identifies it in the node's caches
 	rows    rows.Tables
 
 	ctx   context.Context // ends when the keyspace is closed
@@ -37,7 +39,7 @@ type Keyspace struct {
 
 	memory   *budget.Account
 	versions *versions.Reader
-	counts   counts
+	pages    counts.Pages
 	feed     *watch.Feed
 	exporter *export.Exporter
 	users    *knownUsers

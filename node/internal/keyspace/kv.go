@@ -3,6 +3,7 @@ package keyspace
 import (
 	"context"
 	"errors"
+	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"io"
 	"slices"
 	"time"
@@ -128,7 +129,8 @@ func (k *Keyspace) rememberCount(r *etcdpb.RangeRequest, resp *etcdpb.RangeRespo
 	if resp.GetMore() && inKeyOrder(r) && r.SortTarget == etcdpb.RangeRequest_KEY && !hasFilters(r) {
 		last := len(resp.Kvs) - 1
 		rest := rows.KeyRange{Key: slices.Clone(resp.Kvs[last].Key), End: r.RangeEnd}
-		k.counts.remember(rows.KeyRange{Key: r.Key, End: r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
+		count := counts.At{Keys: rest, Rev: revisionRead(r, resp), Count: resp.Count - int64(last)}
+		k.pages.Remember(rows.KeyRange{Key: r.Key, End: r.RangeEnd}, count)
 	}
 }
 

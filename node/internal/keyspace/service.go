@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"log/slog"
 	"maps"
 	"runtime"
@@ -56,6 +57,7 @@ type Config struct {
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
 	// CacheBytes bounds each of the five kinds of cached data: current rows, versions, recent changes, older changes and users.
+	// The counts of keys and the logins share as much again.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
@@ -88,6 +90,7 @@ type Service struct {
 	current  *budget.Cache[currentID, rows.Meta]
 	versions *versions.Cache
 	pages    *watch.Pages
+	indexes  *budget.Cache[uint64, *counts.Index]
 	links    links
 	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
@@ -115,6 +118,7 @@ func New(cfg Config) *Service {
 		Go: func(f func(context.Context)) bool { return s.tasks.start(func() { f(s.ctx) }) },
 	})
 	s.pages = watch.NewPages(cfg.CacheBytes)
+	s.indexes = budget.NewCache[uint64, *counts.Index](cfg.CacheBytes / 2)
 	s.mu.open = map[string]*Keyspace{}
 	return s
 }
@@ -235,15 +239,16 @@ func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 		return k
 	}
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount(), readWanted: make(chan struct{}, 1)}
+	k.serial = s.serials.Add(1)
 	k.noteHead(&h)
 	k.users = s.newKnownUsers()
-	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1), s.cfg.Scans)
+	k.versions = versions.NewReader(r, s.versions, k.serial, s.cfg.Scans)
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = watch.NewFeed(&h, watch.Config{
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
 		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(), Denial: k.watchDenial,
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
-		Pages: s.pages, Serial: s.serials.Add(1), Scans: withScanOwner(k.ctx, name),
+		Pages: s.pages, Serial: k.serial, Scans: withScanOwner(k.ctx, name),
 	})
 	k.exporter = export.New(export.Config{
 		Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewScratchFile,

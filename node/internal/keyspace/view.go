@@ -5,12 +5,12 @@ import (
 	"context"
 	"math"
 	"slices"
-	"sync"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -129,14 +129,10 @@ func (v *view) one(ctx context.Context, key []byte, rev int64) (e rows.Entry, er
 func (v *view) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64, total *int64) (entries []*rows.Entry, err error) {
 	var count int64
 	var refusal error
-	// A list in pages would count the rest of its range for every page. If a count from an earlier key is known, only the keys
-	// between that key and this page are counted.
-	known, remembered := countAt{}, false
-	if total != nil && limit > 0 && v.group == nil {
-		known, remembered = v.k.counts.before(keys, rev)
-	}
+	// The sequencer counts by reading on, because no index has the changes of its group.
+	readsOn := total != nil && v.group != nil
 	expected := 0
-	if total == nil || remembered {
+	if !readsOn {
 		expected = int(min(limit, math.MaxInt32))
 	}
 	err = v.each(ctx, keys, rev, expected, func(e *rows.Entry) bool {
@@ -146,18 +142,10 @@ func (v *view) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64
 			entries = append(entries, &own)
 			refusal = v.memory.Take(v.k.memory, len(e.Key)+budget.ItemOverhead)
 		}
-		return refusal == nil && (limit == 0 || count < limit || total != nil && !remembered)
+		return refusal == nil && (limit == 0 || count < limit || readsOn)
 	})
-	if err == nil && refusal == nil && remembered && count == limit {
-		var skipped int64
-		switch next, ok := bytes.CutPrefix(keys.Key, known.keys.Key); {
-		case ok && len(next) == 0:
-		case ok && string(next) == "\x00": // the usual start of the next page
-			skipped = 1
-		default:
-			skipped, err = v.count(ctx, rows.KeyRange{Key: known.keys.Key, End: keys.Key}, rev)
-		}
-		count = known.count - skipped
+	if err == nil && refusal == nil && total != nil && !readsOn && limit > 0 && count == limit && !keys.Single() {
+		count, err = v.countPage(ctx, keys, rev, entries)
 	}
 	if err != nil {
 		return nil, err
@@ -170,9 +158,40 @@ func (v *view) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64
 	return entries, v.k.versions.Resolve(ctx, entries, min(rev, v.head.Revision))
 }
 
+// countPage returns the number of keys in a range whose first keys have been read.
+func (v *view) countPage(ctx context.Context, keys rows.KeyRange, rev int64, first []*rows.Entry) (int64, error) {
+	known, remembered := v.k.pages.Before(keys, rev)
+	switch next, ok := bytes.CutPrefix(keys.Key, known.Keys.Key); {
+	case !remembered:
+	case ok && len(next) == 0:
+		return known.Count, nil
+	case ok && string(next) == "\x00": // the usual start of the next page
+		return known.Count - 1, nil
+	case rev < v.head.Revision: // the index may not reach back so far
+		skipped, err := v.count(ctx, rows.KeyRange{Key: known.Keys.Key, End: keys.Key}, rev)
+		return known.Count - skipped, err
+	}
+	rest, err := v.count(ctx, rows.KeyRange{Key: slices.Concat(first[len(first)-1].Key, []byte{0}), End: keys.End}, rev)
+	return int64(len(first)) + rest, err
+}
+
 // count returns the number of keys in a range at a revision.
 func (v *view) count(ctx context.Context, keys rows.KeyRange, rev int64) (n int64, err error) {
-	err = v.each(ctx, keys, rev, 0, func(*rows.Entry) bool { n++; return true })
+	each := func(keys rows.KeyRange, visit func([]byte)) error {
+		return v.each(ctx, keys, rev, 0, func(e *rows.Entry) bool { visit(e.Key); return true })
+	}
+	if v.group != nil || keys.Single() {
+		err = each(keys, func([]byte) { n++ })
+		return n, err
+	}
+	k, cache := v.k, v.k.service.indexes
+	index, ok := cache.Get(k.serial)
+	if !ok {
+		index = counts.NewIndex(k.service.cfg.CacheBytes / 8)
+		cache.Put(k.serial, index, 0)
+	}
+	n, err = index.Count(ctx, counts.Source{Rows: k.rows, Head: k.head, Each: each}, keys, rev)
+	cache.Put(k.serial, index, index.Bytes())
 	return n, err
 }
 
@@ -192,54 +211,4 @@ func (v *view) load(ctx context.Context, entries []*rows.Entry) error {
 		return err
 	}
 	return v.k.versions.LoadValues(ctx, entries)
-}
-
-// countAt is the number of keys that a range had at a revision. The range begins with a key that existed then.
-type countAt struct {
-	keys  rows.KeyRange
-	rev   int64
-	count int64
-}
-
-// counts remembers the counts of the latest pages of lists.
-type counts struct {
-	mu     sync.Mutex
-	recent []countAt
-}
-
-const maxCounts = 32
-
-// before returns the remembered count of a range that has the same end and revision, and begins as little earlier as possible.
-func (c *counts) before(keys rows.KeyRange, rev int64) (best countAt, found bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if i := c.beforeLocked(keys, rev); i >= 0 {
-		return c.recent[i], true
-	}
-	return countAt{}, false
-}
-
-func (c *counts) beforeLocked(keys rows.KeyRange, rev int64) (best int) {
-	best = -1
-	for i, r := range c.recent {
-		if r.rev == rev && bytes.Equal(r.keys.End, keys.End) && bytes.Compare(r.keys.Key, keys.Key) <= 0 &&
-			(best < 0 || bytes.Compare(r.keys.Key, c.recent[best].keys.Key) > 0) {
-			best = i
-		}
-	}
-	return best
-}
-
-// remember adds the count from the last key of a page on. It replaces the count that the page has used, or else the oldest one.
-// Other lists of the same range and revision keep their counts.
-func (c *counts) remember(page rows.KeyRange, r countAt) {
-	if len(r.keys.End) > rows.MaxKeyBytes {
-		return
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if i := c.beforeLocked(page, r.rev); i >= 0 {
-		c.recent = slices.Delete(c.recent, i, i+1)
-	}
-	c.recent = append(slices.Delete(c.recent, 0, max(0, len(c.recent)+1-maxCounts)), r)
 }

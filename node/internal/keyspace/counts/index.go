@@ -1,0 +1,267 @@
+// Package counts saves a node from reading all keys of a range in order to count them. etcd's response to a range has that count even if
+// the request has a limit of one key. The package only caches: it writes no rows, runs no goroutine, and adds no work to a write.
+//
+// An Index divides the large ranges that were counted before into segments, and knows the number of keys in each at one revision:
+//
+//	request         [------------------------------------)
+//	segments    [  64  )[  66  )[  63  )      [  64  )[  64  )
+//	                read  add     add    read    add   read
+//
+// A request adds up the segments that lie inside its range, and reads the rest. What it reads between segments becomes new segments.
+// A request for a later revision first applies the creations and deletions in the change rows. The index keeps the latest of those, so
+// it also serves slightly earlier revisions.
+package counts
+
+import (
+	"context"
+	"slices"
+	"sort"
+	"strings"
+	"sync"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+)
+
+const (
+	// finestGrain is the number of keys in a new segment, until the index runs out of memory.
+	finestGrain = 64
+	// fewKeys is the size below which a range is not worth indexing.
+	fewKeys = 512
+	// overgrown is the number of grains at which a segment is divided again.
+	overgrown = 16
+	// itemBytes is the memory of a segment or a delta beside its keys.
+	itemBytes = 64
+)
+
+// afterAllKeys is the end of an open range.
+var afterAllKeys = strings.Repeat("\xff", rows.MaxKeyBytes+1)
+
+// Source is how an index reads its keyspace.
+type Source struct {
+	Rows rows.Tables
+	// Head reads the present head from where the other reads of the context go.
+	Head func(context.Context) (*rows.Head, error)
+	// Each calls visit in order with the keys that a range has at the revision of the request.
+	Each func(keys rows.KeyRange, visit func(key []byte)) error
+}
+
+// delta is the creation (+1) or the deletion (-1) of a key.
+type delta struct {
+	key     string
+	rev, by int64
+}
+
+// Index counts the keys of one keyspace. It is safe for concurrent use, and no request waits for the reads of another.
+type Index struct {
+	limit    int        // bytes; half is for the segments
+	learning sync.Mutex // held by the one request that builds new segments, which bounds their memory
+
+	mu         sync.Mutex
+	known      segments // as of rev
+	since, rev int64
+	log        []delta // all after since and up to rev, in order
+	logBytes   int
+}
+
+// NewIndex returns an empty index that takes at most about so many bytes.
+func NewIndex(bytes int) *Index { return &Index{limit: bytes, known: segments{grain: finestGrain}} }
+
+// Bytes returns the memory of the index.
+func (x *Index) Bytes() int {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return x.known.bytes + x.logBytes
+}
+
+// Count returns the number of keys that a range with an end has at a committed revision. As after any read, the caller must check that
+// the sweep has not passed that revision.
+func (x *Index) Count(ctx context.Context, from Source, keys rows.KeyRange, rev int64) (int64, error) {
+	bound := func(b []byte) string { return string(b[:min(len(b), len(afterAllKeys))]) }
+	whole := span{bound(keys.Key), bound(keys.End)}
+	if keys.ToEnd() {
+		whole.to = afterAllKeys
+	}
+	if x.helpsWith(whole) {
+		if err := x.advance(ctx, from, rev); err != nil {
+			return 0, err
+		}
+	}
+	count, rest := x.plan(whole, rev)
+	for _, p := range rest {
+		n, err := x.read(ctx, from, p, rev)
+		if err != nil {
+			return 0, err
+		}
+		count += n
+	}
+	return count, nil
+}
+
+// helpsWith reports whether a span contains a segment.
+func (x *Index) helpsWith(s span) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	i, j := x.known.overlapping(s)
+	return slices.ContainsFunc(x.known.list[i:j], func(seg segment) bool { return s.covers(seg.span) })
+}
+
+// part is a span that a request has to read.
+type part struct {
+	span
+	// indexFrom is the number of keys from which the part becomes segments. It is 0 between two segments, because each such hole would
+	// cost every request a scan.
+	indexFrom int64
+}
+
+// plan returns the number of keys in the segments within a span, and the other parts of the span.
+func (x *Index) plan(whole span, rev int64) (count int64, rest []part) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if rev < x.since || rev > x.rev {
+		return 0, []part{{whole, fewKeys}}
+	}
+	i, j := x.known.overlapping(whole)
+	gap := part{span{from: whole.from}, fewKeys}
+	for _, seg := range x.known.list[i:j] {
+		gap.to = seg.from
+		if gap.from < gap.to {
+			rest = append(rest, gap)
+		}
+		if whole.covers(seg.span) {
+			count += seg.keys
+		} else {
+			rest = append(rest, part{span{max(seg.from, whole.from), min(seg.to, whole.to)}, fewKeys})
+		}
+		gap = part{span{from: seg.to}, 0}
+	}
+	for _, d := range after(x.log, rev) {
+		if seg := x.known.find(d.key); seg != nil && whole.covers(seg.span) {
+			count -= d.by
+		}
+	}
+	return count, append(rest, part{span{gap.from, whole.to}, fewKeys})
+}
+
+// after returns the deltas of the revisions after rev.
+func after(log []delta, rev int64) []delta {
+	return log[sort.Search(len(log), func(i int) bool { return log[i].rev > rev }):]
+}
+
+// read counts the keys of a part, and adds it to the index if that is worthwhile.
+func (x *Index) read(ctx context.Context, from Source, p part, rev int64) (count int64, err error) {
+	if p.from >= p.to {
+		return 0, nil
+	}
+	keys := rows.KeyRange{Key: []byte(p.from), End: []byte(p.to)}
+	grain, wanted := x.wants(p.span, rev)
+	if !wanted || !x.learning.TryLock() {
+		err = from.Each(keys, func([]byte) { count++ })
+		return count, err
+	}
+	defer x.learning.Unlock()
+	found, last := segments{grain: grain}, segment{span: p.span}
+	err = from.Each(keys, func(key []byte) {
+		if last.keys >= found.grain {
+			last.to = string(key)
+			found.insert(last)
+			found.shrinkTo(x.limit / 2)
+			last = segment{span: span{last.to, p.to}}
+		}
+		last.keys++
+		count++
+	})
+	if err != nil || count < p.indexFrom {
+		return count, err
+	}
+	found.insert(last)
+	h, err := from.Head(ctx)
+	if err != nil || h.Floor() > rev { // the scan may have missed keys
+		return count, err
+	}
+	if err := x.advance(ctx, from, rev); err != nil {
+		return 0, err
+	}
+	x.learn(&found, rev)
+	return count, nil
+}
+
+// wants reports whether the index could take the segments of a span at a revision, and how many keys they should have.
+func (x *Index) wants(s span, rev int64) (grain int64, wanted bool) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	i, j := x.known.overlapping(s)
+	return x.known.grain, rev >= x.since && (i == j || rev > x.rev)
+}
+
+// learn adds adjacent segments that were counted at a revision, unless they overlap known ones.
+func (x *Index) learn(found *segments, rev int64) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if rev < x.since || rev > x.rev {
+		return
+	}
+	found.apply(after(x.log, rev))
+	x.known.insert(found.list...)
+	x.known.grain = max(x.known.grain, found.grain)
+	x.known.shrinkTo(x.limit / 2)
+}
+
+// advance brings the index to at least a revision. It empties the index if the changes are gone, or cost more than counting again.
+func (x *Index) advance(ctx context.Context, from Source, to int64) error {
+	x.mu.Lock()
+	start, keys := x.rev, x.known.keys
+	x.mu.Unlock()
+	if to <= start {
+		return nil
+	}
+	deltas, complete, err := x.readDeltas(ctx, from, start, to, keys)
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	switch {
+	case err != nil || to <= x.rev:
+		return err
+	case complete:
+		x.appendLocked(after(deltas, x.rev))
+		x.rev = to
+	case x.rev == start: // otherwise another request has done better
+		x.known, x.log, x.logBytes, x.since, x.rev = segments{grain: finestGrain}, nil, 0, to, to
+	}
+	return nil
+}
+
+func (x *Index) appendLocked(deltas []delta) {
+	if x.known.apply(deltas) {
+		x.known.dropOvergrown()
+	}
+	for _, d := range deltas {
+		x.log, x.logBytes = append(x.log, d), x.logBytes+len(d.key)+itemBytes
+	}
+	for x.logBytes > x.limit/4 {
+		x.since, x.logBytes = x.log[0].rev, x.logBytes-len(x.log[0].key)-itemBytes
+		x.log = x.log[1:]
+	}
+}
+
+// readDeltas reads at most so many changes, from the revision after start up to end.
+func (x *Index) readDeltas(ctx context.Context, from Source, start, end, most int64) (deltas []delta, complete bool, err error) {
+	if end-start > most {
+		return nil, false, nil
+	}
+	last, size := rows.Position{Rev: start}, 0
+	for c, err := range from.Rows.ScanChanges(ctx, rows.Position{Rev: start + 1}, end, 0) {
+		if rows.IsDamage(err) { // the keys can still be counted
+			return nil, false, nil
+		} else if err != nil {
+			return nil, false, err
+		}
+		if most == 0 || size > x.limit/4 || c.At != last.Next() && c.At != (rows.Position{Rev: last.Rev + 1}) {
+			return nil, false, nil
+		}
+		last, most = c.At, most-1
+		if by := rows.Flag(c.Live()) - rows.Flag(c.PrevAt.Rev != 0); by != 0 {
+			deltas, size = append(deltas, delta{string(c.Key), c.At.Rev, by}), size+len(c.Key)+itemBytes
+		}
+	}
+	h, err := from.Head(ctx) // the sweep could have taken just the end of a revision
+	return deltas, err == nil && last.Rev == end && h.Compacted <= start, err
+}
