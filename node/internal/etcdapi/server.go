@@ -13,6 +13,7 @@
 //	size.go         the limit on the size of a request
 //	unread.go       the memory of responses that the client has not read yet
 //	spilled.go      sending a response that is in a temporary file
+//	blocks.go       the buffers through which gRPC reads such a file
 //	kv.go           the KV, Watch and Lease services
 //	renewals.go     a stream of renewals
 //	locks.go        the Lock and Election services
@@ -146,6 +147,7 @@ type Server struct {
 
 	unread, bodies, decoded *budget.Pool // see Limits
 	renewals                renewalSlots
+	sendsLazily             func() bool // see blocks.go
 
 	stopped  context.Context // its end closes all connections
 	stop     context.CancelFunc
@@ -161,6 +163,7 @@ func New(cfg Config) (*Server, error) {
 	s := &Server{cfg: cfg, metrics: newMetrics(cfg.Registerer), unread: budget.New(cfg.Limits.UnreadBytes, 0)}
 	s.bodies, s.decoded = budget.New(cfg.Limits.BodyBytes, freeBodyBytes), budget.New(cfg.Limits.DecodedBytes, 0)
 	s.renewals = newRenewalSlots()
+	s.sendsLazily = sync.OnceValue(func() bool { return probeBlocks(lazyBlocks) })
 	s.stopped, s.stop = context.WithCancel(context.Background())
 	s.draining, s.drain = context.WithCancel(s.stopped)
 	s.intake = intake.Listen(cfg.Listener, intake.Config{

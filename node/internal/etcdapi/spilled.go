@@ -30,6 +30,8 @@ type spilledResponse struct {
 	unread  *budget.Hold
 	conn    *conn
 	call    context.Context
+	// Unless gRPC can send lazy blocks, the response is read as a whole, if its memory could be reserved.
+	lazy, reserved bool
 
 	unfreed atomic.Int64 // the references that gRPC has to its blocks
 	queued  atomic.Bool  // gRPC has given up the first of them
@@ -44,7 +46,16 @@ type spilledResponse struct {
 
 // holdSpilled takes over a message, and returns what to pass to gRPC or to the gateway.
 func (s *Server) holdSpilled(c *call, m *spill.Message) *spilledResponse {
-	return &spilledResponse{message: m, unread: s.track(c, m.Close), conn: c.conn, call: c.Context}
+	r := &spilledResponse{message: m, conn: c.conn, call: c.Context, lazy: s.sendsLazily()}
+	memory := s.unread.Account("").Reservation()
+	if !r.lazy {
+		r.reserved = memory.Resize(m.Size())
+	}
+	r.unread = s.track(c, func() {
+		m.Close()
+		memory.Release()
+	})
+	return r
 }
 
 // sendUncompressed keeps gRPC from compressing the responses of a call, which it would do in memory. It must precede the first one.
@@ -72,43 +83,49 @@ func (c portCodec) Marshal(v any) (mem.BufferSlice, error) {
 	if !ok {
 		return c.CodecV2.Marshal(v)
 	}
-	blocks := make(mem.BufferSlice, (r.message.Size()+spill.BlockBytes-1)/spill.BlockBytes)
-	for i := range blocks {
-		blocks[i] = &fileBlock{response: r, index: int64(i)}
+	switch size := r.message.Size(); {
+	case r.lazy:
+		blocks := lazyBlocks(r, size)
+		r.unfreed.Store(int64(len(blocks)))
+		return blocks, nil
+	case !r.reserved:
+		r.Release()
+		return nil, fmt.Errorf("the response of %d MiB does not fit in memory, and gRPC %s cannot send it from a file: read fewer keys "+
+			"at once, or build the program with the gRPC that Shardd requires", size>>20, grpc.Version)
 	}
-	r.unfreed.Store(int64(len(blocks)))
-	return blocks, nil
+	data := make([]byte, r.message.Size(), max(r.message.Size(), spill.BlockBytes)) // gRPC would not give a small buffer back
+	if _, err := r.ReadAt(data, 0); err != nil {
+		r.Release()
+		return nil, err
+	}
+	return mem.BufferSlice{mem.NewBuffer(&data, releasingPool{release: r.Release})}, nil
 }
 
-// fileBlock implements the methods of mem.Buffer that gRPC uses to send. The others are for received messages.
-type fileBlock struct {
-	mem.Buffer // nil
-	response   *spilledResponse
-	index      int64
+// releasingPool learns when gRPC has finished with a buffer.
+type releasingPool struct {
+	mem.NopBufferPool
+	release func()
 }
 
-func (b *fileBlock) Len() int {
-	return int(min(spill.BlockBytes, b.response.message.Size()-b.index*spill.BlockBytes))
-}
+// Put implements mem.BufferPool.
+func (p releasingPool) Put(*[]byte) { p.release() }
 
-func (b *fileBlock) ReadOnlyData() []byte {
-	r := b.response
+func (r *spilledResponse) block(index int64) []byte {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	slot := &r.recent[b.index%2]
-	if slot.data == nil || slot.index != b.index {
-		slot.index, slot.data = b.index, make([]byte, b.Len())
-		_, _ = r.ReadAt(slot.data, b.index*spill.BlockBytes) // after an error, the connection is closed and sends nothing more
+	slot := &r.recent[index%2]
+	if slot.data == nil || slot.index != index {
+		slot.index, slot.data = index, make([]byte, min(spill.BlockBytes, r.message.Size()-index*spill.BlockBytes))
+		_, _ = r.ReadAt(slot.data, index*spill.BlockBytes) // after an error, the connection is closed and sends nothing more
 	}
 	return slot.data
 }
 
-func (b *fileBlock) Ref() { b.response.unfreed.Add(1) }
+func (r *spilledResponse) ref() { r.unfreed.Add(1) }
 
-// Free deletes the file after the last reference. If the call has ended by the first Free, gRPC may have dropped the message
+// free deletes the file after the last reference. If the call has ended by the first Free, gRPC may have dropped the message
 // without freeing it; see transport.Held.
-func (b *fileBlock) Free() {
-	r := b.response
+func (r *spilledResponse) free() {
 	first := !r.queued.Swap(true)
 	if first && r.call.Err() != nil {
 		r.unread.Abandon()
