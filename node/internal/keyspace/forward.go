@@ -205,7 +205,7 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	case reply.NotSequencer:
 		return nil, errNotSequencer
 	case reply.Code != 0:
-		return nil, status.Error(codes.Code(reply.Code), reply.Message)
+		return nil, budget.FromSequencer(status.New(codes.Code(reply.Code), reply.Message))
 	}
 	_, resp := messagesOf(kind)
 	return resp, proto.Unmarshal(reply.Response, resp)

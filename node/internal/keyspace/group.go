@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"maps"
 	"slices"
 	"time"
@@ -128,7 +129,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 // checkSize refuses a request whose response could not be forwarded, or whose puts do not fit in one batch.
 func (g *group) checkSize(r *request) error {
 	if r.memory.Size() > maxReplyBytes/2 && proto.Size(r.response) > maxReplyBytes {
-		return status.Errorf(codes.ResourceExhausted, "the response of a write may have at most %d MiB: read the keys in a separate "+
+		return budget.TooLarge("the response of a write may have at most %d MiB: read the keys in a separate "+
 			"request, or delete them without prev_kv", maxReplyBytes>>20)
 	}
 	size := 0

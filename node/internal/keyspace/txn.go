@@ -7,9 +7,6 @@ import (
 	"math"
 	"slices"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -350,7 +347,7 @@ func (v *view) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutRespon
 // maxDeletions bounds the keys that one revision deletes. The sequencer and the watchers hold a revision in memory as a whole.
 const maxDeletions = 1_000_000
 
-var errTooManyDeletions = status.Errorf(codes.ResourceExhausted,
+var errTooManyDeletions = budget.TooLarge(
 	"the request would delete more than %d keys: delete the range in smaller parts", maxDeletions)
 
 func (v *view) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {

@@ -6,9 +6,6 @@ import (
 	"math"
 	"slices"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -195,7 +192,7 @@ func (v *view) count(ctx context.Context, keys rows.KeyRange, rev int64) (n int6
 	return n, err
 }
 
-var errTooManyValues = status.Errorf(codes.ResourceExhausted, "an operation of a write may read at most %d MiB of values: read the "+
+var errTooManyValues = budget.TooLarge("an operation of a write may read at most %d MiB of values: read the "+
 	"keys in a separate request, or delete them without prev_kv", maxReplyBytes>>20)
 
 // load reserves memory for the values of entries, and reads them. The entries must belong to the caller.

@@ -5,7 +5,6 @@ package budget
 
 import (
 	"errors"
-	"strings"
 	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
@@ -139,10 +138,10 @@ func (r *Reservation) Take(a *Account, bytes int) error {
 	case r.Spillable && after > limit/4:
 		return ErrSpill
 	case after > most && r.pool == filePool:
-		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d GiB of temporary files: read the keys in "+
+		return TooLarge("the request needs more than %d GiB of temporary files: read the keys in "+
 			"smaller parts", most>>30)
 	case after > most:
-		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d MiB of memory at this node: read or delete the "+
+		return TooLarge("the request needs more than %d MiB of memory at this node: read or delete the "+
 			"keys in smaller parts, or give the node more memory", most>>20)
 	}
 	if r.held.Resize(after) && (!r.scanning || r.scan.Resize(after)) {
@@ -156,11 +155,33 @@ func (r *Reservation) Take(a *Account, bytes int) error {
 	return etcdpb.ErrTooManyRequests
 }
 
-// NeverFits reports whether a request was refused for its size, and not because the node is busy or the keyspace is full. It relies
-// on the status alone, because the error may come from another node.
+// tooLargeError refuses a request for its size, and not because the node is busy or the keyspace is full.
+type tooLargeError struct{ status *status.Status }
+
+func (e tooLargeError) Error() string { return e.status.Err().Error() }
+
+// GRPCStatus returns the status that the client receives.
+func (e tooLargeError) GRPCStatus() *status.Status { return e.status }
+
+// TooLarge returns an error for which NeverFits is true.
+func TooLarge(format string, args ...any) error {
+	return tooLargeError{status.Newf(codes.ResourceExhausted, format, args...)}
+}
+
+// NeverFits reports whether a request was refused for its size.
 func NeverFits(err error) bool {
-	s := status.Convert(err)
-	return s.Code() == codes.ResourceExhausted && !strings.HasPrefix(s.Message(), "etcdserver:")
+	_, is := errors.AsType[tooLargeError](err)
+	return is
+}
+
+// FromSequencer returns the error for the status of a forwarded request. A sequencer of any release reports a passing shortage with one
+// of two errors that the protocol fixes, so every other error with their code is about the request.
+func FromSequencer(s *status.Status) error {
+	err := s.Err()
+	if s.Code() != codes.ResourceExhausted || errors.Is(err, etcdpb.ErrTooManyRequests) || errors.Is(err, etcdpb.ErrNoSpace) {
+		return err
+	}
+	return tooLargeError{s}
 }
 
 // Release frees the memory.

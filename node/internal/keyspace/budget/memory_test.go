@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc/status"
+
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
@@ -54,5 +56,15 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 	}
 	if b.Reserved() != 0 {
 		t.Errorf("%d bytes are still reserved", b.Reserved())
+	}
+}
+
+func TestWhetherARequestNeverFitsDoesNotDependOnItsWording(t *testing.T) {
+	for err, want := range map[error]bool{
+		TooLarge("etcdserver: reworded"): true, etcdpb.ErrTooManyRequests: false, etcdpb.ErrNoSpace: false, etcdpb.ErrTimeout: false,
+	} {
+		if here, forwarded := NeverFits(err), NeverFits(FromSequencer(status.Convert(err))); here != want || forwarded != want {
+			t.Errorf("%v never fits: %t, and %t from another node", err, here, forwarded)
+		}
 	}
 }
