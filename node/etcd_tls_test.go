@@ -72,7 +72,9 @@ func checkUserCerts(t *testing.T, tlsMode string, optional bool) {
 				continue
 			}
 			err := u.callAny(u.ctx(), method, sampleRequest(method))
-			if tlsMode == "accept" && !optional {
+			if what == "a user after AuthDisable" && method == etcdpb.Auth_AuthEnable_FullMethodName {
+				wantEtcdError(t, what, err, etcdpb.ErrInvalidAuthToken) // etcd's client then logs in again
+			} else if tlsMode == "accept" && !optional {
 				wantPortError(t, what+" calls "+method, err, codes.Unauthenticated, "--etcd-user-certs optional")
 			} else {
 				wantEtcdError(t, what+" calls "+method, err, etcdpb.ErrUserEmpty)
@@ -109,4 +111,7 @@ func checkUserCerts(t *testing.T, tlsMode string, optional bool) {
 
 	user.must(user.AuthDisable(user.ctx(), &etcdpb.AuthDisableRequest{}))
 	wantRefused("a user after AuthDisable", user)
+	user = user.logIn("root", "root")
+	wantEtcdError(t, "a new token while authentication is disabled", user.get("k", false), etcdpb.ErrUserEmpty)
+	user.enable()
 }

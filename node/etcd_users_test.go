@@ -363,7 +363,9 @@ func TestUsersCountOnlyWhileAnAdminHasEnabledThem(t *testing.T) {
 		root.must(root.AuthDisable(root.ctx(), &etcdpb.AuthDisableRequest{}))
 		wantEtcdError(t, "a certificate after AuthDisable", certified.put("blue/k", 0), denied)
 		wantEtcdError(t, "a token after AuthDisable", blue.get("blue/k", true), etcdpb.ErrUserEmpty)
-		ops.enable()
+		_, err = certified.AuthEnable(certified.ctx(), &etcdpb.AuthEnableRequest{})
+		wantEtcdError(t, "AuthEnable by a tenant", err, denied)
+		root.enable()
 		wantEtcdError(t, "an old token after AuthEnable", blue.put("blue/k", 0), etcdpb.ErrInvalidAuthToken)
 
 		ops.must(nil, p.term())

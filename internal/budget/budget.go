@@ -10,6 +10,8 @@
 // owner thus gets 48 and the next one 12. So that every request can be served, an owner that holds nothing may take all free bytes,
 // and a reservation that is alone in its pool may grow to the limit.
 //
+// An owner may have members, such as the users of a keyspace. See WithinGroupShare.
+//
 // # Waiting
 //
 // The requests of one account are served in arrival order, and accounts take turns. An account that has used its share is passed
@@ -35,7 +37,7 @@ type Pool struct {
 	waiters      atomic.Int64
 	exhausted    atomic.Bool // a waiter is within its share, but the pool lacks the bytes
 	unowned      Account
-	named        *sync.Map // weak.Pointer[Account] by name
+	named        *sync.Map // weak.Pointer[Account] by accountKey
 
 	mu struct {
 		sync.Mutex
@@ -69,6 +71,26 @@ func (p *Pool) Account(name string) *Account {
 	if name == "" {
 		return &p.unowned
 	}
+	return p.account(accountKey{name: name})
+}
+
+type accountKey struct {
+	group *Account
+	name  string
+}
+
+// Member is Pool.Account for one of the members of an owner. What a member holds counts for the owner too. Members must not wait, and
+// an owner with members must not reserve anything itself.
+func (a *Account) Member(name string) *Account { return a.pool.account(accountKey{a, name}) }
+
+// WithinGroupShare reports whether a member may hold own units, of which n are new, if its group then holds group units and the pool has
+// free ones. A group may hold seven eighths of what other groups leave, and a member six sevenths of what other members leave of that. A
+// single member thus gets the usual three quarters. Whoever held nothing before is not bound by its own share.
+func WithinGroupShare(n, own, group, free int64) bool {
+	return group == n || own == n && group <= 7*free || 4*own+3*group <= 21*free
+}
+
+func (p *Pool) account(name accountKey) *Account {
 	for named := p.named; ; {
 		if known, ok := named.Load(name); ok {
 			if a := known.(weak.Pointer[Account]).Value(); a != nil {
@@ -76,10 +98,10 @@ func (p *Pool) Account(name string) *Account {
 			}
 			named.CompareAndDelete(name, known)
 		}
-		a := p.NewAccount()
+		a := &Account{pool: p, group: name.group}
 		ref := weak.Make(a)
 		if _, raced := named.LoadOrStore(name, ref); !raced {
-			runtime.AddCleanup(a, func(name string) { named.CompareAndDelete(name, ref) }, name)
+			runtime.AddCleanup(a, func(name accountKey) { named.CompareAndDelete(name, ref) }, name)
 			return a
 		}
 	}
@@ -136,6 +158,7 @@ func (p *Pool) wake() {
 // Account is the part of a pool that one owner holds. It is safe for concurrent use.
 type Account struct {
 	pool    *Pool
+	group   *Account // nil unless it is a member
 	held    atomic.Int64
 	waiters atomic.Int64
 
@@ -168,16 +191,21 @@ const (
 
 // take tries to add n bytes to a reservation that already counts own bytes.
 func (a *Account) take(n, own int64) outcome {
-	p, held := a.pool, a.held.Add(n)
+	p := a.pool
+	held, ofGroup := a.hold(n)
 	for {
 		used := p.used.Load()
 		free := p.limit - used - n
+		within := a == &p.unowned || held <= n || held <= 3*free
+		if a.group != nil {
+			within = WithinGroupShare(n, held, ofGroup, free)
+		}
 		switch {
-		case a != &p.unowned && held > n && used > own && held > 3*free:
-			a.held.Add(-n)
+		case !within && used > own:
+			a.hold(-n)
 			return overShare
 		case free < 0:
-			a.held.Add(-n)
+			a.hold(-n)
 			return poolFull
 		case p.used.CompareAndSwap(used, used+n):
 			return taken
@@ -185,9 +213,17 @@ func (a *Account) take(n, own int64) outcome {
 	}
 }
 
+// hold adds to what the account and its group hold, and returns the sums.
+func (a *Account) hold(n int64) (held, ofGroup int64) {
+	if a.group != nil {
+		ofGroup = a.group.held.Add(n)
+	}
+	return a.held.Add(n), ofGroup
+}
+
 // add changes what the account holds, whatever the limits.
 func (a *Account) add(n int64) {
-	a.held.Add(n)
+	a.hold(n)
 	a.pool.used.Add(n)
 	if n < 0 {
 		a.pool.wake()

@@ -850,7 +850,9 @@ type ActivateKeyspaceResponse struct {
 	// False if the keyspace was active already, and nothing was changed.
 	Activated bool `protobuf:"varint,2,opt,name=activated,proto3" json:"activated,omitempty"`
 	// What the check found before any repair. Not set if no check was needed.
-	Check         *KeyspaceCheck `protobuf:"bytes,3,opt,name=check,proto3" json:"check,omitempty"`
+	Check *KeyspaceCheck `protobuf:"bytes,3,opt,name=check,proto3" json:"check,omitempty"`
+	// What the operator has to know, such as that a repair has left the keyspace without authentication.
+	Notes         []string `protobuf:"bytes,4,rep,name=notes,proto3" json:"notes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -902,6 +904,13 @@ func (x *ActivateKeyspaceResponse) GetActivated() bool {
 func (x *ActivateKeyspaceResponse) GetCheck() *KeyspaceCheck {
 	if x != nil {
 		return x.Check
+	}
+	return nil
+}
+
+func (x *ActivateKeyspaceResponse) GetNotes() []string {
+	if x != nil {
+		return x.Notes
 	}
 	return nil
 }
@@ -1061,11 +1070,12 @@ const file_shardd_v1_keyspace_proto_rawDesc = "" +
 	"\bproblems\x18\a \x03(\tR\bproblems\"E\n" +
 	"\x17ActivateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06repair\x18\x02 \x01(\bR\x06repair\"\x9d\x01\n" +
+	"\x06repair\x18\x02 \x01(\bR\x06repair\"\xb3\x01\n" +
 	"\x18ActivateKeyspaceResponse\x123\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace\x12\x1c\n" +
 	"\tactivated\x18\x02 \x01(\bR\tactivated\x12.\n" +
-	"\x05check\x18\x03 \x01(\v2\x18.shardd.v1.KeyspaceCheckR\x05check\"+\n" +
+	"\x05check\x18\x03 \x01(\v2\x18.shardd.v1.KeyspaceCheckR\x05check\x12\x14\n" +
+	"\x05notes\x18\x04 \x03(\tR\x05notes\"+\n" +
 	"\x15DeleteKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"M\n" +
 	"\x16DeleteKeyspaceResponse\x123\n" +

@@ -209,7 +209,9 @@ type SequencerCall struct {
 	// How long the caller still waits. 0 means no limit.
 	TimeoutMs uint32 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	// Not set if the users of the keyspace do not apply to the call.
-	Caller        *KeyspaceCaller `protobuf:"bytes,7,opt,name=caller,proto3" json:"caller,omitempty"`
+	Caller *KeyspaceCaller `protobuf:"bytes,7,opt,name=caller,proto3" json:"caller,omitempty"`
+	// The user or principal whose share of the keyspace's memory the call uses. It may be empty.
+	Owner         string `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -291,6 +293,13 @@ func (x *SequencerCall) GetCaller() *KeyspaceCaller {
 		return x.Caller
 	}
 	return nil
+}
+
+func (x *SequencerCall) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
 }
 
 // KeyspaceCaller holds the credentials of a caller to whom the users of a keyspace apply, once authentication is enabled there.
@@ -774,7 +783,7 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x0fSequenceRequest\x12.\n" +
 	"\x05calls\x18\x01 \x03(\v2\x18.shardd.v1.SequencerCallR\x05calls\"G\n" +
 	"\x10SequenceResponse\x123\n" +
-	"\areplies\x18\x01 \x03(\v2\x19.shardd.v1.SequencerReplyR\areplies\"\x89\x04\n" +
+	"\areplies\x18\x01 \x03(\v2\x19.shardd.v1.SequencerReplyR\areplies\"\x9f\x04\n" +
 	"\rSequencerCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.shardd.v1.SequencerCall.KindR\x04kind\x12\x1a\n" +
@@ -783,7 +792,8 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\arequest\x18\x05 \x01(\fR\arequest\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMs\x121\n" +
-	"\x06caller\x18\a \x01(\v2\x19.shardd.v1.KeyspaceCallerR\x06caller\"\x96\x02\n" +
+	"\x06caller\x18\a \x01(\v2\x19.shardd.v1.KeyspaceCallerR\x06caller\x12\x14\n" +
+	"\x05owner\x18\b \x01(\tR\x05owner\"\x96\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_TXN\x10\x01\x12\x10\n" +

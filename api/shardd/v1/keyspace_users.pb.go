@@ -34,7 +34,9 @@ type KeyspaceUsers struct {
 	// Rises by one with each change. An import ignores it.
 	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
 	// Signs the tokens. An import ignores it.
-	TokenKey      []byte `protobuf:"bytes,6,opt,name=token_key,json=tokenKey,proto3" json:"token_key,omitempty"`
+	TokenKey []byte `protobuf:"bytes,6,opt,name=token_key,json=tokenKey,proto3" json:"token_key,omitempty"`
+	// Authentication has been disabled, so users with the role root may enable it again. An import ignores it.
+	WasEnabled    bool `protobuf:"varint,7,opt,name=was_enabled,json=wasEnabled,proto3" json:"was_enabled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -109,6 +111,13 @@ func (x *KeyspaceUsers) GetTokenKey() []byte {
 		return x.TokenKey
 	}
 	return nil
+}
+
+func (x *KeyspaceUsers) GetWasEnabled() bool {
+	if x != nil {
+		return x.WasEnabled
+	}
+	return false
 }
 
 type KeyspaceUser struct {
@@ -310,14 +319,16 @@ var File_shardd_v1_keyspace_users_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_keyspace_users_proto_rawDesc = "" +
 	"\n" +
-	"\x1eshardd/v1/keyspace_users.proto\x12\tshardd.v1\"\xda\x01\n" +
+	"\x1eshardd/v1/keyspace_users.proto\x12\tshardd.v1\"\xfb\x01\n" +
 	"\rKeyspaceUsers\x12\x18\n" +
 	"\aenabled\x18\x01 \x01(\bR\aenabled\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12-\n" +
 	"\x05users\x18\x03 \x03(\v2\x17.shardd.v1.KeyspaceUserR\x05users\x12-\n" +
 	"\x05roles\x18\x04 \x03(\v2\x17.shardd.v1.KeyspaceRoleR\x05roles\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x1b\n" +
-	"\ttoken_key\x18\x06 \x01(\fR\btokenKey\"\xa9\x01\n" +
+	"\ttoken_key\x18\x06 \x01(\fR\btokenKey\x12\x1f\n" +
+	"\vwas_enabled\x18\a \x01(\bR\n" +
+	"wasEnabled\"\xa9\x01\n" +
 	"\fKeyspaceUser\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12#\n" +
 	"\rpassword_hash\x18\x02 \x01(\fR\fpasswordHash\x12\x1f\n" +

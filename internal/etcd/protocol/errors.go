@@ -1,6 +1,9 @@
 package protocol
 
 import (
+	"context"
+	"errors"
+
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -63,3 +66,14 @@ func newError(code codes.Code, text string) error { return status.Error(code, "e
 
 // Text returns an error without its code, as it appears in the fields of responses.
 func Text(err error) string { return status.Convert(err).Message() }
+
+// ContextError returns the error for a call whose context has ended, and otherwise nil.
+func ContextError(ctx context.Context) error {
+	switch err := ctx.Err(); {
+	case errors.Is(err, context.DeadlineExceeded):
+		return ErrDeadlineExceeded
+	case err != nil:
+		return ErrCanceled
+	}
+	return nil
+}

@@ -11,6 +11,12 @@
 // api/generate.sh generates the Go code.
 package protocol
 
+import (
+	"context"
+
+	"google.golang.org/grpc/metadata"
+)
+
 // The metadata of a call.
 const (
 	// A client sends its token under either of these keys.
@@ -18,3 +24,9 @@ const (
 	// With this pair, a client asks for ErrNoLeader instead of a wait.
 	RequireLeaderKey, RequireLeaderValue = "hasleader", "true"
 )
+
+// RequiresLeader reports whether the client of a call has sent that pair.
+func RequiresLeader(ctx context.Context) bool {
+	values := metadata.ValueFromIncomingContext(ctx, RequireLeaderKey)
+	return len(values) > 0 && values[0] == RequireLeaderValue
+}

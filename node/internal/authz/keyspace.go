@@ -85,7 +85,8 @@ func (c *KeyspaceConn) Identify(token string) *KeyspaceCaller {
 	}
 	k := &KeyspaceCaller{authorization: authorization{who: c.who}, conn: c, doc: doc, token: token}
 	if doc == nil {
-		if c.UsesTokens() && a.cfg.OptionalUserCerts { // after this error, etcd's client logs in
+		nameless := c.who.Serial != "" && c.who.Anonymous()
+		if nameless || c.UsesTokens() && a.cfg.OptionalUserCerts { // after this error, etcd's client logs in
 			return k.refuse(ErrNoCredentials, ErrNoCredentials)
 		} else if c.UsesTokens() {
 			return k.refuse(errNeedsCertificate, errNeedsCertificate)
@@ -145,6 +146,22 @@ func (k *KeyspaceCaller) MayBeUser() bool {
 
 // CertificateName returns the principal in the caller's certificate, or "".
 func (k *KeyspaceCaller) CertificateName() string { return k.conn.who.Principal }
+
+// Principal returns the principal in the caller's certificate or token, or "".
+func (k *KeyspaceCaller) Principal() string { return k.who.Principal }
+
+// Host returns the host from which the caller connects.
+func (k *KeyspaceCaller) Host() string { return k.who.Host }
+
+// CountedAsUser returns a caller for Count and Pace. Without a principal, a user does not share its limits with the others at its host.
+func (k *KeyspaceCaller) CountedAsUser(keyspace, user string) *KeyspaceCaller {
+	if user == "" || !k.who.Anonymous() {
+		return k
+	}
+	own := *k
+	own.who.Host += " (user " + user + " of keyspace " + keyspace + ")"
+	return &own
+}
 
 // DenyUser records that the users of a keyspace have refused a call. user is whom the caller has claimed to be, and may be empty.
 func (k *KeyspaceCaller) DenyUser(call, keyspace, user string, why error) {
@@ -284,6 +301,9 @@ func (k *KeyspaceCaller) Pace(ctx context.Context) {
 	}
 }
 
+// CertificateToken is what a login returns if the certificate names the caller, whatever the client sends.
+const CertificateToken = "certificate"
+
 var errTokenNeedsTLS = status.Error(codes.FailedPrecondition, "a token is accepted only over TLS: use an https:// endpoint")
 
 // Authenticate checks a user and a password, which must be a token of that user. It returns what the client is to send as its
@@ -301,7 +321,7 @@ func (c *KeyspaceConn) Authenticate(call, user, password string) (token string, 
 	case k.refusal != nil:
 		k.denied(call, k.reason)
 	case !c.UsesTokens():
-		return "certificate", nil // the certificate names the caller, whatever the client sends
+		return CertificateToken, nil
 	case k.who.Principal != user:
 		k.denied(call, fmt.Sprintf("the user name must be %s, the principal of the token", k.who))
 	default:

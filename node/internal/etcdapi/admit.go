@@ -3,6 +3,7 @@ package etcdapi
 import (
 	"cmp"
 	"context"
+	"errors"
 	"strings"
 
 	"google.golang.org/grpc/codes"
@@ -18,8 +19,17 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
-// A call is admitted by a grant of the access document, or else by a user of its keyspace. docs/design/security.md has the rules. A
-// call to which the users apply carries credentials in its context, and package keyspace checks them where the request meets the head.
+// A caller may be a principal, a user of the keyspace, or both. decide looks at both, and everything else follows from its decision: the
+// checks of package keyspace, the caller's shares and limits, and the audit log. docs/reference/etcd-users.md has the rules.
+
+// decision says as whom a call runs.
+type decision struct {
+	// credentials is nil if the users of the keyspace do not apply. Otherwise package keyspace checks them where the request meets the
+	// head. Their NeedsUser is set unless a grant covers the call.
+	credentials *pb.KeyspaceCaller
+	user        string // whose genuine token the caller has sent, or ""
+	owner       string // whose share of the keyspace's resources the call uses: that user's, or else the principal's
+}
 
 // enter admits a call: it identifies the caller, finds the keyspace, and checks limits and rights. req is nil for a stream. Unless
 // enter fails, the caller must call done of the result.
@@ -33,17 +43,25 @@ func (s *Server) enter(ctx context.Context, m *method, req proto.Message) (c *ca
 	} else {
 		c.caller = c.conn.auth.Identify("")
 	}
-	// The limits come first, because finding the keyspace may take a read.
-	if c.done, err = c.caller.Count(req); err != nil {
+	// The limits of the principal or the host come first, because the decision may take a read.
+	c.counted = c.caller
+	c.done, err = c.counted.Count(req)
+	if err != nil {
 		return nil, err
 	}
-	if !m.public {
-		if err := s.authorize(c, m, req); err != nil {
-			c.done()
-			return nil, err
-		}
+	if m.public {
+		return c, nil
 	}
-	return c, nil
+	if err := s.authorize(c, m, req); err != nil {
+		c.done()
+		return nil, err
+	}
+	c.counted, c.output.Memory.Owner = c.caller.CountedAsUser(c.name, c.user), c.owner
+	if c.counted != c.caller {
+		c.done()
+		c.done, err = c.counted.Count(req)
+	}
+	return c, err
 }
 
 // authorize gives a call its keyspace, if the caller has the rights or is a user there.
@@ -64,22 +82,8 @@ func (s *Server) authorize(c *call, m *method, req proto.Message) error {
 	case err != nil:
 		return err
 	}
-	lacks := (m.needs | needsOf(req)) &^ r.rights
-	granted := lacks == 0 && r.rights != 0 && (!m.admin || c.caller.Admin())
-	c.setCredentials(member.Keyspaces, granted)
-	if !granted {
-		admitted, err := c.admitAsUser(member.Keyspaces, m, r.name)
-		switch {
-		case err != nil:
-			return err
-		case admitted:
-		case !c.caller.Admitted():
-			return denial(c.caller.Admit(m.call))
-		case m.admin:
-			return denial(c.caller.DenyAdmin(m.call, r.name))
-		default:
-			return denial(c.caller.Deny(m.call, r.name, lacks))
-		}
+	if err := c.decide(member.Keyspaces, m, r, req); err != nil {
+		return err
 	}
 	r.requests.Inc()
 	c.node, c.keyspaces, c.name, c.series = member.Node, member.Keyspaces, r.name, r.series
@@ -94,45 +98,103 @@ func (c *call) claimsUser() bool {
 // noCredentials stands for all callers that have shown nothing, and that the cluster admits. It saves an allocation.
 var noCredentials = &pb.KeyspaceCaller{}
 
-// setCredentials makes the users of the keyspace apply to a call, unless a grant that holds regardless of them has admitted it. Even
-// then, a caller that has logged in as a user acts as that user.
-func (c *call) setCredentials(keyspaces *keyspace.Service, granted bool) {
-	name, token := c.caller.CertificateName(), c.token
-	if c.caller.Trusted() && !(users.IsToken(token) && c.caller.MayBeUser()) {
+// decide sets the decision of a call, or records and returns its denial.
+func (c *call) decide(keyspaces *keyspace.Service, m *method, r *route, req proto.Message) error {
+	lacks := (m.needs | needsOf(req)) &^ r.rights
+	if lacks == 0 && r.rights != 0 && (!m.admin || c.caller.Admin()) {
+		c.decision = c.identify(keyspaces, r.name, true)
+		if m.asRoot != nil && c.credentials == nil && !c.caller.Admin() { // its user may get more than its grant
+			if d, err := c.asUser(keyspaces, m, r.name); err == nil {
+				c.decision = d
+			}
+		}
+		return nil
+	}
+	d, err := c.asUser(keyspaces, m, r.name)
+	switch {
+	case err == nil:
+		c.decision = d
+		return nil
+	case err != errNoUser:
+		if users.IsDenial(err) {
+			c.caller.DenyUser(m.call, r.name, users.NameOf(d.credentials), err)
+		}
+		return err
+	case !c.caller.Admitted():
+		return denial(c.caller.Admit(m.call))
+	case m.admin:
+		return denial(c.caller.DenyAdmin(m.call, r.name))
+	}
+	return denial(c.caller.Deny(m.call, r.name, lacks))
+}
+
+// identify returns the decision for a caller with or without a grant that covers the call. A grant of the access document holds
+// regardless of the users, unless the caller has logged in as one of them.
+func (c *call) identify(keyspaces *keyspace.Service, name string, granted bool) decision {
+	d, certified, token := decision{owner: c.caller.Principal()}, c.caller.CertificateName(), c.token
+	// A client that has logged in before authentication was enabled must log in again once it needs its user.
+	ofUser := users.IsToken(token) || token == authz.CertificateToken && !granted
+	if c.caller.Trusted() && !(ofUser && c.caller.MayBeUser()) {
 		token = "" // it is that of a principal, or is ignored beside a certificate
+	}
+	current := true
+	if token != "" {
+		d.user, current = keyspaces.UseToken(c, name, token)
+		d.owner = cmp.Or(d.user, d.owner)
 	}
 	switch {
 	case granted && c.caller.Trusted() && token == "":
-	case granted && name == "" && token == "":
-		c.credentials = noCredentials
-	case token == "" || keyspaces.TokenIsCurrent(token):
-		c.credentials = &pb.KeyspaceCaller{CertificateName: name, Token: token, NeedsUser: !granted}
+	case granted && certified == "" && token == "":
+		d.credentials = noCredentials
+	case current:
+		d.credentials = &pb.KeyspaceCaller{CertificateName: certified, Token: token, NeedsUser: !granted}
 	default:
-		c.credentials = &pb.KeyspaceCaller{BadToken: true, NeedsUser: !granted}
+		d.credentials = &pb.KeyspaceCaller{BadToken: true, NeedsUser: !granted}
 	}
+	return d
 }
 
-// admitAsUser admits a call that no grant covers. It returns neither true nor an error if the keyspace has no say, because
-// authentication is not enabled there or the caller cannot be a user.
-func (c *call) admitAsUser(keyspaces *keyspace.Service, m *method, name string) (admitted bool, err error) {
+// errNoUser means that a keyspace has no say, because authentication is not enabled there or the caller cannot be a user.
+var errNoUser = errors.New("the users of the keyspace do not apply")
+
+// asUser returns an error unless the keyspace admits the caller without a grant.
+func (c *call) asUser(keyspaces *keyspace.Service, m *method, name string) (d decision, err error) {
 	if !c.claimsUser() {
-		return false, nil
+		return d, errNoUser
 	}
-	err = keyspaces.Admit(c, name)
+	d = c.identify(keyspaces, name, false)
+	ctx := users.WithCaller(c, d.credentials)
+	if m.asRoot != nil {
+		_, _, err = keyspaces.Users(ctx, name, m.asRoot)
+	} else {
+		err = keyspaces.Admit(ctx, name)
+	}
 	if err == users.ErrDisabled || isAbsent(err) {
-		return false, nil
+		err = errNoUser
 	}
-	if keyspace.IsDenial(err) {
-		c.caller.DenyUser(m.call, name, users.NameOf(c.credentials), err)
+	return d, err
+}
+
+var errReopenAsUser = status.Error(codes.Unavailable, "the grant that admitted the call has ended: call again as a user of the keyspace")
+
+// whyEnded returns the error for a call whose context from whileServed has ended. A caller that has lost its grant, but is also a user,
+// gets one after which etcd's client opens the stream again.
+func (c *call) whyEnded(served context.Context, m *method) error {
+	cause := context.Cause(served)
+	if users.IsDenial(cause) {
+		now := &call{Context: c.Context, caller: c.conn.auth.Identify(""), token: c.token}
+		if _, err := now.asUser(c.keyspaces, m, c.name); err == nil {
+			return errReopenAsUser
+		}
 	}
-	return err == nil, err
+	return cause
 }
 
 // record writes the outcome of an admitted call to the audit log, if the call is audited or the users of the keyspace have refused
 // it. req is nil for a stream.
 func (c *call) record(m *method, req proto.Message, err error) {
 	switch {
-	case err != nil && c.credentials != nil && !m.public && keyspace.IsDenial(err):
+	case err != nil && !m.public && (errors.Is(err, etcdpb.ErrPermissionDenied) || c.credentials != nil && users.IsDenial(err)):
 		c.caller.DenyUser(m.call, c.name, users.NameOf(c.credentials), err)
 	case m.audited:
 		c.caller.Record(m.call, c.auditedFields(req), err)
@@ -148,9 +210,7 @@ func (c *call) auditedFields(req proto.Message) map[string]any {
 			fields[field] = name[:min(len(name), most)]
 		}
 	}
-	if c.credentials.GetToken() != "" {
-		add("as", users.NameOf(c.credentials))
-	}
+	add("as", c.user)
 	if r, ok := req.(*etcdpb.CompactionRequest); ok && r.Revision != 0 {
 		fields["revision"] = r.Revision
 	}

@@ -1,6 +1,7 @@
 package etcdapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -9,6 +10,7 @@ import (
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/transport"
 )
@@ -35,7 +37,7 @@ func (s *Server) AuthStatus(ctx context.Context, _ *etcdpb.AuthStatusRequest) (*
 		var resp *etcdpb.AuthStatusResponse
 		r, err := s.routeOf(c, member)
 		if err == nil {
-			c.setCredentials(member.Keyspaces, true)
+			c.decision = c.identify(member.Keyspaces, r.name, true)
 			resp, err = member.Keyspaces.AuthStatus(c, r.name)
 		}
 		if !isAbsent(err) && (err != nil || admin || resp.Enabled) {
@@ -75,15 +77,18 @@ func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest
 
 var errInactiveAtLogin = status.Error(codes.Unavailable, "the keyspace is not active (see `shardctl keyspace list`)")
 
-// clientError returns the error that the caller of a unary RPC gets. It changes only the transient failures of a login.
+// clientError returns the error that the caller gets. It changes only the transient failures of a login, and of the admission of watches.
 //
 // etcd's Go client logs in whenever it opens a stream, and ends all watches for good unless a failure has the code Unavailable or
 // Internal. It drops the code of every error whose text it knows, so the text must differ from etcd's too.
 func (m *method) clientError(ctx context.Context, err error) error {
+	if m.name == etcdpb.Watch_Watch_FullMethodName {
+		return keyspace.WatchError(ctx, err)
+	}
 	if !m.login {
 		return err
 	}
-	if errors.Is(err, etcdpb.ErrNoLeader) && header(ctx, etcdpb.RequireLeaderKey) == etcdpb.RequireLeaderValue {
+	if errors.Is(err, etcdpb.ErrNoLeader) && etcdpb.RequiresLeader(ctx) {
 		return err // the caller has asked for its watch to end with this error
 	}
 	switch s := status.Convert(err); s.Code() {
@@ -118,7 +123,8 @@ func (s *Server) logInAsUser(c *call, member Member, name string, req *etcdpb.Au
 	if err != nil {
 		return nil, !isAbsent(err), err
 	}
-	resp, err = member.Keyspaces.Authenticate(c, r.name, req)
+	c.owner = cmp.Or(c.caller.Principal(), c.caller.Host()) // the name in the request is not proven yet
+	resp, err = member.Keyspaces.Authenticate(c, r.name, c.caller.Admin(), req)
 	if errors.Is(err, etcdpb.ErrAuthFailed) {
 		c.caller.DenyUser(name, r.name, "", err) // the name may be a password that was typed in the wrong place
 	}

@@ -8,24 +8,25 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 // call is a call that the interceptors have admitted. It is also the context of the handler, which saves an allocation.
 type call struct {
 	context.Context
-	conn   *conn
-	caller *authz.KeyspaceCaller
-	done   func() // ends its count in the caller's limits
-	token  string // as the client has sent it
-	// credentials is nil if the users of the keyspace do not apply to the call.
-	credentials *pb.KeyspaceCaller
+	conn    *conn
+	caller  *authz.KeyspaceCaller
+	counted *authz.KeyspaceCaller // whose limits apply
+	done    func()                // ends its count in them
+	token   string                // as the client has sent it
+	decision
 
 	// A public RPC does not have these.
 	node      base.StoreID
@@ -42,8 +43,10 @@ func (c *call) Value(key any) any {
 	switch key.(type) {
 	case callKey:
 		return c
-	case keyspace.CallerKey:
+	case users.CallerKey:
 		return c.credentials
+	case budget.OwnerKey:
+		return &c.owner
 	}
 	return c.Context.Value(key)
 }
@@ -119,7 +122,7 @@ func (s *Server) waiting(c *call, m *method, handler grpc.UnaryHandler) grpc.Una
 		defer stop()
 		resp, err := handler(ctx, req)
 		if err != nil && ctx.Err() != nil && c.Err() == nil {
-			err = context.Cause(ctx)
+			err = c.whyEnded(ctx, m)
 		}
 		return resp, err
 	}
@@ -131,7 +134,7 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 	defer func() { m.metrics.count(err) }()
 	c, err := s.enter(ss.Context(), m, nil)
 	if err != nil {
-		return err
+		return m.clientError(ss.Context(), err)
 	}
 	defer c.done()
 	defer func() { c.series.count(m, nil, 0, err) }()
@@ -142,9 +145,15 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 	defer stop()
 	out := &admittedStream{ServerStream: ss, server: s, call: c, ctx: ctx, mixed: mixedCallOf(c)}
 	sendUncompressed(c)
-	c.record(m, nil, nil) // the record precedes the data, because the node may not see the end of the stream
-	if err = handler(service, out); err != nil && ctx.Err() != nil && c.Err() == nil {
-		err = context.Cause(ctx)
+	if m.audited {
+		out.unrecorded = m
+	}
+	err = handler(service, out)
+	if err != nil && ctx.Err() != nil && c.Err() == nil {
+		err = c.whyEnded(ctx, m)
+		if users.IsDenial(err) { // package authz has recorded it
+			return err
+		}
 	}
 	if err != nil {
 		c.record(m, nil, err)
@@ -155,11 +164,12 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 // admittedStream is the stream that a handler sees.
 type admittedStream struct {
 	grpc.ServerStream
-	server *Server
-	call   *call
-	ctx    context.Context
-	mixed  *mixedCall // may be nil
-	begun  bool       // a message was received
+	server     *Server
+	call       *call
+	ctx        context.Context
+	mixed      *mixedCall // may be nil
+	begun      bool       // a message was received
+	unrecorded *method    // set until an audited call sends its first message
 }
 
 // Context implements grpc.ServerStream.
@@ -175,7 +185,10 @@ func (s *admittedStream) RecvMsg(m any) error {
 		return err
 	}
 	if s.begun { // the first message was counted with the stream
-		s.call.caller.Pace(s.ctx)
+		s.call.counted.Pace(s.ctx)
+		if s.call.user != "" {
+			s.call.keyspaces.RenewToken(s.call.name, s.call.token)
+		}
 	}
 	s.begun = true
 	return context.Cause(s.ctx)
@@ -183,6 +196,10 @@ func (s *admittedStream) RecvMsg(m any) error {
 
 // SendMsg implements grpc.ServerStream.
 func (s *admittedStream) SendMsg(m any) error {
+	if s.unrecorded != nil { // the record follows all checks but precedes the data, because the node may not see the end of the stream
+		s.call.record(s.unrecorded, nil, nil)
+		s.unrecorded = nil
+	}
 	if spilled, ok := m.(*spill.Message); ok {
 		return s.sendSpilled(spilled)
 	}

@@ -15,12 +15,12 @@ type lockServer struct{ etcdpb.UnsafeLockServer }
 
 func (lockServer) Lock(ctx context.Context, r *etcdpb.LockRequest) (*etcdpb.LockResponse, error) {
 	c := callOf(ctx)
-	return withLockError(c.keyspaces.Lock(ctx, c.name, r))
+	return withLockError(c.keyspaces.Locks().Lock(ctx, c.name, r))
 }
 
 func (lockServer) Unlock(ctx context.Context, r *etcdpb.UnlockRequest) (*etcdpb.UnlockResponse, error) {
 	c := callOf(ctx)
-	return withLockError(c.keyspaces.Unlock(ctx, c.name, r))
+	return withLockError(c.keyspaces.Locks().Unlock(ctx, c.name, r))
 }
 
 // electionServer implements etcd's Election service.
@@ -30,27 +30,27 @@ type electionServer struct {
 
 func (electionServer) Campaign(ctx context.Context, r *etcdpb.CampaignRequest) (*etcdpb.CampaignResponse, error) {
 	c := callOf(ctx)
-	return withLockError(c.keyspaces.Campaign(ctx, c.name, r))
+	return withLockError(c.keyspaces.Locks().Campaign(ctx, c.name, r))
 }
 
 func (electionServer) Proclaim(ctx context.Context, r *etcdpb.ProclaimRequest) (*etcdpb.ProclaimResponse, error) {
 	c := callOf(ctx)
-	return withLockError(c.keyspaces.Proclaim(ctx, c.name, r))
+	return withLockError(c.keyspaces.Locks().Proclaim(ctx, c.name, r))
 }
 
 func (electionServer) Resign(ctx context.Context, r *etcdpb.ResignRequest) (*etcdpb.ResignResponse, error) {
 	c := callOf(ctx)
-	return withLockError(c.keyspaces.Resign(ctx, c.name, r))
+	return withLockError(c.keyspaces.Locks().Resign(ctx, c.name, r))
 }
 
 func (electionServer) Leader(ctx context.Context, r *etcdpb.LeaderRequest) (*etcdpb.LeaderResponse, error) {
 	c := callOf(ctx)
-	return c.keyspaces.Leader(ctx, c.name, r)
+	return c.keyspaces.Locks().Leader(ctx, c.name, r)
 }
 
 func (electionServer) Observe(r *etcdpb.LeaderRequest, stream etcdpb.Election_ObserveServer) error {
 	c := callOf(stream.Context())
-	return c.keyspaces.Observe(stream.Context(), c.name, r, stream.Send)
+	return c.keyspaces.Locks().Observe(stream.Context(), c.name, r, stream.Send)
 }
 
 // withLockError gives a rejected request the code Unknown, as etcd's Lock and Election services do. etcd gives that code to all

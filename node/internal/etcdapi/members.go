@@ -14,7 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 // Some clients replace their endpoints by the member list, so it must name only addresses that lead the same caller to the same
@@ -112,7 +112,7 @@ func (s *Server) MemberList(ctx context.Context, r *etcdpb.MemberListRequest) (*
 	if !c.caller.Admitted() && !c.claimsUser() {
 		return onlyCalled, nil
 	}
-	if err := s.authorize(c, s.methods[etcdpb.Cluster_MemberList_FullMethodName], r); keyspace.IsDenial(err) && !c.caller.Admitted() {
+	if err := s.authorize(c, s.methods[etcdpb.Cluster_MemberList_FullMethodName], r); users.IsDenial(err) && !c.caller.Admitted() {
 		return onlyCalled, nil
 	} else if err != nil {
 		return nil, err
@@ -122,7 +122,7 @@ func (s *Server) MemberList(ctx context.Context, r *etcdpb.MemberListRequest) (*
 		return nil, err
 	}
 	known, err := c.permittedStatus(r)
-	if keyspace.IsDenial(err) {
+	if users.IsDenial(err) {
 		return onlyCalled, nil
 	} else if err != nil {
 		return nil, err

@@ -3,6 +3,7 @@ package etcdapi
 import (
 	"cmp"
 	"fmt"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"maps"
 	"slices"
 
@@ -29,6 +30,9 @@ type policy struct {
 	waits   bool        // a unary call may wait without limit, so it ends like a stream
 	login   bool        // clients must retry its transient failures; see clientError
 	refusal error       // the RPC is not served
+	// asRoot is set if the role root allows more than a grant does, or counts while authentication is disabled. The decision then checks
+	// this request.
+	asRoot users.Request
 }
 
 func refused(why string) policy { return policy{refusal: status.Error(codes.Unimplemented, why)} }
@@ -112,7 +116,7 @@ var definitions = map[string]definition{
 	"Maintenance/Hash":       row[*etcdpb.HashRequest, *etcdpb.HashResponse](refusedHash, "maintenance/hash"),
 	"Maintenance/HashKV":     row[*etcdpb.HashKVRequest, *etcdpb.HashKVResponse](policy{needs: access.Read}, "maintenance/hashkv"),
 	"Maintenance/Snapshot": row[*etcdpb.SnapshotRequest, *etcdpb.SnapshotResponse](
-		policy{needs: access.Read, audited: true}, "maintenance/snapshot"),
+		policy{needs: access.Read, audited: true, asRoot: &etcdpb.SnapshotRequest{}}, "maintenance/snapshot"),
 	"Maintenance/MoveLeader": row[*etcdpb.MoveLeaderRequest, *etcdpb.MoveLeaderResponse](
 		refusedMove, "maintenance/transfer-leadership"),
 	"Maintenance/Downgrade": row[*etcdpb.DowngradeRequest, *etcdpb.DowngradeResponse](refusedDowngrade, "maintenance/downgrade"),
@@ -120,7 +124,8 @@ var definitions = map[string]definition{
 	"Auth/AuthStatus": row[*etcdpb.AuthStatusRequest, *etcdpb.AuthStatusResponse](policy{public: true}, "auth/status"),
 	"Auth/Authenticate": row[*etcdpb.AuthenticateRequest, *etcdpb.AuthenticateResponse](
 		policy{public: true, login: true}, "auth/authenticate"),
-	"Auth/AuthEnable":  row[*etcdpb.AuthEnableRequest, *etcdpb.AuthEnableResponse](changesUsers, "auth/enable"),
+	"Auth/AuthEnable": row[*etcdpb.AuthEnableRequest, *etcdpb.AuthEnableResponse](
+		policy{admin: true, audited: true, asRoot: &etcdpb.AuthEnableRequest{}}, "auth/enable"),
 	"Auth/AuthDisable": row[*etcdpb.AuthDisableRequest, *etcdpb.AuthDisableResponse](changesUsers, "auth/disable"),
 	"Auth/UserAdd":     row[*etcdpb.AuthUserAddRequest, *etcdpb.AuthUserAddResponse](changesUsers, "auth/user/add"),
 	"Auth/UserGet":     row[*etcdpb.AuthUserGetRequest, *etcdpb.AuthUserGetResponse](readsUsers, "auth/user/get"),

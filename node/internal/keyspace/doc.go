@@ -28,6 +28,7 @@
 //	users     etcd's rules for users, roles, passwords and tokens
 //	catalog   finding a keyspace, and its state
 //	watch     the recent changes on this node, and the streams of watches
+//	locks     the Lock and Election services
 //	export    snapshot files and hashes, as etcd makes them
 //	manage    create, delete, check, activate, repair, replace and import; package node builds it beside the Service
 //
@@ -38,8 +39,6 @@
 //	service.go    the keyspaces that this node has open, and the loop that starts their sequencers
 //	keyspace.go   one open keyspace, and the shared read of its head
 //	kv.go         the requests of etcd's services
-//	locks.go      the Lock service, and the queue of keys that it shares with elections
-//	elections.go  the Election service
 //	users.go      the row of the users, and the requests of the Auth service
 //	permit.go     the check of each request against the users
 //	validate.go   the checks of a request that need no data

@@ -28,10 +28,8 @@ func toStatus(ctx context.Context, err error) error {
 		return err
 	}
 	switch {
-	case errors.Is(ctx.Err(), context.DeadlineExceeded):
-		return etcdpb.ErrDeadlineExceeded
 	case ctx.Err() != nil:
-		return etcdpb.ErrCanceled
+		return etcdpb.ContextError(ctx)
 	case errors.Is(err, router.ErrAmbiguous):
 		return etcdpb.ErrTimeout
 	case errors.Is(err, router.ErrOverloaded):

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"math"
 	"slices"
 	"sync"
@@ -114,7 +115,7 @@ func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, s
 
 // attempt sends a request once. It returns errNotSequencer only if the request has had no effect.
 func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
-	var memory budget.Reservation
+	memory := budget.Reservation{Owner: budget.OwnerOf(ctx)}
 	if err := k.reserveCall(&memory, kind, size+requestOverhead); err != nil {
 		return nil, err
 	}
@@ -135,7 +136,7 @@ type localCall struct {
 // callHere submits a request, which takes over the memory. It does not block.
 func (k *Keyspace) callHere(ctx context.Context, kind kind, req proto.Message, size int, memory budget.Reservation) localCall {
 	done := make(chan struct{})
-	r := &request{kind: kind, message: req, caller: callerOf(ctx), size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
+	r := &request{kind: kind, message: req, caller: users.CallerOf(ctx), size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
 		r.memory.Release()
 		close(done)
 	}}
@@ -195,7 +196,7 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	}
 	reply, err := k.service.linkTo(to).call(ctx, deposed, &pb.SequencerCall{
 		Kind: kind, Keyspace: k.name, Birth: k.birth, Request: encoded, TimeoutMs: uint32(min(timeoutOf(ctx).Milliseconds(), math.MaxUint32)),
-		Caller: callerOf(ctx),
+		Caller: users.CallerOf(ctx), Owner: budget.OwnerOf(ctx),
 	})
 	switch {
 	case errors.Is(err, errLinkBroken) && isRenewal(kind): // a second renewal does no harm

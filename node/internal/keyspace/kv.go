@@ -3,13 +3,11 @@ package keyspace
 import (
 	"context"
 	"errors"
-	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"io"
 	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -20,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
@@ -36,6 +35,7 @@ import (
 //
 // Near the quota, the sweep could overtake every attempt. So each further attempt holds the history.
 func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Reservation, f func(*view) (T, error)) (result T, err error) {
+	memory.Owner = budget.OwnerOf(ctx)
 	hold := historyHold{k: k}
 	defer hold.release()
 	defer memory.SetScanning(false)
@@ -69,11 +69,14 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Re
 	return result, err
 }
 
-// withScanOwner returns the context for a client's range reads, which use the keyspace's share of the CPU. The sequencer, the leases
+// withScanOwner returns the context for a client's range reads, which use their owner's share of the CPU. The sequencer, the leases
 // and the sweep read in other contexts, and so never wait for clients.
 func withScanOwner(ctx context.Context, name string) context.Context {
 	if scanqueue.AsksLowPriority(ctx) {
 		ctx = router.WithLowPriority(ctx)
+	}
+	if owner := budget.OwnerOf(ctx); owner != "" {
+		name += "/" + owner
 	}
 	return router.WithScanOwner(ctx, base.KeyspaceRoot+name)
 }
@@ -223,6 +226,19 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, ou
 	})
 }
 
+// SmallTxn runs a transaction that returns few keys. Its response is still in a file if it had to sort many keys to find them.
+func (s *Service) SmallTxn(ctx context.Context, name string, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+	var out Output
+	defer out.Release()
+	resp, err := s.Txn(ctx, name, t, &out)
+	if err != nil || out.Spilled == nil {
+		return resp, err
+	}
+	resp = &etcdpb.TxnResponse{}
+	err = out.Spilled.Decode(resp)
+	return resp, toStatus(ctx, err)
+}
+
 // serveTxn is runTxn for a reader, with a complete header.
 func (v *view) serveTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	if err := recheckTxn(t, 0, v.head.Requests); err != nil {
@@ -324,7 +340,7 @@ func (s *Service) LeaseTimeToLive(ctx context.Context, name string, r *etcdpb.Le
 
 // LeaseLeases lists the leases.
 func (s *Service) LeaseLeases(ctx context.Context, name string, r *etcdpb.LeaseLeasesRequest) (*etcdpb.LeaseLeasesResponse, error) {
-	if callerOf(ctx) != nil {
+	if users.CallerOf(ctx) != nil {
 		_, err := with(ctx, s, name, func(k *Keyspace) (struct{}, error) { return struct{}{}, k.permitAllLeases(ctx) })
 		if err != nil {
 			return nil, err
@@ -381,15 +397,15 @@ func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdp
 	if err == nil {
 		err = k.feed.Serve(withScanOwner(ctx, name), h, requests, client)
 	}
-	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
+	return WatchError(ctx, err)
+}
+
+// WatchError returns the error with which a stream of watches ends. etcd's client gives up its watches after "no leader" or "too many
+// requests", but resumes them after a timeout.
+func WatchError(ctx context.Context, err error) error {
 	err = toStatus(ctx, err)
-	if errors.Is(err, etcdpb.ErrNoLeader) && !requiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
+	if errors.Is(err, etcdpb.ErrNoLeader) && !etcdpb.RequiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
 		return etcdpb.ErrTimeout
 	}
 	return err
-}
-
-func requiresLeader(ctx context.Context) bool {
-	values := metadata.ValueFromIncomingContext(ctx, etcdpb.RequireLeaderKey)
-	return len(values) > 0 && values[0] == etcdpb.RequireLeaderValue
 }

@@ -61,7 +61,7 @@ func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *ou
 	id := call.Id
 	r := &request{
 		kind: call.Kind, caller: call.Caller, size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
-		done: func(r *request) { out.add(id, r) },
+		memory: budget.Reservation{Owner: call.Owner}, done: func(r *request) { out.add(id, r) },
 	}
 	if r.message, _ = messagesOf(call.Kind); r.message == nil || proto.Unmarshal(call.Request, r.message) != nil {
 		r.finish(nil, status.Errorf(codes.Unimplemented, "%s cannot decode a request of %s: finish the upgrade", s.cfg.Node, call.Kind))

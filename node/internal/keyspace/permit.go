@@ -18,20 +18,6 @@ import (
 // sequencer checks a write in its place in the order. So a revocation holds for every later request at every node, and nothing has to
 // be invalidated. While the head says that authentication is not enabled, nothing is read or verified.
 
-// CallerKey is the key under which the context of a request has its *pb.KeyspaceCaller. The users of a keyspace do not apply to a
-// request without one.
-type CallerKey struct{}
-
-func callerOf(ctx context.Context) *pb.KeyspaceCaller {
-	c, _ := ctx.Value(CallerKey{}).(*pb.KeyspaceCaller)
-	return c
-}
-
-// withCaller returns a context that has a caller, which may be nil.
-func withCaller(ctx context.Context, c *pb.KeyspaceCaller) context.Context {
-	return context.WithValue(ctx, CallerKey{}, c)
-}
-
 func (k *Keyspace) scope() users.Scope { return users.Scope{Name: k.name, Birth: k.birth} }
 
 // identify returns the user that a caller is under a head, or under a later one. It is nil if the users do not apply to the caller.
@@ -48,7 +34,7 @@ func (k *Keyspace) identify(ctx context.Context, head rows.Users, c *pb.Keyspace
 
 // permit checks the request of a context under a head, or under a later one.
 func (k *Keyspace) permit(ctx context.Context, head rows.Users, req users.Request) error {
-	u, err := k.identify(ctx, head, callerOf(ctx))
+	u, err := k.identify(ctx, head, users.CallerOf(ctx))
 	if err != nil {
 		return err
 	}
@@ -60,7 +46,7 @@ var errHeadOutdated = errors.New("the users have changed since the head was read
 
 // permit checks a read under the head of the view.
 func (v *view) permit(ctx context.Context, req users.Request) error {
-	c, head := callerOf(ctx), v.head.Users
+	c, head := users.CallerOf(ctx), v.head.Users
 	if c == nil {
 		return nil
 	}
@@ -87,26 +73,20 @@ func (v *view) permit(ctx context.Context, req users.Request) error {
 
 // watchDenial returns the reason for which etcd cancels a new watch whose caller may not read its keys, or "".
 func (k *Keyspace) watchDenial(ctx context.Context, h *rows.Head, keys rows.KeyRange) (reason string, err error) {
-	if callerOf(ctx) == nil {
+	if users.CallerOf(ctx) == nil {
 		return "", nil
 	}
 	err = k.permit(ctx, h.Users, &etcdpb.RangeRequest{Key: keys.Key, RangeEnd: keys.End})
-	if IsDenial(err) {
+	if users.IsDenial(err) {
 		return err.Error(), nil
 	}
 	return "", err
 }
 
-// IsDenial reports whether an error says that a caller is no user of a keyspace, or lacks a permission.
-func IsDenial(err error) bool {
-	return errors.Is(err, etcdpb.ErrPermissionDenied) || errors.Is(err, etcdpb.ErrInvalidAuthToken) ||
-		errors.Is(err, etcdpb.ErrUserEmpty)
-}
-
 // Permit checks a request that concerns no keys, under the head that an Info describes. It needs no quorum if this node knows the
 // users of that head.
 func (s *Service) Permit(ctx context.Context, name string, info *catalog.Info, req users.Request) error {
-	if c := callerOf(ctx); c == nil || !info.Users.Enabled {
+	if c := users.CallerOf(ctx); c == nil || !info.Users.Enabled {
 		return users.WhileDisabled(c)
 	}
 	_, err := with(ctx, s, name, func(k *Keyspace) (none struct{}, err error) {
@@ -123,7 +103,7 @@ func (s *Service) Permit(ctx context.Context, name string, info *catalog.Info, r
 func (s *Service) Admit(ctx context.Context, name string) error {
 	if k := s.lookUp(name); k != nil {
 		if t := k.users.since(uint64(k.seen.users.Load())); t != nil {
-			if u, _ := t.Identify(k.scope(), callerOf(ctx)); u != nil {
+			if u, _ := t.Identify(k.scope(), users.CallerOf(ctx)); u != nil {
 				return nil
 			}
 		}
@@ -248,7 +228,7 @@ func (s *sequencer) permitLater(r *request, id int64) (taken bool) {
 	}
 	k := s.k
 	check := func() {
-		if err := k.permitRenewal(k.ctx, r.caller, id); IsDenial(err) || rows.IsDamage(err) {
+		if err := k.permitRenewal(k.ctx, r.caller, id); users.IsDenial(err) || rows.IsDamage(err) {
 			r.finish(nil, err)
 		} else if err != nil {
 			r.finish(nil, errNotSequencer)
@@ -284,7 +264,7 @@ func (k *Keyspace) permitAllLeases(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	u, err := k.identify(ctx, h.Users, callerOf(ctx))
+	u, err := k.identify(ctx, h.Users, users.CallerOf(ctx))
 	if err != nil || u.Unrestricted() {
 		return err
 	}

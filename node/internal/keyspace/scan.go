@@ -27,6 +27,7 @@ type scanner struct {
 func (s *scanner) close() { s.memory.Release() }
 
 func (s *scanner) reserve(valueBytes int) error {
+	s.memory.Owner = s.v.memory.Owner
 	if more := scanKeyBytes + valueBytes - int(s.memory.Size()); more > 0 {
 		return s.memory.Take(s.v.k.memory, more)
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"github.com/shardd/shardd/node/internal/keyspace/counts"
+	"github.com/shardd/shardd/node/internal/keyspace/locks"
 	"log/slog"
 	"maps"
 	"runtime"
@@ -98,6 +99,7 @@ type Service struct {
 
 	userTables *budget.Cache[uint64, *users.Table]
 	hashers    *users.Workers
+	sessions   *users.Sessions
 
 	mu struct {
 		sync.RWMutex
@@ -119,6 +121,7 @@ func New(cfg Config) *Service {
 	})
 	s.pages = watch.NewPages(cfg.CacheBytes)
 	s.indexes = budget.NewCache[uint64, *counts.Index](cfg.CacheBytes / 2)
+	s.sessions = users.NewSessions(cfg.CacheBytes / 2)
 	s.mu.open = map[string]*Keyspace{}
 	return s
 }
@@ -335,6 +338,11 @@ func (s *Service) Retain(name string, r *budget.Reservation, bytes int) {
 
 // Shortages counts the requests that were refused for lack of memory, and that the memory of a keyspace could have served.
 func (s *Service) Shortages(name string) uint64 { return s.memory.ShortagesOf(s.accountOf(name)) }
+
+// Locks returns etcd's Lock and Election services.
+func (s *Service) Locks() *locks.Service {
+	return &locks.Service{Keyspaces: s, Running: s.ctx, Logger: s.cfg.Logger}
+}
 
 // Catalog returns the catalog in which the service finds its keyspaces.
 func (s *Service) Catalog() *catalog.Catalog { return s.catalog }

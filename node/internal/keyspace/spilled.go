@@ -90,7 +90,7 @@ func readAnySize[R proto.Message](ctx context.Context, k *Keyspace, key []byte, 
 func (k *Keyspace) spill(ctx context.Context, out *Output, build func(*spiller) (*spill.Message, error)) error {
 	_, err := read(ctx, k, nil, &out.Memory, func(v *view) (*spill.Message, error) {
 		out.Release() // an earlier attempt may have left a file
-		file, err := k.spillSpace().NewFile(budget.Reservation{})
+		file, err := k.spillSpace().Of(v.memory.Owner).NewFile(budget.Reservation{})
 		if err != nil {
 			return nil, err
 		}
@@ -418,12 +418,13 @@ func (p *page) addSorted(ctx context.Context, rev int64, writes *replayedWrites)
 	r, k := p.r, p.s.v.k
 	var memory budget.Reservation
 	defer memory.Release()
+	memory.Owner = budget.OwnerOf(ctx)
 	memory.SetScanning(takesTurns(ctx))
 	order := orderOf(r)
 	sorter := &spill.Sorter{
 		Compare: func(a, b *rows.Entry) int { return cmp.Or(order(a, b), bytes.Compare(a.Key, b.Key)) },
 		Values:  r.SortTarget == etcdpb.RangeRequest_VALUE, Keep: keysWithNext(r),
-		MemoryBytes: int(k.memory.Limit() / 8), Create: k.spillSpace().NewScratchFile,
+		MemoryBytes: int(k.memory.Limit() / 8), Create: k.spillSpace().Of(memory.Owner).NewScratchFile,
 		Reserve: func(bytes int) error { return memory.Take(k.memory, bytes) },
 	}
 	defer sorter.Close()

@@ -2,6 +2,7 @@ package keyspace
 
 import (
 	"context"
+	"errors"
 	"sync"
 
 	"golang.org/x/sync/semaphore"
@@ -136,12 +137,8 @@ func (k *Keyspace) headAndUsers(ctx context.Context) (*rows.Head, *users.Table, 
 // permittedUsers returns the present head and its table, if the caller of the context may make a request.
 func (k *Keyspace) permittedUsers(ctx context.Context, req users.Request) (*rows.Head, *users.Table, error) {
 	h, t, err := k.headAndUsers(ctx)
-	if c := callerOf(ctx); err == nil && c != nil {
-		var u *users.User
-		u, err = t.Identify(k.scope(), c)
-		if err == nil {
-			err = u.Check(req)
-		}
+	if c := users.CallerOf(ctx); err == nil && c != nil {
+		err = t.Permit(k.scope(), c, req)
 	}
 	return h, t, err
 }
@@ -161,8 +158,8 @@ func (s *Service) Users(ctx context.Context, name string, req users.Request) (t 
 
 // AuthStatus says whether authentication is enabled in a keyspace. As in etcd, it needs no user, but fails with an invalid token.
 func (s *Service) AuthStatus(ctx context.Context, name string) (*etcdpb.AuthStatusResponse, error) {
-	if c := callerOf(ctx); c.GetToken() == "" && !c.GetBadToken() {
-		ctx = withCaller(ctx, nil)
+	if c := users.CallerOf(ctx); c.GetToken() == "" && !c.GetBadToken() {
+		ctx = users.WithCaller(ctx, nil)
 	}
 	t, header, err := s.Users(ctx, name, &etcdpb.AuthStatusRequest{})
 	if err != nil {
@@ -171,14 +168,22 @@ func (s *Service) AuthStatus(ctx context.Context, name string) (*etcdpb.AuthStat
 	return &etcdpb.AuthStatusResponse{Header: header, Enabled: t.Stored().Enabled, AuthRevision: t.Stored().Revision}, nil
 }
 
-// Authenticate checks the password of a user, and returns a token. It writes nothing.
-func (s *Service) Authenticate(ctx context.Context, name string, r *etcdpb.AuthenticateRequest) (*etcdpb.AuthenticateResponse, error) {
+// Authenticate checks the password of a user, and returns a token. It writes nothing. admin says that the caller needs no user in order
+// to enable authentication.
+func (s *Service) Authenticate(ctx context.Context, name string, admin bool, r *etcdpb.AuthenticateRequest) (
+	*etcdpb.AuthenticateResponse, error) {
 	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.AuthenticateResponse, error) {
 		h, t, err := k.headAndUsers(ctx)
 		if err != nil {
 			return nil, err
 		}
+		if admin && !h.Users.Enabled {
+			return nil, etcdpb.ErrAuthNotEnabled
+		}
 		u, err := k.users.hasher.Verify(ctx, t, r.Name, r.Password)
+		if errors.Is(err, etcdpb.ErrAuthFailed) && !h.Users.Enabled { // a grant may still admit the caller
+			return nil, etcdpb.ErrAuthNotEnabled
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -187,10 +192,40 @@ func (s *Service) Authenticate(ctx context.Context, name string, r *etcdpb.Authe
 	})
 }
 
-// TokenIsCurrent reports whether a text has the form of a user's token, and has not expired by the clock of this node.
-func (s *Service) TokenIsCurrent(token string) bool {
-	return users.IsCurrent(token, s.cfg.Clock.Wall())
+// UseToken notes a use of a token, and reports whether that has the form of a user's token and has not expired. It also returns the user
+// if this node can verify the token. The request itself is checked in any case.
+func (s *Service) UseToken(ctx context.Context, name, token string) (user string, current bool) {
+	now := s.cfg.Clock.Wall()
+	if session := s.sessions.Resume(name, token, now); session != nil {
+		return session.User, true
+	}
+	if !users.IsCurrent(token, now) {
+		return "", false
+	}
+	if k := s.lookUp(name); k != nil {
+		if t := k.users.since(0); t != nil {
+			if session := s.sessions.Begin(t, k.scope(), token, now); session != nil {
+				return session.User, true
+			}
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
+	defer cancel()
+	session, _ := with(ctx, s, name, func(k *Keyspace) (*users.Session, error) { // the request meets any error again
+		_, t, err := k.headAndUsers(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return s.sessions.Begin(t, k.scope(), token, now), nil
+	})
+	if session == nil {
+		return "", true
+	}
+	return session.User, true
 }
+
+// RenewToken notes a use of a token on an open stream.
+func (s *Service) RenewToken(name, token string) { s.sessions.Resume(name, token, s.cfg.Clock.Wall()) }
 
 // ChangeUsers serves a request of etcd's Auth service that changes users or roles, or enables or disables authentication.
 func (s *Service) ChangeUsers(ctx context.Context, name string, req users.Request) (*etcdpb.ResponseHeader, error) {
@@ -232,7 +267,7 @@ func (k *Keyspace) changeUsers(ctx context.Context, req users.Request, hash []by
 		return nil, err
 	}
 	// The sequencer need not check the caller again, because it stores only the successor of the table that has permitted the change.
-	reply, err := k.sequence(withCaller(ctx, nil), pb.SequencerCall_KIND_SET_USERS, next.Stored(), len(next.Row()))
+	reply, err := k.sequence(users.WithCaller(ctx, nil), pb.SequencerCall_KIND_SET_USERS, next.Stored(), len(next.Row()))
 	if err != nil {
 		return nil, err
 	}
@@ -264,7 +299,7 @@ func (k *Keyspace) usersForSnapshot(ctx context.Context, admin bool) (*rows.Head
 	if err != nil {
 		return nil, nil, err
 	}
-	if isRoot := callerOf(ctx) != nil && h.Users.Enabled; !admin && !isRoot && t.HasPasswords() {
+	if isRoot := users.CallerOf(ctx) != nil && h.Users.Enabled; !admin && !isRoot && t.HasPasswords() {
 		return nil, nil, etcdpb.ErrPermissionDenied
 	}
 	return h, t, nil

@@ -3,15 +3,9 @@ package keyspace
 import (
 	"slices"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
-
-var errKeyTooLong = status.Errorf(codes.InvalidArgument,
-	"the key is longer than %d bytes, where a zero byte counts twice: use a shorter key", rows.MaxKeyBytes)
 
 func validateRange(r *etcdpb.RangeRequest) error {
 	switch {
@@ -32,7 +26,7 @@ func validatePut(p *etcdpb.PutRequest) error {
 	case p.IgnoreLease && p.Lease != 0:
 		return etcdpb.ErrLeaseProvided
 	case !rows.KeyFits(p.Key):
-		return errKeyTooLong
+		return rows.ErrKeyTooLong
 	}
 	return nil
 }

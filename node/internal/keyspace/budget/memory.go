@@ -54,7 +54,8 @@ func (b *Budget) Reserved() int64 { return b.pools[requestPool].Used() + b.pools
 type Account struct {
 	budget    *Budget
 	in        [pools]*budget.Account
-	shortages atomic.Uint64 // its requests that found no memory
+	unnamed   [pools]*budget.Account // the member of each for callers without a name, and for its own work
+	shortages atomic.Uint64          // its requests that found no memory
 }
 
 // NewAccount returns the account of a keyspace.
@@ -62,8 +63,16 @@ func (b *Budget) NewAccount() *Account {
 	a := &Account{budget: b}
 	for i, p := range b.pools {
 		a.in[i] = p.NewAccount()
+		a.unnamed[i] = a.in[i].Member("")
 	}
 	return a
+}
+
+func (a *Account) reservation(in pool, owner string) budget.Reservation {
+	if owner == "" {
+		return a.unnamed[in].Reservation()
+	}
+	return a.in[in].Member(owner).Reservation()
 }
 
 // Limit returns the size of the whole budget for requests.
@@ -86,7 +95,9 @@ type Reservation struct {
 	pool       pool
 	scanning   bool
 
-	// Spillable says that the owner can use a temporary file instead. Take then fails with ErrSpill above a quarter of the budget,
+	// Owner is whose share of the keyspace it uses; see OwnerOf. It must be set before the reservation first grows.
+	Owner string
+	// Spillable says that the holder can use a temporary file instead. Take then fails with ErrSpill above a quarter of the budget,
 	// because a larger request would have to wait until the node is nearly idle.
 	Spillable bool
 }
@@ -106,7 +117,7 @@ func (r *Reservation) Size() int64 { return r.held.Size() }
 // bind gives the reservation its account, unless it has one.
 func (r *Reservation) bind(a *Account) {
 	if r.account == nil && a != nil {
-		r.account, r.held, r.scan = a, a.in[r.pool].Reservation(), a.in[scanPool].Reservation()
+		r.account, r.held, r.scan = a, a.reservation(r.pool, r.Owner), a.reservation(scanPool, r.Owner)
 	}
 }
 

@@ -1,6 +1,7 @@
 package budget
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -66,5 +67,20 @@ func TestWhetherARequestNeverFitsDoesNotDependOnItsWording(t *testing.T) {
 		if here, forwarded := NeverFits(err), NeverFits(FromSequencer(status.Convert(err))); here != want || forwarded != want {
 			t.Errorf("%v never fits: %t, and %t from another node", err, here, forwarded)
 		}
+	}
+}
+
+func TestATenantLeavesMemoryForOtherTenantsAndKeyspaces(t *testing.T) {
+	b := New(64<<20, 64<<20)
+	fill := func(a *Account, owner string) (mib int) {
+		for r := (Reservation{Owner: owner}); r.Take(a, 1<<20) == nil; {
+			mib++
+		}
+		return mib
+	}
+	shared := b.NewAccount()
+	got := []int{fill(shared, "a"), fill(shared, "b"), fill(shared, "c"), fill(shared, "d"), fill(shared, "e"), fill(b.NewAccount(), "a")}
+	if want := []int{48, 6, 1, 1, 0, 6}; !slices.Equal(got, want) {
+		t.Errorf("five tenants and another keyspace get %v MiB, want %v", got, want)
 	}
 }

@@ -82,7 +82,7 @@ func (e *Exporter) run(ctx context.Context, h *rows.Head, f func(*export) error)
 	if all, own := e.cfg.Limit.running.Add(1), e.running.Add(1); all > maxExports || own > maxExportsOfKeyspace {
 		return errTooManyExports
 	}
-	var memory budget.Reservation
+	memory := budget.Reservation{Owner: budget.OwnerOf(ctx)}
 	defer memory.Release()
 	x := &export{ctx: ctx, cfg: &e.cfg, head: h, keys: spill.Sorter{
 		Compare:     func(a, b *rows.Entry) int { return a.At.Compare(b.At) },

@@ -12,6 +12,9 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
@@ -60,6 +63,10 @@ const (
 func StoredSize(key []byte, valueSize uint32) int64 {
 	return int64(len(key)) + int64(valueSize) + rowOverhead
 }
+
+// ErrKeyTooLong refuses a key that does not fit.
+var ErrKeyTooLong = status.Errorf(codes.InvalidArgument,
+	"the key is longer than %d bytes, where a zero byte counts twice: use a shorter key", MaxKeyBytes)
 
 // KeyFits reports whether a key is within MaxKeyBytes.
 func KeyFits(key []byte) bool {

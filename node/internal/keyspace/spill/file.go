@@ -51,6 +51,14 @@ type Space struct {
 	Account *budget.Account
 	// MaxMessageBytes bounds one message.
 	MaxMessageBytes int64
+
+	owner string
+}
+
+// Of returns the space for the files of an owner; see budget.OwnerOf.
+func (s Space) Of(owner string) Space {
+	s.owner = owner
+	return s
 }
 
 // NewScratchFile creates a file whose size counts against the budget until it is closed.
@@ -59,7 +67,9 @@ func (s Space) NewScratchFile() (ScratchFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &countedFile{ScratchFile: f, account: s.Account, disk: budget.ForFile()}, nil
+	disk := budget.ForFile()
+	disk.Owner = s.owner
+	return &countedFile{ScratchFile: f, account: s.Account, disk: disk}, nil
 }
 
 type countedFile struct {
@@ -103,6 +113,7 @@ type File struct {
 
 // NewFile returns an empty file, which the caller must close. memory is an empty reservation, from which its buffers are taken.
 func (s Space) NewFile(memory budget.Reservation) (*File, error) {
+	memory.Owner = s.owner
 	if err := memory.Take(s.Account, fileMemory); err != nil {
 		return nil, err
 	}

@@ -41,7 +41,7 @@ func (d *draft) apply(req Request, hash []byte) error {
 	case *etcdpb.AuthEnableRequest:
 		return d.enable()
 	case *etcdpb.AuthDisableRequest:
-		d.Enabled, d.unchanged = false, !d.Enabled
+		d.Enabled, d.WasEnabled, d.unchanged = false, true, !d.Enabled
 		return nil
 	case *etcdpb.AuthUserAddRequest:
 		return d.addUser(r.Name, hash, r.Options.GetNoPassword())

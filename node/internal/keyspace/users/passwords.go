@@ -2,8 +2,11 @@ package users
 
 import (
 	"context"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
 	"encoding/base64"
-	"sync/atomic"
+	"fmt"
 
 	"golang.org/x/crypto/bcrypt"
 	"golang.org/x/sync/semaphore"
@@ -11,6 +14,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 )
 
 const (
@@ -19,6 +24,8 @@ const (
 	maxCost = 14
 	// maxWaiting bounds the calls of one keyspace that wait for a hash.
 	maxWaiting = 256
+	// matchedBytes has room for the passwords of about 2,700 users.
+	matchedBytes = 1 << 20
 )
 
 var (
@@ -35,12 +42,32 @@ var (
 type Workers struct {
 	count int64
 	free  *semaphore.Weighted
+	// matched has a digest of each password and hash that have matched. etcd's Go client logs in for every stream that it opens, so
+	// after a restart, the clients of one user would otherwise each wait for the same hash.
+	matched *budget.Cache[[sha256.Size]byte, struct{}]
+	secret  string // the key of the digests
 }
 
 // NewWorkers returns the workers of a node that has so many CPUs. They use a quarter of them, but at least one.
 func NewWorkers(cpus int) *Workers {
 	count := int64(max(cpus/4, 1))
-	return &Workers{count, semaphore.NewWeighted(count)}
+	return &Workers{count, semaphore.NewWeighted(count), budget.NewCache[[sha256.Size]byte, struct{}](matchedBytes), rand.Text()}
+}
+
+// matches reports whether a password has a hash. The caller must hold a worker even if the pair is remembered. Otherwise the lack of a
+// quick response would tell that a guess is wrong, without the cost of its hash.
+func (w *Workers) matches(hash []byte, password string) bool {
+	mac := hmac.New(sha256.New, []byte(w.secret))
+	fmt.Fprintf(mac, "%x %s", hash, password)
+	digest := [sha256.Size]byte(mac.Sum(nil))
+	if _, known := w.matched.Get(digest); known {
+		return true
+	}
+	if bcrypt.CompareHashAndPassword(hash, []byte(password)) != nil {
+		return false
+	}
+	w.matched.Put(digest, struct{}{}, 0)
+	return true
 }
 
 // Hasher computes the hashes of one keyspace. Only as many of its calls queue for the workers as there are workers, so a flood of
@@ -48,7 +75,7 @@ func NewWorkers(cpus int) *Workers {
 type Hasher struct {
 	workers *Workers
 	turns   *semaphore.Weighted
-	waiting atomic.Int32
+	waiting quota.Slots
 }
 
 // NewHasher returns the hasher of a keyspace.
@@ -58,11 +85,12 @@ func (w *Workers) NewHasher() *Hasher {
 
 // run waits for a worker, and calls f.
 func (h *Hasher) run(ctx context.Context, f func() error) error {
-	waiting := h.waiting.Add(1)
-	defer h.waiting.Add(-1)
-	if waiting > maxWaiting {
+	owner := budget.OwnerOf(ctx)
+	_, _, admitted := h.waiting.Take(owner, maxWaiting)
+	if !admitted {
 		return etcdpb.ErrTooManyRequests
 	}
+	defer h.waiting.Release(owner)
 	for _, slots := range []*semaphore.Weighted{h.turns, h.workers.free} {
 		if err := slots.Acquire(ctx, 1); err != nil {
 			return err
@@ -112,11 +140,12 @@ func decodeHash(hashed string) ([]byte, error) {
 	return hash, nil
 }
 
-// Verify returns the user of a table that has a name and a password.
+// Verify returns the user of a table that has a name and a password. While authentication is disabled, it accepts only those who
+// may enable it again.
 func (h *Hasher) Verify(ctx context.Context, t *Table, name, password string) (*User, error) {
 	u := t.users[name]
 	switch {
-	case !t.stored.Enabled:
+	case !t.stored.Enabled && !(t.stored.WasEnabled && u != nil && u.isRoot && !u.stored.NoPassword):
 		return nil, etcdpb.ErrAuthNotEnabled
 	case u == nil:
 		return nil, etcdpb.ErrAuthFailed
@@ -127,7 +156,7 @@ func (h *Hasher) Verify(ctx context.Context, t *Table, name, password string) (*
 		return nil, ErrCostTooHigh
 	}
 	err := h.run(ctx, func() error {
-		if bcrypt.CompareHashAndPassword(u.stored.PasswordHash, []byte(password)) != nil {
+		if !h.workers.matches(u.stored.PasswordHash, password) {
 			return etcdpb.ErrAuthFailed
 		}
 		return nil

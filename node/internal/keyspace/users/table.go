@@ -5,6 +5,8 @@
 //	permissions.go  what a user may do
 //	changes.go      the RPCs that change users and roles
 //	tokens.go       tokens, and the caller that they name
+//	sessions.go     the tokens that are in use
+//	caller.go       the caller of a request
 //	passwords.go    bcrypt, with a bound on its CPU time
 package users
 
@@ -104,6 +106,7 @@ func Decode(row []byte) (*Table, error) {
 func First(from *pb.KeyspaceUsers) (*Table, error) {
 	stored := proto.CloneOf(from)
 	stored.Version, stored.Revision, stored.TokenKey = 1, max(stored.Revision, 1), newTokenKey()
+	stored.WasEnabled = false
 	for _, u := range stored.Users {
 		u.PasswordVersion = 1
 	}

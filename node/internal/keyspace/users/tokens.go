@@ -18,11 +18,11 @@ import (
 //
 //	HMAC-SHA256 | u64 expiry in Unix seconds | user name
 //
-// Nodes store no tokens. The HMAC also covers the keyspace and the version of the user's password, so a token is worthless in a copy
+// Nodes need not store tokens. The HMAC also covers the keyspace and the version of the user's password, so a token is worthless in a copy
 // of the keyspace, and after the password has changed or the user was deleted. It says nothing about permissions.
 
 const (
-	// TokenTTL is how long a token is valid.
+	// TokenTTL is how long a token is valid after the login, and at a node after its last use there.
 	TokenTTL = time.Hour
 
 	// tokenPrefix tells these tokens from those of principals, which are JWTs.
@@ -107,9 +107,26 @@ func WhileDisabled(c *pb.KeyspaceCaller) error {
 // Identify returns the user that a caller is. As in etcd, a token takes precedence over a certificate. The user is nil if
 // authentication is not enabled and the caller needs none.
 func (t *Table) Identify(in Scope, c *pb.KeyspaceCaller) (*User, error) {
-	switch {
-	case !t.stored.Enabled:
+	if !t.stored.Enabled {
 		return nil, WhileDisabled(c)
+	}
+	return t.userOf(in, c)
+}
+
+// Permit returns an error unless a caller may make a request. Whoever could disable authentication may enable it again.
+func (t *Table) Permit(in Scope, c *pb.KeyspaceCaller, req Request) error {
+	u, err := t.Identify(in, c)
+	if _, enables := req.(*etcdpb.AuthEnableRequest); enables && err == ErrDisabled && t.stored.WasEnabled {
+		u, err = t.userOf(in, c)
+	}
+	if err != nil {
+		return err
+	}
+	return u.Check(req)
+}
+
+func (t *Table) userOf(in Scope, c *pb.KeyspaceCaller) (*User, error) {
+	switch {
 	case c.BadToken:
 		return nil, etcdpb.ErrInvalidAuthToken
 	case c.Token != "":

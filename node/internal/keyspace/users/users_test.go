@@ -17,6 +17,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -246,4 +247,15 @@ func TestAFloodOfLoginsDelaysAnotherKeyspaceByOneHash(t *testing.T) {
 		cancel()
 		time.Sleep(2 * time.Second) // for the hash in progress
 	})
+}
+
+func TestARememberedPasswordMatchesOnlyItsHash(t *testing.T) {
+	workers := NewWorkers(1)
+	old := testutil.Result(bcrypt.GenerateFromPassword([]byte("old"), bcrypt.MinCost))(t)
+	changed := testutil.Result(bcrypt.GenerateFromPassword([]byte("new"), bcrypt.MinCost))(t)
+	for range 2 {
+		if !workers.matches(old, "old") || workers.matches(changed, "old") || workers.matches(old, "new") {
+			t.Error("a password matches another hash than its own")
+		}
+	}
 }

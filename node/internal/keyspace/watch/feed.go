@@ -10,7 +10,6 @@ import (
 	"errors"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -89,7 +88,7 @@ type feedSource interface {
 // change rows hold the same changes, so the feed may forget any of them, and a silent sequencer only delays it.
 type Feed struct {
 	cfg      Config
-	watchers atomic.Int64        // of the node's limit
+	watchers budget.Slots        // of the node's limit
 	reading  *semaphore.Weighted // held while a page is read for the cache
 
 	mu       sync.Mutex

@@ -20,7 +20,7 @@ type spilledEvents struct {
 // spillEvents is nextEvents for events of any size. It returns nil if there are none. Otherwise the caller must call sendSpilled.
 func (s *watchStream) spillEvents(w *watcher, upTo int64, memory *budget.Reservation) (_ *spilledEvents, through int64, err error) {
 	f := s.feed
-	file, err := f.cfg.Spill.NewFile(budget.ForWatch())
+	file, err := f.cfg.Spill.Of(s.owner).NewFile(budget.ForWatch())
 	if err != nil {
 		return nil, 0, err
 	}

@@ -16,7 +16,6 @@ import (
 
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
@@ -40,7 +39,8 @@ const (
 var errSilent = errors.New("the head cannot be read")
 
 var errTooManyWatchers = status.Error(codes.ResourceExhausted,
-	"the keyspace has all the watches that this node allows: close some, connect to other nodes too, or give the node more memory")
+	"the keyspace has all the watches that this node allows for this caller: close some, connect to other nodes too, or give the node "+
+		"more memory")
 
 // watcher is one watch. It is only a range and the next revision. A watcher that is due reads its events from the feed, or from
 // the change rows if it is far behind, so no events ever queue up for a slow client.
@@ -92,6 +92,7 @@ type Client interface {
 // watchStream serves the watchers of one stream on one goroutine.
 type watchStream struct {
 	feed   *Feed
+	owner  string // see budget.OwnerOf
 	client Client
 	ctx    context.Context
 	end    context.CancelCauseFunc
@@ -108,10 +109,11 @@ type watchStream struct {
 
 // Serve serves a stream until it fails or ctx ends. h is the present head. The watches go on after requests is closed.
 func (f *Feed) Serve(ctx context.Context, h *rows.Head, requests <-chan *etcdpb.WatchRequest, client Client) error {
-	if !f.takeWatcher() {
+	owner := budget.OwnerOf(ctx)
+	if !f.takeWatcher(owner) {
 		return errTooManyWatchers
 	}
-	s := &watchStream{feed: f, client: client, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
+	s := &watchStream{feed: f, owner: owner, client: client, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
 	s.ctx, s.end = context.WithCancelCause(ctx)
 	f.addStream(s, h)
 	defer s.close()
@@ -131,20 +133,20 @@ func NewLimit(most int) *Limit { return &Limit{most: most} }
 func (l *Limit) Count() int64 { return l.used.Load() }
 
 // WatcherCount returns the number of the keyspace's watchers and streams.
-func (f *Feed) WatcherCount() int64 { return f.watchers.Load() }
+func (f *Feed) WatcherCount() int64 { return f.watchers.Held() }
 
-// takeWatcher counts a watcher or a stream, unless the keyspace has its share of the node's limit.
-func (f *Feed) takeWatcher() bool {
-	held, all := f.watchers.Add(1)-1, f.cfg.Watchers.used.Add(1)-1
-	if free := f.cfg.Watchers.most - int(all); free > 0 && quota.WithinShare(int(held), free) {
-		return true
+// takeWatcher counts a watcher or a stream, unless the owner or the keyspace has its share of the node's limit.
+func (f *Feed) takeWatcher(owner string) bool {
+	free := int64(f.cfg.Watchers.most) - f.cfg.Watchers.used.Add(1)
+	taken := f.watchers.Take(owner, free)
+	if !taken {
+		f.cfg.Watchers.used.Add(-1)
 	}
-	f.releaseWatcher()
-	return false
+	return taken
 }
 
-func (f *Feed) releaseWatcher() {
-	f.watchers.Add(-1)
+func (f *Feed) releaseWatcher(owner string) {
+	f.watchers.Release(owner)
 	f.cfg.Watchers.used.Add(-1)
 }
 
@@ -154,7 +156,7 @@ func (s *watchStream) close() {
 		s.remove(w)
 	}
 	s.feed.removeStream(s)
-	s.feed.releaseWatcher()
+	s.feed.releaseWatcher(s.owner)
 }
 
 func (s *watchStream) run(requests <-chan *etcdpb.WatchRequest) error {
@@ -237,7 +239,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		resp.CancelReason = "mvcc: watcher range is empty"
 	case r.WatchId != 0 && s.watchers[r.WatchId] != nil:
 		resp.CancelReason = "mvcc: duplicate watch ID provided on the WatchStream"
-	case !s.feed.takeWatcher():
+	case !s.feed.takeWatcher(s.owner):
 		resp.CancelReason = status.Convert(errTooManyWatchers).Message()
 	}
 	if resp.Canceled = resp.CancelReason != ""; resp.Canceled {
@@ -281,7 +283,7 @@ func (s *watchStream) remove(w *watcher) {
 	w.canceled = true
 	delete(s.watchers, w.id)
 	s.feed.removeWatcher(w)
-	s.feed.releaseWatcher()
+	s.feed.releaseWatcher(s.owner)
 }
 
 // cancel ends a watcher, and tells the client with resp.
@@ -332,6 +334,7 @@ func (s *watchStream) deliver() error {
 // advance sends a watcher that is due its next events up to a revision, and returns the revision that it has reached.
 func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error) {
 	memory := budget.ForWatch()
+	memory.Owner = s.owner
 	defer memory.Release()
 	if w.next > upTo {
 		return upTo, nil

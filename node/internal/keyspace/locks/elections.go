@@ -1,4 +1,4 @@
-package keyspace
+package locks
 
 import (
 	"context"
@@ -52,7 +52,7 @@ func (s *Service) Proclaim(ctx context.Context, name string, r *etcdpb.ProclaimR
 	if err != nil {
 		return nil, err
 	}
-	resp, err := s.smallTxn(ctx, name, &etcdpb.TxnRequest{
+	resp, err := s.Keyspaces.SmallTxn(ctx, name, &etcdpb.TxnRequest{
 		Compare: createdAt(r.Leader.Key, r.Leader.Rev), Success: []*etcdpb.RequestOp{putKeyOp(r.Leader.Key, r.Value, lease)},
 	})
 	switch {
@@ -69,7 +69,7 @@ func (s *Service) Resign(ctx context.Context, name string, r *etcdpb.ResignReque
 	if r.Leader == nil {
 		return nil, errNoLeaderKey
 	}
-	resp, err := s.smallTxn(ctx, name, deleteIfCreatedAt(r.Leader.Key, r.Leader.Rev))
+	resp, err := s.Keyspaces.SmallTxn(ctx, name, deleteIfCreatedAt(r.Leader.Key, r.Leader.Rev))
 	if err != nil {
 		return nil, err
 	}
@@ -87,7 +87,7 @@ func (s *Service) Leader(ctx context.Context, name string, r *etcdpb.LeaderReque
 
 // leader reads the first key of the queue. The response has no key if the queue is empty.
 func (q queue) leader(ctx context.Context) (*etcdpb.LeaderResponse, error) {
-	resp, err := q.service.smallTxn(ctx, q.keyspace, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{rangeOp(q.first())}})
+	resp, err := q.service.Keyspaces.SmallTxn(ctx, q.keyspace, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{rangeOp(q.first())}})
 	if err != nil {
 		return nil, err
 	}
@@ -99,7 +99,7 @@ func (q queue) leader(ctx context.Context) (*etcdpb.LeaderResponse, error) {
 func (s *Service) Observe(ctx context.Context, name string, r *etcdpb.LeaderRequest,
 	send func(*etcdpb.LeaderResponse) error) error {
 	if !rows.KeyFits(r.Name) { // nobody could ever lead, and the name would hold memory
-		return errKeyTooLong
+		return rows.ErrKeyTooLong
 	}
 	o := &observer{queue: queue{s, name, r.Name}, send: send}
 	for {
@@ -124,6 +124,9 @@ func (o *observer) followLeader(ctx context.Context) error {
 	leader, err := o.leader(ctx)
 	if err == nil && leader.Kv == nil {
 		err = o.awaitFirstPut(ctx, leader)
+		if err == nil {
+			_, err = o.leader(ctx) // the caller may have lost its permission during the wait
+		}
 	}
 	if err != nil || leader.Kv == nil {
 		return err

@@ -1,10 +1,26 @@
-package keyspace
+// Package locks implements etcd's Lock and Election services as a client of keyspaces would. It keeps no state of its own.
+//
+// A lock or an election is a queue of ordinary keys. Each contender has the key NAME/LEASE, which is attached to its lease, and the
+// key with the lowest create revision holds the lock. etcd's package clientv3/concurrency uses the same keys, so its clients and the
+// callers of these services exclude each other. The node that a client has called runs these stages with transactions and watches:
+//
+//	Join:     A transaction creates the key unless it exists, and reads the first key of the queue.
+//	Wait:     One read finds the own key and the key just before it. The node watches both for a deletion, and then reads again.
+//	Withdraw: If the call fails or is canceled while it waits, a transaction deletes the key.
+//
+// Only a read grants the lock, and never an event. A compaction or a broken watch therefore just causes another read. If the node
+// crashes between the stages, the key stays until its lease ends, and a new call with that lease takes its place in the queue.
+package locks
 
 import (
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
+	"github.com/shardd/shardd/node/internal/keyspace/watch"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -17,17 +33,6 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
 )
 
-// A lock or an election is a queue of ordinary keys. Each contender has the key NAME/LEASE, which is attached to its lease, and the
-// key with the lowest create revision holds the lock. etcd's package clientv3/concurrency uses the same keys, so its clients and the
-// callers of these services exclude each other. The node that a client has called runs these stages with transactions and watches:
-//
-//	Join:     A transaction creates the key unless it exists, and reads the first key of the queue.
-//	Wait:     One read finds the own key and the key just before it. The node watches both for a deletion, and then reads again.
-//	Withdraw: If the call fails or is canceled while it waits, a transaction deletes the key.
-//
-// Only a read grants the lock, and never an event. A compaction or a broken watch therefore just causes another read. If the node
-// crashes between the stages, the key stays until its lease ends, and a new call with that lease takes its place in the queue.
-
 const (
 	// sessionTTL is the TTL in seconds of the lease that a request gets if it names none. Nobody renews that lease, as in etcd.
 	sessionTTL = 60
@@ -39,6 +44,20 @@ const (
 
 // errSessionExpired has the code and the text of etcd.
 var errSessionExpired = status.Error(codes.Unknown, "mutex: session is expired")
+
+// Keyspaces serves the requests from which locks are built. Its errors are statuses.
+type Keyspaces interface {
+	SmallTxn(ctx context.Context, name string, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error)
+	LeaseGrant(ctx context.Context, name string, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error)
+	Watch(ctx context.Context, name string, requests <-chan *etcdpb.WatchRequest, client watch.Client) error
+}
+
+// Service serves the locks and elections of all keyspaces.
+type Service struct {
+	Keyspaces Keyspaces
+	Running   context.Context // ends when the node stops
+	Logger    *slog.Logger
+}
 
 // Lock waits until the caller holds a lock. The revision of the response is one at which it held the lock, so it rises from each
 // holder to the next.
@@ -56,7 +75,7 @@ func (s *Service) Lock(ctx context.Context, name string, r *etcdpb.LockRequest) 
 
 // Unlock deletes the key of a lock. Like etcd, it accepts any key.
 func (s *Service) Unlock(ctx context.Context, name string, r *etcdpb.UnlockRequest) (*etcdpb.UnlockResponse, error) {
-	resp, err := s.smallTxn(ctx, name, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{deleteKeyOp(r.Key)}})
+	resp, err := s.Keyspaces.SmallTxn(ctx, name, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{deleteKeyOp(r.Key)}})
 	if err != nil {
 		return nil, err
 	}
@@ -102,7 +121,7 @@ func (q queue) join(ctx context.Context, lease int64, value []byte) (*contender,
 	}
 	key, holder := fmt.Appendf(nil, "%s/%x", q.name, lease), q.first()
 	holder.KeysOnly = true
-	resp, err := q.settle(callerOf(ctx), &etcdpb.TxnRequest{
+	resp, err := q.settle(users.CallerOf(ctx), budget.OwnerOf(ctx), &etcdpb.TxnRequest{
 		Compare: createdAt(key, 0),
 		Success: []*etcdpb.RequestOp{putKeyOp(key, value, lease), rangeOp(holder)},
 		Failure: []*etcdpb.RequestOp{rangeOp(&etcdpb.RangeRequest{Key: key}), rangeOp(holder)},
@@ -119,7 +138,7 @@ func (q queue) join(ctx context.Context, lease int64, value []byte) (*contender,
 	// or is older than this call.
 	if ctx.Err() != nil && resp.Succeeded && !c.won {
 		c.withdraw()
-		return nil, toStatus(ctx, ctx.Err())
+		return nil, etcdpb.ContextError(ctx)
 	}
 	return c, nil
 }
@@ -134,10 +153,10 @@ func (c *contender) awaitTurn(ctx context.Context, lost error) (*etcdpb.Response
 	previous.SortOrder, previous.MaxCreateRevision, previous.KeysOnly = etcdpb.RangeRequest_DESCEND, c.created-1, true
 	read := &etcdpb.TxnRequest{Compare: createdAt(c.key, c.created), Success: []*etcdpb.RequestOp{rangeOp(previous)}}
 	for {
-		resp, err := c.service.smallTxn(ctx, c.keyspace, read)
+		resp, err := c.service.Keyspaces.SmallTxn(ctx, c.keyspace, read)
 		switch {
 		case ctx.Err() != nil:
-			err = toStatus(ctx, ctx.Err())
+			err = etcdpb.ContextError(ctx)
 		case err != nil:
 		case !resp.Succeeded:
 			return nil, lost
@@ -150,10 +169,10 @@ func (c *contender) awaitTurn(ctx context.Context, lost error) (*etcdpb.Response
 			continue
 		}
 		// A waiter keeps its place while the keyspace is unavailable, unless its client would rather go to another node.
-		giveUp := !mayRecover(err) || errors.Is(err, etcdpb.ErrNoLeader) && requiresLeader(ctx)
+		giveUp := !mayRecover(err) || errors.Is(err, etcdpb.ErrNoLeader) && etcdpb.RequiresLeader(ctx)
 		if giveUp || !ctxutil.Sleep(ctx, queueRetry) {
 			c.withdraw()
-			return nil, toStatus(ctx, cmp.Or(ctx.Err(), err))
+			return nil, cmp.Or(etcdpb.ContextError(ctx), err)
 		}
 	}
 }
@@ -167,23 +186,23 @@ func (c *contender) awaitDeletion(ctx context.Context, after int64, previous []b
 
 // withdraw deletes the key, even if the caller has lost its permissions. If that fails, the key stays until its lease ends.
 func (c *contender) withdraw() {
-	if _, err := c.settle(nil, deleteIfCreatedAt(c.key, c.created), true); err != nil {
-		c.service.cfg.Logger.Debug("cannot remove a waiter from the queue of a lock", "keyspace", c.keyspace, "err", err)
+	if _, err := c.settle(nil, "", deleteIfCreatedAt(c.key, c.created), true); err != nil {
+		c.service.Logger.Debug("cannot remove a waiter from the queue of a lock", "keyspace", c.keyspace, "err", err)
 	}
 }
 
 // settle runs an idempotent transaction, and repeats it for up to settleTimeout until its outcome is known. It goes on if the caller
 // leaves, because a key that nobody knows of would block the queue for as long as its lease is renewed. If insist is set, it also
 // repeats a transaction that has had no effect because the keyspace was unavailable or busy.
-func (q queue) settle(caller *pb.KeyspaceCaller, t *etcdpb.TxnRequest, insist bool) (*etcdpb.TxnResponse, error) {
-	ctx, cancel := context.WithTimeout(withCaller(q.service.ctx, caller), settleTimeout)
+func (q queue) settle(caller *pb.KeyspaceCaller, owner string, t *etcdpb.TxnRequest, insist bool) (*etcdpb.TxnResponse, error) {
+	ctx, cancel := context.WithTimeout(users.WithCaller(budget.WithOwner(q.service.Running, owner), caller), settleTimeout)
 	defer cancel()
 	for ; ; insist = true {
-		resp, err := q.service.smallTxn(ctx, q.keyspace, t)
+		resp, err := q.service.Keyspaces.SmallTxn(ctx, q.keyspace, t)
 		switch {
 		case err == nil:
 			return resp, nil
-		case !insist && (errors.Is(err, etcdpb.ErrNoLeader) || errors.Is(err, errTooManyRequests)):
+		case !insist && (errors.Is(err, etcdpb.ErrNoLeader) || errors.Is(err, etcdpb.ErrTooManyRequests)):
 			return nil, err
 		case ctx.Err() == nil && !mayRecover(err):
 			return nil, err
@@ -195,7 +214,7 @@ func (q queue) settle(caller *pb.KeyspaceCaller, t *etcdpb.TxnRequest, insist bo
 
 // mayRecover reports whether an error only means that the keyspace is unavailable or busy for now.
 func mayRecover(err error) bool {
-	return status.Code(err) == codes.Unavailable && !errors.Is(err, errStopped) || errors.Is(err, errTooManyRequests)
+	return status.Code(err) == codes.Unavailable && !errors.Is(err, etcdpb.ErrStopped) || errors.Is(err, etcdpb.ErrTooManyRequests)
 }
 
 // errWatchDone ends queue.watch without an error.
@@ -211,7 +230,7 @@ func (q queue) watch(ctx context.Context, after int64, visit eventVisitor, watch
 	}
 	client := &eventReader{visit: visit}
 	// The read that has found the revision has covered the whole queue, so the caller is permitted.
-	err := q.service.Watch(withCaller(ctx, nil), q.keyspace, requests, client)
+	err := q.service.Keyspaces.Watch(users.WithCaller(ctx, nil), q.keyspace, requests, client)
 	if client.done {
 		return nil
 	}
@@ -251,21 +270,8 @@ func (s *Service) leaseOrNew(ctx context.Context, name string, id int64) (int64,
 	if id != 0 {
 		return id, nil
 	}
-	resp, err := s.LeaseGrant(ctx, name, &etcdpb.LeaseGrantRequest{TTL: sessionTTL})
+	resp, err := s.Keyspaces.LeaseGrant(ctx, name, &etcdpb.LeaseGrantRequest{TTL: sessionTTL})
 	return resp.GetID(), err
-}
-
-// smallTxn runs a transaction that returns few keys. Its response is still in a file if it had to sort many keys to find them.
-func (s *Service) smallTxn(ctx context.Context, name string, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
-	var out Output
-	defer out.Release()
-	resp, err := s.Txn(ctx, name, t, &out)
-	if err != nil || out.Spilled == nil {
-		return resp, err
-	}
-	resp = &etcdpb.TxnResponse{}
-	err = out.Spilled.Decode(resp)
-	return resp, toStatus(ctx, err)
 }
 
 // keyIn returns the first key that an operation of a transaction has read, or nil.
