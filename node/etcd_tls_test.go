@@ -115,3 +115,22 @@ func checkUserCerts(t *testing.T, tlsMode string, optional bool) {
 	wantEtcdError(t, "a new token while authentication is disabled", user.get("k", false), etcdpb.ErrUserEmpty)
 	user.enable()
 }
+
+func TestACertificateWithoutANameCountsOnlyBesideAPassword(t *testing.T) {
+	for _, mode := range []string{"require", "accept"} {
+		runInVirtualTime(t, mode, func(t *testing.T) {
+			p := startSecuredPort(t, mode, testKeyspace)
+			files := p.ca.Nameless()
+			ops, nameless := usersAt(p.as("ops"), t), usersAt(dialPort(t, p.etcdAddr, p.tlsWith(files)), t)
+			wantEtcdError(t, "without authentication", nameless.get("k", false), etcdpb.ErrUserEmpty)
+			ops.addUser("root", "root", "root")
+			ops.enable()
+			wantEtcdError(t, "without a password", nameless.get("k", false), etcdpb.ErrUserEmpty)
+			root := nameless.logIn("root", "root")
+			root.must(nil, root.get("k", false))
+			wantPortError(t, "the main port", dialPort(t, p.Addr(), p.tlsWith(files)).readKey(root.ctx()), codes.Unavailable, "")
+			p.grant(fmt.Sprintf("revoked: [{serial: %q}]", serialOf(t, files)))
+			wantPortError(t, "a revoked certificate", dialPort(t, p.etcdAddr, p.tlsWith(files)).readKey(root.ctx()), codes.Unavailable, "")
+		})
+	}
+}

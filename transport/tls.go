@@ -144,6 +144,15 @@ const (
 type offer struct {
 	protocols []string // by their names in TLS
 	tls12     bool     // TLS 1.2 is accepted beside TLS 1.3
+	nameless  bool     // a certificate of the CA need not name anybody
+}
+
+// excuse drops the error about a client's certificate if the offer accepts such certificates.
+func (o offer) excuse(err error) error {
+	if o.nameless && errors.Is(err, pki.ErrNameless) {
+		return nil
+	}
+	return err
 }
 
 // apply changes the configuration of one handshake. With TLS 1.2, it allows only cipher suites that have forward secrecy and
@@ -193,7 +202,7 @@ func (t *TLS) greet(c net.Conn, o offer, probe func(*opening) bool, tell func(ne
 		in.offered, in.shown = h.SupportedProtos, now.Certificates[0].Leaf
 		verify := now.VerifyConnection
 		now.VerifyConnection = func(cs tls.ConnectionState) error {
-			if err := verify(cs); err != nil || len(cs.PeerCertificates) == 0 {
+			if err := o.excuse(verify(cs)); err != nil || len(cs.PeerCertificates) == 0 {
 				return err
 			}
 			return t.revocation.check(cs.PeerCertificates[0])
@@ -205,6 +214,7 @@ func (t *TLS) greet(c net.Conn, o offer, probe func(*opening) bool, tell func(ne
 	var who *rpc.AuthInfo
 	if err == nil {
 		who, err = rpc.InfoOf(conn.ConnectionState())
+		err = o.excuse(err)
 	}
 	if err != nil {
 		t.refuse(refusedHandshake, c, err)

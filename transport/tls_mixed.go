@@ -32,12 +32,12 @@ const needsHTTPS = "this port accepts only TLS: use an https:// endpoint, and gi
 // handshake if the mode asks for one, and waits for the first bytes of the client. It treats probes as ListenWithProbes does. The
 // caller bounds the time with a deadline on c, and closes c after an error. t may be nil.
 //
-// Such a port serves the clients of other systems, so it also accepts TLS 1.2.
+// Such a port serves the clients of other systems, so it also accepts TLS 1.2, and certificates that name nobody.
 func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
 	a, who := &Accepted{Conn: c}, rpc.PlainInfo
 	open := func(c net.Conn) (_ net.Conn, _ intake.Other, err error) {
 		if t.Mode() != TLSOff {
-			terms := offer{protocols: []string{"h2", "http/1.1"}, tls12: true}
+			terms := offer{protocols: []string{"h2", "http/1.1"}, tls12: true, nameless: true}
 			c, who, err = t.greet(c, terms, (&webListener{probes: probes}).answerProbe, answerPlainMixed)
 			if err != nil {
 				return nil, intake.Other{}, err

@@ -84,7 +84,7 @@ func (r *revocation) checkLocked(c *x509.Certificate) error {
 	}
 	id, err := pki.IdentityOf(c)
 	if err != nil {
-		return err
+		return fmt.Errorf(rpc.FailedTLS+"the certificate %s is revoked by the access document", pki.Serial(c))
 	}
 	return fmt.Errorf(rpc.FailedTLS+"the certificate %s of %s is revoked by the access document", pki.Serial(c), id)
 }

@@ -126,6 +126,9 @@ func ownURIs(c *x509.Certificate) (found []string) {
 	return found
 }
 
+// ErrNameless means that a certificate names nobody.
+var ErrNameless = errors.New("the certificate has no identity: it has no " + scheme + ":// URI and no common name")
+
 // IdentityOf returns whom a certificate names. It does not verify the certificate.
 func IdentityOf(c *x509.Certificate) (Identity, error) {
 	found := ownURIs(c)
@@ -138,7 +141,7 @@ func IdentityOf(c *x509.Certificate) (Identity, error) {
 	case c.IsCA:
 		return Identity{}, nil
 	case c.Subject.CommonName == "":
-		return Identity{}, fmt.Errorf("the certificate has no identity: it has no %s:// URI and no common name", scheme)
+		return Identity{}, ErrNameless
 	}
 	if err := CheckPrincipal(c.Subject.CommonName); err != nil {
 		return Identity{}, fmt.Errorf("common name of the certificate: %w", err)

@@ -2,6 +2,8 @@
 package pkitest
 
 import (
+	"crypto/rand"
+	"crypto/x509"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -55,6 +57,27 @@ func (ca *CA) Issue(r pki.Request) pki.Files {
 	if err != nil {
 		ca.t.Fatal(err)
 	}
+	return ca.files(pair)
+}
+
+// Nameless returns the files of a client certificate that has neither a URI nor a common name.
+func (ca *CA) Nameless() pki.Files {
+	ca.t.Helper()
+	pair, err := ca.Pair.Issue(pki.Request{Identity: pki.Identity{Principal: "nameless"}})
+	if err != nil {
+		ca.t.Fatal(err)
+	}
+	c := pair.Cert
+	c.RawSubject, c.Subject.CommonName, c.URIs = nil, "", nil
+	c.Raw, err = x509.CreateCertificate(rand.Reader, c, ca.Pair.Cert, c.PublicKey, ca.Pair.Key)
+	if err != nil {
+		ca.t.Fatal(err)
+	}
+	return ca.files(pair)
+}
+
+func (ca *CA) files(pair *pki.Pair) pki.Files {
+	ca.t.Helper()
 	key, err := pair.KeyPEM()
 	if err != nil {
 		ca.t.Fatal(err)
