@@ -73,7 +73,7 @@ func TestSnapshotsImportsAndBackupsKeepTheUsers(t *testing.T) {
 		u.client("b").wantUsers()
 
 		u.run("import etcd --skip-users", cli.ExitUsage, "--skip-users needs --keyspace", file)
-		u.run("import etcd --keyspace c --skip-users", 0, "", file)
+		u.run("import etcd --keyspace c --skip-users", 0, "only the access document will protect", file)
 		u.run("import etcd --keyspace d", 0, "users and roles are not imported", file, "blue/", "--prefix")
 		for _, name := range []string{"c", "d"} {
 			u.client(name).wantPut(t.Context(), "k", nil)

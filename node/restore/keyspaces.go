@@ -87,6 +87,7 @@ type survey struct {
 	replacing []*savedKeyspace
 	replaced  []*pb.KeyspaceInfo
 	kept      []string
+	notes     []string // for the operator
 	// The restore neither checks nor fills these parts of the target. It also leaves the shards of the occupied ones alone.
 	occupied, skipped []wire.Span
 }
@@ -153,7 +154,7 @@ func (j *job) surveyKeyspaces(ctx context.Context) (*survey, error) {
 		}
 		s.skipped = append(s.skipped, without(all, wire.Union(wanted))...)
 	}
-	return s, nil
+	return s, j.protectKeyspaces(ctx, s)
 }
 
 // chosen returns those rows of one name that are the keyspace. A backup has several ids if it was taken during a replacement, or
@@ -329,6 +330,7 @@ func (j *job) exclude(s *survey) {
 	j.update(func(p *pb.RestoreResponse) {
 		j.done = wire.Union(slices.Concat(j.done, occupied, skipped))
 		p.KeptKeyspaces = s.kept
+		p.Notes = append(p.Notes, s.notes...)
 		if j.req.DryRun {
 			p.ReplacedKeyspaces = s.replaced
 		}

@@ -105,6 +105,9 @@ transactions may be applied in part. The keyspace serves no requests during a re
 					Activated bool       `json:"activated"`
 					Check     *checkJSON `json:"check,omitempty"`
 				}{toJSON(resp.Keyspace), resp.Activated, toCheckJSON(resp.Check)}
+				for _, note := range resp.Notes {
+					fmt.Fprintln(c.ErrOrStderr(), "warning:", note)
+				}
 				outcome := "is active already"
 				if resp.Activated {
 					outcome = render.Either(resp.Check.GetProblemCount() > 0, "is repaired and active", "is active")

@@ -79,7 +79,7 @@ func (f *etcdImport) intoKeyspace(ctx context.Context, o *env.Conn, c *cobra.Com
 	defer closeSource()
 	im := &keyspaceImport{etcdImport: f, c: c, leases: map[int64]etcd.Lease{}}
 	done, err := im.check(ctx, name)
-	if err == nil && !f.skipUsers {
+	if err == nil {
 		err = im.findUsers(ctx, a)
 		done.users = im.users
 	}
@@ -143,6 +143,9 @@ func (im *keyspaceImport) findUsers(ctx context.Context, a *admin.Client) error 
 		fmt.Fprintf(im.c.ErrOrStderr(), "warning: users and roles are not imported, because %s; only the access document will protect "+
 			"the keyspace\n", why)
 		return nil
+	}
+	if im.skipUsers {
+		return leaveOut("of --skip-users")
 	}
 	found, err := im.source.Users(ctx)
 	switch {

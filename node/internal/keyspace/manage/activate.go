@@ -31,39 +31,40 @@ import (
 // Activate checks a keyspace and makes it serve requests after a restore or a quorum recovery. It does nothing to an active
 // keyspace.
 func (s *Manager) Activate(ctx context.Context, name string) error {
-	_, _, err := s.checkAndActivate(ctx, name, false)
+	_, err := s.checkAndActivate(ctx, name, false)
 	return err
 }
 
-// checkAndActivate is Activate with the option to repair. The report is nil if no check was needed.
-func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool) (report *pb.KeyspaceCheck, activated bool, err error) {
+// checkAndActivate is Activate with the option to repair. Its result does not describe the keyspace.
+func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool) (*pb.ActivateKeyspaceResponse, error) {
 	k, err := s.cfg.Catalog.Locate(ctx, name)
 	switch state := k.Head.State; {
 	case err != nil || state == rows.Active && !repair && !k.Catalog.Damaged:
-		return nil, false, err
+		return &pb.ActivateKeyspaceResponse{}, err
 	case state == rows.Loading, state == rows.Creating, state == rows.Incomplete && !repair, k.Several, k.Empty:
-		return nil, false, k.ErrInactive()
+		return nil, k.ErrInactive()
 	}
 	if err := requireVersionFor(k.Head.Requests, s.cfg.Gate); err != nil { // the rows may come from a backup of another cluster
-		return nil, false, err
+		return nil, err
 	}
 	if k.Head.Users.Version != 0 {
 		if err := users.RequireVersion(s.cfg.Gate); err != nil {
-			return nil, false, err
+			return nil, err
 		}
 	}
-	if report, err = s.check(ctx, k.Rows); err != nil {
-		return nil, false, err
+	report, err := s.check(ctx, k.Rows)
+	if err != nil {
+		return nil, err
 	}
-	broken := report.ProblemCount > 0
+	resp, broken := &pb.ActivateKeyspaceResponse{Check: report}, report.ProblemCount > 0
 	switch {
 	case broken && !repair:
-		return nil, false, status.Errorf(codes.DataLoss, "keyspace %[1]s is not activated, because its rows disagree (%[2]d found):\n  %[3]s\n"+
+		return nil, status.Errorf(codes.DataLoss, "keyspace %[1]s is not activated, because its rows disagree (%[2]d found):\n  %[3]s\n"+
 			"If a restore is still running, wait for its end. Otherwise restore the keyspace from a backup, or keep what is left with "+
 			"`shardctl keyspace activate %[1]s --repair`.", name, report.ProblemCount, strings.Join(report.Problems, "\n  "))
 	case !broken && k.Head.State == rows.Active:
 		s.cfg.Catalog.NoteDamage(ctx, k.Catalog, false)
-		return report, false, nil
+		return resp, nil
 	}
 	h, err := claim(ctx, &k, broken)
 	if err == nil && broken {
@@ -73,11 +74,13 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 	if err == nil && k.Head.Revision == 0 && h.Users.Version == 0 {
 		s.cfg.Logger.Warn("a repaired keyspace had lost its head, and has no users: if it had any, add them and enable authentication again",
 			"keyspace", name)
+		resp.Notes = []string{withoutAuthentication(name, "its head was lost, and nothing shows whether it had users")}
 	}
 	if err == nil {
 		err = s.activate(ctx, name, k.Rows, h)
 	}
-	return report, err == nil, err
+	resp.Activated = err == nil
+	return resp, err
 }
 
 // claim enters a keyspace in the catalog, and writes a head that is not active. It returns that head.

@@ -209,19 +209,20 @@ func (a Admin) ActivateKeyspace(ctx context.Context, req *pb.ActivateKeyspaceReq
 	if err := RequireVersion(a.Gate); err != nil {
 		return nil, err
 	}
-	report, activated, err := a.Manager.checkAndActivate(ctx, req.Name, req.Repair)
+	resp, err := a.Manager.checkAndActivate(ctx, req.Name, req.Repair)
 	if err != nil {
 		return nil, adminStatus(ctx, err)
 	}
 	k, err := a.describe(ctx, req.Name)
-	if err == nil && activated {
+	if err == nil && resp.Activated {
 		summary, detail := "A keyspace was activated", fmt.Sprintf("%s: continues at revision %d", k.Name, k.Revision)
-		if report.ProblemCount > 0 {
+		if report := resp.Check; report.ProblemCount > 0 {
 			summary, detail = "A keyspace was repaired", fmt.Sprintf("%s; problems found: %d", detail, report.ProblemCount)
 		}
 		a.Manager.cfg.Event(summary, detail)
 	}
-	return &pb.ActivateKeyspaceResponse{Keyspace: k, Activated: activated, Check: report}, err
+	resp.Keyspace = k
+	return resp, err
 }
 
 // DeleteKeyspace implements KeyspaceService.

@@ -30,6 +30,35 @@ func (Restorer) InspectHead(value []byte) (state string, birth uint64) {
 	return h.State.String(), h.Birth
 }
 
+// HasUsers reports whether a head row can be that of a keyspace with users.
+func (Restorer) HasUsers(head []byte) bool {
+	h, err := rows.DecodeHead(head, 0)
+	return err != nil || h.Users.Version != 0
+}
+
+// ChangeOfUsers says how the protection of a keyspace changes if the rows of a head replace it, or returns "".
+func (r Restorer) ChangeOfUsers(ctx context.Context, name string, head []byte) (string, error) {
+	next, err := rows.DecodeHead(head, 0)
+	if err != nil {
+		return "", adminStatus(ctx, err)
+	}
+	k, err := r.Manager.cfg.Catalog.Locate(ctx, name)
+	switch {
+	case err != nil:
+		return "", adminStatus(ctx, err)
+	case next.Users.Enabled:
+		return fmt.Sprintf("keyspace %s gets the users, passwords and permissions of the backup: repeat any later revocation", name), nil
+	case k.Head.Users.Enabled || k.Head.Revision == 0: // a lost head may have had it enabled
+		return withoutAuthentication(name, "it is not enabled in the backup"), nil
+	}
+	return "", nil
+}
+
+func withoutAuthentication(name, why string) string {
+	return fmt.Sprintf("keyspace %s continues without authentication, because %s: unless an access document protects it, every caller "+
+		"can read and write it until you add its users and run `etcdctl auth enable`", name, why)
+}
+
 // Within calls visit for each keyspace whose prefix or catalog row lies at least partly in a span. It passes the prefixes of all ids
 // that have rows under the keyspace's name, beginning with the keyspace's own.
 func (r Restorer) Within(ctx context.Context, span wire.Span, visit func(info *pb.KeyspaceInfo, prefixes [][]byte)) error {

@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
-func TestARepairOfTheUsersNeverOpensTheKeyspace(t *testing.T) {
+func TestARepairOfTheUsersNeverOpensTheKeyspaceSilently(t *testing.T) {
 	run(t, func(t *testing.T, f fixture) {
 		change := func(requests ...users.Request) []wire.Row {
 			for _, req := range requests {
@@ -49,6 +49,12 @@ func TestARepairOfTheUsersNeverOpensTheKeyspace(t *testing.T) {
 			if report := f.check(name); !table.Stored().Enabled || len(table.UserNames()) != c.kept || report.ProblemCount > 0 {
 				t.Errorf("%s: after the repair: %v, %v", name, table.Summary(), report.Problems)
 			}
+		}
+		f.putRows(renamed(inTables(after, "cvxy"), "no-trace")...)
+		resp, err := f.activate("no-trace", true)
+		f.Must(err)
+		if len(resp.Notes) != 1 || !strings.Contains(resp.Notes[0], "without authentication") {
+			t.Errorf("a repair without the head and the users says %q", resp.Notes)
 		}
 	})
 }

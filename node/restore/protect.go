@@ -1,0 +1,123 @@
+package restore
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// The rows of a keyspace hold its tenants' values, the hashes of their passwords and the key of their tokens. Only their place below
+// base.KeyspaceRoot protects them, so a restore that renames keys must not make ordinary keys of them by accident:
+//
+//   - If its prefix merely contains keyspaces, it leaves them out, as a scan of that prefix would.
+//   - If its prefix names a keyspace, it fails if that has users, and otherwise says what it does.
+//
+// A keyspace that only gets another name stays protected.
+
+// userInspector is the part of Keyspaces that knows about users. It is optional, because that interface was released without it.
+type userInspector interface {
+	// HasUsers reports whether a head row, which may be nil or damaged, can be that of a keyspace with users.
+	HasUsers(head []byte) bool
+	// ChangeOfUsers says how the protection of a keyspace changes if the rows of a head replace it, or returns "".
+	ChangeOfUsers(ctx context.Context, name string, head []byte) (string, error)
+}
+
+// protectKeyspaces adds to a survey what has to be left out, and what the operator has to know.
+func (j *job) protectKeyspaces(ctx context.Context, s *survey) error {
+	users, known := j.cfg.Keyspaces.(userInspector)
+	for i := 0; known && i < len(s.replacing); i++ {
+		note, err := users.ChangeOfUsers(ctx, s.replacing[i].name, s.replacing[i].head)
+		if err != nil {
+			return finalUnlessTransient(err)
+		}
+		if note != "" {
+			s.notes = append(s.notes, note)
+		}
+	}
+	root, meets := j.moved(wire.KeyspaceRoot())
+	named := base.KeyspaceOf(base.UserKey(j.from))
+	switch {
+	case !meets || bytes.Equal(j.from, j.to) || j.req.OnlyKeyspaces || j.staysKeyspace(named):
+		return nil
+	case named == nil && j.req.Follow: // nothing tells which keyspaces the source will have
+		s.skipped = append(s.skipped, root)
+		s.notes = append(s.notes, "the keys below "+base.KeyspaceRoot+" are left out, because keyspaces would be unprotected under another prefix")
+		return nil
+	}
+	found, err := j.sourceKeyspaces(ctx, named)
+	if err != nil {
+		return err
+	}
+	for _, k := range found {
+		target, restored := j.moved(prefixSpan(k.prefix))
+		switch {
+		case !restored || j.staysKeyspace(base.KeyspaceOf(k.prefix)):
+		case named == nil:
+			s.skipped = append(s.skipped, target)
+			if entry, ok := j.moved(wire.SpanOf(catalogKey(k.name))); ok {
+				s.skipped = append(s.skipped, entry)
+			}
+			s.notes = append(s.notes, fmt.Sprintf("keyspace %s is left out, because its rows would be unprotected under another prefix: "+
+				"restore it with --keyspace %[1]s --to-keyspace NAME", k.name))
+		case j.req.Follow || known && users.HasUsers(k.head):
+			return finalError{status.Errorf(codes.FailedPrecondition, "the rows of keyspace %s would become ordinary keys, and could show "+
+				"the hashes of its users' passwords: restore it with --keyspace %[1]s --to-keyspace NAME", k.name)}
+		default:
+			s.notes = append(s.notes, fmt.Sprintf("the rows of keyspace %s become ordinary keys: whoever may read %q can read its values",
+				k.name, j.to))
+		}
+	}
+	s.notes = slices.Compact(s.notes)
+	return nil
+}
+
+// protectStandby is protectKeyspaces for a standby, which makes no survey.
+func (j *job) protectStandby(ctx context.Context) error {
+	var s survey
+	err := j.retry(ctx, func() error { return j.protectKeyspaces(ctx, &s) })
+	if err == nil && len(s.skipped) > 0 {
+		j.exclude(&s)
+	}
+	return err
+}
+
+// moved returns where the job puts the rows that the source has in a span of routing keys, if it restores any of them.
+func (j *job) moved(source wire.Span) (wire.Span, bool) {
+	target, ok := j.translate(backup.Span{Start: source.Start[1:], End: source.End[1:]})
+	if !ok {
+		return wire.Span{}, false
+	}
+	return target.Within(j.target.Start, j.target.End)
+}
+
+// staysKeyspace reports whether the job moves a result of base.KeyspaceOf to the prefix of a valid name.
+func (j *job) staysKeyspace(prefix []byte) bool {
+	rest, whole := bytes.CutPrefix(prefix, base.UserKey(j.from))
+	name, below := bytes.CutPrefix(slices.Concat(j.to, rest), []byte(base.KeyspaceRoot))
+	name, ends := bytes.CutSuffix(name, []byte("/"))
+	return whole && below && ends && base.CheckKeyspaceName(string(name)) == nil
+}
+
+// sourceKeyspaces returns the keyspaces below a result of base.KeyspaceOf, or all for nil, with the keys that they have in the source.
+// It includes those that a replay creates and deletes again.
+func (j *job) sourceKeyspaces(ctx context.Context, prefix []byte) ([]*savedKeyspace, error) {
+	if prefix == nil {
+		prefix = wire.KeyspaceRoot().Start
+	}
+	inPlace := *j
+	inPlace.plan = newPlan(j.manifest, prefix[1:], prefix[1:], j.rulesAfter)
+	found, _, gone, err := inPlace.readKeyspaces(ctx, inPlace.target, nil)
+	for _, span := range gone {
+		name := rowKey.FindSubmatch(span.Start[1+len(base.KeyspaceRoot):])[1]
+		found = append(found, &savedKeyspace{name: string(name), prefix: span.Start})
+	}
+	return found, err
+}
