@@ -3,13 +3,16 @@ package etcd
 import (
 	"context"
 	"errors"
+	"io"
 	"math/rand/v2"
+	"net"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/tests/v3/robustness/client"
@@ -20,7 +23,10 @@ import (
 	"go.etcd.io/etcd/tests/v3/robustness/validate"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest"
+	"golang.org/x/crypto/bcrypt"
 	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -46,6 +52,7 @@ func TestEtcdRobustness(t *testing.T) {
 	}{
 		{"EtcdPutDeleteLease", traffic.EtcdPutDeleteLease, true},
 		{"Kubernetes", traffic.Kubernetes, true},
+		{"EtcdPutDeleteLeaseWithPassword", traffic.EtcdPutDeleteLease, false},
 		{"EtcdPut", traffic.EtcdPut, false},
 		{"EtcdDelete", traffic.EtcdDelete, false},
 		{"KubernetesCreateDelete", traffic.KubernetesCreateDelete, false},
@@ -54,7 +61,7 @@ func TestEtcdRobustness(t *testing.T) {
 			if testing.Short() && !scenario.short {
 				t.Skip("the other kinds of traffic send the same requests")
 			}
-			r := runTraffic(t, scenario.traffic, rounds)
+			r := runTraffic(t, scenario.traffic, rounds, strings.HasSuffix(scenario.name, "WithPassword"))
 			start := time.Now()
 			result := r.validate(zaptest.NewLogger(t, zaptest.Level(zap.ErrorLevel)), r.reports...)
 			t.Logf("the validation took %s", time.Since(start).Round(time.Millisecond))
@@ -82,10 +89,13 @@ func (r *trafficRun) validate(log *zap.Logger, reports ...report.ClientReport) v
 }
 
 // runTraffic runs traffic on a new cluster, for at least so many rounds of faults.
-func runTraffic(t *testing.T, kind traffic.Traffic, rounds int) *trafficRun {
+func runTraffic(t *testing.T, kind traffic.Traffic, rounds int, password bool) *trafficRun {
 	const keyspace = "robustness"
 	c := harness.StartKeyspace(t, binaries, 4, keyspace)
 	endpoints, log := c.EtcdAddrs(), zap.NewNop()
+	if password {
+		endpoints = behindLogins(t, endpoints)
+	}
 	clients := client.NewSet(identity.NewIDProvider(), time.Now())
 	ctx, cancel := context.WithCancel(t.Context())
 	var loops sync.WaitGroup
@@ -271,4 +281,51 @@ func checkTampering(t *testing.T, r *trafficRun) {
 			t.Errorf("the validator's verdict on a tampered report is %v, want %q", err, tampering.want)
 		}
 	}
+}
+
+// behindLogins enables authentication, and returns a proxy for each endpoint that logs in for every call. etcd's recording client cannot
+// be given a password.
+func behindLogins(t *testing.T, endpoints []string) (proxies []string) {
+	for i, addr := range endpoints {
+		conn, listener := connect(t, addr, "localhost", new("")).conn, must(net.Listen("tcp", "127.0.0.1:0"))(t)
+		if i == 0 {
+			protect(t, conn, bcrypt.MinCost)
+		}
+		var running sync.WaitGroup
+		server := grpc.NewServer(grpc.WaitForHandlers(true), grpc.UnknownServiceHandler(func(_ any, in grpc.ServerStream) error {
+			root := &etcdserverpb.AuthenticateRequest{Name: "root", Password: "root"}
+			login, err := etcdserverpb.NewAuthClient(conn).Authenticate(in.Context(), root, grpc.WaitForReady(true))
+			if err != nil {
+				return err
+			}
+			method, _ := grpc.MethodFromServerStream(in)
+			out, err := conn.NewStream(in.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method,
+				grpc.PerRPCCredentials(bearer{&login.Token}))
+			if err != nil {
+				return err
+			}
+			running.Go(func() { _, _ = relay(in.RecvMsg, out.SendMsg), out.CloseSend() }) // the other direction gets the error
+			return relay(out.RecvMsg, in.SendMsg)
+		}))
+		running.Go(func() { _ = server.Serve(listener) })
+		t.Cleanup(running.Wait)
+		t.Cleanup(server.Stop)
+		proxies = append(proxies, listener.Addr().String())
+	}
+	return proxies
+}
+
+// relay copies messages of any type.
+func relay(recv, send func(any) error) (err error) {
+	for err == nil {
+		m := &emptypb.Empty{}
+		err = recv(m)
+		if err == nil {
+			err = send(m)
+		}
+	}
+	if err == io.EOF {
+		return nil
+	}
+	return err
 }

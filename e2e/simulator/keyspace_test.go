@@ -33,6 +33,9 @@ const keyspaceName, limitedName, locksName, tenantsName = "simulated", "limited"
 // hasKeyspace reports whether a seed runs keyspaces beside the other workloads.
 func hasKeyspace(seed int64) bool { return seed%3 == 1 }
 
+// hasPasswords reports whether the clients of all keyspaces of such a seed have to log in.
+func hasPasswords(seed int64) bool { return seed%6 == 4 }
+
 // keyspace is the main keyspace of a simulation, with its clients and the workloads that run beside them.
 type keyspace struct {
 	*workload.Keyspace
@@ -52,8 +55,9 @@ type keyspace struct {
 	// trials has the trial of each round, or nil.
 	trials []func()
 
-	mu    sync.Mutex
-	conns map[etcdRoute]*grpc.ClientConn
+	mu        sync.Mutex
+	conns     map[etcdRoute]*grpc.ClientConn
+	passwords map[string][]grpc.DialOption // by keyspace
 }
 
 type etcdRoute struct {
@@ -110,6 +114,15 @@ func (s *simulation) startKeyspace(seed int64) *keyspace {
 			return err
 		})
 	}
+	if hasPasswords(seed) {
+		passwords := map[string][]grpc.DialOption{}
+		for _, name := range []string{keyspaceName, limitedName, locksName} {
+			workload.RequirePassword(s.timeline, k.byHostName(name))
+			passwords[name] = workload.WithPassword()
+		}
+		k.disconnect()
+		k.passwords = passwords
+	}
 	k.locks = workload.NewLockService(s.timeline, uint64(seed), s.rhythm.wait, k.byHostName(locksName))
 	k.tenants = workload.NewTenants(s.timeline, ^uint64(seed), s.rhythm.wait, k.byHostName(tenantsName))
 	k.tenants.ClockError = s.scenario.clockError
@@ -138,18 +151,18 @@ func (k *keyspace) connectTo(d dice, m *member, name string) *grpc.ClientConn {
 	defer k.mu.Unlock()
 	route := etcdRoute{pick(d, k.hosts...), m, name}
 	if k.conns[route] == nil {
-		k.conns[route] = dialEtcd(route.from, m.etcdAddr, name)
+		k.conns[route] = dialEtcd(route.from, m.etcdAddr, name, k.passwords[name]...)
 	}
 	return k.conns[route]
 }
 
 // dialEtcd returns a connection to an etcd port, with a host name that selects a keyspace.
-func dialEtcd(from *memnet.Host, addr, name string) *grpc.ClientConn {
-	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithContextDialer(from.Dial), grpc.WithAuthority(name+".test"),
+func dialEtcd(from *memnet.Host, addr, name string, more ...grpc.DialOption) *grpc.ClientConn {
+	conn, err := grpc.NewClient("passthrough:///"+addr, append(slices.Clip(more), grpc.WithContextDialer(from.Dial), grpc.WithAuthority(name+".test"),
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{BaseDelay: time.Second, Multiplier: 1.6, MaxDelay: 3 * time.Second}, MinConnectTimeout: 5 * time.Second,
-		}))
+		}))...)
 	if err != nil {
 		panic(err) // the options are constant
 	}
@@ -262,6 +275,9 @@ func (s *simulation) countKeyspaceRows(ctx context.Context) (map[string]int, err
 func (s *simulation) checkOnlyLiveRowsRemain(live []*etcdpb.KeyValue) {
 	const overhead = 96 // that the quota counts for each version
 	wantRows, wantBytes := map[string]int{"c": len(live), "v": len(live), "x": 1, "y": 1, "z": 1}, int64(0)
+	if s.keyspace.passwords != nil {
+		wantRows["u"] = 1
+	}
 	for _, kv := range live {
 		wantBytes += int64(len(kv.Key) + len(kv.Value) + overhead)
 	}

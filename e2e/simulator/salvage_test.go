@@ -129,7 +129,7 @@ func (s *simulation) reviveKeyspaces(ctx context.Context, machine *testcluster.M
 		if _, err := operator.ActivateKeyspace(ctx, &pb.ActivateKeyspaceRequest{Name: k.name}); err != nil {
 			return err
 		}
-		conn := dialEtcd(s.machines.Clients, etcdAddr, k.name)
+		conn := dialEtcd(s.machines.Clients, etcdAddr, k.name, s.keyspace.passwords[k.name]...)
 		if err := errors.Join(k.checkCopy(ctx, etcdpb.NewKVClient(conn)), conn.Close()); err != nil {
 			return fmt.Errorf("keyspace %s: %w", k.name, err)
 		}

@@ -72,13 +72,7 @@ func NewTenants(t testing.TB, seed uint64, pace Pacer, connect func(*rand.Rand) 
 	w := &Tenants{k: NewKeyspace(t, seed, pace, connect), logins: map[string]login{}, exists: map[string]bool{}}
 	w.k.name = TenantsName
 	c := w.k.newClient(t.Context())
-	for _, name := range append(tenantNames(), rootUser) {
-		c.until("the user "+name+" is added", Patience, func() error { return c.addUser(name) })
-	}
-	c.until("authentication is enabled", Patience, func() error {
-		_, err := etcdpb.NewAuthClient(c.conn).AuthEnable(c.ctx, &etcdpb.AuthEnableRequest{})
-		return unless(err, etcdpb.ErrUserEmpty) // an earlier attempt has enabled it
-	})
+	c.enableAuthentication(tenantNames()...)
 	return w
 }
 
