@@ -404,7 +404,7 @@ func TestAnInterruptedImportServesNothingAndCanBeRepeated(t *testing.T) {
 				}
 				return limitedConn{conn, &left, cut}, nil
 			}), u.endpoints, "import", "etcd", file, "--keyspace", name)
-			if code == 0 || !strings.Contains(errOut, "Repeat the command") {
+			if code == 0 || !strings.Contains(errOut, "repeat the command") {
 				t.Fatalf("%s: the import ends with code %d and %q", name, code, errOut)
 			}
 			if name == "node-dies" {
