@@ -330,7 +330,7 @@ func (j *job) exclude(s *survey) {
 	j.update(func(p *pb.RestoreResponse) {
 		j.done = wire.Union(slices.Concat(j.done, occupied, skipped))
 		p.KeptKeyspaces = s.kept
-		p.Notes = append(p.Notes, s.notes...)
+		p.Notes, s.notes = append(p.Notes, s.notes...), nil // a new plan excludes the same survey again
 		if j.req.DryRun {
 			p.ReplacedKeyspaces = s.replaced
 		}
