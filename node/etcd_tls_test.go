@@ -12,8 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 )
@@ -34,7 +33,7 @@ func TestOnlyTheEtcdPortAcceptsTLS12(t *testing.T) {
 		}
 		web := webClient(t, upTo(tls.VersionTLS12, "app"))
 		wantHTTP(t, sendHTTP(t, web, "https://"+p.etcdAddr+"/v3/kv/range", strings.NewReader(`{"key":"aw=="}`)), http.StatusOK, `"header"`)
-		wantEtcdError(t, "an unknown principal", read(p.etcdAddr, upTo(tls.VersionTLS12, "stranger")), rpctypes.ErrGRPCPermissionDenied)
+		wantEtcdError(t, "an unknown principal", read(p.etcdAddr, upTo(tls.VersionTLS12, "stranger")), etcdpb.ErrPermissionDenied)
 
 		cbc := upTo(tls.VersionTLS12, "app", tls.TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA, tls.TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA)
 		wantPortError(t, "a cipher suite with CBC", read(p.etcdAddr, cbc), codes.Unavailable, "handshake failure")
@@ -73,10 +72,12 @@ func checkUserCerts(t *testing.T, tlsMode string, optional bool) {
 				continue
 			}
 			err := u.callAny(u.ctx(), method, sampleRequest(method))
-			if tlsMode == "accept" && !optional {
+			if what == "a user after AuthDisable" && method == etcdpb.Auth_AuthEnable_FullMethodName {
+				wantEtcdError(t, what, err, etcdpb.ErrInvalidAuthToken) // etcd's client then logs in again
+			} else if tlsMode == "accept" && !optional {
 				wantPortError(t, what+" calls "+method, err, codes.Unauthenticated, "--etcd-user-certs optional")
 			} else {
-				wantEtcdError(t, what+" calls "+method, err, rpctypes.ErrGRPCUserEmpty)
+				wantEtcdError(t, what+" calls "+method, err, etcdpb.ErrUserEmpty)
 			}
 		}
 	}
@@ -110,4 +111,26 @@ func checkUserCerts(t *testing.T, tlsMode string, optional bool) {
 
 	user.must(user.AuthDisable(user.ctx(), &etcdpb.AuthDisableRequest{}))
 	wantRefused("a user after AuthDisable", user)
+	user = user.logIn("root", "root")
+	wantEtcdError(t, "a new token while authentication is disabled", user.get("k", false), etcdpb.ErrUserEmpty)
+	user.enable()
+}
+
+func TestACertificateWithoutANameCountsOnlyBesideAPassword(t *testing.T) {
+	for _, mode := range []string{"require", "accept"} {
+		runInVirtualTime(t, mode, func(t *testing.T) {
+			p := startSecuredPort(t, mode, testKeyspace)
+			files := p.ca.Nameless()
+			ops, nameless := usersAt(p.as("ops"), t), usersAt(dialPort(t, p.etcdAddr, p.tlsWith(files)), t)
+			wantEtcdError(t, "without authentication", nameless.get("k", false), etcdpb.ErrUserEmpty)
+			ops.addUser("root", "root", "root")
+			ops.enable()
+			wantEtcdError(t, "without a password", nameless.get("k", false), etcdpb.ErrUserEmpty)
+			root := nameless.logIn("root", "root")
+			root.must(nil, root.get("k", false))
+			wantPortError(t, "the main port", dialPort(t, p.Addr(), p.tlsWith(files)).readKey(root.ctx()), codes.Unavailable, "")
+			p.grant(fmt.Sprintf("revoked: [{serial: %q}]", serialOf(t, files)))
+			wantPortError(t, "a revoked certificate", dialPort(t, p.etcdAddr, p.tlsWith(files)).readKey(root.ctx()), codes.Unavailable, "")
+		})
+	}
 }

@@ -1,15 +1,16 @@
 package etcdapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/transport"
 )
@@ -36,7 +37,7 @@ func (s *Server) AuthStatus(ctx context.Context, _ *etcdpb.AuthStatusRequest) (*
 		var resp *etcdpb.AuthStatusResponse
 		r, err := s.routeOf(c, member)
 		if err == nil {
-			c.setCredentials(member.Keyspaces, true)
+			c.decision = c.identify(member.Keyspaces, r.name, true)
 			resp, err = member.Keyspaces.AuthStatus(c, r.name)
 		}
 		if !isAbsent(err) && (err != nil || admin || resp.Enabled) {
@@ -61,7 +62,7 @@ func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest
 		if decided {
 			return resp, err
 		}
-		inactive = status.Code(err) == codes.FailedPrecondition && !errors.Is(err, rpctypes.ErrGRPCAuthNotEnabled)
+		inactive = status.Code(err) == codes.FailedPrecondition && !errors.Is(err, etcdpb.ErrAuthNotEnabled)
 	}
 	token, err := c.conn.auth.Authenticate(name, r.Name, r.Password)
 	// The password may be right. But a stranger who chooses the keyspace by a host name must not learn that it exists.
@@ -76,15 +77,18 @@ func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest
 
 var errInactiveAtLogin = status.Error(codes.Unavailable, "the keyspace is not active (see `shardctl keyspace list`)")
 
-// clientError returns the error that the caller of a unary RPC gets. It changes only the transient failures of a login.
+// clientError returns the error that the caller gets. It changes only the transient failures of a login, and of the admission of watches.
 //
 // etcd's Go client logs in whenever it opens a stream, and ends all watches for good unless a failure has the code Unavailable or
 // Internal. It drops the code of every error whose text it knows, so the text must differ from etcd's too.
 func (m *method) clientError(ctx context.Context, err error) error {
+	if m.name == etcdpb.Watch_Watch_FullMethodName {
+		return keyspace.WatchError(ctx, err)
+	}
 	if !m.login {
 		return err
 	}
-	if errors.Is(err, rpctypes.ErrGRPCNoLeader) && header(ctx, rpctypes.MetadataRequireLeaderKey) == rpctypes.MetadataHasLeader {
+	if errors.Is(err, etcdpb.ErrNoLeader) && etcdpb.RequiresLeader(ctx) {
 		return err // the caller has asked for its watch to end with this error
 	}
 	switch s := status.Convert(err); s.Code() {
@@ -119,8 +123,9 @@ func (s *Server) logInAsUser(c *call, member Member, name string, req *etcdpb.Au
 	if err != nil {
 		return nil, !isAbsent(err), err
 	}
-	resp, err = member.Keyspaces.Authenticate(c, r.name, req)
-	if errors.Is(err, rpctypes.ErrGRPCAuthFailed) {
+	c.owner = cmp.Or(c.caller.Principal(), c.caller.Host()) // the name in the request is not proven yet
+	resp, err = member.Keyspaces.Authenticate(c, r.name, c.caller.Admin(), req)
+	if errors.Is(err, etcdpb.ErrAuthFailed) {
 		c.caller.DenyUser(name, r.name, "", err) // the name may be a password that was typed in the wrong place
 	}
 	return resp, !isAbsent(err) || errors.Is(err, users.ErrCostTooHigh), err

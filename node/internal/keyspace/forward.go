@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"math"
 	"slices"
 	"sync"
@@ -17,8 +18,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -115,7 +115,7 @@ func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, s
 
 // attempt sends a request once. It returns errNotSequencer only if the request has had no effect.
 func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
-	var memory budget.Reservation
+	memory := budget.Reservation{Owner: budget.OwnerOf(ctx)}
 	if err := k.reserveCall(&memory, kind, size+requestOverhead); err != nil {
 		return nil, err
 	}
@@ -136,7 +136,7 @@ type localCall struct {
 // callHere submits a request, which takes over the memory. It does not block.
 func (k *Keyspace) callHere(ctx context.Context, kind kind, req proto.Message, size int, memory budget.Reservation) localCall {
 	done := make(chan struct{})
-	r := &request{kind: kind, message: req, caller: callerOf(ctx), size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
+	r := &request{kind: kind, message: req, caller: users.CallerOf(ctx), size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
 		r.memory.Release()
 		close(done)
 	}}
@@ -196,7 +196,7 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	}
 	reply, err := k.service.linkTo(to).call(ctx, deposed, &pb.SequencerCall{
 		Kind: kind, Keyspace: k.name, Birth: k.birth, Request: encoded, TimeoutMs: uint32(min(timeoutOf(ctx).Milliseconds(), math.MaxUint32)),
-		Caller: callerOf(ctx),
+		Caller: users.CallerOf(ctx), Owner: budget.OwnerOf(ctx),
 	})
 	switch {
 	case errors.Is(err, errLinkBroken) && isRenewal(kind): // a second renewal does no harm
@@ -206,7 +206,7 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	case reply.NotSequencer:
 		return nil, errNotSequencer
 	case reply.Code != 0:
-		return nil, status.Error(codes.Code(reply.Code), reply.Message)
+		return nil, budget.FromSequencer(status.New(codes.Code(reply.Code), reply.Message))
 	}
 	_, resp := messagesOf(kind)
 	return resp, proto.Unmarshal(reply.Response, resp)
@@ -225,7 +225,7 @@ func (s remoteSequencer) Follow(ctx context.Context, node base.StoreID, after in
 }
 
 // errLinkBroken means that a call was sent, but its reply will never come.
-var errLinkBroken = rpctypes.ErrGRPCTimeoutDueToConnectionLost
+var errLinkBroken = etcdpb.ErrTimeoutDueToConnectionLost
 
 // links holds the open link to each node.
 type links struct {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"maps"
 	"slices"
 	"time"
@@ -14,8 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
@@ -97,7 +97,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			return served, requests[i:]
 		}
 		if r.deadline != 0 && g.s.now() > r.deadline {
-			r.finish(nil, rpctypes.ErrGRPCDeadlineExceeded)
+			r.finish(nil, etcdpb.ErrDeadlineExceeded)
 			continue
 		}
 		before, reserved := g.mark(), r.memory.Size()
@@ -129,7 +129,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 // checkSize refuses a request whose response could not be forwarded, or whose puts do not fit in one batch.
 func (g *group) checkSize(r *request) error {
 	if r.memory.Size() > maxReplyBytes/2 && proto.Size(r.response) > maxReplyBytes {
-		return status.Errorf(codes.ResourceExhausted, "the response of a write may have at most %d MiB: read the keys in a separate "+
+		return budget.TooLarge("the response of a write may have at most %d MiB: read the keys in a separate "+
 			"request, or delete them without prev_kv", maxReplyBytes>>20)
 	}
 	size := 0
@@ -139,7 +139,7 @@ func (g *group) checkSize(r *request) error {
 		}
 	}
 	if size > batchBytes {
-		return rpctypes.ErrGRPCRequestTooLarge
+		return etcdpb.ErrRequestTooLarge
 	}
 	return nil
 }

@@ -8,18 +8,17 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
@@ -36,6 +35,7 @@ import (
 //
 // Near the quota, the sweep could overtake every attempt. So each further attempt holds the history.
 func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Reservation, f func(*view) (T, error)) (result T, err error) {
+	memory.Owner = budget.OwnerOf(ctx)
 	hold := historyHold{k: k}
 	defer hold.release()
 	defer memory.SetScanning(false)
@@ -69,11 +69,14 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Re
 	return result, err
 }
 
-// withScanOwner returns the context for a client's range reads, which use the keyspace's share of the CPU. The sequencer, the leases
+// withScanOwner returns the context for a client's range reads, which use their owner's share of the CPU. The sequencer, the leases
 // and the sweep read in other contexts, and so never wait for clients.
 func withScanOwner(ctx context.Context, name string) context.Context {
 	if scanqueue.AsksLowPriority(ctx) {
 		ctx = router.WithLowPriority(ctx)
+	}
+	if owner := budget.OwnerOf(ctx); owner != "" {
+		name += "/" + owner
 	}
 	return router.WithScanOwner(ctx, base.KeyspaceRoot+name)
 }
@@ -129,7 +132,8 @@ func (k *Keyspace) rememberCount(r *etcdpb.RangeRequest, resp *etcdpb.RangeRespo
 	if resp.GetMore() && inKeyOrder(r) && r.SortTarget == etcdpb.RangeRequest_KEY && !hasFilters(r) {
 		last := len(resp.Kvs) - 1
 		rest := rows.KeyRange{Key: slices.Clone(resp.Kvs[last].Key), End: r.RangeEnd}
-		k.counts.remember(rows.KeyRange{Key: r.Key, End: r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
+		count := counts.At{Keys: rest, Rev: revisionRead(r, resp), Count: resp.Count - int64(last)}
+		k.pages.Remember(rows.KeyRange{Key: r.Key, End: r.RangeEnd}, count)
 	}
 }
 
@@ -222,6 +226,19 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, ou
 	})
 }
 
+// SmallTxn runs a transaction that returns few keys. Its response is still in a file if it had to sort many keys to find them.
+func (s *Service) SmallTxn(ctx context.Context, name string, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+	var out Output
+	defer out.Release()
+	resp, err := s.Txn(ctx, name, t, &out)
+	if err != nil || out.Spilled == nil {
+		return resp, err
+	}
+	resp = &etcdpb.TxnResponse{}
+	err = out.Spilled.Decode(resp)
+	return resp, toStatus(ctx, err)
+}
+
 // serveTxn is runTxn for a reader, with a complete header.
 func (v *view) serveTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	if err := recheckTxn(t, 0, v.head.Requests); err != nil {
@@ -291,8 +308,8 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 		}
 	})
 	// The compaction has happened, so the error must not be one that says the opposite.
-	if errors.Is(err, rpctypes.ErrGRPCNoLeader) || errors.Is(err, errTooManyRequests) {
-		return nil, rpctypes.ErrGRPCTimeout
+	if errors.Is(err, etcdpb.ErrNoLeader) || errors.Is(err, errTooManyRequests) {
+		return nil, etcdpb.ErrTimeout
 	}
 	return resp, err
 }
@@ -300,7 +317,7 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 // LeaseGrant creates a lease.
 func (s *Service) LeaseGrant(ctx context.Context, name string, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
 	if r.TTL > rows.MaxLeaseTTL {
-		return nil, rpctypes.ErrGRPCLeaseTTLTooLarge
+		return nil, etcdpb.ErrLeaseTTLTooLarge
 	}
 	return sequence[*etcdpb.LeaseGrantResponse](ctx, s, name, pb.SequencerCall_KIND_GRANT, r)
 }
@@ -323,7 +340,7 @@ func (s *Service) LeaseTimeToLive(ctx context.Context, name string, r *etcdpb.Le
 
 // LeaseLeases lists the leases.
 func (s *Service) LeaseLeases(ctx context.Context, name string, r *etcdpb.LeaseLeasesRequest) (*etcdpb.LeaseLeasesResponse, error) {
-	if callerOf(ctx) != nil {
+	if users.CallerOf(ctx) != nil {
 		_, err := with(ctx, s, name, func(k *Keyspace) (struct{}, error) { return struct{}{}, k.permitAllLeases(ctx) })
 		if err != nil {
 			return nil, err
@@ -380,15 +397,15 @@ func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdp
 	if err == nil {
 		err = k.feed.Serve(withScanOwner(ctx, name), h, requests, client)
 	}
-	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
-	err = toStatus(ctx, err)
-	if errors.Is(err, rpctypes.ErrGRPCNoLeader) && !requiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
-		return rpctypes.ErrGRPCTimeout
-	}
-	return err
+	return WatchError(ctx, err)
 }
 
-func requiresLeader(ctx context.Context) bool {
-	values := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)
-	return len(values) > 0 && values[0] == rpctypes.MetadataHasLeader
+// WatchError returns the error with which a stream of watches ends. etcd's client gives up its watches after "no leader" or "too many
+// requests", but resumes them after a timeout.
+func WatchError(ctx context.Context, err error) error {
+	err = toStatus(ctx, err)
+	if errors.Is(err, etcdpb.ErrNoLeader) && !etcdpb.RequiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
+		return etcdpb.ErrTimeout
+	}
+	return err
 }

@@ -5,7 +5,7 @@ import (
 	"context"
 	"slices"
 
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -27,6 +27,7 @@ type scanner struct {
 func (s *scanner) close() { s.memory.Release() }
 
 func (s *scanner) reserve(valueBytes int) error {
+	s.memory.Owner = s.v.memory.Owner
 	if more := scanKeyBytes + valueBytes - int(s.memory.Size()); more > 0 {
 		return s.memory.Take(s.v.k.memory, more)
 	}

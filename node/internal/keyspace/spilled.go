@@ -16,9 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
@@ -92,7 +90,7 @@ func readAnySize[R proto.Message](ctx context.Context, k *Keyspace, key []byte, 
 func (k *Keyspace) spill(ctx context.Context, out *Output, build func(*spiller) (*spill.Message, error)) error {
 	_, err := read(ctx, k, nil, &out.Memory, func(v *view) (*spill.Message, error) {
 		out.Release() // an earlier attempt may have left a file
-		file, err := k.spillSpace().NewFile(budget.Reservation{})
+		file, err := k.spillSpace().Of(v.memory.Owner).NewFile(budget.Reservation{})
 		if err != nil {
 			return nil, err
 		}
@@ -146,7 +144,7 @@ func (s *Service) writeAnySize(ctx context.Context, name string, t *etcdpb.TxnRe
 	}
 	build := func(s *spiller) (*spill.Message, error) {
 		if before < s.v.compacted() || s.v.k.birth != outline.Header.ClusterId {
-			return nil, rpctypes.ErrGRPCCompacted
+			return nil, etcdpb.ErrCompacted
 		}
 		if err := s.v.permit(ctx, t); err != nil { // the outline has read fewer keys
 			return nil, err
@@ -407,7 +405,7 @@ func (p *page) add(ctx context.Context, entries []*rows.Entry) (err error) {
 	return err
 }
 
-func (p *page) write(kvs []*mvccpb.KeyValue) error {
+func (p *page) write(kvs []*etcdpb.KeyValue) error {
 	fields := &etcdpb.RangeResponse{Kvs: kvs}
 	if p.mayEndEarly && p.resp.Size() > 0 && !p.resp.HasRoomFor(fields) {
 		return errPageFull
@@ -420,12 +418,13 @@ func (p *page) addSorted(ctx context.Context, rev int64, writes *replayedWrites)
 	r, k := p.r, p.s.v.k
 	var memory budget.Reservation
 	defer memory.Release()
+	memory.Owner = budget.OwnerOf(ctx)
 	memory.SetScanning(takesTurns(ctx))
 	order := orderOf(r)
 	sorter := &spill.Sorter{
 		Compare: func(a, b *rows.Entry) int { return cmp.Or(order(a, b), bytes.Compare(a.Key, b.Key)) },
 		Values:  r.SortTarget == etcdpb.RangeRequest_VALUE, Keep: keysWithNext(r),
-		MemoryBytes: int(k.memory.Limit() / 8), Create: k.spillSpace().NewScratchFile,
+		MemoryBytes: int(k.memory.Limit() / 8), Create: k.spillSpace().Of(memory.Owner).NewScratchFile,
 		Reserve: func(bytes int) error { return memory.Take(k.memory, bytes) },
 	}
 	defer sorter.Close()

@@ -5,14 +5,13 @@ package budget
 
 import (
 	"errors"
-	"strings"
 	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/budget"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // pool names one of the node's budgets. Watches have their own, so that a client that does not read its events cannot stop writes.
@@ -55,7 +54,8 @@ func (b *Budget) Reserved() int64 { return b.pools[requestPool].Used() + b.pools
 type Account struct {
 	budget    *Budget
 	in        [pools]*budget.Account
-	shortages atomic.Uint64 // its requests that found no memory
+	unnamed   [pools]*budget.Account // the member of each for callers without a name, and for its own work
+	shortages atomic.Uint64          // its requests that found no memory
 }
 
 // NewAccount returns the account of a keyspace.
@@ -63,8 +63,16 @@ func (b *Budget) NewAccount() *Account {
 	a := &Account{budget: b}
 	for i, p := range b.pools {
 		a.in[i] = p.NewAccount()
+		a.unnamed[i] = a.in[i].Member("")
 	}
 	return a
+}
+
+func (a *Account) reservation(in pool, owner string) budget.Reservation {
+	if owner == "" {
+		return a.unnamed[in].Reservation()
+	}
+	return a.in[in].Member(owner).Reservation()
 }
 
 // Limit returns the size of the whole budget for requests.
@@ -87,7 +95,9 @@ type Reservation struct {
 	pool       pool
 	scanning   bool
 
-	// Spillable says that the owner can use a temporary file instead. Take then fails with ErrSpill above a quarter of the budget,
+	// Owner is whose share of the keyspace it uses; see OwnerOf. It must be set before the reservation first grows.
+	Owner string
+	// Spillable says that the holder can use a temporary file instead. Take then fails with ErrSpill above a quarter of the budget,
 	// because a larger request would have to wait until the node is nearly idle.
 	Spillable bool
 }
@@ -107,7 +117,7 @@ func (r *Reservation) Size() int64 { return r.held.Size() }
 // bind gives the reservation its account, unless it has one.
 func (r *Reservation) bind(a *Account) {
 	if r.account == nil && a != nil {
-		r.account, r.held, r.scan = a, a.in[r.pool].Reservation(), a.in[scanPool].Reservation()
+		r.account, r.held, r.scan = a, a.reservation(r.pool, r.Owner), a.reservation(scanPool, r.Owner)
 	}
 }
 
@@ -139,10 +149,10 @@ func (r *Reservation) Take(a *Account, bytes int) error {
 	case r.Spillable && after > limit/4:
 		return ErrSpill
 	case after > most && r.pool == filePool:
-		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d GiB of temporary files: read the keys in "+
+		return TooLarge("the request needs more than %d GiB of temporary files: read the keys in "+
 			"smaller parts", most>>30)
 	case after > most:
-		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d MiB of memory at this node: read or delete the "+
+		return TooLarge("the request needs more than %d MiB of memory at this node: read or delete the "+
 			"keys in smaller parts, or give the node more memory", most>>20)
 	}
 	if r.held.Resize(after) && (!r.scanning || r.scan.Resize(after)) {
@@ -153,14 +163,36 @@ func (r *Reservation) Take(a *Account, bytes int) error {
 		a.budget.shortages.Add(1)
 	}
 	a.shortages.Add(1)
-	return rpctypes.ErrGRPCRequestTooManyRequests
+	return etcdpb.ErrTooManyRequests
 }
 
-// NeverFits reports whether a request was refused for its size, and not because the node is busy or the keyspace is full. It relies
-// on the status alone, because the error may come from another node.
+// tooLargeError refuses a request for its size, and not because the node is busy or the keyspace is full.
+type tooLargeError struct{ status *status.Status }
+
+func (e tooLargeError) Error() string { return e.status.Err().Error() }
+
+// GRPCStatus returns the status that the client receives.
+func (e tooLargeError) GRPCStatus() *status.Status { return e.status }
+
+// TooLarge returns an error for which NeverFits is true.
+func TooLarge(format string, args ...any) error {
+	return tooLargeError{status.Newf(codes.ResourceExhausted, format, args...)}
+}
+
+// NeverFits reports whether a request was refused for its size.
 func NeverFits(err error) bool {
-	s := status.Convert(err)
-	return s.Code() == codes.ResourceExhausted && !strings.HasPrefix(s.Message(), "etcdserver:")
+	_, is := errors.AsType[tooLargeError](err)
+	return is
+}
+
+// FromSequencer returns the error for the status of a forwarded request. A sequencer of any release reports a passing shortage with one
+// of two errors that the protocol fixes, so every other error with their code is about the request.
+func FromSequencer(s *status.Status) error {
+	err := s.Err()
+	if s.Code() != codes.ResourceExhausted || errors.Is(err, etcdpb.ErrTooManyRequests) || errors.Is(err, etcdpb.ErrNoSpace) {
+		return err
+	}
+	return tooLargeError{s}
 }
 
 // Release frees the memory.

@@ -1,10 +1,13 @@
 package budget
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	"google.golang.org/grpc/status"
+
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
@@ -29,7 +32,7 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 		for {
 			var r Reservation
 			if err := r.Take(a, piece); err != nil {
-				if r.Release(); err != rpctypes.ErrGRPCRequestTooManyRequests {
+				if r.Release(); err != etcdpb.ErrTooManyRequests {
 					t.Fatalf("a small request is refused with %v", err)
 				}
 				return held
@@ -54,5 +57,30 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 	}
 	if b.Reserved() != 0 {
 		t.Errorf("%d bytes are still reserved", b.Reserved())
+	}
+}
+
+func TestWhetherARequestNeverFitsDoesNotDependOnItsWording(t *testing.T) {
+	for err, want := range map[error]bool{
+		TooLarge("etcdserver: reworded"): true, etcdpb.ErrTooManyRequests: false, etcdpb.ErrNoSpace: false, etcdpb.ErrTimeout: false,
+	} {
+		if here, forwarded := NeverFits(err), NeverFits(FromSequencer(status.Convert(err))); here != want || forwarded != want {
+			t.Errorf("%v never fits: %t, and %t from another node", err, here, forwarded)
+		}
+	}
+}
+
+func TestATenantLeavesMemoryForOtherTenantsAndKeyspaces(t *testing.T) {
+	b := New(64<<20, 64<<20)
+	fill := func(a *Account, owner string) (mib int) {
+		for r := (Reservation{Owner: owner}); r.Take(a, 1<<20) == nil; {
+			mib++
+		}
+		return mib
+	}
+	shared := b.NewAccount()
+	got := []int{fill(shared, "a"), fill(shared, "b"), fill(shared, "c"), fill(shared, "d"), fill(shared, "e"), fill(b.NewAccount(), "a")}
+	if want := []int{48, 6, 1, 1, 0, 6}; !slices.Equal(got, want) {
+		t.Errorf("five tenants and another keyspace get %v MiB, want %v", got, want)
 	}
 }

@@ -6,13 +6,12 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/etcd/api/authpb"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
-func TestARepairOfTheUsersNeverOpensTheKeyspace(t *testing.T) {
+func TestARepairOfTheUsersNeverOpensTheKeyspaceSilently(t *testing.T) {
 	run(t, func(t *testing.T, f fixture) {
 		change := func(requests ...users.Request) []wire.Row {
 			for _, req := range requests {
@@ -22,7 +21,7 @@ func TestARepairOfTheUsersNeverOpensTheKeyspace(t *testing.T) {
 			return f.Rows(base.KeyspacePrefix(testKeyspace))
 		}
 		f.Put("k", "v", 0)
-		before := change(&etcdpb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}},
+		before := change(&etcdpb.AuthUserAddRequest{Name: "root", Options: &etcdpb.UserAddOptions{NoPassword: true}},
 			&etcdpb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
 		after := change(&etcdpb.AuthEnableRequest{})
 		garbage := []wire.Row{{Key: inTables(after, "u")[0].Key, Value: []byte{0x80}}}
@@ -50,6 +49,12 @@ func TestARepairOfTheUsersNeverOpensTheKeyspace(t *testing.T) {
 			if report := f.check(name); !table.Stored().Enabled || len(table.UserNames()) != c.kept || report.ProblemCount > 0 {
 				t.Errorf("%s: after the repair: %v, %v", name, table.Summary(), report.Problems)
 			}
+		}
+		f.putRows(renamed(inTables(after, "cvxy"), "no-trace")...)
+		resp, err := f.activate("no-trace", true)
+		f.Must(err)
+		if len(resp.Notes) != 1 || !strings.Contains(resp.Notes[0], "without authentication") {
+			t.Errorf("a repair without the head and the users says %q", resp.Notes)
 		}
 	})
 }

@@ -11,18 +11,18 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // A token is tokenPrefix and then, in base64:
 //
 //	HMAC-SHA256 | u64 expiry in Unix seconds | user name
 //
-// Nodes store no tokens. The HMAC also covers the keyspace and the version of the user's password, so a token is worthless in a copy
+// Nodes need not store tokens. The HMAC also covers the keyspace and the version of the user's password, so a token is worthless in a copy
 // of the keyspace, and after the password has changed or the user was deleted. It says nothing about permissions.
 
 const (
-	// TokenTTL is how long a token is valid.
+	// TokenTTL is how long a token is valid after the login, and at a node after its last use there.
 	TokenTTL = time.Hour
 
 	// tokenPrefix tells these tokens from those of principals, which are JWTs.
@@ -35,7 +35,7 @@ const (
 
 // ErrDisabled denies a caller that only a user could admit, because authentication is not enabled. A client cannot tell it from
 // other denials.
-var ErrDisabled = status.Convert(rpctypes.ErrGRPCPermissionDenied).Err()
+var ErrDisabled = status.Convert(etcdpb.ErrPermissionDenied).Err()
 
 // Scope identifies a keyspace from one activation to the next.
 type Scope struct {
@@ -107,24 +107,41 @@ func WhileDisabled(c *pb.KeyspaceCaller) error {
 // Identify returns the user that a caller is. As in etcd, a token takes precedence over a certificate. The user is nil if
 // authentication is not enabled and the caller needs none.
 func (t *Table) Identify(in Scope, c *pb.KeyspaceCaller) (*User, error) {
-	switch {
-	case !t.stored.Enabled:
+	if !t.stored.Enabled {
 		return nil, WhileDisabled(c)
+	}
+	return t.userOf(in, c)
+}
+
+// Permit returns an error unless a caller may make a request. Whoever could disable authentication may enable it again.
+func (t *Table) Permit(in Scope, c *pb.KeyspaceCaller, req Request) error {
+	u, err := t.Identify(in, c)
+	if _, enables := req.(*etcdpb.AuthEnableRequest); enables && err == ErrDisabled && t.stored.WasEnabled {
+		u, err = t.userOf(in, c)
+	}
+	if err != nil {
+		return err
+	}
+	return u.Check(req)
+}
+
+func (t *Table) userOf(in Scope, c *pb.KeyspaceCaller) (*User, error) {
+	switch {
 	case c.BadToken:
-		return nil, rpctypes.ErrGRPCInvalidAuthToken
+		return nil, etcdpb.ErrInvalidAuthToken
 	case c.Token != "":
 		parsed, _ := parseToken(c.Token) // no user has the empty name
 		u := t.users[string(parsed.user)]
 		if u == nil || !hmac.Equal(parsed.mac, t.mac(in, u, parsed.expiry)) {
-			return nil, rpctypes.ErrGRPCInvalidAuthToken
+			return nil, etcdpb.ErrInvalidAuthToken
 		}
 		return u, nil
 	case c.CertificateName == "":
-		return nil, rpctypes.ErrGRPCUserEmpty
+		return nil, etcdpb.ErrUserEmpty
 	}
 	u := t.users[c.CertificateName]
 	if u == nil {
-		return nil, rpctypes.ErrGRPCPermissionDenied
+		return nil, etcdpb.ErrPermissionDenied
 	}
 	return u, nil
 }

@@ -1,7 +1,7 @@
 package watch
 
 import (
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
@@ -20,7 +20,7 @@ type spilledEvents struct {
 // spillEvents is nextEvents for events of any size. It returns nil if there are none. Otherwise the caller must call sendSpilled.
 func (s *watchStream) spillEvents(w *watcher, upTo int64, memory *budget.Reservation) (_ *spilledEvents, through int64, err error) {
 	f := s.feed
-	file, err := f.cfg.Spill.NewFile(budget.ForWatch())
+	file, err := f.cfg.Spill.Of(s.owner).NewFile(budget.ForWatch())
 	if err != nil {
 		return nil, 0, err
 	}

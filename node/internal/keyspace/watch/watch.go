@@ -15,10 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
-	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
-	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
-	"github.com/shardd/shardd/internal/quota"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
@@ -42,7 +39,8 @@ const (
 var errSilent = errors.New("the head cannot be read")
 
 var errTooManyWatchers = status.Error(codes.ResourceExhausted,
-	"the keyspace has all the watches that this node allows: close some, connect to other nodes too, or give the node more memory")
+	"the keyspace has all the watches that this node allows for this caller: close some, connect to other nodes too, or give the node "+
+		"more memory")
 
 // watcher is one watch. It is only a range and the next revision. A watcher that is due reads its events from the feed, or from
 // the change rows if it is far behind, so no events ever queue up for a slow client.
@@ -94,6 +92,7 @@ type Client interface {
 // watchStream serves the watchers of one stream on one goroutine.
 type watchStream struct {
 	feed   *Feed
+	owner  string // see budget.OwnerOf
 	client Client
 	ctx    context.Context
 	end    context.CancelCauseFunc
@@ -110,10 +109,11 @@ type watchStream struct {
 
 // Serve serves a stream until it fails or ctx ends. h is the present head. The watches go on after requests is closed.
 func (f *Feed) Serve(ctx context.Context, h *rows.Head, requests <-chan *etcdpb.WatchRequest, client Client) error {
-	if !f.takeWatcher() {
+	owner := budget.OwnerOf(ctx)
+	if !f.takeWatcher(owner) {
 		return errTooManyWatchers
 	}
-	s := &watchStream{feed: f, client: client, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
+	s := &watchStream{feed: f, owner: owner, client: client, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
 	s.ctx, s.end = context.WithCancelCause(ctx)
 	f.addStream(s, h)
 	defer s.close()
@@ -133,20 +133,20 @@ func NewLimit(most int) *Limit { return &Limit{most: most} }
 func (l *Limit) Count() int64 { return l.used.Load() }
 
 // WatcherCount returns the number of the keyspace's watchers and streams.
-func (f *Feed) WatcherCount() int64 { return f.watchers.Load() }
+func (f *Feed) WatcherCount() int64 { return f.watchers.Held() }
 
-// takeWatcher counts a watcher or a stream, unless the keyspace has its share of the node's limit.
-func (f *Feed) takeWatcher() bool {
-	held, all := f.watchers.Add(1)-1, f.cfg.Watchers.used.Add(1)-1
-	if free := f.cfg.Watchers.most - int(all); free > 0 && quota.WithinShare(int(held), free) {
-		return true
+// takeWatcher counts a watcher or a stream, unless the owner or the keyspace has its share of the node's limit.
+func (f *Feed) takeWatcher(owner string) bool {
+	free := int64(f.cfg.Watchers.most) - f.cfg.Watchers.used.Add(1)
+	taken := f.watchers.Take(owner, free)
+	if !taken {
+		f.cfg.Watchers.used.Add(-1)
 	}
-	f.releaseWatcher()
-	return false
+	return taken
 }
 
-func (f *Feed) releaseWatcher() {
-	f.watchers.Add(-1)
+func (f *Feed) releaseWatcher(owner string) {
+	f.watchers.Release(owner)
 	f.cfg.Watchers.used.Add(-1)
 }
 
@@ -156,7 +156,7 @@ func (s *watchStream) close() {
 		s.remove(w)
 	}
 	s.feed.removeStream(s)
-	s.feed.releaseWatcher()
+	s.feed.releaseWatcher(s.owner)
 }
 
 func (s *watchStream) run(requests <-chan *etcdpb.WatchRequest) error {
@@ -179,7 +179,7 @@ func (s *watchStream) run(requests <-chan *etcdpb.WatchRequest) error {
 		}
 	}
 	if err = cmp.Or(context.Cause(s.ctx), err); err == errSilent {
-		return rpctypes.ErrGRPCNoLeader
+		return etcdpb.ErrNoLeader
 	}
 	return err
 }
@@ -232,14 +232,14 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 	resp := &etcdpb.WatchResponse{Header: s.feed.cfg.Header(h.Revision, h.Term), WatchId: noWatch, Created: true}
 	switch {
 	case r.StartRevision < 0:
-		resp.CancelReason = rpctypes.ErrCompacted.Error()
+		resp.CancelReason = etcdpb.Text(etcdpb.ErrCompacted)
 	case denial != "":
 		resp.CancelReason = denial
 	case !w.keys.Single() && !w.keys.ToEnd() && bytes.Compare(w.keys.Key, w.keys.End) >= 0:
 		resp.CancelReason = "mvcc: watcher range is empty"
 	case r.WatchId != 0 && s.watchers[r.WatchId] != nil:
 		resp.CancelReason = "mvcc: duplicate watch ID provided on the WatchStream"
-	case !s.feed.takeWatcher():
+	case !s.feed.takeWatcher(s.owner):
 		resp.CancelReason = status.Convert(errTooManyWatchers).Message()
 	}
 	if resp.Canceled = resp.CancelReason != ""; resp.Canceled {
@@ -283,7 +283,7 @@ func (s *watchStream) remove(w *watcher) {
 	w.canceled = true
 	delete(s.watchers, w.id)
 	s.feed.removeWatcher(w)
-	s.feed.releaseWatcher()
+	s.feed.releaseWatcher(s.owner)
 }
 
 // cancel ends a watcher, and tells the client with resp.
@@ -334,6 +334,7 @@ func (s *watchStream) deliver() error {
 // advance sends a watcher that is due its next events up to a revision, and returns the revision that it has reached.
 func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error) {
 	memory := budget.ForWatch()
+	memory.Owner = s.owner
 	defer memory.Release()
 	if w.next > upTo {
 		return upTo, nil
@@ -356,7 +357,7 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 	switch compacted, isCompacted := errors.AsType[errCompacted](err); {
 	case isCompacted:
 		return upTo, s.cancel(w, &etcdpb.WatchResponse{CompactRevision: compacted.compacted})
-	case err == rpctypes.ErrGRPCRequestTooManyRequests:
+	case err == etcdpb.ErrTooManyRequests:
 		memory.Release()
 		ctxutil.Sleep(s.ctx, memoryRetry)
 		return w.next - 1, nil
@@ -373,7 +374,7 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 }
 
 // nextEvents returns the next events of a watcher up to a revision, and the last revision that they cover.
-func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservation) (events []*mvccpb.Event, through int64, err error) {
+func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservation) (events []*etcdpb.Event, through int64, err error) {
 	changes, _, ok := s.feed.recentFrom(w.next)
 	load := s.feed.cfg.Versions.LoadValues
 	if ok {
@@ -390,13 +391,13 @@ func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservat
 
 // events turns changes into events. The previous value of an event is the one before its revision, and load reads it.
 func (s *watchStream) events(w *watcher, changes []*rows.Change, load func(context.Context, []*rows.Entry) error,
-	memory *budget.Reservation) (events []*mvccpb.Event, err error) {
-	events = make([]*mvccpb.Event, len(changes))
+	memory *budget.Reservation) (events []*etcdpb.Event, err error) {
+	events = make([]*etcdpb.Event, len(changes))
 	var previous []*rows.Entry
-	var owners []*mvccpb.Event
+	var owners []*etcdpb.Event
 	for i, c := range changes {
-		if events[i] = (&mvccpb.Event{Kv: c.KeyValue()}); !c.Live() {
-			events[i].Type = mvccpb.Event_DELETE
+		if events[i] = (&etcdpb.Event{Kv: c.KeyValue()}); !c.Live() {
+			events[i].Type = etcdpb.Event_DELETE
 		}
 		if !w.prevKV || c.PrevAt.Rev == 0 || c.Live() && c.Create == c.At.Rev || c.At.Rev <= w.compacted {
 			continue
@@ -438,7 +439,7 @@ func (s *watchStream) eventsHeader(w *watcher, through int64) *etcdpb.ResponseHe
 }
 
 // sendEvents sends events in one response, or in fragments if the watcher allows them. Unless last is set, further fragments follow.
-func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Event, last bool) error {
+func (s *watchStream) sendEvents(w *watcher, through int64, events []*etcdpb.Event, last bool) error {
 	header := s.eventsHeader(w, through)
 	for len(events) > 0 {
 		n := len(events)
