@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -19,6 +18,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 type backupClient = sharddv1.BackupServiceClient
@@ -229,7 +229,7 @@ func restoreError(req *sharddv1.RestoreRequest, endpoints []string, s *status.St
 	switch e.Code {
 	case codes.AlreadyExists:
 		switch {
-		case strings.Contains(s.Message(), "--replace-keyspaces"): // a keyspace exists, and the node has named the remedy
+		case rpc.CauseOf(s.Err()) != "": // the node has named the remedy
 			e.Remedy = ""
 		case req.OnlyKeyspaces:
 			e.Remedy = "restore the keyspace under another name (--to-keyspace)"

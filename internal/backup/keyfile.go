@@ -146,3 +146,9 @@ func whyNoKey(line string) string {
 	}
 	return "has a character that is not a hex digit"
 }
+
+// IsAboutKeys reports whether the key file cannot be read, or lacks a key.
+func IsAboutKeys(err error) bool {
+	_, unreadable := errors.AsType[keyFileError](err)
+	return unreadable || errors.Is(err, ErrKey)
+}

@@ -100,7 +100,7 @@ var only = []struct {
 	{"go.etcd.io/etcd/raft/v3/quorum", []string{"shard"}, "shard drives raft"},
 	{"go.etcd.io/etcd/raft/v3/tracker", []string{"shard"}, "shard drives raft"},
 	{"google.golang.org/grpc", []string{"api/...", "transport", "snapshotter", "node/...", "client", "client/admin", "client/clienttest",
-		"embed", "internal/etcd/...", "internal/rpc", "internal/scanqueue", "internal/tracing/otlp", "e2e/history", "e2e/workload"},
+		"embed", "internal/etcd/...", "internal/longjob", "internal/rpc", "internal/scanqueue", "internal/tracing/otlp", "e2e/history", "e2e/workload"},
 		"everything else goes through these"},
 	{module + "/internal/etcd/api",
 		[]string{"internal/etcd/...", "node/internal/keyspace/...", "node/internal/etcdapi", "node/internal/decoding",

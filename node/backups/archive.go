@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -101,7 +102,7 @@ func (a *archiver) step(ctx context.Context) time.Duration {
 		return interval
 	}
 	if state.Error == "" {
-		a.s.cfg.Logger.Info("the archive has no new restore point; will retry", "err", textOf(err))
+		a.s.cfg.Logger.Info("the archive has no new restore point; will retry", "err", longjob.Text(err))
 	}
 	_ = a.s.update(ctx, func(c catalog) error { // the next round tries again
 		if c.Archive.GetTimeline() == state.Timeline && !errors.Is(err, errOtherRound) {

@@ -21,12 +21,9 @@ package backups
 import (
 	"cmp"
 	"context"
-	"errors"
-	"io/fs"
 	"log/slog"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -43,6 +40,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
@@ -202,88 +200,14 @@ func (s *Service) nowMS() uint64 { return unixMS(s.cfg.Clock.Wall()) }
 func unixMS(t time.Time) uint64  { return uint64(t.UnixMilli()) }
 func timeOf(ms uint64) time.Time { return time.UnixMilli(int64(ms)).UTC() }
 
-func (s *Service) peer(node base.StoreID) (pb.BackupPeerServiceClient, error) {
-	cc, err := s.cfg.Dial(node)
-	if err != nil {
-		return nil, status.Error(codes.Unavailable, err.Error())
-	}
-	return pb.NewBackupPeerServiceClient(cc), nil
-}
+type peerClient = pb.BackupPeerServiceClient
 
-// statusOf gives an error of the storage its code.
-func statusOf(err error) error {
-	if _, ok := status.FromError(err); ok {
-		return err
-	}
-	code := status.FromContextError(err).Code()
-	switch {
-	case errors.Is(err, backup.ErrLocation), errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.EROFS):
-		code = codes.InvalidArgument
-	case errors.Is(err, syscall.ENOSPC): // to wait would keep the disk full, and it may be a store's too
-		code = codes.FailedPrecondition
-	case errors.Is(err, backup.ErrDamaged):
-		code = codes.DataLoss
-	case errors.Is(err, fs.ErrNotExist):
-		code = codes.NotFound
-	}
-	return status.Error(code, err.Error())
-}
-
-// jobStatusOf is statusOf for a job that has begun. Its keys have worked before, so it waits for them to work again.
-func jobStatusOf(err error) error {
-	if errors.Is(err, backup.ErrAuthentication) {
-		return status.Error(codes.Unknown, err.Error())
-	}
-	return statusOf(err)
+func (s *Service) peers() longjob.Peers[peerClient] {
+	return longjob.Peers[peerClient]{Self: s.cfg.Node, Dial: s.cfg.Dial, NewClient: pb.NewBackupPeerServiceClient}
 }
 
 // isFinal reports whether trying again is of no use.
 func isFinal(err error) bool {
-	code := status.Code(statusOf(err))
+	code := status.Code(longjob.Status(err))
 	return code == codes.InvalidArgument || code == codes.FailedPrecondition
-}
-
-func textOf(err error) string { return status.Convert(err).Message() }
-
-// atNode returns the status of an error, with the node that has met it.
-func atNode(node base.StoreID, err error) error {
-	return status.Errorf(status.Code(statusOf(err)), "%s: %s", node, textOf(err))
-}
-
-// every calls f at an interval until stop is called, which waits for f.
-func every(ctx context.Context, interval time.Duration, f func(context.Context)) (stop func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		for ctxutil.Sleep(ctx, interval) {
-			f(ctx)
-		}
-	}()
-	return func() {
-		cancel()
-		<-done
-	}
-}
-
-// receive passes the responses of a stream to take, until that is done. It gives up a node that is silent for too long.
-func receive[R any](ctx context.Context, limit time.Duration, open func(context.Context) (grpc.ServerStreamingClient[R], error),
-	take func(*R) (done bool, _ error)) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	silence := time.AfterFunc(limit, func() { cancel(status.Errorf(codes.Unavailable, "no response for %s", limit)) })
-	defer silence.Stop()
-	stream, err := open(ctx)
-	for err == nil {
-		var resp *R
-		if resp, err = stream.Recv(); err != nil {
-			break
-		}
-		silence.Reset(limit)
-		var done bool
-		if done, err = take(resp); done {
-			return err
-		}
-	}
-	return cmp.Or(context.Cause(ctx), err)
 }

@@ -15,6 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 )
@@ -48,7 +49,7 @@ func stateName(s pb.BackupState) string {
 
 // errorText returns an error as the catalog keeps it.
 func errorText(err error) string {
-	text := textOf(err)
+	text := longjob.Text(err)
 	return strings.ToValidUTF8(text[:min(len(text), maxErrorText)], "?")
 }
 

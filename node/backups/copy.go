@@ -10,13 +10,13 @@ import (
 	"sort"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/longjob"
 )
 
 const (
@@ -51,12 +51,12 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 		}
 		c.loaded = true
 	}
-	st := backup.WithKey(location, c.progress().KeyId)
+	st := backup.WithKey(location, c.Snapshot().KeyId)
 	plan, err := c.view(ctx)
 	if err != nil {
 		return err
 	}
-	defer every(ctx, renewEvery, func(ctx context.Context) {
+	defer longjob.Every(ctx, renewEvery, func(ctx context.Context) {
 		_, _ = c.s.cfg.Views.RenewView(ctx, &pb.RenewViewRequest{ViewId: plan.ViewId}) // who needs a lost copy will say so
 	})()
 	if err := c.dispatch(ctx, st, c.tasks(ctx, plan)); err != nil {
@@ -100,7 +100,7 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 			return nil
 		}
 		if err == nil {
-			c.note(func(p *pb.BackupProgress) { p.Base = m.ID })
+			c.Update(func(p *pb.BackupProgress) { p.Base = m.ID })
 		}
 	}
 	switch {
@@ -117,7 +117,7 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 
 // view returns the job's view if each shard still has a copy, and otherwise takes a new one.
 func (c *copier) view(ctx context.Context) (*pb.ViewPlan, error) {
-	views, p := c.s.cfg.Views, c.progress()
+	views, p := c.s.cfg.Views, c.Snapshot()
 	if p.ViewId != "" {
 		_, err := views.RenewView(ctx, &pb.RenewViewRequest{ViewId: p.ViewId})
 		if err == nil {
@@ -125,13 +125,13 @@ func (c *copier) view(ctx context.Context) (*pb.ViewPlan, error) {
 		}
 		if p.Views >= maxViews {
 			return nil, invalid("the backup lost its view %d times; raise the rate or view-disk-limit. Last cause: %s",
-				p.Views, textOf(err))
+				p.Views, longjob.Text(err))
 		}
 		// A coordinator that is cut off or replaced must not close what its successor reads.
 		if _, err := c.report(ctx); err != nil {
 			return nil, err
 		}
-		c.log.Warn("backup lost its view and continues with a newer one", "err", textOf(err))
+		c.log.Warn("backup lost its view and continues with a newer one", "err", longjob.Text(err))
 		c.closeView(ctx)
 	}
 	opened, err := c.openTracked(ctx, &pb.OpenViewRequest{
@@ -140,7 +140,7 @@ func (c *copier) view(ctx context.Context) (*pb.ViewPlan, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.note(func(p *pb.BackupProgress) {
+	c.Update(func(p *pb.BackupProgress) {
 		p.ViewId, p.Views, p.MomentMs, p.Shards, p.ShardsDone = opened.ViewId, p.Views+1, c.s.nowMS(), opened.Shards, 0
 	})
 	if _, err := c.report(ctx); err != nil {
@@ -189,14 +189,14 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 			c.accept(ctx, st, r.task, r.written)
 			continue
 		}
-		todo, failure = append(todo, r.task), atNode(base.StoreID(r.node), r.err)
+		todo, failure = append(todo, r.task), longjob.AtNode(base.StoreID(r.node), r.err)
 		if failures[r.node]++; status.Code(failure) != codes.Unknown { // the node or its copy is gone
 			failures[r.node] = storageTries
 		}
 		if isFinal(failure) {
 			cancel(failure)
 		} else if ctx.Err() == nil && failures[r.node] == storageTries {
-			c.log.Warn("a node could not back up a shard", "shard", base.ShardID(r.shard.ID).String(), "err", textOf(failure))
+			c.log.Warn("a node could not back up a shard", "shard", base.ShardID(r.shard.ID).String(), "err", longjob.Text(failure))
 		}
 	}
 	if len(todo) == 0 {
@@ -215,12 +215,12 @@ func (c *copier) accept(ctx context.Context, st backup.Storage, t *task, sh back
 		}
 		c.nextCheckpoint = began + max(checkpointEvery, 20*(c.s.cfg.Clock.Boot()-began)) // a large one must not take all the time
 	}
-	c.note(func(p *pb.BackupProgress) { count(p, sh, t.members, len(t.unchanged)) })
+	c.Update(func(p *pb.BackupProgress) { count(p, sh, t.members, len(t.unchanged)) })
 	c.tried(nil)
 }
 
 func (c *copier) manifest() *backup.Manifest {
-	p := c.progress()
+	p := c.Snapshot()
 	return &backup.Manifest{
 		ID: c.claimed.Id, Cluster: c.s.cfg.Cluster.String(), Schedule: c.claimed.Schedule, Base: p.Base, Moment: timeOf(p.MomentMs),
 		Span: spanOf(c.claimed.Spec), Shards: c.known,
@@ -230,12 +230,12 @@ func (c *copier) manifest() *backup.Manifest {
 // writeAt has a node write a shard.
 func (c *copier) writeAt(ctx context.Context, node base.StoreID, t *task) (written backup.Shard, err error) {
 	req := &pb.BackUpShardRequest{Url: c.claimed.Spec.Url, Id: c.claimed.Id, Rate: c.claimed.Spec.Rate, BaseViewId: t.since}
-	req.Joined, req.UnchangedShardIds, req.KeyId = t.members > 1, t.unchanged, c.progress().KeyId
+	req.Joined, req.UnchangedShardIds, req.KeyId = t.members > 1, t.unchanged, c.Snapshot().KeyId
 	if req.ShardJson, err = json.Marshal(t.shard); err != nil {
 		return written, err
 	}
 	take := func(resp *pb.BackUpShardResponse) error {
-		c.note(func(p *pb.BackupProgress) {
+		c.Update(func(p *pb.BackupProgress) {
 			p.ReadBytes += resp.ReadBytes
 			p.WrittenBytes += resp.WrittenBytes
 		})
@@ -244,22 +244,6 @@ func (c *copier) writeAt(ctx context.Context, node base.StoreID, t *task) (writt
 		}
 		return json.Unmarshal(resp.ShardJson, &written)
 	}
-	if node == c.s.cfg.Node {
-		err = c.s.backUpShard(ctx, req, take)
-	} else {
-		err = c.s.backUpShardAt(ctx, node, req, take)
-	}
+	err = longjob.BindStream(c.s.peers(), silenceLimit, c.s.backUpShard, peerClient.BackUpShard)(ctx, node, req, take)
 	return written, err
-}
-
-// backUpShardAt is backUpShard at another node.
-func (s *Service) backUpShardAt(ctx context.Context, node base.StoreID, req *pb.BackUpShardRequest, take func(*pb.BackUpShardResponse) error) error {
-	peer, err := s.peer(node)
-	if err != nil {
-		return err
-	}
-	open := func(ctx context.Context) (grpc.ServerStreamingClient[pb.BackUpShardResponse], error) {
-		return peer.BackUpShard(ctx, req)
-	}
-	return receive(ctx, silenceLimit, open, func(resp *pb.BackUpShardResponse) (bool, error) { return len(resp.ShardJson) > 0, take(resp) })
 }

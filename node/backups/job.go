@@ -7,14 +7,13 @@ import (
 	"io/fs"
 	"log/slog"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -29,7 +28,7 @@ const (
 	reportEvery = time.Second
 	// A step is given up after maxTries failures without a shard done in between. The pauses add up to about ten minutes.
 	maxTries   = 28
-	firstPause = 100 * time.Millisecond
+	firstPause = 200 * time.Millisecond
 	lastPause  = 30 * time.Second
 )
 
@@ -41,40 +40,25 @@ type job struct {
 	claimed *pb.BackupJob // not changed
 	log     *slog.Logger
 
-	mu struct {
-		sync.Mutex
-		progress *pb.BackupProgress
-		trouble  string
-		tries    int
-	}
+	*longjob.Progress[*pb.BackupProgress]
+	// These are guarded by Progress.
+	trouble string
+	tries   int
 }
 
 func newJob(s *Service, claimed *pb.BackupJob) *job {
-	j := &job{s: s, claimed: claimed, log: s.cfg.Logger.With("job", claimed.Id)}
-	j.mu.progress = proto.CloneOf(claimed.Progress)
-	return j
-}
-
-func (j *job) progress() *pb.BackupProgress {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return proto.CloneOf(j.mu.progress)
-}
-
-func (j *job) note(f func(*pb.BackupProgress)) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	f(j.mu.progress)
+	return &job{s: s, claimed: claimed, log: s.cfg.Logger.With("job", claimed.Id), Progress: longjob.NewProgress(proto.CloneOf(claimed.Progress))}
 }
 
 // tried notes a failure, or with nil that the job has come further. It returns the number of failures in a row.
-func (j *job) tried(err error) int {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if j.mu.trouble, j.mu.tries = errorText(err), j.mu.tries+1; err == nil {
-		j.mu.tries = 0
-	}
-	return j.mu.tries
+func (j *job) tried(err error) (tries int) {
+	j.Update(func(*pb.BackupProgress) {
+		if err != nil {
+			tries = j.tries + 1
+		}
+		j.trouble, j.tries = errorText(err), tries
+	})
+	return tries
 }
 
 // record writes the progress and what change does to the catalog, if the job is still this run's.
@@ -84,11 +68,12 @@ func (j *job) record(ctx context.Context, change func(catalog, *pb.BackupJob)) e
 		if r.GetRuns() != j.claimed.Runs || hasEnded(r) {
 			return errReplaced
 		}
-		j.mu.Lock()
-		if r.Progress = proto.CloneOf(j.mu.progress); r.State != failing {
-			r.Error = j.mu.trouble
-		}
-		j.mu.Unlock()
+		j.Update(func(p *pb.BackupProgress) {
+			r.Progress = proto.CloneOf(p)
+			if r.State != failing {
+				r.Error = j.trouble
+			}
+		})
 		change(c, r)
 		return nil
 	})
@@ -107,7 +92,7 @@ func (j *job) run(ctx context.Context) error {
 	defer resign()
 	copying, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer every(ctx, reportEvery, func(ctx context.Context) {
+	defer longjob.Every(ctx, reportEvery, func(ctx context.Context) {
 		if state, err := j.report(ctx); errors.Is(err, errReplaced) || !j.s.cfg.Leads() {
 			resign()
 		} else if state == cancelling {
@@ -135,7 +120,7 @@ func (j *job) run(ctx context.Context) error {
 		return j.end(ctx, failed, errors.New(r.Error))
 	}
 	if j.claimed.Deletes == "" {
-		j.trackAt(ctx, j.s.nodes(), &pb.TrackWritesRequest{KeepViews: []string{j.progress().ViewId}})
+		j.trackAt(ctx, j.s.nodes(), &pb.TrackWritesRequest{KeepViews: []string{j.Snapshot().ViewId}})
 	}
 	return j.end(ctx, done, nil)
 }
@@ -159,27 +144,23 @@ func (j *job) advance(ctx context.Context, failure error) (now *pb.BackupJob, er
 
 // withStorage runs f on the job's location, and returns a status.
 func (j *job) withStorage(f func(backup.Storage) error) error {
-	return jobStatusOf(withStorage(j.claimed.Spec.Url, j.s.cfg.Access, f))
+	return longjob.RunningStatus(withStorage(j.claimed.Spec.Url, j.s.cfg.Access, f))
 }
 
 // retry opens the location again for each try of a step.
 func (j *job) retry(ctx context.Context, step func(context.Context, backup.Storage) error) error {
-	for {
-		err := j.withStorage(func(st backup.Storage) error { return step(ctx, st) })
-		if err == nil || isFinal(err) || ctx.Err() != nil {
-			j.tried(nil)
-			return err
-		}
-		tries := j.tried(err)
-		j.log.Warn("backup job is delayed", "tries", tries, "err", textOf(err))
-		if tries == maxTries || !ctxutil.Sleep(ctx, min(firstPause<<tries, lastPause)) {
-			return err
-		}
-	}
+	defer j.tried(nil)
+	return longjob.Retry{First: firstPause, Last: lastPause, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
+		f.Count = j.tried(f.Err)
+		j.log.Warn("backup job is delayed", "tries", f.Count, "err", longjob.Text(f.Err))
+		return f.Count == maxTries
+	}}.Do(ctx, func() error {
+		return j.withStorage(func(st backup.Storage) error { return step(ctx, st) })
+	})
 }
 
 func (j *job) closeView(ctx context.Context) {
-	if id := j.progress().ViewId; id != "" {
+	if id := j.Snapshot().ViewId; id != "" {
 		_, _ = j.s.cfg.Views.CloseView(ctx, &pb.CloseViewRequest{ViewId: id}) // else it expires
 	}
 }
@@ -189,7 +170,7 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 	if j.claimed.Deletes != "" {
 		return backup.DeleteManifest(ctx, st, j.claimed.Deletes)
 	}
-	st = backup.WithKey(st, j.progress().KeyId)
+	st = backup.WithKey(st, j.Snapshot().KeyId)
 	if _, err := backup.ReadManifest(ctx, st, j.claimed.Id); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -206,7 +187,7 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 func (j *job) end(ctx context.Context, state pb.BackupState, failure error) error {
 	err := j.withStorage(func(st backup.Storage) error { return j.cleanUp(ctx, st, state) })
 	if err != nil && failure == nil {
-		failure = fmt.Errorf("files that are no longer needed were not removed: %s", textOf(err))
+		failure = fmt.Errorf("files that are no longer needed were not removed: %s", longjob.Text(err))
 	}
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -219,10 +200,10 @@ func (j *job) end(ctx context.Context, state pb.BackupState, failure error) erro
 		return err
 	}
 	j.s.metrics.jobs.WithLabelValues(stateName(state)).Inc()
-	if p := j.progress(); failure == nil {
+	if p := j.Snapshot(); failure == nil {
 		j.log.Info("backup job ended", "state", stateName(state), "rows", p.Rows, "read_bytes", p.ReadBytes, "written_bytes", p.WrittenBytes)
 	} else {
-		j.log.Error("backup job ended", "state", stateName(state), "err", textOf(failure))
+		j.log.Error("backup job ended", "state", stateName(state), "err", longjob.Text(failure))
 	}
 	return nil
 }

@@ -85,7 +85,7 @@ func (j *job) chooseKey(ctx context.Context) (string, error) {
 	if !j.claimed.Spec.Encrypted {
 		return "", nil
 	}
-	if j.progress().KeyId == "" {
+	if j.Snapshot().KeyId == "" {
 		if err := j.s.checkVersion(); err != nil {
 			return "", err
 		}
@@ -96,9 +96,9 @@ func (j *job) chooseKey(ctx context.Context) (string, error) {
 			return "", invalid("the backup must be encrypted, but %s has no backup-key-file: give every node the key file. %s",
 				j.s.cfg.Node, toStopEncrypting)
 		}
-		j.note(func(p *pb.BackupProgress) { p.KeyId = ids[0] })
+		j.Update(func(p *pb.BackupProgress) { p.KeyId = ids[0] })
 	}
-	return j.progress().KeyId, j.record(ctx, func(c catalog, r *pb.BackupJob) {
+	return j.Snapshot().KeyId, j.record(ctx, func(c catalog, r *pb.BackupJob) {
 		if sc := c.schedule(r.Schedule); sc != nil {
 			sc.Spec.Encrypted = true
 		}

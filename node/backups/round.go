@@ -8,16 +8,14 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
 	"time"
-
-	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -143,34 +141,13 @@ func (r *round) poll(ctx context.Context) {
 	defer cancel()
 	s := r.s
 	r.nodes, r.polls = s.nodes(), make(map[base.StoreID]*pb.PollArchiveResponse)
-	r.eachNode(r.nodes, func(node base.StoreID) (record func()) {
-		req := &pb.PollArchiveRequest{Timeline: r.asked.Timeline, Release: r.release[node]}
-		var resp *pb.PollArchiveResponse
-		var peer pb.BackupPeerServiceClient
-		var err error
-		if node == s.cfg.Node {
-			resp, err = s.PollArchive(ctx, req)
-		} else if peer, err = s.peer(node); err == nil {
-			resp, err = peer.PollArchive(ctx, req)
+	poll := longjob.Bind(s.peers(), s.PollArchive, peerClient.PollArchive)
+	for _, reply := range longjob.CallAll(r.nodes, func(node base.StoreID) (*pb.PollArchiveResponse, error) {
+		return poll(ctx, node, &pb.PollArchiveRequest{Timeline: r.asked.Timeline, Release: r.release[node]})
+	}).Wait() {
+		if reply.Err == nil {
+			r.polls[reply.Node] = reply.Resp
 		}
-		return func() {
-			if err == nil {
-				r.polls[node] = resp
-			}
-		}
-	})
-}
-
-// eachNode calls f for all nodes at the same time, and then the results of f one after the other.
-func (r *round) eachNode(nodes []base.StoreID, f func(base.StoreID) (record func())) {
-	records := make([]func(), len(nodes))
-	var wg sync.WaitGroup
-	for i, node := range nodes {
-		wg.Go(func() { records[i] = f(node) })
-	}
-	wg.Wait()
-	for _, record := range records {
-		record()
 	}
 }
 
@@ -317,54 +294,44 @@ func (r *round) image(ctx context.Context, holes shipment) bool {
 func (r *round) wave(ctx context.Context, reqs shipment) (cursors map[base.StoreID]uint64, advanced, ok bool) {
 	var streams []backup.Stream
 	cursors, ok = make(map[base.StoreID]uint64), true
-	r.eachNode(slices.Sorted(maps.Keys(reqs)), func(node base.StoreID) (record func()) {
-		req := reqs[node]
-		req.Url, req.KeyId, req.Timeline, req.Round = r.asked.Target.Url, r.keyID, r.asked.Timeline, r.asked.Round+1
+	for _, reply := range longjob.CallAll(slices.Collect(maps.Keys(reqs)), func(node base.StoreID) (*pb.ShipChangesResponse, error) {
+		return r.shipAt(ctx, node, reqs[node])
+	}).Wait() {
+		node, resp, err := reply.Node, reply.Resp, reply.Err
 		var files, overlay backup.Stream
-		resp, err := r.s.shipAt(ctx, node, req)
 		if err == nil {
 			err = errors.Join(json.Unmarshal(resp.FilesJson, &files), json.Unmarshal(resp.OverlayJson, &overlay))
 		}
-		return func() {
-			if err != nil {
-				r.failed[node], r.failure, ok = true, atNode(node, err), false
-				return
-			}
-			for _, p := range resp.Pieces {
-				r.reached.Set(string(p.Start), string(p.End), p.At)
-			}
-			if len(files) > 0 {
-				streams = append(streams, files)
-			}
-			if len(req.Overlay) > 0 {
-				r.overlay = append(r.overlay, overlay...)
-				delete(r.unsent, node)
-			}
-			cursors[node], advanced = resp.Cursor, advanced || len(resp.Pieces) > 0
+		if err != nil {
+			r.failed[node], r.failure, ok = true, longjob.AtNode(node, err), false
+			continue
 		}
-	})
+		for _, p := range resp.Pieces {
+			r.reached.Set(string(p.Start), string(p.End), p.At)
+		}
+		if len(files) > 0 {
+			streams = append(streams, files)
+		}
+		if len(reqs[node].Overlay) > 0 {
+			r.overlay = append(r.overlay, overlay...)
+			delete(r.unsent, node)
+		}
+		cursors[node], advanced = resp.Cursor, advanced || len(resp.Pieces) > 0
+	}
 	if len(streams) > 0 {
 		r.waves = append(r.waves, streams)
 	}
 	return cursors, advanced, ok
 }
 
-func (s *Service) shipAt(ctx context.Context, node base.StoreID, req *pb.ShipChangesRequest) (last *pb.ShipChangesResponse, _ error) {
+func (r *round) shipAt(ctx context.Context, node base.StoreID, req *pb.ShipChangesRequest) (last *pb.ShipChangesResponse, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, shipTimeout)
 	defer cancel()
-	if node == s.cfg.Node {
-		return s.ship(ctx, req)
-	}
-	peer, err := s.peer(node)
-	if err != nil {
-		return nil, err
-	}
-	open := func(ctx context.Context) (grpc.ServerStreamingClient[pb.ShipChangesResponse], error) {
-		return peer.ShipChanges(ctx, req)
-	}
-	err = receive(ctx, shipSilence, open, func(resp *pb.ShipChangesResponse) (done bool, _ error) {
+	req.Url, req.KeyId, req.Timeline, req.Round = r.asked.Target.Url, r.keyID, r.asked.Timeline, r.asked.Round+1
+	ship := longjob.BindStream(r.s.peers(), shipSilence, r.s.shipChanges, peerClient.ShipChanges)
+	err := ship(ctx, node, req, func(resp *pb.ShipChangesResponse) error {
 		last = resp
-		return resp.Done, nil
+		return nil
 	})
 	return last, err
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"regexp"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -17,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/longjob"
 )
 
 const (
@@ -34,7 +34,7 @@ func failedPrecondition(format string, args ...any) error {
 
 // withStorage runs f on a location, and returns a status.
 func (s *Service) withStorage(url string, f func(backup.Storage) error) error {
-	return statusOf(withStorage(url, s.cfg.Access, f))
+	return longjob.Status(withStorage(url, s.cfg.Access, f))
 }
 
 func withStorage(url string, access backup.Access, f func(backup.Storage) error) error {
@@ -55,13 +55,10 @@ func (s *Service) change(ctx context.Context, f func(catalog) error) error {
 	if err := s.update(ctx, f); err != nil {
 		return err
 	}
-	if s.cfg.Leads() {
-		s.Wake()
-	} else if leader, err := s.peer(s.cfg.Leader()); err == nil {
-		ctx, cancel := context.WithTimeout(ctx, askTimeout)
-		defer cancel()
-		_, _ = leader.WakeBackups(ctx, &pb.WakeBackupsRequest{}) // else it looks after idlePoll
-	}
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	wake := longjob.Bind(s.peers(), s.WakeBackups, peerClient.WakeBackups)
+	_, _ = wake(ctx, s.cfg.Leader(), &pb.WakeBackupsRequest{}) // else it looks after idlePoll
 	return nil
 }
 
@@ -77,26 +74,15 @@ func (s *Service) askNodes(ctx context.Context, url, id string) (nodeKeys, error
 	req := &pb.CheckBackupLocationRequest{Url: url, Id: id}
 	own, err := s.CheckBackupLocation(ctx, req)
 	if err != nil {
-		return nil, atNode(s.cfg.Node, err)
-	}
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
-	defer cancel()
-	nodes := slices.Sorted(slices.Values(s.cfg.Peers()))
-	responses, errs := make([]*pb.CheckBackupLocationResponse, len(nodes)), make([]error, len(nodes))
-	var wg sync.WaitGroup
-	for i, node := range nodes {
-		if peer, err := s.peer(node); err == nil && node != s.cfg.Node {
-			wg.Go(func() { responses[i], errs[i] = peer.CheckBackupLocation(ctx, req) })
-		}
-	}
-	wg.Wait()
-	if i := slices.IndexFunc(errs, isFinal); i >= 0 {
-		return nil, atNode(nodes[i], errs[i])
+		return nil, longjob.AtNode(s.cfg.Node, err)
 	}
 	keys := nodeKeys{s.cfg.Node: own.KeyIds}
-	for i, resp := range responses {
-		if resp != nil {
-			keys[nodes[i]] = resp.KeyIds
+	others := slices.DeleteFunc(s.nodes(), func(node base.StoreID) bool { return node == s.cfg.Node })
+	for _, r := range longjob.Bind(s.peers(), s.CheckBackupLocation, peerClient.CheckBackupLocation).AskAll(ctx, askTimeout, others, req) {
+		if isFinal(r.Err) {
+			return nil, longjob.AtNode(r.Node, r.Err)
+		} else if r.Err == nil {
+			keys[r.Node] = r.Resp.KeyIds
 		}
 	}
 	return keys, nil
@@ -197,7 +183,7 @@ func (s *Service) CreateBackup(ctx context.Context, req *pb.CreateBackupRequest)
 // DeleteBackup implements BackupService. It is a job so that no backup is under way that builds on the deleted one.
 func (s *Service) DeleteBackup(ctx context.Context, req *pb.DeleteBackupRequest) (*pb.DeleteBackupResponse, error) {
 	if _, err := backup.ParseID(req.Id); err != nil {
-		return nil, statusOf(err)
+		return nil, longjob.Status(err)
 	}
 	if err := s.withStorage(req.Url, func(st backup.Storage) error {
 		if _, err := backup.ReadManifest(ctx, st, req.Id); !errors.Is(err, backup.ErrDamaged) {
@@ -261,7 +247,7 @@ func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest)
 	})
 	if err == nil && resp.NextFile >= resp.Backup.Files && resp.Archive.GetRound() == resp.Archive.GetLast() {
 		if unseen := s.CheckNodes(ctx, req.Url, resp.Backup.Id); isFinal(unseen) {
-			resp.Warning = "a restore in this cluster may fail: " + textOf(unseen)
+			resp.Warning = "a restore in this cluster may fail: " + longjob.Text(unseen)
 		}
 	}
 	return resp, err

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -51,9 +52,9 @@ func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLo
 		return checkShared(ctx, st, req.Id)
 	})
 	if req.Id != "" {
-		err = jobStatusOf(err)
+		err = longjob.RunningStatus(err)
 	}
-	return resp, statusOf(err)
+	return resp, longjob.Status(err)
 }
 
 // checkShared fails unless this node sees what the coordinator has written, and has its key.
@@ -81,11 +82,11 @@ func (s *Service) backUpShard(ctx context.Context, req *pb.BackUpShardRequest, s
 	if err := json.Unmarshal(req.ShardJson, &w.shard); err != nil {
 		return invalid("shard to back up: %v", err)
 	}
-	stop := every(ctx, reportEvery, func(context.Context) { _ = send(w.news()) }) // a broken stream ends ctx
+	stop := longjob.Every(ctx, reportEvery, func(context.Context) { _ = send(w.news()) }) // a broken stream ends ctx
 	err := w.write(ctx)
 	stop()
 	if err != nil {
-		return jobStatusOf(err)
+		return longjob.RunningStatus(err)
 	}
 	last := w.news()
 	if last.ShardJson, err = json.Marshal(w.shard); err != nil {

@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -106,13 +107,17 @@ func (s *Service) endUnpolledRecording(ctx context.Context) {
 
 // ShipChanges implements BackupPeerService.
 func (s *Service) ShipChanges(req *pb.ShipChangesRequest, stream grpc.ServerStreamingServer[pb.ShipChangesResponse]) error {
-	stop := every(stream.Context(), reportEvery, func(context.Context) { _ = stream.Send(&pb.ShipChangesResponse{}) }) // a broken stream ends ctx
-	resp, err := s.ship(stream.Context(), req)
+	return s.shipChanges(stream.Context(), req, stream.Send)
+}
+
+func (s *Service) shipChanges(ctx context.Context, req *pb.ShipChangesRequest, send func(*pb.ShipChangesResponse) error) error {
+	stop := longjob.Every(ctx, reportEvery, func(context.Context) { _ = send(&pb.ShipChangesResponse{}) }) // a broken stream ends ctx
+	resp, err := s.ship(ctx, req)
 	stop()
 	if err != nil {
 		return err
 	}
-	return stream.Send(resp)
+	return send(resp)
 }
 
 func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest) (*pb.ShipChangesResponse, error) {
@@ -165,7 +170,7 @@ func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest) (*pb.Shi
 		}
 		return err
 	})
-	return resp, statusOf(err)
+	return resp, longjob.Status(err)
 }
 
 // spareWriter keeps the buffers of the last call of ShipChanges. Allocating that much in each round would delay the clients' writes.

@@ -85,7 +85,7 @@ func (c *copier) tasks(ctx context.Context, plan *pb.ViewPlan) (todo []*task) {
 		run, size = append(run, m), size+m.about.GetSizeBytes()
 	}
 	endRun()
-	c.note(func(p *pb.BackupProgress) {
+	c.Update(func(p *pb.BackupProgress) {
 		p.Shards, p.ShardsDone, p.ShardsUnchanged, p.Rows, p.Bytes = uint32(len(plan.Shards)), 0, 0, 0, 0
 		for at, members := range finished {
 			count(p, c.known[at], members, 0)

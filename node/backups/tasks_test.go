@@ -10,6 +10,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/longjob"
 )
 
 // manyShards is a coordinator with a view of 8,192 shards of 5 KiB.
@@ -32,7 +33,7 @@ func newManyShards(version clusterversion.Version) *manyShards {
 		Gate: clusterversion.NewGate(version), Describe: func(context.Context, *pb.ViewPlan) []*pb.CopiedShard { return m.about },
 	}}
 	m.copier = &copier{job: &job{s: s, claimed: &pb.BackupJob{Spec: &pb.BackupSpec{}}}}
-	m.mu.progress = &pb.BackupProgress{}
+	m.Progress = longjob.NewProgress(&pb.BackupProgress{})
 	return m
 }
 
@@ -70,7 +71,7 @@ func TestAShardThatNobodyDescribesJoinsNoRun(t *testing.T) {
 func TestAResumedBackupCountsEachRunOnce(t *testing.T) {
 	m := newManyShards(clusterversion.V5)
 	m.finish(m.tasks(t.Context(), m.plan)[3:5])
-	if todo, p := m.tasks(t.Context(), m.plan), m.progress(); len(todo) != 30 || p.ShardsDone != 512 || p.Rows != 2 {
+	if todo, p := m.tasks(t.Context(), m.plan), m.Snapshot(); len(todo) != 30 || p.ShardsDone != 512 || p.Rows != 2 {
 		t.Errorf("%d tasks are left after %v", len(todo), p)
 	}
 }

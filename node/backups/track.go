@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -99,7 +100,7 @@ func (s *Service) TrackWrites(ctx context.Context, req *pb.TrackWritesRequest) (
 	if req.Token != "" {
 		t, err := s.cfg.Engine.TrackWrites(ctx, routingSpan(spanOf(req.Target)))
 		if err != nil {
-			return nil, statusOf(err)
+			return nil, longjob.Status(err)
 		}
 		s.trackers.add(&tracker{WriteTracker: t, target: req.Target, name: req.Token})
 	}
@@ -112,28 +113,14 @@ func (s *Service) nodes() []base.StoreID {
 }
 
 // trackAt calls TrackWrites at nodes, and returns those that have done it.
-func (j *job) trackAt(ctx context.Context, nodes []base.StoreID, req *pb.TrackWritesRequest) []base.StoreID {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
-	defer cancel()
+func (j *job) trackAt(ctx context.Context, nodes []base.StoreID, req *pb.TrackWritesRequest) (tracking []base.StoreID) {
 	req.Target = j.claimed.Spec
-	answered := make([]base.StoreID, len(nodes))
-	var wg sync.WaitGroup
-	for i, node := range nodes {
-		wg.Go(func() {
-			var err error
-			var peer pb.BackupPeerServiceClient
-			if node == j.s.cfg.Node {
-				_, err = j.s.TrackWrites(ctx, req)
-			} else if peer, err = j.s.peer(node); err == nil {
-				_, err = peer.TrackWrites(ctx, req)
-			}
-			if err == nil {
-				answered[i] = node
-			}
-		})
+	for _, r := range longjob.Bind(j.s.peers(), j.s.TrackWrites, peerClient.TrackWrites).AskAll(ctx, askTimeout, nodes, req) {
+		if r.Err == nil {
+			tracking = append(tracking, r.Node)
+		}
 	}
-	wg.Wait()
-	return slices.DeleteFunc(answered, func(node base.StoreID) bool { return node == 0 })
+	return tracking
 }
 
 // openTracked opens the view of a backup, with the steps Begin and Name around it.

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -112,13 +113,11 @@ func (s *Service) ReplayChanges(ctx context.Context, req *pb.ReplayChangesReques
 	case s.staging <- struct{}{}: // which bounds the memory
 		defer func() { <-s.staging }()
 	case <-ctx.Done():
-		return nil, statusOf(ctx.Err())
+		return nil, longjob.Status(ctx.Err())
 	}
 	net, floor, err := s.readNetEffect(ctx, req, files)
-	if errors.Is(err, backup.ErrAuthentication) { // the keys may be in rotation
-		return nil, status.Error(codes.Unknown, err.Error())
-	} else if err != nil {
-		return nil, statusOf(err)
+	if err != nil {
+		return nil, stepStatus(err)
 	}
 	var deletions, points []wire.Sub
 	for _, span := range wire.Union(net.cleared) {

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -37,7 +38,7 @@ func (j *job) readConfiguration() (err error) {
 		return nil
 	}
 	if j.configuration, err = j.manifest.Configuration(); err != nil {
-		return statusOf(err)
+		return longjob.Status(err)
 	}
 	switch {
 	case !j.req.WithConfiguration:
@@ -95,7 +96,7 @@ func (j *job) configure(ctx context.Context, dryRun bool, parts ...part) error {
 		if dryRun != j.req.DryRun {
 			continue
 		}
-		j.update(func(p *pb.RestoreResponse) {
+		j.Update(func(p *pb.RestoreResponse) {
 			for _, line := range did.changes {
 				p.ConfigurationChanges = append(p.ConfigurationChanges, part.name+": "+line)
 			}

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -193,8 +194,8 @@ func (j *job) meet(ctx context.Context, s *survey, e existingKeyspace, saved []*
 		if j.req.OnlyKeyspaces {
 			keep = ""
 		}
-		return false, finalError{status.Errorf(codes.AlreadyExists, "the target is not empty: keyspace %s exists, and the backup has rows of it; "+
-			"pass --replace-keyspaces to replace it%s", name, keep)}
+		return false, finalError{rpc.WithCause(codes.AlreadyExists, rpc.KeyspaceExists, fmt.Sprintf(
+			"the target is not empty: keyspace %s exists, and the backup has rows of it; pass --replace-keyspaces to replace it%s", name, keep))}
 	case len(saved) > 1 || saved[0].state != stateActive || !j.covers(saved[0]):
 		return false, finalError{status.Errorf(codes.FailedPrecondition, "keyspace %s is not replaced, because the restore would not bring "+
 			"one whole, active keyspace of that name: choose another backup or prefix", name)}
@@ -326,7 +327,7 @@ func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []exis
 func (j *job) exclude(s *survey) {
 	occupied, skipped := wire.Union(s.occupied), wire.Union(s.skipped)
 	j.excluded = wire.Union(slices.Concat(occupied, skipped))
-	j.update(func(p *pb.RestoreResponse) {
+	j.Update(func(p *pb.RestoreResponse) {
 		j.done = wire.Union(slices.Concat(j.done, occupied, skipped))
 		p.KeptKeyspaces = s.kept
 		if j.req.DryRun {
@@ -371,7 +372,7 @@ func (j *job) activateKeyspaces(ctx context.Context, added []*savedKeyspace) err
 		if err != nil {
 			return err
 		}
-		j.update(func(p *pb.RestoreResponse) {
+		j.Update(func(p *pb.RestoreResponse) {
 			p.Keyspaces, p.Detail = append(p.Keyspaces, info), ""
 			if note != "" {
 				p.Notes = append(p.Notes, note)

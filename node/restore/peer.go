@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"golang.org/x/time/rate"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -19,23 +18,17 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
 
 var errBadKey = errors.New("choose another prefix")
 
-// ask makes a call at a node. Its own stay in the process, since a firewall may block the node's own address.
-func ask[Q, R any](ctx context.Context, s *Service, at base.StoreID, req Q, local func(context.Context, Q) (*R, error),
-	remote func(pb.RestorePeerServiceClient, context.Context, Q, ...grpc.CallOption) (*R, error)) (*R, error) {
-	if at == s.cfg.Node {
-		return local(ctx, req)
-	}
-	cc, err := s.cfg.Dial(at)
-	if err != nil {
-		return nil, status.Error(codes.Unavailable, err.Error())
-	}
-	return remote(pb.NewRestorePeerServiceClient(cc), ctx, req)
+type peerClient = pb.RestorePeerServiceClient
+
+func (s *Service) peers() longjob.Peers[peerClient] {
+	return longjob.Peers[peerClient]{Self: s.cfg.Node, Dial: s.cfg.Dial, NewClient: pb.NewRestorePeerServiceClient}
 }
 
 // StageRows implements RestorePeerService.
@@ -47,7 +40,7 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	}
 	id, resp := base.ShardID(req.ShardId), &pb.StageRowsResponse{}
 	if resp.Stamp, err = s.awaitReplica(ctx, id); err != nil {
-		return nil, statusOf(err)
+		return nil, longjob.Status(err)
 	} else if resp.Stamp >= cmd.Version {
 		return resp, nil
 	}
@@ -55,7 +48,7 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	case s.staging <- struct{}{}:
 		defer func() { <-s.staging }()
 	case <-ctx.Done():
-		return nil, statusOf(ctx.Err())
+		return nil, longjob.Status(ctx.Err())
 	}
 	err = s.stageTables(shard.TablesOf(id, &cmd), storedBytes(files...), func(add engine.RowFunc) error {
 		return s.readRows(ctx, req, files, cmd.Span, func(key, value []byte, expiry uint64) error {
@@ -68,10 +61,8 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	if err == nil {
 		resp.Stamp, err = s.cfg.Store.Stamp(id)
 	}
-	if errors.Is(err, backup.ErrAuthentication) { // the coordinator tries again, since the keys may be in rotation
-		return nil, status.Error(codes.Unknown, err.Error())
-	} else if err != nil {
-		return nil, statusOf(err)
+	if err != nil {
+		return nil, stepStatus(err)
 	}
 	return resp, nil
 }
@@ -152,7 +143,7 @@ func (s *Service) readRows(ctx context.Context, req *pb.StageRowsRequest, files 
 func (s *Service) ingest(ctx context.Context, id base.ShardID, cmd *wire.Ingest, holder base.StoreID) error {
 	req := &pb.IngestRowsRequest{ShardId: uint64(id), Command: cmd.Append(nil), Holder: uint64(holder)}
 	return s.cfg.AtLeader(ctx, id, func(at base.StoreID) error {
-		_, err := ask(ctx, s, at, req, s.IngestRows, pb.RestorePeerServiceClient.IngestRows)
+		_, err := longjob.Bind(s.peers(), s.IngestRows, peerClient.IngestRows)(ctx, at, req)
 		return err
 	})
 }

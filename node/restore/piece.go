@@ -2,6 +2,7 @@ package restore
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"encoding/json"
@@ -9,7 +10,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
@@ -113,54 +114,44 @@ func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest)
 		ShardId: uint64(d.Shard), Command: cmd.Append(nil), Url: p.req.Url, Files: files, Prefix: p.from, ToPrefix: p.to,
 		BytesPerSecond: p.req.BytesPerSecond / uint64(min(p.workers, len(p.pieces))), KeyId: p.manifest.KeyID,
 	}
-	type answer struct {
-		base.ReplicaDesc
-		*pb.StageRowsResponse
-		err error
-	}
-	answers, voters, began := make(chan answer, len(d.Replicas)), 0, p.cfg.Clock.Boot()
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
+	var nodes, voters []base.StoreID
 	for _, r := range d.Replicas {
+		nodes = append(nodes, r.Store)
 		if r.Role != base.RoleLearner {
-			voters++
+			voters = append(voters, r.Store)
 		}
-		wg.Go(func() {
-			resp, err := ask(ctx, p.Service, r.Store, req, p.StageRows, pb.RestorePeerServiceClient.StageRows)
-			answers <- answer{r, resp, err}
-		})
 	}
-	var enough <-chan time.Time
-	needed := voters/2 + 1
-	for range d.Replicas {
-		var a answer
-		select {
-		case a = <-answers:
-		case <-enough:
-			return nil
-		}
-		switch st := status.Convert(a.err); {
-		case slices.Contains(finalCodes, st.Code()):
-			return finalError{status.Errorf(st.Code(), "%s: %s", a.Store, st.Message())}
-		case a.err != nil:
-			err = fmt.Errorf("stage rows of %s on %s: %s", d.Shard, a.Store, st.Message())
+	began, stage := p.cfg.Clock.Boot(), longjob.Bind(p.peers(), p.StageRows, peerClient.StageRows)
+	ctx, cancel := context.WithCancel(ctx)
+	replies := longjob.CallAll(nodes, func(node base.StoreID) (*pb.StageRowsResponse, error) { return stage(ctx, node, req) })
+	defer replies.Wait()
+	defer cancel()
+	needed := len(voters)/2 + 1
+	var fatal error
+	type reply = longjob.Reply[pb.StageRowsResponse]
+	take := func(r reply) (failed bool) {
+		switch {
+		case slices.Contains(finalCodes, status.Code(r.Err)):
+			fatal = finalError{longjob.AtNode(r.Node, r.Err)}
+		case r.Err != nil:
+			err = fmt.Errorf("stage rows of %s on %s: %s", d.Shard, r.Node, longjob.Text(r.Err))
 			p.log.Info("a replica could not read its rows from the backup", "reason", err)
-		case a.Stamp >= cmd.Version:
-			p.above = a.Stamp
-			return errOvertaken
-		case a.Role != base.RoleLearner:
-			cmd.Rows, cmd.Bytes, p.holder = a.Rows, a.Bytes, a.Store
-			if needed--; needed == 0 {
-				enough = time.After(max(stragglerWait, p.cfg.Clock.Boot()-began))
-			}
+		case r.Resp.Stamp >= cmd.Version:
+			p.above, fatal = r.Resp.Stamp, errOvertaken
+		case slices.Contains(voters, r.Node):
+			cmd.Rows, cmd.Bytes, p.holder = r.Resp.Rows, r.Resp.Bytes, r.Node
+			needed--
 		}
+		return fatal != nil
 	}
+	replies.Until(ctx, func(r reply) bool { return take(r) || needed == 0 })
 	if needed > 0 {
-		return err
+		return cmp.Or(fatal, err, ctx.Err())
 	}
-	return nil
+	stragglers, stop := context.WithTimeout(ctx, max(stragglerWait, p.cfg.Clock.Boot()-began))
+	defer stop()
+	replies.Until(stragglers, take)
+	return fatal
 }
 
 // commit records a command, and then has it proposed.

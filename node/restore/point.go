@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -36,7 +37,7 @@ func (s *Service) findPoint(ctx context.Context, storage backup.Storage, req *pb
 	}
 	source, err := backup.FindPoint(ctx, storage, at, req.BackupId)
 	if err != nil {
-		return nil, statusOf(err)
+		return nil, longjob.Status(err)
 	}
 	return source, nil
 }
@@ -70,17 +71,17 @@ func (j *job) continuesReplay(old *pb.ReplayState) bool {
 func (j *job) resumeReplay(ctx context.Context) error {
 	old, _, err := readState(ctx, j.cfg.Meta, j.replayKey())
 	if j.continuesReplay(old) {
-		j.update(func(p *pb.RestoreResponse) { j.done, p.Rows, p.Bytes = spansOf(old.Bounds), p.TotalRows, p.TotalBytes })
+		j.Update(func(p *pb.RestoreResponse) { j.done, p.Rows, p.Bytes = spansOf(old.Bounds), p.TotalRows, p.TotalBytes })
 	}
 	return err
 }
 
 // replay brings the ingested rows to the restore point.
 func (j *job) replay(ctx context.Context) error {
-	j.update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
+	j.Update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
 	r := &replayer{Service: j.Service, key: j.replayKey(), rate: j.req.BytesPerSecond, retry: j.retry}
 	r.report = func(round, changes uint64) {
-		j.update(func(p *pb.RestoreResponse) {
+		j.Update(func(p *pb.RestoreResponse) {
 			if p.Changes, p.Detail = p.Changes+changes, ""; round != 0 {
 				p.Rounds = round - j.point.Base.Start
 			}

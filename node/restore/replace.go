@@ -3,12 +3,11 @@ package restore
 import (
 	"context"
 	"slices"
-	"sync"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -60,22 +59,14 @@ func (j *job) beginReplacement(ctx context.Context, k *savedKeyspace) (*replacin
 		done: wire.Spans{{Start: base.UserKey(slices.Concat(to, []byte(headSuffix))), End: base.UserKey(base.PrefixEnd(to))}},
 	}
 	r.job.excluded = slices.Clone(r.job.done)
-	j.update(func(p *pb.RestoreResponse) {
+	j.Update(func(p *pb.RestoreResponse) {
 		p.Rows, p.Bytes = p.Rows+1, p.Bytes+uint64(len(to)+len(headSuffix)+len(k.head))
 	})
-	renewing, cancel := context.WithCancel(ctx)
-	var renewer sync.WaitGroup
-	renewer.Go(func() {
-		for ctxutil.Sleep(renewing, renewInterval) {
-			if err := r.Renew(renewing); err != nil {
-				r.job.log.Info("cannot renew the replacement of a keyspace; will retry", "reason", err)
-			}
+	r.stop = longjob.Every(ctx, renewInterval, func(ctx context.Context) {
+		if err := r.Renew(ctx); err != nil {
+			r.job.log.Info("cannot renew the replacement of a keyspace; will retry", "reason", err)
 		}
 	})
-	r.stop = func() {
-		cancel()
-		renewer.Wait()
-	}
 	return r, nil
 }
 
@@ -92,7 +83,7 @@ func (r *replacing) commit(ctx context.Context) error {
 	return r.job.retry(ctx, func() error {
 		now, previous, err := r.Switch(ctx)
 		if err == nil {
-			r.job.update(func(p *pb.RestoreResponse) {
+			r.job.Update(func(p *pb.RestoreResponse) {
 				p.Keyspaces, p.ReplacedKeyspaces, p.Detail = append(p.Keyspaces, now), append(p.ReplacedKeyspaces, previous), ""
 			})
 		}

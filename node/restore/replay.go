@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 )
@@ -345,7 +346,7 @@ func (r *replayer) replayStream(ctx context.Context, node base.StoreID, stream *
 			at = r.cfg.Node
 		}
 		call, cancel := context.WithTimeout(ctx, taskTimeout)
-		resp, err := ask(call, r.Service, at, req, r.ReplayChanges, pb.RestorePeerServiceClient.ReplayChanges)
+		resp, err := longjob.Bind(r.peers(), r.ReplayChanges, peerClient.ReplayChanges)(call, at, req)
 		cancel()
 		if st := status.Convert(err); at == r.cfg.Node && slices.Contains(finalCodes, st.Code()) { // another node may just be set up wrongly
 			return finalError{status.Errorf(st.Code(), "%s: %s", at, st.Message())}

@@ -10,19 +10,17 @@ import (
 	"log/slog"
 	"math"
 	"slices"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
@@ -61,16 +59,11 @@ type job struct {
 	configuration *pb.BackupConfiguration // of the backup, for a dry run or to be applied; may be nil
 
 	excluded wire.Spans // left out
-	done     wire.Spans // restored or left out; guarded by meter.mu
+	done     wire.Spans // restored or left out; guarded by meter
 }
 
 // meter is the progress of one call, to which all its jobs add.
-type meter struct {
-	mu struct {
-		sync.Mutex
-		progress *pb.RestoreResponse
-	}
-}
+type meter = longjob.Progress[*pb.RestoreResponse]
 
 // Restore implements RestoreService. It calls report on the caller's goroutine.
 func (s *Service) Restore(ctx context.Context, req *pb.RestoreRequest, report func(*pb.RestoreResponse) error) error {
@@ -82,18 +75,18 @@ func (s *Service) Restore(ctx context.Context, req *pb.RestoreRequest, report fu
 	if err != nil {
 		return err
 	}
-	if err := report(j.progress()); err != nil {
+	if err := report(j.Snapshot()); err != nil {
 		return err
 	}
 	s.running.Inc()
 	defer s.running.Dec()
-	j.log.Info("restore started", "pieces", len(j.pieces), "bytes", j.progress().TotalBytes, "dry run", req.DryRun)
+	j.log.Info("restore started", "pieces", len(j.pieces), "bytes", j.Snapshot().TotalBytes, "dry run", req.DryRun)
 	ended := make(chan error, 1)
 	go func() { ended <- j.explain(ctx, j.run(ctx)) }()
 	for {
 		select {
 		case <-time.After(time.Second):
-			_ = report(j.progress()) // a broken stream ends ctx
+			_ = report(j.Snapshot()) // a broken stream ends ctx
 		case err := <-ended:
 			return j.finish(ctx, err, report)
 		}
@@ -115,7 +108,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	}
 	storage, err := backup.Open(req.Url, s.cfg.Storage)
 	if err != nil {
-		return nil, statusOf(err)
+		return nil, longjob.Status(err)
 	}
 	defer storage.Close()
 	cluster, err := placement.NewDirectory(s.cfg.Meta).Cluster(ctx)
@@ -137,14 +130,14 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		}
 		m = point.Manifest
 	} else if m, err = chooseBackup(ctx, storage, req.BackupId, cluster); err != nil {
-		return nil, statusOf(err)
+		return nil, longjob.Status(err)
 	}
 	if m.KeyID != "" && !s.cfg.Gate.Allows(clusterversion.V5) { // a node of an older release would report damage
 		return nil, status.Errorf(codes.FailedPrecondition, "backup %s is encrypted, so its restore needs cluster version 5: "+
 			"see `shardctl upgrade status`", m.ID)
 	}
 	j := &job{
-		Service: s, meter: &meter{}, manifest: m, point: point, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
+		Service: s, manifest: m, point: point, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
 		workers: max(s.cfg.Nodes(), stagers),
 	}
 	if err := j.readConfiguration(); err != nil {
@@ -164,7 +157,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 			m.ID, m.Start, m.End, req.Prefix)
 	}
 	if max(len(j.target.Start), len(j.target.End)) > 1+base.MaxKeySize {
-		return nil, statusOf(fmt.Errorf("keys would have more than %d bytes: %w", base.MaxKeySize, errBadKey))
+		return nil, stepStatus(fmt.Errorf("keys would have more than %d bytes: %w", base.MaxKeySize, errBadKey))
 	}
 	if err := j.checkStandby(standby); err != nil {
 		return nil, err
@@ -192,7 +185,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		p.TotalRows += uint64(f.Rows)
 		p.TotalBytes += uint64(max(f.Bytes+f.Rows*int64(len(to)-len(req.Prefix)), 0))
 	}
-	j.mu.progress = p
+	j.meter = longjob.NewProgress(p)
 	return j, nil
 }
 
@@ -289,7 +282,7 @@ func (j *job) run(ctx context.Context) error {
 		prepared = append(prepared, r)
 	}
 	// The restore must not be resumed from here on. It would ingest a piece again if clients had deleted all rows of that piece.
-	j.update(func(p *pb.RestoreResponse) { p.Phase = "activating" })
+	j.Update(func(p *pb.RestoreResponse) { p.Phase = "activating" })
 	if err := j.retry(ctx, func() error { return j.deleteRecords(ctx) }); err != nil {
 		return err
 	}
@@ -306,17 +299,17 @@ func (j *job) checkTarget(ctx context.Context) error {
 	if err := j.retry(ctx, func() error { return j.check(ctx, j.target) }); err != nil {
 		return err
 	}
-	j.update(func(p *pb.RestoreResponse) { p.ResumedRows, p.ResumedBytes = p.Rows, p.Bytes })
+	j.Update(func(p *pb.RestoreResponse) { p.ResumedRows, p.ResumedBytes = p.Rows, p.Bytes })
 	return j.configure(ctx, true, append(j.placementParts(), j.accessPart())...)
 }
 
 // fill ingests all pieces, and brings them to the restore point if there is one. A standby replays later.
 func (j *job) fill(ctx context.Context) error {
-	j.update(func(p *pb.RestoreResponse) { p.Phase = "splitting" })
+	j.Update(func(p *pb.RestoreResponse) { p.Phase = "splitting" })
 	if err := j.presplit(ctx); err != nil {
 		return err
 	}
-	j.update(func(p *pb.RestoreResponse) { p.Phase = "ingesting" })
+	j.Update(func(p *pb.RestoreResponse) { p.Phase = "ingesting" })
 	group, ingesting := errgroup.WithContext(ctx)
 	group.SetLimit(j.workers)
 	for _, span := range j.pieces {
@@ -329,7 +322,7 @@ func (j *job) fill(ctx context.Context) error {
 }
 
 func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResponse) error) error {
-	p := j.progress()
+	p := j.Snapshot()
 	if err == nil {
 		p.Phase, p.Detail = "done", ""
 	}
@@ -361,27 +354,14 @@ func (j *job) forgetIngestions(ctx context.Context, more ...wire.Sub) error {
 	return j.cfg.Meta.Apply(ctx, append(more, wire.Sub{Code: wire.OpDeleteRange, Key: j.records, Value: base.PrefixEnd(j.records)}))
 }
 
-func (j *job) update(f func(*pb.RestoreResponse)) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	f(j.mu.progress)
-}
-
-func (j *job) progress() *pb.RestoreResponse {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return proto.CloneOf(j.mu.progress)
-}
-
 // todo returns the parts of a span that are not known to be restored.
-func (j *job) todo(span wire.Span) []wire.Span {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return without(span, j.done)
+func (j *job) todo(span wire.Span) (rest []wire.Span) {
+	j.Update(func(*pb.RestoreResponse) { rest = without(span, j.done) })
+	return rest
 }
 
 func (j *job) markDone(cmd *wire.Ingest) {
-	j.update(func(p *pb.RestoreResponse) {
+	j.Update(func(p *pb.RestoreResponse) {
 		if len(without(cmd.Span, j.done)) > 0 {
 			j.done = wire.Union(append(j.done, cmd.Span))
 			p.Rows, p.Bytes, p.Detail = p.Rows+cmd.Rows, p.Bytes+cmd.Bytes, ""
@@ -391,26 +371,26 @@ func (j *job) markDone(cmd *wire.Ingest) {
 
 // retry calls step until it succeeds, fails for good, or has failed for too long.
 func (j *job) retry(ctx context.Context, step func() error) error {
-	var since time.Duration
-	for failures := 0; ctx.Err() == nil; failures++ {
-		err := step()
-		if _, final := errors.AsType[finalError](err); err == nil || final {
-			return err
-		}
-		now, reason := j.cfg.Clock.Boot(), status.Convert(err).Message()
-		if failures == 0 {
-			since = now
-		} else if failures > 3 && now-since > patience {
-			return status.Errorf(codes.Unknown, "no progress for %s: %s", (now - since).Round(time.Second), reason)
-		}
-		if now-since > time.Second { // the index of shards is often behind for a moment
-			j.update(func(p *pb.RestoreResponse) { p.Detail = reason })
-		}
-		j.retries.Inc()
-		j.log.Info("retrying a step of the restore", "reason", reason)
-		ctxutil.Sleep(ctx, 10*time.Millisecond<<min(failures, 7))
+	var failedFor time.Duration
+	err := ctx.Err()
+	if err == nil {
+		err = longjob.Retry{First: 10 * time.Millisecond, Last: 1280 * time.Millisecond, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
+			failedFor = f.For
+			if f.For > time.Second { // the index of shards is often behind for a moment
+				j.Update(func(p *pb.RestoreResponse) { p.Detail = longjob.Text(f.Err) })
+			}
+			j.retries.Inc()
+			j.log.Info("a step of the restore has failed", "reason", longjob.Text(f.Err))
+			return f.Count > 4 && f.For > patience
+		}}.Do(ctx, step)
 	}
-	return status.FromContextError(ctx.Err()).Err()
+	switch {
+	case err == nil || isFinal(err):
+		return err
+	case ctx.Err() != nil:
+		return longjob.Status(ctx.Err())
+	}
+	return status.Errorf(codes.Unknown, "no progress for %s: %s", failedFor.Round(time.Second), longjob.Text(err))
 }
 
 // check accounts for the rows in a span: each lies where a recorded ingestion has happened, or the target is not empty.
@@ -478,7 +458,7 @@ func (j *job) presplit(ctx context.Context) error {
 			return err
 		}
 	}
-	if len(j.pieces) > 1 && j.progress().ResumedRows == 0 {
+	if len(j.pieces) > 1 && j.Snapshot().ResumedRows == 0 {
 		ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(len(j.pieces))*time.Second)
 		defer cancel()
 		if err := j.cfg.Scatter(ctx, j.target); err != nil {

@@ -11,7 +11,6 @@ package restore
 import (
 	"context"
 	"errors"
-	"io/fs"
 	"log/slog"
 	"math"
 	"sync"
@@ -30,6 +29,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
@@ -181,22 +181,23 @@ type finalError struct{ error }
 
 func (e finalError) GRPCStatus() *status.Status { return status.Convert(e.error) }
 
-// finalCodes are those of statusOf that are final.
+// finalCodes are those of stepStatus that are final.
 var finalCodes = []codes.Code{codes.InvalidArgument, codes.DataLoss, codes.NotFound, codes.ResourceExhausted}
 
-// statusOf gives an error of the storage or the disk its code. All but Unknown are final.
-func statusOf(err error) error {
+// stepStatus gives its code to an error of a restore that has begun.
+func stepStatus(err error) error {
 	switch {
-	case errors.Is(err, backup.ErrLocation), errors.Is(err, errBadKey):
+	case errors.Is(err, errBadKey):
 		return status.Error(codes.InvalidArgument, err.Error())
-	case errors.Is(err, backup.ErrDamaged):
-		return status.Error(codes.DataLoss, err.Error())
-	case errors.Is(err, fs.ErrNotExist):
-		return status.Error(codes.NotFound, err.Error())
 	case errors.Is(err, engine.ErrNoRoom):
 		return status.Error(codes.ResourceExhausted, err.Error())
 	}
-	return status.Error(codes.Unknown, err.Error())
+	return longjob.RunningStatus(err)
+}
+
+func isFinal(err error) bool {
+	_, final := errors.AsType[finalError](err)
+	return final
 }
 
 // LastActive returns when a restore that is not finished has last ingested something, or the start of 1970.

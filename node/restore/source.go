@@ -3,11 +3,9 @@ package restore
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"path"
 	"slices"
-	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -16,6 +14,8 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/longjob"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -38,15 +38,11 @@ func (j *job) withLocation(f func(backup.Storage) error) error {
 
 // storageError returns an error of the storage as a status for retry.
 func (s *Service) storageError(err error) error {
-	if err == nil {
-		return nil
+	err = longjob.AtNode(s.cfg.Node, stepStatus(err))
+	if slices.Contains(finalCodes, status.Code(err)) {
+		return finalError{err}
 	}
-	st := status.Convert(statusOf(err))
-	failure := status.Errorf(st.Code(), "%s: %s", s.cfg.Node, st.Message())
-	if st.Code() == codes.Unknown || errors.Is(err, backup.ErrAuthentication) { // the keys may be in rotation
-		return failure
-	}
-	return finalError{failure}
+	return err
 }
 
 // readBackup passes the rows that go to a span to visit, with their new routing keys. It reads only the files that are wanted.
@@ -100,7 +96,7 @@ func (j *job) rehearse(ctx context.Context, s *survey) error {
 		return nil
 	})
 	if err == nil && !found {
-		j.update(func(p *pb.RestoreResponse) { p.TotalRows, p.TotalBytes = 0, 0 })
+		j.Update(func(p *pb.RestoreResponse) { p.TotalRows, p.TotalBytes = 0, 0 })
 	}
 	return err
 }
@@ -149,7 +145,7 @@ func (j *job) explain(ctx context.Context, err error) error {
 	}
 	// A node that only lacks the key does see the backup, so the damage is real.
 	cause := status.Convert(j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID))
-	if cause.Code() == codes.InvalidArgument && !strings.Contains(cause.Message(), "backup-key-file") {
+	if cause.Code() == codes.InvalidArgument && rpc.CauseOf(cause.Err()) != rpc.BackupKey {
 		return status.Error(status.Code(err), cause.Message())
 	}
 	return err

@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 )
@@ -118,13 +119,13 @@ func (j *job) seed(ctx context.Context) error {
 	if j.req.DryRun {
 		return nil
 	}
-	j.update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
+	j.Update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
 	for fineAt := j.cfg.Clock.Boot(); ctx.Err() == nil; ctxutil.Sleep(ctx, followInterval/4) {
 		state, err := Standby(ctx, j.cfg.Meta)
 		if err != nil {
 			continue
 		}
-		j.update(func(p *pb.RestoreResponse) {
+		j.Update(func(p *pb.RestoreResponse) {
 			start := min(j.point.Base.Start, state.GetRound())
 			p.Rounds, p.TotalRounds, p.Detail = state.GetRound()-start, max(state.GetGoal(), j.point.Last.Number)-start, state.GetError()
 			if state.GetCut() != 0 {
@@ -229,12 +230,9 @@ func (s *Service) localStandby(leads func() bool) *pb.ReplayState {
 
 // retryBriefly is the retry of a standby, which reports a failure soon and then begins again.
 func retryBriefly(ctx context.Context, step func() error) error {
-	for try := 1; ; try++ {
-		err := step()
-		if _, final := errors.AsType[finalError](err); err == nil || final || try == standbyTries || !ctxutil.Sleep(ctx, 50*time.Millisecond<<try) {
-			return err
-		}
-	}
+	return longjob.Retry{First: 100 * time.Millisecond, Last: time.Second, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
+		return f.Count == standbyTries
+	}}.Do(ctx, step)
 }
 
 // follow is one term as the owner of the standby. It returns after a promotion or a failure.
@@ -381,7 +379,7 @@ func (r *replayer) promote(ctx context.Context) error {
 		var transient error // the next term tries again
 		retry := func(ctx context.Context, step func() error) error {
 			err := r.retry(ctx, step)
-			if _, final := errors.AsType[finalError](err); err != nil && !final {
+			if err != nil && !isFinal(err) {
 				transient = err
 			}
 			return err

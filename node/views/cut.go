@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -49,7 +50,7 @@ func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan
 	o.cutOnly = true
 	t := o.newTry(s.allNodes())
 	if _, err := t.run(ctx, t.cutPhases()); err != nil {
-		return nil, status.Errorf(codes.Unavailable, "could not take a cut: %s", textOf(err))
+		return nil, status.Errorf(codes.Unavailable, "could not take a cut: %s", longjob.Text(err))
 	}
 	s.dropCopies(t.asked, t.id, "")
 	plan := &pb.ViewPlan{ViewId: t.id}
@@ -235,7 +236,7 @@ func (t *try) surveyRested(ctx context.Context) error {
 // surveyor collects the responses to a survey.
 type surveyor struct {
 	t        *try
-	replies  *replies[pb.SurveyShardsResponse]
+	replies  *longjob.Replies[pb.SurveyShardsResponse]
 	pending  map[base.StoreID]bool
 	refusals map[base.StoreID]string
 	rest     time.Duration
@@ -246,17 +247,17 @@ type surveyor struct {
 func (t *try) survey(ctx context.Context) (rest time.Duration, err error) {
 	t.forgetShards()
 	sv := &surveyor{
-		t: t, replies: newReplies[pb.SurveyShardsResponse](len(t.nodes) + len(t.s.allNodes())),
+		t: t, replies: longjob.NewReplies[pb.SurveyShardsResponse](len(t.nodes) + len(t.s.allNodes())),
 		pending: make(map[base.StoreID]bool), refusals: make(map[base.StoreID]string), err: errUncovered,
 	}
 	if t.reserves {
 		sv.reserveAll(ctx)
 	} else {
 		sv.ask(t.nodes, &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold), Principal: t.caller.Principal})
-		sv.replies.until(ctx, sv.take)
+		sv.replies.Until(ctx, sv.take)
 	}
 	if len(sv.refusals) > 0 {
-		sv.replies.within(ctx, stragglerWait, func(r reply[pb.SurveyShardsResponse]) { sv.take(r) })
+		sv.replies.Within(ctx, stragglerWait, func(r longjob.Reply[pb.SurveyShardsResponse]) { sv.take(r) })
 	}
 	t.teachRouter()
 	return sv.rest, cmp.Or(sv.err, t.shards.refused(sv.refusals), t.settle())
@@ -273,7 +274,7 @@ func (sv *surveyor) reserveAll(ctx context.Context) {
 			Ranges: rangesOf(t.toHold), Principal: t.caller.Principal, ViewId: t.id, Missing: rangesOf(t.shards.gaps(t.toHold)),
 		})
 		round, cancel := context.WithTimeout(ctx, surveyRound)
-		done := sv.replies.until(round, sv.take)
+		done := sv.replies.Until(round, sv.take)
 		cancel()
 		if done || !ctxutil.Sleep(ctx, pause) {
 			return
@@ -292,19 +293,19 @@ func (sv *surveyor) ask(nodes []base.StoreID, req *pb.SurveyShardsRequest) {
 }
 
 // take reports whether the survey has succeeded or failed with this response.
-func (sv *surveyor) take(r reply[pb.SurveyShardsResponse]) (done bool) {
+func (sv *surveyor) take(r longjob.Reply[pb.SurveyShardsResponse]) (done bool) {
 	t := sv.t
-	delete(sv.pending, r.node)
-	if r.err != nil || sv.err != nil && !errors.Is(sv.err, errUncovered) {
+	delete(sv.pending, r.Node)
+	if r.Err != nil || sv.err != nil && !errors.Is(sv.err, errUncovered) {
 		return false
 	}
-	if r.resp.Refusal != "" && !t.cutOnly {
-		sv.refusals[r.node] = r.resp.Refusal
+	if r.Resp.Refusal != "" && !t.cutOnly {
+		sv.refusals[r.Node] = r.Resp.Refusal
 	}
-	if len(r.resp.Shards) > 0 {
-		sv.rest = max(sv.rest, time.Duration(r.resp.RestUs)*time.Microsecond)
-		_, err := t.learn(r.node, r.resp.Shards)
-		sv.err = cmp.Or(err, t.sameReservation(r.node, r.resp.Reservation), t.shards.check(t.toHold))
+	if len(r.Resp.Shards) > 0 {
+		sv.rest = max(sv.rest, time.Duration(r.Resp.RestUs)*time.Microsecond)
+		_, err := t.learn(r.Node, r.Resp.Shards)
+		sv.err = cmp.Or(err, t.sameReservation(r.Node, r.Resp.Reservation), t.shards.check(t.toHold))
 	}
 	return !errors.Is(sv.err, errUncovered)
 }
@@ -343,7 +344,7 @@ func (t *try) hold(ctx context.Context) error {
 		callAll(s, hold, toEach(t.followers, req))
 	}
 	reshaped := false
-	err := callAll(s, hold, toEach(t.leaders, req)).each(ctx, func(node base.StoreID, resp *pb.HoldShardsResponse) error {
+	err := callAll(s, hold, toEach(t.leaders, req)).Each(ctx, func(node base.StoreID, resp *pb.HoldShardsResponse) error {
 		if resp.Copied {
 			t.copied = append(t.copied, node)
 		}
@@ -373,7 +374,7 @@ func (t *try) release(ctx context.Context) error {
 
 func (t *try) callRelease(ctx context.Context, reqs map[base.StoreID]*pb.ReleaseShardsRequest) error {
 	s := t.s
-	return callAll(s, bind(s, s.ReleaseShards, peerClient.ReleaseShards), reqs).each(ctx,
+	return callAll(s, bind(s, s.ReleaseShards, peerClient.ReleaseShards), reqs).Each(ctx,
 		func(_ base.StoreID, resp *pb.ReleaseShardsResponse) error {
 			t.heldUS = max(t.heldUS, resp.HeldUs)
 			return nil

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
@@ -24,7 +25,7 @@ func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest)
 	if err != nil {
 		return nil, err
 	}
-	resp := &pb.SurveyShardsResponse{RestUs: uint64(rest.Microseconds()), Refusal: textOf(s.table.room(req.Principal))}
+	resp := &pb.SurveyShardsResponse{RestUs: uint64(rest.Microseconds()), Refusal: longjob.Text(s.table.room(req.Principal))}
 	for _, d := range descs {
 		resp.Shards = append(resp.Shards, &pb.HeldShard{EncodedDescriptor: d.Append(nil)})
 	}

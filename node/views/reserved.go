@@ -13,6 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/apply"
@@ -73,7 +74,7 @@ func (s *Service) reserve(req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse
 	s.keepParts(h, shards)
 	return &pb.SurveyShardsResponse{
 		Shards: describeHeld(shards, spansOf(req.Ranges)), RestUs: uint64(rest.Microseconds()),
-		Refusal: textOf(s.table.room(req.Principal)), Reservation: h.number,
+		Refusal: longjob.Text(s.table.room(req.Principal)), Reservation: h.number,
 	}, nil
 }
 

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -36,11 +37,11 @@ func (f failures) status(id string, nodes int) error {
 	for _, err := range f {
 		switch status.Code(err) {
 		case codeClosed:
-			return status.Errorf(codes.NotFound, "view %s: %s", id, textOf(err))
+			return status.Errorf(codes.NotFound, "view %s: %s", id, longjob.Text(err))
 		case codeNoCopy:
 			nodes--
 		}
-		texts = append(texts, textOf(err))
+		texts = append(texts, longjob.Text(err))
 	}
 	slices.Sort(texts)
 	if nodes == 0 {
@@ -58,13 +59,13 @@ func (s *Service) find(ctx context.Context, id string) (*plan, error) {
 	if p == nil {
 		var failed failures
 		nodes := s.allNodes()
-		callAll(s, bind(s, s.FetchPlan, peerClient.FetchPlan), toEach(nodes, &pb.FetchPlanRequest{ViewId: id})).until(ctx,
-			func(r reply[pb.FetchPlanResponse]) bool {
-				if r.err != nil {
-					failed = append(failed, r.err)
-					return status.Code(r.err) == codeClosed
+		callAll(s, bind(s, s.FetchPlan, peerClient.FetchPlan), toEach(nodes, &pb.FetchPlanRequest{ViewId: id})).Until(ctx,
+			func(r longjob.Reply[pb.FetchPlanResponse]) bool {
+				if r.Err != nil {
+					failed = append(failed, r.Err)
+					return status.Code(r.Err) == codeClosed
 				}
-				p = newPlan(r.resp.Plan)
+				p = newPlan(r.Resp.Plan)
 				return true
 			})
 		if p == nil {
@@ -159,12 +160,12 @@ func (s *Service) RenewView(ctx context.Context, req *pb.RenewViewRequest) (*pb.
 	}
 	errs := make(map[uint64]error)
 	left := slices.Clone(p.Shards)
-	closed := callAll(s, bind(s, s.RenewCopy, peerClient.RenewCopy), toEach(p.nodes, &pb.RenewCopyRequest{ViewId: p.ViewId})).until(ctx,
-		func(r reply[pb.RenewCopyResponse]) bool {
-			if errs[uint64(r.node)] = r.err; r.err == nil {
-				left = slices.DeleteFunc(left, func(sh *pb.ViewShard) bool { return slices.Contains(sh.Nodes, uint64(r.node)) })
+	closed := callAll(s, bind(s, s.RenewCopy, peerClient.RenewCopy), toEach(p.nodes, &pb.RenewCopyRequest{ViewId: p.ViewId})).Until(ctx,
+		func(r longjob.Reply[pb.RenewCopyResponse]) bool {
+			if errs[uint64(r.Node)] = r.Err; r.Err == nil {
+				left = slices.DeleteFunc(left, func(sh *pb.ViewShard) bool { return slices.Contains(sh.Nodes, uint64(r.Node)) })
 			}
-			err = r.err
+			err = r.Err
 			return status.Code(err) == codeClosed
 		})
 	if closed { // also if a node has missed that, whose copy would live on
@@ -192,19 +193,19 @@ func (s *Service) CloseView(ctx context.Context, req *pb.CloseViewRequest) (*pb.
 	if by != p.Owner {
 		s.cfg.Logger.Info("view closed by a caller other than its owner", "view", p.ViewId, "owner", p.Owner, "by", by)
 	}
-	s.dropCopies(append(slices.Clone(p.nodes), s.cfg.Node), p.ViewId, by).within(ctx, callTimeout, func(reply[pb.DropCopyResponse]) {})
+	s.dropCopies(append(slices.Clone(p.nodes), s.cfg.Node), p.ViewId, by).Within(ctx, callTimeout, func(longjob.Reply[pb.DropCopyResponse]) {})
 	return &pb.CloseViewResponse{}, nil
 }
 
 // ListViews implements ViewService.
 func (s *Service) ListViews(ctx context.Context, _ *pb.ListViewsRequest) (*pb.ListViewsResponse, error) {
 	views, silent := make(map[string]*pb.ViewInfo), s.allNodes()
-	callAll(s, bind(s, s.ListCopies, peerClient.ListCopies), toEach(silent, &pb.ListCopiesRequest{})).within(ctx, callTimeout,
-		func(r reply[pb.ListCopiesResponse]) {
-			if r.err == nil || status.Code(r.err) == codes.Unimplemented { // a node of the first release has none
-				silent = slices.DeleteFunc(silent, func(n base.StoreID) bool { return n == r.node })
+	callAll(s, bind(s, s.ListCopies, peerClient.ListCopies), toEach(silent, &pb.ListCopiesRequest{})).Within(ctx, callTimeout,
+		func(r longjob.Reply[pb.ListCopiesResponse]) {
+			if r.Err == nil || status.Code(r.Err) == codes.Unimplemented { // a node of the first release has none
+				silent = slices.DeleteFunc(silent, func(n base.StoreID) bool { return n == r.Node })
 			}
-			for _, v := range r.resp.GetViews() {
+			for _, v := range r.Resp.GetViews() {
 				maps.Copy(v.KeptBytes, views[v.ViewId].GetKeptBytes())
 				views[v.ViewId] = v
 			}

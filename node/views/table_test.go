@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/longjob"
 )
 
 type manualClock struct{ now time.Duration }
@@ -22,7 +23,7 @@ func (c *manualClock) Wall() time.Time     { return time.Unix(0, 0).Add(c.now) }
 
 func says(t *testing.T, err error, want string) {
 	t.Helper()
-	if (err == nil) != (want == "") || !strings.Contains(textOf(err), want) {
+	if (err == nil) != (want == "") || !strings.Contains(longjob.Text(err), want) {
 		t.Errorf("got %v, want %q", err, want)
 	}
 }

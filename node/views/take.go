@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -68,24 +69,30 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	var why error
-	for nodes, pause := o.likelyNodes(ctx), firstPause; ; nodes, pause = s.allNodes(), min(2*pause, lastPause) {
+	var resp *pb.OpenViewResponse
+	var why error // of the last attempt that the deadline has not cut short
+	nodes := o.likelyNodes(ctx)
+	retry := longjob.Retry{
+		First: firstPause, Last: lastPause, Jitter: true,
+		Final: func(err error) bool { return status.Code(err) == codes.ResourceExhausted },
+		GiveUp: func(f *longjob.Failure) bool {
+			why, nodes = f.Err, s.allNodes()
+			return false
+		},
+	}
+	err = retry.Do(ctx, func() (err error) {
 		t := o.newTry(nodes)
 		phases := append(t.cutPhases(), phase{"pin", t.pin}, phase{"publish", t.publish})
 		if !t.reserves {
 			phases = t.version4Phases()
 		}
-		resp, err := t.run(ctx, phases)
-		if err == nil || status.Code(err) == codes.ResourceExhausted {
-			return resp, err
-		}
-		if why == nil || ctx.Err() == nil {
-			why = err
-		}
-		if !ctxutil.Sleep(ctx, pause/2+rand.N(pause/2)) {
-			return nil, status.Errorf(codes.Unavailable, "could not open a view in time: %s", textOf(why))
-		}
+		resp, err = t.run(ctx, phases)
+		return err
+	})
+	if err == nil || retry.Final(err) {
+		return resp, err
 	}
+	return nil, status.Errorf(codes.Unavailable, "could not open a view in time: %s", longjob.Text(cmp.Or(why, err)))
 }
 
 // order is what a caller has asked for, and what its tries have learned.
@@ -172,7 +179,7 @@ type try struct {
 	followers []base.StoreID // nodes that have replicas of the shards, but lead none
 
 	copied  []base.StoreID // have copied the shards that they lead
-	pins    *replies[pb.PinShardsResponse]
+	pins    *longjob.Replies[pb.PinShardsResponse]
 	pinTook time.Duration // until a majority had responded
 }
 
@@ -193,7 +200,7 @@ func (t *try) run(ctx context.Context, phases []phase) (*pb.OpenViewResponse, er
 		began := s.cfg.Clock.Boot()
 		if err := phase.run(ctx); err != nil {
 			if drops := s.dropCopies(t.asked, t.id, ""); t.brief {
-				drops.within(ctx, briefPause, func(r reply[pb.DropCopyResponse]) { t.heldUS = max(t.heldUS, r.resp.GetHeldUs()) })
+				drops.Within(ctx, briefPause, func(r longjob.Reply[pb.DropCopyResponse]) { t.heldUS = max(t.heldUS, r.Resp.GetHeldUs()) })
 				ctxutil.Sleep(ctx, briefPause)
 				if t.holds == briefHolds {
 					s.slowUntil.Store(int64(s.cfg.Clock.Boot() + slowFor))
@@ -251,10 +258,10 @@ func (t *try) callPin() {
 // awaitPins waits for a majority of each shard only.
 func (t *try) awaitPins(ctx context.Context) error {
 	var failure error
-	if t.pins.until(ctx, func(r reply[pb.PinShardsResponse]) bool {
+	if t.pins.Until(ctx, func(r longjob.Reply[pb.PinShardsResponse]) bool {
 		t.takePin(r)
-		if r.err != nil && status.Code(failure) != codes.ResourceExhausted {
-			failure = r.err
+		if r.Err != nil && status.Code(failure) != codes.ResourceExhausted {
+			failure = r.Err
 		}
 		return !slices.ContainsFunc(t.read, func(h *heldShard) bool { return len(h.copies) < h.majority() })
 	}) {
@@ -263,21 +270,21 @@ func (t *try) awaitPins(ctx context.Context) error {
 	if status.Code(failure) == codes.ResourceExhausted && t.holds > 2 { // before that, the others may only have been late
 		return failure
 	}
-	return fmt.Errorf("fewer than a majority of a shard's replicas pinned the view: %s", cmp.Or(textOf(failure), "they lag"))
+	return fmt.Errorf("fewer than a majority of a shard's replicas pinned the view: %s", cmp.Or(longjob.Text(failure), "they lag"))
 }
 
-func (t *try) takePin(r reply[pb.PinShardsResponse]) {
-	pinned := slices.Sorted(slices.Values(r.resp.GetShardIds()))
+func (t *try) takePin(r longjob.Reply[pb.PinShardsResponse]) {
+	pinned := slices.Sorted(slices.Values(r.Resp.GetShardIds()))
 	for _, h := range t.read {
 		if _, ok := slices.BinarySearch(pinned, uint64(h.desc.Shard)); ok {
-			h.copies = append(h.copies, uint64(r.node))
+			h.copies = append(h.copies, uint64(r.Node))
 		}
 	}
 }
 
 func (t *try) publish(ctx context.Context) error {
 	s := t.s
-	t.pins.within(ctx, max(stragglerWait, min(t.pinTook, maxStragglerWait)), t.takePin)
+	t.pins.Within(ctx, max(stragglerWait, min(t.pinTook, maxStragglerWait)), t.takePin)
 	p := &pb.ViewPlan{
 		ViewId: t.id, Owner: t.caller.Name, Principal: t.caller.Principal, TtlMs: uint32(t.ttl.Milliseconds()), Ranges: rangesOf(t.spans),
 	}
@@ -288,10 +295,10 @@ func (t *try) publish(ctx context.Context) error {
 	}
 	nodes := newPlan(p).nodes
 	s.dropCopies(slices.DeleteFunc(slices.Clone(t.asked), func(n base.StoreID) bool { return slices.Contains(nodes, n) }), t.id, "")
-	return callAll(s, bind(s, s.PublishPlan, peerClient.PublishPlan), toEach(nodes, &pb.PublishPlanRequest{Plan: p})).each(ctx,
+	return callAll(s, bind(s, s.PublishPlan, peerClient.PublishPlan), toEach(nodes, &pb.PublishPlanRequest{Plan: p})).Each(ctx,
 		func(base.StoreID, *pb.PublishPlanResponse) error { return nil })
 }
 
-func (s *Service) dropCopies(nodes []base.StoreID, id, closedBy string) *replies[pb.DropCopyResponse] {
+func (s *Service) dropCopies(nodes []base.StoreID, id, closedBy string) *longjob.Replies[pb.DropCopyResponse] {
 	return callAll(s, bind(s, s.DropCopy, peerClient.DropCopy), toEach(nodes, &pb.DropCopyRequest{ViewId: id, ClosedBy: closedBy}))
 }

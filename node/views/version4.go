@@ -22,7 +22,7 @@ func (t *try) holdAll(ctx context.Context) error {
 	s, req := t.s, t.newHoldRequest(ctx)
 	t.asked = t.leaders
 	t.forgetShards()
-	err := callAll(s, bind(s, s.HoldShards, peerClient.HoldShards), toEach(t.asked, req)).each(ctx,
+	err := callAll(s, bind(s, s.HoldShards, peerClient.HoldShards), toEach(t.asked, req)).Each(ctx,
 		func(node base.StoreID, resp *pb.HoldShardsResponse) error {
 			_, err := t.learn(node, resp.Shards)
 			return err
