@@ -97,12 +97,9 @@ func (c archiveCluster) awaitPoint() *pb.ArchiveState {
 	time.Sleep(2 * time.Millisecond) // the time of a point is rounded up
 	since := uint64(time.Now().UnixMilli())
 	c.put(0, "tick", "")
-	state := c.awaitStatus("a restore point", func(s *pb.BackupCatalog) bool { return s.Archive.GetBase() != "" && s.Archive.MomentMs > since+1 }).Archive
-	eventually(c.t, "the point is published", func(ctx context.Context) error {
-		_, err := backup.ReadRound(ctx, c.storage(), backup.Timeline(state.Timeline), state.Round)
-		return err
-	})
-	return state
+	return c.awaitStatus("a restore point", func(s *pb.BackupCatalog) bool {
+		return s.Archive.GetBase() != "" && s.Archive.MomentMs > since+1 && s.Archive.StoredRound == s.Archive.Round
+	}).Archive
 }
 
 func (c archiveCluster) storage() backup.Storage {
@@ -726,12 +723,19 @@ func TestRowsOfAKeyspaceThatCannotServeAreRestoredAsKeys(t *testing.T) {
 		sc := continuousSchedule()
 		sc.Spec.StartKey, sc.Spec.EndKey = nil, nil
 		source.startArchive(sc)
-		testutil.Result(p.DeleteRange(testContext(t), &etcdpb.DeleteRangeRequest{Key: []byte("first")}))(t)
-		source.awaitPoint()
-
 		all := "_etcd/" + testKeyspace + "/"
 		firstKey := slices.Min(slices.Collect(maps.Keys(source.scan(all))))
 		table := all + firstKey[1:len("k00000000/")] + string(rune(rows.TableCurrent))
+
+		// The restore recognizes a keyspace without a head by its first row. Only a compaction really deletes that row.
+		firstRow := slices.Min(slices.Collect(maps.Keys(source.scan(table))))
+		deleted := testutil.Result(p.DeleteRange(testContext(t), &etcdpb.DeleteRangeRequest{Key: []byte("first")}))(t)
+		p.mustPut("second", "3", 0)
+		testutil.Result(p.Compact(testContext(t), &etcdpb.CompactionRequest{Revision: deleted.Header.Revision + 1, Physical: true}))(t)
+		if _, found := source.scan(table)[firstRow]; found {
+			t.Fatalf("the keyspace still has its first row %q", firstRow)
+		}
+		source.awaitPoint()
 		for from, to := range map[string]string{all: "_etcd/invalid-/", table: table} {
 			fresh.procs[0].mustRestore(&pb.RestoreRequest{Url: s3URL, At: "latest", Prefix: []byte(from), ToPrefix: []byte(to)})
 			if want := source.scan(from); len(want) == 0 || len(fresh.scan(to)) != len(want) {

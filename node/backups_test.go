@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -115,7 +116,10 @@ func (c *backupCluster) read(id string) (*pb.BackupJob, map[string]string) {
 // awaitProgress waits until a running backup has recorded its progress.
 func (c *backupCluster) awaitProgress(id string) {
 	eventually(c.t, "the progress of the backup", func(context.Context) error {
-		_, err := os.Stat(c.dir + "/" + id + "/progress.json")
+		found, err := filepath.Glob(c.dir + "/" + id + "/progress-*-??????????.tmp")
+		if len(found) == 0 {
+			return os.ErrNotExist
+		}
 		return err
 	})
 }
@@ -199,7 +203,7 @@ func testABackupThatIsCancelledLeavesNothing(t *testing.T) {
 	if list, err := c.admin.ListBackups(testContext(t), "."); err != nil || len(list) > 0 {
 		t.Errorf("%v, %v", list, err)
 	}
-	if _, err := os.Stat(c.dir + "/" + id + "/progress.json"); err == nil {
+	if found, _ := filepath.Glob(c.dir + "/" + id + "/progress*"); len(found) > 0 {
 		t.Error("the cancelled backup is still there")
 	}
 }

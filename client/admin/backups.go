@@ -160,8 +160,10 @@ const (
 // With req.WithConfiguration, it also applies the access document, the placement rules and the cluster settings of the backup. It
 // fails with ErrConflict before it changes anything if they cannot be applied, or if the backup has none.
 //
-// With req.At it restores a point of the archive at the URL. To resume that, also repeat the At of the progress. With req.Follow the
-// cluster becomes a standby, which goes on replaying the archive until Promote.
+// With req.At it restores a point of the archive at the URL. To resume that, also repeat the At of the progress, and set
+// req.Resume or repeat req.Token.
+//
+// With req.Follow the cluster becomes a standby, which goes on replaying the archive until Promote.
 func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, progress func(*sharddv1.RestoreResponse)) (
 	last *sharddv1.RestoreResponse, _ error) {
 	req = proto.CloneOf(req)
@@ -172,8 +174,17 @@ func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, prog
 		}
 	}
 	var heard time.Time
+	var choice []string // what the first call has passed over; later calls do not choose
 	for {
 		err := c.restoreOnce(ctx, req, func(p *sharddv1.RestoreResponse) {
+			if last == nil {
+				choice = p.Notes
+			}
+			for _, note := range choice {
+				if !slices.Contains(p.Notes, note) {
+					p.Notes = append(p.Notes, note)
+				}
+			}
 			last, heard, req.BackupId, req.At = p, time.Now(), p.BackupId, p.At
 			if progress != nil {
 				progress(p)

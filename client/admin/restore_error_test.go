@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 func TestARefusedRestoreNeverAdvisesDeletingTheRowsOfAKeyspace(t *testing.T) {
@@ -21,5 +22,12 @@ func TestARefusedRestoreNeverAdvisesDeletingTheRowsOfAKeyspace(t *testing.T) {
 		if strings.Contains(err.Error(), "delete the existing rows") != c.deletes {
 			t.Errorf("%+v: %v", c, err)
 		}
+	}
+}
+
+func TestTheRemedyOfARestoreDoesNotDependOnTheWording(t *testing.T) {
+	s := status.Convert(rpc.WithCause(codes.AlreadyExists, rpc.KeyspaceExists, "in other words"))
+	if err := restoreError(&sharddv1.RestoreRequest{}, nil, s); err.Remedy != "" {
+		t.Errorf("got %v", err)
 	}
 }

@@ -48,7 +48,7 @@ func TestARestoreToATimeAndAStandby(t *testing.T) {
 		u.run(restore+"--at=", cli.ExitUsage, "not a time")
 		u.run(restore+"--at 2040-01-31T11:58Z", cli.ExitNotFound, "after the newest restore point")
 		u.run("backup restore prod "+before, cli.ExitUsage, "give it with --at")
-		u.run(restore+"--dry-run --at "+before, 0, "would replay .* up to "+before)
+		u.run(restore+"--dry-run --at "+before, 0, "would replay .* up to "+before+"\nfound backup .*\nfound rounds")
 		u.run(restore+"--at "+before, 0, "replayed 1 change of the archive; the data is that of "+before)
 		if rows := u.run("scan old/ --prefix", 0, "ada"); strings.Contains(rows, "bob") {
 			t.Errorf("restored %s", rows)

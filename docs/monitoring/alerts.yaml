@@ -199,6 +199,18 @@ groups:
           description: "All later writes would be lost with the source cluster. `shardctl backup status` says why."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddrestorepointold
 
+      - alert: SharddArchiveFailing
+        expr: >-
+          max by (job) (shardd_backup_archive_failing) > 0
+          or max by (job) (increase(shardd_backup_archive_holes_total[1h])) > 0
+          or max by (job) (shardd_restore_standby_failing) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive has lost a file, a node cannot use it, or the standby does not advance"
+          description: "A restore or a failover may lack writes. `shardctl backup status` says why."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddarchivefailing
+
       - alert: SharddKeyspaceNearQuota
         expr: max by (job, keyspace) (shardd_keyspace_bytes / (shardd_keyspace_quota_bytes > 0)) > 0.8
         for: 5m

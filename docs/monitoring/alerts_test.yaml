@@ -314,6 +314,21 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddRestorePointOld", severity="warning"}', value: 2}
 
+  - name: a node that cannot write the archive, a hole, and a standby with an error
+    interval: 1m
+    input_series:
+      - {series: 'shardd_backup_archive_failing{job="source", instance="n1"}', values: '0x10 1x20'}
+      - {series: 'shardd_backup_archive_holes_total{job="repaired", instance="n1"}', values: '0x10 1x20'}
+      - {series: 'shardd_restore_standby_failing{job="standby", instance="n1"}', values: '0x10 1x20'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="SharddArchiveFailing", severity="warning"}', value: 3}
+
   - name: a keyspace that grows
     interval: 1m
     input_series:

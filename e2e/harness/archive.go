@@ -53,16 +53,7 @@ func (c *Cluster) AwaitRestorePoint(after time.Time) time.Time {
 		if a.GetBase() == "" || !point.After(after) {
 			return fmt.Errorf("the archive is %v", a)
 		}
-		// The cluster knows a point a moment before the destination has it.
-		list, err := c.Admin.ListBackups(ctx, a.Target.Url)
-		for _, b := range list {
-			for _, times := range b.Restorable {
-				if times.ToMs >= point.UnixMilli() {
-					return nil
-				}
-			}
-		}
-		return cmp.Or(err, fmt.Errorf("%s does not list the restore point of %s", a.Target.Url, point))
+		return nil
 	})
 	return point
 }

@@ -8,11 +8,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -24,13 +24,16 @@ import (
 
 // An archive has the changes of a key range, in numbered rounds (docs/design/archive.md). It lies beside the backups:
 //
-//	archive/TIMELINE/begun                      shows that a node sees the right location; written first
+//	archive/TIMELINE/begun                      the lineage (lineage.go); written first, so it also marks the right location
 //	archive/TIMELINE/data/GROUP/*.changes       changes (changes.go)
 //	archive/TIMELINE/data/GROUP/*.state         the newest round and the positions that it has reached, for the next coordinator
+//	archive/TIMELINE/data/GROUP/ROUND.query     asks the writer, if there still is one, for another round
+//	archive/TIMELINE/data/GROUP/ROUND.end       why the timeline has ended with that round
 //	archive/TIMELINE/rounds/GROUP/ROUND.json    a round's index; the round exists once this does
 //	archive/TIMELINE/bases/ID_START_ROUND_TIME  points to the round that names a backup as a base; it has no content
+//	archive/TIMELINE/holes/ROUND or ID          points to a round or a base of which something was missing (audit.go)
 //
-// A group has roundsPerGroup rounds, so that no listing is long.
+// No object is written twice. A group has roundsPerGroup rounds, so that no listing is long.
 
 const (
 	// archiveFormat is the version of an index and of the files that it names. The next is 3, because envelopeFormat is 2.
@@ -40,6 +43,8 @@ const (
 	dataDir    = "data"
 	roundsDir  = "rounds"
 	basesDir   = "bases"
+	holesDir   = "holes"
+	begunName  = "begun"
 
 	roundsPerGroup = 64
 	// maxTimeSpans bounds the spans in an index. Beyond it, the oldest two are joined.
@@ -168,20 +173,15 @@ func (r Round) checksum() string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// BeginTimeline marks the location as that of a timeline.
-func BeginTimeline(ctx context.Context, s Storage, t Timeline) error {
-	return s.Put(ctx, t.dir("begun"), []byte("This folder has an archive of changes. `shardctl backup list` shows the times that it can restore.\n"))
-}
-
 // CheckTimeline fails with fs.ErrNotExist unless the location is that of a timeline.
 func CheckTimeline(ctx context.Context, s Storage, t Timeline) error {
-	r, err := s.Get(ctx, t.dir("begun"))
-	if err == nil {
-		return r.Close()
-	} else if errors.Is(err, ErrKey) || errors.Is(err, ErrDamaged) { // the object is there
-		return nil
+	if found, err := has(ctx, s, t.dir(begunName)); found || err != nil {
+		return err
 	}
-	return err
+	if groups, err := s.List(ctx, t.dir(roundsDir)); len(groups) > 0 || err != nil {
+		return err
+	}
+	return fs.ErrNotExist
 }
 
 // WriteState seals a round, and stores it under a random name with the positions that it has reached. They must tile its span.
@@ -228,16 +228,41 @@ func ReadState(ctx context.Context, s Storage, o Object) (r *Round, frontier fee
 	return r, frontier, err
 }
 
-// Publish stores the index of a round that WriteState has sealed. It may be repeated.
+// ErrForked says that another cluster has written a round of the timeline. One of the two is a copy of the other.
+var ErrForked = errors.New("a copy of this cluster, or its original, has written to the timeline")
+
+// Publish stores the index of a round that WriteState has sealed. It may be repeated. It fails with ErrForked if another round has
+// the number (H10).
 func Publish(ctx context.Context, s Storage, r *Round) error {
 	text, err := json.Marshal(r)
-	if err == nil {
-		err = s.Put(ctx, r.Timeline.roundName(r.Number), append(text, '\n'))
-	}
-	if err != nil || r.Base.Named.Round != r.Number {
+	if err != nil {
 		return err
 	}
-	return s.Put(ctx, r.Timeline.dir(basesDir+"/"+r.Base.name()), []byte("\n"))
+	stored, err := PeekRound(ctx, s, r.Timeline, r.Number)                                       // not every storage has conditional writes
+	if stored == nil && (err == nil || errors.Is(err, ErrLocation) && !errors.Is(err, ErrKey)) { // S3 may deny the read of a missing object
+		err = s.Put(ctx, r.Timeline.roundName(r.Number), append(text, '\n'))
+	}
+	if errors.Is(err, fs.ErrExist) {
+		stored, err = ReadRound(ctx, unconfirmed(s), r.Timeline, r.Number)
+	}
+	switch {
+	case err != nil && !errors.Is(err, ErrDamaged): // a damaged index is a hole, which must not stop later rounds
+		return err
+	case stored != nil && stored.SHA256 != r.SHA256:
+		return ErrForked
+	case r.Base.Named.Round != r.Number:
+		return nil
+	}
+	return putOnce(ctx, s, r.Timeline.dir(basesDir+"/"+r.Base.name()), []byte("\n"))
+}
+
+// PeekRound is ReadRound for a round that may not exist yet. It then returns nil, at the cost of one read and no listing.
+func PeekRound(ctx context.Context, s Storage, t Timeline, number uint64) (*Round, error) {
+	r, err := ReadRound(ctx, unconfirmed(s), t, number)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return r, err
 }
 
 func decodeRound(name string, text []byte) (*Round, error) {
@@ -260,16 +285,11 @@ func decodeRound(name string, text []byte) (*Round, error) {
 // ReadRound returns the checked index of a round, or fails with fs.ErrNotExist.
 func ReadRound(ctx context.Context, s Storage, t Timeline, number uint64) (*Round, error) {
 	name := t.roundName(number)
-	in, err := s.Get(ctx, name)
+	text, keyID, err := readObject(ctx, s, name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, notFoundError(fmt.Sprintf("%s lacks round %d of timeline %s: retention has deleted it, or it was lost", s.URL(), number, t))
 	} else if err != nil {
 		return nil, err
-	}
-	defer in.Close()
-	text, err := io.ReadAll(io.LimitReader(in, maxManifest))
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
 	r, err := decodeRound(name, text)
 	if err != nil {
@@ -278,7 +298,7 @@ func ReadRound(ctx context.Context, s Storage, t Timeline, number uint64) (*Roun
 	if r.Timeline != t || r.Number != number {
 		return nil, damaged(name, "it is round %d of timeline %s", r.Number, r.Timeline)
 	}
-	r.KeyID = keyOf(in)
+	r.KeyID = keyID
 	return r, nil
 }
 
@@ -293,31 +313,59 @@ type Chain struct {
 // Follow passes the rounds up to last to visit, in order. It advances the chain before each call.
 func (c *Chain) Follow(ctx context.Context, s Storage, last uint64, visit func(*Round) error) error {
 	for c.Round < last {
-		rounds := make([]*Round, min(last-c.Round, roundsAtOnce))
-		var reads errgroup.Group
-		for i := range rounds {
-			reads.Go(func() (err error) {
-				rounds[i], err = ReadRound(ctx, s, c.Timeline, c.Round+1+uint64(i))
-				return err
-			})
-		}
-		if err := reads.Wait(); err != nil {
-			return err
-		}
-		for _, r := range rounds {
-			switch name := c.Timeline.roundName(r.Number); {
-			case c.SHA256 != "" && r.Parent != c.SHA256:
-				return damaged(name, "it does not continue round %d", c.Round)
-			case c.Encrypted && r.KeyID == "":
-				return damaged(name, "it is not encrypted, although what comes before it is")
+		for _, read := range readRounds(ctx, s, c.Timeline, c.Round+1, last) {
+			if read.err != nil {
+				return read.err
 			}
-			c.Round, c.SHA256, c.Encrypted = r.Number, r.SHA256, r.KeyID != ""
-			if err := visit(r); err != nil {
+			if err := c.advance(read.round); err != nil {
+				return err
+			}
+			if err := visit(read.round); err != nil {
 				return err
 			}
 		}
 	}
 	return nil
+}
+
+func (c *Chain) advance(r *Round) error {
+	switch name := c.Timeline.roundName(r.Number); {
+	case c.SHA256 != "" && r.Parent != c.SHA256:
+		return damaged(name, "it does not continue round %d", c.Round)
+	case c.Encrypted && r.KeyID == "":
+		return damaged(name, "it is not encrypted, although what comes before it is")
+	}
+	c.Round, c.SHA256, c.Encrypted = r.Number, r.SHA256, r.KeyID != ""
+	return nil
+}
+
+type readResult struct {
+	round *Round
+	err   error
+}
+
+// readRounds reads the first roundsAtOnce of some indexes.
+func readRounds(ctx context.Context, s Storage, t Timeline, first, last uint64) []readResult {
+	results := make([]readResult, min(last+1-first, roundsAtOnce))
+	var reads sync.WaitGroup
+	for i := range results {
+		reads.Go(func() { results[i].round, results[i].err = ReadRound(ctx, s, t, first+uint64(i)) })
+	}
+	reads.Wait()
+	return results
+}
+
+// readableUpTo returns the last round from first to last whose index can be read, or nil. lost says why that is not the round last.
+// It searches two groups at most.
+func readableUpTo(ctx context.Context, s Storage, t Timeline, first, last uint64) (r *Round, lost, err error) {
+	for n := last; n >= first && last-n < 2*roundsPerGroup; n-- {
+		r, err := ReadRound(ctx, s, t, n)
+		if !isLost(err) {
+			return r, lost, err
+		}
+		lost = cmp.Or(lost, err)
+	}
+	return nil, lost, nil
 }
 
 // numbered returns the numbers that name the entries of a folder, in ascending order.
@@ -382,19 +430,19 @@ func Bases(ctx context.Context, s Storage, t Timeline) (bases []Base, _ error) {
 	return bases, err
 }
 
-// PruneTimeline deletes the rounds that none of the backups for which exists is true needs. If keepAfter is not 0, the rounds
-// after it stay in any case. Otherwise a timeline without such a backup is deleted as a whole.
-func PruneTimeline(ctx context.Context, s Storage, t Timeline, exists func(id string) bool, keepAfter uint64) error {
-	bases, err := Bases(ctx, s, t)
-	if err != nil {
-		return err
-	}
-	for _, b := range bases {
+// Prune deletes the rounds that none of the backups for which exists is true needs. If keepAfter is not 0, the rounds after it stay
+// in any case. Otherwise a timeline without such a backup is deleted as a whole.
+func (h *History) Prune(ctx context.Context, s Storage, exists func(id string) bool, keepAfter uint64) error {
+	t := h.Timeline
+	for _, b := range h.Bases {
 		if exists(b.ID) {
 			keepAfter = min(cmp.Or(keepAfter, b.Start), b.Start)
 		} else if err := s.Delete(ctx, t.dir(basesDir+"/"+b.name())); err != nil {
 			return err
 		}
+	}
+	if err := pruneHoles(ctx, s, t, exists, keepAfter); err != nil {
+		return err
 	}
 	for _, kind := range []string{dataDir, roundsDir} { // the newest index goes last, because it names the owner
 		groups, err := numbered(ctx, s, t.dir(kind))
@@ -402,7 +450,7 @@ func PruneTimeline(ctx context.Context, s Storage, t Timeline, exists func(id st
 			return err
 		}
 		if keepAfter == 0 && kind == roundsDir {
-			if err := s.Delete(ctx, t.dir("begun")); err != nil {
+			if err := s.Delete(ctx, t.dir(begunName)); err != nil {
 				return err
 			}
 		}

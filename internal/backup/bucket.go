@@ -131,11 +131,45 @@ func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
 	// The service checks both sums. A bucket with Object Lock requires a checksum header, and Content-MD5 is the one that all
 	// providers know. The option only spares a signature for each chunk.
 	sum, checksum := sha256.Sum256(data), md5.Sum(data)
-	return b.call("write", name, func() error {
-		_, err := b.core.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)),
-			base64.StdEncoding.EncodeToString(checksum[:]), hex.EncodeToString(sum[:]), minio.PutObjectOptions{DisableContentSha256: true})
-		return err
-	})
+	var status int
+	put := func(ifAbsent bool) error {
+		opts := minio.PutObjectOptions{DisableContentSha256: true}
+		if ifAbsent {
+			opts.SetMatchETagExcept("*")
+		}
+		return b.call("write", name, func() error {
+			_, err := b.core.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)),
+				base64.StdEncoding.EncodeToString(checksum[:]), hex.EncodeToString(sum[:]), opts)
+			status = minio.ToErrorResponse(err).StatusCode
+			return err
+		})
+	}
+	err := put(isExclusive(name))
+	if isExclusive(name) && slices.Contains([]int{http.StatusNotImplemented, http.StatusBadRequest, http.StatusNotFound}, status) {
+		err = put(false) // the service has no conditional writes
+	}
+	if status == http.StatusPreconditionFailed || status == http.StatusForbidden && !errors.Is(err, ErrAuthentication) {
+		return b.explainRefusedPut(ctx, name, sum[:], err)
+	}
+	return err
+}
+
+// explainRefusedPut returns nil if the object is there after all. The library repeats an upload whose response is lost, and the
+// repetition may be refused as an overwrite.
+func (b *bucket) explainRefusedPut(ctx context.Context, name string, sum []byte, refusal error) error {
+	in, err := b.Get(ctx, name)
+	if err != nil {
+		return refusal
+	}
+	defer in.Close()
+	stored := sha256.New()
+	if _, err := io.Copy(stored, in); err != nil {
+		return refusal
+	}
+	if bytes.Equal(stored.Sum(nil), sum) {
+		return nil
+	}
+	return fmt.Errorf("%w, and may not be overwritten: %w", fs.ErrExist, refusal)
 }
 
 func (b *bucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {

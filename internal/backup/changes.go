@@ -86,6 +86,7 @@ func (w *ChangeWriter) store(ctx context.Context) error {
 		f.End = wire.SpanOf(w.hull.End[1:]).End
 	}
 	if err := withKey(w.Storage, w.KeyID).putThrough(ctx, &w.sealed, f.Path, w.enc.out); err != nil {
+		w.files = append(w.files, f) // it may have arrived, so Discard must know it
 		return err
 	}
 	w.enc.reset()
@@ -95,10 +96,31 @@ func (w *ChangeWriter) store(ctx context.Context) error {
 
 // Flush stores what is left, and returns the files since the last Flush, in order.
 func (w *ChangeWriter) Flush(ctx context.Context) ([]ChangeFile, error) {
-	err := w.store(ctx)
+	if err := w.store(ctx); err != nil {
+		return nil, err
+	}
 	files := w.files
 	w.files = nil
-	return files, err
+	return files, nil
+}
+
+// Discard tries to delete the files since the last successful Flush. What is left goes with its round.
+func (w *ChangeWriter) Discard(ctx context.Context) {
+	for _, f := range w.files {
+		if w.Storage.Delete(ctx, f.Path) != nil {
+			return
+		}
+	}
+}
+
+// Probe checks that this node can write the files of a round.
+func Probe(ctx context.Context, s Storage, t Timeline, round uint64) error {
+	name := t.newDataName(round, ".probe")
+	err := s.(*encrypted).Storage.Put(ctx, name, make([]byte, 4<<10)) // zeros need no key, and fill several packets
+	if err == nil {
+		_ = s.Delete(ctx, name) // else it goes with its round
+	}
+	return err
 }
 
 func (t Timeline) newDataName(round uint64, suffix string) string {

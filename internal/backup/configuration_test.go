@@ -23,6 +23,7 @@ func TestAManifestCarriesAConfigurationThatOlderReleasesIgnore(t *testing.T) {
 	}
 	want := &pb.BackupConfiguration{AccessYaml: "# <ü> & \u2028\nprincipals: []\n", Limits: &pb.BalanceLimits{SplitBytes: 1 << 40}}
 	check(m.SetConfiguration(want))
+	check(DeleteManifest(t.Context(), s, m.ID))
 	check(WriteManifest(t.Context(), s, m))
 	m = must(ReadManifest(t.Context(), s, ""))
 	if got := must(m.Configuration()); !proto.Equal(got, want) || m.SHA256 != released || m.Format != 1 {

@@ -77,3 +77,14 @@ func ReadListed(ctx context.Context, s Storage, id string) (*Manifest, error) {
 func vanished(s Storage) error {
 	return fmt.Errorf("%s had backups a moment ago and now looks empty; try again, and check the mount or any proxy in front of the storage", s.URL())
 }
+
+// unconfirmed returns a location that believes the first response, and reads objects with any key. It is for callers that conclude
+// nothing from a missing object, since a listing costs about ten times as much as a read.
+func unconfirmed(s Storage) Storage {
+	e := s.(*encrypted)
+	below := e.Storage
+	if c, ok := below.(confirmed); ok {
+		below = c.Storage
+	}
+	return &encrypted{Storage: below, ring: e.ring}
+}

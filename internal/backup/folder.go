@@ -79,6 +79,7 @@ func (f *folder) Put(ctx context.Context, name string, data []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	exclusive := isExclusive(name)
 	name = filepath.Join(f.dir, name)
 	if err := f.makeDir(filepath.Dir(name)); err != nil {
 		return err
@@ -90,13 +91,26 @@ func (f *folder) Put(ctx context.Context, name string, data []byte) error {
 	}
 	f.share(file, 0o040)
 	if err = errors.Join(f.writeSynced(ctx, file, data), file.Close(), ctx.Err()); err == nil {
-		err = f.root.Rename(temp, name)
+		err = f.install(temp, name, exclusive)
 	}
 	if err != nil {
 		_ = f.root.Remove(temp) // else it goes with the other files that no manifest names
 		return err
 	}
 	return f.syncDir(filepath.Dir(name))
+}
+
+// install gives a file its name. A hard link replaces nothing, but not all file systems have links.
+func (f *folder) install(temp, name string, exclusive bool) error {
+	if exclusive {
+		switch err := f.root.Link(temp, name); {
+		case err == nil:
+			return f.root.Remove(temp)
+		case errors.Is(err, fs.ErrExist):
+			return err
+		}
+	}
+	return f.root.Rename(temp, name)
 }
 
 func (f *folder) writeSynced(ctx context.Context, file *os.File, data []byte) error {

@@ -2,12 +2,12 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"net/url"
 	"slices"
@@ -19,10 +19,11 @@ const (
 	// Format is the version of the manifest and of the files that it names. The next is 3, because envelopeFormat is 2.
 	Format = 1
 
-	manifestName = "manifest.json"
-	progressName = "progress.json"
-	maxManifest  = 256 << 20
-	idLayout     = "20060102-150405.000"
+	manifestName     = "manifest.json"
+	progressName     = "progress.json"
+	checkpointPrefix = "progress-"
+	maxManifest      = 256 << 20
+	idLayout         = "20060102-150405.000"
 )
 
 // Manifest describes a backup completely. An incremental one names objects of earlier backups, but needs no other manifest.
@@ -205,9 +206,19 @@ func WriteManifest(ctx context.Context, s Storage, m *Manifest) error {
 	return m.write(ctx, s, manifestName)
 }
 
-// WriteProgress notes the shards that an unfinished backup has so far.
+// WriteProgress notes the manifest of a backup that has all its shards, but may still be cancelled.
 func WriteProgress(ctx context.Context, s Storage, m *Manifest) error {
 	return m.write(ctx, s, progressName)
+}
+
+// WriteCheckpoint notes the shards that an unfinished backup has so far. A coordinator numbers the checkpoints of its run from 1.
+func WriteCheckpoint(ctx context.Context, s Storage, m *Manifest, run, number uint32) error {
+	name := func(number uint32) string { return fmt.Sprintf("%s%010d-%010d.tmp", checkpointPrefix, run, number) }
+	err := m.write(ctx, s, name(number))
+	if err == nil && number > 1 {
+		_ = s.Delete(ctx, m.ID+"/"+name(number-1)) // else it goes at the end of the job
+	}
+	return err
 }
 
 func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
@@ -227,9 +238,19 @@ func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
 	return s.Put(ctx, m.ID+"/"+name, append(text, '\n'))
 }
 
-// ReadProgress returns what WriteProgress has written.
+// ReadProgress returns what WriteProgress has written, or else the last checkpoint.
 func ReadProgress(ctx context.Context, s Storage, id string) (*Manifest, error) {
-	return readManifest(ctx, s, id, progressName)
+	m, missing := readManifest(ctx, s, id, progressName)
+	if !errors.Is(missing, fs.ErrNotExist) {
+		return m, missing
+	}
+	entries, err := s.List(ctx, id)
+	for _, e := range slices.Backward(entries) {
+		if strings.HasPrefix(e.Name, checkpointPrefix) && strings.Count(e.Name, ".") == 1 { // a half-written one has more dots
+			return readManifest(ctx, s, id, e.Name)
+		}
+	}
+	return nil, cmp.Or(err, missing)
 }
 
 type notFoundError string
@@ -286,18 +307,11 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 		return nil, err
 	}
 	name = id + "/" + name
-	r, err := s.Get(ctx, name)
+	text, keyID, err := readObject(ctx, s, name)
 	if err != nil {
 		return nil, err
 	}
-	defer r.Close()
-	text, err := io.ReadAll(io.LimitReader(r, maxManifest))
-	if errors.Is(err, ErrDamaged) {
-		return nil, err
-	} else if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
-	}
-	m := &Manifest{KeyID: keyOf(r)}
+	m := &Manifest{KeyID: keyID}
 	switch err := json.Unmarshal(bytes.TrimPrefix(text, []byte("\ufeff")), m); {
 	case m.Format == envelopeFormat:
 		return nil, damaged(name, "its encrypted content is missing")

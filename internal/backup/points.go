@@ -1,15 +1,19 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
+	"path"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/feed"
@@ -71,6 +75,8 @@ type PointSource struct {
 	Manifest *Manifest
 	Base     Base
 	Last     *Round
+	// Notes name what the choice has passed over.
+	Notes []string
 }
 
 // At returns the text that selects exactly this point.
@@ -81,85 +87,22 @@ func (s *PointSource) Chain() Chain {
 	return Chain{Timeline: s.Last.Timeline, Round: s.Base.Start, Encrypted: s.Manifest.KeyID != ""}
 }
 
-// FindPoint returns the restore point that at selects. Its base is the backup with the id, or the newest that fits if id is empty.
-func FindPoint(ctx context.Context, s Storage, at At, id string) (*PointSource, error) {
-	timelines, err := Timelines(ctx, s)
-	if err != nil {
-		return nil, err
-	}
-	if at.Timeline != 0 {
-		timelines = []Timeline{at.Timeline}
-	}
-	var found []*PointSource
-	for _, t := range timelines {
-		newest, err := NewestRound(ctx, s, t)
-		if errors.Is(err, fs.ErrNotExist) && at.Timeline == 0 {
-			continue
-		}
-		var points []*Round
-		if err == nil {
-			points, err = at.pointsOf(ctx, s, newest)
-		}
-		if err != nil && at.Timeline == 0 && hasLostItsBases(ctx, s, t) {
-			continue
-		} else if err != nil {
-			return nil, err
-		}
-		for _, r := range points {
-			if source, err := sourceOf(ctx, s, r, id); err != nil {
-				return nil, err
-			} else if source != nil {
-				found = append(found, source)
-			}
-		}
-	}
-	found = slices.DeleteFunc(slices.Clone(found), func(old *PointSource) bool {
-		return at.Time.IsZero() && slices.ContainsFunc(found, func(other *PointSource) bool { return other.Last.Follows(old.Last) })
-	})
-	switch len(found) {
-	case 0:
-		return nil, explainNoPoint(ctx, s, at, id)
-	case 1:
-		return found[0], nil
-	}
-	var choices []string
-	for _, source := range found {
-		r, choice := source.Last, source.At()
-		if at.Time.IsZero() { // a standby takes no round
-			choice = r.Timeline.String()
-		}
-		choices = append(choices, fmt.Sprintf("%s (cluster %.8s at %s)", choice, r.Cluster, r.Point().Time.Format(TimeLayout)))
-	}
-	return nil, fmt.Errorf("%w: the restore point is ambiguous, because several clusters have used the location or a clock was set back: "+
-		"choose one of %s with --at", ErrLocation, strings.Join(choices, ", "))
-}
-
-// hasLostItsBases reports whether a timeline is known to have no backup any more, so that nothing can be restored from it.
-func hasLostItsBases(ctx context.Context, s Storage, t Timeline) bool {
-	bases, err := Bases(ctx, s, t)
-	return err == nil && !slices.ContainsFunc(bases, func(b Base) bool {
-		_, err := ReadListed(ctx, s, b.ID)
-		return !errors.Is(err, fs.ErrNotExist)
-	})
-}
-
-// Follows reports whether r is of a later timeline of the same cluster and keys as other. A timeline that is not encrypted never
-// takes the place of one that is.
-func (r *Round) Follows(other *Round) bool {
-	return r.Cluster == other.Cluster && r.Equal(other.Span) && (r.KeyID != "" || other.KeyID == "") &&
-		(r.Previous == other.Timeline || other.Previous != r.Timeline && r.Begun.After(other.Begun))
-}
-
-// pointsOf returns the rounds that at selects in the timeline that ends with newest. A time may occur in several of its spans.
-func (at At) pointsOf(ctx context.Context, s Storage, newest *Round) (points []*Round, _ error) {
-	t := newest.Timeline
-	if at.Round > newest.Number {
-		return nil, notFoundError(fmt.Sprintf("timeline %s ends with round %d", t, newest.Number))
+// pointsOf returns the rounds that at selects in a timeline. A time may occur in several of its spans.
+func (at At) pointsOf(ctx context.Context, s Storage, h *History) (points []*Round, _ error) {
+	t, newest := h.Timeline, h.Newest
+	switch {
+	case at.Round > h.Last:
+		return nil, notFoundError(fmt.Sprintf("timeline %s ends with round %d", t, h.Last))
+	case at.Round != 0 || h.Err == nil:
+	case newest == nil:
+		return nil, h.Err
+	case at.Time.IsZero() || at.Time.After(newest.Point().Time):
+		return nil, fmt.Errorf("%w; the last restore point before that is %s/%d", h.Err, t, newest.Point().Round)
 	}
 	if at.Time.IsZero() {
-		number := newest.Point().Round
-		if at.Round != 0 {
-			number = at.Round
+		number := at.Round
+		if number == 0 {
+			number = newest.Point().Round
 		}
 		r, err := ReadRound(ctx, s, t, number)
 		if err == nil && r.Point().Round != number {
@@ -167,12 +110,11 @@ func (at At) pointsOf(ctx context.Context, s Storage, newest *Round) (points []*
 		}
 		return []*Round{r}, err
 	}
-	bases, err := Bases(ctx, s, t)
-	if err != nil || len(bases) == 0 {
-		return nil, err
+	if len(h.Bases) == 0 {
+		return nil, nil
 	}
 	for _, span := range newest.Times {
-		if first := bases[0].Named; first.Round > span.First.Round { // earlier rounds may have been deleted
+		if first := h.Bases[0].Named; first.Round > span.First.Round { // earlier rounds may have been deleted
 			span.First = first
 		}
 		if span.First.Round > span.Last.Round || at.Time.Before(span.First.Time) || at.Time.After(span.Last.Time) {
@@ -190,17 +132,24 @@ func (at At) pointsOf(ctx context.Context, s Storage, newest *Round) (points []*
 // lastPointUpTo searches a span, whose first point is not after limit.
 func lastPointUpTo(ctx context.Context, s Storage, t Timeline, span TimeSpan, limit time.Time) (*Round, error) {
 	best := span.First
-	var next *Round // has the first point after limit
+	var next *Round  // has the first point after limit
+	var hidden error // about the round before lo, which may have a better point
 	for lo, hi := span.First.Round+1, span.Last.Round; lo <= hi; {
-		r, err := ReadRound(ctx, s, t, lo+(hi-lo)/2)
-		if err != nil {
+		middle := lo + (hi-lo)/2
+		r, lost, err := readableUpTo(ctx, s, t, lo, middle)
+		switch {
+		case err != nil:
 			return nil, err
-		}
-		if p := r.Point(); p.Time.After(limit) {
+		case r == nil:
+			hidden, lo = lost, middle+1
+		case r.Point().Time.After(limit):
 			next, hi = r, r.Number-1
-		} else {
-			best, lo = p, r.Number+1
+		default:
+			best, hidden, lo = r.Point(), lost, middle+1
 		}
+	}
+	if hidden != nil && limit.After(best.Time) {
+		return nil, fmt.Errorf("%w; the last restore point before that is %s/%d", hidden, t, best.Round)
 	}
 	if next != nil && next.Times[len(next.Times)-1].First.Round == next.Number && limit.After(best.Time) {
 		return nil, gapError(limit, best.Time, next.Point().Time)
@@ -211,37 +160,6 @@ func lastPointUpTo(ctx context.Context, s Storage, t Timeline, span TimeSpan, li
 func gapError(asked, before, after time.Time) error {
 	return notFoundError(fmt.Sprintf("the archive has a gap at %s: the nearest restore points are %s and %s",
 		asked.UTC().Format(TimeLayout), before.Format(TimeLayout), after.Format(TimeLayout)))
-}
-
-// sourceOf returns nil if no backup leads to a restore point.
-func sourceOf(ctx context.Context, s Storage, point *Round, id string) (*PointSource, error) {
-	bases, err := Bases(ctx, s, point.Timeline)
-	if err != nil {
-		return nil, err
-	}
-	if point.Base.ID != "" { // its pointer is written after its round
-		bases = append(bases, point.Base)
-	}
-	for _, b := range slices.Backward(bases) {
-		if b.Named.Round > point.Number || id != "" && b.ID != id {
-			continue
-		}
-		m, err := ReadListed(ctx, s, b.ID)
-		if errors.Is(err, fs.ErrNotExist) {
-			continue
-		} else if err != nil {
-			return nil, err
-		}
-		named, err := ReadRound(ctx, s, point.Timeline, b.Named.Round)
-		if err != nil {
-			return nil, err
-		}
-		if named.Base.name() != b.name() || m.Cluster != point.Cluster || !m.Equal(point.Span) || m.KeyID != named.Base.KeyID {
-			return nil, damaged(point.Timeline.dir(basesDir+"/"+b.name()), "round %d does not name that backup", named.Number)
-		}
-		return &PointSource{Manifest: m, Base: b, Last: point}, nil
-	}
-	return nil, nil
 }
 
 // explainNoPoint names the restorable times next to the one that was asked for.
@@ -279,39 +197,49 @@ func explainNoPoint(ctx context.Context, s Storage, at At, id string) error {
 
 // stretch is the rounds that a restore reaches from one base, up to the point at which the next base takes over.
 type stretch struct {
-	base   Base
-	newest *Round
-	end    Point
+	history *History
+	base    Base
+	end     Point // zero if the timeline cannot be read
+	err     error // why it may really go further
 }
 
-// stretches returns the stretch of each base for which exists is true. It passes the timelines that it cannot read to unreadable.
-func stretches(ctx context.Context, s Storage, exists func(id string) bool, unreadable func([]Base, error)) (map[string]stretch, error) {
-	timelines, err := Timelines(ctx, s)
-	if err != nil {
-		return nil, err
+// stretches returns the stretch of each base for which exists is true, the newest first.
+func (h *History) stretches(exists func(id string) bool) (all []stretch) {
+	var end Point
+	if h.Newest != nil {
+		end = h.Newest.Point()
 	}
-	all := make(map[string]stretch)
-	for _, t := range timelines {
-		bases, err := Bases(ctx, s, t)
-		if err != nil {
-			return nil, err
-		}
-		if bases = slices.DeleteFunc(bases, func(b Base) bool { return !exists(b.ID) }); len(bases) == 0 {
-			continue
-		}
-		newest, err := NewestRound(ctx, s, t)
-		if errors.Is(err, ErrDamaged) || errors.Is(err, ErrLocation) || errors.Is(err, fs.ErrNotExist) {
-			unreadable(bases, err)
-			continue
-		} else if err != nil {
-			return nil, err
-		}
-		end := newest.Point()
-		for _, b := range slices.Backward(bases) {
-			all[b.ID], end = stretch{b, newest, end}, b.Named
+	err := h.Err
+	for _, b := range slices.Backward(h.Bases) {
+		if exists(b.ID) {
+			all = append(all, stretch{h, b, end, err})
+			if h.Newest != nil {
+				end, err = b.Named, nil
+			}
 		}
 	}
-	return all, nil
+	return all
+}
+
+func (st *stretch) times() (all []*pb.RestorableTimes) {
+	if st.end.Round == 0 {
+		return nil
+	}
+	for _, span := range st.history.Newest.Times {
+		if span.First.Round < st.base.Named.Round {
+			span.First = st.base.Named
+		}
+		if span.Last.Round > st.end.Round {
+			span.Last = st.end
+		}
+		if span.First.Round <= span.Last.Round {
+			all = append(all, &pb.RestorableTimes{
+				Timeline: st.history.Timeline.String(), FromMs: span.First.Time.UnixMilli(), ToMs: span.Last.Time.UnixMilli(),
+				FirstRound: span.First.Round, LastRound: span.Last.Round, HasGaps: span.Joined,
+			})
+		}
+	}
+	return all
 }
 
 // addRestorable adds to each backup of a list the times that can be restored from it.
@@ -322,23 +250,76 @@ func addRestorable(ctx context.Context, s Storage, list []*pb.BackupInfo) error 
 			usable[b.Id] = b
 		}
 	}
-	all, err := stretches(ctx, s, func(id string) bool { return usable[id] != nil }, func(bases []Base, err error) {
-		usable[bases[len(bases)-1].ID].ArchiveError = err.Error()
-	})
-	for id, st := range all {
-		for _, span := range st.newest.Times {
-			if span.First.Round < st.base.Named.Round {
-				span.First = st.base.Named
+	histories, err := Histories(ctx, s)
+	for _, h := range histories {
+		marks, err := s.List(ctx, h.Timeline.dir(holesDir))
+		if err != nil {
+			return err
+		}
+		for _, st := range slices.Backward(h.stretches(func(id string) bool { return usable[id] != nil })) {
+			lost, err := st.cutAtHole(ctx, s, marks)
+			if err != nil {
+				return err
 			}
-			if span.Last.Round > st.end.Round {
-				span.Last = st.end
+			b := usable[st.base.ID]
+			b.Restorable = append(b.Restorable, st.times()...)
+			if problem := cmp.Or(lost, st.err); problem != nil {
+				b.ArchiveError = problem.Error()
 			}
-			if span.First.Round <= span.Last.Round {
-				usable[id].Restorable = append(usable[id].Restorable, &pb.RestorableTimes{
-					Timeline: st.newest.Timeline.String(), FromMs: span.First.Time.UnixMilli(), ToMs: span.Last.Time.UnixMilli(),
-					FirstRound: span.First.Round, LastRound: span.Last.Round, HasGaps: span.Joined,
-				})
+		}
+	}
+	return err
+}
+
+// beginRounds sets resp.Archive if an archive builds on a backup.
+func beginRounds(ctx context.Context, s Storage, m *Manifest, resp *pb.VerifyBackupResponse) error {
+	ids, err := IDs(ctx, s)
+	if err != nil {
+		return err
+	}
+	histories, err := Histories(ctx, s)
+	for _, h := range histories {
+		for i, st := range h.stretches(func(id string) bool { return slices.Contains(ids, id) }) {
+			if st.base.ID != m.ID {
+				continue
 			}
+			if st.err != nil {
+				resp.Problems = append(resp.Problems, st.err.Error())
+			}
+			if h.Newest == nil {
+				return nil
+			}
+			first := st.base.Named.Round
+			resp.Archive = &pb.VerifiedRounds{
+				Timeline: uint64(h.Timeline), Start: st.base.Start, Round: st.base.Start, FirstPoint: first, Last: max(st.end.Round, first),
+			}
+			if i > 0 {
+				return nil
+			}
+			return verifyStates(ctx, s, h, resp)
+		}
+	}
+	return err
+}
+
+// verifyStates reads the states of a timeline's last round. The next coordinator would begin a new timeline if it met a damaged one.
+func verifyStates(ctx context.Context, s Storage, h *History, resp *pb.VerifyBackupResponse) error {
+	dir := h.Timeline.groupDir(dataDir, h.Last)
+	entries, err := s.List(ctx, dir)
+	for _, e := range entries {
+		if !strings.HasPrefix(e.Name, fmt.Sprint(h.Last, "-")) || path.Ext(e.Name) != ".state" {
+			continue
+		}
+		// Only the cluster knows the hash of the file, but each block has a checksum.
+		once, name := Cached(s, e.Size), dir+"/"+e.Name
+		content, _, err := readObject(ctx, once, name)
+		if err == nil {
+			_, _, err = ReadState(ctx, once, Object{name, int64(len(content)), hexSum(xxhash.Sum64(content))})
+		}
+		if errors.Is(err, ErrDamaged) {
+			resp.Problems = append(resp.Problems, err.Error())
+		} else if err != nil && !errors.Is(err, fs.ErrNotExist) { // the next round deletes it
+			return err
 		}
 	}
 	return err
@@ -350,21 +331,8 @@ var errTimeIsUp = errors.New("the time of one call is up")
 // resp.Archive.Round, or begins if resp.Archive is nil. It stops at the deadline.
 func verifyRounds(ctx context.Context, s Storage, m *Manifest, resp *pb.VerifyBackupResponse, deadline time.Time) error {
 	if resp.Archive == nil {
-		ids, err := IDs(ctx, s)
-		if err != nil {
+		if err := beginRounds(ctx, s, m, resp); err != nil || resp.Archive == nil {
 			return err
-		}
-		all, err := stretches(ctx, s, func(id string) bool { return slices.Contains(ids, id) }, func(bases []Base, err error) {
-			if slices.ContainsFunc(bases, func(b Base) bool { return b.ID == m.ID }) {
-				resp.Problems = append(resp.Problems, err.Error())
-			}
-		})
-		st, isBase := all[m.ID]
-		if !isBase {
-			return err
-		}
-		resp.Archive = &pb.VerifiedRounds{
-			Timeline: uint64(st.newest.Timeline), Start: st.base.Start, Round: st.base.Start, FirstPoint: st.base.Named.Round, Last: st.end.Round,
 		}
 	}
 	done := resp.Archive

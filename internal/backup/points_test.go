@@ -126,6 +126,7 @@ func TestVerifyFindsDamageInAnArchive(t *testing.T) {
 		damage  func(*testing.T, string)
 	}{
 		"a flipped change": {"data/*/3-*.changes", flip}, "a missing file": {"data/*/3-*.changes", remove},
+		"a flipped state": {"data/*/4-*.state", flip},
 		"a flipped index": {"rounds/*/*3.json", flip}, "a missing index": {"rounds/*/*3.json", remove},
 		"an index of another history": {"rounds/*/*3.json", foreign}, "a flipped last index": {"rounds/*/*4.json", flip},
 	} {

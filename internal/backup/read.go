@@ -88,8 +88,17 @@ func (m *Manifest) info() *pb.BackupInfo {
 	return info
 }
 
-// List returns the backups of a location that have a manifest, the oldest first.
-func List(ctx context.Context, s Storage) (list []*pb.BackupInfo, _ error) {
+// List is ListManifests with the times that an archive can restore from each backup.
+func List(ctx context.Context, s Storage) ([]*pb.BackupInfo, error) {
+	list, err := ListManifests(ctx, s)
+	if err == nil && slices.ContainsFunc(list, func(b *pb.BackupInfo) bool { return b.Schedule != "" }) {
+		err = addRestorable(ctx, s, list)
+	}
+	return list, err
+}
+
+// ListManifests returns the backups of a location that have a manifest, the oldest first.
+func ListManifests(ctx context.Context, s Storage) (list []*pb.BackupInfo, _ error) {
 	ids, err := IDs(ctx, s)
 	for _, id := range ids {
 		switch m, err := ReadListed(ctx, s, id); {
@@ -100,9 +109,6 @@ func List(ctx context.Context, s Storage) (list []*pb.BackupInfo, _ error) {
 		case !errors.Is(err, fs.ErrNotExist):
 			return nil, err
 		}
-	}
-	if err == nil && slices.ContainsFunc(list, func(b *pb.BackupInfo) bool { return b.Schedule != "" }) {
-		err = addRestorable(ctx, s, list)
 	}
 	return list, err
 }

@@ -4,7 +4,8 @@
 //
 //	ID/cluster.txt     the cluster that owns this directory; written first
 //	ID/manifest.json   the list of the backup's shards and files; written last
-//	ID/progress.json   the same list for the finished shards, while the backup is in progress
+//	ID/progress-*.tmp  the same list for the finished shards, while the backup is in progress
+//	ID/progress.json   the same list once all shards are finished, until it becomes the manifest
 //	ID/data/*.rows     rows in key order
 //	ID/data/*.sums     a hash of each row, which later backups use to find changes
 //	ID/data/*.diff     the changes since a .rows file of an earlier backup
@@ -19,12 +20,15 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net"
 	"net/http"
 	"net/url"
+	"path"
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 )
 
 var (
@@ -41,7 +45,8 @@ var (
 
 // Storage is a location. Names are relative to it, with slashes. It is safe for concurrent use.
 type Storage interface {
-	// Put stores an object durably, all of it or nothing.
+	// Put stores an object durably, all of it or nothing. It fails with fs.ErrExist rather than replace a manifest or the index of a
+	// round, if the service or file system can make that check.
 	Put(ctx context.Context, name string, data []byte) error
 	// Get opens an object, or fails with fs.ErrNotExist.
 	Get(ctx context.Context, name string) (io.ReadCloser, error)
@@ -86,6 +91,7 @@ type Access struct {
 	FolderRate uint64
 
 	s3Transport http.RoundTripper // nil: the network
+	timeout     time.Duration     // 0: stallTimeout
 }
 
 // WithS3Transport returns an Access whose requests to S3 go to t and not to the network. Simulations need that.
@@ -182,5 +188,63 @@ func Open(url string, a Access) (s Storage, err error) {
 	if err != nil {
 		return nil, err
 	}
+	if a.timeout != 0 {
+		s = timed{s, a.timeout}
+	}
 	return &encrypted{Storage: confirmed{s}, ring: ring}, nil
+}
+
+// ReloadKeys returns a location, which Open has returned, with the present keys of the key file. Closing either closes both.
+func ReloadKeys(s Storage, a Access) (Storage, error) {
+	ring, err := readKeyFile(a.KeyFile)
+	if err != nil {
+		return nil, err
+	}
+	return &encrypted{Storage: s.(*encrypted).Storage, ring: ring}, nil
+}
+
+// isExclusive reports whether an object commits a backup or a round. A cluster and its copy may both try to write it (H10).
+func isExclusive(name string) bool {
+	return path.Base(name) == manifestName || path.Base(path.Dir(path.Dir(name))) == roundsDir
+}
+
+// has reports whether an object exists, even if it cannot be decrypted.
+func has(ctx context.Context, s Storage, name string) (bool, error) {
+	switch r, err := s.Get(ctx, name); {
+	case err == nil:
+		return true, r.Close()
+	case errors.Is(err, ErrKey), errors.Is(err, ErrDamaged):
+		return true, nil
+	case errors.Is(err, fs.ErrNotExist):
+		return false, nil
+	default:
+		return false, err
+	}
+}
+
+// putOnce stores an object unless one has its name. Some buckets refuse to replace an object.
+func putOnce(ctx context.Context, s Storage, name string, data []byte) error {
+	if found, err := has(ctx, unconfirmed(s), name); found || err != nil {
+		return err
+	}
+	return s.Put(ctx, name, data)
+}
+
+// readObject returns the content of a small object, and the id of its key.
+func readObject(ctx context.Context, s Storage, name string) (content []byte, keyID string, _ error) {
+	in, err := s.Get(ctx, name)
+	if err != nil {
+		return nil, "", err
+	}
+	defer in.Close()
+	content, err = io.ReadAll(io.LimitReader(in, maxManifest))
+	if err != nil && !errors.Is(err, ErrDamaged) {
+		err = fmt.Errorf("read %s: %w", name, err)
+	}
+	return content, keyOf(in), err
+}
+
+// isLost reports whether an error is about one object, and not about the way to the storage.
+func isLost(err error) bool {
+	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, ErrDamaged) || errors.Is(err, ErrKey)
 }

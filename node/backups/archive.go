@@ -8,8 +8,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"math/rand/v2"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -22,17 +22,18 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/longjob"
-	"github.com/shardd/shardd/placement"
 )
 
 // The archive of a continuous schedule (docs/design/archive.md). The meta shard's leader runs one round at a time (round.go). This
-// file has what lasts longer than a round: the timeline, and the state that each round commits.
+// file has the state that each round commits.
 //
 //	Store    the round's index and the frontier go to the destination, under a random name
 //	Advance  the catalog takes that name, unless its timeline or round has changed (H5)
-//	Publish  the index is copied to its fixed name, where readers find it
+//	Publish  the index is copied to its fixed name, where readers find it, unless a copy of the cluster was first (H10)
+//	Show     the catalog offers the restore point (H12)
 //
-// After a crash before Advance, the round has not happened. After a later one, the next coordinator repeats Publish.
+// After a crash before Advance, the round has not happened. After a later one, the next coordinator repeats
+// Publish and Show.
 
 const (
 	// idleInterval is the time between two restore points while nothing is written. They show that the archive is alive.
@@ -53,6 +54,11 @@ type archiver struct {
 	last     *backup.Round    // nil before the first round
 	frontier feed.Map[uint64] // the shard timestamps that the archive has reached
 
+	// What is uploaded, but not committed yet. It outlasts a round that fails.
+	reached feed.Map[uint64] // the frontier with those files
+	waves   [][]backup.Stream
+
+	query     query
 	release   map[base.StoreID]uint64 // bookmarks that the nodes may free
 	settled   map[base.StoreID]uint64 // each node's last change before the last restore point; nil if a later round has begun
 	closedAt  time.Duration           // boot time of the last restore point
@@ -69,7 +75,9 @@ func (s *Service) runArchive(ctx context.Context) {
 			began := s.cfg.Clock.Boot()
 			wait = a.step(ctx) - (s.cfg.Clock.Boot() - began)
 		} else {
-			a.state = nil
+			*a = archiver{s: s}
+			s.owned.Store(0)
+			s.shippers.reset(0)
 		}
 		s.endUnpolledRecording(ctx)
 		s.dropIdleWriter()
@@ -84,9 +92,15 @@ func (a *archiver) step(ctx context.Context) time.Duration {
 	if err != nil || state == nil {
 		return time.Second
 	}
+	if a.state.GetTimeline() != state.Timeline || a.state.Round != state.Round {
+		*a = archiver{s: a.s, query: a.query}
+	}
+	a.s.shippers.reset(state.Timeline)
+	r := &round{archiver: a, span: routingSpan(spanOf(state.Target)), asked: state, began: a.s.cfg.Clock.Wall()}
+	r.poll(ctx)
 	hurry := false
-	err = withStorage(state.Target.Url, a.s.cfg.Access, func(st backup.Storage) error {
-		r := &round{archiver: a, storage: st, span: routingSpan(spanOf(state.Target)), asked: state}
+	err = a.s.withArchive(state.Target.Url, func(st backup.Storage) (err error) {
+		r.storage = st
 		if r.keyID, err = a.s.archiveKey(encrypted); err != nil {
 			return err
 		}
@@ -96,71 +110,54 @@ func (a *archiver) step(ctx context.Context) time.Duration {
 		hurry, err = r.run(ctx)
 		return err
 	})
-	if hurry && err == nil {
+	if r.storage == nil {
+		a.s.shippers.note(a.s.cfg.Node, err, a.s.cfg.Clock.Boot())
+	}
+	switch {
+	case ctx.Err() != nil:
+	case errors.Is(err, errQuerying):
+		return min(interval, time.Second)
+	case err != nil:
+		r.report(ctx, err)
+		return interval / 2
+	case hurry:
 		return 0
-	} else if err == nil || ctx.Err() != nil {
-		return interval
+	default:
+		r.report(ctx, nil)
 	}
-	if state.Error == "" {
-		a.s.cfg.Logger.Info("the archive has no new restore point; will retry", "err", longjob.Text(err))
+	return interval
+}
+
+func (s *Service) withArchive(url string, f func(backup.Storage) error) error {
+	return withStorage(url, backup.WithTimeout(s.cfg.Access, archiveTimeout), f)
+}
+
+// report puts the failure of a round, and those of its nodes, into the status.
+func (r *round) report(ctx context.Context, failure error) {
+	var silent []uint64
+	for _, node := range r.nodes {
+		if r.polls[node] == nil {
+			silent = append(silent, uint64(node))
+		}
 	}
-	_ = a.s.update(ctx, func(c catalog) error { // the next round tries again
-		if c.Archive.GetTimeline() == state.Timeline && !errors.Is(err, errOtherRound) {
-			c.Archive.Error = errorText(err)
+	nodeErrors := r.s.shippers.describe()
+	if failure == nil && slices.Equal(nodeErrors, r.asked.NodeErrors) && slices.Equal(silent, r.asked.SilentNodes) {
+		return
+	}
+	if failure != nil && r.asked.Error == "" {
+		r.s.cfg.Logger.Info("the archive has no new restore point; will retry", "err", longjob.Text(failure))
+	}
+	_ = r.s.update(ctx, func(c catalog) error { // the next round tries again
+		if a := c.Archive; a.GetTimeline() == r.asked.Timeline && r.s.cfg.Leads() && !errors.Is(failure, errOtherRound) {
+			a.Error, a.NodeErrors, a.SilentNodes = cmp.Or(errorText(failure), a.Error), nodeErrors, silent
 		}
 		return nil
 	})
-	return interval / 2
 }
 
 // continuous returns the schedule that has an archive, or nil.
 func (c catalog) continuous() *pb.BackupSchedule {
 	return find(c.GetSchedules(), (*pb.BackupSchedule).GetContinuous)
-}
-
-// currentTimeline returns the archive of the continuous schedule, or nil. A recovery of lost quorums ends a timeline (H6).
-func (s *Service) currentTimeline(ctx context.Context) (state *pb.ArchiveState, encrypted bool, _ error) {
-	recovery, err := s.lastRecovery(ctx)
-	if err != nil {
-		return nil, false, err
-	}
-	err = s.updateIn(ctx, s.leaderMeta(), func(c catalog) error {
-		sc := c.continuous()
-		switch old := c.Archive; {
-		case sc == nil:
-			c.Archive = nil
-		case old == nil || !bytes.Equal(old.Recovery, recovery):
-			c.beginTimeline(sc, recovery, s.nowMS())
-		}
-		state, encrypted = c.Archive, sc.GetSpec().GetEncrypted()
-		return nil
-	})
-	return state, encrypted, err
-}
-
-func (s *Service) lastRecovery(ctx context.Context) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	id, _, err := s.cfg.Meta.Get(ctx, placement.RecoveryKey())
-	return id, err
-}
-
-func (c catalog) beginTimeline(sc *pb.BackupSchedule, recovery []byte, nowMS uint64) {
-	previous := c.Archive.GetTimeline()
-	if c.Archive.GetRound() == 0 { // no reader has seen it
-		previous = c.Archive.GetPreviousTimeline()
-	}
-	c.Archive = &pb.ArchiveState{
-		Timeline: rand.Uint64() | 1, PreviousTimeline: previous, Schedule: sc.Name, Recovery: recovery, BegunMs: nowMS,
-		Target: &pb.BackupSpec{Url: sc.Spec.Url, StartKey: sc.Spec.StartKey, EndKey: sc.Spec.EndKey},
-	}
-}
-
-// dropStaleArchive forgets an archive whose schedule is gone, or is about other backups by now.
-func (c catalog) dropStaleArchive() {
-	if sc := c.continuous(); c.Archive != nil && (sc == nil || sc.Name != c.Archive.Schedule || !sameTarget(sc.Spec, c.Archive.Target)) {
-		c.Archive = nil
-	}
 }
 
 // checkContinuous fails if a schedule cannot have the cluster's archive.
@@ -183,7 +180,7 @@ func (s *Service) archiveKey(encrypted bool) (string, error) {
 	case err != nil:
 		return "", err
 	case len(ids) > 0:
-		return ids[0], nil
+		return s.shippers.commonKey(ids), nil
 	case encrypted:
 		return "", invalid("the archive must be encrypted, but %s has no backup-key-file: give every node the key file. %s", s.cfg.Node, toStopEncrypting)
 	}
@@ -205,43 +202,39 @@ func checkLocation(ctx context.Context, st backup.Storage, t backup.Timeline) er
 	return err
 }
 
+// atDestination notes the outcome of the coordinator's own request. A success proves little, since the request may have been a read.
+func (r *round) atDestination(err error) error {
+	if err != nil {
+		r.s.shippers.note(r.s.cfg.Node, err, r.s.cfg.Clock.Boot())
+	}
+	return err
+}
+
 // load reads the state that the catalog names, unless the archiver has it.
 func (r *round) load(ctx context.Context) error {
-	if r.state.GetTimeline() == r.asked.Timeline && r.state.Round == r.asked.Round {
+	if r.state != nil {
 		return nil
 	}
-	*r.archiver = archiver{s: r.s}
+	if err := r.confirmTimeline(ctx); err != nil {
+		return err
+	}
 	if r.asked.Round == 0 {
-		// Its first round exists if the cluster has started from disks that were copied just before.
-		if err := r.checkNoLaterRound(ctx); err != nil {
-			return err
-		}
-		if err := backup.BeginTimeline(ctx, r.sealed(), r.timeline()); err != nil {
-			return err
-		}
 		r.state = r.asked
 		return nil
 	}
-	if err := checkLocation(ctx, r.storage, r.timeline()); err != nil {
-		return err
-	}
-	if err := r.checkNoLaterRound(ctx); err != nil {
-		return err
-	}
 	last, frontier, err := backup.ReadState(ctx, r.storage, stateObject(r.asked))
 	if errors.Is(err, backup.ErrDamaged) {
-		return r.endTimeline(ctx, err.Error())
+		return r.fork(ctx, r.asked.Round, err.Error())
 	} else if err != nil {
-		return err
+		return r.atDestination(err)
 	}
-	if err := backup.Publish(ctx, r.sealed(), last); err != nil {
-		return err
+	r.currentAt = last.Point().Time
+	for _, poll := range r.polls { // the cluster may have been idle since
+		if at := time.UnixMilli(poll.CurrentMs); at.After(r.currentAt) && !at.After(r.began) {
+			r.currentAt = at
+		}
 	}
-	r.state, r.last, r.frontier, r.currentAt = r.asked, last, frontier, last.Point().Time
-	if len(last.Waves) == 0 && last.Point().Round == last.Number { // the cluster was idle, so no point was due before then
-		r.currentAt = r.currentAt.Add(idleInterval)
-	}
-	return nil
+	return r.publish(ctx, last, frontier)
 }
 
 func stateObject(state *pb.ArchiveState) (o backup.Object) {
@@ -249,39 +242,14 @@ func stateObject(state *pb.ArchiveState) (o backup.Object) {
 	return o
 }
 
-// checkNoLaterRound ends the timeline if the destination knows more of it than the cluster does (H6).
-func (r *round) checkNoLaterRound(ctx context.Context) error {
-	last, err := backup.CountRounds(ctx, r.storage, r.timeline())
-	if err == nil && last > r.asked.Round {
-		return r.endTimeline(ctx, "the archive has a later round than the cluster, which must have started from old copies of its disks")
-	}
-	return err
-}
-
-// endTimeline begins a new timeline, and returns why as an error. A coordinator that is merely out of date changes nothing.
-func (r *round) endTimeline(ctx context.Context, why string) error {
-	r.state = nil
-	if err := r.s.update(ctx, func(c catalog) error {
-		if c.Archive.GetTimeline() != r.asked.Timeline || c.Archive.Round != r.asked.Round {
-			return errOtherRound
-		}
-		c.beginTimeline(c.continuous(), c.Archive.Recovery, r.s.nowMS())
-		return nil
-	}); err != nil {
-		return err
-	}
-	r.s.cfg.Logger.Warn("the archive begins a new timeline, and its standbys stop", "timeline", r.timeline().String(), "reason", why)
-	return fmt.Errorf("timeline %s has ended: %s", r.timeline(), why)
-}
-
-// commit makes a round a part of the archive.
-func (r *round) commit(ctx context.Context, index *backup.Round, frontier feed.Map[uint64]) error {
+// commit makes a round with the uploaded files a part of the archive.
+func (r *round) commit(ctx context.Context, index *backup.Round) error {
 	if err := checkLocation(ctx, r.storage, r.timeline()); err != nil {
-		return err
+		return r.atDestination(err)
 	}
-	object, err := backup.WriteState(ctx, r.sealed(), index, frontier)
+	object, err := backup.WriteState(ctx, r.sealed(), index, r.reached)
 	if err != nil {
-		return err
+		return r.atDestination(err)
 	}
 	// A recovery stores its id before it changes a shard. So if the id is the same now, the round has nothing from after a recovery.
 	if recovery, err := r.s.lastRecovery(ctx); err != nil {
@@ -289,82 +257,63 @@ func (r *round) commit(ctx context.Context, index *backup.Round, frontier feed.M
 	} else if !bytes.Equal(recovery, r.asked.Recovery) {
 		return errOtherRound
 	}
-	before, nowMS := r.state, r.s.nowMS()
-	r.state = nil // until the outcome is known
+	before := r.state
 	var after *pb.ArchiveState
 	if err := r.s.update(ctx, func(c catalog) (err error) {
 		sc, a := c.continuous(), c.Archive
 		if a.GetTimeline() != before.Timeline || a.Round != before.Round || sc.Spec.Encrypted && r.keyID == "" {
 			return errOtherRound
 		}
-		a.Round, a.MomentMs, sc.Spec.Encrypted = index.Number, unixMS(index.Point().Time), r.keyID != ""
-		if index.Point().Round == index.Number {
-			a.Error = ""
-		}
-		if a.NextBase != "" && a.NextBase == index.Base.ID {
-			a.Base, a.NextBase = a.NextBase, ""
-		}
-		if a.Round == 1 {
-			sc.NextMs = min(sc.NextMs, nowMS)
-		}
+		a.Round, sc.Spec.Encrypted = index.Number, r.keyID != ""
 		a.StateObjectJson, err = json.Marshal(object)
 		after = proto.CloneOf(a)
 		return err
 	}); err != nil {
 		return err
 	}
-	if index.Number == 1 {
-		r.s.Wake()
-	}
-	if err := backup.Publish(ctx, r.sealed(), index); err != nil {
+	r.state, r.asked, r.waves = nil, after, nil
+	if err := r.publish(ctx, index, r.reached); err != nil {
 		return err
 	}
-	r.state, r.asked, r.last, r.frontier = after, after, index, slices.Clone(frontier)
 	if old := stateObject(before).Path; old != "" {
 		_ = r.storage.Delete(ctx, old) // else retention deletes it
 	}
 	return nil
 }
 
-// pruneArchive deletes the rounds that no backup needs. kept lists the backups that are left. A job of a schedule looks only at the
-// timelines of that schedule, and a job that deletes a backup looks at all of the cluster.
-func (j *job) pruneArchive(ctx context.Context, st backup.Storage, kept []*pb.BackupInfo) error {
-	timelines, err := backup.Timelines(ctx, st)
-	if err != nil || len(timelines) == 0 {
+// publish is the steps Publish and Show for the catalog's last round.
+func (r *round) publish(ctx context.Context, index *backup.Round, frontier feed.Map[uint64]) error {
+	err := backup.Publish(ctx, r.sealed(), index)
+	if errors.Is(err, backup.ErrForked) {
+		return r.fork(ctx, index.Number-1, err.Error())
+	} else if err != nil {
+		return r.atDestination(err)
+	}
+	var shown *pb.ArchiveState
+	if err := r.s.update(ctx, func(c catalog) error {
+		a := c.Archive
+		if a.GetTimeline() != r.asked.Timeline || a.Round != index.Number {
+			return errOtherRound
+		}
+		if index.Point().Round == index.Number && a.StoredRound != index.Number {
+			a.Error = ""
+		}
+		if index.Number == 1 && a.MomentMs == 0 {
+			c.continuous().NextMs = min(c.continuous().NextMs, r.s.nowMS())
+		}
+		a.StoredRound, a.MomentMs = index.Number, unixMS(index.Point().Time)
+		if a.NextBase != "" && a.NextBase == index.Base.ID {
+			a.Base, a.NextBase, a.Damage = a.NextBase, "", ""
+		}
+		shown = proto.CloneOf(a)
+		return nil
+	}); err != nil {
 		return err
 	}
-	created, err := j.clusterCreated(ctx)
-	if err != nil {
-		return err
+	if index.Number == 1 {
+		r.s.Wake()
 	}
-	var current *pb.ArchiveState
-	if err := j.record(ctx, func(c catalog, _ *pb.BackupJob) { current = c.Archive }); err != nil {
-		return err
-	}
-	exists := func(id string) bool { return find(kept, func(b *pb.BackupInfo) bool { return b.Id == id }) != nil }
-	for _, t := range timelines {
-		newest, err := backup.NewestRound(ctx, st, t)
-		if errors.Is(err, fs.ErrNotExist) || errors.Is(err, backup.ErrKey) || errors.Is(err, backup.ErrDamaged) {
-			continue // it is not known to be the cluster's
-		} else if err != nil {
-			return err
-		}
-		if newest.Cluster != j.s.cfg.Cluster.String() ||
-			j.claimed.Deletes == "" && (newest.Schedule != j.claimed.Schedule || !newest.Equal(spanOf(j.claimed.Spec))) ||
-			uint64(t) != current.GetTimeline() && clock.IsFuture(created, newest.Begun) {
-			continue
-		}
-		var keepAfter uint64
-		if uint64(t) == current.GetTimeline() { // the backup of this job, or an earlier one, is about to become a base
-			keepAfter = 1
-			if j.claimed.Timeline == current.Timeline && current.NextBase == "" {
-				keepAfter = j.claimed.StartRound
-			}
-		}
-		if err := backup.PruneTimeline(ctx, st, t, exists, keepAfter); err != nil {
-			return err
-		}
-	}
+	r.state, r.asked, r.last, r.frontier = shown, shown, index, slices.Clone(frontier)
 	return nil
 }
 
@@ -372,8 +321,10 @@ func (j *job) pruneArchive(ctx context.Context, st backup.Storage, kept []*pb.Ba
 func (c catalog) noteBase(j *pb.BackupJob) {
 	switch a := c.Archive; {
 	case a == nil:
-	case j.Timeline == a.Timeline:
+	case j.Timeline == a.Timeline && j.StartRound >= a.MinBaseStart:
 		a.NextBase, a.NextBaseStart, a.NextBaseKeyId = j.Id, j.StartRound, j.Progress.KeyId
+	case j.Deletes != "" && j.Deletes == a.Base && a.NextBase != "":
+		a.Base = ""
 	case j.Deletes != "" && j.Deletes == cmp.Or(a.NextBase, a.Base): // it may have been the only one
 		a.Base, a.NextBase = "", ""
 		c.continuous().NextMs = j.EndedMs
@@ -386,9 +337,12 @@ func (s *Service) archiveTrouble(c catalog) error {
 	if a == nil {
 		return nil
 	}
+	if isDamaged(a) {
+		return fmt.Errorf("the destination has lost a part of the archive of schedule %s: see `shardctl backup status`", a.Schedule)
+	}
 	comes := slices.ContainsFunc(c.Jobs, func(j *pb.BackupJob) bool { return j.Schedule == a.Schedule && !hasEnded(j) })
 	if a.Base+a.NextBase == "" && !comes && timeOf(c.continuous().GetNextMs()).Sub(s.cfg.Clock.Wall()) > firstRoundWait {
-		return fmt.Errorf("the archive of schedule %s has no backup to build on, so no time can be restored: set the schedule again", a.Schedule)
+		return fmt.Errorf("the archive of schedule %s has no backup to build on, so no time can be restored: see `shardctl backup status`", a.Schedule)
 	}
 	limit := graceTime + 3*s.cfg.ArchiveInterval
 	if a.Error == "" {
@@ -397,5 +351,32 @@ func (s *Service) archiveTrouble(c catalog) error {
 	if age := s.cfg.Clock.Wall().Sub(timeOf(max(a.MomentMs, a.BegunMs))); age > limit {
 		return fmt.Errorf("the archive of schedule %s has had no restore point for %s: see `shardctl backup status`", a.Schedule, age.Round(time.Second))
 	}
+	if hasFailingNode(a) {
+		return fmt.Errorf("a node cannot use the archive of schedule %s, or lacks its key: see `shardctl backup status`", a.Schedule)
+	}
 	return nil
 }
+
+// explainArchive fills in the fields that only BackupStatus has. a may be nil.
+func explainArchive(a *pb.ArchiveState) {
+	if a == nil {
+		return
+	}
+	if isDamaged(a) {
+		a.Error = strings.TrimSuffix("the newest changes cannot be restored until the schedule has taken a new backup: "+a.Damage+"; "+a.Error, "; ")
+	} else if a.Loss != "" {
+		a.Warnings = append(a.Warnings, "some earlier times cannot be restored (see `shardctl backup list`): "+a.Loss)
+	}
+	if a.AuditError != "" {
+		a.Warnings = append(a.Warnings, "cannot check that the destination has the archive: "+a.AuditError)
+	}
+	a.Warnings = append(a.Warnings, a.NodeErrors...)
+	for _, node := range a.SilentNodes {
+		a.Warnings = append(a.Warnings, base.StoreID(node).String()+" does not respond to the coordinator")
+	}
+}
+
+// isDamaged also looks at the base, because a coordinator of an older release names one without clearing the damage.
+func isDamaged(a *pb.ArchiveState) bool { return a.Damage != "" && a.Base == "" }
+
+func hasFailingNode(a *pb.ArchiveState) bool { return len(a.NodeErrors) > 0 || a.AuditError != "" }

@@ -4,6 +4,7 @@
 //	serve.go      the admin RPCs, which any node serves
 //	schedule.go   when backups are due
 //	retention.go  which backups are kept, with protection against a wrong clock
+//	prune.go      the step that deletes the other backups, and the rounds that only they need
 //	job.go        the life cycle of a job, on the meta shard's leader
 //	keys.go       whether a backup is encrypted, and with which key
 //	copy.go       the copy stage, which assigns the shards of a view to the nodes
@@ -12,6 +13,9 @@
 //	track.go      which keys were written since the last backup
 //	configuration.go  the access document, placement rules and cluster settings that a backup carries
 //	archive.go    the timeline of a continuous schedule, on the meta shard's leader (docs/design/archive.md)
+//	timeline.go   when a timeline ends, and how a cluster finds out that it is a copy
+//	audit.go      how the catalog is compared with the destination
+//	shippers.go   which nodes a round avoids
 //	round.go      how a round brings the archive up to a cut
 //	ship.go       how a node writes its changes to the archive
 //
@@ -51,6 +55,9 @@ const (
 	callTimeout = 10 * time.Second
 	// askTimeout bounds a call that can do without an answer.
 	askTimeout = 2 * time.Second
+	// storageTimeout is how long the storage may be silent in a job, and archiveTimeout in a round.
+	storageTimeout = time.Minute
+	archiveTimeout = 10 * time.Second
 	// idlePoll is how often the coordinator reads the catalog, in case that a wake-up was lost.
 	idlePoll = 10 * time.Second
 )
@@ -87,6 +94,8 @@ type Config struct {
 	Cut     func(context.Context, []*pb.ViewRange) (*pb.ViewPlan, error)
 	Overlay func(id string, sh *pb.ViewShard) ([]feed.Event, error)
 	Feeds   func(wire.Span) []shard.Feed
+	// Transfer is shard.Store.Transfer. If it is nil, a node that cannot write the archive stays its coordinator.
+	Transfer func(context.Context, base.ShardID, base.StoreID) (term uint64, _ error)
 	// ArchiveInterval is the time between two restore points. 0 means 5 s.
 	ArchiveInterval time.Duration
 	// Standby is restore.Standby. If it is nil, BackupStatus shows no standby.
@@ -116,7 +125,11 @@ type Service struct {
 	shipping    chan struct{} // capacity 1: a node ships for one call at a time, which bounds its memory
 	polledAt    atomic.Int64  // on the boot clock
 	spareWriter spareWriter   // guarded by the token shipping
+	confirmed   confirmation  // guarded by the token recording
+	shippers    shippers
+	owned       atomic.Uint64 // the timeline that this node coordinates, once it is known to be this cluster's
 
+	retained map[string]retained // by schedule; belongs to Run
 	trackers trackers
 	time     timekeeper
 
@@ -129,6 +142,7 @@ type Service struct {
 // New returns a Service.
 func New(cfg Config) *Service {
 	cfg.ArchiveInterval = cmp.Or(cfg.ArchiveInterval, defaults.ArchiveInterval)
+	cfg.Access = backup.WithTimeout(cfg.Access, storageTimeout)
 	return &Service{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: make(chan struct{}, 1),
 		wakeArchive: make(chan struct{}, 1), recording: make(chan struct{}, 1), shipping: make(chan struct{}, 1),
@@ -152,6 +166,8 @@ func (s *Service) Run(ctx context.Context) {
 	defer s.trackers.drop(func(*tracker) bool { return true })
 	var archive sync.WaitGroup
 	archive.Go(func() { s.runArchive(ctx) })
+	archive.Go(func() { s.runAudits(ctx) })
+	archive.Go(func() { s.runProbes(ctx) })
 	defer func() {
 		archive.Wait()
 		s.recording <- struct{}{}
@@ -176,6 +192,7 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 	err := s.updateIn(ctx, s.leaderMeta(), func(c catalog) error {
 		r := s.time.read()
 		c.forgetFuture(r)
+		c.askForBase(r.Now)
 		wait = c.queueDue(r.Now, time.Time{})
 		next = c.claim(s.cfg.Node, s.nowMS())
 		if next.GetRuns() == 1 && next.Deletes == "" && s.cfg.Access.KeyFile != "" {
@@ -185,6 +202,8 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 	})
 	if err == nil && next != nil {
 		wait, err = 0, newJob(s, next).run(ctx)
+	} else if err == nil && s.retainIfDue(ctx) {
+		wait = 0
 	}
 	if err != nil {
 		s.cfg.Logger.Debug("cannot coordinate backups", "err", err)

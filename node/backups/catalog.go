@@ -61,6 +61,14 @@ func (s *Service) update(ctx context.Context, change func(catalog) error) error 
 	return s.updateIn(ctx, s.cfg.Meta, change)
 }
 
+func (s *Service) read(ctx context.Context) (now catalog, err error) {
+	err = s.update(ctx, func(c catalog) error {
+		now = c
+		return nil
+	})
+	return now, err
+}
+
 func (s *Service) updateIn(ctx context.Context, meta placement.KV, change func(catalog) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()

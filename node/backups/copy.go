@@ -29,7 +29,7 @@ const (
 	silenceLimit = 15 * time.Second
 	// storageTries is how often in a row a node may fail to write before the others take over its shards.
 	storageTries = 3
-	// checkpointEvery is the least time between two writes of progress.json.
+	// checkpointEvery is the least time between two checkpoints.
 	checkpointEvery = 2 * time.Second
 )
 
@@ -41,6 +41,7 @@ type copier struct {
 	// one. Only shards of the present view are done (B1). The others spare work, as in any incremental backup.
 	known          []backup.Shard
 	nextCheckpoint time.Duration
+	checkpoints    uint32
 }
 
 // copy is one try. When it returns nil, progress.json is the whole manifest.
@@ -52,6 +53,12 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 		c.loaded = true
 	}
 	st := backup.WithKey(location, c.Snapshot().KeyId)
+	if c.Snapshot().ViewId != "" { // an earlier attempt may have come to its end, and no object is written twice
+		if m, err := backup.ReadProgress(ctx, st, c.claimed.Id); err == nil && c.isOwn(m) {
+			c.Update(func(p *pb.BackupProgress) { p.ShardsDone, p.Rows, p.Bytes = p.Shards, uint64(m.Rows), uint64(m.Bytes) })
+			return nil
+		}
+	}
 	plan, err := c.view(ctx)
 	if err != nil {
 		return err
@@ -76,6 +83,10 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	return backup.WriteProgress(ctx, st, m)
 }
 
+// isBase reports whether an archive needs the backup. It then does without a node that is set up wrongly, as the rounds do, and the
+// archive's status names that node.
+func (c *copier) isBase() bool { return c.claimed.Timeline != 0 }
+
 // load prepares the location, and finds what there is to build on.
 func (c *copier) load(ctx context.Context, location backup.Storage) error {
 	id, spec, cluster := c.claimed.Id, c.claimed.Spec, c.s.cfg.Cluster.String()
@@ -87,7 +98,7 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 	if err := backup.Begin(ctx, st, id, cluster); err != nil {
 		return err
 	}
-	if keys, err := c.s.askNodes(ctx, spec.Url, id); err != nil {
+	if keys, err := c.s.askNodes(ctx, spec.Url, id); err != nil && (keys == nil || !c.isBase()) {
 		return err
 	} else if keyID == "" && keys.holder() != 0 {
 		return cmp.Or(keys.check(), invalid("the nodes have got backup-key-file since the backup began: run the backup again"))
@@ -170,6 +181,14 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 	}
 	results := make(chan result)
 	busy, failures := make(map[uint64]bool), make(map[uint64]int)
+	if c.isBase() {
+		avoided := c.s.shippers.avoided()
+		for _, t := range todo {
+			if others := slices.DeleteFunc(slices.Clone(t.nodes), func(n uint64) bool { return avoided[base.StoreID(n)] }); len(others) > 0 {
+				t.nodes = others
+			}
+		}
+	}
 	start := func(t *task) bool {
 		i := slices.IndexFunc(t.nodes, func(n uint64) bool { return !busy[n] && failures[n] < storageTries })
 		if i < 0 || ctx.Err() != nil {
@@ -193,7 +212,7 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 		if failures[r.node]++; status.Code(failure) != codes.Unknown { // the node or its copy is gone
 			failures[r.node] = storageTries
 		}
-		if isFinal(failure) {
+		if isFinal(failure) && !c.isBase() {
 			cancel(failure)
 		} else if ctx.Err() == nil && failures[r.node] == storageTries {
 			c.log.Warn("a node could not back up a shard", "shard", base.ShardID(r.shard.ID).String(), "err", longjob.Text(failure))
@@ -210,7 +229,8 @@ func (c *copier) accept(ctx context.Context, st backup.Storage, t *task, sh back
 	from, to := c.overlapping(sh.Span)
 	c.known = slices.Replace(c.known, from, to, sh)
 	if began := c.s.cfg.Clock.Boot(); began >= c.nextCheckpoint && !sh.Unchanged {
-		if err := backup.WriteProgress(ctx, st, c.manifest()); err != nil && ctx.Err() == nil {
+		c.checkpoints++
+		if err := backup.WriteCheckpoint(ctx, st, c.manifest(), c.claimed.Runs, c.checkpoints); err != nil && ctx.Err() == nil {
 			c.log.Warn("cannot save the progress of a backup", "err", err)
 		}
 		c.nextCheckpoint = began + max(checkpointEvery, 20*(c.s.cfg.Clock.Boot()-began)) // a large one must not take all the time

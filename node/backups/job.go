@@ -1,12 +1,12 @@
 package backups
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -14,12 +14,11 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/longjob"
-	"github.com/shardd/shardd/placement"
 )
 
 // The life of a job. After a crash the next coordinator goes on in the state that the catalog has.
 //
-//	running     shards are copied; progress.json has those that are done, and in the end all
+//	running     shards are copied; checkpoints have those that are done, and in the end progress.json has all
 //	finishing   progress.json becomes the manifest; backups past their retention and garbage are removed
 //	cancelling  what was written is removed
 //	failing     the same
@@ -171,17 +170,25 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 		return backup.DeleteManifest(ctx, st, j.claimed.Deletes)
 	}
 	st = backup.WithKey(st, j.Snapshot().KeyId)
-	if _, err := backup.ReadManifest(ctx, st, j.claimed.Id); !errors.Is(err, fs.ErrNotExist) {
+	m, err := backup.ReadManifest(ctx, st, j.claimed.Id)
+	missing := errors.Is(err, fs.ErrNotExist)
+	if missing {
+		m, err = backup.ReadProgress(ctx, st, j.claimed.Id)
+	}
+	switch {
+	case err != nil:
 		return err
+	case !j.isOwn(m):
+		return invalid("a previous coordinator or a copy of the cluster overwrote the list of files: run the backup again")
+	case missing:
+		return backup.WriteManifest(ctx, st, m)
 	}
-	m, err := backup.ReadProgress(ctx, st, j.claimed.Id)
-	if err != nil {
-		return err
-	}
-	if m.Finished.IsZero() {
-		return invalid("a previous coordinator overwrote the list of files: run the backup again")
-	}
-	return backup.WriteManifest(ctx, st, m)
+	return nil
+}
+
+// isOwn reports whether a manifest is complete, and of the job's view. A copy of the cluster may run a job with the same id.
+func (j *job) isOwn(m *backup.Manifest) bool {
+	return !m.Finished.IsZero() && len(m.Shards) > 0 && m.Shards[0].View == j.Snapshot().ViewId
 }
 
 func (j *job) end(ctx context.Context, state pb.BackupState, failure error) error {
@@ -208,80 +215,20 @@ func (j *job) end(ctx context.Context, state pb.BackupState, failure error) erro
 	return nil
 }
 
-// cleanUp removes the garbage of the job, and of the backups that it has deleted.
+// cleanUp removes the garbage of the job, and what its deletion or its schedule's retention has made unnecessary.
 func (j *job) cleanUp(ctx context.Context, st backup.Storage, state pb.BackupState) (err error) {
-	cluster, first, last := j.s.cfg.Cluster.String(), j.claimed.Id, j.claimed.Id
-	if j.claimed.Deletes != "" {
-		first, last = "", j.claimed.Deletes
-		if cluster, err = backup.Owner(ctx, st, last); errors.Is(err, fs.ErrNotExist) {
-			return nil // an earlier run has removed it, as the last file
-		} else if err != nil {
-			return err
-		}
-		var left []*pb.BackupInfo
-		if left, err = backup.List(ctx, st); err == nil {
-			err = j.pruneArchive(ctx, st, left)
-		}
-	} else if state == done && j.claimed.Schedule != "" {
-		first, err = "", j.expire(ctx, st)
+	p := &pruner{s: j.s, storage: st, log: j.log, fence: func(ctx context.Context) (now catalog, err error) {
+		err = j.record(ctx, func(c catalog, _ *pb.BackupJob) { now = c })
+		return now, err
+	}}
+	cluster, id := j.s.cfg.Cluster.String(), j.claimed.Id
+	switch {
+	case j.claimed.Deletes != "":
+		return p.afterDeletion(ctx, j.claimed.Deletes)
+	case j.claimed.Schedule == "" || state == cancelled:
+		return p.collect(ctx, cluster, id, id)
+	case state == failed: // its own files go even if retention fails
+		err = p.collect(ctx, cluster, id, id)
 	}
-	if err != nil {
-		return err
-	}
-	garbage, err := backup.Garbage(ctx, st, cluster, first, last)
-	if err != nil {
-		return err
-	}
-	// If the job is still this run's, no other job has changed the location during the search. And garbage stays garbage (B3).
-	if _, err := j.report(ctx); err != nil {
-		return err
-	}
-	for _, name := range garbage {
-		if err := st.Delete(ctx, name); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// expire deletes the manifests that the job's schedule keeps no longer, and the rounds of its archive that only those needed.
-func (j *job) expire(ctx context.Context, st backup.Storage) error {
-	list, err := backup.List(ctx, st)
-	if err != nil {
-		return err
-	}
-	if b := find(list, func(b *pb.BackupInfo) bool { return b.Error != "" }); b != nil {
-		j.log.Warn("retention skips backups that it cannot read, and keeps the part of an archive that follows them", "backup", b.Id, "err", b.Error)
-	}
-	if last, err := j.s.cfg.LastRestore(ctx, j.s.cfg.Meta); err != nil {
-		return err
-	} else if j.s.time.restoreHolds(last) {
-		j.log.Info("no backups are deleted while a restore is unfinished")
-		return nil
-	}
-	var sc *pb.BackupSchedule
-	var base string
-	if err := j.record(ctx, func(c catalog, r *pb.BackupJob) { sc, base = c.scheduleOf(r), c.Archive.GetBase() }); err != nil || sc == nil {
-		return err
-	}
-	created, err := j.clusterCreated(ctx)
-	if err != nil {
-		return err
-	}
-	now := j.s.time.read()
-	ids := expired(madeSince(slices.Clone(list), created, now.Now), j.s.cfg.Cluster.String(), sc, now)
-	// Until a restore point names a newer backup, this one is the only way to the newest points.
-	ids = slices.DeleteFunc(ids, func(id string) bool { return id == base })
-	for _, id := range ids {
-		if err := backup.DeleteManifest(ctx, st, id); err != nil {
-			return err
-		}
-		j.log.Info("backup deleted because its retention period ended", "backup", id, "schedule", sc.Name)
-	}
-	return j.pruneArchive(ctx, st, slices.DeleteFunc(list, func(b *pb.BackupInfo) bool { return slices.Contains(ids, b.Id) }))
-}
-
-func (j *job) clusterCreated(ctx context.Context) (time.Time, error) {
-	cluster, err := placement.NewDirectory(j.s.cfg.Meta).Cluster(ctx)
-	return timeOf(cluster.CreatedMS), err
+	return cmp.Or(err, p.retain(ctx, j.claimed))
 }

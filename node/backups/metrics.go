@@ -14,8 +14,9 @@ import (
 
 type metrics struct {
 	read, written     prometheus.Counter
-	untracked         prometheus.Counter
+	untracked, holes  prometheus.Counter
 	archived, imaged  prometheus.Counter
+	archiveFailing    *prometheus.GaugeVec
 	archiveMoment     *prometheus.GaugeVec
 	jobs              *prometheus.CounterVec
 	lastGood, overdue *prometheus.GaugeVec
@@ -36,6 +37,10 @@ func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
 		imaged: f.Counter("shardd_backup_archive_image_bytes_total",
 			"Bytes of rows that this node has copied to the archive because their changes were missing. This is expected after a "+
 				"restore. Otherwise raise archive-disk-limit."),
+		holes: f.Counter("shardd_backup_archive_holes_total",
+			"Times that this node has found a part of the archive missing at the destination. `shardctl backup status` names the part."),
+		archiveFailing: f.GaugeVec("shardd_backup_archive_failing",
+			"1 while the newest restore point lacks a part, or a node cannot use the archive. Only the meta shard's leader reports it."),
 		archiveMoment: f.GaugeVec("shardd_backup_archive_restore_point_timestamp_seconds",
 			"Time of the archive's newest restore point, or of its beginning before the first. Only the meta shard's leader reports it."),
 		read: f.Counter("shardd_backup_read_bytes_total",
@@ -65,6 +70,7 @@ func (s *Service) show(c *pb.BackupCatalog) {
 	if c == nil || !s.cfg.Leads() {
 		s.mu.shown = nil
 		m.archiveMoment.Reset()
+		m.archiveFailing.Reset()
 		m.lastGood.Reset()
 		m.overdue.Reset()
 		return
@@ -81,8 +87,14 @@ func (s *Service) show(c *pb.BackupCatalog) {
 	s.mu.shown = c
 	if a := c.Archive; a == nil {
 		m.archiveMoment.Reset()
+		m.archiveFailing.Reset()
 	} else {
 		m.archiveMoment.WithLabelValues().Set(float64(cmp.Or(a.MomentMs, a.BegunMs) / 1000))
+		failing := 0.0
+		if isDamaged(a) || hasFailingNode(a) {
+			failing = 1
+		}
+		m.archiveFailing.WithLabelValues().Set(failing)
 	}
 	m.lastGood.WithLabelValues("").Set(float64(c.LastGoodMs / 1000))
 	for _, sc := range c.Schedules {
@@ -102,8 +114,11 @@ func (s *Service) Trouble() error {
 }
 
 // wantsArchive reports whether the catalog had a continuous schedule when this node last saw it as the coordinator.
-func (s *Service) wantsArchive() bool {
+func (s *Service) wantsArchive() bool { return s.cfg.Cut != nil && s.shown().continuous() != nil }
+
+// shown returns the catalog as this node last saw it, which must not be changed. It holds nil unless the node coordinates.
+func (s *Service) shown() catalog {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.cfg.Cut != nil && (catalog{s.mu.shown}).continuous() != nil
+	return catalog{s.mu.shown}
 }

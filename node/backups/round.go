@@ -51,15 +51,15 @@ type round struct {
 	keyID   string
 	span    wire.Span        // the routing keys of the archive
 	asked   *pb.ArchiveState // the catalog's state before the cut, or after the last commit since
+	began   time.Time        // before the poll
 
 	nodes   []base.StoreID
 	polls   map[base.StoreID]*pb.PollArchiveResponse // of the nodes that have responded
 	cut     *pb.ViewPlan
-	reached feed.Map[uint64] // the frontier with what is not committed yet
-	waves   [][]backup.Stream
 	overlay backup.Stream
 	unsent  map[base.StoreID][]*pb.ViewShard // the overlay that leaders have yet to write
 	failed  map[base.StoreID]bool            // nodes whose calls have failed; they get no more
+	avoided map[base.StoreID]bool            // nodes that have failed before, and are asked only for what no other has
 	failure error                            // of the last call that has failed
 }
 
@@ -69,32 +69,33 @@ type shipment map[base.StoreID]*pb.ShipChangesRequest
 // run returns whether the next round should follow at once.
 func (r *round) run(ctx context.Context) (hurry bool, _ error) {
 	clock := r.s.cfg.Clock
-	began, nextBase := clock.Wall(), backup.Base{ID: r.asked.NextBase, Start: r.asked.NextBaseStart, KeyID: r.asked.NextBaseKeyId}
-	r.poll(ctx)
 	if r.isQuiet() {
-		r.currentAt = began
+		r.currentAt = r.began
 		r.releaseBookmarks()
-		if nextBase.ID == "" && r.asked.Error == "" && clock.Boot()-r.closedAt < idleInterval {
-			return false, nil
+		if r.asked.NextBase == "" && r.asked.Error == "" && clock.Boot()-r.closedAt < idleInterval {
+			if queried, err := backup.IsQueried(ctx, r.storage, r.timeline(), r.asked.Round); !queried {
+				return false, r.atDestination(err)
+			}
 		}
 	}
 	r.settled = nil
+	if err := r.commitProgress(ctx); err != nil { // nothing more is uploaded until the files of a failed round are safe
+		return false, err
+	}
+	nextBase := backup.Base{ID: r.asked.NextBase, Start: r.asked.NextBaseStart, KeyID: r.asked.NextBaseKeyId}
 	var err error
 	target := r.asked.Target
 	if r.cut, err = r.s.cfg.Cut(ctx, []*pb.ViewRange{{Start: target.StartKey, End: target.EndKey}}); err != nil {
 		return false, err
 	}
-	at := timeOf(r.s.nowMS() + 1) // never before the instant of the cut
+	at := timeOf(cmp.Or(r.cut.MomentMs, r.s.nowMS()+1))
 	if err := r.begin(ctx); err != nil {
 		return false, err
 	}
 	if err := r.shipFromLeaders(ctx); err != nil {
 		return false, err
 	}
-	everyNodeAsked, err := r.shipFromAnyNode(ctx)
-	if err == nil && everyNodeAsked && r.holeSince == 0 && len(r.byLeader()) > 0 && ctxutil.Sleep(ctx, applyWait) {
-		everyNodeAsked, err = r.shipFromAnyNode(ctx)
-	}
+	everyNodeAsked, err := r.shipTheRest(ctx)
 	if err != nil {
 		return false, err
 	}
@@ -115,8 +116,10 @@ func (r *round) run(ctx context.Context) (hurry bool, _ error) {
 			index.Base = nextBase
 		}
 	}
-	if err := r.commit(ctx, index, r.reached); err != nil {
-		return false, err
+	if complete || imaged || len(r.waves) > 0 {
+		if err := r.commit(ctx, index); err != nil {
+			return false, err
+		}
 	}
 	if complete {
 		r.holeSince = 0
@@ -143,12 +146,15 @@ func (r *round) poll(ctx context.Context) {
 	r.nodes, r.polls = s.nodes(), make(map[base.StoreID]*pb.PollArchiveResponse)
 	poll := longjob.Bind(s.peers(), s.PollArchive, peerClient.PollArchive)
 	for _, reply := range longjob.CallAll(r.nodes, func(node base.StoreID) (*pb.PollArchiveResponse, error) {
-		return poll(ctx, node, &pb.PollArchiveRequest{Timeline: r.asked.Timeline, Release: r.release[node]})
+		return poll(ctx, node, &pb.PollArchiveRequest{
+			Timeline: r.asked.Timeline, Release: r.release[node], Unconfirmed: s.owned.Load() != r.asked.Timeline, CurrentMs: r.currentAt.UnixMilli(),
+		})
 	}).Wait() {
 		if reply.Err == nil {
 			r.polls[reply.Node] = reply.Resp
 		}
 	}
+	s.shippers.polled(r.nodes, r.polls)
 }
 
 func (r *round) lastChanges() map[base.StoreID]uint64 {
@@ -182,6 +188,10 @@ func leaderOf(sh *pb.ViewShard) base.StoreID { return base.StoreID(sh.Nodes[0]) 
 // begin compares the cut with the frontier. The first cut of a timeline is its first frontier.
 func (r *round) begin(ctx context.Context) error {
 	r.reached, r.unsent, r.failed = slices.Clone(r.frontier), make(map[base.StoreID][]*pb.ViewShard), make(map[base.StoreID]bool)
+	r.avoided = r.s.shippers.avoided()
+	if r.avoided[r.s.cfg.Node] { // the destination has probably been down for all, and the round needs this node anyway
+		r.avoided = nil
+	}
 	for _, sh := range r.cut.Shards {
 		start, end := r.keysOf(sh)
 		if r.last == nil {
@@ -192,7 +202,7 @@ func (r *round) begin(ctx context.Context) error {
 			continue
 		}
 		if slices.ContainsFunc(r.frontier.Within(start, end), func(p feed.Piece[uint64]) bool { return p.Value > sh.Stamp }) {
-			return r.endTimeline(ctx, fmt.Sprintf("%s has lost writes that the archive has", base.ShardID(sh.ShardId)))
+			return r.fork(ctx, r.asked.Round, fmt.Sprintf("%s has lost writes that the archive has", base.ShardID(sh.ShardId)))
 		}
 		if len(sh.Parts) > 0 {
 			r.unsent[leaderOf(sh)] = append(r.unsent[leaderOf(sh)], sh)
@@ -232,9 +242,10 @@ func (r *round) isAtCut() bool {
 
 func (r *round) shipFromLeaders(ctx context.Context) error {
 	next := r.byLeader()
+	maps.DeleteFunc(next, func(node base.StoreID, _ *pb.ShipChangesRequest) bool { return r.avoided[node] })
 	for leader, shards := range r.unsent {
 		next[leader] = cmp.Or(next[leader], &pb.ShipChangesRequest{})
-		next[leader].ViewId, next[leader].Overlay = r.cut.ViewId, shards
+		next[leader].ViewId, next[leader].Overlay, next[leader].ReturnOverlay = r.cut.ViewId, shards, r.avoided[leader]
 	}
 	for len(next) > 0 {
 		cursors, _, _ := r.wave(ctx, next)
@@ -252,10 +263,25 @@ func (r *round) shipFromLeaders(ctx context.Context) error {
 	return nil
 }
 
+// shipTheRest gets what the leaders have not shipped: from the other nodes, which may have yet to apply it, and then from the avoided ones.
+func (r *round) shipTheRest(ctx context.Context) (everyNodeAsked bool, err error) {
+	everyNodeAsked, err = r.shipFromAnyNode(ctx)
+	missing := func() bool { return err == nil && len(r.byLeader()) > 0 }
+	for pause := applyWait / 6; pause <= applyWait/2 && missing() && r.holeSince == 0 && len(r.failed) < len(r.polls); pause += applyWait / 6 {
+		ctxutil.Sleep(ctx, pause) // the three pauses add up to applyWait
+		everyNodeAsked, err = r.shipFromAnyNode(ctx)
+	}
+	if missing() && len(r.avoided) > 0 {
+		r.avoided = nil
+		return r.shipFromAnyNode(ctx)
+	}
+	return everyNodeAsked, err
+}
+
 // shipFromAnyNode asks one node after the other for all that is missing, until a whole lap brings nothing. A former replica may be
 // the only one with some records, and the records of one span may alternate between nodes.
 func (r *round) shipFromAnyNode(ctx context.Context) (everyNodeAsked bool, _ error) {
-	nodes := slices.DeleteFunc(slices.Sorted(maps.Keys(r.polls)), func(node base.StoreID) bool { return r.failed[node] })
+	nodes := slices.DeleteFunc(slices.Sorted(maps.Keys(r.polls)), func(node base.StoreID) bool { return r.failed[node] || r.avoided[node] })
 	everyNodeAsked = len(nodes) == len(r.nodes)
 	var cursor uint64
 	for turn, fruitless := 0, 0; fruitless < len(nodes); {
@@ -265,6 +291,10 @@ func (r *round) shipFromAnyNode(ctx context.Context) (everyNodeAsked bool, _ err
 			break
 		}
 		node := nodes[turn%len(nodes)]
+		if r.failed[node] {
+			turn, fruitless = turn+1, fruitless+1
+			continue
+		}
 		cursors, advanced, ok := r.wave(ctx, shipment{node: req})
 		if everyNodeAsked = everyNodeAsked && ok; advanced {
 			fruitless = 0
@@ -302,6 +332,9 @@ func (r *round) wave(ctx context.Context, reqs shipment) (cursors map[base.Store
 		if err == nil {
 			err = errors.Join(json.Unmarshal(resp.FilesJson, &files), json.Unmarshal(resp.OverlayJson, &overlay))
 		}
+		if !reqs[node].ReturnOverlay && (err != nil || len(files) > 0) {
+			r.s.shippers.note(node, err, r.s.cfg.Clock.Boot())
+		}
 		if err != nil {
 			r.failed[node], r.failure, ok = true, longjob.AtNode(node, err), false
 			continue
@@ -329,11 +362,15 @@ func (r *round) shipAt(ctx context.Context, node base.StoreID, req *pb.ShipChang
 	defer cancel()
 	req.Url, req.KeyId, req.Timeline, req.Round = r.asked.Target.Url, r.keyID, r.asked.Timeline, r.asked.Round+1
 	ship := longjob.BindStream(r.s.peers(), shipSilence, r.s.shipChanges, peerClient.ShipChanges)
+	var events []byte
 	err := ship(ctx, node, req, func(resp *pb.ShipChangesResponse) error {
-		last = resp
+		last, events = resp, append(events, resp.OverlayEvents...)
 		return nil
 	})
-	return last, err
+	if err != nil || last.GetDone() {
+		return last, err
+	}
+	return r.s.ship(ctx, req, events) // the node has returned its overlay
 }
 
 // nextIndex returns the index for the waves since the last commit.
@@ -345,7 +382,7 @@ func (r *round) nextIndex() *backup.Round {
 	if r.last != nil {
 		index = r.last.Next()
 	}
-	index.Waves, r.waves = r.waves, nil
+	index.Waves = r.waves
 	return index
 }
 
@@ -354,5 +391,5 @@ func (r *round) commitProgress(ctx context.Context) error {
 	if len(r.waves) == 0 {
 		return ctx.Err()
 	}
-	return r.commit(ctx, r.nextIndex(), r.reached)
+	return r.commit(ctx, r.nextIndex())
 }

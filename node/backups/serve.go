@@ -1,6 +1,7 @@
 package backups
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"regexp"
@@ -69,8 +70,8 @@ func (s *Service) CheckNodes(ctx context.Context, url, id string) error {
 	return err
 }
 
-// askNodes is CheckNodes that also returns which encryption keys the nodes have.
-func (s *Service) askNodes(ctx context.Context, url, id string) (nodeKeys, error) {
+// askNodes is CheckNodes that also returns which encryption keys the nodes have. Those are nil only if this node fails.
+func (s *Service) askNodes(ctx context.Context, url, id string) (_ nodeKeys, refusal error) {
 	req := &pb.CheckBackupLocationRequest{Url: url, Id: id}
 	own, err := s.CheckBackupLocation(ctx, req)
 	if err != nil {
@@ -80,12 +81,12 @@ func (s *Service) askNodes(ctx context.Context, url, id string) (nodeKeys, error
 	others := slices.DeleteFunc(s.nodes(), func(node base.StoreID) bool { return node == s.cfg.Node })
 	for _, r := range longjob.Bind(s.peers(), s.CheckBackupLocation, peerClient.CheckBackupLocation).AskAll(ctx, askTimeout, others, req) {
 		if isFinal(r.Err) {
-			return nil, longjob.AtNode(r.Node, r.Err)
+			refusal = cmp.Or(refusal, longjob.AtNode(r.Node, r.Err))
 		} else if r.Err == nil {
 			keys[r.Node] = r.Resp.KeyIds
 		}
 	}
-	return keys, nil
+	return keys, refusal
 }
 
 // checkSpec also marks the spec as encrypted if a node has a key file.
@@ -219,11 +220,9 @@ func (s *Service) CancelBackup(ctx context.Context, req *pb.CancelBackupRequest)
 
 // BackupStatus implements BackupService.
 func (s *Service) BackupStatus(ctx context.Context, _ *pb.BackupStatusRequest) (*pb.BackupStatusResponse, error) {
-	resp := &pb.BackupStatusResponse{}
-	err := s.update(ctx, func(c catalog) error {
-		resp.Catalog = c.BackupCatalog
-		return nil
-	})
+	c, err := s.read(ctx)
+	explainArchive(c.GetArchive())
+	resp := &pb.BackupStatusResponse{Catalog: c.BackupCatalog}
 	if err == nil && s.cfg.Standby != nil {
 		resp.Catalog.Standby, err = s.cfg.Standby(ctx, s.cfg.Meta)
 	}
@@ -248,6 +247,9 @@ func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest)
 	if err == nil && resp.NextFile >= resp.Backup.Files && resp.Archive.GetRound() == resp.Archive.GetLast() {
 		if unseen := s.CheckNodes(ctx, req.Url, resp.Backup.Id); isFinal(unseen) {
 			resp.Warning = "a restore in this cluster may fail: " + longjob.Text(unseen)
+		}
+		if resp.Archive != nil && len(resp.Problems) == 0 {
+			err = s.verifyTail(ctx, req.Url, resp)
 		}
 	}
 	return resp, err

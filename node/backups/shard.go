@@ -42,6 +42,9 @@ type fileWriter struct {
 // CheckBackupLocation implements BackupPeerService.
 func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLocationRequest) (*pb.CheckBackupLocationResponse, error) {
 	resp := &pb.CheckBackupLocationResponse{}
+	if req.Timeline != 0 {
+		return resp, s.serveProbe(ctx, req)
+	}
 	err := withStorage(req.Url, s.cfg.Access, func(st backup.Storage) (err error) {
 		if resp.KeyIds, err = backup.KeyIDs(s.cfg.Access.KeyFile); err != nil {
 			return err

@@ -2,6 +2,7 @@ package backups
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -67,7 +68,15 @@ func (s *Service) PollArchive(ctx context.Context, req *pb.PollArchiveRequest) (
 	if err := s.cfg.Engine.ReleaseChanges(req.Release); err != nil {
 		s.cfg.Logger.Warn("cannot delete changes that the archive has", "err", err)
 	}
-	resp := &pb.PollArchiveResponse{}
+	if !req.Unconfirmed {
+		s.confirmed = confirmation{req.Timeline, cmp.Or(max(req.CurrentMs, 0), s.confirmed.currentMS)}
+	}
+	resp := &pb.PollArchiveResponse{Unconfirmed: s.confirmed.timeline != req.Timeline, CurrentMs: s.confirmed.currentMS}
+	if ids, err := backup.KeyIDs(s.cfg.Access.KeyFile); err != nil {
+		resp.KeyError = errorText(err)
+	} else {
+		resp.Keys = &pb.CheckBackupLocationResponse{KeyIds: ids}
+	}
 	resp.Bookmark, resp.LastChange = s.cfg.Engine.ChangesBookmark()
 	return resp, nil
 }
@@ -111,8 +120,30 @@ func (s *Service) ShipChanges(req *pb.ShipChangesRequest, stream grpc.ServerStre
 }
 
 func (s *Service) shipChanges(ctx context.Context, req *pb.ShipChangesRequest, send func(*pb.ShipChangesResponse) error) error {
+	if req.Timeline == 0 {
+		return status.Error(codes.InvalidArgument, "the request names no timeline")
+	}
+	var overlay []byte
+	for _, sh := range req.Overlay { // first, because the views soon forget them
+		writes, err := s.cfg.Overlay(req.ViewId, sh)
+		if err != nil {
+			return err
+		}
+		for i := range writes {
+			writes[i].Stamp = writes[i].Version // the encoding needs one
+			overlay = writes[i].Append(overlay)
+		}
+	}
+	if req.ReturnOverlay {
+		for part := range slices.Chunk(overlay, imagePageBytes) {
+			if err := send(&pb.ShipChangesResponse{OverlayEvents: part}); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
 	stop := longjob.Every(ctx, reportEvery, func(context.Context) { _ = send(&pb.ShipChangesResponse{}) }) // a broken stream ends ctx
-	resp, err := s.ship(ctx, req)
+	resp, err := s.ship(ctx, req, overlay)
 	stop()
 	if err != nil {
 		return err
@@ -120,18 +151,8 @@ func (s *Service) shipChanges(ctx context.Context, req *pb.ShipChangesRequest, s
 	return send(resp)
 }
 
-func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest) (*pb.ShipChangesResponse, error) {
-	if req.Timeline == 0 {
-		return nil, status.Error(codes.InvalidArgument, "the request names no timeline")
-	}
-	var overlay []feed.Event
-	for _, sh := range req.Overlay { // first, because the views soon forget them
-		writes, err := s.cfg.Overlay(req.ViewId, sh)
-		if err != nil {
-			return nil, err
-		}
-		overlay = append(overlay, writes...)
-	}
+// ship writes the encoded events of an overlay, and the pieces of a request.
+func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest, overlay []byte) (*pb.ShipChangesResponse, error) {
 	release, err := acquire(ctx, s.shipping)
 	if err != nil {
 		return nil, err
@@ -142,17 +163,22 @@ func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest) (*pb.Shi
 		return nil, status.Error(codes.Unavailable, "the node does not record its changes for this timeline yet")
 	}
 	resp := &pb.ShipChangesResponse{Done: true}
-	err = withStorage(req.Url, s.cfg.Access, func(st backup.Storage) (err error) {
+	err = s.withArchive(req.Url, func(st backup.Storage) (err error) {
 		w := &shipper{s: s, ctx: ctx, began: s.cfg.Clock.Boot(), out: s.spareWriter.ChangeWriter}
 		s.spareWriter = spareWriter{}
 		w.out.Storage, w.out.KeyID, w.out.Timeline, w.out.Round = st, req.KeyId, backup.Timeline(req.Timeline), req.Round
 		if err := checkLocation(ctx, st, w.out.Timeline); err != nil {
 			return err
 		}
-		for i := range overlay {
-			if err := w.add(overlay[i], []byte(recording.Start), []byte(recording.End)); err != nil {
-				return err
+		defer func() {
+			if err != nil { // or each attempt would leave a copy
+				ctx, cancel := context.WithTimeout(ctx, askTimeout)
+				defer cancel()
+				w.out.Discard(ctx)
 			}
+		}()
+		if err := w.addEncoded(overlay, []byte(recording.Start), []byte(recording.End)); err != nil {
+			return err
 		}
 		if resp.OverlayJson, err = w.flush(); err != nil {
 			return err

@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -82,7 +83,7 @@ func (r reader) backups(ctx context.Context) (any, int, error) {
 	}
 	view := backupsView{NowMS: time.Now().UnixMilli(), LastGoodMS: catalog.GetLastGoodMs(), Schedules: []scheduleRow{}, Jobs: []backupRow{}}
 	if a := catalog.GetArchive(); a != nil {
-		view.Archive = &continuousRow{a.Target.GetUrl(), "running", a.MomentMs, redact.Secrets(a.Error)}
+		view.Archive = &continuousRow{a.Target.GetUrl(), "running", a.MomentMs, redact.Secrets(cmp.Or(a.Error, strings.Join(a.Warnings, "; ")))}
 		if a.Base == "" {
 			view.Archive.State = "starting"
 		}

@@ -105,6 +105,15 @@ func (p *plan) readSteps(ctx context.Context, storage backup.Storage, f backup.C
 
 // ReplayChanges implements RestorePeerService.
 func (s *Service) ReplayChanges(ctx context.Context, req *pb.ReplayChangesRequest) (*pb.ReplayChangesResponse, error) {
+	storage, err := backup.Open(req.Url, s.cfg.Storage)
+	if err != nil {
+		return nil, stepStatus(err)
+	}
+	defer storage.Close()
+	return s.replayChanges(ctx, storage, req)
+}
+
+func (s *Service) replayChanges(ctx context.Context, storage backup.Storage, req *pb.ReplayChangesRequest) (*pb.ReplayChangesResponse, error) {
 	var files backup.Stream
 	if err := json.Unmarshal(req.FilesJson, &files); err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
@@ -115,7 +124,7 @@ func (s *Service) ReplayChanges(ctx context.Context, req *pb.ReplayChangesReques
 	case <-ctx.Done():
 		return nil, longjob.Status(ctx.Err())
 	}
-	net, floor, err := s.readNetEffect(ctx, req, files)
+	net, floor, err := readNetEffect(ctx, storage, req, files)
 	if err != nil {
 		return nil, stepStatus(err)
 	}
@@ -140,12 +149,7 @@ func (s *Service) ReplayChanges(ctx context.Context, req *pb.ReplayChangesReques
 }
 
 // readNetEffect also returns the highest version in the files.
-func (s *Service) readNetEffect(ctx context.Context, req *pb.ReplayChangesRequest, files backup.Stream) (_ *netEffect, floor uint64, _ error) {
-	storage, err := backup.Open(req.Url, s.cfg.Storage)
-	if err != nil {
-		return nil, 0, err
-	}
-	defer storage.Close()
+func readNetEffect(ctx context.Context, storage backup.Storage, req *pb.ReplayChangesRequest, files backup.Stream) (_ *netEffect, floor uint64, _ error) {
 	p, steps := &plan{from: req.Prefix, to: req.ToPrefix}, make([][]wire.Sub, len(files))
 	reads, ctx := errgroup.WithContext(ctx)
 	reads.SetLimit(filesAtOnce)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
+	"fmt"
 	"maps"
 	"slices"
 
@@ -62,14 +63,24 @@ func (j *job) newState() *pb.ReplayState {
 }
 
 // continuesReplay reports whether a record is that of an earlier call of the same caller. For any other caller, the rows in the
-// target may have been written since, so they do not count as restored.
+// target may have been written since, so they count as restored only on request.
 func (j *job) continuesReplay(old *pb.ReplayState) bool {
-	return j.req.Token != "" && old.GetToken() == j.req.Token
+	return j.adopts && old != nil || j.req.Token != "" && old.GetToken() == j.req.Token
 }
 
 // resumeReplay marks the keys of a replay as ingested if an earlier call has begun it.
 func (j *job) resumeReplay(ctx context.Context) error {
 	old, _, err := readState(ctx, j.cfg.Meta, j.replayKey())
+	for _, span := range spansOf(old.GetBounds()) {
+		if j.req.Resume && !j.adopts { // in a target that has been emptied, the restore starts over
+			key, err := j.findRow(ctx, span, 0)
+			if err != nil {
+				return err
+			}
+			j.adopts = key != nil
+		}
+	}
+	j.interrupted = old != nil && !j.continuesReplay(old)
 	if j.continuesReplay(old) {
 		j.Update(func(p *pb.RestoreResponse) { j.done, p.Rows, p.Bytes = spansOf(old.Bounds), p.TotalRows, p.TotalBytes })
 	}
@@ -89,6 +100,7 @@ func (j *job) replay(ctx context.Context) error {
 	}
 	if err := r.claim(ctx, func(old *pb.ReplayState) (*pb.ReplayState, error) {
 		if j.continuesReplay(old) {
+			old.Token = j.req.Token
 			return old, nil
 		}
 		return j.newState(), nil
@@ -107,19 +119,41 @@ func (j *job) replay(ctx context.Context) error {
 	return r.replayTo(ctx, storage, j.point.Last)
 }
 
-// eachChangeFile passes to visit the files that a restore to the job's point replays, in order.
-func (j *job) eachChangeFile(ctx context.Context, storage backup.Storage, visit func(backup.ChangeFile) error) error {
-	chain := j.point.Chain()
-	return chain.Follow(ctx, storage, j.point.Last.Number, func(r *backup.Round) error {
-		files := r.Files()
-		if r.Number == j.point.Last.Number {
-			files = append(files, r.Overlay...)
+// checkKeyspaceExists fails if the request names a keyspace that was not found at its restore point.
+func (j *job) checkKeyspaceExists(found bool) error {
+	if found || j.point == nil || !j.req.OnlyKeyspaces {
+		return nil
+	}
+	return status.Errorf(codes.NotFound, "the keyspace does not exist at %s: check its name, or choose another time",
+		j.point.Last.Point().Time.Format(backup.TimeLayout))
+}
+
+// checkPlan finds all that the job will read, before it writes anything (H14).
+func (j *job) checkPlan(ctx context.Context) error {
+	return j.withLocation(func(storage backup.Storage) error {
+		inventory, rows, keys := backup.NewInventory(storage), j.filesOf(j.target), map[string]bool{j.manifest.KeyID: true}
+		if err := inventory.CheckRows(ctx, rows, j.manifest.KeyID); err != nil || j.point == nil {
+			return err
 		}
-		for _, f := range files {
-			if err := visit(f); err != nil {
-				return err
+		var files, size int64
+		if err := j.point.EachFile(ctx, storage, func(f backup.ChangeFile) error {
+			if _, wanted := j.translate(f.Span); !wanted {
+				return nil
 			}
+			files, size, keys[f.KeyID] = files+1, size+f.Size, true
+			return inventory.CheckChanges(ctx, f)
+		}); err != nil {
+			return err
 		}
+		lines := []string{
+			fmt.Sprintf("backup %s (files: %d, bytes: %d)", j.manifest.ID, len(rows), storedBytes(rows...)),
+			fmt.Sprintf("rounds %d to %d of timeline %s (files: %d, bytes: %d)", j.point.Base.Start+1, j.point.Last.Number, j.point.Last.Timeline, files, size),
+		}
+		delete(keys, "")
+		for _, id := range slices.Sorted(maps.Keys(keys)) {
+			lines = append(lines, "encryption key "+id)
+		}
+		j.Update(func(p *pb.RestoreResponse) { p.Plan = lines })
 		return nil
 	})
 }
@@ -172,7 +206,7 @@ func (m *markerRows) advance(ctx context.Context, j *job, span wire.Span) error 
 		return nil
 	}
 	return j.withLocation(func(storage backup.Storage) error {
-		return j.eachChangeFile(ctx, storage, func(f backup.ChangeFile) error {
+		return j.point.EachFile(ctx, storage, func(f backup.ChangeFile) error {
 			target, ok := j.translate(f.Span)
 			if _, overlaps := target.Within(span.Start, span.End); !ok || !overlaps || !f.Keyspaces && !moved {
 				return nil

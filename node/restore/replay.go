@@ -2,6 +2,7 @@ package restore
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"encoding/json"
@@ -60,6 +61,7 @@ type replayer struct {
 	report func(round, changes uint64)
 
 	goal    uint64                         // the round that replayTo is to reach
+	source  backup.Storage                 // from which it reads
 	shunned map[base.StoreID]time.Duration // until when
 	savedAt time.Duration
 }
@@ -192,13 +194,20 @@ func (r *replayer) setClosed(ctx context.Context, span, closed wire.Span) error 
 	})
 }
 
+// chain returns the place up to which all files are replayed.
+func (r *replayer) chain() backup.Chain {
+	return backup.Chain{Timeline: backup.Timeline(r.state.Timeline), Round: r.state.Round, SHA256: r.state.RoundSha256, Encrypted: r.state.Encrypted}
+}
+
 // replayTo brings the rows to a restore point.
 func (r *replayer) replayTo(ctx context.Context, storage backup.Storage, goal *backup.Round) error {
-	r.goal = goal.Number
-	chain := backup.Chain{Timeline: goal.Timeline, Round: r.state.Round, SHA256: r.state.RoundSha256, Encrypted: r.state.Encrypted}
+	r.goal, r.source = goal.Number, storage
+	defer func() { r.source = nil }() // it may hold files in memory
+	chain := r.chain()
 	note := func(state *pb.ReplayState, _ uint64) {
 		state.Round, state.RoundSha256, state.Encrypted = chain.Round, chain.SHA256, chain.Encrypted
 		state.Error = ""
+		r.noteProgress(state, "replayed round %d", chain.Round)
 	}
 	var small backup.Stream // of the last waves, which are written as one
 	flush := func() error {
@@ -224,7 +233,8 @@ func (r *replayer) replayTo(ctx context.Context, storage backup.Storage, goal *b
 		if err := flush(); err != nil {
 			return err
 		}
-		if r.report(round.Number, 0); r.cfg.Clock.Boot()-r.savedAt < time.Second {
+		r.report(round.Number, 0)
+		if round.Number == goal.Number || r.cfg.Clock.Boot()-r.savedAt < time.Second {
 			return nil
 		}
 		return r.save(ctx, note)
@@ -234,7 +244,7 @@ func (r *replayer) replayTo(ctx context.Context, storage backup.Storage, goal *b
 		if failure != nil {
 			return finalError{failure}
 		}
-		return r.storageError(err)
+		return r.storageError(cmp.Or(err, chain.EndsWith(goal)))
 	})
 	if err != nil {
 		return err
@@ -284,8 +294,15 @@ func (r *replayer) replayWave(ctx context.Context, wave []backup.Stream) error {
 	}
 	// The goal is stored before the first write (H8), but no earlier: until then the rows are still those of the last restore point.
 	if len(left) > 0 && r.state.Goal != r.goal {
-		if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Goal = r.goal }); err != nil {
+		if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) {
+			if !state.Force {
+				state.Goal = r.goal
+			}
+		}); err != nil {
 			return err
+		}
+		if r.state.Force { // a forced promotion gets the whole point
+			return errNotOwner
 		}
 	}
 	began := r.cfg.Clock.Boot()
@@ -332,6 +349,9 @@ func (r *replayer) workers() []base.StoreID {
 // replayStream has a node write files in order, and takes those that are done off the stream.
 func (r *replayer) replayStream(ctx context.Context, node base.StoreID, stream *backup.Stream) error {
 	req := &pb.ReplayChangesRequest{Url: r.state.Url, Prefix: r.state.Prefix, ToPrefix: r.state.ToPrefix, Bounds: r.state.Bounds, Epoch: r.state.Epoch}
+	replay := longjob.Bind(r.peers(), func(ctx context.Context, req *pb.ReplayChangesRequest) (*pb.ReplayChangesResponse, error) {
+		return r.replayChanges(ctx, r.source, req)
+	}, peerClient.ReplayChanges)
 	for len(*stream) > 0 {
 		n, size := 1, (*stream)[0].Memory()
 		for ; n < min(len(*stream), taskFiles) && size+(*stream)[n].Memory() <= backup.FileBytes; n++ {
@@ -346,7 +366,7 @@ func (r *replayer) replayStream(ctx context.Context, node base.StoreID, stream *
 			at = r.cfg.Node
 		}
 		call, cancel := context.WithTimeout(ctx, taskTimeout)
-		resp, err := longjob.Bind(r.peers(), r.ReplayChanges, peerClient.ReplayChanges)(call, at, req)
+		resp, err := replay(call, at, req)
 		cancel()
 		if st := status.Convert(err); at == r.cfg.Node && slices.Contains(finalCodes, st.Code()) { // another node may just be set up wrongly
 			return finalError{status.Errorf(st.Code(), "%s: %s", at, st.Message())}

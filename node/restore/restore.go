@@ -4,9 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
-	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"math"
 	"slices"
@@ -36,8 +34,6 @@ const (
 	// patience is for how long a step is tried again after its first failure.
 	patience    = time.Minute
 	splitAtOnce = 64
-	// comparedBackups bounds the manifests that chooseBackup reads.
-	comparedBackups = 32
 	// workerRate is a rate that one piece at a time reaches.
 	workerRate = 32 << 20
 )
@@ -57,6 +53,9 @@ type job struct {
 	workers  int
 
 	configuration *pb.BackupConfiguration // of the backup, for a dry run or to be applied; may be nil
+
+	// The job either adopts the replay that another caller has left of the same point, or knows it as interrupted.
+	adopts, interrupted bool
 
 	excluded wire.Spans // left out
 	done     wire.Spans // restored or left out; guarded by meter
@@ -103,6 +102,8 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		return nil, status.Errorf(codes.InvalidArgument, "a prefix has at most %d bytes", base.MaxKeySize)
 	case req.ReplaceKeyspaces && req.KeepKeyspaces:
 		return nil, status.Error(codes.InvalidArgument, "a restore can either replace or keep the keyspaces that exist: choose one")
+	case req.Resume && (req.At == "" || req.Follow):
+		return nil, status.Error(codes.InvalidArgument, "--resume is only for a restore with --at: other restores resume without it")
 	case !s.cfg.Gate.Allows(clusterversion.V2):
 		return nil, status.Error(codes.FailedPrecondition, "a restore needs cluster version 2: see `shardctl upgrade status`")
 	}
@@ -124,12 +125,16 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	}
 	var m *backup.Manifest
 	var point *backup.PointSource
+	var notes []string
+	earlier := func(m *backup.Manifest) bool { // a cluster that was built again has the id of the earlier one
+		return m.Cluster == cluster.ID.String() && m.Moment.Before(time.UnixMilli(int64(cluster.CreatedMS)))
+	}
 	if req.At != "" || req.Follow {
 		if point, err = s.findPoint(ctx, storage, req); err != nil {
 			return nil, err
 		}
-		m = point.Manifest
-	} else if m, err = chooseBackup(ctx, storage, req.BackupId, cluster); err != nil {
+		m, notes = point.Manifest, point.Notes
+	} else if m, notes, err = backup.FindBackup(ctx, storage, req.BackupId, earlier); err != nil {
 		return nil, longjob.Status(err)
 	}
 	if m.KeyID != "" && !s.cfg.Gate.Allows(clusterversion.V5) { // a node of an older release would report damage
@@ -166,7 +171,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		j.workers = int(min(uint64(j.workers), 1+req.BytesPerSecond/workerRate))
 	}
 	p := &pb.RestoreResponse{BackupId: m.ID, MomentMs: m.Moment.UnixMilli(), Phase: "checking", Start: j.target.Start[1:], End: j.target.End[1:]}
-	p.WithConfiguration = req.WithConfiguration
+	p.WithConfiguration, p.Notes = req.WithConfiguration, notes
 	name := fmt.Appendf(nil, "%s %x %x", m.SHA256, req.Prefix, to)
 	if point != nil {
 		p.At, p.MomentMs, p.TotalRounds = point.At(), point.Last.Point().Time.UnixMilli(), point.Last.Number-point.Base.Start
@@ -197,38 +202,6 @@ func (j *job) rulesAfter(restored uint64) SplitRules {
 	return j.cfg.RulesAfter(restored)
 }
 
-// chooseBackup takes the newest backup for an empty id, unless recent ones are of other keys or clusters: then the newest may
-// lack much of what the caller expects.
-func chooseBackup(ctx context.Context, storage backup.Storage, id string, own placement.Cluster) (*backup.Manifest, error) {
-	m, err := backup.ReadManifest(ctx, storage, id)
-	if err != nil || id != "" {
-		return m, err
-	}
-	// A cluster that was built again has the id of the earlier one.
-	earlier := func(m *backup.Manifest) bool {
-		return m.Cluster == own.ID.String() && m.Moment.Before(time.UnixMilli(int64(own.CreatedMS)))
-	}
-	ids, err := backup.IDs(ctx, storage)
-	if err == nil && !slices.Contains(ids, m.ID) {
-		return nil, fmt.Errorf("%s no longer lists its newest backup %s: try again, or give an ID", storage.URL(), m.ID)
-	}
-	for _, id := range ids[max(len(ids)-comparedBackups, 0):] {
-		switch other, err := backup.ReadListed(ctx, storage, id); {
-		case errors.Is(err, fs.ErrNotExist), errors.Is(err, backup.ErrDamaged):
-		case err != nil: // it may be the one that shows the difference
-			return nil, fmt.Errorf("compare the newest backup with %s: %w; try again, or give an ID", id, err)
-		case m.KeyID == "" && other.KeyID != "": // whoever can write to the location could have made it
-			return nil, fmt.Errorf("%w: the newest backup is not encrypted, but %s is: choose an ID from `shardctl backup list %s`",
-				backup.ErrLocation, id, storage.URL())
-		case other.Cluster != m.Cluster || earlier(other) != earlier(m) || !m.Covers(other.Span):
-			return nil, fmt.Errorf("%w: the location has backups of different clusters or key ranges: choose an ID from "+
-				"`shardctl backup list %s`",
-				backup.ErrLocation, storage.URL())
-		}
-	}
-	return m, err
-}
-
 func (j *job) run(ctx context.Context) error {
 	if j.req.Follow {
 		return j.seed(ctx)
@@ -247,15 +220,19 @@ func (j *job) run(ctx context.Context) error {
 		return err
 	}
 	j.exclude(s)
-	if j.point != nil && j.req.OnlyKeyspaces && len(s.added)+len(s.replacing) == 0 {
-		return status.Errorf(codes.NotFound, "the keyspace does not exist at %s: check its name, or choose another time",
-			j.point.Last.Point().Time.Format(backup.TimeLayout))
+	if err := j.checkKeyspaceExists(len(s.added)+len(s.replacing) > 0); err != nil {
+		return err
 	}
 	if err := j.checkTarget(ctx); err != nil {
 		return err
 	}
 	if j.req.DryRun {
 		return j.retry(ctx, func() error { return j.rehearse(ctx, s) })
+	}
+	if j.interrupted { // its rows are gone, so nobody may resume it
+		if err := j.retry(ctx, func() error { return j.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpDelete, Key: j.replayKey()}}) }); err != nil {
+			return err
+		}
 	}
 	if err := j.configurePlacement(ctx, s); err != nil {
 		return err
@@ -294,12 +271,18 @@ func (j *job) run(ctx context.Context) error {
 	return j.activateKeyspaces(ctx, s.added)
 }
 
-// checkTarget fails if the target has other rows than those of earlier calls, or if the configuration cannot be applied.
+// checkTarget fails if the target has other rows than those of earlier calls, if the configuration cannot be applied, or if the
+// destination lacks a part of the restore point.
 func (j *job) checkTarget(ctx context.Context) error {
 	if err := j.retry(ctx, func() error { return j.check(ctx, j.target) }); err != nil {
 		return err
 	}
 	j.Update(func(p *pb.RestoreResponse) { p.ResumedRows, p.ResumedBytes = p.Rows, p.Bytes })
+	if j.point != nil {
+		if err := j.retry(ctx, func() error { return j.checkPlan(ctx) }); err != nil {
+			return err
+		}
+	}
 	return j.configure(ctx, true, append(j.placementParts(), j.accessPart())...)
 }
 

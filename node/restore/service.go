@@ -5,7 +5,8 @@
 // whether it accepts the rows, so an ingestion cannot overwrite or delete a row. Only the replacement of a keyspace deletes rows,
 // and only on request.
 //
-// A restore to a point of an archive then replays the changes since the backup (point.go), and a standby goes on doing so (standby.go).
+// A restore to a point of an archive then replays the changes since the backup (point.go), and a standby goes on doing so
+// (standby.go, follow.go).
 package restore
 
 import (
@@ -43,6 +44,8 @@ const (
 	// abandonedAfter is the age at which staged tables are taken for those of a coordinator that has died.
 	abandonedAfter = 10 * time.Minute
 	callTimeout    = 15 * time.Second
+	// storageTimeout is how long the storage may be silent. A client waits twice as long for the first report.
+	storageTimeout = 30 * time.Second
 )
 
 // Config is what a Service needs of its node. All fields but Peers, RulesAfter, Admin, CheckAccess and Activate are required.
@@ -109,12 +112,13 @@ type Service struct {
 	shown atomic.Pointer[pb.ReplayState] // the standby, while this node leads the meta shard
 
 	running                        prometheus.Gauge
-	standbyMoment                  *prometheus.GaugeVec
+	standbyMoment, standbyFailing  *prometheus.GaugeVec
 	stagedBytes, retries, replayed prometheus.Counter
 }
 
 // New returns a service that is not running yet.
 func New(cfg Config) *Service {
+	cfg.Storage = backup.WithTimeout(cfg.Storage, storageTimeout)
 	f := promutil.With(cfg.Registerer)
 	return &Service{
 		cfg: cfg.withDeprecated(), staging: make(chan struct{}, stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
@@ -125,6 +129,8 @@ func New(cfg Config) *Service {
 		replayed: f.Counter("shardd_restore_replayed_changes_total", "Changes from an archive that this node has sent to the shards."),
 		standbyMoment: f.GaugeVec("shardd_restore_standby_restore_point_timestamp_seconds",
 			"Time of the last restore point that the standby has reached. Only the meta shard's leader reports it."),
+		standbyFailing: f.GaugeVec("shardd_restore_standby_failing",
+			"1 while `shardctl backup status` shows an error of the standby, in any phase. Only the meta shard's leader reports it."),
 		retries: f.Counter("shardd_restore_retries_total",
 			"Restore steps that were retried. If this keeps rising, see the process log and `shardctl health`."),
 	}

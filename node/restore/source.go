@@ -3,8 +3,6 @@ package restore
 import (
 	"bytes"
 	"context"
-	"fmt"
-	"path"
 	"slices"
 
 	"google.golang.org/grpc/codes"
@@ -19,7 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// The coordinator itself reads the backup only to find keyspaces, and for a dry run.
+// The coordinator itself reads the backup only to find keyspaces, to check a plan, and for a dry run.
 
 // withStorage runs f on the location of the backup, and returns a status for retry.
 func (j *job) withStorage(f func(backup.Storage) error) error {
@@ -78,13 +76,11 @@ func (j *job) rehearse(ctx context.Context, s *survey) error {
 	if err := j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID); err != nil {
 		return finalUnlessTransient(err)
 	}
-	if err := j.withStorage(func(storage backup.Storage) error { return j.findFiles(ctx, storage) }); err != nil {
-		return err
+	if j.point != nil { // its plan is checked; only the replay can tell whether there are rows with the prefix
+		return nil
 	}
-	if j.point != nil { // reading the indexes checks them; only the replay can tell whether there are rows with the prefix
-		return j.withLocation(func(storage backup.Storage) error {
-			return j.eachChangeFile(ctx, storage, func(backup.ChangeFile) error { return nil })
-		})
+	if err := j.checkPlan(ctx); err != nil {
+		return err
 	}
 	// Only the first and the last file can be without a row that has the prefix.
 	if len(j.from) == 0 || len(j.files) > 2 {
@@ -101,38 +97,13 @@ func (j *job) rehearse(ctx context.Context, s *survey) error {
 	return err
 }
 
-// findFiles checks that the files with the rows exist and have their sizes.
-func (j *job) findFiles(ctx context.Context, storage backup.Storage) error {
-	byDir := map[string][]backup.Object{}
-	var dirs []string
-	for _, f := range j.files {
-		for _, o := range []backup.Object{f.Data, f.Diff} {
-			if dir := path.Dir(o.Path); o.Path != "" {
-				dirs, byDir[dir] = append(dirs, dir), append(byDir[dir], o)
-			}
-		}
-	}
-	slices.Sort(dirs)
-	for _, dir := range slices.Compact(dirs) {
-		entries, err := storage.List(ctx, dir)
-		if err != nil {
-			return err
-		}
-		sizes := make(map[string]int64, len(entries))
-		for _, e := range entries {
-			sizes[e.Name] = e.Size
-		}
-		for _, o := range byDir[dir] {
-			if size, ok := sizes[path.Base(o.Path)]; !ok || size != o.Size {
-				return fmt.Errorf("%s is %w: it is missing, or does not have %d bytes; run `shardctl backup verify`", o.Path, backup.ErrDamaged, o.Size)
-			}
-		}
-	}
-	return nil
-}
-
-// explain replaces the error about a file that a node lacks, if the cause is that the node does not see the backup at all.
+// explain replaces the error about a file that a node lacks, if the cause is that the node does not see the backup at all. It also
+// names the way to resume a replay.
 func (j *job) explain(ctx context.Context, err error) error {
+	if j.interrupted && status.Code(err) == codes.AlreadyExists {
+		return rpc.WithCause(codes.AlreadyExists, rpc.ReplayUnfinished, longjob.Text(err)+". An earlier restore of this point was interrupted: "+
+			"pass --resume to finish it, unless the target has been changed since")
+	}
 	if code := status.Code(err); code != codes.DataLoss && code != codes.NotFound {
 		return err
 	}

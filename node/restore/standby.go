@@ -2,14 +2,13 @@ package restore
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"io/fs"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -30,7 +29,7 @@ import (
 // A standby replays an archive until it is promoted (docs/design/archive.md). One record in the meta shard has its phase:
 //
 //	seeding    a call of Restore closes the target to clients, and ingests the base; the same request resumes that
-//	following  the meta shard's leader replays each new restore point
+//	following  the meta shard's leader replays each new restore point (follow.go)
 //	promoting  the leader opens the target, and activates its keyspaces
 //	promoted   the record only tells what has happened
 //
@@ -44,8 +43,13 @@ const (
 
 	// followInterval is how often a standby looks for a new round.
 	followInterval = time.Second
-	// reviewInterval is how often a standby without new rounds looks for the reason.
-	reviewInterval = 30 * time.Second
+	// A call that seeds a standby shows at heartbeatInterval that it runs. After seedSilence without that, it counts as interrupted.
+	heartbeatInterval = 5 * time.Second
+	seedSilence       = 45 * time.Second
+	// promoteDeadline is how long a promotion may go without progress.
+	promoteDeadline = 5 * time.Minute
+	// forceWait is how long a forced promotion waits for a standby that is between two restore points.
+	forceWait = 10 * time.Second
 	// standbyTries is how often in a row a step may fail before the standby reports that, and gives up a promotion.
 	standbyTries = 5
 	// maxLag is the age of a standby's restore point from which it is reported. An idle source makes one each minute.
@@ -81,6 +85,10 @@ func continueStandby(req *pb.RestoreRequest, to []byte, standby *pb.ReplayState)
 		return nil, status.Errorf(codes.FailedPrecondition, "the cluster is a standby of %s already, and can follow only one archive: "+
 			"see `shardctl backup status`", standby.Url)
 	}
+	if at, _ := backup.ParseAt(req.At); at.Timeline != 0 && uint64(at.Timeline) != standby.Timeline {
+		return nil, status.Errorf(codes.FailedPrecondition, "the cluster follows timeline %s, and cannot change to another: build a new standby",
+			backup.Timeline(standby.Timeline))
+	}
 	req.At, req.BackupId, req.Token = backup.Timeline(standby.Timeline).String(), "", standby.Token
 	if standby.Phase == seeding {
 		req.BackupId = standby.BackupId
@@ -111,29 +119,70 @@ func (j *job) seed(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	if standby.GetPhase() != following {
-		if err := j.ingestBase(ctx); err != nil {
-			return err
+	prepare := j.ingestBase
+	if standby.GetPhase() == following {
+		prepare = j.configureStandby
+	}
+	if err := prepare(ctx); err != nil || j.req.DryRun {
+		return err
+	}
+	if err := j.awaitStandby(ctx); err != nil || len(j.from) == 0 || j.req.OnlyKeyspaces {
+		return err
+	}
+	return j.retry(ctx, func() error {
+		key, err := j.findRow(ctx, j.target, 0)
+		if key == nil && err == nil {
+			j.addNote(fmt.Sprintf("no row of the source begins with %.100q so far: check the prefix", j.from))
 		}
+		return err
+	})
+}
+
+func (j *job) addNote(note string) {
+	j.Update(func(p *pb.RestoreResponse) { p.Notes = append(p.Notes, note) })
+}
+
+// configureStandby applies the configuration to a standby that has its rows already.
+func (j *job) configureStandby(ctx context.Context) error {
+	parts := append(j.placementParts(), j.accessPart())
+	if err := j.configure(ctx, true, parts...); err != nil || j.req.DryRun {
+		return err
 	}
-	if j.req.DryRun {
-		return nil
-	}
+	return j.configure(ctx, false, parts...)
+}
+
+// awaitStandby waits until the standby has the restore point that is the newest now, or has stopped at an earlier one.
+func (j *job) awaitStandby(ctx context.Context) error {
+	newest := j.point.Last.Number
+	_ = j.withLocation(func(storage backup.Storage) error { // the standby reports what is wrong with the storage
+		r, err := backup.NewestRound(ctx, storage, j.point.Last.Timeline)
+		if err == nil {
+			newest = r.Point().Round
+		}
+		return err
+	})
 	j.Update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
 	for fineAt := j.cfg.Clock.Boot(); ctx.Err() == nil; ctxutil.Sleep(ctx, followInterval/4) {
 		state, err := Standby(ctx, j.cfg.Meta)
 		if err != nil {
+			if j.cfg.Clock.Boot()-fineAt > patience {
+				return err
+			}
+			j.Update(func(p *pb.RestoreResponse) { p.Detail = longjob.Text(err) })
 			continue
 		}
 		j.Update(func(p *pb.RestoreResponse) {
 			start := min(j.point.Base.Start, state.GetRound())
-			p.Rounds, p.TotalRounds, p.Detail = state.GetRound()-start, max(state.GetGoal(), j.point.Last.Number)-start, state.GetError()
+			p.Rounds, p.TotalRounds, p.Detail = state.GetRound()-start, max(state.GetGoal(), newest)-start, state.GetError()
 			if state.GetCut() != 0 {
 				p.MomentMs = int64(state.MomentMs)
 			}
 		})
 		switch now := j.cfg.Clock.Boot(); {
-		case state.GetCut() != 0:
+		case state.GetCut() != 0 && state.Error != "":
+			j.addNote("the standby does not advance: " + state.Error)
+			return nil
+		case state.GetCut() >= newest:
 			return nil
 		case state.GetPhase() != following:
 			return errNotOwner
@@ -149,6 +198,18 @@ func (j *job) seed(ctx context.Context) error {
 
 // ingestBase is the phase seeding.
 func (j *job) ingestBase(ctx context.Context) error {
+	if j.req.OnlyKeyspaces {
+		var saved []*savedKeyspace
+		err := j.retry(ctx, func() (err error) {
+			if span, ok := prefixSpan(base.UserKey([]byte(base.KeyspaceRoot))).Within(j.target.Start, j.target.End); ok {
+				saved, _, _, err = j.readKeyspaces(ctx, span, nil)
+			}
+			return err
+		})
+		if err := cmp.Or(err, j.checkKeyspaceExists(len(chosen(saved)) > 0)); err != nil {
+			return err
+		}
+	}
 	// A target with rows is never closed, because clients may be using it.
 	if err := j.checkTarget(ctx); err != nil {
 		return err
@@ -163,14 +224,25 @@ func (j *job) ingestBase(ctx context.Context) error {
 			if old.Phase != seeding || old.Token != next.Token || old.Promote {
 				return nil, errNotOwner
 			}
+			j.noteSeeding(old)
 			return old, nil
 		}
 		next.Phase = seeding
+		j.noteSeeding(next)
 		next.Recovery, _, err = j.cfg.Meta.Get(ctx, placement.RecoveryKey())
 		return next, err
 	}); err != nil {
 		return err
 	}
+	owner := r.state.Owner
+	defer longjob.Every(ctx, heartbeatInterval, func(ctx context.Context) {
+		_, _ = j.changeState(ctx, r.key, func(state *pb.ReplayState, _ uint64) (*pb.ReplayState, error) { // the next one may succeed
+			if state.GetOwner() == owner && state.Phase == seeding {
+				j.noteSeeding(state)
+			}
+			return state, nil
+		})
+	})()
 	if err := r.setClosed(ctx, j.target, j.target); err != nil {
 		return err
 	}
@@ -183,178 +255,45 @@ func (j *job) ingestBase(ctx context.Context) error {
 	if err := j.configure(ctx, false, j.accessPart()); err != nil {
 		return err
 	}
-	if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Phase = following }); err != nil {
+	if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) {
+		state.Phase, state.Goal, state.Error = following, j.point.Last.Number, "" // the point whose plan was checked
+	}); err != nil {
 		return err
 	}
 	return j.retry(ctx, func() error { return j.forgetIngestions(ctx) })
 }
 
-// Follow runs the cluster's standby whenever this node leads the meta shard, until ctx ends.
-func (s *Service) Follow(ctx context.Context, leads func() bool) {
-	for ctxutil.Sleep(ctx, clock.UntilAligned(followInterval)) {
-		state := s.localStandby(leads)
-		if s.show(state); !isStandby(state) || state.Phase == seeding && !state.Promote {
-			continue
-		}
-		// The term ends when the node no longer leads, or when a forced promotion has to interrupt it.
-		term, end := context.WithCancel(ctx)
-		var watcher sync.WaitGroup
-		watcher.Go(func() {
-			defer end()
-			for ctxutil.Sleep(term, followInterval/4) {
-				now := s.localStandby(leads)
-				if s.show(now); now == nil || now.Force != state.Force {
-					return
-				}
-			}
-		})
-		if err := s.follow(term); err != nil && term.Err() == nil {
-			s.cfg.Logger.Info("the standby is interrupted; will retry", "reason", status.Convert(err).Message())
-		}
-		end()
-		watcher.Wait()
+// noteSeeding is the heartbeat of the call that seeds a standby.
+func (j *job) noteSeeding(state *pb.ReplayState) {
+	p := j.Snapshot()
+	state.Heartbeat, state.Error = state.Heartbeat+1, p.Detail
+	j.noteProgress(state, "restored %d of %d rows", p.Rows, p.TotalRows)
+}
+
+// noteProgress records a step, unless it is the same as the last.
+func (s *Service) noteProgress(state *pb.ReplayState, format string, args ...any) {
+	if step := fmt.Sprintf(format, args...); step != state.Progress {
+		state.Progress, state.ProgressMs = step, uint64(s.cfg.Clock.Wall().UnixMilli())
 	}
 }
 
-// localStandby reads the record from this node's replica if that leads, which wakes no shard.
-func (s *Service) localStandby(leads func() bool) *pb.ReplayState {
-	if !leads() {
-		return nil
+// dropStaleRequest calls off a promotion that no leader has worked on for too long. The operator has given it up by then.
+func (s *Service) dropStaleRequest(state *pb.ReplayState) {
+	age := clock.ApparentAge(time.UnixMilli(int64(state.ProgressMs)), s.cfg.Clock.Wall())
+	if state.Phase == following && state.Promote && !state.Force && state.ProgressMs != 0 && age > promoteDeadline {
+		state.Promote, state.Error = false, fmt.Sprintf("the promotion has made no progress for %s", promoteDeadline)
+		s.noteProgress(state, "called off the promotion")
 	}
-	state := &pb.ReplayState{}
-	if _, value, ok, err := s.cfg.Engine.Get(placement.StandbyKey(), nil); err != nil || !ok || proto.Unmarshal(value, state) != nil {
-		return nil
-	}
-	return state
-}
-
-// retryBriefly is the retry of a standby, which reports a failure soon and then begins again.
-func retryBriefly(ctx context.Context, step func() error) error {
-	return longjob.Retry{First: 100 * time.Millisecond, Last: time.Second, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
-		return f.Count == standbyTries
-	}}.Do(ctx, step)
-}
-
-// follow is one term as the owner of the standby. It returns after a promotion or a failure.
-func (s *Service) follow(ctx context.Context) error {
-	r := &replayer{Service: s, key: placement.StandbyKey(), retry: retryBriefly, report: func(_, _ uint64) {}}
-	if err := r.claim(ctx, func(old *pb.ReplayState) (*pb.ReplayState, error) {
-		if !isStandby(old) || old.Phase == seeding && !old.Promote {
-			return nil, errNotOwner
-		}
-		return old, nil
-	}); err != nil {
-		return err
-	}
-	var reviewAt time.Duration
-	for r.state.Phase != promoting && !r.state.Force {
-		asked := r.state.Promote
-		review := asked || s.cfg.Clock.Boot() >= reviewAt
-		err := r.checkRecovery(ctx)
-		if err == nil {
-			err = r.catchUp(ctx, review)
-		}
-		if review {
-			reviewAt = s.cfg.Clock.Boot() + reviewInterval
-		}
-		if err != nil {
-			// The writes that have failed may still arrive. The next term takes a new epoch, so it keeps them out.
-			saved := r.save(ctx, func(state *pb.ReplayState, _ uint64) {
-				state.Error = status.Convert(err).Message()
-				state.Promote = state.Promote && (!asked || state.Force)
-			})
-			return errors.Join(err, saved)
-		} else if asked {
-			break
-		}
-		if !r.state.Promote && !ctxutil.Sleep(ctx, followInterval) {
-			return ctx.Err()
-		}
-		if err := r.save(ctx, func(*pb.ReplayState, uint64) {}); err != nil { // it reads a request to promote
-			return err
-		}
-	}
-	err := r.promote(ctx)
-	if err != nil {
-		err = errors.Join(err, r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Error = status.Convert(err).Message() }))
-	}
-	return err
-}
-
-// checkRecovery fails if the standby has had a recovery of lost quorums, which may have taken some of the replayed changes.
-func (r *replayer) checkRecovery(ctx context.Context) error {
-	var id []byte
-	if err := r.retry(ctx, func() (err error) {
-		id, _, err = r.cfg.Meta.Get(ctx, placement.RecoveryKey())
-		return err
-	}); err != nil || bytes.Equal(id, r.state.Recovery) {
-		return err
-	}
-	if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Cut = 0 }); err != nil {
-		return err
-	}
-	return errors.New("this cluster was recovered from lost quorums, so it may lack changes: build a new standby")
-}
-
-// catchUp replays the newest restore point, if there is a new one. With review, it also finds out why there is none.
-func (r *replayer) catchUp(ctx context.Context, review bool) error {
-	storage, err := backup.Open(r.state.Url, r.cfg.Storage)
-	if err != nil {
-		return r.storageError(err)
-	}
-	defer storage.Close()
-	timeline := backup.Timeline(r.state.Timeline)
-	var goal *backup.Round
-	var ended string
-	if err := r.retry(ctx, func() (err error) {
-		if _, err := backup.ReadRound(ctx, storage, timeline, r.state.Round+1); !review && errors.Is(err, fs.ErrNotExist) {
-			return nil
-		}
-		if goal, err = backup.NewestRound(ctx, storage, timeline); err != nil {
-			return r.storageError(err)
-		}
-		switch point := goal.Point().Round; {
-		case point < r.state.Goal:
-			return fmt.Errorf("%s lacks round %d of timeline %s, which it has had before", storage.URL(), r.state.Goal, timeline)
-		case point == r.state.Cut && review:
-			ended, err = successorOf(ctx, storage, goal)
-		case point != r.state.Cut && point != goal.Number:
-			goal, err = backup.ReadRound(ctx, storage, timeline, point)
-		}
-		return r.storageError(err)
-	}); err != nil || goal == nil {
-		return err
-	}
-	if goal.Point().Round != r.state.Cut {
-		return r.replayTo(ctx, storage, goal)
-	}
-	return r.save(ctx, func(state *pb.ReplayState, _ uint64) {
-		if review {
-			state.Error = ended
-		}
-	})
-}
-
-// successorOf returns why a timeline gets no more rounds, or "". Its standby may have writes that the source has lost (H6).
-func successorOf(ctx context.Context, storage backup.Storage, last *backup.Round) (string, error) {
-	timelines, err := backup.Timelines(ctx, storage)
-	for _, t := range slices.DeleteFunc(timelines, func(t backup.Timeline) bool { return t == last.Timeline }) {
-		if other, err := backup.NewestRound(ctx, storage, t); err == nil && other.Follows(last) {
-			return fmt.Sprintf("the source has begun the new timeline %s, and this standby stays at the end of the old one: build a new standby. "+
-				"If the cause was a quorum recovery or a start from old disks, and not a change of the schedule, this standby may have writes "+
-				"that the source has lost", t), nil
-		}
-	}
-	return "", err
 }
 
 // promote is the phase promoting. Its new epoch keeps out all earlier writes of the replay, and lets the open span win in merges.
 func (r *replayer) promote(ctx context.Context) error {
 	if err := r.save(ctx, func(state *pb.ReplayState, epoch uint64) {
 		if state.Phase == following && state.Error != "" {
-			state.Notes = []string{"the standby had stopped before the promotion: " + state.Error}
+			state.Notes = append(state.Notes, "the standby had stopped before the promotion: "+state.Error)
 		}
 		state.Phase, state.Epoch, state.Error = promoting, epoch+1, ""
+		r.noteProgress(state, "began to open the keys")
 	}); err != nil {
 		return err
 	}
@@ -399,6 +338,7 @@ func (r *replayer) promote(ctx context.Context) error {
 	}
 	if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) {
 		state.Phase, state.Keyspaces, state.Notes, state.Error = promoted, keyspaces, notes, ""
+		r.noteProgress(state, "finished the promotion")
 	}); err != nil {
 		return err
 	}
@@ -430,7 +370,8 @@ func (s *Service) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.Prom
 			return nil, status.Error(codes.FailedPrecondition, "the standby does not have its backup yet: repeat `shardctl backup restore --follow`. "+
 				"To give the standby up instead, pass --force")
 		case state.Phase != promoted:
-			state.Promote, state.Force = true, state.Force || req.Force
+			state.Promote, state.Force, state.Progress = true, state.Force || req.Force, ""
+			s.noteProgress(state, "received the request to promote")
 		case req.Force && recovered != 0:
 			// A recovery may have kept a replica that had missed the promotion.
 			state.Phase, state.Force = promoting, true
@@ -440,7 +381,11 @@ func (s *Service) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.Prom
 	if err != nil {
 		return nil, err
 	}
-	for state.GetPhase() != promoted {
+	for advancedAt := s.cfg.Clock.Boot(); state.GetPhase() != promoted; {
+		if s.cfg.Clock.Boot()-advancedAt > promoteDeadline {
+			return nil, status.Errorf(codes.FailedPrecondition, "the promotion has made no progress for %s, but may still happen: "+
+				"see `shardctl health` and `shardctl backup status`", promoteDeadline)
+		}
 		if state.GetPhase() == promoting && state.Error != "" {
 			return nil, status.Errorf(codes.FailedPrecondition, "the promotion has begun and goes on by itself, but it is delayed: %s. "+
 				"See `shardctl health`, and repeat the command to wait for it", state.Error)
@@ -452,6 +397,9 @@ func (s *Service) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.Prom
 			return nil, status.FromContextError(ctx.Err()).Err()
 		}
 		if now, err := Standby(ctx, s.cfg.Meta); err == nil {
+			if now.GetProgressMs() != state.ProgressMs {
+				advancedAt = s.cfg.Clock.Boot()
+			}
 			state = now
 		}
 	}
@@ -469,6 +417,14 @@ func whatForceDoes(state *pb.ReplayState) string {
 // show has the gauge and Trouble tell of a standby. state is nil on any node but the meta shard's leader.
 func (s *Service) show(state *pb.ReplayState) {
 	s.shown.Store(state)
+	switch {
+	case !isStandby(state):
+		s.standbyFailing.Reset()
+	case state.Error == "":
+		s.standbyFailing.WithLabelValues().Set(0)
+	default:
+		s.standbyFailing.WithLabelValues().Set(1)
+	}
 	if !isStandby(state) || state.MomentMs == 0 {
 		s.standbyMoment.Reset()
 		return

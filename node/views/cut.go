@@ -53,7 +53,7 @@ func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan
 		return nil, status.Errorf(codes.Unavailable, "could not take a cut: %s", longjob.Text(err))
 	}
 	s.dropCopies(t.asked, t.id, "")
-	plan := &pb.ViewPlan{ViewId: t.id}
+	plan := &pb.ViewPlan{ViewId: t.id, MomentMs: uint64(t.moment.UnixMilli()) + 1}
 	for _, h := range t.read {
 		plan.Shards = append(plan.Shards, &pb.ViewShard{
 			ShardId: uint64(h.desc.Shard), Start: h.desc.Start, End: h.desc.End, Nodes: []uint64{uint64(h.leader)}, Parts: h.counted, Stamp: h.Stamp,
@@ -369,6 +369,7 @@ func (t *try) countParts(ctx context.Context) error {
 
 // release ends the holds. Its beginning is the moment of the cut.
 func (t *try) release(ctx context.Context) error {
+	t.moment = t.s.cfg.Clock.Wall()
 	return t.callRelease(ctx, toEach(t.leaders, &pb.ReleaseShardsRequest{ViewId: t.id, Reserved: true}))
 }
 

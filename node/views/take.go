@@ -165,6 +165,7 @@ type try struct {
 	nodes    []base.StoreID // to survey first
 	asked    []base.StoreID // may have a reservation, a hold or a copy
 	brief    bool
+	moment   time.Time // at which all shards were held
 
 	// What the leaders have reported; see learn.
 	shards       tiling

@@ -619,7 +619,9 @@ type BackupCatalog struct {
 	// Set while there is a continuous schedule.
 	Archive *ArchiveState `protobuf:"bytes,4,opt,name=archive,proto3" json:"archive,omitempty"`
 	// Set if the cluster is or was a standby. Only BackupStatus has it.
-	Standby       *ReplayState `protobuf:"bytes,5,opt,name=standby,proto3" json:"standby,omitempty"`
+	Standby *ReplayState `protobuf:"bytes,5,opt,name=standby,proto3" json:"standby,omitempty"`
+	// The timelines that the cluster has left, the oldest first. This is for the nodes, and may change with any release.
+	PastTimelines []*PastTimeline `protobuf:"bytes,6,rep,name=past_timelines,json=pastTimelines,proto3" json:"past_timelines,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -689,6 +691,100 @@ func (x *BackupCatalog) GetStandby() *ReplayState {
 	return nil
 }
 
+func (x *BackupCatalog) GetPastTimelines() []*PastTimeline {
+	if x != nil {
+		return x.PastTimelines
+	}
+	return nil
+}
+
+type PastTimeline struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Timeline uint64                 `protobuf:"fixed64,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	Url      string                 `protobuf:"bytes,2,opt,name=url,proto3" json:"url,omitempty"`
+	// The last round that a later timeline succeeds.
+	Round  uint64 `protobuf:"varint,3,opt,name=round,proto3" json:"round,omitempty"`
+	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The timeline has rounds that are not of this cluster's history, so it is not for this cluster to end it.
+	Forked bool `protobuf:"varint,5,opt,name=forked,proto3" json:"forked,omitempty"`
+	// How often the coordinator will still try to record the end at the destination.
+	TriesLeft     uint32 `protobuf:"varint,6,opt,name=tries_left,json=triesLeft,proto3" json:"tries_left,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PastTimeline) Reset() {
+	*x = PastTimeline{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PastTimeline) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PastTimeline) ProtoMessage() {}
+
+func (x *PastTimeline) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PastTimeline.ProtoReflect.Descriptor instead.
+func (*PastTimeline) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PastTimeline) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *PastTimeline) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *PastTimeline) GetRound() uint64 {
+	if x != nil {
+		return x.Round
+	}
+	return 0
+}
+
+func (x *PastTimeline) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *PastTimeline) GetForked() bool {
+	if x != nil {
+		return x.Forked
+	}
+	return false
+}
+
+func (x *PastTimeline) GetTriesLeft() uint32 {
+	if x != nil {
+		return x.TriesLeft
+	}
+	return 0
+}
+
 // ArchiveState is how far the archive of a continuous schedule has come.
 type ArchiveState struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -700,12 +796,14 @@ type ArchiveState struct {
 	BegunMs uint64      `protobuf:"varint,4,opt,name=begun_ms,json=begunMs,proto3" json:"begun_ms,omitempty"`
 	// The last round, which is 0 before the first.
 	Round uint64 `protobuf:"varint,5,opt,name=round,proto3" json:"round,omitempty"`
-	// The time of the newest cut that the archive has.
+	// The time of the newest restore point that is stored at the destination.
 	MomentMs uint64 `protobuf:"varint,6,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
 	// The newest backup from which that time can be restored. Empty: the timeline has no backup yet.
 	Base string `protobuf:"bytes,7,opt,name=base,proto3" json:"base,omitempty"`
-	// Why the last attempt has failed.
+	// Why the last attempt has failed, or why the newest restore point cannot be restored.
 	Error string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
+	// What is wrong although restore points can be made, such as a node that cannot write. Only BackupStatus has it.
+	Warnings []string `protobuf:"bytes,15,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// The rest is for the nodes, and may change with any release.
 	PreviousTimeline uint64 `protobuf:"fixed64,9,opt,name=previous_timeline,json=previousTimeline,proto3" json:"previous_timeline,omitempty"`
 	Recovery         []byte `protobuf:"bytes,10,opt,name=recovery,proto3" json:"recovery,omitempty"`
@@ -714,13 +812,24 @@ type ArchiveState struct {
 	NextBase      string `protobuf:"bytes,12,opt,name=next_base,json=nextBase,proto3" json:"next_base,omitempty"`
 	NextBaseStart uint64 `protobuf:"varint,13,opt,name=next_base_start,json=nextBaseStart,proto3" json:"next_base_start,omitempty"`
 	NextBaseKeyId string `protobuf:"bytes,14,opt,name=next_base_key_id,json=nextBaseKeyId,proto3" json:"next_base_key_id,omitempty"`
+	// The last round whose index is known to have reached the destination.
+	StoredRound uint64 `protobuf:"varint,16,opt,name=stored_round,json=storedRound,proto3" json:"stored_round,omitempty"`
+	// What the destination has lost of the newest restore point, and the lowest start round of a base that repairs that.
+	Damage       string `protobuf:"bytes,17,opt,name=damage,proto3" json:"damage,omitempty"`
+	MinBaseStart uint64 `protobuf:"varint,18,opt,name=min_base_start,json=minBaseStart,proto3" json:"min_base_start,omitempty"`
+	// What it has lost of any restore point.
+	Loss string `protobuf:"bytes,19,opt,name=loss,proto3" json:"loss,omitempty"`
+	// Why the destination could not be compared with the catalog.
+	AuditError    string   `protobuf:"bytes,20,opt,name=audit_error,json=auditError,proto3" json:"audit_error,omitempty"`
+	NodeErrors    []string `protobuf:"bytes,21,rep,name=node_errors,json=nodeErrors,proto3" json:"node_errors,omitempty"`
+	SilentNodes   []uint64 `protobuf:"varint,22,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ArchiveState) Reset() {
 	*x = ArchiveState{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	mi := &file_shardd_v1_backup_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -732,7 +841,7 @@ func (x *ArchiveState) String() string {
 func (*ArchiveState) ProtoMessage() {}
 
 func (x *ArchiveState) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	mi := &file_shardd_v1_backup_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -745,7 +854,7 @@ func (x *ArchiveState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArchiveState.ProtoReflect.Descriptor instead.
 func (*ArchiveState) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ArchiveState) GetTimeline() uint64 {
@@ -804,6 +913,13 @@ func (x *ArchiveState) GetError() string {
 	return ""
 }
 
+func (x *ArchiveState) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 func (x *ArchiveState) GetPreviousTimeline() uint64 {
 	if x != nil {
 		return x.PreviousTimeline
@@ -846,6 +962,55 @@ func (x *ArchiveState) GetNextBaseKeyId() string {
 	return ""
 }
 
+func (x *ArchiveState) GetStoredRound() uint64 {
+	if x != nil {
+		return x.StoredRound
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetDamage() string {
+	if x != nil {
+		return x.Damage
+	}
+	return ""
+}
+
+func (x *ArchiveState) GetMinBaseStart() uint64 {
+	if x != nil {
+		return x.MinBaseStart
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetLoss() string {
+	if x != nil {
+		return x.Loss
+	}
+	return ""
+}
+
+func (x *ArchiveState) GetAuditError() string {
+	if x != nil {
+		return x.AuditError
+	}
+	return ""
+}
+
+func (x *ArchiveState) GetNodeErrors() []string {
+	if x != nil {
+		return x.NodeErrors
+	}
+	return nil
+}
+
+func (x *ArchiveState) GetSilentNodes() []uint64 {
+	if x != nil {
+		return x.SilentNodes
+	}
+	return nil
+}
+
 // RestorableTimes is a span of time in which the archive has restore points.
 type RestorableTimes struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -862,7 +1027,7 @@ type RestorableTimes struct {
 
 func (x *RestorableTimes) Reset() {
 	*x = RestorableTimes{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[6]
+	mi := &file_shardd_v1_backup_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -874,7 +1039,7 @@ func (x *RestorableTimes) String() string {
 func (*RestorableTimes) ProtoMessage() {}
 
 func (x *RestorableTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[6]
+	mi := &file_shardd_v1_backup_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -887,7 +1052,7 @@ func (x *RestorableTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorableTimes.ProtoReflect.Descriptor instead.
 func (*RestorableTimes) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RestorableTimes) GetTimeline() string {
@@ -965,7 +1130,7 @@ type BackupInfo struct {
 
 func (x *BackupInfo) Reset() {
 	*x = BackupInfo{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[7]
+	mi := &file_shardd_v1_backup_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -977,7 +1142,7 @@ func (x *BackupInfo) String() string {
 func (*BackupInfo) ProtoMessage() {}
 
 func (x *BackupInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[7]
+	mi := &file_shardd_v1_backup_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -990,7 +1155,7 @@ func (x *BackupInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupInfo.ProtoReflect.Descriptor instead.
 func (*BackupInfo) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *BackupInfo) GetId() string {
@@ -1123,7 +1288,7 @@ type CreateBackupRequest struct {
 
 func (x *CreateBackupRequest) Reset() {
 	*x = CreateBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[8]
+	mi := &file_shardd_v1_backup_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1135,7 +1300,7 @@ func (x *CreateBackupRequest) String() string {
 func (*CreateBackupRequest) ProtoMessage() {}
 
 func (x *CreateBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[8]
+	mi := &file_shardd_v1_backup_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1148,7 +1313,7 @@ func (x *CreateBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBackupRequest.ProtoReflect.Descriptor instead.
 func (*CreateBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CreateBackupRequest) GetSpec() *BackupSpec {
@@ -1174,7 +1339,7 @@ type CreateBackupResponse struct {
 
 func (x *CreateBackupResponse) Reset() {
 	*x = CreateBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[9]
+	mi := &file_shardd_v1_backup_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1186,7 +1351,7 @@ func (x *CreateBackupResponse) String() string {
 func (*CreateBackupResponse) ProtoMessage() {}
 
 func (x *CreateBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[9]
+	mi := &file_shardd_v1_backup_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1199,7 +1364,7 @@ func (x *CreateBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBackupResponse.ProtoReflect.Descriptor instead.
 func (*CreateBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CreateBackupResponse) GetJob() *BackupJob {
@@ -1220,7 +1385,7 @@ type DeleteBackupRequest struct {
 
 func (x *DeleteBackupRequest) Reset() {
 	*x = DeleteBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[10]
+	mi := &file_shardd_v1_backup_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1232,7 +1397,7 @@ func (x *DeleteBackupRequest) String() string {
 func (*DeleteBackupRequest) ProtoMessage() {}
 
 func (x *DeleteBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[10]
+	mi := &file_shardd_v1_backup_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1245,7 +1410,7 @@ func (x *DeleteBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBackupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{10}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeleteBackupRequest) GetUrl() string {
@@ -1278,7 +1443,7 @@ type DeleteBackupResponse struct {
 
 func (x *DeleteBackupResponse) Reset() {
 	*x = DeleteBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[11]
+	mi := &file_shardd_v1_backup_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1290,7 +1455,7 @@ func (x *DeleteBackupResponse) String() string {
 func (*DeleteBackupResponse) ProtoMessage() {}
 
 func (x *DeleteBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[11]
+	mi := &file_shardd_v1_backup_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1303,7 +1468,7 @@ func (x *DeleteBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBackupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{11}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteBackupResponse) GetJob() *BackupJob {
@@ -1322,7 +1487,7 @@ type CancelBackupRequest struct {
 
 func (x *CancelBackupRequest) Reset() {
 	*x = CancelBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[12]
+	mi := &file_shardd_v1_backup_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1499,7 @@ func (x *CancelBackupRequest) String() string {
 func (*CancelBackupRequest) ProtoMessage() {}
 
 func (x *CancelBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[12]
+	mi := &file_shardd_v1_backup_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1512,7 @@ func (x *CancelBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelBackupRequest.ProtoReflect.Descriptor instead.
 func (*CancelBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{12}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CancelBackupRequest) GetId() string {
@@ -1366,7 +1531,7 @@ type CancelBackupResponse struct {
 
 func (x *CancelBackupResponse) Reset() {
 	*x = CancelBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[13]
+	mi := &file_shardd_v1_backup_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1378,7 +1543,7 @@ func (x *CancelBackupResponse) String() string {
 func (*CancelBackupResponse) ProtoMessage() {}
 
 func (x *CancelBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[13]
+	mi := &file_shardd_v1_backup_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1391,7 +1556,7 @@ func (x *CancelBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelBackupResponse.ProtoReflect.Descriptor instead.
 func (*CancelBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{13}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CancelBackupResponse) GetJob() *BackupJob {
@@ -1409,7 +1574,7 @@ type BackupStatusRequest struct {
 
 func (x *BackupStatusRequest) Reset() {
 	*x = BackupStatusRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[14]
+	mi := &file_shardd_v1_backup_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1586,7 @@ func (x *BackupStatusRequest) String() string {
 func (*BackupStatusRequest) ProtoMessage() {}
 
 func (x *BackupStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[14]
+	mi := &file_shardd_v1_backup_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1599,7 @@ func (x *BackupStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatusRequest.ProtoReflect.Descriptor instead.
 func (*BackupStatusRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{14}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{15}
 }
 
 type BackupStatusResponse struct {
@@ -1446,7 +1611,7 @@ type BackupStatusResponse struct {
 
 func (x *BackupStatusResponse) Reset() {
 	*x = BackupStatusResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[15]
+	mi := &file_shardd_v1_backup_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1458,7 +1623,7 @@ func (x *BackupStatusResponse) String() string {
 func (*BackupStatusResponse) ProtoMessage() {}
 
 func (x *BackupStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[15]
+	mi := &file_shardd_v1_backup_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1471,7 +1636,7 @@ func (x *BackupStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatusResponse.ProtoReflect.Descriptor instead.
 func (*BackupStatusResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{15}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BackupStatusResponse) GetCatalog() *BackupCatalog {
@@ -1490,7 +1655,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[16]
+	mi := &file_shardd_v1_backup_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1502,7 +1667,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[16]
+	mi := &file_shardd_v1_backup_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1515,7 +1680,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{16}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListBackupsRequest) GetUrl() string {
@@ -1534,7 +1699,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[17]
+	mi := &file_shardd_v1_backup_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1546,7 +1711,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[17]
+	mi := &file_shardd_v1_backup_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1559,7 +1724,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{17}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*BackupInfo {
@@ -1583,7 +1748,7 @@ type VerifyBackupRequest struct {
 
 func (x *VerifyBackupRequest) Reset() {
 	*x = VerifyBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[18]
+	mi := &file_shardd_v1_backup_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1595,7 +1760,7 @@ func (x *VerifyBackupRequest) String() string {
 func (*VerifyBackupRequest) ProtoMessage() {}
 
 func (x *VerifyBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[18]
+	mi := &file_shardd_v1_backup_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1608,7 +1773,7 @@ func (x *VerifyBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyBackupRequest.ProtoReflect.Descriptor instead.
 func (*VerifyBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{18}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *VerifyBackupRequest) GetUrl() string {
@@ -1656,7 +1821,7 @@ type VerifyBackupResponse struct {
 
 func (x *VerifyBackupResponse) Reset() {
 	*x = VerifyBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[19]
+	mi := &file_shardd_v1_backup_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1668,7 +1833,7 @@ func (x *VerifyBackupResponse) String() string {
 func (*VerifyBackupResponse) ProtoMessage() {}
 
 func (x *VerifyBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[19]
+	mi := &file_shardd_v1_backup_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1681,7 +1846,7 @@ func (x *VerifyBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyBackupResponse.ProtoReflect.Descriptor instead.
 func (*VerifyBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{19}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *VerifyBackupResponse) GetBackup() *BackupInfo {
@@ -1736,7 +1901,7 @@ type VerifiedRounds struct {
 
 func (x *VerifiedRounds) Reset() {
 	*x = VerifiedRounds{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[20]
+	mi := &file_shardd_v1_backup_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1748,7 +1913,7 @@ func (x *VerifiedRounds) String() string {
 func (*VerifiedRounds) ProtoMessage() {}
 
 func (x *VerifiedRounds) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[20]
+	mi := &file_shardd_v1_backup_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1761,7 +1926,7 @@ func (x *VerifiedRounds) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifiedRounds.ProtoReflect.Descriptor instead.
 func (*VerifiedRounds) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{20}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *VerifiedRounds) GetTimeline() uint64 {
@@ -1815,7 +1980,7 @@ type SetBackupScheduleRequest struct {
 
 func (x *SetBackupScheduleRequest) Reset() {
 	*x = SetBackupScheduleRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[21]
+	mi := &file_shardd_v1_backup_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1827,7 +1992,7 @@ func (x *SetBackupScheduleRequest) String() string {
 func (*SetBackupScheduleRequest) ProtoMessage() {}
 
 func (x *SetBackupScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[21]
+	mi := &file_shardd_v1_backup_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1840,7 +2005,7 @@ func (x *SetBackupScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBackupScheduleRequest.ProtoReflect.Descriptor instead.
 func (*SetBackupScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{21}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SetBackupScheduleRequest) GetSchedule() *BackupSchedule {
@@ -1859,7 +2024,7 @@ type SetBackupScheduleResponse struct {
 
 func (x *SetBackupScheduleResponse) Reset() {
 	*x = SetBackupScheduleResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[22]
+	mi := &file_shardd_v1_backup_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1871,7 +2036,7 @@ func (x *SetBackupScheduleResponse) String() string {
 func (*SetBackupScheduleResponse) ProtoMessage() {}
 
 func (x *SetBackupScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[22]
+	mi := &file_shardd_v1_backup_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1884,7 +2049,7 @@ func (x *SetBackupScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBackupScheduleResponse.ProtoReflect.Descriptor instead.
 func (*SetBackupScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{22}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SetBackupScheduleResponse) GetSchedule() *BackupSchedule {
@@ -1903,7 +2068,7 @@ type RemoveBackupScheduleRequest struct {
 
 func (x *RemoveBackupScheduleRequest) Reset() {
 	*x = RemoveBackupScheduleRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[23]
+	mi := &file_shardd_v1_backup_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1915,7 +2080,7 @@ func (x *RemoveBackupScheduleRequest) String() string {
 func (*RemoveBackupScheduleRequest) ProtoMessage() {}
 
 func (x *RemoveBackupScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[23]
+	mi := &file_shardd_v1_backup_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1928,7 +2093,7 @@ func (x *RemoveBackupScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBackupScheduleRequest.ProtoReflect.Descriptor instead.
 func (*RemoveBackupScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{23}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RemoveBackupScheduleRequest) GetName() string {
@@ -1947,7 +2112,7 @@ type RemoveBackupScheduleResponse struct {
 
 func (x *RemoveBackupScheduleResponse) Reset() {
 	*x = RemoveBackupScheduleResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[24]
+	mi := &file_shardd_v1_backup_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1959,7 +2124,7 @@ func (x *RemoveBackupScheduleResponse) String() string {
 func (*RemoveBackupScheduleResponse) ProtoMessage() {}
 
 func (x *RemoveBackupScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[24]
+	mi := &file_shardd_v1_backup_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1972,7 +2137,7 @@ func (x *RemoveBackupScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBackupScheduleResponse.ProtoReflect.Descriptor instead.
 func (*RemoveBackupScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{24}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RemoveBackupScheduleResponse) GetSchedule() *BackupSchedule {
@@ -1990,7 +2155,7 @@ type WakeBackupsRequest struct {
 
 func (x *WakeBackupsRequest) Reset() {
 	*x = WakeBackupsRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[25]
+	mi := &file_shardd_v1_backup_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2002,7 +2167,7 @@ func (x *WakeBackupsRequest) String() string {
 func (*WakeBackupsRequest) ProtoMessage() {}
 
 func (x *WakeBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[25]
+	mi := &file_shardd_v1_backup_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2015,7 +2180,7 @@ func (x *WakeBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WakeBackupsRequest.ProtoReflect.Descriptor instead.
 func (*WakeBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{26}
 }
 
 type WakeBackupsResponse struct {
@@ -2026,7 +2191,7 @@ type WakeBackupsResponse struct {
 
 func (x *WakeBackupsResponse) Reset() {
 	*x = WakeBackupsResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[26]
+	mi := &file_shardd_v1_backup_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2038,7 +2203,7 @@ func (x *WakeBackupsResponse) String() string {
 func (*WakeBackupsResponse) ProtoMessage() {}
 
 func (x *WakeBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[26]
+	mi := &file_shardd_v1_backup_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2051,20 +2216,23 @@ func (x *WakeBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WakeBackupsResponse.ProtoReflect.Descriptor instead.
 func (*WakeBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{27}
 }
 
 type CheckBackupLocationRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Url           string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	Id            string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	Id    string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	// If set, the node instead writes and deletes a file of this timeline and round.
+	Timeline      uint64 `protobuf:"fixed64,3,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	Round         uint64 `protobuf:"varint,4,opt,name=round,proto3" json:"round,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CheckBackupLocationRequest) Reset() {
 	*x = CheckBackupLocationRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[27]
+	mi := &file_shardd_v1_backup_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2244,7 @@ func (x *CheckBackupLocationRequest) String() string {
 func (*CheckBackupLocationRequest) ProtoMessage() {}
 
 func (x *CheckBackupLocationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[27]
+	mi := &file_shardd_v1_backup_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2257,7 @@ func (x *CheckBackupLocationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckBackupLocationRequest.ProtoReflect.Descriptor instead.
 func (*CheckBackupLocationRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CheckBackupLocationRequest) GetUrl() string {
@@ -2106,6 +2274,20 @@ func (x *CheckBackupLocationRequest) GetId() string {
 	return ""
 }
 
+func (x *CheckBackupLocationRequest) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *CheckBackupLocationRequest) GetRound() uint64 {
+	if x != nil {
+		return x.Round
+	}
+	return 0
+}
+
 type CheckBackupLocationResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ids of the keys in the node's backup-key-file, in the order of the file.
@@ -2116,7 +2298,7 @@ type CheckBackupLocationResponse struct {
 
 func (x *CheckBackupLocationResponse) Reset() {
 	*x = CheckBackupLocationResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[28]
+	mi := &file_shardd_v1_backup_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2128,7 +2310,7 @@ func (x *CheckBackupLocationResponse) String() string {
 func (*CheckBackupLocationResponse) ProtoMessage() {}
 
 func (x *CheckBackupLocationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[28]
+	mi := &file_shardd_v1_backup_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2141,7 +2323,7 @@ func (x *CheckBackupLocationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckBackupLocationResponse.ProtoReflect.Descriptor instead.
 func (*CheckBackupLocationResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CheckBackupLocationResponse) GetKeyIds() []string {
@@ -2172,7 +2354,7 @@ type BackUpShardRequest struct {
 
 func (x *BackUpShardRequest) Reset() {
 	*x = BackUpShardRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[29]
+	mi := &file_shardd_v1_backup_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2184,7 +2366,7 @@ func (x *BackUpShardRequest) String() string {
 func (*BackUpShardRequest) ProtoMessage() {}
 
 func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[29]
+	mi := &file_shardd_v1_backup_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2197,7 +2379,7 @@ func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardRequest.ProtoReflect.Descriptor instead.
 func (*BackUpShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{29}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BackUpShardRequest) GetUrl() string {
@@ -2272,7 +2454,7 @@ type TrackWritesRequest struct {
 
 func (x *TrackWritesRequest) Reset() {
 	*x = TrackWritesRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[30]
+	mi := &file_shardd_v1_backup_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2284,7 +2466,7 @@ func (x *TrackWritesRequest) String() string {
 func (*TrackWritesRequest) ProtoMessage() {}
 
 func (x *TrackWritesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[30]
+	mi := &file_shardd_v1_backup_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2297,7 +2479,7 @@ func (x *TrackWritesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackWritesRequest.ProtoReflect.Descriptor instead.
 func (*TrackWritesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{30}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TrackWritesRequest) GetTarget() *BackupSpec {
@@ -2336,7 +2518,7 @@ type TrackWritesResponse struct {
 
 func (x *TrackWritesResponse) Reset() {
 	*x = TrackWritesResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[31]
+	mi := &file_shardd_v1_backup_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2348,7 +2530,7 @@ func (x *TrackWritesResponse) String() string {
 func (*TrackWritesResponse) ProtoMessage() {}
 
 func (x *TrackWritesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[31]
+	mi := &file_shardd_v1_backup_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2361,7 +2543,7 @@ func (x *TrackWritesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackWritesResponse.ProtoReflect.Descriptor instead.
 func (*TrackWritesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{31}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{32}
 }
 
 type BackUpShardResponse struct {
@@ -2377,7 +2559,7 @@ type BackUpShardResponse struct {
 
 func (x *BackUpShardResponse) Reset() {
 	*x = BackUpShardResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[32]
+	mi := &file_shardd_v1_backup_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2389,7 +2571,7 @@ func (x *BackUpShardResponse) String() string {
 func (*BackUpShardResponse) ProtoMessage() {}
 
 func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[32]
+	mi := &file_shardd_v1_backup_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2402,7 +2584,7 @@ func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardResponse.ProtoReflect.Descriptor instead.
 func (*BackUpShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{32}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *BackUpShardResponse) GetReadBytes() uint64 {
@@ -2430,14 +2612,18 @@ type PollArchiveRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Timeline uint64                 `protobuf:"fixed64,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
 	// An earlier bookmark of the node, before which the archive needs no records. 0 releases nothing.
-	Release       uint64 `protobuf:"varint,2,opt,name=release,proto3" json:"release,omitempty"`
+	Release uint64 `protobuf:"varint,2,opt,name=release,proto3" json:"release,omitempty"`
+	// The coordinator does not know yet whether the timeline is its cluster's, or that of the cluster of which it is a copy.
+	Unconfirmed bool `protobuf:"varint,3,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
+	// The last time at which the newest restore point was up to date. The node keeps it for the next coordinator.
+	CurrentMs     int64 `protobuf:"varint,4,opt,name=current_ms,json=currentMs,proto3" json:"current_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PollArchiveRequest) Reset() {
 	*x = PollArchiveRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[33]
+	mi := &file_shardd_v1_backup_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2449,7 +2635,7 @@ func (x *PollArchiveRequest) String() string {
 func (*PollArchiveRequest) ProtoMessage() {}
 
 func (x *PollArchiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[33]
+	mi := &file_shardd_v1_backup_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2462,7 +2648,7 @@ func (x *PollArchiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollArchiveRequest.ProtoReflect.Descriptor instead.
 func (*PollArchiveRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{33}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PollArchiveRequest) GetTimeline() uint64 {
@@ -2479,19 +2665,39 @@ func (x *PollArchiveRequest) GetRelease() uint64 {
 	return 0
 }
 
+func (x *PollArchiveRequest) GetUnconfirmed() bool {
+	if x != nil {
+		return x.Unconfirmed
+	}
+	return false
+}
+
+func (x *PollArchiveRequest) GetCurrentMs() int64 {
+	if x != nil {
+		return x.CurrentMs
+	}
+	return 0
+}
+
 type PollArchiveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// All later records lie behind it.
 	Bookmark uint64 `protobuf:"varint,1,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
 	// Differs after each record.
-	LastChange    uint64 `protobuf:"varint,2,opt,name=last_change,json=lastChange,proto3" json:"last_change,omitempty"`
+	LastChange uint64 `protobuf:"varint,2,opt,name=last_change,json=lastChange,proto3" json:"last_change,omitempty"`
+	// Since its start, the node has had only unconfirmed polls for the timeline.
+	Unconfirmed bool  `protobuf:"varint,3,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
+	CurrentMs   int64 `protobuf:"varint,4,opt,name=current_ms,json=currentMs,proto3" json:"current_ms,omitempty"`
+	// Unset if the node runs an older release, or cannot read its key file.
+	Keys          *CheckBackupLocationResponse `protobuf:"bytes,5,opt,name=keys,proto3" json:"keys,omitempty"`
+	KeyError      string                       `protobuf:"bytes,6,opt,name=key_error,json=keyError,proto3" json:"key_error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PollArchiveResponse) Reset() {
 	*x = PollArchiveResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[34]
+	mi := &file_shardd_v1_backup_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2503,7 +2709,7 @@ func (x *PollArchiveResponse) String() string {
 func (*PollArchiveResponse) ProtoMessage() {}
 
 func (x *PollArchiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[34]
+	mi := &file_shardd_v1_backup_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2516,7 +2722,7 @@ func (x *PollArchiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollArchiveResponse.ProtoReflect.Descriptor instead.
 func (*PollArchiveResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{34}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PollArchiveResponse) GetBookmark() uint64 {
@@ -2533,6 +2739,34 @@ func (x *PollArchiveResponse) GetLastChange() uint64 {
 	return 0
 }
 
+func (x *PollArchiveResponse) GetUnconfirmed() bool {
+	if x != nil {
+		return x.Unconfirmed
+	}
+	return false
+}
+
+func (x *PollArchiveResponse) GetCurrentMs() int64 {
+	if x != nil {
+		return x.CurrentMs
+	}
+	return 0
+}
+
+func (x *PollArchiveResponse) GetKeys() *CheckBackupLocationResponse {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *PollArchiveResponse) GetKeyError() string {
+	if x != nil {
+		return x.KeyError
+	}
+	return ""
+}
+
 // ArchivePiece is a span of routing keys with the shard timestamps that the archive has reached, and is to reach.
 type ArchivePiece struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2546,7 +2780,7 @@ type ArchivePiece struct {
 
 func (x *ArchivePiece) Reset() {
 	*x = ArchivePiece{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[35]
+	mi := &file_shardd_v1_backup_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2558,7 +2792,7 @@ func (x *ArchivePiece) String() string {
 func (*ArchivePiece) ProtoMessage() {}
 
 func (x *ArchivePiece) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[35]
+	mi := &file_shardd_v1_backup_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2571,7 +2805,7 @@ func (x *ArchivePiece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArchivePiece.ProtoReflect.Descriptor instead.
 func (*ArchivePiece) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{35}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ArchivePiece) GetStart() []byte {
@@ -2615,15 +2849,17 @@ type ShipChangesRequest struct {
 	// Write the current rows of the pieces, because no node has their changes.
 	Image bool `protobuf:"varint,7,opt,name=image,proto3" json:"image,omitempty"`
 	// The cut that has just been taken, and those of the node's shards whose unresolved batches belong to it.
-	ViewId        string       `protobuf:"bytes,8,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	Overlay       []*ViewShard `protobuf:"bytes,9,rep,name=overlay,proto3" json:"overlay,omitempty"`
+	ViewId  string       `protobuf:"bytes,8,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	Overlay []*ViewShard `protobuf:"bytes,9,rep,name=overlay,proto3" json:"overlay,omitempty"`
+	// Write nothing, and send the overlay to the caller.
+	ReturnOverlay bool `protobuf:"varint,10,opt,name=return_overlay,json=returnOverlay,proto3" json:"return_overlay,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShipChangesRequest) Reset() {
 	*x = ShipChangesRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[36]
+	mi := &file_shardd_v1_backup_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2635,7 +2871,7 @@ func (x *ShipChangesRequest) String() string {
 func (*ShipChangesRequest) ProtoMessage() {}
 
 func (x *ShipChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[36]
+	mi := &file_shardd_v1_backup_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2648,7 +2884,7 @@ func (x *ShipChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShipChangesRequest.ProtoReflect.Descriptor instead.
 func (*ShipChangesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{36}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ShipChangesRequest) GetUrl() string {
@@ -2714,22 +2950,31 @@ func (x *ShipChangesRequest) GetOverlay() []*ViewShard {
 	return nil
 }
 
+func (x *ShipChangesRequest) GetReturnOverlay() bool {
+	if x != nil {
+		return x.ReturnOverlay
+	}
+	return false
+}
+
 type ShipChangesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Done  bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
 	// The pieces that have advanced.
 	Pieces []*ArchivePiece `protobuf:"bytes,2,rep,name=pieces,proto3" json:"pieces,omitempty"`
 	// Where to go on, if the node has stopped at the limit of one call.
-	Cursor        uint64 `protobuf:"varint,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	FilesJson     []byte `protobuf:"bytes,4,opt,name=files_json,json=filesJson,proto3" json:"files_json,omitempty"`
-	OverlayJson   []byte `protobuf:"bytes,5,opt,name=overlay_json,json=overlayJson,proto3" json:"overlay_json,omitempty"`
+	Cursor      uint64 `protobuf:"varint,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	FilesJson   []byte `protobuf:"bytes,4,opt,name=files_json,json=filesJson,proto3" json:"files_json,omitempty"`
+	OverlayJson []byte `protobuf:"bytes,5,opt,name=overlay_json,json=overlayJson,proto3" json:"overlay_json,omitempty"`
+	// With return_overlay: the next part of the encoded events. No response is then marked as done.
+	OverlayEvents []byte `protobuf:"bytes,6,opt,name=overlay_events,json=overlayEvents,proto3" json:"overlay_events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShipChangesResponse) Reset() {
 	*x = ShipChangesResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[37]
+	mi := &file_shardd_v1_backup_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2741,7 +2986,7 @@ func (x *ShipChangesResponse) String() string {
 func (*ShipChangesResponse) ProtoMessage() {}
 
 func (x *ShipChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[37]
+	mi := &file_shardd_v1_backup_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2754,7 +2999,7 @@ func (x *ShipChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShipChangesResponse.ProtoReflect.Descriptor instead.
 func (*ShipChangesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{37}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ShipChangesResponse) GetDone() bool {
@@ -2788,6 +3033,13 @@ func (x *ShipChangesResponse) GetFilesJson() []byte {
 func (x *ShipChangesResponse) GetOverlayJson() []byte {
 	if x != nil {
 		return x.OverlayJson
+	}
+	return nil
+}
+
+func (x *ShipChangesResponse) GetOverlayEvents() []byte {
+	if x != nil {
+		return x.OverlayEvents
 	}
 	return nil
 }
@@ -2858,14 +3110,23 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"lastGoodMs\x12\x1d\n" +
 	"\n" +
-	"last_error\x18\v \x01(\tR\tlastError\"\xf9\x01\n" +
+	"last_error\x18\v \x01(\tR\tlastError\"\xb9\x02\n" +
 	"\rBackupCatalog\x12(\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x14.shardd.v1.BackupJobR\x04jobs\x127\n" +
 	"\tschedules\x18\x02 \x03(\v2\x19.shardd.v1.BackupScheduleR\tschedules\x12 \n" +
 	"\flast_good_ms\x18\x03 \x01(\x04R\n" +
 	"lastGoodMs\x121\n" +
 	"\aarchive\x18\x04 \x01(\v2\x17.shardd.v1.ArchiveStateR\aarchive\x120\n" +
-	"\astandby\x18\x05 \x01(\v2\x16.shardd.v1.ReplayStateR\astandby\"\xd0\x03\n" +
+	"\astandby\x18\x05 \x01(\v2\x16.shardd.v1.ReplayStateR\astandby\x12>\n" +
+	"\x0epast_timelines\x18\x06 \x03(\v2\x17.shardd.v1.PastTimelineR\rpastTimelines\"\xa1\x01\n" +
+	"\fPastTimeline\x12\x1a\n" +
+	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
+	"\x03url\x18\x02 \x01(\tR\x03url\x12\x14\n" +
+	"\x05round\x18\x03 \x01(\x04R\x05round\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
+	"\x06forked\x18\x05 \x01(\bR\x06forked\x12\x1d\n" +
+	"\n" +
+	"tries_left\x18\x06 \x01(\rR\ttriesLeft\"\xc6\x05\n" +
 	"\fArchiveState\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12-\n" +
@@ -2874,14 +3135,24 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\x04R\x05round\x12\x1b\n" +
 	"\tmoment_ms\x18\x06 \x01(\x04R\bmomentMs\x12\x12\n" +
 	"\x04base\x18\a \x01(\tR\x04base\x12\x14\n" +
-	"\x05error\x18\b \x01(\tR\x05error\x12+\n" +
+	"\x05error\x18\b \x01(\tR\x05error\x12\x1a\n" +
+	"\bwarnings\x18\x0f \x03(\tR\bwarnings\x12+\n" +
 	"\x11previous_timeline\x18\t \x01(\x06R\x10previousTimeline\x12\x1a\n" +
 	"\brecovery\x18\n" +
 	" \x01(\fR\brecovery\x12*\n" +
 	"\x11state_object_json\x18\v \x01(\fR\x0fstateObjectJson\x12\x1b\n" +
 	"\tnext_base\x18\f \x01(\tR\bnextBase\x12&\n" +
 	"\x0fnext_base_start\x18\r \x01(\x04R\rnextBaseStart\x12'\n" +
-	"\x10next_base_key_id\x18\x0e \x01(\tR\rnextBaseKeyId\"\xb6\x01\n" +
+	"\x10next_base_key_id\x18\x0e \x01(\tR\rnextBaseKeyId\x12!\n" +
+	"\fstored_round\x18\x10 \x01(\x04R\vstoredRound\x12\x16\n" +
+	"\x06damage\x18\x11 \x01(\tR\x06damage\x12$\n" +
+	"\x0emin_base_start\x18\x12 \x01(\x04R\fminBaseStart\x12\x12\n" +
+	"\x04loss\x18\x13 \x01(\tR\x04loss\x12\x1f\n" +
+	"\vaudit_error\x18\x14 \x01(\tR\n" +
+	"auditError\x12\x1f\n" +
+	"\vnode_errors\x18\x15 \x03(\tR\n" +
+	"nodeErrors\x12!\n" +
+	"\fsilent_nodes\x18\x16 \x03(\x04R\vsilentNodes\"\xb6\x01\n" +
 	"\x0fRestorableTimes\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\tR\btimeline\x12\x17\n" +
 	"\afrom_ms\x18\x02 \x01(\x03R\x06fromMs\x12\x13\n" +
@@ -2966,10 +3237,12 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x1cRemoveBackupScheduleResponse\x125\n" +
 	"\bschedule\x18\x01 \x01(\v2\x19.shardd.v1.BackupScheduleR\bschedule\"\x14\n" +
 	"\x12WakeBackupsRequest\"\x15\n" +
-	"\x13WakeBackupsResponse\">\n" +
+	"\x13WakeBackupsResponse\"p\n" +
 	"\x1aCheckBackupLocationRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\tR\x02id\"6\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1a\n" +
+	"\btimeline\x18\x03 \x01(\x06R\btimeline\x12\x14\n" +
+	"\x05round\x18\x04 \x01(\x04R\x05round\"6\n" +
 	"\x1bCheckBackupLocationResponse\x12\x17\n" +
 	"\akey_ids\x18\x01 \x03(\tR\x06keyIds\"\xea\x01\n" +
 	"\x12BackUpShardRequest\x12\x10\n" +
@@ -2995,19 +3268,27 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"read_bytes\x18\x01 \x01(\x04R\treadBytes\x12#\n" +
 	"\rwritten_bytes\x18\x02 \x01(\x04R\fwrittenBytes\x12\x1d\n" +
 	"\n" +
-	"shard_json\x18\x03 \x01(\fR\tshardJson\"J\n" +
+	"shard_json\x18\x03 \x01(\fR\tshardJson\"\x8b\x01\n" +
 	"\x12PollArchiveRequest\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x18\n" +
-	"\arelease\x18\x02 \x01(\x04R\arelease\"R\n" +
+	"\arelease\x18\x02 \x01(\x04R\arelease\x12 \n" +
+	"\vunconfirmed\x18\x03 \x01(\bR\vunconfirmed\x12\x1d\n" +
+	"\n" +
+	"current_ms\x18\x04 \x01(\x03R\tcurrentMs\"\xec\x01\n" +
 	"\x13PollArchiveResponse\x12\x1a\n" +
 	"\bbookmark\x18\x01 \x01(\x04R\bbookmark\x12\x1f\n" +
 	"\vlast_change\x18\x02 \x01(\x04R\n" +
-	"lastChange\"Z\n" +
+	"lastChange\x12 \n" +
+	"\vunconfirmed\x18\x03 \x01(\bR\vunconfirmed\x12\x1d\n" +
+	"\n" +
+	"current_ms\x18\x04 \x01(\x03R\tcurrentMs\x12:\n" +
+	"\x04keys\x18\x05 \x01(\v2&.shardd.v1.CheckBackupLocationResponseR\x04keys\x12\x1b\n" +
+	"\tkey_error\x18\x06 \x01(\tR\bkeyError\"Z\n" +
 	"\fArchivePiece\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x0e\n" +
 	"\x02at\x18\x03 \x01(\x04R\x02at\x12\x12\n" +
-	"\x04goal\x18\x04 \x01(\x04R\x04goal\"\x97\x02\n" +
+	"\x04goal\x18\x04 \x01(\x04R\x04goal\"\xbe\x02\n" +
 	"\x12ShipChangesRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x15\n" +
 	"\x06key_id\x18\x02 \x01(\tR\x05keyId\x12\x1a\n" +
@@ -3017,14 +3298,17 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x06cursor\x18\x06 \x01(\x04R\x06cursor\x12\x14\n" +
 	"\x05image\x18\a \x01(\bR\x05image\x12\x17\n" +
 	"\aview_id\x18\b \x01(\tR\x06viewId\x12.\n" +
-	"\aoverlay\x18\t \x03(\v2\x14.shardd.v1.ViewShardR\aoverlay\"\xb4\x01\n" +
+	"\aoverlay\x18\t \x03(\v2\x14.shardd.v1.ViewShardR\aoverlay\x12%\n" +
+	"\x0ereturn_overlay\x18\n" +
+	" \x01(\bR\rreturnOverlay\"\xdb\x01\n" +
 	"\x13ShipChangesResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
 	"\x06pieces\x18\x02 \x03(\v2\x17.shardd.v1.ArchivePieceR\x06pieces\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\x04R\x06cursor\x12\x1d\n" +
 	"\n" +
 	"files_json\x18\x04 \x01(\fR\tfilesJson\x12!\n" +
-	"\foverlay_json\x18\x05 \x01(\fR\voverlayJson*\xfd\x01\n" +
+	"\foverlay_json\x18\x05 \x01(\fR\voverlayJson\x12%\n" +
+	"\x0eoverlay_events\x18\x06 \x01(\fR\roverlayEvents*\xfd\x01\n" +
 	"\vBackupState\x12\x1c\n" +
 	"\x18BACKUP_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13BACKUP_STATE_QUEUED\x10\x01\x12\x18\n" +
@@ -3065,7 +3349,7 @@ func file_shardd_v1_backup_proto_rawDescGZIP() []byte {
 }
 
 var file_shardd_v1_backup_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_shardd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_shardd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_shardd_v1_backup_proto_goTypes = []any{
 	(BackupState)(0),                     // 0: shardd.v1.BackupState
 	(*BackupSpec)(nil),                   // 1: shardd.v1.BackupSpec
@@ -3073,41 +3357,42 @@ var file_shardd_v1_backup_proto_goTypes = []any{
 	(*BackupProgress)(nil),               // 3: shardd.v1.BackupProgress
 	(*BackupSchedule)(nil),               // 4: shardd.v1.BackupSchedule
 	(*BackupCatalog)(nil),                // 5: shardd.v1.BackupCatalog
-	(*ArchiveState)(nil),                 // 6: shardd.v1.ArchiveState
-	(*RestorableTimes)(nil),              // 7: shardd.v1.RestorableTimes
-	(*BackupInfo)(nil),                   // 8: shardd.v1.BackupInfo
-	(*CreateBackupRequest)(nil),          // 9: shardd.v1.CreateBackupRequest
-	(*CreateBackupResponse)(nil),         // 10: shardd.v1.CreateBackupResponse
-	(*DeleteBackupRequest)(nil),          // 11: shardd.v1.DeleteBackupRequest
-	(*DeleteBackupResponse)(nil),         // 12: shardd.v1.DeleteBackupResponse
-	(*CancelBackupRequest)(nil),          // 13: shardd.v1.CancelBackupRequest
-	(*CancelBackupResponse)(nil),         // 14: shardd.v1.CancelBackupResponse
-	(*BackupStatusRequest)(nil),          // 15: shardd.v1.BackupStatusRequest
-	(*BackupStatusResponse)(nil),         // 16: shardd.v1.BackupStatusResponse
-	(*ListBackupsRequest)(nil),           // 17: shardd.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),          // 18: shardd.v1.ListBackupsResponse
-	(*VerifyBackupRequest)(nil),          // 19: shardd.v1.VerifyBackupRequest
-	(*VerifyBackupResponse)(nil),         // 20: shardd.v1.VerifyBackupResponse
-	(*VerifiedRounds)(nil),               // 21: shardd.v1.VerifiedRounds
-	(*SetBackupScheduleRequest)(nil),     // 22: shardd.v1.SetBackupScheduleRequest
-	(*SetBackupScheduleResponse)(nil),    // 23: shardd.v1.SetBackupScheduleResponse
-	(*RemoveBackupScheduleRequest)(nil),  // 24: shardd.v1.RemoveBackupScheduleRequest
-	(*RemoveBackupScheduleResponse)(nil), // 25: shardd.v1.RemoveBackupScheduleResponse
-	(*WakeBackupsRequest)(nil),           // 26: shardd.v1.WakeBackupsRequest
-	(*WakeBackupsResponse)(nil),          // 27: shardd.v1.WakeBackupsResponse
-	(*CheckBackupLocationRequest)(nil),   // 28: shardd.v1.CheckBackupLocationRequest
-	(*CheckBackupLocationResponse)(nil),  // 29: shardd.v1.CheckBackupLocationResponse
-	(*BackUpShardRequest)(nil),           // 30: shardd.v1.BackUpShardRequest
-	(*TrackWritesRequest)(nil),           // 31: shardd.v1.TrackWritesRequest
-	(*TrackWritesResponse)(nil),          // 32: shardd.v1.TrackWritesResponse
-	(*BackUpShardResponse)(nil),          // 33: shardd.v1.BackUpShardResponse
-	(*PollArchiveRequest)(nil),           // 34: shardd.v1.PollArchiveRequest
-	(*PollArchiveResponse)(nil),          // 35: shardd.v1.PollArchiveResponse
-	(*ArchivePiece)(nil),                 // 36: shardd.v1.ArchivePiece
-	(*ShipChangesRequest)(nil),           // 37: shardd.v1.ShipChangesRequest
-	(*ShipChangesResponse)(nil),          // 38: shardd.v1.ShipChangesResponse
-	(*ReplayState)(nil),                  // 39: shardd.v1.ReplayState
-	(*ViewShard)(nil),                    // 40: shardd.v1.ViewShard
+	(*PastTimeline)(nil),                 // 6: shardd.v1.PastTimeline
+	(*ArchiveState)(nil),                 // 7: shardd.v1.ArchiveState
+	(*RestorableTimes)(nil),              // 8: shardd.v1.RestorableTimes
+	(*BackupInfo)(nil),                   // 9: shardd.v1.BackupInfo
+	(*CreateBackupRequest)(nil),          // 10: shardd.v1.CreateBackupRequest
+	(*CreateBackupResponse)(nil),         // 11: shardd.v1.CreateBackupResponse
+	(*DeleteBackupRequest)(nil),          // 12: shardd.v1.DeleteBackupRequest
+	(*DeleteBackupResponse)(nil),         // 13: shardd.v1.DeleteBackupResponse
+	(*CancelBackupRequest)(nil),          // 14: shardd.v1.CancelBackupRequest
+	(*CancelBackupResponse)(nil),         // 15: shardd.v1.CancelBackupResponse
+	(*BackupStatusRequest)(nil),          // 16: shardd.v1.BackupStatusRequest
+	(*BackupStatusResponse)(nil),         // 17: shardd.v1.BackupStatusResponse
+	(*ListBackupsRequest)(nil),           // 18: shardd.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),          // 19: shardd.v1.ListBackupsResponse
+	(*VerifyBackupRequest)(nil),          // 20: shardd.v1.VerifyBackupRequest
+	(*VerifyBackupResponse)(nil),         // 21: shardd.v1.VerifyBackupResponse
+	(*VerifiedRounds)(nil),               // 22: shardd.v1.VerifiedRounds
+	(*SetBackupScheduleRequest)(nil),     // 23: shardd.v1.SetBackupScheduleRequest
+	(*SetBackupScheduleResponse)(nil),    // 24: shardd.v1.SetBackupScheduleResponse
+	(*RemoveBackupScheduleRequest)(nil),  // 25: shardd.v1.RemoveBackupScheduleRequest
+	(*RemoveBackupScheduleResponse)(nil), // 26: shardd.v1.RemoveBackupScheduleResponse
+	(*WakeBackupsRequest)(nil),           // 27: shardd.v1.WakeBackupsRequest
+	(*WakeBackupsResponse)(nil),          // 28: shardd.v1.WakeBackupsResponse
+	(*CheckBackupLocationRequest)(nil),   // 29: shardd.v1.CheckBackupLocationRequest
+	(*CheckBackupLocationResponse)(nil),  // 30: shardd.v1.CheckBackupLocationResponse
+	(*BackUpShardRequest)(nil),           // 31: shardd.v1.BackUpShardRequest
+	(*TrackWritesRequest)(nil),           // 32: shardd.v1.TrackWritesRequest
+	(*TrackWritesResponse)(nil),          // 33: shardd.v1.TrackWritesResponse
+	(*BackUpShardResponse)(nil),          // 34: shardd.v1.BackUpShardResponse
+	(*PollArchiveRequest)(nil),           // 35: shardd.v1.PollArchiveRequest
+	(*PollArchiveResponse)(nil),          // 36: shardd.v1.PollArchiveResponse
+	(*ArchivePiece)(nil),                 // 37: shardd.v1.ArchivePiece
+	(*ShipChangesRequest)(nil),           // 38: shardd.v1.ShipChangesRequest
+	(*ShipChangesResponse)(nil),          // 39: shardd.v1.ShipChangesResponse
+	(*ReplayState)(nil),                  // 40: shardd.v1.ReplayState
+	(*ViewShard)(nil),                    // 41: shardd.v1.ViewShard
 }
 var file_shardd_v1_backup_proto_depIdxs = []int32{
 	1,  // 0: shardd.v1.BackupJob.spec:type_name -> shardd.v1.BackupSpec
@@ -3116,59 +3401,61 @@ var file_shardd_v1_backup_proto_depIdxs = []int32{
 	1,  // 3: shardd.v1.BackupSchedule.spec:type_name -> shardd.v1.BackupSpec
 	2,  // 4: shardd.v1.BackupCatalog.jobs:type_name -> shardd.v1.BackupJob
 	4,  // 5: shardd.v1.BackupCatalog.schedules:type_name -> shardd.v1.BackupSchedule
-	6,  // 6: shardd.v1.BackupCatalog.archive:type_name -> shardd.v1.ArchiveState
-	39, // 7: shardd.v1.BackupCatalog.standby:type_name -> shardd.v1.ReplayState
-	1,  // 8: shardd.v1.ArchiveState.target:type_name -> shardd.v1.BackupSpec
-	7,  // 9: shardd.v1.BackupInfo.restorable:type_name -> shardd.v1.RestorableTimes
-	1,  // 10: shardd.v1.CreateBackupRequest.spec:type_name -> shardd.v1.BackupSpec
-	2,  // 11: shardd.v1.CreateBackupResponse.job:type_name -> shardd.v1.BackupJob
-	2,  // 12: shardd.v1.DeleteBackupResponse.job:type_name -> shardd.v1.BackupJob
-	2,  // 13: shardd.v1.CancelBackupResponse.job:type_name -> shardd.v1.BackupJob
-	5,  // 14: shardd.v1.BackupStatusResponse.catalog:type_name -> shardd.v1.BackupCatalog
-	8,  // 15: shardd.v1.ListBackupsResponse.backups:type_name -> shardd.v1.BackupInfo
-	21, // 16: shardd.v1.VerifyBackupRequest.archive:type_name -> shardd.v1.VerifiedRounds
-	8,  // 17: shardd.v1.VerifyBackupResponse.backup:type_name -> shardd.v1.BackupInfo
-	21, // 18: shardd.v1.VerifyBackupResponse.archive:type_name -> shardd.v1.VerifiedRounds
-	4,  // 19: shardd.v1.SetBackupScheduleRequest.schedule:type_name -> shardd.v1.BackupSchedule
-	4,  // 20: shardd.v1.SetBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
-	4,  // 21: shardd.v1.RemoveBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
-	1,  // 22: shardd.v1.TrackWritesRequest.target:type_name -> shardd.v1.BackupSpec
-	36, // 23: shardd.v1.ShipChangesRequest.pieces:type_name -> shardd.v1.ArchivePiece
-	40, // 24: shardd.v1.ShipChangesRequest.overlay:type_name -> shardd.v1.ViewShard
-	36, // 25: shardd.v1.ShipChangesResponse.pieces:type_name -> shardd.v1.ArchivePiece
-	9,  // 26: shardd.v1.BackupService.CreateBackup:input_type -> shardd.v1.CreateBackupRequest
-	11, // 27: shardd.v1.BackupService.DeleteBackup:input_type -> shardd.v1.DeleteBackupRequest
-	13, // 28: shardd.v1.BackupService.CancelBackup:input_type -> shardd.v1.CancelBackupRequest
-	15, // 29: shardd.v1.BackupService.BackupStatus:input_type -> shardd.v1.BackupStatusRequest
-	17, // 30: shardd.v1.BackupService.ListBackups:input_type -> shardd.v1.ListBackupsRequest
-	19, // 31: shardd.v1.BackupService.VerifyBackup:input_type -> shardd.v1.VerifyBackupRequest
-	22, // 32: shardd.v1.BackupService.SetBackupSchedule:input_type -> shardd.v1.SetBackupScheduleRequest
-	24, // 33: shardd.v1.BackupService.RemoveBackupSchedule:input_type -> shardd.v1.RemoveBackupScheduleRequest
-	26, // 34: shardd.v1.BackupPeerService.WakeBackups:input_type -> shardd.v1.WakeBackupsRequest
-	28, // 35: shardd.v1.BackupPeerService.CheckBackupLocation:input_type -> shardd.v1.CheckBackupLocationRequest
-	30, // 36: shardd.v1.BackupPeerService.BackUpShard:input_type -> shardd.v1.BackUpShardRequest
-	31, // 37: shardd.v1.BackupPeerService.TrackWrites:input_type -> shardd.v1.TrackWritesRequest
-	34, // 38: shardd.v1.BackupPeerService.PollArchive:input_type -> shardd.v1.PollArchiveRequest
-	37, // 39: shardd.v1.BackupPeerService.ShipChanges:input_type -> shardd.v1.ShipChangesRequest
-	10, // 40: shardd.v1.BackupService.CreateBackup:output_type -> shardd.v1.CreateBackupResponse
-	12, // 41: shardd.v1.BackupService.DeleteBackup:output_type -> shardd.v1.DeleteBackupResponse
-	14, // 42: shardd.v1.BackupService.CancelBackup:output_type -> shardd.v1.CancelBackupResponse
-	16, // 43: shardd.v1.BackupService.BackupStatus:output_type -> shardd.v1.BackupStatusResponse
-	18, // 44: shardd.v1.BackupService.ListBackups:output_type -> shardd.v1.ListBackupsResponse
-	20, // 45: shardd.v1.BackupService.VerifyBackup:output_type -> shardd.v1.VerifyBackupResponse
-	23, // 46: shardd.v1.BackupService.SetBackupSchedule:output_type -> shardd.v1.SetBackupScheduleResponse
-	25, // 47: shardd.v1.BackupService.RemoveBackupSchedule:output_type -> shardd.v1.RemoveBackupScheduleResponse
-	27, // 48: shardd.v1.BackupPeerService.WakeBackups:output_type -> shardd.v1.WakeBackupsResponse
-	29, // 49: shardd.v1.BackupPeerService.CheckBackupLocation:output_type -> shardd.v1.CheckBackupLocationResponse
-	33, // 50: shardd.v1.BackupPeerService.BackUpShard:output_type -> shardd.v1.BackUpShardResponse
-	32, // 51: shardd.v1.BackupPeerService.TrackWrites:output_type -> shardd.v1.TrackWritesResponse
-	35, // 52: shardd.v1.BackupPeerService.PollArchive:output_type -> shardd.v1.PollArchiveResponse
-	38, // 53: shardd.v1.BackupPeerService.ShipChanges:output_type -> shardd.v1.ShipChangesResponse
-	40, // [40:54] is the sub-list for method output_type
-	26, // [26:40] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	7,  // 6: shardd.v1.BackupCatalog.archive:type_name -> shardd.v1.ArchiveState
+	40, // 7: shardd.v1.BackupCatalog.standby:type_name -> shardd.v1.ReplayState
+	6,  // 8: shardd.v1.BackupCatalog.past_timelines:type_name -> shardd.v1.PastTimeline
+	1,  // 9: shardd.v1.ArchiveState.target:type_name -> shardd.v1.BackupSpec
+	8,  // 10: shardd.v1.BackupInfo.restorable:type_name -> shardd.v1.RestorableTimes
+	1,  // 11: shardd.v1.CreateBackupRequest.spec:type_name -> shardd.v1.BackupSpec
+	2,  // 12: shardd.v1.CreateBackupResponse.job:type_name -> shardd.v1.BackupJob
+	2,  // 13: shardd.v1.DeleteBackupResponse.job:type_name -> shardd.v1.BackupJob
+	2,  // 14: shardd.v1.CancelBackupResponse.job:type_name -> shardd.v1.BackupJob
+	5,  // 15: shardd.v1.BackupStatusResponse.catalog:type_name -> shardd.v1.BackupCatalog
+	9,  // 16: shardd.v1.ListBackupsResponse.backups:type_name -> shardd.v1.BackupInfo
+	22, // 17: shardd.v1.VerifyBackupRequest.archive:type_name -> shardd.v1.VerifiedRounds
+	9,  // 18: shardd.v1.VerifyBackupResponse.backup:type_name -> shardd.v1.BackupInfo
+	22, // 19: shardd.v1.VerifyBackupResponse.archive:type_name -> shardd.v1.VerifiedRounds
+	4,  // 20: shardd.v1.SetBackupScheduleRequest.schedule:type_name -> shardd.v1.BackupSchedule
+	4,  // 21: shardd.v1.SetBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
+	4,  // 22: shardd.v1.RemoveBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
+	1,  // 23: shardd.v1.TrackWritesRequest.target:type_name -> shardd.v1.BackupSpec
+	30, // 24: shardd.v1.PollArchiveResponse.keys:type_name -> shardd.v1.CheckBackupLocationResponse
+	37, // 25: shardd.v1.ShipChangesRequest.pieces:type_name -> shardd.v1.ArchivePiece
+	41, // 26: shardd.v1.ShipChangesRequest.overlay:type_name -> shardd.v1.ViewShard
+	37, // 27: shardd.v1.ShipChangesResponse.pieces:type_name -> shardd.v1.ArchivePiece
+	10, // 28: shardd.v1.BackupService.CreateBackup:input_type -> shardd.v1.CreateBackupRequest
+	12, // 29: shardd.v1.BackupService.DeleteBackup:input_type -> shardd.v1.DeleteBackupRequest
+	14, // 30: shardd.v1.BackupService.CancelBackup:input_type -> shardd.v1.CancelBackupRequest
+	16, // 31: shardd.v1.BackupService.BackupStatus:input_type -> shardd.v1.BackupStatusRequest
+	18, // 32: shardd.v1.BackupService.ListBackups:input_type -> shardd.v1.ListBackupsRequest
+	20, // 33: shardd.v1.BackupService.VerifyBackup:input_type -> shardd.v1.VerifyBackupRequest
+	23, // 34: shardd.v1.BackupService.SetBackupSchedule:input_type -> shardd.v1.SetBackupScheduleRequest
+	25, // 35: shardd.v1.BackupService.RemoveBackupSchedule:input_type -> shardd.v1.RemoveBackupScheduleRequest
+	27, // 36: shardd.v1.BackupPeerService.WakeBackups:input_type -> shardd.v1.WakeBackupsRequest
+	29, // 37: shardd.v1.BackupPeerService.CheckBackupLocation:input_type -> shardd.v1.CheckBackupLocationRequest
+	31, // 38: shardd.v1.BackupPeerService.BackUpShard:input_type -> shardd.v1.BackUpShardRequest
+	32, // 39: shardd.v1.BackupPeerService.TrackWrites:input_type -> shardd.v1.TrackWritesRequest
+	35, // 40: shardd.v1.BackupPeerService.PollArchive:input_type -> shardd.v1.PollArchiveRequest
+	38, // 41: shardd.v1.BackupPeerService.ShipChanges:input_type -> shardd.v1.ShipChangesRequest
+	11, // 42: shardd.v1.BackupService.CreateBackup:output_type -> shardd.v1.CreateBackupResponse
+	13, // 43: shardd.v1.BackupService.DeleteBackup:output_type -> shardd.v1.DeleteBackupResponse
+	15, // 44: shardd.v1.BackupService.CancelBackup:output_type -> shardd.v1.CancelBackupResponse
+	17, // 45: shardd.v1.BackupService.BackupStatus:output_type -> shardd.v1.BackupStatusResponse
+	19, // 46: shardd.v1.BackupService.ListBackups:output_type -> shardd.v1.ListBackupsResponse
+	21, // 47: shardd.v1.BackupService.VerifyBackup:output_type -> shardd.v1.VerifyBackupResponse
+	24, // 48: shardd.v1.BackupService.SetBackupSchedule:output_type -> shardd.v1.SetBackupScheduleResponse
+	26, // 49: shardd.v1.BackupService.RemoveBackupSchedule:output_type -> shardd.v1.RemoveBackupScheduleResponse
+	28, // 50: shardd.v1.BackupPeerService.WakeBackups:output_type -> shardd.v1.WakeBackupsResponse
+	30, // 51: shardd.v1.BackupPeerService.CheckBackupLocation:output_type -> shardd.v1.CheckBackupLocationResponse
+	34, // 52: shardd.v1.BackupPeerService.BackUpShard:output_type -> shardd.v1.BackUpShardResponse
+	33, // 53: shardd.v1.BackupPeerService.TrackWrites:output_type -> shardd.v1.TrackWritesResponse
+	36, // 54: shardd.v1.BackupPeerService.PollArchive:output_type -> shardd.v1.PollArchiveResponse
+	39, // 55: shardd.v1.BackupPeerService.ShipChanges:output_type -> shardd.v1.ShipChangesResponse
+	42, // [42:56] is the sub-list for method output_type
+	28, // [28:42] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_backup_proto_init() }
@@ -3184,7 +3471,7 @@ func file_shardd_v1_backup_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_backup_proto_rawDesc), len(file_shardd_v1_backup_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   38,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -112,7 +112,10 @@ type RestoreRequest struct {
 	// replaying the archive until Promote.
 	Follow bool `protobuf:"varint,12,opt,name=follow,proto3" json:"follow,omitempty"`
 	// Up to 64 random characters. With at, a request that has the token of an interrupted call goes on with that call's replay.
-	Token         string `protobuf:"bytes,13,opt,name=token,proto3" json:"token,omitempty"`
+	Token string `protobuf:"bytes,13,opt,name=token,proto3" json:"token,omitempty"`
+	// With at: go on with an interrupted replay of the same point and target, whatever its token. The caller vouches that no client has
+	// written to the target since.
+	Resume        bool `protobuf:"varint,14,opt,name=resume,proto3" json:"resume,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -238,6 +241,13 @@ func (x *RestoreRequest) GetToken() string {
 	return ""
 }
 
+func (x *RestoreRequest) GetResume() bool {
+	if x != nil {
+		return x.Resume
+	}
+	return false
+}
+
 type RestoreResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	BackupId string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
@@ -276,9 +286,11 @@ type RestoreResponse struct {
 	// The restore point as TIMELINE/ROUND. To resume a restore, put it into the request.
 	At string `protobuf:"bytes,20,opt,name=at,proto3" json:"at,omitempty"`
 	// The rounds of the archive that are replayed, of how many, and the changes that this call has written.
-	Rounds        uint64 `protobuf:"varint,21,opt,name=rounds,proto3" json:"rounds,omitempty"`
-	TotalRounds   uint64 `protobuf:"varint,22,opt,name=total_rounds,json=totalRounds,proto3" json:"total_rounds,omitempty"`
-	Changes       uint64 `protobuf:"varint,23,opt,name=changes,proto3" json:"changes,omitempty"`
+	Rounds      uint64 `protobuf:"varint,21,opt,name=rounds,proto3" json:"rounds,omitempty"`
+	TotalRounds uint64 `protobuf:"varint,22,opt,name=total_rounds,json=totalRounds,proto3" json:"total_rounds,omitempty"`
+	Changes     uint64 `protobuf:"varint,23,opt,name=changes,proto3" json:"changes,omitempty"`
+	// What a restore to a point reads, one line each, once all of it has been found at the destination.
+	Plan          []string `protobuf:"bytes,24,rep,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -474,6 +486,13 @@ func (x *RestoreResponse) GetChanges() uint64 {
 	return 0
 }
 
+func (x *RestoreResponse) GetPlan() []string {
+	if x != nil {
+		return x.Plan
+	}
+	return nil
+}
+
 // ReplayState is how far a replay of an archive has come. The meta shard has one for a standby, and one for each restore to a point.
 type ReplayState struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -499,6 +518,9 @@ type ReplayState struct {
 	// After a promotion, as in RestoreResponse.
 	Keyspaces []*KeyspaceInfo `protobuf:"bytes,15,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
 	Notes     []string        `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
+	// The last step that a standby has made, and its time.
+	Progress   string `protobuf:"bytes,25,opt,name=progress,proto3" json:"progress,omitempty"`
+	ProgressMs uint64 `protobuf:"varint,26,opt,name=progress_ms,json=progressMs,proto3" json:"progress_ms,omitempty"`
 	// The rest is for the nodes, and may change with any release.
 	Token string `protobuf:"bytes,17,opt,name=token,proto3" json:"token,omitempty"`
 	// Identifies the coordinator that may change the record.
@@ -511,7 +533,9 @@ type ReplayState struct {
 	// Of a standby: the id of the cluster's last quorum recovery when it began.
 	Recovery []byte `protobuf:"bytes,23,opt,name=recovery,proto3" json:"recovery,omitempty"`
 	// The routing keys that the replay writes, as in ReplayChangesRequest.
-	Bounds        [][]byte `protobuf:"bytes,24,rep,name=bounds,proto3" json:"bounds,omitempty"`
+	Bounds [][]byte `protobuf:"bytes,24,rep,name=bounds,proto3" json:"bounds,omitempty"`
+	// Rises while a call of Restore seeds the standby.
+	Heartbeat     uint64 `protobuf:"varint,27,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -658,6 +682,20 @@ func (x *ReplayState) GetNotes() []string {
 	return nil
 }
 
+func (x *ReplayState) GetProgress() string {
+	if x != nil {
+		return x.Progress
+	}
+	return ""
+}
+
+func (x *ReplayState) GetProgressMs() uint64 {
+	if x != nil {
+		return x.ProgressMs
+	}
+	return 0
+}
+
 func (x *ReplayState) GetToken() string {
 	if x != nil {
 		return x.Token
@@ -712,6 +750,13 @@ func (x *ReplayState) GetBounds() [][]byte {
 		return x.Bounds
 	}
 	return nil
+}
+
+func (x *ReplayState) GetHeartbeat() uint64 {
+	if x != nil {
+		return x.Heartbeat
+	}
+	return 0
 }
 
 type PromoteRequest struct {
@@ -1435,7 +1480,7 @@ var File_shardd_v1_restore_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x15shardd/v1/admin.proto\x1a\x18shardd/v1/keyspace.proto\"\xb2\x03\n" +
+	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x15shardd/v1/admin.proto\x1a\x18shardd/v1/keyspace.proto\"\xca\x03\n" +
 	"\x0eRestoreRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1b\n" +
 	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x12\x16\n" +
@@ -1450,9 +1495,10 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	" \x01(\bR\x11withConfiguration\x12\x0e\n" +
 	"\x02at\x18\v \x01(\tR\x02at\x12\x16\n" +
 	"\x06follow\x18\f \x01(\bR\x06follow\x12\x14\n" +
-	"\x05token\x18\r \x01(\tR\x05tokenB\f\n" +
+	"\x05token\x18\r \x01(\tR\x05token\x12\x16\n" +
+	"\x06resume\x18\x0e \x01(\bR\x06resumeB\f\n" +
 	"\n" +
-	"_to_prefix\"\x9e\x06\n" +
+	"_to_prefix\"\xb2\x06\n" +
 	"\x0fRestoreResponse\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x1b\n" +
 	"\tmoment_ms\x18\x02 \x01(\x03R\bmomentMs\x12\x14\n" +
@@ -1479,7 +1525,8 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x02at\x18\x14 \x01(\tR\x02at\x12\x16\n" +
 	"\x06rounds\x18\x15 \x01(\x04R\x06rounds\x12!\n" +
 	"\ftotal_rounds\x18\x16 \x01(\x04R\vtotalRounds\x12\x18\n" +
-	"\achanges\x18\x17 \x01(\x04R\achanges\"\x95\x05\n" +
+	"\achanges\x18\x17 \x01(\x04R\achanges\x12\x12\n" +
+	"\x04plan\x18\x18 \x03(\tR\x04plan\"\xf0\x05\n" +
 	"\vReplayState\x12-\n" +
 	"\x05phase\x18\x01 \x01(\x0e2\x17.shardd.v1.StandbyPhaseR\x05phase\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1a\n" +
@@ -1497,7 +1544,10 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\apromote\x18\r \x01(\bR\apromote\x12\x14\n" +
 	"\x05force\x18\x0e \x01(\bR\x05force\x125\n" +
 	"\tkeyspaces\x18\x0f \x03(\v2\x17.shardd.v1.KeyspaceInfoR\tkeyspaces\x12\x14\n" +
-	"\x05notes\x18\x10 \x03(\tR\x05notes\x12\x14\n" +
+	"\x05notes\x18\x10 \x03(\tR\x05notes\x12\x1a\n" +
+	"\bprogress\x18\x19 \x01(\tR\bprogress\x12\x1f\n" +
+	"\vprogress_ms\x18\x1a \x01(\x04R\n" +
+	"progressMs\x12\x14\n" +
 	"\x05token\x18\x11 \x01(\tR\x05token\x12\x14\n" +
 	"\x05owner\x18\x12 \x01(\x04R\x05owner\x12\x14\n" +
 	"\x05epoch\x18\x13 \x01(\x04R\x05epoch\x12\x14\n" +
@@ -1505,7 +1555,8 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\fround_sha256\x18\x15 \x01(\tR\vroundSha256\x12\x1c\n" +
 	"\tencrypted\x18\x16 \x01(\bR\tencrypted\x12\x1a\n" +
 	"\brecovery\x18\x17 \x01(\fR\brecovery\x12\x16\n" +
-	"\x06bounds\x18\x18 \x03(\fR\x06bounds\"&\n" +
+	"\x06bounds\x18\x18 \x03(\fR\x06bounds\x12\x1c\n" +
+	"\theartbeat\x18\x1b \x01(\x04R\theartbeat\"&\n" +
 	"\x0ePromoteRequest\x12\x14\n" +
 	"\x05force\x18\x01 \x01(\bR\x05force\"C\n" +
 	"\x0fPromoteResponse\x120\n" +

@@ -1549,7 +1549,9 @@ type ViewPlan struct {
 	TtlMs     uint32                 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	Ranges    []*ViewRange           `protobuf:"bytes,5,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// In key order.
-	Shards        []*ViewShard `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
+	Shards []*ViewShard `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
+	// Only of a cut: the time at which all its shards were paused, in Unix milliseconds, rounded up.
+	MomentMs      uint64 `protobuf:"varint,7,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1624,6 +1626,13 @@ func (x *ViewPlan) GetShards() []*ViewShard {
 		return x.Shards
 	}
 	return nil
+}
+
+func (x *ViewPlan) GetMomentMs() uint64 {
+	if x != nil {
+		return x.MomentMs
+	}
+	return 0
 }
 
 type ViewShard struct {
@@ -2651,14 +2660,15 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1a\n" +
 	"\breserved\x18\x03 \x01(\bR\breserved\"0\n" +
 	"\x15ReleaseShardsResponse\x12\x17\n" +
-	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xca\x01\n" +
+	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xe7\x01\n" +
 	"\bViewPlan\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x1c\n" +
 	"\tprincipal\x18\x03 \x01(\tR\tprincipal\x12\x15\n" +
 	"\x06ttl_ms\x18\x04 \x01(\rR\x05ttlMs\x12,\n" +
 	"\x06ranges\x18\x05 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12,\n" +
-	"\x06shards\x18\x06 \x03(\v2\x14.shardd.v1.ViewShardR\x06shards\"\xa8\x01\n" +
+	"\x06shards\x18\x06 \x03(\v2\x14.shardd.v1.ViewShardR\x06shards\x12\x1b\n" +
+	"\tmoment_ms\x18\a \x01(\x04R\bmomentMs\"\xa8\x01\n" +
 	"\tViewShard\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +

@@ -41,6 +41,13 @@ func (s *Server) SetHook(h Hook) {
 	s.hook = h
 }
 
+// Edit passes the objects to f, which may change them as a faulty service would.
+func (s *Server) Edit(f func(objects map[string][]byte)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f(s.objects)
+}
+
 // Error writes an error response of S3.
 func Error(w http.ResponseWriter, status int, code string) {
 	w.WriteHeader(status)
@@ -96,6 +103,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.listLocked(w, r.URL.Query().Get("prefix"))
 	case r.Method == http.MethodPut && r.Header.Get("Content-MD5") != base64.StdEncoding.EncodeToString(sum[:]):
 		Error(w, http.StatusBadRequest, "InvalidRequest")
+	case r.Method == http.MethodPut && found && r.Header.Get("If-None-Match") == "*":
+		Error(w, http.StatusPreconditionFailed, "PreconditionFailed")
 	case r.Method == http.MethodPut:
 		if s.objects == nil {
 			s.objects = map[string][]byte{}

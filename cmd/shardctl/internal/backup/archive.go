@@ -3,6 +3,7 @@ package backup
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/longjob"
 )
 
 // This file shows the archive of a continuous schedule and a standby, and promotes a standby.
@@ -37,13 +39,15 @@ func continuousJobs(catalog *sharddv1.BackupCatalog, now time.Time) (jobs []back
 	if a := catalog.GetArchive(); a != nil {
 		add(backupJobJSON{
 			Kind: "archive", State: render.Either(a.Base == "", "starting", "running"), Error: a.Error, URL: a.Target.GetUrl(),
-			RangeJSON: backupRangeJSON(a.Target), Schedule: a.Schedule, Base: a.Base,
+			RangeJSON: backupRangeJSON(a.Target), Schedule: a.Schedule, Base: a.Base, Warning: strings.Join(a.Warnings, "\n"),
 		}, a.Timeline, a.MomentMs)
 	}
 	if s := catalog.GetStandby(); s.GetUrl() != "" {
 		add(backupJobJSON{
 			Kind: "standby", State: strings.ToLower(strings.TrimPrefix(s.Phase.String(), "STANDBY_PHASE_")), Error: s.Error, URL: s.Url,
-			RangeJSON: backupRangeJSON(s), Base: s.BackupId,
+			RangeJSON: backupRangeJSON(s), Base: s.BackupId, Progress: s.Progress,
+			ProgressAt:         render.Either(s.ProgressMs == 0, "", pointTime(int64(s.ProgressMs))),
+			PromotionRequested: s.Promote && s.Phase != sharddv1.StandbyPhase_STANDBY_PHASE_PROMOTED,
 		}, s.Timeline, s.MomentMs)
 	}
 	return jobs
@@ -67,6 +71,15 @@ func describeContinuous(j backupJobJSON) string {
 		text = fmt.Sprintf("standby of %s: promoted, at %s", j.URL, cmp.Or(j.Moment, "no restore point"))
 	default:
 		text = fmt.Sprintf("standby of %s: %s, at %s", j.URL, j.State, point)
+	}
+	if j.PromotionRequested {
+		text += "\n  a promotion was requested, and goes on without its command"
+	}
+	if j.Progress != "" && j.State != "promoted" {
+		text += fmt.Sprintf("\n  last progress: %s, at %s", j.Progress, j.ProgressAt)
+	}
+	if j.Warning != "" {
+		text += strings.ReplaceAll("\n"+j.Warning, "\n", "\n  warning: ")
 	}
 	return text + render.Either(j.Error == "", "", "\n  error: "+j.Error)
 }
@@ -117,7 +130,8 @@ func newBackupPromote(o *env.Conn) *cobra.Command {
 		Use:   "promote",
 		Short: "End a standby, and let clients write to it",
 		Long: `End a standby, and let clients write to it. The standby first replays the newest restore point of its archive. It then
-opens its keys for writes, and activates its keyspaces. A promotion cannot be undone.
+opens its keys for writes, and activates its keyspaces. A promotion cannot be undone, and goes on if you interrupt the
+command.
 
 Stop the source cluster or its clients first. The standby never gets the writes that the source takes afterwards.
 
@@ -135,7 +149,7 @@ restore points at that moment, and the command says so.`,
 			if err != nil {
 				return err
 			}
-			s, err := c.admin.Promote(c.long, force)
+			s, err := promote(c, o, force)
 			if err != nil {
 				return err
 			}
@@ -154,6 +168,25 @@ restore points at that moment, and the command says so.`,
 	c.Flags().BoolVar(&force, "force", false, "do not read the archive, and promote the standby with the data that it has")
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
 	return c
+}
+
+// promote shows the standby's progress while it waits.
+func promote(c backupCall, o *env.Conn, force bool) (*sharddv1.ReplayState, error) {
+	show, erase := c.liveProgress("promoting: waiting for the cluster")
+	defer erase()
+	defer longjob.Every(c.long, time.Second, func(ctx context.Context) {
+		catalog, _ := c.admin.BackupStatus(ctx) // the last text stays
+		if s := catalog.GetStandby(); s.GetProgress() != "" {
+			show(0, 1, "promoting: the standby has "+s.Progress+render.Either(s.Error == "", "", "\nlast error: "+s.Error))
+		}
+	})()
+	s, err := c.admin.Promote(c.long, force)
+	err = o.Explain(c.long, err)
+	if e, ok := errors.AsType[*cli.Error](err); ok && (e.Code == cli.ExitInterrupted || e.Code == cli.ExitTimeout) {
+		e.Next = "The promotion goes on without this command, unless the archive cannot be read. " +
+			"Keep clients away from the source until `shardctl backup status` shows the outcome."
+	}
+	return s, err
 }
 
 // describeKeyspaces returns a line for each restored keyspace, and an error if some are not active.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -18,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/longjob"
 )
 
 func newBackup(o *env.Conn) *cobra.Command {
@@ -162,6 +164,31 @@ func (c backupCall) progress() (show func(done, of uint32, text string), erase f
 	}, func() { draw() }
 }
 
+// liveProgress is progress for calls that may be silent for long. It shows the last text again each second, beginning with waiting.
+// show may be called from any goroutine.
+func (c backupCall) liveProgress(waiting string) (show func(done, of uint32, text string), erase func()) {
+	draw, wipe := c.progress()
+	var mu sync.Mutex
+	last := func() { draw(0, 1, waiting) }
+	stop := longjob.Every(c.long, time.Second, func(context.Context) {
+		mu.Lock()
+		defer mu.Unlock()
+		last()
+	})
+	show = func(done, of uint32, text string) {
+		mu.Lock()
+		defer mu.Unlock()
+		last = func() { draw(done, of, text) }
+		last()
+	}
+	return show, func() {
+		stop()
+		wipe()
+	}
+}
+
+const waitingForStorage = "waiting for the backup storage"
+
 // backupRange is a message with a range of user keys.
 type backupRange interface {
 	GetStartKey() []byte
@@ -203,6 +230,12 @@ type backupJobJSON struct {
 	WrittenBytes    uint64 `json:"written_bytes"`
 	KeyID           string `json:"key_id,omitempty"`
 	LagMS           *int64 `json:"lag_ms,omitempty"` // of an archive or a standby: the age of Moment
+
+	Warning string `json:"warning,omitempty"` // of an archive, one to a line
+	// Of a standby.
+	PromotionRequested bool   `json:"promotion_requested,omitempty"`
+	Progress           string `json:"last_progress,omitempty"`
+	ProgressAt         string `json:"last_progress_at,omitempty"`
 }
 
 func toBackupJobJSON(j *sharddv1.BackupJob) backupJobJSON {

@@ -154,7 +154,9 @@ the id of the key that each backup needs. If the URL has an archive, the command
 restored.` + directHelp,
 		Args: cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
+			_, erase := c.liveProgress(waitingForStorage)
 			list, err := c.reader(o, direct).ListBackups(c.long, c.args[0])
+			erase()
 			if err != nil {
 				return err
 			}
@@ -189,7 +191,7 @@ the next backup. The exit code is 1 if anything is damaged or missing.` + direct
 			if len(c.args) > 1 {
 				id = c.args[1]
 			}
-			show, erase := c.progress()
+			show, erase := c.liveProgress(waitingForStorage)
 			resp, err := c.reader(o, direct).VerifyBackup(c.long, c.args[0], id, func(r *sharddv1.VerifyBackupResponse) {
 				if a := r.Archive; a != nil {
 					done, of := uint32(a.Round-a.Start), uint32(a.Last-a.Start)

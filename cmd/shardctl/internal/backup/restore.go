@@ -93,6 +93,7 @@ rejects writes to the target until "shardctl backup promote".`,
 	input.AddPrefix(c, &prefix, 1)
 	fl.StringVar(&toPrefix, "to-prefix", "", "replace the prefix KEY with this text; without --prefix, prepend this text to each key")
 	fl.StringVar(&req.At, "at", "", `restore the archive to a time such as 2030-01-31T11:58:00Z, to "latest", or to TIMELINE/ROUND`)
+	fl.BoolVar(&req.Resume, "resume", false, "with --at, finish an interrupted replay; the target must not have been changed since")
 	fl.BoolVar(&req.Follow, "follow", false, "make the cluster a standby that goes on replaying the archive")
 	fl.StringVar(&keyspace, "keyspace", "", "restore only this keyspace")
 	fl.StringVar(&toKeyspace, "to-keyspace", "", "give the keyspace of --keyspace this name (default: the name in the backup)")
@@ -142,6 +143,7 @@ type restoreJSON struct {
 	TookMS      int64     `json:"took_ms"`
 	At          string    `json:"at,omitempty"` // the restore point; Moment is then its time
 	Replayed    uint64    `json:"replayed_changes,omitempty"`
+	Plan        []string  `json:"plan,omitempty"`
 	render.RangeJSON
 	Keyspaces []restoredKeyspaceJSON `json:"keyspaces,omitempty"`
 	Replaced  []string               `json:"replaced_keyspaces,omitempty"`
@@ -161,7 +163,7 @@ type configurationJSON struct {
 func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	var meter restoreMeter
 	began := time.Now()
-	show, erase := c.progress()
+	show, erase := c.liveProgress(waitingForStorage)
 	activating := false
 	p, err := c.admin.Restore(c.long, req, func(p *sharddv1.RestoreResponse) {
 		activating = activating || p.Phase == "activating"
@@ -193,7 +195,7 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	out := restoreJSON{
 		Backup: p.BackupId, Moment: time.UnixMilli(p.MomentMs).UTC(), DryRun: req.DryRun, Rows: p.Rows, Bytes: p.Bytes,
 		ResumedRows: p.ResumedRows, TookMS: took.Milliseconds(), RangeJSON: render.ToRangeJSON(p.Start, p.End),
-		Kept: p.KeptKeyspaces, Notes: p.Notes, Changes: p.ConfigurationChanges, At: p.At, Replayed: p.Changes,
+		Kept: p.KeptKeyspaces, Notes: p.Notes, Changes: p.ConfigurationChanges, At: p.At, Replayed: p.Changes, Plan: p.Plan,
 	}
 	if saved := p.Configuration; saved != nil {
 		out.Configuration = &configurationJSON{saved.AccessYaml, saved.RulesYaml, saved.Limits}
@@ -209,6 +211,9 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	case p.At == "":
 	case req.DryRun:
 		rest += fmt.Sprintf("\nwould replay %s of the archive, up to %s", cli.Count(p.TotalRounds, "round"), moment)
+		for _, line := range p.Plan {
+			rest += "\nfound " + line
+		}
 	case req.Follow:
 		rest += "\nthe cluster is a standby, and has the data of " + moment
 	default:
@@ -270,10 +275,10 @@ func explainRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest, p *
 		e.Next = strings.TrimSpace(e.Next + " The standby is incomplete, and rejects writes. Run the same command to resume it, or " +
 			"`shardctl backup promote --force` to give it up.")
 	case p.Phase == "replaying":
-		e.Next = strings.TrimSpace(e.Next + " The restore is incomplete, and its rows are not consistent. Delete the rows and keyspaces that " +
-			"it has restored, unless clients have written there since, and run the command again with --at " + p.At + ".")
+		e.Next = strings.TrimSpace(e.Next + " The restore is incomplete, and its rows are not consistent. Keep clients away from them, and " +
+			"run the same command with the ID " + p.BackupId + " and --at " + p.At + " --resume.")
 	case p.Phase != "checking" && p.At != "":
-		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete. To resume it, run the same command with --at %s.", e.Next, p.At))
+		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete. To resume it, run the same command with --at %s --resume.", e.Next, p.At))
 	case p.Phase != "checking":
 		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete (%d of %d rows). To resume it, run the same command with "+
 			"the ID %s.",

@@ -1,0 +1,125 @@
+package backup
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/internal/testutil"
+)
+
+func afterSeconds(n int) time.Time { return archiveBegun.Add(time.Duration(n) * time.Second) }
+
+// addTimeline stores timeline 2 of the cluster of writeArchive, with a backup and two rounds.
+func addTimeline(t *testing.T, s Storage, l Lineage) {
+	m := &Manifest{ID: NewID(afterSeconds(100)), Moment: afterSeconds(100), Cluster: "c", Schedule: "s", Shards: []Shard{{}}}
+	testutil.Must(t, WriteManifest(t.Context(), s, m), BeginTimeline(t.Context(), s, 2, l))
+	for r := (&Round{Timeline: 2, Number: 1, Cluster: "c", Begun: m.Moment}); r.Number <= 2; r = r.Next() {
+		r.Close(afterSeconds(100+int(r.Number)), false)
+		if r.Number == 2 {
+			r.Base = Base{ID: m.ID, Start: 1, Named: r.Point()}
+		}
+		testutil.Must(t, sealAndPublish(t, s, r))
+	}
+}
+
+func sealAndPublish(t *testing.T, s Storage, r *Round) error {
+	testutil.Result(WriteState(t.Context(), s, r, nil))(t)
+	return Publish(t.Context(), s, r)
+}
+
+// Rule H11.
+func TestOnlyARecordedSuccessorIsChosen(t *testing.T) {
+	for name, c := range map[string]struct {
+		succeeds  []Predecessor
+		ambiguous bool
+		notes     int
+	}{
+		"built again":          {nil, true, 0},
+		"another schedule":     {[]Predecessor{{Timeline: 1, Round: 3}}, false, 0},
+		"old disks":            {[]Predecessor{{Timeline: 1, Round: 3, Forked: true}}, false, 1},
+		"the original goes on": {[]Predecessor{{Timeline: 1, Round: 2, Forked: true}}, true, 0},
+	} {
+		s := writeArchive(t, t.TempDir(), 0, 10, 20)
+		addTimeline(t, s, Lineage{Init: afterSeconds(50), Succeeds: c.succeeds})
+		source, err := FindPoint(t.Context(), s, At{}, "")
+		if (err != nil) != c.ambiguous || err == nil && (source.Last.Timeline != 2 || len(source.Notes) != c.notes) {
+			t.Errorf("%s: the point is %+v: %v", name, source, err)
+		}
+		_, notes, err := FindBackup(t.Context(), s, "", func(*Manifest) bool { return false })
+		if (err != nil) != c.ambiguous || err == nil && !strings.Contains(fmt.Sprint(notes), "newer restore points") {
+			t.Errorf("%s: the backup has the notes %q: %v", name, notes, err)
+		}
+		if old := testutil.Result(FindPoint(t.Context(), s, At{Timeline: 1}, ""))(t); len(old.Notes) != 2 {
+			t.Errorf("%s: the old timeline passes over a timeline and a backup, and has the notes %q", name, old.Notes)
+		}
+	}
+}
+
+// Rule H10.
+func TestACopyNeitherReplacesARoundNorEndsATimeline(t *testing.T) {
+	s := writeArchive(t, t.TempDir(), 0, 10, 20)
+	last := testutil.Result(NewestRound(t.Context(), s, 1))(t)
+	testutil.Must(t, EndTimeline(t.Context(), s, Predecessor{Timeline: 1, Round: 3, Reason: "removed"}))
+	ended := func() string { return testutil.Result(Histories(t.Context(), s))(t)[0].Ended }
+	before, own, other := ended(), last.Next(), last.Next()
+	other.Close(afterSeconds(30), false)
+	testutil.Must(t, sealAndPublish(t, s, own), Publish(t.Context(), s, own))
+	if err := sealAndPublish(t, s, other); !errors.Is(err, ErrForked) || before != "removed" || ended() != "" {
+		t.Errorf("the second round 4: %v; the end was %q, and is %q", err, before, ended())
+	}
+	if err := s.Put(t.Context(), Timeline(1).roundName(4), nil); !errors.Is(err, fs.ErrExist) {
+		t.Errorf("a write that has lost the race: %v", err)
+	}
+}
+
+func TestADamagedIndexCostsOnlyTheTimesThatNeedIt(t *testing.T) {
+	dir := t.TempDir()
+	s := writeArchive(t, dir, 0, 10, 20, 30, 40, 50, 60, 70, 80)
+	for bad := uint64(4); bad <= 9; bad++ {
+		name := filepath.Join(dir, Timeline(1).roundName(bad))
+		intact := testutil.ReadFile(t, name)
+		testutil.WriteFile(t, name, "damaged")
+		for at, found := range map[At]bool{{Timeline: 1, Round: 3}: true, {Time: afterSeconds(20)}: true, {Time: afterSeconds(25)}: bad > 4} {
+			if source, err := FindPoint(t.Context(), s, at, ""); found != (err == nil) || found && source.Last.Number != 3 {
+				t.Errorf("%+v without round %d: %+v, %v", at, bad, source, err)
+			}
+		}
+		testutil.WriteFile(t, name, intact)
+	}
+}
+
+func TestARoundCannotSkipTheChecksByBeingItsOwnStart(t *testing.T) {
+	s := writeArchive(t, t.TempDir(), 0, 10)
+	r := testutil.Result(NewestRound(t.Context(), s, 1))(t).Next()
+	r.Close(afterSeconds(20), false)
+	r.Base.Start, r.Base.Named = r.Number, r.Point()
+	testutil.Must(t, sealAndPublish(t, s, r))
+	if source, err := FindPoint(t.Context(), s, At{}, ""); err == nil && source.Base.Start == r.Number {
+		t.Errorf("the replay would begin after %+v", source.Base)
+	}
+}
+
+func TestTheListLeavesOutAHoleUntilItsFileIsBack(t *testing.T) {
+	dir := t.TempDir()
+	s, auditor := writeArchive(t, dir, 0, 10, 20, 30, 40), Auditor{Timeline: 1}
+	expect := func(hole, listed uint64) {
+		t.Helper()
+		found := testutil.Result(auditor.Audit(t.Context(), s, 5, NewID(archiveBegun)))(t)
+		b := testutil.Result(List(t.Context(), s))(t)[0]
+		if found.LastHole != hole || (found.Damage != nil) != (hole > 0) || b.Restorable[0].LastRound != listed {
+			t.Errorf("found %+v, and listed %v", found, b)
+		}
+	}
+	expect(0, 5)
+	name := testutil.Result(filepath.Glob(filepath.Join(dir, Timeline(1).dir("data/*/4-*.changes"))))(t)[0]
+	intact := testutil.ReadFile(t, name)
+	testutil.WriteFile(t, name, intact[:5])
+	expect(4, 3)
+	testutil.WriteFile(t, name, intact)
+	expect(0, 5)
+}

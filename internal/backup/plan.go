@@ -1,0 +1,112 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"path"
+	"slices"
+)
+
+// Inventory checks that objects are present with their sizes, and that their keys are in the key file. It reads only listings.
+type Inventory struct {
+	storage Storage
+	sizes   map[string]map[string]int64 // by folder and name
+}
+
+// maxListings bounds the memory of an Inventory. Callers visit the objects of a folder together.
+const maxListings = 4
+
+// NewInventory returns the Inventory of a location that Open has returned.
+func NewInventory(s Storage) *Inventory { return &Inventory{s, make(map[string]map[string]int64)} }
+
+func (v *Inventory) list(ctx context.Context, s Storage, dir string) error {
+	entries, err := s.List(ctx, dir)
+	if len(v.sizes) == maxListings {
+		clear(v.sizes)
+	}
+	v.sizes[dir] = make(map[string]int64, len(entries))
+	for _, e := range entries {
+		v.sizes[dir][e.Name] = e.Size
+	}
+	return err
+}
+
+func (v *Inventory) check(ctx context.Context, o Object, keyID string) error {
+	if keyID != "" {
+		if _, err := v.storage.(*encrypted).ring.find(keyID, o.Path); err != nil {
+			return err
+		}
+	}
+	dir := path.Dir(o.Path)
+	present := func() bool {
+		size, found := v.sizes[dir][path.Base(o.Path)]
+		if keyID != "" {
+			size = contentSize(size)
+		}
+		return found && size == o.Size
+	}
+	if present() {
+		return nil
+	}
+	for _, s := range []Storage{unconfirmed(v.storage), v.storage} { // B5
+		if err := v.list(ctx, s, dir); err != nil || present() {
+			return err
+		}
+	}
+	return damaged(o.Path, "it is missing, or does not have %d bytes", o.Size)
+}
+
+// CheckRows checks what a restore reads of some files of a backup.
+func (v *Inventory) CheckRows(ctx context.Context, files []File, keyID string) error {
+	var objects []Object
+	for _, f := range files {
+		objects = append(objects, f.Data)
+		if f.Diff.Path != "" {
+			objects = append(objects, f.Diff)
+		}
+	}
+	slices.SortFunc(objects, func(a, b Object) int { return cmp.Compare(a.Path, b.Path) })
+	for _, o := range objects {
+		if err := v.check(ctx, o, keyID); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// CheckChanges checks files of an archive.
+func (v *Inventory) CheckChanges(ctx context.Context, files ...ChangeFile) error {
+	for _, f := range files {
+		if err := v.check(ctx, f.Object, f.KeyID); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// EachFile passes to visit exactly the files that a restore replays, in order. It checks that their indexes lead to the point. They
+// are not kept, because there may be millions, but the point's hash fixes all of them.
+func (s *PointSource) EachFile(ctx context.Context, storage Storage, visit func(ChangeFile) error) error {
+	chain := s.Chain()
+	err := chain.Follow(ctx, storage, s.Last.Number, func(r *Round) error {
+		files := r.Files()
+		if r.Number == s.Last.Number {
+			files = append(files, r.Overlay...)
+		}
+		for _, f := range files {
+			if err := visit(f); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	return cmp.Or(err, chain.EndsWith(s.Last))
+}
+
+// EndsWith fails unless the chain has reached exactly this round.
+func (c *Chain) EndsWith(r *Round) error {
+	if c.SHA256 != r.SHA256 {
+		return damaged(r.Timeline.roundName(r.Number), "the rounds before it do not lead to it")
+	}
+	return nil
+}

@@ -1,0 +1,128 @@
+package backups
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/longjob"
+)
+
+// The coordinator compares the catalog with the destination, beside the rounds (H12). If the newest restore point lacks a part,
+// the archive gives up its base, and the schedule takes another. The timeline goes on, so a standby that is past the hole does too.
+
+const (
+	auditInterval = 40 * time.Second
+	// auditTimeout keeps a slow destination from looking checked.
+	auditTimeout = time.Minute
+	// baseRetry is the least time between a backup that has failed and the next attempt at a base.
+	baseRetry = time.Minute
+)
+
+// runAudits works whenever this node leads the meta shard, until ctx ends.
+func (s *Service) runAudits(ctx context.Context) {
+	var auditor backup.Auditor
+	var due time.Duration
+	for ctxutil.Sleep(ctx, clock.UntilAligned(idlePoll)) {
+		s.recordEnd(ctx, s.shown())
+		a, now := s.shown().GetArchive(), s.cfg.Clock.Boot()
+		if a.GetStoredRound() == 0 || s.owned.Load() != a.Timeline || now < due && a.AuditError == "" {
+			continue
+		}
+		if auditor.Timeline != backup.Timeline(a.Timeline) {
+			auditor = backup.Auditor{Timeline: backup.Timeline(a.Timeline)}
+		}
+		due = now + auditInterval - idlePoll/2
+		s.audit(ctx, &auditor, a)
+	}
+}
+
+func (s *Service) audit(ctx context.Context, auditor *backup.Auditor, audited *pb.ArchiveState) {
+	var found backup.Findings
+	failure := s.withArchive(audited.Target.Url, func(st backup.Storage) error {
+		ctx, cancel := context.WithTimeout(ctx, auditTimeout)
+		defer cancel()
+		err := checkLocation(ctx, st, auditor.Timeline)
+		if err == nil {
+			found, err = auditor.Audit(ctx, st, audited.StoredRound, audited.Base)
+		}
+		return err
+	})
+	var isNews bool
+	err := s.update(ctx, func(c catalog) error {
+		isNews = false
+		a := c.Archive
+		deleting := slices.ContainsFunc(c.Jobs, func(j *pb.BackupJob) bool { return j.Deletes != "" && j.State == finishing })
+		if a.GetTimeline() != audited.Timeline || !s.cfg.Leads() || deleting {
+			return nil
+		}
+		a.AuditError = errorText(failure)
+		if failure != nil {
+			return nil
+		}
+		if a.Base != audited.Base { // the next audit judges the new base
+			found.Damage = nil
+		}
+		isNews = found.Loss != nil && a.Loss == "" || found.Damage != nil && a.Damage == ""
+		a.Loss, a.MinBaseStart = errorText(found.Loss), max(a.MinBaseStart, found.LastHole)
+		if a.NextBaseStart < a.MinBaseStart {
+			a.NextBase = ""
+		}
+		if found.Damage != nil {
+			a.Base, a.Damage = "", errorText(found.Damage)
+		}
+		return nil
+	})
+	if err == nil && isNews {
+		s.metrics.holes.Inc()
+		s.cfg.Logger.Error("the destination has lost a part of the archive", "url", audited.Target.Url, "err", found.Loss)
+		s.Wake()
+	}
+}
+
+// askForBase brings the next backup forward if the archive has no base. It respects an operator who has cancelled the last one.
+func (c catalog) askForBase(now time.Time) {
+	a, sc := c.Archive, c.continuous()
+	if a.GetStoredRound() == 0 || a.Base+a.NextBase != "" {
+		return
+	}
+	due := unixMS(now)
+	for _, j := range slices.Backward(c.Jobs) {
+		if j.Schedule != sc.Name {
+			continue
+		}
+		if !hasEnded(j) || j.State == cancelled && j.Timeline == a.Timeline && a.Damage == "" {
+			return
+		}
+		if j.State != done && !clock.IsFuture(timeOf(j.EndedMs), now) {
+			due = j.EndedMs + uint64(baseRetry.Milliseconds())
+		}
+		break
+	}
+	sc.NextMs = min(sc.NextMs, due)
+}
+
+// verifyTail finds an archive that ends earlier than the catalog says. The destination alone cannot show that.
+func (s *Service) verifyTail(ctx context.Context, url string, resp *pb.VerifyBackupResponse) error {
+	c, err := s.read(ctx)
+	if err != nil {
+		resp.Warning = cmp.Or(resp.Warning, "the end of the archive was not compared with the cluster: "+longjob.Text(err))
+	}
+	a := c.GetArchive()
+	if a == nil || a.Timeline != resp.Archive.Timeline || a.Target.Url != url {
+		return nil
+	}
+	return s.withStorage(url, func(st backup.Storage) error {
+		last, err := backup.CountRounds(ctx, st, backup.Timeline(a.Timeline))
+		if err == nil && last < a.StoredRound {
+			resp.Problems = []string{fmt.Sprintf("%s has lost the rounds %d to %d of timeline %s", st.URL(), last+1, a.StoredRound, backup.Timeline(a.Timeline))}
+		}
+		return err
+	})
+}

@@ -1,0 +1,280 @@
+package backups
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/longjob"
+)
+
+// Retention runs after each backup of a schedule, whether or not that has succeeded, after a change of its limits, and once an hour.
+// It only deletes, so it can free a full destination. It never runs beside another job.
+//
+//	Expire   each timeline keeps its own newest bases (H13); the manifests of the others are deleted
+//	Prune    each timeline loses the rounds before its oldest remaining base
+//	Collect  the files that no manifest names are deleted
+//
+// A crash leaves only files that the next run deletes.
+
+const (
+	retainInterval = time.Hour
+	// retainTimeout bounds a run without a job, for which jobs have to wait. The next run goes on where it has stopped.
+	retainTimeout = 5 * time.Minute
+)
+
+// retained is a schedule's last run of retention without a job.
+type retained struct {
+	keep   uint32
+	keepMS uint64
+	at     time.Duration
+}
+
+// retainIfDue is called while no job is queued. It reports whether it has done anything.
+func (s *Service) retainIfDue(ctx context.Context) (worked bool) {
+	c, before := s.shown(), s.retained
+	s.retained = make(map[string]retained)
+	for _, sc := range c.GetSchedules() {
+		now := retained{sc.Keep, sc.KeepMs, s.cfg.Clock.Boot()}
+		switch last, known := before[sc.Name]; {
+		case !known || len(c.Jobs) == 0:
+		case last.keep == now.keep && last.keepMS == now.keepMS && now.at-last.at < retainInterval, !hasEnded(c.Jobs[len(c.Jobs)-1]):
+			now = last
+		default:
+			worked = true
+			if err := s.retainAlone(ctx, sc, c.Jobs[len(c.Jobs)-1].Id); err != nil {
+				s.cfg.Logger.Warn("retention has failed; will retry", "schedule", sc.Name, "err", longjob.Text(err))
+			}
+		}
+		s.retained[sc.Name] = now
+	}
+	return worked
+}
+
+func (s *Service) retainAlone(ctx context.Context, sc *pb.BackupSchedule, lastJob string) error {
+	ctx, cancel := context.WithTimeout(ctx, retainTimeout)
+	defer cancel()
+	return s.withStorage(sc.Spec.Url, func(st backup.Storage) error {
+		p := &pruner{s: s, storage: st, log: s.cfg.Logger, fence: func(ctx context.Context) (catalog, error) {
+			c, err := s.read(ctx)
+			if slices.ContainsFunc(c.GetJobs(), func(j *pb.BackupJob) bool { return j.Id > lastJob && j.Runs > 0 || j.Id <= lastJob && !hasEnded(j) }) {
+				return c, errReplaced
+			}
+			return c, err
+		}}
+		return p.retain(ctx, &pb.BackupJob{Id: lastJob, Schedule: sc.Name, Spec: sc.Spec})
+	})
+}
+
+// pruner is one run of retention, or the end of a deletion.
+type pruner struct {
+	s       *Service
+	storage backup.Storage
+	log     *slog.Logger
+	// fence returns the catalog, and fails if another job may have changed the location since the run began (B3).
+	fence func(context.Context) (catalog, error)
+
+	// These are set by survey.
+	catalog   catalog
+	created   time.Time
+	histories []*backup.History
+	backups   []*pb.BackupInfo
+}
+
+// survey reads in the order in which a base becomes known, so that it misses none: the catalog has it until a round has named it.
+func (p *pruner) survey(ctx context.Context) (err error) {
+	if p.catalog, err = p.fence(ctx); err != nil {
+		return err
+	}
+	if p.created, err = p.s.clusterCreated(ctx); err != nil {
+		return err
+	}
+	if p.histories, err = backup.Histories(ctx, p.storage); err != nil {
+		return err
+	}
+	if p.backups, err = backup.ListManifests(ctx, p.storage); err != nil {
+		return err
+	}
+	_, err = p.fence(ctx)
+	return err
+}
+
+func (p *pruner) isCurrent(h *backup.History) bool {
+	return uint64(h.Timeline) == p.catalog.Archive.GetTimeline()
+}
+
+// isOwn reports whether a timeline comes from this cluster's init.
+func (p *pruner) isOwn(h *backup.History) bool {
+	if h.Newest == nil || h.Newest.Cluster != p.s.cfg.Cluster.String() {
+		return false
+	}
+	return p.isCurrent(h) || h.Init.Equal(p.created) || h.Init.IsZero() && !clock.IsFuture(p.created, h.Newest.Begun)
+}
+
+// isManaged reports whether retention applies to a timeline. One that has not ended may be written by the cluster's original or copy,
+// or have the only copy of lost writes.
+func (p *pruner) isManaged(h *backup.History) bool {
+	return p.isOwn(h) && (p.isCurrent(h) || h.Ended != "")
+}
+
+// retain applies the limits of a job's schedule to the backups up to that job.
+func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
+	if err := p.survey(ctx); err != nil {
+		return err
+	}
+	lastRestore, err := p.s.cfg.LastRestore(ctx, p.s.cfg.Meta)
+	if err != nil {
+		return err
+	}
+	switch sc := p.catalog.scheduleOf(j); {
+	case p.s.time.restoreHolds(lastRestore):
+		p.log.Info("no backups are deleted while a restore is unfinished")
+	case sc != nil:
+		if err := p.expire(ctx, sc); err != nil {
+			return err
+		}
+	}
+	return p.collect(ctx, p.s.cfg.Cluster.String(), "", j.Id)
+}
+
+// expire is the steps Expire and Prune.
+func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
+	if a := p.catalog.Archive; sc.Continuous && p.s.owned.Load() != a.GetTimeline() && a.GetError() == "" {
+		return nil // the cluster may soon turn out to be a copy; at a full destination it cannot find that out
+	}
+	if b := find(p.backups, func(b *pb.BackupInfo) bool { return b.Error != "" }); b != nil {
+		p.log.Warn("retention does not delete backups that it cannot read", "backup", b.Id, "err", b.Error)
+	}
+	// The backups that no other timeline has named count with the current one.
+	present := madeSince(slices.Clone(p.backups), p.created, p.s.time.read().Now)
+	var managed []*backup.History
+	var gone []*pb.BackupInfo
+	var current *backup.History
+	for _, h := range p.histories {
+		isManaged := p.isManaged(h) && h.Newest.Schedule == sc.Name && h.Newest.Equal(spanOf(sc.Spec))
+		if isManaged {
+			managed = append(managed, h)
+		}
+		if isManaged && p.isCurrent(h) {
+			current = h
+			continue
+		}
+		if isManaged {
+			gone = append(gone, p.expiredOf(h, sc, slices.DeleteFunc(slices.Clone(present), func(b *pb.BackupInfo) bool { return !h.HasBase(b.Id) }))...)
+		}
+		present = slices.DeleteFunc(present, func(b *pb.BackupInfo) bool { return h.HasBase(b.Id) })
+	}
+	gone = append(gone, p.expiredOf(current, sc, present)...)
+	for _, b := range gone {
+		if b.Error != "" {
+			continue
+		}
+		if err := backup.DeleteManifest(ctx, p.storage, b.Id); err != nil {
+			return err
+		}
+		p.log.Info("backup deleted because its retention period ended", "backup", b.Id, "schedule", sc.Name)
+	}
+	p.backups = slices.DeleteFunc(p.backups, func(b *pb.BackupInfo) bool { return slices.Contains(gone, b) })
+	return p.prune(ctx, managed)
+}
+
+// expiredOf returns those of a timeline's backups that it keeps no longer. h may be nil. A base that cannot be read counts for
+// nothing, but expires by its id, so that it does not hold the rounds after it for ever.
+func (p *pruner) expiredOf(h *backup.History, sc *pb.BackupSchedule, list []*pb.BackupInfo) []*pb.BackupInfo {
+	cluster, now := p.s.cfg.Cluster.String(), p.s.time.read()
+	var newestBase string // the only way to the newest points
+	if h != nil {
+		sc, newestBase = proto.CloneOf(sc), h.Newest.Base.ID
+		sc.Keep = max(sc.Keep, 2) // a standby may still need the rounds before the newest backup
+	}
+	assumed := slices.Clone(list)
+	for i, b := range list {
+		if asked, _ := backup.ParseID(b.Id); b.Error != "" && h != nil && h.HasBase(b.Id) {
+			assumed[i] = &pb.BackupInfo{
+				Id: b.Id, ClusterId: cluster, Schedule: sc.Name, StartKey: sc.Spec.StartKey, EndKey: sc.Spec.EndKey, MomentMs: unixMS(asked),
+			}
+		}
+	}
+	readable, all := expired(list, cluster, sc, now), expired(assumed, cluster, sc, now)
+	a := p.catalog.Archive
+	return slices.DeleteFunc(slices.Clone(list), func(b *pb.BackupInfo) bool {
+		isExpired := slices.Contains(readable, b.Id) || b.Error != "" && slices.Contains(all, b.Id)
+		return !isExpired || b.Id == newestBase || b.Id == a.GetBase() || b.Id == a.GetNextBase()
+	})
+}
+
+// afterDeletion removes what only a deleted backup has needed.
+func (p *pruner) afterDeletion(ctx context.Context, id string) error {
+	cluster, err := backup.Owner(ctx, p.storage, id)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil // an earlier run has removed it, as the last file
+	} else if err != nil {
+		return err
+	}
+	if err := p.survey(ctx); err != nil {
+		return err
+	}
+	affected := slices.DeleteFunc(p.histories, func(h *backup.History) bool { return !p.isManaged(h) && (!p.isOwn(h) || !h.HasBase(id)) })
+	if err := p.prune(ctx, affected); err != nil {
+		return err
+	}
+	return p.collect(ctx, cluster, "", id)
+}
+
+// prune is the step Prune.
+func (p *pruner) prune(ctx context.Context, histories []*backup.History) error {
+	exists := func(id string) bool {
+		return slices.ContainsFunc(p.backups, func(b *pb.BackupInfo) bool { return b.Id == id })
+	}
+	for _, h := range histories {
+		var keepAfter uint64
+		if p.isCurrent(h) {
+			keepAfter = p.catalog.nextBaseStart()
+		}
+		if err := h.Prune(ctx, p.storage, exists, keepAfter); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// nextBaseStart returns the lowest start round that a base of the archive may have which no round has named yet.
+func (c catalog) nextBaseStart() uint64 {
+	a := c.Archive
+	start := cmp.Or(a.StoredRound, a.Round, 1)
+	if a.NextBase != "" {
+		start = min(start, a.NextBaseStart)
+	}
+	for _, j := range c.Jobs {
+		if j.Timeline == a.Timeline && !hasEnded(j) {
+			start = min(start, j.StartRound)
+		}
+	}
+	return start
+}
+
+// collect is the step Collect, for the folders of a cluster's backups from first to last.
+func (p *pruner) collect(ctx context.Context, cluster, first, last string) error {
+	garbage, err := backup.Garbage(ctx, p.storage, cluster, first, last)
+	if err != nil {
+		return err
+	}
+	if _, err := p.fence(ctx); err != nil { // from here on, garbage stays garbage
+		return err
+	}
+	for _, name := range garbage {
+		if err := p.storage.Delete(ctx, name); err != nil {
+			return err
+		}
+	}
+	return nil
+}

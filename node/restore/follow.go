@@ -1,0 +1,396 @@
+package restore
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
+	"github.com/shardd/shardd/placement"
+)
+
+// The meta shard's leader brings a standby from one restore point to the next.
+//
+//	Look    it reads the next index by its name, which needs no listing
+//	Review  it lists the archive, to find a lost round, an end or a successor: at first, after a query, if no round comes, and to promote
+//	Verify  it reads all files up to a later point, and keeps up to twice stepBytes in memory (H14)
+//	Replay  replay.go
+//
+// After a crash in Replay, the next leader first finishes that step.
+
+const (
+	// followTimeout is how long the storage may be silent before the standby reports that.
+	followTimeout = 10 * time.Second
+	// failurePause is the time between two attempts to read what could not be read.
+	failurePause  = 5 * time.Second
+	queryInterval = 10 * time.Second
+	// A standby reviews its archive after firstReview without a round, and then ever less often. An idle source makes one each minute.
+	firstReview, lastReview = 75 * time.Second, 20 * time.Minute
+	// A step ends at the first restore point after stepBytes of files, or after stepRounds.
+	stepBytes  = 16 << 20
+	stepRounds = 256
+	// maxLooks is how many indexes are read one by one, before a listing is the quicker way to the newest.
+	maxLooks = 8
+)
+
+// Follow runs the cluster's standby whenever this node leads the meta shard, until ctx ends.
+func (s *Service) Follow(ctx context.Context, leads func() bool) {
+	var heartbeat uint64
+	var heardAt time.Duration
+	for ctxutil.Sleep(ctx, clock.UntilAligned(followInterval)) {
+		state := s.localStandby(leads)
+		s.show(state)
+		if state.GetHeartbeat() != heartbeat || state.GetPhase() != seeding {
+			heartbeat, heardAt = state.GetHeartbeat(), s.cfg.Clock.Boot()
+		}
+		switch {
+		case !isStandby(state):
+		case state.Phase != seeding || state.Promote:
+			s.runTerm(ctx, state.Force, leads)
+		case s.cfg.Clock.Boot()-heardAt > seedSilence:
+			s.reportSilentSeed(ctx, heartbeat)
+			heardAt = s.cfg.Clock.Boot()
+		}
+	}
+}
+
+func (s *Service) reportSilentSeed(ctx context.Context, heartbeat uint64) {
+	_, _ = s.changeState(ctx, placement.StandbyKey(), func(state *pb.ReplayState, _ uint64) (*pb.ReplayState, error) { // Follow tries again
+		if state.GetPhase() == seeding && state.Heartbeat == heartbeat {
+			state.Error = "the restore of the backup shows no sign of life: repeat `shardctl backup restore --follow` if it has ended, " +
+				"or give the standby up with `shardctl backup promote --force`"
+		}
+		return state, nil
+	})
+}
+
+// runTerm owns the standby until it is promoted, a write fails, the node no longer leads, or a forced promotion interrupts it.
+func (s *Service) runTerm(ctx context.Context, forced bool, leads func() bool) {
+	const tick = followInterval / 4
+	term, end := context.WithCancel(ctx)
+	defer end()
+	var waited time.Duration
+	defer longjob.Every(term, tick, func(context.Context) {
+		now := s.localStandby(leads)
+		s.show(now)
+		if now.GetForce() != forced {
+			waited += tick
+		}
+		if now == nil || waited > forceWait || waited > 0 && (now.Cut == 0 || isConsistent(now)) {
+			end()
+		}
+	})()
+	f := &follower{replayer: replayer{Service: s, key: placement.StandbyKey(), retry: retryBriefly, report: func(_, _ uint64) {}}}
+	if err := f.run(term); err != nil && term.Err() == nil {
+		s.cfg.Logger.Info("the standby is interrupted; will retry", "reason", longjob.Text(err))
+	}
+	f.close()
+}
+
+// localStandby reads the record from this node's replica if that leads, which wakes no shard.
+func (s *Service) localStandby(leads func() bool) *pb.ReplayState {
+	if !leads() {
+		return nil
+	}
+	state := &pb.ReplayState{}
+	if _, value, ok, err := s.cfg.Engine.Get(placement.StandbyKey(), nil); err != nil || !ok || proto.Unmarshal(value, state) != nil {
+		return nil
+	}
+	return state
+}
+
+// retryBriefly is the retry of a standby, which reports a failure soon and then begins again.
+func retryBriefly(ctx context.Context, step func() error) error {
+	return longjob.Retry{First: 100 * time.Millisecond, Last: time.Second, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
+		return f.Count == standbyTries || status.Code(f.Err) == codes.DeadlineExceeded
+	}}.Do(ctx, step)
+}
+
+// checkRecovery fails if the standby has had a recovery of lost quorums, which may have taken some of the replayed changes.
+func (r *replayer) checkRecovery(ctx context.Context) error {
+	var id []byte
+	if err := r.retry(ctx, func() (err error) {
+		id, _, err = r.cfg.Meta.Get(ctx, placement.RecoveryKey())
+		return err
+	}); err != nil || bytes.Equal(id, r.state.Recovery) {
+		return err
+	}
+	if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Cut = 0 }); err != nil {
+		return err
+	}
+	return errors.New("this cluster was recovered from lost quorums, so it may lack changes: build a new standby")
+}
+
+// follower is one term as the owner of the standby. Its times are on the boot clock.
+type follower struct {
+	replayer
+	storage backup.Storage // nil until it is opened
+	unsure  bool           // writes have failed and may still arrive, so the next term has to keep them out with a new epoch
+
+	seen, point uint64   // the last round and the last restore point that the archive is known to have
+	stopped     string   // why no round follows, according to the last review
+	rivals      []string // notes about newer timelines of other clusters
+
+	pointAt, queryAt, reviewAt time.Duration
+	reviewPause                time.Duration
+	queried                    uint64 // the last round for which a query was found
+}
+
+func (f *follower) run(ctx context.Context) error {
+	if err := f.claim(ctx, func(old *pb.ReplayState) (*pb.ReplayState, error) {
+		if !isStandby(old) || old.Phase == seeding && !old.Promote {
+			return nil, errNotOwner
+		}
+		f.dropStaleRequest(old)
+		return old, nil
+	}); err != nil {
+		return err
+	}
+	f.seen, f.pointAt, f.reviewPause = f.state.Round, f.cfg.Clock.Boot(), firstReview
+	for f.state.Phase != promoting && !f.state.Force {
+		asked := f.state.Promote
+		failure := f.catchUp(ctx, asked)
+		if errors.Is(failure, errNotOwner) {
+			return failure
+		}
+		if err := f.record(ctx, asked, failure); err != nil || f.unsure {
+			return errors.Join(failure, err)
+		}
+		pause := followInterval
+		if failure != nil {
+			pause = failurePause
+			f.close() // the cause may be a connection, or a directory that is being mounted again
+		} else if asked {
+			break
+		}
+		for ; pause > 0 && !f.state.Promote; pause -= followInterval {
+			if !ctxutil.Sleep(ctx, followInterval) {
+				return ctx.Err()
+			}
+			if err := f.save(ctx, func(*pb.ReplayState, uint64) {}); err != nil { // it reads a request to promote
+				return err
+			}
+		}
+	}
+	err := f.promote(ctx)
+	if err != nil {
+		err = errors.Join(err, f.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Error = longjob.Text(err) }))
+	}
+	return err
+}
+
+// record stores the outcome of catchUp. A failure calls off the promotion that was asked for.
+func (f *follower) record(ctx context.Context, asked bool, failure error) error {
+	problem := cmp.Or(longjob.Text(failure), f.stopped)
+	if problem == "" && f.cfg.Clock.Boot()-f.pointAt > maxLag {
+		problem = fmt.Sprintf("the source has made no restore point for more than %s: see `shardctl backup status` there", maxLag)
+	}
+	if !asked && problem == f.state.Error {
+		return nil
+	}
+	return f.save(ctx, func(state *pb.ReplayState, _ uint64) {
+		state.Error = problem
+		if asked && failure == nil {
+			state.Notes = f.rivals
+		} else if asked && !state.Force {
+			state.Promote = false
+			f.noteProgress(state, "called off the promotion")
+		}
+	})
+}
+
+func (f *follower) close() {
+	if f.storage != nil {
+		_ = f.storage.Close() // it was only read
+		f.storage = nil
+	}
+}
+
+// open keeps the connections of the last call, but reads the key file again.
+func (f *follower) open() (_ backup.Storage, err error) {
+	if f.storage != nil {
+		return backup.ReloadKeys(f.storage, f.cfg.Storage)
+	}
+	f.storage, err = backup.Open(f.state.Url, backup.WithTimeout(f.cfg.Storage, followTimeout))
+	return f.storage, err
+}
+
+// catchUp goes as far as it can towards the newest restore point.
+func (f *follower) catchUp(ctx context.Context, asked bool) error {
+	if err := f.checkRecovery(ctx); err != nil {
+		return err
+	}
+	storage, err := f.open()
+	if err != nil {
+		return f.storageError(err)
+	}
+	unseen := f.retry(ctx, func() error { return f.storageError(f.look(ctx, storage, asked)) })
+	if unseen != nil && (f.state.Goal == 0 || !isFinal(unseen)) {
+		return unseen
+	}
+	for !isConsistent(f.state) || f.state.Cut < f.point {
+		var goal *backup.Round
+		var verified backup.Storage
+		if err := f.retry(ctx, func() (err error) {
+			verified = backup.Cached(storage, 2*stepBytes)
+			goal, err = f.nextGoal(ctx, verified)
+			return f.storageError(err)
+		}); err != nil {
+			return err
+		}
+		if err := f.replayTo(ctx, verified, goal); err != nil {
+			f.unsure = true
+			return err
+		}
+		f.pointAt = f.cfg.Clock.Boot()
+	}
+	return unseen
+}
+
+// see takes a round that the archive has.
+func (f *follower) see(r *backup.Round) {
+	f.point = max(f.point, r.Point().Round)
+	if r.Number > f.seen {
+		f.seen, f.stopped = r.Number, ""
+		if f.reviewAt != 0 { // the first review of a term is never put off
+			f.reviewAt, f.reviewPause = f.cfg.Clock.Boot()+firstReview, firstReview
+		}
+	}
+}
+
+// look is the steps Look and Review.
+func (f *follower) look(ctx context.Context, storage backup.Storage, asked bool) error {
+	timeline, looks := backup.Timeline(f.state.Timeline), 0
+	for ; looks < maxLooks; looks++ {
+		r, err := backup.PeekRound(ctx, storage, timeline, f.seen+1)
+		if err != nil {
+			return err
+		} else if r == nil {
+			break
+		}
+		f.see(r)
+	}
+	now := f.cfg.Clock.Boot()
+	if now >= f.queryAt && f.queried != f.seen {
+		queried, err := backup.IsQueried(ctx, storage, timeline, f.seen)
+		if err != nil {
+			return err
+		}
+		f.queryAt = now + queryInterval
+		if queried {
+			f.queried, f.reviewAt, f.reviewPause = f.seen, now, queryInterval
+		}
+	}
+	if now < f.reviewAt && !asked && looks < maxLooks && f.state.Goal != 0 {
+		return nil
+	}
+	histories, err := backup.Histories(ctx, storage)
+	if err != nil {
+		return err
+	}
+	f.reviewAt, f.reviewPause = now+f.reviewPause, min(2*f.reviewPause, lastReview)
+	if lost := f.review(histories); lost != nil {
+		f.stopped = lost.Error()
+		if asked || f.state.Goal == 0 {
+			return lost
+		}
+	}
+	return nil
+}
+
+// review finds out whether the timeline goes on. It fails if the newest rounds cannot be read.
+func (f *follower) review(histories []*backup.History) error {
+	timeline := backup.Timeline(f.state.Timeline)
+	i := slices.IndexFunc(histories, func(h *backup.History) bool { return h.Timeline == timeline })
+	if i < 0 || histories[i].Last < f.state.Goal {
+		return fmt.Errorf("%s lacks round %d of timeline %s, which it has had before", f.state.Url, f.state.Goal, timeline)
+	}
+	own := histories[i]
+	if own.Newest != nil {
+		f.see(own.Newest)
+	}
+	if own.Err != nil {
+		return own.Err
+	}
+	f.stopped, f.rivals = "", nil
+	if own.Ended != "" {
+		f.stopped = fmt.Sprintf("timeline %s has ended (%s), so this standby gets no more changes: build a new standby", timeline, own.Ended)
+	}
+	for _, h := range histories {
+		if p, follows := h.Follows(own); follows {
+			f.stopped = fmt.Sprintf("the source has begun the new timeline %s (%s), and this standby stays at the end of the old one: "+
+				"build a new standby", h.Timeline, p.Reason)
+			if p.Forked { // H6
+				f.stopped += ". This one may have writes that the source has lost"
+			}
+		} else if h.Newest != nil && h.Newest.Point().Time.After(own.Newest.Point().Time) {
+			f.rivals = append(f.rivals, fmt.Sprintf("timeline %s at the same URL is newer than the one that the standby has followed", h))
+		}
+	}
+	if f.stopped == "" && len(f.rivals) > 0 && f.cfg.Clock.Boot()-f.pointAt >= firstReview-followTimeout {
+		f.stopped = f.rivals[0] + ": if the source was built again, build a new standby"
+	}
+	return nil
+}
+
+var errStepIsFull = errors.New("the step is long enough")
+
+// nextGoal is the step Verify. It fails only if no later restore point can be reached.
+func (f *follower) nextGoal(ctx context.Context, storage backup.Storage) (goal *backup.Round, _ error) {
+	chain := f.chain()
+	if !isConsistent(f.state) { // there is no whole point to keep
+		number := f.state.Goal
+		if number < chain.Round { // an older release has stored no goal yet
+			number = f.point
+		}
+		return backup.ReadRound(ctx, storage, chain.Timeline, number)
+	}
+	if chain.Round == f.point { // an older release has stopped before the overlay
+		return backup.ReadRound(ctx, storage, chain.Timeline, f.point)
+	}
+	var size int64
+	verify := func(files backup.Stream) error {
+		reads, ctx := errgroup.WithContext(ctx)
+		reads.SetLimit(filesAtOnce)
+		for _, file := range f.wanted(files) {
+			size += file.Size
+			reads.Go(func() error { return backup.ReadChanges(ctx, storage, file, func(*feed.Event) error { return nil }) })
+		}
+		return reads.Wait()
+	}
+	var skipped error
+	err := chain.Follow(ctx, storage, f.point, func(r *backup.Round) error {
+		if err := verify(r.Files()); err != nil {
+			return err
+		}
+		if r.Point().Round != r.Number {
+			return f.save(ctx, func(state *pb.ReplayState, _ uint64) { f.noteProgress(state, "verified round %d", r.Number) })
+		}
+		skipped = verify(r.Overlay) // later points do not need it
+		if skipped == nil {
+			goal = r
+		}
+		if goal != nil && (size >= stepBytes || r.Number-f.state.Round >= stepRounds) {
+			return errStepIsFull
+		}
+		return nil
+	})
+	if goal != nil {
+		return goal, nil
+	}
+	return nil, cmp.Or(err, skipped, fmt.Errorf("round %d is no longer a restore point", f.point))
+}
