@@ -28,6 +28,8 @@ const backupWithin = 10 * time.Minute
 type backupStorage struct {
 	s3     *s3test.Server
 	access backup.Access
+	// route, if it is set, returns the way of one node to S3.
+	route func(*member) http.RoundTripper
 }
 
 // newBackupStorage encrypts in every second seed.
@@ -38,7 +40,7 @@ func newBackupStorage(t *testing.T, seed int64) backupStorage {
 	if seed%2 == 0 {
 		access.KeyFile = testutil.WriteFile(t, filepath.Join(t.TempDir(), "backup.keys"), fmt.Sprintf("%064x\n", uint64(seed)))
 	}
-	return backupStorage{s3, backup.WithS3Transport(access, s3)}
+	return backupStorage{s3: s3, access: backup.WithS3Transport(access, s3)}
 }
 
 // transfersTo returns a small backup to a URL that belongs to one fault of one storm.

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
@@ -77,13 +78,18 @@ func (m *member) String() string {
 	return fmt.Sprint("n", m.id.Load())
 }
 
-func startCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *slog.Logger, backups backupStorage) *cluster {
+func newCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *slog.Logger, backups backupStorage) *cluster {
 	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed), backups: backups}
 	c.network = newNetwork(c.machines.Net, s.latency)
 	t.Cleanup(func() {
 		c.machines.Net.Heal()
 		_ = c.machines.Close() // nodes are left only after a failure, which has been reported
 	})
+	return c
+}
+
+func startCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *slog.Logger, backups backupStorage) *cluster {
+	c := newCluster(t, seed, s, tl, nodeLog, backups)
 	for range s.nodes {
 		c.must("start", c.start(c.addMember()))
 	}
@@ -93,10 +99,14 @@ func startCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *
 		_, err := c.admin.Init(ctx, c.addrs(), s.splits)
 		return err
 	})
+	c.awaitMembers()
+	return c
+}
+
+func (c *cluster) awaitMembers() {
 	for _, m := range c.all() {
 		c.await(m.String()+" serves", time.Minute, func(ctx context.Context) error { return c.learnID(ctx, m) })
 	}
-	return c
 }
 
 // openAdmin replaces the admin client by one that knows the present addresses.
@@ -227,6 +237,9 @@ func (c *cluster) launch(m *member) error {
 	}
 	fatal, settings := make(chan error, 1), c.scenario.settings
 	settings.Backup = c.backups.access
+	if route := c.backups.route; route != nil {
+		settings.Backup = backup.WithS3Transport(settings.Backup, route(m))
+	}
 	return m.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
 		var etcd node.Etcd
 		if m.etcdAddr != "" {

@@ -83,7 +83,11 @@ func TestARemovedRuleIsFound(t *testing.T) {
 		t.Run(r.code, func(t *testing.T) {
 			binary := r.build(t)
 			t.Setenv("TMPDIR", t.TempDir()) // for the logs of the failed simulations
-			sum, failures := search(t.Context(), binary, randomSeed(), time.Now().Add(removalLimit))
+			first := randomSeed()
+			if r.byMishap {
+				first = -first
+			}
+			sum, failures := search(t.Context(), binary, first, time.Now().Add(removalLimit))
 			if len(failures) == 0 {
 				t.Fatalf("%s This is not found in %s of cluster time.", r.what, sum.ClusterTime.Round(time.Minute))
 			}

@@ -8,6 +8,8 @@ type removedRule struct {
 	code  string // of docs/design/rules.md, such as "R1", or a name without spaces
 	what  string // one sentence: what the product does without the rule
 	edits []edit
+	// byMishap says that the negative seeds find it (drill_test.go).
+	byMishap bool
 }
 
 // removedRules returns the safety rules whose removal the simulator has to find, one at a time.
@@ -195,6 +197,55 @@ func removedRules() []removedRule {
 			what: "A shard applies a write of a replay although it has seen a higher epoch.",
 			edits: []edit{
 				{"shard/apply/replay.go", "if op.Arg < st.Atomic.ReplayEpoch {", "if false {"},
+			},
+		},
+		{
+			code: "H10", byMishap: true,
+			what: "A cluster that has just started writes its timeline without asking whether its original still does.",
+			edits: []edit{
+				{"node/backups/timeline.go", "case !confirmed && !queried &&", "case false && !queried &&"},
+			},
+		},
+		{
+			code: "H11", byMishap: true,
+			what: "The timeline that began last counts as the successor of all others.",
+			edits: []edit{
+				{"internal/backup/lineage.go", "return p, old.Last <= p.Round", "return p, true"},
+			},
+		},
+		{
+			code: "H12", byMishap: true,
+			what: "The coordinator never compares the catalog with the destination.",
+			edits: []edit{
+				{"node/backups/audit.go", "s.audit(ctx, &auditor, a)", ""},
+			},
+		},
+		{
+			code: "H13", byMishap: true,
+			what: "The backups of all timelines count against one limit.",
+			edits: []edit{
+				{"node/backups/prune.go", "present = slices.DeleteFunc(present, func(b *pb.BackupInfo) bool { return h.HasBase(b.Id) })", ""},
+			},
+		},
+		{
+			code: "H14", byMishap: true,
+			what: "A standby leaves a restore point before it has read the files of the next.",
+			edits: []edit{
+				{"node/restore/follow.go", "range f.wanted(files) {", "range files[:0] {"},
+			},
+		},
+		{
+			code: "avoided", byMishap: true,
+			what: "Each round waits again for a node that has failed at the destination.",
+			edits: []edit{
+				{"node/backups/round.go", "r.avoided = r.s.shippers.avoided()", ""},
+			},
+		},
+		{
+			code: "seeding", byMishap: true,
+			what: "A standby whose command was interrupted looks healthy.",
+			edits: []edit{
+				{"node/restore/follow.go", "s.reportSilentSeed(ctx, heartbeat)", ""},
 			},
 		},
 		{

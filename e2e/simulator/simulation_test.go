@@ -51,6 +51,9 @@ type simulation struct {
 
 // simulate runs a seed. It must be called in virtual time.
 func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
+	if seed < 0 {
+		return simulateMishaps(t, seed, nodeLog)
+	}
 	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{T: t}
 	scenario := newScenario(d)
 	if isLarge(seed) {

@@ -35,7 +35,7 @@ func (s *simulation) startCopy(name string, nodes int, s3 http.RoundTripper) cop
 			"clock jump", "low disk space", "split", "merge", "leader transfer",
 		}, f.name)
 	})
-	storage := backupStorage{s.backups.s3, backup.WithS3Transport(s.backups.access, s3)}
+	storage := backupStorage{s3: s.backups.s3, access: backup.WithS3Transport(s.backups.access, s3)}
 	c := startCluster(s.t, d.Int64(), &sc, &timeline{T: s.t, prefix: name + ": "}, s.nodeLog.With("copy", name), storage)
 	return copyCluster{c, c.openClient("client")}
 }
@@ -207,14 +207,14 @@ func (b *standby) promoteBesideLateWrite() {
 }
 
 // placeLeaders has one node lead the meta shard, and another one all other shards.
-func (b *standby) placeLeaders(ctx context.Context, ofMeta, ofOthers *member) error {
-	shards, err := b.shards(ctx)
+func (c copyCluster) placeLeaders(ctx context.Context, ofMeta, ofOthers *member) error {
+	shards, err := c.shards(ctx)
 	for i, shard := range shards {
 		to := ofOthers
 		if i == 0 {
 			to = ofMeta
 		}
-		_, failure := b.admin.At(to.Addr()).TransferLeader(ctx, shard.GetShardId(), to.id.Load())
+		_, failure := c.admin.At(to.Addr()).TransferLeader(ctx, shard.GetShardId(), to.id.Load())
 		err = errors.Join(err, failure)
 	}
 	return err
