@@ -43,6 +43,7 @@ func allMishaps() []mishap {
 		{"interrupted restore", (*drill).interruptRestore},
 		{"interrupted standby", (*drill).interruptSeeding},
 		{"interrupted promotion", (*drill).interruptPromotion},
+		{"follower hangs", func(d *drill) { d.failOneNode(2, bucketFault{hangs: true}) }},
 	}
 }
 
@@ -212,6 +213,7 @@ func (d *drill) withFrequentBackups(f func()) {
 func (d *drill) failOneNode(which int, f bucketFault) {
 	d.withFrequentBackups(func() {
 		f.node = d.placeLeaders()[which]
+		d.pass(pick(d.dice, 0, 15*time.Second)) // the coordinator may or may not have settled in
 		d.bucket.set(f)
 		d.checkFreshPoints()
 		if a := d.archive(); !strings.Contains(fmt.Sprint(a.Warnings), f.node.String()+" cannot write") || !d.fails(d.source, "backups") {

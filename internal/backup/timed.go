@@ -4,14 +4,15 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 )
 
 const (
 	// slowUpload, in bytes a second, is the rate for which an upload gets extra time.
 	slowUpload = 64 << 10
-	// listTimeouts is how many timeouts a listing gets, because it may have many pages.
-	listTimeouts = 6
+	// A listing gets several timeouts, because it may have many pages. Those of an archive have few.
+	listTimeouts, archiveListTimeouts = 6, 2
 )
 
 // WithTimeout returns an Access whose requests fail with context.DeadlineExceeded if the storage is silent for about d.
@@ -51,7 +52,11 @@ func (t timed) Delete(ctx context.Context, name string) error {
 func (t timed) List(ctx context.Context, dir string) (entries []Entry, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	err = t.watch(listTimeouts*t.limit, cancel, func() error {
+	limit := listTimeouts * t.limit
+	if strings.HasPrefix(dir, archiveDir) {
+		limit = archiveListTimeouts * t.limit
+	}
+	err = t.watch(limit, cancel, func() error {
 		entries, err = t.Storage.List(ctx, dir)
 		return err
 	})

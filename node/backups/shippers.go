@@ -27,6 +27,8 @@ const (
 	// A node is probed after probeInterval. That time doubles up to maxProbePause if it passes probes, but then fails in rounds.
 	probeInterval = 2 * time.Second
 	maxProbePause = 5 * time.Minute
+	// surveyInterval is how often the other nodes are probed, because one that leads no shard fails in no round.
+	surveyInterval = time.Minute
 	// maxNodeErrors bounds the size of the catalog.
 	maxNodeErrors = 8
 )
@@ -155,16 +157,17 @@ func (s *shippers) describe() (lines []string) {
 
 // runProbes works whenever this node coordinates an archive, until ctx ends.
 func (s *Service) runProbes(ctx context.Context) {
-	var surveyed uint64 // the timeline for which all nodes were probed
+	var surveyAt time.Duration
 	for pause := idlePoll; ctxutil.Sleep(ctx, clock.UntilAligned(pause)); {
 		a := s.shown().GetArchive()
 		if a == nil {
-			pause, surveyed = idlePoll, 0
+			pause, surveyAt = idlePoll, 0
 			continue
 		}
-		if surveyed != a.Timeline && s.owned.Load() == a.Timeline { // a node that leads no shard fails in no round
-			surveyed = a.Timeline
-			s.probe(ctx, a, s.nodes())
+		if now := s.cfg.Clock.Boot(); now >= surveyAt && s.owned.Load() == a.Timeline {
+			avoided := s.shippers.avoided()
+			surveyAt = now + surveyInterval
+			s.probe(ctx, a, slices.DeleteFunc(s.nodes(), func(node base.StoreID) bool { return avoided[node] }))
 		}
 		pause = probeInterval
 		s.probeAvoided(ctx, a)
