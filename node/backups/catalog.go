@@ -15,6 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 )
@@ -48,7 +49,7 @@ func stateName(s pb.BackupState) string {
 
 // errorText returns an error as the catalog keeps it.
 func errorText(err error) string {
-	text := textOf(err)
+	text := longjob.Text(err)
 	return strings.ToValidUTF8(text[:min(len(text), maxErrorText)], "?")
 }
 
@@ -58,6 +59,14 @@ type catalog struct{ *pb.BackupCatalog }
 // update reads the catalog, and writes it if change has altered it. change runs again if another one was quicker.
 func (s *Service) update(ctx context.Context, change func(catalog) error) error {
 	return s.updateIn(ctx, s.cfg.Meta, change)
+}
+
+func (s *Service) read(ctx context.Context) (now catalog, err error) {
+	err = s.update(ctx, func(c catalog) error {
+		now = c
+		return nil
+	})
+	return now, err
 }
 
 func (s *Service) updateIn(ctx context.Context, meta placement.KV, change func(catalog) error) error {

@@ -10,13 +10,13 @@ import (
 	"sort"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/longjob"
 )
 
 const (
@@ -29,7 +29,7 @@ const (
 	silenceLimit = 15 * time.Second
 	// storageTries is how often in a row a node may fail to write before the others take over its shards.
 	storageTries = 3
-	// checkpointEvery is the least time between two writes of progress.json.
+	// checkpointEvery is the least time between two checkpoints.
 	checkpointEvery = 2 * time.Second
 )
 
@@ -41,6 +41,7 @@ type copier struct {
 	// one. Only shards of the present view are done (B1). The others spare work, as in any incremental backup.
 	known          []backup.Shard
 	nextCheckpoint time.Duration
+	checkpoints    uint32
 }
 
 // copy is one try. When it returns nil, progress.json is the whole manifest.
@@ -51,12 +52,18 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 		}
 		c.loaded = true
 	}
-	st := backup.WithKey(location, c.progress().KeyId)
+	st := backup.WithKey(location, c.Snapshot().KeyId)
+	if c.Snapshot().ViewId != "" { // an earlier attempt may have come to its end, and no object is written twice
+		if m, err := backup.ReadProgress(ctx, st, c.claimed.Id); err == nil && c.isOwn(m) {
+			c.Update(func(p *pb.BackupProgress) { p.ShardsDone, p.Rows, p.Bytes = p.Shards, uint64(m.Rows), uint64(m.Bytes) })
+			return nil
+		}
+	}
 	plan, err := c.view(ctx)
 	if err != nil {
 		return err
 	}
-	defer every(ctx, renewEvery, func(ctx context.Context) {
+	defer longjob.Every(ctx, renewEvery, func(ctx context.Context) {
 		_, _ = c.s.cfg.Views.RenewView(ctx, &pb.RenewViewRequest{ViewId: plan.ViewId}) // who needs a lost copy will say so
 	})()
 	if err := c.dispatch(ctx, st, c.tasks(ctx, plan)); err != nil {
@@ -76,6 +83,10 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	return backup.WriteProgress(ctx, st, m)
 }
 
+// isBase reports whether an archive needs the backup. It then does without a node that is set up wrongly, as the rounds do, and the
+// archive's status names that node.
+func (c *copier) isBase() bool { return c.claimed.Timeline != 0 }
+
 // load prepares the location, and finds what there is to build on.
 func (c *copier) load(ctx context.Context, location backup.Storage) error {
 	id, spec, cluster := c.claimed.Id, c.claimed.Spec, c.s.cfg.Cluster.String()
@@ -87,7 +98,7 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 	if err := backup.Begin(ctx, st, id, cluster); err != nil {
 		return err
 	}
-	if keys, err := c.s.askNodes(ctx, spec.Url, id); err != nil {
+	if keys, err := c.s.askNodes(ctx, spec.Url, id); err != nil && (keys == nil || !c.isBase()) {
 		return err
 	} else if keyID == "" && keys.holder() != 0 {
 		return cmp.Or(keys.check(), invalid("the nodes have got backup-key-file since the backup began: run the backup again"))
@@ -100,7 +111,7 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 			return nil
 		}
 		if err == nil {
-			c.note(func(p *pb.BackupProgress) { p.Base = m.ID })
+			c.Update(func(p *pb.BackupProgress) { p.Base = m.ID })
 		}
 	}
 	switch {
@@ -117,7 +128,7 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 
 // view returns the job's view if each shard still has a copy, and otherwise takes a new one.
 func (c *copier) view(ctx context.Context) (*pb.ViewPlan, error) {
-	views, p := c.s.cfg.Views, c.progress()
+	views, p := c.s.cfg.Views, c.Snapshot()
 	if p.ViewId != "" {
 		_, err := views.RenewView(ctx, &pb.RenewViewRequest{ViewId: p.ViewId})
 		if err == nil {
@@ -125,13 +136,13 @@ func (c *copier) view(ctx context.Context) (*pb.ViewPlan, error) {
 		}
 		if p.Views >= maxViews {
 			return nil, invalid("the backup lost its view %d times; raise the rate or view-disk-limit. Last cause: %s",
-				p.Views, textOf(err))
+				p.Views, longjob.Text(err))
 		}
 		// A coordinator that is cut off or replaced must not close what its successor reads.
 		if _, err := c.report(ctx); err != nil {
 			return nil, err
 		}
-		c.log.Warn("backup lost its view and continues with a newer one", "err", textOf(err))
+		c.log.Warn("backup lost its view and continues with a newer one", "err", longjob.Text(err))
 		c.closeView(ctx)
 	}
 	opened, err := c.openTracked(ctx, &pb.OpenViewRequest{
@@ -140,7 +151,7 @@ func (c *copier) view(ctx context.Context) (*pb.ViewPlan, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.note(func(p *pb.BackupProgress) {
+	c.Update(func(p *pb.BackupProgress) {
 		p.ViewId, p.Views, p.MomentMs, p.Shards, p.ShardsDone = opened.ViewId, p.Views+1, c.s.nowMS(), opened.Shards, 0
 	})
 	if _, err := c.report(ctx); err != nil {
@@ -170,6 +181,14 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 	}
 	results := make(chan result)
 	busy, failures := make(map[uint64]bool), make(map[uint64]int)
+	if c.isBase() {
+		avoided := c.s.shippers.avoided()
+		for _, t := range todo {
+			if others := slices.DeleteFunc(slices.Clone(t.nodes), func(n uint64) bool { return avoided[base.StoreID(n)] }); len(others) > 0 {
+				t.nodes = others
+			}
+		}
+	}
 	start := func(t *task) bool {
 		i := slices.IndexFunc(t.nodes, func(n uint64) bool { return !busy[n] && failures[n] < storageTries })
 		if i < 0 || ctx.Err() != nil {
@@ -189,14 +208,14 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 			c.accept(ctx, st, r.task, r.written)
 			continue
 		}
-		todo, failure = append(todo, r.task), atNode(base.StoreID(r.node), r.err)
+		todo, failure = append(todo, r.task), longjob.AtNode(base.StoreID(r.node), r.err)
 		if failures[r.node]++; status.Code(failure) != codes.Unknown { // the node or its copy is gone
 			failures[r.node] = storageTries
 		}
-		if isFinal(failure) {
+		if isFinal(failure) && !c.isBase() {
 			cancel(failure)
 		} else if ctx.Err() == nil && failures[r.node] == storageTries {
-			c.log.Warn("a node could not back up a shard", "shard", base.ShardID(r.shard.ID).String(), "err", textOf(failure))
+			c.log.Warn("a node could not back up a shard", "shard", base.ShardID(r.shard.ID).String(), "err", longjob.Text(failure))
 		}
 	}
 	if len(todo) == 0 {
@@ -210,17 +229,18 @@ func (c *copier) accept(ctx context.Context, st backup.Storage, t *task, sh back
 	from, to := c.overlapping(sh.Span)
 	c.known = slices.Replace(c.known, from, to, sh)
 	if began := c.s.cfg.Clock.Boot(); began >= c.nextCheckpoint && !sh.Unchanged {
-		if err := backup.WriteProgress(ctx, st, c.manifest()); err != nil && ctx.Err() == nil {
+		c.checkpoints++
+		if err := backup.WriteCheckpoint(ctx, st, c.manifest(), c.claimed.Runs, c.checkpoints); err != nil && ctx.Err() == nil {
 			c.log.Warn("cannot save the progress of a backup", "err", err)
 		}
 		c.nextCheckpoint = began + max(checkpointEvery, 20*(c.s.cfg.Clock.Boot()-began)) // a large one must not take all the time
 	}
-	c.note(func(p *pb.BackupProgress) { count(p, sh, t.members, len(t.unchanged)) })
+	c.Update(func(p *pb.BackupProgress) { count(p, sh, t.members, len(t.unchanged)) })
 	c.tried(nil)
 }
 
 func (c *copier) manifest() *backup.Manifest {
-	p := c.progress()
+	p := c.Snapshot()
 	return &backup.Manifest{
 		ID: c.claimed.Id, Cluster: c.s.cfg.Cluster.String(), Schedule: c.claimed.Schedule, Base: p.Base, Moment: timeOf(p.MomentMs),
 		Span: spanOf(c.claimed.Spec), Shards: c.known,
@@ -230,12 +250,12 @@ func (c *copier) manifest() *backup.Manifest {
 // writeAt has a node write a shard.
 func (c *copier) writeAt(ctx context.Context, node base.StoreID, t *task) (written backup.Shard, err error) {
 	req := &pb.BackUpShardRequest{Url: c.claimed.Spec.Url, Id: c.claimed.Id, Rate: c.claimed.Spec.Rate, BaseViewId: t.since}
-	req.Joined, req.UnchangedShardIds, req.KeyId = t.members > 1, t.unchanged, c.progress().KeyId
+	req.Joined, req.UnchangedShardIds, req.KeyId = t.members > 1, t.unchanged, c.Snapshot().KeyId
 	if req.ShardJson, err = json.Marshal(t.shard); err != nil {
 		return written, err
 	}
 	take := func(resp *pb.BackUpShardResponse) error {
-		c.note(func(p *pb.BackupProgress) {
+		c.Update(func(p *pb.BackupProgress) {
 			p.ReadBytes += resp.ReadBytes
 			p.WrittenBytes += resp.WrittenBytes
 		})
@@ -244,22 +264,6 @@ func (c *copier) writeAt(ctx context.Context, node base.StoreID, t *task) (writt
 		}
 		return json.Unmarshal(resp.ShardJson, &written)
 	}
-	if node == c.s.cfg.Node {
-		err = c.s.backUpShard(ctx, req, take)
-	} else {
-		err = c.s.backUpShardAt(ctx, node, req, take)
-	}
+	err = longjob.BindStream(c.s.peers(), silenceLimit, c.s.backUpShard, peerClient.BackUpShard)(ctx, node, req, take)
 	return written, err
-}
-
-// backUpShardAt is backUpShard at another node.
-func (s *Service) backUpShardAt(ctx context.Context, node base.StoreID, req *pb.BackUpShardRequest, take func(*pb.BackUpShardResponse) error) error {
-	peer, err := s.peer(node)
-	if err != nil {
-		return err
-	}
-	open := func(ctx context.Context) (grpc.ServerStreamingClient[pb.BackUpShardResponse], error) {
-		return peer.BackUpShard(ctx, req)
-	}
-	return receive(ctx, silenceLimit, open, func(resp *pb.BackUpShardResponse) (bool, error) { return len(resp.ShardJson) > 0, take(resp) })
 }

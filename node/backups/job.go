@@ -1,26 +1,24 @@
 package backups
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/internal/longjob"
 )
 
 // The life of a job. After a crash the next coordinator goes on in the state that the catalog has.
 //
-//	running     shards are copied; progress.json has those that are done, and in the end all
+//	running     shards are copied; checkpoints have those that are done, and in the end progress.json has all
 //	finishing   progress.json becomes the manifest; backups past their retention and garbage are removed
 //	cancelling  what was written is removed
 //	failing     the same
@@ -29,7 +27,7 @@ const (
 	reportEvery = time.Second
 	// A step is given up after maxTries failures without a shard done in between. The pauses add up to about ten minutes.
 	maxTries   = 28
-	firstPause = 100 * time.Millisecond
+	firstPause = 200 * time.Millisecond
 	lastPause  = 30 * time.Second
 )
 
@@ -41,40 +39,25 @@ type job struct {
 	claimed *pb.BackupJob // not changed
 	log     *slog.Logger
 
-	mu struct {
-		sync.Mutex
-		progress *pb.BackupProgress
-		trouble  string
-		tries    int
-	}
+	*longjob.Progress[*pb.BackupProgress]
+	// These are guarded by Progress.
+	trouble string
+	tries   int
 }
 
 func newJob(s *Service, claimed *pb.BackupJob) *job {
-	j := &job{s: s, claimed: claimed, log: s.cfg.Logger.With("job", claimed.Id)}
-	j.mu.progress = proto.CloneOf(claimed.Progress)
-	return j
-}
-
-func (j *job) progress() *pb.BackupProgress {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return proto.CloneOf(j.mu.progress)
-}
-
-func (j *job) note(f func(*pb.BackupProgress)) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	f(j.mu.progress)
+	return &job{s: s, claimed: claimed, log: s.cfg.Logger.With("job", claimed.Id), Progress: longjob.NewProgress(proto.CloneOf(claimed.Progress))}
 }
 
 // tried notes a failure, or with nil that the job has come further. It returns the number of failures in a row.
-func (j *job) tried(err error) int {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if j.mu.trouble, j.mu.tries = errorText(err), j.mu.tries+1; err == nil {
-		j.mu.tries = 0
-	}
-	return j.mu.tries
+func (j *job) tried(err error) (tries int) {
+	j.Update(func(*pb.BackupProgress) {
+		if err != nil {
+			tries = j.tries + 1
+		}
+		j.trouble, j.tries = errorText(err), tries
+	})
+	return tries
 }
 
 // record writes the progress and what change does to the catalog, if the job is still this run's.
@@ -84,11 +67,12 @@ func (j *job) record(ctx context.Context, change func(catalog, *pb.BackupJob)) e
 		if r.GetRuns() != j.claimed.Runs || hasEnded(r) {
 			return errReplaced
 		}
-		j.mu.Lock()
-		if r.Progress = proto.CloneOf(j.mu.progress); r.State != failing {
-			r.Error = j.mu.trouble
-		}
-		j.mu.Unlock()
+		j.Update(func(p *pb.BackupProgress) {
+			r.Progress = proto.CloneOf(p)
+			if r.State != failing {
+				r.Error = j.trouble
+			}
+		})
 		change(c, r)
 		return nil
 	})
@@ -107,7 +91,7 @@ func (j *job) run(ctx context.Context) error {
 	defer resign()
 	copying, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer every(ctx, reportEvery, func(ctx context.Context) {
+	defer longjob.Every(ctx, reportEvery, func(ctx context.Context) {
 		if state, err := j.report(ctx); errors.Is(err, errReplaced) || !j.s.cfg.Leads() {
 			resign()
 		} else if state == cancelling {
@@ -135,7 +119,7 @@ func (j *job) run(ctx context.Context) error {
 		return j.end(ctx, failed, errors.New(r.Error))
 	}
 	if j.claimed.Deletes == "" {
-		j.trackAt(ctx, j.s.nodes(), &pb.TrackWritesRequest{KeepViews: []string{j.progress().ViewId}})
+		j.trackAt(ctx, j.s.nodes(), &pb.TrackWritesRequest{KeepViews: []string{j.Snapshot().ViewId}})
 	}
 	return j.end(ctx, done, nil)
 }
@@ -159,27 +143,23 @@ func (j *job) advance(ctx context.Context, failure error) (now *pb.BackupJob, er
 
 // withStorage runs f on the job's location, and returns a status.
 func (j *job) withStorage(f func(backup.Storage) error) error {
-	return jobStatusOf(withStorage(j.claimed.Spec.Url, j.s.cfg.Access, f))
+	return longjob.RunningStatus(withStorage(j.claimed.Spec.Url, j.s.cfg.Access, f))
 }
 
 // retry opens the location again for each try of a step.
 func (j *job) retry(ctx context.Context, step func(context.Context, backup.Storage) error) error {
-	for {
-		err := j.withStorage(func(st backup.Storage) error { return step(ctx, st) })
-		if err == nil || isFinal(err) || ctx.Err() != nil {
-			j.tried(nil)
-			return err
-		}
-		tries := j.tried(err)
-		j.log.Warn("backup job is delayed", "tries", tries, "err", textOf(err))
-		if tries == maxTries || !ctxutil.Sleep(ctx, min(firstPause<<tries, lastPause)) {
-			return err
-		}
-	}
+	defer j.tried(nil)
+	return longjob.Retry{First: firstPause, Last: lastPause, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
+		f.Count = j.tried(f.Err)
+		j.log.Warn("backup job is delayed", "tries", f.Count, "err", longjob.Text(f.Err))
+		return f.Count == maxTries
+	}}.Do(ctx, func() error {
+		return j.withStorage(func(st backup.Storage) error { return step(ctx, st) })
+	})
 }
 
 func (j *job) closeView(ctx context.Context) {
-	if id := j.progress().ViewId; id != "" {
+	if id := j.Snapshot().ViewId; id != "" {
 		_, _ = j.s.cfg.Views.CloseView(ctx, &pb.CloseViewRequest{ViewId: id}) // else it expires
 	}
 }
@@ -189,24 +169,32 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 	if j.claimed.Deletes != "" {
 		return backup.DeleteManifest(ctx, st, j.claimed.Deletes)
 	}
-	st = backup.WithKey(st, j.progress().KeyId)
-	if _, err := backup.ReadManifest(ctx, st, j.claimed.Id); !errors.Is(err, fs.ErrNotExist) {
+	st = backup.WithKey(st, j.Snapshot().KeyId)
+	m, err := backup.ReadManifest(ctx, st, j.claimed.Id)
+	missing := errors.Is(err, fs.ErrNotExist)
+	if missing {
+		m, err = backup.ReadProgress(ctx, st, j.claimed.Id)
+	}
+	switch {
+	case err != nil:
 		return err
+	case !j.isOwn(m):
+		return invalid("a previous coordinator or a copy of the cluster overwrote the list of files: run the backup again")
+	case missing:
+		return backup.WriteManifest(ctx, st, m)
 	}
-	m, err := backup.ReadProgress(ctx, st, j.claimed.Id)
-	if err != nil {
-		return err
-	}
-	if m.Finished.IsZero() {
-		return invalid("a previous coordinator overwrote the list of files: run the backup again")
-	}
-	return backup.WriteManifest(ctx, st, m)
+	return nil
+}
+
+// isOwn reports whether a manifest is complete, and of the job's view. A copy of the cluster may run a job with the same id.
+func (j *job) isOwn(m *backup.Manifest) bool {
+	return !m.Finished.IsZero() && len(m.Shards) > 0 && m.Shards[0].View == j.Snapshot().ViewId
 }
 
 func (j *job) end(ctx context.Context, state pb.BackupState, failure error) error {
 	err := j.withStorage(func(st backup.Storage) error { return j.cleanUp(ctx, st, state) })
 	if err != nil && failure == nil {
-		failure = fmt.Errorf("files that are no longer needed were not removed: %s", textOf(err))
+		failure = fmt.Errorf("files that are no longer needed were not removed: %s", longjob.Text(err))
 	}
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -219,88 +207,28 @@ func (j *job) end(ctx context.Context, state pb.BackupState, failure error) erro
 		return err
 	}
 	j.s.metrics.jobs.WithLabelValues(stateName(state)).Inc()
-	if p := j.progress(); failure == nil {
+	if p := j.Snapshot(); failure == nil {
 		j.log.Info("backup job ended", "state", stateName(state), "rows", p.Rows, "read_bytes", p.ReadBytes, "written_bytes", p.WrittenBytes)
 	} else {
-		j.log.Error("backup job ended", "state", stateName(state), "err", textOf(failure))
+		j.log.Error("backup job ended", "state", stateName(state), "err", longjob.Text(failure))
 	}
 	return nil
 }
 
-// cleanUp removes the garbage of the job, and of the backups that it has deleted.
+// cleanUp removes the garbage of the job, and what its deletion or its schedule's retention has made unnecessary.
 func (j *job) cleanUp(ctx context.Context, st backup.Storage, state pb.BackupState) (err error) {
-	cluster, first, last := j.s.cfg.Cluster.String(), j.claimed.Id, j.claimed.Id
-	if j.claimed.Deletes != "" {
-		first, last = "", j.claimed.Deletes
-		if cluster, err = backup.Owner(ctx, st, last); errors.Is(err, fs.ErrNotExist) {
-			return nil // an earlier run has removed it, as the last file
-		} else if err != nil {
-			return err
-		}
-		var left []*pb.BackupInfo
-		if left, err = backup.List(ctx, st); err == nil {
-			err = j.pruneArchive(ctx, st, left)
-		}
-	} else if state == done && j.claimed.Schedule != "" {
-		first, err = "", j.expire(ctx, st)
+	p := &pruner{s: j.s, storage: st, log: j.log, fence: func(ctx context.Context) (now catalog, err error) {
+		err = j.record(ctx, func(c catalog, _ *pb.BackupJob) { now = c })
+		return now, err
+	}}
+	cluster, id := j.s.cfg.Cluster.String(), j.claimed.Id
+	switch {
+	case j.claimed.Deletes != "":
+		return p.afterDeletion(ctx, j.claimed.Deletes)
+	case j.claimed.Schedule == "" || state == cancelled:
+		return p.collect(ctx, cluster, id, id)
+	case state == failed: // its own files go even if retention fails
+		err = p.collect(ctx, cluster, id, id)
 	}
-	if err != nil {
-		return err
-	}
-	garbage, err := backup.Garbage(ctx, st, cluster, first, last)
-	if err != nil {
-		return err
-	}
-	// If the job is still this run's, no other job has changed the location during the search. And garbage stays garbage (B3).
-	if _, err := j.report(ctx); err != nil {
-		return err
-	}
-	for _, name := range garbage {
-		if err := st.Delete(ctx, name); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// expire deletes the manifests that the job's schedule keeps no longer, and the rounds of its archive that only those needed.
-func (j *job) expire(ctx context.Context, st backup.Storage) error {
-	list, err := backup.List(ctx, st)
-	if err != nil {
-		return err
-	}
-	if b := find(list, func(b *pb.BackupInfo) bool { return b.Error != "" }); b != nil {
-		j.log.Warn("retention skips backups that it cannot read, and keeps the part of an archive that follows them", "backup", b.Id, "err", b.Error)
-	}
-	if last, err := j.s.cfg.LastRestore(ctx, j.s.cfg.Meta); err != nil {
-		return err
-	} else if j.s.time.restoreHolds(last) {
-		j.log.Info("no backups are deleted while a restore is unfinished")
-		return nil
-	}
-	var sc *pb.BackupSchedule
-	var base string
-	if err := j.record(ctx, func(c catalog, r *pb.BackupJob) { sc, base = c.scheduleOf(r), c.Archive.GetBase() }); err != nil || sc == nil {
-		return err
-	}
-	created, err := j.clusterCreated(ctx)
-	if err != nil {
-		return err
-	}
-	now := j.s.time.read()
-	ids := expired(madeSince(slices.Clone(list), created, now.Now), j.s.cfg.Cluster.String(), sc, now)
-	// Until a restore point names a newer backup, this one is the only way to the newest points.
-	ids = slices.DeleteFunc(ids, func(id string) bool { return id == base })
-	for _, id := range ids {
-		if err := backup.DeleteManifest(ctx, st, id); err != nil {
-			return err
-		}
-		j.log.Info("backup deleted because its retention period ended", "backup", id, "schedule", sc.Name)
-	}
-	return j.pruneArchive(ctx, st, slices.DeleteFunc(list, func(b *pb.BackupInfo) bool { return slices.Contains(ids, b.Id) }))
-}
-
-func (j *job) clusterCreated(ctx context.Context) (time.Time, error) {
-	cluster, err := placement.NewDirectory(j.s.cfg.Meta).Cluster(ctx)
-	return timeOf(cluster.CreatedMS), err
+	return cmp.Or(err, p.retain(ctx, j.claimed))
 }

@@ -8,16 +8,14 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
 	"time"
-
-	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -53,15 +51,15 @@ type round struct {
 	keyID   string
 	span    wire.Span        // the routing keys of the archive
 	asked   *pb.ArchiveState // the catalog's state before the cut, or after the last commit since
+	began   time.Time        // before the poll
 
 	nodes   []base.StoreID
 	polls   map[base.StoreID]*pb.PollArchiveResponse // of the nodes that have responded
 	cut     *pb.ViewPlan
-	reached feed.Map[uint64] // the frontier with what is not committed yet
-	waves   [][]backup.Stream
 	overlay backup.Stream
 	unsent  map[base.StoreID][]*pb.ViewShard // the overlay that leaders have yet to write
 	failed  map[base.StoreID]bool            // nodes whose calls have failed; they get no more
+	avoided map[base.StoreID]bool            // nodes that have failed before, and are asked only for what no other has
 	failure error                            // of the last call that has failed
 }
 
@@ -71,32 +69,33 @@ type shipment map[base.StoreID]*pb.ShipChangesRequest
 // run returns whether the next round should follow at once.
 func (r *round) run(ctx context.Context) (hurry bool, _ error) {
 	clock := r.s.cfg.Clock
-	began, nextBase := clock.Wall(), backup.Base{ID: r.asked.NextBase, Start: r.asked.NextBaseStart, KeyID: r.asked.NextBaseKeyId}
-	r.poll(ctx)
 	if r.isQuiet() {
-		r.currentAt = began
+		r.currentAt = r.began
 		r.releaseBookmarks()
-		if nextBase.ID == "" && r.asked.Error == "" && clock.Boot()-r.closedAt < idleInterval {
-			return false, nil
+		if r.asked.NextBase == "" && r.asked.Error == "" && clock.Boot()-r.closedAt < idleInterval {
+			if queried, err := backup.IsQueried(ctx, r.storage, r.timeline(), r.asked.Round); !queried {
+				return false, r.atDestination(err)
+			}
 		}
 	}
 	r.settled = nil
+	if err := r.commitProgress(ctx); err != nil { // nothing more is uploaded until the files of a failed round are safe
+		return false, err
+	}
+	nextBase := backup.Base{ID: r.asked.NextBase, Start: r.asked.NextBaseStart, KeyID: r.asked.NextBaseKeyId}
 	var err error
 	target := r.asked.Target
 	if r.cut, err = r.s.cfg.Cut(ctx, []*pb.ViewRange{{Start: target.StartKey, End: target.EndKey}}); err != nil {
 		return false, err
 	}
-	at := timeOf(r.s.nowMS() + 1) // never before the instant of the cut
+	at := timeOf(cmp.Or(r.cut.MomentMs, r.s.nowMS()+1))
 	if err := r.begin(ctx); err != nil {
 		return false, err
 	}
 	if err := r.shipFromLeaders(ctx); err != nil {
 		return false, err
 	}
-	everyNodeAsked, err := r.shipFromAnyNode(ctx)
-	if err == nil && everyNodeAsked && r.holeSince == 0 && len(r.byLeader()) > 0 && ctxutil.Sleep(ctx, applyWait) {
-		everyNodeAsked, err = r.shipFromAnyNode(ctx)
-	}
+	everyNodeAsked, err := r.shipTheRest(ctx)
 	if err != nil {
 		return false, err
 	}
@@ -117,8 +116,10 @@ func (r *round) run(ctx context.Context) (hurry bool, _ error) {
 			index.Base = nextBase
 		}
 	}
-	if err := r.commit(ctx, index, r.reached); err != nil {
-		return false, err
+	if complete || imaged || len(r.waves) > 0 {
+		if err := r.commit(ctx, index); err != nil {
+			return false, err
+		}
 	}
 	if complete {
 		r.holeSince = 0
@@ -143,35 +144,17 @@ func (r *round) poll(ctx context.Context) {
 	defer cancel()
 	s := r.s
 	r.nodes, r.polls = s.nodes(), make(map[base.StoreID]*pb.PollArchiveResponse)
-	r.eachNode(r.nodes, func(node base.StoreID) (record func()) {
-		req := &pb.PollArchiveRequest{Timeline: r.asked.Timeline, Release: r.release[node]}
-		var resp *pb.PollArchiveResponse
-		var peer pb.BackupPeerServiceClient
-		var err error
-		if node == s.cfg.Node {
-			resp, err = s.PollArchive(ctx, req)
-		} else if peer, err = s.peer(node); err == nil {
-			resp, err = peer.PollArchive(ctx, req)
+	poll := longjob.Bind(s.peers(), s.PollArchive, peerClient.PollArchive)
+	for _, reply := range longjob.CallAll(r.nodes, func(node base.StoreID) (*pb.PollArchiveResponse, error) {
+		return poll(ctx, node, &pb.PollArchiveRequest{
+			Timeline: r.asked.Timeline, Release: r.release[node], Unconfirmed: s.owned.Load() != r.asked.Timeline, CurrentMs: r.currentAt.UnixMilli(),
+		})
+	}).Wait() {
+		if reply.Err == nil {
+			r.polls[reply.Node] = reply.Resp
 		}
-		return func() {
-			if err == nil {
-				r.polls[node] = resp
-			}
-		}
-	})
-}
-
-// eachNode calls f for all nodes at the same time, and then the results of f one after the other.
-func (r *round) eachNode(nodes []base.StoreID, f func(base.StoreID) (record func())) {
-	records := make([]func(), len(nodes))
-	var wg sync.WaitGroup
-	for i, node := range nodes {
-		wg.Go(func() { records[i] = f(node) })
 	}
-	wg.Wait()
-	for _, record := range records {
-		record()
-	}
+	s.shippers.polled(r.nodes, r.polls)
 }
 
 func (r *round) lastChanges() map[base.StoreID]uint64 {
@@ -205,6 +188,10 @@ func leaderOf(sh *pb.ViewShard) base.StoreID { return base.StoreID(sh.Nodes[0]) 
 // begin compares the cut with the frontier. The first cut of a timeline is its first frontier.
 func (r *round) begin(ctx context.Context) error {
 	r.reached, r.unsent, r.failed = slices.Clone(r.frontier), make(map[base.StoreID][]*pb.ViewShard), make(map[base.StoreID]bool)
+	r.avoided = r.s.shippers.avoided()
+	if r.avoided[r.s.cfg.Node] { // the destination has probably been down for all, and the round needs this node anyway
+		r.avoided = nil
+	}
 	for _, sh := range r.cut.Shards {
 		start, end := r.keysOf(sh)
 		if r.last == nil {
@@ -215,7 +202,7 @@ func (r *round) begin(ctx context.Context) error {
 			continue
 		}
 		if slices.ContainsFunc(r.frontier.Within(start, end), func(p feed.Piece[uint64]) bool { return p.Value > sh.Stamp }) {
-			return r.endTimeline(ctx, fmt.Sprintf("%s has lost writes that the archive has", base.ShardID(sh.ShardId)))
+			return r.fork(ctx, r.asked.Round, fmt.Sprintf("%s has lost writes that the archive has", base.ShardID(sh.ShardId)))
 		}
 		if len(sh.Parts) > 0 {
 			r.unsent[leaderOf(sh)] = append(r.unsent[leaderOf(sh)], sh)
@@ -255,9 +242,10 @@ func (r *round) isAtCut() bool {
 
 func (r *round) shipFromLeaders(ctx context.Context) error {
 	next := r.byLeader()
+	maps.DeleteFunc(next, func(node base.StoreID, _ *pb.ShipChangesRequest) bool { return r.avoided[node] })
 	for leader, shards := range r.unsent {
 		next[leader] = cmp.Or(next[leader], &pb.ShipChangesRequest{})
-		next[leader].ViewId, next[leader].Overlay = r.cut.ViewId, shards
+		next[leader].ViewId, next[leader].Overlay, next[leader].ReturnOverlay = r.cut.ViewId, shards, r.avoided[leader]
 	}
 	for len(next) > 0 {
 		cursors, _, _ := r.wave(ctx, next)
@@ -275,10 +263,25 @@ func (r *round) shipFromLeaders(ctx context.Context) error {
 	return nil
 }
 
+// shipTheRest gets what the leaders have not shipped: from the other nodes, which may have yet to apply it, and then from the avoided ones.
+func (r *round) shipTheRest(ctx context.Context) (everyNodeAsked bool, err error) {
+	everyNodeAsked, err = r.shipFromAnyNode(ctx)
+	missing := func() bool { return err == nil && len(r.byLeader()) > 0 }
+	for pause := applyWait / 6; pause <= applyWait/2 && missing() && r.holeSince == 0 && len(r.failed) < len(r.polls); pause += applyWait / 6 {
+		ctxutil.Sleep(ctx, pause) // the three pauses add up to applyWait
+		everyNodeAsked, err = r.shipFromAnyNode(ctx)
+	}
+	if missing() && len(r.avoided) > 0 {
+		r.avoided = nil
+		return r.shipFromAnyNode(ctx)
+	}
+	return everyNodeAsked, err
+}
+
 // shipFromAnyNode asks one node after the other for all that is missing, until a whole lap brings nothing. A former replica may be
 // the only one with some records, and the records of one span may alternate between nodes.
 func (r *round) shipFromAnyNode(ctx context.Context) (everyNodeAsked bool, _ error) {
-	nodes := slices.DeleteFunc(slices.Sorted(maps.Keys(r.polls)), func(node base.StoreID) bool { return r.failed[node] })
+	nodes := slices.DeleteFunc(slices.Sorted(maps.Keys(r.polls)), func(node base.StoreID) bool { return r.failed[node] || r.avoided[node] })
 	everyNodeAsked = len(nodes) == len(r.nodes)
 	var cursor uint64
 	for turn, fruitless := 0, 0; fruitless < len(nodes); {
@@ -288,6 +291,10 @@ func (r *round) shipFromAnyNode(ctx context.Context) (everyNodeAsked bool, _ err
 			break
 		}
 		node := nodes[turn%len(nodes)]
+		if r.failed[node] {
+			turn, fruitless = turn+1, fruitless+1
+			continue
+		}
 		cursors, advanced, ok := r.wave(ctx, shipment{node: req})
 		if everyNodeAsked = everyNodeAsked && ok; advanced {
 			fruitless = 0
@@ -317,56 +324,53 @@ func (r *round) image(ctx context.Context, holes shipment) bool {
 func (r *round) wave(ctx context.Context, reqs shipment) (cursors map[base.StoreID]uint64, advanced, ok bool) {
 	var streams []backup.Stream
 	cursors, ok = make(map[base.StoreID]uint64), true
-	r.eachNode(slices.Sorted(maps.Keys(reqs)), func(node base.StoreID) (record func()) {
-		req := reqs[node]
-		req.Url, req.KeyId, req.Timeline, req.Round = r.asked.Target.Url, r.keyID, r.asked.Timeline, r.asked.Round+1
+	for _, reply := range longjob.CallAll(slices.Collect(maps.Keys(reqs)), func(node base.StoreID) (*pb.ShipChangesResponse, error) {
+		return r.shipAt(ctx, node, reqs[node])
+	}).Wait() {
+		node, resp, err := reply.Node, reply.Resp, reply.Err
 		var files, overlay backup.Stream
-		resp, err := r.s.shipAt(ctx, node, req)
 		if err == nil {
 			err = errors.Join(json.Unmarshal(resp.FilesJson, &files), json.Unmarshal(resp.OverlayJson, &overlay))
 		}
-		return func() {
-			if err != nil {
-				r.failed[node], r.failure, ok = true, atNode(node, err), false
-				return
-			}
-			for _, p := range resp.Pieces {
-				r.reached.Set(string(p.Start), string(p.End), p.At)
-			}
-			if len(files) > 0 {
-				streams = append(streams, files)
-			}
-			if len(req.Overlay) > 0 {
-				r.overlay = append(r.overlay, overlay...)
-				delete(r.unsent, node)
-			}
-			cursors[node], advanced = resp.Cursor, advanced || len(resp.Pieces) > 0
+		if !reqs[node].ReturnOverlay && (err != nil || len(files) > 0) {
+			r.s.shippers.note(node, err, r.s.cfg.Clock.Boot())
 		}
-	})
+		if err != nil {
+			r.failed[node], r.failure, ok = true, longjob.AtNode(node, err), false
+			continue
+		}
+		for _, p := range resp.Pieces {
+			r.reached.Set(string(p.Start), string(p.End), p.At)
+		}
+		if len(files) > 0 {
+			streams = append(streams, files)
+		}
+		if len(reqs[node].Overlay) > 0 {
+			r.overlay = append(r.overlay, overlay...)
+			delete(r.unsent, node)
+		}
+		cursors[node], advanced = resp.Cursor, advanced || len(resp.Pieces) > 0
+	}
 	if len(streams) > 0 {
 		r.waves = append(r.waves, streams)
 	}
 	return cursors, advanced, ok
 }
 
-func (s *Service) shipAt(ctx context.Context, node base.StoreID, req *pb.ShipChangesRequest) (last *pb.ShipChangesResponse, _ error) {
+func (r *round) shipAt(ctx context.Context, node base.StoreID, req *pb.ShipChangesRequest) (last *pb.ShipChangesResponse, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, shipTimeout)
 	defer cancel()
-	if node == s.cfg.Node {
-		return s.ship(ctx, req)
-	}
-	peer, err := s.peer(node)
-	if err != nil {
-		return nil, err
-	}
-	open := func(ctx context.Context) (grpc.ServerStreamingClient[pb.ShipChangesResponse], error) {
-		return peer.ShipChanges(ctx, req)
-	}
-	err = receive(ctx, shipSilence, open, func(resp *pb.ShipChangesResponse) (done bool, _ error) {
-		last = resp
-		return resp.Done, nil
+	req.Url, req.KeyId, req.Timeline, req.Round = r.asked.Target.Url, r.keyID, r.asked.Timeline, r.asked.Round+1
+	ship := longjob.BindStream(r.s.peers(), shipSilence, r.s.shipChanges, peerClient.ShipChanges)
+	var events []byte
+	err := ship(ctx, node, req, func(resp *pb.ShipChangesResponse) error {
+		last, events = resp, append(events, resp.OverlayEvents...)
+		return nil
 	})
-	return last, err
+	if err != nil || last.GetDone() {
+		return last, err
+	}
+	return r.s.ship(ctx, req, events) // the node has returned its overlay
 }
 
 // nextIndex returns the index for the waves since the last commit.
@@ -378,7 +382,7 @@ func (r *round) nextIndex() *backup.Round {
 	if r.last != nil {
 		index = r.last.Next()
 	}
-	index.Waves, r.waves = r.waves, nil
+	index.Waves = r.waves
 	return index
 }
 
@@ -387,5 +391,5 @@ func (r *round) commitProgress(ctx context.Context) error {
 	if len(r.waves) == 0 {
 		return ctx.Err()
 	}
-	return r.commit(ctx, r.nextIndex(), r.reached)
+	return r.commit(ctx, r.nextIndex())
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -104,6 +105,15 @@ func (p *plan) readSteps(ctx context.Context, storage backup.Storage, f backup.C
 
 // ReplayChanges implements RestorePeerService.
 func (s *Service) ReplayChanges(ctx context.Context, req *pb.ReplayChangesRequest) (*pb.ReplayChangesResponse, error) {
+	storage, err := backup.Open(req.Url, s.cfg.Storage)
+	if err != nil {
+		return nil, stepStatus(err)
+	}
+	defer storage.Close()
+	return s.replayChanges(ctx, storage, req)
+}
+
+func (s *Service) replayChanges(ctx context.Context, storage backup.Storage, req *pb.ReplayChangesRequest) (*pb.ReplayChangesResponse, error) {
 	var files backup.Stream
 	if err := json.Unmarshal(req.FilesJson, &files); err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
@@ -112,13 +122,11 @@ func (s *Service) ReplayChanges(ctx context.Context, req *pb.ReplayChangesReques
 	case s.staging <- struct{}{}: // which bounds the memory
 		defer func() { <-s.staging }()
 	case <-ctx.Done():
-		return nil, statusOf(ctx.Err())
+		return nil, longjob.Status(ctx.Err())
 	}
-	net, floor, err := s.readNetEffect(ctx, req, files)
-	if errors.Is(err, backup.ErrAuthentication) { // the keys may be in rotation
-		return nil, status.Error(codes.Unknown, err.Error())
-	} else if err != nil {
-		return nil, statusOf(err)
+	net, floor, err := readNetEffect(ctx, storage, req, files)
+	if err != nil {
+		return nil, stepStatus(err)
 	}
 	var deletions, points []wire.Sub
 	for _, span := range wire.Union(net.cleared) {
@@ -141,12 +149,7 @@ func (s *Service) ReplayChanges(ctx context.Context, req *pb.ReplayChangesReques
 }
 
 // readNetEffect also returns the highest version in the files.
-func (s *Service) readNetEffect(ctx context.Context, req *pb.ReplayChangesRequest, files backup.Stream) (_ *netEffect, floor uint64, _ error) {
-	storage, err := backup.Open(req.Url, s.cfg.Storage)
-	if err != nil {
-		return nil, 0, err
-	}
-	defer storage.Close()
+func readNetEffect(ctx context.Context, storage backup.Storage, req *pb.ReplayChangesRequest, files backup.Stream) (_ *netEffect, floor uint64, _ error) {
 	p, steps := &plan{from: req.Prefix, to: req.ToPrefix}, make([][]wire.Sub, len(files))
 	reads, ctx := errgroup.WithContext(ctx)
 	reads.SetLimit(filesAtOnce)

@@ -5,13 +5,13 @@
 // whether it accepts the rows, so an ingestion cannot overwrite or delete a row. Only the replacement of a keyspace deletes rows,
 // and only on request.
 //
-// A restore to a point of an archive then replays the changes since the backup (point.go), and a standby goes on doing so (standby.go).
+// A restore to a point of an archive then replays the changes since the backup (point.go), and a standby goes on doing so
+// (standby.go, follow.go).
 package restore
 
 import (
 	"context"
 	"errors"
-	"io/fs"
 	"log/slog"
 	"math"
 	"sync"
@@ -30,6 +30,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
@@ -43,6 +44,8 @@ const (
 	// abandonedAfter is the age at which staged tables are taken for those of a coordinator that has died.
 	abandonedAfter = 10 * time.Minute
 	callTimeout    = 15 * time.Second
+	// storageTimeout is how long the storage may be silent. A client waits twice as long for the first report.
+	storageTimeout = 30 * time.Second
 )
 
 // Config is what a Service needs of its node. All fields but Peers, RulesAfter, Admin, CheckAccess and Activate are required.
@@ -109,12 +112,13 @@ type Service struct {
 	shown atomic.Pointer[pb.ReplayState] // the standby, while this node leads the meta shard
 
 	running                        prometheus.Gauge
-	standbyMoment                  *prometheus.GaugeVec
+	standbyMoment, standbyFailing  *prometheus.GaugeVec
 	stagedBytes, retries, replayed prometheus.Counter
 }
 
 // New returns a service that is not running yet.
 func New(cfg Config) *Service {
+	cfg.Storage = backup.WithTimeout(cfg.Storage, storageTimeout)
 	f := promutil.With(cfg.Registerer)
 	return &Service{
 		cfg: cfg.withDeprecated(), staging: make(chan struct{}, stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
@@ -125,6 +129,8 @@ func New(cfg Config) *Service {
 		replayed: f.Counter("shardd_restore_replayed_changes_total", "Changes from an archive that this node has sent to the shards."),
 		standbyMoment: f.GaugeVec("shardd_restore_standby_restore_point_timestamp_seconds",
 			"Time of the last restore point that the standby has reached. Only the meta shard's leader reports it."),
+		standbyFailing: f.GaugeVec("shardd_restore_standby_failing",
+			"1 while `shardctl backup status` shows an error of the standby, in any phase. Only the meta shard's leader reports it."),
 		retries: f.Counter("shardd_restore_retries_total",
 			"Restore steps that were retried. If this keeps rising, see the process log and `shardctl health`."),
 	}
@@ -181,22 +187,23 @@ type finalError struct{ error }
 
 func (e finalError) GRPCStatus() *status.Status { return status.Convert(e.error) }
 
-// finalCodes are those of statusOf that are final.
+// finalCodes are those of stepStatus that are final.
 var finalCodes = []codes.Code{codes.InvalidArgument, codes.DataLoss, codes.NotFound, codes.ResourceExhausted}
 
-// statusOf gives an error of the storage or the disk its code. All but Unknown are final.
-func statusOf(err error) error {
+// stepStatus gives its code to an error of a restore that has begun.
+func stepStatus(err error) error {
 	switch {
-	case errors.Is(err, backup.ErrLocation), errors.Is(err, errBadKey):
+	case errors.Is(err, errBadKey):
 		return status.Error(codes.InvalidArgument, err.Error())
-	case errors.Is(err, backup.ErrDamaged):
-		return status.Error(codes.DataLoss, err.Error())
-	case errors.Is(err, fs.ErrNotExist):
-		return status.Error(codes.NotFound, err.Error())
 	case errors.Is(err, engine.ErrNoRoom):
 		return status.Error(codes.ResourceExhausted, err.Error())
 	}
-	return status.Error(codes.Unknown, err.Error())
+	return longjob.RunningStatus(err)
+}
+
+func isFinal(err error) bool {
+	_, final := errors.AsType[finalError](err)
+	return final
 }
 
 // LastActive returns when a restore that is not finished has last ingested something, or the start of 1970.

@@ -3,11 +3,7 @@ package restore
 import (
 	"bytes"
 	"context"
-	"errors"
-	"fmt"
-	"path"
 	"slices"
-	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -16,10 +12,12 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/longjob"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// The coordinator itself reads the backup only to find keyspaces, and for a dry run.
+// The coordinator itself reads the backup only to find keyspaces, to check a plan, and for a dry run.
 
 // withStorage runs f on the location of the backup, and returns a status for retry.
 func (j *job) withStorage(f func(backup.Storage) error) error {
@@ -38,15 +36,11 @@ func (j *job) withLocation(f func(backup.Storage) error) error {
 
 // storageError returns an error of the storage as a status for retry.
 func (s *Service) storageError(err error) error {
-	if err == nil {
-		return nil
+	err = longjob.AtNode(s.cfg.Node, stepStatus(err))
+	if slices.Contains(finalCodes, status.Code(err)) {
+		return finalError{err}
 	}
-	st := status.Convert(statusOf(err))
-	failure := status.Errorf(st.Code(), "%s: %s", s.cfg.Node, st.Message())
-	if st.Code() == codes.Unknown || errors.Is(err, backup.ErrAuthentication) { // the keys may be in rotation
-		return failure
-	}
-	return finalError{failure}
+	return err
 }
 
 // readBackup passes the rows that go to a span to visit, with their new routing keys. It reads only the files that are wanted.
@@ -82,13 +76,11 @@ func (j *job) rehearse(ctx context.Context, s *survey) error {
 	if err := j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID); err != nil {
 		return finalUnlessTransient(err)
 	}
-	if err := j.withStorage(func(storage backup.Storage) error { return j.findFiles(ctx, storage) }); err != nil {
-		return err
+	if j.point != nil { // its plan is checked; only the replay can tell whether there are rows with the prefix
+		return nil
 	}
-	if j.point != nil { // reading the indexes checks them; only the replay can tell whether there are rows with the prefix
-		return j.withLocation(func(storage backup.Storage) error {
-			return j.eachChangeFile(ctx, storage, func(backup.ChangeFile) error { return nil })
-		})
+	if err := j.checkPlan(ctx); err != nil {
+		return err
 	}
 	// Only the first and the last file can be without a row that has the prefix.
 	if len(j.from) == 0 || len(j.files) > 2 {
@@ -100,43 +92,18 @@ func (j *job) rehearse(ctx context.Context, s *survey) error {
 		return nil
 	})
 	if err == nil && !found {
-		j.update(func(p *pb.RestoreResponse) { p.TotalRows, p.TotalBytes = 0, 0 })
+		j.Update(func(p *pb.RestoreResponse) { p.TotalRows, p.TotalBytes = 0, 0 })
 	}
 	return err
 }
 
-// findFiles checks that the files with the rows exist and have their sizes.
-func (j *job) findFiles(ctx context.Context, storage backup.Storage) error {
-	byDir := map[string][]backup.Object{}
-	var dirs []string
-	for _, f := range j.files {
-		for _, o := range []backup.Object{f.Data, f.Diff} {
-			if dir := path.Dir(o.Path); o.Path != "" {
-				dirs, byDir[dir] = append(dirs, dir), append(byDir[dir], o)
-			}
-		}
-	}
-	slices.Sort(dirs)
-	for _, dir := range slices.Compact(dirs) {
-		entries, err := storage.List(ctx, dir)
-		if err != nil {
-			return err
-		}
-		sizes := make(map[string]int64, len(entries))
-		for _, e := range entries {
-			sizes[e.Name] = e.Size
-		}
-		for _, o := range byDir[dir] {
-			if size, ok := sizes[path.Base(o.Path)]; !ok || size != o.Size {
-				return fmt.Errorf("%s is %w: it is missing, or does not have %d bytes; run `shardctl backup verify`", o.Path, backup.ErrDamaged, o.Size)
-			}
-		}
-	}
-	return nil
-}
-
-// explain replaces the error about a file that a node lacks, if the cause is that the node does not see the backup at all.
+// explain replaces the error about a file that a node lacks, if the cause is that the node does not see the backup at all. It also
+// names the way to resume a replay.
 func (j *job) explain(ctx context.Context, err error) error {
+	if j.interrupted && status.Code(err) == codes.AlreadyExists {
+		return rpc.WithCause(codes.AlreadyExists, rpc.ReplayUnfinished, longjob.Text(err)+". An earlier restore of this point was interrupted: "+
+			"pass --resume to finish it, unless the target has been changed since")
+	}
 	if code := status.Code(err); code != codes.DataLoss && code != codes.NotFound {
 		return err
 	}
@@ -149,7 +116,7 @@ func (j *job) explain(ctx context.Context, err error) error {
 	}
 	// A node that only lacks the key does see the backup, so the damage is real.
 	cause := status.Convert(j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID))
-	if cause.Code() == codes.InvalidArgument && !strings.Contains(cause.Message(), "backup-key-file") {
+	if cause.Code() == codes.InvalidArgument && rpc.CauseOf(cause.Err()) != rpc.BackupKey {
 		return status.Error(status.Code(err), cause.Message())
 	}
 	return err
