@@ -40,6 +40,10 @@ func TestARestoreUnderAnotherPrefixShowsNoRowsOfKeyspaces(t *testing.T) {
 		target := fresh.procs[0]
 		_, err := target.tryRestore(&pb.RestoreRequest{Url: s3URL, Prefix: base.KeyspacePrefix(testKeyspace), ToPrefix: []byte("named/")})
 		wantPortError(t, "a prefix that names the keyspace", err, codes.FailedPrecondition, "--to-keyspace")
+		for _, c := range [][2]string{{"_etcd/absent/", "named/"}, {"_etcd/a", "_etcd/b"}} {
+			_, err = target.tryRestore(&pb.RestoreRequest{Url: s3URL, Follow: true, Token: "t", Prefix: []byte(c[0]), ToPrefix: []byte(c[1])})
+			wantPortError(t, "a standby of "+c[0], err, codes.FailedPrecondition, "trailing slash")
+		}
 		for i, c := range []struct {
 			req  *pb.RestoreRequest
 			rows int

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
@@ -42,16 +43,10 @@ func (j *job) protectKeyspaces(ctx context.Context, s *survey) error {
 			s.notes = append(s.notes, note)
 		}
 	}
-	root, meets := j.moved(wire.KeyspaceRoot())
-	named := base.KeyspaceOf(base.UserKey(j.from))
-	switch {
-	case !meets || bytes.Equal(j.from, j.to) || j.req.OnlyKeyspaces || j.staysKeyspace(named):
-		return nil
-	case named == nil && j.req.Follow: // nothing tells which keyspaces the source will have
-		s.skipped = append(s.skipped, root)
-		s.notes = append(s.notes, "the keys below "+base.KeyspaceRoot+" are left out, because keyspaces would be unprotected under another prefix")
+	if _, exposes := j.exposedSpan(); !exposes || j.req.OnlyKeyspaces {
 		return nil
 	}
+	named := base.KeyspaceOf(base.UserKey(j.from))
 	found, err := j.sourceKeyspaces(ctx, named)
 	if err != nil {
 		return err
@@ -67,7 +62,7 @@ func (j *job) protectKeyspaces(ctx context.Context, s *survey) error {
 			}
 			s.notes = append(s.notes, fmt.Sprintf("keyspace %s is left out, because its rows would be unprotected under another prefix: "+
 				"restore it with --keyspace %[1]s --to-keyspace NAME", k.name))
-		case j.req.Follow || known && users.HasUsers(k.head):
+		case known && users.HasUsers(k.head):
 			return finalError{status.Errorf(codes.FailedPrecondition, "the rows of keyspace %s would become ordinary keys, and could show "+
 				"the hashes of its users' passwords: restore it with --keyspace %[1]s --to-keyspace NAME", k.name)}
 		default:
@@ -79,14 +74,32 @@ func (j *job) protectKeyspaces(ctx context.Context, s *survey) error {
 	return nil
 }
 
-// protectStandby is protectKeyspaces for a standby, which makes no survey.
-func (j *job) protectStandby(ctx context.Context) error {
-	var s survey
-	err := j.retry(ctx, func() error { return j.protectKeyspaces(ctx, &s) })
-	if err == nil && len(s.skipped) > 0 {
-		j.exclude(&s)
+// protectStandby is protectKeyspaces for a standby. It decides by the prefixes alone, because the source may create keyspaces later.
+func (j *job) protectStandby(standby *pb.ReplayState) error {
+	exposed, exposes := j.exposedSpan()
+	if !exposes {
+		return nil
 	}
-	return err
+	var s survey
+	switch {
+	case isStandby(standby) && slices.EqualFunc(standby.Bounds, [][]byte{j.target.Start, j.target.End}, bytes.Equal):
+		s.notes = []string{fmt.Sprintf("an older release began this standby, so it also copies keys below %s: whoever may read %q "+
+			"may see the values and password hashes of keyspaces", base.KeyspaceRoot, j.to)}
+	case len(without(j.target, wire.Spans{exposed})) == 0:
+		return status.Errorf(codes.FailedPrecondition, "a standby cannot move these keys, because rows of keyspaces could become ordinary keys: "+
+			"use --keyspace NAME --to-keyspace NAME, or give both prefixes as %sNAME/ with the trailing slash", base.KeyspaceRoot)
+	default:
+		s.skipped = append(s.skipped, exposed)
+		s.notes = []string{"the keys below " + base.KeyspaceRoot + " are left out, because keyspaces would be unprotected under another prefix"}
+	}
+	j.exclude(&s)
+	return nil
+}
+
+// exposedSpan returns the part of the target in which rows of keyspaces could become ordinary keys, if there is one.
+func (j *job) exposedSpan() (wire.Span, bool) {
+	root, meets := j.moved(wire.KeyspaceRoot())
+	return root, meets && !bytes.Equal(j.from, j.to) && !j.staysKeyspace(base.KeyspaceOf(base.UserKey(j.from)))
 }
 
 // moved returns where the job puts the rows that the source has in a span of routing keys, if it restores any of them.

@@ -238,9 +238,6 @@ func chooseBackup(ctx context.Context, storage backup.Storage, id string, own pl
 
 func (j *job) run(ctx context.Context) error {
 	if j.req.Follow {
-		if err := j.protectStandby(ctx); err != nil {
-			return err
-		}
 		return j.seed(ctx)
 	}
 	var s *survey

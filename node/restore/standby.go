@@ -110,6 +110,9 @@ func (j *job) seed(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
+	if err := j.protectStandby(standby); err != nil {
+		return err
+	}
 	if standby.GetPhase() != following {
 		if err := j.ingestBase(ctx); err != nil {
 			return err

@@ -47,11 +47,17 @@ func (r Restorer) ChangeOfUsers(ctx context.Context, name string, head []byte) (
 	case err != nil:
 		return "", adminStatus(ctx, err)
 	case next.Users.Enabled:
-		return fmt.Sprintf("keyspace %s gets the users, passwords and permissions of the backup: repeat any later revocation", name), nil
+		return usersOfBackup(name), nil
 	case k.Head.Users.Enabled || k.Head.Revision == 0: // a lost head may have had it enabled
 		return withoutAuthentication(name, "it is not enabled in the backup"), nil
+	case next.Users.Exist: // after AuthDisable, a root of the backup can enable authentication again
+		return usersOfBackup(name), nil
 	}
 	return "", nil
+}
+
+func usersOfBackup(name string) string {
+	return fmt.Sprintf("keyspace %s gets the users, passwords and permissions of the backup: repeat any later revocation", name)
 }
 
 func withoutAuthentication(name, why string) string {
