@@ -104,8 +104,12 @@ func (c *call) decide(keyspaces *keyspace.Service, m *method, r *route, req prot
 	if lacks == 0 && r.rights != 0 && (!m.admin || c.caller.Admin()) {
 		c.decision = c.identify(keyspaces, r.name, true)
 		if m.asRoot != nil && c.credentials == nil && !c.caller.Admin() { // its user may get more than its grant
-			if d, err := c.asUser(keyspaces, m, r.name); err == nil {
+			d, err := c.asUser(keyspaces, m, r.name)
+			switch {
+			case err == nil:
 				c.decision = d
+			case err != errNoUser && !users.IsDenial(err):
+				return err
 			}
 		}
 		return nil
@@ -211,6 +215,9 @@ func (c *call) auditedFields(req proto.Message) map[string]any {
 		}
 	}
 	add("as", c.user)
+	if c.credentials.GetNeedsUser() && c.credentials.GetToken() != "" { // asUser has verified the token, even if UseToken timed out
+		add("as", users.NameOf(c.credentials))
+	}
 	if r, ok := req.(*etcdpb.CompactionRequest); ok && r.Revision != 0 {
 		fields["revision"] = r.Revision
 	}

@@ -125,8 +125,8 @@ func (s *Server) logInAsUser(c *call, member Member, name string, req *etcdpb.Au
 	}
 	c.owner = cmp.Or(c.caller.Principal(), c.caller.Host()) // the name in the request is not proven yet
 	resp, err = member.Keyspaces.Authenticate(c, r.name, c.caller.Admin(), req)
-	if errors.Is(err, etcdpb.ErrAuthFailed) {
-		c.caller.DenyUser(name, r.name, "", err) // the name may be a password that was typed in the wrong place
+	if errors.Is(err, etcdpb.ErrAuthFailed) || err == keyspace.ErrWrongPasswordWhileDisabled {
+		c.caller.DenyUser(name, r.name, "", etcdpb.ErrAuthFailed) // the name may be a password that was typed in the wrong place
 	}
 	return resp, !isAbsent(err) || errors.Is(err, users.ErrCostTooHigh), err
 }

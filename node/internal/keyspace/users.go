@@ -27,6 +27,10 @@ import (
 // errUsersChanged means that a table was not stored, because it was derived from an outdated one.
 var errUsersChanged = status.Error(codes.Aborted, "somebody else has changed the users at the same time: try again")
 
+// ErrWrongPasswordWhileDisabled is a failed login of a user who could enable authentication again. Only == tells it from
+// etcdpb.ErrAuthNotEnabled, so a client cannot.
+var ErrWrongPasswordWhileDisabled = status.Error(codes.FailedPrecondition, etcdpb.Text(etcdpb.ErrAuthNotEnabled))
+
 // knownUsers is what a node knows about the users of a keyspace. It keeps the newest version that it has needed, until the tables of
 // other keyspaces displace it.
 type knownUsers struct {
@@ -182,7 +186,7 @@ func (s *Service) Authenticate(ctx context.Context, name string, admin bool, r *
 		}
 		u, err := k.users.hasher.Verify(ctx, t, r.Name, r.Password)
 		if errors.Is(err, etcdpb.ErrAuthFailed) && !h.Users.Enabled { // a grant may still admit the caller
-			return nil, etcdpb.ErrAuthNotEnabled
+			return nil, ErrWrongPasswordWhileDisabled
 		}
 		if err != nil {
 			return nil, err
