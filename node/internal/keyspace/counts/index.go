@@ -31,6 +31,8 @@ const (
 	overgrown = 16
 	// itemBytes is the memory of a segment or a delta beside its keys.
 	itemBytes = 64
+	// fewDeltaBytes is the memory that any request may use for deltas. Only one request at a time uses more.
+	fewDeltaBytes = 16 << 10
 )
 
 // afterAllKeys is the end of an open range.
@@ -53,8 +55,9 @@ type delta struct {
 
 // Index counts the keys of one keyspace. It is safe for concurrent use, and no request waits for the reads of another.
 type Index struct {
-	limit    int        // bytes; half is for the segments
-	learning sync.Mutex // held by the one request that builds new segments, which bounds their memory
+	limit      int        // bytes; half is for the segments
+	learning   sync.Mutex // held by the one request that builds new segments, which bounds their memory
+	catchingUp sync.Mutex // held by the one request whose deltas exceed fewDeltaBytes
 
 	mu         sync.Mutex
 	known      segments // as of rev
@@ -207,6 +210,7 @@ func (x *Index) learn(found *segments, rev int64) {
 }
 
 // advance brings the index to at least a revision. It empties the index if the changes are gone, or cost more than counting again.
+// If there are many changes and another request is catching up, it leaves the index behind, so the caller reads its whole range.
 func (x *Index) advance(ctx context.Context, from Source, to int64) error {
 	x.mu.Lock()
 	start, keys := x.rev, x.known.keys
@@ -214,11 +218,21 @@ func (x *Index) advance(ctx context.Context, from Source, to int64) error {
 	if to <= start {
 		return nil
 	}
-	deltas, complete, err := x.readDeltas(ctx, from, start, to, keys)
+	var locked, busy bool
+	deltas, complete, err := x.readDeltas(ctx, from, start, to, keys, func(size int) bool {
+		if size > fewDeltaBytes && !locked {
+			locked = x.catchingUp.TryLock()
+			busy = !locked
+		}
+		return !busy && size <= x.limit/4
+	})
+	if locked {
+		defer x.catchingUp.Unlock()
+	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	switch {
-	case err != nil || to <= x.rev:
+	case err != nil || busy || to <= x.rev:
 		return err
 	case complete:
 		x.appendLocked(after(deltas, x.rev))
@@ -242,8 +256,9 @@ func (x *Index) appendLocked(deltas []delta) {
 	}
 }
 
-// readDeltas reads at most so many changes, from the revision after start up to end.
-func (x *Index) readDeltas(ctx context.Context, from Source, start, end, most int64) (deltas []delta, complete bool, err error) {
+// readDeltas reads at most so many changes, from the revision after start up to end. It gives up if reserve refuses their bytes.
+func (x *Index) readDeltas(ctx context.Context, from Source, start, end, most int64, reserve func(size int) bool) (
+	deltas []delta, complete bool, err error) {
 	if end-start > most {
 		return nil, false, nil
 	}
@@ -254,7 +269,8 @@ func (x *Index) readDeltas(ctx context.Context, from Source, start, end, most in
 		} else if err != nil {
 			return nil, false, err
 		}
-		if most == 0 || size > x.limit/4 || c.At != last.Next() && c.At != (rows.Position{Rev: last.Rev + 1}) {
+		fits := reserve(size)
+		if most == 0 || !fits || c.At != last.Next() && c.At != (rows.Position{Rev: last.Rev + 1}) {
 			return nil, false, nil
 		}
 		last, most = c.At, most-1
