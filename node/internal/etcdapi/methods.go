@@ -3,7 +3,6 @@ package etcdapi
 import (
 	"cmp"
 	"fmt"
-	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"maps"
 	"slices"
 
@@ -18,6 +17,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 // policy says who may call an RPC. With the zero value, the caller needs any one right to the keyspace. A user of the keyspace needs

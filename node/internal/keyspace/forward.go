@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"math"
 	"slices"
 	"sync"
@@ -21,6 +20,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 type kind = pb.SequencerCall_Kind
