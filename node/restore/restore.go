@@ -204,9 +204,6 @@ func (j *job) rulesAfter(restored uint64) SplitRules {
 
 func (j *job) run(ctx context.Context) error {
 	if j.req.Follow {
-		if err := j.protectStandby(ctx); err != nil {
-			return err
-		}
 		return j.seed(ctx)
 	}
 	var s *survey

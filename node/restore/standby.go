@@ -119,6 +119,9 @@ func (j *job) seed(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
+	if err := j.protectStandby(standby); err != nil {
+		return err
+	}
 	prepare := j.ingestBase
 	if standby.GetPhase() == following {
 		prepare = j.configureStandby
