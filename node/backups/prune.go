@@ -143,7 +143,19 @@ func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
 			return err
 		}
 	}
-	return p.collect(ctx, p.s.cfg.Cluster.String(), "", j.Id)
+	return p.collect(ctx, p.s.cfg.Cluster.String(), "", p.lastSettled(j.Id))
+}
+
+// lastSettled lowers the id of the last backup to collect while the cluster's original or copy writes to the location. That has the
+// same cluster id, and any backup after its newest base may still be running.
+func (p *pruner) lastSettled(last string) string {
+	now := p.s.cfg.Clock.Wall()
+	for _, h := range p.histories {
+		if p.isOwn(h) && !p.isManaged(h) && now.Sub(h.Newest.Point().Time).Abs() < 3*idleInterval {
+			last = min(last, h.Newest.Base.ID)
+		}
+	}
+	return last
 }
 
 // expire is the steps Expire and Prune.
