@@ -28,6 +28,8 @@ import (
 
 const (
 	retainInterval = time.Hour
+	// retainRetry is the pause after a run that has failed. It doubles with each further failure, up to retainInterval.
+	retainRetry = time.Minute
 	// retainTimeout bounds a run without a job, for which jobs have to wait. The next run goes on where it has stopped.
 	retainTimeout = 5 * time.Minute
 )
@@ -37,6 +39,7 @@ type retained struct {
 	keep   uint32
 	keepMS uint64
 	at     time.Duration
+	retry  time.Duration // 0 unless it has failed
 }
 
 // retainIfDue is called while no job is queued. It reports whether it has done anything.
@@ -44,15 +47,16 @@ func (s *Service) retainIfDue(ctx context.Context) (worked bool) {
 	c, before := s.shown(), s.retained
 	s.retained = make(map[string]retained)
 	for _, sc := range c.GetSchedules() {
-		now := retained{sc.Keep, sc.KeepMs, s.cfg.Clock.Boot()}
+		now := retained{sc.Keep, sc.KeepMs, s.cfg.Clock.Boot(), 0}
 		switch last, known := before[sc.Name]; {
 		case !known || len(c.Jobs) == 0:
-		case last.keep == now.keep && last.keepMS == now.keepMS && now.at-last.at < retainInterval, !hasEnded(c.Jobs[len(c.Jobs)-1]):
+		case last.keep == now.keep && last.keepMS == now.keepMS && now.at-last.at < cmp.Or(last.retry, retainInterval), !hasEnded(c.Jobs[len(c.Jobs)-1]):
 			now = last
 		default:
 			worked = true
 			if err := s.retainAlone(ctx, sc, c.Jobs[len(c.Jobs)-1].Id); err != nil {
 				s.cfg.Logger.Warn("retention has failed; will retry", "schedule", sc.Name, "err", longjob.Text(err))
+				now.at, now.retry = s.cfg.Clock.Boot(), min(max(2*last.retry, retainRetry), retainInterval)
 			}
 		}
 		s.retained[sc.Name] = now
