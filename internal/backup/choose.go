@@ -167,7 +167,7 @@ func (c *chooser) candidates(ctx context.Context, at At, id string) (found []can
 		}
 		points, err := at.pointsOf(ctx, c.storage, h)
 		if err != nil {
-			if at.Timeline != 0 || c.mayHaveBase(ctx, h) {
+			if at.Timeline != 0 || (id == "" || h.HasBase(id)) && c.mayHaveBase(ctx, h) {
 				found = append(found, candidate{h, nil, err})
 			}
 			continue
@@ -179,8 +179,17 @@ func (c *chooser) candidates(ctx context.Context, at At, id string) (found []can
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(found), func(old candidate) bool {
-		return at.Time.IsZero() && slices.ContainsFunc(found, func(other candidate) bool { return other.history.replaces(old.history) })
+		return slices.ContainsFunc(found, func(other candidate) bool {
+			return other.history.replaces(old.history) && (at.Time.IsZero() || old.err != nil && endedBefore(old.history, other.history, at.Time))
+		})
 	})
+}
+
+// endedBefore reports whether old, which next replaces, had ended by some time, even if its last indexes cannot be read. A forked
+// timeline may have gone on beside its successor.
+func endedBefore(old, next *History, moment time.Time) bool {
+	p, _ := next.Follows(old)
+	return !p.Forked && moment.After(next.Newest.Begun) && next.Newest.Begun.After(old.Newest.Point().Time)
 }
 
 func (c *chooser) mayHaveBase(ctx context.Context, h *History) bool {

@@ -93,6 +93,25 @@ func TestADamagedIndexCostsOnlyTheTimesThatNeedIt(t *testing.T) {
 	}
 }
 
+func TestADamagedEndOfATimelineSparesTheTimesOfItsSuccessor(t *testing.T) {
+	for _, forked := range []bool{false, true} {
+		dir := t.TempDir()
+		s := writeArchive(t, dir, 0, 10, 20)
+		addTimeline(t, s, Lineage{Succeeds: []Predecessor{{Timeline: 1, Round: 3, Forked: forked}}})
+		testutil.WriteFile(t, filepath.Join(dir, Timeline(1).roundName(3)), "damaged")
+		at := At{Time: afterSeconds(102)}
+		if _, err := FindPoint(t.Context(), s, at, ""); (err != nil) != forked {
+			t.Errorf("forked %t, without an id: %v", forked, err)
+		}
+		if _, err := FindPoint(t.Context(), s, at, NewID(afterSeconds(100))); err != nil {
+			t.Errorf("forked %t, with an id: %v", forked, err)
+		}
+		if _, err := FindPoint(t.Context(), s, At{Time: afterSeconds(20)}, ""); !errors.Is(err, ErrDamaged) {
+			t.Errorf("forked %t, the time of the damaged index: %v", forked, err)
+		}
+	}
+}
+
 func TestARoundCannotSkipTheChecksByBeingItsOwnStart(t *testing.T) {
 	s := writeArchive(t, t.TempDir(), 0, 10)
 	r := testutil.Result(NewestRound(t.Context(), s, 1))(t).Next()
