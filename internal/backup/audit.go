@@ -53,6 +53,8 @@ type Findings struct {
 	Damage, Loss error
 	// LastHole is the last round of which something is missing. A base that starts with it or later is not affected.
 	LastHole uint64
+	// Partial says that the auditor has yet to finish its first pass, so it may not know of an old loss.
+	Partial bool
 }
 
 // Audit checks the rounds up to last, whose base is the backup with the id current. That may be empty.
@@ -72,6 +74,8 @@ func (a *Auditor) Audit(ctx context.Context, s Storage, last uint64, current str
 	if err != nil || len(bases) == 0 {
 		return f, err
 	}
+	groups := last/roundsPerGroup + 1 - min(bases[0].Start+1, last)/roundsPerGroup
+	f.Partial = a.turn*olderGroups < groups || a.turn < uint64(len(bases))
 	holes, err := a.auditRounds(ctx, s, bases[0], last)
 	if err != nil {
 		return f, err

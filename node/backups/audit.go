@@ -70,7 +70,10 @@ func (s *Service) audit(ctx context.Context, auditor *backup.Auditor, audited *p
 			found.Damage = nil
 		}
 		isNews = found.Loss != nil && a.Loss == "" || found.Damage != nil && a.Damage == ""
-		a.Loss, a.MinBaseStart = errorText(found.Loss), max(a.MinBaseStart, found.LastHole)
+		if found.Loss != nil || !found.Partial {
+			a.Loss = errorText(found.Loss)
+		}
+		a.MinBaseStart = max(a.MinBaseStart, found.LastHole)
 		if a.NextBaseStart < a.MinBaseStart {
 			a.NextBase = ""
 		}
