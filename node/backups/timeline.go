@@ -31,6 +31,8 @@ const (
 	maxPastTimelines = 16
 	// endTries is how often the end of a timeline is brought to its destination, which may be gone for good.
 	endTries = 60
+	// reasonRecovered is stored in the catalog, where it identifies the timelines that a recovery has ended.
+	reasonRecovered = "the cluster was recovered from lost quorums"
 )
 
 var errQuerying = errors.New("waiting whether another cluster writes the timeline")
@@ -59,7 +61,7 @@ func (s *Service) currentTimeline(ctx context.Context) (state *pb.ArchiveState, 
 		case sc == nil:
 			c.Archive = nil
 		case old == nil || !bytes.Equal(old.Recovery, recovery):
-			c.leaveTimeline(old.GetRound(), "the cluster was recovered from lost quorums", true)
+			c.leaveTimeline(old.GetRound(), reasonRecovered, true)
 			c.beginTimeline(sc, recovery, s.nowMS())
 		}
 		state, encrypted = c.Archive, sc.GetSpec().GetEncrypted()
@@ -166,7 +168,15 @@ func (r *round) openTimeline(ctx context.Context) error {
 	}
 	lineage := backup.Lineage{Init: created}
 	for _, p := range c.PastTimelines {
-		lineage.Succeeds = append(lineage.Succeeds, predecessorOf(p))
+		old := predecessorOf(p)
+		if p.Reason == reasonRecovered && p.Url == r.asked.Target.Url { // the surviving replica of the catalog may have lagged
+			last, err := backup.CountRounds(ctx, r.storage, old.Timeline)
+			if err != nil {
+				return r.atDestination(err)
+			}
+			old.Round = max(old.Round, last)
+		}
+		lineage.Succeeds = append(lineage.Succeeds, old)
 	}
 	return r.atDestination(backup.BeginTimeline(ctx, r.sealed(), r.timeline(), lineage))
 }
