@@ -61,7 +61,7 @@ func (s *Service) Follow(ctx context.Context, leads func() bool) {
 		case !isStandby(state):
 		case state.Phase != seeding || state.Promote:
 			s.runTerm(ctx, state.Force, leads)
-		case s.cfg.Clock.Boot()-heardAt > seedSilence:
+		case heartbeat != 0 && s.cfg.Clock.Boot()-heardAt > seedSilence: // an older release sends no heartbeat
 			s.reportSilentSeed(ctx, heartbeat)
 			heardAt = s.cfg.Clock.Boot()
 		}
