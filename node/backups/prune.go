@@ -153,9 +153,9 @@ func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
 // lastSettled lowers the id of the last backup to collect while the cluster's original or copy writes to the location. That has the
 // same cluster id, and any backup after its newest base may still be running.
 func (p *pruner) lastSettled(last string) string {
-	now := p.s.cfg.Clock.Wall()
+	now := p.s.time.read().Now
 	for _, h := range p.histories {
-		if p.isOwn(h) && !p.isManaged(h) && now.Sub(h.Newest.Point().Time).Abs() < 3*idleInterval {
+		if p.isOwn(h) && !p.isManaged(h) && clock.ApparentAge(h.Newest.Point().Time, now) < 3*idleInterval {
 			last = min(last, h.Newest.Base.ID)
 		}
 	}
