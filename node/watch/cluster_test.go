@@ -404,3 +404,24 @@ func TestNoChangeIsLostToSplitsMergesMovesAndCrashes(t *testing.T) {
 		t.Logf("%d puts and %d marks", load.Count(client.EventPut), load.Count(client.EventMark))
 	})
 }
+
+func TestAWatchOfManyShardsGetsEachRowOnceAndThenTheChanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var keys [][]byte
+		var want []string
+		for i := range 160 {
+			keys, want = append(keys, fmt.Appendf(nil, "k%03d", i)), append(want, fmt.Sprintf("row k%03d vvvvvvvv", i))
+		}
+		nodes := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithSplits(keys...))
+		c := &cluster{nodes, t, t.Context(), nodes.Client(t, client.WithTimeout(patience))}
+		for _, key := range keys {
+			c.put(string(key), strings.Repeat("v", 8<<10))
+		}
+		r := c.watch(c.db.All())
+		r.expect(append(want, "mark")...)
+		for _, key := range []string{"k000", "k100"} {
+			c.put(key, "new")
+			r.expect("put " + key + " new")
+		}
+	})
+}

@@ -33,11 +33,11 @@ const (
 	maxLag = 2 * time.Second
 	// confirmTimeout bounds the wait for leaders and for open batches.
 	confirmTimeout = time.Second
-	// maxStarts bounds the shards that one poll begins with, and rowsTime the time in which it opens pages.
-	maxStarts = 16
-	rowsTime  = 50 * time.Millisecond
-	// maxStartPolls raises maxStarts for a watch of thousands of shards, because each poll costs time for all of them.
-	maxStartPolls = 128
+	// One poll begins with one in sourcesPerStart of its shards, but with at least minStarts and at most maxStarts. Each costs a
+	// request to its leader, which is wasted if the response has no room for its rows.
+	minStarts, maxStarts, sourcesPerStart = 16, 128, 4
+	// rowsTime bounds the time in which one poll opens pages.
+	rowsTime = 50 * time.Millisecond
 
 	served      = pb.WatchPiece_OUTCOME_SERVED
 	later       = pb.WatchPiece_OUTCOME_LATER
@@ -187,7 +187,7 @@ func (p *poll) confirm(ctx context.Context, sources []source) []source {
 		src := &sources[i]
 		if now, _ := src.Position(); src.reader.Phase == feed.Following && src.reader.Stamp <= now.Stamp {
 			src.caughtUp = src.CatchUp(maxLag)
-		} else if starts++; starts <= max(maxStarts, len(sources)/maxStartPolls) {
+		} else if starts++; starts <= min(max(len(sources)/sourcesPerStart, minStarts), maxStarts) {
 			src.caughtUp = src.CatchUp(0)
 		}
 	}

@@ -35,6 +35,8 @@ const (
 	stallAfter = 5 * time.Second
 	// lostAfter is how long keys wait for a silent replica when another one lacks their changes.
 	lostAfter = 15 * time.Second
+	// pacePerPiece is what each piece adds to the pause between two polls.
+	pacePerPiece = 20 * time.Microsecond
 )
 
 // nodeSet is the nodes with replicas of a shard, and zeros behind them. It is an array so that pieces can be compared.
@@ -81,12 +83,14 @@ type peer struct {
 	need      int   // bytes for which the next poll must have room when it begins
 	waiting   bool  // for that room, in place of a call
 	room      *room // that the wait has brought
+	backlog   backlog
 }
 
 type call struct {
 	req      *pb.PollChangesRequest
 	cancel   context.CancelFunc
 	deadline time.Time
+	narrow   bool // see start.go
 }
 
 // watcher is one watch. Its fields belong to run, but for those that ListWatches reads.
@@ -209,6 +213,9 @@ func (w *watcher) poll(ctx context.Context, node base.StoreID, pieces []*feed.Pi
 		req:      &pb.PollChangesRequest{Start: w.span.Start, End: w.span.End, WaitMs: uint32(wait.Milliseconds())},
 		deadline: time.Now().Add(pause + wait + pollTimeout - w.out.blocked), // time in which the reader blocks run does not count
 	}
+	if few := p.backlog.narrow(pieces); few != nil {
+		pieces, c.narrow = few, true
+	}
 	for _, p := range pieces {
 		c.req.Pieces = append(c.req.Pieces, pieceAt([]byte(p.Start), []byte(p.End), p.Value.Position, p.Value.offset))
 	}
@@ -314,11 +321,11 @@ func (w *watcher) take(ctx context.Context, node base.StoreID, c *call, got poll
 		return nil
 	}
 	c.cancel()
-	*p = peer{contacted: true, need: got.need}
+	*p = peer{contacted: true, need: got.need, backlog: p.backlog}
 	pieces := resp.GetPieces()
 	if err != nil {
 		p.notBefore = time.Now().Add(retryPause)
-	} else if resp != nil && !resp.More {
+	} else if resp != nil && !resp.More && !c.narrow {
 		p.notBefore = time.Now().Add(w.pace())
 	}
 	if err != nil {
@@ -333,6 +340,11 @@ func (w *watcher) take(ctx context.Context, node base.StoreID, c *call, got poll
 		return err
 	}
 	slices.SortFunc(pieces, func(a, b *pb.WatchPiece) int { return slices.Compare(a.Start, b.Start) })
+	if c.narrow && got.err == nil {
+		p.backlog = p.backlog.afterNarrow(pieces)
+	} else {
+		p.backlog = afterFull(pieces, got.events)
+	}
 	var progress feed.Map[feed.Position]
 	for _, answer := range pieces {
 		start, end, moved := string(answer.Start), string(answer.End), false
@@ -355,7 +367,7 @@ func (w *watcher) take(ctx context.Context, node base.StoreID, c *call, got poll
 // pace is the pause between two polls of a node, in which changes gather. A poll costs as much as hundreds of changes, and more
 // with each shard. A change that comes alone does not wait.
 func (w *watcher) pace() time.Duration {
-	return min(time.Duration(w.s.open.Taken())*time.Millisecond, 25*time.Millisecond) + time.Duration(len(w.pieces))*20*time.Microsecond
+	return min(time.Duration(w.s.open.Taken())*time.Millisecond, 25*time.Millisecond) + time.Duration(len(w.pieces))*pacePerPiece
 }
 
 // answered returns a piece after its node's answer.
@@ -401,7 +413,8 @@ func (w *watcher) choose(replicas nodeSet, tried []base.StoreID) (chosen base.St
 // giveUp ends the searches that have no hope, at the end of their rounds.
 func (w *watcher) giveUp() error {
 	var lost feed.Map[string]
-	for _, p := range w.pieces {
+	for i := range w.pieces {
+		p := &w.pieces[i]
 		s := p.Value.search
 		if p.Value.node != 0 {
 			continue
