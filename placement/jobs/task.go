@@ -84,7 +84,7 @@ func (t *task) run(ctx context.Context) {
 			return
 		}
 		step(ctx)
-		if !t.stateful {
+		if !t.stateful && t.job.Spec.Kind != placement.JobVerify {
 			t.rest(ctx)
 		}
 	}

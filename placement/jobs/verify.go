@@ -1,6 +1,7 @@
 package jobs
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -61,7 +62,7 @@ const (
 	maxIncompleteText = 700
 )
 
-// step goes on for as long as other jobs rest between two looks at the cluster.
+// step goes on for as long as other jobs rest between two looks at the cluster, so no rest follows it.
 func (v *verifyTask) step(ctx context.Context) {
 	if v.job.State == placement.JobCancelling {
 		v.stop()
@@ -89,6 +90,9 @@ func (v *verifyTask) step(ctx context.Context) {
 		}
 		select {
 		case <-v.changed:
+		case <-v.poked:
+			v.looked = -reloadEvery
+			return
 		case <-pause.C:
 			return
 		case <-ctx.Done():
@@ -148,7 +152,7 @@ func (v *verifyTask) collect() {
 		for _, f := range c.got.findings {
 			v.job.AddFinding(f)
 		}
-		if c.got.err != nil && !errors.Is(c.got.err, placement.ErrNotFound) {
+		if c.got.err != nil {
 			v.noteIncomplete(c.desc.Shard, c.got.err)
 		}
 		v.small++
@@ -190,7 +194,7 @@ func (v *verifyTask) begin(ctx context.Context) (ended bool, trouble string) {
 
 // room reports whether the comparison of another shard may begin.
 func (v *verifyTask) room() bool {
-	running, bytes := 0, uint64(0)
+	running, size := 0, uint64(0)
 	for _, c := range v.window {
 		if c.got != nil {
 			continue
@@ -200,9 +204,9 @@ func (v *verifyTask) room() bool {
 			return false
 		}
 		running++
-		bytes += c.total.Load()
+		size += c.total.Load()
 	}
-	return running < verifyAtOnce && bytes <= verifySmall && len(v.window) < verifyWindow
+	return running < verifyAtOnce && size <= verifySmall && len(v.window) < verifyWindow
 }
 
 func (v *verifyTask) compare(ctx context.Context, desc *base.Descriptor) {
@@ -214,7 +218,7 @@ func (v *verifyTask) compare(ctx context.Context, desc *base.Descriptor) {
 	changed, rate := v.changed, v.job.Spec.Rate
 	v.window = append(v.window, c)
 	go func() {
-		findings, err := v.r.cluster.Verify(ctx, desc.Shard, rate, func(done, total uint64) {
+		findings, err := v.r.verifyKeys(ctx, desc, rate, func(done, total uint64) {
 			c.done.Store(done)
 			c.total.Store(total)
 			if !c.sized.Swap(true) {
@@ -225,6 +229,46 @@ func (v *verifyTask) compare(ctx context.Context, desc *base.Descriptor) {
 		close(c.result)
 		ctxutil.Poke(changed)
 	}()
+}
+
+// verifyKeys compares all keys of a descriptor, also those that a split or a merge has since given to other shards.
+func (r *Runner) verifyKeys(ctx context.Context, keys *base.Descriptor, rate uint64, report func(done, total uint64)) (
+	findings []string, _ error) {
+	for id, from := keys.Shard, keys.Start; ; {
+		found, err := r.cluster.Verify(ctx, id, rate, report)
+		findings = append(findings, found...)
+		var now *placement.ShardStatus
+		if err == nil {
+			now, err = r.cluster.Shard(ctx, id) // the index may not know of a split yet
+		}
+		switch {
+		case errors.Is(err, placement.ErrNotFound): // it was merged into its neighbour
+		case err != nil:
+			return findings, err
+		case bytes.Compare(now.Desc.End, keys.End) >= 0:
+			return findings, nil
+		case now.Desc.Contains(from):
+			from = now.Desc.End
+		}
+		id, err = r.successor(ctx, id, from)
+		if err != nil {
+			return findings, err
+		}
+	}
+}
+
+// successor waits until the index names another shard than old for a key.
+func (r *Runner) successor(ctx context.Context, old base.ShardID, key []byte) (base.ShardID, error) {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+	for {
+		if d, err := r.cluster.Find(ctx, key); err == nil && d.Shard != old {
+			return d.Shard, nil
+		}
+		if !ctxutil.Sleep(ctx, r.poll) {
+			return 0, fmt.Errorf("%s was split or merged, and the shard index does not show the result yet", old)
+		}
+	}
 }
 
 // pick returns the next shard, nil if there is none left.
