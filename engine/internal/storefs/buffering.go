@@ -92,6 +92,7 @@ const (
 // the kernel's readahead and tracks only a few files itself, so a compaction of uncached values would wait at every block.
 type readahead struct {
 	vfs.File
+	indexEnd int64        // where the footer begins
 	last     atomic.Int64 // where the last read has ended
 	inOrder  atomic.Bool  // the last read has continued the one before it
 	from, to atomic.Int64 // what was asked for last
@@ -99,6 +100,10 @@ type readahead struct {
 
 func (f *readahead) ReadAt(p []byte, off int64) (int, error) {
 	end := off + int64(len(p))
+	// A compaction of more blob files than Pebble tracks reads the index and the block again for each value.
+	if end == f.indexEnd || end == f.last.Load() {
+		return f.File.ReadAt(p, off)
+	}
 	last := f.last.Swap(end)
 	inOrder := last > 0 && off >= last && off-last <= readaheadGap
 	// One get in a few hundred continues the previous one by chance, and a prefetch reads as much as forty gets do.

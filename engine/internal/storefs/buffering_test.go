@@ -118,3 +118,18 @@ func TestOnlyReadsInOrderAreFetchedAhead(t *testing.T) {
 		t.Errorf("fetched %v, want %v", disk.at, want)
 	}
 }
+
+func TestAReaderThatRepeatsTheIndexAndEachBlockGetsPrefetches(t *testing.T) {
+	const size = 4 * readaheadBytes
+	file, block := &prefetches{}, make([]byte, 8<<10)
+	f := &readahead{File: file, indexEnd: size + 100}
+	for i := range 3 * size / len(block) {
+		_, _ = f.ReadAt(block[:100], size)
+		if _, err := f.ReadAt(block, int64(i/3*len(block))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if len(file.at) != size/readaheadBytes+1 {
+		t.Errorf("fetched %v", file.at)
+	}
+}

@@ -210,7 +210,11 @@ func (g *guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err 
 			}
 			return nil, errors.Join(fmt.Errorf("blob file %s: %w", g.PathBase(name), err), file.Close())
 		}
-		file = &readahead{File: file}
+		info, err := file.Stat()
+		if err != nil {
+			return nil, errors.Join(err, file.Close())
+		}
+		file = &readahead{File: file, indexEnd: info.Size() - layout.BlobFooterLen}
 	}
 	return &readOnly{File: file, short: g.shortages}, nil
 }
