@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: demo build test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-degraded bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
+.PHONY: demo build test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
 
 # These three targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -101,12 +101,23 @@ bench-large: ## a random load of a store scaled down from 1 TiB, fast writes to 
 	go test ./engine -run NONE -bench 'TerabyteLoad|FastFollower|ManySnapshots' -benchtime 1x -timeout 2h $(ARGS)
 
 RELEASE = $(shell head -n 1 api/released.txt)
-bench-release: ## updates and gets beside the last release, both clusters up and loaded in turns; about 15 minutes
+define BUILD_LAST_RELEASE
 	rm -rf build/release && mkdir -p build/release/src
 	git archive $(RELEASE) | tar -x -C build/release/src
 	cd build/release/src && CGO_ENABLED=0 go build -buildvcs=false -pgo="$$(ls cmd/shardd/*.pgo)" -o .. ./cmd/shardd
+endef
+
+bench-release: ## updates and gets beside the last release, both clusters up and loaded in turns; about 15 minutes
+	$(BUILD_LAST_RELEASE)
 	$(BUILD_AS_RELEASED)
 	cd bench/peers && go run . builds --old ../../build/release/shardd --new ../../build/shardd $(ARGS)
+
+bench-aged: ## an overwritten store beside the last release and etcd, into build/aged; takes hours and 30 GiB of disk, and can be resumed
+	$(BUILD_LAST_RELEASE)
+	cd bench/peers && go run . aged --baseline ../../build/release/shardd $(ARGS)
+
+bench-aged-quick: ## file reads and bytes for each operation on one overwritten store that is scaled down; about half a minute
+	go test ./engine -run NONE -bench AgedStore -benchtime 1x $(ARGS)
 
 PGO = cd bench/peers && go run . builds --old ../../build/pgo/shardd --new ../../build/pgo/shardd --turns 1 --turn 8s --records 50000 \
 	--profiles ../../build/pgo
