@@ -82,7 +82,9 @@ func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
 			}
 			// The pace follows the delay that low-priority writes meet above the fastest write.
 			c.SetPeerLatency(20 * time.Millisecond)
-			waits(batch(low, db, one))
+			for range 4 { // beside a light load, only a delay that lasts counts
+				waits(batch(low, db, one))
+			}
 			if err := batch(t.Context(), db, client.NewBatch().Put(a, nil))(); err != nil {
 				t.Fatal(err)
 			}
