@@ -82,9 +82,7 @@ func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
 			}
 			// The pace follows the delay that low-priority writes meet above the fastest write.
 			c.SetPeerLatency(20 * time.Millisecond)
-			for range 4 { // beside a light load, only a delay that lasts counts
-				waits(batch(low, db, one))
-			}
+			waits(batch(low, db, one))
 			if err := batch(t.Context(), db, client.NewBatch().Put(a, nil))(); err != nil {
 				t.Fatal(err)
 			}

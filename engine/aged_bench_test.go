@@ -44,7 +44,7 @@ func BenchmarkAgedStore(b *testing.B) {
 			defer mustClose(b, s.e)
 			s.e.blobDepth.Max = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes*shrink).Max
 			s.settle = func() {
-				for !s.e.scheduler.Idle() || s.e.db.Metrics().Flush.NumInProgress > 0 {
+				for m := s.e.db.Metrics(); m.Compact.NumInProgress+m.Flush.NumInProgress > 0; m = s.e.db.Metrics() {
 					time.Sleep(time.Millisecond)
 					s.noteSpace()
 				}
@@ -80,12 +80,7 @@ func BenchmarkAgedStore(b *testing.B) {
 			phase("Zipfian get", s.rows/4, func(int) { s.get(s.zipfian()) })
 			phase("uniform get", s.rows/4, func(int) { s.get(s.uniform()) })
 			phase("get + update", s.rows/4, func(int) { s.get(s.uniform()); s.put(s.uniform()) })
-			phase("many scans", s.rows/8, func(i int) {
-				s.scan(s.uniform())
-				if i%100 == 0 {
-					s.sortScanned()
-				}
-			})
+			phase("many scans", s.rows/8, func(int) { s.scan(s.uniform()) })
 			coldScans()
 		})
 	}
@@ -168,12 +163,6 @@ func (s *ycsbStore) scan(from int) {
 		it.Next()
 	}
 	if err := it.Close(); err != nil {
-		s.t.Fatal(err)
-	}
-}
-
-func (s *ycsbStore) sortScanned() {
-	if err := s.e.reclaimer.SortScanned(s.t.Context()); err != nil {
 		s.t.Fatal(err)
 	}
 }

@@ -218,7 +218,6 @@ func (e *Engine) Backlog() (l Backlog, ok bool) {
 		return l, false
 	}
 	l = e.backlog.Measure(m)
-	l.DebtBytes += e.reclaimer.Debt()
 	if level, _, _, _ := e.Space(); level == SpaceCritical {
 		l.Blocked = "the disk is full"
 	} else if e.damage.Held.Load() > 0 {

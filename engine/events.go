@@ -60,12 +60,9 @@ func newListener(e *Engine) *pebble.EventListener {
 				e.state.Fail(err) // on a full disk, say, Pebble would try for ever to flush what it has replayed
 			}
 		},
-		DataCorruption: e.damage.FoundByPebble,
-		TableIngested:  func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
-		CompactionBegin: func(i pebble.CompactionInfo) {
-			e.reclaimer.Rewrites.CompactionBegan(i)
-			e.backlog.CompactionBegan()
-		},
+		DataCorruption:  e.damage.FoundByPebble,
+		TableIngested:   func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
+		CompactionBegin: func(pebble.CompactionInfo) { e.backlog.CompactionBegan() },
 		CompactionEnd: func(i pebble.CompactionInfo) {
 			e.backlog.CompactionEnded()
 			m.compactions.Inc()

@@ -26,10 +26,10 @@ func TestTheMemTableGrowsOnlyWhereMemoryAndDiskHaveRoom(t *testing.T) {
 		"a medium disk":                     {gib, 200 * gib, 256 * gib, 256 * mib, 256 * mib},
 		"a small disk":                      {gib, 8 * gib, 16 * gib, 32 * mib, 32 * mib},
 		"a disk of unknown size":            {gib, 0, 0, gib, 32 * mib},
-		"a small store on a medium machine": {192 * mib, gib, 2048 * gib, 192 * mib, 32 * mib},
+		"a small store on a medium machine": {192 * mib, gib, 2048 * gib, 32 * mib, 32 * mib},
 		"a large store on a medium machine": {192 * mib, 8 * gib, 2048 * gib, 192 * mib, 64 * mib},
 	} {
-		s := memTableSize(compactsched.MemTableSize{Least: 32 * mib, Most: c.most}, c.disk)
+		s := memTableSize(compactsched.MemTableSize{Least: 32 * mib, Most: c.most}, c.store, c.disk)
 		if s.Most != c.wantMost || s.For(c.store) != c.wantNow {
 			t.Errorf("%s: %d MiB of at most %d, want %d of %d", name, s.For(c.store)/mib, s.Most/mib, c.wantNow/mib, c.wantMost/mib)
 		}
@@ -60,7 +60,7 @@ func TestTheCacheAndTheMemTableGrowWithTheStore(t *testing.T) {
 				t.Fatal(i, ok, err)
 			}
 		}
-		if cached := e.db.Metrics().BlockCache.Size; cached < 3<<20 || cached > 5<<20 {
+		if cached := e.db.Metrics().BlockCache.Size; cached > 2<<20 {
 			t.Errorf("a store of 4 MiB caches %d bytes", cached)
 		}
 		load(22 << 20)

@@ -218,7 +218,6 @@ func (e *Engine) openDB() (err error) {
 	po := e.opts.pebbleOptions()
 	e.blobDepth.Govern(po)
 	e.reclaimer.Rewrites.Govern(po)
-	e.reclaimer.CutAtStripes(po)
 	po.Lock = e.lock
 	po.ErrorIfNotExists = state == layout.MarkerReady
 	po.Logger = pebbleLogger{e.events, e.state}
@@ -255,7 +254,7 @@ func (e *Engine) openDB() (err error) {
 	e.reader = read.NewReader(e.db, e.rows, &e.gaps, e.state, e.damage.ReadError)
 	e.batches.Late, e.reader.Late = e.late, e.late
 	e.expiries = expiry.NewIndex(e.db, e.reader, e.batches, e.Commit)
-	e.reclaimer.DB, e.reader.Scanned = e.db, e.noteScan
+	e.reclaimer.DB = e.db
 	e.assembleTransfers()
 	e.damage.Attach(e.db)
 	if err := e.finishOpen(state, logged); err != nil {

@@ -36,7 +36,7 @@ type Options struct {
 
 	// CacheBytes is the block cache, in bytes; default 256 MiB (8 MiB in memory). Raise it to hold the hot tables.
 	CacheBytes int64
-	// MaxCacheBytes lets the block cache grow from CacheBytes to the store's size, up to this many bytes. Default: the
+	// MaxCacheBytes lets the block cache grow from CacheBytes to a quarter of the store's size, up to this many bytes. Default: the
 	// cache does not grow.
 	MaxCacheBytes int64
 	// RowCacheBytes bounds the rows that are kept in memory because they are read again and again; default 64 MiB (1 MiB
@@ -47,7 +47,8 @@ type Options struct {
 	// together are less than 256 memtables, Open lowers a size of up to 32 MiB to fit, but not below 8 MiB, and it does not grow.
 	MemTableBytes int64
 	// MaxMemTableBytes lets the memtable grow from MemTableBytes to 1/128 of the store's size, up to this many bytes and to 1/1024
-	// of the disk. A large store needs that to keep its write rate. Default: the memtable does not grow.
+	// of the disk. A large store needs that to keep its write rate. If the bound is below seven times MemTableBytes, the growth
+	// begins at the first Open that finds the store large enough. Default: the memtable does not grow.
 	MaxMemTableBytes int64
 	// MaxCompactions bounds the compactions that run at once. Only one runs unless compactions are behind. Default: half of GOMAXPROCS.
 	MaxCompactions int
@@ -105,9 +106,6 @@ type Options struct {
 	shrink                int64         // benchmarks divide the bounds of table and level sizes by this
 	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
 }
-
-// separatedBytes is the size from which a value is stored in a blob file.
-const separatedBytes = 256
 
 // defaultOpenFiles is below the usual limit of 1,024 descriptors.
 const defaultOpenFiles = 1000
@@ -231,8 +229,6 @@ func (o Options) pebbleOptions() *pebble.Options {
 	for i := range po.TargetFileSizes {
 		po.TargetFileSizes[i] = min(o.tableBytes()<<i, maxTableBytes/o.shrink)
 	}
-	// In a store of a few GiB, one table of the base level then covers a stripe of the reclaimer, whose blob files one compaction frees.
-	po.TargetFileSizes[1] = po.TargetFileSizes[2]
 	// Pebble allows one more compaction for every so many sublevels of L0. All of them must be allowed by the 30 sublevels at which
 	// admission control holds L0.
 	po.Experimental.L0CompactionConcurrency = min(max(30/o.MaxCompactions, 2), 10)
@@ -261,7 +257,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
 		return pebble.ValueSeparationPolicy{
 			Enabled:               true,
-			MinimumSize:           separatedBytes,
+			MinimumSize:           256,
 			MaxBlobReferenceDepth: compactsched.MinBlobDepth, // see blobDepth
 			RewriteMinimumAge:     -100 * 365 * 24 * time.Hour,
 			TargetGarbageRatio:    1,

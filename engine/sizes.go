@@ -19,10 +19,12 @@ import (
 //     are flushed less than half full. The memtables of a small store thus take up to four times the size at which they are flushed.
 
 const (
+	// storePerCache is how many times larger than its block cache a store is while the cache grows.
+	storePerCache = 4
 	// diskPerMemTable is how many times larger than the largest memtable the disk is. A larger memtable is not needed to fill the
 	// disk, and its tables would be too large to compact on a disk that is nearly full.
 	diskPerMemTable = 1024
-	// roomToGrow is the ratio of the largest memtable to the least from which the levels of a small store would make tiny compactions.
+	// roomToGrow is the ratio of the largest memtable to the least from which the half-empty memtables of a small store do not matter.
 	roomToGrow = 7
 
 	// roomPerMemTable is how many times larger than the memtable the room of a store must be. The write-ahead log, the reserve and the
@@ -46,17 +48,22 @@ func (o Options) fitToDisk() Options {
 	return o
 }
 
-// memTableSize narrows the range of memtable sizes for one process run. diskBytes is 0 if it is unknown.
-func memTableSize(s compactsched.MemTableSize, diskBytes int64) compactsched.MemTableSize {
+// memTableSize narrows the range of memtable sizes for one process run. diskBytes is 0 if it is unknown. If there is little room to
+// grow, a small store keeps a fixed size until a later start finds that the store has become large.
+func memTableSize(s compactsched.MemTableSize, storeBytes, diskBytes int64) compactsched.MemTableSize {
 	if diskBytes > 0 {
 		s.Most = max(min(s.Most, diskBytes/diskPerMemTable), s.Least)
+	}
+	if s.Most < roomToGrow*s.Least && s.For(storeBytes) == s.Least {
+		s.Most = s.Least
 	}
 	return s
 }
 
-// allowGrowth sizes Pebble's levels and tables for a memtable of up to most bytes. Pebble counts the values in blob files
+// allowGrowth sizes Pebble's memtables, levels and tables for a memtable of up to most bytes. Pebble counts the values in blob files
 // towards these sizes, although compactions move only the keys.
 func allowGrowth(po *pebble.Options, most int64) {
+	po.MemTableSize = uint64(most)
 	po.LBaseMaxBytes = max(po.LBaseMaxBytes, 8*most)
 	// Each table that a flush writes has a blob file, which is never merged with others. Each table below L0 refers to nearly all
 	// blob files, and those references take memory and space in the manifest. So both kinds of tables are large.
@@ -94,14 +101,10 @@ func newSizes(o Options, depth *compactsched.BlobDepth) *sizes {
 
 // begin sets the sizes, and adapts po to them, before Pebble opens a store of so many bytes. po must have its cache.
 func (s *sizes) begin(po *pebble.Options, storeBytes, diskBytes int64) {
-	s.memTable = memTableSize(s.memTable, diskBytes)
+	s.memTable = memTableSize(s.memTable, storeBytes, diskBytes)
 	s.depth.MemTable, s.cache = s.memTable, po.Cache
-	po.MemTableSize = uint64(s.memTable.Most)
-	// A large base level hides much garbage in a small store, so it is sized ahead only where the memtable may far outgrow it.
-	if s.memTable.Most >= roomToGrow*s.memTable.Least {
+	if s.memTable.Most > s.memTable.Least {
 		allowGrowth(po, s.memTable.Most)
-	} else if now := s.memTable.For(storeBytes); now > s.memTable.Least {
-		allowGrowth(po, now)
 	}
 	s.resize(storeBytes, 0)
 }
@@ -125,7 +128,7 @@ func (s *sizes) needs() freespace.Needs {
 
 func (s *sizes) resize(storeBytes, inMemTables int64) {
 	s.memTableBytes.Store(s.memTable.For(storeBytes))
-	want := max(storeBytes, s.leastCache) // only reads fill the cache
+	want := max(storeBytes/storePerCache, s.leastCache)
 	if s.memTable.Most > s.memTable.Least {
 		want += inMemTables // Pebble takes the memory of memtables from the cache, and half-empty ones could take all of it
 	}

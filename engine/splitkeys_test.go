@@ -134,7 +134,6 @@ func TestALargeRangeIsDividedByItsTablesWithoutAScan(t *testing.T) {
 	}
 	rng.Shuffle(len(keys), func(i, k int) { keys[i], keys[k] = keys[k], keys[i] })
 	rows := fillRange(t, e, rng, keys, func() int { return 220 }) // in the tables themselves
-	waitFor(t, "compactions no longer change the estimates", e.scheduler.Idle)
 	for _, parts := range []int{2, 3, 7} {
 		d, err := e.SplitKeys(context.Background(), base.UserStart(), base.UserEnd(), SplitOptions{Parts: parts})
 		if err != nil || d.Scanned {

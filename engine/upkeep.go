@@ -10,7 +10,6 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/damage"
-	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/engine/internal/salvage"
 	"github.com/shardd/shardd/engine/internal/storeerr"
@@ -47,26 +46,17 @@ func (e *Engine) assembleUpkeep() {
 		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
 		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
 		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
-		MostBlobFiles: func() int64 { return e.blobDepth.Max },
-		Unpin:         e.pins.ReleaseAll,
-		ViewsOpen:     func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
-		Level:         func() SpaceLevel { level, _, _, _ := e.Space(); return level },
-		UsedBytes:     func() uint64 { _, used := e.DiskStats(); return used },
-		LogBytes:      func() uint64 { _, size := e.wal.Usage(); return size },
+		Unpin:     e.pins.ReleaseAll,
+		ViewsOpen: func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
+		Level:     func() SpaceLevel { level, _, _, _ := e.Space(); return level },
+		UsedBytes: func() uint64 { _, used := e.DiskStats(); return used },
+		LogBytes:  func() uint64 { _, size := e.wal.Usage(); return size },
 		Free: func() (free, low, critical uint64) {
 			free, _, _ = storefs.Usage(o.FS, o.Dir)
 			low, critical = e.space.Thresholds()
 			return free, low, critical
 		},
 	})
-	e.scheduler.Ended = e.reclaimer.Steer
-}
-
-// noteScan passes on a sample of a scan, if the value is in a blob file and shares its block with others.
-func (e *Engine) noteScan(key []byte, valueBytes int) {
-	if valueBytes >= separatedBytes && valueBytes < e.opts.blockBytes {
-		e.reclaimer.NoteScan(key, int64(read.ScanSample*valueBytes))
-	}
 }
 
 // storeFollower receives Pebble's metrics from the checkpoints, which read them as often as the load requires.

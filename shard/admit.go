@@ -99,7 +99,6 @@ type admissions struct {
 
 func (g *admissions) init(s *Store) {
 	g.store, g.wake = s, make(chan struct{}, 1)
-	g.foreground.load.Light = lightWrites
 	g.backlog = func() (engine.Backlog, bool) { return s.engine.Backlog() }
 	f := promutil.With(s.cfg.Registerer)
 	g.waitSeconds = f.Histogram("shardd_admission_wait_seconds",
@@ -145,8 +144,7 @@ func (g *admissions) receive(r *replica, op *wire.Op, req *WriteRequest, now tim
 	case req.Low:
 		return g.holdLow(r, req, now)
 	}
-	g.foreground.note(now)
-	if !g.limiting.Load() {
+	if g.foreground.present.note(now); !g.limiting.Load() {
 		return a, true, false
 	}
 	return g.holdBack(r, req, now)
@@ -323,7 +321,7 @@ func (g *admissions) poll(grown bool) (next time.Duration, worked bool) {
 		next = min(next, max(turn-now, releaseEvery))
 	}
 	if turn, ok := g.mu.background.Next(q, g.foreground.present.at(now)); ok {
-		next = min(next, max(turn-now, releaseEvery), linger/50) // foreground writes may end, or a limit may be lifted
+		next = min(next, max(turn-now, releaseEvery), linger/4) // foreground writes may end, or a limit may be lifted
 	}
 	return next, worked
 }

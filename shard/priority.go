@@ -9,7 +9,6 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/contention"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
@@ -23,8 +22,6 @@ import (
 const (
 	// linger is for how long after a foreground write the store expects another.
 	linger = 500 * time.Millisecond
-	// lightWrites is the highest rate of foreground writes, per second, beside which low-priority writes keep most of their speed.
-	lightWrites = 700
 	// A foreground write is slow if it takes more than twice the base latency plus slowMargin. Foreground writes suffer while more
 	// than one in sufferingShare is slow.
 	slowMargin     = time.Millisecond
@@ -49,16 +46,9 @@ func (l *lately) at(now time.Duration) bool { return int64(now) < l.until.Load()
 // foregroundWrites is what a store knows of the foreground writes to its replicas. It is safe for concurrent use.
 type foregroundWrites struct {
 	present       lately
-	load          contention.Meter
 	slowHere      lately // of the shards that this store leads
 	slowElsewhere lately // of those that it follows
 	slowShare     atomic.Int32
-}
-
-// note records a write that this store leads, or an entry of them that it follows.
-func (f *foregroundWrites) note(now time.Duration) {
-	f.present.note(now)
-	f.load.Add(1, now, now)
 }
 
 // noteLatency records a commit of foreground writes that this store has led.
@@ -98,7 +88,7 @@ func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duratio
 				g.foreground.slowElsewhere.note(now)
 				fallthrough
 			case wire.HintNone:
-				g.foreground.note(now)
+				g.foreground.present.note(now)
 			}
 		}
 	}
@@ -130,7 +120,6 @@ func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteReque
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q, b := &g.mu.queue, &g.mu.background
-	b.Pacer.SetGentle(!g.store.WritesContend())
 	if g.mu.closed || b.Pass(q, d, &w, yield, now) {
 		return a, true, false
 	}
@@ -138,8 +127,7 @@ func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteReque
 	if turn, slowest := q.LowTurn(d); turn > w.Turn {
 		return g.store.behind(slowest, d.Shard, turn-now), false, true
 	}
-	tooLate := g.foreground.load.Heavy(now) && now+b.Wait(now) > w.Turn // beside a light load, a slow pace does not last
-	if tooLate || b.Bytes() > 0 && b.Bytes()+w.Size > g.store.cfg.Limits.StoreQueue/4 {
+	if yield && now+b.Wait(now) > w.Turn || b.Bytes() > 0 && b.Bytes()+w.Size > g.store.cfg.Limits.StoreQueue/4 {
 		return g.store.yielded(d.Shard), false, true
 	}
 	b.Add(d, w)
@@ -159,7 +147,6 @@ func (s *Store) yielded(shard base.ShardID) wire.Answer {
 func (g *admissions) releaseLow(now time.Duration) (worked bool) {
 	yield := g.foreground.present.at(now)
 	g.mu.Lock()
-	g.mu.background.Pacer.SetGentle(!g.store.WritesContend())
 	due, late := g.mu.background.Take(&g.mu.queue, yield, now)
 	g.mu.Unlock()
 	if len(due)+len(late) == 0 {
@@ -208,11 +195,6 @@ func (s *Store) AwaitLowTurn(op *wire.Op, deadline time.Duration, done func(wire
 
 // HasForegroundWrites reports whether the store has lately led or followed a write of normal priority.
 func (s *Store) HasForegroundWrites() bool { return s.admissions.foreground.present.at(s.clock.Boot()) }
-
-// WritesContend reports whether low-priority work should give way to the foreground writes that the store leads or follows.
-func (s *Store) WritesContend() bool {
-	return s.admissions.foreground.load.Yields(s.clock.Boot(), s.clock.Wall())
-}
 
 // suffering reports whether foreground writes to this store's replicas are slow or limited.
 func (g *admissions) suffering(now time.Duration) bool {

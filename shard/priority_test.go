@@ -51,10 +51,8 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T
 		beside  func(c *cluster, of7 *testNode)
 		version clusterversion.Version
 		yields  bool
-		light   bool // otherwise a single put is a heavy load
 	}{
 		"nothing":                     {beside: func(*cluster, *testNode) {}},
-		"a light load of puts":        {beside: func(c *cluster, _ *testNode) { c.put(8, "b", "") }, light: true, yields: true},
 		"puts at the same leader":     {beside: func(c *cluster, _ *testNode) { c.put(8, "b", "") }, yields: true},
 		"puts at another leader":      {beside: func(c *cluster, _ *testNode) { c.put(7, "a", "") }, yields: true},
 		"the same before the upgrade": {beside: func(c *cluster, _ *testNode) { c.put(7, "a", "") }, version: clusterversion.V3},
@@ -68,9 +66,6 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T
 					cfg.Gate = clusterversion.NewGate(tc.version)
 				}
 			})
-			if !tc.light {
-				of8.store.admissions.foreground.load.Light = 1
-			}
 			of7.filter(func(m *raftwire.RaftMessage) bool {
 				for _, e := range m.Msg.Entries {
 					if tc.version != 0 && len(e.Data) > 0 && wire.HintOf(e.Data) != wire.HintNone {
@@ -91,9 +86,6 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T
 			c.settle()
 			if st := of8.store.Admission(); (low.missing() > 0) != tc.yields || (st.LowRate > 0) != tc.yields {
 				t.Fatalf("%d writes wait: %+v", low.missing(), st)
-			}
-			if rate := of8.store.Admission().LowRate; (rate > 8<<20) != tc.light {
-				t.Errorf("the pace is %v bytes a second", rate)
 			}
 			c.until("all have had their turn", func() bool {
 				tc.beside(c, of7)

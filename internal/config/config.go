@@ -242,7 +242,7 @@ func Table(c *Config) []*Setting {
 			"engine's block cache. A larger cache saves disk reads when the data does not fit in it. With less than 2GiB of " +
 			"memory, the default is 1/8 of the memory. If you set cache and not cache-max, the cache does not grow."},
 		{Name: "cache-max", Value: bytesVar(&c.MaxCacheBytes, 0), Field: "MaxCacheBytes", Doc: "Size up to which the block cache " +
-			"grows with the store. Reads may fill it up to the store's size, but at least the setting cache. 0 means 1/8 of the " +
+			"grows with the store. The cache is a quarter of the store's size, but at least the setting cache. 0 means 1/8 of the " +
 			"memory, but at most 64GiB."},
 		{Name: "memtable", Value: bytesVar(&c.MemTableBytes, defaults.MemTableBytes), Field: "MemTableBytes",
 			Doc: "Size at which a memtable is flushed; up to four memtables may exist. A larger size means fewer flushes, but a " +
@@ -253,8 +253,8 @@ func Table(c *Config) []*Setting {
 				"to fit when it starts, but not below 8MiB."},
 		{Name: "memtable-max", Value: bytesVar(&c.MaxMemTableBytes, 0), Field: "MaxMemTableBytes", Doc: "Size up to which the " +
 			"memtable grows with the store, so that a large store keeps its write rate. The memtable is 1/128 of the store's size, " +
-			"but at least the setting memtable, and it stops growing at 1/1024 of the disk. " +
-			"0 means 1/128 of the memory, but at most 1GiB and 1/8 of cache-max."},
+			"but at least the setting memtable, and it stops growing at 1/1024 of the disk. If it cannot grow sevenfold, growth " +
+			"begins at the first start that finds a large store. 0 means 1/128 of the memory, but at most 1GiB and 1/8 of cache-max."},
 		{Name: "max-compactions", Value: intVar(nil, 0, 0, 1024), Field: "MaxCompactions", Doc: "Maximum number of compactions that " +
 			"run at once. Only one runs unless compactions are behind. 0 means half the number of CPUs."},
 		{Name: "compression", Value: enumVar(nil, "fast", "fast", "balanced"), Field: "Compression",

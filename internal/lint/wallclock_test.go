@@ -56,7 +56,6 @@ var wallClockReaders = map[string]string{
 	"placement/jobs/start.go":                   forPeople,
 	"placement/jobs/task.go":                    forPeople,
 	"shard/expiry.go":                           forDeadline,
-	"shard/priority.go":                         forSkew,
 	"shard/propose.go":                          forVersions,
 }
 

@@ -9,7 +9,7 @@
 //	low      Its caller has asked for low priority. It yields to gets, to writes and to other scans.
 //
 // The next page is always one of the owner that has lately used the least CPU time. A class that yields is held to a share of the
-// CPU time, and reads smaller pages. No page waits for that share for longer than maxWait. Package contention says when gets count.
+// CPU time, and reads smaller pages. Both shrink as the rate of gets rises. No page waits for that share for longer than maxWait.
 //
 // A turn covers only the read from the local engine. It never covers the network or another turn, so neither a slow client nor a
 // nested or forwarded read can block the queue.
@@ -21,6 +21,7 @@ import (
 	"context"
 	"hash/crc32"
 	"maps"
+	"math"
 	"slices"
 	"sort"
 	"sync"
@@ -29,13 +30,17 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/shardd/shardd/internal/contention"
 	"github.com/shardd/shardd/internal/promutil"
 )
 
 const (
-	// lightGets is the highest rate of gets, per second and core, beside which long pages run at full speed.
-	lightGets = 140
+	// trickle is the rate of gets, per second, to which long pages do not yield. At n times that rate, they get one part in n of the
+	// cores, so the number of gets that meet a page stays the same.
+	trickle = 12
+	// maxLoad bounds that n, so that scans soon recover from a flood of gets.
+	maxLoad = 32
+	// rateHalfLife is the time after which a get counts half in the rate of gets.
+	rateHalfLife = 100 * time.Millisecond
 	// linger is for how long after a scan the queue expects another.
 	linger = 500 * time.Millisecond
 	// maxWait is the longest time for which a page yields. It is well below the timeout of one attempt of a read.
@@ -47,8 +52,8 @@ const (
 	// Low-priority pages get one part in lowFactor of the share of long pages.
 	lowFactor = 4
 
-	// smallPage is the size of the pages of a class that yields, because a get waits behind the page on its connection.
-	smallPage = 16 << 10
+	// While a class yields, its pages shrink from fullPage to smallPage, because a get waits behind the page on its connection.
+	fullPage, smallPage = 256 << 10, 16 << 10
 	// FewRows is the highest row limit with which the first page of a scan is short, whatever its range.
 	FewRows = 128
 
@@ -125,7 +130,7 @@ type Config struct {
 	Workers int
 	// NoYield lets all classes run at full speed. Owners still take turns.
 	NoYield bool
-	// Writes reports whether background work should yield to foreground writes. It must not block.
+	// Writes reports whether the node has lately had foreground writes. It must not block.
 	Writes     func() bool
 	Registerer prometheus.Registerer
 }
@@ -149,8 +154,8 @@ type Queue struct {
 		paidAt     [numClasses]time.Duration // when the share of the class will have covered its pages so far
 		used       map[uint32]time.Duration  // by owner
 		halvedAt   time.Duration
-		scansUntil time.Duration    // until then, the node is taken to have scans of normal priority
-		load       contention.Meter // of gets
+		scansUntil time.Duration // until then, the node is taken to have scans of normal priority
+		load       float64       // the recent rate of gets, as a multiple of trickle
 		measuredAt time.Duration
 		timer      *time.Timer
 		// ends holds hashes of the places at which pages have lately ended. It tells long scans from short ones without the help of
@@ -181,7 +186,6 @@ type job struct {
 func New(cfg Config) *Queue {
 	q := &Queue{cfg: cfg, began: time.Now()}
 	q.mu.lines, q.mu.used = map[lineID][]*job{}, map[uint32]time.Duration{}
-	q.mu.load.Light = lightGets * q.cores()
 	f := promutil.With(cfg.Registerer)
 	q.waiting = f.Gauge("shardd_node_waiting_scans", "Pages of range reads that wait for their turn.")
 	waits := f.HistogramVec("shardd_node_scan_wait_seconds", "Time that pages of range reads waited for their turn. The class is "+
@@ -198,8 +202,6 @@ func New(cfg Config) *Queue {
 }
 
 func (q *Queue) now() time.Duration { return time.Since(q.began) }
-
-func (q *Queue) cores() float64 { return float64(q.cfg.Workers) / 2 }
 
 // NoteGet counts a client's point read, or several that have arrived together. It takes no lock and reads no clock. A nil Queue
 // ignores it.
@@ -296,8 +298,13 @@ func (q *Queue) classLocked(p *Page) class {
 
 // measureLocked brings the load up to date. After a time without scans, the load is the mean of that time.
 func (q *Queue) measureLocked(now time.Duration) {
-	q.mu.load.Add(q.gets.Swap(0), q.mu.measuredAt, now)
-	q.mu.measuredAt = now
+	elapsed := now - q.mu.measuredAt
+	if elapsed < time.Millisecond {
+		return
+	}
+	recent := float64(q.gets.Swap(0)) / elapsed.Seconds() / trickle
+	kept := math.Exp2(-float64(elapsed) / float64(rateHalfLife))
+	q.mu.load, q.mu.measuredAt = min(kept*q.mu.load+(1-kept)*recent, maxLoad), now
 }
 
 // yieldsLocked reports whether the node has work to which a class yields.
@@ -305,22 +312,18 @@ func (q *Queue) yieldsLocked(c class, now time.Duration) bool {
 	if c < long || q.cfg.NoYield {
 		return false
 	}
-	return q.getsContendLocked(now) || c == low && (now < q.mu.scansUntil || q.cfg.Writes())
+	return q.mu.load > 1 || c == low && (q.mu.load*lowFactor > 1 || now < q.mu.scansUntil || q.cfg.Writes())
 }
 
-func (q *Queue) getsContendLocked(now time.Duration) bool { return q.mu.load.Yields(now, time.Now()) }
-
-// shareLocked returns the cores and the size of a page that a class gets while it yields. Long pages get a tenth of a core, or
+// shareLocked returns the cores and the size of a page that a class gets while it yields. Long pages always get a tenth of a core, or
 // a quarter of the cores beyond two if that is more.
-func (q *Queue) shareLocked(c class, now time.Duration) (cores float64, pageBytes int) {
-	cores = max(0.1, (q.cores()-2)/4)
-	switch {
-	case c != low:
-		return cores, smallPage
-	case q.getsContendLocked(now):
-		return cores / lowFactor, smallPage
+func (q *Queue) shareLocked(c class) (cores float64, pageBytes int) {
+	all, load := float64(q.cfg.Workers)/2, max(1, q.mu.load)
+	cores = max(all/load, 0.1, (all-2)/4)
+	if c == low {
+		cores, load = cores/lowFactor, load*lowFactor
 	}
-	return q.cores() / lowFactor, lowFactor * smallPage // beside writes or other scans
+	return cores, max(int(fullPage/load), smallPage)
 }
 
 // startLocked starts a worker for each page that may be read now.
@@ -349,7 +352,7 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 			continue
 		}
 		at := now
-		if cores, _ := q.shareLocked(id.class, now); held[id.class] && float64(running) >= cores {
+		if cores, _ := q.shareLocked(id.class); held[id.class] && float64(running) >= cores {
 			at = j.due // or when a page ends
 		} else if held[id.class] {
 			at = min(j.due, q.mu.paidAt[id.class])
@@ -374,7 +377,7 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 		next.Room.Take()
 	}
 	if held[next.class] || next.class == short && held[long] && !next.wantsFewRows() {
-		_, next.maxBytes = q.shareLocked(next.class, now)
+		_, next.maxBytes = q.shareLocked(next.class)
 	}
 	next.overdue = held[next.class] && q.mu.paidAt[next.class] > now && !next.Again
 	q.mu.running[next.class]++
@@ -446,7 +449,7 @@ func (q *Queue) finishLocked(j *job, r Result, took, now time.Duration) {
 
 	// Overdue pages leave no debt. Otherwise an owner with very many scans would make the pages of all other owners overdue too.
 	if paid := &q.mu.paidAt[j.class]; j.class >= long && !j.overdue {
-		cores, _ := q.shareLocked(j.class, now)
+		cores, _ := q.shareLocked(j.class)
 		*paid = min(max(*paid, now-burst)+time.Duration(float64(cost)/cores), now+maxWait)
 		if !q.yieldsLocked(j.class, now) {
 			*paid = min(*paid, now)

@@ -99,7 +99,6 @@ func wantAbout(t *testing.T, what string, got, want float64) {
 }
 
 const (
-	fullPage  = 256 << 10
 	fullSpeed = 4 * 1e9 / 4      // four workers, and 4 ns for a byte
 	yielding  = 0.1 * 1e9 / 20.3 // a tenth of a core, with the estimated cost of a small page added
 	halfACore = 0.5 * 1e9 / 8.8  // the same with pages of 64 KiB
@@ -113,7 +112,7 @@ func TestTheShareOfLongScansFollowsTheRateOfGets(t *testing.T) {
 		for _, c := range []struct {
 			gets int
 			want float64
-		}{{2, fullSpeed}, {48, 0.9 * fullSpeed}, {240, 0.9 * fullSpeed}, {1000, yielding}, {20_000, yielding}, {10, fullSpeed}} {
+		}{{2, fullSpeed}, {4 * trickle, halfACore}, {1000, yielding}, {20_000, yielding}, {10, fullSpeed}} {
 			stop := l.getAt(c.gets)
 			wantAbout(t, fmt.Sprint("gets a second: ", c.gets), rates(s)[0], c.want)
 			stop()
@@ -196,7 +195,7 @@ func TestLowPriorityScansYieldToEverythingElse(t *testing.T) {
 		want  float64
 	}{
 		{"gets", (*load).get, yielding / lowFactor},
-		{"a light load of gets", func(l *load) { l.getAt(240) }, 0.9 * fullSpeed},
+		{"a trickle of gets", func(l *load) { l.getAt(trickle / 2) }, halfACore},
 		{"writes", func(l *load) { l.writes.Store(true) }, halfACore},
 		{"scans", func(l *load) { l.scan(Caller{Owner: 2}, 1) }, halfACore},
 	} {

@@ -124,7 +124,7 @@ type Server struct {
 func New(cfg Config) *Server {
 	writes := func() bool {
 		m, err := cfg.Member()
-		return err == nil && m.Store.WritesContend()
+		return err == nil && m.Store.HasForegroundWrites()
 	}
 	return &Server{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer), refuse: make(chan struct{}),

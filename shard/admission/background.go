@@ -16,8 +16,6 @@ const (
 	// pauseFactor is the length of that pause, as a multiple of the time that low-priority writes spend in queues.
 	pauseFactor  = 32
 	longestPause = time.Second * quantum / MinLowRate
-	// gentleTarget is the time in queues up to which a gentle Pacer hardly pauses. Beyond it, the pause is the excess.
-	gentleTarget = 8 * time.Millisecond
 	// paceBurst is how much unused time a Pacer keeps, so that a coarse timer does not slow down small writes.
 	paceBurst = 5 * time.Millisecond
 )
@@ -28,17 +26,6 @@ const (
 type Pacer struct {
 	queued time.Duration // mean
 	next   time.Duration // when the next write may start
-
-	gentle       bool
-	gentleQueued time.Duration // the same mean, with a higher limit for each sample
-}
-
-// SetGentle chooses between a pace that only keeps the queues short, and the default, which keeps them nearly empty.
-func (p *Pacer) SetGentle(gentle bool) {
-	if gentle && !p.gentle {
-		p.next = 0
-	}
-	p.gentle = gentle
 }
 
 // Observe records that low-priority writes of a size took so much longer than the base latency.
@@ -47,18 +34,12 @@ func (p *Pacer) Observe(queued time.Duration, size int64) {
 		queued = time.Duration(float64(queued) * quantum / float64(size))
 	}
 	p.queued += (min(queued, longestPause/pauseFactor) - p.queued) / 4
-	p.gentleQueued += (min(queued, longestPause/4) - p.gentleQueued) / 4
 }
 
 // Rate returns the current pace in bytes a second.
 func (p *Pacer) Rate() float64 { return quantum / p.pause().Seconds() }
 
-func (p *Pacer) pause() time.Duration {
-	if p.gentle {
-		return max(p.gentleQueued-gentleTarget, 100*time.Microsecond)
-	}
-	return max(pauseFactor*p.queued, time.Millisecond)
-}
+func (p *Pacer) pause() time.Duration { return max(pauseFactor*p.queued, time.Millisecond) }
 
 func (p *Pacer) cost(size int64) time.Duration {
 	return time.Duration(float64(p.pause()) * float64(size) / quantum)

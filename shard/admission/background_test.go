@@ -75,17 +75,3 @@ func TestThePaceFollowsTheQueueingDelayDownToAMinimum(t *testing.T) {
 		t.Errorf("large writes get %.0f bytes a second, and small ones with the same delay per byte %.0f", large, calm)
 	}
 }
-
-func TestAGentlePaceSlowsDownOnlyForLongQueues(t *testing.T) {
-	var p Pacer
-	p.SetGentle(true)
-	rateAt := func(queued time.Duration) float64 {
-		for range 50 {
-			p.Observe(queued, quantum)
-		}
-		return p.Rate() / mib
-	}
-	if short, long := rateAt(4*time.Millisecond), rateAt(50*time.Millisecond); short < 1000 || long > 4 {
-		t.Errorf("%.0f MiB/s with a delay of 4 ms, and %.0f with 50 ms", short, long)
-	}
-}

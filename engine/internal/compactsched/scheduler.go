@@ -22,9 +22,6 @@ const grantEvery = 100 * time.Millisecond
 // lock, when a compaction ends, when a flush may have raised the limit, or when the timer fires. The timer stops once Pebble
 // reports that no refused compaction is still waiting.
 type Scheduler struct {
-	// Ended is called after each compaction and before its successor is granted, without Pebble's locks. Set it before Pebble opens.
-	Ended func()
-
 	db     pebble.DBForCompaction
 	paused atomic.Bool // no compaction may start: the store is starting on a full disk, or stopping
 
@@ -48,7 +45,7 @@ var (
 
 // NewScheduler returns a Scheduler for one database.
 func NewScheduler() *Scheduler {
-	s := &Scheduler{Ended: func() {}}
+	s := &Scheduler{}
 	s.mu.granted = sync.NewCond(&s.mu.Mutex)
 	return s
 }
@@ -98,7 +95,6 @@ func (s *Scheduler) UpdateGetAllowedWithoutPermission() {
 
 // Done implements pebble.CompactionGrantHandle: a compaction that was granted has ended.
 func (s *Scheduler) Done() {
-	s.Ended()
 	s.mu.Lock()
 	s.mu.running--
 	s.mu.Unlock()
@@ -175,10 +171,3 @@ func (s *Scheduler) grant() {
 
 // SetPaused keeps new compactions from starting, or allows them again. Running compactions go on.
 func (s *Scheduler) SetPaused(paused bool) { s.paused.Store(paused) }
-
-// Idle reports whether no compaction runs or waits.
-func (s *Scheduler) Idle() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.mu.running == 0 && !s.mu.granting && s.mu.refused == s.mu.settled
-}

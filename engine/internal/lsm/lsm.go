@@ -14,12 +14,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
-// LastLevel is the number of the level that holds most of the data.
-const LastLevel = len(pebble.Metrics{}.Levels) - 1
-
-// openBlobs is the number of blob files in which an iterator of Pebble keeps its place.
-const openBlobs = 5
-
 // Inventory lists the files of one version of the database.
 type Inventory struct {
 	Tables []Table // ordered by level, from L0 down
@@ -40,10 +34,6 @@ type Table struct {
 	FileBytes  uint64                   // size of its file
 	HasBlobs   bool                     // it refers to blob files
 	refersTo   func(blobID uint64) bool // nil unless HasBlobs
-	// Garbage returns the table's share of the unreferenced bytes in its blob files, before compression. It is nil unless HasBlobs.
-	Garbage func() float64
-	// Scattered returns the fraction of its separated values that a scan reads out of order. It is nil unless HasBlobs.
-	Scattered func() float64
 
 	RawBytes           uint64 // lower bound on the uncompressed size of its entries; 0 if unknown
 	Entries, Deletions uint64
@@ -87,28 +77,19 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 		version = now
 		release()
 	}
-	// A large store has millions of references from tables to blob files, and few callers need them. They are read on demand from
-	// the tables, which never change. The version itself is emptied once it is released.
+	// A large store has millions of references from tables to blob files, and few callers need them. They are read from the version,
+	// which never changes, on demand.
 	inv = &Inventory{}
-	tables := slices.Collect(version.Levels[0].All())
-	for level := 1; level < len(version.Levels); level++ {
-		tables = slices.AppendSeq(tables, version.Levels[level].All())
-	}
 	referenced := sync.OnceValue(func() map[uint64]uint64 {
 		sizes := make(map[uint64]uint64)
-		for _, t := range tables {
-			for _, ref := range t.BlobReferences {
-				sizes[uint64(ref.FileID)] += ref.ValueSize
+		for level := range version.Levels {
+			for t := range version.Levels[level].All() {
+				for _, ref := range t.BlobReferences {
+					sizes[uint64(ref.FileID)] += ref.ValueSize
+				}
 			}
 		}
 		return sizes
-	})
-	garbagePerByte := sync.OnceValue(func() map[uint64]float64 {
-		ratios := make(map[uint64]float64, len(inv.Blobs))
-		for _, b := range inv.Blobs {
-			ratios[b.ID] = max(float64(b.values)/float64(max(referenced()[b.ID], 1))-1, 0)
-		}
-		return ratios
 	})
 	for level := range version.Levels {
 		for t := range version.Levels[level].All() {
@@ -134,25 +115,6 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 						}
 					}
 					return false
-				}
-				table.Garbage = func() (sum float64) {
-					ratios := garbagePerByte()
-					for _, ref := range t.BlobReferences {
-						sum += float64(ref.ValueSize) * ratios[uint64(ref.FileID)]
-					}
-					return sum
-				}
-				table.Scattered = func() float64 {
-					if t.BlobReferenceDepth <= openBlobs {
-						return 0
-					}
-					var small uint64
-					for _, ref := range t.BlobReferences {
-						if ref.ValueSize < values/(2*openBlobs) {
-							small += ref.ValueSize
-						}
-					}
-					return float64(small) / float64(max(values, 1))
 				}
 			}
 			if t.StatsValid() {

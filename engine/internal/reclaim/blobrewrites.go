@@ -19,11 +19,10 @@ import (
 // BlobRewrites decides when Pebble copies values from one blob file to another. Pebble has two ways to do that.
 //
 // A rewrite copies the values that tables still refer to, and drops the garbage. Pebble picks the file with the most garbage
-// until the fraction of garbage in all files is below a target. Rewrites run only while a pass or Steer allows them.
+// until the fraction of garbage in all files is below a target. Rewrites run only while a pass allows them.
 //
-// A compaction copies the values of its rows when its tables refer to too many blob files, or when the Reclaimer wants them
-// sorted. It must not do so while a blob file is damaged, because it would fail again and again,
-// nor when the disk may be too full.
+// A compaction copies the values of its rows when its tables refer to too many blob files. It must not do so while a blob file
+// is damaged, because it would fail again and again, nor when the disk may be too full.
 type BlobRewrites struct {
 	damage  *damage.Registry
 	carried atomic.Int64 // running compactions of the Reclaimer that must not copy values
@@ -34,70 +33,7 @@ type BlobRewrites struct {
 		budget int64   // bytes of files that may still be rewritten; no rewrite begins unless it is positive
 		input  string  // the name of the file that is being rewritten, or empty
 		err    error   // why rewrites have stopped early
-
-		steady float64 // like target, but set by Steer and without a budget; 0: none
-		failed bool    // a rewrite has failed or freed nothing, so steady does not apply until a pass has ended
-
-		plan   map[uint64]plannedTable // the tables of the last level by ID, while compactions are to sort values
-		room   uint64                  // the free space that sorting may use
-		wanted lsm.Range               // the Reclaimer is compacting these keys in order to sort their values
-		sorts  bool                    // the compaction that began last is to sort its values
 	}
-}
-
-// plannedTable is what decides whether the compaction of a table sorts its values.
-type plannedTable struct {
-	surplus float64 // bytes of garbage beyond its share; may be negative
-	bytes   uint64  // with its values
-}
-
-func (w *BlobRewrites) setPlan(plan map[uint64]plannedTable, room uint64) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.mu.plan, w.mu.room = plan, room
-}
-
-func (w *BlobRewrites) setWanted(keys lsm.Range) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.mu.wanted = keys
-}
-
-// setSteady turns the rewrites outside of passes on or off, and reports whether they can run.
-func (w *BlobRewrites) setSteady(on bool, target float64) bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.mu.steady = 0
-	if on {
-		w.mu.steady = target
-	}
-	return on && !w.mu.failed && !w.damage.HasDamagedBlobs()
-}
-
-func (w *BlobRewrites) forgetFailure() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.mu.failed = false
-}
-
-// CompactionBegan handles Pebble's CompactionBegin event. Pebble asks for its policy right afterwards, but does not say for which
-// compaction. If two begin at once, one may get the decision for the other, which only wastes or postpones a copy.
-func (w *BlobRewrites) CompactionBegan(i pebble.CompactionInfo) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	var sum plannedTable
-	wanted := false
-	for _, level := range i.Input {
-		if level.Level != lsm.LastLevel {
-			continue
-		}
-		for _, t := range level.Tables {
-			p := w.mu.plan[uint64(t.FileNum)]
-			sum.surplus, sum.bytes = sum.surplus+p.surplus, sum.bytes+p.bytes
-			wanted = wanted || w.mu.wanted.Overlaps(lsm.Range{Lo: t.Smallest.UserKey, Hi: t.Largest.UserKey})
-		}
-	}
-	w.mu.sorts = wanted || sum.surplus > 0 && sum.bytes < w.mu.room/4
 }
 
 // Govern makes Pebble consult w before each compaction.
@@ -106,19 +42,13 @@ func (w *BlobRewrites) Govern(po *pebble.Options) {
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
 		p := usual()
 		damaged := w.damage.HasDamagedBlobs()
-		w.mu.Lock()
-		defer w.mu.Unlock()
 		if damaged || w.carried.Load() > 0 {
 			p.MaxBlobReferenceDepth = math.MaxInt32
-		} else if w.mu.sorts {
-			p.MaxBlobReferenceDepth = 1
 		}
-		switch {
-		case damaged:
-		case w.mu.budget > 0:
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		if w.mu.budget > 0 && !damaged {
 			p.TargetGarbageRatio = w.mu.target
-		case w.mu.steady > 0 && !w.mu.failed:
-			p.TargetGarbageRatio = w.mu.steady
 		}
 		return p
 	}
@@ -153,7 +83,7 @@ func (w *BlobRewrites) Ended(i pebble.BlobFileRewriteInfo) {
 	switch {
 	case errors.Is(i.Err, pebble.ErrCancelledCompaction): // the whole file has become garbage
 	case i.Err != nil, i.Output.ValueSize >= i.Input.ValueSize: // Pebble would pick the same file again at once
-		w.mu.budget, w.mu.err, w.mu.failed = 0, i.Err, true
+		w.mu.budget, w.mu.err = 0, i.Err
 	default:
 		w.mu.budget -= int64(i.Input.Size)
 	}

@@ -23,9 +23,6 @@ type tolerance struct {
 	budget uint64  // see censusBudget; 0 means no limit
 }
 
-// churnedTolerance replaces both fractions while the store is being overwritten quickly.
-const churnedTolerance = 1.0 / 3
-
 // toleranceAt returns the tolerance of automatic passes. With enough free space, a store takes at most
 // (1 + 1/8) / (1 - 1/5) = 1.41 times its live bytes after a pass.
 func (r *Reclaimer) toleranceAt(level space.SpaceLevel) tolerance {
@@ -41,7 +38,6 @@ type pass struct {
 	*Reclaimer
 	tolerance  tolerance
 	requested  bool
-	paced      bool // it pauses after each region
 	shortenLog bool // few writes are expected, so the segments of the write-ahead log are freed too
 
 	regions   []region // still to be measured; if empty at the start, the pass lists all regions
@@ -138,13 +134,9 @@ func (p *pass) compactRegions(ctx context.Context) (failure error) {
 		p.progress(ReclaimKeys, uint64(done), uint64(total))
 		r := p.regions[0]
 		p.regions, done = p.regions[1:], done+r.bytes
-		began := p.State.Now()
 		err := p.compactRegion(ctx, r.Range)
 		if failure = cmp.Or(failure, err); errors.Is(err, errBusy) {
 			break
-		}
-		if worked := p.State.Now() - began; worked > 0 && p.paced && p.Level() == space.SpaceOK && p.Status().Step != ReclaimWaiting {
-			ctxutil.Sleep(ctx, min(pausePerWork*worked, Tick))
 		}
 	}
 	return cmp.Or(failure, ctx.Err())

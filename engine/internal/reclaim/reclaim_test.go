@@ -193,26 +193,3 @@ func TestAPassBeginsEarlyWhenWritesUseUpTheFreeSpace(t *testing.T) {
 		}
 	}
 }
-
-func TestOnlyWritesBesideTooMuchGarbageAreADebt(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r := newReclaimer(t)
-		r.MemTableBytes, r.MostBlobFiles = 1<<10, func() int64 { return 0 }
-		debtAfter := func(rows, size int, chosen func(int) bool) uint64 {
-			write(t, r.DB, rows, size, chosen)
-			settle(t, r.DB)
-			synctest.Wait()
-			r.steer()
-			return r.Debt()
-		}
-		all := func(int) bool { return true }
-		r.Rewrites.allow(1, 1) // as if rewrites found no time
-		loaded, shrunk := debtAfter(200, 4<<10, all), debtAfter(200, 1, func(i int) bool { return i%8 != 0 })
-		written := debtAfter(25, 4<<10, all)
-		r.Rewrites.allow(0, 0)
-		if paid := debtAfter(1, 1, all); loaded > 0 || shrunk > 20<<10 || written < 100<<10 || paid > 0 {
-			t.Errorf("the debt is %d after the load, %d after rows have shrunk, %d after more writes, and %d after rewrites",
-				loaded, shrunk, written, paid)
-		}
-	})
-}

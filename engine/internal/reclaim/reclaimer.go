@@ -8,9 +8,6 @@
 //	Values  It lets Pebble rewrite the blob files with the most garbage (blobrewrites.go).
 //	Files   It waits until Pebble has deleted the old files.
 //
-// While writes go on, compactions drop most garbage without a pass (steady.go). The Reclaimer also brings values that are often scanned
-// into key order (scanned.go).
-//
 // The Reclaimer keeps no state on disk. It makes one pass after each start, and further passes only after writes.
 package reclaim
 
@@ -56,8 +53,6 @@ const (
 	pollInterval, stallTimeout = 50 * time.Millisecond, 30 * time.Second
 	// deletionStall is the time without a deletion after which Pebble is assumed to have overlooked the obsolete files.
 	deletionStall = 3 * time.Second
-	// pausePerWork is how many times longer than it has worked the Reclaimer pauses, unless space is short or an operator waits.
-	pausePerWork = 3
 	// minBytes is the least garbage that is worth a flush and a compaction.
 	minBytes = 1 << 20
 )
@@ -100,7 +95,6 @@ type Config struct {
 	Reclaimed prometheus.Counter // in bytes
 
 	MemTableBytes, TableBytes int64
-	MostBlobFiles             func() int64 // from this number of blob files on, flushes are not cut into stripes
 
 	Level     func() space.SpaceLevel             // as of the last check of the disk
 	Free      func() (free, low, critical uint64) // checks the disk; low and critical are the thresholds of the levels
@@ -120,8 +114,6 @@ type Config struct {
 type Reclaimer struct {
 	Config
 	Rewrites BlobRewrites
-	scans    scans
-	steady   steady
 
 	written   atomic.Bool // keys have changed since the last tick
 	wake      chan struct{}
@@ -142,7 +134,6 @@ type Reclaimer struct {
 		again             bool // the last pass has found garbage, and may have left some
 		left              []region
 		room              uint64        // the most free space above the low threshold since the last pass
-		flushed           uint64        // flushedBytes at the end of the last pass
 		obsolete          uint64        // obsoleteBytes at the last check
 		obsoleteSince     time.Duration // when obsolete last changed
 		wrote, ended, due time.Duration // when keys last changed, when the last pass ended, and when its cool-down ends
@@ -213,9 +204,6 @@ func (r *Reclaimer) TakeCompacted() (lo, hi []byte) {
 func (r *Reclaimer) Run(ctx context.Context) {
 	for ctxutil.SleepOrWake(ctx, clock.UntilAligned(Tick), r.wake) {
 		r.Poll(ctx)
-		if err := r.SortScanned(ctx); err != nil && ctx.Err() == nil {
-			r.lines.Log(r.Events, slog.LevelWarn, "cannot sort the values of rows that are often scanned", err)
-		}
 	}
 }
 
@@ -235,21 +223,12 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	r.deleteReleasedFiles()
 	p := &pass{Reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest()}
 	quiet := now-l.wrote >= quietTime
-	var churned, topHeavy bool
-	if !quiet {
-		churned, topHeavy = r.turnover()
-	}
-	if churned && level == space.SpaceOK { // compactions are about to drop ordinary amounts of garbage anyway
-		p.tolerance.keys, p.tolerance.values = churnedTolerance, churnedTolerance
-	}
-	p.paced = !pressed && !p.requested
 	switch {
 	case p.requested:
 		p.tolerance = tolerance{keys: 0.01, values: 0.01}
 	case !l.changed && !l.again && len(l.left) == 0:
 		return
 	case pressed && now >= min(l.due, l.ended+maxIntervalWhenLow):
-	case churned && topHeavy:
 	case l.changed && quiet && now >= l.due:
 	case now-l.ended < MaxInterval:
 		return
@@ -269,8 +248,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	// If nothing was compacted, another pass would not help. That happens with a table of the local space that has nothing above it.
 	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions
 	l.changed, l.left = p.postponed, p.regions
-	r.Rewrites.forgetFailure()
-	l.ended, l.room, l.flushed = r.State.Now(), r.room(), flushedBytes(r.DB.Metrics())
+	l.ended, l.room = r.State.Now(), r.room()
 	l.due = l.ended + time.Duration(p.scanned)*coolDownPerEntry
 	if p.large {
 		l.due = l.ended + MaxInterval // every pass over a large store flushes
@@ -290,18 +268,6 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	if err != nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
 	}
-}
-
-// turnover reports whether half of the store's size was written since the last pass, and whether the upper levels are so large that
-// they may hide more garbage than a store should have. Pebble allows that if the levels are sized for a much larger store.
-func (r *Reclaimer) turnover() (churned, topHeavy bool) {
-	m := r.DB.Metrics()
-	var upper int64
-	for i := 1; i < lsm.LastLevel; i++ {
-		upper += m.Levels[i].AggregateSize()
-	}
-	much := max(m.Levels[lsm.LastLevel].AggregateSize()/2, 2*smallStore*r.MemTableBytes)
-	return flushedBytes(m)-r.loop.flushed > uint64(much), upper > much
 }
 
 // room returns the free space above the low threshold.
