@@ -133,7 +133,7 @@ func TestLeadersDoNotMoveInCircles(t *testing.T) {
 }
 
 func FuzzVitals(f *testing.F) {
-	golden := (&vitals{true, 300 * time.Millisecond, time.Millisecond, map[base.StoreID]time.Duration{2: 0, 3: silent}}).encode()
+	golden := (&vitals{true, 0, 300 * time.Millisecond, time.Millisecond, map[base.StoreID]time.Duration{2: 0, 3: silent}}).encode()
 	if got := hex.EncodeToString(golden); got != "01ac020102020003e0d403" {
 		f.Errorf("the encoding has changed to %s", got)
 	}
