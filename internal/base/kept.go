@@ -2,9 +2,10 @@ package base
 
 import "strings"
 
-// KeptAside begins the reason of a replica that has stopped because it may have acknowledged writes that its shard lacks. The
-// driver leaves such a shard alone, so that nobody but a person has the replica's data removed.
+// KeptAside begins the reason of a replica that has stopped because it may have acknowledged writes that its shard lacks. Only an
+// operator may have its data removed. Never reword the text: older releases know no flag for this state, and match the text.
 const KeptAside = "kept aside: "
 
-// IsKeptAside reports whether the reason of a stopped replica is such a one.
-func IsKeptAside(reason string) bool { return strings.HasPrefix(reason, KeptAside) }
+// IsKeptAside reports whether a stopped replica is kept aside, given the flag and the reason that its node has sent. The reason
+// counts only because older releases do not set the flag.
+func IsKeptAside(flag bool, reason string) bool { return flag || strings.HasPrefix(reason, KeptAside) }

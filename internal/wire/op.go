@@ -333,6 +333,10 @@ const FlagNext uint8 = 1 << 1
 // operation all the same.
 const FlagDenied uint8 = 1 << 2
 
+// FlagMisrouted on an Invalid answer says that a key is outside the shard's range, although the epochs agree. It shares its bit
+// with FlagOverloaded.
+const FlagMisrouted uint8 = 1 << 7
+
 // FlagRecorded on the answer of a write says that it comes from the record of its session.
 const FlagRecorded uint8 = 1 << 3
 

@@ -1662,7 +1662,9 @@ type ReplicaStatus struct {
 	// It leads and holds a lease: it answers reads alone.
 	Lease bool `protobuf:"varint,21,opt,name=lease,proto3" json:"lease,omitempty"`
 	// It sleeps: nothing is left to do, and it is not ticked.
-	Asleep        bool `protobuf:"varint,22,opt,name=asleep,proto3" json:"asleep,omitempty"`
+	Asleep bool `protobuf:"varint,22,opt,name=asleep,proto3" json:"asleep,omitempty"`
+	// It is faulted, and may hold the only copy of acknowledged writes. Only an operator may remove it.
+	KeptAside     bool `protobuf:"varint,23,opt,name=kept_aside,json=keptAside,proto3" json:"kept_aside,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1847,6 +1849,13 @@ func (x *ReplicaStatus) GetLease() bool {
 func (x *ReplicaStatus) GetAsleep() bool {
 	if x != nil {
 		return x.Asleep
+	}
+	return false
+}
+
+func (x *ReplicaStatus) GetKeptAside() bool {
+	if x != nil {
+		return x.KeptAside
 	}
 	return false
 }
@@ -9556,7 +9565,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\"y\n" +
 	"\x15DescribeShardResponse\x12*\n" +
 	"\x05shard\x18\x01 \x01(\v2\x14.shardd.v1.ShardInfoR\x05shard\x124\n" +
-	"\breplicas\x18\x02 \x03(\v2\x18.shardd.v1.ReplicaStatusR\breplicas\"\xf3\x04\n" +
+	"\breplicas\x18\x02 \x03(\v2\x18.shardd.v1.ReplicaStatusR\breplicas\"\x92\x05\n" +
 	"\rReplicaStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1d\n" +
 	"\n" +
@@ -9585,7 +9594,9 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"data_bytes\x18\x13 \x01(\x04R\tdataBytes\x12$\n" +
 	"\runinitialised\x18\x14 \x01(\bR\runinitialised\x12\x14\n" +
 	"\x05lease\x18\x15 \x01(\bR\x05lease\x12\x16\n" +
-	"\x06asleep\x18\x16 \x01(\bR\x06asleep\"\xc1\x01\n" +
+	"\x06asleep\x18\x16 \x01(\bR\x06asleep\x12\x1d\n" +
+	"\n" +
+	"kept_aside\x18\x17 \x01(\bR\tkeptAside\"\xc1\x01\n" +
 	"\x10FollowerProgress\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x14\n" +

@@ -198,8 +198,10 @@ type BackupJob struct {
 	EndedMs   uint64          `protobuf:"varint,11,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
 	Progress  *BackupProgress `protobuf:"bytes,12,opt,name=progress,proto3" json:"progress,omitempty"`
 	// For a continuous schedule: the archive's timeline, and its last round before the backup began.
-	Timeline      uint64 `protobuf:"fixed64,13,opt,name=timeline,proto3" json:"timeline,omitempty"`
-	StartRound    uint64 `protobuf:"varint,14,opt,name=start_round,json=startRound,proto3" json:"start_round,omitempty"`
+	Timeline   uint64 `protobuf:"fixed64,13,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	StartRound uint64 `protobuf:"varint,14,opt,name=start_round,json=startRound,proto3" json:"start_round,omitempty"`
+	// The backup is taken outside the schedule's times, because the destination has lost a part of the archive.
+	Repair        bool `protobuf:"varint,15,opt,name=repair,proto3" json:"repair,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -330,6 +332,13 @@ func (x *BackupJob) GetStartRound() uint64 {
 		return x.StartRound
 	}
 	return 0
+}
+
+func (x *BackupJob) GetRepair() bool {
+	if x != nil {
+		return x.Repair
+	}
+	return false
 }
 
 type BackupProgress struct {
@@ -804,6 +813,8 @@ type ArchiveState struct {
 	Error string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
 	// What is wrong although restore points can be made, such as a node that cannot write. Only BackupStatus has it.
 	Warnings []string `protobuf:"bytes,15,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// Since this time, the files of all earlier restore points of the timeline have been looked for. 0: some have never been.
+	CheckedMs uint64 `protobuf:"varint,23,opt,name=checked_ms,json=checkedMs,proto3" json:"checked_ms,omitempty"`
 	// The rest is for the nodes, and may change with any release.
 	PreviousTimeline uint64 `protobuf:"fixed64,9,opt,name=previous_timeline,json=previousTimeline,proto3" json:"previous_timeline,omitempty"`
 	Recovery         []byte `protobuf:"bytes,10,opt,name=recovery,proto3" json:"recovery,omitempty"`
@@ -819,6 +830,9 @@ type ArchiveState struct {
 	MinBaseStart uint64 `protobuf:"varint,18,opt,name=min_base_start,json=minBaseStart,proto3" json:"min_base_start,omitempty"`
 	// What it has lost of any restore point.
 	Loss string `protobuf:"bytes,19,opt,name=loss,proto3" json:"loss,omitempty"`
+	// How many rounds and bases lack a part, and how many of those losses an operator has accepted.
+	Losses         uint32 `protobuf:"varint,24,opt,name=losses,proto3" json:"losses,omitempty"`
+	AcceptedLosses uint32 `protobuf:"varint,25,opt,name=accepted_losses,json=acceptedLosses,proto3" json:"accepted_losses,omitempty"`
 	// Why the destination could not be compared with the catalog.
 	AuditError    string   `protobuf:"bytes,20,opt,name=audit_error,json=auditError,proto3" json:"audit_error,omitempty"`
 	NodeErrors    []string `protobuf:"bytes,21,rep,name=node_errors,json=nodeErrors,proto3" json:"node_errors,omitempty"`
@@ -920,6 +934,13 @@ func (x *ArchiveState) GetWarnings() []string {
 	return nil
 }
 
+func (x *ArchiveState) GetCheckedMs() uint64 {
+	if x != nil {
+		return x.CheckedMs
+	}
+	return 0
+}
+
 func (x *ArchiveState) GetPreviousTimeline() uint64 {
 	if x != nil {
 		return x.PreviousTimeline
@@ -988,6 +1009,20 @@ func (x *ArchiveState) GetLoss() string {
 		return x.Loss
 	}
 	return ""
+}
+
+func (x *ArchiveState) GetLosses() uint32 {
+	if x != nil {
+		return x.Losses
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetAcceptedLosses() uint32 {
+	if x != nil {
+		return x.AcceptedLosses
+	}
+	return 0
 }
 
 func (x *ArchiveState) GetAuditError() string {
@@ -1123,7 +1158,11 @@ type BackupInfo struct {
 	// The times that a restore reaches from this backup through the archive, until the next backup takes over.
 	Restorable []*RestorableTimes `protobuf:"bytes,16,rep,name=restorable,proto3" json:"restorable,omitempty"`
 	// Why the archive that builds on this backup cannot be read.
-	ArchiveError  string `protobuf:"bytes,17,opt,name=archive_error,json=archiveError,proto3" json:"archive_error,omitempty"`
+	ArchiveError string `protobuf:"bytes,17,opt,name=archive_error,json=archiveError,proto3" json:"archive_error,omitempty"`
+	// The time of the init of its cluster. 0: an older release has made the backup.
+	InitMs uint64 `protobuf:"varint,18,opt,name=init_ms,json=initMs,proto3" json:"init_ms,omitempty"`
+	// As in BackupJob. Such a backup does not count against the schedule's keep.
+	Repair        bool `protobuf:"varint,19,opt,name=repair,proto3" json:"repair,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1275,6 +1314,20 @@ func (x *BackupInfo) GetArchiveError() string {
 		return x.ArchiveError
 	}
 	return ""
+}
+
+func (x *BackupInfo) GetInitMs() uint64 {
+	if x != nil {
+		return x.InitMs
+	}
+	return 0
+}
+
+func (x *BackupInfo) GetRepair() bool {
+	if x != nil {
+		return x.Repair
+	}
+	return false
 }
 
 type CreateBackupRequest struct {
@@ -3056,7 +3109,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\aend_key\x18\x03 \x01(\fR\x06endKey\x12 \n" +
 	"\vincremental\x18\x04 \x01(\bR\vincremental\x12\x12\n" +
 	"\x04rate\x18\x05 \x01(\x04R\x04rate\x12\x1c\n" +
-	"\tencrypted\x18\x06 \x01(\bR\tencrypted\"\xba\x03\n" +
+	"\tencrypted\x18\x06 \x01(\bR\tencrypted\"\xd2\x03\n" +
 	"\tBackupJob\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12)\n" +
 	"\x04spec\x18\x02 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x1a\n" +
@@ -3074,7 +3127,8 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\bprogress\x18\f \x01(\v2\x19.shardd.v1.BackupProgressR\bprogress\x12\x1a\n" +
 	"\btimeline\x18\r \x01(\x06R\btimeline\x12\x1f\n" +
 	"\vstart_round\x18\x0e \x01(\x04R\n" +
-	"startRound\"\xd9\x02\n" +
+	"startRound\x12\x16\n" +
+	"\x06repair\x18\x0f \x01(\bR\x06repair\"\xd9\x02\n" +
 	"\x0eBackupProgress\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x14\n" +
 	"\x05views\x18\x02 \x01(\rR\x05views\x12\x1b\n" +
@@ -3126,7 +3180,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
 	"\x06forked\x18\x05 \x01(\bR\x06forked\x12\x1d\n" +
 	"\n" +
-	"tries_left\x18\x06 \x01(\rR\ttriesLeft\"\xc6\x05\n" +
+	"tries_left\x18\x06 \x01(\rR\ttriesLeft\"\xa6\x06\n" +
 	"\fArchiveState\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12-\n" +
@@ -3136,7 +3190,9 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\tmoment_ms\x18\x06 \x01(\x04R\bmomentMs\x12\x12\n" +
 	"\x04base\x18\a \x01(\tR\x04base\x12\x14\n" +
 	"\x05error\x18\b \x01(\tR\x05error\x12\x1a\n" +
-	"\bwarnings\x18\x0f \x03(\tR\bwarnings\x12+\n" +
+	"\bwarnings\x18\x0f \x03(\tR\bwarnings\x12\x1d\n" +
+	"\n" +
+	"checked_ms\x18\x17 \x01(\x04R\tcheckedMs\x12+\n" +
 	"\x11previous_timeline\x18\t \x01(\x06R\x10previousTimeline\x12\x1a\n" +
 	"\brecovery\x18\n" +
 	" \x01(\fR\brecovery\x12*\n" +
@@ -3147,7 +3203,9 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\fstored_round\x18\x10 \x01(\x04R\vstoredRound\x12\x16\n" +
 	"\x06damage\x18\x11 \x01(\tR\x06damage\x12$\n" +
 	"\x0emin_base_start\x18\x12 \x01(\x04R\fminBaseStart\x12\x12\n" +
-	"\x04loss\x18\x13 \x01(\tR\x04loss\x12\x1f\n" +
+	"\x04loss\x18\x13 \x01(\tR\x04loss\x12\x16\n" +
+	"\x06losses\x18\x18 \x01(\rR\x06losses\x12'\n" +
+	"\x0faccepted_losses\x18\x19 \x01(\rR\x0eacceptedLosses\x12\x1f\n" +
 	"\vaudit_error\x18\x14 \x01(\tR\n" +
 	"auditError\x12\x1f\n" +
 	"\vnode_errors\x18\x15 \x03(\tR\n" +
@@ -3161,7 +3219,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"firstRound\x12\x1d\n" +
 	"\n" +
 	"last_round\x18\x05 \x01(\x04R\tlastRound\x12\x19\n" +
-	"\bhas_gaps\x18\x06 \x01(\bR\ahasGaps\"\xfd\x03\n" +
+	"\bhas_gaps\x18\x06 \x01(\bR\ahasGaps\"\xae\x04\n" +
 	"\n" +
 	"BackupInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -3185,7 +3243,9 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\n" +
 	"restorable\x18\x10 \x03(\v2\x1a.shardd.v1.RestorableTimesR\n" +
 	"restorable\x12#\n" +
-	"\rarchive_error\x18\x11 \x01(\tR\farchiveError\"V\n" +
+	"\rarchive_error\x18\x11 \x01(\tR\farchiveError\x12\x17\n" +
+	"\ainit_ms\x18\x12 \x01(\x04R\x06initMs\x12\x16\n" +
+	"\x06repair\x18\x13 \x01(\bR\x06repair\"V\n" +
 	"\x13CreateBackupRequest\x12)\n" +
 	"\x04spec\x18\x01 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\">\n" +

@@ -1888,7 +1888,9 @@ type ReplicaReport struct {
 	// Of leaders: replicas that lack entries older than two seconds, or have not confirmed their position yet.
 	Lagging []uint64 `protobuf:"varint,17,rep,packed,name=lagging,proto3" json:"lagging,omitempty"`
 	// Of leaders: why the shard accepts no puts; empty if it does.
-	Refusal       string `protobuf:"bytes,18,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	Refusal string `protobuf:"bytes,18,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	// As in ReplicaStatus.
+	KeptAside     bool `protobuf:"varint,19,opt,name=kept_aside,json=keptAside,proto3" json:"kept_aside,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2047,6 +2049,13 @@ func (x *ReplicaReport) GetRefusal() string {
 		return x.Refusal
 	}
 	return ""
+}
+
+func (x *ReplicaReport) GetKeptAside() bool {
+	if x != nil {
+		return x.KeptAside
+	}
+	return false
 }
 
 type ReportResponse struct {
@@ -5357,7 +5366,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\fincarnations\x18\x01 \x03(\v2%.shardd.v1.Contacts.IncarnationsEntryR\fincarnations\x1a?\n" +
 	"\x11IncarnationsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x95\x04\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xb4\x04\n" +
 	"\rReplicaReport\x12\x1e\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\fR\n" +
@@ -5381,7 +5390,9 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"replica_id\x18\x0f \x01(\x04R\treplicaId\x12\x19\n" +
 	"\bshard_id\x18\x10 \x01(\x04R\ashardId\x12\x18\n" +
 	"\alagging\x18\x11 \x03(\x04R\alagging\x12\x18\n" +
-	"\arefusal\x18\x12 \x01(\tR\arefusal\"\x9b\x04\n" +
+	"\arefusal\x18\x12 \x01(\tR\arefusal\x12\x1d\n" +
+	"\n" +
+	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\x9b\x04\n" +
 	"\x0eReportResponse\x12F\n" +
 	"\taddresses\x18\x01 \x03(\v2(.shardd.v1.ReportResponse.AddressesEntryR\taddresses\x12\x1b\n" +
 	"\twant_full\x18\x02 \x01(\bR\bwantFull\x12\x1d\n" +
