@@ -158,6 +158,9 @@ func TestLogAnswersLikeRaftsMemoryStorageUnderAppendsConflictsTruncationsAndReop
 					}
 					var ents []raftpb.Entry
 					for range 1 + pick(12) {
+						if pick(30) == 0 {
+							term++
+						}
 						ent := raftpb.Entry{Term: term, Index: at, Type: raftpb.EntryType(pick(3))}
 						if n := int(pick(600)); n > 0 {
 							ent.Data = bytes.Repeat([]byte{byte(at)}, n)

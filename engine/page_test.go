@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func rowKey(i int) []byte { return base.UserKey(fmt.Appendf(nil, "q/%08d", i)) }
@@ -279,4 +280,29 @@ func BenchmarkHeadOfAQueue(b *testing.B) {
 			b.ReportMetric(float64(time.Since(start).Microseconds())/1000, "first-ms")
 		}
 	}
+}
+
+func TestASeekerReadsTheRowsAsTheyWereWhenItWasOpened(t *testing.T) {
+	e, err := Open(Options{Dir: "data", FS: NewMemFS(), Fatal: func(err error) { t.Error(err) }})
+	testutil.Must(t, err)
+	defer e.Close()
+	commit(t, e, false, func(b *Batch) {
+		for i := range 1000 {
+			b.Put(rowKey(i), ValueHeader{Version: uint64(i)}, make([]byte, i))
+		}
+	})
+	testutil.Must(t, e.db.Flush())
+	deleteRows(t, e, 10, 20)
+	deleteRows(t, e, 100, 500)
+	s := testutil.Result(e.NewSeeker(rowKey(0), rowKey(1000)))(t)
+	deleteRows(t, e, 0, 1000)
+	for _, i := range []int{4, 4, 10, 19, 20, 99, 100, 499, 500, 999, 5} {
+		h, value, found, err := s.Get(rowKey(i))
+		testutil.Must(t, err)
+		want := i < 10 || 20 <= i && i < 100 || 500 <= i
+		if found != want || found && (h.Version != uint64(i) || len(value) != i) {
+			t.Errorf("row %d: got row %d with %d bytes, %t", i, h.Version, len(value), found)
+		}
+	}
+	testutil.Must(t, s.Close())
 }

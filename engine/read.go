@@ -16,6 +16,8 @@ type (
 	Work = read.Work
 	// Lookups reads many rows that are close to each other.
 	Lookups = read.Lookups
+	// Seeker reads many rows from one state of the engine.
+	Seeker = read.Seeker
 	// View is the state of one shard at one applied index, for Raft snapshots and checksums.
 	View = read.View
 	// MultiView is a consistent view of many shards of a store.
@@ -47,6 +49,9 @@ func (e *Engine) GetOnce(key, buf []byte) (h ValueHeader, value []byte, ok bool,
 
 // NewLookups returns a Lookups, which the caller must close.
 func (e *Engine) NewLookups() Lookups { return e.reader.NewLookups() }
+
+// NewSeeker returns a Seeker for keys within [lo, hi), which the caller must close.
+func (e *Engine) NewSeeker(lo, hi []byte) (Seeker, error) { return e.reader.NewSeeker(lo, hi) }
 
 // NewIter opens an iterator over [lo, hi), positioned at the first key, or at the last key if reverse is true. It copies the bounds.
 func (e *Engine) NewIter(lo, hi []byte, reverse bool) (*Iter, error) {

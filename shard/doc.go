@@ -19,6 +19,7 @@
 //	admit.go                          backpressure while compactions are behind             admissions
 //	overload.go, priority.go          load shedding; background work that yields            admissions
 //	reads.go, follower_reads.go       the paths of a read                                   asks
+//	seek.go                           many reads from one view
 //	locks.go, lockqueue.go            two-phase commit locks, and waiting for them          locks
 //	resolves.go                       outcomes of batches that are not applied yet
 //	removals.go                       recent deletes, for read-only transactions

@@ -40,12 +40,16 @@ type Log struct {
 		initial   *initialState // nil once raft has it
 		truncTerm uint64
 		lastTerm  uint64
-		sizes     []uint32       // of the entries that this process run wrote: the last len(sizes) ones
-		dropped   int            // sizes in the array in front of those, at most
-		oldBytes  uint64         // estimate for those before them
-		cached    prefetch.Range // where the ring had its end after the last append
-		lastData  prefetch.Range // the start of the last entry that was appended
-		snapshot  func() (raftpb.SnapshotMetadata, bool)
+		// The entries from termStart on have lastTerm. The one before them has priorTerm, which is 0 if it is unknown. Terms never fall, so
+		// Term seldom has to read the disk for a follower that lags.
+		termStart, priorTerm uint64
+
+		sizes    []uint32       // of the entries that this process run wrote: the last len(sizes) ones
+		dropped  int            // sizes in the array in front of those, at most
+		oldBytes uint64         // estimate for those before them
+		cached   prefetch.Range // where the ring had its end after the last append
+		lastData prefetch.Range // the start of the last entry that was appended
+		snapshot func() (raftpb.SnapshotMetadata, bool)
 	}
 }
 
@@ -116,7 +120,7 @@ func (s *Logs) Open(st layout.ReplicaState) (*Log, error) {
 	l.last.Store(last)
 	w := &l.worker
 	w.initial = &initialState{hard, st.Applied.Conf}
-	w.truncTerm, w.lastTerm = st.Truncated.Term, term
+	w.truncTerm, w.lastTerm, w.termStart = st.Truncated.Term, term, last
 	if last >= first {
 		if counted == 0 && stored > 0 {
 			var err error
@@ -185,7 +189,14 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 		return
 	}
 	size := l.bytes.Load() - l.cut(ents[0].Index)
+	w := &l.worker
+	if ents[0].Index <= last {
+		w.termStart, w.priorTerm, w.lastTerm = ents[0].Index, 0, ents[0].Term
+	}
 	for i := range ents {
+		if ents[i].Term != w.lastTerm {
+			w.termStart, w.priorTerm, w.lastTerm = ents[i].Index, w.lastTerm, ents[i].Term
+		}
 		n := layout.EntryHeaderLen + len(ents[i].Data)
 		l.worker.sizes = append(l.worker.sizes, uint32(n))
 		size += uint64(n)
@@ -194,7 +205,6 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 	batch.Raw(b).LogOps = append(batch.Raw(b).LogOps,
 		batch.LogOp{Kind: batch.OpAppend, Shard: l.shard, Entries: ents, From: ents[0].Index, To: last})
 	newLast := ents[len(ents)-1].Index
-	l.worker.lastTerm = ents[len(ents)-1].Term
 	l.last.Store(newLast)
 	l.bytes.Store(size)
 	l.worker.cached, l.worker.lastData = l.ring.append(ents), prefetch.Start(ents[len(ents)-1].Data)
@@ -278,6 +288,7 @@ func (l *Log) Reset(st layout.ReplicaState) {
 	w.initial = &initialState{st.Hard, st.Applied.Conf}
 	w.initial.hard.Commit = max(st.Hard.Commit, st.Applied.Index)
 	w.truncTerm, w.lastTerm = st.Truncated.Term, st.Truncated.Term
+	w.termStart, w.priorTerm = st.Truncated.Index, 0
 	w.sizes, w.dropped, w.oldBytes = nil, 0, 0
 	l.first.Store(st.Truncated.Index + 1)
 	l.last.Store(st.Truncated.Index)
@@ -342,8 +353,10 @@ func (l *Log) Term(index uint64) (uint64, error) {
 		return l.worker.truncTerm, nil
 	case index > last:
 		return 0, raft.ErrUnavailable
-	case index == last:
+	case index >= l.worker.termStart:
 		return l.worker.lastTerm, nil
+	case l.worker.priorTerm != 0 && l.worker.priorTerm == l.worker.truncTerm:
+		return l.worker.priorTerm, nil
 	}
 	if t, ok := l.ring.term(index); ok {
 		return t, nil

@@ -1,13 +1,10 @@
 package wal
 
 import (
-	"cmp"
 	"encoding/binary"
 	"maps"
 	"slices"
 	"time"
-
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
@@ -25,8 +22,6 @@ const (
 	diskPerChanges = 10
 	// spareTime is how long the segments that an archive has freed are kept for reuse. It bridges the pauses of an uneven load.
 	spareTime = time.Minute
-	// recentFrameBytes is how much of the log a reader keeps in memory, for the values that change records refer to.
-	recentFrameBytes = 4 << 20
 )
 
 // appendChangesLocked logs the change records of a batch. A value is logged by reference only if its entry is in this segment
@@ -134,15 +129,13 @@ func (w *Log) ReadChanges(from Pos, visit func([]byte) error, enough func(unread
 	from = max(from, w.mu.changesFrom, posOf(w.mu.oldest, 0))
 	segments := slices.Sorted(maps.Keys(w.mu.sizes))
 	w.mu.Unlock()
-	// The guard is left out, so that a kept segment which cannot be read does not stop the store.
-	files := Files{Dir: storefs.Dir{FS: storefs.Raw(w.cfg.Disk), Path: w.cfg.Dir.Path}}
-	r := changeReader{frames: segmentReader{Files: files}, values: segmentReader{Files: files}}
-	defer r.frames.close()
-	defer r.values.close()
+	files := w.cfg.unguarded()
+	r := changeReader{log: newChunkReader(files, files, w.framing.block)}
+	defer r.log.close()
 	end := Pos(w.synced.Load())
 	for _, n := range segments {
 		var tag [8]byte
-		if n < from.Segment() || r.frames.readAt(tag[:], posOf(n, 0)) != nil {
+		if n < from.Segment() || r.log.readAt(tag[:], posOf(n, 0)) != nil {
 			continue
 		}
 		f := framing{block: w.framing.block, salt: binary.BigEndian.Uint64(tag[:]) - uint64(posOf(n, 0))}
@@ -165,37 +158,25 @@ func (w *Log) ReadChanges(from Pos, visit func([]byte) error, enough func(unread
 
 // changeReader reads frames in order, and puts the values into their change records.
 type changeReader struct {
-	frames, values segmentReader
-	recent         []frame // the newest last
-	recentBytes    int
-	changes        []byte
+	log            *chunkReader
+	frame, changes []byte
 }
 
-// readFrame returns the frame at a position, or nil if none is whole there.
+// readFrame returns the frame at a position, or nil if none is whole there. It is valid until the next call.
 func (r *changeReader) readFrame(f framing, pos Pos) []byte {
 	var header [frameHeaderLen]byte
-	if r.frames.readAt(header[:], pos) != nil || layout.U64At(header[:], 0) != f.salt+uint64(pos) {
+	if r.log.readAhead(header[:], pos) != nil || layout.U64At(header[:], 0) != f.salt+uint64(pos) {
 		return nil
 	}
 	n := int(binary.BigEndian.Uint32(header[8:]))
-	if n < frameHeaderLen || n > recentFrameBytes && !fits(r.frames.file, pos.offset()+n) {
+	if n < frameHeaderLen || n > r.log.size && !r.log.has(pos.Segment(), pos.offset()+n) {
 		return nil
 	}
-	var buf []byte
-	for ; r.recentBytes > recentFrameBytes; r.recent = r.recent[1:] {
-		buf, r.recentBytes = r.recent[0].buf, r.recentBytes-cap(r.recent[0].buf)
-	}
-	buf = slices.Grow(buf[:0], n)[:n]
-	if r.frames.readAt(buf, pos) != nil || layout.Checksum(buf[16:]) != binary.BigEndian.Uint32(buf[12:]) {
+	r.frame = slices.Grow(r.frame[:0], n)[:n]
+	if r.log.readAhead(r.frame, pos) != nil || layout.Checksum(r.frame[16:]) != binary.BigEndian.Uint32(r.frame[12:]) {
 		return nil
 	}
-	r.recent, r.recentBytes = append(r.recent, frame{pos, buf}), r.recentBytes+cap(buf)
-	return buf
-}
-
-func fits(file vfs.File, size int) bool {
-	info, err := file.Stat()
-	return err == nil && int64(size) <= info.Size()
+	return r.frame
 }
 
 // visitFrame leaves out the records of a batch if one of their values is gone.
@@ -224,13 +205,7 @@ func (r *changeReader) visitFrame(frame []byte, pos Pos, visit func([]byte) erro
 }
 
 func (r *changeReader) appendValue(p *walPart) (ok bool) {
-	i, _ := slices.BinarySearchFunc(r.recent, p.pos, func(f frame, pos Pos) int { return cmp.Compare(f.end()-1, pos) })
 	r.changes = slices.Grow(r.changes, p.length)[:len(r.changes)+p.length]
 	value := r.changes[len(r.changes)-p.length:]
-	if i < len(r.recent) && r.recent[i].pos <= p.pos {
-		copy(value, r.recent[i].buf[p.pos-r.recent[i].pos:])
-	} else if r.values.readAt(value, p.pos) != nil {
-		return false
-	}
-	return layout.Checksum(value) == p.crc
+	return r.log.readAt(value, p.pos) == nil && layout.Checksum(value) == p.crc
 }

@@ -512,7 +512,9 @@ func (c *Checkpoints) spill(pos Pos, ready func() error) error {
 	w.mu.Lock()
 	all := w.mu.logs.before(pos)
 	w.mu.Unlock()
-	err := readSpilled(c.cfg.Files, all, func(some []spilled) error {
+	r := newChunkReader(c.cfg.Files, w.cfg.unguarded(), w.framing.block)
+	defer r.close()
+	err := readSpilled(c.cfg.Files, all, r.readFirst, func(some []spilled) error {
 		if err := ready(); err != nil {
 			return err
 		}
@@ -559,11 +561,9 @@ func setSpilled(b *pebble.Batch, some []spilled) error {
 }
 
 // readSpilled reads entries in the order of the log, which is the order of the indexes within each raft log too, and hands them
-// to store in portions.
-func readSpilled(files Files, all []spilled, store func([]spilled) error) error {
+// to store in portions. readFirst fills in the first of the entries that are left.
+func readSpilled(files Files, all []spilled, readFirst, store func([]spilled) error) error {
 	slices.SortFunc(all, func(a, b spilled) int { return cmp.Compare(a.pos, b.pos) })
-	r := segmentReader{Files: files}
-	defer r.close()
 	var buf []byte
 	for len(all) > 0 {
 		n, size := 0, 0
@@ -574,7 +574,7 @@ func readSpilled(files Files, all []spilled, store func([]spilled) error) error 
 		for i, rest := 0, buf; i < n; i++ {
 			s := &all[i]
 			s.stored, rest = rest[:s.size], rest[s.size:]
-			if err := r.readEntry(s.stored, s.walEntry); errors.Is(err, storeerr.ErrCorrupt) {
+			if err := readFirst(all[i:]); errors.Is(err, storeerr.ErrCorrupt) {
 				files.Events.Log(slog.LevelError, "a Raft entry is damaged; if the replica needs the entry, the replica will be replaced",
 					slog.String("shard", s.shard.String()), slog.Uint64("index", s.index), slog.String("reason", err.Error()))
 				s.stored = nil

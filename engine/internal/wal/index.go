@@ -231,6 +231,10 @@ func (r *segmentReader) readEntry(p []byte, e walEntry) error {
 	if err := r.readAt(p, e.pos); err != nil {
 		return err
 	}
+	return r.checkEntry(p, e)
+}
+
+func (r *segmentReader) checkEntry(p []byte, e walEntry) error {
 	if layout.Checksum(p) != e.crc {
 		r.Corruptions.Inc()
 		return fmt.Errorf("%s is damaged: %w", e.pos, storeerr.ErrCorrupt)

@@ -182,7 +182,8 @@ func (r *Replay) Redo(into *pebble.Batch, full func() error) error {
 		return nil
 	})
 	if err == nil {
-		err = readSpilled(r.Files, logs.before(math.MaxUint64), func(some []spilled) error {
+		readFirst := func(left []spilled) error { return values.readEntry(left[0].stored, left[0].walEntry) }
+		err = readSpilled(r.Files, logs.before(math.MaxUint64), readFirst, func(some []spilled) error {
 			return errors.Join(setSpilled(into, some), full())
 		})
 	}

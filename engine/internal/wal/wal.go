@@ -426,15 +426,21 @@ type segmentReader struct {
 	file    vfs.File
 }
 
-func (r *segmentReader) readAt(p []byte, pos Pos) (err error) {
-	if r.file == nil || r.segment != pos.Segment() {
-		r.close()
-		if r.file, err = r.Dir.Open(r.Dir.File(SegmentName(pos.Segment()))); errors.Is(err, os.ErrNotExist) {
-			return fmt.Errorf("%s is missing: %w", SegmentName(pos.Segment()), storeerr.ErrCorrupt)
-		} else if err != nil {
-			return err
-		}
-		r.segment = pos.Segment()
+func (r *segmentReader) open(segment uint32) (err error) {
+	if r.file != nil && r.segment == segment {
+		return nil
+	}
+	r.close()
+	r.segment = segment
+	if r.file, err = r.Dir.Open(r.Dir.File(SegmentName(segment))); errors.Is(err, os.ErrNotExist) {
+		return fmt.Errorf("%s is missing: %w", SegmentName(segment), storeerr.ErrCorrupt)
+	}
+	return err
+}
+
+func (r *segmentReader) readAt(p []byte, pos Pos) error {
+	if err := r.open(pos.Segment()); err != nil {
+		return err
 	}
 	if n, err := r.file.ReadAt(p, int64(pos.offset())); n < len(p) {
 		return fmt.Errorf("read %d bytes at %s: %w", len(p), pos, cutShort(err))

@@ -1,0 +1,43 @@
+package shard
+
+import "github.com/shardd/shardd/internal/wire"
+
+// SeekFunc returns a row, whose value is valid until its next call. The version of an absent row is 0. ok is false if only Store.Read
+// can tell.
+type SeekFunc = func(key []byte) (row wire.Row, ok bool)
+
+// SeekRows lets use read many rows within the range of a scan, from one view of what the replica has applied. That costs less than a Read
+// for each. SeekRows does not call use if the replica cannot serve the scan, or if a row of the range is locked.
+func (s *Store) SeekRows(scan *wire.Op, use func(SeekFunc)) {
+	r := s.replicas.serving(scan.Shard)
+	if r == nil || r.faulted.Load() != nil || scan.Code != wire.OpScan || scan.Validate() != nil {
+		return
+	}
+	before := r.beforeView(scan)
+	view, err := s.engine.NewSeeker(scan.Key, scan.Value)
+	if err != nil {
+		return
+	}
+	defer func() {
+		if err := view.Close(); err != nil {
+			s.faults.damaged(r, err)
+		}
+	}()
+	// As in a scan, these checks follow the opening of the view.
+	if r.dataGoing.Load() || r.frozen.Load() != nil || !r.serves(scan, before.version) {
+		return
+	}
+	locks := r.locks.Load().published().newest()
+	if locks != before.locks || locks != nil && locks.writer(wire.Span{Start: scan.Key, End: scan.Value}, locks) != nil {
+		return
+	}
+	var answer []byte
+	use(func(key []byte) (wire.Row, bool) {
+		t := r.beginRead()
+		h, value, _, err := view.Get(key)
+		get := wire.Op{Code: wire.OpGet, Key: key} // the load counts as that of a get
+		answer = appendAnswer(answer[:0], &get, before.version, wire.Answer{Payload: value})
+		r.endRead(t, &get, answer)
+		return wire.Row{Key: key, Value: value, Version: h.Version}, err == nil && h.Expiry == 0
+	})
+}
