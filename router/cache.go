@@ -115,6 +115,16 @@ func (c *cache) insert(d *base.Descriptor, leader, guess base.StoreID) bool {
 	return true
 }
 
+// forgetLeader drops all hints that name a store.
+func (c *cache) forgetLeader(store base.StoreID) {
+	c.mu.RLock()
+	defer c.mu.RUnlock()
+	c.mu.tree.Ascend(func(i item) bool {
+		i.e.forget(store)
+		return true
+	})
+}
+
 // dropConflicting removes the entries that would keep insert from taking d as it is. A cluster that was built again may have
 // the same shard at the same epoch with other bounds or replicas.
 func (c *cache) dropConflicting(d *base.Descriptor) {

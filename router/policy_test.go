@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -73,6 +74,9 @@ func TestOutcomesOfAttempts(t *testing.T) {
 		{"hint is followed", put, []any{wire.Answer{Code: wire.NotLeader, Arg: 3}, aOK}, nil, 2},
 		{"no hint: next replica", put, []any{aLost, aLost, aOK}, nil, 3},
 		{"denied: never again", put, []any{wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Payload: []byte("no")}}, ErrDenied, 1},
+		{"misrouted, in any words", put, []any{wire.Answer{Code: wire.Invalid, Flags: wire.FlagMisrouted, Payload: []byte("no")}, aOK}, nil, 2},
+		{"misrouted, as older nodes say it", put,
+			[]any{wire.Answer{Code: wire.Invalid, Payload: []byte(`put: key "k" is outside the range of s2`)}, aOK}, nil, 2},
 		{"shard moved away", put, []any{wire.Answer{Code: wire.ShardNotFound}, aOK}, nil, 2},
 		{"busy", put, []any{wire.Answer{Code: wire.Busy, Arg: 20}, aOK}, nil, 2},
 		{"node shuts down", put, []any{wire.Answer{Code: wire.Unavailable}, aOK}, nil, 2},
@@ -207,6 +211,26 @@ func TestReadMovesOnFromAHungNodeAndAWriteDoesNot(t *testing.T) {
 		}
 		if ms := s.ops[0].Timeout; ms < 9000 || ms > 10000 {
 			t.Errorf("write time-out on the wire %d ms", ms)
+		}
+	})
+}
+
+func TestASearchForALeaderAsksAHungNodeLate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &script{answers: []any{aOK, silent{}, aOK, aLost}}
+		r := New(Config{Directory: newWorld(0, 5), Sender: s})
+		other := wire.Op{Code: wire.OpGet, Key: key(6)}
+		_, err := r.Do(t.Context(), other)
+		hung := s.to[0]
+		routes, _ := r.cfg.Directory.Lookup(t.Context(), get.Key, false)
+		r.cache.insert(routes[0].Desc, hung, 0)
+		if _, getErr := r.Do(t.Context(), get); errors.Join(err, getErr) != nil || s.to[1] != hung {
+			t.Fatalf("asked %v: %v, %v", s.to, err, getErr)
+		}
+		s.to = nil
+		_, _ = r.Do(t.Context(), other) // no replica knows a leader
+		if slices.Index(s.to, hung) < 2*roundsWithoutHung {
+			t.Errorf("asked %v, want %s only after some rounds", s.to, hung)
 		}
 	})
 }

@@ -153,7 +153,7 @@ func (r *Router) target(ctx context.Context, req *request) bool {
 		req.store = r.pickNear(req)
 	}
 	if req.led = req.store == 0; req.led {
-		req.store = req.pick()
+		req.store = req.pick(base.StoreID(r.hung.Load()))
 	}
 	if req.store == 0 {
 		req.lookup = true
@@ -247,6 +247,7 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		req.failures = 0
 	} else {
 		req.failures++
+		r.noteSilence(req)
 	}
 	if act == accept && req.clip && req.call.op.Code == wire.OpScan && a.Version != 0 && a.Version != req.call.op.Version {
 		act = search // the page was cut from another range than the one we would resume after
@@ -389,24 +390,47 @@ func (r *Router) insertAll(from base.StoreID, a *wire.Answer) {
 	}
 }
 
+// noteSilence marks a node as hung if it has let a long attempt run out. Such a node loses its leaderships, and each outdated hint
+// would cost another operation its time.
+func (r *Router) noteSilence(req *request) {
+	allowed := time.Duration(req.call.op.Timeout) * time.Millisecond
+	if req.ends.IsZero() || time.Now().Before(req.ends) || allowed < r.cfg.ReadTimeout/4 || r.shunned.has(req.store) {
+		return
+	}
+	r.shunned.add(req.store)
+	r.hung.Store(uint64(req.store))
+	r.cache.forgetLeader(req.store)
+}
+
+// roundsWithoutHung is for how many rounds a search for the leader leaves out the hung node. They outlast a leadership transfer.
+const roundsWithoutHung = 4
+
 // pick chooses the node to ask: the leader if there is a hint, else the replicas in turn.
-func (req *request) pick() base.StoreID {
+func (req *request) pick(hung base.StoreID) base.StoreID {
 	if lead := base.StoreID(req.entry.leader.Load()); lead != 0 && lead != req.avoid {
 		req.avoid = 0
 		return lead
 	}
 	reps := req.entry.desc.Replicas
+	if req.turn >= roundsWithoutHung*len(reps) {
+		hung = 0
+	}
+	var skipped base.StoreID
 	for range reps {
 		rep := reps[(int(req.entry.desc.Shard%base.ShardID(len(reps)))+req.turn)%len(reps)]
 		req.turn++
-		if rep.Role != base.RoleLearner && (rep.Store != req.avoid || len(reps) == 1) {
+		switch {
+		case rep.Role == base.RoleLearner || rep.Store == req.avoid:
+		case rep.Store == hung:
+			skipped = hung
+		default:
 			req.avoid = 0
 			return rep.Store
 		}
 	}
 	avoided := req.avoid
 	req.avoid = 0
-	return avoided
+	return cmp.Or(skipped, avoided)
 }
 
 // outside returns the first key or bound of the operation that does not lie in the shard, nil if all do.

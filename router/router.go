@@ -113,6 +113,7 @@ type Router struct {
 	// rowBytes is about how large the answers of recent DoManys were, in bytes; 0: none yet.
 	rowBytes atomic.Int64
 	shunned  shunned
+	hung     atomic.Uint64 // the base.StoreID that last let an attempt run out
 	sessions sessions
 	spin     atomic.Uint32
 }

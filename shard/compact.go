@@ -254,6 +254,12 @@ func (c *compaction) age(applied uint64, ticks, period int) {
 	}
 }
 
+// keepAbove makes a follower keep, within its budget, the entries that a candidate lacks. The candidate does not hear the leader,
+// so this follower may soon lead instead, and would otherwise have to send a Raft snapshot.
+func (c *compaction) keepAbove(index uint64, ticks int) {
+	c.aged, c.old = -int32(ticks), min(c.old, index)
+}
+
 // levelLogs finds the budget that the store's cap leaves to the largest logs. It wakes quiesced replicas whose log is
 // larger and can be cut. It runs at each tick and is cheap unless the cap is reached.
 func (c *logCompactor) levelLogs() {
@@ -313,6 +319,8 @@ const (
 	// spareTicks is the number of ticks between two calculations of levelSpare. One is added for every spareLogsPerTick logs.
 	spareTicks       = 5
 	spareLogsPerTick = 512
+	// cutOffElections is for how many election timeouts a follower keeps entries for a candidate. A half-connected leader leaves sooner.
+	cutOffElections = 15
 	// leastSpare is what a log may keep in any case. Less would not be worth a truncation.
 	leastSpare = 8 << 10
 )

@@ -219,6 +219,25 @@ func TestALogThatAStoppedMemberLacksIsKept(t *testing.T) {
 	}
 }
 
+func TestTheLeaderAfterACutLinkNeedsNoSnapshot(t *testing.T) {
+	c := newCluster(t, 3, roomy)
+	c.create(desc(7, "", "", 1, 2, 3))
+	lead := c.leased(7)
+	c.untilAsleep(7)
+	c.net.Cut(1, 2)
+	c.net.Cut(2, 1)
+	for range 6 * lead.store.cfg.ElectionTick {
+		c.fill(7, 2<<10)
+		c.tick()
+	}
+	c.moveLeadership(lead, 7, 3)
+	c.put(7, "end", "x")
+	c.everywhere(7, "end", "x")
+	if n := c.installs(); n > 0 {
+		t.Errorf("%g snapshots", n)
+	}
+}
+
 // What follows on a snapshot is kept until its receiver has said that it has it, also when the sender knows that before.
 func TestTheLogBehindAnInstalledSnapshotIsKept(t *testing.T) {
 	c := newCluster(t, 3, roomy)

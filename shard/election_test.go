@@ -757,3 +757,21 @@ func TestACampaignDoesNotLoadTheBacklogButHeedsItsChanges(t *testing.T) {
 		})
 	}
 }
+
+func TestALeaderWithALeaseWaitsLongerForItsQuorum(t *testing.T) {
+	c, lead, tick := steadyShard(t)
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 })
+	c.write(lead, op(wire.OpPut, 7, "a", "1"), newAnswers(t), 0)
+	leadsAfter := func(elections int) bool {
+		for range elections * lead.store.cfg.ElectionTick {
+			tick()
+		}
+		return lead.store.replicas.lookup(7).worker.leads
+	}
+	if !leadsAfter(1 + graceElections) {
+		t.Fatal("the leader has stepped down before it could learn of a slow disk")
+	}
+	if leadsAfter(2) {
+		t.Error("the leader stays without a quorum")
+	}
+}

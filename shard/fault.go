@@ -25,11 +25,21 @@ type faults struct {
 	aside []base.ShardID // replicas that are kept aside, and some that have been removed since
 }
 
+// faultCause says why a replica has stopped.
+type faultCause struct {
+	reason    string
+	keptAside bool // see quarantine
+}
+
 // fault stops a replica for good and records the reason, which its status shows (R9). If the replica is faulted
 // already, the first reason stays. The worker cleans up on its next visit.
 func (f *faults) fault(r *replica, reason string, stack []byte) {
-	s := f.store
-	if !r.faulted.CompareAndSwap(nil, &reason) {
+	f.stop(r, faultCause{reason: reason}, stack)
+}
+
+func (f *faults) stop(r *replica, cause faultCause, stack []byte) {
+	s, reason := f.store, cause.reason
+	if !r.faulted.CompareAndSwap(nil, &cause) {
 		return
 	}
 	s.changes.markUrgent(r)
@@ -256,8 +266,9 @@ func (f *faults) quarantine(r *replica, why string) {
 	f.aside = append(f.aside, r.shard)
 	f.mu.Unlock()
 	f.store.metrics.keptAside.Inc()
-	f.fault(r, base.KeptAside+why+": this replica may hold the only copy of acknowledged writes. Stop the node and run `shardd "+
-		"debug store` to see its data; `shardctl shards remove-replica SHARD --from NODE` discards the replica", nil)
+	reason := base.KeptAside + why + ": this replica may hold the only copy of acknowledged writes. Stop the node and run `shardd " +
+		"debug salvage` before it restarts; `shardctl shards remove-replica SHARD --from NODE` discards the replica"
+	f.stop(r, faultCause{reason: reason, keptAside: true}, nil)
 }
 
 // KeptAside returns the names and reasons of the replicas here that are kept aside.
@@ -272,9 +283,9 @@ func (f *faults) KeptAside() (out []string) {
 		if r == nil {
 			continue
 		}
-		if why, _ := r.faultReason(); base.IsKeptAside(why) {
+		if cause := r.faulted.Load(); cause != nil && cause.keptAside {
 			left = append(left, id)
-			out = append(out, r.String()+" "+why)
+			out = append(out, r.String()+" "+cause.reason)
 		}
 	}
 	f.aside = left

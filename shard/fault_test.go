@@ -50,9 +50,9 @@ func TestAReplicaWithMoreThanItsLeaderIsKeptAside(t *testing.T) {
 	c.until("the third replica has stopped", func() bool {
 		st, _ := three.store.Status(7)
 		why = st.Faulted
-		return why != ""
+		return st.KeptAside
 	})
-	if !base.IsKeptAside(why) || !strings.Contains(why, "has that entry in term") {
+	if !strings.HasPrefix(why, "kept aside: ") || !strings.Contains(why, "has that entry in term") { // older releases match the prefix
 		t.Errorf("it stopped with %q", why)
 	}
 	if st, _ := three.store.Status(7); st.LastIndex != before.LastIndex || st.Applied < before.Commit {
@@ -144,7 +144,7 @@ func TestForgottenAcknowledgementsAreNotCounted(t *testing.T) {
 			follower.store.Poll()
 		}
 	}
-	if st, _ := follower.store.Status(7); !strings.Contains(st.Faulted, "old copy") || base.IsKeptAside(st.Faulted) {
+	if st, _ := follower.store.Status(7); !strings.Contains(st.Faulted, "old copy") || st.KeptAside {
 		t.Errorf("its replica is faulted with %q", st.Faulted)
 	}
 	lead.filter(nil)

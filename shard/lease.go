@@ -104,6 +104,9 @@ type leading struct {
 	acknowledged uint64 // they have the entries up to this index
 	awaited      uint64 // they must have this entry at the next look
 	replicated   bool   // they have the whole log
+	trailing     bool   // except for a follower on a store that may not lead
+	remindedAt   uint16 // the turn of the last heartbeat for such a follower; it wraps around
+	unanswered   int32  // ticks without responses of a quorum; see postponesQuorumCheck
 
 	confIndex uint64      // of the last conf change that it proposed; the next leader may overwrite that entry
 	joint     *jointState // nil unless the configuration is joint
@@ -249,16 +252,17 @@ func (w *worker) releaseRemoved(r *replica, gone []peer) {
 }
 
 // isActive reports whether a follower is alive as far as its leader knows. Raft's own mark is renewed only by the ticks
-// of an awake leader. A leader that was quiesced asks store liveness instead.
+// of an awake leader. A leader that was quiesced asks store liveness instead. A trailing follower must respond to its reminders.
 func (r *replica) isActive(id uint64, pr *tracker.Progress, now time.Duration) bool {
 	if r.store.live == nil || !pr.RecentActive || base.ReplicaID(id) == r.id {
 		return pr.RecentActive
 	}
-	if s := r.store.live.Held(r.storeOf(base.ReplicaID(id))); s != nil && s.Until > now {
-		return true
+	cfg, ld, store := &r.store.cfg, &r.worker.leading, r.storeOf(base.ReplicaID(id))
+	silence := now - ld.stampOf(base.ReplicaID(id)).heard
+	if s := r.store.live.Held(store); s != nil && s.Until > now {
+		return !ld.trailing || silence <= 2*remindTicks*cfg.Tick || !r.store.admissions.isWeak(store)
 	}
-	cfg := &r.store.cfg
-	return now-r.worker.leading.stampOf(base.ReplicaID(id)).heard <= time.Duration(2*cfg.ElectionTick)*cfg.Tick
+	return silence <= time.Duration(2*cfg.ElectionTick)*cfg.Tick
 }
 
 // tickLeaseless ends a leadership that has given its lease up for a transfer that failed. Its followers keep their
@@ -448,6 +452,7 @@ func (w *worker) mayStep(r *replica, m *inMessage) bool {
 	// The candidate may be right (V8): the release may be lost, or a message that waited behind a stalled disk may have renewed
 	// the grant after it. The next regular question is many seconds away, and the shard may need this vote.
 	w.store.live.Ask(p.store, []liveness.Group{{Shard: r.shard, Term: p.term, Follower: r.id}})
+	r.worker.compaction.keepAbove(m.msg.Index, cutOffElections*w.store.cfg.ElectionTick)
 	w.store.metrics.ignoredVotes.WithLabelValues("promised").Inc()
 	return false
 }
@@ -582,6 +587,9 @@ func (w *worker) tickRaft(r *replica, ticks int) {
 	case state == raft.StateLeader:
 		if rw.leading.yielded {
 			return // no heartbeats: the followers are to elect
+		}
+		if w.postponesQuorumCheck(r, ticks) {
+			return
 		}
 	case w.store.live != nil && r.activeGrant(w.now) != nil:
 		r.silent.Store(0) // the leader's store is there

@@ -113,7 +113,7 @@ func (w *worker) mayQuiesce(r *replica) bool {
 	rw := &r.worker
 	st := rw.rn.BasicStatus()
 	switch {
-	case rw.ticks > 0 || rw.readyInFlight() || rw.awaitsSync || rw.withheld || r.hasRequests(),
+	case rw.ticks > 0 || rw.readyInFlight() || rw.awaitsSync || rw.withheld || r.hasRequests() || len(rw.sending) > 0,
 		r.applyQueue.bytes.Load() > 0 || st.Applied < st.Commit || rw.rn.HasReady(),
 		w.turns-rw.activeAt < longLogTicks && w.logs.isLong(r):
 		return false
@@ -121,9 +121,9 @@ func (w *worker) mayQuiesce(r *replica) bool {
 		return true
 	}
 	_, last := rw.log.Bounds()
-	return st.Commit == last && w.allLiveFollowers(r, func(match, commit uint64) bool {
-		return match == last && commit == last
-	})
+	return st.Commit == last && w.allLiveFollowers(r, func(match uint64, f followerStamp) bool {
+		return match == last && f.commit == last
+	}, nil)
 }
 
 // hasRequests reports whether writes or reads wait for the replica.
@@ -133,8 +133,9 @@ func (r *replica) hasRequests() bool {
 }
 
 // allLiveFollowers reports whether each follower on a store that supports this one has answered under that support, and is
-// as far as caughtUp demands. A follower that is spared because of its full disk only has to answer.
-func (w *worker) allLiveFollowers(r *replica, caughtUp func(match, commit uint64) bool) bool {
+// as far as caughtUp demands. A follower that is spared because of its full disk only has to answer. Unless trails is nil, a
+// follower on a weak store may fail the check, and is passed to trails.
+func (w *worker) allLiveFollowers(r *replica, caughtUp func(match uint64, f followerStamp) bool, trails func(match uint64)) bool {
 	rw, s := &r.worker, w.store
 	all := true
 	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
@@ -142,12 +143,17 @@ func (w *worker) allLiveFollowers(r *replica, caughtUp func(match, commit uint64
 		if rid == r.id || !all {
 			return
 		}
-		held := s.live.Held(r.storeOf(rid))
+		store := r.storeOf(rid)
+		held := s.live.Held(store)
 		if held == nil || held.Until <= w.now {
 			return // it is down; the lease holds, so a quorum is not
 		}
 		stamp := rw.leading.stampOf(rid)
-		all = stamp.epoch == held.Epoch && pr.RecentActive && (caughtUp(pr.Match, stamp.commit) || s.space.sparesFull(r, r.storeOf(rid)))
+		all = stamp.epoch == held.Epoch && pr.RecentActive && (caughtUp(pr.Match, stamp) || s.space.sparesFull(r, store))
+		if !all && trails != nil && s.admissions.isWeak(store) {
+			all = true
+			trails(pr.Match)
+		}
 	})
 	return all
 }
@@ -196,6 +202,7 @@ func (w *worker) tick(ticks int) {
 	// More than half an election timeout at once could start an election only because this worker was late.
 	limit := w.store.cfg.ElectionTick / 2
 	w.transfers.checkDisk()
+	w.transfers.paceShedding(ticks)
 	w.steady.pace(w.deferred.tick())
 	w.turns++
 	keep := w.awake[:0]

@@ -50,7 +50,7 @@ type replica struct {
 	vote       atomic.Uint64 // of the last hard state that was logged
 	commit     atomic.Uint64
 	applied    atomic.Uint64
-	faulted    atomic.Pointer[string]        // reason; set once
+	faulted    atomic.Pointer[faultCause]    // set once
 	frozen     atomic.Pointer[engine.Freeze] // nil: the shard is not frozen
 	frozenAt   atomic.Int64                  // Clock.Boot at which this object learned of the freeze
 	merged     atomic.Pointer[wire.Answer]   // answer to waiting requests once the shard is merged away; set once
@@ -282,7 +282,7 @@ func (r *replica) entries(from, last uint64) iter.Seq2[*raftpb.Entry, error] {
 
 func (r *replica) faultReason() (string, bool) {
 	if p := r.faulted.Load(); p != nil {
-		return *p, true
+		return p.reason, true
 	}
 	return "", false
 }

@@ -4,6 +4,9 @@ import (
 	"slices"
 	"time"
 
+	"go.etcd.io/etcd/raft/v3"
+	"go.etcd.io/etcd/raft/v3/tracker"
+
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -15,6 +18,8 @@ import (
 const (
 	syncsPerElection = 4
 	maxSlowdown      = 10
+	// graceElections is for how many election timeouts a leader with a lease postpones a check for a quorum that would fail.
+	graceElections = 2
 )
 
 // SetSyncTimes tells the store how long a sync takes here and on the live stores that have said so. The store keeps the map.
@@ -51,6 +56,34 @@ func (w *worker) slowedTicks(r *replica, ticks int) int {
 		}
 	}
 	return ticks
+}
+
+// postponesQuorumCheck reports whether a leader skips the ticks that it has just been given. The news of a slow disk takes up to three
+// seconds, and Raft would depose the leader before that. A lease shows that a quorum's stores still sync, so an election would only
+// take longer. The pause begins after some heartbeats have left, and leaves time for one more.
+func (w *worker) postponesQuorumCheck(r *replica, ticks int) bool {
+	ld, timeout := &r.worker.leading, int32(w.store.cfg.ElectionTick)
+	if w.store.live == nil || r.leaseAt(w.now) == nil || r.mostVotersResponded() {
+		ld.unanswered = 0
+		return false
+	}
+	ld.unanswered += int32(ticks)
+	return timeout/2 < ld.unanswered && ld.unanswered <= timeout/2+graceElections*timeout
+}
+
+// mostVotersResponded reports whether a leader has heard from a majority since Raft's last check for a quorum.
+func (r *replica) mostVotersResponded() bool {
+	margin := 0
+	r.worker.rn.WithProgress(func(id uint64, typ raft.ProgressType, pr tracker.Progress) {
+		switch {
+		case typ == raft.ProgressTypeLearner:
+		case pr.RecentActive || id == uint64(r.id):
+			margin++
+		default:
+			margin--
+		}
+	})
+	return margin > 0
 }
 
 // hasQuickerVoter reports whether this store's disk slows elections down, and another voter of the group has a disk that does not. That

@@ -13,8 +13,8 @@ type Standing struct {
 	Refusal  string     // why the leader refuses puts; empty if it accepts them
 }
 
-// Standings returns the standing of the given shards, and of all shards whose leader is here and awake. A leader wakes within two ticks
-// if a live follower does not keep up (V11), so a caller finds every such follower without asking about idle shards.
+// Standings returns the standing of the given shards, and of all shards whose leader is here and is awake or has a trailing follower.
+// That includes every shard with a live follower that does not keep up (V11), so a caller need not ask about idle shards.
 // The shards of workers that have not responded when ctx ends are left out.
 func (s *Store) Standings(ctx context.Context, shards []base.ShardID) map[base.ShardID]Standing {
 	out := make(map[base.ShardID]Standing, len(shards))
@@ -90,6 +90,11 @@ func (w *worker) progressOfAll(replicas []*replica, alsoAwake bool) map[base.Sha
 	}
 	for _, r := range w.awake {
 		if r.lead.Load().leads && out[r.shard] == nil {
+			out[r.shard] = progressOf(r, w.now)
+		}
+	}
+	for _, s := range w.steady.list {
+		if r := s.r; r.worker.leading.trailing && out[r.shard] == nil {
 			out[r.shard] = progressOf(r, w.now)
 		}
 	}

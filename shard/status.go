@@ -30,6 +30,8 @@ type Summary struct {
 	Applied uint64
 	Stats   engine.Stats
 	Faulted string // reason, empty if healthy
+	// KeptAside says that the replica is faulted, and may hold the only copy of acknowledged writes.
+	KeptAside bool
 	// Freeze is set while the shard is frozen for a merge.
 	Freeze *engine.Freeze
 
@@ -77,10 +79,12 @@ type Progress struct {
 
 func (s *Store) summary(r *replica) Summary {
 	l := r.lead.Load()
-	why, _ := r.faultReason()
 	out := Summary{
 		Shard: r.shard, Desc: r.desc.Load(), Replica: r.id, Leads: l.leads, Leader: l.store, Term: l.term,
-		Applied: r.applied.Load(), Stats: r.appliedState().Stats, Faulted: why, Freeze: r.frozen.Load(),
+		Applied: r.applied.Load(), Stats: r.appliedState().Stats, Freeze: r.frozen.Load(),
+	}
+	if cause := r.faulted.Load(); cause != nil {
+		out.Faulted, out.KeptAside = cause.reason, cause.keptAside
 	}
 	now := s.clock.Boot()
 	if lease := r.leaseAt(now); lease != nil {

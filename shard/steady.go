@@ -17,6 +17,9 @@ import (
 // quiesces. The settle time is short, unless the worker is busy. The next write to a shard then usually comes first, and
 // brings the commit index along.
 //
+// A follower on a store that may not lead is expected to be late, and would wake all leaders. If the entry is committed without
+// it, that follower only gets a heartbeat every remindTicks. The same holds while its Raft snapshot waits for a turn.
+//
 // With Config.NoSleep, a replica that could quiesce stays steady, and its leader sends a heartbeat every slowHeartbeatEvery
 // ticks.
 
@@ -26,6 +29,8 @@ const (
 	ackTicks = 2
 	// maxSettleTicks is the longest settle time.
 	maxSettleTicks = 20
+	// remindTicks is the time between two heartbeats that repeat what a trailing follower may have lost.
+	remindTicks = 20
 	// settleBytes bounds what a store commits within the settle time. An entry that is not applied keeps alive the frame that
 	// it came in, so a longer time would cost memory.
 	settleBytes = 16 << 20
@@ -158,7 +163,8 @@ func (s *steadyReplicas) look(r *replica) {
 	if len(rw.writes)+len(rw.reads) > 0 {
 		w.activate(r) // nothing announces that a hold has run out, or that other groups have made room
 	}
-	if s.schedule(r) {
+	if s.schedule(r) || rw.leading.trailing && uint16(w.turns)-rw.leading.remindedAt >= remindTicks {
+		rw.leading.remindedAt = uint16(w.turns)
 		rw.ticks = w.store.cfg.HeartbeatTick
 		w.activate(r)
 	}
@@ -199,7 +205,8 @@ func (s *steadyReplicas) schedule(r *replica) (heartbeat bool) {
 		}
 	case rw.leads:
 		s.lookAt(r, w.turns+ackTicks)
-		return true
+		knowsCommit := func(_ uint64, f followerStamp) bool { return f.commit == r.commit.Load() }
+		return !w.allLiveFollowers(r, knowsCommit, func(uint64) { rw.leading.trailing = true }) || !rw.leading.trailing
 	default:
 		s.lookAt(r, w.turns+s.settle)
 	}
@@ -232,7 +239,12 @@ func (w *worker) hasNoOtherWork(r *replica) bool {
 		rw.confs > 0 || rw.campaign != noCampaign || rw.transfer != nil || rw.change != nil:
 		return false
 	}
-	return len(rw.tracked)+len(rw.asked)+len(rw.calls)+len(rw.reads)+len(rw.indexes)+len(rw.sending)+len(rw.catching)+len(rw.reports) == 0
+	for _, s := range rw.sending {
+		if s.queued == nil || !s.queued.Load() || !w.store.admissions.isWeak(r.storeOf(s.To)) {
+			return false
+		}
+	}
+	return len(rw.tracked)+len(rw.asked)+len(rw.calls)+len(rw.reads)+len(rw.indexes)+len(rw.catching)+len(rw.reports) == 0
 }
 
 // maySkipTicks reports whether a replica does nothing but replicate writes, in a group that a lease keeps together.
@@ -256,18 +268,22 @@ func (w *worker) maySkipTicks(r *replica) bool {
 	return st.RaftState == raft.StateLeader && st.LeadTransferee == 0 && r.leaseAt(w.now) != nil
 }
 
-// followersKeepUp reports whether the entry that a leader awaits is committed, and all its live followers have it. If so, the
-// leader awaits its last entry next.
+// followersKeepUp reports whether the entry that a leader awaits is committed, and all its live followers have it or may
+// trail. If so, the leader awaits its last entry next.
 func (w *worker) followersKeepUp(r *replica) bool {
 	if !r.worker.leads {
 		return true
 	}
 	ld := &r.worker.leading
 	awaited := max(ld.awaited, ld.first)
-	if r.commit.Load() < awaited || !w.allLiveFollowers(r, func(match, _ uint64) bool { return match >= awaited }) {
+	ld.trailing = false
+	acknowledged := awaited
+	keepsUp := func(match uint64, _ followerStamp) bool { return match >= awaited }
+	trails := func(match uint64) { ld.trailing, acknowledged = true, min(acknowledged, match) }
+	if r.commit.Load() < awaited || !w.allLiveFollowers(r, keepsUp, trails) {
 		return false
 	}
 	_, last := r.worker.log.Bounds()
-	ld.acknowledged, ld.awaited, ld.replicated = awaited, last, last == awaited
+	ld.acknowledged, ld.awaited, ld.replicated = acknowledged, last, last == awaited
 	return true
 }

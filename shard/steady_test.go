@@ -21,9 +21,13 @@ import (
 func alwaysBusy(cfg *Config) { cfg.BusyBytes = 1 }
 
 // steadyShard is shard 7, led by store 1, on stores that another shard keeps busy. tick writes to that shard and ticks.
-func steadyShard(t *testing.T) (c *cluster, lead *testNode, tick func()) {
+func steadyShard(t *testing.T, changes ...func(*Config)) (c *cluster, lead *testNode, tick func()) {
 	t.Helper()
-	c = newCluster(t, 3, alwaysBusy)
+	c = newCluster(t, 3, func(cfg *Config) {
+		for _, change := range append(changes, alwaysBusy) {
+			change(cfg)
+		}
+	})
 	c.create(desc(7, "a", "m", 1, 2, 3))
 	c.create(desc(8, "m", "", 1, 2, 3))
 	lead = c.leased(7)
@@ -140,6 +144,93 @@ func TestALeaderThatIsNeverIdleFeedsAFollowerThatLostAllAppends(t *testing.T) {
 	if got, want := c.nodes[3].store.replicas.lookup(7).lastIndexInLog(), lead.store.replicas.lookup(7).lastIndexInLog(); got != want {
 		t.Errorf("the log of the follower ends at %d, want %d", got, want)
 	}
+}
+
+// Rule V11.
+func TestAFollowerThatMayNotLeadTrailsWithoutWakingItsLeader(t *testing.T) {
+	c, lead, tick := steadyShard(t, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return s != 3 } })
+	r := lead.store.replicas.lookup(7)
+	lead.filter(func(m *raftwire.RaftMessage) bool {
+		return m.Shard != 7 || m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp
+	})
+	for i := range lead.store.cfg.MaxInflightMsgs + 1 {
+		c.put(7, "a", fmt.Sprint(i))
+	}
+	for range 2 * remindTicks {
+		c.put(7, "a", "later")
+		tick()
+		c.wantNoneAwake(7)
+	}
+	if lead.store.workers[lead.store.pool.Worker(7)].progressOfAll(nil, true)[7] == nil {
+		t.Error("the standings leave the shard out")
+	}
+	lead.filter(nil)
+	for range remindTicks + 2*ackTicks {
+		c.put(7, "a", "last")
+		tick()
+	}
+	if got, want := c.nodes[3].store.replicas.lookup(7).lastIndexInLog(), r.lastIndexInLog(); got != want {
+		t.Errorf("the log of the follower ends at %d, want %d", got, want)
+	}
+}
+
+func TestATrailingFollowerGetsFewHeartbeatsAndMustRespond(t *testing.T) {
+	c, lead, tick := steadyShard(t, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return s != 3 } })
+	pass := func(ticks int) {
+		for range ticks {
+			tick()
+		}
+	}
+	heartbeats, stopped := 0, false
+	lead.filter(func(m *raftwire.RaftMessage) bool {
+		if m.Shard != 7 || m.ToStore != 3 {
+			return true
+		}
+		if m.Msg.Type == raftpb.MsgHeartbeat {
+			heartbeats++
+		}
+		return !stopped && m.Msg.Type != raftpb.MsgApp
+	})
+	c.put(7, "a", "1")
+	pass(4 * remindTicks)
+	if heartbeats < 3 || heartbeats > 6 {
+		t.Errorf("%d heartbeats, want about one in %d ticks", heartbeats, remindTicks)
+	}
+	stopped = true
+	pass(2*remindTicks + 2*lead.store.cfg.ElectionTick + ackTicks)
+	if p := progressOf(lead.store.replicas.lookup(7), lead.store.clock.Boot()); p[2].Active {
+		t.Errorf("a follower that does not respond is active: %v", p)
+	}
+	c.wantNoneAwake(7)
+}
+
+// queuedSnapshots never gives a snapshot its turn.
+type queuedSnapshots struct{ waiting []SnapshotRequest }
+
+func (q *queuedSnapshots) Send(req SnapshotRequest) {
+	req.Queued(true)
+	q.waiting = append(q.waiting, req)
+}
+
+func TestALeaderNeedsNoTicksWhileTheSnapshotOfATrailingFollowerWaits(t *testing.T) {
+	c, lead, tick := steadyShard(t, roomy, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return s != 3 } })
+	r, queue := lead.store.replicas.lookup(7), &queuedSnapshots{}
+	lead.store.cfg.Snapshots = queue
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 || m.ToStore != 3 })
+	_, has, _ := c.nodes[3].log(7)
+	c.until("the log is truncated", func() bool {
+		c.put(7, "a", strings.Repeat("x", 32<<10))
+		first, _, _ := lead.log(7)
+		return first > has+1
+	})
+	lead.filter(nil)
+	c.until("the snapshot waits", func() bool { return len(queue.waiting) > 0 && !r.worker.awake() })
+	for range 2 * remindTicks {
+		tick()
+		c.wantNoneAwake(7)
+	}
+	queue.waiting[0].Queued(false)
+	c.until("the leader wakes for the snapshot", r.worker.awake)
 }
 
 func TestALostCommitNoticeThatAReadWaitsForIsRepeatedSoon(t *testing.T) {

@@ -50,6 +50,7 @@ type transfers struct {
 	w         *worker
 	stalled   bool          // the disk has not synced for a while
 	stalledAt time.Duration // when that was noticed
+	mayShed   int           // how many more transfers shed may start before the next tick
 }
 
 func (t *transfer) finish(term uint64, err error) {
@@ -509,6 +510,18 @@ func (x *transfers) endYield(r *replica) {
 	}
 }
 
+// A store sheds shedPerTick leaderships in a tick, or more if one for each replica would then take over shedTicks. All at once would
+// overload the stores that take over.
+const (
+	shedPerTick = 16
+	shedTicks   = 64
+)
+
+// paceShedding renews the worker's share of the transfers that shed may start.
+func (x *transfers) paceShedding(ticks int) {
+	x.mayShed = ticks * max(shedPerTick/len(x.w.store.workers), len(x.w.replicas)/shedTicks, 1)
+}
+
 // shed hands over a leadership that this store should not have. A transfer stops writes while it lasts, so one that
 // has failed is not repeated at once. If the leader has not even committed what it had at its last attempt, its
 // heartbeats are answered and its appends are not. Then no voter is caught up that could take over, and the leader
@@ -521,7 +534,7 @@ func (x *transfers) shed(r *replica, ticks int) {
 		rw.shedWait = min(rw.shedWait, pausedWait)
 	}
 	if rw.transfer != nil || rw.shedWait > 0 || !paused && (s.space.level() == engine.SpaceOK || !s.space.hasRoom(r.desc.Load())) ||
-		rw.rn.BasicStatus().RaftState != raft.StateLeader {
+		rw.rn.BasicStatus().RaftState != raft.StateLeader || x.mayShed <= 0 && r.shard != base.MetaShard {
 		return
 	}
 	// If room is short on every store, leaderships must not go round in circles.
@@ -539,4 +552,7 @@ func (x *transfers) shed(r *replica, ticks int) {
 			s.log.Debug("leadership was not transferred", "replica", r.String(), "reason", err)
 		}
 	}})
+	if t := rw.transfer; t != nil && t.started {
+		x.mayShed--
+	}
 }

@@ -459,3 +459,30 @@ func TestLeadershipsStayWhereAllDisksStandStill(t *testing.T) {
 		t.Errorf("the leadership of term %d has ended", term)
 	}
 }
+
+func TestAPausedStoreShedsItsLeadershipsAtAPace(t *testing.T) {
+	c := newCluster(t, 3, nil)
+	const shards = 3 * shedPerTick
+	for i := range shards {
+		c.create(desc(base.ShardID(7+i), fmt.Sprintf("%02d", i), fmt.Sprintf("%02d", i+1), 1, 2, 3))
+	}
+	for i := range shards {
+		c.leads(base.ShardID(7+i), 1)
+	}
+	c.untilAsleep(7)
+	c.nodes[1].store.PauseLeading(true)
+	before := shards
+	c.until("all leaderships have left", func() bool {
+		left := 0
+		for _, r := range c.nodes[1].store.replicas.all() {
+			if r.lead.Load().leads {
+				left++
+			}
+		}
+		if before-left > 2*shedPerTick { // the first tick also has what was left of the one before
+			t.Fatalf("%d leaderships have left in one tick", before-left)
+		}
+		before = left
+		return left == 0
+	})
+}

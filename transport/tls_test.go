@@ -110,6 +110,10 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 	short := ca.Issue(pki.Request{Identity: pki.Identity{Principal: "ops"}, TTL: time.Hour})
 	mixed := foreign.Client("eve")
 	mixed.CA = ca.File
+	failures := map[string]rpc.TLSFailure{
+		"plain client, node takes only TLS": rpc.PeerNeedsTLS, "plain node": rpc.PeerIsPlain, "expired": rpc.PeerRefusesUs,
+		"client of another cluster": rpc.HandshakeFailed, "node of another cluster": rpc.HandshakeFailed,
+	}
 	for _, c := range []struct {
 		name   string
 		server *TLS
@@ -140,6 +144,9 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 				t.Errorf("got %s %v\nwant %s", status.Code(err), err, c.want)
 			case !c.no && (err != nil || got != c.want):
 				t.Errorf("got %q, %v, want %q", got, err, c.want)
+			}
+			if got, _ := rpc.TLSFailureIn(status.Convert(err).Message()); got != failures[c.name] {
+				t.Errorf("%v counts as failure %d, want %d", err, got, failures[c.name])
 			}
 			if c.no && c.meant == 0 && !TLSMismatch(err) {
 				t.Errorf("%v passes for an error that may go away", err)

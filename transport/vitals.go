@@ -102,6 +102,20 @@ func (t *Transport) Reception(from base.StoreID) Reception {
 	return Reception{Vitals: p.vitals, Delay: max(slices.Max(p.delays[bulkLane][:]), slices.Max(p.delays[controlLane][:]), overdue)}
 }
 
+// PingAge returns how long ago the last ping of a store's control lane would have arrived on an empty link. It returns 0 if that is
+// unknown, as for older releases.
+func (t *Transport) PingAge(from base.StoreID) time.Duration {
+	_, process := t.Pings(from)
+	g := &t.gauges
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	p := g.mu.from[from]
+	if p == nil || p.process != process {
+		return 0
+	}
+	return g.now() - p.at[controlLane] + p.delays[controlLane][0]
+}
+
 // open makes a lane connect although it has nothing to send.
 func (l *lane) open() {
 	l.mu.Lock()

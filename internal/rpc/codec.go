@@ -91,6 +91,9 @@ func marshalProto(v any) (mem.BufferSlice, error) {
 		return mem.BufferSlice{mem.SliceBuffer(b)}, err
 	}
 	pool := mem.DefaultBufferPool()
+	if size <= 1<<MinClassBits { // gRPC's pool would first clear up to four times as many bytes
+		pool = &Buffers
+	}
 	buf := pool.Get(size)
 	if _, err := sized.MarshalAppend((*buf)[:0], m); err != nil {
 		pool.Put(buf)

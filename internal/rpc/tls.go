@@ -146,8 +146,10 @@ var ErrPlain = errors.New("the other end speaks no TLS")
 
 // NeedsTLS is the error for a client that connects without TLS. Never reword it: TLSMismatch in released clients looks
 // for the whole text.
-const NeedsTLS = "this node takes only TLS: shardctl and the Go client need the file of its CA (--tls-ca, client.WithTLS), " +
+const NeedsTLS = onlyTLS + ": shardctl and the Go client need the file of its CA (--tls-ca, client.WithTLS), " +
 	"a node tls-cert, tls-key and tls-ca"
+
+const onlyTLS = "this node takes only TLS"
 
 // handshakeError says what a failed handshake means.
 func handshakeError(err error) error {
@@ -184,19 +186,45 @@ func (c *Sealed) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// TLSMismatch reports whether a call has failed because the two ends cannot come to terms about TLS, so that trying again is
-// useless: one of them speaks none, or does not accept the other's certificate. gRPC keeps only the text of such errors.
+// TLSFailure says why the two ends of a connection do not agree on TLS.
+type TLSFailure int
+
+// The failures, as the end that dials sees them.
+const (
+	NoTLSFailure    TLSFailure = iota
+	PeerNeedsTLS               // we use no TLS
+	PeerIsPlain                // the peer uses no TLS
+	PeerRefusesUs              // the peer does not accept our certificate
+	HandshakeFailed            // usually, we do not accept the peer's certificate
+)
+
+// TLSFailureIn finds a failure of TLS in the text of an error, and returns the part of the text that describes it. gRPC keeps only
+// the text of a connection's error, so this function looks for the constants from which this file builds such errors.
+func TLSFailureIn(text string) (failure TLSFailure, cause string) {
+	for _, m := range []struct {
+		failure TLSFailure
+		mark    string
+	}{{PeerNeedsTLS, onlyTLS}, {PeerIsPlain, ErrPlain.Error()}, {PeerRefusesUs, RefusesUs}, {HandshakeFailed, FailedTLS}} {
+		if at := strings.Index(text, m.mark); at >= 0 {
+			line, _, _ := strings.Cut(text[at:], "\n")
+			return m.failure, strings.ReplaceAll(strings.TrimSuffix(line, `"`), `\"`, `"`) // gRPC has quoted it
+		}
+	}
+	return NoTLSFailure, ""
+}
+
+// TLSMismatch reports whether a call has failed because the two ends do not agree on TLS, so that a retry is useless.
 func TLSMismatch(err error) bool {
-	text := err.Error()
-	return strings.Contains(text, NeedsTLS) || strings.Contains(text, RefusesUs) || strings.Contains(text, ErrPlain.Error()) ||
-		strings.Contains(text, FailedTLS)
+	failure, _ := TLSFailureIn(err.Error())
+	return failure != NoTLSFailure
 }
 
 // CertificateRefused reports whether most of the nodes that err has a line about have refused the caller's certificate.
 func CertificateRefused(err error) bool {
 	lines, refused := 0, 0
 	for line := range strings.Lines(err.Error()) {
-		if lines++; strings.Contains(line, RefusesUs) {
+		lines++
+		if failure, _ := TLSFailureIn(line); failure == PeerRefusesUs {
 			refused++
 		}
 	}

@@ -315,10 +315,13 @@ func (r *run) invalid(op *wire.Op, reason func() string) {
 	r.answer(op, wire.Answer{Code: wire.Invalid, Payload: []byte(reason())})
 }
 
+// outside rejects a key that the shard does not have. Released routers match the text, because they do not know the flag.
 func (r *run) outside(op *wire.Op, key []byte) {
-	r.invalid(op, func() string {
-		return fmt.Sprintf("%s: key %q is outside the range of %s", op.Code, key, r.m.desc.Shard)
-	})
+	if r.sink == nil {
+		return
+	}
+	text := fmt.Appendf(nil, "%s: key %q is outside the range of %s", op.Code, key, r.m.desc.Shard)
+	r.answer(op, wire.Answer{Code: wire.Invalid, Flags: wire.FlagMisrouted, Payload: text})
 }
 
 // Batch. Check: every step's range, so that a step out of range refuses the whole. Run: conditions are evaluated and

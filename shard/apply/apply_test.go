@@ -361,3 +361,10 @@ func TestUsedUpStampsFault(t *testing.T) {
 		t.Fatal("a version came twice")
 	}
 }
+
+func TestAMisroutedKeyGetsTheFlagAndTheReleasedText(t *testing.T) {
+	a := newStore(t).want(wire.Invalid, today, op(wire.OpPut, "z", "v"))
+	if a.Flags != wire.FlagMisrouted || !strings.Contains(string(a.Payload), `" is outside the range of s`) {
+		t.Errorf("flags %#x, %q", a.Flags, a.Payload)
+	}
+}
