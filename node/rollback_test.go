@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -223,6 +224,10 @@ func testAReplicaKeptAsideWaitsForAPerson(t *testing.T) {
 	h, err := ps[2].admin().Health(testContext(t), &pb.HealthRequest{})
 	if err != nil || h.Ok || !strings.Contains(fmt.Sprint(h.Checks), base.KeptAside) {
 		t.Errorf("health: %v %v", h, err)
+	}
+	d, err := ps[0].admin().DescribeShard(testContext(t), &pb.DescribeShardRequest{ShardId: uint64(id)})
+	if err != nil || !slices.ContainsFunc(d.Replicas, (*pb.ReplicaStatus).GetKeptAside) {
+		t.Errorf("no replica has the flag: %v %v", d, err)
 	}
 	eventually(t, "readiness", func(context.Context) error { return m.n.checks.Ready() })
 	ps[0].change(id, hasRole(m.self, base.RoleLearner), shard.ReplicaChange{Op: shard.Demote, Store: m.self})

@@ -122,6 +122,8 @@ type JobInput struct {
 	TargetFault string
 	// SourceFault is the same for the node From.
 	SourceFault string
+	// SourceKeptAside says that this faulted replica may hold the only copy of acknowledged writes.
+	SourceKeptAside bool
 	// Trouble says why the last attempt at the present step failed. It is only shown to people.
 	Trouble string
 	Limits  Limits

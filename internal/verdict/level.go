@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Level says how urgent the failed checks of a cluster are. A higher level is worse.
@@ -130,18 +131,10 @@ const TLSRemedy = "the CA file of every node and client must contain the CA of e
 	"CA, it must contain both CAs (docs/howto/secure.md#renew). `shardctl certs show CERT --ca CA` checks a certificate " +
 	"against a CA"
 
-// tlsMarks begin the errors of package transport about TLS. gRPC keeps only their text.
-var tlsMarks = []string{"the other end refuses the certificate", "the other end speaks no TLS", "this node takes only TLS", "TLS: "}
-
 // TLSCause returns what the error of a connection says about TLS, "" if it failed for another reason.
 func TLSCause(text string) string {
-	for _, mark := range tlsMarks {
-		if at := strings.Index(text, mark); at >= 0 {
-			cause, _, _ := strings.Cut(text[at:], "\n")
-			return strings.ReplaceAll(strings.TrimSuffix(cause, `"`), `\"`, `"`)
-		}
-	}
-	return ""
+	_, cause := rpc.TLSFailureIn(text)
+	return cause
 }
 
 // WayOut returns the remedy for a member that is down, or "" if it is up. The cluster replaces the replicas of such a node

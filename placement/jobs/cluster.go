@@ -80,6 +80,11 @@ type faultCluster interface {
 	Fault(ctx context.Context, id base.ShardID, replica base.ReplicaDesc) string
 }
 
+// asideCluster is a faultCluster that tells by a flag whether a stopped replica is kept aside. Otherwise the reason's text decides.
+type asideCluster interface {
+	KeptAside(ctx context.Context, id base.ShardID, replica base.ReplicaDesc) bool
+}
+
 // copysetCluster is a Cluster that knows copysets. A scatter uses them if the Cluster has this method.
 type copysetCluster interface {
 	// Copysets returns a function that returns the copysets for a shard, or nil if there are none.

@@ -149,9 +149,13 @@ func (w faultyNode) Shard(ctx context.Context, id base.ShardID) (*placement.Shar
 
 func (w faultyNode) Fault(_ context.Context, _ base.ShardID, replica base.ReplicaDesc) string {
 	if replica.Store == w.on {
-		return base.KeptAside + "it has more entries"
+		return "it has more entries"
 	}
 	return ""
+}
+
+func (w faultyNode) KeptAside(_ context.Context, _ base.ShardID, replica base.ReplicaDesc) bool {
+	return replica.Store == w.on
 }
 
 func TestAJobDoesNotKeepItsShardLockedForAFaultedReplica(t *testing.T) {
@@ -161,7 +165,7 @@ func TestAJobDoesNotKeepItsShardLockedForAFaultedReplica(t *testing.T) {
 		why  string
 	}{
 		"the learner of a move": {
-			placement.JobSpec{Kind: placement.JobMove, Shard: 2, From: 1, To: 4}, 4, "on n4 stopped before it was ready (kept aside: it has more",
+			placement.JobSpec{Kind: placement.JobMove, Shard: 2, From: 1, To: 4}, 4, "on n4 stopped before it was ready (it has more",
 		},
 		"the source of a move":         {placement.JobSpec{Kind: placement.JobMove, Shard: 2, From: 2, To: 4}, 2, "would discard the replica"},
 		"a voter that a removal needs": {placement.JobSpec{Kind: placement.JobRemoveReplica, Shard: 2, From: 2}, 3, "down: n3"},

@@ -310,7 +310,7 @@ func (t *task) look(ctx context.Context, j *placement.Job, mv *mover) placement.
 	w.Now = t.r.clock.Boot()
 	a := placement.Next(j, w)
 	if a.Do == placement.ActChange && j.Spec.Kind == placement.JobMove && j.State == placement.JobRunning && w.Shard != nil {
-		w.SourceFault = t.r.sourceFault(ctx, w.Shard, j.Spec.From)
+		w.SourceFault, w.SourceKeptAside = t.r.sourceFault(ctx, w.Shard, j.Spec.From)
 		a = placement.Next(j, w)
 	}
 	mv.watch = mv.watch.See(a.At, w.Now)
@@ -350,18 +350,20 @@ func (t *task) noteLostNodes(ctx context.Context, j *placement.Job, mv *mover, w
 
 // sourceFault returns why the replica that a move removes has stopped, or "". A move asks before each change, because that replica may
 // hold the only copy of some writes.
-func (r *Runner) sourceFault(ctx context.Context, s *placement.ShardStatus, from base.StoreID) string {
+func (r *Runner) sourceFault(ctx context.Context, s *placement.ShardStatus, from base.StoreID) (reason string, keptAside bool) {
 	cluster, ok := r.cluster.(faultCluster)
 	replica, listed := s.Desc.ReplicaOn(from)
-	if p, _ := s.On(from); !ok || !listed || p.Active || from == s.Leader {
-		return ""
+	if !ok || !listed || from == s.Leader {
+		return "", false
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
 	defer cancel()
 	if r.downNodes(ctx)[from] {
-		return ""
+		return "", false
 	}
-	return cluster.Fault(ctx, s.Desc.Shard, replica)
+	reason = cluster.Fault(ctx, s.Desc.Shard, replica)
+	aside, ok := r.cluster.(asideCluster)
+	return reason, ok && reason != "" && aside.KeptAside(ctx, s.Desc.Shard, replica)
 }
 
 // faultsOf returns why replicas have stopped. It asks the running nodes whose replicas do not respond to the shard's leader.

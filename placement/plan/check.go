@@ -230,7 +230,7 @@ func (v *View) check(cfg *Config, sh *Shard, tr *trace) (need Need, spare int8) 
 func (s *Shard) keptAside() *Peer {
 	peers := s.Listed()
 	for i := range peers {
-		if p := &peers[i]; p.Flags&PeerFaulted != 0 && base.IsKeptAside(s.Fault(p.Store)) {
+		if p := &peers[i]; p.Flags&peerKeptAside != 0 {
 			return p
 		}
 	}

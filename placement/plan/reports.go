@@ -47,6 +47,8 @@ type ReplicaReport struct {
 	Leads   bool
 	Term    uint64
 	Faulted string
+	// KeptAside says that the replica is faulted, and may hold the only copy of acknowledged writes.
+	KeptAside bool
 	// Uninitialised means that the replica has no state yet.
 	Uninitialised bool
 	Put, Size     uint64
@@ -177,7 +179,7 @@ func (v *View) applyReplicaReport(s *Store, r *ReplicaReport) {
 	// A store may still report an older replica. That says nothing about the replica that the descriptor lists.
 	if p.Replica == r.Replica {
 		own := PeerFlags(bit(r.Faulted != "", uint8(PeerFaulted)) | bit(r.Uninitialised, uint8(PeerUninitialised)) |
-			bit(r.MergeID != 0, uint8(PeerFrozen)))
+			bit(r.MergeID != 0, uint8(PeerFrozen)) | bit(base.IsKeptAside(r.KeptAside, r.Faulted), uint8(peerKeptAside)))
 		v.setFlags(sh, p, p.Flags&leaderFlags|own)
 		v.setFault(sh, s.ID, r.Faulted)
 	}

@@ -208,6 +208,7 @@ func (s *script) shards(t *testing.T, d *datadriven.TestData) {
 		}
 		r := ReplicaReport{Shard: desc.Shard, Desc: desc, Term: 5, Size: 1 << 20}
 		var leader base.StoreID
+		var kept base.StoreID
 		faulted := map[base.StoreID]string{}
 		for _, w := range f[3:] {
 			if k, v, ok := strings.Cut(w, "="); ok {
@@ -246,14 +247,14 @@ func (s *script) shards(t *testing.T, d *datadriven.TestData) {
 			case "faulted":
 				faulted[x.Store] = "a checksum differs"
 			case "kept":
-				faulted[x.Store] = base.KeptAside + "its leader lacks an entry"
+				faulted[x.Store], kept = "its leader lacks an entry", x.Store
 			}
 			desc.Replicas = append(desc.Replicas, x)
 		}
 		for _, x := range desc.Replicas {
 			own := r
 			own.Replica, own.Leads = x.Replica, x.Store == leader
-			own.Faulted = faulted[x.Store]
+			own.Faulted, own.KeptAside = faulted[x.Store], x.Store == kept
 			if s.w.dead[x.Store] {
 				continue
 			}

@@ -19,6 +19,7 @@ const (
 	PeerBehind                              // needs a snapshot
 	PeerFrozen                              // frozen for a merge
 	PeerLagging                             // lacks entries that are seconds old, or has not confirmed its position
+	peerKeptAside                           // faulted, and only an operator may remove it
 
 	leaderFlags = PeerSilent | PeerBehind | PeerLagging
 )

@@ -114,13 +114,23 @@ func (c *JobCluster) Disk(ctx context.Context, at base.StoreID, id base.ShardID)
 
 // Fault returns why a replica has stopped for good, as its node reports it.
 func (c *JobCluster) Fault(ctx context.Context, id base.ShardID, replica base.ReplicaDesc) string {
+	return c.statusOf(ctx, id, replica).GetFaulted()
+}
+
+// KeptAside reports whether a stopped replica may hold the only copy of some writes.
+func (c *JobCluster) KeptAside(ctx context.Context, id base.ShardID, replica base.ReplicaDesc) bool {
+	return c.statusOf(ctx, id, replica).GetKeptAside()
+}
+
+// statusOf returns nil if the node does not respond.
+func (c *JobCluster) statusOf(ctx context.Context, id base.ShardID, replica base.ReplicaDesc) *pb.ReplicaStatus {
 	ctx, cancel := context.WithTimeout(ctx, diskTimeout)
 	defer cancel()
 	resp, err := c.Shards.Replica(ctx, replica.Store, id)
 	if err != nil || base.ReplicaID(resp.Status.ReplicaId) != replica.Replica { // the node may still have an earlier replica
-		return ""
+		return nil
 	}
-	return resp.Status.Faulted
+	return resp.Status
 }
 
 func (c *JobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) (

@@ -307,7 +307,8 @@ func planReport(req *pb.ReportRequest) (*plan.StoreReport, error) {
 		}
 		r.Replicas[i] = plan.ReplicaReport{
 			Shard: base.ShardID(rep.ShardId), Replica: base.ReplicaID(rep.ReplicaId), Desc: d, Leads: rep.Leads,
-			Term: rep.Term, Faulted: rep.Faulted, Uninitialised: rep.Uninitialised, Put: rep.PutBytes, Size: rep.SizeBytes,
+			Term: rep.Term, Faulted: rep.Faulted, KeptAside: rep.KeptAside,
+			Uninitialised: rep.Uninitialised, Put: rep.PutBytes, Size: rep.SizeBytes,
 			MergingInto: base.ShardID(rep.MergingInto), MergeID: rep.MergeId, Load: planLoad(rep.Load),
 			HotKey: rep.HotKey, SplitKey: rep.LoadSplitKey, Silent: replicaIDs(rep.Silent), Behind: replicaIDs(rep.Behind),
 			Lagging: replicaIDs(rep.Lagging), Refusal: rep.Refusal,

@@ -115,9 +115,14 @@ const (
 	compareTimeout = 8 * time.Second
 	// listenTimeout bounds that listening.
 	listenTimeout = 5 * time.Second
-	// pingsOfLiveProcess is how many pings prove that a process runs. A single ping may have been in flight when it ended.
+	// pingsOfLiveProcess is how many pings prove that a process runs. A slow link delivers pings after their process has ended, so the
+	// last one must have been sent at least pingMargin after the listening began.
 	pingsOfLiveProcess = 2
+	pingMargin         = 500 * time.Millisecond
 )
+
+// keepAdvice names no quick remedy, because further nodes may run on old copies, and may have accepted new writes.
+const keepAdvice = "To keep those writes, follow docs/runbooks/alerts.md#sharddoldcopy."
 
 func isFenced(id *engine.Ident, s base.StoreID) bool {
 	return slices.ContainsFunc(id.Fences, func(f engine.Fence) bool { return f.Store == s })
@@ -164,7 +169,11 @@ func behind(own, remembered *pb.Memory) bool {
 }
 
 func progressText(m *pb.Memory) string {
-	return fmt.Sprintf("incarnation %d, write counter %d", m.GetIncarnation(), m.GetTally())
+	text := fmt.Sprintf("incarnation %d, write counter %d", m.GetIncarnation(), m.GetTally())
+	if runs := m.GetLives(); len(runs) > 0 { // a copy that has run may reach the same numbers
+		text += fmt.Sprintf(" in process run %x", runs[len(runs)-1].Id)
+	}
+	return text
 }
 
 // CheckAtStart compares this store with the records of all known peers. Call it before the process raises its incarnation or sends
@@ -260,8 +269,8 @@ func (r *RollbackDetector) ask(ctx context.Context, peer cluster.NodeAddr, servi
 		}
 		return r.cfg.ExitError(engine.ExitOtherStore, fmt.Errorf("%s. The other nodes accepted that peer while this node was down. "+
 			"Starting this node would overwrite writes that exist only in this directory, so the directory was left unchanged, and "+
-			"`shardd debug store` shows its contents. To keep those writes, stop %s and start this node first. To discard them, "+
-			"start on an empty directory with --join and run `shardctl nodes remove %s --dead`", text, peer.ID, id.Store))
+			"`shardd debug store` shows its contents. %s To discard them, "+
+			"start on an empty directory with --join and run `shardctl nodes remove %s --dead`", text, keepAdvice, id.Store))
 	}
 	r.confirm(peer.ID)
 	return nil
@@ -421,9 +430,8 @@ func (r *RollbackDetector) peerSawNewerState(asker base.StoreID, where string, i
 	resp *pb.RecallResponse) {
 	if !req.Serving && resp.Serving && resp.Confirmed {
 		text := fmt.Sprintf("%s has seen newer state of this node (%s) than the node has on disk (%s), and refuses to start. "+
-			"It may hold acknowledged writes that are lost here. To keep those writes, stop this node and start %[4]s first. "+
-			"To discard them, run `shardctl nodes remove %[4]s --dead`",
-			where, progressText(req.Remembered), progressText(resp.Own), asker)
+			"It may hold acknowledged writes that are lost here. %s To discard them, run `shardctl nodes remove %s --dead`",
+			where, progressText(req.Remembered), progressText(resp.Own), keepAdvice, asker)
 		r.rollbacks.WithLabelValues("others-keep-out").Inc()
 		r.cfg.Logger.Error("this node runs on an older copy of its data", "detail", text)
 		r.mu.Lock()
@@ -447,15 +455,16 @@ func (r *RollbackDetector) otherProcessRuns(ctx context.Context, s base.StoreID,
 		return false
 	}
 	first, process := m.transport.Pings(s)
-	for end := time.Now().Add(listenTimeout); process != 0 && process != asks && time.Now().Before(end); {
+	for began := time.Now(); process != 0 && process != asks && time.Since(began) < listenTimeout; {
 		if !ctxutil.SleepOrWake(ctx, 20*time.Millisecond, r.cfg.Draining) || ctxutil.IsClosed(r.cfg.Draining) {
 			return false
 		}
+		sent := time.Since(began) - m.transport.PingAge(s)
 		now, same := m.transport.Pings(s)
 		if same != process {
 			return false
 		}
-		if now >= first+pingsOfLiveProcess {
+		if now >= first+pingsOfLiveProcess && sent >= pingMargin {
 			return true
 		}
 	}

@@ -40,6 +40,7 @@ type replicaReport struct {
 type reportDetail struct {
 	load       shard.Load
 	faulted    string
+	keptAside  bool
 	into       base.ShardID // the replica is frozen for a merge into this shard
 	merge      uint64
 	hot, split string // routing keys
@@ -70,7 +71,7 @@ func reportOf(s *shard.Summary, followers *followers, now time.Duration) *replic
 	if s.Desc != nil {
 		r.epoch = s.Desc.Epoch
 	}
-	d := reportDetail{faulted: s.Faulted}
+	d := reportDetail{faulted: s.Faulted, keptAside: s.KeptAside}
 	if f := s.Freeze; f != nil {
 		d.into, d.merge = f.Into, f.ID
 	}
@@ -123,7 +124,7 @@ func (r *replicaReport) proto(id base.ShardID, d *base.Descriptor) *pb.ReplicaRe
 		ShardId: uint64(id), ReplicaId: uint64(r.replica), Leads: r.leads, Term: r.term, PutBytes: r.put,
 		Faulted: more.faulted, SizeBytes: r.size, MergingInto: uint64(more.into), MergeId: more.merge,
 		Silent: unpackIDs(more.silent), Behind: unpackIDs(more.behind), Uninitialised: r.uninitialised,
-		Lagging: unpackIDs(more.lagging), Refusal: more.refusal,
+		Lagging: unpackIDs(more.lagging), Refusal: more.refusal, KeptAside: more.keptAside,
 	}
 	if d != nil {
 		out.Descriptor_ = d.Append(nil)

@@ -40,7 +40,8 @@ func TestAReplicaKeptAsideIsNotGivenUp(t *testing.T) {
 		{nil, false},
 		{&pb.ReplicaStatus{ReplicaId: 2}, false},
 		{&pb.ReplicaStatus{ReplicaId: 3, Faulted: "its log has lost its end"}, false},
-		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: base.KeptAside + "entry 7 is committed here in term 3"}, false},
+		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: "kept aside: entry 7 is committed here in term 3"}, false}, // from an older release
+		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: "in other words", KeptAside: true}, false},
 		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: "its log has lost its end"}, true},
 	} {
 		if got := isFaulted(tc.st, 2); got != tc.want {

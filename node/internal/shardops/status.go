@@ -155,7 +155,7 @@ func (s *Server) Replica(ctx context.Context, req *pb.ReplicaRequest) (*pb.Repli
 	out := &pb.ReplicaStatus{
 		NodeId: uint64(s.self), ReplicaId: uint64(st.Replica), RaftState: raftState(st.Leads, st.Leader), Term: st.Term,
 		Lead: uint64(st.Leader), Commit: st.Commit, Applied: st.Applied, FirstIndex: st.FirstIndex,
-		LastIndex: st.LastIndex, LogBytes: st.LogBytes, Faulted: st.Faulted, PutBytes: st.Stats.PutBytes,
+		LastIndex: st.LastIndex, LogBytes: st.LogBytes, Faulted: st.Faulted, KeptAside: st.KeptAside, PutBytes: st.Stats.PutBytes,
 		Uninitialised: st.Desc == nil, DataBytes: st.SizeBytes, Lease: st.Lease, Asleep: st.Asleep, Vote: st.Vote,
 	}
 	resp := &pb.ReplicaResponse{Status: out}
