@@ -2,10 +2,12 @@ package node
 
 import (
 	"errors"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
@@ -105,6 +107,57 @@ func TestACallerIsBothItsPrincipalAndItsUser(t *testing.T) {
 			if len(all) != 1 || all[0]["outcome"] != outcome {
 				t.Errorf("want one snapshot of %s, which is %s:\n%s", who, outcome, text)
 			}
+		}
+	})
+}
+
+func TestUsersWithOneCertificateHaveSharesOfItsRate(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSecuredPort(t, "require", testKeyspace)
+		p.grant("  - {name: app, grants: [{on: all, may: read}], limits: {requests: 40}}")
+		ops, app := usersAt(p.as("ops"), t), usersAt(p.as("app"), t)
+		ops.addUser("root", "", "root")
+		ops.addTenant("blue")
+		ops.addTenant("red")
+		ops.enable()
+		blue, red := app.logIn("blue", "blue"), app.logIn("red", "red")
+		var refusal error
+		for range 100 {
+			if err := blue.get("blue/k", false); err != nil {
+				refusal = err
+			}
+		}
+		wantPortError(t, "the busy user", refusal, codes.ResourceExhausted, "user blue of keyspace")
+		for range 5 {
+			red.must(nil, red.get("red/k", false))
+		}
+	})
+}
+
+func TestACallThatWaitsForAQuorumKeepsItsUser(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps, _, root, _, _ := startTenants(t, 3)
+		for _, p := range ps {
+			p.kill(100, 1)
+		}
+		log, tune := filepath.Join(t.TempDir(), "audit.log"), ps[0].tune
+		ps[0].tune = func(cfg *Config) {
+			tune(cfg)
+			cfg.Audit.Log = log
+		}
+		ps[0].start()
+		root = root.at(dialPort(t, ps[0].etcdAddr, nil, grpc.WithDefaultCallOptions(grpc.WaitForReady(true))))
+		added := make(chan error)
+		go func() {
+			_, err := root.RoleAdd(root.ctx(), &etcdpb.AuthRoleAddRequest{Name: "late"})
+			added <- err
+		}()
+		time.Sleep(1100 * time.Millisecond) // a call that needs no quorum waits for a second
+		ps[1].start()
+		ps[2].start()
+		root.must(nil, errors.Join(<-added, ps[0].term()))
+		if text, _ := auditLines(t, log); !strings.Contains(string(text), `"as":"root"`) {
+			t.Errorf("the audit log does not name the user:\n%s", text)
 		}
 	})
 }

@@ -27,7 +27,7 @@ func TestARestoreUnderAnotherPrefixShowsNoRowsOfKeyspaces(t *testing.T) {
 		source, fresh := storage.connect(t, []*proc{p.proc}), storage.startCluster(t, "f", 1, 1, nil)
 		p.mustPut("secret", "1", 0)
 		usersAt(dialPort(t, p.etcdAddr, nil), t).addTenant("blue")
-		for _, key := range []string{"_etcd/own", "plain"} {
+		for _, key := range []string{"_etcd/own/settings/a", "plain"} {
 			testutil.Result(pb.NewKVServiceClient(p.conn).Put(testContext(t), &pb.PutRequest{Key: []byte(key), Value: []byte("v")}))(t)
 		}
 		sc := continuousSchedule()
@@ -58,6 +58,13 @@ func TestARestoreUnderAnotherPrefixShowsNoRowsOfKeyspaces(t *testing.T) {
 			if len(got) != c.rows {
 				t.Errorf("%v has restored %v, want %d rows", c.req, got, c.rows)
 			}
+		}
+		second := storage.startCluster(t, "g", 1, 1, nil)
+		second.procs[0].mustRestore(&pb.RestoreRequest{
+			Url: s3URL, Follow: true, Token: "t", Prefix: []byte("_etcd/own/settings/"), ToPrefix: []byte("own/"),
+		})
+		if got := second.scan("own/"); len(got) != 1 {
+			t.Errorf("a standby of a prefix that no keyspace can have holds %v, want one row", got)
 		}
 	})
 }

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -22,6 +23,8 @@ func newKeyspaces(m *member) *keyspace.Service {
 	s := keyspace.New(keyspace.Config{
 		Node: m.self, Router: m.router, Gate: m.gate, Dial: m.peers.Dial, Leaders: m.leaderships, Scans: n.requests.Scans(),
 		ReadReplica:  func(op *wire.Op, buf []byte) []byte { return m.store.Read(op, buf) },
+		ReadLeased:   func(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) { return m.store.ReadNow(op, buf, now) },
+		SeekReplica:  func(scan *wire.Op, use func(keyspace.SeekFunc)) { m.store.SeekRows(scan, use) },
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile, ScratchRoom: n.eng.ScratchRoom,
 		RequestBytes: n.memory.keyspaceRequests, WatchBytes: n.memory.keyspaceWatches, CacheBytes: n.memory.keyspaceCache,
 		MaxWatchers: n.memory.keyspaceWatchers, MaxResponseBytes: n.memory.keyspaceResponse,

@@ -130,6 +130,9 @@ type Account struct {
 	paid atomic.Int64
 
 	open [Streams + 1]int64 // connections and streams; guarded by Table.mu
+
+	members map[string]*member // guarded by Table.mu
+	sweep   int                // the number of members at which the idle ones are removed
 }
 
 // Name returns the principal of the account, or else its host. It is empty for a nil account.

@@ -64,6 +64,8 @@ type KeyspaceCaller struct {
 	conn  *KeyspaceConn
 	doc   *Document
 	token string
+	// member is set if the caller has only a share of its principal's limits. See CountAsUser.
+	member string
 
 	refusal error  // why the caller may do nothing, for the client; nil if it was admitted
 	reason  string // the same for the audit log
@@ -152,16 +154,6 @@ func (k *KeyspaceCaller) Principal() string { return k.who.Principal }
 
 // Host returns the host from which the caller connects.
 func (k *KeyspaceCaller) Host() string { return k.who.Host }
-
-// CountedAsUser returns a caller for Count and Pace. Without a principal, a user does not share its limits with the others at its host.
-func (k *KeyspaceCaller) CountedAsUser(keyspace, user string) *KeyspaceCaller {
-	if user == "" || !k.who.Anonymous() {
-		return k
-	}
-	own := *k
-	own.who.Host += " (user " + user + " of keyspace " + keyspace + ")"
-	return &own
-}
 
 // DenyUser records that the users of a keyspace have refused a call. user is whom the caller has claimed to be, and may be empty.
 func (k *KeyspaceCaller) DenyUser(call, keyspace, user string, why error) {
@@ -289,12 +281,38 @@ func (k *KeyspaceCaller) Count(req proto.Message) (done func(), err error) {
 	return k.conn.a.Quotas.call(k.who, req)
 }
 
+// CountAsUser charges a user of a keyspace for a call that Count has admitted. The user gets a share of the principal's limits, or
+// limits of its own if there is no principal. counted is the result of Count, which CountAsUser takes over even if it fails. The
+// returned caller is for Pace.
+func (k *KeyspaceCaller) CountAsUser(keyspace, user string, req proto.Message, counted func()) (_ *KeyspaceCaller, done func(), err error) {
+	if user == "" || user == k.who.Principal {
+		return k, counted, nil
+	}
+	own, name := *k, "user "+user+" of keyspace "+keyspace
+	if k.who.Anonymous() {
+		counted()
+		own.who.Host += " (" + name + ")"
+		done, err = own.Count(req)
+		return &own, done, err
+	}
+	own.member = name
+	assigned, refusal := k.conn.a.Quotas.table.Account(countedAs(k.who)).Assign(name, int64(proto.Size(req)))
+	if refusal != nil {
+		counted()
+		return nil, nil, overLimit(refusal)
+	}
+	return &own, func() {
+		assigned()
+		counted()
+	}, nil
+}
+
 // Pace charges a message of a stream to the caller's rate of requests, and waits until the rate allows it. An error would end all
 // watches of the stream.
 func (k *KeyspaceCaller) Pace(ctx context.Context) {
 	for k.who.Node == 0 && ctx.Err() == nil {
-		allowed, pause := k.conn.a.Quotas.table.Account(countedAs(k.who)).Request(1)
-		if allowed > 0 {
+		allowed, pause := k.conn.a.Quotas.table.Account(countedAs(k.who)).RequestAs(k.member)
+		if allowed {
 			return
 		}
 		ctxutil.Sleep(ctx, pause)

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/access"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/caller"
@@ -56,11 +57,8 @@ func (s *Server) enter(ctx context.Context, m *method, req proto.Message) (c *ca
 		c.done()
 		return nil, err
 	}
-	c.counted, c.output.Memory.Owner = c.caller.CountedAsUser(c.name, c.user), c.owner
-	if c.counted != c.caller {
-		c.done()
-		c.done, err = c.counted.Count(req)
-	}
+	c.output.Memory.Owner = c.owner
+	c.counted, c.done, err = c.caller.CountAsUser(c.name, c.user, req, c.done)
 	return c, err
 }
 
@@ -100,9 +98,15 @@ var noCredentials = &pb.KeyspaceCaller{}
 
 // decide sets the decision of a call, or records and returns its denial.
 func (c *call) decide(keyspaces *keyspace.Service, m *method, r *route, req proto.Message) error {
-	lacks := (m.needs | needsOf(req)) &^ r.rights
+	needs := m.needs | needsOf(req)
+	lacks := needs &^ r.rights
+	c.needsQuorum = m.audited || needs&^access.Read != 0
 	if lacks == 0 && r.rights != 0 && (!m.admin || c.caller.Admin()) {
-		c.decision = c.identify(keyspaces, r.name, true)
+		var err error
+		c.decision, err = c.identify(keyspaces, r.name, true)
+		if err != nil {
+			return err
+		}
 		if m.asRoot != nil && c.credentials == nil && !c.caller.Admin() { // its user may get more than its grant
 			d, err := c.asUser(keyspaces, m, r.name)
 			switch {
@@ -134,7 +138,7 @@ func (c *call) decide(keyspaces *keyspace.Service, m *method, r *route, req prot
 
 // identify returns the decision for a caller with or without a grant that covers the call. A grant of the access document holds
 // regardless of the users, unless the caller has logged in as one of them.
-func (c *call) identify(keyspaces *keyspace.Service, name string, granted bool) decision {
+func (c *call) identify(keyspaces *keyspace.Service, name string, granted bool) (decision, error) {
 	d, certified, token := decision{owner: c.caller.Principal()}, c.caller.CertificateName(), c.token
 	// A client that has logged in before authentication was enabled must log in again once it needs its user.
 	ofUser := users.IsToken(token) || token == authz.CertificateToken && !granted
@@ -143,7 +147,11 @@ func (c *call) identify(keyspaces *keyspace.Service, name string, granted bool) 
 	}
 	current := true
 	if token != "" {
-		d.user, current = keyspaces.UseToken(c, name, token)
+		var err error
+		d.user, current, err = keyspaces.UseToken(c, name, token, c.needsQuorum)
+		if err != nil && !isAbsent(err) { // the later checks decide who may learn that the keyspace is absent
+			return d, err
+		}
 		d.owner = cmp.Or(d.user, d.owner)
 	}
 	switch {
@@ -155,7 +163,7 @@ func (c *call) identify(keyspaces *keyspace.Service, name string, granted bool) 
 	default:
 		d.credentials = &pb.KeyspaceCaller{BadToken: true, NeedsUser: !granted}
 	}
-	return d
+	return d, nil
 }
 
 // errNoUser means that a keyspace has no say, because authentication is not enabled there or the caller cannot be a user.
@@ -166,7 +174,10 @@ func (c *call) asUser(keyspaces *keyspace.Service, m *method, name string) (d de
 	if !c.claimsUser() {
 		return d, errNoUser
 	}
-	d = c.identify(keyspaces, name, false)
+	d, err = c.identify(keyspaces, name, false)
+	if err != nil {
+		return d, err
+	}
 	ctx := users.WithCaller(c, d.credentials)
 	if m.asRoot != nil {
 		_, _, err = keyspaces.Users(ctx, name, m.asRoot)
@@ -215,9 +226,6 @@ func (c *call) auditedFields(req proto.Message) map[string]any {
 		}
 	}
 	add("as", c.user)
-	if c.credentials.GetNeedsUser() && c.credentials.GetToken() != "" { // asUser has verified the token, even if UseToken timed out
-		add("as", users.NameOf(c.credentials))
-	}
 	if r, ok := req.(*etcdpb.CompactionRequest); ok && r.Revision != 0 {
 		fields["revision"] = r.Revision
 	}

@@ -37,7 +37,9 @@ func (s *Server) AuthStatus(ctx context.Context, _ *etcdpb.AuthStatusRequest) (*
 		var resp *etcdpb.AuthStatusResponse
 		r, err := s.routeOf(c, member)
 		if err == nil {
-			c.decision = c.identify(member.Keyspaces, r.name, true)
+			c.decision, err = c.identify(member.Keyspaces, r.name, true)
+		}
+		if err == nil {
 			resp, err = member.Keyspaces.AuthStatus(c, r.name)
 		}
 		if !isAbsent(err) && (err != nil || admin || resp.Enabled) {

@@ -26,6 +26,8 @@ type call struct {
 	counted *authz.KeyspaceCaller // whose limits apply
 	done    func()                // ends its count in them
 	token   string                // as the client has sent it
+	// needsQuorum is set for a write, a watch or an audited call. Its decision may wait for a quorum, because the call would do so anyway.
+	needsQuorum bool
 	decision
 
 	// A public RPC does not have these.

@@ -2,6 +2,7 @@ package etcdapi
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -46,15 +47,19 @@ func (s *Server) holdMessage(ctx context.Context, c *call, m proto.Message) (any
 	if err != nil {
 		return nil, ctx.Err()
 	}
-	release, err := s.unread.Acquire(ctx, size)
-	if err != nil {
+	account := "" // callers without a name have only the shares of their connections
+	if c.owner != "" {
+		account = c.name + "/" + c.owner
+	}
+	memory := s.unread.Account(account).Reservation()
+	if err := memory.Wait(ctx, size); err != nil {
 		releaseOwn()
 		return nil, ctx.Err()
 	}
-	return s.hold(c, m, func() {
-		release()
+	return s.hold(c, m, sync.OnceFunc(func() {
+		memory.Release()
 		releaseOwn()
-	}), nil
+	})), nil
 }
 
 // hold wraps a response so that release is called once the response is written or the connection is closed.

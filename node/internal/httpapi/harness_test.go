@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/testcluster"
@@ -60,14 +61,14 @@ func spec(t *testing.T) *openapi3.T {
 // cluster is a running cluster with two shards, which meet at the key "m".
 type cluster struct {
 	t *testing.T
-	*testcluster.Cluster
+	*testcluster.Cluster[*engine.FS]
 	ca    *pkitest.CA // nil: no TLS
 	nodes []*server
 }
 
 // server is a node, and an HTTP client of it.
 type server struct {
-	*testcluster.Machine
+	*testcluster.Machine[*engine.FS]
 	c    *cluster
 	t    *testing.T
 	node *node.Node
@@ -87,7 +88,7 @@ func run(t *testing.T, o options, test func(*testing.T, *server)) {
 	spec(t)
 	t.Parallel()
 	testcluster.Run(t, func(t *testing.T) {
-		c := &cluster{t: t, Cluster: testcluster.New(1)}
+		c := &cluster{t: t, Cluster: testcluster.New(1, engine.NewMemFS)}
 		t.Cleanup(func() { _ = c.Close() }) // a test that cares how a node ends has looked by now
 		if o.tls {
 			c.ca = pkitest.New(t, [16]byte{})
@@ -112,7 +113,7 @@ func run(t *testing.T, o options, test func(*testing.T, *server)) {
 }
 
 func (s *server) start(tune func(*node.Config)) {
-	testutil.Must(s.t, s.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
+	testutil.Must(s.t, s.Start(func(env testcluster.Env[*engine.FS]) (_ testcluster.Process, err error) {
 		cfg := node.Config{
 			DataDir: "data", FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 			HTTP: "127.0.0.1:0", Version: "test", Logger: slog.New(slog.DiscardHandler), MaxFiles: 4096,

@@ -1,6 +1,6 @@
 // Package keyspace implements keyspaces. A keyspace behaves like an etcd cluster of its own: it has revisions, transactions,
 // watches and leases. Its whole state is ordinary rows below one prefix, which the package reads and writes through the router,
-// as any client does. Only the reads that need no quorum go straight to a local replica. docs/design/keyspaces.md explains the design.
+// as any client does. Only gets and serializable reads go straight to a local replica. docs/design/keyspaces.md explains the design.
 //
 // Requests and responses are etcd's messages, and errors are etcd's gRPC statuses. The package enforces the permissions of a
 // keyspace's own users. It knows nothing of the access document and serves no port: package etcdapi does both.
@@ -26,6 +26,7 @@
 //	counts    counting the keys of a range without reading them all
 //	spill     temporary files for responses and sorts that do not fit in memory
 //	users     etcd's rules for users, roles, passwords and tokens
+//	shares    what each caller uses of the queues and of the quota
 //	catalog   finding a keyspace, and its state
 //	watch     the recent changes on this node, and the streams of watches
 //	locks     the Lock and Election services
@@ -64,6 +65,7 @@
 //	sweep.go      compaction, and the deletion of compacted rows
 //	history.go    the compactions that a keyspace makes itself, for the history age and for the quota
 //	full.go       what a keyspace serves at its quota and on a full disk
+//	tenants.go    the users' shares of the quota
 //	metrics.go    the metrics
 //
 // Lock order: Service.mu, Keyspace.mu, and then any one of the other locks. No lock is held while a goroutine waits.

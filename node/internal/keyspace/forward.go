@@ -20,6 +20,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/shares"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
@@ -136,10 +137,13 @@ type localCall struct {
 // callHere submits a request, which takes over the memory. It does not block.
 func (k *Keyspace) callHere(ctx context.Context, kind kind, req proto.Message, size int, memory budget.Reservation) localCall {
 	done := make(chan struct{})
-	r := &request{kind: kind, message: req, caller: users.CallerOf(ctx), size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
-		r.memory.Release()
-		close(done)
-	}}
+	r := &request{
+		kind: kind, message: req, caller: users.CallerOf(ctx), owner: budget.OwnerOf(ctx), size: size, memory: memory, timeout: timeoutOf(ctx),
+		done: func(r *request) {
+			r.memory.Release()
+			close(done)
+		},
+	}
 	k.submit(r)
 	return localCall{r, done}
 }
@@ -246,36 +250,25 @@ type link struct {
 
 // callQueue holds the calls or replies that wait for a stream between two nodes. Renewals overtake the others, because a slow link may
 // take seconds to carry a backlog of writes.
-type callQueue[T any] struct{ renewals, others []T }
+type callQueue[T any] struct{ renewals, others shares.Queue[T] }
 
-func (q *callQueue[T]) push(k kind, item T) {
+func (q *callQueue[T]) push(k kind, owner string, item T) {
 	if isRenewal(k) {
-		q.renewals = append(q.renewals, item)
+		q.renewals.Push(owner, item)
 	} else {
-		q.others = append(q.others, item)
+		q.others.Push(owner, item)
 	}
 }
 
 func (q *callQueue[T]) pop() (item T, ok bool) {
-	from := &q.renewals
-	if len(*from) == 0 {
-		from = &q.others
+	if q.renewals.Len() > 0 {
+		return q.renewals.Pop()
 	}
-	if len(*from) == 0 {
-		return item, false
-	}
-	item = (*from)[0]
-	clear((*from)[:1])
-	*from = (*from)[1:]
-	return item, true
+	return q.others.Pop()
 }
 
 // drain empties the queue, and returns what it held.
-func (q *callQueue[T]) drain() []T {
-	all := slices.Concat(q.renewals, q.others)
-	*q = callQueue[T]{}
-	return all
-}
+func (q *callQueue[T]) drain() []T { return slices.Concat(q.renewals.Drain(), q.others.Drain()) }
 
 type pendingCall struct {
 	call  *pb.SequencerCall
@@ -328,7 +321,7 @@ func (l *link) call(ctx context.Context, giveUp func() bool, call *pb.SequencerC
 	}
 	l.lastID++
 	call.Id = l.lastID
-	l.queue.push(call.Kind, p)
+	l.queue.push(call.Kind, call.Owner, p)
 	l.mu.Unlock()
 	ctxutil.Poke(l.wake)
 	check := time.NewTicker(deposedCheck)

@@ -12,7 +12,7 @@ func TestARenewalOvertakesTheWritesThatWaitForAnotherNode(t *testing.T) {
 	for id, k := range []kind{
 		pb.SequencerCall_KIND_TXN, pb.SequencerCall_KIND_FOLLOW, pb.SequencerCall_KIND_TXN, renewal: pb.SequencerCall_KIND_RENEW_AT_ONCE,
 	} {
-		l.queue.push(k, &pendingCall{call: &pb.SequencerCall{Id: uint64(id), Kind: k, Request: make([]byte, frameBytes)}})
+		l.queue.push(k, "", &pendingCall{call: &pb.SequencerCall{Id: uint64(id), Kind: k, Request: make([]byte, frameBytes)}})
 		out.add(uint64(id), &request{kind: k, response: &pb.FollowResponse{Changes: make([]byte, frameBytes)}})
 	}
 	for _, want := range []uint64{renewal, 0, 1, 2} {

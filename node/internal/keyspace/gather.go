@@ -37,11 +37,13 @@ func (s *sequencer) setWakeAt(length int) (shorter bool) {
 	case <-s.wake: // the next poll looks at whatever has caused this signal
 	default:
 	}
-	return len(s.mu.queue) < length
+	return s.queueLengthLocked() < length
 }
 
 func (s *sequencer) queueLength() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(s.mu.queue)
+	return s.queueLengthLocked()
 }
+
+func (s *sequencer) queueLengthLocked() int { return len(s.mu.first) + s.mu.queue.Len() }

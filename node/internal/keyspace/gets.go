@@ -1,11 +1,14 @@
 package keyspace
 
 import (
+	"bytes"
 	"context"
+	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -15,8 +18,9 @@ import (
 //
 // If a replica on this node has all rows of the keyspace, and has applied the revision of that head, the round reads from it and sends
 // no further request. Such a replica has every version up to the revision, and each current row as it was then or later.
+// Seeking a key's last version would save the current row, but would return an older value if the newest version row were lost.
 //
-// A round only reads ahead, and in the same order as a single get does. If it fails, each get reads its rows itself.
+// A round only reads ahead. If it fails, each get reads its rows itself.
 
 const (
 	// roundKeys bounds the keys of a round.
@@ -71,7 +75,7 @@ func (k *Keyspace) headAndKey(ctx context.Context, key []byte) (*rows.Head, *row
 	k.mu.Unlock()
 
 	if first {
-		if h, err := k.awaitHead(ctx, read); err == nil && len(round.index) > 1 {
+		if h, err := k.awaitHead(ctx, read); err == nil {
 			round.found = k.readAhead(ctx, h, round.index)
 		}
 		close(round.done)
@@ -95,16 +99,19 @@ func (k *Keyspace) pace(read *headRead) {
 	}
 }
 
-// readAhead returns the current rows of keys, with the small values that are visible at the head. It returns nil after any error.
+// readAhead returns the entries of keys, with the small values that are visible at the head. It returns nil if each get should read
+// its rows itself.
 func (k *Keyspace) readAhead(ctx context.Context, h *rows.Head, index map[string]int) []rows.Entry {
-	entries := make([]rows.Entry, len(index))
+	entries, sorted := make([]rows.Entry, len(index)), make([]*rows.Entry, len(index))
 	for key, i := range index {
-		entries[i].Key = []byte(key)
+		entries[i].Key, sorted[i] = []byte(key), &entries[i]
 	}
+	slices.SortFunc(sorted, func(a, b *rows.Entry) int { return bytes.Compare(a.Key, b.Key) }) // so that each table is opened once
+
 	var memory budget.Reservation // each get reserves its own value next
 	defer memory.Release()
-	rest := k.readAtReplica(ctx, h, entries, &memory)
-	if len(rest) > 0 && k.readThroughRouter(ctx, h, rest, &memory) != nil {
+	rest := k.readAtReplica(ctx, h, sorted, &memory)
+	if len(rest) > 0 && (len(entries) == 1 || k.readThroughRouter(ctx, h, rest, &memory) != nil) {
 		return nil
 	}
 	return entries
@@ -116,51 +123,73 @@ func readsValue(e *rows.Entry, h *rows.Head) bool {
 }
 
 // readAtReplica fills in the first entries from the local replica, if that has reached a head. It returns the others.
-func (k *Keyspace) readAtReplica(ctx context.Context, h *rows.Head, entries []rows.Entry, memory *budget.Reservation) (rest []rows.Entry) {
+func (k *Keyspace) readAtReplica(ctx context.Context, h *rows.Head, entries []*rows.Entry, memory *budget.Reservation) (rest []*rows.Entry) {
 	local, applied := k.atLocalReplica(ctx)
 	if applied == nil || applied.Revision < h.Revision {
 		return entries
 	}
-	done, slow := 0, 0
-	for ; done < len(entries) && (slow < slowKeys || 2*slow <= done); done++ {
+	replica, done := rows.ReplicaOf(local), 0
+	scan := wire.Op{
+		Code: wire.OpScan, Shard: replica.Shard, Version: replica.Epoch.Version,
+		Key: k.rows.Key(rows.TableCurrent, 0), Value: k.rows.Key(rows.TableVersions+1, 0),
+	}
+	k.service.cfg.SeekReplica(&scan, func(seek SeekFunc) { // one table after the other, so that the view only moves forward
+		done = whileQuick(entries, func(e *rows.Entry) error { return k.seekCurrent(seek, e) })
+		done = whileQuick(entries[:done], func(e *rows.Entry) error { return k.seekValue(seek, h, e, memory) })
+	})
+	return entries[done:]
+}
+
+// whileQuick calls read for each entry until it fails or seems to wait for the disk. It returns the number of successful calls.
+func whileQuick(entries []*rows.Entry, read func(*rows.Entry) error) (done int) {
+	for slow := 0; done < len(entries) && (slow < slowKeys || 2*slow <= done); done++ {
 		began := time.Now()
-		e, err := k.readOneAhead(local, h, entries[done].Key, memory)
-		if err != nil {
+		if read(entries[done]) != nil {
 			break
 		}
-		entries[done] = e
 		if time.Since(began) > slowKey {
 			slow++
 		}
 	}
-	return entries[done:]
+	return done
 }
 
-func (k *Keyspace) readOneAhead(ctx context.Context, h *rows.Head, key []byte, memory *budget.Reservation) (e rows.Entry, err error) {
-	e.Key = key
-	e.Meta, err = k.versions.ReadCurrent(ctx, key)
-	if err != nil || !readsValue(&e, h) {
-		return e, err
+// seekCurrent sets the meta of an entry from its current row, if it has one.
+func (k *Keyspace) seekCurrent(seek SeekFunc, e *rows.Entry) (err error) {
+	row, ok := seek(k.rows.CurrentKey(e.Key))
+	if !ok {
+		return rows.ErrNotLocal
+	}
+	if row.Version != 0 {
+		e.Meta, _, err = rows.DecodeMeta(row.Value)
+	}
+	return err
+}
+
+// seekValue loads the version that an entry's current row names, if the round reads that value.
+func (k *Keyspace) seekValue(seek SeekFunc, h *rows.Head, e *rows.Entry, memory *budget.Reservation) error {
+	if !readsValue(e, h) {
+		return nil
 	}
 	if err := memory.Take(k.memory, int(e.Size)); err != nil {
-		return e, err
+		return err
 	}
 	if cached, ok := k.versions.Cached(e.At); ok {
-		return *cached, nil
+		*e = *cached
+		return nil
 	}
-	found, err := k.rows.Get(ctx, rows.AnyAge, k.rows.VersionKey(key, e.At))
-	if err != nil {
-		return e, err
+	row, ok := seek(k.rows.VersionKey(e.Key, e.At))
+	if !ok || row.Version == 0 {
+		return rows.ErrNotLocal
 	}
-	if found[0].Version == 0 {
-		return e, rows.ErrVersionMissing
-	}
-	err = e.SetVersion(found[0].Value)
-	return e, err
+	size := int(e.Size)
+	err := e.SetVersion(bytes.Clone(row.Value))
+	e.Loaded = e.Loaded && len(e.Value) == size // otherwise the get reads the row again, and reports the damage
+	return err
 }
 
 // readThroughRouter fills in entries with two rounds of concurrent reads.
-func (k *Keyspace) readThroughRouter(ctx context.Context, h *rows.Head, entries []rows.Entry, memory *budget.Reservation) error {
+func (k *Keyspace) readThroughRouter(ctx context.Context, h *rows.Head, entries []*rows.Entry, memory *budget.Reservation) error {
 	ctx, cancel := context.WithTimeout(ctx, roundTimeout)
 	defer cancel()
 	rowKeys := make([][]byte, len(entries))
@@ -176,7 +205,7 @@ func (k *Keyspace) readThroughRouter(ctx context.Context, h *rows.Head, entries 
 		if row.Version == 0 {
 			continue
 		}
-		e := &entries[i]
+		e := entries[i]
 		if e.Meta, _, err = rows.DecodeMeta(row.Value); err != nil {
 			return err
 		}

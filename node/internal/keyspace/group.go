@@ -48,6 +48,7 @@ type group struct {
 	large   bool // the group is one request, and needs several batches
 	decided bool // the large change has been or will be completed
 	swept   sweepResult
+	grown   tenantGrowth
 
 	evaluated []evaluated // one for each request that evaluate has served
 	probed    bool        // the group has asked the shards whether they have room
@@ -104,6 +105,9 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 		r.response, r.err = g.serve(ctx, r)
 		if r.err == nil {
 			r.err = cmp.Or(g.checkSize(r), g.checkDisk(ctx, r))
+		}
+		if r.err == nil {
+			r.err = g.checkShare(ctx, r)
 		}
 		switch {
 		case r.err != nil:
@@ -164,7 +168,7 @@ func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
 		err := g.compact(m.Revision)
 		return &etcdpb.CompactionResponse{Header: g.header()}, err
 	case *etcdpb.LeaseGrantRequest:
-		return g.grant(ctx, m)
+		return g.grant(ctx, m, r.leaseOwner())
 	case *etcdpb.LeaseRevokeRequest:
 		return g.revoke(ctx, v, m.ID, r.expiry)
 	case *etcdpb.LeaseKeepAliveRequest:
@@ -399,6 +403,9 @@ func (g *group) publish() {
 		g.s.cacheCurrent(key, changes[len(changes)-1].Meta)
 	}
 	g.s.leases.apply(g.leases)
+	if sizes := g.s.tenants.sizes; sizes != nil {
+		sizes.Apply(g.changes)
+	}
 	if g.users != nil {
 		k.users.keep(g.users)
 		g.s.authenticates.Store(g.head.Users.Enabled)

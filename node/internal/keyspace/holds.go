@@ -65,22 +65,29 @@ type holds struct {
 }
 
 type heldRevision struct {
+	owner    string
 	revision int64
 	until    time.Duration // on the boot clock
 }
 
 // setHold adds, moves or releases a hold. timeout is how long its request may still take, or 0 if that has no limit.
-func (s *sequencer) setHold(m *pb.HistoryHold, timeout time.Duration) error {
+func (s *sequencer) setHold(m *pb.HistoryHold, owner string, timeout time.Duration) error {
 	defer ctxutil.Poke(s.wake)
 	h, now := &s.holds, s.now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	delete(h.byID, m.Id)
 	maps.DeleteFunc(h.byID, func(_ uint64, held heldRevision) bool { return held.until <= now })
+	own := 0
+	for _, held := range h.byID {
+		if held.owner == owner {
+			own++
+		}
+	}
 	switch {
 	case m.Revision == 0:
 		return nil
-	case len(h.byID) >= maxHolds:
+	case !withinShare(owner, own, maxHolds-len(h.byID)):
 		return errTooManyRequests
 	case h.byID == nil:
 		h.byID = map[uint64]heldRevision{}
@@ -88,7 +95,7 @@ func (s *sequencer) setHold(m *pb.HistoryHold, timeout time.Duration) error {
 	if timeout == 0 || timeout > maxHold {
 		timeout = maxHold
 	}
-	h.byID[m.Id] = heldRevision{m.Revision, now + timeout}
+	h.byID[m.Id] = heldRevision{owner, m.Revision, now + timeout}
 	return nil
 }
 

@@ -3,6 +3,7 @@ package keyspace
 import (
 	"context"
 	"errors"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"github.com/shardd/shardd/node/internal/keyspace/export"
@@ -104,6 +106,7 @@ func (k *Keyspace) awaitHead(ctx context.Context, read *headRead) (*rows.Head, e
 func (k *Keyspace) readHeads() {
 	for {
 		ctxutil.SleepOrWake(k.ctx, readerIdle, k.readWanted)
+		runtime.Gosched() // the requests that have arrived together should share the read
 		k.mu.Lock()
 		select {
 		case <-k.readWanted: // it has arrived just after the sleep, and is for this read
@@ -125,7 +128,10 @@ func (k *Keyspace) readHeads() {
 func (k *Keyspace) readHead() (rows.Head, error) {
 	ctx, cancel := context.WithTimeout(k.ctx, headTimeout)
 	defer cancel()
-	h, err := k.service.catalog.ReadHead(ctx, k.rows)
+	h, err := k.readLeasedHead(ctx)
+	if errors.Is(err, rows.ErrNotLocal) {
+		h, err = k.service.catalog.ReadHead(ctx, k.rows)
+	}
 	if errors.Is(err, rows.ErrNoHead) || err == nil && (h.State != rows.Active || h.Birth != k.birth) {
 		k.service.forget(k)
 	}
@@ -136,6 +142,21 @@ func (k *Keyspace) readHead() (rows.Head, error) {
 		k.noteHead(&h)
 	}
 	return h, err
+}
+
+// readLeasedHead reads the head under the leader lease of the local replica, or fails with rows.ErrNotLocal. The router would start
+// a goroutine for each row.
+func (k *Keyspace) readLeasedHead(ctx context.Context) (rows.Head, error) {
+	s := k.service
+	l := s.leadershipOf(k.rows)
+	if l.Leader != s.cfg.Node {
+		return rows.Head{}, rows.ErrNotLocal
+	}
+	leader := &rows.Replica{Shard: l.Shard, Epoch: l.Epoch, Read: func(op *wire.Op, buf []byte) []byte {
+		buf, _ = s.cfg.ReadLeased(op, buf, s.cfg.Clock.Boot()) // the lack of a response becomes ErrNotLocal
+		return buf
+	}}
+	return s.catalog.ReadHead(rows.WithReplica(ctx, leader), k.rows)
 }
 
 // whyClosed returns the error for a request that meets a closed keyspace.

@@ -16,6 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/node/internal/testkeyspace"
@@ -222,4 +223,24 @@ func TestAKeyspaceShortensItsHistoryBeforeItsQuota(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestAGetNeverReturnsAnOlderValueForALostVersion(t *testing.T) {
+	testkeyspace.Run(t, func(t *testing.T, f *testkeyspace.Fixture) {
+		tables := rows.Tables{Prefix: base.UserKey(f.Info().Prefix)}
+		getWithout := func(key string, revision int64) (*etcdpb.RangeResponse, error) {
+			_, err := f.Router.Do(f.Ctx, wire.Op{Code: wire.OpDelete, Key: tables.VersionKey([]byte(key), rows.Position{Rev: revision})})
+			f.Must(err)
+			newTerm(f)
+			return f.Range(testKeyspace, &etcdpb.RangeRequest{Key: []byte(key)})
+		}
+		f.Put("deleted", "old", 0)
+		f.Put("replaced", "old", 0)
+		if resp, err := getWithout("deleted", f.Delete("deleted", "")); err != nil || len(resp.Kvs) > 0 {
+			t.Errorf("without the tombstone: got %v, %v, want no key", resp, err)
+		}
+		if resp, err := getWithout("replaced", f.Put("replaced", "new", 0)); !rows.IsDamage(err) {
+			t.Errorf("without the newest value: got %v, %v, want DataLoss", resp, err)
+		}
+	})
 }

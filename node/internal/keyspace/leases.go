@@ -32,8 +32,6 @@ import (
 const (
 	// leaseClockInterval is how often an idle sequencer stores the lease clock while there are long leases.
 	leaseClockInterval = 10 * time.Second
-	// maxLeases bounds the leases of a keyspace, which take about 100 bytes each in the sequencer's memory.
-	maxLeases = base.KeyspaceMaxLeases
 	// A group ends up to expiriesPerGroup leases, which leaves room for the requests of clients. It ends as many more for each second
 	// by which the first of them is late, up to maxExpiriesPerGroup, so that expiries keep up with grants when groups are slow.
 	expiriesPerGroup, maxExpiriesPerGroup = 64, 1024
@@ -41,13 +39,11 @@ const (
 	ttlNeedsQueue = -1
 )
 
-var errTooManyLeases = status.Errorf(codes.ResourceExhausted,
-	"the keyspace has %d leases, which is the limit: revoke some, or let keys share a lease", maxLeases)
-
 type lease struct {
 	id, ttl int64
 	expiry  time.Duration // in running time
 	heard   time.Duration // when the holder was last heard of, at the latest; in running time
+	owner   uint32        // see rows.LeaseRow
 	// loaded says that the holder has not been heard of in this term.
 	loaded bool
 	// ending says that a group has revoked the lease. That group may have been committed, so only the queue may renew the lease.
@@ -67,6 +63,7 @@ type leaseTable struct {
 	byID    map[int64]lease
 	ordered *btree.BTreeG[lease] // only the id and the expiry of these copies are up to date
 	long    int
+	owned   map[uint32]int // the number of leases of each owner
 
 	clock     runningClock
 	available time.Duration // the last running time at which the term is known to have been the latest
@@ -86,6 +83,9 @@ func (t *leaseTable) setLocked(l lease) {
 	t.byID[l.id] = l
 	t.ordered.ReplaceOrInsert(l)
 	t.long += int(rows.Flag(l.long()))
+	if l.owner != 0 {
+		t.owned[l.owner]++
+	}
 }
 
 func (t *leaseTable) removeLocked(id int64) {
@@ -93,6 +93,11 @@ func (t *leaseTable) removeLocked(id int64) {
 		delete(t.byID, id)
 		t.ordered.Delete(old)
 		t.long -= int(rows.Flag(old.long()))
+		if t.owned[old.owner] > 1 {
+			t.owned[old.owner]--
+		} else {
+			delete(t.owned, old.owner)
+		}
 	}
 }
 
@@ -121,6 +126,20 @@ func (t *leaseTable) count() int {
 	return len(t.byID)
 }
 
+// checkRoom returns an error unless an owner may have one more lease.
+func (t *leaseTable) checkRoom(owner string, limit int) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	const remedy = "revoke some, or let keys share a lease"
+	switch held, free := t.owned[rows.LeaseOwner(owner)], limit-len(t.byID); {
+	case free <= 0:
+		return status.Errorf(codes.ResourceExhausted, "the keyspace has %d leases, which is the limit: %s", limit, remedy)
+	case !withinShare(owner, held, free):
+		return status.Errorf(codes.ResourceExhausted, "%s has %d leases, which is its share of the keyspace's %d: %s", owner, held, limit, remedy)
+	}
+	return nil
+}
+
 func (t *leaseTable) hasLong() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -147,6 +166,7 @@ func (t *leaseTable) end() {
 // leaseUpdate is the grant, renewal or revocation of a lease in a group.
 type leaseUpdate struct {
 	id, ttl int64 // ttl is 0 for a revocation
+	owner   uint32
 	// expired says that the lease has expired, and only some of its keys are deleted so far. It can never be renewed again.
 	expired bool
 }
@@ -154,9 +174,9 @@ type leaseUpdate struct {
 // lease returns the lease after the update.
 func (u leaseUpdate) lease(now time.Duration) lease {
 	if u.expired {
-		return lease{id: u.id, ttl: u.ttl, expiry: now, heard: now}
+		return lease{id: u.id, ttl: u.ttl, owner: u.owner, expiry: now, heard: now}
 	}
-	return lease{id: u.id, ttl: u.ttl, expiry: rows.After(now, u.ttl), heard: now}
+	return lease{id: u.id, ttl: u.ttl, owner: u.owner, expiry: rows.After(now, u.ttl), heard: now}
 }
 
 // apply takes the updates of a committed group.
@@ -196,10 +216,10 @@ func (s *sequencer) loadLeases() error {
 	defer t.mu.Unlock()
 	now := t.clock.now()
 	s.clockOffset, t.available = s.head.LeaseClock-now, now
-	t.term, t.byID = s.head.Term, make(map[int64]lease, len(stored))
+	t.term, t.byID, t.owned = s.head.Term, make(map[int64]lease, len(stored)), map[uint32]int{}
 	t.ordered = btree.NewG(16, func(a, b lease) bool { return byExpiry(a, b) < 0 })
 	for id, row := range stored {
-		l := lease{id: id, ttl: row.TTL, expiry: rows.After(now, row.TTL), heard: now, loaded: true}
+		l := lease{id: id, ttl: row.TTL, owner: row.Owner, expiry: rows.After(now, row.TTL), heard: now, loaded: true}
 		if row.Ends == 0 {
 			l.expiry = now
 		} else if l.long() {
@@ -332,23 +352,32 @@ func (g *group) writeLeases(b *rows.Batch) {
 		case u.expired:
 			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{TTL: u.ttl}.Encode())
 		default:
-			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{TTL: u.ttl, Ends: rows.After(g.head.LeaseClock, u.ttl)}.Encode())
+			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{TTL: u.ttl, Ends: rows.After(g.head.LeaseClock, u.ttl), Owner: u.owner}.Encode())
 		}
 	}
 }
 
-func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
+// leaseOwner returns whose share a new lease uses. An unrestricted caller has no share, because it may revoke all other leases anyway.
+func (r *request) leaseOwner() string {
+	if r.user.Unrestricted() {
+		return ""
+	}
+	return r.owner
+}
+
+func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest, owner string) (*etcdpb.LeaseGrantResponse, error) {
 	id, ttl := cmp.Or(r.ID, rand.Int64N(math.MaxInt64)+1), max(r.TTL, rows.MinLeaseTTL)
 	switch _, exists := g.lease(id); {
 	case g.atQuota(ctx):
 		return nil, etcdpb.ErrNoSpace
 	case exists:
 		return nil, etcdpb.ErrLeaseExist
-	case g.s.leases.count() >= maxLeases:
-		return nil, errTooManyLeases
+	}
+	if err := g.s.leases.checkRoom(owner, g.s.k.service.maxLeases); err != nil {
+		return nil, err
 	}
 	g.s.leases.markHeard(id) // the group may be committed although this sequencer never learns of it
-	g.updateLease(leaseUpdate{id: id, ttl: ttl})
+	g.updateLease(leaseUpdate{id: id, ttl: ttl, owner: rows.LeaseOwner(owner)})
 	return &etcdpb.LeaseGrantResponse{Header: g.header(), ID: id, TTL: ttl}, nil
 }
 
@@ -424,7 +453,7 @@ func (g *group) renew(ctx context.Context, v *view, id int64) (*etcdpb.LeaseKeep
 	case !exists:
 		l.ttl = 0
 	case l.expiry > g.s.leases.now():
-		g.updateLease(leaseUpdate{id: id, ttl: l.ttl})
+		g.updateLease(leaseUpdate{id: id, ttl: l.ttl, owner: l.owner})
 	default:
 		if _, err := g.revoke(ctx, v, id, true); err != nil {
 			return nil, err

@@ -60,7 +60,7 @@ func awaitMore(ctx context.Context, wake <-chan struct{}) {
 func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *outbox) {
 	id := call.Id
 	r := &request{
-		kind: call.Kind, caller: call.Caller, size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
+		kind: call.Kind, caller: call.Caller, owner: call.Owner, size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
 		memory: budget.Reservation{Owner: call.Owner}, done: func(r *request) { out.add(id, r) },
 	}
 	if r.message, _ = messagesOf(call.Kind); r.message == nil || proto.Unmarshal(call.Request, r.message) != nil {
@@ -107,7 +107,7 @@ func (o *outbox) add(id uint64, r *request) {
 		r.memory.Release()
 		return
 	}
-	o.queue.push(r.kind, finishedCall{id, r})
+	o.queue.push(r.kind, r.owner, finishedCall{id, r})
 	ctxutil.Poke(o.wake)
 }
 

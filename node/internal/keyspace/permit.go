@@ -51,7 +51,7 @@ func (v *view) permit(ctx context.Context, req users.Request) error {
 		return nil
 	}
 	// A replica may lack a revocation. If it has any user, it may also lack the step that has enabled authentication.
-	if rows.ReplicaOf(ctx) != nil && (c.NeedsUser || head.Exist || head.Enabled || v.k.seen.users.Load() > int64(head.Version)) {
+	if (c.NeedsUser || head.Exist || head.Enabled || v.k.seen.users.Load() > int64(head.Version)) && rows.ReplicaOf(ctx) != nil {
 		return rows.ErrNotLocal
 	}
 	if !head.Enabled {
@@ -122,8 +122,9 @@ func (s *Service) Admit(ctx context.Context, name string) error {
 	return s.Permit(ctx, name, &info, &etcdpb.StatusRequest{})
 }
 
-// permit checks a request under the users as the group has left them.
+// permit checks a request under the users as the group has left them, and sets its user.
 func (g *group) permit(ctx context.Context, r *request) error {
+	r.user = nil
 	if r.caller == nil || !g.head.Users.Enabled {
 		return users.WhileDisabled(r.caller)
 	}
@@ -140,6 +141,7 @@ func (g *group) permit(ctx context.Context, r *request) error {
 	if err != nil || u.Unrestricted() {
 		return err
 	}
+	r.user = u
 	if err := u.Check(r.message.(users.Request)); err != nil {
 		return err
 	}

@@ -13,8 +13,11 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/shares"
+	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/router"
 )
 
@@ -39,6 +42,7 @@ type request struct {
 	kind    kind // unspecified for the sequencer's own requests
 	message proto.Message
 	caller  *pb.KeyspaceCaller // nil if the users of the keyspace do not apply
+	owner   string             // whose shares the request uses; see budget.OwnerOf
 	size    int
 	timeout time.Duration // how long the caller waits; 0 means no limit
 	expiry  bool          // the sequencer itself revokes a lease that has expired
@@ -48,6 +52,7 @@ type request struct {
 
 	deadline  time.Duration // on the boot clock; 0 means none
 	permitted bool          // the renewal has passed permitLater
+	user      *users.User   // nil unless permissions restrict the caller
 	response  proto.Message
 	err       error
 }
@@ -71,7 +76,8 @@ type sequencer struct {
 
 	mu struct {
 		sync.Mutex
-		queue  []*request
+		first  []*request // those that a group has put back; they precede the queue
+		queue  shares.Queue[*request]
 		wakeAt int        // the length of the queue from which a request wakes the sequencer; see gather
 		held   []*request // renewals that wait until the leases are loaded
 		loaded bool
@@ -92,6 +98,7 @@ type sequencer struct {
 	sweeper     sweeper
 	history     history
 	shortage    shortage
+	tenants     tenants
 }
 
 func (s *sequencer) now() time.Duration { return s.k.service.cfg.Clock.Boot() }
@@ -162,10 +169,15 @@ func (k *Keyspace) submit(r *request) {
 	case *etcdpb.LeaseKeepAliveRequest:
 		s.submitRenewal(r)
 	case *pb.HistoryHold:
-		r.finish(m, s.setHold(m, r.timeout))
+		r.finish(m, s.setHold(m, r.owner, r.timeout))
 	default:
 		s.enqueue(r)
 	}
+}
+
+// withinShare reports whether an owner that holds some slots may take one of the free ones. Callers without a name may take all.
+func withinShare(owner string, held, free int) bool {
+	return free > 0 && (owner == "" || quota.WithinShare(held, free))
 }
 
 // enqueue adds a request to the queue, or finishes it with an error.
@@ -179,11 +191,11 @@ func (s *sequencer) enqueue(r *request) {
 	switch {
 	case s.mu.ended:
 		err = errNotSequencer
-	case len(s.mu.queue) >= limit:
+	case !withinShare(r.owner, s.mu.queue.Held(r.owner), limit-s.queueLengthLocked()):
 		err = errTooManyRequests
 	default:
-		s.mu.queue = append(s.mu.queue, r)
-		if len(s.mu.queue) >= s.mu.wakeAt {
+		s.mu.queue.Push(r.owner, r)
+		if s.queueLengthLocked() >= s.mu.wakeAt {
 			ctxutil.Poke(s.wake)
 		}
 	}
@@ -193,16 +205,19 @@ func (s *sequencer) enqueue(r *request) {
 	}
 }
 
-// dequeue takes about as many requests as one group can hold.
+// dequeue takes about as many requests as one group can hold. Their owners take turns.
 func (s *sequencer) dequeue() []*request {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	n := 0
-	for size := 0; n < len(s.mu.queue) && size < groupBytes; n++ {
-		size += s.mu.queue[n].size + changeOverhead
+	taken, size := s.mu.first, 0
+	s.mu.first = nil
+	for _, r := range taken {
+		size += r.size + changeOverhead
 	}
-	taken := slices.Clone(s.mu.queue[:n])
-	s.mu.queue = slices.Delete(s.mu.queue, 0, n)
+	for size < groupBytes && s.mu.queue.Len() > 0 {
+		r, _ := s.mu.queue.Pop()
+		taken, size = append(taken, r), size+r.size+changeOverhead
+	}
 	return taken
 }
 
@@ -210,7 +225,7 @@ func (s *sequencer) dequeue() []*request {
 func (s *sequencer) requeue(requests []*request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.mu.queue = slices.Insert(s.mu.queue, 0, requests...)
+	s.mu.first = slices.Insert(s.mu.first, 0, requests...)
 }
 
 func (s *sequencer) run() {
@@ -237,8 +252,8 @@ func (s *sequencer) run() {
 	s.leases.end()
 	ended()
 	s.mu.Lock()
-	waiting := slices.Concat(s.mu.held, s.mu.queue)
-	s.mu.held, s.mu.queue, s.mu.ended = nil, nil, true
+	waiting := slices.Concat(s.mu.held, s.mu.first, s.mu.queue.Drain())
+	s.mu.held, s.mu.first, s.mu.ended = nil, nil, true
 	s.mu.Unlock()
 	for _, r := range waiting {
 		r.finish(nil, whyNotServed(err))

@@ -44,6 +44,10 @@ type Config struct {
 	Leaders func(wire.Span) []Leadership
 	// ReadReplica serves a get or a scan from what a local replica has applied. See rows.Replica.
 	ReadReplica func(op *wire.Op, buf []byte) []byte
+	// ReadLeased serves a linearizable get at once if a local replica has the leader lease. See shard.Store.ReadNow.
+	ReadLeased func(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool)
+	// SeekReplica calls use with a view of a local replica, unless that cannot serve the scan. See shard.Store.SeekRows.
+	SeekReplica func(scan *wire.Op, use func(SeekFunc))
 	// HasLocalRows reports whether the local store may have rows below base.KeyspaceRoot.
 	HasLocalRows func() bool
 	Recoveries   catalog.Recoveries
@@ -66,6 +70,9 @@ type Config struct {
 	Clock  clock.Clock
 	Logger *slog.Logger
 }
+
+// SeekFunc is shard.SeekFunc.
+type SeekFunc = func(key []byte) (row wire.Row, ok bool)
 
 // Leadership is what a local replica knows about the leader of its shard.
 type Leadership struct {
@@ -96,6 +103,8 @@ type Service struct {
 	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
 	watchers *watch.Limit
+	// maxLeases bounds the leases of a keyspace, which take about 100 bytes each in the sequencer's memory.
+	maxLeases int
 
 	userTables *budget.Cache[uint64, *users.Table]
 	hashers    *users.Workers
@@ -113,6 +122,7 @@ func New(cfg Config) *Service {
 		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes, cfg.WatchBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
 		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
 		userTables: budget.NewCache[uint64, *users.Table](cfg.CacheBytes), hashers: users.NewWorkers(runtime.GOMAXPROCS(0)),
+		maxLeases: base.KeyspaceMaxLeases,
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = catalog.New(catalog.Config{

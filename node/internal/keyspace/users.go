@@ -197,35 +197,44 @@ func (s *Service) Authenticate(ctx context.Context, name string, admin bool, r *
 }
 
 // UseToken notes a use of a token, and reports whether that has the form of a user's token and has not expired. It also returns the user
-// if this node can verify the token. The request itself is checked in any case.
-func (s *Service) UseToken(ctx context.Context, name, token string) (user string, current bool) {
+// if the token is genuine. The request itself is checked in any case.
+//
+// Verifying a token may take a quorum. If the request needs one too, UseToken waits for it or fails, so that the request never runs as a
+// user that its caller does not know. Otherwise UseToken gives up after quorumTimeout, and returns no user and no error.
+func (s *Service) UseToken(ctx context.Context, name, token string, needsQuorum bool) (user string, current bool, err error) {
 	now := s.cfg.Clock.Wall()
 	if session := s.sessions.Resume(name, token, now); session != nil {
-		return session.User, true
+		return session.User, true, nil
 	}
 	if !users.IsCurrent(token, now) {
-		return "", false
+		return "", false, nil
 	}
 	if k := s.lookUp(name); k != nil {
 		if t := k.users.since(0); t != nil {
 			if session := s.sessions.Begin(t, k.scope(), token, now); session != nil {
-				return session.User, true
+				return session.User, true, nil
 			}
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
-	defer cancel()
-	session, _ := with(ctx, s, name, func(k *Keyspace) (*users.Session, error) { // the request meets any error again
+	if !needsQuorum {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, quorumTimeout)
+		defer cancel()
+	}
+	session, err := with(ctx, s, name, func(k *Keyspace) (*users.Session, error) {
 		_, t, err := k.headAndUsers(ctx)
 		if err != nil {
 			return nil, err
 		}
 		return s.sessions.Begin(t, k.scope(), token, now), nil
 	})
-	if session == nil {
-		return "", true
+	switch {
+	case session != nil:
+		return session.User, true, nil
+	case needsQuorum:
+		return "", true, err
 	}
-	return session.User, true
+	return "", true, nil
 }
 
 // RenewToken notes a use of a token on an open stream.

@@ -108,7 +108,8 @@ func (f *Fixture) start() {
 			leader, term, _ := store.Leader(cluster.data.Shard)
 			return []keyspace.Leadership{{Shard: cluster.data.Shard, Epoch: cluster.data.Epoch, Leader: leader, Term: term}}
 		},
-		ReadReplica: store.Read, NewScratchFile: eng.NewScratchFile, ScratchRoom: eng.ScratchRoom, MaxResponseBytes: math.MaxInt32,
+		ReadReplica: store.Read, ReadLeased: store.ReadNow, SeekReplica: store.SeekRows,
+		NewScratchFile: eng.NewScratchFile, ScratchRoom: eng.ScratchRoom, MaxResponseBytes: math.MaxInt32,
 		RequestBytes: 128 << 20, WatchBytes: 128 << 20, CacheBytes: 4 << 20, MaxWatchers: 100, Clock: now, Logger: log,
 	})
 	f.run(func(ctx context.Context) error {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"hash/crc32"
 	"math"
 	"time"
 
@@ -304,14 +305,29 @@ func After(t time.Duration, seconds int64) time.Duration {
 type LeaseRow struct {
 	TTL  int64         // as granted, in seconds
 	Ends time.Duration // on the keyspace's lease clock; it counts only for long leases, but 0 means that the lease has expired
+	// Owner is whose share of the leases this one uses, or 0. It is stored only if it is set. Older releases ignore it, and drop it if they
+	// write the row. The lease then counts for no share, so the field needs no new layout.
+	Owner uint32
 }
 
-func (l LeaseRow) Encode() []byte { return appendInts(nil, l.TTL, int64(l.Ends)) }
+// LeaseOwner returns LeaseRow.Owner for a name, which is 0 for "". A checksum keeps a lease small however long the name is.
+func LeaseOwner(name string) uint32 { return crc32.ChecksumIEEE([]byte(name)) }
+
+func (l LeaseRow) Encode() []byte {
+	b := appendInts(nil, l.TTL, int64(l.Ends))
+	if l.Owner != 0 {
+		b = appendInts(b, int64(l.Owner))
+	}
+	return b
+}
 
 // DecodeLease decodes a lease row.
 func DecodeLease(b []byte) (LeaseRow, error) {
 	d := decode(b)
 	l := LeaseRow{TTL: d.Varint(), Ends: time.Duration(d.Varint())}
+	if len(d.Rest) > 0 {
+		l.Owner = uint32(d.Varint())
+	}
 	return l, d.err("lease")
 }
 

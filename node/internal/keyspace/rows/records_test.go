@@ -40,6 +40,7 @@ func TestTheLayoutIsStable(t *testing.T) {
 		{"meta", c.Meta.Append(nil), "12020404050202"},
 		{"change", c.append(nil), "120204040502020e04080a0c006b00"},
 		{"lease", LeaseRow{TTL: 1, Ends: 2 * time.Nanosecond}.Encode(), "0204"},
+		{"lease with an owner", LeaseRow{TTL: 1, Ends: 2 * time.Nanosecond, Owner: LeaseOwner("blue")}.Encode(), "0204e8aab6e313"},
 		{"attachment key", r.AttachmentKey(1, c.Key), "6100000000000000016b00"},
 		{"current key", r.CurrentKey(c.Key), "636b00"},
 		{"lease key", r.LeaseKey(1), "6c0000000000000001"},

@@ -89,6 +89,30 @@ func newUser(stored *pb.KeyspaceUser, roles map[string]*role) *User {
 	return u
 }
 
+// Name returns the name of the user.
+func (u *User) Name() string { return u.stored.Name }
+
+// Tenants returns the number of users that may write some keys, but do not have the role root.
+func (t *Table) Tenants() (n int) {
+	for _, u := range t.users {
+		if !u.isRoot && slices.ContainsFunc(u.roles, func(r *role) bool { return len(r[Write]) > 0 }) {
+			n++
+		}
+	}
+	return n
+}
+
+// PermissionBounds returns the keys at which permissions begin or end, in no order. An open end is nil.
+func (t *Table) PermissionBounds() (keys [][]byte) {
+	for _, r := range t.stored.Roles {
+		for _, p := range r.Permissions {
+			s := spanOf(rows.KeyRange{Key: p.Key, End: p.RangeEnd})
+			keys = append(keys, s.start, s.end)
+		}
+	}
+	return keys
+}
+
 // Unrestricted reports whether the user may do everything.
 func (u *User) Unrestricted() bool { return u == nil || u.isRoot }
 
