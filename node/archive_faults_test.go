@@ -15,11 +15,15 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/placement"
 )
 
 // The mishaps of e2e/simulator test more faults of the destination and the operator.
@@ -115,6 +119,9 @@ func TestAHoleIsReportedUntilTheArchiveHasANewBase(t *testing.T) {
 			if a := c.awaitPoint(); a.Timeline != first.Timeline || a.Error != "" || len(a.Warnings) != 1 {
 				t.Errorf("after the new base: %v", a)
 			}
+			wantErrorWith(t, "health after the new base", c.procs[0].member().backups.Trouble(), "lost earlier times")
+			c.startArchive(continuousSchedule())
+			c.check(c.procs[0].member().backups.Trouble())
 			c.wantRestored("latest", "r/", c.scan("k"))
 		})
 	}
@@ -290,5 +297,159 @@ func TestAPromotionThatNobodyHasWorkedOnLapses(t *testing.T) {
 		time.Sleep(6 * time.Minute)
 		standby.procs[0].start()
 		standby.awaitStatus("the end of the request", func(s *pb.BackupCatalog) bool { return !s.Standby.Promote })
+	})
+}
+
+// Rule H13.
+func TestRepairsPushNoBackupOut(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, sc := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil), continuousSchedule()
+		sc.Cron = "@every 3m"
+		first, want := c.startArchive(sc), c.scan("k")
+		for range sc.Keep {
+			base, before := c.awaitPoint().Base, c.objects("changes$")
+			c.awaitPoint()
+			c.loseLast(slices.DeleteFunc(c.objects("changes$"), func(name string) bool { return slices.Contains(before, name) })[0])
+			c.awaitStatus("the repair", func(s *pb.BackupCatalog) bool { return s.Archive.Base > base })
+		}
+		c.wantRestored(timeOfPoint(first), "r/", want)
+		time.Sleep(time.Until(time.UnixMilli(int64(first.MomentMs)).Add(6*time.Minute + 10*time.Second)))
+		if list := testutil.Result(c.admin.ListBackups(testContext(t), s3URL))(t); len(list) != 2 || list[0].Repair || list[0].InitMs == 0 {
+			t.Errorf("after two more scheduled backups: %v", list)
+		}
+	})
+}
+
+// editRecord changes a record of the meta shard behind the back of its owner.
+func editRecord[M proto.Message](c archiveCluster, key []byte, record M, edit func(M)) {
+	meta := cluster.MetaKV{Router: c.procs[0].member().router}
+	value, _, err := meta.Get(testContext(c.t), key)
+	testutil.Must(c.t, err, proto.Unmarshal(value, record))
+	edit(record)
+	c.check(meta.Apply(testContext(c.t), []wire.Sub{{Code: wire.OpPut, Key: key, Value: testutil.Result(proto.Marshal(record))(c.t)}}))
+}
+
+// Rule H11.
+func TestARecoveredClusterSucceedsTheRoundsThatItsCatalogHasMissed(t *testing.T) {
+	for name, lag := range map[string]func(*pb.BackupCatalog){
+		"the last round": func(c *pb.BackupCatalog) { c.Archive.Round-- },
+		"all rounds":     func(c *pb.BackupCatalog) { c.Archive.Round = 0 },
+		"the timeline":   func(c *pb.BackupCatalog) { c.Archive = nil },
+	} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			c := newArchiveStorage(t).startCluster(t, "p", 3, 1, nil)
+			old := backup.Timeline(c.startArchive(continuousSchedule()).Timeline)
+			c.s3.SetHook(denyAll)
+			editRecord(c, placement.BackupsKey(), &pb.BackupCatalog{}, lag)
+			c = c.loseQuorums()
+			c.s3.SetHook(nil)
+			c.awaitPoint()
+			if resp, err := c.restoreAt("latest", "r/"); err != nil || !strings.Contains(fmt.Sprint(resp.Notes), old.String()) {
+				t.Errorf("the restore must pass over %s with a note: %v, %v", old, resp, err)
+			}
+		})
+	}
+}
+
+func TestOnlyASeedThatHasSentAHeartbeatIsReportedAsDead(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "s", 1, 1, nil)
+		for heartbeat := range uint64(2) { // an older release sends none
+			editRecord(c, placement.StandbyKey(), &pb.ReplayState{}, func(s *pb.ReplayState) {
+				s.Url, s.Phase, s.Heartbeat = s3URL, pb.StandbyPhase_STANDBY_PHASE_SEEDING, heartbeat
+			})
+			time.Sleep(time.Minute)
+			if s := testutil.Result(c.admin.BackupStatus(testContext(t)))(t).Standby; (s.Error != "") != (heartbeat > 0) {
+				t.Errorf("after a silent minute: %v", s)
+			}
+		}
+	})
+}
+
+func TestFailedRetentionIsRetriedAfterAMinute(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil)
+		keep := func(n uint32, cron string) {
+			testutil.Result(c.admin.SetBackupSchedule(testContext(t), &pb.BackupSchedule{Name: "s", Cron: cron, Keep: n, Spec: &pb.BackupSpec{Url: s3URL}}))(t)
+			time.Sleep(15 * time.Second)
+		}
+		keep(2, "@every 10s")
+		c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			return r.Method == http.MethodDelete && denyAll(w, r, key)
+		})
+		keep(1, "@daily")
+		c.s3.SetHook(nil)
+		before := c.objects("manifest")
+		time.Sleep(time.Minute)
+		if after := c.objects("manifest"); len(before) != 2 || len(after) != 1 {
+			t.Errorf("%q have become %q", before, after)
+		}
+	})
+}
+
+// Rule H10.
+func TestAnOriginalWhoseRoundsFailRespondsToAQuery(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil)
+		c.startArchive(continuousSchedule())
+		c.denyPuts(".changes", "AccessDenied")
+		c.put(0, "a", "not shipped")
+		a := c.awaitStatus("the failure", func(s *pb.BackupCatalog) bool { return s.Archive.Error != "" }).Archive
+		c.check(backup.Query(testContext(t), c.storage(), backup.Timeline(a.Timeline), a.Round))
+		c.awaitStatus("the response", func(s *pb.BackupCatalog) bool {
+			return s.Archive.StoredRound > a.Round && s.Archive.MomentMs == a.MomentMs
+		})
+		c.s3.SetHook(nil)
+		c.awaitPoint()
+		c.wantRestored("latest", "r/", c.scan("k"))
+	})
+}
+
+// Rule B3.
+func TestACopyFindsNoGarbageWhileItsOriginalRunsABackup(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, spec := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil), &pb.BackupSpec{Url: s3URL, Incremental: true}
+		c.put(0, "a", "in both backups")
+		base := c.wait(testutil.Result(c.admin.CreateBackup(testContext(t), spec))(t).Id, pb.BackupState_BACKUP_STATE_DONE).Id
+		c.denyPuts("manifest.json", "OperationAborted") // which is retried
+		running := testutil.Result(c.admin.CreateBackup(testContext(t), spec))(t).Id
+		time.Sleep(12 * time.Second)
+		s := c.storage()
+		owner := testutil.Result(backup.Owner(t.Context(), s, base))(t)
+		c.check(backup.DeleteManifest(t.Context(), s, base))
+		for _, ids := range [][2]string{{"", base}, {"", running}, {running, running}} {
+			if names, err := backup.Garbage(t.Context(), s, owner, ids[0], ids[1], time.Now()); !errors.Is(err, backup.ErrBusy) {
+				t.Errorf("the garbage of %q: %q, %v", ids, names, err)
+			}
+		}
+		if names, err := backup.Garbage(t.Context(), s, owner, "", running, time.Now().Add(time.Hour)); len(names) == 0 {
+			t.Errorf("an old heartbeat holds the garbage: %v", err)
+		}
+		c.procs[0].kill(0, 1)
+		c.denyPuts("manifest.json", "AccessDenied")
+		c.procs[0].start()
+		c.wait(running, pb.BackupState_BACKUP_STATE_FAILED)
+		if left := c.objects(running); len(left) > 0 {
+			t.Errorf("the heartbeat of a dead coordinator has kept %q", left)
+		}
+	})
+}
+
+// Rule B3. A job that was queued when the cluster was copied has its first run in both clusters.
+func TestACancelledJobSparesTheFilesOfItsTwin(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil)
+		c.put(0, "a", "in the backup")
+		c.denyPuts("progress.json", "OperationAborted") // which is retried
+		id, s := testutil.Result(c.admin.CreateBackup(testContext(t), &pb.BackupSpec{Url: s3URL}))(t).Id, c.storage()
+		time.Sleep(time.Second)
+		testutil.Result(backup.WriteHeartbeat(t.Context(), s, id, time.Now()))(t)
+		testutil.Result(c.procs[0].member().backups.CancelBackup(testContext(t), &pb.CancelBackupRequest{Id: id}))(t)
+		time.Sleep(5 * time.Second)
+		testutil.Result(backup.WriteHeartbeat(t.Context(), s, id, time.Now()))(t)
+		c.wait(id, pb.BackupState_BACKUP_STATE_CANCELLED)
+		if len(c.objects(`\.rows$`)) == 0 {
+			t.Error("the rows were deleted although another cluster runs the backup")
+		}
 	})
 }

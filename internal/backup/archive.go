@@ -167,6 +167,14 @@ func (r *Round) Close(at time.Time, gap bool) {
 // Files returns all files of the round but its overlay, in an order in which they can be replayed.
 func (r *Round) Files() Stream { return slices.Concat(slices.Concat(r.Waves...)...) }
 
+// filesFrom returns what the points from firstPoint on need of the round. An earlier overlay is never replayed, and may be deleted.
+func (r *Round) filesFrom(firstPoint uint64) Stream {
+	if r.Number < firstPoint {
+		return r.Files()
+	}
+	return append(r.Files(), r.Overlay...)
+}
+
 func (r Round) checksum() string {
 	r.SHA256 = ""
 	text, _ := json.Marshal(r) // every field can be encoded

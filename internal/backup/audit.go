@@ -6,40 +6,56 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"maps"
+	"path"
 	"slices"
 	"strconv"
+	"strings"
+	"time"
 
 	"github.com/cespare/xxhash/v2"
 )
 
 // An audit compares a timeline with what its writer has stored. It reads indexes and listings, but no rows. The holes that it finds
 // are marked at the destination, so that List can leave out the lost times without an audit of its own.
+//
+// A timeline is checked in parts, each of which is a base or the rounds of ten groups. An audit takes all parts that the newest restore
+// point needs. It spends a fixed budget on the others, the least recently checked first, and reports how old its knowledge of them is.
 
 const (
-	// An audit looks at the newest groups of rounds, and at some of the others in turn.
-	recentGroups, olderGroups = 2, 8
-	// filesPerAudit spreads the listing of a large base over time: one with n times as many files is checked in every n-th audit.
-	filesPerAudit = 4000
+	// roundsPerPart is the rounds of the groups whose names differ only in the last digit, so that one listing has them all.
+	roundsPerPart = 10 * roundsPerGroup
+	// A part that takes more than cheapPages of listings is not checked again within costlyPause.
+	cheapPages, costlyPause = 2, time.Minute
+	// The budget of one audit for the parts that only earlier restore points need.
+	olderPages, olderTime = 80, 15 * time.Second
 )
 
 // Auditor remembers what the audits of one timeline have seen. It is not safe for concurrent use.
 type Auditor struct {
 	Timeline Timeline
 
-	turn   uint64
-	groups map[uint64]auditedGroup
-	bases  map[string]auditedBase
+	parts map[partID]*part
+}
+
+// partID has either the id of a base, or the first round of ten groups.
+type partID struct {
+	base  string
+	round uint64
+}
+
+type part struct {
+	partID
+	needed  bool      // by the newest restore point
+	checked time.Time // zero: never
+	pages   int       // of the last check
+
+	lost   error // of a base
+	groups [roundsPerPart / roundsPerGroup]auditedGroup
 }
 
 type auditedGroup struct {
 	listings uint64 // their hash; the indexes are read again only if it changes
 	holes    []hole
-}
-
-type auditedBase struct {
-	lost error
-	due  uint64 // the turn of the next check
 }
 
 type hole struct {
@@ -51,21 +67,20 @@ type hole struct {
 type Findings struct {
 	// Damage says why the newest restore point cannot be restored, and Loss why any cannot.
 	Damage, Loss error
+	// Losses counts the rounds and bases of which something is missing.
+	Losses uint32
 	// LastHole is the last round of which something is missing. A base that starts with it or later is not affected.
 	LastHole uint64
-	// Partial says that the auditor has yet to finish its first pass, so it may not know of an old loss.
+	// Partial says that some parts have never been checked, so a loss may be unknown. Otherwise Age is that of the oldest check.
 	Partial bool
+	Age     time.Duration
 }
 
 // Audit checks the rounds up to last, whose base is the backup with the id current. That may be empty.
 func (a *Auditor) Audit(ctx context.Context, s Storage, last uint64, current string) (f Findings, _ error) {
-	if a.groups == nil {
-		a.groups, a.bases = make(map[uint64]auditedGroup), make(map[string]auditedBase)
-	}
-	a.turn++
 	newest, err := ReadRound(ctx, s, a.Timeline, last)
 	if isLost(err) {
-		f = Findings{Damage: err, Loss: err, LastHole: last}
+		f = Findings{Damage: err, Loss: err, Losses: 1, LastHole: last}
 	} else if err != nil {
 		return f, err
 	}
@@ -74,26 +89,33 @@ func (a *Auditor) Audit(ctx context.Context, s Storage, last uint64, current str
 	if err != nil || len(bases) == 0 {
 		return f, err
 	}
-	groups := last/roundsPerGroup + 1 - min(bases[0].Start+1, last)/roundsPerGroup
-	f.Partial = a.turn*olderGroups < groups || a.turn < uint64(len(bases))
-	holes, err := a.auditRounds(ctx, s, bases[0], last)
-	if err != nil {
+	if err := a.checkParts(ctx, s, a.divide(bases, last, current), bases[0], last); err != nil {
 		return f, err
 	}
-	if err := a.auditBases(ctx, s, bases, current); err != nil {
+	if bases, err = Bases(ctx, s, a.Timeline); err != nil { // retention may have been at work, and deletes the pointers first
 		return f, err
 	}
-	if len(holes) > 0 { // retention may have been at work, and deletes the pointers first
-		if bases, err = Bases(ctx, s, a.Timeline); err != nil {
-			return f, err
+	bases = slices.DeleteFunc(withBaseOf(newest, bases), func(b Base) bool { return a.parts[partID{base: b.ID}] == nil })
+	if len(bases) == 0 {
+		return f, nil
+	}
+	var holes []hole
+	for _, p := range a.divide(bases, last, current) {
+		f.Partial, f.Age = f.Partial || p.checked.IsZero(), max(f.Age, time.Since(p.checked))
+		for _, g := range p.groups {
+			holes = append(holes, g.holes...)
 		}
-		bases, f.LastHole = withBaseOf(newest, bases), max(f.LastHole, holes[len(holes)-1].round)
+	}
+	holes = slices.DeleteFunc(holes, func(h hole) bool { return h.round <= bases[0].Start })
+	if len(holes) > 0 {
+		f.Losses, f.LastHole = uint32(len(holes)), max(f.LastHole, holes[len(holes)-1].round)
 	}
 	marks := make(map[string]bool)
 	for _, b := range bases {
-		lost := a.bases[b.ID].lost
+		lost := a.parts[partID{base: b.ID}].lost
 		if lost != nil {
 			marks[b.ID] = true
+			f.Losses++
 		}
 		if i := slices.IndexFunc(holes, func(h hole) bool { return h.round > b.Start }); i >= 0 {
 			marks[fmt.Sprint(holes[i].round)], lost = true, cmp.Or(lost, holes[i].err)
@@ -103,51 +125,92 @@ func (a *Auditor) Audit(ctx context.Context, s Storage, last uint64, current str
 			f.Damage = cmp.Or(lost, f.Damage)
 		}
 	}
-	for name := range marks { // a mark has no content, so it needs no key
-		_ = putOnce(ctx, &encrypted{Storage: s.(*encrypted).Storage}, a.Timeline.dir(holesDir+"/"+name), []byte("\n")) // the next audit tries again
+	for name := range marks {
+		_ = putOnce(ctx, forMarks(s), a.Timeline.dir(holesDir+"/"+name), []byte("\n")) // the next audit tries again
 	}
 	return f, nil
 }
 
-// auditRounds returns all known holes after the oldest base, in order.
-func (a *Auditor) auditRounds(ctx context.Context, s Storage, oldest Base, last uint64) (holes []hole, _ error) {
-	first, end := (oldest.Start+1)/roundsPerGroup, last/roundsPerGroup+1
-	maps.DeleteFunc(a.groups, func(group uint64, _ auditedGroup) bool { return group < first })
-	for group := first; group < end; group++ {
-		turns := (end - first + olderGroups - 1) / olderGroups
-		if group+recentGroups >= end || group%turns == a.turn%turns {
-			from, to := max(group*roundsPerGroup, oldest.Start+1), min((group+1)*roundsPerGroup-1, last)
-			if err := a.auditGroup(ctx, s, from, to, oldest.Named.Round); err != nil {
-				return nil, err
-			}
-		}
-		holes = append(holes, a.groups[group].holes...)
+// divide returns the parts of the timeline, with the rounds in order, and forgets all others.
+func (a *Auditor) divide(bases []Base, last uint64, current string) (parts []*part) {
+	known, start := a.parts, bases[len(bases)-1].Start
+	a.parts = make(map[partID]*part)
+	add := func(id partID, needed bool) {
+		p := cmp.Or(known[id], &part{partID: id})
+		p.needed, a.parts[id], parts = needed, p, append(parts, p)
 	}
-	return holes, nil
+	for _, b := range bases {
+		add(partID{base: b.ID}, b.ID == current)
+		if b.ID == current {
+			start = b.Start
+		}
+	}
+	for round := (bases[0].Start + 1) / roundsPerPart * roundsPerPart; round <= last; round += roundsPerPart {
+		add(partID{round: round}, round+roundsPerPart > start)
+	}
+	return parts
 }
 
-func (a *Auditor) auditGroup(ctx context.Context, s Storage, from, to, firstPoint uint64) error {
-	v, hash := NewInventory(s), xxhash.New()
-	fmt.Fprintln(hash, from, to, s.(*encrypted).ring.ids())
-	for _, kind := range []string{roundsDir, dataDir} {
-		dir := a.Timeline.groupDir(kind, from)
-		if err := v.list(ctx, unconfirmed(s), dir); err != nil {
+func (a *Auditor) checkParts(ctx context.Context, s Storage, parts []*part, oldest Base, last uint64) error {
+	slices.SortStableFunc(parts, func(a, b *part) int { return a.checked.Compare(b.checked) })
+	began, spent, rows := time.Now(), 0, NewInventory(s) // incremental backups share folders
+	for _, p := range parts {
+		isGrowing := p.base == "" && p.round+roundsPerPart > last
+		if p.pages > cheapPages && began.Sub(p.checked) < costlyPause && !isGrowing || !p.needed && (spent >= olderPages || time.Since(began) > olderTime) {
+			continue
+		}
+		var err error
+		if p.base != "" {
+			err = p.auditBase(ctx, rows)
+		} else {
+			err = p.auditRounds(ctx, s, a.Timeline, oldest, last)
+		}
+		if err != nil {
 			return err
 		}
-		fmt.Fprintln(hash, v.sizes[dir]) // in the order of the names
+		p.checked = began
+		if !p.needed {
+			spent += max(p.pages, 1)
+		}
 	}
-	group := from / roundsPerGroup
-	if known := a.groups[group]; known.listings == hash.Sum64() && len(known.holes) == 0 {
-		return nil
-	}
-	holes, err := findHoles(ctx, v, a.Timeline, from, to, firstPoint)
-	if err == nil {
-		a.groups[group] = auditedGroup{hash.Sum64(), holes}
-	}
-	return err
+	return nil
 }
 
-// findHoles checks some rounds. The overlays before firstPoint are never replayed, and retention may have deleted them.
+func (p *part) auditRounds(ctx context.Context, s Storage, t Timeline, oldest Base, last uint64) error {
+	v := NewInventory(s)
+	for _, kind := range []string{roundsDir, dataDir} {
+		entries, err := s.ListTree(ctx, t.dir(kind), strings.TrimSuffix(path.Base(t.groupDir(kind, p.round)), "0"))
+		if err != nil {
+			return err
+		}
+		v.pages += 1 + len(entries)/pageNames
+		for _, e := range entries {
+			dir := t.dir(kind + "/" + path.Dir(e.Name))
+			if v.sizes[dir] == nil {
+				v.sizes[dir] = make(map[string]int64)
+			}
+			v.sizes[dir][path.Base(e.Name)] = e.Size
+		}
+	}
+	for i, known := range p.groups {
+		first := p.round + uint64(i)*roundsPerGroup
+		from, to := max(first, oldest.Start+1), min(first+roundsPerGroup-1, last)
+		indexes, files := v.sizes[t.groupDir(roundsDir, first)], v.sizes[t.groupDir(dataDir, first)]
+		hash := xxhash.Sum64String(fmt.Sprintln(from, to, s.(*encrypted).ring.ids(), indexes, files)) // in the order of the names
+		if from > to || known.listings == hash && len(known.holes) == 0 && len(indexes) > 0 {
+			continue
+		}
+		holes, err := findHoles(ctx, v, t, from, to, oldest.Named.Round)
+		if err != nil {
+			return err
+		}
+		p.groups[i] = auditedGroup{hash, holes}
+	}
+	p.pages = v.pages
+	return nil
+}
+
+// findHoles checks what the restore points from firstPoint on need of some rounds.
 func findHoles(ctx context.Context, v *Inventory, t Timeline, from, to, firstPoint uint64) (holes []hole, _ error) {
 	chain := Chain{Timeline: t}
 	for n := from - 1; n <= to; { // the round before only gives its hash
@@ -157,11 +220,7 @@ func findHoles(ctx context.Context, v *Inventory, t Timeline, from, to, firstPoi
 				err = chain.advance(read.round)
 			}
 			if err == nil && n >= from {
-				files := read.round.Files()
-				if n >= firstPoint {
-					files = append(files, read.round.Overlay...)
-				}
-				err = v.CheckChanges(ctx, files...)
+				err = v.CheckChanges(ctx, read.round.filesFrom(firstPoint)...)
 			}
 			switch {
 			case err == nil:
@@ -176,34 +235,25 @@ func findHoles(ctx context.Context, v *Inventory, t Timeline, from, to, firstPoi
 	return holes, nil
 }
 
-// auditBases checks the current base, and one other in turn.
-func (a *Auditor) auditBases(ctx context.Context, s Storage, bases []Base, current string) error {
-	audited := make(map[string]auditedBase)
-	for i, b := range bases {
-		known := a.bases[b.ID]
-		if known.due <= a.turn && (b.ID == current || uint64(i) == a.turn%uint64(len(bases))) {
-			files, err := checkBase(ctx, s, b.ID)
-			if err != nil && !isLost(err) {
-				return err
-			}
-			if errors.Is(err, fs.ErrNotExist) && b.ID != current { // it was deleted, and is not offered
-				err = nil
-			}
-			known = auditedBase{err, a.turn + uint64(files/filesPerAudit)}
-		}
-		audited[b.ID] = known
+func (p *part) auditBase(ctx context.Context, v *Inventory) error {
+	before := v.pages
+	err := checkBase(ctx, v, p.base)
+	if err != nil && !isLost(err) {
+		return err
 	}
-	a.bases = audited
+	if errors.Is(err, fs.ErrNotExist) && !p.needed { // it was deleted, and is not offered
+		err = nil
+	}
+	p.lost, p.pages = err, v.pages-before
 	return nil
 }
 
-func checkBase(ctx context.Context, s Storage, id string) (files int, _ error) {
-	m, err := ReadListed(ctx, s, id)
+func checkBase(ctx context.Context, v *Inventory, id string) error {
+	m, err := ReadListed(ctx, v.storage, id)
 	if err != nil {
-		return 0, err
+		return err
 	}
-	all := m.Files()
-	return len(all), NewInventory(s).CheckRows(ctx, all, m.KeyID)
+	return v.CheckRows(ctx, m.Files(), m.KeyID)
 }
 
 // cutAtHole shortens a stretch to the points before its first marked hole, and returns the cause as lost. A mark is only a hint,
@@ -212,7 +262,7 @@ func (st *stretch) cutAtHole(ctx context.Context, s Storage, marks []Entry) (los
 	t, last := st.history.Timeline, st.end.Round
 	for _, mark := range marks {
 		if mark.Name == st.base.ID {
-			if _, err := checkBase(ctx, s, st.base.ID); isLost(err) {
+			if err := checkBase(ctx, NewInventory(s), st.base.ID); isLost(err) {
 				st.end = Point{}
 				return err, nil
 			} else if err != nil {

@@ -95,10 +95,10 @@ func TestEveryKeptBackupStaysWhole(t *testing.T) {
 	drop := func(id string) {
 		check(DeleteManifest(t.Context(), s, id))
 		delete(kept, id)
-		if others := must(Garbage(t.Context(), s, "another", "", last.ID)); len(others) > 0 {
+		if others := must(Garbage(t.Context(), s, "another", "", last.ID, archiveBegun)); len(others) > 0 {
 			t.Fatalf("another cluster would delete %v", others)
 		}
-		for _, name := range must(Garbage(t.Context(), s, "c", "", id)) {
+		for _, name := range must(Garbage(t.Context(), s, "c", "", id, archiveBegun)) {
 			check(s.Delete(t.Context(), name))
 		}
 		for id, m := range kept {
@@ -189,7 +189,7 @@ func TestAnyDamageIsFound(t *testing.T) {
 	if _, err := ReadManifest(t.Context(), s, ""); !errors.Is(err, ErrDamaged) {
 		t.Errorf("edited manifest: %v", err)
 	}
-	if names, err := Garbage(t.Context(), s, "c", "", m.ID); err == nil {
+	if names, err := Garbage(t.Context(), s, "c", "", m.ID, archiveBegun); err == nil {
 		t.Errorf("beside a damaged manifest, %v count as garbage", names)
 	}
 }

@@ -56,6 +56,10 @@ func (b bounded) List(ctx context.Context, dir string) ([]Entry, error) {
 	return within(ctx, stallTimeout, func(ctx context.Context) ([]Entry, error) { return b.Storage.List(ctx, dir) })
 }
 
+func (b bounded) ListTree(ctx context.Context, dir, prefix string) ([]Entry, error) {
+	return within(ctx, stallTimeout, func(ctx context.Context) ([]Entry, error) { return b.Storage.ListTree(ctx, dir, prefix) })
+}
+
 func (b bounded) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	file, err := within(ctx, stallTimeout, func(ctx context.Context) (io.ReadCloser, error) { return b.Storage.Get(ctx, name) })
 	if err != nil {

@@ -208,13 +208,21 @@ func (d download) Close() error {
 	return d.body.Close()
 }
 
-func (b *bucket) List(ctx context.Context, dir string) (out []Entry, _ error) {
+func (b *bucket) List(ctx context.Context, dir string) ([]Entry, error) {
+	return b.list(ctx, dir, "", false)
+}
+
+func (b *bucket) ListTree(ctx context.Context, dir, prefix string) ([]Entry, error) {
+	return b.list(ctx, dir, prefix, true)
+}
+
+func (b *bucket) list(ctx context.Context, dir, begin string, recursive bool) (out []Entry, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, stallTimeout)
 	defer cancel()
 	prefix := strings.TrimPrefix(path.Join(b.prefix, dir)+"/", "/")
 	err := b.call("list", dir, func() error {
 		out = nil
-		for o := range b.core.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
+		for o := range b.core.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix + begin, Recursive: recursive}) {
 			if o.Err != nil {
 				return o.Err
 			}

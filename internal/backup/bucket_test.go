@@ -67,7 +67,7 @@ func TestAWrongResponseCostsNoBackup(t *testing.T) {
 			newest := second.backUp(t, s, 2, 4, old.Files())
 			dropped := first.backUp(t, s, 3, 4, nil)
 			check(DeleteManifest(ctx, s, dropped.ID))
-			want := must(Garbage(ctx, s, "c", "", dropped.ID))
+			want := must(Garbage(ctx, s, "c", "", dropped.ID, archiveBegun))
 			for at, requests := 0, 1; at < requests; at++ {
 				requests = 0
 				server.SetHook(func(w http.ResponseWriter, r *http.Request, _ string) bool {
@@ -77,7 +77,7 @@ func TestAWrongResponseCostsNoBackup(t *testing.T) {
 					}
 					return wrong
 				})
-				if garbage, err := Garbage(ctx, s, "c", "", dropped.ID); err == nil && !slices.Equal(garbage, want) {
+				if garbage, err := Garbage(ctx, s, "c", "", dropped.ID, archiveBegun); err == nil && !slices.Equal(garbage, want) {
 					t.Errorf("%s at request %d: the garbage is %v, want %v", name, at, garbage, want)
 				}
 				if m, err := ReadManifest(ctx, s, ""); errors.Is(err, fs.ErrNotExist) || err == nil && m.ID != newest.ID {
@@ -104,7 +104,7 @@ func TestAnOutageThatLooksEmptyCostsNoBackup(t *testing.T) {
 	ids := []string{dropped.ID, older.ID, newest.ID}
 	searches := map[string]func() error{
 		"garbage": func() error {
-			if garbage, _ := Garbage(ctx, s, "c", "", newest.ID); len(garbage) > 0 {
+			if garbage, _ := Garbage(ctx, s, "c", "", newest.ID, archiveBegun); len(garbage) > 0 {
 				return fmt.Errorf("%v would be deleted", garbage)
 			}
 			return nil
@@ -167,7 +167,7 @@ func TestAListedManifestThatCannotBeReadIsNotPassedOver(t *testing.T) {
 		}
 		return cached
 	})
-	if garbage, err := Garbage(t.Context(), s, "c", "", m.ID); err == nil || errors.Is(err, fs.ErrNotExist) {
+	if garbage, err := Garbage(t.Context(), s, "c", "", m.ID, archiveBegun); err == nil || errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("garbage %v, %v", garbage, err)
 	}
 }

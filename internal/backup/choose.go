@@ -20,7 +20,8 @@ const comparedBackups = 32
 // chooser is what a location has.
 type chooser struct {
 	storage   Storage
-	recent    []string // the ids of the newest backups, the oldest first
+	ids       []string // of all backups, the oldest first
+	recent    []string // the last of them
 	histories []*History
 }
 
@@ -30,7 +31,7 @@ func newChooser(ctx context.Context, s Storage) (*chooser, error) {
 		return nil, err
 	}
 	histories, err := Histories(ctx, s)
-	return &chooser{s, ids[max(len(ids)-comparedBackups, 0):], histories}, err
+	return &chooser{s, ids, ids[max(len(ids)-comparedBackups, 0):], histories}, err
 }
 
 // FindBackup returns the backup with an id, or the newest if id is empty. earlier reports whether a backup is known to come from
@@ -67,7 +68,10 @@ func FindBackup(ctx context.Context, s Storage, id string, earlier func(*Manifes
 		return nil, nil, fmt.Errorf("%w: the location has backups of different clusters, with the timelines %s and %s: choose one with --at, "+
 			"or an ID from `shardctl backup list %s`", ErrLocation, rivals[0], rivals[1], s.URL())
 	}
-	return m, c.passedOver(own, m.Moment), nil
+	if first, _ := ParseID(c.ids[0]); len(c.ids) > len(c.recent) && m.initFollows(first) {
+		notes = []string{"the location also has backups from before the init of this backup's cluster: see `shardctl backup list`"}
+	}
+	return m, append(notes, c.passedOver(own, m.Moment)...), nil
 }
 
 // compareBackups fails if recent backups are of other keys or clusters than the newest, which may then lack much of what the caller
@@ -81,13 +85,27 @@ func (c *chooser) compareBackups(ctx context.Context, m *Manifest, earlier func(
 		case m.KeyID == "" && other.KeyID != "": // whoever can write to the location could have made it
 			return fmt.Errorf("%w: the newest backup is not encrypted, but %s is: choose an ID from `shardctl backup list %s`",
 				ErrLocation, id, c.storage.URL())
-		case other.Cluster != m.Cluster || earlier(other) != earlier(m) || !m.Covers(other.Span):
+		case other.Cluster != m.Cluster || !sameInit(m, other, earlier) || !m.Covers(other.Span):
 			return fmt.Errorf("%w: the location has backups of different clusters or key ranges: choose an ID from "+
 				"`shardctl backup list %s`",
 				ErrLocation, c.storage.URL())
 		}
 	}
 	return nil
+}
+
+// sameInit reports whether two backups with one cluster id come from the same init. It infers that for those of older releases.
+func sameInit(m, other *Manifest, earlier func(*Manifest) bool) bool {
+	if m.Origin.InitMS != 0 && other.Origin.InitMS != 0 {
+		return m.Origin.InitMS == other.Origin.InitMS
+	}
+	return earlier(m) == earlier(other) && !m.initFollows(other.Moment)
+}
+
+// initFollows reports whether the init of the backup's cluster is known to lie between a time and the backup.
+func (m *Manifest) initFollows(t time.Time) bool {
+	at := time.UnixMilli(int64(m.Origin.InitMS))
+	return m.Origin.InitMS != 0 && t.Before(at) && !m.Moment.Before(at)
 }
 
 // passedOver names the timelines that may have writes which the state of own at some time lacks. own may be nil.

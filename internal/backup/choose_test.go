@@ -142,3 +142,29 @@ func TestTheListLeavesOutAHoleUntilItsFileIsBack(t *testing.T) {
 	testutil.WriteFile(t, name, intact)
 	expect(0, 5)
 }
+
+func TestTheBackupOfARebuiltClusterIsNotChosenSilently(t *testing.T) {
+	initAt := func(second int) Origin { return Origin{InitMS: uint64(afterSeconds(second).UnixMilli())} }
+	for name, c := range map[string]struct {
+		first, later   Origin
+		backups, notes int
+		refused        bool
+	}{
+		"one init":             {initAt(-1), initAt(-1), 1, 0, false},
+		"upgraded":             {Origin{}, initAt(-1), 1, 0, false},
+		"rebuilt":              {initAt(-1), initAt(5), 1, 0, true},
+		"rebuilt and upgraded": {Origin{}, initAt(5), 1, 0, true},
+		"rebuilt long ago":     {initAt(-1), initAt(5), comparedBackups, 1, false},
+	} {
+		s, origin := openDir(t, t.TempDir()), c.first
+		for i := range c.backups + 1 {
+			at := afterSeconds(10 * i)
+			testutil.Must(t, WriteManifest(t.Context(), s, &Manifest{ID: NewID(at), Moment: at, Origin: origin, Shards: []Shard{{}}}))
+			origin = c.later
+		}
+		_, notes, err := FindBackup(t.Context(), s, "", func(*Manifest) bool { return false })
+		if (err != nil) != c.refused || len(notes) != c.notes {
+			t.Errorf("%s: %q, %v", name, notes, err)
+		}
+	}
+}

@@ -281,10 +281,10 @@ func TestBackupsWithoutTheirKeyAreNoGarbage(t *testing.T) {
 	rows, _ := sample()
 	own := rows.backUp(t, s, 3, 50, nil)
 	check(DeleteManifest(t.Context(), location, own.ID))
-	if garbage := must(Garbage(t.Context(), openDir(t, dir), "c", "", own.ID)); len(garbage) > 0 {
+	if garbage := must(Garbage(t.Context(), openDir(t, dir), "c", "", own.ID, archiveBegun)); len(garbage) > 0 {
 		t.Errorf("without any key, %v are garbage", garbage)
 	}
-	for _, name := range must(Garbage(t.Context(), location, "c", "", own.ID)) {
+	for _, name := range must(Garbage(t.Context(), location, "c", "", own.ID, archiveBegun)) {
 		check(location.Delete(t.Context(), name))
 	}
 	if after := objectsIn(dir); !slices.Equal(before, after) {

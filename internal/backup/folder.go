@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 
 	"golang.org/x/time/rate"
@@ -163,6 +164,26 @@ func (f *folder) List(_ context.Context, dir string) ([]Entry, error) {
 			out = append(out, Entry{Name: e.Name(), Size: info.Size(), IsDir: e.IsDir()})
 		} else if !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
+		}
+	}
+	return out, nil
+}
+
+func (f *folder) ListTree(ctx context.Context, dir, prefix string) (out []Entry, _ error) {
+	subfolders, err := fs.ReadDir(f.root.FS(), filepath.Join(f.dir, dir))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, err
+	}
+	for _, sub := range subfolders {
+		if !sub.IsDir() || !strings.HasPrefix(sub.Name(), prefix) {
+			continue
+		}
+		entries, err := f.List(ctx, filepath.Join(dir, sub.Name()))
+		if err != nil {
+			return nil, err
+		}
+		for _, e := range entries {
+			out = append(out, Entry{sub.Name() + "/" + e.Name, e.Size, e.IsDir})
 		}
 	}
 	return out, nil

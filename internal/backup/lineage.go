@@ -19,6 +19,8 @@ import (
 type Lineage struct {
 	// Init is the time of the cluster's init. A cluster that was built again has the same id, but another Init.
 	Init time.Time `json:"init"`
+	// Recovery is the id of the last recovery of lost quorums.
+	Recovery []byte `json:"recovery,omitempty"`
 	// Succeeds has the timelines that the cluster wrote before.
 	Succeeds []Predecessor `json:"succeeds,omitempty"`
 }

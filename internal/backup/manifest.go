@@ -46,8 +46,27 @@ type Manifest struct {
 	ConfigurationJSON   json.RawMessage `json:"configuration,omitempty"`
 	ConfigurationSHA256 string          `json:"configuration_sha256,omitempty"`
 
+	// Origin is zero in the backups of older releases. They do not know it, so it has a checksum of its own too.
+	Origin       Origin `json:"origin,omitzero"`
+	OriginSHA256 string `json:"origin_sha256,omitempty"`
+
 	// KeyID is the key that the manifest was read with, and so that of all its files. Empty: the backup is not encrypted.
 	KeyID string `json:"-"`
+}
+
+// Origin says where a backup comes from.
+type Origin struct {
+	// InitMS is the time of the cluster's init. A cluster that was built again has the same id, but another InitMS.
+	InitMS uint64 `json:"init_ms"`
+	// Repair says that a loss in the archive has caused the backup.
+	Repair bool `json:"repair,omitempty"`
+}
+
+func (m *Manifest) originChecksum() string {
+	if m.Origin == (Origin{}) {
+		return ""
+	}
+	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%d %t %s", m.Origin.InitMS, m.Origin.Repair, m.SHA256)))
 }
 
 // Span is the keys of [Start, End). An empty End is the end of all keys.
@@ -171,6 +190,7 @@ func (m *Manifest) Files() (files []File) {
 
 func (m Manifest) checksum() string {
 	m.SHA256, m.ConfigurationJSON, m.ConfigurationSHA256 = "", nil, ""
+	m.Origin, m.OriginSHA256 = Origin{}, ""
 	text, _ := json.Marshal(m) // every field can be encoded
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
@@ -227,7 +247,7 @@ func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
 		m.add(f.Totals)
 	}
 	m.SHA256 = m.checksum()
-	m.ConfigurationSHA256 = m.configurationChecksum()
+	m.ConfigurationSHA256, m.OriginSHA256 = m.configurationChecksum(), m.originChecksum()
 	text, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
 		return err
@@ -319,7 +339,7 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 		return nil, fmt.Errorf("%w: %s has format %d, which needs a newer release", ErrLocation, name, m.Format)
 	case err != nil:
 		return nil, fmt.Errorf("%s is %w: %v", name, ErrDamaged, err)
-	case m.SHA256 != m.checksum() || m.ConfigurationSHA256 != m.configurationChecksum():
+	case m.SHA256 != m.checksum() || m.ConfigurationSHA256 != m.configurationChecksum() || m.OriginSHA256 != m.originChecksum():
 		return nil, fmt.Errorf("%s is %w: it does not match its checksum", name, ErrDamaged)
 	case m.ID != id:
 		return nil, fmt.Errorf("%s is %w: its directory must be named %s", name, ErrDamaged, m.ID)

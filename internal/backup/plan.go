@@ -3,28 +3,42 @@ package backup
 import (
 	"cmp"
 	"context"
+	"errors"
 	"path"
 	"slices"
 )
 
 // Inventory checks that objects are present with their sizes, and that their keys are in the key file. It reads only listings.
+// The objects must have been written before its first use.
 type Inventory struct {
 	storage Storage
 	sizes   map[string]map[string]int64 // by folder and name
+	certain map[string]bool             // the folders whose listings are confirmed
+	names   int                         // in sizes
+	pages   int                         // of all listings so far
 }
 
-// maxListings bounds the memory of an Inventory. Callers visit the objects of a folder together.
-const maxListings = 4
+const (
+	// maxNames bounds the memory of an Inventory to about 10 MB and one listing. Callers visit the objects of a folder together.
+	maxNames = 100_000
+	// pageNames is how many names S3 lists for one request.
+	pageNames = 1000
+)
 
 // NewInventory returns the Inventory of a location that Open has returned.
-func NewInventory(s Storage) *Inventory { return &Inventory{s, make(map[string]map[string]int64)} }
+func NewInventory(s Storage) *Inventory {
+	return &Inventory{storage: s, sizes: make(map[string]map[string]int64), certain: make(map[string]bool)}
+}
 
 func (v *Inventory) list(ctx context.Context, s Storage, dir string) error {
 	entries, err := s.List(ctx, dir)
-	if len(v.sizes) == maxListings {
+	if v.names > maxNames {
+		v.names = 0
 		clear(v.sizes)
+		clear(v.certain)
 	}
-	v.sizes[dir] = make(map[string]int64, len(entries))
+	v.names, v.pages = v.names+len(entries), v.pages+1+len(entries)/pageNames
+	v.sizes[dir], v.certain[dir] = make(map[string]int64, len(entries)), s == v.storage && err == nil
 	for _, e := range entries {
 		v.sizes[dir][e.Name] = e.Size
 	}
@@ -49,6 +63,9 @@ func (v *Inventory) check(ctx context.Context, o Object, keyID string) error {
 		return nil
 	}
 	for _, s := range []Storage{unconfirmed(v.storage), v.storage} { // B5
+		if v.certain[dir] {
+			break
+		}
 		if err := v.list(ctx, s, dir); err != nil || present() {
 			return err
 		}
@@ -58,12 +75,13 @@ func (v *Inventory) check(ctx context.Context, o Object, keyID string) error {
 
 // CheckRows checks what a restore reads of some files of a backup.
 func (v *Inventory) CheckRows(ctx context.Context, files []File, keyID string) error {
+	return v.checkFiles(ctx, files, keyID, false)
+}
+
+func (v *Inventory) checkFiles(ctx context.Context, files []File, keyID string, withSums bool) error {
 	var objects []Object
 	for _, f := range files {
-		objects = append(objects, f.Data)
-		if f.Diff.Path != "" {
-			objects = append(objects, f.Diff)
-		}
+		objects = append(objects, slices.DeleteFunc(f.Objects(), func(o Object) bool { return o == f.Sums && !withSums })...)
 	}
 	slices.SortFunc(objects, func(a, b Object) int { return cmp.Compare(a.Path, b.Path) })
 	for _, o := range objects {
@@ -72,6 +90,19 @@ func (v *Inventory) CheckRows(ctx context.Context, files []File, keyID string) e
 		}
 	}
 	return nil
+}
+
+// Present returns those of the shards whose objects are all there. s comes from Open or WithKey.
+func Present(ctx context.Context, s Storage, shards []Shard) (present []Shard, _ error) {
+	v := NewInventory(WithKey(s, "")) // it needs the stored sizes
+	for _, sh := range shards {
+		if err := v.checkFiles(ctx, sh.Files, s.(*encrypted).keyID, true); err == nil {
+			present = append(present, sh)
+		} else if !errors.Is(err, ErrDamaged) {
+			return nil, err
+		}
+	}
+	return present, nil
 }
 
 // CheckChanges checks files of an archive.
@@ -89,11 +120,7 @@ func (v *Inventory) CheckChanges(ctx context.Context, files ...ChangeFile) error
 func (s *PointSource) EachFile(ctx context.Context, storage Storage, visit func(ChangeFile) error) error {
 	chain := s.Chain()
 	err := chain.Follow(ctx, storage, s.Last.Number, func(r *Round) error {
-		files := r.Files()
-		if r.Number == s.Last.Number {
-			files = append(files, r.Overlay...)
-		}
-		for _, f := range files {
+		for _, f := range r.filesFrom(s.Last.Number) {
 			if err := visit(f); err != nil {
 				return err
 			}

@@ -338,11 +338,7 @@ func verifyRounds(ctx context.Context, s Storage, m *Manifest, resp *pb.VerifyBa
 	done := resp.Archive
 	chain := Chain{Timeline: Timeline(done.Timeline), Round: done.Round, SHA256: done.Sha256, Encrypted: m.KeyID != ""}
 	err := chain.Follow(ctx, s, done.Last, func(r *Round) error {
-		files := r.Files()
-		if r.Number >= done.FirstPoint { // an earlier overlay is never replayed, and retention may have deleted it
-			files = append(files, r.Overlay...)
-		}
-		for _, f := range files {
+		for _, f := range r.filesFrom(done.FirstPoint) {
 			if err := ReadChanges(ctx, s, f, func(*feed.Event) error { return nil }); errors.Is(err, ErrDamaged) {
 				resp.Problems = append(resp.Problems, err.Error())
 			} else if err != nil {

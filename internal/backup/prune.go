@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"path"
 	"strings"
+	"time"
 )
 
 const ownerName = "cluster.txt"
@@ -44,9 +45,9 @@ func DeleteManifest(ctx context.Context, s Storage, id string) error {
 }
 
 // Garbage returns the objects that no manifest names in the folders of a cluster's backups from first to last, in the order
-// in which to delete them. None of those backups may be under way. If a manifest cannot be read, nothing is garbage (B3).
+// in which to delete them. If a manifest cannot be read, or a running backup may need them (ErrBusy), nothing is garbage (B3).
 // Backups whose key is missing stay as they are. They need no files of the others, because those have other keys (B8).
-func Garbage(ctx context.Context, s Storage, cluster, first, last string) ([]string, error) {
+func Garbage(ctx context.Context, s Storage, cluster, first, last string, now time.Time) ([]string, error) {
 	ids, err := IDs(ctx, s)
 	if err != nil {
 		return nil, err
@@ -73,8 +74,15 @@ func Garbage(ctx context.Context, s Storage, cluster, first, last string) ([]str
 		case errors.Is(err, fs.ErrNotExist), errors.Is(err, ErrKey), errors.Is(err, ErrDamaged): // not known to be the cluster's
 		case err != nil:
 			return nil, err
-		case owner == cluster && id <= last:
-			folders = append(folders, id)
+		case owner == cluster:
+			if !needed[id] && (first != last || id == last) { // no other backup builds on the leftovers of one job
+				if err := checkAbandoned(ctx, s, id, now); err != nil {
+					return nil, err
+				}
+			}
+			if id <= last {
+				folders = append(folders, id)
+			}
 		}
 	}
 	var garbage []string
@@ -101,31 +109,4 @@ func Garbage(ctx context.Context, s Storage, cluster, first, last string) ([]str
 func disposable(name string) bool {
 	ext := path.Ext(name)
 	return ext == ".rows" || ext == ".sums" || ext == ".diff" || ext == ".tmp" || name == progressName
-}
-
-// Present returns those of the shards whose objects are all there with their sizes. It reads none.
-func Present(ctx context.Context, s Storage, shards []Shard) (present []Shard, _ error) {
-	listed, sizes := make(map[string]bool), make(map[string]int64)
-	for _, sh := range shards {
-		whole := true
-		for _, f := range sh.Files {
-			for _, o := range f.Objects() {
-				if dir := path.Dir(o.Path); !listed[dir] {
-					entries, err := s.List(ctx, dir)
-					if err != nil {
-						return nil, err
-					}
-					listed[dir] = true
-					for _, e := range entries {
-						sizes[dir+"/"+e.Name] = e.Size
-					}
-				}
-				whole = whole && sizes[o.Path] == o.Size
-			}
-		}
-		if whole {
-			present = append(present, sh)
-		}
-	}
-	return present, nil
 }

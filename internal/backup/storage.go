@@ -5,6 +5,7 @@
 //	ID/cluster.txt     the cluster that owns this directory; written first
 //	ID/manifest.json   the list of the backup's shards and files; written last
 //	ID/progress-*.tmp  the same list for the finished shards, while the backup is in progress
+//	ID/alive-*.tmp     a heartbeat of the backup while it is in progress; it has no content
 //	ID/progress.json   the same list once all shards are finished, until it becomes the manifest
 //	ID/data/*.rows     rows in key order
 //	ID/data/*.sums     a hash of each row, which later backups use to find changes
@@ -52,6 +53,9 @@ type Storage interface {
 	Get(ctx context.Context, name string) (io.ReadCloser, error)
 	// List returns what lies directly in a folder, "" for the top. A folder that does not exist is empty.
 	List(ctx context.Context, dir string) ([]Entry, error)
+	// ListTree returns the objects in those subfolders of dir whose names begin with prefix, as SUBFOLDER/NAME. It has their stored
+	// sizes, and does not prove that an object is missing.
+	ListTree(ctx context.Context, dir, prefix string) ([]Entry, error)
 	// Delete removes an object, if it exists.
 	Delete(ctx context.Context, name string) error
 	// URL returns the one spelling of the location. It holds no secret.
@@ -192,6 +196,16 @@ func Open(url string, a Access) (s Storage, err error) {
 		s = timed{s, a.timeout}
 	}
 	return &encrypted{Storage: confirmed{s}, ring: ring}, nil
+}
+
+// Use opens a location for one call of f.
+func Use(url string, a Access, f func(Storage) error) error {
+	s, err := Open(url, a)
+	if err != nil {
+		return err
+	}
+	defer s.Close()
+	return f(s)
 }
 
 // ReloadKeys returns a location, which Open has returned, with the present keys of the key file. Closing either closes both.

@@ -21,7 +21,7 @@ func WithTimeout(a Access, d time.Duration) Access {
 	return a
 }
 
-// timed is a Storage for jobs that have something better to do than to wait.
+// timed is a Storage for jobs that have something better to do than to wait. ListTree has only the deadline of its caller.
 type timed struct {
 	Storage
 	limit time.Duration

@@ -24,17 +24,6 @@ type Peers[C any] struct {
 	NewClient func(grpc.ClientConnInterface) C
 }
 
-func (p Peers[C]) at(node base.StoreID, local func() error, remote func(C) error) error {
-	if node == p.Self {
-		return local()
-	}
-	cc, err := p.Dial(node)
-	if err != nil {
-		return status.Error(codes.Unavailable, err.Error())
-	}
-	return remote(p.NewClient(cc))
-}
-
 // Method calls one method at any node.
 type Method[Q, R any] func(context.Context, base.StoreID, *Q) (*R, error)
 
@@ -42,15 +31,15 @@ type Method[Q, R any] func(context.Context, base.StoreID, *Q) (*R, error)
 func Bind[C, Q, R any](
 	p Peers[C], local func(context.Context, *Q) (*R, error), remote func(C, context.Context, *Q, ...grpc.CallOption) (*R, error),
 ) Method[Q, R] {
-	return func(ctx context.Context, node base.StoreID, req *Q) (resp *R, err error) {
-		err = p.at(node, func() error {
-			resp, err = local(ctx, req)
-			return err
-		}, func(client C) error {
-			resp, err = remote(client, ctx, req)
-			return err
-		})
-		return resp, err
+	return func(ctx context.Context, node base.StoreID, req *Q) (*R, error) {
+		if node == p.Self {
+			return local(ctx, req)
+		}
+		cc, err := p.Dial(node)
+		if err != nil {
+			return nil, status.Error(codes.Unavailable, err.Error())
+		}
+		return remote(p.NewClient(cc), ctx, req)
 	}
 }
 
@@ -63,24 +52,29 @@ func BindStream[C, Q, R any](
 	remote func(C, context.Context, *Q, ...grpc.CallOption) (grpc.ServerStreamingClient[R], error),
 ) Stream[Q, R] {
 	return func(ctx context.Context, node base.StoreID, req *Q, take func(*R) error) error {
-		return p.at(node, func() error { return local(ctx, req, take) }, func(client C) error {
-			ctx, cancel := context.WithCancelCause(ctx)
-			defer cancel(nil)
-			timer := time.AfterFunc(silence, func() { cancel(status.Errorf(codes.Unavailable, "no response for %s", silence)) })
-			defer timer.Stop()
-			stream, err := remote(client, ctx, req)
-			for err == nil {
-				var resp *R
-				resp, err = stream.Recv()
-				if err == io.EOF {
-					return nil
-				} else if err == nil {
-					timer.Reset(silence)
-					err = take(resp)
-				}
+		if node == p.Self {
+			return local(ctx, req, take)
+		}
+		cc, err := p.Dial(node)
+		if err != nil {
+			return status.Error(codes.Unavailable, err.Error())
+		}
+		ctx, cancel := context.WithCancelCause(ctx)
+		defer cancel(nil)
+		timer := time.AfterFunc(silence, func() { cancel(status.Errorf(codes.Unavailable, "no response for %s", silence)) })
+		defer timer.Stop()
+		stream, err := remote(p.NewClient(cc), ctx, req)
+		for err == nil {
+			var resp *R
+			resp, err = stream.Recv()
+			if err == io.EOF {
+				return nil
+			} else if err == nil {
+				timer.Reset(silence)
+				err = take(resp)
 			}
-			return cmp.Or(context.Cause(ctx), err)
-		})
+		}
+		return cmp.Or(context.Cause(ctx), err)
 	}
 }
 

@@ -76,7 +76,7 @@ func (s *Service) runArchive(ctx context.Context) {
 			wait = a.step(ctx) - (s.cfg.Clock.Boot() - began)
 		} else {
 			*a = archiver{s: s}
-			s.owned.Store(0)
+			s.own(0)
 			s.shippers.reset(0)
 		}
 		s.endUnpolledRecording(ctx)
@@ -113,11 +113,19 @@ func (a *archiver) step(ctx context.Context) time.Duration {
 	if r.storage == nil {
 		a.s.shippers.note(a.s.cfg.Node, err, a.s.cfg.Clock.Boot())
 	}
+	if isFinal(err) {
+		a.s.refused.Store(state.Timeline)
+	} else {
+		a.s.refused.Store(0)
+	}
 	switch {
 	case ctx.Err() != nil:
 	case errors.Is(err, errQuerying):
 		return min(interval, time.Second)
 	case err != nil:
+		if a.s.owned.Load() != state.Timeline { // the fault may have kept an original from responding
+			a.query = query{}
+		}
 		r.report(ctx, err)
 		return interval / 2
 	case hurry:
@@ -129,7 +137,7 @@ func (a *archiver) step(ctx context.Context) time.Duration {
 }
 
 func (s *Service) withArchive(url string, f func(backup.Storage) error) error {
-	return withStorage(url, backup.WithTimeout(s.cfg.Access, archiveTimeout), f)
+	return backup.Use(url, backup.WithTimeout(s.cfg.Access, archiveTimeout), f)
 }
 
 // report puts the failure of a round, and those of its nodes, into the status.
@@ -354,6 +362,10 @@ func (s *Service) archiveTrouble(c catalog) error {
 	if hasFailingNode(a) {
 		return fmt.Errorf("a node cannot use the archive of schedule %s, or lacks its key: see `shardctl backup status`", a.Schedule)
 	}
+	if hasNewLoss(a) {
+		return fmt.Errorf("the destination has lost earlier times of the archive of schedule %s (see `shardctl backup status`): "+
+			"put the files back, or set the schedule again to accept the loss", a.Schedule)
+	}
 	return nil
 }
 
@@ -380,3 +392,5 @@ func explainArchive(a *pb.ArchiveState) {
 func isDamaged(a *pb.ArchiveState) bool { return a.Damage != "" && a.Base == "" }
 
 func hasFailingNode(a *pb.ArchiveState) bool { return len(a.NodeErrors) > 0 || a.AuditError != "" }
+
+func hasNewLoss(a *pb.ArchiveState) bool { return a.Losses > a.AcceptedLosses }

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/clock"
@@ -69,10 +71,8 @@ func (s *Service) audit(ctx context.Context, auditor *backup.Auditor, audited *p
 		if a.Base != audited.Base { // the next audit judges the new base
 			found.Damage = nil
 		}
-		isNews = found.Loss != nil && a.Loss == "" || found.Damage != nil && a.Damage == ""
-		if found.Loss != nil || !found.Partial {
-			a.Loss = errorText(found.Loss)
-		}
+		isNews = found.Losses > a.Losses || found.LastHole > a.MinBaseStart || found.Damage != nil && a.Damage == ""
+		noteLosses(a, found, s.nowMS())
 		a.MinBaseStart = max(a.MinBaseStart, found.LastHole)
 		if a.NextBaseStart < a.MinBaseStart {
 			a.NextBase = ""
@@ -89,7 +89,21 @@ func (s *Service) audit(ctx context.Context, auditor *backup.Auditor, audited *p
 	}
 }
 
+// noteLosses forgets a loss only if the audit has seen all parts. A new coordinator has not.
+func noteLosses(a *pb.ArchiveState, found backup.Findings, nowMS uint64) {
+	if !found.Partial || found.Losses > a.Losses {
+		a.Loss, a.Losses, a.AcceptedLosses = errorText(found.Loss), found.Losses, min(a.AcceptedLosses, found.Losses)
+	}
+	if found.LastHole > a.MinBaseStart { // a new hole, which the count hides if an accepted loss has just expired
+		a.AcceptedLosses = min(a.AcceptedLosses, a.Losses-1)
+	}
+	if !found.Partial {
+		a.CheckedMs = nowMS - uint64(found.Age.Milliseconds())
+	}
+}
+
 // askForBase brings the next backup forward if the archive has no base. It respects an operator who has cancelled the last one.
+// After a loss it adds a repair instead, so that the backups which count for retention keep their times.
 func (c catalog) askForBase(now time.Time) {
 	a, sc := c.Archive, c.continuous()
 	if a.GetStoredRound() == 0 || a.Base+a.NextBase != "" {
@@ -108,7 +122,11 @@ func (c catalog) askForBase(now time.Time) {
 		}
 		break
 	}
-	sc.NextMs = min(sc.NextMs, due)
+	if a.Damage == "" {
+		sc.NextMs = min(sc.NextMs, due)
+	} else if due <= unixMS(now) && unixMS(now) < sc.NextMs {
+		c.add(&pb.BackupJob{Spec: proto.CloneOf(sc.Spec), Schedule: sc.Name, Repair: true}, now, time.Time{})
+	}
 }
 
 // verifyTail finds an archive that ends earlier than the catalog says. The destination alone cannot show that.
@@ -120,6 +138,9 @@ func (s *Service) verifyTail(ctx context.Context, url string, resp *pb.VerifyBac
 	a := c.GetArchive()
 	if a == nil || a.Timeline != resp.Archive.Timeline || a.Target.Url != url {
 		return nil
+	}
+	if a.Loss != "" {
+		resp.Warning = cmp.Or(resp.Warning, "other times of the archive cannot be restored: "+a.Loss)
 	}
 	return s.withStorage(url, func(st backup.Storage) error {
 		last, err := backup.CountRounds(ctx, st, backup.Timeline(a.Timeline))

@@ -6,6 +6,7 @@
 //	retention.go  which backups are kept, with protection against a wrong clock
 //	prune.go      the step that deletes the other backups, and the rounds that only they need
 //	job.go        the life cycle of a job, on the meta shard's leader
+//	heartbeat.go  how a running job shows itself at the destination
 //	keys.go       whether a backup is encrypted, and with which key
 //	copy.go       the copy stage, which assigns the shards of a view to the nodes
 //	tasks.go      how small shards are joined into runs
@@ -31,6 +32,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -116,18 +118,20 @@ type Service struct {
 
 	cfg     Config
 	metrics *metrics
-	wake    chan struct{} // capacity 1
-	writing chan struct{} // capacity 1: a node writes one shard at a time, which bounds its memory
-	writers sync.Pool     // of *fileWriter, for their buffers
+	wake    chan struct{}       // capacity 1
+	writing *semaphore.Weighted // capacity 1: a node writes one shard at a time, which bounds its memory
+	writers sync.Pool           // of *fileWriter, for their buffers
 
-	wakeArchive chan struct{} // capacity 1
-	recording   chan struct{} // capacity 1: held while the store's recording is changed or released
-	shipping    chan struct{} // capacity 1: a node ships for one call at a time, which bounds its memory
-	polledAt    atomic.Int64  // on the boot clock
-	spareWriter spareWriter   // guarded by the token shipping
-	confirmed   confirmation  // guarded by the token recording
+	wakeArchive chan struct{}       // capacity 1
+	recording   *semaphore.Weighted // capacity 1: held while the store's recording is changed or released
+	shipping    *semaphore.Weighted // capacity 1: a node ships for one call at a time, which bounds its memory
+	polledAt    atomic.Int64        // on the boot clock
+	spareWriter spareWriter         // guarded by the token shipping
+	confirmed   confirmation        // guarded by the token recording
 	shippers    shippers
 	owned       atomic.Uint64 // the timeline that this node coordinates, once it is known to be this cluster's
+	ownedBefore atomic.Uint64 // the previous such timeline
+	refused     atomic.Uint64 // the timeline whose last round has failed for a lasting cause, such as a full destination
 
 	retained map[string]retained // by schedule; belongs to Run
 	trackers trackers
@@ -144,8 +148,8 @@ func New(cfg Config) *Service {
 	cfg.ArchiveInterval = cmp.Or(cfg.ArchiveInterval, defaults.ArchiveInterval)
 	cfg.Access = backup.WithTimeout(cfg.Access, storageTimeout)
 	return &Service{
-		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: make(chan struct{}, 1),
-		wakeArchive: make(chan struct{}, 1), recording: make(chan struct{}, 1), shipping: make(chan struct{}, 1),
+		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: semaphore.NewWeighted(1),
+		wakeArchive: make(chan struct{}, 1), recording: semaphore.NewWeighted(1), shipping: semaphore.NewWeighted(1),
 		time: timekeeper{clock: cfg.Clock},
 	}
 }
@@ -170,8 +174,8 @@ func (s *Service) Run(ctx context.Context) {
 	archive.Go(func() { s.runProbes(ctx) })
 	defer func() {
 		archive.Wait()
-		s.recording <- struct{}{}
-		s.shipping <- struct{}{}
+		_ = s.recording.Acquire(context.WithoutCancel(ctx), 1) // for good, so that no call uses the engine afterwards
+		_ = s.shipping.Acquire(context.WithoutCancel(ctx), 1)
 	}()
 	for ctx.Err() == nil {
 		s.time.read() // on every node, so that the next coordinator knows its clock already

@@ -79,7 +79,11 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	if err := c.s.addConfiguration(ctx, m); err != nil {
 		return err
 	}
-	m.Finished = timeOf(c.s.nowMS())
+	created, err := c.s.clusterCreated(ctx)
+	if err != nil {
+		return err
+	}
+	m.Finished, m.Origin = timeOf(c.s.nowMS()), backup.Origin{InitMS: unixMS(created), Repair: c.claimed.Repair}
 	return backup.WriteProgress(ctx, st, m)
 }
 

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -99,6 +100,8 @@ func (j *job) run(ctx context.Context) error {
 		}
 	})()
 
+	stopHeartbeats := sync.OnceFunc(j.startHeartbeats(ctx))
+	defer stopHeartbeats()
 	var err error
 	r := j.claimed
 	if r.State == running {
@@ -112,6 +115,7 @@ func (j *job) run(ctx context.Context) error {
 			return err
 		}
 	}
+	stopHeartbeats()
 	switch r.State {
 	case cancelling:
 		return j.end(ctx, cancelled, nil)
@@ -143,7 +147,7 @@ func (j *job) advance(ctx context.Context, failure error) (now *pb.BackupJob, er
 
 // withStorage runs f on the job's location, and returns a status.
 func (j *job) withStorage(f func(backup.Storage) error) error {
-	return longjob.RunningStatus(withStorage(j.claimed.Spec.Url, j.s.cfg.Access, f))
+	return longjob.RunningStatus(backup.Use(j.claimed.Spec.Url, j.s.cfg.Access, f))
 }
 
 // retry opens the location again for each try of a step.
@@ -167,7 +171,7 @@ func (j *job) closeView(ctx context.Context) {
 // finish makes the backup appear, or disappear. Every run writes the same manifest, so a late one does no harm.
 func (j *job) finish(ctx context.Context, st backup.Storage) error {
 	if j.claimed.Deletes != "" {
-		return backup.DeleteManifest(ctx, st, j.claimed.Deletes)
+		return j.pruner(st).deleteManifest(ctx, j.claimed.Deletes)
 	}
 	st = backup.WithKey(st, j.Snapshot().KeyId)
 	m, err := backup.ReadManifest(ctx, st, j.claimed.Id)
@@ -215,13 +219,21 @@ func (j *job) end(ctx context.Context, state pb.BackupState, failure error) erro
 	return nil
 }
 
-// cleanUp removes the garbage of the job, and what its deletion or its schedule's retention has made unnecessary.
-func (j *job) cleanUp(ctx context.Context, st backup.Storage, state pb.BackupState) (err error) {
-	p := &pruner{s: j.s, storage: st, log: j.log, fence: func(ctx context.Context) (now catalog, err error) {
+func (j *job) pruner(st backup.Storage) *pruner {
+	return &pruner{s: j.s, storage: st, log: j.log, fence: func(ctx context.Context) (now catalog, err error) {
 		err = j.record(ctx, func(c catalog, _ *pb.BackupJob) { now = c })
 		return now, err
 	}}
-	cluster, id := j.s.cfg.Cluster.String(), j.claimed.Id
+}
+
+// cleanUp removes the garbage of the job, and what its deletion or its schedule's retention has made unnecessary.
+func (j *job) cleanUp(ctx context.Context, st backup.Storage, state pb.BackupState) (err error) {
+	if state != done {
+		if err := j.dropOldHeartbeats(ctx, st); err != nil || j.claimed.Deletes != "" {
+			return err
+		}
+	}
+	p, cluster, id := j.pruner(st), j.s.cfg.Cluster.String(), j.claimed.Id
 	switch {
 	case j.claimed.Deletes != "":
 		return p.afterDeletion(ctx, j.claimed.Deletes)

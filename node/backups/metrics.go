@@ -40,7 +40,7 @@ func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
 		holes: f.Counter("shardd_backup_archive_holes_total",
 			"Times that this node has found a part of the archive missing at the destination. `shardctl backup status` names the part."),
 		archiveFailing: f.GaugeVec("shardd_backup_archive_failing",
-			"1 while the newest restore point lacks a part, or a node cannot use the archive. Only the meta shard's leader reports it."),
+			"1 while the archive has a loss that nobody has accepted, or a node cannot use the archive. Only the meta shard's leader reports it."),
 		archiveMoment: f.GaugeVec("shardd_backup_archive_restore_point_timestamp_seconds",
 			"Time of the archive's newest restore point, or of its beginning before the first. Only the meta shard's leader reports it."),
 		read: f.Counter("shardd_backup_read_bytes_total",
@@ -91,7 +91,7 @@ func (s *Service) show(c *pb.BackupCatalog) {
 	} else {
 		m.archiveMoment.WithLabelValues().Set(float64(cmp.Or(a.MomentMs, a.BegunMs) / 1000))
 		failing := 0.0
-		if isDamaged(a) || hasFailingNode(a) {
+		if isDamaged(a) || hasNewLoss(a) || hasFailingNode(a) {
 			failing = 1
 		}
 		m.archiveFailing.WithLabelValues().Set(failing)

@@ -14,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 )
 
@@ -32,6 +33,8 @@ const (
 	retainRetry = time.Minute
 	// retainTimeout bounds a run without a job, for which jobs have to wait. The next run goes on where it has stopped.
 	retainTimeout = 5 * time.Minute
+	// writerSilence is the time without a restore point after which another cluster is taken to have stopped.
+	writerSilence = 3 * idleInterval
 )
 
 // retained is a schedule's last run of retention without a job.
@@ -89,13 +92,51 @@ type pruner struct {
 
 	// These are set by survey.
 	catalog   catalog
+	later     catalog // read after the histories, so it has all their rounds that this cluster has made
 	created   time.Time
 	histories []*backup.History
 	backups   []*pb.BackupInfo
 }
 
-// survey reads in the order in which a base becomes known, so that it misses none: the catalog has it until a round has named it.
-func (p *pruner) survey(ctx context.Context) (err error) {
+// survey finds what the location has. A copy that has left its timeline before its query takes that timeline for ended, so the query
+// is made up for here (H10).
+func (p *pruner) survey(ctx context.Context) error {
+	if err := p.read(ctx); err != nil {
+		return err
+	}
+	doubted := slices.DeleteFunc(slices.Clone(p.histories), func(h *backup.History) bool { return !p.hasDoubtfulEnd(h) })
+	if len(doubted) == 0 {
+		return nil
+	}
+	keyID, err := p.s.archiveKey(false)
+	if err != nil {
+		return err
+	}
+	for _, h := range doubted {
+		err := backup.Query(ctx, backup.WithKey(p.storage, keyID), h.Timeline, h.Last)
+		if err != nil && !isFinal(err) { // a full destination must still be freed
+			return err
+		}
+	}
+	if !ctxutil.Sleep(ctx, p.s.queryWait()) {
+		return ctx.Err()
+	}
+	return p.read(ctx)
+}
+
+// hasDoubtfulEnd reports whether a timeline seems to have just ended, and this node has not seen its cluster write it.
+func (p *pruner) hasDoubtfulEnd(h *backup.History) bool {
+	t := uint64(h.Timeline)
+	wasWriter := p.s.owned.Load() == t || p.s.ownedBefore.Load() == t
+	return p.isOwn(h) && !p.isCurrent(h) && !wasWriter && p.isRecent(h) && (h.Ended != "" || p.wroteAllRounds(h))
+}
+
+func (p *pruner) isRecent(h *backup.History) bool {
+	return p.s.time.read().Now.Sub(h.Newest.Point().Time).Abs() < writerSilence
+}
+
+// read goes in the order in which a base becomes known, so that it misses none: the catalog has it until a round has named it.
+func (p *pruner) read(ctx context.Context) (err error) {
 	if p.catalog, err = p.fence(ctx); err != nil {
 		return err
 	}
@@ -108,12 +149,46 @@ func (p *pruner) survey(ctx context.Context) (err error) {
 	if p.backups, err = backup.ListManifests(ctx, p.storage); err != nil {
 		return err
 	}
-	_, err = p.fence(ctx)
+	p.later, err = p.fence(ctx)
 	return err
 }
 
 func (p *pruner) isCurrent(h *backup.History) bool {
 	return uint64(h.Timeline) == p.catalog.Archive.GetTimeline()
+}
+
+// mayBeCopy reports whether the cluster has yet to find out that it is the writer of its timeline (H10). At a full destination it cannot
+// ask, and must still free space.
+func (p *pruner) mayBeCopy() bool {
+	t := p.catalog.Archive.GetTimeline()
+	return p.s.owned.Load() != t && p.s.refused.Load() != t || slices.ContainsFunc(p.histories, func(h *backup.History) bool {
+		return p.isCurrent(h) && !p.wroteAllRounds(h)
+	})
+}
+
+// wroteAllRounds is false for a forked timeline, whose writer may only be idle.
+func (p *pruner) wroteAllRounds(h *backup.History) bool {
+	t, a := uint64(h.Timeline), p.later.Archive
+	return a.GetTimeline() == t && h.Last <= a.Round ||
+		slices.ContainsFunc(p.later.PastTimelines, func(past *pb.PastTimeline) bool { return past.Timeline == t && !past.Forked && h.Last <= past.Round })
+}
+
+// deleteManifest begins a deletion that an operator has asked for. It spares the bases of the cluster's running original or copy.
+func (p *pruner) deleteManifest(ctx context.Context, id string) error {
+	if err := p.survey(ctx); err != nil {
+		return err
+	}
+	for _, h := range p.histories {
+		switch {
+		case !h.HasBase(id) || !p.isOwn(h):
+		case p.isCurrent(h) && p.mayBeCopy():
+			return errQuerying
+		case !p.wroteAllRounds(h) && h.Ended == "" && p.isRecent(h):
+			return failedPrecondition("backup %s belongs to timeline %s, which a copy of this cluster or its original may still write: "+
+				"delete it through that cluster, or %s after its last restore point", id, h.Timeline, writerSilence)
+		}
+	}
+	return backup.DeleteManifest(ctx, p.storage, id)
 }
 
 // isOwn reports whether a timeline comes from this cluster's init.
@@ -147,25 +222,18 @@ func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
 			return err
 		}
 	}
-	return p.collect(ctx, p.s.cfg.Cluster.String(), "", p.lastSettled(j.Id))
-}
-
-// lastSettled lowers the id of the last backup to collect while the cluster's original or copy writes to the location. That has the
-// same cluster id, and any backup after its newest base may still be running.
-func (p *pruner) lastSettled(last string) string {
-	now := p.s.time.read().Now
-	for _, h := range p.histories {
-		if p.isOwn(h) && !p.isManaged(h) && clock.ApparentAge(h.Newest.Point().Time, now) < 3*idleInterval {
-			last = min(last, h.Newest.Base.ID)
-		}
+	err = p.collect(ctx, p.s.cfg.Cluster.String(), "", j.Id)
+	if errors.Is(err, backup.ErrBusy) {
+		p.log.Warn("retention leaves unused files to its next run", "err", err)
+		return nil
 	}
-	return last
+	return err
 }
 
 // expire is the steps Expire and Prune.
 func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
-	if a := p.catalog.Archive; sc.Continuous && p.s.owned.Load() != a.GetTimeline() && a.GetError() == "" {
-		return nil // the cluster may soon turn out to be a copy; at a full destination it cannot find that out
+	if sc.Continuous && p.mayBeCopy() {
+		return nil
 	}
 	if b := find(p.backups, func(b *pb.BackupInfo) bool { return b.Error != "" }); b != nil {
 		p.log.Warn("retention does not delete backups that it cannot read", "backup", b.Id, "err", b.Error)
@@ -280,7 +348,7 @@ func (c catalog) nextBaseStart() uint64 {
 
 // collect is the step Collect, for the folders of a cluster's backups from first to last.
 func (p *pruner) collect(ctx context.Context, cluster, first, last string) error {
-	garbage, err := backup.Garbage(ctx, p.storage, cluster, first, last)
+	garbage, err := backup.Garbage(ctx, p.storage, cluster, first, last, p.s.time.read().Now)
 	if err != nil {
 		return err
 	}

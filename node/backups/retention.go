@@ -53,7 +53,7 @@ func (k *timekeeper) restoreHolds(last time.Time) bool {
 }
 
 // expired returns the ids of the backups that a schedule keeps no longer, of a list with the oldest first. Backups of other
-// clusters, schedules and ranges neither count nor expire.
+// clusters, schedules and ranges neither count nor expire. A repair does not count, and expires with the backup before it.
 func expired(list []*pb.BackupInfo, cluster string, sc *pb.BackupSchedule, r clock.Reading) (ids []string) {
 	keepFor := time.Duration(min(sc.KeepMs, math.MaxInt64/uint64(time.Millisecond))) * time.Millisecond
 	var newer uint32
@@ -66,7 +66,7 @@ func expired(list []*pb.BackupInfo, cluster string, sc *pb.BackupSchedule, r clo
 		if hasPlausibleTime(b, r.Now) {
 			made = timeOf(b.MomentMs)
 		}
-		if newer > spareBackups {
+		if newer > spareBackups && !b.Repair {
 			counted = nextRun(sc, counted)
 		}
 		confirmed := r.Confirms(keepFor) || counted.Sub(r.Now) >= keepFor
@@ -75,7 +75,9 @@ func expired(list []*pb.BackupInfo, cluster string, sc *pb.BackupSchedule, r clo
 		} else {
 			ids = nil // the newer ones cannot be older than this one
 		}
-		newer++
+		if !b.Repair {
+			newer++
+		}
 	}
 	return ids
 }
@@ -83,12 +85,12 @@ func expired(list []*pb.BackupInfo, cluster string, sc *pb.BackupSchedule, r clo
 // madeSince leaves out the backups that are older than the cluster. A cluster that was built again has the id of the earlier
 // one, whose backups may be the only copy of its data.
 func madeSince(list []*pb.BackupInfo, created, now time.Time) []*pb.BackupInfo {
-	if clock.IsFuture(created, now) { // a clock was ahead at init
-		return list
-	}
 	return slices.DeleteFunc(list, func(b *pb.BackupInfo) bool {
+		if b.InitMs != 0 {
+			return b.InitMs != unixMS(created)
+		}
 		asked, err := backup.ParseID(b.Id)
-		return err == nil && clock.IsFuture(created, asked)
+		return err == nil && clock.IsFuture(created, asked) && !clock.IsFuture(created, now) // or a clock was ahead at init
 	})
 }
 

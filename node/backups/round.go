@@ -82,6 +82,9 @@ func (r *round) run(ctx context.Context) (hurry bool, _ error) {
 	if err := r.commitProgress(ctx); err != nil { // nothing more is uploaded until the files of a failed round are safe
 		return false, err
 	}
+	if err := r.respondToQuery(ctx); err != nil {
+		return false, err
+	}
 	nextBase := backup.Base{ID: r.asked.NextBase, Start: r.asked.NextBaseStart, KeyID: r.asked.NextBaseKeyId}
 	var err error
 	target := r.asked.Target

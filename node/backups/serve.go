@@ -35,16 +35,7 @@ func failedPrecondition(format string, args ...any) error {
 
 // withStorage runs f on a location, and returns a status.
 func (s *Service) withStorage(url string, f func(backup.Storage) error) error {
-	return longjob.Status(withStorage(url, s.cfg.Access, f))
-}
-
-func withStorage(url string, access backup.Access, f func(backup.Storage) error) error {
-	st, err := backup.Open(url, access)
-	if err != nil {
-		return err
-	}
-	defer st.Close()
-	return f(st)
+	return longjob.Status(backup.Use(url, s.cfg.Access, f))
 }
 
 // change updates the catalog for an admin, and tells the coordinator.
@@ -296,7 +287,7 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 			c.Schedules = slices.DeleteFunc(c.Schedules, func(old *pb.BackupSchedule) bool { return old == sc })
 			sc = &pb.BackupSchedule{Name: asked.Name, CreatedMs: s.nowMS(), NextMs: s.nowMS()}
 			c.Schedules = append(c.Schedules, sc)
-		case sc.LastError != "", sc.Continuous && c.Archive.GetRound() > 0 && c.Archive.Base+c.Archive.NextBase == "":
+		case sc.LastError != "", sc.Continuous && c.Archive.GetRound() > 0 && c.Archive.Base+c.Archive.NextBase+c.Archive.Damage == "":
 			sc.NextMs = s.nowMS()
 		case sc.Cron != asked.Cron:
 			sc.NextMs = unixMS(nextRun(asked, s.cfg.Clock.Wall()))
@@ -304,6 +295,9 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 		sc.Spec, sc.Cron, sc.Keep, sc.KeepMs, sc.FullEveryMs = asked.Spec, asked.Cron, asked.Keep, asked.KeepMs, asked.FullEveryMs
 		sc.Continuous = asked.Continuous
 		c.dropStaleArchive()
+		if a := c.Archive; a != nil && sc.Continuous {
+			a.AcceptedLosses = a.Losses
+		}
 		resp.Schedule = proto.CloneOf(sc)
 		if sc.Continuous && c.Archive == nil && floor.IsZero() { // the first round brings the backup forward, usually within a second
 			sc.NextMs, resp.Schedule.NextMs = s.nowMS()+uint64(firstRoundWait.Milliseconds()), s.nowMS()

@@ -45,7 +45,7 @@ func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLo
 	if req.Timeline != 0 {
 		return resp, s.serveProbe(ctx, req)
 	}
-	err := withStorage(req.Url, s.cfg.Access, func(st backup.Storage) (err error) {
+	err := backup.Use(req.Url, s.cfg.Access, func(st backup.Storage) (err error) {
 		if resp.KeyIds, err = backup.KeyIDs(s.cfg.Access.KeyFile); err != nil {
 			return err
 		}
@@ -129,12 +129,10 @@ func (w *shardWriter) write(ctx context.Context) error {
 	if sh.Unchanged {
 		return nil
 	}
-	select {
-	case w.s.writing <- struct{}{}:
-		defer func() { <-w.s.writing }()
-	case <-ctx.Done():
-		return ctx.Err()
+	if err := w.s.writing.Acquire(ctx, 1); err != nil {
+		return err
 	}
+	defer w.s.writing.Release(1)
 	w.rested = w.s.cfg.Clock.Boot()
 	changed, err := w.changes(ctx)
 	if err != nil {
@@ -146,7 +144,7 @@ func (w *shardWriter) write(ctx context.Context) error {
 		w.limit.AllowN(time.Now(), burstBytes) // it starts empty, or small shards would never wait
 		access.FolderRate = max(w.req.Rate+w.req.Rate/4, minFolderRate)
 	}
-	return withStorage(w.req.Url, access, func(st backup.Storage) (err error) {
+	return backup.Use(w.req.Url, access, func(st backup.Storage) (err error) {
 		if err := checkShared(ctx, st, w.req.Id); err != nil {
 			return err
 		}

@@ -40,23 +40,12 @@ const (
 	unpolledFor = 2 * idleInterval
 )
 
-// acquire takes a token. Run takes the tokens for good at its end, so no call uses the engine after that.
-func acquire(ctx context.Context, token chan struct{}) (release func(), _ error) {
-	select {
-	case token <- struct{}{}:
-		return func() { <-token }, nil
-	case <-ctx.Done():
-		return nil, status.FromContextError(ctx.Err()).Err()
-	}
-}
-
 // PollArchive implements BackupPeerService.
 func (s *Service) PollArchive(ctx context.Context, req *pb.PollArchiveRequest) (*pb.PollArchiveResponse, error) {
-	release, err := acquire(ctx, s.recording)
-	if err != nil {
-		return nil, err
+	if err := s.recording.Acquire(ctx, 1); err != nil {
+		return nil, longjob.Status(err)
 	}
-	defer release()
+	defer s.recording.Release(1)
 	if !s.records(req.Timeline) { // only the catalog can tell which of the two is out of date
 		if err := s.adoptRecording(ctx); err != nil {
 			return nil, err
@@ -88,15 +77,14 @@ func (s *Service) records(timeline uint64) bool {
 
 // adoptRecording makes the store record for the catalog's archive. The caller has the token s.recording.
 func (s *Service) adoptRecording(ctx context.Context) error {
-	var recording *engine.Recording
-	if err := s.update(ctx, func(c catalog) error {
-		if a := c.Archive; a != nil {
-			span := routingSpan(spanOf(a.Target))
-			recording = &engine.Recording{Timeline: a.Timeline, Start: string(span.Start), End: string(span.End)}
-		}
-		return nil
-	}); err != nil {
+	c, err := s.read(ctx)
+	if err != nil {
 		return err
+	}
+	var recording *engine.Recording
+	if a := c.Archive; a != nil {
+		span := routingSpan(spanOf(a.Target))
+		recording = &engine.Recording{Timeline: a.Timeline, Start: string(span.Start), End: string(span.End)}
 	}
 	return s.cfg.Engine.SetRecording(recording)
 }
@@ -106,8 +94,8 @@ func (s *Service) endUnpolledRecording(ctx context.Context) {
 	if s.cfg.Engine.Recording() == nil || now-time.Duration(s.polledAt.Load()) < unpolledFor {
 		return
 	}
-	if release, err := acquire(ctx, s.recording); err == nil {
-		defer release()
+	if s.recording.Acquire(ctx, 1) == nil {
+		defer s.recording.Release(1)
 		if s.adoptRecording(ctx) == nil {
 			s.polledAt.Store(int64(now))
 		}
@@ -153,17 +141,16 @@ func (s *Service) shipChanges(ctx context.Context, req *pb.ShipChangesRequest, s
 
 // ship writes the encoded events of an overlay, and the pieces of a request.
 func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest, overlay []byte) (*pb.ShipChangesResponse, error) {
-	release, err := acquire(ctx, s.shipping)
-	if err != nil {
-		return nil, err
+	if err := s.shipping.Acquire(ctx, 1); err != nil {
+		return nil, longjob.Status(err)
 	}
-	defer release()
+	defer s.shipping.Release(1)
 	recording := s.cfg.Engine.Recording()
 	if recording == nil || recording.Timeline != req.Timeline {
 		return nil, status.Error(codes.Unavailable, "the node does not record its changes for this timeline yet")
 	}
 	resp := &pb.ShipChangesResponse{Done: true}
-	err = s.withArchive(req.Url, func(st backup.Storage) (err error) {
+	err := s.withArchive(req.Url, func(st backup.Storage) (err error) {
 		w := &shipper{s: s, ctx: ctx, began: s.cfg.Clock.Boot(), out: s.spareWriter.ChangeWriter}
 		s.spareWriter = spareWriter{}
 		w.out.Storage, w.out.KeyID, w.out.Timeline, w.out.Round = st, req.KeyId, backup.Timeline(req.Timeline), req.Round
@@ -206,13 +193,11 @@ type spareWriter struct {
 }
 
 func (s *Service) dropIdleWriter() {
-	select {
-	case s.shipping <- struct{}{}:
+	if s.shipping.TryAcquire(1) {
 		if s.cfg.Clock.Boot()-s.spareWriter.since > idleInterval {
 			s.spareWriter = spareWriter{}
 		}
-		<-s.shipping
-	default:
+		s.shipping.Release(1)
 	}
 }
 

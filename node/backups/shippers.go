@@ -224,7 +224,7 @@ func (s *Service) probe(ctx context.Context, a *pb.ArchiveState, nodes []base.St
 
 // serveProbe is a node's side of a probe. Its errors are FailedPrecondition, unlike those of a node that does not respond.
 func (s *Service) serveProbe(ctx context.Context, req *pb.CheckBackupLocationRequest) error {
-	err := withStorage(req.Url, backup.WithTimeout(s.cfg.Access, archiveTimeout/2), func(st backup.Storage) error {
+	err := backup.Use(req.Url, backup.WithTimeout(s.cfg.Access, archiveTimeout/2), func(st backup.Storage) error {
 		t := backup.Timeline(req.Timeline)
 		if req.Round > 0 {
 			if err := checkLocation(ctx, st, t); err != nil {

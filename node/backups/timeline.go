@@ -116,6 +116,16 @@ func predecessorOf(p *pb.PastTimeline) backup.Predecessor {
 	return backup.Predecessor{Timeline: backup.Timeline(p.Timeline), Round: p.Round, Reason: p.Reason, Forked: p.Forked}
 }
 
+func (s *Service) queryWait() time.Duration { return 2*s.cfg.ArchiveInterval + querySlack }
+
+// own notes the timeline that this node coordinates as its known writer, or 0 for none.
+func (s *Service) own(timeline uint64) {
+	if old := s.owned.Load(); old != 0 && old != timeline {
+		s.ownedBefore.Store(old)
+	}
+	s.owned.Store(timeline)
+}
+
 // confirmTimeline returns nil once this cluster may write the catalog's timeline.
 func (r *round) confirmTimeline(ctx context.Context) error {
 	t, now := r.timeline(), r.s.cfg.Clock.Boot()
@@ -146,11 +156,23 @@ func (r *round) confirmTimeline(ctx context.Context) error {
 		if err := backup.Query(ctx, r.sealed(), t, r.asked.Round); err != nil {
 			return r.atDestination(err)
 		}
-		r.query = query{r.asked.Timeline, r.asked.Round, r.s.cfg.Clock.Boot() + 2*r.s.cfg.ArchiveInterval + querySlack}
+		r.query = query{r.asked.Timeline, r.asked.Round, r.s.cfg.Clock.Boot() + r.s.queryWait()}
 		return errQuerying
 	}
-	r.s.owned.Store(r.asked.Timeline)
+	r.s.own(r.asked.Timeline)
 	return nil
+}
+
+// respondToQuery commits an empty round for a cluster whose rounds fail, or its copy would take the silence for consent.
+func (r *round) respondToQuery(ctx context.Context) error {
+	if r.asked.Error == "" || r.last == nil || r.query.round == r.asked.Round {
+		return nil
+	}
+	if queried, err := backup.IsQueried(ctx, r.storage, r.timeline(), r.asked.Round); !queried {
+		return r.atDestination(err)
+	}
+	r.reached = slices.Clone(r.frontier)
+	return r.commit(ctx, r.nextIndex())
 }
 
 // openTimeline stores the lineage of a new timeline, and checks the location of any other.
@@ -166,19 +188,31 @@ func (r *round) openTimeline(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	lineage := backup.Lineage{Init: created}
+	lineage := backup.Lineage{Init: created, Recovery: r.asked.Recovery}
 	for _, p := range c.PastTimelines {
-		old := predecessorOf(p)
-		if p.Reason == reasonRecovered && p.Url == r.asked.Target.Url { // the surviving replica of the catalog may have lagged
-			last, err := backup.CountRounds(ctx, r.storage, old.Timeline)
-			if err != nil {
-				return r.atDestination(err)
-			}
-			old.Round = max(old.Round, last)
+		lineage.Succeeds = append(lineage.Succeeds, predecessorOf(p))
+	}
+	if len(lineage.Recovery) > 0 {
+		histories, err := backup.Histories(ctx, r.storage)
+		if err != nil {
+			return r.atDestination(err)
 		}
-		lineage.Succeeds = append(lineage.Succeeds, old)
+		succeedRecovered(&lineage, r.s.cfg.Cluster.String(), histories)
 	}
 	return r.atDestination(backup.BeginTimeline(ctx, r.sealed(), r.timeline(), lineage))
+}
+
+// succeedRecovered adds what the cluster has stored before a recovery. The surviving replica of the catalog may have missed rounds, or
+// whole timelines.
+func succeedRecovered(l *backup.Lineage, cluster string, histories []*backup.History) {
+	for _, h := range histories {
+		switch i := slices.IndexFunc(l.Succeeds, func(p backup.Predecessor) bool { return p.Timeline == h.Timeline }); {
+		case i >= 0 && l.Succeeds[i].Reason == reasonRecovered:
+			l.Succeeds[i].Round = max(l.Succeeds[i].Round, h.Last)
+		case i < 0 && h.Newest != nil && h.Newest.Cluster == cluster && h.Init.Equal(l.Init) && !bytes.Equal(h.Recovery, l.Recovery):
+			l.Succeeds = append(l.Succeeds, backup.Predecessor{Timeline: h.Timeline, Round: h.Last, Reason: reasonRecovered, Forked: true})
+		}
+	}
 }
 
 // fork begins a timeline that succeeds the present one up to a round, and returns why as an error. A coordinator that is merely out

@@ -118,12 +118,10 @@ func (s *Service) replayChanges(ctx context.Context, storage backup.Storage, req
 	if err := json.Unmarshal(req.FilesJson, &files); err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	select {
-	case s.staging <- struct{}{}: // which bounds the memory
-		defer func() { <-s.staging }()
-	case <-ctx.Done():
-		return nil, longjob.Status(ctx.Err())
+	if err := s.staging.Acquire(ctx, 1); err != nil { // which bounds the memory
+		return nil, longjob.Status(err)
 	}
+	defer s.staging.Release(1)
 	net, floor, err := readNetEffect(ctx, storage, req, files)
 	if err != nil {
 		return nil, stepStatus(err)

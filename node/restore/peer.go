@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -44,12 +43,10 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	} else if resp.Stamp >= cmd.Version {
 		return resp, nil
 	}
-	select {
-	case s.staging <- struct{}{}:
-		defer func() { <-s.staging }()
-	case <-ctx.Done():
-		return nil, longjob.Status(ctx.Err())
+	if err := s.staging.Acquire(ctx, 1); err != nil {
+		return nil, longjob.Status(err)
 	}
+	defer s.staging.Release(1)
 	err = s.stageTables(shard.TablesOf(id, &cmd), storedBytes(files...), func(add engine.RowFunc) error {
 		return s.readRows(ctx, req, files, cmd.Span, func(key, value []byte, expiry uint64) error {
 			resp.Rows++
@@ -162,23 +159,26 @@ func (s *Service) IngestRows(ctx context.Context, req *pb.IngestRowsRequest) (*p
 		}
 	}
 	// Most refusals, as for a view or a change of leaders, pass much sooner than the rows could be staged again.
-	for wait := 20 * time.Millisecond; ; wait *= 3 {
-		err := s.cfg.Store.Ingest(ctx, set.Shard, &cmd)
-		refused, ok := errors.AsType[*shard.BoundaryError](err)
-		switch {
-		case err == nil:
-			return &pb.IngestRowsResponse{}, nil
-		case !ok:
-			return nil, status.Error(codes.Unavailable, err.Error())
-		case !refused.Retry || wait > time.Second:
-			return nil, status.Error(codes.Aborted, err.Error())
-		}
-		ctxutil.Sleep(ctx, wait)
+	var refused *shard.BoundaryError
+	err = longjob.Retry{
+		First: 20 * time.Millisecond, Last: 250 * time.Millisecond,
+		Final:  func(err error) bool { return !errors.As(err, &refused) || !refused.Retry },
+		GiveUp: func(f *longjob.Failure) bool { return f.Count > 6 },
+	}.Do(ctx, func() error { return s.cfg.Store.Ingest(ctx, set.Shard, &cmd) })
+	if errors.As(err, &refused) {
+		return nil, status.Error(codes.Aborted, err.Error())
+	} else if err != nil {
+		return nil, status.Error(codes.Unavailable, err.Error())
 	}
+	return &pb.IngestRowsResponse{}, nil
 }
 
 // CopyRows implements RestorePeerService.
 func (s *Service) CopyRows(req *pb.CopyRowsRequest, out pb.RestorePeerService_CopyRowsServer) error {
+	return s.copyRows(out.Context(), req, out.Send)
+}
+
+func (s *Service) copyRows(_ context.Context, req *pb.CopyRowsRequest, send func(*pb.CopyRowsResponse) error) error {
 	if !s.calls.TryAcquire(1) {
 		return errStopping
 	}
@@ -189,7 +189,7 @@ func (s *Service) CopyRows(req *pb.CopyRowsRequest, out pb.RestorePeerService_Co
 	err := s.cfg.Engine.ReadTables(set, func(key, value []byte, expiry uint64) (err error) {
 		page.Rows = append(page.Rows, &pb.StagedRow{Key: bytes.Clone(key), Value: bytes.Clone(value), Expiry: expiry})
 		if size += len(key) + len(value) + rowOverhead; size >= pageBytes {
-			err = out.Send(page)
+			err = send(page)
 			page, size = &pb.CopyRowsResponse{}, 0
 		}
 		return err
@@ -197,7 +197,7 @@ func (s *Service) CopyRows(req *pb.CopyRowsRequest, out pb.RestorePeerService_Co
 	if err != nil {
 		return status.Error(codes.Aborted, err.Error())
 	}
-	return out.Send(page)
+	return send(page)
 }
 
 type missingTables struct {
@@ -231,34 +231,16 @@ func (s *Service) copyMissing(ctx context.Context) {
 }
 
 func (s *Service) copyTables(ctx context.Context, m missingTables) error {
-	return s.stageTables(m.set, 0, func(add engine.RowFunc) error { return s.copyFrom(ctx, m, add) })
-}
-
-func (s *Service) copyFrom(ctx context.Context, m missingTables, add engine.RowFunc) error {
-	cc, err := s.cfg.Dial(m.holder)
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	silence := time.AfterFunc(callTimeout, cancel)
-	defer silence.Stop()
-	in, err := pb.NewRestorePeerServiceClient(cc).CopyRows(ctx,
-		&pb.CopyRowsRequest{ShardId: uint64(m.set.Shard), Id: m.set.ID, Version: m.set.Version})
-	if err != nil {
-		return err
-	}
-	for ; ; silence.Reset(callTimeout) {
-		page, err := in.Recv()
-		if err == io.EOF {
-			return nil
-		} else if err != nil {
-			return err
-		}
-		for _, row := range page.Rows {
-			if err := add(row.Key, row.Value, row.Expiry); err != nil {
-				return err
+	req := &pb.CopyRowsRequest{ShardId: uint64(m.set.Shard), Id: m.set.ID, Version: m.set.Version}
+	copyRows := longjob.BindStream(s.peers(), callTimeout, s.copyRows, peerClient.CopyRows)
+	return s.stageTables(m.set, 0, func(add engine.RowFunc) error {
+		return copyRows(ctx, m.holder, req, func(page *pb.CopyRowsResponse) error {
+			for _, row := range page.Rows {
+				if err := add(row.Key, row.Value, row.Expiry); err != nil {
+					return err
+				}
 			}
-		}
-	}
+			return nil
+		})
+	})
 }

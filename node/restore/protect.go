@@ -99,7 +99,15 @@ func (j *job) protectStandby(standby *pb.ReplayState) error {
 // exposedSpan returns the part of the target in which rows of keyspaces could become ordinary keys, if there is one.
 func (j *job) exposedSpan() (wire.Span, bool) {
 	root, meets := j.moved(wire.KeyspaceRoot())
-	return root, meets && !bytes.Equal(j.from, j.to) && !j.staysKeyspace(base.KeyspaceOf(base.UserKey(j.from)))
+	return root, meets && !besideKeyspaces(base.UserKey(j.from)) && !bytes.Equal(j.from, j.to) && !j.staysKeyspace(base.KeyspaceOf(base.UserKey(j.from)))
+}
+
+// besideKeyspaces reports whether a prefix goes on after the name of a keyspace with something that cannot be an id. It then has only
+// ordinary keys, whichever keyspaces the source creates.
+func besideKeyspaces(prefix []byte) bool {
+	name := base.KeyspaceOf(prefix)
+	id, _, _ := bytes.Cut(prefix[len(name):], []byte("/"))
+	return name != nil && len(bytes.Trim(id, "0123456789abcdef")) > 0
 }
 
 // moved returns where the job puts the rows that the source has in a span of routing keys, if it restores any of them.

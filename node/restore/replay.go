@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -306,22 +305,19 @@ func (r *replayer) replayWave(ctx context.Context, wave []backup.Stream) error {
 		}
 	}
 	began := r.cfg.Clock.Boot()
-	err := r.fenced(ctx, func() error {
-		nodes, failures := r.workers(), make([]error, len(left))
-		var wg sync.WaitGroup
+	err := r.fenced(ctx, func() (failure error) {
+		nodes, replies := r.workers(), longjob.NewReplies[struct{}](len(left))
 		for i := range left {
-			wg.Go(func() { failures[i] = r.replayStream(ctx, nodes[i%len(nodes)], &left[i]) })
+			node := nodes[i%len(nodes)]
+			replies.Go(node, func() (*struct{}, error) { return nil, r.replayStream(ctx, node, &left[i]) })
 		}
-		wg.Wait()
-		for i, err := range failures {
-			if _, rejected := errors.AsType[errHigherEpoch](err); err != nil && !rejected {
-				r.shunned[nodes[i%len(nodes)]] = r.cfg.Clock.Boot() + shunTime
+		for _, reply := range replies.Wait() {
+			if _, rejected := errors.AsType[errHigherEpoch](reply.Err); reply.Err != nil && !rejected {
+				r.shunned[reply.Node] = r.cfg.Clock.Boot() + shunTime
 			}
+			failure = cmp.Or(failure, reply.Err)
 		}
-		if i := slices.IndexFunc(failures, func(err error) bool { return err != nil }); i >= 0 {
-			return failures[i]
-		}
-		return nil
+		return failure
 	})
 	if r.rate > 0 {
 		ctxutil.Sleep(ctx, time.Duration(float64(size)/float64(r.rate)*float64(time.Second))-(r.cfg.Clock.Boot()-began))
@@ -368,10 +364,10 @@ func (r *replayer) replayStream(ctx context.Context, node base.StoreID, stream *
 		call, cancel := context.WithTimeout(ctx, taskTimeout)
 		resp, err := replay(call, at, req)
 		cancel()
-		if st := status.Convert(err); at == r.cfg.Node && slices.Contains(finalCodes, st.Code()) { // another node may just be set up wrongly
-			return finalError{status.Errorf(st.Code(), "%s: %s", at, st.Message())}
+		if at == r.cfg.Node && slices.Contains(finalCodes, status.Code(err)) { // another node may just be set up wrongly
+			return finalError{longjob.AtNode(at, err)}
 		} else if err != nil {
-			return fmt.Errorf("replay changes on %s: %s", at, st.Message())
+			return fmt.Errorf("replay changes on %s: %s", at, longjob.Text(err))
 		} else if resp.HigherEpoch != 0 {
 			return errHigherEpoch(resp.HigherEpoch)
 		}

@@ -102,8 +102,8 @@ type SplitRules func(key []byte) (start []byte, splitBytes uint64)
 type Service struct {
 	pb.UnimplementedRestorePeerServiceServer
 	cfg     Config
-	staging chan struct{} // a token for each set that is being written, and for each call of ReplayChanges
-	staged  chan struct{} // capacity 1: there are tables to look after
+	staging *semaphore.Weighted // a token for each set that is being written, and for each call of ReplayChanges
+	staged  chan struct{}       // capacity 1: there are tables to look after
 	missing chan missingTables
 	// Each call that uses the engine holds one unit of calls, and Run takes all of them for good at its end. Calls wait for
 	// the network meanwhile, so a mutex would stop the clock of a test in virtual time.
@@ -121,7 +121,7 @@ func New(cfg Config) *Service {
 	cfg.Storage = backup.WithTimeout(cfg.Storage, storageTimeout)
 	f := promutil.With(cfg.Registerer)
 	return &Service{
-		cfg: cfg.withDeprecated(), staging: make(chan struct{}, stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
+		cfg: cfg.withDeprecated(), staging: semaphore.NewWeighted(stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
 		calls:   semaphore.NewWeighted(math.MaxInt64),
 		running: f.Gauge("shardd_restore_running", "Restores that this node coordinates."),
 		stagedBytes: f.Counter("shardd_restore_staged_bytes_total",

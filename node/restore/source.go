@@ -26,12 +26,7 @@ func (j *job) withStorage(f func(backup.Storage) error) error {
 
 // withLocation is withStorage for objects with any key.
 func (j *job) withLocation(f func(backup.Storage) error) error {
-	storage, err := backup.Open(j.req.Url, j.cfg.Storage)
-	if err == nil {
-		defer storage.Close()
-		err = f(storage)
-	}
-	return j.storageError(err)
+	return j.storageError(backup.Use(j.req.Url, j.cfg.Storage, f))
 }
 
 // storageError returns an error of the storage as a status for retry.

@@ -18,12 +18,14 @@ const callTimeout = 2 * time.Second
 
 type peerClient = pb.ViewPeerServiceClient
 
-// bind returns a method of ViewPeerService whose errors name the node.
+// bind returns a method of ViewPeerService that ends within callTimeout, and whose errors name the node.
 func bind[Q, R any](
 	s *Service, local func(context.Context, *Q) (*R, error), remote func(peerClient, context.Context, *Q, ...grpc.CallOption) (*R, error),
 ) longjob.Method[Q, R] {
 	call := longjob.Bind(longjob.Peers[peerClient]{Self: s.cfg.Node, Dial: s.cfg.Dial, NewClient: pb.NewViewPeerServiceClient}, local, remote)
 	return func(ctx context.Context, node base.StoreID, req *Q) (*R, error) {
+		ctx, cancel := context.WithTimeout(ctx, callTimeout)
+		defer cancel()
 		resp, err := call(ctx, node, req)
 		if err != nil {
 			return nil, longjob.AtNode(node, status.Convert(err).Err()) // it is no error of the backup storage
@@ -51,9 +53,7 @@ func callInto[Q, R any](rs *longjob.Replies[R], s *Service, m longjob.Method[Q, 
 				return nil, stopping
 			}
 			defer s.running.Done()
-			ctx, cancel := context.WithTimeout(s.ctx, callTimeout)
-			defer cancel()
-			return m(ctx, node, req)
+			return m(s.ctx, node, req)
 		})
 	}
 }

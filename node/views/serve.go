@@ -136,9 +136,7 @@ func (s *Service) read(ctx context.Context, p *plan, sh *pb.ViewShard, req *pb.R
 	s.mu.Unlock()
 	var failed failures
 	for _, node := range nodes {
-		attempt, cancel := context.WithTimeout(ctx, callTimeout)
-		resp, err := bind(s, s.ReadCopy, peerClient.ReadCopy)(attempt, base.StoreID(node), req)
-		cancel()
+		resp, err := bind(s, s.ReadCopy, peerClient.ReadCopy)(ctx, base.StoreID(node), req)
 		s.mu.Lock()
 		s.mu.shunned[base.StoreID(node)] = err != nil
 		s.mu.Unlock()

@@ -16,7 +16,7 @@ import (
 func TestAViewOutlastsAFreezeButNotRepeatedOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const id = "000000000000000a"
-		clock := testcluster.New(1).Add("node").Clock
+		clock := testcluster.New(1, engine.NewMemFS).Add("node").Clock
 		s := New(Config{
 			Engine: openEngine(t, engine.NewMemFS()), Clock: clock,
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),

@@ -76,10 +76,8 @@ func (s *Service) Describe(ctx context.Context, p *pb.ViewPlan) []*pb.CopiedShar
 			}
 		}
 		for some := range slices.Chunk(missing, describeAtOnce) {
-			attempt, cancel := context.WithTimeout(ctx, callTimeout)
-			resp, err := bind(s, s.ReadCopy, peerClient.ReadCopy)(attempt, node,
+			resp, err := bind(s, s.ReadCopy, peerClient.ReadCopy)(ctx, node,
 				&pb.ReadCopyRequest{Describe: &pb.DescribeCopyRequest{ViewId: p.ViewId, Positions: some}})
-			cancel()
 			if err != nil {
 				s.cfg.Logger.Debug("a node cannot describe its copy of a view", "view", p.ViewId, "err", err)
 				break

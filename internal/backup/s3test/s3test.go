@@ -100,7 +100,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case r.URL.Query().Has("location"):
 		fmt.Fprint(w, "<LocationConstraint/>")
 	case r.URL.Query().Has("list-type"):
-		s.listLocked(w, r.URL.Query().Get("prefix"))
+		s.listLocked(w, r.URL.Query().Get("prefix"), r.URL.Query().Get("delimiter") == "")
 	case r.Method == http.MethodPut && r.Header.Get("Content-MD5") != base64.StdEncoding.EncodeToString(sum[:]):
 		Error(w, http.StatusBadRequest, "InvalidRequest")
 	case r.Method == http.MethodPut && found && r.Header.Get("If-None-Match") == "*":
@@ -121,7 +121,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (s *Server) listLocked(w io.Writer, prefix string) {
+func (s *Server) listLocked(w io.Writer, prefix string, recursive bool) {
 	type object struct {
 		Key  string
 		Size int
@@ -135,7 +135,7 @@ func (s *Server) listLocked(w io.Writer, prefix string) {
 	for _, key := range slices.Sorted(maps.Keys(s.objects)) {
 		if rest, ok := strings.CutPrefix(key, prefix); !ok {
 			continue
-		} else if dir, _, isDir := strings.Cut(rest, "/"); isDir {
+		} else if dir, _, isDir := strings.Cut(rest, "/"); isDir && !recursive {
 			result.CommonPrefixes = append(result.CommonPrefixes, folder{prefix + dir + "/"})
 		} else {
 			result.Contents = append(result.Contents, object{key, len(s.objects[key])})
