@@ -26,13 +26,13 @@ import (
 // world is a network of machines in memory, for tests in virtual time.
 type world struct {
 	*testing.T
-	*testcluster.Cluster
+	*testcluster.Cluster[*engine.FS]
 	addrs []string // of the machines, ascending
 }
 
 func inWorld(t *testing.T, machines int, f func(w *world)) {
 	testcluster.Run(t, func(t *testing.T) {
-		w := &world{T: t, Cluster: testcluster.New(1)}
+		w := &world{T: t, Cluster: testcluster.New(1, engine.NewMemFS)}
 		for i := range machines {
 			w.addrs = append(w.addrs, w.Add(fmt.Sprint("m", i)).Addr())
 		}

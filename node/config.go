@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/placement"
 )
@@ -210,16 +211,8 @@ func (c Config) withDefaults() Config {
 }
 
 func (s Settings) withDefaults() Settings {
-	s.Tick = cmp.Or(s.Tick, defaults.Tick)
-	s.ElectionTick = cmp.Or(s.ElectionTick, defaults.ElectionTicks)
-	s.HeartbeatTick = cmp.Or(s.HeartbeatTick, defaults.HeartbeatTicks)
-	s.LeaseSupport = cmp.Or(s.LeaseSupport, max(defaults.LeaseSupportTicks*s.Tick, 250*time.Millisecond))
-	s.ClockMargin = cmp.Or(s.ClockMargin, defaults.ClockMargin)
-	s.UpgradeSettle = cmp.Or(s.UpgradeSettle, defaults.UpgradeSettle)
-	s.DownAfter = cmp.Or(s.DownAfter, defaults.DownAfter)
-	s.MergeAge = cmp.Or(s.MergeAge, defaults.MergeAge)
-	s.MaxViews = cmp.Or(s.MaxViews, defaults.MaxViews)
-	s.ArchiveInterval = cmp.Or(s.ArchiveInterval, defaults.ArchiveInterval)
+	s.LeaseSupport = cmp.Or(s.LeaseSupport, max(defaults.LeaseSupportTicks*cmp.Or(s.Tick, defaults.Tick), 250*time.Millisecond))
+	config.FillDefaults(&s)
 	s.ReportInterval = cmp.Or(s.ReportInterval, time.Second)
 	s.PlanInterval = cmp.Or(s.PlanInterval, time.Second)
 	s.StreamOps = cmp.Or(s.StreamOps, 16384)
@@ -274,30 +267,16 @@ func (c Config) Validate() error {
 		bad("http-data %q: want console, auto, open or off", c.HTTPData)
 	}
 	s := c.Settings.withDefaults()
+	errs = append(errs, config.CheckFields(&s))
 	switch {
-	case s.Tick < time.Millisecond:
-		bad("tick %s is below 1ms", s.Tick)
-	case s.ElectionTick <= s.HeartbeatTick:
-		bad("election tick %d must be above heartbeat tick %d", s.ElectionTick, s.HeartbeatTick)
-	case s.HeartbeatTick < 1:
-		bad("heartbeat tick %d is below 1", s.HeartbeatTick)
 	case s.ElectionTick < 3*s.HeartbeatTick:
 		bad("election-ticks %d must be at least three times heartbeat-ticks %d", s.ElectionTick, s.HeartbeatTick)
-	case s.LeaseSupport < 10*time.Millisecond || s.LeaseSupport > time.Hour:
-		bad("lease support of %s: it must be between 10ms and 1h", s.LeaseSupport)
-	case !(s.ClockMargin > 0 && s.ClockMargin < 1):
-		bad("clock margin %g: it must be between 0 and 1", s.ClockMargin)
 	case s.StreamOps < 1 || s.StreamBytes < 1 || s.ScanWorkers < 1:
 		bad("StreamOps, StreamBytes and ScanWorkers must be positive")
-	case s.DownAfter < 0 || s.MergeAge < 0 || s.PlanInterval < 0:
-		bad("down-after %s, merge-age %s and the plan interval %s may not be negative", s.DownAfter, s.MergeAge, s.PlanInterval)
-	case s.ArchiveInterval != 0 && (s.ArchiveInterval < time.Second || s.ArchiveInterval > time.Minute):
-		bad("archive-interval of %s: it must be between 1s and 1m", s.ArchiveInterval)
+	case s.PlanInterval < 0:
+		bad("plan interval %s is negative", s.PlanInterval)
 	case s.ReportInterval <= 0:
 		bad("report interval %s must be positive", s.ReportInterval)
-	case s.StagingBytes < 0 || s.LogFactor < 0 || s.LogFloorBytes < 0 || s.LogShardCapBytes < 0 || s.LogStoreCapBytes < 0 ||
-		s.LogSpareBytes < 0 || s.LowSpaceBytes < 0 || s.CriticalSpaceBytes < 0:
-		bad("the limits of snapshot staging, Raft logs and free disk space must not be negative: use 0 for the default")
 	case c.StopTimeout < 0:
 		bad("stop timeout %s is negative", c.StopTimeout)
 	}
@@ -309,8 +288,7 @@ func (c Config) Validate() error {
 		bad("labels: %w", err)
 	}
 	return errors.Join(append(errs, engine.Options{
-		Dir: c.DataDir, MemTableBytes: s.MemTableBytes, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
-		MaxMemTableBytes: s.MaxMemTableBytes, MaxCompactions: s.MaxCompactions,
+		Dir: c.DataDir, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
 	}.Validate())...)
 }
 

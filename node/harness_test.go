@@ -21,6 +21,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/transport"
@@ -49,17 +50,17 @@ func runInVirtualTime(t *testing.T, name string, test func(*testing.T)) {
 var clusters sync.Map
 
 // clusterOf returns the machines and the network of a test. A subtest does not share those of its parent.
-func clusterOf(t *testing.T) *testcluster.Cluster {
-	c, known := clusters.LoadOrStore(t, testcluster.New(1))
+func clusterOf(t *testing.T) *testcluster.Cluster[*engine.FS] {
+	c, known := clusters.LoadOrStore(t, testcluster.New(1, engine.NewMemFS))
 	if !known {
 		t.Cleanup(func() { clusters.Delete(t) })
 	}
-	return c.(*testcluster.Cluster)
+	return c.(*testcluster.Cluster[*engine.FS])
 }
 
 // proc is a node on a machine of the test's cluster. It can be stopped, killed and started again on what its disk holds.
 type proc struct {
-	*testcluster.Machine
+	*testcluster.Machine[*engine.FS]
 	t    *testing.T
 	name string
 	join []string
@@ -111,7 +112,7 @@ func (p *proc) start() *proc {
 	return p
 }
 
-func (p *proc) build(env testcluster.Env) (_ testcluster.Process, err error) {
+func (p *proc) build(env testcluster.Env[*engine.FS]) (_ testcluster.Process, err error) {
 	cfg := p.config()
 	cfg.Listener, cfg.Dial = env.Listener, env.Dial
 	if cfg.HTTP != "" {

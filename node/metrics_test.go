@@ -31,6 +31,18 @@ type metricDoc struct {
 	labels           []string
 }
 
+// meaning returns the second cell of the line. tools/monitor reads the kind and the labels from it.
+func (d *metricDoc) meaning() string {
+	text := strings.ReplaceAll(d.help, "|", `\|`)
+	if d.kind != "counter" && d.kind != "gauge" {
+		text = "(" + d.kind + ") " + text
+	}
+	if len(d.labels) > 0 {
+		text += " Labels: " + strings.Join(d.labels, ", ") + "."
+	}
+	return text
+}
+
 // goMetrics are those of the Go client library that are worth a line. The others differ between versions of Go.
 var goMetrics = []string{
 	"process_resident_memory_bytes", "process_cpu_seconds_total", "process_open_fds", "process_max_fds",
@@ -225,13 +237,14 @@ func testThePageOfTheMetricsIsUpToDate(t *testing.T) {
 	b.WriteString("# Metrics\n\n<!-- Written by \"go test ./node -run Metrics -update\" from the definitions in the code; do not edit. -->\n\n" +
 		"Each node serves these at `/metrics` of its [HTTP address](settings.md), as text for Prometheus.\n" +
 		"[Monitor a cluster](../howto/monitor.md) says how to collect them, with alerts and a dashboard.\n\n" +
+		"A metric whose name ends in `_total` is a counter. Any other is a gauge, unless it is marked as a histogram or summary.\n" +
 		"Counters grow from the start of the process, so look at their `rate`. A metric with labels may appear only once there is\n" +
 		"something to count. No label grows with the data: none names a shard or a key.\n")
 	for i, s := range metricSections {
-		fmt.Fprintf(&b, "\n## %s\n\n%s\n\n| metric | kind | labels | what it tells |\n| --- | --- | --- | --- |\n", s.title, s.when)
+		fmt.Fprintf(&b, "\n## %s\n\n%s\n\n| metric | meaning |\n|---|---|\n", s.title, s.when)
 		slices.SortFunc(sections[i], func(a, b *metricDoc) int { return strings.Compare(a.name, b.name) })
 		for _, d := range sections[i] {
-			fmt.Fprintf(&b, "| `%s` | %s | %s | %s |\n", d.name, d.kind, strings.Join(d.labels, ", "), strings.ReplaceAll(d.help, "|", `\|`))
+			fmt.Fprintf(&b, "| `%s` | %s |\n", d.name, d.meaning())
 		}
 	}
 	b.WriteString("\n## Former names\n\nThese names still work. Use the present names in new dashboards and alerts.\n\n| former name | use |\n| --- | --- |\n")

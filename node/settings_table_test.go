@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/shard"
@@ -39,10 +40,9 @@ func TestEveryFieldOfSettingsHasARow(t *testing.T) {
 }
 
 func TestTheTableHasTheDefaultsOfAZeroConfig(t *testing.T) {
-	// The node passes a zero on for these fields. Packages engine and shard compare their own defaults with the table.
+	// The node passes a zero on for these fields. Package engine compares its own defaults with the table.
 	checkedBelow := []string{
 		"CacheBytes", "MemTableBytes", "Compression", "EntryCacheBytes", "RowCacheBytes", "StagingBytes", "ScrubInterval",
-		"LogFactor", "LogFloorBytes", "LogShardCapBytes", "LogStoreCapBytes", "LogSpareBytes",
 	}
 	var flags config.Config
 	var table Settings
@@ -65,5 +65,27 @@ func TestTheTableHasTheDefaultsOfAZeroConfig(t *testing.T) {
 	}
 	if want := (BackupAccess{S3Addressing: "auto", S3Auth: "keys"}); table.Backup != want { // empty means the same
 		t.Errorf("the table has the backup settings %+v, want %+v", table.Backup, want)
+	}
+}
+
+func TestTheGoAPIKeepsItsWiderRanges(t *testing.T) {
+	for want, s := range map[string]Settings{
+		"": {
+			Tick: 2 * time.Minute, HeartbeatTick: 500, ElectionTick: 1500, LeaseSupport: 10 * time.Millisecond, ClockMargin: 0.99,
+			Workers: 2000, ApplyWorkers: 2000, MaxCompactions: 2000, MaxViews: 5000, LogFactor: 2000, CacheBytes: 1, MaxCacheBytes: -1,
+			MemTableBytes: 64 << 10, MaxMemTableBytes: -1, EntryCacheBytes: 1, RowCacheBytes: 1, SnapshotSendBytes: 1,
+			SnapshotReceiveBytes: 1, StagingBytes: 1, ScrubInterval: 1, SplitBytes: 1, SplitLoadRequests: 1e12, SplitLoadBytes: 0.5,
+			DownAfter: 1, MergeBytes: -2, ReserveBytes: -2, UpgradeSettle: -time.Second,
+		},
+		"lease-support is 2h: it must be between 10ms and 1h":   {LeaseSupport: 2 * time.Hour},
+		"archive-interval is 1ms: it must be between 1s and 1m": {ArchiveInterval: time.Millisecond},
+		"memtable-max is 2GiB: it must be at most 1GiB":         {MaxMemTableBytes: 2 << 30},
+		"log-spare is -1: it must not be negative":              {LogSpareBytes: -1},
+		"clock-margin is 1": {ClockMargin: 1},
+	} {
+		err := Config{DataDir: "d", Listen: "127.0.0.1:0", Settings: s}.Validate()
+		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
 	}
 }

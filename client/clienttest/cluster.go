@@ -41,6 +41,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
@@ -84,7 +85,7 @@ func WithNodeConfig(f func(i int, cfg *node.Config)) Option {
 type Cluster struct {
 	options  options
 	virtual  bool // the cluster runs inside testing/synctest
-	machines *testcluster.Cluster
+	machines *testcluster.Cluster[*engine.FS]
 	gateway  *gateway // nil in virtual time
 	losses   losses
 	nodes    []*Node
@@ -118,7 +119,7 @@ func New(ctx context.Context, opts ...Option) (*Cluster, error) {
 	if o.nodes < 1 {
 		return nil, fmt.Errorf("clienttest: WithNodes(%d): a cluster needs at least one node", o.nodes)
 	}
-	c := &Cluster{options: o, virtual: testcluster.InVirtualTime(), machines: testcluster.New(1)}
+	c := &Cluster{options: o, virtual: testcluster.InVirtualTime(), machines: testcluster.New(1, engine.NewMemFS)}
 	ctx, cancel := context.WithTimeout(ctx, waitLimit)
 	defer cancel()
 	if err := c.start(ctx); err != nil {

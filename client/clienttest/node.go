@@ -21,7 +21,7 @@ type Node struct {
 	cluster *Cluster
 	index   int
 	id      uint64
-	machine *testcluster.Machine
+	machine *testcluster.Machine[*engine.FS]
 
 	// busy is held while the node starts or ends. It is a channel, because waiting for a mutex would stop virtual time.
 	busy    chan struct{}
@@ -88,7 +88,7 @@ func (n *Node) start() error {
 	n.busy <- struct{}{}
 	defer func() { <-n.busy }()
 	p := &process{fatal: make(chan error, 1)}
-	err := n.machine.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
+	err := n.machine.Start(func(env testcluster.Env[*engine.FS]) (_ testcluster.Process, err error) {
 		cfg := n.config(env)
 		cfg.Fatal = func(err error) { p.fatal <- err } // the default would end the test binary
 		for _, f := range n.cluster.options.configure {
@@ -103,7 +103,7 @@ func (n *Node) start() error {
 	return err
 }
 
-func (n *Node) config(env testcluster.Env) node.Config {
+func (n *Node) config(env testcluster.Env[*engine.FS]) node.Config {
 	cfg := node.Config{
 		DataDir: "data", FS: env.FS, Listen: env.Listen, Listener: env.Listener, Advertise: env.Listen, Dial: env.Dial,
 		Clock: env.Clock, Logger: n.cluster.options.logger, Version: "clienttest",

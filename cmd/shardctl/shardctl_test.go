@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/rogpeppe/go-internal/testscript"
+	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
@@ -57,4 +58,11 @@ func TestReferencePageIsCurrent(t *testing.T) {
 	const page = "../../docs/reference/shardctl.md"
 	want := cli.Reference(newRoot(func(string) string { return "" }, env.Network{}), "go test ./cmd/shardctl -update")
 	golden.Compare(t, page, want, *update)
+}
+
+func TestEveryCommandHasAnExampleThatParses(t *testing.T) {
+	root := func() *cobra.Command { return newRoot(func(string) string { return "" }, env.Network{}) }
+	if err := cli.CheckExamples(root); err != nil {
+		t.Error(err)
+	}
 }

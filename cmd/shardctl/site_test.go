@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
@@ -21,13 +22,13 @@ import (
 // site is a network in memory with machines on it, and a user who runs shardctl in this process. Its nodes have the
 // production timeouts and belong to no cluster at first. Package clienttest would leave nothing for `shardctl init` to do.
 type site struct {
-	*testcluster.Cluster
+	*testcluster.Cluster[*engine.FS]
 	t *testing.T
 }
 
 // newSite returns a site whose nodes stop when the test ends.
 func newSite(t *testing.T) site {
-	s := site{testcluster.New(1), t}
+	s := site{testcluster.New(1, engine.NewMemFS), t}
 	t.Cleanup(func() {
 		for _, m := range s.Machines() {
 			if err := m.Stop(); err != nil {
@@ -82,9 +83,9 @@ func (s site) startNodes(count int, tune ...func(*node.Config)) (addrs []string)
 }
 
 // start starts the node of a machine.
-func (s site) start(m *testcluster.Machine, tune ...func(*node.Config)) {
+func (s site) start(m *testcluster.Machine[*engine.FS], tune ...func(*node.Config)) {
 	s.t.Helper()
-	err := m.Start(func(env testcluster.Env) (testcluster.Process, error) {
+	err := m.Start(func(env testcluster.Env[*engine.FS]) (testcluster.Process, error) {
 		cfg := node.Config{
 			DataDir: m.String(), FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 			Version: "test", Logger: slog.New(slog.DiscardHandler), Labels: map[string]string{"zone": "a"},

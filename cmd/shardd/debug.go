@@ -38,7 +38,8 @@ PARTS counts the records of unfinished cross-shard batches. The cluster finishes
 
 Exit codes: 0 no problems, 13 problems found or the directory is not a readable store, 10 the directory is in use,
 15 the data was written by a newer version.`,
-		Args: cobra.ExactArgs(1),
+		Example: `  shardd debug store /var/lib/shardd`,
+		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if output != "text" && output != "json" {
 				return cli.Usagef("-o %s: want text or json", output)

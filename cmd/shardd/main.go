@@ -67,6 +67,7 @@ the node's environment.
 
 The command does not open the store or bind any port, so it is safe to run while the node is running. For the same reason,
 it cannot detect a port that is in use, corrupt data, or a certificate that belongs to a different node than the data.`,
+		Example: `  shardd config check --config shardd.yaml`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			cfg, table, err := config.Load(c.Flags(), os.Environ())
 			if err != nil {
@@ -105,8 +106,9 @@ it cannot detect a port that is in use, corrupt data, or a certificate that belo
 		},
 	}
 	dump := &cobra.Command{
-		Use:   "dump",
-		Short: "Print the settings as a file for --config, with their help texts and sources",
+		Use:     "dump",
+		Short:   "Print the settings as a file for --config, with their help texts and sources",
+		Example: `  shardd config dump --config shardd.yaml --memory-limit 4GiB`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			cfg, table, err := config.Load(c.Flags(), os.Environ())
 			if table == nil { // a value that start would refuse is still worth seeing
@@ -119,8 +121,7 @@ it cannot detect a port that is in use, corrupt data, or a certificate that belo
 		},
 	}
 	for _, sub := range []*cobra.Command{check, dump} {
-		config.AddFlags(sub.Flags())
-		sub.Flags().SortFlags = false
+		addSettings(sub)
 		c.AddCommand(sub)
 	}
 	return c
@@ -133,8 +134,9 @@ func badConfig(err error) error {
 func newVersion() *cobra.Command {
 	var output string
 	c := &cobra.Command{
-		Use:   "version",
-		Short: "Print the version, the commit and its date, the Go version and the platform",
+		Use:     "version",
+		Short:   "Print the version, the commit and its date, the Go version and the platform",
+		Example: `  shardd version -o json`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			v := cli.ReadVersion()
 			switch output {

@@ -28,3 +28,9 @@ func TestReferencePageIsCurrent(t *testing.T) {
 	want := cli.Reference(newRoot(), "go test ./cmd/shardd -update")
 	golden.Compare(t, page, want, *update)
 }
+
+func TestEveryCommandHasAnExampleThatParses(t *testing.T) {
+	if err := cli.CheckExamples(newRoot); err != nil {
+		t.Error(err)
+	}
+}

@@ -11,6 +11,7 @@ import (
 	"syscall"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/cli"
@@ -34,7 +35,7 @@ SIGTERM or Ctrl-C, at least one second after the first, stops the node immediate
 node, unless it was started with nohup. The node keeps running if the process that reads its output exits. Under systemd,
 the node reports readiness, feeds the watchdog and extends the stop timeout (Type=notify, WatchdogSec).
 
-` + exitHelp,
+"shardd --help" lists the exit codes.`,
 		Example: `  shardd start --data-dir n1 --listen 127.0.0.1:7400 --name db-1 2>n1.log &
   shardctl init 127.0.0.1:7400 --shards 16
   shardd start --data-dir n2 --listen 127.0.0.1:7401 --join 127.0.0.1:7400 --labels zone=b`,
@@ -46,9 +47,27 @@ the node reports readiness, feeds the watchdog and extends the stop timeout (Typ
 			return start(c, cfg, table)
 		},
 	}
+	addSettings(c)
+	return c
+}
+
+// addSettings gives c a flag for each setting, and a help text that lists these flags in groups.
+func addSettings(c *cobra.Command) {
 	config.AddFlags(c.Flags())
 	c.Flags().SortFlags = false
-	return c
+	c.SetUsageFunc(func(c *cobra.Command) error {
+		others := pflag.NewFlagSet("", pflag.ContinueOnError)
+		c.Flags().VisitAll(func(f *pflag.Flag) {
+			if !config.IsSetting(f) {
+				others.AddFlag(f)
+			}
+		})
+		columns, _ := cli.Size(os.Stdout) // cobra collects the usage in a buffer
+		_, err := fmt.Fprintf(c.OutOrStderr(), "Usage:\n  %s\n\nExamples:\n%s\n\nFlags:\n%s%s\n%s\n", c.UseLine(), c.Example,
+			others.FlagUsages(), config.Usage(max(cmp.Or(columns, 120), 60)),
+			`"shardd config dump" prints the whole description of each setting, with its range and its value on this machine.`)
+		return err
+	})
 }
 
 func start(c *cobra.Command, cfg *config.Config, table []*config.Setting) error {
@@ -135,7 +154,6 @@ func nodeAudit(cfg *config.Config) node.Audit {
 
 func nodeSettings(table []*config.Setting) (s node.Settings) {
 	config.Fill(&s, table)
-	s.WatchHistoryBytes = max(s.WatchHistoryBytes, 0)
 	return s
 }
 

@@ -14,7 +14,7 @@ func TestSettingsAreConvertedForTheNode(t *testing.T) {
 	table := config.Table(new(config.Config))
 	for _, s := range table {
 		if text, ok := given[s.Name]; ok {
-			if err := s.Value.Set(text); err != nil {
+			if err := s.Set(text); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -121,7 +121,7 @@ func TestTheReferenceKeepsWhatIsDeprecated(t *testing.T) {
 	root.AddCommand(old)
 	got := Reference(root, "x")
 	for _, want := range []string{"## tool old\n\n```\nDeprecated: use new\n\nOld way.\n",
-		"| `--size` | 1 | Deprecated: use --bytes. how large |"} {
+		"- `--size VALUE` (default 1): Deprecated: use --bytes. how large"} {
 		if !strings.Contains(got, want) {
 			t.Errorf("no %q in\n%s", want, got)
 		}

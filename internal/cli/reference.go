@@ -5,105 +5,173 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/cobra/doc"
 	"github.com/spf13/pflag"
+
+	"github.com/shardd/shardd/internal/config"
 )
 
 // Reference returns the Markdown reference page for root and its subcommands. Unlike help, it includes deprecated commands and
-// older spellings, because they still work. how is the command that regenerates the page.
+// older spellings, because they still work. how is the command that regenerates the page. tools/compat parses the page.
 func Reference(root *cobra.Command, how string) string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "# %s\n\n<!-- Written by %q; do not edit. -->\n", root.Name(), how)
-	owners := make(map[string]*cobra.Command)
-	findTableOwners(root, owners)
-	section(&b, root, owners)
+	commands := documented(root)
+	p := page{shared: sharedFlags(commands), endings: make(map[string]string)}
+	fmt.Fprintf(&p, "# %s\n\n<!-- Written by %q; do not edit. -->\n", root.Name(), how)
+	p.section(root)
+	if len(p.shared) > 0 {
+		p.WriteString("\n## Shared flags\n\nA command takes those of these flags that its section lists as shared.\n\n")
+		for _, name := range slices.Sorted(maps.Keys(p.shared)) {
+			p.WriteString(p.shared[name])
+		}
+	}
+	for _, c := range commands[1:] {
+		fmt.Fprintf(&p, "\n## %s\n", c.CommandPath())
+		p.section(c)
+	}
 	if rows := olderRows(root); rows != "" {
-		b.WriteString("\n## Older spellings\n\nThese spellings from earlier releases still work. Help and completion omit them.\n\n" +
+		p.WriteString("\n## Older spellings\n\nThese spellings from earlier releases still work. Help and completion omit them.\n\n" +
 			"| command | flag | default | use instead |\n| --- | --- | --- | --- |\n" + rows)
 	}
-	return b.String()
+	return p.String()
 }
 
-// sharedTableRows is the length from which a table of flags is printed only once, even if several commands have it.
-const sharedTableRows = 20
-
-// findTableOwners records for each long table of flags the command that shows it, which is the last one that has it.
-func findTableOwners(c *cobra.Command, owners map[string]*cobra.Command) {
-	if c.Hidden {
-		return
-	}
-	if rows := flagRows(c); strings.Count(rows, "\n") >= sharedTableRows {
-		owners[rows] = c
-	}
-	for _, sub := range c.Commands() {
-		findTableOwners(sub, owners)
-	}
+// page is a reference page that is being written. It states once what the help of several commands repeats.
+type page struct {
+	strings.Builder
+	shared  map[string]string // the list items of the shared flags, by name
+	endings map[string]string // for the last paragraph of a description, the first command that has it
 }
 
-func section(b *strings.Builder, c *cobra.Command, owners map[string]*cobra.Command) {
-	if c.Hidden || c.Name() == "help" {
-		return
+func (p *page) section(c *cobra.Command) {
+	if usage := strings.TrimSuffix(c.UseLine(), " [flags]"); usage != c.CommandPath() {
+		fmt.Fprintf(p, "\nUsage: `%s`\n", usage)
 	}
-	if c.HasParent() {
-		fmt.Fprintf(b, "\n## %s\n", c.CommandPath())
+	text, endsLike := cmp.Or(strings.TrimSpace(c.Long), c.Short+"."), ""
+	if at := strings.LastIndex(text, "\n\n"); at >= 0 {
+		endsLike = p.endings[text[at:]]
+		if endsLike == "" {
+			p.endings[text[at:]] = c.CommandPath()
+		} else {
+			text = text[:at]
+		}
 	}
-	text := strings.TrimSpace(c.Long)
-	text = cmp.Or(text, c.Short+".")
 	if c.Deprecated != "" {
 		text = "Deprecated: " + c.Deprecated + "\n\n" + text
 	}
-	fmt.Fprintf(b, "\n```\n%s\n```\n", text)
-	if c.Runnable() {
-		fmt.Fprintf(b, "\nUsage: `%s`\n", c.UseLine())
+	if c.Example != "" && strings.TrimSpace(c.Example) != c.CommandPath() {
+		text += "\n\nExamples:\n" + c.Example
 	}
-	if c.Example != "" {
-		fmt.Fprintf(b, "\nExamples:\n\n```\n%s\n```\n", c.Example)
+	fmt.Fprintf(p, "\n```\n%s\n```\n", text)
+	if endsLike != "" {
+		fmt.Fprintf(p, "\nThe last paragraph of [`%s`](#%s) applies too.\n", endsLike, strings.ReplaceAll(endsLike, " ", "-"))
 	}
-	rows := flagRows(c)
-	if owner := owners[rows]; owner != nil && owner != c { // tools/compat reads this sentence
-		path := owner.CommandPath()
-		fmt.Fprintf(b, "\nThe flags are those of [`%s`](#%s).\n", path, strings.ReplaceAll(path, " ", "-"))
-	} else if rows != "" {
-		b.WriteString("\n| flag | default | what it does |\n| --- | --- | --- |\n" + rows)
-	}
-	for _, sub := range c.Commands() {
-		if c.Name() == "completion" {
-			break // cobra's own pages, one for each shell
+	p.flags(c)
+}
+
+func (p *page) flags(c *cobra.Command) {
+	var list string
+	var shared []string
+	flags, hasSettings := flagsOf(c)
+	for _, f := range flags {
+		if item := flagItem(f); item == p.shared[f.Name] {
+			shared = append(shared, "`--"+f.Name+"`")
+		} else {
+			list += item
 		}
-		section(b, sub, owners)
+	}
+	if len(shared) > 0 {
+		list += "- [Shared](#shared-flags): " + strings.Join(shared, ", ") + "\n"
+	}
+	if hasSettings {
+		list += "- Each [setting](settings.md) is a flag.\n"
+	}
+	if list != "" {
+		p.WriteString("\n" + list)
 	}
 }
 
-// flagRows returns a table row for each of a command's own flags.
-func flagRows(c *cobra.Command) (rows string) {
+// sharedFlags returns the list items of the flags that several commands have. Of different flags with one name, it takes the
+// most frequent.
+func sharedFlags(commands []*cobra.Command) map[string]string {
+	shared, count := make(map[string]string), make(map[string]int)
+	for _, c := range commands {
+		flags, _ := flagsOf(c)
+		for _, f := range flags {
+			item := flagItem(f)
+			count[item]++
+			if count[item] > max(1, count[shared[f.Name]]) {
+				shared[f.Name] = item
+			}
+		}
+	}
+	return shared
+}
+
+// flagsOf returns a command's own flags, except for the settings, which have their own page.
+func flagsOf(c *cobra.Command) (flags []*pflag.Flag, hasSettings bool) {
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
-		if f.Hidden && f.Deprecated == "" || f.Name == "help" {
-			return
+		if config.IsSetting(f) {
+			hasSettings = true
+		} else if f.Name != "help" && (!f.Hidden || f.Deprecated != "") {
+			flags = append(flags, f)
 		}
-		what := f.Usage
-		if f.Deprecated != "" {
-			what = "Deprecated: " + f.Deprecated + ". " + what
-		}
-		rows += fmt.Sprintf("| %s | %s |\n", flagCells(f, ""), strings.ReplaceAll(what, "|", "\\|"))
 	})
-	return rows
+	return flags, hasSettings
+}
+
+// flagItem returns the list item of a flag. It omits the default of a switch that is off, and an empty default.
+func flagItem(f *pflag.Flag) string {
+	names, def := flagForm(f)
+	item, implied := "- `"+names+" VALUE`", "none"
+	if f.Value.Type() == "bool" {
+		item, implied = "- `"+names+"`", "false"
+	}
+	if def != implied {
+		item += " (default " + def + ")"
+	}
+	if f.Deprecated != "" {
+		return item + ": Deprecated: " + f.Deprecated + ". " + f.Usage + "\n"
+	}
+	return item + ": " + f.Usage + "\n"
 }
 
 // flagCells returns the two table cells with the names and the default of a flag.
 func flagCells(f *pflag.Flag, suffix string) string {
-	name, def := "--"+f.Name, f.DefValue
+	names, def := flagForm(f)
+	return "`" + names + suffix + "` | " + def
+}
+
+func flagForm(f *pflag.Flag) (names, def string) {
+	names, def = "--"+f.Name, f.DefValue
 	if f.Shorthand != "" {
-		name = "-" + f.Shorthand + ", " + name
+		names = "-" + f.Shorthand + ", " + names
 	}
 	if def == "" || def == "[]" {
 		def = "none"
 	}
-	return "`" + name + suffix + "` | " + def
+	return names, def
+}
+
+// documented returns c and the commands below it that have a section in the reference, in the order of that page.
+func documented(c *cobra.Command) []*cobra.Command {
+	if c.Hidden || c.Name() == "help" {
+		return nil
+	}
+	all := []*cobra.Command{c}
+	if c.Name() == "completion" {
+		return all // cobra supplies the commands below it, and their help
+	}
+	for _, sub := range c.Commands() {
+		all = append(all, documented(sub)...)
+	}
+	return all
 }
 
 // olderRows returns a table row for each older spelling in c and its subcommands. tools/compat reads these rows.

@@ -1,20 +1,17 @@
-// Package config holds the settings of shardd. One table gives the name, type, default and help text of each setting. Later
-// sources override earlier ones: defaults, the YAML file, the environment (SHARDD_*), flags. An unknown name is rejected with a
+// Package config holds the settings of shardd. One table gives the name, type, default, range and help text of each setting.
+// Later sources override earlier ones: defaults, the YAML file, the environment (SHARDD_*), flags. An unknown name is rejected with a
 // suggestion. The package opens nothing but the settings file, and does not act on any setting.
 //
-// To add a setting, add a field to node.Settings and a row to Table that names the field. If the default is not zero, declare it
-// in internal/defaults.
+// To add a setting, add a field to node.Settings and a row to Table that names the field. Validation, the default of the field,
+// help, the reference page and `shardctl doctor` all follow from the row.
 //
 // The package uses no configuration library. A library would save only the few lines that merge the sources.
 package config
 
 import (
 	"fmt"
-	"reflect"
 	"strings"
 	"time"
-
-	"github.com/shardd/shardd/internal/defaults"
 )
 
 // Config holds the settings that are validated here, or read by cmd/shardd or `shardctl doctor`. A setting that only
@@ -57,13 +54,11 @@ type Config struct {
 	GCSlack     int64
 	HugePages   bool
 
-	Tick           time.Duration
-	HeartbeatTicks int
-	ElectionTicks  int
+	Tick          time.Duration
+	ElectionTicks int
 
-	Leases       bool
-	LeaseSupport time.Duration
-	ClockMargin  float64
+	Leases      bool
+	ClockMargin float64
 
 	CacheBytes                      int64
 	MemTableBytes                   int64
@@ -73,358 +68,21 @@ type Config struct {
 
 	BackupS3Endpoint, BackupKeyFile string
 
-	ReserveBytes  int64
-	ScrubInterval time.Duration
+	ReserveBytes int64
 
-	SplitBytes     int64 // 0: grows with the stores; -1: never by size
-	SplitLoadBytes int64 // a second; -1: never by their bytes
+	SplitBytes int64 // 0: grows with the stores; -1: never by size
 
 	Balance   bool
 	DownAfter time.Duration
-	MergeAge  time.Duration
-
-	UpgradeSettle time.Duration
 }
 
-// Source says where the value of a setting came from.
-type Source string
-
-// Sources, lowest first.
-const (
-	FromDefault Source = "default"
-	FromFile    Source = "file"
-	FromEnv     Source = "environment"
-	FromFlag    Source = "flag"
-)
-
-// Setting is one row of the table. Its name is the key in the YAML file and the name of the flag.
-type Setting struct {
-	Name  string
-	Doc   string
-	Value Value
-	From  Source
-	Why   string // how the value follows from the machine, if it does
-
-	// Field names the field of node.Settings that receives the value, if any. A field named NoX receives the opposite.
-	Field string
-	// ZeroIsOff says that 0 turns the setting off. Field then receives -1, because 0 selects the default in node.Settings.
-	ZeroIsOff bool
-	// Least is the smallest size above 0 with which a node can work.
-	Least int64
-}
-
-// Env is the environment variable of a setting: SHARDD_DATA_DIR for data-dir.
-func (s *Setting) Env() string {
-	return "SHARDD_" + strings.ToUpper(strings.ReplaceAll(s.Name, "-", "_"))
-}
-
-// Table returns all settings with their defaults, in the order of the documentation. A row stores its value in a field of c,
-// or in the row itself if it is given nil.
-func Table(c *Config) []*Setting {
-	list := []*Setting{
-		{Name: "data-dir", Value: stringVar(&c.DataDir, ""), Doc: "Directory that holds the node's data. It is created if it does " +
-			"not exist, and only one process can use it at a time. Required."},
-		{Name: "listen", Value: addrVar(&c.Listen, defaults.Listen), Doc: "Address on which the node serves clients and other " +
-			"nodes. Port 0 selects a free port."},
-		{Name: "advertise", Value: addrVar(&c.Advertise, ""), Doc: "Address that clients and other nodes use to reach this node. " +
-			"Set it if --listen is a wildcard address or is behind NAT."},
-		{Name: "http", Value: addrVar(&c.HTTP, ""), Doc: "Address of the HTTP API for data, the web console, /metrics, /livez and " +
-			"/readyz. If empty, the node serves no HTTP."},
-		{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"), Doc: "Who may use the web console. auto: " +
-			"callers with a certificate or a token, and any caller on this machine. open: without TLS, everyone who can reach the " +
-			"HTTP address, with admin rights. off: no one. Unless http-data is set, this also applies to the HTTP API for data."},
-		{Name: "http-data", Value: enumVar(&c.HTTPData, "console", "console", "auto", "open", "off"), Doc: "Who may read and write " +
-			"keys at the HTTP address. console: the callers that the setting console admits. auto, open and off have the same " +
-			"meaning as in that setting. Use off if a proxy on this machine forwards only metrics or the console."},
-		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name that clients use to reach the HTTP address when " +
-			"console or http-data is set to open. Set it if it differs from the host in --http and --advertise."},
-		{Name: "etcd-listen", Value: addrVar(&c.EtcdListen, ""), Doc: "Address at which the node serves etcd's v3 API, for programs " +
-			"that were written for etcd. If empty, the node does not serve it."},
-		{Name: "etcd-advertise", Value: addrVar(&c.EtcdAdvertise, ""), Doc: "Address under which etcd's member list names this node. " +
-			"Set it if clients reach etcd-listen through a port map or a load balancer."},
-		{Name: "etcd-keyspace", Value: stringVar(&c.EtcdKeyspace, ""), Doc: "Keyspace that all callers at etcd-listen use. If empty, " +
-			"the host name or the credentials of a caller choose the keyspace."},
-		{Name: "etcd-user-certs", Value: enumVar(&c.EtcdUserCerts, "required", "required", "optional"), Doc: "Whether the users of a " +
-			"keyspace need a client certificate to use etcd-listen over TLS. optional: a password is enough, but only for keyspaces in " +
-			"which authentication is enabled."},
-		{Name: "join", Value: listVar(&c.Join), Doc: "Comma-separated addresses of nodes in the cluster to join. They are needed " +
-			"only for the first start, because a member remembers its peers."},
-		{Name: "name", Value: nameVar(&c.Name), Doc: "Name of the node, such as db-1. `shardctl` shows the name next to the node " +
-			"id and accepts it in place of the id. A name has up to 63 letters, digits, dots, hyphens and underscores, and must " +
-			"not look like an id such as n3."},
-		{Name: "labels", Value: mapVar(&c.Labels), Doc: "Comma-separated key=value labels that describe the node for replica " +
-			"placement, such as zone=a,rack=3."},
-		{Name: "pprof", Value: boolVar(&c.PProf, false), Doc: "Serve Go profiles at /debug/pprof on the HTTP address."},
-		{Name: "tls-cert", Value: fileVar(&c.TLSCert), Doc: "File with the node's certificate, which names the node and its " +
-			"cluster; `shardctl certs node` creates it. The node uses it for incoming and outgoing connections. The node reloads " +
-			"tls-cert, tls-key and tls-ca without a restart when the files change."},
-		{Name: "tls-key", Value: fileVar(&c.TLSKey), Doc: "File with the private key of the node's certificate."},
-		{Name: "tls-ca", Value: fileVar(&c.TLSCA), Doc: "File with the certificates of the trusted CAs."},
-		{Name: "tls-mode", Value: enumVar(&c.TLSMode, "auto", "auto", "off", "accept", "require"), Doc: "How the node treats " +
-			"peers and clients without TLS. require: reject them. accept: serve them too, and use TLS with the nodes that support " +
-			"it; use this mode while you move a cluster to TLS node by node. off: do not use TLS. auto: require if tls-cert, " +
-			"tls-key and tls-ca are set, and off otherwise."},
-		{Name: "stop-timeout", Value: durationVar(&c.StopTimeout, defaults.StopTimeout), Doc: "Maximum time that a graceful stop " +
-			"(SIGTERM, Ctrl-C) may take to transfer leaderships and finish requests. A second signal, at least one second after " +
-			"the first, stops the node immediately."},
-
-		{Name: "log-format", Value: enumVar(&c.LogFormat, "text", "text", "json"), Doc: "Format of the process log: text or json. " +
-			"Text is coloured on a terminal."},
-		{Name: "log-level", Value: enumVar(&c.LogLevel, "info", "debug", "info", "warn", "error"), Doc: "Lowest level that is " +
-			"written to the process log: debug, info, warn or error."},
-
-		{Name: "audit-log", Value: stringVar(&c.AuditLog, "auto"), Doc: "File that records changes to the cluster and denied " +
-			"requests, as one JSON object per line. auto: audit.log in the data directory. stderr: standard error, together with " +
-			"the process log. off: no audit log."},
-		{Name: "audit-size", Value: bytesVar(&c.AuditBytes, defaults.AuditBytes), Doc: "Maximum size of the audit log. The audit " +
-			"log is rotated over ten files, and the oldest file is deleted first."},
-		{Name: "audit-keys", Value: enumVar(&c.AuditKeys, "hash", "hash", "plain"), Doc: "Whether the audit log shows keys as " +
-			"hashes (hash) or as they are (plain)."},
-
-		{Name: "trace-endpoint", Value: otlpVar(&c.TraceEndpoint), Doc: "URL of the OTLP receiver for the OpenTelemetry spans of " +
-			"sampled requests: http://HOST:PORT, or https://HOST:PORT for TLS. If empty, tracing is off."},
-		{Name: "trace-protocol", Value: enumVar(&c.TraceProtocol, "grpc", "grpc", "http"), Doc: "Protocol of the OTLP receiver: " +
-			"grpc (usually on port 4317) or http (usually on port 4318)."},
-		{Name: "trace-sample-ratio", Value: floatVar(&c.TraceSampleRatio, 0.001, 0, 1), Doc: "Fraction of requests that the node " +
-			"traces when the caller sends no trace context. With 0, the node traces only the requests that callers have sampled."},
-		{Name: "trace-rate-limit", Value: intVar(&c.TraceRateLimit, defaults.TraceRateLimit, 1, 1_000_000),
-			Doc: "Maximum number of requests that the node traces per second, including requests that callers have sampled. " +
-				"Further requests are served without tracing."},
-
-		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Least: 32 << 20,
-			Doc: "Soft memory limit: near it, the Go GC runs more often instead " +
-				"of letting the heap grow. 0 means half of the memory of the machine or cgroup, or three quarters if the memory is less " +
-				"than 2GiB. -1 means no limit."},
-		{Name: "gc-percent", Value: intVar(&c.GCPercent, defaults.GCPercent, 10, 10000), Doc: "Upper limit for GOGC. With a small " +
-			"heap, a higher value saves CPU time: at Go's default of 100, the GC uses a fifth of the CPU time. GOGC in the " +
-			"environment overrides the defaults of gc-percent and gc-slack."},
-		{Name: "gc-slack", Value: bytesVar(&c.GCSlack, 48<<20), Doc: "Maximum amount of garbage between two GC cycles; the node lowers " +
-			"GOGC to stay within it. Caches and memtables count as live heap, so GOGC alone would let too much garbage build up. A " +
-			"higher value uses more memory and makes GC cycles rarer. With 0, only gc-percent applies. The default is at most an " +
-			"eighth of the memory. With 2GiB of memory or more, the default grows with the number of replicas, and falls to 16MiB " +
-			"under a light load."},
-		{Name: "huge-pages", Value: boolVar(&c.HugePages, true), Doc: "Request transparent huge pages while the node is busy, if " +
-			"Linux is set to grant them on request (madvise). This saves CPU time and uses about a tenth more memory. It has no " +
-			"effect with less than 2GiB of memory, with gc-slack 0, or if GOGC is set."},
-
-		{Name: "tick", Value: durationVar(&c.Tick, defaults.Tick), Field: "Tick", Doc: "Length of a Raft tick, the unit of " +
-			"heartbeat-ticks and election-ticks. Use the same value on all nodes."},
-		{Name: "heartbeat-ticks", Value: intVar(&c.HeartbeatTicks, defaults.HeartbeatTicks, 1, 100), Field: "HeartbeatTick",
-			Doc: "Number of ticks between a leader's heartbeats. Use the same value on all nodes."},
-		{Name: "election-ticks", Value: intVar(&c.ElectionTicks, defaults.ElectionTicks, 3, 1000), Field: "ElectionTick",
-			Doc: "Election timeout in ticks. A follower that gets no heartbeat starts an election after one to two times this " +
-				"timeout. Use the same value on all nodes."},
-		{Name: "leases", Value: boolVar(&c.Leases, true), Field: "NoLeases", Doc: "Use leader leases, so that leaders serve " +
-			"linearizable reads without contacting a quorum and idle shards can sleep. If false, leaders on this node hold no leases, " +
-			"and this node does not count towards the quorum that other leaders need for a lease. Use the same value on all nodes."},
-		{Name: "sleep", Value: boolVar(nil, true), Field: "NoSleep", Doc: "Let idle shards sleep, so that they send no messages " +
-			"and use no CPU time. If false, the leader of an idle shard sends a heartbeat every 40 ticks. Shards sleep only if " +
-			"leases is true."},
-		{Name: "lease-support", Value: durationVar(&c.LeaseSupport, defaults.LeaseSupportTicks*defaults.Tick), Field: "LeaseSupport",
-			Doc: "Duration of the promise on which leader leases rely: a node promises another node not to vote against that node's " +
-				"leaders. The promise is renewed three times per period. A shorter time gives faster failover, but a node that pauses " +
-				"briefly loses its leases sooner. After a restart, a node stays out of elections for the time that it had promised. " +
-				"Use the same value on all nodes. If two nodes differ, the lower value applies between them."},
-		{Name: "clock-margin", Value: floatVar(&c.ClockMargin, defaults.ClockMargin, 0.001, 0.5), Field: "ClockMargin",
-			Doc: "Largest relative difference between the clock rates of two nodes. A leader shortens its lease by this fraction. " +
-				"Reads may be stale if clocks drift more than this; quartz clocks and virtual machines stay within 0.001. Use the " +
-				"same value on all nodes. If two nodes differ, the higher value applies between them."},
-
-		{Name: "workers", Value: intVar(nil, 0, 0, 1024), Field: "Workers", Doc: "Number of workers that drive the Raft groups. " +
-			"0 means half the number of CPUs."},
-		{Name: "apply-workers", Value: intVar(nil, 0, 0, 1024), Field: "ApplyWorkers", Doc: "Number of workers that apply " +
-			"committed Raft entries. 0 means half the number of CPUs."},
-		{Name: "overlap-syncs", Value: boolVar(nil, true), Field: "NoOverlap", Doc: "Let a shard commit, apply and acknowledge the " +
-			"writes that are already on disk while it is still syncing later writes. If false, a shard waits for each sync, so writes " +
-			"take longer under load. Durability is the same either way, and nodes may use different values."},
-
-		{Name: "cache", Value: bytesVar(&c.CacheBytes, defaults.CacheBytes), Field: "CacheBytes", Doc: "Size of the storage " +
-			"engine's block cache. A larger cache saves disk reads when the data does not fit in it. With less than 2GiB of " +
-			"memory, the default is 1/8 of the memory. If you set cache and not cache-max, the cache does not grow."},
-		{Name: "cache-max", Value: bytesVar(&c.MaxCacheBytes, 0), Field: "MaxCacheBytes", Doc: "Size up to which the block cache " +
-			"grows with the store. The cache is a quarter of the store's size, but at least the setting cache. 0 means 1/8 of the " +
-			"memory, but at most 64GiB."},
-		{Name: "memtable", Value: bytesVar(&c.MemTableBytes, defaults.MemTableBytes), Field: "MemTableBytes",
-			Doc: "Size at which a memtable is flushed; up to four memtables may exist. A larger size means fewer flushes, but a " +
-				"slower start after a crash. The write-ahead log uses about seven times this size on disk, and more " +
-				"while writes are fast. With less than 1GiB of " +
-				"memory, the default is 1/32 of the memory. If you set memtable and not memtable-max, the memtable does not grow. " +
-				"If the store and the free disk space together are less than 256 memtables, the node lowers a size of up to 32MiB " +
-				"to fit when it starts, but not below 8MiB."},
-		{Name: "memtable-max", Value: bytesVar(&c.MaxMemTableBytes, 0), Field: "MaxMemTableBytes", Doc: "Size up to which the " +
-			"memtable grows with the store, so that a large store keeps its write rate. The memtable is 1/128 of the store's size, " +
-			"but at least the setting memtable, and it stops growing at 1/1024 of the disk. If it cannot grow sevenfold, growth " +
-			"begins at the first start that finds a large store. 0 means 1/128 of the memory, but at most 1GiB and 1/8 of cache-max."},
-		{Name: "max-compactions", Value: intVar(nil, 0, 0, 1024), Field: "MaxCompactions", Doc: "Maximum number of compactions that " +
-			"run at once. Only one runs unless compactions are behind. 0 means half the number of CPUs."},
-		{Name: "compression", Value: enumVar(nil, "fast", "fast", "balanced"), Field: "Compression",
-			Doc: "Compression of data on disk. fast: MinLZ, or Snappy where that is faster. balanced: Zstd for long-lived data, " +
-				"which saves space and makes writes use about a tenth more CPU time. Existing data changes its compression only " +
-				"when it is compacted."},
-		{Name: "entry-cache", Value: bytesVar(&c.EntryCacheBytes, defaults.EntryCacheBytes), Field: "EntryCacheBytes",
-			Doc: "Size of the cache of recent Raft log entries of all shards, which lets leaders replicate without reading the " +
-				"disk. With less than 512MiB of memory, the default is 1/16 of the memory. With more than 32GiB, it is 1/1024 " +
-				"of the memory, but at most 256MiB."},
-		{Name: "admission", Value: boolVar(nil, true), Field: "NoAdmission", Doc: "Apply backpressure: when compactions fall " +
-			"behind on a leader's or a follower's node, slow writes to the rate that compactions can sustain. If false, bursts " +
-			"run at full speed for longer, and reads slow down as the engine's level 0 grows. Nodes then also accept writes however " +
-			"long their queues are, and background work does not yield. Use the same value on all nodes."},
-		{Name: "row-cache", Value: bytesVar(&c.RowCacheBytes, defaults.RowCacheBytes), Field: "RowCacheBytes",
-			Doc: "Size of the cache of frequently read rows, in addition to the block cache. -1 disables the row cache. With less " +
-				"than 2GiB of memory, the default is 1/32 of the memory. With more than 32GiB, it is 1/512 of the memory, but at most " +
-				"1GiB."},
-
-		{Name: "snapshot-send-limit", Value: bytesVar(nil, 0), Field: "SnapshotSendBytes", Least: LeastRate,
-			Doc: "Maximum total rate at which the node sends Raft snapshots, in bytes per second. With 0, the rate adapts to the " +
-				"node's load: between 32MiB and 1GiB for repair, and between 16MiB and 256MiB for other moves. `shardctl` can " +
-				"change the limit while the node runs."},
-		{Name: "snapshot-receive-limit", Value: bytesVar(nil, 0), Field: "SnapshotReceiveBytes", Least: LeastRate,
-			Doc: "Maximum total rate at which the node receives Raft snapshots, in bytes per second. With 0, the rate adapts " +
-				"like that of snapshot-send-limit. `shardctl` can change the limit while the node runs."},
-		{Name: "snapshot-staging", Value: bytesVar(nil, defaults.StagingBytes), Field: "StagingBytes", Least: 1 << 20,
-			Doc: "Maximum disk space for received Raft snapshots that are waiting to be installed. A larger shard cannot be moved " +
-				"to the node."},
-
-		{Name: "watch-history", Value: bytesVar(nil, 0), Field: "WatchHistoryBytes", Doc: "Maximum memory for the change log of " +
-			"watched ranges. If a watcher needs changes that are no longer in the change log, it must read the current rows again. 0 " +
-			"means 1/32 of the memory, but between 8 and 128 MiB. The changes of the last seconds to all keys take up to a quarter " +
-			"of this in addition."},
-		{Name: "max-views", Value: intVar(nil, defaults.MaxViews, 1, 4096), Field: "MaxViews", Doc: "Maximum number of views that the " +
-			"node keeps open. A view is the point-in-time data that nodes keep for a read snapshot or a backup. The node rejects " +
-			"further views; `shardctl views list` shows the open views."},
-		{Name: "view-disk-limit", Value: bytesVar(nil, 0), Field: "ViewDiskBytes", Doc: "Maximum disk space for obsolete files that " +
-			"cannot be deleted because open views still use them. Above the limit, the node frees the data that it keeps for the " +
-			"oldest views. 0 means a quarter of the disk."},
-
-		{Name: "backup-dir", Value: stringVar(nil, ""), Field: "Backup.Dir", Doc: "Directory in which the node may write and read " +
-			"backups. All nodes must see the same files there, for example on a network file system. If empty, backups to " +
-			"directories are disabled."},
-		{Name: "backup-key-file", Value: fileVar(&c.BackupKeyFile), Field: "Backup.KeyFile", Doc: "File with the keys that encrypt " +
-			"backups, one on each line, as `openssl rand -hex 32` prints them. The first key encrypts new backups, and all keys " +
-			"decrypt. All nodes need the same keys. Changes to the file need no restart. If empty, backups are not encrypted."},
-		{Name: "backup-s3-endpoint", Value: stringVar(&c.BackupS3Endpoint, ""), Field: "Backup.S3Endpoint",
-			Doc: "URL of the S3 service for backups at s3:// locations, as https://HOST[:PORT]. If empty, backups to S3 are " +
-				"disabled."},
-		{Name: "backup-s3-region", Value: stringVar(nil, ""), Field: "Backup.S3Region", Doc: "Region of the S3 buckets. If empty, " +
-			"the node asks the S3 service for the region."},
-		{Name: "backup-s3-credentials-file", Value: fileVar(nil), Field: "Backup.S3CredentialsFile",
-			Doc: "AWS credentials file with the access keys for S3. Changes to the file need no restart. If empty, the node uses " +
-				"AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN."},
-		{Name: "backup-s3-ca", Value: fileVar(nil), Field: "Backup.S3CAFile", Doc: "PEM file with the CA of the S3 service, which " +
-			"is trusted in addition to the system's CAs. If empty, the node uses AWS_CA_BUNDLE."},
-		{Name: "backup-s3-addressing", Value: enumVar(nil, "auto", "auto", "path", "virtual"), Field: "Backup.S3Addressing",
-			Doc: "How S3 requests name the bucket. path: HOST/BUCKET. virtual: BUCKET.HOST. auto: virtual for Amazon, Google and " +
-				"Alibaba, and path for other services."},
-		{Name: "backup-s3-auth", Value: enumVar(nil, "keys", "keys", "web-identity", "instance-role"), Field: "Backup.S3Auth",
-			Doc: "Source of the S3 credentials. keys: the credentials file or the environment. web-identity: the token in " +
-				"AWS_WEB_IDENTITY_TOKEN_FILE, for the role AWS_ROLE_ARN. instance-role: the metadata service of the machine or " +
-				"container."},
-		{Name: "backup-s3-auth-endpoint", Value: stringVar(nil, ""), Field: "Backup.S3AuthEndpoint",
-			Doc: "URL of the token service or metadata service for backup-s3-auth. If empty, the node uses the provider's " +
-				"standard URL."},
-		{Name: "archive-interval", Value: durationVar(nil, defaults.ArchiveInterval), Field: "ArchiveInterval", Doc: "Time between two " +
-			"restore points of a continuous backup, from 1s to 1m. Each restore point pauses writes for a moment. The value of the " +
-			"node that leads the meta shard counts."},
-		{Name: "archive-disk-limit", Value: bytesVar(nil, 0), Field: "ArchiveDiskBytes", Doc: "Maximum disk space for changes that a " +
-			"continuous backup has not copied yet, as during an outage of its destination. Above the limit, the node drops the oldest " +
-			"changes, and the archive later copies the rows of their shards instead. 0 means a tenth of the disk."},
-
-		{Name: "log-factor", Value: intVar(nil, defaults.LogFactor, 1, 1000), Field: "LogFactor", Doc: "Amount of Raft log that a " +
-			"leader keeps for a lagging follower, as a multiple of the shard's size. A follower that is further behind gets a Raft " +
-			"snapshot, which is cheaper."},
-		{Name: "log-floor", Value: bytesVar(nil, defaults.LogFloorBytes), Field: "LogFloorBytes", Doc: "Amount of Raft log that a " +
-			"shard may keep for its followers, however small the shard is."},
-		{Name: "log-shard-cap", Value: bytesVar(nil, defaults.LogShardCapBytes), Field: "LogShardCapBytes",
-			Doc: "Maximum amount of Raft log that one shard keeps for a follower, however large the shard is. The limit may be " +
-				"exceeded while a follower catches up after a Raft snapshot."},
-		{Name: "log-store-cap", Value: bytesVar(nil, defaults.LogStoreCapBytes), Field: "LogStoreCapBytes",
-			Doc: "Maximum total size of the node's Raft logs. Above it, the largest Raft logs are truncated first, except for " +
-				"entries that a follower needs to catch up after a Raft snapshot."},
-		{Name: "log-spare", Value: bytesVar(nil, defaults.LogSpareBytes), Field: "LogSpareBytes", Doc: "Extra Raft log to keep, summed " +
-			"over active shards, so that a new leader can catch a follower up without a Raft snapshot. A larger value causes more " +
-			"compactions, because an entry moves to the engine's tables if it is still kept after three seconds and three " +
-			"memtables of later writes."},
-
-		{Name: "disk-low", Value: bytesVar(nil, 0), Field: "LowSpaceBytes", Doc: "Free disk space below which leaders on the node " +
-			"reject writes that add data. Below twice this size, or 8GiB above it, the node gets no new replicas. 0 means eight " +
-			"memtables or 1/32 of the store, whichever is more, but between 128MiB and 8GiB, or more if one compaction needs more."},
-		{Name: "disk-critical", Value: bytesVar(nil, 0), Field: "CriticalSpaceBytes", Doc: "Free disk space below which followers " +
-			"on the node also reject new Raft entries. 0 means a quarter of disk-low, without what that adds for a compaction."},
-		{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Field: "ReserveBytes", Doc: "Size of a placeholder file that " +
-			"the node deletes when it starts on a full disk, to free space for recovery. With 0, the file grows to the " +
-			"space needed to replay the write-ahead log. -1 disables the file."},
-		{Name: "scrub-interval", Value: durationVar(&c.ScrubInterval, defaults.ScrubInterval), Field: "ScrubInterval", ZeroIsOff: true,
-			Doc: "Period in which the node reads all its data files once, to find corruption while other replicas are still " +
-				"intact. The first scrub begins one minute after the node starts. 0 disables scrubbing."},
-
-		{Name: "split-size", Value: bytesVar(&c.SplitBytes, 0), Field: "SplitBytes",
-			Doc: "Size on disk at which a shard is split. At twice that size, the shard rejects writes that add data until the " +
-				"split is done. Smaller shards move and recover faster, but there are more shards to manage. With 0, the size is " +
-				"256MiB until the largest store has 192GiB, and then doubles with that store up to 4GiB. -1 disables splits " +
-				"by size. `shardctl balance limits` and placement rules override this setting for the cluster."},
-		{Name: "split-load-requests", Value: intVar(nil, defaults.SplitLoadRequests, 0, 1<<30), Field: "SplitLoadRequests", ZeroIsOff: true,
-			Doc: "Number of reads and writes per second at which a shard is split, unless most requests go to a single key. The " +
-				"default corresponds to between a tenth and a quarter of a CPU core. 0 disables splits by request rate."},
-		{Name: "split-load-bytes", Value: bytesVar(&c.SplitLoadBytes, defaults.SplitLoadBytes), Field: "SplitLoadBytes",
-			Doc: "Bytes read and written per second at which a shard is split. The default equals the lowest rate at which a " +
-				"node sends Raft snapshots for a repair, so that a replica can be rebuilt as fast as its shard is written. " +
-				"-1 disables splits by byte rate."},
-
-		{Name: "balance", Value: boolVar(&c.Balance, true), Field: "NoBalance", Doc: "Run the placement driver, which splits, " +
-			"merges, repairs and balances shards, while this node leads the meta shard. To pause the driver in a running cluster, " +
-			"use `shardctl balance pause`. Use the same value on all nodes."},
-		{Name: "down-after", Value: durationVar(&c.DownAfter, defaults.DownAfter), Field: "DownAfter",
-			Doc: "Time after which the replicas of an unresponsive node are rebuilt on other nodes. A shorter time restores " +
-				"redundancy sooner, but may copy data for a node that is only restarting. `shardctl balance limits` overrides " +
-				"this setting for the cluster."},
-		{Name: "merge-size", Value: bytesVar(nil, 0), Field: "MergeBytes", Doc: "Size up to which neighbouring shards with little " +
-			"load are merged; at most a quarter of the split size. 0 means a tenth of the split size, or a quarter once that " +
-			"size has grown with the stores. -1 disables merges."},
-		{Name: "merge-age", Value: durationVar(&c.MergeAge, defaults.MergeAge), Field: "MergeAge", Doc: "Time after a split or " +
-			"merge during which a shard is not merged. It prevents repeated splitting and merging."},
-
-		{Name: "upgrade-settle", Value: durationVar(&c.UpgradeSettle, defaults.UpgradeSettle), Field: "UpgradeSettle", ZeroIsOff: true,
-			Doc: "Time for which all nodes must run a new release before the cluster enables the release's new formats. After " +
-				"that, nodes cannot be downgraded. `shardctl upgrade` can finish the upgrade sooner, or stop it from finishing " +
-				"automatically. Use the same value on all nodes."},
-	}
-	for _, s := range list {
-		s.From = FromDefault
-	}
-	return list
-}
-
-// Fill copies each value of the table to the Field that its row names. settings points to a node.Settings.
-func Fill(settings any, table []*Setting) {
-	for _, s := range table {
-		if s.Field == "" {
-			continue
-		}
-		field, v := reflect.ValueOf(settings).Elem(), reflect.ValueOf(s.Value.get())
-		for name := range strings.SplitSeq(s.Field, ".") {
-			field = field.FieldByName(name)
-		}
-		switch {
-		case field.Kind() == reflect.Bool && strings.HasPrefix(s.Field, "No"):
-			v = reflect.ValueOf(!v.Bool())
-		case s.ZeroIsOff && v.IsZero():
-			v = reflect.ValueOf(-1)
-		case field.CanUint() && v.Int() < 0:
-			v = reflect.ValueOf(0)
-		}
-		field.Set(v.Convert(field.Type()))
-	}
-}
-
-// Validate checks the settings and their combinations. The error names the setting and the remedy.
+// Validate checks the required settings and the combinations of settings. The error names the setting and the remedy.
 func (c *Config) Validate() error {
 	switch {
 	case c.DataDir == "":
 		return fmt.Errorf("data-dir is not set: give --data-dir DIR (or SHARDD_DATA_DIR, or data-dir in the settings file)")
 	case c.Listen == "":
 		return fmt.Errorf("listen is empty: give --listen HOST:PORT")
-	case c.GCSlack < 0:
-		return fmt.Errorf("gc-slack is %d: give bytes, or 0 to let gc-percent alone control the GC", c.GCSlack)
 	case c.Console == "open" && c.HTTP == "":
 		return fmt.Errorf("the console needs an HTTP address: give --http HOST:PORT")
 	case c.HTTPData == "open" && c.HTTP == "":
@@ -441,49 +99,6 @@ func (c *Config) Validate() error {
 		return fmt.Errorf("tls-mode %s needs tls-cert, tls-key and tls-ca: `shardctl certs` creates the files", c.TLSMode)
 	case c.AuditLog == "":
 		return fmt.Errorf("audit-log is empty: give a path, stderr, off or auto")
-	case c.AuditBytes < 1<<20:
-		return fmt.Errorf("audit-size is %s: it must be at least 1MiB; use `--audit-log off` to disable the audit log",
-			FormatBytes(c.AuditBytes))
-	case c.HeartbeatTicks >= c.ElectionTicks:
-		return fmt.Errorf("heartbeat-ticks (%d) must be below election-ticks (%d); leave enough margin for a lost heartbeat",
-			c.HeartbeatTicks, c.ElectionTicks)
-	case c.Tick < time.Millisecond || c.Tick > time.Minute:
-		return fmt.Errorf("tick is %s: it must be between 1ms and 1m", c.Tick)
-	case c.LeaseSupport < 100*time.Millisecond || c.LeaseSupport > time.Minute:
-		return fmt.Errorf("lease-support is %s: it must be between 100ms and 1m", c.LeaseSupport)
-	case c.StopTimeout <= 0:
-		return fmt.Errorf("stop-timeout is %s: it must be above 0", c.StopTimeout)
-	case c.DownAfter < 10*time.Second:
-		return fmt.Errorf("down-after is %s: it must be at least 10s, because nodes report only once per second", c.DownAfter)
-	case c.SplitBytes < 1<<20 && c.SplitBytes != -1 && c.SplitBytes != 0:
-		return fmt.Errorf("split-size is %s: it must be at least 1MiB, or -1 for no splits by size, or 0 to follow the stores",
-			FormatBytes(c.SplitBytes))
-	case c.SplitLoadBytes < 1 && c.SplitLoadBytes != -1:
-		return fmt.Errorf("split-load-bytes is %d: it must be above 0, or -1 for no splits by bytes", c.SplitLoadBytes)
-	case c.RowCacheBytes < 1<<20 && c.RowCacheBytes != -1:
-		return fmt.Errorf("row-cache is %s: it must be at least 1MiB, or -1 to disable the row cache", FormatBytes(c.RowCacheBytes))
-	case c.ScrubInterval != 0 && c.ScrubInterval < time.Second:
-		return fmt.Errorf("scrub-interval is %s: give at least 1s, or 0 for no scrub", c.ScrubInterval)
-	case c.MergeAge < 0:
-		return fmt.Errorf("merge-age is %s: it must not be negative", c.MergeAge)
-	case c.UpgradeSettle < 0:
-		return fmt.Errorf("upgrade-settle is %s: it must not be negative", c.UpgradeSettle)
-	case c.MemoryLimit < -1:
-		return fmt.Errorf("memory-limit is %d: give bytes, 0 for half of the machine's memory, or -1 for no limit", c.MemoryLimit)
-	}
-	for _, s := range []struct {
-		name  string
-		bytes int64
-	}{{"cache", c.CacheBytes}, {"memtable", c.MemTableBytes}, {"entry-cache", c.EntryCacheBytes}} {
-		if s.bytes < 1<<20 {
-			return fmt.Errorf("%s is %s: it must be at least 1MiB", s.name, FormatBytes(s.bytes))
-		}
-	}
-	switch {
-	case c.MaxCacheBytes != 0 && c.MaxCacheBytes < 1<<20:
-		return fmt.Errorf("cache-max is %s: it must be at least 1MiB, or 0 to follow the memory", FormatBytes(c.MaxCacheBytes))
-	case c.MaxMemTableBytes != 0 && (c.MaxMemTableBytes < 1<<20 || c.MaxMemTableBytes > 1<<30):
-		return fmt.Errorf("memtable-max is %s: it must be between 1MiB and 1GiB, or 0 to follow the memory", FormatBytes(c.MaxMemTableBytes))
 	}
 	return nil
 }

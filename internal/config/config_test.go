@@ -82,14 +82,13 @@ func TestBadSettingsAreRefusedByName(t *testing.T) {
 		{"not a mapping", "- a\n", "", "", "want `name: value` lines"},
 		{"two documents", "tick: 1s\n---\ntick: 2s\n", "", "", "more than one YAML document"},
 		{"bad size", "", "SHARDD_CACHE=lots", "", `SHARDD_CACHE: cache: "lots" is not a size`},
-		{"small size", "data-dir: d\ncache: 10k\n", "", "", "cache is 10KiB: it must be at least 1MiB"},
+		{"small size", "data-dir: d\ncache: 10k\n", "", "", "cache is 10240 bytes, but must be at least 1MiB"},
 		{"bad address", "listen: nowhere\n", "", "", "is not host:port"},
 		{"no directory", "", "", "", "give --data-dir DIR"},
 		{"pprof without http", "data-dir: d\npprof: true\n", "", "", "give --http HOST:PORT"},
-		{"slow heartbeats", "data-dir: d\nheartbeat-ticks: 20\n", "", "", "must be below election-ticks (10)"},
 		{"short lease", "data-dir: d\nlease-support: 10ms\n", "", "", "lease-support is 10ms: it must be between 100ms and 1m"},
-		{"no margin", "clock-margin: 0\n", "", "", "yaml:1: clock-margin: 0 is not between 0.001 and 0.5"},
-		{"not a fraction", "clock-margin: NaN\n", "", "", "clock-margin: NaN is not between"},
+		{"no margin", "clock-margin: 0\n", "", "", "yaml:1: clock-margin is 0: it must be between 0.001 and 0.5"},
+		{"not a fraction", "clock-margin: NaN\n", "", "", "clock-margin is NaN: it must be between"},
 		{"missing file", "", "SHARDD_CONFIG=/does/not/exist.yaml", "", "/does/not/exist.yaml does not exist"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

@@ -40,12 +40,18 @@ func (e *BadSettingError) Error() string {
 // Unwrap returns what is wrong with the value.
 func (e *BadSettingError) Unwrap() error { return e.Err }
 
+// IsSetting reports whether AddFlags has added f for a setting.
+func IsSetting(f *pflag.Flag) bool {
+	_, ok := f.Value.(Value)
+	return ok
+}
+
 // AddFlags gives fs one flag for each setting, and --config.
 func AddFlags(flags *pflag.FlagSet) {
 	flags.String("config", "", "YAML file of settings ("+EnvFile+")")
 	for _, s := range Table(&Config{}) {
 		// pflag takes what stands between backquotes for the name of the value.
-		f := flags.VarPF(s.Value, s.Name, "", strings.ReplaceAll(s.Doc, "`", `"`))
+		f := flags.VarPF(s.Value, s.Name, "", strings.ReplaceAll(s.help(), "`", `"`))
 		if s.Value.IsBoolFlag() {
 			f.NoOptDefVal = "true"
 		}
@@ -54,7 +60,7 @@ func AddFlags(flags *pflag.FlagSet) {
 
 // Load gives each setting its value from the flags that were set, else the environment, else the file, else its
 // default, and checks them all. environ is os.Environ(). The error has a line for each mistake. The table is returned for
-// display, also when Validate fails.
+// display, unless a value cannot be parsed, or a plain number is out of range.
 func Load(flags *pflag.FlagSet, environ []string) (*Config, []*Setting, error) {
 	c := &Config{}
 	table := Table(c)
@@ -75,15 +81,23 @@ func Load(flags *pflag.FlagSet, environ []string) (*Config, []*Setting, error) {
 		if f == nil || !f.Changed {
 			continue
 		}
-		if err := s.Value.Set(f.Value.String()); err != nil {
+		if err := s.Set(f.Value.String()); err != nil {
 			errs = append(errs, &BadSettingError{Where: "--" + s.Name, Name: s.Name, Err: err})
 		}
-		s.From = FromFlag
+		s.From, s.where = FromFlag, ""
 	}
-	if err := errors.Join(errs...); err != nil {
-		return nil, nil, err
+	parsed := errors.Join(errs...) == nil
+	for _, s := range table {
+		err := s.checkRange() // only now, because a later source may replace a bad value
+		errs = append(errs, err)
+		if kind := s.Value.Type(); kind == "int" || kind == "fraction" {
+			parsed = parsed && err == nil
+		}
 	}
-	return c, table, cmp.Or(c.Validate(), checkSizes(table))
+	if !parsed {
+		return nil, nil, errors.Join(errs...)
+	}
+	return c, table, errors.Join(append(errs, c.Validate())...)
 }
 
 func fromFile(table []*Setting, path string) error {
@@ -122,14 +136,14 @@ func fromYAML(table []*Setting, path string, r io.Reader) error {
 		s := find(table, name)
 		if s == nil {
 			errs = append(errs, &BadSettingError{Where: where, Name: name, Nearest: nearest(table, name)})
-		} else if err := fromField(s, f); err != nil {
+		} else if err := fromField(s, f, where); err != nil {
 			errs = append(errs, &BadSettingError{Where: where, Name: name, Err: err})
 		}
 	}
 	return errors.Join(errs...)
 }
 
-func fromField(s *Setting, f yamlfile.Field) (err error) {
+func fromField(s *Setting, f yamlfile.Field, where string) (err error) {
 	text := f.Value.Value
 	switch {
 	case f.Repeats > 0:
@@ -143,8 +157,8 @@ func fromField(s *Setting, f yamlfile.Field) (err error) {
 			return err
 		}
 	}
-	s.From = FromFile
-	return s.Value.Set(text)
+	s.From, s.where = FromFile, where
+	return s.Set(text)
 }
 
 func fromEnv(table []*Setting, environ []string) error {
@@ -165,11 +179,11 @@ func fromEnv(table []*Setting, environ []string) error {
 		if v == "" {
 			continue // as good as unset, which some supervisors cannot say
 		}
-		if err := s.Value.Set(v); err != nil {
+		if err := s.Set(v); err != nil {
 			errs = append(errs, &BadSettingError{Where: k, Name: s.Name, Err: err})
 			continue
 		}
-		s.From = FromEnv
+		s.From, s.where = FromEnv, k
 	}
 	return errors.Join(errs...)
 }

@@ -1,7 +1,6 @@
 package config
 
 import (
-	"errors"
 	"fmt"
 	"math"
 	"strconv"
@@ -31,27 +30,16 @@ func ParseBytes(s string) (int64, error) {
 // LeastRate is the lowest limit on bytes per second that may be typed. A lower one lacks its unit, and the work would never end.
 const LeastRate = 1 << 10
 
-// checkSizes refuses the sizes with which a node cannot work.
-func checkSizes(table []*Setting) error {
-	var errs []error
-	for _, s := range table {
-		switch n, _ := s.Value.get().(int64); {
-		case n < -1:
-			errs = append(errs, fmt.Errorf("%s is %d: a size must not be negative", s.Name, n))
-		case n > 0 && n < s.Least:
-			errs = append(errs, fmt.Errorf("%s is %d bytes, but must be at least %s: give the size with a unit, such as Mi or Gi",
-				s.Name, n, FormatBytes(s.Least)))
-		}
-	}
-	return errors.Join(errs...)
-}
+// leastUsualSize is the size below which a setting probably lacks its unit.
+const leastUsualSize = 64 << 10
+
+func (s *Setting) isSize() bool { return s.Value.Type() == "bytes" }
 
 // DoubtfulSizes returns a warning for each size that is valid, but so small that its unit was probably forgotten.
 func DoubtfulSizes(table []*Setting) (warnings []string) {
-	const leastUsual = 64 << 10
 	for _, s := range table {
-		if n, _ := s.Value.get().(int64); n > 0 && n < leastUsual {
-			warnings = append(warnings, fmt.Sprintf("%s is only %d bytes: if you mean more, add a unit such as Mi or Gi", s.Name, n))
+		if n, _ := number(s.Value.get()); s.isSize() && n > 0 && n < leastUsualSize {
+			warnings = append(warnings, fmt.Sprintf("%s is only %g bytes: if you mean more, add a unit such as Mi or Gi", s.Name, n))
 		}
 	}
 	return warnings

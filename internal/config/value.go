@@ -3,6 +3,7 @@ package config
 import (
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -24,7 +25,7 @@ type Value interface {
 	// Type is the word that help and the reference show for the value.
 	Type() string
 	IsBoolFlag() bool
-	get() any
+	get() reflect.Value
 	compound(*yaml.Node) (string, error)
 }
 
@@ -46,9 +47,9 @@ func (v *value[T]) Set(s string) error {
 	return nil
 }
 
-func (v *value[T]) String() string { return v.show(*v.at) }
-func (v *value[T]) get() any       { return *v.at }
-func (v *value[T]) Type() string   { return v.typ }
+func (v *value[T]) String() string     { return v.show(*v.at) }
+func (v *value[T]) get() reflect.Value { return reflect.ValueOf(*v.at) }
+func (v *value[T]) Type() string       { return v.typ }
 
 // IsBoolFlag lets pflag take the flag without a value.
 func (v *value[T]) IsBoolFlag() bool { return v.bare }
@@ -128,30 +129,24 @@ func boolVar(at *bool, def bool) Value {
 		}}
 }
 
-func intVar(at *int, def, lo, hi int) Value {
+func intVar(at *int, def int) Value {
 	return &value[int]{at: slot(at, def), typ: "int", show: strconv.Itoa,
 		parse: func(s string) (int, error) {
 			n, err := strconv.Atoi(s)
 			if err != nil {
 				return 0, fmt.Errorf("%q is not a whole number", s)
 			}
-			if n < lo || n > hi {
-				return 0, fmt.Errorf("%d is not between %d and %d", n, lo, hi)
-			}
 			return n, nil
 		}}
 }
 
-func floatVar(at *float64, def, lo, hi float64) Value {
+func floatVar(at *float64, def float64) Value {
 	show := func(f float64) string { return strconv.FormatFloat(f, 'g', -1, 64) }
 	return &value[float64]{at: slot(at, def), typ: "fraction", show: show,
 		parse: func(s string) (float64, error) {
 			f, err := strconv.ParseFloat(s, 64)
 			if err != nil {
 				return 0, fmt.Errorf("%q is not a number (such as %s)", s, show(def))
-			}
-			if !(f >= lo && f <= hi) { // NaN is neither
-				return 0, fmt.Errorf("%s is not between %s and %s", show(f), show(lo), show(hi))
 			}
 			return f, nil
 		}}

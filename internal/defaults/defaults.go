@@ -11,8 +11,6 @@ const (
 	AuditBytes     = 100 << 20
 	TraceRateLimit = 500 // requests per second
 	GCPercent      = 400
-	MaxViews       = 64
-	UpgradeSettle  = 10 * time.Minute
 )
 
 // Raft, leases and the Raft log.

@@ -17,7 +17,7 @@ func (n *Node) config() *config.Config {
 	c := new(config.Config)
 	for _, s := range config.Table(c) {
 		if text, ok := n.Report.GetSettings()[s.Name]; ok {
-			_ = s.Value.Set(text) // a later release may allow values that this one does not know
+			_ = s.Set(text) // a later release may allow values that this one does not know
 		}
 	}
 	return c
@@ -88,16 +88,6 @@ func driverSettings(c *Cluster) (out []Result) {
 	return out
 }
 
-// Settings that should be equal on all nodes. With different timing, followers depose healthy leaders. For the other settings, the
-// value in effect would depend on which node leads.
-var (
-	timingSettings = []string{"tick", "heartbeat-ticks", "election-ticks"}
-	sharedSettings = []string{
-		"leases", "lease-support", "clock-margin", "balance", "down-after", "split-size", "split-load-requests", "split-load-bytes",
-		"merge-size", "merge-age", "upgrade-settle", "admission",
-	}
-)
-
 // group is the nodes that have one value.
 type group struct {
 	value string
@@ -129,25 +119,33 @@ func describe(groups []group) string {
 
 func differingSettings(c *Cluster) (out []Result) {
 	compared := 0
-	for _, name := range slices.Concat(timingSettings, sharedSettings) {
-		groups := c.groupBy(func(n *Node) string { return n.Report.GetSettings()[name] })
+	for _, s := range config.Table(new(config.Config)) {
+		if s.Agree == config.MayDiffer {
+			continue
+		}
+		name, usual := s.Name, s.Value.String()
+		groups := c.groupBy(func(n *Node) string {
+			text := n.Report.GetSettings()[name]
+			if err := s.Set(text); err != nil {
+				return text
+			}
+			return s.Value.String() // an older release may report 0 for the default
+		})
 		if len(groups) == 1 && len(groups[0].nodes) > 1 {
 			compared++
 		}
 		if len(groups) < 2 {
 			continue
 		}
-		for _, s := range config.Table(new(config.Config)) { // in a tie, prefer the default value
-			at := slices.IndexFunc(groups, func(g group) bool { return s.Name == name && g.value == s.Value.String() })
-			if at > 0 && len(groups[at].nodes) == len(groups[0].nodes) {
-				groups[0], groups[at] = groups[at], groups[0]
-			}
+		at := slices.IndexFunc(groups, func(g group) bool { return g.value == usual })
+		if at > 0 && len(groups[at].nodes) == len(groups[0].nodes) { // in a tie, prefer the default value
+			groups[0], groups[at] = groups[at], groups[0]
 		}
 		var odd []string
 		for _, g := range groups[1:] {
 			odd = append(odd, g.nodes...)
 		}
-		out = append(out, result(grade(true, slices.Contains(timingSettings, name)),
+		out = append(out, result(grade(true, s.Agree == config.MustAgree),
 			fmt.Sprintf("restart %s with `shardd start --%s=%s`, one node at a time", strings.Join(odd, " "), name, groups[0].value),
 			"%s is %s", name, describe(groups)))
 	}

@@ -30,8 +30,6 @@ var layers = map[string]int{
 
 	"shard/internal/raftseed": 0, // tests only
 
-	"internal/testcluster": 2, // gives nodes their disks; tests only
-
 	"shard/admission": 2,
 	"shard/apply":     2,
 	"shard/changelog": 2,
@@ -76,6 +74,7 @@ var layers = map[string]int{
 	"e2e/...":      7,
 
 	"bench/figures": 7, // tests only
+	"bench/publish": 8,
 
 	"embed":         6,
 	"embed/example": 6,
@@ -219,6 +218,11 @@ func breaches(pkgs []goPackage) []string {
 				}
 			}
 		}
+		for _, imp := range slices.Concat(p.Imports, p.TestImports, p.XTestImports) {
+			if under("e2e", from) && under("bench", local(imp)) {
+				breach("%s imports %s: the benchmarks build on e2e, so move what both need below them", from, local(imp))
+			}
+		}
 		// Go itself lets an external test import what depends on its package; a test inside the package may not.
 		for _, imp := range p.TestImports {
 			if imp != p.ImportPath && slices.Contains(deps[imp], p.ImportPath) {
@@ -324,6 +328,10 @@ func TestBreachesAreFound(t *testing.T) {
 			"only lower layers"},
 		{"internal imports engine", []goPackage{{ImportPath: m + "internal/x", Imports: []string{m + "engine"}}},
 			"only lower layers"},
+		{"testcluster imports engine", []goPackage{{ImportPath: m + "internal/testcluster", Imports: []string{m + "engine"}}},
+			"only lower layers"},
+		{"e2e imports bench", []goPackage{{ImportPath: m + "e2e/workload", Imports: []string{m + "bench/ycsb"}}}, "build on e2e"},
+		{"a test of e2e imports bench", []goPackage{{ImportPath: m + "e2e", TestImports: []string{m + "bench/ycsb"}}}, "build on e2e"},
 		{"unknown package", []goPackage{{ImportPath: m + "newthing"}}, "newthing is in no layer: add it"},
 		{"unknown sub-package", []goPackage{{ImportPath: m + "shard/newthing"}}, "is in no layer"},
 		{"pebble in shard", []goPackage{{ImportPath: m + "shard", Imports: []string{"github.com/cockroachdb/pebble/v2"}}},

@@ -8,7 +8,7 @@
 // Virtual time also stands still while a goroutine spins, makes a system call or waits for a mutex. A test that stalls a
 // disk, holds a lock of the product or needs real TCP therefore uses the same machines outside Run, on the real clock.
 //
-// The package does not import node, because the tests inside node use it. Callers build the node from an Env.
+// The package imports neither node nor engine. Callers supply the disks, and build the node from an Env.
 package testcluster
 
 import (
@@ -21,7 +21,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
@@ -43,26 +42,29 @@ func InVirtualTime() bool {
 }
 
 // Cluster is a set of machines on one network. It is safe for concurrent use.
-type Cluster struct {
+type Cluster[D Disk[D]] struct {
 	// Net is the network. Tests inject faults between the hosts of the machines and Clients.
 	Net *memnet.Network
 	// Clients is the host that Dial connects from.
 	Clients *memnet.Host
 
+	newDisk func() D
+
 	mu       sync.Mutex
-	machines []*Machine
+	machines []*Machine[D]
 }
 
-// New returns a cluster without machines. The seed decides the jitter and loss of its network. The caller calls Close.
-func New(seed int64) *Cluster {
+// New returns a cluster without machines. The seed decides the jitter and loss of its network, and newDisk returns an empty
+// disk. The caller calls Close.
+func New[D Disk[D]](seed int64, newDisk func() D) *Cluster[D] {
 	network := memnet.New(seed)
-	return &Cluster{Net: network, Clients: network.NewHost("clients")}
+	return &Cluster[D]{Net: network, Clients: network.NewHost("clients"), newDisk: newDisk}
 }
 
 // Add adds a machine with an empty disk and an address that sorts after those of the earlier machines.
-func (c *Cluster) Add(name string) *Machine {
-	m := &Machine{Host: c.Net.NewHost(name), Clock: newClock()}
-	m.mu.addr, m.mu.disk = c.Net.NewAddr(), engine.NewMemFS()
+func (c *Cluster[D]) Add(name string) *Machine[D] {
+	m := &Machine[D]{Host: c.Net.NewHost(name), Clock: newClock()}
+	m.mu.addr, m.mu.disk = c.Net.NewAddr(), c.newDisk()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.machines = append(c.machines, m)
@@ -70,19 +72,19 @@ func (c *Cluster) Add(name string) *Machine {
 }
 
 // Machines returns all machines in the order in which they were added.
-func (c *Cluster) Machines() []*Machine {
+func (c *Cluster[D]) Machines() []*Machine[D] {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Clone(c.machines)
 }
 
 // Dial connects a client to an address. It fits grpc.WithContextDialer.
-func (c *Cluster) Dial(ctx context.Context, addr string) (net.Conn, error) {
+func (c *Cluster[D]) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return c.Clients.Dial(ctx, addr)
 }
 
 // Close kills the processes that still run, and returns their errors.
-func (c *Cluster) Close() error {
+func (c *Cluster[D]) Close() error {
 	var errs []error
 	for _, m := range c.Machines() {
 		if m.Running() {

@@ -11,12 +11,13 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
-func newNode(env testcluster.Env) (testcluster.Process, error) {
+func newNode(env testcluster.Env[*engine.FS]) (testcluster.Process, error) {
 	return node.New(node.Config{
 		DataDir: "data", FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(error) {},
@@ -26,7 +27,7 @@ func newNode(env testcluster.Env) (testcluster.Process, error) {
 
 func TestNodesOutliveTheEndsOfTheirProcesses(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
-		c := testcluster.New(1)
+		c := testcluster.New(1, engine.NewMemFS)
 		defer func() { testutil.Must(t, c.Close()) }()
 		var addrs []string
 		for _, name := range []string{"a", "b", "c"} {
@@ -44,10 +45,10 @@ func TestNodesOutliveTheEndsOfTheirProcesses(t *testing.T) {
 		testutil.Must(t, err)
 		defer db.Close()
 
-		for name, end := range map[string]func(*testcluster.Machine){
-			"stop":  func(m *testcluster.Machine) { testutil.Must(t, m.Stop()) },
-			"kill":  func(m *testcluster.Machine) { testutil.Must(t, m.Kill()) },
-			"crash": func(m *testcluster.Machine) { _ = m.Crash(50, 1) },
+		for name, end := range map[string]func(*testcluster.Machine[*engine.FS]){
+			"stop":  func(m *testcluster.Machine[*engine.FS]) { testutil.Must(t, m.Stop()) },
+			"kill":  func(m *testcluster.Machine[*engine.FS]) { testutil.Must(t, m.Kill()) },
+			"crash": func(m *testcluster.Machine[*engine.FS]) { _ = m.Crash(50, 1) },
 		} {
 			_, err := db.All().Put(t.Context(), []byte("key"), []byte(name))
 			testutil.Must(t, err)
@@ -82,7 +83,7 @@ func TestVirtualTimeIsRecognized(t *testing.T) {
 
 func TestAJumpOfTheWallClockLeavesBootTimeAlone(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
-		clock := testcluster.New(1).Add("a").Clock
+		clock := testcluster.New(1, engine.NewMemFS).Add("a").Clock
 		boot, wall := clock.Boot(), clock.Wall()
 		clock.SetOffset(-time.Hour)
 		time.Sleep(time.Minute)

@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
@@ -22,9 +21,15 @@ type Process interface {
 	Kill()
 }
 
+// Disk is the disk of a machine. *engine.FS implements it.
+type Disk[D any] interface {
+	// PowerOff returns what is left of the disk after a loss of power; see Machine.Crash.
+	PowerOff(keepPercent int, seed int64) D
+}
+
 // Env is what a machine gives to one run of a process. Most fields go into those of node.Config with the same names.
-type Env struct {
-	FS       *engine.FS
+type Env[D Disk[D]] struct {
+	FS       D
 	Listen   string
 	Listener net.Listener
 	Dial     func(ctx context.Context, addr string) (net.Conn, error)
@@ -35,7 +40,7 @@ type Env struct {
 
 // Machine keeps its address, disk and clock while processes come and go. It is safe for concurrent use, but two calls of
 // Start must not overlap.
-type Machine struct {
+type Machine[D Disk[D]] struct {
 	Host  *memnet.Host
 	Clock *Clock
 
@@ -43,7 +48,7 @@ type Machine struct {
 	mu struct {
 		sync.Mutex
 		addr string
-		disk *engine.FS
+		disk D
 		last *run // nil before the first start
 	}
 }
@@ -58,38 +63,38 @@ type run struct {
 }
 
 // String returns the name of the machine.
-func (m *Machine) String() string { return m.Host.String() }
+func (m *Machine[D]) String() string { return m.Host.String() }
 
 // Addr returns the address at which the machine's process listens.
-func (m *Machine) Addr() string {
+func (m *Machine[D]) Addr() string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.addr
 }
 
 // SetAddr sets the address for the next start.
-func (m *Machine) SetAddr(addr string) {
+func (m *Machine[D]) SetAddr(addr string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.mu.addr = addr
 }
 
 // Disk returns the machine's disk. Crash replaces it.
-func (m *Machine) Disk() *engine.FS {
+func (m *Machine[D]) Disk() D {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.disk
 }
 
 // SetDisk sets the disk for the next start.
-func (m *Machine) SetDisk(disk *engine.FS) {
+func (m *Machine[D]) SetDisk(disk D) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.mu.disk = disk
 }
 
 // Start runs the process that build returns. An error of build is returned as it is.
-func (m *Machine) Start(build func(Env) (Process, error)) error {
+func (m *Machine[D]) Start(build func(Env[D]) (Process, error)) error {
 	if m.Running() {
 		return fmt.Errorf("%s is already running", m)
 	}
@@ -104,7 +109,7 @@ func (m *Machine) Start(build func(Env) (Process, error)) error {
 			_ = l.Close() // the process has usually closed it
 		}
 	}
-	r.process, err = build(Env{
+	r.process, err = build(Env[D]{
 		FS: m.Disk(), Listen: lis.Addr().String(), Listener: fencedListener{lis, r}, Clock: m.Clock,
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) { return r.fence(m.Host.Dial(ctx, addr)) },
 		ListenAt: func(addr string) (net.Listener, error) {
@@ -149,14 +154,14 @@ type fencedListener struct {
 
 func (l fencedListener) Accept() (net.Conn, error) { return l.run.fence(l.Listener.Accept()) }
 
-func (m *Machine) lastRun() *run {
+func (m *Machine[D]) lastRun() *run {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.last
 }
 
 // Done returns a channel that is closed when the last process has ended, or that is closed already if there was none.
-func (m *Machine) Done() <-chan struct{} {
+func (m *Machine[D]) Done() <-chan struct{} {
 	if r := m.lastRun(); r != nil {
 		return r.done
 	}
@@ -166,12 +171,12 @@ func (m *Machine) Done() <-chan struct{} {
 }
 
 // Running reports whether a process runs.
-func (m *Machine) Running() bool {
+func (m *Machine[D]) Running() bool {
 	return !ctxutil.IsClosed(m.Done())
 }
 
 // Wait waits until the last process has ended, and returns its error.
-func (m *Machine) Wait() error {
+func (m *Machine[D]) Wait() error {
 	r := m.lastRun()
 	if r == nil {
 		return nil
@@ -181,7 +186,7 @@ func (m *Machine) Wait() error {
 }
 
 // Stop ends the process as SIGTERM does, and returns its error.
-func (m *Machine) Stop() error {
+func (m *Machine[D]) Stop() error {
 	if r := m.lastRun(); r != nil {
 		r.stop()
 	}
@@ -190,17 +195,17 @@ func (m *Machine) Stop() error {
 
 // Kill ends the process at once and returns its error. Its connections close after what it has already sent. The disk keeps
 // everything, including what the process writes while it winds down.
-func (m *Machine) Kill() error { return m.kill(func() {}) }
+func (m *Machine[D]) Kill() error { return m.kill(func() {}) }
 
 // Crash is Kill with a loss of power. The disk keeps what was synced. It keeps each other block and name with a
 // probability of keepPercent (0 to 100), drawn from seed, so writes may be torn. Crash returns the error of the process,
 // which may have noticed that its disk is gone.
-func (m *Machine) Crash(keepPercent int, seed int64) error {
+func (m *Machine[D]) Crash(keepPercent int, seed int64) error {
 	return m.kill(func() { m.SetDisk(m.Disk().PowerOff(keepPercent, seed)) })
 }
 
 // kill calls silenced once nothing that the process does can reach the network.
-func (m *Machine) kill(silenced func()) error {
+func (m *Machine[D]) kill(silenced func()) error {
 	r := m.lastRun()
 	if r == nil {
 		silenced()

@@ -117,10 +117,11 @@ func TestEveryKindOfBreakIsFound(t *testing.T) {
 			`small.proto:5:1:Previously present field "2" with name "version" on message "Row" was deleted.`},
 		{"new field", "protobuf", "api/small/v1/small.proto", "version = 2;", "version = 2;\n  bytes value = 3;", ""},
 
-		{"removed flag", "commands and flags", shardctlPage, "| `--dry-run` |", "| `--dry` |", " --dry-run: removed"},
-		{"removed short form", "commands and flags", shardctlPage, "| `-o, --output` |", "| `--output` |",
+		{"removed flag", "commands and flags", shardctlPage, "- `--raw`", "- `--exact`", "shardctl get --raw: removed"},
+		{"removed shared flag", "commands and flags", shardctlPage, "`--hex`, `--quoted`", "`--hex`", " --quoted: removed"},
+		{"removed short form", "commands and flags", shardctlPage, "`-o, --output ", "`--output ",
 			"shardctl --output: short form -o removed"},
-		{"other default", "commands and flags", shardctlPage, "| `-o, --output` | text |", "| `-o, --output` | json |",
+		{"other default", "commands and flags", shardctlPage, "(default text)", "(default json)",
 			"shardctl --output: default changed from text to json"},
 		{"removed older command", "commands and flags", shardctlPage, "| `shardctl zones get` |", "|", "shardctl zones get: removed"},
 		{"removed older flag", "commands and flags", shardctlPage, "| `--no-wait` |", "|", "shardctl backup create --no-wait: removed"},
@@ -174,8 +175,8 @@ func TestEveryKindOfBreakIsFound(t *testing.T) {
 }
 
 func TestACommandHasTheFlagsOfTheTableThatItRefersTo(t *testing.T) {
-	page := readCommands("## shardd check\nThe flags are those of [`shardd start`](#shardd-start).\n" +
-		"## shardd start\n| `--tick` | 1s | text |\n")
+	page := readCommands("## shardd check\nThe flags are those of [`shardd start`](#shardd-start).\n"+
+		"## shardd start\n| `--tick` | 1s | text |\n", nil)
 	if forms := page["shardd check"].flags["--tick"]; !slices.Equal(forms, []flagForm{{def: "1s"}}) {
 		t.Errorf("the flag has the forms %v", forms)
 	}

@@ -33,7 +33,7 @@ interface lacks goes into a new interface, a parameter into a new function.`},
 	{"commands and flags", commands, `Bring it back; if there is something better, mark it with MarkDeprecated (a flag) or
 Deprecated (a command). Then write the reference pages anew: go test ./cmd/shardctl ./cmd/shardd -update`},
 	{"settings", settings, `Bring it back in the table of internal/config.
-Then write the reference pages anew: go test ./internal/config ./cmd/shardd -update`},
+Then write the reference page anew: go test ./internal/config -update`},
 	{"JSON", jsonOutput, `Go on printing the key, with a value of that type, beside what is new.`},
 	{"metrics", metrics, `Go on exporting the metric under this name, beside what is new.`},
 }

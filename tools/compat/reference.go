@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"os"
@@ -20,7 +21,11 @@ func commands(old, today string) ([]string, error) {
 			if err != nil {
 				return nil, err
 			}
-			pages[i] = readCommands(string(text))
+			settings, err := readSettings(dir)
+			if err != nil {
+				return nil, err
+			}
+			pages[i] = readCommands(string(text), settings)
 		}
 		if len(pages[0]) == 0 {
 			return nil, fmt.Errorf("no command found in the released %s", name)
@@ -41,8 +46,10 @@ type command struct {
 type flagForm struct{ short, def string }
 
 var (
-	heading   = regexp.MustCompile(`^##? (shard.*)`)
-	usage     = regexp.MustCompile("^Usage: `(.*)`$")
+	heading  = regexp.MustCompile(`^##? (shard.*)`)
+	usage    = regexp.MustCompile("^Usage: `(.*)`$")
+	flagItem = regexp.MustCompile("^- `(?:(-.), )?(--[^` ]+)( VALUE)?`(?: \\(default (.*?)\\))?: ")
+	// Older releases have tables of flags.
 	flagNames = regexp.MustCompile("^\\| `(?:(-.), )?(--[^`]+)` \\| ([^|]*) \\|")
 	sameFlags = regexp.MustCompile("^The flags are those of \\[`(shard[^`]*)`")
 	// Rows of the table of older spellings.
@@ -50,9 +57,10 @@ var (
 	olderFlag    = regexp.MustCompile("^\\| `(shard[^`]*)` \\| `(?:(-.), )?(--[^` ]+)[^`]*` \\| ([^|]*) \\| `([^`]*)`")
 )
 
-func readCommands(page string) map[string]*command {
+func readCommands(page string, settings map[string][]string) map[string]*command {
 	out := map[string]*command{}
 	flagsOf := map[*command]string{} // the commands that refer to the table of another
+	shared := &command{flags: map[string][]flagForm{}}
 	var c *command
 	var path string
 	for line := range strings.Lines(page) {
@@ -63,6 +71,22 @@ func readCommands(page string) map[string]*command {
 			out[path] = c
 		} else if m := usage.FindStringSubmatch(line); m != nil {
 			c.least, c.most = arguments(strings.TrimPrefix(m[1], path))
+		} else if line == "## Shared flags" {
+			c = shared
+		} else if m := flagItem.FindStringSubmatch(line); m != nil {
+			implied := "false"
+			if m[3] != "" {
+				implied = "none"
+			}
+			c.flags[m[2]] = []flagForm{{m[1], cmp.Or(m[4], implied)}}
+		} else if names, ok := strings.CutPrefix(line, "- [Shared](#shared-flags): "); ok {
+			for name := range strings.SplitSeq(strings.ReplaceAll(names, "`", ""), ", ") {
+				c.flags[name] = slices.Clone(shared.flags[name])
+			}
+		} else if strings.HasPrefix(line, "- Each [setting]") {
+			for name, row := range settings {
+				c.flags["--"+name] = []flagForm{{def: row[2]}}
+			}
 		} else if m := flagNames.FindStringSubmatch(line); m != nil {
 			c.flags[m[2]] = []flagForm{{m[1], strings.TrimSpace(m[3])}}
 		} else if m := sameFlags.FindStringSubmatch(line); m != nil {
@@ -129,19 +153,27 @@ func (c *command) breaks(path string, today *command) []string {
 
 var settingRow = regexp.MustCompile("^\\| `([^`]+)` \\| `([^`]+)` \\| ([^|]*) \\| ([^|]*) \\|")
 
-// settings compares the table of docs/reference/settings.md: name, variable, type, default.
-func settings(old, today string) ([]string, error) {
+// readSettings returns the variable, type and default of each setting in docs/reference/settings.md.
+func readSettings(dir string) (map[string][]string, error) {
+	text, err := os.ReadFile(filepath.Join(dir, "docs", "reference", "settings.md"))
+	if err != nil {
+		return nil, err
+	}
+	rows := map[string][]string{}
+	for line := range strings.Lines(string(text)) {
+		if m := settingRow.FindStringSubmatch(line); m != nil {
+			rows[m[1]] = m[2:]
+		}
+	}
+	return rows, nil
+}
+
+// settings compares the names, variables, types and defaults of the settings.
+func settings(old, today string) (_ []string, err error) {
 	var rows [2]map[string][]string
 	for i, dir := range []string{old, today} {
-		text, err := os.ReadFile(filepath.Join(dir, "docs", "reference", "settings.md"))
-		if err != nil {
+		if rows[i], err = readSettings(dir); err != nil {
 			return nil, err
-		}
-		rows[i] = map[string][]string{}
-		for line := range strings.Lines(string(text)) {
-			if m := settingRow.FindStringSubmatch(line); m != nil {
-				rows[i][m[1]] = m[2:]
-			}
 		}
 	}
 	if len(rows[0]) == 0 {

@@ -22,7 +22,7 @@ func read(t *testing.T, name string) string {
 	return string(b)
 }
 
-var metricLine = regexp.MustCompile("(?m)^\\| `([a-z0-9_]+)` \\| ([a-z]+) \\| ([a-z_, ]*) \\|")
+var metricLine = regexp.MustCompile("(?m)^\\| `([a-z0-9_]+)` \\| (?:\\(([a-z]+)\\) )?[^`].*?(?: Labels: ([a-z_, ]+)\\.)? \\|$")
 
 // metrics returns the labels of all series that nodes export, by name.
 func metrics(t *testing.T) map[string][]string {

@@ -40,6 +40,7 @@ func continuousJobs(catalog *sharddv1.BackupCatalog, now time.Time) (jobs []back
 		add(backupJobJSON{
 			Kind: "archive", State: render.Either(a.Base == "", "starting", "running"), Error: a.Error, URL: a.Target.GetUrl(),
 			RangeJSON: backupRangeJSON(a.Target), Schedule: a.Schedule, Base: a.Base, Warning: strings.Join(a.Warnings, "\n"),
+			CheckedAt: render.Either(a.CheckedMs == 0, "", pointTime(int64(a.CheckedMs))),
 		}, a.Timeline, a.MomentMs)
 	}
 	if s := catalog.GetStandby(); s.GetUrl() != "" {
@@ -65,6 +66,7 @@ func describeContinuous(j backupJobJSON) string {
 		text = fmt.Sprintf("archive at %s: waiting for a backup of schedule %s, on which its restore points build", j.URL, j.Schedule)
 	case j.Kind == "archive":
 		text = fmt.Sprintf("archive at %s: the newest restore point is %s", j.URL, point)
+		text += "\n  last complete check for lost files: " + cmp.Or(j.CheckedAt, "none yet")
 	case j.State == "seeding":
 		text = fmt.Sprintf("standby of %s: restoring backup %s; if that command has ended, run it again", j.URL, j.Base)
 	case j.State == "promoted":

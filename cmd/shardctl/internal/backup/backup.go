@@ -231,7 +231,8 @@ type backupJobJSON struct {
 	KeyID           string `json:"key_id,omitempty"`
 	LagMS           *int64 `json:"lag_ms,omitempty"` // of an archive or a standby: the age of Moment
 
-	Warning string `json:"warning,omitempty"` // of an archive, one to a line
+	Warning   string `json:"warning,omitempty"`    // of an archive, one to a line
+	CheckedAt string `json:"checked_at,omitempty"` // of an archive: since then, the files of all its times have been looked for
 	// Of a standby.
 	PromotionRequested bool   `json:"promotion_requested,omitempty"`
 	Progress           string `json:"last_progress,omitempty"`
@@ -353,6 +354,7 @@ func newBackupStatus(o *env.Conn) *cobra.Command {
 
 If the cluster has a continuous schedule or is a standby, the command first shows the age of its newest restore point.
 In JSON these are jobs of the kinds archive and standby.`,
+		Example: `  shardctl backup status`,
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
 			if err != nil {
@@ -390,9 +392,10 @@ func (c backupCall) jobID(ctx context.Context) (string, error) {
 
 func newBackupWatch(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "watch [ID]",
-		Short: "Follow a backup job until it finishes (default: the running or the last job)",
-		Args:  cobra.MaximumNArgs(1),
+		Use:     "watch [ID]",
+		Short:   "Follow a backup job until it finishes (default: the running or the last job)",
+		Example: `  shardctl backup watch`,
+		Args:    cobra.MaximumNArgs(1),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			id, err := c.jobID(ctx)
 			if err != nil {
@@ -406,9 +409,10 @@ func newBackupWatch(o *env.Conn) *cobra.Command {
 func newBackupCancel(o *env.Conn) *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
-		Use:   "cancel [ID]",
-		Short: "Cancel a backup job and remove its files (default: the running job)",
-		Args:  cobra.MaximumNArgs(1),
+		Use:     "cancel [ID]",
+		Short:   "Cancel a backup job and remove its files (default: the running job)",
+		Example: `  shardctl backup cancel`,
+		Args:    cobra.MaximumNArgs(1),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			id, err := c.jobID(ctx)
 			if err == nil {
@@ -439,7 +443,8 @@ func newBackupDelete(o *env.Conn) *cobra.Command {
 		Long: `Delete a backup, except for files that other backups need. You may delete any backup, even one that incremental
 backups are based on. An archive loses the restore points that depend on this backup. If a backup is running, the
 deletion waits for it.`,
-		Args: cobra.ExactArgs(2),
+		Example: `  shardctl backup delete s3://backups/prod 20300101-023000.000`,
+		Args:    cobra.ExactArgs(2),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			_, err := c.admin.BackupStatus(ctx) // no question without a cluster
 			if err == nil && !yes {

@@ -152,7 +152,8 @@ always increase, so an ID may be later than that if a clock was once ahead. SIZE
 values, and ADDED is the space that the backup added to the storage. If there are encrypted backups, ENCRYPTION shows
 the id of the key that each backup needs. If the URL has an archive, the command also lists the times that can be
 restored.` + directHelp,
-		Args: cobra.ExactArgs(1),
+		Example: `  shardctl backup list s3://backups/prod`,
+		Args:    cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
 			_, erase := c.liveProgress(waitingForStorage)
 			list, err := c.reader(o, direct).ListBackups(c.long, c.args[0])
@@ -185,6 +186,8 @@ func newBackupVerify(o *env.Conn) *cobra.Command {
 		Long: `Read a whole backup as a restore would, and verify its checksums and the order and number of its rows. Without an ID,
 the command verifies the newest backup. If an archive builds on the backup, the command also verifies its rounds up to
 the next backup. The exit code is 1 if anything is damaged or missing.` + directHelp,
+		Example: `  shardctl backup verify s3://backups/prod
+  shardctl backup verify file:///mnt/backups/prod 20300101-023000.000 --direct`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
 			id := ""

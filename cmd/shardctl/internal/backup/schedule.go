@@ -118,8 +118,9 @@ the last backup before its time, so frequent backups make it faster. Only one sc
 
 func newScheduleList(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "list",
-		Short: "List the schedules, with the age of each one's last successful backup",
+		Use:     "list",
+		Short:   "List the schedules, with the age of each one's last successful backup",
+		Example: `  shardctl backup schedule list`,
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
 			if err != nil {
@@ -138,9 +139,10 @@ func newScheduleList(o *env.Conn) *cobra.Command {
 
 func newScheduleRemove(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "remove NAME",
-		Short: "Remove a schedule and keep its backups",
-		Args:  cobra.ExactArgs(1),
+		Use:     "remove NAME",
+		Short:   "Remove a schedule and keep its backups",
+		Example: `  shardctl backup schedule remove nightly`,
+		Args:    cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			if err := c.admin.RemoveBackupSchedule(ctx, c.args[0]); err != nil {
 				return err

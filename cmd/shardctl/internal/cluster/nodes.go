@@ -21,8 +21,9 @@ import (
 func newNodes(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{Use: "nodes", Short: "List, drain and remove nodes"}
 	c.AddCommand(&cobra.Command{
-		Use:   "list",
-		Short: "List every registered node",
+		Use:     "list",
+		Short:   "List every registered node",
+		Example: `  shardctl nodes list`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			nodes, err := a.ListNodes(ctx)
 			if err != nil {

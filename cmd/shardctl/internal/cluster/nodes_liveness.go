@@ -47,6 +47,7 @@ quorum serves reads locally, and lets an idle shard sleep.
 
 GIVES is the support that NODE gives to PEER, and HAS is the support that NODE has from PEER. The value 7.2 means the
 second promise in the supporter's seventh process run. Nodes that are down are omitted.`,
+		Example: `  shardctl nodes liveness --node n2`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			responses, err := env.AskNodes(o, c, node, (*admin.Client).Liveness)
 			out := render.ListOf(responses, toLivenessJSON)

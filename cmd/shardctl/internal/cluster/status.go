@@ -22,8 +22,9 @@ import (
 
 func newStatus(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "status",
-		Short: "Show a summary of the nodes, shards and running jobs",
+		Use:     "status",
+		Short:   "Show a summary of the nodes, shards and running jobs",
+		Example: `  shardctl status --endpoints db1:7400,db2:7400`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			if err := o.RequireCluster(ctx, a); err != nil {
 				return err

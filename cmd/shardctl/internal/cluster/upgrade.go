@@ -30,8 +30,9 @@ the time in the setting "upgrade-settle" (10 minutes), the cluster raises its ve
 new features, and you can no longer roll back. See docs/howto/upgrade.md.`,
 	}
 	c.AddCommand(&cobra.Command{
-		Use:   "status",
-		Short: "Show the cluster version, and what blocks the next version",
+		Use:     "status",
+		Short:   "Show the cluster version, and what blocks the next version",
+		Example: `  shardctl upgrade status`,
 		RunE: runVersion(o, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
 			v, err := orAtMetaLeader(ctx, a, func(a *admin.Client) (*sharddv1.ClusterVersionResponse, error) { return a.ClusterVersion(ctx) })
 			if errors.Is(err, admin.ErrUnsupported) {
@@ -45,7 +46,8 @@ new features, and you can no longer roll back. See docs/howto/upgrade.md.`,
 		Long: `Raise the cluster version now, even if the upgrade is paused. Afterwards you cannot roll a node back: the older release
 would reject its data directory with exit code 15. The command fails if a node is down or still runs the older release.
 It is safe to repeat.`,
-		RunE: runVersion(o, finalize),
+		Example: `  shardctl upgrade finalize`,
+		RunE:    runVersion(o, finalize),
 	}, &cobra.Command{
 		Use:   "pause",
 		Short: "Prevent the cluster from raising its version automatically",
@@ -55,11 +57,13 @@ you can roll nodes back to the previous release. The pause persists across resta
 The first release cannot store a pause. To pause an upgrade from that release, upgrade one node, make it the leader of
 the meta shard with "shardctl shards transfer-leader s1 --to NODE", and then pause. The settle time does not start until
 the last node is upgraded.`,
-		RunE: setPaused(o, true),
+		Example: `  shardctl upgrade pause`,
+		RunE:    setPaused(o, true),
 	}, &cobra.Command{
-		Use:   "resume",
-		Short: "Let the cluster raise its version automatically again",
-		RunE:  setPaused(o, false),
+		Use:     "resume",
+		Short:   "Let the cluster raise its version automatically again",
+		Example: `  shardctl upgrade resume`,
+		RunE:    setPaused(o, false),
 	})
 	return c
 }

@@ -17,8 +17,9 @@ import (
 func newVersion(o *env.Conn) *cobra.Command {
 	var clientOnly bool
 	c := &cobra.Command{
-		Use:   "version",
-		Short: "Print the version of shardctl and of the endpoints",
+		Use:     "version",
+		Short:   "Print the version of shardctl and of the endpoints",
+		Example: `  shardctl version --client`,
 		RunE: func(c *cobra.Command, _ []string) (err error) {
 			v := cli.ReadVersion()
 			servers, supported := map[string]string{}, map[string]render.VersionsJSON{}

@@ -109,6 +109,7 @@ While it runs, the command prints a progress line to standard error every second
 each kind of operation and a TOTAL line, in go-ycsb's format. -o json prints all measurements, and -o go prints the Go
 benchmark format for benchstat. The exit code is 1 if any operation failed. --timeout limits each operation, not the
 whole run.`,
+		Example: "  shardctl bench ycsb " + name + " --workload b --records 100000 --threads 64 -p table=bench",
 		RunE: func(c *cobra.Command, _ []string) error {
 			p, err := f.set(c)
 			if err != nil {
@@ -187,6 +188,7 @@ func newBenchSplits(o *env.Conn) *cobra.Command {
 		Long: `Print the keys that divide the records of a workload evenly into shards, one per line, for "shardctl init
 --splits-file -". All YCSB keys begin with "user" followed by hashed digits, so "init --shards" would put them all
 into one shard. This command does not contact the cluster.`,
+		Example: `  shardctl bench ycsb splits --shards 16 --records 100000 -p table=bench > splits.txt`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			p, err := f.set(c)
 			if err != nil {

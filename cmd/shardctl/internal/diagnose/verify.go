@@ -17,14 +17,15 @@ func newVerify(o *env.Conn) *cobra.Command {
 		Short: "Check that the replicas of each shard hold the same data",
 		Long: `Check that the replicas of each shard, or of one shard, hold the same data. Each replica computes a checksum of its
 data at the same applied Raft index, and keeps serving meanwhile. If replicas differ, the output names the shard, the
-replicas and the first key range that differs.` + jobs.Help + `
-Exits with 4 if a difference was found. A replica that is unreachable, stopped or far behind is no difference. If such a
-replica could not be compared and the others agree, the job fails and the command exits with 1.`,
+replicas and the first key range that differs.
+
+The exit code is 4 if replicas differ. A replica that is unreachable, stopped or far behind is no difference. If such a
+replica could not be compared and the others agree, the job fails and the command exits with 1.` + jobs.Help,
 		Example: `  shardctl verify --wait
   shardctl verify --shard s12 --rate 16MiB --wait`,
 	}
 	c.Flags().StringVar(&shard, "shard", "", "only this shard, such as s12 (default: all)")
-	c.Flags().StringVar(&rate, "rate", "", "maximum bytes per second that each replica reads, such as 16MiB (default: the nodes' setting)")
+	c.Flags().StringVar(&rate, "rate", "", "maximum bytes per second that each replica reads, such as 16MiB (without it: 32MiB)")
 	return jobs.Command(o, c, func(_ []string) (*sharddv1.JobSpec, error) {
 		spec := &sharddv1.JobSpec{Kind: admin.KindVerify}
 		var err error

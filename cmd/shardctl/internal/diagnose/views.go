@@ -73,6 +73,7 @@ func newViewsList(o *env.Conn) *cobra.Command {
 		Long: `List the open views, oldest first. KEEPS is an upper bound on the disk space that a view holds on all nodes together,
 and -o json gives it for each node. Views share the files that they hold, so close the oldest view first ("shardctl
 views close").`,
+		Example: `  shardctl views list -o json`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			resp, err := a.ListViews(ctx)
 			if err != nil {

@@ -214,6 +214,7 @@ func newContextUse(o *Conn) *cobra.Command {
 		Short: "Set the current context",
 		Long: `Set the current context, which commands use unless you name another. After "shardctl context use ` + contexts.Default + `"
 there is no current context, and commands connect to ` + DefaultEndpoint + ` without TLS.`,
+		Example:           `  shardctl context use prod`,
 		Args:              cobra.ExactArgs(1),
 		ValidArgsFunction: o.completeFirstContext,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -238,8 +239,9 @@ there is no current context, and commands connect to ` + DefaultEndpoint + ` wit
 
 func newContextList(o *Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "list",
-		Short: "List the contexts",
+		Use:     "list",
+		Short:   "List the contexts",
+		Example: `  shardctl context list`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			f, err := o.readContexts()
 			if err != nil {
@@ -260,6 +262,7 @@ func newContextShow(o *Conn) *cobra.Command {
 		Short: "Show a context, or the connection settings in effect",
 		Long: `Show the contents of a context. Without NAME, show the connection settings in effect and the source of each setting: a
 flag, an environment variable, a context or the default.`,
+		Example:           `  shardctl context show prod`,
 		Args:              cobra.MaximumNArgs(1),
 		ValidArgsFunction: o.completeFirstContext,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -313,6 +316,7 @@ func newContextRename(o *Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:               "rename NAME NEW",
 		Short:             "Rename a context",
+		Example:           `  shardctl context rename dev staging`,
 		Args:              cobra.ExactArgs(2),
 		ValidArgsFunction: o.completeFirstContext,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -339,6 +343,7 @@ func newContextRemove(o *Conn) *cobra.Command {
 		Short: "Remove a context",
 		Long: `Remove a context. The command does not delete the credential files. You cannot remove the current context, because later
 commands would then connect to a different cluster.`,
+		Example:           `  shardctl context remove staging`,
 		Args:              cobra.ExactArgs(1),
 		ValidArgsFunction: o.completeFirstContext,
 		RunE: func(c *cobra.Command, args []string) error {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // credentials holds the CA that the user trusts, and the user's certificate or token. Without a CA, shardctl does not use TLS.
@@ -110,27 +111,21 @@ func (o *Conn) NodeTLSFlags() string {
 	return " --tls-ca " + o.credentials.ca + " --tls-cert CERT --tls-key KEY"
 }
 
-// mismatch returns the cause and remedy of a TLS error, or empty strings for any other error. It matches the error texts of
-// package transport, because gRPC keeps only the text of an error.
+// mismatch returns the cause and remedy of a TLS error, or empty strings for any other error.
 func (s *credentials) mismatch(text string) (what, next string) {
-	switch {
-	case strings.Contains(text, "takes only TLS"):
+	switch failure, cause := rpc.TLSFailureIn(text); failure {
+	case rpc.PeerNeedsTLS:
 		return "the node takes only TLS connections, but shardctl is not configured for TLS", "Pass the cluster's CA with --tls-ca. Authenticate with " +
 			"--tls-cert and --tls-key, or with --token-file."
-	case strings.Contains(text, "speaks no TLS"):
+	case rpc.PeerIsPlain:
 		return "shardctl uses TLS, but the node does not", "Omit --tls-ca and unset SHARDCTL_TLS_CA, or enable TLS on the " +
 			"node with the settings tls-cert, tls-key and tls-ca."
-	case strings.Contains(text, "refuses the certificate"):
-		return "the node refuses the certificate in " + s.cert + ": " + afterLast(text, "tls: "), "`shardctl certs show " +
+	case rpc.PeerRefusesUs:
+		alert := cause[strings.LastIndex(cause, ":")+1:]
+		return "the node refuses the certificate in " + s.cert + ":" + alert, "`shardctl certs show " +
 			s.cert + "` shows the certificate. The node's process log has the reason for the rejection."
-	case strings.Contains(text, "authentication handshake failed: "):
-		return "shardctl refuses the certificate of the node: " + afterLast(text, "authentication handshake failed: "),
-			"Check that --tls-ca is the CA of this cluster."
+	case rpc.HandshakeFailed:
+		return "shardctl refuses the certificate of the node: " + cause, "Check that --tls-ca is the CA of this cluster."
 	}
 	return "", ""
-}
-
-// afterLast returns the text after the last occurrence of mark, without gRPC's closing quote.
-func afterLast(text, mark string) string {
-	return strings.TrimRight(text[strings.LastIndex(text, mark)+len(mark):], `"`)
 }

@@ -39,8 +39,9 @@ func newJobsList(o *env.Conn) *cobra.Command {
 	var running bool
 	var limit uint32
 	c := &cobra.Command{
-		Use:   "list",
-		Short: "List jobs, newest first",
+		Use:     "list",
+		Short:   "List jobs, newest first",
+		Example: `  shardctl jobs list --running`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			jobs, err := a.ListJobs(ctx, running, limit)
 			if err != nil {
@@ -62,9 +63,10 @@ func askedBy(s *sharddv1.JobSpec) string {
 
 func newJobsShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "show JOB",
-		Short: "Show a job and the state of its steps",
-		Args:  cobra.ExactArgs(1),
+		Use:     "show JOB",
+		Short:   "Show a job and the state of its steps",
+		Example: `  shardctl jobs show j9`,
+		Args:    cobra.ExactArgs(1),
 		RunE: o.RunOnID("job", "j", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
 			j, err := a.GetJob(ctx, id)
 			if err != nil {
@@ -93,7 +95,8 @@ With -o json it prints only the finished job.
 If nodes stop responding, the command retries for a minute, or until --timeout if you pass it. Ctrl-C stops the command
 but not the job. The exit code is 0 if the job is done, 1 if it failed, 4 if a verification found differences, and 8 if
 the job was cancelled.`,
-		Args: cobra.ExactArgs(1),
+		Example: `  shardctl jobs watch j9`,
+		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			id, err := input.ID("job", "j", args[0])
 			if err != nil {
@@ -114,7 +117,8 @@ changed the voters, it is too late to cancel and the job finishes. In both cases
 job of the placement driver, the driver may start the same job again unless you run "shardctl balance pause".
 
 The exit code is 0 if the job is or will be cancelled, and 6 if it had already ended in another way.`,
-		Args: cobra.ExactArgs(1),
+		Example: `  shardctl jobs cancel j9 --wait`,
+		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			asJSON := o.JSON()
 			id, err := input.ID("job", "j", args[0])

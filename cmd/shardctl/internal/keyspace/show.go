@@ -89,8 +89,9 @@ var columns = render.Columns[info]{
 
 func newList(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "list",
-		Short: "List the keyspaces, with their state, size and limits",
+		Use:     "list",
+		Short:   "List the keyspaces, with their state, size and limits",
+		Example: `  shardctl keyspace list`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			all, err := a.ListKeyspaces(ctx)
 			if err != nil {

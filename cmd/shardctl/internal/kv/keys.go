@@ -177,7 +177,8 @@ func newCAS(o *env.Conn) *cobra.Command {
 		Long: `Store a value only if the key has the given version. "shardctl get -o json" shows the version of a key. Version 0 means
 that the key must not exist. If the version differs, the command writes nothing and exits with 6. To check several keys
 at once, use "shardctl txn".`,
-		Args: cobra.ExactArgs(3),
+		Example: `  shardctl cas leader 0 db-1 --ttl 30s`,
+		Args:    cobra.ExactArgs(3),
 		RunE: func(c *cobra.Command, args []string) error {
 			expect, err := strconv.ParseUint(args[1], 10, 64)
 			if err != nil {

@@ -86,6 +86,7 @@ func newBalanceStatus(o *env.Conn) *cobra.Command {
 
 An operator is one change that the driver carries out. An operator named like j9 is a job, which "shardctl jobs show j9"
 shows. An operator named like t7 is a leader transfer. "shardctl why" explains both kinds.`,
+		Example: `  shardctl balance status --ended 30`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			b, err := a.BalanceStatus(ctx)
 			if err != nil {
@@ -145,7 +146,8 @@ func operatorTitle(p *sharddv1.Operator) (what, reason string) {
 	return what, reason
 }
 
-const partsHelp = `  all       everything
+const partsHelp = `The parts are:
+  all       everything
   split     splitting shards by size and by load
   merge     merging small, idle neighbours
   replicas  moving replicas to balance the nodes, and to gather shards on copysets
@@ -158,7 +160,7 @@ func newBalancePause(o *env.Conn) *cobra.Command {
 		Use:   "pause [PART ...]",
 		Short: "Pause the placement driver, or parts of it",
 		Long: `Pause the placement driver, or parts of it. A paused part starts no new work. Running jobs finish, unless you stop them
-with "shardctl jobs cancel". The pause persists across restarts. The parts are:
+with "shardctl jobs cancel". The pause persists across restarts.
 
 ` + partsHelp,
 		Example: `  shardctl balance pause
@@ -173,7 +175,7 @@ func newBalanceResume(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "resume [PART ...]",
 		Short: "Resume the placement driver, or parts of it",
-		Long: `Resume parts of the placement driver. Without PART, resume all parts. The parts are:
+		Long: `Resume parts of the placement driver. Without PART, resume all parts.
 
 ` + partsHelp,
 		Example: `  shardctl balance resume

@@ -30,8 +30,9 @@ func newShards(o *env.Conn) *cobra.Command {
 func newShardsList(o *env.Conn) *cobra.Command {
 	var limit int
 	c := &cobra.Command{
-		Use:   "list",
-		Short: "List the shards in key order, starting with the meta shard",
+		Use:     "list",
+		Short:   "List the shards in key order, starting with the meta shard",
+		Example: `  shardctl shards list --limit 20`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			var shards []shard
 			for s, err := range a.ListShards(ctx) {
@@ -78,9 +79,10 @@ func replicaNodes(s shard) string {
 func newShardsLocate(o *env.Conn) *cobra.Command {
 	var enc input.Encoding
 	c := &cobra.Command{
-		Use:   "locate KEY",
-		Short: "Show which shard contains a key, and which node leads that shard",
-		Args:  cobra.ExactArgs(1),
+		Use:     "locate KEY",
+		Short:   "Show which shard contains a key, and which node leads that shard",
+		Example: `  shardctl shards locate user/ada`,
+		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			key, err := enc.Read(args[0])
 			if err != nil {
@@ -124,7 +126,8 @@ func newShardsShow(o *env.Conn) *cobra.Command {
 a membership change. The command shows whether the replica leads, holds a lease or sleeps. It also shows the applied
 index, the bounds and size of the Raft log, and the size of the data. A second list shows how far each replica lags
 behind the leader, and any Raft snapshot in flight.`,
-		Args: cobra.ExactArgs(1),
+		Example: `  shardctl shards show s12`,
+		Args:    cobra.ExactArgs(1),
 		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
 			d, err := a.DescribeShard(ctx, id)
 			if err != nil {

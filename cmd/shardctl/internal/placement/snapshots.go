@@ -50,6 +50,7 @@ func newSnapshotsList(o *env.Conn) *cobra.Command {
 		Short: "List the Raft snapshots that the nodes are sending and receiving",
 		Long: `List the Raft snapshots that the nodes are sending and receiving. Each snapshot appears twice, for its sender and for
 its receiver. Nodes that are down are omitted.`,
+		Example: `  shardctl snapshots list --node n3`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			out := []snapshotJSON{}
 			err := o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
