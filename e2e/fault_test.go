@@ -11,10 +11,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // roundResult is what one round of a fault under load showed.
@@ -33,15 +33,15 @@ type roundResult struct {
 
 // results is the file of a long run.
 type results struct {
-	Test    string        `json:"test"`
-	Command string        `json:"command"`
-	Machine ycsb.Machine  `json:"machine"`
-	Started time.Time     `json:"started"`
-	Nodes   int           `json:"nodes"`
-	Shards  int           `json:"shards"`
-	Clients int           `json:"clients"`
-	WorstMS float64       `json:"worst_gap_ms"`
-	Rounds  []roundResult `json:"rounds"`
+	Test    string          `json:"test"`
+	Command string          `json:"command"`
+	Machine sysinfo.Machine `json:"machine"`
+	Started time.Time       `json:"started"`
+	Nodes   int             `json:"nodes"`
+	Shards  int             `json:"shards"`
+	Clients int             `json:"clients"`
+	WorstMS float64         `json:"worst_gap_ms"`
+	Rounds  []roundResult   `json:"rounds"`
 }
 
 const (
@@ -200,7 +200,7 @@ type resultFile struct {
 
 func openResults(t *testing.T, name string) *resultFile {
 	t.Helper()
-	f := &resultFile{t: t, results: results{Test: t.Name(), Machine: ycsb.DescribeMachine(), Nodes: 3, Shards: shards,
+	f := &resultFile{t: t, results: results{Test: t.Name(), Machine: sysinfo.DescribeMachine(), Nodes: 3, Shards: shards,
 		Clients: shards + roamers, Started: time.Now().UTC().Truncate(time.Second),
 		Command: "SHARDD_E2E=long go test -timeout 4h -run " + t.Name() + " ./e2e"}}
 	if !long() {

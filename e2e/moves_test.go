@@ -13,12 +13,12 @@ import (
 	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 const (
@@ -45,14 +45,14 @@ type movesRound struct {
 
 // movesFile is the result of a long run; one that was interrupted goes on after its last whole round.
 type movesFile struct {
-	Test    string       `json:"test"`
-	Command string       `json:"command"`
-	Machine ycsb.Machine `json:"machine"`
-	Started time.Time    `json:"started"`
-	Nodes   int          `json:"nodes"`
-	Shards  int          `json:"shards"`
-	Clients int          `json:"clients"`
-	Rounds  []movesRound `json:"rounds"`
+	Test    string          `json:"test"`
+	Command string          `json:"command"`
+	Machine sysinfo.Machine `json:"machine"`
+	Started time.Time       `json:"started"`
+	Nodes   int             `json:"nodes"`
+	Shards  int             `json:"shards"`
+	Clients int             `json:"clients"`
+	Rounds  []movesRound    `json:"rounds"`
 
 	path string // empty: nothing is written
 }
@@ -96,7 +96,7 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 	parallel(t)
 	moves := scale(10, 200)
 	const shards, roamers = 8, 56
-	f := &movesFile{Test: t.Name(), Machine: ycsb.DescribeMachine(), Nodes: 5, Shards: shards, Clients: shards + roamers,
+	f := &movesFile{Test: t.Name(), Machine: sysinfo.DescribeMachine(), Nodes: 5, Shards: shards, Clients: shards + roamers,
 		Started: time.Now().UTC().Truncate(time.Second),
 		Command: "SHARDD_E2E=long go test -timeout 4h -run " + t.Name() + " ./e2e"}
 	f.open(t)

@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // leaseLength is the default of the time for which stores promise each other support.
@@ -20,14 +20,14 @@ const leaseLength = 800 * time.Millisecond
 
 // leaderPauses is the result of many pauses of leaders; a run that was interrupted goes on after the last judged group.
 type leaderPauses struct {
-	Command string        `json:"command"`
-	Machine ycsb.Machine  `json:"machine"`
-	Started time.Time     `json:"started"`
-	Nodes   int           `json:"nodes"`
-	Shards  int           `json:"shards"`
-	Clients int           `json:"clients"`
-	LeaseMS float64       `json:"lease_ms"`
-	Groups  []pausesOfOne `json:"groups"`
+	Command string          `json:"command"`
+	Machine sysinfo.Machine `json:"machine"`
+	Started time.Time       `json:"started"`
+	Nodes   int             `json:"nodes"`
+	Shards  int             `json:"shards"`
+	Clients int             `json:"clients"`
+	LeaseMS float64         `json:"lease_ms"`
+	Groups  []pausesOfOne   `json:"groups"`
 }
 
 // pausesOfOne is a few pauses under one load, judged at their end.
@@ -66,7 +66,7 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 	parallel(t)
 	const shards, roamers, nodes, perGroup = 8, 24, 3, 10
 	pauses := scale(4, 200)
-	f := &leaderPauses{Machine: ycsb.DescribeMachine(), Nodes: nodes, Shards: shards, Clients: shards + roamers,
+	f := &leaderPauses{Machine: sysinfo.DescribeMachine(), Nodes: nodes, Shards: shards, Clients: shards + roamers,
 		LeaseMS: float64(leaseLength.Milliseconds()), Started: time.Now().UTC().Truncate(time.Second),
 		Command: "SHARDD_E2E=long go test -count 1 -timeout 2h -v -run " + t.Name() + " ./e2e"}
 	path := longResult(t, "pauses", "pauses.json")

@@ -9,19 +9,19 @@ import (
 	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // splitMergeRounds is the result of many rounds of {split, write, merge}; a run that was interrupted goes on after the
 // last judged group of rounds.
 type splitMergeRounds struct {
 	Command string             `json:"command"`
-	Machine ycsb.Machine       `json:"machine"`
+	Machine sysinfo.Machine    `json:"machine"`
 	Started time.Time          `json:"started"`
 	Nodes   int                `json:"nodes"`
 	Shards  int                `json:"shards"`
@@ -63,7 +63,7 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 	parallel(t)
 	const shards, roamers, nodes = 6, 18, 3
 	rounds := scale(3, 300)
-	f := &splitMergeRounds{Machine: ycsb.DescribeMachine(), Nodes: nodes, Shards: shards, Clients: shards + roamers,
+	f := &splitMergeRounds{Machine: sysinfo.DescribeMachine(), Nodes: nodes, Shards: shards, Clients: shards + roamers,
 		Started: time.Now().UTC().Truncate(time.Second),
 		Command: "SHARDD_E2E=long go test -count 1 -timeout 4h -v -run " + t.Name() + " ./e2e"}
 	path := longResult(t, "splitmerge", "rounds.json")

@@ -17,6 +17,7 @@ import (
 // bucketFault is what happens to the requests of a drill. The zero value lets them through.
 type bucketFault struct {
 	node *member // nil: all nodes
+	site *site   // nil: all sites
 	part string  // of the paths that are affected
 
 	refuses, hangs, full, readOnly, immutable bool
@@ -48,11 +49,11 @@ func (b *faultyBucket) setUsual(f bucketFault) {
 }
 
 // draw returns what happens to one request.
-func (b *faultyBucket) draw(from *member, path string) bucketFault {
+func (b *faultyBucket) draw(route bucketRoute, path string) bucketFault {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	f := b.mu.fault
-	if f == (bucketFault{}) || f.node != nil && f.node != from || !strings.Contains(path, f.part) {
+	if f == (bucketFault{}) || f.node != nil && f.node != route.from || f.site != nil && f.site != route.site || !strings.Contains(path, f.part) {
 		f = b.mu.usual
 	}
 	f.latency, f.losesResponses = time.Duration(b.mu.dice.Float64()*float64(f.latency)), f.losesResponses && b.mu.dice.oneIn(8)
@@ -70,6 +71,7 @@ func (b *faultyBucket) objects(pattern string) (found map[string][]byte) {
 // bucketRoute is the way of one node to the destination.
 type bucketRoute struct {
 	bucket *faultyBucket
+	site   *site
 	from   *member
 }
 
@@ -79,7 +81,7 @@ func (route bucketRoute) RoundTrip(r *http.Request) (*http.Response, error) {
 		defer r.Body.Close()
 	}
 	b, isPut := route.bucket, r.Method == http.MethodPut
-	f := b.draw(route.from, r.URL.Path)
+	f := b.draw(route, r.URL.Path)
 	if f.hangs {
 		<-r.Context().Done()
 	} else if f.latency > 0 {

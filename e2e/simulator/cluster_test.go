@@ -39,7 +39,7 @@ type cluster struct {
 	scenario *scenario
 	timeline *timeline
 	nodeLog  *slog.Logger
-	machines *testcluster.Cluster
+	machines *testcluster.Cluster[*engine.FS]
 	network  *network
 	admin    *admin.Client // the faults of links spare its connections
 	backups  backupStorage
@@ -51,7 +51,7 @@ type cluster struct {
 
 // member is a node of the cluster. A fault claims it before it touches the process or the disk.
 type member struct {
-	*testcluster.Machine
+	*testcluster.Machine[*engine.FS]
 	claimed bool          // guarded by cluster.mu
 	id      atomic.Uint64 // 0 until the node has joined
 
@@ -79,7 +79,7 @@ func (m *member) String() string {
 }
 
 func newCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *slog.Logger, backups backupStorage) *cluster {
-	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed), backups: backups}
+	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed, engine.NewMemFS), backups: backups}
 	c.network = newNetwork(c.machines.Net, s.latency)
 	t.Cleanup(func() {
 		c.machines.Net.Heal()
@@ -240,7 +240,7 @@ func (c *cluster) launch(m *member) error {
 	if route := c.backups.route; route != nil {
 		settings.Backup = backup.WithS3Transport(settings.Backup, route(m))
 	}
-	return m.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
+	return m.Start(func(env testcluster.Env[*engine.FS]) (_ testcluster.Process, err error) {
 		var etcd node.Etcd
 		if m.etcdAddr != "" {
 			lis, err := env.ListenAt(m.etcdAddr)
@@ -351,6 +351,11 @@ func (c *cluster) describe() {
 	}
 	for _, j := range jobs {
 		lines = append(lines, fmt.Sprintf("j%d %s", j.GetJobId(), harness.Steps(j)))
+	}
+	for _, m := range c.all() {
+		if !m.Running() {
+			lines = append(lines, fmt.Sprintf("%s has ended: %v", m, m.Wait()))
+		}
 	}
 	c.timeline.Logf("%s", strings.Join(lines, "\n"))
 }

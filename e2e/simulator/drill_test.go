@@ -30,6 +30,7 @@ const (
 	toldWithin = 2 * time.Minute
 	// settledWithin leaves time for a backup to fail, and for the next one.
 	settledWithin = 5 * time.Minute
+	backupPeriod  = 5 * time.Minute
 	// liveWrites is how many of the latest writes have a row of their own.
 	liveWrites = 64
 )
@@ -65,6 +66,7 @@ type drill struct {
 	bucket   *faultyBucket
 	schedule *pb.BackupSchedule
 	result   result
+	hasLost  bool // the destination has lost objects
 
 	source, standby *site
 	target          *site // of the restores; no fault lies between it and the objects
@@ -97,7 +99,8 @@ func startDrill(t *testing.T, seed int64, nodeLog *slog.Logger) *drill {
 		timeline: &timeline{T: t}, dice: newDice(uint64(seed)), nodeLog: nodeLog, storage: newBackupStorage(t, seed), writers: map[uint64]*site{},
 		result: result{Faults: map[string]int{}, Operations: map[string]int{}},
 		schedule: &pb.BackupSchedule{
-			Name: archiveFolder, Cron: "@every 5m", Keep: 3, Continuous: true, Spec: &pb.BackupSpec{Url: archiveURL, Incremental: true},
+			Name: archiveFolder, Cron: "@every " + backupPeriod.String(), Keep: 3, Continuous: true,
+			Spec: &pb.BackupSpec{Url: archiveURL, Incremental: true},
 		},
 	}
 	d.bucket = &faultyBucket{s3: d.storage.s3}
@@ -121,7 +124,7 @@ func (d *drill) startSite(role string, nodes int, from *image) *site {
 	}
 	storage, tl, log := d.storage, &timeline{T: d.T, prefix: s.name + ": "}, d.nodeLog.With("site", s.name)
 	if role != "target" {
-		storage.route = func(m *member) http.RoundTripper { return bucketRoute{d.bucket, m} }
+		storage.route = func(m *member) http.RoundTripper { return bucketRoute{d.bucket, s, m} }
 	}
 	if from == nil {
 		s.cluster = startCluster(d.T, d.dice.Int64(), sc, tl, log, storage)
@@ -319,7 +322,13 @@ func (d *drill) settle() {
 	a := d.awaitPoint(settledWithin)
 	d.checkOffered()
 	d.expect("all listed times can be restored", toldWithin, d.restoresListed)
-	d.expect("the source is healthy", settledWithin, func() bool { return !d.fails(d.source, "backups") })
+	// Health reports a failed backup until the next scheduled one has finished.
+	d.expect("the source is healthy", backupPeriod+time.Minute, func() bool {
+		if a := d.archive(); d.hasLost && a.Losses > a.AcceptedLosses {
+			d.setSchedule() // which accepts the loss
+		}
+		return !d.fails(d.source, "backups")
+	})
 	// With several histories at the URL, "latest" may refuse to choose, but it must not choose another.
 	timeline := backup.Timeline(a.Timeline).String()
 	if resp, err := d.restore(&pb.RestoreRequest{At: "latest"}); err == nil && !strings.HasPrefix(resp.At, timeline) {

@@ -52,11 +52,33 @@ func allLimps() []limp {
 			m.Disk().DelayLogSyncs(600 * time.Millisecond)
 			return func() { m.Disk().DelayLogSyncs(c.scenario.syncTime) }
 		}, 15 * time.Second},
+		{"slow CPU", throttle, 15 * time.Second},
 		{"thin links", allLinks(memnet.Link{BytesPerSecond: 8 << 10}), 15 * time.Second},
 		{"lossy links", allLinks(memnet.Link{Loss: 0.2}), time.Minute},
 		{"lost large packets", allLinks(memnet.Link{MaxPacket: 1400}), 0},
 		{"one cut link", oneLink(memnet.Link{Cut: true}), 0},
 		{"a link that can be dialled one way", oneLink(memnet.Link{Firewalled: true}), 0},
+	}
+}
+
+// throttle shows a node to the others as a tight CPU limit does. The node sends and receives only for a tenth of each period, and
+// notices a finished sync late. Its own timers stay punctual, because computing takes no virtual time.
+func throttle(c *cluster, m, _ *member) (heal func()) {
+	const runs, waits = 43 * time.Millisecond, 387 * time.Millisecond // out of step with pings and puts
+	ctx, cancel := context.WithCancel(context.Background())
+	var periods sync.WaitGroup
+	periods.Go(func() {
+		for own := []*memnet.Host{m.Host}; ctxutil.Sleep(ctx, runs); {
+			resume := c.network.injectBetween(own, c.network.hostsExcept(own), memnet.Link{Cut: true})
+			ctxutil.Sleep(ctx, waits)
+			resume()
+		}
+	})
+	m.Disk().DelayLogSyncs(c.scenario.syncTime + runs)
+	return func() {
+		cancel()
+		periods.Wait()
+		m.Disk().DelayLogSyncs(c.scenario.syncTime)
 	}
 }
 
@@ -216,6 +238,20 @@ func TestBalanceGivesNoLeadersToASlowDiskThatQuorumsNeed(t *testing.T) {
 		if after := leadersAfter(2 * time.Minute); before+after > 0 {
 			t.Errorf("the slow node leads %g shards beside two nodes, and %g beside one", before, after)
 		}
+	})
+}
+
+// Hazard: the peers take late pings of the last process for those of a running copy, and the node refuses to start.
+func TestANodeRestartsWhileItsOldPingsAreInFlight(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		c := startPlainCluster(t, 3)
+		m, hosts := c.all()[2], hostsOf(c.all())
+		heal := c.network.inject(hosts[2:], hosts[:2], memnet.Link{Jitter: 3 * time.Second})
+		time.Sleep(2500 * time.Millisecond)
+		c.ended(m, m.Crash(100, 0))
+		heal()
+		c.restart(m)
+		c.await("the node serves", servedWithin, func(ctx context.Context) error { return c.learnID(ctx, m) })
 	})
 }
 

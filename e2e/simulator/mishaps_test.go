@@ -37,13 +37,17 @@ func allMishaps() []mishap {
 		{"coordinator cannot write", func(d *drill) { d.failOneNode(0, bucketFault{readOnly: true}) }},
 		{"cut link", (*drill).cutLink},
 		{"rebuilt cluster", (*drill).rebuild},
-		{"cloned cluster", (*drill).clone},
+		{"cloned cluster", func(d *drill) { d.clone(d.deleteAtCopy) }},
 		{"old disks", (*drill).rollBack},
 		{"changed schedule", (*drill).changeSchedule},
 		{"interrupted restore", (*drill).interruptRestore},
 		{"interrupted standby", (*drill).interruptSeeding},
 		{"interrupted promotion", (*drill).interruptPromotion},
 		{"follower hangs", func(d *drill) { d.failOneNode(2, bucketFault{hangs: true}) }},
+		{"lost old objects", (*drill).loseOldObjects},
+		{"clone in an outage", func(d *drill) { d.clone(d.interruptQuery) }},
+		{"clone of old disks", (*drill).cloneOldDisks},
+		{"clone without its schedule", (*drill).cloneWithoutSchedule},
 	}
 }
 
@@ -110,7 +114,7 @@ func (d *drill) holdIndexes() {
 // fill makes the destination full. A lower limit of the schedule must free space although no backup succeeds.
 func (d *drill) fill() {
 	bases := func() int { return len(d.bucket.objects(backup.Timeline(d.archive().Timeline).String() + "/bases/")) }
-	for bases() < 3 {
+	for n := 0; bases() < 3 || d.hasLost && n < 3; n++ { // repairs do not count against the limit
 		d.renewBase()
 	}
 	d.bucket.set(bucketFault{full: true})
@@ -144,9 +148,7 @@ func (d *drill) loseObjects(comeBack bool) {
 	}
 	lost := d.newObjects(pattern)
 	d.Logf("the destination loses %d objects that match %s", len(lost), pattern)
-	d.storage.s3.Edit(func(objects map[string][]byte) {
-		maps.DeleteFunc(objects, func(name string, _ []byte) bool { return lost[name] != nil })
-	})
+	d.lose(lost)
 	d.bucket.set(bucketFault{})
 	if comeBack {
 		d.pass(d.dice.between(time.Second, time.Minute))
@@ -154,6 +156,27 @@ func (d *drill) loseObjects(comeBack bool) {
 		return
 	}
 	d.expect("the status offers only what can be restored", toldWithin, func() bool { return d.restoreOffered(d.archive()) == nil })
+}
+
+func (d *drill) lose(lost map[string][]byte) {
+	d.hasLost = true
+	d.storage.s3.Edit(func(objects map[string][]byte) {
+		maps.DeleteFunc(objects, func(name string, _ []byte) bool { return lost[name] != nil })
+	})
+}
+
+// loseOldObjects takes changes that the newest restore point does not need.
+func (d *drill) loseOldObjects() {
+	d.schedule.Keep += 3 // or retention may delete the hole
+	d.setSchedule()
+	old := d.newObjects(`\.changes$`)
+	d.renewBase()
+	d.lose(old)
+	d.expect("the status and health report the loss", toldWithin, func() bool {
+		return strings.Contains(fmt.Sprint(d.archive().Warnings), "earlier times") && d.fails(d.source, "backups")
+	})
+	d.schedule.Keep -= 3
+	d.setSchedule()
 }
 
 // damageChanges flips a bit in files that the standby has yet to read. Only a reader can notice that, so they are repaired afterwards.
@@ -258,9 +281,10 @@ func (d *drill) rollBack() {
 }
 
 // clone starts a copy beside an idle source, so that the destination has no later round to give the copy away.
-func (d *drill) clone() {
+func (d *drill) clone(afterStart func(twin *site)) {
 	time.Sleep(3 * defaults.ArchiveInterval)
 	timeline, twin := d.archive().Timeline, d.startSite("clone", 3, d.source.snapshot())
+	afterStart(twin)
 	for range 10 {
 		d.write(twin)
 		time.Sleep(3 * time.Second)
@@ -274,6 +298,53 @@ func (d *drill) clone() {
 	})
 	twin.must("restore the copy's point", d.restoreOffered(d.status(twin).Archive))
 	twin.close()
+}
+
+// cloneOldDisks starts a copy that forks without a query, so it does not learn that its original runs.
+func (d *drill) cloneOldDisks() {
+	old := d.source.snapshot()
+	d.tick()
+	time.Sleep(3 * defaults.ArchiveInterval)
+	twin := d.startSite("clone", 3, old)
+	d.deleteAtCopy(twin)
+	twin.close()
+}
+
+// cloneWithoutSchedule starts a copy that leaves the timeline before it has found out that it is a copy.
+func (d *drill) cloneWithoutSchedule() {
+	time.Sleep(3 * defaults.ArchiveInterval)
+	disks := d.source.snapshot()
+	d.bucket.set(bucketFault{readOnly: true, part: ".query"})
+	twin := d.startSite("clone", 3, disks)
+	twin.must("remove the schedule", twin.admin.RemoveBackupSchedule(d.Context(), d.schedule.Name))
+	d.bucket.set(bucketFault{})
+	d.deleteAtCopy(twin)
+	twin.close()
+}
+
+// deleteAtCopy has a copy that has just started delete the base of its original.
+func (d *drill) deleteAtCopy(twin *site) {
+	base := d.archive().Base
+	j, err := twin.admin.DeleteBackup(d.Context(), archiveURL, base)
+	twin.must("ask for the deletion", err)
+	j, err = twin.admin.WaitBackup(d.Context(), j.Id, nil)
+	if !strings.Contains(j.GetError(), "its original may still write") || len(d.bucket.objects(base+"/manifest")) == 0 {
+		d.Fatalf("the copy has deleted the base of its original: %v, %v", j, err)
+	}
+}
+
+// interruptQuery keeps both clusters from the destination while the copy waits for a response. The copy is back first.
+func (d *drill) interruptQuery(twin *site) {
+	a := d.status(twin).Archive
+	query := fmt.Sprintf(`%s/.*/%d\.query`, backup.Timeline(a.Timeline), a.Round)
+	for end := time.Now().Add(10 * time.Second); len(d.bucket.objects(query)) == 0 && time.Now().Before(end); { // a later round spares the query
+		time.Sleep(100 * time.Millisecond)
+	}
+	d.bucket.set(bucketFault{refuses: true})
+	time.Sleep(30 * time.Second)
+	d.bucket.set(bucketFault{refuses: true, site: d.source})
+	time.Sleep(defaults.ArchiveInterval)
+	d.bucket.set(bucketFault{})
 }
 
 func (d *drill) changeSchedule() {

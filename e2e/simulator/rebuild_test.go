@@ -24,7 +24,7 @@ import (
 // purpose strikes it, because the checkers of the workloads allow no such loss.
 type sideCluster struct {
 	in           *incident
-	machine      *testcluster.Machine
+	machine      *testcluster.Machine[*engine.FS]
 	node, caller pki.Files
 	db           *client.DB
 }
@@ -93,7 +93,7 @@ func (c *sideCluster) run(ctx context.Context) (err error) {
 
 // start starts the node, and makes it a cluster unless it is one.
 func (c *sideCluster) start(ctx context.Context) error {
-	if err := c.machine.Start(func(env testcluster.Env) (testcluster.Process, error) {
+	if err := c.machine.Start(func(env testcluster.Env[*engine.FS]) (testcluster.Process, error) {
 		return node.New(node.Config{
 			DataDir: dataDir, FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 			TLS:      node.TLS{Cert: c.node.Cert, Key: c.node.Key, CA: c.node.CA},

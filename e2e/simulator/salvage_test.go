@@ -90,10 +90,10 @@ func (s *simulation) holderOfAllKeyspaces() *member {
 }
 
 // reviveKeyspaces makes a cluster of one node on a machine. It writes the rows of each keyspace there, and activates and checks it.
-func (s *simulation) reviveKeyspaces(ctx context.Context, machine *testcluster.Machine, keyspaces []keyspaceContent,
+func (s *simulation) reviveKeyspaces(ctx context.Context, machine *testcluster.Machine[*engine.FS], keyspaces []keyspaceContent,
 	rows map[string]*client.Batch) error {
 	etcdAddr, dial := s.machines.Net.NewAddr(), grpc.WithContextDialer(s.machines.Dial)
-	if err := machine.Start(func(env testcluster.Env) (testcluster.Process, error) {
+	if err := machine.Start(func(env testcluster.Env[*engine.FS]) (testcluster.Process, error) {
 		etcd, err := env.ListenAt(etcdAddr)
 		if err != nil {
 			return nil, err

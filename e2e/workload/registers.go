@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/history"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -267,15 +266,36 @@ func (c *registerClient) outcome(shard int, call time.Duration, err error) histo
 	return history.Aborted
 }
 
+// unexplained is the class of the errors that no injected fault explains.
+const unexplained = "other"
+
+// errorClass names an error for counting. The first match wins, because the client's errors may wrap those of the context.
+func errorClass(err error) string {
+	for _, c := range []struct {
+		is   error
+		name string
+	}{
+		{client.ErrAmbiguous, "ambiguous"}, {client.ErrNotFound, "not_found"}, {client.ErrOverloaded, "overloaded"},
+		{client.ErrDiskFull, "disk_full"}, {client.ErrUnavailable, "unavailable"}, {client.ErrClosed, unexplained},
+		{client.ErrInvalid, unexplained}, {client.ErrOutOfRange, unexplained},
+		{context.DeadlineExceeded, "timeout"}, {context.Canceled, "canceled"},
+	} {
+		if errors.Is(err, c.is) {
+			return c.name
+		}
+	}
+	return unexplained
+}
+
 func (c *registerClient) failed(err error) {
-	class := ycsb.ErrorClass(err)
+	class := errorClass(err)
 	c.mu.Lock()
 	c.mu.classes[class]++
 	first := c.mu.classes[class] == 1
 	c.mu.Unlock()
 	switch {
-	case class == "invalid" || class == "closed" || class == "other":
-		c.t.Errorf("client %d: %v", c.id, err) // no fault of ours explains these
+	case class == unexplained:
+		c.t.Errorf("client %d: %v", c.id, err)
 	case first:
 		c.t.Logf("first %s error: %v", class, err)
 	}

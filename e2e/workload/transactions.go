@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/history"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -230,7 +229,7 @@ func (c *txnClient) do(op string, timeout time.Duration, f func(context.Context)
 	defer cancel()
 	l, call := c.load, c.load.now()
 	err := f(ctx)
-	class, result := ycsb.ErrorClass(err), history.Aborted
+	class, result := errorClass(err), history.Aborted
 	switch {
 	case err == nil:
 		class, result = "ok", history.Committed
