@@ -48,7 +48,7 @@ ci: ## what has to pass before a change lands
 	bash .ci/run
 
 # The only place that has the version. The release program puts it into the binaries, the image and the chart.
-VERSION = 0.3.0
+VERSION = 0.4.0
 release: ## archives, packages, image, chart and manifests, into build/release-VERSION; takes Go and git
 	go run -C tools ./release $(VERSION)
 
@@ -73,10 +73,11 @@ bench-micro: ## the stages of the hot path beside the figures of the last releas
 bench-micro-baseline: ## keep the figures of this version for those to come
 	$(MICRO) > bench/results/micro/release.txt
 
-bench-figures: ## the figures of docs/performance.md, from this checkout, into bench/results; about 25 minutes
-	rm -rf bench/results/peers bench/results/failover bench/results/idle
-	$(MAKE) bench-peers ARGS='--dir ../results/peers'
-	SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run '^TestFiguresOf(Failover|IdleShards)$$' ./bench/figures
+# With these flags, the binaries change only if the product's code does. Their checksum decides whether a run can be resumed.
+FIGURES_FLAGS = -pgo=$(PROFILE) -trimpath
+bench-figures: ## the figures of docs/performance.md and the README; as root; about two hours, and can be resumed; ARGS=-h lists the parts
+	CGO_ENABLED=0 go build $(FIGURES_FLAGS) -buildvcs=false -o build/figures/ ./cmd/shardd ./cmd/shardctl
+	CGO_ENABLED=0 go run ./bench/publish $(ARGS)
 
 # ARGS goes to the program of each target below: make bench-big ARGS='--gib 4 --dir /tmp/big'.
 bench-peers: ## Shardd beside etcd, NATS KV and dragonboat, into build/peers; about 8 minutes

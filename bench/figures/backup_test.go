@@ -27,7 +27,7 @@ func TestFiguresOfBackups(t *testing.T) {
 	records := sized(1<<10, 1<<20)
 	f, load := backupFigures{T: t, dir: t.TempDir()}, newSteadyLoad(t, records)
 	l := &workload.TransferLedger{Shards: f.generate("generated", load.properties)}
-	source := harness.StartWithBackups(t, harness.Built(), 3, f.dir, nil)
+	source := harness.StartWithBackups(t, binaries(), 3, f.dir, nil)
 	f.restore(source, "generated")
 	source.Do(&sharddv1.JobSpec{Kind: admin.KindScatter, Start: base.UserStart(), End: base.UserEnd()}) // the leaders
 
@@ -56,8 +56,8 @@ func TestFiguresOfBackups(t *testing.T) {
 	stop()
 	f.discard(source)
 
-	target := harness.StartWithBackups(t, harness.Built(), 3, f.dir, nil)
-	f.restore(target, "taken")
+	target := harness.StartWithBackups(t, binaries(), 3, f.dir, nil)
+	restoreRate := f.restore(target, "taken")
 	l.Check(t, target.DB(), "", before, after)
 	t.Logf("the ledger over %d shards equals a moment of the backup", len(l.Shards))
 	found := 0
@@ -73,6 +73,8 @@ func TestFiguresOfBackups(t *testing.T) {
 		t.Fatal(out, errOut)
 	}
 	t.Log("all replicas are equal")
+	harness.PutResult(t, resultsPath(t, "backups"),
+		copyRates{Idle: restoreRate, Loaded: median(speeds[0]), P99Before: median(alone[0]), P99During: median(beside[0])})
 }
 
 type backupFigures struct {
@@ -137,12 +139,14 @@ func (f backupFigures) generate(url string, load ycsb.Properties) (firsts [][]by
 }
 
 // restore uses a backup up. The clock stops when the command ends: by then all replicas have the rows on disk.
-func (f backupFigures) restore(c *harness.Cluster, url string) {
+func (f backupFigures) restore(c *harness.Cluster, url string) (mibPerSecond float64) {
 	f.Cleanup(func() { f.discard(c) })
 	moved, took := c.Backup("restore", url)
-	f.Logf("restore of the %s backup: %d MiB in %.1f s, %.0f MiB/s", url, moved.Bytes>>20, took.Seconds(), float64(moved.Bytes)/mib/took.Seconds())
+	mibPerSecond = float64(moved.Bytes) / mib / took.Seconds()
+	f.Logf("restore of the %s backup: %d MiB in %.1f s, %.0f MiB/s", url, moved.Bytes>>20, took.Seconds(), mibPerSecond)
 	f.must(os.RemoveAll(filepath.Join(f.dir, url)))
 	c.WaitHealthy()
+	return mibPerSecond
 }
 
 // discard ends a cluster and deletes its data, but not its logs.

@@ -4,8 +4,10 @@
 // SHARDD_E2E chooses the size:
 //
 //	figures  the published size, one measurement at a time
-//	short    a smoke run at the smallest size, in parallel; it checks no speed and writes only to temporary directories
+//	short    a smoke run at the smallest size, in parallel; it checks no speed
 //
-// Without SHARDD_E2E, all tests skip. The tests log their figures. Those of failover, idle shards and HTTP also write them to
-// bench/results, or below SHARDD_FIGURES_DIR if that is an absolute path. The first two resume from the results that they find there.
+// Without SHARDD_E2E, all tests skip. The tests log their figures. bench/publish sets two more variables, both to absolute paths:
+//
+//	SHARDD_FIGURES_BIN  a folder with the shardd and shardctl to measure; by default, the tests build them
+//	SHARDD_FIGURES_DIR  a folder for result files; the tests of failover and idle shards resume from what they find there
 package figures

@@ -3,28 +3,27 @@ package figures
 import (
 	"context"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"testing"
 	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // failover is what writers see when leaderships move: because a node is killed, because they are handed over, and
 // because a node is stopped and started in order. Gaps are the longest times between two acknowledged writes of one
 // shard. All settings are the defaults.
 type failover struct {
-	Command string       `json:"command"`
-	Machine ycsb.Machine `json:"machine"`
-	Nodes   int          `json:"nodes"`
-	Shards  int          `json:"shards"`
-	Writers int          `json:"writers"` // one for each shard
-	Times   int          `json:"kills_wanted"`
+	Command string          `json:"command"`
+	Machine sysinfo.Machine `json:"machine"`
+	Nodes   int             `json:"nodes"`
+	Shards  int             `json:"shards"`
+	Writers int             `json:"writers"` // one for each shard
+	Times   int             `json:"kills_wanted"`
 
 	// Nothing happens, in windows of a second: what the load itself costs on this machine.
 	Idle gapsMS `json:"idle"`
@@ -78,10 +77,9 @@ func TestFiguresOfFailover(t *testing.T) {
 	begin(t)
 	const nodes = 3
 	shards := sized(2, 16)
-	dir := resultsDir(t, "failover")
-	path := filepath.Join(dir, "failover.json")
-	f := &failover{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Nodes: nodes, Shards: shards,
-		Writers: shards, Times: sized(1, 50), Errors: map[string]int{}}
+	path := resultsPath(t, "failover")
+	f := &failover{Machine: sysinfo.DescribeMachine(), Command: figuresCommand(t), Nodes: nodes, Shards: shards,
+		Writers: shards, Times: sized(1, 20), Errors: map[string]int{}}
 	transfers, restarts := sized(1, 100), sized(1, 4)
 	if harness.ReadResult(t, path, f) {
 		t.Logf("going on after %d kills", len(f.Kills))

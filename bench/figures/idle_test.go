@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,20 +11,20 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // idleFigures is what many shards cost on three nodes while nobody uses them, and how they come back after restarts and
 // after the loss of a node. Settings are the defaults, but that shards are not merged.
 type idleFigures struct {
-	Command string       `json:"command"`
-	Machine ycsb.Machine `json:"machine"`
-	Shards  int          `json:"shards"`
-	Made    float64      `json:"cluster_made_seconds"`
+	Command string          `json:"command"`
+	Machine sysinfo.Machine `json:"machine"`
+	Shards  int             `json:"shards"`
+	Made    float64         `json:"cluster_made_seconds"`
 
 	// A cluster of one shard, and one of many that all sleep.
 	Base   *idleUse `json:"one_shard,omitempty"`
@@ -83,9 +82,8 @@ type lostNode struct {
 // What many shards cost while nobody uses them, how long they take to come back, and what the loss of a node does.
 func TestFiguresOfIdleShards(t *testing.T) {
 	begin(t)
-	dir := resultsDir(t, "idle")
-	s := &idleRun{t: t, path: filepath.Join(dir, "scale.json"), watch: 200 * time.Millisecond}
-	f := &idleFigures{Command: figuresCommand(t), Machine: ycsb.DescribeMachine(), Shards: 100}
+	s := &idleRun{t: t, path: resultsPath(t, "idle"), watch: 200 * time.Millisecond}
+	f := &idleFigures{Command: figuresCommand(t), Machine: sysinfo.DescribeMachine(), Shards: 100}
 	if fullSize() {
 		f.Shards, s.watch, s.after, s.rest = 10_000, time.Minute, 15*time.Second, 135*time.Second
 	}
@@ -94,7 +92,7 @@ func TestFiguresOfIdleShards(t *testing.T) {
 	if f.Base == nil {
 		s.make(1)
 		s.settle(s.rest)
-		f.Base = s.use()
+		f.Base = s.use(s.watch)
 		s.end()
 	}
 	if f.Asleep == nil || f.Lost == nil || f.RestartOne == nil || f.RestartAll == nil || f.Awake == nil ||
@@ -166,7 +164,7 @@ func (s *idleRun) measure() {
 	s.untilAsleep()
 	if f.Asleep == nil {
 		s.settle(s.rest)
-		f.Asleep = s.use()
+		f.Asleep = s.use(s.watch)
 		f.HeapPerReplica = (float64(f.Asleep.Heap) - float64(f.Base.Heap)) / float64(f.Shards-1)
 		f.LessMemTables = f.HeapPerReplica - (float64(f.Asleep.MemTables)-float64(f.Base.MemTables))/float64(f.Shards-1)
 		f.RSSPerReplica = (float64(f.Asleep.RSS) - float64(f.Base.RSS)) / float64(f.Shards-1)
@@ -207,7 +205,7 @@ func (s *idleRun) useWith(flag string) *idleUse {
 	}
 	s.c.WaitHealthy() // every shard has a leader
 	s.settle(0)
-	return s.use()
+	return s.use(s.watch / 4) // awake shards do the same work in each second
 }
 
 // untilAsleep waits until all replicas on nodes that run sleep, but for a few, such as of the shard that is read all the
@@ -274,11 +272,11 @@ func (s *idleRun) sum() (sum nodeSums) {
 }
 
 // use watches the nodes for a while.
-func (s *idleRun) use() *idleUse {
+func (s *idleRun) use(watch time.Duration) *idleUse {
 	s.t.Helper()
 	before, began := s.sum(), time.Now()
 	select { // not a wait for a condition: this is the time over which they are watched
-	case <-time.After(s.watch):
+	case <-time.After(watch):
 	case <-s.t.Context().Done():
 	}
 	after, sec := s.sum(), time.Since(began).Seconds()
@@ -439,10 +437,7 @@ func (s *idleRun) lose() *lostNode {
 	})
 	l.RunOuts = (after.runOut - before.runOut) / float64(len(keys))
 	s.settle(0)
-	watch := s.watch
-	s.watch = min(watch, 30*time.Second)
-	l.Later = s.use()
-	s.watch = watch
+	l.Later = s.use(s.watch / 4)
 	s.c.Start(victim)
 	s.c.WaitHealthy()
 	s.untilAsleep()

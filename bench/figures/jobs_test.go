@@ -97,7 +97,7 @@ func newJobCluster(t *testing.T, shards, rows int) *jobCluster {
 	for i := 1; i < shards; i++ {
 		splits = append(splits, jobKey(i*rows/shards))
 	}
-	c.cluster = harness.StartWithBackups(t, harness.Built(), 3, c.dir, splits)
+	c.cluster = harness.StartWithBackups(t, binaries(), 3, c.dir, splits)
 	c.db = c.cluster.DB(client.WithTimeout(harness.Patience))
 	c.write(1)
 	c.backUp("base")

@@ -1,7 +1,6 @@
 package figures
 
 import (
-	"cmp"
 	"flag"
 	"os"
 	"os/exec"
@@ -15,14 +14,14 @@ import (
 
 const mib = 1 << 20
 
-// TestMain builds the binaries once, unless all tests are going to skip.
+// TestMain builds the binaries once, unless they are given or all tests are going to skip.
 func TestMain(m *testing.M) {
 	// The tests of a smoke run wait more than they compute, so the default of -parallel would leave the machine idle.
 	if err := flag.Set("test.parallel", "5"); err != nil {
 		panic(err)
 	}
 	flag.Parse()
-	if !enabled() {
+	if !enabled() || os.Getenv("SHARDD_FIGURES_BIN") != "" {
 		os.Exit(m.Run())
 	}
 	if fullSize() {
@@ -40,6 +39,14 @@ func buildAsReleased() error {
 		return err
 	}
 	return os.Setenv("GOFLAGS", "-pgo=cmd/shardd/release.pgo "+strings.TrimSpace(string(flags)))
+}
+
+// binaries returns the programs to measure.
+func binaries() harness.Binaries {
+	if dir := os.Getenv("SHARDD_FIGURES_BIN"); dir != "" {
+		return harness.Binaries{Shardd: filepath.Join(dir, "shardd"), Shardctl: filepath.Join(dir, "shardctl")}
+	}
+	return harness.Built()
 }
 
 func enabled() bool { return os.Getenv("SHARDD_E2E") != "" && !testing.Short() }
@@ -66,24 +73,31 @@ func begin(t *testing.T) {
 	}
 }
 
-// resultsDir returns the folder for the results of a figure. An interrupted run at full size continues after what it finds there.
+// resultsDir returns the folder for the results of a figure. An interrupted run continues after what it finds there.
 func resultsDir(t *testing.T, name string) string {
 	t.Helper()
-	if !fullSize() {
+	parent := os.Getenv("SHARDD_FIGURES_DIR")
+	if parent == "" {
 		return t.TempDir()
 	}
-	dir := filepath.Join(cmp.Or(os.Getenv("SHARDD_FIGURES_DIR"), filepath.Join("..", "results")), name)
+	dir := filepath.Join(parent, name)
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
 	return dir
 }
 
+// resultsPath returns the file in which bench/publish expects the results of a figure.
+func resultsPath(t *testing.T, name string) string {
+	t.Helper()
+	return filepath.Join(resultsDir(t, name), "results.json")
+}
+
 // newCluster prepares a cluster. A smoke run has dozens of nodes at a time, so it does without what costs each of them disk space
 // or memory.
 func newCluster(t *testing.T, nodes int) *harness.Cluster {
 	t.Helper()
-	c := harness.New(t, harness.Built(), nodes)
+	c := harness.New(t, binaries(), nodes)
 	if !fullSize() {
 		for _, n := range c.Nodes {
 			n.Args = append(n.Args, "--disk-reserve=-1", "--huge-pages=false")

@@ -83,6 +83,8 @@ func TestFiguresOfRepair(t *testing.T) {
 	}
 	t.Logf("idle nodes: %.0f MiB/s, of %.0f", median(idle), idle)
 	t.Logf("beside the load: %.0f MiB/s, of %.0f; p99 %.1f ms, and %.1f ms without a repair", median(loaded), loaded, median(beside), median(alone))
+	harness.PutResult(t, resultsPath(t, "repair"),
+		copyRates{Idle: median(idle), Loaded: median(loaded), P99Before: median(alone), P99During: median(beside)})
 }
 
 // One shard of the size that a large store has is moved, repaired after the loss of a node, compared, backed up, restored and split.

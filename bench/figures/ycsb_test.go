@@ -17,6 +17,14 @@ type steadyLoad struct {
 	properties ycsb.Properties
 }
 
+// copyRates is the result of work that copies data, on idle nodes and beside a steadyLoad.
+type copyRates struct {
+	Idle      float64 `json:"idle_mib_per_s"`
+	Loaded    float64 `json:"loaded_mib_per_s"`
+	P99Before float64 `json:"p99_before_ms"`
+	P99During float64 `json:"p99_during_ms"`
+}
+
 func newSteadyLoad(t *testing.T, records int) steadyLoad {
 	t.Helper()
 	p, err := ycsb.Workload("a")

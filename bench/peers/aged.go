@@ -13,8 +13,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // A store that has been overwritten for a long time. One run (aged_run.go) takes a new cluster through all phases. The systems take
@@ -113,7 +113,7 @@ func (c agedConfig) loadOrMeasure(ctx context.Context, path, name string, valueB
 	case found:
 		return run, nil
 	}
-	run = &agedRun{System: name, ValueBytes: valueBytes, Load: c.agedLoad, Machine: ycsb.DescribeMachine()}
+	run = &agedRun{System: name, ValueBytes: valueBytes, Load: c.agedLoad, Machine: sysinfo.DescribeMachine()}
 	if err := inScratch(c.Dir, func(dir string) error { return run.measure(ctx, c, dir) }); err != nil {
 		return nil, err
 	}

@@ -17,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // agedUpdates is the phase of uniform updates at full load.
@@ -25,13 +26,13 @@ const agedUpdates = "updates"
 // agedRun is one cluster's way through the phases: the load, the updates, reads right after them, workloads beside updates at half
 // their peak rate, and reads after a rest.
 type agedRun struct {
-	System     string       `json:"system"`
-	Version    string       `json:"version"`
-	ValueBytes int          `json:"value_bytes"`
-	Load       agedLoad     `json:"load"`
-	Machine    ycsb.Machine `json:"machine"`
-	Samples    []agedSample `json:"samples"`
-	Slow       []string     `json:"slow"` // the lines with which nodes have logged that they are slow
+	System     string          `json:"system"`
+	Version    string          `json:"version"`
+	ValueBytes int             `json:"value_bytes"`
+	Load       agedLoad        `json:"load"`
+	Machine    sysinfo.Machine `json:"machine"`
+	Samples    []agedSample    `json:"samples"`
+	Slow       []string        `json:"slow"` // the lines with which nodes have logged that they are slow
 
 	cluster        *system
 	data, profiles string // directories

@@ -16,8 +16,8 @@ import (
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/client/v3/concurrency"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // What batches over several shards and transactions cost. Each comparison alternates within one run.
@@ -56,7 +56,7 @@ func runAtomic(ctx context.Context, cfg atomicConfig) error {
 	if cfg.Repeats < 1 || cfg.Turn <= 0 {
 		return errors.New("--repeats and --turn must be positive")
 	}
-	fmt.Println(ycsb.DescribeMachine())
+	fmt.Println(sysinfo.DescribeMachine())
 	for _, name := range cfg.Only {
 		if parts[name] == nil {
 			return fmt.Errorf("--only %s: want repeat, hot or bank", name)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // More data than memory. Each server runs in a cgroup whose limit includes the page cache. Both clusters run all the time, and get
@@ -68,9 +69,9 @@ func bigWorkloads() []string { return []string{"c", "c-uniform", "a", "a-uniform
 
 // bigResults is what a run has measured.
 type bigResults struct {
-	Config  bigConfig    `json:"config"`
-	Machine ycsb.Machine `json:"machine"`
-	Sides   []*bigSide   `json:"systems"`
+	Config  bigConfig       `json:"config"`
+	Machine sysinfo.Machine `json:"machine"`
+	Sides   []*bigSide      `json:"systems"`
 }
 
 // bigSide is one system under the limit.
@@ -98,7 +99,7 @@ func runBig(ctx context.Context, cfg bigConfig) error {
 	if cfg.MemoryMiB < 1 || cfg.GiB <= 0 || cfg.Repeats < 1 || cfg.Duration <= 0 || cfg.Warmup <= 0 || cfg.RecordBytes < 100 {
 		return errors.New("--memory, --gib, --repeats, --duration and --warmup must be above 0, and --record-bytes at least 100")
 	}
-	res := &bigResults{Config: cfg, Machine: ycsb.DescribeMachine()}
+	res := &bigResults{Config: cfg, Machine: sysinfo.DescribeMachine()}
 	if err := inScratch(cfg.Dir, func(scratch string) error { return res.measure(ctx, scratch) }); err != nil {
 		return err
 	}

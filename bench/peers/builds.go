@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Two builds of shardd beside each other. Both clusters run all the time, and the load goes to one and the other in short
@@ -88,7 +88,7 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 		}
 		defer func() { err = errors.Join(err, pair[i].close()) }()
 	}
-	fmt.Printf("%s; %d records of 1 KiB, %d turns of %s each\n\n", ycsb.DescribeMachine(), cfg.Records, cfg.Turns, cfg.Turn)
+	fmt.Printf("%s; %d records of 1 KiB, %d turns of %s each\n\n", sysinfo.DescribeMachine(), cfg.Records, cfg.Turns, cfg.Turn)
 	fmt.Println("| cell | old ops/s | new ops/s | ratio (half of the pairs lie within) | server CPU us/op old / new | " +
 		"p50 ms old / new | p99 ms old / new | memory MiB old / new |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|")

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Service beside one faulty node. Each trial has a new cluster, and finds its peak rate of YCSB A. It offers half of that rate, and the
@@ -47,7 +48,7 @@ func degradedCommand() *cobra.Command {
 	f.StringSliceVar(&cfg.Only, "only", faultNames(), "the faults to try")
 	f.IntSliceVar(&cfg.Sizes, "shards", []int{16, 1024, 0}, "numbers of shards; 0 stands for etcd")
 	f.DurationVar(&cfg.Lasts, "lasts", 30*time.Second, "time under load after the fault begins")
-	f.DurationVar(&cfg.Duration, "duration", 4*time.Second, "measured time of a peak rate")
+	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of a peak rate of updates, which should include a flush")
 	f.BoolVar(&cfg.AlwaysLimit, "always-limit", false, "apply the CPU limit from the start, and not only to the peak rates of updates")
 	f.DurationVar(&cfg.Quota, "quota", 3*time.Millisecond, "CPU time that a node may use in each period")
 	f.DurationVar(&cfg.Period, "period", 10*time.Millisecond, "period of the CPU limit")
@@ -137,7 +138,7 @@ func (cfg degradedConfig) heading() string {
 	text := fmt.Sprintf("%s. Three nodes, each with %s of CPU time in %s%s. YCSB A at half the healthy peak rate for %s, one run each. "+
 		"A cell has the time until no request fails and p99 is within twice the healthy one, and the peak rate of updates as a share of "+
 		"that with the node dead. Beside a dead node, it has the time until all shards have taken a write.\n\n| one node has |",
-		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, when, cfg.Lasts)
+		sysinfo.DescribeMachine(), cfg.Quota, cfg.Period, when, cfg.Lasts)
 	for _, shards := range cfg.Sizes {
 		text += " " + sizeName(shards) + " |"
 	}
@@ -192,7 +193,9 @@ func (t *trial) measureOutage(ctx context.Context, c *faultyCluster, f fault, lo
 }
 
 func (t *trial) measureService(ctx context.Context, c *faultyCluster, f fault, load ycsb.Properties) error {
-	peak, err := peakRate(ctx, c.system, "a", c.cfg.config)
+	brief := c.cfg.config
+	brief.Duration /= 2
+	peak, err := peakRate(ctx, c.system, "a", brief)
 	if err != nil {
 		return err
 	}

@@ -15,9 +15,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Failover on slow nodes. A fresh cluster is set up at full speed. Its nodes then get a CPU limit, clients update random keys,
@@ -111,7 +111,7 @@ func measureFailover(ctx context.Context, cfg failoverConfig, binary, work strin
 	}
 	fmt.Printf("\n%s. Three nodes, each with %s of CPU time in %s, %d shards, and %d clients with uniform updates of 1 KiB. %d "+
 		"alternating repeats. Recovery is the time from the kill until nine of ten puts that begin then or later succeed within %s; "+
-		"+Inf means not within %s.\n\n", ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Shards, cfg.Clients, cfg.Repeats,
+		"+Inf means not within %s.\n\n", sysinfo.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Shards, cfg.Clients, cfg.Repeats,
 		probeDeadline, cfg.Duration)
 	fmt.Println("| build | median recovery s | worst recovery s | updates/s before the kill | updates/s after it |")
 	fmt.Println("|---|--:|--:|--:|--:|")

@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
-	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Keyspaces beside etcd. The same code drives both through etcd's own client, whose calls are spread over all three nodes. Both
@@ -37,6 +37,7 @@ type keyspacesConfig struct {
 	Clusters  int
 	Flags     []string
 	Profiles  string
+	Dir       string
 	Work      string
 }
 
@@ -68,6 +69,7 @@ func keyspacesCommand() *cobra.Command {
 	c := &cobra.Command{Use: "keyspaces", Short: "Keyspaces beside etcd, both through etcd's own client", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runKeyspaces(cmd.Context(), cfg) }}
 	f := c.Flags()
+	f.StringVar(&cfg.Dir, "dir", "../../build/keyspaces", "directory for the results")
 	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each cell")
 	f.DurationVar(&cfg.Duration, "duration", 0,
@@ -90,7 +92,15 @@ func keyspacesCommand() *cobra.Command {
 // keyspacesRun is one run of the command.
 type keyspacesRun struct {
 	keyspacesConfig
-	binaries [2]string // of the baseline and of Shardd
+	binaries [2]string               // of the baseline and of Shardd
+	rows     map[string]keyspacesRow // by cell
+}
+
+// keyspacesRow is the result of a cell. Ratios are Shardd's figure divided by the baseline's.
+type keyspacesRow struct {
+	Baseline stat `json:"baseline"`
+	Shardd   stat `json:"shardd"`
+	Ratio    stat `json:"ratio"`
 }
 
 func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
@@ -102,7 +112,7 @@ func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
 			manyClients)
 	}
 	return inScratch(cfg.Work, func(work string) (err error) {
-		r := &keyspacesRun{keyspacesConfig: cfg, binaries: [2]string{cfg.Baseline}}
+		r := &keyspacesRun{keyspacesConfig: cfg, binaries: [2]string{cfg.Baseline}, rows: map[string]keyspacesRow{}}
 		if err := r.checkSpace(work); err != nil {
 			return err
 		}
@@ -116,7 +126,7 @@ func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
 		if r.binaries[1], err = cfg.Programs.find(ctx, "shardd", work); err != nil {
 			return err
 		}
-		fmt.Printf("%s; Shardd %s; medians of %d alternating repeats. Pairs of figures are %s / Shardd.\n\n", ycsb.DescribeMachine(),
+		fmt.Printf("%s; Shardd %s; medians of %d alternating repeats. Pairs of figures are %s / Shardd.\n\n", sysinfo.DescribeMachine(),
 			cfg.Programs.revision(ctx, r.binaries[1]), cfg.Repeats, baseline)
 		fmt.Printf("| cell | %s | Shardd | ratio (least and largest of a repeat) | p99 ms | server CPU us/op | ratio of server CPU | "+
 			"client CPU us/op |\n", baseline)
@@ -128,7 +138,7 @@ func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
 				}
 			}
 		}
-		return nil
+		return writeFigures(cfg.Dir, r.rows)
 	})
 }
 
@@ -196,6 +206,8 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 		return fmt.Sprintf(format+" / "+format, median(a), median(b))
 	}
 	a, b := results[0], results[1]
+	r.record(c.cell, a.figure, b.figure)
+	r.record(c.cell+"-cpu", a.serverCPU, b.serverCPU)
 	fmt.Printf("%s %s | %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), both("%.1f", a.p99, b.p99),
 		both("%.1f", a.serverCPU, b.serverCPU), ratioOf(b.serverCPU, a.serverCPU).spread(), both("%.0f", a.clientCPU, b.clientCPU))
 	if r.Profiles == "" {
@@ -208,6 +220,13 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 	go func() { profiled <- sides[1].profile(ctx, r.Profiles, c.cell, d) }()
 	_, err := c.turn(1, d, new(samples))
 	return errors.Join(err, <-profiled)
+}
+
+// record keeps a figure for results.json. A very short turn may use no measurable CPU time, and then has no ratio.
+func (r *keyspacesRun) record(name string, baseline, own []float64) {
+	if median(baseline) > 0 {
+		r.rows[name] = keyspacesRow{Baseline: statOf(baseline), Shardd: statOf(own), Ratio: ratioOf(own, baseline)}
+	}
 }
 
 // figureColumns returns the first columns of a row: the medians of both sides, and their ratio.

@@ -150,6 +150,7 @@ func (r *keyspacesRun) measureMany(ctx context.Context, dir string) error {
 			return err
 		}
 		afterWarmUp := func(i int) []float64 { return memory[i][1:][:r.Repeats] }
+		r.record("many-memory", afterWarmUp(0), afterWarmUp(1))
 		fmt.Println(figureColumns("the same: memory (PSS)", "%.0f MiB", afterWarmUp(0), afterWarmUp(1)), "| | | |")
 		for i, s := range sides {
 			var notifications int64

@@ -14,9 +14,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Goodput under overload. A search finds the capacity of three nodes. An open loop then starts puts on a fixed schedule,
@@ -255,7 +255,7 @@ func reportOverload(cfg overloadConfig, rows []*putRow) {
 	fmt.Printf("%s. Three nodes, each with %s of CPU time in %s. Puts of 1 KiB with a deadline of %s, %d alternating repeats of %s "+
 		"after %s. The capacity is the highest goodput in a search before the repeats, and the peak is the highest in the table. "+
 		"Lapses of store liveness and leader changes are totals, and the other figures are medians.\n\n",
-		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Deadline, cfg.Repeats, cfg.Duration, cfg.Warmup)
+		sysinfo.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Deadline, cfg.Repeats, cfg.Duration, cfg.Warmup)
 	fmt.Println("| load | goodput/s | of the peak | refused/s | ambiguous/s | p50 ms | p99 ms | lapses | leader changes | " +
 		"generator cores |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|")

@@ -14,9 +14,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Small puts beside a bulk import. The import is a real `shardctl import`, which reads an endless file from its standard input.
@@ -204,7 +204,7 @@ func (r *priorityRun) writeRows(file io.Writer) {
 func (r *priorityRun) report() {
 	fmt.Printf("%s. Three nodes and %d shards. %g puts of 100 bytes a second, and an import of rows of 1 KiB. Medians of %d "+
 		"alternating repeats of %s. %d of the repeats beside the import began under a write rate limit.\n\n",
-		ycsb.DescribeMachine(), r.cfg.Shards, r.cfg.Rate, r.cfg.Repeats, r.cfg.Duration, r.limited)
+		sysinfo.DescribeMachine(), r.cfg.Shards, r.cfg.Rate, r.cfg.Repeats, r.cfg.Duration, r.limited)
 	fmt.Println("| load | p50 ms | p90 ms | p99 ms | p99 of that alone | failed puts | import MiB/s |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|")
 	row := func(name string, puts *putRow, imported float64) {

@@ -16,9 +16,9 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Gets beside full scans. Each repeat measures each number of scans alone and beside each rate of gets, and then the gets alone.
@@ -231,7 +231,7 @@ func (s *scansSide) gets(ctx context.Context, rate float64, measured time.Durati
 func reportScans(cfg priorityConfig, sides []*scansSide) {
 	fmt.Printf("%s. Three nodes, %d shards and %d records of 1 KiB. Gets and full scans, alone and together. Medians of %d alternating "+
 		"repeats of %s, and the range of single repeats. A repeat with fewer than 100 gets has no p99.\n\n",
-		ycsb.DescribeMachine(), cfg.Shards, cfg.Records, cfg.Repeats, cfg.Duration)
+		sysinfo.DescribeMachine(), cfg.Shards, cfg.Records, cfg.Repeats, cfg.Duration)
 	fmt.Println("| build | scans | gets/s | p50 ms | p99 ms | p99 of that alone | failed gets | scans MiB/s | of those alone |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|--:|")
 	for _, s := range sides {

@@ -7,8 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // figures is one system in one kind of cell.
@@ -37,24 +37,31 @@ type row struct {
 }
 
 type results struct {
-	Machine ycsb.Machine `json:"machine"`
-	Config  config       `json:"config"`
-	Etcd    string       `json:"etcd_version"`
-	Shardd  string       `json:"shardd_version"`
-	Date    string       `json:"date"`
-	Rows    []row        `json:"rows"`
-	Systems []standing   `json:"systems"`
+	Machine sysinfo.Machine `json:"machine"`
+	Config  config          `json:"config"`
+	Etcd    string          `json:"etcd_version"`
+	Shardd  string          `json:"shardd_version"`
+	Date    string          `json:"date"`
+	Rows    []row           `json:"rows"`
+	Systems []standing      `json:"systems"`
 }
 
 // writeResults prints a table, and saves it in dir as table.md, beside the figures in results.json.
 func writeResults(dir string, figures any, table string) error {
 	fmt.Print("\n" + table)
-	return errors.Join(harness.WriteJSON(filepath.Join(dir, "results.json"), figures),
-		os.WriteFile(filepath.Join(dir, "table.md"), []byte(table), 0o644))
+	return errors.Join(writeFigures(dir, figures), os.WriteFile(filepath.Join(dir, "table.md"), []byte(table), 0o644))
+}
+
+// writeFigures saves results.json in dir, where bench/publish reads it.
+func writeFigures[T any](dir string, figures T) error {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return err
+	}
+	return harness.WriteJSON(filepath.Join(dir, "results.json"), figures)
 }
 
 func summarise(all []repeatResult) *results {
-	res := &results{Machine: ycsb.DescribeMachine(), Systems: standings(all)}
+	res := &results{Machine: sysinfo.DescribeMachine(), Systems: standings(all)}
 	repeats := 0 // those that were measured
 	for _, r := range all {
 		repeats = max(repeats, r.Repeat)

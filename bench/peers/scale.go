@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Scale-out on one machine. Each node has a CPU cgroup of its own, so that more nodes bring more CPU time, as more machines
@@ -359,7 +360,7 @@ func reportScale(cfg scaleConfig, setups []*scaleSetup) {
 	fmt.Printf("\n%s. Each cluster has grown from three nodes. Each node has %s of CPU time in %s, GOMAXPROCS=1, %d records and %d "+
 		"clients. Uniform updates of 1 KiB, %d alternating repeats of %s after %s. Lapses of store liveness, leader changes and errors are "+
 		"totals, and the other figures are medians. The last column gives the least and the most of its CPU quota that any node used.\n\n",
-		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Records, cfg.Clients, cfg.Repeats, cfg.Duration, cfg.Warmup)
+		sysinfo.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Records, cfg.Clients, cfg.Repeats, cfg.Duration, cfg.Warmup)
 	fmt.Println("| nodes | shards | copysets | updates/s | of the first row | CPU us/update | p50 ms | p99 ms | p99/p50 | lapses | " +
 		"leader changes | errors | machine busy | quota used |")
 	fmt.Println("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|")

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // The same updates on more and more shards. For each number of shards, a new cluster gets the load in turns with one etcd
@@ -20,6 +21,7 @@ const uniformUpdates = "uniform-update"
 
 // shardsConfig is what such a run covers.
 type shardsConfig struct {
+	Dir      string
 	Work     string
 	Programs programs
 	Baseline string
@@ -31,11 +33,20 @@ type shardsConfig struct {
 	Flags    []string
 }
 
+// shardsRow is the result for one number of shards.
+type shardsRow struct {
+	Shards int     `json:"shards"`
+	Etcd   figures `json:"etcd"`
+	Shardd figures `json:"shardd"`
+	Ratio  stat    `json:"throughput_ratio"`
+}
+
 func shardsCommand() *cobra.Command {
 	cfg := shardsConfig{}
 	c := &cobra.Command{Use: "shards", Short: "Updates per second with more and more shards, beside etcd", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runShards(cmd.Context(), cfg) }}
 	f := c.Flags()
+	f.StringVar(&cfg.Dir, "dir", "../../build/shards", "directory for the results")
 	f.IntVar(&cfg.Turns, "turns", 5, "turns of each cluster with each number of shards")
 	f.DurationVar(&cfg.Turn, "turn", 5*time.Second, "measured time of a turn; the warm-up takes half as long")
 	f.IntVar(&cfg.Records, "records", 50_000, "records of 1 KiB")
@@ -78,16 +89,21 @@ func measureShards(ctx context.Context, cfg shardsConfig, shardd, work string) (
 	if cfg.Baseline != "" {
 		binaries = append(binaries, cfg.Baseline)
 	}
-	fmt.Printf("%s; build %s; uniform updates by %d clients, %d records of 1 KiB, %d turns of %s each\n\n", ycsb.DescribeMachine(),
+	fmt.Printf("%s; build %s; uniform updates by %d clients, %d records of 1 KiB, %d turns of %s each\n\n", sysinfo.DescribeMachine(),
 		cfg.Programs.revision(ctx, shardd), cfg.Clients, cfg.Records, cfg.Turns, cfg.Turn)
 	fmt.Println("| shards | system | updates/s | of etcd | p50 | p99 | server CPU us/op | Shardd's CPU time, of this | memory MiB |")
 	fmt.Println("|--:|---|--:|--:|--:|--:|--:|--:|--:|")
-	for _, n := range cfg.Counts {
-		if err := inScratch(work, func(dir string) error { return cfg.measure(ctx, etcd, binaries, dir, n, load) }); err != nil {
+	rows := make([]shardsRow, len(cfg.Counts))
+	for i, n := range cfg.Counts {
+		err := inScratch(work, func(dir string) (err error) {
+			rows[i], err = cfg.measure(ctx, etcd, binaries, dir, n, load)
+			return err
+		})
+		if err != nil {
 			return fmt.Errorf("%d shards: %w", n, err)
 		}
 	}
-	return nil
+	return writeFigures(cfg.Dir, rows)
 }
 
 // sizes gives each turn a long warm-up. Busy followers apply entries up to 2 s late, so a turn that began sooner would not count all
@@ -97,20 +113,21 @@ func (cfg shardsConfig) sizes() config {
 }
 
 // measure prints the rows of one number of shards.
-func (cfg shardsConfig) measure(ctx context.Context, etcd *system, binaries []string, dir string, shards int, load ycsb.Properties) (err error) {
+func (cfg shardsConfig) measure(ctx context.Context, etcd *system, binaries []string, dir string, shards int, load ycsb.Properties) (
+	row shardsRow, err error) {
 	systems := []*system{etcd}
 	for i, binary := range binaries {
 		cluster := sharddCluster{binary: binary, dir: filepath.Join(dir, fmt.Sprint(i)), flags: cfg.Flags}
 		var s *system
 		if s, err = cluster.startLoaded(ctx, shards, load); err != nil {
-			return err
+			return row, err
 		}
 		defer func() { err = errors.Join(err, s.close()) }()
 		systems = append(systems, s)
 	}
 	cells, err := inTurns(ctx, systems, cellSpec{uniformUpdates, cfg.Clients}, cfg.sizes(), cfg.Turns)
 	if err != nil {
-		return err
+		return row, err
 	}
 	for i, name := range []string{"etcd", "Shardd", "baseline"}[:len(systems)] {
 		all, rate := sum(cells[i]), ratio(cells[0], cells[i], throughput)
@@ -119,7 +136,7 @@ func (cfg shardsConfig) measure(ctx context.Context, etcd *system, binaries []st
 			all.OpsPerSec.Median, rate.Median, rate.Min, rate.Max, all.P50.Median/1000, all.P99.Median/1000, all.ServerCPU.Median,
 			cpu.Median, cpu.Min, cpu.Max, all.RSSMiB.Median)
 	}
-	return nil
+	return shardsRow{Shards: shards, Etcd: sum(cells[0]), Shardd: sum(cells[1]), Ratio: ratio(cells[0], cells[1], throughput)}, nil
 }
 
 // inTurns gives the load of a cell to one system after the other, in an order that rotates. It returns the turns of each system.

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // Report is the outcome of a load or run. Its JSON form is what WriteJSON writes.
@@ -36,8 +38,8 @@ type Report struct {
 	// ErrorExamples has the text of one error for each class.
 	ErrorExamples map[string]string `json:"error_examples,omitempty"`
 	// Properties are those that were set.
-	Properties Properties `json:"properties"`
-	Machine    Machine    `json:"machine"`
+	Properties Properties      `json:"properties"`
+	Machine    sysinfo.Machine `json:"machine"`
 }
 
 // OpReport is one kind of operation.
@@ -87,7 +89,7 @@ func newReport(cfg Config, set *settings, d *driver, phase string, started time.
 		Target:     set.target,
 		Missed:     d.missed(),
 		Properties: cfg.Properties.Clone(),
-		Machine:    DescribeMachine(),
+		Machine:    sysinfo.DescribeMachine(),
 	}
 	r.Warmup = d.warmup.Seconds()
 	sum := &recorder{}

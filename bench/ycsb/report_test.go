@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/internal/sysinfo"
 )
 
 // sampleReport has fixed figures: workers w and v, a closed loop of 2 s.
@@ -32,7 +34,7 @@ func sampleReport(t testing.TB, target string) *Report {
 		}
 	}
 	r := newReport(Config{Name: "f", Properties: Properties{"threadcount": "2"}}, set, d, "run", time.Unix(0, 0))
-	r.Machine = Machine{CPU: "Some CPU", Cores: 2, Memory: 8 << 30, OS: "linux", GOOS: "linux", GOARCH: "amd64",
+	r.Machine = sysinfo.Machine{CPU: "Some CPU", Cores: 2, Memory: 8 << 30, OS: "linux", GOOS: "linux", GOARCH: "amd64",
 		Go: "go1.26"}
 	return r
 }
@@ -142,12 +144,5 @@ func TestStatusIsOneLine(t *testing.T) {
 	const want = "   3s       123 ops        41 ops/s  [READ 41/s p50 250us p99 12.0ms]  errors 2"
 	if s.String() != want {
 		t.Errorf("%q, want %q", s, want)
-	}
-}
-
-func TestMachineIsDescribed(t *testing.T) {
-	m := DescribeMachine()
-	if m.Cores < 1 || m.Go == "" || m.GOOS == "" || m.OS == "" || m.String() == "" {
-		t.Fatalf("%+v", m)
 	}
 }

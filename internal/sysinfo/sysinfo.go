@@ -1,4 +1,4 @@
-// Package sysinfo reads information about this process and its disks from Linux. Values that cannot be read are zero, as are
+// Package sysinfo reads information about this process, its machine and its disks from Linux. Values that cannot be read are zero, as are
 // nearly all values on other systems. The package changes nothing, and leaves it to callers to interpret the values.
 package sysinfo
 

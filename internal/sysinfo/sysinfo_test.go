@@ -31,3 +31,10 @@ func TestLimitsAndUsageAreReadFromTheFilesOfLinux(t *testing.T) {
 		}
 	}
 }
+
+func TestMachineIsDescribed(t *testing.T) {
+	m := DescribeMachine()
+	if m.Cores < 1 || m.Go == "" || m.GOOS == "" || m.OS == "" || m.String() == "" {
+		t.Fatalf("%+v", m)
+	}
+}

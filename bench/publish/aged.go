@@ -1,0 +1,112 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+)
+
+// agedRun is a run of `peers aged`.
+type agedRun struct{ Samples samples }
+
+// sample is one interval of a phase.
+type sample struct {
+	Phase                string
+	Seconds, Ops, Errors float64
+	P99                  float64 `json:"p99_ms"`
+	CPU                  float64 `json:"cpu_seconds"`
+	Disk                 float64 `json:"largest_directory_bytes"`
+}
+
+func (s sample) Rate() float64 { return s.Ops / s.Seconds }
+
+// CPUPerOp is in microseconds.
+func (s sample) CPUPerOp() float64 { return 1e6 * s.CPU / s.Ops }
+
+type samples []sample
+
+// Phase returns the samples of a phase, of which there is at least one.
+func (r agedRun) Phase(name string) (samples, error) {
+	of := slices.DeleteFunc(slices.Clone(r.Samples), func(s sample) bool { return s.Phase != name })
+	if len(of) == 0 {
+		return nil, fmt.Errorf("the run has no phase %q", name)
+	}
+	return of, nil
+}
+
+// Sum adds up the counts, and takes the largest latency and size.
+func (all samples) Sum() (sum sample) {
+	for _, s := range all {
+		sum.Seconds, sum.Ops, sum.Errors, sum.CPU = sum.Seconds+s.Seconds, sum.Ops+s.Ops, sum.Errors+s.Errors, sum.CPU+s.CPU
+		sum.P99, sum.Disk = max(sum.P99, s.P99), max(sum.Disk, s.Disk)
+	}
+	return sum
+}
+
+// First sums up the samples that begin in the first minutes.
+func (all samples) First(minutes float64) sample {
+	n := 0
+	for seconds := 0.0; n < len(all) && seconds < 60*minutes; n++ {
+		seconds += all[n].Seconds
+	}
+	return all[:n].Sum()
+}
+
+// Last sums up the samples that end in the last minutes.
+func (all samples) Last(minutes float64) sample {
+	reversed := slices.Clone(all)
+	slices.Reverse(reversed)
+	return reversed.First(minutes)
+}
+
+func (all samples) Slowest() sample { return slices.MinFunc(all, byRate) }
+
+func byRate(a, b sample) int { return cmp.Compare(a.Rate(), b.Rate()) }
+
+// The size of the plot in pixels, as in chart.tmpl.
+const plotWidth, plotHeight = 640, 220
+
+// chart shows rates over time. Positions are pixels from the top left corner of the plot.
+type chart struct {
+	Minutes, Rates []tick
+	Shardd, Etcd   string // the points of a polyline
+}
+
+type tick struct{ Value, At float64 }
+
+// newChart draws each sample at the middle of its interval. Both axes begin at 0.
+func newChart(shardd, etcd samples) chart {
+	minutes := max(shardd.Sum().Seconds, etcd.Sum().Seconds) / 60
+	peak := slices.MaxFunc(slices.Concat(shardd, etcd), byRate).Rate()
+	top := math.Ceil(peak/tickStep(peak)) * tickStep(peak)
+	x := func(minute float64) float64 { return math.Round(10*plotWidth*minute/minutes) / 10 }
+	y := func(rate float64) float64 { return math.Round(10*plotHeight*(1-rate/top)) / 10 }
+	line := func(all samples) (points string) {
+		var seconds float64
+		for _, s := range all {
+			points += fmt.Sprintf("%g,%g ", x((seconds+s.Seconds/2)/60), y(s.Rate()))
+			seconds += s.Seconds
+		}
+		return points
+	}
+	c := chart{Shardd: line(shardd), Etcd: line(etcd)}
+	for minute := 0.0; minute <= minutes; minute += tickStep(minutes) {
+		c.Minutes = append(c.Minutes, tick{minute, x(minute)})
+	}
+	for rate := 0.0; rate <= top; rate += tickStep(peak) {
+		c.Rates = append(c.Rates, tick{rate, y(rate)})
+	}
+	return c
+}
+
+// tickStep returns the smallest round number that divides an axis into at most seven steps.
+func tickStep(length float64) float64 {
+	for power := 1.0; ; power *= 10 {
+		for _, step := range []float64{power, 2 * power, 5 * power} {
+			if 7*step >= length || math.IsNaN(length) {
+				return step
+			}
+		}
+	}
+}
