@@ -253,6 +253,9 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		act = search // the page was cut from another range than the one we would resume after
 	}
 	if act == accept {
+		if r.hung.Load() == uint64(req.store) && !r.shunned.has(req.store) {
+			r.hung.Store(0)
+		}
 		if req.led && req.entry.leader.Load() != uint64(req.store) {
 			req.entry.leader.Store(uint64(req.store))
 		}
@@ -394,7 +397,11 @@ func (r *Router) insertAll(from base.StoreID, a *wire.Answer) {
 // would cost another operation its time.
 func (r *Router) noteSilence(req *request) {
 	allowed := time.Duration(req.call.op.Timeout) * time.Millisecond
-	if req.ends.IsZero() || time.Now().Before(req.ends) || allowed < r.cfg.ReadTimeout/4 || r.shunned.has(req.store) {
+	timedOut := errors.Is(req.out.err, errNoAnswer) || errors.Is(req.out.err, context.DeadlineExceeded)
+	if !timedOut || req.ends.IsZero() || time.Now().Before(req.ends) || allowed < r.cfg.ReadTimeout/4 {
+		return
+	}
+	if r.shunned.has(req.store) && r.hung.Load() == uint64(req.store) {
 		return
 	}
 	r.shunned.add(req.store)
