@@ -452,7 +452,9 @@ func (w *worker) mayStep(r *replica, m *inMessage) bool {
 	// The candidate may be right (V8): the release may be lost, or a message that waited behind a stalled disk may have renewed
 	// the grant after it. The next regular question is many seconds away, and the shard may need this vote.
 	w.store.live.Ask(p.store, []liveness.Group{{Shard: r.shard, Term: p.term, Follower: r.id}})
-	r.worker.compaction.keepAbove(m.msg.Index, cutOffElections*w.store.cfg.ElectionTick)
+	if first, _ := r.worker.log.Bounds(); m.msg.Index+1 >= first {
+		r.worker.compaction.keepAbove(m.msg.Index, cutOffElections*w.store.cfg.ElectionTick)
+	}
 	w.store.metrics.ignoredVotes.WithLabelValues("promised").Inc()
 	return false
 }

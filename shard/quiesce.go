@@ -137,7 +137,7 @@ func (r *replica) hasRequests() bool {
 // follower on a weak store may fail the check, and is passed to trails.
 func (w *worker) allLiveFollowers(r *replica, caughtUp func(match uint64, f followerStamp) bool, trails func(match uint64)) bool {
 	rw, s := &r.worker, w.store
-	all := true
+	all, excusedSilent := true, false
 	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		rid := base.ReplicaID(id)
 		if rid == r.id || !all {
@@ -151,11 +151,11 @@ func (w *worker) allLiveFollowers(r *replica, caughtUp func(match uint64, f foll
 		stamp := rw.leading.stampOf(rid)
 		all = stamp.epoch == held.Epoch && pr.RecentActive && (caughtUp(pr.Match, stamp) || s.space.sparesFull(r, store))
 		if !all && trails != nil && s.admissions.isWeak(store) {
-			all = true
+			all, excusedSilent = true, excusedSilent || !pr.RecentActive
 			trails(pr.Match)
 		}
 	})
-	return all
+	return all && (!excusedSilent || r.mostVotersResponded()) // without a quorum, Raft's ticks must depose the leader
 }
 
 // heartbeatNow sends a heartbeat to the followers on a store that has just begun to support this one. Raft sends

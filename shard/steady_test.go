@@ -286,7 +286,14 @@ func TestASteadyGroupWritesOnWithoutAFollowerAndElectsWithoutItsLeader(t *testin
 }
 
 func TestAnInventoryEndsALeadershipThatRestsOnAFaultedFollower(t *testing.T) {
-	c, lead, _ := steadyShard(t)
+	t.Run("that may lead", func(t *testing.T) { inventoryEndsLeadership(t) })
+	t.Run("that may trail", func(t *testing.T) {
+		inventoryEndsLeadership(t, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return s != 2 } })
+	})
+}
+
+func inventoryEndsLeadership(t *testing.T, changes ...func(*Config)) {
+	c, lead, _ := steadyShard(t, changes...)
 	c.untilAsleep(7)
 	two := c.nodes[2]
 	two.store.faults.fault(two.store.replicas.lookup(7), "a test", nil)

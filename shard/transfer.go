@@ -26,9 +26,10 @@ const maxTransferLag = 4096
 
 // transferRequest asks to move the leadership to a store, or to the most advanced voter if to is 0.
 type transferRequest struct {
-	to   base.StoreID
-	fit  func(base.StoreID) bool      // with to 0: whether the voter may be on a store; nil: on any
-	done func(term uint64, err error) // called once, must not block
+	to    base.StoreID
+	fit   func(base.StoreID) bool      // with to 0: whether the voter may be on a store; nil: on any
+	paced bool                         // it counts against mayShed
+	done  func(term uint64, err error) // called once, must not block
 }
 
 type transfer struct {
@@ -36,6 +37,7 @@ type transfer struct {
 	to      base.StoreID // 0 until chosen
 	target  base.ReplicaID
 	any     bool
+	paced   bool
 	fit     func(base.StoreID) bool
 	term    uint64 // at the start
 	started bool
@@ -81,14 +83,14 @@ func (x *transfers) start(r *replica, req transferRequest) {
 	}
 	if t := r.worker.transfer; t != nil {
 		if t.to == req.to || req.to == 0 {
-			t.waiters = append(t.waiters, req.done)
+			t.waiters, t.paced = append(t.waiters, req.done), false
 			return
 		}
 		req.done(0, &TransferError{Shard: r.shard, To: req.to, Reason: fmt.Sprintf("a transfer to %s is in progress", t.to)})
 		return
 	}
 	t := &transfer{
-		shard: r.shard, to: req.to, any: req.to == 0, fit: req.fit, ticks: x.w.store.cfg.ElectionTick,
+		shard: r.shard, to: req.to, any: req.to == 0, fit: req.fit, paced: req.paced, ticks: x.w.store.cfg.ElectionTick,
 		waiters: []func(uint64, error){req.done},
 	}
 	if !t.any {
@@ -170,11 +172,17 @@ func (x *transfers) try(r *replica) {
 	case best.Match+maxTransferLag < last:
 		t.reason = fmt.Sprintf("the target is %d entries behind, and the limit is %d", last-best.Match, maxTransferLag)
 		return
+	case t.paced && x.mayShed <= 0:
+		t.reason = "the store is handing over many other leaderships"
+		return
 	}
 	// A store that is stopping or being drained does not wait. The attempt to open the view then fails, which is safe.
 	if !w.store.paused.Load() && w.holds.postpone(r, x.tryAgain) {
 		t.reason = "the shard is reserved for a read snapshot"
 		return
+	}
+	if t.paced {
+		x.mayShed--
 	}
 	t.target = bestID
 	t.to = r.storeOf(bestID)
@@ -343,7 +351,7 @@ func (s *Store) HandOver(ctx context.Context) (moved int, err error) {
 	return h.moved, errors.Join(h.reasons()...)
 }
 
-// PauseLeading hands over all leaderships, now and whenever one is gained. The replicas here campaign only if a shard
+// PauseLeading hands over all leaderships within seconds, and each one that is gained. The replicas here campaign only if a shard
 // has had no leader for several election timeouts. A shard without another fit voter is still led here.
 // PauseLeading(false) ends it.
 func (s *Store) PauseLeading(paused bool) {
@@ -517,9 +525,15 @@ const (
 	shedTicks   = 64
 )
 
-// paceShedding renews the worker's share of the transfers that shed may start.
+// paceShedding renews the worker's share of the transfers that shed may start. A worker that waits for a sync cannot use its share,
+// and keeps it.
 func (x *transfers) paceShedding(ticks int) {
-	x.mayShed = ticks * max(shedPerTick/len(x.w.store.workers), len(x.w.replicas)/shedTicks, 1)
+	w := x.w
+	if !w.gathering {
+		x.mayShed = 0
+	}
+	share := max(shedPerTick/len(w.store.workers), len(w.replicas)/shedTicks, 1)
+	x.mayShed = min(x.mayShed+ticks*share, w.store.cfg.ElectionTick*share)
 }
 
 // shed hands over a leadership that this store should not have. A transfer stops writes while it lasts, so one that
@@ -533,8 +547,9 @@ func (x *transfers) shed(r *replica, ticks int) {
 	if paused { // the longer wait of an earlier lack of space does not count
 		rw.shedWait = min(rw.shedWait, pausedWait)
 	}
+	paced := r.shard != base.MetaShard
 	if rw.transfer != nil || rw.shedWait > 0 || !paused && (s.space.level() == engine.SpaceOK || !s.space.hasRoom(r.desc.Load())) ||
-		rw.rn.BasicStatus().RaftState != raft.StateLeader || x.mayShed <= 0 && r.shard != base.MetaShard {
+		rw.rn.BasicStatus().RaftState != raft.StateLeader || paced && x.mayShed <= 0 {
 		return
 	}
 	// If room is short on every store, leaderships must not go round in circles.
@@ -547,12 +562,9 @@ func (x *transfers) shed(r *replica, ticks int) {
 		}
 		rw.leading.shed = r.lastIndex()
 	}
-	x.start(r, transferRequest{fit: s.cfg.MayLead, done: func(_ uint64, err error) {
+	x.start(r, transferRequest{fit: s.cfg.MayLead, paced: paced, done: func(_ uint64, err error) {
 		if _, deposed := errors.AsType[*NotLeaderError](err); err != nil && !deposed {
 			s.log.Debug("leadership was not transferred", "replica", r.String(), "reason", err)
 		}
 	}})
-	if t := rw.transfer; t != nil && t.started {
-		x.mayShed--
-	}
 }
