@@ -182,7 +182,7 @@ func wantEqualShares(t *testing.T, get, heavy, light func(context.Context) error
 		t.Fatal(err)
 	}
 	getter.Go(func() {
-		for ctxutil.Sleep(ctx, 8*time.Millisecond) {
+		for ctxutil.Sleep(ctx, 3*time.Millisecond) { // more than a light load
 			timedGet()
 		}
 	})

@@ -34,11 +34,11 @@ import (
 )
 
 const (
-	// trickle is the rate of gets, per second, to which long pages do not yield. At n times that rate, they get one part in n of the
-	// cores, so the number of gets that meet a page stays the same.
-	trickle = 12
+	// lightGets is the rate of gets, per second, to which no page yields. At n times that rate, long pages get one part in n³ of the
+	// cores. The curve is steep so that clients which wait for each response speed up as the scans slow down, until they are protected.
+	lightGets = 100
 	// maxLoad bounds that n, so that scans soon recover from a flood of gets.
-	maxLoad = 32
+	maxLoad = 8
 	// rateHalfLife is the time after which a get counts half in the rate of gets.
 	rateHalfLife = 100 * time.Millisecond
 	// linger is for how long after a scan the queue expects another.
@@ -155,7 +155,7 @@ type Queue struct {
 		used       map[uint32]time.Duration  // by owner
 		halvedAt   time.Duration
 		scansUntil time.Duration // until then, the node is taken to have scans of normal priority
-		load       float64       // the recent rate of gets, as a multiple of trickle
+		load       float64       // the recent rate of gets, as a multiple of lightGets
 		measuredAt time.Duration
 		timer      *time.Timer
 		// ends holds hashes of the places at which pages have lately ended. It tells long scans from short ones without the help of
@@ -302,7 +302,7 @@ func (q *Queue) measureLocked(now time.Duration) {
 	if elapsed < time.Millisecond {
 		return
 	}
-	recent := float64(q.gets.Swap(0)) / elapsed.Seconds() / trickle
+	recent := float64(q.gets.Swap(0)) / elapsed.Seconds() / lightGets
 	kept := math.Exp2(-float64(elapsed) / float64(rateHalfLife))
 	q.mu.load, q.mu.measuredAt = min(kept*q.mu.load+(1-kept)*recent, maxLoad), now
 }
@@ -312,13 +312,13 @@ func (q *Queue) yieldsLocked(c class, now time.Duration) bool {
 	if c < long || q.cfg.NoYield {
 		return false
 	}
-	return q.mu.load > 1 || c == low && (q.mu.load*lowFactor > 1 || now < q.mu.scansUntil || q.cfg.Writes())
+	return q.mu.load > 1 || c == low && (now < q.mu.scansUntil || q.cfg.Writes())
 }
 
 // shareLocked returns the cores and the size of a page that a class gets while it yields. Long pages always get a tenth of a core, or
 // a quarter of the cores beyond two if that is more.
 func (q *Queue) shareLocked(c class) (cores float64, pageBytes int) {
-	all, load := float64(q.cfg.Workers)/2, max(1, q.mu.load)
+	all, load := float64(q.cfg.Workers)/2, max(1, q.mu.load*q.mu.load*q.mu.load)
 	cores = max(all/load, 0.1, (all-2)/4)
 	if c == low {
 		cores, load = cores/lowFactor, load*lowFactor

@@ -112,7 +112,7 @@ func TestTheShareOfLongScansFollowsTheRateOfGets(t *testing.T) {
 		for _, c := range []struct {
 			gets int
 			want float64
-		}{{2, fullSpeed}, {4 * trickle, halfACore}, {1000, yielding}, {20_000, yielding}, {10, fullSpeed}} {
+		}{{2, fullSpeed}, {80, fullSpeed}, {160, halfACore}, {333, yielding}, {20_000, yielding}, {80, fullSpeed}} {
 			stop := l.getAt(c.gets)
 			wantAbout(t, fmt.Sprint("gets a second: ", c.gets), rates(s)[0], c.want)
 			stop()
@@ -195,7 +195,7 @@ func TestLowPriorityScansYieldToEverythingElse(t *testing.T) {
 		want  float64
 	}{
 		{"gets", (*load).get, yielding / lowFactor},
-		{"a trickle of gets", func(l *load) { l.getAt(trickle / 2) }, halfACore},
+		{"a light load of gets", func(l *load) { l.getAt(80) }, fullSpeed},
 		{"writes", func(l *load) { l.writes.Store(true) }, halfACore},
 		{"scans", func(l *load) { l.scan(Caller{Owner: 2}, 1) }, halfACore},
 	} {
