@@ -30,6 +30,7 @@ type priorityConfig struct {
 	Shardctl, Work     string
 	Repeats, Shards    int
 	Rate               float64
+	Clients            int
 	Duration, Warmup   time.Duration
 	Admission          bool
 	Flags, ImportFlags []string
@@ -50,7 +51,8 @@ func priorityCommand() *cobra.Command {
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats")
 	f.IntVar(&cfg.Shards, "shards", 12, "number of shards")
 	f.Float64Var(&cfg.Rate, "rate", 500, "small puts per second")
-	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of the puts or gets; the bulk load runs alone for a part of it")
+	f.IntVar(&cfg.Clients, "clients", 0, "put from this many clients that never pause, instead of at --rate")
+	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of the puts or gets, and of the bulk load alone")
 	f.DurationVar(&cfg.Warmup, "warmup", time.Second, "warm-up time before each measurement")
 	f.BoolVar(&cfg.Admission, "admission", false,
 		"use small memtables, and import until admission control limits writes before each measurement beside the import")
@@ -111,7 +113,7 @@ func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (er
 	defer func() { err = errors.Join(err, r.close()) }()
 	r.puts.dbs = []*client.DB{r.shardd}
 	for range cfg.Repeats {
-		r.alone.turns = append(r.alone.turns, r.puts.openLoop(ctx, cfg.Rate, cfg.Warmup, cfg.Duration))
+		r.alone.turns = append(r.alone.turns, r.put(ctx, cfg.Warmup, cfg.Duration))
 		if err := r.withImport(ctx, r.measureImport); err != nil {
 			return err
 		}
@@ -123,10 +125,18 @@ func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (er
 	return nil
 }
 
+// put makes the small puts.
+func (r *priorityRun) put(ctx context.Context, warmup, measured time.Duration) putTurn {
+	if r.cfg.Clients > 0 {
+		return r.puts.closedLoop(ctx, r.cfg.Clients, warmup, measured)
+	}
+	return r.puts.openLoop(ctx, r.cfg.Rate, warmup, measured)
+}
+
 // measureImport measures the running import alone, and then beside the puts.
 func (r *priorityRun) measureImport(ctx context.Context) error {
 	ctxutil.Sleep(ctx, r.cfg.Warmup)
-	rate, err := r.writeRate(ctx, func() { ctxutil.Sleep(ctx, r.cfg.Duration/4) })
+	rate, err := r.writeRate(ctx, func() { ctxutil.Sleep(ctx, r.cfg.Duration) })
 	if err != nil {
 		return err
 	}
@@ -143,8 +153,8 @@ func (r *priorityRun) measureImport(ctx context.Context) error {
 			break
 		}
 	}
-	r.puts.openLoop(ctx, r.cfg.Rate, r.cfg.Warmup, 0)
-	rate, err = r.writeRate(ctx, func() { r.beside.turns = append(r.beside.turns, r.puts.openLoop(ctx, r.cfg.Rate, 0, r.cfg.Duration)) })
+	r.put(ctx, r.cfg.Warmup, 0)
+	rate, err = r.writeRate(ctx, func() { r.beside.turns = append(r.beside.turns, r.put(ctx, 0, r.cfg.Duration)) })
 	r.importSlow = append(r.importSlow, rate)
 	return err
 }
@@ -202,17 +212,17 @@ func (r *priorityRun) writeRows(file io.Writer) {
 }
 
 func (r *priorityRun) report() {
-	fmt.Printf("%s. Three nodes and %d shards. %g puts of 100 bytes a second, and an import of rows of 1 KiB. Medians of %d "+
+	fmt.Printf("%s. Three nodes and %d shards. Puts of 100 bytes, and an import of rows of 1 KiB. Medians of %d "+
 		"alternating repeats of %s. %d of the repeats beside the import began under a write rate limit.\n\n",
-		sysinfo.DescribeMachine(), r.cfg.Shards, r.cfg.Rate, r.cfg.Repeats, r.cfg.Duration, r.limited)
-	fmt.Println("| load | p50 ms | p90 ms | p99 ms | p99 of that alone | failed puts | import MiB/s |")
-	fmt.Println("|---|--:|--:|--:|--:|--:|--:|")
+		sysinfo.DescribeMachine(), r.cfg.Shards, r.cfg.Repeats, r.cfg.Duration, r.limited)
+	fmt.Println("| load | puts/s | p50 ms | p90 ms | p99 ms | p99 of that alone | failed puts | import MiB/s |")
+	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|")
 	row := func(name string, puts *putRow, imported float64) {
 		failed := total(puts.turns, func(t putTurn) float64 { return t.refused + t.ambiguous })
-		fmt.Printf("| %s | %.2f | %.2f | %.2f | %.2f | %.0f | %.1f |\n", name, puts.percentile(50), puts.percentile(90),
-			puts.percentile(99), puts.percentile(99)/r.alone.percentile(99), failed, imported)
+		fmt.Printf("| %s | %.0f | %.2f | %.2f | %.2f | %.2f | %.0f | %.1f |\n", name, puts.median(putTurn.goodput), puts.percentile(50),
+			puts.percentile(90), puts.percentile(99), puts.percentile(99)/r.alone.percentile(99), failed, imported)
 	}
 	row("puts alone", &r.alone, 0)
 	row("puts beside the import", &r.beside, median(r.importSlow))
-	fmt.Printf("| import alone | | | | | | %.1f |\n", median(r.importAlone))
+	fmt.Printf("| import alone | | | | | | | %.1f |\n", median(r.importAlone))
 }
