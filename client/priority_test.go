@@ -83,7 +83,8 @@ func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
 			// The pace follows the delay that low-priority writes meet above the fastest write.
 			c.SetPeerLatency(20 * time.Millisecond)
 			waits(batch(low, db, one))
-			if err := batch(t.Context(), db, client.NewBatch().Put(a, nil))(); err != nil {
+			heavy := client.NewBatch().Put(a, make([]byte, 1<<20)) // counts as a thousand small writes
+			if err := batch(t.Context(), db, heavy)(); err != nil {
 				t.Fatal(err)
 			}
 			if got := waits(tc.write); got != tc.low {

@@ -59,7 +59,7 @@ type Admission struct {
 	FlushCapacity float64
 	// Shedding says that the store has just rejected writes because a shard's backlog was too long.
 	Shedding bool
-	// LowRate is the pace of low-priority writes while they wait for foreground writes, otherwise 0. LowBytes are waiting.
+	// LowRate is the pace of low-priority writes while they pause for foreground writes, otherwise 0. LowBytes are waiting.
 	LowRate  float64
 	LowBytes int64
 	// Pausing says that a backup, a restore or a sweep has just paused for foreground writes.

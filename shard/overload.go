@@ -127,8 +127,6 @@ func (r *replica) measureDelay(applied []*proposal, now time.Duration) {
 		g.foreground.noteLatency(c.Latency, unloaded, now)
 	}
 	if lowBytes > 0 {
-		g.mu.Lock()
-		g.mu.background.Pacer.Observe(c.Latency-unloaded, lowBytes)
-		g.mu.Unlock()
+		g.finishLow(c.Latency-unloaded, lowBytes, now)
 	}
 }

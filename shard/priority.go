@@ -16,12 +16,14 @@ import (
 
 // Priorities (docs/design/admission.md#priorities). Notice: a store sees the foreground writes that it leads, and learns of those
 // that it follows from a hint in their log entries. Hold: while there are any, or while compactions are behind, low-priority writes
-// wait at their leader for a turn. Pause: backups, restores and sweeps pause while foreground writes are slow. Nothing that waits is
-// in a log, so every rejection is definite.
+// wait at their leader for a turn, which comes sooner the fewer foreground writes there are. Pause: backups, restores and sweeps
+// pause while foreground writes are slow. Nothing that waits is in a log, so every rejection is definite.
 
 const (
 	// linger is for how long after a foreground write the store expects another.
 	linger = 500 * time.Millisecond
+	// smallWrite is the number of bytes for which a large foreground write counts as one write.
+	smallWrite = 1 << 10
 	// A foreground write is slow if it takes more than twice the base latency plus slowMargin. Foreground writes suffer while more
 	// than one in sufferingShare is slow.
 	slowMargin     = time.Millisecond
@@ -49,6 +51,12 @@ type foregroundWrites struct {
 	slowHere      lately // of the shards that this store leads
 	slowElsewhere lately // of those that it follows
 	slowShare     atomic.Int32
+	count         atomic.Int64 // in small writes
+}
+
+// countEntry records a log entry of foreground writes that this store has proposed or appended.
+func (f *foregroundWrites) countEntry(writes uint32, bytes int) {
+	f.count.Add(max(int64(writes), int64(bytes/smallWrite)))
 }
 
 // noteLatency records a commit of foreground writes that this store has led.
@@ -89,6 +97,9 @@ func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duratio
 				fallthrough
 			case wire.HintNone:
 				g.foreground.present.note(now)
+				if h, _, err := wire.DecodeEntry(e.Data); err == nil { // apply reports the error
+					g.foreground.countEntry(h.Count, len(e.Data))
+				}
 			}
 		}
 	}
@@ -120,6 +131,7 @@ func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteReque
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q, b := &g.mu.queue, &g.mu.background
+	g.measureLoadLocked(now)
 	if g.mu.closed || b.Pass(q, d, &w, yield, now) {
 		return a, true, false
 	}
@@ -137,6 +149,23 @@ func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteReque
 	return a, true, true
 }
 
+func (g *admissions) measureLoadLocked(now time.Duration) {
+	used := &g.store.used
+	g.mu.background.Pacer.SetLoad(g.foreground.count.Load(), used.queue.Load()+used.uncommitted.Load(), now)
+}
+
+// finishLow records that low-priority writes were applied, after so much time in queues. That makes room for those that wait.
+func (g *admissions) finishLow(queued time.Duration, size int64, now time.Duration) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	b := &g.mu.background
+	b.Pacer.Observe(queued, size)
+	g.measureLoadLocked(now) // or the first foreground writes would be averaged over all the time without any
+	if b.Bytes() > 0 {
+		ctxutil.Poke(g.wake)
+	}
+}
+
 // yielded is the answer to a low-priority write that gets no turn in time.
 func (s *Store) yielded(shard base.ShardID) wire.Answer {
 	return s.overloaded("low-priority", overloadPauseMs, "low-priority writes to %s are waiting for other writes, and this one would "+
@@ -147,6 +176,7 @@ func (s *Store) yielded(shard base.ShardID) wire.Answer {
 func (g *admissions) releaseLow(now time.Duration) (worked bool) {
 	yield := g.foreground.present.at(now)
 	g.mu.Lock()
+	g.measureLoadLocked(now)
 	due, late := g.mu.background.Take(&g.mu.queue, yield, now)
 	g.mu.Unlock()
 	if len(due)+len(late) == 0 {

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
@@ -46,16 +47,25 @@ func twoLeaders(t *testing.T, tune func(*Config)) (c *cluster, of7, of8 *testNod
 	return c, c.leader(7), c.leader(8)
 }
 
-func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T) {
+func TestLowPriorityWritesYieldOnlyWhileAReplicaHasManyForegroundWrites(t *testing.T) {
+	large := strings.Repeat("x", 1000*smallWrite)
+	many := func(shard base.ShardID, key string) func(*cluster, *testNode) {
+		return func(c *cluster, _ *testNode) {
+			for range 3 {
+				c.put(shard, key, large)
+			}
+		}
+	}
 	for name, tc := range map[string]struct {
 		beside  func(c *cluster, of7 *testNode)
 		version clusterversion.Version
 		yields  bool
 	}{
 		"nothing":                     {beside: func(*cluster, *testNode) {}},
-		"puts at the same leader":     {beside: func(c *cluster, _ *testNode) { c.put(8, "b", "") }, yields: true},
-		"puts at another leader":      {beside: func(c *cluster, _ *testNode) { c.put(7, "a", "") }, yields: true},
-		"the same before the upgrade": {beside: func(c *cluster, _ *testNode) { c.put(7, "a", "") }, version: clusterversion.V3},
+		"a light load":                {beside: func(c *cluster, _ *testNode) { c.put(8, "b", "") }},
+		"puts at the same leader":     {beside: many(8, "b"), yields: true},
+		"puts at another leader":      {beside: many(7, "a"), yields: true},
+		"the same before the upgrade": {beside: many(7, "a"), version: clusterversion.V3},
 		"low-priority puts at another leader": {beside: func(c *cluster, of7 *testNode) {
 			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(c.t), time.Second)
 		}},
@@ -78,6 +88,7 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T
 			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(t), time.Second)
 			tc.beside(c, of7)
 			c.settle()
+			c.clock.now.Add(int64(time.Millisecond)) // a rate needs some time
 			low := newAnswers(t)
 			var last uint64
 			for i := range 5 {
@@ -88,7 +99,7 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T
 				t.Fatalf("%d writes wait: %+v", low.missing(), st)
 			}
 			c.until("all have had their turn", func() bool {
-				tc.beside(c, of7)
+				c.put(8, "b", "")
 				return low.missing() == 0
 			})
 			if a, _ := low.of(last); a.Code != wire.OK {
@@ -100,6 +111,48 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T
 				t.Errorf("nothing waits, but the store wants a timer in %s", next)
 			}
 		})
+	}
+}
+
+func TestBesideALightLoadEachCommitReleasesMoreLowPriorityWrites(t *testing.T) {
+	c, n, _ := twoLeaders(t, nil)
+	g, low := &n.store.admissions, newAnswers(t)
+	c.slowCommit(n, 50*time.Millisecond, func() { c.writeLow(n, op(wire.OpPut, 7, "a", tenth), low, time.Minute) })
+	c.put(7, "a", "")
+	release := c.holdSyncs(n)
+	for range 8 {
+		c.writeLow(n, op(wire.OpPut, 7, "a", tenth), low, time.Minute)
+	}
+	c.drain()
+	if waiting := n.store.Admission().LowBytes / int64(len(tenth)); waiting != 5 {
+		t.Fatalf("%d writes wait, want the 5 beyond the window", waiting)
+	}
+	select {
+	case <-g.wake:
+	default:
+	}
+	release()
+	c.settle()
+	if low.missing() > 0 || len(g.wake) == 0 {
+		t.Errorf("after the commits, %d writes wait, and the loop has %d wake-ups", low.missing(), len(g.wake))
+	}
+}
+
+func TestAllReplicasCountOnlyTheForegroundWritesOfAMixedQueue(t *testing.T) {
+	c, leader, follower := twoLeaders(t, nil)
+	for _, n := range []*testNode{leader, follower} {
+		count := &n.store.admissions.foreground.count
+		before, all := count.Load(), newAnswers(t)
+		for range 2 {
+			c.writeLow(leader, op(wire.OpPut, 7, "a", tenth), all, time.Minute)
+			c.write(leader, op(wire.OpPut, 7, "a", "first"), all, 0)
+			c.write(leader, op(wire.OpPut, 7, "a", "last"), all, 0)
+		}
+		c.settle()
+		if got := count.Load() - before; got != 4 {
+			t.Errorf("%s has counted %d writes, want 4", n.id, got)
+		}
+		c.mustGet(7, "a", "last")
 	}
 }
 

@@ -343,6 +343,9 @@ func (w *worker) propose(r *replica) {
 		h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(p.reqs)), Proposal: p.id, Stamp: wall}
 		h.Hint = s.admissions.hint(r, p, w.now)
 		h.Append(data[:0])
+		if p.foreground {
+			s.admissions.foreground.countEntry(h.Count, len(data))
+		}
 		p.bytes = int64(len(data))
 		r.in.uncommitted.Add(p.bytes)
 		s.used.uncommitted.Add(p.bytes)
@@ -371,10 +374,11 @@ func (w *worker) propose(r *replica) {
 }
 
 // takeEntry returns how many writes from position at on fit into one entry, at least one, and their size in bytes.
+// An entry has one priority, because stores count all of it as foreground load or none.
 func (rw *replicaWorker) takeEntry(at, limit int) (n, size int) {
 	for i := at; i < len(rw.writes); i++ {
 		l := len(rw.writes[i].Raw)
-		if n > 0 && size+l > limit {
+		if n > 0 && (size+l > limit || rw.writes[i].Low != rw.writes[at].Low) {
 			break
 		}
 		n, size = n+1, size+l

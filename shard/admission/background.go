@@ -18,14 +18,61 @@ const (
 	longestPause = time.Second * quantum / MinLowRate
 	// paceBurst is how much unused time a Pacer keeps, so that a coarse timer does not slow down small writes.
 	paceBurst = 5 * time.Millisecond
+
+	// Up to lightLoad foreground writes a second, a Pacer skips its pauses. From heavyLoad on, it makes them in full.
+	lightLoad, heavyLoad = 600, 2000
+	// loadHalfLife is the time after which a foreground write counts half in that rate.
+	loadHalfLife = 250 * time.Millisecond
+	// window is the amount of a store's uncommitted writes from which no pause is shortened, in bytes.
+	window = 2 * quantum
 )
 
 // Pacer spaces out low-priority writes by the delay that they meet, as LEDBAT (RFC 6817) does for background transfers. A write
 // that takes longer than its shard's base latency has waited for a CPU, a disk or a link on some replica, and foreground writes
 // wait in the same queues. The Pacer therefore need not know which resource is short, or on which node.
+//
+// Beside a light foreground load, it shortens or skips its pauses while the store's window has room. Each commit then releases the
+// next write, so the queues stay short. That matters for clients that wait for each response: behind long queues, even many of them
+// would look like a light load.
 type Pacer struct {
 	queued time.Duration // mean
-	next   time.Duration // when the next write may start
+	last   time.Duration // when the latest write had its turn
+	owed   time.Duration // the full pause after it
+
+	load       float64 // foreground writes a second
+	writes     int64   // their number at measuredAt
+	measuredAt time.Duration
+	skipped    float64 // the part of each pause that this load does not need
+	room       int64   // bytes left in the window
+}
+
+// SetLoad tells the Pacer how many foreground writes the store has seen since its start, and how many bytes its leaders have
+// accepted and not yet committed. Until the first call, the Pacer makes all pauses in full.
+func (p *Pacer) SetLoad(writes, uncommitted int64, now time.Duration) {
+	p.room = window - uncommitted
+	elapsed := now - p.measuredAt
+	if elapsed < time.Millisecond {
+		return
+	}
+	recent := float64(writes-p.writes) / elapsed.Seconds()
+	kept := math.Exp2(-float64(elapsed) / float64(loadHalfLife))
+	p.load = min(kept*p.load+(1-kept)*recent, 2*heavyLoad) // so that a flood is soon forgotten
+	p.writes, p.measuredAt = writes, now
+	// The pace is the inverse of the pause, so pauses that grew linearly would take most of it just above lightLoad.
+	excess := min(max(p.load-lightLoad, 0)/(heavyLoad-lightLoad), 1)
+	p.skipped = 1 - excess*excess
+}
+
+func (p *Pacer) shorten(pause time.Duration) time.Duration {
+	return time.Duration(float64(pause) * (1 - p.skipped))
+}
+
+// next returns when the next write may start. A full window does not stop the writes, because a shard without a quorum may fill it.
+func (p *Pacer) next() time.Duration {
+	if p.room <= 0 {
+		return p.last + p.owed
+	}
+	return p.last + p.shorten(p.owed)
 }
 
 // Observe records that low-priority writes of a size took so much longer than the base latency.
@@ -36,8 +83,14 @@ func (p *Pacer) Observe(queued time.Duration, size int64) {
 	p.queued += (min(queued, longestPause/pauseFactor) - p.queued) / 4
 }
 
-// Rate returns the current pace in bytes a second.
-func (p *Pacer) Rate() float64 { return quantum / p.pause().Seconds() }
+// Rate returns the current pace in bytes a second, or 0 if only the window limits the writes.
+func (p *Pacer) Rate() float64 {
+	pause := p.shorten(p.pause())
+	if pause == 0 {
+		return 0
+	}
+	return quantum / pause.Seconds()
+}
 
 func (p *Pacer) pause() time.Duration { return max(pauseFactor*p.queued, time.Millisecond) }
 
@@ -68,9 +121,10 @@ type lane[T any] struct {
 // Bytes returns the size of the writes that are not Done.
 func (b *Background[T]) Bytes() int64 { return b.bytes }
 
-// Wait returns how long the Pacer would delay a new write.
+// Wait returns how long the Pacer would delay a new write if its window had room.
 func (b *Background[T]) Wait(now time.Duration) time.Duration {
-	return max(b.Pacer.next-now, 0) + b.Pacer.cost(b.bytes)
+	p := &b.Pacer
+	return max(p.last+p.shorten(p.owed)-now, 0) + p.shorten(p.cost(b.bytes))
 }
 
 // Pass reports whether a write may go on without waiting, and charges it if so.
@@ -85,7 +139,7 @@ func (b *Background[T]) Pass(q *Queue[T], d *base.Descriptor, w *Waiting[T], yie
 func (b *Background[T]) turn(q *Queue[T], d *base.Descriptor, yield bool) time.Duration {
 	turn, _ := q.LowTurn(d)
 	if yield {
-		return max(turn, b.Pacer.next)
+		return max(turn, b.Pacer.next())
 	}
 	return turn
 }
@@ -95,7 +149,8 @@ func (b *Background[T]) charge(q *Queue[T], d *base.Descriptor, w *Waiting[T], y
 		q.ChargeLow(d, w.Size, now)
 	}
 	if p := &b.Pacer; yield {
-		p.next = max(p.next, now-paceBurst) + p.cost(w.Size)
+		p.last, p.owed = max(p.next(), now-paceBurst), p.cost(w.Size)
+		p.room -= w.Size
 	}
 }
 
@@ -127,7 +182,7 @@ func (b *Background[T]) Next(q *Queue[T], yield bool) (at time.Duration, ok bool
 // Done is called for both.
 func (b *Background[T]) Take(q *Queue[T], yield bool, now time.Duration) (due, late []Waiting[T]) {
 	var blocked []*lane[T] // they keep their places
-	for len(b.order) > 0 && (!yield || b.Pacer.next <= now) {
+	for len(b.order) > 0 && (!yield || b.Pacer.next() <= now) {
 		l := b.order[0]
 		if b.order = b.order[1:]; b.turn(q, l.desc, yield) > now {
 			blocked = append(blocked, l)

@@ -75,3 +75,42 @@ func TestThePaceFollowsTheQueueingDelayDownToAMinimum(t *testing.T) {
 		t.Errorf("large writes get %.0f bytes a second, and small ones with the same delay per byte %.0f", large, calm)
 	}
 }
+
+func TestThePaceFallsGraduallyAsForegroundWritesRise(t *testing.T) {
+	var q Queue[int]
+	var b Background[int]
+	for range 50 {
+		b.Pacer.Observe(4*time.Millisecond, quantum)
+	}
+	var now time.Duration
+	var writes int64
+	// rateBeside returns the settled rate of an endless load whose writes commit within a step, in bytes a second.
+	const step = 10 * time.Millisecond
+	rateBeside := func(foreground, uncommitted int64) (rate float64) {
+		for began := now; now < began+6*time.Second; now += step {
+			writes += foreground / int64(time.Second/step)
+			b.Pacer.SetLoad(writes, uncommitted, now)
+			for b.Bytes() < 2*window {
+				b.Add(shardOn(7, 1), Waiting[int]{Size: quantum, Turn: math.MaxInt64})
+			}
+			due, _ := b.Take(&q, true, now)
+			b.Done(due)
+			if now >= began+2*time.Second {
+				rate += float64(len(due)) * quantum / 4
+			}
+		}
+		return rate
+	}
+	slowest, fastest := b.Pacer.Rate(), window/step.Seconds()
+	for _, c := range []struct {
+		foreground, uncommitted int64
+		want                    float64
+	}{
+		{500, 0, fastest}, {700, 0, fastest}, {1300, 0, 4 * slowest}, {heavyLoad, 0, slowest}, {100_000, 0, slowest},
+		{500, 0, fastest}, {500, window, slowest},
+	} {
+		if got := rateBeside(c.foreground, c.uncommitted); math.Abs(got/c.want-1) > 0.15 {
+			t.Errorf("%+v: %.0f bytes a second", c, got)
+		}
+	}
+}
