@@ -40,6 +40,7 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	c := harness.New(t, today, 3)
 	for i := range c.Nodes {
 		c.Use(i, old)
+		c.Nodes[i].Args = []string{"--disk-low", "256MiB"} // older releases want a share of the whole disk to be free
 	}
 	c.StartAll()
 	splits := workload.Splits(shards)
