@@ -28,6 +28,9 @@ func pointTime(ms int64) string { return time.UnixMilli(ms).UTC().Format(backup.
 func continuousJobs(catalog *sharddv1.BackupCatalog, now time.Time) (jobs []backupJobJSON) {
 	add := func(j backupJobJSON, timeline, momentMS uint64) {
 		j.ID = backup.Timeline(timeline).String()
+		if j.State == "starting" {
+			momentMS = 0 // nothing can be restored without a base
+		}
 		if momentMS != 0 {
 			j.Moment = pointTime(int64(momentMS))
 		}

@@ -78,7 +78,7 @@ func newScheduleSet(o *env.Conn) *cobra.Command {
 backup failed. If neither day field of --cron is a plain *, a day that matches either field counts. For example, "0 0
 */2 * 1" runs on odd days and also on Mondays.
 
-After each successful backup, the schedule deletes its older backups, except for the newest --keep and any that are
+Hourly and after each backup, the schedule deletes its older backups, except for the newest --keep and any that are
 younger than --keep-for. It never deletes files that a retained backup needs, or backups that it did not create.
 
 With --continuous, the nodes also copy all changes to an archive at the URL, every few seconds. Any time since the oldest
