@@ -212,6 +212,9 @@ func (x *transfers) tick(r *replica, ticks int) {
 	if ticks == 0 || !t.started && x.w.holds.hasPostponed(r) && !x.w.store.paused.Load() { // a reservation has its own time limit
 		return
 	}
+	if t.paced && !t.started && x.mayShed <= 0 { // waiting for its turn is no failure
+		return
+	}
 	if t.ticks -= ticks; t.ticks <= 0 {
 		reason := t.reason
 		if t.started {
