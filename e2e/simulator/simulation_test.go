@@ -23,7 +23,7 @@ const (
 	// fillBytes of large values go under each prefix of the registers, so that there are tables, flushes and larger snapshots.
 	fillBytes = 128 << 10
 	// liveBytes bounds the size of all rows.
-	liveBytes = registerPrefixes*fillBytes + 256<<10
+	liveBytes = (registerPrefixes-1)*fillBytes + missedBytes + 256<<10
 )
 
 // result is what one simulation has covered.

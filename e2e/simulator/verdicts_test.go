@@ -37,6 +37,9 @@ const (
 	failoverWithin = 6 * time.Second
 	// rejoinedWithin is how long a restarted or replaced node may stay unready. It is well below the default of down-after.
 	rejoinedWithin = 2 * time.Minute
+	// missedBytes are written while a node is away, and its thin links need 12 s for them. Thinner links could not carry the records
+	// of the placement driver's jobs, about 30 KB a second, so a node that has caught up would fall behind again.
+	missedBytes = 3 * fillBytes
 )
 
 func (c *cluster) openProbe() *client.DB {
@@ -214,7 +217,7 @@ func (s *simulation) tryCutOff(m *member) {
 // tryRollingUpdate is an impatient operator. It restarts each node or replaces its volume, and stops the next node as soon as readiness
 // or "a node to spare" allows. A node misses writes while it is away, and catches up over thin links.
 func (s *simulation) tryRollingUpdate(d dice, db *client.DB, shards []*pb.ShardInfo) {
-	const thinFor, thinRate = 20 * time.Second, fillBytes / 12
+	const thinFor, thinRate = 20 * time.Second, missedBytes / 12
 	defer every(d.fork(), 2*time.Second, func() { s.rhythm.pulseOne("registers") })()
 	var healing sync.WaitGroup
 	defer healing.Wait()
@@ -230,7 +233,7 @@ func (s *simulation) tryRollingUpdate(d dice, db *client.DB, shards []*pb.ShardI
 			s.crash(d, m)
 		}
 		s.must("false verdict: the cluster could not spare "+m.String(), putToAll(db, shards, failoverWithin))
-		workload.Fill(s.timeline, db, 0, fillBytes)
+		workload.Fill(s.timeline, db, 0, missedBytes)
 
 		own := []*memnet.Host{m.Host}
 		heal := s.network.inject(without(hostsOf(s.all()), own), own, memnet.Link{BytesPerSecond: thinRate})
