@@ -67,6 +67,7 @@ type Engine struct {
 	// Resources.
 	space     *space.Monitor
 	shortages *storefs.Shortages
+	buffers   storefs.ReadBuffers
 	scheduler *compactsched.Scheduler
 	blobDepth *compactsched.BlobDepth
 	sizes     *sizes

@@ -60,10 +60,14 @@ func newListener(e *Engine) *pebble.EventListener {
 				e.state.Fail(err) // on a full disk, say, Pebble would try for ever to flush what it has replayed
 			}
 		},
-		DataCorruption:  e.damage.FoundByPebble,
-		TableIngested:   func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
-		CompactionBegin: func(pebble.CompactionInfo) { e.backlog.CompactionBegan() },
+		DataCorruption: e.damage.FoundByPebble,
+		TableIngested:  func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
+		CompactionBegin: func(pebble.CompactionInfo) {
+			e.buffers.CompactionBegan()
+			e.backlog.CompactionBegan()
+		},
 		CompactionEnd: func(i pebble.CompactionInfo) {
+			e.buffers.CompactionEnded()
 			e.backlog.CompactionEnded()
 			m.compactions.Inc()
 			m.compactionSeconds.Add(i.TotalDuration.Seconds())
@@ -77,10 +81,12 @@ func newListener(e *Engine) *pebble.EventListener {
 		},
 		BlobFileRewriteBegin: func(i pebble.BlobFileRewriteInfo) {
 			e.reclaimer.Rewrites.Began(i)
+			e.buffers.CompactionBegan()
 			e.backlog.CompactionBegan() // it takes the place of one
 		},
 		BlobFileRewriteEnd: func(i pebble.BlobFileRewriteInfo) {
 			e.reclaimer.Rewrites.Ended(i)
+			e.buffers.CompactionEnded()
 			e.backlog.CompactionEnded()
 		},
 		ManifestCreated: func(i pebble.ManifestCreateInfo) {

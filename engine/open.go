@@ -36,6 +36,9 @@ import (
 // lateShare is the part of a memtable's size that late records may take. The default of 8 MiB is enough for 20,000 written shards.
 const lateShare = 4
 
+// cachePerReadBuffers is how many times larger than the read buffers of compactions the largest block cache is.
+const cachePerReadBuffers = 16
+
 // Open opens or creates the store in Options.Dir.
 //
 // Open refuses a foreign directory before it touches anything. It then takes the lock, checks the manifest and the logs, checks
@@ -99,6 +102,7 @@ func assemble(o Options) *Engine {
 	e.events = eventlog.New(o.Logger)
 	e.metrics.init()
 	e.shortages = storefs.NewShortages(e.state, e.events, e.metrics.shortages)
+	e.buffers.Limit = o.MaxCacheBytes / cachePerReadBuffers
 	e.useFS(storefs.Raw(o.FS))
 	e.rows = rowcache.New(o.RowCacheBytes)
 	e.scheduler = compactsched.NewScheduler()
@@ -134,7 +138,7 @@ func (e *Engine) walFiles() wal.Files {
 
 // guard wraps fs so that the engine's parts see its failures, syncs and new tables.
 func (e *Engine) guard(fs vfs.FS) vfs.FS {
-	return storefs.NewGuard(storefs.Dir{FS: fs, Path: e.opts.Dir}, e.opts.FS, e.state, e.shortages, storefs.Hooks{
+	return storefs.NewGuard(storefs.Dir{FS: fs, Path: e.opts.Dir}, e.opts.FS, e.state, e.shortages, &e.buffers, storefs.Hooks{
 		Discards:    func(path string) bool { return e.wal.Discards(path) },
 		FileSynced:  func(path string, size int64) { e.witness.FileSynced(path, size) },
 		TableFailed: func(err error) { e.space.TableFull(err) },

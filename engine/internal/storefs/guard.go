@@ -30,6 +30,7 @@ type guardFS struct {
 	fs        *FS
 	state     *lifecycle.State
 	shortages *Shortages
+	buffers   *ReadBuffers
 	hooks     Hooks
 }
 
@@ -45,8 +46,10 @@ type Hooks struct {
 }
 
 // NewGuard wraps the file system of dir in a guard (see guardFS). faults supplies the faults that tests inject.
-func NewGuard(dir Dir, faults *FS, state *lifecycle.State, shortages *Shortages, hooks Hooks) vfs.FS {
-	return &guardFS{FS: dir.FS, dir: dir.PathDir(dir.File("any")), fs: faults, state: state, shortages: shortages, hooks: hooks}
+func NewGuard(dir Dir, faults *FS, state *lifecycle.State, shortages *Shortages, buffers *ReadBuffers, hooks Hooks) vfs.FS {
+	return &guardFS{
+		FS: dir.FS, dir: dir.PathDir(dir.File("any")), fs: faults, state: state, shortages: shortages, buffers: buffers, hooks: hooks,
+	}
 }
 
 type guardFile struct {
@@ -214,7 +217,9 @@ func (g *guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err 
 		if err != nil {
 			return nil, errors.Join(err, file.Close())
 		}
-		file = &readahead{File: file, indexEnd: info.Size() - layout.BlobFooterLen}
+		indexEnd := info.Size() - layout.BlobFooterLen
+		file = &bufferedBlob{File: file, buffers: g.buffers, indexEnd: indexEnd}
+		file = &readahead{File: file, indexEnd: indexEnd}
 	}
 	return &readOnly{File: file, short: g.shortages}, nil
 }
