@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"iter"
 	"slices"
 	"sync"
 
@@ -29,11 +30,11 @@ type Table struct {
 	LastLevel bool
 	Virtual   bool
 
-	Bytes      uint64                   // size of the table itself
-	ValueBytes uint64                   // size of its values in blob files
-	FileBytes  uint64                   // size of its file
-	HasBlobs   bool                     // it refers to blob files
-	refersTo   func(blobID uint64) bool // nil unless HasBlobs
+	Bytes      uint64                    // size of the table itself
+	ValueBytes uint64                    // size of its values in blob files
+	FileBytes  uint64                    // size of its file
+	HasBlobs   bool                      // it refers to blob files
+	References iter.Seq2[uint64, uint64] // the ID of each of those files, and the uncompressed size of its values there
 
 	RawBytes           uint64 // lower bound on the uncompressed size of its entries; 0 if unknown
 	Entries, Deletions uint64
@@ -77,16 +78,14 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 		version = now
 		release()
 	}
-	// A large store has millions of references from tables to blob files, and few callers need them. They are read from the version,
-	// which never changes, on demand.
+	// A large store has millions of references from tables to blob files, and few callers need them. They are read on demand from
+	// the tables, which never change. Pebble empties the version itself once it is released.
 	inv = &Inventory{}
 	referenced := sync.OnceValue(func() map[uint64]uint64 {
 		sizes := make(map[uint64]uint64)
-		for level := range version.Levels {
-			for t := range version.Levels[level].All() {
-				for _, ref := range t.BlobReferences {
-					sizes[uint64(ref.FileID)] += ref.ValueSize
-				}
+		for i := range inv.Tables {
+			for id, size := range inv.Tables[i].References {
+				sizes[id] += size
 			}
 		}
 		return sizes
@@ -107,14 +106,12 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 			for _, ref := range t.BlobReferences {
 				values += ref.ValueSize
 			}
-			if table.HasBlobs = len(t.BlobReferences) > 0; table.HasBlobs {
-				table.refersTo = func(id uint64) bool {
-					for _, ref := range t.BlobReferences {
-						if uint64(ref.FileID) == id {
-							return true
-						}
+			table.HasBlobs = len(t.BlobReferences) > 0
+			table.References = func(yield func(id, size uint64) bool) {
+				for _, ref := range t.BlobReferences {
+					if !yield(uint64(ref.FileID), ref.ValueSize) {
+						return
 					}
-					return false
 				}
 			}
 			if t.StatsValid() {
@@ -190,6 +187,15 @@ func (b *Blob) LiveShare() float64 {
 
 // LiveBytes estimates the size of the file after a rewrite.
 func (b *Blob) LiveBytes() uint64 { return uint64(float64(b.bytes) * b.LiveShare()) }
+
+func (t *Table) refersTo(blobID uint64) bool {
+	for id := range t.References {
+		if id == blobID {
+			return true
+		}
+	}
+	return false
+}
 
 // RefersToAny reports whether the table has values in one of the blob files.
 func (t *Table) RefersToAny(blobs []Blob) bool {

@@ -193,3 +193,18 @@ func TestAPassBeginsEarlyWhenWritesUseUpTheFreeSpace(t *testing.T) {
 		}
 	}
 }
+
+func TestTheSpaceForACopyIsKnownAfterTheFilesHaveChanged(t *testing.T) {
+	r := newReclaimer(t)
+	write(t, r.DB, 10, 4<<10, func(int) bool { return true })
+	settle(t, r.DB)
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		t.Fatal(err)
+	}
+	write(t, r.DB, 1, 1, func(int) bool { return true })
+	settle(t, r.DB)
+	if n := inv.Blobs[0].LiveBytes(); n < 40<<10 {
+		t.Errorf("a copy of 40 KiB needs %d bytes", n)
+	}
+}
