@@ -60,7 +60,7 @@ func TestTheCacheAndTheMemTableGrowWithTheStore(t *testing.T) {
 				t.Fatal(i, ok, err)
 			}
 		}
-		if cached := e.db.Metrics().BlockCache.Size; cached > 2<<20 {
+		if cached := e.db.Metrics().BlockCache.Size; cached < 3<<20 || cached > 5<<20 {
 			t.Errorf("a store of 4 MiB caches %d bytes", cached)
 		}
 		load(22 << 20)

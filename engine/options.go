@@ -36,7 +36,7 @@ type Options struct {
 
 	// CacheBytes is the block cache, in bytes; default 256 MiB (8 MiB in memory). Raise it to hold the hot tables.
 	CacheBytes int64
-	// MaxCacheBytes lets the block cache grow from CacheBytes to a quarter of the store's size, up to this many bytes. Default: the
+	// MaxCacheBytes lets the block cache grow from CacheBytes to the store's size, up to this many bytes. Default: the
 	// cache does not grow.
 	MaxCacheBytes int64
 	// RowCacheBytes bounds the rows that are kept in memory because they are read again and again; default 64 MiB (1 MiB

@@ -19,8 +19,6 @@ import (
 //     are flushed less than half full. The memtables of a small store thus take up to four times the size at which they are flushed.
 
 const (
-	// storePerCache is how many times larger than its block cache a store is while the cache grows.
-	storePerCache = 4
 	// diskPerMemTable is how many times larger than the largest memtable the disk is. A larger memtable is not needed to fill the
 	// disk, and its tables would be too large to compact on a disk that is nearly full.
 	diskPerMemTable = 1024
@@ -128,7 +126,7 @@ func (s *sizes) needs() freespace.Needs {
 
 func (s *sizes) resize(storeBytes, inMemTables int64) {
 	s.memTableBytes.Store(s.memTable.For(storeBytes))
-	want := max(storeBytes/storePerCache, s.leastCache)
+	want := max(storeBytes, s.leastCache) // only reads fill the cache
 	if s.memTable.Most > s.memTable.Least {
 		want += inMemTables // Pebble takes the memory of memtables from the cache, and half-empty ones could take all of it
 	}
