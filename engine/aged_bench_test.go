@@ -97,10 +97,14 @@ type ycsbStore struct {
 	rng                  *rand.Rand
 	batch                *Batch
 	values, keyBuf, read []byte
+	want                 [][]byte // by row
 }
 
 func newYCSBStore(t testing.TB, o Options, rows, valueBytes int) *ycsbStore {
-	return &ycsbStore{t: t, e: mustOpen(t, o), rows: rows, valueBytes: valueBytes, rng: rand.New(rand.NewPCG(1, 2)), values: noise(1, 1<<20)}
+	return &ycsbStore{
+		t: t, e: mustOpen(t, o), rows: rows, valueBytes: valueBytes, rng: rand.New(rand.NewPCG(1, 2)), values: noise(1, 1<<20),
+		want: make([][]byte, rows),
+	}
 }
 
 func (s *ycsbStore) uniform() int { return s.rng.IntN(s.rows) }
@@ -119,7 +123,8 @@ func (s *ycsbStore) put(row int) {
 	if s.batch == nil {
 		s.batch = s.e.NewBatch()
 	}
-	s.batch.Put(s.key(row), ValueHeader{Version: 1}, s.values[s.rng.IntN(len(s.values)-s.valueBytes):][:s.valueBytes])
+	s.want[row] = s.values[s.rng.IntN(len(s.values)-s.valueBytes):][:s.valueBytes]
+	s.batch.Put(s.key(row), ValueHeader{Version: 1}, s.want[row])
 	if int64(s.batch.Len()) >= s.e.opts.MemTableBytes/8 {
 		s.commit()
 	}
@@ -136,6 +141,7 @@ func (s *ycsbStore) commit() {
 	}
 	s.settle()
 	s.noteSpace()
+	s.e.reclaimer.Sweep(s.t.Context())
 }
 
 func (s *ycsbStore) noteSpace() {

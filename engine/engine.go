@@ -219,6 +219,7 @@ func (e *Engine) Backlog() (l Backlog, ok bool) {
 		return l, false
 	}
 	l = e.backlog.Measure(m)
+	l.DebtBytes += e.reclaimer.Debt(m)
 	if level, _, _, _ := e.Space(); level == SpaceCritical {
 		l.Blocked = "the disk is full"
 	} else if e.damage.Held.Load() > 0 {

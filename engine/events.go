@@ -62,7 +62,8 @@ func newListener(e *Engine) *pebble.EventListener {
 		},
 		DataCorruption: e.damage.FoundByPebble,
 		TableIngested:  func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
-		CompactionBegin: func(pebble.CompactionInfo) {
+		CompactionBegin: func(i pebble.CompactionInfo) {
+			e.reclaimer.Rewrites.CompactionBegan(i)
 			e.buffers.CompactionBegan()
 			e.backlog.CompactionBegan()
 		},
@@ -122,6 +123,7 @@ func newListener(e *Engine) *pebble.EventListener {
 			}
 			e.flushes.FlushEnded()
 			e.checkpoints.FlushEnded(i.Output)
+			e.reclaimer.NoteFlush()
 			log.Log(slog.LevelDebug, "flush", slog.String("detail", i.String()))
 		},
 		WriteStallBegin: func(i pebble.WriteStallBeginInfo) {

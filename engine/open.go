@@ -222,6 +222,7 @@ func (e *Engine) openDB() (err error) {
 	po := e.opts.pebbleOptions()
 	e.blobDepth.Govern(po)
 	e.reclaimer.Rewrites.Govern(po)
+	e.reclaimer.CutAtStripes(po)
 	po.Lock = e.lock
 	po.ErrorIfNotExists = state == layout.MarkerReady
 	po.Logger = pebbleLogger{e.events, e.state}

@@ -46,11 +46,12 @@ func (e *Engine) assembleUpkeep() {
 		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
 		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
 		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
-		Unpin:     e.pins.ReleaseAll,
-		ViewsOpen: func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
-		Level:     func() SpaceLevel { level, _, _, _ := e.Space(); return level },
-		UsedBytes: func() uint64 { _, used := e.DiskStats(); return used },
-		LogBytes:  func() uint64 { _, size := e.wal.Usage(); return size },
+		MostBlobFiles: func() int64 { return e.blobDepth.Max },
+		Unpin:         e.pins.ReleaseAll,
+		ViewsOpen:     func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
+		Level:         func() SpaceLevel { level, _, _, _ := e.Space(); return level },
+		UsedBytes:     func() uint64 { _, used := e.DiskStats(); return used },
+		LogBytes:      func() uint64 { _, size := e.wal.Usage(); return size },
 		Free: func() (free, low, critical uint64) {
 			free, _, _ = storefs.Usage(o.FS, o.Dir)
 			low, critical = e.space.Thresholds()

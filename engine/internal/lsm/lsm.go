@@ -15,6 +15,9 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
+// LastLevel is the number of the level that holds most of the data.
+const LastLevel = len(pebble.Metrics{}.Levels) - 1
+
 // Inventory lists the files of one version of the database.
 type Inventory struct {
 	Tables []Table // ordered by level, from L0 down
@@ -46,7 +49,7 @@ type Blob struct {
 	ID         uint64
 	File       string
 	bytes      uint64
-	values     uint64                   // uncompressed size of all values
+	Values     uint64                   // uncompressed size of all values
 	referenced func() map[uint64]uint64 // by ID, the uncompressed size of the values that tables refer to
 }
 
@@ -95,7 +98,7 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 			table := Table{
 				Range: Range{bytes.Clone(t.Smallest().UserKey), bytes.Clone(t.Largest().UserKey)},
 				ID:    uint64(t.TableNum), File: fmt.Sprintf("%s.sst", t.TableBacking.DiskFileNum),
-				Level: level, LastLevel: level == len(version.Levels)-1, Virtual: t.Virtual,
+				Level: level, LastLevel: level == LastLevel, Virtual: t.Virtual,
 				Bytes: t.Size, ValueBytes: t.EstimatedReferenceSize(), FileBytes: t.TableBacking.Size,
 				Entries: t.Size/32 + 1, // a guess, until Pebble has loaded the statistics
 			}
@@ -128,7 +131,7 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 		id, p := uint64(b.FileID), b.Physical
 		inv.Blobs = append(inv.Blobs, Blob{
 			ID: id, File: fmt.Sprintf("%s.blob", p.FileNum),
-			bytes: p.Size, values: p.ValueSize, referenced: referenced,
+			bytes: p.Size, Values: p.ValueSize, referenced: referenced,
 		})
 	}
 	return inv, release, nil
@@ -182,7 +185,7 @@ func (inv *Inventory) Files() map[string]uint64 {
 
 // LiveShare returns the fraction of the file that tables refer to.
 func (b *Blob) LiveShare() float64 {
-	return float64(min(b.referenced()[b.ID], b.values)) / float64(max(b.values, 1))
+	return float64(min(b.referenced()[b.ID], b.Values)) / float64(max(b.Values, 1))
 }
 
 // LiveBytes estimates the size of the file after a rewrite.

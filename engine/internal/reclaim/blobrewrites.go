@@ -21,8 +21,8 @@ import (
 // A rewrite copies the values that tables still refer to, and drops the garbage. Pebble picks the file with the most garbage
 // until the fraction of garbage in all files is below a target. Rewrites run only while a pass allows them.
 //
-// A compaction copies the values of its rows when its tables refer to too many blob files. It must not do so while a blob file
-// is damaged, because it would fail again and again, nor when the disk may be too full.
+// A compaction copies the values of its rows when its tables refer to too many blob files, or for a sweep. It must not do so
+// while a blob file is damaged, because it would fail again and again, nor when the disk may be too full.
 type BlobRewrites struct {
 	damage  *damage.Registry
 	carried atomic.Int64 // running compactions of the Reclaimer that must not copy values
@@ -33,7 +33,30 @@ type BlobRewrites struct {
 		budget int64   // bytes of files that may still be rewritten; no rewrite begins unless it is positive
 		input  string  // the name of the file that is being rewritten, or empty
 		err    error   // why rewrites have stopped early
+
+		sorted lsm.Range // compactions of the last level within these keys are to copy their values
+		sorts  bool      // that applies to the compaction that began last
 	}
+}
+
+func (w *BlobRewrites) setSorted(keys lsm.Range) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.sorted, w.mu.sorts = keys, false
+}
+
+// CompactionBegan handles Pebble's CompactionBegin event. Pebble asks for its policy right afterwards, but does not say for which
+// compaction. If two begin at once, one may get the decision for the other, which only wastes or postpones a copy.
+func (w *BlobRewrites) CompactionBegan(i pebble.CompactionInfo) {
+	var keys lsm.Range
+	for _, level := range i.Input {
+		if n := len(level.Tables); level.Level == lsm.LastLevel && n > 0 {
+			keys = lsm.Range{Lo: level.Tables[0].Smallest.UserKey, Hi: level.Tables[n-1].Largest.UserKey}
+		}
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.sorts = keys.Hi != nil && w.mu.sorted.Contains(keys)
 }
 
 // Govern makes Pebble consult w before each compaction.
@@ -42,11 +65,13 @@ func (w *BlobRewrites) Govern(po *pebble.Options) {
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
 		p := usual()
 		damaged := w.damage.HasDamagedBlobs()
-		if damaged || w.carried.Load() > 0 {
-			p.MaxBlobReferenceDepth = math.MaxInt32
-		}
 		w.mu.Lock()
 		defer w.mu.Unlock()
+		if damaged || w.carried.Load() > 0 {
+			p.MaxBlobReferenceDepth = math.MaxInt32
+		} else if w.mu.sorts {
+			p.MaxBlobReferenceDepth = 1
+		}
 		if w.mu.budget > 0 && !damaged {
 			p.TargetGarbageRatio = w.mu.target
 		}

@@ -38,6 +38,7 @@ type pass struct {
 	*Reclaimer
 	tolerance  tolerance
 	requested  bool
+	sweeps     bool // heavy overwrites have ended, so the pass first sweeps all stripes that are worth it
 	shortenLog bool // few writes are expected, so the segments of the write-ahead log are freed too
 
 	regions   []region // still to be measured; if empty at the start, the pass lists all regions
@@ -66,6 +67,9 @@ func (p *pass) run(ctx context.Context) error {
 	var err error
 	if p.requested { // the flush moves Raft entries into tables, so it comes before the tables are measured
 		err = p.flush()
+	}
+	for n := 0; p.sweeps && n <= len(p.sweeper.edges) && p.sweepBest(ctx, p.usageOf(p.DB.Metrics())); n++ {
+		p.found = true
 	}
 	err = errors.Join(err, p.compactRegions(ctx))
 	if len(p.regions) > 0 && len(p.resumed) > 0 && !errors.Is(err, errBusy) {
@@ -137,6 +141,9 @@ func (p *pass) compactRegions(ctx context.Context) (failure error) {
 		err := p.compactRegion(ctx, r.Range)
 		if failure = cmp.Or(failure, err); errors.Is(err, errBusy) {
 			break
+		}
+		if !p.requested { // a pass can take minutes
+			p.Sweep(ctx)
 		}
 	}
 	return cmp.Or(failure, ctx.Err())

@@ -47,6 +47,7 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		Free:             func() (free, low, critical uint64) { return 1 << 40, 0, 0 },
 		UsedBytes:        func() uint64 { return 0 },
 		LogBytes:         func() uint64 { return 0 },
+		MostBlobFiles:    func() int64 { return 0 },
 		Unpin:            func() {},
 		ViewsOpen:        func() bool { return false },
 		FlushesAreBehind: func() bool { return false },

@@ -8,6 +8,8 @@
 //	Values  It lets Pebble rewrite the blob files with the most garbage (blobrewrites.go).
 //	Files   It waits until Pebble has deleted the old files.
 //
+// Between passes, sweeps bound the garbage that overwrites leave in blob files (sweep.go).
+//
 // The Reclaimer keeps no state on disk. It makes one pass after each start, and further passes only after writes.
 package reclaim
 
@@ -95,6 +97,7 @@ type Config struct {
 	Reclaimed prometheus.Counter // in bytes
 
 	MemTableBytes, TableBytes int64
+	MostBlobFiles             func() int64 // from this number on, files are not cut into stripes
 
 	Level     func() space.SpaceLevel             // as of the last check of the disk
 	Free      func() (free, low, critical uint64) // checks the disk; low and critical are the thresholds of the levels
@@ -121,6 +124,7 @@ type Reclaimer struct {
 	ingests   sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
 	lines     eventlog.Limiter
 	budget    uint64 // censusBudget; tests lower it
+	sweeper   sweeper
 
 	mu struct {
 		sync.Mutex
@@ -134,6 +138,7 @@ type Reclaimer struct {
 		again             bool // the last pass has found garbage, and may have left some
 		left              []region
 		room              uint64        // the most free space above the low threshold since the last pass
+		flushed           uint64        // usage.flushed at the end of the last pass
 		obsolete          uint64        // obsoleteBytes at the last check
 		obsoleteSince     time.Duration // when obsolete last changed
 		wrote, ended, due time.Duration // when keys last changed, when the last pass ended, and when its cool-down ends
@@ -143,6 +148,7 @@ type Reclaimer struct {
 // New returns a Reclaimer that is not running yet.
 func New(cfg Config) *Reclaimer {
 	r := &Reclaimer{Config: cfg, wake: make(chan struct{}, 1), compacted: make(chan struct{}, 1), budget: censusBudget}
+	r.sweeper.wake = make(chan struct{}, 1)
 	r.Rewrites.damage = cfg.Damage
 	r.written.Store(true) // an earlier process run may have left garbage
 	return r
@@ -200,10 +206,21 @@ func (r *Reclaimer) TakeCompacted() (lo, hi []byte) {
 	return keys.Lo, keys.Hi
 }
 
-// Run makes passes until ctx ends.
+// Run makes sweeps and passes until ctx ends.
 func (r *Reclaimer) Run(ctx context.Context) {
-	for ctxutil.SleepOrWake(ctx, clock.UntilAligned(Tick), r.wake) {
-		r.Poll(ctx)
+	tick := time.NewTimer(clock.UntilAligned(Tick))
+	defer tick.Stop()
+	for ctx.Err() == nil {
+		select {
+		case <-ctx.Done():
+		case <-r.sweeper.wake:
+			r.Sweep(ctx)
+		case <-r.wake:
+			r.Poll(ctx)
+		case <-tick.C:
+			r.Poll(ctx)
+			tick.Reset(clock.UntilAligned(Tick))
+		}
 	}
 }
 
@@ -230,9 +247,15 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 		return
 	case pressed && now >= min(l.due, l.ended+maxIntervalWhenLow):
 	case l.changed && quiet && now >= l.due:
+	case !quiet && r.overdue():
 	case now-l.ended < MaxInterval:
 		return
 	}
+	if r.sweeper.swept && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
+		// The sweeps are about to drop ordinary amounts of garbage anyway.
+		p.tolerance.keys, p.tolerance.values = sweepFrom, sweepFrom/(1+sweepFrom)
+	}
+	p.sweeps = r.sweeper.swept && quiet && !p.requested
 	if !l.changed && !p.requested {
 		p.regions = l.left
 	} else {
@@ -249,6 +272,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions
 	l.changed, l.left = p.postponed, p.regions
 	l.ended, l.room = r.State.Now(), r.room()
+	l.flushed, r.sweeper.swept = r.usageOf(r.DB.Metrics()).flushed, false
 	l.due = l.ended + time.Duration(p.scanned)*coolDownPerEntry
 	if p.large {
 		l.due = l.ended + MaxInterval // every pass over a large store flushes
@@ -268,6 +292,13 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	if err != nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
 	}
+}
+
+// overdue reports whether the writes since the last pass have left garbage that sweeps do not remove.
+func (r *Reclaimer) overdue() bool {
+	u := r.usageOf(r.DB.Metrics())
+	written := float64(u.flushed-max(r.loop.flushed, r.sweeper.ended)) * u.expansion
+	return u.garbage > overdueFrom*u.scale && written > u.scale/4 && !r.ViewsOpen()
 }
 
 // room returns the free space above the low threshold.

@@ -1,0 +1,79 @@
+package engine
+
+import (
+	"bytes"
+	"testing"
+	"testing/synctest"
+
+	"github.com/shardd/shardd/engine/internal/lsm"
+)
+
+// withLoadedStore runs a test on a store that was loaded out of order with so many memtables, and then checks all rows. It makes
+// no passes.
+func withLoadedStore(t *testing.T, memTables int, test func(*testing.T, *ycsbStore)) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
+	synctest.Test(t, func(t *testing.T) {
+		const memTable, valueBytes = 256 << 10, 4000
+		o := testOptions(t, NewMemFS())
+		o.MemTableBytes, o.CacheBytes, o.shrink, o.MaxCompactions, o.noUpkeep = memTable, 64<<20, 128, 1, true
+		o.OpenFiles, o.MaxCacheBytes = 8192, 1<<30 // enough for stripes
+		s := newYCSBStore(t, o, memTables*memTable/valueBytes, valueBytes)
+		defer mustClose(t, s.e)
+		s.settle = synctest.Wait
+		for row := range s.rows {
+			s.put(row)
+		}
+		s.commit()
+		test(t, s)
+		for row := range s.rows {
+			s.get(row)
+			if !bytes.Equal(s.read, s.want[row]) {
+				t.Fatalf("row %d has the wrong value", row)
+			}
+		}
+	})
+}
+
+func (s *ycsbStore) copiedBytes() uint64 {
+	return s.e.db.Metrics().Levels[lsm.LastLevel].BlobBytesCompacted
+}
+
+func (s *ycsbStore) overwrite(rows int) {
+	for range rows {
+		s.put(s.uniform())
+	}
+	s.commit()
+}
+
+func TestOverwritesKeepGarbageBoundedWithoutAPass(t *testing.T) {
+	withLoadedStore(t, 40, func(t *testing.T, s *ycsbStore) {
+		if n := s.copiedBytes(); n > 0 {
+			t.Errorf("the load has copied %d bytes of values", n)
+		}
+		s.overwrite(s.rows * 3 / 2)
+		if s.mostSpace > 1.9 || s.copiedBytes() > uint64(3*s.rows*s.valueBytes) {
+			t.Errorf("the store took %.2f times its rows, and has copied %d bytes", s.mostSpace, s.copiedBytes())
+		}
+	})
+}
+
+func TestASweepWaitsForViewsAndFreeSpace(t *testing.T) {
+	withLoadedStore(t, 10, func(t *testing.T, s *ycsbStore) {
+		r := s.e.reclaimer
+		viewsOpen, free := r.ViewsOpen, r.Free
+		r.ViewsOpen = func() bool { return true }
+		s.overwrite(3 * s.rows)
+		r.ViewsOpen, r.Free = viewsOpen, func() (free, low, critical uint64) { return 1<<30 + 1000, 1 << 30, 0 }
+		s.overwrite(s.rows / 4)
+		if n, debt := s.copiedBytes(), r.Debt(s.e.db.Metrics()); n > 0 || debt > 0 {
+			t.Errorf("%d bytes were copied, and the debt is %d", n, debt)
+		}
+		r.Free = free
+		s.overwrite(s.rows / 4)
+		if s.copiedBytes() == 0 {
+			t.Error("nothing was swept afterwards")
+		}
+	})
+}

@@ -1,0 +1,342 @@
+package reclaim
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"log/slog"
+	"slices"
+	"sort"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/space"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// Overwrites can fill the blob files with garbage long before a pass is due. So the Reclaimer also checks the garbage after each
+// flush. If there is too much, it sweeps: it compacts a range and copies its values in key order, which makes scans cheap too.
+//
+// A blob file is freed only when all its values have been copied, and a flush has values from everywhere. The keys are therefore
+// divided into a few stripes, and flushes and compactions end their files at the edges. A sweep takes the stripe where it frees the
+// most for each copied byte. Under uniform writes the stripes take turns, and each has twice the mean garbage when its turn comes.
+//
+// Files cross the edges if they are older than these, as after a restart, or if the store has too many files to cut them. A sweep
+// does not count on freeing such files. If no stripe is worth a sweep, the garbage makes a pass due instead.
+const (
+	// sweepFrom is the ratio of garbage to live values from which stripes are swept. Uniform writes then cause copies of about
+	// 1 / (2 * sweepFrom) times their size.
+	sweepFrom = 0.4
+	// overdueFrom is the ratio from which writes slow down for a sweep, or a pass begins.
+	overdueFrom = 0.6
+	// leastGain is the least that a sweep must free for each byte that it copies.
+	leastGain = 1.0 / 5
+	// copiesPerWrite bounds the bytes that are swept for each flushed byte. A large deletion is thus left to the passes.
+	copiesPerWrite = 3
+	// leastScale is the size, in memtables, to which the ratios apply in a smaller store. Most blob files of a small store soon
+	// become garbage as a whole.
+	leastScale = 40
+	// stripes is about the number of stripes. Each adds two files to a flush.
+	stripes = 12
+	// stripedFrom is the size of the values, in memtables, from which a store has stripes.
+	stripedFrom = 6
+	// stepMemTables bounds one compaction of a sweep, for which other compactions may have to wait.
+	stepMemTables = 12
+)
+
+// sweeper is the state of the sweeps.
+type sweeper struct {
+	wake  chan struct{}
+	cuts  atomic.Pointer[edges] // nil while files are not cut
+	began atomic.Uint64         // usage.flushed at the start of the running series of sweeps; 0 if there is none
+
+	// Owned by the goroutine that calls Sweep and Poll.
+	edges    edges
+	flushed  uint64  // usage.flushed at the last check
+	nextEdit uint64  // usage.flushed from which the edges are checked again
+	ended    uint64  // usage.flushed at the end of the last sweep
+	credit   float64 // bytes that may be copied; a sweep may overdraw it
+	swept    bool    // since the last pass
+}
+
+// usage describes the blob files of a store. Live and garbage are uncompressed bytes of values.
+type usage struct {
+	live, garbage float64
+	scale         float64 // live, or leastScale memtables
+	hiding        float64 // fraction of the values above the last level that are assumed to hide older ones
+	expansion     float64 // uncompressed bytes for each byte on disk
+	flushed       uint64  // size of the blob files of all flushes so far
+}
+
+// usageOf estimates the garbage. An overwritten value counts as referenced until a compaction meets both entries. A store with much
+// known garbage is being overwritten, so its upper levels are assumed to hide up to as much again.
+func (r *Reclaimer) usageOf(m *pebble.Metrics) usage {
+	b := &m.BlobFiles
+	u := usage{flushed: m.Levels[0].BlobBytesFlushed, expansion: float64(b.ValueSize) / float64(max(b.LiveSize, 1))}
+	var upper float64
+	for i := range lsm.LastLevel {
+		upper += float64(m.Levels[i].EstimatedReferencesSize) * u.expansion
+	}
+	referenced := float64(b.ReferencedValueSize)
+	known := max(float64(b.ValueSize)-referenced, 0)
+	hidden := min(upper, known, referenced/2)
+	u.live, u.garbage, u.hiding = referenced-hidden, known+hidden, hidden/max(upper, 1)
+	u.scale = max(u.live, float64(leastScale*r.MemTableBytes))
+	return u
+}
+
+// NoteFlush must be called after each flush. It does not block.
+func (r *Reclaimer) NoteFlush() { ctxutil.Poke(r.sweeper.wake) }
+
+// Debt returns the bytes of garbage for which writes should slow down. Only what was flushed while sweeps have run without a
+// break counts, so garbage that cannot be swept slows nobody.
+func (r *Reclaimer) Debt(m *pebble.Metrics) uint64 {
+	u, began := r.usageOf(m), r.sweeper.began.Load()
+	excess := u.garbage - overdueFrom*u.scale
+	if began == 0 || excess <= 0 || u.flushed < began {
+		return 0
+	}
+	return min(u.flushed-began, uint64(excess/u.expansion))
+}
+
+// Sweep sweeps stripes while the recent writes call for it. Only the goroutine that calls Poll may call it.
+func (r *Reclaimer) Sweep(ctx context.Context) {
+	s := &r.sweeper
+	defer s.began.Store(0)
+	for {
+		m := r.DB.Metrics()
+		u := r.usageOf(m)
+		if u.flushed == s.flushed {
+			return
+		}
+		s.credit = min(s.credit+copiesPerWrite*float64(u.flushed-s.flushed)*u.expansion, u.scale/stripes/2)
+		s.flushed = u.flushed
+		r.planCuts(u, int64(m.BlobFiles.LiveCount))
+		if s.credit <= 0 || u.garbage < sweepFrom*u.scale {
+			return
+		}
+		s.began.CompareAndSwap(0, u.flushed)
+		if !r.sweepBest(ctx, u) {
+			return
+		}
+	}
+}
+
+// planCuts keeps the stripes even, and decides whether new files end at their edges.
+func (r *Reclaimer) planCuts(u usage, files int64) {
+	s, mostFiles := &r.sweeper, r.MostBlobFiles()
+	if u.garbage < u.scale/64 { // a store that only grows would keep all those files
+		mostFiles -= mostFiles / 4
+	}
+	if files >= mostFiles || u.live < float64(stripedFrom*r.MemTableBytes) {
+		s.cuts.Store(nil)
+		return
+	}
+	if u.flushed >= s.nextEdit {
+		inv, err := lsm.Take(r.DB)
+		if err != nil {
+			return // the next flush brings another attempt
+		}
+		s.edges = s.edges.adjusted(lastLevelIn(inv, edges(nil).keysOf(0)))
+		s.nextEdit = u.flushed + uint64(u.live/u.expansion)/stripes
+	}
+	s.cuts.Store(new(s.edges))
+}
+
+// maySort reports whether values may be copied outside of a pass. A view would keep the old files.
+func (r *Reclaimer) maySort(ctx context.Context) bool {
+	return ctx.Err() == nil && r.Level() == space.SpaceOK && !r.ViewsOpen() && !r.Damage.HasDamagedBlobs() &&
+		r.Status().Step != ReclaimWaiting
+}
+
+// sweepBest sweeps the stripe that gains most, and reports whether it has done so.
+func (r *Reclaimer) sweepBest(ctx context.Context, u usage) bool {
+	s := &r.sweeper
+	if !r.maySort(ctx) {
+		return false
+	}
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		return false
+	}
+	best := slices.MaxFunc(s.edges.survey(inv, u.hiding), func(a, b stripe) int { return cmp.Compare(a.gain(), b.gain()) })
+	if best.gain() < leastGain || float64(r.room()) < 2*best.live/u.expansion {
+		return false
+	}
+	s.credit -= best.live
+	tables := lastLevelIn(inv, best.Range)
+	if len(tables) == 0 {
+		return false
+	}
+	for from := best.Lo; len(tables) > 0; {
+		n := 1
+		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.MemTableBytes) {
+			n++
+		}
+		step := lsm.Range{Lo: from, Hi: best.Hi}
+		if n < len(tables) {
+			step.Hi = tables[n].Lo
+		}
+		if !r.sortValues(ctx, step) {
+			return false
+		}
+		from, tables = step.Hi, tables[n:]
+	}
+	s.swept, s.ended = true, r.usageOf(r.DB.Metrics()).flushed
+	r.Reclaimed.Add((best.own - best.live) / u.expansion)
+	return true
+}
+
+// sortValues compacts a range and copies its values in key order, if that is safe now. It reports whether it has succeeded.
+func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) bool {
+	inv, err := lsm.Take(r.DB)
+	if err != nil || !r.maySort(ctx) {
+		return false
+	}
+	// Pebble includes the end of a range, and would compact the table that begins there too.
+	var asked lsm.Range
+	for i := range inv.Tables {
+		if t := &inv.Tables[i]; keys.Contains(t.Range) || t.LastLevel && t.Overlaps(keys) {
+			asked = asked.Hull(t.Range)
+		}
+	}
+	if asked.Hi == nil {
+		return false
+	}
+	inputs, bottom := inputsOf(inv, asked)
+	if r.room() < 2*sizeOf(inputs) || r.Damage.TableIn(inv, bottom) != "" {
+		return false
+	}
+	r.Rewrites.setSorted(bottom.Hull(keys))
+	defer r.Rewrites.setSorted(lsm.Range{})
+	err = r.rewrite(ctx, asked, func(t *lsm.Table) bool { return t.HasBlobs })
+	r.noteCompacted(asked)
+	if err != nil && ctx.Err() == nil {
+		r.lines.Log(r.Events, slog.LevelWarn, "cannot copy values into key order", err)
+	}
+	return err == nil
+}
+
+// CutAtStripes makes flushes and compactions end their files at the edges of the stripes.
+func (r *Reclaimer) CutAtStripes(po *pebble.Options) {
+	usual := po.Experimental.SpanPolicyFunc
+	po.Experimental.SpanPolicyFunc = func(start []byte) (pebble.SpanPolicy, []byte, error) {
+		policy, end, err := usual(start)
+		if cuts := r.sweeper.cuts.Load(); cuts != nil && end == nil {
+			if i := cuts.stripeOf(start); i < len(*cuts) {
+				end = (*cuts)[i]
+			}
+		}
+		return policy, end, err
+	}
+}
+
+// edges are the first keys of all stripes but the first, in ascending order. They are never changed in place.
+type edges [][]byte
+
+func (e edges) stripeOf(key []byte) int {
+	return sort.Search(len(e), func(i int) bool { return bytes.Compare(key, e[i]) < 0 })
+}
+
+func (e edges) keysOf(i int) lsm.Range {
+	keys := lsm.Range{Lo: []byte{layout.DataStart}, Hi: []byte{layout.DataEnd}}
+	if i > 0 {
+		keys.Lo = e[i-1]
+	}
+	if i < len(e) {
+		keys.Hi = e[i]
+	}
+	return keys
+}
+
+// adjusted halves the stripes that have become too large, and joins neighbours that have become small. The other edges stay,
+// because all older files cross a new edge. tables is one level.
+func (e edges) adjusted(tables []lsm.Table) (next edges) {
+	share := sizeOf(tables) / stripes
+	most := 2 * share
+	if len(e) < stripes/2 {
+		most = share * 3 / 2
+	}
+	var before uint64 // the size of the last stripe so far
+	var divide func(own []lsm.Table)
+	divide = func(own []lsm.Table) {
+		size := sizeOf(own)
+		if size <= most || len(own) < 2 {
+			before += size
+			return
+		}
+		mid := 1 + sort.Search(len(own)-2, func(i int) bool { return sizeOf(own[:i+1])+sizeOf(own[:i+2]) >= size })
+		divide(own[:mid])
+		next, before = append(next, own[mid].Lo), 0
+		divide(own[mid:])
+	}
+	for i := range len(e) + 1 {
+		n := sort.Search(len(tables), func(j int) bool { return e.stripeOf(tables[j].Lo) > i })
+		if i > 0 && before+sizeOf(tables[:n]) > share*3/4 {
+			next, before = append(next, e[i-1]), 0
+		}
+		divide(tables[:n])
+		tables = tables[n:]
+	}
+	return next
+}
+
+// stripe has what a sweep would copy and delete, in uncompressed bytes of values.
+type stripe struct {
+	lsm.Range
+	live float64
+	own  float64 // the blob files to which no other stripe refers
+	rest float64 // the tables themselves, which a sweep copies too
+}
+
+func (s stripe) gain() float64 { return (s.own - s.live) / max(s.live+s.rest, 1) }
+
+// survey measures all stripes. See usage for hiding.
+func (e edges) survey(inv *lsm.Inventory, hiding float64) []stripe {
+	all := make([]stripe, len(e)+1)
+	for i := range all {
+		all[i].Range = e.keysOf(i)
+	}
+	owners := make(map[uint64]*stripe, len(inv.Blobs)) // nil for a file that may cross an edge
+	for i := range inv.Tables {
+		t := &inv.Tables[i]
+		if !layout.IsDataKey(t.Lo) {
+			continue
+		}
+		s, weight := &all[e.stripeOf(t.Lo)], 1-hiding
+		if t.LastLevel {
+			weight = 1
+		}
+		s.rest += float64(t.Bytes)
+		inside := s.Contains(t.Range)
+		for id, size := range t.References {
+			s.live += weight * float64(size)
+			if owner, seen := owners[id]; inside && (!seen || owner == s) {
+				owners[id] = s
+			} else {
+				owners[id] = nil
+			}
+		}
+	}
+	for _, b := range inv.Blobs {
+		if s := owners[b.ID]; s != nil {
+			s.own += float64(b.Values)
+		}
+	}
+	return all
+}
+
+func lastLevelIn(inv *lsm.Inventory, keys lsm.Range) []lsm.Table {
+	return slices.DeleteFunc(slices.Clone(inv.Tables), func(t lsm.Table) bool { return !t.LastLevel || !t.Overlaps(keys) })
+}
+
+// sizeOf returns the disk space of tables and their values.
+func sizeOf(tables []lsm.Table) (sum uint64) {
+	for i := range tables {
+		sum += tables[i].Bytes + tables[i].ValueBytes
+	}
+	return sum
+}
