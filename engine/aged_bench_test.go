@@ -80,7 +80,12 @@ func BenchmarkAgedStore(b *testing.B) {
 			phase("Zipfian get", s.rows/4, func(int) { s.get(s.zipfian()) })
 			phase("uniform get", s.rows/4, func(int) { s.get(s.uniform()) })
 			phase("get + update", s.rows/4, func(int) { s.get(s.uniform()); s.put(s.uniform()) })
-			phase("many scans", s.rows/8, func(int) { s.scan(s.uniform()) })
+			phase("many scans", s.rows/8, func(i int) {
+				s.scan(s.uniform())
+				if i%100 == 0 {
+					s.e.reclaimer.SortScanned(b.Context())
+				}
+			})
 			coldScans()
 		})
 	}

@@ -77,3 +77,21 @@ func TestASweepWaitsForViewsAndFreeSpace(t *testing.T) {
 		}
 	})
 }
+
+func TestValuesAreSortedOnceAfterManyScans(t *testing.T) {
+	withLoadedStore(t, 15, func(t *testing.T, s *ycsbStore) {
+		copiedAfter := func(rows int) float64 {
+			for range rows / 50 {
+				s.scan(s.uniform())
+				s.e.reclaimer.SortScanned(t.Context())
+			}
+			return float64(s.copiedBytes()) / float64(s.rows*s.valueBytes)
+		}
+		if err := s.e.db.Compact(t.Context(), []byte{0}, []byte{0xff}, false); err != nil {
+			t.Fatal(err)
+		}
+		if few, many := copiedAfter(s.rows/8), copiedAfter(12*s.rows); few > 0 || many < 0.5 || many > 1.2 {
+			t.Errorf("%.2f of the values were copied after a few scans, and %.2f after many", few, many)
+		}
+	})
+}

@@ -259,7 +259,7 @@ func (e *Engine) openDB() (err error) {
 	e.reader = read.NewReader(e.db, e.rows, &e.gaps, e.state, e.damage.ReadError)
 	e.batches.Late, e.reader.Late = e.late, e.late
 	e.expiries = expiry.NewIndex(e.db, e.reader, e.batches, e.Commit)
-	e.reclaimer.DB = e.db
+	e.reclaimer.DB, e.reader.Scanned = e.db, e.noteScan
 	e.assembleTransfers()
 	e.damage.Attach(e.db)
 	if err := e.finishOpen(state, logged); err != nil {

@@ -107,6 +107,9 @@ type Options struct {
 	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
 }
 
+// separatedBytes is the size from which values are stored in blob files.
+const separatedBytes = 256
+
 // defaultOpenFiles is below the usual limit of 1,024 descriptors.
 const defaultOpenFiles = 1000
 
@@ -257,7 +260,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
 		return pebble.ValueSeparationPolicy{
 			Enabled:               true,
-			MinimumSize:           256,
+			MinimumSize:           separatedBytes,
 			MaxBlobReferenceDepth: compactsched.MinBlobDepth, // see blobDepth
 			RewriteMinimumAge:     -100 * 365 * 24 * time.Hour,
 			TargetGarbageRatio:    1,

@@ -10,6 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/engine/internal/salvage"
 	"github.com/shardd/shardd/engine/internal/storeerr"
@@ -58,6 +59,13 @@ func (e *Engine) assembleUpkeep() {
 			return free, low, critical
 		},
 	})
+}
+
+// noteScan passes on a sample of a scan, if the value is in a blob file and shares its block with others.
+func (e *Engine) noteScan(key []byte, valueBytes int) {
+	if valueBytes >= separatedBytes && valueBytes < e.opts.blockBytes {
+		e.reclaimer.NoteScan(key, int64(read.ScanSample*valueBytes))
+	}
 }
 
 // storeFollower receives Pebble's metrics from the checkpoints, which read them as often as the load requires.

@@ -26,6 +26,9 @@ type Reader struct {
 	// Late holds the records that Pebble lacks. It may be nil. Set it before the first read.
 	Late *late.Records
 
+	// Scanned is called for one in ScanSample of the values that a page reads. It may be nil. Set it before the first read.
+	Scanned func(key []byte, valueBytes int)
+
 	Heads *scanskip.Heads // the commit path reports deletions to it
 
 	db         *pebble.DB
@@ -35,6 +38,9 @@ type Reader struct {
 	valueError func(error) error
 	iters      sync.Pool // of closed *Iter
 }
+
+// ScanSample is the number of values that a page reads for each call of Reader.Scanned.
+const ScanSample = 8
 
 // NewReader returns a Reader. All writers to db must report to rows and gaps. valueError converts, and may report, the error from
 // reading a value.
@@ -83,6 +89,7 @@ type Iter struct {
 	reverse bool
 	valid   bool
 	decoded bool
+	values  int // read so far
 	header  layout.ValueHeader
 	value   []byte
 	err     error
@@ -157,6 +164,10 @@ func (i *Iter) decode() {
 	}
 	i.decoded = true
 	v, err := i.it.ValueAndErr()
+	i.values++
+	if i.paged && i.values%ScanSample == 0 && i.r.Scanned != nil {
+		i.r.Scanned(i.it.Key(), len(v))
+	}
 	if err == nil {
 		i.header, i.value, err = layout.DecodeValue(v)
 	}

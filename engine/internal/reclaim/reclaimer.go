@@ -8,7 +8,8 @@
 //	Values  It lets Pebble rewrite the blob files with the most garbage (blobrewrites.go).
 //	Files   It waits until Pebble has deleted the old files.
 //
-// Between passes, sweeps bound the garbage that overwrites leave in blob files (sweep.go).
+// Between passes, sweeps bound the garbage that overwrites leave in blob files (sweep.go), and values that are often
+// scanned are copied into key order (scanned.go).
 //
 // The Reclaimer keeps no state on disk. It makes one pass after each start, and further passes only after writes.
 package reclaim
@@ -125,6 +126,7 @@ type Reclaimer struct {
 	lines     eventlog.Limiter
 	budget    uint64 // censusBudget; tests lower it
 	sweeper   sweeper
+	scans     scans
 
 	mu struct {
 		sync.Mutex
@@ -219,6 +221,7 @@ func (r *Reclaimer) Run(ctx context.Context) {
 			r.Poll(ctx)
 		case <-tick.C:
 			r.Poll(ctx)
+			r.SortScanned(ctx)
 			tick.Reset(clock.UntilAligned(Tick))
 		}
 	}

@@ -140,7 +140,7 @@ func (r *Reclaimer) planCuts(u usage, files int64) {
 		if err != nil {
 			return // the next flush brings another attempt
 		}
-		s.edges = s.edges.adjusted(lastLevelIn(inv, edges(nil).keysOf(0)))
+		s.edges = s.edges.adjusted(lastLevelIn(inv, allData()))
 		s.nextEdit = u.flushed + uint64(u.live/u.expansion)/stripes
 	}
 	s.cuts.Store(new(s.edges))
@@ -242,7 +242,7 @@ func (e edges) stripeOf(key []byte) int {
 }
 
 func (e edges) keysOf(i int) lsm.Range {
-	keys := lsm.Range{Lo: []byte{layout.DataStart}, Hi: []byte{layout.DataEnd}}
+	keys := allData()
 	if i > 0 {
 		keys.Lo = e[i-1]
 	}
@@ -328,6 +328,8 @@ func (e edges) survey(inv *lsm.Inventory, hiding float64) []stripe {
 	}
 	return all
 }
+
+func allData() lsm.Range { return lsm.Range{Lo: []byte{layout.DataStart}, Hi: []byte{layout.DataEnd}} }
 
 func lastLevelIn(inv *lsm.Inventory, keys lsm.Range) []lsm.Table {
 	return slices.DeleteFunc(slices.Clone(inv.Tables), func(t lsm.Table) bool { return !t.LastLevel || !t.Overlaps(keys) })
