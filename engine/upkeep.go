@@ -48,6 +48,7 @@ func (e *Engine) assembleUpkeep() {
 		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
 		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
 		MostBlobFiles: func() int64 { return e.blobDepth.Max },
+		Gets:          func() uint64 { hits, misses := e.rows.Counts(); return hits + misses },
 		Unpin:         e.pins.ReleaseAll,
 		ViewsOpen:     func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
 		Level:         func() SpaceLevel { level, _, _, _ := e.Space(); return level },

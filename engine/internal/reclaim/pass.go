@@ -39,6 +39,7 @@ type pass struct {
 	tolerance  tolerance
 	requested  bool
 	sweeps     bool // heavy overwrites have ended, so the pass first sweeps all stripes that are worth it
+	yields     bool // it pauses while reads are heavy
 	shortenLog bool // few writes are expected, so the segments of the write-ahead log are freed too
 
 	regions   []region // still to be measured; if empty at the start, the pass lists all regions
@@ -70,6 +71,7 @@ func (p *pass) run(ctx context.Context) error {
 	}
 	for n := 0; p.sweeps && n <= len(p.sweeper.edges) && p.sweepBest(ctx, p.usageOf(p.DB.Metrics())); n++ {
 		p.found = true
+		p.yield(ctx)
 	}
 	err = errors.Join(err, p.compactRegions(ctx))
 	if len(p.regions) > 0 && len(p.resumed) > 0 && !errors.Is(err, errBusy) {
@@ -87,6 +89,16 @@ func (p *pass) run(ctx context.Context) error {
 	}
 	p.awaitDeletions(ctx)
 	return err
+}
+
+// yield pauses in proportion to the work since the last check of the reads, if they are heavy. It does not pause beside writes,
+// whose garbage would pile up.
+func (p *pass) yield(ctx context.Context) {
+	worked := p.State.Now() - p.loop.reads.at
+	if p.yields && worked > 0 && p.readsAreHeavy() && !p.written.Load() && p.Level() == space.SpaceOK && p.Status().Step != ReclaimWaiting {
+		ctxutil.Sleep(ctx, min(pausePerWork*worked, Tick))
+		p.readsAreHeavy() // the pause is not work
+	}
 }
 
 // flush writes the memtables to tables, if they fit on the disk.
@@ -143,6 +155,7 @@ func (p *pass) compactRegions(ctx context.Context) (failure error) {
 			break
 		}
 		if !p.requested { // a pass can take minutes
+			p.yield(ctx)
 			p.Sweep(ctx)
 		}
 	}

@@ -48,6 +48,7 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		UsedBytes:        func() uint64 { return 0 },
 		LogBytes:         func() uint64 { return 0 },
 		MostBlobFiles:    func() int64 { return 0 },
+		Gets:             func() uint64 { return 0 },
 		Unpin:            func() {},
 		ViewsOpen:        func() bool { return false },
 		FlushesAreBehind: func() bool { return false },
@@ -207,5 +208,21 @@ func TestTheSpaceForACopyIsKnownAfterTheFilesHaveChanged(t *testing.T) {
 	settle(t, r.DB)
 	if n := inv.Blobs[0].LiveBytes(); n < 40<<10 {
 		t.Errorf("a copy of 40 KiB needs %d bytes", n)
+	}
+}
+
+func TestHeavyReadsPostponeAPassButNotForEver(t *testing.T) {
+	for rate, want := range map[float64]time.Duration{heavyReads / 2: Tick + quietTime, 2 * heavyReads: MaxInterval} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newReclaimer(t)
+			r.Gets = func() uint64 { return uint64(rate * r.State.Now().Seconds()) }
+			for r.loop.ended == 0 && r.State.Now() < 2*MaxInterval {
+				time.Sleep(Tick)
+				r.Poll(t.Context())
+			}
+			if got := r.loop.ended.Truncate(Tick); got != want {
+				t.Errorf("beside %.0f gets a second, the pass came after %s, want %s", rate, got, want)
+			}
+		})
 	}
 }
