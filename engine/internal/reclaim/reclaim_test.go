@@ -226,3 +226,22 @@ func TestHeavyReadsPostponeAPassButNotForEver(t *testing.T) {
 		})
 	}
 }
+
+func TestOnlyWritesThatOutrunTheSweepsAreADebt(t *testing.T) {
+	const gb = 1_000_000_000
+	r := newReclaimer(t)
+	for name, c := range map[string]struct{ garbage, began, want uint64 }{
+		"no sweep runs":  {9 * gb, 0, 0},
+		"little garbage": {5 * gb, gb, 0},
+		"few writes":     {9 * gb, 19 * gb, gb},
+		"many writes":    {9 * gb, gb, 3 * gb},
+	} {
+		var m pebble.Metrics
+		m.Levels[0].BlobBytesFlushed, m.BlobFiles.ReferencedValueSize = 20*gb, 10*gb
+		m.BlobFiles.ValueSize, m.BlobFiles.LiveSize = 10*gb+c.garbage, 10*gb+c.garbage
+		r.sweeper.began.Store(c.began)
+		if got := r.Debt(&m); got != c.want {
+			t.Errorf("%s: the debt is %d, want %d", name, got, c.want)
+		}
+	}
+}

@@ -265,7 +265,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	}
 	if r.sweeper.swept && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
 		// The sweeps are about to drop ordinary amounts of garbage anyway.
-		p.tolerance.keys, p.tolerance.values = sweepFrom, sweepFrom/(1+sweepFrom)
+		p.tolerance.keys, p.tolerance.values = usualGarbage, usualGarbage/(1+usualGarbage)
 	}
 	p.sweeps = r.sweeper.swept && quiet && !p.requested
 	if !l.changed && !p.requested {

@@ -71,7 +71,7 @@ func (r *Reclaimer) SortScanned(ctx context.Context) {
 			return scanned > cost && scattered(&t) > max(cost/scanned, leastScattered)
 		})
 		// The old copies become garbage, so sorting waits for a pass when it has made too much.
-		if u := r.usageOf(r.DB.Metrics()); i < 0 || u.garbage > sweepFrom*u.scale {
+		if u := r.usageOf(r.DB.Metrics()); i < 0 || u.garbage > usualGarbage*u.scale {
 			return
 		}
 		delete(s.counts, tables[i].ID)

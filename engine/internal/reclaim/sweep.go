@@ -14,6 +14,8 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/space"
+	"github.com/shardd/shardd/engine/internal/splitkeys"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
@@ -27,22 +29,20 @@ import (
 // Files cross the edges if they are older than these, as after a restart, or if the store has too many files to cut them. A sweep
 // does not count on freeing such files. If no stripe is worth a sweep, the garbage makes a pass due instead.
 const (
-	// sweepFrom is the ratio of garbage to live values from which stripes are swept. Uniform writes then cause copies of about
-	// 1 / (2 * sweepFrom) times their size.
-	sweepFrom = 0.4
+	// sweepFrom is the ratio of garbage to live values from which stripes are swept, and usualGarbage the ratio at which the sweeps
+	// keep up with uniform overwrites.
+	sweepFrom, usualGarbage = 0.25, 0.4
 	// overdueFrom is the ratio from which writes slow down for a sweep, or a pass begins.
 	overdueFrom = 0.6
 	// leastGain is the least that a sweep must free for each byte that it copies.
-	leastGain = 1.0 / 5
-	// copiesPerWrite bounds the bytes that are swept for each flushed byte. A large deletion is thus left to the passes.
-	copiesPerWrite = 3
+	leastGain = 1.0 / 6
 	// leastScale is the size, in memtables, to which the ratios apply in a smaller store. Most blob files of a small store soon
 	// become garbage as a whole.
 	leastScale = 40
 	// stripes is about the number of stripes. Each adds two files to a flush.
 	stripes = 12
 	// stripedFrom is the size of the values, in memtables, from which a store has stripes.
-	stripedFrom = 6
+	stripedFrom = 4
 	// stepMemTables bounds one compaction of a sweep, for which other compactions may have to wait.
 	stepMemTables = 12
 )
@@ -88,6 +88,13 @@ func (r *Reclaimer) usageOf(m *pebble.Metrics) usage {
 	return u
 }
 
+// copiesPerWrite returns how many bytes are swept for each flushed byte. At usualGarbage, a sweep frees twice that ratio for each
+// byte. The pace rises gradually, so that writes do not slow down all at once. A large deletion is left to the passes.
+func (u usage) copiesPerWrite() float64 {
+	urgency := min(u.garbage/u.scale, overdueFrom) / usualGarbage
+	return urgency * urgency / (2 * usualGarbage)
+}
+
 // NoteFlush must be called after each flush. It does not block.
 func (r *Reclaimer) NoteFlush() { ctxutil.Poke(r.sweeper.wake) }
 
@@ -106,15 +113,15 @@ func (r *Reclaimer) Debt(m *pebble.Metrics) uint64 {
 func (r *Reclaimer) Sweep(ctx context.Context) {
 	s := &r.sweeper
 	defer s.began.Store(0)
-	for {
+	for end := r.State.Now() + MaxInterval; r.State.Now() < end; { // passes get their turn under overload too
 		m := r.DB.Metrics()
 		u := r.usageOf(m)
 		if u.flushed == s.flushed {
 			return
 		}
-		s.credit = min(s.credit+copiesPerWrite*float64(u.flushed-s.flushed)*u.expansion, u.scale/stripes/2)
+		s.credit = min(s.credit+u.copiesPerWrite()*float64(u.flushed-s.flushed)*u.expansion, u.scale/stripes/4)
 		s.flushed = u.flushed
-		r.planCuts(u, int64(m.BlobFiles.LiveCount))
+		r.planCuts(ctx, u, int64(m.BlobFiles.LiveCount))
 		if s.credit <= 0 || u.garbage < sweepFrom*u.scale {
 			return
 		}
@@ -126,7 +133,7 @@ func (r *Reclaimer) Sweep(ctx context.Context) {
 }
 
 // planCuts keeps the stripes even, and decides whether new files end at their edges.
-func (r *Reclaimer) planCuts(u usage, files int64) {
+func (r *Reclaimer) planCuts(ctx context.Context, u usage, files int64) {
 	s, mostFiles := &r.sweeper, r.MostBlobFiles()
 	if u.garbage < u.scale/64 { // a store that only grows would keep all those files
 		mostFiles -= mostFiles / 4
@@ -136,11 +143,7 @@ func (r *Reclaimer) planCuts(u usage, files int64) {
 		return
 	}
 	if u.flushed >= s.nextEdit {
-		inv, err := lsm.Take(r.DB)
-		if err != nil {
-			return // the next flush brings another attempt
-		}
-		s.edges = s.edges.adjusted(lastLevelIn(inv, allData()))
+		s.edges = s.edges.adjusted(ctx, r.DB)
 		s.nextEdit = u.flushed + uint64(u.live/u.expansion)/stripes
 	}
 	s.cuts.Store(new(s.edges))
@@ -166,13 +169,10 @@ func (r *Reclaimer) sweepBest(ctx context.Context, u usage) bool {
 	if best.gain() < leastGain || float64(r.room()) < 2*best.live/u.expansion {
 		return false
 	}
-	s.credit -= best.live
+	s.credit = max(s.credit, 0) - best.live
 	tables := lastLevelIn(inv, best.Range)
-	if len(tables) == 0 {
-		return false
-	}
-	for from := best.Lo; len(tables) > 0; {
-		n := 1
+	for from := best.Lo; !bytes.Equal(from, best.Hi); {
+		n := min(len(tables), 1)
 		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.MemTableBytes) {
 			n++
 		}
@@ -252,34 +252,33 @@ func (e edges) keysOf(i int) lsm.Range {
 	return keys
 }
 
-// adjusted halves the stripes that have become too large, and joins neighbours that have become small. The other edges stay,
-// because all older files cross a new edge. tables is one level.
-func (e edges) adjusted(tables []lsm.Table) (next edges) {
-	share := sizeOf(tables) / stripes
-	most := 2 * share
-	if len(e) < stripes/2 {
-		most = share * 3 / 2
+// adjusted divides the stripes that have become too large, and joins neighbours that have become small. The other edges stay,
+// because all older files cross a new edge.
+func (e edges) adjusted(ctx context.Context, db *pebble.DB) (next edges) {
+	sizes, total := make([]uint64, len(e)+1), uint64(0)
+	for i := range sizes {
+		keys := e.keysOf(i)
+		sizes[i] = lsm.ApproxBytes(db, keys.Lo, keys.Hi)
+		total += sizes[i]
 	}
-	var before uint64 // the size of the last stripe so far
-	var divide func(own []lsm.Table)
-	divide = func(own []lsm.Table) {
-		size := sizeOf(own)
-		if size <= most || len(own) < 2 {
-			before += size
-			return
+	share := max(total/stripes, 1)
+	var last uint64 // the size of the last stripe so far
+	for i, size := range sizes {
+		keys := e.keysOf(i)
+		if i > 0 && last+size > share {
+			next, last = append(next, keys.Lo), 0
 		}
-		mid := 1 + sort.Search(len(own)-2, func(i int) bool { return sizeOf(own[:i+1])+sizeOf(own[:i+2]) >= size })
-		divide(own[:mid])
-		next, before = append(next, own[mid].Lo), 0
-		divide(own[mid:])
-	}
-	for i := range len(e) + 1 {
-		n := sort.Search(len(tables), func(j int) bool { return e.stripeOf(tables[j].Lo) > i })
-		if i > 0 && before+sizeOf(tables[:n]) > share*3/4 {
-			next, before = append(next, e[i-1]), 0
+		last += size
+		if size <= 2*share {
+			continue
 		}
-		divide(tables[:n])
-		tables = tables[n:]
+		if i == len(e) {
+			keys.Hi = base.UserEnd() // Find takes one data family, and the system's rows are few
+		}
+		d, err := splitkeys.Find(ctx, db, keys.Lo, keys.Hi, splitkeys.SplitOptions{Parts: int(size / share)})
+		if err == nil { // otherwise the stripe stays whole until the next check
+			next = append(next, d.Keys...)
+		}
 	}
 	return next
 }
