@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"sync"
 	"testing"
@@ -54,7 +55,9 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		FlushesAreBehind: func() bool { return false },
 	})
 	r.Rewrites.Govern(po)
-	po.EventListener = &pebble.EventListener{BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended}
+	po.EventListener = &pebble.EventListener{
+		BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended, CompactionBegin: r.Rewrites.CompactionBegan,
+	}
 	db, err := pebble.Open(dir.Path, po)
 	if err != nil {
 		t.Fatal(err)
@@ -225,6 +228,57 @@ func TestHeavyReadsPostponeAPassButNotForEver(t *testing.T) {
 			}
 		})
 	}
+}
+
+// newOverwritten returns a Reclaimer without edges whose garbage is 3/4 of the live values. A sweep would take three steps.
+func newOverwritten(t *testing.T) *Reclaimer {
+	r := newReclaimer(t)
+	r.MemTableBytes = 1 << 10
+	for third := range 3 {
+		write(t, r.DB, 60, 4<<10, func(i int) bool { return i/20 == third })
+		settle(t, r.DB)
+		write(t, r.DB, 60, 4<<10, func(i int) bool { return i/20 == third && i%4 > 0 })
+		settle(t, r.DB)
+	}
+	return r
+}
+
+func (r *Reclaimer) copiedBytes() float64 {
+	return float64(r.DB.Metrics().Levels[lsm.LastLevel].BlobBytesCompacted)
+}
+
+func TestALargeStoreWithoutStripesIsLeftToPasses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newOverwritten(t)
+		r.Sweep(t.Context())
+		if r.copiedBytes() > 0 || r.sweeper.credit >= 0 {
+			t.Fatalf("%.0f bytes were swept, and the credit is %.0f", r.copiedBytes(), r.sweeper.credit)
+		}
+		r.Poll(t.Context())
+		if u := r.usageOf(r.DB.Metrics()); u.garbage > usualGarbage*u.live {
+			t.Errorf("no pass has removed the garbage: %+v", u)
+		}
+	})
+}
+
+func TestASweepResumesWhereAViewHasInterruptedIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newOverwritten(t)
+		u := r.usageOf(r.DB.Metrics())
+		u.scale *= stripes
+		check := func(wantDone bool, wantCopied, wantCharged float64) {
+			t.Helper()
+			done := r.sweepBest(t.Context(), u)
+			copied, charged := r.copiedBytes()/u.live, -r.sweeper.credit/u.live
+			if done != wantDone || math.Abs(copied-wantCopied) > 0.1 || math.Abs(charged-wantCharged) > 0.1 {
+				t.Fatalf("done: %t; %.2f of the values were copied in all, and %.2f charged now", done, copied, charged)
+			}
+		}
+		r.ViewsOpen = func() bool { return r.copiedBytes() > 0 }
+		check(false, 1.0/3, 1.0/3)
+		r.ViewsOpen = func() bool { return false }
+		check(true, 1, 2.0/3)
+	})
 }
 
 func TestOnlyWritesThatOutrunTheSweepsAreADebt(t *testing.T) {

@@ -222,7 +222,9 @@ func (r *Reclaimer) Run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 		case <-r.sweeper.wake:
-			r.Sweep(ctx)
+			if r.Sweep(ctx) { // passes get their turn under overload too
+				r.Poll(ctx)
+			}
 		case <-r.wake:
 			r.Poll(ctx)
 		case <-tick.C:
@@ -254,6 +256,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	switch {
 	case p.requested:
 		p.tolerance = tolerance{keys: 0.01, values: 0.01}
+		r.sweeper.began.Store(0) // this pass makes no sweeps, so writes must not wait for them
 	case !l.changed && !l.again && len(l.left) == 0:
 		return
 	case pressed && now >= min(l.due, l.ended+maxIntervalWhenLow):
@@ -278,6 +281,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	}
 
 	before := r.UsedBytes()
+	r.sweeper.freed = 0
 	compactions := r.DB.Metrics().Compact.Count
 	err := p.run(ctx)
 	// If nothing was compacted, another pass would not help. That happens with a table of the local space that has nothing above it.
@@ -297,7 +301,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 		return
 	}
 	if after := r.UsedBytes(); p.found && after < before {
-		r.Reclaimed.Add(float64(before - after))
+		r.Reclaimed.Add(max(float64(before-after)-r.sweeper.freed, 0))
 		r.Events.Log(slog.LevelInfo, "reclaimed the space of deleted and overwritten rows", slog.Uint64("bytes", before-after),
 			slog.Duration("took", l.ended-now))
 	}

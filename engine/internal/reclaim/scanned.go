@@ -3,6 +3,7 @@ package reclaim
 import (
 	"bytes"
 	"context"
+	"errors"
 	"slices"
 	"sort"
 	"sync"
@@ -74,8 +75,11 @@ func (r *Reclaimer) SortScanned(ctx context.Context) {
 		if u := r.usageOf(r.DB.Metrics()); i < 0 || u.garbage > usualGarbage*u.scale {
 			return
 		}
-		delete(s.counts, tables[i].ID)
-		if !r.sortValues(ctx, tables[i].Range) {
+		err = r.sortValues(ctx, tables[i].Range)
+		if !errors.Is(err, errSortLater) { // a table that cannot be sorted must not block the others
+			delete(s.counts, tables[i].ID)
+		}
+		if err != nil {
 			return
 		}
 		r.NoteWrite()

@@ -2,8 +2,8 @@ package reclaim
 
 import (
 	"bytes"
-	"cmp"
 	"context"
+	"errors"
 	"log/slog"
 	"slices"
 	"sort"
@@ -41,10 +41,20 @@ const (
 	leastScale = 40
 	// stripes is about the number of stripes. Each adds two files to a flush.
 	stripes = 12
+	// largestStripe is the largest fraction of usage.scale that a sweep copies. Without edges, the whole store is one stripe.
+	largestStripe = 0.25
+	// mostCredit is the fraction of usage.scale that may be saved up as credit. A failed attempt to sweep costs as much.
+	mostCredit = 0.25 / stripes
 	// stripedFrom is the size of the values, in memtables, from which a store has stripes.
 	stripedFrom = 4
 	// stepMemTables bounds one compaction of a sweep, for which other compactions may have to wait.
 	stepMemTables = 12
+)
+
+// These errors say why sortValues has not begun.
+var (
+	errSortLater  = errors.New("values must not be copied now")
+	errUnsortable = errors.New("the range has no tables, or a damaged one")
 )
 
 // sweeper is the state of the sweeps.
@@ -59,6 +69,8 @@ type sweeper struct {
 	nextEdit uint64  // usage.flushed from which the edges are checked again
 	ended    uint64  // usage.flushed at the end of the last sweep
 	credit   float64 // bytes that may be copied; a sweep may overdraw it
+	left     stripe  // what an interrupted sweep has still to do; Hi is nil if there is none
+	freed    float64 // bytes that sweeps have added to Config.Reclaimed since the last pass began
 	swept    bool    // since the last pass
 }
 
@@ -109,27 +121,24 @@ func (r *Reclaimer) Debt(m *pebble.Metrics) uint64 {
 	return min(u.flushed-began, uint64(excess/u.expansion))
 }
 
-// Sweep sweeps stripes while the recent writes call for it. Only the goroutine that calls Poll may call it.
-func (r *Reclaimer) Sweep(ctx context.Context) {
-	s := &r.sweeper
-	defer s.began.Store(0)
-	for end := r.State.Now() + MaxInterval; r.State.Now() < end; { // passes get their turn under overload too
-		m := r.DB.Metrics()
-		u := r.usageOf(m)
-		if u.flushed == s.flushed {
-			return
-		}
-		s.credit = min(s.credit+u.copiesPerWrite()*float64(u.flushed-s.flushed)*u.expansion, u.scale/stripes/4)
+// Sweep sweeps one stripe if the recent writes call for it, and reports whether it has done so. Only the goroutine that calls Poll
+// may call it.
+func (r *Reclaimer) Sweep(ctx context.Context) bool {
+	s, m := &r.sweeper, r.DB.Metrics()
+	if u := r.usageOf(m); u.flushed != s.flushed {
+		s.credit = min(s.credit+u.copiesPerWrite()*float64(u.flushed-s.flushed)*u.expansion, mostCredit*u.scale)
 		s.flushed = u.flushed
 		r.planCuts(ctx, u, int64(m.BlobFiles.LiveCount))
-		if s.credit <= 0 || u.garbage < sweepFrom*u.scale {
-			return
-		}
-		s.began.CompareAndSwap(0, u.flushed)
-		if !r.sweepBest(ctx, u) {
-			return
+		if s.credit > 0 && u.garbage >= sweepFrom*u.scale {
+			s.began.CompareAndSwap(0, u.flushed)
+			if r.sweepBest(ctx, u) {
+				ctxutil.Poke(s.wake) // the next call continues or ends the series
+				return true
+			}
 		}
 	}
+	s.began.Store(0)
+	return false
 }
 
 // planCuts keeps the stripes even, and decides whether new files end at their edges.
@@ -155,7 +164,7 @@ func (r *Reclaimer) maySort(ctx context.Context) bool {
 		r.Status().Step != ReclaimWaiting
 }
 
-// sweepBest sweeps the stripe that gains most, and reports whether it has done so.
+// sweepBest finishes an interrupted sweep or else sweeps the stripe that gains most, and reports whether it has done so.
 func (r *Reclaimer) sweepBest(ctx context.Context, u usage) bool {
 	s := &r.sweeper
 	if !r.maySort(ctx) {
@@ -165,36 +174,62 @@ func (r *Reclaimer) sweepBest(ctx context.Context, u usage) bool {
 	if err != nil {
 		return false
 	}
-	best := slices.MaxFunc(s.edges.survey(inv, u.hiding), func(a, b stripe) int { return cmp.Compare(a.gain(), b.gain()) })
-	if best.gain() < leastGain || float64(r.room()) < 2*best.live/u.expansion {
+	if s.left.Hi == nil {
+		most := min(largestStripe*u.scale, float64(r.room())/2*u.expansion)
+		for _, c := range s.edges.survey(inv, u.hiding) {
+			if c.live <= most && c.gain() >= max(leastGain, s.left.gain()) {
+				s.left = c
+			}
+		}
+	}
+	if s.left.Hi == nil || !r.sweepLeft(ctx, inv) {
+		s.credit = min(s.credit, -mostCredit*u.scale) // listing all tables is too costly to repeat after each flush
 		return false
 	}
-	s.credit = max(s.credit, 0) - best.live
-	tables := lastLevelIn(inv, best.Range)
-	for from := best.Lo; !bytes.Equal(from, best.Hi); {
+	freed := max(s.left.own, 0) / u.expansion
+	r.Reclaimed.Add(freed)
+	s.freed += freed
+	s.left, s.swept, s.ended = stripe{}, true, r.usageOf(r.DB.Metrics()).flushed
+	return true
+}
+
+// sweepLeft sorts sweeper.left in steps, and reports whether it has reached the end. Each step subtracts its share of the live
+// values from the credit and from the stripe, whose own bytes are thus only the garbage in the end.
+func (r *Reclaimer) sweepLeft(ctx context.Context, inv *lsm.Inventory) bool {
+	s := &r.sweeper
+	s.credit = max(s.credit, 0)
+	for tables := lastLevelIn(inv, s.left.Range); !bytes.Equal(s.left.Lo, s.left.Hi); {
 		n := min(len(tables), 1)
 		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.MemTableBytes) {
 			n++
 		}
-		step := lsm.Range{Lo: from, Hi: best.Hi}
+		step, copied := s.left.Range, s.left.live
 		if n < len(tables) {
 			step.Hi = tables[n].Lo
+			copied *= float64(sizeOf(tables[:n])) / float64(max(sizeOf(tables), 1))
 		}
-		if !r.sortValues(ctx, step) {
+		if err := r.sortValues(ctx, step); err != nil {
+			if !errors.Is(err, errSortLater) && !errors.Is(err, errBusy) {
+				s.left = stripe{}
+			}
 			return false
 		}
-		from, tables = step.Hi, tables[n:]
+		s.credit -= copied
+		s.left.live -= copied
+		s.left.own -= copied
+		s.left.Lo, tables = step.Hi, tables[n:]
 	}
-	s.swept, s.ended = true, r.usageOf(r.DB.Metrics()).flushed
-	r.Reclaimed.Add((best.own - best.live) / u.expansion)
 	return true
 }
 
-// sortValues compacts a range and copies its values in key order, if that is safe now. It reports whether it has succeeded.
-func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) bool {
+// sortValues compacts a range and copies its values in key order. It returns errSortLater if that is not safe now.
+func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
+	if !r.maySort(ctx) {
+		return errSortLater
+	}
 	inv, err := lsm.Take(r.DB)
-	if err != nil || !r.maySort(ctx) {
-		return false
+	if err != nil {
+		return err
 	}
 	// Pebble includes the end of a range, and would compact the table that begins there too.
 	var asked lsm.Range
@@ -204,11 +239,14 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) bool {
 		}
 	}
 	if asked.Hi == nil {
-		return false
+		return errUnsortable
 	}
 	inputs, bottom := inputsOf(inv, asked)
-	if r.room() < 2*sizeOf(inputs) || r.Damage.TableIn(inv, bottom) != "" {
-		return false
+	if r.Damage.TableIn(inv, bottom) != "" {
+		return errUnsortable
+	}
+	if r.room() < 2*sizeOf(inputs) {
+		return errSortLater
 	}
 	r.Rewrites.setSorted(bottom.Hull(keys))
 	defer r.Rewrites.setSorted(lsm.Range{})
@@ -217,7 +255,7 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) bool {
 	if err != nil && ctx.Err() == nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "cannot copy values into key order", err)
 	}
-	return err == nil
+	return err
 }
 
 // CutAtStripes makes flushes and compactions end their files at the edges of the stripes.
