@@ -166,8 +166,8 @@ func Table(c *Config) []*Setting {
 					"does not grow."},
 			{Name: "cache-max", Value: bytesVar(&c.MaxCacheBytes, 0), Field: "MaxCacheBytes",
 				Range: atLeast(1 << 20), GoRange: unchecked,
-				Doc: "Size up to which the block cache grows with the store. The cache is a quarter of the store's size, but at least " +
-					"the setting cache.",
+				Doc: "Size up to which the block cache grows with the store. Reads may fill the cache to the store's size, or to " +
+					"the setting cache if that is more.",
 				Zero: "means 1/8 of the memory, but at most 64GiB"},
 			{Name: "memtable", Value: bytesVar(&c.MemTableBytes, defaults.MemTableBytes), Field: "MemTableBytes", KeepZero: true,
 				Range: between(1<<20, 1<<30), GoRange: between(64<<10, 1<<30),
