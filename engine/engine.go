@@ -67,6 +67,7 @@ type Engine struct {
 	// Resources.
 	space     *space.Monitor
 	shortages *storefs.Shortages
+	buffers   storefs.ReadBuffers
 	scheduler *compactsched.Scheduler
 	blobDepth *compactsched.BlobDepth
 	sizes     *sizes
@@ -218,6 +219,7 @@ func (e *Engine) Backlog() (l Backlog, ok bool) {
 		return l, false
 	}
 	l = e.backlog.Measure(m)
+	l.DebtBytes += e.reclaimer.Debt(m)
 	if level, _, _, _ := e.Space(); level == SpaceCritical {
 		l.Blocked = "the disk is full"
 	} else if e.damage.Held.Load() > 0 {

@@ -36,7 +36,7 @@ type Options struct {
 
 	// CacheBytes is the block cache, in bytes; default 256 MiB (8 MiB in memory). Raise it to hold the hot tables.
 	CacheBytes int64
-	// MaxCacheBytes lets the block cache grow from CacheBytes to a quarter of the store's size, up to this many bytes. Default: the
+	// MaxCacheBytes lets the block cache grow from CacheBytes to the store's size, up to this many bytes. Default: the
 	// cache does not grow.
 	MaxCacheBytes int64
 	// RowCacheBytes bounds the rows that are kept in memory because they are read again and again; default 64 MiB (1 MiB
@@ -106,6 +106,9 @@ type Options struct {
 	shrink                int64         // benchmarks divide the bounds of table and level sizes by this
 	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
 }
+
+// separatedBytes is the size from which values are stored in blob files.
+const separatedBytes = 256
 
 // defaultOpenFiles is below the usual limit of 1,024 descriptors.
 const defaultOpenFiles = 1000
@@ -257,7 +260,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
 		return pebble.ValueSeparationPolicy{
 			Enabled:               true,
-			MinimumSize:           256,
+			MinimumSize:           separatedBytes,
 			MaxBlobReferenceDepth: compactsched.MinBlobDepth, // see blobDepth
 			RewriteMinimumAge:     -100 * 365 * 24 * time.Hour,
 			TargetGarbageRatio:    1,

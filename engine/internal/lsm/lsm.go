@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"iter"
 	"slices"
 	"sync"
 
@@ -13,6 +14,9 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
+
+// LastLevel is the number of the level that holds most of the data.
+const LastLevel = len(pebble.Metrics{}.Levels) - 1
 
 // Inventory lists the files of one version of the database.
 type Inventory struct {
@@ -29,11 +33,11 @@ type Table struct {
 	LastLevel bool
 	Virtual   bool
 
-	Bytes      uint64                   // size of the table itself
-	ValueBytes uint64                   // size of its values in blob files
-	FileBytes  uint64                   // size of its file
-	HasBlobs   bool                     // it refers to blob files
-	refersTo   func(blobID uint64) bool // nil unless HasBlobs
+	Bytes      uint64                    // size of the table itself
+	ValueBytes uint64                    // size of its values in blob files
+	FileBytes  uint64                    // size of its file
+	HasBlobs   bool                      // it refers to blob files
+	References iter.Seq2[uint64, uint64] // the ID of each of those files, and the uncompressed size of its values there
 
 	RawBytes           uint64 // lower bound on the uncompressed size of its entries; 0 if unknown
 	Entries, Deletions uint64
@@ -45,7 +49,7 @@ type Blob struct {
 	ID         uint64
 	File       string
 	bytes      uint64
-	values     uint64                   // uncompressed size of all values
+	Values     uint64                   // uncompressed size of all values
 	referenced func() map[uint64]uint64 // by ID, the uncompressed size of the values that tables refer to
 }
 
@@ -77,16 +81,14 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 		version = now
 		release()
 	}
-	// A large store has millions of references from tables to blob files, and few callers need them. They are read from the version,
-	// which never changes, on demand.
+	// A large store has millions of references from tables to blob files, and few callers need them. They are read on demand from
+	// the tables, which never change. Pebble empties the version itself once it is released.
 	inv = &Inventory{}
 	referenced := sync.OnceValue(func() map[uint64]uint64 {
 		sizes := make(map[uint64]uint64)
-		for level := range version.Levels {
-			for t := range version.Levels[level].All() {
-				for _, ref := range t.BlobReferences {
-					sizes[uint64(ref.FileID)] += ref.ValueSize
-				}
+		for i := range inv.Tables {
+			for id, size := range inv.Tables[i].References {
+				sizes[id] += size
 			}
 		}
 		return sizes
@@ -96,7 +98,7 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 			table := Table{
 				Range: Range{bytes.Clone(t.Smallest().UserKey), bytes.Clone(t.Largest().UserKey)},
 				ID:    uint64(t.TableNum), File: fmt.Sprintf("%s.sst", t.TableBacking.DiskFileNum),
-				Level: level, LastLevel: level == len(version.Levels)-1, Virtual: t.Virtual,
+				Level: level, LastLevel: level == LastLevel, Virtual: t.Virtual,
 				Bytes: t.Size, ValueBytes: t.EstimatedReferenceSize(), FileBytes: t.TableBacking.Size,
 				Entries: t.Size/32 + 1, // a guess, until Pebble has loaded the statistics
 			}
@@ -107,14 +109,12 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 			for _, ref := range t.BlobReferences {
 				values += ref.ValueSize
 			}
-			if table.HasBlobs = len(t.BlobReferences) > 0; table.HasBlobs {
-				table.refersTo = func(id uint64) bool {
-					for _, ref := range t.BlobReferences {
-						if uint64(ref.FileID) == id {
-							return true
-						}
+			table.HasBlobs = len(t.BlobReferences) > 0
+			table.References = func(yield func(id, size uint64) bool) {
+				for _, ref := range t.BlobReferences {
+					if !yield(uint64(ref.FileID), ref.ValueSize) {
+						return
 					}
-					return false
 				}
 			}
 			if t.StatsValid() {
@@ -131,7 +131,7 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 		id, p := uint64(b.FileID), b.Physical
 		inv.Blobs = append(inv.Blobs, Blob{
 			ID: id, File: fmt.Sprintf("%s.blob", p.FileNum),
-			bytes: p.Size, values: p.ValueSize, referenced: referenced,
+			bytes: p.Size, Values: p.ValueSize, referenced: referenced,
 		})
 	}
 	return inv, release, nil
@@ -185,11 +185,20 @@ func (inv *Inventory) Files() map[string]uint64 {
 
 // LiveShare returns the fraction of the file that tables refer to.
 func (b *Blob) LiveShare() float64 {
-	return float64(min(b.referenced()[b.ID], b.values)) / float64(max(b.values, 1))
+	return float64(min(b.referenced()[b.ID], b.Values)) / float64(max(b.Values, 1))
 }
 
 // LiveBytes estimates the size of the file after a rewrite.
 func (b *Blob) LiveBytes() uint64 { return uint64(float64(b.bytes) * b.LiveShare()) }
+
+func (t *Table) refersTo(blobID uint64) bool {
+	for id := range t.References {
+		if id == blobID {
+			return true
+		}
+	}
+	return false
+}
 
 // RefersToAny reports whether the table has values in one of the blob files.
 func (t *Table) RefersToAny(blobs []Blob) bool {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"sync"
 	"testing"
@@ -47,12 +48,16 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		Free:             func() (free, low, critical uint64) { return 1 << 40, 0, 0 },
 		UsedBytes:        func() uint64 { return 0 },
 		LogBytes:         func() uint64 { return 0 },
+		MostBlobFiles:    func() int64 { return 0 },
+		Gets:             func() uint64 { return 0 },
 		Unpin:            func() {},
 		ViewsOpen:        func() bool { return false },
 		FlushesAreBehind: func() bool { return false },
 	})
 	r.Rewrites.Govern(po)
-	po.EventListener = &pebble.EventListener{BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended}
+	po.EventListener = &pebble.EventListener{
+		BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended, CompactionBegin: r.Rewrites.CompactionBegan,
+	}
 	db, err := pebble.Open(dir.Path, po)
 	if err != nil {
 		t.Fatal(err)
@@ -190,6 +195,107 @@ func TestAPassBeginsEarlyWhenWritesUseUpTheFreeSpace(t *testing.T) {
 		r.Poll(t.Context())
 		if passed := !r.loop.changed; passed != step.pass {
 			t.Errorf("with %d MiB free, a pass has run: %t", step.free, passed)
+		}
+	}
+}
+
+func TestTheSpaceForACopyIsKnownAfterTheFilesHaveChanged(t *testing.T) {
+	r := newReclaimer(t)
+	write(t, r.DB, 10, 4<<10, func(int) bool { return true })
+	settle(t, r.DB)
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		t.Fatal(err)
+	}
+	write(t, r.DB, 1, 1, func(int) bool { return true })
+	settle(t, r.DB)
+	if n := inv.Blobs[0].LiveBytes(); n < 40<<10 {
+		t.Errorf("a copy of 40 KiB needs %d bytes", n)
+	}
+}
+
+func TestHeavyReadsPostponeAPassButNotForEver(t *testing.T) {
+	for rate, want := range map[float64]time.Duration{heavyReads / 2: Tick + quietTime, 2 * heavyReads: MaxInterval} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newReclaimer(t)
+			r.Gets = func() uint64 { return uint64(rate * r.State.Now().Seconds()) }
+			for r.loop.ended == 0 && r.State.Now() < 2*MaxInterval {
+				time.Sleep(Tick)
+				r.Poll(t.Context())
+			}
+			if got := r.loop.ended.Truncate(Tick); got != want {
+				t.Errorf("beside %.0f gets a second, the pass came after %s, want %s", rate, got, want)
+			}
+		})
+	}
+}
+
+// newOverwritten returns a Reclaimer without edges whose garbage is 3/4 of the live values. A sweep would take three steps.
+func newOverwritten(t *testing.T) *Reclaimer {
+	r := newReclaimer(t)
+	r.MemTableBytes = 1 << 10
+	for third := range 3 {
+		write(t, r.DB, 60, 4<<10, func(i int) bool { return i/20 == third })
+		settle(t, r.DB)
+		write(t, r.DB, 60, 4<<10, func(i int) bool { return i/20 == third && i%4 > 0 })
+		settle(t, r.DB)
+	}
+	return r
+}
+
+func (r *Reclaimer) copiedBytes() float64 {
+	return float64(r.DB.Metrics().Levels[lsm.LastLevel].BlobBytesCompacted)
+}
+
+func TestALargeStoreWithoutStripesIsLeftToPasses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newOverwritten(t)
+		r.Sweep(t.Context())
+		if r.copiedBytes() > 0 || r.sweeper.credit >= 0 {
+			t.Fatalf("%.0f bytes were swept, and the credit is %.0f", r.copiedBytes(), r.sweeper.credit)
+		}
+		r.Poll(t.Context())
+		if u := r.usageOf(r.DB.Metrics()); u.garbage > usualGarbage*u.live {
+			t.Errorf("no pass has removed the garbage: %+v", u)
+		}
+	})
+}
+
+func TestASweepResumesWhereAViewHasInterruptedIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newOverwritten(t)
+		u := r.usageOf(r.DB.Metrics())
+		u.scale *= stripes
+		check := func(wantDone bool, wantCopied, wantCharged float64) {
+			t.Helper()
+			done := r.sweepBest(t.Context(), u)
+			copied, charged := r.copiedBytes()/u.live, -r.sweeper.credit/u.live
+			if done != wantDone || math.Abs(copied-wantCopied) > 0.1 || math.Abs(charged-wantCharged) > 0.1 {
+				t.Fatalf("done: %t; %.2f of the values were copied in all, and %.2f charged now", done, copied, charged)
+			}
+		}
+		r.ViewsOpen = func() bool { return r.copiedBytes() > 0 }
+		check(false, 1.0/3, 1.0/3)
+		r.ViewsOpen = func() bool { return false }
+		check(true, 1, 2.0/3)
+	})
+}
+
+func TestOnlyWritesThatOutrunTheSweepsAreADebt(t *testing.T) {
+	const gb = 1_000_000_000
+	r := newReclaimer(t)
+	for name, c := range map[string]struct{ garbage, began, want uint64 }{
+		"no sweep runs":  {9 * gb, 0, 0},
+		"little garbage": {5 * gb, gb, 0},
+		"few writes":     {9 * gb, 19 * gb, gb},
+		"many writes":    {9 * gb, gb, 3 * gb},
+	} {
+		var m pebble.Metrics
+		m.Levels[0].BlobBytesFlushed, m.BlobFiles.ReferencedValueSize = 20*gb, 10*gb
+		m.BlobFiles.ValueSize, m.BlobFiles.LiveSize = 10*gb+c.garbage, 10*gb+c.garbage
+		r.sweeper.began.Store(c.began)
+		if got := r.Debt(&m); got != c.want {
+			t.Errorf("%s: the debt is %d, want %d", name, got, c.want)
 		}
 	}
 }

@@ -8,6 +8,9 @@
 //	Values  It lets Pebble rewrite the blob files with the most garbage (blobrewrites.go).
 //	Files   It waits until Pebble has deleted the old files.
 //
+// Between passes, sweeps bound the garbage that overwrites leave in blob files (sweep.go), and values that are often
+// scanned are copied into key order (scanned.go).
+//
 // The Reclaimer keeps no state on disk. It makes one pass after each start, and further passes only after writes.
 package reclaim
 
@@ -53,6 +56,10 @@ const (
 	pollInterval, stallTimeout = 50 * time.Millisecond, 30 * time.Second
 	// deletionStall is the time without a deletion after which Pebble is assumed to have overlooked the obsolete files.
 	deletionStall = 3 * time.Second
+	// heavyReads is the number of rows read in a second from which passes yield to reads.
+	heavyReads = 2000
+	// pausePerWork is how many times longer than it has worked a pass then pauses.
+	pausePerWork = 3
 	// minBytes is the least garbage that is worth a flush and a compaction.
 	minBytes = 1 << 20
 )
@@ -95,12 +102,14 @@ type Config struct {
 	Reclaimed prometheus.Counter // in bytes
 
 	MemTableBytes, TableBytes int64
+	MostBlobFiles             func() int64 // from this number on, files are not cut into stripes
 
 	Level     func() space.SpaceLevel             // as of the last check of the disk
 	Free      func() (free, low, critical uint64) // checks the disk; low and critical are the thresholds of the levels
 	UsedBytes func() uint64                       // the size of the store
 	ViewsOpen func() bool
-	Unpin     func() // releases the pins, which keep old files for some seconds
+	Gets      func() uint64 // the number of gets so far
+	Unpin     func()        // releases the pins, which keep old files for some seconds
 
 	Commits          sync.Locker  // while locked, no batch is committed
 	Flush            func() error // writes the memtables to tables
@@ -121,6 +130,8 @@ type Reclaimer struct {
 	ingests   sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
 	lines     eventlog.Limiter
 	budget    uint64 // censusBudget; tests lower it
+	sweeper   sweeper
+	scans     scans
 
 	mu struct {
 		sync.Mutex
@@ -134,6 +145,8 @@ type Reclaimer struct {
 		again             bool // the last pass has found garbage, and may have left some
 		left              []region
 		room              uint64        // the most free space above the low threshold since the last pass
+		flushed           uint64        // usage.flushed at the end of the last pass
+		reads             readCount     // at the last check
 		obsolete          uint64        // obsoleteBytes at the last check
 		obsoleteSince     time.Duration // when obsolete last changed
 		wrote, ended, due time.Duration // when keys last changed, when the last pass ended, and when its cool-down ends
@@ -143,6 +156,7 @@ type Reclaimer struct {
 // New returns a Reclaimer that is not running yet.
 func New(cfg Config) *Reclaimer {
 	r := &Reclaimer{Config: cfg, wake: make(chan struct{}, 1), compacted: make(chan struct{}, 1), budget: censusBudget}
+	r.sweeper.wake = make(chan struct{}, 1)
 	r.Rewrites.damage = cfg.Damage
 	r.written.Store(true) // an earlier process run may have left garbage
 	return r
@@ -200,10 +214,24 @@ func (r *Reclaimer) TakeCompacted() (lo, hi []byte) {
 	return keys.Lo, keys.Hi
 }
 
-// Run makes passes until ctx ends.
+// Run makes sweeps and passes until ctx ends.
 func (r *Reclaimer) Run(ctx context.Context) {
-	for ctxutil.SleepOrWake(ctx, clock.UntilAligned(Tick), r.wake) {
-		r.Poll(ctx)
+	tick := time.NewTimer(clock.UntilAligned(Tick))
+	defer tick.Stop()
+	for ctx.Err() == nil {
+		select {
+		case <-ctx.Done():
+		case <-r.sweeper.wake:
+			if r.Sweep(ctx) { // passes get their turn under overload too
+				r.Poll(ctx)
+			}
+		case <-r.wake:
+			r.Poll(ctx)
+		case <-tick.C:
+			r.Poll(ctx)
+			r.SortScanned(ctx)
+			tick.Reset(clock.UntilAligned(Tick))
+		}
 	}
 }
 
@@ -223,16 +251,26 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	r.deleteReleasedFiles()
 	p := &pass{Reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest()}
 	quiet := now-l.wrote >= quietTime
+	reading := l.changed && r.readsAreHeavy()
+	p.yields = !pressed && !p.requested
 	switch {
 	case p.requested:
 		p.tolerance = tolerance{keys: 0.01, values: 0.01}
+		r.sweeper.began.Store(0) // this pass makes no sweeps, so writes must not wait for them
 	case !l.changed && !l.again && len(l.left) == 0:
 		return
 	case pressed && now >= min(l.due, l.ended+maxIntervalWhenLow):
-	case l.changed && quiet && now >= l.due:
+	case l.changed && quiet && !reading && now >= l.due:
+	case !quiet && r.overdue():
+		p.yields = false
 	case now-l.ended < MaxInterval:
 		return
 	}
+	if r.sweeper.swept && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
+		// The sweeps are about to drop ordinary amounts of garbage anyway.
+		p.tolerance.keys, p.tolerance.values = usualGarbage, usualGarbage/(1+usualGarbage)
+	}
+	p.sweeps = r.sweeper.swept && quiet && !p.requested
 	if !l.changed && !p.requested {
 		p.regions = l.left
 	} else {
@@ -243,12 +281,14 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	}
 
 	before := r.UsedBytes()
+	r.sweeper.freed = 0
 	compactions := r.DB.Metrics().Compact.Count
 	err := p.run(ctx)
 	// If nothing was compacted, another pass would not help. That happens with a table of the local space that has nothing above it.
 	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions
 	l.changed, l.left = p.postponed, p.regions
 	l.ended, l.room = r.State.Now(), r.room()
+	l.flushed, r.sweeper.swept = r.usageOf(r.DB.Metrics()).flushed, false
 	l.due = l.ended + time.Duration(p.scanned)*coolDownPerEntry
 	if p.large {
 		l.due = l.ended + MaxInterval // every pass over a large store flushes
@@ -261,13 +301,33 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 		return
 	}
 	if after := r.UsedBytes(); p.found && after < before {
-		r.Reclaimed.Add(float64(before - after))
+		r.Reclaimed.Add(max(float64(before-after)-r.sweeper.freed, 0))
 		r.Events.Log(slog.LevelInfo, "reclaimed the space of deleted and overwritten rows", slog.Uint64("bytes", before-after),
 			slog.Duration("took", l.ended-now))
 	}
 	if err != nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
 	}
+}
+
+// readCount is the number of rows that were read up to a time.
+type readCount struct {
+	rows uint64
+	at   time.Duration
+}
+
+// readsAreHeavy reports whether many rows were read since the last call. Each scanned KiB of separated values counts as a row.
+func (r *Reclaimer) readsAreHeavy() bool {
+	last, now := r.loop.reads, readCount{r.Gets() + uint64(r.scans.bytes.Load()>>10), r.State.Now()}
+	r.loop.reads = now
+	return float64(now.rows-last.rows) > heavyReads*(now.at-last.at).Seconds()
+}
+
+// overdue reports whether the writes since the last pass have left garbage that sweeps do not remove.
+func (r *Reclaimer) overdue() bool {
+	u := r.usageOf(r.DB.Metrics())
+	written := float64(u.flushed-max(r.loop.flushed, r.sweeper.ended)) * u.expansion
+	return u.garbage > overdueFrom*u.scale && written > u.scale/4 && !r.ViewsOpen()
 }
 
 // room returns the free space above the low threshold.
