@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"os/user"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -133,6 +134,11 @@ func startProxied(t *testing.T, flags, server string) *proxied {
 		conf += kind + "_temp_path temp;\n"
 	}
 	conf += strings.NewReplacer("10.0.0.1:7481", "unix:"+p.socket, flag("http"), n.HTTPAddr()).Replace(server) + "}\n"
+	if os.Geteuid() == 0 { // nginx would look up the group of its build, which this machine may lack
+		group, err := user.LookupGroupId("0")
+		testutil.Must(t, err)
+		conf += "user root " + group.Name + ";\n"
+	}
 	testutil.Must(t, os.WriteFile(filepath.Join(dir, "nginx.conf"), []byte(conf), 0o600))
 	testutil.Must(t, os.WriteFile(filepath.Join(dir, "shardd.htpasswd"), []byte("ada:{PLAIN}secret\n"), 0o600))
 	args := []string{"-e", "stderr", "-p", dir, "-c", filepath.Join(dir, "nginx.conf")}
