@@ -29,9 +29,9 @@ func TestTheMemTableGrowsOnlyWhereMemoryAndDiskHaveRoom(t *testing.T) {
 		"a small store on a medium machine": {192 * mib, gib, 2048 * gib, 32 * mib, 32 * mib},
 		"a large store on a medium machine": {192 * mib, 8 * gib, 2048 * gib, 192 * mib, 64 * mib},
 	} {
-		s := memTableSize(compactsched.MemTableSize{Least: 32 * mib, Most: c.most}, c.store, c.disk)
-		if s.Most != c.wantMost || s.For(c.store) != c.wantNow {
-			t.Errorf("%s: %d MiB of at most %d, want %d of %d", name, s.For(c.store)/mib, s.Most/mib, c.wantNow/mib, c.wantMost/mib)
+		s, first := memTableSize(compactsched.MemTableSize{Least: 32 * mib, Most: c.most}, c.store, c.disk)
+		if first != c.wantMost || s.For(c.store) != c.wantNow {
+			t.Errorf("%s: %d MiB of at most %d, want %d of %d", name, s.For(c.store)/mib, first/mib, c.wantNow/mib, c.wantMost/mib)
 		}
 	}
 }
@@ -73,6 +73,37 @@ func TestTheCacheAndTheMemTableGrowWithTheStore(t *testing.T) {
 			}
 			mustClose(t, e)
 			e = mustOpen(t, o)
+		}
+		mustClose(t, e)
+	})
+}
+
+func TestTheMemTableBeginsToGrowWithoutARestart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const least, most, valueBytes = 64 << 10, 384 << 10, 8 << 10
+		o := testOptions(t, NewMemFS())
+		o.MemTableBytes, o.MaxMemTableBytes, o.segmentBytes = least, most, 32<<10
+		e := mustOpen(t, o)
+		rows := 0
+		// load writes rows up to a total, and returns the bytes per flush and the largest memtable that Pebble has allocated.
+		load := func(total int) (perFlush int, largest uint64) {
+			from, flushes := rows, e.db.Metrics().Flush.Count
+			for ; rows < total/valueBytes; rows++ {
+				commit(t, e, true, func(b *Batch) { b.Put(userKey(rows), ValueHeader{Version: 1}, noise(rows, valueBytes)) })
+				if rows%2 == 0 { // the other commits run beside checkpoints and flushes
+					synctest.Wait()
+					m := e.db.Metrics().MemTable
+					largest = max(largest, m.Size/uint64(m.Count))
+				}
+			}
+			return (rows - from) * valueBytes / int(e.db.Metrics().Flush.Count-flushes), largest
+		}
+		if perFlush, largest := load(7 << 20); perFlush < least/2 || largest != least {
+			t.Errorf("a small store flushes %d bytes from memtables of %d", perFlush, largest)
+		}
+		load(15 << 20)
+		if perFlush, largest := load(17 << 20); perFlush < 3*least/2 || largest > most {
+			t.Errorf("a large store flushes %d bytes from memtables of %d", perFlush, largest)
 		}
 		mustClose(t, e)
 	})

@@ -47,8 +47,7 @@ type Options struct {
 	// together are less than 256 memtables, Open lowers a size of up to 32 MiB to fit, but not below 8 MiB, and it does not grow.
 	MemTableBytes int64
 	// MaxMemTableBytes lets the memtable grow from MemTableBytes to 1/128 of the store's size, up to this many bytes and to 1/1024
-	// of the disk. A large store needs that to keep its write rate. If the bound is below seven times MemTableBytes, the growth
-	// begins at the first Open that finds the store large enough. Default: the memtable does not grow.
+	// of the disk. A large store needs that to keep its write rate. Default: the memtable does not grow.
 	MaxMemTableBytes int64
 	// MaxCompactions bounds the compactions that run at once. Only one runs unless compactions are behind. Default: half of GOMAXPROCS.
 	MaxCompactions int

@@ -14,7 +14,7 @@ const leastMemTableLimit = 32 << 20
 // the block cache, so they cost nothing extra up to its size.
 func (e *Engine) limitPinnedMemTables(m *pebble.Metrics, s *sizes) {
 	const recycled = 1
-	limit := uint64(max(s.mostCache, (compactsched.MaxMemTables+recycled)*s.memTable.Most, leastMemTableLimit))
+	limit := uint64(max(s.mostCache, (compactsched.MaxMemTables+recycled)*s.pebbleMemTableBytes.Load(), leastMemTableLimit))
 	for m.MemTable.Size+m.MemTable.ZombieSize > limit && e.pins.ReleaseOldest() {
 		m = e.db.Metrics()
 	}

@@ -17,6 +17,9 @@ import (
 //   - The unused part of the block cache is reserved, which takes no memory.
 //   - A checkpoint flushes the memtable before it is full. Pebble begins with small memtables, and stops doubling them once they
 //     are flushed less than half full. The memtables of a small store thus take up to four times the size at which they are flushed.
+//
+// That waste matters if the memtable has little room to grow. Pebble then opens a small store with the least sizes, and gets the
+// largest ones through compactsched.TryResize once the store has become large.
 
 const (
 	// diskPerMemTable is how many times larger than the largest memtable the disk is. A larger memtable is not needed to fill the
@@ -46,16 +49,16 @@ func (o Options) fitToDisk() Options {
 	return o
 }
 
-// memTableSize narrows the range of memtable sizes for one process run. diskBytes is 0 if it is unknown. If there is little room to
-// grow, a small store keeps a fixed size until a later start finds that the store has become large.
-func memTableSize(s compactsched.MemTableSize, storeBytes, diskBytes int64) compactsched.MemTableSize {
+// memTableSize narrows the range of memtable sizes for one process run. diskBytes is 0 if it is unknown. first is the size with
+// which Pebble opens.
+func memTableSize(s compactsched.MemTableSize, storeBytes, diskBytes int64) (_ compactsched.MemTableSize, first int64) {
 	if diskBytes > 0 {
 		s.Most = max(min(s.Most, diskBytes/diskPerMemTable), s.Least)
 	}
-	if s.Most < roomToGrow*s.Least && s.For(storeBytes) == s.Least {
-		s.Most = s.Least
+	if s.Most < roomToGrow*s.Least && s.For(storeBytes) == s.Least && compactsched.CanResize() {
+		return s, s.Least
 	}
-	return s
+	return s, s.Most
 }
 
 // allowGrowth sizes Pebble's memtables, levels and tables for a memtable of up to most bytes. Pebble counts the values in blob files
@@ -86,6 +89,7 @@ type sizes struct {
 	releaseCache func() // ends the reservation of the unused part
 
 	memTableBytes, cacheBytes atomic.Int64
+	pebbleMemTableBytes       atomic.Int64 // Pebble's MemTableSize: memTable.Least or memTable.Most
 	storeBytes                atomic.Uint64
 	compactionBytes           atomic.Uint64 // the disk space that one compaction may need
 }
@@ -94,17 +98,33 @@ func newSizes(o Options, depth *compactsched.BlobDepth) *sizes {
 	s := &sizes{depth: depth, leastCache: o.CacheBytes, mostCache: o.MaxCacheBytes, releaseCache: func() {}}
 	s.memTable = compactsched.MemTableSize{Least: o.MemTableBytes, Most: o.MaxMemTableBytes}
 	s.memTableBytes.Store(o.MemTableBytes)
+	s.pebbleMemTableBytes.Store(o.MemTableBytes)
 	return s
 }
 
 // begin sets the sizes, and adapts po to them, before Pebble opens a store of so many bytes. po must have its cache.
 func (s *sizes) begin(po *pebble.Options, storeBytes, diskBytes int64) {
-	s.memTable = memTableSize(s.memTable, storeBytes, diskBytes)
-	s.depth.MemTable, s.cache = s.memTable, po.Cache
-	if s.memTable.Most > s.memTable.Least {
-		allowGrowth(po, s.memTable.Most)
+	memTable, first := memTableSize(s.memTable, storeBytes, diskBytes)
+	s.memTable, s.depth.MemTable, s.cache = memTable, memTable, po.Cache
+	s.pebbleMemTableBytes.Store(first)
+	if first > memTable.Least {
+		allowGrowth(po, first)
 	}
 	s.resize(storeBytes, 0)
+}
+
+// growPebble gives Pebble the largest sizes if the store has outgrown the least. If Pebble is busy, a later call does so.
+func (e *Engine) growPebble(m *pebble.Metrics, s *sizes) {
+	if s.memTable.For(compactsched.StoreBytes(m)) <= s.pebbleMemTableBytes.Load() || e.space.IsLow() {
+		return
+	}
+	po := e.opts.pebbleOptions()
+	allowGrowth(po, s.memTable.Most) // below roomToGrow, FlushSplitBytes stays the same
+	resized := compactsched.TryResize(e.db, po)
+	if resized {
+		s.pebbleMemTableBytes.Store(s.memTable.Most)
+		e.backlog.SetBaseLevel(po.LBaseMaxBytes)
+	}
 }
 
 // Follow adapts the sizes to the store that m describes.
@@ -125,9 +145,10 @@ func (s *sizes) needs() freespace.Needs {
 }
 
 func (s *sizes) resize(storeBytes, inMemTables int64) {
-	s.memTableBytes.Store(s.memTable.For(storeBytes))
+	most := s.pebbleMemTableBytes.Load()
+	s.memTableBytes.Store(min(s.memTable.For(storeBytes), most))
 	want := max(storeBytes, s.leastCache) // only reads fill the cache
-	if s.memTable.Most > s.memTable.Least {
+	if most > s.memTable.Least {
 		want += inMemTables // Pebble takes the memory of memtables from the cache, and half-empty ones could take all of it
 	}
 	if want = min(want, s.mostCache); want != s.cacheBytes.Swap(want) {
@@ -137,4 +158,6 @@ func (s *sizes) resize(storeBytes, inMemTables int64) {
 }
 
 // MemTableBytes returns the size at which the memtable is flushed now, and the size at which Pebble would flush it by itself.
-func (s *sizes) MemTableBytes() (now, most int64) { return s.memTableBytes.Load(), s.memTable.Most }
+func (s *sizes) MemTableBytes() (now, most int64) {
+	return s.memTableBytes.Load(), s.pebbleMemTableBytes.Load()
+}

@@ -76,6 +76,7 @@ type storeFollower struct {
 }
 
 func (f storeFollower) Follow(m *pebble.Metrics) {
+	f.e.growPebble(m, f.sizes)
 	f.sizes.Follow(m)
 	f.e.releaseCostlyPins(m)
 	f.e.limitPinnedMemTables(m, f.sizes)

@@ -179,8 +179,7 @@ func Table(c *Config) []*Setting {
 			{Name: "memtable-max", Value: bytesVar(&c.MaxMemTableBytes, 0), Field: "MaxMemTableBytes",
 				Range: between(1<<20, 1<<30), GoRange: between(math.Inf(-1), 1<<30),
 				Doc: "Size up to which the memtable grows with the store, so that a large store keeps its write rate. The memtable is " +
-					"1/128 of the store's size, but at least the setting memtable, and it stops growing at 1/1024 of the disk. If it " +
-					"cannot grow sevenfold, growth begins at the first start that finds a large store.",
+					"1/128 of the store's size, but at least the setting memtable, and it stops growing at 1/1024 of the disk.",
 				Zero: "means 1/128 of the memory, but at most 1GiB and 1/8 of cache-max"},
 			{Name: "entry-cache", Value: bytesVar(&c.EntryCacheBytes, defaults.EntryCacheBytes), Field: "EntryCacheBytes", KeepZero: true,
 				Range: atLeast(1 << 20), GoRange: unchecked,

@@ -2,6 +2,7 @@ package compactsched
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -36,7 +37,7 @@ type Backlog struct {
 type Meter struct {
 	now            func() time.Duration
 	memTable       func() (now, most int64)
-	baseLevelBytes uint64
+	baseLevelBytes atomic.Uint64
 	grown          chan struct{} // capacity 1
 
 	mu struct {
@@ -49,13 +50,15 @@ type Meter struct {
 }
 
 // NewMeter returns a Meter for a store with this size of base level. now is a monotonic clock. memTable returns the size at which
-// the memtable is flushed now, and the size with which Pebble was opened.
+// the memtable is flushed now, and the size at which Pebble would flush it by itself.
 func NewMeter(now func() time.Duration, memTable func() (now, most int64), baseLevelBytes int64) *Meter {
-	return &Meter{now: now, memTable: memTable, baseLevelBytes: uint64(baseLevelBytes), grown: make(chan struct{}, 1)}
+	b := &Meter{now: now, memTable: memTable, grown: make(chan struct{}, 1)}
+	b.SetBaseLevel(baseLevelBytes)
+	return b
 }
 
-// SetBaseLevel changes the size of the base level. Call it before Pebble opens.
-func (b *Meter) SetBaseLevel(bytes int64) { b.baseLevelBytes = uint64(bytes) }
+// SetBaseLevel changes the size of the base level.
+func (b *Meter) SetBaseLevel(bytes int64) { b.baseLevelBytes.Store(uint64(bytes)) }
 
 func (b *Meter) CompactionBegan() {
 	b.mu.Lock()
@@ -128,7 +131,7 @@ func (b *Meter) Measure(m *pebble.Metrics) Backlog {
 	}
 	// At rest Pebble leaves at most its base level and about a quarter of all bytes above the last level. The limit is as
 	// much again, and for a small store somewhat more than a deep L0.
-	between, share := total-l.L0Bytes-last, total/4+b.baseLevelBytes
+	between, share := total-l.L0Bytes-last, total/4+b.baseLevelBytes.Load()
 	l.DebtBytes, l.DebtLimit = between-min(between, share), max(total/4, 40*memTable)
 
 	if b.failedLately() {

@@ -1,0 +1,69 @@
+package compactsched
+
+import (
+	"reflect"
+	"sync"
+
+	"github.com/cockroachdb/pebble/v2"
+)
+
+// Pebble has no call that changes its sizes, and Open copies the options. This file reaches that copy through private fields.
+//
+// INVARIANT(resize): once it is open, Pebble 2.1 reads MemTableSize, LBaseMaxBytes and TargetFileSizes only under DB.mu, or under
+// commitPipeline.mu when it creates a log. A writer that holds both locks therefore races with nothing. With the race detector,
+// TestTheMemTableBeginsToGrowWithoutARestart in package engine tests this.
+//
+// The size from which a batch bypasses the memtable is read without a lock. It stays as it is, which is safe while sizes only rise.
+
+// CanResize reports whether Pebble has the fields that TryResize needs. A program that embeds a node may select another version.
+func CanResize() bool {
+	_, ok := internalsOf(new(pebble.DB))
+	return ok
+}
+
+// TryResize raises the sizes of db's memtables, base level and tables to those in to. It does nothing and returns false while a
+// commit holds the pipeline, because a write stall can last for any time. It must not be called from one of Pebble's events.
+func TryResize(db *pebble.DB, to *pebble.Options) bool {
+	in, ok := internalsOf(db)
+	if !ok || !in.commitMu.TryLock() {
+		return false
+	}
+	defer in.commitMu.Unlock()
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	o := in.opts
+	o.MemTableSize, o.LBaseMaxBytes = max(o.MemTableSize, to.MemTableSize), max(o.LBaseMaxBytes, to.LBaseMaxBytes)
+	for i, size := range to.TargetFileSizes {
+		o.TargetFileSizes[i] = max(o.TargetFileSizes[i], size)
+	}
+	return true
+}
+
+type internals struct {
+	commitMu, mu *sync.Mutex // in lock order
+	opts         *pebble.Options
+}
+
+func internalsOf(db *pebble.DB) (in internals, ok bool) {
+	in = internals{field[sync.Mutex](db, "commit", "mu"), field[sync.Mutex](db, "mu", "Mutex"), field[pebble.Options](db, "opts")}
+	return in, in.commitMu != nil && in.mu != nil && in.opts != nil
+}
+
+// field follows a path of field names, and returns nil unless it leads to a T. A nil pointer on the way leads to a new zero value.
+func field[T any](db *pebble.DB, path ...string) *T {
+	v := reflect.ValueOf(db).Elem()
+	for _, name := range path {
+		if v.Kind() != reflect.Struct {
+			return nil
+		}
+		v = v.FieldByName(name)
+		if v.Kind() == reflect.Pointer && v.IsNil() {
+			v = reflect.New(v.Type().Elem())
+		}
+		v = reflect.Indirect(v)
+	}
+	if !v.IsValid() || v.Type() != reflect.TypeFor[T]() {
+		return nil
+	}
+	return (*T)(v.Addr().UnsafePointer())
+}
