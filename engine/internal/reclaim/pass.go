@@ -242,6 +242,7 @@ func (p *pass) rewriteValues(ctx context.Context) error {
 		return err
 	}
 	p.found = true
+	p.sweeper.left = stripe{} // the rewrites take its garbage
 	// The budget ends the step on a store that makes garbage as fast as it is dropped.
 	p.Rewrites.allow(p.tolerance.values, fileBytes)
 	defer p.Rewrites.allow(0, 0)

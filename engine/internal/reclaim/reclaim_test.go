@@ -1,6 +1,7 @@
 package reclaim
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -23,6 +24,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // newReclaimer returns a Reclaimer over a bare Pebble with blob files and plenty of free space.
@@ -298,4 +300,125 @@ func TestOnlyWritesThatOutrunTheSweepsAreADebt(t *testing.T) {
 			t.Errorf("%s: the debt is %d, want %d", name, got, c.want)
 		}
 	}
+}
+
+// sweepWhole sweeps a store without edges, as if it were one stripe of a larger store.
+func (r *Reclaimer) sweepWhole(ctx context.Context) bool {
+	u := r.usageOf(r.DB.Metrics())
+	u.scale *= stripes
+	return r.sweepBest(ctx, u)
+}
+
+func TestASweepFreesTheGarbageOfValuesThatAreInOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newReclaimer(t)
+		write(t, r.DB, 60, 4<<10, func(int) bool { return true })
+		settle(t, r.DB)
+		write(t, r.DB, 60, 10, func(i int) bool { return i%2 == 0 }) // adds no blob file
+		settle(t, r.DB)
+		done := r.sweepWhole(t.Context())
+		if u := r.usageOf(r.DB.Metrics()); !done || u.garbage > 0 {
+			t.Errorf("done: %t, with %+v", done, u)
+		}
+	})
+}
+
+// newInterrupted is newOverwritten after the first step of a sweep.
+func newInterrupted(t *testing.T) *Reclaimer {
+	r := newOverwritten(t)
+	r.ViewsOpen = func() bool { return r.copiedBytes() > 0 }
+	r.sweepWhole(t.Context())
+	r.ViewsOpen = func() bool { return false }
+	return r
+}
+
+func TestASweepDoesNotResumeAfterAPassHasDoneItsWork(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newInterrupted(t)
+		r.Request()
+		r.Poll(t.Context())
+		if r.sweepWhole(t.Context()) {
+			t.Error("a store without garbage was swept")
+		}
+	})
+}
+
+func TestASweepThatOutlivesAllBlobFilesCountsAFiniteGain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newInterrupted(t)
+		write(t, r.DB, 60, 10, func(int) bool { return true })
+		settle(t, r.DB)
+		r.sweepWhole(t.Context())
+		if got := testutil.Value(t, r.Reclaimed); got > 1<<20 {
+			t.Errorf("%g bytes were reclaimed", got)
+		}
+	})
+}
+
+func TestTheSweepsOfAPassAreCountedOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newOverwritten(t)
+		r.MemTableBytes, r.sweeper.swept = 1<<20, true
+		r.UsedBytes = func() uint64 { return r.DB.Metrics().BlobFiles.LiveSize }
+		before := r.UsedBytes()
+		r.Poll(t.Context())
+		time.Sleep(quietTime)
+		r.Poll(t.Context())
+		got, want := testutil.Value(t, r.Reclaimed), float64(before-r.UsedBytes())
+		if r.copiedBytes() == 0 || math.Abs(got-want) > want/10 {
+			t.Errorf("%.0f bytes were swept, %.0f freed and %.0f counted", r.copiedBytes(), want, got)
+		}
+	})
+}
+
+func TestAPassGetsItsTurnRightAfterASweep(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newInterrupted(t)
+		time.Sleep(MaxInterval)
+		r.sweeper.credit = 0
+		r.NoteFlush()
+		ctx, cancel := context.WithTimeout(t.Context(), Tick/5)
+		defer cancel()
+		r.Run(ctx)
+		if r.sweeper.ended == 0 || r.loop.ended == 0 {
+			t.Errorf("before the first tick, a sweep has run: %t, and a pass: %t", r.sweeper.ended > 0, r.loop.ended > 0)
+		}
+	})
+}
+
+func TestWritesDoNotWaitForARequestedPass(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newOverwritten(t)
+		r.sweeper.began.Store(1)
+		before := r.Debt(r.DB.Metrics())
+		during := before
+		r.Unpin = func() { during = r.Debt(r.DB.Metrics()) }
+		r.Request()
+		r.Poll(t.Context())
+		if before == 0 || during > 0 {
+			t.Errorf("the debt is %d before the pass, and %d during it", before, during)
+		}
+	})
+}
+
+func TestATableKeepsItsScansWhileAViewPreventsSorting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const files = 2 * orderlyFiles
+		r := newReclaimer(t)
+		for file := range files {
+			write(t, r.DB, 3*files, 1<<10, func(i int) bool { return i%files == file })
+			settle(t, r.DB)
+		}
+		for _, step := range []struct {
+			row  int
+			view bool
+		}{{1, true}, {1000, false}} { // the second scan misses the table
+			r.ViewsOpen = func() bool { return step.view }
+			r.NoteScan(userKey(step.row), r.bytesPerSample())
+			r.SortScanned(t.Context())
+			if sorted := r.copiedBytes() > 0; sorted == step.view {
+				t.Errorf("%+v: sorted: %t", step, sorted)
+			}
+		}
+	})
 }

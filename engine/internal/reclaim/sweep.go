@@ -87,7 +87,7 @@ type usage struct {
 // known garbage is being overwritten, so its upper levels are assumed to hide up to as much again.
 func (r *Reclaimer) usageOf(m *pebble.Metrics) usage {
 	b := &m.BlobFiles
-	u := usage{flushed: m.Levels[0].BlobBytesFlushed, expansion: float64(b.ValueSize) / float64(max(b.LiveSize, 1))}
+	u := usage{flushed: m.Levels[0].BlobBytesFlushed, expansion: float64(max(b.ValueSize, 1)) / float64(max(b.LiveSize, 1))}
 	var upper float64
 	for i := range lsm.LastLevel {
 		upper += float64(m.Levels[i].EstimatedReferencesSize) * u.expansion
