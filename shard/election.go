@@ -439,7 +439,7 @@ func (q *wakeQueue) admitsUnboundVote(r *replica, m *inMessage) bool {
 	}
 	ahead, ok := rw.compareLog(&m.msg)
 	waits := rw.election.queued && rw.term < m.msg.Term
-	asks := m.msg.Type == raftpb.MsgPreVote && rw.retries > 0 && rw.rn.BasicStatus().RaftState == raft.StatePreCandidate
+	asks := m.msg.Type == raftpb.MsgPreVote && rw.rn.BasicStatus().RaftState == raft.StatePreCandidate
 	switch {
 	case !ok:
 		return true
@@ -455,7 +455,7 @@ func (q *wakeQueue) admitsUnboundVote(r *replica, m *inMessage) bool {
 		return true
 	}
 	if ahead == 0 && !prefers(r, base.ReplicaID(m.msg.From)) {
-		return false
+		return rw.retries == 0 // this replica may be unable to win, so it holds the other up only for a while
 	}
 	rw.deferring = rankTicks // as long as it would take to go after the other
 	return true

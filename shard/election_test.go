@@ -24,23 +24,29 @@ import (
 func manyShards(t *testing.T, shards int) (c *cluster, ids []base.ShardID) {
 	t.Helper()
 	c = newCluster(t, 3, nil)
+	ids = c.createLedByOne(shards)
+	for _, id := range ids {
+		c.untilAsleep(id)
+	}
+	return c, ids
+}
+
+func (c *cluster) createLedByOne(shards int) (ids []base.ShardID) {
+	c.t.Helper()
 	for i := range shards {
 		id := shardID(10 + i)
 		ids = append(ids, id)
 		d := desc(id, fmt.Sprintf("%04d", i), fmt.Sprintf("%04d", i+1), 1, 2, 3)
 		for at, r := range d.Replicas {
 			if err := c.nodes[r.Store].store.Create(d, nil, at == 0); err != nil {
-				t.Fatal(err)
+				c.t.Fatal(err)
 			}
 		}
 	}
 	for _, id := range ids {
 		c.leads(id, 1)
 	}
-	for _, id := range ids {
-		c.untilAsleep(id)
-	}
-	return c, ids
+	return ids
 }
 
 func TestFailoverTakesTheTimeOfThePromiseAndLittleMore(t *testing.T) {
@@ -164,6 +170,21 @@ func TestCandidatesThatStandTogetherHaveALeaderSoon(t *testing.T) {
 			t.Fatalf("%d of %d groups have no leader after %d ticks", len(without), len(ids), ticks)
 		}
 		c.tick()
+	}
+}
+
+// Without leases, Raft's clocks start the campaigns, and two of them fire at the same tick in every tenth group.
+func TestCandidatesWithoutLeasesDoNotSplitTheVotes(t *testing.T) {
+	c := newLeaselessCluster(t, 3, nil)
+	ids := c.createLedByOne(60)
+	c.ticks(5)
+	before := c.nodes[1].store.replicas.lookup(ids[0]).worker.term
+	c.crash(c.nodes[1], 100)
+	for _, id := range ids {
+		c.until("a leader", func() bool { return c.leader(id) != nil })
+		if rounds := c.leader(id).store.replicas.lookup(id).worker.term - before; rounds != 1 {
+			t.Errorf("%s needed %d rounds of votes", id, rounds)
+		}
 	}
 }
 
