@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/raft/v3"
+	"go.etcd.io/etcd/raft/v3/raftpb"
 	"go.etcd.io/etcd/raft/v3/tracker"
 
 	"github.com/shardd/shardd/internal/base"
@@ -51,6 +52,14 @@ func (f *followerSnapshots) beginCatchUp(r *replica, s *sendingSnapshot, now tim
 // endCatchUp forgets a follower that needs another snapshot.
 func (f *followerSnapshots) endCatchUp(to base.ReplicaID) {
 	f.catching = slices.DeleteFunc(f.catching, func(c catchUp) bool { return c.to == to })
+}
+
+// overtaken reports whether a message is an acknowledgement that a follower sent before it installed its snapshot. On a congested
+// link, that arrives seconds later. Raft would go back to its index, and ask for another snapshot.
+func (f *followerSnapshots) overtaken(m *raftpb.Message) bool {
+	return m.Type == raftpb.MsgAppResp && !m.Reject && slices.ContainsFunc(f.catching, func(c catchUp) bool {
+		return uint64(c.to) == m.From && m.Index < c.has
+	})
 }
 
 // pinned returns the lowest index above which a snapshot or a follower that catches up needs the log.
@@ -103,12 +112,12 @@ func (c *logCompactor) movePins(r *replica) {
 // followCatchUp takes note of a follower's progress, and reports whether it still needs and deserves its pin.
 func (c *logCompactor) followCatchUp(r *replica, f *catchUp) bool {
 	rw, cfg, now := &r.worker, &c.w.store.cfg, c.w.now
-	member := false
+	member, confirmed := false, false
 	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if base.ReplicaID(id) != f.to {
 			return
 		}
-		if member = true; pr.Match > f.has {
+		if member, confirmed = true, pr.Match >= f.has; pr.Match > f.has {
 			f.has, f.moved = pr.Match, now
 		}
 	})
@@ -116,7 +125,7 @@ func (c *logCompactor) followCatchUp(r *replica, f *catchUp) bool {
 		return false
 	}
 	lag := c.bytesAbove(r, f.has)
-	if f.has >= f.target {
+	if confirmed && f.has >= f.target {
 		if lag <= c.budget(r)/2 {
 			return false // from here on the budget covers it
 		}

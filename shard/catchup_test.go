@@ -4,6 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/raft/v3/raftpb"
+
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/testutil"
 )
@@ -161,5 +163,20 @@ func TestASnapshotThatWaitsForItsTurnKeepsNoLog(t *testing.T) {
 	c.wantShortLog()
 	c.req.Queued(false)
 	c.snapshot(c.overBudget)
+	c.wantCaughtUp()
+}
+
+func TestALateAcknowledgementCausesNoSecondSnapshot(t *testing.T) {
+	c := newCatchUpTest(t)
+	st := c.lead.store.replicas.lookup(7).worker.rn.Status()
+	c.late.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp })
+	c.snapshot(func() {})
+	c.tick()
+	c.lead.store.Step([]raftwire.RaftMessage{{
+		Shard: 7, From: 3, To: 1, FromStore: 3, ToStore: 1,
+		Msg: raftpb.Message{Type: raftpb.MsgAppResp, From: 3, To: 1, Term: st.Term, Index: st.Progress[3].Match + 1},
+	}})
+	c.settle()
+	c.late.filter(nil)
 	c.wantCaughtUp()
 }

@@ -165,6 +165,9 @@ func (f *followerSnapshots) takeSent(r *replica, sent []snapshotDone, now time.D
 				// Raft would go on from the index that it knows, which is truncated, and ask for another snapshot. The
 				// follower's own response names the real index, and should come first.
 				report.ticks = s.cfg.ElectionTick
+				if s.admissions.isWeak(r.storeOf(snap.To)) {
+					report.ticks *= catchUpSlack / 2
+				}
 			}
 		}
 		f.reports = append(f.reports, report)

@@ -566,6 +566,8 @@ func (w *worker) stepMessages(r *replica) {
 			w.store.ingestions.cutUnstaged(r, m)
 		} else if m.msg.Reject && m.msg.Type == raftpb.MsgAppResp && w.forgotten(r, &m.msg) {
 			continue
+		} else if m.msg.Term == r.worker.term && r.worker.overtaken(&m.msg) {
+			continue
 		}
 		w.flows.noteResponse(r, &m.msg)
 		// Step fails only for an answer of a removed replica and for a refused proposal, and no proposals come this way.
