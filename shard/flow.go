@@ -33,6 +33,10 @@ const (
 	silentElections = 3
 	// mostEmpties bounds the count of unanswered empty appends. Each that was lost delays the discovery of the next loss by a round trip.
 	mostEmpties = 64
+	// leastBacklog is the number of missing committed entries from which a follower has a backlog, which is mostly on the disk.
+	leastBacklog = 8
+	// weakShare is for how long a pass may read entries for a weak store that the quorums do not need.
+	weakShare = 2 * time.Millisecond
 )
 
 // flowQueue says in which queue of its peer a flow waits.
@@ -62,6 +66,7 @@ type flow struct {
 	checkAt time.Duration // when a check may be repeated; 0: none has followed the last entries
 	queue   flowQueue
 	silent  bool // nothing is sent until the follower responds
+	unread  bool // Raft was given only the first entry of a backlog, and the flow's turn adds the others
 
 	// A rejection names only an index. If entries were sent again, it may belong to an empty append from before that.
 	empties uint8 // unanswered empty appends behind the last entries
@@ -81,7 +86,7 @@ func (f *flow) release(bytes int64) {
 // restart forgets what is in flight or owed. Raft learns from a rejection what the follower lacks, and offers it again.
 func (f *flow) restart(at uint64) {
 	f.release(f.bytes)
-	f.start, f.acked, f.sent, f.offered, f.checkAt, f.silent = at, at, at, at, 0, false
+	f.start, f.acked, f.sent, f.offered, f.checkAt, f.silent, f.unread = at, at, at, at, 0, false, false
 }
 
 // suspend gives up the flow's share of the window until the follower responds. It keeps the position.
@@ -99,7 +104,7 @@ func (f *flow) noteSent(ents []raftpb.Entry, now time.Duration) {
 	f.bytes += size
 	f.peer.bytes += size
 	f.sent += uint64(len(ents))
-	f.offered, f.checkAt = max(f.offered, f.sent), 0
+	f.offered, f.checkAt, f.unread = max(f.offered, f.sent), 0, false
 	f.stale, f.empties = f.empties, 0
 }
 
@@ -220,6 +225,11 @@ func (c *Config) feedBytes() uint64 {
 // room returns how much of a window is free. Any room admits one message of any size.
 func (c *flowControl) room(p *peerWindow) int64 { return min(c.least+p.recent, c.most) - p.bytes }
 
+// takesTurns reports whether entries for a store have to wait in a queue.
+func (c *flowControl) takesTurns(p *peerWindow) bool {
+	return c.room(p) <= 0 || p.hasWaiting()
+}
+
 // blocked reports whether a flow waits for a response of its own follower.
 func (c *flowControl) blocked(f *flow) bool { return f.silent || f.bytes >= c.perFollower }
 
@@ -260,7 +270,7 @@ func (c *flowControl) offer(r *replica, m *raftpb.Message) bool {
 		if m.Index < f.start || m.Index > f.offered {
 			f.restart(m.Index)
 		}
-		if p := f.peer; m.Index == f.sent && c.room(p) > 0 && !c.blocked(f) && !p.paced && !p.hasWaiting() {
+		if m.Index == f.sent && !c.blocked(f) && !f.peer.paced && !c.takesTurns(f.peer) {
 			f.noteSent(m.Entries, c.w.now)
 			return true
 		}
@@ -377,14 +387,23 @@ func (c *flowControl) serve() {
 		for len(p.waiting[neededQueue]) > 0 && c.room(p)+c.least > 0 {
 			c.serveNext(p, neededQueue)
 		}
-		for g := &c.w.store.admissions; len(p.waiting[spareQueue]) > 0 && c.room(p) > 0; {
-			if p.paced && !g.mayAppend(p.store, c.w.now) {
-				break
-			}
-			size := c.serveNext(p, spareQueue)
-			if p.paced {
-				g.chargeAppend(p.store, size, c.w.now)
-			}
+		if len(p.waiting[spareQueue]) > 0 && c.room(p) > 0 {
+			c.serveSpare(p)
+		}
+	}
+}
+
+// serveSpare fills a window with entries for which no commit waits. Each may cost a disk read, during which all groups wait.
+func (c *flowControl) serveSpare(p *peerWindow) {
+	s, now := c.w.store, c.w.now
+	g, began := &s.admissions, s.clock.Boot()
+	for len(p.waiting[spareQueue]) > 0 && c.room(p) > 0 && (!p.paced || g.mayAppend(p.store, now)) {
+		size := c.serveNext(p, spareQueue)
+		if p.paced {
+			g.chargeAppend(p.store, size, now)
+		}
+		if s.clock.Boot()-began > weakShare && g.isWeak(p.store) {
+			return // the responses cause further passes
 		}
 	}
 }
@@ -403,7 +422,11 @@ func (c *flowControl) serveNext(p *peerWindow, queue flowQueue) int64 {
 		return 0 // the follower's next response queues it again
 	}
 	defer c.w.recoverFault(r)
-	ents, err := r.worker.log.Entries(f.sent+1, f.offered+1, s.cfg.MaxSizePerMsg)
+	last := f.offered
+	if f.unread {
+		last = max(last, r.commit.Load())
+	}
+	ents, err := r.worker.log.Entries(f.sent+1, last+1, s.cfg.MaxSizePerMsg)
 	// An error is no fault: the cache may have dropped entries whose batch this pass has not committed yet.
 	if err != nil || s.space.sparesFull(r, p.store) {
 		f.restart(0)
@@ -439,6 +462,9 @@ func (c *flowControl) tick() {
 
 // read returns the entries from lo on that Raft wants for a follower. It returns none if they would only be owed, and Raft asks
 // again after the next response. Otherwise Raft would read 128 messages for each lagging follower, while other groups wait.
+//
+// Of a backlog, Raft gets only one entry for a probe, or for a flow that has to wait. Hundreds of followers on a lagging store may
+// respond at once, and to read a full message for each would stop the worker for most of a second.
 func (c *flowControl) read(r *replica, lo, hi, maxSize uint64) ([]raftpb.Entry, error) {
 	var reader *flow
 	full, probing := false, false
@@ -451,7 +477,7 @@ func (c *flowControl) read(r *replica, lo, hi, maxSize uint64) ([]raftpb.Entry, 
 			return
 		}
 		f := c.open(r, id)
-		if f.owes() || f.bytes+f.read >= c.perFollower || f.read > 0 && f.read >= c.room(f.peer) {
+		if f.owes() || f.bytes+f.read >= c.perFollower || f.read > 0 && (f.unread || f.read >= c.room(f.peer)) {
 			full = true
 		} else if reader == nil {
 			reader = f
@@ -459,6 +485,14 @@ func (c *flowControl) read(r *replica, lo, hi, maxSize uint64) ([]raftpb.Entry, 
 	})
 	if full && reader == nil && !probing {
 		return nil, nil
+	}
+	if lo+leastBacklog <= r.commit.Load() {
+		switch {
+		case reader != nil && c.takesTurns(reader.peer):
+			hi, reader.unread = lo+1, true
+		case reader == nil && probing:
+			hi = lo + 1
+		}
 	}
 	ents, err := r.worker.log.Entries(lo, hi, maxSize)
 	if reader != nil {

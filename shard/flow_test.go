@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
 )
@@ -106,6 +107,30 @@ func TestEntriesAreSentOnceAndWithinThePeersWindow(t *testing.T) {
 				t.Errorf("the catch-up took %d ticks, and the lane needs %d", ticks, least)
 			}
 		})
+	}
+}
+
+func TestABacklogIsReadOnlyWhenItIsSent(t *testing.T) {
+	const entries, value = 48, 1 << 10
+	c, ids := manyShards(t, 8)
+	lead := c.nodes[1]
+	c.stop(c.nodes[3])
+	for i, id := range ids {
+		for k := range entries {
+			c.put(id, fmt.Sprintf("%04d/%d", i, k), strings.Repeat("v", value))
+		}
+	}
+	c.ticks(30) // the leaders quiesce, and empty their caches
+	flows := &lead.store.workers[0].flows
+	flows.least, flows.most = value, value
+	read := func() float64 { return testutil.Metric(t, lead.counts, "shardd_engine_entry_cache_miss_bytes_total") }
+	before := read()
+	c.start(c.nodes[3])
+	for i, id := range ids {
+		c.everywhere(id, fmt.Sprintf("%04d/%d", i, entries-1), strings.Repeat("v", value))
+	}
+	if times := (read() - before) / float64(len(ids)*entries*value); times < 1 || times > 1.4 {
+		t.Errorf("the leader has read the backlog %.2f times", times)
 	}
 }
 

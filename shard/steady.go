@@ -153,8 +153,8 @@ func (s *steadyReplicas) look(r *replica) {
 		return
 	}
 	unneeded := r.applied.Load()
-	if rw.leads {
-		unneeded = min(unneeded, rw.leading.acknowledged)
+	if rw.leads { // a follower that trails by seconds is served from the disk
+		unneeded = min(unneeded, max(rw.leading.acknowledged, rw.compaction.old))
 	}
 	rw.log.UncacheTo(unneeded)
 	if r.hasRequests() {
