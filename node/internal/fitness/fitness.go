@@ -24,10 +24,14 @@ import (
 const (
 	interval = time.Second
 	cpuProbe = 20 * time.Millisecond
+	// mostMissed is the most missed intervals that one measurement stands for.
+	mostMissed = 2
 	// A node rests until it has been well for firstRest. That time doubles with each relapse, up to longestRest. A node that has
 	// been well for twice longestRest starts over.
 	firstRest   = 15 * time.Second
 	longestRest = 30 * time.Minute
+
+	causeSlowLinks = "slow links"
 )
 
 // Links is the part of transport.Transport that a Monitor uses.
@@ -82,14 +86,16 @@ type Monitor struct {
 	symptoms  []symptom
 	disks     map[base.StoreID]uint8 // what OnDisk was told
 	lastFault string
-	faultAt   time.Duration // Boot time
+	lastCause string
+	judgedAt  time.Duration // Boot time
+	faultAt   time.Duration // likewise
 	rest      time.Duration // how long the node must be well after faultAt
 }
 
 // New returns a Monitor. It measures nothing before Run.
 func New(cfg Config) *Monitor {
 	m := &Monitor{cfg: cfg, disks: make(map[base.StoreID]uint8), symptoms: []symptom{
-		{cause: "slow links", find: (*picture).slowLinks, after: 6},
+		{cause: causeSlowLinks, find: (*picture).slowLinks, after: 6},
 		{cause: "a cut link", find: (*picture).halfConnected, after: 5},
 		{cause: "a slow disk", find: (*picture).slowDisk, after: 10},
 		{cause: "a slow CPU", find: (*picture).slowCPU, after: 5}, // the last one found counts, and this one causes the others
@@ -143,6 +149,7 @@ func (m *Monitor) step(now, late time.Duration) {
 	p := m.measure(late)
 	was, v := m.Verdict(), m.judge(p, now)
 	p.own.resting = v.Resting != ""
+	p.own.clogged = p.own.resting && m.lastCause == causeSlowLinks
 	m.picture.Store(p)
 	m.verdict.Store(&v)
 	m.cfg.Links.SetVitals(p.own.encode(), p.own.resting && len(p.peers) >= 2)
@@ -180,6 +187,9 @@ func (m *Monitor) measure(late time.Duration) *picture {
 }
 
 func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
+	// A node that is starved of CPU time misses intervals. They count only for a known symptom, so that one pause causes no rest.
+	missed := min(max(int((now-m.judgedAt)/interval)-1, 0), mostMissed)
+	m.judgedAt = now
 	var cause string
 	for i := range m.symptoms {
 		s := &m.symptoms[i]
@@ -187,6 +197,9 @@ func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
 		if found == "" {
 			s.score = max(s.score-1, 0)
 			continue
+		}
+		if s.score > 0 {
+			s.score += 2 * missed
 		}
 		s.score = min(s.score+2, 2*s.after)
 		if s.score == 2*s.after {
@@ -207,7 +220,7 @@ func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
 		case well >= m.rest:
 			m.rest = min(2*m.rest, longestRest)
 		}
-		m.lastFault, m.faultAt = v.Fault, now
+		m.lastFault, m.lastCause, m.faultAt = v.Fault, cause, now
 	}
 	if now-m.faultAt < m.rest && p.mayRest() {
 		v.Resting = m.lastFault

@@ -132,8 +132,35 @@ func TestLeadersDoNotMoveInCircles(t *testing.T) {
 	}
 }
 
+func TestSlowLinksCountWhileAPeerRestsForAnotherReason(t *testing.T) {
+	w := newWorld(3)
+	w.sync[1] = time.Second
+	w.run(12 * time.Second)
+	w.sync[1], w.delay[2][0] = 0, time.Second
+	if got := w.run(8 * time.Second); got != "12" {
+		t.Errorf("%q rest", got)
+	}
+}
+
+func TestMissedIntervalsCountUnlessTheyAreOnePause(t *testing.T) {
+	for pauses, want := range map[int]string{1: "", 3: "1"} {
+		w := newWorld(3)
+		w.run(5 * interval)
+		w.late[1] = interval
+		var got string
+		for range pauses {
+			w.now += 2 * interval
+			got = w.run(interval)
+		}
+		w.late[1] = 0
+		if later := w.run(10 * interval); got != want || later != want {
+			t.Errorf("after %d pauses, %q rest at once and %q later", pauses, got, later)
+		}
+	}
+}
+
 func FuzzVitals(f *testing.F) {
-	golden := (&vitals{true, 0, 300 * time.Millisecond, time.Millisecond, map[base.StoreID]time.Duration{2: 0, 3: silent}}).encode()
+	golden := (&vitals{true, false, 0, 300 * time.Millisecond, time.Millisecond, map[base.StoreID]time.Duration{2: 0, 3: silent}}).encode()
 	if got := hex.EncodeToString(golden); got != "01ac020102020003e0d403" {
 		f.Errorf("the encoding has changed to %s", got)
 	}

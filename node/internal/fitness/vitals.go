@@ -26,6 +26,7 @@ const (
 // vitals is what a node measures, and tells its peers.
 type vitals struct {
 	resting bool                           // it has given up its leaderships
+	clogged bool                           // it rests because its links were slow
 	disk    uint8                          // its engine.SpaceLevel
 	sync    time.Duration                  // of its disk
 	cpu     time.Duration                  // how late its timers fire
@@ -38,11 +39,14 @@ func (v *vitals) delayed() bool {
 }
 
 // encode returns uvarints: flags, sync, cpu, the number of peers, and the id and delay of each. Times are in milliseconds. A later
-// release may append more. Bit 0 of the flags is resting, and the next two are disk.
+// release may append more. Bit 0 of the flags is resting, the next two are disk, and bit 3 is clogged.
 func (v *vitals) encode() (b []byte) {
 	flags := uint64(v.disk) << 1
 	if v.resting {
 		flags |= 1
+	}
+	if v.clogged {
+		flags |= 8
 	}
 	numbers := []uint64{flags, uint64(v.sync.Milliseconds()), uint64(v.cpu.Milliseconds()), uint64(len(v.delays))}
 	for _, id := range slices.Sorted(maps.Keys(v.delays)) {
@@ -66,7 +70,10 @@ func decode(b []byte) *vitals {
 		return time.Duration(min(number(), uint64(silent.Milliseconds()))) * time.Millisecond
 	}
 	flags := number()
-	v := &vitals{resting: flags&1 != 0, disk: uint8(flags >> 1 & 3), sync: duration(), cpu: duration(), delays: make(map[base.StoreID]time.Duration)}
+	v := &vitals{
+		resting: flags&1 != 0, clogged: flags&8 != 0, disk: uint8(flags >> 1 & 3),
+		sync: duration(), cpu: duration(), delays: make(map[base.StoreID]time.Duration),
+	}
 	for left := number(); ok && left > 0; left-- {
 		id := base.StoreID(number())
 		v.delays[id] = duration()
@@ -154,11 +161,11 @@ func (p *picture) halfConnected() string {
 	return fmt.Sprintf("it has no working link to %s, which other nodes reach; check the network between the two", cut[0])
 }
 
-// slowLinks needs most links to be slow. A single one may only be full, because the peer is catching up. While a peer rests,
-// the links must even be blocked. The load may have filled that peer's links, and would follow the leaders from node to node.
+// slowLinks needs most links to be slow. A single one may only be full, because the peer is catching up. While a peer rests for
+// this reason, they must even be blocked. The load may have filled that peer's links, and would follow the leaders from node to node.
 func (p *picture) slowLinks() string {
 	limit := delayLimit
-	if !p.own.resting && p.anyPeer(func(id base.StoreID) bool { return !p.mayLead(id) }) {
+	if !p.own.resting && p.anyPeer(func(id base.StoreID) bool { return p.peers[id].clogged }) {
 		limit = blockedAfter
 	}
 	slow := p.badLinks(limit)
