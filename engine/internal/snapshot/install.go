@@ -273,17 +273,30 @@ func (rc *Receiver) fitsBatch(s *Staging, replaced []*base.Descriptor) bool {
 	if level, _, _, _ := rc.Space(); rc.BatchBytes == 0 || s.raw > rc.BatchBytes || level != space.SpaceOK {
 		return false
 	}
-	d := s.meta.Desc
-	size := lsm.ApproxBytes(rc.DB, d.Start, d.End)
+	spans := []wire.Span{{Start: s.meta.Desc.Start, End: s.meta.Desc.End}}
 	for _, o := range replaced {
-		size += lsm.ApproxBytes(rc.DB, o.Start, o.End)
+		spans = append(spans, wire.Span{Start: o.Start, End: o.End})
 	}
-	// All old keys must be readable. Reads of rows that were written over a damaged table would still look into that table.
-	return size <= rc.BatchBytes && lsm.Iterate(rc.DB, d.Start, d.End, func(it *pebble.Iterator) error {
-		for ok := it.First(); ok; ok = it.Next() {
+	// The estimate counts whole blocks of each table, with all their separated values. So it only bounds the cost of an exact count.
+	const overestimate = 8
+	var estimate, size uint64
+	for _, span := range wire.Union(spans) {
+		if estimate += lsm.ApproxBytes(rc.DB, span.Start, span.End); estimate > overestimate*rc.BatchBytes {
+			return false
 		}
-		return nil
-	}) == nil
+		// All old keys must be readable. Reads of rows that were written over a damaged table would still look into that table.
+		err := lsm.Iterate(rc.DB, span.Start, span.End, func(it *pebble.Iterator) error {
+			for ok := it.First(); ok; ok = it.Next() {
+				value := it.LazyValue()
+				size += uint64(len(it.Key()) + value.Len())
+			}
+			return nil
+		})
+		if err != nil {
+			return false
+		}
+	}
+	return min(size, estimate) <= rc.BatchBytes
 }
 
 // commit installs a small snapshot by a batch that makes the same changes as ingest.
