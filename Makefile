@@ -96,7 +96,7 @@ bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a C
 bench-failover: ## time until puts succeed again after a kill, on slow nodes with 8,192 shards; needs the right to create cgroups; about 3 minutes
 	cd bench/peers && go run . failover $(ARGS)
 
-bench-degraded: ## service while one node is slow or half connected, beside etcd; as root, with iproute2 and nftables; about 25 minutes
+bench-degraded: ## service while one node is slow or half connected, beside etcd; as root, with iproute2 and nftables; about 45 minutes
 	cd bench/peers && go run . degraded $(ARGS)
 
 bench-big: ## YCSB A and C on eight times the memory, beside etcd; needs the right to create cgroups; about 12 minutes and 25 GiB of disk

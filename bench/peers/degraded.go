@@ -25,8 +25,8 @@ import (
 // Service beside one faulty node. Each trial has a new cluster, and finds its peak rate of YCSB A. It offers half of that rate, and the
 // fault begins. It then measures the peak rate of updates, kills the faulty node, and measures that rate again.
 
-// healthySeconds is how long the load runs before the fault.
-const healthySeconds = 5
+// healthySeconds is how long the load runs before the fault. It includes flushes and garbage collections, as the time after the fault does.
+const healthySeconds = 20
 
 // degradedConfig is what such a run covers.
 type degradedConfig struct {
@@ -48,7 +48,7 @@ func degradedCommand() *cobra.Command {
 	f.StringSliceVar(&cfg.Only, "only", faultNames(), "the faults to try")
 	f.IntSliceVar(&cfg.Sizes, "shards", []int{16, 1024, 0}, "numbers of shards; 0 stands for etcd")
 	f.DurationVar(&cfg.Lasts, "lasts", 30*time.Second, "time under load after the fault begins")
-	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of a peak rate of updates, which should include a flush")
+	f.DurationVar(&cfg.Duration, "duration", 20*time.Second, "measured time of a peak rate of updates, which should include a compaction")
 	f.BoolVar(&cfg.AlwaysLimit, "always-limit", false, "apply the CPU limit from the start, and not only to the peak rates of updates")
 	f.DurationVar(&cfg.Quota, "quota", 3*time.Millisecond, "CPU time that a node may use in each period")
 	f.DurationVar(&cfg.Period, "period", 10*time.Millisecond, "period of the CPU limit")
@@ -194,7 +194,7 @@ func (t *trial) measureOutage(ctx context.Context, c *faultyCluster, f fault, lo
 
 func (t *trial) measureService(ctx context.Context, c *faultyCluster, f fault, load ycsb.Properties) error {
 	brief := c.cfg.config
-	brief.Duration /= 2
+	brief.Duration = min(brief.Duration, 4*time.Second)
 	peak, err := peakRate(ctx, c.system, "a", brief)
 	if err != nil {
 		return err
