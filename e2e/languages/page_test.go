@@ -35,7 +35,10 @@ func TestThePageShowsTheProgramsThatAreTested(t *testing.T) {
 		for _, name := range files {
 			code, err := os.ReadFile(name)
 			testutil.Must(t, err)
-			if shown[name] != string(code) {
+			if !strings.Contains(page, "](../examples"+strings.TrimPrefix(name, examples)+")") {
+				t.Errorf("the page does not link to %s", name)
+			}
+			if listed, ok := shown[name]; ok && listed != string(code) {
 				t.Errorf("the page does not show %s as it is: copy the file to the page", name)
 			}
 		}
