@@ -117,7 +117,8 @@ func (c *logCompactor) followCatchUp(r *replica, f *catchUp) bool {
 		if base.ReplicaID(id) != f.to {
 			return
 		}
-		if member, confirmed = true, pr.Match >= f.has; pr.Match > f.has {
+		member, confirmed = true, pr.Match >= f.has
+		if pr.Match > f.has {
 			f.has, f.moved = pr.Match, now
 		}
 	})

@@ -6,6 +6,7 @@ import (
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/testutil"
 )
@@ -164,6 +165,26 @@ func TestASnapshotThatWaitsForItsTurnKeepsNoLog(t *testing.T) {
 	c.req.Queued(false)
 	c.snapshot(c.overBudget)
 	c.wantCaughtUp()
+}
+
+func TestALeaderWaitsLongerOnlyForAWeakFollowerThatItCanSpare(t *testing.T) {
+	c := newCatchUpTest(t)
+	c.lead.store.cfg.MayLead = func(s base.StoreID) bool { return s != c.late.id }
+	c.req.Queued(true)
+	c.overBudget() // the index that Raft knows is truncated
+	c.req.Queued(false)
+	c.late.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp })
+	c.snapshot(func() {})
+	wantAfterAWhile := func(want float64) {
+		t.Helper()
+		c.ticks(4 * c.lead.store.cfg.ElectionTick)
+		if got := testutil.Value(t, c.lead.store.metrics.snapshots); got != want {
+			t.Fatalf("the leader has wanted %g snapshots, want %g", got, want)
+		}
+	}
+	wantAfterAWhile(1)
+	c.stop(c.nodes[2])
+	wantAfterAWhile(2)
 }
 
 func TestALateAcknowledgementCausesNoSecondSnapshot(t *testing.T) {

@@ -455,7 +455,7 @@ func (q *wakeQueue) admitsUnboundVote(r *replica, m *inMessage) bool {
 		return true
 	}
 	if ahead == 0 && !prefers(r, base.ReplicaID(m.msg.From)) {
-		return rw.retries == 0 // this replica may be unable to win, so it holds the other up only for a while
+		return rw.retries == 0 // drop the request only while retries remain, because this replica may be unable to win
 	}
 	rw.deferring = rankTicks // as long as it would take to go after the other
 	return true

@@ -22,7 +22,8 @@ import (
 // memory. Check: an empty append at sent stands in for dropped ones. It travels behind the entries, so the follower rejects it
 // only if they were lost. The flow then starts over.
 //
-// To Raft, all this looks like a network that delays appends and changes their boundaries.
+// To Raft, all this looks like a network that delays appends and changes their boundaries. A flow may also send committed entries
+// before Raft offers them (see read).
 
 const (
 	// leastFlowWindow is how many bytes a store's workers together may always have in flight to another store.

@@ -164,10 +164,7 @@ func (f *followerSnapshots) takeSent(r *replica, sent []snapshotDone, now time.D
 			if first, _ := r.worker.log.Bounds(); first > snap.offered+1 {
 				// Raft would go on from the index that it knows, which is truncated, and ask for another snapshot. The
 				// follower's own response names the real index, and should come first.
-				report.ticks = s.cfg.ElectionTick
-				if s.admissions.isWeak(r.storeOf(snap.To)) {
-					report.ticks *= catchUpSlack / 2
-				}
+				report.ticks = catchUpSlack / 2 * s.cfg.ElectionTick
 			}
 		}
 		f.reports = append(f.reports, report)
@@ -187,13 +184,29 @@ func retryTicks(cfg *Config, err error) int {
 	return max(cfg.ElectionTick, int(min(wait, maxSnapshotWait)/cfg.Tick))
 }
 
+// patience shortens the ticks for which a leader still waits for a follower's response to an installed snapshot. Only a weak store
+// that the quorum can spare may take longer than an election timeout.
+func (r *replica) patience(to base.ReplicaID, ticks int) int {
+	switch {
+	case r.worker.rn.Status().Progress[uint64(to)].State != tracker.StateSnapshot:
+		return 0 // it has responded
+	case slices.Contains(r.store.admissions.appendSpared(nil, r.desc.Load()), r.storeOf(to)):
+		return ticks
+	}
+	return min(ticks, r.store.cfg.ElectionTick)
+}
+
 // reportSnapshots tells raft the outcomes that are due: once for each MsgSnap, and only in the term of that MsgSnap.
-func (f *followerSnapshots) reportSnapshots(rn *raft.RawNode, ticks int) {
+func (f *followerSnapshots) reportSnapshots(r *replica, ticks int) {
+	rn := r.worker.rn
 	st := rn.BasicStatus()
 	keep := f.reports[:0]
 	for _, p := range f.reports {
 		if st.RaftState != raft.StateLeader || st.Term != p.term {
 			continue
+		}
+		if p.err == nil && ticks > 0 {
+			p.ticks = r.patience(p.to, p.ticks)
 		}
 		if p.ticks -= ticks; p.ticks > 0 {
 			keep = append(keep, p)

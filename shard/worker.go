@@ -507,7 +507,7 @@ func (w *worker) step(r *replica) {
 		r.worker.takeSent(r, seldom.sent, w.now)
 	}
 	if len(r.worker.reports) > 0 {
-		r.worker.reportSnapshots(rn, r.worker.ticks)
+		r.worker.reportSnapshots(r, r.worker.ticks)
 	}
 	if r.worker.ticks > 0 {
 		r.worker.awakeFor = min(r.worker.awakeFor+int32(r.worker.ticks), wakeTicks)

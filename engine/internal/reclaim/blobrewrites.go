@@ -70,7 +70,8 @@ func (w *BlobRewrites) Govern(po *pebble.Options) {
 		if damaged || w.carried.Load() > 0 {
 			p.MaxBlobReferenceDepth = math.MaxInt32
 		} else if w.mu.sorts {
-			p.MaxBlobReferenceDepth = 0 // with 1, values that are in order would keep their garbage
+			// With 1, values that are in order would keep their garbage. Pebble calls 0 invalid, but checks that only when it opens.
+			p.MaxBlobReferenceDepth = 0
 		}
 		if w.mu.budget > 0 && !damaged {
 			p.TargetGarbageRatio = w.mu.target
