@@ -34,7 +34,7 @@ func parts() []part {
 		{name: "shards", minutes: 6, peers: "shards", smoke: "--shards 4 --turns 1 --turn 300ms --records 1000"},
 		{name: "keyspaces", minutes: 6, peers: "keyspaces --only update,get,list,put,watch,many",
 			smoke: "--repeats 1 --duration 200ms --keys 500 --keyspaces 2 --clusters 1"},
-		{name: "degraded", minutes: 15, peers: "degraded --shards 16,0 --lasts 30s", full: "--only dead,disk,cpu,thin,lossy,cut",
+		{name: "degraded", minutes: 21, peers: "degraded --shards 16,0 --lasts 30s", full: "--only dead,disk,cpu,thin,lossy,cut",
 			smoke: "--only disk --duration 500ms"},
 		{name: "failover", minutes: 3, test: "TestFiguresOfFailover"},
 		{name: "idle", minutes: 10, test: "TestFiguresOfIdleShards"},
