@@ -303,6 +303,17 @@ func (w *worker) stepDown(r *replica, st *raft.BasicStatus) {
 	w.store.log.Info("leader stepped down after a failed leadership transfer", "replica", r.String(), "term", st.Term)
 	self := uint64(r.id)
 	_ = r.worker.rn.Step(raftpb.Message{Type: raftpb.MsgHeartbeatResp, From: self, To: self, Term: st.Term + 1})
+	if live := w.store.live; live != nil && live.Promise() > 0 {
+		return // endLeading releases the followers
+	}
+	// Appends may wait in a congested link for many seconds, and each would reset a follower's election clock. The next term overtakes
+	// them in the control lane. It need not be synced first, because the message is no vote.
+	r.giveUpLease()
+	for _, p := range r.worker.peers {
+		if p.replica != r.id {
+			w.out.send(r, &raftpb.Message{Type: raftpb.MsgHeartbeatResp, From: self, To: uint64(p.replica), Term: st.Term + 1})
+		}
+	}
 }
 
 // publishLeader compares raft's term and leader with what is published and acts on the difference. A leader that has

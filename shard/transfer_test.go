@@ -486,3 +486,32 @@ func TestAPausedStoreShedsItsLeadershipsAtAPace(t *testing.T) {
 		return left == 0
 	})
 }
+
+func TestLateAppendsOfALeaderThatSteppedDownDelayNoElection(t *testing.T) {
+	for name, start := range map[string]func(*testing.T, int, func(*Config)) *cluster{"leases": newCluster, "no leases": newLeaselessCluster} {
+		t.Run(name, func(t *testing.T) {
+			c := start(t, 3, nil)
+			c.create(desc(7, "", "", 1, 2, 3))
+			c.leads(7, 1)
+			old, late := c.nodes[1], map[base.StoreID][]raftwire.RaftMessage{}
+			old.filter(func(m *raftwire.RaftMessage) bool {
+				if m.Msg.Type == raftpb.MsgApp {
+					late[m.ToStore] = []raftwire.RaftMessage{*m}
+				}
+				return m.Msg.Type != raftpb.MsgTimeoutNow
+			})
+			c.put(7, "a", "1")
+			old.store.PauseLeading(true)
+			c.until("the leader steps down", func() bool { return c.leader(7) == nil })
+			for range 2*old.store.cfg.ElectionTick + 1 {
+				for to, msgs := range late {
+					c.nodes[to].store.Step(msgs)
+				}
+				c.tick()
+			}
+			if lead := c.leader(7); lead == nil || lead == old {
+				t.Error("no other replica leads")
+			}
+		})
+	}
+}
