@@ -221,6 +221,7 @@ func (s *simulation) tryRollingUpdate(d dice, db *client.DB, shards []*pb.ShardI
 	defer every(d.fork(), 2*time.Second, func() { s.rhythm.pulseOne("registers") })()
 	var healing sync.WaitGroup
 	defer healing.Wait()
+	healLast := func() {}
 	for _, m := range shuffled(d, s.all()) {
 		how := pick(d, "restart", "restart", "new volume")
 		if s.scenario.settings.NoBalance {
@@ -233,10 +234,13 @@ func (s *simulation) tryRollingUpdate(d dice, db *client.DB, shards []*pb.ShardI
 			s.crash(d, m)
 		}
 		s.must("false verdict: the cluster could not spare "+m.String(), putToAll(db, shards, failoverWithin))
+		// These writes would fill the last node's links for twelve seconds. That is a new fault, which no verdict can foresee.
+		healLast()
 		workload.Fill(s.timeline, db, 0, missedBytes)
 
 		own := []*memnet.Host{m.Host}
-		heal := s.network.inject(without(hostsOf(s.all()), own), own, memnet.Link{BytesPerSecond: thinRate})
+		heal := sync.OnceFunc(s.network.inject(without(hostsOf(s.all()), own), own, memnet.Link{BytesPerSecond: thinRate}))
+		healLast = heal
 		healing.Go(func() {
 			time.Sleep(thinFor)
 			heal()
