@@ -93,6 +93,10 @@ func (l *lane) connect(ctx context.Context) (*link, error) {
 	// Links tick together, and with the process's other ticks: a beat and a ping leave in one write then.
 	k.mu.watch = time.AfterFunc(clock.NextAligned(t.cfg.PingInterval), k.tick)
 	k.mu.Unlock()
+	if l.kind == controlLane { // the peer measures delays against the quickest ping, so it needs one from before any congestion
+		k.pingDue.Store(true)
+		ctxutil.Poke(l.wake)
+	}
 	t.lanes.Go(k.receive)
 	return k, nil
 }
