@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -36,7 +37,11 @@ func TestALoginWithoutAQuorumIsRetried(t *testing.T) {
 		}
 		ps[0].start()
 		ports[0] = dialPort(t, ps[0].etcdAddr, nil, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
+		began := time.Now()
 		wantRetriedLogin(t, ports[0].tryLogin(testContext(t)), "no leader")
+		if took := time.Since(began); took > patience/2 {
+			t.Errorf("the error came after %s, close to the caller's deadline", took)
+		}
 		needsLeader := metadata.AppendToOutgoingContext(testContext(t), etcdpb.RequireLeaderKey, etcdpb.RequireLeaderValue)
 		wantEtcdError(t, "a caller that requires a leader", ports[0].tryLogin(needsLeader), etcdpb.ErrNoLeader)
 		ps[1].start()

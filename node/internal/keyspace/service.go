@@ -234,6 +234,9 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	if k := s.lookUp(name); k != nil {
 		return k, nil
 	}
+	// Without a limit, "no leader" would come only at the caller's deadline. The limit covers the catalog row and the head.
+	ctx, cancel := context.WithTimeout(ctx, 2*headTimeout)
+	defer cancel()
 	found, err := s.catalog.Locate(ctx, name)
 	if err != nil {
 		return nil, err
