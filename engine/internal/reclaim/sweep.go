@@ -31,7 +31,7 @@ import (
 const (
 	// sweepFrom is the ratio of garbage to live values from which stripes are swept, and usualGarbage the ratio at which the sweeps
 	// keep up with uniform overwrites.
-	sweepFrom, usualGarbage = 0.25, 0.4
+	sweepFrom, usualGarbage = 0.25, 0.36
 	// overdueFrom is the ratio from which writes slow down for a sweep, or a pass begins.
 	overdueFrom = 0.6
 	// leastGain is the least that a sweep must free for each byte that it copies.
