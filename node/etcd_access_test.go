@@ -72,6 +72,7 @@ func startSecuredPort(t *testing.T, tlsMode, bound string, options ...func(*Etcd
 	initAll(t, p.start(), []*proc{p.proc}, 1)
 	p.conn = p.connect(ops...)
 	settled(t, p.proc, 1)
+	awaitReady(t, p.proc)
 	mustCreateKeyspace(p.etcdProc, testKeyspace)
 	return p
 }

@@ -55,6 +55,7 @@ func startEtcd(t *testing.T, nodes int, tune func(*Config)) (out []*etcdProc) {
 	}
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)
+	awaitReady(t, ps...)
 	if err := out[0].member().keyspaceManager().Create(testContext(t), testKeyspace, catalog.Limits{QuotaBytes: 1 << 30}); err != nil {
 		t.Fatal(err)
 	}
