@@ -67,7 +67,7 @@ type flow struct {
 	checkAt time.Duration // when a check may be repeated; 0: none has followed the last entries
 	queue   flowQueue
 	silent  bool // nothing is sent until the follower responds
-	unread  bool // Raft was given only the first entry of a backlog, and the flow's turn adds the others
+	unread  bool // Raft was given only the first entry of a backlog, and its offer stands for all committed ones
 
 	// A rejection names only an index. If entries were sent again, it may belong to an empty append from before that.
 	empties uint8 // unanswered empty appends behind the last entries
@@ -87,7 +87,7 @@ func (f *flow) release(bytes int64) {
 // restart forgets what is in flight or owed. Raft learns from a rejection what the follower lacks, and offers it again.
 func (f *flow) restart(at uint64) {
 	f.release(f.bytes)
-	f.start, f.acked, f.sent, f.offered, f.checkAt, f.silent, f.unread = at, at, at, at, 0, false, false
+	f.start, f.acked, f.sent, f.offered, f.checkAt, f.silent = at, at, at, at, 0, false
 }
 
 // suspend gives up the flow's share of the window until the follower responds. It keeps the position.
@@ -105,7 +105,7 @@ func (f *flow) noteSent(ents []raftpb.Entry, now time.Duration) {
 	f.bytes += size
 	f.peer.bytes += size
 	f.sent += uint64(len(ents))
-	f.offered, f.checkAt, f.unread = max(f.offered, f.sent), 0, false
+	f.offered, f.checkAt = max(f.offered, f.sent), 0
 	f.stale, f.empties = f.empties, 0
 }
 
@@ -271,11 +271,14 @@ func (c *flowControl) offer(r *replica, m *raftpb.Message) bool {
 		if m.Index < f.start || m.Index > f.offered {
 			f.restart(m.Index)
 		}
-		if m.Index == f.sent && !c.blocked(f) && !f.peer.paced && !c.takesTurns(f.peer) {
+		if m.Index == f.sent && !f.unread && !c.blocked(f) && !f.peer.paced && !c.takesTurns(f.peer) {
 			f.noteSent(m.Entries, c.w.now)
 			return true
 		}
 		f.offered = max(f.offered, m.Index+uint64(len(m.Entries)))
+		if f.unread {
+			f.offered, f.unread = max(f.offered, r.commit.Load()), false
+		}
 	}
 	f.commit = max(f.commit, m.Commit)
 	c.enqueue(f)
@@ -423,11 +426,7 @@ func (c *flowControl) serveNext(p *peerWindow, queue flowQueue) int64 {
 		return 0 // the follower's next response queues it again
 	}
 	defer c.w.recoverFault(r)
-	last := f.offered
-	if f.unread {
-		last = max(last, r.commit.Load())
-	}
-	ents, err := r.worker.log.Entries(f.sent+1, last+1, s.cfg.MaxSizePerMsg)
+	ents, err := r.worker.log.Entries(f.sent+1, f.offered+1, s.cfg.MaxSizePerMsg)
 	// An error is no fault: the cache may have dropped entries whose batch this pass has not committed yet.
 	if err != nil || s.space.sparesFull(r, p.store) {
 		f.restart(0)
@@ -464,7 +463,7 @@ func (c *flowControl) tick() {
 // read returns the entries from lo on that Raft wants for a follower. It returns none if they would only be owed, and Raft asks
 // again after the next response. Otherwise Raft would read 128 messages for each lagging follower, while other groups wait.
 //
-// Of a backlog, Raft gets only one entry for a probe, or for a flow that has to wait. Hundreds of followers on a lagging store may
+// Of a backlog, Raft gets only one entry for a probe, a weak store or a flow that has to wait. Hundreds of followers may
 // respond at once, and to read a full message for each would stop the worker for most of a second.
 func (c *flowControl) read(r *replica, lo, hi, maxSize uint64) ([]raftpb.Entry, error) {
 	var reader *flow
@@ -489,7 +488,7 @@ func (c *flowControl) read(r *replica, lo, hi, maxSize uint64) ([]raftpb.Entry, 
 	}
 	if lo+leastBacklog <= r.commit.Load() {
 		switch {
-		case reader != nil && c.takesTurns(reader.peer):
+		case reader != nil && (c.takesTurns(reader.peer) || c.w.store.admissions.isWeak(reader.peer.store)):
 			hi, reader.unread = lo+1, true
 		case reader == nil && probing:
 			hi = lo + 1

@@ -111,18 +111,25 @@ func TestEntriesAreSentOnceAndWithinThePeersWindow(t *testing.T) {
 }
 
 func TestABacklogIsReadOnlyWhenItIsSent(t *testing.T) {
+	for _, weak := range []bool{false, true} {
+		t.Run(fmt.Sprint("weak=", weak), func(t *testing.T) { testABacklogIsReadOnlyWhenItIsSent(t, weak) })
+	}
+}
+
+func testABacklogIsReadOnlyWhenItIsSent(t *testing.T, weak bool) {
 	const entries, value = 48, 1 << 10
-	c, ids := manyShards(t, 8)
-	lead := c.nodes[1]
+	c := newCluster(t, 3, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return !weak || s != 3 } })
+	lead, ids := c.nodes[1], c.createLedByOne(8)
 	c.stop(c.nodes[3])
 	for i, id := range ids {
 		for k := range entries {
 			c.put(id, fmt.Sprintf("%04d/%d", i, k), strings.Repeat("v", value))
 		}
 	}
-	c.ticks(30) // the leaders quiesce, and empty their caches
-	flows := &lead.store.workers[0].flows
-	flows.least, flows.most = value, value
+	c.ticks(30)                                       // the leaders quiesce, and empty their caches
+	if flows := &lead.store.workers[0].flows; !weak { // flows to a weak store take turns even in a wide window
+		flows.least, flows.most = value, value
+	}
 	read := func() float64 { return testutil.Metric(t, lead.counts, "shardd_engine_entry_cache_miss_bytes_total") }
 	before := read()
 	c.start(c.nodes[3])
@@ -277,5 +284,42 @@ func TestWritesWaitForAWeakFollowerOnlyIfTheQuorumNeedsIt(t *testing.T) {
 			t.Errorf("writes ignore the limit of %s although the quorum needs it", weak)
 		}
 		c.until("all writes are done", func() bool { return a.missing() == 0 })
+	}
+}
+
+func TestAPassReadsAWeakStoresBacklogOnlyBriefly(t *testing.T) {
+	const entries = 3 * leastBacklog
+	c := newCluster(t, 3, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return s != 3 } })
+	lead, ids := c.nodes[1], c.createLedByOne(6)
+	c.stop(c.nodes[3])
+	for i, id := range ids {
+		for k := range entries {
+			c.put(id, fmt.Sprintf("%04d/%d", i, k), "v")
+		}
+	}
+	c.ticks(30) // the leaders quiesce, and empty their caches
+	read, most := 0.0, 0
+	lead.onBoot = func() { // each read from the disk takes longer than the share
+		if now := testutil.Metric(t, lead.counts, "shardd_engine_entry_cache_miss_bytes_total"); now != read {
+			read = now
+			lead.skew.Add(int64(weakShare + 1))
+		}
+	}
+	lead.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
+		backlogs := 0
+		for i := range msgs {
+			if len(msgs[i].Msg.Entries) >= leastBacklog {
+				backlogs++
+			}
+		}
+		most = max(most, backlogs)
+	})
+	c.start(c.nodes[3])
+	for i, id := range ids {
+		c.everywhere(id, fmt.Sprintf("%04d/%d", i, entries-1), "v")
+	}
+	lead.onBoot = nil
+	if most != 1 {
+		t.Errorf("one pass has sent the backlogs of %d shards, want 1", most)
 	}
 }
