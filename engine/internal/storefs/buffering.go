@@ -23,6 +23,7 @@ type bufferedFile struct {
 	filled  int
 	written int64 // to File
 	err     error
+	pace    func(written int) // may be nil
 }
 
 func (f *bufferedFile) Write(p []byte) (n int, err error) {
@@ -33,6 +34,9 @@ func (f *bufferedFile) Write(p []byte) (n int, err error) {
 		more := copy(f.buf[f.filled:], p[n:])
 		if n, f.filled = n+more, f.filled+more; f.filled == writeBufferBytes {
 			_ = f.flush() // the loop checks f.err
+			if f.pace != nil {
+				f.pace(writeBufferBytes)
+			}
 		}
 	}
 	return n, f.err

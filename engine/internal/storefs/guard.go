@@ -40,6 +40,7 @@ type Hooks struct {
 	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
 	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
 	BeforeTable  func(path string) error                   // may delay or refuse the creation of one of Pebble's tables
+	TableGrown   func(written int)                         // may delay the writer of one of Pebble's tables
 	TableFailed  func(err error)                           // a table could not be written
 	TableOpened  func(path string, file vfs.File) vfs.File // wraps one of Pebble's tables that was opened for reading
 	TableDamaged func(path string, err error)              // a table is missing, or its footer is corrupt
@@ -105,7 +106,11 @@ func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.Fi
 		direct := g.fs.mem == nil && strings.HasSuffix(name, layout.SegmentSuffix) && setDirect(file.Fd(), true)
 		file = &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct}
 		if layout.IsTable(name) {
-			file = &bufferedFile{File: file} // above the guard, which treats failed writes and failed syncs differently
+			buffered := &bufferedFile{File: file} // above the guard, which treats failed writes and failed syncs differently
+			if g.isPebblesTable(name) {
+				buffered.pace = g.hooks.TableGrown
+			}
+			file = buffered
 		}
 		return file, nil
 	}

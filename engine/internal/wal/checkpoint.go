@@ -393,6 +393,7 @@ func (c *Checkpoints) FlushAll() error {
 	if !c.wal.on.Load() {
 		return c.flushes.Flush()
 	}
+	c.flushes.bursts.hurry(c.cfg.State.Now())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.wal.syncTo(c.wal.End())
@@ -436,7 +437,11 @@ func (c *Checkpoints) markThenLocked(entries Pos, then func(*checkpointMark) err
 	c.file.Lock()
 	entries = max(entries, c.mu.spilled, c.file.entries)
 	c.file.Unlock()
-	if err := c.spill(entries, c.cfg.State.Failure); err != nil {
+	pace := func() error {
+		c.Pace(spillBytes)
+		return c.cfg.State.Failure()
+	}
+	if err := c.spill(entries, pace); err != nil {
 		c.cfg.State.Fail(fmt.Errorf("move raft entries from the write-ahead log to the tables: %w", err))
 	}
 	if c.cfg.State.Stopped() {

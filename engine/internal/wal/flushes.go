@@ -22,6 +22,8 @@ type Flushes struct {
 
 	current, begun, flushed atomic.Uint64 // epochs
 
+	bursts bursts
+
 	mu      sync.Mutex
 	waiters map[chan error]struct{} // of capacity 1
 	ended   chan struct{}           // is closed when the running flush has succeeded; nil if none is running
@@ -104,6 +106,7 @@ func (f *Flushes) flushUntil(begin func() (<-chan struct{}, error), closing <-ch
 }
 
 func (f *Flushes) wait() chan error {
+	f.bursts.hurry(f.state.Now())
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.waiters == nil {

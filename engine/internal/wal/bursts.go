@@ -1,0 +1,64 @@
+package wal
+
+import (
+	"sync"
+	"time"
+
+	"github.com/shardd/shardd/engine/internal/storefs"
+)
+
+const (
+	// burstGap is the time without background writes that ends a burst.
+	burstGap = 100 * time.Millisecond
+	// longestPause bounds one pause of a burst, and longestStretch all of them together.
+	longestPause, longestStretch = 10 * time.Millisecond, 5 * time.Second
+)
+
+// bursts stretches flushes, compactions and spills beside moderate writes. At full speed each takes a core and the disk for some
+// tenths of a second, which sets the p99 of a small node. A lagging follower doubles that work, because its entries are spilled.
+//
+// A burst pauses for twice as long as it works. Pauses are paid from earlier idle time, and end if the burst writes more slowly
+// than the commits do. So pauses cause no backlog.
+type bursts struct {
+	mu      sync.Mutex
+	resumed time.Duration // the end of the last pause
+	pause   time.Duration // its length
+	credit  time.Duration // for further pauses
+	logged  int64         // bytes of commits at the last write
+	ahead   int64         // how many more bytes the burst has written than the commits
+}
+
+// pauseAfter returns the pause after a background write. logged is the running total of the commits' bytes.
+func (b *bursts) pauseAfter(written, logged int64, now time.Duration) time.Duration {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	elapsed, committed := now-b.resumed, logged-b.logged
+	var pause time.Duration
+	if elapsed >= burstGap {
+		b.credit, b.ahead = min(b.credit+elapsed, longestStretch), 0
+	} else if b.ahead += written - committed; b.ahead > 0 && committed > 0 {
+		if elapsed >= 0 { // otherwise another writer pauses, and this one queues behind it
+			b.pause = min(2*elapsed, longestPause)
+		}
+		pause = min(b.pause, b.credit)
+	}
+	b.credit, b.logged, b.resumed = b.credit-pause, logged, max(b.resumed, now)+pause
+	return b.resumed - now
+}
+
+// hurry ends the pauses of the running burst, and of one that begins now. It is called by whoever waits for the work.
+func (b *bursts) hurry(now time.Duration) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.credit, b.resumed = 0, now
+}
+
+// Pace is called after each piece that a flush, a compaction or a spill has written. It may pause briefly.
+func (c *Checkpoints) Pace(written int) {
+	if storefs.InMemory(c.cfg.Disk) {
+		return // virtual time stands still while a goroutine waits for the mutex of a spill
+	}
+	end := c.wal.End()
+	logged := int64(end.Segment())*int64(c.cfg.SegmentBytes) + int64(end.offset())
+	time.Sleep(c.flushes.bursts.pauseAfter(int64(written), logged, c.cfg.State.Now()))
+}

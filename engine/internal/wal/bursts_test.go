@@ -1,0 +1,39 @@
+package wal
+
+import (
+	"testing"
+	"time"
+)
+
+func TestABurstIsStretchedOnlyIfThereIsTime(t *testing.T) {
+	const piece, work = 256 << 10, 2 * time.Millisecond
+	for _, tc := range []struct {
+		name       string
+		pieces     int
+		commitRate float64
+		idle       time.Duration
+		hurry      bool
+		want       time.Duration
+	}{
+		{name: "moderate writes", pieces: 101, commitRate: 10 << 20, idle: time.Minute, want: 200 * work},
+		{name: "no writes", pieces: 101, idle: time.Minute},
+		{name: "faster writes", pieces: 101, commitRate: 200 << 20, idle: time.Minute},
+		{name: "a waiter", pieces: 101, commitRate: 10 << 20, idle: time.Minute, hurry: true},
+		{name: "little idle time", pieces: 101, commitRate: 10 << 20, idle: burstGap, want: burstGap + work},
+		{name: "continuous work", pieces: 10_000, commitRate: 10 << 20, idle: time.Minute, want: longestStretch},
+	} {
+		var b bursts
+		now, paused := tc.idle, time.Duration(0)
+		if tc.hurry {
+			b.hurry(now)
+		}
+		for range tc.pieces {
+			now += work
+			pause := b.pauseAfter(piece, int64(tc.commitRate*now.Seconds()), now)
+			now, paused = now+pause, paused+pause
+		}
+		if paused != tc.want {
+			t.Errorf("%s: the burst has paused for %s, want %s", tc.name, paused, tc.want)
+		}
+	}
+}
