@@ -263,7 +263,7 @@ func (c *flowControl) offer(r *replica, m *raftpb.Message) bool {
 	f := c.open(r, m.To)
 	f.read = 0
 	if len(m.Entries) == 0 {
-		if !f.owes() {
+		if !f.owes() && (m.Index >= f.sent || !c.blocked(f)) { // otherwise only a check can reveal a loss
 			f.noteEmpty()
 			return true
 		}

@@ -156,6 +156,16 @@ func TestEntriesThatAreLostUnnoticedAreSentAgain(t *testing.T) {
 	}
 }
 
+// Raft has not offered these entries, so the follower accepts its empty appends.
+func TestTheLostEndOfABacklogIsSentAgain(t *testing.T) {
+	l := newBacklog(t, true)
+	flows := &l.nodes[1].store.workers[0].flows
+	flows.least, flows.most, flows.perFollower = 2*backlogValue, 2*backlogValue, backlogValue
+	l.carryUntil("the last entries are in flight", func() bool { return l.sent >= backlogBytes })
+	l.queue, l.queued = nil, 0
+	l.carryUntil("n3 has caught up", l.caughtUp)
+}
+
 func TestAProbeInFlightIsNotRepeated(t *testing.T) {
 	for name, disturb := range map[string]func(c *cluster, early []raftwire.RaftMessage){
 		"after a late rejection": func(c *cluster, early []raftwire.RaftMessage) { c.nodes[3].store.Step(early) },
