@@ -220,6 +220,7 @@ func (e *Engine) Backlog() (l Backlog, ok bool) {
 	}
 	l = e.backlog.Measure(m)
 	l.DebtBytes += e.reclaimer.Debt(m)
+	l.FlushBusy -= e.flushes.Paused()
 	if level, _, _, _ := e.Space(); level == SpaceCritical {
 		l.Blocked = "the disk is full"
 	} else if e.damage.Held.Load() > 0 {

@@ -201,7 +201,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 		// Reads check a few more tables, which the bloom filters mostly skip. The stall limit is high because a write stall is an
 		// outage in which the store loses its leaderships: at 24 sublevels, a bulk load of 10 GiB on two cores stalled a store
 		// for 20 s.
-		L0CompactionThreshold: 8,
+		L0CompactionThreshold: 2 * usualSublevels,
 		L0StopWritesThreshold: compactsched.MaxSublevels,
 		// The level below L0 is as large as what a compaction out of L0 brings. A smaller one overflows at once, and adds a
 		// level that every row has to pass and every get to look at.

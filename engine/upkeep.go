@@ -69,6 +69,9 @@ func (e *Engine) noteScan(key []byte, valueBytes int) {
 	}
 }
 
+// usualSublevels is the depth of L0 at which Pebble begins to compact it.
+const usualSublevels = 4
+
 // storeFollower receives Pebble's metrics from the checkpoints, which read them as often as the load requires.
 type storeFollower struct {
 	*sizes
@@ -78,6 +81,8 @@ type storeFollower struct {
 func (f storeFollower) Follow(m *pebble.Metrics) {
 	f.e.growPebble(m, f.sizes)
 	f.sizes.Follow(m)
+	backlog := f.e.backlog.Measure(m)
+	f.e.flushes.SetBehind(backlog.Sublevels > usualSublevels || backlog.DebtBytes+f.e.reclaimer.Debt(m) > backlog.DebtLimit/8)
 	f.e.releaseCostlyPins(m)
 	f.e.limitPinnedMemTables(m, f.sizes)
 }

@@ -204,7 +204,7 @@ func (c *Controller) measure(s Sample) (known bool) {
 		const keep = 1 - 1.0/flushesInMean
 		c.written = c.written*keep + float64(min(s.Written-c.flush.Written, mostPerFlush*max(s.MemTable, s.Flushed-c.flush.Flushed)))
 		c.flushed = c.flushed*keep + float64(s.Flushed-c.flush.Flushed)
-		c.flushSeconds = c.flushSeconds*keep + (s.FlushBusy - c.flush.FlushBusy).Seconds()
+		c.flushSeconds = c.flushSeconds*keep + max(s.FlushBusy-c.flush.FlushBusy, 0).Seconds()
 		c.flush = s
 	}
 	writtenPerFlushed := 1.0

@@ -2,6 +2,7 @@ package wal
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/shardd/shardd/engine/internal/storefs"
@@ -18,8 +19,11 @@ const (
 // tenths of a second, which sets the p99 of a small node. A lagging follower doubles that work, because its entries are spilled.
 //
 // A burst pauses for twice as long as it works. Pauses are paid from earlier idle time, and end if the burst writes more slowly
-// than the commits do. So pauses cause no backlog.
+// than the commits do. There are none while somebody waits for a flush, or while flushes or compactions are behind.
 type bursts struct {
+	paused atomic.Int64 // total, in nanoseconds
+	behind atomic.Bool  // see SetBehind
+
 	mu      sync.Mutex
 	resumed time.Duration // the end of the last pause
 	pause   time.Duration // its length
@@ -37,16 +41,19 @@ func (b *bursts) pauseAfter(written, logged int64, now time.Duration) time.Durat
 	if elapsed >= burstGap {
 		b.credit, b.ahead = min(b.credit+elapsed, longestStretch), 0
 	} else if b.ahead += written - committed; b.ahead > 0 && committed > 0 {
-		if elapsed >= 0 { // otherwise another writer pauses, and this one queues behind it
+		if elapsed >= 0 {
 			b.pause = min(2*elapsed, longestPause)
+		} else { // another writer pauses, and this one queues behind it; the pauses shrink until work can be measured again
+			b.pause -= b.pause / 16
 		}
 		pause = min(b.pause, b.credit)
 	}
 	b.credit, b.logged, b.resumed = b.credit-pause, logged, max(b.resumed, now)+pause
+	b.paused.Add(int64(pause))
 	return b.resumed - now
 }
 
-// hurry ends the pauses of the running burst, and of one that begins now. It is called by whoever waits for the work.
+// hurry ends the pauses of the running burst, and of one that begins now.
 func (b *bursts) hurry(now time.Duration) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -58,7 +65,28 @@ func (c *Checkpoints) Pace(written int) {
 	if storefs.InMemory(c.cfg.Disk) {
 		return // virtual time stands still while a goroutine waits for the mutex of a spill
 	}
+	if c.flushes.areUrgent() {
+		c.flushes.bursts.hurry(c.cfg.State.Now())
+		return
+	}
 	end := c.wal.End()
 	logged := int64(end.Segment())*int64(c.cfg.SegmentBytes) + int64(end.offset())
 	time.Sleep(c.flushes.bursts.pauseAfter(int64(written), logged, c.cfg.State.Now()))
+}
+
+// SetBehind says whether compactions are behind.
+func (f *Flushes) SetBehind(behind bool) { f.bursts.behind.Store(behind) }
+
+func (f *Flushes) areUrgent() bool {
+	epoch := f.Epoch()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return len(f.waiters) > 0 || epoch.Now-epoch.Flushed > 1 || f.bursts.behind.Load()
+}
+
+// Paused returns the total time for which finished flushes have paused.
+func (f *Flushes) Paused() time.Duration {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.paused
 }

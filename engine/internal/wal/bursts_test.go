@@ -2,7 +2,10 @@ package wal
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"github.com/shardd/shardd/engine/internal/lifecycle"
 )
 
 func TestABurstIsStretchedOnlyIfThereIsTime(t *testing.T) {
@@ -36,4 +39,35 @@ func TestABurstIsStretchedOnlyIfThereIsTime(t *testing.T) {
 			t.Errorf("%s: the burst has paused for %s, want %s", tc.name, paused, tc.want)
 		}
 	}
+}
+
+func TestFlushesAreUrgentIfAnythingWaitsForThem(t *testing.T) {
+	for name, cause := range map[string]func(*Flushes){
+		"a second full memtable": (*Flushes).LogCreated,
+		"a waiter":               func(f *Flushes) { f.wait() },
+		"a backlog":              func(f *Flushes) { f.SetBehind(true) },
+	} {
+		f := NewFlushes(lifecycle.New(nil))
+		f.LogCreated()
+		f.FlushBegan()
+		before := f.areUrgent()
+		cause(f)
+		if after := f.areUrgent(); before || !after {
+			t.Errorf("%s: urgent is %t before and %t after it", name, before, after)
+		}
+	}
+}
+
+func TestOnlyPausesWithinAFlushCountForIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := NewFlushes(lifecycle.New(nil))
+		f.bursts.paused.Add(int64(time.Minute))
+		f.FlushBegan()
+		f.bursts.paused.Add(int64(time.Second))
+		time.Sleep(3 * time.Second)
+		f.FlushEnded()
+		if got := f.Paused(); got != time.Second {
+			t.Errorf("the flush has paused for %s, want 1s", got)
+		}
+	})
 }

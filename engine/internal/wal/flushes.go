@@ -4,6 +4,7 @@ import (
 	"errors"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -27,6 +28,9 @@ type Flushes struct {
 	mu      sync.Mutex
 	waiters map[chan error]struct{} // of capacity 1
 	ended   chan struct{}           // is closed when the running flush has succeeded; nil if none is running
+
+	paused              time.Duration // see Paused
+	began, pausedBefore time.Duration // the clock and bursts.paused at the start of the last flush
 }
 
 // NewFlushes returns a Flushes. Checkpoints.Attach gives it the database.
@@ -39,6 +43,7 @@ func (f *Flushes) FlushBegan() {
 	f.begun.Store(f.current.Load())
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	f.began, f.pausedBefore = f.state.Now(), time.Duration(f.bursts.paused.Load())
 	if f.ended == nil {
 		f.ended = make(chan struct{})
 	}
@@ -50,6 +55,8 @@ func (f *Flushes) FlushEnded() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.ended != nil {
+		// The flush may have worked during the pauses of a compaction.
+		f.paused += min(time.Duration(f.bursts.paused.Load())-f.pausedBefore, (f.state.Now()-f.began)*2/3)
 		close(f.ended)
 		f.ended = nil
 	}
