@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"encoding/binary"
 	"flag"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
@@ -25,20 +27,38 @@ var (
 	agedShrink = flag.Int64("aged.shrink", 32, "BenchmarkAgedStore divides all sizes by this")
 	agedGB     = flag.Int64("aged.gb", 2, "BenchmarkAgedStore stands for so many GB of values")
 	agedRounds = flag.Int("aged.rounds", 3, "BenchmarkAgedStore makes so many updates for each row")
+
+	agedBlock    = flag.Int("aged.block", 0, "BenchmarkAgedStore tries blocks of so many bytes")
+	agedSeparate = flag.Int("aged.separate", separatedBytes, "BenchmarkAgedStore separates values from so many bytes on")
+	agedDepth    = flag.Int("aged.depth", 0, "BenchmarkAgedStore tries this fixed limit of blob depth")
+	agedByReads  = flag.Bool("aged.by-reads", false, "BenchmarkAgedStore tries Pebble's compaction by reads")
 )
+
+// tryAlternatives applies the flags that change the layout.
+func tryAlternatives(po *pebble.Options) {
+	usual := po.Experimental.ValueSeparationPolicy
+	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
+		p := usual()
+		p.MinimumSize, p.MaxBlobReferenceDepth = *agedSeparate, cmp.Or(*agedDepth, p.MaxBlobReferenceDepth)
+		return p
+	}
+	if *agedByReads {
+		po.Experimental.ReadSamplingMultiplier = 0 // Pebble's default
+	}
+}
 
 // BenchmarkAgedStore loads rows out of order, overwrites them, and reads them. For each kind of operation, it prints the reads and
 // writes of tables and blob files, which do not depend on how busy the machine is. The store stands for one on a machine with
 // 24 GiB of memory, and is scaled down as in BenchmarkTerabyteLoad. Run it with -benchtime 1x.
 func BenchmarkAgedStore(b *testing.B) {
-	for _, valueBytes := range []int{100, 1000, 16000} {
+	for _, valueBytes := range []int{100, 300, 1000, 16000} {
 		b.Run(strconv.Itoa(valueBytes)+"B", func(b *testing.B) {
 			shrink, fs := *agedShrink, &countingFS{FS: unsyncedFS{vfs.Default}}
 			o := Options{
 				Dir: b.TempDir(), FS: storefs.Wrap(fs), OpenFiles: 8192, ReserveBytes: -1, ProbeInterval: -1, MaxCompactions: 1,
 				MemTableBytes: defaults.MemTableBytes / shrink, MaxMemTableBytes: 192 << 20 / shrink,
 				CacheBytes: defaults.CacheBytes / shrink, MaxCacheBytes: 3 << 30 / shrink, RowCacheBytes: defaults.RowCacheBytes / shrink,
-				shrink: shrink, noUpkeep: true,
+				shrink: shrink, noUpkeep: true, blockBytes: *agedBlock, tune: tryAlternatives,
 			}
 			s := newYCSBStore(b, o, int(*agedGB*1e9/shrink)/valueBytes, valueBytes)
 			defer mustClose(b, s.e)

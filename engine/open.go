@@ -222,6 +222,9 @@ func (e *Engine) openDB() (err error) {
 
 	po := e.opts.pebbleOptions()
 	e.blobDepth.Govern(po)
+	if e.opts.tune != nil {
+		e.opts.tune(po)
+	}
 	e.reclaimer.Rewrites.Govern(po)
 	e.reclaimer.CutAtStripes(po)
 	po.Lock = e.lock

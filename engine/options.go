@@ -104,6 +104,8 @@ type Options struct {
 	mostKept              int           // see wal.Config
 	shrink                int64         // benchmarks divide the bounds of table and level sizes by this
 	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
+
+	tune func(*pebble.Options) // benchmarks try other options; may be nil
 }
 
 // separatedBytes is the size from which values are stored in blob files.
