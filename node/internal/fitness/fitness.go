@@ -26,6 +26,8 @@ const (
 	cpuProbe = 20 * time.Millisecond
 	// mostMissed is the most missed intervals that one measurement stands for.
 	mostMissed = 2
+	// slowLinkAfter is the number of intervals in a row after which a link's delay counts.
+	slowLinkAfter = 6
 	// A node rests until it has been well for firstRest. That time doubles with each relapse, up to longestRest. A node that has
 	// been well for twice longestRest starts over.
 	firstRest   = 15 * time.Second
@@ -66,13 +68,29 @@ type Verdict struct {
 	Fault, Resting string
 }
 
-// symptom is one reason for a rest. Its score rises by two in each interval that shows it, and falls by one in each other. So a fault
-// that comes and goes adds up too.
+// score rises by two in each interval that shows a fault, and falls by one in each other. So a fault that comes and goes adds up too.
+type score int
+
+// next returns the score after one more interval, for a fault that counts after so many in a row. A node that is starved of CPU time
+// misses intervals. They count only for a known fault, so that one pause causes no rest.
+func (s score) next(shown bool, missed, after int) score {
+	if !shown {
+		return max(s-1, 0)
+	}
+	if s > 0 {
+		s += score(2 * missed)
+	}
+	return min(s+2, score(2*after))
+}
+
+func (s score) counts(after int) bool { return s == score(2*after) }
+
+// symptom is one reason for a rest.
 type symptom struct {
 	cause string // for the metric
 	find  func(*picture) string
 	after int // intervals in a row after which it counts
-	score int
+	score score
 }
 
 // Monitor judges one node. Its methods are safe for concurrent use.
@@ -95,7 +113,7 @@ type Monitor struct {
 // New returns a Monitor. It measures nothing before Run.
 func New(cfg Config) *Monitor {
 	m := &Monitor{cfg: cfg, disks: make(map[base.StoreID]uint8), symptoms: []symptom{
-		{cause: causeSlowLinks, find: (*picture).slowLinks, after: 6},
+		{cause: causeSlowLinks, find: (*picture).slowLinks, after: 1}, // the links have their own scores
 		{cause: "a cut link", find: (*picture).halfConnected, after: 5},
 		{cause: "a slow disk", find: (*picture).slowDisk, after: 10},
 		{cause: "a slow CPU", find: (*picture).slowCPU, after: 5}, // the last one found counts, and this one causes the others
@@ -187,22 +205,15 @@ func (m *Monitor) measure(late time.Duration) *picture {
 }
 
 func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
-	// A node that is starved of CPU time misses intervals. They count only for a known symptom, so that one pause causes no rest.
 	missed := min(max(int((now-m.judgedAt)/interval)-1, 0), mostMissed)
 	m.judgedAt = now
+	p.scoreLinks(m.picture.Load().links, missed)
 	var cause string
 	for i := range m.symptoms {
 		s := &m.symptoms[i]
 		found := s.find(p)
-		if found == "" {
-			s.score = max(s.score-1, 0)
-			continue
-		}
-		if s.score > 0 {
-			s.score += 2 * missed
-		}
-		s.score = min(s.score+2, 2*s.after)
-		if s.score == 2*s.after {
+		s.score = s.score.next(found != "", missed, s.after)
+		if s.score.counts(s.after) {
 			v.Fault, cause = found, s.cause
 		}
 	}

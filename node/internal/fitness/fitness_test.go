@@ -142,6 +142,18 @@ func TestSlowLinksCountWhileAPeerRestsForAnotherReason(t *testing.T) {
 	}
 }
 
+func TestLossyLinksCountAlthoughTheyDelayPingsAtDifferentTimes(t *testing.T) {
+	w := newWorld(3)
+	for second := range 13 { // each link is slow for two seconds of three, but both only for one
+		w.delay[1][2], w.delay[1][3] = time.Second, time.Second
+		w.delay[1][1+second%3] = 0
+		w.run(interval)
+	}
+	if got := w.run(interval); got != "1" {
+		t.Errorf("%q rest", got)
+	}
+}
+
 func TestMissedIntervalsCountUnlessTheyAreOnePause(t *testing.T) {
 	for pauses, want := range map[int]string{1: "", 3: "1"} {
 		w := newWorld(3)

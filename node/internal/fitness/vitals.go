@@ -89,6 +89,7 @@ type picture struct {
 	self  base.StoreID
 	own   *vitals
 	peers map[base.StoreID]*vitals
+	links map[base.StoreID]score // of their delays
 }
 
 // link returns the delay between two nodes in the worse direction. v are the vitals of a.
@@ -161,14 +162,25 @@ func (p *picture) halfConnected() string {
 	return fmt.Sprintf("it has no working link to %s, which other nodes reach; check the network between the two", cut[0])
 }
 
-// slowLinks needs most links to be slow. A single one may only be full, because the peer is catching up. While a peer rests for
-// this reason, they must even be blocked. The load may have filled that peer's links, and would follow the leaders from node to node.
-func (p *picture) slowLinks() string {
+// scoreLinks continues the scores of the last interval. Each link has its own, because lossy links delay pings at different times.
+//
+// While a peer rests for slow links, only a blocked link counts. The load may have filled that peer's links, and would follow the
+// leaders from node to node.
+func (p *picture) scoreLinks(last map[base.StoreID]score, missed int) {
 	limit := delayLimit
 	if !p.own.resting && p.anyPeer(func(id base.StoreID) bool { return p.peers[id].clogged }) {
 		limit = blockedAfter
 	}
-	slow := p.badLinks(limit)
+	bad := p.badLinks(limit)
+	p.links = make(map[base.StoreID]score, len(p.own.delays))
+	for peer := range p.own.delays {
+		p.links[peer] = last[peer].next(slices.Contains(bad, peer), missed, slowLinkAfter)
+	}
+}
+
+// slowLinks needs most links to be slow. A single one may only be full, because the peer is catching up.
+func (p *picture) slowLinks() string {
+	slow := slices.DeleteFunc(slices.Sorted(maps.Keys(p.links)), func(id base.StoreID) bool { return !p.links[id].counts(slowLinkAfter) })
 	if len(slow) < 2 || 2*len(slow) <= len(p.peers) {
 		return ""
 	}
