@@ -8,6 +8,7 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/bench/ycsb"
@@ -25,7 +26,7 @@ const etcdConns = 8
 func openEtcd(endpoints []string, conns int, options ...grpc.DialOption) (*etcdDB, error) {
 	d := &etcdDB{next: make(chan *clientv3.Client, conns)}
 	for range conns {
-		c, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second, DialOptions: options})
+		c, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second, DialOptions: options, Logger: zap.NewNop()})
 		if err != nil {
 			return nil, errors.Join(err, d.close())
 		}
