@@ -433,6 +433,9 @@ func (c *flowControl) serveNext(p *peerWindow, queue flowQueue) int64 {
 		return 0
 	}
 	c.post(f, ents)
+	if c.w.out.bytes >= s.cfg.PassBytes {
+		c.w.out.flush(s.cfg.Sender)
+	}
 	c.enqueue(f)
 	return dataBytes(ents)
 }
