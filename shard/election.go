@@ -85,6 +85,9 @@ func (q *wakeQueue) takeLeaderRelease(r *replica, from base.StoreID, g *liveness
 	}
 	rw, term := &r.worker, g.Term
 	rw.released = releasedBy{from, term, w.now + w.store.live.Promise()}
+	if g.Follower == 0 && rw.readyInFlight() { // the leader's last messages wait in the inbox for this disk, which may be slow
+		rw.released.until += syncsPerElection * w.store.live.Promise()
+	}
 	p := r.grant.Load()
 	if p == nil || p.store != from || p.term > term {
 		return
@@ -412,7 +415,7 @@ func (q *wakeQueue) retryCampaign(r *replica, ticks int) {
 		}
 		return
 	}
-	if rw.retryIn -= int32(ticks); rw.retryIn > 0 {
+	if rw.retryIn -= int16(min(ticks, campaignTicks)); rw.retryIn > 0 {
 		return
 	}
 	rw.retries--

@@ -533,6 +533,26 @@ func TestAReleaseThatOvertakesTheLeadersLastWordsStands(t *testing.T) {
 	}
 }
 
+func TestAReleaseStandsWhileTheLeadersLastMessagesWaitForTheDisk(t *testing.T) {
+	c, lead := liveShard(t, func(cfg *Config) { cfg.ElectionTick = 60 })
+	two, term := c.nodes[2], c.termOf(lead, 7)
+	release := c.holdSyncs(two)
+	c.write(lead, op(wire.OpPut, 7, "b", "1"), newAnswers(t), time.Hour)
+	c.drain()
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 2 })
+	two.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
+	for range 2 * testPromise / two.store.cfg.Tick {
+		c.tickDraining(two)
+	}
+	release()
+	two.syncsDone()
+	two.store.Step([]raftwire.RaftMessage{msgBetween(7, 1, 2, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
+	c.drain()
+	if p := two.store.replicas.lookup(7).activeGrant(two.Boot()); p != nil {
+		t.Fatalf("a leader that gave up has a grant again: %+v", p)
+	}
+}
+
 // asks hands a replica of shard 7 another store's question for a pre-vote in the next term.
 func (n *testNode) asks(from base.StoreID, logTerm, index uint64) {
 	n.store.Step([]raftwire.RaftMessage{msgBetween(7, from, n.id, raftpb.Message{
@@ -794,5 +814,34 @@ func TestALeaderWithALeaseWaitsLongerForItsQuorum(t *testing.T) {
 	}
 	if leadsAfter(2) {
 		t.Error("the leader stays without a quorum")
+	}
+}
+
+func TestOneElectionIsEnoughBeforeASlowDiskIsKnown(t *testing.T) {
+	for _, late := range [][]raftpb.MessageType{{raftpb.MsgVoteResp}, {raftpb.MsgAppResp, raftpb.MsgHeartbeatResp}} {
+		t.Run(late[0].String(), func(t *testing.T) {
+			c, ids := manyShards(t, 1)
+			quick, slow := c.nodes[2], c.nodes[3]
+			r := quick.store.replicas.lookup(ids[0])
+			term := r.worker.term
+			var held []raftwire.RaftMessage
+			slow.filter(func(m *raftwire.RaftMessage) bool {
+				if slices.Contains(late, m.Msg.Type) {
+					held = append(held, *m)
+					return false
+				}
+				return true
+			})
+			slow.store.PauseLeading(true)
+			c.stop(c.nodes[1])
+			c.until("the slow voter responds", func() bool { return len(held) > 0 && r.worker.term > term })
+			c.ticks(quick.store.cfg.ElectionTick * 5 / 2)
+			slow.filter(func(*raftwire.RaftMessage) bool { return true })
+			quick.store.Step(held)
+			c.put(ids[0], "0000/a", "1")
+			if got := r.worker.term; got != term+1 {
+				t.Errorf("the election has taken %d terms", got-term)
+			}
+		})
 	}
 }

@@ -192,7 +192,7 @@ func (w *worker) beginLeading(r *replica, term uint64, ents []raftpb.Entry) {
 	r.grant.Store(nil) // it follows nobody
 	rw := &r.worker
 	w.queue.cancelElection(r)
-	rw.retries = 0
+	rw.retries, rw.voteGrace = 0, 0
 	rw.leading = leading{term: term, first: math.MaxUint64}
 	for i := range ents {
 		if ents[i].Term == term {
@@ -480,6 +480,10 @@ func (w *worker) afterStep(r *replica, m *inMessage) {
 		w.takeStamp(r, m)
 	case t == raftpb.MsgPreVoteResp && m.msg.Reject:
 		w.queue.stopRetrying(r, m)
+	case t == raftpb.MsgPreVoteResp && m.msg.Term > r.worker.term:
+		r.worker.voteGrace = int32(graceElections * w.store.cfg.ElectionTick)
+	case t == raftpb.MsgVoteResp && m.msg.Reject:
+		r.worker.voteGrace = 0
 	}
 }
 
@@ -607,6 +611,8 @@ func (w *worker) tickRaft(r *replica, ticks int) {
 	case w.store.live != nil && r.activeGrant(w.now) != nil:
 		r.silent.Store(0) // the leader's store is there
 		w.notifyHigherTerm(r, ticks)
+		return
+	case state == raft.StateCandidate && w.awaitsVotes(r, ticks):
 		return
 	case w.inQuietPeriod(r), w.queue.awaitsElection(r) && state == raft.StateFollower:
 		tick = rn.TickQuiesced // it does not fire, but stops refusing others

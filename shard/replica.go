@@ -139,9 +139,10 @@ type replicaWorker struct {
 	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason
 	released    releasedBy      // the last leader that gave up its lease
 	election    pendingElection // the election that it is queued for
-	retries     int32           // remaining retries of a campaign that got no response
-	retryIn     int32           // ticks until the next retry
+	retries     int16           // remaining retries of a campaign that got no response
+	retryIn     int16           // ticks until the next retry
 	deferring   int32           // ticks during which another candidate goes first
+	voteGrace   int32           // ticks that it skips as a candidate; see awaitsVotes
 	notifyIn    int32           // ticks until a leader of an earlier term is notified again
 	campaign    campaignMode
 	waking      bool // in worker.queue.wakes

@@ -18,7 +18,7 @@ import (
 const (
 	syncsPerElection = 4
 	maxSlowdown      = 10
-	// graceElections is for how many election timeouts a leader with a lease postpones a check for a quorum that would fail.
+	// graceElections is for how many election timeouts a candidate or a leader waits longer for stores that are alive.
 	graceElections = 2
 )
 
@@ -60,15 +60,28 @@ func (w *worker) slowedTicks(r *replica, ticks int) int {
 
 // postponesQuorumCheck reports whether a leader skips the ticks that it has just been given. The news of a slow disk takes up to three
 // seconds, and Raft would depose the leader before that. A lease shows that a quorum's stores still sync, so an election would only
-// take longer. The pause begins after some heartbeats have left, and leaves time for one more.
+// take longer. For a new leader, their support shows that. The pause begins after some heartbeats have left, and leaves time for
+// one more.
 func (w *worker) postponesQuorumCheck(r *replica, ticks int) bool {
 	ld, timeout := &r.worker.leading, int32(w.store.cfg.ElectionTick)
-	if w.store.live == nil || r.leaseAt(w.now) == nil || r.mostVotersResponded() {
+	isNew := r.commit.Load() < ld.first
+	if w.store.live == nil || r.mostVotersResponded() || r.leaseAt(w.now) == nil && (!isNew || !w.queue.hasLiveQuorum(r)) {
 		ld.unanswered = 0
 		return false
 	}
 	ld.unanswered += int32(ticks)
 	return timeout/2 < ld.unanswered && ld.unanswered <= timeout/2+graceElections*timeout
+}
+
+// awaitsVotes reports whether a candidate skips the ticks that it has just been given, for the same reason. A rejection ends the
+// pause, because the votes may be split.
+func (w *worker) awaitsVotes(r *replica, ticks int) bool {
+	rw := &r.worker
+	if rw.voteGrace <= 0 || !w.queue.hasLiveQuorum(r) {
+		return false
+	}
+	rw.voteGrace -= int32(ticks)
+	return true
 }
 
 // mostVotersResponded reports whether a leader has heard from a majority since Raft's last check for a quorum.
