@@ -84,9 +84,12 @@ func (q *wakeQueue) takeLeaderRelease(r *replica, from base.StoreID, g *liveness
 		return
 	}
 	rw, term := &r.worker, g.Term
-	rw.released = releasedBy{from, term, w.now + w.store.live.Promise()}
-	if g.Follower == 0 && rw.readyInFlight() { // the leader's last messages wait in the inbox for this disk, which may be slow
-		rw.released.until += syncsPerElection * w.store.live.Promise()
+	until := w.now + w.store.live.Promise()
+	if g.Follower == 0 && w.syncing > 0 { // the leader's last messages wait in the inbox for this disk, which may be slow
+		until += syncsPerElection * w.store.live.Promise()
+	}
+	if !rw.released.covers(from, term, until) {
+		rw.released = releasedBy{from, term, until}
 	}
 	p := r.grant.Load()
 	if p == nil || p.store != from || p.term > term {

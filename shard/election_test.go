@@ -845,3 +845,19 @@ func TestOneElectionIsEnoughBeforeASlowDiskIsKnown(t *testing.T) {
 		})
 	}
 }
+
+func TestANewLeaderRepeatsLostMessagesWhileItWaitsForItsQuorum(t *testing.T) {
+	c, ids := manyShards(t, 1)
+	next := c.nodes[2]
+	r, cfg, lossy := next.store.replicas.lookup(ids[0]), &next.store.cfg, true
+	next.filter(func(m *raftwire.RaftMessage) bool { return !lossy || !fromLeader(m.Msg.Type) })
+	c.nodes[3].store.PauseLeading(true)
+	c.stop(c.nodes[1])
+	c.until("n2 leads", func() bool { return r.worker.leads })
+	c.ticks(cfg.ElectionTick)
+	lossy = false
+	c.ticks(2 * cfg.HeartbeatTick)
+	if r.leaseAt(next.Boot()) == nil {
+		t.Error("the leader has no lease yet")
+	}
+}

@@ -507,6 +507,7 @@ func (w *worker) grantLease(r *replica, m *inMessage) {
 		return
 	}
 	w.queue.cancelElection(r) // there is a leader
+	r.worker.voteGrace = 0
 	next := leaseGrant{
 		store: m.store, replica: base.ReplicaID(m.msg.From), term: st.Term, epoch: w.store.live.Epoch(m.store, w.now),
 	}

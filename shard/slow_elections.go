@@ -70,7 +70,13 @@ func (w *worker) postponesQuorumCheck(r *replica, ticks int) bool {
 		return false
 	}
 	ld.unanswered += int32(ticks)
-	return timeout/2 < ld.unanswered && ld.unanswered <= timeout/2+graceElections*timeout
+	pauses := timeout/2 < ld.unanswered && ld.unanswered <= timeout/2+graceElections*timeout
+	if pauses && isNew && int(ld.unanswered)%w.store.cfg.HeartbeatTick < ticks { // its first messages may only have been lost
+		for _, p := range r.worker.peers {
+			w.heartbeatNow(r, p.store)
+		}
+	}
+	return pauses
 }
 
 // awaitsVotes reports whether a candidate skips the ticks that it has just been given, for the same reason. A rejection ends the
