@@ -18,8 +18,8 @@ const (
 // bursts stretches flushes, compactions and spills beside moderate writes. At full speed each takes a core and the disk for some
 // tenths of a second, which sets the p99 of a small node. A lagging follower doubles that work, because its entries are spilled.
 //
-// A burst pauses for twice as long as it works. Pauses are paid from earlier idle time, and end if the burst writes more slowly
-// than the commits do. There are none while somebody waits for a flush, or while flushes or compactions are behind.
+// A burst pauses for twice as long as it works. Pauses are paid from earlier idle time, and end unless the burst writes twice as fast
+// as the commits do. There are none while somebody waits for a flush, or while flushes or compactions are behind.
 type bursts struct {
 	paused atomic.Int64 // total, in nanoseconds
 	behind atomic.Bool  // see SetBehind
@@ -29,7 +29,7 @@ type bursts struct {
 	pause   time.Duration // its length
 	credit  time.Duration // for further pauses
 	logged  int64         // bytes of commits at the last write
-	ahead   int64         // how many more bytes the burst has written than the commits
+	ahead   int64         // bytes of the burst, less twice those of the commits
 }
 
 // pauseAfter returns the pause after a background write. logged is the running total of the commits' bytes.
@@ -40,7 +40,7 @@ func (b *bursts) pauseAfter(written, logged int64, now time.Duration) time.Durat
 	var pause time.Duration
 	if elapsed >= burstGap {
 		b.credit, b.ahead = min(b.credit+elapsed, longestStretch), 0
-	} else if b.ahead += written - committed; b.ahead > 0 && committed > 0 {
+	} else if b.ahead += written - 2*committed; b.ahead > 0 && committed > 0 {
 		if elapsed >= 0 {
 			b.pause = min(2*elapsed, longestPause)
 		} else { // another writer pauses, and this one queues behind it; the pauses shrink until work can be measured again
