@@ -133,14 +133,17 @@ func (r *priorityRun) put(ctx context.Context, warmup, measured time.Duration) p
 	return r.puts.openLoop(ctx, r.cfg.Rate, warmup, measured)
 }
 
-// measureImport measures the running import alone, and then beside the puts.
+// measureImport measures the running import alone, beside the puts, and alone again. It is fastest at its start, before
+// compactions begin, so the rate alone is the mean of both times.
 func (r *priorityRun) measureImport(ctx context.Context) error {
-	ctxutil.Sleep(ctx, r.cfg.Warmup)
-	rate, err := r.writeRate(ctx, func() { ctxutil.Sleep(ctx, r.cfg.Duration) })
+	alone := func() (float64, error) {
+		ctxutil.Sleep(ctx, r.cfg.Warmup)
+		return r.writeRate(ctx, func() { ctxutil.Sleep(ctx, r.cfg.Duration) })
+	}
+	before, err := alone()
 	if err != nil {
 		return err
 	}
-	r.importAlone = append(r.importAlone, rate)
 	for end := time.Now().Add(15 * time.Second); ; ctxutil.Sleep(ctx, 100*time.Millisecond) {
 		limit, err := r.metric(ctx, "shardd_admission_limit_bytes_per_second")
 		if err != nil {
@@ -154,8 +157,13 @@ func (r *priorityRun) measureImport(ctx context.Context) error {
 		}
 	}
 	r.put(ctx, r.cfg.Warmup, 0)
-	rate, err = r.writeRate(ctx, func() { r.beside.turns = append(r.beside.turns, r.put(ctx, 0, r.cfg.Duration)) })
-	r.importSlow = append(r.importSlow, rate)
+	rate, err := r.writeRate(ctx, func() { r.beside.turns = append(r.beside.turns, r.put(ctx, 0, r.cfg.Duration)) })
+	if err != nil {
+		return err
+	}
+	after, err := alone()
+	note("import in MiB/s: %.1f alone, %.1f beside the puts, %.1f alone", before, rate, after)
+	r.importAlone, r.importSlow = append(r.importAlone, (before+after)/2), append(r.importSlow, rate)
 	return err
 }
 
