@@ -124,8 +124,8 @@ func TestBesideALightLoadEachCommitReleasesMoreLowPriorityWrites(t *testing.T) {
 		c.writeLow(n, op(wire.OpPut, 7, "a", tenth), low, time.Minute)
 	}
 	c.drain()
-	if waiting := n.store.Admission().LowBytes / int64(len(tenth)); waiting != 4 {
-		t.Fatalf("%d writes wait, want the 4 beyond the window", waiting)
+	if waiting := n.store.Admission().LowBytes / int64(len(tenth)); waiting != 5 {
+		t.Fatalf("%d writes wait, want the 5 beyond the window", waiting)
 	}
 	select {
 	case <-g.wake:

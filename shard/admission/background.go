@@ -24,7 +24,7 @@ const (
 	// loadHalfLife is the time after which a foreground write counts half in that rate.
 	loadHalfLife = 250 * time.Millisecond
 	// window is the amount of a store's uncommitted writes from which no pause is shortened, in bytes.
-	window = 3 * quantum
+	window = 2 * quantum
 )
 
 // Pacer spaces out low-priority writes by the delay that they meet, as LEDBAT (RFC 6817) does for background transfers. A write
