@@ -13,6 +13,8 @@ const (
 	burstGap = 100 * time.Millisecond
 	// longestPause bounds one pause of a burst, and longestStretch all of them together.
 	longestPause, longestStretch = 10 * time.Millisecond, 5 * time.Second
+	// Writes that complete heavySegments within heavyTime leave no time for pauses. By default, that is from 21 MiB/s on.
+	heavySegments, heavyTime = 3, 1500 * time.Millisecond
 )
 
 // bursts stretches flushes, compactions and spills beside moderate writes. At full speed each takes a core and the disk for some
@@ -65,11 +67,13 @@ func (c *Checkpoints) Pace(written int) {
 	if storefs.InMemory(c.cfg.Disk) {
 		return // virtual time stands still while a goroutine waits for the mutex of a spill
 	}
-	if c.flushes.areUrgent() {
+	c.wal.mu.Lock()
+	end, heavy := c.wal.mu.open.end(), c.wal.completedWithinLocked(heavyTime) >= heavySegments
+	c.wal.mu.Unlock()
+	if heavy || c.flushes.areUrgent() {
 		c.flushes.bursts.hurry(c.cfg.State.Now())
 		return
 	}
-	end := c.wal.End()
 	logged := int64(end.Segment())*int64(c.cfg.SegmentBytes) + int64(end.offset())
 	time.Sleep(c.flushes.bursts.pauseAfter(int64(written), logged, c.cfg.State.Now()))
 }
