@@ -121,7 +121,7 @@ bench-aged: ## an overwritten store beside the last release and etcd, into build
 	$(BUILD_LAST_RELEASE)
 	cd bench/peers && go run . aged --baseline ../../build/release/shardd $(ARGS)
 
-bench-aged-quick: ## file reads and bytes for each operation on one overwritten store that is scaled down; about half a minute
+bench-aged-quick: ## file reads and bytes for each operation on one overwritten store that is scaled down; about a minute
 	go test ./engine -run NONE -bench AgedStore -benchtime 1x $(ARGS)
 
 PGO = cd bench/peers && go run . builds --old ../../build/pgo/shardd --new ../../build/pgo/shardd --turns 1 --turn 8s --records 50000 \
