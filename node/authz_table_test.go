@@ -323,6 +323,10 @@ func TestWhoMayCallWhat(t *testing.T) {
 		byName[v.name] = v
 		v.connect(t, p)
 	}
+	eventually(t, "the placement driver has run", func(ctx context.Context) error {
+		_, err := p.admin().Why(ctx, &pb.WhyRequest{Subject: &pb.WhyRequest_ShardId{ShardId: 1}})
+		return err
+	})
 	ctx := testContext(t)
 	if r, err := p.admin().ApplyAccess(ctx, &pb.ApplyAccessRequest{Yaml: fmt.Sprintf(`principals:
   - {name: ops, grants: [{admin: true}]}
