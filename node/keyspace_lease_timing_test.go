@@ -97,6 +97,21 @@ func TestALongLeaseDoesNotHoldUpTheOtherRenewalsOfItsStream(t *testing.T) {
 	}
 }
 
+func TestALeaseDoesNotAgeWhileItsRenewalWaitsForASlowRead(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		sequencer, others := sequencerOf(startEtcd(t, 3, func(c *Config) { c.Settings.NoLeases = true }))
+		const ttl, read = 2, 600 * time.Millisecond
+		lease := sequencer.mustGrant(ttl)
+		sequencer.slowCommits(others, read) // without leases, reads take a round trip too
+		for range 3 {
+			if got := sequencer.renewLease(lease); got != ttl {
+				t.Fatalf("a renewal returns %d", got)
+			}
+			time.Sleep(ttl*time.Second - read/2)
+		}
+	})
+}
+
 func TestALongLeaseDoesNotEndWhileItsRenewalWaitsForTheWrites(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		sequencer, others := sequencerOf(startEtcd(t, 3, nil))

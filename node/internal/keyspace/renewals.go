@@ -2,7 +2,9 @@ package keyspace
 
 import (
 	"context"
+	"slices"
 	"sync"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
@@ -10,8 +12,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // A client may renew thousands of leases at once. A renewal is so little work that a goroutine for each would be most of its cost, so
@@ -114,13 +118,53 @@ func (s *sequencer) confirmRenewals(term uint64) {
 		if len(requests) == 0 {
 			return
 		}
+		release := s.holdLeases(requests, term)
 		err := s.confirm(s.k.ctx, term)
+		release()
 		for _, r := range requests {
 			if err != nil {
 				r.finish(nil, errNotSequencer)
 			} else {
 				r.done(r)
 			}
+		}
+	}
+}
+
+// holdInterval is how often holdLeases restarts the timers.
+const holdInterval = 250 * time.Millisecond
+
+// holdLeases keeps the leases of these renewals, and of those behind them, from ageing until release is called. A stream takes no
+// further renewal meanwhile, and on slow disks a read of the head can take longer than a TTL.
+func (s *sequencer) holdLeases(requests []*request, term uint64) (release func()) {
+	ctx, cancel := context.WithCancel(s.k.ctx)
+	u, ended := &s.leases.unconfirmed, make(chan struct{})
+	timer := time.AfterFunc(holdInterval, func() {
+		defer close(ended)
+		for more := true; more; more = ctxutil.Sleep(ctx, holdInterval) {
+			u.mu.Lock()
+			waiting := slices.Concat(requests, u.requests)
+			u.mu.Unlock()
+			s.leases.restartTimers(waiting, term)
+		}
+	})
+	return func() {
+		cancel()
+		if !timer.Stop() {
+			<-ended
+		}
+	}
+}
+
+func (t *leaseTable) restartTimers(renewals []*request, term uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := t.clock.now()
+	for _, r := range renewals {
+		l, ok := t.byID[r.response.(*etcdpb.LeaseKeepAliveResponse).ID]
+		if ok && t.term == term && now < l.expiry && !l.ending && !l.long() {
+			l.heard, l.expiry = now, rows.After(now, l.ttl)
+			t.setLocked(l)
 		}
 	}
 }
