@@ -148,7 +148,7 @@ func progressOf(r *replica, now time.Duration) []Progress {
 	if r.worker.disposed() || r.worker.rn == nil || r.worker.rn.BasicStatus().RaftState != raft.StateLeader {
 		return nil
 	}
-	var out []Progress
+	out := make([]Progress, 0, 3)
 	r.worker.rn.WithProgress(func(id uint64, typ raft.ProgressType, pr tracker.Progress) {
 		rid := base.ReplicaID(id)
 		p := Progress{

@@ -64,6 +64,13 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 			touched = append(touched, sums[i].Shard)
 		}
 	}
+	if s.full { // nothing lists the replicas that have gone
+		for id := range s.followers.known {
+			if !seen[id] {
+				s.followers.forget(id)
+			}
+		}
+	}
 	// Also read the unchanged replicas whose followers have changed, whose recheck is due, or that are open and due.
 	again := append(s.followers.check(ctx, from, s.current.ledShards(), touched, now), s.nextRechecks()...)
 	again = s.appendOpen(again, now)
@@ -103,6 +110,7 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 	}
 	for _, id := range gone {
 		s.current.drop(id)
+		s.followers.forget(id)
 		s.open[id] = s.open[id] || s.acked[id] != nil
 	}
 	full := s.full
@@ -142,7 +150,10 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 func (s *delta) noteLeadership(sum *shard.Summary) {
 	leads := sum.Leads && sum.Faulted == "" && sum.Desc != nil
 	s.current.setLed(sum.Shard, leads)
-	if was := s.current.all[sum.Shard]; leads && (was == nil || !was.leads || was.term != sum.Term) {
+	was := s.current.all[sum.Shard]
+	if !leads {
+		s.followers.forget(sum.Shard)
+	} else if was == nil || !was.leads || was.term != sum.Term {
 		s.followers.doubt(sum.Shard)
 	}
 }
@@ -215,11 +226,7 @@ func (h *totals) setLed(id base.ShardID, led bool) {
 		return
 	}
 	h.stale = true
-	if led {
-		h.led[id] = true
-	} else {
-		delete(h.led, id)
-	}
+	include(h.led, id, led)
 }
 
 // ledShards returns the shards whose followers are monitored, in ascending order.

@@ -15,9 +15,14 @@ import (
 
 const (
 	// Each report checks the followers of at least minFollowerChecks shards, and of enough shards to cover all of them within
-	// followerCycle reports. A shard with a known problem is checked for every report.
+	// followerCycle reports.
 	minFollowerChecks = 32
 	followerCycle     = 120
+	// mostAbsenceChecks bounds the shards that a report checks only because a follower is absent.
+	mostAbsenceChecks = 256
+	// mostQuickChecks is the size of the largest check that is repeated early. During a failover of thousands of shards, some follower is
+	// always about to confirm its position, and the elections need the CPU.
+	mostQuickChecks = 256
 	// silentAfter is how many checks in a row must find a follower inactive. One check is not enough, because Raft resets
 	// the activity of all followers at each election timeout.
 	silentAfter = 5
@@ -34,12 +39,15 @@ const (
 // says nothing about the time before a leadership began, or before a peer returned. The shard is then in doubt: every entry counts
 // as old, and its followers count as lagging until they have confirmed that they have them.
 //
-// The report leaves a peer that is down out of its contacts, which covers all shards at once.
+// The report leaves a peer that is down out of its contacts, so none of its replicas counts as caught up. Those followers are absent.
+// They are found silent a few at a time, and then need no checks until the peer returns.
 type followers struct {
 	next     int // the position of the round-robin check
 	known    map[base.ShardID]*followerProblems
 	contacts map[base.StoreID]cluster.Contact // at the last check
-	// confirming says that the last check has found a follower that is likely to confirm its position in a moment.
+	urgent   map[base.ShardID]bool            // the known shards that each report checks
+	absent   map[base.ShardID]bool            // the others, until their absent followers count as silent
+	// confirming says that the last check was small, and has found a follower that is likely to confirm its position in a moment.
 	confirming bool
 }
 
@@ -54,10 +62,16 @@ type findings struct {
 // followerProblems is the result of the latest checks of one shard.
 type followerProblems struct {
 	findings
-	missed  map[base.ReplicaID]int // consecutive checks that found the follower inactive
-	due     uint64                 // a follower without this entry is lagging
-	ends    []logEnd               // younger than lagLimit, oldest first
-	graceTo time.Duration          // lagLimit after the first check of the last doubt
+	missed  []miss
+	due     uint64        // a follower without this entry is lagging
+	ends    []logEnd      // younger than lagLimit, oldest first
+	graceTo time.Duration // lagLimit after the first check of the last doubt
+}
+
+// miss counts the consecutive checks that have found a follower inactive.
+type miss struct {
+	replica base.ReplicaID
+	checks  int
 }
 
 // logEnd is the last index of a leader's log at a Boot time.
@@ -76,6 +90,7 @@ func (f *followers) of(id base.ShardID) findings {
 func (f *followers) track(id base.ShardID) *followerProblems {
 	if f.known == nil {
 		f.known = make(map[base.ShardID]*followerProblems)
+		f.urgent, f.absent = make(map[base.ShardID]bool), make(map[base.ShardID]bool)
 	}
 	if f.known[id] == nil {
 		f.known[id] = &followerProblems{}
@@ -83,30 +98,37 @@ func (f *followers) track(id base.ShardID) *followerProblems {
 	return f.known[id]
 }
 
-// doubt makes the followers of a shard confirm their position.
-func (f *followers) doubt(id base.ShardID) { f.track(id).unchecked = true }
+// forget drops what is known about a shard.
+func (f *followers) forget(id base.ShardID) {
+	delete(f.known, id)
+	delete(f.urgent, id)
+	delete(f.absent, id)
+}
 
-// check reads the standing of the touched shards, of the next shards in turn, of those with a known problem, and of all if a peer has
-// returned. It returns the shards whose findings have changed.
+// doubt makes the followers of a shard confirm their position.
+func (f *followers) doubt(id base.ShardID) {
+	f.track(id).unchecked = true
+	f.urgent[id] = true
+}
+
+// check reads the standing of the touched shards, of the next shards in turn, of those that need another check, and of all if a peer
+// has returned. It returns the shards whose findings have changed.
 func (f *followers) check(ctx context.Context, s replicaSource, led, touched []base.ShardID, now time.Duration) (changed []base.ShardID) {
-	leads := func(id base.ShardID) bool {
-		_, ok := slices.BinarySearch(led, id)
-		return ok
-	}
-	before := make(map[base.ShardID]findings, len(f.known))
-	for id, k := range f.known {
-		before[id] = k.findings
-		if !leads(id) {
-			delete(f.known, id)
-		}
-	}
-	returned := f.setContacts(s.Contacts())
-	if returned {
+	before := make(map[base.ShardID]findings)
+	if f.setContacts(s.Contacts()) {
 		for _, id := range led {
+			before[id] = f.of(id)
 			f.doubt(id)
 		}
 	}
-	ask := slices.AppendSeq(touched, maps.Keys(f.known))
+	ask := touched
+	for id := range f.absent {
+		ask = append(ask, id)
+		if len(ask) == len(touched)+mostAbsenceChecks {
+			break
+		}
+	}
+	ask = slices.AppendSeq(ask, maps.Keys(f.urgent))
 	for range min(len(led), max(minFollowerChecks, len(led)/followerCycle)) {
 		f.next = (f.next + 1) % len(led)
 		ask = append(ask, led[f.next])
@@ -116,18 +138,20 @@ func (f *followers) check(ctx context.Context, s replicaSource, led, touched []b
 	defer cancel()
 	f.confirming = false
 	// A busy worker may miss the timeout. Its shards are then checked in a later report.
-	for id, standing := range s.Standings(ctx, slices.Compact(ask)) {
-		if leads(id) && len(standing.Progress) > 0 {
-			f.update(id, standing, now)
+	standings := s.Standings(ctx, slices.Compact(ask))
+	for id, standing := range standings {
+		if _, leads := slices.BinarySearch(led, id); !leads || len(standing.Progress) == 0 {
+			continue
+		}
+		was := f.of(id)
+		f.update(id, standing, now)
+		if _, listed := before[id]; !listed && f.of(id) != was {
+			before[id] = was
 		}
 	}
-	for id, k := range f.known {
-		if k.findings != before[id] {
-			changed = append(changed, id)
-		}
-	}
+	f.confirming = f.confirming && len(standings) <= mostQuickChecks
 	for id, was := range before {
-		if f.known[id] == nil && was != (findings{}) {
+		if f.of(id) != was {
 			changed = append(changed, id)
 		}
 	}
@@ -160,37 +184,64 @@ func (f *followers) update(id base.ShardID, standing shard.Standing, now time.Du
 	}
 	awaited := k.noteEnd(last, now)
 	var silent, behind, lagging []base.ReplicaID
-	missed := make(map[base.ReplicaID]int)
-	keepUp := true
+	var missed []miss
+	urgent := standing.Refusal != ""
 	for _, p := range standing.Progress {
+		_, heard := f.contacts[p.Store]
 		// Heartbeats use a separate connection, so a follower may respond to them and still never receive an append.
 		if stuck := p.State == "probe" && p.Match < last; stuck || !p.Active {
-			missed[p.Replica] = k.missed[p.Replica] + 1
-			if missed[p.Replica] >= silentAfter {
+			checks := k.missesOf(p.Replica) + 1
+			missed = append(missed, miss{p.Replica, checks})
+			urgent = urgent || heard
+			if checks >= silentAfter {
 				silent = append(silent, p.Replica)
 			}
 		}
 		if p.PendingSnapshot != 0 {
 			behind = append(behind, p.Replica)
+			urgent = true
 		}
-		if _, heard := f.contacts[p.Store]; !heard || p.Learner {
+		if !heard || p.Learner {
 			continue
 		}
 		if p.Match < k.due {
 			lagging = append(lagging, p.Replica)
 		}
-		keepUp = keepUp && p.Match >= awaited
+		urgent = urgent || p.Match < max(awaited, k.due)
 	}
-	if keepUp && len(missed) == 0 && len(behind) == 0 && standing.Refusal == "" {
-		delete(f.known, id)
+	if !urgent && len(missed) == 0 {
+		f.forget(id)
 		return
 	}
+	if !urgent {
+		k.ends = nil // they would be outdated at the next check
+	}
+	include(f.urgent, id, urgent)
+	include(f.absent, id, !urgent && len(silent) < len(missed))
 	k.missed = missed
 	k.findings = findings{
 		silent: packIDs(silent), behind: packIDs(behind), lagging: packIDs(lagging), refusal: standing.Refusal,
 		overdue: len(lagging) > 0 && now >= k.graceTo,
 	}
 	f.confirming = f.confirming || len(lagging) > 0 && k.graceTo-now > lagLimit-confirmWithin
+}
+
+// include adds a shard to a set, or removes it.
+func include(set map[base.ShardID]bool, id base.ShardID, in bool) {
+	if in {
+		set[id] = true
+	} else {
+		delete(set, id)
+	}
+}
+
+func (k *followerProblems) missesOf(id base.ReplicaID) int {
+	for _, m := range k.missed {
+		if m.replica == id {
+			return m.checks
+		}
+	}
+	return 0
 }
 
 // noteEnd records the end of the log and advances due. It returns the end at the previous check, or else the present one. Followers

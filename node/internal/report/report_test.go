@@ -99,7 +99,6 @@ func descOn(id base.ShardID, stores ...base.StoreID) *base.Descriptor {
 
 func TestAFollowerCountsAsSilentAfterSeveralLooks(t *testing.T) {
 	var f followers
-	f.known = make(map[base.ShardID]*followerProblems)
 	look := func(active bool, pending uint64) (silent, behind []uint64) {
 		f.update(4, shard.Standing{Progress: []shard.Progress{{Replica: 1, Active: true}, {Replica: 2, Active: active, PendingSnapshot: pending}}}, 0)
 		return unpackIDs(f.of(4).silent), unpackIDs(f.of(4).behind)
@@ -127,6 +126,7 @@ type toldStore struct {
 	asked    int    // shards in the last call of Standings
 	busy     bool   // the workers do not respond
 	restarts uint64 // of n2
+	down     bool   // n2 is down
 }
 
 func (s *toldStore) Changed() (sums []shard.Summary, gone []base.ShardID) {
@@ -152,7 +152,7 @@ func (s *toldStore) Standings(_ context.Context, ids []base.ShardID) map[base.Sh
 	}
 	out := make(map[base.ShardID]shard.Standing)
 	for _, id := range ids {
-		out[id] = shard.Standing{Progress: []shard.Progress{{Replica: 3, Active: true}}}
+		out[id] = shard.Standing{Progress: []shard.Progress{{Replica: 3, Store: 1, Active: true}, {Replica: 4, Store: 2, Active: !s.down}}}
 	}
 	for id, progress := range s.progress {
 		out[id] = shard.Standing{Progress: progress}
@@ -161,6 +161,9 @@ func (s *toldStore) Standings(_ context.Context, ids []base.ShardID) map[base.Sh
 }
 
 func (s *toldStore) Contacts() map[base.StoreID]cluster.Contact {
+	if s.down {
+		return nil
+	}
 	return map[base.StoreID]cluster.Contact{2: {Incarnation: 1 + s.restarts}}
 }
 
@@ -199,6 +202,44 @@ func TestAFollowerLagsIfItLacksOldEntriesOrHasNotConfirmedItsPosition(t *testing
 	}
 	if s.asked > minFollowerChecks+1 {
 		t.Errorf("a report has checked %d of %d idle shards", s.asked, shards)
+	}
+}
+
+func TestAPeerThatIsDownCostsEachReportFewChecks(t *testing.T) {
+	const shards = 1000
+	s, r, report := newTeller(shards)
+	silent := func() (n int) {
+		for _, acked := range r.acked {
+			n += len(unpackIDs(acked.details().silent))
+		}
+		return n
+	}
+	s.down = true
+	report(true)
+	for range followerCycle {
+		report(true)
+		if s.asked > minFollowerChecks+mostAbsenceChecks {
+			t.Fatalf("a report has checked %d of %d shards", s.asked, shards)
+		}
+	}
+	if silent() != shards || s.asked > minFollowerChecks {
+		t.Errorf("%d of %d followers are silent, and the last report has checked %d shards", silent(), shards, s.asked)
+	}
+	s.down = false
+	report(true)
+	if silent() != 0 || len(r.followers.known) != 0 {
+		t.Errorf("after the peer's return, %d followers are silent and %d shards are monitored", silent(), len(r.followers.known))
+	}
+}
+
+func TestOnlyASmallCheckIsRepeatedEarly(t *testing.T) {
+	for shards, want := range map[int]bool{mostQuickChecks: true, mostQuickChecks + 1: false} {
+		s, r, report := newTeller(shards)
+		s.progress = map[base.ShardID][]shard.Progress{1: {{Replica: 3, Store: 1, Active: true, Match: 9}, {Replica: 4, Store: 2, Active: true}}}
+		report(true)
+		if r.followers.confirming != want {
+			t.Errorf("%d shards: confirming is %t", shards, !want)
+		}
 	}
 }
 
