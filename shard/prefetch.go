@@ -85,6 +85,9 @@ func (r *replica) prefetchRaft() {
 	}
 	prefetch.Load(rw.raftMemory...)
 	rw.log.Prefetch()
+	if f := rw.flows; f != nil {
+		prefetch.Load(prefetch.Of(f.next))
+	}
 }
 
 // locateRaft records where the state of a steady replica's RawNode is. Those objects stay in place until the leader or the members
