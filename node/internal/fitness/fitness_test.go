@@ -85,6 +85,8 @@ func TestOnlyTheNodeAtFaultRests(t *testing.T) {
 		{"slow sending", "1", "1", "MTU", func(w *world) { w.delay[1][0] = slow }},
 		{"slow receiving", "1", "1", "MTU", func(w *world) { w.delay[0][1] = slow }},
 		{"one full link", "", "", "", func(w *world) { w.delay[1][2] = slow }},
+		{"one slow link beside delayed ones", "1", "1", "MTU", func(w *world) { w.delay[1][2], w.delay[1][0] = slow, furtherDelayLimit }},
+		{"links that are only delayed", "", "", "", func(w *world) { w.delay[1][0] = 2 * furtherDelayLimit }},
 		{"one cut link", "12", "12", "link to n2", func(w *world) { w.delay[1][2], w.delay[2][1] = silent, silent }},
 		{"a link that works one way", "12", "12", "link to n2", func(w *world) { w.delay[1][2] = silent }},
 		{"a dead node, or one of an older release", "", "", "", func(w *world) { w.delay[1][0], w.delay[0][1] = silent, silent }},
@@ -151,6 +153,17 @@ func TestLossyLinksCountAlthoughTheyDelayPingsAtDifferentTimes(t *testing.T) {
 	}
 	if got := w.run(interval); got != "1" {
 		t.Errorf("%q rest", got)
+	}
+}
+
+func TestALinkCountsWhileTheOtherOneStalls(t *testing.T) {
+	w := newWorld(3)
+	w.run(2 * interval)
+	w.delay[0][1] = time.Second
+	before := w.run(5 * interval)
+	w.delay[2][1] = silent
+	if after := w.run(2 * interval); before != "" || after != "1" {
+		t.Errorf("%q rest before the stall, and %q during it", before, after)
 	}
 }
 

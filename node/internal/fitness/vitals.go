@@ -16,6 +16,8 @@ const (
 	syncLimit   = 50 * time.Millisecond
 	cpuLimit    = 50 * time.Millisecond
 	delayLimit  = 150 * time.Millisecond
+	// furtherDelayLimit applies to a node's other links once one is slow. A busy link repairs most losses within delayLimit.
+	furtherDelayLimit = delayLimit / 3
 	// blockedAfter is the delay from which a link counts as blocked, and not just full.
 	blockedAfter = 2 * time.Second
 
@@ -89,13 +91,24 @@ type picture struct {
 	self  base.StoreID
 	own   *vitals
 	peers map[base.StoreID]*vitals
-	links map[base.StoreID]score // of their delays
+	links map[base.StoreID]linkScores
 }
 
-// link returns the delay between two nodes in the worse direction. v are the vitals of a.
+// linkScores has the scores of a link for delayLimit and for furtherDelayLimit.
+type linkScores struct{ slow, delayed score }
+
+// link returns the delay between two nodes in the worse direction. v are the vitals of a, or nil if a is silent. It may be down
+// then, so its link is known only if b hears it.
 func (p *picture) link(a base.StoreID, v *vitals, b base.StoreID) (delay time.Duration, known bool) {
+	other := p.peers[b]
+	if v == nil {
+		if other != nil {
+			delay, known = other.delays[a]
+		}
+		return delay, known && delay < silent
+	}
 	delay, known = v.delays[b]
-	if other := p.peers[b]; other != nil {
+	if other != nil {
 		delay = max(delay, other.delays[a])
 	}
 	return delay, known
@@ -137,8 +150,8 @@ func (p *picture) badLinks(least time.Duration) (bad []base.StoreID) {
 			continue
 		}
 		votes := 0
-		for id, v := range p.peers {
-			switch theirs, known := p.link(id, v, peer); {
+		for id := range p.own.delays {
+			switch theirs, known := p.link(id, p.peers[id], peer); {
 			case !known:
 			case worseFactor*theirs < own && theirs < time.Second:
 				votes++
@@ -166,27 +179,39 @@ func (p *picture) halfConnected() string {
 //
 // While a peer rests for slow links, only a blocked link counts. The load may have filled that peer's links, and would follow the
 // leaders from node to node.
-func (p *picture) scoreLinks(last map[base.StoreID]score, missed int) {
-	limit := delayLimit
+func (p *picture) scoreLinks(last map[base.StoreID]linkScores, missed int) {
+	limit, further := delayLimit, furtherDelayLimit
 	if !p.own.resting && p.anyPeer(func(id base.StoreID) bool { return p.peers[id].clogged }) {
-		limit = blockedAfter
+		limit, further = blockedAfter, blockedAfter
 	}
-	bad := p.badLinks(limit)
-	p.links = make(map[base.StoreID]score, len(p.own.delays))
+	slow, delayed := p.badLinks(limit), p.badLinks(further)
+	p.links = make(map[base.StoreID]linkScores, len(p.own.delays))
 	for peer := range p.own.delays {
-		p.links[peer] = last[peer].next(slices.Contains(bad, peer), missed, slowLinkAfter)
+		p.links[peer] = linkScores{
+			slow:    last[peer].slow.next(slices.Contains(slow, peer), missed, slowLinkAfter),
+			delayed: last[peer].delayed.next(slices.Contains(delayed, peer), missed, slowLinkAfter),
+		}
 	}
 }
 
-// slowLinks needs most links to be slow. A single one may only be full, because the peer is catching up.
+// slowLinks needs one link to be slow, and most to be delayed. A single one may only be full, because the peer is catching up.
 func (p *picture) slowLinks() string {
-	slow := slices.DeleteFunc(slices.Sorted(maps.Keys(p.links)), func(id base.StoreID) bool { return !p.links[id].counts(slowLinkAfter) })
-	if len(slow) < 2 || 2*len(slow) <= len(p.peers) {
+	var slow base.StoreID
+	delayed := 0
+	for _, id := range slices.Sorted(maps.Keys(p.links)) {
+		if slow == 0 && p.links[id].slow.counts(slowLinkAfter) {
+			slow = id
+		}
+		if p.links[id].delayed.counts(slowLinkAfter) {
+			delayed++
+		}
+	}
+	if slow == 0 || delayed < 2 || 2*delayed <= len(p.peers) {
 		return ""
 	}
-	delay, _ := p.link(p.self, p.own, slow[0])
+	delay, _ := p.link(p.self, p.own, slow)
 	return fmt.Sprintf("replication with %d peers is held up, by %s with %s; check the bandwidth, packet loss and MTU of its network",
-		len(slow), delay.Round(time.Millisecond), slow[0])
+		delayed, delay.Round(time.Millisecond), slow)
 }
 
 // mayLead reports whether a peer would be a good leader, as far as this node knows.
