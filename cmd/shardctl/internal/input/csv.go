@@ -301,11 +301,12 @@ type csvSource struct {
 
 // Read implements io.Reader.
 func (s *csvSource) Read(p []byte) (int, error) {
-	for n := range p {
+	for n := 0; n < len(p); n++ {
 		if s.oweCR {
 			p[n], s.oweCR = '\r', false
 			continue
 		}
+		n += s.readPlain(p[n : len(p)-1])
 		c, err := s.in.ReadByte()
 		if err != nil {
 			return n, err
@@ -334,6 +335,20 @@ func (s *csvSource) Read(p []byte) (int, error) {
 		}
 	}
 	return len(p), nil
+}
+
+// readPlain reads buffered bytes up to the first one that has a meaning in CSV, or that would make the row too long.
+func (s *csvSource) readPlain(p []byte) int {
+	text, _ := s.in.Peek(min(len(p), s.in.Buffered(), max(MaxLine-s.size, 0)))
+	for i, c := range text {
+		if c == s.sep || c == '"' || c <= '\r' {
+			text = text[:i]
+			break
+		}
+	}
+	n, _ := s.in.Discard(copy(p, text)) // buffered bytes cause no error
+	s.size += n
+	return n
 }
 
 func (s *csvSource) tooLarge() error {
