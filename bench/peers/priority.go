@@ -133,8 +133,8 @@ func (r *priorityRun) put(ctx context.Context, warmup, measured time.Duration) p
 	return r.puts.openLoop(ctx, r.cfg.Rate, warmup, measured)
 }
 
-// measureImport measures the running import alone, beside the puts, and alone again. It is fastest at its start, before
-// compactions begin, so the rate alone is the mean of both times.
+// measureImport measures the running import alone, beside the puts, and alone again. Its rate drifts as the store
+// grows, so the rate alone is the mean of both times.
 func (r *priorityRun) measureImport(ctx context.Context) error {
 	alone := func() (float64, error) {
 		ctxutil.Sleep(ctx, r.cfg.Warmup)

@@ -34,8 +34,8 @@ type guardFS struct {
 	hooks     Hooks
 }
 
-// Hooks are the calls by which a guard tells the rest of the engine about files. All are required. A table is an sstable or a
-// blob file.
+// Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown are required. A table is an
+// sstable or a blob file.
 type Hooks struct {
 	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
 	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments

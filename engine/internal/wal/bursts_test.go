@@ -58,6 +58,30 @@ func TestFlushesAreUrgentIfAnythingWaitsForThem(t *testing.T) {
 	}
 }
 
+func TestBackgroundWritesPauseUnlessWritesAreHeavyOrWaiting(t *testing.T) {
+	for _, tc := range []struct {
+		segments int
+		behind   bool
+		want     time.Duration
+	}{{segments: heavySegments - 1, want: 2 * time.Millisecond}, {segments: heavySegments}, {behind: true}} {
+		synctest.Test(t, func(t *testing.T) {
+			log := &Log{cfg: Config{State: lifecycle.New(nil)}}
+			log.mu.completed = make([]time.Duration, tc.segments)
+			c := &Checkpoints{cfg: &log.cfg, wal: log, flushes: NewFlushes(log.cfg.State)}
+			c.flushes.SetBehind(tc.behind)
+			time.Sleep(burstGap)
+			c.Pace(spillBytes)
+			time.Sleep(time.Millisecond)
+			log.mu.open.pos++
+			began := time.Now()
+			c.Pace(spillBytes)
+			if got := time.Since(began); got != tc.want {
+				t.Errorf("%+v: the write has paused for %s", tc, got)
+			}
+		})
+	}
+}
+
 func TestOnlyPausesWithinAFlushCountForIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := NewFlushes(lifecycle.New(nil))
