@@ -265,7 +265,7 @@ var findingColumns = render.Columns[*sharddv1.Candidate]{
 }
 
 // slowsWrites are the checks of health that make writes slow when they fail.
-var slowsWrites = []string{"answers", "engine", "space", "store", "files", "merges", "quorums", "leaders"}
+var slowsWrites = []string{"answers", "engine", "space", "speed", "store", "files", "merges", "quorums", "leaders"}
 
 // whyWrites shows what each node says of admission and of its log, and the failed checks that bear on writes. Unlike health it succeeds
 // whatever it finds.
