@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 	"go.etcd.io/etcd/raft/v3/tracker"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/shard/liveness"
 )
 
@@ -50,6 +51,13 @@ func (l *lease) holds(s *support) bool {
 	return true
 }
 
+// release is the last word of a store that it has stopped leading. Its messages that come later get no promise for a while.
+type release struct {
+	store base.StoreID
+	term  uint64
+	until time.Duration
+}
+
 // binds says whether the replica's promise binds it now (V1).
 func (r *replica) binds() bool {
 	p := r.promise
@@ -83,7 +91,10 @@ func (r *replica) step(m *message) {
 		if p := r.promise; p.term < st.Term {
 			r.promise = given{}
 		}
-		if e := r.st.live.epoch(m.from); e != 0 && st.RaftState == raft.StateFollower {
+		if rel := r.released; rel.store == m.from && st.Term <= rel.term && r.st.w.now < rel.until { // V8
+			r.st.w.stats.overtaken++
+			r.st.w.in(time.Millisecond, r.st, r.runOut)
+		} else if e := r.st.live.epoch(m.from); e != 0 && st.RaftState == raft.StateFollower {
 			r.promise = given{store: m.from, epoch: e, term: st.Term}
 		}
 	case raftpb.MsgAppResp, raftpb.MsgHeartbeatResp:
@@ -116,6 +127,8 @@ func (r *replica) send(m raftpb.Message) {
 func (r *replica) tick() {
 	st := r.rn.BasicStatus()
 	switch {
+	case r.pauses():
+		return
 	case st.RaftState != raft.StateLeader:
 		if !r.binds() && !r.quarantined() {
 			r.rn.Tick()
@@ -139,6 +152,17 @@ func (r *replica) tick() {
 		return
 	}
 	r.sleep()
+}
+
+// pauses stands for all ticks that a replica skips because it takes some store for slow (V11). Measurements may be wrong, so the
+// pauses come at random, in any role.
+func (r *replica) pauses() bool {
+	w := r.st.w
+	if w.hasSlowStores() && w.rng.Float64() < 0.02 {
+		r.pausedUntil = w.now + w.between(interval, 2*election*interval)
+		w.stats.pauses++
+	}
+	return w.now < r.pausedUntil
 }
 
 // resign gives the leadership up, to nobody: a message of a higher term makes raft follow. There may be no other replica that
@@ -204,6 +228,7 @@ func (r *replica) publish(rd *raft.Ready) {
 		r.leads, r.deadline, r.asleep = 0, 0, false
 		w.logf("%s/%d does not lead in term %d any more: %s in term %d", r.shard, r.id, g.Term, st.RaftState, st.Term)
 		r.st.live.release(g) // V8
+		r.sendLateHeartbeats(g.Term)
 	}
 	if leads && r.leads == 0 {
 		i := slices.IndexFunc(rd.Entries, func(e raftpb.Entry) bool { return e.Term == st.Term })
@@ -213,6 +238,17 @@ func (r *replica) publish(rd *raft.Ready) {
 		w.logf("%s/%d leads in term %d", r.shard, r.id, st.Term)
 		for key := r.m.lo; key < r.m.hi; key++ { // the first reads come before anything is committed in the term
 			w.in(w.between(10*time.Microsecond, 10*time.Millisecond), r.st, func() { r.st.read(key) })
+		}
+	}
+}
+
+// sendLateHeartbeats stands for the last messages of a leadership, which have waited for a slow disk or link.
+func (r *replica) sendLateHeartbeats(term uint64) {
+	w := r.st.w
+	for _, id := range r.m.conf.Voters {
+		if id != r.id && w.hasSlowStores() {
+			m := raftpb.Message{Type: raftpb.MsgHeartbeat, From: r.id, To: id, Term: term}
+			w.in(w.between(time.Millisecond, promise/4), r.st, func() { r.send(m) })
 		}
 	}
 }

@@ -118,9 +118,12 @@ func TestLeasesAreSafeAndComeBack(t *testing.T) {
 		sum.add(w.stats)
 	}
 	t.Logf("%d runs in %s: %+v", done, time.Since(start).Round(time.Millisecond), sum)
+	if sum.overtaken == 0 && !testing.Short() { // that is too rare for a short test
+		t.Errorf("no release has overtaken a message in %d runs", done)
+	}
 	for what, n := range map[string]int{"answers by lease": sum.answered, "splits": sum.splits,
 		"conf changes": sum.changes, "transfers": sum.transfers, "restarts": sum.restarts, "lapses": sum.lapses,
-		"leaders asleep": sum.sleeps, "ticks that steady leaders skipped": sum.skips} {
+		"leaders asleep": sum.sleeps, "ticks that steady leaders skipped": sum.skips, "pauses of ticks": sum.pauses} {
 		if n < done/4 {
 			t.Errorf("%d %s in %d runs: the model does not test what it is for", n, what, done)
 		}

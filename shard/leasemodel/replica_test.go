@@ -102,6 +102,9 @@ type replica struct {
 	awaited   uint64           // the last index at the previous tick
 	asleep    bool
 	destroyed bool
+
+	released    release
+	pausedUntil time.Duration // see pauses
 }
 
 // given is a promise to the leader of a term, for one epoch of support of its store. The zero value binds nobody.

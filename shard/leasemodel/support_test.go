@@ -181,6 +181,9 @@ func (st *store) takeHint(h hint) {
 			w.in(w.between(time.Millisecond, 50*time.Millisecond), st, func() { r.wake() })
 		case released: // V8
 			for _, g := range h.items {
+				if g.Shard == r.shard {
+					r.released = release{h.store, g.Term, w.now + w.between(promise, 5*promise)}
+				}
 				if p := r.promise; g.Shard == r.shard && p.store == h.store && p.term == g.Term {
 					r.promise = given{}
 					w.in(w.between(time.Millisecond, 50*time.Millisecond), st, r.runOut)

@@ -43,9 +43,14 @@ type world struct {
 	stats     stats
 }
 
+// hasSlowStores holds during the faults of every other world.
+func (w *world) hasSlowStores() bool { return w.seed%2 != 0 && !w.faults.over }
+
 // stats shows that runs do what they are for.
 type stats struct {
 	events, elections, leases, reads, answered, transfers, changes, splits, restarts, lapses, sleeps, skips, fresh int
+
+	pauses, overtaken int
 }
 
 func (s *stats) add(o stats) {
@@ -62,6 +67,8 @@ func (s *stats) add(o stats) {
 	s.sleeps += o.sleeps
 	s.skips += o.skips
 	s.fresh += o.fresh
+	s.pauses += o.pauses
+	s.overtaken += o.overtaken
 }
 
 // event is something to do at a time. One of a store waits while the store is paused, and is void once it has died,
