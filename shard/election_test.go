@@ -817,6 +817,28 @@ func TestALeaderWithALeaseWaitsLongerForItsQuorum(t *testing.T) {
 	}
 }
 
+func TestElectionsSlowDownOnlyIfTheQuorumNeedsASlowDisk(t *testing.T) {
+	c, ids := manyShards(t, 1)
+	s := c.nodes[1].store
+	r, w := s.replicas.lookup(ids[0]), &worker{store: s, turns: 30}
+	slow := time.Duration(s.cfg.ElectionTick) * s.cfg.Tick * 6 / 10
+	for _, tc := range []struct {
+		syncs  map[base.StoreID]time.Duration
+		ticks  int
+		yields bool
+	}{
+		{map[base.StoreID]time.Duration{1: 0, 2: 0, 3: slow}, 30, false},
+		{map[base.StoreID]time.Duration{1: 0, 3: slow}, 10, false},
+		{map[base.StoreID]time.Duration{1: slow, 2: 0}, 10, true},
+		{map[base.StoreID]time.Duration{1: time.Hour, 2: time.Hour}, 30 / maxSlowdown, false},
+	} {
+		s.SetSyncTimes(tc.syncs)
+		if ticks, yields := w.slowedTicks(r, 30), s.hasQuickerVoter(r); ticks != tc.ticks || yields != tc.yields {
+			t.Errorf("%+v: %d of 30 ticks count, and yields is %t", tc, ticks, yields)
+		}
+	}
+}
+
 func TestOneElectionIsEnoughBeforeASlowDiskIsKnown(t *testing.T) {
 	for _, late := range [][]raftpb.MessageType{{raftpb.MsgVoteResp}, {raftpb.MsgAppResp, raftpb.MsgHeartbeatResp}} {
 		t.Run(late[0].String(), func(t *testing.T) {

@@ -33,6 +33,7 @@ type limp struct {
 	inject func(c *cluster, m, peer *member) (heal func())
 	// withinIfNeeded is how long a put may take if its quorum needs the node. It is 0 if such a quorum cannot work.
 	withinIfNeeded time.Duration
+	oneLink        bool // the node itself still has to serve requests
 }
 
 func allLimps() []limp {
@@ -51,13 +52,16 @@ func allLimps() []limp {
 		{"slow disk", func(c *cluster, m, _ *member) func() {
 			m.Disk().DelayLogSyncs(600 * time.Millisecond)
 			return func() { m.Disk().DelayLogSyncs(c.scenario.syncTime) }
-		}, 15 * time.Second},
-		{"slow CPU", throttle, 15 * time.Second},
-		{"thin links", allLinks(memnet.Link{BytesPerSecond: 8 << 10}), 15 * time.Second},
-		{"lossy links", allLinks(memnet.Link{Loss: 0.2}), time.Minute},
-		{"lost large packets", allLinks(memnet.Link{MaxPacket: 1400}), 0},
-		{"one cut link", oneLink(memnet.Link{Cut: true}), 0},
-		{"a link that can be dialled one way", oneLink(memnet.Link{Firewalled: true}), 0},
+		}, 15 * time.Second, false},
+		{"slow CPU", throttle, 15 * time.Second, false},
+		{"thin links", allLinks(memnet.Link{BytesPerSecond: 8 << 10}), 15 * time.Second, false},
+		{"lossy links", allLinks(memnet.Link{Loss: 0.2}), time.Minute, false},
+		{"lost large packets", allLinks(memnet.Link{MaxPacket: 1400}), 0, false},
+		{"one cut link", func(c *cluster, m, peer *member) func() {
+			return c.network.injectBetween([]*memnet.Host{m.Host}, []*memnet.Host{peer.Host}, memnet.Link{Cut: true})
+		}, 0, true},
+		{"a link that works one way", oneLink(memnet.Link{Cut: true}), 0, true},
+		{"a link that can be dialled one way", oneLink(memnet.Link{Firewalled: true}), 0, true},
 	}
 }
 
@@ -149,7 +153,11 @@ func (c *cluster) tryLimp(l limp, mode limpMode, members []*member, db *client.D
 	if mode != alone {
 		return
 	}
-	for _, gateway := range members[1:] {
+	gateways := members
+	if !l.oneLink {
+		gateways = members[1:]
+	}
+	for _, gateway := range gateways {
 		c.await(gateway.String()+" forwards requests to all shards", failoverWithin, func(ctx context.Context) error {
 			return c.readThrough(ctx, gateway, shards)
 		})
@@ -234,6 +242,11 @@ func TestBalanceGivesNoLeadersToASlowDiskThatQuorumsNeed(t *testing.T) {
 		}
 		slow.Disk().DelayLogSyncs(300 * time.Millisecond)
 		before := leadersAfter(adaptedWithin)
+		gauges, err := slow.gauges()
+		c.must("metrics", err)
+		if said := fmt.Sprint(c.health(t.Context())); !strings.Contains(said, "its disk takes") || gauges["shardd_node_slow"] != 1 {
+			t.Errorf("shardd_node_slow is %g, and health says: %s", gauges["shardd_node_slow"], said)
+		}
 		c.ended(dead, dead.Crash(100, 0))
 		if after := leadersAfter(2 * time.Minute); before+after > 0 {
 			t.Errorf("the slow node leads %g shards beside two nodes, and %g beside one", before, after)
