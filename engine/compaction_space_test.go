@@ -2,6 +2,7 @@ package engine
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -21,19 +22,22 @@ func TestTheDefaultOfDiskLowLeavesRoomForOneCompaction(t *testing.T) {
 		{"a large store", 0, 512, 1024 * gib, 24 * gib, 2 * gib, SpaceLow},
 		{"an operator's setting", 4 * gib, 512, 1024 * gib, 4 * gib, gib, SpaceOK},
 	} {
-		fs := NewMemFS()
-		o := testOptions(t, fs)
-		o.LowSpaceBytes, o.ReserveBytes = c.setting, -1
-		e := mustOpen(t, o)
-		fs.SetCapacity(2048 * gib)
-		fs.SetFree(20 * gib)
-		var m pebble.Metrics
-		m.Levels[6].TablesCount, m.Levels[6].TablesSize = c.tables, c.bytes
-		e.sizes.followTables(&m)
-		if level, _, low, critical := e.Space(); level != c.levelAt20GiB || low != c.low || critical != c.critical {
-			t.Errorf("%s: the level is %s, low %d MiB, critical %d MiB", c.name, level, low>>20, critical>>20)
-		}
-		mustClose(t, e)
+		synctest.Test(t, func(t *testing.T) {
+			fs := NewMemFS()
+			o := testOptions(t, fs)
+			o.LowSpaceBytes, o.ReserveBytes = c.setting, -1
+			e := mustOpen(t, o)
+			fs.SetCapacity(2048 * gib)
+			fs.SetFree(20 * gib)
+			synctest.Wait() // a checkpoint would replace these metrics with those of the empty store
+			var m pebble.Metrics
+			m.Levels[6].TablesCount, m.Levels[6].TablesSize = c.tables, c.bytes
+			e.sizes.followTables(&m)
+			if level, _, low, critical := e.Space(); level != c.levelAt20GiB || low != c.low || critical != c.critical {
+				t.Errorf("%s: the level is %s, low %d MiB, critical %d MiB", c.name, level, low>>20, critical>>20)
+			}
+			mustClose(t, e)
+		})
 	}
 }
 
