@@ -31,7 +31,7 @@ versions.
 
 The target range must be empty, because a restore never overwrites a row. Rows appear shard by shard, so programs
 should not use the target range until the command has finished. If the restore is interrupted, run the command again,
-and it resumes where it stopped.
+and it resumes where it stopped. To finish the replay of a restore with --at, add --resume.
 
 At its end, the restore activates the keyspaces that it has restored. They continue at a much higher revision and
 without their history. With --keyspace, it restores one keyspace from a backup of the cluster or of that keyspace.
