@@ -119,7 +119,8 @@ func title(name string) string {
 	return cmp.Or(map[string]string{
 		"update": "updates", "a": "YCSB A", "c": "YCSB C",
 		"shardd": "Shardd", "nats": "NATS KV",
-		"dead": "died, for comparison", "disk": "syncs of 300 ms", "cpu": "3 % of a core", "thin": "links of 2 Mbit/s",
-		"lossy": "10 % packet loss", "cut": "no link to one of its peers",
+		"disk": "syncs of 300 ms", "cpu": "3 % of a core", "thin": "links of 2 Mbit/s",
+		"lossy": "10 % packet loss", "cut": "no link to one of its peers", "mtu": "a path that drops large packets",
+		"one-way": "a link that works one way", "disk-and-dead": "syncs of 600 ms, while another is dead",
 	}[name], name)
 }

@@ -91,11 +91,11 @@ type trial struct {
 
 type trials []trial
 
-// Etcd returns etcd's trial of a fault.
-func (all trials) Etcd(fault string) (trial, error) {
-	i := slices.IndexFunc(all, func(t trial) bool { return t.Fault == fault && t.Shards == 0 })
+// Find returns the trial of a fault on so many shards.
+func (all trials) Find(fault string, shards int) (trial, error) {
+	i := slices.IndexFunc(all, func(t trial) bool { return t.Fault == fault && t.Shards == shards })
 	if i < 0 {
-		return trial{}, fmt.Errorf("etcd has no trial of the fault %q", fault)
+		return trial{}, fmt.Errorf("the fault %q has no trial on %d shards", fault, shards)
 	}
 	return all[i], nil
 }
