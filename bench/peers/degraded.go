@@ -204,7 +204,10 @@ func (t *trial) measureService(ctx context.Context, c *faultyCluster, f fault, l
 	var injection errgroup.Group
 	injection.Go(func() error {
 		ctxutil.Sleep(ctx, before*time.Second)
-		return c.inject(f)
+		if err := c.inject(f); err != nil || !f.bursts || t.Shards == 0 {
+			return err
+		}
+		return c.deprioritizeFollower(ctx)
 	})
 	seconds, err := offerRate(ctx, c.system, c.cfg.Records, t.Offered, before*time.Second+c.cfg.Lasts)
 	if err := errors.Join(err, injection.Wait()); err != nil {

@@ -5,10 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strconv"
+	"syscall"
 	"time"
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // victim is the node that gets the fault. It leads etcd's Raft group, or Shardd's meta shard and a third of the others.
@@ -19,6 +22,7 @@ type fault struct {
 	name, title string
 	syncTime    time.Duration // of the victim's disk, if it is slow
 	besideDead  bool          // another node is killed, so the quorum needs the victim
+	bursts      bool          // the victim catches up in bursts
 	inject      func(*faultyCluster) error
 }
 
@@ -40,7 +44,7 @@ func faults() []fault {
 		{name: "disk", title: "syncs of 300 ms", syncTime: 300 * time.Millisecond},
 		{name: "cpu", title: "a tenth of the CPU limit", inject: func(c *faultyCluster) error { return c.limit(victim, 10*c.cfg.Period) }},
 		{name: "thin", title: "links of 2 Mbit/s", inject: onAllLinks(func(n network, from, to int) error { return n.throttle(from, to, 2) })},
-		{name: "lossy", title: "10 % of packets lost", inject: dropping("numgen random mod 100 < 10")},
+		{name: "lossy", title: "10 % of packets lost", bursts: true, inject: dropping("numgen random mod 100 < 10")},
 		{name: "mtu", title: "large packets lost", inject: dropping("meta length > 1400")},
 		{name: "cut", title: "one link cut", inject: func(c *faultyCluster) error {
 			return bothWays(victim, 1, func(from, to int) error { return c.net.drop(from, to, "") })
@@ -129,6 +133,40 @@ func (c *faultyCluster) inject(f fault) error {
 	c.syncs.delay.Store(int64(f.syncTime))
 	if f.besideDead {
 		c.procs[1].Kill()
+	}
+	return nil
+}
+
+// deprioritizeFollower gives the victim the lowest CPU priority once it leads no shard. Its bursts would otherwise take the cores from
+// the leaders, which a node on another machine cannot do. After limitAll, each node has its own cgroup, and the priority has no effect.
+func (c *faultyCluster) deprioritizeFollower(ctx context.Context) error {
+	for end := time.Now().Add(c.cfg.Lasts); ctxutil.Sleep(ctx, time.Second) && time.Now().Before(end); {
+		text, err := harness.Fetch(ctx, "http://"+c.http[victim]+"/metrics")
+		if err != nil {
+			return err
+		}
+		if leaders, found := harness.ParseMetrics(text)["shardd_shard_leaders"]; found && leaders == 0 {
+			note("the faulty node leads no shard, and gets the lowest CPU priority")
+			return setLowestPriority(c.procs[victim].Pid())
+		}
+	}
+	return ctx.Err()
+}
+
+// setLowestPriority changes all threads of a process, because Linux keeps a priority for each.
+func setLowestPriority(pid int) error {
+	threads, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", pid))
+	if err != nil {
+		return err
+	}
+	for _, thread := range threads {
+		id, err := strconv.Atoi(thread.Name())
+		if err != nil {
+			return err
+		}
+		if err := syscall.Setpriority(syscall.PRIO_PROCESS, id, 19); err != nil && !errors.Is(err, syscall.ESRCH) {
+			return err
+		}
 	}
 	return nil
 }
