@@ -95,7 +95,7 @@ type trials []trial
 func (all trials) Find(fault string, shards int) (trial, error) {
 	i := slices.IndexFunc(all, func(t trial) bool { return t.Fault == fault && t.Shards == shards })
 	if i < 0 {
-		return trial{}, fmt.Errorf("the fault %q has no trial on %d shards", fault, shards)
+		return trial{}, fmt.Errorf("the fault %q has no trial on %d shards (0 stands for etcd)", fault, shards)
 	}
 	return all[i], nil
 }
