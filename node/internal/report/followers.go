@@ -134,11 +134,12 @@ func (f *followers) check(ctx context.Context, s replicaSource, led, touched []b
 		ask = append(ask, led[f.next])
 	}
 	slices.Sort(ask)
+	ask = slices.Compact(ask)
 	ctx, cancel := context.WithTimeout(ctx, progressTimeout)
 	defer cancel()
 	f.confirming = false
 	// A busy worker may miss the timeout. Its shards are then checked in a later report.
-	standings := s.Standings(ctx, slices.Compact(ask))
+	standings := s.Standings(ctx, ask)
 	for id, standing := range standings {
 		if _, leads := slices.BinarySearch(led, id); !leads || len(standing.Progress) == 0 {
 			continue
@@ -149,7 +150,7 @@ func (f *followers) check(ctx context.Context, s replicaSource, led, touched []b
 			before[id] = was
 		}
 	}
-	f.confirming = f.confirming && len(standings) <= mostQuickChecks
+	f.confirming = f.confirming && max(len(ask), len(standings)) <= mostQuickChecks
 	for id, was := range before {
 		if f.of(id) != was {
 			changed = append(changed, id)

@@ -127,6 +127,8 @@ type toldStore struct {
 	busy     bool   // the workers do not respond
 	restarts uint64 // of n2
 	down     bool   // n2 is down
+
+	partlyBusy bool // only the shards in progress respond
 }
 
 func (s *toldStore) Changed() (sums []shard.Summary, gone []base.ShardID) {
@@ -149,6 +151,9 @@ func (s *toldStore) Standings(_ context.Context, ids []base.ShardID) map[base.Sh
 	s.asked = len(ids)
 	if s.busy {
 		return nil
+	}
+	if s.partlyBusy {
+		ids = nil
 	}
 	out := make(map[base.ShardID]shard.Standing)
 	for _, id := range ids {
@@ -236,6 +241,7 @@ func TestOnlyASmallCheckIsRepeatedEarly(t *testing.T) {
 	for shards, want := range map[int]bool{mostQuickChecks: true, mostQuickChecks + 1: false} {
 		s, r, report := newTeller(shards)
 		s.progress = map[base.ShardID][]shard.Progress{1: {{Replica: 3, Store: 1, Active: true, Match: 9}, {Replica: 4, Store: 2, Active: true}}}
+		s.partlyBusy = true
 		report(true)
 		if r.followers.confirming != want {
 			t.Errorf("%d shards: confirming is %t", shards, !want)
