@@ -102,6 +102,19 @@ func TestOnlyTheNodeAtFaultRests(t *testing.T) {
 	}
 }
 
+func TestASilentLinkHasNoDelayInTheReason(t *testing.T) {
+	w := newWorld(3)
+	w.delay[1][0] = 300 * time.Millisecond
+	w.run(12 * time.Second)
+	w.delay[1][2] = silent
+	for range 4 {
+		w.run(interval)
+		if reason := w.monitors[0].Verdict().Fault; reason == "" || strings.Contains(reason, silent.String()) {
+			t.Fatalf("n1 says %q", reason)
+		}
+	}
+}
+
 func TestARestDoublesWithEachRelapse(t *testing.T) {
 	w := newWorld(3)
 	for _, rest := range []time.Duration{firstRest, 2 * firstRest, 4 * firstRest} {

@@ -209,9 +209,12 @@ func (p *picture) slowLinks() string {
 	if slow == 0 || delayed < 2 || 2*delayed <= len(p.peers) {
 		return ""
 	}
-	delay, _ := p.link(p.self, p.own, slow)
-	return fmt.Sprintf("replication with %d peers is held up, by %s with %s; check the bandwidth, packet loss and MTU of its network",
-		delayed, delay.Round(time.Millisecond), slow)
+	extent := "completely"
+	if delay, _ := p.link(p.self, p.own, slow); delay < silent {
+		extent = "by " + delay.Round(time.Millisecond).String()
+	}
+	return fmt.Sprintf("replication with %d peers is held up, %s with %s; check the bandwidth, packet loss and MTU of its network",
+		delayed, extent, slow)
 }
 
 // mayLead reports whether a peer would be a good leader, as far as this node knows.
