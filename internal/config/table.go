@@ -23,8 +23,8 @@ func Table(c *Config) []*Setting {
 				Doc: "Address that clients and other nodes use to reach this node. Set it if --listen is a wildcard address or is " +
 					"behind NAT."},
 			{Name: "join", Value: listVar(&c.Join),
-				Doc: "Comma-separated addresses of nodes in the cluster to join. They are needed only for the first start, because a " +
-					"member remembers its peers."},
+				Doc: "Comma-separated addresses of nodes in the cluster to join. A member remembers its peers, so it needs this setting " +
+					"again only if all addresses have changed."},
 			{Name: "name", Value: nameVar(&c.Name),
 				Doc: "Name of the node, such as db-1. `shardctl` shows the name next to the node id and accepts it in place of the " +
 					"id. A name has up to 63 letters, digits, dots, hyphens and underscores, and must not look like an id such as " +
