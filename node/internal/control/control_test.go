@@ -30,9 +30,20 @@ func TestAReportOfAnEarlierTermIsRefused(t *testing.T) {
 	}
 }
 
+type countingClock struct {
+	clock.Clock
+	reads int
+}
+
+func (c *countingClock) Boot() time.Duration {
+	c.reads++
+	return c.Clock.Boot()
+}
+
 func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 	wall := &skewedClock{Clock: clock.System()}
-	v := &View{Latest: placement.NewStoreReports(wall)}
+	counted := &countingClock{Clock: wall}
+	v := &View{Latest: placement.NewStoreReports(counted)}
 	d := &base.Descriptor{Shard: 7, Start: base.UserStart(), End: base.UserEnd(), NextReplicaID: 5}
 	for id := range base.ReplicaID(4) {
 		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: id + 1, Store: base.StoreID(id + 1), Role: base.RoleVoter})
@@ -67,6 +78,12 @@ func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 	report(2, plan.ReplicaReport{Desc: d, Term: 6})
 	report(3, plan.ReplicaReport{Desc: d, Term: 6, Faulted: "disk"})
 	expect(true, placement.ShardState{Leader: 1, Term: 6, PutBytes: 9, Live: 1, LiveAt: 0b1, CaughtUpAt: 1, FaultedAt: 0b100, Fault: "disk", FaultOn: 3})
+
+	counted.reads = 0
+	v.Shards(slices.Repeat([]*base.Descriptor{d}, 100))
+	if counted.reads > len(d.Replicas) {
+		t.Errorf("100 shards on %d nodes took %d reads of the clock", len(d.Replicas), counted.reads)
+	}
 
 	wall.passed += 2 * placement.AliveFor // only n2 reports again
 	report(2, plan.ReplicaReport{Desc: d, Term: 6})

@@ -88,22 +88,32 @@ func (c *View) Descriptor(id base.ShardID) (*base.Descriptor, bool) {
 func (c *View) Shards(descs []*base.Descriptor) []placement.ShardState {
 	c.reported.RLock()
 	defer c.reported.RUnlock()
+	// Latest reads the clock with a system call, so it is asked once for each node, and not for each replica.
+	answers := make(map[base.StoreID]bool)
+	alive := func(id base.StoreID) bool {
+		answer, asked := answers[id]
+		if !asked {
+			answer = c.Latest.Alive(id)
+			answers[id] = answer
+		}
+		return answer
+	}
 	out := make([]placement.ShardState, len(descs))
 	for i, d := range descs {
 		if sh := c.shardLocked(d.Shard); sh != nil {
-			out[i] = c.shardState(d, sh)
+			out[i] = c.shardState(d, sh, alive)
 		}
 	}
 	return out
 }
 
-func (c *View) shardState(d *base.Descriptor, sh *plan.Shard) placement.ShardState {
+func (c *View) shardState(d *base.Descriptor, sh *plan.Shard, alive func(base.StoreID) bool) placement.ShardState {
 	out := placement.ShardState{PutBytes: sh.Put}
 	var silent, caughtUp uint64
 	for i, r := range d.Replicas {
 		p := sh.On(r.Store)
 		switch {
-		case p == nil || !p.Reported() || p.Flags&plan.PeerUninitialised != 0 || !c.Latest.Alive(r.Store):
+		case p == nil || !p.Reported() || p.Flags&plan.PeerUninitialised != 0 || !alive(r.Store):
 			continue
 		case p.Flags&plan.PeerFaulted != 0:
 			out.Fault, out.FaultOn = sh.Fault(r.Store), r.Store

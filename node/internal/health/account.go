@@ -91,19 +91,30 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 		a.fewByRule = true
 		return
 	}
-	caughtUp := among(d, st.CaughtUpAt)
-	for _, r := range d.Replicas {
-		remains := func(s base.StoreID) bool {
-			return s != r.Store && caughtUp(s) && !a.doubted[s] && a.nodes[s].GetUnhealthy() == ""
+	if !a.canSpareANode(d, st.CaughtUpAt) {
+		a.fragile.Add(d.Shard.String())
+	}
+}
+
+// canSpareANode reports whether a shard would still accept puts after the loss of any one replica.
+func (a *Account) canSpareANode(d *base.Descriptor, caughtUp uint64) bool {
+	var sound, takesPuts uint64 // positions in d, like caughtUp
+	for i, r := range d.Replicas {
+		n := a.nodes[r.Store]
+		if caughtUp&(1<<i) == 0 || a.doubted[r.Store] || n.GetUnhealthy() != "" {
+			continue
 		}
-		takesPuts := func(o base.ReplicaDesc) bool {
-			return remains(o.Store) && a.nodes[o.Store].GetDiskLevel() != engine.SpaceLow.String()
-		}
-		if !base.HasQuorum(d, remains) || !slices.ContainsFunc(d.Replicas, takesPuts) {
-			a.fragile.Add(d.Shard.String())
-			return
+		sound |= 1 << i
+		if n.GetDiskLevel() != engine.SpaceLow.String() {
+			takesPuts |= 1 << i
 		}
 	}
+	for lost := range d.Replicas {
+		if takesPuts&^(1<<lost) == 0 || !base.HasQuorum(d, among(d, sound&^(1<<lost))) {
+			return false
+		}
+	}
+	return true
 }
 
 // addVoters notes for which nodes a shard waits. A voter cannot catch up if it has stopped, or if its shard has lost its quorum, so
@@ -124,7 +135,10 @@ func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState) {
 			}
 		}
 		for _, successor := range a.byAddress[n.Address] {
-			if own, _ := d.ReplicaOn(base.StoreID(successor.NodeId)); successor != n && successor.Alive && own.Role != base.RoleVoter {
+			if successor == n || !successor.Alive {
+				continue
+			}
+			if own, _ := d.ReplicaOn(base.StoreID(successor.NodeId)); own.Role != base.RoleVoter {
 				successor.ShardsBehind++
 			}
 		}
