@@ -109,7 +109,7 @@ func (r *replica) applyDeferred() {
 // ApplyCommitted ends all delays, and waits until the entries that are now queued for apply have been applied, or ctx ends.
 func (s *Store) ApplyCommitted(ctx context.Context) {
 	commits := make(map[*replica]uint64)
-	for _, r := range s.replicas.all() {
+	for _, r := range s.replicas.unordered() {
 		if r.applyQueue.bytes.Load() > 0 {
 			commits[r] = r.commit.Load()
 			r.applyDeferred()

@@ -649,7 +649,7 @@ func (m *merges) onMergeOutcome(r *replica, f *engine.Freeze, out MergeOutcome) 
 // wakeFrozenInto has the leaders of shards that are frozen to be merged into one of the two given shards look for a
 // decision now.
 func (m *merges) wakeFrozenInto(left, taken base.ShardID) {
-	for _, r := range m.store.replicas.all() {
+	for _, r := range m.store.replicas.unordered() {
 		if f := r.frozen.Load(); f != nil && (f.Into == left || f.Into == taken) {
 			m.store.call(r, func(r *replica) {
 				if r.worker.leads && !r.worker.disposed() {

@@ -222,7 +222,7 @@ func (m *sizeMetrics) Collect(ch chan<- prometheus.Metric) {
 	var count, sum uint64
 	var full, sampled float64
 	limit := m.s.splitLimits().fullBytes()
-	for _, r := range m.s.replicas.all() {
+	for _, r := range m.s.replicas.unordered() {
 		if r.uninitialised() {
 			continue
 		}

@@ -51,8 +51,8 @@ type suspects struct {
 }
 
 // fullLookEvery is the number of calls of Orphans of which one looks at all replicas, in case one became an orphan
-// unnoticed.
-const fullLookEvery = 32
+// unnoticed. A node makes about one call a second.
+const fullLookEvery = 256
 
 // silence is the number of ticks without a message of a leader after which a replica is suspect.
 func (d *suspects) silence() int64 { return 2 * int64(d.electionTick) }

@@ -37,11 +37,16 @@ func (t *replicaTable) serving(id base.ShardID) *replica {
 	return nil
 }
 
+// unordered returns the replicas in any order. Sorting them costs more than most walks do.
+func (t *replicaTable) unordered() []*replica {
+	t.RLock()
+	defer t.RUnlock()
+	return slices.AppendSeq(make([]*replica, 0, len(t.byShard)), maps.Values(t.byShard))
+}
+
 // all returns the replicas, by shard.
 func (t *replicaTable) all() []*replica {
-	t.RLock()
-	out := slices.AppendSeq(make([]*replica, 0, len(t.byShard)), maps.Values(t.byShard))
-	t.RUnlock()
+	out := t.unordered()
 	slices.SortFunc(out, func(a, b *replica) int { return cmp.Compare(a.shard, b.shard) })
 	return out
 }

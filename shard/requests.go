@@ -47,7 +47,7 @@ func (w *rotator) run(ctx context.Context) {
 // poll proposes a Rotate for each shard that is due. If a Rotate fails, the next poll proposes it again.
 func (w *rotator) poll() {
 	since := make(map[rotation]time.Duration, len(w.since))
-	for _, r := range w.replicas.all() {
+	for _, r := range w.replicas.unordered() {
 		d, a := r.desc.Load(), r.appliedState().Atomic
 		if d == nil || a.Generations == 0 {
 			continue
