@@ -209,7 +209,7 @@ func (p *picture) slowLinks() string {
 	if slow == 0 || delayed < 2 || 2*delayed <= len(p.peers) {
 		return ""
 	}
-	extent := "completely"
+	extent := "and has stopped"
 	if delay, _ := p.link(p.self, p.own, slow); delay < silent {
 		extent = "by " + delay.Round(time.Millisecond).String()
 	}
