@@ -106,6 +106,7 @@ func newAccountWatcher(m *member) *health.Watcher {
 		OnReady:  m.reportNow.Poke, // each report updates grpc.health.v1
 		Failed: promutil.With(m.n.reg).GaugeVec("shardd_driver_failed_check",
 			"1 while the named health check of the cluster fails, otherwise 0. The meta leader updates it every 30 seconds.", "check"),
+		Fingerprint: m.admin.StatusFingerprint,
 	}
 }
 

@@ -24,6 +24,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // failed are the names of the findings that are not ok, of the cluster and of the node that is asked.
@@ -83,6 +84,31 @@ func testHealthFailsIfNoFurtherNodeMayBeLost(t *testing.T) {
 			return fmt.Errorf("%v %v", bad, err)
 		}
 		return nil
+	})
+}
+
+func TestTheMetricOfAnIdleClusterNoticesADeadNode(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startProcs(t, 3)
+		initAll(t, ps[0], ps, 3)
+		time.Sleep(time.Minute)
+		at := slices.IndexFunc(ps, func(p *proc) bool { return p.member().leadsMeta() })
+		expect := func(want float64) {
+			t.Helper()
+			time.Sleep(35 * time.Second) // the metric has an interval of 30 s
+			checks := testutil.Series(t, ps[at].n.reg, "shardd_driver_failed_check")
+			if got, ok := checks["replicas"]; !ok || got != want {
+				t.Fatalf("the check of the replicas is not %v: %v", want, checks)
+			}
+		}
+		fingerprint := ps[at].member().admin.StatusFingerprint
+		before := fingerprint()
+		expect(0)
+		if after := fingerprint(); before == "" || after != before {
+			t.Errorf("the fingerprint of an idle cluster was %q, and is %q", before, after)
+		}
+		ps[(at+1)%3].halt()
+		expect(1)
 	})
 }
 

@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -70,6 +71,16 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 			return resp, nil
 		}
 	}
+}
+
+// StatusFingerprint serves as health.Watcher.Fingerprint. It covers the records in the meta shard, the cached rules, the reports and
+// broken connections. Extend it when the checks of ClusterStatus get another input.
+func (s *Cluster) StatusFingerprint() string {
+	meta, ok := s.Store.Summary(base.MetaShard)
+	if !ok || meta.Desc == nil {
+		return ""
+	}
+	return fmt.Sprintln(meta.Applied, s.Policy.Cached().Revision, s.View.Fingerprint(meta.Desc, s.LostWithin))
 }
 
 func (s *Cluster) ClusterVersion(ctx context.Context, req *pb.ClusterVersionRequest) (*pb.ClusterVersionResponse, error) {

@@ -274,6 +274,7 @@ func (c *View) setMembers(term uint64, records []placement.Node, marks jobs.Node
 	for _, s := range c.view.Stores() {
 		if s.Listed && !listed[s.ID] {
 			c.view.Forget(s.ID)
+			c.changes++
 			break // Forget changed the slice, so any other node is forgotten in a later round
 		}
 	}

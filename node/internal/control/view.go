@@ -2,6 +2,8 @@ package control
 
 import (
 	"errors"
+	"fmt"
+	"maps"
 	"math/bits"
 	"slices"
 	"sync"
@@ -26,6 +28,10 @@ type View struct {
 	term     uint64     // of the meta shard; a later term starts with an empty picture
 	view     *plan.View // nil until this node first leads the meta shard
 	*driverState
+
+	// For Fingerprint.
+	changes  uint64                                   // rises when a result of Shards may change
+	contacts map[base.StoreID]map[base.StoreID]uint64 // from the last report of each node
 }
 
 // enterLocked starts with an empty picture unless the view already belongs to term.
@@ -37,6 +43,7 @@ func (c *View) enterLocked(term uint64) {
 	defer c.reported.Unlock()
 	c.term, c.view = term, plan.NewView()
 	c.driverState = newDriverState()
+	c.contacts = make(map[base.StoreID]map[base.StoreID]uint64)
 }
 
 // inTerm calls f with the lock held, unless the view does not belong to term.
@@ -62,7 +69,32 @@ func (c *View) report(term uint64, r *plan.StoreReport) (wantFull bool, err erro
 	if errors.Is(err, plan.ErrStale) {
 		err = errors.Join(err, placement.ErrStale)
 	}
+	if err == nil {
+		c.countChangeLocked(r)
+	}
 	return wantFull, err
+}
+
+// countChangeLocked ignores the meta shard, whose load varies even in an idle cluster.
+func (c *View) countChangeLocked(r *plan.StoreReport) {
+	ofOtherShard := func(replica plan.ReplicaReport) bool { return replica.Shard != base.MetaShard }
+	if r.Full || len(r.Removed) > 0 || slices.ContainsFunc(r.Replicas, ofOtherShard) || !maps.Equal(r.Contacts, c.contacts[r.Store]) {
+		c.changes++
+	}
+	c.contacts[r.Store] = r.Contacts
+}
+
+// Fingerprint sums up the results of Shards and the condition of the nodes, without a walk over the shards.
+// lostWithin is that of transport.Transport.
+func (c *View) Fingerprint(meta *base.Descriptor, lostWithin func(base.StoreID, time.Duration) bool) string {
+	nodes := make(map[base.StoreID]string)
+	for id, s := range c.Latest.Stores() {
+		nodes[id] = fmt.Sprintf("%t %t %d %q %q", s.Alive, lostWithin(id, s.LastSeen), s.Node.Incarnation, s.Level, s.Unhealthy)
+	}
+	state := c.Shards([]*base.Descriptor{meta})
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return fmt.Sprint(c.term, c.changes, nodes, state) // fmt sorts maps
 }
 
 // shardLocked returns a shard of the view, or nil. The caller must hold one of the two locks.

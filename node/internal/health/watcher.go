@@ -28,6 +28,8 @@ const (
 	pausePerShard = 50 * time.Microsecond
 	// metricInterval is how often the meta leader reads the account for its metric.
 	metricInterval = 30 * time.Second
+	// mostSkips bounds the reads in a row that the meta leader skips. A fingerprint cannot show a fault that pauses only during a read.
+	mostSkips = 20
 )
 
 // Watcher reads the cluster's Account for a node: for its readiness after a start, and for the alerts while it is the meta leader.
@@ -46,6 +48,8 @@ type Watcher struct {
 	OnReady   func()
 	Clock     clock.Clock
 	Failed    *prometheus.GaugeVec // by check of the cluster
+	// Fingerprint sums up the inputs of the checks of Status. It is empty if they are unknown.
+	Fingerprint func() string
 
 	rejoined atomic.Pointer[Result]
 }
@@ -116,20 +120,40 @@ func (w *Watcher) read(ctx context.Context) (*pb.ClusterStatusResponse, error) {
 	return w.Status(ctx, &pb.ClusterStatusRequest{})
 }
 
-// Measure keeps Failed up to date until ctx ends.
+// Measure keeps Failed up to date until ctx ends. A read walks all shards, so it is skipped while a healthy cluster does not change.
 func (w *Watcher) Measure(ctx context.Context) {
+	var healthy string // the fingerprint during the last read, if all checks passed
+	skips := 0
 	for ctxutil.Sleep(ctx, clock.UntilAligned(metricInterval)) {
-		var checks []verdict.Check
-		if w.LeadsMeta() {
-			if st, err := w.read(ctx); err == nil {
-				checks = verdict.OfCluster(st)
-			}
-		}
-		if checks == nil {
+		if !w.LeadsMeta() {
+			healthy = ""
 			w.Failed.Reset()
+			continue
 		}
-		for _, c := range checks {
-			w.Failed.WithLabelValues(c.Name).Set(failureValue(c.OK))
+		before := w.Fingerprint()
+		if before != "" && before == healthy && skips < mostSkips {
+			skips++
+			continue
+		}
+		healthy, skips = "", 0
+		passed := w.updateFailed(ctx)
+		if passed && w.Fingerprint() == before {
+			healthy = before
 		}
 	}
+}
+
+// updateFailed reads the account, and reports whether all checks have passed.
+func (w *Watcher) updateFailed(ctx context.Context) (passed bool) {
+	st, err := w.read(ctx)
+	if err != nil {
+		w.Failed.Reset()
+		return false
+	}
+	passed = true
+	for _, c := range verdict.OfCluster(st) {
+		w.Failed.WithLabelValues(c.Name).Set(failureValue(c.OK))
+		passed = passed && c.OK
+	}
+	return passed
 }
