@@ -25,15 +25,18 @@ const (
 // If SHARDD_FIGURES_BEFORE names the shardd of another build, the rate of updates is also compared with that build's.
 func TestFiguresOfArchive(t *testing.T) {
 	begin(t)
+	results, path := &archiveResults{}, resultsPath(t, "archive")
+	t.Cleanup(func() { harness.PutResult(t, path, results) }) // after the parallel subtests
 	run := func(name string, figure func(archiveFigures)) {
 		t.Run(name, func(t *testing.T) {
 			begin(t)
-			figure(archiveFigures{T: t, dir: t.TempDir(), interval: sized(time.Second, 5*time.Second)})
+			figure(archiveFigures{T: t, dir: t.TempDir(), interval: sized(time.Second, 5*time.Second), results: results})
 		})
 	}
 	run("rate", archiveFigures.compareRates)
-	for _, shards := range sized([]int{4}, []int{16, 1024}) {
-		run(fmt.Sprint("latency-", shards), func(f archiveFigures) { f.compareLatencies(shards) })
+	run("latency", func(f archiveFigures) { results.P99 = f.compareLatencies(sized(4, 16)) })
+	if fullSize() {
+		run("latency-1024", func(f archiveFigures) { f.compareLatencies(1024) })
 	}
 	run("failover", archiveFigures.measureFailovers)
 	run("balancing", archiveFigures.measureBalancing)
@@ -44,15 +47,33 @@ type archiveFigures struct {
 	*testing.T
 	dir      string
 	interval time.Duration // between two cuts
+	results  *archiveResults
+}
+
+// archiveResults is what bench/publish reads. Each field belongs to one subtest.
+type archiveResults struct {
+	Rate     offAndOn `json:"puts_per_s"`
+	CPU      offAndOn `json:"cpu_us_per_put"`
+	P99      offAndOn `json:"p99_ms"`
+	Replay   float64  `json:"replayed_puts_per_s"`
+	Loss     float64  `json:"worst_loss_s"`
+	Takeover float64  `json:"worst_takeover_s"`
+}
+
+// offAndOn is a figure without and with an archive.
+type offAndOn struct {
+	Off float64 `json:"off"`
+	On  float64 `json:"on"`
 }
 
 // turn is the time over which a figure is taken. It has one round of the archive. A smoke run does not wait for that.
 func (f archiveFigures) turn() { time.Sleep(sized(50*time.Millisecond, f.interval)) }
 
-// want logs a figure, and holds it against its target at full size.
+// want logs a figure, and holds it against its target at full size. A run that saves its results does not fail for a missed target,
+// because only good figures would then be published.
 func (f archiveFigures) want(met bool, format string, args ...any) {
 	f.Helper()
-	if !met && fullSize() {
+	if !met && fullSize() && os.Getenv("SHARDD_FIGURES_DIR") == "" {
 		f.Errorf("missed: "+format, args...)
 	} else {
 		f.Logf(format, args...)
@@ -132,6 +153,8 @@ func (f archiveFigures) compareRates() {
 			f.settle(s.putCluster)
 		}
 	}
+	f.results.Rate = offAndOn{median(off.rates), median(on.rates)}
+	f.results.CPU = offAndOn{median(off.cpu), median(on.cpu)}
 	peak := 0.0
 	for _, s := range sides {
 		f.Logf("%s: %.0f puts a second, of %.0f; %.1f µs of the nodes' CPU time for each, of %.1f", s.name, median(s.rates), s.rates, median(s.cpu), s.cpu)
@@ -154,12 +177,13 @@ func (f archiveFigures) compareRates() {
 		f.Errorf("nothing was replayed: %v", restored)
 	}
 	seconds := time.Since(began).Seconds()
+	f.results.Replay = puts / seconds
 	f.Logf("a restore of the base and of %.0f puts takes %.1f s, and writes %d changes", puts, seconds, restored.Changes)
 	f.want(puts/seconds >= peak, "replay: %.0f puts a second, %.2f of the source's peak rate; the target is at least 1", puts/seconds, puts/seconds/peak)
 }
 
 // compareLatencies gives a cluster with an archive and one without the same load: half the capacity of the one without.
-func (f archiveFigures) compareLatencies(shards int) {
+func (f archiveFigures) compareLatencies(shards int) offAndOn {
 	off, on := f.start(shards), f.start(shards)
 	f.startArchive(on, archiveURL)
 	on.fill()
@@ -183,6 +207,7 @@ func (f archiveFigures) compareLatencies(shards int) {
 	f.Logf("p99 of puts in ms: archive off %.1f, on %.1f; cuts: %v", p99[off], p99[on], on.newAttempts())
 	ratio := median(p99[on]) / median(p99[off])
 	f.want(ratio <= 1.5, "the ratio of the medians is %.2f; the target is at most 1.5", ratio)
+	return offAndOn{median(p99[off]), median(p99[on])}
 }
 
 // measureFailovers kills sources at different times of a round, while they take half their capacity.
@@ -231,6 +256,8 @@ func (f archiveFigures) failOver(url string, after time.Duration) {
 	us, err := strconv.ParseInt(string(clock.Bytes), 10, 64)
 	testutil.Must(f, err)
 	lost := killedAt.Sub(time.UnixMicro(us))
+	f.results.Loss = max(f.results.Loss, lost.Seconds(), oldest.Seconds())
+	f.results.Takeover = max(f.results.Takeover, took.Seconds())
 	f.want(max(lost, oldest) <= 10*time.Second, "the last %.1f s of writes are lost, and a kill at the worst time would have lost %.1f s; "+
 		"the target is at most 10 s", lost.Seconds(), oldest.Seconds())
 	f.want(took <= 30*time.Second, "the standby takes a write %.1f s after the kill; the target is at most 30 s", took.Seconds())

@@ -40,6 +40,7 @@ func parts() []part {
 		{name: "idle", minutes: 10, test: "TestFiguresOfIdleShards"},
 		{name: "snapshots", minutes: 4, test: "TestFiguresOfSnapshots"},
 		{name: "repair", minutes: 2, test: "TestFiguresOfRepair"},
+		{name: "archive", minutes: 9, test: "TestFiguresOfArchive/(rate|latency|failover)"},
 		{name: "backups", minutes: 3, test: "TestFiguresOfBackups"},
 		{name: "aged-etcd", minutes: 10, peers: aged + "etcd", full: "--gb 2 --interval 10s --updates 5m", smoke: agedSmoke},
 		{name: "aged", minutes: 65, peers: aged + "shardd", full: "--gb 2 --interval 10s --updates 1h", smoke: agedSmoke},

@@ -25,6 +25,7 @@ type results struct {
 	Idle            *idle
 	Snapshots       []snapshotCost
 	Repair, Backups *copyRates
+	Archive         *archive
 	Aged, AgedEtcd  []agedRun // one run each
 }
 
@@ -153,6 +154,17 @@ type copyRates struct {
 	P99During float64 `json:"p99_during_ms"`
 }
 
+type archive struct {
+	Rate     offAndOn `json:"puts_per_s"`
+	CPU      offAndOn `json:"cpu_us_per_put"`
+	P99      offAndOn `json:"p99_ms"`
+	Replay   float64  `json:"replayed_puts_per_s"`
+	Loss     float64  `json:"worst_loss_s"`
+	Takeover float64  `json:"worst_takeover_s"`
+}
+
+type offAndOn struct{ Off, On float64 }
+
 // readResults reads the parts in dir that are done.
 func readResults(dir string) (*results, error) {
 	r := &results{}
@@ -160,7 +172,8 @@ func readResults(dir string) (*results, error) {
 	return r, errors.Join(err, readPart(dir, "peers", &r.Peers), readPart(dir, "shards", &r.Shards),
 		readPart(dir, "keyspaces", &r.Keyspaces), readPart(dir, "degraded", &r.Degraded), readPart(dir, "failover", &r.Failover),
 		readPart(dir, "idle", &r.Idle), readPart(dir, "snapshots", &r.Snapshots), readPart(dir, "repair", &r.Repair),
-		readPart(dir, "backups", &r.Backups), readPart(dir, "aged", &r.Aged), readPart(dir, "aged-etcd", &r.AgedEtcd))
+		readPart(dir, "backups", &r.Backups), readPart(dir, "archive", &r.Archive),
+		readPart(dir, "aged", &r.Aged), readPart(dir, "aged-etcd", &r.AgedEtcd))
 }
 
 func readPart[T any](dir, part string, into *T) error {
