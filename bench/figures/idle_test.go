@@ -116,8 +116,8 @@ type idleRun struct {
 	t    *testing.T
 	f    *idleFigures
 	path string
-	// For how long they are watched, after how long, and how long before that if they sleep: Go collects once more, two
-	// minutes after the last use.
+	// For how long they are watched, after how long, and how long before that if they sleep: a node collects once more, about
+	// two minutes after the last use.
 	watch, after, rest time.Duration
 	c                  *harness.Cluster
 	shards             int

@@ -125,15 +125,15 @@ func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 }
 
 // Go collects every two minutes even without garbage, and with ten thousand sleeping shards that is a good part of the cost
-// of an idle node. Go omits these collections only while GOGC is off. So after such a collection the collector rests: GOGC
+// of an idle node. Go omits these collections only while GOGC is off. So the collector rests shortly before one is due: GOGC
 // is off, and a memory limit just above the memory in use starts the next collection at the same amount of garbage as the
 // percentage would. A collection or much allocation ends the rest.
 const (
-	// restAfter is how many looks lie between two collections of which the later one came by the time alone.
+	// restAfter is after how many looks without a collection a rest begins.
 	restAfter = 110
 	// restBelow is how many bytes a process that rests allocates at most between two looks.
 	restBelow = 16 << 20
-	// restMost is after how many looks a rest ends in any case, for a collection of what little there is.
+	// restMost is after how many looks a rest begins anew, for a collection of what little there is.
 	restMost = 3600
 )
 
@@ -150,65 +150,82 @@ type collector struct {
 	samples []metrics.Sample
 	allocs  uint64 // bytes, ever
 	cycles  uint64 // collections, ever
-	since   int    // looks since the last one
-	rested  int    // looks since the collector rests; 0: it does not
-	limit   int64  // memory limit outside of a rest
+	since   int    // looks since the last one, or since the process was busy
+	resting bool
+	limit   int64 // memory limit outside of a rest
 }
+
+// These constants are the positions of the runtime's metrics in collector.samples.
+const (
+	liveBytes = iota
+	allocatedBytes
+	collections
+	goalBytes
+	objectBytes
+	mappedBytes
+	releasedBytes
+	scannedBytes
+)
 
 func newCollector(most int, slack int64) *collector {
-	c := &collector{most: most, slack: slack, set: most}
-	for _, name := range []string{
-		"/gc/heap/live:bytes", "/gc/heap/allocs:bytes", "/gc/cycles/total:gc-cycles", "/gc/heap/goal:bytes",
-		"/memory/classes/heap/objects:bytes", "/memory/classes/total:bytes", "/memory/classes/heap/released:bytes",
-		"/gc/scan/heap:bytes",
-	} {
-		c.samples = append(c.samples, metrics.Sample{Name: name})
-	}
-	return c
+	return &collector{most: most, slack: slack, set: most, samples: []metrics.Sample{
+		liveBytes:      {Name: "/gc/heap/live:bytes"},
+		allocatedBytes: {Name: "/gc/heap/allocs:bytes"},
+		collections:    {Name: "/gc/cycles/total:gc-cycles"},
+		goalBytes:      {Name: "/gc/heap/goal:bytes"},
+		objectBytes:    {Name: "/memory/classes/heap/objects:bytes"},
+		mappedBytes:    {Name: "/memory/classes/total:bytes"},
+		releasedBytes:  {Name: "/memory/classes/heap/released:bytes"},
+		scannedBytes:   {Name: "/gc/scan/heap:bytes"},
+	}}
 }
 
-// look adjusts GOGC and begins or ends a rest. Each change stops the program for some microseconds, so look omits small ones.
+func (c *collector) at(sample int) uint64 { return c.samples[sample].Value.Uint64() }
+
+// look adjusts GOGC and begins or ends a rest.
 func (c *collector) look() {
 	metrics.Read(c.samples)
-	at := func(i int) uint64 { return c.samples[i].Value.Uint64() }
-	live, allocs, cycles := at(0), at(1), at(2)
-	busy, collected, idle := allocs-c.allocs > restBelow, cycles != c.cycles, c.since >= restAfter
-	c.noteAllocated(int64(allocs - c.allocs))
-	c.huge.follow(allocs-c.allocs > hugeAbove, at(5), at(6))
-	c.allocs, c.cycles = allocs, cycles
-	if c.since++; collected {
+	allocated, collected := c.at(allocatedBytes)-c.allocs, c.at(collections) != c.cycles
+	c.allocs, c.cycles = c.at(allocatedBytes), c.at(collections)
+	c.noteAllocated(int64(allocated))
+	c.huge.follow(allocated > hugeAbove, c.at(mappedBytes), c.at(releasedBytes))
+	if c.since++; collected || allocated > restBelow {
 		c.since = 0
+	} else if c.resting && c.since < restMost {
+		return
 	}
-	if c.rested > 0 {
-		if c.rested++; !busy && !collected && c.rested <= restMost {
-			return
-		}
-		c.wake()
-		idle = false
-	}
-	if p := gcPercentFor(live, c.slackFor(at(7)), c.most); p < c.set-c.set/8 || p > c.set+c.set/8 {
+	c.wake()
+	// Each change stops the program for some microseconds, so small ones are omitted.
+	if p := gcPercentFor(c.at(liveBytes), c.slackFor(c.at(scannedBytes)), c.most); p < c.set-c.set/8 || p > c.set+c.set/8 {
 		debug.SetGCPercent(p)
 		c.set = p
 	}
-	goal, objects, used := at(3), at(4), at(5)-at(6)
-	if collected && idle && !busy && c.most >= 0 && goal > objects && goal < math.MaxInt64/2 {
-		c.rest(int64(used + goal - objects))
+	if c.since >= restAfter && c.most >= 0 {
+		c.rest()
 	}
 }
 
-// rest turns GOGC off and lets a memory limit start the next collection.
-func (c *collector) rest(limit int64) {
-	c.rested, c.limit = 1, debug.SetMemoryLimit(-1)
-	debug.SetMemoryLimit(min(limit, c.limit))
+// rest collects once, turns GOGC off and lets a memory limit start the next collection. It also returns the free memory to the
+// system. Go would do that only after further collections, so the process would keep the peak of its last work for the whole rest.
+func (c *collector) rest() {
+	debug.FreeOSMemory()
+	metrics.Read(c.samples)
+	c.cycles, c.since = c.at(collections), 0
+	goal, objects, used := c.at(goalBytes), c.at(objectBytes), c.at(mappedBytes)-c.at(releasedBytes)
+	if goal <= objects || goal >= math.MaxInt64/2 {
+		return
+	}
+	c.resting, c.limit = true, debug.SetMemoryLimit(-1)
+	debug.SetMemoryLimit(min(int64(used+goal-objects), c.limit))
 	debug.SetGCPercent(-1)
 }
 
 // wake restores GOGC and the memory limit after a rest.
 func (c *collector) wake() {
-	if c.rested == 0 {
+	if !c.resting {
 		return
 	}
-	c.rested = 0
+	c.resting = false
 	debug.SetGCPercent(c.set)
 	debug.SetMemoryLimit(c.limit)
 }

@@ -96,12 +96,11 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 	idle := func() {
 		t.Helper()
 		runtime.GC()
-		for range restAfter + 1 {
+		for range restAfter {
 			if c.look(); rests() {
-				t.Fatal("it rests before a collection came by the time alone")
+				t.Fatal("it rests soon after a collection")
 			}
 		}
-		runtime.GC() // as Go does after two minutes
 		if c.look(); !rests() {
 			t.Fatal("it does not rest")
 		}
@@ -138,9 +137,33 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 		t.Fatal("it rests while the process allocates")
 	}
 	idle()
-	c.rested = restMost
-	if c.look(); rests() {
-		t.Fatal("the rest has no end")
+	c.since, old = restMost, c.cycles
+	if c.look(); !rests() || c.at(collections) == old {
+		t.Fatal("a long rest does not begin anew with a collection")
+	}
+	if c.wake(); debug.SetMemoryLimit(-1) != limit {
+		t.Fatal("the second rest left the limit of the first behind")
+	}
+}
+
+func TestARestReturnsTheMemoryOfEarlierWork(t *testing.T) {
+	const work = 128 << 20
+	defer debug.SetGCPercent(debug.SetGCPercent(400))
+	c := newCollector(400, work)
+	defer c.wake()
+	held := func() int64 {
+		c.look()
+		return int64(c.at(mappedBytes) - c.at(releasedBytes))
+	}
+	garbage = make([]byte, work)
+	debug.FreeOSMemory()
+	garbage = nil
+	before := held()
+	for range restAfter {
+		c.look()
+	}
+	if returned := before - held(); returned < work/4*3 {
+		t.Fatalf("the rest returned %d of %d MiB", returned>>20, work>>20)
 	}
 }
 
