@@ -105,7 +105,8 @@ func newAccountWatcher(m *member) *health.Watcher {
 		Reported: func() bool { return m.peers.LastReport() != 0 },
 		OnReady:  m.reportNow.Poke, // each report updates grpc.health.v1
 		Failed: promutil.With(m.n.reg).GaugeVec("shardd_driver_failed_check",
-			"1 while the named health check of the cluster fails, otherwise 0. The meta leader updates it every 30 seconds.", "check"),
+			"1 while the named health check of the cluster fails, otherwise 0. The meta leader updates it every 30 seconds, "+
+				"or about every ten minutes while a healthy cluster does not change.", "check"),
 		Fingerprint: m.admin.StatusFingerprint,
 	}
 }
