@@ -4,6 +4,7 @@ import (
 	"log/slog"
 	"math"
 	"os"
+	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
 	"sync"
@@ -129,12 +130,14 @@ func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 // is off, and a memory limit just above the memory in use starts the next collection at the same amount of garbage as the
 // percentage would. A collection or much allocation ends the rest.
 const (
-	// restAfter is after how many looks without a collection a rest begins.
+	// restAfter is the number of looks without a collection or much allocation before a rest begins.
 	restAfter = 110
 	// restBelow is how many bytes a process that rests allocates at most between two looks.
 	restBelow = 16 << 20
-	// restMost is after how many looks a rest begins anew, for a collection of what little there is.
+	// restMost is the number of looks between the collections of a long rest.
 	restMost = 3600
+	// mostReturned bounds the bytes that a rest returns to the system. Go cannot interrupt that work, and a long stop would cost leases.
+	mostReturned = 512 << 20
 )
 
 // collector holds what one look at Go's collector needs to know of the look before.
@@ -153,6 +156,8 @@ type collector struct {
 	since   int    // looks since the last one, or since the process was busy
 	resting bool
 	limit   int64 // memory limit outside of a rest
+
+	mostReturned uint64
 }
 
 // These constants are the positions of the runtime's metrics in collector.samples.
@@ -162,18 +167,20 @@ const (
 	collections
 	goalBytes
 	objectBytes
+	freeBytes
 	mappedBytes
 	releasedBytes
 	scannedBytes
 )
 
 func newCollector(most int, slack int64) *collector {
-	return &collector{most: most, slack: slack, set: most, samples: []metrics.Sample{
+	return &collector{most: most, slack: slack, set: most, mostReturned: mostReturned, samples: []metrics.Sample{
 		liveBytes:      {Name: "/gc/heap/live:bytes"},
 		allocatedBytes: {Name: "/gc/heap/allocs:bytes"},
 		collections:    {Name: "/gc/cycles/total:gc-cycles"},
 		goalBytes:      {Name: "/gc/heap/goal:bytes"},
 		objectBytes:    {Name: "/memory/classes/heap/objects:bytes"},
+		freeBytes:      {Name: "/memory/classes/heap/free:bytes"},
 		mappedBytes:    {Name: "/memory/classes/total:bytes"},
 		releasedBytes:  {Name: "/memory/classes/heap/released:bytes"},
 		scannedBytes:   {Name: "/gc/scan/heap:bytes"},
@@ -182,6 +189,9 @@ func newCollector(most int, slack int64) *collector {
 
 func (c *collector) at(sample int) uint64 { return c.samples[sample].Value.Uint64() }
 
+// held returns the bytes that count against the memory limit.
+func (c *collector) held() uint64 { return c.at(mappedBytes) - c.at(releasedBytes) }
+
 // look adjusts GOGC and begins or ends a rest.
 func (c *collector) look() {
 	metrics.Read(c.samples)
@@ -189,34 +199,55 @@ func (c *collector) look() {
 	c.allocs, c.cycles = c.at(allocatedBytes), c.at(collections)
 	c.noteAllocated(int64(allocated))
 	c.huge.follow(allocated > hugeAbove, c.at(mappedBytes), c.at(releasedBytes))
-	if c.since++; collected || allocated > restBelow {
+	c.since++
+	if collected || allocated > restBelow {
 		c.since = 0
-	} else if c.resting && c.since < restMost {
-		return
+		c.wake()
 	}
-	c.wake()
-	// Each change stops the program for some microseconds, so small ones are omitted.
+	switch {
+	case c.resting && c.since < restMost:
+	case c.since >= restAfter && c.most >= 0:
+		c.rest()
+	default:
+		c.adjust()
+	}
+}
+
+// adjust sets GOGC for what is live. Each change stops the program for some microseconds, so adjust omits small ones.
+func (c *collector) adjust() {
 	if p := gcPercentFor(c.at(liveBytes), c.slackFor(c.at(scannedBytes)), c.most); p < c.set-c.set/8 || p > c.set+c.set/8 {
 		debug.SetGCPercent(p)
 		c.set = p
 	}
-	if c.since >= restAfter && c.most >= 0 {
-		c.rest()
+}
+
+// shrink collects, and returns the free memory to the system unless there is too much of it. Go returns memory only after further
+// collections, so the process would keep the peak of its last work during a rest.
+func (c *collector) shrink() {
+	if c.held() > c.mostReturned {
+		runtime.GC()
+		metrics.Read(c.samples)
+	}
+	if c.at(freeBytes) <= c.mostReturned {
+		debug.FreeOSMemory()
+		metrics.Read(c.samples)
 	}
 }
 
-// rest collects once, turns GOGC off and lets a memory limit start the next collection. It also returns the free memory to the
-// system. Go would do that only after further collections, so the process would keep the peak of its last work for the whole rest.
+// rest collects, turns GOGC off and lets a memory limit start the next collection.
 func (c *collector) rest() {
-	debug.FreeOSMemory()
+	c.shrink()
+	c.wake()
+	c.adjust()
 	metrics.Read(c.samples)
 	c.cycles, c.since = c.at(collections), 0
-	goal, objects, used := c.at(goalBytes), c.at(objectBytes), c.at(mappedBytes)-c.at(releasedBytes)
+	goal, objects := c.at(goalBytes), c.at(objectBytes)
 	if goal <= objects || goal >= math.MaxInt64/2 {
 		return
 	}
+	margin := max(goal/32, 1<<20) // Go aims this far below a memory limit
 	c.resting, c.limit = true, debug.SetMemoryLimit(-1)
-	debug.SetMemoryLimit(min(int64(used+goal-objects), c.limit))
+	debug.SetMemoryLimit(min(int64(c.held()+goal-objects+margin), c.limit))
 	debug.SetGCPercent(-1)
 }
 

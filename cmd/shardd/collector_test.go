@@ -63,7 +63,7 @@ func TestTheDefaultSlackFollowsTheRateOfAllocation(t *testing.T) {
 func TestTheCollectorFollowsALargeHeap(t *testing.T) {
 	before := debug.SetGCPercent(400)
 	defer debug.SetGCPercent(before)
-	stop := tuneCollector(newCollector(400, 16<<20), time.Millisecond)
+	stop := tuneCollector(newCollector(400, 16<<20), 300*time.Millisecond) // no rest begins before the deadline
 	large := make([]byte, 64<<20)
 	runtime.GC()
 	deadline := time.Now().Add(30 * time.Second)
@@ -138,32 +138,37 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 	}
 	idle()
 	c.since, old = restMost, c.cycles
-	if c.look(); !rests() || c.at(collections) == old {
-		t.Fatal("a long rest does not begin anew with a collection")
+	c.look()
+	if !rests() || c.at(collections) == old {
+		t.Fatal("a long rest does not collect and go on")
 	}
-	if c.wake(); debug.SetMemoryLimit(-1) != limit {
+	c.wake()
+	if debug.SetMemoryLimit(-1) != limit {
 		t.Fatal("the second rest left the limit of the first behind")
 	}
 }
 
-func TestARestReturnsTheMemoryOfEarlierWork(t *testing.T) {
-	const work = 128 << 20
+func TestARestReturnsABoundedAmountOfMemory(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
-	c := newCollector(400, work)
-	defer c.wake()
-	held := func() int64 {
+	const work = 128 << 20
+	for _, bound := range []uint64{mostReturned, work / 8} {
+		c := newCollector(400, 16<<20)
+		c.mostReturned = bound
+		garbage = make([]byte, work)
+		debug.FreeOSMemory()
+		garbage = nil
 		c.look()
-		return int64(c.at(mappedBytes) - c.at(releasedBytes))
-	}
-	garbage = make([]byte, work)
-	debug.FreeOSMemory()
-	garbage = nil
-	before := held()
-	for range restAfter {
-		c.look()
-	}
-	if returned := before - held(); returned < work/4*3 {
-		t.Fatalf("the rest returned %d of %d MiB", returned>>20, work>>20)
+		before := int64(c.held())
+		for range restAfter {
+			c.look()
+		}
+		if returned := before - int64(c.held()); !rests() || (returned > work/4*3) != (work < bound) {
+			t.Errorf("bound of %d MiB: resting is %v, and %d of %d MiB were returned", bound>>20, rests(), returned>>20, work>>20)
+		}
+		if slack := int64(c.at(goalBytes) - c.at(liveBytes)); slack < min(int64(c.at(liveBytes)), 12<<20) {
+			t.Errorf("the rest leaves only %d KiB for garbage", slack>>10)
+		}
+		c.wake()
 	}
 }
 
