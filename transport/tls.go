@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/shardd/shardd/internal/intake"
@@ -254,9 +255,21 @@ func (t *TLS) refuse(reason string, c net.Conn, err error) {
 // ServerOptions returns what a server needs in addition to ServerOptions of the package.
 func (t *TLS) ServerOptions() []grpc.ServerOption {
 	if t.Mode() == TLSOff {
-		return nil
+		return []grpc.ServerOption{grpc.Creds(plainAcceptor{insecure.NewCredentials()})}
 	}
 	return []grpc.ServerOption{grpc.Creds(acceptor{t})}
+}
+
+// plainAcceptor waits for the client's first bytes, as a TLS handshake does. gRPC then allocates no buffers for the probes of other
+// nodes, which only connect and close. Those buffers would be most of an idle node's garbage.
+type plainAcceptor struct {
+	credentials.TransportCredentials
+}
+
+// ServerHandshake implements credentials.TransportCredentials.
+func (plainAcceptor) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	c, _, err := sniff(raw)
+	return c, nil, err
 }
 
 // acceptor is the server's side of gRPC's credentials. The server bounds the time of the handshake.

@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func tlsOf(t testing.TB, f pki.Files, mode TLSMode) *TLS {
@@ -313,5 +314,19 @@ func TestHTTPSpeaksTheSameTLS(t *testing.T) {
 		}
 		srv.Close()
 		wg.Wait()
+	}
+}
+
+func TestAPlainServerSetsNothingUpForAProbe(t *testing.T) {
+	lis := testutil.Result(net.Listen("tcp", "127.0.0.1:0"))(t)
+	var plain *TLS
+	srv := grpc.NewServer(plain.ServerOptions()...)
+	go srv.Serve(lis)
+	defer srv.Stop()
+	c := testutil.Result(net.Dial("tcp", lis.Addr().String()))(t)
+	defer c.Close()
+	testutil.Must(t, c.(*net.TCPConn).CloseWrite())
+	if got, err := io.ReadAll(c); len(got) > 0 || err != nil {
+		t.Errorf("a connection without a byte got %q, %v", got, err)
 	}
 }
