@@ -132,7 +132,7 @@ func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 const (
 	// restAfter is the number of looks without a collection or much allocation before a rest begins.
 	restAfter = 110
-	// restBelow is how many bytes a process that rests allocates at most between two looks.
+	// restBelow is the allocation between two looks that ends a rest, if it is exceeded twice in a row.
 	restBelow = 16 << 20
 	// restMost is the number of looks between the collections of a long rest.
 	restMost = 3600
@@ -154,6 +154,7 @@ type collector struct {
 	allocs  uint64 // bytes, ever
 	cycles  uint64 // collections, ever
 	since   int    // looks since the last one, or since the process was busy
+	busy    bool   // the last look found more than restBelow
 	resting bool
 	limit   int64 // memory limit outside of a rest
 
@@ -200,10 +201,12 @@ func (c *collector) look() {
 	c.noteAllocated(int64(allocated))
 	c.huge.follow(allocated > hugeAbove, c.at(mappedBytes), c.at(releasedBytes))
 	c.since++
-	if collected || allocated > restBelow {
+	// A single burst, such as a walk of all shards, is not worth the two collections that follow the end of a rest.
+	if collected || c.busy && allocated > restBelow {
 		c.since = 0
 		c.wake()
 	}
+	c.busy = allocated > restBelow
 	switch {
 	case c.resting && c.since < restMost:
 	case c.since >= restAfter && c.most >= 0:

@@ -132,6 +132,12 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 	t.Logf("collected after %d MiB", piled)
 
 	idle()
+	debug.SetMemoryLimit(limit) // so that only the allocation can end this rest
+	garbage = make([]byte, restBelow+1)
+	c.look()
+	if !rests() {
+		t.Fatal("a single burst ends the rest")
+	}
 	garbage = make([]byte, restBelow+1)
 	if c.look(); rests() {
 		t.Fatal("it rests while the process allocates")
