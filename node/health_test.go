@@ -107,6 +107,11 @@ func TestTheMetricOfAnIdleClusterNoticesADeadNode(t *testing.T) {
 		if after := fingerprint(); before == "" || after != before {
 			t.Errorf("the fingerprint of an idle cluster was %q, and is %q", before, after)
 		}
+		testutil.Result(ps[at].admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Pause: []string{"hot"}}))(t)
+		if fingerprint() == before {
+			t.Error("a changed record of the meta shard did not change the fingerprint")
+		}
+		expect(0)
 		ps[(at+1)%3].halt()
 		expect(1)
 	})
