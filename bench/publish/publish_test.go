@@ -16,20 +16,7 @@ import (
 func TestThePagesShowThePublishedResults(t *testing.T) {
 	const root = "../.."
 	dir := filepath.Join(root, publishedDir)
-	texts, err := render(dir)
-	testutil.Must(t, err)
-	for _, path := range []string{"README.md", "docs/performance.md"} {
-		page := testutil.ReadFile(t, filepath.Join(root, path))
-		for line := range strings.Lines(beginMark + texts[path] + endMark) {
-			if !strings.Contains(page, line) {
-				t.Errorf("%s lacks this line:\n%s", path, line)
-			}
-		}
-	}
-	if _, err := os.Stat(filepath.Join(dir, buildFile)); err != nil {
-		return // the results are not those of one run, so the pages also have figures without a result file
-	}
-	texts, err = pages(root, dir)
+	texts, err := pages(root, dir)
 	testutil.Must(t, err)
 	for path, want := range texts {
 		if testutil.ReadFile(t, filepath.Join(root, path)) != want {
