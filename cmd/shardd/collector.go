@@ -128,11 +128,11 @@ func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 // Go collects every two minutes even without garbage, and with ten thousand sleeping shards that is a good part of the cost
 // of an idle node. Go omits these collections only while GOGC is off. So the collector rests shortly before one is due: GOGC
 // is off, and a memory limit just above the memory in use starts the next collection at the same amount of garbage as the
-// percentage would. A collection or much allocation ends the rest.
+// percentage would. Frequent collections or much allocation end the rest.
 const (
 	// restAfter is the number of looks without a collection or much allocation before a rest begins.
 	restAfter = 110
-	// restBelow is the allocation between two looks that ends a rest, if it is exceeded twice in a row.
+	// restBelow is the allocation between two looks above which the process is busy.
 	restBelow = 16 << 20
 	// restMost is the number of looks between the collections of a long rest.
 	restMost = 3600
@@ -196,17 +196,22 @@ func (c *collector) held() uint64 { return c.at(mappedBytes) - c.at(releasedByte
 // look adjusts GOGC and begins or ends a rest.
 func (c *collector) look() {
 	metrics.Read(c.samples)
-	allocated, collected := c.at(allocatedBytes)-c.allocs, c.at(collections) != c.cycles
+	allocated, cycles := c.at(allocatedBytes)-c.allocs, c.at(collections)-c.cycles
 	c.allocs, c.cycles = c.at(allocatedBytes), c.at(collections)
 	c.noteAllocated(int64(allocated))
 	c.huge.follow(allocated > hugeAbove, c.at(mappedBytes), c.at(releasedBytes))
 	c.since++
-	// A single burst, such as a walk of all shards, is not worth the two collections that follow the end of a rest.
-	if collected || c.busy && allocated > restBelow {
-		c.since = 0
+	// The end of a rest costs further collections. So a rest outlasts a rare collection, and a single burst such as a walk of all shards.
+	collected, busy := cycles > 0, allocated > restBelow
+	frequent := cycles > 1 || collected && c.since < restAfter
+	working := frequent || busy && (collected || c.busy)
+	if working {
 		c.wake()
 	}
-	c.busy = allocated > restBelow
+	if working || collected {
+		c.since = 0
+	}
+	c.busy = busy
 	switch {
 	case c.resting && c.since < restMost:
 	case c.since >= restAfter && c.most >= 0:

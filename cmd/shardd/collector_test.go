@@ -143,6 +143,12 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 		t.Fatal("it rests while the process allocates")
 	}
 	idle()
+	c.since = restAfter
+	runtime.GC()
+	c.look()
+	if !rests() {
+		t.Fatal("a rare collection ends the rest")
+	}
 	c.since, old = restMost, c.cycles
 	c.look()
 	if !rests() || c.at(collections) == old {
