@@ -28,15 +28,17 @@ func (s *Store) Standings(ctx context.Context, shards []base.ShardID) map[base.S
 
 // refusal returns why a leader refuses puts until disk space is freed or its shard is split, or "".
 func (s *Store) refusal(r *replica) string {
-	if r.shard == base.MetaShard || !r.lead.Load().leads || r.uninitialised() {
+	limit := s.splitLimits().fullBytes()
+	full, tight := limit > 0 && r.size.rows.bytes() >= limit, s.space.tight.Load()
+	if !full && !tight || r.shard == base.MetaShard || !r.lead.Load().leads || r.uninitialised() {
 		return ""
 	}
-	if s.space.tight.Load() {
+	if tight {
 		if answer, ok := s.space.refuseGrowth(r); !ok {
 			return string(answer.Payload)
 		}
 	}
-	if limit := s.splitLimits().fullBytes(); limit > 0 && r.size.rows.bytes() >= limit {
+	if full {
 		return "the shard has twice the split size; `shardctl why " + r.shard.String() + "` says why it has not been split"
 	}
 	return ""

@@ -261,7 +261,7 @@ func (t *TLS) ServerOptions() []grpc.ServerOption {
 }
 
 // plainAcceptor waits for the client's first bytes, as a TLS handshake does. gRPC then allocates no buffers for the probes of other
-// nodes, which only connect and close. Those buffers would be most of an idle node's garbage.
+// nodes, which only connect and close. Those buffers would be much of an idle node's garbage.
 type plainAcceptor struct {
 	credentials.TransportCredentials
 }

@@ -56,7 +56,7 @@ func (h *HotHistory) Observe(v *View, now time.Duration) {
 	if v.Len() > manyShards {
 		span = time.Minute
 	}
-	c := &hotColumn{begin: max(0, now-span), end: now}
+	c := &hotColumn{begin: max(0, now-span), end: now, bounds: make([]string, 0, v.Len()+1), loads: make([]hotLoad, 0, v.Len())}
 	for sh := range v.Shards("") {
 		if sh.Meta() {
 			continue

@@ -74,6 +74,7 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 	// Also read the unchanged replicas whose followers have changed, whose recheck is due, or that are open and due.
 	again := append(s.followers.check(ctx, from, s.current.ledShards(), touched, now), s.nextRechecks()...)
 	again = s.appendOpen(again, now)
+	sums = slices.Grow(sums, len(again))
 	for _, id := range again {
 		if seen[id] || s.current.all[id] == nil {
 			continue

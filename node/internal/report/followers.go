@@ -178,11 +178,15 @@ func (f *followers) contactsProto() *pb.Contacts {
 
 // update records the standing of one shard.
 func (f *followers) update(id base.ShardID, standing shard.Standing, now time.Duration) {
-	k := f.track(id)
 	last := uint64(0)
 	for _, p := range standing.Progress {
 		last = max(last, p.Match)
 	}
+	needsTracking := func(p shard.Progress) bool { return !p.Active || p.Match < last || p.PendingSnapshot != 0 }
+	if f.known[id] == nil && standing.Refusal == "" && !slices.ContainsFunc(standing.Progress, needsTracking) {
+		return
+	}
+	k := f.track(id)
 	awaited := k.noteEnd(last, now)
 	var silent, behind, lagging []base.ReplicaID
 	var missed []miss

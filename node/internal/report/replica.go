@@ -80,7 +80,7 @@ func reportOf(s *shard.Summary, followers *followers, now time.Duration) *replic
 		d.findings = followers.toReport(s)
 	}
 	if d != (reportDetail{}) {
-		r.detail = &d
+		r.detail = new(d) // &d would allocate for the replicas without details too
 	}
 	return r
 }
