@@ -99,7 +99,7 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 			t.Errorf("%s:\n%s", path, page)
 		}
 	}
-	const slowDisk = "| syncs of 300 ms | 11 s (1.1) | 12 s | no recovery (0) |\n"
+	const slowDisk = "| syncs of 300 ms | 11 s (1.1) | 12 s | no recovery in 30 s (0) |\n"
 	if page := c.read("docs/performance.md"); !strings.Contains(page, slowDisk) {
 		t.Errorf("the page lacks %q:\n%s", slowDisk, page)
 	}

@@ -130,7 +130,7 @@ func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 // is off, and a memory limit just above the memory in use starts the next collection at the same amount of garbage as the
 // percentage would. Frequent collections or much allocation end the rest.
 const (
-	// restAfter is the number of looks without a collection or much allocation before a rest begins.
+	// restAfter is the number of looks without a collection or lasting work before a rest begins.
 	restAfter = 110
 	// restBelow is the allocation between two looks above which the process is busy.
 	restBelow = 16 << 20
@@ -153,7 +153,7 @@ type collector struct {
 	samples []metrics.Sample
 	allocs  uint64 // bytes, ever
 	cycles  uint64 // collections, ever
-	since   int    // looks since the last one, or since the process was busy
+	since   int    // looks since the last one, or since the last lasting work
 	busy    bool   // the last look found more than restBelow
 	resting bool
 	limit   int64 // memory limit outside of a rest
