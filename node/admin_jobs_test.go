@@ -220,3 +220,21 @@ func testAMoveGoesOnWhenTheMetaLeaderDies(t *testing.T) {
 	}
 	l.check(t, others[1])
 }
+
+// A faulted replica misses its own removal, and its node checks for that less and less often.
+func TestAMoveOfAFaultedReplicaDoesNotWaitForItsBackoff(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		const shards = 3
+		ps := startSettled(t, 3, shards)
+		spare := joinBalanced(t, "spare", ps...)
+		ps[2].faultAll(t)
+		time.Sleep(time.Minute)
+		for id := range uint64(shards) {
+			began := time.Now()
+			ps[0].job(&pb.JobSpec{Kind: "move", ShardId: id + 2, FromNode: ps[2].id(t), ToNode: spare.id(t)})
+			if took := time.Since(began); took > 10*time.Second {
+				t.Errorf("the move of s%d took %s", id+2, took)
+			}
+		}
+	})
+}

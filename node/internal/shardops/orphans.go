@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"maps"
 	"math/rand/v2"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -32,11 +33,38 @@ import (
 const (
 	// orphanRoundIntervals is the mean time between two rounds, in report intervals. The jitter is 50 percent.
 	orphanRoundIntervals = 2
-	// orphansPerRound bounds the orphans that one round checks.
+	// orphansPerRound bounds the orphans that one round checks in turn, and also the awaited ones.
 	orphansPerRound = 32
 	// maxOrphanBackoff is the largest number of rounds between two checks of the same orphan.
 	maxOrphanBackoff = 16
+	// awaitedQueries is the number of queries in one round from which an orphan counts as awaited, and skips its backoff. A job polls a
+	// removed replica until it is gone, and keeps the next repair waiting meanwhile. The checks of other orphans cause fewer queries.
+	awaitedQueries = 5
 )
+
+// queryCounts counts the queries about each local replica.
+type queryCounts struct {
+	mu      sync.Mutex
+	byShard map[base.ShardID]int
+}
+
+func (q *queryCounts) add(id base.ShardID) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.byShard == nil {
+		q.byShard = make(map[base.ShardID]int)
+	}
+	q.byShard[id]++
+}
+
+// take returns the counts, and resets them.
+func (q *queryCounts) take() map[base.ShardID]int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	counts := q.byShard
+	q.byShard = nil
+	return counts
+}
 
 // Orphans deletes the local replicas that are provably no longer members of their shard, and detects lost quorums.
 type Orphans struct {
@@ -79,7 +107,8 @@ func (or *Orphans) reconcile(ctx context.Context) {
 	backoffs, orphans := or.backoffs, or.Store.Orphans()
 	or.Count.Set(float64(len(orphans)))
 	listed := make(map[base.ShardID]bool, len(orphans))
-	budget := orphansPerRound
+	queries := or.Shards.Local.queries.take()
+	budget, awaitedBudget := orphansPerRound, orphansPerRound
 	for _, o := range orphans {
 		listed[o.Shard] = true
 		a := backoffs[o.Shard]
@@ -87,15 +116,20 @@ func (or *Orphans) reconcile(ctx context.Context) {
 			a = &orphanBackoff{replica: o.Replica, next: 1}
 			backoffs[o.Shard] = a
 		}
-		if a.rounds > 0 {
+		switch {
+		case ctx.Err() != nil:
+			return
+		case queries[o.Shard] >= awaitedQueries && awaitedBudget > 0:
+			awaitedBudget--
+			or.check(ctx, o)
+		case budget == 0: // the remaining orphans get their turn while the checked ones back off
+		case a.rounds > 0:
 			a.rounds--
-			continue
+		default:
+			budget--
+			a.rounds, a.next = a.next, min(2*a.next, maxOrphanBackoff)
+			or.check(ctx, o)
 		}
-		if budget--; budget < 0 || ctx.Err() != nil {
-			return // the remaining orphans get their turn while the checked ones back off
-		}
-		a.rounds, a.next = a.next, min(2*a.next, maxOrphanBackoff)
-		or.check(ctx, o)
 	}
 	maps.DeleteFunc(backoffs, func(id base.ShardID, _ *orphanBackoff) bool { return !listed[id] })
 }

@@ -152,6 +152,7 @@ func (s *Server) Replica(ctx context.Context, req *pb.ReplicaRequest) (*pb.Repli
 		}
 		return nil, noReplica(s.self, id)
 	}
+	s.queries.add(id)
 	out := &pb.ReplicaStatus{
 		NodeId: uint64(s.self), ReplicaId: uint64(st.Replica), RaftState: raftState(st.Leads, st.Leader), Term: st.Term,
 		Lead: uint64(st.Leader), Commit: st.Commit, Applied: st.Applied, FirstIndex: st.FirstIndex,
