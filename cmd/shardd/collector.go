@@ -215,7 +215,9 @@ func (c *collector) look() {
 	switch {
 	case c.resting && c.since < restMost:
 	case c.since >= restAfter && c.most >= 0:
-		c.rest()
+		if !busy { // a burst may be the start of a load, which would need the returned memory again
+			c.rest()
+		}
 	default:
 		c.adjust()
 	}

@@ -150,6 +150,11 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 		t.Fatal("a rare collection ends the rest")
 	}
 	c.since, old = restMost, c.cycles
+	debug.SetMemoryLimit(limit)
+	garbage = make([]byte, restBelow+1)
+	if c.look(); c.at(collections) != old {
+		t.Fatal("it returns memory during a burst")
+	}
 	c.look()
 	if !rests() || c.at(collections) == old {
 		t.Fatal("a long rest does not collect and go on")
