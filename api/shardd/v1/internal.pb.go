@@ -2203,11 +2203,13 @@ func (x *ReportResponse) GetVersions() *Versions {
 }
 
 type ReplicaRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	ShardId       uint64                 `protobuf:"varint,2,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ShardId   uint64                 `protobuf:"varint,2,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
+	// A job waits for the deletion of the replica, so the node should look for a proof of its removal soon.
+	AwaitsDeletion bool `protobuf:"varint,3,opt,name=awaits_deletion,json=awaitsDeletion,proto3" json:"awaits_deletion,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ReplicaRequest) Reset() {
@@ -2252,6 +2254,13 @@ func (x *ReplicaRequest) GetShardId() uint64 {
 		return x.ShardId
 	}
 	return 0
+}
+
+func (x *ReplicaRequest) GetAwaitsDeletion() bool {
+	if x != nil {
+		return x.AwaitsDeletion
+	}
+	return false
 }
 
 type ReplicaResponse struct {
@@ -5413,11 +5422,12 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0e\n" +
 	"\f_split_bytesB\x11\n" +
-	"\x0f_split_requests\"J\n" +
+	"\x0f_split_requests\"s\n" +
 	"\x0eReplicaRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x19\n" +
-	"\bshard_id\x18\x02 \x01(\x04R\ashardId\"\x94\x01\n" +
+	"\bshard_id\x18\x02 \x01(\x04R\ashardId\x12'\n" +
+	"\x0fawaits_deletion\x18\x03 \x01(\bR\x0eawaitsDeletion\"\x94\x01\n" +
 	"\x0fReplicaResponse\x120\n" +
 	"\x06status\x18\x01 \x01(\v2\x18.shardd.v1.ReplicaStatusR\x06status\x12\x1e\n" +
 	"\n" +

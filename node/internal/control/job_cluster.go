@@ -98,8 +98,7 @@ func (c *JobCluster) Transfer(ctx context.Context, id base.ShardID, to base.Stor
 func (c *JobCluster) Disk(ctx context.Context, at base.StoreID, id base.ShardID) placement.DiskState {
 	ctx, cancel := context.WithTimeout(ctx, diskTimeout)
 	defer cancel()
-	_, err := c.Shards.Replica(ctx, at, id)
-	switch status.Code(err) {
+	switch status.Code(c.Shards.PollDeletion(ctx, at, id)) {
 	case codes.OK:
 		return placement.DiskHolds
 	case codes.NotFound:

@@ -37,33 +37,31 @@ const (
 	orphansPerRound = 32
 	// maxOrphanBackoff is the largest number of rounds between two checks of the same orphan.
 	maxOrphanBackoff = 16
-	// awaitedQueries is the number of queries in one round from which an orphan counts as awaited, and skips its backoff. A job polls a
-	// removed replica until it is gone, and keeps the next repair waiting meanwhile. The checks of other orphans cause fewer queries.
-	awaitedQueries = 5
 )
 
-// queryCounts counts the queries about each local replica.
-type queryCounts struct {
-	mu      sync.Mutex
-	byShard map[base.ShardID]int
+// awaitedSet holds the local replicas whose deletion a job waits for. They skip their backoff, because the job keeps the next
+// repair waiting.
+type awaitedSet struct {
+	mu     sync.Mutex
+	shards map[base.ShardID]bool
 }
 
-func (q *queryCounts) add(id base.ShardID) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if q.byShard == nil {
-		q.byShard = make(map[base.ShardID]int)
+func (a *awaitedSet) add(id base.ShardID) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.shards == nil {
+		a.shards = make(map[base.ShardID]bool)
 	}
-	q.byShard[id]++
+	a.shards[id] = true
 }
 
-// take returns the counts, and resets them.
-func (q *queryCounts) take() map[base.ShardID]int {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	counts := q.byShard
-	q.byShard = nil
-	return counts
+// take returns the set, and empties it.
+func (a *awaitedSet) take() map[base.ShardID]bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	shards := a.shards
+	a.shards = nil
+	return shards
 }
 
 // Orphans deletes the local replicas that are provably no longer members of their shard, and detects lost quorums.
@@ -107,7 +105,7 @@ func (or *Orphans) reconcile(ctx context.Context) {
 	backoffs, orphans := or.backoffs, or.Store.Orphans()
 	or.Count.Set(float64(len(orphans)))
 	listed := make(map[base.ShardID]bool, len(orphans))
-	queries := or.Shards.Local.queries.take()
+	awaited := or.Shards.Local.awaited.take()
 	budget, awaitedBudget := orphansPerRound, orphansPerRound
 	for _, o := range orphans {
 		listed[o.Shard] = true
@@ -119,7 +117,7 @@ func (or *Orphans) reconcile(ctx context.Context) {
 		switch {
 		case ctx.Err() != nil:
 			return
-		case queries[o.Shard] >= awaitedQueries && awaitedBudget > 0:
+		case awaited[o.Shard] && awaitedBudget > 0:
 			awaitedBudget--
 			or.check(ctx, o)
 		case budget == 0: // the remaining orphans get their turn while the checked ones back off

@@ -40,7 +40,7 @@ type Server struct {
 	engine    *engine.Engine
 	snapshots func() []*pb.SnapshotProgress
 	keyScans  *semaphore.Weighted
-	queries   queryCounts // calls of Replica since the last round of Orphans
+	awaited   awaitedSet // since the last round of Orphans
 }
 
 // NewServer returns the Server of a store. snapshots lists the Raft snapshots that the node is sending or receiving.

@@ -98,12 +98,21 @@ func (s *Server) Snapshots(context.Context, *pb.SnapshotsRequest) (*pb.Snapshots
 // Replica returns the state of a shard's replica on one node. It fails with NotFound if the node has no such replica. If the
 // node has the tombstone of a removed replica, Replica returns that tombstone together with the error.
 func (c *Client) Replica(ctx context.Context, at base.StoreID, id base.ShardID) (*pb.ReplicaResponse, error) {
+	return c.queryReplica(ctx, at, &pb.ReplicaRequest{ClusterId: c.clusterID(), ShardId: uint64(id)})
+}
+
+// PollDeletion tells a node that a job waits for the deletion of its replica. It fails with NotFound once the replica is gone.
+func (c *Client) PollDeletion(ctx context.Context, at base.StoreID, id base.ShardID) error {
+	_, err := c.queryReplica(ctx, at, &pb.ReplicaRequest{ClusterId: c.clusterID(), ShardId: uint64(id), AwaitsDeletion: true})
+	return err
+}
+
+func (c *Client) queryReplica(ctx context.Context, at base.StoreID, req *pb.ReplicaRequest) (*pb.ReplicaResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 	defer cancel()
-	req := &pb.ReplicaRequest{ClusterId: c.clusterID(), ShardId: uint64(id)}
 	resp, err := callNode(ctx, c.Peers, at, req, c.Local.Replica, pb.InternalServiceClient.Replica)
 	if err == nil && resp.Status == nil {
-		err = status.Errorf(codes.NotFound, "the replica of %s on %s was removed", id, at)
+		err = status.Errorf(codes.NotFound, "the replica of %s on %s was removed", base.ShardID(req.ShardId), at)
 	}
 	return resp, err
 }
@@ -152,7 +161,9 @@ func (s *Server) Replica(ctx context.Context, req *pb.ReplicaRequest) (*pb.Repli
 		}
 		return nil, noReplica(s.self, id)
 	}
-	s.queries.add(id)
+	if req.AwaitsDeletion {
+		s.awaited.add(id)
+	}
 	out := &pb.ReplicaStatus{
 		NodeId: uint64(s.self), ReplicaId: uint64(st.Replica), RaftState: raftState(st.Leads, st.Leader), Term: st.Term,
 		Lead: uint64(st.Leader), Commit: st.Commit, Applied: st.Applied, FirstIndex: st.FirstIndex,
