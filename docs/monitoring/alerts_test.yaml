@@ -81,10 +81,10 @@ tests:
     input_series:
       - {series: 'shardd_node_slow{job="shardd", instance="n1", cause="a slow disk"}', values: '0x10 1x60'}
     promql_expr_test:
-      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, severity, instance, cause) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
-          - {labels: '{alertname="SharddSlowNode", severity="warning"}', value: 1}
+          - {labels: '{alertname="SharddSlowNode", severity="warning", instance="n1", cause="a slow disk"}', value: 1}
 
   - name: refused puts
     interval: 1m

@@ -18,7 +18,8 @@ import (
 	"github.com/shardd/shardd/placement"
 )
 
-func TestJobsAndTheEtcdPortWorkBesideACutLink(t *testing.T) {
+// The mishap "cut link" shows the same for backups and the archive.
+func TestJobsAndPortsWorkBesideACutLink(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		c := startPlainCluster(t, 4)
 		_, err := c.admin.CreateKeyspace(t.Context(), &pb.CreateKeyspaceRequest{Name: keyspaceName})
@@ -29,7 +30,14 @@ func TestJobsAndTheEtcdPortWorkBesideACutLink(t *testing.T) {
 
 		for _, m := range members {
 			c.await("the etcd port of "+m.String()+" takes a put", failoverWithin, func(ctx context.Context) error { return c.putInJSON(ctx, m) })
+			for _, key := range strings.Fields("a b c d e f") { // one in each shard
+				c.await("the HTTP port of "+m.String()+" takes a put", failoverWithin, func(ctx context.Context) error {
+					return c.send(ctx, m.httpAddr, http.MethodPut, "localhost/v1/kv/"+key, "value")
+				})
+			}
 		}
+		c.awaitInConsole(members[2], "it has no working link to "+members[0].String())
+		c.awaitInConsole(members[2], "it has no working link to "+members[1].String())
 		shards, err := c.shards(t.Context())
 		c.must("list the shards", err)
 		both := slices.IndexFunc(shards[1:], func(s *pb.ShardInfo) bool { return members[0].holds(s) && members[1].holds(s) })
@@ -57,19 +65,35 @@ func (c *cluster) finish(spec *pb.JobSpec) {
 	})
 }
 
+// awaitInConsole waits until the health view of a node's console contains a text.
+func (c *cluster) awaitInConsole(m *member, want string) {
+	c.await("the console says: "+want, servedWithin, func(ctx context.Context) error {
+		_, text, err := c.getPage(ctx, m.httpAddr+"/console/api/health")
+		if err == nil && !strings.Contains(text, want) {
+			err = fmt.Errorf("it says %s", text)
+		}
+		return err
+	})
+}
+
 func (c *cluster) putInJSON(ctx context.Context, m *member) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+keyspaceName+"/v3/kv/put", strings.NewReader(`{"key":"aw=="}`))
+	return c.send(ctx, m.etcdAddr, http.MethodPost, keyspaceName+"/v3/kv/put", `{"key":"aw=="}`)
+}
+
+// send makes an HTTP request at addr, whichever host the URL names.
+func (c *cluster) send(ctx context.Context, addr, method, url, content string) error {
+	req, err := http.NewRequestWithContext(ctx, method, "http://"+url, strings.NewReader(content))
 	if err != nil {
 		return err
 	}
-	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return c.machines.Dial(ctx, m.etcdAddr) }
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return c.machines.Dial(ctx, addr) }
 	resp, err := (&http.Transport{DialContext: dial, DisableKeepAlives: true}).RoundTrip(req)
 	if err != nil {
 		return err
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	if resp.StatusCode != http.StatusOK {
+	if resp.StatusCode/100 != 2 {
 		return fmt.Errorf("%s: %s", resp.Status, body)
 	}
 	return err
