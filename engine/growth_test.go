@@ -78,6 +78,30 @@ func TestTheCacheAndTheMemTableGrowWithTheStore(t *testing.T) {
 	})
 }
 
+func TestAStoreFitsInMemoryUpToTwiceTheLargestCache(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const cache, valueBytes = 1 << 20, 8 << 10
+		o := testOptions(t, NewMemFS())
+		o.MemTableBytes, o.CacheBytes, o.MaxCacheBytes, o.segmentBytes = 256<<10, cache/2, cache, 32<<10
+		e := mustOpen(t, o)
+		rows := 0
+		for _, size := range []int{cache, 3 * cache} {
+			for ; rows < size/valueBytes; rows++ {
+				commit(t, e, true, func(b *Batch) { b.Put(userKey(rows), ValueHeader{Version: 1}, noise(rows, valueBytes)) })
+				synctest.Wait() // for checkpoints and flushes
+			}
+			for range 2 { // before and after a restart
+				if fits := e.sizes.fitsInMemory(); fits != (size == cache) {
+					t.Errorf("a store of %d bytes fits in memory: %t", size, fits)
+				}
+				mustClose(t, e)
+				e = mustOpen(t, o)
+			}
+		}
+		mustClose(t, e)
+	})
+}
+
 func TestTheMemTableBeginsToGrowWithoutARestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const least, most, valueBytes = 64 << 10, 384 << 10, 8 << 10

@@ -139,10 +139,11 @@ func (e *Engine) walFiles() wal.Files {
 // guard wraps fs so that the engine's parts see its failures, syncs and new tables.
 func (e *Engine) guard(fs vfs.FS) vfs.FS {
 	return storefs.NewGuard(storefs.Dir{FS: fs, Path: e.opts.Dir}, e.opts.FS, e.state, e.shortages, &e.buffers, storefs.Hooks{
-		TableGrown:  func(written int) { e.checkpoints.Pace(written) },
-		Discards:    func(path string) bool { return e.wal.Discards(path) },
-		FileSynced:  func(path string, size int64) { e.witness.FileSynced(path, size) },
-		TableFailed: func(err error) { e.space.TableFull(err) },
+		FitsInMemory: func() bool { return e.sizes.fitsInMemory() },
+		TableGrown:   func(written int) { e.checkpoints.Pace(written) },
+		Discards:     func(path string) bool { return e.wal.Discards(path) },
+		FileSynced:   func(path string, size int64) { e.witness.FileSynced(path, size) },
+		TableFailed:  func(err error) { e.space.TableFull(err) },
 		BeforeTable: func(path string) error {
 			e.space.Wait()
 			e.checkpoints.BeforeTable()

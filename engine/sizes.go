@@ -139,6 +139,13 @@ func (s *sizes) followTables(m *pebble.Metrics) {
 	s.storeBytes.Store(uint64(compactsched.StoreBytes(m)))
 }
 
+// fitsInMemory reports whether the store is known to take at most twice the largest block cache, which by default is an
+// eighth of the memory. A cache of a fixed size does not show how much memory is left.
+func (s *sizes) fitsInMemory() bool {
+	store := s.storeBytes.Load()
+	return s.mostCache > s.leastCache && store > 0 && store/2 <= uint64(s.mostCache)
+}
+
 // needs returns the sizes from which the thresholds of free space follow.
 func (s *sizes) needs() freespace.Needs {
 	return freespace.Needs{Store: s.storeBytes.Load(), MemTable: uint64(s.memTableBytes.Load()), Compaction: s.compactionBytes.Load()}

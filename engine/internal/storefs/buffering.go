@@ -1,11 +1,8 @@
 package storefs
 
 import (
-	"errors"
-	"runtime"
 	"sync"
 	"sync/atomic"
-	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -127,33 +124,4 @@ func (f *readahead) fetch(from int64) {
 	f.from.Store(from)
 	f.to.Store(from + readaheadBytes)
 	_ = f.Prefetch(from, readaheadBytes) // advice
-}
-
-// yielding lets other goroutines run while the disk reads a block. A blocking read keeps its thread and, until the Go runtime
-// notices, its CPU, so each read from the disk would cost several switches between threads. If the page cache lacks a block,
-// yielding therefore only starts the read, and yields. The other gets start their reads in the same way, and the block has usually
-// arrived when this goroutine runs again.
-//
-// Use it only for files that are opened for random reads. Its prefetches would replace the kernel's readahead of other files.
-type yielding struct {
-	vfs.File
-	readCached  func(fd uintptr, p []byte, off int64) (int, error) // fails with EAGAIN instead of waiting for the disk
-	unsupported atomic.Bool                                        // readCached does not work for this file
-}
-
-// ReadAt leaves all errors, and the end of the file, to the ordinary read.
-func (f *yielding) ReadAt(p []byte, off int64) (int, error) {
-	if f.unsupported.Load() {
-		return f.File.ReadAt(p, off)
-	}
-	switch n, err := f.readCached(f.Fd(), p, off); {
-	case err == nil && n == len(p):
-		return n, nil
-	case err == nil || errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EINTR):
-		_ = f.Prefetch(off, int64(len(p))) // advice
-		runtime.Gosched()
-	default:
-		f.unsupported.Store(true)
-	}
-	return f.File.ReadAt(p, off)
 }

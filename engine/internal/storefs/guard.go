@@ -7,6 +7,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -32,10 +33,11 @@ type guardFS struct {
 	shortages *Shortages
 	buffers   *ReadBuffers
 	hooks     Hooks
+	waiting   atomic.Int32 // see yielding
 }
 
-// Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown are required. A table is an
-// sstable or a blob file.
+// Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown and FitsInMemory are
+// required. A table is an sstable or a blob file.
 type Hooks struct {
 	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
 	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
@@ -44,6 +46,7 @@ type Hooks struct {
 	TableFailed  func(err error)                           // a table could not be written
 	TableOpened  func(path string, file vfs.File) vfs.File // wraps one of Pebble's tables that was opened for reading
 	TableDamaged func(path string, err error)              // a table is missing, or its footer is corrupt
+	FitsInMemory func() bool                               // reports whether the page cache can probably hold all tables
 }
 
 // NewGuard wraps the file system of dir in a guard (see guardFS). faults supplies the faults that tests inject.
@@ -206,7 +209,7 @@ func (g *guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err 
 		return nil, err
 	}
 	if g.fs.mem == nil && slices.Contains(opts, vfs.RandomReadsOption) {
-		file = &yielding{File: file, readCached: readCached}
+		file = &yielding{File: file, readCached: readCached, fitsInMemory: g.hooks.FitsInMemory, waiting: &g.waiting}
 	}
 	if g.isPebblesTable(name) {
 		file = g.hooks.TableOpened(name, file)

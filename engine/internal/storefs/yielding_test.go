@@ -3,6 +3,7 @@ package storefs
 import (
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -13,15 +14,17 @@ import (
 type slowDisk struct {
 	vfs.File
 	mu                        sync.Mutex
-	started, waited, inFlight int // inFlight is the highest difference between the two
+	started, waited, inFlight int      // inFlight is the highest difference between the two
+	fetched                   [2]int64 // the range of the last read that was started
 }
 
 func (*slowDisk) Fd() uintptr { return vfs.InvalidFd }
 
-func (d *slowDisk) Prefetch(int64, int64) error {
+func (d *slowDisk) Prefetch(off, length int64) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.started++
+	d.fetched = [2]int64{off, off + length}
 	d.inFlight = max(d.inFlight, d.started-d.waited)
 	return nil
 }
@@ -80,4 +83,28 @@ func TestOneThreadKeepsSeveralDiskReadsInFlight(t *testing.T) {
 	if disk.inFlight < readers/2 {
 		t.Errorf("%d readers had at most %d reads in flight", readers, disk.inFlight)
 	}
+}
+
+func TestAStoreThatFitsInMemoryFetchesEachPieceOnce(t *testing.T) {
+	const block = 8000
+	disk, fits := &slowDisk{}, true
+	f := &yielding{File: disk, fitsInMemory: func() bool { return fits }, waiting: new(atomic.Int32),
+		readCached: func(uintptr, []byte, int64) (int, error) { return -1, syscall.EAGAIN }}
+	miss := func(name string, off, from, to int64) {
+		t.Helper()
+		if _, err := f.ReadAt(make([]byte, block), off); err != nil || disk.fetched != [2]int64{from, to} {
+			t.Errorf("%s: fetched %d, want %d to %d: %v", name, disk.fetched, from, to, err)
+		}
+	}
+	for range openingMisses {
+		miss("newly opened", 100, 100, 100+block)
+	}
+	f.waiting.Add(mostMisses)
+	miss("busy disk", 100, 100, 100+block)
+	f.waiting.Add(-1)
+	miss("first miss in a piece", 100, 0, pieceBytes)
+	miss("second miss", 50_000, 50_000, 50_000+block)
+	miss("block across two pieces", 900*pieceBytes-1, 899*pieceBytes, 900*pieceBytes-1+block)
+	fits = false
+	miss("large store", pieceBytes, pieceBytes, pieceBytes+block)
 }
