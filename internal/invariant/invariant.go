@@ -1,5 +1,5 @@
-// Package invariant reports states that only a bug can cause. Its checks run in builds with the tag "invariants", and cost nothing
-// in other builds if they are guarded by Enabled. It never checks input.
+// Package invariant reports states that only a bug can cause. Its checks run in builds with the tag "invariants" or
+// "shardd_invariants", and cost nothing in other builds if they are guarded by Enabled. It never checks input.
 package invariant
 
 import "fmt"
