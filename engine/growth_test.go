@@ -68,6 +68,8 @@ func TestTheCacheAndTheMemTableGrowWithTheStore(t *testing.T) {
 			t.Errorf("a store of 24 MiB made %d flushes for 4 MiB", flushes)
 		}
 		for range 2 { // before and after a restart
+			synctest.Wait()
+			e.sizes.Follow(e.db.Metrics()) // as the next checkpoint would
 			if memTable, _ := e.sizes.MemTableBytes(); memTable < 3*least || e.sizes.cacheBytes.Load() < 6<<20 {
 				t.Errorf("a store of 26 MiB has a memtable of %d bytes and a cache of %d", memTable, e.sizes.cacheBytes.Load())
 			}

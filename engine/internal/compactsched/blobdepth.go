@@ -45,10 +45,16 @@ func (d *BlobDepth) Follow(m *pebble.Metrics) { d.live.Store(StoreBytes(m)) }
 
 // StoreBytes returns the size of the tables and of the values that they refer to.
 func StoreBytes(m *pebble.Metrics) (n int64) {
+	var values uint64
 	for i := range m.Levels {
-		n += m.Levels[i].AggregateSize()
+		n += m.Levels[i].TablesSize
+		values += m.Levels[i].EstimatedReferencesSize
 	}
-	return n
+	// After a start, Pebble's levels count no values until the first flush or compaction.
+	if b := &m.BlobFiles; values == 0 && b.ValueSize > 0 {
+		values = uint64(float64(b.LiveSize) * float64(b.ReferencedValueSize) / float64(b.ValueSize))
+	}
+	return n + int64(values)
 }
 
 func (d *BlobDepth) limit() int {
