@@ -124,3 +124,9 @@ require (
 replace github.com/shardd/shardd => ../..
 
 tool github.com/nats-io/nats-server/v2
+
+// These versions are those of the main module, so that both modules share their compiled gRPC and Pebble. Change them together.
+replace (
+	golang.org/x/exp => golang.org/x/exp v0.0.0-20230626212559-97b1e661b5df
+	golang.org/x/sys => golang.org/x/sys v0.49.0
+)
