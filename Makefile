@@ -17,7 +17,7 @@ build: ## ./shardd and ./shardctl
 
 # .ci/run says why the detector gets one thread.
 test-race: ## the race detector on all packages; needs a C compiler
-	CGO_ENABLED=1 go test -race -short -tags invariants -cpu 1 -timeout 1h ./...
+	CGO_ENABLED=1 go test -race -short -tags invariants,pebblegozstd -cpu 1 -timeout 1h ./...
 
 MINUTES = 10
 simulate: ## random clusters under random faults, in virtual time, for MINUTES of real time
