@@ -26,7 +26,11 @@ const (
 func TestFiguresOfArchive(t *testing.T) {
 	begin(t)
 	results, path := &archiveResults{}, resultsPath(t, "archive")
-	t.Cleanup(func() { harness.PutResult(t, path, results) }) // after the parallel subtests
+	t.Cleanup(func() { // after the parallel subtests, where Fatal would discard the test's output
+		if err := harness.WriteJSON(path, results); err != nil {
+			t.Error(err)
+		}
+	})
 	run := func(name string, figure func(archiveFigures)) {
 		t.Run(name, func(t *testing.T) {
 			begin(t)
@@ -143,8 +147,11 @@ func (f archiveFigures) compareRates() {
 			s.saturated(sized(4, 256), func() {
 				f.turn()
 				cpu, puts, began := s.metrics()[cpuSeconds], s.puts.Load(), time.Now()
-				f.turn()
-				n := float64(s.puts.Load() - puts)
+				var n float64
+				for n == 0 { // the turn of a smoke run can be shorter than one put
+					f.turn()
+					n = float64(s.puts.Load() - puts)
+				}
 				s.rates, s.cpu = append(s.rates, n/time.Since(began).Seconds()), append(s.cpu, (s.metrics()[cpuSeconds]-cpu)/n*1e6)
 			})
 			if s == on {
