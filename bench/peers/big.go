@@ -26,6 +26,7 @@ import (
 // bigConfig is what such a run covers.
 type bigConfig struct {
 	Dir         string        `json:"-"`
+	Baseline    string        `json:"-"`
 	Programs    programs      `json:"-"`
 	Systems     []string      `json:"-"`
 	Only        []string      `json:"-"`
@@ -41,6 +42,14 @@ type bigConfig struct {
 }
 
 func (c bigConfig) records() int { return int(c.GiB*(1<<30))/c.RecordBytes + 1 }
+
+// rival names the side that Shardd is compared with.
+func (c bigConfig) rival() string {
+	if c.Baseline != "" {
+		return "baseline"
+	}
+	return "etcd"
+}
 
 func bigCommand() *cobra.Command {
 	cfg := bigConfig{}
@@ -61,6 +70,7 @@ func bigCommand() *cobra.Command {
 	f.DurationVar(&cfg.Warmup, "warmup", 10*time.Second, "length of the first turn of each workload, which is not counted")
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start; repeatable")
 	f.StringVar(&cfg.Programs.Bin, "bin", "", "directory with etcd's server binary (default: build it)")
+	f.StringVar(&cfg.Baseline, "baseline", "", "compare with this shardd binary instead of etcd")
 	cfg.Programs.sharddFlag(c)
 	return c
 }
@@ -83,6 +93,13 @@ type bigSide struct {
 
 	*system `json:"-"`
 	groups  []*harness.MemoryCgroup
+}
+
+func (s *bigSide) title() string {
+	if s.Name == "baseline" {
+		return s.Name
+	}
+	return contenderOf(s.Name).title
 }
 
 // bigTurn is one measurement.
@@ -109,6 +126,9 @@ func runBig(ctx context.Context, cfg bigConfig) error {
 func (r *bigResults) measure(ctx context.Context, scratch string) (err error) {
 	cfg := r.Config
 	for _, name := range cfg.Systems {
+		if name == "etcd" {
+			name = cfg.rival()
+		}
 		side := &bigSide{Name: name}
 		r.Sides = append(r.Sides, side)
 		defer func() { err = errors.Join(err, side.stop()) }()
@@ -137,11 +157,15 @@ func (s *bigSide) startLimited(ctx context.Context, cfg bigConfig, scratch strin
 		}
 		s.groups = append(s.groups, g)
 	}
-	binary, err := cfg.Programs.find(ctx, s.Name, scratch)
+	program := s.Name
+	if s.Name == "baseline" {
+		program, cfg.Programs.Shardd = "shardd", cfg.Baseline
+	}
+	binary, err := cfg.Programs.find(ctx, program, scratch)
 	if err != nil {
 		return err
 	}
-	s.Version = cfg.Programs.version(ctx, s.Name, binary)
+	s.Version = cfg.Programs.version(ctx, program, binary)
 	data, err := loadedData(ctx, cfg, s.Name, binary)
 	if err != nil {
 		return err
@@ -250,7 +274,7 @@ func (r *bigResults) table() string {
 	fmt.Fprintf(&b, "%d records of %d bytes (%g GiB) on each of three servers with %d MiB of memory, so the data is %.1f times the memory. "+
 		"%d clients; medians of %d turns of %s; %s.\n\n", cfg.records(), cfg.RecordBytes, cfg.GiB, cfg.MemoryMiB,
 		cfg.GiB*1024/float64(cfg.MemoryMiB), cfg.Clients, cfg.Repeats, cfg.Duration, r.Machine)
-	b.WriteString("| workload | system | ops/s | of etcd | p50 | p99 | server CPU us/op | KiB read from disk/op | errors |\n")
+	fmt.Fprintf(&b, "| workload | system | ops/s | of %s | p50 | p99 | server CPU us/op | KiB read from disk/op | errors |\n", cfg.rival())
 	b.WriteString("|---|---|--:|--:|--:|--:|--:|--:|--:|\n")
 	for _, workload := range cfg.Only {
 		cells, reads := map[string][]cell{}, map[string][]float64{}
@@ -263,15 +287,15 @@ func (r *bigResults) table() string {
 		}
 		for _, s := range r.Sides {
 			f := sum(cells[s.Name])
-			fmt.Fprintf(&b, "| %s | %s | %.0f | %s | %.1f ms | %.1f ms | %.0f | %.1f | %d |\n", workload, contenderOf(s.Name).title,
-				f.OpsPerSec.Median, ratio(cells["etcd"], cells[s.Name], throughput).spread(), f.P50.Median/1000, f.P99.Median/1000,
+			fmt.Fprintf(&b, "| %s | %s | %.0f | %s | %.1f ms | %.1f ms | %.0f | %.1f | %d |\n", workload, s.title(),
+				f.OpsPerSec.Median, ratio(cells[cfg.rival()], cells[s.Name], throughput).spread(), f.P50.Median/1000, f.P99.Median/1000,
 				f.ServerCPU.Median, median(reads[s.Name])/1024, f.Errors)
 		}
 	}
 	b.WriteString("\nNo server was killed. The highest memory use of any server:\n\n")
 	b.WriteString("| system | peak with the page cache | without the page cache, after a turn |\n|---|--:|--:|\n")
 	for _, s := range r.Sides {
-		fmt.Fprintf(&b, "| %s %s | %d MiB | %d MiB |\n", contenderOf(s.Name).title, s.Version, s.Memory.Peak>>20, s.Memory.Anonymous>>20)
+		fmt.Fprintf(&b, "| %s %s | %d MiB | %d MiB |\n", s.title(), s.Version, s.Memory.Peak>>20, s.Memory.Anonymous>>20)
 	}
 	return b.String()
 }

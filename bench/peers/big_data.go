@@ -83,7 +83,7 @@ func (c bigConfig) splits() ([][]byte, error) {
 
 // start starts the servers and waits for all of them.
 func (d *bigData) start(ctx context.Context, cfg bigConfig, binary string) (*system, error) {
-	if d.system == "shardd" {
+	if d.system != "etcd" {
 		splits, err := cfg.splits()
 		if err != nil {
 			return nil, err
