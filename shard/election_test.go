@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -399,9 +398,7 @@ func TestAStoreWithAStalledDiskLosesItsSupportAndItsLeases(t *testing.T) {
 	a := newAnswers(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.drain()
-	for ok := true; ok; ok, _ = lead.store.SyncHealthy() {
-		runtime.Gosched()
-	}
+	lead.untilStalled()
 	for ticks := 0; c.leader(7) == nil || c.leader(7) == lead; ticks++ {
 		if ticks > 30 {
 			t.Fatal("the stalled store still leads")

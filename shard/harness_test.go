@@ -302,6 +302,13 @@ func (c *cluster) settle() {
 	}
 }
 
+// untilStalled waits until the store has noticed a held sync, which takes a second on the real clock.
+func (n *testNode) untilStalled() {
+	for ok := true; ok; ok, _ = n.store.SyncHealthy() {
+		time.Sleep(time.Millisecond)
+	}
+}
+
 func (c *cluster) tick() {
 	c.clock.now.Add(int64(100 * time.Millisecond))
 	c.beat()

@@ -164,9 +164,7 @@ func TestAStalledDiskLosesItsLeaderships(t *testing.T) {
 	a := newAnswers(t)
 	c.write(n, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.drain()
-	for ok := true; ok; ok, _ = n.store.SyncHealthy() {
-		runtime.Gosched()
-	}
+	n.untilStalled()
 	left := func() bool {
 		for _, s := range shards {
 			if l := c.leader(s); l == nil || l == n {

@@ -284,9 +284,7 @@ func TestAStoreWithAStalledDiskRefusesWritesAtOnce(t *testing.T) {
 	a := newAnswers(t)
 	c.write(n, op(wire.OpPut, 7, "a", "2"), a, time.Hour) // its sync is the one that hangs
 	c.drain()
-	for ok := true; ok; ok, _ = n.store.SyncHealthy() {
-		runtime.Gosched()
-	}
+	n.untilStalled()
 	c.tickDraining(n)
 	req := c.write(n, op(wire.OpPut, 7, "b", "1"), a, time.Hour)
 	if ans, ok := a.of(req); !ok || ans.Code != wire.NotLeader || ans.Arg == 0 || ans.Arg == uint64(n.id) {
@@ -306,9 +304,7 @@ func (c *cluster) stall(n *testNode, write wire.Op, a *answers) (req uint64, rel
 	release = c.holdSyncs(n)
 	req = c.write(n, write, a, time.Hour)
 	c.drain()
-	for ok := true; ok; ok, _ = n.store.SyncHealthy() {
-		runtime.Gosched()
-	}
+	n.untilStalled()
 	return req, release
 }
 
@@ -438,9 +434,7 @@ func TestLeadershipsStayWhereAllDisksStandStill(t *testing.T) {
 	req := c.write(n, op(wire.OpPut, 7, "a", "2"), a, time.Hour)
 	c.drain()
 	c.each(func(n *testNode) {
-		for ok := true; ok; ok, _ = n.store.SyncHealthy() {
-			runtime.Gosched()
-		}
+		n.untilStalled()
 	})
 	for range 3 {
 		c.clock.now.Add(int64(n.store.cfg.Tick))
