@@ -130,7 +130,7 @@ func (w *Log) ReadChanges(from Pos, visit func([]byte) error, enough func(unread
 	segments := slices.Sorted(maps.Keys(w.mu.sizes))
 	w.mu.Unlock()
 	files := w.cfg.unguarded()
-	r := changeReader{log: newChunkReader(files, files, w.framing.block)}
+	r := changeReader{log: newChunkReader(files, files, w.framing.block, keptChunks)}
 	defer r.log.close()
 	end := Pos(w.synced.Load())
 	for _, n := range segments {

@@ -517,7 +517,7 @@ func (c *Checkpoints) spill(pos Pos, ready func() error) error {
 	w.mu.Lock()
 	all := w.mu.logs.before(pos)
 	w.mu.Unlock()
-	r := newChunkReader(c.cfg.Files, w.cfg.unguarded(), w.framing.block)
+	r := newChunkReader(c.cfg.Files, w.cfg.unguarded(), w.framing.block, 1)
 	defer r.close()
 	err := readSpilled(c.cfg.Files, all, r.readFirst, func(some []spilled) error {
 		if err := ready(); err != nil {

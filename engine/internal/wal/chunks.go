@@ -9,7 +9,7 @@ import (
 const (
 	// blocksPerChunk makes a chunk 512 KiB on a disk.
 	blocksPerChunk = 128
-	// keptChunks is how many chunks stay in memory, for the values that change records refer to.
+	// keptChunks is how many chunks a reader of changes keeps in memory, for the values that change records refer to.
 	keptChunks = 8
 	// denseEntries is how many single reads cost more than that of a chunk.
 	denseEntries = 16
@@ -20,12 +20,15 @@ const (
 type chunkReader struct {
 	direct, plain segmentReader
 	size          int
-	chunks        []frame // the newest last
+	chunks        []frame // the newest last; never more than its capacity
 }
 
 // newChunkReader reads chunks from unguarded, which is the directory of files. A failure there never stops the store.
-func newChunkReader(files, unguarded Files, block int) *chunkReader {
-	return &chunkReader{direct: segmentReader{Files: unguarded}, plain: segmentReader{Files: files}, size: blocksPerChunk * block}
+// The last kept chunks stay in memory.
+func newChunkReader(files, unguarded Files, block, kept int) *chunkReader {
+	return &chunkReader{
+		direct: segmentReader{Files: unguarded}, plain: segmentReader{Files: files}, size: blocksPerChunk * block, chunks: make([]frame, 0, kept),
+	}
 }
 
 // unguarded returns the log's files without the guard, so that one which cannot be read does not stop the store.
@@ -52,7 +55,7 @@ func (r *chunkReader) readAhead(p []byte, pos Pos) error {
 // load reads as much of a chunk as it can. It leaves the rest to readAt, so a bad block costs only the frame that it is in.
 func (r *chunkReader) load(start Pos) {
 	c := frame{pos: start}
-	if len(r.chunks) == keptChunks {
+	if len(r.chunks) == cap(r.chunks) {
 		c.buf = r.chunks[0].buf[:0]
 		r.chunks = slices.Delete(r.chunks, 0, 1)
 	} else {
