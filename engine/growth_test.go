@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -193,6 +194,34 @@ func TestTheLogKeepsEntriesUntilAFastFollowerTruncatesThemAndThenBecomesShort(t 
 		}
 		time.Sleep(time.Minute)
 		if s := e.WALStatus(); s.Segments > wal.ForcedSegments || s.MaxSegments != wal.MaxSegments || s.Full > 0 {
+			t.Errorf("the log of an idle store: %+v", s)
+		}
+	})
+}
+
+func TestALogOfSmallSegmentsHasRoomForTheSpareEntriesAndThenBecomesShort(t *testing.T) {
+	if o := (Options{MemTableBytes: 8 << 20}).withDefaults(); o.spareBytes < defaults.LogSpareBytes {
+		t.Errorf("a small node keeps %d bytes", o.spareBytes)
+	}
+	synctest.Test(t, func(t *testing.T) {
+		o := testOptions(t, NewMemFS())
+		o.MemTableBytes, o.segmentBytes, o.spareBytes, o.mostKept = 64<<10, 32<<10, 768<<10, wal.MostKeptSegments
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		l, data := mustLog(t, e, newReplica(t, e, 7)), noise(1, 8<<10)
+		for i := range 4 * 48 { // a segment a second, and an entry outlives 12 segments
+			_, last := l.Bounds()
+			commit(t, e, true, func(b *Batch) { l.Append(b, []raftpb.Entry{{Index: last + 1, Term: 6, Data: data}}) })
+			if i%48 == 47 {
+				commit(t, e, false, func(b *Batch) { l.Truncate(b, last, 6, goldenConf) })
+			}
+			time.Sleep(250 * time.Millisecond)
+		}
+		if spilled := testutil.Value(t, e.metrics.wal.SpilledBytes); spilled > 0 {
+			t.Errorf("%g bytes were spilled", spilled)
+		}
+		time.Sleep(time.Minute)
+		if s := e.WALStatus(); s.Segments > wal.ForcedSegments || s.MaxSegments != wal.MaxSegments {
 			t.Errorf("the log of an idle store: %+v", s)
 		}
 	})

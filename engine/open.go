@@ -108,7 +108,7 @@ func assemble(o Options) *Engine {
 	e.scheduler = compactsched.NewScheduler()
 	e.wal = wal.New(wal.Config{
 		Files: e.walFiles(), Disk: o.FS, State: e.state, Metrics: e.metrics.wal,
-		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, MostKept: o.mostKept,
+		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, SpareBytes: o.spareBytes, MostKept: o.mostKept,
 		ChangesBytes: o.KeptChangesBytes, SpaceIsLow: func() bool { return e.space.IsLow() },
 	})
 	e.flushes, e.witness = wal.NewFlushes(e.state), wal.NewWitness(e.wal)

@@ -101,7 +101,7 @@ type Options struct {
 	damageHold, spaceWait time.Duration // see the constants; tests shorten them
 	batchInstall          int           // see the constant; negative: every snapshot is ingested
 	segmentBytes          int           // of the write-ahead log: half a memtable; less in memory, where each sync copies the file
-	mostKept              int           // see wal.Config
+	spareBytes, mostKept  int           // see wal.Config
 	shrink                int64         // benchmarks divide the bounds of table and level sizes by this
 	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
 
@@ -141,6 +141,9 @@ func (o Options) withDefaults() Options {
 	if o.segmentBytes == 0 {
 		if o.segmentBytes = int(o.MemTableBytes / 2); storefs.InMemory(o.FS) {
 			o.segmentBytes /= 4
+		} else {
+			// Raft logs keep their spare entries whatever the memtable's size, and six small segments could not hold them.
+			o.spareBytes = 3 * defaults.LogSpareBytes
 		}
 	}
 	o.ScrubInterval = cmp.Or(o.ScrubInterval, defaults.ScrubInterval)

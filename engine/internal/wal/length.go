@@ -21,7 +21,7 @@ const (
 	// keptPerLog is how many bytes of segments are kept for each Raft log that has recent entries. A log is truncated from 8 KiB on,
 	// and some logs take several times longer than the average to reach that size.
 	keptPerLog = 32 << 10
-	// longestKeptTime is how long keptPerLog can keep a segment, so that the log of an idle store becomes short.
+	// longestKeptTime is how long keptPerLog and Config.SpareBytes can keep a segment, so that the log of an idle store becomes short.
 	longestKeptTime = 40 * time.Second
 	// diskPerKept is how many times larger than the kept segments the disk must be, if more than keptSegments are kept.
 	diskPerKept = 100
@@ -86,7 +86,7 @@ func (w *Log) adaptLength(memTableBytes int64, spaceIsLow bool) length {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	byLogs := min(len(w.mu.logs)*keptPerLog/w.cfg.SegmentBytes, w.completedWithinLocked(longestKeptTime))
+	byLogs := min(max(len(w.mu.logs)*keptPerLog, w.cfg.SpareBytes)/w.cfg.SegmentBytes, w.completedWithinLocked(longestKeptTime))
 	l := w.cfg.lengthFor(min(max(w.completedWithinLocked(keptTime), byLogs, keptSegments), mostKept), memTableBytes)
 	w.mu.wanted = l.most
 	w.moveLimitLocked()

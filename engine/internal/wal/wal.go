@@ -38,7 +38,7 @@ type Files struct {
 	Corruptions prometheus.Counter // counts the Raft entries that fail their checksum
 }
 
-// Config is what a writer of the log needs. All fields but MostKept and ChangesBytes are required.
+// Config is what a writer of the log needs. All fields but SpareBytes, MostKept and ChangesBytes are required.
 type Config struct {
 	Files               // its Dir must be guarded, see storefs.NewGuard
 	Disk    *storefs.FS // the file system below the guard
@@ -47,6 +47,7 @@ type Config struct {
 
 	SegmentBytes  int         // the size at which a segment is complete
 	MemTableBytes int64       // the least size of a memtable; commits wait while more than this is unwritten
+	SpareBytes    int         // of recent segments that keep their Raft entries under any load, if the disk has room
 	MostKept      int         // for tests: replaces the bound that the size of the disk sets on the kept segments
 	ChangesBytes  uint64      // bounds the segments that are kept for an archive; 0 means a tenth of the disk
 	SpaceIsLow    func() bool // while it is true, segments are neither preallocated nor kept for reuse
