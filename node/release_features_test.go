@@ -147,177 +147,171 @@ func extensionsWith(t *testing.T, dir, text string) []string {
 	return slices.Sorted(maps.Keys(found))
 }
 
-func TestRowsThatAnEarlierReleaseLeftInItsWriteAheadLogAreReplayed(t *testing.T) {
+func TestAKilledClusterOfAnEarlierReleaseKeepsAllItsState(t *testing.T) {
 	withEachFeatureFixture(t, func(t *testing.T, f *featureFixture) {
-		// These values are random, so compression leaves them as they are. That the older ones are found in Pebble's files shows it.
-		want := f.want()
-		for key, extension := range map[string]string{
-			"a/table/small": ".sst", "z/table/large": ".blob", "a/wal/small": ".wal", "z/wal/large": ".wal",
-		} {
-			row := want[slices.IndexFunc(want, func(r fixtureRow) bool { return r.Key == key })]
-			for _, node := range []string{"n1", "n2", "n3"} {
-				in := extensionsWith(t, filepath.Join(f.dir, node), row.Value[:16])
-				if !slices.Contains(in, extension) || extension == ".wal" && len(in) > 1 {
-					t.Fatalf("the fixture is wrong: %s has %s in %v files, want %s", node, key, in, extension)
-				}
-			}
-		}
+		f.checkFiles(t)
 		f.start()
+		// The meta shard has no leader yet, so each node decides by the copy on its own disk.
+		f.checkRights(t, "before the first election", false)
+		// One batch has both of its parts prepared, so it must commit. Two have one part each, so they must abort.
+		f.awaitLocks(t, "a/batch/both", "a/batch/first", "z/batch/both", "z/batch/second")
+		f.awaitLocks(t)
 		for _, p := range f.ps {
-			compareRows(t, "at "+p.name, scanFixture(t, p), want)
+			compareRows(t, "at "+p.name, scanFixture(t, p), f.want())
 		}
 		if job := f.ps[0].job(&pb.JobSpec{Kind: "verify"}); len(job.Findings) > 0 {
 			t.Errorf("the replicas differ: %q", job.Findings)
 		}
+		f.checkRepeatedWrites(t)
+		f.checkRepeatedBatches(t)
+		f.checkAccess(t)
+		f.checkExpiry(t) // last, because it moves the clocks
 	})
 }
 
-func TestRowsOfAnEarlierReleaseExpireAtTheirTime(t *testing.T) {
-	withEachFeatureFixture(t, func(t *testing.T, f *featureFixture) {
-		want := f.want()
-		if due := len(f.rows("rows.jsonl")) - len(want); due != 2 {
-			t.Fatalf("the fixture is wrong: %d rows expire while the cluster is down, want 2", due)
+// checkFiles checks that the fixture has rows in tables, in blob files, and only in the write-ahead log.
+func (f *featureFixture) checkFiles(t *testing.T) {
+	// These values are random, so compression leaves them as they are. That the older ones are found in Pebble's files shows it.
+	want := f.want()
+	for key, extension := range map[string]string{
+		"a/table/small": ".sst", "z/table/large": ".blob", "a/wal/small": ".wal", "z/wal/large": ".wal",
+	} {
+		row := want[slices.IndexFunc(want, func(r fixtureRow) bool { return r.Key == key })]
+		for _, node := range []string{"n1", "n2", "n3"} {
+			in := extensionsWith(t, filepath.Join(f.dir, node), row.Value[:16])
+			if !slices.Contains(in, extension) || extension == ".wal" && len(in) > 1 {
+				t.Fatalf("the fixture is wrong: %s has %s in %v files, want %s", node, key, in, extension)
+			}
 		}
-		f.start()
-		p := f.ps[0]
-		// scanAt reads with the clocks set to a time. A row that is not due by then can only be missing if it has been removed.
-		scanAt := func(at time.Time) []fixtureRow {
-			setWall(at, f.ps...)
-			return scanFixture(t, p)
-		}
-		compareRows(t, "after the start", scanFixture(t, p), want)
-		compareRows(t, "with the clocks set back", scanAt(f.opened.Add(-time.Hour)), want)
+	}
+}
 
-		// Each round has a row from a table and one from the write-ahead log, whose expiries lie seconds apart.
-		for _, horizon := range []time.Duration{2 * time.Hour, 2 * 365 * 24 * time.Hour} {
-			var expiries []int64
-			for _, r := range want {
-				if r.Expires != 0 && r.Expires < f.opened.Add(horizon).UnixMilli() {
-					expiries = append(expiries, r.Expires)
-				}
+func (f *featureFixture) checkExpiry(t *testing.T) {
+	if due := len(f.rows("rows.jsonl")) - len(f.want()); due != 2 {
+		t.Fatalf("the fixture is wrong: %d rows expire while the cluster is down, want 2", due)
+	}
+	p := f.ps[0]
+	// scanAt reads with the clocks set to a time. A row that is not due by then can only be missing if it has been removed.
+	scanAt := func(at time.Time) []fixtureRow {
+		setWall(at, f.ps...)
+		return scanFixture(t, p)
+	}
+	want := scanFixture(t, p)
+	compareRows(t, "with the clocks set back", scanAt(f.opened.Add(-time.Hour)), want)
+
+	// Each round has a row from a table and one from the write-ahead log, whose expiries lie seconds apart.
+	for _, horizon := range []time.Duration{2 * time.Hour, 2 * 365 * 24 * time.Hour} {
+		var expiries []int64
+		for _, r := range want {
+			if r.Expires != 0 && r.Expires < f.opened.Add(horizon).UnixMilli() {
+				expiries = append(expiries, r.Expires)
 			}
-			if len(expiries) < 2 {
-				t.Fatalf("the fixture is wrong: %d rows expire within %s", len(expiries), horizon)
-			}
-			before, last := time.UnixMilli(slices.Min(expiries)-100), time.UnixMilli(slices.Max(expiries))
-			setWall(before.Add(-time.Minute), f.ps...) // the sweeper takes up to a minute to notice a jump
-			time.Sleep(time.Minute)
-			compareRows(t, fmt.Sprint("at ", before), scanFixture(t, p), want)
-			// Nobody reads the rows while they are due. So only the sweeper can remove them, by the index that the old release wrote.
-			time.Sleep(last.Sub(p.Clock.Wall()) + time.Second)
-			want = unexpired(want, last)
-			compareRows(t, fmt.Sprint("a second after ", last), scanAt(before), want)
 		}
+		if len(expiries) < 2 {
+			t.Fatalf("the fixture is wrong: %d rows expire within %s", len(expiries), horizon)
+		}
+		before, last := time.UnixMilli(slices.Min(expiries)-100), time.UnixMilli(slices.Max(expiries))
+		setWall(before.Add(-time.Minute), f.ps...) // the sweeper takes up to a minute to notice a jump
+		time.Sleep(time.Minute)
+		compareRows(t, fmt.Sprint("at ", before), scanFixture(t, p), want)
+		// Nobody reads the rows while they are due. So only the sweeper can remove them, by the index that the old release wrote.
+		time.Sleep(last.Sub(p.Clock.Wall()) + time.Second)
+		want = unexpired(want, last)
+		compareRows(t, fmt.Sprint("a second after ", last), scanAt(before), want)
+	}
+}
+
+func (f *featureFixture) checkRepeatedWrites(t *testing.T) {
+	for _, w := range f.writes("sessions.jsonl") {
+		if got := f.resend(w); got.Code.String() != w.Code || got.Arg != w.Version || !bytes.Equal(got.Payload, w.Payload) {
+			t.Errorf("%s: got %s %d %x, the first response was %s %d %x", w.Name, got.Code, got.Arg, got.Payload, w.Code, w.Version, w.Payload)
+		}
+	}
+	compareRows(t, "after the repeated writes", scanFixture(t, f.ps[0]), f.want())
+}
+
+func (f *featureFixture) awaitLocks(t *testing.T, want ...string) {
+	t.Helper()
+	eventually(t, "the locks are listed", func(ctx context.Context) error {
+		list, err := f.ps[0].admin().ListLocks(ctx, &pb.ListLocksRequest{})
+		if err != nil {
+			return err
+		}
+		var got []string
+		for _, lock := range list.Locks {
+			for _, k := range lock.Keys {
+				got = append(got, string(bytes.TrimPrefix(k.Start, base.UserStart())))
+			}
+		}
+		if slices.Sort(got); !slices.Equal(got, want) {
+			return fmt.Errorf("%q are locked, want %q", got, want)
+		}
+		return nil
 	})
 }
 
-func TestSessionsOfAnEarlierReleaseKeepWritesIdempotent(t *testing.T) {
-	withEachFeatureFixture(t, func(t *testing.T, f *featureFixture) {
-		f.start()
-		compareRows(t, "before the repeated writes", scanFixture(t, f.ps[0]), f.want())
-		for _, w := range f.writes("sessions.jsonl") {
-			if got := f.resend(w); got.Code.String() != w.Code || got.Arg != w.Version || !bytes.Equal(got.Payload, w.Payload) {
-				t.Errorf("%s: got %s %d %x, the first response was %s %d %x", w.Name, got.Code, got.Arg, got.Payload, w.Code, w.Version, w.Payload)
+func (f *featureFixture) checkRepeatedBatches(t *testing.T) {
+	p, want := f.ps[0], f.want()
+	// A client that repeats the committed batch gets its version. The aborted ones happen now, once.
+	for _, b := range f.writes("batches.jsonl") {
+		got := f.resend(b)
+		if got.Code != wire.OK || b.Version != 0 && got.Arg != b.Version {
+			t.Fatalf("%s: got %s with version %d, it was prepared with %d", b.Name, got.Code, got.Arg, b.Version)
+		}
+		applyBatch(want, b.Name, got.Arg)
+	}
+	compareRows(t, "after the batches were repeated", scanFixture(t, p), want)
+	eventually(t, "the records of the batches are gone", func(context.Context) error {
+		for _, p := range f.ps {
+			if left := p.member().store.Parts(); len(left) > 0 {
+				return fmt.Errorf("%s has records in %s", p.name, left[0].Shard)
 			}
 		}
-		compareRows(t, "after the repeated writes", scanFixture(t, f.ps[0]), f.want())
+		return nil
 	})
 }
 
-// One batch of the fixture has both of its parts prepared, so it must commit. Two have one part each, so they must abort.
-func TestBatchesThatAnEarlierReleasePreparedAreResolvedAtomically(t *testing.T) {
-	withEachFeatureFixture(t, func(t *testing.T, f *featureFixture) {
-		f.start()
-		p := f.ps[0]
-		waitLocked := func(want ...string) {
-			t.Helper()
-			eventually(t, "the locks are listed", func(ctx context.Context) error {
-				list, err := p.admin().ListLocks(ctx, &pb.ListLocksRequest{})
-				if err != nil {
-					return err
-				}
-				var got []string
-				for _, lock := range list.Locks {
-					for _, k := range lock.Keys {
-						got = append(got, string(bytes.TrimPrefix(k.Start, base.UserStart())))
-					}
-				}
-				if slices.Sort(got); !slices.Equal(got, want) {
-					return fmt.Errorf("%q are locked, want %q", got, want)
-				}
-				return nil
-			})
+// checkRights makes the requests that the access document allows, or those that it denies.
+func (f *featureFixture) checkRights(t *testing.T, when string, allowed bool) {
+	t.Helper()
+	for _, tc := range []struct {
+		who, key       string
+		write, allowed bool
+	}{
+		{"shop", "a/shop/14", false, true},
+		{"shop", "a/shop/new", true, true},
+		{"shop", "z/prices", false, true},
+		{"shop", "z/prices", true, false},
+		{"shop", "a/wal/small", false, false},
+		{"ops", "z/prices", true, true},
+		{"eve", "a/shop/14", false, false}, // is revoked
+		{"stranger", "a/shop/14", false, false},
+	} {
+		if tc.allowed != allowed {
+			continue
 		}
-		waitLocked("a/batch/both", "a/batch/first", "z/batch/both", "z/batch/second")
-		waitLocked()
-		want := f.want()
-		compareRows(t, "after recovery", scanFixture(t, p), want)
-
-		// A client that repeats the committed batch gets its version. The aborted ones happen now, once.
-		for _, b := range f.writes("batches.jsonl") {
-			got := f.resend(b)
-			if got.Code != wire.OK || b.Version != 0 && got.Arg != b.Version {
-				t.Fatalf("%s: got %s with version %d, it was prepared with %d", b.Name, got.Code, got.Arg, b.Version)
+		for _, p := range f.ps {
+			kv := pb.NewKVServiceClient(p.connect(dialAs(t, f.ca.Client(tc.who))...))
+			var err error
+			if tc.write {
+				_, err = kv.Put(testContext(t), &pb.PutRequest{Key: []byte(tc.key)})
+			} else {
+				_, err = kv.Get(testContext(t), &pb.GetRequest{Key: []byte(tc.key)})
 			}
-			applyBatch(want, b.Name, got.Arg)
+			if allowed && err != nil || !allowed && status.Code(err) != codes.PermissionDenied {
+				t.Errorf("%s, at %s: %+v: %v", when, p.name, tc, err)
+			}
 		}
-		compareRows(t, "after the batches were repeated", scanFixture(t, p), want)
-		eventually(t, "the records of the batches are gone", func(context.Context) error {
-			for _, p := range f.ps {
-				if left := p.member().store.Parts(); len(left) > 0 {
-					return fmt.Errorf("%s has records in %s", p.name, left[0].Shard)
-				}
-			}
-			return nil
-		})
-	})
+	}
 }
 
-func TestTheAccessDocumentOfAnEarlierReleaseIsEnforced(t *testing.T) {
-	withEachFeatureFixture(t, func(t *testing.T, f *featureFixture) {
-		f.start()
-		check := func(when string, allowed bool) {
-			t.Helper()
-			for _, tc := range []struct {
-				who, key       string
-				write, allowed bool
-			}{
-				{"shop", "a/shop/14", false, true},
-				{"shop", "a/shop/new", true, true},
-				{"shop", "z/prices", false, true},
-				{"shop", "z/prices", true, false},
-				{"shop", "a/wal/small", false, false},
-				{"ops", "z/prices", true, true},
-				{"eve", "a/shop/14", false, false}, // is revoked
-				{"stranger", "a/shop/14", false, false},
-			} {
-				if tc.allowed != allowed {
-					continue
-				}
-				for _, p := range f.ps {
-					kv := pb.NewKVServiceClient(p.connect(dialAs(t, f.ca.Client(tc.who))...))
-					var err error
-					if tc.write {
-						_, err = kv.Put(testContext(t), &pb.PutRequest{Key: []byte(tc.key)})
-					} else {
-						_, err = kv.Get(testContext(t), &pb.GetRequest{Key: []byte(tc.key)})
-					}
-					if allowed && err != nil || !allowed && status.Code(err) != codes.PermissionDenied {
-						t.Errorf("%s, at %s: %+v: %v", when, p.name, tc, err)
-					}
-				}
-			}
-		}
-		// The meta shard has no leader yet, so each node decides by the copy on its own disk.
-		check("before the first election", false)
-		scanFixture(t, f.ps[0])
-		check("in the running cluster", false)
-		check("in the running cluster", true)
-		doc, err := f.ps[0].admin().GetAccess(testContext(t), &pb.GetAccessRequest{})
-		if err != nil || doc.Version != 2 || doc.AppliedBy != "ops" || !strings.Contains(doc.Yaml, "a/shop/") {
-			t.Errorf("the document is %v: %v", doc, err)
-		}
-	})
+func (f *featureFixture) checkAccess(t *testing.T) {
+	f.checkRights(t, "in the running cluster", false)
+	f.checkRights(t, "in the running cluster", true)
+	doc, err := f.ps[0].admin().GetAccess(testContext(t), &pb.GetAccessRequest{})
+	if err != nil || doc.Version != 2 || doc.AppliedBy != "ops" || !strings.Contains(doc.Yaml, "a/shop/") {
+		t.Errorf("the document is %v: %v", doc, err)
+	}
 }
 
 func TestBackupsOfAnEarlierReleaseVerifyAndRestore(t *testing.T) {
