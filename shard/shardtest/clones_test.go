@@ -67,10 +67,14 @@ type clones struct {
 	worlds     int
 }
 
-// crash verifies one copy of the world for each list of the percentages of unsynced data that the stores keep.
+// crash verifies one copy of the world for each list of the percentages of unsynced data that the stores keep. Leases
+// do not change what a disk keeps, so a cluster without them takes the lists in turns.
 func (c *clones) crash(n *node, when string, verify func(what string, w *sim), keeps ...[]int) {
 	if when == "before the sync" {
 		c.boundaries++
+	}
+	if !c.s.leases {
+		keeps = [][]int{keeps[c.boundaries%len(keeps)]}
 	}
 	for _, keep := range keeps {
 		c.worlds++

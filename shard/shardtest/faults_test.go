@@ -101,7 +101,7 @@ func TestClustersUnderFaultsKeepRaftsPropertiesAndAreLinearizable(t *testing.T) 
 // Messages also reach replicas that were removed long ago, and their successors.
 func TestReplicasMoveUnderFaultsAndNothingIsLost(t *testing.T) {
 	needs := map[string]int{"installed": 1, "add learner": 1, "promote": 1}
-	course{stores: 5, replicas: 3, groups: 3, lasts: time.Minute, moves: true, needs: needs}.each(t, 6)
+	course{stores: 5, replicas: 3, groups: 3, lasts: time.Minute, moves: true, needs: needs}.each(t, 2) // the test with splits runs more seeds
 }
 
 func TestShardsSplitAndMoveUnderFaultsAndNothingIsLost(t *testing.T) {
