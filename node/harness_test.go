@@ -24,10 +24,14 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/transport"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	testutil.CollectLess()
+	goleak.VerifyTestMain(m)
+}
 
 // patience bounds every wait for a condition; it is never what a passing test waits for.
 const patience = 60 * time.Second

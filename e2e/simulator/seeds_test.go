@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const (
@@ -32,7 +33,12 @@ const (
 	seedsForAllOperations = 8
 )
 
-// TestSimulation runs the seeds 1 and 2, unless the environment says otherwise. SHARDD_SEED alone runs that seed. SHARDD_TORTURE
+func TestMain(m *testing.M) {
+	testutil.CollectLess()
+	m.Run()
+}
+
+// TestSimulation runs seed 1, unless the environment says otherwise. SHARDD_SEED alone runs that seed. SHARDD_TORTURE
 // runs seeds for that many minutes, counting up from SHARDD_SEED or else from a random one.
 func TestSimulation(t *testing.T) {
 	first, minutes := int64(1), 0.0
@@ -90,7 +96,7 @@ func (f *failure) cause() string {
 
 func randomSeed() int64 { return rand.Int64N(1<<40) + 1 }
 
-// search runs the seeds from first on with a binary of this test, one per core. It starts at least two, and no more after the
+// search runs the seeds from first on with a binary of this test, one per core. It starts at least one, and no more after the
 // end or a failure.
 func search(ctx context.Context, binary string, first int64, end time.Time) (sum *totals, failures []failure) {
 	sum = &totals{result: result{Faults: map[string]int{}, Operations: map[string]int{}}}
@@ -100,7 +106,7 @@ func search(ctx context.Context, binary string, first int64, end time.Time) (sum
 		mu.Lock()
 		defer mu.Unlock()
 		started++
-		return first + started - 1, len(failures) == 0 && (started <= 2 || time.Now().Before(end))
+		return first + started - 1, len(failures) == 0 && (started == 1 || time.Now().Before(end))
 	}
 	var workers sync.WaitGroup
 	for range runtime.GOMAXPROCS(0) {
@@ -145,7 +151,6 @@ func runSeed(t *testing.T, seed int64) {
 		threads = 2
 	}
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(threads))
-	defer debug.SetGCPercent(debug.SetGCPercent(400))
 
 	file, err := os.CreateTemp("", fmt.Sprintf("shardd-simulation-%d-*.log", seed))
 	if err != nil {

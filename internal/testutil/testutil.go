@@ -5,6 +5,7 @@ package testutil
 import (
 	"errors"
 	"os"
+	"runtime/debug"
 	"testing"
 	"time"
 )
@@ -65,4 +66,11 @@ func WriteFile(t testing.TB, path, text string) string {
 	t.Helper()
 	Must(t, os.WriteFile(path, []byte(text), 0o600))
 	return path
+}
+
+// CollectLess makes the garbage collector run as seldom as in shardd, unless GOGC is set. TestMain calls it to save CPU time.
+func CollectLess() {
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(400)
+	}
 }
