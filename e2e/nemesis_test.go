@@ -38,7 +38,7 @@ const (
 // nemesis hurts a cluster of five nodes and 64 shards in every way that the other tests try alone, one after the other and
 // under load, while the placement driver works. After each fault every shard takes writes within ten seconds, and
 // `shardctl health` tells the truth: it fails while something is wrong, and passes once that is mended. The nodes
-// begin with the first release. Once all are upgraded, transactions, counters, expiring rows and watches run beside the
+// begin with the oldest of testedReleases. Once all are upgraded, transactions, counters, expiring rows and watches run beside the
 // plain load, and a continuous schedule archives all keys.
 type nemesis struct {
 	t        *testing.T
@@ -86,7 +86,7 @@ var faults = []fault{
 // alone because it asserts writableWithin.
 func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	const span = time.Hour
-	today, releases := binaries(t), harness.Releases(t)
+	today, releases := binaries(t), testedReleases(t)
 	first := harness.Release(t, today, releases[len(releases)-1])
 	seed := uint64(seeds.One(t))
 	n := &nemesis{t: t, c: harness.New(t, today, nemesisNodes), rnd: rand.New(rand.NewPCG(seed, 0)),

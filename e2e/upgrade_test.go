@@ -18,12 +18,19 @@ import (
 	"github.com/shardd/shardd/internal/seeds"
 )
 
+// testedReleases returns the releases to upgrade from, the latest first. The short run takes only the latest, because each older one
+// has other dependencies to compile. Package node opens the data of all releases in every run.
+func testedReleases(t *testing.T) []string {
+	all := harness.Releases(t)
+	return all[:scale(1, len(all))]
+}
+
 // A cluster of each release is upgraded node by node under load, one of the nodes goes back in between, a shard is split and
 // merged while both releases work together, and the upgrade is finalized. If that raises the cluster version, the old release
 // then refuses its directory. Otherwise it still serves from it.
 func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
 	today, releases := binaries(t), map[string]harness.Binaries{}
-	for _, commit := range harness.Releases(t) {
+	for _, commit := range testedReleases(t) {
 		releases[commit] = harness.Release(t, today, commit) // the compiler runs while no other test does
 	}
 	parallel(t)
