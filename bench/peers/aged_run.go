@@ -31,6 +31,7 @@ type agedRun struct {
 	ValueBytes int             `json:"value_bytes"`
 	Load       agedLoad        `json:"load"`
 	Machine    sysinfo.Machine `json:"machine"`
+	LoadRate   float64         `json:"loaded_rows_per_s"`
 	Samples    []agedSample    `json:"samples"`
 	Slow       []string        `json:"slow"` // the lines with which nodes have logged that they are slow
 
@@ -116,9 +117,11 @@ func (r *agedRun) measure(ctx context.Context, cfg agedConfig, dir string) (err 
 		return err
 	}
 	defer func() { err = errors.Join(err, r.cluster.close()) }()
+	began := time.Now()
 	if err := data.load(ctx, r.records(), r.cluster); err != nil {
 		return fmt.Errorf("load: %w", err)
 	}
+	r.LoadRate = float64(r.rows()) / time.Since(began).Seconds()
 	return errors.Join(r.runPhases(ctx), r.findSlowNodes())
 }
 

@@ -17,12 +17,19 @@ type sample struct {
 	P99                  float64 `json:"p99_ms"`
 	CPU                  float64 `json:"cpu_seconds"`
 	Disk                 float64 `json:"largest_directory_bytes"`
+	Memory               float64 `json:"mean_resident_bytes"`
+	Read                 float64 `json:"disk_bytes_read"`
+	Written              float64 `json:"disk_bytes_written"`
 }
 
 func (s sample) Rate() float64 { return s.Ops / s.Seconds }
 
 // CPUPerOp is in microseconds.
 func (s sample) CPUPerOp() float64 { return 1e6 * s.CPU / s.Ops }
+
+func (s sample) KiBReadPerOp() float64 { return s.Read / 1024 / s.Ops }
+
+func (s sample) KiBWrittenPerOp() float64 { return s.Written / 1024 / s.Ops }
 
 type samples []sample
 
@@ -35,11 +42,12 @@ func (r agedRun) Phase(name string) (samples, error) {
 	return of, nil
 }
 
-// Sum adds up the counts, and takes the largest latency and size.
+// Sum adds up the counts, and takes the largest latency and sizes.
 func (all samples) Sum() (sum sample) {
 	for _, s := range all {
 		sum.Seconds, sum.Ops, sum.Errors, sum.CPU = sum.Seconds+s.Seconds, sum.Ops+s.Ops, sum.Errors+s.Errors, sum.CPU+s.CPU
-		sum.P99, sum.Disk = max(sum.P99, s.P99), max(sum.Disk, s.Disk)
+		sum.Read, sum.Written = sum.Read+s.Read, sum.Written+s.Written
+		sum.P99, sum.Disk, sum.Memory = max(sum.P99, s.P99), max(sum.Disk, s.Disk), max(sum.Memory, s.Memory)
 	}
 	return sum
 }

@@ -65,7 +65,9 @@ func git(root string, args ...string) (string, error) {
 	return strings.TrimSpace(string(out)), nil
 }
 
-// Hardware describes what must stay the same during a run.
-func (b build) Hardware() string {
-	return fmt.Sprintf("%d cores (%s) and %.1f GiB of memory", b.Machine.Cores, b.Machine.CPU, float64(b.Machine.Memory)/(1<<30))
+// Hardware describes what must be the same for all figures of a page.
+func (b build) Hardware() string { return hardware(b.Machine) }
+
+func hardware(m sysinfo.Machine) string {
+	return fmt.Sprintf("%d cores (%s) and %.1f GiB of memory", m.Cores, m.CPU, float64(m.Memory)/(1<<30))
 }

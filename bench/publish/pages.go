@@ -38,7 +38,7 @@ func render(dir string) (map[string]string, error) {
 		return nil, err
 	}
 	texts := map[string]string{}
-	for _, path := range []string{"README.md", "docs/performance.md", chartPath} {
+	for _, path := range []string{"README.md", "docs/performance.md", "docs/howto/sizing.md", chartPath} {
 		var text strings.Builder
 		if err := t.ExecuteTemplate(&text, path, r); err != nil {
 			return nil, err

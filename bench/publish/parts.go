@@ -20,12 +20,14 @@ type part struct {
 	peers   string // the arguments of bench/peers,
 	full    string // with these at the published size,
 	smoke   string // or these at the smallest size
+	sizing  bool   // it is for the sizing page, which names its own machine
 }
 
 func parts() []part {
 	const (
 		aged      = "aged --value-bytes 1000 --repeats 1 --overwrites 0 --mixed 0 --rest 0 --systems "
 		agedSmoke = "--gb 0.002 --interval 300ms --updates 2s"
+		oneNode   = aged + "shardd --nodes 1 --most-rows 20000000"
 	)
 	return []part{
 		{name: "peers", minutes: 7, peers: "run --only update-c256,a-c256,c-c256,update-c1",
@@ -44,6 +46,8 @@ func parts() []part {
 		{name: "backups", minutes: 3, test: "TestFiguresOfBackups"},
 		{name: "aged-etcd", minutes: 10, peers: aged + "etcd", full: "--gb 2 --interval 10s --updates 5m", smoke: agedSmoke},
 		{name: "aged", minutes: 65, peers: aged + "shardd", full: "--gb 2 --interval 10s --updates 1h", smoke: agedSmoke},
+		{name: "rows-20m", minutes: 20, peers: oneNode, full: "--gb 20 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
+		{name: "rows-2m", minutes: 4, peers: oneNode, full: "--gb 2 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
 	}
 }
 

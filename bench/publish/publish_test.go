@@ -27,7 +27,7 @@ func TestThePagesShowThePublishedResults(t *testing.T) {
 
 const oldPage = "before\n" + beginMark + "old figures\n" + endMark + "after\n"
 
-// checkout is a folder with two pages. Its parts copy their results from testdata, whose files show the formats and are no measurements.
+// checkout is a folder with three pages. Its parts copy their results from testdata, whose files show the formats and are no measurements.
 type checkout struct {
 	t        *testing.T
 	root     string
@@ -39,6 +39,7 @@ func newCheckout(t *testing.T) *checkout {
 	c := &checkout{t: t, root: t.TempDir()}
 	write(t, filepath.Join(c.root, "README.md"), oldPage)
 	write(t, filepath.Join(c.root, "docs/performance.md"), oldPage)
+	write(t, filepath.Join(c.root, "docs/howto/sizing.md"), oldPage)
 	return c
 }
 
@@ -89,10 +90,10 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 
 	c.failing, b.Commit = "", "second"
 	testutil.Must(t, c.measure(b, false))
-	if !slices.Equal(c.executed, []string{"backups", "aged"}) {
+	if !slices.Equal(c.executed, []string{"backups", "aged", "rows-20m", "rows-2m"}) {
 		t.Errorf("the resumed run executed %v", c.executed)
 	}
-	for _, path := range []string{"README.md", "docs/performance.md"} {
+	for _, path := range []string{"README.md", "docs/performance.md", "docs/howto/sizing.md"} {
 		page := c.read(path)
 		kept := strings.HasPrefix(page, "before\n") && strings.HasSuffix(page, "after\n")
 		if !kept || !strings.Contains(page, "build first") || strings.Contains(page, "old figures") {
@@ -112,7 +113,7 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 	}
 }
 
-func TestBuildsAndMachinesAreNeverMixed(t *testing.T) {
+func TestAPageMixesNeitherBuildsNorMachines(t *testing.T) {
 	c := newCheckout(t)
 	testutil.Must(t, c.measure(build{Commit: "first", Checksum: "a"}, false), c.measure(build{Commit: "second", Checksum: "b"}, false, "idle"))
 	if !strings.Contains(c.read(publishedDir+"/"+buildFile), "first") {
@@ -127,9 +128,18 @@ func TestBuildsAndMachinesAreNeverMixed(t *testing.T) {
 	}
 }
 
+func TestTheSizingPageHasOneMachineOfItsOwn(t *testing.T) {
+	c, other := newCheckout(t), build{Checksum: "a", Machine: sysinfo.Machine{Cores: 64}}
+	testutil.Must(t, c.measure(build{Checksum: "a"}, false, "idle"), c.measure(other, false, "rows-20m"))
+	large := filepath.Join(pendingDir, "a/rows-20m/results.json")
+	write(t, filepath.Join(c.root, large), strings.Replace(c.read(large), `"cores":2`, `"cores":64`, 1))
+	wantError(t, c.measure(other, false, "rows-2m"), "but rows-20m with 64 cores")
+}
+
 func TestAMissingFigureIsNotPublishedAsZero(t *testing.T) {
 	for _, c := range []struct{ part, name string }{
 		{"aged", "ops"}, {"aged", "c right after"}, {"degraded", "recovery_s"}, {"keyspaces", "get"}, {"keyspaces", "median"}, {"idle", "asleep"},
+		{"rows-2m", "loaded_rows_per_s"}, {"rows-20m", "disk_bytes_read"},
 	} {
 		dir, text := t.TempDir(), testutil.ReadFile(t, "testdata/"+c.part+".json")
 		write(t, filepath.Join(dir, c.part, "results.json"), strings.ReplaceAll(text, `"`+c.name+`"`, `"renamed"`))

@@ -26,7 +26,8 @@ type results struct {
 	Snapshots       []snapshotCost
 	Repair, Backups *copyRates
 	Archive         *archive
-	Aged, AgedEtcd  []agedRun // one run each
+	Aged, AgedEtcd  []agedRun   // one run each
+	Rows2M, Rows20M []sizingRun // likewise
 }
 
 // stat is a figure over repeats.
@@ -173,7 +174,8 @@ func readResults(dir string) (*results, error) {
 		readPart(dir, "keyspaces", &r.Keyspaces), readPart(dir, "degraded", &r.Degraded), readPart(dir, "failover", &r.Failover),
 		readPart(dir, "idle", &r.Idle), readPart(dir, "snapshots", &r.Snapshots), readPart(dir, "repair", &r.Repair),
 		readPart(dir, "backups", &r.Backups), readPart(dir, "archive", &r.Archive),
-		readPart(dir, "aged", &r.Aged), readPart(dir, "aged-etcd", &r.AgedEtcd))
+		readPart(dir, "aged", &r.Aged), readPart(dir, "aged-etcd", &r.AgedEtcd),
+		readPart(dir, "rows-2m", &r.Rows2M), readPart(dir, "rows-20m", &r.Rows20M))
 }
 
 func readPart[T any](dir, part string, into *T) error {
@@ -217,7 +219,7 @@ func requireFields(t reflect.Type, data json.RawMessage) (err error) {
 		err = json.Unmarshal(data, &object)
 		for _, field := range reflect.VisibleFields(t) {
 			name, optional := strings.CutSuffix(cmp.Or(field.Tag.Get("json"), strings.ToLower(field.Name)), ",omitempty")
-			if optional && object[name] == nil {
+			if field.Anonymous || optional && object[name] == nil {
 				continue
 			}
 			if err := requireFields(field.Type, object[name]); err != nil {

@@ -16,15 +16,16 @@ const doneFile = "done.txt"
 
 // run is the measurement of one build.
 type run struct {
-	root  string // the checkout
-	dir   string // the results
-	build build
-	smoke bool
+	root     string // the checkout
+	dir      string // the results
+	build    build
+	hardware string // of this machine
+	smoke    bool
 }
 
 // openRun continues the run of a build, or begins one.
 func openRun(root string, b build, smoke bool) (*run, error) {
-	r := &run{root: root, smoke: smoke}
+	r := &run{root: root, hardware: b.Hardware(), smoke: smoke}
 	places := []string{publishedDir, filepath.Join(pendingDir, b.Checksum)}
 	if smoke {
 		places = []string{filepath.Join(binDir, "smoke", b.Checksum)}
@@ -37,10 +38,6 @@ func openRun(root string, b build, smoke bool) (*run, error) {
 		}
 		if !found || r.build.Checksum != b.Checksum {
 			continue
-		}
-		if r.build.Hardware() != b.Hardware() {
-			return nil, fmt.Errorf("%s was measured with %s, but this machine has %s: delete that folder to start again",
-				place, r.build.Hardware(), b.Hardware())
 		}
 		fmt.Printf("Continuing the run of %s in %s.\n", r.build.Commit, place)
 		return r, nil
@@ -72,6 +69,10 @@ func (r *run) advance(wanted []part, execute func(part) error) error {
 	for _, p := range wanted {
 		if isDone(r.dir, p.name) {
 			continue
+		}
+		if !p.sizing && r.hardware != r.build.Hardware() {
+			return fmt.Errorf("%s was measured with %s, but this machine has %s: delete that folder to start again",
+				r.dir, r.build.Hardware(), r.hardware)
 		}
 		fmt.Printf("\n=== %s\n", p.name)
 		began := time.Now()
