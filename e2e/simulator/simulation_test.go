@@ -39,7 +39,7 @@ type simulation struct {
 	*cluster
 	dice         dice
 	rhythm       *rhythm
-	db           *client.DB
+	db, bare     *client.DB // with and without sessions
 	registers    *workload.Registers
 	transactions *workload.Transactions
 	transfers    *workload.TransferLedger
@@ -94,6 +94,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	s.checkBaseline(liveBytes)
 	tl.Logf("the nodes are back at their baseline")
 	s.checkALostAppendIsRepeated()
+	s.checkALatePrepareIsRejected()
 	s.checkSpaceReturns()
 	s.checkADamagedValueIsRepaired(s.dice.oneIn(2))
 	s.checkStores()
@@ -122,13 +123,14 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 
 func (s *simulation) startWorkloads() (stopTransfers func()) {
 	s.db = s.openClient("client1")
-	second, bare := s.openClient("client2"), s.openClient("client3", client.WithoutSessions())
+	second := s.openClient("client2")
+	s.bare = s.openClient("client3", client.WithoutSessions())
 
 	s.registers = workload.NewRegisters(s.timeline, s.db, registerPrefixes, 2)
-	s.registers.DBs, s.registers.Pace = []*client.DB{s.db, second, bare}, s.rhythm.wait
+	s.registers.DBs, s.registers.Pace = []*client.DB{s.db, second, s.bare}, s.rhythm.wait
 	s.registers.Keys, s.registers.Seed, s.registers.LowPriority = 2, s.dice.Uint64(), true
 
-	s.transactions = workload.NewTransactions(s.timeline, second, bare, s.dice.Uint64())
+	s.transactions = workload.NewTransactions(s.timeline, second, s.bare, s.dice.Uint64())
 	s.transactions.Pace, s.transactions.ClockError = s.rhythm.wait, s.scenario.clockError
 
 	for prefix := range registerPrefixes {
