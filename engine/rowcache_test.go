@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -276,7 +277,10 @@ func TestReadersNeverMeetARowOlderThanAnotherOfItsBatch(t *testing.T) {
 		readers.Go(func() {
 			rng := rand.New(rand.NewPCG(uint64(r), 2))
 			var last [pairs]uint64
-			for !done.Load() {
+			for n := 1; !done.Load(); n++ {
+				if n%16 == 0 {
+					runtime.Gosched()
+				}
 				p := rng.IntN(pairs)
 				h, v, ok, err := e.Get(userKey(2*p+rng.IntN(2)), nil)
 				if err != nil || !ok || binary.BigEndian.Uint64(v) != h.Version || h.Version < last[p] {
@@ -291,6 +295,7 @@ func TestReadersNeverMeetARowOlderThanAnotherOfItsBatch(t *testing.T) {
 		writers.Go(func() {
 			for n := 1; n <= rounds; n++ {
 				put(w+2*(n%(pairs/2)), n, n%7 == 0)
+				runtime.Gosched() // on one thread, the readers would otherwise run only while a writer waits
 				if n%50 == 0 {
 					commit(t, e, false, func(b *Batch) { b.DeleteRange(userKey(1000), userKey(1001)) })
 				}
