@@ -66,6 +66,17 @@ func (r *removedRule) build(t *testing.T) (binary string) {
 	return binary
 }
 
+// seeds returns a random series of the seeds that can find the rule.
+func (r *removedRule) seeds() (first, step int64) {
+	switch {
+	case r.byMishap:
+		return -randomSeed(), 1
+	case r.inKeyspace:
+		return 3*randomSeed() + 1, 3 // see hasKeyspace
+	}
+	return randomSeed(), 1
+}
+
 func TestTheEditsThatRemoveRulesFitTheCode(t *testing.T) {
 	for _, r := range removedRules() {
 		if _, err := r.apply(); err != nil {
@@ -83,13 +94,15 @@ func TestARemovedRuleIsFound(t *testing.T) {
 		t.Run(r.code, func(t *testing.T) {
 			binary := r.build(t)
 			t.Setenv("TMPDIR", t.TempDir()) // for the logs of the failed simulations
-			first := randomSeed()
-			if r.byMishap {
-				first = -first
-			}
-			sum, failures := search(t.Context(), binary, first, time.Now().Add(removalLimit))
+			first, step := r.seeds()
+			sum, failures := search(t.Context(), binary, first, step, time.Now().Add(removalLimit))
 			if len(failures) == 0 {
 				t.Fatalf("%s This is not found in %s of cluster time.", r.what, sum.ClusterTime.Round(time.Minute))
+			}
+			for _, f := range failures {
+				if strings.Contains(f.output, hangMark) {
+					t.Fatalf("seed %d hangs, which says nothing about the rule:\n%s", f.seed, f.output)
+				}
 			}
 			t.Logf("%s\nFound after %d clean seeds, by seed %d:\n%s", r.what, sum.seeds, failures[0].seed, failures[0].cause())
 		})

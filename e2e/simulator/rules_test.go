@@ -10,6 +10,8 @@ type removedRule struct {
 	edits []edit
 	// byMishap says that the negative seeds find it (drill_test.go).
 	byMishap bool
+	// inKeyspace says that only seeds with a keyspace find it.
+	inKeyspace bool
 }
 
 // removedRules returns the safety rules whose removal the simulator has to find, one at a time.
@@ -270,91 +272,91 @@ func removedRules() []removedRule {
 			},
 		},
 		{
-			code: "K1",
+			code: "K1", inKeyspace: true,
 			what: "A sequencer writes the head of a keyspace although another sequencer has written it since.",
 			edits: []edit{
 				{"node/internal/keyspace/rows/rows.go", "b.Add(wire.Sub{Code: wire.OpCheckVersion, Key: r.HeadKey(), Arg: h.RowVersion})", ""},
 			},
 		},
 		{
-			code: "K2",
+			code: "K2", inKeyspace: true,
 			what: "A sequencer answers a group without writes although it may have been deposed.",
 			edits: []edit{
 				{"node/internal/keyspace/sequencer.go", "err := s.confirm(ctx, s.head.Term)\n", "var err error\nif began >= s.confirmed+confirmInterval {\nerr = s.confirm(ctx, s.head.Term)\n}\n"},
 			},
 		},
 		{
-			code: "K3",
+			code: "K3", inKeyspace: true,
 			what: "A sequencer renews a lease although it may have been deposed.",
 			edits: []edit{
 				{"node/internal/keyspace/renewals.go", "err := s.confirm(s.k.ctx, term)", "var err error"},
 			},
 		},
 		{
-			code: "K4",
+			code: "K4", inKeyspace: true,
 			what: "A read of a keyspace does not check whether the sweep has overtaken it.",
 			edits: []edit{
 				{"node/internal/keyspace/kv.go", "v.oldest == 0", "true"},
 			},
 		},
 		{
-			code: "K10",
+			code: "K10", inKeyspace: true,
 			what: "A node checks reads against the users in its cache, although the head names a later version.",
 			edits: []edit{
 				{"node/internal/keyspace/permit.go", "v.k.usersSince(ctx, head.Version)", "v.k.usersSince(ctx, 1)"},
 			},
 		},
 		{
-			code: "fenced-deletions",
+			code: "fenced-deletions", inKeyspace: true,
 			what: "A range deletion also deletes the rows of the keyspaces that its range contains.",
 			edits: []edit{
 				{"node/internal/fence/writes.go", "case s.Span().MeetsKeyspaceRoot():", "case s.Code != wire.OpDeleteRange && s.Span().MeetsKeyspaceRoot():"},
 			},
 		},
 		{
-			code: "fenced-reads",
+			code: "fenced-reads", inKeyspace: true,
 			what: "A scan returns the rows of the keyspaces that its range contains.",
 			edits: []edit{
 				{"node/internal/fence/reads.go", "if len(shown) == len(found) {", "if true {"},
 			},
 		},
 		{
-			code: "quota",
+			code: "quota", inKeyspace: true,
 			what: "A keyspace does not shorten its history near its quota.",
 			edits: []edit{
 				{"node/internal/keyspace/history.go", "case h.Quota == 0 ||", "case true || h.Quota == 0 ||"},
 			},
 		},
 		{
-			code: "upkeep",
+			code: "upkeep", inKeyspace: true,
 			what: "A shard on a full disk refuses the batch that ends a lease.",
 			edits: []edit{
 				{"node/internal/keyspace/rows/space.go", "return size, true", "return size, size == 0"},
 			},
 		},
 		{
-			code: "alarm",
+			code: "alarm", inKeyspace: true,
 			what: "A keyspace has no alarm and looks healthy, although a full disk makes it refuse puts.",
 			edits: []edit{
 				{"node/internal/keyspace/catalog/space.go", "return i.Full() || i.DiskFull", "return i.Full()"},
 			},
 		},
 		{
-			code: "renewals",
+			code: "renewals", inKeyspace: true,
 			what: "The renewal of a long lease holds up the other renewals on its stream.",
 			edits: []edit{
 				{"node/internal/etcdapi/renewals.go", "orderTimeout = 250 * time.Millisecond", "orderTimeout = time.Hour"},
 			},
 		},
 		{
-			code: "stalls",
+			code: "stalls", inKeyspace: true,
 			what: "The time for which a node was frozen uses up the leases.",
 			edits: []edit{
 				{"node/internal/keyspace/stalls.go", "c.stalled += boot - c.due", ""},
 			},
 		},
 		{
-			code: "timeline",
+			code: "timeline", inKeyspace: true,
 			what: "A keyspace takes the age of a revision from the wall clock.",
 			edits: []edit{
 				{"node/internal/keyspace/history.go", "c := s.k.service.cfg.Clock", "c := wallOnly{s.k.service.cfg.Clock}"},

@@ -65,7 +65,7 @@ func TestSimulation(t *testing.T) {
 	if deadline, ok := t.Deadline(); ok && minutes > 0 && deadline.Before(end.Add(time.Minute)) {
 		t.Fatalf("go test would time out before %g minutes have passed: add -timeout 0", minutes)
 	}
-	sum, failures := search(t.Context(), os.Args[0], first, end)
+	sum, failures := search(t.Context(), os.Args[0], first, 1, end)
 	for _, f := range failures {
 		t.Errorf("%s\nSeed %d has failed (%v):\n%s\nRepeat it with: SHARDD_SEED=%d go test -count 10 -failfast -run TestSimulation ./e2e/simulator",
 			f.output, f.seed, f.err, f.cause(), f.seed)
@@ -96,9 +96,9 @@ func (f *failure) cause() string {
 
 func randomSeed() int64 { return rand.Int64N(1<<40) + 1 }
 
-// search runs the seeds from first on with a binary of this test, one per core. It starts at least one, and no more after the
-// end or a failure.
-func search(ctx context.Context, binary string, first int64, end time.Time) (sum *totals, failures []failure) {
+// search runs the seeds first, first+step and so on with a binary of this test, one per core. It starts at least one, and no more
+// after the end or a failure.
+func search(ctx context.Context, binary string, first, step int64, end time.Time) (sum *totals, failures []failure) {
 	sum = &totals{result: result{Faults: map[string]int{}, Operations: map[string]int{}}}
 	var mu sync.Mutex
 	started := int64(0)
@@ -106,7 +106,7 @@ func search(ctx context.Context, binary string, first int64, end time.Time) (sum
 		mu.Lock()
 		defer mu.Unlock()
 		started++
-		return first + started - 1, len(failures) == 0 && (started == 1 || time.Now().Before(end))
+		return first + (started-1)*step, len(failures) == 0 && (started == 1 || time.Now().Before(end))
 	}
 	var workers sync.WaitGroup
 	for range runtime.GOMAXPROCS(0) {
@@ -186,6 +186,8 @@ func abort(why string) {
 	panic(why)
 }
 
+const hangMark = "virtual time stands still"
+
 // watchForHang aborts if progress stands still for a minute of real time.
 func watchForHang(progress *atomic.Int64) (stop func()) {
 	done := make(chan struct{})
@@ -198,7 +200,7 @@ func watchForHang(progress *atomic.Int64) (stop func()) {
 			case <-time.After(time.Minute):
 			}
 		}
-		abort("virtual time stands still: a goroutine spins, or waits for a mutex whose holder waits for time to pass")
+		abort(hangMark + ": a goroutine spins, or waits for a mutex whose holder waits for time to pass")
 	}()
 	return func() { close(done) }
 }
