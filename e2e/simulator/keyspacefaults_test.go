@@ -149,6 +149,7 @@ func (in *incident) twoSequencers() bool {
 			}
 			time.Sleep(in.dice.between(10*time.Millisecond, 8*time.Second))
 		}
+		k.UseRevokedLease(k.connect(in.dice, usurper), k.connect(in.dice, other))
 	}
 	k.takeovers.Add(int64(takeovers))
 	return takeovers >= 2

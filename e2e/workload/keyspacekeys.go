@@ -173,12 +173,17 @@ func (c *etcdClient) nest() {
 	})
 }
 
-// WriteAt makes a node write. It may first send a transaction that goes to the sequencer but changes nothing. WriteAt returns the
-// node that was the last to become the sequencer, or 0 if a call has failed.
+// readAtSequencer sends a transaction that goes to the sequencer but changes nothing.
+func (c *etcdClient) readAtSequencer(key []byte) {
+	c.txn("conditional update", &etcdpb.TxnRequest{Compare: modifiedAt(key, 1), Success: ops(c.putOp(key, 0)), Failure: ops(getOp(key))})
+}
+
+// WriteAt makes a node write, and may first make it read. It returns the node that was the last to become the sequencer,
+// or 0 if a call has failed.
 func (k *Keyspace) WriteAt(conn grpc.ClientConnInterface) (sequencer uint64) {
 	c := k.clientAt(conn)
 	if key := c.key(); c.oneIn(2) {
-		c.txn("conditional update", &etcdpb.TxnRequest{Compare: modifiedAt(key, 1), Success: ops(c.putOp(key, 0)), Failure: ops(getOp(key))})
+		c.readAtSequencer(key)
 	}
 	if c.put(c.key(), 0).Err != nil {
 		return 0

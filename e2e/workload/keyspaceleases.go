@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/shardd/shardd/e2e/history"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
@@ -80,6 +82,21 @@ func (c *etcdClient) useLease(mayBeLong bool) {
 		if ctxutil.Sleep(c.ctx, time.Until(expiry)) {
 			oneOf(c.rnd, c.renew, c.renew, c.timeToLive, attach, c.revoke)(id)
 		}
+	}
+}
+
+// UseRevokedLease grants a lease at one node, and revokes it at another. The first node must then neither renew the lease nor show
+// its key, even if it still takes itself for the sequencer.
+func (k *Keyspace) UseRevokedLease(first, second grpc.ClientConnInterface) {
+	c := k.clientAt(first)
+	id, key := c.grant(8), c.key()
+	if id == 0 || c.put(key, id).Err != nil || k.clientAt(second).revoke(id).Err != nil {
+		return
+	}
+	if c.oneIn(2) {
+		c.renew(id)
+	} else {
+		c.readAtSequencer(key)
 	}
 }
 
