@@ -276,6 +276,8 @@ func removedRules() []removedRule {
 			what: "A sequencer writes the head of a keyspace although another sequencer has written it since.",
 			edits: []edit{
 				{"node/internal/keyspace/rows/rows.go", "b.Add(wire.Sub{Code: wire.OpCheckVersion, Key: r.HeadKey(), Arg: h.RowVersion})", ""},
+				// Without this edit, a full disk would refuse the unconditional head, and that failure would come first.
+				{"node/internal/keyspace/rows/space.go", "case bytes.Equal(s.Key, replaced)", "case table == tableHead, bytes.Equal(s.Key, replaced)"},
 			},
 		},
 		{
