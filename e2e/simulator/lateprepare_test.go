@@ -5,11 +5,30 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"testing"
 	"time"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testcluster"
 )
+
+// A seed may end with too few leaders for the check, so this test places them.
+func TestABatchWithALatePrepareIsAtomic(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		c := startPlainCluster(t, 3)
+		s := &simulation{cluster: c, dice: newDice(1), db: c.openClient("client1"), bare: c.openClient("client2", client.WithoutSessions())}
+		shards, err := c.shards(t.Context())
+		c.must("list the shards", err)
+		var keys [][]byte
+		for i, m := range c.all() {
+			_, err := c.admin.TransferLeader(t.Context(), shards[i+1].GetShardId(), m.id.Load())
+			c.must("transfer a leadership", err)
+			keys = append(keys, unusedKey(shards[i+1]))
+		}
+		s.delayAPrepare(t.Context(), keys, c.all())
+	})
+}
 
 // checkALatePrepareIsRejected holds back one Prepare of a batch, so that another participant's leader aborts the attempt first
 // (rule T3). That takes three leaders and a fault of only one link, which a storm seldom brings together.
@@ -18,8 +37,14 @@ func (s *simulation) checkALatePrepareIsRejected() {
 	defer cancel()
 	keys, leaders := s.keysOfDifferentLeaders(ctx)
 	if len(keys) < 3 {
+		s.timeline.Logf("no Prepare is delayed, because only %d nodes lead user keys", len(keys))
 		return
 	}
+	s.delayAPrepare(ctx, keys, leaders)
+}
+
+// delayAPrepare checks a batch of the keys, whose Prepare from the first leader to the second is late.
+func (s *simulation) delayAPrepare(ctx context.Context, keys [][]byte, leaders []*member) {
 	deletion, puts := client.NewBatch(), client.NewBatch()
 	for _, key := range keys {
 		deletion.Delete(key)
