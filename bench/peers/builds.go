@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,6 +21,8 @@ import (
 // buildsConfig is what such a run covers.
 type buildsConfig struct {
 	Old, New string
+	Both     string
+	Dir      string
 	Records  int
 	Shards   int
 	Turns    int
@@ -32,6 +35,14 @@ type buildsConfig struct {
 	Work     string
 }
 
+// buildsRow is one cell of the new side, divided by that of the old side.
+type buildsRow struct {
+	Cell    string          `json:"cell"`
+	Machine sysinfo.Machine `json:"machine"`
+	Rate    stat            `json:"throughput_ratio"`
+	CPU     stat            `json:"cpu_ratio"`
+}
+
 func buildsCommand() *cobra.Command {
 	cfg := buildsConfig{}
 	c := &cobra.Command{Use: "builds", Short: "Updates and gets of two builds of shardd, in turns", Args: cobra.NoArgs,
@@ -41,6 +52,8 @@ func buildsCommand() *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&cfg.Old, "old", "", "the baseline shardd binary")
 	f.StringVar(&cfg.New, "new", "", "the shardd binary to compare with the baseline")
+	f.StringVar(&cfg.Both, "shardd", "", "the default of --old and --new, to compare two settings")
+	f.StringVar(&cfg.Dir, "dir", "", "directory for results.json (default: only print the results)")
 	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB")
 	f.IntVar(&cfg.Shards, "shards", 16, "number of shards")
 	f.IntVar(&cfg.Turns, "turns", 20, "turns of each build in each cell")
@@ -57,8 +70,9 @@ func buildsCommand() *cobra.Command {
 }
 
 func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
+	cfg.Old, cfg.New = cmp.Or(cfg.Old, cfg.Both), cmp.Or(cfg.New, cfg.Both)
 	if cfg.Old == "" || cfg.New == "" || cfg.Turns < 1 {
-		return errors.New("--old and --new are required (they may be the same binary), and --turns must be at least 1")
+		return errors.New("either --shardd or both --old and --new are required, and --turns must be at least 1")
 	}
 	cells := append(specs(), cellSpec{uniformUpdates, 256})
 	if err := checkCells("--only", cfg.Only, cells); err != nil {
@@ -92,13 +106,16 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 	fmt.Println("| cell | old ops/s | new ops/s | ratio (half of the pairs lie within) | server CPU us/op old / new | " +
 		"p50 ms old / new | p99 ms old / new | memory MiB old / new |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|")
+	var rows []buildsRow
 	for _, spec := range cells {
 		if !sizes.wants(spec) {
 			continue
 		}
-		if err := compareBuilds(ctx, pair, spec, sizes, cfg.Turns); err != nil {
+		row, err := compareBuilds(ctx, pair, spec, sizes, cfg.Turns)
+		if err != nil {
 			return fmt.Errorf("cell %s: %w", spec, err)
 		}
+		rows = append(rows, row)
 		if cfg.Profiles == "" {
 			continue
 		}
@@ -106,7 +123,10 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 			return fmt.Errorf("profile of cell %s: %w", spec, err)
 		}
 	}
-	return nil
+	if cfg.Dir == "" {
+		return nil
+	}
+	return writeFigures(cfg.Dir, rows)
 }
 
 // profileCell runs one turn of a cell, and writes a CPU profile of each node to dir.
@@ -122,10 +142,10 @@ func profileCell(ctx context.Context, s *system, spec cellSpec, sizes config, di
 }
 
 // compareBuilds measures one cell of both builds, in turns.
-func compareBuilds(ctx context.Context, pair [2]*system, spec cellSpec, sizes config, turns int) error {
+func compareBuilds(ctx context.Context, pair [2]*system, spec cellSpec, sizes config, turns int) (buildsRow, error) {
 	cells, err := inTurns(ctx, pair[:], spec, sizes, turns)
 	if err != nil {
-		return err
+		return buildsRow{}, err
 	}
 	ratios := make([]float64, turns)
 	for i := range ratios {
@@ -137,5 +157,6 @@ func compareBuilds(ctx context.Context, pair [2]*system, spec cellSpec, sizes co
 		a.OpsPerSec.Median, b.OpsPerSec.Median, statOf(ratios).Median, ratios[len(ratios)/4], ratios[len(ratios)*3/4],
 		a.ServerCPU.Median, b.ServerCPU.Median, a.P50.Median/1000, b.P50.Median/1000, a.P99.Median/1000, b.P99.Median/1000,
 		a.RSSMiB.Median, b.RSSMiB.Median)
-	return nil
+	return buildsRow{Cell: spec.String(), Machine: sysinfo.DescribeMachine(), Rate: ratio(cells[0], cells[1], throughput),
+		CPU: ratio(cells[0], cells[1], func(c cell) float64 { return c.ServerCPU })}, nil
 }

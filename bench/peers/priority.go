@@ -28,6 +28,7 @@ type priorityConfig struct {
 	Only               []string
 	Programs           programs
 	Shardctl, Work     string
+	Dir                string
 	Repeats, Shards    int
 	Rate               float64
 	Clients            int
@@ -48,6 +49,7 @@ func priorityCommand() *cobra.Command {
 	f.IntSliceVar(&cfg.Scans, "scans", []int{1, 64}, "numbers of concurrent full scans")
 	c.AddCommand(scannerCommand())
 	f.StringVar(&cfg.Shardctl, "shardctl", "shardctl", "path of the shardctl binary that imports")
+	f.StringVar(&cfg.Dir, "dir", "", "directory for the import's results.json (default: only print the results)")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats")
 	f.IntVar(&cfg.Shards, "shards", 12, "number of shards")
 	f.Float64Var(&cfg.Rate, "rate", 500, "small puts per second")
@@ -122,7 +124,11 @@ func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (er
 		}
 	}
 	r.report()
-	return nil
+	if cfg.Dir == "" {
+		return nil
+	}
+	return writeFigures(cfg.Dir, []importFigures{{Machine: sysinfo.DescribeMachine(), Alone: figuresOfPuts(&r.alone),
+		Beside: figuresOfPuts(&r.beside), Rate: median(r.importAlone), Kept: ratioOf(r.importSlow, r.importAlone)}})
 }
 
 // put makes the small puts.
@@ -219,6 +225,26 @@ func (r *priorityRun) writeRows(file io.Writer) {
 	}
 }
 
+// importFigures is what an import and small puts cost each other.
+type importFigures struct {
+	Machine sysinfo.Machine `json:"machine"`
+	Alone   putFigures      `json:"puts_alone"`
+	Beside  putFigures      `json:"puts_beside"`
+	Rate    float64         `json:"import_alone_mib_per_s"`
+	Kept    stat            `json:"import_ratio"`
+}
+
+type putFigures struct {
+	P50    float64 `json:"p50_ms"`
+	P99    float64 `json:"p99_ms"`
+	Failed float64 `json:"failed"`
+}
+
+func figuresOfPuts(puts *putRow) putFigures {
+	failed := total(puts.turns, func(t putTurn) float64 { return t.refused + t.ambiguous })
+	return putFigures{P50: puts.percentile(50), P99: puts.percentile(99), Failed: failed}
+}
+
 func (r *priorityRun) report() {
 	fmt.Printf("%s. Three nodes and %d shards. Puts of 100 bytes, and an import of rows of 1 KiB. Medians of %d "+
 		"alternating repeats of %s. %d of the repeats beside the import began under a write rate limit.\n\n",
@@ -226,9 +252,9 @@ func (r *priorityRun) report() {
 	fmt.Println("| load | puts/s | p50 ms | p90 ms | p99 ms | p99 of that alone | failed puts | import MiB/s |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|")
 	row := func(name string, puts *putRow, imported float64) {
-		failed := total(puts.turns, func(t putTurn) float64 { return t.refused + t.ambiguous })
-		fmt.Printf("| %s | %.0f | %.2f | %.2f | %.2f | %.2f | %.0f | %.1f |\n", name, puts.median(putTurn.goodput), puts.percentile(50),
-			puts.percentile(90), puts.percentile(99), puts.percentile(99)/r.alone.percentile(99), failed, imported)
+		f := figuresOfPuts(puts)
+		fmt.Printf("| %s | %.0f | %.2f | %.2f | %.2f | %.2f | %.0f | %.1f |\n", name, puts.median(putTurn.goodput), f.P50,
+			puts.percentile(90), f.P99, f.P99/r.alone.percentile(99), f.Failed, imported)
 	}
 	row("puts alone", &r.alone, 0)
 	row("puts beside the import", &r.beside, median(r.importSlow))

@@ -17,6 +17,7 @@ type part struct {
 	name    string
 	minutes int    // an estimate for two cores
 	test    string // a test of bench/figures, or else
+	engine  string // a benchmark of package engine that has the flag -load.results, or
 	peers   string // the arguments of bench/peers,
 	full    string // with these at the published size,
 	smoke   string // or these at the smallest size
@@ -28,12 +29,14 @@ func parts() []part {
 		aged      = "aged --value-bytes 1000 --repeats 1 --overwrites 0 --mixed 0 --rest 0 --systems "
 		agedSmoke = "--gb 0.002 --interval 300ms --updates 2s"
 		oneNode   = aged + "shardd --nodes 1 --most-rows 20000000"
+		setting   = "builds --turns 12 --turn 2s --new-flag="
+		oneTurn   = "--turns 1 --turn 300ms --records 1000"
 	)
 	return []part{
 		{name: "peers", minutes: 7, peers: "run --only update-c256,a-c256,c-c256,update-c1",
 			full:  "--peer-only update-c256,a-c256,c-c256 --peer-repeats 3",
 			smoke: "--systems etcd,shardd --repeats 1 --records 1000 --updates 500 --duration 300ms --warmup 0s"},
-		{name: "shards", minutes: 6, peers: "shards", smoke: "--shards 4 --turns 1 --turn 300ms --records 1000"},
+		{name: "shards", minutes: 6, peers: "shards", smoke: "--shards 4 " + oneTurn},
 		{name: "keyspaces", minutes: 6, peers: "keyspaces --only update,get,list,put,watch,many",
 			smoke: "--repeats 1 --duration 200ms --keys 500 --keyspaces 2 --clusters 1"},
 		{name: "degraded", minutes: 40, peers: "degraded --shards 16,1024,0 --lasts 30s",
@@ -48,6 +51,11 @@ func parts() []part {
 		{name: "aged", minutes: 65, peers: aged + "shardd", full: "--gb 2 --interval 10s --updates 1h", smoke: agedSmoke},
 		{name: "rows-20m", minutes: 20, peers: oneNode, full: "--gb 20 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
 		{name: "rows-2m", minutes: 4, peers: oneNode, full: "--gb 2 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
+		{name: "terabyte", minutes: 4, engine: "BenchmarkTerabyteLoad", smoke: "-load.gib 8 -load.repeats 1", sizing: true},
+		{name: "import", minutes: 4, peers: "priority --only import", smoke: "--repeats 1 --duration 500ms", sizing: true},
+		{name: "row-cache", minutes: 1, peers: setting + "--row-cache=-1 --only c-c256", smoke: oneTurn, sizing: true},
+		{name: "huge-pages", minutes: 1, peers: setting + "--huge-pages=false --only update-c256", smoke: oneTurn, sizing: true},
+		{name: "overlap", minutes: 1, peers: setting + "--overlap-syncs=false --only update-c64", smoke: oneTurn, sizing: true},
 	}
 }
 
@@ -77,7 +85,7 @@ func (r *run) execute(p part) error {
 		err = errors.Join(err, os.RemoveAll(dir))
 	}
 	shardd := filepath.Join(temp, r.build.Commit) // bench/peers reports the file's name as the version
-	err = errors.Join(err, os.Mkdir(temp, 0o755), os.Link(filepath.Join(bin, "shardd"), shardd))
+	err = errors.Join(err, os.MkdirAll(out, 0o755), os.Mkdir(temp, 0o755), os.Link(filepath.Join(bin, "shardd"), shardd))
 	// A build replaces the files in bin. The links keep the old ones, in case that happens during this part.
 	for _, name := range programs() {
 		err = errors.Join(err, os.Link(filepath.Join(bin, name), filepath.Join(temp, name)))
@@ -95,9 +103,14 @@ func (r *run) execute(p part) error {
 	}
 	cmd := exec.Command("go")
 	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.Env = r.root, os.Stdout, os.Stderr, append(defaultEnv(), "TMPDIR="+temp)
-	if p.test == "" {
+	switch {
+	case p.peers != "":
 		cmd.Args = append(strings.Fields("go run -C bench/peers . "+p.peers+" "+flags), "--shardd", shardd, "--dir", out)
-	} else {
+		cmd.Env = append(cmd.Env, "PATH="+temp+":"+os.Getenv("PATH")) // for shardctl
+	case p.engine != "":
+		cmd.Args = append(strings.Fields("go test ./engine -run NONE -benchtime 1x -timeout 1h -bench "+p.engine+" "+flags),
+			"-load.results", filepath.Join(out, "results.json"))
+	default:
 		cmd.Args = strings.Fields("go test -count 1 -timeout 1h -v -run ^" + p.test + "$ ./bench/figures")
 		cmd.Env = append(cmd.Env, "SHARDD_E2E="+size, "SHARDD_FIGURES_BIN="+temp, "SHARDD_FIGURES_DIR="+r.dir)
 	}

@@ -90,7 +90,7 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 
 	c.failing, b.Commit = "", "second"
 	testutil.Must(t, c.measure(b, false))
-	if !slices.Equal(c.executed, []string{"backups", "aged", "rows-20m", "rows-2m"}) {
+	if !slices.Equal(c.executed, []string{"backups", "aged", "rows-20m", "rows-2m", "terabyte", "import", "row-cache", "huge-pages", "overlap"}) {
 		t.Errorf("the resumed run executed %v", c.executed)
 	}
 	for _, path := range []string{"README.md", "docs/performance.md", "docs/howto/sizing.md"} {
@@ -134,12 +134,15 @@ func TestTheSizingPageHasOneMachineOfItsOwn(t *testing.T) {
 	large := filepath.Join(pendingDir, "a/rows-20m/results.json")
 	write(t, filepath.Join(c.root, large), strings.Replace(c.read(large), `"cores":2`, `"cores":64`, 1))
 	wantError(t, c.measure(other, false, "rows-2m"), "but rows-20m with 64 cores")
+	testutil.Must(t, os.RemoveAll(filepath.Join(c.root, pendingDir, "a/rows-2m")))
+	wantError(t, c.measure(other, false, "import"), "but import with 2 cores")
 }
 
 func TestAMissingFigureIsNotPublishedAsZero(t *testing.T) {
 	for _, c := range []struct{ part, name string }{
 		{"aged", "ops"}, {"aged", "c right after"}, {"degraded", "recovery_s"}, {"keyspaces", "get"}, {"keyspaces", "median"}, {"idle", "asleep"},
 		{"rows-2m", "loaded_rows_per_s"}, {"rows-20m", "disk_bytes_read"},
+		{"terabyte", "open_s"}, {"import", "failed"}, {"overlap", "cpu_ratio"}, {"overlap", "machine"},
 	} {
 		dir, text := t.TempDir(), testutil.ReadFile(t, "testdata/"+c.part+".json")
 		write(t, filepath.Join(dir, c.part, "results.json"), strings.ReplaceAll(text, `"`+c.name+`"`, `"renamed"`))

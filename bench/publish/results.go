@@ -26,8 +26,8 @@ type results struct {
 	Snapshots       []snapshotCost
 	Repair, Backups *copyRates
 	Archive         *archive
-	Aged, AgedEtcd  []agedRun   // one run each
-	Rows2M, Rows20M []sizingRun // likewise
+	Aged, AgedEtcd  []agedRun // one run each
+	Sizing          *sizing
 }
 
 // stat is a figure over repeats.
@@ -170,12 +170,14 @@ type offAndOn struct{ Off, On float64 }
 func readResults(dir string) (*results, error) {
 	r := &results{}
 	_, err := harness.ReadJSON(filepath.Join(dir, buildFile), &r.Build)
+	if err == nil {
+		r.Sizing, err = readSizing(dir)
+	}
 	return r, errors.Join(err, readPart(dir, "peers", &r.Peers), readPart(dir, "shards", &r.Shards),
 		readPart(dir, "keyspaces", &r.Keyspaces), readPart(dir, "degraded", &r.Degraded), readPart(dir, "failover", &r.Failover),
 		readPart(dir, "idle", &r.Idle), readPart(dir, "snapshots", &r.Snapshots), readPart(dir, "repair", &r.Repair),
 		readPart(dir, "backups", &r.Backups), readPart(dir, "archive", &r.Archive),
-		readPart(dir, "aged", &r.Aged), readPart(dir, "aged-etcd", &r.AgedEtcd),
-		readPart(dir, "rows-2m", &r.Rows2M), readPart(dir, "rows-20m", &r.Rows20M))
+		readPart(dir, "aged", &r.Aged), readPart(dir, "aged-etcd", &r.AgedEtcd))
 }
 
 func readPart[T any](dir, part string, into *T) error {
