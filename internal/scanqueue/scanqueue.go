@@ -113,6 +113,9 @@ type Result struct {
 	Next []byte
 	// Failed says that the page may be asked for again.
 	Failed bool
+	// Respond hands the page to its caller, and must not block. It may be nil. The queue calls it once it has recorded Next. If Read
+	// itself responded, the following page could arrive first, and would count as short.
+	Respond func()
 }
 
 // Room is the memory for the pages of one receiver. The queue calls its methods under its lock. Whoever frees room calls Queue.Wake.
@@ -136,7 +139,7 @@ type Config struct {
 }
 
 // Queue schedules pages. It is safe for concurrent use, and has no goroutine or timer while no page waits or is read. Whoever submits
-// a page waits for its Read before the engine is closed.
+// a page waits for its Read and Respond before the engine is closed.
 type Queue struct {
 	cfg   Config
 	began time.Time    // all times count from it
@@ -234,7 +237,7 @@ func (q *Queue) Submit(p Page) {
 }
 
 // Do submits a page and waits until it has been read. If ctx ends before its turn, Do returns the error of ctx, and the page is never
-// read. A nil Queue reads the page at once.
+// read. A nil Queue reads the page at once. Read must not set Respond.
 func (q *Queue) Do(ctx context.Context, p Page) error {
 	read := p.Read
 	if q == nil {
@@ -250,9 +253,8 @@ func (q *Queue) Do(ctx context.Context, p Page) error {
 		if decided.Swap(true) {
 			return Result{}
 		}
-		defer close(done)
 		r := read(maxBytes)
-		r.Next = bytes.Clone(r.Next) // the caller goes on before the queue has looked at it
+		r.Respond = func() { close(done) }
 		return r
 	}
 	p.From = bytes.Clone(p.From)
@@ -423,6 +425,9 @@ func (q *Queue) work(j *job) {
 			q.startLocked(now)
 		}
 		q.mu.Unlock()
+		if r.Respond != nil {
+			r.Respond()
+		}
 	}
 }
 

@@ -308,3 +308,21 @@ func TestAPageIsNotReadAfterItsCallerHasLeft(t *testing.T) {
 		l.Wake()
 	})
 }
+
+// Hazard: the caller asks for its next page before the queue knows where the last one ended. That page counts as short, and does not yield.
+func TestAQuickCallerHasOnlyOneShortPage(t *testing.T) {
+	q := New(Config{Workers: 4, Registerer: prometheus.NewRegistry()})
+	for i := range 5000 {
+		page := Page{Caller: Caller{Owner: 1}, From: fmt.Append(nil, i), Read: func(int) Result {
+			q.mu.Lock()
+			if i > 0 && q.mu.running[long] == 0 {
+				t.Errorf("page %d counts as short", i)
+			}
+			time.AfterFunc(0, q.mu.Unlock) // the worker has to wait for the lock, which gives the caller a start
+			return Result{Next: fmt.Append(nil, i+1)}
+		}}
+		if err := q.Do(t.Context(), page); err != nil {
+			t.Fatal(err)
+		}
+	}
+}

@@ -149,14 +149,17 @@ func (r *localRead) Complete(_ uint64, a wire.Answer) {
 }
 
 func (r *localRead) runInTurn(maxBytes int) scanqueue.Result {
-	defer r.l.reads.running.Done()
 	if r.l.clock.Boot() >= r.deadline {
+		defer r.l.reads.running.Done()
 		r.done(wire.Answer{Code: wire.TimedOut, Payload: []byte(scanTimedOut)}, nil)
 		return scanqueue.Result{}
 	}
 	buf, result := readPage(r.l.store, r.op, maxBytes)
 	r.page.Again = true // it is only submitted again after a wait for a lock or an expired row
-	r.respond(buf)
+	result.Respond = func() {
+		defer r.l.reads.running.Done()
+		r.respond(buf)
+	}
 	return result
 }
 

@@ -103,28 +103,29 @@ func (st *opStream) queueScan(id uint64) {
 	st.mu.Unlock()
 	p := pageOf(st.m.Store, &op, until-st.srv.cfg.Clock.Boot())
 	p.Recoded, p.Room, p.Again = st.class == transport.ClassNode, &st.pages, again
-	p.Read = func(maxBytes int) scanqueue.Result {
-		defer st.srv.readers.Done()
-		return st.scan(id, maxBytes)
-	}
+	p.Read = func(maxBytes int) scanqueue.Result { return st.scan(id, maxBytes) }
 	st.srv.readers.Add(1)
 	st.srv.scans.Submit(p)
 }
 
-// scan runs in the turn of a page.
+// scan runs in the turn of a page. The page counts among the server's readers until it has been passed on.
 func (st *opStream) scan(id uint64, maxBytes int) scanqueue.Result {
 	op, wanted := st.wanted(id)
 	if !wanted {
+		defer st.srv.readers.Done()
 		a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte(scanTimedOut)}
 		st.push(finished{slot: id, encoded: a.Append(transport.GetBuffer(a.Size()))})
 		return scanqueue.Result{}
 	}
 	buf, result := readPage(st.m.Store, op, maxBytes)
 	buf = st.shown(buf, 0)
-	if st.needsFilter(&op, buf) {
-		st.srv.readers.Go(func() { st.finishPage(id, &op, st.filterPage(&op, buf)) })
-	} else {
-		st.finishPage(id, &op, buf)
+	result.Respond = func() {
+		defer st.srv.readers.Done()
+		if st.needsFilter(&op, buf) {
+			st.srv.readers.Go(func() { st.finishPage(id, &op, st.filterPage(&op, buf)) })
+		} else {
+			st.finishPage(id, &op, buf)
+		}
 	}
 	return result
 }
