@@ -56,17 +56,6 @@ func (r *round) eligible() []*projectedStore {
 	return out
 }
 
-// eligibleToLead returns the stores that may get leaders.
-func (r *round) eligibleToLead() []*projectedStore {
-	var out []*projectedStore
-	for i := range r.stores {
-		if a := &r.stores[i]; a.alive && a.mayLead() {
-			out = append(out, a)
-		}
-	}
-	return out
-}
-
 // counts returns the smallest, the largest and the total number that by returns for the stores.
 func counts(stores []*projectedStore, by func(*projectedStore) int) (lo, hi, total int) {
 	for i, a := range stores {
@@ -321,7 +310,7 @@ func (r *round) mayReceive(sh *Shard, p *Peer, a *projectedStore) bool {
 	if _, no := r.rejects(sh, a.Store, true); no {
 		return false
 	}
-	if p.Store == sh.Leader && sh.rule.Leads(a.Store) > sh.rule.Leads(r.v.stores[p.Store]) {
+	if p.Store == sh.Leader && r.v.leadsWorse(sh, a.Store) {
 		return false
 	}
 	if r.fitOf != sh {

@@ -270,13 +270,7 @@ func (v *View) checkPlacement(sh *Shard, h *health, tr *trace) (need Need) {
 			need |= NeedSpread
 		}
 	}
-	if sh.Leader != 0 && v.stores[sh.Leader] != nil {
-		if to := v.preferredLeader(sh); to != nil {
-			tr.notef("leader", "rule %s prefers %s to %s as leader", sh.rule.Name(), to.ID, sh.Leader)
-			need |= NeedLeader
-		}
-	}
-	return need
+	return need | v.checkLeader(sh, tr)
 }
 
 // describeFit says how the replicas of a shard differ from what its rule requires.
@@ -312,31 +306,6 @@ func (v *View) whyLost(sh *Shard, p *Peer) string {
 		return fmt.Sprintf("%s has not reported for %s", p.Store, (v.now - s.Seen).Round(time.Second))
 	}
 	return "the replica is faulted: " + sh.Fault(p.Store)
-}
-
-// preferredLeader returns the store of the best voter if the rule ranks it above the present leader's store, else nil.
-func (v *View) preferredLeader(sh *Shard) *Store {
-	rank := func(s *Store) int {
-		if r := sh.rule.Leads(s); r >= 0 {
-			return r
-		}
-		return 1 << 30
-	}
-	best, at := (*Store)(nil), rank(v.stores[sh.Leader])
-	for _, p := range sh.Listed() {
-		s := v.stores[p.Store]
-		if p.Role == base.RoleVoter && !s.down && s.mayLead() && p.Flags&(PeerFaulted|PeerUninitialised) == 0 {
-			if r := rank(s); r < at {
-				best, at = s, r
-			}
-		}
-	}
-	return best
-}
-
-// mayLead reports whether a store may be given leaders. Whether it is alive is checked elsewhere.
-func (s *Store) mayLead() bool {
-	return s.Listed && s.Commission == Active && s.Drain == DrainNone && s.Disk != DiskCritical && !s.slow
 }
 
 func (v *View) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) {

@@ -260,60 +260,6 @@ func betterTarget(a *projectedStore, fa Fit, b *projectedStore, fb Fit) bool {
 	return cmp.Or(cmp.Compare(a.next(), b.next()), cmp.Compare(a.scaledBytes(), b.scaledBytes()), cmp.Compare(a.ID, b.ID)) < 0
 }
 
-// canLead reports whether a listed peer could become the leader of its shard now.
-func (r *round) canLead(sh *Shard, p *Peer) (filter, bool) {
-	s := r.v.stores[p.Store]
-	switch {
-	case p.Role != base.RoleVoter || p.Flags&(PeerFaulted|PeerUninitialised|leaderFlags) != 0:
-		return filterUnhealthy, false
-	case !s.alive:
-		return filterDead, false
-	case s.leaving() || s.Drain != DrainNone || !s.Listed:
-		return filterLeaving, false
-	case s.slow:
-		return filterUnhealthy, false
-	case s.Disk == DiskCritical:
-		return filterSpace, false
-	case r.projected(s).transfers >= r.cfg.StoreTransfers:
-		return filterLimit, false
-	case sh.rule.Leads(s) < 0:
-		return filterRule, false
-	}
-	return 0, true
-}
-
-// pickLeader chooses the voter that becomes the next leader: the one that the rule ranks highest, then the one whose
-// store has the fewest leaders.
-func (r *round) pickLeader(sh *Shard, tr *trace) (*Store, tally) {
-	var best *projectedStore
-	rank := 0
-	var t tally
-	for i := range sh.Listed() {
-		p := &sh.Peers[i]
-		if p.Store == sh.Leader {
-			continue
-		}
-		if f, ok := r.canLead(sh, p); !ok {
-			t.rejected[f]++
-			tr.candidate(p.Store, f.String(), filterWhy[f], 0)
-			continue
-		}
-		t.passed++
-		a := r.projected(r.v.stores[p.Store])
-		k := sh.rule.Leads(a.Store)
-		if tr.on() {
-			tr.candidate(p.Store, outdone, fmt.Sprintf("%d leaders", a.leaders), float64(-k))
-		}
-		if best == nil || k < rank || k == rank && (a.leaders < best.leaders || a.leaders == best.leaders && a.ID < best.ID) {
-			best, rank = a, k
-		}
-	}
-	if best == nil {
-		return nil, t
-	}
-	return best.Store, t
-}
-
 // mayServeNeed reports whether the planner may propose an operator for the need of a shard: no other operator runs on
 // the shard, and the shard does not pause. A shard in a joint configuration cannot be split, so its split pauses with the rest.
 func (r *round) mayServeNeed(sh *Shard, need Need) bool {

@@ -57,24 +57,6 @@ func priority(sh *Shard) Priority {
 	return Repair
 }
 
-// leaveJoint replaces the leader of a shard that stays in a joint configuration. Each new leader leaves it by itself.
-func (r *round) leaveJoint(sh *Shard, tr *trace) {
-	if sh.Leader == 0 || sh.need&NeedUnavailable != 0 {
-		r.recordUnserved(sh, "the shard has no known leader", nil)
-		return
-	}
-	to, t := r.pickLeader(sh, tr)
-	if to == nil {
-		r.recordUnserved(sh, "no other voter could lead", t.candidates(nil, ""))
-		return
-	}
-	r.propose(Operator{
-		Kind: OpTransfer, Shard: sh.ID, From: sh.Leader, To: to.ID, Priority: Urgent,
-		Reason: "the leader is stuck in a joint configuration",
-	}, t.candidates(to, ""))
-	r.p.backoff(sh.ID, r.v.now, r.cfg) // gives the new leader time, more after each attempt
-}
-
 func (r *round) split(sh *Shard, tr *trace) {
 	if r.boundaries >= r.cfg.Boundaries {
 		return
@@ -349,25 +331,6 @@ func (r *round) betterToRemove(sh *Shard, a *projectedStore, fa Fit, b *projecte
 		return x < y
 	}
 	return betterTarget(b, fa, a, fb)
-}
-
-// moveLeaderToPreferred moves the leadership to the store that the rule prefers.
-func (r *round) moveLeaderToPreferred(sh *Shard, tr *trace) {
-	if sh.need&NeedUnavailable != 0 || sh.Leader == 0 {
-		return
-	}
-	from := r.v.stores[sh.Leader]
-	to, t := r.pickLeader(sh, tr)
-	if to == nil || r.projected(from).transfers >= r.cfg.StoreTransfers {
-		return
-	}
-	if a, b := sh.rule.Leads(to), sh.rule.Leads(from); b >= 0 && a >= b {
-		return // the preferred store cannot lead at the moment
-	}
-	r.propose(Operator{
-		Kind: OpTransfer, Shard: sh.ID, From: from.ID, To: to.ID, Priority: Comply,
-		Reason: fmt.Sprintf("rule %s prefers %s as leader", sh.rule.Name(), to.ID),
-	}, t.candidates(to, ""))
 }
 
 // merge merges a shard with its right neighbour. If the two are on different stores, it first moves the replicas of
