@@ -138,7 +138,8 @@ func newCollector(e *Engine) *collector {
 		free:   desc("disk_free_bytes", "Bytes free on the store's file system."),
 		space:  desc("disk_space_level", "Level of free disk space: 0 enough, 1 low, 2 critical."),
 		low:    desc("disk_low_bytes", "Free space below which the node rejects writes that add data: the value of disk-low in effect."),
-		margin: desc("disk_margin_bytes", "Free space below which the node gets no new replicas."),
+		margin: desc("disk_margin_bytes", "Free space below which the node is close to disk-low. "+
+			"With the default disk-low, it then gets no new replicas."),
 		gauges: []gauge{
 			g("block_cache_bytes", "Bytes in the block cache.", G,
 				func(m *M) float64 { return float64(m.BlockCache.Size) }),

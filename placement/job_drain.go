@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/leadrank"
 )
 
 // A drain first marks its node. The mark keeps leaderships away from the node and, in mode replicas, also new
@@ -29,6 +30,8 @@ type DrainInput struct {
 	// Settling means that some nodes have not reported since this runner took over. No targets are chosen then, because
 	// the picture is incomplete.
 	Settling bool
+	// Ranks ranks the nodes as leaders. It may be nil.
+	Ranks leadrank.Source
 	// Pick chooses the node for a replica that leaves. It returns 0 if there is none, and says why for each node. If
 	// Pick is nil, PickTarget is used.
 	Pick   func(d *base.Descriptor, nodes map[base.StoreID]NodeStatus) (to base.StoreID, why string)
@@ -233,7 +236,7 @@ func PickTarget(d *base.Descriptor, nodes map[base.StoreID]NodeStatus) (to base.
 	return 0, strings.Join(wrong, ", ")
 }
 
-// blockedLeaders names the shards whose only voter is on the node. Their leadership cannot be transferred.
+// blockedLeaders names the shards whose leadership stays on the node: it has their only voter, or their best one.
 func blockedLeaders(j *Job, w DrainInput) (out []string) {
 	for _, d := range w.Shards {
 		voters := 0
@@ -245,10 +248,31 @@ func blockedLeaders(j *Job, w DrainInput) (out []string) {
 		if r, ok := d.ReplicaOn(j.Spec.From); ok && r.Role != base.RoleLearner && voters == 1 {
 			out = append(out, fmt.Sprintf("%s has its only voter on %s: add a replica, or drain with --replicas",
 				d.Shard, j.Spec.From))
+		} else if why := whyNoBetterLeader(w.Ranks, d, j.Spec.From); why != "" {
+			out = append(out, fmt.Sprintf("%s has no better leader: %s", d.Shard, why))
 		}
 	}
 	slices.Sort(out)
 	return out
+}
+
+// whyNoBetterLeader names the flaws of a shard's other voters. It returns "" if one of them is fit, or better than the given node.
+func whyNoBetterLeader(ranks leadrank.Source, d *base.Descriptor, node base.StoreID) string {
+	if ranks == nil {
+		return ""
+	}
+	var flaws []string
+	for _, r := range d.Replicas {
+		if r.Store == node || r.Role == base.RoleLearner {
+			continue
+		}
+		rank := ranks.LeaderRank(d, r.Store)
+		if rank.Flaws == 0 || rank.Better(ranks.LeaderRank(d, node)) {
+			return ""
+		}
+		flaws = append(flaws, fmt.Sprintf("%s %s", r.Store, rank.Flaws))
+	}
+	return strings.Join(flaws, ", ")
 }
 
 func drainText(j *Job, left uint64, blocked []string) string {

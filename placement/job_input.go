@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/leadrank"
 )
 
 // ChangeOp is one change of one replica.
@@ -107,6 +108,8 @@ type JobInput struct {
 	Why   string
 	// Disk answers the question that AskDisk poses.
 	Disk DiskState
+	// Ranks ranks the nodes as leaders. It may be nil.
+	Ranks leadrank.Source
 	// Watch is what this runner has seen of the job's progress. Now is the boot time.
 	Watch StallDetector
 	Now   time.Duration

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/leadrank"
 )
 
 // A job that changes replicas takes several steps. Next chooses the next one from the request and the present state of the
@@ -279,7 +280,7 @@ func (r *replicaChange) leave(at Progress) Action {
 	return r.wait(at, "")
 }
 
-// moveLeader transfers the leadership to a voter that stays. Before that it gives the shard time to do so by itself.
+// moveLeader transfers the leadership to the best voter that stays. Before that it gives the shard time to do so by itself.
 func (r *replicaChange) moveLeader(at Progress, why string) Action {
 	if r.stuck < r.w.Limits.Joint {
 		return r.wait(at, why)
@@ -287,8 +288,12 @@ func (r *replicaChange) moveLeader(at Progress, why string) Action {
 	var best ReplicaStatus
 	for _, d := range r.now.Desc.Replicas {
 		p, _ := r.now.On(d.Store)
-		if p.Store != r.now.Leader && p.Active && (p.Role == base.RoleVoter || p.Role == base.RoleIncoming) &&
-			(best.Store == 0 || p.Match > best.Match) {
+		stays := p.Role == base.RoleVoter || p.Role == base.RoleIncoming
+		if p.Store == r.now.Leader || !p.Active || !stays {
+			continue
+		}
+		byRank := leadrank.CompareNodes(r.w.Ranks, r.now.Desc, p.Store, best.Store)
+		if best.Store == 0 || cmp.Or(byRank, cmp.Compare(best.Match, p.Match)) < 0 {
 			best = p
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/copyset"
+	"github.com/shardd/shardd/internal/leadrank"
 )
 
 // A scatter spreads the shards of a range evenly over the nodes, whatever other shards there are. It moves the
@@ -33,6 +34,8 @@ type ScatterInput struct {
 	Resting map[base.ShardID]string
 	// Fits reports whether the rules hold at least as well after a replica moves to another node.
 	Fits func(d *base.Descriptor, from, to base.StoreID) bool
+	// Ranks ranks the nodes as leaders. It may be nil.
+	Ranks leadrank.Source
 	// Copysets returns the copysets for a shard. It may be nil, and may return nil.
 	Copysets func(d *base.Descriptor) *copyset.Layout
 }
@@ -220,7 +223,7 @@ func (w *ScatterInput) moveToEmptiest(ids []base.StoreID, count, least, most map
 	return Move{}, false
 }
 
-// transfer returns a leadership that can go from a node with many leaders to a node with few.
+// transfer returns a leadership that can go from a node with many leaders to a node with few that leads no worse.
 func (w *ScatterInput) transfer(ids []base.StoreID, count map[base.StoreID]int) (base.ShardID, base.StoreID) {
 	for _, s := range w.Shards {
 		if s.Leader == 0 || w.Resting[s.Desc.Shard] != "" {
@@ -229,7 +232,7 @@ func (w *ScatterInput) transfer(ids []base.StoreID, count map[base.StoreID]int) 
 		var best base.StoreID
 		for _, r := range s.Desc.Replicas {
 			if r.Role == base.RoleVoter && slices.Contains(ids, r.Store) && count[s.Leader]-count[r.Store] >= 2 &&
-				(best == 0 || count[r.Store] < count[best]) {
+				(best == 0 || count[r.Store] < count[best]) && leadrank.CompareNodes(w.Ranks, s.Desc, r.Store, s.Leader) <= 0 {
 				best = r.Store
 			}
 		}

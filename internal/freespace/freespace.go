@@ -1,8 +1,8 @@
-// Package freespace is the one rule for free disk space. It derives every threshold from what a store needs, and none from the size
+// Package freespace is the one rule for free disk space. It derives every default from what a store needs, and none from the size
 // of the disk, which the store may share with anything. The engine applies the rule and reports its low threshold. Placement, the
 // health checks, the doctor and the alerts all go by that report. The package measures nothing.
 //
-//	free < Margin     the node gets no new replicas, and operators are warned
+//	free < Margin     operators are warned, and the node gets no new replicas (but see ReplicaFloor)
 //	free < low        leaders reject writes that add data, until free reaches Recovery
 //	free < critical   followers reject Raft entries too
 package freespace
@@ -48,3 +48,12 @@ func Recovery(threshold uint64) uint64 { return threshold + threshold/8 }
 
 // Margin returns the free bytes below which a store is close to its low threshold.
 func Margin(low uint64) uint64 { return max(low+min(low, mostHeadroom), Recovery(low)) }
+
+// ReplicaFloor returns the free bytes below which a store gets no new replicas. isSet says that low is the operator's setting. That
+// setting promises replicas down to low, or to a share of the disk if that is more, so the margin ends there.
+func ReplicaFloor(low, shareOfDisk uint64, isSet bool) uint64 {
+	if isSet {
+		return min(Margin(low), max(low, shareOfDisk))
+	}
+	return Margin(low)
+}

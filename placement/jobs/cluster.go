@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/copyset"
+	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -83,6 +84,12 @@ type faultCluster interface {
 // asideCluster is a faultCluster that tells by a flag whether a stopped replica is kept aside. Otherwise the reason's text decides.
 type asideCluster interface {
 	KeptAside(ctx context.Context, id base.ShardID, replica base.ReplicaDesc) bool
+}
+
+// ranksOf returns a Cluster's ranking of leaders, or nil if it has none.
+func ranksOf(c Cluster) leadrank.Source {
+	ranks, _ := c.(leadrank.Source)
+	return ranks
 }
 
 // copysetCluster is a Cluster that knows copysets. A scatter uses them if the Cluster has this method.

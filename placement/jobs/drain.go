@@ -134,7 +134,7 @@ func (d *drainTask) plan(ctx context.Context) {
 		return
 	}
 	w := placement.DrainInput{
-		Nodes: nodes, Shards: shards, Settling: d.r.settling(nodes),
+		Nodes: nodes, Shards: shards, Settling: d.r.settling(nodes), Ranks: ranksOf(d.r.cluster),
 		Pick:  d.r.cluster.Picker(d.job.Spec.From),
 		Watch: d.watch, Now: d.r.clock.Boot(), Limits: d.r.limits,
 	}
@@ -306,7 +306,7 @@ func (r *Runner) scatterInput(ctx context.Context, shards []placement.ScatterSha
 	if err != nil {
 		return placement.ScatterInput{}, err
 	}
-	w := placement.ScatterInput{Nodes: nodes, Shards: shards, Resting: resting, Fits: r.cluster.Fits()}
+	w := placement.ScatterInput{Nodes: nodes, Shards: shards, Resting: resting, Fits: r.cluster.Fits(), Ranks: ranksOf(r.cluster)}
 	if c, ok := r.cluster.(copysetCluster); ok {
 		w.Copysets = c.Copysets()
 	}

@@ -294,7 +294,7 @@ func (t *task) stepReplicas(ctx context.Context) {
 func (t *task) look(ctx context.Context, j *placement.Job, mv *mover) placement.Action {
 	look, cancel := context.WithTimeout(ctx, lookTimeout)
 	defer cancel()
-	w := placement.JobInput{Watch: mv.watch, Trouble: mv.trouble, Limits: t.r.limits}
+	w := placement.JobInput{Watch: mv.watch, Trouble: mv.trouble, Limits: t.r.limits, Ranks: ranksOf(t.r.cluster)}
 	w.Refused, w.RefusedAt = mv.refused, mv.refusedAt
 	now, err := t.r.cluster.Shard(look, j.Spec.Shard)
 	w.Shard = now

@@ -8,56 +8,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// evictLeaders moves leaders off stores that must not or should not lead: stores that leave the cluster, that are
-// drained, that have no disk space left, and slow ones. Slow stores are emptied one at a time. Otherwise a fault that
-// all stores share would chase the leaders around.
-func (r *round) evictLeaders() {
-	if r.cfg.Off&PartLeaders != 0 {
-		return
-	}
-	r.maker, r.part = "evict", PartLeaders
-	if s := r.v.stores[r.p.evicting]; s == nil || !s.slow || !s.alive {
-		r.p.evicting = 0
-	}
-	for i := range r.stores {
-		a := &r.stores[i]
-		if a.slow && a.alive && a.Listed && r.p.evicting == 0 && a.Leaders > 0 {
-			r.p.evicting = a.ID
-		}
-	}
-	for i := range r.stores {
-		a := &r.stores[i]
-		why, full := "", false
-		switch {
-		case a.Leaders == 0 || !a.alive:
-			continue
-		case a.leaving() || a.Drain != DrainNone:
-			why = a.ID.String() + " is giving up its leaderships"
-		case a.Disk == DiskCritical:
-			why, full = a.ID.String()+" has no disk space left", true
-		case a.ID == r.p.evicting:
-			why = fmt.Sprintf("%s is slow: %s", a.ID, cmp.Or(a.Unhealthy, a.Slow, "it was slow a moment ago"))
-		default:
-			continue
-		}
-		for _, sh := range a.shards {
-			if r.atLimit() || a.transfers >= r.cfg.StoreTransfers {
-				break
-			}
-			if sh.Leader != a.ID || sh.superseded || sh.rule == nil || !r.mayBalance(sh) || full && !r.writable(sh) {
-				continue
-			}
-			to, t := r.pickLeader(sh, nil)
-			if to == nil {
-				continue
-			}
-			r.propose(Operator{
-				Kind: OpTransfer, Shard: sh.ID, From: a.ID, To: to.ID, Priority: Comply, Reason: why,
-			}, t.candidates(to, ""))
-		}
-	}
-}
-
 func (r *round) balanceLeaders() {
 	r.maker, r.part = "leaders", PartLeaders
 	if r.cfg.Off&PartLeaders != 0 || r.atLimit() {
@@ -110,16 +60,15 @@ func (r *round) mayMoveLeader(sh *Shard, from *projectedStore) bool {
 		sh.need&(NeedUnavailable|NeedLeaveJoint) == 0 && !sh.Joint() && r.mayBalance(sh) && !r.splitsOrMergesSoon(sh)
 }
 
-// mayTakeOver reports whether balance may make a listed peer the leader: the peer can lead now, and the rule ranks its
-// store no worse than that of the present leader.
+// mayTakeOver reports whether balance may make a listed peer the leader: the peer can lead now, and would do so no worse.
 func (r *round) mayTakeOver(sh *Shard, p *Peer) bool {
-	if p.Store == sh.Leader {
+	s := r.v.stores[p.Store]
+	takesPart := s.flaws() == r.v.stores[sh.Leader].flaws() // see eligibleToLead
+	if p.Store == sh.Leader || !takesPart {
 		return false
 	}
-	if _, ok := r.canLead(sh, p); !ok {
-		return false
-	}
-	return sh.rule.Leads(r.v.stores[p.Store]) <= sh.rule.Leads(r.v.stores[sh.Leader])
+	_, ok := r.canLead(sh, p)
+	return ok && !r.v.leadsWorse(sh, s)
 }
 
 // transferFrom moves one leadership off a store. It goes to the store with the fewest leaders that can take one.
@@ -213,20 +162,4 @@ func (r *round) transferChain(s *search, eligible []*projectedStore) bool {
 		return true
 	}
 	return false
-}
-
-// writable reports whether a quorum of the shard's voters has disk space. Without such a quorum another leader could
-// not write either, and a transfer would only gather all reads on the remaining stores.
-func (r *round) writable(sh *Shard) bool {
-	voters, room := 0, 0
-	for _, p := range sh.Listed() {
-		if p.Role != base.RoleVoter {
-			continue
-		}
-		voters++
-		if r.v.stores[p.Store].Disk != DiskCritical {
-			room++
-		}
-	}
-	return 2*room > voters
 }

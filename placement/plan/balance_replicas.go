@@ -31,7 +31,7 @@ import (
 //
 // If disks differ in size, each square is divided by the weight of its store; see copyset.Weight.
 //
-// The same holds for leaders: no move gives a shard a leader on a store that the rule ranks lower, then the numbers of
+// The same holds for leaders: no move gives a shard a leader on a store of a worse rank, then the numbers of
 // leaders become even, then the load. A shard whose operator has failed pauses for a time that doubles.
 //
 // TestBalanceComesToRest checks this with random clusters.
@@ -326,43 +326,6 @@ func (r *round) move(sh *Shard, from, to *projectedStore, why string) {
 	r.propose(Operator{
 		Kind: OpMove, Shard: sh.ID, From: from.ID, To: to.ID, Learner: p.Role == base.RoleLearner, Priority: Balance, Reason: why,
 	}, nil)
-}
-
-// relieveFullStores moves replicas off stores that are short of space.
-func (r *round) relieveFullStores(eligible []*projectedStore) {
-	for i := range r.stores {
-		from := &r.stores[i]
-		if !from.alive || from.leaving() || !from.shortOfSpace(r.cfg) {
-			continue
-		}
-		for from.out < r.cfg.StoreSnapshots && !r.atLimit() {
-			s := &search{r: r, state: &r.p.schedulers[schedBytes], left: r.cfg.ScanPerRound}
-			byRoom := slices.Clone(eligible)
-			slices.SortFunc(byRoom, func(a, b *projectedStore) int {
-				return cmp.Or(cmp.Compare(a.DiskFree, b.DiskFree), cmp.Compare(b.replicas, a.replicas), cmp.Compare(a.ID, b.ID))
-			})
-			var pick *Shard
-			var to *projectedStore
-			s.eachShard(from, func(sh *Shard) bool {
-				p := sh.ListedOn(from.ID)
-				if p == nil || sh.Size == 0 || !r.movable(sh) || pick != nil && sh.Size <= pick.Size {
-					return true
-				}
-				if a := r.findTarget(s, sh, p, byRoom, func(a *projectedStore) bool { return a != from }); a != nil {
-					pick, to = sh, a
-				}
-				return true
-			})
-			if pick == nil {
-				break
-			}
-			roomy := func(a *projectedStore, _ int) bool { return a.DiskFree >= to.DiskFree-to.DiskFree/10 }
-			if a, _ := r.partnerFor(pick, pick.ListedOn(from.ID), r.gain(pick, from, to), roomy); a != nil {
-				to = a
-			}
-			r.move(pick, from, to, fmt.Sprintf("%s is short of disk space: %s free", from.ID, formatBytes(from.DiskFree)))
-		}
-	}
 }
 
 // byteLimit returns the scaled bytes above which a store gives replicas away.

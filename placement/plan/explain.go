@@ -129,7 +129,7 @@ func (r *round) needHandlers() []needHandler {
 		{NeedRepair, PartRepair, "replicas", r.repair},
 		{NeedPlace, PartRepair, "rules", r.replaceMisplaced},
 		{NeedTrim, PartRepair, "rules", r.removeSurplus},
-		{NeedLeader, PartLeaders, "rules", r.moveLeaderToPreferred},
+		{NeedLeader, PartLeaders, "rules", r.improveLeader},
 		{NeedMerge, PartMerge, "merges", r.merge},
 		{NeedSpread, PartReplicas, "spread", r.spread},
 	}
@@ -228,15 +228,15 @@ func (p *Planner) WhyNode(v *View, cfg Config, id base.StoreID, running []*Opera
 	if !a.takesReplicas() || !a.alive || a.slow || !a.hasRoom(0, &cfg, true) {
 		add("replicas", "the node gets no new replicas because it %s", r.whyIneligible(a))
 	}
-	if !a.alive || !a.mayLead() {
+	if !slices.Contains(leads, a) {
 		add("leaders", "the node gets no new leaders because it %s", r.whyIneligible(a))
 	}
 	if a.in >= cfg.StoreSnapshots || a.out >= cfg.StoreSnapshots {
 		add("limits", "the node has %d incoming and %d outgoing Raft snapshots, and the limit is %d each",
 			a.in, a.out, cfg.StoreSnapshots)
 	}
-	if r.p.evicting == id {
-		add("leaders", "the driver is moving leaders off the node because it is slow")
+	if a.alive && a.flaws() != 0 && s.Leaders > 0 {
+		add("leaders", "the node %s, so it keeps only the leaders of shards that have no better voter", a.flaws())
 	}
 	needs := make([]int, needKinds)
 	for _, sh := range s.shards {

@@ -1,12 +1,66 @@
 package plan
 
 import (
+	"cmp"
 	"fmt"
+	"math"
+	"slices"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/leadrank"
 )
 
-// checkLeader returns NeedLeader if another voter should lead the shard.
+// The planner chooses leaders by the ranks of package leadrank. It looks for flaws store by store (evictLeaders), and for
+// preferences shard by shard (checkLeader). Balance then moves leaders among equals.
+
+// flaws returns the reasons why a store should not lead. Whether it is alive is checked elsewhere.
+func (s *Store) flaws() leadrank.Flaws {
+	full := s.Disk == DiskCritical
+	onlyFull := full && s.Slow == "" // its failed check has set s.slow
+	return leadrank.Node{
+		Slow: s.slow && !onlyFull, Drained: s.Commission != Active || s.Drain != DrainNone,
+		LowDisk: s.Disk == DiskLow, FullDisk: full, FailsCheck: s.Unhealthy != "",
+	}.Flaws()
+}
+
+func (s *Store) rankUnder(rule Rule, writable bool) leadrank.Rank {
+	preference := rule.Leads(s)
+	if preference < 0 {
+		preference = math.MaxInt
+	}
+	return leadrank.Of(s.flaws(), preference, writable)
+}
+
+// leaderRank ranks a store as the leader of a shard of the view.
+func (v *View) leaderRank(sh *Shard, s *Store) leadrank.Rank {
+	return s.rankUnder(sh.rule, s.Disk == DiskOK || v.writable(sh)) // it matters only for a disk that is short of space
+}
+
+// LeaderRank ranks a store as the leader of a shard, for a job. The view need not know either of them.
+func (v *View) LeaderRank(d *base.Descriptor, id base.StoreID) leadrank.Rank {
+	if v.rules == nil { // there was no Tick yet
+		return leadrank.Rank{}
+	}
+	writable := base.HasQuorum(d, func(o base.StoreID) bool { return v.storeOrBlank(o).Disk != DiskCritical })
+	return v.storeOrBlank(id).rankUnder(v.rules.For(string(d.Start), string(d.End)), writable)
+}
+
+// writable reports whether most voters of a shard have room for Raft entries.
+func (v *View) writable(sh *Shard) bool {
+	voters, room := 0, 0
+	for _, p := range sh.Listed() {
+		if p.Role == base.RoleLearner {
+			continue
+		}
+		voters++
+		if v.stores[p.Store].Disk != DiskCritical {
+			room++
+		}
+	}
+	return 2*room > voters
+}
+
+// checkLeader returns NeedLeader if the shard's rule prefers another voter as leader.
 func (v *View) checkLeader(sh *Shard, tr *trace) Need {
 	if sh.Leader == 0 || v.stores[sh.Leader] == nil {
 		return 0
@@ -21,46 +75,48 @@ func (v *View) checkLeader(sh *Shard, tr *trace) Need {
 
 // leadsWorse reports whether a store would be a worse leader of the shard than the present one.
 func (v *View) leadsWorse(sh *Shard, s *Store) bool {
-	return sh.rule.Leads(s) > sh.rule.Leads(v.stores[sh.Leader])
+	return v.leaderRank(sh, v.stores[sh.Leader]).Better(v.leaderRank(sh, s))
 }
 
-// preferredLeader returns the store of the best voter if the rule ranks it above the present leader's store, else nil.
-func (v *View) preferredLeader(sh *Shard) *Store {
-	rank := func(s *Store) int {
-		if r := sh.rule.Leads(s); r >= 0 {
-			return r
-		}
-		return 1 << 30
-	}
-	best, at := (*Store)(nil), rank(v.stores[sh.Leader])
+// preferredLeader returns the store of the best voter if only the rule makes it better than the leader's, else nil.
+func (v *View) preferredLeader(sh *Shard) (best *Store) {
+	present := v.leaderRank(sh, v.stores[sh.Leader])
+	bestRank := present
 	for _, p := range sh.Listed() {
 		s := v.stores[p.Store]
-		if p.Role == base.RoleVoter && !s.down && s.mayLead() && p.Flags&(PeerFaulted|PeerUninitialised) == 0 {
-			if r := rank(s); r < at {
-				best, at = s, r
-			}
+		if p.Role != base.RoleVoter || s.down || !s.Listed || p.Flags&(PeerFaulted|PeerUninitialised) != 0 {
+			continue
 		}
+		if rank := v.leaderRank(sh, s); rank.Better(bestRank) {
+			best, bestRank = s, rank
+		}
+	}
+	if bestRank.Flaws != present.Flaws {
+		return nil // evictLeaders moves it
 	}
 	return best
 }
 
-// mayLead reports whether a store may be given leaders. Whether it is alive is checked elsewhere.
-func (s *Store) mayLead() bool {
-	return s.Listed && s.Commission == Active && s.Drain == DrainNone && s.Disk != DiskCritical && !s.slow
-}
-
-// eligibleToLead returns the stores that may get leaders.
+// eligibleToLead returns the stores among which balance moves leaders: those without a flaw. If there are none, stores with low
+// disks still share the reads.
 func (r *round) eligibleToLead() []*projectedStore {
-	var out []*projectedStore
+	var fit, low []*projectedStore
 	for i := range r.stores {
-		if a := &r.stores[i]; a.alive && a.mayLead() {
-			out = append(out, a)
+		switch a := &r.stores[i]; {
+		case !a.alive || !a.Listed:
+		case a.flaws() == 0:
+			fit = append(fit, a)
+		case a.flaws() == leadrank.LowDisk:
+			low = append(low, a)
 		}
 	}
-	return out
+	if len(fit) == 0 {
+		return low
+	}
+	return fit
 }
 
-// canLead reports whether a listed peer could become the leader of its shard now.
+// canLead reports whether a listed peer could become the leader of its shard now, whatever its rank.
 func (r *round) canLead(sh *Shard, p *Peer) (filter, bool) {
 	s := r.v.stores[p.Store]
 	switch {
@@ -68,47 +124,51 @@ func (r *round) canLead(sh *Shard, p *Peer) (filter, bool) {
 		return filterUnhealthy, false
 	case !s.alive:
 		return filterDead, false
-	case s.leaving() || s.Drain != DrainNone || !s.Listed:
+	case !s.Listed:
 		return filterLeaving, false
-	case s.slow:
-		return filterUnhealthy, false
-	case s.Disk == DiskCritical:
-		return filterSpace, false
-	case r.projected(s).transfers >= r.cfg.StoreTransfers:
-		return filterLimit, false
 	case sh.rule.Leads(s) < 0:
 		return filterRule, false
+	case r.projected(s).transfers >= r.cfg.StoreTransfers:
+		return filterLimit, false
 	}
 	return 0, true
 }
 
-// pickLeader chooses the voter that becomes the next leader: the one that the rule ranks highest, then the one whose
-// store has the fewest leaders.
+// pickLeader chooses the voter that becomes the next leader: the one with the best rank, then the one whose store has the fewest
+// leaders. It returns nil rather than a worse voter while the best ones are at their limit of transfers.
 func (r *round) pickLeader(sh *Shard, tr *trace) (*Store, tally) {
 	var best *projectedStore
-	rank := 0
+	var bestRank leadrank.Rank
+	var busy []leadrank.Rank
 	var t tally
 	for i := range sh.Listed() {
 		p := &sh.Peers[i]
 		if p.Store == sh.Leader {
 			continue
 		}
+		a := r.projected(r.v.stores[p.Store])
+		rank := r.v.leaderRank(sh, a.Store)
 		if f, ok := r.canLead(sh, p); !ok {
+			if f == filterLimit {
+				busy = append(busy, rank)
+			}
 			t.rejected[f]++
 			tr.candidate(p.Store, f.String(), filterWhy[f], 0)
 			continue
 		}
 		t.passed++
-		a := r.projected(r.v.stores[p.Store])
-		k := sh.rule.Leads(a.Store)
 		if tr.on() {
-			tr.candidate(p.Store, outdone, fmt.Sprintf("%d leaders", a.leaders), float64(-k))
+			detail := fmt.Sprintf("%d leaders", a.leaders)
+			if rank.Flaws != 0 {
+				detail = rank.Flaws.String()
+			}
+			tr.candidate(p.Store, outdone, detail, float64(-rank.Preference))
 		}
-		if best == nil || k < rank || k == rank && (a.leaders < best.leaders || a.leaders == best.leaders && a.ID < best.ID) {
-			best, rank = a, k
+		if best == nil || cmp.Or(rank.Compare(bestRank), cmp.Compare(a.leaders, best.leaders), cmp.Compare(a.ID, best.ID)) < 0 {
+			best, bestRank = a, rank
 		}
 	}
-	if best == nil {
+	if best == nil || slices.ContainsFunc(busy, func(rank leadrank.Rank) bool { return rank.Better(bestRank) }) {
 		return nil, t
 	}
 	return best.Store, t
@@ -132,8 +192,8 @@ func (r *round) leaveJoint(sh *Shard, tr *trace) {
 	r.p.backoff(sh.ID, r.v.now, r.cfg) // gives the new leader time, more after each attempt
 }
 
-// moveLeaderToPreferred moves the leadership to the store that the rule prefers.
-func (r *round) moveLeaderToPreferred(sh *Shard, tr *trace) {
+// improveLeader moves the leadership to the best voter that can take it now, if that one is better than the leader.
+func (r *round) improveLeader(sh *Shard, tr *trace) {
 	if sh.need&NeedUnavailable != 0 || sh.Leader == 0 {
 		return
 	}
@@ -142,11 +202,39 @@ func (r *round) moveLeaderToPreferred(sh *Shard, tr *trace) {
 	if to == nil || r.projected(from).transfers >= r.cfg.StoreTransfers {
 		return
 	}
-	if a, b := sh.rule.Leads(to), sh.rule.Leads(from); b >= 0 && a >= b {
-		return // the preferred store cannot lead at the moment
+	present, next := r.v.leaderRank(sh, from), r.v.leaderRank(sh, to)
+	if !next.Better(present) {
+		return
 	}
-	r.propose(Operator{
-		Kind: OpTransfer, Shard: sh.ID, From: from.ID, To: to.ID, Priority: Comply,
-		Reason: fmt.Sprintf("rule %s prefers %s as leader", sh.rule.Name(), to.ID),
-	}, t.candidates(to, ""))
+	cured := present.Flaws &^ next.Flaws
+	why := fmt.Sprintf("%s %s", from.ID, cured)
+	switch cured {
+	case 0:
+		why = fmt.Sprintf("rule %s prefers %s as leader", sh.rule.Name(), to.ID)
+	case leadrank.Slow, leadrank.Unhealthy:
+		why += ": " + cmp.Or(from.Unhealthy, from.Slow, "it was slow a moment ago")
+	}
+	r.propose(Operator{Kind: OpTransfer, Shard: sh.ID, From: from.ID, To: to.ID, Priority: Comply, Reason: why}, t.candidates(to, ""))
+}
+
+// evictLeaders moves leaders off the stores that have flaws. A flaw that all voters share moves nothing.
+func (r *round) evictLeaders() {
+	if r.cfg.Off&PartLeaders != 0 {
+		return
+	}
+	r.maker, r.part = "evict", PartLeaders
+	for i := range r.stores {
+		a := &r.stores[i]
+		if a.Leaders == 0 || !a.alive || a.flaws() == 0 {
+			continue
+		}
+		for _, sh := range a.shards {
+			if r.atLimit() || a.transfers >= r.cfg.StoreTransfers {
+				break
+			}
+			if sh.Leader == a.ID && !sh.superseded && sh.rule != nil && r.mayBalance(sh) {
+				r.improveLeader(sh, nil)
+			}
+		}
+	}
 }

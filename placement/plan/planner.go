@@ -22,8 +22,6 @@ type Planner struct {
 	cursors     map[Need]*Shard
 	schedulers  [schedulerCount]schedulerState
 	gather      gatherState
-	// evicting is the slow store from which leaders are being moved away.
-	evicting base.StoreID
 
 	journal journal
 	rounds  uint64

@@ -28,6 +28,7 @@ type StoreReport struct {
 
 	DiskBytes, DiskFree, DiskCapacity uint64
 	DiskLow                           uint64 // what the store keeps free itself; 0 if it does not say
+	DiskLowIsSet                      bool   // DiskLow is a setting of the operator, and not the default
 	Disk                              Disk
 	// Unhealthy is the check that fails on the store. Slow is the reason why the store is slow. Both are empty if all is
 	// well.
@@ -97,6 +98,7 @@ func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
 	s.Seen, s.Known = max(s.Seen, r.At), true
 	s.DiskBytes, s.DiskFree, s.DiskCapacity, s.Disk = r.DiskBytes, r.DiskFree, r.DiskCapacity, r.Disk
 	s.DiskLow = r.DiskLow
+	s.diskLowIsSet = r.DiskLowIsSet
 	s.noteCapacity(r.DiskCapacity)
 	s.Unhealthy, s.Slow, s.CPUMillis = r.Unhealthy, r.Slow, r.CPUMillis
 	if s.Unhealthy != "" || s.Slow != "" {

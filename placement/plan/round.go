@@ -155,9 +155,10 @@ func (a *projectedStore) hasRoom(n uint64, cfg *Config, balance bool) bool {
 
 // keepFree returns how much of a store's disk must stay free: the margin above the threshold that the store reports.
 func (s *Store) keepFree(cfg *Config, balance bool) uint64 {
-	keep := freespace.Margin(s.DiskLow)
+	share := min(s.DiskCapacity/100*uint64(cmp.Or(cfg.LowSpacePercent, 10)), cmp.Or(cfg.LowSpaceBytes, 16<<30))
+	keep := freespace.ReplicaFloor(s.DiskLow, share, s.diskLowIsSet)
 	if s.DiskLow == 0 || cfg.LowSpacePercent != 0 || cfg.LowSpaceBytes != 0 {
-		keep = max(min(s.DiskCapacity/100*uint64(cmp.Or(cfg.LowSpacePercent, 10)), cmp.Or(cfg.LowSpaceBytes, 16<<30)), s.DiskLow)
+		keep = max(share, s.DiskLow)
 	}
 	if balance {
 		keep += keep / 2

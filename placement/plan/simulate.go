@@ -152,6 +152,7 @@ func (w *simulation) applyTrial(t *Trial) map[base.StoreID]*TrialNode {
 		w.v.SetMember(Member{ID: highest, Labels: maps.Clone(labels)}, w.now)
 		s := w.v.stores[highest]
 		s.Known, s.Full, s.DiskCapacity, s.DiskFree, s.DiskLow = true, true, capacity, capacity, low
+		s.diskLowIsSet = slices.ContainsFunc(w.v.order, func(o *Store) bool { return o.diskLowIsSet })
 		s.noteCapacity(capacity)
 		nodes[highest] = &TrialNode{ID: highest, Labels: labels, Note: "added"}
 	}

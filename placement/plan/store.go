@@ -6,6 +6,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/copyset"
+	"github.com/shardd/shardd/internal/leadrank"
 )
 
 // Commission says whether a node belongs to the cluster.
@@ -41,8 +42,8 @@ type Disk uint8
 // Disk levels.
 const (
 	DiskOK       Disk = iota
-	DiskLow           // gets no more replicas
-	DiskCritical      // refuses writes: gets no leaders either
+	DiskLow           // gets no more replicas, and its leaders refuse writes that add data
+	DiskCritical      // its followers refuse entries too
 )
 
 // ParseDisk reads the word of a report. An unknown word counts as ok.
@@ -125,6 +126,8 @@ type Store struct {
 	capacity uint64
 	weight   copyset.Weight
 
+	diskLowIsSet bool // see StoreReport.DiskLowIsSet
+
 	digest   uint64
 	contacts map[base.StoreID]uint64 // see StoreReport.Contacts
 	// shards are the shards that list the store in their descriptor, or that the store has reported. Peer.pos is an
@@ -132,7 +135,8 @@ type Store struct {
 	shards []*Shard
 	// down, alive and slow are the results of the last Tick.
 	down, alive, slow bool
-	index             int32 // its place in View.order
+	checkedFlaws      leadrank.Flaws // its flaws at the last Tick
+	index             int32          // its place in View.order
 }
 
 // Shards calls f for each shard that lists the store or has a replica on it, in no particular order, until f returns

@@ -262,6 +262,10 @@ func (v *View) Tick(cfg *Config, now time.Duration) {
 			s.slow = slow
 			v.revision++
 		}
+		if flaws := s.flaws(); flaws != s.checkedFlaws {
+			s.checkedFlaws = flaws
+			v.markStoreDirty(s)
+		}
 	}
 	v.refreshBestFits()
 	for slot, ids := range v.rechecks {

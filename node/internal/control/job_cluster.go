@@ -12,6 +12,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/copyset"
+	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/placement"
@@ -253,6 +254,12 @@ func (c *JobCluster) Copysets() func(*base.Descriptor) *copyset.Layout {
 		}
 		return layout
 	}
+}
+
+// LeaderRank ranks a node as the leader of a shard, as the planner does.
+func (c *JobCluster) LeaderRank(d *base.Descriptor, id base.StoreID) (rank leadrank.Rank) {
+	c.View.Read(func(v *plan.View) { rank = v.LeaderRank(d, id) })
+	return rank
 }
 
 // newPicker returns the planner's picker, which must be used under the lock of the View. It returns nil if this node has
