@@ -787,9 +787,12 @@ type NodeInfo struct {
 	Name string `protobuf:"bytes,22,opt,name=name,proto3" json:"name,omitempty"`
 	// Shards that wait for this node: its voter has not caught up, or they still list a node that it has replaced. Only
 	// ClusterStatus sets it.
-	ShardsBehind  uint32 `protobuf:"varint,23,opt,name=shards_behind,json=shardsBehind,proto3" json:"shards_behind,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ShardsBehind uint32 `protobuf:"varint,23,opt,name=shards_behind,json=shardsBehind,proto3" json:"shards_behind,omitempty"`
+	// Shards that have no voter to spare because one is down, and whose repair this node could take. Only ClusterStatus sets it, and
+	// older releases do not.
+	ShardsRepairable *uint32 `protobuf:"varint,24,opt,name=shards_repairable,json=shardsRepairable,proto3,oneof" json:"shards_repairable,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeInfo) Reset() {
@@ -993,6 +996,13 @@ func (x *NodeInfo) GetName() string {
 func (x *NodeInfo) GetShardsBehind() uint32 {
 	if x != nil {
 		return x.ShardsBehind
+	}
+	return 0
+}
+
+func (x *NodeInfo) GetShardsRepairable() uint32 {
+	if x != nil && x.ShardsRepairable != nil {
+		return *x.ShardsRepairable
 	}
 	return 0
 }
@@ -9475,7 +9485,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x0eaccess_version\x18< \x01(\x04R\raccessVersion\"\x12\n" +
 	"\x10ListNodesRequest\">\n" +
 	"\x11ListNodesResponse\x12)\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x13.shardd.v1.NodeInfoR\x05nodes\"\xf4\x06\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x13.shardd.v1.NodeInfoR\x05nodes\"\xbc\a\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12!\n" +
@@ -9510,10 +9520,12 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x12 \n" +
 	"\x03tls\x18) \x01(\v2\x0e.shardd.v1.TLSR\x03tls\x12\x12\n" +
 	"\x04name\x18\x16 \x01(\tR\x04name\x12#\n" +
-	"\rshards_behind\x18\x17 \x01(\rR\fshardsBehind\x1a9\n" +
+	"\rshards_behind\x18\x17 \x01(\rR\fshardsBehind\x120\n" +
+	"\x11shards_repairable\x18\x18 \x01(\rH\x00R\x10shardsRepairable\x88\x01\x01\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x93\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +
+	"\x12_shards_repairable\"\x93\x01\n" +
 	"\x04Load\x12\x14\n" +
 	"\x05reads\x18\x01 \x01(\x01R\x05reads\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\x01R\x06writes\x12\x1d\n" +
@@ -10580,6 +10592,7 @@ func file_shardd_v1_admin_proto_init() {
 	if File_shardd_v1_admin_proto != nil {
 		return
 	}
+	file_shardd_v1_admin_proto_msgTypes[10].OneofWrappers = []any{}
 	file_shardd_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
 	file_shardd_v1_admin_proto_msgTypes[63].OneofWrappers = []any{
 		(*WhyRequest_ShardId)(nil),
