@@ -149,7 +149,10 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 	for _, release := range []struct {
 		name    string
 		version clusterversion.Version // that its clusters are at
-	}{{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}, {"052e249f", clusterversion.V4}, {"6c442d71", clusterversion.V5}} {
+	}{
+		{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}, {"052e249f", clusterversion.V4},
+		{"6c442d71", clusterversion.V5}, {"cb76d125", clusterversion.V5},
+	} {
 		runInVirtualTime(t, release.name, func(t *testing.T) {
 			from := filepath.Join("testdata", release.name)
 			dir := unpack(t, filepath.Join(from, "cluster.tar.gz"))
