@@ -65,10 +65,15 @@ func readValues(chart string) (v values, err error) {
 
 // schema is a JSON schema.
 type schema struct {
-	Type       string            `json:"type"`
+	Type       nullable          `json:"type"`
 	Properties map[string]schema `json:"properties,omitempty"`
 	Additional *bool             `json:"additionalProperties,omitempty"`
 }
+
+// nullable is a type of a JSON schema that also admits null. Helm keeps an empty value if the defaults in use lack its name.
+type nullable string
+
+func (n nullable) MarshalJSON() ([]byte, error) { return json.Marshal([]string{string(n), "null"}) }
 
 // schemaOf derives a schema from a default value, so that Helm rejects a misspelt name or a wrong type. A map whose default is empty
 // may have any keys.

@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"reflect"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -31,6 +32,10 @@ var examples = []example{
 	{name: "defaults", values: `{}`, has: []string{"image: shardd:1.2.3"}, lacks: []string{"--tls", "--etcd", "--backup", "projected:",
 		"imagePullPolicy", "kind: ServiceAccount", "PodMonitor", "NetworkPolicy"}},
 	{name: "pods", values: podValues},
+	{name: "empty", values: `{podAnnotations: , podLabels: , affinity: , tmpVolume: , tls: , backup: {s3: }, settings: {cache: }, livenessProbe: }`,
+		lacks: []string{"emptyDir:", "--cache", "livenessProbe"}},
+	{name: "empty means none", values: `{etcd: {enabled: true, keyspace: }, networkPolicy: {enabled: true, clients: }, podSecurityContext: }`,
+		lacks: []string{"--etcd-keyspace", "podSelector: {}", "runAsUser"}},
 	{name: "monitored", values: monitoredValues},
 	{name: "one node", values: `{replicas: 1, spread: {machines: preferred}, etcd: {enabled: true}}`,
 		has: []string{"preferredDuring", `"keyspace","create","default"`}, lacks: []string{"requiredDuring"}},
@@ -294,10 +299,38 @@ volumeClaimTemplates:
 // Hazard: with --reuse-values, Helm takes the defaults of the installed chart instead of ours.
 func TestAnUpgradeMayReuseTheValuesOfARelease(t *testing.T) {
 	for _, text := range []string{`{}`, `{replicas: 5, securityContext: {readOnlyRootFilesystem: false}, networkPolicy: {clients: []}}`} {
-		reused := withDefaultsOf(t, "testdata/0.3.0", text)
-		install(t, firstInstall, reused)
-		if want := withDefaults(t, text); !reflect.DeepEqual(reused, want) {
-			t.Errorf("%s: _defaults.tpl gives\n%v, want\n%v", text, reused, want)
+		for _, release := range []string{"0.3.0", "0.4.0"} {
+			reused := withDefaultsOf(t, "testdata/"+release, text)
+			install(t, firstInstall, reused)
+			if want := withDefaults(t, text); !reflect.DeepEqual(reused, want) {
+				t.Errorf("%s with %s: _defaults.tpl gives\n%v, want\n%v", release, text, reused, want)
+			}
+		}
+	}
+}
+
+// eachLeftEmpty returns a YAML document for each value at any depth, in which that value is empty.
+func eachLeftEmpty(v values) (texts []string) {
+	for name, value := range v {
+		texts = append(texts, "{"+name+": }")
+		inner, _ := value.(values)
+		for _, text := range eachLeftEmpty(inner) {
+			texts = append(texts, "{"+name+": "+text+"}")
+		}
+	}
+	return texts
+}
+
+func TestEveryValueMayBeEmpty(t *testing.T) {
+	defaults := withDefaults(t, `{}`)
+	removes := regexp.MustCompile(`^{(resources|\w+Context|(startup|liveness)Probe|readinessProbe: {|(etcd|networkPolicy): })|[kK]eyspace|{clients`)
+	for _, text := range eachLeftEmpty(defaults) {
+		v := withDefaults(t, text)
+		if o := install(t, firstInstall, v); strings.Contains(o.text, "<no value>") {
+			t.Errorf("%s leaves a hole in\n%s", text, o.text)
+		}
+		if isDefault := reflect.DeepEqual(v, defaults); isDefault == removes.MatchString(text) {
+			t.Errorf("%s gives the defaults: %t", text, isDefault)
 		}
 	}
 }
@@ -309,7 +342,6 @@ func TestBadValuesAreRejectedWithTheRemedy(t *testing.T) {
 		`image: {pullPolicy: always}`:                      "give Always",
 		`podLabels: {app.kubernetes.io/name: db}`:          "set fullnameOverride instead",
 		`serviceAccount: {annotations: {role: a}}`:         "set serviceAccount.create",
-		`readinessProbe: null`:                             "keep that probe",
 		`livenessProbe: {httpGet: {path: /readyz}}`:        "use /livez",
 		`extraVolumes: [{name: data}]`:                     "choose another name",
 		`extraVolumeMounts: [{name: a, mountPath: /tmp/}]`: "tmpVolume",

@@ -1,3 +1,5 @@
+# A value that you leave empty means "none". If the chart cannot do without it, as with replicas or readinessProbe, it keeps its default.
+
 # Name of the StatefulSet and of its headless Service. The default is the name of the Helm release.
 fullnameOverride: ""
 
@@ -80,7 +82,7 @@ extraEnv: []
 extraEnvFrom: []
 extraVolumes: []
 extraVolumeMounts: []
-# The source of the volume at /tmp, such as {emptyDir: {sizeLimit: 10Gi}}. The default is an emptyDir without a limit.
+# The source of the volume at /tmp, such as {emptyDir: {sizeLimit: 10Gi}}. By default, /tmp is a directory in the node's volume.
 tmpVolume: {}
 
 # A PodMonitor for the Prometheus Operator.

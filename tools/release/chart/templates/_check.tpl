@@ -25,9 +25,6 @@
   {{- fail "serviceAccount.annotations has no effect on an existing account: set serviceAccount.create to true" }}
 {{- end }}
 
-{{- if not (get .Values "readinessProbe") }}
-  {{- fail "without readinessProbe, an upgrade would stop a node before the last one has caught up: keep that probe" }}
-{{- end }}
 {{- range $key, $probe := pick .Values "startupProbe" "livenessProbe" }}
   {{- if contains "/readyz" (toJson $probe) }}
     {{- fail (printf "%s asks /readyz, so Kubernetes would restart a node that is catching up: use /livez" $key) }}

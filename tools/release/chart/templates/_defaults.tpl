@@ -1,24 +1,62 @@
 {{/*
-"helm upgrade --reuse-values" takes the defaults of the installed chart, and ignores values.yaml. So each template first adds the
-defaults that chart 0.3.0 lacks. A test compares them with values.yaml.
+A value can be missing for two reasons. Helm removes one that the user has left empty, as in "podAnnotations:". And "helm upgrade
+--reuse-values" takes the defaults of the installed chart, and ignores values.yaml. So each template first fills in what is missing.
+Tests compare these tables with values.yaml.
 */}}
 {{- define "shardd.addDefaults" }}
-{{- if not (and (hasKey .Values "tmpVolume") (hasKey .Values "extraEnvFrom") (hasKey .Values "serviceAccount")) }}
-  {{- $later := mustFromJson `{
-    "image": {"pullPolicy": ""}, "affinity": {}, "priorityClassName": "", "commonLabels": {}, "podLabels": {},
-    "serviceAccount": {"create": false, "annotations": {}, "automountToken": false},
-    "podSecurityContext": {"runAsNonRoot": true, "runAsUser": 65532, "runAsGroup": 65532, "fsGroup": 65532,
-      "fsGroupChangePolicy": "OnRootMismatch", "seccompProfile": {"type": "RuntimeDefault"}},
-    "securityContext": {"allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]}},
-    "startupProbe": {"httpGet": {"path": "/livez", "port": "http"}, "periodSeconds": 5, "timeoutSeconds": 4, "failureThreshold": 720},
-    "livenessProbe": {"httpGet": {"path": "/livez", "port": "http"}, "periodSeconds": 10, "timeoutSeconds": 4, "failureThreshold": 18},
-    "readinessProbe": {"httpGet": {"path": "/readyz", "port": "http"}, "periodSeconds": 5, "timeoutSeconds": 4, "failureThreshold": 2},
-    "extraEnv": [], "extraEnvFrom": [], "extraVolumes": [], "extraVolumeMounts": [], "tmpVolume": {},
-    "podMonitor": {"enabled": false, "labels": {}, "interval": "15s", "tlsSecret": ""},
-    "networkPolicy": {"enabled": false, "clients": [{"podSelector": {}}], "httpClients": []}
-  }` }}
-  {{- range $name, $value := mustMergeOverwrite $later .Values }}
-    {{- $_ := set $.Values $name $value }}
+{{- /* Chart 0.3.0 lacks these defaults. With any later chart, they are missing only if the user has removed them. */}}
+{{- $removable := mustFromJson `{
+  "podSecurityContext": {"runAsNonRoot": true, "runAsUser": 65532, "runAsGroup": 65532, "fsGroup": 65532,
+    "fsGroupChangePolicy": "OnRootMismatch", "seccompProfile": {"type": "RuntimeDefault"}},
+  "securityContext": {"allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]}},
+  "startupProbe": {"httpGet": {"path": "/livez", "port": "http"}, "periodSeconds": 5, "timeoutSeconds": 4, "failureThreshold": 720},
+  "livenessProbe": {"httpGet": {"path": "/livez", "port": "http"}, "periodSeconds": 10, "timeoutSeconds": 4, "failureThreshold": 18},
+  "readinessProbe": {"httpGet": {"path": "/readyz", "port": "http"}, "periodSeconds": 5, "timeoutSeconds": 4, "failureThreshold": 2},
+  "networkPolicy": {"clients": [{"podSelector": {}}]}
+}` }}
+{{- /* Each group shows a later chart. There are two, because the user may have left a value of one empty. */}}
+{{- $readiness := get .Values "readinessProbe" | default dict }}
+{{- $hasExtras := and (hasKey .Values "tmpVolume") (hasKey .Values "extraEnvFrom") (hasKey .Values "serviceAccount") }}
+{{- $hasPodDefaults := and (hasKey $readiness "httpGet") (hasKey .Values "podSecurityContext") (hasKey .Values "securityContext") }}
+{{- if not (or $hasExtras $hasPodDefaults) }}
+  {{- include "shardd.fill" (list .Values $removable) }}
+{{- else if not $readiness }}
+  {{- /* Without it, an upgrade would stop a node before the last one has caught up. */}}
+  {{- $_ := set .Values "readinessProbe" $removable.readinessProbe }}
+{{- end }}
+
+{{- /* An empty value means "none" where the chart can do without, and otherwise the default. */}}
+{{- $empty := mustFromJson `{
+  "fullnameOverride": "", "replicas": 3, "image": {"repository": "shardd", "tag": "", "pullPolicy": "", "pullSecrets": []},
+  "storage": {"size": "20Gi", "className": ""}, "resources": {},
+  "spread": {"machines": "required", "zones": "preferred", "zoneLabel": false},
+  "nodeSelector": {}, "tolerations": [], "affinity": {}, "priorityClassName": "", "commonLabels": {}, "podLabels": {}, "podAnnotations": {},
+  "serviceAccountName": "", "serviceAccount": {"create": false, "annotations": {}, "automountToken": false},
+  "podSecurityContext": {}, "securityContext": {},
+  "extraEnv": [], "extraEnvFrom": [], "extraVolumes": [], "extraVolumeMounts": [], "tmpVolume": {},
+  "podMonitor": {"enabled": false, "labels": {}, "interval": "15s", "tlsSecret": ""},
+  "networkPolicy": {"enabled": false, "clients": [], "httpClients": []},
+  "service": {"type": "ClusterIP", "annotations": {}}, "settings": {}, "tls": {"secret": "", "adminSecret": ""},
+  "etcd": {"enabled": false, "keyspace": "", "createKeyspace": false, "advertise": ""},
+  "backup": {"url": "", "cron": "@daily", "incremental": false, "continuous": false, "keep": 7, "claim": "", "keySecret": "",
+    "s3": {"endpoint": "", "region": "", "credentialsSecret": "", "caSecret": ""}}
+}` }}
+{{- include "shardd.fill" (list .Values $empty) }}
+{{- range $name, $value := .Values.settings }}
+  {{- if kindIs "invalid" $value }}
+    {{- $_ := unset $.Values.settings $name }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes a list of two maps, and copies from the second what is missing or null in the first. Unlike merge, it keeps false and 0. */}}
+{{- define "shardd.fill" }}
+{{- $values := first . }}
+{{- range $name, $default := last . }}
+  {{- if kindIs "invalid" (index $values $name) }}
+    {{- $_ := set $values $name $default }}
+  {{- else if kindIs "map" $default }}
+    {{- include "shardd.fill" (list (get $values $name) $default) }}
   {{- end }}
 {{- end }}
 {{- end }}

@@ -1,6 +1,11 @@
 {{- include "shardd.addDefaults" . -}}
 {{- include "shardd.check" . }}
 {{- $selector := include "shardd.selector" . }}
+{{- $tmp := .Values.tmpVolume }}
+{{- range .Values.extraVolumeMounts }}
+  {{- /* In chart 0.4.0, this volume always existed. */}}
+  {{- if eq .name "tmp" }}{{ $tmp = $tmp | default (dict "emptyDir" (dict)) }}{{ end }}
+{{- end }}
 {{- $files := include "shardd.files" . | trim -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -69,7 +74,12 @@ spec:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}
+            {{- if $tmp }}
             - {name: tmp, mountPath: /tmp}
+            {{- else }}
+            # An emptyDir would stop kubectl drain. lost+found is the only directory that a node accepts in a new volume.
+            - {name: data, mountPath: /tmp, subPath: lost+found/tmp}
+            {{- end }}
             {{- if $files }}
             - {name: secrets, mountPath: /etc/shardd, readOnly: true}
             {{- end }}
@@ -79,9 +89,11 @@ spec:
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      volumes:
+      volumes:{{ if not (or $tmp $files .Values.backup.claim .Values.extraVolumes) }} []{{ end }}
+        {{- with $tmp }}
         - name: tmp
-          {{- .Values.tmpVolume | default (dict "emptyDir" (dict)) | toYaml | nindent 10 }}
+          {{- toYaml . | nindent 10 }}
+        {{- end }}
         {{- with $files }}
         - name: secrets
           projected:
