@@ -158,6 +158,8 @@ type Settings struct {
 	// WatchHistoryBytes bounds the change log that the node keeps for watches. Default: 1/32 of MemoryBytes, from 8 to 128 MiB.
 	// The changes of the last seconds to all keys take up to a quarter of this in addition.
 	WatchHistoryBytes int64
+	// KeyspaceShares keeps a part of each keyspace's quota and leases for its smaller users. Default: any user may use all.
+	KeyspaceShares bool
 	// Backup lists the locations where backups may be written and read. Default: none.
 	Backup BackupAccess
 	// ArchiveInterval is the time between two restore points of a continuous backup, from 1 s to 1 min. Default 5 s.

@@ -28,7 +28,7 @@ func newKeyspaces(m *member) *keyspace.Service {
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile, ScratchRoom: n.eng.ScratchRoom,
 		RequestBytes: n.memory.keyspaceRequests, WatchBytes: n.memory.keyspaceWatches, CacheBytes: n.memory.keyspaceCache,
 		MaxWatchers: n.memory.keyspaceWatchers, MaxResponseBytes: n.memory.keyspaceResponse,
-		Clock: m.clock, Logger: m.log,
+		UserShares: n.cfg.Settings.KeyspaceShares, Clock: m.clock, Logger: m.log,
 	})
 	n.reg.MustRegister(s.Collector())
 	return s

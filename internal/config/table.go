@@ -78,6 +78,9 @@ func Table(c *Config) []*Setting {
 			{Name: "etcd-user-certs", Value: enumVar(&c.EtcdUserCerts, "required", "required", "optional"),
 				Doc: "Whether the users of a keyspace need a client certificate to use etcd-listen over TLS. optional: a password is " +
 					"enough, but only for keyspaces in which authentication is enabled."},
+			{Name: "keyspace-shares", Value: boolVar(nil, false), Field: "KeyspaceShares", Agree: ShouldAgree,
+				Doc: "Keep a part of each keyspace's quota and leases for its smaller users. A large user's puts may then be refused " +
+					"from 90 % of the quota on. Set it on all nodes, also on those without etcd-listen."},
 		}),
 
 		group("Logs and traces", []*Setting{

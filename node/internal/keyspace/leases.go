@@ -127,14 +127,14 @@ func (t *leaseTable) count() int {
 }
 
 // checkRoom returns an error unless an owner may have one more lease.
-func (t *leaseTable) checkRoom(owner string, limit int) error {
+func (t *leaseTable) checkRoom(owner string, limit int, hasShare bool) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	const remedy = "revoke some, or let keys share a lease"
 	switch held, free := t.owned[rows.LeaseOwner(owner)], limit-len(t.byID); {
 	case free <= 0:
 		return status.Errorf(codes.ResourceExhausted, "the keyspace has %d leases, which is the limit: %s", limit, remedy)
-	case !withinShare(owner, held, free):
+	case hasShare && !withinShare(owner, held, free):
 		return status.Errorf(codes.ResourceExhausted, "%s has %d leases, which is its share of the keyspace's %d: %s", owner, held, limit, remedy)
 	}
 	return nil
@@ -373,7 +373,7 @@ func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest, owner st
 	case exists:
 		return nil, etcdpb.ErrLeaseExist
 	}
-	if err := g.s.leases.checkRoom(owner, g.s.k.service.maxLeases); err != nil {
+	if err := g.s.leases.checkRoom(owner, g.s.k.service.maxLeases, g.s.k.service.cfg.UserShares); err != nil {
 		return nil, err
 	}
 	g.s.leases.markHeard(id) // the group may be committed although this sequencer never learns of it

@@ -9,6 +9,9 @@ import (
 // SetMaxLeases lowers the limit for the tests of package keyspace_test.
 func (s *Service) SetMaxLeases(n int) { s.maxLeases = n }
 
+// EnableUserShares sets Config.UserShares.
+func (s *Service) EnableUserShares() { s.cfg.UserShares = true }
+
 func TestAWriteJoinsTheNextGroupAlthoughAnotherCallerFloodsTheQueue(t *testing.T) {
 	s, refused := &sequencer{}, map[string]int{}
 	write := func(owner string) {

@@ -66,6 +66,8 @@ type Config struct {
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
+	// UserShares keeps a part of each keyspace's quota and leases for its smaller users. See tenants.go.
+	UserShares bool
 
 	Clock  clock.Clock
 	Logger *slog.Logger

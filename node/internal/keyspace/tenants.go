@@ -11,6 +11,7 @@ import (
 
 // If a keyspace has several tenants, the last tenth of its quota is kept for the smaller ones. Keys have no owner, so a tenant is charged
 // for the live keys that it may write. The history does not count, because the keyspace compacts that when it needs the room.
+// The operator must ask for this with Config.UserShares, because it refuses puts that etcd would accept.
 //
 // Nothing of this is stored. A sequencer counts the keys once the keyspace is half full, one page in each group that a tenant adds to.
 
@@ -32,7 +33,7 @@ type tenantGrowth struct {
 // checkShare refuses the request that has just been evaluated if it takes its user beyond its share of the quota.
 func (g *group) checkShare(ctx context.Context, r *request) error {
 	quota, known, grown := g.head.Quota, &g.s.tenants, &g.grown
-	if r.user.Unrestricted() || quota == 0 {
+	if !g.s.k.service.cfg.UserShares || r.user.Unrestricted() || quota == 0 {
 		return nil
 	}
 	growth := shares.Growth(g.changes[len(g.changes)-int(g.steps):]...)

@@ -42,6 +42,7 @@ func newTerm(f *testkeyspace.Fixture) {
 
 func TestOneTenantLeavesLeasesForAnother(t *testing.T) {
 	testkeyspace.Run(t, func(t *testing.T, f *testkeyspace.Fixture) {
+		f.Service.EnableUserShares()
 		f.Service.SetMaxLeases(16)
 		enableTenants(f, "blue", "red")
 		id := int64(0)
@@ -67,6 +68,7 @@ func TestOneTenantLeavesLeasesForAnother(t *testing.T) {
 
 func TestRootAndPrincipalsWithAGrantMayUseAllLeases(t *testing.T) {
 	testkeyspace.Run(t, func(t *testing.T, f *testkeyspace.Fixture) {
+		f.Service.EnableUserShares()
 		enableTenants(f)
 		for i, ctx := range []context.Context{as(f, "root"), budget.WithOwner(f.Ctx, "kube")} {
 			f.Service.SetMaxLeases(16 * (i + 1))
@@ -101,6 +103,7 @@ func wantRoom(f *testkeyspace.Fixture, user string, first, end int) {
 func TestOneTenantLeavesQuotaForAnother(t *testing.T) {
 	testkeyspace.Run(t, func(t *testing.T, f *testkeyspace.Fixture) {
 		f.SetLimits(&pb.KeyspaceLimits{QuotaBytes: new(int64(100 * percent))})
+		f.Service.EnableUserShares()
 		// These keys take 30 %, and more than one page of the count.
 		f.PutMany(5000, func(i int) string { return fmt.Sprintf("a/%022d", i) }, "")
 		enableTenants(f, "blue", "red")
@@ -119,7 +122,20 @@ func TestOneTenantLeavesQuotaForAnother(t *testing.T) {
 func TestTheOnlyTenantGetsTheWholeQuota(t *testing.T) {
 	testkeyspace.Run(t, func(t *testing.T, f *testkeyspace.Fixture) {
 		f.SetLimits(&pb.KeyspaceLimits{QuotaBytes: new(int64(100 * percent))})
+		f.Service.EnableUserShares()
 		enableTenants(f, "blue")
+		wantRoom(f, "blue", 0, 100)
+	})
+}
+
+func TestATenantMayUseEverythingUnlessTheOperatorAsksForShares(t *testing.T) {
+	testkeyspace.Run(t, func(t *testing.T, f *testkeyspace.Fixture) {
+		f.SetLimits(&pb.KeyspaceLimits{QuotaBytes: new(int64(100 * percent))})
+		f.Service.SetMaxLeases(16)
+		enableTenants(f, "blue", "red")
+		for range 16 {
+			testutil.Result(f.Service.LeaseGrant(as(f, "blue"), testKeyspace, &etcdpb.LeaseGrantRequest{TTL: 3600}))(t)
+		}
 		wantRoom(f, "blue", 0, 100)
 	})
 }
