@@ -52,7 +52,8 @@ func (n *Node) checkAlone() error {
 	}
 	id, _ := n.eng.Ident()
 	for _, p := range id.Peers {
-		if p.Store == id.Store || slices.ContainsFunc(id.Fences, func(f engine.Fence) bool { return f.Store == p.Store }) {
+		retired := p.Addr == ""
+		if p.Store == id.Store || retired || slices.ContainsFunc(id.Fences, func(f engine.Fence) bool { return f.Store == p.Store }) {
 			continue
 		}
 		if e.Alone {

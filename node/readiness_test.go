@@ -159,10 +159,11 @@ func TestReadinessIsEnoughToReplaceAllVolumes(t *testing.T) {
 			stop()
 			load.Wait()
 			rows.check(t, ps[0])
-			eventually(t, "the old ids are removed if, and only if, the new nodes have their names", func(ctx context.Context) error {
+			eventually(t, "the old ids are retired if, and only if, the new nodes have their names", func(ctx context.Context) error {
 				st, err := ps[0].admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{})
-				if slices.ContainsFunc(st.GetNodes(), func(n *pb.NodeInfo) bool { return (n.Commission == "removed") != (tc.named && !n.Alive) }) {
-					return fmt.Errorf("%v", st.Nodes)
+				removed := slices.ContainsFunc(st.GetNodes(), func(n *pb.NodeInfo) bool { return n.Commission != "" })
+				if removed || (len(st.GetNodes()) == tc.nodes) != tc.named {
+					return fmt.Errorf("%v", st.GetNodes())
 				}
 				return err
 			})

@@ -248,7 +248,8 @@ func (m *member) wireDriver() {
 	}
 	m.recorder = eventlog.NewRecorder(eventlog.RecorderConfig{
 		Log: m.events, Self: m.self, Leads: m.meta.Leads, Interval: s.PlanInterval, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
-		Marks: &m.jobs.Marks, Policy: m.rules.Recorded, AccessVersion: n.auth.Version,
+		Retired: m.reports.Retired,
+		Marks:   &m.jobs.Marks, Policy: m.rules.Recorded, AccessVersion: n.auth.Version,
 		Documents: func() (d eventlog.Documents) {
 			policy := m.rules.Cached()
 			d.Rules, d.RulesRevision = policy.Set, policy.Revision

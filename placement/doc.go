@@ -28,6 +28,7 @@
 //	'm' node        name of the node
 //	'n' node        node record
 //	'o' node        membership state of the node: decommissioning, decommissioned or removed
+//	'p' node        the incarnation of the node that is retired
 //	'q'             id of the last recovery of lost quorums (node/internal/recovery)
 //	'r'             placement rules
 //	't' restore     the ingestions and the replay of an unfinished restore (node/restore)

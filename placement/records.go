@@ -217,6 +217,7 @@ const (
 	tagNonce       = 'j'
 	tagNode        = 'n'
 	tagName        = 'm'
+	tagRetired     = 'p'
 	tagLock        = 'l'
 	tagDrain       = 'x'
 	tagJob         = 'w'

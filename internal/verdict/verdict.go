@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
@@ -92,14 +93,18 @@ func (a Asker) OfNodes(ctx context.Context, st *pb.ClusterStatusResponse) []Chec
 		}
 		return a.OfNode(ctx, st.GetClusterId(), n)
 	})
-	// A node that does not answer has its own line; the others need not repeat it.
-	repeats := map[string]bool{}
+	// A node that does not answer has its own line; the others need not repeat it. Nor need they reach a retired node, which the
+	// status does not list, but which nodes of older releases still call.
+	answers := map[string]bool{}
 	for _, checks := range byNode {
-		if len(checks) > 0 && !checks[0].OK {
-			repeats["reaches "+checks[0].Where] = true
+		if len(checks) > 0 {
+			answers[checks[0].Where] = checks[0].OK
 		}
 	}
-	return slices.DeleteFunc(slices.Concat(byNode...), func(c Check) bool { return repeats[c.Name] })
+	return slices.DeleteFunc(slices.Concat(byNode...), func(c Check) bool {
+		peer, ofPeer := strings.CutPrefix(c.Name, "reaches ")
+		return ofPeer && !answers[peer]
+	})
 }
 
 // OfNode returns the checks and findings of one node. The first check is whether it answers at its address. If n has no id,

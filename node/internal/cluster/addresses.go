@@ -13,6 +13,8 @@ import (
 
 // AddressBook holds the address and the highest known incarnation of every other node. It writes each change to the
 // store's ident record, so the nodes find each other after all of them have restarted. It implements transport.Peers.
+//
+// The record of a retired node has no address. It gets one again only from that node itself.
 type AddressBook struct {
 	eng       *engine.Engine
 	log       *slog.Logger
@@ -55,7 +57,7 @@ func (b *AddressBook) get(id base.StoreID) (p engine.PeerRecord, fenced bool) {
 	return b.mu.peers[id], b.mu.fenced[id]
 }
 
-// Addr returns the address of a node. It returns false if the node is unknown or fenced.
+// Addr returns the address of a node. It returns false if the node is unknown, retired or fenced.
 func (b *AddressBook) Addr(id base.StoreID) (string, bool) {
 	p, fenced := b.get(id)
 	return p.Addr, p.Addr != "" && !fenced
@@ -79,13 +81,19 @@ func (b *AddressBook) IsFenced(id base.StoreID) bool {
 	return fenced
 }
 
-// All returns the addresses of all nodes that are not fenced. The caller owns the map.
+// IsRetired reports whether the cluster has retired a node, and this node has not met it since.
+func (b *AddressBook) IsRetired(id base.StoreID) bool {
+	p, fenced := b.get(id)
+	return p.Store != 0 && p.Addr == "" && !fenced
+}
+
+// All returns the addresses of all nodes that are neither retired nor fenced. The caller owns the map.
 func (b *AddressBook) All() map[base.StoreID]string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	out := make(map[base.StoreID]string, len(b.mu.peers))
 	for id, p := range b.mu.peers {
-		if !b.mu.fenced[id] {
+		if p.Addr != "" && !b.mu.fenced[id] {
 			out[id] = p.Addr
 		}
 	}
@@ -114,7 +122,7 @@ func (b *AddressBook) learn(addrs map[base.StoreID]string) (conflicting []string
 	for id, addr := range addrs {
 		switch p, fenced := b.get(id); {
 		case fenced || addr == "" || p.Addr == addr:
-		case p.Addr != "":
+		case p.Store != 0:
 			conflicting = append(conflicting, addr)
 		default:
 			b.setAddr(id, addr, p.Incarnation)

@@ -27,6 +27,16 @@ func (ps *Peers) LearnAddresses(book map[uint64]string) {
 	}
 }
 
+// ForgetRetired takes the addresses from the meta leader's response to a report, and drops those of the retired nodes. Such a node has
+// an empty address in the response, which older releases ignore.
+func (ps *Peers) ForgetRetired(fromLeader map[uint64]string) {
+	for node, addr := range fromLeader {
+		if id := base.StoreID(node); addr == "" && id != ps.Self.Store {
+			ps.Book.setAddr(id, "", ps.Book.Incarnation(id))
+		}
+	}
+}
+
 // Identify asks in the background which node is at an address, and records the response. At most one request per address is
 // in flight.
 func (ps *Peers) Identify(addr string) {

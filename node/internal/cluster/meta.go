@@ -117,16 +117,15 @@ func (s *Meta) Leads() (term uint64, ok bool) {
 }
 
 // Candidates lists the nodes to ask when the meta leader is unknown: first the known replicas, then the other nodes in the
-// address book, then the addresses of --join.
+// address book, then the addresses of --join. Several nodes may have the same address, and any of them may be the one that runs.
 func (s *Meta) Candidates() []NodeAddr {
 	ps := s.cfg.Peers
 	book := ps.Book.All()
 	book[s.self] = ps.Self.Addr
 	var out []NodeAddr
-	seen := make(map[string]bool)
 	add := func(p NodeAddr) {
-		if p.Addr != "" && !seen[p.Addr] {
-			seen[p.Addr] = true
+		covers := func(listed NodeAddr) bool { return listed.Addr == p.Addr && (p.ID == 0 || p.ID == listed.ID) }
+		if p.Addr != "" && !slices.ContainsFunc(out, covers) {
 			out = append(out, p)
 		}
 	}

@@ -19,12 +19,12 @@ const absentInterval = time.Second
 
 // CallAbsent calls the members that do not report, whenever this node is the meta leader, until ctx ends. An empty node at such an
 // address learns from the call that it must not create a cluster (membership.Enroller.NoteCall). Nobody else calls a lost node
-// once its replicas have been replaced. CallAbsent also removes the members that a new node has replaced.
+// once its replicas have been replaced. CallAbsent also retires the members that a new node has replaced.
 func (ro *Roster) CallAbsent(ctx context.Context) {
 	for ctxutil.Sleep(ctx, clock.UntilAligned(absentInterval)) {
 		if _, leads := ro.Meta.Leads(); leads {
 			ro.callAbsent(ctx)
-			ro.removeReplaced(ctx)
+			ro.retireReplaced(ctx)
 		}
 	}
 }

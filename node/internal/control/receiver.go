@@ -39,7 +39,8 @@ type Reports struct {
 		since      time.Duration // Boot time at which this node began to lead in the term
 		registered map[base.StoreID]placement.Node
 		nodes      []placement.Node
-		nodesAt    time.Duration // Boot time at which nodes was read
+		retired    []base.StoreID // read together with nodes
+		nodesAt    time.Duration  // Boot time at which nodes was read
 	}
 }
 
@@ -130,6 +131,12 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	for _, n := range nodes {
 		resp.Addresses[uint64(n.ID)] = n.Address
 	}
+	for _, id := range r.Retired() {
+		runs := id == r.Peers.Self.Store || r.Latest.Alive(id) // its next report ends the retirement
+		if !runs {
+			resp.Addresses[uint64(id)] = "" // see Peers.ForgetRetired
+		}
+	}
 	resp.WantFull, resp.Leader, resp.Versions = wantFull, uint64(r.Peers.Self.Store), versions
 	r.addNodeStates(ctx, report.Node.ID, resp)
 	resp.SplitBytes, resp.SplitRequests = r.Policy.splitLimits()
@@ -195,16 +202,22 @@ func (r *Reports) add(term uint64, rep *placement.Report) error {
 }
 
 // register writes a node's record and name to the meta shard, unless they are known to be there. A name can change only with
-// the incarnation, which is part of the record.
+// the incarnation, which is part of the record. register also ends the retirement of the node.
 func (r *Reports) register(ctx context.Context, n *placement.Node, name string) error {
 	r.mu.Lock()
 	old, ok := r.mu.registered[n.ID]
+	retired := slices.Contains(r.mu.retired, n.ID)
 	r.mu.Unlock()
-	if ok && old.Equal(n) {
+	if ok && old.Equal(n) && !retired {
 		return nil
 	}
 	if err := r.dir.RegisterNode(ctx, *n); err != nil {
 		return err
+	}
+	if retired {
+		if err := r.dir.Unretire(ctx, n.ID); err != nil {
+			return err
+		}
 	}
 	if err := r.dir.SetNodeName(ctx, n.ID, n.Incarnation, name); err != nil {
 		return err
@@ -215,7 +228,14 @@ func (r *Reports) register(ctx context.Context, n *placement.Node, name string) 
 	return nil
 }
 
-// Nodes returns the node records, which are at most a second old.
+// Retired returns the nodes that Nodes has last left out.
+func (r *Reports) Retired() []base.StoreID {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.mu.retired
+}
+
+// Nodes returns the records of the nodes that are not retired. They are at most a second old.
 func (r *Reports) Nodes(ctx context.Context) ([]placement.Node, error) {
 	r.mu.Lock()
 	nodes, at := r.mu.nodes, r.mu.nodesAt
@@ -224,13 +244,14 @@ func (r *Reports) Nodes(ctx context.Context) ([]placement.Node, error) {
 	if nodes != nil && now-at < nodeRecordsTTL {
 		return nodes, nil
 	}
-	nodes, err := r.dir.Nodes(ctx)
+	nodes, retired, err := r.dir.CurrentNodes(ctx)
 	if err != nil {
 		return nil, err
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.mu.nodes, r.mu.nodesAt = nodes, now
+	r.mu.retired = retired
 	return nodes, nil
 }
 

@@ -52,6 +52,9 @@ func (ro *Roster) Remove(ctx context.Context, id base.StoreID, dead bool) (shard
 	ro.Jobs.Marks.Forget()
 	ro.Fences.Learn([]uint64{uint64(id)})
 	ro.spreadFence(ctx, id, nodes)
+	if err := ro.Dir.Unretire(ctx, id); err != nil { // so that the lists show the removal
+		return 0, cluster.DirectoryStatus(err)
+	}
 	if err := ro.CancelJobsFor(ctx, []base.StoreID{id}); err != nil {
 		return 0, err // the call may be retried
 	}
@@ -140,7 +143,7 @@ func (ro *Roster) canVote(ctx context.Context, at base.StoreID, id base.ShardID)
 	return err == nil && resp.GetStatus().GetFaulted() == "" || status.Code(err) == codes.NotFound
 }
 
-// CancelJobsFor ends the jobs that would give replicas to removed nodes, or empty them. They would wait for those nodes
+// CancelJobsFor ends the jobs that would give replicas to nodes that are gone, or empty them. They would wait for those nodes
 // and lock their shards meanwhile.
 func (ro *Roster) CancelJobsFor(ctx context.Context, gone []base.StoreID) error {
 	jobs, err := ro.Dir.RunningJobs(ctx)
@@ -156,7 +159,7 @@ func (ro *Roster) CancelJobsFor(ctx context.Context, gone []base.StoreID) error 
 		if err != nil && !errors.Is(err, placement.ErrEnded) && !errors.Is(err, placement.ErrNotFound) {
 			return cluster.DirectoryStatus(err)
 		}
-		ro.Logger.Info("job cancelled because its node was removed", "job", j.ID.String())
+		ro.Logger.Info("job cancelled because its node is gone", "job", j.ID.String())
 	}
 	return nil
 }

@@ -15,8 +15,10 @@ import (
 // node to return, so it replaces the old replicas at once.
 //
 // The premise can be false, because addresses are reused, and the old node may return elsewhere. A repair costs only copies then, and
-// stops when that node reports. A removal cannot be undone. So the old node is removed only when no shard lists it any more, and
-// only if the operator has given the new node the same name, as Kubernetes does.
+// stops when that node reports. A removal cannot be undone, so only an operator removes a node.
+//
+// Instead, the old node is retired once no shard lists it, if the operator has given the new node the same name, as Kubernetes does.
+// The cluster no longer lists a retired node, calls it or waits for it. Its next report, from any address, ends the retirement.
 
 // findSuccessors returns, for each member at whose address another member responds, that other member. It calls only addresses that
 // two records share.
@@ -55,8 +57,8 @@ func findSuccessors(ctx context.Context, peers *cluster.Peers, records []placeme
 	return successors
 }
 
-// removeReplaced removes the members that have no replicas left, and whose successor has their name. The next call retries a failure.
-func (ro *Roster) removeReplaced(ctx context.Context) {
+// retireReplaced retires the members that have no replicas left, and whose successor has their name. The next call retries a failure.
+func (ro *Roster) retireReplaced(ctx context.Context) {
 	var emptied []plan.Member
 	ro.View.Read(func(v *plan.View) {
 		for _, s := range v.Stores() {
@@ -78,13 +80,30 @@ func (ro *Roster) removeReplaced(ctx context.Context) {
 		if names[old.ID] == "" || names[old.ID] != names[old.ReplacedBy] {
 			continue
 		}
-		// The view of a new meta leader may lack shards, so the index decides.
-		listing, err := ro.shardsListing(ctx, old.ID)
-		if err == nil && len(listing) == 0 {
-			_, err = ro.Remove(ctx, old.ID, true)
-		}
-		if err != nil {
-			ro.Logger.Info("cannot remove a replaced node yet", "replaced", old.ID.String(), "err", err)
+		if err := ro.retire(ctx, old.ID); err != nil {
+			ro.Logger.Info("cannot retire a replaced node yet", "replaced", old.ID.String(), "err", err)
 		}
 	}
+}
+
+// retire retires a node, unless it has returned or a shard lists it.
+func (ro *Roster) retire(ctx context.Context, id base.StoreID) error {
+	records, _, err := ro.Dir.CurrentNodes(ctx)
+	at := slices.IndexFunc(records, func(n placement.Node) bool { return n.ID == id })
+	if err != nil || at < 0 || ro.Reports.Alive(id) {
+		return err
+	}
+	// The view of a new meta leader may lack shards, so the index decides.
+	listing, err := ro.shardsListing(ctx, id)
+	if err != nil || len(listing) > 0 {
+		return err
+	}
+	if err := ro.CancelJobsFor(ctx, []base.StoreID{id}); err != nil {
+		return err
+	}
+	if err := ro.Dir.Retire(ctx, id, records[at].Incarnation); err != nil {
+		return err
+	}
+	ro.Logger.Warn("node retired because another has its address and name; it can still return", "retired", id.String())
+	return nil
 }

@@ -43,9 +43,9 @@ const (
 	firstReportPoll    = 20 * time.Millisecond
 )
 
-// List returns the node records, joined with what the nodes have reported.
+// List returns the records of the nodes that are not retired, joined with what the nodes have reported.
 func (ro *Roster) List(ctx context.Context) ([]*pb.NodeInfo, error) {
-	records, err := ro.Dir.Nodes(ctx)
+	records, _, err := ro.Dir.CurrentNodes(ctx)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
@@ -88,7 +88,7 @@ func (ro *Roster) List(ctx context.Context) ([]*pb.NodeInfo, error) {
 
 // Live lists the nodes that are up. Reports alone do not tell, because a new leader of the meta shard has none yet.
 func (ro *Roster) Live(ctx context.Context) (live []uint64, err error) {
-	records, err := ro.Dir.Nodes(ctx)
+	records, _, err := ro.Dir.CurrentNodes(ctx)
 	if err != nil {
 		return nil, err
 	}

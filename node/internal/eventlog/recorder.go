@@ -38,13 +38,14 @@ type nodeState struct {
 	Incarnation uint64               `json:"incarnation,omitempty"`
 	Release     string               `json:"release,omitempty"`
 	Down        bool                 `json:"down,omitempty"`
+	Retired     bool                 `json:"retired,omitempty"`
 	Commission  placement.Commission `json:"commission,omitempty"`
 	Drain       placement.DrainMode  `json:"drain,omitempty"`
 }
 
 const maxRelease = 64 // bytes
 
-// RecorderConfig has the dependencies of a Recorder. All fields but Documents are required.
+// RecorderConfig has the dependencies of a Recorder. All fields but Retired and Documents are required.
 type RecorderConfig struct {
 	Log      *Log
 	Self     base.StoreID
@@ -54,6 +55,7 @@ type RecorderConfig struct {
 	// These return cached values.
 	Reports       *placement.StoreReports
 	Nodes         func(context.Context) ([]placement.Node, error)
+	Retired       func() []base.StoreID
 	Marks         *jobs.Marks
 	Policy        func() (paused placement.Part, rules uint64)
 	AccessVersion func() uint64
@@ -132,6 +134,7 @@ func (r *Recorder) record(ctx context.Context) error {
 type observation struct {
 	state   // without Nodes
 	records []placement.Node
+	retired []base.StoreID
 	marks   jobs.NodeMarks
 	reports map[base.StoreID]placement.StoreState
 	silent  map[base.StoreID]bool // the nodes that have sent no report for placement.AliveFor
@@ -151,6 +154,9 @@ func (r *Recorder) observe(ctx context.Context, term uint64) (_ *observation, er
 	}
 	if o.records, err = r.cfg.Nodes(ctx); err != nil {
 		return nil, err
+	}
+	if r.cfg.Retired != nil {
+		o.retired = r.cfg.Retired()
 	}
 	if o.marks, err = r.cfg.Marks.All(ctx, log.Dir, log.Clock.Boot()); err != nil {
 		return nil, err
@@ -231,6 +237,13 @@ func (o *observation) compare(old *state) (*state, []*pb.ClusterEvent) {
 		}
 		next.Nodes[n.ID] = o.compareNode(n.ID, was, &events)
 	}
+	for _, id := range o.retired {
+		if n := next.Nodes[id]; !n.Retired {
+			n.Retired, n.Down = true, true
+			next.Nodes[id] = n
+			events.add(Nodes, "%s was retired", id).Detail = "another node has its address and its name; it can still return"
+		}
+	}
 	return &next, events
 }
 
@@ -254,6 +267,7 @@ func stateOf(n placement.Node) nodeState {
 // compareNode adds the events of one node, and returns its new state.
 func (o *observation) compareNode(id base.StoreID, was nodeState, events *eventList) nodeState {
 	now := was
+	now.Retired = false
 	now.Commission, now.Drain = o.marks.Commissions[id], o.marks.Modes[id]
 	if report := o.reports[id]; report.Alive && (was.Down || report.Node.Incarnation > was.Incarnation) {
 		now.Down, now.Incarnation, now.Release = false, report.Node.Incarnation, clip(report.Node.Version, maxRelease)

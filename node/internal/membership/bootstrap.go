@@ -333,7 +333,7 @@ func (b *Bootstrapper) Admit(ctx context.Context, req *pb.JoinRequest) (*pb.Join
 	if err != nil {
 		return nil, err
 	}
-	nodes, err := b.cfg.Dir.Nodes(ctx)
+	nodes, _, err := b.cfg.Dir.CurrentNodes(ctx)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}

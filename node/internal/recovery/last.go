@@ -38,7 +38,7 @@ func (r *Recoverer) tellNewcomers(ctx context.Context, rec *engine.Recovery) err
 	if !r.cfg.Gate.Allows(clusterversion.V4) {
 		return nil
 	}
-	nodes, err := r.cfg.Dir.Nodes(ctx)
+	nodes, _, err := r.cfg.Dir.CurrentNodes(ctx)
 	if err != nil {
 		return cluster.DirectoryStatus(err)
 	}

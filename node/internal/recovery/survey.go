@@ -60,7 +60,7 @@ func (r *Recoverer) takeSurvey(ctx context.Context, failed, survivors []base.Sto
 		r.surveyRound(ctx, g, ask, recoveryID, fenced, silent)
 	}
 	for id, err := range silent {
-		if !fenced[id] { // else a survivor knows that it was removed
+		if !fenced[id] && !r.cfg.Peers.Book.IsRetired(id) { // else a survivor knows that it is gone
 			g.problems = append(g.problems, fmt.Sprintf(
 				"%s at %s does not answer %s (%v): start it or repair the network; list it as failed only if it is permanently lost",
 				id, g.addrs[id], r.self.Store, err))
@@ -85,7 +85,28 @@ func (r *Recoverer) takeSurvey(ctx context.Context, failed, survivors []base.Sto
 		g.in.Replicas = append(g.in.Replicas, rs...)
 	}
 	slices.Sort(g.in.Survivors)
+	if survivors == nil {
+		r.checkRetired(g)
+	}
 	return g
+}
+
+// checkRetired adds a problem for each retired node that a surviving replica still lists. That replica has missed the repair, so the
+// node may have newer entries of its shard, and must be fenced or take part.
+func (r *Recoverer) checkRetired(g *survey) {
+	covered := slices.Concat(g.in.Failed, g.in.Survivors)
+	for _, replica := range g.in.Replicas {
+		if replica.Desc == nil {
+			continue
+		}
+		for _, member := range replica.Desc.Replicas {
+			if !slices.Contains(covered, member.Store) && r.cfg.Peers.Book.IsRetired(member.Store) {
+				covered = append(covered, member.Store)
+				g.problems = append(g.problems, fmt.Sprintf("%s is retired, but %s on %s still lists it: start it, or list it as failed",
+					member.Store, replica.Shard, replica.Store))
+			}
+		}
+	}
 }
 
 // surveyRound asks some nodes concurrently and adds their responses to the survey.
@@ -123,6 +144,7 @@ func (r *Recoverer) probe(ctx context.Context, g *survey, failed []base.StoreID)
 		switch addr := g.addrs[f]; {
 		case f == r.self.Store:
 			return fmt.Sprintf("%s is alive, it is the node that received this request: do not list it as failed", f)
+		case addr == "" && r.cfg.Peers.Book.IsRetired(f):
 		case addr == "":
 			return fmt.Sprintf("%s is not known to any node that answers", f)
 		case r.cfg.Peers.Responds(ctx, cluster.NodeAddr{ID: f, Addr: addr}):

@@ -175,6 +175,7 @@ func (rp *Reporter) report(ctx context.Context) error {
 	unfit := resp.Unfit // do not keep the whole response alive
 	rp.unfit.Store(&unfit)
 	rp.cfg.Fences.Learn(resp.Fenced)
+	rp.cfg.Peers.ForgetRetired(resp.Addresses)
 	rp.cfg.OnAccepted(resp)
 	return nil
 }
