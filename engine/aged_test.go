@@ -62,15 +62,17 @@ func TestOverwritesKeepGarbageBoundedWithoutAPass(t *testing.T) {
 func TestASweepWaitsForViewsAndFreeSpace(t *testing.T) {
 	withLoadedStore(t, 10, func(t *testing.T, s *ycsbStore) {
 		r := s.e.reclaimer
-		viewsOpen, free := r.ViewsOpen, r.Free
+		viewsOpen := r.ViewsOpen
 		r.ViewsOpen = func() bool { return true }
 		s.overwrite(3 * s.rows)
-		r.ViewsOpen, r.Free = viewsOpen, func() (free, low, critical uint64) { return 1<<30 + 1000, 1 << 30, 0 }
+		r.ViewsOpen = viewsOpen
+		_, _, low, _ := s.e.Space()
+		s.e.opts.FS.SetFree(low + 1000)
 		s.overwrite(s.rows / 4)
 		if n, debt := s.copiedBytes(), r.Debt(s.e.db.Metrics()); n > 0 || debt > 0 {
 			t.Errorf("%d bytes were copied, and the debt is %d", n, debt)
 		}
-		r.Free = free
+		s.e.opts.FS.SetFree(FreeUnknown)
 		s.overwrite(s.rows / 4)
 		if s.copiedBytes() == 0 {
 			t.Error("nothing was swept afterwards")

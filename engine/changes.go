@@ -6,6 +6,8 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // This file has what an archive needs of a store (docs/design/archive.md). The engine does not know the format of change records.
@@ -66,6 +68,9 @@ func (e *Engine) ReadChanges(from uint64, visit func([]byte) error, enough func(
 // pollSpace looks at the free space. The clients' writes matter more than the archive, so a low disk drops the kept change records.
 func (e *Engine) pollSpace() {
 	e.space.Poll()
+	if _, free, low, _ := e.space.Space(); free < freespace.Margin(low) {
+		ctxutil.Poke(e.checkPins)
+	}
 	if err := e.wal.DropChangesIfSpaceIsLow(); err != nil {
 		e.events.Log(slog.LevelWarn, "cannot delete an old segment of the write-ahead log", slog.String("error", err.Error()))
 	}

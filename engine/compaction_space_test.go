@@ -90,20 +90,3 @@ func TestAFastLoadChangesTheLevelBeforeTheNextPoll(t *testing.T) {
 		t.Errorf("the level has not changed: %s", e.DescribeSpace())
 	}
 }
-
-func TestPinsEndBeforeTheirFilesUseUpTheFreeSpace(t *testing.T) {
-	o := testOptions(t, NewMemFS())
-	o.LowSpaceBytes, o.noUpkeep = 100<<20, true
-	o.FS.SetFree(300 << 20)
-	e := mustOpen(t, o)
-	defer mustClose(t, e)
-	for mib, want := range map[uint64]bool{90: false, 110: true} {
-		pin := e.Pin()
-		var m pebble.Metrics
-		m.Table.ZombieSize = mib << 20
-		e.releaseCostlyPins(&m)
-		if pin.Released() != want {
-			t.Errorf("with %d MiB of replaced tables, the pin is released: %t", mib, !want)
-		}
-	}
-}

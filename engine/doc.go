@@ -35,7 +35,7 @@
 //	              tableset      the staged rows of a restore
 //	              ingest        replacing a range of keys by tables
 //	              tracker       the keys written since a backup
-//	Resources     space         free disk space, and the reserve for a start on a full disk
+//	Resources     space         free disk space, what Pebble's jobs may take of it, and the reserve for a start on a full disk
 //	              reclaim       freeing the space of deleted, overwritten and expired rows
 //	              compactsched  when compactions run, how far they are behind, and how the memtable grows
 //	Corruption    precheck      checks before Pebble opens

@@ -32,6 +32,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/tracker"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/promutil"
 )
 
@@ -66,6 +67,9 @@ type Engine struct {
 
 	// Resources.
 	space     *space.Monitor
+	account   *freespace.Account
+	jobs      *space.Jobs
+	checkPins chan struct{} // wakes releaseCostlyPins
 	shortages *storefs.Shortages
 	buffers   storefs.ReadBuffers
 	scheduler *compactsched.Scheduler

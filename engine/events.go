@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // emptyFlush is the text of the error, not exported by Pebble, with which a flush of nothing ends.
@@ -52,6 +53,10 @@ func (p pebbleLogger) Fatalf(format string, args ...any) {
 func newListener(e *Engine) *pebble.EventListener {
 	m, log := &e.metrics, e.events
 	var background, compactions, flushes eventlog.Limiter
+	jobEnded := func(err error) {
+		e.jobs.Ended(err)
+		ctxutil.Poke(e.checkPins)
+	}
 	return &pebble.EventListener{
 		BackgroundError: func(err error) {
 			m.backgroundErrors.Inc()
@@ -63,11 +68,13 @@ func newListener(e *Engine) *pebble.EventListener {
 		DataCorruption: e.damage.FoundByPebble,
 		TableIngested:  func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
 		CompactionBegin: func(i pebble.CompactionInfo) {
+			e.jobs.CompactionBegan(i)
 			e.reclaimer.Rewrites.CompactionBegan(i)
 			e.buffers.CompactionBegan()
 			e.backlog.CompactionBegan()
 		},
 		CompactionEnd: func(i pebble.CompactionInfo) {
+			jobEnded(i.Err)
 			e.buffers.CompactionEnded()
 			e.backlog.CompactionEnded()
 			m.compactions.Inc()
@@ -81,11 +88,13 @@ func newListener(e *Engine) *pebble.EventListener {
 			log.Log(slog.LevelDebug, "compaction", slog.String("detail", i.String()))
 		},
 		BlobFileRewriteBegin: func(i pebble.BlobFileRewriteInfo) {
+			e.jobs.RewriteBegan(i)
 			e.reclaimer.Rewrites.Began(i)
 			e.buffers.CompactionBegan()
 			e.backlog.CompactionBegan() // it takes the place of one
 		},
 		BlobFileRewriteEnd: func(i pebble.BlobFileRewriteInfo) {
+			jobEnded(i.Err)
 			e.reclaimer.Rewrites.Ended(i)
 			e.buffers.CompactionEnded()
 			e.backlog.CompactionEnded()
@@ -100,12 +109,14 @@ func newListener(e *Engine) *pebble.EventListener {
 				e.flushes.LogCreated()
 			}
 		},
-		FlushBegin: func(pebble.FlushInfo) {
+		FlushBegin: func(i pebble.FlushInfo) {
+			e.jobs.FlushBegan(i)
 			e.backlog.FlushBegan()
 			e.flushes.FlushBegan()
 			e.checkpoints.FlushBegan()
 		},
 		FlushEnd: func(i pebble.FlushInfo) {
+			jobEnded(i.Err)
 			e.backlog.TablesAdded()
 			m.flushes.Inc()
 			m.flushSeconds.Add(i.TotalDuration.Seconds())
@@ -118,6 +129,7 @@ func newListener(e *Engine) *pebble.EventListener {
 				if !errors.Is(i.Err, pebble.ErrCancelledCompaction) { // an excise came between: the next try follows
 					e.flushes.FlushFailed(i.Err)
 				}
+				e.space.TableFull(i.Err)
 				flushes.Log(log, slog.LevelWarn, "flush failed", i.Err)
 				return
 			}

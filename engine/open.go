@@ -123,6 +123,7 @@ func assemble(o Options) *Engine {
 		Dir: storefs.Dir{FS: storefs.Raw(o.FS), Path: o.Dir}, State: e.state, Events: e.events, Hold: o.damageHold,
 		OnCorrupt: o.OnCorrupt, Corruptions: e.metrics.corruptions, Repaired: e.metrics.repairedFiles,
 	})
+	e.assembleAccount()
 	e.assembleUpkeep()
 	e.backlog = compactsched.NewMeter(e.state.Now, e.sizes.MemTableBytes, o.baseLevelBytes())
 	return e
@@ -144,13 +145,15 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 		Discards:     func(path string) bool { return e.wal.Discards(path) },
 		FileSynced:   func(path string, size int64) { e.witness.FileSynced(path, size) },
 		TableFailed:  func(err error) { e.space.TableFull(err) },
-		BeforeTable: func(path string) error {
+		BeforeTable: func(path string) (storefs.Charge, error) {
 			e.space.Wait()
 			e.checkpoints.BeforeTable()
-			if layout.IsSST(path) {
-				return nil
+			if layout.IsBlob(path) {
+				if err := e.reclaimer.MayCreateBlob(); err != nil {
+					return nil, err
+				}
 			}
-			return e.reclaimer.MayCreateBlob()
+			return e.jobs.NewTable()
 		},
 		TableOpened:  func(path string, file vfs.File) vfs.File { return e.damage.CheckedFile(file, path) },
 		TableDamaged: func(path string, err error) { e.damage.FoundFile(path, err) },
@@ -227,6 +230,7 @@ func (e *Engine) openDB() (err error) {
 		e.opts.tune(po)
 	}
 	e.reclaimer.Rewrites.Govern(po)
+	e.jobs.Govern(po)
 	e.reclaimer.CutAtStripes(po)
 	po.Lock = e.lock
 	po.ErrorIfNotExists = state == layout.MarkerReady

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // ScratchFile is a temporary file that is written from its start, and read at any offset. Close deletes it.
@@ -31,24 +32,21 @@ func (e *Engine) NewScratchFile() (ScratchFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &scratchFile{File: file, remove: func() error { return fs.Remove(path) }, room: e.ScratchRoom}, nil
+	return &scratchFile{File: file, remove: func() error { return fs.Remove(path) }, space: e.account}, nil
 }
 
 // ScratchRoom returns how many more bytes temporary files may take. They may use half of the space between the two thresholds, so
 // that data can still be exported from a disk that is low on space.
-func (e *Engine) ScratchRoom() uint64 {
-	_, free, low, critical := e.Space()
-	return free - min(free, low/2+critical/2)
-}
+func (e *Engine) ScratchRoom() uint64 { return e.account.Room(freespace.Urgent) }
 
 type scratchFile struct {
 	vfs.File
 	remove func() error
-	room   func() uint64
+	space  *freespace.Account
 }
 
 func (f *scratchFile) Write(p []byte) (int, error) {
-	if f.room() < uint64(len(p)) {
+	if f.space.Check(freespace.Urgent, uint64(len(p))) != nil {
 		return 0, ErrNoRoom
 	}
 	return f.File.Write(p)

@@ -72,7 +72,7 @@ func (e *Engine) assembleTransfers() {
 		Chunks:     m.chunksStaged, ChunkBytes: m.chunkBytesStaged, Installs: m.installs, InstallSeconds: m.installSeconds,
 	}
 	e.tableSets = &tableset.Store{
-		Dir: e.dir, State: e.state, Gate: o.Gate, Quota: &e.staged, Ingester: e.ingester, Expiries: expiries, Space: e.Space,
+		Dir: e.dir, State: e.state, Gate: o.Gate, Quota: &e.staged, Ingester: e.ingester, Expiries: expiries, Space: e.account,
 	}
 }
 

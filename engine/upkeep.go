@@ -14,7 +14,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/engine/internal/salvage"
 	"github.com/shardd/shardd/engine/internal/storeerr"
-	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -49,16 +48,11 @@ func (e *Engine) assembleUpkeep() {
 		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
 		MostBlobFiles: func() int64 { return e.blobDepth.Max },
 		Gets:          func() uint64 { hits, misses := e.rows.Counts(); return hits + misses },
-		Unpin:         e.pins.ReleaseAll,
+		Space:         e.account,
 		ViewsOpen:     func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
 		Level:         func() SpaceLevel { level, _, _, _ := e.Space(); return level },
 		UsedBytes:     func() uint64 { _, used := e.DiskStats(); return used },
 		LogBytes:      func() uint64 { _, size := e.wal.Usage(); return size },
-		Free: func() (free, low, critical uint64) {
-			free, _, _ = storefs.Usage(o.FS, o.Dir)
-			low, critical = e.space.Thresholds()
-			return free, low, critical
-		},
 	})
 }
 
@@ -83,17 +77,7 @@ func (f storeFollower) Follow(m *pebble.Metrics) {
 	f.sizes.Follow(m)
 	backlog := f.e.backlog.Measure(m)
 	f.e.flushes.SetBehind(backlog.Sublevels > usualSublevels || backlog.DebtBytes+f.e.reclaimer.Debt(m) > backlog.DebtLimit/8)
-	f.e.releaseCostlyPins(m)
 	f.e.limitPinnedMemTables(m, f.sizes)
-}
-
-// releaseCostlyPins releases the pins before their files bring the disk to the low threshold. Compactions can rewrite a small store
-// several times while one pin lives.
-func (e *Engine) releaseCostlyPins(m *pebble.Metrics) {
-	_, free, low, _ := e.space.Space()
-	if room := free - min(free, low); m.Table.ZombieSize+m.BlobFiles.ZombieSize > room/2 {
-		e.pins.ReleaseAll()
-	}
 }
 
 // startUpkeep starts the loops that reclaim space, repair blob files and scrub. They end when they are cancelled or the store fails.
@@ -101,6 +85,7 @@ func (e *Engine) startUpkeep() {
 	ctx, cancel := context.WithCancel(context.Background())
 	e.stopUpkeep, e.upkeepDone = cancel, make(chan struct{})
 	var loops sync.WaitGroup
+	loops.Go(func() { e.releaseCostlyPins(ctx) })
 	if !e.opts.noUpkeep {
 		loops.Go(func() { e.reclaimer.Run(ctx) })
 		loops.Go(func() { e.damage.RunRepair(ctx, e.reclaimer.Evacuate) })

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 var (
@@ -144,60 +145,36 @@ func (a *admission) state() (slots int, bytes uint64, waiting int) {
 // log any more, and the repair of one shard would cost all others a replica. What was granted is held to the same, should
 // the disk fill up by other means meanwhile; what was staged is deleted then.
 
-// room is what the snapshots that are being received were promised of the disk, and have not brought yet.
-type room struct {
-	sync.Mutex
-	coming uint64
-}
-
 // takeRoom promises a snapshot room for total bytes, of which it may have brought some, or says why there is none. Whoever is
 // told so has taken nothing, and does no harm to what is under way.
 func (s *Service) takeRoom(sn *session, m *engine.SnapshotMeta, total uint64) *refusal {
-	_, free, low, critical := s.cfg.Engine.Space()
-	limit, name := low, "disk-low"
+	rank, name := freespace.Deferrable, "disk-low"
 	if rep, ok := m.Desc.Replica(m.To); ok && rep.Role != base.RoleLearner {
-		limit, name = voterLimit(low, critical), voterLimitName
+		rank, name = freespace.Urgent, voterLimitName
 	}
-	s.room.Lock()
-	defer s.room.Unlock()
-	promise := total - min(total, sn.bytes)
-	coming := s.room.coming - sn.promised + promise
-	if no := s.noRoom(free, limit, coming, name); no != nil {
-		return no
+	if sn.room == nil {
+		sn.room = s.cfg.Engine.SpaceAccount().Open()
 	}
-	s.room.coming, sn.promised = coming, promise
-	return nil
+	return s.noRoom(sn.room.Reserve(rank, total-min(total, sn.bytes)), name)
 }
 
-// keepsRoom says why what is under way does not fit any more, nil if it does.
-func (s *Service) keepsRoom() *refusal {
-	_, free, low, critical := s.cfg.Engine.Space()
-	s.room.Lock()
-	defer s.room.Unlock()
-	return s.noRoom(free, voterLimit(low, critical), s.room.coming, voterLimitName)
-}
-
-// leaveRoom takes n bytes off what a snapshot was promised: they are on disk, or will not come.
-func (s *Service) leaveRoom(sn *session, n uint64) {
-	s.room.Lock()
-	defer s.room.Unlock()
-	n = min(n, sn.promised)
-	sn.promised -= n
-	s.room.coming -= n
+// keepsRoom says why the rest of a snapshot, whose next chunk has the given size, does not fit any more. It returns nil if it does.
+func (s *Service) keepsRoom(sn *session, chunk uint64) *refusal {
+	_, err := sn.room.MayWrite(max(sn.room.Left(), chunk))
+	return s.noRoom(err, voterLimitName)
 }
 
 const voterLimitName = "limit for voters that catch up, halfway between disk-low and disk-critical"
 
-func voterLimit(low, critical uint64) uint64 { return critical + (low-critical)/2 }
-
-func (s *Service) noRoom(free, limit, coming uint64, name string) *refusal {
-	if free >= limit && free-limit >= coming {
+// noRoom turns the result of a reservation into a refusal, or into nil.
+func (s *Service) noRoom(err error, limitName string) *refusal {
+	short, ok := errors.AsType[*freespace.Shortage](err)
+	if !ok {
 		return nil
 	}
 	return &refusal{code: declinedSpace, wait: retryFull, noRoom: true, reason: fmt.Sprintf(
-		"%s has too little disk space: %d bytes are free, snapshots in progress will take %d, and %d must stay free (%s)",
-		s.cfg.Store, free,
-		coming, limit, name)}
+		"%s has too little disk space: %d bytes are free, compactions and snapshots in progress will take %d, and %d must stay free (%s)",
+		s.cfg.Store, short.Free, short.Need+short.Others, short.Floor, limitName)}
 }
 
 // lacksRoom is an error of the Target that says whether another store would do.

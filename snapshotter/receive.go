@@ -8,7 +8,6 @@ import (
 	"hash/crc32"
 	"io"
 	"log/slog"
-	"math"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -404,7 +403,7 @@ func (r *recvStream) stage(c *engine.Chunk) error {
 		r.s.metrics.damaged.Inc()
 		return status.Errorf(codes.DataLoss, "chunk %d arrived with checksum %08x, want %08x", c.Seq, sum, c.CRC)
 	}
-	if no := r.s.keepsRoom(); no != nil {
+	if no := r.s.keepsRoom(r.sn, uint64(c.Size)); no != nil {
 		return no
 	}
 	err := r.newStaging()
@@ -414,7 +413,7 @@ func (r *recvStream) stage(c *engine.Chunk) error {
 	switch {
 	case err == nil:
 		r.sn.bytes += uint64(c.Size)
-		r.s.leaveRoom(r.sn, uint64(c.Size))
+		r.sn.room.Wrote(uint64(c.Size))
 		r.reserveAtLeast(r.sn.bytes)
 		return r.staged()
 	case errors.Is(err, engine.ErrCorrupt), errors.Is(err, engine.ErrChunkOrder):
@@ -492,7 +491,9 @@ func (s *Service) discard(sn *session) {
 				"shard", sn.shard.String(), "error", err)
 		}
 	}
-	s.leaveRoom(sn, math.MaxUint64)
+	if sn.room != nil {
+		sn.room.Release()
+	}
 	if sn.reserved > 0 {
 		s.admission.resize(sn.reserved, 0)
 		sn.reserved = 0

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // declinedForRoom checks that a snapshot was declined for want of room, and why.
@@ -90,9 +91,9 @@ func TestWhatSnapshotsUnderWayWillTakeIsNotFree(t *testing.T) {
 		t.Fatal(err)
 	}
 	p.mustSend(second)
-	if n := p.to.service.room.coming; n != 0 {
-		t.Errorf("%d bytes are promised still", n)
-	}
+	testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until(t, "all reservations end", func() bool {
+		return p.to.engine.SpaceAccount().Reserved() == 0
+	})
 }
 
 // Another snapshot asks for more than there is: that one is declined, and the one that has its promise comes in.

@@ -34,7 +34,6 @@ type Service struct {
 	queue                     *queue
 	inbox                     *inbox
 	admission                 *admission
-	room                      room
 	tables                    sync.Pool // *[]byte: received tables
 
 	mu struct {

@@ -9,6 +9,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // session is one snapshot at the receiver. It outlives its streams: a broken one leaves it behind, detached, for the
@@ -32,11 +33,11 @@ type session struct {
 	// The owner's; nobody's once finished.
 	meta     []byte // as it came
 	state    *engine.SnapshotMeta
-	staging  *engine.Staging // nil before the first chunk
-	bytes    uint64          // of the staged chunks, as sent
-	promised uint64          // of the disk, and not brought yet; guarded by Service.room
-	reserved uint64          // bytes held in the admission
-	checked  time.Duration   // spent on verifying and writing chunks
+	staging  *engine.Staging        // nil before the first chunk
+	bytes    uint64                 // of the staged chunks, as sent
+	room     *freespace.Reservation // on the disk; nil before takeRoom
+	reserved uint64                 // bytes held in the admission
+	checked  time.Duration          // spent on verifying and writing chunks
 	resumes  int
 }
 

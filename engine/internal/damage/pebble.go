@@ -4,9 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"runtime"
-	"slices"
-	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -35,22 +32,7 @@ func (d *Registry) FoundByPebble(i pebble.DataCorruptionInfo) {
 // onBackgroundJob reports whether the caller runs in a job of Pebble that reads tables without holding Pebble's locks, and that
 // Pebble retries after a failure. The stack is the only way to tell, because Pebble's event does not say who read the block.
 func onBackgroundJob() bool {
-	return CalledByPebble("(*DB).compactAndWrite", "(*DB).runBlobFileRewriteLocked", "(*DB).loadTableStats")
-}
-
-// CalledByPebble reports whether one of the named functions of Pebble is on the stack.
-func CalledByPebble(names ...string) bool {
-	var pcs [64]uintptr
-	frames := runtime.CallersFrames(pcs[:runtime.Callers(2, pcs[:])])
-	for {
-		f, more := frames.Next()
-		if name, ok := strings.CutPrefix(f.Function, "github.com/cockroachdb/pebble/v2."); ok && slices.Contains(names, name) {
-			return true
-		}
-		if !more {
-			return false
-		}
-	}
+	return lsm.CalledByPebble("(*DB).compactAndWrite", "(*DB).runBlobFileRewriteLocked", "(*DB).loadTableStats")
 }
 
 // ExtraCompactions returns how many compactions may run beyond the usual limit: a held job uses no CPU. Pebble asks only after

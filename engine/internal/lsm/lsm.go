@@ -37,6 +37,7 @@ type Table struct {
 	ValueBytes uint64                    // size of its values in blob files
 	FileBytes  uint64                    // size of its file
 	HasBlobs   bool                      // it refers to blob files
+	BlobDepth  int                       // how many of them overlap, by Pebble's estimate
 	References iter.Seq2[uint64, uint64] // the ID of each of those files, and the uncompressed size of its values there
 
 	RawBytes           uint64 // lower bound on the uncompressed size of its entries; 0 if unknown
@@ -54,8 +55,11 @@ type Blob struct {
 }
 
 // Take lists the current files. Pebble may delete any of them at once.
-func Take(db *pebble.DB) (*Inventory, error) {
-	inv, release, err := Pin(db)
+func Take(db *pebble.DB) (*Inventory, error) { return TakeOnly(db, nil) }
+
+// TakeOnly lists only the tables with the given IDs, and no blob files, which is much cheaper in a large store. nil selects all files.
+func TakeOnly(db *pebble.DB, ids map[uint64]bool) (*Inventory, error) {
+	inv, release, err := pin(db, ids)
 	if err == nil {
 		release()
 	}
@@ -64,7 +68,9 @@ func Take(db *pebble.DB) (*Inventory, error) {
 
 // Pin lists the current files and keeps Pebble from deleting them until release is called. Use Pin before opening the files,
 // because a missing table counts as damage.
-func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
+func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) { return pin(db, nil) }
+
+func pin(db *pebble.DB, only map[uint64]bool) (inv *Inventory, release func(), err error) {
 	// Only the version maps the IDs of blob files to their names. An iterator pins the version that is current both before and
 	// after the iterator is opened.
 	version := db.DebugCurrentVersion()
@@ -95,6 +101,9 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 	})
 	for level := range version.Levels {
 		for t := range version.Levels[level].All() {
+			if only != nil && !only[uint64(t.TableNum)] {
+				continue
+			}
 			table := Table{
 				Range: Range{bytes.Clone(t.Smallest().UserKey), bytes.Clone(t.Largest().UserKey)},
 				ID:    uint64(t.TableNum), File: fmt.Sprintf("%s.sst", t.TableBacking.DiskFileNum),
@@ -110,6 +119,7 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 				values += ref.ValueSize
 			}
 			table.HasBlobs = len(t.BlobReferences) > 0
+			table.BlobDepth = int(t.BlobReferenceDepth)
 			table.References = func(yield func(id, size uint64) bool) {
 				for _, ref := range t.BlobReferences {
 					if !yield(uint64(ref.FileID), ref.ValueSize) {
@@ -126,6 +136,9 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 			}
 			inv.Tables = append(inv.Tables, table)
 		}
+	}
+	if only != nil {
+		return inv, release, nil
 	}
 	for b := range version.BlobFiles.All() {
 		id, p := uint64(b.FileID), b.Physical

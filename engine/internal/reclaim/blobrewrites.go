@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
-	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -22,10 +22,9 @@ import (
 // until the fraction of garbage in all files is below a target. Rewrites run only while a pass allows them.
 //
 // A compaction copies the values of its rows when its tables refer to too many blob files, or for a sweep. It must not do so
-// while a blob file is damaged, because it would fail again and again, nor when the disk may be too full.
+// while a blob file is damaged, because it would fail again and again. space.Jobs decides whether the values fit on the disk.
 type BlobRewrites struct {
-	damage  *damage.Registry
-	carried atomic.Int64 // running compactions of the Reclaimer that must not copy values
+	damage *damage.Registry
 
 	mu struct { // taken under Pebble's locks
 		sync.Mutex
@@ -34,19 +33,18 @@ type BlobRewrites struct {
 		input  string  // the name of the file that is being rewritten, or empty
 		err    error   // why rewrites have stopped early
 
-		sorted lsm.Range // compactions of the last level within these keys are to copy their values
-		sorts  bool      // that applies to the compaction that began last
+		sorted  lsm.Range       // compactions of the last level within these keys are to copy their values
+		sorters []lsm.Goroutine // the compactions to which that applies
 	}
 }
 
 func (w *BlobRewrites) setSorted(keys lsm.Range) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.mu.sorted, w.mu.sorts = keys, false
+	w.mu.sorted, w.mu.sorters = keys, nil
 }
 
-// CompactionBegan handles Pebble's CompactionBegin event. Pebble asks for its policy right afterwards, but does not say for which
-// compaction. If two begin at once, one may get the decision for the other, which only wastes or postpones a copy.
+// CompactionBegan handles Pebble's CompactionBegin event.
 func (w *BlobRewrites) CompactionBegan(i pebble.CompactionInfo) {
 	var keys lsm.Range
 	for _, level := range i.Input {
@@ -56,7 +54,9 @@ func (w *BlobRewrites) CompactionBegan(i pebble.CompactionInfo) {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.mu.sorts = keys.Hi != nil && w.mu.sorted.Contains(keys)
+	if keys.Hi != nil && w.mu.sorted.Contains(keys) {
+		w.mu.sorters = append(w.mu.sorters, lsm.CurrentGoroutine())
+	}
 }
 
 // Govern makes Pebble consult w before each compaction.
@@ -67,9 +67,9 @@ func (w *BlobRewrites) Govern(po *pebble.Options) {
 		damaged := w.damage.HasDamagedBlobs()
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		if damaged || w.carried.Load() > 0 {
+		if damaged {
 			p.MaxBlobReferenceDepth = math.MaxInt32
-		} else if w.mu.sorts {
+		} else if len(w.mu.sorters) > 0 && slices.Contains(w.mu.sorters, lsm.CurrentGoroutine()) {
 			// With 1, values that are in order would keep their garbage. Pebble calls 0 invalid, but checks that only when it opens.
 			p.MaxBlobReferenceDepth = 0
 		}
@@ -116,13 +116,13 @@ func (w *BlobRewrites) Ended(i pebble.BlobFileRewriteInfo) {
 }
 
 // MayCreateBlob must be called before Pebble creates a blob file. It refuses the output of a rewrite that could not finish: Pebble
-// 2.1 panics when a rewrite reads a damaged block, and a blob file that meets a full disk stops the store. The check runs this
+// 2.1 panics when a rewrite reads a damaged block, and a rewrite that runs out of space is wasted. The check runs this
 // late because the rewrite has released Pebble's locks by then.
 func (r *Reclaimer) MayCreateBlob() error {
 	r.Rewrites.mu.Lock()
 	name := r.Rewrites.mu.input
 	r.Rewrites.mu.Unlock()
-	if name == "" || !damage.CalledByPebble("(*DB).runBlobFileRewriteLocked") {
+	if name == "" || !lsm.CalledByPebble("(*DB).runBlobFileRewriteLocked") {
 		return nil
 	}
 	return r.checkRewrite(name)

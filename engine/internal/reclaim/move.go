@@ -8,12 +8,13 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lsm"
-	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // Pebble has no call that gets rows out of a particular file, and it never compacts a table of the last level unless something lies
@@ -78,6 +79,11 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 	if err := r.checkCopy(need); err != nil {
 		return err
 	}
+	room := r.Space.Open() // the copies go through flushes, which may take nearly all space
+	defer room.Release()
+	if room.Reserve(freespace.Compaction, need) != nil {
+		return ErrNoSpace
+	}
 	var keys [][]byte
 	size, moved, stuck := 0, false, false
 	err := r.Damage.EachRowIn(inv, blobs, func(key []byte, valueBytes int, damaged error) error {
@@ -90,6 +96,10 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 		if len(keys) < moveRows && size < moveBytes {
 			return nil
 		}
+		if _, err := room.MayWrite(uint64(size)); err != nil {
+			return ErrNoSpace
+		}
+		room.Wrote(uint64(size))
 		err := r.Move(ctx, keys)
 		if keys, size = keys[:0], 0; err == nil && !ctxutil.Sleep(ctx, movePause) {
 			err = ctx.Err()
@@ -102,6 +112,7 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 	if err != nil || stuck && !moved {
 		return err
 	}
+	room.Release()
 	for _, span := range inv.RangesReferringTo(blobs) {
 		if err := r.rewrite(ctx, span, func(t *lsm.Table) bool { return !stuck && t.RefersToAny(blobs) }); err != nil {
 			return err
@@ -145,12 +156,13 @@ func (r *Reclaimer) rewrite(ctx context.Context, keys lsm.Range, force func(*lsm
 	return r.Compact(ctx, forced)
 }
 
+// Compacts reports whether a call of Compact is in progress.
+func (r *Reclaimer) Compacts() bool { return r.awaited.Load() > 0 }
+
 // Compact merges all levels of a range, including the memtable.
 func (r *Reclaimer) Compact(ctx context.Context, keys lsm.Range) error {
-	if r.Level() != space.SpaceOK {
-		r.Rewrites.carried.Add(1)
-		defer r.Rewrites.carried.Add(-1)
-	}
+	r.awaited.Add(1)
+	defer r.awaited.Add(-1)
 	ctx, cancel := context.WithTimeoutCause(ctx, compactTimeout, errBusy)
 	defer cancel()
 	err := r.DB.Compact(ctx, keys.Lo, keys.Hi, false)
@@ -159,6 +171,8 @@ func (r *Reclaimer) Compact(ctx context.Context, keys lsm.Range) error {
 	}
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
+	} else if vfs.IsNoSpaceError(err) {
+		err = ErrNoSpace
 	}
 	return fmt.Errorf("compact: %w", storeerr.FromPebble(err))
 }

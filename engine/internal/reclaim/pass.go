@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // tolerance is how much garbage a pass leaves.
@@ -104,10 +105,10 @@ func (p *pass) yield(ctx context.Context) {
 // flush writes the memtables to tables, if they fit on the disk.
 func (p *pass) flush() error {
 	unflushed := p.DB.Metrics().WAL.Size
-	if p.shortenLog && p.hasSpaceFor(unflushed+p.LogBytes()) {
+	if p.shortenLog && p.Space.Check(freespace.Compaction, unflushed+p.LogBytes()) == nil {
 		return p.FlushAll()
 	}
-	if !p.hasSpaceFor(unflushed) {
+	if !p.mayFlush() {
 		return ErrNoSpace
 	}
 	return p.Flush()

@@ -24,6 +24,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -46,13 +47,16 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		Dir: dir, State: state, Events: events, Damage: damage.New(damage.Config{Dir: dir, State: state, Events: events}),
 		Reclaimed: prometheus.NewCounter(prometheus.CounterOpts{}), MemTableBytes: 4 << 20, TableBytes: 2 << 20,
 		Commits: new(sync.Mutex), Flush: flush, FlushAll: flush,
-		Level:            func() space.SpaceLevel { return space.SpaceOK },
-		Free:             func() (free, low, critical uint64) { return 1 << 40, 0, 0 },
+		Level: func() space.SpaceLevel { return space.SpaceOK },
+		Space: &freespace.Account{
+			Measure:  func() (free, low, critical uint64) { return 1 << 40, 0, 0 },
+			Replaced: func() uint64 { return 0 },
+			Unpin:    func() {},
+		},
 		UsedBytes:        func() uint64 { return 0 },
 		LogBytes:         func() uint64 { return 0 },
 		MostBlobFiles:    func() int64 { return 0 },
 		Gets:             func() uint64 { return 0 },
-		Unpin:            func() {},
 		ViewsOpen:        func() bool { return false },
 		FlushesAreBehind: func() bool { return false },
 	})
@@ -192,7 +196,7 @@ func TestAPassBeginsEarlyWhenWritesUseUpTheFreeSpace(t *testing.T) {
 		free uint64
 		pass bool
 	}{{1100, false}, {900, false}, {800, true}, {700, false}, {600, true}} {
-		r.Free = func() (free, low, critical uint64) { return step.free << 20, 100 << 20, 25 << 20 }
+		r.Space.Measure = func() (free, low, critical uint64) { return step.free << 20, 100 << 20, 25 << 20 }
 		r.NoteWrite()
 		r.Poll(t.Context())
 		if passed := !r.loop.changed; passed != step.pass {
@@ -392,7 +396,7 @@ func TestWritesDoNotWaitForARequestedPass(t *testing.T) {
 		r.sweeper.began.Store(1)
 		before := r.Debt(r.DB.Metrics())
 		during := before
-		r.Unpin = func() { during = r.Debt(r.DB.Metrics()) }
+		r.Space.Unpin = func() { during = r.Debt(r.DB.Metrics()) }
 		r.Request()
 		r.Poll(t.Context())
 		if before == 0 || during > 0 {

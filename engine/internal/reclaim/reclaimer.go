@@ -38,6 +38,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 const (
@@ -104,12 +105,11 @@ type Config struct {
 	MemTableBytes, TableBytes int64
 	MostBlobFiles             func() int64 // from this number on, files are not cut into stripes
 
-	Level     func() space.SpaceLevel             // as of the last check of the disk
-	Free      func() (free, low, critical uint64) // checks the disk; low and critical are the thresholds of the levels
-	UsedBytes func() uint64                       // the size of the store
+	Level     func() space.SpaceLevel // as of the last check of the disk
+	Space     *freespace.Account
+	UsedBytes func() uint64 // the size of the store
 	ViewsOpen func() bool
 	Gets      func() uint64 // the number of gets so far
-	Unpin     func()        // releases the pins, which keep old files for some seconds
 
 	Commits          sync.Locker  // while locked, no batch is committed
 	Flush            func() error // writes the memtables to tables
@@ -124,7 +124,8 @@ type Reclaimer struct {
 	Config
 	Rewrites BlobRewrites
 
-	written   atomic.Bool // keys have changed since the last tick
+	written   atomic.Bool  // keys have changed since the last tick
+	awaited   atomic.Int64 // calls of Compact in progress
 	wake      chan struct{}
 	compacted chan struct{}
 	ingests   sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
@@ -277,7 +278,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 		p.resumed = l.left
 	}
 	if p.shortenLog = p.requested || quiet || level != space.SpaceOK; p.shortenLog {
-		r.Unpin()
+		r.Space.Unpin()
 	}
 
 	before := r.UsedBytes()
@@ -332,7 +333,7 @@ func (r *Reclaimer) overdue() bool {
 
 // room returns the free space above the low threshold.
 func (r *Reclaimer) room() uint64 {
-	free, low, _ := r.Free()
+	free, low, _ := r.Space.Measure()
 	return free - min(free, low)
 }
 
@@ -353,7 +354,7 @@ func (r *Reclaimer) deleteReleasedFiles() {
 		return
 	}
 	l.obsoleteSince = now
-	if r.FlushesAreBehind() || !r.hasSpaceFor(r.DB.Metrics().WAL.Size) {
+	if r.FlushesAreBehind() || !r.mayFlush() {
 		return
 	}
 	if err := r.Flush(); err != nil && !r.State.IsClosing() {
@@ -361,23 +362,25 @@ func (r *Reclaimer) deleteReleasedFiles() {
 	}
 }
 
-// hasSpaceFor reports whether background work may write n bytes now. A quarter of the free space is left to the write-ahead log.
-func (r *Reclaimer) hasSpaceFor(n uint64) bool {
-	free, _, _ := r.Free()
-	return n <= free/4*3
+// mayFlush reports whether the memtables fit on the disk.
+func (r *Reclaimer) mayFlush() bool {
+	return r.Space.Check(freespace.Flush, r.DB.Metrics().WAL.Size) == nil
 }
 
-// checkCopy returns an error if background work must not copy n live bytes to new files now. An open view pins the old files, so
-// a copy then makes the store larger. That must not take the disk to a worse space level.
+// checkCopy returns an error if the disk has no room for a copy of n live bytes. The jobs that write the copy reserve its space.
+// An open view pins the old files, so a copy then makes the store larger. That must not take the disk to a worse space level.
 func (r *Reclaimer) checkCopy(n uint64) error {
-	if !r.hasSpaceFor(n) {
-		return ErrNoSpace
+	if !r.ViewsOpen() {
+		if r.Space.Check(freespace.Compaction, n) != nil {
+			return ErrNoSpace
+		}
+		return nil
 	}
-	free, keep, critical := r.Free()
-	if free < keep {
-		keep = critical
+	rank := freespace.Compaction
+	if r.room() > 0 {
+		rank = freespace.Deferrable
 	}
-	if free-min(n, free) < keep && r.ViewsOpen() {
+	if r.Space.Room(rank) < n {
 		return errViewsKeepFiles
 	}
 	return nil

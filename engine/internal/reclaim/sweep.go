@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/splitkeys"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // Overwrites can fill the blob files with garbage long before a pass is due. So the Reclaimer also checks the garbage after each
@@ -175,7 +176,7 @@ func (r *Reclaimer) sweepBest(ctx context.Context, u usage) bool {
 		return false
 	}
 	if s.left.Hi == nil {
-		most := min(largestStripe*u.scale, float64(r.room())/2*u.expansion)
+		most := min(largestStripe*u.scale, float64(r.room()+r.Space.Replaced())/2*u.expansion)
 		for _, c := range s.edges.survey(inv, u.hiding) {
 			if c.live <= most && c.gain() >= max(leastGain, s.left.gain()) {
 				s.left = c
@@ -245,7 +246,7 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 	if r.Damage.TableIn(inv, bottom) != "" {
 		return errUnsortable
 	}
-	if r.room() < 2*sizeOf(inputs) {
+	if r.Space.Check(freespace.Deferrable, 2*sizeOf(inputs)) != nil { // half is left to new writes
 		return errSortLater
 	}
 	r.Rewrites.setSorted(bottom.Hull(keys))

@@ -23,8 +23,8 @@ import (
 // down normally. The false successes are harmless because the store acknowledges nothing any more (rule S3).
 //
 // Tables are not frozen, because nothing refers to a new table until the manifest does. Pebble also handles a full disk while
-// writing an sstable, by retrying at once; Hooks.TableFailed lets the engine slow those retries down. A failed write of a blob
-// file does stop the store, because Pebble's blob writer would panic.
+// writing an sstable, by retrying at once; Hooks.TableFailed lets the engine slow those retries down. For blob files on a full
+// disk, see fulldisk.go. Any other failed write of a blob file stops the store.
 type guardFS struct {
 	vfs.FS
 	dir       string
@@ -41,7 +41,7 @@ type guardFS struct {
 type Hooks struct {
 	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
 	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
-	BeforeTable  func(path string) error                   // may delay or refuse the creation of one of Pebble's tables
+	BeforeTable  func(path string) (Charge, error)         // may delay or refuse the creation of one of Pebble's tables
 	TableGrown   func(written int)                         // may delay the writer of one of Pebble's tables
 	TableFailed  func(err error)                           // a table could not be written
 	TableOpened  func(path string, file vfs.File) vfs.File // wraps one of Pebble's tables that was opened for reading
@@ -63,6 +63,9 @@ type guardFile struct {
 	table  bool
 	direct bool  // opened for direct I/O
 	offset int64 // of the next Write
+
+	charge    Charge // may be nil
+	allocated int64  // see allocateAhead
 }
 
 // isPebblesTable reports whether a file is a table of the database, and not one that is staged for it.
@@ -84,6 +87,10 @@ func (g *guardFS) judge(name string, err error, sync bool) error {
 	case layout.IsSST(name) && (!sync || vfs.IsNoSpaceError(err)):
 		g.hooks.TableFailed(err)
 		return err
+	case layout.IsBlob(name) && vfs.IsNoSpaceError(err) && blobMayFail():
+		g.abandon(name)
+		g.hooks.TableFailed(err)
+		return err
 	}
 	// This includes a failed sync of a table: Pebble would write another table, but the disk may have dropped other data too.
 	g.state.Fail(err)
@@ -91,7 +98,7 @@ func (g *guardFS) judge(name string, err error, sync bool) error {
 }
 
 // open creates a file and wraps it. If the store is stopped, or the error stops it, open returns a file that discards all writes.
-func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.File, error) {
+func (g *guardFS) open(op, name string, charge Charge, create func() (vfs.File, error)) (vfs.File, error) {
 	if g.frozen(name) || g.hooks.Discards(name) {
 		return swallow{vfs.NewMemFile(nil)}, nil
 	}
@@ -107,7 +114,7 @@ func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.Fi
 	if err == nil {
 		// Segments are written in whole pages and rarely read. The page cache would cost a copy and evict tables.
 		direct := g.fs.mem == nil && strings.HasSuffix(name, layout.SegmentSuffix) && setDirect(file.Fd(), true)
-		file = &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct}
+		file = &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct, charge: charge}
 		if layout.IsTable(name) {
 			buffered := &bufferedFile{File: file} // above the guard, which treats failed writes and failed syncs differently
 			if g.isPebblesTable(name) {
@@ -133,23 +140,26 @@ func (g *guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error)
 			return nil, err
 		}
 	}
+	var charge Charge
 	if g.isPebblesTable(name) {
-		if err := g.hooks.BeforeTable(name); err != nil {
+		var err error
+		charge, err = g.hooks.BeforeTable(name)
+		if err != nil {
 			return nil, err
 		}
 	}
-	return g.open("create", name, func() (vfs.File, error) { return g.FS.Create(name, c) })
+	return g.open("create", name, charge, func() (vfs.File, error) { return g.FS.Create(name, c) })
 }
 
 func (g *guardFS) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
-	return g.open("open", name, func() (vfs.File, error) { return g.FS.OpenReadWrite(name, c, opts...) })
+	return g.open("open", name, nil, func() (vfs.File, error) { return g.FS.OpenReadWrite(name, c, opts...) })
 }
 
 func (g *guardFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if g.hooks.Discards(to) {
 		_ = g.Remove(from) // a log from before the switch; if this fails, the next start deletes it
 	}
-	return g.open("reuse", to, func() (vfs.File, error) {
+	return g.open("reuse", to, nil, func() (vfs.File, error) {
 		g.fs.twice.RLock()
 		defer g.fs.twice.RUnlock()
 		if _, err := g.FS.Stat(to); err == nil { // the previous attempt renamed the file, then ran out of file descriptors
@@ -259,16 +269,23 @@ func (f *guardFile) Write(p []byte) (int, error) {
 	if f.frozen() {
 		return len(p), nil
 	}
+	if err := f.takeSpace(len(p)); err != nil {
+		return 0, err
+	}
 	n, err := f.write(p)
 	if err == nil {
 		return n, nil
 	}
+	resume := func() error {
+		more, err := f.write(p[n:])
+		n += more
+		return err
+	}
 	if isShortage(err) {
-		err = f.g.shortages.Retry(func() error {
-			more, err := f.write(p[n:])
-			n += more
-			return err
-		})
+		err = f.g.shortages.Retry(resume)
+	}
+	for vfs.IsNoSpaceError(err) && f.mustNotFail() && f.g.awaitSpace() {
+		err = f.g.shortages.Retry(resume)
 	}
 	if err = f.g.judge(f.name, err, false); err != nil {
 		return n, err

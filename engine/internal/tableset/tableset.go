@@ -25,12 +25,12 @@ import (
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
-	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/sst"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 const (
@@ -70,7 +70,7 @@ type Store struct {
 	Quota    *ingest.Quota
 	Ingester *ingest.Ingester
 	Expiries ingest.Expiries
-	Space    func() (level space.SpaceLevel, free, low, critical uint64)
+	Space    *freespace.Account
 
 	mu struct {
 		sync.Mutex
@@ -135,8 +135,10 @@ func (t *Store) Stage(set TableSet, size uint64, fill func(add RowFunc) error) e
 		return err
 	}
 	defer t.Quota.Release(size)
-	if err := t.checkSpace(t.Quota.Used()); err != nil {
-		return err
+	room := t.Space.Open()
+	defer room.Release()
+	if err := room.Reserve(freespace.Deferrable, size); err != nil {
+		return noRoom(err)
 	}
 	t.mu.Lock()
 	if _, ok := t.mu.staged[set]; ok || t.mu.writing[set] {
@@ -147,7 +149,7 @@ func (t *Store) Stage(set TableSet, size uint64, fill func(add RowFunc) error) e
 	t.mu.Unlock()
 
 	dir := t.Dir.PathJoin(t.Dir.File(ingest.StagingDir), fmt.Sprintf("rows-%d-%x", set.Shard, set.ID))
-	s, err := t.write(dir, set, fill)
+	s, err := t.write(dir, set, room, fill)
 	if err == nil && s.tables > 0 {
 		err = t.keep(dir, s)
 	}
@@ -157,18 +159,19 @@ func (t *Store) Stage(set TableSet, size uint64, fill func(add RowFunc) error) e
 	if delete(t.mu.writing, set); err == nil && s.tables > 0 {
 		t.mu.staged[set] = s
 	}
+	return noRoom(err)
+}
+
+// noRoom wraps ErrNoRoom around an error that a lack of disk space has caused.
+func noRoom(err error) error {
+	if s, ok := errors.AsType[*freespace.Shortage](err); ok {
+		return fmt.Errorf("%w: %d MiB are free, transfers in progress need %d MiB, and %d MiB must stay free (disk-low)",
+			ErrNoRoom, s.Free>>20, (s.Need+s.Others)>>20, s.Floor>>20)
+	}
 	if vfs.IsNoSpaceError(err) {
 		return fmt.Errorf("%w: %w", ErrNoRoom, err)
 	}
 	return err
-}
-
-func (t *Store) checkSpace(coming uint64) error {
-	if _, free, low, _ := t.Space(); free < low+coming {
-		return fmt.Errorf("%w: %d MiB are free, transfers in progress need %d MiB, and %d MiB must stay free (disk-low)",
-			ErrNoRoom, free>>20, coming>>20, low>>20)
-	}
-	return nil
 }
 
 func (t *Store) newWriter(dir string) *ingest.Writer {
@@ -176,7 +179,7 @@ func (t *Store) newWriter(dir string) *ingest.Writer {
 }
 
 // write writes the tables of a set into dir.
-func (t *Store) write(dir string, set TableSet, fill func(add RowFunc) error) (stagedSet, error) {
+func (t *Store) write(dir string, set TableSet, room *freespace.Reservation, fill func(add RowFunc) error) (stagedSet, error) {
 	s, w := stagedSet{TableSet: set}, t.newWriter(dir)
 	if err := t.Dir.MkdirAll(dir, 0o755); err != nil {
 		return s, err
@@ -187,7 +190,7 @@ func (t *Store) write(dir string, set TableSet, fill func(add RowFunc) error) (s
 			return fmt.Errorf("stage %x: %w", key, storeerr.ErrInvalidKey)
 		}
 		if !w.InTable() {
-			if err := t.checkSpace(0); err != nil {
+			if err := t.checkSpace(w, room); err != nil {
 				return err
 			}
 		}
@@ -200,6 +203,21 @@ func (t *Store) write(dir string, set TableSet, fill func(add RowFunc) error) (s
 	})
 	s.tables = w.Tables
 	return s, errors.Join(err, w.EndTable())
+}
+
+// checkSpace is called before each table. It deducts the previous table from the reservation, and checks that the rest still fits.
+func (t *Store) checkSpace(w *ingest.Writer, room *freespace.Reservation) error {
+	if n := len(w.Files); n > 0 {
+		info, err := t.Dir.Stat(w.Files[n-1])
+		if err != nil {
+			return err
+		}
+		room.Wrote(uint64(info.Size()))
+	}
+	if _, err := room.MayWrite(room.Left()); err == nil && room.Left() > 0 {
+		return nil
+	}
+	return room.Reserve(freespace.Deferrable, room.Left()) // the set is larger than expected, or the disk has filled up
 }
 
 // keep moves a set from dir to its durable place.

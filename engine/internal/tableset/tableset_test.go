@@ -12,9 +12,9 @@ import (
 	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
-	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -23,8 +23,11 @@ func TestAStagedSetSurvivesACrashAndAFailedSetLeavesNothing(t *testing.T) {
 	load := func(fs vfs.FS) *Store {
 		s := &Store{
 			Dir: storefs.Dir{FS: fs, Path: "data"}, State: lifecycle.New(nil), Quota: &ingest.Quota{Limit: 1 << 20},
-			Gate:  clusterversion.NewGate(clusterversion.Latest),
-			Space: func() (space.SpaceLevel, uint64, uint64, uint64) { return space.SpaceOK, free, 1 << 20, 0 },
+			Gate: clusterversion.NewGate(clusterversion.Latest),
+			Space: &freespace.Account{
+				Measure:  func() (uint64, uint64, uint64) { return free, 1 << 20, 0 },
+				Replaced: func() uint64 { return 0 },
+			},
 		}
 		testutil.Must(t, storefs.MakeDir(fs, "data"), s.Load())
 		return s

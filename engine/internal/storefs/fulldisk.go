@@ -1,0 +1,73 @@
+package storefs
+
+import (
+	"strings"
+	"time"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
+)
+
+// A flush or compaction that meets a full disk must not stop the store. Pebble 2.1 handles the failed write of an sstable, and
+// of the values in a blob file. But it panics if the last write of a blob file fails, so that write waits for space instead. Pebble
+// cannot survive a failed write of the manifest either, so the manifest takes its space in advance.
+
+// manifestAhead is the least space that the manifest keeps allocated beyond its end. No new table is written on a full disk, so it
+// only has to hold the edits of the jobs that are ending.
+const manifestAhead = 512 << 10
+
+// Charge is called before n bytes are added to a table. Its error fails the write.
+type Charge func(n int) error
+
+// blobMayFail reports whether the caller writes the values of a blob file, and not its end.
+func blobMayFail() bool { return lsm.CalledByPebble("sstable/blob.(*FileWriter).drainWriteQueue") }
+
+func (f *guardFile) mustNotFail() bool { return layout.IsBlob(f.name) && !blobMayFail() }
+
+// takeSpace prepares a write of n bytes, or refuses it.
+func (f *guardFile) takeSpace(n int) error {
+	if f.charge == nil {
+		f.allocateAhead(f.offset + int64(n))
+		return nil
+	}
+	err := f.charge(n)
+	if err == nil || f.mustNotFail() {
+		return nil
+	}
+	f.g.abandon(f.name)
+	return err
+}
+
+// abandon deletes a blob file whose write has failed, because Pebble forgets it. If that fails too, the next start deletes it.
+func (g *guardFS) abandon(name string) {
+	if layout.IsBlob(name) {
+		_ = g.Remove(name)
+	}
+}
+
+// allocateAhead allocates space beyond the end of a manifest, without changing its length.
+func (f *guardFile) allocateAhead(end int64) {
+	if end+manifestAhead <= f.allocated || !strings.HasPrefix(f.g.PathBase(f.name), layout.ManifestPrefix) {
+		return
+	}
+	if f.g.state.Opening() { // a start may have just the space that it needs
+		return
+	}
+	if f.File.Preallocate(end, 2*manifestAhead) == nil { // otherwise the next write tries again
+		f.allocated = end + 2*manifestAhead
+	}
+}
+
+// awaitSpace pauses before a write to a full disk is repeated. It returns false if the store cannot wait.
+func (g *guardFS) awaitSpace() bool {
+	if g.state.Opening() {
+		return false
+	}
+	select {
+	case <-time.After(maxBackoff):
+		return true
+	case <-g.state.Closing():
+	case <-g.state.Failed():
+	}
+	return false
+}
