@@ -190,8 +190,12 @@ func testTheConsoleOfAPlainCluster(t *testing.T) {
 	local.consoleSays("health", "", 200, "shardctl init")
 	initAll(t, ps[0], ps, 1)
 	sees := local.watchConsole("health")
-	sees(`],"ok":true}`)
+	sees(`],"ok":true,"verdict":"healthy"`)
 	ps[2].halt()
 	sees("no response from " + ps[2].Addr())
-	local.consoleSays("health", "", 200, `],"ok":false}`)
+	for _, want := range []string{"degraded but safe", "unavailable"} {
+		time.Sleep(15 * time.Second)
+		local.consoleSays("health", "", 200, `],"ok":false,"verdict":"`+want)
+		ps[1].halt()
+	}
 }

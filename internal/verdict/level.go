@@ -35,7 +35,7 @@ func (c Check) Level() Level {
 			return Unavailable
 		}
 		return Degraded
-	case "leaders", "shards made", "merges":
+	case "exists", "leaders", "shards made", "merges":
 		return Unavailable
 	case "quorums": // one node's view; the cluster's own checks show whether the shards serve
 		return Degraded

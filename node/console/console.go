@@ -31,8 +31,8 @@ const Path = "/console/"
 type Backend interface {
 	// Identify says who makes a request, or refuses it. An event stream asks again before each event.
 	Identify(r *http.Request) (Viewer, error)
-	// Peer returns the AdminService at an address. The console calls only NodeStatus, Health and RequestHistory there,
-	// which every viewer may.
+	// Peer returns the AdminService at an address. The console calls there only what the viewer may: NodeStatus, ClusterStatus,
+	// Health and RequestHistory, and for admins ListShards.
 	Peer(address string) (pb.AdminServiceClient, error)
 	// OpenStream counts an event stream against the limits of the caller until done is called.
 	OpenStream(r *http.Request) (done func(), err error)

@@ -281,8 +281,30 @@ func (r reader) node(ctx context.Context) (any, int, error) {
 	return object{"why": toObject(why)}, 2, err
 }
 
-func report(checks ...verdict.Check) object {
-	return object{"ok": verdict.Failed(checks) == 0, "checks": checks}
+// report returns the checks with the verdict of `shardctl health`. from lists the shards if the verdict depends on them.
+func report(ctx context.Context, from pb.AdminServiceClient, s *verdict.Survey) object {
+	level, why := verdict.Judge(s.Checks, func() ([]*pb.NodeInfo, []*pb.ShardInfo, error) {
+		shards, err := replicasOfShards(ctx, from)
+		return s.Nodes, shards, err
+	})
+	return object{"ok": level == verdict.Healthy, "verdict": level.String(), "why": why, "checks": s.Checks}
+}
+
+// replicasOfShards lists all shards, but keeps only their replicas.
+func replicasOfShards(ctx context.Context, from pb.AdminServiceClient) (shards []*pb.ShardInfo, _ error) {
+	for after := []byte(nil); ; {
+		list, err := from.ListShards(ctx, &pb.ListShardsRequest{After: after, Limit: callShards})
+		if err != nil {
+			return nil, err
+		}
+		for _, s := range list.Shards {
+			shards = append(shards, &pb.ShardInfo{Replicas: s.Replicas})
+		}
+		after = list.Next
+		if len(after) == 0 {
+			return shards, nil
+		}
+	}
 }
 
 // health asks the cluster and every node.
@@ -292,8 +314,9 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 		return nil, 0, err
 	}
 	if self.ClusterId == "" {
-		return report(verdict.Check{Where: "cluster", Name: "exists",
-			Detail: "this node belongs to no cluster yet: start it with --join or, if there is no cluster yet, run `shardctl init`"}), 1, nil
+		missing := verdict.Check{Where: "cluster", Name: "exists",
+			Detail: "this node belongs to no cluster yet: start it with --join or, if there is no cluster yet, run `shardctl init`"}
+		return report(ctx, r.Client, &verdict.Survey{Checks: []verdict.Check{missing}}), 1, nil
 	}
 	asker := verdict.Asker{NoAnswer: noAnswer, At: func(n *pb.NodeInfo) (verdict.Node, error) {
 		if n.NodeId == self.NodeId {
@@ -302,15 +325,24 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 		peer, err := r.backend.Peer(n.Address)
 		return askedNode{peer}, err
 	}}
-	s := asker.Survey(ctx, askedNode{r.Client}, self, readTimeout/2)
+	checking, cancel := context.WithTimeout(ctx, readTimeout*3/4) // a node that hangs must leave time for the verdict
+	defer cancel()
+	s := asker.Survey(checking, askedNode{r.Client}, self, readTimeout/2)
 	if denied(s.Err) {
 		return nil, 0, s.Err
 	}
 	if s.Status == nil {
 		s.Checks[len(s.Checks)-1].Detail += ". This is the view of one node. Run `shardctl health` on a machine that reaches all nodes."
 	}
+	from := r.Client
+	if s.Via != "" && r.Admin { // this node is cut off
+		from, err = r.backend.Peer(s.Via)
+		if err != nil {
+			return nil, 0, err
+		}
+	}
 	// Each node calls every other one for its findings, so a larger cluster is asked less often.
-	return report(s.Checks...), max(2, len(s.Nodes)/6, shardIntervals(int(s.Status.GetShards()))), nil
+	return report(ctx, from, s), max(2, len(s.Nodes)/6, shardIntervals(int(s.Status.GetShards()))), nil
 }
 
 func noAnswer(address string, err error) string {

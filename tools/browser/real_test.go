@@ -64,7 +64,7 @@ func TestRealNodesSplitMoveDieAndHeal(t *testing.T) {
 	p.holds("flights > 0")
 
 	c.nodes[2].kill()
-	p.shows("#verdict", "Unhealthy[^]*n3 answers")
+	p.shows("#verdict", "Degraded but safe[^]*n3 answers")
 	p.shows(".node.down", "n3")
 	p.shoot("3 dead")
 	p.shows("#activity", `from n3 to n4 .*replaces a lost replica`)

@@ -5,19 +5,22 @@ import {state} from './state.js';
 
 const maxReasons = 4;
 
-// verdict returns its tone, its title and its reasons. Without a connection the last verdict counts for nothing.
+const capitalized = text => text[0].toUpperCase() + text.slice(1);
+
+// verdict returns its tone, its title, its reasons and its mark. Without a connection the last verdict counts for nothing.
 export function verdict() {
   const health = state.views.health;
   if (state.lost) return ['warn', 'No connection to this node', [`${state.lost}. Reconnecting. The data on this page may be out of date.`, otherConsoles()]];
   if (!health) return ['dim', 'Checking…', ['Checking every node.']];
   if (health.code) return ['warn', 'Health is unknown', [health.error]];
-  if (health.ok) return ['good', 'Healthy', [`All ${health.checks.length} checks pass: every node responds, and every shard accepts writes and has its replicas.`]];
+  if (health.ok) return ['good', 'Healthy', [`All ${health.checks.length} checks pass: every node responds, and every shard accepts writes and has its replicas.`], '✓'];
   // What does not answer is the likely cause of the rest.
   const rank = c => c.name === 'answers' ? 0 : c.where === 'cluster' ? 1 : 2;
   const bad = health.checks.filter(c => !c.ok).sort((a, b) => rank(a) - rank(b));
   const reasons = bad.slice(0, maxReasons).map(c => [h('b', linked(c.where)), h('span.dim', ` ${c.name}: `), linked(c.detail)]);
   if (bad.length > maxReasons) reasons.push(h('a', {href: href({page: 'health'})}, `and ${bad.length - maxReasons} more`));
-  return ['bad', `Unhealthy: ${bad.length} of ${plural(health.checks.length, 'check')} failed`, reasons];
+  const summary = `${capitalized(health.why)}. ${bad.length} of ${plural(health.checks.length, 'check')} failed:`;
+  return [health.verdict === 'degraded but safe' ? 'warn' : 'bad', capitalized(health.verdict), [summary, ...reasons], '!'];
 }
 
 function otherConsoles() {
@@ -25,8 +28,8 @@ function otherConsoles() {
   return others.length > 0 && ['Other nodes:', others.map(n => [' ', h('a', {href: `//${n.http_address}/console/`}, nodeTitle(n))])];
 }
 
-export const verdictCard = (tone, title, reasons) => h('section.card.verdict.' + tone,
-  h('span.mark', {'aria-hidden': true}, {good: '✓', bad: '!'}[tone] ?? '?'), h('div', h('h1', title), h('ul', reasons.map(r => h('li', r)))));
+export const verdictCard = (tone, title, reasons, mark = '?') => h('section.card.verdict.' + tone,
+  h('span.mark', {'aria-hidden': true}, mark), h('div', h('h1', title), h('ul', reasons.map(r => h('li', r)))));
 
 export const checkTable = checks => table(null, checks.toSorted((a, b) => a.ok - b.ok)
   .map(c => [c.name, badge(c.ok ? 'good' : 'bad', c.ok ? 'ok' : 'bad'), c.detail !== 'ok' && linked(c.detail)]));

@@ -46,7 +46,7 @@ function refresh() {
 }
 
 function render() {
-  const {session} = state, page = currentPage(), open = session && openID(), [tone, title, reasons] = verdict();
+  const {session} = state, page = currentPage(), open = session && openID(), [tone, title, reasons, mark] = verdict();
   document.title = session ? `${title} · Shardd` : 'Shardd';
   document.body.classList.toggle('stale', Boolean(state.lost));
   document.body.classList.toggle('with-panel', Boolean(open));
@@ -54,7 +54,7 @@ function render() {
   patch($('#nav'), session && tabs('page', route().page, Object.fromEntries([...pages].map(([name, p]) => [name, p.title]))));
   patch($('#who'), session && [session.name ? `${session.name} · ${session.admin ? 'admin' : 'read-only'} ` : 'no access control',
     sessionStorage.token && h('button', {id: 'sign-out'}, 'Sign out')]);
-  patch($('#verdict'), $('#refused').hidden && verdictCard(tone, title, reasons));
+  patch($('#verdict'), $('#refused').hidden && verdictCard(tone, title, reasons, mark));
   patch($('#page'), session && page.show());
   patch($('#footer'), session && h('div.row', twin(pagePath()), page.command && h('code', `shardctl --endpoints ${session.node.address} ${page.command}`),
     h('span.end', session.node.cluster_id && `n${session.node.node_id} of cluster ${session.node.cluster_id} · `, session.node.version)));
