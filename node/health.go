@@ -2,8 +2,12 @@ package node
 
 import (
 	"cmp"
+	"context"
+	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
@@ -41,7 +45,7 @@ func (n *Node) addHealthChecks() {
 		return health.FromError(m.reachability.Check())
 	}))
 	add("meta", health.Readiness, whileServing(func(m *member) result {
-		return health.Meta(m.peers.LastReport(), m.clock.Boot(), s.ReportInterval, m.peers.Isolated, m.knowsALeader)
+		return m.account.UnlessStopped(health.Meta(m.peers.LastReport(), m.clock.Boot(), s.ReportInterval, m.peers.Isolated, m.knowsALeader))
 	}))
 	add("rejoined", health.Startup, whileServing(func(m *member) result { return m.account.Rejoined() }))
 	add("files", health.Node, n.filesCheck)
@@ -67,6 +71,22 @@ func (n *Node) addHealthChecks() {
 // Alive returns nil, or the reason why a supervisor should restart the process if the condition lasts. /livez reports the same.
 // A node that is waiting for other nodes, or is stopping, is alive, because a restart would not help.
 func (n *Node) Alive() error { return health.DiskStall(n.eng) }
+
+// livenessService is the service name under which grpc.health.v1 reports Alive.
+const livenessService = "liveness"
+
+func (n *Node) setLiveness() {
+	status := servingStatus(n.Alive() == nil)
+	n.health.SetServingStatus(livenessService, status)
+	n.etcdHealth.SetServingStatus(livenessService, status)
+}
+
+// trackLiveness is a loop of its own, because a stalled disk can block any other.
+func (n *Node) trackLiveness(ctx context.Context) {
+	for ctxutil.Sleep(ctx, clock.UntilAligned(time.Second)) {
+		n.setLiveness()
+	}
+}
 
 func (n *Node) identCheck() health.Result {
 	if _, ok := n.eng.Ident(); !ok {
@@ -101,8 +121,9 @@ func (n *Node) damageCheck() health.Result {
 func newAccountWatcher(m *member) *health.Watcher {
 	replicas, _ := m.store.Counts()
 	return &health.Watcher{
-		Self: m.self, Empty: replicas == 0, Status: m.admin.ClusterStatus, LeadsMeta: m.leadsMeta, Clock: m.clock,
+		Self: m.self, Empty: replicas == 0 && m.incarnation == 1, Status: m.admin.ClusterStatus, LeadsMeta: m.leadsMeta, Clock: m.clock,
 		Reported: func() bool { return m.peers.LastReport() != 0 },
+		Stopped:  func(ctx context.Context) bool { return m.reachability.ClusterIsStopped(ctx, m.meta.Desc()) },
 		OnReady:  m.reportNow.Poke, // each report updates grpc.health.v1
 		Failed: promutil.With(m.n.reg).GaugeVec("shardd_driver_failed_check",
 			"1 while the named health check of the cluster fails, otherwise 0. The meta leader updates it every 30 seconds, "+

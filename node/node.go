@@ -312,6 +312,7 @@ func (n *Node) Run(ctx context.Context) error {
 	}
 	watch, stopWatch := context.WithCancel(ctx)
 	wg.Go(func() { n.secure.watch(watch) })
+	wg.Go(func() { n.trackLiveness(watch) })
 	err := n.serve(ctx)
 	stopWatch()
 	n.stopping.Store(true)

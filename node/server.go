@@ -35,6 +35,7 @@ func (n *Node) newServer() {
 	))
 	n.health, n.etcdHealth = health.NewServer(), health.NewServer()
 	n.setHealth(false)
+	n.setLiveness()
 	healthpb.RegisterHealthServer(n.server, n.health)
 	n.server.RegisterService(n.adminService(), nil)
 	n.server.RegisterService(n.internalService(), nil)

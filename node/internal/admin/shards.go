@@ -165,7 +165,6 @@ type shardInfo struct {
 	leader   base.StoreID
 	term     uint64
 	putBytes uint64
-	live     int
 	state    placement.ShardState
 }
 
@@ -179,8 +178,7 @@ func shardInfos(page []placement.Shard, view *control.View, store *shard.Store) 
 	for i, d := range descs {
 		st := states[i]
 		out[i] = shardInfo{
-			desc: d, creating: page[i].Creating, leader: st.Leader, term: st.Term, putBytes: st.PutBytes, live: st.Live,
-			state: st,
+			desc: d, creating: page[i].Creating, leader: st.Leader, term: st.Term, putBytes: st.PutBytes, state: st,
 		}
 		// The local replica knows of a new leader before its report comes.
 		if lead, term, ok := store.Leader(d.Shard); ok && term > st.Term {

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/rules"
 )
 
 // Account sums up two facts about every shard: whether it accepts writes, and which of its voters have caught up. Leaders report these
@@ -20,7 +21,8 @@ type Account struct {
 	nodes     map[base.StoreID]*pb.NodeInfo
 	byAddress map[string][]*pb.NodeInfo
 	doubted   map[base.StoreID]bool
-	members   int // the nodes that are meant to hold replicas
+	fitters   map[int]*rules.Fitter // by the index of the rule
+	members   int                   // the nodes that are meant to hold replicas
 
 	refusing, fragile, short, stopped NameList
 	refusal                           string               // of the first shard in refusing
@@ -28,10 +30,13 @@ type Account struct {
 	fewByRule                         bool                 // the rules of some shards ask for fewer than three replicas
 }
 
-// NewAccount returns the account of a cluster with the given nodes and no shards yet. Add updates their field ShardsBehind.
+// NewAccount returns the account of a cluster with the given nodes and no shards yet. Add updates their fields ShardsBehind and
+// ShardsRepairable.
 func NewAccount(nodes []*pb.NodeInfo) *Account {
 	a := &Account{nodes: map[base.StoreID]*pb.NodeInfo{}, byAddress: map[string][]*pb.NodeInfo{}, lagging: map[base.StoreID]int{}}
+	a.fitters = make(map[int]*rules.Fitter)
 	for _, n := range nodes {
+		n.ShardsRepairable = new(uint32)
 		a.nodes[base.StoreID(n.NodeId)] = n
 		if n.Commission != placement.InCommission.String() {
 			continue
@@ -61,9 +66,36 @@ func among(d *base.Descriptor, set uint64) func(base.StoreID) bool {
 	}
 }
 
-// Add checks one shard, whose placement rule asks for the given number of replicas. A shard need not survive the loss of a node
-// if its rule or the size of the cluster allows no spare voter.
-func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating bool, replicas int) {
+// HasReplicaDown reports whether a replica of a shard has failed. A learner on a running node has not, although it takes no part in the
+// shard until its copy has arrived.
+func (a *Account) HasReplicaDown(d *base.Descriptor, st *placement.ShardState) bool {
+	for i, r := range d.Replicas {
+		silentVoter := r.Role != base.RoleLearner && st.LiveAt&(1<<i) == 0
+		if silentVoter || !a.nodes[r.Store].GetAlive() {
+			return true
+		}
+	}
+	return st.FaultedAt != 0
+}
+
+// AwaitsReports reports whether a shard lacks its leader or a voter, although nothing is known to be wrong with its nodes. Every shard
+// looks like that after a split, a merge, a move or a leader transfer, until its nodes have reported again.
+func (a *Account) AwaitsReports(d *base.Descriptor, st *placement.ShardState) bool {
+	lacksVoter := false
+	for i, r := range d.Replicas {
+		if !a.nodes[r.Store].GetAlive() || a.doubted[r.Store] {
+			return false
+		}
+		if r.Role != base.RoleLearner && st.CaughtUpAt&(1<<i) == 0 {
+			lacksVoter = true
+		}
+	}
+	return lacksVoter && st.FaultedAt == 0
+}
+
+// Add checks one shard against its placement rule. A shard need not survive the loss of a node if its rule or the size of the cluster
+// allows no spare voter.
+func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating bool, rule rules.Effective) {
 	if st.FaultOn != 0 {
 		a.stopped.Add(fmt.Sprintf("%s on %s (%s)", d.Shard, st.FaultOn, st.Fault))
 	}
@@ -77,13 +109,17 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 		a.refusing.Add(d.Shard.String())
 	}
 	a.addVoters(d, st)
-	voters := 0
+	voters, onMembers := 0, 0
 	for _, r := range d.Replicas {
 		if r.Role == base.RoleVoter || r.Role == base.RoleIncoming {
 			voters++
+			if a.nodes[r.Store].GetCommission() == placement.InCommission.String() {
+				onMembers++
+			}
 		}
 	}
-	want := min(replicas, a.members)
+	// While volumes are being swapped, two members have one address, and both hold voters.
+	want := min(rule.Replicas, max(a.members, onMembers))
 	if voters < want {
 		a.short.Add(d.Shard.String())
 	}
@@ -93,7 +129,37 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 	}
 	if !a.canSpareANode(d, st.CaughtUpAt) {
 		a.fragile.Add(d.Shard.String())
+		a.addRepair(d, st, rule)
 	}
+}
+
+// addRepair notes which nodes could replace a lost voter of a shard.
+func (a *Account) addRepair(d *base.Descriptor, st *placement.ShardState, rule rules.Effective) {
+	isLost := func(r base.ReplicaDesc) bool {
+		return r.Role != base.RoleLearner && (!a.nodes[r.Store].GetAlive() || r.Store == st.FaultOn)
+	}
+	if lostQuorum(d, st) || !slices.ContainsFunc(d.Replicas, isLost) {
+		return
+	}
+	if a.fitters[rule.Index] == nil {
+		a.fitters[rule.Index] = rules.NewFitter(rule)
+	}
+	for id, n := range a.nodes {
+		if own, _ := d.ReplicaOn(id); own.Role == base.RoleVoter || !takesReplicas(n) {
+			continue
+		}
+		if allowed, _ := a.fitters[rule.Index].Allows(rules.Store{ID: id, Labels: n.Labels}); allowed {
+			*n.ShardsRepairable++
+		}
+	}
+}
+
+func takesReplicas(n *pb.NodeInfo) bool {
+	return n.Alive && n.Commission == placement.InCommission.String() && n.Draining == placement.DrainNone.String()
+}
+
+func lostQuorum(d *base.Descriptor, st *placement.ShardState) bool {
+	return st.Leader == 0 && !base.HasQuorum(d, among(d, st.LiveAt))
 }
 
 // canSpareANode reports whether a shard would still accept puts after the loss of any one replica.
@@ -120,7 +186,7 @@ func (a *Account) canSpareANode(d *base.Descriptor, caughtUp uint64) bool {
 // addVoters notes for which nodes a shard waits. A voter cannot catch up if it has stopped, or if its shard has lost its quorum, so
 // the shard does not wait for it then.
 func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState) {
-	if st.Leader == 0 && !base.HasQuorum(d, among(d, st.LiveAt)) {
+	if lostQuorum(d, st) {
 		return
 	}
 	for i, r := range d.Replicas {

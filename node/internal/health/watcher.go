@@ -15,7 +15,6 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/placement"
 )
 
 const (
@@ -37,13 +36,17 @@ const (
 // Kubernetes stops the next node as soon as this one is ready. So a node that starts is unready until the cluster can spare another
 // node. It waits for its own part without a time limit, because a limit would only postpone the loss of data. It waits for the faults of
 // other nodes for othersTimeout, because those must not take it out of service. A node that has been ready once does not wait again.
+//
+// After a full stop, Kubernetes may also start the next node only when this one is ready. So a node counts as ready for as long as it
+// finds the cluster stopped. There is no quorum then that it could protect.
 type Watcher struct {
 	Self base.StoreID
-	// Empty says that the node has started without replicas. It may be meant to replace a node at another address, so it has no
-	// time limit while a replica is down.
+	// Empty says that the node has just joined. It may be meant to replace a node at another address, so it has no time limit while
+	// it could take the repair of a shard.
 	Empty     bool
 	Status    func(context.Context, *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error)
-	Reported  func() bool // whether a meta leader has accepted a report of this process
+	Reported  func() bool                // whether a meta leader has accepted a report of this process
+	Stopped   func(context.Context) bool // whether too few nodes run to elect a meta leader
 	LeadsMeta func() bool
 	OnReady   func()
 	Clock     clock.Clock
@@ -52,6 +55,7 @@ type Watcher struct {
 	Fingerprint func() string
 
 	rejoined atomic.Pointer[Result]
+	stopped  atomic.Bool
 }
 
 // Rejoined is the check that keeps a node unready after its start.
@@ -59,14 +63,32 @@ func (w *Watcher) Rejoined() Result {
 	if r := w.rejoined.Load(); r != nil {
 		return *r
 	}
-	return Fail("the meta shard's leader has not said yet whether this node has caught up")
+	return w.UnlessStopped(Fail("the meta shard's leader has not said yet whether this node has caught up"))
+}
+
+// UnlessStopped makes readiness ignore a failure while the node waits for the rest of a stopped cluster.
+func (w *Watcher) UnlessStopped(r Result) Result {
+	if w.stopped.Load() && !w.Reported() {
+		r.Tolerated = true
+	}
+	return r
+}
+
+// awaitReport returns when a meta leader has accepted a report. Until then, the account describes the previous process.
+func (w *Watcher) awaitReport(ctx context.Context) {
+	probeAt := w.Clock.Boot() + othersTimeout
+	for !w.Reported() && ctx.Err() == nil {
+		if w.Clock.Boot() >= probeAt {
+			w.stopped.Store(w.Stopped(ctx))
+			probeAt = w.Clock.Boot() + maxPause
+		}
+		ctxutil.Sleep(ctx, clock.UntilAligned(minPause))
+	}
 }
 
 // AwaitRejoin returns when Rejoined passes, or ctx has ended.
 func (w *Watcher) AwaitRejoin(ctx context.Context) {
-	for !w.Reported() && ctx.Err() == nil { // until then, the account describes the previous process
-		ctxutil.Sleep(ctx, clock.UntilAligned(minPause))
-	}
+	w.awaitReport(ctx)
 	deadline := w.Clock.Boot() + othersTimeout
 	for pause := minPause; ctx.Err() == nil; pause = min(pause*5/4, maxPause) {
 		st, err := w.read(ctx)
@@ -101,7 +123,11 @@ func (w *Watcher) judge(st *pb.ClusterStatusResponse, err error) (r Result, only
 			"`shardctl health` and `shardctl balance status` show the progress", st.Nodes[at].ShardsBehind), false
 	}
 	own := st.Nodes[at]
-	mayReplace := w.Empty && own.Commission == "" && own.Draining == placement.DrainNone.String() && st.ShardsUnderReplicated > 0
+	repairable := st.ShardsUnderReplicated // a meta leader of an older release says no more
+	if own.ShardsRepairable != nil {
+		repairable = *own.ShardsRepairable
+	}
+	mayReplace := w.Empty && takesReplicas(own) && repairable > 0
 	for _, c := range st.Findings {
 		switch {
 		case c.Name != verdict.NodeToSpare || c.Ok:

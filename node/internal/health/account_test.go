@@ -1,0 +1,47 @@
+package health
+
+import (
+	"fmt"
+	"testing"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/rules"
+)
+
+func TestAnEmptyNodeWaitsOnlyForShardsThatItCanHelp(t *testing.T) {
+	ssd, err := rules.ParseSelector("disk=ssd")
+	if err != nil {
+		t.Fatal(err)
+	}
+	oneDown := placement.ShardState{Leader: 1, LiveAt: 0b011, CaughtUpAt: 0b011}
+	for name, tc := range map[string]struct {
+		self     base.StoreID
+		state    placement.ShardState
+		required []rules.Selector
+		waits    bool
+	}{
+		"it can take the repair":  {self: 4, state: oneDown, waits: true},
+		"it is a voter already":   {self: 2, state: oneDown},
+		"the rule excludes it":    {self: 4, state: oneDown, required: []rules.Selector{ssd}},
+		"the shard has no quorum": {self: 4, state: placement.ShardState{LiveAt: 0b001}},
+	} {
+		d := &base.Descriptor{Shard: 2}
+		st := &pb.ClusterStatusResponse{ShardsUnderReplicated: 1}
+		for i := range 4 {
+			alive := i == 3 || tc.state.LiveAt&(1<<i) != 0
+			st.Nodes = append(st.Nodes, &pb.NodeInfo{NodeId: uint64(i + 1), Address: fmt.Sprint(i), Alive: alive, Draining: "none"})
+		}
+		for i := range 3 {
+			d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: base.StoreID(i + 1), Role: base.RoleVoter})
+		}
+		a := NewAccount(st.Nodes)
+		a.Add(d, &tc.state, false, rules.Effective{Replicas: 3, Constraints: rules.Constraints{Required: tc.required}})
+		st.Findings = a.Results()
+		w := &Watcher{Self: tc.self, Empty: true}
+		if r, onlyOthers := w.judge(st, nil); r.OK || onlyOthers == tc.waits {
+			t.Errorf("%s: %+v, with a time limit: %t", name, r, onlyOthers)
+		}
+	}
+}
