@@ -74,9 +74,14 @@ func (d *Directory) Bootstrap(ctx context.Context) (*Bootstrap, error) {
 	return f, err
 }
 
-// FinishBootstrap removes the bootstrap record, once every first node and shard exists. Repeating it is harmless.
+// FinishBootstrap removes the bootstrap record, once every first node and shard exists. It also records that this new cluster
+// spreads by region. Repeating it is harmless.
 func (d *Directory) FinishBootstrap(ctx context.Context) error {
-	if err := d.kv.Apply(ctx, []wire.Sub{{Code: wire.OpDelete, Key: BootstrapKey()}}); err != nil {
+	steps := []wire.Sub{
+		{Code: wire.OpDelete, Key: BootstrapKey()},
+		{Code: wire.OpPut, Key: tagKey(tagByRegion), Value: appendNumber(nil, 1)},
+	}
+	if err := d.kv.Apply(ctx, steps); err != nil {
 		return fmt.Errorf("remove bootstrap record: %w", err)
 	}
 	return nil

@@ -13,6 +13,7 @@
 //
 //	'B'             backup jobs and schedules (node/backups)
 //	'E'             event log of the cluster (node/internal/eventlog)
+//	'G'             present if the built-in rule spreads by region, which is decided when the cluster is created
 //	'a'             access document
 //	'b'             settings of the placement driver
 //	'c'             cluster record

@@ -228,6 +228,7 @@ const (
 	tagDriver      = 'g'
 	tagCommission  = 'o'
 	tagRules       = 'r'
+	tagByRegion    = 'G'
 	tagVersion     = 'v'
 	tagUnused      = 'u'
 	tagRecovery    = 'q'

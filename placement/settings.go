@@ -214,6 +214,21 @@ func (d *Directory) Rules(ctx context.Context) (Rules, error) {
 	return r, err
 }
 
+// SpreadsByRegion reports whether the built-in rule spreads by region. It does not in a cluster that release 0.4 or an earlier one has
+// created.
+func (d *Directory) SpreadsByRegion(ctx context.Context) (bool, error) {
+	for _, key := range [][]byte{BootstrapKey(), tagKey(tagByRegion)} { // the second record replaces the first
+		_, ver, err := d.kv.Get(ctx, key)
+		if err != nil {
+			return false, fmt.Errorf("read the built-in spread: %w", err)
+		}
+		if ver != 0 {
+			return true, nil
+		}
+	}
+	return false, nil
+}
+
 // SetRules records rules that have been checked, and returns them with their revision. Setting the same rules again
 // changes nothing. ErrStale means that the present rules do not have the given revision. 0 accepts any revision.
 func (d *Directory) SetRules(ctx context.Context, yaml string, revision uint64) (Rules, error) {

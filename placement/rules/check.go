@@ -48,7 +48,21 @@ func (s *Set) Check(stores []Store) []Problem {
 		}
 		out = append(out, c.out...)
 	}
+	if text := s.IgnoredRegions(stores); text != "" {
+		out = append(out, Problem{Rule: DefaultsName, Text: text})
+	}
 	return out
+}
+
+// IgnoredRegions returns a warning if the stores are in several regions, and the defaults ignore that although nobody has asked them
+// to. Otherwise it returns an empty string.
+func (s *Set) IgnoredRegions(stores []Store) string {
+	elsewhere := func(o Store) bool { return o.Labels[regionLabel] != stores[0].Labels[regionLabel] }
+	if s.ByRegion || s.Defaults.Spread != nil || !slices.ContainsFunc(stores, elsewhere) {
+		return ""
+	}
+	return "the nodes are in several regions, but replicas are not spread by region, so the loss of one may stop shards: " +
+		"apply rules with `defaults: {spread: [" + strings.Join(regionalSpread, ", ") + "]}`, or with another spread"
 }
 
 type checker struct {
@@ -74,7 +88,8 @@ func (c *checker) run() {
 			allowed = append(allowed, s)
 		}
 	}
-	for i, l := range e.Spread {
+	widest := true // no earlier label divides the nodes
+	for _, l := range e.Spread {
 		values, lack := map[string]bool{}, 0
 		for _, s := range allowed {
 			if v, ok := s.Labels[l]; ok {
@@ -88,10 +103,11 @@ func (c *checker) run() {
 			// No node has this label, so the level makes no difference. Most clusters have no racks.
 		case lack > 0:
 			c.report(false, "the label %s is missing on %s; all nodes without the label count as one %s", l, plural(lack, "node"), l)
-		case i == 0 && len(values) == 2 && e.Replicas > 2:
+		case widest && len(values) == 2 && e.Replicas > 2:
 			c.report(false, "the allowed nodes have only 2 values of %s, "+
 				"so losing one value can lose the majority of %d replicas: use 3 values", l, e.Replicas)
 		}
+		widest = widest && len(values) < 2
 	}
 	for _, sel := range append(slices.Clone(e.Leaders.Prefer), e.Leaders.Avoid...) {
 		if len(c.stores) > 0 && !slices.ContainsFunc(allowed, func(s Store) bool { return sel.Matches(s.Labels) }) {

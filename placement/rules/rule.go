@@ -30,6 +30,9 @@ type Set struct {
 	Defaults Settings
 	// Rules are sorted by prefix. No two rules have the same prefix or the same name.
 	Rules []Rule
+	// ByRegion puts the label region in front of the built-in spread. It belongs to the cluster, and not to the file: a cluster
+	// that was created without it must not begin to move its data between regions.
+	ByRegion bool
 }
 
 // Rule is one rule as it was written in the file.
@@ -117,6 +120,11 @@ const DefaultsName = "defaults"
 // builtIn applies where neither a rule nor the defaults set anything.
 var builtIn = Effective{Replicas: 3, Spread: []string{"zone", "rack", "host"}, Merge: true}
 
+const regionLabel = "region"
+
+// regionalSpread is the built-in spread of a Set with ByRegion.
+var regionalSpread = append([]string{regionLabel}, builtIn.Spread...)
+
 // Default returns the set of a cluster in which nobody has set rules.
 func Default() *Set { return &Set{} }
 
@@ -124,6 +132,9 @@ func Default() *Set { return &Set{} }
 func (s *Set) Rule(i int) Effective {
 	e := builtIn
 	e.Name, e.Index, e.Prefix = DefaultsName, -1, base.UserStart()
+	if s.ByRegion {
+		e.Spread = regionalSpread
+	}
 	e.override(&s.Defaults)
 	if i >= 0 {
 		r := &s.Rules[i]

@@ -138,6 +138,7 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 		if err != nil {
 			return nil, status.Error(codes.InvalidArgument, err.Error())
 		}
+		set.ByRegion = p.Set.ByRegion
 		trial.Rules = rules.NewPlanner(set)
 	}
 	var v *plan.View

@@ -73,6 +73,7 @@ func (s *Zones) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.
 		return nil, status.Errorf(codes.FailedPrecondition,
 			"the rules have revision %d, not %d: get the current rules and make your change in them", old.Revision, req.Revision)
 	}
+	next.ByRegion = old.Set.ByRegion
 	var stores []rules.Store
 	counts := make(map[[2]string]int)
 	ranges := append(old.Set.Ranges(), next.Ranges()...)

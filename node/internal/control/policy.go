@@ -100,13 +100,18 @@ func (b *PolicyCache) Reload(ctx context.Context) (Policy, error) {
 	if err != nil {
 		return old, err
 	}
-	if rec.Revision != old.Revision {
+	byRegion, err := b.spreadsByRegion(ctx)
+	if err != nil {
+		return old, err
+	}
+	if rec.Revision != old.Revision || byRegion != old.Set.ByRegion {
 		set := rules.Default()
 		if rec.Revision != 0 {
 			if set, err = rules.Parse("placement rules", []byte(rec.YAML)); err != nil {
 				return old, fmt.Errorf("placement rules of revision %d: %w", rec.Revision, err)
 			}
 		}
+		set.ByRegion = byRegion
 		next.Revision, next.YAML, next.Set, next.forPlan = rec.Revision, rec.YAML, set, rules.NewPlanner(set)
 	}
 	b.mu.Lock()
@@ -114,6 +119,17 @@ func (b *PolicyCache) Reload(ctx context.Context) (Policy, error) {
 	next.growth = b.policy.growth
 	b.policy, b.read, b.at = next, true, now
 	return next, nil
+}
+
+// spreadsByRegion reads the meta shard only until the first policy is cached, because the result never changes.
+func (b *PolicyCache) spreadsByRegion(ctx context.Context) (bool, error) {
+	b.mu.Lock()
+	byRegion, known := b.policy.Set.ByRegion, b.read
+	b.mu.Unlock()
+	if known {
+		return byRegion, nil
+	}
+	return b.dir.SpreadsByRegion(ctx)
 }
 
 // setGrowth publishes the automatic split size that the driver has chosen.
