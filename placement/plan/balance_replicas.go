@@ -313,12 +313,7 @@ func (r *round) mayReceive(sh *Shard, p *Peer, a *projectedStore) bool {
 	if p.Store == sh.Leader && r.v.leadsWorse(sh, a.Store) {
 		return false
 	}
-	if r.fitOf != sh {
-		r.placed = r.v.placed(sh, r.placed)
-		r.fitOf, r.fit = sh, sh.rule.Fit(r.placed)
-	}
-	r.placed = append(r.v.placed(sh, r.placed, p.Store), Placed{a.Store, p.Role == base.RoleLearner})
-	return sh.rule.Fit(r.placed).Compare(r.fit) >= 0
+	return r.v.keepsFit(sh, p, a.Store)
 }
 
 func (r *round) move(sh *Shard, from, to *projectedStore, why string) {

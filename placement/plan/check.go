@@ -15,7 +15,7 @@ import (
 // for each kind of need, the most urgent first, so a round looks only at shards that need something.
 type Need uint16
 
-// Kinds of need, in the order in which a round serves them.
+// Kinds of need.
 const (
 	NeedLeaveJoint  Need = 1 << iota // between two configurations for too long
 	NeedRepair                       // a voter is lost or faulted, or there are too few
@@ -265,8 +265,12 @@ func (v *View) checkPlacement(sh *Shard, h *health, tr *trace) (need Need) {
 		need |= NeedPlace
 	}
 	if need == 0 {
-		if best := v.bestFit(sh.rule, len(placed)); fit.spreadsWorseThan(best) {
-			tr.notef("spread", "the replicas have an isolation score of %.3f, but %.3f is possible", fit.Isolation, best.Isolation)
+		if best := v.bestFit(sh.rule); fit.spreadsWorseThan(best) {
+			if fit.VoterIsolation < best.VoterIsolation {
+				tr.notef("spread", "the voters have an isolation score of %.3f, but %.3f is possible", fit.VoterIsolation, best.VoterIsolation)
+			} else {
+				tr.note("spread", "other nodes may spread the learners better, or meet more of the rule's preferences")
+			}
 			need |= NeedSpread
 		}
 	}

@@ -51,6 +51,9 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 	}
 	tr := &trace{}
 	need, _ := v.check(&cfg, sh, tr)
+	if sh.rule != nil && !sh.superseded {
+		v.explainDomains(sh, tr)
+	}
 	if text := v.describeCopyset(sh); text != "" {
 		tr.note("copyset", text)
 	}
@@ -76,7 +79,7 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 		delete(r.p.backoffs, id)
 	}
 	if p.waitsForReports {
-		w.Lines = append(w.Lines, Line{"driver", "the driver starts nothing until the nodes have reported"})
+		w.Lines = append(w.Lines, Line{"driver", "the driver starts only urgent work until the nodes have reported"})
 	}
 	served := false
 	for _, k := range r.needHandlers() {
@@ -130,8 +133,8 @@ func (r *round) needHandlers() []needHandler {
 		{NeedPlace, PartRepair, "rules", r.replaceMisplaced},
 		{NeedTrim, PartRepair, "rules", r.removeSurplus},
 		{NeedLeader, PartLeaders, "rules", r.improveLeader},
-		{NeedMerge, PartMerge, "merges", r.merge},
 		{NeedSpread, PartReplicas, "spread", r.spread},
+		{NeedMerge, PartMerge, "merges", r.merge},
 	}
 }
 
@@ -156,7 +159,7 @@ func (r *round) explainRest(sh *Shard) Decision {
 		for _, p := range sh.Listed() {
 			from := r.projected(r.v.stores[p.Store])
 			f := sh.rule.Fit(append(r.v.placed(sh, nil, p.Store), Placed{a.Store, p.Role == base.RoleLearner}))
-			if f.Compare(now) < 0 {
+			if !f.keeps(now) {
 				continue
 			}
 			c.Verdict, c.Score = filterFuller.String(), f.Isolation

@@ -89,7 +89,8 @@ type Operator struct {
 	// Deadline is the time at which the operator has failed if it is not done.
 	Deadline time.Duration
 
-	decision uint64 // in the journal
+	decision uint64       // in the journal
+	joins    base.ShardID // move: the neighbour with which the shard is about to merge
 }
 
 // StepKind is one kind of step.

@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -33,17 +34,13 @@ func NewPicker(v *View, cfg Config, now time.Duration, running []*Operator) *Pic
 //
 // veto returns why the caller rejects a store, such as "is being drained", or "" if it accepts the store.
 func (p *Picker) Pick(d *base.Descriptor, from base.StoreID, veto func(base.StoreID) string) (to base.StoreID, why string) {
-	r := p.r
-	if !slices.EqualFunc(r.stores, r.v.order, func(a projectedStore, s *Store) bool { return a.Store == s }) {
-		r = newRound(r.p, r.v, r.cfg, p.running) // a store has joined or left, so the earlier choices no longer count
-		p.r = r
-	}
+	r := p.round()
 	for i := range r.stores {
 		r.stores[i].vetoed = veto(r.stores[i].ID) != ""
 	}
-	sh := p.shard(d)
-	leaving, _ := d.ReplicaOn(from)
-	s, _ := r.pickStoreForNeeded(sh, r.v.placed(sh, nil, from), leaving.Role == base.RoleLearner, nil)
+	c := p.vacancy(d, from)
+	sh := c.shard
+	s, _ := r.fill(&c, r.floor(&c), nil)
 	if s != nil {
 		a := r.projected(s)
 		a.replicas++
@@ -56,7 +53,10 @@ func (p *Picker) Pick(d *base.Descriptor, from base.StoreID, veto func(base.Stor
 		if s.ID == from || !s.Listed {
 			continue
 		}
-		f, _ := r.rejects(sh, s, false)
+		f, rejected := r.rejects(sh, s, false)
+		if !rejected {
+			f = filterFit
+		}
 		reason := fmt.Sprintf("%s %s", s.ID, filterWhy[f])
 		switch {
 		case f != filterHolds && r.projected(s).vetoed:
@@ -70,14 +70,78 @@ func (p *Picker) Pick(d *base.Descriptor, from base.StoreID, veto func(base.Stor
 	return 0, strings.Join(reasons, ", ")
 }
 
+// Waits says for which routine work a job must wait before it moves a replica off a store. It returns an empty string if the job
+// may call Pick.
+func (p *Picker) Waits(d *base.Descriptor, from base.StoreID) string {
+	r, c := p.round(), p.vacancy(d, from)
+	if op := r.inFlight[d.Shard]; op != nil && op.Kind.Job() {
+		return "another job is changing the shard"
+	}
+	if sh := r.v.shards[d.Shard]; sh != nil && (sh.superseded || sh.Epoch.Newer(d.Epoch)) {
+		return "the shard has just changed"
+	}
+	if r.cfg.Off&PartRepair != 0 {
+		return ""
+	}
+	fit := c.shard.rule.Fit(c.keep)
+	surplus := fit.Learners < 0 || !fit.lacks(c.learner)
+	if surplus || r.detourFor(&c, r.floor(&c)) != nil {
+		return "the placement driver changes the shard first"
+	}
+	return ""
+}
+
 // Fits reports whether a shard meets its rule at least as well after a replica has moved from one store to another.
 func (p *Picker) Fits(d *base.Descriptor, from, to base.StoreID) bool {
 	v, sh := p.r.v, p.shard(d)
 	target := v.storeOrBlank(to)
 	leaving, _ := d.ReplicaOn(from)
-	after := append(v.placed(sh, nil, from), Placed{target, leaving.Role == base.RoleLearner})
 	allowed, _ := sh.rule.Allows(target)
-	return allowed && sh.rule.Fit(after).Compare(sh.rule.Fit(v.placed(sh, nil))) >= 0
+	return allowed && v.keepsFit(sh, &Peer{Store: from, Role: leaving.Role}, target)
+}
+
+// Objection says why a change leaves a shard less safe than it has to be. It returns an empty string if the change is as safe as the
+// planner's own choice. from is the store that loses a replica, and to the one that gets a replica or a promotion. One may be 0.
+func (p *Picker) Objection(d *base.Descriptor, from, to base.StoreID, learner bool) string {
+	r, sh := p.round(), p.shard(d)
+	c := r.vacate(sh, from, learner)
+	c.keep = r.v.placed(sh, nil, from, to)
+	var after, floor Fit
+	if to == 0 {
+		after = sh.rule.Fit(c.keep)
+		floor = after
+		for _, o := range r.v.placed(sh, nil) {
+			if fit := sh.rule.Fit(r.v.placed(sh, nil, o.Store.ID)); o.Learner == learner && fit.saferThan(floor) {
+				floor = fit
+			}
+		}
+	} else {
+		after = c.fitOn(r.v.storeOrBlank(to))
+		floor = *cmp.Or(r.floor(&c), &after)
+		if source := r.v.storeOrBlank(from); source.keepsReplicas() {
+			floor = c.fitOn(source)
+		}
+	}
+	switch {
+	case !floor.saferThan(after):
+		return ""
+	case after.Misplaced > floor.Misplaced:
+		return fmt.Sprintf("%s will break a constraint of rule %s", sh.ID, sh.rule.Name())
+	}
+	return fmt.Sprintf("the voters of %s will be spread less widely than they could be", sh.ID)
+}
+
+// round returns the round that holds the earlier choices. Those no longer count if a store has joined or left.
+func (p *Picker) round() *round {
+	if r := p.r; !slices.EqualFunc(r.stores, r.v.order, func(a projectedStore, s *Store) bool { return a.Store == s }) {
+		p.r = newRound(r.p, r.v, r.cfg, p.running)
+	}
+	return p.r
+}
+
+func (p *Picker) vacancy(d *base.Descriptor, from base.StoreID) vacancy {
+	leaving, _ := d.ReplicaOn(from)
+	return p.r.vacate(p.shard(d), from, leaving.Role == base.RoleLearner)
 }
 
 // shard returns a shard outside the view, with the replicas of a descriptor and the size that the view knows.

@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
@@ -40,5 +41,28 @@ func TestAPickerCountsTheSpaceThatEarlierReplicasTake(t *testing.T) {
 	unreported.Shard, unreported.Replicas = 99, append(unreported.Replicas, base.ReplicaDesc{Replica: 2, Store: 9, Role: base.RoleVoter})
 	if to, why := picker.Pick(unreported, 1, veto); to != 3 {
 		t.Errorf("after n2 has left, a replica of an unknown shard goes to %s: %q", to, why)
+	}
+}
+
+func TestAPickerKeepsTheSpreadAndObjectsToWorseChoices(t *testing.T) {
+	v := evenView(6, 1) // n1 and n4 share a zone, and so on
+	d := v.Store(1).shards[0].Desc()
+	picker := NewPicker(v, Config{}, v.Now(), nil)
+	restarting := func(id base.StoreID) string { return map[base.StoreID]string{4: "is not sending reports"}[id] }
+	if to, why := picker.Pick(d, 1, restarting); to != 0 || !strings.Contains(why, "n5 would make the placement worse") {
+		t.Errorf("while n4 restarts, the replica on n1 goes to %s: %q", to, why)
+	}
+
+	short, surplus := d.Clone(), d.Clone()
+	short.Replicas = short.Replicas[1:]
+	surplus.Replicas = append(surplus.Replicas, base.ReplicaDesc{Replica: 4, Store: 4, Role: base.RoleVoter})
+	for _, c := range []struct {
+		d        *base.Descriptor
+		from, to base.StoreID
+		objects  bool
+	}{{d, 1, 4, false}, {d, 1, 5, true}, {short, 0, 4, false}, {short, 0, 5, true}, {surplus, 1, 0, false}, {surplus, 2, 0, true}} {
+		if why := picker.Objection(c.d, c.from, c.to, false); (why != "") != c.objects {
+			t.Errorf("%s from %s to %s: %q", c.d, c.from, c.to, why)
+		}
 	}
 }

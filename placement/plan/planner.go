@@ -32,6 +32,8 @@ type backoff struct {
 	until            time.Duration
 	tries            uint8
 	retryOnNewStores bool // no store was found; the shard is tried again if the set of stores changes
+	// unserved, if not 0, limits the pause to these needs. Serving another need may be what they wait for.
+	unserved Need
 	// A split pauses only after its own failures. A shard that is not split in time rejects writes, so it must not wait for the
 	// next search for a store, which may be minutes away.
 	splitUntil time.Duration
@@ -64,7 +66,7 @@ func NewPlanner(now time.Duration) *Planner {
 
 // Round is the result of one round of planning.
 type Round struct {
-	// Waiting says why a new driver proposes nothing yet. It is empty once the driver plans.
+	// Waiting says why a new driver proposes only urgent operators. It is empty once the driver plans everything.
 	Waiting string
 	// Ops are the operators to start, the most urgent first. The caller starts them, sets their IDs and calls Started.
 	Ops []Operator
@@ -100,9 +102,6 @@ func (p *Planner) Round(v *View, cfg Config, now time.Duration, running []*Opera
 	}
 	v.refreshCopysets(!p.waitsForReports)
 	out.Checked = v.checkDirtyShards(&cfg)
-	if p.waitsForReports {
-		return out
-	}
 	p.dropBackoffs(v)
 	r := newRound(p, v, &cfg, running)
 	r.run()
@@ -121,6 +120,10 @@ func (p *Planner) Round(v *View, cfg Config, now time.Duration, running []*Opera
 
 // run serves the needs of shards in their order, and then balances the stores.
 func (r *round) run() {
+	if r.p.waitsForReports {
+		r.serveUrgent()
+		return
+	}
 	for _, k := range r.needHandlers() {
 		if k.need == NeedLeader {
 			r.evictLeaders()
@@ -133,6 +136,18 @@ func (r *round) run() {
 	r.balanceCopysets()
 }
 
+// urgentNeeds cost a shard its writes or its redundancy. The reports of its own stores are enough to know about them.
+const urgentNeeds = NeedLeaveJoint | NeedSplit | NeedRepair
+
+// serveUrgent is the round of a new driver that still waits for some reports.
+func (r *round) serveUrgent() {
+	for _, k := range r.needHandlers() {
+		if k.need&urgentNeeds != 0 {
+			r.serve(k)
+		}
+	}
+}
+
 // missingReports says which stores a new driver still waits for, and returns an empty string if the driver may begin.
 // Stores that were already down never report, so the wait ends after the grace period.
 func (p *Planner) missingReports(v *View, cfg *Config) string {
@@ -142,7 +157,7 @@ func (p *Planner) missingReports(v *View, cfg *Config) string {
 	missing, listed := 0, 0
 	var first base.StoreID
 	for _, s := range v.order {
-		if !s.Listed || s.Commission == Removed || s.Commission == Decommissioned || s.ReplacedBy != 0 {
+		if !s.mustReport() {
 			continue
 		}
 		listed++
@@ -158,8 +173,13 @@ func (p *Planner) missingReports(v *View, cfg *Config) string {
 	if missing == 0 {
 		return "no node has registered yet"
 	}
-	return fmt.Sprintf("%d of %d nodes have not reported yet, including %s; the driver starts without them in %s",
+	return fmt.Sprintf("%d of %d nodes have not reported yet, including %s; the driver does only urgent work, and starts without them in %s",
 		missing, listed, first, (cfg.Grace - (v.now - p.started)).Round(time.Second))
+}
+
+// mustReport reports whether a new driver expects to hear from a store.
+func (s *Store) mustReport() bool {
+	return s.Listed && s.Commission != Removed && s.Commission != Decommissioned && s.ReplacedBy == 0
 }
 
 // Started tells the planner that an operator has been started under its present ID.
@@ -199,6 +219,7 @@ func (p *Planner) backoff(id base.ShardID, now time.Duration, cfg *Config) *back
 	w.until = now + min(cfg.Backoff<<min(w.tries, 16), cfg.MaxBackoff)
 	w.tries = min(w.tries+1, 16)
 	w.retryOnNewStores = true
+	w.unserved = 0
 	return w
 }
 
@@ -241,30 +262,47 @@ func deadline(op *Operator, cfg *Config) time.Duration {
 
 // A store may refuse a replica for want of disk space, whatever free space it has reported. The planner then avoids
 // this store for this shard until MaxBackoff has passed, so the next attempts go to other stores, even if the first
-// ones look emptier. If all stores have failed and the shard needs the replica, the planner tries all of them again,
-// after the back-off of the shard.
+// ones look emptier. If all stores that keep the spread have failed and the shard needs the replica, the planner tries
+// them again, after the back-off of the shard.
 //
 // Balance has many shards to choose from. After a failure it avoids the store for all shards, longer after each
 // failure in a row.
 
 // failure is a store that failed to get a replica or the leadership of a shard.
 type failure struct {
-	store base.StoreID
-	until time.Duration // when it is forgotten
+	store   base.StoreID
+	until   time.Duration // when it is forgotten
+	tries   int
+	avoided bool // other stores have their turn first
 }
 
 // addFailedStore records that a store has failed.
 func (w *backoff) addFailedStore(s base.StoreID, now time.Duration, cfg *Config) {
+	tries := w.failure(s, now).tries + 1
 	w.failed = slices.DeleteFunc(w.failed, func(f failure) bool { return f.store == s || now >= f.until })
 	if s != 0 {
-		w.failed = append(w.failed, failure{s, now + cfg.MaxBackoff})
+		// The record must outlast the pause of the shard, or the tries would never add up.
+		w.failed = append(w.failed, failure{store: s, until: w.until + cfg.MaxBackoff, tries: tries, avoided: true})
 	}
 }
 
-// failedLately reports whether a store has recently failed to get a replica of a shard.
-func (p *Planner) failedLately(id base.ShardID, s base.StoreID, now time.Duration) bool {
-	w := p.backoffs[id]
-	return w != nil && slices.ContainsFunc(w.failed, func(f failure) bool { return f.store == s && now < f.until })
+// retryFailedStores gives every store that has failed another turn.
+func (w *backoff) retryFailedStores() {
+	for i := range w.failed {
+		w.failed[i].avoided = false
+	}
+}
+
+// failure returns the recent failures of a store, or the zero value. w may be nil.
+func (w *backoff) failure(s base.StoreID, now time.Duration) failure {
+	if w != nil {
+		for _, f := range w.failed {
+			if f.store == s && now < f.until {
+				return f
+			}
+		}
+	}
+	return failure{}
 }
 
 // failureStreak counts the failures in a row at one store. Only balance looks at it.
@@ -283,21 +321,4 @@ func (p *Planner) recordResult(s base.StoreID, failed bool, now time.Duration, c
 	k.until = now + min(cfg.Backoff<<k.tries, cfg.MaxBackoff)
 	k.tries = min(k.tries+1, 16)
 	p.streaks[s] = k
-}
-
-// pickStoreForNeeded is pickStore for a replica that the shard cannot do without. If only stores are left that have
-// failed, it tries them again.
-func (r *round) pickStoreForNeeded(sh *Shard, keep []Placed, learner bool, tr *trace) (*Store, tally) {
-	to, _, t := r.pickStore(sh, keep, learner, nil, tr)
-	if to == nil && t.rejected[filterFailed] > 0 && t.rejected[filterLimit] == 0 { // a store at its limit is worth the wait
-		r.p.backoffs[sh.ID].failed = nil
-		to, _, t = r.pickStore(sh, keep, learner, nil, tr)
-	}
-	if to == nil && t.rejected[filterUnhealthy] > 0 {
-		// A store that is slow, or was unwell a moment ago, is better than a replica too few.
-		r.recovered = true
-		to, _, t = r.pickStore(sh, keep, learner, nil, tr)
-		r.recovered = false
-	}
-	return to, t
 }

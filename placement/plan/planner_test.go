@@ -22,7 +22,7 @@ func evenView(stores, shards int) *View {
 }
 
 func TestAFailedOperatorIsNotTriedAgainAtOnce(t *testing.T) {
-	v := evenView(6, 1)
+	v := evenView(9, 1) // n4 and n7 are in the zone of n1
 	v.SetMember(Member{ID: 1, Labels: map[string]string{"zone": "a"}, Commission: Decommissioning}, time.Second)
 	p := NewPlanner(0)
 	cfg := Config{Off: PartLeaders}

@@ -100,6 +100,9 @@ func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
 	s.DiskLow = r.DiskLow
 	s.diskLowIsSet = r.DiskLowIsSet
 	s.noteCapacity(r.DiskCapacity)
+	if s.Unhealthy == "" {
+		s.unhealthySince = v.now
+	}
 	s.Unhealthy, s.Slow, s.CPUMillis = r.Unhealthy, r.Slow, r.CPUMillis
 	if s.Unhealthy != "" || s.Slow != "" {
 		s.SlowSeen, s.SlowEver = v.now, true

@@ -35,27 +35,25 @@ type round struct {
 	p        *Planner
 	stores   []projectedStore // by Store.index
 	inFlight map[base.ShardID]*Operator
+	// anchors are the shards to whose stores a neighbour is moving for a merge. If they moved too, it would never catch up.
+	anchors map[base.ShardID]bool
 	// operators and boundaries count what runs and what this round has proposed.
 	operators, boundaries int
 	proposed              []Operator
 	decisions             []Decision
 	maker                 string // the checker or scheduler at work
 	part                  Parts
+	need                  Need // that is being served
 	scanned               int
 	leading               []*projectedStore // eligibleToLead, once overloads has needed it
 	swaps                 int               // shards looked at for a swap of leaderships
 	recovered             bool              // stores may be chosen that are slow, or have been well again for a short time only
-
-	// mayReceive reuses placed, and remembers the present fit of the last shard that it was asked about.
-	placed []Placed
-	fitOf  *Shard
-	fit    Fit
 }
 
 func newRound(p *Planner, v *View, cfg *Config, running []*Operator) *round {
 	r := &round{
 		v: v, cfg: cfg, p: p, stores: make([]projectedStore, len(v.order)),
-		inFlight: make(map[base.ShardID]*Operator, len(running)),
+		inFlight: make(map[base.ShardID]*Operator, len(running)), anchors: make(map[base.ShardID]bool),
 	}
 	for i, s := range v.order {
 		r.stores[i] = projectedStore{Store: s, replicas: s.Replicas, leaders: s.Leaders, bytes: int64(s.Bytes), load: s.Load}
@@ -73,6 +71,9 @@ func (r *round) addInFlight(op *Operator) {
 		r.boundaries++
 	}
 	r.inFlight[op.Shard] = op
+	if op.joins != 0 {
+		r.anchors[op.joins] = true
+	}
 	if op.Other != 0 {
 		r.inFlight[op.Other] = op
 	}
@@ -132,12 +133,19 @@ func (r *round) propose(op Operator, candidates []Candidate) {
 	})
 }
 
-// recordUnserved records in the journal that nothing can be done about the need of a shard, and makes the shard pause.
+// recordUnserved records in the journal that nothing can be done about the need of a shard, and makes that need pause.
 func (r *round) recordUnserved(sh *Shard, why string, candidates []Candidate) {
 	r.decisions = append(r.decisions, Decision{
 		At: r.v.now, By: r.maker, Shard: sh.ID, Outcome: "no action: " + why, Candidates: candidates,
 	})
-	r.p.backoff(sh.ID, r.v.now, r.cfg)
+	if r.p.waitsForReports {
+		return // the next report may bring what is missing
+	}
+	w := r.p.backoffs[sh.ID]
+	if w == nil || r.v.now >= w.until {
+		w = r.p.backoff(sh.ID, r.v.now, r.cfg)
+	}
+	w.unserved |= r.need
 }
 
 // hasRoom reports whether a store can take n more bytes. Some of the disk must stay free after these bytes and all
@@ -185,6 +193,7 @@ func (a *projectedStore) shortOfSpace(cfg *Config) bool {
 // compare fits.
 func (r *round) rejects(sh *Shard, s *Store, balance bool) (filter, bool) {
 	a := r.projected(s)
+	allowed, _ := sh.rule.Allows(s)
 	switch {
 	case sh.On(s.ID) != nil:
 		return filterHolds, true
@@ -192,25 +201,24 @@ func (r *round) rejects(sh *Shard, s *Store, balance bool) (filter, bool) {
 		return filterLeaving, true
 	case !s.alive:
 		return filterDead, true
+	case !allowed:
+		return filterRule, true
 	case s.slow && (!r.recovered || s.Unhealthy != ""):
 		return filterUnhealthy, true
 	case !a.hasRoom(sh.Size, r.cfg, balance):
 		return filterSpace, true
 	case a.in >= r.cfg.StoreSnapshots:
 		return filterLimit, true
-	case r.p.failedLately(sh.ID, s.ID, r.v.now), balance && r.v.now < r.p.streaks[s.ID].until:
+	case r.p.backoffs[sh.ID].failure(s.ID, r.v.now).avoided, balance && r.v.now < r.p.streaks[s.ID].until:
 		return filterFailed, true
-	}
-	if ok, _ := sh.rule.Allows(s); !ok {
-		return filterRule, true
 	}
 	return 0, false
 }
 
 // pickStore chooses the store for a new replica of a shard; keep are the replicas that stay. The best fit wins. Among
 // equal fits, a store in a copyset with the other replicas wins if it is nearly as empty as the emptiest. Otherwise the
-// fewest replicas, the fewest bytes and the lowest id decide. If atLeast is not nil, a store with a worse fit is not chosen.
-func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, atLeast *Fit, tr *trace) (*Store, Fit, tally) {
+// fewest replicas, the fewest bytes and the lowest id decide. If floor is not nil, a store with a worse fit is not chosen.
+func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, floor *Fit, tr *trace) (*Store, tally) {
 	var best *projectedStore
 	var bestFit Fit
 	var t tally
@@ -218,16 +226,18 @@ func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, atLeast *Fit, 
 	with := append(append(buf[:0], keep...), Placed{})
 	for i := range r.stores {
 		a := &r.stores[i]
-		if f, no := r.rejects(sh, a.Store, false); no {
-			t.rejected[f]++
-			tr.candidate(a.ID, f.String(), filterWhy[f], 0)
-			continue
+		f, rejected := r.rejects(sh, a.Store, false)
+		var fit Fit
+		if !rejected || f == filterLimit || f == filterFailed { // callers wait for such a store, unless its fit is too bad anyway
+			with[len(keep)] = Placed{a.Store, learner}
+			fit = sh.rule.Fit(with)
+			if floor != nil && !fit.keeps(*floor) {
+				f, rejected = filterFit, true
+			}
 		}
-		with[len(keep)] = Placed{a.Store, learner}
-		fit := sh.rule.Fit(with)
-		if atLeast != nil && fit.Compare(*atLeast) < 0 {
-			t.rejected[filterFit]++
-			tr.candidate(a.ID, filterFit.String(), filterWhy[filterFit], fit.Isolation)
+		if rejected {
+			t.rejected[f]++
+			tr.candidate(a.ID, f.String(), filterWhy[f], fit.Isolation)
 			continue
 		}
 		t.passed++
@@ -240,7 +250,7 @@ func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, atLeast *Fit, 
 		}
 	}
 	if best == nil {
-		return nil, Fit{}, t
+		return nil, t
 	}
 	best = r.pickPartner(sh, with, best, bestFit)
 	if tr.on() {
@@ -251,7 +261,7 @@ func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, atLeast *Fit, 
 			}
 		}
 	}
-	return best.Store, bestFit, t
+	return best.Store, t
 }
 
 func betterTarget(a *projectedStore, fa Fit, b *projectedStore, fb Fit) bool {
@@ -265,12 +275,20 @@ func betterTarget(a *projectedStore, fa Fit, b *projectedStore, fb Fit) bool {
 // the shard, and the shard does not pause. A shard in a joint configuration cannot be split, so its split pauses with the rest.
 func (r *round) mayServeNeed(sh *Shard, need Need) bool {
 	w := r.p.backoffs[sh.ID]
-	return r.inFlight[sh.ID] == nil && (w == nil || r.v.now >= w.until || need == NeedSplit && !sh.Joint() && r.v.now >= w.splitUntil)
+	switch {
+	case r.inFlight[sh.ID] != nil, need == NeedMerge && r.anchors[sh.ID]:
+		return false
+	case w == nil || r.v.now >= w.until:
+		return true
+	case need == NeedSplit:
+		return !sh.Joint() && r.v.now >= w.splitUntil
+	}
+	return w.unserved != 0 && w.unserved&need == 0
 }
 
 // mayBalance reports whether balance may move a shard. No operator may run on it, and none may have failed lately. A
 // shard that pauses only because no store was found for its need may still be moved.
 func (r *round) mayBalance(sh *Shard) bool {
 	w := r.p.backoffs[sh.ID]
-	return r.inFlight[sh.ID] == nil && (w == nil || w.retryOnNewStores || r.v.now >= w.until)
+	return r.inFlight[sh.ID] == nil && !r.anchors[sh.ID] && (w == nil || w.retryOnNewStores || r.v.now >= w.until)
 }

@@ -52,6 +52,8 @@ type Fit struct {
 	// Preferred says how well the replicas meet the preferences of the rule, which never cost any spread. More is
 	// better.
 	Preferred float64
+	// VoterIsolation is Isolation without the learners. It counts first, because only voters make a quorum.
+	VoterIsolation float64
 }
 
 // Compare returns a positive number if f is better than o, and a negative one if it is worse. Both must have the same
@@ -60,15 +62,18 @@ func (f Fit) Compare(o Fit) int {
 	switch {
 	case f.Misplaced != o.Misplaced:
 		return o.Misplaced - f.Misplaced
+	case f.VoterIsolation != o.VoterIsolation:
+		return cmp.Compare(f.VoterIsolation, o.VoterIsolation)
 	case f.Isolation != o.Isolation:
 		return cmp.Compare(f.Isolation, o.Isolation)
 	}
 	return cmp.Compare(f.Preferred, o.Preferred)
 }
 
-// spreadsWorseThan reports whether f is worse than o in spread or in preferences, by more than a rounding error.
+// spreadsWorseThan reports whether f is worse than o in spread or in preferences.
 func (f Fit) spreadsWorseThan(o Fit) bool {
-	return f.Isolation < o.Isolation-1e-9 || f.Isolation < o.Isolation+1e-9 && f.Preferred < o.Preferred-1e-9
+	f.Misplaced = o.Misplaced
+	return f.Compare(o) < 0
 }
 
 // Uniform is the built-in rule for all keys: a number of voters, spread over the levels of labels.
@@ -121,6 +126,11 @@ func (u *Uniform) Fit(placed []Placed) Fit {
 		}
 	}
 	f.Isolation = Isolation(placed, u.Levels)
+	f.VoterIsolation = f.Isolation
+	if f.Learners != 0 {
+		voters := slices.DeleteFunc(slices.Clone(placed), func(p Placed) bool { return p.Learner })
+		f.VoterIsolation = Isolation(voters, u.Levels)
+	}
 	return f
 }
 
@@ -149,21 +159,13 @@ func Isolation(placed []Placed, levels []string) float64 {
 
 var _ Rules = (*Uniform)(nil)
 
-// bestFitKey identifies the best fit of n voters under a rule.
-type bestFitKey struct {
-	rule Rule
-	n    int
-}
-
-// bestFit returns an estimate of the best fit that n voters can have under a rule on the present stores. It chooses
-// stores one by one, each time the one that gives the best placement so far. For rules with several groups of
-// constraints the estimate may be too good. Shards then look for better places in vain, with growing pauses.
-func (v *View) bestFit(rule Rule, n int) Fit {
-	key := bestFitKey{rule, n}
-	fit, ok := v.bestFits[key]
+// bestFit returns an estimate of the best fit under a rule on the present stores. For rules with several groups of constraints the
+// estimate may be too good. Shards then look for better places in vain, with growing pauses.
+func (v *View) bestFit(rule Rule) Fit {
+	fit, ok := v.bestFits[rule]
 	if !ok {
-		fit = v.computeBestFit(rule, n)
-		v.bestFits[key] = fit
+		fit = v.computeBestFit(rule)
+		v.bestFits[rule] = fit
 	}
 	return fit
 }
@@ -180,9 +182,9 @@ func (v *View) refreshBestFits() {
 	}
 	v.bestFitsKey = key
 	changed := false
-	for k, was := range v.bestFits {
-		if now := v.computeBestFit(k.rule, k.n); now != was {
-			v.bestFits[k], changed = now, true
+	for rule, was := range v.bestFits {
+		if now := v.computeBestFit(rule); now != was {
+			v.bestFits[rule], changed = now, true
 		}
 	}
 	if changed {
@@ -192,15 +194,44 @@ func (v *View) refreshBestFits() {
 	}
 }
 
-func (v *View) computeBestFit(rule Rule, n int) Fit {
-	return bestFitAmong(slices.DeleteFunc(slices.Clone(v.order), func(s *Store) bool { return !s.takesReplicas() }), rule, n)
+// computeBestFit returns the zero Fit if there are too few stores, because no better placement is possible then.
+func (v *View) computeBestFit(rule Rule) Fit {
+	_, fit := bestPlacement(slices.DeleteFunc(slices.Clone(v.order), func(s *Store) bool { return !s.takesReplicas() }), rule)
+	if fit.Voters > 0 || fit.Learners > 0 {
+		return Fit{}
+	}
+	return fit
 }
 
+// bestPlacement estimates the best placement under a rule. It is incomplete if there are too few stores.
+func bestPlacement(stores []*Store, rule Rule) ([]Placed, Fit) {
+	want := rule.Fit(nil)
+	placed := addBest(nil, stores, rule, want.Voters, false)
+	placed = addBest(placed, stores, rule, want.Learners, true)
+	if want.Learners > 0 { // the voters may have taken the stores that the learners need
+		other := addBest(nil, stores, rule, want.Learners, true)
+		other = addBest(other, stores, rule, want.Voters, false)
+		if fit := rule.Fit(other); fit.Voters == 0 && fit.Compare(rule.Fit(placed)) > 0 {
+			return other, fit
+		}
+	}
+	return placed, rule.Fit(placed)
+}
+
+// bestFitAmong estimates the best fit of n voters. It returns the zero Fit if there are too few stores.
 func bestFitAmong(stores []*Store, rule Rule, n int) Fit {
-	var placed []Placed
-	var fit Fit
+	placed := addBest(nil, stores, rule, n, false)
+	if len(placed) < n {
+		return Fit{}
+	}
+	return rule.Fit(placed)
+}
+
+// addBest adds up to n replicas one by one, each on the store that gives the best placement so far.
+func addBest(placed []Placed, stores []*Store, rule Rule, n int, learner bool) []Placed {
 	for range n {
 		var pick *Store
+		var fit Fit
 		for _, s := range stores {
 			if slices.ContainsFunc(placed, func(p Placed) bool { return p.Store == s }) {
 				continue
@@ -208,16 +239,16 @@ func bestFitAmong(stores []*Store, rule Rule, n int) Fit {
 			if ok, _ := rule.Allows(s); !ok {
 				continue
 			}
-			if f := rule.Fit(append(placed, Placed{Store: s})); pick == nil || f.Compare(fit) > 0 {
+			if f := rule.Fit(append(placed, Placed{s, learner})); pick == nil || f.Compare(fit) > 0 {
 				pick, fit = s, f
 			}
 		}
 		if pick == nil {
-			return Fit{} // there are too few stores, so no better placement is possible
+			break
 		}
-		placed = append(placed, Placed{Store: pick})
+		placed = append(placed, Placed{pick, learner})
 	}
-	return fit
+	return placed
 }
 
 // takesReplicas reports whether a store may get replicas at all. Disk space, health and limits are checked elsewhere.

@@ -1,8 +1,10 @@
 package plan
 
 import (
+	"cmp"
 	"fmt"
 	"math/bits"
+	"slices"
 
 	"github.com/shardd/shardd/internal/base"
 )
@@ -15,7 +17,7 @@ func (r *round) serve(k needHandler) {
 		return
 	}
 	need := k.need
-	r.maker, r.part = k.by, k.part
+	r.maker, r.part, r.need = k.by, k.part, need
 	set := r.v.needs[bits.TrailingZeros(uint(need))]
 	if set.Len() == 0 {
 		return
@@ -87,40 +89,37 @@ func (r *round) repair(sh *Shard, tr *trace) {
 		r.recordUnserved(sh, "the shard has no quorum", nil)
 		return
 	}
+	// A new driver needs the leader's descriptor, and does not take a store for lost whose first report it still awaits.
+	awaited := func(p *Peer) bool { return r.v.stores[p.Store].mustReport() && !r.v.stores[p.Store].Full }
+	if r.p.waitsForReports && (sh.Leader == 0 || slices.ContainsFunc(h.lost, awaited)) {
+		return
+	}
 	var lost []base.StoreID
 	for _, p := range h.lost {
 		lost = append(lost, p.Store)
 	}
-	var buf [16]Placed
-	keep := r.v.placed(sh, buf[:0], lost...)
+	keep := r.v.placed(sh, nil, lost...)
 	fit := sh.rule.Fit(keep)
-	// If there is a learner that the rule does not ask for, promoting it is the quickest way to another voter.
-	if fit.Voters > 0 && fit.Learners < 0 {
-		for i := range sh.Listed() {
-			p := &sh.Peers[i]
-			if p.Role == base.RoleLearner && p.Flags == 0 && r.v.stores[p.Store].alive && !r.v.stores[p.Store].leaving() {
-				if ok, _ := sh.rule.Allows(r.v.stores[p.Store]); ok {
-					r.propose(Operator{
-						Kind: OpPromote, Shard: sh.ID, To: p.Store, Priority: priority(sh), Reason: "the shard has too few voters",
-					}, nil)
-					return
-				}
-			}
+	// The shard lacks a replica, so it waits for a silent store only as long as a restart takes.
+	c := &vacancy{shard: sh, keep: keep, learner: fit.Voters <= 0, timeout: r.cfg.Grace}
+	var from *Peer // the lost replica with the role of the new one
+	for _, p := range h.lost {
+		learner := p.Role == base.RoleLearner
+		if c.learner && !fit.lacks(learner) {
+			r.remove(sh, p.Store, priority(sh), "the replica is lost, and the shard has enough others")
+			return
+		}
+		if from == nil && learner == c.learner {
+			from = p
 		}
 	}
-	learner := fit.Voters <= 0
-	if learner && fit.Learners <= 0 {
-		// The shard has more replicas than the rule asks for, so the lost one is removed and not replaced.
-		r.remove(sh, h.lost[0].Store, priority(sh), "the replica is lost, and the shard has enough others")
+	if fit.Voters < 0 { // the learner may need the store of a surplus voter
+		r.trim(sh, tr)
 		return
 	}
-	// The replica to replace must have the same role as the new one.
-	var from *Peer
-	for _, p := range h.lost {
-		if (p.Role == base.RoleLearner) == learner {
-			from = p
-			break
-		}
+	floor := r.floor(c)
+	if r.repairWithOwnStores(c, floor) {
+		return
 	}
 	// The leader sends the data. With copysets, two stores lead all shards of a lost store. A longer queue there would not
 	// be faster, but would use up the operators of the whole cluster and run into their deadlines. Other moves do not
@@ -128,26 +127,90 @@ func (r *round) repair(sh *Shard, tr *trace) {
 	if s := r.v.stores[sh.Leader]; s != nil && r.projected(s).repairs >= 2*r.cfg.StoreSnapshots {
 		return
 	}
-	to, t := r.pickStoreForNeeded(sh, keep, learner, tr)
-	if to == nil {
-		// If all nodes have a replica already, a faulted replica can only be replaced on its own node. Removing it makes
-		// nothing worse: it counts as a voter, but not as a live one.
-		if from != nil && from.Flags&PeerFaulted != 0 && r.v.stores[from.Store].alive && t.rejected[filterLimit] == 0 {
-			r.remove(sh, from.Store, priority(sh), "the replica is faulted and no other node can hold it, "+
+	to, t := r.fill(c, floor, tr)
+	// Removing a faulted replica makes nothing worse: it counts as a voter, but not as a live one.
+	if from != nil && from.Flags&PeerFaulted != 0 && r.v.stores[from.Store].alive {
+		own := r.v.stores[from.Store]
+		only := to == nil && t.rejected[filterLimit] == 0 && (floor == nil || !r.p.waitsForReports)
+		safest := floor != nil && own.Unhealthy == "" && r.couldHold(c, own) && c.fitOn(own).saferThan(*floor)
+		if only || safest {
+			r.remove(sh, own.ID, priority(sh), "the replica is faulted and no other node can take its place, "+
 				"so it is rebuilt on the same node")
 			return
 		}
-		if t.rejected[filterLimit] == 0 { // a limit passes soon
+	}
+	if to == nil {
+		if floor == nil {
 			r.recordUnserved(sh, "no node can hold the missing replica", t.candidates(nil, ""))
 		}
 		return
 	}
-	op := Operator{Kind: OpAdd, Shard: sh.ID, To: to.ID, Learner: learner, Priority: priority(sh),
+	op := Operator{Kind: OpAdd, Shard: sh.ID, To: to.ID, Learner: c.learner, Priority: priority(sh),
 		Reason: "the shard has too few replicas"}
 	if from != nil {
 		op.Kind, op.From, op.Reason = OpMove, from.Store, "replaces a lost replica: "+r.v.whyLost(sh, from)
 	}
 	r.propose(op, t.candidates(to, r.describeTarget(sh, to)))
+}
+
+// lacks reports whether a placement has too few replicas of a role.
+func (f Fit) lacks(learner bool) bool {
+	if learner {
+		return f.Learners > 0
+	}
+	return f.Voters > 0
+}
+
+// repairWithOwnStores serves a vacancy whose best store has a replica in the other role. It returns false if there is no such store.
+func (r *round) repairWithOwnStores(c *vacancy, floor *Fit) bool {
+	sh := c.shard
+	promote := func(s *Store) {
+		r.propose(Operator{Kind: OpPromote, Shard: sh.ID, To: s.ID, Priority: priority(sh), Reason: "the shard has too few voters"}, nil)
+	}
+	// If there is a learner that the rule does not ask for, promoting it is the quickest way to another voter.
+	ready, fit := r.bestSurplusLearner(c, func(s *Store) bool { return s.alive && sh.On(s.ID).Flags == 0 })
+	promotable := ready != nil && (floor == nil || !floor.saferThan(fit))
+	if promotable {
+		floor = &fit
+	}
+	other, otherFit := r.bestSurplusLearner(c, func(s *Store) bool { return r.couldHold(c, s) })
+	switch {
+	case other != nil && (floor == nil || otherFit.saferThan(*floor)):
+		r.remove(sh, other.ID, priority(sh), "the learner has not caught up, and "+needsRole(sh, other, base.RoleVoter))
+		return true
+	case promotable:
+		promote(ready)
+		return true
+	}
+	switch d := r.detourFor(c, floor); {
+	case d == nil:
+		return false
+	case d.freed.Learner:
+		promote(d.freed.Store) // the voter is urgent, so the rest of the detour follows later
+	default:
+		r.beginDetour(sh, d)
+	}
+	return true
+}
+
+// bestSurplusLearner returns the accepted store whose learner would, as a voter, give the best fit. It returns nil unless the vacancy is
+// that of a voter, and the shard has too many learners.
+func (r *round) bestSurplusLearner(c *vacancy, accept func(*Store) bool) (best *Store, bestFit Fit) {
+	rule := c.shard.rule
+	if c.learner || rule.Fit(c.keep).Learners >= 0 {
+		return nil, Fit{}
+	}
+	for i, p := range c.keep {
+		if allowed, _ := rule.Allows(p.Store); !allowed || !p.Learner || p.Store.leaving() || !accept(p.Store) {
+			continue
+		}
+		after := slices.Clone(c.keep)
+		after[i].Learner = false
+		if fit := rule.Fit(after); best == nil || fit.Compare(bestFit) > 0 {
+			best, bestFit = p.Store, fit
+		}
+	}
+	return best, bestFit
 }
 
 func (r *round) describeTarget(sh *Shard, s *Store) string {
@@ -164,26 +227,31 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 	if sh.need&NeedUnavailable != 0 {
 		return
 	}
-	var buf [16]Placed
-	now := r.v.placed(sh, buf[:0])
-	fit := sh.rule.Fit(now)
+	fit := sh.rule.Fit(r.v.placed(sh, nil))
+	if fit.Learners < 0 && sh.need&NeedRepair == 0 {
+		r.trim(sh, tr) // a learner that a failed move has left behind may occupy the best target
+		return
+	}
 	h := r.v.health(sh)
-	// Replicas on stores that must lose them move first. The new place only has to be the best that is available.
+	// Replicas on stores that must lose them move first.
 	for _, p := range h.leave {
 		if r.projected(r.v.stores[p.Store]).out >= r.cfg.StoreSnapshots {
 			continue
 		}
 		learner := p.Role == base.RoleLearner
-		keep := r.v.placed(sh, nil, p.Store)
-		if f := sh.rule.Fit(keep); learner && f.Learners <= 0 || !learner && f.Voters <= 0 {
+		c := r.vacate(sh, p.Store, learner)
+		if !sh.rule.Fit(c.keep).lacks(learner) {
 			r.remove(sh, p.Store, Comply, p.Store.String()+" is being emptied, and the shard has enough other replicas")
 			return
 		}
-		to, t := r.pickStoreForNeeded(sh, keep, learner, tr)
+		floor := r.floor(&c)
+		if d := r.detourFor(&c, floor); d != nil {
+			r.beginDetour(sh, d)
+			return
+		}
+		to, t := r.fill(&c, floor, tr)
 		if to == nil {
-			if t.rejected[filterLimit] == 0 && sh.need&(NeedTrim|NeedRepair) == NeedTrim && fit.Learners < 0 {
-				r.removeSurplus(sh, tr) // a learner that a failed move has left behind may occupy the only possible target
-			} else if t.rejected[filterLimit] == 0 {
+			if floor == nil {
 				r.recordUnserved(sh, "no other node can take over the replica on "+p.Store.String(), t.candidates(nil, ""))
 			}
 			return
@@ -201,20 +269,33 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 	if len(h.leave) > 0 || fit.Misplaced == 0 {
 		return // the stores that must lose replicas have reached their limits
 	}
-	r.improve(sh, now, fit, tr, "rule "+sh.rule.Name()+" does not allow the replica on ",
+	r.improve(sh, tr, "rule "+sh.rule.Name()+" does not allow the replica on ",
 		"no other node would satisfy rule "+sh.rule.Name()+" better")
 }
 
 // improve proposes the move that improves the fit most. reason is completed with the node that gives up its replica. If no move
 // helps, it records unserved.
-func (r *round) improve(sh *Shard, now []Placed, fit Fit, tr *trace, reason, unserved string) {
+func (r *round) improve(sh *Shard, tr *trace, reason, unserved string) {
 	if r.v.hasDeadReplica(sh) {
 		tr.note("replicas", "no replica moves while another one does not respond")
 		return
 	}
-	from, to, t := r.bestImprovement(sh, now, fit, tr)
+	now := r.v.placed(sh, nil)
+	fit := sh.rule.Fit(now)
+	floor := fit.withoutPreferences()
+	for _, p := range now {
+		c := r.vacate(sh, p.Store.ID, p.Learner)
+		if f := r.floor(&c); f != nil && f.Compare(floor) > 0 {
+			floor = *f
+		}
+	}
+	if d := r.detourToImprove(sh, floor); d != nil {
+		r.beginDetour(sh, d)
+		return
+	}
+	from, to, t := r.bestImprovement(sh, now, fit, floor, tr)
 	if to == nil {
-		if t.rejected[filterLimit] == 0 {
+		if t.rejected[filterLimit] == 0 && !floor.saferThan(fit) {
 			r.recordUnserved(sh, unserved, t.candidates(nil, ""))
 		}
 		return
@@ -225,52 +306,59 @@ func (r *round) improve(sh *Shard, now []Placed, fit Fit, tr *trace, reason, uns
 	}, t.candidates(to, r.describeTarget(sh, to)))
 }
 
-// bestImprovement finds the replica and the target store whose move improves the placement most. to is nil if no move
-// does.
-func (r *round) bestImprovement(sh *Shard, now []Placed, fit Fit, tr *trace) (from Placed, to *Store, t tally) {
+// bestImprovement finds the replica and the target store whose move improves the placement most, and reaches the floor. to is nil
+// if no move does.
+func (r *round) bestImprovement(sh *Shard, now []Placed, fit, floor Fit, tr *trace) (from Placed, to *Store, t tally) {
+	pick := func(c *vacancy, tr *trace) (*Store, tally) {
+		if floor.saferThan(fit) { // that is worth a slow store, or another attempt
+			return r.fill(c, &floor, tr)
+		}
+		return r.pickStore(sh, c.keep, c.learner, &fit, tr)
+	}
 	best := fit
 	limited := uint16(0) // stores that a limit excludes now may be possible later
-	for i := range now {
-		if r.projected(now[i].Store).out >= r.cfg.StoreSnapshots {
+	for _, p := range now {
+		if r.projected(p.Store).out >= r.cfg.StoreSnapshots {
 			limited++
 			continue
 		}
-		keep := r.v.placed(sh, nil, now[i].Store.ID)
-		s, f, tt := r.pickStore(sh, keep, now[i].Learner, &best, nil)
+		c := r.vacate(sh, p.Store.ID, p.Learner)
+		s, tt := pick(&c, nil)
 		limited += tt.rejected[filterLimit]
-		if s == nil || f.Compare(best) <= 0 {
-			if to == nil {
-				t = tt
-			}
-			continue
+		if s != nil && c.fitOn(s).Compare(best) > 0 {
+			from, to, best, t = p, s, c.fitOn(s), tt
+		} else if to == nil {
+			t = tt
 		}
-		from, to, best, t = now[i], s, f, tt
 	}
 	if to == nil {
 		t.rejected[filterLimit] = limited
-	}
-	if to != nil && tr.on() {
-		r.pickStore(sh, r.v.placed(sh, nil, from.Store.ID), from.Learner, &fit, tr)
+	} else if tr.on() {
+		c := r.vacate(sh, from.Store.ID, from.Learner)
+		pick(&c, tr)
 	}
 	return from, to, t
 }
 
 // spread moves one replica if that spreads the replicas better.
 func (r *round) spread(sh *Shard, tr *trace) {
-	if sh.need&(NeedUnavailable|NeedRepair) != 0 || r.splitsOrMergesSoon(sh) {
+	splitsFirst := sh.need&NeedSplit != 0 && r.cfg.Off&PartSplit == 0 && r.mayServeNeed(sh, NeedSplit)
+	if sh.need&(NeedUnavailable|NeedRepair) != 0 || splitsFirst {
 		return
 	}
-	var buf [16]Placed
-	now := r.v.placed(sh, buf[:0])
-	r.improve(sh, now, sh.rule.Fit(now), tr, "the replicas are spread better without ", "no move would spread the replicas better")
+	r.improve(sh, tr, "the replicas are spread better without ", "no move would spread the replicas better")
 }
 
-// removeSurplus removes a replica if the shard has too many. A lost replica goes first, then one on a store that must
-// lose it, then the one without which the others are spread best, on the fullest store. The leader goes last.
+// removeSurplus trims a shard that needs no repair.
 func (r *round) removeSurplus(sh *Shard, tr *trace) {
-	if sh.need&(NeedUnavailable|NeedRepair) != 0 {
-		return
+	if sh.need&(NeedUnavailable|NeedRepair) == 0 {
+		r.trim(sh, tr)
 	}
+}
+
+// trim removes one replica of a shard that has too many. A lost replica goes first, then one on a store that must lose it, then the
+// one without which the others are placed best.
+func (r *round) trim(sh *Shard, tr *trace) {
 	var buf [16]Placed
 	fit := sh.rule.Fit(r.v.placed(sh, buf[:0]))
 	learner := fit.Voters >= 0
@@ -294,8 +382,6 @@ func (r *round) removeSurplus(sh *Shard, tr *trace) {
 			k = 4
 		case s.leaving():
 			k = 3
-		case p.Store == sh.Leader:
-			k = 0
 		}
 		f := sh.rule.Fit(r.v.placed(sh, nil, p.Store))
 		a := r.projected(s)
@@ -323,18 +409,20 @@ func (r *round) removeSurplus(sh *Shard, tr *trace) {
 }
 
 // betterToRemove reports whether a shard should rather lose its replica on a than that on b. fa and fb are the fits without
-// them. Between stores that are about equally full, the one outside the shard's copyset goes.
+// them. If those are equal, the leader stays. Between stores that are about equally full, the one outside the shard's copyset goes.
 func (r *round) betterToRemove(sh *Shard, a *projectedStore, fa Fit, b *projectedStore, fb Fit) bool {
+	if c := cmp.Or(fa.Compare(fb), cmp.Compare(bit(b.ID == sh.Leader, 1), bit(a.ID == sh.Leader, 1))); c != 0 {
+		return c > 0
+	}
 	layout, on := r.v.layout(sh.rule), sh.stores(nil)
-	if x, y := layout.Affinity(a.ID, on), layout.Affinity(b.ID, on); x != y && fa.Compare(fb) == 0 &&
-		r.nearlyAsEmpty(a, b) && r.nearlyAsEmpty(b, a) {
+	if x, y := layout.Affinity(a.ID, on), layout.Affinity(b.ID, on); x != y && r.nearlyAsEmpty(a, b) && r.nearlyAsEmpty(b, a) {
 		return x < y
 	}
 	return betterTarget(b, fa, a, fb)
 }
 
 // merge merges a shard with its right neighbour. If the two are on different stores, it first moves the replicas of
-// the smaller shard to the stores of the other.
+// one to the stores of the other: those of the shard that is placed worse, or else of the smaller one.
 func (r *round) merge(l *Shard, tr *trace) {
 	right := r.v.Right(l)
 	if right == nil || !r.mayServeNeed(right, NeedMerge) || r.boundaries >= r.cfg.Boundaries || l.Leader == 0 || right.Leader == 0 ||
@@ -345,17 +433,7 @@ func (r *round) merge(l *Shard, tr *trace) {
 		tr.note("merge", why)
 		return
 	}
-	mover, stays := right, l
-	if l.Size < right.Size {
-		mover, stays = l, right
-	}
-	var from, to *Peer
-	for i := range mover.Listed() {
-		if p := &mover.Peers[i]; stays.ListedOn(p.Store) == nil && (from == nil || p.Store != mover.Leader) {
-			from = p
-		}
-	}
-	if from == nil {
+	if sameStores(l, right) {
 		why := "both shards are idle"
 		if base.CutsKeyspace([]byte(l.End)) {
 			why = "both shards hold parts of one keyspace"
@@ -366,26 +444,37 @@ func (r *round) merge(l *Shard, tr *trace) {
 		}, nil)
 		return
 	}
-	for i := range stays.Listed() {
-		p := &stays.Peers[i]
-		if mover.On(p.Store) != nil {
-			continue
-		}
-		if f, no := r.rejects(mover, r.v.stores[p.Store], false); no {
-			tr.candidate(p.Store, f.String(), filterWhy[f], 0)
-			continue
-		}
-		if to == nil || r.projected(r.v.stores[p.Store]).in < r.projected(r.v.stores[to.Store]).in {
-			to = p
-		}
+	mover, stays := right, l
+	byFit := l.rule.Fit(r.v.placed(l, nil)).Compare(l.rule.Fit(r.v.placed(right, nil)))
+	if cmp.Or(byFit, cmp.Compare(l.Size, right.Size)) < 0 {
+		mover, stays = l, right
 	}
-	if to == nil || r.v.hasDeadReplica(mover) || r.projected(r.v.stores[from.Store]).out >= r.cfg.StoreSnapshots {
+	from, to := r.alignment(mover, stays, tr)
+	if to == nil || r.v.hasDeadReplica(mover) {
 		return
 	}
-	op := Operator{
-		Kind: OpMove, Shard: mover.ID, From: from.Store, To: to.Store, Priority: Shape,
+	r.propose(Operator{
+		Kind: OpMove, Shard: mover.ID, From: from, To: to.ID, Priority: Shape, joins: stays.ID,
 		Reason: fmt.Sprintf("a merge needs the replicas on the same nodes as %s", stays.ID),
+	}, nil)
+}
+
+// alignment returns a move of a replica of mover to a store of stays that keeps the fit. The leader moves last. to is nil if no
+// such move can start now.
+func (r *round) alignment(mover, stays *Shard, tr *trace) (from base.StoreID, to *projectedStore) {
+	for _, q := range stays.Listed() {
+		a := r.projected(r.v.stores[q.Store])
+		if f, no := r.rejects(mover, a.Store, false); no {
+			tr.candidate(a.ID, f.String(), filterWhy[f], 0)
+			continue
+		}
+		for _, p := range mover.Listed() {
+			mayLeave := stays.ListedOn(p.Store) == nil && r.projected(r.v.stores[p.Store]).out < r.cfg.StoreSnapshots
+			better := to == nil || from == mover.Leader || (p.Store != mover.Leader && a.in < to.in)
+			if mayLeave && better && r.v.keepsFit(mover, &p, a.Store) {
+				from, to = p.Store, a
+			}
+		}
 	}
-	r.propose(op, nil)
-	r.inFlight[stays.ID] = &r.proposed[len(r.proposed)-1] // so that no other operator moves it
+	return from, to
 }

@@ -48,11 +48,12 @@ type View struct {
 	revision uint64
 	// bestFits caches the best fits for the set of stores that bestFitsKey stands for. labelRevision rises when labels
 	// change.
-	bestFits      map[bestFitKey]Fit
+	bestFits      map[Rule]Fit
 	bestFitsKey   uint64
 	labelRevision uint64
 
 	copysets copysetState
+	scratch  []Placed // for keepsFit
 }
 
 // thresholds are the settings that determine the class of a shard.
@@ -68,7 +69,7 @@ func NewView() *View {
 	v := &View{
 		stores: make(map[base.StoreID]*Store), shards: make(map[base.ShardID]*Shard),
 		byKey: btree.NewG(64, keyLess), rechecks: make(map[int64][]base.ShardID),
-		bestFits: make(map[bestFitKey]Fit), copysets: copysetState{layouts: make(map[Rule]*copyset.Layout)},
+		bestFits: make(map[Rule]Fit), copysets: copysetState{layouts: make(map[Rule]*copyset.Layout)},
 	}
 	for i := range v.needs {
 		v.needs[i] = btree.NewG(64, urgencyLess)

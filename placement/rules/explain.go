@@ -243,7 +243,7 @@ func whatImproves(old, now Fit) string {
 	switch {
 	case now.Misplaced < old.Misplaced:
 		return "meets the constraints"
-	case now.Isolation > old.Isolation:
+	case now.VoterIsolation > old.VoterIsolation, now.Isolation > old.Isolation:
 		return wider
 	}
 	return "meets a preference"

@@ -34,6 +34,8 @@ type Fit struct {
 	// Preferred is the sum over all replicas of how well their stores meet the preferred constraints. The first
 	// constraint gives 1/2, the second 1/4, and so on.
 	Preferred float64
+	// VoterIsolation is Isolation without the learners. It counts first, because only voters make a quorum.
+	VoterIsolation float64
 }
 
 // Compare returns a positive number if f is the better placement, and a negative one if o is. The demands of the rule
@@ -41,7 +43,7 @@ type Fit struct {
 func (f Fit) Compare(o Fit) int {
 	return cmp.Or(
 		abs(o.Voters)-abs(f.Voters), o.Misplaced-f.Misplaced, abs(o.Learners)-abs(f.Learners),
-		cmp.Compare(f.Isolation, o.Isolation), cmp.Compare(f.Preferred, o.Preferred),
+		plan.Fit(f).Compare(plan.Fit(o)),
 	)
 }
 
@@ -204,6 +206,16 @@ func (f *Fitter) Fit(placed []Placed) Fit {
 	for r, want := range [2]int{f.Replicas, f.Learners} {
 		fit.Misplaced += min(count[r], want) - f.match(placed, places, r, nil)
 	}
+	fit.VoterIsolation = fit.Isolation
+	if count[role(true)] > 0 {
+		voters := places[:0]
+		for i, p := range placed {
+			if !p.Learner {
+				voters = append(voters, places[i])
+			}
+		}
+		fit.VoterIsolation = f.isolation(voters)
+	}
 	return fit
 }
 
@@ -360,6 +372,9 @@ func (r *Planned) Fit(placed []plan.Placed) plan.Fit {
 	}
 	return plan.Fit(r.Fitter.Fit(r.scratch))
 }
+
+// Levels returns the labels by which the rule spreads, for plan.Domains.
+func (r *Planned) Levels() []string { return r.Spread }
 
 // Allows implements plan.Rule.
 func (r *Planned) Allows(s *plan.Store) (bool, string) { return r.Fitter.Allows(storeOf(s)) }

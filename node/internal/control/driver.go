@@ -22,7 +22,8 @@ import (
 // The placement driver runs on the meta leader. It runs the planner once per interval, and whenever a report brings a new
 // descriptor. It then starts the operators that the planner proposes.
 //
-//	take over  the driver records its term as a fencing token; the planner waits for all nodes to report, or for a timeout
+//	take over  the driver records its term as a fencing token; the planner does only urgent work until all nodes
+//	           have reported, or for a timeout
 //	round      the driver reads the settings, the rules and the nodes, and the planner proposes operators
 //	start      an operator becomes a job in the meta shard; creating the job checks the token and locks the shard.
 //	           A leader transfer is not recorded, because nothing breaks if it is lost
@@ -230,12 +231,17 @@ func (w *leadership) plan(p *Policy, blocked error) []*runningOperator {
 	}
 	if st.planner == nil {
 		st.planner = plan.NewPlanner(now)
-		st.active = now
+		st.active, st.began = now, now
 	}
 	st.heat.Observe(c.view, now)
 	st.growth.Observe(c.view, now)
 	p.growth = st.growth
 	cfg := p.PlanConfig()
+	if p.grows() && now-st.began < firstReportTimeout {
+		// The size follows the largest store, which may not be the first to report. No shard is full at an automatic size that
+		// has not settled (plan.Growth.NodeBytes).
+		cfg.Off |= plan.PartSplit
+	}
 	st.adopt(jobs, &cfg, now, w.cfg.Clock.Wall())
 	running := st.operators(jobs, now)
 	st.dropReported(c.view, running, now)

@@ -41,6 +41,7 @@ type driverState struct {
 	nextID       uint64                          // of leader transfers
 
 	rounds, quiet uint64        // all rounds, and the consecutive rounds without any operator
+	began         time.Duration // Boot time of the first round
 	looked        time.Duration // Boot time of the last round, even if it was blocked
 	active        time.Duration // Boot time at which an operator was last proposed or running
 	took          time.Duration // duration of the last round
