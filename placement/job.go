@@ -121,7 +121,7 @@ type JobSpec struct {
 	Start, End []byte
 	// Right is the right neighbour, which a merge merges into Shard.
 	Right base.ShardID
-	// Origin says who asked for the job. Reason says why the driver did.
+	// Origin says who asked for the job. Reason says why the driver did, or warns about a person's choice of nodes.
 	Origin Origin
 	Reason string
 	// Asker names the person, program, node or host that asked for the job. It is recorded from clusterversion.V2 on, and

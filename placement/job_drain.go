@@ -32,8 +32,8 @@ type DrainInput struct {
 	Settling bool
 	// Ranks ranks the nodes as leaders. It may be nil.
 	Ranks leadrank.Source
-	// Pick chooses the node for a replica that leaves. It returns 0 if there is none, and says why for each node. If
-	// Pick is nil, PickTarget is used.
+	// Pick chooses the node for a replica that leaves. It returns 0 if there is none, and says why for each node. It returns the
+	// drained node itself if the replica only waits for routine work, and says for which. If Pick is nil, PickTarget is used.
 	Pick   func(d *base.Descriptor, nodes map[base.StoreID]NodeStatus) (to base.StoreID, why string)
 	Watch  StallDetector
 	Now    time.Duration
@@ -86,8 +86,14 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 	blocked := blockedLeaders(j, w)
 	moving := ""
 	if j.Spec.Replicas {
-		a.Start, blocked = chooseMoves(j, w, DrainAtOnce)
+		var waiting []string
+		a.Start, blocked, waiting = chooseMoves(j, w, DrainAtOnce)
 		moving = drainText(j, left, blocked)
+		if w.Settling {
+			moving = "waiting for the nodes to report to the new meta leader"
+		} else if len(waiting) > 0 && len(blocked)+len(j.Moves)+len(a.Start) == 0 {
+			moving = "waiting for " + firstFew(waiting)
+		}
 	}
 	a.At = Progress{Phase: 1, Amount: 1<<32 - min(1<<32, left*1000+leaders)}
 	if !j.Spec.Replicas {
@@ -133,9 +139,9 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 	return a
 }
 
-// chooseMoves chooses the next moves, so that atOnce of them run. It also says which replicas cannot be moved, and
-// why.
-func chooseMoves(j *Job, w DrainInput, atOnce int) (start []Move, blocked []string) {
+// chooseMoves chooses the next moves, so that atOnce of them run. It also says which replicas cannot be moved, which
+// wait for their turn, and why.
+func chooseMoves(j *Job, w DrainInput, atOnce int) (start []Move, blocked, waiting []string) {
 	nodes := maps.Clone(w.Nodes)
 	for _, m := range j.Moves {
 		countReplica(nodes, m.To)
@@ -165,6 +171,10 @@ func chooseMoves(j *Job, w DrainInput, atOnce int) (start []Move, blocked []stri
 			pick = PickTarget
 		}
 		to, why := pick(d, nodes)
+		if to == j.Spec.From {
+			waiting = append(waiting, fmt.Sprintf("%s (%s)", d.Shard, why))
+			continue
+		}
 		if to == 0 {
 			blocked = append(blocked, fmt.Sprintf("no node can take a replica of %s (%s)", d.Shard, why))
 			continue
@@ -176,7 +186,7 @@ func chooseMoves(j *Job, w DrainInput, atOnce int) (start []Move, blocked []stri
 			countReplica(nodes, to)
 		}
 	}
-	return start, blocked
+	return start, blocked, waiting
 }
 
 // StepBlocked names the last step of a dry run whose job would meet obstacles, which its Detail lists. Its State is
@@ -187,12 +197,12 @@ const StepBlocked = "blocked"
 // sizes of the listed shards only.
 func PlanDrain(j *Job, w DrainInput, bytes func(base.ShardID) uint64) []Step {
 	const most = maxSteps - 4
-	start, blocked := chooseMoves(j, w, len(w.Shards))
+	start, blocked, waiting := chooseMoves(j, w, len(w.Shards))
 	steps := drainSteps(&Job{Spec: j.Spec}, &DrainAction{}, uint64(w.Nodes[j.Spec.From].Leaders), "", nil)[:2]
 	for _, m := range start[:min(len(start), most)] {
 		steps = append(steps, Step{Name: fmt.Sprintf("%s to %s", m.Shard, m.To), Bytes: bytes(m.Shard)})
 	}
-	if more := len(start) - most; more > 0 {
+	if more := max(len(start)-most, 0) + len(waiting); more > 0 {
 		steps = append(steps, Step{Name: fmt.Sprintf("and %d more", more)})
 	}
 	if len(blocked) > 0 {

@@ -98,6 +98,12 @@ type copysetCluster interface {
 	Copysets() func(*base.Descriptor) *copyset.Layout
 }
 
+// spreadCluster is a Cluster that checks the changes which people ask for against the placement rules.
+type spreadCluster interface {
+	// Objection says why a change of replicas leaves a shard worse placed than it has to be, or returns an empty string.
+	Objection(d *base.Descriptor, s placement.JobSpec) string
+}
+
 // SplitCommand is one command to split a shard: at keys, or into parts that its leader chooses.
 type SplitCommand struct {
 	Desc  *base.Descriptor

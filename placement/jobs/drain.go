@@ -40,6 +40,8 @@ type drainTask struct {
 type restingMove struct {
 	why   string
 	until time.Duration // Boot time
+	// routine means that the shard was only busy with other work, which is no obstacle that an operator must hear of.
+	routine bool
 }
 
 func newDrainTask(t *task) *drainTask {
@@ -69,13 +71,32 @@ func (d *drainTask) yield(busy *placement.BusyError) {
 		if m.Shard.String() != busy.What {
 			return false
 		}
-		d.rest(m.Shard, busy.Error())
+		d.giveWay(m.Shard, busy.Error())
 		return true
 	})
 }
 
 func (d *drainTask) rest(id base.ShardID, why string) {
-	d.resting[id] = restingMove{cmp.Or(why, "the move was cancelled"), d.r.clock.Boot() + drainRest}
+	d.resting[id] = restingMove{why: cmp.Or(why, "the move was cancelled"), until: d.r.clock.Boot() + drainRest}
+}
+
+// giveWay leaves a shard alone that other work is changing.
+func (d *drainTask) giveWay(id base.ShardID, why string) {
+	d.resting[id] = restingMove{why: why, until: d.r.clock.Boot() + drainRest, routine: true}
+}
+
+// picker returns the function for DrainInput.Pick.
+func (d *drainTask) picker() func(*base.Descriptor, map[base.StoreID]placement.NodeStatus) (base.StoreID, string) {
+	pick := d.r.cluster.Picker(d.job.Spec.From)
+	if pick == nil {
+		pick = placement.PickTarget
+	}
+	return func(desc *base.Descriptor, nodes map[base.StoreID]placement.NodeStatus) (base.StoreID, string) {
+		if r := d.resting[desc.Shard]; r.routine {
+			return d.job.Spec.From, r.why
+		}
+		return pick(desc, nodes)
+	}
 }
 
 // coolingDown returns the shards that are still in their cool-down, each with the reason, and forgets the others.
@@ -135,10 +156,11 @@ func (d *drainTask) plan(ctx context.Context) {
 	}
 	w := placement.DrainInput{
 		Nodes: nodes, Shards: shards, Settling: d.r.settling(nodes), Ranks: ranksOf(d.r.cluster),
-		Pick:  d.r.cluster.Picker(d.job.Spec.From),
+		Pick:  d.picker(),
 		Watch: d.watch, Now: d.r.clock.Boot(), Limits: d.r.limits,
 	}
 	w.Resting = d.coolingDown(w.Now)
+	maps.DeleteFunc(w.Resting, func(id base.ShardID, _ string) bool { return d.resting[id].routine })
 	a := placement.NextDrain(d.job, w)
 	d.watch = d.watch.See(a.At, w.Now)
 	if d.job.Done != a.Done || d.job.Total != a.Total {
@@ -185,6 +207,10 @@ func (d *drainTask) left(ctx context.Context) ([]*base.Descriptor, error) {
 // begin adds a move after a look at the shard itself, since the index may be behind.
 func (d *drainTask) begin(ctx context.Context, m placement.Move, nodes map[base.StoreID]placement.NodeStatus) {
 	now, err := d.r.cluster.Shard(ctx, m.Shard)
+	if errors.Is(err, placement.ErrNotFound) { // it was merged away
+		d.giveWay(m.Shard, err.Error())
+		return
+	}
 	if err != nil {
 		d.rest(m.Shard, err.Error())
 		return
@@ -197,6 +223,10 @@ func (d *drainTask) begin(ctx context.Context, m placement.Move, nodes map[base.
 		if _, there := now.Desc.ReplicaOn(from); !there && errors.As(err, &refused) {
 			delete(d.extra, m.Shard)
 			return // it has gone already
+		}
+		if _, arriving := now.Desc.ReplicaOn(m.To); arriving || now.Joint() {
+			d.giveWay(m.Shard, err.Error())
+			return
 		}
 		d.rest(m.Shard, err.Error())
 		return

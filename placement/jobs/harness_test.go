@@ -447,7 +447,7 @@ func (c *fakeCluster) Merge(ctx context.Context, left, right base.ShardID, note 
 		return err
 	}
 	l, r := c.mu.shards[left].Desc, c.mu.shards[right].Desc
-	if _, _, apart := misaligned(l, r); apart > 0 {
+	if len(storesWithout(l, r)) > 0 {
 		return callErrorf(ErrRefused, "they are not on the same nodes")
 	}
 	l.End, l.Epoch.Version = r.End, max(l.Epoch.Version, r.Epoch.Version)+1

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -14,7 +15,8 @@ import (
 )
 
 // A merge job has two phases. Align: for a person, the job moves the replicas of the right shard to the nodes of the left
-// one. The driver aligns the shards before it starts a merge. Attempt: the job makes one attempt after the other, each
+// one, or the other way round if only that keeps the spread. The driver aligns the shards before it starts a merge.
+// Attempt: the job makes one attempt after the other, each
 // under an id of its own, until one is committed or none can be. The merge is done when the range of the left shard
 // contains the start of the right one.
 //
@@ -70,7 +72,7 @@ func (r *Runner) planMerge(ctx context.Context, s placement.JobSpec) (*placement
 			s.Shard)
 	}
 	j := &placement.Job{Spec: s, State: placement.JobRunning, Version: left.Desc.Epoch.Version, Cursor: right.Desc.Start}
-	_, _, apart := misaligned(left.Desc, right.Desc)
+	apart := len(storesWithout(right.Desc, left.Desc))
 	switch {
 	case len(left.Desc.Replicas) != len(right.Desc.Replicas):
 		return nil, Refusal("add or remove replicas until both shards have the same number",
@@ -83,20 +85,32 @@ func (r *Runner) planMerge(ctx context.Context, s placement.JobSpec) (*placement
 	return j, nil
 }
 
-// misaligned returns a node that a replica of the right shard should leave, a node that it should go to, and the number
-// of such replicas.
-func misaligned(left, right *base.Descriptor) (from, to base.StoreID, n int) {
-	for _, r := range right.Replicas {
-		if _, ok := left.ReplicaOn(r.Store); !ok {
-			from, n = r.Store, n+1
+// storesWithout returns the stores that have a replica of d, but none of other.
+func storesWithout(d, other *base.Descriptor) []base.StoreID {
+	return slices.DeleteFunc(base.StoresOf(d), func(s base.StoreID) bool {
+		_, shared := other.ReplicaOn(s)
+		return shared
+	})
+}
+
+// alignment returns a move that brings two shards closer to the same nodes, and whether that move keeps the fit of its shard.
+func alignment(left, right *base.Descriptor, fits func(d *base.Descriptor, from, to base.StoreID) bool) (placement.Move, bool) {
+	fallback := placement.Move{Shard: right.Shard, State: placement.JobRunning}
+	for _, pair := range [][2]*base.Descriptor{{right, left}, {left, right}} {
+		mover, stays := pair[0], pair[1]
+		for _, from := range slices.Backward(storesWithout(mover, stays)) {
+			for _, to := range slices.Backward(storesWithout(stays, mover)) {
+				m := placement.Move{Shard: mover.Shard, From: from, To: to, State: placement.JobRunning}
+				if fits(mover, from, to) {
+					return m, true
+				}
+				if fallback.To == 0 {
+					fallback = m
+				}
+			}
 		}
 	}
-	for _, l := range left.Replicas {
-		if _, ok := right.ReplicaOn(l.Store); !ok {
-			to = l.Store
-		}
-	}
-	return from, to, n
+	return fallback, false
 }
 
 // stop ends a running attempt and waits for it.
@@ -156,17 +170,21 @@ func (t *mergeTask) begin(ctx context.Context, left *base.Descriptor) {
 		t.stuck(err)
 		return
 	}
-	if from, to, apart := misaligned(left, right.Desc); apart > 0 {
+	if apart := len(storesWithout(right.Desc, left)); apart > 0 {
 		nodes, err := t.r.cluster.Nodes(look)
 		if err != nil {
 			t.stuck(err)
 			return
 		}
 		t.job.Done = t.job.Total - min(uint64(apart), t.job.Total)
-		t.drainTask.begin(look, placement.Move{
-			Shard: t.job.Spec.Right, From: from, To: to, State: placement.JobRunning,
-		}, nodes)
-		if why, resting := t.resting[t.job.Spec.Right]; resting {
+		// If no move fits, the shards have different rules. A person may merge them all the same.
+		move, fits := alignment(left, right.Desc, t.r.cluster.Fits())
+		if !fits && t.job.Spec.Origin == placement.OriginDriver {
+			t.fail("the replicas of the two shards are no longer on the same nodes")
+			return
+		}
+		t.drainTask.begin(look, move, nodes)
+		if why, resting := t.resting[move.Shard]; resting {
 			t.fail("the replicas of the two shards cannot be moved to the same nodes: " + why.why)
 		}
 		return
@@ -186,9 +204,9 @@ func (t *mergeTask) begin(ctx context.Context, left *base.Descriptor) {
 
 // align steps the move that brings the shards together.
 func (t *mergeTask) align(ctx context.Context) {
-	right := t.job.Spec.Right
+	mover := t.job.Moves[0].Shard
 	if t.stepMoves(ctx) {
-		if why, resting := t.resting[right]; resting && t.job.State == placement.JobRunning {
+		if why, resting := t.resting[mover]; resting && t.job.State == placement.JobRunning {
 			t.fail("the replicas of the two shards could not be moved to the same nodes: " + why.why)
 			return
 		}

@@ -118,7 +118,15 @@ func (r *Runner) Plan(ctx context.Context, s placement.JobSpec, dry bool) (*plac
 	if err != nil {
 		return nil, err
 	}
-	return placement.PlanJob(s, now, nodes)
+	j, err := placement.PlanJob(s, now, nodes)
+	if c, ok := r.cluster.(spreadCluster); ok && err == nil && s.Origin != placement.OriginDriver {
+		// The person has named the nodes, and may know more than the rules do. So the job runs, and records the objection.
+		if why := c.Objection(now.Desc, j.Spec); why != "" {
+			j.Spec.Reason = fmt.Sprintf("warning: %s, so the placement driver may undo this change; "+
+				"`shardctl zones explain %s` compares the nodes", why, s.Shard)
+		}
+	}
+	return j, err
 }
 
 // AwaitReports returns the nodes. A new leader of the meta shard first waits for the reports of the nodes ids. It always

@@ -285,7 +285,12 @@ func (c *JobCluster) Picker(from base.StoreID) func(*base.Descriptor, nodeStatus
 			n := nodes[id]
 			return n.Unfit()
 		}
-		c.View.Read(func(*plan.View) { to, why = picker.Pick(d, from, veto) })
+		c.View.Read(func(*plan.View) {
+			to, why = from, picker.Waits(d, from)
+			if why == "" {
+				to, why = picker.Pick(d, from, veto)
+			}
+		})
 		return to, why
 	}
 }
@@ -296,4 +301,12 @@ func (c *JobCluster) Fits() func(d *base.Descriptor, from, to base.StoreID) bool
 		c.View.Read(func(*plan.View) { fits = picker != nil && picker.Fits(d, from, to) })
 		return fits
 	}
+}
+
+// Objection checks a change of replicas that a person asks for.
+func (c *JobCluster) Objection(d *base.Descriptor, s placement.JobSpec) (why string) {
+	if picker := c.newPicker(); picker != nil {
+		c.View.Read(func(*plan.View) { why = picker.Objection(d, s.From, s.To, s.Learner) })
+	}
+	return why
 }

@@ -56,6 +56,9 @@ func start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 	}); err != nil {
 		return err
 	}
+	if warning := started.GetSpec().GetReason(); warning != "" {
+		c.PrintErrln(render.Printable(warning))
+	}
 	switch {
 	case f.DryRun:
 		return render.Print(c, asJSON, ToJSON(started), planFailure(started), planText(started))
