@@ -453,3 +453,97 @@ func TestACancelledJobSparesTheFilesOfItsTwin(t *testing.T) {
 		}
 	})
 }
+
+func TestWhileBackupsFailOnlyAFullDestinationLosesGoodOnes(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil)
+		sc := &pb.BackupSchedule{Name: "s", Cron: "@every 10s", Keep: 3, Spec: &pb.BackupSpec{Url: s3URL}}
+		c.put(0, "a", "")
+		testutil.Result(c.admin.SetBackupSchedule(testContext(t), sc))(t)
+		time.Sleep(25 * time.Second)
+		for _, step := range []struct {
+			refusal string
+			keep    uint32
+			want    int
+		}{{"AccessDenied", 2, 3}, {"QuotaExceeded", 2, 2}, {"AccessDenied", 1, 2}} {
+			c.denyPuts(".rows", step.refusal)
+			c.awaitStatus("a failure", func(s *pb.BackupCatalog) bool { return strings.Contains(s.Schedules[0].LastError, step.refusal) })
+			sc.Keep = step.keep
+			testutil.Result(c.admin.SetBackupSchedule(testContext(t), sc))(t)
+			time.Sleep(15 * time.Second)
+			if left := c.objects("manifest"); len(left) != step.want {
+				t.Fatalf("%+v leaves %q", step, left)
+			}
+		}
+	})
+}
+
+// Rule H13.
+func TestATimelineExpiresOnlyIfItsScheduleContinuesIt(t *testing.T) {
+	for name, tc := range map[string]struct {
+		end                         string
+		continuous, forgotten, kept bool
+	}{
+		"no longer continuous": {end: "l"},
+		"a wider range":        {end: "m", continuous: true},
+		"a narrower range":     {end: "k5", continuous: true, kept: true},
+		"old disks":            {end: "l", forgotten: true, kept: true},
+	} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			c, sc := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil), continuousSchedule()
+			old := c.startArchive(sc)
+			sc.Cron = "@every 20s"
+			sc.Spec.EndKey = []byte(tc.end)
+			sc.Continuous = tc.continuous
+			testutil.Result(c.admin.SetBackupSchedule(testContext(t), sc))(t)
+			c.awaitStatus("the recorded end", func(s *pb.BackupCatalog) bool { return s.PastTimelines[0].TriesLeft == 0 })
+			if tc.forgotten {
+				editRecord(c, placement.BackupsKey(), new(pb.BackupCatalog), func(s *pb.BackupCatalog) { s.PastTimelines = nil })
+			}
+			timeline := backup.Timeline(old.Timeline).String()
+			c.wantRestored(timeline, "r/", c.scan("k"))
+			time.Sleep(45 * time.Second)
+			for _, pattern := range []string{timeline, old.Base + "/manifest"} {
+				if left := c.objects(pattern); (len(left) > 0) != tc.kept {
+					t.Errorf("of %s, %q are left", pattern, left)
+				}
+			}
+		})
+	}
+}
+
+func TestVerifyNoticesALostArchive(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		other, c := storage.startCluster(t, "o", 1, 1, nil), storage.startCluster(t, "p", 1, 1, nil)
+		backUp := func(c archiveCluster) {
+			c.wait(testutil.Result(c.admin.CreateBackup(testContext(t), &pb.BackupSpec{Url: s3URL}))(t).Id, pb.BackupState_BACKUP_STATE_DONE)
+		}
+		verify := func(c archiveCluster, url, id string, problems int, warns bool) {
+			t.Helper()
+			resp := testutil.Result(c.admin.VerifyBackup(testContext(t), url, id, nil))(t)
+			if len(resp.Problems) != problems || (resp.Warning != "") != warns {
+				t.Errorf("got the problems %q and the warning %q", resp.Problems, resp.Warning)
+			}
+		}
+		backUp(other)
+		time.Sleep(time.Second) // ids are times
+		base := c.startArchive(continuousSchedule()).Base
+		c.awaitPoint()
+		verify(c, s3URL, "", 0, false)
+		_, err := other.admin.VerifyBackup(testContext(t), s3URL, "", nil)
+		wantErrorWith(t, "verify in another cluster", err, "different clusters")
+		_, err = other.procs[0].tryRestore(&pb.RestoreRequest{Url: s3URL, Follow: true})
+		wantErrorWith(t, "a standby", err, "different clusters")
+
+		c.loseLast("/rounds/")
+		verify(c, s3URL+"/", "", 1, false)
+		for range c.objects("archive/") {
+			c.loseLast("archive/")
+		}
+		verify(c, s3URL, "", 1, true)
+		verify(other, s3URL, base, 0, true)
+		backUp(c)
+		verify(c, s3URL, "", 0, true)
+	})
+}

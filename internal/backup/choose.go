@@ -51,12 +51,9 @@ func FindBackup(ctx context.Context, s Storage, id string, earlier func(*Manifes
 	if err := c.compareBackups(ctx, m, earlier); err != nil {
 		return nil, nil, err
 	}
-	var own *History
+	own := c.historyOf(m.ID)
 	var rivals []*History
 	for _, h := range c.histories {
-		if h.HasBase(m.ID) {
-			own = h
-		}
 		if h.Newest != nil && slices.ContainsFunc(c.recent, h.HasBase) && !slices.ContainsFunc(c.histories, func(next *History) bool {
 			_, follows := next.Follows(h)
 			return follows
@@ -67,6 +64,9 @@ func FindBackup(ctx context.Context, s Storage, id string, earlier func(*Manifes
 	if len(rivals) > 1 {
 		return nil, nil, fmt.Errorf("%w: the location has backups of different clusters, with the timelines %s and %s: choose one with --at, "+
 			"or an ID from `shardctl backup list %s`", ErrLocation, rivals[0], rivals[1], s.URL())
+	}
+	if _, err := c.checkCluster(ctx, m, own, time.Time{}); err != nil {
+		return nil, nil, err
 	}
 	if first, _ := ParseID(c.ids[0]); len(c.ids) > len(c.recent) && m.initFollows(first) {
 		notes = []string{"the location also has backups from before the init of this backup's cluster: see `shardctl backup list`"}
@@ -99,7 +99,7 @@ func sameInit(m, other *Manifest, earlier func(*Manifest) bool) bool {
 	if m.Origin.InitMS != 0 && other.Origin.InitMS != 0 {
 		return m.Origin.InitMS == other.Origin.InitMS
 	}
-	return earlier(m) == earlier(other) && !m.initFollows(other.Moment)
+	return earlier(m) == earlier(other) && !m.initFollows(other.Moment) && !other.initFollows(m.Moment)
 }
 
 // initFollows reports whether the init of the backup's cluster is known to lie between a time and the backup.
@@ -164,6 +164,13 @@ func FindPoint(ctx context.Context, s Storage, at At, id string) (*PointSource, 
 			"choose one of %s with --at", ErrLocation, strings.Join(choices, ", "))
 	}
 	source := found[0].source
+	if at.Timeline == 0 && id == "" {
+		notes, err := c.checkCluster(ctx, source.Manifest, found[0].history, at.Time)
+		if err != nil {
+			return nil, err
+		}
+		source.Notes = append(source.Notes, notes...)
+	}
 	if at.Round != 0 || !at.Time.IsZero() {
 		return source, nil
 	}

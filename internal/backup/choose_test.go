@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -57,6 +58,48 @@ func TestOnlyARecordedSuccessorIsChosen(t *testing.T) {
 		if old := testutil.Result(FindPoint(t.Context(), s, At{Timeline: 1}, ""))(t); len(old.Notes) != 2 {
 			t.Errorf("%s: the old timeline passes over a timeline and a backup, and has the notes %q", name, old.Notes)
 		}
+	}
+}
+
+// Rule H11.
+func TestNoWayToChooseGuessesTheCluster(t *testing.T) {
+	plain := func(cluster string) func(Storage) {
+		return func(s Storage) {
+			origin := Origin{InitMS: uint64(afterSeconds(15).UnixMilli())}
+			at := afterSeconds(100)
+			testutil.Must(t, WriteManifest(t.Context(), s, &Manifest{ID: NewID(at), Moment: at, Cluster: cluster, Origin: origin, Shards: []Shard{{}}}))
+		}
+	}
+	timeline := func(l Lineage) func(Storage) { return func(s Storage) { addTimeline(t, s, l) } }
+	for name, c := range map[string]struct {
+		add     func(Storage)
+		seconds []int // restore points that are ambiguous, unlike that at second 10
+	}{
+		"another timeline":           {timeline(Lineage{Init: afterSeconds(15)}), []int{20, 102}},
+		"a copy":                     {timeline(Lineage{Succeeds: []Predecessor{{Timeline: 1, Round: 2, Forked: true}}}), []int{102}},
+		"another cluster's backup":   {plain("d"), []int{20}},
+		"a rebuilt cluster's backup": {plain("c"), []int{20}},
+	} {
+		s, ctx := writeArchive(t, t.TempDir(), 0, 10, 20), t.Context()
+		c.add(s)
+		refusals := map[string]error{}
+		_, refusals["latest"] = FindPoint(ctx, s, At{}, "")
+		_, _, refusals["the newest backup"] = FindBackup(ctx, s, "", func(*Manifest) bool { return false })
+		_, refusals["verify"] = Verify(ctx, s, &pb.VerifyBackupRequest{})
+		for _, second := range c.seconds {
+			_, refusals[fmt.Sprint("second ", second)] = FindPoint(ctx, s, At{Time: afterSeconds(second)}, "")
+		}
+		for way, err := range refusals {
+			if !errors.Is(err, ErrLocation) || !strings.Contains(err.Error(), "clusters") {
+				t.Errorf("beside %s, %s gives %v", name, way, err)
+			}
+		}
+		if early, err := FindPoint(ctx, s, At{Time: afterSeconds(10)}, ""); err != nil || len(early.Notes) != 1 {
+			t.Errorf("a time before %s: %+v, %v", name, early, err)
+		}
+		testutil.Result(FindPoint(ctx, s, At{Timeline: 1}, ""))(t)
+		testutil.Result(FindPoint(ctx, s, At{Time: afterSeconds(20)}, NewID(archiveBegun)))(t)
+		testutil.Result(Verify(ctx, s, &pb.VerifyBackupRequest{Id: NewID(archiveBegun)}))(t)
 	}
 }
 

@@ -50,6 +50,10 @@ type Manifest struct {
 	Origin       Origin `json:"origin,omitzero"`
 	OriginSHA256 string `json:"origin_sha256,omitempty"`
 
+	// Archive is zero unless the backup was taken for an archive. It is newer than Origin, and has its own checksum for the same reason.
+	Archive       ArchiveStart `json:"archive,omitzero"`
+	ArchiveSHA256 string       `json:"archive_sha256,omitempty"`
+
 	// KeyID is the key that the manifest was read with, and so that of all its files. Empty: the backup is not encrypted.
 	KeyID string `json:"-"`
 }
@@ -67,6 +71,20 @@ func (m *Manifest) originChecksum() string {
 		return ""
 	}
 	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%d %t %s", m.Origin.InitMS, m.Origin.Repair, m.SHA256)))
+}
+
+// ArchiveStart is the last round before a backup began. With it, Verify notices that the archive is gone. It does not make the backup a
+// base, which only a round can do (H7).
+type ArchiveStart struct {
+	Timeline Timeline `json:"timeline"`
+	Round    uint64   `json:"round"`
+}
+
+func (m *Manifest) archiveChecksum() string {
+	if m.Archive == (ArchiveStart{}) {
+		return ""
+	}
+	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d %s", m.Archive.Timeline, m.Archive.Round, m.SHA256)))
 }
 
 // Span is the keys of [Start, End). An empty End is the end of all keys.
@@ -191,6 +209,7 @@ func (m *Manifest) Files() (files []File) {
 func (m Manifest) checksum() string {
 	m.SHA256, m.ConfigurationJSON, m.ConfigurationSHA256 = "", nil, ""
 	m.Origin, m.OriginSHA256 = Origin{}, ""
+	m.Archive, m.ArchiveSHA256 = ArchiveStart{}, ""
 	text, _ := json.Marshal(m) // every field can be encoded
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
@@ -248,6 +267,7 @@ func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
 	}
 	m.SHA256 = m.checksum()
 	m.ConfigurationSHA256, m.OriginSHA256 = m.configurationChecksum(), m.originChecksum()
+	m.ArchiveSHA256 = m.archiveChecksum()
 	text, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
 		return err
@@ -339,7 +359,8 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 		return nil, fmt.Errorf("%w: %s has format %d, which needs a newer release", ErrLocation, name, m.Format)
 	case err != nil:
 		return nil, fmt.Errorf("%s is %w: %v", name, ErrDamaged, err)
-	case m.SHA256 != m.checksum() || m.ConfigurationSHA256 != m.configurationChecksum() || m.OriginSHA256 != m.originChecksum():
+	case m.SHA256 != m.checksum() || m.ConfigurationSHA256 != m.configurationChecksum(),
+		m.OriginSHA256 != m.originChecksum() || m.ArchiveSHA256 != m.archiveChecksum():
 		return nil, fmt.Errorf("%s is %w: it does not match its checksum", name, ErrDamaged)
 	case m.ID != id:
 		return nil, fmt.Errorf("%s is %w: its directory must be named %s", name, ErrDamaged, m.ID)

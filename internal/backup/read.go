@@ -115,7 +115,7 @@ func ListManifests(ctx context.Context, s Storage) (list []*pb.BackupInfo, _ err
 
 // Verify checks files of a backup for some seconds, and after them the rounds of an archive that build on the backup.
 func Verify(ctx context.Context, s Storage, req *pb.VerifyBackupRequest) (*pb.VerifyBackupResponse, error) {
-	m, err := ReadManifest(ctx, s, req.Id)
+	m, err := findToVerify(ctx, s, req.Id)
 	if err != nil {
 		return nil, err
 	}

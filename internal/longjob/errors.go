@@ -24,8 +24,8 @@ func Status(err error) error {
 		return rpc.WithCause(codes.InvalidArgument, rpc.BackupKey, err.Error())
 	case errors.Is(err, backup.ErrLocation), errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.EROFS):
 		code = codes.InvalidArgument
-	case errors.Is(err, syscall.ENOSPC): // to wait would keep the disk full, and it may be a store's too
-		code = codes.FailedPrecondition
+	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT): // to wait would keep the disk full, and it may be a store's too
+		return rpc.WithCause(codes.FailedPrecondition, rpc.DestinationFull, err.Error())
 	case errors.Is(err, backup.ErrDamaged):
 		code = codes.DataLoss
 	case errors.Is(err, fs.ErrNotExist):

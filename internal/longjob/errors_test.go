@@ -19,6 +19,7 @@ func TestEachStorageErrorHasOneCode(t *testing.T) {
 	for err, code := range map[error]codes.Code{
 		backup.ErrLocation: codes.InvalidArgument, backup.ErrKey: codes.InvalidArgument, backup.ErrAuthentication: codes.InvalidArgument,
 		fs.ErrPermission: codes.InvalidArgument, syscall.EROFS: codes.InvalidArgument, syscall.ENOSPC: codes.FailedPrecondition,
+		syscall.EDQUOT:    codes.FailedPrecondition,
 		backup.ErrDamaged: codes.DataLoss, fs.ErrNotExist: codes.NotFound, context.DeadlineExceeded: codes.DeadlineExceeded, syscall.EIO: codes.Unknown,
 	} {
 		reworded := fmt.Errorf("in other words: %w", err)

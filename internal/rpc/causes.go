@@ -14,6 +14,8 @@ type Cause string
 const (
 	// BackupKey says that a node's backup-key-file cannot be read, or lacks a key.
 	BackupKey Cause = "BACKUP_KEY"
+	// DestinationFull says that the storage of backups has no space left.
+	DestinationFull Cause = "DESTINATION_FULL"
 	// KeyspaceExists says that a restore has met a keyspace that it may neither replace nor keep.
 	KeyspaceExists Cause = "KEYSPACE_EXISTS"
 	// ReplayUnfinished says that the target of a restore has the rows of an interrupted replay.
@@ -47,6 +49,8 @@ func causeInOlderRelease(s *status.Status) Cause {
 	switch {
 	case s.Code() == codes.InvalidArgument && strings.Contains(s.Message(), "backup-key-file"):
 		return BackupKey
+	case s.Code() == codes.FailedPrecondition && strings.Contains(s.Message(), "no space left on device"):
+		return DestinationFull
 	case s.Code() == codes.AlreadyExists && strings.Contains(s.Message(), "--replace-keyspaces"):
 		return KeyspaceExists
 	}

@@ -1,9 +1,7 @@
 package backups
 
 import (
-	"cmp"
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
@@ -13,7 +11,6 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/longjob"
 )
 
 // The coordinator compares the catalog with the destination, beside the rounds (H12). If the newest restore point lacks a part,
@@ -127,26 +124,4 @@ func (c catalog) askForBase(now time.Time) {
 	} else if due <= unixMS(now) && unixMS(now) < sc.NextMs {
 		c.add(&pb.BackupJob{Spec: proto.CloneOf(sc.Spec), Schedule: sc.Name, Repair: true}, now, time.Time{})
 	}
-}
-
-// verifyTail finds an archive that ends earlier than the catalog says. The destination alone cannot show that.
-func (s *Service) verifyTail(ctx context.Context, url string, resp *pb.VerifyBackupResponse) error {
-	c, err := s.read(ctx)
-	if err != nil {
-		resp.Warning = cmp.Or(resp.Warning, "the end of the archive was not compared with the cluster: "+longjob.Text(err))
-	}
-	a := c.GetArchive()
-	if a == nil || a.Timeline != resp.Archive.Timeline || a.Target.Url != url {
-		return nil
-	}
-	if a.Loss != "" {
-		resp.Warning = cmp.Or(resp.Warning, "other times of the archive cannot be restored: "+a.Loss)
-	}
-	return s.withStorage(url, func(st backup.Storage) error {
-		last, err := backup.CountRounds(ctx, st, backup.Timeline(a.Timeline))
-		if err == nil && last < a.StoredRound {
-			resp.Problems = []string{fmt.Sprintf("%s has lost the rounds %d to %d of timeline %s", st.URL(), last+1, a.StoredRound, backup.Timeline(a.Timeline))}
-		}
-		return err
-	})
 }

@@ -133,9 +133,10 @@ type Service struct {
 	ownedBefore atomic.Uint64 // the previous such timeline
 	refused     atomic.Uint64 // the timeline whose last round has failed for a lasting cause, such as a full destination
 
-	retained map[string]retained // by schedule; belongs to Run
-	trackers trackers
-	time     timekeeper
+	retained  map[string]retained // by schedule; belongs to Run
+	foundFull map[string]bool     // by schedule: its last backup at this node met a full destination; belongs to Run
+	trackers  trackers
+	time      timekeeper
 
 	mu struct {
 		sync.Mutex
@@ -150,7 +151,7 @@ func New(cfg Config) *Service {
 	return &Service{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: semaphore.NewWeighted(1),
 		wakeArchive: make(chan struct{}, 1), recording: semaphore.NewWeighted(1), shipping: semaphore.NewWeighted(1),
-		time: timekeeper{clock: cfg.Clock},
+		time: timekeeper{clock: cfg.Clock}, foundFull: make(map[string]bool),
 	}
 }
 
@@ -184,6 +185,7 @@ func (s *Service) Run(ctx context.Context) {
 			wait = min(wait, s.poll(ctx))
 		} else {
 			s.show(nil)
+			clear(s.foundFull)
 		}
 		ctxutil.SleepOrWake(ctx, wait, s.wake)
 	}

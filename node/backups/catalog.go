@@ -127,6 +127,16 @@ func (c catalog) scheduleOf(j *pb.BackupJob) *pb.BackupSchedule {
 	return nil
 }
 
+// isFailing reports whether the last attempt of a schedule has made no backup.
+func (c catalog) isFailing(sc *pb.BackupSchedule) bool {
+	for _, j := range slices.Backward(c.Jobs) {
+		if c.scheduleOf(j) == sc && j.State != queued && j.State != running {
+			return j.State != finishing && j.State != done
+		}
+	}
+	return sc.LastError != ""
+}
+
 func spanOf(spec *pb.BackupSpec) backup.Span {
 	return backup.Span{Start: spec.StartKey, End: spec.EndKey}
 }

@@ -84,6 +84,7 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 		return err
 	}
 	m.Finished, m.Origin = timeOf(c.s.nowMS()), backup.Origin{InitMS: unixMS(created), Repair: c.claimed.Repair}
+	m.Archive = backup.ArchiveStart{Timeline: backup.Timeline(c.claimed.Timeline), Round: c.claimed.StartRound}
 	return backup.WriteProgress(ctx, st, m)
 }
 

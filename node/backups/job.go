@@ -15,6 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/longjob"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // The life of a job. After a crash the next coordinator goes on in the state that the catalog has.
@@ -132,6 +133,11 @@ func (j *job) run(ctx context.Context) error {
 func (j *job) advance(ctx context.Context, failure error) (now *pb.BackupJob, err error) {
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
+	}
+	if rpc.CauseOf(failure) == rpc.DestinationFull {
+		j.s.foundFull[j.claimed.Schedule] = true
+	} else {
+		delete(j.s.foundFull, j.claimed.Schedule)
 	}
 	err = j.record(ctx, func(_ catalog, r *pb.BackupJob) {
 		switch now = r; {

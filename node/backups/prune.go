@@ -19,9 +19,10 @@ import (
 )
 
 // Retention runs after each backup of a schedule, whether or not that has succeeded, after a change of its limits, and once an hour.
-// It only deletes, so it can free a full destination. It never runs beside another job.
+// It only deletes, so it can free a full destination. While backups fail for any other cause, none expires, because nothing replaces
+// it. Retention never runs beside another job.
 //
-//	Expire   each timeline keeps its own newest bases (H13); the manifests of the others are deleted
+//	Expire   the manifests beyond the limits are deleted; a timeline that may have lost writes keeps its own (H13)
 //	Prune    each timeline loses the rounds before its oldest remaining base
 //	Collect  the files that no manifest names are deleted
 //
@@ -205,6 +206,18 @@ func (p *pruner) isManaged(h *backup.History) bool {
 	return p.isOwn(h) && (p.isCurrent(h) || h.Ended != "")
 }
 
+// isContinued reports whether a mere change of a schedule has ended a timeline, so that the schedule's later backups take its place.
+// Only the catalog can tell: a cluster that has started from old disks may find the end of a timeline whose last writes it never had.
+func (p *pruner) isContinued(h *backup.History, sc *pb.BackupSchedule) bool {
+	if !p.isOwn(h) || p.isCurrent(h) || !p.wroteAllRounds(h) {
+		return false
+	}
+	// A Prune that is interrupted may already have deleted the record of the end.
+	hasBackup := slices.ContainsFunc(p.backups, func(b *pb.BackupInfo) bool { return h.HasBase(b.Id) })
+	isLeftover := len(h.Bases) > 0 && !hasBackup && !p.isRecent(h)
+	return (h.Ended != "" || isLeftover) && h.Newest.Schedule == sc.Name && spanOf(sc.Spec).Covers(h.Newest.Span)
+}
+
 // retain applies the limits of a job's schedule to the backups up to that job.
 func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
 	if err := p.survey(ctx); err != nil {
@@ -217,7 +230,10 @@ func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
 	switch sc := p.catalog.scheduleOf(j); {
 	case p.s.time.restoreHolds(lastRestore):
 		p.log.Info("no backups are deleted while a restore is unfinished")
-	case sc != nil:
+	case sc == nil:
+	case p.catalog.isFailing(sc) && !p.s.foundFull[sc.Name]:
+		p.log.Info("no backups expire until the schedule has made a new one", "schedule", sc.Name)
+	default:
 		if err := p.expire(ctx, sc); err != nil {
 			return err
 		}
@@ -238,12 +254,16 @@ func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
 	if b := find(p.backups, func(b *pb.BackupInfo) bool { return b.Error != "" }); b != nil {
 		p.log.Warn("retention does not delete backups that it cannot read", "backup", b.Id, "err", b.Error)
 	}
-	// The backups that no other timeline has named count with the current one.
+	// The backups of continued timelines, and those of no timeline, count with the current one.
 	present := madeSince(slices.Clone(p.backups), p.created, p.s.time.read().Now)
-	var managed []*backup.History
+	var managed, continued []*backup.History
 	var gone []*pb.BackupInfo
 	var current *backup.History
 	for _, h := range p.histories {
+		if p.isContinued(h, sc) {
+			continued = append(continued, h)
+			continue
+		}
 		isManaged := p.isManaged(h) && h.Newest.Schedule == sc.Name && h.Newest.Equal(spanOf(sc.Spec))
 		if isManaged {
 			managed = append(managed, h)
@@ -253,11 +273,11 @@ func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
 			continue
 		}
 		if isManaged {
-			gone = append(gone, p.expiredOf(h, sc, slices.DeleteFunc(slices.Clone(present), func(b *pb.BackupInfo) bool { return !h.HasBase(b.Id) }))...)
+			gone = append(gone, p.expiredOf(h, nil, sc, slices.DeleteFunc(slices.Clone(present), func(b *pb.BackupInfo) bool { return !h.HasBase(b.Id) }))...)
 		}
 		present = slices.DeleteFunc(present, func(b *pb.BackupInfo) bool { return h.HasBase(b.Id) })
 	}
-	gone = append(gone, p.expiredOf(current, sc, present)...)
+	gone = append(gone, p.expiredOf(current, continued, sc, present)...)
 	for _, b := range gone {
 		if b.Error != "" {
 			continue
@@ -268,27 +288,37 @@ func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
 		p.log.Info("backup deleted because its retention period ended", "backup", b.Id, "schedule", sc.Name)
 	}
 	p.backups = slices.DeleteFunc(p.backups, func(b *pb.BackupInfo) bool { return slices.Contains(gone, b) })
-	return p.prune(ctx, managed)
+	return p.prune(ctx, append(managed, continued...))
 }
 
-// expiredOf returns those of a timeline's backups that it keeps no longer. h may be nil. A base that cannot be read counts for
-// nothing, but expires by its id, so that it does not hold the rounds after it for ever.
-func (p *pruner) expiredOf(h *backup.History, sc *pb.BackupSchedule, list []*pb.BackupInfo) []*pb.BackupInfo {
+// expiredOf returns the expired backups of a timeline and of those that it continues. h may be nil. A base that cannot be read counts
+// for nothing, but expires by its id, so that it does not hold the rounds after it for ever.
+func (p *pruner) expiredOf(h *backup.History, continued []*backup.History, sc *pb.BackupSchedule, list []*pb.BackupInfo) []*pb.BackupInfo {
+	timelines := slices.Clone(continued)
 	cluster, now := p.s.cfg.Cluster.String(), p.s.time.read()
 	var newestBase string // the only way to the newest points
 	if h != nil {
 		sc, newestBase = proto.CloneOf(sc), h.Newest.Base.ID
+		timelines = append(timelines, h)
 		sc.Keep = max(sc.Keep, 2) // a standby may still need the rounds before the newest backup
 	}
+	counted := slices.Clone(list)
 	assumed := slices.Clone(list)
 	for i, b := range list {
-		if asked, _ := backup.ParseID(b.Id); b.Error != "" && h != nil && h.HasBase(b.Id) {
-			assumed[i] = &pb.BackupInfo{
-				Id: b.Id, ClusterId: cluster, Schedule: sc.Name, StartKey: sc.Spec.StartKey, EndKey: sc.Spec.EndKey, MomentMs: unixMS(asked),
-			}
+		if !slices.ContainsFunc(timelines, func(t *backup.History) bool { return t.HasBase(b.Id) }) {
+			continue
+		}
+		assumed[i] = &pb.BackupInfo{ // the range of the schedule may have grown since
+			Id: b.Id, ClusterId: cluster, Schedule: sc.Name, StartKey: sc.Spec.StartKey, EndKey: sc.Spec.EndKey, MomentMs: b.MomentMs, Repair: b.Repair,
+		}
+		if b.Error == "" {
+			counted[i] = assumed[i]
+		} else {
+			asked, _ := backup.ParseID(b.Id) // it was listed as an id
+			assumed[i].MomentMs = unixMS(asked)
 		}
 	}
-	readable, all := expired(list, cluster, sc, now), expired(assumed, cluster, sc, now)
+	readable, all := expired(counted, cluster, sc, now), expired(assumed, cluster, sc, now)
 	a := p.catalog.Archive
 	return slices.DeleteFunc(slices.Clone(list), func(b *pb.BackupInfo) bool {
 		isExpired := slices.Contains(readable, b.Id) || b.Error != "" && slices.Contains(all, b.Id)

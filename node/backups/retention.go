@@ -85,13 +85,15 @@ func expired(list []*pb.BackupInfo, cluster string, sc *pb.BackupSchedule, r clo
 // madeSince leaves out the backups that are older than the cluster. A cluster that was built again has the id of the earlier
 // one, whose backups may be the only copy of its data.
 func madeSince(list []*pb.BackupInfo, created, now time.Time) []*pb.BackupInfo {
-	return slices.DeleteFunc(list, func(b *pb.BackupInfo) bool {
-		if b.InitMs != 0 {
-			return b.InitMs != unixMS(created)
-		}
-		asked, err := backup.ParseID(b.Id)
-		return err == nil && clock.IsFuture(created, asked) && !clock.IsFuture(created, now) // or a clock was ahead at init
-	})
+	return slices.DeleteFunc(list, func(b *pb.BackupInfo) bool { return !isMadeSince(b.Id, b.InitMs, created, now) })
+}
+
+func isMadeSince(id string, initMS uint64, created, now time.Time) bool {
+	if initMS != 0 {
+		return initMS == unixMS(created)
+	}
+	asked, err := backup.ParseID(id)
+	return err != nil || !clock.IsFuture(created, asked) || clock.IsFuture(created, now) // a clock may have been ahead at init
 }
 
 // hasPlausibleTime reports false for a backup from the future, and for one from before its id. Ids only rise, so an id that is not

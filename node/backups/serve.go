@@ -229,23 +229,6 @@ func (s *Service) ListBackups(ctx context.Context, req *pb.ListBackupsRequest) (
 	})
 }
 
-// VerifyBackup implements BackupService.
-func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest) (resp *pb.VerifyBackupResponse, err error) {
-	err = s.withStorage(req.Url, func(st backup.Storage) (err error) {
-		resp, err = backup.Verify(ctx, st, req)
-		return err
-	})
-	if err == nil && resp.NextFile >= resp.Backup.Files && resp.Archive.GetRound() == resp.Archive.GetLast() {
-		if unseen := s.CheckNodes(ctx, req.Url, resp.Backup.Id); isFinal(unseen) {
-			resp.Warning = "a restore in this cluster may fail: " + longjob.Text(unseen)
-		}
-		if resp.Archive != nil && len(resp.Problems) == 0 {
-			err = s.verifyTail(ctx, req.Url, resp)
-		}
-	}
-	return resp, err
-}
-
 // checkSchedule also brings the times into the form that the catalog keeps.
 func (s *Service) checkSchedule(ctx context.Context, sc *pb.BackupSchedule) error {
 	if !regexp.MustCompile(`^\w[\w.-]{0,62}$`).MatchString(sc.GetName()) {

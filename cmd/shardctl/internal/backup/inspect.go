@@ -108,6 +108,7 @@ func (d directReader) VerifyBackup(ctx context.Context, url, id string, progress
 				return err
 			}
 			all.Backup, all.NextFile, all.Archive, all.Problems = some.Backup, some.NextFile, some.Archive, append(all.Problems, some.Problems...)
+			all.Warning = some.Warning
 			progress(all)
 		}
 		return nil
@@ -223,6 +224,9 @@ the next backup. The exit code is 1 if anything is damaged or missing.` + direct
 			if out.Rounds > 0 {
 				err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. A damaged file of the archive affects only the times after it.",
 					"backup %s and its %s of the archive have %s", out.ID, cli.Count(out.Rounds, "round"), cli.Count(len(out.Problems), "damaged file"))
+			} else if resp.Archive != nil {
+				err = cli.Fail(cli.ExitFailed, "Put the directory archive back, or remove the schedule and set it again.",
+					"the archive of backup %s is lost, so no later time can be restored", out.ID)
 			}
 			return render.Print(c.Command, c.asJSON, out, err, strings.Join(out.Problems, "\n")+"\n")
 		}),
