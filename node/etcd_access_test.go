@@ -45,9 +45,9 @@ type securedPort struct {
 }
 
 // withOptionalUserCerts is an option of startSecuredPort.
-func withOptionalUserCerts(c *Etcd) { c.OptionalUserCerts = true }
+func withOptionalUserCerts(c *Config) { c.Etcd.OptionalUserCerts = true }
 
-func startSecuredPort(t *testing.T, tlsMode, bound string, options ...func(*Etcd)) *securedPort {
+func startSecuredPort(t *testing.T, tlsMode, bound string, options ...func(*Config)) *securedPort {
 	t.Helper()
 	p := &securedPort{
 		etcdProc: &etcdProc{proc: newProc(t, "1"), etcdAddr: clusterOf(t).Net.NewAddr()},
@@ -62,7 +62,7 @@ func startSecuredPort(t *testing.T, tlsMode, bound string, options ...func(*Etcd
 		c.TLS, c.Audit.Log = TLS{Cert: f.Cert, Key: f.Key, CA: f.CA, Mode: tlsMode}, p.auditLog
 		c.Etcd = Etcd{Listen: p.etcdAddr, Keyspace: bound}
 		for _, option := range options {
-			option(&c.Etcd)
+			option(c)
 		}
 	}
 	ops := dialAs(t, p.ca.Client("ops"))

@@ -113,7 +113,7 @@ func TestPartlyReceivedEtcdRequestsAreBounded(t *testing.T) {
 		// gRPC and JSON get half of this each.
 		p, ctx, web := startEtcd(t, 1, func(c *Config) { c.Settings.MessageBytes = 1 << 20 })[0], testContext(t), webClient(t, nil)
 		_, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, 600<<10)})
-		wantPortError(t, "gRPC", err, codes.ResourceExhausted, "larger than max")
+		wantEtcdError(t, "gRPC", err, etcdpb.ErrTooManyRequests)
 		for range 3 {
 			p.mustPut("k", strings.Repeat("v", 400<<10), 0)
 		}

@@ -17,6 +17,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
@@ -130,5 +131,23 @@ func TestAClientThatOffersBothProtocolsIsRefusedInTheProtocolOfItsRequest(t *tes
 		web := webClient(t, p.offeringBoth("app"))
 		web.Transport.(*http.Transport).ForceAttemptHTTP2 = true
 		wantHTTP(t, sendHTTP(t, web, "https://"+p.etcdAddr+"/v3/kv/put", strings.NewReader(`{"key":"aw=="}`)), http.StatusTooManyRequests, "connections")
+	})
+}
+
+func TestAFullPoolOfMessagesIsCalledOverloadAtEveryPort(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSecuredPort(t, "require", testKeyspace, func(c *Config) { c.Settings.MessageBytes = 512 << 10 })
+		key, value := []byte("k"), make([]byte, 600<<10)
+		for _, config := range []*tls.Config{p.tlsWith(p.ca.Client("ops")), p.offeringBoth("ops")} {
+			etcd, native := dialPort(t, p.etcdAddr, config), pb.NewKVServiceClient(dialPort(t, p.Addr(), config).conn)
+			for range 2 { // the second text comes from the table of headers
+				_, err := etcd.Put(testContext(t), &etcdpb.PutRequest{Key: key, Value: value})
+				wantEtcdError(t, "the etcd port", err, etcdpb.ErrTooManyRequests)
+				_, err = native.Put(testContext(t), &pb.PutRequest{Key: key, Value: value})
+				wantPortError(t, "the node's own port", err, codes.ResourceExhausted, "overloaded with large requests: retry later")
+			}
+			_, err := etcd.Put(testContext(t), &etcdpb.PutRequest{Key: key, Value: make([]byte, 6<<20)})
+			wantPortError(t, "an oversized put", err, codes.ResourceExhausted, "larger than max")
+		}
 	})
 }

@@ -53,7 +53,7 @@ func TestAUserNeedsACertificateUnlessTheOperatorMakesItOptional(t *testing.T) {
 }
 
 func checkUserCerts(t *testing.T, tlsMode string, optional bool) {
-	p := startSecuredPort(t, tlsMode, "", func(c *Etcd) { c.OptionalUserCerts = optional })
+	p := startSecuredPort(t, tlsMode, "", func(c *Config) { c.Etcd.OptionalUserCerts = optional })
 	mustCreateKeyspace(p.etcdProc, "open")
 	as := func(principal, keyspace string) userClient {
 		return usersAt(p.as(principal, grpc.WithAuthority(keyspace+".db1.example.com")), t)

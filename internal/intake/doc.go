@@ -2,8 +2,9 @@
 // sees them: connections, each of which takes a file descriptor, and memory for partly received messages.
 //
 // It changes the data of a connection in only one case: if there is no memory for a message, it changes the message's length to
-// a value that gRPC rejects (frames.go). It does not do authorization. It tells nodes from clients only to reserve connections
-// for nodes, and tells clients apart only to count their connections.
+// a value that gRPC rejects (frames.go), and the text of that rejection to one of overload (overload.go). It does not do
+// authorization. It tells nodes from clients only to reserve connections for nodes, and tells clients apart only to count their
+// connections.
 //
 // # Connections
 //

@@ -113,7 +113,7 @@ func (f *frames) scan(b []byte) (path string, first bool) {
 
 // begin starts with a frame whose header is there.
 func (f *frames) begin() {
-	f.left = int(f.head[0])<<16 | int(f.head[1])<<8 | int(f.head[2])
+	f.left = payloadLength(f.head[:])
 	f.kind, f.flags = f.head[3], f.head[4]
 	f.stream = binary.BigEndian.Uint32(f.head[5:]) &^ (1 << 31)
 	if f.kind == frameData && len(f.open) > 0 {
@@ -190,7 +190,8 @@ func (f *frames) begins(m *message, b []byte) {
 	// A header in two pieces is rare, and the byte that counts may be gone already: it is taken whatever there is.
 	m.taken = f.large.take(f.stream, m.left, len(b) < messageHead)
 	if !m.taken {
-		b[1] = 0xff
+		f.large.hasRefused.Store(true)
+		binary.BigEndian.PutUint32(b[1:], refusedLength)
 	}
 }
 
@@ -233,12 +234,15 @@ const FreeMessage = 256 << 10
 type messages struct {
 	*budget.Pool
 	refused atomic.Uint64
+	refusal rewording
 }
 
 // large is the part of messages that one connection holds. It is locked for large messages only.
 type large struct {
 	all   *messages
 	owner string // whose share the messages count against, or ""; set before the first message
+
+	hasRefused atomic.Bool // the responses need rewording from now on
 
 	mu     sync.Mutex
 	taken  map[uint32]budget.Reservation // by stream
@@ -295,6 +299,7 @@ type answers struct {
 	head [frameHeader]byte
 	have int
 	left int
+	held []byte // see reword
 }
 
 func (a *answers) scan(b []byte, l *large) {
@@ -310,7 +315,7 @@ func (a *answers) scan(b []byte, l *large) {
 		b = b[n:]
 		if a.have == frameHeader {
 			a.have = 0
-			a.left = int(a.head[0])<<16 | int(a.head[1])<<8 | int(a.head[2])
+			a.left = payloadLength(a.head[:])
 			if kind := a.head[3]; kind == frameRSTStream || kind == frameHeaders && a.head[4]&flagEndStream != 0 {
 				l.give(binary.BigEndian.Uint32(a.head[5:]))
 			}

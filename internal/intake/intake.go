@@ -24,6 +24,9 @@ type Config struct {
 	MessageBytes int64
 	// MaxMessage is the length up to which the server takes a message. Longer ones are its to refuse.
 	MaxMessage int64
+	// Overload is the text with which a message is refused if MessageBytes is used up. It has at most 56 bytes of printable ASCII,
+	// and no percent sign. The server's own limit must be exactly MaxMessage.
+	Overload string
 	// Node tells by the path of a connection's first request whether a node has opened it.
 	Node func(path string) bool
 	// UserTimeout is for how long the other side's kernel may leave bytes unacknowledged: gRPC sets it only on connections
@@ -105,6 +108,7 @@ func Listen(l net.Listener, cfg Config) *Listener {
 	}
 	in := &Listener{Listener: l, cfg: cfg}
 	in.messages.Pool = budget.New(cfg.MessageBytes, 0)
+	in.messages.refusal = newRewording(cfg.MaxMessage, cmp.Or(cfg.Overload, "the node is overloaded with large requests: retry later"))
 	in.metrics.init(in, cfg.Registerer)
 	return in
 }
@@ -385,10 +389,17 @@ func (c *conn) Write(b []byte) (int, error) {
 	if c.isNode.Load() {
 		return c.inner.Write(b)
 	}
-	c.answers.scan(b, &c.large)
-	n, err := c.inner.Write(b)
+	out := b
+	if c.large.hasRefused.Load() {
+		out = c.answers.reword(b, c.l.messages.refusal)
+	}
+	c.answers.scan(out, &c.large)
+	n, err := c.inner.Write(out)
 	c.wrote.Store(int64(time.Since(c.born)))
-	return n, err
+	if err != nil {
+		return min(n, len(b)), err
+	}
+	return len(b), nil
 }
 
 // Close gives everything back.

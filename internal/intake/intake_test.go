@@ -242,7 +242,7 @@ func TestMessagesAreCountedHoweverTheyAreCut(t *testing.T) {
 
 		s.Reset()
 		n := feed(s.ask(7, "/kv/Put").message(7, big, 100))
-		if whole := cut >= 100; whole && (n != 1 || all.Used() != 2*big || all.refused.Load() != 1) {
+		if whole := cut >= 100; whole && (n != 4 || all.Used() != 2*big || all.refused.Load() != 1) {
 			t.Fatalf("cut at %d: %d bytes changed, %d bytes counted, %d refused", cut, n, all.Used(), all.refused.Load())
 		}
 

@@ -170,6 +170,7 @@ func New(cfg Config) (*Server, error) {
 		Conns: cfg.Limits.Connections, Remedy: cfg.Limits.MoreConnections, Accounts: accounts{cfg.Authorizer.Quotas}, Opened: true,
 		MessageBytes: cfg.Limits.MessageBytes, MaxMessage: maxMessageBytes, UserTimeout: transport.ClientUserTimeout,
 		Node: func(string) bool { return false }, Logger: cfg.Logger, Registerer: cfg.Registerer, Subsystem: "etcd",
+		Overload: etcdpb.Text(etcdpb.ErrTooManyRequests),
 	})
 	options := slices.Clip(append(transport.ServerOptions(),
 		grpc.Creds(opened{}), grpc.UnaryInterceptor(s.unary), grpc.StreamInterceptor(s.stream),
