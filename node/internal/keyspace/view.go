@@ -174,11 +174,16 @@ func (v *view) countPage(ctx context.Context, keys rows.KeyRange, rev int64, fir
 
 // count returns the number of keys in a range at a revision.
 func (v *view) count(ctx context.Context, keys rows.KeyRange, rev int64) (n int64, err error) {
-	each := func(keys rows.KeyRange, visit func([]byte)) error {
-		return v.each(ctx, keys, rev, 0, func(e *rows.Entry) bool { visit(e.Key); return true })
+	each := func(keys rows.KeyRange, limit int, visit func([]byte)) error {
+		visited := 0
+		return v.each(ctx, keys, rev, limit, func(e *rows.Entry) bool {
+			visit(e.Key)
+			visited++
+			return visited != limit
+		})
 	}
 	if v.group != nil || keys.Single() {
-		err = each(keys, func([]byte) { n++ })
+		err = each(keys, 0, func([]byte) { n++ })
 		return n, err
 	}
 	k, cache := v.k, v.k.service.indexes

@@ -10,6 +10,8 @@
 // A request adds up the segments that lie inside its range, and reads the rest. What it reads between segments becomes new segments.
 // A request for a later revision first applies the creations and deletions in the change rows. The index keeps the latest of those, so
 // it also serves slightly earlier revisions.
+//
+// One request at a time builds segments. Others that would read many keys wait for it, and then read only what is still missing.
 package counts
 
 import (
@@ -43,8 +45,15 @@ type Source struct {
 	Rows rows.Tables
 	// Head reads the present head from where the other reads of the context go.
 	Head func(context.Context) (*rows.Head, error)
-	// Each calls visit in order with the keys that a range has at the revision of the request.
-	Each func(keys rows.KeyRange, visit func(key []byte)) error
+	// Each calls visit in order with the keys that a range has at the revision of the request. A limit of 0 means all.
+	Each func(keys rows.KeyRange, limit int, visit func(key []byte)) error
+}
+
+func (s span) keyRange() rows.KeyRange { return rows.KeyRange{Key: []byte(s.from), End: []byte(s.to)} }
+
+func (from Source) count(s span, limit int) (n int64, err error) {
+	err = from.Each(s.keyRange(), limit, func([]byte) { n++ })
+	return n, err
 }
 
 // delta is the creation (+1) or the deletion (-1) of a key.
@@ -53,10 +62,10 @@ type delta struct {
 	rev, by int64
 }
 
-// Index counts the keys of one keyspace. It is safe for concurrent use, and no request waits for the reads of another.
+// Index counts the keys of one keyspace. It is safe for concurrent use.
 type Index struct {
 	limit      int        // bytes; half is for the segments
-	learning   sync.Mutex // held by the one request that builds new segments, which bounds their memory
+	learning   turn       // held by the one request that builds new segments, which bounds their memory
 	catchingUp sync.Mutex // held by the one request whose deltas exceed fewDeltaBytes
 
 	mu         sync.Mutex
@@ -67,7 +76,9 @@ type Index struct {
 }
 
 // NewIndex returns an empty index that takes at most about so many bytes.
-func NewIndex(bytes int) *Index { return &Index{limit: bytes, known: segments{grain: finestGrain}} }
+func NewIndex(bytes int) *Index {
+	return &Index{limit: bytes, learning: turn{taken: make(chan struct{}, 1)}, known: segments{grain: finestGrain}}
+}
 
 // Bytes returns the memory of the index.
 func (x *Index) Bytes() int {
@@ -155,16 +166,71 @@ func (x *Index) read(ctx context.Context, from Source, p part, rev int64) (count
 	if p.from >= p.to {
 		return 0, nil
 	}
-	keys := rows.KeyRange{Key: []byte(p.from), End: []byte(p.to)}
 	grain, wanted := x.wants(p.span, rev)
-	if !wanted || !x.learning.TryLock() {
-		err = from.Each(keys, func([]byte) { count++ })
+	if !wanted {
+		return from.count(p.span, 0)
+	}
+	if x.learning.try() {
+		defer x.learning.end()
+		return x.build(ctx, from, p, rev, grain)
+	}
+	count, err = from.count(p.span, fewKeys) // a small range must not wait for a large one
+	if err != nil || count < fewKeys {
 		return count, err
 	}
-	defer x.learning.Unlock()
+	if !x.learning.await(ctx) {
+		return from.count(p.span, 0)
+	}
+	count, edges, err := x.complete(ctx, from, p.span, rev)
+	x.learning.end()
+	if err != nil {
+		return 0, err
+	}
+	for _, edge := range edges {
+		n, err := from.count(edge, 0)
+		if err != nil {
+			return 0, err
+		}
+		count += n
+	}
+	return count, nil
+}
+
+// complete plans a span again after a wait, and builds the segments that it still lacks. The caller has the turn, and must read the rest.
+func (x *Index) complete(ctx context.Context, from Source, s span, rev int64) (count int64, rest []span, err error) {
+	if x.helpsWith(s) {
+		if err := x.advance(ctx, from, rev); err != nil {
+			return 0, nil, err
+		}
+		if err := x.reachBack(ctx, from, rev); err != nil {
+			return 0, nil, err
+		}
+	}
+	count, parts := x.plan(s, rev)
+	for _, p := range parts {
+		if p.from >= p.to {
+			continue
+		}
+		grain, wanted := x.wants(p.span, rev)
+		if !wanted {
+			rest = append(rest, p.span)
+			continue
+		}
+		n, err := x.build(ctx, from, p, rev, grain)
+		if err != nil {
+			return 0, nil, err
+		}
+		count += n
+	}
+	return count, rest, nil
+}
+
+// build counts the keys of a part, and makes segments of them. The caller has the turn.
+func (x *Index) build(ctx context.Context, from Source, p part, rev, grain int64) (count int64, err error) {
 	found, last := segments{grain: grain}, segment{span: p.span}
-	err = from.Each(keys, func(key []byte) {
+	err = from.Each(p.keyRange(), 0, func(key []byte) {
 		if last.keys >= found.grain {
+			x.learning.steps.Add(1)
 			last.to = string(key)
 			found.insert(last)
 			found.shrinkTo(x.limit / 2)
@@ -243,10 +309,37 @@ func (x *Index) advance(ctx context.Context, from Source, to int64) error {
 	return nil
 }
 
+// reachBack lets the index serve a revision shortly before its first one. Of requests that begin together, the one that builds the
+// index need not have the earliest revision.
+func (x *Index) reachBack(ctx context.Context, from Source, to int64) error {
+	x.mu.Lock()
+	since := x.since
+	x.mu.Unlock()
+	if to >= since {
+		return nil
+	}
+	deltas, complete, err := x.readDeltas(ctx, from, to, since, fewKeys, func(size int) bool { return size <= fewDeltaBytes })
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if complete && x.since == since {
+		deltas = append(deltas, after(x.log, since)...)
+		x.log = nil
+		x.logBytes = 0
+		x.since = to
+		x.logLocked(deltas)
+	}
+	return err
+}
+
 func (x *Index) appendLocked(deltas []delta) {
 	if x.known.apply(deltas) {
 		x.known.dropOvergrown()
 	}
+	x.logLocked(deltas)
+}
+
+// logLocked keeps deltas that the segments already have, and forgets the oldest ones.
+func (x *Index) logLocked(deltas []delta) {
 	for _, d := range deltas {
 		x.log, x.logBytes = append(x.log, d), x.logBytes+len(d.key)+itemBytes
 	}
