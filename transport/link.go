@@ -227,7 +227,7 @@ func (k *link) send(f *outgoing) error {
 }
 
 func (k *link) ping() error {
-	if err := k.write(k.lane.t.ping(k.lane.kind)); err != nil {
+	if err := k.write(k.lane.t.ping(k.lane.kind, k.lane.peer)); err != nil {
 		k.cancel(err)
 		return err
 	}

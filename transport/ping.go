@@ -14,7 +14,7 @@ import (
 //
 //	 0 u64 count | 8 u64 life   the tally of the sender (engine.Tally); zero if it has none
 //	16 u64                      when it was sent, in microseconds on a clock of the sender
-//	24 ...                      control lane: the sender's vitals; bulk lane: padding (vitals.go)
+//	24 ...                      control lane: the sender's vitals; bulk lane: its lowest difference, and padding (vitals.go)
 //
 // Older releases end the body after the tally or send none, and ignore what follows it.
 const (
@@ -23,12 +23,12 @@ const (
 )
 
 // ping returns a ping for a lane.
-func (t *Transport) ping(lane laneKind) mem.BufferSlice {
+func (t *Transport) ping(lane laneKind, to base.StoreID) mem.BufferSlice {
 	var count, life uint64
 	if t.cfg.Tally != nil {
 		count, life = t.cfg.Tally()
 	}
-	tail := t.gauges.tail(lane)
+	tail := t.gauges.tail(lane, to, silentPings*t.cfg.PingInterval)
 	b := binary.BigEndian.AppendUint64(make([]byte, headerSize, headerSize+pingFixed+len(tail)), count)
 	b = binary.BigEndian.AppendUint64(b, life)
 	b = binary.BigEndian.AppendUint64(b, uint64(t.gauges.now().Microseconds()))

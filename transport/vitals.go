@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"encoding/binary"
 	"slices"
 	"sync"
 	"time"
@@ -14,6 +15,10 @@ import (
 // A ping of the bulk lane waits behind the appends before it, and shares their lost packets. Its receiver subtracts the time in the ping
 // from its own clock. The lowest such difference of late, on either lane, is the offset of the clocks plus the distance between the
 // stores. The rest is the delay of the link. So stores that are merely far apart measure no delay.
+//
+// A clock steps if its machine is suspended. One direction then seems slower by the step, and the other one quicker. The lowest
+// differences of both directions add up to a round trip, so a negative sum proves a step, which no queue can fake. The stores tell each
+// other their lowest difference, and measure again from the latest pings in that case.
 
 const (
 	// paddingBytes make a ping larger than an Ethernet packet.
@@ -22,6 +27,11 @@ const (
 	silentPings = 3
 	// The lowest difference rises by 1/driftShare of the time that passes, since clocks drift and routes change.
 	driftShare = 100
+	// leastStep is more than two clocks drift apart while a ping is in flight.
+	leastStep = 10 * time.Millisecond
+	// The tail of a bulk ping may begin with the byte hasLowest and the sender's lowest difference, as i64 nanoseconds. Zeros follow.
+	hasLowest  = 1
+	lowestSize = 9
 )
 
 // Reception is how a store hears another one.
@@ -52,10 +62,15 @@ type gauge struct {
 
 func (g *gauges) now() time.Duration { return time.Since(g.born) }
 
-func (g *gauges) tail(lane laneKind) []byte {
+// tail returns the end of a ping to a store. A measurement that is older than maxAge may be of an earlier process, and is left out.
+func (g *gauges) tail(lane laneKind, to base.StoreID, maxAge time.Duration) []byte {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.mu.tails[lane]
+	p := g.mu.from[to]
+	if lane != bulkLane || p == nil || g.now()-p.at[controlLane] > maxAge {
+		return g.mu.tails[lane]
+	}
+	return append(binary.BigEndian.AppendUint64([]byte{hasLowest}, uint64(p.lowest)), g.mu.tails[lane]...)
 }
 
 func (g *gauges) pinged(in *inbound, sent time.Duration, tail []byte) {
@@ -72,6 +87,23 @@ func (g *gauges) pinged(in *inbound, sent time.Duration, tail []byte) {
 	d[0], d[1], d[2] = now-sent-p.lowest, d[0], d[1]
 	if in.lane == controlLane && len(tail) > 0 {
 		p.vitals = tail
+	}
+	if in.lane == bulkLane && len(tail) >= lowestSize && tail[0] == hasLowest {
+		p.undoStep(time.Duration(binary.BigEndian.Uint64(tail[1:])))
+	}
+}
+
+// undoStep takes a step of either clock out of the delays, if the lowest difference of the other direction shows one.
+func (p *gauge) undoStep(reverse time.Duration) {
+	if p.lowest+reverse > -leastStep {
+		return
+	}
+	step := min(p.delays[controlLane][0], p.delays[bulkLane][0])
+	p.lowest += step
+	for lane := range p.delays {
+		for i, delay := range p.delays[lane] {
+			p.delays[lane][i] = max(delay-step, 0)
+		}
 	}
 }
 
