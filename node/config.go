@@ -108,6 +108,8 @@ type Settings struct {
 	// NoAdmission turns admission control off, so writes are accepted however far compactions are behind and however long
 	// they would wait. Background work then does not yield to foreground writes.
 	NoAdmission bool
+	// NoSpeedCheck lets the node keep its leaderships although its disk, CPU or links are much slower than those of its peers.
+	NoSpeedCheck bool
 	// LeaseSupport is how long this node promises another node not to elect replacements for that node's leaders. All nodes should
 	// use the same value. If two nodes differ, the lower value applies. Default 8 ticks, but at least 250 ms.
 	LeaseSupport time.Duration

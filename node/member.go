@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/node/backups"
 	"github.com/shardd/shardd/node/internal/admin"
 	"github.com/shardd/shardd/node/internal/authz"
@@ -256,11 +257,29 @@ func (m *member) drainServer(limit time.Duration) {
 	<-done
 }
 
+// flawsOf returns the reasons why a node should not lead. The store adds what it knows about the disks.
+func (m *member) flawsOf(id base.StoreID) leadrank.Flaws {
+	if id != m.self {
+		return m.reporter.Flaws(id) | leadrank.Node{Slow: !m.fitness.MayLead(id)}.Flaws()
+	}
+	return leadrank.Node{
+		Slow: m.fitness.Verdict().Resting != "", Drained: m.drained.Load(), FailsCheck: m.n.leaving.Load() || m.reachability.CutOff(),
+	}.Flaws()
+}
+
+// transferUnlessWorse moves a leadership to another node, unless that node would hand it back.
+func (m *member) transferUnlessWorse(ctx context.Context, id base.ShardID, to base.StoreID) (term uint64, err error) {
+	if d, ok := m.store.Descriptor(id); ok && leadrank.CompareNodes(m.store, d, to, m.self) > 0 {
+		return 0, &shard.TransferError{Shard: id, To: to, Reason: "the target " + m.store.LeaderRank(d, to).Flaws.String()}
+	}
+	return m.store.Transfer(ctx, id, to)
+}
+
 // updateLeading tells the store and the meta leader whether this node should lead shards, after one of the reasons has changed.
 func (m *member) updateLeading() {
 	m.pausing.Lock()
 	defer m.pausing.Unlock()
-	m.store.PauseLeading(m.n.leaving.Load() || m.drained.Load() || m.reachability.CutOff() || m.fitness.Verdict().Resting != "")
+	m.store.PauseLeading(m.flawsOf(m.self) != 0)
 	m.reportNow.Poke()
 }
 

@@ -39,7 +39,8 @@ func (m *member) describeNode() *pb.ReportRequest {
 		Name: m.n.cfg.Name, HttpAddress: m.n.publicHTTP(), Labels: m.n.cfg.Labels, Version: m.n.cfg.Version,
 		DiskBytes: disk, GoHeapBytes: heapBytes(), DiskFreeBytes: free, DiskLevel: m.n.diskLevel(),
 		Versions: m.n.versions.Message(), DiskCapacityBytes: m.n.eng.DiskCapacity(), DiskLowBytes: low,
-		CpuMillis: m.cpu.millis(m.clock.Boot()), Slow: m.weakness(), Tls: m.n.secure.status(),
+		DiskLowIsDefault: m.n.cfg.Settings.LowSpaceBytes == 0,
+		CpuMillis:        m.cpu.millis(m.clock.Boot()), Slow: m.weakness(), Tls: m.n.secure.status(),
 	}
 	m.access.AddToReport(req)
 	req.Unhealthy = m.n.checks.Unfit()

@@ -46,7 +46,7 @@ func newBackups(m *member) *backups.Service {
 		Leads: m.leadsMeta, LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
 
 		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Standby,
-		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.store.Transfer,
+		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
 		Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
 	})
 }

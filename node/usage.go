@@ -1,11 +1,16 @@
 package node
 
 import (
+	"os"
+	"runtime"
 	rtm "runtime/metrics"
 	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/shardd/shardd/internal/sysinfo"
+	"github.com/shardd/shardd/shard"
 )
 
 // cpuMeter measures the CPU usage of the process between two samples. It is safe for concurrent use.
@@ -49,3 +54,19 @@ func heapBytes() uint64 {
 	rtm.Read(s)
 	return s[0].Value.Uint64()
 }
+
+// processUsage implements fitness.Usage.
+type processUsage struct{ store *shard.Store }
+
+func (processUsage) CPUTime() time.Duration { return time.Duration(cpuMS()) * time.Millisecond }
+
+// CPUCapacity reads the limit each time, because a running container can be resized.
+func (processUsage) CPUCapacity() time.Duration {
+	cores := float64(runtime.GOMAXPROCS(0))
+	if quota := sysinfo.CgroupLimits(os.DirFS("/")).CPUs; quota > 0 {
+		cores = min(cores, quota)
+	}
+	return time.Duration(cores * float64(time.Second))
+}
+
+func (u processUsage) LeaderBytes() uint64 { return uint64(u.store.LeaderLoad().Bytes()) }

@@ -116,6 +116,7 @@ func (m *member) wireStore() (err error) {
 	}
 	m.fitness = fitness.New(fitness.Config{
 		Self: m.self, Peers: m.store.PeerStores, Links: m.transport, SyncTime: n.eng.SyncTime, OnSyncTimes: m.store.SetSyncTimes,
+		Usage: processUsage{m.store}, IgnoreSpeed: s.NoSpeedCheck,
 		DiskLevel: m.store.DiskLevel, OnDisk: onDisk, OnChange: m.updateLeading, Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	return nil
@@ -165,7 +166,8 @@ func (m *member) storeConfig() shard.Config {
 			ShardCapBytes: uint64(s.LogShardCapBytes), StoreCapBytes: uint64(s.LogStoreCapBytes),
 		},
 
-		MayLead: calls.mayLead, OnLeader: calls.onLeader, OnVerify: calls.onVerify, OnMissingTables: calls.onMissingTables,
+		Flaws: m.flawsOf, MayLead: func(id base.StoreID) bool { return m.flawsOf(id) == 0 },
+		OnLeader: calls.onLeader, OnVerify: calls.onVerify, OnMissingTables: calls.onMissingTables,
 		Upkeep:    rows.Upkeep,
 		OnSplit:   func(*base.Descriptor, []*base.Descriptor, bool) { calls.onRangeChange() },
 		OnMerge:   func(*base.Descriptor, base.ShardID) { calls.onRangeChange() },
@@ -306,10 +308,6 @@ func (c storeCalls) Send(to base.StoreID, msgs []raftwire.RaftMessage) { c.m.tra
 // AskMerge implements shard.MergeAsker.
 func (c storeCalls) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.MergeOutcome)) {
 	c.m.merges.AskMerge(q, abort, done)
-}
-
-func (c storeCalls) mayLead(id base.StoreID) bool {
-	return c.m.reporter.MayLead(id) && c.m.fitness.MayLead(id)
 }
 
 func (c storeCalls) onVerify(run shard.VerifyRun) { c.m.shards.Checksums.Add(run) }

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
@@ -180,6 +181,9 @@ type Config struct {
 	// or one short of space may not. Foreground writes also ignore the write rate limit of such a store if a quorum can
 	// spare it. It is called by workers and by Write, and must not block. Nil means that every store may.
 	MayLead func(base.StoreID) bool
+	// Flaws says why a store should not lead, also for this store. If it is set, it takes the place of MayLead in the choice of
+	// leaders, so that the best of several unfit stores leads. It must not block.
+	Flaws func(base.StoreID) leadrank.Flaws
 
 	// Upkeep recognizes the writes that have to store a little in order to free space. It gets the encoded steps of a write, and
 	// returns how many bytes they add. Such writes are still accepted where other puts are refused for lack of space, within the

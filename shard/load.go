@@ -130,6 +130,20 @@ func (l *load) fold(now time.Duration) Load {
 	return k.now
 }
 
+// LeaderLoad returns the sum of the last known rates of the shards that this store leads. It visits every replica.
+func (s *Store) LeaderLoad() (sum Load) {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	for _, r := range s.replicas.byShard {
+		if r.lead.Load().leads {
+			r.load.rates.Lock()
+			sum = sum.Plus(r.load.rates.known.load())
+			r.load.rates.Unlock()
+		}
+	}
+	return sum
+}
+
 // unfolded reports whether requests have been counted that the rates do not show yet.
 func (l *load) unfolded() bool {
 	l.rates.Lock()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -450,4 +451,29 @@ func TestAnEarlierLackOfSpaceDoesNotDelayAHandOver(t *testing.T) {
 	if c.leader(7) == lead {
 		t.Error("the store still leads")
 	}
+}
+
+func TestTheBestOfSeveralUnfitStoresLeads(t *testing.T) {
+	flaws := map[base.StoreID]leadrank.Flaws{}
+	c := newCluster(t, 3, func(cfg *Config) { cfg.Flaws = func(s base.StoreID) leadrank.Flaws { return flaws[s] } })
+	c.create(desc(7, "", "", 1, 2, 3))
+	c.leads(7, 1)
+	term := func() uint64 { return c.leader(7).store.replicas.lookup(7).lead.Load().term }
+	step := func(low, want base.StoreID, transfers uint64) {
+		t.Helper()
+		before := term()
+		c.nodes[low].store.SetSpace(engine.SpaceLow)
+		c.ticks(100)
+		if got := c.leader(7).id; got != want || term() != before+transfers {
+			t.Fatalf("after the disk of %s became low, %s leads, %d terms later", low, got, term()-before)
+		}
+	}
+	flaws[2], flaws[3] = leadrank.Drained, leadrank.Slow
+	c.nodes[2].store.PauseLeading(true)
+	c.nodes[3].store.PauseLeading(true)
+	step(1, 3, 1)
+	step(3, 2, 1)
+	c.put(7, "a", "1")
+	step(2, 1, 1)
+	step(1, 1, 0)
 }

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/leadrank"
 )
 
 // Leadership transfer. Ask: the request goes to the leader's worker. Start: once the target is a voter that is alive
@@ -24,7 +26,7 @@ import (
 // maxTransferLag is how many entries the target may lack. It must catch up in much less than an election timeout.
 const maxTransferLag = 4096
 
-// transferRequest asks to move the leadership to a store, or to the most advanced voter if to is 0.
+// transferRequest asks to move the leadership to a store, or if to is 0, to the most advanced of the best-ranked voters.
 type transferRequest struct {
 	to    base.StoreID
 	fit   func(base.StoreID) bool      // with to 0: whether the voter may be on a store; nil: on any
@@ -134,13 +136,17 @@ func (x *transfers) try(r *replica) {
 			return
 		}
 		others = true
-		if !pr.RecentActive || !follows(&pr, last) || needsSnapshot(&pr, first) {
+		if !pr.RecentActive || !follows(&pr, last) || needsSnapshot(&pr, first) || pr.Match+maxTransferLag < last {
 			return
 		}
 		// A replica that is about to become a voter may not know yet, so a present voter is preferred.
 		stays := rep.Role == base.RoleVoter
-		if bestID == 0 || (stays && bestRole != base.RoleVoter) ||
-			(stays == (bestRole == base.RoleVoter) && pr.Match > best.Match) {
+		readier := (stays && bestRole != base.RoleVoter) || (stays == (bestRole == base.RoleVoter) && pr.Match > best.Match)
+		byRank := -1
+		if bestID != 0 {
+			byRank = leadrank.CompareNodes(w.store, d, rep.Store, r.storeOf(bestID))
+		}
+		if byRank < 0 || (byRank == 0 && readier) {
 			best, bestID, bestRole = pr, rid, rep.Role
 		}
 	})
@@ -150,6 +156,9 @@ func (x *transfers) try(r *replica) {
 		return
 	case t.any && bestID == 0:
 		t.reason = "no other voter is active and caught up"
+		return
+	case t.any && 2*t.ticks > w.store.cfg.ElectionTick && w.store.hasBetterVoter(d, r.storeOf(bestID), t.fit):
+		t.reason = "the best voter is not caught up" // it gets half of the time
 		return
 	case bestID == 0:
 		x.end(r, "the target is not in the group's configuration")
@@ -295,11 +304,11 @@ const (
 	reasonLate  = "the target did not take over in time"
 )
 
-// Handing all leaderships over before a store stops. Each goes to the most advanced voter on a store that is fit for
-// it. If there is none it goes to any voter, since that store stays and this one does not. A group takes no writes from
-// the start of its transfer to the first entry of the new leader, and the election costs all its members a sync. So
-// only some transfers run at a time, and the other shards are served in the meantime. A failed transfer is repeated,
-// since a follower that lags may have caught up, and so is that of a leadership that comes back.
+// Handing all leaderships over before a store stops. Each goes to the best other voter, even if that one is unfit, since its
+// store stays and this one does not. A group takes no writes from the start of its transfer to the first entry of the new
+// leader, and the election costs all its members a sync. So only some transfers run at a time, and the other shards are
+// served in the meantime. A failed transfer is repeated, since a follower that lags may have caught up, and so is that of a
+// leadership that comes back.
 
 const (
 	// handOverAtOnce is how many leaderships are transferred at the same time.
@@ -314,8 +323,7 @@ type handOver struct {
 	todo  []base.ShardID
 	tries map[base.ShardID]int
 	stuck map[base.ShardID]error // the last reason why one did not move
-	any   map[base.ShardID]bool  // no fit store has a voter
-	alone map[base.ShardID]bool  // no other store has one
+	alone map[base.ShardID]bool  // no other store has a voter
 	ch    chan handedOver
 	open  int
 	moved int
@@ -332,7 +340,7 @@ type handedOver struct {
 func (s *Store) HandOver(ctx context.Context) (moved int, err error) {
 	h := &handOver{
 		s: s, tries: make(map[base.ShardID]int), stuck: make(map[base.ShardID]error),
-		any: make(map[base.ShardID]bool), alone: make(map[base.ShardID]bool), ch: make(chan handedOver, handOverAtOnce),
+		alone: make(map[base.ShardID]bool), ch: make(chan handedOver, handOverAtOnce),
 	}
 	for h.fill() {
 		for len(h.todo) > 0 || h.open > 0 {
@@ -355,7 +363,7 @@ func (s *Store) HandOver(ctx context.Context) (moved int, err error) {
 }
 
 // PauseLeading hands over all leaderships within seconds, and each one that is gained. The replicas here campaign only if a shard
-// has had no leader for several election timeouts. A shard without another fit voter is still led here.
+// has had no leader for several election timeouts. A shard without a better voter is still led here.
 // PauseLeading(false) ends it.
 func (s *Store) PauseLeading(paused bool) {
 	if s.paused.Swap(paused) != paused {
@@ -380,9 +388,6 @@ func (h *handOver) fill() bool {
 func (h *handOver) start(id base.ShardID) {
 	h.tries[id]++
 	req := transferRequest{done: func(_ uint64, err error) { h.ch <- handedOver{id, err} }}
-	if !h.any[id] {
-		req.fit = h.s.cfg.MayLead
-	}
 	// If this fails, the replica takes no requests or is gone, and does not lead any more either.
 	if h.s.queueTransfer(id, req) == nil {
 		h.open++
@@ -400,12 +405,9 @@ func (h *handOver) take(out handedOver) {
 		delete(h.stuck, out.shard)
 	case !errors.As(out.err, &t) || t.To != 0 || t.Reason != reasonAlone:
 		h.stuck[out.shard] = out.err
-	case h.s.cfg.MayLead == nil || h.any[out.shard]:
+	default:
 		h.alone[out.shard] = true
 		delete(h.stuck, out.shard)
-	default:
-		h.any[out.shard] = true // a store that is not fit is better than none
-		h.tries[out.shard]--
 	}
 }
 
@@ -489,8 +491,8 @@ func (x *transfers) yield(r *replica) bool {
 	return true
 }
 
-// successor returns the voter that has most of the log, or 0 if none is alive. Among equal ones the shard decides, so
-// that the leaderships of one store do not all end up on one other store.
+// successor returns the voter that has most of the log, or 0 if none is alive. Only such a voter is sure to win. Among equal
+// ones the rank decides and then the shard, so that the leaderships of one store do not all end up on one other store.
 func (x *transfers) successor(r *replica) (best base.ReplicaID) {
 	w := x.w
 	if t := r.worker.transfer; t != nil && t.started {
@@ -507,7 +509,11 @@ func (x *transfers) successor(r *replica) (best base.ReplicaID) {
 		if live != nil && live.Promise() > 0 && (live.Epoch(rep.Store, w.now) == 0 || live.Asked(rep.Store) < x.stalledAt) {
 			return // a store that asks for no support has a stalled disk too: stores may share a disk or a slow machine
 		}
-		if best == 0 || pr.Match > match || pr.Match == match && shardTurn(r.shard, 2) == 1 {
+		order := -1
+		if best != 0 {
+			order = cmp.Or(cmp.Compare(match, pr.Match), leadrank.CompareNodes(w.store, d, rep.Store, r.storeOf(best)))
+		}
+		if order < 0 || (order == 0 && shardTurn(r.shard, 2) == 1) {
 			best, match = rid, pr.Match
 		}
 	})
@@ -539,33 +545,34 @@ func (x *transfers) paceShedding(ticks int) {
 	x.mayShed = min(x.mayShed+ticks*share, w.store.cfg.ElectionTick*share)
 }
 
-// shed hands over a leadership that this store should not have. A transfer stops writes while it lasts, so one that
-// has failed is not repeated at once. If the leader has not even committed what it had at its last attempt, its
-// heartbeats are answered and its appends are not. Then no voter is caught up that could take over, and the leader
-// steps down.
+// shed hands a leadership over to a better voter. A transfer stops writes while it lasts, so one that has failed is not
+// repeated at once. If the leader has not even committed what it had at its last attempt, its heartbeats are answered and
+// its appends are not. Then no voter is caught up that could take over, and the leader steps down.
 func (x *transfers) shed(r *replica, ticks int) {
 	rw, s := &r.worker, x.w.store
 	rw.shedWait -= ticks
-	paused, pausedWait := s.paused.Load(), 3*s.cfg.ElectionTick
-	if paused { // the longer wait of an earlier lack of space does not count
-		rw.shedWait = min(rw.shedWait, pausedWait)
-	}
-	paced := r.shard != base.MetaShard
-	if rw.transfer != nil || rw.shedWait > 0 || !paused && (s.space.level() == engine.SpaceOK || !s.space.hasRoom(r.desc.Load())) ||
-		rw.rn.BasicStatus().RaftState != raft.StateLeader || paced && x.mayShed <= 0 {
+	paused := s.paused.Load()
+	if rw.transfer != nil || rw.shedWait > 0 || (!paused && s.space.level() == engine.SpaceOK) {
 		return
 	}
-	// If room is short on every store, leaderships must not go round in circles.
-	rw.shedWait = 60 * s.cfg.ElectionTick
+	paced := r.shard != base.MetaShard
+	if rw.rn.BasicStatus().RaftState != raft.StateLeader || (paced && x.mayShed <= 0) {
+		return
+	}
+	if !paused && !s.hasBetterVoter(r.desc.Load(), s.cfg.Store, nil) {
+		rw.shedWait = s.cfg.HeartbeatTick
+		return
+	}
+	rw.shedWait = 3 * s.cfg.ElectionTick
 	if paused {
-		rw.shedWait = pausedWait
 		if st := rw.rn.BasicStatus(); st.Commit < rw.leading.shed {
 			x.w.stepDown(r, &st)
 			return
 		}
 		rw.leading.shed = r.lastIndex()
 	}
-	x.start(r, transferRequest{fit: s.cfg.MayLead, paced: paced, done: func(_ uint64, err error) {
+	better := func(id base.StoreID) bool { return s.leadsBetter(r.desc.Load(), id) }
+	x.start(r, transferRequest{fit: better, paced: paced, done: func(_ uint64, err error) {
 		if _, deposed := errors.AsType[*NotLeaderError](err); err != nil && !deposed {
 			s.log.Debug("leadership was not transferred", "replica", r.String(), "reason", err)
 		}

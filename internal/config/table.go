@@ -216,8 +216,8 @@ func Table(c *Config) []*Setting {
 
 		group("Disk", []*Setting{
 			{Name: "disk-low", Value: bytesVar(nil, 0), Field: "LowSpaceBytes",
-				Doc: "Free disk space below which leaders on the node reject writes that add data. Below twice this size, or 8GiB " +
-					"above it, the node gets no new replicas.",
+				Doc: "Free disk space below which leaders on the node reject writes that add data. The node gets no new replicas below " +
+					"twice this size, or 8GiB above it. If disk-low is set, that margin ends at a tenth of the disk or at 16GiB.",
 				Zero: "means eight memtables or 1/32 of the store, whichever is more, but between 128MiB and 8GiB, or more if one " +
 					"compaction needs more"},
 			{Name: "disk-critical", Value: bytesVar(nil, 0), Field: "CriticalSpaceBytes",
@@ -314,6 +314,9 @@ func Table(c *Config) []*Setting {
 				Doc: "Use leader leases, so that leaders serve linearizable reads without contacting a quorum and idle shards can " +
 					"sleep. If false, leaders on this node hold no leases, and this node does not count towards the quorum that other " +
 					"leaders need for a lease."},
+			{Name: "speed-check", Value: boolVar(nil, true), Field: "NoSpeedCheck",
+				Doc: "Give up this node's leaderships while its disk, CPU or links are much slower than those of its peers. If false, " +
+					"the node never calls itself slow for that. It still gives them up if a link is cut or its disk stalls."},
 			{Name: "sleep", Value: boolVar(nil, true), Field: "NoSleep",
 				Doc: "Let idle shards sleep, so that they send no messages and use no CPU time. If false, the leader of an idle shard " +
 					"sends a heartbeat every 40 ticks. Shards sleep only if leases is true."},

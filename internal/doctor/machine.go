@@ -42,7 +42,7 @@ func diskSpace(_ *Cluster, n *Node) Result {
 	level := n.Report.GetStatus().GetDiskLevel() // it stays low until a little more than the threshold is free
 	return result(grade(free < freespace.Margin(low), free < low || level == "low" || level == "critical"),
 		fmt.Sprintf("grow the disk, or add a node and move data off this one: `shardctl nodes drain %s --replicas`", n),
-		"%s of %s free; new replicas stop below %s, and writes below %s (disk-low)",
+		"%s of %s free; warnings begin below %s, and writes stop below %s (disk-low)",
 		cli.Bytes(free), cli.Bytes(all), cli.Bytes(freespace.Margin(low)), cli.Bytes(low))
 }
 

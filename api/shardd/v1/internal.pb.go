@@ -1565,13 +1565,15 @@ type ReportRequest struct {
 	Digest            uint64 `protobuf:"fixed64,18,opt,name=digest,proto3" json:"digest,omitempty"`
 	DiskCapacityBytes uint64 `protobuf:"varint,19,opt,name=disk_capacity_bytes,json=diskCapacityBytes,proto3" json:"disk_capacity_bytes,omitempty"`
 	CpuMillis         uint64 `protobuf:"varint,20,opt,name=cpu_millis,json=cpuMillis,proto3" json:"cpu_millis,omitempty"`
-	// The disk or the process is slower than it should be; says how. Leaders are taken off one such node at a time.
+	// The disk or the process is slower than it should be; says how.
 	Slow string `protobuf:"bytes,21,opt,name=slow,proto3" json:"slow,omitempty"`
 	Load *Load  `protobuf:"bytes,22,opt,name=load,proto3" json:"load,omitempty"`
 	// Rises with every report of an incarnation: one that comes behind a later one is refused.
 	Number uint64 `protobuf:"varint,23,opt,name=number,proto3" json:"number,omitempty"`
 	// What the node keeps free of its disk: it takes no replicas that would go into it. 0: an older node, which does not say.
 	DiskLowBytes uint64 `protobuf:"varint,24,opt,name=disk_low_bytes,json=diskLowBytes,proto3" json:"disk_low_bytes,omitempty"`
+	// The operator has not set disk-low. Releases up to 0.4.0 do not say.
+	DiskLowIsDefault bool `protobuf:"varint,30,opt,name=disk_low_is_default,json=diskLowIsDefault,proto3" json:"disk_low_is_default,omitempty"`
 	// Version of the access document that the node has on disk; 0: none.
 	AccessVersion uint64    `protobuf:"varint,60,opt,name=access_version,json=accessVersion,proto3" json:"access_version,omitempty"`
 	Versions      *Versions `protobuf:"bytes,40,opt,name=versions,proto3" json:"versions,omitempty"`
@@ -1780,6 +1782,13 @@ func (x *ReportRequest) GetDiskLowBytes() uint64 {
 		return x.DiskLowBytes
 	}
 	return 0
+}
+
+func (x *ReportRequest) GetDiskLowIsDefault() bool {
+	if x != nil {
+		return x.DiskLowIsDefault
+	}
+	return false
 }
 
 func (x *ReportRequest) GetAccessVersion() uint64 {
@@ -2072,6 +2081,8 @@ type ReportResponse struct {
 	Draining string `protobuf:"bytes,6,opt,name=draining,proto3" json:"draining,omitempty"`
 	// Nodes that should be given no leaderships: drained, about to stop, short of disk space or unhealthy.
 	Unfit []uint64 `protobuf:"varint,7,rep,packed,name=unfit,proto3" json:"unfit,omitempty"`
+	// Why each of those nodes is unfit, as the bits of package leadrank. Releases up to 0.4.0 do not say.
+	Flaws map[uint64]uint32 `protobuf:"bytes,30,rep,name=flaws,proto3" json:"flaws,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Nodes that are gone for good: the reporting node fences them.
 	Fenced []uint64 `protobuf:"varint,8,rep,packed,name=fenced,proto3" json:"fenced,omitempty"`
 	// Size at which shards split by the cluster's settings, or by the rule that allows the most; 0: none do; absent if
@@ -2163,6 +2174,13 @@ func (x *ReportResponse) GetDraining() string {
 func (x *ReportResponse) GetUnfit() []uint64 {
 	if x != nil {
 		return x.Unfit
+	}
+	return nil
+}
+
+func (x *ReportResponse) GetFlaws() map[uint64]uint32 {
+	if x != nil {
+		return x.Flaws
 	}
 	return nil
 }
@@ -5332,7 +5350,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x06access\x18< \x01(\fR\x06access\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xaa\b\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd9\b\n" +
 	"\rReportRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x17\n" +
@@ -5362,7 +5380,8 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x04slow\x18\x15 \x01(\tR\x04slow\x12#\n" +
 	"\x04load\x18\x16 \x01(\v2\x0f.shardd.v1.LoadR\x04load\x12\x16\n" +
 	"\x06number\x18\x17 \x01(\x04R\x06number\x12$\n" +
-	"\x0edisk_low_bytes\x18\x18 \x01(\x04R\fdiskLowBytes\x12%\n" +
+	"\x0edisk_low_bytes\x18\x18 \x01(\x04R\fdiskLowBytes\x12-\n" +
+	"\x13disk_low_is_default\x18\x1e \x01(\bR\x10diskLowIsDefault\x12%\n" +
 	"\x0eaccess_version\x18< \x01(\x04R\raccessVersion\x12/\n" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x12 \n" +
 	"\x03tls\x18) \x01(\v2\x0e.shardd.v1.TLSR\x03tls\x12\x12\n" +
@@ -5401,7 +5420,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\alagging\x18\x11 \x03(\x04R\alagging\x12\x18\n" +
 	"\arefusal\x18\x12 \x01(\tR\arefusal\x12\x1d\n" +
 	"\n" +
-	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\x9b\x04\n" +
+	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\x91\x05\n" +
 	"\x0eReportResponse\x12F\n" +
 	"\taddresses\x18\x01 \x03(\v2(.shardd.v1.ReportResponse.AddressesEntryR\taddresses\x12\x1b\n" +
 	"\twant_full\x18\x02 \x01(\bR\bwantFull\x12\x1d\n" +
@@ -5410,7 +5429,8 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x06leader\x18\x04 \x01(\x04R\x06leader\x12'\n" +
 	"\x0fmeta_descriptor\x18\x05 \x01(\fR\x0emetaDescriptor\x12\x1a\n" +
 	"\bdraining\x18\x06 \x01(\tR\bdraining\x12\x14\n" +
-	"\x05unfit\x18\a \x03(\x04R\x05unfit\x12\x16\n" +
+	"\x05unfit\x18\a \x03(\x04R\x05unfit\x12:\n" +
+	"\x05flaws\x18\x1e \x03(\v2$.shardd.v1.ReportResponse.FlawsEntryR\x05flaws\x12\x16\n" +
 	"\x06fenced\x18\b \x03(\x04R\x06fenced\x12$\n" +
 	"\vsplit_bytes\x18\t \x01(\x04H\x00R\n" +
 	"splitBytes\x88\x01\x01\x12*\n" +
@@ -5420,7 +5440,11 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0e\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a8\n" +
+	"\n" +
+	"FlawsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01B\x0e\n" +
 	"\f_split_bytesB\x11\n" +
 	"\x0f_split_requests\"s\n" +
 	"\x0eReplicaRequest\x12\x1d\n" +
@@ -5760,7 +5784,7 @@ func file_shardd_v1_internal_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_internal_proto_rawDescData
 }
 
-var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
+var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_shardd_v1_internal_proto_goTypes = []any{
 	(*Memory)(nil),                 // 0: shardd.v1.Memory
 	(*Life)(nil),                   // 1: shardd.v1.Life
@@ -5834,14 +5858,15 @@ var file_shardd_v1_internal_proto_goTypes = []any{
 	nil,                            // 69: shardd.v1.ReportRequest.LabelsEntry
 	nil,                            // 70: shardd.v1.Contacts.IncarnationsEntry
 	nil,                            // 71: shardd.v1.ReportResponse.AddressesEntry
-	nil,                            // 72: shardd.v1.InventoryResponse.AddressesEntry
-	nil,                            // 73: shardd.v1.InventoryResponse.LabelsEntry
-	(*Versions)(nil),               // 74: shardd.v1.Versions
-	(*Load)(nil),                   // 75: shardd.v1.Load
-	(*TLS)(nil),                    // 76: shardd.v1.TLS
-	(*ReplicaStatus)(nil),          // 77: shardd.v1.ReplicaStatus
-	(*HotKey)(nil),                 // 78: shardd.v1.HotKey
-	(*SnapshotProgress)(nil),       // 79: shardd.v1.SnapshotProgress
+	nil,                            // 72: shardd.v1.ReportResponse.FlawsEntry
+	nil,                            // 73: shardd.v1.InventoryResponse.AddressesEntry
+	nil,                            // 74: shardd.v1.InventoryResponse.LabelsEntry
+	(*Versions)(nil),               // 75: shardd.v1.Versions
+	(*Load)(nil),                   // 76: shardd.v1.Load
+	(*TLS)(nil),                    // 77: shardd.v1.TLS
+	(*ReplicaStatus)(nil),          // 78: shardd.v1.ReplicaStatus
+	(*HotKey)(nil),                 // 79: shardd.v1.HotKey
+	(*SnapshotProgress)(nil),       // 80: shardd.v1.SnapshotProgress
 }
 var file_shardd_v1_internal_proto_depIdxs = []int32{
 	1,  // 0: shardd.v1.Memory.lives:type_name -> shardd.v1.Life
@@ -5858,86 +5883,87 @@ var file_shardd_v1_internal_proto_depIdxs = []int32{
 	14, // 11: shardd.v1.StreamResponse.installed:type_name -> shardd.v1.SnapshotInstalled
 	15, // 12: shardd.v1.AdoptRequest.meta_data:type_name -> shardd.v1.KeyValue
 	66, // 13: shardd.v1.AdoptRequest.addresses:type_name -> shardd.v1.AdoptRequest.AddressesEntry
-	74, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
+	75, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
 	67, // 15: shardd.v1.JoinRequest.labels:type_name -> shardd.v1.JoinRequest.LabelsEntry
-	74, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
+	75, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
 	68, // 17: shardd.v1.JoinResponse.addresses:type_name -> shardd.v1.JoinResponse.AddressesEntry
-	74, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
+	75, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
 	69, // 19: shardd.v1.ReportRequest.labels:type_name -> shardd.v1.ReportRequest.LabelsEntry
 	24, // 20: shardd.v1.ReportRequest.replicas:type_name -> shardd.v1.ReplicaReport
-	75, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
-	74, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
-	76, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
+	76, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
+	75, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
+	77, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
 	23, // 24: shardd.v1.ReportRequest.contacts:type_name -> shardd.v1.Contacts
 	70, // 25: shardd.v1.Contacts.incarnations:type_name -> shardd.v1.Contacts.IncarnationsEntry
-	75, // 26: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
+	76, // 26: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
 	71, // 27: shardd.v1.ReportResponse.addresses:type_name -> shardd.v1.ReportResponse.AddressesEntry
-	74, // 28: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
-	77, // 29: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
-	30, // 30: shardd.v1.ChangeReplicasRequest.changes:type_name -> shardd.v1.ReplicaChange
-	37, // 31: shardd.v1.ChecksumResponse.spans:type_name -> shardd.v1.SpanSum
-	78, // 32: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
-	15, // 33: shardd.v1.RecoverReplicaRequest.meta_data:type_name -> shardd.v1.KeyValue
-	59, // 34: shardd.v1.InventoryResponse.replicas:type_name -> shardd.v1.LocalReplica
-	72, // 35: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
-	73, // 36: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
-	79, // 37: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	65, // 38: shardd.v1.PingResponse.etcd:type_name -> shardd.v1.EtcdPort
-	16, // 39: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
-	18, // 40: shardd.v1.InternalService.CreateReplicas:input_type -> shardd.v1.CreateReplicasRequest
-	20, // 41: shardd.v1.InternalService.Join:input_type -> shardd.v1.JoinRequest
-	22, // 42: shardd.v1.InternalService.Report:input_type -> shardd.v1.ReportRequest
-	26, // 43: shardd.v1.InternalService.Replica:input_type -> shardd.v1.ReplicaRequest
-	28, // 44: shardd.v1.InternalService.Transfer:input_type -> shardd.v1.TransferRequest
-	31, // 45: shardd.v1.InternalService.ChangeReplicas:input_type -> shardd.v1.ChangeReplicasRequest
-	33, // 46: shardd.v1.InternalService.Verify:input_type -> shardd.v1.VerifyRequest
-	35, // 47: shardd.v1.InternalService.Checksum:input_type -> shardd.v1.ChecksumRequest
-	38, // 48: shardd.v1.InternalService.Snapshots:input_type -> shardd.v1.SnapshotsRequest
-	39, // 49: shardd.v1.InternalService.SplitShard:input_type -> shardd.v1.SplitShardRequest
-	41, // 50: shardd.v1.InternalService.FreezeShard:input_type -> shardd.v1.FreezeShardRequest
-	43, // 51: shardd.v1.InternalService.FreezeState:input_type -> shardd.v1.FreezeStateRequest
-	45, // 52: shardd.v1.InternalService.CommitMerge:input_type -> shardd.v1.CommitMergeRequest
-	47, // 53: shardd.v1.InternalService.AbortMerge:input_type -> shardd.v1.AbortMergeRequest
-	49, // 54: shardd.v1.InternalService.MergeDecision:input_type -> shardd.v1.MergeDecisionRequest
-	61, // 55: shardd.v1.InternalService.EndFreeze:input_type -> shardd.v1.EndFreezeRequest
-	51, // 56: shardd.v1.InternalService.ShardKeys:input_type -> shardd.v1.ShardKeysRequest
-	53, // 57: shardd.v1.InternalService.RecoverReplica:input_type -> shardd.v1.RecoverReplicaRequest
-	55, // 58: shardd.v1.InternalService.FenceStores:input_type -> shardd.v1.FenceStoresRequest
-	57, // 59: shardd.v1.InternalService.Inventory:input_type -> shardd.v1.InventoryRequest
-	4,  // 60: shardd.v1.InternalService.Recall:input_type -> shardd.v1.RecallRequest
-	2,  // 61: shardd.v1.InternalService.Forgotten:input_type -> shardd.v1.ForgottenRequest
-	63, // 62: shardd.v1.InternalService.Ping:input_type -> shardd.v1.PingRequest
-	6,  // 63: shardd.v1.SnapshotService.Stream:input_type -> shardd.v1.StreamRequest
-	17, // 64: shardd.v1.InternalService.Adopt:output_type -> shardd.v1.AdoptResponse
-	19, // 65: shardd.v1.InternalService.CreateReplicas:output_type -> shardd.v1.CreateReplicasResponse
-	21, // 66: shardd.v1.InternalService.Join:output_type -> shardd.v1.JoinResponse
-	25, // 67: shardd.v1.InternalService.Report:output_type -> shardd.v1.ReportResponse
-	27, // 68: shardd.v1.InternalService.Replica:output_type -> shardd.v1.ReplicaResponse
-	29, // 69: shardd.v1.InternalService.Transfer:output_type -> shardd.v1.TransferResponse
-	32, // 70: shardd.v1.InternalService.ChangeReplicas:output_type -> shardd.v1.ChangeReplicasResponse
-	34, // 71: shardd.v1.InternalService.Verify:output_type -> shardd.v1.VerifyResponse
-	36, // 72: shardd.v1.InternalService.Checksum:output_type -> shardd.v1.ChecksumResponse
-	60, // 73: shardd.v1.InternalService.Snapshots:output_type -> shardd.v1.SnapshotsResponse
-	40, // 74: shardd.v1.InternalService.SplitShard:output_type -> shardd.v1.SplitShardResponse
-	42, // 75: shardd.v1.InternalService.FreezeShard:output_type -> shardd.v1.FreezeShardResponse
-	44, // 76: shardd.v1.InternalService.FreezeState:output_type -> shardd.v1.FreezeStateResponse
-	46, // 77: shardd.v1.InternalService.CommitMerge:output_type -> shardd.v1.CommitMergeResponse
-	48, // 78: shardd.v1.InternalService.AbortMerge:output_type -> shardd.v1.AbortMergeResponse
-	50, // 79: shardd.v1.InternalService.MergeDecision:output_type -> shardd.v1.MergeDecisionResponse
-	62, // 80: shardd.v1.InternalService.EndFreeze:output_type -> shardd.v1.EndFreezeResponse
-	52, // 81: shardd.v1.InternalService.ShardKeys:output_type -> shardd.v1.ShardKeysResponse
-	54, // 82: shardd.v1.InternalService.RecoverReplica:output_type -> shardd.v1.RecoverReplicaResponse
-	56, // 83: shardd.v1.InternalService.FenceStores:output_type -> shardd.v1.FenceStoresResponse
-	58, // 84: shardd.v1.InternalService.Inventory:output_type -> shardd.v1.InventoryResponse
-	5,  // 85: shardd.v1.InternalService.Recall:output_type -> shardd.v1.RecallResponse
-	3,  // 86: shardd.v1.InternalService.Forgotten:output_type -> shardd.v1.ForgottenResponse
-	64, // 87: shardd.v1.InternalService.Ping:output_type -> shardd.v1.PingResponse
-	10, // 88: shardd.v1.SnapshotService.Stream:output_type -> shardd.v1.StreamResponse
-	64, // [64:89] is the sub-list for method output_type
-	39, // [39:64] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	72, // 28: shardd.v1.ReportResponse.flaws:type_name -> shardd.v1.ReportResponse.FlawsEntry
+	75, // 29: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
+	78, // 30: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
+	30, // 31: shardd.v1.ChangeReplicasRequest.changes:type_name -> shardd.v1.ReplicaChange
+	37, // 32: shardd.v1.ChecksumResponse.spans:type_name -> shardd.v1.SpanSum
+	79, // 33: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
+	15, // 34: shardd.v1.RecoverReplicaRequest.meta_data:type_name -> shardd.v1.KeyValue
+	59, // 35: shardd.v1.InventoryResponse.replicas:type_name -> shardd.v1.LocalReplica
+	73, // 36: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
+	74, // 37: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
+	80, // 38: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
+	65, // 39: shardd.v1.PingResponse.etcd:type_name -> shardd.v1.EtcdPort
+	16, // 40: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
+	18, // 41: shardd.v1.InternalService.CreateReplicas:input_type -> shardd.v1.CreateReplicasRequest
+	20, // 42: shardd.v1.InternalService.Join:input_type -> shardd.v1.JoinRequest
+	22, // 43: shardd.v1.InternalService.Report:input_type -> shardd.v1.ReportRequest
+	26, // 44: shardd.v1.InternalService.Replica:input_type -> shardd.v1.ReplicaRequest
+	28, // 45: shardd.v1.InternalService.Transfer:input_type -> shardd.v1.TransferRequest
+	31, // 46: shardd.v1.InternalService.ChangeReplicas:input_type -> shardd.v1.ChangeReplicasRequest
+	33, // 47: shardd.v1.InternalService.Verify:input_type -> shardd.v1.VerifyRequest
+	35, // 48: shardd.v1.InternalService.Checksum:input_type -> shardd.v1.ChecksumRequest
+	38, // 49: shardd.v1.InternalService.Snapshots:input_type -> shardd.v1.SnapshotsRequest
+	39, // 50: shardd.v1.InternalService.SplitShard:input_type -> shardd.v1.SplitShardRequest
+	41, // 51: shardd.v1.InternalService.FreezeShard:input_type -> shardd.v1.FreezeShardRequest
+	43, // 52: shardd.v1.InternalService.FreezeState:input_type -> shardd.v1.FreezeStateRequest
+	45, // 53: shardd.v1.InternalService.CommitMerge:input_type -> shardd.v1.CommitMergeRequest
+	47, // 54: shardd.v1.InternalService.AbortMerge:input_type -> shardd.v1.AbortMergeRequest
+	49, // 55: shardd.v1.InternalService.MergeDecision:input_type -> shardd.v1.MergeDecisionRequest
+	61, // 56: shardd.v1.InternalService.EndFreeze:input_type -> shardd.v1.EndFreezeRequest
+	51, // 57: shardd.v1.InternalService.ShardKeys:input_type -> shardd.v1.ShardKeysRequest
+	53, // 58: shardd.v1.InternalService.RecoverReplica:input_type -> shardd.v1.RecoverReplicaRequest
+	55, // 59: shardd.v1.InternalService.FenceStores:input_type -> shardd.v1.FenceStoresRequest
+	57, // 60: shardd.v1.InternalService.Inventory:input_type -> shardd.v1.InventoryRequest
+	4,  // 61: shardd.v1.InternalService.Recall:input_type -> shardd.v1.RecallRequest
+	2,  // 62: shardd.v1.InternalService.Forgotten:input_type -> shardd.v1.ForgottenRequest
+	63, // 63: shardd.v1.InternalService.Ping:input_type -> shardd.v1.PingRequest
+	6,  // 64: shardd.v1.SnapshotService.Stream:input_type -> shardd.v1.StreamRequest
+	17, // 65: shardd.v1.InternalService.Adopt:output_type -> shardd.v1.AdoptResponse
+	19, // 66: shardd.v1.InternalService.CreateReplicas:output_type -> shardd.v1.CreateReplicasResponse
+	21, // 67: shardd.v1.InternalService.Join:output_type -> shardd.v1.JoinResponse
+	25, // 68: shardd.v1.InternalService.Report:output_type -> shardd.v1.ReportResponse
+	27, // 69: shardd.v1.InternalService.Replica:output_type -> shardd.v1.ReplicaResponse
+	29, // 70: shardd.v1.InternalService.Transfer:output_type -> shardd.v1.TransferResponse
+	32, // 71: shardd.v1.InternalService.ChangeReplicas:output_type -> shardd.v1.ChangeReplicasResponse
+	34, // 72: shardd.v1.InternalService.Verify:output_type -> shardd.v1.VerifyResponse
+	36, // 73: shardd.v1.InternalService.Checksum:output_type -> shardd.v1.ChecksumResponse
+	60, // 74: shardd.v1.InternalService.Snapshots:output_type -> shardd.v1.SnapshotsResponse
+	40, // 75: shardd.v1.InternalService.SplitShard:output_type -> shardd.v1.SplitShardResponse
+	42, // 76: shardd.v1.InternalService.FreezeShard:output_type -> shardd.v1.FreezeShardResponse
+	44, // 77: shardd.v1.InternalService.FreezeState:output_type -> shardd.v1.FreezeStateResponse
+	46, // 78: shardd.v1.InternalService.CommitMerge:output_type -> shardd.v1.CommitMergeResponse
+	48, // 79: shardd.v1.InternalService.AbortMerge:output_type -> shardd.v1.AbortMergeResponse
+	50, // 80: shardd.v1.InternalService.MergeDecision:output_type -> shardd.v1.MergeDecisionResponse
+	62, // 81: shardd.v1.InternalService.EndFreeze:output_type -> shardd.v1.EndFreezeResponse
+	52, // 82: shardd.v1.InternalService.ShardKeys:output_type -> shardd.v1.ShardKeysResponse
+	54, // 83: shardd.v1.InternalService.RecoverReplica:output_type -> shardd.v1.RecoverReplicaResponse
+	56, // 84: shardd.v1.InternalService.FenceStores:output_type -> shardd.v1.FenceStoresResponse
+	58, // 85: shardd.v1.InternalService.Inventory:output_type -> shardd.v1.InventoryResponse
+	5,  // 86: shardd.v1.InternalService.Recall:output_type -> shardd.v1.RecallResponse
+	3,  // 87: shardd.v1.InternalService.Forgotten:output_type -> shardd.v1.ForgottenResponse
+	64, // 88: shardd.v1.InternalService.Ping:output_type -> shardd.v1.PingResponse
+	10, // 89: shardd.v1.SnapshotService.Stream:output_type -> shardd.v1.StreamResponse
+	65, // [65:90] is the sub-list for method output_type
+	40, // [40:65] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_internal_proto_init() }
@@ -5964,7 +5990,7 @@ func file_shardd_v1_internal_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_internal_proto_rawDesc), len(file_shardd_v1_internal_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   74,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

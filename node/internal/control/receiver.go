@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/placement"
@@ -155,10 +156,14 @@ func (r *Receiver) addNodeStates(ctx context.Context, sender base.StoreID, resp 
 			}
 		}
 	}
+	resp.Flaws = make(map[uint64]uint32)
 	for id, st := range r.Latest.Stores() {
-		full := st.Level != "" && st.Level != engine.SpaceOK.String()
-		drained := err == nil && marks.Mode(id) != placement.DrainNone
-		if st.Alive && (full || drained || st.Unhealthy != "") { // a node that is down gets no leadership anyway
+		flaws := leadrank.Node{ // nodes tell each other whether they are slow
+			Drained: err == nil && marks.Mode(id) != placement.DrainNone, FailsCheck: st.Unhealthy != "",
+			LowDisk: st.Level == engine.SpaceLow.String(), FullDisk: st.Level == engine.SpaceCritical.String(),
+		}.Flaws()
+		if st.Alive && flaws != 0 { // a node that is down gets no leadership anyway
+			resp.Flaws[uint64(id)] = uint32(flaws)
 			resp.Unfit = append(resp.Unfit, uint64(id))
 		}
 	}
@@ -306,7 +311,8 @@ func planReport(req *pb.ReportRequest) (*plan.StoreReport, error) {
 	r := &plan.StoreReport{
 		Store: base.StoreID(req.NodeId), Incarnation: req.Incarnation, Number: req.Number, Full: req.Full, Digest: req.Digest,
 		DiskBytes: req.DiskBytes, DiskFree: req.DiskFreeBytes, DiskCapacity: req.DiskCapacityBytes, DiskLow: req.DiskLowBytes,
-		Disk: plan.ParseDisk(req.DiskLevel), Unhealthy: req.Unhealthy, Slow: req.Slow, CPUMillis: req.CpuMillis,
+		DiskLowIsSet: !req.DiskLowIsDefault,
+		Disk:         plan.ParseDisk(req.DiskLevel), Unhealthy: req.Unhealthy, Slow: req.Slow, CPUMillis: req.CpuMillis,
 		Replicas: make([]plan.ReplicaReport, len(req.Replicas)),
 	}
 	if req.Contacts != nil {

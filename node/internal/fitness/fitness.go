@@ -34,6 +34,8 @@ const (
 	longestRest = 30 * time.Minute
 
 	causeSlowLinks = "slow links"
+	causeSlowCPU   = "a slow CPU"
+	causeCutLink   = "a cut link"
 )
 
 // Links is the part of transport.Transport that a Monitor uses.
@@ -42,11 +44,12 @@ type Links interface {
 	SetVitals(vitals []byte, padded bool)
 }
 
-// Config has the dependencies of a Monitor. All fields but OnDisk are required.
+// Config has the dependencies of a Monitor. All fields but OnDisk and IgnoreSpeed are required.
 type Config struct {
 	Self     base.StoreID
 	Peers    func() []base.StoreID // the nodes that share a shard with this one
 	Links    Links
+	Usage    Usage
 	SyncTime func() time.Duration
 	// OnSyncTimes receives the sync times of this node and of the peers that it hears, and may keep the map.
 	OnSyncTimes func(map[base.StoreID]time.Duration)
@@ -56,6 +59,8 @@ type Config struct {
 	OnDisk    func(base.StoreID, uint8)
 	// OnChange is called when the node begins or ends a rest.
 	OnChange func()
+	// IgnoreSpeed makes the node rest only for a cut link. It still measures, because its peers and elections need the results.
+	IgnoreSpeed bool
 
 	Clock      clock.Clock
 	Logger     *slog.Logger
@@ -102,6 +107,7 @@ type Monitor struct {
 
 	// Only Run uses these fields.
 	symptoms  []symptom
+	load      loadWatch
 	disks     map[base.StoreID]uint8 // what OnDisk was told
 	lastFault string
 	lastCause string
@@ -112,11 +118,11 @@ type Monitor struct {
 
 // New returns a Monitor. It measures nothing before Run.
 func New(cfg Config) *Monitor {
-	m := &Monitor{cfg: cfg, disks: make(map[base.StoreID]uint8), symptoms: []symptom{
+	m := &Monitor{cfg: cfg, load: loadWatch{usage: cfg.Usage}, disks: make(map[base.StoreID]uint8), symptoms: []symptom{
 		{cause: causeSlowLinks, find: (*picture).slowLinks, after: 1}, // the links have their own scores
-		{cause: "a cut link", find: (*picture).halfConnected, after: 5},
+		{cause: causeCutLink, find: (*picture).halfConnected, after: 5},
 		{cause: "a slow disk", find: (*picture).slowDisk, after: 10},
-		{cause: "a slow CPU", find: (*picture).slowCPU, after: 5}, // the last one found counts, and this one causes the others
+		{cause: causeSlowCPU, find: (*picture).slowCPU, after: 5}, // the last one found counts, and this one causes the others
 	}}
 	m.slow = promutil.With(cfg.Registerer).GaugeVec("shardd_node_slow",
 		"1 while the named cause makes this node much slower than its peers, otherwise 0.", "cause")
@@ -165,9 +171,11 @@ func lateness(ctx context.Context, wait time.Duration) time.Duration {
 
 func (m *Monitor) step(now, late time.Duration) {
 	p := m.measure(late)
+	m.load.measure(p, now)
 	was, v := m.Verdict(), m.judge(p, now)
 	p.own.resting = v.Resting != ""
 	p.own.clogged = p.own.resting && m.lastCause == causeSlowLinks
+	p.own.blamesLoad = m.load.blames(p, was, v, m.lastCause)
 	m.picture.Store(p)
 	m.verdict.Store(&v)
 	m.cfg.Links.SetVitals(p.own.encode(), p.own.resting && len(p.peers) >= 2)
@@ -211,6 +219,9 @@ func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
 	var cause string
 	for i := range m.symptoms {
 		s := &m.symptoms[i]
+		if m.cfg.IgnoreSpeed && s.cause != causeCutLink {
+			continue
+		}
 		found := s.find(p)
 		s.score = s.score.next(found != "", missed, s.after)
 		if s.score.counts(s.after) {

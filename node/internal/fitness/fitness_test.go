@@ -1,6 +1,7 @@
 package fitness
 
 import (
+	"cmp"
 	"encoding/hex"
 	"fmt"
 	"log/slog"
@@ -15,11 +16,13 @@ import (
 
 // world holds monitors whose measurements a test sets. Index 0 stands for all nodes.
 type world struct {
-	monitors   []*Monitor
-	now        time.Duration
-	sync, late [6]time.Duration
-	delay      [6][6]time.Duration // from, to
-	told       [6][]byte
+	monitors       []*Monitor
+	now            time.Duration
+	sync, late     [6]time.Duration
+	delay          [6][6]time.Duration // from, to
+	told           [6][]byte
+	used, capacity [6]time.Duration // CPU time per second
+	load           [6]uint64
 }
 
 type linksOf struct {
@@ -28,6 +31,10 @@ type linksOf struct {
 }
 
 func (l linksOf) SetVitals(b []byte, _ bool) { l.told[l.id] = b }
+
+func (l linksOf) CPUTime() time.Duration     { return l.used[l.id] * (l.now / time.Second) }
+func (l linksOf) CPUCapacity() time.Duration { return cmp.Or(l.capacity[l.id], time.Second) }
+func (l linksOf) LeaderBytes() uint64        { return max(l.load[l.id], l.load[0]) }
 
 func (l linksOf) Reception(from base.StoreID) transport.Reception {
 	delay := max(l.delay[from][l.id], l.delay[from][0], l.delay[0][l.id], l.delay[0][0])
@@ -46,7 +53,7 @@ func newWorld(nodes base.StoreID) *world {
 		}
 		w.monitors = append(w.monitors, New(Config{
 			Self: id, Peers: func() []base.StoreID { return peers }, Links: linksOf{w, id}, Logger: slog.New(slog.DiscardHandler),
-			SyncTime:    func() time.Duration { return max(w.sync[id], w.sync[0]) },
+			Usage: linksOf{w, id}, SyncTime: func() time.Duration { return max(w.sync[id], w.sync[0]) },
 			OnSyncTimes: func(map[base.StoreID]time.Duration) {}, OnChange: func() {}, DiskLevel: func() uint8 { return 0 },
 		}))
 	}
@@ -81,6 +88,18 @@ func TestOnlyTheNodeAtFaultRests(t *testing.T) {
 		{"a slow disk beside a dead node", "", "1", "disk", func(w *world) { w.sync[1], w.delay[2][0], w.delay[0][2] = slow, silent, silent }},
 		{"a slow CPU", "1", "1", "CPU", func(w *world) { w.late[1] = slow }},
 		{"a slow CPU that delays everything", "1", "1", "CPU", func(w *world) { w.late[1], w.sync[1], w.delay[0][1] = slow, slow, slow }},
+		{"a load that would fill any node's CPU", "", "", "", func(w *world) {
+			w.used[1] = time.Second
+			w.late[1], w.sync[1], w.delay[0][1] = slow, slow, slow
+		}},
+		{"a slow disk under such a load", "1", "1", "disk", func(w *world) { w.used[1], w.late[1], w.sync[1] = time.Second, cpuLimit, slow }},
+		{"a lower CPU limit", "1", "1", "CPU", func(w *world) { w.used[1], w.capacity[1], w.late[1] = slow, slow, slow }},
+		{"a starved node with all the load", "1", "1", "CPU", func(w *world) { w.used[1], w.load[1], w.late[1] = slow, 1<<20, slow }},
+		{"a slow node that ignores its speed", "", "", "", func(w *world) {
+			w.monitors[0].cfg.IgnoreSpeed = true
+			w.late[1], w.sync[1], w.delay[0][1] = slow, slow, slow
+		}},
+		{"a cut link at such a node", "12", "12", "link to n2", func(w *world) { w.monitors[0].cfg.IgnoreSpeed, w.delay[1][2] = true, silent }},
 		{"everything is slow", "", "", "", func(w *world) { w.sync[0], w.late[0], w.delay[0][0] = slow, slow, slow }},
 		{"slow sending", "1", "1", "MTU", func(w *world) { w.delay[1][0] = slow }},
 		{"slow receiving", "1", "1", "MTU", func(w *world) { w.delay[0][1] = slow }},
@@ -147,6 +166,37 @@ func TestLeadersDoNotMoveInCircles(t *testing.T) {
 	}
 }
 
+func TestLoadThatMeetsAnUnknownLimitCostsOneRest(t *testing.T) {
+	for name, slowDown := range map[string]func(w *world, id int, by time.Duration){
+		"CPU":   func(w *world, id int, by time.Duration) { w.late[id] = by },
+		"links": func(w *world, id int, by time.Duration) { w.delay[id][0] = by },
+	} {
+		w := newWorld(3)
+		w.load[0] = 1 << 10
+		hot, rests := 1, 0
+		for second := 1; second < 1000; second++ {
+			w.load[hot] = 1 << 20
+			slowDown(w, hot, 300*time.Millisecond)
+			resting := strings.Contains(w.run(interval), fmt.Sprint(hot))
+			w.load[hot] = 0
+			slowDown(w, hot, 0)
+			if resting {
+				rests++
+			}
+			if resting || second%200 == 0 { // balance moves it too
+				hot = hot%3 + 1
+			}
+		}
+		if rests != 1 {
+			t.Errorf("%s: the load has caused %d rests", name, rests)
+		}
+		slowDown(w, 3, 300*time.Millisecond)
+		if got := w.run(12 * time.Second); got != "3" {
+			t.Errorf("%s: n3 is slow without that load, and %q rest", name, got)
+		}
+	}
+}
+
 func TestSlowLinksCountWhileAPeerRestsForAnotherReason(t *testing.T) {
 	w := newWorld(3)
 	w.sync[1] = time.Second
@@ -198,7 +248,9 @@ func TestMissedIntervalsCountUnlessTheyAreOnePause(t *testing.T) {
 }
 
 func FuzzVitals(f *testing.F) {
-	golden := (&vitals{true, false, 0, 300 * time.Millisecond, time.Millisecond, map[base.StoreID]time.Duration{2: 0, 3: silent}}).encode()
+	golden := (&vitals{
+		resting: true, sync: 300 * time.Millisecond, cpu: time.Millisecond, delays: map[base.StoreID]time.Duration{2: 0, 3: silent},
+	}).encode()
 	if got := hex.EncodeToString(golden); got != "01ac020102020003e0d403" {
 		f.Errorf("the encoding has changed to %s", got)
 	}
@@ -208,6 +260,11 @@ func FuzzVitals(f *testing.F) {
 		}
 	}
 	f.Add(golden)
+	loaded := (&vitals{blamesLoad: true, capacity: 70 * time.Millisecond, load: 300}).encode()
+	if got := hex.EncodeToString(loaded); got != "1000000046ac02" {
+		f.Errorf("the encoding of the load has changed to %s", got)
+	}
+	f.Add(loaded)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if v := decode(b); v != nil && !reflect.DeepEqual(decode(v.encode()), v) {
 			t.Errorf("%+v does not survive its encoding", v)

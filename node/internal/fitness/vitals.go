@@ -33,6 +33,11 @@ type vitals struct {
 	sync    time.Duration                  // of its disk
 	cpu     time.Duration                  // how late its timers fire
 	delays  map[base.StoreID]time.Duration // of the link from each peer
+
+	// See load.go. Release 0.4.0 sends none of these.
+	blamesLoad bool          // it has evidence that the load makes its leader slow
+	capacity   time.Duration // the CPU time that it may use in a second; 0: not measured
+	load       uint64        // the bytes per second of its leaders; 0: not measured
 }
 
 // delayed reports whether a link that works has a delay which a slow CPU would explain.
@@ -40,8 +45,9 @@ func (v *vitals) delayed() bool {
 	return slices.ContainsFunc(slices.Collect(maps.Values(v.delays)), func(d time.Duration) bool { return d > cpuLimit && d < silent })
 }
 
-// encode returns uvarints: flags, sync, cpu, the number of peers, and the id and delay of each. Times are in milliseconds. A later
-// release may append more. Bit 0 of the flags is resting, the next two are disk, and bit 3 is clogged.
+// encode returns uvarints: flags, sync, cpu, the number of peers, the id and delay of each, and then capacity and load unless both
+// are 0. Times are in milliseconds. A later release may append more. Bit 0 of the flags is resting, the next two are disk, bit 3 is
+// clogged, and bit 4 is blamesLoad.
 func (v *vitals) encode() (b []byte) {
 	flags := uint64(v.disk) << 1
 	if v.resting {
@@ -50,9 +56,15 @@ func (v *vitals) encode() (b []byte) {
 	if v.clogged {
 		flags |= 8
 	}
+	if v.blamesLoad {
+		flags |= 16
+	}
 	numbers := []uint64{flags, uint64(v.sync.Milliseconds()), uint64(v.cpu.Milliseconds()), uint64(len(v.delays))}
 	for _, id := range slices.Sorted(maps.Keys(v.delays)) {
 		numbers = append(numbers, uint64(id), uint64(v.delays[id].Milliseconds()))
+	}
+	if v.capacity != 0 || v.load != 0 {
+		numbers = append(numbers, uint64(v.capacity.Milliseconds()), v.load)
 	}
 	for _, n := range numbers {
 		b = binary.AppendUvarint(b, n)
@@ -73,12 +85,16 @@ func decode(b []byte) *vitals {
 	}
 	flags := number()
 	v := &vitals{
-		resting: flags&1 != 0, clogged: flags&8 != 0, disk: uint8(flags >> 1 & 3),
+		resting: flags&1 != 0, clogged: flags&8 != 0, blamesLoad: flags&16 != 0, disk: uint8(flags >> 1 & 3),
 		sync: duration(), cpu: duration(), delays: make(map[base.StoreID]time.Duration),
 	}
 	for left := number(); ok && left > 0; left-- {
 		id := base.StoreID(number())
 		v.delays[id] = duration()
+	}
+	if len(b) > 0 {
+		v.capacity = time.Duration(uint32(number())) * time.Millisecond
+		v.load = number()
 	}
 	if !ok {
 		return nil
@@ -92,6 +108,9 @@ type picture struct {
 	own   *vitals
 	peers map[base.StoreID]*vitals
 	links map[base.StoreID]linkScores
+
+	atCPULimit   bool // the node uses about all the CPU time that its peers could get
+	loadFollowed bool // it is slowed by a load that has slowed a peer before
 }
 
 // linkScores has the scores of a link for delayLimit and for furtherDelayLimit.
@@ -126,7 +145,11 @@ func (p *picture) standsOut(limit time.Duration, of func(*vitals) time.Duration)
 }
 
 func (p *picture) slowDisk() string {
-	if !p.standsOut(syncLimit, func(v *vitals) time.Duration { return v.sync }) {
+	limit := syncLimit
+	if p.overloaded() { // the measured time includes several waits for the CPU
+		limit = worseFactor * max(p.own.cpu, cpuLimit)
+	}
+	if !p.standsOut(limit, func(v *vitals) time.Duration { return v.sync }) {
 		return ""
 	}
 	return fmt.Sprintf("its disk takes %s for a sync, over %d times as long as those of its peers; check the disk and its load",
@@ -134,7 +157,7 @@ func (p *picture) slowDisk() string {
 }
 
 func (p *picture) slowCPU() string {
-	if !p.standsOut(cpuLimit, func(v *vitals) time.Duration { return v.cpu }) {
+	if p.overloaded() || !p.standsOut(cpuLimit, func(v *vitals) time.Duration { return v.cpu }) {
 		return ""
 	}
 	return fmt.Sprintf("it waits %s for a CPU, over %d times as long as its peers; check its CPU limit and the machine's load",
@@ -178,10 +201,11 @@ func (p *picture) halfConnected() string {
 // scoreLinks continues the scores of the last interval. Each link has its own, because lossy links delay pings at different times.
 //
 // While a peer rests for slow links, only a blocked link counts. The load may have filled that peer's links, and would follow the
-// leaders from node to node.
+// leaders from node to node. The same holds once the load is known to be the cause.
 func (p *picture) scoreLinks(last map[base.StoreID]linkScores, missed int) {
 	limit, further := delayLimit, furtherDelayLimit
-	if !p.own.resting && p.anyPeer(func(id base.StoreID) bool { return p.peers[id].clogged }) {
+	relievesPeer := !p.own.resting && p.anyPeer(func(id base.StoreID) bool { return p.peers[id].clogged })
+	if relievesPeer || p.overloaded() {
 		limit, further = blockedAfter, blockedAfter
 	}
 	slow, delayed := p.badLinks(limit), p.badLinks(further)
@@ -230,4 +254,8 @@ func (p *picture) mayRest() bool {
 
 func (p *picture) anyPeer(f func(base.StoreID) bool) bool {
 	return slices.ContainsFunc(slices.Collect(maps.Keys(p.peers)), f)
+}
+
+func (p *picture) anyNode(f func(*vitals) bool) bool {
+	return f(p.own) || p.anyPeer(func(id base.StoreID) bool { return f(p.peers[id]) })
 }

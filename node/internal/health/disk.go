@@ -34,7 +34,7 @@ func Space(eng *engine.Engine) Result {
 		r.Tolerated = level == engine.SpaceLow // it still replicates, and can lead if all disks are low
 		return r
 	case free < freespace.Margin(low):
-		return Pass("the node gets no new replicas with less than %d MiB free: %s. %s", freespace.Margin(low)>>20, eng.DescribeSpace(), remedy)
+		return Pass("the node is close to disk-low, with less than %d MiB free: %s. %s", freespace.Margin(low)>>20, eng.DescribeSpace(), remedy)
 	}
 	return Pass("ok")
 }

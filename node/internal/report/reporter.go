@@ -13,7 +13,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -23,6 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 )
@@ -68,7 +68,7 @@ type Reporter struct {
 	cfg    Config
 	source replicaSource
 	// unfit holds the nodes that should get no leaderships, according to the meta leader.
-	unfit atomic.Pointer[[]uint64]
+	unfit atomic.Pointer[map[base.StoreID]leadrank.Flaws]
 
 	// Only Run uses these fields.
 	delta     delta
@@ -90,10 +90,21 @@ type storeSource struct {
 
 func (s storeSource) Contacts() map[base.StoreID]cluster.Contact { return s.contacts() }
 
-// MayLead reports whether a node may be given leaderships. It serves as shard.Config.MayLead.
-func (rp *Reporter) MayLead(id base.StoreID) bool {
-	unfit := rp.unfit.Load()
-	return unfit == nil || !slices.Contains(*unfit, uint64(id))
+// Flaws returns why a node should not lead, according to the meta leader.
+func (rp *Reporter) Flaws(id base.StoreID) leadrank.Flaws {
+	if unfit := rp.unfit.Load(); unfit != nil {
+		return (*unfit)[id]
+	}
+	return 0
+}
+
+// unfitNodes returns the flaws that a response names. A meta leader of an older release gives no reasons, so the worst is assumed.
+func unfitNodes(resp *pb.ReportResponse) map[base.StoreID]leadrank.Flaws {
+	unfit := make(map[base.StoreID]leadrank.Flaws, len(resp.Unfit))
+	for _, id := range resp.Unfit {
+		unfit[base.StoreID(id)] = cmp.Or(leadrank.Flaws(resp.Flaws[id]), leadrank.Unhealthy)
+	}
+	return unfit
 }
 
 // Run sends reports until ctx ends.
@@ -172,7 +183,7 @@ func (rp *Reporter) report(ctx context.Context) error {
 	}
 	acked()
 	rp.delta.full = resp.WantFull
-	unfit := resp.Unfit // do not keep the whole response alive
+	unfit := unfitNodes(resp)
 	rp.unfit.Store(&unfit)
 	rp.cfg.Fences.Learn(resp.Fenced)
 	rp.cfg.Peers.ForgetRetired(resp.Addresses)
