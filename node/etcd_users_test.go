@@ -315,6 +315,34 @@ func TestConcurrentChangesOfUsersAtAllNodesAreAllKept(t *testing.T) {
 	})
 }
 
+func TestACallerWithAnUnknownTokenIsServedOrToldToLogIn(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p, invalid := startSecuredPort(t, "require", ""), etcdpb.ErrInvalidAuthToken
+		p.grant("  - {name: reader, grants: [{on: {prefix: _etcd/test/}, may: read}]}")
+		as := func(principal, keyspace string) userClient {
+			return userClient{p.as(principal, grpc.WithAuthority(keyspace+".db1.example.com")), t, "AbCdEfGhIjKlMnOp.5"}
+		}
+		ops, reader, blue, machine := as("ops", testKeyspace), as("reader", testKeyspace), as("blue", testKeyspace), as("machine", testKeyspace)
+		wantEtcdError(t, "without users", reader.put("blue/k", 0), etcdpb.ErrPermissionDenied)
+		ops.addUser("root", "", "root")
+		ops.addTenant("blue")
+		ops.enable()
+
+		ops.must(nil, errors.Join(blue.put("blue/k", 0), reader.get("blue/k", false)))
+		wantEtcdError(t, "beyond a grant", reader.put("blue/k", 0), invalid)
+		wantEtcdError(t, "beyond the certificate's user", blue.put("red/k", 0), invalid)
+		wantEtcdError(t, "a certificate of no user", machine.get("blue/k", false), invalid)
+		wantEtcdError(t, "a stream", machine.renew(1), invalid)
+		wantEtcdError(t, "a keyspace that does not exist", as("machine", "absent").get("blue/k", false), invalid)
+		if reason := blue.watchDenial("red/k", ""); reason != invalid.Error() {
+			t.Errorf("a watch is canceled with %q", reason)
+		}
+		machine = machine.logIn("blue", "blue")
+		machine.must(nil, machine.put("blue/k", 0))
+		wantEtcdError(t, "after the login", machine.put("red/k", 0), etcdpb.ErrPermissionDenied)
+	})
+}
+
 func TestUsersCountOnlyWhileAnAdminHasEnabledThem(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p, denied := startSecuredPort(t, "require", "", withOptionalUserCerts), etcdpb.ErrPermissionDenied

@@ -129,7 +129,8 @@ func TestEveryCombinationOfCredentialsBesideEtcd(t *testing.T) {
 		}
 		check := func(certificate, secret, request string) {
 			got, anonymous := keyspace.try(certificate, secret, request), certificate == "none" || certificate == "nameless"
-			if secret == "garbage" && (hasDocument || anonymous) { // it could be the token of a principal, which a certificate overrides
+			suffices := func() bool { return hasDocument && keyspace.try(certificate, "", request) == nil }
+			if secret == "garbage" && (anonymous || suffices()) { // it could be the token of a principal, which a certificate overrides
 				secret = ""
 			}
 			want := etcd.try(certificate, secret, request)

@@ -146,6 +146,15 @@ func (k *KeyspaceCaller) MayBeUser() bool {
 	return !k.doc.Set.RevokedSerial(k.who.Serial) && !k.doc.Set.Document().Revokes(k.who.Principal)
 }
 
+// IsTokenOfPrincipal reports whether a token is valid under the access document, even if the caller's certificate overrides it.
+func (k *KeyspaceCaller) IsTokenOfPrincipal(token string) bool {
+	if k.doc == nil {
+		return false
+	}
+	_, err := k.doc.tokens.Verify(token, k.conn.a.cfg.Clock.Wall())
+	return err == nil
+}
+
 // CertificateName returns the principal in the caller's certificate, or "".
 func (k *KeyspaceCaller) CertificateName() string { return k.conn.who.Principal }
 

@@ -55,7 +55,7 @@ func (s *Server) enter(ctx context.Context, m *method, req proto.Message) (c *ca
 	}
 	if err := s.authorize(c, m, req); err != nil {
 		c.done()
-		return nil, err
+		return nil, c.blameToken(err)
 	}
 	c.output.Memory.Owner = c.owner
 	c.counted, c.done, err = c.caller.CountAsUser(c.name, c.user, req, c.done)
@@ -125,6 +125,7 @@ func (c *call) decide(keyspaces *keyspace.Service, m *method, r *route, req prot
 		return nil
 	case err != errNoUser:
 		if users.IsDenial(err) {
+			c.credentials = d.credentials
 			c.caller.DenyUser(m.call, r.name, users.NameOf(d.credentials), err)
 		}
 		return err
@@ -164,6 +165,21 @@ func (c *call) identify(keyspaces *keyspace.Service, name string, granted bool) 
 		d.credentials = &pb.KeyspaceCaller{BadToken: true, NeedsUser: !granted}
 	}
 	return d, nil
+}
+
+// blameToken turns a denial into "invalid auth token" if the caller has sent an unknown token that its certificate has overridden,
+// such as one from the etcd that it used before. Only after that error does a client log in again.
+func (c *call) blameToken(err error) error {
+	if c.token == "" || !users.IsDenial(err) || !c.caller.MayBeUser() {
+		return err
+	}
+	isKnown := users.IsToken(c.token) || c.token == authz.CertificateToken || c.caller.IsTokenOfPrincipal(c.token)
+	// A stranger gets the same error from every keyspace, or it would learn which ones exist.
+	loginMayHelp := c.credentials != nil || !c.caller.Admitted()
+	if !isKnown && loginMayHelp {
+		return etcdpb.ErrInvalidAuthToken
+	}
+	return err
 }
 
 // errNoUser means that a keyspace has no say, because authentication is not enabled there or the caller cannot be a user.

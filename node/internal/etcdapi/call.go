@@ -89,7 +89,7 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	resp, err := handler(c, req)
 	c.record(m, req.(proto.Message), err)
 	if err != nil {
-		return nil, m.clientError(ctx, err)
+		return nil, m.clientError(ctx, c.blameToken(err))
 	}
 	if spilled := c.output.Spilled; spilled != nil {
 		c.output.Spilled = nil
@@ -160,7 +160,7 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 	if err != nil {
 		c.record(m, nil, err)
 	}
-	return err
+	return c.blameToken(err)
 }
 
 // admittedStream is the stream that a handler sees.
@@ -207,6 +207,9 @@ func (s *admittedStream) SendMsg(m any) error {
 	}
 	if s.ctx.Err() != nil {
 		return context.Cause(s.ctx)
+	}
+	if w, ok := m.(*etcdpb.WatchResponse); ok && w.Canceled && w.CancelReason == etcdpb.ErrPermissionDenied.Error() {
+		w.CancelReason = s.call.blameToken(etcdpb.ErrPermissionDenied).Error()
 	}
 	held, err := s.server.holdMessage(s.ctx, s.call, m.(proto.Message))
 	if err != nil {
