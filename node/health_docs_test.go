@@ -10,6 +10,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/placement/rules"
 )
 
 func TestTheDocsListEveryHealthCheck(t *testing.T) {
@@ -28,7 +29,7 @@ func TestTheDocsListEveryHealthCheck(t *testing.T) {
 			want[name] += ", placement"
 		}
 	}
-	for _, c := range verdict.OfCluster(&pb.ClusterStatusResponse{Findings: health.NewAccount(nil).Results()}) {
+	for _, c := range verdict.OfCluster(&pb.ClusterStatusResponse{Findings: health.NewAccount(nil, rules.Default()).Results()}) {
 		want[c.Name] = "cluster"
 	}
 	text, err := os.ReadFile(page)

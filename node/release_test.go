@@ -167,6 +167,9 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 				compareRows(t, p.name+" before the upgrade", scanFixture(t, p), rows)
 			}
 			checkSettings(t, ps[0])
+			if on, err := ps[0].member().dir.SpreadsByRegion(testContext(t)); on || err != nil {
+				t.Errorf("the cluster spreads by region unasked: %t, %v", on, err)
+			}
 			for _, p := range ps {
 				if v := p.versions(t); v.Cluster != uint32(release.version) || v.Accepted != uint32(release.version) {
 					t.Errorf("%s has changed the directory's version to %v: the older release cannot take it back", p.name, v)

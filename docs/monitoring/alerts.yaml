@@ -48,6 +48,15 @@ groups:
           description: "All nodes run, but some shards would stop if one of them failed. `shardctl health` names the voters that lag or are missing."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnonodetospare
 
+      - alert: SharddNoZoneToSpare
+        expr: max by (job) (shardd_driver_failed_check{check="a zone to spare"}) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} cannot spare a zone"
+          description: "Some shards would stop if one region, zone, rack or host were lost. `shardctl health` names the shards and the place."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnozonetospare
+
       - alert: SharddNoDriver
         expr: max by (job) (shardd_driver_active) == 0
         for: 2m

@@ -106,6 +106,16 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddNoNodeToSpare", severity="critical"}', value: 1}
 
+  - name: two voters stay in one zone
+    interval: 1m
+    input_series:
+      - {series: 'shardd_driver_failed_check{job="shardd", instance="n1", check="a zone to spare"}', values: '0x10 1x60'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="SharddNoZoneToSpare", severity="warning"}', value: 1}
+
   - name: the meta shard has no leader
     interval: 1m
     input_series:

@@ -217,7 +217,7 @@ func shards(c *Cluster) []Result {
 	stopped := false
 	checks := verdict.OfCluster(c.Status)
 	for _, k := range checks {
-		if !k.OK {
+		if !k.OK || k.Warns() {
 			failed = append(failed, k.Name+": "+k.Detail)
 			stopped = stopped || k.Level() > verdict.Degraded
 		}

@@ -39,7 +39,7 @@ func (c Check) Level() Level {
 		return Unavailable
 	case "quorums": // one node's view; the cluster's own checks show whether the shards serve
 		return Degraded
-	case "replicas", "replicas wanted", CaughtUp, NodeToSpare, "reachable", "meta", "ident", "admission", "log", "speed":
+	case "replicas", "replicas wanted", CaughtUp, NodeToSpare, ZoneToSpare, "reachable", "meta", "ident", "admission", "log", "speed":
 		return Degraded
 	}
 	if strings.HasPrefix(c.Name, "reaches ") {

@@ -36,7 +36,17 @@ const (
 	Writes      = "writes"
 	CaughtUp    = "caught up"
 	NodeToSpare = "a node to spare"
+	ZoneToSpare = "a zone to spare"
 )
+
+// WarningPrefix begins the detail of a check that passes, but has found something that an operator should decide.
+const WarningPrefix = "warning: "
+
+// NoZones is the detail of ZoneToSpare in a cluster with one failure domain.
+const NoZones = "not checked, because no label of the spread divides the nodes"
+
+// Warns reports whether the check has a warning.
+func (c Check) Warns() bool { return strings.HasPrefix(c.Detail, WarningPrefix) }
 
 // Failed counts the checks that fail.
 func Failed(checks []Check) (n int) {

@@ -67,7 +67,7 @@ func (l *domainLevel) fatalDomain(desc *base.Descriptor, works func(base.StoreID
 }
 
 func (d *Domains) divide(rule Rule) (levels []domainLevel) {
-	staying := slices.DeleteFunc(slices.Clone(d.stores), func(s *Store) bool { return s.leaving() || s.ReplacedBy != 0 })
+	staying := slices.DeleteFunc(slices.Clone(d.stores), (*Store).leaving)
 	placed, fit := bestPlacement(staying, rule)
 	best := &base.Descriptor{}
 	for _, p := range placed {

@@ -264,7 +264,9 @@ func (x *Explanation) spread(f *Fitter, placed []Placed, others []Candidate) {
 		known := func(s Store) bool { return s.Labels[l] != "" }
 		if !slices.ContainsFunc(placed, func(p Placed) bool { return known(p.Store) }) &&
 			!slices.ContainsFunc(others, func(c Candidate) bool { return known(c.Store) }) {
-			x.Spread = append(x.Spread, l+": no node has this label")
+			if l != regionLabel || !slices.Equal(f.Spread, regionalSpread) { // most clusters have one region
+				x.Spread = append(x.Spread, l+": no node has this label")
+			}
 			continue
 		}
 		used = append(used, l)

@@ -48,7 +48,8 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 		ClusterId: s.Self.Cluster.String(), Nodes: nodes, MetaLeader: uint64(s.Meta.Leader()), ClusterVersion: uint32(s.Gate.Active()),
 		AccessVersion: s.Authorizer.Version(),
 	}
-	account, policy := health.NewAccount(nodes), s.Policy.Cached()
+	policy, _ := s.Policy.Current(ctx) // after an error, the previous policy is in force
+	account := health.NewAccount(nodes, policy.Set)
 	account.DoubtLost(s.LostWithin)
 	settleBy := s.settleDeadline(ctx)
 	for after := []byte(nil); ; {
@@ -67,7 +68,7 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 			if !info.creating && account.HasReplicaDown(info.desc, &info.state) {
 				resp.ShardsUnderReplicated++
 			}
-			account.Add(info.desc, &info.state, info.creating, policy.Effective(info.desc.Start))
+			account.Add(info.desc, &info.state, info.creating)
 		}
 		if after = next; next == nil {
 			resp.Findings = account.Results()

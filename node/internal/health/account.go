@@ -21,8 +21,9 @@ type Account struct {
 	nodes     map[base.StoreID]*pb.NodeInfo
 	byAddress map[string][]*pb.NodeInfo
 	doubted   map[base.StoreID]bool
-	fitters   map[int]*rules.Fitter // by the index of the rule
-	members   int                   // the nodes that are meant to hold replicas
+	rules     *rules.Planner
+	zones     *zoneAccount
+	members   int // the nodes that are meant to hold replicas
 
 	refusing, fragile, short, stopped NameList
 	refusal                           string               // of the first shard in refusing
@@ -32,9 +33,10 @@ type Account struct {
 
 // NewAccount returns the account of a cluster with the given nodes and no shards yet. Add updates their fields ShardsBehind and
 // ShardsRepairable.
-func NewAccount(nodes []*pb.NodeInfo) *Account {
+func NewAccount(nodes []*pb.NodeInfo, set *rules.Set) *Account {
 	a := &Account{nodes: map[base.StoreID]*pb.NodeInfo{}, byAddress: map[string][]*pb.NodeInfo{}, lagging: map[base.StoreID]int{}}
-	a.fitters = make(map[int]*rules.Fitter)
+	a.rules = rules.NewPlanner(set)
+	a.zones = newZoneAccount(nodes, set)
 	for _, n := range nodes {
 		n.ShardsRepairable = new(uint32)
 		a.nodes[base.StoreID(n.NodeId)] = n
@@ -95,7 +97,8 @@ func (a *Account) AwaitsReports(d *base.Descriptor, st *placement.ShardState) bo
 
 // Add checks one shard against its placement rule. A shard need not survive the loss of a node if its rule or the size of the cluster
 // allows no spare voter.
-func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating bool, rule rules.Effective) {
+func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating bool) {
+	rule := a.rules.Of(string(d.Start))
 	if st.FaultOn != 0 {
 		a.stopped.Add(fmt.Sprintf("%s on %s (%s)", d.Shard, st.FaultOn, st.Fault))
 	}
@@ -123,32 +126,30 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 	if voters < want {
 		a.short.Add(d.Shard.String())
 	}
+	sound := a.soundReplicas(d, st.CaughtUpAt)
 	if want < 3 {
 		a.fewByRule = true
+	} else if !a.canSpareANode(d, sound) {
+		a.fragile.Add(d.Shard.String())
+		a.addRepair(d, st, rule.Fitter)
 		return
 	}
-	if !a.canSpareANode(d, st.CaughtUpAt) {
-		a.fragile.Add(d.Shard.String())
-		a.addRepair(d, st, rule)
-	}
+	a.zones.add(rule, d, among(d, sound))
 }
 
 // addRepair notes which nodes could replace a lost voter of a shard.
-func (a *Account) addRepair(d *base.Descriptor, st *placement.ShardState, rule rules.Effective) {
+func (a *Account) addRepair(d *base.Descriptor, st *placement.ShardState, rule *rules.Fitter) {
 	isLost := func(r base.ReplicaDesc) bool {
 		return r.Role != base.RoleLearner && (!a.nodes[r.Store].GetAlive() || r.Store == st.FaultOn)
 	}
 	if lostQuorum(d, st) || !slices.ContainsFunc(d.Replicas, isLost) {
 		return
 	}
-	if a.fitters[rule.Index] == nil {
-		a.fitters[rule.Index] = rules.NewFitter(rule)
-	}
 	for id, n := range a.nodes {
 		if own, _ := d.ReplicaOn(id); own.Role == base.RoleVoter || !takesReplicas(n) {
 			continue
 		}
-		if allowed, _ := a.fitters[rule.Index].Allows(rules.Store{ID: id, Labels: n.Labels}); allowed {
+		if allowed, _ := rule.Allows(rules.Store{ID: id, Labels: n.Labels}); allowed {
 			*n.ShardsRepairable++
 		}
 	}
@@ -162,16 +163,21 @@ func lostQuorum(d *base.Descriptor, st *placement.ShardState) bool {
 	return st.Leader == 0 && !base.HasQuorum(d, among(d, st.LiveAt))
 }
 
-// canSpareANode reports whether a shard would still accept puts after the loss of any one replica.
-func (a *Account) canSpareANode(d *base.Descriptor, caughtUp uint64) bool {
-	var sound, takesPuts uint64 // positions in d, like caughtUp
+// soundReplicas returns those of the caught-up replicas on whose nodes a shard can count. Both are sets of positions in d.
+func (a *Account) soundReplicas(d *base.Descriptor, caughtUp uint64) uint64 {
 	for i, r := range d.Replicas {
-		n := a.nodes[r.Store]
-		if caughtUp&(1<<i) == 0 || a.doubted[r.Store] || n.GetUnhealthy() != "" {
-			continue
+		if a.doubted[r.Store] || a.nodes[r.Store].GetUnhealthy() != "" {
+			caughtUp &^= 1 << i
 		}
-		sound |= 1 << i
-		if n.GetDiskLevel() != engine.SpaceLow.String() {
+	}
+	return caughtUp
+}
+
+// canSpareANode reports whether a shard would still accept puts after the loss of any one replica.
+func (a *Account) canSpareANode(d *base.Descriptor, sound uint64) bool {
+	var takesPuts uint64 // positions in d, like sound
+	for i, r := range d.Replicas {
+		if sound&(1<<i) != 0 && a.nodes[r.Store].GetDiskLevel() != engine.SpaceLow.String() {
 			takesPuts |= 1 << i
 		}
 	}
@@ -242,8 +248,13 @@ func (a *Account) Results() []*pb.HealthCheck {
 		stopped = Fail("%d replicas stopped after a fault: %s; `shardctl why SHARD` says whether the placement driver can replace them",
 			a.stopped.Count, &a.stopped)
 	}
-	return []*pb.HealthCheck{
+	checks := []*pb.HealthCheck{
 		spare.named(verdict.NodeToSpare), short.named("replicas wanted"), stopped.named("replicas stopped"),
 		writes.named(verdict.Writes), current.named(verdict.CaughtUp),
 	}
+	// A shard that cannot spare a node cannot spare a zone. A second failure would add nothing, and a pass would be wrong.
+	if zones := a.zones.result(); spare.OK || !zones.OK {
+		checks = append(checks, zones.named(verdict.ZoneToSpare))
+	}
+	return checks
 }

@@ -36,8 +36,8 @@ func TestAnEmptyNodeWaitsOnlyForShardsThatItCanHelp(t *testing.T) {
 		for i := range 3 {
 			d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: base.StoreID(i + 1), Role: base.RoleVoter})
 		}
-		a := NewAccount(st.Nodes)
-		a.Add(d, &tc.state, false, rules.Effective{Replicas: 3, Constraints: rules.Constraints{Required: tc.required}})
+		a := NewAccount(st.Nodes, &rules.Set{Defaults: rules.Settings{Constraints: &rules.Constraints{Required: tc.required}}})
+		a.Add(d, &tc.state, false)
 		st.Findings = a.Results()
 		w := &Watcher{Self: tc.self, Empty: true}
 		if r, onlyOthers := w.judge(st, nil); r.OK || onlyOthers == tc.waits {

@@ -176,6 +176,9 @@ func (w *Watcher) updateFailed(ctx context.Context) (passed bool) {
 		w.Failed.Reset()
 		return false
 	}
+	if !slices.ContainsFunc(st.Findings, func(c *pb.HealthCheck) bool { return c.Name == verdict.ZoneToSpare }) {
+		w.Failed.DeleteLabelValues(verdict.ZoneToSpare)
+	}
 	passed = true
 	for _, c := range verdict.OfCluster(st) {
 		w.Failed.WithLabelValues(c.Name).Set(failureValue(c.OK))

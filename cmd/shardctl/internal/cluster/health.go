@@ -80,11 +80,14 @@ run "shardctl nodes remove".`,
 
 // verdictText gives the verdict and then the failed checks, or all checks.
 func verdictText(level verdict.Level, why string, checks []verdict.Check, all bool) string {
-	i := slices.IndexFunc(checks, func(k verdict.Check) bool { return k.Name == verdict.NodeToSpare })
-	if i >= 0 && level == verdict.Healthy {
-		why += "; " + checks[i].Detail // a small cluster is healthy although it cannot survive the loss of a node
+	for _, k := range checks {
+		// A small cluster is healthy although it cannot survive the loss of a node or a zone.
+		aboutLoss := k.Name == verdict.NodeToSpare || (k.Name == verdict.ZoneToSpare && k.Detail != verdict.NoZones)
+		if aboutLoss && level == verdict.Healthy && !k.Warns() {
+			why += "; " + k.Detail
+		}
 	}
-	shown := slices.DeleteFunc(slices.Clone(checks), func(k verdict.Check) bool { return k.OK && !all })
+	shown := slices.DeleteFunc(slices.Clone(checks), func(k verdict.Check) bool { return k.OK && !k.Warns() && !all })
 	return fmt.Sprintf("%s: %s\n", level, why) + render.Either(len(shown) == 0, "", "\n"+checkColumns.Wrapped(shown))
 }
 

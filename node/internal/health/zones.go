@@ -1,0 +1,82 @@
+package health
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/rules"
+)
+
+// zoneAccount sums up whether a zone may be lost, or any other failure domain by which the rules spread. Its check fails only for
+// shards that could survive the loss. A cluster in two zones is as sound as it can be, so it passes and is told of its limit.
+type zoneAccount struct {
+	domains *plan.Domains
+	warning string
+
+	shards    int
+	labels    []string       // that divide the nodes
+	surviving map[string]int // shards by label
+	exposed   NameList
+}
+
+func newZoneAccount(nodes []*pb.NodeInfo, set *rules.Set) *zoneAccount {
+	var members []plan.Member
+	var stores []rules.Store
+	for _, n := range nodes {
+		m := plan.Member{ID: base.StoreID(n.NodeId), Labels: n.Labels}
+		switch {
+		case n.Commission == placement.Removed.String():
+			continue
+		case n.Commission != placement.InCommission.String(), n.Draining == placement.DrainReplicas.String():
+			m.Drain = plan.DrainReplicas
+		default:
+			stores = append(stores, rules.Store{ID: m.ID, Labels: m.Labels})
+		}
+		members = append(members, m)
+	}
+	return &zoneAccount{domains: plan.NewDomains(members), warning: set.IgnoredRegions(stores), surviving: map[string]int{}}
+}
+
+func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.StoreID) bool) {
+	z.shards++
+	named := false
+	for _, e := range z.domains.Exposures(rule, d, works) {
+		if !slices.Contains(z.labels, e.Label) {
+			z.labels = append(z.labels, e.Label)
+		}
+		if e.Domain == "" {
+			z.surviving[e.Label]++
+		} else if e.Avoidable && !named {
+			z.exposed.Add(fmt.Sprintf("%s (%s %s)", d.Shard, e.Label, e.Domain))
+			named = true
+		}
+	}
+}
+
+func (z *zoneAccount) result() Result {
+	if z.exposed.Count > 0 {
+		return Fail("%d shards would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what their voters wait for",
+			z.exposed.Count, &z.exposed)
+	}
+	var parts []string
+	for _, label := range z.labels {
+		exposed := z.shards - z.surviving[label]
+		if exposed == 0 {
+			parts = append(parts, "any one "+label+" may be lost")
+			break // so may any part of it
+		}
+		parts = append(parts, fmt.Sprintf("the rules and the nodes do not protect %d shards from the loss of a %s", exposed, label))
+	}
+	text := cmp.Or(strings.Join(parts, "; "), verdict.NoZones)
+	if z.warning != "" {
+		text = verdict.WarningPrefix + z.warning + "; " + text
+	}
+	return Pass("%s", text)
+}

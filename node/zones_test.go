@@ -1,0 +1,95 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/placement"
+)
+
+// labelledCluster starts a balanced cluster with one node for each letter of values.
+func labelledCluster(t *testing.T, label, values string, shards int) (ps []*proc) {
+	for i, value := range values {
+		p := newProc(t, fmt.Sprintf("p%d", i))
+		p.tune = func(cfg *Config) {
+			balanced(cfg)
+			cfg.Labels[label] = string(value)
+			cfg.Settings.SnapshotReceiveBytes = 64 << 10
+		}
+		ps = append(ps, p.start())
+	}
+	initAll(t, ps[0], ps, shards)
+	settled(t, ps[0], shards)
+	return ps
+}
+
+func awaitZoneCheck(t *testing.T, p *proc, ok bool, text string) {
+	t.Helper()
+	eventually(t, "the check says "+text, func(ctx context.Context) error {
+		st, err := p.admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{})
+		if !slices.ContainsFunc(st.GetFindings(), func(c *pb.HealthCheck) bool {
+			return c.Name == verdict.ZoneToSpare && c.Ok == ok && strings.Contains(c.Detail, text)
+		}) {
+			return fmt.Errorf("%v, %v", st.GetFindings(), err)
+		}
+		return nil
+	})
+}
+
+func TestJobsHealthAndWhyAgreeOnTheLossOfARegion(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := labelledCluster(t, "region", "aabc", 1)[0]
+		awaitZoneCheck(t, p, true, "any one region may be lost")
+		atRest(t, p)
+		_, err := p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Pause: []string{"all"}})
+		testutil.Must(t, err)
+		sets, err := setsOfUserShards(testContext(t), p)
+		testutil.Must(t, err)
+		free := uint64(1 + sets["[1 3 4]"])
+
+		job := p.job(&pb.JobSpec{Kind: "move", ShardId: 2, FromNode: 4, ToNode: free})
+		if !strings.Contains(job.Spec.Reason, "spread less widely") {
+			t.Errorf("the move has no warning: %v", job.Spec)
+		}
+		awaitZoneCheck(t, p, false, "s2 (region a)")
+		why, err := p.admin().Why(testContext(t), &pb.WhyRequest{Subject: &pb.WhyRequest_ShardId{ShardId: 2}})
+		if !strings.Contains(fmt.Sprint(why), "would stop if region a were lost") {
+			t.Errorf("why: %v, %v", why, err)
+		}
+
+		// A file that does not mention the spread keeps the built-in one.
+		_, err = p.admin().ApplyZones(testContext(t), &pb.ApplyZonesRequest{Yaml: "defaults: {merge: never}"})
+		testutil.Must(t, err)
+		_, err = p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Resume: []string{"all"}})
+		testutil.Must(t, err)
+		awaitZoneCheck(t, p, true, "any one region may be lost")
+	})
+}
+
+func TestADecommissionBesideTheDriverReportsNoObstacle(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		const shards = 8
+		p := labelledCluster(t, "zone", "abcc", shards)[0]
+		newLedger(startSeed(t)).put(t, p, 40, shards)
+		awaitZoneCheck(t, p, true, "any one zone may be lost")
+		id := p.startJob(&pb.JobSpec{Kind: placement.JobDecommission.String(), FromNode: 3})
+		eventually(t, "the job is done", func(ctx context.Context) error {
+			resp, err := p.admin().GetJob(ctx, &pb.GetJobRequest{JobId: id})
+			for _, step := range resp.GetJob().GetSteps() {
+				if strings.Contains(step.Detail, "blocked") || strings.Contains(step.Detail, "cannot be moved") {
+					t.Fatal(step.Detail)
+				}
+			}
+			if resp.GetJob().GetState() != placement.JobDone.String() {
+				return fmt.Errorf("%v, %v", resp, err)
+			}
+			return nil
+		})
+	})
+}
