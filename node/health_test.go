@@ -304,6 +304,9 @@ func TestANodeWithAStalledDiskLeadsNothingAndSaysSo(t *testing.T) {
 		if _, body := sick.check("/readyz"); !strings.Contains(body, "[-] store: ") {
 			return fmt.Errorf("the store is not named: %s", body)
 		}
+		if sick.grpcServes(livenessService) {
+			return fmt.Errorf("gRPC health calls it alive")
+		}
 		return nil
 	})
 	eventually(t, "the others lead everything", func(context.Context) error {

@@ -11,11 +11,14 @@ import (
 	"testing"
 	"time"
 
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	adminclient "github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/verdict"
 )
 
@@ -186,5 +189,84 @@ func TestHealthFailsWhileAFullShardRefusesPuts(t *testing.T) {
 			t.Fatal("the shard does not fill up")
 		}
 		awaitFinding(t, p, verdict.Writes, "twice the split size")
+	})
+}
+
+func (p *proc) grpcServes(service string) bool {
+	h, err := healthpb.NewHealthClient(p.conn).Check(p.t.Context(), &healthpb.HealthCheckRequest{Service: service})
+	testutil.Must(p.t, err)
+	return h.Status == healthpb.HealthCheckResponse_SERVING
+}
+
+// staysUnready waits for longer than a node waits for the faults of others.
+func (p *proc) staysUnready() {
+	p.t.Helper()
+	for range 25 {
+		time.Sleep(time.Second)
+		if ready, alive := p.grpcServes(""), p.grpcServes(livenessService); ready || !alive {
+			p.t.Fatalf("%s: ready %t, alive %t", p.name, ready, alive)
+		}
+	}
+}
+
+func TestNodesStartOneAfterTheOtherAfterAFullStop(t *testing.T) {
+	for _, swapped := range []bool{false, true} {
+		runInVirtualTime(t, fmt.Sprint("swapped volumes: ", swapped), func(t *testing.T) {
+			ps := startNamed(t, 5, 2)
+			for _, p := range ps {
+				p.halt()
+			}
+			if swapped {
+				first := ps[0].Disk()
+				ps[0].SetDisk(ps[1].Disk())
+				ps[1].SetDisk(first)
+			} else {
+				slices.Reverse(ps) // the voters of the meta shard come last
+			}
+			for i, p := range ps {
+				p.start()
+				awaitReady(t, ps[:i+1]...)
+			}
+			awaitMembers(t, ps...)
+		})
+	}
+}
+
+func TestANodeThatIsCutOffDoesNotAssumeAFullStop(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startNamed(t, 3, 1)
+		cutOff := func() {
+			for _, p := range ps[1:] {
+				clusterOf(t).Net.ChangeLink(p.Host, ps[0].Host, func(l *memnet.Link) { l.Cut = true })
+				clusterOf(t).Net.ChangeLink(ps[0].Host, p.Host, func(l *memnet.Link) { l.Cut = true })
+			}
+		}
+		ps[0].halt()
+		cutOff()
+		ps[0].start().staysUnready()
+
+		// The assumption lasts only as long as its evidence.
+		ps[1].halt()
+		ps[2].halt()
+		clusterOf(t).Net.Heal()
+		awaitReady(t, ps[0])
+		cutOff()
+		time.Sleep(20 * time.Second)
+		ps[0].staysUnready()
+	})
+}
+
+func TestANewNodeWaitsForARepairThatItCanTake(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startNamed(t, 3, 1)
+		lost := uint64(ps[2].n.self())
+		ps[2].halt()
+		time.Sleep(15 * time.Second)
+		ps[2].SetDisk(engine.NewMemFS())
+		ps[2].moveAddr()
+		ps[2].start().staysUnready()
+		_, err := ps[0].admin().RemoveNode(t.Context(), &pb.RemoveNodeRequest{NodeId: lost, Dead: true})
+		testutil.Must(t, err)
+		awaitReady(t, ps[2])
 	})
 }
