@@ -18,10 +18,10 @@ var namedTest = regexp.MustCompile("`([a-z0-9/]+) (Test[A-Za-z0-9]+)`")
 
 // guaranteeProblems checks the tables of the page: three columns, and a last one that names tests, all of which are in
 // tests, or says when the hazard can come up.
-func guaranteeProblems(page string, tests map[string]bool) (problems []string, rows int) {
+func guaranteeProblems(name, page string, tests map[string]bool) (problems []string, rows int) {
 	for i, line := range strings.Split(page, "\n") {
 		bad := func(format string, args ...any) {
-			problems = append(problems, fmt.Sprintf("%s:%d: ", guaranteesPage, i+1)+fmt.Sprintf(format, args...))
+			problems = append(problems, fmt.Sprintf("%s:%d: ", name, i+1)+fmt.Sprintf(format, args...))
 		}
 		named := namedTest.FindAllStringSubmatch(line, -1)
 		for _, m := range named {
@@ -29,7 +29,8 @@ func guaranteeProblems(page string, tests map[string]bool) (problems []string, r
 				bad("there is no %s in package %s", m[2], m[1])
 			}
 		}
-		if !strings.HasPrefix(line, "|") || strings.HasPrefix(line, "|---") || strings.HasPrefix(line, "| What holds |") {
+		header := strings.HasPrefix(line, "| What holds |") || strings.HasPrefix(line, "| Decision and premise |")
+		if !strings.HasPrefix(line, "|") || strings.HasPrefix(line, "|---") || header {
 			continue
 		}
 		rows++
@@ -67,12 +68,15 @@ func testNames(t *testing.T) map[string]bool {
 }
 
 func TestEveryTestOnThePageOfGuaranteesExists(t *testing.T) {
-	problems, rows := guaranteeProblems(string(read(t, guaranteesPage)), testNames(t))
-	for _, p := range problems {
-		t.Error(p)
-	}
-	if rows < 30 {
-		t.Errorf("only %d rows found: does the page still have its tables?", rows)
+	tests := testNames(t)
+	for page, least := range map[string]int{guaranteesPage: 30, "docs/design/decisions.md": 20} {
+		problems, rows := guaranteeProblems(page, string(read(t, page)), tests)
+		for _, p := range problems {
+			t.Error(p)
+		}
+		if rows < least {
+			t.Errorf("only %d rows found: does %s still have its tables?", rows, page)
+		}
 	}
 }
 
@@ -87,7 +91,7 @@ func TestProblemsOfTheGuaranteesAreFound(t *testing.T) {
 		"| h | `engine TestA` |":                             1,
 		"prose may name `engine TestA` but not `x TestGone`": 1,
 	} {
-		if got, _ := guaranteeProblems(row, tests); len(got) != want {
+		if got, _ := guaranteeProblems(guaranteesPage, row, tests); len(got) != want {
 			t.Errorf("%s: %d problems, want %d: %v", row, len(got), want, got)
 		}
 	}
