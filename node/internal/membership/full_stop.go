@@ -6,22 +6,18 @@ import (
 	"net"
 	"slices"
 	"syscall"
-	"time"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// presenceTimeout outlasts the three seconds after which Linux reports that a host on its network does not exist.
-const presenceTimeout = 5 * time.Second
-
 // presence is what a new connection shows about the node at an address.
 type presence int
 
 const (
-	undecided presence = iota // the attempt has timed out, or another node has the address
+	undecided presence = iota // the attempt got no response, or another node has the address
 	listening                 // a process accepts connections, even if it then rejects this node
-	stopped                   // the port is closed, or there is no such host
+	stopped                   // the port is closed, or the name does not exist
 )
 
 // ClusterIsStopped reports whether too few voters of the meta shard run for a quorum. It needs evidence that nodes are stopped,
@@ -62,7 +58,7 @@ func (rc *Reachability) presenceOf(ctx context.Context, id base.StoreID) presenc
 }
 
 func (rc *Reachability) presenceAt(ctx context.Context, addr string) presence {
-	return presenceAfter(dialOnce(ctx, rc.cfg.Dial, addr, presenceTimeout))
+	return presenceAfter(dialOnce(ctx, rc.cfg.Dial, addr))
 }
 
 // presenceAfter interprets the result of an attempt to connect.
@@ -75,7 +71,7 @@ func presenceAfter(err error) presence {
 		return stopped
 	case ofDNS: // the errors below would be about the name server
 		return undecided
-	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.EHOSTUNREACH):
+	case errors.Is(err, syscall.ECONNREFUSED): // not EHOSTUNREACH, which a broken network of this node causes too
 		return stopped
 	}
 	return undecided

@@ -13,7 +13,7 @@ func TestOnlyADefiniteErrorShowsAStoppedNode(t *testing.T) {
 		want presence
 	}{
 		{syscall.ECONNREFUSED, stopped},
-		{syscall.EHOSTUNREACH, stopped},
+		{syscall.EHOSTUNREACH, undecided},
 		{&net.DNSError{IsNotFound: true}, stopped},
 		{&net.DNSError{UnwrapErr: syscall.ECONNREFUSED}, undecided},
 		{syscall.ENETUNREACH, undecided},

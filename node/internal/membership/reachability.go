@@ -164,7 +164,7 @@ func (rc *Reachability) connect(ctx context.Context) (again bool) {
 			continue
 		}
 		wg.Go(func() {
-			errs[i] = dialOnce(ctx, rc.cfg.Dial, addr, cluster.ProbeTimeout)
+			errs[i] = dialOnce(ctx, rc.cfg.Dial, addr)
 			mute[i] = errs[i] == nil && heard != nil && !heard[s] && rc.answersWithoutBeingHeard(ctx, s, addr)
 		})
 	}
@@ -221,8 +221,8 @@ func (rc *Reachability) answersWithoutBeingHeard(ctx context.Context, s base.Sto
 }
 
 // dialOnce opens a connection and closes it. A nil dial means TCP.
-func dialOnce(ctx context.Context, dial func(context.Context, string) (net.Conn, error), addr string, timeout time.Duration) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+func dialOnce(ctx context.Context, dial func(context.Context, string) (net.Conn, error), addr string) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
 	defer cancel()
 	var c net.Conn
 	if dial != nil {
