@@ -191,7 +191,7 @@ func (p *Planner) Ended(op *Operator, failed string, now time.Duration, cfg Conf
 	cfg = cfg.WithDefaults()
 	outcome := "done: " + op.String()
 	if op.Kind == OpMove || op.Kind == OpAdd {
-		p.recordResult(op.To, failed != "", now, &cfg)
+		p.recordResult(op, failed != "", now, &cfg)
 	}
 	if failed == "" {
 		delete(p.backoffs, op.Shard)
@@ -199,7 +199,7 @@ func (p *Planner) Ended(op *Operator, failed string, now time.Duration, cfg Conf
 		outcome = "failed: " + op.String() + ": " + failed
 		w := p.backoff(op.Shard, now, &cfg)
 		w.retryOnNewStores = false
-		w.addFailedStore(op.To, now, &cfg)
+		w.addFailedStore(op, now, &cfg)
 		if op.Kind == OpSplit {
 			w.splitUntil, w.splitTries = now+min(cfg.Backoff<<w.splitTries, cfg.MaxBackoff), min(w.splitTries+1, 16)
 		}
@@ -276,9 +276,18 @@ type failure struct {
 	avoided bool // other stores have their turn first
 }
 
-// addFailedStore records that a store has failed.
-func (w *backoff) addFailedStore(s base.StoreID, now time.Duration, cfg *Config) {
-	tries := w.failure(s, now).tries + 1
+// attemptsUsed returns how many of its target's attempts an operator has used up by failing now.
+func (o *Operator) attemptsUsed(now time.Duration) int {
+	if o.Kind.Job() && now >= o.Deadline {
+		return maxTargetFailures
+	}
+	return 1
+}
+
+// addFailedStore records that the target of an operator has failed.
+func (w *backoff) addFailedStore(op *Operator, now time.Duration, cfg *Config) {
+	s := op.To
+	tries := w.failure(s, op.Created).tries + op.attemptsUsed(now)
 	w.failed = slices.DeleteFunc(w.failed, func(f failure) bool { return f.store == s || now >= f.until })
 	if s != 0 {
 		// The record must outlast the pause of the shard, or the tries would never add up.
@@ -305,19 +314,27 @@ func (w *backoff) failure(s base.StoreID, now time.Duration) failure {
 	return failure{}
 }
 
-// failureStreak counts the failures in a row at one store. Only balance looks at it.
+// failureStreak counts the failures in a row at one store.
 type failureStreak struct {
 	tries uint8
-	until time.Duration // left alone
+	until time.Duration // balance leaves the store alone until then
+	// attempts leaves out the operators that began before counted, because one restart of the store fails many at once.
+	attempts int
+	counted  time.Duration
 }
 
 // recordResult records whether an operator succeeded in putting a replica on a store.
-func (p *Planner) recordResult(s base.StoreID, failed bool, now time.Duration, cfg *Config) {
+func (p *Planner) recordResult(op *Operator, failed bool, now time.Duration, cfg *Config) {
+	s := op.To
 	if !failed {
 		delete(p.streaks, s)
 		return
 	}
 	k := p.streaks[s]
+	if used := op.attemptsUsed(now); used > 1 || op.Created >= k.counted {
+		k.attempts += used
+		k.counted = now + cfg.Backoff
+	}
 	k.until = now + min(cfg.Backoff<<k.tries, cfg.MaxBackoff)
 	k.tries = min(k.tries+1, 16)
 	p.streaks[s] = k

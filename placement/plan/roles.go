@@ -43,7 +43,7 @@ func (r *round) findDetour(c *vacancy, free []*Store, floor Fit) *detour {
 		var longer []*detour
 		var best *detour
 		for i, p := range c.keep {
-			if reached[i] || !p.Store.alive || !r.couldHold(c, p.Store) {
+			if reached[i] || !p.Store.alive || !p.Store.takesReplicas() || !r.couldHold(c, p.Store) {
 				continue
 			}
 			d := r.extend(c, chains, i)

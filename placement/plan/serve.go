@@ -132,7 +132,7 @@ func (r *round) repair(sh *Shard, tr *trace) {
 	if from != nil && from.Flags&PeerFaulted != 0 && r.v.stores[from.Store].alive {
 		own := r.v.stores[from.Store]
 		only := to == nil && t.rejected[filterLimit] == 0 && (floor == nil || !r.p.waitsForReports)
-		safest := floor != nil && own.Unhealthy == "" && r.couldHold(c, own) && c.fitOn(own).saferThan(*floor)
+		safest := floor != nil && own.Unhealthy == "" && own.takesReplicas() && r.couldHold(c, own) && c.fitOn(own).saferThan(*floor)
 		if only || safest {
 			r.remove(sh, own.ID, priority(sh), "the replica is faulted and no other node can take its place, "+
 				"so it is rebuilt on the same node")

@@ -16,10 +16,12 @@ import (
 //   - A replica that is missing or must leave opens a vacancy. The floor is then the best fit that any prospect offers. A prospect
 //     is a store that can take the replica now or soon, so a store that is only busy makes the change wait (round.fill).
 //
-// Every wait ends. A store stops being a prospect when it has been silent or unhealthy for too long, or has failed too often.
+// Every wait ends. A store stops being a prospect when it has been silent, unhealthy or drained of leaders for too long, has
+// kept an old replica for too long, or has failed too often.
 // The replica then goes to the next best store, and moves again when a better one is available.
 
-// maxTargetFailures is how often a store may fail to get a replica of a shard before a store with a worse fit gets it.
+// maxTargetFailures is how often in a row a store may fail to get a replica before a store with a worse fit gets it. A copy that
+// runs into its deadline has used up the time of all attempts.
 const maxTargetFailures = 3
 
 // keeps reports whether a placement is at least as good as the floor.
@@ -51,7 +53,7 @@ type vacancy struct {
 	shard   *Shard
 	keep    []Placed // the replicas that stay
 	learner bool
-	// timeout is how long a silent or unhealthy store remains a prospect.
+	// timeout is how long a store that cannot take the replica yet remains a prospect.
 	timeout time.Duration
 }
 
@@ -72,17 +74,30 @@ func (r *round) couldHold(c *vacancy, s *Store) bool {
 	if s.Unhealthy != "" {
 		lastWell = s.unhealthySince
 	}
+	if s.Drain == DrainLeaders { // as before a restart
+		lastWell = min(lastWell, s.drainedSince)
+	}
 	allowed, _ := c.shard.rule.Allows(s)
-	return allowed && s.takesReplicas() && r.v.now-lastWell < c.timeout &&
-		r.projected(s).hasRoom(c.shard.Size, r.cfg, false) && r.p.backoffs[c.shard.ID].failure(s.ID, r.v.now).tries < maxTargetFailures
+	return allowed && s.keepsReplicas() && r.v.now-lastWell < c.timeout &&
+		r.projected(s).hasRoom(c.shard.Size, r.cfg, false) && !r.hasFailedOften(c.shard, s)
+}
+
+// hasFailedOften reports whether a store has used up its attempts, at this shard or at any shards in a row.
+func (r *round) hasFailedOften(sh *Shard, s *Store) bool {
+	streak := r.p.streaks[s.ID]
+	if streak.attempts >= maxTargetFailures && r.v.now < streak.until+r.cfg.MaxBackoff {
+		return true
+	}
+	return r.p.backoffs[sh.ID].failure(s.ID, r.v.now).tries >= maxTargetFailures
 }
 
 // prospects returns the stores that can fill a vacancy now or soon.
 func (r *round) prospects(c *vacancy) (stores []*Store) {
 	for _, s := range r.v.order {
-		// A store deletes a stray replica by itself, unless that one is kept aside.
+		// A store soon deletes a stray replica, unless that one is kept aside or the deletion fails.
 		p := c.shard.On(s.ID)
-		occupied := p != nil && (p.Role != 0 || p.Flags&peerKeptAside != 0)
+		overdue := r.v.now-max(c.shard.ConfChanged, s.aliveSince) >= c.timeout
+		occupied := p != nil && (p.Role != 0 || p.Flags&peerKeptAside != 0 || overdue)
 		if !occupied && r.couldHold(c, s) {
 			stores = append(stores, s)
 		}

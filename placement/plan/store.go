@@ -115,8 +115,8 @@ type Store struct {
 	// set.
 	SlowSeen time.Duration
 	SlowEver bool
-	// unhealthySince is the time of the first report in a row with Unhealthy.
-	unhealthySince time.Duration
+	// These say since when the store has been unhealthy, drained or alive. Each is valid only while the store is in that state.
+	unhealthySince, drainedSince, aliveSince time.Duration
 
 	// The view computes these totals: the replicas that descriptors list on the store, how many of them lead, the bytes
 	// of all, and the load of the leaders.

@@ -194,6 +194,9 @@ func (v *View) SetMember(m Member, now time.Duration) {
 	} else if m.Labels = maps.Clone(m.Labels); m.Labels == nil {
 		m.Labels = map[string]string{}
 	}
+	if s.Drain == DrainNone {
+		s.drainedSince = v.now
+	}
 	s.Member, s.Listed = m, true
 	if !same {
 		v.markStoreDirty(s)
@@ -257,6 +260,7 @@ func (v *View) Tick(cfg *Config, now time.Duration) {
 		down, alive := v.isDown(s, cfg), v.Alive(s, cfg)
 		if down != s.down || alive != s.alive {
 			s.down, s.alive = down, alive
+			s.aliveSince = v.now
 			v.markStoreDirty(s)
 		}
 		if slow := s.SlowEver && v.now-s.SlowSeen < cfg.SlowFor; slow != s.slow {
