@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -209,5 +210,16 @@ func TestTheBackupOfARebuiltClusterIsNotChosenSilently(t *testing.T) {
 		if (err != nil) != c.refused || len(notes) != c.notes {
 			t.Errorf("%s: %q, %v", name, notes, err)
 		}
+	}
+}
+
+func TestALineOfTimelinesReachesBeyondTheNamedAncestors(t *testing.T) {
+	all := []*History{{}, {}, {}, {}}
+	for i, h := range all {
+		h.Timeline = Timeline(i + 1)
+		h.Succeeds = []Predecessor{{Timeline: Timeline(min(i, 2))}} // the last two are an original and its copy
+	}
+	if line := lineOf(all[2], all); !slices.Contains(line, all[0]) || slices.Contains(line, all[3]) {
+		t.Errorf("the line of timeline 3 has %d entries, and should have timeline 1 but not 4", len(line))
 	}
 }

@@ -46,8 +46,9 @@ func describeBackup(m *Manifest) string {
 
 // otherTimelines leaves out those that cannot be restored.
 func (c *chooser) otherTimelines(ctx context.Context, m *Manifest, own *History) (others []otherCluster) {
+	line := lineOf(own, c.histories)
 	for _, h := range c.histories {
-		if h.Newest == nil || h.sharesCluster(m, own) || !c.mayHaveBase(ctx, h) {
+		if h.Newest == nil || h.sharesCluster(m, own, line) || !c.mayHaveBase(ctx, h) {
 			continue
 		}
 		other := otherCluster{"timeline " + h.String(), h.Init}
@@ -61,14 +62,32 @@ func (c *chooser) otherTimelines(ctx context.Context, m *Manifest, own *History)
 }
 
 // sharesCluster reports whether one cluster has written h and a backup. Only the backup's timeline can tell a copy from its original.
-func (h *History) sharesCluster(m *Manifest, own *History) bool {
+func (h *History) sharesCluster(m *Manifest, own *History, line []*History) bool {
 	if own == nil {
 		begun := &Manifest{Moment: h.Newest.Begun, Origin: Origin{InitMS: uint64(max(h.Init.UnixMilli(), 0))}}
 		return h.Newest.Cluster == m.Cluster && sameInit(m, begun, notKnownEarlier)
 	}
-	_, follows := h.Follows(own)
-	_, precedes := own.Follows(h)
-	return h == own || follows || precedes
+	return slices.Contains(line, h)
+}
+
+// lineOf returns a timeline with its ancestors and descendants. Each timeline names only its latest ancestors.
+func lineOf(own *History, all []*History) []*History {
+	if own == nil {
+		return nil
+	}
+	reach := func(linked func(from, to *History) (Predecessor, bool)) []*History {
+		found := []*History{own}
+		for i := 0; i < len(found); i++ {
+			for _, h := range all {
+				if _, ok := linked(found[i], h); ok && !slices.Contains(found, h) {
+					found = append(found, h)
+				}
+			}
+		}
+		return found
+	}
+	precedes := func(h, next *History) (Predecessor, bool) { return next.Follows(h) }
+	return append(reach((*History).Follows), reach(precedes)...)
 }
 
 // otherBackups looks at the recent backups that belong to no timeline, and leaves out those that cannot be restored.
