@@ -228,13 +228,28 @@ func (r *round) evictLeaders() {
 		if a.Leaders == 0 || !a.alive || a.flaws() == 0 {
 			continue
 		}
-		for _, sh := range a.shards {
-			if r.atLimit() || a.transfers >= r.cfg.StoreTransfers {
-				break
-			}
-			if sh.Leader == a.ID && !sh.superseded && sh.rule != nil && r.mayBalance(sh) {
-				r.improveLeader(sh, nil)
-			}
+		hasBetter := slices.ContainsFunc(r.v.order, func(s *Store) bool { return s.alive && s.flaws() < a.flaws() })
+		if hasBetter {
+			r.evictFrom(a)
 		}
 	}
+}
+
+// evictFrom ranks the voters of at most ScanPerRound shards that a store leads. Each round begins that many shards further on, so
+// leaders that cannot move hide no others.
+func (r *round) evictFrom(a *projectedStore) {
+	first := (r.p.rounds - 1) * uint64(r.cfg.ScanPerRound)
+	held := uint64(len(a.shards))
+	ranked := 0
+	for i := range held {
+		if ranked == r.cfg.ScanPerRound || r.atLimit() || a.transfers >= r.cfg.StoreTransfers {
+			break
+		}
+		sh := a.shards[(first+i)%held]
+		if sh.Leader == a.ID && !sh.superseded && sh.rule != nil && r.mayBalance(sh) {
+			ranked++
+			r.improveLeader(sh, nil)
+		}
+	}
+	r.scanned += ranked
 }

@@ -100,3 +100,36 @@ func TestAnExplicitDiskLowKeepsNoMoreFreeThanInAnyRelease(t *testing.T) {
 		}
 	}
 }
+
+func TestLeadersThatCannotMoveCostLittleAndHideNoOthers(t *testing.T) {
+	const shards, scan = 100, 10
+	for _, low := range []int{3, 4} {
+		v := newTestView(zones(4, 4), shards, func(i int) ([]base.StoreID, uint64, Load) {
+			if i == shards-1 {
+				return []base.StoreID{1, 2, 4}, 64 << 20, Load{}
+			}
+			return []base.StoreID{1, 2, 3}, 64 << 20, Load{}
+		})
+		for _, s := range v.order[:low] {
+			s.Disk = DiskLow
+		}
+		for _, sh := range v.shards {
+			v.setLeader(sh, 1, sh.Term+1)
+		}
+		cfg := Config{ScanPerRound: scan}.WithDefaults()
+		v.Tick(&cfg, time.Second)
+		p, fit, moved := NewPlanner(0), 4-low, 0
+		for range shards / scan {
+			p.rounds++
+			r := newRound(p, v, &cfg, nil)
+			r.evictLeaders()
+			moved += len(r.proposed)
+			if r.scanned > fit*scan {
+				t.Fatalf("with %d low disks, a round ranks %d shards", low, r.scanned)
+			}
+		}
+		if moved != fit {
+			t.Errorf("with %d low disks, %d leaders move", low, moved)
+		}
+	}
+}
