@@ -52,7 +52,7 @@ ci: ## what has to pass before a change lands
 	bash .ci/run
 
 # The only place that has the version. The release program puts it into the binaries, the image and the chart.
-VERSION = 0.4.0
+VERSION = 0.5.0
 release: ## archives, packages, image, chart and manifests, into build/release-VERSION; takes Go and git
 	go run -C tools ./release $(VERSION)
 
