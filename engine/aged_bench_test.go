@@ -63,12 +63,7 @@ func BenchmarkAgedStore(b *testing.B) {
 			s := newYCSBStore(b, o, int(*agedGB*1e9/shrink)/valueBytes, valueBytes)
 			defer mustClose(b, s.e)
 			s.e.blobDepth.Max = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes*shrink).Max
-			s.settle = func() {
-				for m := s.e.db.Metrics(); m.Compact.NumInProgress+m.Flush.NumInProgress > 0; m = s.e.db.Metrics() {
-					time.Sleep(time.Millisecond)
-					s.noteSpace()
-				}
-			}
+			s.settle = s.awaitJobs
 			fmt.Printf("\n%-12s %9s %9s %12s %9s %11s %6s\n", "", "reads/op", "read B/op", "written B/op", "CPU us/op", "most/live", "files")
 			phase := func(name string, n int, op func(i int)) {
 				cpu := processorTime(b)
@@ -150,7 +145,7 @@ func (s *ycsbStore) put(row int) {
 	}
 	s.want[row] = s.values[s.rng.IntN(len(s.values)-s.valueBytes):][:s.valueBytes]
 	s.batch.Put(s.key(row), ValueHeader{Version: 1}, s.want[row])
-	if int64(s.batch.Len()) >= s.e.opts.MemTableBytes/8 {
+	if memTable, _ := s.e.sizes.MemTableBytes(); int64(s.batch.Len()) >= memTable/8 {
 		s.commit()
 	}
 }
@@ -167,6 +162,14 @@ func (s *ycsbStore) commit() {
 	s.settle()
 	s.noteSpace()
 	s.e.reclaimer.Sweep(s.t.Context())
+}
+
+// awaitJobs waits on the real clock until no flush or compaction runs.
+func (s *ycsbStore) awaitJobs() {
+	for m := s.e.db.Metrics(); m.Compact.NumInProgress+m.Flush.NumInProgress > 0; m = s.e.db.Metrics() {
+		time.Sleep(time.Millisecond)
+		s.noteSpace()
+	}
 }
 
 func (s *ycsbStore) noteSpace() {

@@ -20,7 +20,7 @@ func withLoadedStore(t *testing.T, memTables int, test func(*testing.T, *ycsbSto
 		o.MemTableBytes, o.CacheBytes, o.shrink, o.MaxCompactions, o.noUpkeep = memTable, 64<<20, 128, 1, true
 		o.OpenFiles, o.MaxCacheBytes = 8192, 1<<30 // enough for stripes
 		s := newYCSBStore(t, o, memTables*memTable/valueBytes, valueBytes)
-		defer mustClose(t, s.e)
+		defer func() { mustClose(t, s.e) }()
 		s.settle = synctest.Wait
 		for row := range s.rows {
 			s.put(row)
@@ -47,14 +47,22 @@ func (s *ycsbStore) overwrite(rows int) {
 	s.commit()
 }
 
-func TestOverwritesKeepGarbageBoundedWithoutAPass(t *testing.T) {
+func TestOverwritesKeepGarbageBoundedWithoutAPassAcrossRestarts(t *testing.T) {
 	withLoadedStore(t, 40, func(t *testing.T, s *ycsbStore) {
 		if n := s.copiedBytes(); n > 0 {
 			t.Errorf("the load has copied %d bytes of values", n)
 		}
-		s.overwrite(s.rows * 3 / 2)
-		if s.mostSpace > 1.9 || s.copiedBytes() > uint64(3*s.rows*s.valueBytes) {
-			t.Errorf("the store took %.2f times its rows, and has copied %d bytes", s.mostSpace, s.copiedBytes())
+		var copied uint64
+		for range 6 {
+			o := s.e.opts
+			o.OpenFiles = 400 // as in a large store, the blob files cannot all stay open
+			mustClose(t, s.e)
+			s.e = mustOpen(t, o)
+			s.overwrite(s.rows / 4)
+			copied += s.copiedBytes()
+		}
+		if s.mostSpace > 1.9 || copied > uint64(3*s.rows*s.valueBytes) {
+			t.Errorf("the store took %.2f times its rows, and has copied %d bytes", s.mostSpace, copied)
 		}
 	})
 }

@@ -58,6 +58,7 @@
 //	*.wal, CHECKPOINT  the write-ahead log (wal); before clusterversion.V3 the store uses Pebble's *.log
 //	WITNESS            how far the other files have been synced (wal)
 //	RESERVE            space that a start on a full disk frees (space)
+//	STRIPES            the keys at which blob files are cut (reclaim)
 //	DAMAGED            the files that the next start salvages (damage)
 //	staging/           Raft snapshots that are being received; Open empties it (snapshot)
 //	ingest/            the staged rows of restores (tableset)

@@ -232,6 +232,12 @@ func (e *Engine) openDB() (err error) {
 	e.reclaimer.Rewrites.Govern(po)
 	e.jobs.Govern(po)
 	e.reclaimer.CutAtStripes(po)
+	loadStripes := func() { e.reclaimer.LoadStripes(len(checked.Manifest.Blobs)) }
+	if short { // the space for the replay does not allow for more files
+		defer loadStripes()
+	} else {
+		loadStripes()
+	}
 	po.Lock = e.lock
 	po.ErrorIfNotExists = state == layout.MarkerReady
 	po.Logger = pebbleLogger{e.events, e.state}

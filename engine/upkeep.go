@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/engine/internal/salvage"
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -46,7 +47,10 @@ func (e *Engine) assembleUpkeep() {
 		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
 		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
 		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
-		MostBlobFiles: func() int64 { return e.blobDepth.Max },
+		Unguarded: storefs.Raw(o.FS),
+		// The other open files are left to tables, and to the uncut files that may follow.
+		MostBlobFiles: func() int64 { return int64(o.OpenFiles-o.OpenFiles/8) - e.blobDepth.Max },
+		FlushBytes:    func() int64 { now, _ := e.sizes.MemTableBytes(); return now },
 		Gets:          func() uint64 { hits, misses := e.rows.Counts(); return hits + misses },
 		Space:         e.account,
 		ViewsOpen:     func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
@@ -75,6 +79,7 @@ type storeFollower struct {
 func (f storeFollower) Follow(m *pebble.Metrics) {
 	f.e.growPebble(m, f.sizes)
 	f.sizes.Follow(m)
+	f.e.reclaimer.Follow(m)
 	backlog := f.e.backlog.Measure(m)
 	f.e.flushes.SetBehind(backlog.Sublevels > usualSublevels || backlog.DebtBytes+f.e.reclaimer.Debt(m) > backlog.DebtLimit/8)
 	f.e.limitPinnedMemTables(m, f.sizes)

@@ -18,6 +18,7 @@ const (
 	LogSuffix      = ".log" // Pebble's write-ahead log
 	SegmentSuffix  = ".wal" // the engine's own write-ahead log
 	ReserveName    = "RESERVE"
+	StripesName    = "STRIPES"
 )
 
 func IsSST(name string) bool  { return strings.HasSuffix(name, ".sst") }

@@ -7,13 +7,16 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/sst"
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/freespace"
 )
 
 // BlobRewrites decides when Pebble copies values from one blob file to another. Pebble has two ways to do that.
@@ -24,7 +27,8 @@ import (
 // A compaction copies the values of its rows when its tables refer to too many blob files, or for a sweep. It must not do so
 // while a blob file is damaged, because it would fail again and again. space.Jobs decides whether the values fit on the disk.
 type BlobRewrites struct {
-	damage *damage.Registry
+	damage  *damage.Registry
+	overdue atomic.Bool // the blob files have too much garbage
 
 	mu struct { // taken under Pebble's locks
 		sync.Mutex
@@ -72,6 +76,9 @@ func (w *BlobRewrites) Govern(po *pebble.Options) {
 		} else if len(w.mu.sorters) > 0 && slices.Contains(w.mu.sorters, lsm.CurrentGoroutine()) {
 			// With 1, values that are in order would keep their garbage. Pebble calls 0 invalid, but checks that only when it opens.
 			p.MaxBlobReferenceDepth = 0
+		} else if w.overdue.Load() {
+			// All tables reach the limit at about the same time. Their old values stay as garbage until the last has been copied.
+			p.MaxBlobReferenceDepth *= 2
 		}
 		if w.mu.budget > 0 && !damaged {
 			p.TargetGarbageRatio = w.mu.target
@@ -128,15 +135,28 @@ func (r *Reclaimer) MayCreateBlob() error {
 	return r.checkRewrite(name)
 }
 
-// checkRewrite returns an error if the named blob file cannot be rewritten now.
-func (r *Reclaimer) checkRewrite(name string) error {
+// checkRoomToRewrite returns an error if the live values of the named blob file do not fit on the disk.
+func (r *Reclaimer) checkRoomToRewrite(name string) error {
 	// Pebble's jobs may still run when its Close has begun, and a new iterator then panics.
 	var inv *lsm.Inventory
 	err := pebble.ErrCancelledCompaction
-	r.State.IfOpen(func() { inv, err = lsm.Take(r.DB) })
-	if err == nil && inv.Blob(name) != nil {
-		err = r.checkCopy(inv.Blob(name).LiveBytes())
+	r.State.IfOpen(func() {
+		var info vfs.FileInfo
+		info, err = r.Dir.Stat(r.Dir.File(name))
+		wholeFileFits := err == nil && uint64(info.Size()) <= r.Space.Room(freespace.Deferrable)
+		if !wholeFileFits { // counting the live values reads all references of the store
+			inv, err = lsm.Take(r.DB)
+		}
+	})
+	if inv == nil || inv.Blob(name) == nil {
+		return err
 	}
+	return r.checkCopy(inv.Blob(name).LiveBytes())
+}
+
+// checkRewrite returns an error if the named blob file cannot be rewritten now.
+func (r *Reclaimer) checkRewrite(name string) error {
+	err := r.checkRoomToRewrite(name)
 	if err != nil {
 		return err
 	}

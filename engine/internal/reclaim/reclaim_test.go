@@ -46,7 +46,8 @@ func newReclaimer(t *testing.T) *Reclaimer {
 	r := New(Config{
 		Dir: dir, State: state, Events: events, Damage: damage.New(damage.Config{Dir: dir, State: state, Events: events}),
 		Reclaimed: prometheus.NewCounter(prometheus.CounterOpts{}), MemTableBytes: 4 << 20, TableBytes: 2 << 20,
-		Commits: new(sync.Mutex), Flush: flush, FlushAll: flush,
+		Unguarded: po.FS,
+		Commits:   new(sync.Mutex), Flush: flush, FlushAll: flush,
 		Level: func() space.SpaceLevel { return space.SpaceOK },
 		Space: &freespace.Account{
 			Measure:  func() (free, low, critical uint64) { return 1 << 40, 0, 0 },
@@ -60,6 +61,7 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		ViewsOpen:        func() bool { return false },
 		FlushesAreBehind: func() bool { return false },
 	})
+	r.FlushBytes = func() int64 { return r.MemTableBytes }
 	r.Rewrites.Govern(po)
 	po.EventListener = &pebble.EventListener{
 		BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended, CompactionBegin: r.Rewrites.CompactionBegan,

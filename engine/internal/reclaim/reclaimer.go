@@ -11,7 +11,7 @@
 // Between passes, sweeps bound the garbage that overwrites leave in blob files (sweep.go), and values that are often
 // scanned are copied into key order (scanned.go).
 //
-// The Reclaimer keeps no state on disk. It makes one pass after each start, and further passes only after writes.
+// The Reclaimer keeps only the edges of its stripes on disk. It makes one pass after each start, and further passes only after writes.
 package reclaim
 
 import (
@@ -25,6 +25,7 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine/internal/batch"
@@ -97,13 +98,15 @@ type ReclaimStatus struct {
 type Config struct {
 	DB        *pebble.DB // may be set after New, but before the first pass
 	Dir       storefs.Dir
+	Unguarded vfs.FS // the file system of Dir, where a full disk does not stop the store
 	State     *lifecycle.State
 	Events    *eventlog.Log
 	Damage    *damage.Registry
 	Reclaimed prometheus.Counter // in bytes
 
 	MemTableBytes, TableBytes int64
-	MostBlobFiles             func() int64 // from this number on, files are not cut into stripes
+	MostBlobFiles             func() int64 // from this number on, a store that only grows is not cut into stripes
+	FlushBytes                func() int64 // the size to which the memtable has grown
 
 	Level     func() space.SpaceLevel // as of the last check of the disk
 	Space     *freespace.Account

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"log/slog"
 	"slices"
-	"sort"
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -14,8 +13,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/space"
-	"github.com/shardd/shardd/engine/internal/splitkeys"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/freespace"
 )
@@ -27,7 +24,7 @@ import (
 // divided into a few stripes, and flushes and compactions end their files at the edges. A sweep takes the stripe where it frees the
 // most for each copied byte. Under uniform writes the stripes take turns, and each has twice the mean garbage when its turn comes.
 //
-// Files cross the edges if they are older than these, as after a restart, or if the store has too many files to cut them. A sweep
+// Files cross the edges if they are older than these, or were written while files were not cut (stripes.go). A sweep
 // does not count on freeing such files. If no stripe is worth a sweep, the garbage makes a pass due instead.
 const (
 	// sweepFrom is the ratio of garbage to live values from which stripes are swept, and usualGarbage the ratio at which the sweeps
@@ -48,7 +45,7 @@ const (
 	mostCredit = 0.25 / stripes
 	// stripedFrom is the size of the values, in memtables, from which a store has stripes.
 	stripedFrom = 4
-	// stepMemTables bounds one compaction of a sweep, for which other compactions may have to wait.
+	// stepMemTables bounds one compaction of a sweep, for which other compactions may have to wait. Each step forces a flush.
 	stepMemTables = 12
 )
 
@@ -65,14 +62,16 @@ type sweeper struct {
 	began atomic.Uint64         // usage.flushed at the start of the running series of sweeps; 0 if there is none
 
 	// Owned by the goroutine that calls Sweep and Poll.
-	edges    edges
-	flushed  uint64  // usage.flushed at the last check
-	nextEdit uint64  // usage.flushed from which the edges are checked again
-	ended    uint64  // usage.flushed at the end of the last sweep
-	credit   float64 // bytes that may be copied; a sweep may overdraw it
-	left     stripe  // what an interrupted sweep has still to do; Hi is nil if there is none
-	freed    float64 // bytes that sweeps have added to Config.Reclaimed since the last pass began
-	swept    bool    // since the last pass
+	edges       edges
+	flushed     uint64  // usage.flushed at the last check
+	saved       bool    // the file has these edges
+	checked     usage   // when the edges were last checked
+	overwritten bool    // between the last two checks, enough writes have replaced values that sweeps will begin
+	ended       uint64  // usage.flushed at the end of the last sweep
+	credit      float64 // bytes that may be copied; a sweep may overdraw it
+	left        stripe  // what an interrupted sweep has still to do; Hi is nil if there is none
+	freed       float64 // bytes that sweeps have added to Config.Reclaimed since the last pass began
+	swept       bool    // since the last pass
 }
 
 // usage describes the blob files of a store. Live and garbage are uncompressed bytes of values.
@@ -111,6 +110,12 @@ func (u usage) copiesPerWrite() float64 {
 // NoteFlush must be called after each flush. It does not block.
 func (r *Reclaimer) NoteFlush() { ctxutil.Poke(r.sweeper.wake) }
 
+// Follow must be called with Pebble's metrics after each flush.
+func (r *Reclaimer) Follow(m *pebble.Metrics) {
+	u := r.usageOf(m)
+	r.Rewrites.overdue.Store(u.garbage > overdueFrom*u.scale)
+}
+
 // Debt returns the bytes of garbage for which writes should slow down. Only what was flushed while sweeps have run without a
 // break counts, so garbage that cannot be swept slows nobody.
 func (r *Reclaimer) Debt(m *pebble.Metrics) uint64 {
@@ -140,23 +145,6 @@ func (r *Reclaimer) Sweep(ctx context.Context) bool {
 	}
 	s.began.Store(0)
 	return false
-}
-
-// planCuts keeps the stripes even, and decides whether new files end at their edges.
-func (r *Reclaimer) planCuts(ctx context.Context, u usage, files int64) {
-	s, mostFiles := &r.sweeper, r.MostBlobFiles()
-	if u.garbage < u.scale/64 { // a store that only grows would keep all those files
-		mostFiles -= mostFiles / 4
-	}
-	if files >= mostFiles || u.live < float64(stripedFrom*r.MemTableBytes) {
-		s.cuts.Store(nil)
-		return
-	}
-	if u.flushed >= s.nextEdit {
-		s.edges = s.edges.adjusted(ctx, r.DB)
-		s.nextEdit = u.flushed + uint64(u.live/u.expansion)/stripes
-	}
-	s.cuts.Store(new(s.edges))
 }
 
 // maySort reports whether values may be copied outside of a pass. A view would keep the old files.
@@ -201,7 +189,7 @@ func (r *Reclaimer) sweepLeft(ctx context.Context, inv *lsm.Inventory) bool {
 	s.credit = max(s.credit, 0)
 	for tables := lastLevelIn(inv, s.left.Range); !bytes.Equal(s.left.Lo, s.left.Hi); {
 		n := min(len(tables), 1)
-		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.MemTableBytes) {
+		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.FlushBytes()) {
 			n++
 		}
 		step, copied := s.left.Range, s.left.live
@@ -257,69 +245,6 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 		r.lines.Log(r.Events, slog.LevelWarn, "cannot copy values into key order", err)
 	}
 	return err
-}
-
-// CutAtStripes makes flushes and compactions end their files at the edges of the stripes.
-func (r *Reclaimer) CutAtStripes(po *pebble.Options) {
-	usual := po.Experimental.SpanPolicyFunc
-	po.Experimental.SpanPolicyFunc = func(start []byte) (pebble.SpanPolicy, []byte, error) {
-		policy, end, err := usual(start)
-		if cuts := r.sweeper.cuts.Load(); cuts != nil && end == nil {
-			if i := cuts.stripeOf(start); i < len(*cuts) {
-				end = (*cuts)[i]
-			}
-		}
-		return policy, end, err
-	}
-}
-
-// edges are the first keys of all stripes but the first, in ascending order. They are never changed in place.
-type edges [][]byte
-
-func (e edges) stripeOf(key []byte) int {
-	return sort.Search(len(e), func(i int) bool { return bytes.Compare(key, e[i]) < 0 })
-}
-
-func (e edges) keysOf(i int) lsm.Range {
-	keys := allData()
-	if i > 0 {
-		keys.Lo = e[i-1]
-	}
-	if i < len(e) {
-		keys.Hi = e[i]
-	}
-	return keys
-}
-
-// adjusted divides the stripes that have become too large, and joins neighbours that have become small. The other edges stay,
-// because all older files cross a new edge.
-func (e edges) adjusted(ctx context.Context, db *pebble.DB) (next edges) {
-	sizes, total := make([]uint64, len(e)+1), uint64(0)
-	for i := range sizes {
-		keys := e.keysOf(i)
-		sizes[i] = lsm.ApproxBytes(db, keys.Lo, keys.Hi)
-		total += sizes[i]
-	}
-	share := max(total/stripes, 1)
-	var last uint64 // the size of the last stripe so far
-	for i, size := range sizes {
-		keys := e.keysOf(i)
-		if i > 0 && last+size > share {
-			next, last = append(next, keys.Lo), 0
-		}
-		last += size
-		if size <= 2*share {
-			continue
-		}
-		if i == len(e) {
-			keys.Hi = base.UserEnd() // Find takes one data family, and the system's rows are few
-		}
-		d, err := splitkeys.Find(ctx, db, keys.Lo, keys.Hi, splitkeys.SplitOptions{Parts: int(size / share)})
-		if err == nil { // otherwise the stripe stays whole until the next check
-			next = append(next, d.Keys...)
-		}
-	}
-	return next
 }
 
 // stripe has what a sweep would copy and delete, in uncompressed bytes of values.
