@@ -29,7 +29,7 @@ func CalledByPebble(names ...string) bool {
 // Goroutine identifies a job of Pebble. One goroutine raises the job's first and last event, asks for its policy and creates its files.
 type Goroutine string
 
-// CurrentGoroutine identifies the caller's goroutine. It takes some microseconds.
+// CurrentGoroutine identifies the caller's goroutine. It formats the stack, so it is too slow to call for each write.
 func CurrentGoroutine() Goroutine {
 	var buf [64]byte
 	header := buf[:runtime.Stack(buf[:], false)] // "goroutine 17 [running]:"

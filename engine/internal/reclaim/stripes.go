@@ -120,14 +120,18 @@ func (s *sweeper) decode(b []byte) error {
 	return nil
 }
 
-// CutAtStripes makes flushes and compactions end their files at the edges of the stripes.
+// CutAtStripes makes flushes and compactions end their files at the edges of the stripes, and of a sweep's step.
 func (r *Reclaimer) CutAtStripes(po *pebble.Options) {
 	usual := po.Experimental.SpanPolicyFunc
 	po.Experimental.SpanPolicyFunc = func(start []byte) (pebble.SpanPolicy, []byte, error) {
 		policy, end, err := usual(start)
-		if cuts := r.sweeper.cuts.Load(); cuts != nil && end == nil {
-			if i := cuts.stripeOf(start); i < len(*cuts) {
-				end = (*cuts)[i]
+		for _, cuts := range []*edges{r.sweeper.cuts.Load(), r.sweeper.step.Load()} {
+			if cuts == nil {
+				continue
+			}
+			later := (*cuts)[cuts.stripeOf(start):]
+			if len(later) > 0 && (end == nil || bytes.Compare(later[0], end) < 0) {
+				end = later[0]
 			}
 		}
 		return policy, end, err

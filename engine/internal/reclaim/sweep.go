@@ -59,6 +59,7 @@ var (
 type sweeper struct {
 	wake  chan struct{}
 	cuts  atomic.Pointer[edges] // nil while files are not cut
+	step  atomic.Pointer[edges] // the bounds of the running step of a sweep, or nil
 	began atomic.Uint64         // usage.flushed at the start of the running series of sweeps; 0 if there is none
 
 	// Owned by the goroutine that calls Sweep and Poll.
@@ -113,7 +114,8 @@ func (r *Reclaimer) NoteFlush() { ctxutil.Poke(r.sweeper.wake) }
 // Follow must be called with Pebble's metrics after each flush.
 func (r *Reclaimer) Follow(m *pebble.Metrics) {
 	u := r.usageOf(m)
-	r.Rewrites.overdue.Store(u.garbage > overdueFrom*u.scale)
+	large := u.live >= u.scale // in a small store, one compaction frees the files whose values it copies
+	r.Rewrites.overdue.Store(large && u.garbage > overdueFrom*u.scale)
 }
 
 // Debt returns the bytes of garbage for which writes should slow down. Only what was flushed while sweeps have run without a
@@ -187,6 +189,7 @@ func (r *Reclaimer) sweepBest(ctx context.Context, u usage) bool {
 func (r *Reclaimer) sweepLeft(ctx context.Context, inv *lsm.Inventory) bool {
 	s := &r.sweeper
 	s.credit = max(s.credit, 0)
+	defer s.step.Store(nil)
 	for tables := lastLevelIn(inv, s.left.Range); !bytes.Equal(s.left.Lo, s.left.Hi); {
 		n := min(len(tables), 1)
 		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.FlushBytes()) {
@@ -197,6 +200,8 @@ func (r *Reclaimer) sweepLeft(ctx context.Context, inv *lsm.Inventory) bool {
 			step.Hi = tables[n].Lo
 			copied *= float64(sizeOf(tables[:n])) / float64(max(sizeOf(tables), 1))
 		}
+		// A table that crossed these bounds on its way down would make the step copy the values of its neighbours too.
+		s.step.Store(&edges{step.Lo, step.Hi})
 		if err := r.sortValues(ctx, step); err != nil {
 			if !errors.Is(err, errSortLater) && !errors.Is(err, errBusy) {
 				s.left = stripe{}
