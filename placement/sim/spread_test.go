@@ -236,8 +236,16 @@ func TestARepairGivesUpTheSpreadOnlyAfterTheBestTargetHasFailed(t *testing.T) {
 			t.Errorf("%s: the repair has not waited for n5: %s", name, c.Show(2))
 		}
 		c.Run(90 * time.Second)
-		if wrong := c.Wrong(); len(wrong) > 0 {
-			t.Errorf("%s: %q", name, wrong)
+		if wrong := c.Wrong(); len(wrong) > 0 || c.shards[2].on(4) == nil {
+			t.Errorf("%s: the repair has not taken n4: %s, %q", name, c.Show(2), wrong)
+		}
+
+		c.SetConfig(plan.Config{})
+		c.SetRefuses(5, false)
+		c.Return(5)
+		c.Run(15 * time.Minute) // a store that has refused a replica is avoided for ten
+		if c.shards[2].on(5) == nil {
+			t.Errorf("%s: n5 has recovered, but the spread has not: %s", name, c.Show(2))
 		}
 	}
 }
