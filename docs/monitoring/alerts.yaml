@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is filling up"
-          description: "{{ $labels.instance }} receives no new replicas. Once its free space is below disk-low, it rejects writes."
+          description: "{{ $labels.instance }} is close to disk-low. Below that, it gives its leaderships to nodes with space, or rejects writes that add data."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#shardddisklow
 
       - alert: SharddDamage

@@ -80,6 +80,7 @@ backup failed. If neither day field of --cron is a plain *, a day that matches e
 
 Hourly and after each backup, the schedule deletes its older backups, except for the newest --keep and any that are
 younger than --keep-for. It never deletes files that a retained backup needs, or backups that it did not create.
+After a failed or cancelled backup, no backup expires until one succeeds, unless the destination is full.
 
 With --continuous, the nodes also copy all changes to an archive at the URL, every few seconds. Any time since the oldest
 retained backup can then be restored, and a second cluster can follow as a standby. A restore replays the changes since

@@ -22,7 +22,7 @@ func newNodes(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{Use: "nodes", Short: "List, drain and remove nodes"}
 	c.AddCommand(&cobra.Command{
 		Use:     "list",
-		Short:   "List every registered node",
+		Short:   "List all nodes except retired ones, which another node has replaced",
 		Example: `  shardctl nodes list`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			nodes, err := a.ListNodes(ctx)

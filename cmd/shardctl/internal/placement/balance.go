@@ -150,7 +150,7 @@ const partsHelp = `The parts are:
   all       everything
   split     splitting shards by size and by load
   merge     merging small, idle neighbours
-  replicas  moving replicas to balance the nodes, and to gather shards on copysets
+  replicas  moving replicas to balance the nodes, to restore the spread over zones, and to gather shards on copysets
   leaders   transferring leaders to balance the nodes
   hot       moving the replicas and leaders of busy shards
   repair    replacing lost replicas, and moving replicas to satisfy the placement rules`

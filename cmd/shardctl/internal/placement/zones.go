@@ -21,7 +21,7 @@ func newZones(o *env.Conn) *cobra.Command {
 		Use:   "zones",
 		Short: "Show, change and explain the placement rules",
 		Long: `Show, change and explain the placement rules. A rule applies to a key prefix. It sets the number of replicas, the node
-labels (zone, rack, host) to spread them over, the nodes that may store them, and the nodes that should lead.
+labels (region, zone, rack, host) to spread them over, the nodes that may store them, and the nodes that should lead.
 docs/reference/zones.md describes the file format.`,
 	}
 	c.AddCommand(newZonesShow(o), newZonesApply(o), newZonesExplain(o), cli.OlderCommand(newZonesShow(o), "get", "zones show"))
