@@ -105,7 +105,7 @@ func (n *nodes) open(ctx context.Context, to base.StoreID) (router.FrameStream, 
 	if !slices.Contains(n.seeds, addr) && n.unreached.trying(to, addr) && n.seedOf(to) == "" {
 		n.findSeed(ctx, to)
 	}
-	s, err := n.openEither(ctx, to, addr, n.seedOf(to))
+	s, err := n.openUnlessMoved(ctx, to, addr)
 	if err == nil || ctx.Err() != nil {
 		return s, err
 	}
@@ -114,6 +114,26 @@ func (n *nodes) open(ctx context.Context, to base.StoreID) (router.FrameStream, 
 		return n.openAt(ctx, to, next)
 	}
 	return nil, cmp.Or(denial, err)
+}
+
+// openUnlessMoved opens a stream to a node at its known address. A machine without power refuses nothing, so the attempt could take
+// all of ctx's time. If it is slow, the cluster is therefore asked meanwhile, and the attempt ends if the node has another address.
+func (n *nodes) openUnlessMoved(ctx context.Context, to base.StoreID, addr string) (router.FrameStream, error) {
+	ctx, cancel := context.WithCancel(ctx) // a stream ends with its context
+	var decided atomic.Bool
+	late := time.AfterFunc(seedAfter, func() {
+		next, _ := n.lookUpAddr(ctx, to) // open reports a denial
+		moved := next != "" && next != addr
+		if moved && !decided.Swap(true) {
+			cancel()
+		}
+	})
+	defer late.Stop()
+	s, err := n.openEither(ctx, to, addr, n.seedOf(to))
+	if decided.Swap(true) {
+		return nil, fmt.Errorf("%s is no longer at %s", to, addr)
+	}
+	return s, err
 }
 
 // lookUpAddr asks the cluster for the address of a node. It returns "" if no node answers or knows it, and an error only if
