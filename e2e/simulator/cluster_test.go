@@ -56,6 +56,7 @@ type member struct {
 	id      atomic.Uint64 // 0 until the node has joined
 
 	capacity uint64 // of the disk; 0 if it reports none
+	zone     string // empty if the scenario has no zones
 
 	httpAddr string
 	etcdAddr string // empty if the seed has no keyspace
@@ -137,6 +138,9 @@ func (c *cluster) addMember() *member {
 	m := &member{Machine: c.machines.Add(fmt.Sprint("machine", c.added)), claimed: c.admin != nil}
 	if sizes := c.scenario.capacities; len(sizes) > 0 {
 		m.capacity = sizes[c.added%len(sizes)]
+	}
+	if zones := c.scenario.zones; len(zones) > 0 {
+		m.zone = zones[(c.added-1)%len(zones)]
 	}
 	if c.scenario.keyspace {
 		m.etcdAddr = c.machines.Net.NewAddr()
@@ -240,6 +244,10 @@ func (c *cluster) launch(m *member) error {
 	if route := c.backups.route; route != nil {
 		settings.Backup = backup.WithS3Transport(settings.Backup, route(m))
 	}
+	var labels map[string]string
+	if m.zone != "" {
+		labels = map[string]string{c.scenario.zoneLabel: m.zone, "host": m.Machine.String()}
+	}
 	return m.Start(func(env testcluster.Env[*engine.FS]) (_ testcluster.Process, err error) {
 		var etcd node.Etcd
 		if m.etcdAddr != "" {
@@ -253,11 +261,14 @@ func (c *cluster) launch(m *member) error {
 		if err != nil {
 			return nil, err
 		}
+		if c.scenario.copyTime > 0 {
+			env.Dial = withSlowCopies(env.Dial, c.scenario.copyTime)
+		}
 		m.fatal = fatal
 		m.node, err = node.New(node.Config{
 			DataDir: dataDir, FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 			Join: join, Settings: settings, Version: "simulated", Logger: c.nodeLog.With("machine", m.Machine.String()),
-			Name: m.Machine.String(), Etcd: etcd, HTTPListener: web, Fatal: func(err error) { fatal <- err },
+			Name: m.Machine.String(), Labels: labels, Etcd: etcd, HTTPListener: web, Fatal: func(err error) { fatal <- err },
 		})
 		return m.node, err
 	})

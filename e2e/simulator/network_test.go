@@ -1,11 +1,17 @@
 package simulator
 
 import (
+	"bytes"
 	"cmp"
+	"context"
+	"net"
 	"slices"
 	"sync"
 	"time"
 
+	"golang.org/x/net/http2/hpack"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/memnet"
 )
 
@@ -84,4 +90,35 @@ func (n *network) change(edit func()) {
 			n.net.ChangeLink(from, to, func(l *memnet.Link) { *l = sum })
 		}
 	}
+}
+
+type dialFunc = func(ctx context.Context, addr string) (net.Conn, error)
+
+// withSlowCopies makes a Raft snapshot of fleetShardBytes take copyTime. The nodes' own rate limits let the first MiB pass at once,
+// and shards above that size would cost too much CPU time.
+func withSlowCopies(dial dialFunc, copyTime time.Duration) dialFunc {
+	method := hpack.AppendHuffmanString(nil, pb.SnapshotService_Stream_FullMethodName)
+	return func(ctx context.Context, addr string) (net.Conn, error) {
+		conn, err := dial(ctx, addr)
+		if err != nil {
+			return nil, err
+		}
+		return &slowCopyConn{Conn: conn, method: method, copyTime: copyTime}, nil
+	}
+}
+
+// slowCopyConn is slow once it has carried a call for a Raft snapshot. Nodes use such a connection for nothing else.
+type slowCopyConn struct {
+	net.Conn
+	method   []byte // as it appears in the headers of the first call
+	copyTime time.Duration
+	copies   bool
+}
+
+func (c *slowCopyConn) Write(b []byte) (int, error) {
+	c.copies = c.copies || bytes.Contains(b, c.method)
+	if c.copies {
+		time.Sleep(c.copyTime * time.Duration(min(len(b), fleetShardBytes)) / fleetShardBytes)
+	}
+	return c.Conn.Write(b)
 }

@@ -60,17 +60,23 @@ func (r *removedRule) build(t *testing.T) (binary string) {
 		t.Fatal(err)
 	}
 	binary = filepath.Join(dir, "simulator.test")
-	if out, err := exec.Command("go", "test", "-c", "-vet=off", "-tags=invariants", "-overlay", write("overlay.json", string(text)), "-o", binary).CombinedOutput(); err != nil {
+	args := []string{"test", "-c", "-vet=off", "-overlay", write("overlay.json", string(text)), "-o", binary}
+	if !r.inFleet { // a fleet is judged from the outside, so it can use the packages that are already compiled
+		args = append(args, "-tags=invariants")
+	}
+	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}
 	return binary
 }
 
-// seeds returns a random series of the seeds that can find the rule.
+// seeds returns a series of the seeds that can find the rule.
 func (r *removedRule) seeds() (first, step int64) {
 	switch {
 	case r.byMishap:
 		return -randomSeed(), 1
+	case r.inFleet:
+		return smallFleetSeed, fleetSeedStep
 	case r.inKeyspace:
 		return 3*randomSeed() + 1, 3 // see hasKeyspace
 	}

@@ -12,6 +12,8 @@ type removedRule struct {
 	byMishap bool
 	// inKeyspace says that only seeds with a keyspace find it.
 	inKeyspace bool
+	// inFleet says that the seeds of fleets find it (fleet_test.go).
+	inFleet bool
 }
 
 // removedRules returns the safety rules whose removal the simulator has to find, one at a time.
@@ -404,6 +406,41 @@ func removedRules() []removedRule {
 			what: "Health takes the view of a node that is cut off for that of the cluster.",
 			edits: []edit{
 				{"internal/verdict/survey.go", "hedge.Call(ctx, 2,", "hedge.Call(ctx, 1,"},
+			},
+		},
+		{
+			code: "fleet-spread", inFleet: true,
+			what: "A replica goes to a worse zone while the best target is busy.",
+			edits: []edit{
+				{"placement/plan/spread.go", "return f.Compare(floor) >= 0", "return true"},
+			},
+		},
+		{
+			code: "fleet-who-may-lead", inFleet: true,
+			what: "The planner hands leaders back to a node whose disk is low.",
+			edits: []edit{
+				{"placement/plan/leaders.go", "LowDisk: s.Disk == DiskLow,", "LowDisk: false,"},
+			},
+		},
+		{
+			code: "fleet-returning-volume", inFleet: true,
+			what: "The cluster removes a node for good once an empty one has taken its place.",
+			edits: []edit{
+				{"node/internal/control/replaced.go", "err := ro.Dir.Retire(ctx, id, records[at].Incarnation);", "_, err := ro.Remove(ctx, id, true);"},
+			},
+		},
+		{
+			code: "fleet-urgent-splits", inFleet: true,
+			what: "A new meta leader splits nothing until all nodes have reported.",
+			edits: []edit{
+				{"placement/plan/planner.go", "urgentNeeds = NeedLeaveJoint | NeedSplit | NeedRepair", "urgentNeeds = NeedLeaveJoint | NeedRepair"},
+			},
+		},
+		{
+			code: "fleet-routine-work", inFleet: true,
+			what: "Health counts a learner that waits for its copy as a replica that is down.",
+			edits: []edit{
+				{"node/internal/health/account.go", "silentVoter := r.Role != base.RoleLearner && ", "silentVoter := "},
 			},
 		},
 		{

@@ -27,9 +27,12 @@ type scenario struct {
 
 	maxNodes   int
 	capacities []uint64 // of the machines' disks, in turn; empty if they report none
+	zones      []string // of the machines, in turn; empty if they have no labels
+	zoneLabel  string   // the label that names the zone
 
 	latency    time.Duration // of every link
 	syncTime   time.Duration // of every disk
+	copyTime   time.Duration // of a Raft snapshot; 0: as fast as the link
 	clockError time.Duration // bounds the jumps of wall clocks
 
 	workloads map[string]float64 // the probability that each workload takes part in a pulse

@@ -40,14 +40,20 @@ func TestMain(m *testing.M) {
 
 // TestSimulation runs seed 1, unless the environment says otherwise. SHARDD_SEED alone runs that seed. SHARDD_TORTURE
 // runs seeds for that many minutes, counting up from SHARDD_SEED or else from a random one.
-func TestSimulation(t *testing.T) {
-	first, minutes := int64(1), 0.0
+func TestSimulation(t *testing.T) { runSeeds(t, 1, 1) }
+
+// TestFleets is TestSimulation for the seeds of fleets alone.
+func TestFleets(t *testing.T) { runSeeds(t, smallFleetSeed, fleetSeedStep) }
+
+// runSeeds runs the seed first, or those that the environment selects from the series first, first+step and so on.
+func runSeeds(t *testing.T, first, step int64) {
+	minutes := 0.0
 	var err error
 	if text := os.Getenv("SHARDD_TORTURE"); text != "" {
 		if minutes, err = strconv.ParseFloat(text, 64); err != nil || !(minutes > 0) {
 			t.Fatalf("SHARDD_TORTURE is %q, want a number of minutes", text)
 		}
-		first = randomSeed()
+		first += step * randomSeed()
 	}
 	if text := os.Getenv("SHARDD_SEED"); text != "" {
 		if first, err = strconv.ParseInt(text, 10, 64); err != nil {
@@ -65,7 +71,7 @@ func TestSimulation(t *testing.T) {
 	if deadline, ok := t.Deadline(); ok && minutes > 0 && deadline.Before(end.Add(time.Minute)) {
 		t.Fatalf("go test would time out before %g minutes have passed: add -timeout 0", minutes)
 	}
-	sum, failures := search(t.Context(), os.Args[0], first, 1, end)
+	sum, failures := search(t.Context(), os.Args[0], first, step, end)
 	for _, f := range failures {
 		t.Errorf("%s\nSeed %d has failed (%v):\n%s\nRepeat it with: SHARDD_SEED=%d go test -count 10 -failfast -run TestSimulation ./e2e/simulator",
 			f.output, f.seed, f.err, f.cause(), f.seed)

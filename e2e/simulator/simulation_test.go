@@ -54,6 +54,9 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if seed < 0 {
 		return simulateMishaps(t, seed, nodeLog)
 	}
+	if isFleet(seed) {
+		return simulateFleet(t, seed, nodeLog)
+	}
 	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{T: t}
 	scenario := newScenario(d)
 	if isLarge(seed) {
