@@ -78,6 +78,13 @@ func TestADecommissionBesideTheDriverReportsNoObstacle(t *testing.T) {
 		p := labelledCluster(t, "zone", "abcc", shards)[0]
 		newLedger(startSeed(t)).put(t, p, 40, shards)
 		awaitZoneCheck(t, p, true, "any one zone may be lost")
+		atRest(t, p)
+		for node, warns := range map[uint64]bool{1: true, 3: false} {
+			plan, err := p.admin().DecommissionNode(testContext(t), &pb.DecommissionNodeRequest{NodeId: node, DryRun: true})
+			if err != nil || strings.Contains(plan.Job.Spec.Reason, "spread less widely") != warns {
+				t.Errorf("the plan for n%d: %v, %v", node, plan, err)
+			}
+		}
 		id := p.startJob(&pb.JobSpec{Kind: placement.JobDecommission.String(), FromNode: 3})
 		eventually(t, "the job is done", func(ctx context.Context) error {
 			resp, err := p.admin().GetJob(ctx, &pb.GetJobRequest{JobId: id})

@@ -123,7 +123,7 @@ func (c *Client) ClusterStatus(ctx context.Context) (*sharddv1.ClusterStatusResp
 	return ask(ctx, c, "cluster status", quick, sharddv1.AdminServiceClient.ClusterStatus, &sharddv1.ClusterStatusRequest{})
 }
 
-// ListNodes returns every registered node.
+// ListNodes returns the registered nodes, except those that were replaced and retired.
 func (c *Client) ListNodes(ctx context.Context) ([]*sharddv1.NodeInfo, error) {
 	resp, err := ask(ctx, c, "list nodes", quick, sharddv1.AdminServiceClient.ListNodes, &sharddv1.ListNodesRequest{})
 	return resp.GetNodes(), err

@@ -178,6 +178,9 @@ func (r *Runner) planDrain(ctx context.Context, s placement.JobSpec, dry bool) (
 	nodes[s.From] = node
 	w := placement.DrainInput{Nodes: nodes, Shards: shards, Now: r.clock.Boot(), Pick: r.cluster.Picker(s.From)}
 	j.Steps = placement.NextDrain(j, w).Steps
+	if s.Replicas {
+		j.Spec.Reason = r.drainWarning(s.From, shards, nodes)
+	}
 	if dry && s.Replicas {
 		w.Pick = r.cluster.Picker(s.From) // the first function has already counted these replicas
 		j.Steps = placement.PlanDrain(j, w, func(id base.ShardID) uint64 {
@@ -193,6 +196,26 @@ func (r *Runner) planDrain(ctx context.Context, s placement.JobSpec, dry bool) (
 		j.Steps[i].State = placement.StepWaiting
 	}
 	return j, nil
+}
+
+// drainWarning names the first shard whose best target is less safe than the node that it leaves, as at the last node of a zone.
+func (r *Runner) drainWarning(from base.StoreID, shards []*base.Descriptor, nodes map[base.StoreID]placement.NodeStatus) string {
+	c, ok := r.cluster.(spreadCluster)
+	pick, fits := r.cluster.Picker(from), r.cluster.Fits()
+	if !ok || pick == nil {
+		return ""
+	}
+	for _, d := range shards {
+		to, _ := pick(d, nodes)
+		if to == 0 || to == from || fits(d, from, to) {
+			continue
+		}
+		leaving, _ := d.ReplicaOn(from)
+		if why := c.Objection(d, placement.JobSpec{From: from, To: to, Learner: leaving.Role == base.RoleLearner}); why != "" {
+			return fmt.Sprintf("warning: without %s, %s; to avoid that, add a node with the same labels", from, why)
+		}
+	}
+	return ""
 }
 
 // Cancel asks a job to stop.

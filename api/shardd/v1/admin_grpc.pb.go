@@ -78,7 +78,7 @@ type AdminServiceClient interface {
 	NodeStatus(ctx context.Context, in *NodeStatusRequest, opts ...grpc.CallOption) (*NodeStatusResponse, error)
 	// ClusterStatus sums the cluster up as the meta shard's leader sees it.
 	ClusterStatus(ctx context.Context, in *ClusterStatusRequest, opts ...grpc.CallOption) (*ClusterStatusResponse, error)
-	// ListNodes returns every registered node.
+	// ListNodes returns the registered nodes, except those that were replaced and retired.
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
 	// ListShards returns a page of shards in key order, the meta shard first.
 	ListShards(ctx context.Context, in *ListShardsRequest, opts ...grpc.CallOption) (*ListShardsResponse, error)
@@ -636,7 +636,7 @@ type AdminServiceServer interface {
 	NodeStatus(context.Context, *NodeStatusRequest) (*NodeStatusResponse, error)
 	// ClusterStatus sums the cluster up as the meta shard's leader sees it.
 	ClusterStatus(context.Context, *ClusterStatusRequest) (*ClusterStatusResponse, error)
-	// ListNodes returns every registered node.
+	// ListNodes returns the registered nodes, except those that were replaced and retired.
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
 	// ListShards returns a page of shards in key order, the meta shard first.
 	ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error)

@@ -170,7 +170,7 @@ func newNodesDecommission(o *env.Conn) *cobra.Command {
 		Use:   "decommission NODE",
 		Short: "Move all replicas off a node permanently",
 		Long: `Move all replicas off a node permanently, and place no new replicas on it. The placement driver follows the placement
-rules, so each shard keeps its number of replicas and its spread.
+rules, so each shard keeps its number of replicas. The command warns if a shard cannot keep its spread.
 
 The command reports obstacles at once, such as too little disk space or no other node in a required zone. The job waits
 until you resolve them, and "shardctl why NODE" shows them meanwhile. A dry run exits with 6 if there is any obstacle.
@@ -203,6 +203,7 @@ but does not move replicas back.` + jobs.Help,
 func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.DecommissionNodeResponse, f *jobs.Flags,
 	asJSON bool) error {
 	job := r.GetJob()
+	jobs.PrintWarning(c, job)
 	out := decommissionJSON{Node: render.NodeName(node), Replicas: r.GetReplicas(), Leaders: r.GetLeaders(),
 		Bytes: r.GetBytes(), TookMS: r.GetTookMs(), Blocked: append([]string{}, r.GetBlocked()...)}
 	if !f.DryRun {

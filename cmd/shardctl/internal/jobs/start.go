@@ -56,9 +56,7 @@ func start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 	}); err != nil {
 		return err
 	}
-	if warning := started.GetSpec().GetReason(); warning != "" {
-		c.PrintErrln(render.Printable(warning))
-	}
+	PrintWarning(c, started)
 	switch {
 	case f.DryRun:
 		return render.Print(c, asJSON, ToJSON(started), planFailure(started), planText(started))
@@ -69,6 +67,13 @@ func start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 	}
 	return render.Printf(c, asJSON, ToJSON(started), "job %s: %s\nThe job runs in the background; `shardctl jobs watch %[1]s` shows its progress.\n",
 		render.JobName(started.GetJobId()), render.JobTitle(started.GetSpec()))
+}
+
+// PrintWarning prints the cluster's objection to a job that a person has asked for, if there is one.
+func PrintWarning(c *cobra.Command, j *sharddv1.Job) {
+	if warning := j.GetSpec().GetReason(); warning != "" {
+		c.PrintErrln(render.Printable(warning))
+	}
 }
 
 // Follow shows the progress of a job until it ends. It opens its own client, so that the timeout for one call does not apply.
