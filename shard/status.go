@@ -143,6 +143,13 @@ func (s *Store) Progress(ctx context.Context, shard base.ShardID) ([]Progress, e
 
 var progressStates = [...]string{tracker.StateProbe: "probe", tracker.StateReplicate: "replicate", tracker.StateSnapshot: "snapshot"}
 
+// heardLately reports whether a follower has responded within an election timeout. Raft clears its own mark once per timeout, so a
+// caller with the same period could always find that mark cleared.
+func (r *replica) heardLately(id base.ReplicaID, now time.Duration) bool {
+	s := r.worker.leading.stampOf(id)
+	return s.replica == id && now-s.heard < time.Duration(r.store.cfg.ElectionTick)*r.store.cfg.Tick
+}
+
 // progressOf runs on the worker. The replica may be in any state.
 func progressOf(r *replica, now time.Duration) []Progress {
 	if r.worker.disposed() || r.worker.rn == nil || r.worker.rn.BasicStatus().RaftState != raft.StateLeader {
@@ -153,7 +160,7 @@ func progressOf(r *replica, now time.Duration) []Progress {
 		rid := base.ReplicaID(id)
 		p := Progress{
 			Replica: rid, Store: r.storeOf(rid), Learner: typ == raft.ProgressTypeLearner,
-			Active: r.isActive(id, &pr, now) || rid == r.id, Match: pr.Match, Next: pr.Next,
+			Active: r.isActive(id, &pr, now) || r.heardLately(rid, now) || rid == r.id, Match: pr.Match, Next: pr.Next,
 			State: progressStates[pr.State], PendingSnapshot: pr.PendingSnapshot,
 		}
 		out = append(out, p)

@@ -370,3 +370,27 @@ func TestAShardCostsOnlyWhatItsWritesCost(t *testing.T) {
 		})
 	}
 }
+
+// Hazard: each report comes just after Raft's check for a quorum, and so finds healthy followers silent.
+func TestAFollowerStaysActiveAcrossTheCheckForAQuorum(t *testing.T) {
+	c := newLeaselessCluster(t, 3, nil)
+	c.create(desc(7, "", "", 1, 2, 3))
+	c.put(7, "a", "1")
+	lead := c.leader(7)
+	r := lead.store.replicas.lookup(7)
+	lost, cleared := false, false
+	lead.filter(func(*raftwire.RaftMessage) bool { return !lost })
+	for i := range 4 * lead.store.cfg.ElectionTick {
+		lost = i%3 == 0 // as if the responses of that tick were still in flight
+		c.tick()
+		cleared = cleared || !r.mostVotersResponded()
+		for _, p := range progressOf(r, lead.store.clock.Boot()) {
+			if !p.Active {
+				t.Fatalf("after %d ticks: %+v", i+1, p)
+			}
+		}
+	}
+	if !cleared {
+		t.Error("the test has never looked while Raft's marks were cleared")
+	}
+}

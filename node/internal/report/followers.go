@@ -23,8 +23,8 @@ const (
 	// mostQuickChecks is the size of the largest check that is repeated early. During a failover of thousands of shards, some follower is
 	// always about to confirm its position, and the elections need the CPU.
 	mostQuickChecks = 256
-	// silentAfter is how many checks in a row must find a follower inactive. One check is not enough, because Raft resets
-	// the activity of all followers at each election timeout.
+	// silentAfter is how many checks in a row must find a follower inactive. One check is not enough, because a new
+	// leader has not heard from any follower yet.
 	silentAfter = 5
 	// progressTimeout bounds the wait for the store's workers.
 	progressTimeout = 250 * time.Millisecond
