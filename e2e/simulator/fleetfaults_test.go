@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"testing"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/testcluster"
 )
 
@@ -276,5 +279,43 @@ func TestAClientFindsAVolumeThatHasLeftADeadMachine(t *testing.T) {
 			return err
 		})
 		c.must("put", putToAll(db, shards, failoverWithin))
+	})
+}
+
+// Hazard: a shard has one job at a time, so it fills up and rejects writes while a move for balance waits for its copy.
+func TestAMoveGivesWayToTheSplitOfAGrowingShard(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		s := newFleetScenario(newDice(1), true)
+		s.nodes = 3
+		s.copyTime = 20 * time.Second
+		c := startCluster(t, 1, s, &timeline{T: t}, slog.New(slog.DiscardHandler), backupStorage{})
+		c.repair()
+		db := c.openProbe()
+		defer db.Close()
+		var rows ackedRows
+		shards, err := c.shards(t.Context())
+		c.must("list the shards", err)
+		prefixes := map[uint64]string{}
+		for _, s := range shards[1:] {
+			prefixes[s.GetShardId()] = string(s.GetStart()[len(base.UserStart()):])
+			c.must("put", rows.put(db, prefixes[s.GetShardId()], fleetShardBytes, putWithin))
+		}
+		c.restart(c.addMember())
+		var move *pb.Job
+		c.await("a shard moves", servedWithin, func(ctx context.Context) error {
+			jobs, err := c.admin.ListJobs(ctx, true, 0)
+			if len(jobs) == 0 {
+				return errors.Join(errors.New("no job runs"), err)
+			}
+			move = jobs[0]
+			return nil
+		})
+		for range 20 {
+			c.must("put", rows.put(db, prefixes[move.GetSpec().GetShardId()], fleetSplitBytes/8, putWithin))
+			time.Sleep(time.Second)
+		}
+		if job, err := c.admin.GetJob(t.Context(), move.GetJobId()); job.GetState() != admin.JobCancelled {
+			t.Errorf("the move is not cancelled: %v, %v", job, err)
+		}
 	})
 }

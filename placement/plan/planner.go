@@ -182,6 +182,19 @@ func (s *Store) mustReport() bool {
 	return s.Listed && s.Commission != Removed && s.Commission != Decommissioned && s.ReplacedBy == 0
 }
 
+// BlocksSplit reports whether a running move should be cancelled, because its shard will soon reject writes unless it splits. A repair
+// goes on, and so does the move of a shard that has failed to split, which could otherwise never move.
+func (p *Planner) BlocksSplit(v *View, cfg Config, op *Operator) bool {
+	sh := v.Shard(op.Shard)
+	if op.Kind != OpMove || sh == nil || cfg.Off&PartSplit != 0 {
+		return false
+	}
+	if w := p.backoffs[sh.ID]; w != nil && w.splitTries > 0 {
+		return false
+	}
+	return sh.class&classOverdue != 0 && sh.need&(NeedSplit|NeedRepair) == NeedSplit
+}
+
 // Started tells the planner that an operator has been started under its present ID.
 func (p *Planner) Started(op *Operator) { p.journal.name(op.decision, op.ID) }
 

@@ -140,20 +140,29 @@ func (d *Driver) jobEnded(j *placement.Job) {
 	d.Poke()
 }
 
-// cancelOverdue cancels the jobs of operators that are past their deadline. A cancelled job leaves its shard in a valid
-// configuration. The runner notices the cancellation at its next look at the record.
+// cancelOverdue cancels the jobs of operators that are past their deadline or block an urgent split. A cancelled job leaves its shard in
+// a valid configuration. The runner notices the cancellation at its next look at the record.
 func (w *leadership) cancelOverdue(now time.Duration) {
 	token, ok := w.heldToken()
 	if !ok {
 		return
 	}
+	policy := w.cfg.Policy.Cached()
+	cfg := policy.PlanConfig()
 	var overdue []*runningOperator
 	w.cfg.View.inTerm(w.term, func(st *driverState) {
 		for _, f := range st.running {
-			if f.Kind.Job() && !f.late && f.Deadline > 0 && now > f.Deadline {
-				f.late = true
-				overdue = append(overdue, f)
+			switch {
+			case !f.Kind.Job() || f.cancelled != "":
+				continue
+			case f.Deadline > 0 && now > f.Deadline:
+				f.cancelled = "the operator timed out"
+			case st.planner != nil && st.planner.BlocksSplit(w.cfg.View.view, cfg, &f.Operator):
+				f.cancelled = "the shard must split first"
+			default:
+				continue
 			}
+			overdue = append(overdue, f)
 		}
 	})
 	for _, f := range overdue {
@@ -161,8 +170,8 @@ func (w *leadership) cancelOverdue(now time.Duration) {
 		ctx, cancel := context.WithTimeout(w.ctx, metaTimeout)
 		err := w.cfg.Dir.CancelDriverJob(ctx, token, id)
 		if err != nil && !errors.Is(err, placement.ErrEnded) {
-			w.cfg.Logger.Warn("cannot cancel an operator that has timed out", "job", id.String(), "err", err)
-			w.cfg.View.inTerm(w.term, func(*driverState) { f.late = false }) // retry in the next round
+			w.cfg.Logger.Warn("cannot cancel an operator", "job", id.String(), "err", err)
+			w.cfg.View.inTerm(w.term, func(*driverState) { f.cancelled = "" }) // retry in the next round
 		}
 		cancel()
 	}

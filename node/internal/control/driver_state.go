@@ -57,8 +57,8 @@ type driverState struct {
 // runningOperator is an operator that has started and not yet ended.
 type runningOperator struct {
 	plan.Operator
-	step string // shown for a leader transfer, and while the job is being created
-	late bool   // the deadline has passed, and the job is being cancelled
+	step      string // shown for a leader transfer, and while the job is being created
+	cancelled string // why the driver is cancelling the job, if it is
 }
 
 // endedOperator is an operator with its outcome.
@@ -134,8 +134,8 @@ func (d *driverState) end(f *runningOperator, failed, state string, now time.Dur
 	delete(d.running, f.ID)
 	delete(d.starting, f)
 	d.active = now
-	if f.late && failed != "" {
-		failed = "the operator timed out: " + failed
+	if f.cancelled != "" && failed != "" {
+		failed = f.cancelled + ": " + failed
 	}
 	delete(d.lastInFlight, f.Shard)
 	if failed == "" {

@@ -89,8 +89,8 @@ func (d *driverState) runningOperators() []*runningOperator {
 func (f *runningOperator) proto(jobs []*placement.Job, now time.Duration) *pb.Operator {
 	out := operatorProto(&f.Operator)
 	out.AgeMs, out.State, out.Step = uint64(max(now-f.Created, 0).Milliseconds()), "running", f.step
-	if f.late {
-		out.Error = "the operator has timed out and is being cancelled"
+	if f.cancelled != "" {
+		out.Error = f.cancelled + ", so the job is being cancelled"
 	}
 	for _, j := range jobs {
 		if uint64(j.ID) == f.ID {
