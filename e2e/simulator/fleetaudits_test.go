@@ -145,6 +145,11 @@ func (f *fleet) auditStatus(askNodes bool) {
 	if askNodes && f.truth.faultlessSince(began) {
 		checks = append(checks, f.asker().OfNodes(ctx, st)...)
 	}
+	// A node that joins is unready until its first report, and health must not vouch for it. That excuses no check of the cluster.
+	checks = slices.DeleteFunc(checks, func(c verdict.Check) bool {
+		at := began.Add(-noticedWithin)
+		return f.truth.isNew(c.Where, at) || f.truth.isNew(strings.TrimPrefix(c.Name, "reaches "), at)
+	})
 	if verdict.Failed(checks) > 0 && f.truth.faultlessSince(began) {
 		failed := slices.DeleteFunc(checks, func(c verdict.Check) bool { return c.OK })
 		f.timeline.Errorf("false alarm: the cluster has no fault, but health says %v", failed)

@@ -45,8 +45,9 @@ type period struct {
 }
 
 type nodeTruth struct {
-	zone string
-	had  [handicaps]period
+	zone   string
+	joined time.Time // when it first served
+	had    [handicaps]period
 }
 
 // freeOf reports whether the node has had none of the handicaps since a time. A node that has not served yet is nil.
@@ -67,7 +68,7 @@ func newTruth() *truth { return &truth{nodes: map[uint64]*nodeTruth{}, faultless
 func (t *truth) started(id uint64, zone string) {
 	t.mu.Lock()
 	if n := t.nodes[id]; n == nil {
-		t.nodes[id] = &nodeTruth{zone: zone}
+		t.nodes[id] = &nodeTruth{zone: zone, joined: time.Now()}
 	} else if n.zone != zone {
 		n.zone = zone
 		t.rezoned = time.Now()
@@ -122,6 +123,17 @@ func (t *truth) struckSince(since time.Time) bool {
 		}
 	}
 	return false
+}
+
+// isNew reports whether a name such as n7 is that of a node which had not yet served at a time.
+func (t *truth) isNew(name string, at time.Time) bool {
+	id, err := strconv.ParseUint(strings.TrimPrefix(name, "n"), 10, 64)
+	if err != nil {
+		return false
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.nodes[id] == nil || t.nodes[id].joined.After(at)
 }
 
 func (t *truth) rezonedSince(since time.Time) bool {
