@@ -110,6 +110,7 @@ func assemble(o Options) *Engine {
 		Files: e.walFiles(), Disk: o.FS, State: e.state, Metrics: e.metrics.wal,
 		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, SpareBytes: o.spareBytes, MostKept: o.mostKept,
 		ChangesBytes: o.KeptChangesBytes, SpaceIsLow: func() bool { return e.space.IsLow() },
+		Governor: o.Governor, Pause: e.writePauses(),
 	})
 	e.flushes, e.witness = wal.NewFlushes(e.state), wal.NewWitness(e.wal)
 	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes)
@@ -141,6 +142,7 @@ func (e *Engine) walFiles() wal.Files {
 func (e *Engine) guard(fs vfs.FS) vfs.FS {
 	return storefs.NewGuard(storefs.Dir{FS: fs, Path: e.opts.Dir}, e.opts.FS, e.state, e.shortages, &e.buffers, storefs.Hooks{
 		FitsInMemory: func() bool { return e.sizes.fitsInMemory() },
+		ReadMissed:   e.opts.Governor.NoteRead,
 		TableGrown:   func(written int) { e.checkpoints.Pace(written) },
 		Discards:     func(path string) bool { return e.wal.Discards(path) },
 		FileSynced:   func(path string, size int64) { e.witness.FileSynced(path, size) },

@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // Options configure Open. Every field except Dir has a useful default.
@@ -86,6 +87,9 @@ type Options struct {
 	// on disk, and RaiseVersion to the version that the cluster agrees on. Nil allows everything that this binary supports.
 	Gate *clusterversion.Gate
 
+	// Governor hears how long the disk takes, and paces flushes, compactions and reclaiming. Nil lets them run at full speed.
+	Governor *governor.Governor
+
 	// OnCorrupt is called for each damaged file with the bounds [lo, hi) of its keys. Rows have their routing keys; use
 	// LocalShards for other keys. Both bounds are nil if the keys are unknown. For a blob file, OnCorrupt is called once for each
 	// shard that has lost rows. It runs on a goroutine that Close joins: it may call the engine, but must not call or wait for
@@ -98,6 +102,7 @@ type Options struct {
 	Fatal func(error)
 
 	noUpkeep              bool          // tests reclaim, repair and scrub by hand
+	pausesInMemory        bool          // see writePauses
 	damageHold, spaceWait time.Duration // see the constants; tests shorten them
 	batchInstall          int           // see the constant; negative: every snapshot is ingested
 	segmentBytes          int           // of the write-ahead log: half a memtable; less in memory, where each sync copies the file

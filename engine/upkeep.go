@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // This file has the API of the background work: damaged files (package damage) and reclaiming space (package reclaim).
@@ -46,18 +47,32 @@ func (e *Engine) assembleUpkeep() {
 	e.reclaimer = reclaim.New(reclaim.Config{
 		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
 		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
-		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
-		Unguarded: storefs.Raw(o.FS),
+		Flush: e.flushes.Unhurried(e.flushes.Flush), FlushAll: e.flushes.Unhurried(e.checkpoints.FlushAll),
+		FlushesAreBehind: e.checkpoints.FlushesAreBehind, Unguarded: storefs.Raw(o.FS),
 		// The other open files are left to tables, and to the uncut files that may follow.
 		MostBlobFiles: func() int64 { return int64(o.OpenFiles-o.OpenFiles/8) - e.blobDepth.Max },
 		FlushBytes:    func() int64 { now, _ := e.sizes.MemTableBytes(); return now },
-		Gets:          func() uint64 { hits, misses := e.rows.Counts(); return hits + misses },
+		Governor:      o.Governor,
 		Space:         e.account,
 		ViewsOpen:     func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
 		Level:         func() SpaceLevel { level, _, _, _ := e.Space(); return level },
 		UsedBytes:     func() uint64 { _, used := e.DiskStats(); return used },
 		LogBytes:      func() uint64 { _, size := e.wal.Usage(); return size },
 	})
+}
+
+// writePauses returns the function for wal.Config.Pause. A store in memory has none, because virtual time stands still while a
+// goroutine waits for the mutex of a spill.
+func (e *Engine) writePauses() func(time.Duration, bool) time.Duration {
+	if storefs.InMemory(e.opts.FS) && !e.opts.pausesInMemory {
+		return nil
+	}
+	return func(worked time.Duration, flushing bool) time.Duration {
+		if !flushing && e.reclaimer.Works() {
+			return e.opts.Governor.Pause(governor.Reclaim, worked)
+		}
+		return e.opts.Governor.Pause(governor.Flush, worked)
+	}
 }
 
 // noteScan passes on a sample of a scan, if the value is in a blob file and shares its block with others.
@@ -81,7 +96,7 @@ func (f storeFollower) Follow(m *pebble.Metrics) {
 	f.sizes.Follow(m)
 	f.e.reclaimer.Follow(m)
 	backlog := f.e.backlog.Measure(m)
-	f.e.flushes.SetBehind(backlog.Sublevels > usualSublevels || backlog.DebtBytes+f.e.reclaimer.Debt(m) > backlog.DebtLimit/8)
+	f.e.flushes.SetBehind(backlog.Sublevels > 2*usualSublevels || backlog.DebtBytes+f.e.reclaimer.Debt(m) > backlog.DebtLimit/8)
 	f.e.limitPinnedMemTables(m, f.sizes)
 }
 

@@ -49,7 +49,7 @@ func (m *member) wireAdmin() {
 		Local: n.newLocalAdmin(),
 		Activity: admin.Activity{
 			Locks: locks, Snapshots: m.snapshots, SnapshotProgress: snapshotProgress(m.snapshots), Monitor: m.liveness,
-			Requests: n.requests, Traffic: n.traffic, Self: m.peers.Self, Clock: m.clock, Logger: m.log,
+			Requests: n.requests, Governor: n.governor, Traffic: n.traffic, Self: m.peers.Self, Clock: m.clock, Logger: m.log,
 		},
 		Access: admin.Access{Meta: m.meta, Authorizer: n.auth, Distributor: m.access, Self: m.peers.Self, Clock: m.clock},
 		Cluster: admin.Cluster{

@@ -218,7 +218,7 @@ func (n *Node) newRequests() {
 		Clock: n.cfg.Clock, Drain: n.drain, Halt: n.halt, Gone: n.intake.Gone, StreamOps: s.StreamOps, StreamBytes: s.StreamBytes,
 		ScanWorkers: s.ScanWorkers, Pages: n.memory.pages / base.MaxValueSize, AnswerBytes: n.memory.answers,
 		FirstKeys: n.memory.firstKeys, Registerer: n.reg, Guard: n.auth.StreamGuard, Fence: n.auth.StreamFence,
-		Account: n.auth.StreamAccount, Tracer: n.tracers.requests, Traffic: n.traffic, NoAdmission: s.NoAdmission,
+		Account: n.auth.StreamAccount, Tracer: n.tracers.requests, Traffic: n.traffic, Governor: n.governor,
 	})
 }
 

@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/internal/traffic"
@@ -69,6 +70,7 @@ type Node struct {
 	conns      *cluster.ConnPool
 	bulk       *cluster.ConnPool // only for Raft snapshots
 	metrics    *metrics
+	governor   *governor.Governor // nil without admission control
 
 	versions *membership.LocalVersions
 	enroller *membership.Enroller
@@ -136,6 +138,9 @@ func New(cfg Config) (_ *Node, err error) {
 	n.memory = divideMemory(cfg.Settings.MemoryBytes, cfg.Settings.MemTableBytes)
 	n.planFiles()
 	s := &cfg.Settings
+	if !s.NoAdmission {
+		n.governor = governor.New(cfg.Clock, n.reg, true)
+	}
 	n.eng, err = engine.Open(engine.Options{
 		Dir: cfg.DataDir, FS: cfg.FS, Gate: n.gate, OpenFiles: n.files.tables, Compression: s.Compression,
 		CacheBytes: s.CacheBytes, MemTableBytes: s.MemTableBytes, EntryCacheBytes: s.EntryCacheBytes, RowCacheBytes: s.RowCacheBytes,
@@ -143,7 +148,7 @@ func New(cfg Config) (_ *Node, err error) {
 		KeptChangesBytes: s.ArchiveDiskBytes,
 		StagingBytes:     s.StagingBytes, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
 		ReserveBytes: s.ReserveBytes, ScrubInterval: s.ScrubInterval, OnCorrupt: n.corrupt, Fatal: cfg.Fatal,
-		Logger: n.log, Registerer: n.reg,
+		Governor: n.governor, Logger: n.log, Registerer: n.reg,
 	})
 	if err != nil {
 		return nil, err

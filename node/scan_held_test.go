@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace"
@@ -24,17 +25,16 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// holdScans makes each long page at a node yield for as long as it may, which is 500 ms, until the test ends. It reports many gets to
-// the queue, and pages that use up the share.
+// holdScans makes each long page at a node yield for as long as it may, which is 500 ms, until the test ends. It reports delayed gets,
+// and pages that use up the share.
 func holdScans(t *testing.T, p *proc) {
 	q := p.n.requests.Scans()
 	var holder sync.WaitGroup
 	t.Cleanup(holder.Wait)
 	holder.Go(func() {
 		for ctxutil.Sleep(t.Context(), 10*time.Millisecond) {
-			for range 100 {
-				q.NoteGet()
-			}
+			q.NoteGet()
+			p.n.governor.NoteWait(governor.CPU, time.Second, 0)
 			q.Submit(scanqueue.Page{
 				Caller: scanqueue.Caller{Owner: 1}, Wide: true, Again: true,
 				Read: func(int) scanqueue.Result { return scanqueue.Result{Bytes: 1 << 30} },

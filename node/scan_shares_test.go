@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
@@ -165,8 +166,9 @@ func TestEveryRangeReadOfAKeyspacePassesTheScanQueueWithItsPriority(t *testing.T
 	})
 }
 
-// wantEqualShares runs eight loops of one read and one loop of another, beside gets. Time passes only while the reads yield.
-func wantEqualShares(t *testing.T, get, heavy, light func(context.Context) error) {
+// wantEqualShares runs eight loops of one read and one loop of another, beside gets, while the CPU of p seems busy. Time passes only
+// while the reads yield.
+func wantEqualShares(t *testing.T, p *proc, get, heavy, light func(context.Context) error) {
 	t.Helper()
 	var done [2]atomic.Int64
 	var over atomic.Bool
@@ -178,12 +180,13 @@ func wantEqualShares(t *testing.T, get, heavy, light func(context.Context) error
 			t.Errorf("a get took %s: %v", time.Since(began), err)
 		}
 	}
-	if err := errors.Join(get(ctx), light(ctx)); err != nil { // the node measures the rate of gets from its last scan on
+	if err := errors.Join(get(ctx), light(ctx)); err != nil {
 		t.Fatal(err)
 	}
 	getter.Go(func() {
-		for ctxutil.Sleep(ctx, 3*time.Millisecond) { // more than a light load
+		for ctxutil.Sleep(ctx, 3*time.Millisecond) {
 			timedGet()
+			p.n.governor.NoteWait(governor.CPU, time.Second, 0)
 		}
 	})
 	time.Sleep(300 * time.Millisecond)
@@ -209,6 +212,10 @@ func wantEqualShares(t *testing.T, get, heavy, light func(context.Context) error
 	readers.Wait()
 	stopGets()
 	getter.Wait()
+	latency, err := p.member().admin.Latency(t.Context(), nil)
+	if err != nil || len(latency.Yields) == 0 || latency.Yields[0].Work != "scan" || latency.Yields[0].Cause != "cpu" {
+		t.Errorf("the node says that these have yielded: %v, %v", latency.GetYields(), err)
+	}
 }
 
 func fourScanWorkers(c *Config) { c.Settings.ScanWorkers = 4 }
@@ -227,7 +234,7 @@ func TestPrincipalsGetEqualSharesForTheirScans(t *testing.T) {
 			return func(ctx context.Context) error { _, err := keysIn(c.db.All().Scan(ctx)); return err }
 		}
 		get := func(ctx context.Context) error { _, err := ops.db.All().Get(ctx, []byte("row/00")); return err }
-		wantEqualShares(t, get, scan(ops), scan(user))
+		wantEqualShares(t, p, get, scan(ops), scan(user))
 	})
 }
 
@@ -255,7 +262,7 @@ func TestKeyspacesGetEqualSharesForTheirRanges(t *testing.T) {
 			_, err := p.Range(ctx, &etcdpb.RangeRequest{Key: []byte("k1")})
 			return err
 		}
-		wantEqualShares(t, get, list(testKeyspace), list("other"))
+		wantEqualShares(t, p.proc, get, list(testKeyspace), list("other"))
 	})
 }
 
@@ -279,7 +286,7 @@ func TestAForwardedScanKeepsItsOwnerAndItsPriority(t *testing.T) {
 			_, err := others[1].kv().Get(ctx, &pb.GetRequest{Key: []byte("row/00")})
 			return err
 		}
-		wantEqualShares(t, get, scan("a"), scan("b"))
+		wantEqualShares(t, leader, get, scan("a"), scan("b"))
 	})
 }
 

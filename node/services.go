@@ -47,7 +47,7 @@ func newBackups(m *member) *backups.Service {
 
 		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Standby,
 		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
-		Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
+		Governor: m.n.governor, Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
 	})
 }
 

@@ -89,10 +89,15 @@ func (m *member) wireStore() (err error) {
 	if err != nil {
 		return fmt.Errorf("start store %s: %w", m.self, err)
 	}
+	var strained func() bool
+	if s.NoAdmission { // without a governor, snapshots still slow down for compactions
+		strained = m.store.Strained
+	}
 	m.snapshots, err = snapshotter.New(snapshotter.Config{
 		Engine: n.eng, Cluster: m.cluster, Store: m.self, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
 		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes, Received: n.intake.Received,
-		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Strained: m.store.Strained, Clock: m.clock, Logger: log, Registerer: n.reg,
+		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Governor: n.governor, Strained: strained,
+		Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	if err != nil {
 		return fmt.Errorf("start snapshots: %w", err)
@@ -155,7 +160,7 @@ func (m *member) storeConfig() shard.Config {
 	return shard.Config{
 		Store: m.self, Incarnation: m.incarnation, Gate: n.gate, Engine: n.eng, Sender: calls, Snapshots: snapshotSender(calls),
 		Liveness: m.liveness.Monitor, Indexes: &serve.IndexAsker{Mux: m.mux, Cluster: m.cluster}, Merges: calls,
-		Clock: m.clock, Logger: m.log, Registerer: n.reg,
+		Governor: n.governor, Clock: m.clock, Logger: m.log, Registerer: n.reg,
 
 		Tick: s.Tick, ElectionTick: s.ElectionTick, HeartbeatTick: s.HeartbeatTick, MergeTimeout: shardops.MergeTicks * s.Tick,
 		Workers: s.Workers, ApplyWorkers: s.ApplyWorkers, NoSleep: s.NoSleep, NoOverlap: s.NoOverlap, NoAdmission: s.NoAdmission,

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -12,6 +13,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
@@ -76,15 +78,17 @@ type admissions struct {
 	written  atomic.Uint64 // bytes of entries applied
 	ownRate  atomic.Uint64 // for each sender
 
-	foreground foregroundWrites
-	shed       lately // a write was rejected for a shard's backlog
-	yielding   lately // a low-priority write has waited
-	pausing    lately // background work has paused
+	governor   *governor.Governor // nil with NoAdmission
+	foreground lately             // a replica has had a foreground write
+	slow       lately             // the commits of such writes that this store leads were delayed
+	shed       lately             // a write was rejected for a shard's backlog
+	yielding   lately             // a low-priority write has waited
+	pausing    lately             // background work has paused
 
 	waitSeconds, lowWaitSeconds prometheus.Histogram
 	pausedSeconds               prometheus.Counter
 
-	mu struct { // no other lock is taken under it
+	mu struct { // only the governor's lock is taken under it
 		sync.Mutex
 		queue      admission.Queue[WriteRequest]
 		background admission.Background[WriteRequest]
@@ -93,6 +97,8 @@ type admissions struct {
 		released   time.Duration // the same
 		waited     time.Duration // by the last write then
 		limitSince time.Duration // of this store's own limit
+		lowYields  bool          // see paceLowLocked
+		strained   bool          // at the last sample, the backlog was at least strainedPressure
 		closed     bool
 	}
 }
@@ -100,6 +106,9 @@ type admissions struct {
 func (g *admissions) init(s *Store) {
 	g.store, g.wake = s, make(chan struct{}, 1)
 	g.backlog = func() (engine.Backlog, bool) { return s.engine.Backlog() }
+	if !s.cfg.NoAdmission {
+		g.governor = cmp.Or(s.cfg.Governor, governor.New(s.cfg.Clock, nil, false))
+	}
 	f := promutil.With(s.cfg.Registerer)
 	g.waitSeconds = f.Histogram("shardd_admission_wait_seconds",
 		"Time that admission control delayed writes because a store's compactions were behind. `shardctl why writes` "+
@@ -108,7 +117,7 @@ func (g *admissions) init(s *Store) {
 		"Time that low-priority writes waited for a turn, because of foreground writes or compactions.",
 		prometheus.ExponentialBuckets(0.002, 2, 13))
 	g.pausedSeconds = f.Counter("shardd_admission_background_pause_seconds_total",
-		"Time that backups, restores and expiry sweeps paused because foreground writes were slow.")
+		"Time that backups, restores and expiry sweeps paused because foreground requests were delayed.")
 	gauge := func(name, help string, read func() float64) {
 		f.GaugeFunc("shardd_admission_"+name, help, func() float64 {
 			g.mu.Lock()
@@ -144,7 +153,8 @@ func (g *admissions) receive(r *replica, op *wire.Op, req *WriteRequest, now tim
 	case req.Low:
 		return g.holdLow(r, req, now)
 	}
-	if g.foreground.present.note(now); !g.limiting.Load() {
+	g.noteForeground(now)
+	if !g.limiting.Load() {
 		return a, true, false
 	}
 	return g.holdBack(r, req, now)
@@ -320,7 +330,7 @@ func (g *admissions) poll(grown bool) (next time.Duration, worked bool) {
 	if turn, ok := q.Next(); ok {
 		next = min(next, max(turn-now, releaseEvery))
 	}
-	if turn, ok := g.mu.background.Next(q, g.foreground.present.at(now)); ok {
+	if turn, ok := g.mu.background.Next(q, g.mu.lowYields); ok {
 		next = min(next, max(turn-now, releaseEvery), linger/4) // foreground writes may end, or a limit may be lifted
 	}
 	return next, worked
@@ -333,12 +343,14 @@ func (g *admissions) samplePeriodLocked() time.Duration {
 		return sampleEvery
 	case c.Flushing:
 		return sampleFlushEvery
+	case g.mu.strained: // the governor must hear when that ends
+		return 2 * sampleEvery
 	}
 	return never
 }
 
 func (g *admissions) lowRateLocked(now time.Duration) float64 {
-	if !g.yielding.at(now) || !g.foreground.present.at(now) {
+	if !g.yielding.at(now) || !g.mu.lowYields {
 		return 0
 	}
 	return g.mu.background.Pacer.Rate()
@@ -362,7 +374,10 @@ func (g *admissions) sample(now time.Duration) {
 	sample := sampleOf(&b)
 	sample.At, sample.Written, sample.Senders = now, g.written.Load(), len(s.PeerStores())+1
 
+	strained := !sample.Blocked && sample.Pressure() >= strainedPressure
+
 	g.mu.Lock()
+	g.mu.strained = strained
 	was := g.mu.control
 	c := was.Next(sample)
 	g.mu.control, g.mu.sampled = c, now
@@ -373,6 +388,7 @@ func (g *admissions) sample(now time.Duration) {
 	lasted := now - g.mu.limitSince
 	g.mu.Unlock()
 	g.ownRate.Store(uint64(c.SenderRate()))
+	g.governor.SetBehind(c.Rate > 0 || strained)
 
 	switch {
 	case c.Rate > 0 && was.Rate == 0 && c.FlushCapacity > 0:

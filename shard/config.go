@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
@@ -87,6 +88,8 @@ type Config struct {
 	// NoAdmission lets writes in however far compactions are behind, here or on the stores of followers (admit.go). It also turns
 	// off load shedding (overload.go) and priorities (priority.go).
 	NoAdmission bool
+	// Governor paces background work. By default, the store has one of its own that knows only of the store's writes.
+	Governor *governor.Governor
 
 	// Indexes asks leaders on other stores for read indexes. Without it this store serves reads only of shards that it
 	// leads. IndexTimeout bounds one such question, 1 s.

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
@@ -31,7 +32,7 @@ const (
 	// faster than a busy node removes them.
 	sweepBytes = 1 << 20
 
-	// While foreground writes suffer, an Expire holds yieldingExpireBytes and is followed by a pause. That ends for rows that are
+	// While the sweeper yields, an Expire holds yieldingExpireBytes and is followed by a pause. That ends for rows that are
 	// yieldUntilLate overdue, so that the sweeper keeps up with any rate of expiries that it could keep up with at full speed.
 	yieldingExpireBytes = expireBytes / 16
 	yieldUntilLate      = time.Second
@@ -299,7 +300,7 @@ func (w *sweeper) sweep(ctx context.Context, groups map[*replica][]engine.Expiri
 // shard.
 func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(rest []engine.Expiring)) error {
 	n, limit, began := 0, expireBytes, w.clock.Boot()
-	yields := w.admissions.suffering(began) && w.clock.Wall().Sub(wire.TimeOf(entries[0].Expiry)) < yieldUntilLate
+	yields := w.admissions.governor.Share(governor.Expiry) < 1 && w.clock.Wall().Sub(wire.TimeOf(entries[0].Expiry)) < yieldUntilLate
 	if yields {
 		limit = yieldingExpireBytes
 	}
@@ -327,7 +328,7 @@ func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(r
 		}
 		w.log.Debug("swept expired rows", "shard", d.Shard, "rows", len(rows), "late", late, "outcome", a.Code)
 		if yields && len(rest) > 0 {
-			time.AfterFunc(w.admissions.pauseAfter(w.clock.Boot()-began), func() { done(rest) })
+			time.AfterFunc(w.admissions.pauseAfter(governor.Expiry, w.clock.Boot()-began), func() { done(rest) })
 			return
 		}
 		done(rest)

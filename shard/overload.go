@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
 )
@@ -124,9 +125,12 @@ func (r *replica) measureDelay(applied []*proposal, now time.Duration) {
 
 	g := &r.store.admissions
 	if !c.Low {
-		g.foreground.noteLatency(c.Latency, unloaded, now)
+		delayed := g.governor.NoteWait(governor.Commits, c.Latency, unloaded)
+		if delayed {
+			g.slow.note(now)
+		}
 	}
 	if lowBytes > 0 {
-		g.finishLow(c.Latency-unloaded, lowBytes, now)
+		g.finishLow(c.Latency-unloaded, lowBytes)
 	}
 }

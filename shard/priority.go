@@ -10,27 +10,19 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
 )
 
-// Priorities (docs/design/admission.md#priorities). Notice: a store sees the foreground writes that it leads, and learns of those
-// that it follows from a hint in their log entries. Hold: while there are any, or while compactions are behind, low-priority writes
-// wait at their leader for a turn, which comes sooner the fewer foreground writes there are. Pause: backups, restores and sweeps
-// pause while foreground writes are slow. Nothing that waits is in a log, so every rejection is definite.
+// Priorities (docs/design/admission.md#priorities). Notice: a store sees the foreground writes that it leads, learns of those that it
+// follows from a hint in their log entries, and tells the governor of their delays. Hold: low-priority writes wait at their leader for
+// a turn. Nothing that waits is in a log, so every rejection is definite.
 
 const (
 	// linger is for how long after a foreground write the store expects another.
 	linger = 500 * time.Millisecond
-	// smallWrite is the number of bytes for which a large foreground write counts as one write.
-	smallWrite = 1 << 10
-	// A foreground write is slow if it takes more than twice the base latency plus slowMargin. Foreground writes suffer while more
-	// than one in sufferingShare is slow.
-	slowMargin     = time.Millisecond
-	sufferingShare = 10
-	// Background work pauses for yieldFactor times as long as it has worked, so it keeps a quarter of its speed. longestYield
-	// bounds a pause, because a long stretch of work has mostly waited for a remote service.
-	yieldFactor  = 3
+	// longestYield bounds a pause of background work, because a long stretch of it has mostly waited for a remote service.
 	longestYield = 50 * time.Millisecond
 )
 
@@ -45,30 +37,10 @@ func (l *lately) note(now time.Duration) {
 
 func (l *lately) at(now time.Duration) bool { return int64(now) < l.until.Load() }
 
-// foregroundWrites is what a store knows of the foreground writes to its replicas. It is safe for concurrent use.
-type foregroundWrites struct {
-	present       lately
-	slowHere      lately // of the shards that this store leads
-	slowElsewhere lately // of those that it follows
-	slowShare     atomic.Int32
-	count         atomic.Int64 // in small writes
-}
-
-// countEntry records a log entry of foreground writes that this store has proposed or appended.
-func (f *foregroundWrites) countEntry(writes uint32, bytes int) {
-	f.count.Add(max(int64(writes), int64(bytes/smallWrite)))
-}
-
-// noteLatency records a commit of foreground writes that this store has led.
-func (f *foregroundWrites) noteLatency(latency, unloaded, now time.Duration) {
-	const all = 1 << 16
-	share := f.slowShare.Load()
-	if share -= share / 32; latency > 2*unloaded+slowMargin {
-		share += all / 32
-	}
-	if f.slowShare.Store(share); share > all/sufferingShare { // of concurrent calls any may win
-		f.slowHere.note(now)
-	}
+// noteForeground records a foreground write to one of the store's replicas.
+func (g *admissions) noteForeground(now time.Duration) {
+	g.foreground.note(now)
+	g.governor.NoteRequest()
 }
 
 // hint returns what a proposal tells the followers.
@@ -78,7 +50,7 @@ func (g *admissions) hint(r *replica, p *proposal, now time.Duration) wire.Entry
 		return wire.HintNone
 	case !p.foreground:
 		return wire.HintBackground
-	case g.foreground.slowHere.at(now):
+	case g.slow.at(now):
 		return wire.HintSlow
 	}
 	return wire.HintNone
@@ -93,13 +65,10 @@ func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duratio
 		if e := &ents[i]; e.Type == raftpb.EntryNormal && wire.KindOf(e.Data) == wire.EntryData {
 			switch wire.HintOf(e.Data) {
 			case wire.HintSlow:
-				g.foreground.slowElsewhere.note(now)
+				g.governor.NoteWait(governor.Leaders, linger, 0)
 				fallthrough
 			case wire.HintNone:
-				g.foreground.present.note(now)
-				if h, _, err := wire.DecodeEntry(e.Data); err == nil { // apply reports the error
-					g.foreground.countEntry(h.Count, len(e.Data))
-				}
+				g.noteForeground(now)
 			}
 		}
 	}
@@ -107,12 +76,13 @@ func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duratio
 
 // holdLow is holdBack for a low-priority write.
 func (g *admissions) holdLow(r *replica, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {
-	if !g.foreground.present.at(now) && !g.limiting.Load() {
+	yield := g.foreground.at(now) || g.governor.Share(governor.LowWrite) < 1
+	if !yield && !g.limiting.Load() {
 		return a, true, false
 	}
 	d, size := r.desc.Load(), int64(len(req.Raw))
 	if req.state.sheddable {
-		req.state.granted = g.foreground.present.at(now)
+		req.state.granted = yield
 		return g.queueLow(d, admission.Waiting[WriteRequest]{Write: *req, Size: size}, now)
 	}
 	// Foreground writes may be waiting for its locks or its claim, so it goes on now or not at all.
@@ -127,11 +97,10 @@ func (g *admissions) holdLow(r *replica, req *WriteRequest, now time.Duration) (
 
 // queueLow lets a low-priority write pass, wait or fail. Its results are those of holdBack.
 func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteRequest], now time.Duration) (a wire.Answer, ok, taken bool) {
-	yield := g.foreground.present.at(now)
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q, b := &g.mu.queue, &g.mu.background
-	g.measureLoadLocked(now)
+	yield := g.paceLowLocked(now)
 	if g.mu.closed || b.Pass(q, d, &w, yield, now) {
 		return a, true, false
 	}
@@ -149,18 +118,20 @@ func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteReque
 	return a, true, true
 }
 
-func (g *admissions) measureLoadLocked(now time.Duration) {
-	used := &g.store.used
-	g.mu.background.Pacer.SetLoad(g.foreground.count.Load(), used.queue.Load()+used.uncommitted.Load(), now)
+// paceLowLocked brings the pace of low-priority writes up to date, and reports whether it applies.
+func (g *admissions) paceLowLocked(now time.Duration) bool {
+	share, used := g.governor.Share(governor.LowWrite), &g.store.used
+	g.mu.background.Pacer.SetShare(share, used.queue.Load()+used.uncommitted.Load())
+	g.mu.lowYields = share < 1 || g.foreground.at(now)
+	return g.mu.lowYields
 }
 
 // finishLow records that low-priority writes were applied, after so much time in queues. That makes room for those that wait.
-func (g *admissions) finishLow(queued time.Duration, size int64, now time.Duration) {
+func (g *admissions) finishLow(queued time.Duration, size int64) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	b := &g.mu.background
 	b.Pacer.Observe(queued, size)
-	g.measureLoadLocked(now) // or the first foreground writes would be averaged over all the time without any
 	if b.Bytes() > 0 {
 		ctxutil.Poke(g.wake)
 	}
@@ -174,9 +145,8 @@ func (s *Store) yielded(shard base.ShardID) wire.Answer {
 
 // releaseLow hands on the low-priority writes whose turn has come, and rejects those that have waited too long.
 func (g *admissions) releaseLow(now time.Duration) (worked bool) {
-	yield := g.foreground.present.at(now)
 	g.mu.Lock()
-	g.measureLoadLocked(now)
+	yield := g.mu.background.Bytes() > 0 && g.paceLowLocked(now)
 	due, late := g.mu.background.Take(&g.mu.queue, yield, now)
 	g.mu.Unlock()
 	if len(due)+len(late) == 0 {
@@ -224,30 +194,22 @@ func (s *Store) AwaitLowTurn(op *wire.Op, deadline time.Duration, done func(wire
 }
 
 // HasForegroundWrites reports whether the store has lately led or followed a write of normal priority.
-func (s *Store) HasForegroundWrites() bool { return s.admissions.foreground.present.at(s.clock.Boot()) }
-
-// suffering reports whether foreground writes to this store's replicas are slow or limited.
-func (g *admissions) suffering(now time.Duration) bool {
-	f := &g.foreground
-	return !g.store.cfg.NoAdmission && (f.slowHere.at(now) || f.slowElsewhere.at(now) || f.present.at(now) && g.ownRate.Load() > 0)
-}
+func (s *Store) HasForegroundWrites() bool { return s.admissions.foreground.at(s.clock.Boot()) }
 
 // pauseAfter returns how long background work should pause after it has worked for some time, and counts that pause.
-func (g *admissions) pauseAfter(worked time.Duration) time.Duration {
-	now := g.store.clock.Boot()
-	if worked <= 0 || !g.suffering(now) {
-		return 0
+func (g *admissions) pauseAfter(kind governor.Kind, worked time.Duration) time.Duration {
+	pause := min(g.governor.Pause(kind, worked), longestYield)
+	if pause > 0 {
+		g.pausing.note(g.store.clock.Boot())
+		g.pausedSeconds.Add(pause.Seconds())
 	}
-	pause := min(yieldFactor*worked, longestYield)
-	g.pausing.note(now)
-	g.pausedSeconds.Add(pause.Seconds())
 	return pause
 }
 
-// Yield pauses background work while foreground writes are slow, in proportion to how long it has worked since its last call.
+// Yield pauses a backup or a restore while foreground requests are delayed, in proportion to how long it has worked since its last call.
 // Call it about once per millisecond of work. It returns early when ctx ends.
 func (s *Store) Yield(ctx context.Context, worked time.Duration) {
-	if pause := s.admissions.pauseAfter(worked); pause > 0 {
+	if pause := s.admissions.pauseAfter(governor.Backup, worked); pause > 0 {
 		ctxutil.Sleep(ctx, pause)
 	}
 }

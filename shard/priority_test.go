@@ -8,6 +8,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
@@ -47,14 +48,9 @@ func twoLeaders(t *testing.T, tune func(*Config)) (c *cluster, of7, of8 *testNod
 	return c, c.leader(7), c.leader(8)
 }
 
-func TestLowPriorityWritesYieldOnlyWhileAReplicaHasManyForegroundWrites(t *testing.T) {
-	large := strings.Repeat("x", 1000*smallWrite)
-	many := func(shard base.ShardID, key string) func(*cluster, *testNode) {
-		return func(c *cluster, _ *testNode) {
-			for range 3 {
-				c.put(shard, key, large)
-			}
-		}
+func TestLowPriorityWritesYieldOnlyWhileTheForegroundWritesOfAReplicaAreDelayed(t *testing.T) {
+	slow := func(shard base.ShardID, key string) func(*cluster, *testNode) {
+		return func(c *cluster, _ *testNode) { c.delayWrites(shard, key) }
 	}
 	for name, tc := range map[string]struct {
 		beside  func(c *cluster, of7 *testNode)
@@ -62,10 +58,10 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasManyForegroundWrites(t *testi
 		yields  bool
 	}{
 		"nothing":                     {beside: func(*cluster, *testNode) {}},
-		"a light load":                {beside: func(c *cluster, _ *testNode) { c.put(8, "b", "") }},
-		"puts at the same leader":     {beside: many(8, "b"), yields: true},
-		"puts at another leader":      {beside: many(7, "a"), yields: true},
-		"the same before the upgrade": {beside: many(7, "a"), version: clusterversion.V3},
+		"large, quick puts":           {beside: func(c *cluster, _ *testNode) { c.put(8, "b", strings.Repeat(tenth, 9)) }},
+		"puts at the same leader":     {beside: slow(8, "b"), yields: true},
+		"puts at another leader":      {beside: slow(7, "a"), yields: true},
+		"the same before the upgrade": {beside: slow(7, "a"), version: clusterversion.V3},
 		"low-priority puts at another leader": {beside: func(c *cluster, of7 *testNode) {
 			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(c.t), time.Second)
 		}},
@@ -88,7 +84,6 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasManyForegroundWrites(t *testi
 			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(t), time.Second)
 			tc.beside(c, of7)
 			c.settle()
-			c.clock.now.Add(int64(time.Millisecond)) // a rate needs some time
 			low := newAnswers(t)
 			var last uint64
 			for i := range 5 {
@@ -138,24 +133,6 @@ func TestBesideALightLoadEachCommitReleasesMoreLowPriorityWrites(t *testing.T) {
 	}
 }
 
-func TestAllReplicasCountOnlyTheForegroundWritesOfAMixedQueue(t *testing.T) {
-	c, leader, follower := twoLeaders(t, nil)
-	for _, n := range []*testNode{leader, follower} {
-		count := &n.store.admissions.foreground.count
-		before, all := count.Load(), newAnswers(t)
-		for range 2 {
-			c.writeLow(leader, op(wire.OpPut, 7, "a", tenth), all, time.Minute)
-			c.write(leader, op(wire.OpPut, 7, "a", "first"), all, 0)
-			c.write(leader, op(wire.OpPut, 7, "a", "last"), all, 0)
-		}
-		c.settle()
-		if got := count.Load() - before; got != 4 {
-			t.Errorf("%s has counted %d writes, want 4", n.id, got)
-		}
-		c.mustGet(7, "a", "last")
-	}
-}
-
 func TestASmallPutNeitherWaitsBehindLowPriorityWritesNorPaysTheirDebt(t *testing.T) {
 	c := newLockTest(t, nil)
 	n := c.leader(lockedShard)
@@ -196,22 +173,25 @@ func TestBackgroundWorkPausesOnAllReplicasWhileForegroundWritesAreSlow(t *testin
 	want := func(when string, pause time.Duration) {
 		t.Helper()
 		for _, n := range []*testNode{leader, follower} {
-			if got := n.store.admissions.pauseAfter(time.Millisecond); got != pause {
+			if got := n.store.admissions.pauseAfter(governor.Backup, time.Millisecond); got != pause {
 				t.Errorf("%s, work on %s pauses for %s, want %s", when, n.id, got, pause)
 			}
 		}
 	}
 	c.put(7, "a", "")
 	want("beside fast puts", 0)
-	c.makeWritesSuffer(leader)
-	want("beside slow puts", yieldFactor*time.Millisecond)
+	c.delayWrites(7, "a")
+	want("beside slow puts", 15*time.Millisecond)
 	c.clock.now.Add(int64(linger))
 	want("after the puts", 0)
 }
 
-func (c *cluster) makeWritesSuffer(of7 *testNode) {
-	for range 6 {
-		c.slowCommit(of7, 20*time.Millisecond, func() { c.write(of7, op(wire.OpPut, 7, "a", ""), newAnswers(c.t), 0) })
+// delayWrites makes every other put to a shard slow, until background work is at its floor on all replicas.
+func (c *cluster) delayWrites(shard base.ShardID, key string) {
+	n := c.leader(shard)
+	for range 8 {
+		c.slowCommit(n, 40*time.Millisecond, func() { c.write(n, op(wire.OpPut, shard, key, ""), newAnswers(c.t), 0) })
+		c.put(shard, key, "")
 	}
 }
 
@@ -223,7 +203,7 @@ func TestSweepsYieldToSlowWritesUntilTheirRowsAreOverdue(t *testing.T) {
 			c.putFor(7, fmt.Sprint(strings.Repeat("a", yieldingExpireBytes/2), i), 1, time.Millisecond)
 		}
 		c.clock.now.Add(int64(late))
-		c.makeWritesSuffer(n)
+		c.delayWrites(7, "a")
 		r, ended := n.store.replicas.lookup(7), make(chan error, 1)
 		before := r.applied.Load()
 		go func() {

@@ -343,9 +343,6 @@ func (w *worker) propose(r *replica) {
 		h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(p.reqs)), Proposal: p.id, Stamp: wall}
 		h.Hint = s.admissions.hint(r, p, w.now)
 		h.Append(data[:0])
-		if p.foreground {
-			s.admissions.foreground.countEntry(h.Count, len(data))
-		}
 		p.bytes = int64(len(data))
 		r.in.uncommitted.Add(p.bytes)
 		s.used.uncommitted.Add(p.bytes)

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // Sending snapshots. Offer: raft asks the log for a snapshot and gets the position of the applied state (R10). Request:
@@ -136,10 +137,10 @@ func (r *replica) isRecovery(to base.ReplicaID, now time.Duration) bool {
 const strainedPressure = 0.5
 
 // Strained reports whether Raft snapshots to and from this store should slow down, because its compactions are behind or
-// foreground writes to its replicas are slow.
+// foreground requests are delayed.
 func (s *Store) Strained() bool {
 	a := s.Admission()
-	return a.Pressure >= strainedPressure || a.Rate > 0 || s.admissions.suffering(s.clock.Boot())
+	return a.Pressure >= strainedPressure || a.Rate > 0 || s.admissions.governor.Share(governor.Move) < 1
 }
 
 // takeSent turns outcomes into reports. After a failure the log may be truncated again.

@@ -3,6 +3,8 @@ package snapshotter
 import (
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // adaptivePacer is a pacer on a clock that only waiting moves.
@@ -10,56 +12,66 @@ type adaptivePacer struct {
 	*pacer
 	t        *testing.T
 	clock    *manual
-	strained bool
+	governor *governor.Governor
 }
 
 func newAdaptivePacer(t *testing.T) *adaptivePacer {
 	p := &adaptivePacer{t: t, clock: &manual{now: time.Hour}}
 	p.pacer = newPacer(p.clock, DefaultBytesPerSecond, func(time.Duration) {})
-	p.sleep, p.adaptation.strained = p.clock.sleep, func() bool { return p.strained }
+	p.governor = governor.New(p.clock, nil, false)
+	p.sleep, p.adaptation.share = p.clock.sleep, Config{Governor: p.governor}.share()
 	return p
 }
 
-// expectAfter streams for five seconds, with a pause after each part, and checks the rate at the end.
-func (p *adaptivePacer) expectAfter(what string, priority Priority, pause time.Duration, wantMiB uint64) {
+// expectAfter streams for five seconds, and checks the rate at the end.
+func (p *adaptivePacer) expectAfter(what string, priority Priority, wantMiB uint64) {
 	p.t.Helper()
-	for end := p.clock.Boot() + 5*time.Second; p.clock.Boot() < end; p.clock.now += pause {
+	for end := p.clock.Boot() + 5*time.Second; p.clock.Boot() < end; {
 		p.adapt(priority)
 		if err := p.takeAll(p.t.Context(), partBytes); err != nil {
 			p.t.Fatal(err)
 		}
 	}
-	if got := p.currentLimit(); got != wantMiB<<20 {
+	if got := p.limit.Load(); got != wantMiB<<20 {
 		p.t.Errorf("%s: the rate is %d MiB/s, want %d", what, got>>20, wantMiB)
 	}
 }
 
 func TestTheRateFollowsUrgencyAndStrain(t *testing.T) {
 	p := newAdaptivePacer(t)
-	p.expectAfter("a stream that is slower than the rate", Recovery, 100*time.Millisecond, 32)
-	p.expectAfter("a recovery", Recovery, 0, 1024)
-	p.expectAfter("a rebalancing", Rebalance, 0, 256)
-	p.strained = true
-	p.expectAfter("a rebalancing under strain", Rebalance, 0, 16)
-	p.expectAfter("a recovery under strain", Recovery, 0, 32)
-	p.strained = false
-	p.expectAfter("a recovery after the strain", Recovery, 0, 1024)
-	if p.clock.now += adaptAgainAfter; p.currentLimit() != DefaultBytesPerSecond {
-		t.Errorf("after a pause the rate is still %d", p.currentLimit())
+	p.expectAfter("a recovery", Recovery, 1024)
+	p.expectAfter("a rebalancing", Rebalance, 256)
+	p.governor.SetBehind(true)
+	p.expectAfter("a rebalancing under strain", Rebalance, 16)
+	p.expectAfter("a recovery under strain", Recovery, 32)
+	p.governor.SetBehind(false)
+	p.expectAfter("a recovery after the strain", Recovery, 1024)
+	p.clock.now += time.Minute
+	p.adapt(Recovery)
+	if p.limit.Load() != DefaultBytesPerSecond {
+		t.Errorf("after a pause the rate is still %d", p.limit.Load())
 	}
+}
+
+func TestTheRateFollowsStrainedWithoutAGovernor(t *testing.T) {
+	p, strained := newAdaptivePacer(t), false
+	p.adaptation.share = Config{Strained: func() bool { return strained }}.share()
+	p.expectAfter("without strain", Rebalance, 256)
+	strained = true
+	p.expectAfter("under strain", Rebalance, 16)
 }
 
 func TestAnExplicitLimitDoesNotAdapt(t *testing.T) {
 	p := newAdaptivePacer(t)
 	p.fixLimit(40 << 20)
-	p.expectAfter("without strain", Recovery, 0, 40)
-	p.strained = true
-	p.expectAfter("under strain", Rebalance, 0, 40)
+	p.expectAfter("without strain", Recovery, 40)
+	p.governor.SetBehind(true)
+	p.expectAfter("under strain", Rebalance, 40)
 
 	s := newPair(t, options{config: func(c *Config) {
 		c.SendBytesPerSecond, c.ReceiveBytesPerSecond, c.Strained = DefaultBytesPerSecond, 0, func() bool { return false }
 	}}).from.service
-	if s.send.adaptation.strained != nil || s.receive.adaptation.strained == nil {
+	if s.send.adaptation.share != nil || s.receive.adaptation.share == nil {
 		t.Error("only the direction without a configured limit should adapt")
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -105,11 +106,13 @@ type Config struct {
 	Clock      clock.Clock           // nil: clock.System
 
 	// SendBytesPerSecond and ReceiveBytesPerSecond limit all streams of this store together, each direction by itself;
-	// 0 is a rate that adapts, or DefaultBytesPerSecond if Strained is nil. See SetLimits.
+	// 0 is a rate that adapts, or DefaultBytesPerSecond without Governor and Strained. See SetLimits.
 	SendBytesPerSecond, ReceiveBytesPerSecond uint64
 	// Strained reports whether the store is behind or its foreground writes are slow. An adaptive rate falls while it is true.
 	// It is called a few times a second while snapshots move, and must not call the Service.
 	Strained func() bool
+	// Governor sets the adaptive rates, unless there is Strained.
+	Governor *governor.Governor
 	// MaxSending and MaxReceiving are how many streams may run at once in each direction; default DefaultSlots. More
 	// streams share the same limit, so they end later each.
 	MaxSending, MaxReceiving int
@@ -171,4 +174,20 @@ func DialOptions() []grpc.DialOption {
 		grpc.WithInitialWindowSize(ackWindow),
 		grpc.WithInitialConnWindowSize(ackWindow),
 	)
+}
+
+// share returns what sets an adaptive rate, or nil.
+func (c Config) share() func(governor.Kind) float64 {
+	switch {
+	case c.Strained != nil:
+		return func(governor.Kind) float64 {
+			if c.Strained() {
+				return 0
+			}
+			return 1
+		}
+	case c.Governor != nil:
+		return c.Governor.Share
+	}
+	return nil
 }

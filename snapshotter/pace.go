@@ -2,6 +2,7 @@ package snapshotter
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -9,6 +10,14 @@ import (
 
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
+)
+
+const (
+	// adaptEvery is the time between two changes of an adaptive rate.
+	adaptEvery = 100 * time.Millisecond
+	// urgentFor is how long after the last bytes of a recovery its rate applies. It bridges the gap between two snapshots.
+	urgentFor = 2 * time.Second
 )
 
 // pacer is a token bucket of bytes that all streams of one direction share. Safe for concurrent use.
@@ -19,7 +28,11 @@ type pacer struct {
 	waited func(time.Duration)
 	sleep  func(context.Context, time.Duration) error // replaced by tests
 
-	adaptation adaptation
+	adaptation struct {
+		sync.Mutex
+		share                func(governor.Kind) float64 // nil if the rate is fixed
+		changed, urgentUntil time.Duration
+	}
 }
 
 // newPacer returns a full bucket of one part. waited hears of every wait.
@@ -38,6 +51,40 @@ func (p *pacer) setLimit(bytesPerSecond uint64) {
 	p.bucket.SetLimitAt(p.now(), rate.Limit(bytesPerSecond))
 }
 
+// fixLimit sets a limit that no longer adapts.
+func (p *pacer) fixLimit(bytesPerSecond uint64) {
+	p.adaptation.Lock()
+	defer p.adaptation.Unlock()
+	p.adaptation.share = nil
+	p.setLimit(bytesPerSecond)
+}
+
+// adapt tells the pacer that a stream of a priority is about to move bytes, and changes the rate if that is due. Sender and receiver
+// adapt independently, and the flow control of the stream makes the slower one decide.
+func (p *pacer) adapt(priority Priority) {
+	a := &p.adaptation
+	a.Lock()
+	defer a.Unlock()
+	now := p.clock.Boot()
+	if priority == Recovery {
+		a.urgentUntil = now + urgentFor
+	}
+	if a.share == nil || now-a.changed < adaptEvery {
+		return
+	}
+	kind, lowest, highest := governor.Move, uint64(DefaultBytesPerSecond/2), float64(256<<20)
+	if now < a.urgentUntil {
+		kind, lowest, highest = governor.Repair, DefaultBytesPerSecond, 1<<30
+	}
+	share := a.share(kind) // squared, because few disks reach the highest rate
+	rate := min(uint64(share*share*highest), p.limit.Load()*5/4)
+	if now-a.changed > urgentFor { // the governor has not seen the effect of these streams yet
+		rate = min(rate, DefaultBytesPerSecond)
+	}
+	p.setLimit(max(rate, lowest))
+	a.changed = now
+}
+
 // take waits until some of the wanted bytes may move and returns how many: all of them, up to a part, while the bucket
 // has them, else at most a slice, so that streams take turns and bursts stay short. It fails only with the context's
 // cause.
@@ -54,7 +101,6 @@ func (p *pacer) take(ctx context.Context, want int) (int, error) {
 		return want, nil
 	}
 	p.waited(d)
-	p.noteThrottled()
 	if err := p.sleep(ctx, d); err != nil {
 		r.CancelAt(p.now())
 		return 0, err

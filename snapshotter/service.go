@@ -66,10 +66,10 @@ func New(cfg Config) (*Service, error) {
 		admission:     newAdmission(cfg.MaxReceiving, cfg.MaxWaiting, cfg.ReserveBytes),
 	}
 	if adaptSend {
-		s.send.adaptation.strained = cfg.Strained
+		s.send.adaptation.share = cfg.share()
 	}
 	if adaptReceive {
-		s.receive.adaptation.strained = cfg.Strained
+		s.receive.adaptation.share = cfg.share()
 	}
 	if err := s.metrics.gauges(s, cfg.Registerer); err != nil {
 		return nil, fmt.Errorf("snapshotter: %w", err)
@@ -104,7 +104,7 @@ func (s *Service) SetLimits(send, receive uint64) (uint64, uint64) {
 	if receive != 0 {
 		s.receive.fixLimit(clampLimit(receive))
 	}
-	return s.send.currentLimit(), s.receive.currentLimit()
+	return s.send.limit.Load(), s.receive.limit.Load()
 }
 
 // Run sends and receives until ctx ends, which is no error. Then it ends every snapshot with ErrStopped, removes all

@@ -236,6 +236,7 @@ func (f *fakeCluster) Latency(context.Context, *sharddv1.LatencyRequest) (*shard
 	n := 1 + f.latencies%2
 	f.latencies++
 	return &sharddv1.LatencyResponse{NodeId: 1, Incarnation: 5, Bounds: []float64{0.001, 0.002, 0.004},
+		Yields: []*sharddv1.BackgroundYield{{Work: "backup", Cause: "disk", Seconds: 1.5 * float64(n)}, {Work: "scan", Cause: "cpu", Seconds: 7}},
 		Stages: []*sharddv1.StageLatency{
 			{Operation: "write", Stage: "queue", Count: 10 * n, Seconds: 0.005 * float64(n), Buckets: []uint64{10 * n, 0, 0, 0}},
 			{Operation: "write", Stage: "commit", Count: 10 * n, Seconds: 0.03 * float64(n), Buckets: []uint64{0, 5 * n, 4 * n, n}},

@@ -8,6 +8,7 @@ import (
 	"hash/crc32"
 	"io"
 	"io/fs"
+	"runtime"
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
@@ -67,7 +68,8 @@ func (e *encoder) endBlock() {
 		return
 	}
 	if need := blockHeader + s2.MaxEncodedLen(len(e.block)); cap(e.out)-len(e.out) < need {
-		e.out = slices.Grow(e.out, max(need, min(3*len(e.out), FileBytes+maxBlock-len(e.out))))
+		more := max(need, min(3*len(e.out), FileBytes+maxBlock-len(e.out)))
+		e.out = appendInSteps(make([]byte, 0, len(e.out)+more), e.out)
 	}
 	room := e.out[len(e.out):cap(e.out)]
 	body := s2.Encode(room[blockHeader:], e.block)
@@ -79,7 +81,21 @@ func (e *encoder) endBlock() {
 // finish completes e.out, and describes it.
 func (e *encoder) finish(path string) Object {
 	e.endBlock()
-	return Object{Path: path, Size: int64(len(e.out)), XXH64: hexSum(xxhash.Sum64(e.out))}
+	hash := xxhash.New()
+	for step := range slices.Chunk(e.out, writeChunk) {
+		_, _ = hash.Write(step) // never fails
+		runtime.Gosched()
+	}
+	return Object{Path: path, Size: int64(len(e.out)), XXH64: hexSum(hash.Sum64())}
+}
+
+// appendInSteps is append for a whole file. Go cannot preempt one large copy, so a GC cycle would stop all requests until its end.
+func appendInSteps(to, from []byte) []byte {
+	for step := range slices.Chunk(from, writeChunk) {
+		to = append(to, step...)
+		runtime.Gosched()
+	}
+	return to
 }
 
 // decoder reads an object. Each block is checked before its rows are used, and the whole at its end.

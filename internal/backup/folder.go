@@ -12,23 +12,30 @@ import (
 	"slices"
 	"strings"
 	"syscall"
+	"time"
 
 	"golang.org/x/time/rate"
+
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // writeChunk is how much is on its way to the disk at a time. A sync of the store's log may have to wait behind it.
 const writeChunk = 256 << 10
 
+// longestPause bounds the pause after a chunk, so that a file that yields does not look like a mount that hangs.
+const longestPause = 30 * time.Millisecond
+
 // folder is a location in a file system. Not even a symbolic link leads out of its root.
 type folder struct {
-	root *os.Root
-	dir  string     // in root
-	pace rate.Limit // chunks a second
+	root     *os.Root
+	dir      string     // in root
+	pace     rate.Limit // chunks a second
+	governor *governor.Governor
 	// group is the id of the group that may write to root, or noGroup. Nodes with different user ids share the folder through it.
 	group int
 }
 
-func openFolder(dir, root string, bytesPerSecond uint64) (Storage, error) {
+func openFolder(dir, root string, bytesPerSecond uint64, g *governor.Governor) (Storage, error) {
 	// A folder of such a name that exists stays usable, because it may hold backups.
 	if path := dir; looksMistyped(dir) {
 		if !filepath.IsAbs(dir) {
@@ -66,7 +73,7 @@ func openFolder(dir, root string, bytesPerSecond uint64) (Storage, error) {
 		return nil, errors.Join(fmt.Errorf("%w: %s is not a directory inside backup-dir: %v",
 			ErrLocation, dir, errors.Unwrap(err)), r.Close())
 	}
-	f := &folder{root: r, dir: rel, pace: rate.Inf, group: sharingGroup(r)}
+	f := &folder{root: r, dir: rel, pace: rate.Inf, governor: g, group: sharingGroup(r)}
 	if bytesPerSecond != 0 {
 		f.pace = rate.Limit(bytesPerSecond) / writeChunk
 	}
@@ -121,9 +128,11 @@ func (f *folder) writeSynced(ctx context.Context, file *os.File, data []byte) er
 		if err := pace.Wait(ctx); err != nil {
 			return err
 		}
+		began := time.Now()
 		if err := writeThrough(file, chunk); err != nil {
 			return err
 		}
+		time.Sleep(min(f.governor.Pause(governor.Backup, time.Since(began)), longestPause))
 	}
 	return file.Sync()
 }

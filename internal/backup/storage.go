@@ -30,6 +30,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/shardd/shardd/internal/governor"
 )
 
 var (
@@ -96,6 +98,13 @@ type Access struct {
 
 	s3Transport http.RoundTripper // nil: the network
 	timeout     time.Duration     // 0: stallTimeout
+	governor    *governor.Governor
+}
+
+// PacedBy returns an Access whose writes to a folder yield to foreground requests. The folder may share a disk with the store.
+func (a Access) PacedBy(g *governor.Governor) Access {
+	a.governor = g
+	return a
 }
 
 // WithS3Transport returns an Access whose requests to S3 go to t and not to the network. Simulations need that.
@@ -186,7 +195,7 @@ func Open(url string, a Access) (s Storage, err error) {
 		s, err = openBucket(rest, a)
 	} else {
 		s, err = within(context.Background(), openTimeout, func(context.Context) (Storage, error) {
-			return openFolder(strings.TrimPrefix(url, "file://"), a.Dir, a.FolderRate)
+			return openFolder(strings.TrimPrefix(url, "file://"), a.Dir, a.FolderRate, a.governor)
 		})
 	}
 	if err != nil {

@@ -132,7 +132,10 @@ func (w *WriteBehind) Put(ctx context.Context, name string, data []byte) error {
 	if p.done.Wait(); p.err != nil {
 		return p.err
 	}
-	p.data = append(p.data[:0], data...)
+	if cap(p.data) < len(data) {
+		p.data = make([]byte, 0, len(data)+len(data)/8)
+	}
+	p.data = appendInSteps(p.data[:0], data)
 	p.done.Go(func() { p.err = w.Storage.Put(ctx, name, p.data) })
 	return nil
 }

@@ -1,15 +1,15 @@
 // Package scanqueue decides when a node reads each page of a range read (docs/design/admission.md#scans). All range reads of clients
-// pass the one Queue of the node that has the rows. Point reads never enter it, and are only counted.
+// pass the one Queue of the node that has the rows. Point reads never enter it.
 //
 // A page belongs to one of four classes, and each class has workers of its own, so no class waits for the workers of another:
 //
 //	cluster  The cluster reads it for itself.
 //	short    It is the first page of a scan, and probably the last.
-//	long     It continues an earlier page, or it covers a whole shard. It yields to gets.
-//	low      Its caller has asked for low priority. It yields to gets, to writes and to other scans.
+//	long     It continues an earlier page, or it covers a whole shard. It yields to foreground requests.
+//	low      Its caller has asked for low priority. It yields further, and to other scans too.
 //
 // The next page is always one of the owner that has lately used the least CPU time. A class that yields is held to a share of the
-// CPU time, and reads smaller pages. Both shrink as the rate of gets rises. No page waits for that share for longer than maxWait.
+// CPU time, and reads smaller pages. The governor sets that share. No page waits for that share for longer than maxWait.
 //
 // A turn covers only the read from the local engine. It never covers the network or another turn, so neither a slow client nor a
 // nested or forwarded read can block the queue.
@@ -21,7 +21,6 @@ import (
 	"context"
 	"hash/crc32"
 	"maps"
-	"math"
 	"slices"
 	"sort"
 	"sync"
@@ -30,17 +29,11 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 )
 
 const (
-	// lightGets is the rate of gets, per second, to which no page yields. At n times that rate, long pages get one part in n³ of the
-	// cores. The curve is steep so that clients which wait for each response speed up as the scans slow down, until they are protected.
-	lightGets = 100
-	// maxLoad bounds that n, so that scans soon recover from a flood of gets.
-	maxLoad = 8
-	// rateHalfLife is the time after which a get counts half in the rate of gets.
-	rateHalfLife = 100 * time.Millisecond
 	// linger is for how long after a scan the queue expects another.
 	linger = 500 * time.Millisecond
 	// maxWait is the longest time for which a page yields. It is well below the timeout of one attempt of a read.
@@ -49,8 +42,8 @@ const (
 	burst = 200 * time.Millisecond
 	// halfLife is the time after which half of an owner's use of the CPU is forgotten.
 	halfLife = 250 * time.Millisecond
-	// Low-priority pages get one part in lowFactor of the share of long pages.
-	lowFactor = 4
+	// lowShare is the most that low-priority pages get beside other scans.
+	lowShare = 1. / 8
 
 	// While a class yields, its pages shrink from fullPage to smallPage, because a get waits behind the page on its connection.
 	fullPage, smallPage = 256 << 10, 16 << 10
@@ -128,13 +121,10 @@ type Room interface {
 
 // Config holds the limits of a Queue.
 type Config struct {
-	// Workers bounds the pages of each class that are read concurrently. It should be twice the number of cores, and at least 4,
-	// because the queue takes the number of cores from it.
+	// Workers bounds the pages of each class that are read concurrently. A class that yields gets a share of that many cores.
 	Workers int
-	// NoYield lets all classes run at full speed. Owners still take turns.
-	NoYield bool
-	// Writes reports whether the node has lately had foreground writes. It must not block.
-	Writes     func() bool
+	// Governor may be nil, which lets all classes run at full speed. Owners still take turns.
+	Governor   *governor.Governor
 	Registerer prometheus.Registerer
 }
 
@@ -142,8 +132,7 @@ type Config struct {
 // a page waits for its Read and Respond before the engine is closed.
 type Queue struct {
 	cfg   Config
-	began time.Time    // all times count from it
-	gets  atomic.Int64 // since mu.measuredAt
+	began time.Time // all times count from it
 
 	waiting             prometheus.Gauge
 	waits               [numClasses]prometheus.Observer
@@ -158,8 +147,6 @@ type Queue struct {
 		used       map[uint32]time.Duration  // by owner
 		halvedAt   time.Duration
 		scansUntil time.Duration // until then, the node is taken to have scans of normal priority
-		load       float64       // the recent rate of gets, as a multiple of lightGets
-		measuredAt time.Duration
 		timer      *time.Timer
 		// ends holds hashes of the places at which pages have lately ended. It tells long scans from short ones without the help of
 		// clients. If an entry is overwritten, one page counts as short.
@@ -206,11 +193,10 @@ func New(cfg Config) *Queue {
 
 func (q *Queue) now() time.Duration { return time.Since(q.began) }
 
-// NoteGet counts a client's point read, or several that have arrived together. It takes no lock and reads no clock. A nil Queue
-// ignores it.
+// NoteGet tells the governor of a client's point read. A nil Queue ignores it.
 func (q *Queue) NoteGet() {
 	if q != nil {
-		q.gets.Add(1)
+		q.cfg.Governor.NoteRequest()
 	}
 }
 
@@ -228,6 +214,9 @@ func (q *Queue) Submit(p Page) {
 	}
 	if j.class == short || j.class == long {
 		q.mu.scansUntil = now + linger
+	}
+	if j.class == short && p.wantsFewRows() {
+		q.NoteGet()
 	}
 	id := lineID{p.Owner, j.class, p.Room}
 	line := q.mu.lines[id]
@@ -298,34 +287,17 @@ func (q *Queue) classLocked(p *Page) class {
 	return short
 }
 
-// measureLocked brings the load up to date. After a time without scans, the load is the mean of that time.
-func (q *Queue) measureLocked(now time.Duration) {
-	elapsed := now - q.mu.measuredAt
-	if elapsed < time.Millisecond {
-		return
+// shareLocked returns the part of its workers, and of a full page, that a class gets now.
+func (q *Queue) shareLocked(c class, now time.Duration) float64 {
+	switch {
+	case c < long || q.cfg.Governor == nil:
+		return 1
+	case c == long:
+		return q.cfg.Governor.Share(governor.Scan)
+	case now < q.mu.scansUntil:
+		return min(q.cfg.Governor.Share(governor.LowScan), lowShare)
 	}
-	recent := float64(q.gets.Swap(0)) / elapsed.Seconds() / lightGets
-	kept := math.Exp2(-float64(elapsed) / float64(rateHalfLife))
-	q.mu.load, q.mu.measuredAt = min(kept*q.mu.load+(1-kept)*recent, maxLoad), now
-}
-
-// yieldsLocked reports whether the node has work to which a class yields.
-func (q *Queue) yieldsLocked(c class, now time.Duration) bool {
-	if c < long || q.cfg.NoYield {
-		return false
-	}
-	return q.mu.load > 1 || c == low && (now < q.mu.scansUntil || q.cfg.Writes())
-}
-
-// shareLocked returns the cores and the size of a page that a class gets while it yields. Long pages always get a tenth of a core, or
-// a quarter of the cores beyond two if that is more.
-func (q *Queue) shareLocked(c class) (cores float64, pageBytes int) {
-	all, load := float64(q.cfg.Workers)/2, max(1, q.mu.load*q.mu.load*q.mu.load)
-	cores = max(all/load, 0.1, (all-2)/4)
-	if c == low {
-		cores, load = cores/lowFactor, load*lowFactor
-	}
-	return cores, max(int(fullPage/load), smallPage)
+	return q.cfg.Governor.Share(governor.LowScan)
 }
 
 // startLocked starts a worker for each page that may be read now.
@@ -341,10 +313,13 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 		q.wakeAtLocked(0, now)
 		return nil
 	}
-	q.measureLocked(now)
+	var shares [numClasses]float64
 	var held [numClasses]bool // the class yields, and has used up most of what it had saved
 	for c := range numClasses {
-		held[c] = q.mu.paidAt[c] > now-burst/2 && q.yieldsLocked(c, now)
+		if q.mu.paidAt[c] > now-burst/2 {
+			shares[c] = q.shareLocked(c, now)
+			held[c] = shares[c] < 1
+		}
 	}
 	var next *job
 	var wake time.Duration
@@ -354,7 +329,7 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 			continue
 		}
 		at := now
-		if cores, _ := q.shareLocked(id.class); held[id.class] && float64(running) >= cores {
+		if held[id.class] && float64(running) >= shares[id.class]*float64(q.cfg.Workers) {
 			at = j.due // or when a page ends
 		} else if held[id.class] {
 			at = min(j.due, q.mu.paidAt[id.class])
@@ -379,7 +354,7 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 		next.Room.Take()
 	}
 	if held[next.class] || next.class == short && held[long] && !next.wantsFewRows() {
-		_, next.maxBytes = q.shareLocked(next.class)
+		next.maxBytes = max(int(fullPage*shares[max(next.class, long)]), smallPage)
 	}
 	next.overdue = held[next.class] && q.mu.paidAt[next.class] > now && !next.Again
 	q.mu.running[next.class]++
@@ -454,9 +429,10 @@ func (q *Queue) finishLocked(j *job, r Result, took, now time.Duration) {
 
 	// Overdue pages leave no debt. Otherwise an owner with very many scans would make the pages of all other owners overdue too.
 	if paid := &q.mu.paidAt[j.class]; j.class >= long && !j.overdue {
-		cores, _ := q.shareLocked(j.class)
+		share := q.shareLocked(j.class, now)
+		cores := share * float64(q.cfg.Workers)
 		*paid = min(max(*paid, now-burst)+time.Duration(float64(cost)/cores), now+maxWait)
-		if !q.yieldsLocked(j.class, now) {
+		if share == 1 {
 			*paid = min(*paid, now)
 		}
 	}

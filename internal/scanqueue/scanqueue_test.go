@@ -13,7 +13,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // load is a queue with clients that run until the test ends.
@@ -21,7 +23,6 @@ type load struct {
 	*Queue
 	ctx     context.Context
 	clients sync.WaitGroup
-	writes  atomic.Bool
 	scans   int
 }
 
@@ -29,7 +30,10 @@ func withLoad(t *testing.T, noYield bool, test func(*testing.T, *load)) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		l := &load{ctx: ctx}
-		l.Queue = New(Config{Workers: 4, NoYield: noYield, Writes: l.writes.Load, Registerer: prometheus.NewRegistry()})
+		l.Queue = New(Config{Workers: 4})
+		if !noYield {
+			l.cfg.Governor = governor.New(clock.Process(), nil, false)
+		}
 		test(t, l)
 		cancel()
 		l.clients.Wait()
@@ -37,15 +41,16 @@ func withLoad(t *testing.T, noYield bool, test func(*testing.T, *load)) {
 	})
 }
 
-// get makes enough gets to hold scans to their smallest share.
-func (l *load) get() { l.getAt(2000) }
+// get makes gets that wait so long that scans are held to their smallest share.
+func (l *load) get() { l.getAt(200, time.Second) }
 
-// getAt makes so many gets a second, until it is stopped.
-func (l *load) getAt(rate int) (stop func()) {
+// getAt makes so many gets a second, which wait for a CPU for some time, until it is stopped.
+func (l *load) getAt(rate int, wait time.Duration) (stop func()) {
 	ctx, stop := context.WithCancel(l.ctx)
 	l.clients.Go(func() {
 		for ctxutil.Sleep(ctx, time.Second/time.Duration(rate)) {
 			l.NoteGet()
+			l.cfg.Governor.NoteWait(governor.CPU, wait, 0)
 		}
 	})
 	return stop
@@ -99,21 +104,22 @@ func wantAbout(t *testing.T, what string, got, want float64) {
 }
 
 const (
-	fullSpeed = 4 * 1e9 / 4      // four workers, and 4 ns for a byte
-	yielding  = 0.1 * 1e9 / 20.3 // a tenth of a core, with the estimated cost of a small page added
-	halfACore = 0.5 * 1e9 / 8.8  // the same with pages of 64 KiB
+	fullSpeed = 4 * 1e9 / 4        // four workers, and 4 ns for a byte
+	yielding  = 0.125 * 1e9 / 20.3 // an eighth of a core, with the estimated cost of a small page added
+	halfACore = 0.5 * 1e9 / 12.6   // the same with pages of 32 KiB
 )
 
-func TestTheShareOfLongScansFollowsTheRateOfGets(t *testing.T) {
+func TestTheShareOfLongScansFollowsTheDelayOfGetsAndNotTheirRate(t *testing.T) {
 	withLoad(t, false, func(t *testing.T, l *load) {
 		s := l.scan(Caller{Owner: 1}, 64)
-		l.writes.Store(true)
 		wantAbout(t, "without gets", rates(s)[0], fullSpeed)
 		for _, c := range []struct {
 			gets int
+			wait time.Duration
 			want float64
-		}{{2, fullSpeed}, {80, fullSpeed}, {160, halfACore}, {333, yielding}, {20_000, yielding}, {80, fullSpeed}} {
-			stop := l.getAt(c.gets)
+		}{{2, 0, fullSpeed}, {20_000, time.Millisecond, fullSpeed}, {50, 20 * time.Millisecond, yielding}, {500, 0, fullSpeed}} {
+			stop := l.getAt(c.gets, c.wait)
+			time.Sleep(2 * time.Second)
 			wantAbout(t, fmt.Sprint("gets a second: ", c.gets), rates(s)[0], c.want)
 			stop()
 		}
@@ -194,9 +200,8 @@ func TestLowPriorityScansYieldToEverythingElse(t *testing.T) {
 		other func(*load)
 		want  float64
 	}{
-		{"gets", (*load).get, yielding / lowFactor},
-		{"a light load of gets", func(l *load) { l.getAt(80) }, fullSpeed},
-		{"writes", func(l *load) { l.writes.Store(true) }, halfACore},
+		{"gets", (*load).get, yielding / 4},
+		{"gets that are not delayed", func(l *load) { l.getAt(2000, 0) }, fullSpeed},
 		{"scans", func(l *load) { l.scan(Caller{Owner: 2}, 1) }, halfACore},
 	} {
 		withLoad(t, false, func(t *testing.T, l *load) {

@@ -46,6 +46,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
@@ -90,6 +91,8 @@ type Config struct {
 	LastRestore func(context.Context, placement.KV) (time.Time, error)
 	// Yield is shard.Store.Yield. If it is nil, backups never pause for foreground writes.
 	Yield func(ctx context.Context, worked time.Duration)
+	// Governor paces the archive, and the writes of backups to a folder. It may be nil.
+	Governor *governor.Governor
 	// Describe is views.Service.Describe. If it is nil, each shard gets files of its own.
 	Describe func(context.Context, *pb.ViewPlan) []*pb.CopiedShard
 	// Cut and Overlay are those of views.Service, and Feeds is shard.Store.Feeds. If they are nil, no schedule can be continuous.

@@ -138,7 +138,7 @@ func (w *shardWriter) write(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	access := w.s.cfg.Access
+	access := w.s.cfg.Access.PacedBy(w.s.cfg.Governor)
 	if w.req.Rate != 0 {
 		w.limit = rate.NewLimiter(rate.Limit(w.req.Rate), burstBytes)
 		w.limit.AllowN(time.Now(), burstBytes) // it starts empty, or small shards would never wait

@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -31,9 +32,6 @@ const (
 	// A call of ShipChanges ends after so many bytes of changes, or after so much time.
 	shipBytes = 256 << 20
 	shipTime  = 10 * time.Second
-	// A node reads its log in steps of paceBytes, and pauses for at most maxPacePause after each.
-	paceBytes    = 128 << 10
-	maxPacePause = 8 * time.Millisecond
 	// imagePageBytes bounds the rows that an image reads at one instant.
 	imagePageBytes = 1 << 20
 	// unpolledFor is the time without a poll after which a node looks in the catalog whether there still is an archive.
@@ -209,7 +207,7 @@ type shipper struct {
 	out   backup.ChangeWriter
 	bytes int // added so far
 
-	unread int64 // bytes of the log at the last pause
+	rested time.Duration // the end of the last pause
 
 	pieces []shippedPiece // in key order
 	behind int            // how many of them have not reached their goals
@@ -250,20 +248,16 @@ func (w *shipper) hasDoneEnough() bool {
 	return w.bytes >= shipBytes || w.s.cfg.Clock.Boot()-w.began >= shipTime || w.ctx.Err() != nil
 }
 
-// pace spreads the reading of the log over the first half of the round, because one burst of work would delay the clients' writes.
-// A request that arrives after that time does not pause.
-func (w *shipper) pace(unread int64) {
-	read := w.unread - unread
-	if 0 <= read && read < paceBytes {
-		return
-	}
-	w.unread = unread
-	left := time.Duration(w.s.polledAt.Load()) + w.s.cfg.ArchiveInterval/2 - w.s.cfg.Clock.Boot()
-	if read < 0 || left <= 0 {
+// pace yields in the first half of a round. After that the work runs at full speed, so that the archive does not fall behind.
+func (w *shipper) pace() {
+	cfg := &w.s.cfg
+	now := cfg.Clock.Boot()
+	if worked := now - max(w.rested, w.began); worked >= time.Millisecond {
+		left := time.Duration(w.s.polledAt.Load()) + cfg.ArchiveInterval/2 - now
+		ctxutil.Sleep(w.ctx, min(cfg.Governor.Pause(governor.Archive, worked), left))
 		runtime.Gosched()
-		return
+		w.rested = cfg.Clock.Boot()
 	}
-	ctxutil.Sleep(w.ctx, min(maxPacePause, left/time.Duration(1+max(unread, 0)/read)))
 }
 
 // changes writes the store's records of the pieces, as far as they follow each other without a gap.
@@ -274,8 +268,8 @@ func (w *shipper) changes(asked []*pb.ArchivePiece, cursor uint64) (advanced []*
 	if w.behind = len(asked); w.behind == 0 {
 		return nil, 0, nil
 	}
-	next, err = w.s.cfg.Engine.ReadChanges(cursor, w.takeRecords, func(unread int64) bool {
-		w.pace(unread)
+	next, err = w.s.cfg.Engine.ReadChanges(cursor, w.takeRecords, func(int64) bool {
+		w.pace()
 		return w.behind == 0 || w.hasDoneEnough()
 	})
 	for _, p := range w.pieces {
@@ -375,7 +369,7 @@ func (w *shipper) image(asked []*pb.ArchivePiece) (advanced []*pb.ArchivePiece, 
 			}
 			w.s.metrics.imaged.Add(float64(len(rows)))
 			advanced, start = append(advanced, &pb.ArchivePiece{Start: start, End: end, At: page.Stamp}), end
-			if yield := w.s.cfg.Yield; yield != nil {
+			if yield := w.s.cfg.Yield; yield != nil { // an image is a backup
 				yield(w.ctx, w.s.cfg.Clock.Boot()-began)
 			}
 		}

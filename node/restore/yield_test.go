@@ -16,13 +16,15 @@ import (
 	"github.com/shardd/shardd/node"
 )
 
-// workingClock advances by a nanosecond with each reading. In virtual time, work would otherwise take no time and earn no pause.
+// workingClock advances by a microsecond with each reading. In virtual time, work would otherwise take no time and earn no pause.
 type workingClock struct {
 	clock.Clock
 	readings atomic.Int64
 }
 
-func (c *workingClock) Boot() time.Duration { return c.Clock.Boot() + time.Duration(c.readings.Add(1)) }
+func (c *workingClock) Boot() time.Duration {
+	return c.Clock.Boot() + time.Duration(c.readings.Add(1000))
+}
 
 func TestBackupsAndRestoresPauseOnlyWhileForegroundWritesAreSlow(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
@@ -50,8 +52,10 @@ func TestBackupsAndRestoresPauseOnlyWhileForegroundWritesAreSlow(t *testing.T) {
 				t.Errorf("%s: the backup paused for %g s, and the restore for %g s", name, between-before, after-between)
 			}
 		}
-		_, err := f.db.All().Put(f.ctx, keyOf(0), make([]byte, 100<<10))
-		f.must(err)
+		for i := range 100 { // enough work for a pause of a millisecond
+			_, err := f.db.All().Put(f.ctx, keyOf(i), make([]byte, 64<<10))
+			f.must(err)
+		}
 		time.Sleep(time.Second)
 		backUpAndRestore("quiet", false)
 
@@ -62,7 +66,7 @@ func TestBackupsAndRestoresPauseOnlyWhileForegroundWritesAreSlow(t *testing.T) {
 		defer stop()
 		writing.Go(func() {
 			for i := 0; ctxutil.Sleep(ctx, 20*time.Millisecond); i++ {
-				c.SetPeerLatency(time.Duration(i%2) * 5 * time.Millisecond)
+				c.SetPeerLatency(time.Duration(i%2) * 10 * time.Millisecond)
 				_, _ = f.db.All().Put(ctx, []byte("a"), nil) // only the load matters
 			}
 		})

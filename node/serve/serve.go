@@ -33,6 +33,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/traffic"
@@ -66,6 +67,8 @@ type Config struct {
 	StreamOps, StreamBytes int
 	// ScanWorkers bounds the pages of each class of scans that are read at the same time.
 	ScanWorkers int
+	// Governor says how far scans yield to other requests. It may be nil.
+	Governor *governor.Governor
 	// NoAdmission keeps scans from yielding to other requests.
 	NoAdmission bool
 	// Pages bounds the pages of scans that all streams hold together, beyond one each.
@@ -122,14 +125,13 @@ type Server struct {
 
 // New returns a Server. It has no goroutines while there are no requests.
 func New(cfg Config) *Server {
-	writes := func() bool {
-		m, err := cfg.Member()
-		return err == nil && m.Store.HasForegroundWrites()
+	if cfg.NoAdmission {
+		cfg.Governor = nil
 	}
 	return &Server{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer), refuse: make(chan struct{}),
 		answers: newAnswerBudget(cfg.AnswerBytes, cfg.Gone),
-		scans:   scanqueue.New(scanqueue.Config{Workers: cfg.ScanWorkers, NoYield: cfg.NoAdmission, Writes: writes, Registerer: cfg.Registerer}),
+		scans:   scanqueue.New(scanqueue.Config{Workers: cfg.ScanWorkers, Governor: cfg.Governor, Registerer: cfg.Registerer}),
 	}
 }
 

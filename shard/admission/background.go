@@ -19,10 +19,6 @@ const (
 	// paceBurst is how much unused time a Pacer keeps, so that a coarse timer does not slow down small writes.
 	paceBurst = 5 * time.Millisecond
 
-	// Up to lightLoad foreground writes a second, a Pacer skips its pauses. From heavyLoad on, it makes them in full.
-	lightLoad, heavyLoad = 600, 2000
-	// loadHalfLife is the time after which a foreground write counts half in that rate.
-	loadHalfLife = 250 * time.Millisecond
 	// window is the amount of a store's uncommitted writes from which no pause is shortened, in bytes.
 	window = 2 * quantum
 )
@@ -31,37 +27,28 @@ const (
 // that takes longer than its shard's base latency has waited for a CPU, a disk or a link on some replica, and foreground writes
 // wait in the same queues. The Pacer therefore need not know which resource is short, or on which node.
 //
-// Beside a light foreground load, it shortens or skips its pauses while the store's window has room. Each commit then releases the
-// next write, so the queues stay short. That matters for clients that wait for each response: behind long queues, even many of them
-// would look like a light load.
+// The greater its share, the more it shortens its pauses while the store's window has room. Each commit then releases the next
+// write, so the queues stay short.
 type Pacer struct {
 	queued time.Duration // mean
 	last   time.Duration // when the latest write had its turn
 	owed   time.Duration // the full pause after it
 
-	load       float64 // foreground writes a second
-	writes     int64   // their number at measuredAt
-	measuredAt time.Duration
-	skipped    float64 // the part of each pause that this load does not need
-	room       int64   // bytes left in the window
+	skipped float64 // the part of each pause that the share does not need
+	room    int64   // bytes left in the window
 }
 
-// SetLoad tells the Pacer how many foreground writes the store has seen since its start, and how many bytes its leaders have
-// accepted and not yet committed. Until the first call, the Pacer makes all pauses in full.
-func (p *Pacer) SetLoad(writes, uncommitted int64, now time.Duration) {
+// SetShare tells the Pacer at what part of their full speed the writes may run, and how many bytes the store's leaders have accepted
+// and not yet committed. Until the first call, the Pacer makes all pauses in full.
+func (p *Pacer) SetShare(share float64, uncommitted int64) {
+	p.skipped = max(1-(1/share-1)/(pauseFactor-1), 0)
 	p.room = window - uncommitted
-	elapsed := now - p.measuredAt
-	if elapsed < time.Millisecond {
-		return
-	}
-	recent := float64(writes-p.writes) / elapsed.Seconds()
-	kept := math.Exp2(-float64(elapsed) / float64(loadHalfLife))
-	p.load = min(kept*p.load+(1-kept)*recent, 2*heavyLoad) // so that a flood is soon forgotten
-	p.writes, p.measuredAt = writes, now
-	// The pace is the inverse of the pause, so pauses that grew linearly would take most of it just above lightLoad.
-	excess := min(max(p.load-lightLoad, 0)/(heavyLoad-lightLoad), 1)
-	p.skipped = 1 - excess*excess
 }
+
+// SetLoad is SetShare for a caller that does not measure the delay of foreground writes. Only the window then protects them.
+//
+// Deprecated: Use SetShare. The rate of foreground writes does not show whether they are delayed.
+func (p *Pacer) SetLoad(writes, uncommitted int64, now time.Duration) { p.SetShare(1, uncommitted) }
 
 func (p *Pacer) shorten(pause time.Duration) time.Duration {
 	return time.Duration(float64(pause) * (1 - p.skipped))

@@ -76,20 +76,18 @@ func TestThePaceFollowsTheQueueingDelayDownToAMinimum(t *testing.T) {
 	}
 }
 
-func TestThePaceFallsGraduallyAsForegroundWritesRise(t *testing.T) {
+func TestThePaceFallsWithTheShare(t *testing.T) {
 	var q Queue[int]
 	var b Background[int]
 	for range 50 {
 		b.Pacer.Observe(4*time.Millisecond, quantum)
 	}
 	var now time.Duration
-	var writes int64
 	// rateBeside returns the settled rate of an endless load whose writes commit within a step, in bytes a second.
 	const step = 10 * time.Millisecond
-	rateBeside := func(foreground, uncommitted int64) (rate float64) {
+	rateBeside := func(share float64, uncommitted int64) (rate float64) {
 		for began := now; now < began+6*time.Second; now += step {
-			writes += foreground / int64(time.Second/step)
-			b.Pacer.SetLoad(writes, uncommitted, now)
+			b.Pacer.SetShare(share, uncommitted)
 			for b.Bytes() < 2*window {
 				b.Add(shardOn(7, 1), Waiting[int]{Size: quantum, Turn: math.MaxInt64})
 			}
@@ -103,13 +101,13 @@ func TestThePaceFallsGraduallyAsForegroundWritesRise(t *testing.T) {
 	}
 	slowest, fastest := b.Pacer.Rate(), window/step.Seconds()
 	for _, c := range []struct {
-		foreground, uncommitted int64
-		want                    float64
+		share       float64
+		uncommitted int64
+		want        float64
 	}{
-		{500, 0, fastest}, {700, 0, fastest}, {1300, 0, 4 * slowest}, {heavyLoad, 0, slowest}, {100_000, 0, slowest},
-		{500, 0, fastest}, {500, window, slowest},
+		{1, 0, fastest}, {0.9, 0, fastest}, {1. / 9, 0, 4 * slowest}, {1. / 32, 0, slowest}, {0, 0, slowest}, {1, window, slowest},
 	} {
-		if got := rateBeside(c.foreground, c.uncommitted); math.Abs(got/c.want-1) > 0.15 {
+		if got := rateBeside(c.share, c.uncommitted); math.Abs(got/c.want-1) > 0.15 {
 			t.Errorf("%+v: %.0f bytes a second", c, got)
 		}
 	}

@@ -3695,7 +3695,8 @@ type LatencyResponse struct {
 	// Upper bounds of the buckets in seconds, ascending; the last bucket has none.
 	Bounds []float64 `protobuf:"fixed64,3,rep,packed,name=bounds,proto3" json:"bounds,omitempty"`
 	// Those that were seen, in order.
-	Stages        []*StageLatency `protobuf:"bytes,4,rep,name=stages,proto3" json:"stages,omitempty"`
+	Stages        []*StageLatency    `protobuf:"bytes,4,rep,name=stages,proto3" json:"stages,omitempty"`
+	Yields        []*BackgroundYield `protobuf:"bytes,5,rep,name=yields,proto3" json:"yields,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3758,6 +3759,76 @@ func (x *LatencyResponse) GetStages() []*StageLatency {
 	return nil
 }
 
+func (x *LatencyResponse) GetYields() []*BackgroundYield {
+	if x != nil {
+		return x.Yields
+	}
+	return nil
+}
+
+// BackgroundYield is the time that one kind of background work has given up for foreground requests since the node started.
+type BackgroundYield struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For example scan, backup or flush.
+	Work string `protobuf:"bytes,1,opt,name=work,proto3" json:"work,omitempty"`
+	// What the requests waited for: cpu, disk, commits, leaders or compactions.
+	Cause         string  `protobuf:"bytes,2,opt,name=cause,proto3" json:"cause,omitempty"`
+	Seconds       float64 `protobuf:"fixed64,3,opt,name=seconds,proto3" json:"seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackgroundYield) Reset() {
+	*x = BackgroundYield{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackgroundYield) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackgroundYield) ProtoMessage() {}
+
+func (x *BackgroundYield) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackgroundYield.ProtoReflect.Descriptor instead.
+func (*BackgroundYield) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *BackgroundYield) GetWork() string {
+	if x != nil {
+		return x.Work
+	}
+	return ""
+}
+
+func (x *BackgroundYield) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *BackgroundYield) GetSeconds() float64 {
+	if x != nil {
+		return x.Seconds
+	}
+	return 0
+}
+
 // StageLatency is how long one stage of one kind of operation took.
 type StageLatency struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3776,7 +3847,7 @@ type StageLatency struct {
 
 func (x *StageLatency) Reset() {
 	*x = StageLatency{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[51]
+	mi := &file_shardd_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3788,7 +3859,7 @@ func (x *StageLatency) String() string {
 func (*StageLatency) ProtoMessage() {}
 
 func (x *StageLatency) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[51]
+	mi := &file_shardd_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3801,7 +3872,7 @@ func (x *StageLatency) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageLatency.ProtoReflect.Descriptor instead.
 func (*StageLatency) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *StageLatency) GetOperation() string {
@@ -3847,7 +3918,7 @@ type RequestHistoryRequest struct {
 
 func (x *RequestHistoryRequest) Reset() {
 	*x = RequestHistoryRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	mi := &file_shardd_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3859,7 +3930,7 @@ func (x *RequestHistoryRequest) String() string {
 func (*RequestHistoryRequest) ProtoMessage() {}
 
 func (x *RequestHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	mi := &file_shardd_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3872,7 +3943,7 @@ func (x *RequestHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestHistoryRequest.ProtoReflect.Descriptor instead.
 func (*RequestHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 type RequestHistoryResponse struct {
@@ -3890,7 +3961,7 @@ type RequestHistoryResponse struct {
 
 func (x *RequestHistoryResponse) Reset() {
 	*x = RequestHistoryResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	mi := &file_shardd_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3902,7 +3973,7 @@ func (x *RequestHistoryResponse) String() string {
 func (*RequestHistoryResponse) ProtoMessage() {}
 
 func (x *RequestHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	mi := &file_shardd_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3915,7 +3986,7 @@ func (x *RequestHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestHistoryResponse.ProtoReflect.Descriptor instead.
 func (*RequestHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RequestHistoryResponse) GetClusterId() string {
@@ -3966,7 +4037,7 @@ type RequestInterval struct {
 
 func (x *RequestInterval) Reset() {
 	*x = RequestInterval{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	mi := &file_shardd_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3978,7 +4049,7 @@ func (x *RequestInterval) String() string {
 func (*RequestInterval) ProtoMessage() {}
 
 func (x *RequestInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	mi := &file_shardd_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3991,7 +4062,7 @@ func (x *RequestInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestInterval.ProtoReflect.Descriptor instead.
 func (*RequestInterval) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RequestInterval) GetReads() *RequestCounts {
@@ -4028,7 +4099,7 @@ type RequestCounts struct {
 
 func (x *RequestCounts) Reset() {
 	*x = RequestCounts{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	mi := &file_shardd_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +4111,7 @@ func (x *RequestCounts) String() string {
 func (*RequestCounts) ProtoMessage() {}
 
 func (x *RequestCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	mi := &file_shardd_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +4124,7 @@ func (x *RequestCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestCounts.ProtoReflect.Descriptor instead.
 func (*RequestCounts) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RequestCounts) GetRequests() uint64 {
@@ -4089,7 +4160,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	mi := &file_shardd_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4101,7 +4172,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	mi := &file_shardd_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4114,7 +4185,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListEventsRequest) GetLimit() uint32 {
@@ -4142,7 +4213,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	mi := &file_shardd_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4154,7 +4225,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	mi := &file_shardd_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4167,7 +4238,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListEventsResponse) GetEvents() []*ClusterEvent {
@@ -4204,7 +4275,7 @@ type ClusterEvent struct {
 
 func (x *ClusterEvent) Reset() {
 	*x = ClusterEvent{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	mi := &file_shardd_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4216,7 +4287,7 @@ func (x *ClusterEvent) String() string {
 func (*ClusterEvent) ProtoMessage() {}
 
 func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	mi := &file_shardd_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4229,7 +4300,7 @@ func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterEvent.ProtoReflect.Descriptor instead.
 func (*ClusterEvent) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ClusterEvent) GetUnixMs() uint64 {
@@ -4282,7 +4353,7 @@ type LivenessRequest struct {
 
 func (x *LivenessRequest) Reset() {
 	*x = LivenessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[59]
+	mi := &file_shardd_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4294,7 +4365,7 @@ func (x *LivenessRequest) String() string {
 func (*LivenessRequest) ProtoMessage() {}
 
 func (x *LivenessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[59]
+	mi := &file_shardd_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4307,7 +4378,7 @@ func (x *LivenessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessRequest.ProtoReflect.Descriptor instead.
 func (*LivenessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 type LivenessResponse struct {
@@ -4326,7 +4397,7 @@ type LivenessResponse struct {
 
 func (x *LivenessResponse) Reset() {
 	*x = LivenessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[60]
+	mi := &file_shardd_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4338,7 +4409,7 @@ func (x *LivenessResponse) String() string {
 func (*LivenessResponse) ProtoMessage() {}
 
 func (x *LivenessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[60]
+	mi := &file_shardd_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4351,7 +4422,7 @@ func (x *LivenessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessResponse.ProtoReflect.Descriptor instead.
 func (*LivenessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LivenessResponse) GetNodeId() uint64 {
@@ -4409,7 +4480,7 @@ type PeerLiveness struct {
 
 func (x *PeerLiveness) Reset() {
 	*x = PeerLiveness{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[61]
+	mi := &file_shardd_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4421,7 +4492,7 @@ func (x *PeerLiveness) String() string {
 func (*PeerLiveness) ProtoMessage() {}
 
 func (x *PeerLiveness) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[61]
+	mi := &file_shardd_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4434,7 +4505,7 @@ func (x *PeerLiveness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerLiveness.ProtoReflect.Descriptor instead.
 func (*PeerLiveness) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *PeerLiveness) GetNodeId() uint64 {
@@ -4501,7 +4572,7 @@ type Support struct {
 
 func (x *Support) Reset() {
 	*x = Support{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[62]
+	mi := &file_shardd_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4513,7 +4584,7 @@ func (x *Support) String() string {
 func (*Support) ProtoMessage() {}
 
 func (x *Support) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[62]
+	mi := &file_shardd_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4526,7 +4597,7 @@ func (x *Support) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Support.ProtoReflect.Descriptor instead.
 func (*Support) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Support) GetIncarnation() uint64 {
@@ -4566,7 +4637,7 @@ type WhyRequest struct {
 
 func (x *WhyRequest) Reset() {
 	*x = WhyRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[63]
+	mi := &file_shardd_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4578,7 +4649,7 @@ func (x *WhyRequest) String() string {
 func (*WhyRequest) ProtoMessage() {}
 
 func (x *WhyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[63]
+	mi := &file_shardd_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4591,7 +4662,7 @@ func (x *WhyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhyRequest.ProtoReflect.Descriptor instead.
 func (*WhyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *WhyRequest) GetSubject() isWhyRequest_Subject {
@@ -4675,7 +4746,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[64]
+	mi := &file_shardd_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4687,7 +4758,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[64]
+	mi := &file_shardd_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4700,7 +4771,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Decision) GetUnixMs() uint64 {
@@ -4758,7 +4829,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[65]
+	mi := &file_shardd_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4770,7 +4841,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[65]
+	mi := &file_shardd_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4783,7 +4854,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Candidate) GetWhat() string {
@@ -4828,7 +4899,7 @@ type WhyResponse struct {
 
 func (x *WhyResponse) Reset() {
 	*x = WhyResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[66]
+	mi := &file_shardd_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4840,7 +4911,7 @@ func (x *WhyResponse) String() string {
 func (*WhyResponse) ProtoMessage() {}
 
 func (x *WhyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[66]
+	mi := &file_shardd_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4853,7 +4924,7 @@ func (x *WhyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhyResponse.ProtoReflect.Descriptor instead.
 func (*WhyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *WhyResponse) GetSummary() string {
@@ -4885,7 +4956,7 @@ type BalanceStatusRequest struct {
 
 func (x *BalanceStatusRequest) Reset() {
 	*x = BalanceStatusRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[67]
+	mi := &file_shardd_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4897,7 +4968,7 @@ func (x *BalanceStatusRequest) String() string {
 func (*BalanceStatusRequest) ProtoMessage() {}
 
 func (x *BalanceStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[67]
+	mi := &file_shardd_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4910,7 +4981,7 @@ func (x *BalanceStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceStatusRequest.ProtoReflect.Descriptor instead.
 func (*BalanceStatusRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 type Operator struct {
@@ -4932,7 +5003,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[68]
+	mi := &file_shardd_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4944,7 +5015,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[68]
+	mi := &file_shardd_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4957,7 +5028,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Operator) GetOperatorId() uint64 {
@@ -5055,7 +5126,7 @@ type BalanceStatusResponse struct {
 
 func (x *BalanceStatusResponse) Reset() {
 	*x = BalanceStatusResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[69]
+	mi := &file_shardd_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5067,7 +5138,7 @@ func (x *BalanceStatusResponse) String() string {
 func (*BalanceStatusResponse) ProtoMessage() {}
 
 func (x *BalanceStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[69]
+	mi := &file_shardd_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5080,7 +5151,7 @@ func (x *BalanceStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceStatusResponse.ProtoReflect.Descriptor instead.
 func (*BalanceStatusResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *BalanceStatusResponse) GetState() string {
@@ -5205,7 +5276,7 @@ type Count struct {
 
 func (x *Count) Reset() {
 	*x = Count{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[70]
+	mi := &file_shardd_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5217,7 +5288,7 @@ func (x *Count) String() string {
 func (*Count) ProtoMessage() {}
 
 func (x *Count) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[70]
+	mi := &file_shardd_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5230,7 +5301,7 @@ func (x *Count) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Count.ProtoReflect.Descriptor instead.
 func (*Count) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Count) GetWhat() string {
@@ -5272,7 +5343,7 @@ type BalanceLimits struct {
 
 func (x *BalanceLimits) Reset() {
 	*x = BalanceLimits{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[71]
+	mi := &file_shardd_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5284,7 +5355,7 @@ func (x *BalanceLimits) String() string {
 func (*BalanceLimits) ProtoMessage() {}
 
 func (x *BalanceLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[71]
+	mi := &file_shardd_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5297,7 +5368,7 @@ func (x *BalanceLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceLimits.ProtoReflect.Descriptor instead.
 func (*BalanceLimits) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *BalanceLimits) GetOperators() uint32 {
@@ -5378,7 +5449,7 @@ type SetBalanceRequest struct {
 
 func (x *SetBalanceRequest) Reset() {
 	*x = SetBalanceRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[72]
+	mi := &file_shardd_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5390,7 +5461,7 @@ func (x *SetBalanceRequest) String() string {
 func (*SetBalanceRequest) ProtoMessage() {}
 
 func (x *SetBalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[72]
+	mi := &file_shardd_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5403,7 +5474,7 @@ func (x *SetBalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBalanceRequest.ProtoReflect.Descriptor instead.
 func (*SetBalanceRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *SetBalanceRequest) GetPause() []string {
@@ -5444,7 +5515,7 @@ type SetBalanceResponse struct {
 
 func (x *SetBalanceResponse) Reset() {
 	*x = SetBalanceResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[73]
+	mi := &file_shardd_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5456,7 +5527,7 @@ func (x *SetBalanceResponse) String() string {
 func (*SetBalanceResponse) ProtoMessage() {}
 
 func (x *SetBalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[73]
+	mi := &file_shardd_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5469,7 +5540,7 @@ func (x *SetBalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBalanceResponse.ProtoReflect.Descriptor instead.
 func (*SetBalanceResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *SetBalanceResponse) GetLimits() *BalanceLimits {
@@ -5501,7 +5572,7 @@ type SimulateRequest struct {
 
 func (x *SimulateRequest) Reset() {
 	*x = SimulateRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[74]
+	mi := &file_shardd_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5513,7 +5584,7 @@ func (x *SimulateRequest) String() string {
 func (*SimulateRequest) ProtoMessage() {}
 
 func (x *SimulateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[74]
+	mi := &file_shardd_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5526,7 +5597,7 @@ func (x *SimulateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulateRequest.ProtoReflect.Descriptor instead.
 func (*SimulateRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *SimulateRequest) GetAddNodes() []string {
@@ -5572,7 +5643,7 @@ type SimulatedMove struct {
 
 func (x *SimulatedMove) Reset() {
 	*x = SimulatedMove{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[75]
+	mi := &file_shardd_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5584,7 +5655,7 @@ func (x *SimulatedMove) String() string {
 func (*SimulatedMove) ProtoMessage() {}
 
 func (x *SimulatedMove) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[75]
+	mi := &file_shardd_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5597,7 +5668,7 @@ func (x *SimulatedMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulatedMove.ProtoReflect.Descriptor instead.
 func (*SimulatedMove) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *SimulatedMove) GetAtMs() uint64 {
@@ -5666,7 +5737,7 @@ type SimulatedNode struct {
 
 func (x *SimulatedNode) Reset() {
 	*x = SimulatedNode{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[76]
+	mi := &file_shardd_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5678,7 +5749,7 @@ func (x *SimulatedNode) String() string {
 func (*SimulatedNode) ProtoMessage() {}
 
 func (x *SimulatedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[76]
+	mi := &file_shardd_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5691,7 +5762,7 @@ func (x *SimulatedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulatedNode.ProtoReflect.Descriptor instead.
 func (*SimulatedNode) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *SimulatedNode) GetNodeId() uint64 {
@@ -5774,7 +5845,7 @@ type SimulateResponse struct {
 
 func (x *SimulateResponse) Reset() {
 	*x = SimulateResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[77]
+	mi := &file_shardd_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5786,7 +5857,7 @@ func (x *SimulateResponse) String() string {
 func (*SimulateResponse) ProtoMessage() {}
 
 func (x *SimulateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[77]
+	mi := &file_shardd_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5799,7 +5870,7 @@ func (x *SimulateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulateResponse.ProtoReflect.Descriptor instead.
 func (*SimulateResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *SimulateResponse) GetMoves() []*SimulatedMove {
@@ -5859,7 +5930,7 @@ type GetZonesRequest struct {
 
 func (x *GetZonesRequest) Reset() {
 	*x = GetZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[78]
+	mi := &file_shardd_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5871,7 +5942,7 @@ func (x *GetZonesRequest) String() string {
 func (*GetZonesRequest) ProtoMessage() {}
 
 func (x *GetZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[78]
+	mi := &file_shardd_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5884,7 +5955,7 @@ func (x *GetZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetZonesRequest.ProtoReflect.Descriptor instead.
 func (*GetZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 type GetZonesResponse struct {
@@ -5898,7 +5969,7 @@ type GetZonesResponse struct {
 
 func (x *GetZonesResponse) Reset() {
 	*x = GetZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[79]
+	mi := &file_shardd_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5910,7 +5981,7 @@ func (x *GetZonesResponse) String() string {
 func (*GetZonesResponse) ProtoMessage() {}
 
 func (x *GetZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[79]
+	mi := &file_shardd_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5923,7 +5994,7 @@ func (x *GetZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetZonesResponse.ProtoReflect.Descriptor instead.
 func (*GetZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *GetZonesResponse) GetYaml() string {
@@ -5952,7 +6023,7 @@ type ApplyZonesRequest struct {
 
 func (x *ApplyZonesRequest) Reset() {
 	*x = ApplyZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[80]
+	mi := &file_shardd_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5964,7 +6035,7 @@ func (x *ApplyZonesRequest) String() string {
 func (*ApplyZonesRequest) ProtoMessage() {}
 
 func (x *ApplyZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[80]
+	mi := &file_shardd_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5977,7 +6048,7 @@ func (x *ApplyZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyZonesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ApplyZonesRequest) GetYaml() string {
@@ -6014,7 +6085,7 @@ type ApplyZonesResponse struct {
 
 func (x *ApplyZonesResponse) Reset() {
 	*x = ApplyZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[81]
+	mi := &file_shardd_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6026,7 +6097,7 @@ func (x *ApplyZonesResponse) String() string {
 func (*ApplyZonesResponse) ProtoMessage() {}
 
 func (x *ApplyZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[81]
+	mi := &file_shardd_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6039,7 +6110,7 @@ func (x *ApplyZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyZonesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ApplyZonesResponse) GetDiff() []string {
@@ -6072,7 +6143,7 @@ type ExplainZonesRequest struct {
 
 func (x *ExplainZonesRequest) Reset() {
 	*x = ExplainZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[82]
+	mi := &file_shardd_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6084,7 +6155,7 @@ func (x *ExplainZonesRequest) String() string {
 func (*ExplainZonesRequest) ProtoMessage() {}
 
 func (x *ExplainZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[82]
+	mi := &file_shardd_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6097,7 +6168,7 @@ func (x *ExplainZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainZonesRequest.ProtoReflect.Descriptor instead.
 func (*ExplainZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ExplainZonesRequest) GetShardId() uint64 {
@@ -6121,7 +6192,7 @@ type ExplainedReplica struct {
 
 func (x *ExplainedReplica) Reset() {
 	*x = ExplainedReplica{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[83]
+	mi := &file_shardd_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6133,7 +6204,7 @@ func (x *ExplainedReplica) String() string {
 func (*ExplainedReplica) ProtoMessage() {}
 
 func (x *ExplainedReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[83]
+	mi := &file_shardd_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6146,7 +6217,7 @@ func (x *ExplainedReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedReplica.ProtoReflect.Descriptor instead.
 func (*ExplainedReplica) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ExplainedReplica) GetNodeId() uint64 {
@@ -6200,7 +6271,7 @@ type ExplainZonesResponse struct {
 
 func (x *ExplainZonesResponse) Reset() {
 	*x = ExplainZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[84]
+	mi := &file_shardd_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6212,7 +6283,7 @@ func (x *ExplainZonesResponse) String() string {
 func (*ExplainZonesResponse) ProtoMessage() {}
 
 func (x *ExplainZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[84]
+	mi := &file_shardd_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6225,7 +6296,7 @@ func (x *ExplainZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainZonesResponse.ProtoReflect.Descriptor instead.
 func (*ExplainZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *ExplainZonesResponse) GetRule() string {
@@ -6271,7 +6342,7 @@ type GetAccessRequest struct {
 
 func (x *GetAccessRequest) Reset() {
 	*x = GetAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[85]
+	mi := &file_shardd_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6283,7 +6354,7 @@ func (x *GetAccessRequest) String() string {
 func (*GetAccessRequest) ProtoMessage() {}
 
 func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[85]
+	mi := &file_shardd_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6296,7 +6367,7 @@ func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 type GetAccessResponse struct {
@@ -6316,7 +6387,7 @@ type GetAccessResponse struct {
 
 func (x *GetAccessResponse) Reset() {
 	*x = GetAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[86]
+	mi := &file_shardd_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6328,7 +6399,7 @@ func (x *GetAccessResponse) String() string {
 func (*GetAccessResponse) ProtoMessage() {}
 
 func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[86]
+	mi := &file_shardd_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6341,7 +6412,7 @@ func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *GetAccessResponse) GetYaml() string {
@@ -6392,7 +6463,7 @@ type ApplyAccessRequest struct {
 
 func (x *ApplyAccessRequest) Reset() {
 	*x = ApplyAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[87]
+	mi := &file_shardd_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6404,7 +6475,7 @@ func (x *ApplyAccessRequest) String() string {
 func (*ApplyAccessRequest) ProtoMessage() {}
 
 func (x *ApplyAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[87]
+	mi := &file_shardd_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6417,7 +6488,7 @@ func (x *ApplyAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyAccessRequest.ProtoReflect.Descriptor instead.
 func (*ApplyAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ApplyAccessRequest) GetYaml() string {
@@ -6456,7 +6527,7 @@ type ApplyAccessResponse struct {
 
 func (x *ApplyAccessResponse) Reset() {
 	*x = ApplyAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[88]
+	mi := &file_shardd_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6468,7 +6539,7 @@ func (x *ApplyAccessResponse) String() string {
 func (*ApplyAccessResponse) ProtoMessage() {}
 
 func (x *ApplyAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[88]
+	mi := &file_shardd_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6481,7 +6552,7 @@ func (x *ApplyAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyAccessResponse.ProtoReflect.Descriptor instead.
 func (*ApplyAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *ApplyAccessResponse) GetDiff() []string {
@@ -6527,7 +6598,7 @@ type ExplainAccessRequest struct {
 
 func (x *ExplainAccessRequest) Reset() {
 	*x = ExplainAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[89]
+	mi := &file_shardd_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6539,7 +6610,7 @@ func (x *ExplainAccessRequest) String() string {
 func (*ExplainAccessRequest) ProtoMessage() {}
 
 func (x *ExplainAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[89]
+	mi := &file_shardd_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6552,7 +6623,7 @@ func (x *ExplainAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAccessRequest.ProtoReflect.Descriptor instead.
 func (*ExplainAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *ExplainAccessRequest) GetPrincipal() string {
@@ -6594,7 +6665,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[90]
+	mi := &file_shardd_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6606,7 +6677,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[90]
+	mi := &file_shardd_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6619,7 +6690,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *AccessGrant) GetGrant() string {
@@ -6654,7 +6725,7 @@ type ExplainAccessResponse struct {
 
 func (x *ExplainAccessResponse) Reset() {
 	*x = ExplainAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[91]
+	mi := &file_shardd_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6666,7 +6737,7 @@ func (x *ExplainAccessResponse) String() string {
 func (*ExplainAccessResponse) ProtoMessage() {}
 
 func (x *ExplainAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[91]
+	mi := &file_shardd_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6679,7 +6750,7 @@ func (x *ExplainAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAccessResponse.ProtoReflect.Descriptor instead.
 func (*ExplainAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ExplainAccessResponse) GetAllowed() bool {
@@ -6732,7 +6803,7 @@ type AccessUsageRequest struct {
 
 func (x *AccessUsageRequest) Reset() {
 	*x = AccessUsageRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[92]
+	mi := &file_shardd_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6744,7 +6815,7 @@ func (x *AccessUsageRequest) String() string {
 func (*AccessUsageRequest) ProtoMessage() {}
 
 func (x *AccessUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[92]
+	mi := &file_shardd_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6757,7 +6828,7 @@ func (x *AccessUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUsageRequest.ProtoReflect.Descriptor instead.
 func (*AccessUsageRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 type AccessUsageResponse struct {
@@ -6774,7 +6845,7 @@ type AccessUsageResponse struct {
 
 func (x *AccessUsageResponse) Reset() {
 	*x = AccessUsageResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[93]
+	mi := &file_shardd_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6786,7 +6857,7 @@ func (x *AccessUsageResponse) String() string {
 func (*AccessUsageResponse) ProtoMessage() {}
 
 func (x *AccessUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[93]
+	mi := &file_shardd_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6799,7 +6870,7 @@ func (x *AccessUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUsageResponse.ProtoReflect.Descriptor instead.
 func (*AccessUsageResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *AccessUsageResponse) GetNodeId() uint64 {
@@ -6843,7 +6914,7 @@ type CallerUsage struct {
 
 func (x *CallerUsage) Reset() {
 	*x = CallerUsage{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[94]
+	mi := &file_shardd_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6855,7 +6926,7 @@ func (x *CallerUsage) String() string {
 func (*CallerUsage) ProtoMessage() {}
 
 func (x *CallerUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[94]
+	mi := &file_shardd_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6868,7 +6939,7 @@ func (x *CallerUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallerUsage.ProtoReflect.Descriptor instead.
 func (*CallerUsage) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *CallerUsage) GetPrincipal() string {
@@ -6908,7 +6979,7 @@ type LimitUsage struct {
 
 func (x *LimitUsage) Reset() {
 	*x = LimitUsage{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[95]
+	mi := &file_shardd_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6920,7 +6991,7 @@ func (x *LimitUsage) String() string {
 func (*LimitUsage) ProtoMessage() {}
 
 func (x *LimitUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[95]
+	mi := &file_shardd_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6933,7 +7004,7 @@ func (x *LimitUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitUsage.ProtoReflect.Descriptor instead.
 func (*LimitUsage) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *LimitUsage) GetLimit() string {
@@ -6975,7 +7046,7 @@ type ShardLogRequest struct {
 
 func (x *ShardLogRequest) Reset() {
 	*x = ShardLogRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[96]
+	mi := &file_shardd_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6987,7 +7058,7 @@ func (x *ShardLogRequest) String() string {
 func (*ShardLogRequest) ProtoMessage() {}
 
 func (x *ShardLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[96]
+	mi := &file_shardd_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7000,7 +7071,7 @@ func (x *ShardLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLogRequest.ProtoReflect.Descriptor instead.
 func (*ShardLogRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *ShardLogRequest) GetShardId() uint64 {
@@ -7030,7 +7101,7 @@ type ShardEvent struct {
 
 func (x *ShardEvent) Reset() {
 	*x = ShardEvent{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[97]
+	mi := &file_shardd_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7042,7 +7113,7 @@ func (x *ShardEvent) String() string {
 func (*ShardEvent) ProtoMessage() {}
 
 func (x *ShardEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[97]
+	mi := &file_shardd_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7055,7 +7126,7 @@ func (x *ShardEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardEvent.ProtoReflect.Descriptor instead.
 func (*ShardEvent) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *ShardEvent) GetUnixMs() uint64 {
@@ -7096,7 +7167,7 @@ type ShardLogResponse struct {
 
 func (x *ShardLogResponse) Reset() {
 	*x = ShardLogResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[98]
+	mi := &file_shardd_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7108,7 +7179,7 @@ func (x *ShardLogResponse) String() string {
 func (*ShardLogResponse) ProtoMessage() {}
 
 func (x *ShardLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[98]
+	mi := &file_shardd_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7121,7 +7192,7 @@ func (x *ShardLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLogResponse.ProtoReflect.Descriptor instead.
 func (*ShardLogResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *ShardLogResponse) GetEvents() []*ShardEvent {
@@ -7143,7 +7214,7 @@ type TopRequest struct {
 
 func (x *TopRequest) Reset() {
 	*x = TopRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[99]
+	mi := &file_shardd_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7155,7 +7226,7 @@ func (x *TopRequest) String() string {
 func (*TopRequest) ProtoMessage() {}
 
 func (x *TopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[99]
+	mi := &file_shardd_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7168,7 +7239,7 @@ func (x *TopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopRequest.ProtoReflect.Descriptor instead.
 func (*TopRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *TopRequest) GetShards() uint32 {
@@ -7197,7 +7268,7 @@ type TopResponse struct {
 
 func (x *TopResponse) Reset() {
 	*x = TopResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[100]
+	mi := &file_shardd_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7209,7 +7280,7 @@ func (x *TopResponse) String() string {
 func (*TopResponse) ProtoMessage() {}
 
 func (x *TopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[100]
+	mi := &file_shardd_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7222,7 +7293,7 @@ func (x *TopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopResponse.ProtoReflect.Descriptor instead.
 func (*TopResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *TopResponse) GetNodes() []*NodeInfo {
@@ -7264,7 +7335,7 @@ type HotKeysRequest struct {
 
 func (x *HotKeysRequest) Reset() {
 	*x = HotKeysRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[101]
+	mi := &file_shardd_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7276,7 +7347,7 @@ func (x *HotKeysRequest) String() string {
 func (*HotKeysRequest) ProtoMessage() {}
 
 func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[101]
+	mi := &file_shardd_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7289,7 +7360,7 @@ func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysRequest.ProtoReflect.Descriptor instead.
 func (*HotKeysRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *HotKeysRequest) GetShardId() uint64 {
@@ -7319,7 +7390,7 @@ type HotKey struct {
 
 func (x *HotKey) Reset() {
 	*x = HotKey{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[102]
+	mi := &file_shardd_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7331,7 +7402,7 @@ func (x *HotKey) String() string {
 func (*HotKey) ProtoMessage() {}
 
 func (x *HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[102]
+	mi := &file_shardd_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7344,7 +7415,7 @@ func (x *HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKey.ProtoReflect.Descriptor instead.
 func (*HotKey) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *HotKey) GetKey() []byte {
@@ -7379,7 +7450,7 @@ type HotKeysResponse struct {
 
 func (x *HotKeysResponse) Reset() {
 	*x = HotKeysResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[103]
+	mi := &file_shardd_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7391,7 +7462,7 @@ func (x *HotKeysResponse) String() string {
 func (*HotKeysResponse) ProtoMessage() {}
 
 func (x *HotKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[103]
+	mi := &file_shardd_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7404,7 +7475,7 @@ func (x *HotKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysResponse.ProtoReflect.Descriptor instead.
 func (*HotKeysResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *HotKeysResponse) GetKeys() []*HotKey {
@@ -7442,7 +7513,7 @@ type HotMapRequest struct {
 
 func (x *HotMapRequest) Reset() {
 	*x = HotMapRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[104]
+	mi := &file_shardd_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7454,7 +7525,7 @@ func (x *HotMapRequest) String() string {
 func (*HotMapRequest) ProtoMessage() {}
 
 func (x *HotMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[104]
+	mi := &file_shardd_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7467,7 +7538,7 @@ func (x *HotMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotMapRequest.ProtoReflect.Descriptor instead.
 func (*HotMapRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *HotMapRequest) GetBackMs() uint64 {
@@ -7513,7 +7584,7 @@ type HotMapResponse struct {
 
 func (x *HotMapResponse) Reset() {
 	*x = HotMapResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[105]
+	mi := &file_shardd_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7525,7 +7596,7 @@ func (x *HotMapResponse) String() string {
 func (*HotMapResponse) ProtoMessage() {}
 
 func (x *HotMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[105]
+	mi := &file_shardd_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7538,7 +7609,7 @@ func (x *HotMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotMapResponse.ProtoReflect.Descriptor instead.
 func (*HotMapResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *HotMapResponse) GetBounds() [][]byte {
@@ -7579,7 +7650,7 @@ type DecommissionNodeRequest struct {
 
 func (x *DecommissionNodeRequest) Reset() {
 	*x = DecommissionNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[106]
+	mi := &file_shardd_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7591,7 +7662,7 @@ func (x *DecommissionNodeRequest) String() string {
 func (*DecommissionNodeRequest) ProtoMessage() {}
 
 func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[106]
+	mi := &file_shardd_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7604,7 +7675,7 @@ func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *DecommissionNodeRequest) GetNodeId() uint64 {
@@ -7638,7 +7709,7 @@ type DecommissionNodeResponse struct {
 
 func (x *DecommissionNodeResponse) Reset() {
 	*x = DecommissionNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[107]
+	mi := &file_shardd_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7650,7 +7721,7 @@ func (x *DecommissionNodeResponse) String() string {
 func (*DecommissionNodeResponse) ProtoMessage() {}
 
 func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[107]
+	mi := &file_shardd_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7663,7 +7734,7 @@ func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *DecommissionNodeResponse) GetJob() *Job {
@@ -7717,7 +7788,7 @@ type RecommissionNodeRequest struct {
 
 func (x *RecommissionNodeRequest) Reset() {
 	*x = RecommissionNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[108]
+	mi := &file_shardd_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7729,7 +7800,7 @@ func (x *RecommissionNodeRequest) String() string {
 func (*RecommissionNodeRequest) ProtoMessage() {}
 
 func (x *RecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[108]
+	mi := &file_shardd_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7742,7 +7813,7 @@ func (x *RecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*RecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *RecommissionNodeRequest) GetNodeId() uint64 {
@@ -7760,7 +7831,7 @@ type RecommissionNodeResponse struct {
 
 func (x *RecommissionNodeResponse) Reset() {
 	*x = RecommissionNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[109]
+	mi := &file_shardd_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7772,7 +7843,7 @@ func (x *RecommissionNodeResponse) String() string {
 func (*RecommissionNodeResponse) ProtoMessage() {}
 
 func (x *RecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[109]
+	mi := &file_shardd_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7785,7 +7856,7 @@ func (x *RecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*RecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 type RemoveNodeRequest struct {
@@ -7799,7 +7870,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[110]
+	mi := &file_shardd_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7811,7 +7882,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[110]
+	mi := &file_shardd_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7824,7 +7895,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -7851,7 +7922,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[111]
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7863,7 +7934,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[111]
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7876,7 +7947,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *RemoveNodeResponse) GetShards() uint32 {
@@ -7902,7 +7973,7 @@ type RecoverQuorumRequest struct {
 
 func (x *RecoverQuorumRequest) Reset() {
 	*x = RecoverQuorumRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7914,7 +7985,7 @@ func (x *RecoverQuorumRequest) String() string {
 func (*RecoverQuorumRequest) ProtoMessage() {}
 
 func (x *RecoverQuorumRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7927,7 +7998,7 @@ func (x *RecoverQuorumRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverQuorumRequest.ProtoReflect.Descriptor instead.
 func (*RecoverQuorumRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *RecoverQuorumRequest) GetAction() string {
@@ -7981,7 +8052,7 @@ type RecoverShard struct {
 
 func (x *RecoverShard) Reset() {
 	*x = RecoverShard{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7993,7 +8064,7 @@ func (x *RecoverShard) String() string {
 func (*RecoverShard) ProtoMessage() {}
 
 func (x *RecoverShard) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8006,7 +8077,7 @@ func (x *RecoverShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverShard.ProtoReflect.Descriptor instead.
 func (*RecoverShard) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *RecoverShard) GetShardId() uint64 {
@@ -8100,7 +8171,7 @@ type RecoverQuorumResponse struct {
 
 func (x *RecoverQuorumResponse) Reset() {
 	*x = RecoverQuorumResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8112,7 +8183,7 @@ func (x *RecoverQuorumResponse) String() string {
 func (*RecoverQuorumResponse) ProtoMessage() {}
 
 func (x *RecoverQuorumResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8125,7 +8196,7 @@ func (x *RecoverQuorumResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverQuorumResponse.ProtoReflect.Descriptor instead.
 func (*RecoverQuorumResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *RecoverQuorumResponse) GetPlanToken() string {
@@ -8171,7 +8242,7 @@ type ClusterVersionRequest struct {
 
 func (x *ClusterVersionRequest) Reset() {
 	*x = ClusterVersionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8183,7 +8254,7 @@ func (x *ClusterVersionRequest) String() string {
 func (*ClusterVersionRequest) ProtoMessage() {}
 
 func (x *ClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8196,7 +8267,7 @@ func (x *ClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*ClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 type ClusterVersionResponse struct {
@@ -8219,7 +8290,7 @@ type ClusterVersionResponse struct {
 
 func (x *ClusterVersionResponse) Reset() {
 	*x = ClusterVersionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8231,7 +8302,7 @@ func (x *ClusterVersionResponse) String() string {
 func (*ClusterVersionResponse) ProtoMessage() {}
 
 func (x *ClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8244,7 +8315,7 @@ func (x *ClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*ClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *ClusterVersionResponse) GetCluster() uint32 {
@@ -8301,7 +8372,7 @@ type SetClusterVersionRequest struct {
 
 func (x *SetClusterVersionRequest) Reset() {
 	*x = SetClusterVersionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8313,7 +8384,7 @@ func (x *SetClusterVersionRequest) String() string {
 func (*SetClusterVersionRequest) ProtoMessage() {}
 
 func (x *SetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8326,7 +8397,7 @@ func (x *SetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*SetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *SetClusterVersionRequest) GetFinalize() bool {
@@ -8352,7 +8423,7 @@ type SetClusterVersionResponse struct {
 
 func (x *SetClusterVersionResponse) Reset() {
 	*x = SetClusterVersionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8364,7 +8435,7 @@ func (x *SetClusterVersionResponse) String() string {
 func (*SetClusterVersionResponse) ProtoMessage() {}
 
 func (x *SetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8377,7 +8448,7 @@ func (x *SetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*SetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *SetClusterVersionResponse) GetState() *ClusterVersionResponse {
@@ -8399,7 +8470,7 @@ type ReclaimRequest struct {
 
 func (x *ReclaimRequest) Reset() {
 	*x = ReclaimRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8411,7 +8482,7 @@ func (x *ReclaimRequest) String() string {
 func (*ReclaimRequest) ProtoMessage() {}
 
 func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8424,7 +8495,7 @@ func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimRequest.ProtoReflect.Descriptor instead.
 func (*ReclaimRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ReclaimRequest) GetNodeId() uint64 {
@@ -8462,7 +8533,7 @@ type ReclaimResponse struct {
 
 func (x *ReclaimResponse) Reset() {
 	*x = ReclaimResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8474,7 +8545,7 @@ func (x *ReclaimResponse) String() string {
 func (*ReclaimResponse) ProtoMessage() {}
 
 func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8487,7 +8558,7 @@ func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimResponse.ProtoReflect.Descriptor instead.
 func (*ReclaimResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *ReclaimResponse) GetNodeId() uint64 {
@@ -8556,7 +8627,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8568,7 +8639,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8581,7 +8652,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *DiagnoseRequest) GetNodeId() uint64 {
@@ -8608,7 +8679,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8620,7 +8691,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8633,7 +8704,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *DiagnoseResponse) GetStatus() *NodeStatusResponse {
@@ -8700,7 +8771,7 @@ type DiskStats struct {
 
 func (x *DiskStats) Reset() {
 	*x = DiskStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8712,7 +8783,7 @@ func (x *DiskStats) String() string {
 func (*DiskStats) ProtoMessage() {}
 
 func (x *DiskStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8725,7 +8796,7 @@ func (x *DiskStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStats.ProtoReflect.Descriptor instead.
 func (*DiskStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *DiskStats) GetSyncMicros() []uint64 {
@@ -8800,7 +8871,7 @@ type SystemStats struct {
 
 func (x *SystemStats) Reset() {
 	*x = SystemStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8812,7 +8883,7 @@ func (x *SystemStats) String() string {
 func (*SystemStats) ProtoMessage() {}
 
 func (x *SystemStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8825,7 +8896,7 @@ func (x *SystemStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SystemStats.ProtoReflect.Descriptor instead.
 func (*SystemStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *SystemStats) GetOpenFiles() uint64 {
@@ -8915,7 +8986,7 @@ type PeerProbe struct {
 
 func (x *PeerProbe) Reset() {
 	*x = PeerProbe{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8927,7 +8998,7 @@ func (x *PeerProbe) String() string {
 func (*PeerProbe) ProtoMessage() {}
 
 func (x *PeerProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8940,7 +9011,7 @@ func (x *PeerProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerProbe.ProtoReflect.Descriptor instead.
 func (*PeerProbe) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *PeerProbe) GetNodeId() uint64 {
@@ -8988,7 +9059,7 @@ type DebugInfoRequest struct {
 
 func (x *DebugInfoRequest) Reset() {
 	*x = DebugInfoRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[126]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9000,7 +9071,7 @@ func (x *DebugInfoRequest) String() string {
 func (*DebugInfoRequest) ProtoMessage() {}
 
 func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[126]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9013,7 +9084,7 @@ func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoRequest.ProtoReflect.Descriptor instead.
 func (*DebugInfoRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *DebugInfoRequest) GetNodeId() uint64 {
@@ -9037,7 +9108,7 @@ type DebugInfoResponse struct {
 
 func (x *DebugInfoResponse) Reset() {
 	*x = DebugInfoResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[127]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9049,7 +9120,7 @@ func (x *DebugInfoResponse) String() string {
 func (*DebugInfoResponse) ProtoMessage() {}
 
 func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[127]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9062,7 +9133,7 @@ func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoResponse.ProtoReflect.Descriptor instead.
 func (*DebugInfoResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *DebugInfoResponse) GetMetrics() []byte {
@@ -9102,7 +9173,7 @@ type ListLocksRequest struct {
 
 func (x *ListLocksRequest) Reset() {
 	*x = ListLocksRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[128]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9114,7 +9185,7 @@ func (x *ListLocksRequest) String() string {
 func (*ListLocksRequest) ProtoMessage() {}
 
 func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[128]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9127,7 +9198,7 @@ func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksRequest.ProtoReflect.Descriptor instead.
 func (*ListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *ListLocksRequest) GetShardId() uint64 {
@@ -9172,7 +9243,7 @@ type ListLocksResponse struct {
 
 func (x *ListLocksResponse) Reset() {
 	*x = ListLocksResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[129]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9184,7 +9255,7 @@ func (x *ListLocksResponse) String() string {
 func (*ListLocksResponse) ProtoMessage() {}
 
 func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[129]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9197,7 +9268,7 @@ func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksResponse.ProtoReflect.Descriptor instead.
 func (*ListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *ListLocksResponse) GetLocks() []*Lock {
@@ -9248,7 +9319,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[130]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9260,7 +9331,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[130]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9273,7 +9344,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *Lock) GetShardId() uint64 {
@@ -9366,7 +9437,7 @@ type LockedKeys struct {
 
 func (x *LockedKeys) Reset() {
 	*x = LockedKeys{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[131]
+	mi := &file_shardd_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9378,7 +9449,7 @@ func (x *LockedKeys) String() string {
 func (*LockedKeys) ProtoMessage() {}
 
 func (x *LockedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[131]
+	mi := &file_shardd_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9391,7 +9462,7 @@ func (x *LockedKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockedKeys.ProtoReflect.Descriptor instead.
 func (*LockedKeys) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *LockedKeys) GetStart() []byte {
@@ -9752,12 +9823,17 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\bpriority\x18\v \x01(\tR\bpriority\x12\x1a\n" +
 	"\bdeclined\x18\f \x01(\tR\bdeclined\x12\x17\n" +
 	"\ano_room\x18\r \x01(\bR\x06noRoom\"\x10\n" +
-	"\x0eLatencyRequest\"\x95\x01\n" +
+	"\x0eLatencyRequest\"\xc9\x01\n" +
 	"\x0fLatencyResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x16\n" +
 	"\x06bounds\x18\x03 \x03(\x01R\x06bounds\x12/\n" +
-	"\x06stages\x18\x04 \x03(\v2\x17.shardd.v1.StageLatencyR\x06stages\"\x8c\x01\n" +
+	"\x06stages\x18\x04 \x03(\v2\x17.shardd.v1.StageLatencyR\x06stages\x122\n" +
+	"\x06yields\x18\x05 \x03(\v2\x1a.shardd.v1.BackgroundYieldR\x06yields\"U\n" +
+	"\x0fBackgroundYield\x12\x12\n" +
+	"\x04work\x18\x01 \x01(\tR\x04work\x12\x14\n" +
+	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x18\n" +
+	"\aseconds\x18\x03 \x01(\x01R\aseconds\"\x8c\x01\n" +
 	"\fStageLatency\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\tR\toperation\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\tR\x05stage\x12\x14\n" +
@@ -10273,7 +10349,7 @@ func file_shardd_v1_admin_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_admin_proto_rawDescData
 }
 
-var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 139)
+var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 140)
 var file_shardd_v1_admin_proto_goTypes = []any{
 	(*Versions)(nil),                  // 0: shardd.v1.Versions
 	(*TLS)(nil),                       // 1: shardd.v1.TLS
@@ -10326,103 +10402,104 @@ var file_shardd_v1_admin_proto_goTypes = []any{
 	(*SnapshotProgress)(nil),          // 48: shardd.v1.SnapshotProgress
 	(*LatencyRequest)(nil),            // 49: shardd.v1.LatencyRequest
 	(*LatencyResponse)(nil),           // 50: shardd.v1.LatencyResponse
-	(*StageLatency)(nil),              // 51: shardd.v1.StageLatency
-	(*RequestHistoryRequest)(nil),     // 52: shardd.v1.RequestHistoryRequest
-	(*RequestHistoryResponse)(nil),    // 53: shardd.v1.RequestHistoryResponse
-	(*RequestInterval)(nil),           // 54: shardd.v1.RequestInterval
-	(*RequestCounts)(nil),             // 55: shardd.v1.RequestCounts
-	(*ListEventsRequest)(nil),         // 56: shardd.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),        // 57: shardd.v1.ListEventsResponse
-	(*ClusterEvent)(nil),              // 58: shardd.v1.ClusterEvent
-	(*LivenessRequest)(nil),           // 59: shardd.v1.LivenessRequest
-	(*LivenessResponse)(nil),          // 60: shardd.v1.LivenessResponse
-	(*PeerLiveness)(nil),              // 61: shardd.v1.PeerLiveness
-	(*Support)(nil),                   // 62: shardd.v1.Support
-	(*WhyRequest)(nil),                // 63: shardd.v1.WhyRequest
-	(*Decision)(nil),                  // 64: shardd.v1.Decision
-	(*Candidate)(nil),                 // 65: shardd.v1.Candidate
-	(*WhyResponse)(nil),               // 66: shardd.v1.WhyResponse
-	(*BalanceStatusRequest)(nil),      // 67: shardd.v1.BalanceStatusRequest
-	(*Operator)(nil),                  // 68: shardd.v1.Operator
-	(*BalanceStatusResponse)(nil),     // 69: shardd.v1.BalanceStatusResponse
-	(*Count)(nil),                     // 70: shardd.v1.Count
-	(*BalanceLimits)(nil),             // 71: shardd.v1.BalanceLimits
-	(*SetBalanceRequest)(nil),         // 72: shardd.v1.SetBalanceRequest
-	(*SetBalanceResponse)(nil),        // 73: shardd.v1.SetBalanceResponse
-	(*SimulateRequest)(nil),           // 74: shardd.v1.SimulateRequest
-	(*SimulatedMove)(nil),             // 75: shardd.v1.SimulatedMove
-	(*SimulatedNode)(nil),             // 76: shardd.v1.SimulatedNode
-	(*SimulateResponse)(nil),          // 77: shardd.v1.SimulateResponse
-	(*GetZonesRequest)(nil),           // 78: shardd.v1.GetZonesRequest
-	(*GetZonesResponse)(nil),          // 79: shardd.v1.GetZonesResponse
-	(*ApplyZonesRequest)(nil),         // 80: shardd.v1.ApplyZonesRequest
-	(*ApplyZonesResponse)(nil),        // 81: shardd.v1.ApplyZonesResponse
-	(*ExplainZonesRequest)(nil),       // 82: shardd.v1.ExplainZonesRequest
-	(*ExplainedReplica)(nil),          // 83: shardd.v1.ExplainedReplica
-	(*ExplainZonesResponse)(nil),      // 84: shardd.v1.ExplainZonesResponse
-	(*GetAccessRequest)(nil),          // 85: shardd.v1.GetAccessRequest
-	(*GetAccessResponse)(nil),         // 86: shardd.v1.GetAccessResponse
-	(*ApplyAccessRequest)(nil),        // 87: shardd.v1.ApplyAccessRequest
-	(*ApplyAccessResponse)(nil),       // 88: shardd.v1.ApplyAccessResponse
-	(*ExplainAccessRequest)(nil),      // 89: shardd.v1.ExplainAccessRequest
-	(*AccessGrant)(nil),               // 90: shardd.v1.AccessGrant
-	(*ExplainAccessResponse)(nil),     // 91: shardd.v1.ExplainAccessResponse
-	(*AccessUsageRequest)(nil),        // 92: shardd.v1.AccessUsageRequest
-	(*AccessUsageResponse)(nil),       // 93: shardd.v1.AccessUsageResponse
-	(*CallerUsage)(nil),               // 94: shardd.v1.CallerUsage
-	(*LimitUsage)(nil),                // 95: shardd.v1.LimitUsage
-	(*ShardLogRequest)(nil),           // 96: shardd.v1.ShardLogRequest
-	(*ShardEvent)(nil),                // 97: shardd.v1.ShardEvent
-	(*ShardLogResponse)(nil),          // 98: shardd.v1.ShardLogResponse
-	(*TopRequest)(nil),                // 99: shardd.v1.TopRequest
-	(*TopResponse)(nil),               // 100: shardd.v1.TopResponse
-	(*HotKeysRequest)(nil),            // 101: shardd.v1.HotKeysRequest
-	(*HotKey)(nil),                    // 102: shardd.v1.HotKey
-	(*HotKeysResponse)(nil),           // 103: shardd.v1.HotKeysResponse
-	(*HotMapRequest)(nil),             // 104: shardd.v1.HotMapRequest
-	(*HotMapResponse)(nil),            // 105: shardd.v1.HotMapResponse
-	(*DecommissionNodeRequest)(nil),   // 106: shardd.v1.DecommissionNodeRequest
-	(*DecommissionNodeResponse)(nil),  // 107: shardd.v1.DecommissionNodeResponse
-	(*RecommissionNodeRequest)(nil),   // 108: shardd.v1.RecommissionNodeRequest
-	(*RecommissionNodeResponse)(nil),  // 109: shardd.v1.RecommissionNodeResponse
-	(*RemoveNodeRequest)(nil),         // 110: shardd.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 111: shardd.v1.RemoveNodeResponse
-	(*RecoverQuorumRequest)(nil),      // 112: shardd.v1.RecoverQuorumRequest
-	(*RecoverShard)(nil),              // 113: shardd.v1.RecoverShard
-	(*RecoverQuorumResponse)(nil),     // 114: shardd.v1.RecoverQuorumResponse
-	(*ClusterVersionRequest)(nil),     // 115: shardd.v1.ClusterVersionRequest
-	(*ClusterVersionResponse)(nil),    // 116: shardd.v1.ClusterVersionResponse
-	(*SetClusterVersionRequest)(nil),  // 117: shardd.v1.SetClusterVersionRequest
-	(*SetClusterVersionResponse)(nil), // 118: shardd.v1.SetClusterVersionResponse
-	(*ReclaimRequest)(nil),            // 119: shardd.v1.ReclaimRequest
-	(*ReclaimResponse)(nil),           // 120: shardd.v1.ReclaimResponse
-	(*DiagnoseRequest)(nil),           // 121: shardd.v1.DiagnoseRequest
-	(*DiagnoseResponse)(nil),          // 122: shardd.v1.DiagnoseResponse
-	(*DiskStats)(nil),                 // 123: shardd.v1.DiskStats
-	(*SystemStats)(nil),               // 124: shardd.v1.SystemStats
-	(*PeerProbe)(nil),                 // 125: shardd.v1.PeerProbe
-	(*DebugInfoRequest)(nil),          // 126: shardd.v1.DebugInfoRequest
-	(*DebugInfoResponse)(nil),         // 127: shardd.v1.DebugInfoResponse
-	(*ListLocksRequest)(nil),          // 128: shardd.v1.ListLocksRequest
-	(*ListLocksResponse)(nil),         // 129: shardd.v1.ListLocksResponse
-	(*Lock)(nil),                      // 130: shardd.v1.Lock
-	(*LockedKeys)(nil),                // 131: shardd.v1.LockedKeys
-	nil,                               // 132: shardd.v1.NodeStatusResponse.LabelsEntry
-	nil,                               // 133: shardd.v1.NodeInfo.LabelsEntry
-	nil,                               // 134: shardd.v1.HealthResponse.PeersEntry
-	nil,                               // 135: shardd.v1.LookupResponse.AddressesEntry
-	nil,                               // 136: shardd.v1.LookupResponse.LabelsEntry
-	nil,                               // 137: shardd.v1.NodeLabels.LabelsEntry
-	nil,                               // 138: shardd.v1.DiagnoseResponse.SettingsEntry
+	(*BackgroundYield)(nil),           // 51: shardd.v1.BackgroundYield
+	(*StageLatency)(nil),              // 52: shardd.v1.StageLatency
+	(*RequestHistoryRequest)(nil),     // 53: shardd.v1.RequestHistoryRequest
+	(*RequestHistoryResponse)(nil),    // 54: shardd.v1.RequestHistoryResponse
+	(*RequestInterval)(nil),           // 55: shardd.v1.RequestInterval
+	(*RequestCounts)(nil),             // 56: shardd.v1.RequestCounts
+	(*ListEventsRequest)(nil),         // 57: shardd.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),        // 58: shardd.v1.ListEventsResponse
+	(*ClusterEvent)(nil),              // 59: shardd.v1.ClusterEvent
+	(*LivenessRequest)(nil),           // 60: shardd.v1.LivenessRequest
+	(*LivenessResponse)(nil),          // 61: shardd.v1.LivenessResponse
+	(*PeerLiveness)(nil),              // 62: shardd.v1.PeerLiveness
+	(*Support)(nil),                   // 63: shardd.v1.Support
+	(*WhyRequest)(nil),                // 64: shardd.v1.WhyRequest
+	(*Decision)(nil),                  // 65: shardd.v1.Decision
+	(*Candidate)(nil),                 // 66: shardd.v1.Candidate
+	(*WhyResponse)(nil),               // 67: shardd.v1.WhyResponse
+	(*BalanceStatusRequest)(nil),      // 68: shardd.v1.BalanceStatusRequest
+	(*Operator)(nil),                  // 69: shardd.v1.Operator
+	(*BalanceStatusResponse)(nil),     // 70: shardd.v1.BalanceStatusResponse
+	(*Count)(nil),                     // 71: shardd.v1.Count
+	(*BalanceLimits)(nil),             // 72: shardd.v1.BalanceLimits
+	(*SetBalanceRequest)(nil),         // 73: shardd.v1.SetBalanceRequest
+	(*SetBalanceResponse)(nil),        // 74: shardd.v1.SetBalanceResponse
+	(*SimulateRequest)(nil),           // 75: shardd.v1.SimulateRequest
+	(*SimulatedMove)(nil),             // 76: shardd.v1.SimulatedMove
+	(*SimulatedNode)(nil),             // 77: shardd.v1.SimulatedNode
+	(*SimulateResponse)(nil),          // 78: shardd.v1.SimulateResponse
+	(*GetZonesRequest)(nil),           // 79: shardd.v1.GetZonesRequest
+	(*GetZonesResponse)(nil),          // 80: shardd.v1.GetZonesResponse
+	(*ApplyZonesRequest)(nil),         // 81: shardd.v1.ApplyZonesRequest
+	(*ApplyZonesResponse)(nil),        // 82: shardd.v1.ApplyZonesResponse
+	(*ExplainZonesRequest)(nil),       // 83: shardd.v1.ExplainZonesRequest
+	(*ExplainedReplica)(nil),          // 84: shardd.v1.ExplainedReplica
+	(*ExplainZonesResponse)(nil),      // 85: shardd.v1.ExplainZonesResponse
+	(*GetAccessRequest)(nil),          // 86: shardd.v1.GetAccessRequest
+	(*GetAccessResponse)(nil),         // 87: shardd.v1.GetAccessResponse
+	(*ApplyAccessRequest)(nil),        // 88: shardd.v1.ApplyAccessRequest
+	(*ApplyAccessResponse)(nil),       // 89: shardd.v1.ApplyAccessResponse
+	(*ExplainAccessRequest)(nil),      // 90: shardd.v1.ExplainAccessRequest
+	(*AccessGrant)(nil),               // 91: shardd.v1.AccessGrant
+	(*ExplainAccessResponse)(nil),     // 92: shardd.v1.ExplainAccessResponse
+	(*AccessUsageRequest)(nil),        // 93: shardd.v1.AccessUsageRequest
+	(*AccessUsageResponse)(nil),       // 94: shardd.v1.AccessUsageResponse
+	(*CallerUsage)(nil),               // 95: shardd.v1.CallerUsage
+	(*LimitUsage)(nil),                // 96: shardd.v1.LimitUsage
+	(*ShardLogRequest)(nil),           // 97: shardd.v1.ShardLogRequest
+	(*ShardEvent)(nil),                // 98: shardd.v1.ShardEvent
+	(*ShardLogResponse)(nil),          // 99: shardd.v1.ShardLogResponse
+	(*TopRequest)(nil),                // 100: shardd.v1.TopRequest
+	(*TopResponse)(nil),               // 101: shardd.v1.TopResponse
+	(*HotKeysRequest)(nil),            // 102: shardd.v1.HotKeysRequest
+	(*HotKey)(nil),                    // 103: shardd.v1.HotKey
+	(*HotKeysResponse)(nil),           // 104: shardd.v1.HotKeysResponse
+	(*HotMapRequest)(nil),             // 105: shardd.v1.HotMapRequest
+	(*HotMapResponse)(nil),            // 106: shardd.v1.HotMapResponse
+	(*DecommissionNodeRequest)(nil),   // 107: shardd.v1.DecommissionNodeRequest
+	(*DecommissionNodeResponse)(nil),  // 108: shardd.v1.DecommissionNodeResponse
+	(*RecommissionNodeRequest)(nil),   // 109: shardd.v1.RecommissionNodeRequest
+	(*RecommissionNodeResponse)(nil),  // 110: shardd.v1.RecommissionNodeResponse
+	(*RemoveNodeRequest)(nil),         // 111: shardd.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 112: shardd.v1.RemoveNodeResponse
+	(*RecoverQuorumRequest)(nil),      // 113: shardd.v1.RecoverQuorumRequest
+	(*RecoverShard)(nil),              // 114: shardd.v1.RecoverShard
+	(*RecoverQuorumResponse)(nil),     // 115: shardd.v1.RecoverQuorumResponse
+	(*ClusterVersionRequest)(nil),     // 116: shardd.v1.ClusterVersionRequest
+	(*ClusterVersionResponse)(nil),    // 117: shardd.v1.ClusterVersionResponse
+	(*SetClusterVersionRequest)(nil),  // 118: shardd.v1.SetClusterVersionRequest
+	(*SetClusterVersionResponse)(nil), // 119: shardd.v1.SetClusterVersionResponse
+	(*ReclaimRequest)(nil),            // 120: shardd.v1.ReclaimRequest
+	(*ReclaimResponse)(nil),           // 121: shardd.v1.ReclaimResponse
+	(*DiagnoseRequest)(nil),           // 122: shardd.v1.DiagnoseRequest
+	(*DiagnoseResponse)(nil),          // 123: shardd.v1.DiagnoseResponse
+	(*DiskStats)(nil),                 // 124: shardd.v1.DiskStats
+	(*SystemStats)(nil),               // 125: shardd.v1.SystemStats
+	(*PeerProbe)(nil),                 // 126: shardd.v1.PeerProbe
+	(*DebugInfoRequest)(nil),          // 127: shardd.v1.DebugInfoRequest
+	(*DebugInfoResponse)(nil),         // 128: shardd.v1.DebugInfoResponse
+	(*ListLocksRequest)(nil),          // 129: shardd.v1.ListLocksRequest
+	(*ListLocksResponse)(nil),         // 130: shardd.v1.ListLocksResponse
+	(*Lock)(nil),                      // 131: shardd.v1.Lock
+	(*LockedKeys)(nil),                // 132: shardd.v1.LockedKeys
+	nil,                               // 133: shardd.v1.NodeStatusResponse.LabelsEntry
+	nil,                               // 134: shardd.v1.NodeInfo.LabelsEntry
+	nil,                               // 135: shardd.v1.HealthResponse.PeersEntry
+	nil,                               // 136: shardd.v1.LookupResponse.AddressesEntry
+	nil,                               // 137: shardd.v1.LookupResponse.LabelsEntry
+	nil,                               // 138: shardd.v1.NodeLabels.LabelsEntry
+	nil,                               // 139: shardd.v1.DiagnoseResponse.SettingsEntry
 }
 var file_shardd_v1_admin_proto_depIdxs = []int32{
-	132, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
+	133, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
 	0,   // 1: shardd.v1.NodeStatusResponse.versions:type_name -> shardd.v1.Versions
 	1,   // 2: shardd.v1.NodeStatusResponse.tls:type_name -> shardd.v1.TLS
 	10,  // 3: shardd.v1.ClusterStatusResponse.nodes:type_name -> shardd.v1.NodeInfo
 	25,  // 4: shardd.v1.ClusterStatusResponse.findings:type_name -> shardd.v1.HealthCheck
 	10,  // 5: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
-	133, // 6: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
+	134, // 6: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
 	11,  // 7: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
 	0,   // 8: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
 	1,   // 9: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
@@ -10434,11 +10511,11 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	21,  // 15: shardd.v1.ReplicaStatus.progress:type_name -> shardd.v1.FollowerProgress
 	25,  // 16: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
 	25,  // 17: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
-	134, // 18: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
+	135, // 18: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
 	30,  // 19: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
-	135, // 20: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
-	136, // 21: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
-	137, // 22: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
+	136, // 20: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
+	137, // 21: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
+	138, // 22: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
 	31,  // 23: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
 	32,  // 24: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
 	31,  // 25: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
@@ -10447,144 +10524,145 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	33,  // 28: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
 	33,  // 29: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
 	48,  // 30: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	51,  // 31: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
-	54,  // 32: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
-	55,  // 33: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
-	55,  // 34: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
-	58,  // 35: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
-	61,  // 36: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
-	62,  // 37: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
-	62,  // 38: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
-	65,  // 39: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
-	64,  // 40: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
-	64,  // 41: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
-	68,  // 42: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
-	68,  // 43: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
-	71,  // 44: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
-	70,  // 45: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
-	71,  // 46: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
-	71,  // 47: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
-	75,  // 48: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
-	76,  // 49: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
-	83,  // 50: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
-	65,  // 51: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
-	90,  // 52: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
-	94,  // 53: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
-	95,  // 54: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
-	97,  // 55: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
-	10,  // 56: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
-	15,  // 57: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
-	11,  // 58: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
-	102, // 59: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
-	33,  // 60: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
-	113, // 61: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
-	116, // 62: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
-	5,   // 63: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
-	123, // 64: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
-	124, // 65: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
-	125, // 66: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
-	138, // 67: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
-	25,  // 68: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
-	130, // 69: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
-	131, // 70: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
-	29,  // 71: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
-	2,   // 72: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
-	4,   // 73: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
-	6,   // 74: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
-	8,   // 75: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
-	12,  // 76: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
-	18,  // 77: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
-	22,  // 78: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
-	16,  // 79: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
-	24,  // 80: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
-	34,  // 81: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
-	36,  // 82: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
-	38,  // 83: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
-	40,  // 84: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
-	42,  // 85: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
-	44,  // 86: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
-	46,  // 87: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
-	119, // 88: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
-	59,  // 89: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
-	49,  // 90: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
-	52,  // 91: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
-	56,  // 92: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
-	63,  // 93: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
-	67,  // 94: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
-	72,  // 95: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
-	74,  // 96: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
-	78,  // 97: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
-	80,  // 98: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
-	82,  // 99: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
-	85,  // 100: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
-	87,  // 101: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
-	89,  // 102: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
-	92,  // 103: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
-	96,  // 104: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
-	99,  // 105: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
-	101, // 106: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
-	104, // 107: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
-	106, // 108: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
-	108, // 109: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
-	110, // 110: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
-	112, // 111: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
-	115, // 112: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
-	117, // 113: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
-	121, // 114: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
-	126, // 115: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
-	128, // 116: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
-	27,  // 117: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
-	3,   // 118: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
-	5,   // 119: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
-	7,   // 120: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
-	9,   // 121: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
-	13,  // 122: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
-	19,  // 123: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
-	23,  // 124: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
-	17,  // 125: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
-	26,  // 126: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
-	35,  // 127: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
-	37,  // 128: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
-	39,  // 129: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
-	41,  // 130: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
-	43,  // 131: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
-	45,  // 132: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
-	47,  // 133: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
-	120, // 134: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
-	60,  // 135: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
-	50,  // 136: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
-	53,  // 137: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
-	57,  // 138: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
-	66,  // 139: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
-	69,  // 140: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
-	73,  // 141: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
-	77,  // 142: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
-	79,  // 143: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
-	81,  // 144: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
-	84,  // 145: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
-	86,  // 146: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
-	88,  // 147: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
-	91,  // 148: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
-	93,  // 149: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
-	98,  // 150: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
-	100, // 151: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
-	103, // 152: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
-	105, // 153: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
-	107, // 154: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
-	109, // 155: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
-	111, // 156: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
-	114, // 157: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
-	116, // 158: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
-	118, // 159: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
-	122, // 160: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
-	127, // 161: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
-	129, // 162: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
-	28,  // 163: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
-	118, // [118:164] is the sub-list for method output_type
-	72,  // [72:118] is the sub-list for method input_type
-	72,  // [72:72] is the sub-list for extension type_name
-	72,  // [72:72] is the sub-list for extension extendee
-	0,   // [0:72] is the sub-list for field type_name
+	52,  // 31: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
+	51,  // 32: shardd.v1.LatencyResponse.yields:type_name -> shardd.v1.BackgroundYield
+	55,  // 33: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
+	56,  // 34: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
+	56,  // 35: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
+	59,  // 36: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
+	62,  // 37: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
+	63,  // 38: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
+	63,  // 39: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
+	66,  // 40: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
+	65,  // 41: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
+	65,  // 42: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
+	69,  // 43: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
+	69,  // 44: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
+	72,  // 45: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
+	71,  // 46: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
+	72,  // 47: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
+	72,  // 48: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
+	76,  // 49: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
+	77,  // 50: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
+	84,  // 51: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
+	66,  // 52: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
+	91,  // 53: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
+	95,  // 54: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
+	96,  // 55: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
+	98,  // 56: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
+	10,  // 57: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
+	15,  // 58: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
+	11,  // 59: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
+	103, // 60: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
+	33,  // 61: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
+	114, // 62: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
+	117, // 63: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
+	5,   // 64: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
+	124, // 65: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
+	125, // 66: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
+	126, // 67: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
+	139, // 68: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
+	25,  // 69: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
+	131, // 70: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
+	132, // 71: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
+	29,  // 72: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
+	2,   // 73: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
+	4,   // 74: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
+	6,   // 75: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
+	8,   // 76: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
+	12,  // 77: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
+	18,  // 78: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
+	22,  // 79: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
+	16,  // 80: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
+	24,  // 81: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
+	34,  // 82: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
+	36,  // 83: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
+	38,  // 84: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
+	40,  // 85: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
+	42,  // 86: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
+	44,  // 87: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
+	46,  // 88: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
+	120, // 89: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
+	60,  // 90: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
+	49,  // 91: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
+	53,  // 92: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
+	57,  // 93: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
+	64,  // 94: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
+	68,  // 95: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
+	73,  // 96: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
+	75,  // 97: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
+	79,  // 98: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
+	81,  // 99: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
+	83,  // 100: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
+	86,  // 101: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
+	88,  // 102: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
+	90,  // 103: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
+	93,  // 104: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
+	97,  // 105: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
+	100, // 106: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
+	102, // 107: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
+	105, // 108: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
+	107, // 109: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
+	109, // 110: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
+	111, // 111: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
+	113, // 112: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
+	116, // 113: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
+	118, // 114: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
+	122, // 115: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
+	127, // 116: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
+	129, // 117: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
+	27,  // 118: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
+	3,   // 119: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
+	5,   // 120: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
+	7,   // 121: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
+	9,   // 122: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
+	13,  // 123: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
+	19,  // 124: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
+	23,  // 125: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
+	17,  // 126: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
+	26,  // 127: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
+	35,  // 128: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
+	37,  // 129: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
+	39,  // 130: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
+	41,  // 131: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
+	43,  // 132: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
+	45,  // 133: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
+	47,  // 134: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
+	121, // 135: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
+	61,  // 136: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
+	50,  // 137: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
+	54,  // 138: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
+	58,  // 139: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
+	67,  // 140: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
+	70,  // 141: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
+	74,  // 142: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
+	78,  // 143: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
+	80,  // 144: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
+	82,  // 145: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
+	85,  // 146: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
+	87,  // 147: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
+	89,  // 148: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
+	92,  // 149: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
+	94,  // 150: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
+	99,  // 151: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
+	101, // 152: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
+	104, // 153: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
+	106, // 154: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
+	108, // 155: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
+	110, // 156: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
+	112, // 157: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
+	115, // 158: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
+	117, // 159: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
+	119, // 160: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
+	123, // 161: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
+	128, // 162: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
+	130, // 163: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
+	28,  // 164: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
+	119, // [119:165] is the sub-list for method output_type
+	73,  // [73:119] is the sub-list for method input_type
+	73,  // [73:73] is the sub-list for extension type_name
+	73,  // [73:73] is the sub-list for extension extendee
+	0,   // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_admin_proto_init() }
@@ -10593,23 +10671,23 @@ func file_shardd_v1_admin_proto_init() {
 		return
 	}
 	file_shardd_v1_admin_proto_msgTypes[10].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[63].OneofWrappers = []any{
+	file_shardd_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[64].OneofWrappers = []any{
 		(*WhyRequest_ShardId)(nil),
 		(*WhyRequest_NodeId)(nil),
 		(*WhyRequest_OperatorId)(nil),
 	}
-	file_shardd_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[89].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[117].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[125].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[90].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[126].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_admin_proto_rawDesc), len(file_shardd_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   139,
+			NumMessages:   140,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

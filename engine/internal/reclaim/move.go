@@ -159,6 +159,9 @@ func (r *Reclaimer) rewrite(ctx context.Context, keys lsm.Range, force func(*lsm
 // Compacts reports whether a call of Compact is in progress.
 func (r *Reclaimer) Compacts() bool { return r.awaited.Load() > 0 }
 
+// Works reports whether a pass or a sweep is running.
+func (r *Reclaimer) Works() bool { return r.passing.Load() || r.Compacts() }
+
 // Compact merges all levels of a range, including the memtable.
 func (r *Reclaimer) Compact(ctx context.Context, keys lsm.Range) error {
 	r.awaited.Add(1)

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/freespace"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // tolerance is how much garbage a pass leaves.
@@ -40,7 +41,7 @@ type pass struct {
 	tolerance  tolerance
 	requested  bool
 	sweeps     bool // heavy overwrites have ended, so the pass first sweeps all stripes that are worth it
-	yields     bool // it pauses while reads are heavy
+	yields     bool // space is not pressing, so it pauses after each census if the governor says so
 	shortenLog bool // few writes are expected, so the segments of the write-ahead log are freed too
 
 	regions   []region // still to be measured; if empty at the start, the pass lists all regions
@@ -72,7 +73,6 @@ func (p *pass) run(ctx context.Context) error {
 	}
 	for n := 0; p.sweeps && n <= len(p.sweeper.edges) && p.sweepBest(ctx, p.usageOf(p.DB.Metrics())); n++ {
 		p.found = true
-		p.yield(ctx)
 	}
 	err = errors.Join(err, p.compactRegions(ctx))
 	if len(p.regions) > 0 && len(p.resumed) > 0 && !errors.Is(err, errBusy) {
@@ -90,16 +90,6 @@ func (p *pass) run(ctx context.Context) error {
 	}
 	p.awaitDeletions(ctx)
 	return err
-}
-
-// yield pauses in proportion to the work since the last check of the reads, if they are heavy. It does not pause beside writes,
-// whose garbage would pile up.
-func (p *pass) yield(ctx context.Context) {
-	worked := p.State.Now() - p.loop.reads.at
-	if p.yields && worked > 0 && p.readsAreHeavy() && !p.written.Load() && p.Level() == space.SpaceOK && p.Status().Step != ReclaimWaiting {
-		ctxutil.Sleep(ctx, min(pausePerWork*worked, Tick))
-		p.readsAreHeavy() // the pause is not work
-	}
 }
 
 // flush writes the memtables to tables, if they fit on the disk.
@@ -156,7 +146,6 @@ func (p *pass) compactRegions(ctx context.Context) (failure error) {
 			break
 		}
 		if !p.requested { // a pass can take minutes
-			p.yield(ctx)
 			p.Sweep(ctx)
 		}
 	}
@@ -165,6 +154,7 @@ func (p *pass) compactRegions(ctx context.Context) (failure error) {
 
 // compactRegion compacts a range if it has too much garbage.
 func (p *pass) compactRegion(ctx context.Context, r lsm.Range) error {
+	began := p.State.Now()
 	inv, err := lsm.Take(p.DB)
 	if err != nil {
 		return err
@@ -173,6 +163,9 @@ func (p *pass) compactRegion(ctx context.Context, r lsm.Range) error {
 	p.scanned += c.entries
 	if err != nil {
 		return err
+	}
+	if p.yields {
+		defer ctxutil.Sleep(ctx, min(p.Governor.Pause(governor.Reclaim, p.State.Now()-began), Tick))
 	}
 	wastes := func(t lsm.Table) bool {
 		return t.Overlaps(r) && layout.IsDataKey(t.Lo) && wastesFile(&t, p.tolerance.keys)

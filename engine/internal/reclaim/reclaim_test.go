@@ -57,7 +57,6 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		UsedBytes:        func() uint64 { return 0 },
 		LogBytes:         func() uint64 { return 0 },
 		MostBlobFiles:    func() int64 { return 0 },
-		Gets:             func() uint64 { return 0 },
 		ViewsOpen:        func() bool { return false },
 		FlushesAreBehind: func() bool { return false },
 	})
@@ -222,19 +221,16 @@ func TestTheSpaceForACopyIsKnownAfterTheFilesHaveChanged(t *testing.T) {
 	}
 }
 
-func TestHeavyReadsPostponeAPassButNotForEver(t *testing.T) {
-	for rate, want := range map[float64]time.Duration{heavyReads / 2: Tick + quietTime, 2 * heavyReads: MaxInterval} {
-		synctest.Test(t, func(t *testing.T) {
-			r := newReclaimer(t)
-			r.Gets = func() uint64 { return uint64(rate * r.State.Now().Seconds()) }
-			for r.loop.ended == 0 && r.State.Now() < 2*MaxInterval {
-				time.Sleep(Tick)
-				r.Poll(t.Context())
-			}
-			if got := r.loop.ended.Truncate(Tick); got != want {
-				t.Errorf("beside %.0f gets a second, the pass came after %s, want %s", rate, got, want)
-			}
-		})
+func TestAPassCountsAsReclaimingOnlyWhileSpaceIsNotPressing(t *testing.T) {
+	for level, want := range map[space.SpaceLevel]bool{space.SpaceOK: true, space.SpaceLow: false} {
+		r, works := newReclaimer(t), !want
+		r.Level = func() space.SpaceLevel { return level }
+		r.FlushAll = func() error { works = r.Works(); return nil }
+		r.Request()
+		r.Poll(t.Context())
+		if works != want || r.Works() {
+			t.Errorf("at the level %s, Works is %t during a pass and %t after it", level, works, r.Works())
+		}
 	}
 }
 

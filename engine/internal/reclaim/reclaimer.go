@@ -40,6 +40,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/freespace"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 const (
@@ -58,10 +59,6 @@ const (
 	pollInterval, stallTimeout = 50 * time.Millisecond, 30 * time.Second
 	// deletionStall is the time without a deletion after which Pebble is assumed to have overlooked the obsolete files.
 	deletionStall = 3 * time.Second
-	// heavyReads is the number of rows read in a second from which passes yield to reads.
-	heavyReads = 2000
-	// pausePerWork is how many times longer than it has worked a pass then pauses.
-	pausePerWork = 3
 	// minBytes is the least garbage that is worth a flush and a compaction.
 	minBytes = 1 << 20
 )
@@ -112,7 +109,7 @@ type Config struct {
 	Space     *freespace.Account
 	UsedBytes func() uint64 // the size of the store
 	ViewsOpen func() bool
-	Gets      func() uint64 // the number of gets so far
+	Governor  *governor.Governor
 
 	Commits          sync.Locker  // while locked, no batch is committed
 	Flush            func() error // writes the memtables to tables
@@ -128,6 +125,7 @@ type Reclaimer struct {
 	Rewrites BlobRewrites
 
 	written   atomic.Bool  // keys have changed since the last tick
+	passing   atomic.Bool  // a pass that yields is running
 	awaited   atomic.Int64 // calls of Compact in progress
 	wake      chan struct{}
 	compacted chan struct{}
@@ -150,7 +148,6 @@ type Reclaimer struct {
 		left              []region
 		room              uint64        // the most free space above the low threshold since the last pass
 		flushed           uint64        // usage.flushed at the end of the last pass
-		reads             readCount     // at the last check
 		obsolete          uint64        // obsoleteBytes at the last check
 		obsoleteSince     time.Duration // when obsolete last changed
 		wrote, ended, due time.Duration // when keys last changed, when the last pass ended, and when its cool-down ends
@@ -255,8 +252,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	r.deleteReleasedFiles()
 	p := &pass{Reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest()}
 	quiet := now-l.wrote >= quietTime
-	reading := l.changed && r.readsAreHeavy()
-	p.yields = !pressed && !p.requested
+	p.yields = !pressed
 	switch {
 	case p.requested:
 		p.tolerance = tolerance{keys: 0.01, values: 0.01}
@@ -264,7 +260,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	case !l.changed && !l.again && len(l.left) == 0:
 		return
 	case pressed && now >= min(l.due, l.ended+maxIntervalWhenLow):
-	case l.changed && quiet && !reading && now >= l.due:
+	case l.changed && quiet && now >= l.due:
 	case !quiet && r.overdue():
 		p.yields = false
 	case now-l.ended < MaxInterval:
@@ -287,7 +283,9 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	before := r.UsedBytes()
 	r.sweeper.freed = 0
 	compactions := r.DB.Metrics().Compact.Count
+	r.passing.Store(p.yields)
 	err := p.run(ctx)
+	r.passing.Store(false)
 	// If nothing was compacted, another pass would not help. That happens with a table of the local space that has nothing above it.
 	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions
 	l.changed, l.left = p.postponed, p.regions
@@ -312,19 +310,6 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	if err != nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
 	}
-}
-
-// readCount is the number of rows that were read up to a time.
-type readCount struct {
-	rows uint64
-	at   time.Duration
-}
-
-// readsAreHeavy reports whether many rows were read since the last call. Each scanned KiB of separated values counts as a row.
-func (r *Reclaimer) readsAreHeavy() bool {
-	last, now := r.loop.reads, readCount{r.Gets() + uint64(r.scans.bytes.Load()>>10), r.State.Now()}
-	r.loop.reads = now
-	return float64(now.rows-last.rows) > heavyReads*(now.at-last.at).Seconds()
 }
 
 // overdue reports whether the writes since the last pass have left garbage that sweeps do not remove.

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
@@ -36,8 +37,8 @@ type guardFS struct {
 	waiting   atomic.Int32 // see yielding
 }
 
-// Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown and FitsInMemory are
-// required. A table is an sstable or a blob file.
+// Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown, FitsInMemory and
+// ReadMissed are required. A table is an sstable or a blob file.
 type Hooks struct {
 	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
 	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
@@ -47,6 +48,7 @@ type Hooks struct {
 	TableOpened  func(path string, file vfs.File) vfs.File // wraps one of Pebble's tables that was opened for reading
 	TableDamaged func(path string, err error)              // a table is missing, or its footer is corrupt
 	FitsInMemory func() bool                               // reports whether the page cache can probably hold all tables
+	ReadMissed   func(took time.Duration)                  // a read has missed the page cache
 }
 
 // NewGuard wraps the file system of dir in a guard (see guardFS). faults supplies the faults that tests inject.
@@ -219,7 +221,7 @@ func (g *guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err 
 		return nil, err
 	}
 	if g.fs.mem == nil && slices.Contains(opts, vfs.RandomReadsOption) {
-		file = &yielding{File: file, readCached: readCached, fitsInMemory: g.hooks.FitsInMemory, waiting: &g.waiting}
+		file = &yielding{File: file, readCached: readCached, fitsInMemory: g.hooks.FitsInMemory, waiting: &g.waiting, missed: g.hooks.ReadMissed}
 	}
 	if g.isPebblesTable(name) {
 		file = g.hooks.TableOpened(name, file)

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -33,6 +34,7 @@ type yielding struct {
 	readCached   func(fd uintptr, p []byte, off int64) (int, error) // fails with EAGAIN instead of waiting for the disk
 	unsupported  atomic.Bool                                        // readCached does not work for this file
 	fitsInMemory func() bool                                        // may be nil
+	missed       func(took time.Duration)                           // may be nil
 	waiting      *atomic.Int32                                      // the reads of all files that wait for the disk; required with fitsInMemory
 
 	mu struct {
@@ -61,6 +63,10 @@ func (f *yielding) ReadAt(p []byte, off int64) (int, error) {
 		}
 		_ = f.Prefetch(from, to-from) // advice
 		runtime.Gosched()
+		if f.missed != nil {
+			began := time.Now()
+			defer func() { f.missed(time.Since(began)) }()
+		}
 	default:
 		f.unsupported.Store(true)
 	}

@@ -8,37 +8,47 @@ import (
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 )
 
-func TestABurstIsStretchedOnlyIfThereIsTime(t *testing.T) {
-	const piece, work = 256 << 10, 2 * time.Millisecond
-	for _, tc := range []struct {
-		name       string
-		pieces     int
-		commitRate float64
-		idle       time.Duration
-		hurry      bool
-		want       time.Duration
+func TestBackgroundWritesPauseUnlessTheyWouldFallBehind(t *testing.T) {
+	for name, tc := range map[string]struct {
+		committed        Pos
+		behind, lowSpace bool
+		want             time.Duration
 	}{
-		{name: "moderate writes", pieces: 101, commitRate: 10 << 20, idle: time.Minute, want: 200 * work},
-		{name: "no writes", pieces: 101, idle: time.Minute},
-		{name: "faster writes", pieces: 101, commitRate: 200 << 20, idle: time.Minute},
-		{name: "a waiter", pieces: 101, commitRate: 10 << 20, idle: time.Minute, hurry: true},
-		{name: "little idle time", pieces: 101, commitRate: 10 << 20, idle: burstGap, want: burstGap + work},
-		{name: "continuous work", pieces: 10_000, commitRate: 10 << 20, idle: time.Minute, want: longestStretch},
+		"few commits": {committed: spillBytes / keepUp / 2, want: 20 * time.Millisecond}, "many commits": {committed: spillBytes / 2},
+		"a backlog": {behind: true}, "low space": {lowSpace: true},
 	} {
-		var b bursts
-		now, paused := tc.idle, time.Duration(0)
-		if tc.hurry {
-			b.hurry(now)
-		}
-		for range tc.pieces {
-			now += work
-			pause := b.pauseAfter(piece, int64(tc.commitRate*now.Seconds()), now)
-			now, paused = now+pause, paused+pause
-		}
-		if paused != tc.want {
-			t.Errorf("%s: the burst has paused for %s, want %s", tc.name, paused, tc.want)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			log := &Log{cfg: Config{
+				State: lifecycle.New(nil), SpaceIsLow: func() bool { return tc.lowSpace },
+				Pause: func(worked time.Duration, _ bool) time.Duration { return 2 * worked },
+			}}
+			c := &Checkpoints{cfg: &log.cfg, wal: log, flushes: NewFlushes(log.cfg.State)}
+			c.flushes.SetBehind(tc.behind)
+			time.Sleep(time.Minute)
+			began := time.Now()
+			for range 11 {
+				c.Pace(spillBytes)
+				time.Sleep(time.Millisecond)
+				log.mu.open.pos += tc.committed
+			}
+			if got := time.Since(began) - 11*time.Millisecond; got != tc.want {
+				t.Errorf("%s: the writes have paused for %s", name, got)
+			}
+		})
 	}
+}
+
+func TestAWaitOfBackgroundWorkDoesNotHurryAFlush(t *testing.T) {
+	f := NewFlushes(lifecycle.New(nil))
+	_ = f.Unhurried(func() error {
+		f.wait()
+		alone := f.areUrgent()
+		f.wait()
+		if alone || !f.areUrgent() {
+			t.Errorf("urgent is %t alone, and %t beside another waiter", alone, f.areUrgent())
+		}
+		return nil
+	})()
 }
 
 func TestFlushesAreUrgentIfAnythingWaitsForThem(t *testing.T) {
@@ -55,30 +65,6 @@ func TestFlushesAreUrgentIfAnythingWaitsForThem(t *testing.T) {
 		if after := f.areUrgent(); before || !after {
 			t.Errorf("%s: urgent is %t before and %t after it", name, before, after)
 		}
-	}
-}
-
-func TestBackgroundWritesPauseUnlessWritesAreHeavyOrWaiting(t *testing.T) {
-	for _, tc := range []struct {
-		segments int
-		behind   bool
-		want     time.Duration
-	}{{segments: heavySegments - 1, want: 2 * time.Millisecond}, {segments: heavySegments}, {behind: true}} {
-		synctest.Test(t, func(t *testing.T) {
-			log := &Log{cfg: Config{State: lifecycle.New(nil)}}
-			log.mu.completed = make([]time.Duration, tc.segments)
-			c := &Checkpoints{cfg: &log.cfg, wal: log, flushes: NewFlushes(log.cfg.State)}
-			c.flushes.SetBehind(tc.behind)
-			time.Sleep(burstGap)
-			c.Pace(spillBytes)
-			time.Sleep(time.Millisecond)
-			log.mu.open.pos++
-			began := time.Now()
-			c.Pace(spillBytes)
-			if got := time.Since(began); got != tc.want {
-				t.Errorf("%+v: the write has paused for %s", tc, got)
-			}
-		})
 	}
 }
 

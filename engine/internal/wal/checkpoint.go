@@ -393,8 +393,7 @@ func (c *Checkpoints) FlushAll() error {
 	if !c.wal.on.Load() {
 		return c.flushes.Flush()
 	}
-	c.flushes.bursts.hurry(c.cfg.State.Now())
-	c.mu.Lock()
+	c.lockSoon()
 	defer c.mu.Unlock()
 	c.wal.syncTo(c.wal.End())
 	return c.flushLocked(Pos(c.wal.synced.Load()))

@@ -56,7 +56,7 @@ func (f *Flushes) FlushEnded() {
 	defer f.mu.Unlock()
 	if f.ended != nil {
 		// The flush may have worked during the pauses of a compaction.
-		f.paused += min(time.Duration(f.bursts.paused.Load())-f.pausedBefore, (f.state.Now()-f.began)*2/3)
+		f.paused += min(time.Duration(f.bursts.paused.Load())-f.pausedBefore, (f.state.Now()-f.began)*7/8)
 		close(f.ended)
 		f.ended = nil
 	}
@@ -113,7 +113,6 @@ func (f *Flushes) flushUntil(begin func() (<-chan struct{}, error), closing <-ch
 }
 
 func (f *Flushes) wait() chan error {
-	f.bursts.hurry(f.state.Now())
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.waiters == nil {

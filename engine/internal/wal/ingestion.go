@@ -27,7 +27,7 @@ func (c *Checkpoints) PrepareIngestion(spans []wire.Span, shards []base.ShardID)
 	if err := c.flushes.awaitRunning(); err != nil {
 		return err
 	}
-	c.mu.Lock()
+	c.lockSoon()
 	defer c.mu.Unlock()
 	c.wal.syncTo(c.wal.End())
 	switch {

@@ -138,6 +138,7 @@ func (w *SyncWaiter) finish(it *SyncItem) {
 	if syncs {
 		took := now - max(it.Start, w.Finished())
 		w.took.Store(int64(w.SyncTime()+took) / 2)
+		w.cfg.Governor.NoteSync(took)
 	}
 	w.finished.Store(int64(now))
 	if it.Data {

@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 const (
@@ -51,6 +52,10 @@ type Config struct {
 	MostKept      int         // for tests: replaces the bound that the size of the disk sets on the kept segments
 	ChangesBytes  uint64      // bounds the segments that are kept for an archive; 0 means a tenth of the disk
 	SpaceIsLow    func() bool // while it is true, segments are neither preallocated nor kept for reuse
+
+	Governor *governor.Governor // hears of the syncs
+	// Pause returns the pause after a background write, and is told whether a full memtable is being flushed. It may be nil.
+	Pause func(worked time.Duration, flushing bool) time.Duration
 }
 
 // Metrics are the counters that the log updates.

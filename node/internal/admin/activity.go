@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/diagnose"
@@ -27,6 +28,7 @@ type Activity struct {
 	SnapshotProgress func() []*pb.SnapshotProgress
 	Monitor          *membership.Liveness
 	Requests         *serve.Server
+	Governor         *governor.Governor
 	Traffic          *traffic.Meter
 	Self             cluster.Self
 	Clock            clock.Clock
@@ -35,6 +37,15 @@ type Activity struct {
 
 func (s *Activity) Latency(context.Context, *pb.LatencyRequest) (*pb.LatencyResponse, error) {
 	out := s.Requests.Latency()
+	for kind, causes := range s.Governor.Yielded() {
+		for cause, lost := range causes {
+			if lost > 0 {
+				out.Yields = append(out.Yields, &pb.BackgroundYield{
+					Work: governor.Kind(kind).String(), Cause: governor.Cause(cause).String(), Seconds: lost.Seconds(),
+				})
+			}
+		}
+	}
 	out.NodeId, out.Incarnation = uint64(s.Self.Store), s.Self.Incarnation
 	return out, nil
 }

@@ -86,7 +86,7 @@ func (f *Fixture) start() {
 	cluster := alone{onlyReplica(2, base.UserStart(), base.UserEnd()), onlyReplica(base.MetaShard, base.SystemStart(), base.SystemEnd())}
 	store, err := shard.New(shard.Config{Store: 1, Incarnation: 1, Engine: eng, Gate: gate, Sender: cluster, Upkeep: rows.Upkeep, Clock: now})
 	f.Must(err)
-	sender, scans := serve.NewSender(1, store, nil, now), scanqueue.New(scanqueue.Config{Workers: 4, Writes: func() bool { return false }})
+	sender, scans := serve.NewSender(1, store, nil, now), scanqueue.New(scanqueue.Config{Workers: 4})
 	sender.Scans = scans
 	f.T.Cleanup(sender.Wait)
 	f.run(store.Run)

@@ -35,6 +35,16 @@ type stageJSON struct {
 	P50       float64 `json:"p50_us"`
 	P90       float64 `json:"p90_us"`
 	P99       float64 `json:"p99_us"`
+	// Yields are those of the whole node. Only the stage "total" has them.
+	Yields []yieldJSON `json:"yields,omitempty"`
+}
+
+// yieldJSON is the time that one kind of background work has given up at one node.
+type yieldJSON struct {
+	node    string
+	Work    string  `json:"work"`
+	Cause   string  `json:"cause"`
+	Seconds float64 `json:"seconds"`
 }
 
 func newDebugLatency(o *env.Conn) *cobra.Command {
@@ -58,7 +68,10 @@ second.
   total      from the request's arrival at the node until the response leaves
 
 A read has the stages queue and replicate only if the leader has no lease and must confirm its leadership. Means are
-exact. Quantiles are interpolated within buckets that double in size.`,
+exact. Quantiles are interpolated within buckets that double in size.
+
+A second table shows how much time background work has given up, and what foreground requests were waiting for: the
+cpu, the disk, the node's commits, those of other leaders, or compactions.`,
 		Example: `  shardctl debug latency
   shardctl debug latency --for 30s --node n2 -o json`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -79,6 +92,7 @@ exact. Quantiles are interpolated within buckets that double in size.`,
 				}
 			}
 			out := []stageJSON{}
+			var yields []yieldJSON
 			slices.SortFunc(after, func(a, b *sharddv1.LatencyResponse) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
 			for _, now := range after {
 				var was *sharddv1.LatencyResponse
@@ -89,11 +103,12 @@ exact. Quantiles are interpolated within buckets that double in size.`,
 				stages := stagesOf(now, was)
 				slices.SortStableFunc(stages, func(a, b stageJSON) int { return cmp.Compare(b.Operation, a.Operation) }) // writes first
 				out = append(out, stages...)
+				yields = append(yields, yieldsOf(now, was)...)
 			}
-			if len(out) == 0 && err == nil {
+			if len(out)+len(yields) == 0 && err == nil {
 				return render.Printf(c, o.JSON(), out, "No request was sampled in %s. Check that the cluster has any load.\n", over)
 			}
-			return render.Print(c, o.JSON(), out, err, stageColumns.Text(out))
+			return render.Print(c, o.JSON(), out, err, stageColumns.Text(out)+yieldColumns.Section(yields))
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
@@ -126,8 +141,34 @@ func stagesOf(now, was *sharddv1.LatencyResponse) (out []stageJSON) {
 		q := func(p float64) float64 { return quantile(now.GetBounds(), buckets, p) * 1e6 }
 		out = append(out, stageJSON{Node: render.NodeName(now.GetNodeId()), Operation: s.GetOperation(), Stage: s.GetStage(), Samples: n,
 			Mean: (s.GetSeconds() - o.GetSeconds()) / float64(n) * 1e6, P50: q(0.5), P90: q(0.9), P99: q(0.99)})
+		if s.GetStage() == "total" {
+			out[len(out)-1].Yields = yieldsOf(now, was)
+		}
 	}
 	return out
+}
+
+// yieldsOf is stagesOf for background work.
+func yieldsOf(now, was *sharddv1.LatencyResponse) (out []yieldJSON) {
+	for _, y := range now.GetYields() {
+		seconds := y.GetSeconds()
+		for _, old := range was.GetYields() {
+			if was.GetIncarnation() == now.GetIncarnation() && old.GetWork() == y.GetWork() && old.GetCause() == y.GetCause() {
+				seconds -= old.GetSeconds()
+			}
+		}
+		if seconds > 0 {
+			out = append(out, yieldJSON{node: render.NodeName(now.GetNodeId()), Work: y.GetWork(), Cause: y.GetCause(), Seconds: seconds})
+		}
+	}
+	return out
+}
+
+var yieldColumns = render.Columns[yieldJSON]{
+	{Header: "NODE", Value: func(y yieldJSON) string { return y.node }},
+	{Header: "BACKGROUND WORK", Value: func(y yieldJSON) string { return y.Work }},
+	{Header: "YIELDED", Value: func(y yieldJSON) string { return render.Micros(uint64(y.Seconds * 1e6)) }},
+	{Header: "CAUSE", Value: func(y yieldJSON) string { return y.Cause }},
 }
 
 // quantile interpolates within the bucket that holds the p-quantile. A value above the last bound counts as that bound.

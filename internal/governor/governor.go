@@ -1,0 +1,272 @@
+// Package governor decides how fast a node's background work may run (docs/design/admission.md#the-governor). It goes by the delay that
+// foreground requests meet. It never counts requests, bytes or cores, so the same constants fit any machine.
+//
+// Each cause of delay has a leaky bucket. A wait adds the time by which it has exceeded the tolerance. That is also the time during
+// which a new request would have waited too long. The bucket leaks a fixed part of all time, so its level settles where that part of
+// the requests is delayed:
+//
+//	empty ─────── free ──────────────────────────────────── full
+//	  full speed  │  each kind slows down, geometrically,  │ to its floor
+//
+// The level outlasts a short job, so the next flush already begins at the speed that the last one has found.
+package governor
+
+import (
+	"math"
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/promutil"
+)
+
+const (
+	// tolerance is the longest wait that is no delay. It allows for one time slice of Linux, and for the error of Go's timers.
+	tolerance = 4 * time.Millisecond
+	// A bucket leaks one part in leak of the time.
+	leak = 50
+	// free and full are levels of a bucket. One wait adds at most free, so a single stall slows nothing down.
+	free, full = 20 * time.Millisecond, 80 * time.Millisecond
+	// linger is for how long after a request, a question or a read from the disk the governor expects another.
+	linger = 500 * time.Millisecond
+)
+
+// Cause is what foreground requests wait for.
+type Cause uint8
+
+const (
+	CPU         Cause = iota
+	Disk              // syncs of the log, and reads that miss the page cache
+	Commits           // of the shards that the node leads, which also covers links and followers
+	Leaders           // of other nodes, whose commits may be waiting for this node
+	Compactions       // they are behind, so writes are limited or soon will be
+	numCauses
+)
+
+func (c Cause) String() string {
+	return [...]string{"cpu", "disk", "commits", "leaders", "compactions"}[c]
+}
+
+// Kind is a kind of background work.
+type Kind uint8
+
+const (
+	LowScan Kind = iota
+	Scan
+	LowWrite
+	Move   // a Raft snapshot for a shard that has all its replicas
+	Backup // or a restore
+	Reclaim
+	Repair // any other Raft snapshot
+	Flush  // or a compaction
+	Expiry
+	Archive
+	numKinds
+)
+
+// kinds ranks the work. A higher floor gives a higher share at every level. A kind yields to the causes up to last, because it does not
+// add to the others.
+var kinds = [numKinds]struct {
+	name  string
+	floor float64
+	last  Cause
+}{
+	LowScan:  {"low-priority-scan", 1. / 128, Disk},
+	Scan:     {"scan", 1. / 32, Disk},
+	LowWrite: {"low-priority-write", 1. / 32, Leaders},
+	Move:     {"move", 1. / 32, Compactions},
+	Backup:   {"backup", 1. / 16, Compactions},
+	Reclaim:  {"reclaim", 1. / 16, Disk},
+	Repair:   {"repair", 1. / 8, Compactions},
+	Flush:    {"flush", 1. / 8, Disk},
+	Expiry:   {"expiry", 1. / 4, Compactions},
+	Archive:  {"archive", 1. / 4, Leaders},
+}
+
+func (k Kind) String() string { return kinds[k].name }
+
+// Governor is safe for concurrent use. It has a timer only while there is both foreground and background work. A nil Governor lets
+// all work run at full speed.
+type Governor struct {
+	clock     clock.Clock
+	probesCPU bool
+	requested atomic.Bool  // since the last update
+	usualSync atomic.Int64 // a time.Duration
+	delays    *prometheus.CounterVec
+	yields    *prometheus.CounterVec
+
+	mu struct { // no other lock is taken under it
+		sync.Mutex
+		updated, requestsUntil, readsUntil time.Duration
+		levels, delayedAt                  [numCauses]time.Duration
+		askedUntil, owed                   [numKinds]time.Duration
+		yielded                            [numKinds][numCauses]time.Duration
+		probing                            bool
+	}
+}
+
+// New returns a Governor. Unless probesCPU is set, it knows only of the delays that are reported to it.
+func New(c clock.Clock, reg prometheus.Registerer, probesCPU bool) *Governor {
+	f := promutil.With(reg)
+	g := &Governor{clock: c, probesCPU: probesCPU}
+	g.delays = f.CounterVec("shardd_admission_foreground_delay_seconds_total",
+		"Time during which foreground requests were delayed. Background work yields if this exceeds 2 % of the time.", "cause")
+	g.yields = f.CounterVec("shardd_admission_background_yield_seconds_total",
+		"Time that background work has given up for foreground requests. A second at a quarter of its speed counts as 0.75.", "work", "cause")
+	g.delays.WithLabelValues(CPU.String())
+	g.yields.WithLabelValues(Scan.String(), CPU.String())
+	return g
+}
+
+// NoteRequest records that the node has foreground requests. It takes no lock and reads no clock.
+func (g *Governor) NoteRequest() {
+	if g != nil && !g.requested.Load() {
+		g.requested.Store(true)
+	}
+}
+
+// NoteSync records the time of a sync of the log. The usual time falls quickly and rises slowly, so that it leaves out queues.
+func (g *Governor) NoteSync(took time.Duration) {
+	if g == nil {
+		return
+	}
+	usual := time.Duration(g.usualSync.Load())
+	switch {
+	case usual == 0:
+		usual = max(took, 1)
+	case took < usual:
+		usual -= (usual - took) / 8
+	default:
+		usual += min(took-usual, usual+tolerance) / 256
+	}
+	g.usualSync.Store(int64(usual))
+	g.NoteWait(Disk, took, usual)
+}
+
+// NoteRead records the time of a read that has missed the page cache. Without such reads, scans do not yield for the disk.
+func (g *Governor) NoteRead(took time.Duration) {
+	if g == nil {
+		return
+	}
+	g.NoteWait(Disk, took, time.Duration(g.usualSync.Load()))
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.mu.readsUntil = g.updateLocked() + linger
+}
+
+// NoteWait records a wait that has just ended, and how long it would have been without queues. It reports whether the wait was a
+// delay, and one of so many that background work yields.
+func (g *Governor) NoteWait(c Cause, took, usual time.Duration) bool {
+	excess := took - 2*usual - tolerance
+	if g == nil || excess <= 0 {
+		return false
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if now := g.updateLocked(); now < g.mu.requestsUntil {
+		excess = min(excess, now-g.mu.delayedAt[c]) // concurrent waits count once
+		g.mu.delayedAt[c] = now
+		g.mu.levels[c] = min(g.mu.levels[c]+min(excess, free), full)
+		g.delays.WithLabelValues(c.String()).Add(excess.Seconds())
+	}
+	return g.mu.levels[c] > free
+}
+
+// SetBehind says whether compactions are behind. That slows work down even without foreground requests.
+func (g *Governor) SetBehind(behind bool) {
+	if g == nil {
+		return
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.mu.levels[Compactions] = 0
+	if behind {
+		g.mu.levels[Compactions] = full
+	}
+}
+
+// updateLocked lets the buckets leak, empties them if the foreground has ended, and returns the time.
+func (g *Governor) updateLocked() time.Duration {
+	now := g.clock.Boot()
+	if g.requested.Swap(false) {
+		g.mu.requestsUntil = now + linger
+	}
+	leaked := now/leak - g.mu.updated/leak
+	if now >= g.mu.requestsUntil {
+		leaked = full
+	}
+	for c := range Compactions {
+		g.mu.levels[c] = max(g.mu.levels[c]-leaked, 0)
+	}
+	g.mu.updated = now
+	return now
+}
+
+// Share returns the part of its full speed at which a kind of work may run now. Running work must ask several times a second.
+func (g *Governor) Share(k Kind) float64 {
+	if g == nil {
+		return 1
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	now, last := g.updateLocked(), kinds[k].last
+	if k <= Scan && now >= g.mu.readsUntil {
+		last = CPU
+	}
+	level := slices.Max(g.mu.levels[:last+1])
+	share := math.Pow(kinds[k].floor, float64(max(level-free, 0))/float64(full-free))
+	if sinceAsked := now + linger - g.mu.askedUntil[k]; share < 1 && sinceAsked < linger {
+		cause, lost := Cause(slices.Index(g.mu.levels[:], level)), time.Duration((1-share)*float64(sinceAsked))
+		g.mu.yielded[k][cause] += lost
+		g.yields.WithLabelValues(k.String(), cause.String()).Add(lost.Seconds())
+	}
+	g.mu.askedUntil[k] = now + linger
+	g.probeLocked(now)
+	return share
+}
+
+// Pause returns for how long a worker should pause after it has worked for some time. It saves up pauses that no timer could keep.
+func (g *Governor) Pause(k Kind, worked time.Duration) time.Duration {
+	share := g.Share(k)
+	if share == 1 || worked <= 0 {
+		return 0
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	owed := g.mu.owed[k] + time.Duration(float64(worked)*(1/share-1))
+	g.mu.owed[k] = owed % time.Millisecond
+	return owed.Truncate(time.Millisecond)
+}
+
+// probeLocked measures how long a new request would wait for a CPU: a timer fires, and goes to the end of Go's run queue. Unlike
+// Go's own histogram of scheduling latencies, that includes the kernel's run queue, and the throttling of a container.
+func (g *Governor) probeLocked(now time.Duration) {
+	if !g.probesCPU || g.mu.probing || now >= min(g.mu.requestsUntil, slices.Max(g.mu.askedUntil[:])) {
+		return
+	}
+	g.mu.probing = true
+	due := time.Now().Add(tolerance / 2)
+	time.AfterFunc(tolerance/2, func() {
+		runtime.Gosched()
+		g.NoteWait(CPU, time.Since(due), 0)
+		g.mu.Lock()
+		defer g.mu.Unlock()
+		g.mu.probing = false
+		g.probeLocked(g.updateLocked())
+	})
+}
+
+// Yielded returns the total time that each kind of work has given up, by Kind and Cause.
+func (g *Governor) Yielded() (all [numKinds][numCauses]time.Duration) {
+	if g == nil {
+		return all
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.mu.yielded
+}
