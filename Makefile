@@ -148,7 +148,11 @@ bench-http: ## gets and puts over HTTP beside unary gRPC, in turns; about a minu
 bench-overload: ## goodput of puts at 0.5 to 3 times the capacity; as root, for the CPU limits; about 2 minutes
 	cd bench/peers && go run . overload $(ARGS)
 
-bench-priority: ## small puts alone and beside a bulk import, and gets alone and beside full scans; about 8 minutes
+bench-background: ## gets and puts beside each kind of background work; ARGS=--slow-disk needs the right to create cgroups; about 6 minutes
+	CGO_ENABLED=0 go build -o build/shardctl ./cmd/shardctl
+	cd bench/peers && go run . background --shardctl ../../build/shardctl $(ARGS)
+
+bench-priority: ## small puts alone and beside a bulk import; about 4 minutes
 	CGO_ENABLED=0 go build -o build/shardctl ./cmd/shardctl
 	cd bench/peers && go run . priority --shardctl ../../build/shardctl $(ARGS)
 

@@ -12,7 +12,8 @@
 //	peers keyspaces                keyspaces beside etcd, both through etcd's own client
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
 //	peers overload                 goodput of puts as the offered load rises above the capacity
-//	peers priority                 latency of small puts beside a bulk import, and of gets beside full scans
+//	peers priority                 latency of small puts beside a bulk import
+//	peers background               latency of gets and puts beside each kind of background work, also on a slow disk
 //	peers failover                 time until puts succeed again after one of three slow nodes is killed
 //	peers degraded                 service while one of three nodes is slow or half connected, beside etcd
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
@@ -36,7 +37,7 @@ func main() {
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
 	root.AddCommand(scaleCommand(), keyspacesCommand(), agedCommand(), jobsCommand())
-	root.AddCommand(overloadCommand(), priorityCommand(), failoverCommand(), degradedCommand())
+	root.AddCommand(overloadCommand(), priorityCommand(), backgroundCommand(), failoverCommand(), degradedCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		os.Exit(1)

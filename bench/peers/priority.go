@@ -8,7 +8,6 @@ import (
 	"io"
 	"math/rand/v2"
 	"os/exec"
-	"slices"
 	"strings"
 	"time"
 
@@ -24,8 +23,6 @@ import (
 
 // priorityConfig is what such a run covers.
 type priorityConfig struct {
-	scansConfig
-	Only               []string
 	Programs           programs
 	Shardctl, Work     string
 	Dir                string
@@ -39,22 +36,16 @@ type priorityConfig struct {
 
 func priorityCommand() *cobra.Command {
 	cfg := priorityConfig{}
-	c := &cobra.Command{Use: "priority", Short: "Small puts beside a bulk import, and gets beside full scans", Args: cobra.NoArgs,
+	c := &cobra.Command{Use: "priority", Short: "Small puts beside a bulk import", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runPriority(cmd.Context(), cfg) }}
 	f := c.Flags()
-	f.StringSliceVar(&cfg.Only, "only", []string{"import", "scans"}, "the bulk loads to measure")
-	f.StringVar(&cfg.Baseline, "baseline", "", "another shardd binary, on which the gets and scans are measured in turns")
-	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB for the gets and scans")
-	f.Float64SliceVar(&cfg.GetRates, "get-rates", []float64{10, 1000}, "rates of gets per second; 0 for one client that never pauses")
-	f.IntSliceVar(&cfg.Scans, "scans", []int{1, 64}, "numbers of concurrent full scans")
-	c.AddCommand(scannerCommand())
 	f.StringVar(&cfg.Shardctl, "shardctl", "shardctl", "path of the shardctl binary that imports")
 	f.StringVar(&cfg.Dir, "dir", "", "directory for the import's results.json (default: only print the results)")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats")
 	f.IntVar(&cfg.Shards, "shards", 12, "number of shards")
 	f.Float64Var(&cfg.Rate, "rate", 500, "small puts per second")
 	f.IntVar(&cfg.Clients, "clients", 0, "put from this many clients that never pause, instead of at --rate")
-	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of the puts or gets, and of the bulk load alone")
+	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of the puts, and of the import alone")
 	f.DurationVar(&cfg.Warmup, "warmup", time.Second, "warm-up time before each measurement")
 	f.BoolVar(&cfg.Admission, "admission", false,
 		"use small memtables, and import until admission control limits writes before each measurement beside the import")
@@ -77,24 +68,10 @@ type priorityRun struct {
 }
 
 func runPriority(ctx context.Context, cfg priorityConfig) error {
-	if min(cfg.Repeats, cfg.Shards, cfg.Records, slices.Min(cfg.Scans)) < 1 || cfg.Rate <= 0 || cfg.Duration <= 0 || slices.Min(cfg.GetRates) < 0 {
-		return errors.New("--repeats, --shards, --records, --scans, --rate and --duration must be above 0, and --get-rates at least 0")
+	if min(cfg.Repeats, cfg.Shards) < 1 || cfg.Rate <= 0 || cfg.Duration <= 0 {
+		return errors.New("--repeats, --shards, --rate and --duration must be above 0")
 	}
-	cfg.Scans = slices.Compact(slices.Sorted(slices.Values(cfg.Scans)))
-	cfg.GetRates = slices.Compact(slices.Sorted(slices.Values(cfg.GetRates)))
-	runs := map[string]func(ctx context.Context, cfg priorityConfig, binary, work string) error{"import": runImport, "scans": runScans}
-	if err := checkNames("--only", cfg.Only, []string{"import", "scans"}); err != nil {
-		return err
-	}
-	return cfg.Programs.withShardd(ctx, cfg.Work, func(binary, work string) error {
-		for _, name := range cfg.Only {
-			if err := runs[name](ctx, cfg, binary, work); err != nil {
-				return err
-			}
-			fmt.Println()
-		}
-		return nil
-	})
+	return cfg.Programs.withShardd(ctx, cfg.Work, func(binary, work string) error { return runImport(ctx, cfg, binary, work) })
 }
 
 func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (err error) {

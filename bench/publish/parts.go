@@ -52,7 +52,7 @@ func parts() []part {
 		{name: "rows-20m", minutes: 20, peers: oneNode, full: "--gb 20 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
 		{name: "rows-2m", minutes: 4, peers: oneNode, full: "--gb 2 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
 		{name: "terabyte", minutes: 4, engine: "BenchmarkTerabyteLoad", smoke: "-load.gib 8 -load.repeats 1", sizing: true},
-		{name: "import", minutes: 4, peers: "priority --only import", smoke: "--repeats 1 --duration 500ms", sizing: true},
+		{name: "import", minutes: 4, peers: "priority", smoke: "--repeats 1 --duration 500ms", sizing: true},
 		{name: "row-cache", minutes: 1, peers: setting + "--row-cache=-1 --only c-c256", smoke: oneTurn, sizing: true},
 		{name: "huge-pages", minutes: 1, peers: setting + "--huge-pages=false --only update-c256", smoke: oneTurn, sizing: true},
 		{name: "overlap", minutes: 1, peers: setting + "--overlap-syncs=false --only update-c64", smoke: oneTurn, sizing: true},
