@@ -40,8 +40,12 @@ func (n *Node) warnS3Endpoint() {
 }
 
 func newBackups(m *member) *backups.Service {
+	access := m.n.cfg.Settings.Backup
+	if m.n.cfg.FS == nil {
+		access = access.Beside(m.n.cfg.DataDir, m.n.eng.SpaceAccount())
+	}
 	return backups.New(backups.Config{
-		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: cluster.MetaKV{Router: m.router},
+		Cluster: m.cluster, Node: m.self, Access: access, Meta: cluster.MetaKV{Router: m.router},
 		Views: m.views, Describe: m.views.Describe, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
 		Leads: m.leadsMeta, LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
 

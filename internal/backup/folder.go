@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/governor"
 )
 
@@ -31,11 +32,13 @@ type folder struct {
 	dir      string     // in root
 	pace     rate.Limit // chunks a second
 	governor *governor.Governor
+	space    *freespace.Account // nil unless the folder is on the store's disk
 	// group is the id of the group that may write to root, or noGroup. Nodes with different user ids share the folder through it.
 	group int
 }
 
-func openFolder(dir, root string, bytesPerSecond uint64, g *governor.Governor) (Storage, error) {
+func openFolder(dir string, a Access) (Storage, error) {
+	root := a.Dir
 	// A folder of such a name that exists stays usable, because it may hold backups.
 	if path := dir; looksMistyped(dir) {
 		if !filepath.IsAbs(dir) {
@@ -73,11 +76,19 @@ func openFolder(dir, root string, bytesPerSecond uint64, g *governor.Governor) (
 		return nil, errors.Join(fmt.Errorf("%w: %s is not a directory inside backup-dir: %v",
 			ErrLocation, dir, errors.Unwrap(err)), r.Close())
 	}
-	f := &folder{root: r, dir: rel, pace: rate.Inf, governor: g, group: sharingGroup(r)}
-	if bytesPerSecond != 0 {
-		f.pace = rate.Limit(bytesPerSecond) / writeChunk
+	f := &folder{root: r, dir: rel, pace: rate.Inf, governor: a.governor, group: sharingGroup(r)}
+	if a.FolderRate != 0 {
+		f.pace = rate.Limit(a.FolderRate) / writeChunk
+	}
+	if onOneDisk(root, a.storeDir) {
+		f.space = a.space
 	}
 	return bounded{f}, nil
+}
+
+func onOneDisk(a, b string) bool {
+	var x, y syscall.Stat_t
+	return syscall.Stat(a, &x) == nil && syscall.Stat(b, &y) == nil && x.Dev == y.Dev
 }
 
 func (f *folder) URL() string  { return "file://" + filepath.Join(f.root.Name(), f.dir) }
@@ -86,6 +97,13 @@ func (f *folder) Close() error { return f.root.Close() }
 func (f *folder) Put(ctx context.Context, name string, data []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err
+	}
+	if f.space != nil && strings.Contains(name, "/data/") { // other files are small, and deleting a backup needs some
+		room := f.space.Open()
+		defer room.Release()
+		if err := room.Reserve(freespace.Urgent, uint64(len(data))); err != nil {
+			return fmt.Errorf("backup-dir is on the disk of the data directory: %w", err)
+		}
 	}
 	exclusive := isExclusive(name)
 	name = filepath.Join(f.dir, name)

@@ -31,6 +31,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/governor"
 )
 
@@ -99,6 +100,14 @@ type Access struct {
 	s3Transport http.RoundTripper // nil: the network
 	timeout     time.Duration     // 0: stallTimeout
 	governor    *governor.Governor
+	storeDir    string // see Beside
+	space       *freespace.Account
+}
+
+// Beside returns an Access that reserves the space of rows and changes in a store's account, if their folder is on the store's disk.
+func (a Access) Beside(storeDir string, space *freespace.Account) Access {
+	a.storeDir, a.space = storeDir, space
+	return a
 }
 
 // PacedBy returns an Access whose writes to a folder yield to foreground requests. The folder may share a disk with the store.
@@ -195,7 +204,7 @@ func Open(url string, a Access) (s Storage, err error) {
 		s, err = openBucket(rest, a)
 	} else {
 		s, err = within(context.Background(), openTimeout, func(context.Context) (Storage, error) {
-			return openFolder(strings.TrimPrefix(url, "file://"), a.Dir, a.FolderRate, a.governor)
+			return openFolder(strings.TrimPrefix(url, "file://"), a)
 		})
 	}
 	if err != nil {
