@@ -147,7 +147,7 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 		Discards:     func(path string) bool { return e.wal.Discards(path) },
 		FileSynced:   func(path string, size int64) { e.witness.FileSynced(path, size) },
 		TableFailed:  func(err error) { e.space.TableFull(err) },
-		BeforeTable: func(path string) (storefs.Charge, error) {
+		BeforeTable: func(path string, category vfs.DiskWriteCategory) (storefs.Charge, error) {
 			e.space.Wait()
 			e.checkpoints.BeforeTable()
 			if layout.IsBlob(path) {
@@ -155,7 +155,7 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 					return nil, err
 				}
 			}
-			return e.jobs.NewTable()
+			return e.jobs.NewTable(category)
 		},
 		TableOpened:  func(path string, file vfs.File) vfs.File { return e.damage.CheckedFile(file, path) },
 		TableDamaged: func(path string, err error) { e.damage.FoundFile(path, err) },

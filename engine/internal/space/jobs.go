@@ -47,9 +47,10 @@ type Jobs struct {
 }
 
 type job struct {
-	rank   freespace.Rank
-	bytes  uint64          // of the input, without the values that tables refer to
-	tables map[uint64]bool // the IDs of the input; nil unless the job is a compaction
+	category vfs.DiskWriteCategory // with which Pebble creates its files
+	rank     freespace.Rank
+	bytes    uint64          // of the input, without the values that tables refer to
+	tables   map[uint64]bool // the IDs of the input; nil unless the job is a compaction
 
 	space     *freespace.Reservation
 	reserved  bool
@@ -58,17 +59,17 @@ type job struct {
 
 // FlushBegan handles Pebble's FlushBegin event.
 func (s *Jobs) FlushBegan(i pebble.FlushInfo) {
-	s.begin(&job{rank: freespace.Flush, bytes: i.InputBytes})
+	s.begin(&job{category: "pebble-memtable-flush", rank: freespace.Flush, bytes: i.InputBytes})
 }
 
 // RewriteBegan handles Pebble's BlobFileRewriteBegin event.
 func (s *Jobs) RewriteBegan(i pebble.BlobFileRewriteInfo) {
-	s.begin(&job{rank: freespace.Compaction, bytes: i.Input.Size})
+	s.begin(&job{category: "pebble-blob-file-rewrite", rank: freespace.Compaction, bytes: i.Input.Size})
 }
 
 // CompactionBegan handles Pebble's CompactionBegin event.
 func (s *Jobs) CompactionBegan(i pebble.CompactionInfo) {
-	j := &job{rank: freespace.Compaction, tables: make(map[uint64]bool)}
+	j := &job{category: "pebble-compaction", rank: freespace.Compaction, tables: make(map[uint64]bool)}
 	for _, level := range i.Input {
 		for _, t := range level.Tables {
 			j.bytes += t.Size
@@ -117,6 +118,23 @@ func (s *Jobs) current() *job {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.mu.running[id]
+}
+
+// only returns the running job whose files have a category, or nil unless there is exactly one. That usually saves the call of
+// current, which took 5 % of the CPU time of BenchmarkAgedStore.
+func (s *Jobs) only(category vfs.DiskWriteCategory) (found *job) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, j := range s.mu.running {
+		if j.category != category {
+			continue
+		}
+		if found != nil {
+			return nil
+		}
+		found = j
+	}
+	return found
 }
 
 // Govern keeps compactions from copying values that they cannot reserve. It must be the last to change the policy.
@@ -176,8 +194,11 @@ func valuesOf(inv *lsm.Inventory) (bytes uint64, depth int) {
 
 // NewTable must be called before Pebble creates a table or a blob file, and charge before each write to it. charge is nil if the
 // file belongs to no job.
-func (s *Jobs) NewTable() (charge func(n int) error, err error) {
-	j := s.current()
+func (s *Jobs) NewTable(category vfs.DiskWriteCategory) (charge func(n int) error, err error) {
+	j := s.only(category)
+	if j == nil {
+		j = s.current()
+	}
 	if j == nil {
 		return nil, nil
 	}

@@ -42,13 +42,15 @@ type guardFS struct {
 type Hooks struct {
 	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
 	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
-	BeforeTable  func(path string) (Charge, error)         // may delay or refuse the creation of one of Pebble's tables
 	TableGrown   func(written int)                         // may delay the writer of one of Pebble's tables
 	TableFailed  func(err error)                           // a table could not be written
 	TableOpened  func(path string, file vfs.File) vfs.File // wraps one of Pebble's tables that was opened for reading
 	TableDamaged func(path string, err error)              // a table is missing, or its footer is corrupt
 	FitsInMemory func() bool                               // reports whether the page cache can probably hold all tables
 	ReadMissed   func(took time.Duration)                  // a read has missed the page cache
+
+	// BeforeTable may delay or refuse the creation of one of Pebble's tables.
+	BeforeTable func(path string, c vfs.DiskWriteCategory) (Charge, error)
 }
 
 // NewGuard wraps the file system of dir in a guard (see guardFS). faults supplies the faults that tests inject.
@@ -145,7 +147,7 @@ func (g *guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error)
 	var charge Charge
 	if g.isPebblesTable(name) {
 		var err error
-		charge, err = g.hooks.BeforeTable(name)
+		charge, err = g.hooks.BeforeTable(name, c)
 		if err != nil {
 			return nil, err
 		}
