@@ -68,10 +68,14 @@ func (e *Engine) writePauses() func(time.Duration, bool) time.Duration {
 		return nil
 	}
 	return func(worked time.Duration, flushing bool) time.Duration {
-		if !flushing && e.reclaimer.Works() {
-			return e.opts.Governor.Pause(governor.Reclaim, worked)
+		kind, yields := e.reclaimer.Work()
+		if flushing {
+			kind = governor.Flush
 		}
-		return e.opts.Governor.Pause(governor.Flush, worked)
+		if pause := e.opts.Governor.Pause(kind, worked); pause > 0 && yields && !e.space.IsLow() {
+			return pause
+		}
+		return 0
 	}
 }
 

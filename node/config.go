@@ -106,7 +106,7 @@ type Settings struct {
 	// NoSleep turns quiescence off, so idle shards keep ticking and sending heartbeats.
 	NoSleep bool
 	// NoAdmission turns admission control off, so writes are accepted however far compactions are behind and however long
-	// they would wait. Background work then does not yield to foreground writes.
+	// they would wait. Background work then does not yield to foreground requests.
 	NoAdmission bool
 	// NoSpeedCheck lets the node keep its leaderships although its disk, CPU or links are much slower than those of its peers.
 	NoSpeedCheck bool

@@ -61,10 +61,10 @@ type Admission struct {
 	FlushCapacity float64
 	// Shedding says that the store has just rejected writes because a shard's backlog was too long.
 	Shedding bool
-	// LowRate is the pace of low-priority writes while they pause for foreground writes, otherwise 0. LowBytes are waiting.
+	// LowRate is the pace of low-priority writes while they pause for foreground requests, otherwise 0. LowBytes are waiting.
 	LowRate  float64
 	LowBytes int64
-	// Pausing says that a backup, a restore or a sweep has just paused for foreground writes.
+	// Pausing says that a backup, a restore or a sweep has just paused for foreground requests.
 	Pausing bool
 }
 
@@ -133,7 +133,7 @@ func (g *admissions) init(s *Store) {
 	gauge("waiting_bytes", "Bytes of writes that admission control is delaying on this store.",
 		func() float64 { return float64(g.mu.queue.Bytes() + g.mu.background.Bytes()) })
 	gauge("low_priority_bytes_per_second", "Rate at which this store's leaders accept low-priority writes while those yield to "+
-		"foreground writes; 0 means that none are yielding.", func() float64 { return g.lowRateLocked(s.clock.Boot()) })
+		"foreground requests; 0 means that none are yielding.", func() float64 { return g.lowRateLocked(s.clock.Boot()) })
 }
 
 // mustBeAdmitted reports whether admission control may delay a write. The meta shard is exempt, because everything waits for it.

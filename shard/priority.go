@@ -194,6 +194,8 @@ func (s *Store) AwaitLowTurn(op *wire.Op, deadline time.Duration, done func(wire
 }
 
 // HasForegroundWrites reports whether the store has lately led or followed a write of normal priority.
+//
+// Deprecated: Background work should call Yield, which goes by the delay of requests.
 func (s *Store) HasForegroundWrites() bool { return s.admissions.foreground.at(s.clock.Boot()) }
 
 // pauseAfter returns how long background work should pause after it has worked for some time, and counts that pause.

@@ -189,7 +189,7 @@ func TestBackgroundWorkPausesOnAllReplicasWhileForegroundWritesAreSlow(t *testin
 // delayWrites makes every other put to a shard slow, until background work is at its floor on all replicas.
 func (c *cluster) delayWrites(shard base.ShardID, key string) {
 	n := c.leader(shard)
-	for range 8 {
+	for range 10 {
 		c.slowCommit(n, 40*time.Millisecond, func() { c.write(n, op(wire.OpPut, shard, key, ""), newAnswers(c.t), 0) })
 		c.put(shard, key, "")
 	}

@@ -32,7 +32,7 @@ func (p *adaptivePacer) expectAfter(what string, priority Priority, wantMiB uint
 			p.t.Fatal(err)
 		}
 	}
-	if got := p.limit.Load(); got != wantMiB<<20 {
+	if got := p.currentLimit(); got != wantMiB<<20 {
 		p.t.Errorf("%s: the rate is %d MiB/s, want %d", what, got>>20, wantMiB)
 	}
 }
@@ -46,10 +46,9 @@ func TestTheRateFollowsUrgencyAndStrain(t *testing.T) {
 	p.expectAfter("a recovery under strain", Recovery, 32)
 	p.governor.SetBehind(false)
 	p.expectAfter("a recovery after the strain", Recovery, 1024)
-	p.clock.now += time.Minute
-	p.adapt(Recovery)
-	if p.limit.Load() != DefaultBytesPerSecond {
-		t.Errorf("after a pause the rate is still %d", p.limit.Load())
+	p.clock.now += adaptAgainAfter
+	if p.currentLimit() != DefaultBytesPerSecond {
+		t.Errorf("after a pause the rate is still %d", p.currentLimit())
 	}
 }
 

@@ -85,8 +85,8 @@ func (m *metrics) gauges(s *Service, reg prometheus.Registerer) error {
 	gauge("waiting", waiting, "receive", func() float64 { _, _, n := s.admission.state(); return float64(n) })
 	gauge("memory_bytes", memory, "send", func() float64 { return float64(s.sendMemory.Used()) })
 	gauge("memory_bytes", memory, "receive", func() float64 { return float64(s.receiveMemory.Used()) })
-	gauge("limit_bytes", limit, "send", func() float64 { return float64(s.send.limit.Load()) })
-	gauge("limit_bytes", limit, "receive", func() float64 { return float64(s.receive.limit.Load()) })
+	gauge("limit_bytes", limit, "send", func() float64 { return float64(s.send.currentLimit()) })
+	gauge("limit_bytes", limit, "receive", func() float64 { return float64(s.receive.currentLimit()) })
 	gauge("reserved_bytes", "Total declared size of the Raft snapshots that are being received.", "receive",
 		func() float64 { _, n, _ := s.admission.state(); return float64(n) })
 	if err := m.collectors.Register(reg); err != nil {

@@ -16,6 +16,8 @@ import (
 const (
 	// adaptEvery is the time between two changes of an adaptive rate.
 	adaptEvery = 100 * time.Millisecond
+	// adaptAgainAfter is the pause in the streams after which the rate starts over, because the load may have changed.
+	adaptAgainAfter = 10 * time.Second
 	// urgentFor is how long after the last bytes of a recovery its rate applies. It bridges the gap between two snapshots.
 	urgentFor = 2 * time.Second
 )
@@ -28,6 +30,7 @@ type pacer struct {
 	waited func(time.Duration)
 	sleep  func(context.Context, time.Duration) error // replaced by tests
 
+	throttled  atomic.Bool // a stream has waited since the rate last adapted
 	adaptation struct {
 		sync.Mutex
 		share                func(governor.Kind) float64 // nil if the rate is fixed
@@ -76,13 +79,27 @@ func (p *pacer) adapt(priority Priority) {
 	if now < a.urgentUntil {
 		kind, lowest, highest = governor.Repair, DefaultBytesPerSecond, 1<<30
 	}
-	share := a.share(kind) // squared, because few disks reach the highest rate
-	rate := min(uint64(share*share*highest), p.limit.Load()*5/4)
-	if now-a.changed > urgentFor { // the governor has not seen the effect of these streams yet
-		rate = min(rate, DefaultBytesPerSecond)
+	rate := p.limitLocked(now)
+	if p.throttled.Swap(false) {
+		rate += rate / 4
 	}
-	p.setLimit(max(rate, lowest))
+	share := a.share(kind) // squared, because few disks reach the highest rate
+	p.setLimit(max(min(rate, uint64(share*share*highest)), lowest))
 	a.changed = now
+}
+
+// currentLimit returns the rate at which the next bytes may move.
+func (p *pacer) currentLimit() uint64 {
+	p.adaptation.Lock()
+	defer p.adaptation.Unlock()
+	return p.limitLocked(p.clock.Boot())
+}
+
+func (p *pacer) limitLocked(now time.Duration) uint64 {
+	if a := &p.adaptation; a.share != nil && now-a.changed >= adaptAgainAfter {
+		return DefaultBytesPerSecond
+	}
+	return p.limit.Load()
 }
 
 // take waits until some of the wanted bytes may move and returns how many: all of them, up to a part, while the bucket
@@ -101,6 +118,7 @@ func (p *pacer) take(ctx context.Context, want int) (int, error) {
 		return want, nil
 	}
 	p.waited(d)
+	p.throttled.Store(true)
 	if err := p.sleep(ctx, d); err != nil {
 		r.CancelAt(p.now())
 		return 0, err

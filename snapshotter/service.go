@@ -104,7 +104,7 @@ func (s *Service) SetLimits(send, receive uint64) (uint64, uint64) {
 	if receive != 0 {
 		s.receive.fixLimit(clampLimit(receive))
 	}
-	return s.send.limit.Load(), s.receive.limit.Load()
+	return s.send.currentLimit(), s.receive.currentLimit()
 }
 
 // Run sends and receives until ctx ends, which is no error. Then it ends every snapshot with ErrStopped, removes all

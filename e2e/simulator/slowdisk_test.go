@@ -84,7 +84,11 @@ func TestAClusterAgesOnSlowDisks(t *testing.T) {
 		var yielded float64
 		for _, m := range c.all() {
 			m.Disk().DelayLogSyncs(sc.syncTime)
-			yielded += testutil.Sum(t, m.Metrics(), "shardd_admission_background_yield_seconds_total")
+			for labels, seconds := range testutil.Series(t, m.node.Metrics(), "shardd_admission_background_yield_seconds_total") {
+				if strings.Contains(labels, "low-priority-write") {
+					yielded += seconds
+				}
+			}
 		}
 		if yielded < 1 {
 			t.Errorf("the import has yielded for %.2f s", yielded)

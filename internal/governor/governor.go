@@ -80,7 +80,7 @@ var kinds = [numKinds]struct {
 	Scan:     {"scan", 1. / 32, Disk},
 	LowWrite: {"low-priority-write", 1. / 32, Leaders},
 	Move:     {"move", 1. / 32, Compactions},
-	Backup:   {"backup", 1. / 16, Compactions},
+	Backup:   {"backup", 1. / 16, Leaders},
 	Reclaim:  {"reclaim", 1. / 16, Disk},
 	Repair:   {"repair", 1. / 8, Compactions},
 	Flush:    {"flush", 1. / 8, Disk},
@@ -95,8 +95,9 @@ func (k Kind) String() string { return kinds[k].name }
 type Governor struct {
 	clock     clock.Clock
 	probesCPU bool
-	requested atomic.Bool  // since the last update
-	usualSync atomic.Int64 // a time.Duration
+	requested atomic.Bool // since the last update
+	usualSync usualTime
+	usualRead usualTime
 	delays    *prometheus.CounterVec
 	yields    *prometheus.CounterVec
 
@@ -130,12 +131,18 @@ func (g *Governor) NoteRequest() {
 	}
 }
 
-// NoteSync records the time of a sync of the log. The usual time falls quickly and rises slowly, so that it leaves out queues.
+// NoteSync records the time of a sync of the log.
 func (g *Governor) NoteSync(took time.Duration) {
-	if g == nil {
-		return
+	if g != nil {
+		g.NoteWait(Disk, took, g.usualSync.add(took))
 	}
-	usual := time.Duration(g.usualSync.Load())
+}
+
+// usualTime is how long a kind of disk access takes without queues. It falls quickly and rises slowly. Of concurrent samples, any may win.
+type usualTime struct{ atomic.Int64 }
+
+func (u *usualTime) add(took time.Duration) time.Duration {
+	usual := time.Duration(u.Load())
 	switch {
 	case usual == 0:
 		usual = max(took, 1)
@@ -144,8 +151,8 @@ func (g *Governor) NoteSync(took time.Duration) {
 	default:
 		usual += min(took-usual, usual+tolerance) / 256
 	}
-	g.usualSync.Store(int64(usual))
-	g.NoteWait(Disk, took, usual)
+	u.Store(int64(usual))
+	return usual
 }
 
 // NoteRead records the time of a read that has missed the page cache. Without such reads, scans do not yield for the disk.
@@ -153,14 +160,14 @@ func (g *Governor) NoteRead(took time.Duration) {
 	if g == nil {
 		return
 	}
-	g.NoteWait(Disk, took, time.Duration(g.usualSync.Load()))
+	g.NoteWait(Disk, took, g.usualRead.add(took))
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.mu.readsUntil = g.updateLocked() + linger
 }
 
 // NoteWait records a wait that has just ended, and how long it would have been without queues. It reports whether the wait was a
-// delay, and one of so many that background work yields.
+// delay, and one of so many that this node's work is at its floor.
 func (g *Governor) NoteWait(c Cause, took, usual time.Duration) bool {
 	excess := took - 2*usual - tolerance
 	if g == nil || excess <= 0 {
@@ -174,7 +181,7 @@ func (g *Governor) NoteWait(c Cause, took, usual time.Duration) bool {
 		g.mu.levels[c] = min(g.mu.levels[c]+min(excess, free), full)
 		g.delays.WithLabelValues(c.String()).Add(excess.Seconds())
 	}
-	return g.mu.levels[c] > free
+	return g.mu.levels[c] == full
 }
 
 // SetBehind says whether compactions are behind. That slows work down even without foreground requests.

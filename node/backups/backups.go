@@ -89,7 +89,7 @@ type Config struct {
 	LeaderMeta placement.KV
 	// LastRestore is restore.LastActive.
 	LastRestore func(context.Context, placement.KV) (time.Time, error)
-	// Yield is shard.Store.Yield. If it is nil, backups never pause for foreground writes.
+	// Yield is shard.Store.Yield. If it is nil, backups never pause for foreground requests.
 	Yield func(ctx context.Context, worked time.Duration)
 	// Governor paces the archive, and the writes of backups to a folder. It may be nil.
 	Governor *governor.Governor

@@ -86,7 +86,7 @@ func (s *Service) stageTables(set engine.TableSet, size uint64, fill func(engine
 	return err
 }
 
-// stretch is the work of a restore between two chances to yield to foreground writes.
+// stretch is the work of a restore between two chances to yield to foreground requests.
 type stretch struct {
 	began time.Duration
 	bytes int

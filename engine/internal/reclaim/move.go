@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/freespace"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // Pebble has no call that gets rows out of a particular file, and it never compacts a table of the last level unless something lies
@@ -159,13 +160,26 @@ func (r *Reclaimer) rewrite(ctx context.Context, keys lsm.Range, force func(*lsm
 // Compacts reports whether a call of Compact is in progress.
 func (r *Reclaimer) Compacts() bool { return r.awaited.Load() > 0 }
 
-// Works reports whether a pass or a sweep is running.
-func (r *Reclaimer) Works() bool { return r.passing.Load() || r.Compacts() }
+// Work returns as what kind of work a compaction yields now. ok is false if it must not yield, because a call of Compact has
+// already waited so long that it might time out.
+func (r *Reclaimer) Work() (kind governor.Kind, ok bool) {
+	ok = r.hurried.Load() == 0
+	if r.deferrable.Load() > 0 {
+		return governor.Reclaim, ok
+	}
+	return governor.Flush, ok
+}
 
 // Compact merges all levels of a range, including the memtable.
 func (r *Reclaimer) Compact(ctx context.Context, keys lsm.Range) error {
 	r.awaited.Add(1)
 	defer r.awaited.Add(-1)
+	hurry := time.AfterFunc(compactTimeout/2, func() { r.hurried.Add(1) })
+	defer func() {
+		if !hurry.Stop() {
+			r.hurried.Add(-1)
+		}
+	}()
 	ctx, cancel := context.WithTimeoutCause(ctx, compactTimeout, errBusy)
 	defer cancel()
 	err := r.DB.Compact(ctx, keys.Lo, keys.Hi, false)

@@ -67,6 +67,10 @@ func (p *pass) progress(step ReclaimStep, done, total uint64) {
 
 // run carries out all steps even if some fail, and returns the first error of each step.
 func (p *pass) run(ctx context.Context) error {
+	if p.yields {
+		p.deferrable.Add(1)
+		defer p.deferrable.Add(-1)
+	}
 	var err error
 	if p.requested { // the flush moves Raft entries into tables, so it comes before the tables are measured
 		err = p.flush()

@@ -25,6 +25,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/freespace"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -221,15 +222,16 @@ func TestTheSpaceForACopyIsKnownAfterTheFilesHaveChanged(t *testing.T) {
 	}
 }
 
-func TestAPassCountsAsReclaimingOnlyWhileSpaceIsNotPressing(t *testing.T) {
-	for level, want := range map[space.SpaceLevel]bool{space.SpaceOK: true, space.SpaceLow: false} {
-		r, works := newReclaimer(t), !want
+func TestAPassRanksHigherWhileSpaceIsPressing(t *testing.T) {
+	for level, want := range map[space.SpaceLevel]governor.Kind{space.SpaceOK: governor.Reclaim, space.SpaceLow: governor.Flush} {
+		r := newReclaimer(t)
+		var during governor.Kind
 		r.Level = func() space.SpaceLevel { return level }
-		r.FlushAll = func() error { works = r.Works(); return nil }
+		r.FlushAll = func() error { during, _ = r.Work(); return nil }
 		r.Request()
 		r.Poll(t.Context())
-		if works != want || r.Works() {
-			t.Errorf("at the level %s, Works is %t during a pass and %t after it", level, works, r.Works())
+		if after, yields := r.Work(); during != want || after != governor.Flush || !yields {
+			t.Errorf("at the level %s, compactions count as %s during a pass, and as %s after it", level, during, after)
 		}
 	}
 }

@@ -124,16 +124,17 @@ type Reclaimer struct {
 	Config
 	Rewrites BlobRewrites
 
-	written   atomic.Bool  // keys have changed since the last tick
-	passing   atomic.Bool  // a pass that yields is running
-	awaited   atomic.Int64 // calls of Compact in progress
-	wake      chan struct{}
-	compacted chan struct{}
-	ingests   sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
-	lines     eventlog.Limiter
-	budget    uint64 // censusBudget; tests lower it
-	sweeper   sweeper
-	scans     scans
+	written    atomic.Bool  // keys have changed since the last tick
+	deferrable atomic.Int64 // running sweeps, and passes while space is not pressing
+	hurried    atomic.Int64 // calls of Compact that have used half of their time
+	awaited    atomic.Int64 // calls of Compact in progress
+	wake       chan struct{}
+	compacted  chan struct{}
+	ingests    sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
+	lines      eventlog.Limiter
+	budget     uint64 // censusBudget; tests lower it
+	sweeper    sweeper
+	scans      scans
 
 	mu struct {
 		sync.Mutex
@@ -283,9 +284,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	before := r.UsedBytes()
 	r.sweeper.freed = 0
 	compactions := r.DB.Metrics().Compact.Count
-	r.passing.Store(p.yields)
 	err := p.run(ctx)
-	r.passing.Store(false)
 	// If nothing was compacted, another pass would not help. That happens with a table of the local space that has nothing above it.
 	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions
 	l.changed, l.left = p.postponed, p.regions

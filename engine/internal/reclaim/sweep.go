@@ -242,6 +242,8 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 	if r.Space.Check(freespace.Deferrable, 2*sizeOf(inputs)) != nil { // half is left to new writes
 		return errSortLater
 	}
+	r.deferrable.Add(1)
+	defer r.deferrable.Add(-1)
 	r.Rewrites.setSorted(bottom.Hull(keys))
 	defer r.Rewrites.setSorted(lsm.Range{})
 	err = r.rewrite(ctx, asked, func(t *lsm.Table) bool { return t.HasBlobs })

@@ -28,9 +28,9 @@ type bursts struct {
 }
 
 // Pace is called after each piece that a flush, a compaction or a spill has written. It may pause briefly, unless somebody waits for
-// a flush, flushes or compactions are behind, or space is low.
+// a flush, or flushes or compactions are behind.
 func (c *Checkpoints) Pace(written int) {
-	if c.cfg.Pause == nil || c.flushes.areUrgent() || c.cfg.SpaceIsLow() {
+	if c.cfg.Pause == nil || c.flushes.areUrgent() {
 		return
 	}
 	end, epoch, b := c.wal.End(), c.flushes.Epoch(), &c.flushes.bursts

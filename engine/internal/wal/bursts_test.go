@@ -10,16 +10,16 @@ import (
 
 func TestBackgroundWritesPauseUnlessTheyWouldFallBehind(t *testing.T) {
 	for name, tc := range map[string]struct {
-		committed        Pos
-		behind, lowSpace bool
-		want             time.Duration
+		committed Pos
+		behind    bool
+		want      time.Duration
 	}{
 		"few commits": {committed: spillBytes / keepUp / 2, want: 20 * time.Millisecond}, "many commits": {committed: spillBytes / 2},
-		"a backlog": {behind: true}, "low space": {lowSpace: true},
+		"a backlog": {behind: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			log := &Log{cfg: Config{
-				State: lifecycle.New(nil), SpaceIsLow: func() bool { return tc.lowSpace },
+				State: lifecycle.New(nil),
 				Pause: func(worked time.Duration, _ bool) time.Duration { return 2 * worked },
 			}}
 			c := &Checkpoints{cfg: &log.cfg, wal: log, flushes: NewFlushes(log.cfg.State)}

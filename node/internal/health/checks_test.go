@@ -26,7 +26,7 @@ func TestTheFindingOfAdmissionNamesWhoIsBehind(t *testing.T) {
 		{shard.Admission{Rate: 6 << 20, FlushCapacity: 7 << 20}, true, "memtable flushes are behind and can handle only 7.0 MiB/s"},
 		{shard.Admission{Shedding: true}, true, "this node rejects some writes"},
 		{shard.Admission{LowRate: 2 << 20, LowBytes: 4096}, true, "get at most 2.0 MiB/s; 4 KiB of low-priority writes are waiting"},
-		{shard.Admission{Pausing: true}, true, "is pausing, because foreground writes are slow"},
+		{shard.Admission{Pausing: true}, true, "is pausing, because foreground requests are slow"},
 		{shard.Admission{Pressure: 4, Off: true}, false, "--admission=false"},
 		{shard.Admission{Pressure: 4, Backlog: engine.Backlog{Blocked: "the disk is full"}}, false, "cannot run (the disk is full"},
 	} {

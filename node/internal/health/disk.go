@@ -121,13 +121,13 @@ func Admission(self base.StoreID, a shard.Admission) Result {
 		says = append(says, "writes are not limited")
 	}
 	if a.LowRate > 0 {
-		says = append(says, fmt.Sprintf("low-priority writes yield to foreground writes and get at most %s", rate(a.LowRate)))
+		says = append(says, fmt.Sprintf("low-priority writes yield to foreground requests and get at most %s", rate(a.LowRate)))
 	}
 	if a.LowBytes > 0 {
 		says = append(says, fmt.Sprintf("%d KiB of low-priority writes are waiting", (a.LowBytes+1023)>>10))
 	}
 	if a.Pausing {
-		says = append(says, "a backup, restore or expiry sweep is pausing, because foreground writes are slow")
+		says = append(says, "a backup, restore or expiry sweep is pausing, because foreground requests are slow")
 	}
 	return Result{OK: a.Pressure < lostPressure, Detail: strings.Join(says, "; ")}
 }
