@@ -267,9 +267,13 @@ func (r *backgroundRun) measure(ctx context.Context, name string, rate float64) 
 		putBytes = largeValue
 		rate = r.peak(ctx, putBytes) / 2
 	}
+	length := r.cfg.Duration
+	if name == "reclaim" { // a pass has several steps
+		length *= 3
+	}
 	var gets, puts [2]putRow // alone, and beside the work
 	turn := func(i, putBytes int) {
-		g, p := r.offer(ctx, rate, putBytes, r.cfg.Duration)
+		g, p := r.offer(ctx, rate, putBytes, length)
 		gets[i].turns, puts[i].turns = append(gets[i].turns, g), append(puts[i].turns, p)
 	}
 	for range r.cfg.Repeats {
