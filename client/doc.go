@@ -1,7 +1,7 @@
 // Package client is the Go API of Shardd, a distributed key-value store. You read and write through a [Range], which is a handle
 // on a range of keys.
 //
-//	db, err := client.Open(ctx, []string{"127.0.0.1:7001"})
+//	db, err := client.Open(ctx, []string{"127.0.0.1:7400"})
 //	users := db.Prefix([]byte("users/"))
 //	version, err := users.Put(ctx, []byte("users/ada"), []byte("lovelace"))
 //	v, err := users.Get(ctx, []byte("users/ada"))

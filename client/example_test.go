@@ -37,7 +37,7 @@ func exampleContext() (context.Context, context.CancelFunc) {
 func Example() {
 	ctx, cancel := exampleContext()
 	defer cancel()
-	db, stop := exampleDB(ctx) // db, err := client.Open(ctx, []string{"10.0.0.1:7001", "10.0.0.2:7001"})
+	db, stop := exampleDB(ctx) // db, err := client.Open(ctx, []string{"10.0.0.1:7400", "10.0.0.2:7400"})
 	defer stop()
 
 	users := db.Prefix([]byte("users/"))
