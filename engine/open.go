@@ -143,6 +143,7 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 	return storefs.NewGuard(storefs.Dir{FS: fs, Path: e.opts.Dir}, e.opts.FS, e.state, e.shortages, &e.buffers, storefs.Hooks{
 		FitsInMemory: func() bool { return e.sizes.fitsInMemory() },
 		ReadMissed:   e.opts.Governor.NoteRead,
+		TableDeleted: func(size int64) { e.checkpoints.PaceDeletion(size) },
 		TableGrown:   func(written int) { e.checkpoints.Pace(written) },
 		Discards:     func(path string) bool { return e.wal.Discards(path) },
 		FileSynced:   func(path string, size int64) { e.witness.FileSynced(path, size) },

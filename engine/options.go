@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/snapshot"
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/governor"
@@ -229,7 +230,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 		CompactionConcurrencyRange: func() (int, int) { return 1, o.MaxCompactions },
 		// Deleting many tables at once stalls some SSDs. But a sweep frees hundreds of MiB at a time, and Pebble does not
 		// hurry for blob files that pile up.
-		TargetByteDeletionRate: 512 << 20,
+		TargetByteDeletionRate: wal.DeletionRate,
 		// Range tombstones of truncated logs and dropped shards hold their space until they are flushed.
 		FlushDelayDeleteRange: 10 * time.Second,
 		// The manifest is read whole at open.

@@ -37,12 +37,13 @@ type guardFS struct {
 	waiting   atomic.Int32 // see yielding
 }
 
-// Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown, FitsInMemory and
-// ReadMissed are required. A table is an sstable or a blob file.
+// Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown, TableDeleted,
+// FitsInMemory and ReadMissed are required. A table is an sstable or a blob file.
 type Hooks struct {
 	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
 	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
 	TableGrown   func(written int)                         // may delay the writer of one of Pebble's tables
+	TableDeleted func(size int64)                          // may delay the next deletion
 	TableFailed  func(err error)                           // a table could not be written
 	TableOpened  func(path string, file vfs.File) vfs.File // wraps one of Pebble's tables that was opened for reading
 	TableDamaged func(path string, err error)              // a table is missing, or its footer is corrupt
@@ -198,6 +199,11 @@ func (g *guardFS) Rename(from, to string) error {
 }
 
 func (g *guardFS) Remove(name string) error {
+	if g.hooks.TableDeleted != nil && g.isPebblesTable(name) {
+		if info, err := g.Stat(name); err == nil {
+			defer g.hooks.TableDeleted(info.Size())
+		}
+	}
 	return g.change(func() error { return g.FS.Remove(name) })
 }
 

@@ -33,8 +33,7 @@ func (c *Checkpoints) Pace(written int) {
 	if c.cfg.Pause == nil || c.flushes.areUrgent() {
 		return
 	}
-	end, epoch, b := c.wal.End(), c.flushes.Epoch(), &c.flushes.bursts
-	logged := int64(end.Segment())*int64(c.cfg.SegmentBytes) + int64(end.offset())
+	logged, epoch, b := c.logged(), c.flushes.Epoch(), &c.flushes.bursts
 	b.mu.Lock()
 	now := c.cfg.State.Now()
 	b.ahead += int64(written) - keepUp*(logged-b.logged)
@@ -50,6 +49,31 @@ func (c *Checkpoints) Pace(written int) {
 	pause = b.resumed - now
 	b.mu.Unlock()
 	time.Sleep(pause)
+}
+
+// logged returns the running total of the commits' bytes.
+func (c *Checkpoints) logged() int64 {
+	end := c.wal.End()
+	return int64(end.Segment())*int64(c.cfg.SegmentBytes) + int64(end.offset())
+}
+
+// DeletionRate is the full speed of deleting files, in bytes a second.
+const DeletionRate = 512 << 20
+
+// PaceDeletion is called after a table has been deleted. The call was quick, but the disk discards the blocks later, ahead of syncs.
+// So the work is judged by the size, and deletions stay twice as fast as the writes that keep up with the commits.
+func (c *Checkpoints) PaceDeletion(size int64) {
+	const piece, mostPieces = 1 << 20, 32 // so a pause ends within a second
+	if c.cfg.Pause == nil || c.cfg.State.Opening() {
+		return
+	}
+	before := c.logged()
+	for range min(size/piece, mostPieces) {
+		if c.cfg.State.IsClosing() || 2*keepUp*(c.logged()-before) >= size {
+			return
+		}
+		time.Sleep(c.cfg.Pause(time.Second*piece/DeletionRate, false))
+	}
 }
 
 // lockSoon locks c.mu, and ends the pauses of the spill or flush that holds it.

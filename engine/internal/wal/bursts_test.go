@@ -38,6 +38,24 @@ func TestBackgroundWritesPauseUnlessTheyWouldFallBehind(t *testing.T) {
 	}
 }
 
+func TestDeletionsPauseUnlessTheyWouldFallBehind(t *testing.T) {
+	for committed, want := range map[Pos]time.Duration{0: 16 * time.Millisecond, 1 << 20: 3 * time.Millisecond} {
+		synctest.Test(t, func(t *testing.T) {
+			log := &Log{cfg: Config{State: lifecycle.New(nil)}}
+			log.cfg.State.MarkOpened()
+			log.cfg.Pause = func(time.Duration, bool) time.Duration {
+				log.mu.open.pos += committed
+				return time.Millisecond
+			}
+			c, began := &Checkpoints{cfg: &log.cfg, wal: log}, time.Now()
+			c.PaceDeletion(16 << 20)
+			if got := time.Since(began); got != want {
+				t.Errorf("beside commits of %d bytes, a deletion has paused for %s", committed, got)
+			}
+		})
+	}
+}
+
 func TestAWaitOfBackgroundWorkDoesNotHurryAFlush(t *testing.T) {
 	f := NewFlushes(lifecycle.New(nil))
 	_ = f.Unhurried(func() error {
