@@ -23,6 +23,7 @@ import (
 //	keyspaces_cells.go    the loads, and the checks of their responses
 //	keyspaces_ranges.go   ranges with a limit, beside inserts
 //	keyspaces_streams.go  renewals of leases, and watches that resume
+//	keyspaces_million.go  a keyspace that has split by itself, and one that keeps growing
 //	keyspaces_many.go     the load of many small keyspaces
 
 type keyspacesConfig struct {
@@ -53,7 +54,9 @@ func keyspacesParts() []keyspacesPart {
 		{[]string{"range"}, (*keyspacesRun).measureRanges},
 		{[]string{"resume", "renew", "renew-forwarded", "renew-long"}, (*keyspacesRun).measureStreams},
 		{[]string{"large", "large-compact"}, (*keyspacesRun).measureLarge},
+		{millionCellNames(), (*keyspacesRun).measureMillion},
 		{[]string{"many"}, (*keyspacesRun).measureMany},
+		{[]string{"growth"}, (*keyspacesRun).measureGrowth},
 	}
 }
 
@@ -70,13 +73,14 @@ func keyspacesCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error { return runKeyspaces(cmd.Context(), cfg) }}
 	f := c.Flags()
 	f.StringVar(&cfg.Dir, "dir", "../../build/keyspaces", "directory for the results")
-	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure")
+	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure; million stands for all whose names begin with it")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each cell")
 	f.DurationVar(&cfg.Duration, "duration", 0,
-		"measured time of a repeat (default: 1s for renewals, 1.5s for put and watch, 10s for the large cells and many, 3s for the others)")
+		"measured time of a repeat (default: 1s for renewals, 1.5s for put and watch, 10s for the large cells and many, 5s for growth, "+
+			"1m for million-compact, 3s for the others)")
 	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells from list to split-puts, and changes that the cell resume is behind; "+
-		"the cell range has half as many")
-	f.Float64Var(&cfg.GiB, "gib", 10, "size of the keyspace in the large cells; etcd gets the same, but at most 1 GiB")
+		"the cell range has half as many, and the million cells ten times as many")
+	f.Float64Var(&cfg.GiB, "gib", 10, "size of the keyspace in the large cells and in growth; etcd gets the same, but at most 1 GiB")
 	f.IntVar(&cfg.Keyspaces, "keyspaces", 30, "keyspaces in the cell many")
 	f.IntVar(&cfg.Clusters, "clusters", 5, "etcd clusters that run in the cell many; their figures are scaled up to --keyspaces. "+
 		"Two cores cannot run 30")
@@ -104,6 +108,9 @@ type keyspacesRow struct {
 }
 
 func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
+	if i := slices.Index(cfg.Only, "million"); i >= 0 {
+		cfg.Only = slices.Replace(cfg.Only, i, i+1, millionCellNames()...)
+	}
 	if err := checkNames("--only", cfg.Only, keyspacesCells()); err != nil {
 		return err
 	}
@@ -202,14 +209,7 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 			}
 		}
 	}
-	both := func(format string, a, b []float64) string {
-		return fmt.Sprintf(format+" / "+format, median(a), median(b))
-	}
-	a, b := results[0], results[1]
-	r.record(c.cell, a.figure, b.figure)
-	r.record(c.cell+"-cpu", a.serverCPU, b.serverCPU)
-	fmt.Printf("%s %s | %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), both("%.1f", a.p99, b.p99),
-		both("%.1f", a.serverCPU, b.serverCPU), ratioOf(b.serverCPU, a.serverCPU).spread(), both("%.0f", a.clientCPU, b.clientCPU))
+	r.printRow(c, results)
 	if r.Profiles == "" {
 		return nil
 	}
@@ -220,6 +220,18 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 	go func() { profiled <- sides[1].profile(ctx, r.Profiles, c.cell, d) }()
 	_, err := c.turn(1, d, new(samples))
 	return errors.Join(err, <-profiled)
+}
+
+// printRow prints and records the results of a cell.
+func (r *keyspacesRun) printRow(c comparison, results [2]turnResults) {
+	both := func(format string, a, b []float64) string {
+		return fmt.Sprintf(format+" / "+format, median(a), median(b))
+	}
+	a, b := results[0], results[1]
+	r.record(c.cell, a.figure, b.figure)
+	r.record(c.cell+"-cpu", a.serverCPU, b.serverCPU)
+	fmt.Printf("%s %s | %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), both("%.1f", a.p99, b.p99),
+		both("%.1f", a.serverCPU, b.serverCPU), ratioOf(b.serverCPU, a.serverCPU).spread(), both("%.0f", a.clientCPU, b.clientCPU))
 }
 
 // record keeps a figure for results.json. A very short turn may use no measurable CPU time, and then has no ratio.
@@ -247,6 +259,7 @@ func (t *turnResults) add(ctx context.Context, s *side, turn func(*samples) (flo
 		return err
 	}
 	clients = ownCPU() - clients
+	s.awaitIndex(ctx)
 	after, err := s.settle(ctx)
 	perOp := func(d time.Duration) float64 { return float64(d.Microseconds()) / float64(len(ops.latencies)) }
 	t.figure, t.p99 = append(t.figure, figure), append(t.p99, milliseconds(ops.percentile(99)))

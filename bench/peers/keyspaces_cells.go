@@ -18,12 +18,13 @@ import (
 )
 
 const (
-	manyClients  = 256
-	objectBytes  = 1 << 10
-	largeBytes   = 4 << 10 // of an object in the large cells, which would take too long to load with small ones
-	pageKeys     = 500
-	splitShards  = 16
-	objectPrefix = "/registry/pods/"
+	manyClients   = 256
+	objectBytes   = 1 << 10
+	largeBytes    = 4 << 10 // of an object in the large cells, which would take too long to load with small ones
+	pageKeys      = 500
+	namespaceKeys = 1000
+	splitShards   = 16
+	objectPrefix  = "/registry/pods/"
 	// eventTimeout is how long a cell waits for a watch event before it fails.
 	eventTimeout = 10 * time.Second
 )
@@ -52,7 +53,7 @@ func newNoise() string {
 
 // objectKey returns keys that sort like their numbers.
 func objectKey(i int) string {
-	return fmt.Sprintf("%snamespace-%05d/pod-%03d", objectPrefix, i/1000, i%1000)
+	return fmt.Sprintf("%snamespace-%05d/pod-%03d", objectPrefix, i/namespaceKeys, i%namespaceKeys)
 }
 
 func (o *objects) newValue() (value string, offset int) {
@@ -81,11 +82,13 @@ func commitTxn(ctx context.Context, txn clientv3.Txn) (*clientv3.TxnResponse, er
 }
 
 // load writes every step-th object, in transactions of 100 puts.
-func (o *objects) load(ctx context.Context, step int) error {
+func (o *objects) load(ctx context.Context, step int) error { return o.loadFrom(ctx, 0, step) }
+
+func (o *objects) loadFrom(ctx context.Context, from, step int) error {
 	const puts = 100
 	writers, ctx := errgroup.WithContext(ctx)
 	writers.SetLimit(4)
-	for first := 0; first < len(o.state) && ctx.Err() == nil; first += puts * step {
+	for first := from; first < len(o.state) && ctx.Err() == nil; first += puts * step {
 		writers.Go(func() error {
 			var ops []clientv3.Op
 			var written []*objectState

@@ -52,7 +52,7 @@ func (r *keyspacesRun) withSides(ctx context.Context, dir string, tenants int, f
 		if i == 0 && r.Baseline == "" {
 			err = s.startClusters(ctx, binary, own, min(tenants, r.Clusters))
 		} else {
-			err = s.startKeyspaces(ctx, binary, own, tenants, flags)
+			err = s.startKeyspaces(ctx, binary, own, 3, tenants, flags)
 		}
 		if err != nil {
 			return err
@@ -94,17 +94,17 @@ func (s *side) startClusters(ctx context.Context, binary, dir string, count int)
 
 func tenantName(i int) string { return fmt.Sprintf("tenant-%d", i) }
 
-// startKeyspaces starts three nodes and creates keyspaces. A single keyspace is bound to the port. Several are chosen by host name.
-func (s *side) startKeyspaces(ctx context.Context, binary, dir string, count int, flags []string) error {
-	ports, err := freePorts(9)
+// startKeyspaces starts nodes and creates keyspaces. A single keyspace is bound to the port. Several are chosen by host name.
+func (s *side) startKeyspaces(ctx context.Context, binary, dir string, nodes, count int, flags []string) error {
+	ports, err := freePorts(3 * nodes)
 	if err != nil {
 		return err
 	}
 	if count == 1 {
 		flags = append([]string{"--etcd-keyspace", tenantName(0)}, flags...)
 	}
-	endpoints := ports[6:]
-	cluster, err := sharddCluster{binary: binary, dir: dir, ports: ports[:6], etcd: endpoints, flags: flags}.start(ctx)
+	endpoints := ports[2*nodes:]
+	cluster, err := sharddCluster{binary: binary, dir: dir, ports: ports[:2*nodes], etcd: endpoints, flags: flags}.start(ctx)
 	if err != nil {
 		return err
 	}
@@ -129,6 +129,16 @@ func (s *side) connect(t tenant, clients int) (*etcdDB, error) {
 		s.closers = append(s.closers, db.close)
 	}
 	return db, err
+}
+
+// awaitIndex waits until the nodes have indexed all writes. etcd and older releases of Shardd have no such metric.
+func (s *side) awaitIndex(ctx context.Context) {
+	for {
+		bytes, err := s.metric(ctx, "shardd_keyspace_unindexed_bytes")
+		if err != nil || bytes == 0 || !ctxutil.Sleep(ctx, 500*time.Millisecond) {
+			return
+		}
+	}
 }
 
 // span returns the routing keys of the first keyspace.
