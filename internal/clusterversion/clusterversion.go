@@ -35,10 +35,12 @@ const (
 	// have limits on requests, and a keyspace may have users. Backups may be encrypted. Views reserve their shards.
 	// Stores write change records for an archive, and shards apply replays.
 	V5 Version = 5
+	// V6 means that a split keyspace commits to a log beside its head, and that shards apply fenced batches.
+	V6 Version = 6
 
 	// Oldest and Latest are the range that this binary speaks.
 	Oldest = V1
-	Latest = V5
+	Latest = V6
 )
 
 // String returns the number.

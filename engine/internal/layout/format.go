@@ -36,6 +36,7 @@ var PebbleFormats = [...]pebble.FormatMajorVersion{
 	pebble.FormatValueSeparation, // V3
 	pebble.FormatValueSeparation, // V4
 	pebble.FormatValueSeparation, // V5
+	pebble.FormatValueSeparation, // V6
 }
 
 // PebbleFormat is the format of a store whose cluster is at v.
