@@ -95,7 +95,7 @@ func (r *Router) Locate(ctx context.Context, key []byte) (Route, error) {
 	return Route{}, req.err
 }
 
-// errStaleCut ends a Prepare, a Claim or a part of a DeleteRange whose shard has changed since it was cut.
+// errStaleCut ends a Prepare, a Claim, a fenced batch or a part of a DeleteRange whose shard has changed since it was cut.
 var errStaleCut = fmt.Errorf("the shard of the batch was split: %w", ErrCrossShard)
 
 // spread makes a Batch whose keys reach beyond its shard a Transact, and the reverse.

@@ -450,7 +450,7 @@ func outside(op *wire.Op, d *base.Descriptor) []byte {
 		case bytes.Compare(op.Value, d.End) > 0:
 			return op.Value
 		}
-	case wire.OpBatch, wire.OpPrepare, wire.OpClaim:
+	case wire.OpBatch, wire.OpPrepare, wire.OpClaim, wire.OpFenced:
 		for _, s := range wire.Steps(op.Steps()) {
 			switch {
 			case !d.Contains(s.Key):

@@ -226,7 +226,7 @@ func (r *Router) route(ctx context.Context, req *request) error {
 	case r.cfg.CrossShard && !req.oneShard && (op.Code == wire.OpBatch || op.Code == wire.OpTransact) && op.Key[0] == base.SpaceUser:
 		spread(req) // if the shard has grown, its leader says so
 		return nil
-	case (op.Code == wire.OpPrepare || op.Code == wire.OpClaim) && outside(op, e.desc) != nil:
+	case (op.Code == wire.OpPrepare || op.Code == wire.OpClaim || op.Code == wire.OpFenced) && outside(op, e.desc) != nil:
 		return errStaleCut
 	case req.clip && req.exact && (!bytes.Equal(req.lo, e.desc.Start) || !bytes.Equal(req.hi, e.desc.End)):
 		return errStaleCut

@@ -173,6 +173,9 @@ func (o *outbox) holdNotices(r *replica, msgs []raftpb.Message, committed []raft
 	if o.w.store.cfg.CommitNotice <= 0 || !rw.leads || !plain(committed) || o.w.holds.has(r) || o.w.store.feeds.watched(r) {
 		return msgs
 	}
+	if wire.BeginsFenced(committed[len(committed)-1].Data) { // a follower serves no reads of the keyspace until it has applied the batch
+		return msgs
+	}
 	_, last := rw.log.Bounds()
 	seen := committed[len(committed)-1].Index // raft hands out committed entries in parts; entries behind this one may be of another kind
 	kept := msgs[:0]

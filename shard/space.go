@@ -335,6 +335,9 @@ func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 // upkeepOf reports whether Config.Upkeep recognizes a write, and how many bytes the write adds.
 func (g *space) upkeepOf(op *wire.Op) (bytes int64, ok bool) {
 	steps := op.Steps()
+	if op.Code == wire.OpFenced && op.Flags&wire.FlagOwed != 0 {
+		return int64(len(steps)), true
+	}
 	if g.upkeep == nil || len(steps) == 0 || op.RecordsValue() {
 		return 0, false
 	}

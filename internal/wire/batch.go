@@ -91,7 +91,7 @@ func Steps(b []byte) iter.Seq2[int, Sub] {
 // Steps returns the encoded steps of a valid operation, and nil if it has none.
 func (o *Op) Steps() []byte {
 	switch o.Code {
-	case OpBatch, OpTransact:
+	case OpBatch, OpTransact, OpFenced:
 		return o.Value
 	case OpClaim:
 		return o.Value[min(len(o.Value), claimHeaderSize):]

@@ -232,6 +232,8 @@ func (o *Op) Validate() error {
 		return validatePartOp(o)
 	case replayValue:
 		return validateReplay(o)
+	case fencedSteps:
+		return validateFenced(o.Value)
 	}
 	return validateOperand(o.Code, o.Key, o.Value)
 }

@@ -48,6 +48,7 @@ const (
 	OpExpire       OpCode = 29 // the leader removes expired rows: Key is any key of the shard, Value has a Delete step per row
 	OpRotate       OpCode = 30 // the leader removes old request records: Key is any key of the shard, Arg its number of rotations
 	OpReplay       OpCode = 31 // writes changes from an archive; see Replay
+	OpFenced       OpCode = 32 // puts and deletes under a fencing token; see fenced.go
 )
 
 // opInfo is one row of opTable.
@@ -107,6 +108,7 @@ const (
 	claimValue           // see ClaimValue
 	partValue            // see part.go
 	replayValue          // see Replay
+	fencedSteps          // see fenced.go
 )
 
 const (
@@ -114,6 +116,7 @@ const (
 	v2 = clusterversion.V2
 	v4 = clusterversion.V4
 	v5 = clusterversion.V5
+	v6 = clusterversion.V6
 
 	readFlags  = flagsAnyReplica | FlagStamps | FlagExpiry
 	pointFlags = FlagSession | FlagIfVersion
@@ -136,6 +139,7 @@ var opTable = [256]opInfo{
 	OpExpire:      {name: "expire", since: v2, is: write | nodesOnly, operand: stepList},
 	OpRotate:      {name: "rotate", since: v4, is: write | nodesOnly},
 	OpReplay:      {name: "replay", since: v5, is: write | nodesOnly | throttled, operand: replayValue},
+	OpFenced:      {name: "fenced", since: v6, is: write | nodesOnly | plain | queues | throttled, operand: fencedSteps, flags: FlagOwed},
 
 	OpPrepare: {name: "prepare", since: v2, is: write | nodesOnly | queues | usesClaim | throttled, operand: partValue,
 		flags: FlagNoWait | FlagReturnValue},

@@ -228,6 +228,8 @@ func (r *run) operation(op *wire.Op) error {
 		return nil
 	case wire.OpBatch:
 		return r.batch(op)
+	case wire.OpFenced:
+		return r.fenced(op)
 	case wire.OpExpire:
 		err := r.expireKeysOf(op.Value)
 		r.ok(op)
@@ -343,6 +345,17 @@ func (r *run) batch(op *wire.Op) error {
 		r.decided(op, result{code: wire.OK, detail: uint64(r.number), version: r.m.state.Stamp})
 	}
 	return err
+}
+
+// fenced applies a validated OpFenced (K11).
+func (r *run) fenced(op *wire.Op) error {
+	floor := &r.m.state.Atomic.SealFloor
+	if op.Arg < *floor {
+		r.failed(op, wire.Failure{}, current{version: *floor})
+		return nil
+	}
+	*floor = op.Arg
+	return r.batch(op)
 }
 
 // savepoint is the state before the writes of a Batch.

@@ -48,3 +48,25 @@ func TestAClosedSpanTakesOnlyReplays(t *testing.T) {
 		t.Error("a merge closes the keys of a promoted standby again")
 	}
 }
+
+// Rule K11.
+func TestAShardRejectsAFencedBatchWithALowerToken(t *testing.T) {
+	fenced := func(token uint64, steps ...wire.Sub) wire.Op {
+		o := op(wire.OpFenced, "b", "")
+		o.Arg = token
+		for _, s := range steps {
+			o.Value = s.Append(o.Value)
+		}
+		return o
+	}
+	s := newStore(t)
+	s.want(wire.OK, 10, fenced(2, step(wire.OpPut, "c", "first")))
+	s.want(wire.OK, 11, fenced(2, step(wire.OpPut, "c", "second")))
+	s.want(wire.OK, 12, fenced(3))
+	s.crash(0, 1)
+	if a := s.want(wire.ConditionFailed, 13, fenced(2, step(wire.OpDelete, "c", ""))); a.Arg != 3 {
+		t.Errorf("the rejection names the token %d", a.Arg)
+	}
+	s.want(wire.Invalid, 14, fenced(3, step(wire.OpCheckAbsent, "d", "")))
+	s.wantRow("c", "second")
+}
