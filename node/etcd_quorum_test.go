@@ -129,7 +129,7 @@ func TestTheStatusOfAnEmptyKeyspaceHasASize(t *testing.T) {
 func TestSerializableReadsWithoutAQuorumEqualLinearizableOnes(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		// The node has so little memory that the response with all values is built in a file.
-		ps := startEtcd(t, 3, func(c *Config) { c.Settings.MemoryBytes = 256 << 20 })
+		ps := startSplitEtcd(t, 3, func(c *Config) { c.Settings.MemoryBytes = 256 << 20 })
 		_, others := sequencerOf(ps)
 		p := others[0]
 		p.putMany(900, func(i int) string { return fmt.Sprintf("k%0400d", i) }, strings.Repeat("v", 9000), 0)
@@ -185,7 +185,7 @@ func TestSerializableReadsWithoutAQuorumEqualLinearizableOnes(t *testing.T) {
 func TestASerializableReadIsOfOneRevision(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const keys = 20
-		ps := startEtcd(t, 3, nil)
+		ps := startSplitEtcd(t, 3, nil)
 		writer, others := sequencerOf(ps)
 		name := func(i int) string { return "k" + strconv.Itoa(i) }
 		writer.putMany(keys, name, "2", 0)
@@ -253,25 +253,6 @@ func TestASerializableReadHasWhatItsNodeHasShown(t *testing.T) {
 			if resp, err := p.Range(ctx, read); err != nil || string(resp.Kvs[0].Value) != "elsewhere" {
 				t.Fatalf("at a revision from another node: %v, %v", resp, err)
 			}
-		}
-	})
-}
-
-func TestK9ASerializableReadOfASplitKeyspaceNeedsAQuorum(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		ps := startEtcd(t, 3, nil)
-		p := ps[0]
-		revision := p.mustPut("k", "v", 0)
-		splitAt(t, procsOfPorts(ps), []uint64{101}, string(p.keyspaceInfo().Prefix)+"x")
-		p.countKeys()
-		if resp, err := p.Range(testContext(t), serializableGet("k")); err != nil || len(resp.Kvs) != 1 {
-			t.Fatalf("with a quorum: %v, %v", resp, err)
-		}
-		loseQuorum(t, ps, p)
-		_, err := p.Range(testContext(t), serializableGet("k"))
-		wantEtcdError(t, "without a quorum", err, etcdpb.ErrNoLeader)
-		if s, err := p.Status(testContext(t), &etcdpb.StatusRequest{}); err != nil || s.Header.Revision != revision {
-			t.Errorf("status %v, %v", s, err)
 		}
 	})
 }

@@ -17,7 +17,7 @@ import (
 func TestConcurrentGetsReturnTheStateAtTheirRevision(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const clients, rounds, keys = 36, 8, 12
-		ps, ctx := startEtcd(t, 3, nil), testContext(t)
+		ps, ctx := startSplitEtcd(t, 3, nil), testContext(t)
 		key := func(i int) []byte { return fmt.Appendf(nil, "key%d", i%keys) }
 		step := func(client, round int) error {
 			p, k := ps[client%3], key(client+round)

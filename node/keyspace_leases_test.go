@@ -27,7 +27,7 @@ func (p *etcdProc) renewLease(id int64) int64 {
 
 func TestALeaseExpiresAfterAFailoverWithoutAnyRequest(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		sequencer, others := sequencerOf(startSplitEtcd(t, 3, nil))
 		lease := sequencer.mustGrant(10)
 		sequencer.mustPut("a", "", lease)
 		before := sequencer.mustPut("b", "", lease)
@@ -48,7 +48,7 @@ func TestALeaseExpiresAfterAFailoverWithoutAnyRequest(t *testing.T) {
 
 func TestADeposedSequencerEndsNoLease(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		sequencer, others := sequencerOf(startSplitEtcd(t, 3, nil))
 		lease := sequencer.mustGrant(8)
 		sequencer.mustPut("k", "", lease)
 		sequencer.Host.Unplug()
@@ -70,7 +70,7 @@ func TestADeposedSequencerEndsNoLease(t *testing.T) {
 
 func TestALongLeaseIsNeitherProlongedByRestartsNorUsedUpByOutages(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		p := startEtcd(t, 1, nil)[0]
+		p := startSplitEtcd(t, 1, nil)[0]
 		lease := p.mustGrant(400)
 		left := func() int64 {
 			p.countKeys() // waits for the node
@@ -100,7 +100,7 @@ func TestALongLeaseIsNeitherProlongedByRestartsNorUsedUpByOutages(t *testing.T) 
 
 func TestRenewalsLeaveASequencerThatDoesNotRespond(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		sequencer, others := sequencerOf(startSplitEtcd(t, 3, nil))
 		lease := others[0].mustGrant(4)
 		sequencer.Host.Unplug()
 		if ttl := others[0].renewLease(lease); ttl != 4 {
@@ -111,7 +111,7 @@ func TestRenewalsLeaveASequencerThatDoesNotRespond(t *testing.T) {
 
 func TestAnOutageEndsNoLeaseIfTheSameNodeLeadsAgain(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		sequencer, others := sequencerOf(startSplitEtcd(t, 3, nil))
 		lease := sequencer.mustGrant(4)
 		for _, p := range others {
 			p.kill(0, 0)

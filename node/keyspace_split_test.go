@@ -159,6 +159,7 @@ func TestThePartsOfABusySmallKeyspaceMerge(t *testing.T) {
 				p.putRandomValues(testKeyspace, "k", 16, 100)
 				return len(p.shardsOfKeyspace(testKeyspace)) == want
 			})
+			p.awaitLog(want > 1)
 		}
 	})
 }

@@ -48,7 +48,7 @@ func TestEveryNodeWritesReadsAndWatchesAKeyspace(t *testing.T) {
 func TestConcurrentWritesGetConsecutiveRevisions(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const writers, each = 30, 10
-		ps := startEtcd(t, 3, nil)
+		ps := startSplitEtcd(t, 3, nil)
 		versions := make([]int64, 2+writers*each) // of the key before each revision
 		var wg sync.WaitGroup
 		for i := range writers {

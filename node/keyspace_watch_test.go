@@ -18,7 +18,7 @@ import (
 func TestAWatcherThatDoesNotReadLosesNothingAndDelaysNobody(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const puts = 40 // of 200 KB, which is more than the node keeps in memory
-		p := startEtcd(t, 1, func(c *Config) { c.Settings.MemoryBytes = 512 << 20 })[0]
+		p := startSplitEtcd(t, 1, func(c *Config) { c.Settings.MemoryBytes = 512 << 20 })[0]
 		create := &etcdpb.WatchCreateRequest{Key: []byte("k"), PrevKv: true}
 		slow, quick := p.openWatch(testContext(t), create), p.openWatch(testContext(t), create)
 		value := func(i int) string { return fmt.Sprint(i, strings.Repeat("v", 200_000)) }
@@ -46,7 +46,7 @@ func TestAWatcherThatDoesNotReadLosesNothingAndDelaysNobody(t *testing.T) {
 func TestProgressFollowsTheEventsThatItCovers(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const keys = 1500 // more than one response holds
-		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		sequencer, others := sequencerOf(startSplitEtcd(t, 3, nil))
 		sequencer.putMany(keys, func(i int) string { return fmt.Sprint("k", i) }, strings.Repeat("v", 1000), 0)
 		last := sequencer.mustPut("other", "", 0)
 		watch := others[0].openWatch(testContext(t), &etcdpb.WatchCreateRequest{
@@ -76,7 +76,7 @@ func TestProgressFollowsTheEventsThatItCovers(t *testing.T) {
 
 func TestANodeThatIsCutOffEndsItsWatches(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		ps, ctx := startEtcd(t, 3, nil), testContext(t)
+		ps, ctx := startSplitEtcd(t, 3, nil), testContext(t)
 		create := &etcdpb.WatchCreateRequest{Key: []byte("k")}
 		strict := ps[0].openWatch(metadata.AppendToOutgoingContext(ctx, etcdpb.RequireLeaderKey, etcdpb.RequireLeaderValue), create)
 		plain := ps[0].openWatch(ctx, create)

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/manage"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/restore"
 )
 
@@ -22,9 +23,8 @@ func newKeyspaces(m *member) *keyspace.Service {
 	n := m.n
 	s := keyspace.New(keyspace.Config{
 		Node: m.self, Router: m.router, Gate: m.gate, Dial: m.peers.Dial, Leaders: m.leaderships, Scans: n.requests.Scans(),
-		ReadReplica:  func(op *wire.Op, buf []byte) []byte { return m.store.Read(op, buf) },
+		Replica:      m.localReplica,
 		ReadLeased:   func(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) { return m.store.ReadNow(op, buf, now) },
-		SeekReplica:  func(scan *wire.Op, use func(keyspace.SeekFunc)) { m.store.SeekRows(scan, use) },
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile, ScratchRoom: n.eng.ScratchRoom,
 		RequestBytes: n.memory.keyspaceRequests, WatchBytes: n.memory.keyspaceWatches, CacheBytes: n.memory.keyspaceCache,
 		MaxWatchers: n.memory.keyspaceWatchers, MaxResponseBytes: n.memory.keyspaceResponse,
@@ -64,6 +64,16 @@ func (m *member) leaderships(span wire.Span) (out []keyspace.Leadership) {
 		out = append(out, l)
 	}
 	return out
+}
+
+// localReplica returns the local replica that has a routing key, or nil.
+func (m *member) localReplica(key []byte) *rows.Replica {
+	for _, f := range m.store.Feeds(wire.SpanOf(key)) {
+		if at, err := f.Position(); err == nil {
+			return &rows.Replica{Desc: f.Desc, Stamp: at.Stamp, Read: m.store.Read, Seek: m.store.SeekRows, Scans: m.n.requests.Scans()}
+		}
+	}
+	return nil
 }
 
 // keyspaceService returns the description of KeyspaceService for the gRPC server and the console. Its handlers need no receiver.

@@ -41,16 +41,15 @@ func CutsKeyspace(key []byte) bool {
 	return prefix != nil && len(key) > len(prefix)
 }
 
-// KeyspaceSplitKey moves a split key back if it would separate the last rows of a keyspace from its newest change rows, because
-// every write touches both. Below a keyspace's prefix come an id, a slash and the letter of a table. The change rows have the
-// letter x, and only the last rows have later letters.
+// KeyspaceSplitKey moves a split key back if it would separate the head of a keyspace from its log, because every write touches both.
+// Below a keyspace's prefix come an id, a slash and the letter of a table. The log and the head have the letters from y on.
 func KeyspaceSplitKey(key []byte) []byte {
 	prefix := KeyspaceOf(key)
 	id, table, _ := bytes.Cut(key[len(prefix):], []byte("/"))
 	if prefix == nil || len(table) == 0 || table[0] <= 'x' {
 		return key
 	}
-	return fmt.Appendf(nil, "%s%s/x", prefix, id)
+	return fmt.Appendf(nil, "%s%s/y", prefix, id)
 }
 
 var keyspaceRow = regexp.MustCompile(`^` + KeyspaceRoot + `(-/|[a-z][a-z0-9-]*/[0-9a-f]{8}/)`)

@@ -12,8 +12,8 @@ func TestSplitKeysInKeyspaces(t *testing.T) {
 		{"_etcd/a/", "_etcd/a/", false},
 		{"_etcd/a/0000002a/vz", "_etcd/a/0000002a/vz", true},
 		{"_etcd/a/0000002a/x\x00\x01", "_etcd/a/0000002a/x\x00\x01", true},
-		{"_etcd/a/0000002a/y", "_etcd/a/0000002a/x", true},
-		{"_etcd/a/0000002a/z", "_etcd/a/0000002a/x", true},
+		{"_etcd/a/0000002a/yl\x00\x01", "_etcd/a/0000002a/y", true},
+		{"_etcd/a/0000002a/z", "_etcd/a/0000002a/y", true},
 	} {
 		key := UserKey([]byte(c.key))
 		if moved, cuts := KeyspaceSplitKey(key)[1:], CutsKeyspace(key); string(moved) != c.moved || cuts != c.cuts {

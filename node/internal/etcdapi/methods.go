@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/decoding"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
@@ -155,7 +155,7 @@ var definitions = map[string]definition{
 func needsOf(req any) access.Verb {
 	switch r := req.(type) {
 	case *etcdpb.TxnRequest:
-		if keyspace.Writes(r) {
+		if reads.Writes(r) {
 			return access.Write
 		}
 	case interface{ GetPrevKv() bool }:

@@ -11,7 +11,7 @@ import (
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/traffic"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 )
 
 const (
@@ -107,7 +107,7 @@ func trafficKind(req any) (traffic.Kind, bool) {
 	case *etcdpb.PutRequest, *etcdpb.DeleteRangeRequest:
 		return traffic.Write, true
 	case *etcdpb.TxnRequest:
-		if keyspace.Writes(r) {
+		if reads.Writes(r) {
 			return traffic.Write, true
 		}
 		return traffic.Read, true

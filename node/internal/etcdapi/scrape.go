@@ -17,6 +17,7 @@ import (
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 )
 
 // The page /metrics describes one keyspace under etcd's names, so that the alerts that were written for etcd keep working. It has
@@ -103,7 +104,7 @@ func isProposal(req proto.Message) bool {
 	case *etcdpb.PutRequest, *etcdpb.DeleteRangeRequest, *etcdpb.CompactionRequest, *etcdpb.LeaseGrantRequest, *etcdpb.LeaseRevokeRequest:
 		return true
 	case *etcdpb.TxnRequest:
-		return keyspace.Writes(r)
+		return reads.Writes(r)
 	}
 	return false
 }

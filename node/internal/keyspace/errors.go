@@ -8,15 +8,15 @@ import (
 	"google.golang.org/grpc/status"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/node/internal/keyspace/sequencer"
 	"github.com/shardd/shardd/router"
 )
 
 var (
 	errTooManyRequests = etcdpb.ErrTooManyRequests
 	errStopped         = etcdpb.ErrStopped
+	errNotSequencer    = sequencer.ErrNotSequencer
 
-	// errNotSequencer means that a request has had no effect, and may be sent to the sequencer again.
-	errNotSequencer = errors.New("this node is not the sequencer")
 	// errReplaced means that a request has had no effect, because the keyspace was deleted, restored or activated since this node
 	// opened it.
 	errReplaced = status.Error(codes.Unavailable, "the keyspace was deleted, restored or activated: send the request again")

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"math"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -19,9 +20,12 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/sequencer"
 	"github.com/shardd/shardd/node/internal/keyspace/shares"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
+	"github.com/shardd/shardd/transport"
 )
 
 type kind = pb.SequencerCall_Kind
@@ -57,10 +61,6 @@ func messagesOf(k kind) (request, response proto.Message) {
 	return nil, nil
 }
 
-func isRenewal(k kind) bool {
-	return k == pb.SequencerCall_KIND_RENEW || k == pb.SequencerCall_KIND_RENEW_AT_ONCE
-}
-
 const (
 	// findTimeout is how long a request looks for a sequencer. It is the time after which etcd gives up too.
 	findTimeout = 7 * time.Second
@@ -73,7 +73,7 @@ const (
 	// greetingTimeout bounds the opening of a stream to another node.
 	greetingTimeout = 2 * time.Second
 	// frameBytes is the size at which a frame is sent although more calls or replies are waiting.
-	frameBytes = 256 << 10
+	frameBytes = (transport.MaxMessageSize - reads.MaxReplyBytes) / 2
 )
 
 // sequence has the sequencer of a keyspace serve a request, on whichever node it runs.
@@ -130,28 +130,28 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 
 // localCall is a request of a client of this node to the local sequencer.
 type localCall struct {
-	request *request
+	request *sequencer.Request
 	done    <-chan struct{}
 }
 
 // callHere submits a request, which takes over the memory. It does not block.
 func (k *Keyspace) callHere(ctx context.Context, kind kind, req proto.Message, size int, memory budget.Reservation) localCall {
 	done := make(chan struct{})
-	r := &request{
-		kind: kind, message: req, caller: users.CallerOf(ctx), owner: budget.OwnerOf(ctx), size: size, memory: memory, timeout: timeoutOf(ctx),
-		done: func(r *request) {
-			r.memory.Release()
+	r := &sequencer.Request{
+		Kind: kind, Message: req, Caller: users.CallerOf(ctx), Owner: budget.OwnerOf(ctx), Size: size, Memory: memory, Timeout: timeoutOf(ctx),
+		Done: func(r *sequencer.Request) {
+			r.Memory.Release()
 			close(done)
 		},
 	}
-	k.submit(r)
+	k.writes.Submit(r)
 	return localCall{r, done}
 }
 
 func (c localCall) wait(ctx context.Context) (proto.Message, error) {
 	select {
 	case <-c.done:
-		return c.request.response, c.request.err
+		return c.request.Response, c.request.Err
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
@@ -161,7 +161,7 @@ func (c localCall) wait(ctx context.Context) (proto.Message, error) {
 // writes must neither disturb leases nor stop watches. The port bounds how many of them are in flight. Holds of the history are exempt
 // too, because puts may depend on their release.
 func (k *Keyspace) reserveCall(r *budget.Reservation, kind kind, bytes int) error {
-	if isRenewal(kind) || kind == pb.SequencerCall_KIND_FOLLOW || kind == pb.SequencerCall_KIND_LEASE_SILENCES ||
+	if sequencer.IsRenewal(kind) || kind == pb.SequencerCall_KIND_FOLLOW || kind == pb.SequencerCall_KIND_LEASE_SILENCES ||
 		kind == pb.SequencerCall_KIND_HOLD_HISTORY {
 		return nil
 	}
@@ -196,14 +196,14 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 			_, _ = k.head(ctx) // teaches the router who leads; after an error the next check tries again
 		}
 		strikes += int(rows.Flag(k.leader(ctx) != to))
-		return strikes > 2 || strikes > 0 && isRenewal(kind)
+		return strikes > 2 || strikes > 0 && sequencer.IsRenewal(kind)
 	}
 	reply, err := k.service.linkTo(to).call(ctx, deposed, &pb.SequencerCall{
 		Kind: kind, Keyspace: k.name, Birth: k.birth, Request: encoded, TimeoutMs: uint32(min(timeoutOf(ctx).Milliseconds(), math.MaxUint32)),
 		Caller: users.CallerOf(ctx), Owner: budget.OwnerOf(ctx),
 	})
 	switch {
-	case errors.Is(err, errLinkBroken) && isRenewal(kind): // a second renewal does no harm
+	case errors.Is(err, errLinkBroken) && sequencer.IsRenewal(kind): // a second renewal does no harm
 		return nil, errNotSequencer
 	case err != nil:
 		return nil, err
@@ -253,7 +253,7 @@ type link struct {
 type callQueue[T any] struct{ renewals, others shares.Queue[T] }
 
 func (q *callQueue[T]) push(k kind, owner string, item T) {
-	if isRenewal(k) {
+	if sequencer.IsRenewal(k) {
 		q.renewals.Push(owner, item)
 	} else {
 		q.others.Push(owner, item)
@@ -417,4 +417,20 @@ func (l *link) end() {
 		p.finish(nil, errLinkBroken)
 	}
 	l.ended, l.sent = true, nil
+}
+
+// holdHistory keeps the sequencer from compacting beyond a revision for the quota. The caller must call release, even after an error. A
+// compaction may be in flight, so the hold protects only revisions that are committed after it has begun.
+func (k *Keyspace) holdHistory(ctx context.Context, revision int64) (release func(), err error) {
+	id := rand.Uint64() | 1
+	_, err = k.sequence(ctx, pb.SequencerCall_KIND_HOLD_HISTORY, &pb.HistoryHold{Id: id, Revision: revision}, 0)
+	if status.Code(err) == codes.Unimplemented { // a sequencer of an older release never compacts for the quota
+		err = nil
+	}
+	end := func() {
+		ctx, cancel := context.WithTimeout(k.ctx, findTimeout)
+		defer cancel()
+		_, _ = k.sequence(ctx, pb.SequencerCall_KIND_HOLD_HISTORY, &pb.HistoryHold{Id: id}, 0) // otherwise the hold expires
+	}
+	return func() { k.service.tasks.start(end) }, err
 }

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/node/internal/keyspace/sequencer"
 )
 
 func TestARenewalOvertakesTheWritesThatWaitForAnotherNode(t *testing.T) {
@@ -13,7 +14,7 @@ func TestARenewalOvertakesTheWritesThatWaitForAnotherNode(t *testing.T) {
 		pb.SequencerCall_KIND_TXN, pb.SequencerCall_KIND_FOLLOW, pb.SequencerCall_KIND_TXN, renewal: pb.SequencerCall_KIND_RENEW_AT_ONCE,
 	} {
 		l.queue.push(k, "", &pendingCall{call: &pb.SequencerCall{Id: uint64(id), Kind: k, Request: make([]byte, frameBytes)}})
-		out.add(uint64(id), &request{kind: k, response: &pb.FollowResponse{Changes: make([]byte, frameBytes)}})
+		out.add(uint64(id), &sequencer.Request{Kind: k, Response: &pb.FollowResponse{Changes: make([]byte, frameBytes)}})
 	}
 	for _, want := range []uint64{renewal, 0, 1, 2} {
 		if call, reply := l.nextFrame().Calls[0].Id, out.nextFrame().Replies[0].Id; call != want || reply != want {

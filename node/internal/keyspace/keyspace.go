@@ -3,29 +3,26 @@ package keyspace
 import (
 	"context"
 	"errors"
-	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
-	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"github.com/shardd/shardd/node/internal/keyspace/export"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/sequencer"
+	"github.com/shardd/shardd/node/internal/keyspace/spill"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 )
 
-const (
-	// headTimeout bounds one read of the head. It outlasts an election.
-	headTimeout = 5 * time.Second
-	// readerIdle is how long the goroutine that reads the head waits for further callers. A new one would have to grow its stack.
-	readerIdle = 100 * time.Millisecond
-)
+// headTimeout bounds one read of the head. It outlasts an election.
+const headTimeout = 5 * time.Second
 
 // Keyspace is an active keyspace that this node has opened. It is closed for good when the keyspace is deleted, restored or
 // activated again, so everything that it remembers belongs to one history of revisions.
@@ -33,96 +30,67 @@ type Keyspace struct {
 	service *Service
 	name    string
 	birth   uint64
-	serial  uint64 // identifies it in the node's caches
-	rows    rows.Tables
+	rows    rows.Tables // their source is tail
 
 	ctx   context.Context // ends when the keyspace is closed
 	close context.CancelFunc
 
 	memory   *budget.Account
-	versions *versions.Reader
-	pages    counts.Pages
+	tail     *tail.Reader
+	reads    *reads.Reader
+	writes   *sequencer.Host
 	feed     *watch.Feed
 	exporter *export.Exporter
 	users    *knownUsers
 
-	readWanted  chan struct{} // signals a new mu.nextRead
 	seen        seen
 	figures     figures
 	damageNoted atomic.Bool
 
 	mu struct {
 		sync.Mutex
-		sequencer *sequencer // nil unless this node runs one
-		nextRead  *headRead  // the read that new callers wait for; it has not been sent yet
-		reading   bool
-		lastHead  rows.Head    // the result of the last read that has succeeded
-		handovers [2]*handover // of the last two terms that this node has tried to begin, the later one first
+		lastHead rows.Head // the result of the last read that has succeeded
 	}
 }
 
-// headRead is one read of the head, which serves all callers that were waiting before it was sent.
-type headRead struct {
-	done chan struct{}
-	head rows.Head
-	err  error
-	gets *getRound // the round that further gets may join; guarded by Keyspace.mu
+// newKeyspace joins the parts of a keyspace that was active when its head was read.
+func (s *Service) newKeyspace(name string, stored rows.Tables, h *rows.Head) *Keyspace {
+	k := &Keyspace{service: s, name: name, birth: h.Birth, memory: s.memory.NewAccount(), users: s.newKnownUsers()}
+	k.ctx, k.close = context.WithCancel(s.ctx)
+	k.tail = tail.NewReader(tail.Config{Rows: stored, Replica: s.cfg.Replica, Head: k.head, Open: k.ctx})
+	k.rows = stored.From(k.tail)
+	k.noteHead(h)
+
+	serial := s.serials.Add(1) // identifies the keyspace in the node's caches
+	keys := reads.Keys{Rows: k.rows, Versions: versions.NewReader(k.rows, s.versions, serial, s.cfg.Scans), Memory: k.memory}
+	files := spill.Space{Create: s.cfg.NewScratchFile, Account: k.memory, MaxMessageBytes: s.cfg.MaxResponseBytes}
+	k.reads = reads.New(reads.Config{
+		Keys: keys, Counts: s.indexes, Serial: serial, CountBytes: s.cfg.CacheBytes / 8, Spill: files,
+		ReadHead: k.readHead, HeadAtReplica: k.headAtReplica, Header: k.header, Permit: k.permitRead, HeadAndUsers: k.headAndUsers,
+		Hold: k.holdHistory, Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start,
+	})
+	watched := stored.From(k.tail.Reaching(func() int64 {
+		revision, _ := k.feed.Position()
+		return revision
+	}))
+	k.feed = watch.NewFeed(h, watch.Config{
+		Node: s.cfg.Node, Rows: watched, Versions: versions.NewReader(watched, s.versions, serial, s.cfg.Scans),
+		Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
+		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: files, Denial: k.watchDenial,
+		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
+		Pages: s.pages, Serial: serial, Scans: withScanOwner(k.ctx, name),
+	})
+	k.writes = &sequencer.Host{
+		Node: s.writers, Name: name, Open: k.ctx, Keys: keys, Tail: k.tail, Feed: k.feed, Head: k.head, Header: k.header,
+		Leaders: s.cfg.Leaders, Forward: k.forward, Scope: k.scope(), UsersSince: k.usersSince, KeepUsers: k.users.keep, Identify: k.identify,
+	}
+	k.exporter = export.New(export.Config{
+		Rows: k.rows, Versions: keys.Versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewScratchFile,
+	})
+	return k
 }
 
-// head returns the result of a linearizable read of the head, unless the context names a replica. The caller must not modify it.
-func (k *Keyspace) head(ctx context.Context) (*rows.Head, error) {
-	if rows.ReplicaOf(ctx) != nil {
-		return k.headAtReplica(ctx)
-	}
-	k.mu.Lock()
-	read := k.nextReadLocked()
-	k.mu.Unlock()
-	return k.awaitHead(ctx, read)
-}
-
-// nextReadLocked returns a read of the head that will be sent, but not before k.mu is released.
-func (k *Keyspace) nextReadLocked() *headRead {
-	if k.mu.nextRead == nil {
-		k.mu.nextRead = &headRead{done: make(chan struct{})}
-		ctxutil.Poke(k.readWanted)
-	}
-	if !k.mu.reading {
-		k.mu.reading = k.service.tasks.start(k.readHeads)
-	}
-	return k.mu.nextRead
-}
-
-func (k *Keyspace) awaitHead(ctx context.Context, read *headRead) (*rows.Head, error) {
-	select {
-	case <-read.done:
-		return &read.head, read.err
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	case <-k.ctx.Done():
-		return nil, k.whyClosed()
-	}
-}
-
-func (k *Keyspace) readHeads() {
-	for {
-		ctxutil.SleepOrWake(k.ctx, readerIdle, k.readWanted)
-		runtime.Gosched() // the requests that have arrived together should share the read
-		k.mu.Lock()
-		select {
-		case <-k.readWanted: // it has arrived just after the sleep, and is for this read
-		default:
-		}
-		read := k.mu.nextRead
-		k.mu.nextRead, k.mu.reading = nil, read != nil
-		k.mu.Unlock()
-		if read == nil {
-			return
-		}
-		read.head, read.err = k.readHead()
-		close(read.done)
-		k.pace(read)
-	}
-}
+func (k *Keyspace) head(ctx context.Context) (*rows.Head, error) { return k.reads.Head(ctx) }
 
 // readHead reads the head, and closes k if the head is no longer that of the keyspace that was opened.
 func (k *Keyspace) readHead() (rows.Head, error) {
@@ -148,14 +116,14 @@ func (k *Keyspace) readHead() (rows.Head, error) {
 // a goroutine for each row.
 func (k *Keyspace) readLeasedHead(ctx context.Context) (rows.Head, error) {
 	s := k.service
-	l := s.leadershipOf(k.rows)
-	if l.Leader != s.cfg.Node {
+	leader := s.cfg.Replica(k.rows.HeadKey())
+	if leader == nil {
 		return rows.Head{}, rows.ErrNotLocal
 	}
-	leader := &rows.Replica{Shard: l.Shard, Epoch: l.Epoch, Read: func(op *wire.Op, buf []byte) []byte {
+	leader.Read = func(op *wire.Op, buf []byte) []byte {
 		buf, _ = s.cfg.ReadLeased(op, buf, s.cfg.Clock.Boot()) // the lack of a response becomes ErrNotLocal
 		return buf
-	}}
+	}
 	return s.catalog.ReadHead(rows.WithReplica(ctx, leader), k.rows)
 }
 
@@ -181,9 +149,6 @@ func (k *Keyspace) leader(ctx context.Context) base.StoreID {
 
 // localLeader returns the leader of the head's shard as the local replica knows it, or 0.
 func (k *Keyspace) localLeader() base.StoreID { return k.service.leadershipOf(k.rows).Leader }
-
-// leads reports whether this node should run the sequencer.
-func (k *Keyspace) leads() bool { return k.localLeader() == k.service.cfg.Node }
 
 // header returns the header of a response.
 func (k *Keyspace) header(revision int64, term uint64) *etcdpb.ResponseHeader {

@@ -7,8 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -18,9 +16,9 @@ import (
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
-	"github.com/shardd/shardd/node/internal/keyspace/counts"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
-	"github.com/shardd/shardd/node/internal/keyspace/spill"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/router"
@@ -28,46 +26,6 @@ import (
 
 // The methods in this file serve the RPCs of the same names for the named keyspace. They may keep a request, and a response may
 // share memory with the caches, so the caller must modify neither.
-
-// read runs f on a view of the present, and again if the sweep has overtaken it. A request for a revision that is swept in the
-// meantime then fails as compacted. The memory of the result stays in the reservation. If f reads just the present value
-// of one key, the caller should name that key, and otherwise nil.
-//
-// Near the quota, the sweep could overtake every attempt. So each further attempt holds the history.
-func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Reservation, f func(*view) (T, error)) (result T, err error) {
-	memory.Owner = budget.OwnerOf(ctx)
-	hold := historyHold{k: k}
-	defer hold.release()
-	defer memory.SetScanning(false)
-	h, known, err := k.headAndKey(ctx, key)
-	for ; err == nil; known = nil {
-		v := &view{k: k, head: h, known: known, memory: memory}
-		result, err = f(v)
-		if err == errHeadOutdated {
-			h, _, err = k.headAndUsers(ctx)
-			continue
-		}
-		missing := errors.Is(err, rows.ErrVersionMissing)
-		if !missing && (err != nil || v.oldest == 0) {
-			break
-		}
-		if h, err = k.head(ctx); err != nil {
-			break
-		}
-		if missing && h.Compacted == v.head.Compacted {
-			return result, rows.ErrVersionMissing
-		} else if !missing && h.Floor() <= v.oldest {
-			break
-		}
-		memory.Release()
-		if rows.ReplicaOf(ctx) != nil { // only the sequencer can hold the history
-			return result, rows.ErrNotLocal
-		}
-		_ = hold.take(ctx, h.Revision) // the attempt may succeed without it
-		h, err = k.head(ctx)
-	}
-	return result, err
-}
 
 // withScanOwner returns the context for a client's range reads, which use their owner's share of the CPU. The sequencer, the leases
 // and the sweep read in other contexts, and so never wait for clients.
@@ -81,15 +39,9 @@ func withScanOwner(ctx context.Context, name string) context.Context {
 	return router.WithScanOwner(ctx, base.KeyspaceRoot+name)
 }
 
-// takesTurns reports whether the scans of a context may have to wait for their turns.
-func takesTurns(ctx context.Context) bool {
-	owner, _ := router.ScanOwner(ctx)
-	return owner != 0
-}
-
 // Range reads keys. A large response is in out.
 func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest, out *Output) (*etcdpb.RangeResponse, error) {
-	if err := validateRange(r); err != nil {
+	if err := reads.ValidateRange(r); err != nil {
 		return nil, err
 	}
 	if len(r.RangeEnd) == 0 {
@@ -98,61 +50,14 @@ func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest
 		ctx = withScanOwner(ctx, name)
 	}
 	return withReader(ctx, s, name, r.Serializable, func(ctx context.Context, k *Keyspace) (*etcdpb.RangeResponse, error) {
-		resp, err := readAnySize(ctx, k, keyOfGet(r), out,
-			func(v *view) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) },
-			func(s *spiller) (*spill.Message, error) {
-				if err := s.v.permit(ctx, r); err != nil {
-					return nil, err
-				}
-				return s.fillRange(ctx, r, s.v.header(), true)
-			})
-		if err == nil {
-			k.rememberCount(r, resp)
-		}
-		return resp, err
+		return k.reads.Range(ctx, r, out)
 	})
-}
-
-func (v *view) header() *etcdpb.ResponseHeader { return v.k.header(v.head.Revision, v.head.Term) }
-
-// serveRange is readRange for a permitted caller, with a complete header.
-func (v *view) serveRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
-	if err := v.permit(ctx, r); err != nil {
-		return nil, err
-	}
-	resp, err := v.readRange(ctx, r)
-	if err == nil {
-		resp.Header = v.header()
-	}
-	return resp, err
-}
-
-// rememberCount saves the next page of a list from counting the keys again. resp may be nil.
-func (k *Keyspace) rememberCount(r *etcdpb.RangeRequest, resp *etcdpb.RangeResponse) {
-	if resp.GetMore() && inKeyOrder(r) && r.SortTarget == etcdpb.RangeRequest_KEY && !hasFilters(r) {
-		last := len(resp.Kvs) - 1
-		rest := rows.KeyRange{Key: slices.Clone(resp.Kvs[last].Key), End: r.RangeEnd}
-		count := counts.At{Keys: rest, Rev: revisionRead(r, resp), Count: resp.Count - int64(last)}
-		k.pages.Remember(rows.KeyRange{Key: r.Key, End: r.RangeEnd}, count)
-	}
-}
-
-func revisionRead(r *etcdpb.RangeRequest, resp *etcdpb.RangeResponse) int64 {
-	if r.Revision > 0 {
-		return r.Revision
-	}
-	return resp.Header.Revision
 }
 
 // RangeStream reads keys at one revision, and sends them in parts. Only the last part has a header and a count.
 func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeRequest, send func(*etcdpb.RangeResponse) error) error {
-	switch err := validateRange(r); {
-	case err != nil:
+	if err := reads.ValidateStream(r); err != nil {
 		return err
-	case !inKeyOrder(r) || r.SortTarget != etcdpb.RangeRequest_KEY: // without an order, etcd sorts each part and loses its place
-		return status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
-	case hasFilters(r):
-		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 	}
 	ctx = withScanOwner(ctx, name)
 	var memory budget.Reservation
@@ -165,7 +70,7 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 			page.Limit = min(pageKeys, r.Limit-sent)
 		}
 		resp, err := withReader(ctx, s, name, r.Serializable, func(ctx context.Context, k *Keyspace) (*etcdpb.RangeResponse, error) {
-			return k.readPart(ctx, page, &memory)
+			return k.reads.ReadPart(ctx, page, &memory)
 		})
 		if err != nil {
 			return err
@@ -179,24 +84,8 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 		if err := send(&etcdpb.RangeResponse{Kvs: resp.Kvs}); err != nil {
 			return err
 		}
-		page.Key, page.Revision = slices.Concat(resp.Kvs[len(resp.Kvs)-1].Key, []byte{0}), revisionRead(page, resp)
+		page.Key, page.Revision = slices.Concat(resp.Kvs[len(resp.Kvs)-1].Key, []byte{0}), reads.RevisionRead(page, resp)
 		pageKeys = max(1, min(4*page.Limit, page.Limit*base.KeyspaceDefaultRequestBytes/int64(proto.Size(resp))))
-	}
-}
-
-// readPart reads one part of a RangeStream. It lowers the limit of the request until the part fits in memory.
-func (k *Keyspace) readPart(ctx context.Context, r *etcdpb.RangeRequest, memory *budget.Reservation) (*etcdpb.RangeResponse, error) {
-	for {
-		memory.Release()
-		memory.Spillable = r.Limit > 1
-		resp, err := read(ctx, k, keyOfGet(r), memory, func(v *view) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) })
-		if err == nil {
-			k.rememberCount(r, resp)
-		}
-		if err != budget.ErrSpill {
-			return resp, err
-		}
-		r.Limit = max(1, r.Limit/4)
 	}
 }
 
@@ -205,24 +94,12 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, ou
 	if err := s.admitTxn(ctx, name, t); err != nil {
 		return nil, err
 	}
-	if Writes(t) {
-		return s.writeAnySize(ctx, name, t, out, func(s *spiller, outline *etcdpb.TxnResponse) (*spill.Message, error) {
-			return s.fillTxn(ctx, t, outline)
-		})
+	if reads.Writes(t) {
+		return s.writeAnySize(ctx, name, t, out, (*reads.Reader).FillTxn)
 	}
 	ctx = withScanOwner(ctx, name)
 	return withReader(ctx, s, name, isSerializable(t), func(ctx context.Context, k *Keyspace) (*etcdpb.TxnResponse, error) {
-		inMemory := func(v *view) (*etcdpb.TxnResponse, error) { return v.serveTxn(ctx, t) }
-		return readAnySize(ctx, k, nil, out, inMemory, func(s *spiller) (*spill.Message, error) {
-			if err := s.v.permit(ctx, t); err != nil { // the outline reads fewer keys
-				return nil, err
-			}
-			outline, err := s.v.serveTxn(ctx, outlineOf(t))
-			if err != nil {
-				return nil, err
-			}
-			return s.fillTxn(ctx, t, outline)
-		})
+		return k.reads.Txn(ctx, t, out)
 	})
 }
 
@@ -239,24 +116,9 @@ func (s *Service) SmallTxn(ctx context.Context, name string, t *etcdpb.TxnReques
 	return resp, toStatus(ctx, err)
 }
 
-// serveTxn is runTxn for a reader, with a complete header.
-func (v *view) serveTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
-	if err := recheckTxn(t, 0, v.head.Requests); err != nil {
-		return nil, err
-	}
-	if err := v.permit(ctx, t); err != nil {
-		return nil, err
-	}
-	resp, err := v.runTxn(ctx, t)
-	if err == nil {
-		resp.Header = v.header()
-	}
-	return resp, err
-}
-
 // Put writes a key.
 func (s *Service) Put(ctx context.Context, name string, p *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
-	if err := validatePut(p); err != nil {
+	if err := reads.ValidatePut(p); err != nil {
 		return nil, err
 	}
 	t := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestPut{RequestPut: p}}}}
@@ -276,18 +138,11 @@ func (s *Service) DeleteRange(ctx context.Context, name string, d *etcdpb.Delete
 	if err := s.admitTxn(ctx, name, t); err != nil {
 		return nil, err
 	}
-	unwrap := func(txn *etcdpb.TxnResponse) *etcdpb.DeleteRangeResponse {
-		resp := txn.Responses[0].GetResponseDeleteRange()
-		resp.Header = txn.Header
-		return resp
-	}
-	txn, err := s.writeAnySize(ctx, name, t, out, func(s *spiller, outline *etcdpb.TxnResponse) (*spill.Message, error) {
-		return s.fillDeleteRange(ctx, d, unwrap(outline))
-	})
+	txn, err := s.writeAnySize(ctx, name, t, out, (*reads.Reader).FillDeletion)
 	if err != nil || txn == nil {
 		return nil, err
 	}
-	return unwrap(txn), nil
+	return reads.OnlyDeletion(txn), nil
 }
 
 // sweepPoll is how often a physical compaction looks whether the sweep has ended.
@@ -301,8 +156,12 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 	}
 	resp, err = with(ctx, s, name, func(k *Keyspace) (*etcdpb.CompactionResponse, error) {
 		for {
-			if h, err := k.head(ctx); err != nil || h.Pruned.Rev > c.Revision && h.Swept.Rev >= c.Revision {
-				return resp, err
+			h, err := k.head(ctx)
+			if err != nil {
+				return nil, err
+			}
+			if h.Pruned.Rev > c.Revision && h.Swept.Rev >= c.Revision {
+				return resp, tail.AwaitIndexed(ctx, k.rows.From(nil), h, sweepPoll)
 			}
 			ctxutil.Sleep(ctx, sweepPoll)
 		}

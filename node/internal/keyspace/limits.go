@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -29,7 +30,7 @@ func (s *Service) requestLimits(ctx context.Context, name string, serializable b
 
 // admitTxn validates a transaction at the node that a client has called.
 func (s *Service) admitTxn(ctx context.Context, name string, t *etcdpb.TxnRequest) error {
-	err := validateTxn(t, rows.RequestLimits{})
+	err := reads.ValidateTxn(t, rows.RequestLimits{})
 	if !errors.Is(err, etcdpb.ErrTooManyOps) {
 		return err
 	}
@@ -37,35 +38,17 @@ func (s *Service) admitTxn(ctx context.Context, name string, t *etcdpb.TxnReques
 	if err != nil {
 		return err
 	}
-	return validateTxn(t, limits)
+	return reads.ValidateTxn(t, limits)
 }
 
 // admitSize checks the size of a request for the sequencer, at the node that a client has called.
 func (k *Keyspace) admitSize(ctx context.Context, size int) error {
-	if checkRequestSize(size, rows.RequestLimits{}) == nil {
+	if reads.CheckRequestSize(size, rows.RequestLimits{}) == nil {
 		return nil
 	}
 	h, err := k.head(ctx)
 	if err != nil {
 		return err
 	}
-	return checkRequestSize(size, h.Requests)
-}
-
-func checkRequestSize(size int, limits rows.RequestLimits) error {
-	if int64(size) > limits.RequestBytes() {
-		return etcdpb.ErrRequestTooLarge
-	}
-	return nil
-}
-
-// recheckTxn checks an admitted transaction against the limits of the head on which it runs. size is 0 if it has no writes.
-func recheckTxn(t *etcdpb.TxnRequest, size int, limits rows.RequestLimits) error {
-	if limits.AreDefault() {
-		return nil
-	}
-	if err := validateOps(t, int(limits.TxnOps())); err != nil {
-		return err
-	}
-	return checkRequestSize(size, limits)
+	return reads.CheckRequestSize(size, h.Requests)
 }

@@ -12,18 +12,7 @@ import (
 
 // figures are the metrics of an open keyspace. They go away with it, so deleted keyspaces leave no series behind.
 type figures struct {
-	// Only the sequencer sets these.
-	revision, bytes, quota atomic.Int64
-	groups, terms          atomic.Int64
-
 	refusedAtQuota, refusedAsBusy, refusedAsDamaged atomic.Int64
-}
-
-// show publishes the head that a sequencer has stored.
-func (f *figures) show(h *rows.Head) {
-	f.revision.Store(h.Revision)
-	f.bytes.Store(h.Bytes)
-	f.quota.Store(h.Quota)
 }
 
 // countRefusal counts the error of a request if the keyspace, and not the request, is the cause.
@@ -54,6 +43,8 @@ var (
 		"The memory that the requests and responses in flight of all keyspaces have reserved on this node.", nil, nil)
 	allWatchersDesc = prometheus.NewDesc("shardd_keyspace_node_watchers",
 		"The watchers and the watch streams of all keyspaces, as they count against the limit of this node.", nil, nil)
+	unindexedDesc = prometheus.NewDesc("shardd_keyspace_unindexed_bytes",
+		"The committed writes of split keyspaces that the sequencers of this node have not yet copied to their shards.", nil, nil)
 	refusedDesc = newDesc("refused_requests_total", "Requests to this node that the keyspace has rejected: at its quota or on a full "+
 		"disk (no_space), at a limit of memory or of a queue (busy), or because rows are damaged (damaged).", "reason")
 )
@@ -68,6 +59,7 @@ func (s *Service) Collector() prometheus.Collector { return collector{s} }
 func (collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		revisionDesc, bytesDesc, quotaDesc, leasesDesc, watchersDesc, groupsDesc, termsDesc, refusedDesc, reservedDesc, allWatchersDesc,
+		unindexedDesc,
 	} {
 		ch <- d
 	}
@@ -77,38 +69,26 @@ func (collector) Describe(ch chan<- *prometheus.Desc) {
 func (c collector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(reservedDesc, prometheus.GaugeValue, float64(c.s.memory.Reserved()))
 	ch <- prometheus.MustNewConstMetric(allWatchersDesc, prometheus.GaugeValue, float64(c.s.watchers.Count()))
+	ch <- prometheus.MustNewConstMetric(unindexedDesc, prometheus.GaugeValue, float64(c.s.writers.Tails.Used()))
 	for _, k := range c.s.openKeyspaces() {
 		gauge := func(d *prometheus.Desc, n int64) {
 			ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, float64(n), k.name)
 		}
-		counter := func(d *prometheus.Desc, n *atomic.Int64, labels ...string) {
-			ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n.Load()), append([]string{k.name}, labels...)...)
+		counter := func(d *prometheus.Desc, n int64, labels ...string) {
+			ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n), append([]string{k.name}, labels...)...)
 		}
-		f := &k.figures
+		f, writes := &k.figures, k.writes.Figures()
 		gauge(watchersDesc, k.feed.WatcherCount())
-		counter(groupsDesc, &f.groups)
-		counter(termsDesc, &f.terms)
-		counter(refusedDesc, &f.refusedAtQuota, "no_space")
-		counter(refusedDesc, &f.refusedAsBusy, "busy")
-		counter(refusedDesc, &f.refusedAsDamaged, "damaged")
-		if leases, ok := k.sequencedLeases(); ok {
-			gauge(revisionDesc, f.revision.Load())
-			gauge(bytesDesc, f.bytes.Load())
-			gauge(quotaDesc, f.quota.Load())
-			gauge(leasesDesc, int64(leases))
+		counter(groupsDesc, writes.Groups)
+		counter(termsDesc, writes.Terms)
+		counter(refusedDesc, f.refusedAtQuota.Load(), "no_space")
+		counter(refusedDesc, f.refusedAsBusy.Load(), "busy")
+		counter(refusedDesc, f.refusedAsDamaged.Load(), "damaged")
+		if writes.Running {
+			gauge(revisionDesc, writes.Revision)
+			gauge(bytesDesc, writes.Bytes)
+			gauge(quotaDesc, writes.Quota)
+			gauge(leasesDesc, writes.Leases)
 		}
 	}
-}
-
-// sequencedLeases returns the number of leases. ok is false unless this node runs a sequencer that has taken over.
-func (k *Keyspace) sequencedLeases() (leases int, ok bool) {
-	k.mu.Lock()
-	s := k.mu.sequencer
-	k.mu.Unlock()
-	if s == nil {
-		return 0, false
-	}
-	s.leases.mu.Lock()
-	defer s.leases.mu.Unlock()
-	return len(s.leases.byID), s.leases.term != 0
 }

@@ -13,7 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/node/internal/keyspace/sequencer"
 )
 
 // Sequence implements KeyspacePeerService: it passes the calls of another node to the local sequencers. It never waits for a
@@ -59,12 +59,12 @@ func awaitMore(ctx context.Context, wake <-chan struct{}) {
 
 func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *outbox) {
 	id := call.Id
-	r := &request{
-		kind: call.Kind, caller: call.Caller, owner: call.Owner, size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
-		memory: budget.Reservation{Owner: call.Owner}, done: func(r *request) { out.add(id, r) },
+	r := &sequencer.Request{
+		Kind: call.Kind, Caller: call.Caller, Owner: call.Owner, Size: len(call.Request), Timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
+		Memory: budget.Reservation{Owner: call.Owner}, Done: func(r *sequencer.Request) { out.add(id, r) },
 	}
-	if r.message, _ = messagesOf(call.Kind); r.message == nil || proto.Unmarshal(call.Request, r.message) != nil {
-		r.finish(nil, status.Errorf(codes.Unimplemented, "%s cannot decode a request of %s: finish the upgrade", s.cfg.Node, call.Kind))
+	if r.Message, _ = messagesOf(call.Kind); r.Message == nil || proto.Unmarshal(call.Request, r.Message) != nil {
+		r.Finish(nil, status.Errorf(codes.Unimplemented, "%s cannot decode a request of %s: finish the upgrade", s.cfg.Node, call.Kind))
 		return
 	}
 	k := s.lookUp(call.Keyspace)
@@ -72,18 +72,18 @@ func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *ou
 		// Open the keyspace, or notice that it was replaced, and let the caller try again.
 		reopen := func() {
 			_, _ = s.Status(ctx, call.Keyspace) // the caller reads the head too, and reports any error
-			r.finish(nil, errNotSequencer)
+			r.Finish(nil, errNotSequencer)
 		}
 		if !s.tasks.start(reopen) {
-			r.finish(nil, errNotSequencer)
+			r.Finish(nil, errNotSequencer)
 		}
 		return
 	}
-	if err := k.reserveCall(&r.memory, call.Kind, r.size+budget.ItemOverhead); err != nil {
-		r.finish(nil, err)
+	if err := k.reserveCall(&r.Memory, call.Kind, r.Size+budget.ItemOverhead); err != nil {
+		r.Finish(nil, err)
 		return
 	}
-	k.submit(r)
+	k.writes.Submit(r)
 }
 
 // outbox holds the finished requests whose replies have not been sent. They keep their memory reserved until then.
@@ -97,17 +97,17 @@ type outbox struct {
 
 type finishedCall struct {
 	id uint64
-	*request
+	*sequencer.Request
 }
 
-func (o *outbox) add(id uint64, r *request) {
+func (o *outbox) add(id uint64, r *sequencer.Request) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.closed {
-		r.memory.Release()
+		r.Memory.Release()
 		return
 	}
-	o.queue.push(r.kind, r.owner, finishedCall{id, r})
+	o.queue.push(r.Kind, r.Owner, finishedCall{id, r})
 	ctxutil.Poke(o.wake)
 }
 
@@ -125,19 +125,16 @@ func (o *outbox) nextFrame() *pb.SequenceResponse {
 			break
 		}
 		reply := c.reply()
-		c.memory.Release()
+		c.Memory.Release()
 		frame.Replies, size = append(frame.Replies, reply), size+len(reply.Response)+len(reply.Message)+16
 	}
 	return frame
 }
 
-// maxReplyBytes leaves room for the rest of a frame in one gRPC message.
-const maxReplyBytes = transport.MaxMessageSize - 2*frameBytes
-
 func (c finishedCall) reply() *pb.SequencerReply {
-	reply, err := &pb.SequencerReply{Id: c.id}, c.err
+	reply, err := &pb.SequencerReply{Id: c.id}, c.Err
 	if err == nil {
-		reply.Response, err = proto.Marshal(c.response)
+		reply.Response, err = proto.Marshal(c.Response)
 	}
 	if reply.NotSequencer = err == errNotSequencer; err != nil && !reply.NotSequencer {
 		s := status.Convert(toStatus(context.Background(), err))
@@ -150,7 +147,7 @@ func (o *outbox) close() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, c := range o.queue.drain() {
-		c.memory.Release()
+		c.Memory.Release()
 	}
 	o.closed = true
 }

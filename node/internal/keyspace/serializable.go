@@ -10,16 +10,16 @@ import (
 	"google.golang.org/grpc/status"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
-// A serializable read takes the same steps as a linearizable one, but reads every row from one local replica (K9). That replica
-// passes through the states of its shard in order, so the result is the state at the revision of its head. The replicas of two
-// shards may lag by different amounts, so a keyspace that is split has only linearizable reads.
+// A serializable read takes the same steps as a linearizable one, but asks no other node. It takes the head and the log from the local
+// replica, which passes through the states of its shard in order. Package tail admits the replicas of other shards only if they fit that
+// head (K9). The result is thus the state at the revision of the local head.
 //
-// Whenever the replica cannot serve a read, the read starts again as a linearizable one. That read also decides whether the keyspace
+// Whenever the replicas cannot serve a read, the read starts again as a linearizable one. That read also decides whether the keyspace
 // is gone, inactive or damaged.
 
 // quorumTimeout is how long a node waits for a quorum before it responds with what it knows itself.
@@ -42,6 +42,7 @@ func (s *seen) isAheadOf(h *rows.Head) bool {
 
 // noteHead remembers a head that has been read.
 func (k *Keyspace) noteHead(h *rows.Head) {
+	k.tail.NoteHead(h, nil)
 	raise(&k.seen.revision, h.Revision)
 	raise(&k.seen.compacted, h.Compacted)
 	raise(&k.seen.users, int64(h.Users.Version))
@@ -58,7 +59,7 @@ func (k *Keyspace) watchHeader(revision int64, term uint64) *etcdpb.ResponseHead
 
 // isSerializable reports whether a transaction has operations, and all of them are serializable ranges.
 func isSerializable(t *etcdpb.TxnRequest) bool {
-	for op := range branches(t) {
+	for op := range reads.Branches(t) {
 		if !op.GetRequestRange().GetSerializable() {
 			return false
 		}
@@ -105,14 +106,13 @@ func (s *Service) localReader(ctx context.Context, name string) (context.Context
 	return local, k
 }
 
-// atLocalReplica returns a context that reads from the local replica, and the head of that replica. The head is nil unless one local
-// replica has all rows of the keyspace, and can serve them.
+// atLocalReplica returns a context that reads from the local replicas, and their head. The head is nil if none of them can serve it.
 func (k *Keyspace) atLocalReplica(ctx context.Context) (context.Context, *rows.Head) {
-	first, last := k.service.replicaOf(k.rows.Prefix), k.service.replicaOf(k.rows.HeadKey())
-	if first == nil || last == nil || first.Shard != last.Shard || first.Epoch != last.Epoch {
+	replica := k.service.cfg.Replica(k.rows.HeadKey())
+	if replica == nil {
 		return nil, nil
 	}
-	local := rows.WithReplica(ctx, last)
+	local := rows.WithReplica(ctx, replica)
 	h, err := k.head(local)
 	if err != nil {
 		return nil, nil
@@ -136,15 +136,6 @@ func (s *Service) quickStatus(ctx context.Context, name string) (info catalog.In
 	return info, responded, err
 }
 
-// replicaOf returns the local replica that has a routing key, or nil.
-func (s *Service) replicaOf(key []byte) *rows.Replica {
-	local := s.cfg.Leaders(wire.SpanOf(key))
-	if len(local) == 0 {
-		return nil
-	}
-	return &rows.Replica{Shard: local[0].Shard, Epoch: local[0].Epoch, Read: s.cfg.ReadReplica, Scans: s.cfg.Scans}
-}
-
 // activeHeadAtReplica reads a head from the replica of the context. It fails with rows.ErrNotLocal unless the keyspace is active.
 func (s *Service) activeHeadAtReplica(ctx context.Context, r rows.Tables) (*rows.Head, error) {
 	h, err := r.ReadHead(ctx)
@@ -160,6 +151,7 @@ func (k *Keyspace) headAtReplica(ctx context.Context) (*rows.Head, error) {
 	if err != nil || h.Birth != k.birth || k.ctx.Err() != nil {
 		return nil, rows.ErrNotLocal
 	}
+	k.tail.NoteLocalHead(h)
 	return h, nil
 }
 
@@ -169,7 +161,7 @@ func (s *Service) openFromReplicas(ctx context.Context, name string) *Keyspace {
 	if k := s.lookUp(name); k != nil {
 		return k
 	}
-	replica := s.replicaOf(catalog.Key(name))
+	replica := s.cfg.Replica(catalog.Key(name))
 	if replica == nil {
 		return nil
 	}
@@ -178,7 +170,7 @@ func (s *Service) openFromReplicas(ctx context.Context, name string) *Keyspace {
 		return nil
 	}
 	r := rows.New(s.cfg.Router, name, c.Id)
-	replica = s.replicaOf(r.HeadKey())
+	replica = s.cfg.Replica(r.HeadKey())
 	if replica == nil {
 		return nil
 	}

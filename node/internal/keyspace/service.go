@@ -26,8 +26,11 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/counts"
 	"github.com/shardd/shardd/node/internal/keyspace/export"
 	"github.com/shardd/shardd/node/internal/keyspace/locks"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/sequencer"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
@@ -42,12 +45,10 @@ type Config struct {
 	Scans  *scanqueue.Queue
 	// Leaders describes the local replicas that overlap a span of routing keys, in key order. It must be quick.
 	Leaders func(wire.Span) []Leadership
-	// ReadReplica serves a get or a scan from what a local replica has applied. See rows.Replica.
-	ReadReplica func(op *wire.Op, buf []byte) []byte
+	// Replica returns the local replica that has a routing key, or nil. The result belongs to the caller. It must be quick.
+	Replica func(key []byte) *rows.Replica
 	// ReadLeased serves a linearizable get at once if a local replica has the leader lease. See shard.Store.ReadNow.
 	ReadLeased func(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool)
-	// SeekReplica calls use with a view of a local replica, unless that cannot serve the scan. See shard.Store.SeekRows.
-	SeekReplica func(scan *wire.Op, use func(SeekFunc))
 	// HasLocalRows reports whether the local store may have rows below base.KeyspaceRoot.
 	HasLocalRows func() bool
 	Recoveries   catalog.Recoveries
@@ -62,27 +63,22 @@ type Config struct {
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
 	// CacheBytes bounds each of the five kinds of cached data: current rows, versions, recent changes, older changes and users.
-	// The counts of keys and the logins share as much again.
+	// The counts of keys and the logins share as much again. The tails of the logs take at most twice as much.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
-	// UserShares keeps a part of each keyspace's quota and leases for its smaller users. See tenants.go.
+	// UserShares keeps a part of each keyspace's quota and leases for its smaller users.
 	UserShares bool
 
 	Clock  clock.Clock
 	Logger *slog.Logger
 }
 
-// SeekFunc is shard.SeekFunc.
-type SeekFunc = func(key []byte) (row wire.Row, ok bool)
-
 // Leadership is what a local replica knows about the leader of its shard.
-type Leadership struct {
-	Shard  base.ShardID
-	Epoch  base.Epoch
-	Leader base.StoreID // 0: none is known
-	Term   uint64
-}
+type Leadership = sequencer.Leadership
+
+// Output holds what a response keeps until it is sent.
+type Output = reads.Output
 
 // Service serves all keyspaces on one node. It is safe for concurrent use.
 type Service struct {
@@ -97,7 +93,7 @@ type Service struct {
 	serials  atomic.Uint64
 	catalog  *catalog.Catalog
 	memory   *budget.Budget
-	current  *budget.Cache[currentID, rows.Meta]
+	writers  *sequencer.Node
 	versions *versions.Cache
 	pages    *watch.Pages
 	indexes  *budget.Cache[uint64, *counts.Index]
@@ -105,8 +101,6 @@ type Service struct {
 	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
 	watchers *watch.Limit
-	// maxLeases bounds the leases of a keyspace, which take about 100 bytes each in the sequencer's memory.
-	maxLeases int
 
 	userTables *budget.Cache[uint64, *users.Table]
 	hashers    *users.Workers
@@ -122,15 +116,19 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes, cfg.WatchBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
-		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
+		versions:   versions.NewCache(cfg.CacheBytes),
 		userTables: budget.NewCache[uint64, *users.Table](cfg.CacheBytes), hashers: users.NewWorkers(runtime.GOMAXPROCS(0)),
-		maxLeases: base.KeyspaceMaxLeases,
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = catalog.New(catalog.Config{
 		Router: cfg.Router, Recoveries: cfg.Recoveries, Clock: cfg.Clock, Logger: cfg.Logger,
 		Go: func(f func(context.Context)) bool { return s.tasks.start(func() { f(s.ctx) }) },
 	})
+	s.writers = &sequencer.Node{
+		ID: cfg.Node, Gate: cfg.Gate, MaxLeases: base.KeyspaceMaxLeases, UserShares: cfg.UserShares,
+		Current: sequencer.NewCache(cfg.CacheBytes), Tails: tail.Budget{Limit: 2 * int64(cfg.CacheBytes)},
+		NoRecoverySince: s.catalog.NoRecoverySince, Go: s.tasks.start, Clock: cfg.Clock, Logger: cfg.Logger,
+	}
 	s.pages = watch.NewPages(cfg.CacheBytes)
 	s.indexes = budget.NewCache[uint64, *counts.Index](cfg.CacheBytes / 2)
 	s.sessions = users.NewSessions(cfg.CacheBytes / 2)
@@ -166,7 +164,8 @@ func (s *Service) Run(ctx context.Context) {
 			due = true
 		}
 		for _, k := range s.openKeyspaces() {
-			k.leaderMayHaveChanged()
+			k.writes.ShardsMayHaveChanged()
+			k.feed.LeaderMayHaveChanged()
 		}
 		now := slices.DeleteFunc(s.cfg.Leaders(rows.PrefixSpan([]byte(base.KeyspaceRoot))), func(l Leadership) bool {
 			return l.Leader != s.cfg.Node
@@ -203,7 +202,7 @@ func (s *Service) startSequencers(ctx context.Context) (found bool, err error) {
 			continue
 		}
 		if k, openErr := s.open(ctx, c.Name); openErr == nil {
-			k.localSequencer()
+			k.writes.Start()
 		} else if _, transient := errors.AsType[*router.Error](openErr); transient {
 			err = openErr
 		}
@@ -256,21 +255,7 @@ func (s *Service) add(name string, r rows.Tables, h rows.Head) *Keyspace {
 	if k := s.mu.open[name]; k != nil {
 		return k
 	}
-	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount(), readWanted: make(chan struct{}, 1)}
-	k.serial = s.serials.Add(1)
-	k.noteHead(&h)
-	k.users = s.newKnownUsers()
-	k.versions = versions.NewReader(r, s.versions, k.serial, s.cfg.Scans)
-	k.ctx, k.close = context.WithCancel(s.ctx)
-	k.feed = watch.NewFeed(&h, watch.Config{
-		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
-		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(), Denial: k.watchDenial,
-		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
-		Pages: s.pages, Serial: k.serial, Scans: withScanOwner(k.ctx, name),
-	})
-	k.exporter = export.New(export.Config{
-		Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewScratchFile,
-	})
+	k := s.newKeyspace(name, r, &h)
 	s.mu.open[name] = k
 	s.opened.Add(1)
 	return k
@@ -372,5 +357,13 @@ func (s *Service) LeadsCatalog() bool {
 func (s *Service) Deleted(name string, prefix []byte) {
 	if k := s.lookUp(name); k != nil && bytes.Equal(k.rows.Prefix, prefix) {
 		s.forget(k)
+	}
+}
+
+// AwaitDeposed waits until the sequencers whose leadership has moved away have finished their batches, or until ctx ends. A node
+// calls it before it stops, because the end of Run cancels those batches, which leaves the outcome of their writes unknown.
+func (s *Service) AwaitDeposed(ctx context.Context) {
+	for _, k := range s.openKeyspaces() {
+		k.writes.AwaitDeposed(ctx)
 	}
 }

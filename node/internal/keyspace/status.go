@@ -39,7 +39,7 @@ func (s *Service) LocalStatus(ctx context.Context, name string) NodeStatus {
 	k.mu.Lock()
 	h := k.mu.lastHead
 	k.mu.Unlock()
-	if replica := s.replicaOf(k.rows.HeadKey()); replica != nil {
+	if replica := s.cfg.Replica(k.rows.HeadKey()); replica != nil {
 		if applied, err := k.head(rows.WithReplica(ctx, replica)); err == nil && applied.RowVersion > h.RowVersion {
 			h = *applied
 		}

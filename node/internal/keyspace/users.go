@@ -24,9 +24,6 @@ import (
 //
 // The sequencer thus sees no password, and computes no hash.
 
-// errUsersChanged means that a table was not stored, because it was derived from an outdated one.
-var errUsersChanged = status.Error(codes.Aborted, "somebody else has changed the users at the same time: try again")
-
 // ErrWrongPasswordWhileDisabled is a failed login of a user who could enable authentication again. Only == tells it from
 // etcdpb.ErrAuthNotEnabled, so a client cannot.
 var ErrWrongPasswordWhileDisabled = status.Error(codes.FailedPrecondition, etcdpb.Text(etcdpb.ErrAuthNotEnabled))
@@ -87,12 +84,9 @@ func (k *Keyspace) usersSince(ctx context.Context, version uint64) (*users.Table
 		return t, nil
 	}
 	// The local replica is tried first, because it needs no quorum. Its head shows that the row belongs to this activation.
-	if replica := k.service.replicaOf(k.rows.UsersKey()); replica != nil {
-		local := rows.WithReplica(ctx, replica)
-		if _, err := k.head(local); err == nil {
-			if t, err := k.loadUsers(local, version); err == nil {
-				return t, nil
-			}
+	if local, h := k.atLocalReplica(ctx); h != nil {
+		if t, err := k.loadUsers(local, version); err == nil {
+			return t, nil
 		}
 	}
 	t, err := k.loadUsers(ctx, version)
@@ -289,20 +283,6 @@ func (k *Keyspace) changeUsers(ctx context.Context, req users.Request, hash []by
 	header := reply.(*etcdpb.AuthStatusResponse).Header
 	raise(&k.seen.revision, header.Revision)
 	return k.header(header.Revision, header.RaftTerm), nil
-}
-
-// setUsers replaces the table with its next version.
-func (g *group) setUsers(next *pb.KeyspaceUsers) (*etcdpb.AuthStatusResponse, error) {
-	if next.Version != g.head.Users.Version+1 {
-		return nil, errUsersChanged
-	}
-	t, err := users.New(next)
-	if err != nil {
-		return nil, err
-	}
-	g.users, g.head.Users = t, t.Summary()
-	g.bytes += changeOverhead + len(t.Row())
-	return &etcdpb.AuthStatusResponse{Header: g.header()}, nil
 }
 
 // usersForSnapshot returns the head and the table of a snapshot. The file has the hashes of the passwords, so a grant to read the

@@ -183,7 +183,7 @@ func (s *Server) keysBySize(ctx context.Context, req *pb.SplitShardRequest, grou
 	return ChosenKeys{Keys: div.Keys, Shares: sharesOf(div.Bytes)}, nil
 }
 
-// divide chooses split keys by size. A keyspace that spans shards needs a two-phase commit for each group of writes, so divide cuts
+// divide chooses split keys by size. A keyspace that spans shards writes each row twice, so divide cuts
 // a keyspace only if the shard holds nothing else. A shard with a large keyspace and other rows is therefore split twice.
 func (s *Server) divide(ctx context.Context, id base.ShardID, o engine.SplitOptions) (engine.Division, error) {
 	keyspace := engine.KeyGroup{Prefix: []byte(base.KeyspaceRoot), Delimiter: []byte("/"), Count: 2}
@@ -201,12 +201,12 @@ func (s *Server) divide(ctx context.Context, id base.ShardID, o engine.SplitOpti
 	if div, err = s.store.SplitKeys(ctx, id, o); err != nil {
 		return div, err
 	}
-	return keepHeadWithChanges(div, d.Start)
+	return keepHeadWithLog(div, d.Start)
 }
 
-// keepHeadWithChanges applies base.KeyspaceSplitKey to the keys that divide a shard. It drops a key that no longer lies behind the
+// keepHeadWithLog applies base.KeyspaceSplitKey to the keys that divide a shard. It drops a key that no longer lies behind the
 // previous one.
-func keepHeadWithChanges(div engine.Division, start []byte) (engine.Division, error) {
+func keepHeadWithLog(div engine.Division, start []byte) (engine.Division, error) {
 	out := engine.Division{Bytes: []uint64{div.Bytes[0]}}
 	for i, key := range div.Keys {
 		if key = base.KeyspaceSplitKey(key); bytes.Compare(key, start) > 0 {

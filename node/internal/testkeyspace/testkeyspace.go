@@ -108,7 +108,15 @@ func (f *Fixture) start() {
 			leader, term, _ := store.Leader(cluster.data.Shard)
 			return []keyspace.Leadership{{Shard: cluster.data.Shard, Epoch: cluster.data.Epoch, Leader: leader, Term: term}}
 		},
-		ReadReplica: store.Read, ReadLeased: store.ReadNow, SeekReplica: store.SeekRows,
+		Replica: func(key []byte) *rows.Replica {
+			for _, f := range store.Feeds(wire.SpanOf(key)) {
+				if at, err := f.Position(); err == nil {
+					return &rows.Replica{Desc: f.Desc, Stamp: at.Stamp, Read: store.Read, Seek: store.SeekRows, Scans: scans}
+				}
+			}
+			return nil
+		},
+		ReadLeased:     store.ReadNow,
 		NewScratchFile: eng.NewScratchFile, ScratchRoom: eng.ScratchRoom, MaxResponseBytes: math.MaxInt32,
 		RequestBytes: 128 << 20, WatchBytes: 128 << 20, CacheBytes: 4 << 20, MaxWatchers: 100, Clock: now, Logger: log,
 	})

@@ -11,10 +11,12 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
@@ -22,6 +24,7 @@ import (
 //
 //	Check:   The rows must agree with each other. Nothing is written before that, because a restore may still be running.
 //	Claim:   One batch writes the catalog row and the head. If a repair follows, the head says rows.Damaged.
+//	Index:   If the keyspace has a log, the shards get its writes.
 //	Repair:  Only on request. Batches reduce each key to its newest complete version, and drop the history.
 //	Birth:   The revision is raised, and the head becomes rows.Active.
 //
@@ -67,6 +70,9 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 		return resp, nil
 	}
 	h, err := claim(ctx, &k, broken)
+	if err == nil {
+		err = s.settleLog(ctx, k.Rows, &h)
+	}
 	if err == nil && broken {
 		s.cfg.Logger.Warn("repairing a keyspace", "keyspace", name, "problems", report.ProblemCount)
 		h, err = repairRows(ctx, k.Rows, h)
@@ -81,6 +87,18 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 	}
 	resp.Activated = err == nil
 	return resp, err
+}
+
+// settleLog gives the shards of an inactive keyspace the writes of its log.
+func (s *Manager) settleLog(ctx context.Context, r rows.Tables, h *rows.Head) error {
+	if s.cfg.Gate.Allows(clusterversion.V6) {
+		return tail.Settle(ctx, r, h)
+	}
+	if h.LogEnd != 0 { // the rows come from a backup of another cluster
+		return status.Errorf(codes.FailedPrecondition, "the keyspace has a log, which needs cluster version %s, but the cluster is at "+
+			"version %s: upgrade all nodes, and see `shardctl upgrade status`", clusterversion.V6, s.cfg.Gate.Active())
+	}
+	return nil
 }
 
 // claim enters a keyspace in the catalog, and writes a head that is not active. It returns that head.

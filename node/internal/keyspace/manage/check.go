@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
@@ -44,11 +45,11 @@ func (s *Manager) Check(ctx context.Context, name string) (*pb.KeyspaceCheck, er
 }
 
 func (s *Manager) check(ctx context.Context, r rows.Tables) (*pb.KeyspaceCheck, error) {
-	c := &checker{rows: r, report: &pb.KeyspaceCheck{}, reported: map[string]int{}}
+	c := &checker{report: &pb.KeyspaceCheck{}, reported: map[string]int{}}
 	return c.report, s.inSnapshot(ctx, r, func(snap *snapshot) error {
-		c.snap = snap
+		c.rows = r.From(snap)
 		for _, step := range []func(context.Context) error{
-			c.readHead, c.checkKeys, c.flush, c.checkChanges, c.checkChunks, c.checkLeases, c.checkAttachments, c.checkUsers, c.flush,
+			c.readHead, c.readLog, c.checkKeys, c.flush, c.checkChanges, c.checkChunks, c.checkLeases, c.checkAttachments, c.checkUsers, c.flush,
 		} {
 			if err := step(ctx); err != nil {
 				return err
@@ -63,8 +64,7 @@ func (s *Manager) check(ctx context.Context, r rows.Tables) (*pb.KeyspaceCheck, 
 
 // checker is the state of one check.
 type checker struct {
-	rows rows.Tables
-	snap *snapshot
+	rows rows.Tables // in the snapshot, and with the writes of the log once that is read
 
 	head    rows.Head
 	hasHead bool
@@ -110,17 +110,20 @@ func (c *checker) flush(ctx context.Context) error {
 	for i, l := range c.lookUps {
 		keys[i] = l.key
 	}
-	found, err := c.snap.get(ctx, keys...)
+	found, err := c.rows.Get(ctx, rows.AtLeader, keys...)
+	if err != nil {
+		return err
+	}
 	for i, row := range found {
 		c.lookUps[i].verify(row)
 	}
 	c.lookUps, c.pendingBytes = nil, 0
-	return err
+	return nil
 }
 
 // each calls visit for the rows of a table.
 func (c *checker) each(ctx context.Context, table byte, visit func(suffix, value []byte)) error {
-	for row, err := range c.snap.scan(ctx, c.rows.Table(table)) {
+	for row, err := range c.rows.Scan(ctx, c.rows.Table(table), 0) {
 		if err != nil {
 			return err
 		}
@@ -133,7 +136,7 @@ func (c *checker) each(ctx context.Context, table byte, visit func(suffix, value
 }
 
 func (c *checker) readHead(ctx context.Context) error {
-	found, err := c.snap.get(ctx, c.rows.HeadKey())
+	found, err := c.rows.Get(ctx, rows.AtLeader, c.rows.HeadKey())
 	if err != nil {
 		return err
 	}
@@ -154,6 +157,19 @@ func (c *checker) readHead(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+func (c *checker) readLog(ctx context.Context) error {
+	if !c.hasHead {
+		return nil
+	}
+	t, err := tail.Load(ctx, c.rows, &c.head)
+	if rows.IsDamage(err) {
+		c.problem("a part of the log of the latest writes is missing or cannot be decoded")
+		return nil
+	}
+	c.rows = c.rows.From(t.Over(c.rows))
+	return err
 }
 
 // keyRow is a version row or a current row.
@@ -225,7 +241,7 @@ func (c *checker) checkKeys(ctx context.Context) error {
 		}
 		last = rows.Meta{}
 	}
-	for row, err := range keyRows(c.rows, func(span wire.Span) iter.Seq2[wire.Row, error] { return c.snap.scan(ctx, span) }) {
+	for row, err := range keyRows(c.rows, func(span wire.Span) iter.Seq2[wire.Row, error] { return c.rows.Scan(ctx, span, 0) }) {
 		if err != nil {
 			return err
 		}

@@ -7,9 +7,11 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/router"
 )
 
@@ -17,7 +19,7 @@ import (
 //
 //	Retire:  The head is replaced with one in the state rows.Incomplete. That stops the sequencer, and no reader can take the
 //	         remaining rows for a keyspace with fewer keys. On a full disk, the head is deleted instead.
-//	Empty:   All rows before the head are deleted.
+//	Empty:   Any indexer of the log is fenced out. Then all rows before the head are deleted.
 //	Forget:  The catalog row is deleted if it names the id, and then the head.
 //
 // So the catalog row or the head outlasts all other rows, and an interrupted deletion is found again.
@@ -76,6 +78,11 @@ func retire(ctx context.Context, begin func() *rows.Batch) error {
 // deleteRetired takes the other steps of a deletion.
 func (s *Manager) deleteRetired(ctx context.Context, name string, id uint64) error {
 	r := rows.New(s.cfg.Router, name, id)
+	if s.cfg.Gate.Allows(clusterversion.V6) {
+		if err := tail.Revoke(ctx, r); err != nil {
+			return err
+		}
+	}
 	if _, err := s.cfg.Router.DeleteRange(ctx, r.Prefix, r.HeadKey()); err != nil {
 		return err
 	}

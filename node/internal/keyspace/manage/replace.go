@@ -116,6 +116,9 @@ func (p *Replacement) Check(ctx context.Context) (err error) {
 			"Restore another backup, or restore this one with --to-keyspace and repair it there.",
 			p.name, report.ProblemCount, strings.Join(report.Problems, "\n  "))
 	}
+	if err := p.s.settleLog(ctx, p.rows, &h); err != nil {
+		return err
+	}
 	return p.rows.SettleLargeChange(ctx, &h)
 }
 
@@ -172,7 +175,7 @@ func (p *Replacement) switchFrom(ctx context.Context, old *catalog.Location) (ro
 		b.Require(old.Rows.HeadKey(), old.Head.RowVersion)
 	}
 	b.PutHead(old.Rows, &rows.Head{State: rows.Incomplete})
-	if err := keepCompactionKey(ctx, b, old.Rows, &h); err != nil {
+	if err := keepCompactionKey(ctx, b, old, &h); err != nil {
 		return h, err
 	}
 	info := catalog.NewInfo(p.name, old.Rows, &old.Head)
@@ -196,15 +199,20 @@ func (p *Replacement) End(ctx context.Context) error {
 const compactionKey = "compact_rev_key"
 
 // keepCompactionKey adds compactionKey to the new rows of a switch if only the old rows have it, and counts it in h.
-func keepCompactionKey(ctx context.Context, b *rows.Batch, old rows.Tables, h *rows.Head) error {
+func keepCompactionKey(ctx context.Context, b *rows.Batch, old *catalog.Location, h *rows.Head) error {
 	key := []byte(compactionKey)
-	found, err := old.Get(ctx, rows.AtLeader, old.CurrentKey(key), b.Rows.CurrentKey(key))
-	switch {
-	case err != nil || isLive(found[1].Value):
+	found, err := b.Rows.Get(ctx, rows.AtLeader, old.Rows.CurrentKey(key), b.Rows.CurrentKey(key))
+	if err != nil || isLive(found[1].Value) {
 		return err
-	case !isLive(found[0].Value):
-		b.Require(old.CurrentKey(key), found[0].Version) // an API server may create it at this moment
-		return nil
+	}
+	exists := isLive(found[0].Value)
+	if !exists && old.Head.LogEnd != 0 {
+		// No condition can cover the log of a busy keyspace. So any keyspace of Kubernetes counts as having the key.
+		exists, err = catalog.HasRows(ctx, rows.Tables{Router: b.Rows.Router, Prefix: old.Rows.CurrentKey([]byte(kubernetesPrefix))})
+	}
+	if !exists {
+		b.Require(old.Rows.CurrentKey(key), found[0].Version) // an API server may create it at this moment
+		return err
 	}
 	// Like an imported key, it needs no change row, because its revision is compacted.
 	b.Apply(&rows.Change{Entry: rows.Entry{Key: key, Value: []byte("0"), Meta: rows.Meta{

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/router"
 )
 
 const (
@@ -71,8 +72,8 @@ func fromView(row *pb.Row) wire.Row {
 	return wire.Row{Key: base.UserKey(row.Key), Value: row.Value, Version: row.Version}
 }
 
-// scan iterates over a span. It holds one page in memory.
-func (s *snapshot) scan(ctx context.Context, span wire.Span) iter.Seq2[wire.Row, error] {
+// Scan implements rows.Source, without the options. It holds one page in memory.
+func (s *snapshot) Scan(ctx context.Context, span wire.Span, _ router.ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		for next := span.Start[1:]; len(next) > 0; {
 			page, err := s.views.ScanView(ctx, &pb.ScanViewRequest{ViewId: s.id, Start: next, End: span.End[1:]})
@@ -93,8 +94,8 @@ func (s *snapshot) scan(ctx context.Context, span wire.Span) iter.Seq2[wire.Row,
 	}
 }
 
-// get reads up to 1,024 rows. The version of an absent row is 0. Keys in ascending order need the fewest calls.
-func (s *snapshot) get(ctx context.Context, keys ...[]byte) ([]wire.Row, error) {
+// Get implements rows.Source for up to 1,024 rows. The version of an absent row is 0. Keys in ascending order need the fewest calls.
+func (s *snapshot) Get(ctx context.Context, _ router.ReadMode, keys [][]byte) ([]wire.Row, error) {
 	wanted := make([][]byte, len(keys))
 	for i, key := range keys {
 		wanted[i] = key[1:]

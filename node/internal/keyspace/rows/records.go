@@ -27,6 +27,8 @@ const (
 	// layoutWithUsers adds Users after those, and needs cluster version 5 too. Only a keyspace that has had a user or a role has it. A
 	// release that would not enforce the permissions thus refuses the keyspace.
 	layoutWithUsers = 3
+	// layoutWithLog adds LogEnd, and needs cluster version 6. A release that would not read the log thus refuses the keyspace.
+	layoutWithLog = 4
 )
 
 // Position identifies one change. A step counts the changes of one revision from 0.
@@ -123,6 +125,8 @@ type Head struct {
 	LeaseClock time.Duration
 
 	Large LargeChange
+	// LogEnd is the offset at which the log ends. It is 0 if the keyspace has no log, and writes its rows together with the head.
+	LogEnd int64
 
 	RowVersion uint64 // the version of the row itself; not stored
 }
@@ -147,9 +151,12 @@ func (h *Head) Full() bool { return h.Quota > 0 && h.Bytes >= h.Quota }
 
 func (h *Head) encode() []byte {
 	layout := int64(layoutVersion)
-	if h.Users.Version != 0 {
+	switch {
+	case h.LogEnd != 0:
+		layout = layoutWithLog
+	case h.Users.Version != 0:
 		layout = layoutWithUsers
-	} else if !h.Requests.AreDefault() {
+	case !h.Requests.AreDefault():
 		layout = layoutWithRequestLimits
 	}
 	b := appendInts(make([]byte, 0, 96), layout, int64(h.State), int64(h.Birth), int64(h.Recovery), h.Revision, h.Origin,
@@ -162,6 +169,9 @@ func (h *Head) encode() []byte {
 	if layout >= layoutWithUsers {
 		b = appendInts(b, int64(h.Users.Version), Flag(h.Users.Exist), Flag(h.Users.Enabled))
 	}
+	if layout >= layoutWithLog {
+		b = appendInts(b, h.LogEnd)
+	}
 	return b
 }
 
@@ -169,9 +179,9 @@ func (h *Head) encode() []byte {
 func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
 	d := decode(b)
 	layout := d.Varint()
-	if (layout < layoutVersion || layout > layoutWithUsers) && d.Err == nil {
+	if (layout < layoutVersion || layout > layoutWithLog) && d.Err == nil {
 		return Head{}, status.Errorf(codes.FailedPrecondition, "the keyspace has layout %d, but this release reads only layouts up to %d: "+
-			"upgrade this node", layout, layoutWithUsers)
+			"upgrade this node", layout, layoutWithLog)
 	}
 	h := Head{
 		State: State(d.Varint()), Birth: uint64(d.Varint()), Recovery: uint64(d.Varint()), Revision: d.Varint(), Origin: d.Varint(),
@@ -189,8 +199,15 @@ func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
 	}
 	if layout >= layoutWithUsers {
 		h.Users = Users{Version: uint64(d.Varint()), Exist: d.flag(), Enabled: d.flag()}
-		if int64(h.Users.Version) <= 0 {
+		none := layout > layoutWithUsers && h.Users == Users{}
+		if int64(h.Users.Version) <= 0 && !none {
 			d.Fail("names no version of the users")
+		}
+	}
+	if layout >= layoutWithLog {
+		h.LogEnd = d.Varint()
+		if h.LogEnd <= 0 {
+			d.Fail("names no end of the log")
 		}
 	}
 	return h, d.err("head")

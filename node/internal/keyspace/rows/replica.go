@@ -11,24 +11,34 @@ import (
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/transport"
 )
 
 // Replica is a replica on this node, for as long as it keeps its range. It serves the rows that it has applied, and asks no other
 // node, so they may be of any age. It applies whole batches in order, so a later read never sees an earlier state.
 type Replica struct {
-	Shard base.ShardID
-	Epoch base.Epoch
+	Desc *base.Descriptor
+	// Stamp is a timestamp that the replica has reached: it has applied every write to its keys up to that version.
+	Stamp uint64
+	// RemovedBy makes a read fail if the replica may have deleted one of its rows after this timestamp. 0 allows any deletion.
+	RemovedBy uint64
 	// Read appends the encoded response to a get or a scan to buf.
-	Read  func(op *wire.Op, buf []byte) []byte
+	Read func(op *wire.Op, buf []byte) []byte
+	// Seek calls use with a view of the replica, unless that cannot serve the scan. See shard.Store.SeekRows.
+	Seek  func(scan *wire.Op, use func(SeekFunc))
 	Scans *scanqueue.Queue
 }
+
+// SeekFunc is shard.SeekFunc.
+type SeekFunc = func(key []byte) (row wire.Row, ok bool)
 
 // ErrNotLocal means that a Replica cannot serve a read. For example, its range has changed, or a row is locked.
 var ErrNotLocal = errors.New("the local replica cannot serve the read")
 
 type replicaKey struct{}
 
-// WithReplica returns a context in which Tables reads all rows from one replica, whatever the mode of the read.
+// WithReplica returns a context in which Tables asks no other node, whatever the mode of the read. Without a Source, it reads all rows
+// from the given replica. A Source takes the head and the log from it.
 func WithReplica(ctx context.Context, r *Replica) context.Context {
 	return context.WithValue(ctx, replicaKey{}, r)
 }
@@ -39,19 +49,30 @@ func ReplicaOf(ctx context.Context) *Replica {
 	return r
 }
 
-func (r *Replica) do(op wire.Op) (a wire.Answer, err error) {
-	op.Shard, op.Version = r.Shard, r.Epoch.Version
-	_, err = wire.DecodeAnswer(r.Read(&op, nil), &a)
+func (r *Replica) do(op wire.Op, buf []byte) (a wire.Answer, err error) {
+	op.Shard, op.Version = r.Desc.Shard, r.Desc.Epoch.Version
+	if r.RemovedBy != 0 {
+		op.Flags |= wire.FlagStamps
+	}
+	_, err = wire.DecodeAnswer(r.Read(&op, buf), &a)
 	if err != nil || a.Flags&wire.FlagLocked != 0 || a.Code != wire.OK && a.Code != wire.NotFound {
+		return a, ErrNotLocal
+	}
+	if r.RemovedBy == 0 {
+		return a, nil
+	}
+	stamps := a.CutStamps()
+	if reliesOnAbsence := op.Code == wire.OpScan || a.Code == wire.NotFound; reliesOnAbsence && stamps.Removed > r.RemovedBy {
 		return a, ErrNotLocal
 	}
 	return a, nil
 }
 
-func (r *Replica) get(keys [][]byte) ([]wire.Row, error) {
+// Get reads rows one by one. The version of an absent row is 0.
+func (r *Replica) Get(keys ...[]byte) ([]wire.Row, error) {
 	found := make([]wire.Row, len(keys))
 	for i, key := range keys {
-		a, err := r.do(wire.Op{Code: wire.OpGet, Key: key})
+		a, err := r.do(wire.Op{Code: wire.OpGet, Key: key}, make([]byte, 0, 128))
 		if err != nil {
 			return found, err
 		}
@@ -62,8 +83,8 @@ func (r *Replica) get(keys [][]byte) ([]wire.Row, error) {
 	return found, nil
 }
 
-// scan iterates over a span. Of the options, it uses only the limit and the direction.
-func (r *Replica) scan(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
+// Scan iterates over a span. Of the options, it uses only the limit and the direction.
+func (r *Replica) Scan(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		for rest, left := span, o.Limit; bytes.Compare(rest.Start, rest.End) < 0; {
 			page, more, err := r.readPage(ctx, rest, left, o.Reverse)
@@ -101,8 +122,11 @@ func (r *Replica) readPage(ctx context.Context, span wire.Span, limit int, rever
 	}
 	read := func(maxBytes int) scanqueue.Result {
 		op.Arg = wire.ScanArg(uint32(limit), uint32(cmp.Or(maxBytes, pageBytes)))
+		buf := transport.GetBuffer(pageBytes + pageBytes/8)
+		defer transport.PutBuffer(buf)
 		var a wire.Answer
-		a, err = r.do(op)
+		a, err = r.do(op, buf)
+		a.Payload = bytes.Clone(a.Payload)
 		for encoded := a.Payload; err == nil && len(encoded) > 0; {
 			var row wire.Row
 			encoded, err = wire.DecodeRow(encoded, &row)

@@ -30,6 +30,8 @@ import (
 //	w AT NUMBER           a further chunk of a large value
 //	x AT                  change: what happened at this position
 //	y                     birth: it has no content, but its version changes when the rows are copied
+//	yc                    checkpoint: how far the log is indexed; absent if there has never been a log
+//	yl OFFSET             a part of the log
 //	z                     head
 //
 // AT is a position. Numbers in keys are big-endian. The head sorts last, because only the last participant of a batch across
@@ -77,11 +79,25 @@ func KeyFits(key []byte) bool {
 type Tables struct {
 	Router *router.Router
 	Prefix []byte
+	// Source serves Get and the scans. Without one, they return the stored rows, which lack the writes that are only in the log.
+	Source Source
+}
+
+// Source reads rows together with the writes of the log. Of the version of a row, it only tells whether that is 0.
+type Source interface {
+	Get(ctx context.Context, mode router.ReadMode, keys [][]byte) ([]wire.Row, error)
+	Scan(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error]
+}
+
+// From returns the same tables with another source, which may be nil.
+func (r Tables) From(s Source) Tables {
+	r.Source = s
+	return r
 }
 
 // New returns the tables of the keyspace with this name and id.
 func New(r *router.Router, name string, id uint64) Tables {
-	return Tables{r, base.UserKey(fmt.Appendf(base.KeyspacePrefix(name), "%08x/", id))}
+	return Tables{Router: r, Prefix: base.UserKey(fmt.Appendf(base.KeyspacePrefix(name), "%08x/", id))}
 }
 
 // Key returns the prefix of a table, with room for so many more bytes.
@@ -166,8 +182,11 @@ var (
 
 // Get reads rows concurrently. The version of an absent row is 0.
 func (r Tables) Get(ctx context.Context, mode router.ReadMode, keys ...[]byte) ([]wire.Row, error) {
+	if r.Source != nil {
+		return r.Source.Get(ctx, mode, keys)
+	}
 	if replica := ReplicaOf(ctx); replica != nil {
-		return replica.get(keys)
+		return replica.Get(keys...)
 	}
 	ops := make([]wire.Op, len(keys))
 	for i, key := range keys {
@@ -210,8 +229,11 @@ func (r Tables) scan(ctx context.Context, span wire.Span, o router.ScanOptions) 
 	if bytes.Compare(span.Start, span.End) >= 0 {
 		return func(func(wire.Row, error) bool) {}
 	}
+	if r.Source != nil {
+		return r.Source.Scan(ctx, span, o)
+	}
 	if replica := ReplicaOf(ctx); replica != nil {
-		return replica.scan(ctx, span, o)
+		return replica.Scan(ctx, span, o)
 	}
 	return r.Router.Scan(ctx, span.Start, span.End, o)
 }
@@ -253,7 +275,7 @@ var ErrNoHead = errors.New("no head row")
 
 // ReadHead reads the head. It reports a keyspace whose rows were copied as Restored.
 func (r Tables) ReadHead(ctx context.Context) (Head, error) {
-	found, err := r.Get(ctx, AtLeader, r.BirthKey(), r.HeadKey())
+	found, err := r.From(nil).Get(ctx, AtLeader, r.BirthKey(), r.HeadKey())
 	if err != nil {
 		return Head{}, err
 	}
@@ -276,6 +298,7 @@ type Batch struct {
 	first   []byte // the key of the first step
 	Steps   []byte
 	scratch []byte
+	record  bool // see NewRecord
 }
 
 // NewBatch begins a batch that succeeds only if nobody has written the head since h.
@@ -285,7 +308,20 @@ func (r Tables) NewBatch(h *Head) *Batch {
 	return b
 }
 
+// NewBatchAfter is NewBatch for a head that is still in flight, so that its version is unknown. The term and the end of the log make
+// the content of that head unique. The birth row tells it from a restored copy.
+func (r Tables) NewBatchAfter(h *Head) *Batch {
+	b := &Batch{Rows: r}
+	b.Add(wire.Sub{Code: wire.OpCheckValue, Key: r.HeadKey(), Value: h.encode()})
+	b.Require(r.BirthKey(), h.Birth)
+	return b
+}
+
 func (b *Batch) Add(s wire.Sub) {
+	if b.record {
+		b.Steps = appendWrite(b.Steps, s.Key[len(b.Rows.Prefix):], s.Value, s.Code == wire.OpDelete)
+		return
+	}
 	if b.first == nil {
 		b.first = s.Key
 	}

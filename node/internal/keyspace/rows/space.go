@@ -19,14 +19,17 @@ import (
 const maxHeadBytes = 256
 
 // Upkeep reports whether the steps of a batch, or of one shard's part of it, add no version of a key and no lease to a keyspace.
-// If so, it returns how many bytes their puts may take on disk. A head that replaces the stored one takes none.
+// If so, it returns how many bytes their puts may take on disk. A head or a checkpoint that replaces the stored one takes none.
 func Upkeep(steps []byte) (size int64, ok bool) {
-	var replaced []byte // a head that the steps require to exist
+	var replaced []byte   // a head that the steps require to exist
+	var checkpoint []byte // likewise
 	for _, s := range wire.Steps(steps) {
 		table := tableOf(s.Key)
 		switch {
-		case s.Code == wire.OpCheckVersion && table == tableHead && s.Arg != 0:
+		case s.Code == wire.OpCheckVersion && table == tableHead && s.Arg != 0, s.Code == wire.OpCheckValue && table == tableHead:
 			replaced = s.Key
+		case s.Code == wire.OpCheckVersion && table == tableBirth && s.Arg != 0 && bytes.HasSuffix(s.Key, []byte(checkpointSuffix)):
+			checkpoint = s.Key
 		case s.Code == wire.OpCheckAbsent && table == TableLeases: // see RequireNewLease
 			return 0, false
 		case s.Code == wire.OpPutFor && s.Arg != 0 && len(s.Value) == 0 && base.IsKeyspaceRow(s.Key[1:]): // see refusals
@@ -35,6 +38,9 @@ func Upkeep(steps []byte) (size int64, ok bool) {
 			return 0, false
 		case s.Code != wire.OpPut:
 		case bytes.Equal(s.Key, replaced) && len(s.Value) <= maxHeadBytes:
+		case bytes.Equal(s.Key, checkpoint) && len(s.Value) <= maxCheckpointBytes:
+		case table == tableBirth && len(s.Value) > 0 && s.Value[0] == logOfUpkeep:
+			size += int64(s.Size())
 		case table == TableLeases, table == TableAttachments, table == tableUsers, recordsDeletion(table, s.Value):
 			size += int64(s.Size())
 		default:

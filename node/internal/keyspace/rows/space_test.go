@@ -30,11 +30,14 @@ func TestUpkeepIsWhatAddsNoVersionAndNoLease(t *testing.T) {
 			b.RequireNewLease(1)
 			b.Put(r.LeaseKey(1), LeaseRow{TTL: 400}.Encode())
 		}, false, false},
-		"a new keyspace": {0, func(*Batch) {}, false, false},
-		"a large head":   {5, func(b *Batch) { b.Put(r.HeadKey(), make([]byte, maxHeadBytes+1)) }, false, false},
-		"a chunk":        {5, func(b *Batch) { b.Put(r.ChunkKey(Position{Rev: 9}, 1), make([]byte, 99)) }, false, false},
-		"a user's key":   {5, func(b *Batch) { b.Put(base.UserKey([]byte("_etcd/a/settings/lease")), nil) }, false, false},
-		"a probe":        {5, func(b *Batch) { b.Add(wire.Sub{Code: wire.OpPutFor, Key: r.LeaseKey(1)}) }, false, false},
+		"a logged deletion": {5, func(b *Batch) { b.PutRecord(&Head{}, []byte("record"), false) }, true, true},
+		"a logged put":      {5, func(b *Batch) { b.PutRecord(&Head{}, []byte("record"), true) }, false, false},
+		"a checkpoint":      {5, func(b *Batch) { b.PutCheckpoint(&Checkpoint{RowVersion: 3}) }, true, false},
+		"a new keyspace":    {0, func(*Batch) {}, false, false},
+		"a large head":      {5, func(b *Batch) { b.Put(r.HeadKey(), make([]byte, maxHeadBytes+1)) }, false, false},
+		"a chunk":           {5, func(b *Batch) { b.Put(r.ChunkKey(Position{Rev: 9}, 1), make([]byte, 99)) }, false, false},
+		"a user's key":      {5, func(b *Batch) { b.Put(base.UserKey([]byte("_etcd/a/settings/lease")), nil) }, false, false},
+		"a probe":           {5, func(b *Batch) { b.Add(wire.Sub{Code: wire.OpPutFor, Key: r.LeaseKey(1)}) }, false, false},
 	} {
 		h := Head{RowVersion: c.headVersion}
 		b := r.NewBatch(&h)

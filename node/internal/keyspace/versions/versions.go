@@ -31,16 +31,24 @@ func NewCache(bytes int) *Cache { return budget.NewCache[versionID, *rows.Entry]
 
 // Reader reads the versions of one keyspace. It is safe for concurrent use.
 type Reader struct {
-	rows    rows.Tables
-	cache   *Cache
-	serial  uint64
-	scans   *scanqueue.Queue
-	sharing *semaphore.Weighted // held while LoadShared reads many values
+	rows      rows.Tables
+	cache     *Cache
+	serial    uint64
+	scans     *scanqueue.Queue
+	sharing   *semaphore.Weighted // held while LoadShared reads many values
+	tentative bool                // see Tentative
 }
 
-// NewReader returns a reader. No other reader of the cache may ever have the same serial number.
+// NewReader returns a reader. No reader of another keyspace in the cache may ever have the same serial number.
 func NewReader(r rows.Tables, c *Cache, serial uint64, scans *scanqueue.Queue) *Reader {
-	return &Reader{r, c, serial, scans, semaphore.NewWeighted(1)}
+	return &Reader{rows: r, cache: c, serial: serial, scans: scans, sharing: semaphore.NewWeighted(1)}
+}
+
+// Tentative returns a reader of rows that may not be committed yet. It adds nothing that it reads to the cache.
+func (r *Reader) Tentative(from rows.Tables) *Reader {
+	own := NewReader(from, r.cache, r.serial, r.scans)
+	own.tentative = true
+	return own
 }
 
 // maxCachedValue keeps one value from displacing many.
@@ -142,8 +150,23 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 	return nil
 }
 
+// LoadScattered is LoadValues for small values of unrelated keys. It caches nothing, and leaves an entry unloaded if the nearest
+// replica lacks its value.
+func (r *Reader) LoadScattered(ctx context.Context, entries []*rows.Entry) error {
+	for _, e := range entries {
+		if hit, ok := r.Cached(e.At); ok {
+			*e = *hit
+		}
+	}
+	err := r.getVersions(ctx, rows.AnyAge, entries)
+	for _, e := range entries {
+		e.Loaded = e.Loaded && len(e.Value) == int(e.Size)
+	}
+	return err
+}
+
 func (r *Reader) rememberCopy(e *rows.Entry) {
-	if len(e.Value) <= maxCachedValue {
+	if len(e.Value) <= maxCachedValue && !r.tentative {
 		r.Remember(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
 	}
 }
@@ -202,8 +225,8 @@ func (r *Reader) awaitTurn(ctx context.Context, values scanqueue.Result) error {
 }
 
 func (r *Reader) getVersions(ctx context.Context, mode router.ReadMode, entries []*rows.Entry) error {
-	var wanted []*rows.Entry
-	var keys [][]byte
+	wanted := make([]*rows.Entry, 0, len(entries))
+	keys := make([][]byte, 0, len(entries))
 	for _, e := range entries {
 		if !e.Loaded {
 			wanted, keys = append(wanted, e), append(keys, r.rows.VersionKey(e.Key, e.At))
@@ -290,7 +313,7 @@ func (r *Reader) Existed(ctx context.Context, e *rows.Entry, rev int64) (exists 
 		return e.Live(), nil
 	case e.Create <= rev:
 		return true, nil
-	case e.First:
+	case e.First && rows.ReplicaOf(ctx) == nil: // a local head may not know of the sweep that has taken the earlier versions
 		return false, nil
 	}
 	*e, err = r.Seek(ctx, e.Key, rev)

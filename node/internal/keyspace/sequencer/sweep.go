@@ -1,4 +1,4 @@
-package keyspace
+package sequencer
 
 import (
 	"context"
@@ -35,6 +35,7 @@ type sweeper struct {
 type sweepResult struct {
 	changes int      // of sweeper.ahead
 	keys    []string // whose current rows it has deleted
+	ended   bool     // nothing is left to sweep
 }
 
 func (g *group) compact(rev int64) error {
@@ -57,7 +58,7 @@ func (s *sequencer) nextSweep() time.Duration {
 }
 
 // sweep compacts the history for its age and for the quota, and adds deletions to the group's batch. It takes more changes than
-// the group adds, so it keeps up with any load. It works from the stored head, because the group's own changes have no rows yet.
+// the group adds, so it keeps up with any load. It works from the previous head, because the group's own changes have no rows yet.
 // After an error it has added no deletions.
 func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 	s, w := g.s, &g.s.sweeper
@@ -73,9 +74,12 @@ func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 	if !ok {
 		return nil
 	}
+	if s.log.failure != nil { // the clients need the room in the tail
+		return s.log.whyStuck()
+	}
 	compacted := s.head.Compacted
 	if len(w.ahead) == 0 {
-		for c, err := range s.k.rows.ScanChanges(ctx, from, compacted, sweepAhead) {
+		for c, err := range s.keys.Rows.ScanChanges(ctx, from, compacted, sweepAhead) {
 			if err != nil {
 				w.ahead = nil
 				return err
@@ -85,6 +89,7 @@ func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 	}
 	if len(w.ahead) == 0 {
 		g.head.Swept, g.head.Pruned = rows.Position{Rev: compacted}, rows.Position{Rev: compacted + 1}
+		g.swept.ended = true
 		return nil
 	}
 	changes := w.ahead[:min(limit, len(w.ahead))]
@@ -138,8 +143,8 @@ func (g *group) sweepChange(b *rows.Batch, c *rows.Change, compacted int64) {
 	h.Swept = c.At.Next()
 }
 
-// committed drops what a committed group has swept.
-func (w *sweeper) committed(g *group) {
+// advance drops what a proposed group has swept.
+func (w *sweeper) advance(g *group) {
 	for _, key := range g.swept.keys {
 		g.s.cacheCurrent(key, rows.Meta{})
 	}

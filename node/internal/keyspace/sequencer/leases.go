@@ -1,4 +1,4 @@
-package keyspace
+package sequencer
 
 import (
 	"bytes"
@@ -21,6 +21,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -35,8 +36,8 @@ const (
 	// A group ends up to expiriesPerGroup leases, which leaves room for the requests of clients. It ends as many more for each second
 	// by which the first of them is late, up to maxExpiriesPerGroup, so that expiries keep up with grants when groups are slow.
 	expiriesPerGroup, maxExpiriesPerGroup = 64, 1024
-	// ttlNeedsQueue is the TTL in the response to KIND_RENEW_AT_ONCE if the renewal has to wait in the queue.
-	ttlNeedsQueue = -1
+	// TTLNeedsQueue is the TTL in the response to KIND_RENEW_AT_ONCE if the renewal has to wait in the queue.
+	TTLNeedsQueue = -1
 )
 
 type lease struct {
@@ -199,8 +200,8 @@ func (t *leaseTable) apply(updates []leaseUpdate) {
 
 // loadLeases starts the timers of all leases, and the lease clock.
 func (s *sequencer) loadLeases() error {
-	r, stored := s.k.rows, map[int64]rows.LeaseRow{}
-	for row, err := range r.Scan(s.k.ctx, r.Table(rows.TableLeases), 0) {
+	r, stored := s.keys.Rows, map[int64]rows.LeaseRow{}
+	for row, err := range r.Scan(s.host.Open, r.Table(rows.TableLeases), 0) {
 		if err != nil {
 			return err
 		}
@@ -232,7 +233,7 @@ func (s *sequencer) loadLeases() error {
 }
 
 // expiries returns requests that revoke expired leases. The leases stay in the table until their revocation is committed.
-func (s *sequencer) expiries() (requests []*request) {
+func (s *sequencer) expiries() (requests []*Request) {
 	t := &s.leases
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -244,8 +245,8 @@ func (s *sequencer) expiries() (requests []*request) {
 		if limit == 0 {
 			limit = min(expiriesPerGroup*int(1+(now-l.expiry)/time.Second), maxExpiriesPerGroup)
 		}
-		requests = append(requests, &request{
-			message: &etcdpb.LeaseRevokeRequest{ID: l.id}, expiry: true, done: func(r *request) { r.memory.Release() },
+		requests = append(requests, &Request{
+			Message: &etcdpb.LeaseRevokeRequest{ID: l.id}, expiry: true, Done: func(r *Request) { r.Memory.Release() },
 		})
 		return len(requests) < limit
 	})
@@ -256,18 +257,18 @@ func (s *sequencer) expiries() (requests []*request) {
 func (s *sequencer) expiryFailed(err error) {
 	if rows.IsDamage(err) && (s.warned == 0 || s.now() >= s.warned+time.Minute) {
 		s.warned = s.now()
-		s.k.service.cfg.Logger.Warn("cannot revoke an expired lease", "keyspace", s.k.name, "err", err)
+		s.host.Logger.Warn("cannot revoke an expired lease", "keyspace", s.host.Name, "err", err)
 	}
 	s.expiryAfter = s.now() + expiryRetry
 }
 
 // submitRenewal serves a renewal of either kind. It does not block.
-func (s *sequencer) submitRenewal(r *request) {
-	id := r.message.(*etcdpb.LeaseKeepAliveRequest).ID
+func (s *sequencer) submitRenewal(r *Request) {
+	id := r.Message.(*etcdpb.LeaseKeepAliveRequest).ID
 	switch {
 	case s.holdUntilLoaded(r), s.permitLater(r, id), s.renewAtOnce(r, id):
-	case r.kind == pb.SequencerCall_KIND_RENEW_AT_ONCE:
-		r.finish(&etcdpb.LeaseKeepAliveResponse{Header: s.k.header(0, 0), ID: id, TTL: ttlNeedsQueue}, nil)
+	case r.Kind == pb.SequencerCall_KIND_RENEW_AT_ONCE:
+		r.Finish(&etcdpb.LeaseKeepAliveResponse{Header: s.host.Header(0, 0), ID: id, TTL: TTLNeedsQueue}, nil)
 	default:
 		s.enqueue(r)
 	}
@@ -275,7 +276,7 @@ func (s *sequencer) submitRenewal(r *request) {
 
 // holdUntilLoaded takes a renewal that arrives before the leases are loaded. In the queue, it would wait behind all the writes that
 // have piled up during the failover.
-func (s *sequencer) holdUntilLoaded(r *request) (taken bool) {
+func (s *sequencer) holdUntilLoaded(r *Request) (taken bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.loaded || s.mu.ended || len(s.mu.held) >= maxQueue {
@@ -299,8 +300,8 @@ func (s *sequencer) releaseHeld() {
 // renewAtOnce renews a short lease without the queue, so that a backlog of writes cannot make it expire. It finishes the request
 // only after it has confirmed the term: a later sequencer then starts its timers after this renewal. It returns false if the
 // request has to go through the queue. Even then it makes sure that the lease does not expire while the request waits.
-func (s *sequencer) renewAtOnce(r *request, id int64) bool {
-	revision, _ := s.k.feed.Position() // no later than the renewal, so that it never covers the lease's end
+func (s *sequencer) renewAtOnce(r *Request, id int64) bool {
+	revision, _ := s.host.Feed.Position() // no later than the renewal, so that it never covers the lease's end
 	t := &s.leases
 	t.mu.Lock()
 	l, ok := t.byID[id]
@@ -317,11 +318,11 @@ func (s *sequencer) renewAtOnce(r *request, id int64) bool {
 	}
 	t.mu.Unlock()
 	if term == 0 {
-		r.finish(nil, errNotSequencer)
+		r.Finish(nil, ErrNotSequencer)
 		return true
 	}
 	return alive && !l.long() && !l.ending &&
-		s.finishOnceConfirmed(r, &etcdpb.LeaseKeepAliveResponse{Header: s.k.header(revision, term), ID: id, TTL: l.ttl}, term)
+		s.finishOnceConfirmed(r, &etcdpb.LeaseKeepAliveResponse{Header: s.host.Header(revision, term), ID: id, TTL: l.ttl}, term)
 }
 
 // lease returns a lease as the group has left it.
@@ -358,11 +359,11 @@ func (g *group) writeLeases(b *rows.Batch) {
 }
 
 // leaseOwner returns whose share a new lease uses. An unrestricted caller has no share, because it may revoke all other leases anyway.
-func (r *request) leaseOwner() string {
+func (r *Request) leaseOwner() string {
 	if r.user.Unrestricted() {
 		return ""
 	}
-	return r.owner
+	return r.Owner
 }
 
 func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest, owner string) (*etcdpb.LeaseGrantResponse, error) {
@@ -373,7 +374,7 @@ func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest, owner st
 	case exists:
 		return nil, etcdpb.ErrLeaseExist
 	}
-	if err := g.s.leases.checkRoom(owner, g.s.k.service.maxLeases, g.s.k.service.cfg.UserShares); err != nil {
+	if err := g.s.leases.checkRoom(owner, g.s.host.MaxLeases, g.s.host.UserShares); err != nil {
 		return nil, err
 	}
 	g.s.leases.markHeard(id) // the group may be committed although this sequencer never learns of it
@@ -382,18 +383,18 @@ func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest, owner st
 }
 
 // attached returns the keys of a lease in key order. It leaves some out if they would take more than half of the node's budget.
-func (g *group) attached(ctx context.Context, v *view, id int64) (keys [][]byte, whole bool, err error) {
-	r, whole := g.s.k.rows, true
+func (g *group) attached(ctx context.Context, memory *budget.Reservation, id int64) (keys [][]byte, whole bool, err error) {
+	r, whole := g.s.keys.Rows, true
 	prefix := r.AttachmentKey(id, nil)
 	for row, err := range r.Scan(ctx, wire.Span{Start: prefix, End: base.PrefixEnd(prefix)}, 0) {
 		if err != nil {
 			return nil, false, err
 		}
-		if whole = len(keys) < maxDeletions && v.memory.Size() < v.k.memory.Limit()/2; !whole {
+		if whole = len(keys) < reads.MaxDeletions && memory.Size() < g.s.keys.Memory.Limit()/2; !whole {
 			break
 		}
 		if key := row.Key[len(prefix):]; len(g.byKey[string(key)]) == 0 {
-			if err := v.memory.Take(v.k.memory, len(key)+budget.ItemOverhead); err != nil {
+			if err := memory.Take(g.s.keys.Memory, len(key)+budget.ItemOverhead); err != nil {
 				return nil, false, err
 			}
 			keys = append(keys, bytes.Clone(key))
@@ -410,12 +411,12 @@ func (g *group) attached(ctx context.Context, v *view, id int64) (keys [][]byte,
 
 // revoke deletes a lease and all its keys in one revision. If the keys are too many for that, it refuses a client. After an
 // expiry it deletes a part of them instead, and leaves the lease as expired for the next group.
-func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*etcdpb.LeaseRevokeResponse, error) {
+func (g *group) revoke(ctx context.Context, memory *budget.Reservation, id int64, expiry bool) (*etcdpb.LeaseRevokeResponse, error) {
 	l, exists := g.lease(id)
 	if !exists {
 		return nil, etcdpb.ErrLeaseNotFound
 	}
-	keys, whole, err := g.attached(ctx, v, id)
+	keys, whole, err := g.attached(ctx, memory, id)
 	if err != nil {
 		return nil, err
 	}
@@ -427,14 +428,14 @@ func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*et
 		return nil, err
 	}
 	for _, key := range keys {
-		e, err := v.one(ctx, key, g.revision())
+		e, err := g.view(memory).One(ctx, key, g.Revision())
 		if err != nil {
 			return nil, err
 		}
 		if !e.Live() || e.Lease != id {
 			return nil, rows.Damage("key %q is attached to a lease that it does not have", key)
 		}
-		g.delete(key, &e.Meta)
+		g.Delete(key, e.Meta)
 	}
 	g.s.leases.markEnding(id)
 	if whole {
@@ -447,7 +448,7 @@ func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*et
 
 // renew renews a lease in a group. A lease that has expired is revoked first, so a client that learns of its end also finds the
 // keys gone.
-func (g *group) renew(ctx context.Context, v *view, id int64) (*etcdpb.LeaseKeepAliveResponse, error) {
+func (g *group) renew(ctx context.Context, memory *budget.Reservation, id int64) (*etcdpb.LeaseKeepAliveResponse, error) {
 	l, exists := g.lease(id)
 	switch {
 	case !exists:
@@ -455,7 +456,7 @@ func (g *group) renew(ctx context.Context, v *view, id int64) (*etcdpb.LeaseKeep
 	case l.expiry > g.s.leases.now():
 		g.updateLease(leaseUpdate{id: id, ttl: l.ttl, owner: l.owner})
 	default:
-		if _, err := g.revoke(ctx, v, id, true); err != nil {
+		if _, err := g.revoke(ctx, memory, id, true); err != nil {
 			return nil, err
 		}
 		l.ttl = 0
@@ -463,7 +464,7 @@ func (g *group) renew(ctx context.Context, v *view, id int64) (*etcdpb.LeaseKeep
 	return &etcdpb.LeaseKeepAliveResponse{Header: g.header(), ID: id, TTL: l.ttl}, nil
 }
 
-func (g *group) timeToLive(ctx context.Context, v *view, r *etcdpb.LeaseTimeToLiveRequest) (
+func (g *group) timeToLive(ctx context.Context, memory *budget.Reservation, r *etcdpb.LeaseTimeToLiveRequest) (
 	resp *etcdpb.LeaseTimeToLiveResponse, err error) {
 	resp = &etcdpb.LeaseTimeToLiveResponse{Header: g.header(), ID: r.ID, TTL: -1}
 	l, exists := g.lease(r.ID)
@@ -473,7 +474,7 @@ func (g *group) timeToLive(ctx context.Context, v *view, r *etcdpb.LeaseTimeToLi
 	resp.GrantedTTL, resp.TTL = l.ttl, int64(max(l.expiry-g.s.leases.now(), 0)/time.Second)
 	whole := true
 	if r.Keys {
-		resp.Keys, whole, err = g.attached(ctx, v, r.ID)
+		resp.Keys, whole, err = g.attached(ctx, memory, r.ID)
 	}
 	if err == nil && !whole {
 		err = status.Error(codes.ResourceExhausted, "the lease has too many keys to list them: ask without its keys")
@@ -482,7 +483,7 @@ func (g *group) timeToLive(ctx context.Context, v *view, r *etcdpb.LeaseTimeToLi
 }
 
 // listLeases lists the leases in the order in which they expire.
-func (g *group) listLeases(v *view) (*etcdpb.LeaseLeasesResponse, error) {
+func (g *group) listLeases(memory *budget.Reservation) (*etcdpb.LeaseLeasesResponse, error) {
 	t := &g.s.leases
 	ids := map[int64]bool{}
 	t.mu.Lock()
@@ -491,7 +492,7 @@ func (g *group) listLeases(v *view) (*etcdpb.LeaseLeasesResponse, error) {
 	}
 	t.mu.Unlock()
 	maps.Copy(ids, g.updated)
-	if err := v.memory.Take(v.k.memory, len(ids)*budget.ItemOverhead); err != nil {
+	if err := memory.Take(g.s.keys.Memory, len(ids)*budget.ItemOverhead); err != nil {
 		return nil, err
 	}
 	leases := make([]lease, 0, len(ids))

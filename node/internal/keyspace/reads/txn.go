@@ -1,4 +1,4 @@
-package keyspace
+package reads
 
 import (
 	"bytes"
@@ -13,7 +13,7 @@ import (
 )
 
 // checkRevision returns the revision at which a range is read.
-func (v *view) checkRevision(rev int64) (int64, error) {
+func (v *View) checkRevision(rev int64) (int64, error) {
 	switch {
 	case rev <= 0:
 		return v.revision(), nil
@@ -34,7 +34,7 @@ func hasFilters(r *etcdpb.RangeRequest) bool {
 }
 
 // readRange serves a valid range request. The header of the response has only the revision.
-func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
+func (v *View) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
 	rev, err := v.checkRevision(r.Revision)
 	if err != nil {
 		return nil, err
@@ -42,7 +42,7 @@ func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.R
 	keys, resp := rows.KeyRange{Key: r.Key, End: r.RangeEnd}, &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
 	if e := v.known; e != nil && e.Loaded && !hasFilters(r) { // a get whose round has read the value
 		resp.Count, resp.Kvs = 1, []*etcdpb.KeyValue{e.KeyValue()}
-		return resp, v.memory.Take(v.k.memory, len(e.Key)+len(e.Value)+budget.ItemOverhead)
+		return resp, v.memory.Take(v.from.Memory, len(e.Key)+len(e.Value)+budget.ItemOverhead)
 	}
 	if r.CountOnly {
 		resp.Count, err = v.count(ctx, keys, rev)
@@ -160,7 +160,7 @@ func keyValues(entries []*rows.Entry) []*etcdpb.KeyValue {
 
 // holds evaluates a comparison. It must hold for every key in its range. An empty range counts as one key whose numbers are 0,
 // and whose value fails every comparison.
-func (v *view) holds(ctx context.Context, c *etcdpb.Compare) (bool, error) {
+func (v *View) holds(ctx context.Context, c *etcdpb.Compare) (bool, error) {
 	keys, byValue := rows.KeyRange{Key: c.Key, End: c.RangeEnd}, c.Target == etcdpb.Compare_VALUE
 	ifEmpty := !byValue && satisfies(&rows.Entry{}, c)
 	if keys.Single() {
@@ -221,9 +221,9 @@ func satisfies(e *rows.Entry, c *etcdpb.Compare) bool {
 	return true
 }
 
-// runTxn runs a valid transaction. As in etcd, all comparisons and checks see the state before the first write, including those
+// RunTxn runs a valid transaction. As in etcd, all comparisons and checks see the state before the first write, including those
 // of nested transactions. A view without a group can run only a transaction that has no writes.
-func (v *view) runTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+func (v *View) RunTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	resp, err := v.decide(ctx, t)
 	if err == nil {
 		err = v.execute(ctx, t, resp)
@@ -243,7 +243,7 @@ func chosen(t *etcdpb.TxnRequest, resp *etcdpb.TxnResponse) []*etcdpb.RequestOp 
 }
 
 // decide chooses the branches of a transaction and checks their operations. Its response has only those of nested transactions.
-func (v *view) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.TxnResponse, err error) {
+func (v *View) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.TxnResponse, err error) {
 	resp = &etcdpb.TxnResponse{Header: &etcdpb.ResponseHeader{}, Succeeded: true}
 	for _, c := range t.GetCompare() {
 		if resp.Succeeded, err = v.holds(ctx, c); err != nil {
@@ -275,17 +275,14 @@ func (v *view) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.T
 	return resp, nil
 }
 
-func (v *view) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
-	if v.group.atQuota(ctx) {
-		return etcdpb.ErrNoSpace
-	}
-	if _, exists := v.group.lease(p.Lease); p.Lease != 0 && !exists {
-		return etcdpb.ErrLeaseNotFound
+func (v *View) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
+	if err := v.group.AdmitPut(ctx, p.Lease); err != nil {
+		return err
 	}
 	if !p.IgnoreValue && !p.IgnoreLease {
 		return nil
 	}
-	e, err := v.one(ctx, p.Key, v.revision())
+	e, err := v.One(ctx, p.Key, v.revision())
 	if err == nil && !e.Live() {
 		return etcdpb.ErrKeyNotFound
 	}
@@ -293,7 +290,7 @@ func (v *view) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
 }
 
 // execute runs the operations that decide has chosen, and completes resp.
-func (v *view) execute(ctx context.Context, t *etcdpb.TxnRequest, resp *etcdpb.TxnResponse) (err error) {
+func (v *View) execute(ctx context.Context, t *etcdpb.TxnRequest, resp *etcdpb.TxnResponse) (err error) {
 	for i, op := range chosen(t, resp) {
 		switch op := op.Request.(type) {
 		case *etcdpb.RequestOp_RequestRange:
@@ -318,8 +315,8 @@ func (v *view) execute(ctx context.Context, t *etcdpb.TxnRequest, resp *etcdpb.T
 	return nil
 }
 
-func (v *view) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
-	prev, err := v.one(ctx, p.Key, v.revision())
+func (v *View) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
+	prev, err := v.One(ctx, p.Key, v.revision())
 	if err == nil && prev.Live() && (p.PrevKv || p.IgnoreValue) {
 		err = v.load(ctx, []*rows.Entry{&prev})
 	}
@@ -336,7 +333,7 @@ func (v *view) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutRespon
 	if p.IgnoreLease {
 		lease = prev.Lease
 	}
-	v.group.put(p.Key, value, lease, &prev.Meta)
+	v.group.Put(p.Key, value, lease, prev.Meta)
 	resp := &etcdpb.PutResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
 	if p.PrevKv && prev.Live() {
 		resp.PrevKv = prev.KeyValue()
@@ -344,15 +341,15 @@ func (v *view) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutRespon
 	return resp, nil
 }
 
-// maxDeletions bounds the keys that one revision deletes. The sequencer and the watchers hold a revision in memory as a whole.
-const maxDeletions = 1_000_000
+// MaxDeletions bounds the keys that one revision deletes. The sequencer and the watchers hold a revision in memory as a whole.
+const MaxDeletions = 1_000_000
 
 var errTooManyDeletions = budget.TooLarge(
-	"the request would delete more than %d keys: delete the range in smaller parts", maxDeletions)
+	"the request would delete more than %d keys: delete the range in smaller parts", MaxDeletions)
 
-func (v *view) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
-	entries, err := v.collect(ctx, rows.KeyRange{Key: d.Key, End: d.RangeEnd}, v.revision(), maxDeletions+1, nil)
-	if err == nil && len(entries)+int(v.group.steps) > maxDeletions {
+func (v *View) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
+	entries, err := v.collect(ctx, rows.KeyRange{Key: d.Key, End: d.RangeEnd}, v.revision(), MaxDeletions+1, nil)
+	if err == nil && len(entries)+v.group.Steps() > MaxDeletions {
 		err = errTooManyDeletions
 	}
 	if err == nil && d.PrevKv {
@@ -362,7 +359,7 @@ func (v *view) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*
 		return nil, err
 	}
 	for _, e := range entries {
-		v.group.delete(e.Key, &e.Meta)
+		v.group.Delete(e.Key, e.Meta)
 	}
 	resp := &etcdpb.DeleteRangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}, Deleted: int64(len(entries))}
 	if d.PrevKv {

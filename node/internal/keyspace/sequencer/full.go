@@ -1,4 +1,4 @@
-package keyspace
+package sequencer
 
 import (
 	"context"
@@ -43,7 +43,7 @@ func (g *group) atQuota(ctx context.Context) bool {
 	}
 	if known.tombstonesAt != h.Revision {
 		size := int64(0)
-		for c, err := range g.s.k.rows.ScanChanges(ctx, rows.Position{Rev: h.Revision}, h.Revision, 0) {
+		for c, err := range g.s.keys.Rows.ScanChanges(ctx, rows.Position{Rev: h.Revision}, h.Revision, 0) {
 			if err != nil {
 				return true
 			}
@@ -57,32 +57,35 @@ func (g *group) atQuota(ctx context.Context) bool {
 }
 
 // addsData reports whether the request that has just been evaluated puts a key or grants a lease.
-func (g *group) addsData(r *request) bool {
+func (g *group) addsData(r *Request) bool {
 	for _, c := range g.changes[len(g.changes)-int(g.steps):] {
 		if c.Live() {
 			return true
 		}
 	}
-	_, grants := r.message.(*etcdpb.LeaseGrantRequest)
+	_, grants := r.Message.(*etcdpb.LeaseGrantRequest)
 	return grants
 }
 
 // checkDisk refuses a request that adds data while a disk is full. It asks the shards about that at most once for each group.
 //
 // A change that needs several batches begins only if all of it fits. Once it is decided, nothing else can be written before it.
-func (g *group) checkDisk(ctx context.Context, r *request) error {
+func (g *group) checkDisk(ctx context.Context, r *Request) error {
 	known, large := &g.s.shortage, g.bytes > batchBytes
 	if !known.disk && !large {
 		return nil
 	}
+	if large && g.s.log.failure != nil { // the log cannot be closed
+		return g.s.log.whyStuck()
+	}
 	if !g.addsData(r) {
-		if large && g.steps > 0 && !g.s.k.rows.HasRoomToDelete(ctx, g.changes[len(g.changes)-int(g.steps):]) {
+		if large && g.steps > 0 && !g.s.keys.Rows.HasRoomToDelete(ctx, g.changes[len(g.changes)-int(g.steps):]) {
 			return etcdpb.ErrNoSpace
 		}
 		return nil
 	}
 	if !g.probed {
-		known.disk, g.probed = g.s.k.rows.DiskIsFull(ctx), true
+		known.disk, g.probed = g.s.keys.Rows.DiskIsFull(ctx), true
 	}
 	if known.disk {
 		return etcdpb.ErrNoSpace
@@ -92,19 +95,19 @@ func (g *group) checkDisk(ctx context.Context, r *request) error {
 
 // retryOnFullDisk handles a group whose batch a shard has refused for lack of space. It returns the requests that have to fail, and
 // puts the others back into the queue. After any other outcome it returns all requests.
-func (g *group) retryOnFullDisk(err error, served []*request) (finished []*request) {
+func (g *group) retryOnFullDisk(err error, served []*Request) (finished []*Request) {
 	s := g.s
 	if !errors.Is(err, router.ErrDiskFull) || g.decided {
 		return served
 	}
 	s.shortage.disk = true
-	var again []*request
+	var again []*Request
 	grew := false
 	for i, r := range served {
 		if e := g.evaluated[i]; e.addsData || r.expiry {
 			finished, grew = append(finished, r), grew || e.addsData
 		} else {
-			r.memory.Resize(e.reserved)
+			r.Memory.Resize(e.reserved)
 			again = append(again, r)
 		}
 	}

@@ -1,18 +1,14 @@
-package keyspace
+package sequencer
 
 import (
-	"context"
 	"maps"
 	"math"
-	"math/rand/v2"
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 // Near its quota, a keyspace keeps too little history for a long read. A request on any node can therefore *hold* the history: the
@@ -25,38 +21,6 @@ const (
 	// maxHolds bounds the holds of one sequencer.
 	maxHolds = maxQueue
 )
-
-// historyHold is the hold of one request. It holds nothing until take is called.
-type historyHold struct {
-	k  *Keyspace
-	id uint64 // 0 unless a sequencer may know the hold
-}
-
-// take holds a revision instead of any that was held before. A compaction may be in flight, so the hold protects only revisions
-// that are read from the head or committed after take has returned.
-func (h *historyHold) take(ctx context.Context, revision int64) error {
-	if h.id == 0 {
-		h.id = rand.Uint64() | 1
-	}
-	_, err := h.k.sequence(ctx, pb.SequencerCall_KIND_HOLD_HISTORY, &pb.HistoryHold{Id: h.id, Revision: revision}, 0)
-	if status.Code(err) == codes.Unimplemented { // a sequencer of an older release never compacts for the quota
-		return nil
-	}
-	return err
-}
-
-// release ends the hold in the background.
-func (h *historyHold) release() {
-	if h.id == 0 {
-		return
-	}
-	k, end := h.k, &pb.HistoryHold{Id: h.id}
-	k.service.tasks.start(func() {
-		ctx, cancel := context.WithTimeout(k.ctx, findTimeout)
-		defer cancel()
-		_, _ = k.sequence(ctx, pb.SequencerCall_KIND_HOLD_HISTORY, end, 0) // otherwise the hold expires
-	})
-}
 
 // holds is the table of a sequencer's holds. It is safe for concurrent use.
 type holds struct {
@@ -88,7 +52,7 @@ func (s *sequencer) setHold(m *pb.HistoryHold, owner string, timeout time.Durati
 	case m.Revision == 0:
 		return nil
 	case !withinShare(owner, own, maxHolds-len(h.byID)):
-		return errTooManyRequests
+		return etcdpb.ErrTooManyRequests
 	case h.byID == nil:
 		h.byID = map[uint64]heldRevision{}
 	}

@@ -1,13 +1,17 @@
-package keyspace
+package reads
 
 import (
 	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
-func validateRange(r *etcdpb.RangeRequest) error {
+// ValidateRange checks a range request.
+func ValidateRange(r *etcdpb.RangeRequest) error {
 	switch {
 	case len(r.GetKey()) == 0:
 		return etcdpb.ErrEmptyKey
@@ -17,7 +21,8 @@ func validateRange(r *etcdpb.RangeRequest) error {
 	return nil
 }
 
-func validatePut(p *etcdpb.PutRequest) error {
+// ValidatePut checks a put.
+func ValidatePut(p *etcdpb.PutRequest) error {
 	switch {
 	case len(p.GetKey()) == 0:
 		return etcdpb.ErrEmptyKey
@@ -31,7 +36,8 @@ func validatePut(p *etcdpb.PutRequest) error {
 	return nil
 }
 
-func validateTxn(t *etcdpb.TxnRequest, limits rows.RequestLimits) error {
+// ValidateTxn checks a transaction and all its operations.
+func ValidateTxn(t *etcdpb.TxnRequest, limits rows.RequestLimits) error {
 	if err := validateOps(t, int(limits.TxnOps())); err != nil {
 		return err
 	}
@@ -53,13 +59,13 @@ func validateOps(t *etcdpb.TxnRequest, limit int) error {
 	if slices.ContainsFunc(t.GetCompare(), func(c *etcdpb.Compare) bool { return len(c.GetKey()) == 0 }) {
 		return etcdpb.ErrEmptyKey
 	}
-	for op := range branches(t) {
+	for op := range Branches(t) {
 		var err error
 		switch op := op.GetRequest().(type) {
 		case *etcdpb.RequestOp_RequestRange:
-			err = validateRange(op.RequestRange)
+			err = ValidateRange(op.RequestRange)
 		case *etcdpb.RequestOp_RequestPut:
-			err = validatePut(op.RequestPut)
+			err = ValidatePut(op.RequestPut)
 		case *etcdpb.RequestOp_RequestDeleteRange:
 			if len(op.RequestDeleteRange.GetKey()) == 0 {
 				err = etcdpb.ErrEmptyKey
@@ -76,8 +82,8 @@ func validateOps(t *etcdpb.TxnRequest, limit int) error {
 	return nil
 }
 
-// branches iterates over the operations of both branches of a transaction.
-func branches(t *etcdpb.TxnRequest) func(yield func(*etcdpb.RequestOp) bool) {
+// Branches iterates over the operations of both branches of a transaction.
+func Branches(t *etcdpb.TxnRequest) func(yield func(*etcdpb.RequestOp) bool) {
 	return func(yield func(*etcdpb.RequestOp) bool) {
 		for _, ops := range [][]*etcdpb.RequestOp{t.GetSuccess(), t.GetFailure()} {
 			for _, op := range ops {
@@ -139,10 +145,42 @@ func writesOf(ops []*etcdpb.RequestOp) (w writeSet, overlap bool) {
 
 // Writes reports whether any branch of a transaction has a put or a deletion.
 func Writes(t *etcdpb.TxnRequest) bool {
-	for op := range branches(t) {
+	for op := range Branches(t) {
 		if op.GetRequestPut() != nil || op.GetRequestDeleteRange() != nil || op.GetRequestTxn() != nil && Writes(op.GetRequestTxn()) {
 			return true
 		}
 	}
 	return false
+}
+
+// ValidateStream checks the request of a RangeStream.
+func ValidateStream(r *etcdpb.RangeRequest) error {
+	switch err := ValidateRange(r); {
+	case err != nil:
+		return err
+	case !inKeyOrder(r) || r.SortTarget != etcdpb.RangeRequest_KEY: // without an order, etcd sorts each part and loses its place
+		return status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
+	case hasFilters(r):
+		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
+	}
+	return nil
+}
+
+// CheckRequestSize checks the size of a request that writes.
+func CheckRequestSize(size int, limits rows.RequestLimits) error {
+	if int64(size) > limits.RequestBytes() {
+		return etcdpb.ErrRequestTooLarge
+	}
+	return nil
+}
+
+// RecheckTxn checks an admitted transaction against the limits of the head on which it runs. size is 0 if it has no writes.
+func RecheckTxn(t *etcdpb.TxnRequest, size int, limits rows.RequestLimits) error {
+	if limits.AreDefault() {
+		return nil
+	}
+	if err := validateOps(t, int(limits.TxnOps())); err != nil {
+		return err
+	}
+	return CheckRequestSize(size, limits)
 }

@@ -1,4 +1,4 @@
-package keyspace
+package sequencer
 
 import (
 	"context"
@@ -17,7 +17,13 @@ import (
 
 // commitLarge commits a group of one request in several batches.
 func (g *group) commitLarge(ctx context.Context) error {
-	r, h := g.s.k.rows, g.s.head
+	s := g.s
+	if err := s.closeLog(); err != nil {
+		return err
+	}
+	g.head.LogEnd = 0
+	g.head.LeaseClock = s.leases.now() + s.clockOffset
+	r, h := s.host.Rows.From(nil), s.head
 	g.markReplaced()
 	b := r.NewBatch(&h)
 	b.RequireNewRevision(&h)

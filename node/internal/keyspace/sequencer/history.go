@@ -1,4 +1,4 @@
-package keyspace
+package sequencer
 
 import (
 	"context"
@@ -38,12 +38,12 @@ func oldestKept(h *rows.Head) int64 { return max(h.Compacted, h.Origin) }
 // begins at the wall clock instead. A sequencer of an older release takes the timestamps for wall times, so the lag of a continued
 // timeline would make it compact too early.
 func (s *sequencer) resumeHistory() error {
-	c := s.k.service.cfg.Clock
+	c := s.host.Clock
 	s.history = history{timeline: clock.NewTimeline(c), inherited: s.head.Revision, smallest: s.head.Bytes}
-	if s.head.Revision <= oldestKept(&s.head) || !s.k.service.cfg.Gate.Allows(clusterversion.V5) {
+	if s.head.Revision <= oldestKept(&s.head) || !s.host.Gate.Allows(clusterversion.V5) {
 		return nil
 	}
-	newest, err := s.timestampOf(s.k.ctx, s.head.Revision)
+	newest, err := s.timestampOf(s.host.Open, s.head.Revision)
 	switch {
 	case err == nil:
 		s.history.timeline = clock.ResumeTimeline(c, newest)
@@ -55,7 +55,7 @@ func (s *sequencer) resumeHistory() error {
 
 // timestampOf returns the time of a revision above the oldest one that is kept.
 func (s *sequencer) timestampOf(ctx context.Context, rev int64) (int64, error) {
-	found, err := s.k.rows.Get(ctx, rows.AtLeader, s.k.rows.ChangeKey(rows.Position{Rev: rev}))
+	found, err := s.keys.Rows.Get(ctx, rows.AtLeader, s.keys.Rows.ChangeKey(rows.Position{Rev: rev}))
 	if err != nil {
 		return 0, err
 	}

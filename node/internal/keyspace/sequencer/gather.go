@@ -1,4 +1,4 @@
-package keyspace
+package sequencer
 
 import (
 	"time"
@@ -23,7 +23,7 @@ func (s *sequencer) gather(waiting, served int, took time.Duration) {
 		return
 	}
 	if s.setWakeAt(waiting + served) {
-		ctxutil.SleepOrWake(s.k.ctx, min(took/2, maxGather), s.wake)
+		ctxutil.SleepOrWake(s.host.Open, min(took/2, maxGather), s.wake)
 	}
 	s.setWakeAt(0)
 }

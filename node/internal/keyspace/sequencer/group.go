@@ -1,9 +1,10 @@
-package keyspace
+package sequencer
 
 import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"time"
@@ -16,7 +17,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
@@ -27,10 +30,12 @@ const (
 	batchBytes = base.MaxBatchSize - sweepBytes - 64<<10
 	// changeOverhead bounds the size of the five steps of a change, without the prefix, the key and the value.
 	changeOverhead = 384
+	// usualOverhead estimates what a change takes in a record beside its keys and its value.
+	usualOverhead = 128
 )
 
-// group is a sequence of requests that are committed together, and their effects. Until the group is committed, nothing outside
-// it has changed, so a group that fails is simply dropped.
+// group is a sequence of requests that are committed together, and their effects. Until the group is proposed, nothing outside
+// it has changed.
 type group struct {
 	s    *sequencer
 	head rows.Head // as it will be stored; its revision excludes the request that is being evaluated
@@ -50,9 +55,13 @@ type group struct {
 	swept   sweepResult
 	grown   tenantGrowth
 
-	evaluated []evaluated // one for each request that evaluate has served
+	served    []*Request
+	evaluated []evaluated // one for each of them
+	full      bool        // waiting for more requests would not have made the group much larger
 	probed    bool        // the group has asked the shards whether they have room
 	shortens  bool        // the group compacts the history for the quota
+
+	flight
 }
 
 // currentID identifies a current row in the node's cache.
@@ -61,15 +70,15 @@ type currentID struct {
 	key       string
 }
 
-func (s *sequencer) newGroup() *group {
+func (s *sequencer) newGroup(requests int) *group {
 	return &group{
 		s: s, head: s.head, unix: s.history.timeline.Now(),
-		stored: map[string]rows.Meta{}, byKey: map[string][]*rows.Change{}, updated: map[int64]bool{},
+		stored: make(map[string]rows.Meta, requests), byKey: make(map[string][]*rows.Change, requests), updated: map[int64]bool{},
 	}
 }
 
-// revision returns the revision that a read sees now. It includes the writes of the request that is being evaluated.
-func (g *group) revision() int64 {
+// Revision returns the revision that a read sees now. It includes the writes of the request that is being evaluated.
+func (g *group) Revision() int64 {
 	if g.steps > 0 {
 		return g.head.Revision + 1
 	}
@@ -78,17 +87,19 @@ func (g *group) revision() int64 {
 
 // evaluate evaluates requests in order until the group is full, and sets their results. It returns those requests and the rest.
 // A request whose caller has stopped waiting is finished without being evaluated.
-func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest []*request) {
+func (g *group) evaluate(ctx context.Context, requests []*Request) (served, rest []*Request) {
 	var keys [][]byte
 	for _, r := range requests {
-		if t, ok := r.message.(*etcdpb.TxnRequest); ok {
+		if t, ok := r.Message.(*etcdpb.TxnRequest); ok {
 			keys = appendSingleKeys(keys, t)
 		}
 	}
-	if err := g.prefetch(ctx, keys); err != nil {
-		for _, r := range requests {
-			r.finish(nil, err)
-		}
+	err := g.prefetch(ctx, keys)
+	if errors.Is(err, tail.ErrStalled) {
+		err = g.prefetch(ctx, slices.DeleteFunc(keys, func(key []byte) bool { return g.s.log.stalls.Has(g.s.keys.Rows.CurrentKey(key)) }))
+	}
+	if err != nil && !errors.Is(err, tail.ErrStalled) {
+		finishAll(requests, err)
 		g.s.pausedUntil = g.s.now() + failurePause
 		return nil, nil
 	}
@@ -98,32 +109,35 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			return served, requests[i:]
 		}
 		if r.deadline != 0 && g.s.now() > r.deadline {
-			r.finish(nil, etcdpb.ErrDeadlineExceeded)
+			r.Finish(nil, etcdpb.ErrDeadlineExceeded)
 			continue
 		}
-		before, reserved := g.mark(), r.memory.Size()
-		r.response, r.err = g.serve(ctx, r)
-		if r.err == nil {
-			r.err = cmp.Or(g.checkSize(r), g.checkDisk(ctx, r))
+		before, reserved := g.mark(), r.Memory.Size()
+		r.Response, r.Err = g.serve(ctx, r)
+		if r.Err == nil {
+			r.Err = cmp.Or(g.checkSize(r), g.checkDisk(ctx, r))
 		}
-		if r.err == nil {
-			r.err = g.checkShare(ctx, r)
+		if r.Err == nil {
+			r.Err = g.checkShare(ctx, r)
 		}
 		switch {
-		case r.err != nil:
+		case r.Err != nil:
 			g.rollBack(before)
-			r.memory.Resize(reserved)
+			r.Memory.Resize(reserved)
 			if r.expiry {
-				g.s.expiryFailed(r.err)
+				g.s.expiryFailed(r.Err)
+			} else if errors.Is(r.Err, tail.ErrStalled) {
+				g.s.park(r)
+				continue
 			}
 		case g.bytes > batchBytes && len(served) > 0: // it goes first in the next group
 			g.rollBack(before)
-			r.memory.Resize(reserved)
+			r.Memory.Resize(reserved)
 			g.s.deferred = !r.expiry
 			return served, requests[i:]
 		}
-		g.evaluated = append(g.evaluated, evaluated{reserved, r.err == nil && g.addsData(r)})
-		g.head.Revision, g.steps = g.revision(), 0
+		g.evaluated = append(g.evaluated, evaluated{reserved, r.Err == nil && g.addsData(r)})
+		g.head.Revision, g.steps = g.Revision(), 0
 		g.large = g.bytes > batchBytes
 		served = append(served, r)
 	}
@@ -131,10 +145,10 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 }
 
 // checkSize refuses a request whose response could not be forwarded, or whose puts do not fit in one batch.
-func (g *group) checkSize(r *request) error {
-	if r.memory.Size() > maxReplyBytes/2 && proto.Size(r.response) > maxReplyBytes {
+func (g *group) checkSize(r *Request) error {
+	if r.Memory.Size() > reads.MaxReplyBytes/2 && proto.Size(r.Response) > reads.MaxReplyBytes {
 		return budget.TooLarge("the response of a write may have at most %d MiB: read the keys in a separate "+
-			"request, or delete them without prev_kv", maxReplyBytes>>20)
+			"request, or delete them without prev_kv", reads.MaxReplyBytes>>20)
 	}
 	size := 0
 	for _, c := range g.changes[len(g.changes)-int(g.steps):] {
@@ -149,17 +163,16 @@ func (g *group) checkSize(r *request) error {
 }
 
 // serve evaluates one request.
-func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
+func (g *group) serve(ctx context.Context, r *Request) (proto.Message, error) {
 	if err := g.permit(ctx, r); err != nil {
 		return nil, err
 	}
-	v := &view{k: g.s.k, head: &g.s.head, group: g, memory: &r.memory}
-	switch m := r.message.(type) {
+	switch m := r.Message.(type) {
 	case *etcdpb.TxnRequest:
-		if err := recheckTxn(m, r.size, g.head.Requests); err != nil {
+		if err := reads.RecheckTxn(m, r.Size, g.head.Requests); err != nil {
 			return nil, err
 		}
-		resp, err := v.runTxn(ctx, m)
+		resp, err := g.view(&r.Memory).RunTxn(ctx, m)
 		if err == nil {
 			resp.Header = g.header()
 		}
@@ -170,22 +183,43 @@ func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
 	case *etcdpb.LeaseGrantRequest:
 		return g.grant(ctx, m, r.leaseOwner())
 	case *etcdpb.LeaseRevokeRequest:
-		return g.revoke(ctx, v, m.ID, r.expiry)
+		return g.revoke(ctx, &r.Memory, m.ID, r.expiry)
 	case *etcdpb.LeaseKeepAliveRequest:
-		return g.renew(ctx, v, m.ID)
+		return g.renew(ctx, &r.Memory, m.ID)
 	case *etcdpb.LeaseTimeToLiveRequest:
-		return g.timeToLive(ctx, v, m)
+		return g.timeToLive(ctx, &r.Memory, m)
 	case *etcdpb.LeaseLeasesRequest:
-		return g.listLeases(v)
+		return g.listLeases(&r.Memory)
 	case *pb.KeyspaceLimits:
 		return g.configure(m), nil
 	case *pb.KeyspaceUsers:
 		return g.setUsers(m)
 	}
-	return nil, status.Errorf(codes.Internal, "the sequencer cannot serve a %T", r.message)
+	return nil, status.Errorf(codes.Internal, "the sequencer cannot serve a %T", r.Message)
 }
 
-func (g *group) header() *etcdpb.ResponseHeader { return g.s.k.header(g.revision(), g.head.Term) }
+func (g *group) view(memory *budget.Reservation) *reads.View {
+	return reads.NewView(&g.s.keys, &g.s.head, g, memory)
+}
+
+// Compacted implements reads.Group.
+func (g *group) Compacted() int64 { return g.head.Compacted }
+
+// Steps implements reads.Group.
+func (g *group) Steps() int { return int(g.steps) }
+
+// AdmitPut implements reads.Group.
+func (g *group) AdmitPut(ctx context.Context, lease int64) error {
+	if g.atQuota(ctx) {
+		return etcdpb.ErrNoSpace
+	}
+	if _, exists := g.lease(lease); lease != 0 && !exists {
+		return etcdpb.ErrLeaseNotFound
+	}
+	return nil
+}
+
+func (g *group) header() *etcdpb.ResponseHeader { return g.s.host.Header(g.Revision(), g.head.Term) }
 
 func (g *group) configure(l *pb.KeyspaceLimits) *pb.KeyspaceLimits {
 	if l.QuotaBytes != nil {
@@ -218,7 +252,7 @@ func appendSingleKeys(keys [][]byte, t *etcdpb.TxnRequest) [][]byte {
 	for _, c := range t.GetCompare() {
 		add(c.Key, c.RangeEnd)
 	}
-	for op := range branches(t) {
+	for op := range reads.Branches(t) {
 		add(op.GetRequestPut().GetKey(), nil)
 		add(op.GetRequestRange().GetKey(), op.GetRequestRange().GetRangeEnd())
 		add(op.GetRequestDeleteRange().GetKey(), op.GetRequestDeleteRange().GetRangeEnd())
@@ -231,7 +265,7 @@ func appendSingleKeys(keys [][]byte, t *etcdpb.TxnRequest) [][]byte {
 
 // prefetch adds the current rows of keys to g.stored. It reads those that are not cached in one round trip.
 func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
-	k := g.s.k
+	k := g.s.host
 	var missing []string
 	var rowKeys [][]byte
 	for _, key := range keys {
@@ -239,15 +273,15 @@ func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
 			continue
 		}
 		id := currentID{g.s.serial, string(key)}
-		m, cached := k.service.current.Get(id)
+		m, cached := k.Current.Get(id)
 		if g.stored[id.key] = m; !cached {
-			missing, rowKeys = append(missing, id.key), append(rowKeys, k.rows.CurrentKey(key))
+			missing, rowKeys = append(missing, id.key), append(rowKeys, g.s.keys.Rows.CurrentKey(key))
 		}
 	}
 	if len(missing) == 0 {
 		return nil
 	}
-	found, err := k.rows.Get(ctx, rows.AtLeader, rowKeys...)
+	found, err := g.s.keys.Rows.Get(ctx, rows.AtLeader, rowKeys...)
 	for i, key := range missing {
 		if err == nil && found[i].Version != 0 {
 			g.stored[key], _, err = rows.DecodeMeta(found[i].Value)
@@ -262,11 +296,11 @@ func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
 }
 
 func (s *sequencer) cacheCurrent(key string, m rows.Meta) {
-	s.k.service.current.Put(currentID{s.serial, key}, m, len(key))
+	s.host.Current.Put(currentID{s.serial, key}, m, len(key))
 }
 
-// storedMeta returns the content of a key's current row before the group.
-func (g *group) storedMeta(ctx context.Context, key []byte) (rows.Meta, error) {
+// StoredMeta returns the content of a key's current row before the group.
+func (g *group) StoredMeta(ctx context.Context, key []byte) (rows.Meta, error) {
 	if m, ok := g.stored[string(key)]; ok {
 		return m, nil
 	}
@@ -274,11 +308,8 @@ func (g *group) storedMeta(ctx context.Context, key []byte) (rows.Meta, error) {
 	return g.stored[string(key)], err
 }
 
-// entryOf returns the group's last change of a key up to a revision, or nil. The group may be nil.
-func (g *group) entryOf(key []byte, rev int64) *rows.Entry {
-	if g == nil {
-		return nil
-	}
+// EntryOf returns the group's last change of a key up to a revision, or nil.
+func (g *group) EntryOf(key []byte, rev int64) *rows.Entry {
 	for _, c := range slices.Backward(g.byKey[string(key)]) {
 		if c.At.Rev <= rev {
 			return &c.Entry
@@ -287,13 +318,10 @@ func (g *group) entryOf(key []byte, rev int64) *rows.Entry {
 	return nil
 }
 
-// entriesIn returns entryOf for each key of a range that the group has changed, in key order. The group may be nil.
-func (g *group) entriesIn(keys rows.KeyRange, rev int64) (entries []*rows.Entry) {
-	if g == nil {
-		return nil
-	}
+// EntriesIn returns EntryOf for each key of a range that the group has changed, in key order.
+func (g *group) EntriesIn(keys rows.KeyRange, rev int64) (entries []*rows.Entry) {
 	for _, c := range g.changes {
-		if keys.Contains(c.Key) && g.entryOf(c.Key, rev) == &c.Entry {
+		if keys.Contains(c.Key) && g.EntryOf(c.Key, rev) == &c.Entry {
 			entries = append(entries, &c.Entry)
 		}
 	}
@@ -301,8 +329,8 @@ func (g *group) entriesIn(keys rows.KeyRange, rev int64) (entries []*rows.Entry)
 	return entries
 }
 
-// put adds a put. prev is the present version of the key, which may be a deletion or zero.
-func (g *group) put(key, value []byte, lease int64, prev *rows.Meta) {
+// Put adds a put. prev is the present version of the key, which may be a deletion or zero.
+func (g *group) Put(key, value []byte, lease int64, prev rows.Meta) {
 	m := rows.Meta{Create: prev.Create, Version: prev.Version + 1, Lease: lease, Size: uint32(len(value)), First: prev.First}
 	if !prev.Live() {
 		m.Create, m.First = g.head.Revision+1, prev.At == rows.Position{}
@@ -310,12 +338,12 @@ func (g *group) put(key, value []byte, lease int64, prev *rows.Meta) {
 	g.add(rows.Entry{Key: key, Value: value, Meta: m}, prev)
 }
 
-// delete adds the deletion of a key that exists.
-func (g *group) delete(key []byte, prev *rows.Meta) {
+// Delete adds the deletion of a key that exists.
+func (g *group) Delete(key []byte, prev rows.Meta) {
 	g.add(rows.Entry{Key: key, Meta: rows.Meta{Create: prev.Create, First: prev.First}}, prev)
 }
 
-func (g *group) add(e rows.Entry, prev *rows.Meta) {
+func (g *group) add(e rows.Entry, prev rows.Meta) {
 	e.At, e.Loaded = rows.Position{Rev: g.head.Revision + 1, Step: g.steps}, true
 	c := &rows.Change{Entry: e, Unix: g.unix}
 	if prev.Live() {
@@ -329,7 +357,7 @@ func (g *group) add(e rows.Entry, prev *rows.Meta) {
 
 // sizeOf bounds what a change adds to a batch: its change, version and current rows, and two attachments.
 func (g *group) sizeOf(c *rows.Change) int {
-	return changeOverhead + 5*len(g.s.k.rows.Prefix) + 6*len(c.Key) + len(c.Value)
+	return changeOverhead + 5*len(g.s.keys.Rows.Prefix) + 6*len(c.Key) + len(c.Value)
 }
 
 // mark is the state of a group between two requests.
@@ -364,9 +392,8 @@ func (g *group) markReplaced() {
 	}
 }
 
-// write adds the rows of the group to a batch.
-func (g *group) write(b *rows.Batch) {
-	b.Steps = slices.Grow(b.Steps, g.bytes)
+// requireNewRows makes a batch fail if its revision or one of its leases exists already.
+func (g *group) requireNewRows(b *rows.Batch) {
 	if len(g.changes) > 0 {
 		b.RequireNewRevision(&g.s.head)
 	}
@@ -375,6 +402,15 @@ func (g *group) write(b *rows.Batch) {
 			b.RequireNewLease(u.id)
 		}
 	}
+}
+
+// write adds the rows of the group to a batch or a record.
+func (g *group) write(b *rows.Batch) {
+	size := 0
+	for _, c := range g.changes {
+		size += usualOverhead + 3*len(c.Key) + len(c.Value)
+	}
+	b.Steps = slices.Grow(b.Steps, size)
 	g.markReplaced()
 	// The engine inserts a row faster if it lies just after the previous one. The changes of one key keep their order.
 	sorted := slices.Clone(g.changes)
@@ -392,23 +428,4 @@ func (g *group) write(b *rows.Batch) {
 	if g.users != nil {
 		b.Put(b.Rows.UsersKey(), g.users.Row())
 	}
-}
-
-// publish brings the memory of the node up to date once the group is committed.
-func (g *group) publish() {
-	k := g.s.k
-	g.s.sweeper.committed(g)
-	g.s.history.committed(g)
-	for key, changes := range g.byKey {
-		g.s.cacheCurrent(key, changes[len(changes)-1].Meta)
-	}
-	g.s.leases.apply(g.leases)
-	if sizes := g.s.tenants.sizes; sizes != nil {
-		sizes.Apply(g.changes)
-	}
-	if g.users != nil {
-		k.users.keep(g.users)
-		g.s.authenticates.Store(g.head.Users.Enabled)
-	}
-	k.feed.Publish(g.s.head.Revision, g.head.Revision, g.head.Term, g.changes)
 }

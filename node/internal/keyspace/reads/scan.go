@@ -1,4 +1,4 @@
-package keyspace
+package reads
 
 import (
 	"bytes"
@@ -20,7 +20,7 @@ const (
 // scanner reads ranges of any size from a view, in parts. It keeps the memory of its largest part until it is closed, so that other
 // requests cannot make a long scan fail near its end.
 type scanner struct {
-	v      *view
+	v      *View
 	memory budget.Reservation
 }
 
@@ -29,7 +29,7 @@ func (s *scanner) close() { s.memory.Release() }
 func (s *scanner) reserve(valueBytes int) error {
 	s.memory.Owner = s.v.memory.Owner
 	if more := scanKeyBytes + valueBytes - int(s.memory.Size()); more > 0 {
-		return s.memory.Take(s.v.k.memory, more)
+		return s.memory.Take(s.v.from.Memory, more)
 	}
 	return nil
 }
@@ -48,7 +48,7 @@ func (s *scanner) scan(ctx context.Context, keys rows.KeyRange, rev int64, write
 	var failure error
 	size, wanted := 0, true
 	flush := func() {
-		failure = s.v.k.versions.Resolve(ctx, part, min(rev, s.v.head.Revision))
+		failure = s.v.from.Versions.Resolve(ctx, part, min(rev, s.v.head.Revision))
 		if failure == nil {
 			wanted, failure = visit(part)
 		}
@@ -99,7 +99,7 @@ func (s *scanner) withValues(ctx context.Context, entries []*rows.Entry, visit f
 		if err := s.reserve(2 * size); err != nil { // visit may encode the values
 			return err
 		}
-		if err := s.v.k.versions.LoadValues(ctx, entries[:n]); err != nil {
+		if err := s.v.from.Versions.LoadValues(ctx, entries[:n]); err != nil {
 			return err
 		}
 		if err := visit(entries[:n]); err != nil {

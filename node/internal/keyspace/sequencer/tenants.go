@@ -1,4 +1,4 @@
-package keyspace
+package sequencer
 
 import (
 	"context"
@@ -11,7 +11,7 @@ import (
 
 // If a keyspace has several tenants, the last tenth of its quota is kept for the smaller ones. Keys have no owner, so a tenant is charged
 // for the live keys that it may write. The history does not count, because the keyspace compacts that when it needs the room.
-// The operator must ask for this with Config.UserShares, because it refuses puts that etcd would accept.
+// The operator must ask for this with Node.UserShares, because it refuses puts that etcd would accept.
 //
 // Nothing of this is stored. A sequencer counts the keys once the keyspace is half full, one page in each group that a tenant adds to.
 
@@ -31,9 +31,9 @@ type tenantGrowth struct {
 }
 
 // checkShare refuses the request that has just been evaluated if it takes its user beyond its share of the quota.
-func (g *group) checkShare(ctx context.Context, r *request) error {
+func (g *group) checkShare(ctx context.Context, r *Request) error {
 	quota, known, grown := g.head.Quota, &g.s.tenants, &g.grown
-	if !g.s.k.service.cfg.UserShares || r.user.Unrestricted() || quota == 0 {
+	if !g.s.host.UserShares || r.user.Unrestricted() || quota == 0 {
 		return nil
 	}
 	growth := shares.Growth(g.changes[len(g.changes)-int(g.steps):]...)
@@ -42,7 +42,7 @@ func (g *group) checkShare(ctx context.Context, r *request) error {
 	}
 	if !grown.counted && g.head.Bytes >= quota/2 {
 		if err := g.s.countTenants(ctx); err != nil { // one damaged row must not stop all writes
-			g.s.k.service.cfg.Logger.Debug("cannot count the keys of tenants; will retry", "keyspace", g.s.k.name, "err", err)
+			g.s.host.Logger.Debug("cannot count the keys of tenants; will retry", "keyspace", g.s.host.Name, "err", err)
 		}
 		grown.counted = true
 	}
@@ -74,7 +74,7 @@ func (s *sequencer) countTenants(ctx context.Context) error {
 	known := &s.tenants
 	if known.version != s.head.Users.Version {
 		known.sizes = nil
-		t, err := s.k.usersSince(ctx, s.head.Users.Version)
+		t, err := s.host.UsersSince(ctx, s.head.Users.Version)
 		if err != nil {
 			return err
 		}
@@ -86,7 +86,7 @@ func (s *sequencer) countTenants(ctx context.Context) error {
 	if known.sizes == nil {
 		return nil
 	}
-	return known.sizes.CountMore(ctx, s.k.rows)
+	return known.sizes.CountMore(ctx, s.keys.Rows)
 }
 
 // warnOfShare logs the cause of a refusal, because the client gets only etcd's fixed text.
@@ -95,6 +95,6 @@ func (s *sequencer) warnOfShare(u *users.User) {
 		return
 	}
 	s.tenants.nextWarn = s.now() + time.Minute
-	s.k.service.cfg.Logger.Warn("rejecting puts of a user that has used its share of the quota: delete some of its keys, or raise the "+
-		"quota with `shardctl keyspace set`", "keyspace", s.k.name, "user", u.Name())
+	s.host.Logger.Warn("rejecting puts of a user that has used its share of the quota: delete some of its keys, or raise the "+
+		"quota with `shardctl keyspace set`", "keyspace", s.host.Name, "user", u.Name())
 }

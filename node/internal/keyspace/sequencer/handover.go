@@ -1,4 +1,4 @@
-package keyspace
+package sequencer
 
 import (
 	"context"
@@ -37,7 +37,7 @@ type handover struct {
 }
 
 // newHandover registers the term that follows a head. It comes before the write of the head, whose outcome may stay unknown.
-func (k *Keyspace) newHandover(previous *rows.Head) *handover {
+func (k *Host) newHandover(previous *rows.Head) *handover {
 	h := &handover{term: previous.Term + 1, predecessor: base.StoreID(previous.Sequencer), ready: make(chan struct{})}
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -56,14 +56,14 @@ func (s *sequencer) startHandover() (ended func()) {
 		return func() {}
 	}
 	served, hasLeases := s.leases.isLoaded(), s.leases.count() > 0
-	s.k.service.tasks.start(func() { // if the service has stopped, nobody waits for h
+	s.host.Go(func() { // if the service has stopped, nobody waits for h
 		defer close(h.ready)
 		if !served { // nobody has renewed a lease in this term
-			h.silences = s.k.askSilences(h.predecessor, h.term-1)
+			h.silences = s.host.askSilences(h.predecessor, h.term-1)
 			return
 		}
 		if hasLeases {
-			s.leases.inherit(s.k.askSilences(h.predecessor, h.term-1))
+			s.leases.inherit(s.host.askSilences(h.predecessor, h.term-1))
 			ctxutil.Poke(s.wake)
 		}
 		<-done
@@ -73,13 +73,13 @@ func (s *sequencer) startHandover() (ended func()) {
 }
 
 // askSilences returns the silences at the end of a term, as far as its sequencer tells them.
-func (k *Keyspace) askSilences(sequencer base.StoreID, term uint64) *pb.LeaseSilencesResponse {
-	if sequencer == k.service.cfg.Node {
+func (k *Host) askSilences(sequencer base.StoreID, term uint64) *pb.LeaseSilencesResponse {
+	if sequencer == k.ID {
 		return k.awaitSilences(term)
 	}
-	ctx, cancel := context.WithTimeout(k.ctx, handoverTimeout)
+	ctx, cancel := context.WithTimeout(k.Open, handoverTimeout)
 	defer cancel()
-	resp, err := k.forward(ctx, sequencer, pb.SequencerCall_KIND_LEASE_SILENCES, &pb.LeaseSilencesRequest{Term: term})
+	resp, err := k.Forward(ctx, sequencer, pb.SequencerCall_KIND_LEASE_SILENCES, &pb.LeaseSilencesRequest{Term: term})
 	if err != nil {
 		return &pb.LeaseSilencesResponse{}
 	}
@@ -87,11 +87,11 @@ func (k *Keyspace) askSilences(sequencer base.StoreID, term uint64) *pb.LeaseSil
 }
 
 // awaitSilences waits for the end of a term of this node, and returns its silences. The caller must not modify them.
-func (k *Keyspace) awaitSilences(term uint64) *pb.LeaseSilencesResponse {
+func (k *Host) awaitSilences(term uint64) *pb.LeaseSilencesResponse {
 	k.mu.Lock()
 	handovers := k.mu.handovers
 	k.mu.Unlock()
-	ctx, cancel := context.WithTimeout(k.ctx, handoverTimeout)
+	ctx, cancel := context.WithTimeout(k.Open, handoverTimeout)
 	defer cancel()
 	for _, h := range handovers {
 		if h == nil || h.term != term {

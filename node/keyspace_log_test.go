@@ -1,0 +1,309 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
+)
+
+// The shards of startSplitEtcd, in key order. The current rows of the keys below "m" stay in the first shard of the cluster.
+const (
+	shardOfM = 101 + iota // has the current rows of the keys that begin with m
+	shardOfN              // has the later current rows, and the leases
+	shardOfVersions
+	shardOfHead
+)
+
+// startSplitEtcd is startEtcd with a keyspace of five shards, which has a log.
+func startSplitEtcd(t *testing.T, nodes int, tune func(*Config)) []*etcdProc {
+	ps := startEtcd(t, nodes, tune)
+	prefix := string(ps[0].keyspaceInfo().Prefix)
+	splitAt(t, procsOfPorts(ps), []uint64{shardOfM, shardOfN, shardOfVersions, shardOfHead}, prefix+"cm", prefix+"cn", prefix+"v", prefix+"y")
+	settled(t, ps[0].proc, 5)
+	ps[0].awaitLog(true)
+	return ps
+}
+
+func (p *proc) locateKeyspace() catalog.Location {
+	p.t.Helper()
+	return testutil.Result(p.member().keyspaces.Catalog().Locate(testContext(p.t), testKeyspace))(p.t)
+}
+
+func (p *proc) awaitLog(want bool) {
+	p.t.Helper()
+	eventually(p.t, "the log is opened or closed", func(context.Context) error {
+		if end := p.locateKeyspace().Head.LogEnd; (end != 0) != want {
+			return fmt.Errorf("it ends at %d", end)
+		}
+		return nil
+	})
+}
+
+func (p *proc) awaitIndex() {
+	p.t.Helper()
+	k := p.locateKeyspace()
+	if err := tail.AwaitIndexed(testContext(p.t), k.Rows, &k.Head, 10*time.Millisecond); err != nil {
+		p.t.Fatal(err)
+	}
+}
+
+func (p *etcdProc) takeLeadership(shard uint64) {
+	p.t.Helper()
+	eventually(p.t, "the transfer", func(ctx context.Context) error {
+		_, err := p.admin().TransferLeader(ctx, &pb.TransferLeaderRequest{ShardId: shard, ToNode: p.id(p.t)})
+		return err
+	})
+}
+
+func (p *etcdProc) wantValue(key, want string) {
+	p.t.Helper()
+	resp, err := p.Range(testContext(p.t), &etcdpb.RangeRequest{Key: []byte(key)})
+	if err != nil || len(resp.Kvs) != 1 || string(resp.Kvs[0].Value) != want {
+		p.t.Errorf("%s reads %s as %v, %v, want %s", p.name, key, resp, err, want)
+	}
+}
+
+func (p *proc) wantSoundKeyspace(name string, keys int64) {
+	p.t.Helper()
+	if got := p.checkKeyspace(name); got.ProblemCount > 0 || got.Keys != keys {
+		p.t.Errorf("the check of %s finds %v, want %d keys", name, got, keys)
+	}
+}
+
+// cutTo holds back what a node sends to another.
+func (p *etcdProc) cutTo(other *etcdProc) {
+	clusterOf(p.t).Net.ChangeLink(p.Host, other.Host, func(l *memnet.Link) { l.Cut = true })
+}
+
+func TestASplitKeyspaceWritesInOneRoundTripAndReadsInNone(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		const rtt = 40 * time.Millisecond
+		p, others := sequencerOf(startSplitEtcd(t, 3, nil))
+		others[0].takeLeadership(shardOfM)
+		others[1].takeLeadership(shardOfVersions)
+		p.mustPut("mold", "old", 0)
+		p.awaitIndex()
+		p.slowCommits(others, rtt)
+		var writers sync.WaitGroup
+		for i := range 3 { // each begins while the earlier ones are in flight
+			writers.Go(func() {
+				began := time.Now()
+				resp, err := p.Put(testContext(t), &etcdpb.PutRequest{Key: []byte("m"), PrevKv: true})
+				if took := time.Since(began); err != nil || took > rtt*5/4 || resp.PrevKv.GetVersion() != int64(i) {
+					t.Errorf("put %d took %s, and returned %v, %v", i, took, resp, err)
+				}
+			})
+			time.Sleep(rtt / 4)
+		}
+		writers.Wait()
+		began := time.Now()
+		p.wantValue("mold", "old")
+		if got := p.contents(testKeyspace); len(got) != 2 || time.Since(began) >= rtt {
+			t.Errorf("a get and the list %v took %s", got, time.Since(began))
+		}
+	})
+}
+
+func TestGroupsBehindARefusedOneAreEvaluatedAgain(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startSplitEtcd(t, 3, smallDiskLimits)
+		p, _ := sequencerOf(ps)
+		p.mustPut("k", "stored", 0)
+		setFreeSpace(ps, 40<<20, engine.SpaceLow)
+		var clients sync.WaitGroup
+		clients.Go(func() { wantEtcdError(t, "the put", p.tryPut("k", "refused"), etcdpb.ErrNoSpace) })
+		synctest.Wait()
+		// The comparison makes the request so large that it follows at once.
+		large := &etcdpb.Compare{Key: []byte("k"), Target: etcdpb.Compare_VALUE, TargetUnion: &etcdpb.Compare_Value{Value: make([]byte, 512<<10)}}
+		deletion := &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: &etcdpb.DeleteRangeRequest{Key: []byte("k"), PrevKv: true}}
+		resp := testutil.Result(p.Txn(testContext(t), &etcdpb.TxnRequest{Compare: []*etcdpb.Compare{large}, Failure: []*etcdpb.RequestOp{{Request: deletion}}}))(t)
+		if old := resp.Responses[0].GetResponseDeleteRange().PrevKvs; string(old[0].Value) != "stored" || resp.Header.Revision != 3 {
+			t.Errorf("the deletion returns %v", resp)
+		}
+		clients.Wait()
+		setFreeSpace(ps, 1<<30, engine.SpaceOK)
+		p.wantSoundKeyspace(testKeyspace, 0)
+	})
+}
+
+func TestAShardWithoutAQuorumStopsOnlyItsKeysUntilTheTailIsFull(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p, others := sequencerOf(startSplitEtcd(t, 3, func(c *Config) { c.Settings.MemoryBytes = 512 << 20 }))
+		lost := []*proc{joinProc(t, "node4", p.proc), joinProc(t, "node5", p.proc)}
+		for i, from := range []*etcdProc{p, others[0]} {
+			p.job(&pb.JobSpec{Kind: "move", ShardId: shardOfM, FromNode: from.id(t), ToNode: lost[i].id(t)})
+		}
+		p.awaitIndex()
+		time.Sleep(2 * time.Second) // for the round that follows the moves
+		p.mustPut("m", "unindexed", 0)
+		for _, node := range lost {
+			node.halt()
+		}
+		var stalled sync.WaitGroup
+		stalled.Go(func() {
+			time.Sleep(5 * time.Second) // until no leader of the shard has a lease
+			wantEtcdError(t, "a key of the lost shard", p.tryPut("m2", ""), etcdpb.ErrNoLeader)
+		})
+		for i := range 40 {
+			began := time.Now()
+			others[i%2].mustPut(fmt.Sprint("a", i), "v", 0)
+			if took := time.Since(began); took > 300*time.Millisecond {
+				t.Errorf("put %d took %s", i, took)
+			}
+			time.Sleep(500 * time.Millisecond)
+		}
+		stalled.Wait()
+		others[0].wantValue("m", "unindexed")
+		others[0].wantValue("a39", "v")
+
+		var err error
+		for i := 0; i < 10 && err == nil; i++ { // the tail has room for 4 MiB
+			err = p.tryPut("large", strings.Repeat("v", 512<<10))
+		}
+		wantEtcdError(t, "with a full tail", err, etcdpb.ErrNoLeader)
+		for _, node := range lost {
+			node.start()
+		}
+		p.awaitIndex()
+		p.mustPut("m2", "", 0)
+		p.wantSoundKeyspace(testKeyspace, 43)
+	})
+}
+
+func TestK11ALateBatchOfAnIndexerTakesNoRowBack(t *testing.T) {
+	for _, deletes := range []bool{false, true} {
+		runInVirtualTime(t, fmt.Sprint("the keyspace is deleted: ", deletes), func(t *testing.T) {
+			old, others := sequencerOf(startSplitEtcd(t, 3, nil))
+			target, next := others[0], others[1]
+			target.takeLeadership(shardOfM)
+			old.mustPut("m", "first", 0)
+			old.awaitIndex()
+			old.mustPut("m", "late", 0)
+			time.Sleep(900 * time.Millisecond)
+			old.cutTo(target)
+			time.Sleep(200 * time.Millisecond) // the batch is on its way
+			if deletes {
+				next.dropKeyspace(testKeyspace)
+			} else {
+				next.takeLeadership(shardOfHead)
+				next.mustPut("m", "new", 0)
+				next.awaitIndex()
+			}
+			clusterOf(t).Net.Heal()
+			time.Sleep(5 * time.Second)
+			if !deletes {
+				target.wantValue("m", "new")
+			} else if left := next.rowsBelow(base.KeyspacePrefix(testKeyspace)); len(left) > 0 {
+				t.Errorf("the row %q is back", left[0].Key)
+			}
+		})
+	}
+}
+
+func TestK12AReplicaThatLacksIndexedWritesServesNoRead(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p, others := sequencerOf(startSplitEtcd(t, 3, nil))
+		leader, behind := others[0], others[1]
+		leader.takeLeadership(shardOfM)
+		p.mustPut("m", "old", 0)
+		p.awaitIndex()
+		leader.cutTo(behind)
+		p.mustPut("m", "new", 0)
+		p.awaitIndex()
+		time.Sleep(500 * time.Millisecond) // all replicas of the head have the checkpoint
+		time.AfterFunc(100*time.Millisecond, clusterOf(t).Net.Heal)
+		behind.wantValue("m", "new")
+	})
+}
+
+func TestK9ASerializableReadUsesNoReplicaThatIsSweptBeyondItsHead(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p, others := sequencerOf(startSplitEtcd(t, 3, nil))
+		leader, reader := others[0], others[1]
+		leader.takeLeadership(shardOfM)
+		revision := reader.mustPut("m", "v", 0)
+		p.awaitIndex()
+		caughtUp(t, procsOfPorts(append(others, p)))
+		p.cutTo(reader)
+		p.deleteKeys("m", "")
+		testutil.Result(p.Compact(testContext(t), &etcdpb.CompactionRequest{Revision: p.mustPut("a", "", 0), Physical: true}))(t)
+		time.AfterFunc(100*time.Millisecond, clusterOf(t).Net.Heal)
+		resp := testutil.Result(reader.Range(testContext(t), serializableGet("m")))(t)
+		if exists := len(resp.Kvs) == 1; exists != (resp.Header.Revision == revision) {
+			t.Errorf("only revision %d has the key, but the read returns %v", revision, resp)
+		}
+	})
+}
+
+func TestABackupHasTheWritesThatAreOnlyInTheLog(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		dir := t.TempDir()
+		p := startSplitEtcd(t, 1, func(c *Config) { c.Settings.Backup.Dir = dir })[0]
+		p.mustPut("deleted", "", 0)
+		p.awaitIndex()
+		p.deleteKeys("deleted", "")
+		p.mustPut("m", strings.Repeat("large", 250_000), p.mustGrant(1000))
+		p.backUpAll("b")
+		if stored := p.rowsByTable(); stored["v"] != 1 {
+			t.Fatalf("the writes are indexed already: %v", stored)
+		}
+		p.wantSoundKeyspace(testKeyspace, 1)
+		p.mustPut("later", "", 0)
+		p.mustRestore(&pb.RestoreRequest{Url: "b", Prefix: base.KeyspacePrefix(testKeyspace), ToPrefix: base.KeyspacePrefix("copy"), OnlyKeyspaces: true})
+		p.mustRestore(ofKeyspace("b"))
+		for _, name := range []string{"copy", testKeyspace} {
+			p.wantSoundKeyspace(name, 1)
+			if got := p.contents(name); got["m"] != "largelar" {
+				t.Errorf("%s has %v", name, got)
+			}
+		}
+	})
+}
+
+func TestARepairKeepsTheLogOfAKeyspaceThatHasLostItsHeadAndItsCheckpoint(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSplitEtcd(t, 1, nil)[0]
+		p.mustPut("a", "indexed", 0)
+		p.awaitIndex()
+		p.mustPut("m", "logged", 0)
+		b := &rows.Batch{Rows: p.locateKeyspace().Rows}
+		b.Delete(b.Rows.HeadKey())
+		b.Delete(b.Rows.CheckpointKey())
+		testutil.Result(b.Run(testContext(t)))(t)
+		testutil.Result(p.activateKeyspace(testKeyspace, true))(t)
+		p.wantValue("m", "logged")
+		p.wantSoundKeyspace(testKeyspace, 2)
+	})
+}
+
+func TestASplitKeyspaceGetsItsLogAtClusterVersion6(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startAtVersion4(t)
+		splitAt(t, []*proc{p}, []uint64{101}, string(p.locateKeyspace().Rows.Key(rows.TableVersions, 0)[1:]))
+		p.putInKeyspace("a")
+		time.Sleep(time.Minute)
+		if stored := inTables(p.rowsBelow(base.KeyspacePrefix(testKeyspace)), "y"); len(stored) != 1 || p.locateKeyspace().Head.LogEnd != 0 {
+			t.Errorf("an older release would not know the rows %v", stored)
+		}
+		p.upgrade()
+		reached(t, []*proc{p}, clusterversion.Latest)
+		p.awaitLog(true)
+		p.putInKeyspace("b")
+		p.wantSoundKeyspace(testKeyspace, 2)
+	})
+}
