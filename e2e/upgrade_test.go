@@ -3,10 +3,16 @@ package e2e
 import (
 	"bytes"
 	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
@@ -15,7 +21,10 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // testedReleases returns the releases to upgrade from, the latest first. The short run takes only the latest, because each older one
@@ -127,4 +136,80 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	c.Start(0)
 	c.WaitHealthy()
 	l.CompareLedger()
+}
+
+// The clients of split keyspaces go on while the nodes are upgraded from the last release without a log. A lock lasts from before the
+// first restart until the keyspaces have their logs, and the watchers get every revision.
+func TestSplitKeyspacesAreUpgradedUnderLoad(t *testing.T) {
+	today := binaries(t)
+	old := harness.Release(t, today, "cb76d125")
+	parallel(t)
+	c := harness.New(t, today, 3)
+	for i := range c.Nodes {
+		c.Use(i, old)
+		c.ServeEtcd(i, "")
+	}
+	c.StartAll()
+	c.Init(nil)
+	pace := func(ctx context.Context, _ string) { ctxutil.Sleep(ctx, 50*time.Millisecond) }
+	keys := workload.NewKeyspace(t, uint64(seeds.One(t)), pace, createSplitKeyspace(t, c, "keys"))
+	toLocks := createSplitKeyspace(t, c, "locks")
+	finishKeys, finishLocks := keys.Run(2), workload.NewLockService(t, uint64(seeds.One(t)), pace, toLocks).Run()
+
+	holder := createSplitKeyspace(t, c, "held")(rand.New(rand.NewPCG(0, 0)))
+	lease := testutil.Result(etcdpb.NewLeaseClient(holder).LeaseGrant(t.Context(), &etcdpb.LeaseGrantRequest{TTL: 3600}))(t).ID
+	lock := testutil.Result(etcdpb.NewLockClient(holder).Lock(t.Context(), &etcdpb.LockRequest{Name: []byte("lock"), Lease: lease}))(t).Key
+	awaitWrites := func() {
+		from := keys.Revision()
+		c.Until("further writes", func(context.Context) error {
+			if now := keys.Revision(); now < from+50 {
+				return fmt.Errorf("the keyspace has come from revision %d to %d", from, now)
+			}
+			return nil
+		})
+	}
+	for i, n := range c.Nodes {
+		awaitWrites()
+		if code, err := n.Proc.Stop(harness.Patience); err != nil || code != 0 {
+			t.Fatalf("node %d ended with %d, %v", i, code, err)
+		}
+		c.Use(i, today)
+		c.Start(i)
+		c.WaitHealthy()
+	}
+	c.MustCtl("upgrade", "finalize", "--timeout", "60s")
+	db := c.DB()
+	for _, name := range []string{"keys", "locks", "held"} {
+		c.Until("the checkpoint of the log of "+name, func(ctx context.Context) error {
+			prefix, err := harness.PrefixOfRows(ctx, db, name)
+			if err != nil {
+				return err
+			}
+			for _, err := range db.Prefix(append(prefix, "yc"...)).Scan(ctx) {
+				return err
+			}
+			return errors.New("there is none")
+		})
+		c.MustCtl("keyspace", "check", name)
+	}
+	awaitWrites()
+	finishKeys()
+	finishLocks()
+	left, err := etcdpb.NewLeaseClient(holder).LeaseTimeToLive(t.Context(), &etcdpb.LeaseTimeToLiveRequest{ID: lease, Keys: true}, grpc.WaitForReady(true))
+	if err != nil || len(left.Keys) != 1 || !bytes.Equal(left.Keys[0], lock) {
+		t.Errorf("the lease of the lock %q is %v, %v", lock, left, err)
+	}
+}
+
+// createSplitKeyspace returns a function that connects to the new keyspace at a random node.
+func createSplitKeyspace(t *testing.T, c *harness.Cluster, name string) func(*rand.Rand) grpc.ClientConnInterface {
+	c.MustCtl("keyspace", "create", name)
+	c.SplitTables(t, name)
+	var conns []grpc.ClientConnInterface
+	for _, addr := range c.EtcdAddrs() {
+		conn := testutil.Result(grpc.NewClient(addr, grpc.WithAuthority(name+".test"), grpc.WithTransportCredentials(insecure.NewCredentials())))(t)
+		t.Cleanup(func() { _ = conn.Close() })
+		conns = append(conns, conn)
+	}
+	return func(rnd *rand.Rand) grpc.ClientConnInterface { return conns[rnd.IntN(len(conns))] }
 }

@@ -59,14 +59,18 @@ func startSteadyCluster(t testing.TB) *harness.Cluster {
 	return c
 }
 
-// createKeyspace creates a keyspace with a new name, and returns the name.
+// createKeyspace creates a keyspace with a new name, and returns the name. Three of four are split.
 func createKeyspace(t testing.TB, c *harness.Cluster) string {
 	t.Helper()
-	name := fmt.Sprintf("test-%d", keyspacesCreated.Add(1))
+	number := keyspacesCreated.Add(1)
+	name := fmt.Sprintf("test-%d", number)
 	out, stderr, code := harness.Run(t, "", binaries.Shardctl, "keyspace", "create", name,
 		"--endpoints", c.Endpoints(), "--timeout", harness.Patience.String())
 	if code != 0 {
 		t.Fatalf("create keyspace %s: exit code %d\n%s%s", name, code, out, stderr)
+	}
+	if number%4 != 0 {
+		c.SplitTables(t, name)
 	}
 	return name
 }

@@ -92,6 +92,7 @@ func (r *trafficRun) validate(log *zap.Logger, reports ...report.ClientReport) v
 func runTraffic(t *testing.T, kind traffic.Traffic, rounds int, password bool) *trafficRun {
 	const keyspace = "robustness"
 	c := harness.StartKeyspace(t, binaries, 4, keyspace)
+	c.SplitTables(t, keyspace)
 	endpoints, log := c.EtcdAddrs(), zap.NewNop()
 	if password {
 		endpoints = behindLogins(t, endpoints)

@@ -1,6 +1,8 @@
 package simulator
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/base"
@@ -26,7 +29,7 @@ import (
 )
 
 // The clients of the first keyspace use all of etcd's API. The second one has a quota and a history age. The third one
-// has a lock. Its rows follow the head of the first one, so the faults that aim at that head usually strike it too. The same holds for
+// has a lock. Its rows follow the head of the first one, so the faults that aim at that head often strike it too. The same holds for
 // the fourth one, which has users.
 const keyspaceName, limitedName, locksName, tenantsName = "simulated", "limited", "waiters", "tenants"
 
@@ -35,6 +38,9 @@ func hasKeyspace(seed int64) bool { return seed%3 == 1 }
 
 // hasPasswords reports whether the clients of all keyspaces of such a seed have to log in.
 func hasPasswords(seed int64) bool { return seed%6 == 4 }
+
+// beginsSplit reports whether the keyspaces of such a seed are split before their clients begin.
+func beginsSplit(seed int64) bool { return seed%15 != 7 }
 
 // keyspace is the main keyspace of a simulation, with its clients and the workloads that run beside them.
 type keyspace struct {
@@ -85,19 +91,10 @@ func (s *simulation) startKeyspace(seed int64) *keyspace {
 	}
 	s.t.Cleanup(k.disconnect)
 	s.await("the keyspace is created", servedWithin, func(ctx context.Context) error {
-		resp, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{Name: keyspaceName})
-		if err != nil {
-			return err
-		}
-		// The prefix of the rows ends with a random id. A new keyspace has only rows whose keys add one letter to it.
-		for row, err := range s.db.Prefix([]byte(resp.GetKeyspace().GetPrefix())).Scan(ctx) {
-			if err == nil {
-				k.prefix = slices.Clone(row.Key[:len(row.Key)-1])
-			}
-			return err
-		}
-		return errors.New("it has no rows")
+		_, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{Name: keyspaceName})
+		return err
 	})
+	k.prefix = s.prefixOfRows(keyspaceName)
 	k.Keyspace = workload.NewKeyspace(s.timeline, k.dice.Uint64(), s.rhythm.wait, func(rnd *rand.Rand) grpc.ClientConnInterface {
 		return k.connect(dice{rnd}, pick(dice{rnd}, s.all()...))
 	})
@@ -113,6 +110,9 @@ func (s *simulation) startKeyspace(seed int64) *keyspace {
 			_, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{Name: name})
 			return err
 		})
+	}
+	if beginsSplit(seed) {
+		s.splitKeyspaces(k.dice)
 	}
 	if hasPasswords(seed) {
 		passwords := map[string][]grpc.DialOption{}
@@ -131,6 +131,29 @@ func (s *simulation) startKeyspace(seed int64) *keyspace {
 	copy(k.trials, []func(){s.tryBacklog, s.tryFullDisks})
 	k.trials = shuffled(k.dice, k.trials)
 	return k
+}
+
+func (s *simulation) prefixOfRows(name string) (prefix []byte) {
+	s.await("keyspace "+name+" has rows", servedWithin, func(ctx context.Context) (err error) {
+		prefix, err = harness.PrefixOfRows(ctx, s.db, name)
+		return err
+	})
+	return prefix
+}
+
+// splitKeyspaces splits each keyspace once, so neighbours share a shard and its fence.
+func (s *simulation) splitKeyspaces(d dice) {
+	for _, name := range []string{keyspaceName, limitedName, locksName, tenantsName} {
+		key := append(s.prefixOfRows(name), pick[byte](d, 'v', 'x', 'y'))
+		s.await("keyspace "+name+" is split", servedWithin, func(ctx context.Context) error {
+			shards, err := s.shards(ctx)
+			if err != nil || slices.ContainsFunc(shards, func(s *pb.ShardInfo) bool { return bytes.Equal(s.GetStart(), base.UserKey(key)) }) {
+				return err
+			}
+			_, err = s.admin.StartJob(ctx, harness.Split(0, key), false)
+			return cmp.Or(err, errors.New("the split has only begun"))
+		})
+	}
 }
 
 // byHostName returns a function that connects to a keyspace at a random node whose port is not bound.
@@ -259,6 +282,9 @@ func (s *simulation) checkUsersAreRestored() {
 	s.must("the restored tenants", nil)
 }
 
+// checkpointRow stays once a keyspace has had a log.
+const checkpointRow = "yc"
+
 // countKeyspaceRows counts the rows by the letter of their table.
 func (s *simulation) countKeyspaceRows(ctx context.Context) (map[string]int, error) {
 	rows := map[string]int{}
@@ -266,7 +292,11 @@ func (s *simulation) countKeyspaceRows(ctx context.Context) (map[string]int, err
 		if err != nil {
 			return nil, err
 		}
-		rows[string(row.Key[len(s.keyspace.prefix):][:1])]++
+		if suffix := string(row.Key[len(s.keyspace.prefix):]); suffix == checkpointRow {
+			rows[suffix]++
+		} else {
+			rows[suffix[:1]]++
+		}
 	}
 	return rows, nil
 }
@@ -286,6 +316,7 @@ func (s *simulation) checkOnlyLiveRowsRemain(live []*etcdpb.KeyValue) {
 		if err != nil {
 			return err
 		}
+		delete(rows, checkpointRow)
 		resp, err := s.admin.DescribeKeyspace(ctx, keyspaceName)
 		if got := resp.GetKeyspace().GetBytes(); err == nil && (got != wantBytes || !maps.Equal(rows, wantRows)) {
 			s.timeline.Errorf("the compacted keyspace has the rows %v and counts %d bytes, want %v and %d", rows, got, wantRows, wantBytes)
@@ -295,13 +326,15 @@ func (s *simulation) checkOnlyLiveRowsRemain(live []*etcdpb.KeyValue) {
 }
 
 // checkKeyspaceGoroutines fails unless so many sequencers run, and nothing else works for a keyspace. A sequencer may have a
-// goroutine that waits to hand its leases over. Each node keeps the loop that starts sequencers, and its streams to other nodes.
+// goroutine that waits to hand its leases over, and an indexer. Each node keeps the loop that starts sequencers, and its streams.
 func checkKeyspaceGoroutines(sequencers int) error {
-	running, handovers := 0, 0
+	running, handovers, indexers := 0, 0, 0
 	for _, stack := range goroutineStacks() {
-		has := func(function string) bool { return strings.Contains(stack, "/node/internal/keyspace."+function) }
+		has := func(function string) bool { return strings.Contains(stack, "."+function) }
 		switch frames, _, _ := strings.Cut(stack, "\ncreated by "); {
-		case !strings.Contains(frames, "/node/internal/keyspace."):
+		case !strings.Contains(frames, "/node/internal/keyspace"), has("(*Manager).Tidy("):
+		case has("(*Indexer).Run("):
+			indexers++
 		case has("(*sequencer).run("):
 			running++
 		case has("(*sequencer).startHandover."):
@@ -310,8 +343,8 @@ func checkKeyspaceGoroutines(sequencers int) error {
 			return fmt.Errorf("this one is left: %s", stack)
 		}
 	}
-	if running != sequencers || handovers > sequencers {
-		return fmt.Errorf("%d sequencers and %d handovers run, want %d sequencers", running, handovers, sequencers)
+	if running != sequencers || max(handovers, indexers) > sequencers {
+		return fmt.Errorf("%d sequencers, %d handovers and %d indexers run, want %d sequencers", running, handovers, indexers, sequencers)
 	}
 	return nil
 }

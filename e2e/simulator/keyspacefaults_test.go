@@ -27,6 +27,7 @@ func keyspaceFaults() []fault {
 		{"keyspace: fault of the sequencer's node", 2, (*incident).strikeSequencer},
 		{"keyspace: two sequencers", 2, (*incident).twoSequencers},
 		{"keyspace: compaction overtakes a read", 2, (*incident).overtakeRead},
+		{"keyspace: late indexing", 2, (*incident).delayIndexing},
 		{"keyspace: large value", 1, (*incident).largeValue},
 		{"keyspace: large change", 1, (*incident).largeChange},
 	}
@@ -45,7 +46,7 @@ func (k *keyspace) nextFault() fault {
 	return f
 }
 
-// row returns a key in one of the keyspace's tables, which node/internal/keyspace/rows.go describes.
+// row returns a key in one of the keyspace's tables, which node/internal/keyspace/rows describes.
 func (k *keyspace) row(table byte, suffix []byte) []byte {
 	return slices.Concat(k.prefix, []byte{table}, suffix)
 }
@@ -171,6 +172,50 @@ func (in *incident) overtakeRead() bool {
 		heal = in.network.injectBetween(own, without(hostsOf(in.all()), own), memnet.Link{Latency: latency})
 		return latency
 	})
+}
+
+// delayIndexing holds back either a batch of the indexer on its way to a shard's leader, or that leader's entries for one follower. A key
+// of the shard is written meanwhile, and is read once that write has left the log.
+func (in *incident) delayIndexing() bool {
+	const indexed = 1300 * time.Millisecond
+	k, key := in.storm.keyspace, pick(in.dice, workload.KeyspaceKeys()...)
+	shards, head := in.keyspaceShards(), in.headShard()
+	i := slices.IndexFunc(shards, func(s *pb.ShardInfo) bool { return bytes.Compare(s.GetEnd(), base.UserKey(k.row('c', key))) > 0 })
+	members := shuffled(in.dice, in.all())
+	at := slices.IndexFunc(members, func(m *member) bool { return m.id.Load() == head.GetLeader() })
+	if i < 0 || shards[i].GetShardId() == head.GetShardId() || at < 0 || len(members) < 3 {
+		return false
+	}
+	sequencer, leader, third := members[at], members[(at+1)%len(members)], members[(at+2)%len(members)]
+	transfer := func(ctx context.Context) error {
+		_, err := in.admin.TransferLeader(ctx, shards[i].GetShardId(), leader.id.Load())
+		return err
+	}
+	put := func(at *member) {
+		k.PutAt(k.connect(in.dice, at), key)
+		time.Sleep(indexed)
+	}
+	cut := func(from, to *member) (heal func()) {
+		in.timeline.Logf("%s cannot send to %s while %q is indexed", from, to, key)
+		return in.network.inject(hostsOf([]*member{from}), hostsOf([]*member{to}), memnet.Link{Cut: true})
+	}
+	if !in.request(transfer, "make %s the leader of s%d", leader, shards[i].GetShardId()) {
+		return false
+	}
+	put(sequencer) // it learns the new leader
+	if in.dice.oneIn(2) {
+		defer cut(leader, third)()
+		put(sequencer)
+	} else {
+		heal := cut(sequencer, leader)
+		put(sequencer)
+		defer in.claimLeadership(third)()
+		put(third)
+		heal()
+		time.Sleep(indexed)
+	}
+	k.GetAt(k.connect(in.dice, third), key)
+	return true
 }
 
 func (in *incident) largeValue() bool {

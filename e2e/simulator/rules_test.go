@@ -286,28 +286,43 @@ func removedRules() []removedRule {
 			code: "K2", inKeyspace: true,
 			what: "A sequencer answers a group without writes although it may have been deposed.",
 			edits: []edit{
-				{"node/internal/keyspace/sequencer.go", "err := s.confirm(ctx, s.head.Term)\n", "var err error\nif began >= s.confirmed+confirmInterval {\nerr = s.confirm(ctx, s.head.Term)\n}\n"},
+				{"node/internal/keyspace/sequencer/commit.go", "if g.batch == nil {", "if g.batch == nil {\nif len(g.served) > 0 {\nreturn nil\n}"},
 			},
 		},
 		{
 			code: "K3", inKeyspace: true,
 			what: "A sequencer renews a lease although it may have been deposed.",
 			edits: []edit{
-				{"node/internal/keyspace/renewals.go", "err := s.confirm(s.k.ctx, term)", "var err error"},
+				{"node/internal/keyspace/sequencer/renewals.go", "err := s.confirm(s.host.Open, term)", "var err error"},
 			},
 		},
 		{
 			code: "K4", inKeyspace: true,
 			what: "A read of a keyspace does not check whether the sweep has overtaken it.",
 			edits: []edit{
-				{"node/internal/keyspace/kv.go", "v.oldest == 0", "true"},
+				{"node/internal/keyspace/reads/reader.go", "v.oldest == 0", "true"},
 			},
 		},
 		{
 			code: "K10", inKeyspace: true,
 			what: "A node checks reads against the users in its cache, although the head names a later version.",
 			edits: []edit{
-				{"node/internal/keyspace/permit.go", "v.k.usersSince(ctx, head.Version)", "v.k.usersSince(ctx, 1)"},
+				{"node/internal/keyspace/permit.go", "return users.WhileDisabled(c)\n\t}\n\tt, err := k.usersSince(ctx, head.Version)",
+					"return users.WhileDisabled(c)\n}\nt, err := k.usersSince(ctx, 1)"},
+			},
+		},
+		{
+			code: "K11", inKeyspace: true,
+			what: "A shard applies a batch of an indexer although it has seen a higher fencing token.",
+			edits: []edit{
+				{"shard/apply/apply.go", "if op.Arg < *floor {", "if op.Arg = max(op.Arg, *floor); false {"},
+			},
+		},
+		{
+			code: "K12", inKeyspace: true,
+			what: "A local replica serves the rows of a keyspace although it lacks writes that have left the log.",
+			edits: []edit{
+				{"node/internal/keyspace/tail/shards.go", "return least != 0 && r.Stamp >= most", "return true"},
 			},
 		},
 		{
@@ -328,7 +343,7 @@ func removedRules() []removedRule {
 			code: "quota", inKeyspace: true,
 			what: "A keyspace does not shorten its history near its quota.",
 			edits: []edit{
-				{"node/internal/keyspace/history.go", "case h.Quota == 0 ||", "case true || h.Quota == 0 ||"},
+				{"node/internal/keyspace/sequencer/history.go", "case h.Quota == 0 ||", "case true || h.Quota == 0 ||"},
 			},
 		},
 		{
@@ -356,16 +371,16 @@ func removedRules() []removedRule {
 			code: "stalls", inKeyspace: true,
 			what: "The time for which a node was frozen uses up the leases.",
 			edits: []edit{
-				{"node/internal/keyspace/stalls.go", "c.stalled += boot - c.due", ""},
+				{"node/internal/keyspace/sequencer/stalls.go", "c.stalled += boot - c.due", ""},
 			},
 		},
 		{
 			code: "timeline", inKeyspace: true,
 			what: "A keyspace takes the age of a revision from the wall clock.",
 			edits: []edit{
-				{"node/internal/keyspace/history.go", "c := s.k.service.cfg.Clock", "c := wallOnly{s.k.service.cfg.Clock}"},
+				{"node/internal/keyspace/sequencer/history.go", "c := s.host.Clock", "c := wallOnly{s.host.Clock}"},
 				{
-					"node/internal/keyspace/history.go", "type history struct {",
+					"node/internal/keyspace/sequencer/history.go", "type history struct {",
 					"type wallOnly struct{ clock.Clock }\n" +
 						"func (c wallOnly) Boot() time.Duration { return time.Duration(c.Wall().UnixNano()) }\ntype history struct {",
 				},

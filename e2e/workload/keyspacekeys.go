@@ -194,6 +194,14 @@ func (k *Keyspace) WriteAt(conn grpc.ClientConnInterface) (sequencer uint64) {
 	return status.GetLeader()
 }
 
+// PutAt writes a key at a node.
+func (k *Keyspace) PutAt(conn grpc.ClientConnInterface, key []byte) { k.clientAt(conn).put(key, 0) }
+
+// GetAt reads a key at a node.
+func (k *Keyspace) GetAt(conn grpc.ClientConnInterface, key []byte) {
+	k.clientAt(conn).one("range", getOp(key))
+}
+
 // servedClient returns a client of a node that has just served a write, or nil if none does so soon. Large requests are too costly
 // to be wasted on a node that is down.
 func (k *Keyspace) servedClient() *etcdClient {
