@@ -295,6 +295,24 @@ func TestADeletionAcrossKeyspacesSeesTheEarlierStepsOfItsBatch(t *testing.T) {
 	})
 }
 
+func TestADeletionCrossesAShardThatEndsJustBehindItsStart(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startEtcd(t, 3, nil)
+		changes := string(ps[0].keyspaceInfo().Prefix) + "x"
+		splitAt(t, procsOfPorts(ps), []uint64{101, 102}, changes, changes+"\x00\x00\x00\x01")
+		settled(t, ps[0].proc, 3)
+		ps[0].takeLeadership(101)
+		ps[1].takeLeadership(102)
+		ps[0].mustPut("k", "v", 0)
+		for _, p := range ps {
+			if _, err := p.kv().DeleteRange(testContext(t), &pb.DeleteRangeRequest{Start: []byte("A"), End: []byte("a")}); err != nil {
+				t.Error(err)
+			}
+		}
+		ps[0].wantValue("k", "v")
+	})
+}
+
 func TestOnlyAnAdminCanMakeOwnKeysLookLikeAKeyspace(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startFenced(t)

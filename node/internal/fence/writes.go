@@ -80,7 +80,7 @@ func (w *rewriter) add(ctx context.Context, i uint32, s wire.Sub) error {
 		return err
 	}
 	if len(instead) == 0 || !bytes.Equal(instead[0].Key, s.Key) {
-		instead = slices.Insert(instead, 0, anchorAt(s.Key))
+		instead = slices.Insert(instead, 0, anchorAt(s.Key, s.End()))
 	}
 	w.changed = w.changed || len(instead) > 1 || instead[0].Code != s.Code || !bytes.Equal(instead[0].Value, s.Value)
 	for _, step := range instead {
@@ -96,7 +96,12 @@ var errAnchorKey = fmt.Errorf("keys below %s that end with %q are reserved: use 
 
 // anchorAt returns a condition that always holds, on a key just behind the given one. The shard of a batch's lowest key keeps its
 // session record (A4). The anchor keeps that shard the same for all attempts, however each of them is rewritten.
-func anchorAt(key []byte) wire.Sub {
+//
+// The range may end with its shard, so the anchor takes as many zeros as it needs to lie before end.
+func anchorAt(key, end []byte) wire.Sub {
+	if rest, ok := bytes.CutPrefix(end, key); ok {
+		key = end[:len(end)-len(bytes.TrimLeft(rest, "\x00"))]
+	}
 	key = key[:min(len(key), base.MaxKeySize-len(anchorSuffix))]
 	return wire.Sub{Code: wire.OpCheckAbsent, Key: slices.Concat(key, []byte(anchorSuffix))}
 }
