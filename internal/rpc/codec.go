@@ -80,6 +80,14 @@ func messageOf(v any) (proto.Message, error) {
 	return nil, fmt.Errorf("%T is not a protobuf message", v)
 }
 
+// poolFor avoids gRPC's pool where it can, because that first clears up to 32 times as many bytes.
+func poolFor(size int) mem.BufferPool {
+	if size <= 1<<20 {
+		return &Buffers
+	}
+	return mem.DefaultBufferPool()
+}
+
 func marshalProto(v any) (mem.BufferSlice, error) {
 	m, err := messageOf(v)
 	if err != nil {
@@ -90,10 +98,7 @@ func marshalProto(v any) (mem.BufferSlice, error) {
 		b, err := sized.Marshal(m)
 		return mem.BufferSlice{mem.SliceBuffer(b)}, err
 	}
-	pool := mem.DefaultBufferPool()
-	if size <= 1<<MinClassBits { // gRPC's pool would first clear up to four times as many bytes
-		pool = &Buffers
-	}
+	pool := poolFor(size)
 	buf := pool.Get(size)
 	if _, err := sized.MarshalAppend((*buf)[:0], m); err != nil {
 		pool.Put(buf)
@@ -107,7 +112,7 @@ func unmarshalProto(data mem.BufferSlice, v any) error {
 	if err != nil {
 		return err
 	}
-	buf := data.MaterializeToBuffer(mem.DefaultBufferPool())
+	buf := data.MaterializeToBuffer(poolFor(data.Len()))
 	defer buf.Free()
 	return proto.Unmarshal(buf.ReadOnlyData(), m)
 }
