@@ -99,6 +99,9 @@ func TestASplitKeyspaceWritesInOneRoundTripAndReadsInNone(t *testing.T) {
 		p.mustPut("mold", "old", 0)
 		p.awaitIndex()
 		p.slowCommits(others, rtt)
+		for range 3 { // the sequencer learns that commits are slow
+			p.mustPut("a", "", 0)
+		}
 		var writers sync.WaitGroup
 		for i := range 3 { // each begins while the earlier ones are in flight
 			writers.Go(func() {
@@ -113,7 +116,7 @@ func TestASplitKeyspaceWritesInOneRoundTripAndReadsInNone(t *testing.T) {
 		writers.Wait()
 		began := time.Now()
 		p.wantValue("mold", "old")
-		if got := p.contents(testKeyspace); len(got) != 2 || time.Since(began) >= rtt {
+		if got := p.contents(testKeyspace); len(got) != 3 || time.Since(began) >= rtt {
 			t.Errorf("a get and the list %v took %s", got, time.Since(began))
 		}
 	})
@@ -126,7 +129,9 @@ func TestGroupsBehindARefusedOneAreEvaluatedAgain(t *testing.T) {
 		p.mustPut("k", "stored", 0)
 		setFreeSpace(ps, 40<<20, engine.SpaceLow)
 		var clients sync.WaitGroup
-		clients.Go(func() { wantEtcdError(t, "the put", p.tryPut("k", "refused"), etcdpb.ErrNoSpace) })
+		clients.Go(func() {
+			wantEtcdError(t, "the put", p.tryPut("k", strings.Repeat("refused", 50_000)), etcdpb.ErrNoSpace)
+		})
 		synctest.Wait()
 		// The comparison makes the request so large that it follows at once.
 		large := &etcdpb.Compare{Key: []byte("k"), Target: etcdpb.Compare_VALUE, TargetUnion: &etcdpb.Compare_Value{Value: make([]byte, 512<<10)}}
@@ -182,6 +187,41 @@ func TestAShardWithoutAQuorumStopsOnlyItsKeysUntilTheTailIsFull(t *testing.T) {
 		p.awaitIndex()
 		p.mustPut("m2", "", 0)
 		p.wantSoundKeyspace(testKeyspace, 43)
+	})
+}
+
+func TestNeitherASurveyNorALargeDeletionSpreadsTheOutageOfAShard(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p, others := sequencerOf(startSplitEtcd(t, 3, func(c *Config) { c.Settings.MemoryBytes = 512 << 20 }))
+		lost := []*proc{joinProc(t, "node4", p.proc), joinProc(t, "node5", p.proc)}
+		for i, from := range others {
+			p.job(&pb.JobSpec{Kind: "move", ShardId: shardOfM, FromNode: from.id(t), ToNode: lost[i].id(t)})
+		}
+		for i := range 200 {
+			p.mustPut(fmt.Sprint("m", i, strings.Repeat("k", 3900)), "", 0)
+		}
+		p.awaitIndex()
+		for _, node := range lost {
+			node.halt()
+		}
+		time.Sleep(5 * time.Second) // until no leader of the shard has a lease
+		others[0].takeLeadership(shardOfHead)
+		p.takeLeadership(shardOfHead) // a new term begins with a survey
+		p.mustPut("a", "", 0)
+		var deletion sync.WaitGroup
+		deletion.Go(func() {
+			_, err := p.DeleteRange(testContext(t), &etcdpb.DeleteRangeRequest{Key: []byte("m"), RangeEnd: []byte("m~")})
+			wantEtcdError(t, "the deletion", err, etcdpb.ErrNoLeader)
+		})
+		for i := range 24 { // more than the tail holds
+			began := time.Now()
+			p.mustPut("a", strings.Repeat("v", 256<<10), 0)
+			if took := time.Since(began); took > time.Second {
+				t.Errorf("put %d took %s", i, took)
+			}
+		}
+		deletion.Wait()
+		p.mustPut("a", "", 0)
 	})
 }
 

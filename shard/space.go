@@ -335,7 +335,7 @@ func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 // upkeepOf reports whether Config.Upkeep recognizes a write, and how many bytes the write adds.
 func (g *space) upkeepOf(op *wire.Op) (bytes int64, ok bool) {
 	steps := op.Steps()
-	if op.Code == wire.OpFenced && op.Flags&wire.FlagOwed != 0 {
+	if isOwed(op) {
 		return int64(len(steps)), true
 	}
 	if g.upkeep == nil || len(steps) == 0 || op.RecordsValue() {
@@ -343,6 +343,8 @@ func (g *space) upkeepOf(op *wire.Op) (bytes int64, ok bool) {
 	}
 	return g.upkeep(steps)
 }
+
+func isOwed(op *wire.Op) bool { return op.Code == wire.OpFenced && op.Flags&wire.FlagOwed != 0 }
 
 // maxBorrowed bounds the upkeep that a store's leaders impose on the full disks of other stores, until those have room again. A
 // leader knows only the level of such a disk, and its followers take small entries however little space is left.
@@ -354,6 +356,7 @@ func (g *space) admitUpkeep(r *replica, op *wire.Op, size int64) (a wire.Answer,
 	borrows := g.isStrained(r) || !base.HasQuorum(r.desc.Load(), func(o base.StoreID) bool {
 		return o == g.self || g.takesEntries(o)
 	})
+	borrows = borrows && !isOwed(op) // its writer bounds what it owes, and can free no space until that is written
 	if size > g.fullSpare.Load() || borrows && g.borrowed.Load()+size > maxBorrowed {
 		a.Arg = wire.DiskFullForGood
 		return a, false

@@ -40,6 +40,12 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	leader.store.SetSpare(1 << 40)
 	want("on the disks of followers", 3, wire.OK, 0)
 	want("beyond what followers have to take", 3, wire.DiskFull, wire.DiskFullForGood)
+	step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("a")), Value: make([]byte, 1<<20)}
+	owed := op(wire.OpFenced, 7, "a", string(step.Append(nil)))
+	owed.Flags = wire.FlagOwed
+	if a, ok := leader.store.space.refuseWrite(leader.store.replicas.lookup(7), &owed); !ok {
+		t.Errorf("rows that are committed elsewhere get %s", a.Code)
+	}
 	setLevels(engine.SpaceOK, engine.SpaceOK)
 	setLevels(engine.SpaceOK, engine.SpaceCritical)
 	want("after the followers had room", 3, wire.OK, 0)

@@ -77,7 +77,7 @@ const manyKeys = 100_000
 func slowSource(f *testkeyspace.Fixture, pause time.Duration, read *atomic.Int64) counts.Source {
 	return counts.Source{
 		Rows: testutil.Result(f.Service.Catalog().Locate(f.Ctx, testkeyspace.Name))(f.T).Rows,
-		Head: func(context.Context) (*rows.Head, error) { return &rows.Head{}, nil },
+		Head: func(context.Context) (*rows.Head, error) { return &rows.Head{Revision: f.Info().Revision}, nil },
 		Each: func(keys rows.KeyRange, limit int, visit func([]byte)) error {
 			find := func(bound []byte) int {
 				return sort.Search(manyKeys, func(i int) bool { return key(i) >= string(bound) })

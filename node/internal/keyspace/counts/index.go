@@ -318,6 +318,9 @@ func (x *Index) reachBack(ctx context.Context, from Source, to int64) error {
 	if to >= since {
 		return nil
 	}
+	if h, err := from.Head(ctx); err != nil || h.Revision < since { // beyond its head, a replica may have only part of a revision
+		return err
+	}
 	deltas, complete, err := x.readDeltas(ctx, from, to, since, fewKeys, func(size int) bool { return size <= fewDeltaBytes })
 	x.mu.Lock()
 	defer x.mu.Unlock()

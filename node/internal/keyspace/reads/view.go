@@ -152,6 +152,7 @@ func (v *View) One(ctx context.Context, key []byte, rev int64) (e rows.Entry, er
 	}
 	stored := min(rev, v.head.Revision)
 	if err == nil && e.At.Rev > stored {
+		v.reliesOn(stored) // the shards may be swept in any order, so an older version may outlast the wanted one
 		e, err = v.from.Versions.Seek(ctx, key, stored)
 	}
 	if !e.Live() {

@@ -95,20 +95,34 @@ func refusals(ctx context.Context, r *router.Router, span wire.Span, upkeep int6
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	var probes []wire.Op
-	for start := span.Start; bytes.Compare(start, span.End) < 0; {
-		key := wire.SpanOf(start).End // a shard may begin with a row that is written often
+	for _, key := range probeKeys(ctx, r, span) {
 		write := wire.Sub{Code: wire.OpPutFor, Key: key, Arg: uint64(upkeep)}
 		probes = append(probes, wire.Op{Code: wire.OpClaim, Key: key, Arg: probeOwner, Value: wire.ClaimValue(0, write.Append(nil))})
+	}
+	r.DoEach(ctx, probes, func(_ int, _ wire.Answer, err error) {
+		refusing += int(Flag(errors.Is(err, router.ErrDiskFull)))
+	})
+	return refusing, len(probes)
+}
+
+// probeKeys returns a key of each shard of a span, as far as the router can locate them.
+func probeKeys(ctx context.Context, r *router.Router, span wire.Span) (keys [][]byte) {
+	for start := span.Start; bytes.Compare(start, span.End) < 0; {
+		keys = append(keys, wire.SpanOf(start).End) // a shard may begin with a row that is written often
 		route, err := r.Locate(ctx, start)
 		if err != nil {
 			break
 		}
 		start = route.Desc.End
 	}
-	r.DoEach(ctx, probes, func(_ int, _ wire.Answer, err error) {
-		refusing += int(Flag(errors.Is(err, router.ErrDiskFull)))
-	})
-	return refusing, len(probes)
+	return keys
+}
+
+// ProbeKeys returns a key of each shard of the keyspace.
+func (r Tables) ProbeKeys(ctx context.Context) [][]byte {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	return probeKeys(ctx, r.Router, r.span())
 }
 
 // DiskIsFull reports whether any shard of the keyspace refuses new data for lack of disk space.

@@ -25,9 +25,11 @@ const (
 	// maxFlights bounds the groups in flight.
 	maxFlights = 4
 	// Each group costs messages and syncs on all replicas. So a group follows one that is still in flight only if it has overlapBytes, which
-	// outweigh that cost, or if a small one has taken overlapAfter, and is thus waiting for a disk or the network.
+	// outweigh that cost, or after overlapAfter if commits are waiting for a disk or the network. That is assumed once slowCommits small
+	// groups in a row have each taken longer.
 	overlapBytes = groupBytes / 4
 	overlapAfter = 5 * time.Millisecond
+	slowCommits  = 3
 )
 
 // flight is the state of a group from its proposal on.
@@ -56,7 +58,7 @@ func (s *sequencer) nextOverlap() time.Duration {
 		return rows.Never
 	case queued >= overlapBytes:
 		return 0
-	case len(last.served) < busyGroup:
+	case s.slow >= slowCommits:
 		return last.sent + overlapAfter
 	}
 	return rows.Never
@@ -90,7 +92,7 @@ func (s *sequencer) newBatch() *rows.Batch {
 	return s.host.Rows.From(nil).NewBatch(&s.head)
 }
 
-// propose sends a group on its way. Without a log, it also lands the group.
+// propose sends a group on its way. If no other group is likely to follow it, it also lands the group, which saves a goroutine.
 func (s *sequencer) propose(g *group) error {
 	var previous *group
 	if len(s.flights) > 0 {
@@ -107,6 +109,10 @@ func (s *sequencer) propose(g *group) error {
 	} else {
 		g.prepare()
 	}
+	if errors.Is(g.err, tail.ErrStalled) { // the log is still open, so the request will be parked
+		g.requeue()
+		return nil
+	}
 	g.advance()
 	s.flights = append(s.flights, g)
 	send := func() {
@@ -115,7 +121,7 @@ func (s *sequencer) propose(g *group) error {
 			g.err = g.send(previous)
 		}
 	}
-	if g.open && s.host.Go(send) {
+	if g.open && (s.slow >= slowCommits || g.bytes >= overlapBytes) && s.host.Go(send) {
 		return nil
 	}
 	g.open = false
@@ -195,6 +201,10 @@ func (s *sequencer) land() error {
 	if g.batch != nil || g.large {
 		s.written = g.sent
 		s.spare = g.batch
+		s.slow++
+		if took < overlapAfter || len(g.changes) >= busyGroup {
+			s.slow = 0
+		}
 		s.setStored(&g.head, g.tail)
 		s.host.show(&g.head, 1, 0)
 	}
@@ -284,6 +294,11 @@ func (g *group) requeue() {
 // advance lets later groups see a proposed one. goBack undoes it.
 func (g *group) advance() {
 	s := g.s
+	for _, key := range g.fetched {
+		if g.byKey[key] == nil {
+			s.cacheCurrent(key, g.stored[key])
+		}
+	}
 	s.sweeper.advance(g)
 	for key, changes := range g.byKey {
 		s.cacheCurrent(key, changes[len(changes)-1].Meta)

@@ -75,8 +75,10 @@ func (g *group) checkDisk(ctx context.Context, r *Request) error {
 	if !known.disk && !large {
 		return nil
 	}
-	if large && g.s.log.failure != nil { // the log cannot be closed
-		return g.s.log.whyStuck()
+	if large {
+		if err := g.s.checkLogCanClose(ctx); err != nil {
+			return err
+		}
 	}
 	if !g.addsData(r) {
 		if large && g.steps > 0 && !g.s.keys.Rows.HasRoomToDelete(ctx, g.changes[len(g.changes)-int(g.steps):]) {

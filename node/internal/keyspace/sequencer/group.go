@@ -42,6 +42,7 @@ type group struct {
 	unix int64     // the timestamp of the changes
 
 	stored  map[string]rows.Meta      // the current rows that the group has read
+	fetched []string                  // those of them that were not cached
 	changes []*rows.Change            // in order
 	byKey   map[string][]*rows.Change // in order
 	leases  []leaseUpdate             // in order
@@ -289,7 +290,7 @@ func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
 		if err != nil {
 			delete(g.stored, key)
 		} else {
-			g.s.cacheCurrent(key, g.stored[key])
+			g.fetched = append(g.fetched, key)
 		}
 	}
 	return err

@@ -153,6 +153,9 @@ func (s *sequencer) followIndexer() (limit int64, err error) {
 	if now.Failure != nil && l.failure == nil {
 		s.host.Logger.Info("cannot write to a shard of a keyspace; will retry", "keyspace", s.host.Name, "err", now.Failure)
 	}
+	if now.Failure == nil && l.failure != nil {
+		l.stalls.Ended()
+	}
 	l.failure = now.Failure
 	s.shortage.disk = s.shortage.disk || now.DiskFull
 	if len(s.flights) == 0 {
@@ -197,6 +200,17 @@ func (s *sequencer) resumeLog() error {
 	return cmp.Or(s.confirm(s.host.Open, s.head.Term), errRevisionUsed(&s.head))
 }
 
+// checkLogCanClose fails if a shard does not respond. Without the log, that shard would stop all writes.
+func (s *sequencer) checkLogCanClose(ctx context.Context) error {
+	switch {
+	case s.log.indexer == nil:
+		return nil
+	case s.log.failure != nil:
+		return s.log.whyStuck()
+	}
+	return s.log.stalls.CheckAll(ctx, s.host.Rows)
+}
+
 // closeLog removes the log, if there is one. No group may be in flight.
 func (s *sequencer) closeLog() error {
 	l := &s.log
@@ -205,14 +219,15 @@ func (s *sequencer) closeLog() error {
 	}
 	ctx, cancel := context.WithTimeout(s.host.Open, commitTimeout)
 	defer cancel()
-	for l.indexer.Hurry(); ; {
+	l.indexer.Hurry()
+	for {
 		if _, err := s.followIndexer(); err != nil {
 			return err
 		}
 		if l.committed.Bytes() == 0 {
 			break
 		}
-		if !ctxutil.Await(ctx, s.wake) {
+		if l.failure != nil || !ctxutil.Await(ctx, s.wake) {
 			return l.whyStuck()
 		}
 	}

@@ -58,6 +58,7 @@ type sequencer struct {
 	head        rows.Head   // as the groups in flight will leave it
 	stored      rows.Head   // as the last committed group has left it
 	flights     []*group    // the groups in flight, in order
+	slow        int         // counts the small groups in a row whose commits were slow
 	spare       *rows.Batch // whose buffers the next group may use; nil if there is none
 	log         logState
 	parked      parked
@@ -186,20 +187,20 @@ func (s *sequencer) nextConfirmation() time.Duration {
 
 // sleep waits until poll may have something to do.
 func (s *sequencer) sleep() {
-	until := s.nextDuty()
+	until, now := s.nextDuty(), s.now()
 	switch {
 	case len(s.flights) > 0:
 		s.awaitFlight()
 		return
 	case s.log.fullSince != 0:
-		until = s.now() + failurePause
+		until = now + failurePause
 	case len(s.parked.requests) > 0:
 		until = min(until, s.parked.until)
 	}
-	if until-s.now() > time.Second && s.now()-s.written > time.Second {
+	if until-now > time.Second && now-s.written > time.Second {
 		s.spare = nil
 	}
-	ctxutil.SleepOrWake(s.host.Open, until-s.now(), s.wake)
+	ctxutil.SleepOrWake(s.host.Open, until-now, s.wake)
 }
 
 // poll ends one group or begins one, if there is anything to do. An error ends the term.
@@ -211,18 +212,19 @@ func (s *sequencer) poll() (worked bool, err error) {
 	if hasRoom, err := s.tendLog(); !hasRoom || err != nil {
 		return false, err
 	}
-	if len(s.flights) > 0 && s.now() < s.nextOverlap() {
+	now := s.now()
+	if len(s.flights) > 0 && now < s.nextOverlap() {
 		return false, nil
 	}
 	requests := s.dequeue()
-	if len(requests) == 0 && (len(s.flights) > 0 || s.now() < s.nextDuty()) {
+	if len(requests) == 0 && (len(s.flights) > 0 || now < s.nextDuty()) {
 		return false, nil
 	}
 	if err := s.stopAfterRecovery(); err != nil {
 		s.requeue(requests)
 		return true, err
 	}
-	if s.now() >= max(s.pausedUntil, s.expiryAfter) && !s.deferred {
+	if now >= max(s.pausedUntil, s.expiryAfter) && !s.deferred {
 		requests = slices.Concat(s.expiries(), requests)
 	}
 	s.deferred = false

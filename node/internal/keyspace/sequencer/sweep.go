@@ -68,7 +68,7 @@ func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 	}
 	from, ok := s.head.Cursor()
 	limit := 2*len(g.changes) + 16
-	if s.now() >= w.nextBatch {
+	if g.sent >= w.nextBatch {
 		limit = sweepAhead
 	}
 	if !ok {

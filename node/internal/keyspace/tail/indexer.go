@@ -57,15 +57,17 @@ type Indexer struct {
 	buffers sync.Pool
 	wake    chan struct{}
 
-	mu       sync.Mutex
-	tail     *Tail
-	charged  int64     // to the budget
-	offsets  []int64   // of the records since the takeover that are not deleted yet
-	due      time.Time // of the next round; zero if there are no writes for it
-	survey   time.Time // when to learn the timestamps of all shards; zero if they are known
-	failure  error     // of the last attempt
-	diskFull bool
-	deposed  bool
+	mu        sync.Mutex
+	tail      *Tail
+	charged   int64     // to the budget
+	offsets   []int64   // of the records since the takeover that are not deleted yet
+	due       time.Time // of the next round; zero if there are no writes for it
+	survey    time.Time // when to learn the timestamps of unknown; zero if there are no such parts
+	unknown   []part
+	endSurvey func() // gives up the empty batches in flight
+	failure   error  // of the last attempt
+	diskFull  bool
+	deposed   bool
 }
 
 // TakeOver commits a batch together with h, and makes the caller the owner of the index. If h has no log, it gets one.
@@ -102,7 +104,7 @@ func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, budget *Budget) 
 }
 
 func newIndexer(r rows.Tables, t *Tail, budget *Budget) *Indexer {
-	x := &Indexer{rows: r, budget: budget, wake: make(chan struct{}, 1), survey: time.Now()}
+	x := &Indexer{rows: r, budget: budget, wake: make(chan struct{}, 1), survey: time.Now(), unknown: allKeys(), endSurvey: func() {}}
 	x.buffers.New = func() any { return new([]byte) }
 	x.setTailLocked(t)
 	return x
@@ -130,6 +132,9 @@ func (x *Indexer) Add(t *Tail, offsets []int64) {
 	defer x.mu.Unlock()
 	x.setTailLocked(t.From(x.tail.checkpoint))
 	x.offsets = append(x.offsets, offsets...)
+	if x.charged > x.budget.share(x.charged)*2/3 { // writes must not wait for a shard that none of them needs
+		x.endSurvey()
+	}
 	if x.due.IsZero() {
 		x.due = time.Now().Add(roundDelay)
 		ctxutil.Poke(x.wake)
@@ -157,6 +162,7 @@ func (x *Indexer) Hurry() {
 func (x *Indexer) Survey() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	x.unknown = allKeys()
 	if x.survey.IsZero() {
 		x.survey = time.Now().Add(roundDelay)
 		ctxutil.Poke(x.wake)
@@ -186,13 +192,13 @@ func (x *Indexer) Status() Status {
 func (x *Indexer) Run(ctx context.Context, changed func()) {
 	defer changed()
 	for ctx.Err() == nil {
-		t, everyShard, wait := x.nextRound()
+		t, surveyed, wait := x.nextRound()
 		if wait > 0 {
 			ctxutil.SleepOrWake(ctx, wait, x.wake)
 			continue
 		}
 		r := newRound(x.rows, t, &x.buffers)
-		r.everyShard = everyShard
+		r.surveyed = surveyed
 		for {
 			err := x.complete(ctx, r, t.end)
 			deposed := errors.Is(err, rows.ErrRowExists)
@@ -200,6 +206,9 @@ func (x *Indexer) Run(ctx context.Context, changed func()) {
 			x.failure, x.deposed = err, deposed
 			x.diskFull = x.diskFull || r.diskFull
 			if err == nil && len(r.left) > 0 {
+				for _, p := range r.left {
+					x.unknown = append(x.unknown, part{start: p.start, end: p.end}) // its empty run would keep the tail in memory
+				}
 				x.survey = time.Now().Add(surveyPause)
 			}
 			x.mu.Unlock()
@@ -215,7 +224,7 @@ func (x *Indexer) Run(ctx context.Context, changed func()) {
 }
 
 // nextRound returns the tail for a round that is due, or else how long to wait.
-func (x *Indexer) nextRound() (t *Tail, everyShard bool, wait time.Duration) {
+func (x *Indexer) nextRound() (t *Tail, surveyed []part, wait time.Duration) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	until := func(t time.Time) time.Duration {
@@ -224,15 +233,16 @@ func (x *Indexer) nextRound() (t *Tail, everyShard bool, wait time.Duration) {
 		}
 		return time.Until(t)
 	}
-	everyShard = until(x.survey) <= 0
 	if wait := min(until(x.due), until(x.survey)); wait > 0 && !x.fillsRoundLocked() {
-		return nil, false, wait
+		return nil, nil, wait
 	}
 	x.due = time.Time{}
-	if everyShard {
+	if until(x.survey) <= 0 {
+		surveyed = x.unknown
+		x.unknown = nil
 		x.survey = time.Time{}
 	}
-	return x.tail, everyShard, 0
+	return x.tail, surveyed, 0
 }
 
 // maxQuickAttempts bounds the attempts of a round that follow each other without a pause.
@@ -240,6 +250,11 @@ const maxQuickAttempts = 4
 
 // complete goes on with a round, and moves the checkpoint to its end once no shard lacks writes.
 func (x *Indexer) complete(ctx context.Context, r *round, end int64) error {
+	survey, cancel := context.WithCancel(ctx)
+	defer cancel()
+	x.mu.Lock()
+	x.endSurvey = cancel
+	x.mu.Unlock()
 	for range maxQuickAttempts {
 		if c := *x.checkpoint(); r.fence > c.Fence {
 			c.Fence = r.fence
@@ -247,7 +262,7 @@ func (x *Indexer) complete(ctx context.Context, r *round, end int64) error {
 				return err
 			}
 		}
-		r.attempt(ctx)
+		r.attempt(ctx, survey)
 		if !errors.Is(r.err, errAgain) {
 			break
 		}
@@ -360,7 +375,7 @@ func seize(ctx context.Context, r rows.Tables, begin func() *rows.Batch, create 
 func indexOnce(ctx context.Context, r rows.Tables, t *Tail) (err error) {
 	x := newIndexer(r, t, &Budget{})
 	round := newRound(r, t, &x.buffers)
-	round.everyShard = true
+	round.surveyed = allKeys()
 	for range maxQuickAttempts {
 		err = x.complete(ctx, round, t.end)
 		err = cmp.Or(err, round.err)

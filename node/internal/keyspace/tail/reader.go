@@ -33,7 +33,7 @@ type Reader struct {
 	linearizable, serializable shared
 }
 
-// keepFor is how long a tail stays in memory after it last grew. By then it is usually indexed.
+// keepFor is the age at which a tail is usually indexed. The next reader then trims it. After as long again without one, it is dropped.
 const keepFor = 2 * roundDelay
 
 // shared is the newest state that one kind of readers knows.
@@ -50,9 +50,12 @@ type state struct {
 	version          uint64
 	revision, logEnd int64
 	tail             *Tail
+	aged             bool // the tail has not been loaded for keepFor
 }
 
-func (s state) loaded() bool { return s.logEnd == 0 || (s.tail != nil && s.tail.end >= s.logEnd) }
+func (s state) loaded() bool {
+	return s.logEnd == 0 || (s.tail != nil && s.tail.end >= s.logEnd && !s.aged)
+}
 
 // NewReader returns a reader, which needs a head before it can read.
 func NewReader(cfg Config) *Reader {
@@ -74,25 +77,31 @@ func (s *shared) note(h *rows.Head, t *Tail) {
 	defer s.mu.Unlock()
 	old := s.state.tail
 	if h != nil && h.RowVersion > s.state.version {
-		s.state = state{h.RowVersion, h.Revision, h.LogEnd, old}
+		s.state = state{h.RowVersion, h.Revision, h.LogEnd, old, s.state.aged}
 	}
 	switch {
 	case s.state.logEnd == 0:
 		s.state.tail = nil
-	case t == nil, t == old, old != nil && t.end < old.end:
+	case t == nil, t == old && !s.state.aged, old != nil && t.end < old.end:
 	case s.drop == nil:
 		s.state.tail = t
-		s.drop = time.AfterFunc(keepFor, s.forget)
+		s.drop = time.AfterFunc(keepFor, s.age)
 	default:
 		s.state.tail = t
+		s.state.aged = false
 		s.drop.Reset(keepFor)
 	}
 }
 
-func (s *shared) forget() {
+func (s *shared) age() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.state.tail = nil
+	if s.state.aged {
+		s.state.tail = nil
+		return
+	}
+	s.state.aged = true
+	s.drop.Reset(keepFor)
 }
 
 func (s *shared) get() state {

@@ -18,7 +18,7 @@ import (
 
 const (
 	// batchBytes is the size at which a batch takes no more rows. A commit may wait for it, because all shards of a store share one log.
-	batchBytes = 256 << 10
+	batchBytes = rows.FullBatchBytes
 	// concurrentShards bounds the shards that a round writes at once.
 	concurrentShards = 16
 	// batchTimeout bounds a batch in the first attempt of a round. It outlasts an election, and doubles in the next two attempts.
@@ -31,13 +31,17 @@ type part struct {
 	writes     run
 }
 
+func allKeys() []part { return []part{{end: rows.IndexedEnd}} }
+
+func (p part) overlaps(other part) bool { return p.start < other.end && other.start < p.end }
+
 // round brings the shards up to one offset of the log, in one or more attempts.
 type round struct {
 	rows    rows.Tables
 	buffers *sync.Pool // of *[]byte
-	// everyShard sends an empty batch to the shards without writes, in order to fence them and to learn their timestamps.
-	everyShard bool
-	attempts   int
+	// The shards of the surveyed parts get an empty batch if they have no writes, in order to fence them and to learn their timestamps.
+	surveyed []part
+	attempts int
 
 	mu       sync.Mutex
 	left     []part
@@ -53,15 +57,15 @@ func newRound(r rows.Tables, t *Tail, buffers *sync.Pool) *round {
 	}
 }
 
-// attempt sends what is left. The stored checkpoint must have the round's fence.
-func (r *round) attempt(ctx context.Context) {
+// attempt sends what is left. The stored checkpoint must have the round's fence. survey is the context for empty batches.
+func (r *round) attempt(ctx, survey context.Context) {
 	parts, fence := r.left, r.fence
 	r.left, r.err = nil, nil
 	var calls errgroup.Group
 	calls.SetLimit(concurrentShards)
 	for _, p := range parts {
-		for p.start < p.end && (r.everyShard || len(p.writes) > 0) {
-			if !r.everyShard {
+		for p.start < p.end && (r.surveyed != nil || len(p.writes) > 0) {
+			if r.surveyed == nil {
 				p.start = string(p.writes[0].key)
 			}
 			route, err := r.rows.Router.Locate(ctx, r.rows.FullKey(p.start))
@@ -73,7 +77,11 @@ func (r *round) attempt(ctx context.Context) {
 			n, _ := p.writes.search([]byte(end))
 			own := part{p.start, min(end, p.end), p.writes[:n]}
 			calls.Go(func() error {
-				r.writeShard(ctx, route.Desc, own, fence)
+				if n > 0 {
+					r.writeShard(ctx, route.Desc, own, fence)
+				} else if slices.ContainsFunc(r.surveyed, own.overlaps) {
+					r.writeShard(survey, route.Desc, own, fence)
+				}
 				return nil
 			})
 			p = part{own.end, p.end, p.writes[n:]}

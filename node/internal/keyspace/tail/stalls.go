@@ -59,6 +59,12 @@ func (s *Stalls) currentTimeout() time.Duration {
 	return s.timeout
 }
 
+// CheckAll returns nil if the leaders of all shards of a keyspace respond.
+func (s *Stalls) CheckAll(ctx context.Context, r rows.Tables) error {
+	_, err := s.get(ctx, r.From(nil), rows.AtLeader, r.ProbeKeys(ctx))
+	return err
+}
+
 func (s *Stalls) get(ctx context.Context, r rows.Tables, mode router.ReadMode, keys [][]byte) ([]wire.Row, error) {
 	if s == nil {
 		return r.Get(ctx, mode, keys...)

@@ -389,6 +389,18 @@ func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservat
 	return events, through, err
 }
 
+// versionBefore returns the version of a key before the revision of a change. It is not live if that may have been swept (K4).
+func (s *watchStream) versionBefore(c *rows.Change) (rows.Entry, error) {
+	e, err := s.feed.cfg.Versions.Seek(s.ctx, c.Key, c.At.Rev-1)
+	if err != nil || !e.Live() {
+		return e, err
+	}
+	if h, err := s.feed.cfg.Head(s.ctx); err != nil || h.Compacted >= c.At.Rev {
+		return rows.Entry{}, err
+	}
+	return e, nil
+}
+
 // events turns changes into events. The previous value of an event is the one before its revision, and load reads it.
 func (s *watchStream) events(w *watcher, changes []*rows.Change, load func(context.Context, []*rows.Entry) error,
 	memory *budget.Reservation) (events []*etcdpb.Event, err error) {
@@ -404,7 +416,7 @@ func (s *watchStream) events(w *watcher, changes []*rows.Change, load func(conte
 		}
 		prev := rows.Entry{Key: c.Key, Meta: rows.Meta{At: c.PrevAt}}
 		if c.PrevAt.Rev == c.At.Rev {
-			if prev, err = s.feed.cfg.Versions.Seek(s.ctx, c.Key, c.At.Rev-1); err != nil {
+			if prev, err = s.versionBefore(c); err != nil {
 				return nil, err
 			} else if !prev.Live() {
 				continue
