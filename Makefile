@@ -139,7 +139,7 @@ bench-atomic: ## batches over shards, hot keys, and transfers beside etcd's STM
 	$(BUILD_AS_RELEASED)
 	cd bench/peers && go build -o ../../build/etcdnode ./etcdnode && go run . atomic --shardd ../../build/shardd --etcd ../../build/etcdnode
 
-bench-keyspaces: ## keyspaces beside etcd, both through etcd's own client; about 15 minutes and 45 GiB of disk
+bench-keyspaces: ## keyspaces beside etcd, both through etcd's own client; about 45 minutes and 45 GiB of disk
 	cd bench/peers && go run . keyspaces $(ARGS)
 
 bench-http: ## gets and puts over HTTP beside unary gRPC, in turns; about a minute
