@@ -119,6 +119,7 @@ type DB struct {
 
 	observer  *observer // nil: nobody watches
 	snapshots *sync.Map // the open ones, as keys
+	states    *sharedStates
 }
 
 // Open connects to a cluster through any of its nodes (host:port). It returns as soon as one node has sent routing information.
@@ -151,6 +152,7 @@ func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) 
 	}
 	ns.secure = o.tls != nil
 	db := &DB{nodes: ns, snapshots: new(sync.Map), timeout: o.timeout, observer: newObserver(&o)}
+	db.states = &sharedStates{lines: make(map[lineKey]*line)}
 	db.mux = router.NewMux(ns.open, router.MuxConfig{
 		Buffer: rpc.GetBuffer, Logger: o.logger, Registerer: o.registerer,
 	})

@@ -27,8 +27,8 @@ type writeOptions struct {
 // write during the call, after any wait for locks. d must be between a millisecond and 100 years.
 //
 // Reads and conditions treat an expired row as absent, and watchers see it deleted. The row is physically removed later, usually
-// within a second. Until then it may still appear in a Stale read, in the initial rows of a watch, and in a Snapshot, including
-// the snapshot that a View falls back on.
+// within a second. Until then it may still appear in a Stale read, in the initial rows of a watch, in a Snapshot, in a Read,
+// and in the second run of a View.
 //
 // Put replaces both the value and the expiry of a row. CompareAndSwap, Add, Max, Min, Append and PutIfGreater keep the existing
 // expiry. With Add, Max, Min, Append and PutIfGreater, TTL applies only if the operation creates the row.

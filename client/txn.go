@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"iter"
@@ -18,7 +19,7 @@ import (
 // Uncommitted is the Version that a transaction sees when it reads a row that it has written itself.
 const Uncommitted uint64 = math.MaxUint64
 
-// Txn is one run of the function passed to Update or View. Its reads see its own writes, which the client buffers until the
+// Txn is one run of the function passed to Update, View or Read. Its reads see its own writes, which the client buffers until the
 // function returns. Any error from a Txn method fails the transaction, regardless of what the function returns. The exceptions
 // are ErrNotFound and the conflict of IfValue. A Txn is not safe for concurrent use, and is valid only until the function
 // returns.
@@ -28,34 +29,38 @@ type Txn struct {
 	writable bool
 	err      error // the first one
 
-	reads     router.ReadSet
-	counted   int               // reads in readBytes
-	readBytes int               // of their conditions
-	scanned   int               // rows
-	versions  map[string]uint64 // of the keys in reads, so that one that is read again is not listed again
-	contended bool              // another writer was waiting for a key when it was read
+	tracker *router.Tracker // reads the present rows, unless there is a state
+	state   *state
+	asked   []wire.Span // see ask
+	version uint64      // see ReadVersion
+
+	counted   int  // reads in readBytes
+	readBytes int  // of their conditions
+	scanned   int  // rows
+	scans     int  // that are running
+	contended bool // another writer was waiting for a key when it was read
 	writes    writeSet
 	fences    []byte // the encoded conditions of IfValue and Touch
 	committed *versionSink
-
-	snapshot *Snapshot   // that a View reads; nil: it reads at the leaders
-	asked    []wire.Span // see ask
 }
 
 func newTxn(ctx context.Context, r *Range, writable bool) *Txn {
-	return &Txn{ctx: ctx, scope: r, writable: writable, versions: make(map[string]uint64)}
+	return &Txn{ctx: ctx, scope: r, writable: writable, tracker: r.db.router.NewTracker()}
 }
 
-var errTxnOver = fmt.Errorf("the transaction has ended: use it only inside its function: %w", ErrInvalid)
+var errTxnOver = fmt.Errorf("the transaction has ended: use it only inside its function, or until Commit or Rollback: %w", ErrInvalid)
 
 // run calls the function with a handle of its own, which is useless afterwards.
 func (tx *Txn) run(fn func(*Txn) error) error {
 	handle := *tx
 	result := fn(&handle)
 	_ = handle.checkSize("commit", nil) // noted in err
-	*tx, handle = handle, Txn{scope: tx.scope, err: errTxnOver}
+	*tx = handle
+	handle.end()
 	return result
 }
+
+func (tx *Txn) end() { *tx = Txn{scope: tx.scope, version: tx.version, err: errTxnOver} }
 
 // fail notes an error, which may be nil, and returns the first one of the transaction.
 func (tx *Txn) fail(err error) error {
@@ -66,22 +71,39 @@ func (tx *Txn) fail(err error) error {
 // errTooLarge marks a transaction that is beyond a limit on its size.
 var errTooLarge = errors.New("the transaction is too large")
 
+// checkSize applies the limits of a commit. A transaction that needs none may read any amount.
 func (tx *Txn) checkSize(op string, key []byte) error {
-	for ; tx.counted < len(tx.reads); tx.counted++ {
-		s := tx.reads[tx.counted].Condition()
+	if tx.err != nil {
+		return tx.err
+	}
+	for reads := tx.tracker.Reads; tx.counted < len(reads); tx.counted++ {
+		s := reads[tx.counted].Condition()
 		tx.readBytes += s.Size()
 	}
 	switch size := tx.readBytes + len(tx.fences) + tx.writes.bytes; {
-	case size > base.MaxBatchSize:
-		return tx.fail(opError(op, key, fmt.Errorf("%w: its writes and the keys that it read take %d bytes, but the limit is %d: "+
-			"split it into smaller transactions: %w",
-			errTooLarge, size, base.MaxBatchSize, ErrInvalid)))
+	case !tx.needsCommit(nil) && !tx.tracker.Unproven:
+		if size > base.MaxTxnSize && tx.scans == 0 {
+			tx.tracker.Forget()
+			tx.counted = 0
+		}
+	case size > base.MaxTxnSize:
+		return tx.fail(tooLarge(op, key, size))
 	case tx.writable && tx.scanned > wire.MaxCheckedRows:
 		return tx.fail(opError(op, key, fmt.Errorf("%w: it scanned more than %d rows: scan with a Limit, or use View: %w",
 			errTooLarge, wire.MaxCheckedRows, ErrInvalid)))
 	}
-	return tx.err
+	return nil
 }
+
+func tooLarge(op string, key []byte, size int) error {
+	return opError(op, key, fmt.Errorf("%w: its writes and the keys that it read take %d bytes, but the limit is %d: "+
+		"split it into smaller transactions: %w", errTooLarge, size, base.MaxTxnSize, ErrInvalid))
+}
+
+// ReadVersion returns the version at which the transaction reads. No row that it has read has a higher version, unless Peek or
+// PeekScan returned the row, and its own writes get a higher one. The version may rise with each read, and may be 0 before the first.
+// Each shard counts its versions itself, so a later write of other keys can still get a lower one.
+func (tx *Txn) ReadVersion() uint64 { return tx.version }
 
 // Get returns the value of a key, or ErrNotFound.
 func (tx *Txn) Get(key []byte) (Value, error) {
@@ -96,7 +118,18 @@ func (tx *Txn) Get(key []byte) (Value, error) {
 }
 
 // MultiGet reads keys concurrently and returns their values in the same order. For an absent key, Value.Exists reports false.
-func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
+func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) { return tx.get(keys, tx.getStored) }
+
+// Peek is MultiGet without a dependency: later writes of the keys cause no conflict. In return, the values may be newer than the state
+// that the transaction's other reads see. Peek sees the transaction's own writes.
+func (tx *Txn) Peek(keys ...[]byte) ([]Value, error) {
+	return tx.get(keys, func(keys [][]byte) ([]Value, error) {
+		return valuesOf(tx.scope.db.router.GetTracked(tx.ctx, keys, new(router.ReadSet)))
+	})
+}
+
+// get lays the transaction's writes over the values that stored returns for routing keys.
+func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Value, error) {
 	const op = "get"
 	values := make([]Value, len(keys))
 	var asked [][]byte
@@ -110,29 +143,17 @@ func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 			values[i], _ = own.result(Value{}) // only a blind write can fail
 		} else {
 			asked, places = append(asked, key), append(places, i)
-			tx.ask(wire.SpanOf(key))
 		}
 	}
 	if len(asked) == 0 {
 		return values, tx.err
 	}
-	if tx.snapshot != nil {
-		values, err := tx.snapshot.MultiGet(tx.ctx, keys)
-		return values, tx.fail(err)
-	}
-	var reads router.ReadSet
-	answers, err := tx.scope.db.router.GetTracked(tx.ctx, asked, &reads)
+	found, err := stored(asked)
 	if err != nil {
-		return nil, tx.fail(opError(op, keys[places[len(reads)]], err))
+		return nil, tx.fail(readError(op, keys[places[0]], err))
 	}
-	for i, rd := range reads {
-		tx.contended = tx.contended || answers[i].Flags&wire.FlagContended != 0
-		if rd.Version != 0 {
-			values[places[i]] = Value{Bytes: answers[i].Payload, Version: rd.Version}
-		}
-		if v, ok := tx.versions[string(rd.Key)]; !ok || v != rd.Version {
-			tx.reads, tx.versions[string(rd.Key)] = append(tx.reads, rd), rd.Version
-		}
+	for i := range found {
+		values[places[i]] = found[i]
 		if own, ok := tx.writes.point(asked[i]); ok {
 			if values[places[i]], err = own.result(values[places[i]]); err != nil {
 				return nil, tx.fail(opError(op, keys[places[i]], err))
@@ -140,6 +161,26 @@ func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 		}
 	}
 	return values, tx.checkSize(op, keys[0])
+}
+
+// getStored reads routing keys in the transaction's state.
+func (tx *Txn) getStored(keys [][]byte) (values []Value, err error) {
+	for _, key := range keys {
+		tx.ask(wire.SpanOf(key))
+	}
+	if tx.state != nil {
+		values, err = tx.state.get(tx.ctx, keys)
+	} else {
+		answers, failure := tx.tracker.Get(tx.ctx, keys)
+		for i := range answers {
+			tx.contended = tx.contended || answers[i].Flags&wire.FlagContended != 0
+		}
+		values, err = valuesOf(answers, failure)
+	}
+	for _, v := range values {
+		tx.version = max(tx.version, v.Version)
+	}
+	return values, err
 }
 
 // IfValue makes the transaction commit only if a key still holds the given value. Unlike Get, it does not make an Update
@@ -154,7 +195,7 @@ func (tx *Txn) IfValue(key, value []byte) error {
 		return err
 	}
 	fence := wire.Sub{Code: wire.OpCheckValue, Key: base.UserKey(key), Value: value}
-	if _, own := tx.writes.find(fence.Key); tx.writable && !own {
+	if _, own := tx.writes.find(fence.Key); tx.writable && tx.state == nil && !own {
 		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: fence.Key})
 		if err != nil {
 			return tx.fail(opError(op, key, err))
@@ -180,6 +221,17 @@ func (tx *Txn) IfValue(key, value []byte) error {
 // added to or removed from those keys. Scan does not see writes made during the loop. It supports the options Limit, Reverse and
 // KeysOnly.
 func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
+	return tx.scan(r, opts, tx.scanStored)
+}
+
+// PeekScan is Scan without a dependency; see Peek. Its rows do not count against the limits of the transaction.
+func (tx *Txn) PeekScan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
+	return tx.scan(r, opts, func(span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
+		return r.db.router.Scan(tx.ctx, span.Start, span.End, router.ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit})
+	})
+}
+
+func (tx *Txn) scan(r *Range, opts []ScanOption, stored func(wire.Span, router.ScanOptions) iter.Seq2[wire.Row, error]) iter.Seq2[Row, error] {
 	const op = "scan"
 	o := scanOptions(opts)
 	return func(yield func(Row, error) bool) {
@@ -187,14 +239,10 @@ func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 			yield(Row{}, tx.fail(opError(op, r.lo, err)))
 			return
 		}
-		if tx.ask(r.span()); tx.snapshot != nil {
-			tx.snapshot.Scan(tx.ctx, r, opts...)(func(row Row, err error) bool { return yield(row, tx.fail(err)) && err == nil })
-			return
-		}
 		rows := 0
-		for row, err := range tx.writes.over(r.span(), o, tx.scanStored) {
+		for row, err := range tx.writes.over(r.span(), o, stored) {
 			if err != nil {
-				err = opError(op, r.lo, r.explainDenial(tx.ctx, err))
+				err = readError(op, r.lo, r.explainDenial(tx.ctx, err))
 			}
 			if tx.fail(err) != nil || tx.checkSize(op, r.lo) != nil {
 				yield(Row{}, tx.err)
@@ -210,8 +258,21 @@ func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 // scanStored iterates over rows as the cluster has them.
 func (tx *Txn) scanStored(span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
-		for row, err := range tx.scope.db.router.ScanTracked(tx.ctx, span.Start, span.End, o, &tx.reads) {
-			if tx.scanned++; !yield(row, err) {
+		if tx.err != nil {
+			yield(wire.Row{}, tx.err)
+			return
+		}
+		tx.ask(span)
+		scan := tx.tracker.Scan
+		if tx.state != nil {
+			scan = tx.state.scan
+		}
+		tx.scans++
+		defer func() { tx.scans-- }()
+		for row, err := range scan(tx.ctx, span, o) {
+			tx.scanned++
+			tx.version = max(tx.version, row.Version)
+			if !yield(row, err) {
 				return
 			}
 		}
@@ -244,6 +305,12 @@ func (tx *Txn) Add(key []byte, n int64, opts ...WriteOption) error {
 	return tx.write("add", wire.OpAdd, key, wire.Number(n), opts...)
 }
 
+// AddBinary is Add for a counter that is stored as eight bytes in little-endian order, as FoundationDB does. The sum wraps around. If
+// the value has another length, the transaction fails with ErrInvalid. AddBinary needs cluster version 6.
+func (tx *Txn) AddBinary(key []byte, n int64, opts ...WriteOption) error {
+	return tx.write("add-binary", wire.OpAddBinary, key, binary.LittleEndian.AppendUint64(nil, uint64(n)), opts...)
+}
+
 // Max stores the higher of n and the number under a key. Like Add, it does not read the key.
 func (tx *Txn) Max(key []byte, n int64, opts ...WriteOption) error {
 	return tx.write("max", wire.OpMax, key, wire.Number(n), opts...)
@@ -272,7 +339,7 @@ func (tx *Txn) Touch(key []byte, ttl time.Duration) error {
 	}
 	own, written := tx.writes.find(s.Key)
 	exists := written && own.Code != wire.OpDelete
-	if !written {
+	if !written && tx.state == nil {
 		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: s.Key})
 		if err != nil {
 			return tx.fail(opError(op, key, err))
@@ -327,7 +394,7 @@ func (tx *Txn) DeleteAll(r *Range) error {
 
 func (tx *Txn) checkWritable(op string, key []byte) error {
 	if !tx.writable {
-		return tx.fail(opError(op, key, fmt.Errorf("a View cannot write: use Update: %w", ErrInvalid)))
+		return tx.fail(opError(op, key, fmt.Errorf("a View cannot write, and neither can a Read: use Update: %w", ErrInvalid)))
 	}
 	return tx.err
 }

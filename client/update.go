@@ -1,12 +1,13 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -23,72 +24,163 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 // nothing it has read or scanned has changed. Transactions are strictly serializable with each other and with all other
 // operations. If fn returns an error, nothing is written and Update returns that error.
 //
-// If another writer changed something that fn read, Update runs fn again. So fn must have no side effects except through tx. A
-// run that conflicts may see inconsistent reads, and fn must not panic or loop forever on them. Update discards such a run
-// together with its error. After two conflicts, or if other writers are already waiting for a key that fn read, the transaction
-// claims its keys and runs fn again. Other writers then wait until it commits, but for at most one second plus twice the duration
-// of the last run.
+// If another writer changed something that fn read, Update runs fn again. So fn must have no side effects except through tx. Each run
+// sees one state of the data. A read that would break this fails with ErrConflict, which fn should return, and Update discards the
+// run. Below cluster version 6, a discarded run may instead see inconsistent reads.
+//
+// After two conflicts, or if other writers are already waiting for a key that fn read, a transaction that writes claims its keys
+// and runs fn again. Other writers then wait until it commits, but for at most one second plus twice the duration of the last run.
+// A transaction that writes nothing claims nothing, and may read any amount, like a View.
 //
 // Update retries until the deadline of ctx, or for the time of WithTimeout if ctx has no deadline, and then fails with
 // ErrConflict. If more writers are waiting for its keys than can finish by then, it may fail earlier with ErrOverloaded. The
-// writes of a transaction and the keys that it reads may take 4 MiB together, and it may scan 10,000 rows. A larger transaction
-// fails with ErrInvalid. Other errors are the same as for Batch. Txn.ReturnVersion gives the version of the writes.
+// writes of a transaction and the keys that it reads may take 10 MiB together, or 4 MiB below cluster version 6, and it may scan
+// 10,000 rows. A larger transaction fails with ErrInvalid. Other errors are the same as for Batch. Txn.ReturnVersion gives the version
+// of the writes.
 func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
-	var lost []byte // the steps of the last run, without its fences
-	var took time.Duration
-	contended := false // a run has read a key that other writers were waiting for
-	return r.transact(ctx, "update", func(ctx context.Context, losses int) (bool, error) {
-		var claim router.Claim
-		hold := claimTime + 2*took
-		deadline, _ := ctx.Deadline()
-		// Nobody is made to wait for a run that will not end in time.
-		if (losses >= claimAfter || contended) && time.Until(deadline) > took {
-			claim = r.db.router.Claim(ctx, lost, min(hold, time.Until(deadline)))
-			defer func() { r.db.router.Unclaim(ctx, claim) }()
-		}
-		tx, began := newTxn(ctx, r, true), time.Now()
-		result := tx.run(func(tx *Txn) error {
-			defer r.db.router.KeepClaim(ctx, claim, hold)()
-			return fn(tx)
-		})
-		if took = time.Since(began); errors.As(tx.err, new(valueError)) {
-			result = tx.err // like an error of fn, it counts only if the reads were consistent
-		} else if tx.err != nil {
-			return true, tx.err
-		}
-		steps := tx.reads.Conditions(slices.Clip(tx.fences))
-		if result == nil {
-			steps = tx.writes.steps(steps)
-		}
-		lost = steps[len(tx.fences):]
-		if (result != nil || tx.writes.bytes == 0) && len(tx.fences) == 0 && (losses < claimAfter || len(tx.reads) <= 1) {
-			done, err := tx.confirm(result)
-			if done && err == nil {
-				tx.committed.set(0)
-			}
-			return done, err
-		}
-		if tx.contended && !contended && losses < claimAfter && len(lost) > 0 && time.Until(deadline) > 2*took {
-			contended = true
-			return false, nil // the commit would wait for the other writers, and then conflict with them
-		}
-		a, _, err := r.db.do(ctx, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
+	return r.transact(ctx, "update", (&updater{viewer: viewer{scope: r, fn: fn}}).try)
+}
+
+// updater makes the runs of one Update.
+//
+// A run that conflicts at a read ends early, so it does not show whether the function writes. Claims would make writers wait for a
+// reader, and a read snapshot would pause the whole Range for a writer. So such a transaction gets a trial run on a past state, which
+// costs others nothing and always reaches its end. After that, it either claims its keys or goes on as a View.
+type updater struct {
+	viewer
+	writes    bool          // a run has written, so the transaction may claim
+	tried     bool          // it has had its trial run
+	lost      []byte        // steps on the keys that it would claim
+	took      time.Duration // the last run
+	contended bool          // a run has read a key that other writers were waiting for
+}
+
+func (u *updater) try(ctx context.Context, losses int) (done bool, err error) {
+	tx := newTxn(ctx, u.scope, true)
+	tx.tracker.Frugal = !u.writes && !u.tried
+	if !u.writes && (losses >= claimAfter || u.took > quickRun || u.tried) {
+		release, err := u.fixState(tx)
 		if err != nil {
-			e := opError("update", wire.KeyOfStep(steps, 0)[1:], err).(*OpError)
-			e.unresolved.declined, e.unresolved.noVersion = result != nil, tx.writes.bytes == 0
-			return true, e
+			return true, err
 		}
-		if a.Code != wire.OK {
-			return tx.rejected(steps, wire.FailureOf(a.Payload))
-		}
-		if claim.Used(steps); tx.writes.bytes == 0 {
-			a.Arg = 0
-		}
-		if result == nil {
-			tx.committed.set(a.Arg)
-		}
-		return true, result
+		defer release()
+	}
+	routes := u.scope.db.router
+	var claim router.Claim
+	hold := claimTime + 2*u.took
+	deadline, _ := ctx.Deadline()
+	// Nobody is made to wait for a run that will not end in time.
+	if u.writes && (losses >= claimAfter || u.contended) && time.Until(deadline) > u.took {
+		claim = routes.Claim(ctx, u.lost, min(hold, time.Until(deadline)))
+		defer func() { routes.Unclaim(ctx, claim) }()
+	}
+	began := time.Now()
+	result := tx.run(func(tx *Txn) error {
+		defer routes.KeepClaim(ctx, claim, hold)()
+		return u.fn(tx)
 	})
+	u.took = time.Since(began)
+	u.writes = u.writes || tx.writes.bytes > 0 || tx.tracker.Unproven
+	if errors.As(tx.err, new(valueError)) {
+		result, tx.err = tx.err, nil // like an error of fn, it counts only if the reads were consistent
+	}
+	if tx.err != nil && !endsOnlyTheRun(tx.err) {
+		return true, tx.err
+	}
+	if tx.err != nil || (tx.state != nil && (!tx.state.exact() || tx.needsCommit(result))) {
+		u.noteLoss(tx)
+		u.noteKeys(tx)
+		return false, nil
+	}
+	steps := tx.steps(result)
+	u.lost = steps[len(tx.fences):]
+	// Reading again can lose to removals that no claim keeps out (T9).
+	checkInLog := tx.tracker.Unproven && losses >= claimAfter && len(tx.tracker.Reads) > 1
+	if !tx.needsCommit(result) && !checkInLog {
+		return tx.finishReading(result)
+	}
+	if u.writes && tx.contended && !u.contended && losses < claimAfter && len(u.lost) > 0 && time.Until(deadline) > 2*u.took {
+		u.contended = true
+		return false, nil // the commit would wait for the other writers, and then conflict with them
+	}
+	return tx.commit(steps, &claim, result)
+}
+
+// fixState gives a state to a run of a transaction that has not written so far.
+func (u *updater) fixState(tx *Txn) (release func(), err error) {
+	if !u.tried {
+		u.tried = true
+		if tx.state, release, err = u.scope.shareState(tx.ctx, forTrial); err == nil {
+			return release, nil
+		}
+		u.narrow = true // it may still be a writer
+	}
+	return u.viewer.fixState(tx)
+}
+
+// noteKeys adds the keys of a run that could not commit to those of the next claim.
+func (u *updater) noteKeys(tx *Txn) {
+	steps := tx.tracker.Reads.Conditions(nil)
+	if tx.state != nil && len(tx.asked) <= wire.MaxCheckedRanges/2 {
+		for _, span := range tx.asked {
+			check := wire.CheckRange(wire.ShortBound(span.Start), wire.ShortBound(span.End), 0, 0)
+			steps = check.Append(steps)
+		}
+	}
+	if len(steps)+len(u.lost)+tx.writes.bytes < base.MaxBatchSize {
+		steps = append(steps, u.lost...)
+	}
+	u.lost = tx.writes.steps(steps)
+}
+
+// needsCommit reports whether a run has something for the shards to write or check, if its function returns result.
+func (tx *Txn) needsCommit(result error) bool {
+	return len(tx.fences) > 0 || (result == nil && tx.writes.bytes > 0)
+}
+
+// steps returns the batch that commits a run. If its function has failed, that has only conditions.
+func (tx *Txn) steps(result error) []byte {
+	steps := tx.tracker.Reads.Conditions(append(make([]byte, 0, len(tx.fences)+min(tx.readBytes, base.MaxTxnSize)+tx.writes.bytes), tx.fences...))
+	if result == nil {
+		steps = tx.writes.steps(steps)
+	}
+	return steps
+}
+
+// finishReading ends a run that needs no commit. done is false after a conflict.
+func (tx *Txn) finishReading(result error) (done bool, err error) {
+	done, err = true, result
+	if tx.tracker.Unproven {
+		done, err = tx.confirm(result)
+	}
+	if done && err == nil {
+		tx.committed.set(0)
+	}
+	return done, err
+}
+
+// commit sends the steps of a run. done is false after a conflict.
+func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done bool, err error) {
+	if len(steps) > base.MaxTxnSize { // the bound of a page can grow after checkSize has counted it
+		return true, tooLarge("update", nil, len(steps))
+	}
+	a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
+	if err != nil {
+		e := opError("update", wire.KeyOfStep(steps, 0)[1:], err).(*OpError)
+		e.unresolved.declined, e.unresolved.noVersion = result != nil, tx.writes.bytes == 0
+		return true, e
+	}
+	if a.Code != wire.OK {
+		return tx.rejected(steps, wire.FailureOf(a.Payload))
+	}
+	claim.Used(steps)
+	if tx.writes.bytes == 0 {
+		a.Arg = 0
+	}
+	if result == nil {
+		tx.committed.set(a.Arg)
+	}
+	return true, result
 }
 
 // rejected reports whether a commit that has failed ends the transaction. After a conflict it does not. If a step cannot modify
@@ -105,21 +197,56 @@ const (
 	claimAfter = 2
 	// claimTime is how long others wait for a transaction, beyond twice the time that its function has taken before.
 	claimTime = time.Second
+	// quickRun is the longest first run that is simply repeated after a conflict at a read. A longer one would probably lose again.
+	quickRun = 100 * time.Millisecond
 )
 
-// View runs fn as a read-only transaction over keys of the Range. The reads form a consistent snapshot from some point during
-// the call. View takes no locks. It validates by reading everything a second time, and runs fn again if something has changed.
-// The rules for fn and for deadlines are the same as for Update.
+// View runs fn as a read-only transaction over keys of the Range. It is strictly serializable: its reads are those of one instant
+// during the call. It takes no locks, and may read any amount. The rules for fn and for deadlines are the same as for Update.
 //
-// After three conflicts, or once fn has read more than 4 MiB of keys, View runs fn on a Snapshot of the keys that fn requested.
-// So a View finishes even if its keys change constantly, and may read any amount of data.
+// If writers end the first run, View runs fn once more on a fixed state of the whole Range. If several of its shards are busy, that
+// is a Snapshot, which briefly pauses their writes. Concurrent Views of the Range share it. Further runs are needed only if a node
+// fails, a shard of the Range is unavailable, the nodes are out of room, or the cluster is below version 6.
 func (r *Range) View(ctx context.Context, fn func(tx *Txn) error) error {
 	return r.transact(ctx, "view", (&viewer{scope: r, fn: fn}).try)
 }
 
+// Read runs fn once as a read-only transaction over any keys; see Range.Read.
+func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return db.All().Read(ctx, fn) }
+
+// Read runs fn exactly once as a read-only transaction over keys of the Range, unless it fails before. fn sees one state, which has
+// every write that was acknowledged before the call. It may read any amount until ctx ends, and no writer waits for it. If ctx has no
+// deadline, WithTimeout applies to each request. Read first contacts every shard of the Range, so choose a narrow one.
+//
+// Read is serializable, but unlike View not strictly so. Of two unrelated writes that are both made after the call and before fn
+// starts, it may see only the later one.
+//
+// The nodes keep the rows that are replaced meanwhile in memory. A read of such a row fails with ErrSnapshotLost if its node has
+// failed, has given up the shard, or has run out of that memory. Read uses a Snapshot instead if the cluster is below version 6, if the
+// client may read only a part of the Range, or if the clocks of busy shards differ by more than about 100 ms.
+func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
+	ctx, ob := r.db.observer.start(ctx, "read")
+	defer ob.end(&err)
+	if r.db.closed.Load() {
+		return opError("read", r.lo, ErrClosed)
+	}
+	s, release, err := r.shareState(ctx, forRead)
+	if err != nil {
+		return err
+	}
+	defer release()
+	tx := newTxn(ctx, r, false)
+	tx.state = s
+	if s.past != nil {
+		tx.version = s.past.Version
+	}
+	result := tx.run(fn)
+	return cmp.Or(tx.err, result)
+}
+
 // confirm reports whether the reads of a run were true together, so that its result counts.
 func (tx *Txn) confirm(result error) (done bool, err error) {
-	same, err := tx.scope.db.router.Unchanged(tx.ctx, tx.reads)
+	same, err := tx.scope.db.router.Unchanged(tx.ctx, tx.tracker.Reads)
 	if err != nil {
 		return true, opError("check reads", tx.scope.lo, err)
 	}

@@ -4,13 +4,15 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
 )
 
 const (
-	// snapshotAfter is the number of losses after which View takes a snapshot. That makes writers wait for a moment.
+	// snapshotAfter is the number of losses after which a narrow viewer takes a snapshot.
 	snapshotAfter = 3
 	// maxViewSpans is the number of spans above which it asks for one that has them all.
 	maxViewSpans = 64
@@ -18,45 +20,90 @@ const (
 
 // viewer makes the runs of one View.
 type viewer struct {
-	scope    *Range
-	fn       func(*Txn) error
+	scope  *Range
+	fn     func(*Txn) error
+	losses int
+
+	// A narrow viewer cannot get a state of its whole Range. It takes snapshots of the keys that its runs have asked for.
+	narrow   bool
 	asked    wire.Spans // by all runs so far
-	losses   int
 	tooLarge bool
 	misses   int // runs that have read outside their snapshot
 }
 
-func (v *viewer) try(ctx context.Context, _ int) (done bool, err error) {
+func (v *viewer) try(ctx context.Context, losses int) (done bool, err error) {
 	tx := newTxn(ctx, v.scope, false)
-	if v.tooLarge || v.losses >= snapshotAfter {
-		switch tx.snapshot, err = v.scope.db.snapshot(ctx, v.spans(), true); {
-		case err == nil:
-			defer tx.snapshot.Close()
-		case !v.tooLarge && (errors.Is(err, ErrOverloaded) || errors.Is(err, errNoSnapshots)):
-			v.losses = 0 // it may yet win without one
-		default:
+	tx.tracker.Frugal = losses == 0
+	if losses > 0 {
+		release, err := v.fixState(tx)
+		if err != nil {
 			return true, err
 		}
+		defer release()
 	}
 	result := tx.run(v.fn)
 	switch {
 	case errors.Is(tx.err, errTooLarge):
 		v.tooLarge = true
-	case errors.Is(tx.err, errOutsideSnapshot):
-		v.misses++
-	case errors.Is(tx.err, ErrSnapshotLost):
-	case tx.err != nil:
-		return true, tx.err
-	default:
-		if done, err := tx.confirm(result); done { // a run on a snapshot has nothing to confirm
+	case tx.err == nil:
+		if done, err := tx.finishReading(result); done {
 			return true, err
 		}
-		v.losses++
+	case !endsOnlyTheRun(tx.err):
+		return true, tx.err
 	}
-	if v.asked = wire.Union(append(v.asked, tx.asked...)); len(v.asked) > maxViewSpans {
-		v.asked = wire.Spans{{Start: v.asked[0].Start, End: v.asked[len(v.asked)-1].End}}
-	}
+	v.noteLoss(tx)
 	return false, nil
+}
+
+// endsOnlyTheRun reports whether another run may succeed after the error of a read.
+func endsOnlyTheRun(err error) bool {
+	return errors.Is(err, router.ErrOutdated) || errors.Is(err, errOutsideSnapshot) || errors.Is(err, ErrSnapshotLost)
+}
+
+// fixState gives a run an exact state, or leaves it to read the present. Unless it fails, the caller must call release.
+func (v *viewer) fixState(tx *Txn) (release func(), err error) {
+	if !v.narrow {
+		deadline, _ := tx.ctx.Deadline()
+		ctx, cancel := context.WithTimeout(tx.ctx, time.Until(deadline)*2/3) // the rest is for the narrow way
+		defer cancel()
+		if tx.state, release, err = v.scope.shareState(ctx, forView); err == nil {
+			return release, nil
+		}
+		v.narrow = true
+	}
+	if v.tooLarge || v.losses >= snapshotAfter {
+		switch snapshot, err := v.scope.db.snapshot(tx.ctx, v.spans(), true); {
+		case err == nil:
+			tx.state = &state{snapshot: snapshot}
+			return tx.state.close, nil
+		case !v.tooLarge && (errors.Is(err, ErrOverloaded) || errors.Is(err, errNoSnapshots)):
+			v.losses = 0 // it may yet win without one
+		default:
+			return nil, err
+		}
+	}
+	return func() {}, nil
+}
+
+// noteLoss learns from a run that is discarded.
+func (v *viewer) noteLoss(tx *Txn) {
+	v.losses++
+	if errors.Is(tx.err, errOutsideSnapshot) {
+		v.misses++
+	}
+	if errors.Is(tx.err, router.ErrHistoryLost) { // the next run would probably lose it too, so it gets a snapshot
+		v.narrow, v.losses, v.misses = true, snapshotAfter, 2
+	}
+	v.narrow = v.narrow || tx.tracker.Unproven
+	v.asked = wire.Union(append(v.asked, tx.asked...))
+	if len(v.asked) > maxViewSpans {
+		v.asked = hull(v.asked)
+	}
+}
+
+func hull(spans wire.Spans) wire.Spans {
+	return wire.Spans{{Start: spans[0].Start, End: spans[len(spans)-1].End}}
 }
 
 // spans returns what the next snapshot is to have. A function may read other keys in each run. So after one miss it gets all
@@ -74,13 +121,13 @@ func (v *viewer) spans() wire.Spans {
 	return wire.Spans{wide}
 }
 
-// ask notes keys that the snapshot of a later run of a View has to have.
+// ask notes keys that the snapshot or claim of a later run has to have.
 func (tx *Txn) ask(span wire.Span) {
-	if tx.writable || tx.snapshot != nil && tx.snapshot.spans.Covers(span) {
-		return
-	}
 	if len(tx.asked) == cap(tx.asked) && len(tx.asked) > maxViewSpans { // keys that are read again take no more memory
 		tx.asked = wire.Union(tx.asked)
+		if len(tx.asked) > wire.MaxCheckedRows {
+			tx.asked = hull(tx.asked)
+		}
 		tx.asked = slices.Grow(tx.asked, len(tx.asked))
 	}
 	tx.asked = append(tx.asked, span)

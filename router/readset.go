@@ -69,11 +69,14 @@ func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the
 // caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly, Limit and Cutoff.
 func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet) iter.Seq2[wire.Row, error] {
-	return r.scanTracked(ctx, lo, hi, o, rs, true)
+	return r.scanTracked(ctx, lo, hi, o, rs, true, nil)
 }
 
-// scanTracked is ScanTracked. If whole is false, the range is one page of a wider scan, so it does not name a keyspace.
-func (r *Router) scanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet, whole bool) iter.Seq2[wire.Row, error] {
+// scanTracked is ScanTracked. If whole is false, the range is one page of a wider scan, so it does not name a keyspace. admit
+// may be nil. Otherwise it gets each page before the caller does, and may end the scan.
+func (r *Router) scanTracked(
+	ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet, whole bool, admit func(*cursor, *page, Read) error,
+) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		span, ok := wire.Span{Start: lo, End: hi}.Shortened()
 		if !ok {
@@ -94,38 +97,70 @@ func (r *Router) scanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 			if p.n == 0 && bytes.Equal(from, c.lo) && bytes.Equal(to, c.hi) {
 				continue
 			}
-			// By index, since the caller may read more while it has a row. The bounds are copies: a key would keep its page.
+			asked := wire.Span{Start: from, End: to}
+			rd, guard := p.read(asked, p.n, o.Reverse)
+			switch {
+			case c.left <= 0:
+			case o.Reverse:
+				rd.Key = bytes.Clone(c.hi)
+			case bytes.Compare(c.lo, to) <= 0:
+				rd.End = bytes.Clone(c.lo)
+			}
+			if admit != nil {
+				err = admit(c, &p, rd)
+			}
+			// The caller may read more while it has a row. Until it stops, it depends on the whole page.
 			at := len(*rs)
-			*rs = append(*rs, Read{Key: bytes.Clone(from), End: bytes.Clone(to), Stamps: p.stamps})
-			reach := func(lo, hi []byte) {
-				if rd := &(*rs)[at]; o.Reverse {
-					rd.Key = append(rd.Key[:0], lo...)
-				} else if rd.End = append(rd.End[:0], hi...); bytes.Compare(hi, to) > 0 {
-					rd.End = append(rd.End[:0], to...)
-				}
+			*rs = append(*rs, rd)
+			if err != nil {
+				yield(wire.Row{}, err)
+				return
 			}
-			var row wire.Row
-			var guardAt int
-			var firstExpiry uint64
-			for b := p.rows; len(b) > 0; {
-				b, _ = wire.DecodeRow(b, &row) // fetch has walked it
-				rd := &(*rs)[at]
-				rd.Rows, rd.Version = rd.Rows+1, max(rd.Version, row.Version)
-				if row.Expiry != 0 && firstExpiry == 0 {
-					guardAt, *rs = len(*rs), append(*rs, Read{})
-				}
-				if row.Expiry != 0 && (firstExpiry == 0 || row.Expiry < firstExpiry) {
-					firstExpiry, (*rs)[guardAt] = row.Expiry, expiryGuard(&row)
-				}
-				if reach(row.Key, successor(row.Key)); !yield(row, nil) {
-					return
-				}
+			if guard.Key != nil {
+				*rs = append(*rs, guard)
 			}
-			if c.left > 0 {
-				reach(c.hi, c.lo)
+			taken := 0
+			for row := range p.all {
+				taken++
+				if yield(row, nil) {
+					continue
+				}
+				var needed Read
+				(*rs)[at], needed = p.read(asked, taken, o.Reverse)
+				if needed.Key == nil {
+					needed = expiryGuard(&row) // other scans may know the places behind it, so the guard is not removed
+				}
+				if guard.Key != nil {
+					(*rs)[at+1] = needed
+				}
+				return
 			}
 		}
 	}
+}
+
+// read returns what a caller has seen who has taken n rows of a page, and their expiry guard, which has no key if none of them expires.
+// The bounds are copies, since a key would keep its page in memory.
+func (p *page) read(span wire.Span, n int, reverse bool) (rd, guard Read) {
+	var last, firstDue wire.Row
+	for row := range p.all {
+		if int(rd.Rows) == n {
+			break
+		}
+		last = row
+		rd.Rows++
+		rd.Version = max(rd.Version, row.Version)
+		if row.Expiry != 0 && (firstDue.Expiry == 0 || row.Expiry < firstDue.Expiry) {
+			firstDue = row
+		}
+	}
+	if n > 0 && reverse {
+		span.Start = last.Key
+	} else if n > 0 {
+		span, _ = span.Within(span.Start, successor(last.Key))
+	}
+	rd.Key, rd.End, rd.Stamps = bytes.Clone(span.Start), bytes.Clone(span.End), p.stamps
+	return rd, expiryGuard(&firstDue)
 }
 
 // Unchanged reads everything in rs a second time, and reports whether nothing has changed in between. All first reads then
@@ -137,6 +172,11 @@ func (r *Router) Unchanged(ctx context.Context, rs ReadSet) (bool, error) {
 	if rs = rs.WithoutGuards(); len(rs) <= 1 {
 		return true, nil
 	}
+	return r.readAgain(ctx, rs)
+}
+
+// readAgain reports whether each of some reads, which are no guards, has been true from its own time until this call.
+func (r *Router) readAgain(ctx context.Context, rs ReadSet) (bool, error) {
 	var points, again ReadSet
 	var keys [][]byte
 	for _, rd := range rs {
@@ -167,7 +207,7 @@ func (r *Router) Unchanged(ctx context.Context, rs ReadSet) (bool, error) {
 
 func (r *Router) rangeUnchanged(ctx context.Context, rd *Read) (bool, error) {
 	var pages ReadSet
-	for _, err := range r.scanTracked(ctx, rd.Key, rd.End, ScanOptions{KeysOnly: true, Limit: int(rd.Rows) + 1}, &pages, false) {
+	for _, err := range r.scanTracked(ctx, rd.Key, rd.End, ScanOptions{KeysOnly: true, Limit: int(rd.Rows) + 1}, &pages, false, nil) {
 		if err != nil {
 			return false, err
 		}

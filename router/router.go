@@ -116,6 +116,7 @@ type Router struct {
 	hung     atomic.Uint64 // the base.StoreID that last let an attempt run out
 	sessions sessions
 	spin     atomic.Uint32
+	ticks    atomic.Uint64 // counts the watermarks that have arrived
 }
 
 // New returns a Router with an empty cache.

@@ -123,9 +123,10 @@ type cursor struct {
 	o         ScanOptions
 	left      int
 	pageBytes uint32
-	spin      uint32 // so that one replica serves page after page, where any may
-	stamps    bool   // its pages have them
-	named     bool   // the whole range of the scan names a keyspace
+	spin      uint32     // so that one replica serves page after page, where any may
+	stamps    bool       // its pages have them
+	named     bool       // the whole range of the scan names a keyspace
+	past      *pastPiece // nil: it reads the present
 }
 
 type page struct {
@@ -135,6 +136,19 @@ type page struct {
 	at   []byte // the bound of what is left
 
 	stamps wire.Stamps
+	lag    wire.Lag
+	sent   uint64 // Router.ticks before its request
+}
+
+// all iterates over the rows.
+func (p *page) all(yield func(wire.Row) bool) {
+	var row wire.Row
+	for b := p.rows; len(b) > 0; {
+		b, _ = wire.DecodeRow(b, &row) // fetch has walked it
+		if !yield(row) {
+			return
+		}
+	}
 }
 
 // fetch reads the next page and moves the cursor behind it. A shard that was split since the last page is found by its
@@ -155,6 +169,10 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	if c.stamps {
 		op.Flags |= wire.FlagStamps
 	}
+	if c.past != nil {
+		op.Past, op.At, op.Keeper = wire.PastRead, c.past.at, c.past.keeper
+	}
+	sent := c.r.ticks.Load()
 	c.o.ReadMode.Set(&op)
 	req.asked.spin = c.spin
 	c.r.prepare(ctx, &req, op)
@@ -162,6 +180,9 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	defer c.r.release(&req)
 	if req.err != nil {
 		return page{}, req.err
+	}
+	if req.answer.Code == wire.ConditionFailed {
+		return page{}, ErrHistoryLost
 	}
 	lo, hi := req.call.op.Key, req.call.op.Value // what the shard was asked for
 	var stamps wire.Stamps
@@ -199,7 +220,7 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	default:
 		c.lo = hi
 	}
-	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps}
+	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps, lag: req.answer.Lag, sent: sent}
 	if c.o.Reverse {
 		p.at = c.hi
 	}

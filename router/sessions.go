@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -125,6 +126,8 @@ func (r *Router) handleSession(req *request, a *wire.Answer) bool {
 		op.Session.Born, req.delay = a.Arg, req.pacer.next(repair, a, &r.cfg)
 	case !tooNew(a):
 		return false
+	case op.Past != wire.Present || op.MinVersion() >= clusterversion.V6:
+		req.fail(ErrInvalid, errors.New("this operation needs cluster version 6, which is enabled once all nodes are upgraded"))
 	case op.Code == wire.OpTransact:
 		// Such a node has not looked at the route, which may be older than a merge.
 		op.Code, op.Flags, req.oneShard, req.delay = wire.OpBatch, op.Flags&^wire.FlagResent, true, 0

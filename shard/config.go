@@ -64,6 +64,8 @@ type ReadRequest struct {
 	// IndexOnly asks a leader for the read index alone, for a read at another store. The index is the Arg of the OK
 	// answer, and Version is not checked.
 	IndexOnly bool
+	// Settled says that the read is of a version that can no longer change, so it needs no read index.
+	Settled bool
 
 	Trace *Trace // nil: not traced
 }
@@ -141,7 +143,7 @@ type Config struct {
 	// WatchHistoryBytes bounds the recent changes that are kept for watches. Default 64 MiB.
 	WatchHistoryBytes int64
 	// RecentChangesBytes bounds the changes of the last seconds that are kept for all keys, so that a watch can start in the
-	// past. Default 0: none are kept.
+	// past. The replaced rows that are kept for reads of the past may take as much again. Default 0: none are kept.
 	RecentChangesBytes int64
 
 	// MaxSizePerMsg (64 KiB) x MaxInflightMsgs (128) bounds what is in flight to one follower. A single entry may be

@@ -126,7 +126,7 @@ func (s *Store) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
 		l, rows := r.locks.Load(), wire.FootprintOf(bytes.Clone(due.Payload))
 		if l.parts().Holder(&rows) != nil {
 			req.Version = op.Version
-			l.queue.addRead(wire.OpGet, rows, req)
+			l.queue.addRead(wire.OpGet, rows, 0, req)
 			return
 		}
 	}

@@ -25,6 +25,7 @@ const historyLinger = time.Minute
 type feeds struct {
 	histories *changelog.Log
 	recent    *changelog.Recent // nil: none are kept
+	undo      *changelog.Undo   // has zones only in the shards that recent keeps
 }
 
 // collects reports whether apply has to collect the changes of an initialised replica.
@@ -34,6 +35,9 @@ func (f *feeds) collects(r *replica) bool { return f.recent.Keeps(r.desc.Load())
 func (f *feeds) prepare(runs []*applyRun) {
 	var ticket changelog.Ticket
 	for _, run := range runs {
+		if d := run.r.desc.Load(); len(run.events) > 0 && f.undo.Wants(wire.Span{Start: d.Start, End: d.End}) {
+			f.undo.Record(run.events)
+		}
 		if f.recent.Takes(run.r.desc.Load(), run.events) {
 			if ticket == 0 {
 				ticket = f.recent.Prepare()
@@ -62,6 +66,7 @@ func (f *feeds) record(run *applyRun) []*changelog.History {
 
 // skip records that [start, end) has reached a stamp by changes that apply has not seen (N1).
 func (f *feeds) skip(start, end []byte, stamp uint64) {
+	f.undo.Skip(wire.Span{Start: start, End: end}, stamp)
 	f.recent.Skip(start, end, stamp)
 	f.histories.Skip(start, end, stamp)
 }
@@ -182,15 +187,7 @@ func (f Feed) CatchUp(maxAge time.Duration) (wait func(context.Context) error) {
 // Position returns how far the replica has applied.
 func (f Feed) Position() (feed.Position, error) {
 	stamp := f.r.appliedState().Stamp
-	p := feed.Position{Phase: feed.Following, Stamp: stamp, Mark: stamp, Epoch: f.Desc.Epoch.Version}
-	// A prepared part may commit with any version from its own on (N2). Its table is only announced when the stamp shows.
-	for t := f.r.locks.Load().published(); t != nil; t = t.next.Load() {
-		for _, part := range t.parts.Locked() {
-			if part.Version <= p.Mark && part.Locks.Writes.Meets(wire.Spans{f.Span}) {
-				p.Mark = part.Version - 1
-			}
-		}
-	}
+	p := feed.Position{Phase: feed.Following, Stamp: stamp, Mark: f.r.settled(stamp, f.Span), Epoch: f.Desc.Epoch.Version}
 	return p, f.check()
 }
 

@@ -15,6 +15,7 @@ import (
 // is in memory only and decides only the order: apply and reads check the locks themselves.
 //
 //	get      waits for locks, and keeps nobody waiting
+//	probe    is a get that waits only for the locks that were there when it arrived
 //	scan     also waits for Prepares that are on their way, and keeps later ones waiting, or it might never find its range free
 //	write    waits for everything but reads, and leaves the queue when it goes to the log
 //	prepare  waits for everything but gets, and stays until its locks are published
@@ -59,6 +60,7 @@ type queued struct {
 	until     time.Duration // when a granted claim ends
 	passAt    time.Duration // from when on a renewal of TTLs passes claims and all who wait; 0: never
 	follows   uint64        // the number of the last plain write when the request arrived, and later when it went to the inbox
+	upTo      uint64        // of a probe: it passes the participants that were prepared at higher stamps
 	pace      pace
 	listed    bool
 	granted   bool
@@ -180,6 +182,9 @@ func (q *lockQueue) blockedLocked(e *queued, at int, now time.Duration) bool {
 
 // passesLocked reports whether a request may go on although it conflicts with the locks of p (T10).
 func (q *lockQueue) passesLocked(e *queued, p *apply.Part) bool {
+	if e.upTo != 0 {
+		return p.Version > e.upTo
+	}
 	if e.code.IsRead() {
 		// A read of expired rows waits as a writer of the rows.
 		if e.code != wire.OpGet || len(e.keys.Writes) > 0 || !q.resolves.commits(p.ID) {
@@ -196,7 +201,7 @@ func (q *lockQueue) passesLocked(e *queued, p *apply.Part) bool {
 	}
 	// A read that needs the keys unlocked would starve if each Prepare were applied together with the Resolve before it.
 	return !slices.ContainsFunc(q.mu.list, func(o *queued) bool {
-		return o.code.IsRead() && !o.gone && p.Locks.Conflicts(&o.keys) && !q.passesLocked(o, p)
+		return o.code.IsRead() && o.upTo == 0 && !o.gone && p.Locks.Conflicts(&o.keys) && !q.passesLocked(o, p)
 	})
 }
 
@@ -301,10 +306,10 @@ func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 	return wire.Answer{}, true
 }
 
-// addRead lets a read wait for the locks that conflict with keys.
-func (q *lockQueue) addRead(code wire.OpCode, keys wire.Footprint, req ReadRequest) {
+// addRead lets a read wait for the locks that conflict with keys. upTo is 0 unless it is a probe.
+func (q *lockQueue) addRead(code wire.OpCode, keys wire.Footprint, upTo uint64, req ReadRequest) {
 	w := WriteRequest{Version: req.Version, Req: req.Req, Deadline: req.Deadline, Waiter: req.Waiter}
-	e := &queued{q: q, code: code, keys: keys, req: w, since: q.r.store.clock.Boot()}
+	e := &queued{q: q, code: code, keys: keys, upTo: upTo, req: w, since: q.r.store.clock.Boot()}
 	q.mu.Lock()
 	ok := q.insertLocked(e, len(q.mu.list))
 	q.mu.Unlock()

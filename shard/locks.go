@@ -111,6 +111,7 @@ func (l *locks) init(cacheBytes int64, reg prometheus.Registerer) {
 // announce tells readers what the machine of a replica is about to commit. The caller owns the machine.
 func (l *locks) announce(r *replica) {
 	r.announceRemovals()
+	r.announced.Store(r.machine.Stamp())
 	if parts := r.machine.Parts(); parts != r.locks.Load().parts() {
 		locksOf(r).published().next.Store(&lockTable{parts: parts})
 	}
@@ -214,7 +215,11 @@ func (s *Store) AwaitLocks(op *wire.Op, req ReadRequest) {
 		return
 	}
 	req.Version = op.Version
-	locksOf(r).queue.addRead(op.Code, op.Footprint(), req)
+	if op.Past == wire.PastProbe {
+		locksOf(r).queue.addRead(wire.OpGet, op.Footprint(), op.Began, req)
+		return
+	}
+	locksOf(r).queue.addRead(op.Code, op.Footprint(), 0, req)
 }
 
 // Coordinates reports whether this store is the one to coordinate a Transact: it leads the shard of its key. If not, it

@@ -67,6 +67,10 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 			req.Waiter.Complete(req.Req, a)
 			continue
 		}
+		if req.Settled {
+			r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.OK})
+			continue
+		}
 		if (req.Follower || req.MaxAge > 0) && s.asks.read(r, req, now) {
 			continue
 		}
@@ -403,11 +407,16 @@ func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
 		return appendAnswer(buf, op, 0, answerText(wire.Invalid, err.Error()))
 	}
 	at, t := len(buf), timed{}
-	switch op.Code {
-	case wire.OpGet:
+	switch {
+	case op.Past == wire.PastRead:
+		t = r.beginRead()
+		buf = s.readPast(r, op, buf)
+	case op.Past != wire.Present:
+		return s.readPast(r, op, buf)
+	case op.Code == wire.OpGet:
 		t = r.beginRead()
 		buf = s.get(r, op, buf)
-	case wire.OpScan:
+	case op.Code == wire.OpScan:
 		t = r.beginRead()
 		buf = s.scan(r, op, buf, end)
 	default:
@@ -426,7 +435,7 @@ func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
 // descriptor and freeze are checked, and the lease is checked again by a clock that is read after all of this. That
 // last check notices a pause at any point before.
 func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) {
-	if op.Code != wire.OpGet || s.live == nil {
+	if op.Code != wire.OpGet || op.Past != wire.Present || s.live == nil {
 		return buf, false
 	}
 	r := s.replicas.serving(op.Shard)
@@ -487,12 +496,14 @@ type beforeView struct {
 	version uint64     // of the descriptor whose range the locks cover
 	locks   *lockTable // nil: the replica has never had any
 	stamp   uint64     // with FlagStamps
+	lag     wire.Lag   // with FlagStamps
 }
 
 func (r *replica) beforeView(op *wire.Op) (v beforeView) {
 	v.version = r.desc.Load().Epoch.Version
 	if op.Flags&wire.FlagStamps != 0 {
 		v.stamp = r.appliedState().Stamp
+		v.lag = r.lag(v.stamp)
 	}
 	v.locks = r.locks.Load().published()
 	return v
@@ -518,7 +529,7 @@ func (s *Store) get(r *replica, op *wire.Op, buf []byte) []byte {
 	before := r.beforeView(op)
 	h, out, ok, err := s.engine.Get(op.Key, buf)
 	d := r.desc.Load()
-	a.Version = d.Epoch.Version
+	a.Version, a.Lag = d.Epoch.Version, before.lag
 	switch {
 	case r.dataGoing.Load(): // checked after the look-up, which may have found the data gone or replaced
 		return appendAnswer(buf[:at], op, a.Version, r.notLeader())
@@ -587,7 +598,7 @@ func (s *Store) scan(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
 		return appendAnswer(buf[:at], op, d.Epoch.Version, r.mismatchOf(op))
 	}
 	rows, size := wire.SplitScanArg(op.Arg)
-	a := wire.Answer{Req: op.Req, Version: d.Epoch.Version}
+	a := wire.Answer{Req: op.Req, Version: d.Epoch.Version, Lag: before.lag}
 	buf = a.AppendHeader(buf, 0)
 	page := pageBounds{
 		rows: s.pageRows(rows), size: s.pageBytes(size), keysOnly: op.Flags&wire.FlagKeysOnly != 0,

@@ -58,6 +58,7 @@ type replica struct {
 	lease      atomic.Pointer[lease]         // of this leader; nil: none
 	locks      atomic.Pointer[replicaLocks]  // nil: it has met no part and no claim
 	removed    atomic.Uint64                 // no row was removed at a higher stamp; stored before the removal shows
+	announced  atomic.Uint64                 // no change has a higher version; stored before feeds sees the change
 	removals   atomic.Pointer[removalLog]    // which keys were removed; nil unless transactions have recently asked
 	skips      atomic.Pointer[apply.Skips]   // stamps that the shard never had; stored before a higher one shows
 	silent     atomic.Int64                  // ticks since the last word from a leader, or since this one led

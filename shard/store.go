@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/changelog"
 	"github.com/shardd/shardd/shard/liveness"
@@ -116,6 +117,10 @@ func (s *Store) initParts() {
 	cfg := &s.cfg
 	s.feeds.histories = changelog.New(cfg.WatchHistoryBytes, historyLinger)
 	s.feeds.recent = changelog.NewRecent(cfg.RecentChangesBytes, s.engine.Pin)
+	s.feeds.undo = changelog.NewUndo(cfg.RecentChangesBytes, s.engine)
+	promutil.With(cfg.Registerer).GaugeFunc("shardd_shard_old_row_bytes",
+		"Memory used by replaced rows that read-only transactions may still need. At a quarter of watch-history, the oldest readers fail.",
+		func() float64 { return float64(s.feeds.undo.Bytes()) })
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
 	s.locks.init(cfg.Limits.StoreApply/8, cfg.Registerer)
 	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, gate: cfg.Gate, upkeep: cfg.Upkeep, describe: s.engine.DescribeSpace}

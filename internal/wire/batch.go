@@ -111,6 +111,9 @@ func (o *Op) MinVersion() clusterversion.Version {
 	if o.Flags&(FlagSession|FlagReturnValue) != 0 {
 		v = max(v, v2)
 	}
+	if len(o.Value) > base.MaxBatchSize+int(beyondMaxValue(o.Code, 0)) {
+		v = max(v, v6)
+	}
 	if o.HasRequestID() {
 		v = max(v, v4)
 	}

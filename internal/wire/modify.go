@@ -126,6 +126,7 @@ const (
 	CauseOverflow   Cause = 2
 	CauseValueSize  Cause = 3
 	CauseBatchSize  Cause = 4
+	CauseNotBinary  Cause = 5
 )
 
 // String says what was found, and what to do.
@@ -133,6 +134,8 @@ func (c Cause) String() string {
 	switch c {
 	case CauseNotANumber:
 		return "the value is not a whole number in decimal digits: put one, or delete the key"
+	case CauseNotBinary:
+		return "the value is not a counter of eight bytes: put one, or delete the key"
 	case CauseOverflow:
 		return "the sum does not fit a signed number of 64 bits"
 	case CauseValueSize:

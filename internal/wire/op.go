@@ -68,6 +68,7 @@ const HeaderSize = 48
 type Op struct {
 	Code    OpCode
 	Flags   uint8
+	Past    PastMode // of a Get or Scan
 	Req     uint64
 	Shard   base.ShardID
 	Version uint64 // Epoch.Version that the sender believes; conf changes do not disturb data operations
@@ -77,9 +78,12 @@ type Op struct {
 	Session Session // with FlagSession on a write, nowhere else
 	Key     []byte
 	Value   []byte
+	At      uint64 // the version that goes with Past
+	// Keeper is the node that has the history for a read of the past, or 0. A router tries it first. It is no part of the encoding.
+	Keeper base.StoreID
 	// Trace is the span that sends the operation, if that is sampled. It is no part of the encoding; see OpTraceContext.
 	Trace *TraceContext
-	// Began is the stamp at which a read first met an expired row at this node, or 0. It is no part of the encoding either.
+	// Began is the stamp at which a read first met an expired row at this node, or a probe a lock, or 0. It is no part of the encoding either.
 	Began uint64
 	// Owner says whose share of the CPU a scan uses, and is 0 for the cluster's own scans. Append does not encode it; see AppendScanTag.
 	Owner uint32
@@ -112,14 +116,14 @@ var ErrInvalid = errors.New("invalid operation")
 var ErrUnknown = fmt.Errorf("unknown to this binary: %w", ErrInvalid)
 
 // maxValueLen is the most that an operation's value section may hold: a Batch with its sub-headers.
-const maxValueLen = base.MaxBatchSize
+const maxValueLen = base.MaxTxnSize
 
-// beyondMaxValue is how many bytes more the operation at the front of b may hold, for what comes before its steps.
-func beyondMaxValue(b []byte) uint32 {
+// beyondMaxValue is how many bytes more an operation may hold, for what comes before its steps.
+func beyondMaxValue(code OpCode, flags uint8) uint32 {
 	switch {
-	case OpCode(b[4]) == OpPrepare:
+	case code == OpPrepare:
 		return 2 * MaxSpanBytes
-	case b[5]&FlagSession != 0:
+	case flags&FlagSession != 0:
 		return SessionSize
 	}
 	return 0
@@ -132,6 +136,8 @@ func (o *Op) Size() int {
 		n += ageSize
 	} else if o.HasSession() {
 		n += SessionSize
+	} else if o.Past != Present {
+		n += pastSize
 	}
 	return n
 }
@@ -142,7 +148,11 @@ const ageSize = 4
 // Append encodes the operation at the end of buf. The caller has validated it.
 func (o *Op) Append(buf []byte) []byte {
 	buf = binary.BigEndian.AppendUint32(buf, uint32(o.Size()))
-	buf = append(buf, byte(o.Code), o.Flags)
+	code := byte(o.Code)
+	if o.Past != Present {
+		code |= pastBit
+	}
+	buf = append(buf, code, o.Flags)
 	buf = binary.BigEndian.AppendUint16(buf, uint16(len(o.Key)))
 	buf = binary.BigEndian.AppendUint64(buf, o.Req)
 	buf = binary.BigEndian.AppendUint64(buf, uint64(o.Shard))
@@ -155,6 +165,8 @@ func (o *Op) Append(buf []byte) []byte {
 		buf = binary.BigEndian.AppendUint32(buf, o.MaxAge)
 	} else if o.HasSession() {
 		buf = o.Session.append(buf)
+	} else if o.Past != Present {
+		buf = binary.BigEndian.AppendUint64(append(buf, byte(o.Past)), o.At)
 	}
 	return append(buf, o.Value...)
 }
@@ -168,7 +180,7 @@ func DecodeOp(b []byte, o *Op) (raw, rest []byte, err error) {
 	}
 	total := binary.BigEndian.Uint32(b)
 	klen, vlen := int(binary.BigEndian.Uint16(b[6:])), binary.BigEndian.Uint32(b[40:])
-	if vlen > maxValueLen && vlen > maxValueLen+beyondMaxValue(b) {
+	if vlen > maxValueLen && vlen > maxValueLen+beyondMaxValue(OpCode(b[4]), b[5]) {
 		return nil, nil, fmt.Errorf("the operation's value section has %d bytes, but the limit is %d: %w", vlen, maxValueLen, ErrInvalid)
 	}
 	if uint64(total) != uint64(HeaderSize)+uint64(klen)+uint64(vlen) {
@@ -199,6 +211,10 @@ func DecodeOp(b []byte, o *Op) (raw, rest []byte, err error) {
 			return nil, nil, fmt.Errorf("%s: the %d-byte value section is too short to hold a session: %w", o.Code, vlen, ErrInvalid)
 		}
 		o.Session, o.Value = decodeSession(o.Value), o.Value[SessionSize:]
+	} else if o.Code&pastBit != 0 {
+		if err := o.decodePast(raw); err != nil {
+			return nil, nil, err
+		}
 	}
 	return raw, b[total:], nil
 }
@@ -216,6 +232,11 @@ func (o *Op) Validate() error {
 	}
 	if len(o.Key) == 0 || len(o.Key) > base.MaxKeySize+1 {
 		return keyError(o.Code, len(o.Key))
+	}
+	if o.Past != Present {
+		if err := o.validatePast(); err != nil {
+			return err
+		}
 	}
 	if o.stale() && o.MaxAge == 0 {
 		return fmt.Errorf("%s: the max age of a stale read must not be 0: %w", o.Code, ErrInvalid)
@@ -251,7 +272,7 @@ func validateOperand(c OpCode, key, value []byte) error {
 		return checkRange(c, key, value)
 	case checkedRange:
 		return checkRange(c, key, value[min(len(value), 4):])
-	case number:
+	case number, binaryNumber:
 		size = 8
 	case clusterID:
 		size = clusterSize
@@ -361,7 +382,7 @@ func IsLocked(b []byte) bool { return b[5]&FlagLocked != 0 }
 
 // AnswerHeaderSize is the fixed part of an answer, in bytes:
 //
-//	0 u32 length of the whole answer | 4 u8 code | 5 u8 flags | 6 u16 reserved | 8 u64 request id | 16 u64 arg
+//	0 u32 length of the whole answer | 4 u8 code | 5 u8 flags | 6 u16 Lag | 8 u64 request id | 16 u64 arg
 //	24 u64 epoch version that served it | 32 payload
 const AnswerHeaderSize = 32
 
@@ -376,6 +397,7 @@ const MaxAnswerSize = 16 << 20
 type Answer struct {
 	Code    Code
 	Flags   uint8
+	Lag     Lag
 	Req     uint64
 	Arg     uint64
 	Version uint64 // Epoch.Version of the descriptor that served the operation
@@ -405,7 +427,7 @@ func (a *Answer) Append(buf []byte) []byte {
 // AppendHeader encodes only the header for a payload of n bytes that the caller appends itself.
 func (a *Answer) AppendHeader(buf []byte, n int) []byte {
 	buf = binary.BigEndian.AppendUint32(buf, uint32(AnswerHeaderSize+n))
-	buf = append(buf, byte(a.Code), a.Flags, 0, 0)
+	buf = append(buf, byte(a.Code), a.Flags, byte(a.Lag>>8), byte(a.Lag))
 	buf = binary.BigEndian.AppendUint64(buf, a.Req)
 	buf = binary.BigEndian.AppendUint64(buf, a.Arg)
 	return binary.BigEndian.AppendUint64(buf, a.Version)
@@ -427,7 +449,7 @@ func DecodeAnswer(b []byte, a *Answer) (rest []byte, err error) {
 		return nil, fmt.Errorf("the response has %d bytes, but only %d are left: %w", total, len(b), ErrTruncated)
 	}
 	*a = Answer{
-		Code: Code(b[4]), Flags: b[5],
+		Code: Code(b[4]), Flags: b[5], Lag: Lag(binary.BigEndian.Uint16(b[6:])),
 		Req:     binary.BigEndian.Uint64(b[8:]),
 		Arg:     binary.BigEndian.Uint64(b[16:]),
 		Version: binary.BigEndian.Uint64(b[24:]),

@@ -2,6 +2,7 @@ package wire
 
 import (
 	"bytes"
+	"encoding/binary"
 	"fmt"
 	"slices"
 
@@ -49,6 +50,7 @@ const (
 	OpRotate       OpCode = 30 // the leader removes old request records: Key is any key of the shard, Arg its number of rotations
 	OpReplay       OpCode = 31 // writes changes from an archive; see Replay
 	OpFenced       OpCode = 32 // puts and deletes under a fencing token; see fenced.go
+	OpAddBinary    OpCode = 33 // the row and Value are little-endian numbers of eight bytes; the sum wraps around
 )
 
 // opInfo is one row of opTable.
@@ -101,6 +103,7 @@ const (
 	noValue      operand = iota
 	userValue            // up to base.MaxValueSize bytes
 	number               // see Number; the row holds decimal digits
+	binaryNumber         // eight bytes, as in the row
 	rangeEnd             // the exclusive end of the range that starts at Key
 	checkedRange         // see CheckRange
 	stepList             // encoded steps; see Sub
@@ -163,6 +166,7 @@ var opTable = [256]opInfo{
 	OpAppend:   {name: "append", since: v2, is: update | copiesRow, operand: userValue, field: "append", onBytes: concat},
 
 	OpPutIfGreater: {name: "put-if-greater", since: v2, is: update, operand: userValue, field: "put_if_greater", onBytes: ifGreater},
+	OpAddBinary:    {name: "add-binary", since: v6, is: update, operand: binaryNumber, onBytes: binarySum},
 }
 
 func sum(stored, n int64) (int64, Cause, bool) {
@@ -171,6 +175,13 @@ func sum(stored, n int64) (int64, Cause, bool) {
 
 func larger(stored, n int64) (int64, Cause, bool)  { return max(stored, n), 0, true }
 func smaller(stored, n int64) (int64, Cause, bool) { return min(stored, n), 0, true }
+
+func binarySum(stored, n []byte) ([]byte, Cause, bool) {
+	if len(stored) != len(n) {
+		return nil, CauseNotBinary, false
+	}
+	return binary.LittleEndian.AppendUint64(nil, binary.LittleEndian.Uint64(stored)+binary.LittleEndian.Uint64(n)), 0, true
+}
 
 func concat(stored, suffix []byte) ([]byte, Cause, bool) {
 	if len(stored)+len(suffix) > base.MaxValueSize {

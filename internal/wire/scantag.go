@@ -46,7 +46,7 @@ func RemoveScanTags(frame []byte) []byte {
 	for len(frame) > 0 {
 		op := frame[:binary.BigEndian.Uint32(frame)]
 		frame = frame[len(op):]
-		if OpCode(op[4]) == OpScan && op[5]&flagScanTag != 0 {
+		if codeOf(op) == OpScan && op[5]&flagScanTag != 0 {
 			flipScanTag(op, -ScanTagSize)
 			op = op[:len(op)-ScanTagSize]
 		}

@@ -89,7 +89,7 @@ func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 		done(wire.Answer{Code: wire.Invalid, Payload: []byte(err.Error())}, nil)
 		return
 	}
-	if op.Owner != 0 && l.Scans != nil {
+	if op.Owner != 0 && op.ReadsPage() && l.Scans != nil {
 		r.op.Owner, r.op.Low = op.Owner, op.Low
 		page := pageOf(l.store, &r.op, timeout)
 		page.Recoded, page.Read = true, r.runInTurn
@@ -164,7 +164,7 @@ func (r *localRead) runInTurn(maxBytes int) scanqueue.Result {
 }
 
 func (r *localRead) run() {
-	if r.op.Code == wire.OpScan {
+	if r.op.ReadsPage() {
 		buf, _ := readPage(r.l.store, r.op, 0)
 		r.respond(buf)
 		return
@@ -184,6 +184,9 @@ func (r *localRead) respond(buf []byte) {
 		r.op.Began = out.Arg
 		r.l.store.AwaitExpiry(&r.op, &out, readRequest(&r.op, 0, r.deadline, r))
 	case out.Flags&wire.FlagLocked != 0:
+		if r.op.Past == wire.PastProbe {
+			r.op.Began = out.Arg
+		}
 		r.l.store.AwaitLocks(&r.op, readRequest(&r.op, 0, r.deadline, r))
 	default:
 		r.done(out, nil)

@@ -336,7 +336,7 @@ func readRequest(op *wire.Op, req uint64, deadline time.Duration, w shard.Waiter
 	return shard.ReadRequest{
 		Shard: op.Shard, Version: op.Version, Key: op.Key, End: scanEnd(op), Req: req, Deadline: deadline, Waiter: w,
 		Follower: op.Flags&wire.FlagFollower != 0, MaxAge: time.Duration(op.MaxAge) * time.Millisecond,
-		IndexOnly: op.Code == wire.OpReadIndex,
+		IndexOnly: op.Code == wire.OpReadIndex, Settled: op.Past == wire.PastRead || op.Past == wire.PastRenew,
 	}
 }
 
@@ -513,8 +513,9 @@ func (st *opStream) encodeSlot(f *finished) {
 	op := &st.mu.slots[f.slot].op
 	code, req, trace := op.Code, op.Req, st.mu.slots[f.slot].trace
 	read := code.IsRead() && f.answer.Code == wire.OK
+	page := op.ReadsPage()
 	var get wire.Op
-	if read && code == wire.OpGet {
+	if read && !page {
 		get = *op
 		if len(f.encoded) >= answerFrame {
 			st.releaseGetsLocked(1)
@@ -531,7 +532,7 @@ func (st *opStream) encodeSlot(f *finished) {
 		a.buf = append(st.room(len(f.encoded)), f.encoded...)
 		transport.PutBuffer(f.encoded)
 		st.pages.release(false)
-	case read && code == wire.OpScan:
+	case read && page:
 		st.queueScan(f.slot)
 		return // the slot stays until the page is there
 	case read && trace != nil:
@@ -566,7 +567,7 @@ func (st *opStream) awaitLocks(id uint64, answer []byte) {
 	due := a.Flags&wire.FlagDue != 0
 	st.mu.Lock()
 	st.mu.slots[id].again = true
-	if due {
+	if due || st.mu.slots[id].op.Past == wire.PastProbe {
 		st.mu.slots[id].op.Began = a.Arg
 	}
 	op, until := st.mu.slots[id].op, st.mu.slots[id].until

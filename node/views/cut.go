@@ -253,7 +253,7 @@ func (t *try) survey(ctx context.Context) (rest time.Duration, err error) {
 	if t.reserves {
 		sv.reserveAll(ctx)
 	} else {
-		sv.ask(t.nodes, &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold), Principal: t.caller.Principal})
+		sv.ask(t.nodes, &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold), Principal: t.share})
 		sv.replies.Until(ctx, sv.take)
 	}
 	if len(sv.refusals) > 0 {
@@ -271,7 +271,7 @@ func (sv *surveyor) reserveAll(ctx context.Context) {
 	for nodes, pause := t.nodes, firstPause; ; nodes, pause = t.s.allNodes(), min(2*pause, surveyRound) {
 		t.asked = distinct(append(t.asked, nodes...))
 		sv.ask(nodes, &pb.SurveyShardsRequest{
-			Ranges: rangesOf(t.toHold), Principal: t.caller.Principal, ViewId: t.id, Missing: rangesOf(t.shards.gaps(t.toHold)),
+			Ranges: rangesOf(t.toHold), Principal: t.share, ViewId: t.id, Missing: rangesOf(t.shards.gaps(t.toHold)),
 		})
 		round, cancel := context.WithTimeout(ctx, surveyRound)
 		done := sv.replies.Until(round, sv.take)
@@ -337,7 +337,7 @@ func (t *try) newHoldRequest(ctx context.Context) *pb.HoldShardsRequest {
 func (t *try) hold(ctx context.Context) error {
 	s := t.s
 	req := t.newHoldRequest(ctx)
-	req.Reserved, req.Copy, req.Principal = true, !t.cutOnly, t.caller.Principal
+	req.Reserved, req.Copy, req.Principal = true, !t.cutOnly, t.share
 	hold := bind(s, s.HoldShards, peerClient.HoldShards)
 	if req.Copy {
 		t.asked = distinct(append(t.asked, t.followers...))

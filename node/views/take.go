@@ -99,6 +99,7 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 type order struct {
 	s      *Service
 	caller Caller
+	share  string // whose share of max-views the copies count against; "": nobody's
 	ttl    time.Duration
 	spans  wire.Spans // to be read
 	toHold wire.Spans // these, and the anchors of parts that could not be sealed
@@ -115,6 +116,10 @@ func (s *Service) newOrder(req *pb.OpenViewRequest, c Caller) (*order, error) {
 			"upgrade all nodes, and see `shardctl upgrade status`", s.cfg.Gate.Active())
 	}
 	o := &order{s: s, caller: c, ttl: cmp.Or(time.Duration(req.TtlMs)*time.Millisecond, defaultTTL)}
+	o.share = c.Principal
+	if req.Narrow { // only transactions set this, and they must leave views for backups even without access control
+		o.share = cmp.Or(o.share, "the group of all transactions")
+	}
 	if o.ttl < minTTL || o.ttl > maxTTL {
 		return nil, status.Errorf(codes.InvalidArgument, "the time to live is %s, but must be %s to %s", o.ttl, minTTL, maxTTL)
 	}
@@ -241,7 +246,7 @@ func (t *try) callPin() {
 		for _, rep := range h.desc.Replicas {
 			if reqs[rep.Store] == nil {
 				reqs[rep.Store] = &pb.PinShardsRequest{
-					ViewId: t.id, Principal: t.caller.Principal, Reserved: t.reserves, LeadersCopied: slices.Contains(t.copied, rep.Store),
+					ViewId: t.id, Principal: t.share, Reserved: t.reserves, LeadersCopied: slices.Contains(t.copied, rep.Store),
 				}
 			}
 			if t.reserves && rep.Store == h.leader {

@@ -637,6 +637,9 @@ func New(e *engine.Engine, d *base.Descriptor, st engine.AppliedState) *Machine 
 // less than an old one.
 func (m *Machine) Removed() uint64 { return m.removed }
 
+// Stamp returns Applied().Stamp.
+func (m *Machine) Stamp() uint64 { return m.state.Stamp }
+
 // Applied returns the state after the last call. It is in the engine once that call's batch is committed. Its Conf must
 // not be changed.
 func (m *Machine) Applied() engine.AppliedState { return m.state }

@@ -1,0 +1,242 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
+)
+
+// state is a fixed state of some keys that transactions read. Exactly one of past and snapshot is set.
+type state struct {
+	past     *router.Past
+	snapshot *Snapshot
+}
+
+// exact reports whether a reader of the state is strictly serializable.
+func (s *state) exact() bool { return s.past == nil || s.past.Exact }
+
+func (s *state) close() {
+	if s.past != nil {
+		s.past.Close()
+	} else {
+		_ = s.snapshot.Close() // it expires otherwise
+	}
+}
+
+// get reads routing keys.
+func (s *state) get(ctx context.Context, keys [][]byte) ([]Value, error) {
+	if s.past != nil {
+		return valuesOf(s.past.Get(ctx, keys))
+	}
+	userKeys := make([][]byte, len(keys))
+	for i, key := range keys {
+		userKeys[i] = key[1:]
+	}
+	return s.snapshot.MultiGet(ctx, userKeys)
+}
+
+func valuesOf(answers []wire.Answer, err error) ([]Value, error) {
+	values := make([]Value, len(answers))
+	for i := range answers {
+		if a := &answers[i]; a.Code == wire.OK {
+			values[i] = Value{Bytes: a.Payload, Version: a.Arg}
+		}
+	}
+	return values, err
+}
+
+func (s *state) scan(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
+	if s.past != nil {
+		return s.past.Scan(ctx, span, o)
+	}
+	return func(yield func(wire.Row, error) bool) {
+		err := s.snapshot.scan(ctx, span, o, func(row Row) bool {
+			return yield(wire.Row{Key: base.UserKey(row.Key), Value: row.Value, Version: row.Version}, nil)
+		})
+		if err != nil {
+			yield(wire.Row{}, err)
+		}
+	}
+}
+
+// readError returns the public form of the error of a transaction's read of a user key.
+func readError(op string, key []byte, err error) error {
+	if e, ok := errors.AsType[*OpError](err); ok {
+		return e
+	}
+	if e, ok := errors.AsType[*router.Error](err); ok && e.Op == wire.OpGet {
+		key = e.Key[1:]
+	}
+	switch {
+	case errors.Is(err, router.ErrOutdated):
+		err = fmt.Errorf("%w: %w", ErrConflict, err)
+	case errors.Is(err, router.ErrHistoryLost):
+		err = fmt.Errorf("%w: %w", ErrSnapshotLost, err)
+	}
+	return opError(op, key, err)
+}
+
+// purpose says who needs a state.
+type purpose uint8
+
+const (
+	forRead  purpose = iota // any state, at any cost
+	forView                 // an exact state, if all shards respond
+	forTrial                // any state, if all shards respond and no writer has to pause
+)
+
+// probeTimeout is how long a transaction waits for shards that it may not need.
+const probeTimeout = time.Second
+
+// openState finds a state of the whole Range. It takes a read snapshot only if it has to.
+func (r *Range) openState(ctx context.Context, p purpose) (*state, error) {
+	timeout := probeTimeout
+	if p == forRead {
+		timeout = r.db.timeout
+	}
+	probing, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if _, ok := ctx.Deadline(); ok && p == forRead {
+		probing = ctx
+	}
+	var past *router.Past
+	err := ErrDenied
+	if p == forRead || !r.db.states.denied.Load() {
+		past, err = r.db.router.OpenPast(probing, r.span(), p == forView)
+	}
+	if err == nil {
+		return &state{past: past}, nil
+	}
+	denied := errors.Is(err, ErrDenied)
+	if denied {
+		r.db.states.denied.Store(true)
+	}
+	snapshotHelps := denied || errors.Is(err, ErrInvalid) || errors.Is(err, router.ErrUnsettled)
+	if p == forTrial || !snapshotHelps {
+		return nil, opError("read", r.lo, err)
+	}
+	snapshot, err := r.db.snapshot(ctx, wire.Spans{r.span()}, true)
+	if err != nil {
+		return nil, err
+	}
+	return &state{snapshot: snapshot}, nil
+}
+
+// sharedStates lets the concurrent transactions of a Range share a state. A state must be younger than the calls that use it. So
+// the callers that arrive while one is being opened wait together, and one of them opens the next for all.
+type sharedStates struct {
+	denied atomic.Bool // the client lacks rights on some of a Range, so further probes might only fill the audit log
+
+	mu    sync.Mutex
+	lines map[lineKey]*line
+}
+
+type lineKey struct {
+	from, to string
+	purpose  purpose
+}
+
+type line struct {
+	turn  chan struct{} // capacity 1: held while a state is being opened
+	next  *opening      // that has not begun, or nil
+	users int
+}
+
+type opening struct {
+	done  chan struct{} // closed once the fields below users are set
+	users int
+
+	state     *state
+	err       error
+	abandoned bool // its opener has run out of time, which says nothing to the others
+}
+
+// shareState is openState for concurrent callers. Unless it fails, the caller must call release.
+func (r *Range) shareState(ctx context.Context, p purpose) (_ *state, release func(), _ error) {
+	for {
+		l, o, release := r.db.states.join(lineKey{string(r.from), string(r.to), p})
+		opener := false
+		select {
+		case l.turn <- struct{}{}:
+			opener = r.db.states.begin(l, o)
+			if opener {
+				o.state, o.err = r.openState(ctx, p)
+				o.abandoned = errors.Is(o.err, context.Canceled) || outOfTime(ctx)
+				close(o.done)
+			}
+			<-l.turn
+		case <-o.done:
+		case <-ctx.Done():
+			release()
+			return nil, nil, opError("read", r.lo, fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err()))
+		}
+		if o.err == nil {
+			return o.state, release, nil
+		}
+		release()
+		if opener || !o.abandoned {
+			return nil, nil, o.err
+		}
+	}
+}
+
+// outOfTime reports whether a deadline is so close that the router makes no further attempt.
+func outOfTime(ctx context.Context) bool {
+	deadline, ok := ctx.Deadline()
+	return ok && time.Until(deadline) < 100*time.Millisecond
+}
+
+func (s *sharedStates) join(key lineKey) (l *line, o *opening, release func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if l = s.lines[key]; l == nil {
+		l = &line{turn: make(chan struct{}, 1)}
+		s.lines[key] = l
+	}
+	if l.next == nil {
+		l.next = &opening{done: make(chan struct{})}
+	}
+	o = l.next
+	l.users++
+	o.users++
+	return l, o, func() {
+		if unused := s.leave(key, o); unused != nil {
+			unused.close()
+		}
+	}
+}
+
+// begin reports whether the caller, who has the turn, is the one to open o. Otherwise o is done.
+func (s *sharedStates) begin(l *line, o *opening) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if l.next != o {
+		return false
+	}
+	l.next = nil
+	return true
+}
+
+// leave returns the state of o if the caller was its last user.
+func (s *sharedStates) leave(key lineKey, o *opening) *state {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	l := s.lines[key]
+	l.users--
+	o.users--
+	if l.users == 0 {
+		delete(s.lines, key)
+	}
+	if o.users > 0 {
+		return nil
+	}
+	return o.state
+}
