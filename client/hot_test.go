@@ -99,7 +99,8 @@ func TestHotBatchesKeepTheirRateUnderOverload(t *testing.T) {
 						ctx, cancel := context.WithTimeout(t.Context(), deadline)
 						defer cancel()
 						began := time.Now()
-						switch _, err := db.All().Batch(ctx, client.NewBatch().Add(low, 1).Add(high, 1)); {
+						// The condition keeps the batches from sharing a commit.
+						switch _, err := db.All().Batch(ctx, client.NewBatch().IfPresent(hot).Add(low, 1).Add(high, 1)); {
 						case err == nil:
 							succeeded.Add(1)
 						case errors.Is(err, client.ErrAmbiguous):

@@ -35,9 +35,13 @@ func (c shiftedClock) Wall() time.Time { return c.Clock.Wall().Add(time.Duration
 func succeeds[T any](v T, err error) func(testing.TB) T { return testutil.Result(v, err) }
 
 func unaryClient(t *testing.T, c *clienttest.Cluster) pb.KVServiceClient {
+	return pb.NewKVServiceClient(dialNode(t, c))
+}
+
+func dialNode(t *testing.T, c *clienttest.Cluster) *grpc.ClientConn {
 	cc := succeeds(grpc.NewClient(c.Endpoints()[0], append(transport.DialOptions(), grpc.WithContextDialer(c.Dial))...))(t)
 	t.Cleanup(func() { _ = cc.Close() })
-	return pb.NewKVServiceClient(cc)
+	return cc
 }
 
 // Keys from "m" on lie in a second shard.

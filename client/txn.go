@@ -301,6 +301,7 @@ func (tx *Txn) Delete(key []byte) error { return tx.write("delete", wire.OpDelet
 // Add adds n to the number under a key when the transaction commits; see Range.Add. It does not read the key, so transactions
 // that only add to a key do not conflict with each other. To learn the sum, call Get afterwards. The transaction then depends on
 // the key, as after any read. If the value is not a number or the sum overflows, the transaction fails with ErrInvalid.
+// Concurrent transactions that add to one key may commit together, and then have the same version.
 func (tx *Txn) Add(key []byte, n int64, opts ...WriteOption) error {
 	return tx.write("add", wire.OpAdd, key, wire.Number(n), opts...)
 }

@@ -26,6 +26,7 @@ func TestTransactions(t *testing.T) {
 		"changes":  testWhatMakesATxnRunAgain,
 		"fair":     testALoserGetsItsTurn,
 		"crossing": testCrossingBatchesAllHappen,
+		"begin":    testBeginCommitAndRollback,
 		"limits":   testLimitsOfATxn,
 		"modify":   testModifyingStepsMatchThoseOfABatch,
 		"blind":    testBlindWritesDoNotConflict,
@@ -170,6 +171,10 @@ func testWhatMakesATxnRunAgain(t *testing.T, c txnCase) {
 				}
 				if runs++; runs == 1 {
 					change.do()
+					if kind != 0 { // a reader checks its reads only when it meets a newer row
+						c.put(t, "w")
+						tx.Get(c.key("w"))
+					}
 				}
 				return result
 			})
@@ -258,8 +263,8 @@ func testLimitsOfATxn(t *testing.T, c txnCase) {
 			for range tx.Scan(c.Range) {
 			}
 		}),
-		"the limit is 4194304": update(func(tx *client.Txn) {
-			for i := range 4 {
+		"the limit is 10485760": update(func(tx *client.Txn) {
+			for i := range 10 {
 				tx.Put(c.key(fmt.Sprint(i)), make([]byte, 1<<20))
 			}
 		}),

@@ -164,7 +164,8 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 	if len(steps) > base.MaxTxnSize { // the bound of a page can grow after checkSize has counted it
 		return true, tooLarge("update", nil, len(steps))
 	}
-	a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
+	// The leader of a counter coordinates, so that it can commit the additions of many transactions together.
+	a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpBatch, Key: wire.CounterOf(steps), Arg: claim.Owner, Value: steps})
 	if err != nil {
 		e := opError("update", wire.KeyOfStep(steps, 0)[1:], err).(*OpError)
 		e.unresolved.declined, e.unresolved.noVersion = result != nil, tx.writes.bytes == 0

@@ -98,7 +98,8 @@ func divideMemory(total, memTable int64) memoryLimits {
 		firstKeys: int(part(64, 4*base.MaxValueSize, serve.FirstKeys*base.MaxValueSize) / base.MaxValueSize),
 		clients:   int(part(256<<10, 64, 1<<20)), calls: uint32(part(256<<10, 1000, 100_000)),
 		buffer: transport.ReadBuffer, window: int32(part(1024, 64<<10, transport.StreamWindow)),
-		stream: int(part(16, 8*mib, 64*mib)), peer: int(part(32, 8*mib, 64*mib)),
+		stream: int(part(16, 8*mib, 64*mib)),
+		peer:   int(part(32, base.MaxTxnSize+2*mib, 64*mib)), // a larger Raft log entry could never be sent
 		tables: int(part(mib, 8192, mostOpenTables)),
 		chunk:  int(part(128, mib, 16*mib)),
 		pass:   int(min(max(memTable/4, mib), 16*mib)),

@@ -60,6 +60,8 @@ func withoutValues(steps []byte) (bare []byte) {
 		switch s.Code {
 		case wire.OpPut, wire.OpPutFor, wire.OpPutUntil:
 			s.Value = nil
+		case wire.OpSession:
+			continue
 		case wire.OpCheckRange:
 			s = wire.CheckRange(s.Key, s.End(), 0, 0)
 		}

@@ -97,7 +97,7 @@ func (s *Store) probe(r *replica, op *wire.Op, span, shard wire.Span) wire.Answe
 	}
 	floor, next, ok := s.feeds.undo.Keep(span, shard, &r.announced, op.At)
 	if !ok {
-		return s.busy("read-history", busyStoreMs)
+		return wire.Answer{}
 	}
 	// The stamp is taken again, because a Resolve may have raised it before the locks were checked.
 	p := wire.Probe{Settled: settled, High: max(r.appliedState().Stamp, floor), Next: next}

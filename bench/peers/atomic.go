@@ -45,13 +45,14 @@ func atomicCommand() *cobra.Command {
 	f.StringVar(&cfg.Etcd, "etcd", "", "the binary of etcdnode")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each part")
 	f.DurationVar(&cfg.Turn, "turn", 2*time.Second, "duration of one repeat")
-	f.StringArrayVar(&cfg.Only, "only", []string{"repeat", "hot", "bank"}, "run only this part: repeat, hot or bank; repeatable")
+	f.StringArrayVar(&cfg.Only, "only", []string{"repeat", "hot", "bank", "cost", "counter", "readers"}, "run only this part; repeatable")
 	return c
 }
 
 func runAtomic(ctx context.Context, cfg atomicConfig) error {
 	parts := map[string]func(context.Context, atomicConfig, string) error{
 		"repeat": measureRepeat, "hot": measureHot, "bank": measureBank,
+		"cost": measureCost, "counter": measureCounter, "readers": measureReaders,
 	}
 	if cfg.Repeats < 1 || cfg.Turn <= 0 {
 		return errors.New("--repeats and --turn must be positive")
@@ -59,7 +60,7 @@ func runAtomic(ctx context.Context, cfg atomicConfig) error {
 	fmt.Println(sysinfo.DescribeMachine())
 	for _, name := range cfg.Only {
 		if parts[name] == nil {
-			return fmt.Errorf("--only %s: want repeat, hot or bank", name)
+			return fmt.Errorf("--only %s: want repeat, hot, bank, cost, counter or readers", name)
 		}
 		if err := inScratch(os.TempDir(), func(dir string) error { return parts[name](ctx, cfg, dir) }); err != nil {
 			return fmt.Errorf("%s: %w", name, err)

@@ -135,6 +135,7 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 
 	s.transactions = workload.NewTransactions(s.timeline, second, s.bare, s.dice.Uint64())
 	s.transactions.Pace, s.transactions.ClockError = s.rhythm.wait, s.scenario.clockError
+	s.transactions.EveryRun = true
 
 	for prefix := range registerPrefixes {
 		workload.Fill(s.timeline, s.db, prefix, fillBytes)

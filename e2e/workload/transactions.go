@@ -35,6 +35,8 @@ type Transactions struct {
 	Pace Pacer
 	// ClockError bounds how far the wall clock of any node is from that of the clients.
 	ClockError time.Duration
+	// EveryRun checks the runs that Update and View discard, too. It needs cluster version 6.
+	EveryRun bool
 
 	t         testing.TB
 	db, bare  *client.DB // with and without sessions
@@ -70,7 +72,7 @@ func (l *Transactions) now() time.Duration { return l.clock.now() }
 
 // TransactionBoundaries returns, for each workload, the keys at which shards may be split so that its keys lie on both sides.
 func TransactionBoundaries() [][][]byte {
-	return [][][]byte{accountKeys()[1:], indexBoundaries(), listBoundaries()[1:], watchBoundaries()[1:]}
+	return [][][]byte{accountKeys()[1:], indexBoundaries(), listBoundaries()[1:], watchBoundaries()[1:], fileBoundaries()}
 }
 
 // Run starts the clients of one round. finish waits until they have done every kind of work, stops them and judges the round.
@@ -78,7 +80,7 @@ func (l *Transactions) Run(round int) (finish func()) {
 	ctx, clients := newClientGroup(l.t.Context(), l.t)
 	l.lists = &appendLists{round: round}
 	l.workloads = []clientSet{bankWorkload(), indexWorkload(), l.lists.workload(), l.snapshots.workload(l.lists), expiringWorkload(round),
-		singleKeyWorkload(round)}
+		singleKeyWorkload(round), fileWorkload()}
 	watches, judgeWatches := l.watchWorkload(round)
 	l.workloads = append(l.workloads, watches)
 	from, id := l.now(), 0
@@ -143,7 +145,7 @@ func (l *Transactions) judge(round int) {
 	var final history.Lists
 	err := l.db.View(ctx, func(tx *client.Txn) (err error) {
 		final, err = readLists(tx, l.lists.allKeys())
-		return errors.Join(err, auditBankByScan(l.db, tx), auditIndex(l.db, tx))
+		return errors.Join(err, auditBankByScan(l.db, tx), auditIndex(l.db, tx), auditFiles(l.db, tx, 0))
 	})
 	if err == nil {
 		err = history.CheckLists(l.lists.mu.txns, final)
@@ -260,9 +262,18 @@ func (c *txnClient) do(op string, timeout time.Duration, f func(context.Context)
 
 func (c *txnClient) update(op string, f func(*client.Txn) error) history.Outcome {
 	return c.write(op, func(ctx context.Context) error {
-		_, err := c.resolve(c.db.Update(ctx, f))
+		_, err := c.resolve(c.db.Update(ctx, func(tx *client.Txn) error { return c.checkRun(op, f(tx)) }))
 		return err
 	})
+}
+
+// checkRun fails the test if the result of one run is a broken invariant, and returns the result.
+func (c *txnClient) checkRun(op string, result error) error {
+	_, ofClient := errors.AsType[*client.OpError](result)
+	if c.load.EveryRun && result != nil && !ofClient && !errors.Is(result, errDeclined) {
+		c.load.t.Errorf("%s, in one run of client %d: %v", op, c.id, result)
+	}
+	return result
 }
 
 // resolve settles the error of a write if that is ambiguous. The error is then nil if the write was applied, and errDeclined if it
@@ -292,7 +303,7 @@ type reader interface {
 
 func (c *txnClient) view(op string, f func(reader) error) (ok bool) {
 	return c.read(op, func(ctx context.Context) error {
-		return c.db.View(ctx, func(tx *client.Txn) error { return f(tx) })
+		return c.db.View(ctx, func(tx *client.Txn) error { return c.checkRun(op, f(tx)) })
 	})
 }
 

@@ -89,7 +89,7 @@ type Pacer func(ctx context.Context, workload string)
 
 // Names returns the names that a Pacer is called with, except by the workloads that need a keyspace.
 func Names() []string {
-	return []string{"registers", "transfers", "bank", "index", "lists", "long snapshots", "expiry", "single keys", "watches"}
+	return []string{"registers", "transfers", "bank", "index", "lists", "long snapshots", "expiry", "single keys", "watches", "files"}
 }
 
 // wait reports whether the client is to go on. A nil Pacer does not wait.

@@ -173,7 +173,7 @@ func (s *Sub) Validate() error {
 	return validateOperand(s.Code, s.Key, s.Value)
 }
 
-func validateSteps(steps []byte) error {
+func validateSteps(in OpCode, steps []byte) error {
 	if len(steps) == 0 {
 		return fmt.Errorf("batch: no steps: %w", ErrInvalid)
 	}
@@ -187,6 +187,9 @@ func validateSteps(steps []byte) error {
 		}
 		if err := s.Validate(); err != nil {
 			return err
+		}
+		if s.Code.BetweenNodes() && in != OpPrepare {
+			return fmt.Errorf("%s is not allowed as a step of a %s: %w", s.Code, in, ErrInvalid)
 		}
 		if wrote = wrote || s.IsWrite(); s.Code == OpCheckRange {
 			if wrote { // nothing would bound the rows that it skips
@@ -225,5 +228,5 @@ func validateClaim(o *Op) error {
 	case len(o.Value) == 0:
 		return nil
 	}
-	return validateSteps(o.Steps())
+	return validateSteps(o.Code, o.Steps())
 }

@@ -26,6 +26,19 @@ func (s *Sub) CopiesRow() bool { return s.Code.is(copiesRow) }
 // OnNumber reports whether the step's operand and result are numbers.
 func (s *Sub) OnNumber() bool { return opTable[s.Code].operand == number }
 
+// Adds reports whether the step adds to a counter.
+func (s *Sub) Adds() bool { return s.Code == OpAdd || s.Code == OpAddBinary }
+
+// CounterOf returns the first key that valid steps add to, or nil.
+func CounterOf(steps []byte) []byte {
+	for _, s := range Steps(steps) {
+		if s.Adds() {
+			return s.Key
+		}
+	}
+	return nil
+}
+
 func (s *Sub) hasTTL() bool { return s.Modifies() && s.Code != OpPutUntil }
 
 // NewNumber returns the number that a valid step on a number makes of an existing value, or the reason why the step fails.

@@ -246,7 +246,7 @@ func (o *Op) Validate() error {
 	}
 	switch opTable[o.Code].operand {
 	case stepList:
-		return validateSteps(o.Value)
+		return validateSteps(o.Code, o.Value)
 	case claimValue:
 		return validateClaim(o)
 	case partValue:
@@ -274,6 +274,11 @@ func validateOperand(c OpCode, key, value []byte) error {
 		return checkRange(c, key, value[min(len(value), 4):])
 	case number, binaryNumber:
 		size = 8
+	case sessionValue:
+		if len(value) == SessionSize && (!decodeSession(value).valid() || decodeSession(value).IsRequest()) {
+			return fmt.Errorf("%s: the step names no session slot: %w", c, ErrInvalid)
+		}
+		size = SessionSize
 	case clusterID:
 		size = clusterSize
 	}

@@ -24,6 +24,10 @@ func drawOp(t *rapid.T) Op {
 		Timeout: rapid.Uint32().Draw(t, "timeout"),
 		Key:     shortBytes.Draw(t, "key"), Value: shortBytes.Draw(t, "value"),
 	}
+	if read := o.Code &^ pastBit; read != o.Code && read.IsRead() {
+		o.Code, o.Flags = read, o.Flags&^flagsAnyReplica
+		o.Past, o.At = PastMode(rapid.ByteMin(1).Draw(t, "mode")), rapid.Uint64().Draw(t, "at")
+	}
 	if o.stale() {
 		o.MaxAge = rapid.Uint32().Draw(t, "max age")
 	}

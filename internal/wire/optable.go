@@ -51,6 +51,7 @@ const (
 	OpReplay       OpCode = 31 // writes changes from an archive; see Replay
 	OpFenced       OpCode = 32 // puts and deletes under a fencing token; see fenced.go
 	OpAddBinary    OpCode = 33 // the row and Value are little-endian numbers of eight bytes; the sum wraps around
+	OpSession      OpCode = 34 // see SessionStep
 )
 
 // opInfo is one row of opTable.
@@ -108,6 +109,7 @@ const (
 	checkedRange         // see CheckRange
 	stepList             // encoded steps; see Sub
 	clusterID            // 16 bytes
+	sessionValue         // see SessionStep
 	claimValue           // see ClaimValue
 	partValue            // see part.go
 	replayValue          // see Replay
@@ -166,7 +168,8 @@ var opTable = [256]opInfo{
 	OpAppend:   {name: "append", since: v2, is: update | copiesRow, operand: userValue, field: "append", onBytes: concat},
 
 	OpPutIfGreater: {name: "put-if-greater", since: v2, is: update, operand: userValue, field: "put_if_greater", onBytes: ifGreater},
-	OpAddBinary:    {name: "add-binary", since: v6, is: update, operand: binaryNumber, onBytes: binarySum},
+	OpAddBinary:    {name: "add-binary", since: v6, is: update, operand: binaryNumber, field: "add_binary", onBytes: binarySum},
+	OpSession:      {name: "session", since: v6, is: checkStep | nodesOnly, operand: sessionValue},
 }
 
 func sum(stored, n int64) (int64, Cause, bool) {

@@ -166,7 +166,7 @@ func validatePartOp(o *Op) error {
 func validatePrepare(o *Op) error {
 	p, err := DecodePart(o.Value)
 	if err == nil {
-		err = validateSteps(p.Steps)
+		err = validateSteps(o.Code, p.Steps)
 	}
 	if err != nil {
 		return err

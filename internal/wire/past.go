@@ -20,6 +20,7 @@ const (
 	// longer has these rows.
 	PastRead PastMode = 1
 	// PastProbe has the leader keep the history of the range for ProbeKeeps. Arg of the response is the node, and its payload a Probe.
+	// There is no payload if the node lacks the memory.
 	PastProbe PastMode = 2
 	// PastRenew has a node keep the rows of the range as of At for RenewalKeeps.
 	PastRenew PastMode = 3

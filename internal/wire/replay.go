@@ -53,7 +53,7 @@ func validateReplay(o *Op) error {
 	if err != nil || len(r.Steps) == 0 {
 		return err
 	}
-	if err := validateSteps(r.Steps); err != nil {
+	if err := validateSteps(o.Code, r.Steps); err != nil {
 		return err
 	}
 	for _, s := range Steps(r.Steps) {

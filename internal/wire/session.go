@@ -31,6 +31,22 @@ func decodeSession(b []byte) Session {
 	return Session{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:]), binary.BigEndian.Uint64(b[16:])}
 }
 
+// SessionStep returns the step by which a Prepare stands for the write of a session slot, as the head of that write would. anchor is
+// the lowest key of the write. So several writes can share one two-phase commit.
+func SessionStep(anchor []byte, s Session) Sub {
+	return Sub{Code: OpSession, Key: anchor, Value: s.append(nil)}
+}
+
+// SessionsOf returns the sessions of the SessionSteps among valid steps.
+func SessionsOf(steps []byte) (out []Session) {
+	for _, s := range Steps(steps) {
+		if s.Code == OpSession {
+			out = append(out, decodeSession(s.Value))
+		}
+	}
+	return out
+}
+
 // StampSecond is a second in version stamps, which count milliseconds above their low 16 bits.
 const StampSecond = 1000 << 16
 

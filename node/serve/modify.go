@@ -2,6 +2,7 @@ package serve
 
 import (
 	"context"
+	"encoding/binary"
 	"fmt"
 
 	"google.golang.org/grpc/codes"
@@ -25,6 +26,8 @@ func modifyStep(s *pb.ModifyStep) (sub wire.Sub, err error) {
 	switch field.Kind() {
 	case protoreflect.Int64Kind:
 		sub.Value = wire.Number(m.Get(field).Int())
+	case protoreflect.Sfixed64Kind:
+		sub.Value = binary.LittleEndian.AppendUint64(nil, uint64(m.Get(field).Int()))
 	case protoreflect.BytesKind:
 		sub.Value = m.Get(field).Bytes()
 	}

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -19,6 +20,8 @@ type batch struct {
 	c      *Coordinator
 	op     wire.Op
 	client string
+	group  bool  // it stands for the members of a group
+	turn   *line // whose turn it has, or nil
 
 	// A batch waits for locks in three ways, all in key order (T6). At first only its last Prepare may wait. For the participants
 	// that are known to be contended, it waits with a claim before it sends any Prepare. If that fails, it becomes ordered.
@@ -91,8 +94,31 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	if b.op.Low {
 		ctx = router.WithLowPriority(ctx)
 	}
-	b.patience = basePatience + time.Duration(len(b.op.Value)>>10)*patiencePerKiB
 	b.startsTTL = b.op.StartsTTL()
+	if b.c.cfg.Gate.Allows(clusterversion.V6) {
+		if a := b.awaitGroup(ctx); a != nil {
+			b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
+			done(*a)
+			return
+		}
+	}
+	t := b.attempts(ctx)
+	if b.turn != nil {
+		b.c.passTurn(b.turn)
+	}
+	a := b.answer(ctx, t)
+	b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
+	b.op, t.pieces = wire.Op{}, nil // no limit counts the batch once it is answered, so nothing may point into it
+	done(a)
+	if t.outcome != committed { // otherwise the Prepares have used the claim up
+		b.unclaim(ctx)
+	}
+	b.finish(t)
+}
+
+// attempts tries the batch as long as that may help, and returns the last attempt.
+func (b *batch) attempts(ctx context.Context) *try {
+	b.patience = basePatience + time.Duration(len(b.op.Value)>>10)*patiencePerKiB
 	b.claim.Owner, b.uncount = cmp.Or(b.op.Arg, rand.Uint64()|1), func() {}
 	t := b.try(ctx)
 	for t.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()) {
@@ -107,17 +133,13 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 		case sealed:
 			b.patience = min(2*b.patience, maxPatience)
 		}
+		if b.group && b.ordered { // the members must not all wait for the keys or the shard of one
+			break
+		}
 		t = b.try(ctx)
 	}
 	b.uncount()
-	a := b.answer(ctx, t)
-	b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
-	b.op, t.pieces = wire.Op{}, nil // no limit counts the batch once it is answered, so nothing may point into it
-	done(a)
-	if t.outcome != committed { // otherwise the Prepares have used the claim up
-		b.unclaim(ctx)
-	}
-	b.finish(t)
+	return t
 }
 
 func (b *batch) unclaim(ctx context.Context) {
@@ -302,6 +324,11 @@ func (b *batch) predictConflicts(t *try) {
 			if n := b.c.writers.most(p.Steps); n > most+most/4 {
 				b.contended[i], most = true, n
 			}
+		}
+	}
+	if b.group { // the previous turn still has its locks
+		for i, p := range t.pieces {
+			b.contended[i] = b.contended[i] || p.Span.Contains(wire.CounterOf(b.op.Value))
 		}
 	}
 	b.uncount = b.c.writers.add(b.op.Value)

@@ -5,6 +5,7 @@
 //
 //	batch.go       the coordinator: divides a batch by shard, prepares the participants, responds, and retries
 //	contention.go  predicts which keys a batch will have to wait for
+//	group.go       commits batches that add to one counter together
 //	resolve.go     determines the outcome of an attempt, and applies it in all shards
 //	recover.go     finishes attempts that their coordinator has abandoned
 //
@@ -24,17 +25,19 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
 )
 
-// Config says for which node batches are run. All fields but Registerer are required.
+// Config says for which node batches are run. All fields but Gate and Registerer are required.
 type Config struct {
 	Node       base.StoreID
 	Store      *shard.Store
 	Router     *router.Router
+	Gate       *clusterversion.Gate
 	Clock      clock.Clock
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
@@ -46,6 +49,7 @@ type Coordinator struct {
 	metrics *metrics
 	born    atomic.Uint64 // of the last try, or the highest seal floor that was met
 	writers writers
+	lines   lines
 
 	ctx     context.Context // ends with Run
 	cancel  context.CancelFunc
@@ -66,6 +70,7 @@ type Coordinator struct {
 // New returns a Coordinator. It takes batches until Run has ended.
 func New(cfg Config) *Coordinator {
 	c := &Coordinator{cfg: cfg, metrics: newMetrics(cfg.Registerer), wake: make(chan struct{}, 1)}
+	c.lines.of = make(map[string]*line)
 	c.writers.seed = maphash.MakeSeed()
 	c.watching.tries = make(map[wire.TxnID]*watched)
 	c.ctx, c.cancel = context.WithCancel(context.Background())

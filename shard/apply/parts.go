@@ -27,8 +27,9 @@ type Part struct {
 	wire.Part
 	Locks wire.Footprint // of its steps
 
-	name   engine.PartName
-	record []byte // encoded; everything above points into it
+	members []wire.Session // of its steps, if it belongs to a group commit
+	name    engine.PartName
+	record  []byte // encoded; everything above points into it
 }
 
 // PartName returns the name under which the record of a part is stored.
@@ -39,7 +40,7 @@ func PartName(id wire.TxnID, number uint16) (name engine.PartName) {
 
 func decodePart(record []byte) (*Part, error) {
 	p, err := wire.DecodePart(record)
-	return &Part{Part: p, Locks: wire.FootprintOf(p.Steps), name: PartName(p.ID, p.Number), record: record}, err
+	return &Part{Part: p, Locks: wire.FootprintOf(p.Steps), members: wire.SessionsOf(p.Steps), name: PartName(p.ID, p.Number), record: record}, err
 }
 
 // newPart returns a record that shares no memory with p, which is valid.
@@ -121,8 +122,9 @@ func (t *Parts) HasLocks(id wire.TxnID) bool {
 
 // headOf returns the prepared head of a try of the write that s names, or nil.
 func (t *Parts) headOf(s wire.Session) *Part {
+	same := func(o wire.Session) bool { return o.Slot == s.Slot && o.Sequence == s.Sequence }
 	for _, p := range t.Locked() {
-		if p.State == wire.PartPrepared && p.Session.Slot == s.Slot && p.Session.Sequence == s.Sequence {
+		if (p.State == wire.PartPrepared && same(p.Session)) || slices.ContainsFunc(p.members, same) {
 			return p
 		}
 	}
@@ -351,6 +353,11 @@ func (r *run) prepare(op *wire.Op) error {
 	}
 	asked.State, asked.Version = wire.PartPrepared, st.Stamp
 	p := newPart(asked)
+	for _, s := range p.members {
+		if refused, err := r.refuseCopy(op, s); refused || err != nil {
+			return err
+		}
+	}
 	if holder := parts.Holder(&p.Locks); holder != nil {
 		r.answer(op, Locked(holder))
 		return nil
@@ -411,6 +418,12 @@ func (r *run) commit(p *Part, version uint64) error {
 	r.m.state.Stamp = max(r.m.state.Stamp, version)
 	for _, s := range wire.Steps(p.Steps) {
 		r.write(&s, version)
+	}
+	for _, s := range p.members {
+		if _, err := r.loadSlot(s.Slot); err != nil {
+			return err
+		}
+		r.record(s, result{code: wire.OK, version: version})
 	}
 	if p.State == wire.PartPiece {
 		r.changeParts().remove(p.name)

@@ -176,7 +176,8 @@ type state struct {
 
 	rows         rows
 	stamp        int
-	removed      [maxKeys]int // no key was removed at a higher stamp
+	removed      [maxKeys]int   // no key was removed at a higher stamp
+	changes      [maxKeys][]int // the versions of each key
 	sessions     [maxClients]sessionRecord
 	sessionFloor int
 	parts        []part
@@ -295,6 +296,9 @@ func (st *state) check(w *world, ss steps) result {
 
 func (st *state) write(ss steps, version int) {
 	st.rows.write(ss, version)
+	for k := range ss.writes().all() {
+		st.changes[k] = append(st.changes[k], version)
+	}
 	st.noteRemoved(ss.keysOf(remove))
 }
 
@@ -415,6 +419,9 @@ func (st *state) merge(w *world, right *state) {
 	st.keys, st.epoch, st.stamp = st.keys|right.keys, w.newID(), max(st.stamp, right.stamp)
 	st.noteRemoved(st.keys)
 	st.rows.copyFrom(&right.rows, right.keys)
+	for k := range right.keys.all() {
+		st.changes[k] = right.changes[k]
+	}
 	if w.has(a3Merge) {
 		st.sessionFloor = max(st.sessionFloor, right.sessionFloor)
 	}

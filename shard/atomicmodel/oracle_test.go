@@ -5,7 +5,8 @@ import "slices"
 // oracle knows what the store holds at every moment. It does not look at which rule is left out.
 type oracle struct {
 	w        *world
-	history  []rows       // after each write that has happened
+	history  []rows // after each write that has happened
+	happened []*write
 	versions [maxKeys]int // the last of each key, even if that is deleted
 	stopped  map[*leader]int
 }
@@ -64,6 +65,7 @@ func (o *oracle) decided(wr *write, res result) {
 	}
 	next.write(wr.steps, res.version)
 	o.history = append(o.history, next)
+	o.happened = append(o.happened, wr)
 }
 
 // answered checks what the caller of a write is told.

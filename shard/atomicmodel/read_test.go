@@ -56,6 +56,13 @@ func (p *process) serveRead(rt route, r *read) bool {
 		return applied
 	}
 	r.before = look().stamp
+	watermark := r.before
+	if w.has(t11Locks) {
+		watermark = applied.watermark(applied.keys, rt.leader.resolving)
+	}
+	for k := range applied.keys.all() {
+		p.node.watermarks[k] = max(p.node.watermarks[k], watermark)
+	}
 	locks, view := look(), look()
 	r.rows = view.rows
 	if !w.has(t7Order) {

@@ -10,6 +10,8 @@ type node struct {
 	skew   int // of its clock
 	born   int // of its last try, or the highest seal floor that it has met
 	routes [maxKeys]route
+
+	watermarks [maxKeys]int // that its reads have brought
 }
 
 type route struct {

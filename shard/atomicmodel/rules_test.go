@@ -55,6 +55,11 @@ const (
 	t9Range      rule = "T9Range"      // so does a range
 	t10Commit    rule = "T10Commit"    // a read passes a lock only after a Resolve that commits has arrived
 	t10Value     rule = "T10Value"     // it then returns the row that the part writes
+	t11Before    rule = "T11Before"    // a watermark counts only if it was known before the instant
+	t11Locks     rule = "T11Locks"     // it stays below the parts that are not decided
+	t11Removed   rule = "T11Removed"   // a removal makes a read young too
+	t12Wait      rule = "T12Wait"      // a probe waits for the locks that it finds
+	t12Quiet     rule = "T12Quiet"     // the rounds go on until one finds no write up to the target
 
 	c1Writes    rule = "C1Writes"    // a held shard takes no write
 	c1Resolve   rule = "C1Resolve"   // nor a Seal, Resolve or Forget
@@ -139,6 +144,11 @@ var removals = []struct {
 	{t9Range, "wrong View", 3721},
 	{t10Commit, "wrong read", 2},
 	{t10Value, "wrong read", 4},
+	{t11Before, "wrong run", readerSeeds},
+	{t11Locks, "wrong run", readerSeeds},
+	{t11Removed, "wrong run", readerSeeds},
+	{t12Wait, "wrong past", readerSeeds},
+	{t12Quiet, "wrong past", readerSeeds},
 	{c1Writes, "spoiled snapshot", 3},
 	{c1Resolve, "spoiled snapshot", 2},
 	{c1Limit, "no progress", 7},

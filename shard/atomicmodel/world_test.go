@@ -75,6 +75,10 @@ func newWorld(seed int, removed rule) *world {
 		}
 	}
 	w.profile.lastRelease = seed%5 == 1 || seed%5 == 2
+	if seed >= readerSeeds {
+		w.profile.lastRelease = false
+		w.profile.habits = readerHabits()
+	}
 	w.oracle = oracle{w: w, history: []rows{{}}, stopped: map[*leader]int{}}
 	w.shards = []*shard{newShard(w, &state{keys: w.allKeys()})}
 	for k := 1; k < w.profile.keys; k++ {

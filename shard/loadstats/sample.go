@@ -22,11 +22,12 @@ type reservoir struct {
 type span struct {
 	lo, hi []byte // hi nil: the key lo alone
 	weight float64
+	batch  bool    // a split within the span would make it a two-phase commit, or add a participant
 	draw   float64 // ln(u) / weight
 }
 
 // add offers a span. What is kept is copied.
-func (r *reservoir) add(lo, hi []byte, weight float64, rng *rand.Rand) {
+func (r *reservoir) add(lo, hi []byte, weight float64, batch bool, rng *rand.Rand) {
 	draw := -rng.ExpFloat64() / weight // -Exp(1) is distributed as ln(u)
 	need := len(lo) + len(hi)
 	for len(r.spans) > 0 && (len(r.spans) == windowSpans || r.bytes+need > windowBytes) {
@@ -41,6 +42,7 @@ func (r *reservoir) add(lo, hi []byte, weight float64, rng *rand.Rand) {
 		s, r.free = r.free[n-1], r.free[:n-1]
 	}
 	s.lo, s.weight, s.draw = append(s.lo[:0], lo...), weight, draw
+	s.batch = batch
 	if hi == nil {
 		s.hi = nil
 	} else {

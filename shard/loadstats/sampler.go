@@ -85,7 +85,7 @@ func (s *Sampler) Read(op *wire.Op, answer []byte, now time.Duration) {
 			return
 		}
 	}
-	s.offer(lo, hi, float64(len(answer)+requestWeight), now)
+	s.offer(lo, hi, float64(len(answer)+requestWeight), false, now)
 }
 
 // scanned returns the span of keys that a scan has read. A scan that stopped early has not touched its whole range.
@@ -117,7 +117,7 @@ func (s *Sampler) Write(op *wire.Op, size int, now time.Duration) {
 		return
 	}
 	lo, hi := written(op)
-	s.offer(lo, hi, float64(size+requestWeight), now)
+	s.offer(lo, hi, float64(size+requestWeight), op.Code == wire.OpBatch || op.Code == wire.OpPrepare, now)
 }
 
 // written returns the key of a valid write, or the span of one that touches several.
@@ -157,7 +157,7 @@ func written(op *wire.Op) (lo, hi []byte) {
 }
 
 // offer adds a sampled request on the keys [lo, hi), or on the key lo alone if hi is nil.
-func (s *Sampler) offer(lo, hi []byte, weight float64, now time.Duration) {
+func (s *Sampler) offer(lo, hi []byte, weight float64, batch bool, now time.Duration) {
 	if !s.mu.TryLock() {
 		return
 	}
@@ -168,7 +168,7 @@ func (s *Sampler) offer(lo, hi []byte, weight float64, now time.Duration) {
 	if hi == nil {
 		w.keys.add(lo)
 	}
-	w.add(lo, hi, weight, s.mu.rng)
+	w.add(lo, hi, weight, batch, s.mu.rng)
 }
 
 // window holds the samples of one period of time.

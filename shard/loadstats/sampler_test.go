@@ -26,7 +26,7 @@ func TestAReservoirEstimatesWeightsAndIsBounded(t *testing.T) {
 			if i%3 == 0 {
 				want += w
 			}
-			r.add(key, nil, w, rng)
+			r.add(key, nil, w, false, rng)
 		}
 		if len(r.spans) != windowSpans || r.bytes > windowBytes {
 			t.Fatalf("%d spans of %d bytes", len(r.spans), r.bytes)
@@ -47,7 +47,7 @@ func TestAReservoirEstimatesWeightsAndIsBounded(t *testing.T) {
 	// What is not turned away counts exactly.
 	var few reservoir
 	for i := range 50 {
-		few.add([]byte{byte(i)}, nil, float64(1+i), rng)
+		few.add([]byte{byte(i)}, nil, float64(1+i), false, rng)
 	}
 	for i := range few.spans {
 		if e := few.estimate(&few.spans[i]); e != few.spans[i].weight {
@@ -61,7 +61,7 @@ func TestLongKeysTakeNoMoreThanTheirShareOfMemory(t *testing.T) {
 	var r reservoir
 	for range 3 {
 		for i := range 2000 {
-			r.add(bytes.Repeat([]byte{byte(i)}, base.MaxKeySize), bytes.Repeat([]byte{byte(i + 1)}, base.MaxKeySize), 1, rng)
+			r.add(bytes.Repeat([]byte{byte(i)}, base.MaxKeySize), bytes.Repeat([]byte{byte(i + 1)}, base.MaxKeySize), 1, false, rng)
 			if r.bytes > windowBytes {
 				t.Fatalf("%d bytes", r.bytes)
 			}
@@ -229,7 +229,7 @@ func TestTheLoadIsDividedWhereBothHalvesGetSome(t *testing.T) {
 			v := judge(t, d, c.groups, func(s *Sampler, now time.Duration) {
 				for range 2000 {
 					lo, hi, w := c.draw(rng)
-					s.offer(lo, hi, w, now)
+					s.offer(lo, hi, w, false, now)
 				}
 			})
 			if v.Samples < minSpans {
@@ -272,7 +272,7 @@ func TestTheLoadIsDividedWhereBothHalvesGetSome(t *testing.T) {
 func TestTooFewSamplesSayNothing(t *testing.T) {
 	v := judge(t, shardUpTo(""), nil, func(s *Sampler, now time.Duration) {
 		for i := range minSpans - 1 {
-			s.offer(fmt.Appendf(base.UserStart(), "k%d", i), nil, 1, now)
+			s.offer(fmt.Appendf(base.UserStart(), "k%d", i), nil, 1, false, now)
 		}
 	})
 	if v.Key != nil || v.HotKey != nil {
@@ -285,7 +285,7 @@ func TestAVerdictRestsOnTheLastWholeWindowOnly(t *testing.T) {
 	s := New(1, 0)
 	fill := func(prefix string, now time.Duration) {
 		for i := range 500 {
-			s.offer(fmt.Appendf(base.UserStart(), "%s%03d", prefix, i), nil, 1, now)
+			s.offer(fmt.Appendf(base.UserStart(), "%s%03d", prefix, i), nil, 1, false, now)
 		}
 	}
 	fill("a", time.Second)
@@ -373,5 +373,29 @@ func TestTheSpanOfARequestIsWhatItTouched(t *testing.T) {
 	s.Read(&scan, (&wire.Answer{Code: wire.EpochMismatch}).Append(nil), 0)
 	if s.mu.cur.requests != 0 {
 		t.Error("a refused read counts")
+	}
+}
+
+func TestASplitByLoadCutsFewTransactions(t *testing.T) {
+	for reach, splits := range map[int]bool{10_000: false, 20: true} {
+		for seed := range uint64(20) {
+			rng := rand.New(rand.NewPCG(seed, 0))
+			v := judge(t, &base.Descriptor{Start: base.UserStart(), End: base.UserEnd()}, nil, func(s *Sampler, now time.Duration) {
+				for i := range 10_000 {
+					from, op := rng.IntN(10_000), wire.Op{Code: wire.OpBatch}
+					for _, account := range []int{from, (from + rng.IntN(reach)) % 10_000} {
+						op.Key = fmt.Appendf(base.UserStart(), "%05d", account)
+						op.Value = (&wire.Sub{Code: wire.OpPut, Key: op.Key}).Append(op.Value)
+						if i%SampleEvery == 0 {
+							s.Read(&wire.Op{Code: wire.OpGet, Key: op.Key}, new(wire.Answer).Append(nil), now)
+						}
+					}
+					s.Write(&op, op.Size(), now)
+				}
+			})
+			if (v.Key != nil) != splits {
+				t.Errorf("transfers over up to %d accounts, seed %d: %+v", reach, seed, v)
+			}
+		}
 	}
 }

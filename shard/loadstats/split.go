@@ -2,6 +2,7 @@ package loadstats
 
 import (
 	"bytes"
+	"math"
 	"slices"
 	"time"
 
@@ -15,6 +16,8 @@ import (
 // maxSide of the load. CockroachDB's load-based splitter rests on the same idea. It counts the three kinds for a few
 // candidates while requests come in; here every candidate is judged once, from the reservoir.
 //
+// A batch that the key would cut costs each half more than it costs the whole shard now, because it becomes a two-phase commit.
+//
 // Some loads cannot be divided. If one key alone has hotShare of the load, the halves would be split again and again, and
 // all load would always be on one side: that key is named instead. With long scans every request reaches across every key.
 
@@ -27,6 +30,8 @@ const (
 	// minSpans is the fewest samples that say anything. With twenty, a half that seems to have half of the load has
 	// between 28 and 72 % of it, in 19 of 20 cases.
 	minSpans = 20
+	// cutCost is the work that a cut batch adds to each half, in requests: a Resolve, a Forget, and their coordination.
+	cutCost = 3
 )
 
 // Split says where a busy shard could be split to divide its load.
@@ -98,18 +103,23 @@ func (w *window) divide(d *base.Descriptor, groups []engine.KeyGroup) Split {
 			continue
 		}
 		last = key
-		var left, right float64
+		var left, right, cut, cutSpans float64
 		for k := range spans {
 			switch sp := &spans[k]; {
 			case bytes.Compare(sp.lo, key) >= 0:
 				right += loads[k]
 			case sp.hi == nil || bytes.Compare(sp.hi, key) <= 0:
 				left += loads[k]
+			case sp.batch:
+				cut += loads[k]
+				cutSpans++
 			}
 		}
 		left, right = left/total, right/total
 		across := max(0, 1-left-right)
-		if side := max(left, right) + across; side <= best {
+		// One standard error is added, or the shard would be split as soon as one window happens to have few of them.
+		cut *= 1 + 1/math.Sqrt(max(cutSpans, 1))
+		if side := max(left, right) + across + cutCost*cut/total; side <= best {
 			best = side
 			out.Key, out.Left, out.Right, out.Across = key, left, right, across
 		}

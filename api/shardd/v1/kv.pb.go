@@ -819,6 +819,7 @@ type ModifyStep struct {
 	//	*ModifyStep_Min
 	//	*ModifyStep_Append
 	//	*ModifyStep_PutIfGreater
+	//	*ModifyStep_AddBinary
 	Operation     isModifyStep_Operation `protobuf_oneof:"operation"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -938,6 +939,15 @@ func (x *ModifyStep) GetPutIfGreater() []byte {
 	return nil
 }
 
+func (x *ModifyStep) GetAddBinary() int64 {
+	if x != nil {
+		if x, ok := x.Operation.(*ModifyStep_AddBinary); ok {
+			return x.AddBinary
+		}
+	}
+	return 0
+}
+
 type isModifyStep_Operation interface {
 	isModifyStep_Operation()
 }
@@ -972,6 +982,11 @@ type ModifyStep_PutIfGreater struct {
 	PutIfGreater []byte `protobuf:"bytes,9,opt,name=put_if_greater,json=putIfGreater,proto3,oneof"`
 }
 
+type ModifyStep_AddBinary struct {
+	// Adds to a counter of eight bytes in little-endian order. The sum wraps around. It needs cluster version 6.
+	AddBinary int64 `protobuf:"fixed64,10,opt,name=add_binary,json=addBinary,proto3,oneof"`
+}
+
 func (*ModifyStep_Put) isModifyStep_Operation() {}
 
 func (*ModifyStep_Touch) isModifyStep_Operation() {}
@@ -985,6 +1000,8 @@ func (*ModifyStep_Min) isModifyStep_Operation() {}
 func (*ModifyStep_Append) isModifyStep_Operation() {}
 
 func (*ModifyStep_PutIfGreater) isModifyStep_Operation() {}
+
+func (*ModifyStep_AddBinary) isModifyStep_Operation() {}
 
 type PutStep struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1904,7 +1921,7 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\fdelete_range\x18\x03 \x01(\v2\x1a.shardd.v1.DeleteRangeStepH\x00R\vdeleteRange\x12,\n" +
 	"\x05check\x18\x04 \x01(\v2\x14.shardd.v1.CheckStepH\x00R\x05check\x12/\n" +
 	"\x06modify\x18\x05 \x01(\v2\x15.shardd.v1.ModifyStepH\x00R\x06modifyB\x06\n" +
-	"\x04step\"\xec\x01\n" +
+	"\x04step\"\x8d\x02\n" +
 	"\n" +
 	"ModifyStep\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x15\n" +
@@ -1915,7 +1932,10 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\x03max\x18\x06 \x01(\x03H\x00R\x03max\x12\x12\n" +
 	"\x03min\x18\a \x01(\x03H\x00R\x03min\x12\x18\n" +
 	"\x06append\x18\b \x01(\fH\x00R\x06append\x12&\n" +
-	"\x0eput_if_greater\x18\t \x01(\fH\x00R\fputIfGreaterB\v\n" +
+	"\x0eput_if_greater\x18\t \x01(\fH\x00R\fputIfGreater\x12\x1f\n" +
+	"\n" +
+	"add_binary\x18\n" +
+	" \x01(\x10H\x00R\taddBinaryB\v\n" +
 	"\toperation\"1\n" +
 	"\aPutStep\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
@@ -2090,6 +2110,7 @@ func file_shardd_v1_kv_proto_init() {
 		(*ModifyStep_Min)(nil),
 		(*ModifyStep_Append)(nil),
 		(*ModifyStep_PutIfGreater)(nil),
+		(*ModifyStep_AddBinary)(nil),
 	}
 	file_shardd_v1_kv_proto_msgTypes[16].OneofWrappers = []any{
 		(*CheckStep_Absent)(nil),

@@ -1,0 +1,227 @@
+package txn
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// Group commit (T14). A batch locks a counter for a round of consensus, so batches that add to one counter would take turns. Instead,
+// those that arrive during a turn wait in a line, and the next turn commits them as one batch.
+//
+// Join: a batch enters the line of one of its counters. Commit: the steps of the members are concatenated, each behind a step that has
+// its session. So all members happen at once, in their order, and each gets its own session record. Disband: if the group does not
+// commit, its members run alone, and so get their own errors. After a crash, the group is recovered like any batch.
+
+const (
+	maxMemberBytes = 16 << 10
+	maxGroupBytes  = 256 << 10
+	maxMembers     = 256
+	maxCounters    = 8 // of one member
+)
+
+// lines has the batches that wait for a group, by counter.
+type lines struct {
+	sync.Mutex
+	of map[string]*line
+}
+
+type line struct {
+	counters []string // under which it is listed
+	waiting  []*member
+}
+
+// member is a batch in a line. It is immutable.
+type member struct {
+	steps    []byte // with that of its session
+	count    uint32 // of these
+	client   string
+	deadline time.Time
+	counters wire.Spans     // the keys that it only adds to
+	others   wire.Footprint // of its other steps
+	verdict  chan verdict   // capacity 1
+}
+
+// verdict tells a member what has become of it.
+type verdict struct {
+	answer *wire.Answer // nil: it has to run alone
+	unsure bool         // see batch.unsure
+}
+
+// newMember returns nil if a batch cannot share a commit.
+func newMember(ctx context.Context, b *batch) *member {
+	op := &b.op
+	ordinary := op.Flags == wire.FlagSession && !op.HasRequestID() && op.Arg == 0 && !op.Low
+	if !ordinary || b.startsTTL || len(op.Value) > maxMemberBytes || wire.CounterOf(op.Value) == nil {
+		return nil
+	}
+	m := &member{client: b.client, count: 1, verdict: make(chan verdict, 1)}
+	m.deadline, _ = ctx.Deadline()
+	var anchor, others []byte
+	for _, s := range wire.Steps(op.Value) {
+		switch {
+		case s.End() != nil || s.CopiesRow(): // their limits hold for a whole batch
+			return nil
+		case s.Adds():
+			m.counters = append(m.counters, wire.SpanOf(bytes.Clone(s.Key)))
+		default:
+			others = s.Append(others)
+		}
+		if anchor == nil || bytes.Compare(s.Key, anchor) < 0 {
+			anchor = s.Key
+		}
+		m.count++
+	}
+	m.counters = wire.Union(m.counters)
+	m.others = wire.FootprintOf(others)
+	if len(m.counters) > maxCounters || m.needs(m.counters) {
+		return nil
+	}
+	session := wire.SessionStep(anchor, op.Session)
+	m.steps = append(session.Append(nil), op.Value...)
+	return m
+}
+
+func (m *member) needs(keys wire.Spans) bool {
+	return m.others.Conflicts(&wire.Footprint{Writes: keys})
+}
+
+// conflicts reports whether two members must not have the same version.
+func (m *member) conflicts(o *member) bool {
+	return m.others.Conflicts(&o.others) || m.needs(o.counters) || o.needs(m.counters)
+}
+
+// join puts a member into the line of one of its counters. If there is none, it starts an empty line, whose turn the member has.
+func (ls *lines) join(m *member) (l *line, waits bool) {
+	ls.Lock()
+	defer ls.Unlock()
+	for _, key := range m.counters {
+		if l := ls.of[string(key.Start)]; l != nil {
+			l.waiting = append(l.waiting, m)
+			return l, true
+		}
+	}
+	l = &line{}
+	for _, key := range m.counters {
+		l.counters = append(l.counters, string(key.Start))
+		ls.of[string(key.Start)] = l
+	}
+	return l, false
+}
+
+// leave reports whether a member was still waiting.
+func (ls *lines) leave(l *line, m *member) bool {
+	ls.Lock()
+	defer ls.Unlock()
+	i := slices.Index(l.waiting, m)
+	if i >= 0 {
+		l.waiting = slices.Delete(l.waiting, i, i+1)
+	}
+	return i >= 0
+}
+
+// take returns the members of the next turn. If there are none, it ends the line.
+func (ls *lines) take(l *line) []*member {
+	ls.Lock()
+	defer ls.Unlock()
+	n := 0
+	for size := 0; n < min(len(l.waiting), maxMembers) && size < maxGroupBytes; n++ {
+		size += len(l.waiting[n].steps)
+	}
+	if n == 0 {
+		for _, key := range l.counters {
+			delete(ls.of, key)
+		}
+	}
+	members := slices.Clone(l.waiting[:n])
+	l.waiting = slices.Delete(l.waiting, 0, n)
+	return members
+}
+
+// awaitGroup commits a batch in a group if that helps. If it returns no answer, the caller has to run the batch.
+func (b *batch) awaitGroup(ctx context.Context) *wire.Answer {
+	m := newMember(ctx, b)
+	if m == nil {
+		return nil
+	}
+	l, waits := b.c.lines.join(m)
+	if !waits {
+		b.turn = l
+		return nil
+	}
+	// The turn may be stuck on a shard that this batch does not need.
+	impatient := time.NewTimer(min(basePatience, time.Until(m.deadline)/2))
+	defer impatient.Stop()
+	for {
+		select {
+		case v := <-m.verdict:
+			b.unsure = v.unsure
+			return v.answer
+		case <-impatient.C:
+			if b.c.lines.leave(l, m) {
+				return nil
+			}
+		case <-ctx.Done():
+			if b.c.lines.leave(l, m) {
+				return nil
+			}
+			return new(textAnswer(wire.Ambiguous, "a shard did not respond in time"))
+		}
+	}
+}
+
+// passTurn starts the next group of a line. The caller is among Coordinator.running.
+func (c *Coordinator) passTurn(l *line) {
+	if members := c.lines.take(l); len(members) > 0 {
+		c.running.Go(func() { c.runGroup(l, members) })
+	}
+}
+
+// runGroup gives each member its verdict, and passes the turn on.
+func (c *Coordinator) runGroup(l *line, waiting []*member) {
+	var members []*member
+	var deadline time.Time
+	b := &batch{c: c, op: wire.Op{Code: wire.OpTransact}, client: waiting[0].client, group: true}
+	for _, m := range waiting {
+		if slices.ContainsFunc(members, m.conflicts) {
+			m.verdict <- verdict{}
+			continue
+		}
+		members = append(members, m)
+		b.op.Value = append(b.op.Value, m.steps...)
+		if m.deadline.After(deadline) {
+			deadline = m.deadline
+		}
+	}
+	ctx, cancel := context.WithDeadline(c.ctx, deadline)
+	defer cancel()
+	t := b.attempts(ctx)
+	v := verdict{unsure: b.unsure}
+	if t.outcome == committed || t.outcome == undecided {
+		v.answer = new(t.answer)
+		defer b.finish(t)
+	} else {
+		b.finish(t)
+	}
+	if t.outcome != committed {
+		b.unclaim(ctx)
+	}
+	if t.outcome == conflict && !b.unsure && len(members) > 1 {
+		// Only the member whose step has failed runs alone. The others keep the turn.
+		i := 0
+		for step := wire.FailureOf(t.answer.Payload).Step; step >= members[i].count; i++ {
+			step -= members[i].count
+		}
+		members[i].verdict <- v
+		c.running.Go(func() { c.runGroup(l, slices.Delete(members, i, i+1)) })
+		return
+	}
+	for _, m := range members {
+		m.verdict <- v
+	}
+	c.passTurn(l)
+}
