@@ -12,7 +12,7 @@
 //
 //   - Single-key operations, [Range.Batch], [Range.Update] and [Range.View] are strictly serializable, even across shards.
 //   - [Range.Scan] and [Range.MultiGet] are linearizable for each row, but the rows together are not a consistent snapshot.
-//   - [Range.View] and [DB.Snapshot] read a consistent snapshot of many rows.
+//   - [Range.Read], [Range.View] and [DB.Snapshot] read a consistent snapshot of many rows. Read runs its function exactly once.
 //   - [Range.DeleteAll] is atomic only within each shard.
 //   - [Mirror.Wait] waits until a [Mirror] shows a write. [ReturnVersion] gives the version of a write that returns none.
 //   - The options [AtFollower] and [Stale] let the nearest replica serve a read instead of the leader.

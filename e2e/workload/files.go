@@ -30,10 +30,10 @@ func fileWorkload() clientSet {
 	}
 }
 
-func entryKey(dir, name int) []byte { return fmt.Appendf(nil, "%sdir%d/%d", filesPrefix, dir, name) }
+func fileKey(dir, name int) []byte { return fmt.Appendf(nil, "%sdir%d/%d", filesPrefix, dir, name) }
 
 func fileBoundaries() [][]byte {
-	return [][]byte{entryKey(0, 0), entryKey(0, 3), entryKey(1, 0), entryKey(1, 3), entryKey(2, 0), entryKey(2, 3), []byte(inodePrefix)}
+	return [][]byte{fileKey(0, 0), fileKey(0, 3), fileKey(1, 0), fileKey(1, 3), fileKey(2, 0), fileKey(2, 3), []byte(inodePrefix)}
 }
 
 // inodeOf returns the key of the inode of an entry, or nil if the entry is absent.
@@ -50,7 +50,7 @@ func inodeOf(tx *client.Txn, entry []byte) ([]byte, error) {
 }
 
 func changeFile(c *txnClient) {
-	anyEntry := func() []byte { return entryKey(c.rnd.IntN(directories), c.rnd.IntN(fileNames)) }
+	anyEntry := func() []byte { return fileKey(c.rnd.IntN(directories), c.rnd.IntN(fileNames)) }
 	from, to := anyEntry(), anyEntry()
 	created := fmt.Appendf(nil, "%s%d-%d", inodePrefix, c.id, c.load.now())
 	link := func(tx *client.Txn, entry, inode []byte) error {

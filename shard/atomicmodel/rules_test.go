@@ -148,7 +148,7 @@ var removals = []struct {
 	{t11Locks, "wrong run", readerSeeds},
 	{t11Removed, "wrong run", readerSeeds},
 	{t12Wait, "wrong past", readerSeeds},
-	{t12Quiet, "wrong past", readerSeeds},
+	{t12Quiet, "wrong past", readerSeeds + 762},
 	{c1Writes, "spoiled snapshot", 3},
 	{c1Resolve, "spoiled snapshot", 2},
 	{c1Limit, "no progress", 7},

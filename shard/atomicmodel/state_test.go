@@ -30,7 +30,7 @@ func (c *client) track() {
 	w, began := c.w, c.w.oracle.moment()
 	var reads []read
 	known := c.node.watermarks
-	for range 4 {
+	for range w.oneOf(2, 4) {
 		sent := c.node.watermarks
 		fresh := c.anyReads(w.upTo(2))
 		if !w.has(t11Before) {

@@ -79,6 +79,12 @@ func newWorld(seed int, removed rule) *world {
 		w.profile.lastRelease = false
 		w.profile.habits = readerHabits()
 	}
+	if seed >= readerSeeds && seed%4 == 3 { // a run begins between two Prepares, of which the later has the lower stamp
+		w.profile = profile{
+			keys: maxKeys, clients: maxClients, queueLimit: 100, skew: sessionAhead, late: 30, jump: 20,
+			habits: []habit{(*client).putTwo, (*client).track, (*client).track},
+		}
+	}
 	w.oracle = oracle{w: w, history: []rows{{}}, stopped: map[*leader]int{}}
 	w.shards = []*shard{newShard(w, &state{keys: w.allKeys()})}
 	for k := 1; k < w.profile.keys; k++ {
