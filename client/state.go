@@ -16,6 +16,7 @@ import (
 
 // state is a fixed state of some keys that transactions read. Exactly one of past and snapshot is set.
 type state struct {
+	spans    wire.Spans
 	past     *router.Past
 	snapshot *Snapshot
 }
@@ -33,6 +34,11 @@ func (s *state) close() {
 
 // get reads routing keys.
 func (s *state) get(ctx context.Context, keys [][]byte) ([]Value, error) {
+	for _, key := range keys {
+		if !s.spans.Covers(wire.SpanOf(key)) {
+			return nil, errOutsideSnapshot
+		}
+	}
 	if s.past != nil {
 		return valuesOf(s.past.Get(ctx, keys))
 	}
@@ -54,6 +60,9 @@ func valuesOf(answers []wire.Answer, err error) ([]Value, error) {
 }
 
 func (s *state) scan(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
+	if !s.spans.Covers(span) {
+		return func(yield func(wire.Row, error) bool) { yield(wire.Row{}, errOutsideSnapshot) }
+	}
 	if s.past != nil {
 		return s.past.Scan(ctx, span, o)
 	}
@@ -96,52 +105,64 @@ const (
 // probeTimeout is how long a transaction waits for shards that it may not need.
 const probeTimeout = time.Second
 
-// openState finds a state of the whole Range. It takes a read snapshot only if it has to.
-func (r *Range) openState(ctx context.Context, p purpose) (*state, error) {
-	timeout := probeTimeout
-	if p == forRead {
-		timeout = r.db.timeout
+// deniedFor is how long a denial keeps transactions from probing the same keys, which would only fill the audit log.
+const deniedFor = time.Minute
+
+type denial struct {
+	keys  string
+	until time.Time
+}
+
+// openPast is Router.OpenPast within the time that a purpose is worth.
+func (db *DB) openPast(ctx context.Context, spans wire.Spans, key lineKey) (*router.Past, error) {
+	if d := db.states.denied.Load(); d != nil && d.keys == key.keys && time.Now().Before(d.until) {
+		return nil, ErrDenied
 	}
-	probing, cancel := context.WithTimeout(ctx, timeout)
+	timeout := db.timeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = time.Until(deadline)
+	}
+	if key.purpose != forRead {
+		timeout = min(timeout/2, probeTimeout)
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if _, ok := ctx.Deadline(); ok && p == forRead {
-		probing = ctx
+	past, err := db.router.OpenPast(ctx, spans, key.purpose == forView)
+	if errors.Is(err, ErrDenied) {
+		db.states.denied.Store(&denial{key.keys, time.Now().Add(deniedFor)})
 	}
-	var past *router.Past
-	err := ErrDenied
-	if p == forRead || !r.db.states.denied.Load() {
-		past, err = r.db.router.OpenPast(probing, r.span(), p == forView)
-	}
+	return past, err
+}
+
+// openState finds a state of some spans of the Range. It takes a read snapshot only if it has to.
+func (r *Range) openState(ctx context.Context, spans wire.Spans, key lineKey) (*state, error) {
+	past, err := r.db.openPast(ctx, spans, key)
 	if err == nil {
-		return &state{past: past}, nil
+		return &state{spans: spans, past: past}, nil
 	}
-	denied := errors.Is(err, ErrDenied)
-	if denied {
-		r.db.states.denied.Store(true)
-	}
-	snapshotHelps := denied || errors.Is(err, ErrInvalid) || errors.Is(err, router.ErrUnsettled)
-	if p == forTrial || !snapshotHelps {
+	snapshotHelps := errors.Is(err, ErrDenied) || errors.Is(err, ErrInvalid) || errors.Is(err, router.ErrUnsettled)
+	if key.purpose == forTrial || !snapshotHelps {
 		return nil, opError("read", r.lo, err)
 	}
-	snapshot, err := r.db.snapshot(ctx, wire.Spans{r.span()}, true)
+	snapshot, err := r.db.snapshot(ctx, spans, true)
 	if err != nil {
 		return nil, err
 	}
-	return &state{snapshot: snapshot}, nil
+	return &state{spans: spans, snapshot: snapshot}, nil
 }
 
-// sharedStates lets the concurrent transactions of a Range share a state. A state must be younger than the calls that use it. So
+// sharedStates lets the concurrent transactions on the same keys share a state. A state must be younger than the calls that use it. So
 // the callers that arrive while one is being opened wait together, and one of them opens the next for all.
 type sharedStates struct {
-	denied atomic.Bool // the client lacks rights on some of a Range, so further probes might only fill the audit log
+	denied atomic.Pointer[denial] // the last one
 
 	mu    sync.Mutex
 	lines map[lineKey]*line
 }
 
 type lineKey struct {
-	from, to string
-	purpose  purpose
+	keys    string
+	purpose purpose
 }
 
 type line struct {
@@ -160,15 +181,16 @@ type opening struct {
 }
 
 // shareState is openState for concurrent callers. Unless it fails, the caller must call release.
-func (r *Range) shareState(ctx context.Context, p purpose) (_ *state, release func(), _ error) {
+func (r *Range) shareState(ctx context.Context, spans wire.Spans, p purpose) (_ *state, release func(), _ error) {
+	key := lineKey{fmt.Sprintf("%x", spans), p}
 	for {
-		l, o, release := r.db.states.join(lineKey{string(r.from), string(r.to), p})
+		l, o, release := r.db.states.join(key)
 		opener := false
 		select {
 		case l.turn <- struct{}{}:
 			opener = r.db.states.begin(l, o)
 			if opener {
-				o.state, o.err = r.openState(ctx, p)
+				o.state, o.err = r.openState(ctx, spans, key)
 				o.abandoned = errors.Is(o.err, context.Canceled) || outOfTime(ctx)
 				close(o.done)
 			}

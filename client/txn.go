@@ -121,8 +121,11 @@ func (tx *Txn) Get(key []byte) (Value, error) {
 func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) { return tx.get(keys, tx.getStored) }
 
 // Peek is MultiGet without a dependency: later writes of the keys cause no conflict. In return, the values may be newer than the state
-// that the transaction's other reads see. Peek sees the transaction's own writes.
+// that the transaction's other reads see. Peek sees the transaction's own writes. In a Read, it is the same as MultiGet.
 func (tx *Txn) Peek(keys ...[]byte) ([]Value, error) {
+	if tx.state != nil && !tx.writable {
+		return tx.MultiGet(keys)
+	}
 	return tx.get(keys, func(keys [][]byte) ([]Value, error) {
 		return valuesOf(tx.scope.db.router.GetTracked(tx.ctx, keys, new(router.ReadSet)))
 	})
@@ -170,6 +173,9 @@ func (tx *Txn) getStored(keys [][]byte) (values []Value, err error) {
 	}
 	if tx.state != nil {
 		values, err = tx.state.get(tx.ctx, keys)
+		for _, key := range keys {
+			tx.noteForClaim(router.Read{Key: key})
+		}
 	} else {
 		answers, failure := tx.tracker.Get(tx.ctx, keys)
 		for i := range answers {
@@ -181,6 +187,13 @@ func (tx *Txn) getStored(keys [][]byte) (values []Value, err error) {
 		tx.version = max(tx.version, v.Version)
 	}
 	return values, err
+}
+
+// noteForClaim records a read of a fixed state. No commit checks it, but the next run of an Update may claim its keys.
+func (tx *Txn) noteForClaim(rd router.Read) {
+	if tx.state != nil && tx.writable {
+		tx.tracker.Reads = append(tx.tracker.Reads, rd)
+	}
 }
 
 // IfValue makes the transaction commit only if a key still holds the given value. Unlike Get, it does not make an Update
@@ -219,13 +232,16 @@ func (tx *Txn) IfValue(key, value []byte) error {
 // Scan iterates over the rows of r, which must be within the Range of the transaction. The transaction depends on the keys up to
 // the last row that the loop consumed, or on all of r if the loop ran to its end. The transaction commits only if no row was
 // added to or removed from those keys. Scan does not see writes made during the loop. It supports the options Limit, Reverse and
-// KeysOnly.
+// KeysOnly. Other reads inside the loop may also conflict with changes of the rows that Scan has fetched ahead, which Limit avoids.
 func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 	return tx.scan(r, opts, tx.scanStored)
 }
 
 // PeekScan is Scan without a dependency; see Peek. Its rows do not count against the limits of the transaction.
 func (tx *Txn) PeekScan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
+	if tx.state != nil && !tx.writable {
+		return tx.Scan(r, opts...)
+	}
 	return tx.scan(r, opts, func(span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
 		return r.db.router.Scan(tx.ctx, span.Start, span.End, router.ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit})
 	})
@@ -272,10 +288,20 @@ func (tx *Txn) scanStored(span wire.Span, o router.ScanOptions) iter.Seq2[wire.R
 		for row, err := range scan(tx.ctx, span, o) {
 			tx.scanned++
 			tx.version = max(tx.version, row.Version)
-			if !yield(row, err) {
+			if yield(row, err) {
+				continue
+			}
+			if o.Reverse {
+				span.Start = bytes.Clone(row.Key)
+			} else {
+				span.End = wire.SpanOf(row.Key).End
+			}
+			if err != nil {
 				return
 			}
+			break
 		}
+		tx.noteForClaim(router.Read{Key: wire.ShortBound(span.Start), End: wire.ShortBound(span.End)})
 	}
 }
 

@@ -44,12 +44,12 @@ func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 // updater makes the runs of one Update.
 //
 // A run that conflicts at a read ends early, so it does not show whether the function writes. Claims would make writers wait for a
-// reader, and a read snapshot would pause the whole Range for a writer. So such a transaction gets a trial run on a past state, which
-// costs others nothing and always reaches its end. After that, it either claims its keys or goes on as a View.
+// reader, and a read snapshot would pause whole shards for a writer. So such a transaction gets a trial run on a past state of the keys
+// that it has asked for, which makes nobody wait. Once a trial has reached its end, it either claims its keys or goes on as a View.
 type updater struct {
 	viewer
 	writes    bool          // a run has written, so the transaction may claim
-	tried     bool          // it has had its trial run
+	tried     bool          // a trial run has reached its end, or is impossible
 	lost      []byte        // steps on the keys that it would claim
 	took      time.Duration // the last run
 	contended bool          // a run has read a key that other writers were waiting for
@@ -90,6 +90,9 @@ func (u *updater) try(ctx context.Context, losses int) (done bool, err error) {
 	if tx.err != nil || (tx.state != nil && (!tx.state.exact() || tx.needsCommit(result))) {
 		u.noteLoss(tx)
 		u.noteKeys(tx)
+		if tx.state != nil && !u.tried && !errors.Is(tx.err, errOutsideSnapshot) {
+			u.tried, u.misses = true, 0
+		}
 		return false, nil
 	}
 	steps := tx.steps(result)
@@ -109,24 +112,20 @@ func (u *updater) try(ctx context.Context, losses int) (done bool, err error) {
 // fixState gives a state to a run of a transaction that has not written so far.
 func (u *updater) fixState(tx *Txn) (release func(), err error) {
 	if !u.tried {
-		u.tried = true
-		if tx.state, release, err = u.scope.shareState(tx.ctx, forTrial); err == nil {
+		if u.took > quickRun { // a miss would waste much time
+			u.misses = max(u.misses, 1)
+		}
+		if tx.state, release, err = u.scope.shareState(tx.ctx, u.spans(), forTrial); err == nil {
 			return release, nil
 		}
-		u.narrow = true // it may still be a writer
+		u.tried, u.narrow = true, true // it may still be a writer
 	}
-	return u.viewer.fixState(tx)
+	return u.viewer.fixState(tx, false)
 }
 
 // noteKeys adds the keys of a run that could not commit to those of the next claim.
 func (u *updater) noteKeys(tx *Txn) {
 	steps := tx.tracker.Reads.Conditions(nil)
-	if tx.state != nil && len(tx.asked) <= wire.MaxCheckedRanges/2 {
-		for _, span := range tx.asked {
-			check := wire.CheckRange(wire.ShortBound(span.Start), wire.ShortBound(span.End), 0, 0)
-			steps = check.Append(steps)
-		}
-	}
 	if len(steps)+len(u.lost)+tx.writes.bytes < base.MaxBatchSize {
 		steps = append(steps, u.lost...)
 	}
@@ -207,7 +206,8 @@ const (
 //
 // If writers end the first run, View runs fn once more on a fixed state of the whole Range. If several of its shards are busy, that
 // is a Snapshot, which briefly pauses their writes. Concurrent Views of the Range share it. Further runs are needed only if a node
-// fails, a shard of the Range is unavailable, the nodes are out of room, or the cluster is below version 6.
+// fails, a shard of the Range is unavailable, the nodes are out of room, or the cluster is below version 6. In a Range of more
+// than 256 shards, the second run gets only the keys that the first asked for, and is repeated if it needs others.
 func (r *Range) View(ctx context.Context, fn func(tx *Txn) error) error {
 	return r.transact(ctx, "view", (&viewer{scope: r, fn: fn}).try)
 }
@@ -219,8 +219,8 @@ func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return d
 // every write that was acknowledged before the call. It may read any amount until ctx ends, and no writer waits for it. If ctx has no
 // deadline, WithTimeout applies to each request. Read first contacts every shard of the Range, so choose a narrow one.
 //
-// Read is serializable, but unlike View not strictly so. Of two unrelated writes that are both made after the call and before fn
-// starts, it may see only the later one.
+// Read is serializable, but unlike View not strictly so. Of two writes that are both made after the call and before fn
+// starts, it may see only the later one, even if one client made both. That cannot happen if the later one has read the earlier.
 //
 // The nodes keep the rows that are replaced meanwhile in memory. A read of such a row fails with ErrSnapshotLost if its node has
 // failed, has given up the shard, or has run out of that memory. Read uses a Snapshot instead if the cluster is below version 6, if the
@@ -231,7 +231,7 @@ func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
 	if r.db.closed.Load() {
 		return opError("read", r.lo, ErrClosed)
 	}
-	s, release, err := r.shareState(ctx, forRead)
+	s, release, err := r.shareState(ctx, wire.Spans{r.span()}, forRead)
 	if err != nil {
 		return err
 	}

@@ -16,6 +16,10 @@ const (
 	snapshotAfter = 3
 	// maxViewSpans is the number of spans above which it asks for one that has them all.
 	maxViewSpans = 64
+	// maxWholeShards is the most shards that a View pauses only to rule out a third run.
+	maxWholeShards = 256
+	// wholeRange is the number of misses from which spans returns the whole Range.
+	wholeRange = 2
 )
 
 // viewer makes the runs of one View.
@@ -24,7 +28,7 @@ type viewer struct {
 	fn     func(*Txn) error
 	losses int
 
-	// A narrow viewer cannot get a state of its whole Range. It takes snapshots of the keys that its runs have asked for.
+	// A narrow viewer has not got a shared state. It reads the present, and takes snapshots of its own after many losses.
 	narrow   bool
 	asked    wire.Spans // by all runs so far
 	tooLarge bool
@@ -35,7 +39,7 @@ func (v *viewer) try(ctx context.Context, losses int) (done bool, err error) {
 	tx := newTxn(ctx, v.scope, false)
 	tx.tracker.Frugal = losses == 0
 	if losses > 0 {
-		release, err := v.fixState(tx)
+		release, err := v.fixState(tx, !v.narrow && v.scope.hasFewShards(ctx))
 		if err != nil {
 			return true, err
 		}
@@ -56,18 +60,41 @@ func (v *viewer) try(ctx context.Context, losses int) (done bool, err error) {
 	return false, nil
 }
 
+// hasFewShards reports whether the Range has at most maxWholeShards, as far as the client can find them.
+func (r *Range) hasFewShards(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	at := r.from
+	for range maxWholeShards {
+		rt, err := r.db.router.Locate(ctx, at)
+		if err != nil {
+			return false
+		}
+		at = rt.Desc.End
+		if !r.span().Contains(at) {
+			return true
+		}
+	}
+	return false
+}
+
 // endsOnlyTheRun reports whether another run may succeed after the error of a read.
 func endsOnlyTheRun(err error) bool {
 	return errors.Is(err, router.ErrOutdated) || errors.Is(err, errOutsideSnapshot) || errors.Is(err, ErrSnapshotLost)
 }
 
 // fixState gives a run an exact state, or leaves it to read the present. Unless it fails, the caller must call release.
-func (v *viewer) fixState(tx *Txn) (release func(), err error) {
+// whole asks for all keys of the Range, so that the run cannot miss any.
+func (v *viewer) fixState(tx *Txn, whole bool) (release func(), err error) {
 	if !v.narrow {
 		deadline, _ := tx.ctx.Deadline()
 		ctx, cancel := context.WithTimeout(tx.ctx, time.Until(deadline)*2/3) // the rest is for the narrow way
 		defer cancel()
-		if tx.state, release, err = v.scope.shareState(ctx, forView); err == nil {
+		spans := v.spans()
+		if whole {
+			spans = wire.Spans{v.scope.span()}
+		}
+		if tx.state, release, err = v.scope.shareState(ctx, spans, forView); err == nil {
 			return release, nil
 		}
 		v.narrow = true
@@ -75,7 +102,7 @@ func (v *viewer) fixState(tx *Txn) (release func(), err error) {
 	if v.tooLarge || v.losses >= snapshotAfter {
 		switch snapshot, err := v.scope.db.snapshot(tx.ctx, v.spans(), true); {
 		case err == nil:
-			tx.state = &state{snapshot: snapshot}
+			tx.state = &state{spans: snapshot.spans, snapshot: snapshot}
 			return tx.state.close, nil
 		case !v.tooLarge && (errors.Is(err, ErrOverloaded) || errors.Is(err, errNoSnapshots)):
 			v.losses = 0 // it may yet win without one
@@ -93,7 +120,7 @@ func (v *viewer) noteLoss(tx *Txn) {
 		v.misses++
 	}
 	if errors.Is(tx.err, router.ErrHistoryLost) { // the next run would probably lose it too, so it gets a snapshot
-		v.narrow, v.losses, v.misses = true, snapshotAfter, 2
+		v.narrow, v.losses = true, snapshotAfter
 	}
 	v.narrow = v.narrow || tx.tracker.Unproven
 	v.asked = wire.Union(append(v.asked, tx.asked...))
@@ -109,19 +136,22 @@ func hull(spans wire.Spans) wire.Spans {
 // spans returns what the next snapshot is to have. A function may read other keys in each run. So after one miss it gets all
 // keys with the common prefix of those that it has asked for, and after two its whole Range.
 func (v *viewer) spans() wire.Spans {
+	if len(v.asked) == 0 { // only IfValue or Touch has read
+		return wire.Spans{v.scope.span()}
+	}
 	if v.misses == 0 {
 		return slices.Clone(v.asked)
 	}
 	wide := wire.Span{Start: v.scope.from, End: v.scope.to}
 	lo := v.asked[0].Start
 	n := base.CommonPrefix(lo, v.asked[len(v.asked)-1].End)
-	if v.misses == 1 && n > 0 {
+	if v.misses < wholeRange && n > 0 {
 		wide, _ = wide.Within(lo[:n], base.PrefixEnd(lo[:n]))
 	}
 	return wire.Spans{wide}
 }
 
-// ask notes keys that the snapshot or claim of a later run has to have.
+// ask notes keys that the state of a later run has to have.
 func (tx *Txn) ask(span wire.Span) {
 	if len(tx.asked) == cap(tx.asked) && len(tx.asked) > maxViewSpans { // keys that are read again take no more memory
 		tx.asked = wire.Union(tx.asked)

@@ -34,7 +34,7 @@ const (
 	renewEvery   = wire.RenewalKeeps / 5
 )
 
-// Past is one state of a span, which can be read while writes go on. It is safe for concurrent use.
+// Past is one state of some spans, which can be read while writes go on. It is safe for concurrent use.
 //
 // The state has the writes with versions up to a target that had happened at one instant. A write has a higher version than all that it
 // depends on, and happens later, so such a state is consistent. The target is the highest timestamp of the shards.
@@ -65,10 +65,10 @@ func (p *pastPiece) op(mode wire.PastMode) wire.Op {
 	return wire.Op{Code: wire.OpScan, Key: p.Start, Value: p.End, Past: mode, At: p.at, Keeper: p.keeper}
 }
 
-// OpenPast finds a state of a span that has every write that was acknowledged before the call. If exact is true, it accepts only
+// OpenPast finds a state of some spans that has every write that was acknowledged before the call. If exact is true, it accepts only
 // an Exact state, and gives up soon. It fails with ErrUnsettled or an *Error, which is ErrInvalid below cluster version 6. The caller
 // must Close the result.
-func (r *Router) OpenPast(ctx context.Context, span wire.Span, exact bool) (*Past, error) {
+func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*Past, error) {
 	p := &Past{r: r}
 	rounds := maxRounds
 	if exact {
@@ -76,7 +76,7 @@ func (r *Router) OpenPast(ctx context.Context, span wire.Span, exact bool) (*Pas
 	}
 	for round := range rounds {
 		r.pause(ctx, time.Duration(round-quickRounds)*time.Millisecond)
-		switch done, err := p.probe(ctx, span, exact); {
+		switch done, err := p.probe(ctx, spans, exact); {
 		case errors.Is(err, ErrCrossShard), errors.Is(err, ErrUnsettled):
 			p = &Past{r: r}
 		case err != nil:
@@ -108,11 +108,13 @@ func (r *Router) divide(ctx context.Context, out []pastPiece, whole pastPiece) (
 }
 
 // probe makes one round, and reports whether the state is found. It fails with ErrUnsettled if a shard has a new leader.
-func (p *Past) probe(ctx context.Context, span wire.Span, exact bool) (done bool, err error) {
+func (p *Past) probe(ctx context.Context, spans wire.Spans, exact bool) (done bool, err error) {
 	first := p.pieces == nil
 	if first {
-		if p.pieces, err = p.r.divide(ctx, nil, pastPiece{Span: span}); err != nil {
-			return false, err
+		for _, span := range spans {
+			if p.pieces, err = p.r.divide(ctx, p.pieces, pastPiece{Span: span}); err != nil {
+				return false, err
+			}
 		}
 	}
 	var asked []*pastPiece
@@ -181,7 +183,7 @@ func (p *Past) from(key []byte) []pastPiece {
 	return p.pieces[sort.Search(len(p.pieces), func(i int) bool { return bytes.Compare(p.pieces[i].End, key) > 0 }):]
 }
 
-// Get reads keys of the span, as DoMany does. It fails with ErrHistoryLost or an *Error.
+// Get reads keys of the spans, as DoMany does. It fails with ErrHistoryLost or an *Error.
 func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error) {
 	ops := make([]wire.Op, len(keys))
 	for i, key := range keys {
@@ -198,7 +200,7 @@ func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error) {
 	return answers, cmp.Or(errs...)
 }
 
-// Scan iterates over the rows of a span within that of the Past. Of the options it heeds Reverse, KeysOnly and Limit. It fails like Get.
+// Scan iterates over the rows of a span within those of the Past. Of the options it heeds Reverse, KeysOnly and Limit. It fails like Get.
 func (p *Past) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		span, _ := span.Shortened()

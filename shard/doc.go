@@ -22,6 +22,7 @@
 //	seek.go                           many reads from one view
 //	locks.go, lockqueue.go            two-phase commit locks, and waiting for them          locks
 //	resolves.go                       outcomes of batches that are not applied yet
+//	past.go                           watermarks, and reads of replaced rows
 //	removals.go                       recent deletes, for read-only transactions
 //	hold.go, reservation.go           write pauses for consistent read snapshots            holds
 //	feeds.go                          rows and changes for watches                          feeds

@@ -96,8 +96,7 @@ func (o *Op) Steps() []byte {
 	case OpClaim:
 		return o.Value[min(len(o.Value), claimHeaderSize):]
 	case OpPrepare:
-		p, _ := DecodePart(o.Value)
-		return p.Steps
+		return stepsOfPart(o.Value)
 	case OpReplay:
 		r, _ := DecodeReplay(o.Value)
 		return r.Steps

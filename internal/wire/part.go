@@ -131,6 +131,19 @@ func DecodePart(b []byte) (Part, error) {
 	return p, nil
 }
 
+// stepsOfPart returns the steps of a valid encoded part. Unlike DecodePart, it allocates nothing.
+func stepsOfPart(b []byte) []byte {
+	if len(b) < partFixedSize || len(b) < partFixedSize+int(b[66]) {
+		return nil
+	}
+	bounds := 2 * int(binary.BigEndian.Uint16(b[64:]))
+	b = b[partFixedSize+int(b[66]):]
+	for range bounds {
+		_, b = cutBound(b)
+	}
+	return b
+}
+
 // cutBound takes a key with its length off b. Both results are nil if b is too short.
 func cutBound(b []byte) (key, rest []byte) {
 	if len(b) < 2 {

@@ -2,6 +2,8 @@ package wire
 
 import (
 	"bytes"
+	"hash/crc32"
+	"math"
 	"slices"
 	"sort"
 
@@ -96,18 +98,27 @@ func (ss Spans) Meets(other Spans) bool {
 }
 
 // Footprint is the keys that an operation needs: Reads shared, Writes for itself alone.
-type Footprint struct{ Reads, Writes Spans }
+type Footprint struct {
+	Reads, Writes Spans
+	// hashes has a bit for each key, or is 0 if that is not known. Each write is compared with all locks of its shard, and
+	// most pairs share no bit.
+	hashes uint64
+}
 
 // FootprintOf returns the footprint of valid steps. It points into them.
 func FootprintOf(steps []byte) (f Footprint) {
 	for _, s := range Steps(steps) {
+		f.hashes |= 1 << (crc32.ChecksumIEEE(s.Key) % 64)
+		if s.End() != nil {
+			f.hashes = math.MaxUint64
+		}
 		if s.IsCheck() {
 			f.Reads = append(f.Reads, s.Span())
 		} else {
 			f.Writes = append(f.Writes, s.Span())
 		}
 	}
-	return Footprint{Union(f.Reads), Union(f.Writes)}
+	return Footprint{Union(f.Reads), Union(f.Writes), f.hashes}
 }
 
 // Footprint returns the footprint of a valid operation. It points into the operation.
@@ -127,5 +138,8 @@ func (o *Op) Footprint() Footprint {
 
 // Conflicts reports whether one of the two writes a key that the other needs.
 func (f *Footprint) Conflicts(o *Footprint) bool {
+	if f.hashes != 0 && o.hashes != 0 && f.hashes&o.hashes == 0 {
+		return false
+	}
 	return f.Writes.Meets(o.Writes) || f.Writes.Meets(o.Reads) || f.Reads.Meets(o.Writes)
 }

@@ -314,7 +314,7 @@ func (st *opStream) refuseLocked(in *inbound, p *parsed, draining bool, room int
 	case st.fullLocked(p):
 		st.busyLocked(req, busyBackoffMS, fmt.Appendf(nil, "the stream already has %d operations with %d bytes in flight",
 			st.mu.open, st.mu.bytes))
-	case int64(min(len(p.raw), 2*base.MaxBatchSize)) > room: // the largest transaction is larger than the smallest quota
+	case int64(min(len(p.raw), base.MaxBatchSize)) > room: // the largest transaction is larger than the smallest quota
 		in.tooLarge.add(st.share, quota.Bytes, 1, busyBackoffMS)
 		st.busyLocked(req, in.tooLarge.pauseMS, in.tooLarge.why)
 	default:

@@ -17,11 +17,11 @@ import (
 
 // batch is one copy of a client's batch at its coordinator.
 type batch struct {
-	c      *Coordinator
-	op     wire.Op
-	client string
-	group  bool  // it stands for the members of a group
-	turn   *line // whose turn it has, or nil
+	c        *Coordinator
+	op       wire.Op
+	client   string
+	counters wire.Spans // of the first member, if it stands for a group
+	turn     *line      // whose turn it has, or nil
 
 	// A batch waits for locks in three ways, all in key order (T6). At first only its last Prepare may wait. For the participants
 	// that are known to be contended, it waits with a claim before it sends any Prepare. If that fails, it becomes ordered.
@@ -133,7 +133,7 @@ func (b *batch) attempts(ctx context.Context) *try {
 		case sealed:
 			b.patience = min(2*b.patience, maxPatience)
 		}
-		if b.group && b.ordered { // the members must not all wait for the keys or the shard of one
+		if b.counters != nil && b.ordered { // the members must not all wait for the keys or the shard of one
 			break
 		}
 		t = b.try(ctx)
@@ -326,9 +326,9 @@ func (b *batch) predictConflicts(t *try) {
 			}
 		}
 	}
-	if b.group { // the previous turn still has its locks
-		for i, p := range t.pieces {
-			b.contended[i] = b.contended[i] || p.Span.Contains(wire.CounterOf(b.op.Value))
+	for i, p := range t.pieces {
+		if b.counters.Meets(wire.Spans{p.Span}) { // the previous turn of the group's line still has its locks
+			b.contended[i] = true
 		}
 	}
 	b.uncount = b.c.writers.add(b.op.Value)

@@ -3,6 +3,7 @@ package txn
 import (
 	"bytes"
 	"context"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -14,14 +15,15 @@ import (
 // those that arrive during a turn wait in a line, and the next turn commits them as one batch.
 //
 // Join: a batch enters the line of one of its counters. Commit: the steps of the members are concatenated, each behind a step that has
-// its session. So all members happen at once, in their order, and each gets its own session record. Disband: if the group does not
-// commit, its members run alone, and so get their own errors. After a crash, the group is recovered like any batch.
+// its session. Their additions become one step for each counter, so that watchers see one value for each version. Disband: if the
+// group does not commit, its members run alone, and so get their own errors. After a crash, the group is recovered like any batch.
 
 const (
 	maxMemberBytes = 16 << 10
 	maxGroupBytes  = 256 << 10
 	maxMembers     = 256
-	maxCounters    = 8 // of one member
+	maxAdds        = 8                                      // of one member
+	maxAddend      = math.MaxInt64 / (maxMembers * maxAdds) // so that the sum of a group fits
 )
 
 // lines has the batches that wait for a group, by counter.
@@ -37,8 +39,10 @@ type line struct {
 
 // member is a batch in a line. It is immutable.
 type member struct {
-	steps    []byte // with that of its session
+	steps    []byte // with that of its session, and without its additions
+	size     int    // of the whole batch
 	count    uint32 // of these
+	adds     []wire.Sub
 	client   string
 	deadline time.Time
 	counters wire.Spans     // the keys that it only adds to
@@ -59,30 +63,34 @@ func newMember(ctx context.Context, b *batch) *member {
 	if !ordinary || b.startsTTL || len(op.Value) > maxMemberBytes || wire.CounterOf(op.Value) == nil {
 		return nil
 	}
-	m := &member{client: b.client, count: 1, verdict: make(chan verdict, 1)}
+	m := &member{client: b.client, count: 1, size: len(op.Value), verdict: make(chan verdict, 1)}
 	m.deadline, _ = ctx.Deadline()
 	var anchor, others []byte
 	for _, s := range wire.Steps(op.Value) {
 		switch {
 		case s.End() != nil || s.CopiesRow(): // their limits hold for a whole batch
 			return nil
+		case s.Code == wire.OpAdd && (wire.NumberOf(s.Value) > maxAddend || wire.NumberOf(s.Value) < -maxAddend):
+			return nil
 		case s.Adds():
-			m.counters = append(m.counters, wire.SpanOf(bytes.Clone(s.Key)))
+			s.Key, s.Value = bytes.Clone(s.Key), bytes.Clone(s.Value)
+			m.adds = append(m.adds, s)
+			m.counters = append(m.counters, wire.SpanOf(s.Key))
 		default:
 			others = s.Append(others)
+			m.count++
 		}
 		if anchor == nil || bytes.Compare(s.Key, anchor) < 0 {
 			anchor = s.Key
 		}
-		m.count++
 	}
 	m.counters = wire.Union(m.counters)
 	m.others = wire.FootprintOf(others)
-	if len(m.counters) > maxCounters || m.needs(m.counters) {
+	if len(m.adds) > maxAdds || m.needs(m.counters) {
 		return nil
 	}
 	session := wire.SessionStep(anchor, op.Session)
-	m.steps = append(session.Append(nil), op.Value...)
+	m.steps = append(session.Append(nil), others...)
 	return m
 }
 
@@ -130,7 +138,7 @@ func (ls *lines) take(l *line) []*member {
 	defer ls.Unlock()
 	n := 0
 	for size := 0; n < min(len(l.waiting), maxMembers) && size < maxGroupBytes; n++ {
-		size += len(l.waiting[n].steps)
+		size += l.waiting[n].size
 	}
 	if n == 0 {
 		for _, key := range l.counters {
@@ -185,7 +193,7 @@ func (c *Coordinator) passTurn(l *line) {
 func (c *Coordinator) runGroup(l *line, waiting []*member) {
 	var members []*member
 	var deadline time.Time
-	b := &batch{c: c, op: wire.Op{Code: wire.OpTransact}, client: waiting[0].client, group: true}
+	b := &batch{c: c, op: wire.Op{Code: wire.OpTransact}, client: waiting[0].client, counters: waiting[0].counters}
 	for _, m := range waiting {
 		if slices.ContainsFunc(members, m.conflicts) {
 			m.verdict <- verdict{}
@@ -197,6 +205,7 @@ func (c *Coordinator) runGroup(l *line, waiting []*member) {
 			deadline = m.deadline
 		}
 	}
+	b.op.Value = appendSums(b.op.Value, members)
 	ctx, cancel := context.WithDeadline(c.ctx, deadline)
 	defer cancel()
 	t := b.attempts(ctx)
@@ -210,12 +219,8 @@ func (c *Coordinator) runGroup(l *line, waiting []*member) {
 	if t.outcome != committed {
 		b.unclaim(ctx)
 	}
-	if t.outcome == conflict && !b.unsure && len(members) > 1 {
-		// Only the member whose step has failed runs alone. The others keep the turn.
-		i := 0
-		for step := wire.FailureOf(t.answer.Payload).Step; step >= members[i].count; i++ {
-			step -= members[i].count
-		}
+	if i := failedMember(t, members); i >= 0 && !b.unsure && len(members) > 1 {
+		// Only that member runs alone. The others keep the turn.
 		members[i].verdict <- v
 		c.running.Go(func() { c.runGroup(l, slices.Delete(members, i, i+1)) })
 		return
@@ -224,4 +229,41 @@ func (c *Coordinator) runGroup(l *line, waiting []*member) {
 		m.verdict <- v
 	}
 	c.passTurn(l)
+}
+
+// appendSums appends one step for each counter of some members.
+func appendSums(steps []byte, members []*member) []byte {
+	var adds []wire.Sub
+	for _, m := range members {
+		adds = append(adds, m.adds...)
+	}
+	slices.SortStableFunc(adds, func(a, b wire.Sub) int { return bytes.Compare(a.Key, b.Key) })
+	sum := adds[0]
+	for _, s := range adds[1:] {
+		switch {
+		case s.Code != sum.Code || !bytes.Equal(s.Key, sum.Key):
+			steps = sum.Append(steps)
+			sum = s
+		case s.OnNumber():
+			sum.Value = wire.Number(wire.NumberOf(sum.Value) + wire.NumberOf(s.Value))
+		default:
+			sum.Value, _, _ = s.NewValue(sum.Value) // both have eight bytes
+		}
+	}
+	return sum.Append(steps)
+}
+
+// failedMember returns the member whose own step has failed an attempt, or -1.
+func failedMember(t *try, members []*member) int {
+	if t.outcome != conflict {
+		return -1
+	}
+	step := wire.FailureOf(t.answer.Payload).Step
+	for i, m := range members {
+		if step < m.count {
+			return i
+		}
+		step -= m.count
+	}
+	return -1
 }
