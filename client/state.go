@@ -105,18 +105,20 @@ const (
 // probeTimeout is how long a transaction waits for shards that it may not need.
 const probeTimeout = time.Second
 
-// deniedFor is how long a denial keeps transactions from probing the same keys, which would only fill the audit log.
-const deniedFor = time.Minute
+// failureLasts is how long transactions do not probe the same keys again after a denial, or after a shard has not responded. They would
+// only fill the audit log, or wait for a shard that they may not need.
+const failureLasts = 10 * time.Second
 
-type denial struct {
-	keys  string
+type probeFailure struct {
+	key   lineKey
+	err   error
 	until time.Time
 }
 
 // openPast is Router.OpenPast within the time that a purpose is worth.
 func (db *DB) openPast(ctx context.Context, spans wire.Spans, key lineKey) (*router.Past, error) {
-	if d := db.states.denied.Load(); d != nil && d.keys == key.keys && time.Now().Before(d.until) {
-		return nil, ErrDenied
+	if f := db.states.failure.Load(); f != nil && f.key == key && time.Now().Before(f.until) {
+		return nil, f.err
 	}
 	timeout := db.timeout
 	if deadline, ok := ctx.Deadline(); ok {
@@ -128,8 +130,8 @@ func (db *DB) openPast(ctx context.Context, spans wire.Spans, key lineKey) (*rou
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	past, err := db.router.OpenPast(ctx, spans, key.purpose == forView)
-	if errors.Is(err, ErrDenied) {
-		db.states.denied.Store(&denial{key.keys, time.Now().Add(deniedFor)})
+	if errors.Is(err, ErrDenied) || (key.purpose != forRead && errors.Is(err, context.DeadlineExceeded)) {
+		db.states.failure.Store(&probeFailure{key, err, time.Now().Add(failureLasts)})
 	}
 	return past, err
 }
@@ -154,7 +156,7 @@ func (r *Range) openState(ctx context.Context, spans wire.Spans, key lineKey) (*
 // sharedStates lets the concurrent transactions on the same keys share a state. A state must be younger than the calls that use it. So
 // the callers that arrive while one is being opened wait together, and one of them opens the next for all.
 type sharedStates struct {
-	denied atomic.Pointer[denial] // the last one
+	failure atomic.Pointer[probeFailure] // the last one
 
 	mu    sync.Mutex
 	lines map[lineKey]*line

@@ -108,6 +108,31 @@ func TestAWriterThatLosesAtItsReadsGetsItsTurn(t *testing.T) {
 	})
 }
 
+func TestAViewNeedsNoShardThatItDoesNotRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m", "zz", "zzz"))
+		db, runs := c.Client(t), 0
+		since := succeeds(raiseBoth(t, db)())(t)
+		succeeds(unaryClient(t, c).Claim(t.Context(), claimOf([]byte("zzz"), 5*time.Second)))(t)
+		var stuck sync.WaitGroup
+		defer stuck.Wait()
+		stuck.Go(func() { // its size lets it keep a lock for seconds, and so a probe of its first shard gets no response
+			b := client.NewBatch().Put([]byte("zzz"), nil)
+			for i := range 3 {
+				b.Put(fmt.Append(nil, "zz", i), make([]byte, 1<<20))
+			}
+			_, _ = db.All().Batch(t.Context(), b)
+		})
+		time.Sleep(100 * time.Millisecond)
+		defer keepWriting(t, 5*time.Millisecond, raiseBoth(t, db))()
+		for _, limit := range []time.Duration{2 * time.Second, 300 * time.Millisecond} {
+			if err := db.View(within(t, limit), compareBoth(t, 20*time.Millisecond, since, &runs)); err != nil {
+				t.Errorf("within %s: %v", limit, err)
+			}
+		}
+	})
+}
+
 func TestViewsLeaveSnapshotsForBackups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m"))

@@ -62,7 +62,7 @@ func (v *viewer) try(ctx context.Context, losses int) (done bool, err error) {
 
 // hasFewShards reports whether the Range has at most maxWholeShards, as far as the client can find them.
 func (r *Range) hasFewShards(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout/4)
 	defer cancel()
 	at := r.from
 	for range maxWholeShards {

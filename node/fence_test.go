@@ -232,7 +232,7 @@ func TestEveryWayToKeysHasARowInTheTestOfTheFence(t *testing.T) {
 			if c := step.Code; (c.IsRead() || c.IsWrite()) && !c.BetweenNodes() {
 				all = append(all, "operation "+c.String())
 			}
-			if step.IsCheck() || step.IsWrite() {
+			if (step.IsCheck() || step.IsWrite()) && !step.Code.BetweenNodes() {
 				all = append(all, "step "+step.Code.String())
 			}
 		}

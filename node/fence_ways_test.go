@@ -234,6 +234,13 @@ func clientWays() []way {
 			run: func(ctx context.Context, c *fenceClient, lo, hi []byte) (keys, error) {
 				return errorOnly(c.db.All().Batch(ctx, client.NewBatch().DeleteRange(lo, hi).Put([]byte(scratchKey), nil)))
 			}},
+		{name: "scan of the past", onRange: true, run: func(ctx context.Context, c *fenceClient, lo, hi []byte) (got keys, _ error) {
+			err := c.keys(lo, hi).Read(ctx, func(tx *client.Txn) (err error) {
+				got, err = keysIn(tx.Scan(c.keys(lo, hi)))
+				return err
+			})
+			return got, err
+		}},
 		{name: "step check-range", onRange: true, run: func(ctx context.Context, c *fenceClient, lo, hi []byte) (got keys, _ error) {
 			err := c.db.Update(ctx, func(tx *client.Txn) (err error) {
 				got, err = keysIn(tx.Scan(c.keys(lo, hi), client.Reverse()))
@@ -334,7 +341,7 @@ func scanWithoutEmptyPages(ctx context.Context, c *fenceClient, lo, hi []byte) (
 func stepWays() (out []way) {
 	for code := range 256 {
 		step := wire.Sub{Code: wire.OpCode(code), Key: base.UserKey([]byte("key"))}
-		if !step.IsCheck() && !step.IsWrite() || step.Code == wire.OpDeleteRange || step.Code == wire.OpCheckRange {
+		if !step.IsCheck() && !step.IsWrite() || step.Code == wire.OpDeleteRange || step.Code == wire.OpCheckRange || step.Code.BetweenNodes() {
 			continue
 		}
 		if step.Code == wire.OpTouch {

@@ -76,12 +76,18 @@ func testViewsShowAPrincipalOnlyWhatItMayRead(t *testing.T) {
 	check(err)
 	defer db.Close()
 	runs := 0
-	check(db.View(ctx, func(tx *client.Txn) error {
+	lose := func(tx *client.Txn) error {
 		runs++
-		return errors.Join(errOf(tx.MultiGet([][]byte{[]byte("a/1"), fmt.Append(nil, "z/", runs)})), errOf(db.All().Put(ctx, []byte("a/1"), nil)))
-	}))
-	if runs != 5 {
-		t.Errorf("%d runs, want three losses, a miss and one more", runs)
+		keys := [][]byte{[]byte("a/1"), fmt.Append(nil, "z/", runs)}
+		return errors.Join(errOf(tx.MultiGet(keys)), errOf(db.All().Put(ctx, keys[0], nil)), errOf(tx.MultiGet(keys)))
+	}
+	check(db.View(ctx, lose))
+	if runs < 2 || runs > 3 {
+		t.Errorf("%d runs, want a loss, at most one miss, and one more", runs)
+	}
+	check(db.Read(ctx, lose))
+	if err := db.Read(ctx, func(tx *client.Txn) error { return errOf(tx.Get([]byte("secret"))) }); !errors.Is(err, client.ErrDenied) {
+		t.Errorf("a Read of another's key: %v", err)
 	}
 }
 

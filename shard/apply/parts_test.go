@@ -160,7 +160,7 @@ func TestPartsFollowTheirKeys(t *testing.T) {
 		"prepared {[{b e}] [{c f}]}": l.Merge(r),
 	} {
 		p := parts.Locked()[0]
-		if got := strings.ReplaceAll(fmt.Sprintf("%s %s", p.State, p.Locks), "\x02", ""); got != want || len(parts.All()) != 1 {
+		if got := strings.ReplaceAll(fmt.Sprintf("%s {%s %s}", p.State, p.Locks.Reads, p.Locks.Writes), "\x02", ""); got != want || len(parts.All()) != 1 {
 			t.Errorf("%s, want %s", got, want)
 		}
 	}
