@@ -54,7 +54,6 @@ type Coordinator struct {
 	ctx     context.Context // ends with Run
 	cancel  context.CancelFunc
 	running sync.WaitGroup // batches
-	idle    chan func()    // see start; closed with mu.closed
 	wake    chan struct{}  // capacity 1: there is something to forget
 
 	mu struct {
@@ -70,7 +69,7 @@ type Coordinator struct {
 
 // New returns a Coordinator. It takes batches until Run has ended.
 func New(cfg Config) *Coordinator {
-	c := &Coordinator{cfg: cfg, metrics: newMetrics(cfg.Registerer), wake: make(chan struct{}, 1), idle: make(chan func())}
+	c := &Coordinator{cfg: cfg, metrics: newMetrics(cfg.Registerer), wake: make(chan struct{}, 1)}
 	c.lines.of = make(map[string]*line)
 	c.writers.seed = maphash.MakeSeed()
 	c.watching.tries = make(map[wire.TxnID]*watched)
@@ -92,9 +91,6 @@ func (c *Coordinator) Run(ctx context.Context) error {
 // Drain refuses new batches, and gives the others some time to release their locks.
 func (c *Coordinator) Drain(limit time.Duration) {
 	c.mu.Lock()
-	if !c.mu.closed {
-		close(c.idle)
-	}
 	c.mu.closed = true
 	c.mu.Unlock()
 	defer time.AfterFunc(limit, c.cancel).Stop()
@@ -115,37 +111,12 @@ func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Answe
 	c.mu.Lock()
 	closed := c.mu.closed
 	if !closed {
-		c.start(func() { b.run(timeout, done) })
+		c.running.Go(func() { b.run(timeout, done) })
 	}
 	c.mu.Unlock()
 	if closed {
 		done(textAnswer(wire.Unavailable, "the node is stopping"))
 	}
-}
-
-// idleFor is how long a goroutine waits for another batch.
-const idleFor = 100 * time.Millisecond
-
-// start runs a batch on an idle goroutine if there is one. Growing the stack of a new one took 4 % of a node's time for transfers.
-func (c *Coordinator) start(run func()) {
-	select {
-	case c.idle <- run:
-		return
-	default:
-	}
-	c.running.Go(func() {
-		timeout := time.NewTimer(idleFor)
-		defer timeout.Stop()
-		for run != nil {
-			run()
-			run = nil
-			timeout.Reset(idleFor)
-			select {
-			case run = <-c.idle:
-			case <-timeout.C:
-			}
-		}
-	})
 }
 
 func textAnswer(code wire.Code, text string) wire.Answer {
