@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"path"
+	"reflect"
+	"slices"
 	"testing"
 
 	ds "github.com/ipfs/go-datastore"
@@ -15,8 +17,11 @@ import (
 )
 
 func TestTheSuiteOfGoDatastore(t *testing.T) {
-	if testing.Short() {
-		dstest.ElemCount = 20 // as the suite itself does under the race detector
+	dstest.ElemCount = 20 // as the suite itself sets under the race detector
+	if testing.Short() {  // this subtest makes tens of thousands of writes, one after the other
+		dstest.BasicSubtests = slices.DeleteFunc(dstest.BasicSubtests, func(f func(*testing.T, ds.Datastore)) bool {
+			return reflect.ValueOf(f).Pointer() == reflect.ValueOf(dstest.SubtestCombinations).Pointer()
+		})
 	}
 	c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithSplits([]byte("/5"), []byte("/M"), []byte("/prefix/5")))
 	dstest.SubtestAll(t, store{c.Client(t)})
