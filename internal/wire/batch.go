@@ -96,8 +96,7 @@ func (o *Op) Steps() []byte {
 	case OpClaim:
 		return o.Value[min(len(o.Value), claimHeaderSize):]
 	case OpPrepare:
-		p, _ := DecodePart(o.Value)
-		return p.Steps
+		return stepsOfPart(o.Value)
 	case OpReplay:
 		r, _ := DecodeReplay(o.Value)
 		return r.Steps
@@ -110,6 +109,9 @@ func (o *Op) MinVersion() clusterversion.Version {
 	v := opTable[o.Code].since
 	if o.Flags&(FlagSession|FlagReturnValue) != 0 {
 		v = max(v, v2)
+	}
+	if len(o.Value) > base.MaxBatchSize+int(beyondMaxValue(o.Code, 0)) {
+		v = max(v, v6)
 	}
 	if o.HasRequestID() {
 		v = max(v, v4)
@@ -170,7 +172,7 @@ func (s *Sub) Validate() error {
 	return validateOperand(s.Code, s.Key, s.Value)
 }
 
-func validateSteps(steps []byte) error {
+func validateSteps(in OpCode, steps []byte) error {
 	if len(steps) == 0 {
 		return fmt.Errorf("batch: no steps: %w", ErrInvalid)
 	}
@@ -184,6 +186,9 @@ func validateSteps(steps []byte) error {
 		}
 		if err := s.Validate(); err != nil {
 			return err
+		}
+		if s.Code.BetweenNodes() && in != OpPrepare {
+			return fmt.Errorf("%s is not allowed as a step of a %s: %w", s.Code, in, ErrInvalid)
 		}
 		if wrote = wrote || s.IsWrite(); s.Code == OpCheckRange {
 			if wrote { // nothing would bound the rows that it skips
@@ -222,5 +227,5 @@ func validateClaim(o *Op) error {
 	case len(o.Value) == 0:
 		return nil
 	}
-	return validateSteps(o.Steps())
+	return validateSteps(o.Code, o.Steps())
 }

@@ -26,6 +26,19 @@ func (s *Sub) CopiesRow() bool { return s.Code.is(copiesRow) }
 // OnNumber reports whether the step's operand and result are numbers.
 func (s *Sub) OnNumber() bool { return opTable[s.Code].operand == number }
 
+// Adds reports whether the step adds to a counter.
+func (s *Sub) Adds() bool { return s.Code == OpAdd || s.Code == OpAddBinary }
+
+// CounterOf returns the first key that valid steps add to, or nil.
+func CounterOf(steps []byte) []byte {
+	for _, s := range Steps(steps) {
+		if s.Adds() {
+			return s.Key
+		}
+	}
+	return nil
+}
+
 func (s *Sub) hasTTL() bool { return s.Modifies() && s.Code != OpPutUntil }
 
 // NewNumber returns the number that a valid step on a number makes of an existing value, or the reason why the step fails.
@@ -126,6 +139,7 @@ const (
 	CauseOverflow   Cause = 2
 	CauseValueSize  Cause = 3
 	CauseBatchSize  Cause = 4
+	CauseNotBinary  Cause = 5
 )
 
 // String says what was found, and what to do.
@@ -133,6 +147,8 @@ func (c Cause) String() string {
 	switch c {
 	case CauseNotANumber:
 		return "the value is not a whole number in decimal digits: put one, or delete the key"
+	case CauseNotBinary:
+		return "the value is not a counter of eight bytes: put one, or delete the key"
 	case CauseOverflow:
 		return "the sum does not fit a signed number of 64 bits"
 	case CauseValueSize:
