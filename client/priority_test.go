@@ -80,12 +80,14 @@ func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
 			if waits(tc.write) {
 				t.Errorf("%s: writes wait on an idle cluster", tc.name)
 			}
-			// The pace follows the delay that low-priority writes meet above the fastest write.
+			// The pace follows the delay that low-priority writes meet above the fastest write, once foreground writes are delayed too.
 			c.SetPeerLatency(20 * time.Millisecond)
 			waits(batch(low, db, one))
-			heavy := client.NewBatch().Put(a, make([]byte, 1<<20)) // counts as a thousand small writes
-			if err := batch(t.Context(), db, heavy)(); err != nil {
-				t.Fatal(err)
+			for i := range 12 {
+				c.SetPeerLatency(time.Duration(i%2) * 20 * time.Millisecond)
+				if _, err := db.All().Put(t.Context(), a, nil); err != nil {
+					t.Fatal(err)
+				}
 			}
 			if got := waits(tc.write); got != tc.low {
 				t.Errorf("%s: writes wait beside a foreground write: %t", tc.name, got)

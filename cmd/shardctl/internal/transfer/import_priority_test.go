@@ -39,13 +39,13 @@ func TestAnImportOutlastsOverloadWhileItMakesProgress(t *testing.T) {
 			cfg.Settings.NoBalance = true // a new leader would measure the base latency again
 		}))
 		db, low := c.Client(t), client.LowPriority(t.Context())
-		put := func(ctx context.Context, key string, value ...byte) {
-			if _, err := db.All().Put(ctx, []byte(key), value); err != nil && ctx.Err() == nil {
+		put := func(ctx context.Context, key string) {
+			if _, err := db.All().Put(ctx, []byte(key), nil); err != nil && ctx.Err() == nil {
 				t.Error(err)
 			}
 		}
 
-		// Slower links look like long queues, so low-priority writes beside a heavy load get their lowest pace.
+		// Slower links look like long queues, so low-priority writes beside delayed puts get their lowest pace.
 		put(low, "a")
 		put(low, "a")
 		put(low, "z")
@@ -58,8 +58,11 @@ func TestAnImportOutlastsOverloadWhileItMakesProgress(t *testing.T) {
 		defer writing.Wait()
 		defer stop()
 		writing.Go(func() {
-			for ctxutil.Sleep(ctx, 100*time.Millisecond) {
-				put(ctx, "z", make([]byte, 400<<10)...)
+			for ctxutil.Sleep(ctx, 20*time.Millisecond) {
+				c.SetPeerLatency(0) // or the slow puts would soon count as usual
+				put(ctx, "z")
+				c.SetPeerLatency(20 * time.Millisecond)
+				put(ctx, "z")
 			}
 		})
 		time.Sleep(time.Second)
