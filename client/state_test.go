@@ -379,3 +379,31 @@ func TestAdditionsToOneCounterShareTheirCommits(t *testing.T) {
 		})
 	}
 }
+
+func TestAdditionsThatReturnTheirVersionsDoNotShareThem(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, db := startTwoLeaders(t)
+		versions := make([]uint64, 16)
+		var wg sync.WaitGroup
+		for i := range versions {
+			wg.Go(func() {
+				ctx, key := within(t, time.Minute), strconv.AppendInt([]byte("k"), int64(i), 10)
+				var err error
+				if i%2 == 0 {
+					versions[i], err = db.All().Batch(ctx, client.NewBatch().Add(highKey(), 1).Put(key, nil))
+				} else {
+					err = db.Update(ctx, func(tx *client.Txn) error {
+						return errors.Join(tx.Add(highKey(), 1, client.ReturnVersion(&versions[i])), tx.Put(key, nil))
+					})
+				}
+				if err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		wg.Wait()
+		if distinct := slices.Compact(slices.Sorted(slices.Values(versions))); len(distinct) < len(versions) {
+			t.Errorf("%d writes of one key have %d versions", len(versions), len(distinct))
+		}
+	})
+}

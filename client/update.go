@@ -164,7 +164,9 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 		return true, tooLarge("update", nil, len(steps))
 	}
 	// The leader of a counter coordinates, so that it can commit the additions of many transactions together.
-	a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpBatch, Key: wire.CounterOf(steps), Arg: claim.Owner, Value: steps})
+	op := wire.Op{Code: wire.OpBatch, Key: wire.CounterOf(steps), Arg: claim.Owner, Value: steps}
+	op.SharesVersion = op.Key != nil && tx.committed == nil // a caller may use its version as a unique token
+	a, _, err := tx.scope.db.do(tx.ctx, op)
 	if err != nil {
 		e := opError("update", wire.KeyOfStep(steps, 0)[1:], err).(*OpError)
 		e.unresolved.declined, e.unresolved.noVersion = result != nil, tx.writes.bytes == 0

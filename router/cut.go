@@ -101,12 +101,15 @@ var errStaleCut = fmt.Errorf("the shard of the batch was split: %w", ErrCrossSha
 // spread makes a Batch whose keys reach beyond its shard a Transact, and the reverse.
 func spread(req *request) {
 	op := &req.call.op
-	op.Code, op.Flags = wire.OpBatch, op.Flags&^wire.FlagResent
+	op.Code, op.Flags = wire.OpBatch, op.Flags&^(wire.FlagResent|wire.FlagSharedVersion)
 	if outside(op, req.entry.desc) == nil {
 		return
 	}
 	if op.Code = wire.OpTransact; req.unsure != nil {
 		op.Flags |= wire.FlagResent
+	}
+	if op.SharesVersion {
+		op.Flags |= wire.FlagSharedVersion
 	}
 }
 

@@ -128,6 +128,8 @@ func (r *Router) handleSession(req *request, a *wire.Answer) bool {
 		return false
 	case op.Past != wire.Present || op.MinVersion() >= clusterversion.V6:
 		req.fail(ErrInvalid, errors.New("this operation needs cluster version 6, which is enabled once all nodes are upgraded"))
+	case op.Code == wire.OpTransact && op.SharesVersion: // the node has no group commit
+		op.SharesVersion, req.delay = false, 0
 	case op.Code == wire.OpTransact:
 		// Such a node has not looked at the route, which may be older than a merge.
 		op.Code, op.Flags, req.oneShard, req.delay = wire.OpBatch, op.Flags&^wire.FlagResent, true, 0

@@ -26,6 +26,8 @@ const (
 	FlagReturnValue uint8 = 1 << 1
 	// FlagKeysOnly makes a Scan return no values.
 	FlagKeysOnly uint8 = 1 << 2
+	// FlagSharedVersion lets a Transact commit together with others that add to its counter. It shares its bit with FlagKeysOnly.
+	FlagSharedVersion uint8 = 1 << 2
 	// FlagFollower lets any replica serve a Get or Scan. It stays linearizable.
 	FlagFollower uint8 = 1 << 3
 	// FlagStale lets any replica serve a Get or Scan, from a state that is at most MaxAge old.
@@ -79,6 +81,8 @@ type Op struct {
 	Key     []byte
 	Value   []byte
 	At      uint64 // the version that goes with Past
+	// SharesVersion has a router set FlagSharedVersion if the batch becomes a Transact. It is no part of the encoding.
+	SharesVersion bool
 	// Keeper is the node that has the history for a read of the past, or 0. A router tries it first. It is no part of the encoding.
 	Keeper base.StoreID
 	// Trace is the span that sends the operation, if that is sampled. It is no part of the encoding; see OpTraceContext.

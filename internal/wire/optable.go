@@ -126,6 +126,8 @@ const (
 	readFlags  = flagsAnyReplica | FlagStamps | FlagExpiry
 	pointFlags = FlagSession | FlagIfVersion
 	batchFlags = FlagSession | FlagReturnValue
+
+	transactFlags = batchFlags | FlagResent | FlagSharedVersion
 )
 
 // opTable describes every operation. It has an element for every byte, so that a lookup needs no bounds check.
@@ -139,7 +141,7 @@ var opTable = [256]opInfo{
 	OpDelete:      {name: "delete", since: v1, is: plainWrite | writeStep, flags: pointFlags},
 	OpDeleteRange: {name: "delete-range", since: v1, is: plainWrite | writeStep, operand: rangeEnd, flags: FlagSession},
 	OpBatch:       {name: "batch", since: v1, is: plainWrite | usesClaim, operand: stepList, flags: batchFlags},
-	OpTransact:    {name: "transact", since: v2, is: write | hasSession | usesClaim, operand: stepList, flags: batchFlags | FlagResent},
+	OpTransact:    {name: "transact", since: v2, is: write | hasSession | usesClaim, operand: stepList, flags: transactFlags},
 	OpClaim:       {name: "claim", since: v2, is: write | queues | usesClaim, operand: claimValue},
 	OpExpire:      {name: "expire", since: v2, is: write | nodesOnly, operand: stepList},
 	OpRotate:      {name: "rotate", since: v4, is: write | nodesOnly},

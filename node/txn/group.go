@@ -59,7 +59,7 @@ type verdict struct {
 // newMember returns nil if a batch cannot share a commit.
 func newMember(ctx context.Context, b *batch) *member {
 	op := &b.op
-	ordinary := op.Flags == wire.FlagSession && !op.HasRequestID() && op.Arg == 0 && !op.Low
+	ordinary := op.Flags == wire.FlagSession|wire.FlagSharedVersion && !op.HasRequestID() && op.Arg == 0 && !op.Low
 	if !ordinary || b.startsTTL || len(op.Value) > maxMemberBytes || wire.CounterOf(op.Value) == nil {
 		return nil
 	}
