@@ -25,8 +25,8 @@
 // After [ErrAmbiguous], a write may or may not have happened. [DB.Resolve] determines which. After any other error,
 // the write has not happened and never will.
 //
-// Callers need no retry loop. The client retries reads and writes until the context's deadline, or for the time of [WithTimeout]
-// if the context has no deadline. A retried write is applied only once.
+// Callers need no retry loop, except for conflicts after [Range.Begin]. The client retries reads and writes until the context's
+// deadline, or for the time of [WithTimeout] if the context has no deadline. A retried write is applied only once.
 //
 // # Monitoring and testing
 //
