@@ -111,6 +111,7 @@ type replicaWorker struct {
 	unusual  bool   // the visit at hand does more than replicate writes, so the replica may have to wake
 	steadyAt int32  // position in worker.steady, plus 1; 0 unless it is steady
 	awakeFor int32  // ticks since it was last woken, up to wakeTicks; checkQuorum starts it below 0
+	shedWait int32  // ticks until the next attempt to give the leadership away; it outlasts a leadership on purpose
 	ticks    int    // not yet given to Raft
 	activeAt uint64 // worker.turns when it last had an entry or was woken
 	tidiedAt uint64 // worker.turns when a look last truncated its log, or when it became steady
@@ -134,7 +135,6 @@ type replicaWorker struct {
 	leading  leading // state of the current leadership
 	transfer *transfer
 	asked    []transferRequest // taken from the inbox, not started
-	shedWait int               // ticks until the next attempt to give the leadership away; it outlasts a leadership on purpose
 
 	// Wake-ups and elections (election.go).
 	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason

@@ -550,7 +550,7 @@ func (x *transfers) paceShedding(ticks int) {
 // its appends are not. Then no voter is caught up that could take over, and the leader steps down.
 func (x *transfers) shed(r *replica, ticks int) {
 	rw, s := &r.worker, x.w.store
-	rw.shedWait -= ticks
+	rw.shedWait -= int32(ticks)
 	paused := s.paused.Load()
 	if rw.transfer != nil || rw.shedWait > 0 || (!paused && s.space.level() == engine.SpaceOK) {
 		return
@@ -560,10 +560,10 @@ func (x *transfers) shed(r *replica, ticks int) {
 		return
 	}
 	if !paused && !s.hasBetterVoter(r.desc.Load(), s.cfg.Store, nil) {
-		rw.shedWait = s.cfg.HeartbeatTick
+		rw.shedWait = int32(s.cfg.HeartbeatTick)
 		return
 	}
-	rw.shedWait = 3 * s.cfg.ElectionTick
+	rw.shedWait = int32(3 * s.cfg.ElectionTick)
 	if paused {
 		if st := rw.rn.BasicStatus(); st.Commit < rw.leading.shed {
 			x.w.stepDown(r, &st)
