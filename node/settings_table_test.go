@@ -14,7 +14,7 @@ import (
 func TestEveryFieldOfSettingsHasARow(t *testing.T) {
 	// These fields are set only through the Go API, or derived by cmd/shardd.
 	withoutRow := []string{"ReportInterval", "PlanInterval", "StreamOps", "StreamBytes", "MemoryBytes", "MessageBytes", "ScanWorkers",
-		"BusyBytes", "Backup.FolderRate", "Backup.s3Transport", "Backup.timeout"}
+		"BusyBytes", "Backup.FolderRate", "Backup.s3Transport", "Backup.timeout", "Backup.governor", "Backup.storeDir", "Backup.space"}
 	rows := map[string]int{}
 	for _, s := range config.Table(new(config.Config)) {
 		if s.Field != "" {

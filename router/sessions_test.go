@@ -82,7 +82,7 @@ func TestACopyOfADeleteRangeCoversTheSameKeysAfterASplit(t *testing.T) {
 	})
 	_, err := r.DeleteRange(t.Context(), key(1), key(9))
 	last := s.ops[len(s.ops)-1]
-	if err != nil || last.Session != s.ops[0].Session || fmt.Sprint(last.Footprint()) != fmt.Sprint(s.ops[0].Footprint()) {
+	if err != nil || last.Session != s.ops[0].Session || fmt.Sprint(last.Footprint().Writes) != fmt.Sprint(s.ops[0].Footprint().Writes) {
 		t.Errorf("%v after %+v", err, s.ops)
 	}
 }

@@ -227,8 +227,8 @@ func (f fixture) viewThatLoses(t *testing.T) {
 		}
 		return err
 	}))
-	if runs != 6 {
-		t.Errorf("%d runs, want three losses, two misses and one more", runs)
+	if runs != 2 {
+		t.Errorf("%d runs, want one loss and a run on a fixed state", runs)
 	}
 }
 
