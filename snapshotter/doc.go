@@ -35,6 +35,6 @@
 //
 // A snapshot never delays heartbeats, votes or appends. Config.Dial must return a connection that carries only snapshots (see
 // DialOptions), and all work runs on this package's goroutines. Data passes in slices of 256 KiB through two token buckets, one
-// for sending and one for receiving. Their rates are fixed, or adapt to the store's load (see adapt.go). Memory for a chunk is
+// for sending and one for receiving. Their rates are fixed, or adapt to the store's load (see pace.go). Memory for a chunk is
 // reserved from a separate budget before the chunk is built or received.
 package snapshotter

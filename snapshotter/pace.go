@@ -64,6 +64,9 @@ func (p *pacer) fixLimit(bytesPerSecond uint64) {
 
 // adapt tells the pacer that a stream of a priority is about to move bytes, and changes the rate if that is due. Sender and receiver
 // adapt independently, and the flow control of the stream makes the slower one decide.
+//
+// The rate rises gradually, because the governor reacts only after a delay. If it begins at the governor's share, the p99 of gets beside
+// moves is 2.9 times that alone, instead of 1.7 (make bench-background ARGS=--slow-disk).
 func (p *pacer) adapt(priority Priority) {
 	a := &p.adaptation
 	a.Lock()

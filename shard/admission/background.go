@@ -36,6 +36,7 @@ type Pacer struct {
 
 	skipped float64 // the part of each pause that the share does not need
 	room    int64   // bytes left in the window
+	load    writeRate
 }
 
 // SetShare tells the Pacer at what part of their full speed the writes may run, and how many bytes the store's leaders have accepted
@@ -45,10 +46,6 @@ func (p *Pacer) SetShare(share float64, uncommitted int64) {
 	p.room = window - uncommitted
 }
 
-// SetLoad is SetShare for a caller that does not measure the delay of foreground writes. Only the window then protects them.
-//
-// Deprecated: Use SetShare. The rate of foreground writes does not show whether they are delayed.
-func (p *Pacer) SetLoad(writes, uncommitted int64, now time.Duration) { p.SetShare(1, uncommitted) }
 
 func (p *Pacer) shorten(pause time.Duration) time.Duration {
 	return time.Duration(float64(pause) * (1 - p.skipped))

@@ -85,7 +85,8 @@ func (c *Checkpoints) lockSoon() {
 // SetBehind says whether compactions are behind.
 func (f *Flushes) SetBehind(behind bool) { f.bursts.behind.Store(behind) }
 
-// Unhurried wraps Flush or Checkpoints.FlushAll for background work, whose wait does not end the pauses of the flush.
+// Unhurried wraps Flush or Checkpoints.FlushAll for background work, whose wait does not end the pauses of the flush. Without it,
+// the p99 of gets beside a pass that reclaims space is 36 times that alone (make bench-background ARGS=--slow-disk).
 func (f *Flushes) Unhurried(flush func() error) func() error {
 	return func() error {
 		f.bursts.unhurried.Add(1)

@@ -66,7 +66,7 @@ func (p *priority) Set(s string) error {
 
 func (p *priority) addFlag(c *cobra.Command) {
 	*p = lowPriority
-	c.Flags().Var(p, "priority", "low yields to the writes of other clients; normal competes with them")
+	c.Flags().Var(p, "priority", "low yields to the requests of other clients; normal competes with them")
 }
 
 func newImport(o *env.Conn) *cobra.Command {
