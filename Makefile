@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: demo build test test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-http bench-figures pgo
+.PHONY: demo build test test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
 
 # These three targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -141,6 +141,9 @@ bench-atomic: ## batches over shards, hot keys, and transfers beside etcd's STM
 
 bench-keyspaces: ## keyspaces beside etcd, both through etcd's own client; about 45 minutes and 45 GiB of disk
 	cd bench/peers && go run . keyspaces $(ARGS)
+
+bench-growth: ## how costs grow: whole nodes in virtual time, then a meta leader with 1,000 simulated nodes and a million shards; about 4 minutes
+	SHARDD_E2E=figures go test -count 1 -timeout 30m -v -run Growth ./bench/figures
 
 bench-http: ## gets and puts over HTTP beside unary gRPC, in turns; about a minute
 	SHARDD_E2E=figures go test -count 1 -v -run '^TestFiguresOfHTTP$$' ./bench/figures

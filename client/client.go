@@ -126,7 +126,8 @@ type DB struct {
 // It fails with ErrUnavailable if no node does so before the deadline of ctx, or within WithTimeout if ctx has no deadline. If
 // the nodes refuse the client, Open fails immediately with ErrDenied.
 //
-// List several endpoints so that the client can start while a node is down. The client discovers the other nodes itself.
+// List several endpoints so that the client can start while a node is down. The client discovers the other nodes itself, and
+// follows the membership even while it is idle, so it outlasts the replacement of all its endpoints.
 func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) {
 	o := options{logger: slog.New(slog.DiscardHandler)}
 	for _, opt := range opts {

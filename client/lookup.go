@@ -118,6 +118,9 @@ func (n *nodes) candidates() []string {
 	for _, a := range n.seeds {
 		add(a)
 	}
+	for a := range n.mu.conns { // before nodes that would need a new connection
+		add(a)
+	}
 	for _, a := range n.mu.addrs {
 		add(a)
 	}

@@ -19,6 +19,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/members"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/router"
 )
@@ -33,15 +34,19 @@ type nodes struct {
 	near      atomic.Pointer[map[base.StoreID]int] // how many labels nodes share with the client; never changed
 	secure    bool                                 // the nodes know who the client is
 	unreached unreached
+	members   members.List
+	refreshes int // calls of refreshMembers
+	unfollow  func()
 	// hopeless is set while the client is opened, and told when no node can be spoken to, now or later.
 	hopeless atomic.Pointer[context.CancelCauseFunc]
 	mu       struct {
 		sync.Mutex
-		closed bool
-		conns  map[string]*rpc.Conn
-		addrs  map[base.StoreID]string
-		last   string               // the address that answered the previous look-up
-		slow   map[string]time.Time // see rank: until when it comes last
+		closed    bool
+		corrected bool // met has changed addrs since the last response
+		conns     map[string]*rpc.Conn
+		addrs     map[base.StoreID]string
+		last      string               // the address that answered the previous look-up
+		slow      map[string]time.Time // see rank: until when it comes last
 	}
 }
 
@@ -53,6 +58,7 @@ func newNodes(seeds []string, dial []grpc.DialOption, labels map[string]string, 
 	n.caller = rpc.NewCaller(cluster, n.met)
 	n.mu.conns = make(map[string]*rpc.Conn)
 	n.mu.addrs = make(map[base.StoreID]string)
+	n.unfollow = members.Follow(n.refreshMembers)
 	for _, s := range seeds {
 		if _, err := n.conn(s); err != nil {
 			_ = n.close() // the bad address is the error to report
@@ -219,7 +225,9 @@ func (n *nodes) ask(ctx context.Context, addr string, key []byte, reverse bool) 
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTry)
 	defer cancel()
-	resp, err := sharddv1.NewRouteServiceClient(n.caller.To(cc, 0)).Lookup(ctx, &sharddv1.LookupRequest{Key: key, Reverse: reverse})
+	resp, err := sharddv1.NewRouteServiceClient(n.caller.To(cc, 0)).Lookup(ctx, &sharddv1.LookupRequest{
+		Key: key, Reverse: reverse, KnownMembers: new(n.members.Digest()),
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -234,67 +242,9 @@ func (n *nodes) ask(ctx context.Context, addr string, key []byte, reverse bool) 
 	if len(routes) == 0 {
 		return nil, fmt.Errorf("the node knows no shard for %q", shorten(key))
 	}
-	n.learn(addr, resp.GetAddresses())
-	n.learnLabels(resp.GetLabels())
+	n.prefer(addr)
+	n.learn(members.InLookup(resp))
 	return routes, nil
-}
-
-// learn takes the address book of an answer. The connection to an address that no node has any more is closed.
-func (n *nodes) learn(from string, addrs map[uint64]string) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.mu.last = from
-	var left []string
-	for id, a := range addrs {
-		if old, ok := n.mu.addrs[base.StoreID(id)]; ok && old != a {
-			left = append(left, old)
-		}
-		n.mu.addrs[base.StoreID(id)] = a
-	}
-	for _, a := range left {
-		used := slices.Contains(n.seeds, a) || a == from
-		for _, b := range n.mu.addrs {
-			used = used || a == b
-		}
-		if cc := n.mu.conns[a]; cc != nil && !used {
-			delete(n.mu.conns, a)
-			_ = cc.Close() // fails only if closed already
-		}
-	}
-}
-
-// met is told by the caller when somebody else answers than the one who was meant: that is where a node of the cluster is
-// now. What the others say of their addresses comes with the next look-up.
-func (n *nodes) met(e *rpc.MisdirectedError) {
-	if e.Got.Node == 0 || e.Got.Cluster != n.caller.Cluster() {
-		return
-	}
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.mu.addrs[e.Got.Node] = e.Addr
-}
-
-// learnLabels counts which labels nodes share with the client. What an answer does not tell stays.
-func (n *nodes) learnLabels(labels map[uint64]*sharddv1.NodeLabels) {
-	if len(n.labels) == 0 || len(labels) == 0 {
-		return
-	}
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	near := make(map[base.StoreID]int, len(labels))
-	if old := n.near.Load(); old != nil {
-		maps.Copy(near, *old)
-	}
-	for id, l := range labels {
-		same := 0
-		for k, v := range l.GetLabels() {
-			if own, ok := n.labels[k]; ok && own == v {
-				same++
-			}
-		}
-		near[base.StoreID(id)] = same
-	}
-	n.near.Store(&near)
 }
 
 // nearness is the router's Config.Near.
@@ -306,6 +256,7 @@ func (n *nodes) nearness(id base.StoreID) int {
 }
 
 func (n *nodes) close() error {
+	n.unfollow()
 	n.unreached.close()
 	n.mu.Lock()
 	conns := n.mu.conns

@@ -27,7 +27,7 @@ func TestTheFirstStreamToANodeThatIsBackOpens(t *testing.T) {
 				t.Error(err)
 			}
 		}()
-		n.learn(addr, map[uint64]string{1: addr})
+		n.mu.addrs[1] = addr
 		pace := time.NewTicker(25 * time.Millisecond)
 		defer pace.Stop()
 		for range 40 { // until gRPC takes its longest pauses

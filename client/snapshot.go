@@ -292,7 +292,7 @@ func callViews[Q, R any](
 			resp, err := method(sharddv1.NewViewServiceClient(n.caller.To(cc, 0)), attempt, req)
 			cancel()
 			if err == nil {
-				n.learn(addrs[i], nil) // it is asked first from now on
+				n.prefer(addrs[i])
 				return resp, nil
 			}
 			refused.note(addrs[i], err)

@@ -55,7 +55,7 @@ func (m *member) wireAdmin() {
 		Cluster: admin.Cluster{
 			View: m.plan, Dir: m.dir, Meta: m.meta, Roster: m.roster, Policy: m.rules, Store: m.store,
 			Authorizer: n.auth, Upgrader: m.upgrader, Recoverer: m.recoverer, Self: m.peers.Self, Gate: m.gate,
-			LostWithin: m.transport.LostWithin,
+			LostWithin: m.transport.LostWithin, Readiness: admin.NewSharedStatus(),
 		},
 		Nodes: admin.Nodes{
 			Dir: m.dir, Meta: m.meta, Roster: m.roster, DryRun: dryRun, Jobs: m.jobs, Policy: m.rules, View: m.plan,

@@ -5,11 +5,13 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/etcdapi"
 	"github.com/shardd/shardd/transport"
 )
@@ -92,7 +94,7 @@ func (n *Node) openEtcd() (err error) {
 			if err != nil {
 				return etcdapi.Member{}, err
 			}
-			return etcdapi.Member{Node: m.self, Address: n.addr, Keyspaces: m.keyspaces, Peers: etcdPeers{m.peers}}, nil
+			return etcdapi.Member{Node: m.self, Address: n.addr, Keyspaces: m.keyspaces, Peers: etcdPeers{m}}, nil
 		},
 		Limits: etcdapi.Limits{
 			Connections: n.files.etcd, MoreConnections: n.files.remedy, Calls: n.memory.calls,
@@ -127,12 +129,18 @@ func (n *Node) etcdPort() *pb.EtcdPort {
 }
 
 // etcdPeers implements etcdapi.Peers.
-type etcdPeers struct{ peers *cluster.Peers }
+type etcdPeers struct{ m *member }
 
-func (p etcdPeers) Addresses() map[base.StoreID]string { return p.peers.Book.All() }
+func (p etcdPeers) Addresses() map[base.StoreID]string { return p.m.addresses.All() }
 
+// EtcdPort takes the meta leader's word for a node that shares no shard with this one, so that a member list connects no strangers.
 func (p etcdPeers) EtcdPort(ctx context.Context, id base.StoreID) (*pb.EtcdPort, error) {
-	resp, err := p.peers.Internal(id).Ping(ctx, &pb.PingRequest{ClusterId: p.peers.Self.Cluster[:]})
+	m := p.m
+	if reported := m.reporter.Member(id).GetEtcdPort(); len(reported) > 0 && !slices.Contains(m.store.PeerStores(), id) {
+		port := new(pb.EtcdPort)
+		return port, proto.Unmarshal(reported, port)
+	}
+	resp, err := m.peers.Internal(id).Ping(ctx, &pb.PingRequest{ClusterId: m.cluster[:]})
 	return resp.GetEtcd(), err
 }
 

@@ -3,6 +3,8 @@ package node
 import (
 	"cmp"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/node/internal/report"
@@ -15,7 +17,7 @@ func newReporter(m *member) *report.Reporter {
 	return report.New(report.Config{
 		Store: m.store, Peers: m.peers, Meta: m.meta, Fences: m.fences, Interval: m.n.cfg.Settings.ReportInterval, Wake: m.reportNow,
 		Receive: m.receiver.Report, Describe: m.describeNode, Reports: m.n.metrics.reports, Clock: m.clock, Logger: m.log,
-		Contacts: m.reachability.Contacts,
+		Contacts: m.reachability.Contacts, LearnLabels: m.routes.LearnLabels,
 		OnResponse: func(resp *pb.ReportResponse) error {
 			if err := m.upgrader.Learn(resp.Versions); err != nil {
 				return err
@@ -42,6 +44,7 @@ func (m *member) describeNode() *pb.ReportRequest {
 		DiskLowIsDefault: m.n.cfg.Settings.LowSpaceBytes == 0,
 		CpuMillis:        m.cpu.millis(m.clock.Boot()), Slow: m.weakness(), Tls: m.n.secure.status(),
 	}
+	req.EtcdPort, _ = proto.Marshal(m.internal.etcd) // without it, other nodes ask for the port
 	m.access.AddToReport(req)
 	req.Unhealthy = m.n.checks.Unfit()
 	return req

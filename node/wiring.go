@@ -25,6 +25,7 @@ import (
 	"github.com/shardd/shardd/node/txn"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/snapshotter"
@@ -53,6 +54,7 @@ func newMember(n *Node) (*member, error) {
 		Self: cluster.Self{Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Addr: n.addr},
 		Book: m.addresses, Conns: n.conns, SnapshotConns: n.bulk, Join: n.cfg.Join, Started: n.born, Background: &m.background,
 		CheckServing: n.checkServing,
+		Sharing:      func() []base.StoreID { return m.store.PeerStores() },
 		Exit:         func(code int, err error) { n.failWith(n.exitError(code, err)) },
 		Clock:        m.clock, Logger: log, Misdirected: n.metrics.misdirected.WithLabelValues("caller"),
 	})
@@ -84,7 +86,9 @@ func (m *member) wireStore() (err error) {
 	if err != nil {
 		return err
 	}
-	m.mux = router.NewMux(m.peers.OpenStream, router.MuxConfig{Buffer: transport.GetBuffer, Logger: log, Registerer: n.reg})
+	m.mux = router.NewMux(m.peers.OpenStream, router.MuxConfig{
+		Buffer: transport.GetBuffer, IdleTimeout: cluster.IdleTimeout, Logger: log, Registerer: n.reg,
+	})
 	m.store, err = shard.New(m.storeConfig())
 	if err != nil {
 		return fmt.Errorf("start store %s: %w", m.self, err)
@@ -106,7 +110,8 @@ func (m *member) wireStore() (err error) {
 		Cluster: m.cluster, Store: m.self, Incarnation: m.incarnation, Address: n.addr, Handler: m.store,
 		Peers: n.rollback.VerifiedPeers(m.peers), Tally: n.rollback.Counter, Told: n.rollback.NotePeerCounter,
 		Fenced: m.peers.Rejected, Misplaced: m.peers.Misplaced, HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer,
-		Gate: n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reportNow.Poke() },
+		IdleTimeout: cluster.IdleTimeout,
+		Gate:        n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reportNow.Poke() },
 		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial), Received: n.intake.Received, Logger: log, Registerer: n.reg,
 	})
 	m.liveness.Attach(m.store, m.transport)
@@ -137,8 +142,7 @@ func (m *member) wireRouting() {
 	m.plan = &control.View{Latest: m.reports.Latest}
 	m.meta = cluster.NewMeta(cluster.MetaConfig{Peers: m.peers, Store: m.store, Engine: n.eng, EnterTerm: m.reports.EnterTerm})
 	m.routes = cluster.NewRoutes(cluster.RoutesConfig{
-		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.plan, Nodes: m.reports.Nodes,
-		Labels: n.cfg.Labels,
+		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.plan, Labels: n.cfg.Labels,
 	})
 	m.local = serve.NewSender(m.self, m.store, m.mux, n.cfg.Clock)
 	m.local.Tracer, m.local.Scans = n.tracers.requests, n.requests.Scans()
@@ -218,6 +222,7 @@ func (m *member) wireJobs() {
 		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
 		SnapshotSendBytes: s.SnapshotSendBytes, Gate: m.gate,
 	})
+	m.rules.Members = func(ctx context.Context) ([]plan.Member, error) { return m.reports.Staying(ctx, &m.jobs.Marks) }
 	m.index = control.NewIndexWriter(m.meta, m.dir, m.planNow, n.metrics.indexed, m.log)
 	m.jobCluster = &control.JobCluster{
 		Shards: m.shards, Merger: m.merges, Meta: m.meta, Dir: m.dir, Reports: m.reports,

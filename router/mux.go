@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 
@@ -52,8 +53,10 @@ type MuxConfig struct {
 	// long the probe, or the opening of a stream, may take before new operations are refused with ErrNotSent. A node is
 	// probed earlier if an operation ends without an answer. Default 250 ms.
 	SilenceTimeout time.Duration
-	Logger         *slog.Logger          // nil: silent
-	Registerer     prometheus.Registerer // nil: no metrics
+	// IdleTimeout closes a stream that has carried no operation for once to twice this time. 0 means never.
+	IdleTimeout time.Duration
+	Logger      *slog.Logger          // nil: silent
+	Registerer  prometheus.Registerer // nil: no metrics
 }
 
 func (c MuxConfig) withDefaults() MuxConfig {
@@ -413,10 +416,18 @@ func (l *link) run() {
 	defer l.shut()
 	l.redial.init(&l.mux.cfg)
 	defer l.redial.timer.Stop()
-	for {
+	var idleCheck <-chan time.Time // nil while no check is due
+	for used := false; ; {
 		select {
 		case <-l.wake:
+			used = true
 			runtime.Gosched() // those who are about to send join this frame
+		case <-idleCheck:
+			idleCheck = nil
+			if !used && l.closeIfIdle() {
+				continue
+			}
+			used = false
 		case <-l.redial.timer.C:
 			l.tryAgain()
 		case <-l.mux.ctx.Done():
@@ -424,7 +435,24 @@ func (l *link) run() {
 		}
 		for l.poll() {
 		}
+		if idleCheck == nil && l.mux.cfg.IdleTimeout > 0 {
+			idleCheck = time.After(l.mux.cfg.IdleTimeout)
+		}
 	}
+}
+
+// closeIfIdle ends the stream unless an operation is in flight. Only the sender calls it, so none can be sent meanwhile.
+func (l *link) closeIfIdle() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if slices.ContainsFunc(l.mu.slots, func(s slot) bool { return s.state == slotSent }) {
+		return false
+	}
+	if s := l.mu.stream; s != nil {
+		l.mu.stream = nil
+		s.cancel()
+	}
+	return true
 }
 
 // poll opens a stream if there is none and sends what is queued; it reports whether there was anything.

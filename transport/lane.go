@@ -284,9 +284,13 @@ func (l *lane) run(ctx context.Context) {
 			since := time.Now()
 			err = l.serve(ctx, k)
 			k.close()
-			l.setUp(nil)
+			l.setDown(err != errIdle)
 			if ctx.Err() != nil {
 				return
+			}
+			if err == errIdle {
+				failures = 0
+				continue
 			}
 			l.metrics().disconnects.Inc()
 			l.say("lost", slog.Any("error", err))
@@ -365,20 +369,23 @@ func (l *lane) say(state string, attrs ...any) bool {
 func (l *lane) setUp(k *link) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if old := l.mu.up; old != nil {
-		l.mu.endedAt, l.mu.endedWith = time.Now(), old.peer.process
-	}
-	if k != nil && k.peer.process == l.mu.endedWith {
+	if k.peer.process == l.mu.endedWith {
 		l.mu.endedAt = time.Time{}
 	}
 	l.mu.up = k
-	if k == nil {
-		l.metrics().links.Dec()
-		return
-	}
 	clear(l.mu.lost)
 	l.metrics().links.Inc()
 	l.metrics().connects.Inc()
+}
+
+func (l *lane) setDown(broken bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if broken {
+		l.mu.endedAt, l.mu.endedWith = time.Now(), l.mu.up.peer.process
+	}
+	l.mu.up = nil
+	l.metrics().links.Dec()
 }
 
 // link returns the link that is up, or nil.

@@ -31,6 +31,7 @@ var (
 	errSilent     = errors.New("link is half open: the peer does not respond")
 	errSuperseded = errors.New("the peer has restarted")
 	errRemoved    = errors.New("the peer was removed from the cluster")
+	errIdle       = errors.New("the link is no longer needed")
 	errNoAddress  = errors.New("the peer has not responded yet, or its address is unknown")
 	errDialSlow   = fmt.Errorf("no handshake within %s", rpc.DialTimeout)
 )
@@ -47,6 +48,7 @@ type link struct {
 
 	pingDue atomic.Bool
 	heard   atomic.Bool // since the last tick of watch
+	used    atomic.Bool // likewise
 
 	out   rpc.OutFrame // the sender's
 	press compressor
@@ -55,6 +57,7 @@ type link struct {
 		sync.Mutex
 		err    error
 		misses int
+		idle   time.Duration
 		watch  *time.Timer
 	}
 }
@@ -207,6 +210,7 @@ func (k *link) recvError() error {
 
 // send gives a frame to gRPC; it blocks while the peer's window is full. The frame is spent.
 func (k *link) send(f *outgoing) error {
+	k.used.Store(true)
 	m := k.lane.metrics()
 	count, body := f.count, f.size()-headerSize
 	bufs, packed := k.press.pack(f)
@@ -276,6 +280,14 @@ func (k *link) tick() {
 		k.mu.misses = 0
 	} else if k.mu.misses++; k.mu.misses > limit {
 		k.failLocked(errSilent)
+		return
+	}
+	k.mu.idle += k.lane.t.cfg.PingInterval
+	if k.used.Swap(false) {
+		k.mu.idle = 0
+	}
+	if timeout := k.lane.t.cfg.IdleTimeout; timeout > 0 && k.mu.idle >= timeout {
+		k.failLocked(errIdle)
 		return
 	}
 	k.pingDue.Store(true)

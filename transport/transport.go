@@ -66,6 +66,8 @@ type Config struct {
 	// PingInterval is how often a silent link is probed; a link is given up after three unanswered probes (five on the
 	// bulk lane). Default 1 s.
 	PingInterval time.Duration
+	// IdleTimeout is the time without a message or a call of Reception after which a lane disconnects. 0 means never.
+	IdleTimeout time.Duration
 	// Received returns how many bytes have arrived on the accepted connection with a remote address. A link
 	// then stays up for as long as bytes arrive. nil: only whole frames count.
 	Received func(from string) uint64

@@ -148,14 +148,16 @@ func (t *Transport) PingAge(from base.StoreID) time.Duration {
 	return g.now() - p.at[controlLane] + p.delays[controlLane][0]
 }
 
-// open makes a lane connect although it has nothing to send.
+// open makes a lane connect, or stay connected, although it has nothing to send.
 func (l *lane) open() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.mu.up == nil {
-		l.mu.wanted = true
-		ctxutil.Poke(l.wake)
+	if l.mu.up != nil {
+		l.mu.up.used.Store(true)
+		return
 	}
+	l.mu.wanted = true
+	ctxutil.Poke(l.wake)
 }
 
 // LostWithin reports whether the control lane to a store has broken within d, and has not reached the same process again.

@@ -6,7 +6,9 @@
 //	figures  the published size, one measurement at a time
 //	short    a smoke run at the smallest size, in parallel; it checks no speed
 //
-// Without SHARDD_E2E, all tests skip. The tests log their figures. bench/publish sets two more variables, both to absolute paths:
+// Without SHARDD_E2E, only the tests named TestGrowth* run, which count costs in virtual time.
+//
+// The tests log their figures. bench/publish sets two more variables, both to absolute paths:
 //
 //	SHARDD_FIGURES_BIN  a folder with the shardd and shardctl to measure; by default, the tests build them
 //	SHARDD_FIGURES_DIR  a folder for result files; the tests of failover and idle shards resume from what they find there

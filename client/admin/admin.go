@@ -11,12 +11,14 @@ import (
 	"iter"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/members"
 	"github.com/shardd/shardd/internal/rpc"
 )
 
@@ -24,13 +26,17 @@ import (
 type Client struct {
 	endpoints []string
 	conns     *conns
+	follows   bool // another member may stand in for the endpoints
 }
 
 // conns are the connections of a Client and its views, by address.
 type conns struct {
-	dial   []grpc.DialOption
-	caller *rpc.Caller // holds on to the cluster that answers first
-	mu     struct {
+	dial     []grpc.DialOption
+	caller   *rpc.Caller // holds on to the cluster that answers first
+	members  members.List
+	standIn  atomic.Pointer[string] // nil while an endpoint responds
+	unfollow func()
+	mu       struct {
 		sync.Mutex
 		closed bool
 		byAddr map[string]*rpc.Conn
@@ -41,6 +47,9 @@ type conns struct {
 // Open returns a Client for the nodes at endpoints (host:port). It does not connect yet. Dial options are added to the defaults;
 // see also WithTLS. Open fails with ErrInvalid if there are no endpoints, an endpoint is not an address, or a certificate is
 // invalid.
+//
+// The Client asks for the members of the cluster every few seconds. While no endpoint responds, calls about the cluster go to another
+// member. Calls about the responding node, such as NodeStatus and Health, go only to the endpoints.
 func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 	if endpoints = base.Addresses(endpoints); len(endpoints) == 0 {
 		return nil, &Error{
@@ -51,10 +60,11 @@ func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 	if err != nil {
 		return nil, &Error{Call: "open", Kind: ErrInvalid, Err: err}
 	}
-	c := &Client{endpoints: endpoints, conns: &conns{
+	c := &Client{endpoints: endpoints, follows: true, conns: &conns{
 		dial: append(rpc.DialOptions(), opts...), caller: rpc.NewCaller(cluster, nil),
 	}}
 	c.conns.mu.byAddr = make(map[string]*rpc.Conn)
+	c.conns.unfollow = members.Follow(c.refreshMembers)
 	for _, e := range endpoints {
 		if _, err := c.conns.get(e); err != nil {
 			_ = c.Close() // the bad endpoint is the error to report
@@ -68,6 +78,7 @@ func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 
 // Close closes all connections, including those of the Clients that At returned.
 func (c *Client) Close() error {
+	c.conns.unfollow()
 	c.conns.mu.Lock()
 	defer c.conns.mu.Unlock()
 	c.conns.mu.closed = true

@@ -101,9 +101,9 @@ var (
 // findTime bounds the search for an endpoint that answers for the cluster.
 const findTime = 3 * time.Second
 
-// call asks the endpoints until one gives an answer that is not "unavailable". All calls that go this way are
+// callEndpoints asks the endpoints until one gives an answer that is not "unavailable". All calls that go this way are
 // idempotent, so asking the next one is safe; those that begin something go to one node (askOnce, StartJob).
-func call[R any](ctx context.Context, c *Client, name string, p pace,
+func callEndpoints[R any](ctx context.Context, c *Client, name string, p pace,
 	do func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
 	if p.reads {
 		return hedged(ctx, c, name, p.limit, do)
@@ -169,7 +169,7 @@ func Read[Req, Resp any](ctx context.Context, c *Client, name string,
 // ErrUnreachable or ErrTimedOut the change may have been made.
 func Change[Req, Resp any](ctx context.Context, c *Client, name string,
 	method func(sharddv1.AdminServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req) (*Resp, error) {
-	at, err := c.answering(ctx)
+	at, err := viewFor(c, req).answering(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -179,7 +179,7 @@ func Change[Req, Resp any](ctx context.Context, c *Client, name string,
 // ask makes one call of AdminService, given as a method of its client, at the first endpoint that answers.
 func ask[Q, R any](ctx context.Context, c *Client, name string, p pace,
 	method func(sharddv1.AdminServiceClient, context.Context, *Q, ...grpc.CallOption) (*R, error), req *Q) (*R, error) {
-	return call(ctx, c, name, p, func(ctx context.Context, cc grpc.ClientConnInterface) (*R, error) {
+	return call(ctx, viewFor(c, req), name, p, func(ctx context.Context, cc grpc.ClientConnInterface) (*R, error) {
 		return method(sharddv1.NewAdminServiceClient(cc), ctx, req)
 	})
 }

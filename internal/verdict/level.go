@@ -3,6 +3,7 @@ package verdict
 import (
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -49,8 +50,8 @@ func (c Check) Level() Level {
 }
 
 // Judge returns the level of a cluster and a sentence that explains it. The checks cannot tell how many replicas of a shard
-// still run, so Judge calls inventory unless the checks alone decide. An error from inventory means AtRisk.
-func Judge(checks []Check, inventory func() ([]*pb.NodeInfo, []*pb.ShardInfo, error)) (Level, string) {
+// still run, so Judge calls detailed, see Inventory, unless the checks alone decide. An error from it means AtRisk.
+func Judge(checks []Check, detailed func(silent []uint64) (*pb.ClusterStatusResponse, error)) (Level, string) {
 	level, worst := Healthy, Check{}
 	for _, c := range checks {
 		if !c.OK && c.Level() > level {
@@ -64,34 +65,37 @@ func Judge(checks []Check, inventory func() ([]*pb.NodeInfo, []*pb.ShardInfo, er
 	case Unavailable:
 		return level, stopped
 	}
-	nodes, shards, err := inventory()
+	st, err := detailed(silentNodes(checks))
 	if err != nil {
 		return AtRisk, "a check fails, and the list of shards, which would show whether the data is safe, is not available"
 	}
-	// The cluster reports a dead node as alive for a few seconds, so a node that did not respond may already be down.
-	responding := slices.DeleteFunc(slices.Clone(nodes), func(n *pb.NodeInfo) bool { return !responds(checks, n) })
-	single, doubtful := 0, 0
-	for _, s := range shards {
-		running, quorum := runningVoters(s, nodes)
-		if !quorum {
-			return Unavailable, stopped
-		} else if running == 1 || caughtUpVoters(s) == 1 {
-			single++
-		} else if running, quorum = runningVoters(s, responding); !quorum || running == 1 {
-			doubtful++
-		}
-	}
+	single, doubtful := st.Details.SingleVoter, st.Details.Doubtful
 	switch {
+	case st.Details.WithoutQuorum > 0:
+		return Unavailable, stopped
 	case slices.ContainsFunc(checks, func(c Check) bool { return !c.OK && c.Name == Writes }):
 		return AtRisk, "some shards accept no puts"
 	case doubtful > 0:
-		return AtRisk, fmt.Sprintf("%d of %d shards may stop, because too few of their voters respond", doubtful, len(shards))
+		return AtRisk, fmt.Sprintf("%d of %d shards may stop, because too few of their voters respond", doubtful, st.Shards)
 	case single > 0:
-		return AtRisk, fmt.Sprintf("all shards serve, but %d of %d have only one running voter with their recent writes", single, len(shards))
+		return AtRisk, fmt.Sprintf("all shards serve, but %d of %d have only one running voter with their recent writes", single, st.Shards)
 	case level == AtRisk:
 		return level, fmt.Sprintf("all shards serve, but the check %q fails (%s)", worst.Name, worst.Where)
 	}
 	return level, "every shard has a quorum, and its data is on at least two running nodes"
+}
+
+// silentNodes returns the members that have not responded at their addresses.
+func silentNodes(checks []Check) (ids []uint64) {
+	for _, c := range checks {
+		if c.OK || c.Name != "answers" {
+			continue
+		}
+		if id, err := strconv.ParseUint(strings.TrimPrefix(c.Where, "n"), 10, 64); err == nil {
+			ids = append(ids, id)
+		}
+	}
+	return ids
 }
 
 func caughtUpVoters(s *pb.ShardInfo) (n int) {
@@ -105,14 +109,14 @@ func caughtUpVoters(s *pb.ShardInfo) (n int) {
 
 // runningVoters counts the voters of a shard that are up. During a membership change, a quorum needs a majority of both the
 // old and the new voters, and the count is the smaller of the two.
-func runningVoters(s *pb.ShardInfo, nodes []*pb.NodeInfo) (running int, quorum bool) {
+func runningVoters(s *pb.ShardInfo, isUp map[uint64]bool) (running int, quorum bool) {
 	running, quorum = len(s.GetReplicas()), true
 	for _, changing := range []string{"incoming", "outgoing"} {
 		up, all := 0, 0
 		for _, r := range s.GetReplicas() {
 			if r.GetRole() == "voter" || r.GetRole() == changing {
 				all++
-				if slices.ContainsFunc(nodes, func(n *pb.NodeInfo) bool { return n.GetNodeId() == r.GetNodeId() && n.GetAlive() }) {
+				if isUp[r.GetNodeId()] {
 					up++
 				}
 			}

@@ -36,16 +36,19 @@ func TestJudgeTellsDegradedFromAtRiskAndUnavailable(t *testing.T) {
 		{"no meta shard", "cluster", "answers", "", 1, Unavailable},
 	} {
 		got, why := Judge([]Check{{Name: "engine", OK: true}, {Where: tc.where, Name: tc.failed, OK: tc.failed == ""}},
-			func() (nodes []*pb.NodeInfo, _ []*pb.ShardInfo, _ error) {
+			func(silent []uint64) (*pb.ClusterStatusResponse, error) {
+				var nodes []*pb.NodeInfo
 				if tc.roles == "" {
-					return nil, nil, errors.New("timed out")
+					return nil, errors.New("timed out")
 				}
 				shard := new(pb.ShardInfo)
 				for i, role := range strings.Fields(tc.roles) {
 					nodes = append(nodes, &pb.NodeInfo{NodeId: uint64(i + 1), Alive: i < tc.up})
 					shard.Replicas = append(shard.Replicas, &pb.ReplicaInfo{NodeId: uint64(i + 1), Role: role})
 				}
-				return nodes, []*pb.ShardInfo{shard}, nil
+				tally := NewTally(nodes, silent)
+				tally.Adder(shard)(2)
+				return &pb.ClusterStatusResponse{Shards: 1, Details: tally.Details}, nil
 			})
 		if got != tc.want {
 			t.Errorf("%s: %s (%s), want %s", tc.name, got, why, tc.want)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -17,6 +18,12 @@ import (
 
 // secondOpinionAfter is how long the first node may take to return the cluster's status before its peers are asked too.
 const secondOpinionAfter = time.Second
+
+// FewNodes is the size of the largest cluster whose nodes are all shown, and all asked for a second opinion.
+const FewNodes = 9
+
+// mostAdvice is the number of nodes that get advice of their own.
+const mostAdvice = 3
 
 // Survey is what an operator's machine, or the console's node, can find out about a cluster.
 type Survey struct {
@@ -44,7 +51,7 @@ func (a Asker) Survey(ctx context.Context, first Node, self *pb.NodeStatusRespon
 }
 
 // FindStatus returns a Survey without checks. The first node may be cut off from a majority that works. So if that node is slow or
-// fails, FindStatus also asks each of its peers, and the view of any node with a quorum wins.
+// fails, FindStatus also asks some of its peers, and the view of any node with a quorum wins.
 func (a Asker) FindStatus(ctx context.Context, first Node, self *pb.NodeStatusResponse) *Survey {
 	var found *Survey
 	var firstErr error
@@ -59,7 +66,7 @@ func (a Asker) FindStatus(ctx context.Context, first Node, self *pb.NodeStatusRe
 		for _, id := range slices.Sorted(maps.Keys(health.GetPeers())) {
 			peers = append(peers, &pb.NodeInfo{NodeId: id, Address: health.Peers[id], Alive: true})
 		}
-		return a.askAll(ctx, self.GetClusterId(), peers), err
+		return a.askSome(ctx, self.GetClusterId(), peers), err
 	}, func(_ int, s *Survey, err error) bool {
 		if err == nil {
 			found = s
@@ -76,12 +83,13 @@ func (a Asker) FindStatus(ctx context.Context, first Node, self *pb.NodeStatusRe
 	return &Survey{Err: firstErr, Nodes: append([]*pb.NodeInfo{own}, peers...)}
 }
 
-// askAll returns the first status of the cluster that one of the nodes returns, or nil.
-func (a Asker) askAll(ctx context.Context, cluster string, nodes []*pb.NodeInfo) (found *Survey) {
+// askSome returns the first status of the cluster that one of a few random nodes returns, or nil.
+func (a Asker) askSome(ctx context.Context, cluster string, nodes []*pb.NodeInfo) (found *Survey) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var first sync.Once
-	ctxutil.Gather(nodes, func(n *pb.NodeInfo) error {
+	ctxutil.Gather(rand.Perm(len(nodes))[:min(len(nodes), FewNodes)], func(i int) error {
+		n := nodes[i]
 		node, err := a.At(n)
 		if err != nil {
 			return err
@@ -96,20 +104,15 @@ func (a Asker) askAll(ctx context.Context, cluster string, nodes []*pb.NodeInfo)
 	return found
 }
 
-// responds reports whether a member has responded at its address.
-func responds(checks []Check, n *pb.NodeInfo) bool {
-	id := base.StoreID(n.GetNodeId()).String()
-	return !slices.ContainsFunc(checks, func(c Check) bool { return !c.OK && c.Name == "answers" && c.Where == id })
-}
-
 // Advice returns what to do about nodes that are down or cut off, one sentence or two for each. It never advises giving up a node that
 // has responded.
 func (s *Survey) Advice() (advice []string) {
 	var silent []string
+	unanswered := silentNodes(s.Checks)
 	for i, n := range s.Nodes {
 		id, out := base.StoreID(n.GetNodeId()), WayOut(n)
 		// A node also runs if the cluster hears it, if it is the first node, or if it rejects a certificate.
-		runs := responds(s.Checks, n) || s.Status != nil && n.GetAlive() || s.Status == nil && i == 0 ||
+		runs := !slices.Contains(unanswered, n.GetNodeId()) || s.Status != nil && n.GetAlive() || s.Status == nil && i == 0 ||
 			slices.ContainsFunc(s.Checks, func(c Check) bool { return c.Where == id.String() && TLSCause(c.Detail) != "" })
 		if !runs {
 			silent = append(silent, id.String())
@@ -119,6 +122,9 @@ func (s *Survey) Advice() (advice []string) {
 		if out != "" {
 			advice = append(advice, out+".")
 		}
+	}
+	if more := len(advice) - mostAdvice; more > 1 {
+		advice = append(advice[:mostAdvice], fmt.Sprintf("%d more nodes are down or cut off: `shardctl nodes list` shows them.", more))
 	}
 	noQuorum := slices.ContainsFunc(s.Checks, func(c Check) bool { return !c.OK && c.Name == "quorums" })
 	if s.Status == nil || noQuorum && s.Status.GetShardsWithoutLeader() > 0 {

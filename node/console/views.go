@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
+	"iter"
 	"maps"
 	"net/http"
 	"net/url"
@@ -55,6 +56,7 @@ type query struct {
 	key   string        // key: a routing key
 	topic string        // eventlog
 	limit uint32        // eventlog
+	brief bool          // health: a large cluster leaves out the checks that its nodes pass
 }
 
 func parseQuery(view string, values url.Values) (q query, err error) {
@@ -76,6 +78,8 @@ func parseQuery(view string, values url.Values) (q query, err error) {
 		if err != nil || q.back < time.Minute || q.back > 168*time.Hour {
 			return q, invalid("back %.32q: want a time from 1m to 168h", values.Get("back"))
 		}
+	case "health":
+		q.brief = values.Has("brief")
 	case "key":
 		key, err := parseKey(values.Get("key"))
 		q.key = string(key)
@@ -164,12 +168,15 @@ type reader struct {
 	backend Backend
 }
 
+// nodesPerInterval spaces out the views that list or ask every node, so that their cost per second does not grow with the cluster.
+const nodesPerInterval = 16
+
 // shardIntervals spaces out the views for which the meta leader walks over all shards.
 func shardIntervals(shards int) int { return min(1+shards/5000, 30) }
 
 func (r reader) nodes(ctx context.Context) (any, int, error) {
 	top, err := r.Client.Top(ctx, &pb.TopRequest{Shards: 8})
-	return toObject(top), shardIntervals(int(top.GetShardCount())), err
+	return toObject(top), max(shardIntervals(int(top.GetShardCount())), len(top.GetNodes())/nodesPerInterval), err
 }
 
 func (r reader) heat(ctx context.Context) (any, int, error) {
@@ -281,30 +288,15 @@ func (r reader) node(ctx context.Context) (any, int, error) {
 	return object{"why": toObject(why)}, 2, err
 }
 
-// report returns the checks with the verdict of `shardctl health`. from lists the shards if the verdict depends on them.
-func report(ctx context.Context, from pb.AdminServiceClient, s *verdict.Survey) object {
-	level, why := verdict.Judge(s.Checks, func() ([]*pb.NodeInfo, []*pb.ShardInfo, error) {
-		shards, err := replicasOfShards(ctx, from)
-		return s.Nodes, shards, err
-	})
-	return object{"ok": level == verdict.Healthy, "verdict": level.String(), "why": why, "checks": s.Checks}
-}
-
-// replicasOfShards lists all shards, but keeps only their replicas.
-func replicasOfShards(ctx context.Context, from pb.AdminServiceClient) (shards []*pb.ShardInfo, _ error) {
-	for after := []byte(nil); ; {
-		list, err := from.ListShards(ctx, &pb.ListShardsRequest{After: after, Limit: callShards})
-		if err != nil {
-			return nil, err
-		}
-		for _, s := range list.Shards {
-			shards = append(shards, &pb.ShardInfo{Replicas: s.Replicas})
-		}
-		after = list.Next
-		if len(after) == 0 {
-			return shards, nil
-		}
+// report returns the checks with the verdict of `shardctl health`. from counts the shards if the verdict depends on them.
+func (r reader) report(ctx context.Context, from pb.AdminServiceClient, s *verdict.Survey) object {
+	inventory := verdict.Inventory{Status: askedNode{from}.status, Shards: askedNode{from}.shards}
+	level, why := verdict.Judge(s.Checks, func(silent []uint64) (*pb.ClusterStatusResponse, error) { return inventory.Detailed(ctx, silent) })
+	checks := s.Checks
+	if r.brief && len(s.Nodes) > verdict.FewNodes {
+		checks = slices.DeleteFunc(slices.Clone(checks), func(c verdict.Check) bool { return c.OK && !c.Warns() && c.Where != "cluster" })
 	}
+	return object{"ok": level == verdict.Healthy, "verdict": level.String(), "why": why, "checks": checks, "check_count": len(s.Checks)}
 }
 
 // health asks the cluster and every node.
@@ -316,7 +308,7 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 	if self.ClusterId == "" {
 		missing := verdict.Check{Where: "cluster", Name: "exists",
 			Detail: "this node belongs to no cluster yet: start it with --join or, if there is no cluster yet, run `shardctl init`"}
-		return report(ctx, r.Client, &verdict.Survey{Checks: []verdict.Check{missing}}), 1, nil
+		return r.report(ctx, r.Client, &verdict.Survey{Checks: []verdict.Check{missing}}), 1, nil
 	}
 	asker := verdict.Asker{NoAnswer: noAnswer, At: func(n *pb.NodeInfo) (verdict.Node, error) {
 		if n.NodeId == self.NodeId {
@@ -341,8 +333,7 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 			return nil, 0, err
 		}
 	}
-	// Each node calls every other one for its findings, so a larger cluster is asked less often.
-	return report(ctx, from, s), max(2, len(s.Nodes)/6, shardIntervals(int(s.Status.GetShards()))), nil
+	return r.report(ctx, from, s), max(2, len(s.Nodes)/nodesPerInterval, shardIntervals(int(s.Status.GetShards()))), nil
 }
 
 func noAnswer(address string, err error) string {
@@ -361,7 +352,32 @@ func (n askedNode) NodeStatus(ctx context.Context) (*pb.NodeStatusResponse, erro
 }
 
 func (n askedNode) ClusterStatus(ctx context.Context) (*pb.ClusterStatusResponse, error) {
-	return n.client.ClusterStatus(ctx, &pb.ClusterStatusRequest{})
+	return n.status(ctx, &pb.ClusterStatusRequest{})
+}
+
+func (n askedNode) status(ctx context.Context, req *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
+	return n.client.ClusterStatus(ctx, req)
+}
+
+func (n askedNode) shards(ctx context.Context) iter.Seq2[*pb.ShardInfo, error] {
+	return func(yield func(*pb.ShardInfo, error) bool) {
+		for after := []byte(nil); ; {
+			list, err := n.client.ListShards(ctx, &pb.ListShardsRequest{After: after, Limit: callShards})
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			for _, s := range list.Shards {
+				if !yield(s, nil) {
+					return
+				}
+			}
+			after = list.Next
+			if len(after) == 0 {
+				return
+			}
+		}
+	}
 }
 
 func (n askedNode) Health(ctx context.Context) (*pb.HealthResponse, error) {
@@ -369,7 +385,7 @@ func (n askedNode) Health(ctx context.Context) (*pb.HealthResponse, error) {
 }
 
 func (n askedNode) Findings(ctx context.Context) (*pb.HealthResponse, error) {
-	return n.client.Health(ctx, &pb.HealthRequest{Findings: true})
+	return n.client.Health(ctx, &pb.HealthRequest{Findings: true, WithoutPeers: true})
 }
 
 type object = map[string]any

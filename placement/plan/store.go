@@ -74,11 +74,14 @@ func (l Load) Bytes() uint64 { return uint64(l.ReadBytes) + uint64(l.WriteBytes)
 // behind.
 type LoadSum struct {
 	Requests, Bytes, CPUMicros int64
+	Reads, ReadBytes           int64 // the parts of Requests and Bytes that are not writes
 }
 
 func (s *LoadSum) add(l Load, sign int64) {
 	s.Requests += sign * int64(l.Requests())
 	s.Bytes += sign * int64(l.Bytes())
+	s.Reads += sign * int64(l.Reads)
+	s.ReadBytes += sign * int64(l.ReadBytes)
 	s.CPUMicros += sign * int64(l.CPUMicros)
 }
 

@@ -513,7 +513,13 @@ func (x *NodeStatusResponse) GetName() string {
 }
 
 type ClusterStatusRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Also return the details.
+	Details bool `protobuf:"varint,1,opt,name=details,proto3" json:"details,omitempty"`
+	// The nodes that have not responded to the caller, for ShardDetails.doubtful.
+	SilentNodes []uint64 `protobuf:"varint,2,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
+	// Return only this node, the counts of shards, and the findings.
+	ReadinessOf   uint64 `protobuf:"varint,3,opt,name=readiness_of,json=readinessOf,proto3" json:"readiness_of,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -548,6 +554,27 @@ func (*ClusterStatusRequest) Descriptor() ([]byte, []int) {
 	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
+func (x *ClusterStatusRequest) GetDetails() bool {
+	if x != nil {
+		return x.Details
+	}
+	return false
+}
+
+func (x *ClusterStatusRequest) GetSilentNodes() []uint64 {
+	if x != nil {
+		return x.SilentNodes
+	}
+	return nil
+}
+
+func (x *ClusterStatusRequest) GetReadinessOf() uint64 {
+	if x != nil {
+		return x.ReadinessOf
+	}
+	return 0
+}
+
 type ClusterStatusResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -566,6 +593,8 @@ type ClusterStatusResponse struct {
 	Findings []*HealthCheck `protobuf:"bytes,8,rep,name=findings,proto3" json:"findings,omitempty"`
 	// Version of the access document; 0: none.
 	AccessVersion uint64 `protobuf:"varint,60,opt,name=access_version,json=accessVersion,proto3" json:"access_version,omitempty"`
+	// Only on request, and not from releases up to 0.4.0.
+	Details       *ShardDetails `protobuf:"bytes,9,opt,name=details,proto3" json:"details,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -670,6 +699,94 @@ func (x *ClusterStatusResponse) GetAccessVersion() uint64 {
 	return 0
 }
 
+func (x *ClusterStatusResponse) GetDetails() *ShardDetails {
+	if x != nil {
+		return x.Details
+	}
+	return nil
+}
+
+// ShardDetails spares a caller the list of all shards.
+type ShardDetails struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The shards that are between two configurations, and those with a replica on a node that is down, in key order.
+	Joint       []uint64 `protobuf:"varint,1,rep,packed,name=joint,proto3" json:"joint,omitempty"`
+	ReplicaDown []uint64 `protobuf:"varint,2,rep,packed,name=replica_down,json=replicaDown,proto3" json:"replica_down,omitempty"`
+	// Each shard counts in at most one of the following. These have too few voters on nodes that are up.
+	WithoutQuorum uint32 `protobuf:"varint,3,opt,name=without_quorum,json=withoutQuorum,proto3" json:"without_quorum,omitempty"`
+	// These have only one running voter with their recent writes.
+	SingleVoter uint32 `protobuf:"varint,4,opt,name=single_voter,json=singleVoter,proto3" json:"single_voter,omitempty"`
+	// These would have no quorum, or one voter, if the silent nodes were down.
+	Doubtful      uint32 `protobuf:"varint,5,opt,name=doubtful,proto3" json:"doubtful,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardDetails) Reset() {
+	*x = ShardDetails{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardDetails) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardDetails) ProtoMessage() {}
+
+func (x *ShardDetails) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardDetails.ProtoReflect.Descriptor instead.
+func (*ShardDetails) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ShardDetails) GetJoint() []uint64 {
+	if x != nil {
+		return x.Joint
+	}
+	return nil
+}
+
+func (x *ShardDetails) GetReplicaDown() []uint64 {
+	if x != nil {
+		return x.ReplicaDown
+	}
+	return nil
+}
+
+func (x *ShardDetails) GetWithoutQuorum() uint32 {
+	if x != nil {
+		return x.WithoutQuorum
+	}
+	return 0
+}
+
+func (x *ShardDetails) GetSingleVoter() uint32 {
+	if x != nil {
+		return x.SingleVoter
+	}
+	return 0
+}
+
+func (x *ShardDetails) GetDoubtful() uint32 {
+	if x != nil {
+		return x.Doubtful
+	}
+	return 0
+}
+
 type ListNodesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -678,7 +795,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[8]
+	mi := &file_shardd_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -690,7 +807,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[8]
+	mi := &file_shardd_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -703,7 +820,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 type ListNodesResponse struct {
@@ -715,7 +832,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[9]
+	mi := &file_shardd_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -727,7 +844,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[9]
+	mi := &file_shardd_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -740,7 +857,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeInfo {
@@ -797,7 +914,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[10]
+	mi := &file_shardd_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -809,7 +926,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[10]
+	mi := &file_shardd_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -822,7 +939,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NodeInfo) GetNodeId() uint64 {
@@ -1022,7 +1139,7 @@ type Load struct {
 
 func (x *Load) Reset() {
 	*x = Load{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[11]
+	mi := &file_shardd_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1034,7 +1151,7 @@ func (x *Load) String() string {
 func (*Load) ProtoMessage() {}
 
 func (x *Load) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[11]
+	mi := &file_shardd_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1047,7 +1164,7 @@ func (x *Load) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Load.ProtoReflect.Descriptor instead.
 func (*Load) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Load) GetReads() float64 {
@@ -1097,7 +1214,7 @@ type ListShardsRequest struct {
 
 func (x *ListShardsRequest) Reset() {
 	*x = ListShardsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[12]
+	mi := &file_shardd_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +1226,7 @@ func (x *ListShardsRequest) String() string {
 func (*ListShardsRequest) ProtoMessage() {}
 
 func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[12]
+	mi := &file_shardd_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +1239,7 @@ func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsRequest.ProtoReflect.Descriptor instead.
 func (*ListShardsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListShardsRequest) GetAfter() []byte {
@@ -1149,7 +1266,7 @@ type ListShardsResponse struct {
 
 func (x *ListShardsResponse) Reset() {
 	*x = ListShardsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[13]
+	mi := &file_shardd_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1161,7 +1278,7 @@ func (x *ListShardsResponse) String() string {
 func (*ListShardsResponse) ProtoMessage() {}
 
 func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[13]
+	mi := &file_shardd_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1174,7 +1291,7 @@ func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsResponse.ProtoReflect.Descriptor instead.
 func (*ListShardsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListShardsResponse) GetShards() []*ShardInfo {
@@ -1204,7 +1321,7 @@ type ReplicaInfo struct {
 
 func (x *ReplicaInfo) Reset() {
 	*x = ReplicaInfo{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[14]
+	mi := &file_shardd_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1333,7 @@ func (x *ReplicaInfo) String() string {
 func (*ReplicaInfo) ProtoMessage() {}
 
 func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[14]
+	mi := &file_shardd_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1346,7 @@ func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaInfo.ProtoReflect.Descriptor instead.
 func (*ReplicaInfo) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReplicaInfo) GetReplicaId() uint64 {
@@ -1293,7 +1410,7 @@ type ShardInfo struct {
 
 func (x *ShardInfo) Reset() {
 	*x = ShardInfo{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[15]
+	mi := &file_shardd_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1305,7 +1422,7 @@ func (x *ShardInfo) String() string {
 func (*ShardInfo) ProtoMessage() {}
 
 func (x *ShardInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[15]
+	mi := &file_shardd_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1318,7 +1435,7 @@ func (x *ShardInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardInfo.ProtoReflect.Descriptor instead.
 func (*ShardInfo) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ShardInfo) GetShardId() uint64 {
@@ -1449,7 +1566,7 @@ type ThawShardRequest struct {
 
 func (x *ThawShardRequest) Reset() {
 	*x = ThawShardRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[16]
+	mi := &file_shardd_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1461,7 +1578,7 @@ func (x *ThawShardRequest) String() string {
 func (*ThawShardRequest) ProtoMessage() {}
 
 func (x *ThawShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[16]
+	mi := &file_shardd_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1474,7 +1591,7 @@ func (x *ThawShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ThawShardRequest.ProtoReflect.Descriptor instead.
 func (*ThawShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ThawShardRequest) GetShardId() uint64 {
@@ -1497,7 +1614,7 @@ type ThawShardResponse struct {
 
 func (x *ThawShardResponse) Reset() {
 	*x = ThawShardResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[17]
+	mi := &file_shardd_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1509,7 +1626,7 @@ func (x *ThawShardResponse) String() string {
 func (*ThawShardResponse) ProtoMessage() {}
 
 func (x *ThawShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[17]
+	mi := &file_shardd_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1522,7 +1639,7 @@ func (x *ThawShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ThawShardResponse.ProtoReflect.Descriptor instead.
 func (*ThawShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ThawShardResponse) GetThawed() bool {
@@ -1555,7 +1672,7 @@ type DescribeShardRequest struct {
 
 func (x *DescribeShardRequest) Reset() {
 	*x = DescribeShardRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[18]
+	mi := &file_shardd_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1567,7 +1684,7 @@ func (x *DescribeShardRequest) String() string {
 func (*DescribeShardRequest) ProtoMessage() {}
 
 func (x *DescribeShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[18]
+	mi := &file_shardd_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1580,7 +1697,7 @@ func (x *DescribeShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeShardRequest.ProtoReflect.Descriptor instead.
 func (*DescribeShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DescribeShardRequest) GetShardId() uint64 {
@@ -1600,7 +1717,7 @@ type DescribeShardResponse struct {
 
 func (x *DescribeShardResponse) Reset() {
 	*x = DescribeShardResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[19]
+	mi := &file_shardd_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1729,7 @@ func (x *DescribeShardResponse) String() string {
 func (*DescribeShardResponse) ProtoMessage() {}
 
 func (x *DescribeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[19]
+	mi := &file_shardd_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1742,7 @@ func (x *DescribeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeShardResponse.ProtoReflect.Descriptor instead.
 func (*DescribeShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DescribeShardResponse) GetShard() *ShardInfo {
@@ -1681,7 +1798,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[20]
+	mi := &file_shardd_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1693,7 +1810,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[20]
+	mi := &file_shardd_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1706,7 +1823,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReplicaStatus) GetNodeId() uint64 {
@@ -1886,7 +2003,7 @@ type FollowerProgress struct {
 
 func (x *FollowerProgress) Reset() {
 	*x = FollowerProgress{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[21]
+	mi := &file_shardd_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1898,7 +2015,7 @@ func (x *FollowerProgress) String() string {
 func (*FollowerProgress) ProtoMessage() {}
 
 func (x *FollowerProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[21]
+	mi := &file_shardd_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1911,7 +2028,7 @@ func (x *FollowerProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowerProgress.ProtoReflect.Descriptor instead.
 func (*FollowerProgress) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FollowerProgress) GetReplicaId() uint64 {
@@ -1966,7 +2083,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[22]
+	mi := &file_shardd_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1978,7 +2095,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[22]
+	mi := &file_shardd_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1991,7 +2108,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TransferLeaderRequest) GetShardId() uint64 {
@@ -2019,7 +2136,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[23]
+	mi := &file_shardd_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2031,7 +2148,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[23]
+	mi := &file_shardd_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2044,7 +2161,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TransferLeaderResponse) GetFromNode() uint64 {
@@ -2071,14 +2188,16 @@ func (x *TransferLeaderResponse) GetTerm() uint64 {
 type HealthRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Also look for what takes the node out of no service, but should not stay: the node asks its peers for it.
-	Findings      bool `protobuf:"varint,1,opt,name=findings,proto3" json:"findings,omitempty"`
+	Findings bool `protobuf:"varint,1,opt,name=findings,proto3" json:"findings,omitempty"`
+	// Leave out the addresses of the members.
+	WithoutPeers  bool `protobuf:"varint,2,opt,name=without_peers,json=withoutPeers,proto3" json:"without_peers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HealthRequest) Reset() {
 	*x = HealthRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[24]
+	mi := &file_shardd_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2090,7 +2209,7 @@ func (x *HealthRequest) String() string {
 func (*HealthRequest) ProtoMessage() {}
 
 func (x *HealthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[24]
+	mi := &file_shardd_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2103,12 +2222,19 @@ func (x *HealthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthRequest.ProtoReflect.Descriptor instead.
 func (*HealthRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *HealthRequest) GetFindings() bool {
 	if x != nil {
 		return x.Findings
+	}
+	return false
+}
+
+func (x *HealthRequest) GetWithoutPeers() bool {
+	if x != nil {
+		return x.WithoutPeers
 	}
 	return false
 }
@@ -2124,7 +2250,7 @@ type HealthCheck struct {
 
 func (x *HealthCheck) Reset() {
 	*x = HealthCheck{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[25]
+	mi := &file_shardd_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2136,7 +2262,7 @@ func (x *HealthCheck) String() string {
 func (*HealthCheck) ProtoMessage() {}
 
 func (x *HealthCheck) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[25]
+	mi := &file_shardd_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2149,7 +2275,7 @@ func (x *HealthCheck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCheck.ProtoReflect.Descriptor instead.
 func (*HealthCheck) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *HealthCheck) GetName() string {
@@ -2186,7 +2312,7 @@ type HealthResponse struct {
 
 func (x *HealthResponse) Reset() {
 	*x = HealthResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[26]
+	mi := &file_shardd_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2198,7 +2324,7 @@ func (x *HealthResponse) String() string {
 func (*HealthResponse) ProtoMessage() {}
 
 func (x *HealthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[26]
+	mi := &file_shardd_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2211,7 +2337,7 @@ func (x *HealthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthResponse.ProtoReflect.Descriptor instead.
 func (*HealthResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *HealthResponse) GetOk() bool {
@@ -2249,14 +2375,20 @@ type LookupRequest struct {
 	// How many consecutive shards; 0 means 16.
 	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Towards lower keys: the first shard is the one that holds the largest key below key.
-	Reverse       bool `protobuf:"varint,3,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	Reverse bool `protobuf:"varint,3,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	// The sum of the hashes of the members that the caller knows. If it is set, the response has members instead of addresses and labels.
+	KnownMembers *uint64 `protobuf:"fixed64,4,opt,name=known_members,json=knownMembers,proto3,oneof" json:"known_members,omitempty"`
+	// For nodes: respond from the receiver's replica of the meta shard, however stale.
+	OwnReplica bool `protobuf:"varint,5,opt,name=own_replica,json=ownReplica,proto3" json:"own_replica,omitempty"`
+	// For nodes: if the receiver has reports of this shard, return its route instead of the key's.
+	ShardId       uint64 `protobuf:"varint,6,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[27]
+	mi := &file_shardd_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2268,7 +2400,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[27]
+	mi := &file_shardd_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2281,7 +2413,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LookupRequest) GetKey() []byte {
@@ -2305,20 +2437,43 @@ func (x *LookupRequest) GetReverse() bool {
 	return false
 }
 
+func (x *LookupRequest) GetKnownMembers() uint64 {
+	if x != nil && x.KnownMembers != nil {
+		return *x.KnownMembers
+	}
+	return 0
+}
+
+func (x *LookupRequest) GetOwnReplica() bool {
+	if x != nil {
+		return x.OwnReplica
+	}
+	return false
+}
+
+func (x *LookupRequest) GetShardId() uint64 {
+	if x != nil {
+		return x.ShardId
+	}
+	return 0
+}
+
 type LookupResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Routes []*Route               `protobuf:"bytes,1,rep,name=routes,proto3" json:"routes,omitempty"`
 	// Addresses of all nodes, by node id.
 	Addresses map[uint64]string `protobuf:"bytes,2,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// What tells the nodes apart, by node id, as far as the answering node knows.
-	Labels        map[uint64]*NodeLabels `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Labels map[uint64]*NodeLabels `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Absent without known_members, and from releases up to 0.4.0.
+	Members       *MemberChanges `protobuf:"bytes,4,opt,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[28]
+	mi := &file_shardd_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2330,7 +2485,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[28]
+	mi := &file_shardd_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2343,7 +2498,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LookupResponse) GetRoutes() []*Route {
@@ -2367,6 +2522,171 @@ func (x *LookupResponse) GetLabels() map[uint64]*NodeLabels {
 	return nil
 }
 
+func (x *LookupResponse) GetMembers() *MemberChanges {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+// MemberChanges brings the caller's list of nodes up to date.
+type MemberChanges struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The list consists of changed alone.
+	Whole         bool      `protobuf:"varint,1,opt,name=whole,proto3" json:"whole,omitempty"`
+	Changed       []*Member `protobuf:"bytes,2,rep,name=changed,proto3" json:"changed,omitempty"`
+	Gone          []uint64  `protobuf:"varint,3,rep,packed,name=gone,proto3" json:"gone,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MemberChanges) Reset() {
+	*x = MemberChanges{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MemberChanges) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MemberChanges) ProtoMessage() {}
+
+func (x *MemberChanges) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MemberChanges.ProtoReflect.Descriptor instead.
+func (*MemberChanges) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *MemberChanges) GetWhole() bool {
+	if x != nil {
+		return x.Whole
+	}
+	return false
+}
+
+func (x *MemberChanges) GetChanged() []*Member {
+	if x != nil {
+		return x.Changed
+	}
+	return nil
+}
+
+func (x *MemberChanges) GetGone() []uint64 {
+	if x != nil {
+		return x.Gone
+	}
+	return nil
+}
+
+type Member struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Changes with any other field.
+	Hash uint64 `protobuf:"fixed64,2,opt,name=hash,proto3" json:"hash,omitempty"`
+	// Empty if the node is retired.
+	Address string            `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	Labels  map[string]string `protobuf:"bytes,4,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Only nodes get the remaining fields. This one says why the node should not lead, as the bits of package leadrank.
+	Flaws   uint32 `protobuf:"varint,5,opt,name=flaws,proto3" json:"flaws,omitempty"`
+	Removed bool   `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
+	// An encoded EtcdPort. Empty if the node has none, or has not reported it.
+	EtcdPort      []byte `protobuf:"bytes,7,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Member) Reset() {
+	*x = Member{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Member) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Member) ProtoMessage() {}
+
+func (x *Member) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Member.ProtoReflect.Descriptor instead.
+func (*Member) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *Member) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *Member) GetHash() uint64 {
+	if x != nil {
+		return x.Hash
+	}
+	return 0
+}
+
+func (x *Member) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Member) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
+func (x *Member) GetFlaws() uint32 {
+	if x != nil {
+		return x.Flaws
+	}
+	return 0
+}
+
+func (x *Member) GetRemoved() bool {
+	if x != nil {
+		return x.Removed
+	}
+	return false
+}
+
+func (x *Member) GetEtcdPort() []byte {
+	if x != nil {
+		return x.EtcdPort
+	}
+	return nil
+}
+
 type NodeLabels struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Labels        map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -2376,7 +2696,7 @@ type NodeLabels struct {
 
 func (x *NodeLabels) Reset() {
 	*x = NodeLabels{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[29]
+	mi := &file_shardd_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2388,7 +2708,7 @@ func (x *NodeLabels) String() string {
 func (*NodeLabels) ProtoMessage() {}
 
 func (x *NodeLabels) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[29]
+	mi := &file_shardd_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2401,7 +2721,7 @@ func (x *NodeLabels) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLabels.ProtoReflect.Descriptor instead.
 func (*NodeLabels) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *NodeLabels) GetLabels() map[string]string {
@@ -2422,7 +2742,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[30]
+	mi := &file_shardd_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2434,7 +2754,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[30]
+	mi := &file_shardd_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2447,7 +2767,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Route) GetDescriptor_() []byte {
@@ -2504,7 +2824,7 @@ type JobSpec struct {
 
 func (x *JobSpec) Reset() {
 	*x = JobSpec{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[31]
+	mi := &file_shardd_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2516,7 +2836,7 @@ func (x *JobSpec) String() string {
 func (*JobSpec) ProtoMessage() {}
 
 func (x *JobSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[31]
+	mi := &file_shardd_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2529,7 +2849,7 @@ func (x *JobSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobSpec.ProtoReflect.Descriptor instead.
 func (*JobSpec) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *JobSpec) GetKind() string {
@@ -2666,7 +2986,7 @@ type JobStep struct {
 
 func (x *JobStep) Reset() {
 	*x = JobStep{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[32]
+	mi := &file_shardd_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2678,7 +2998,7 @@ func (x *JobStep) String() string {
 func (*JobStep) ProtoMessage() {}
 
 func (x *JobStep) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[32]
+	mi := &file_shardd_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2691,7 +3011,7 @@ func (x *JobStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobStep.ProtoReflect.Descriptor instead.
 func (*JobStep) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *JobStep) GetName() string {
@@ -2778,7 +3098,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[33]
+	mi := &file_shardd_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2790,7 +3110,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[33]
+	mi := &file_shardd_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2803,7 +3123,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Job) GetJobId() uint64 {
@@ -2879,7 +3199,7 @@ type StartJobRequest struct {
 
 func (x *StartJobRequest) Reset() {
 	*x = StartJobRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[34]
+	mi := &file_shardd_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2891,7 +3211,7 @@ func (x *StartJobRequest) String() string {
 func (*StartJobRequest) ProtoMessage() {}
 
 func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[34]
+	mi := &file_shardd_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2904,7 +3224,7 @@ func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobRequest.ProtoReflect.Descriptor instead.
 func (*StartJobRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *StartJobRequest) GetSpec() *JobSpec {
@@ -2931,7 +3251,7 @@ type StartJobResponse struct {
 
 func (x *StartJobResponse) Reset() {
 	*x = StartJobResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[35]
+	mi := &file_shardd_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2943,7 +3263,7 @@ func (x *StartJobResponse) String() string {
 func (*StartJobResponse) ProtoMessage() {}
 
 func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[35]
+	mi := &file_shardd_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2956,7 +3276,7 @@ func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobResponse.ProtoReflect.Descriptor instead.
 func (*StartJobResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *StartJobResponse) GetJob() *Job {
@@ -2978,7 +3298,7 @@ type ListJobsRequest struct {
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[36]
+	mi := &file_shardd_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2990,7 +3310,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[36]
+	mi := &file_shardd_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3003,7 +3323,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListJobsRequest) GetRunning() bool {
@@ -3029,7 +3349,7 @@ type ListJobsResponse struct {
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[37]
+	mi := &file_shardd_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3041,7 +3361,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[37]
+	mi := &file_shardd_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3054,7 +3374,7 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
@@ -3073,7 +3393,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[38]
+	mi := &file_shardd_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3085,7 +3405,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[38]
+	mi := &file_shardd_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3098,7 +3418,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetJobRequest) GetJobId() uint64 {
@@ -3117,7 +3437,7 @@ type GetJobResponse struct {
 
 func (x *GetJobResponse) Reset() {
 	*x = GetJobResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[39]
+	mi := &file_shardd_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3129,7 +3449,7 @@ func (x *GetJobResponse) String() string {
 func (*GetJobResponse) ProtoMessage() {}
 
 func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[39]
+	mi := &file_shardd_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3142,7 +3462,7 @@ func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobResponse.ProtoReflect.Descriptor instead.
 func (*GetJobResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GetJobResponse) GetJob() *Job {
@@ -3161,7 +3481,7 @@ type CancelJobRequest struct {
 
 func (x *CancelJobRequest) Reset() {
 	*x = CancelJobRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[40]
+	mi := &file_shardd_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3173,7 +3493,7 @@ func (x *CancelJobRequest) String() string {
 func (*CancelJobRequest) ProtoMessage() {}
 
 func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[40]
+	mi := &file_shardd_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3186,7 +3506,7 @@ func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobRequest.ProtoReflect.Descriptor instead.
 func (*CancelJobRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CancelJobRequest) GetJobId() uint64 {
@@ -3205,7 +3525,7 @@ type CancelJobResponse struct {
 
 func (x *CancelJobResponse) Reset() {
 	*x = CancelJobResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[41]
+	mi := &file_shardd_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3217,7 +3537,7 @@ func (x *CancelJobResponse) String() string {
 func (*CancelJobResponse) ProtoMessage() {}
 
 func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[41]
+	mi := &file_shardd_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3230,7 +3550,7 @@ func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobResponse.ProtoReflect.Descriptor instead.
 func (*CancelJobResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CancelJobResponse) GetJob() *Job {
@@ -3249,7 +3569,7 @@ type UndrainRequest struct {
 
 func (x *UndrainRequest) Reset() {
 	*x = UndrainRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[42]
+	mi := &file_shardd_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3261,7 +3581,7 @@ func (x *UndrainRequest) String() string {
 func (*UndrainRequest) ProtoMessage() {}
 
 func (x *UndrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[42]
+	mi := &file_shardd_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3274,7 +3594,7 @@ func (x *UndrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainRequest.ProtoReflect.Descriptor instead.
 func (*UndrainRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *UndrainRequest) GetNodeId() uint64 {
@@ -3292,7 +3612,7 @@ type UndrainResponse struct {
 
 func (x *UndrainResponse) Reset() {
 	*x = UndrainResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[43]
+	mi := &file_shardd_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3304,7 +3624,7 @@ func (x *UndrainResponse) String() string {
 func (*UndrainResponse) ProtoMessage() {}
 
 func (x *UndrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[43]
+	mi := &file_shardd_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3317,7 +3637,7 @@ func (x *UndrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainResponse.ProtoReflect.Descriptor instead.
 func (*UndrainResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 type SetSnapshotLimitsRequest struct {
@@ -3331,7 +3651,7 @@ type SetSnapshotLimitsRequest struct {
 
 func (x *SetSnapshotLimitsRequest) Reset() {
 	*x = SetSnapshotLimitsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[44]
+	mi := &file_shardd_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3343,7 +3663,7 @@ func (x *SetSnapshotLimitsRequest) String() string {
 func (*SetSnapshotLimitsRequest) ProtoMessage() {}
 
 func (x *SetSnapshotLimitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[44]
+	mi := &file_shardd_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3356,7 +3676,7 @@ func (x *SetSnapshotLimitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSnapshotLimitsRequest.ProtoReflect.Descriptor instead.
 func (*SetSnapshotLimitsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SetSnapshotLimitsRequest) GetSendBytesPerSecond() uint64 {
@@ -3383,7 +3703,7 @@ type SetSnapshotLimitsResponse struct {
 
 func (x *SetSnapshotLimitsResponse) Reset() {
 	*x = SetSnapshotLimitsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[45]
+	mi := &file_shardd_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3395,7 +3715,7 @@ func (x *SetSnapshotLimitsResponse) String() string {
 func (*SetSnapshotLimitsResponse) ProtoMessage() {}
 
 func (x *SetSnapshotLimitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[45]
+	mi := &file_shardd_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3408,7 +3728,7 @@ func (x *SetSnapshotLimitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSnapshotLimitsResponse.ProtoReflect.Descriptor instead.
 func (*SetSnapshotLimitsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SetSnapshotLimitsResponse) GetSendBytesPerSecond() uint64 {
@@ -3433,7 +3753,7 @@ type ListSnapshotsRequest struct {
 
 func (x *ListSnapshotsRequest) Reset() {
 	*x = ListSnapshotsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[46]
+	mi := &file_shardd_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3445,7 +3765,7 @@ func (x *ListSnapshotsRequest) String() string {
 func (*ListSnapshotsRequest) ProtoMessage() {}
 
 func (x *ListSnapshotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[46]
+	mi := &file_shardd_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3458,7 +3778,7 @@ func (x *ListSnapshotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSnapshotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSnapshotsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 type ListSnapshotsResponse struct {
@@ -3470,7 +3790,7 @@ type ListSnapshotsResponse struct {
 
 func (x *ListSnapshotsResponse) Reset() {
 	*x = ListSnapshotsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[47]
+	mi := &file_shardd_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3482,7 +3802,7 @@ func (x *ListSnapshotsResponse) String() string {
 func (*ListSnapshotsResponse) ProtoMessage() {}
 
 func (x *ListSnapshotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[47]
+	mi := &file_shardd_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3495,7 +3815,7 @@ func (x *ListSnapshotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSnapshotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSnapshotsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ListSnapshotsResponse) GetSnapshots() []*SnapshotProgress {
@@ -3533,7 +3853,7 @@ type SnapshotProgress struct {
 
 func (x *SnapshotProgress) Reset() {
 	*x = SnapshotProgress{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[48]
+	mi := &file_shardd_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3545,7 +3865,7 @@ func (x *SnapshotProgress) String() string {
 func (*SnapshotProgress) ProtoMessage() {}
 
 func (x *SnapshotProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[48]
+	mi := &file_shardd_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3558,7 +3878,7 @@ func (x *SnapshotProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgress.ProtoReflect.Descriptor instead.
 func (*SnapshotProgress) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SnapshotProgress) GetShardId() uint64 {
@@ -3660,7 +3980,7 @@ type LatencyRequest struct {
 
 func (x *LatencyRequest) Reset() {
 	*x = LatencyRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[49]
+	mi := &file_shardd_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3672,7 +3992,7 @@ func (x *LatencyRequest) String() string {
 func (*LatencyRequest) ProtoMessage() {}
 
 func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[49]
+	mi := &file_shardd_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3685,7 +4005,7 @@ func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyRequest.ProtoReflect.Descriptor instead.
 func (*LatencyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 type LatencyResponse struct {
@@ -3703,7 +4023,7 @@ type LatencyResponse struct {
 
 func (x *LatencyResponse) Reset() {
 	*x = LatencyResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[50]
+	mi := &file_shardd_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3715,7 +4035,7 @@ func (x *LatencyResponse) String() string {
 func (*LatencyResponse) ProtoMessage() {}
 
 func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[50]
+	mi := &file_shardd_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3728,7 +4048,7 @@ func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyResponse.ProtoReflect.Descriptor instead.
 func (*LatencyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LatencyResponse) GetNodeId() uint64 {
@@ -3780,7 +4100,7 @@ type BackgroundYield struct {
 
 func (x *BackgroundYield) Reset() {
 	*x = BackgroundYield{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[51]
+	mi := &file_shardd_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3792,7 +4112,7 @@ func (x *BackgroundYield) String() string {
 func (*BackgroundYield) ProtoMessage() {}
 
 func (x *BackgroundYield) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[51]
+	mi := &file_shardd_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3805,7 +4125,7 @@ func (x *BackgroundYield) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackgroundYield.ProtoReflect.Descriptor instead.
 func (*BackgroundYield) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *BackgroundYield) GetWork() string {
@@ -3847,7 +4167,7 @@ type StageLatency struct {
 
 func (x *StageLatency) Reset() {
 	*x = StageLatency{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	mi := &file_shardd_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3859,7 +4179,7 @@ func (x *StageLatency) String() string {
 func (*StageLatency) ProtoMessage() {}
 
 func (x *StageLatency) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	mi := &file_shardd_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3872,7 +4192,7 @@ func (x *StageLatency) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageLatency.ProtoReflect.Descriptor instead.
 func (*StageLatency) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *StageLatency) GetOperation() string {
@@ -3918,7 +4238,7 @@ type RequestHistoryRequest struct {
 
 func (x *RequestHistoryRequest) Reset() {
 	*x = RequestHistoryRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	mi := &file_shardd_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3930,7 +4250,7 @@ func (x *RequestHistoryRequest) String() string {
 func (*RequestHistoryRequest) ProtoMessage() {}
 
 func (x *RequestHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	mi := &file_shardd_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3943,7 +4263,7 @@ func (x *RequestHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestHistoryRequest.ProtoReflect.Descriptor instead.
 func (*RequestHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 type RequestHistoryResponse struct {
@@ -3961,7 +4281,7 @@ type RequestHistoryResponse struct {
 
 func (x *RequestHistoryResponse) Reset() {
 	*x = RequestHistoryResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	mi := &file_shardd_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3973,7 +4293,7 @@ func (x *RequestHistoryResponse) String() string {
 func (*RequestHistoryResponse) ProtoMessage() {}
 
 func (x *RequestHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	mi := &file_shardd_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3986,7 +4306,7 @@ func (x *RequestHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestHistoryResponse.ProtoReflect.Descriptor instead.
 func (*RequestHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RequestHistoryResponse) GetClusterId() string {
@@ -4037,7 +4357,7 @@ type RequestInterval struct {
 
 func (x *RequestInterval) Reset() {
 	*x = RequestInterval{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	mi := &file_shardd_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4049,7 +4369,7 @@ func (x *RequestInterval) String() string {
 func (*RequestInterval) ProtoMessage() {}
 
 func (x *RequestInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	mi := &file_shardd_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4062,7 +4382,7 @@ func (x *RequestInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestInterval.ProtoReflect.Descriptor instead.
 func (*RequestInterval) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RequestInterval) GetReads() *RequestCounts {
@@ -4099,7 +4419,7 @@ type RequestCounts struct {
 
 func (x *RequestCounts) Reset() {
 	*x = RequestCounts{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	mi := &file_shardd_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4111,7 +4431,7 @@ func (x *RequestCounts) String() string {
 func (*RequestCounts) ProtoMessage() {}
 
 func (x *RequestCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	mi := &file_shardd_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4124,7 +4444,7 @@ func (x *RequestCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestCounts.ProtoReflect.Descriptor instead.
 func (*RequestCounts) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RequestCounts) GetRequests() uint64 {
@@ -4160,7 +4480,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	mi := &file_shardd_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4172,7 +4492,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	mi := &file_shardd_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4185,7 +4505,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListEventsRequest) GetLimit() uint32 {
@@ -4213,7 +4533,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	mi := &file_shardd_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4225,7 +4545,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	mi := &file_shardd_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4238,7 +4558,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListEventsResponse) GetEvents() []*ClusterEvent {
@@ -4275,7 +4595,7 @@ type ClusterEvent struct {
 
 func (x *ClusterEvent) Reset() {
 	*x = ClusterEvent{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[59]
+	mi := &file_shardd_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4287,7 +4607,7 @@ func (x *ClusterEvent) String() string {
 func (*ClusterEvent) ProtoMessage() {}
 
 func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[59]
+	mi := &file_shardd_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4300,7 +4620,7 @@ func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterEvent.ProtoReflect.Descriptor instead.
 func (*ClusterEvent) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ClusterEvent) GetUnixMs() uint64 {
@@ -4353,7 +4673,7 @@ type LivenessRequest struct {
 
 func (x *LivenessRequest) Reset() {
 	*x = LivenessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[60]
+	mi := &file_shardd_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4365,7 +4685,7 @@ func (x *LivenessRequest) String() string {
 func (*LivenessRequest) ProtoMessage() {}
 
 func (x *LivenessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[60]
+	mi := &file_shardd_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4378,7 +4698,7 @@ func (x *LivenessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessRequest.ProtoReflect.Descriptor instead.
 func (*LivenessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 type LivenessResponse struct {
@@ -4397,7 +4717,7 @@ type LivenessResponse struct {
 
 func (x *LivenessResponse) Reset() {
 	*x = LivenessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[61]
+	mi := &file_shardd_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4409,7 +4729,7 @@ func (x *LivenessResponse) String() string {
 func (*LivenessResponse) ProtoMessage() {}
 
 func (x *LivenessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[61]
+	mi := &file_shardd_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4422,7 +4742,7 @@ func (x *LivenessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessResponse.ProtoReflect.Descriptor instead.
 func (*LivenessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *LivenessResponse) GetNodeId() uint64 {
@@ -4480,7 +4800,7 @@ type PeerLiveness struct {
 
 func (x *PeerLiveness) Reset() {
 	*x = PeerLiveness{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[62]
+	mi := &file_shardd_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4492,7 +4812,7 @@ func (x *PeerLiveness) String() string {
 func (*PeerLiveness) ProtoMessage() {}
 
 func (x *PeerLiveness) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[62]
+	mi := &file_shardd_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4505,7 +4825,7 @@ func (x *PeerLiveness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerLiveness.ProtoReflect.Descriptor instead.
 func (*PeerLiveness) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *PeerLiveness) GetNodeId() uint64 {
@@ -4572,7 +4892,7 @@ type Support struct {
 
 func (x *Support) Reset() {
 	*x = Support{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[63]
+	mi := &file_shardd_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4584,7 +4904,7 @@ func (x *Support) String() string {
 func (*Support) ProtoMessage() {}
 
 func (x *Support) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[63]
+	mi := &file_shardd_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4597,7 +4917,7 @@ func (x *Support) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Support.ProtoReflect.Descriptor instead.
 func (*Support) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Support) GetIncarnation() uint64 {
@@ -4637,7 +4957,7 @@ type WhyRequest struct {
 
 func (x *WhyRequest) Reset() {
 	*x = WhyRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[64]
+	mi := &file_shardd_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4649,7 +4969,7 @@ func (x *WhyRequest) String() string {
 func (*WhyRequest) ProtoMessage() {}
 
 func (x *WhyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[64]
+	mi := &file_shardd_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4662,7 +4982,7 @@ func (x *WhyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhyRequest.ProtoReflect.Descriptor instead.
 func (*WhyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *WhyRequest) GetSubject() isWhyRequest_Subject {
@@ -4746,7 +5066,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[65]
+	mi := &file_shardd_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4758,7 +5078,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[65]
+	mi := &file_shardd_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4771,7 +5091,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Decision) GetUnixMs() uint64 {
@@ -4829,7 +5149,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[66]
+	mi := &file_shardd_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4841,7 +5161,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[66]
+	mi := &file_shardd_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4854,7 +5174,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Candidate) GetWhat() string {
@@ -4899,7 +5219,7 @@ type WhyResponse struct {
 
 func (x *WhyResponse) Reset() {
 	*x = WhyResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[67]
+	mi := &file_shardd_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4911,7 +5231,7 @@ func (x *WhyResponse) String() string {
 func (*WhyResponse) ProtoMessage() {}
 
 func (x *WhyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[67]
+	mi := &file_shardd_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4924,7 +5244,7 @@ func (x *WhyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhyResponse.ProtoReflect.Descriptor instead.
 func (*WhyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *WhyResponse) GetSummary() string {
@@ -4956,7 +5276,7 @@ type BalanceStatusRequest struct {
 
 func (x *BalanceStatusRequest) Reset() {
 	*x = BalanceStatusRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[68]
+	mi := &file_shardd_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4968,7 +5288,7 @@ func (x *BalanceStatusRequest) String() string {
 func (*BalanceStatusRequest) ProtoMessage() {}
 
 func (x *BalanceStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[68]
+	mi := &file_shardd_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4981,7 +5301,7 @@ func (x *BalanceStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceStatusRequest.ProtoReflect.Descriptor instead.
 func (*BalanceStatusRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 type Operator struct {
@@ -5003,7 +5323,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[69]
+	mi := &file_shardd_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5015,7 +5335,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[69]
+	mi := &file_shardd_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5028,7 +5348,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *Operator) GetOperatorId() uint64 {
@@ -5126,7 +5446,7 @@ type BalanceStatusResponse struct {
 
 func (x *BalanceStatusResponse) Reset() {
 	*x = BalanceStatusResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[70]
+	mi := &file_shardd_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5138,7 +5458,7 @@ func (x *BalanceStatusResponse) String() string {
 func (*BalanceStatusResponse) ProtoMessage() {}
 
 func (x *BalanceStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[70]
+	mi := &file_shardd_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5151,7 +5471,7 @@ func (x *BalanceStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceStatusResponse.ProtoReflect.Descriptor instead.
 func (*BalanceStatusResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *BalanceStatusResponse) GetState() string {
@@ -5276,7 +5596,7 @@ type Count struct {
 
 func (x *Count) Reset() {
 	*x = Count{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[71]
+	mi := &file_shardd_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5288,7 +5608,7 @@ func (x *Count) String() string {
 func (*Count) ProtoMessage() {}
 
 func (x *Count) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[71]
+	mi := &file_shardd_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5301,7 +5621,7 @@ func (x *Count) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Count.ProtoReflect.Descriptor instead.
 func (*Count) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *Count) GetWhat() string {
@@ -5343,7 +5663,7 @@ type BalanceLimits struct {
 
 func (x *BalanceLimits) Reset() {
 	*x = BalanceLimits{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[72]
+	mi := &file_shardd_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5355,7 +5675,7 @@ func (x *BalanceLimits) String() string {
 func (*BalanceLimits) ProtoMessage() {}
 
 func (x *BalanceLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[72]
+	mi := &file_shardd_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5368,7 +5688,7 @@ func (x *BalanceLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceLimits.ProtoReflect.Descriptor instead.
 func (*BalanceLimits) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *BalanceLimits) GetOperators() uint32 {
@@ -5449,7 +5769,7 @@ type SetBalanceRequest struct {
 
 func (x *SetBalanceRequest) Reset() {
 	*x = SetBalanceRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[73]
+	mi := &file_shardd_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5461,7 +5781,7 @@ func (x *SetBalanceRequest) String() string {
 func (*SetBalanceRequest) ProtoMessage() {}
 
 func (x *SetBalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[73]
+	mi := &file_shardd_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5474,7 +5794,7 @@ func (x *SetBalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBalanceRequest.ProtoReflect.Descriptor instead.
 func (*SetBalanceRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *SetBalanceRequest) GetPause() []string {
@@ -5515,7 +5835,7 @@ type SetBalanceResponse struct {
 
 func (x *SetBalanceResponse) Reset() {
 	*x = SetBalanceResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[74]
+	mi := &file_shardd_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5527,7 +5847,7 @@ func (x *SetBalanceResponse) String() string {
 func (*SetBalanceResponse) ProtoMessage() {}
 
 func (x *SetBalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[74]
+	mi := &file_shardd_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5540,7 +5860,7 @@ func (x *SetBalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBalanceResponse.ProtoReflect.Descriptor instead.
 func (*SetBalanceResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *SetBalanceResponse) GetLimits() *BalanceLimits {
@@ -5572,7 +5892,7 @@ type SimulateRequest struct {
 
 func (x *SimulateRequest) Reset() {
 	*x = SimulateRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[75]
+	mi := &file_shardd_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5584,7 +5904,7 @@ func (x *SimulateRequest) String() string {
 func (*SimulateRequest) ProtoMessage() {}
 
 func (x *SimulateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[75]
+	mi := &file_shardd_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5597,7 +5917,7 @@ func (x *SimulateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulateRequest.ProtoReflect.Descriptor instead.
 func (*SimulateRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *SimulateRequest) GetAddNodes() []string {
@@ -5643,7 +5963,7 @@ type SimulatedMove struct {
 
 func (x *SimulatedMove) Reset() {
 	*x = SimulatedMove{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[76]
+	mi := &file_shardd_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5655,7 +5975,7 @@ func (x *SimulatedMove) String() string {
 func (*SimulatedMove) ProtoMessage() {}
 
 func (x *SimulatedMove) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[76]
+	mi := &file_shardd_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5668,7 +5988,7 @@ func (x *SimulatedMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulatedMove.ProtoReflect.Descriptor instead.
 func (*SimulatedMove) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *SimulatedMove) GetAtMs() uint64 {
@@ -5737,7 +6057,7 @@ type SimulatedNode struct {
 
 func (x *SimulatedNode) Reset() {
 	*x = SimulatedNode{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[77]
+	mi := &file_shardd_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5749,7 +6069,7 @@ func (x *SimulatedNode) String() string {
 func (*SimulatedNode) ProtoMessage() {}
 
 func (x *SimulatedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[77]
+	mi := &file_shardd_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5762,7 +6082,7 @@ func (x *SimulatedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulatedNode.ProtoReflect.Descriptor instead.
 func (*SimulatedNode) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *SimulatedNode) GetNodeId() uint64 {
@@ -5845,7 +6165,7 @@ type SimulateResponse struct {
 
 func (x *SimulateResponse) Reset() {
 	*x = SimulateResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[78]
+	mi := &file_shardd_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5857,7 +6177,7 @@ func (x *SimulateResponse) String() string {
 func (*SimulateResponse) ProtoMessage() {}
 
 func (x *SimulateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[78]
+	mi := &file_shardd_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5870,7 +6190,7 @@ func (x *SimulateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulateResponse.ProtoReflect.Descriptor instead.
 func (*SimulateResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *SimulateResponse) GetMoves() []*SimulatedMove {
@@ -5930,7 +6250,7 @@ type GetZonesRequest struct {
 
 func (x *GetZonesRequest) Reset() {
 	*x = GetZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[79]
+	mi := &file_shardd_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5942,7 +6262,7 @@ func (x *GetZonesRequest) String() string {
 func (*GetZonesRequest) ProtoMessage() {}
 
 func (x *GetZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[79]
+	mi := &file_shardd_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5955,7 +6275,7 @@ func (x *GetZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetZonesRequest.ProtoReflect.Descriptor instead.
 func (*GetZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 type GetZonesResponse struct {
@@ -5969,7 +6289,7 @@ type GetZonesResponse struct {
 
 func (x *GetZonesResponse) Reset() {
 	*x = GetZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[80]
+	mi := &file_shardd_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5981,7 +6301,7 @@ func (x *GetZonesResponse) String() string {
 func (*GetZonesResponse) ProtoMessage() {}
 
 func (x *GetZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[80]
+	mi := &file_shardd_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5994,7 +6314,7 @@ func (x *GetZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetZonesResponse.ProtoReflect.Descriptor instead.
 func (*GetZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *GetZonesResponse) GetYaml() string {
@@ -6023,7 +6343,7 @@ type ApplyZonesRequest struct {
 
 func (x *ApplyZonesRequest) Reset() {
 	*x = ApplyZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[81]
+	mi := &file_shardd_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6035,7 +6355,7 @@ func (x *ApplyZonesRequest) String() string {
 func (*ApplyZonesRequest) ProtoMessage() {}
 
 func (x *ApplyZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[81]
+	mi := &file_shardd_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6048,7 +6368,7 @@ func (x *ApplyZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyZonesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ApplyZonesRequest) GetYaml() string {
@@ -6085,7 +6405,7 @@ type ApplyZonesResponse struct {
 
 func (x *ApplyZonesResponse) Reset() {
 	*x = ApplyZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[82]
+	mi := &file_shardd_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6097,7 +6417,7 @@ func (x *ApplyZonesResponse) String() string {
 func (*ApplyZonesResponse) ProtoMessage() {}
 
 func (x *ApplyZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[82]
+	mi := &file_shardd_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6110,7 +6430,7 @@ func (x *ApplyZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyZonesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *ApplyZonesResponse) GetDiff() []string {
@@ -6143,7 +6463,7 @@ type ExplainZonesRequest struct {
 
 func (x *ExplainZonesRequest) Reset() {
 	*x = ExplainZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[83]
+	mi := &file_shardd_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6155,7 +6475,7 @@ func (x *ExplainZonesRequest) String() string {
 func (*ExplainZonesRequest) ProtoMessage() {}
 
 func (x *ExplainZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[83]
+	mi := &file_shardd_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6168,7 +6488,7 @@ func (x *ExplainZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainZonesRequest.ProtoReflect.Descriptor instead.
 func (*ExplainZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ExplainZonesRequest) GetShardId() uint64 {
@@ -6192,7 +6512,7 @@ type ExplainedReplica struct {
 
 func (x *ExplainedReplica) Reset() {
 	*x = ExplainedReplica{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[84]
+	mi := &file_shardd_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6204,7 +6524,7 @@ func (x *ExplainedReplica) String() string {
 func (*ExplainedReplica) ProtoMessage() {}
 
 func (x *ExplainedReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[84]
+	mi := &file_shardd_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6217,7 +6537,7 @@ func (x *ExplainedReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedReplica.ProtoReflect.Descriptor instead.
 func (*ExplainedReplica) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ExplainedReplica) GetNodeId() uint64 {
@@ -6271,7 +6591,7 @@ type ExplainZonesResponse struct {
 
 func (x *ExplainZonesResponse) Reset() {
 	*x = ExplainZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[85]
+	mi := &file_shardd_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6283,7 +6603,7 @@ func (x *ExplainZonesResponse) String() string {
 func (*ExplainZonesResponse) ProtoMessage() {}
 
 func (x *ExplainZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[85]
+	mi := &file_shardd_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6296,7 +6616,7 @@ func (x *ExplainZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainZonesResponse.ProtoReflect.Descriptor instead.
 func (*ExplainZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ExplainZonesResponse) GetRule() string {
@@ -6342,7 +6662,7 @@ type GetAccessRequest struct {
 
 func (x *GetAccessRequest) Reset() {
 	*x = GetAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[86]
+	mi := &file_shardd_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6354,7 +6674,7 @@ func (x *GetAccessRequest) String() string {
 func (*GetAccessRequest) ProtoMessage() {}
 
 func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[86]
+	mi := &file_shardd_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6367,7 +6687,7 @@ func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 type GetAccessResponse struct {
@@ -6387,7 +6707,7 @@ type GetAccessResponse struct {
 
 func (x *GetAccessResponse) Reset() {
 	*x = GetAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[87]
+	mi := &file_shardd_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6399,7 +6719,7 @@ func (x *GetAccessResponse) String() string {
 func (*GetAccessResponse) ProtoMessage() {}
 
 func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[87]
+	mi := &file_shardd_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6412,7 +6732,7 @@ func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *GetAccessResponse) GetYaml() string {
@@ -6463,7 +6783,7 @@ type ApplyAccessRequest struct {
 
 func (x *ApplyAccessRequest) Reset() {
 	*x = ApplyAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[88]
+	mi := &file_shardd_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6475,7 +6795,7 @@ func (x *ApplyAccessRequest) String() string {
 func (*ApplyAccessRequest) ProtoMessage() {}
 
 func (x *ApplyAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[88]
+	mi := &file_shardd_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6488,7 +6808,7 @@ func (x *ApplyAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyAccessRequest.ProtoReflect.Descriptor instead.
 func (*ApplyAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *ApplyAccessRequest) GetYaml() string {
@@ -6527,7 +6847,7 @@ type ApplyAccessResponse struct {
 
 func (x *ApplyAccessResponse) Reset() {
 	*x = ApplyAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[89]
+	mi := &file_shardd_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6539,7 +6859,7 @@ func (x *ApplyAccessResponse) String() string {
 func (*ApplyAccessResponse) ProtoMessage() {}
 
 func (x *ApplyAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[89]
+	mi := &file_shardd_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6552,7 +6872,7 @@ func (x *ApplyAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyAccessResponse.ProtoReflect.Descriptor instead.
 func (*ApplyAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ApplyAccessResponse) GetDiff() []string {
@@ -6598,7 +6918,7 @@ type ExplainAccessRequest struct {
 
 func (x *ExplainAccessRequest) Reset() {
 	*x = ExplainAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[90]
+	mi := &file_shardd_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6610,7 +6930,7 @@ func (x *ExplainAccessRequest) String() string {
 func (*ExplainAccessRequest) ProtoMessage() {}
 
 func (x *ExplainAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[90]
+	mi := &file_shardd_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6623,7 +6943,7 @@ func (x *ExplainAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAccessRequest.ProtoReflect.Descriptor instead.
 func (*ExplainAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ExplainAccessRequest) GetPrincipal() string {
@@ -6665,7 +6985,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[91]
+	mi := &file_shardd_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6677,7 +6997,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[91]
+	mi := &file_shardd_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6690,7 +7010,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *AccessGrant) GetGrant() string {
@@ -6725,7 +7045,7 @@ type ExplainAccessResponse struct {
 
 func (x *ExplainAccessResponse) Reset() {
 	*x = ExplainAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[92]
+	mi := &file_shardd_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6737,7 +7057,7 @@ func (x *ExplainAccessResponse) String() string {
 func (*ExplainAccessResponse) ProtoMessage() {}
 
 func (x *ExplainAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[92]
+	mi := &file_shardd_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6750,7 +7070,7 @@ func (x *ExplainAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAccessResponse.ProtoReflect.Descriptor instead.
 func (*ExplainAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *ExplainAccessResponse) GetAllowed() bool {
@@ -6803,7 +7123,7 @@ type AccessUsageRequest struct {
 
 func (x *AccessUsageRequest) Reset() {
 	*x = AccessUsageRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[93]
+	mi := &file_shardd_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6815,7 +7135,7 @@ func (x *AccessUsageRequest) String() string {
 func (*AccessUsageRequest) ProtoMessage() {}
 
 func (x *AccessUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[93]
+	mi := &file_shardd_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6828,7 +7148,7 @@ func (x *AccessUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUsageRequest.ProtoReflect.Descriptor instead.
 func (*AccessUsageRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 type AccessUsageResponse struct {
@@ -6845,7 +7165,7 @@ type AccessUsageResponse struct {
 
 func (x *AccessUsageResponse) Reset() {
 	*x = AccessUsageResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[94]
+	mi := &file_shardd_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6857,7 +7177,7 @@ func (x *AccessUsageResponse) String() string {
 func (*AccessUsageResponse) ProtoMessage() {}
 
 func (x *AccessUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[94]
+	mi := &file_shardd_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6870,7 +7190,7 @@ func (x *AccessUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUsageResponse.ProtoReflect.Descriptor instead.
 func (*AccessUsageResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *AccessUsageResponse) GetNodeId() uint64 {
@@ -6914,7 +7234,7 @@ type CallerUsage struct {
 
 func (x *CallerUsage) Reset() {
 	*x = CallerUsage{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[95]
+	mi := &file_shardd_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6926,7 +7246,7 @@ func (x *CallerUsage) String() string {
 func (*CallerUsage) ProtoMessage() {}
 
 func (x *CallerUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[95]
+	mi := &file_shardd_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6939,7 +7259,7 @@ func (x *CallerUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallerUsage.ProtoReflect.Descriptor instead.
 func (*CallerUsage) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *CallerUsage) GetPrincipal() string {
@@ -6979,7 +7299,7 @@ type LimitUsage struct {
 
 func (x *LimitUsage) Reset() {
 	*x = LimitUsage{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[96]
+	mi := &file_shardd_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6991,7 +7311,7 @@ func (x *LimitUsage) String() string {
 func (*LimitUsage) ProtoMessage() {}
 
 func (x *LimitUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[96]
+	mi := &file_shardd_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7004,7 +7324,7 @@ func (x *LimitUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitUsage.ProtoReflect.Descriptor instead.
 func (*LimitUsage) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *LimitUsage) GetLimit() string {
@@ -7046,7 +7366,7 @@ type ShardLogRequest struct {
 
 func (x *ShardLogRequest) Reset() {
 	*x = ShardLogRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[97]
+	mi := &file_shardd_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7058,7 +7378,7 @@ func (x *ShardLogRequest) String() string {
 func (*ShardLogRequest) ProtoMessage() {}
 
 func (x *ShardLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[97]
+	mi := &file_shardd_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7071,7 +7391,7 @@ func (x *ShardLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLogRequest.ProtoReflect.Descriptor instead.
 func (*ShardLogRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *ShardLogRequest) GetShardId() uint64 {
@@ -7101,7 +7421,7 @@ type ShardEvent struct {
 
 func (x *ShardEvent) Reset() {
 	*x = ShardEvent{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[98]
+	mi := &file_shardd_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7113,7 +7433,7 @@ func (x *ShardEvent) String() string {
 func (*ShardEvent) ProtoMessage() {}
 
 func (x *ShardEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[98]
+	mi := &file_shardd_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7126,7 +7446,7 @@ func (x *ShardEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardEvent.ProtoReflect.Descriptor instead.
 func (*ShardEvent) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *ShardEvent) GetUnixMs() uint64 {
@@ -7167,7 +7487,7 @@ type ShardLogResponse struct {
 
 func (x *ShardLogResponse) Reset() {
 	*x = ShardLogResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[99]
+	mi := &file_shardd_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7179,7 +7499,7 @@ func (x *ShardLogResponse) String() string {
 func (*ShardLogResponse) ProtoMessage() {}
 
 func (x *ShardLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[99]
+	mi := &file_shardd_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7192,7 +7512,7 @@ func (x *ShardLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLogResponse.ProtoReflect.Descriptor instead.
 func (*ShardLogResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ShardLogResponse) GetEvents() []*ShardEvent {
@@ -7214,7 +7534,7 @@ type TopRequest struct {
 
 func (x *TopRequest) Reset() {
 	*x = TopRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[100]
+	mi := &file_shardd_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7226,7 +7546,7 @@ func (x *TopRequest) String() string {
 func (*TopRequest) ProtoMessage() {}
 
 func (x *TopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[100]
+	mi := &file_shardd_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7239,7 +7559,7 @@ func (x *TopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopRequest.ProtoReflect.Descriptor instead.
 func (*TopRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *TopRequest) GetShards() uint32 {
@@ -7268,7 +7588,7 @@ type TopResponse struct {
 
 func (x *TopResponse) Reset() {
 	*x = TopResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[101]
+	mi := &file_shardd_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7280,7 +7600,7 @@ func (x *TopResponse) String() string {
 func (*TopResponse) ProtoMessage() {}
 
 func (x *TopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[101]
+	mi := &file_shardd_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7293,7 +7613,7 @@ func (x *TopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopResponse.ProtoReflect.Descriptor instead.
 func (*TopResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *TopResponse) GetNodes() []*NodeInfo {
@@ -7335,7 +7655,7 @@ type HotKeysRequest struct {
 
 func (x *HotKeysRequest) Reset() {
 	*x = HotKeysRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[102]
+	mi := &file_shardd_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7347,7 +7667,7 @@ func (x *HotKeysRequest) String() string {
 func (*HotKeysRequest) ProtoMessage() {}
 
 func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[102]
+	mi := &file_shardd_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7360,7 +7680,7 @@ func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysRequest.ProtoReflect.Descriptor instead.
 func (*HotKeysRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *HotKeysRequest) GetShardId() uint64 {
@@ -7390,7 +7710,7 @@ type HotKey struct {
 
 func (x *HotKey) Reset() {
 	*x = HotKey{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[103]
+	mi := &file_shardd_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7402,7 +7722,7 @@ func (x *HotKey) String() string {
 func (*HotKey) ProtoMessage() {}
 
 func (x *HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[103]
+	mi := &file_shardd_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7415,7 +7735,7 @@ func (x *HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKey.ProtoReflect.Descriptor instead.
 func (*HotKey) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *HotKey) GetKey() []byte {
@@ -7450,7 +7770,7 @@ type HotKeysResponse struct {
 
 func (x *HotKeysResponse) Reset() {
 	*x = HotKeysResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[104]
+	mi := &file_shardd_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7462,7 +7782,7 @@ func (x *HotKeysResponse) String() string {
 func (*HotKeysResponse) ProtoMessage() {}
 
 func (x *HotKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[104]
+	mi := &file_shardd_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7475,7 +7795,7 @@ func (x *HotKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysResponse.ProtoReflect.Descriptor instead.
 func (*HotKeysResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *HotKeysResponse) GetKeys() []*HotKey {
@@ -7513,7 +7833,7 @@ type HotMapRequest struct {
 
 func (x *HotMapRequest) Reset() {
 	*x = HotMapRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[105]
+	mi := &file_shardd_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7525,7 +7845,7 @@ func (x *HotMapRequest) String() string {
 func (*HotMapRequest) ProtoMessage() {}
 
 func (x *HotMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[105]
+	mi := &file_shardd_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7538,7 +7858,7 @@ func (x *HotMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotMapRequest.ProtoReflect.Descriptor instead.
 func (*HotMapRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *HotMapRequest) GetBackMs() uint64 {
@@ -7584,7 +7904,7 @@ type HotMapResponse struct {
 
 func (x *HotMapResponse) Reset() {
 	*x = HotMapResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[106]
+	mi := &file_shardd_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7596,7 +7916,7 @@ func (x *HotMapResponse) String() string {
 func (*HotMapResponse) ProtoMessage() {}
 
 func (x *HotMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[106]
+	mi := &file_shardd_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7609,7 +7929,7 @@ func (x *HotMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotMapResponse.ProtoReflect.Descriptor instead.
 func (*HotMapResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *HotMapResponse) GetBounds() [][]byte {
@@ -7650,7 +7970,7 @@ type DecommissionNodeRequest struct {
 
 func (x *DecommissionNodeRequest) Reset() {
 	*x = DecommissionNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[107]
+	mi := &file_shardd_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7662,7 +7982,7 @@ func (x *DecommissionNodeRequest) String() string {
 func (*DecommissionNodeRequest) ProtoMessage() {}
 
 func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[107]
+	mi := &file_shardd_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7675,7 +7995,7 @@ func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *DecommissionNodeRequest) GetNodeId() uint64 {
@@ -7709,7 +8029,7 @@ type DecommissionNodeResponse struct {
 
 func (x *DecommissionNodeResponse) Reset() {
 	*x = DecommissionNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[108]
+	mi := &file_shardd_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7721,7 +8041,7 @@ func (x *DecommissionNodeResponse) String() string {
 func (*DecommissionNodeResponse) ProtoMessage() {}
 
 func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[108]
+	mi := &file_shardd_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7734,7 +8054,7 @@ func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *DecommissionNodeResponse) GetJob() *Job {
@@ -7788,7 +8108,7 @@ type RecommissionNodeRequest struct {
 
 func (x *RecommissionNodeRequest) Reset() {
 	*x = RecommissionNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[109]
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7800,7 +8120,7 @@ func (x *RecommissionNodeRequest) String() string {
 func (*RecommissionNodeRequest) ProtoMessage() {}
 
 func (x *RecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[109]
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7813,7 +8133,7 @@ func (x *RecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*RecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *RecommissionNodeRequest) GetNodeId() uint64 {
@@ -7831,7 +8151,7 @@ type RecommissionNodeResponse struct {
 
 func (x *RecommissionNodeResponse) Reset() {
 	*x = RecommissionNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[110]
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7843,7 +8163,7 @@ func (x *RecommissionNodeResponse) String() string {
 func (*RecommissionNodeResponse) ProtoMessage() {}
 
 func (x *RecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[110]
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7856,7 +8176,7 @@ func (x *RecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*RecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 type RemoveNodeRequest struct {
@@ -7870,7 +8190,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[111]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7882,7 +8202,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[111]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7895,7 +8215,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -7922,7 +8242,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7934,7 +8254,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7947,7 +8267,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *RemoveNodeResponse) GetShards() uint32 {
@@ -7973,7 +8293,7 @@ type RecoverQuorumRequest struct {
 
 func (x *RecoverQuorumRequest) Reset() {
 	*x = RecoverQuorumRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7985,7 +8305,7 @@ func (x *RecoverQuorumRequest) String() string {
 func (*RecoverQuorumRequest) ProtoMessage() {}
 
 func (x *RecoverQuorumRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7998,7 +8318,7 @@ func (x *RecoverQuorumRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverQuorumRequest.ProtoReflect.Descriptor instead.
 func (*RecoverQuorumRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *RecoverQuorumRequest) GetAction() string {
@@ -8052,7 +8372,7 @@ type RecoverShard struct {
 
 func (x *RecoverShard) Reset() {
 	*x = RecoverShard{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8064,7 +8384,7 @@ func (x *RecoverShard) String() string {
 func (*RecoverShard) ProtoMessage() {}
 
 func (x *RecoverShard) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8077,7 +8397,7 @@ func (x *RecoverShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverShard.ProtoReflect.Descriptor instead.
 func (*RecoverShard) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *RecoverShard) GetShardId() uint64 {
@@ -8171,7 +8491,7 @@ type RecoverQuorumResponse struct {
 
 func (x *RecoverQuorumResponse) Reset() {
 	*x = RecoverQuorumResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8183,7 +8503,7 @@ func (x *RecoverQuorumResponse) String() string {
 func (*RecoverQuorumResponse) ProtoMessage() {}
 
 func (x *RecoverQuorumResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8196,7 +8516,7 @@ func (x *RecoverQuorumResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverQuorumResponse.ProtoReflect.Descriptor instead.
 func (*RecoverQuorumResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *RecoverQuorumResponse) GetPlanToken() string {
@@ -8242,7 +8562,7 @@ type ClusterVersionRequest struct {
 
 func (x *ClusterVersionRequest) Reset() {
 	*x = ClusterVersionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8254,7 +8574,7 @@ func (x *ClusterVersionRequest) String() string {
 func (*ClusterVersionRequest) ProtoMessage() {}
 
 func (x *ClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8267,7 +8587,7 @@ func (x *ClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*ClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 type ClusterVersionResponse struct {
@@ -8290,7 +8610,7 @@ type ClusterVersionResponse struct {
 
 func (x *ClusterVersionResponse) Reset() {
 	*x = ClusterVersionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8302,7 +8622,7 @@ func (x *ClusterVersionResponse) String() string {
 func (*ClusterVersionResponse) ProtoMessage() {}
 
 func (x *ClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8315,7 +8635,7 @@ func (x *ClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*ClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ClusterVersionResponse) GetCluster() uint32 {
@@ -8372,7 +8692,7 @@ type SetClusterVersionRequest struct {
 
 func (x *SetClusterVersionRequest) Reset() {
 	*x = SetClusterVersionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8384,7 +8704,7 @@ func (x *SetClusterVersionRequest) String() string {
 func (*SetClusterVersionRequest) ProtoMessage() {}
 
 func (x *SetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8397,7 +8717,7 @@ func (x *SetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*SetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *SetClusterVersionRequest) GetFinalize() bool {
@@ -8423,7 +8743,7 @@ type SetClusterVersionResponse struct {
 
 func (x *SetClusterVersionResponse) Reset() {
 	*x = SetClusterVersionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8435,7 +8755,7 @@ func (x *SetClusterVersionResponse) String() string {
 func (*SetClusterVersionResponse) ProtoMessage() {}
 
 func (x *SetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8448,7 +8768,7 @@ func (x *SetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*SetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *SetClusterVersionResponse) GetState() *ClusterVersionResponse {
@@ -8470,7 +8790,7 @@ type ReclaimRequest struct {
 
 func (x *ReclaimRequest) Reset() {
 	*x = ReclaimRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8482,7 +8802,7 @@ func (x *ReclaimRequest) String() string {
 func (*ReclaimRequest) ProtoMessage() {}
 
 func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8495,7 +8815,7 @@ func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimRequest.ProtoReflect.Descriptor instead.
 func (*ReclaimRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *ReclaimRequest) GetNodeId() uint64 {
@@ -8533,7 +8853,7 @@ type ReclaimResponse struct {
 
 func (x *ReclaimResponse) Reset() {
 	*x = ReclaimResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8545,7 +8865,7 @@ func (x *ReclaimResponse) String() string {
 func (*ReclaimResponse) ProtoMessage() {}
 
 func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8558,7 +8878,7 @@ func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimResponse.ProtoReflect.Descriptor instead.
 func (*ReclaimResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *ReclaimResponse) GetNodeId() uint64 {
@@ -8627,7 +8947,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8639,7 +8959,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8652,7 +8972,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *DiagnoseRequest) GetNodeId() uint64 {
@@ -8679,7 +8999,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8691,7 +9011,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8704,7 +9024,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *DiagnoseResponse) GetStatus() *NodeStatusResponse {
@@ -8771,7 +9091,7 @@ type DiskStats struct {
 
 func (x *DiskStats) Reset() {
 	*x = DiskStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8783,7 +9103,7 @@ func (x *DiskStats) String() string {
 func (*DiskStats) ProtoMessage() {}
 
 func (x *DiskStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8796,7 +9116,7 @@ func (x *DiskStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStats.ProtoReflect.Descriptor instead.
 func (*DiskStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *DiskStats) GetSyncMicros() []uint64 {
@@ -8871,7 +9191,7 @@ type SystemStats struct {
 
 func (x *SystemStats) Reset() {
 	*x = SystemStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8883,7 +9203,7 @@ func (x *SystemStats) String() string {
 func (*SystemStats) ProtoMessage() {}
 
 func (x *SystemStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8896,7 +9216,7 @@ func (x *SystemStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SystemStats.ProtoReflect.Descriptor instead.
 func (*SystemStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *SystemStats) GetOpenFiles() uint64 {
@@ -8986,7 +9306,7 @@ type PeerProbe struct {
 
 func (x *PeerProbe) Reset() {
 	*x = PeerProbe{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[126]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8998,7 +9318,7 @@ func (x *PeerProbe) String() string {
 func (*PeerProbe) ProtoMessage() {}
 
 func (x *PeerProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[126]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9011,7 +9331,7 @@ func (x *PeerProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerProbe.ProtoReflect.Descriptor instead.
 func (*PeerProbe) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *PeerProbe) GetNodeId() uint64 {
@@ -9059,7 +9379,7 @@ type DebugInfoRequest struct {
 
 func (x *DebugInfoRequest) Reset() {
 	*x = DebugInfoRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[127]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9071,7 +9391,7 @@ func (x *DebugInfoRequest) String() string {
 func (*DebugInfoRequest) ProtoMessage() {}
 
 func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[127]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9084,7 +9404,7 @@ func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoRequest.ProtoReflect.Descriptor instead.
 func (*DebugInfoRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *DebugInfoRequest) GetNodeId() uint64 {
@@ -9108,7 +9428,7 @@ type DebugInfoResponse struct {
 
 func (x *DebugInfoResponse) Reset() {
 	*x = DebugInfoResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[128]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9120,7 +9440,7 @@ func (x *DebugInfoResponse) String() string {
 func (*DebugInfoResponse) ProtoMessage() {}
 
 func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[128]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9133,7 +9453,7 @@ func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoResponse.ProtoReflect.Descriptor instead.
 func (*DebugInfoResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *DebugInfoResponse) GetMetrics() []byte {
@@ -9173,7 +9493,7 @@ type ListLocksRequest struct {
 
 func (x *ListLocksRequest) Reset() {
 	*x = ListLocksRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[129]
+	mi := &file_shardd_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9185,7 +9505,7 @@ func (x *ListLocksRequest) String() string {
 func (*ListLocksRequest) ProtoMessage() {}
 
 func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[129]
+	mi := &file_shardd_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9198,7 +9518,7 @@ func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksRequest.ProtoReflect.Descriptor instead.
 func (*ListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *ListLocksRequest) GetShardId() uint64 {
@@ -9243,7 +9563,7 @@ type ListLocksResponse struct {
 
 func (x *ListLocksResponse) Reset() {
 	*x = ListLocksResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[130]
+	mi := &file_shardd_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9255,7 +9575,7 @@ func (x *ListLocksResponse) String() string {
 func (*ListLocksResponse) ProtoMessage() {}
 
 func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[130]
+	mi := &file_shardd_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9268,7 +9588,7 @@ func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksResponse.ProtoReflect.Descriptor instead.
 func (*ListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *ListLocksResponse) GetLocks() []*Lock {
@@ -9319,7 +9639,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[131]
+	mi := &file_shardd_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9331,7 +9651,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[131]
+	mi := &file_shardd_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9344,7 +9664,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *Lock) GetShardId() uint64 {
@@ -9437,7 +9757,7 @@ type LockedKeys struct {
 
 func (x *LockedKeys) Reset() {
 	*x = LockedKeys{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[132]
+	mi := &file_shardd_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9449,7 +9769,7 @@ func (x *LockedKeys) String() string {
 func (*LockedKeys) ProtoMessage() {}
 
 func (x *LockedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[132]
+	mi := &file_shardd_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9462,7 +9782,7 @@ func (x *LockedKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockedKeys.ProtoReflect.Descriptor instead.
 func (*LockedKeys) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *LockedKeys) GetStart() []byte {
@@ -9539,8 +9859,11 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x04name\x18\x10 \x01(\tR\x04name\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x16\n" +
-	"\x14ClusterStatusRequest\"\xb3\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"v\n" +
+	"\x14ClusterStatusRequest\x12\x18\n" +
+	"\adetails\x18\x01 \x01(\bR\adetails\x12!\n" +
+	"\fsilent_nodes\x18\x02 \x03(\x04R\vsilentNodes\x12!\n" +
+	"\freadiness_of\x18\x03 \x01(\x04R\vreadinessOf\"\xe6\x03\n" +
 	"\x15ClusterStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12)\n" +
@@ -9553,7 +9876,14 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"metaLeader\x12'\n" +
 	"\x0fcluster_version\x18( \x01(\rR\x0eclusterVersion\x122\n" +
 	"\bfindings\x18\b \x03(\v2\x16.shardd.v1.HealthCheckR\bfindings\x12%\n" +
-	"\x0eaccess_version\x18< \x01(\x04R\raccessVersion\"\x12\n" +
+	"\x0eaccess_version\x18< \x01(\x04R\raccessVersion\x121\n" +
+	"\adetails\x18\t \x01(\v2\x17.shardd.v1.ShardDetailsR\adetails\"\xad\x01\n" +
+	"\fShardDetails\x12\x14\n" +
+	"\x05joint\x18\x01 \x03(\x04R\x05joint\x12!\n" +
+	"\freplica_down\x18\x02 \x03(\x04R\vreplicaDown\x12%\n" +
+	"\x0ewithout_quorum\x18\x03 \x01(\rR\rwithoutQuorum\x12!\n" +
+	"\fsingle_voter\x18\x04 \x01(\rR\vsingleVoter\x12\x1a\n" +
+	"\bdoubtful\x18\x05 \x01(\rR\bdoubtful\"\x12\n" +
 	"\x10ListNodesRequest\">\n" +
 	"\x11ListNodesResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.shardd.v1.NodeInfoR\x05nodes\"\xbc\a\n" +
@@ -9694,9 +10024,10 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x16TransferLeaderResponse\x12\x1b\n" +
 	"\tfrom_node\x18\x01 \x01(\x04R\bfromNode\x12\x17\n" +
 	"\ato_node\x18\x02 \x01(\x04R\x06toNode\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"+\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"P\n" +
 	"\rHealthRequest\x12\x1a\n" +
-	"\bfindings\x18\x01 \x01(\bR\bfindings\"I\n" +
+	"\bfindings\x18\x01 \x01(\bR\bfindings\x12#\n" +
+	"\rwithout_peers\x18\x02 \x01(\bR\fwithoutPeers\"I\n" +
 	"\vHealthCheck\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02ok\x18\x02 \x01(\bR\x02ok\x12\x16\n" +
@@ -9709,21 +10040,42 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"PeersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"Q\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xc9\x01\n" +
 	"\rLookupRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x18\n" +
-	"\areverse\x18\x03 \x01(\bR\areverse\"\xd1\x02\n" +
+	"\areverse\x18\x03 \x01(\bR\areverse\x12(\n" +
+	"\rknown_members\x18\x04 \x01(\x06H\x00R\fknownMembers\x88\x01\x01\x12\x1f\n" +
+	"\vown_replica\x18\x05 \x01(\bR\n" +
+	"ownReplica\x12\x19\n" +
+	"\bshard_id\x18\x06 \x01(\x04R\ashardIdB\x10\n" +
+	"\x0e_known_members\"\x85\x03\n" +
 	"\x0eLookupResponse\x12(\n" +
 	"\x06routes\x18\x01 \x03(\v2\x10.shardd.v1.RouteR\x06routes\x12F\n" +
 	"\taddresses\x18\x02 \x03(\v2(.shardd.v1.LookupResponse.AddressesEntryR\taddresses\x12=\n" +
-	"\x06labels\x18\x03 \x03(\v2%.shardd.v1.LookupResponse.LabelsEntryR\x06labels\x1a<\n" +
+	"\x06labels\x18\x03 \x03(\v2%.shardd.v1.LookupResponse.LabelsEntryR\x06labels\x122\n" +
+	"\amembers\x18\x04 \x01(\v2\x18.shardd.v1.MemberChangesR\amembers\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aP\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12+\n" +
-	"\x05value\x18\x02 \x01(\v2\x15.shardd.v1.NodeLabelsR\x05value:\x028\x01\"\x82\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.shardd.v1.NodeLabelsR\x05value:\x028\x01\"f\n" +
+	"\rMemberChanges\x12\x14\n" +
+	"\x05whole\x18\x01 \x01(\bR\x05whole\x12+\n" +
+	"\achanged\x18\x02 \x03(\v2\x11.shardd.v1.MemberR\achanged\x12\x12\n" +
+	"\x04gone\x18\x03 \x03(\x04R\x04gone\"\x8e\x02\n" +
+	"\x06Member\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x12\n" +
+	"\x04hash\x18\x02 \x01(\x06R\x04hash\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x125\n" +
+	"\x06labels\x18\x04 \x03(\v2\x1d.shardd.v1.Member.LabelsEntryR\x06labels\x12\x14\n" +
+	"\x05flaws\x18\x05 \x01(\rR\x05flaws\x12\x18\n" +
+	"\aremoved\x18\x06 \x01(\bR\aremoved\x12\x1b\n" +
+	"\tetcd_port\x18\a \x01(\fR\betcdPort\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x82\x01\n" +
 	"\n" +
 	"NodeLabels\x129\n" +
 	"\x06labels\x18\x01 \x03(\v2!.shardd.v1.NodeLabels.LabelsEntryR\x06labels\x1a9\n" +
@@ -10349,7 +10701,7 @@ func file_shardd_v1_admin_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_admin_proto_rawDescData
 }
 
-var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 140)
+var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 144)
 var file_shardd_v1_admin_proto_goTypes = []any{
 	(*Versions)(nil),                  // 0: shardd.v1.Versions
 	(*TLS)(nil),                       // 1: shardd.v1.TLS
@@ -10359,310 +10711,318 @@ var file_shardd_v1_admin_proto_goTypes = []any{
 	(*NodeStatusResponse)(nil),        // 5: shardd.v1.NodeStatusResponse
 	(*ClusterStatusRequest)(nil),      // 6: shardd.v1.ClusterStatusRequest
 	(*ClusterStatusResponse)(nil),     // 7: shardd.v1.ClusterStatusResponse
-	(*ListNodesRequest)(nil),          // 8: shardd.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),         // 9: shardd.v1.ListNodesResponse
-	(*NodeInfo)(nil),                  // 10: shardd.v1.NodeInfo
-	(*Load)(nil),                      // 11: shardd.v1.Load
-	(*ListShardsRequest)(nil),         // 12: shardd.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),        // 13: shardd.v1.ListShardsResponse
-	(*ReplicaInfo)(nil),               // 14: shardd.v1.ReplicaInfo
-	(*ShardInfo)(nil),                 // 15: shardd.v1.ShardInfo
-	(*ThawShardRequest)(nil),          // 16: shardd.v1.ThawShardRequest
-	(*ThawShardResponse)(nil),         // 17: shardd.v1.ThawShardResponse
-	(*DescribeShardRequest)(nil),      // 18: shardd.v1.DescribeShardRequest
-	(*DescribeShardResponse)(nil),     // 19: shardd.v1.DescribeShardResponse
-	(*ReplicaStatus)(nil),             // 20: shardd.v1.ReplicaStatus
-	(*FollowerProgress)(nil),          // 21: shardd.v1.FollowerProgress
-	(*TransferLeaderRequest)(nil),     // 22: shardd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),    // 23: shardd.v1.TransferLeaderResponse
-	(*HealthRequest)(nil),             // 24: shardd.v1.HealthRequest
-	(*HealthCheck)(nil),               // 25: shardd.v1.HealthCheck
-	(*HealthResponse)(nil),            // 26: shardd.v1.HealthResponse
-	(*LookupRequest)(nil),             // 27: shardd.v1.LookupRequest
-	(*LookupResponse)(nil),            // 28: shardd.v1.LookupResponse
-	(*NodeLabels)(nil),                // 29: shardd.v1.NodeLabels
-	(*Route)(nil),                     // 30: shardd.v1.Route
-	(*JobSpec)(nil),                   // 31: shardd.v1.JobSpec
-	(*JobStep)(nil),                   // 32: shardd.v1.JobStep
-	(*Job)(nil),                       // 33: shardd.v1.Job
-	(*StartJobRequest)(nil),           // 34: shardd.v1.StartJobRequest
-	(*StartJobResponse)(nil),          // 35: shardd.v1.StartJobResponse
-	(*ListJobsRequest)(nil),           // 36: shardd.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),          // 37: shardd.v1.ListJobsResponse
-	(*GetJobRequest)(nil),             // 38: shardd.v1.GetJobRequest
-	(*GetJobResponse)(nil),            // 39: shardd.v1.GetJobResponse
-	(*CancelJobRequest)(nil),          // 40: shardd.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),         // 41: shardd.v1.CancelJobResponse
-	(*UndrainRequest)(nil),            // 42: shardd.v1.UndrainRequest
-	(*UndrainResponse)(nil),           // 43: shardd.v1.UndrainResponse
-	(*SetSnapshotLimitsRequest)(nil),  // 44: shardd.v1.SetSnapshotLimitsRequest
-	(*SetSnapshotLimitsResponse)(nil), // 45: shardd.v1.SetSnapshotLimitsResponse
-	(*ListSnapshotsRequest)(nil),      // 46: shardd.v1.ListSnapshotsRequest
-	(*ListSnapshotsResponse)(nil),     // 47: shardd.v1.ListSnapshotsResponse
-	(*SnapshotProgress)(nil),          // 48: shardd.v1.SnapshotProgress
-	(*LatencyRequest)(nil),            // 49: shardd.v1.LatencyRequest
-	(*LatencyResponse)(nil),           // 50: shardd.v1.LatencyResponse
-	(*BackgroundYield)(nil),           // 51: shardd.v1.BackgroundYield
-	(*StageLatency)(nil),              // 52: shardd.v1.StageLatency
-	(*RequestHistoryRequest)(nil),     // 53: shardd.v1.RequestHistoryRequest
-	(*RequestHistoryResponse)(nil),    // 54: shardd.v1.RequestHistoryResponse
-	(*RequestInterval)(nil),           // 55: shardd.v1.RequestInterval
-	(*RequestCounts)(nil),             // 56: shardd.v1.RequestCounts
-	(*ListEventsRequest)(nil),         // 57: shardd.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),        // 58: shardd.v1.ListEventsResponse
-	(*ClusterEvent)(nil),              // 59: shardd.v1.ClusterEvent
-	(*LivenessRequest)(nil),           // 60: shardd.v1.LivenessRequest
-	(*LivenessResponse)(nil),          // 61: shardd.v1.LivenessResponse
-	(*PeerLiveness)(nil),              // 62: shardd.v1.PeerLiveness
-	(*Support)(nil),                   // 63: shardd.v1.Support
-	(*WhyRequest)(nil),                // 64: shardd.v1.WhyRequest
-	(*Decision)(nil),                  // 65: shardd.v1.Decision
-	(*Candidate)(nil),                 // 66: shardd.v1.Candidate
-	(*WhyResponse)(nil),               // 67: shardd.v1.WhyResponse
-	(*BalanceStatusRequest)(nil),      // 68: shardd.v1.BalanceStatusRequest
-	(*Operator)(nil),                  // 69: shardd.v1.Operator
-	(*BalanceStatusResponse)(nil),     // 70: shardd.v1.BalanceStatusResponse
-	(*Count)(nil),                     // 71: shardd.v1.Count
-	(*BalanceLimits)(nil),             // 72: shardd.v1.BalanceLimits
-	(*SetBalanceRequest)(nil),         // 73: shardd.v1.SetBalanceRequest
-	(*SetBalanceResponse)(nil),        // 74: shardd.v1.SetBalanceResponse
-	(*SimulateRequest)(nil),           // 75: shardd.v1.SimulateRequest
-	(*SimulatedMove)(nil),             // 76: shardd.v1.SimulatedMove
-	(*SimulatedNode)(nil),             // 77: shardd.v1.SimulatedNode
-	(*SimulateResponse)(nil),          // 78: shardd.v1.SimulateResponse
-	(*GetZonesRequest)(nil),           // 79: shardd.v1.GetZonesRequest
-	(*GetZonesResponse)(nil),          // 80: shardd.v1.GetZonesResponse
-	(*ApplyZonesRequest)(nil),         // 81: shardd.v1.ApplyZonesRequest
-	(*ApplyZonesResponse)(nil),        // 82: shardd.v1.ApplyZonesResponse
-	(*ExplainZonesRequest)(nil),       // 83: shardd.v1.ExplainZonesRequest
-	(*ExplainedReplica)(nil),          // 84: shardd.v1.ExplainedReplica
-	(*ExplainZonesResponse)(nil),      // 85: shardd.v1.ExplainZonesResponse
-	(*GetAccessRequest)(nil),          // 86: shardd.v1.GetAccessRequest
-	(*GetAccessResponse)(nil),         // 87: shardd.v1.GetAccessResponse
-	(*ApplyAccessRequest)(nil),        // 88: shardd.v1.ApplyAccessRequest
-	(*ApplyAccessResponse)(nil),       // 89: shardd.v1.ApplyAccessResponse
-	(*ExplainAccessRequest)(nil),      // 90: shardd.v1.ExplainAccessRequest
-	(*AccessGrant)(nil),               // 91: shardd.v1.AccessGrant
-	(*ExplainAccessResponse)(nil),     // 92: shardd.v1.ExplainAccessResponse
-	(*AccessUsageRequest)(nil),        // 93: shardd.v1.AccessUsageRequest
-	(*AccessUsageResponse)(nil),       // 94: shardd.v1.AccessUsageResponse
-	(*CallerUsage)(nil),               // 95: shardd.v1.CallerUsage
-	(*LimitUsage)(nil),                // 96: shardd.v1.LimitUsage
-	(*ShardLogRequest)(nil),           // 97: shardd.v1.ShardLogRequest
-	(*ShardEvent)(nil),                // 98: shardd.v1.ShardEvent
-	(*ShardLogResponse)(nil),          // 99: shardd.v1.ShardLogResponse
-	(*TopRequest)(nil),                // 100: shardd.v1.TopRequest
-	(*TopResponse)(nil),               // 101: shardd.v1.TopResponse
-	(*HotKeysRequest)(nil),            // 102: shardd.v1.HotKeysRequest
-	(*HotKey)(nil),                    // 103: shardd.v1.HotKey
-	(*HotKeysResponse)(nil),           // 104: shardd.v1.HotKeysResponse
-	(*HotMapRequest)(nil),             // 105: shardd.v1.HotMapRequest
-	(*HotMapResponse)(nil),            // 106: shardd.v1.HotMapResponse
-	(*DecommissionNodeRequest)(nil),   // 107: shardd.v1.DecommissionNodeRequest
-	(*DecommissionNodeResponse)(nil),  // 108: shardd.v1.DecommissionNodeResponse
-	(*RecommissionNodeRequest)(nil),   // 109: shardd.v1.RecommissionNodeRequest
-	(*RecommissionNodeResponse)(nil),  // 110: shardd.v1.RecommissionNodeResponse
-	(*RemoveNodeRequest)(nil),         // 111: shardd.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 112: shardd.v1.RemoveNodeResponse
-	(*RecoverQuorumRequest)(nil),      // 113: shardd.v1.RecoverQuorumRequest
-	(*RecoverShard)(nil),              // 114: shardd.v1.RecoverShard
-	(*RecoverQuorumResponse)(nil),     // 115: shardd.v1.RecoverQuorumResponse
-	(*ClusterVersionRequest)(nil),     // 116: shardd.v1.ClusterVersionRequest
-	(*ClusterVersionResponse)(nil),    // 117: shardd.v1.ClusterVersionResponse
-	(*SetClusterVersionRequest)(nil),  // 118: shardd.v1.SetClusterVersionRequest
-	(*SetClusterVersionResponse)(nil), // 119: shardd.v1.SetClusterVersionResponse
-	(*ReclaimRequest)(nil),            // 120: shardd.v1.ReclaimRequest
-	(*ReclaimResponse)(nil),           // 121: shardd.v1.ReclaimResponse
-	(*DiagnoseRequest)(nil),           // 122: shardd.v1.DiagnoseRequest
-	(*DiagnoseResponse)(nil),          // 123: shardd.v1.DiagnoseResponse
-	(*DiskStats)(nil),                 // 124: shardd.v1.DiskStats
-	(*SystemStats)(nil),               // 125: shardd.v1.SystemStats
-	(*PeerProbe)(nil),                 // 126: shardd.v1.PeerProbe
-	(*DebugInfoRequest)(nil),          // 127: shardd.v1.DebugInfoRequest
-	(*DebugInfoResponse)(nil),         // 128: shardd.v1.DebugInfoResponse
-	(*ListLocksRequest)(nil),          // 129: shardd.v1.ListLocksRequest
-	(*ListLocksResponse)(nil),         // 130: shardd.v1.ListLocksResponse
-	(*Lock)(nil),                      // 131: shardd.v1.Lock
-	(*LockedKeys)(nil),                // 132: shardd.v1.LockedKeys
-	nil,                               // 133: shardd.v1.NodeStatusResponse.LabelsEntry
-	nil,                               // 134: shardd.v1.NodeInfo.LabelsEntry
-	nil,                               // 135: shardd.v1.HealthResponse.PeersEntry
-	nil,                               // 136: shardd.v1.LookupResponse.AddressesEntry
-	nil,                               // 137: shardd.v1.LookupResponse.LabelsEntry
-	nil,                               // 138: shardd.v1.NodeLabels.LabelsEntry
-	nil,                               // 139: shardd.v1.DiagnoseResponse.SettingsEntry
+	(*ShardDetails)(nil),              // 8: shardd.v1.ShardDetails
+	(*ListNodesRequest)(nil),          // 9: shardd.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),         // 10: shardd.v1.ListNodesResponse
+	(*NodeInfo)(nil),                  // 11: shardd.v1.NodeInfo
+	(*Load)(nil),                      // 12: shardd.v1.Load
+	(*ListShardsRequest)(nil),         // 13: shardd.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),        // 14: shardd.v1.ListShardsResponse
+	(*ReplicaInfo)(nil),               // 15: shardd.v1.ReplicaInfo
+	(*ShardInfo)(nil),                 // 16: shardd.v1.ShardInfo
+	(*ThawShardRequest)(nil),          // 17: shardd.v1.ThawShardRequest
+	(*ThawShardResponse)(nil),         // 18: shardd.v1.ThawShardResponse
+	(*DescribeShardRequest)(nil),      // 19: shardd.v1.DescribeShardRequest
+	(*DescribeShardResponse)(nil),     // 20: shardd.v1.DescribeShardResponse
+	(*ReplicaStatus)(nil),             // 21: shardd.v1.ReplicaStatus
+	(*FollowerProgress)(nil),          // 22: shardd.v1.FollowerProgress
+	(*TransferLeaderRequest)(nil),     // 23: shardd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),    // 24: shardd.v1.TransferLeaderResponse
+	(*HealthRequest)(nil),             // 25: shardd.v1.HealthRequest
+	(*HealthCheck)(nil),               // 26: shardd.v1.HealthCheck
+	(*HealthResponse)(nil),            // 27: shardd.v1.HealthResponse
+	(*LookupRequest)(nil),             // 28: shardd.v1.LookupRequest
+	(*LookupResponse)(nil),            // 29: shardd.v1.LookupResponse
+	(*MemberChanges)(nil),             // 30: shardd.v1.MemberChanges
+	(*Member)(nil),                    // 31: shardd.v1.Member
+	(*NodeLabels)(nil),                // 32: shardd.v1.NodeLabels
+	(*Route)(nil),                     // 33: shardd.v1.Route
+	(*JobSpec)(nil),                   // 34: shardd.v1.JobSpec
+	(*JobStep)(nil),                   // 35: shardd.v1.JobStep
+	(*Job)(nil),                       // 36: shardd.v1.Job
+	(*StartJobRequest)(nil),           // 37: shardd.v1.StartJobRequest
+	(*StartJobResponse)(nil),          // 38: shardd.v1.StartJobResponse
+	(*ListJobsRequest)(nil),           // 39: shardd.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),          // 40: shardd.v1.ListJobsResponse
+	(*GetJobRequest)(nil),             // 41: shardd.v1.GetJobRequest
+	(*GetJobResponse)(nil),            // 42: shardd.v1.GetJobResponse
+	(*CancelJobRequest)(nil),          // 43: shardd.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),         // 44: shardd.v1.CancelJobResponse
+	(*UndrainRequest)(nil),            // 45: shardd.v1.UndrainRequest
+	(*UndrainResponse)(nil),           // 46: shardd.v1.UndrainResponse
+	(*SetSnapshotLimitsRequest)(nil),  // 47: shardd.v1.SetSnapshotLimitsRequest
+	(*SetSnapshotLimitsResponse)(nil), // 48: shardd.v1.SetSnapshotLimitsResponse
+	(*ListSnapshotsRequest)(nil),      // 49: shardd.v1.ListSnapshotsRequest
+	(*ListSnapshotsResponse)(nil),     // 50: shardd.v1.ListSnapshotsResponse
+	(*SnapshotProgress)(nil),          // 51: shardd.v1.SnapshotProgress
+	(*LatencyRequest)(nil),            // 52: shardd.v1.LatencyRequest
+	(*LatencyResponse)(nil),           // 53: shardd.v1.LatencyResponse
+	(*BackgroundYield)(nil),           // 54: shardd.v1.BackgroundYield
+	(*StageLatency)(nil),              // 55: shardd.v1.StageLatency
+	(*RequestHistoryRequest)(nil),     // 56: shardd.v1.RequestHistoryRequest
+	(*RequestHistoryResponse)(nil),    // 57: shardd.v1.RequestHistoryResponse
+	(*RequestInterval)(nil),           // 58: shardd.v1.RequestInterval
+	(*RequestCounts)(nil),             // 59: shardd.v1.RequestCounts
+	(*ListEventsRequest)(nil),         // 60: shardd.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),        // 61: shardd.v1.ListEventsResponse
+	(*ClusterEvent)(nil),              // 62: shardd.v1.ClusterEvent
+	(*LivenessRequest)(nil),           // 63: shardd.v1.LivenessRequest
+	(*LivenessResponse)(nil),          // 64: shardd.v1.LivenessResponse
+	(*PeerLiveness)(nil),              // 65: shardd.v1.PeerLiveness
+	(*Support)(nil),                   // 66: shardd.v1.Support
+	(*WhyRequest)(nil),                // 67: shardd.v1.WhyRequest
+	(*Decision)(nil),                  // 68: shardd.v1.Decision
+	(*Candidate)(nil),                 // 69: shardd.v1.Candidate
+	(*WhyResponse)(nil),               // 70: shardd.v1.WhyResponse
+	(*BalanceStatusRequest)(nil),      // 71: shardd.v1.BalanceStatusRequest
+	(*Operator)(nil),                  // 72: shardd.v1.Operator
+	(*BalanceStatusResponse)(nil),     // 73: shardd.v1.BalanceStatusResponse
+	(*Count)(nil),                     // 74: shardd.v1.Count
+	(*BalanceLimits)(nil),             // 75: shardd.v1.BalanceLimits
+	(*SetBalanceRequest)(nil),         // 76: shardd.v1.SetBalanceRequest
+	(*SetBalanceResponse)(nil),        // 77: shardd.v1.SetBalanceResponse
+	(*SimulateRequest)(nil),           // 78: shardd.v1.SimulateRequest
+	(*SimulatedMove)(nil),             // 79: shardd.v1.SimulatedMove
+	(*SimulatedNode)(nil),             // 80: shardd.v1.SimulatedNode
+	(*SimulateResponse)(nil),          // 81: shardd.v1.SimulateResponse
+	(*GetZonesRequest)(nil),           // 82: shardd.v1.GetZonesRequest
+	(*GetZonesResponse)(nil),          // 83: shardd.v1.GetZonesResponse
+	(*ApplyZonesRequest)(nil),         // 84: shardd.v1.ApplyZonesRequest
+	(*ApplyZonesResponse)(nil),        // 85: shardd.v1.ApplyZonesResponse
+	(*ExplainZonesRequest)(nil),       // 86: shardd.v1.ExplainZonesRequest
+	(*ExplainedReplica)(nil),          // 87: shardd.v1.ExplainedReplica
+	(*ExplainZonesResponse)(nil),      // 88: shardd.v1.ExplainZonesResponse
+	(*GetAccessRequest)(nil),          // 89: shardd.v1.GetAccessRequest
+	(*GetAccessResponse)(nil),         // 90: shardd.v1.GetAccessResponse
+	(*ApplyAccessRequest)(nil),        // 91: shardd.v1.ApplyAccessRequest
+	(*ApplyAccessResponse)(nil),       // 92: shardd.v1.ApplyAccessResponse
+	(*ExplainAccessRequest)(nil),      // 93: shardd.v1.ExplainAccessRequest
+	(*AccessGrant)(nil),               // 94: shardd.v1.AccessGrant
+	(*ExplainAccessResponse)(nil),     // 95: shardd.v1.ExplainAccessResponse
+	(*AccessUsageRequest)(nil),        // 96: shardd.v1.AccessUsageRequest
+	(*AccessUsageResponse)(nil),       // 97: shardd.v1.AccessUsageResponse
+	(*CallerUsage)(nil),               // 98: shardd.v1.CallerUsage
+	(*LimitUsage)(nil),                // 99: shardd.v1.LimitUsage
+	(*ShardLogRequest)(nil),           // 100: shardd.v1.ShardLogRequest
+	(*ShardEvent)(nil),                // 101: shardd.v1.ShardEvent
+	(*ShardLogResponse)(nil),          // 102: shardd.v1.ShardLogResponse
+	(*TopRequest)(nil),                // 103: shardd.v1.TopRequest
+	(*TopResponse)(nil),               // 104: shardd.v1.TopResponse
+	(*HotKeysRequest)(nil),            // 105: shardd.v1.HotKeysRequest
+	(*HotKey)(nil),                    // 106: shardd.v1.HotKey
+	(*HotKeysResponse)(nil),           // 107: shardd.v1.HotKeysResponse
+	(*HotMapRequest)(nil),             // 108: shardd.v1.HotMapRequest
+	(*HotMapResponse)(nil),            // 109: shardd.v1.HotMapResponse
+	(*DecommissionNodeRequest)(nil),   // 110: shardd.v1.DecommissionNodeRequest
+	(*DecommissionNodeResponse)(nil),  // 111: shardd.v1.DecommissionNodeResponse
+	(*RecommissionNodeRequest)(nil),   // 112: shardd.v1.RecommissionNodeRequest
+	(*RecommissionNodeResponse)(nil),  // 113: shardd.v1.RecommissionNodeResponse
+	(*RemoveNodeRequest)(nil),         // 114: shardd.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 115: shardd.v1.RemoveNodeResponse
+	(*RecoverQuorumRequest)(nil),      // 116: shardd.v1.RecoverQuorumRequest
+	(*RecoverShard)(nil),              // 117: shardd.v1.RecoverShard
+	(*RecoverQuorumResponse)(nil),     // 118: shardd.v1.RecoverQuorumResponse
+	(*ClusterVersionRequest)(nil),     // 119: shardd.v1.ClusterVersionRequest
+	(*ClusterVersionResponse)(nil),    // 120: shardd.v1.ClusterVersionResponse
+	(*SetClusterVersionRequest)(nil),  // 121: shardd.v1.SetClusterVersionRequest
+	(*SetClusterVersionResponse)(nil), // 122: shardd.v1.SetClusterVersionResponse
+	(*ReclaimRequest)(nil),            // 123: shardd.v1.ReclaimRequest
+	(*ReclaimResponse)(nil),           // 124: shardd.v1.ReclaimResponse
+	(*DiagnoseRequest)(nil),           // 125: shardd.v1.DiagnoseRequest
+	(*DiagnoseResponse)(nil),          // 126: shardd.v1.DiagnoseResponse
+	(*DiskStats)(nil),                 // 127: shardd.v1.DiskStats
+	(*SystemStats)(nil),               // 128: shardd.v1.SystemStats
+	(*PeerProbe)(nil),                 // 129: shardd.v1.PeerProbe
+	(*DebugInfoRequest)(nil),          // 130: shardd.v1.DebugInfoRequest
+	(*DebugInfoResponse)(nil),         // 131: shardd.v1.DebugInfoResponse
+	(*ListLocksRequest)(nil),          // 132: shardd.v1.ListLocksRequest
+	(*ListLocksResponse)(nil),         // 133: shardd.v1.ListLocksResponse
+	(*Lock)(nil),                      // 134: shardd.v1.Lock
+	(*LockedKeys)(nil),                // 135: shardd.v1.LockedKeys
+	nil,                               // 136: shardd.v1.NodeStatusResponse.LabelsEntry
+	nil,                               // 137: shardd.v1.NodeInfo.LabelsEntry
+	nil,                               // 138: shardd.v1.HealthResponse.PeersEntry
+	nil,                               // 139: shardd.v1.LookupResponse.AddressesEntry
+	nil,                               // 140: shardd.v1.LookupResponse.LabelsEntry
+	nil,                               // 141: shardd.v1.Member.LabelsEntry
+	nil,                               // 142: shardd.v1.NodeLabels.LabelsEntry
+	nil,                               // 143: shardd.v1.DiagnoseResponse.SettingsEntry
 }
 var file_shardd_v1_admin_proto_depIdxs = []int32{
-	133, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
+	136, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
 	0,   // 1: shardd.v1.NodeStatusResponse.versions:type_name -> shardd.v1.Versions
 	1,   // 2: shardd.v1.NodeStatusResponse.tls:type_name -> shardd.v1.TLS
-	10,  // 3: shardd.v1.ClusterStatusResponse.nodes:type_name -> shardd.v1.NodeInfo
-	25,  // 4: shardd.v1.ClusterStatusResponse.findings:type_name -> shardd.v1.HealthCheck
-	10,  // 5: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
-	134, // 6: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
-	11,  // 7: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
-	0,   // 8: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
-	1,   // 9: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
-	15,  // 10: shardd.v1.ListShardsResponse.shards:type_name -> shardd.v1.ShardInfo
-	14,  // 11: shardd.v1.ShardInfo.replicas:type_name -> shardd.v1.ReplicaInfo
-	11,  // 12: shardd.v1.ShardInfo.load:type_name -> shardd.v1.Load
-	15,  // 13: shardd.v1.DescribeShardResponse.shard:type_name -> shardd.v1.ShardInfo
-	20,  // 14: shardd.v1.DescribeShardResponse.replicas:type_name -> shardd.v1.ReplicaStatus
-	21,  // 15: shardd.v1.ReplicaStatus.progress:type_name -> shardd.v1.FollowerProgress
-	25,  // 16: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
-	25,  // 17: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
-	135, // 18: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
-	30,  // 19: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
-	136, // 20: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
-	137, // 21: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
-	138, // 22: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
-	31,  // 23: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
-	32,  // 24: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
-	31,  // 25: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
-	33,  // 26: shardd.v1.StartJobResponse.job:type_name -> shardd.v1.Job
-	33,  // 27: shardd.v1.ListJobsResponse.jobs:type_name -> shardd.v1.Job
-	33,  // 28: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
-	33,  // 29: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
-	48,  // 30: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	52,  // 31: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
-	51,  // 32: shardd.v1.LatencyResponse.yields:type_name -> shardd.v1.BackgroundYield
-	55,  // 33: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
-	56,  // 34: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
-	56,  // 35: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
-	59,  // 36: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
-	62,  // 37: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
-	63,  // 38: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
-	63,  // 39: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
-	66,  // 40: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
-	65,  // 41: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
-	65,  // 42: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
-	69,  // 43: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
-	69,  // 44: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
-	72,  // 45: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
-	71,  // 46: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
-	72,  // 47: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
-	72,  // 48: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
-	76,  // 49: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
-	77,  // 50: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
-	84,  // 51: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
-	66,  // 52: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
-	91,  // 53: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
-	95,  // 54: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
-	96,  // 55: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
-	98,  // 56: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
-	10,  // 57: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
-	15,  // 58: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
-	11,  // 59: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
-	103, // 60: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
-	33,  // 61: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
-	114, // 62: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
-	117, // 63: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
-	5,   // 64: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
-	124, // 65: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
-	125, // 66: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
-	126, // 67: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
-	139, // 68: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
-	25,  // 69: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
-	131, // 70: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
-	132, // 71: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
-	29,  // 72: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
-	2,   // 73: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
-	4,   // 74: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
-	6,   // 75: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
-	8,   // 76: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
-	12,  // 77: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
-	18,  // 78: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
-	22,  // 79: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
-	16,  // 80: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
-	24,  // 81: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
-	34,  // 82: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
-	36,  // 83: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
-	38,  // 84: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
-	40,  // 85: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
-	42,  // 86: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
-	44,  // 87: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
-	46,  // 88: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
-	120, // 89: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
-	60,  // 90: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
-	49,  // 91: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
-	53,  // 92: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
-	57,  // 93: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
-	64,  // 94: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
-	68,  // 95: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
-	73,  // 96: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
-	75,  // 97: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
-	79,  // 98: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
-	81,  // 99: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
-	83,  // 100: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
-	86,  // 101: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
-	88,  // 102: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
-	90,  // 103: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
-	93,  // 104: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
-	97,  // 105: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
-	100, // 106: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
-	102, // 107: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
-	105, // 108: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
-	107, // 109: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
-	109, // 110: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
-	111, // 111: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
-	113, // 112: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
-	116, // 113: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
-	118, // 114: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
-	122, // 115: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
-	127, // 116: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
-	129, // 117: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
-	27,  // 118: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
-	3,   // 119: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
-	5,   // 120: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
-	7,   // 121: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
-	9,   // 122: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
-	13,  // 123: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
-	19,  // 124: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
-	23,  // 125: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
-	17,  // 126: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
-	26,  // 127: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
-	35,  // 128: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
-	37,  // 129: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
-	39,  // 130: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
-	41,  // 131: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
-	43,  // 132: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
-	45,  // 133: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
-	47,  // 134: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
-	121, // 135: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
-	61,  // 136: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
-	50,  // 137: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
-	54,  // 138: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
-	58,  // 139: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
-	67,  // 140: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
-	70,  // 141: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
-	74,  // 142: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
-	78,  // 143: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
-	80,  // 144: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
-	82,  // 145: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
-	85,  // 146: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
-	87,  // 147: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
-	89,  // 148: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
-	92,  // 149: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
-	94,  // 150: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
-	99,  // 151: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
-	101, // 152: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
-	104, // 153: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
-	106, // 154: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
-	108, // 155: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
-	110, // 156: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
-	112, // 157: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
-	115, // 158: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
-	117, // 159: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
-	119, // 160: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
-	123, // 161: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
-	128, // 162: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
-	130, // 163: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
-	28,  // 164: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
-	119, // [119:165] is the sub-list for method output_type
-	73,  // [73:119] is the sub-list for method input_type
-	73,  // [73:73] is the sub-list for extension type_name
-	73,  // [73:73] is the sub-list for extension extendee
-	0,   // [0:73] is the sub-list for field type_name
+	11,  // 3: shardd.v1.ClusterStatusResponse.nodes:type_name -> shardd.v1.NodeInfo
+	26,  // 4: shardd.v1.ClusterStatusResponse.findings:type_name -> shardd.v1.HealthCheck
+	8,   // 5: shardd.v1.ClusterStatusResponse.details:type_name -> shardd.v1.ShardDetails
+	11,  // 6: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
+	137, // 7: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
+	12,  // 8: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
+	0,   // 9: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
+	1,   // 10: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
+	16,  // 11: shardd.v1.ListShardsResponse.shards:type_name -> shardd.v1.ShardInfo
+	15,  // 12: shardd.v1.ShardInfo.replicas:type_name -> shardd.v1.ReplicaInfo
+	12,  // 13: shardd.v1.ShardInfo.load:type_name -> shardd.v1.Load
+	16,  // 14: shardd.v1.DescribeShardResponse.shard:type_name -> shardd.v1.ShardInfo
+	21,  // 15: shardd.v1.DescribeShardResponse.replicas:type_name -> shardd.v1.ReplicaStatus
+	22,  // 16: shardd.v1.ReplicaStatus.progress:type_name -> shardd.v1.FollowerProgress
+	26,  // 17: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
+	26,  // 18: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
+	138, // 19: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
+	33,  // 20: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
+	139, // 21: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
+	140, // 22: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
+	30,  // 23: shardd.v1.LookupResponse.members:type_name -> shardd.v1.MemberChanges
+	31,  // 24: shardd.v1.MemberChanges.changed:type_name -> shardd.v1.Member
+	141, // 25: shardd.v1.Member.labels:type_name -> shardd.v1.Member.LabelsEntry
+	142, // 26: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
+	34,  // 27: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
+	35,  // 28: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
+	34,  // 29: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
+	36,  // 30: shardd.v1.StartJobResponse.job:type_name -> shardd.v1.Job
+	36,  // 31: shardd.v1.ListJobsResponse.jobs:type_name -> shardd.v1.Job
+	36,  // 32: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
+	36,  // 33: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
+	51,  // 34: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
+	55,  // 35: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
+	54,  // 36: shardd.v1.LatencyResponse.yields:type_name -> shardd.v1.BackgroundYield
+	58,  // 37: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
+	59,  // 38: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
+	59,  // 39: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
+	62,  // 40: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
+	65,  // 41: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
+	66,  // 42: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
+	66,  // 43: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
+	69,  // 44: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
+	68,  // 45: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
+	68,  // 46: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
+	72,  // 47: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
+	72,  // 48: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
+	75,  // 49: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
+	74,  // 50: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
+	75,  // 51: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
+	75,  // 52: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
+	79,  // 53: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
+	80,  // 54: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
+	87,  // 55: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
+	69,  // 56: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
+	94,  // 57: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
+	98,  // 58: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
+	99,  // 59: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
+	101, // 60: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
+	11,  // 61: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
+	16,  // 62: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
+	12,  // 63: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
+	106, // 64: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
+	36,  // 65: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
+	117, // 66: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
+	120, // 67: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
+	5,   // 68: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
+	127, // 69: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
+	128, // 70: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
+	129, // 71: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
+	143, // 72: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
+	26,  // 73: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
+	134, // 74: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
+	135, // 75: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
+	32,  // 76: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
+	2,   // 77: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
+	4,   // 78: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
+	6,   // 79: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
+	9,   // 80: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
+	13,  // 81: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
+	19,  // 82: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
+	23,  // 83: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
+	17,  // 84: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
+	25,  // 85: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
+	37,  // 86: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
+	39,  // 87: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
+	41,  // 88: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
+	43,  // 89: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
+	45,  // 90: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
+	47,  // 91: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
+	49,  // 92: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
+	123, // 93: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
+	63,  // 94: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
+	52,  // 95: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
+	56,  // 96: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
+	60,  // 97: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
+	67,  // 98: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
+	71,  // 99: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
+	76,  // 100: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
+	78,  // 101: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
+	82,  // 102: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
+	84,  // 103: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
+	86,  // 104: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
+	89,  // 105: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
+	91,  // 106: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
+	93,  // 107: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
+	96,  // 108: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
+	100, // 109: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
+	103, // 110: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
+	105, // 111: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
+	108, // 112: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
+	110, // 113: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
+	112, // 114: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
+	114, // 115: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
+	116, // 116: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
+	119, // 117: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
+	121, // 118: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
+	125, // 119: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
+	130, // 120: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
+	132, // 121: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
+	28,  // 122: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
+	3,   // 123: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
+	5,   // 124: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
+	7,   // 125: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
+	10,  // 126: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
+	14,  // 127: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
+	20,  // 128: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
+	24,  // 129: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
+	18,  // 130: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
+	27,  // 131: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
+	38,  // 132: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
+	40,  // 133: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
+	42,  // 134: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
+	44,  // 135: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
+	46,  // 136: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
+	48,  // 137: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
+	50,  // 138: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
+	124, // 139: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
+	64,  // 140: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
+	53,  // 141: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
+	57,  // 142: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
+	61,  // 143: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
+	70,  // 144: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
+	73,  // 145: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
+	77,  // 146: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
+	81,  // 147: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
+	83,  // 148: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
+	85,  // 149: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
+	88,  // 150: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
+	90,  // 151: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
+	92,  // 152: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
+	95,  // 153: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
+	97,  // 154: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
+	102, // 155: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
+	104, // 156: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
+	107, // 157: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
+	109, // 158: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
+	111, // 159: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
+	113, // 160: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
+	115, // 161: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
+	118, // 162: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
+	120, // 163: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
+	122, // 164: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
+	126, // 165: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
+	131, // 166: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
+	133, // 167: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
+	29,  // 168: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
+	123, // [123:169] is the sub-list for method output_type
+	77,  // [77:123] is the sub-list for method input_type
+	77,  // [77:77] is the sub-list for extension type_name
+	77,  // [77:77] is the sub-list for extension extendee
+	0,   // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_admin_proto_init() }
@@ -10670,24 +11030,25 @@ func file_shardd_v1_admin_proto_init() {
 	if File_shardd_v1_admin_proto != nil {
 		return
 	}
-	file_shardd_v1_admin_proto_msgTypes[10].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[64].OneofWrappers = []any{
+	file_shardd_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[28].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[67].OneofWrappers = []any{
 		(*WhyRequest_ShardId)(nil),
 		(*WhyRequest_NodeId)(nil),
 		(*WhyRequest_OperatorId)(nil),
 	}
-	file_shardd_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[90].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[126].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[91].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[121].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[129].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_admin_proto_rawDesc), len(file_shardd_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   140,
+			NumMessages:   144,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

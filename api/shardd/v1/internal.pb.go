@@ -1581,7 +1581,11 @@ type ReportRequest struct {
 	// What the operator calls the node; empty: it has no name.
 	Name string `protobuf:"bytes,25,opt,name=name,proto3" json:"name,omitempty"`
 	// Absent from a report without replicas, and from a node of an older release.
-	Contacts      *Contacts `protobuf:"bytes,26,opt,name=contacts,proto3" json:"contacts,omitempty"`
+	Contacts *Contacts `protobuf:"bytes,26,opt,name=contacts,proto3" json:"contacts,omitempty"`
+	// As in LookupRequest. If it is set, the leader responds with members instead of addresses, unfit and fenced.
+	KnownMembers *uint64 `protobuf:"fixed64,31,opt,name=known_members,json=knownMembers,proto3,oneof" json:"known_members,omitempty"`
+	// As in Member.
+	EtcdPort      []byte `protobuf:"bytes,32,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1822,6 +1826,20 @@ func (x *ReportRequest) GetName() string {
 func (x *ReportRequest) GetContacts() *Contacts {
 	if x != nil {
 		return x.Contacts
+	}
+	return nil
+}
+
+func (x *ReportRequest) GetKnownMembers() uint64 {
+	if x != nil && x.KnownMembers != nil {
+		return *x.KnownMembers
+	}
+	return 0
+}
+
+func (x *ReportRequest) GetEtcdPort() []byte {
+	if x != nil {
+		return x.EtcdPort
 	}
 	return nil
 }
@@ -2081,8 +2099,6 @@ type ReportResponse struct {
 	Draining string `protobuf:"bytes,6,opt,name=draining,proto3" json:"draining,omitempty"`
 	// Nodes that should be given no leaderships: drained, about to stop, short of disk space or unhealthy.
 	Unfit []uint64 `protobuf:"varint,7,rep,packed,name=unfit,proto3" json:"unfit,omitempty"`
-	// Why each of those nodes is unfit, as the bits of package leadrank. Releases up to 0.4.0 do not say.
-	Flaws map[uint64]uint32 `protobuf:"bytes,30,rep,name=flaws,proto3" json:"flaws,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Nodes that are gone for good: the reporting node fences them.
 	Fenced []uint64 `protobuf:"varint,8,rep,packed,name=fenced,proto3" json:"fenced,omitempty"`
 	// Size at which shards split by the cluster's settings, or by the rule that allows the most; 0: none do; absent if
@@ -2094,7 +2110,8 @@ type ReportResponse struct {
 	// node.
 	Access []byte `protobuf:"bytes,60,opt,name=access,proto3" json:"access,omitempty"`
 	// What the cluster has reached, and what the reporting node is to accept. A node that does not speak it gets nothing else.
-	Versions      *Versions `protobuf:"bytes,40,opt,name=versions,proto3" json:"versions,omitempty"`
+	Versions      *Versions      `protobuf:"bytes,40,opt,name=versions,proto3" json:"versions,omitempty"`
+	Members       *MemberChanges `protobuf:"bytes,31,opt,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2178,13 +2195,6 @@ func (x *ReportResponse) GetUnfit() []uint64 {
 	return nil
 }
 
-func (x *ReportResponse) GetFlaws() map[uint64]uint32 {
-	if x != nil {
-		return x.Flaws
-	}
-	return nil
-}
-
 func (x *ReportResponse) GetFenced() []uint64 {
 	if x != nil {
 		return x.Fenced
@@ -2216,6 +2226,13 @@ func (x *ReportResponse) GetAccess() []byte {
 func (x *ReportResponse) GetVersions() *Versions {
 	if x != nil {
 		return x.Versions
+	}
+	return nil
+}
+
+func (x *ReportResponse) GetMembers() *MemberChanges {
+	if x != nil {
+		return x.Members
 	}
 	return nil
 }
@@ -5350,7 +5367,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x06access\x18< \x01(\fR\x06access\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd9\b\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb2\t\n" +
 	"\rReportRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x17\n" +
@@ -5386,10 +5403,13 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x12 \n" +
 	"\x03tls\x18) \x01(\v2\x0e.shardd.v1.TLSR\x03tls\x12\x12\n" +
 	"\x04name\x18\x19 \x01(\tR\x04name\x12/\n" +
-	"\bcontacts\x18\x1a \x01(\v2\x13.shardd.v1.ContactsR\bcontacts\x1a9\n" +
+	"\bcontacts\x18\x1a \x01(\v2\x13.shardd.v1.ContactsR\bcontacts\x12(\n" +
+	"\rknown_members\x18\x1f \x01(\x06H\x00R\fknownMembers\x88\x01\x01\x12\x1b\n" +
+	"\tetcd_port\x18  \x01(\fR\betcdPort\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x96\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x10\n" +
+	"\x0e_known_members\"\x96\x01\n" +
 	"\bContacts\x12I\n" +
 	"\fincarnations\x18\x01 \x03(\v2%.shardd.v1.Contacts.IncarnationsEntryR\fincarnations\x1a?\n" +
 	"\x11IncarnationsEntry\x12\x10\n" +
@@ -5420,7 +5440,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\alagging\x18\x11 \x03(\x04R\alagging\x12\x18\n" +
 	"\arefusal\x18\x12 \x01(\tR\arefusal\x12\x1d\n" +
 	"\n" +
-	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\x91\x05\n" +
+	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\xcf\x04\n" +
 	"\x0eReportResponse\x12F\n" +
 	"\taddresses\x18\x01 \x03(\v2(.shardd.v1.ReportResponse.AddressesEntryR\taddresses\x12\x1b\n" +
 	"\twant_full\x18\x02 \x01(\bR\bwantFull\x12\x1d\n" +
@@ -5429,22 +5449,18 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x06leader\x18\x04 \x01(\x04R\x06leader\x12'\n" +
 	"\x0fmeta_descriptor\x18\x05 \x01(\fR\x0emetaDescriptor\x12\x1a\n" +
 	"\bdraining\x18\x06 \x01(\tR\bdraining\x12\x14\n" +
-	"\x05unfit\x18\a \x03(\x04R\x05unfit\x12:\n" +
-	"\x05flaws\x18\x1e \x03(\v2$.shardd.v1.ReportResponse.FlawsEntryR\x05flaws\x12\x16\n" +
+	"\x05unfit\x18\a \x03(\x04R\x05unfit\x12\x16\n" +
 	"\x06fenced\x18\b \x03(\x04R\x06fenced\x12$\n" +
 	"\vsplit_bytes\x18\t \x01(\x04H\x00R\n" +
 	"splitBytes\x88\x01\x01\x12*\n" +
 	"\x0esplit_requests\x18\n" +
 	" \x01(\x01H\x01R\rsplitRequests\x88\x01\x01\x12\x16\n" +
 	"\x06access\x18< \x01(\fR\x06access\x12/\n" +
-	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x1a<\n" +
+	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x122\n" +
+	"\amembers\x18\x1f \x01(\v2\x18.shardd.v1.MemberChangesR\amembers\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a8\n" +
-	"\n" +
-	"FlawsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01B\x0e\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0e\n" +
 	"\f_split_bytesB\x11\n" +
 	"\x0f_split_requests\"s\n" +
 	"\x0eReplicaRequest\x12\x1d\n" +
@@ -5784,7 +5800,7 @@ func file_shardd_v1_internal_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_internal_proto_rawDescData
 }
 
-var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
 var file_shardd_v1_internal_proto_goTypes = []any{
 	(*Memory)(nil),                 // 0: shardd.v1.Memory
 	(*Life)(nil),                   // 1: shardd.v1.Life
@@ -5858,12 +5874,12 @@ var file_shardd_v1_internal_proto_goTypes = []any{
 	nil,                            // 69: shardd.v1.ReportRequest.LabelsEntry
 	nil,                            // 70: shardd.v1.Contacts.IncarnationsEntry
 	nil,                            // 71: shardd.v1.ReportResponse.AddressesEntry
-	nil,                            // 72: shardd.v1.ReportResponse.FlawsEntry
-	nil,                            // 73: shardd.v1.InventoryResponse.AddressesEntry
-	nil,                            // 74: shardd.v1.InventoryResponse.LabelsEntry
-	(*Versions)(nil),               // 75: shardd.v1.Versions
-	(*Load)(nil),                   // 76: shardd.v1.Load
-	(*TLS)(nil),                    // 77: shardd.v1.TLS
+	nil,                            // 72: shardd.v1.InventoryResponse.AddressesEntry
+	nil,                            // 73: shardd.v1.InventoryResponse.LabelsEntry
+	(*Versions)(nil),               // 74: shardd.v1.Versions
+	(*Load)(nil),                   // 75: shardd.v1.Load
+	(*TLS)(nil),                    // 76: shardd.v1.TLS
+	(*MemberChanges)(nil),          // 77: shardd.v1.MemberChanges
 	(*ReplicaStatus)(nil),          // 78: shardd.v1.ReplicaStatus
 	(*HotKey)(nil),                 // 79: shardd.v1.HotKey
 	(*SnapshotProgress)(nil),       // 80: shardd.v1.SnapshotProgress
@@ -5883,30 +5899,30 @@ var file_shardd_v1_internal_proto_depIdxs = []int32{
 	14, // 11: shardd.v1.StreamResponse.installed:type_name -> shardd.v1.SnapshotInstalled
 	15, // 12: shardd.v1.AdoptRequest.meta_data:type_name -> shardd.v1.KeyValue
 	66, // 13: shardd.v1.AdoptRequest.addresses:type_name -> shardd.v1.AdoptRequest.AddressesEntry
-	75, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
+	74, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
 	67, // 15: shardd.v1.JoinRequest.labels:type_name -> shardd.v1.JoinRequest.LabelsEntry
-	75, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
+	74, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
 	68, // 17: shardd.v1.JoinResponse.addresses:type_name -> shardd.v1.JoinResponse.AddressesEntry
-	75, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
+	74, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
 	69, // 19: shardd.v1.ReportRequest.labels:type_name -> shardd.v1.ReportRequest.LabelsEntry
 	24, // 20: shardd.v1.ReportRequest.replicas:type_name -> shardd.v1.ReplicaReport
-	76, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
-	75, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
-	77, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
+	75, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
+	74, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
+	76, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
 	23, // 24: shardd.v1.ReportRequest.contacts:type_name -> shardd.v1.Contacts
 	70, // 25: shardd.v1.Contacts.incarnations:type_name -> shardd.v1.Contacts.IncarnationsEntry
-	76, // 26: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
+	75, // 26: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
 	71, // 27: shardd.v1.ReportResponse.addresses:type_name -> shardd.v1.ReportResponse.AddressesEntry
-	72, // 28: shardd.v1.ReportResponse.flaws:type_name -> shardd.v1.ReportResponse.FlawsEntry
-	75, // 29: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
+	74, // 28: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
+	77, // 29: shardd.v1.ReportResponse.members:type_name -> shardd.v1.MemberChanges
 	78, // 30: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
 	30, // 31: shardd.v1.ChangeReplicasRequest.changes:type_name -> shardd.v1.ReplicaChange
 	37, // 32: shardd.v1.ChecksumResponse.spans:type_name -> shardd.v1.SpanSum
 	79, // 33: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
 	15, // 34: shardd.v1.RecoverReplicaRequest.meta_data:type_name -> shardd.v1.KeyValue
 	59, // 35: shardd.v1.InventoryResponse.replicas:type_name -> shardd.v1.LocalReplica
-	73, // 36: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
-	74, // 37: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
+	72, // 36: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
+	73, // 37: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
 	80, // 38: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
 	65, // 39: shardd.v1.PingResponse.etcd:type_name -> shardd.v1.EtcdPort
 	16, // 40: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
@@ -5983,6 +5999,7 @@ func file_shardd_v1_internal_proto_init() {
 		(*StreamResponse_Staged)(nil),
 		(*StreamResponse_Installed)(nil),
 	}
+	file_shardd_v1_internal_proto_msgTypes[22].OneofWrappers = []any{}
 	file_shardd_v1_internal_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -5990,7 +6007,7 @@ func file_shardd_v1_internal_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_internal_proto_rawDesc), len(file_shardd_v1_internal_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   75,
+			NumMessages:   74,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

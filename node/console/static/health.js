@@ -1,6 +1,6 @@
 // The verdict above every page, and the page of all checks.
 
-import {badge, h, href, linked, loaded, nodeTitle, plural, table} from './dom.js';
+import {badge, count, h, href, linked, loaded, nodeTitle, plural, table} from './dom.js';
 import {state} from './state.js';
 
 const maxReasons = 4;
@@ -13,13 +13,13 @@ export function verdict() {
   if (state.lost) return ['warn', 'No connection to this node', [`${state.lost}. Reconnecting. The data on this page may be out of date.`, otherConsoles()]];
   if (!health) return ['dim', 'Checking…', ['Checking every node.']];
   if (health.code) return ['warn', 'Health is unknown', [health.error]];
-  if (health.ok) return ['good', 'Healthy', [`All ${health.checks.length} checks pass: every node responds, and every shard accepts writes and has its replicas.`], '✓'];
+  if (health.ok) return ['good', 'Healthy', [`All ${count(health.check_count)} checks pass: every node responds, and every shard accepts writes and has its replicas.`], '✓'];
   // What does not answer is the likely cause of the rest.
   const rank = c => c.name === 'answers' ? 0 : c.where === 'cluster' ? 1 : 2;
   const bad = health.checks.filter(c => !c.ok).sort((a, b) => rank(a) - rank(b));
   const reasons = bad.slice(0, maxReasons).map(c => [h('b', linked(c.where)), h('span.dim', ` ${c.name}: `), linked(c.detail)]);
   if (bad.length > maxReasons) reasons.push(h('a', {href: href({page: 'health'})}, `and ${bad.length - maxReasons} more`));
-  const summary = `${capitalized(health.why)}. ${bad.length} of ${plural(health.checks.length, 'check')} failed:`;
+  const summary = `${capitalized(health.why)}. ${bad.length} of ${plural(health.check_count, 'check')} failed:`;
   return [health.verdict === 'degraded but safe' ? 'warn' : 'bad', capitalized(health.verdict), [summary, ...reasons], '!'];
 }
 
@@ -34,9 +34,17 @@ export const verdictCard = (tone, title, reasons, mark = '?') => h('section.card
 export const checkTable = checks => table(null, checks.toSorted((a, b) => a.ok - b.ok)
   .map(c => [c.name, badge(c.ok ? 'good' : 'bad', c.ok ? 'ok' : 'bad'), c.detail !== 'ok' && linked(c.detail)]));
 
-export const healthPage = () => loaded(state.views.health, health => [...new Set(['cluster', ...health.checks.map(c => c.where)])].map(where => {
-  const checks = health.checks.filter(c => c.where === where), bad = checks.filter(c => !c.ok).length;
-  const node = state.nodes.get(Number(where.slice(1)));
-  return h('details.card', {id: 'checks-' + where, open: bad > 0 || where === 'cluster'},
+function checksCard(where, checks, unfolds) {
+  const bad = checks.filter(c => !c.ok).length, node = state.nodes.get(Number(where.slice(1)));
+  return h('details.card', {id: 'checks-' + where, open: (bad > 0 && unfolds) || where === 'cluster'},
     h('summary', h('b', node ? nodeTitle(node) : where), ' ', bad ? badge('bad', `${bad} bad`) : badge('good', `${checks.length} ok`)), checkTable(checks));
-}));
+}
+
+// A large cluster sends only the checks of the cluster, and those of nodes that fail or warn.
+export const healthPage = () => loaded(state.views.health, health => {
+  const places = [...new Set(['cluster', ...health.checks.map(c => c.where)])], omitted = health.check_count - health.checks.length;
+  return [
+    places.map((where, i) => checksCard(where, health.checks.filter(c => c.where === where), omitted === 0 || i <= maxReasons)),
+    omitted > 0 && h('p.dim', linked(`The other ${count(omitted)} checks pass. \`shardctl health --all\` lists them.`)),
+  ];
+});

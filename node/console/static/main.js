@@ -96,6 +96,7 @@ async function stream(stop) {
     if (state.session && state.session.admin !== session.admin) clear();
     state.session = session;
     $('#refused').hidden = true;
+    query.set('brief', 1);
     query.set('views', [...new Set(['health', 'nodes', page.forAdmins && !session.admin ? 'nodes' : page.view, ...page.also ?? []])]);
     for await (const [name, data] of events(query, signal, heard)) {
       if (name === 'end') return clear();

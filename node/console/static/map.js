@@ -21,7 +21,7 @@ const onLight = {
   down: ['#e1e5eb', '#e1e5eb'],
 };
 const colours = () => lightScheme.matches ? onLight : onDark;
-const maxEffects = 60;
+const maxEffects = 60, maxCards = 12;
 
 let grids = new Map(); // by node: {canvas, shards, columns, width, height, gap}
 let hovered = 0;
@@ -32,8 +32,8 @@ export function nodeBadges(node) {
     badge(node.alive ? 'good' : 'bad', node.alive ? 'up' : 'down'),
     node.unhealthy && badge('warn', 'unhealthy'),
     node.commission && badge('warn', node.commission),
-    node.draining && node.draining !== 'none' && badge('warn', 'draining'),
-    node.disk_level && node.disk_level !== 'ok' && badge('bad', 'disk ' + node.disk_level),
+    isDraining(node) && badge('warn', 'draining'),
+    isShortOfSpace(node) && badge('bad', 'disk ' + node.disk_level),
   ];
 }
 
@@ -45,6 +45,33 @@ function nodeCard(node) {
     h('p.small', node.alive ? `${plural(node.replicas, 'replica')} · leads ${count(node.leaders)} · ${rate(requests(node.load))} req/s`
       : node.last_seen_ms ? `not seen for ${count(Math.round(node.last_seen_ms / 1000))} s` : 'silent'),
     h('canvas', {id: 'replicas-' + node.node_id, 'data-node': node.node_id, role: 'img', 'aria-label': 'Replicas on n' + node.node_id}));
+}
+
+const isDraining = node => node.draining && node.draining !== 'none';
+const isShortOfSpace = node => node.disk_level && node.disk_level !== 'ok';
+const isException = node => Boolean(!node.alive || node.unhealthy || node.commission || isDraining(node) || isShortOfSpace(node));
+
+// shownNodes returns the nodes that get a card. In a large cluster, those are the exceptions, and then the nodes of the open shard.
+function shownNodes() {
+  const all = [...state.nodes.values()];
+  if (all.length <= maxCards || route().nodes === 'all') return all;
+  const open = route().open ?? '', ofShard = open[0] === 's' && state.shards.get(Number(open.slice(1)))?.nodes || [];
+  const chosen = n => open === 'n' + n.node_id || ofShard.includes(n.node_id);
+  return [...new Set([...all.filter(isException).slice(0, maxCards), ...all.filter(chosen)])];
+}
+
+// zonesCard sums up the nodes of a large cluster.
+function zonesCard() {
+  const all = [...state.nodes.values()], zoneOf = n => [n.labels.region, n.labels.zone].filter(Boolean).join('/') || 'none';
+  const rows = [...new Set(all.map(zoneOf))].sort().map(zone => {
+    const nodes = all.filter(n => zoneOf(n) === zone), up = nodes.filter(n => n.alive), sum = of => up.reduce((total, n) => total + of(n), 0);
+    return [zone, badge(up.length < nodes.length ? 'bad' : 'good', `${up.length} of ${nodes.length}`), count(sum(n => n.replicas)),
+      count(sum(n => n.leaders)), bytes(sum(n => n.disk_bytes)), rate(sum(n => requests(n.load)))];
+  });
+  const showsAll = route().nodes === 'all';
+  return h('section.card.stack', {id: 'zones'},
+    h('div.row', h('h2', 'Nodes by zone'), h('a.end.small', {href: href({nodes: showsAll ? '' : 'all'})}, showsAll ? 'Only the exceptions' : `All ${count(all.length)} nodes`)),
+    table(['Zone', 'Up', 'Replicas', 'Leaders', 'On disk', 'Req/s'], rows));
 }
 
 function figures(top) {
@@ -66,15 +93,18 @@ function legend() {
 
 export function mapPage() {
   const ill = [...state.shards.values()].filter(trouble).sort((a, b) => trouble(a).localeCompare(trouble(b)));
+  const shown = shownNodes(), large = state.nodes.size > maxCards;
   return [
     loaded(state.views.nodes, figures),
-    requestsCard(),
-    h('div.row', h('h2', 'Replicas by node'), loaded(state.views.shards, page => [
+    large && zonesCard(),
+    !large && requestsCard(),
+    (!large || shown.length > 0) && h('div.row', h('h2', 'Replicas by node'), loaded(state.views.shards, page => [
       page.busiest && h('span.dim', 'Showing up to 1,000 of the busiest shards. Only admins may list all shards.'),
       route().after && h('a', {href: href({after: ''})}, 'First shards'),
       page.next && h('a', {href: href({after: page.next})}, `Shards after these ${count(state.shards.size)}`),
     ]), legend()),
-    h('div.nodes' + (state.views.nodes?.code || state.views.shards?.code ? '.stale' : ''), [...state.nodes.values()].map(nodeCard)),
+    h('div.nodes' + (state.views.nodes?.code || state.views.shards?.code ? '.stale' : ''), shown.map(nodeCard)),
+    large && requestsCard(),
     h('div.columns',
       h('section.card.stack', h('div.row', h('h2', 'Latest events'), h('a.end.small', {href: href({page: 'events'})}, 'All events')),
         h('div', {id: 'activity'}, loaded(state.views.eventlog, eventList))),
@@ -95,7 +125,7 @@ function cellSize(replicas, cardWidth) {
 export function drawMap() {
   drawCharts();
   const before = grids;
-  grids = new Map([...state.nodes.keys()].map(id => {
+  grids = new Map(shownNodes().map(({node_id: id}) => {
     const canvas = $('#replicas-' + id);
     return [id, {canvas, shards: [], span: canvas.clientWidth}];
   }));

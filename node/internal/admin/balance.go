@@ -122,9 +122,9 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 			"cannot simulate %d added nodes; the limit is %d", len(req.AddNodes), maxAdded)
 	}
 	cfg := p.PlanConfig()
-	cfg.Off = 0                                  // simulate as if nothing were paused
-	cfg.Rules = rules.NewPlanner(p.Set)          // a planner has state, so do not share the driver's
-	send, receive := s.Snapshots.SetLimits(0, 0) // changes nothing
+	cfg.Off = 0                                    // simulate as if nothing were paused
+	cfg.Rules = rules.NewPlanner(p.Placing(p.Set)) // a planner has state, so do not share the driver's
+	send, receive := s.Snapshots.SetLimits(0, 0)   // changes nothing
 	trial := plan.Trial{Rate: max(min(send, receive)/uint64(cfg.StoreSnapshots), 1)}
 	for _, text := range req.AddNodes {
 		labels, err := parseLabels(text)
@@ -139,7 +139,7 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 			return nil, status.Error(codes.InvalidArgument, err.Error())
 		}
 		set.ByRegion = p.Set.ByRegion
-		trial.Rules = rules.NewPlanner(set)
+		trial.Rules = rules.NewPlanner(p.Placing(set))
 	}
 	var v *plan.View
 	s.View.Read(func(live *plan.View) { v = live.Clone() })

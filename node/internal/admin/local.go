@@ -74,7 +74,9 @@ func (s *Local) Health(ctx context.Context, req *pb.HealthRequest) (*pb.HealthRe
 	if peers == nil {
 		return resp, nil
 	}
-	resp.Peers = peers.Addresses()
+	if !req.WithoutPeers {
+		resp.Peers = peers.Addresses()
+	}
 	if req.Findings {
 		resp.Findings = append(health.Peers(ctx, peers), s.Checks.Findings()...)
 		resp.Findings = append(resp.Findings, s.KeyspaceFindings(ctx)...)
@@ -136,7 +138,7 @@ func (s *Local) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*pb.Diag
 	var wg sync.WaitGroup
 	resp.Checks = append(resp.Checks, s.Checks.Findings()...)
 	if peers, _ := s.Peers(); peers != nil {
-		addrs := peers.Others()
+		addrs := peers.Neighbours()
 		resp.Peers = make([]*pb.PeerProbe, len(addrs))
 		for i, id := range slices.Sorted(maps.Keys(addrs)) {
 			wg.Go(func() { resp.Peers[i] = diagnose.Ping(ctx, peers, s.Clock, cluster.NodeAddr{ID: id, Addr: addrs[id]}) })

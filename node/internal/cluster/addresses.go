@@ -18,7 +18,8 @@ import (
 type AddressBook struct {
 	eng       *engine.Engine
 	log       *slog.Logger
-	contacted atomic.Bool // another node has responded or connected since this process started
+	contacted atomic.Bool   // another node has responded or connected since this process started
+	changes   atomic.Uint64 // rises after each change
 
 	mu struct {
 		sync.Mutex
@@ -48,6 +49,7 @@ func (b *AddressBook) loadFences() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.mu.fenced = fenced
+	b.changes.Add(1)
 }
 
 // get returns the record of a node, which is zero if the node is unknown.
@@ -164,6 +166,7 @@ func (b *AddressBook) record(p engine.PeerRecord) error {
 	defer b.mu.Unlock()
 	if p.Incarnation >= b.mu.peers[p.Store].Incarnation {
 		b.mu.peers[p.Store] = p
+		b.changes.Add(1)
 	}
 	return nil
 }

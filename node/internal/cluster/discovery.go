@@ -27,13 +27,10 @@ func (ps *Peers) LearnAddresses(book map[uint64]string) {
 	}
 }
 
-// ForgetRetired takes the addresses from the meta leader's response to a report, and drops those of the retired nodes. Such a node has
-// an empty address in the response, which older releases ignore.
-func (ps *Peers) ForgetRetired(fromLeader map[uint64]string) {
-	for node, addr := range fromLeader {
-		if id := base.StoreID(node); addr == "" && id != ps.Self.Store {
-			ps.Book.setAddr(id, "", ps.Book.Incarnation(id))
-		}
+// ForgetRetired drops the address of a node that the meta leader lists as retired.
+func (ps *Peers) ForgetRetired(id base.StoreID) {
+	if id != ps.Self.Store {
+		ps.Book.setAddr(id, "", ps.Book.Incarnation(id))
 	}
 }
 

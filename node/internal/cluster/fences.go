@@ -81,11 +81,11 @@ func (f *Fences) ExitIfRemoved(err error) {
 	}
 }
 
-// CheckRemoved asks every known peer whether this node still belongs to the cluster, and retries silent peers after each
+// CheckRemoved asks the neighbours whether this node still belongs to the cluster, and retries silent peers after each
 // interval. A starting node has to ask, because it may share no shard with the nodes that know of its removal.
 func (f *Fences) CheckRemoved(ctx context.Context, interval time.Duration) {
 	const attempts = 10
-	self, pending := f.Peers.Self, f.Peers.Others()
+	self, pending := f.Peers.Self, f.Peers.Neighbours()
 	for range attempts {
 		for id, addr := range pending {
 			ask, cancel := context.WithTimeout(ctx, ProbeTimeout)

@@ -34,7 +34,7 @@ type MetaConfig struct {
 //
 // The replicas of the meta shard move like any others, so a node's copy of the descriptor may be stale. The node learns
 // newer descriptors from its own replica and from the responses to its reports, and keeps the newest on disk. If all the
-// replicas that it knows have moved while it was down, it asks every node in its address book (see Candidates).
+// replicas that it knows have moved while it was down, it asks other nodes in its address book (see Candidates).
 type Meta struct {
 	cfg   MetaConfig
 	self  base.StoreID
@@ -116,8 +116,9 @@ func (s *Meta) Leads() (term uint64, ok bool) {
 	return term, ok && lead == s.self
 }
 
-// Candidates lists the nodes to ask when the meta leader is unknown: first the known replicas, then the other nodes in the
-// address book, then the addresses of --join. Several nodes may have the same address, and any of them may be the one that runs.
+// Candidates lists the nodes to ask when the meta leader is unknown: first the known replicas, then the neighbours, then one more node
+// that differs from call to call, then the addresses of --join. Several nodes may have the same address, and any of them may be the
+// one that runs.
 func (s *Meta) Candidates() []NodeAddr {
 	ps := s.cfg.Peers
 	book := ps.Book.All()
@@ -132,10 +133,16 @@ func (s *Meta) Candidates() []NodeAddr {
 	for _, r := range s.Desc().Replicas {
 		add(NodeAddr{r.Store, book[r.Store]})
 	}
-	for _, id := range slices.Sorted(maps.Keys(book)) {
-		if id != s.self {
-			add(NodeAddr{id, book[id]})
-		}
+	for _, id := range slices.Sorted(maps.Keys(ps.Neighbours())) {
+		add(NodeAddr{id, book[id]})
+	}
+	delete(book, s.self)
+	for _, listed := range out {
+		delete(book, listed.ID)
+	}
+	for id, addr := range book { // in random order
+		add(NodeAddr{id, addr})
+		break
 	}
 	for _, a := range ps.Join {
 		if a != ps.Self.Addr {

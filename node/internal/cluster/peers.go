@@ -24,7 +24,10 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// ConnPool keeps one gRPC connection per address. A broken connection reconnects automatically.
+// IdleTimeout is the time after which a node closes a connection or a stream to another node that it has not used.
+const IdleTimeout = 2 * time.Minute
+
+// ConnPool keeps one gRPC connection per address. A broken or idle connection reconnects automatically.
 type ConnPool struct {
 	Options []grpc.DialOption // must not change after the first call of To
 
@@ -48,7 +51,7 @@ func (c *ConnPool) To(addr string) (*transport.Conn, error) {
 	if cc, ok := c.open[addr]; ok {
 		return cc, nil
 	}
-	cc, err := grpc.NewClient("passthrough:///"+addr, c.Options...)
+	cc, err := grpc.NewClient("passthrough:///"+addr, append(slices.Clip(c.Options), grpc.WithIdleTimeout(IdleTimeout))...)
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", addr, err)
 	}
@@ -97,6 +100,8 @@ type PeersConfig struct {
 	Started       time.Duration // the time of the boot clock at which the process started
 	Background    *Background
 
+	// Sharing returns the nodes that share a shard with this node.
+	Sharing func() []base.StoreID
 	// CheckServing returns an Unavailable status unless this node serves as a member. An RPC that this node sends to itself
 	// skips the gRPC server, so it is checked here.
 	CheckServing func() error

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/members"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
@@ -36,9 +37,8 @@ type RoutesConfig struct {
 	Meta    *Meta
 	Store   *shard.Store
 	Dir     *placement.Directory
-	Reports ShardReports                                    // filled only on the meta leader
-	Nodes   func(context.Context) ([]placement.Node, error) // returns the node records; called only on the meta leader
-	Labels  map[string]string                               // of this node
+	Reports ShardReports      // filled only on the meta leader
+	Labels  map[string]string // of this node
 }
 
 // Routes finds the shard of a key and the leader of a shard. It implements router.Directory. Routes never looks up the meta
@@ -48,6 +48,12 @@ type Routes struct {
 	cfg          RoutesConfig
 	labels       labelCache
 	unresponsive unresponsiveMeta
+	heard        members.List // from the responses to forwarded lookups
+	told         struct {     // to the callers of Lookup
+		sync.Mutex
+		list    members.List
+		changes uint64 // of the addresses and the labels, when list was built
+	}
 }
 
 // NewRoutes returns the Routes of a node.
@@ -76,10 +82,11 @@ func (rt *Routes) Find(ctx context.Context, id base.ShardID) (*base.Descriptor, 
 	return rt.FindInIndex(ctx, id)
 }
 
-// FindInIndex scans the shard index for a shard. The index is ordered by key, not by id.
+// FindInIndex searches the shard index for a shard. The index is ordered by key, so beyond its first page the search asks the meta
+// leader for the key. It scans the rest only if that fails.
 func (rt *Routes) FindInIndex(ctx context.Context, id base.ShardID) (*base.Descriptor, error) {
-	for after := []byte(nil); ; {
-		page, next, err := rt.cfg.Dir.ListShards(ctx, after, indexPage)
+	for after, size := []byte(nil), firstIndexPage; ; size = indexPage {
+		page, next, err := rt.cfg.Dir.ListShards(ctx, after, size)
 		if err != nil {
 			return nil, DirectoryStatus(err)
 		}
@@ -88,10 +95,40 @@ func (rt *Routes) FindInIndex(ctx context.Context, id base.ShardID) (*base.Descr
 				return s.Desc, nil
 			}
 		}
-		if after = next; next == nil {
+		if next == nil {
 			return nil, status.Errorf(codes.NotFound, "no shard %s", id)
 		}
+		if after == nil {
+			if start := rt.reportedStart(ctx, id); start != nil {
+				return rt.findAt(ctx, id, start)
+			}
+		}
+		after = next
 	}
+}
+
+// reportedStart returns the start key of a shard according to the meta leader, or nil.
+func (rt *Routes) reportedStart(ctx context.Context, id base.ShardID) []byte {
+	if d, ok := rt.cfg.Reports.Descriptor(id); ok {
+		return d.Start
+	}
+	routes, _ := rt.forwardLookup(ctx, rt.cfg.Meta.Leader(), 3, &pb.LookupRequest{Key: base.SystemStart(), ShardId: uint64(id)})
+	if len(routes) == 0 || routes[0].Desc.Shard != id {
+		return nil
+	}
+	return routes[0].Desc.Start
+}
+
+// findAt reads the only place where the index can have a shard, because a shard keeps its start key through splits and merges.
+func (rt *Routes) findAt(ctx context.Context, id base.ShardID, start []byte) (*base.Descriptor, error) {
+	shards, err := rt.cfg.Dir.Lookup(ctx, start, 1, false)
+	if err != nil {
+		return nil, DirectoryStatus(err)
+	}
+	if len(shards) == 0 || shards[0].Desc.Shard != id {
+		return nil, status.Errorf(codes.NotFound, "no shard %s", id)
+	}
+	return shards[0].Desc, nil
 }
 
 // findRecorded is like Find, but it ignores the local replica and the reports.
@@ -115,6 +152,7 @@ func (rt *Routes) LeaderOf(d *base.Descriptor) base.StoreID {
 const (
 	lookupLimit    = 16 // routes in a response, unless the request names a limit
 	maxLookupLimit = 1024
+	firstIndexPage = 256
 	indexPage      = 10_000 // shards per read of the index
 )
 
@@ -133,21 +171,24 @@ func (rt *Routes) Nearness(id base.StoreID) int {
 	return n
 }
 
-// refreshLabels updates the label cache from the node records if this node is the meta leader.
-func (rt *Routes) refreshLabels(ctx context.Context) {
+// LearnLabels records the labels of another node.
+func (rt *Routes) LearnLabels(id base.StoreID, labels map[string]string) { rt.labels.set(id, labels) }
+
+// members returns the addresses and labels that this node knows.
+func (rt *Routes) members() *members.List {
 	rt.labels.set(rt.Self.Store, rt.cfg.Labels)
-	if _, leads := rt.cfg.Meta.Leads(); !leads {
-		return
+	told := &rt.told
+	told.Lock()
+	defer told.Unlock()
+	if changes := rt.cfg.Peers.Book.changes.Load() + rt.labels.changes.Load(); changes != told.changes {
+		list := make(map[uint64]*pb.Member)
+		for id, addr := range rt.cfg.Peers.Addresses() {
+			list[id] = &pb.Member{Address: addr, Labels: rt.labels.get(base.StoreID(id))}
+		}
+		told.list.Set(list)
+		told.changes = changes
 	}
-	ctx, cancel := context.WithTimeout(ctx, ForwardTimeout)
-	defer cancel()
-	nodes, err := rt.cfg.Nodes(ctx)
-	if err != nil {
-		return // stale labels are harmless: they only decide which replica is asked first
-	}
-	for _, n := range nodes {
-		rt.labels.set(n.ID, n.Labels)
-	}
+	return &told.list
 }
 
 // RouteService implements the gRPC service of that name.
@@ -156,24 +197,40 @@ type RouteService struct {
 	Routes *Routes
 }
 
-// Lookup returns the routes from a key on, with the addresses and labels of all nodes.
+// Lookup returns the routes from a key on, and the addresses and labels that the caller lacks.
 func (s RouteService) Lookup(ctx context.Context, req *pb.LookupRequest) (*pb.LookupResponse, error) {
 	rt := s.Routes
 	if len(req.Key) == 0 || len(req.Key) > base.MaxKeySize+1 {
 		return nil, status.Errorf(codes.InvalidArgument, "lookup: the routing key has %d bytes, but must have 1 to %d",
 			len(req.Key), base.MaxKeySize+1)
 	}
-	limit := cmp.Or(int(req.Limit), lookupLimit)
-	routes, err := rt.lookup(ctx, req.Key, min(limit, maxLookupLimit), req.Reverse, caller.IsForwarded(ctx))
+	routes, err := rt.routesFor(ctx, req)
 	if err != nil {
 		return nil, DirectoryStatus(err)
 	}
-	rt.refreshLabels(ctx)
-	resp := &pb.LookupResponse{Addresses: rt.cfg.Peers.Addresses(), Labels: rt.labels.all()}
+	resp := &pb.LookupResponse{}
+	if list := rt.members(); req.KnownMembers != nil {
+		resp.Members = list.Since(*req.KnownMembers)
+	} else {
+		resp.Addresses, resp.Labels = rt.cfg.Peers.Addresses(), rt.labels.all()
+	}
 	for _, r := range routes {
 		resp.Routes = append(resp.Routes, &pb.Route{Descriptor_: r.Desc.Append(nil), Leader: uint64(r.Leader)})
 	}
 	return resp, nil
+}
+
+func (rt *Routes) routesFor(ctx context.Context, req *pb.LookupRequest) ([]router.Route, error) {
+	limit := min(cmp.Or(int(req.Limit), lookupLimit), maxLookupLimit)
+	if req.OwnReplica {
+		return rt.readOwnReplica(ctx, req.Key, limit, req.Reverse)
+	}
+	if req.ShardId != 0 && caller.IsForwarded(ctx) {
+		if d, ok := rt.cfg.Reports.Descriptor(base.ShardID(req.ShardId)); ok {
+			return []router.Route{{Desc: d}}, nil
+		}
+	}
+	return rt.lookup(ctx, req.Key, limit, req.Reverse, caller.IsForwarded(ctx))
 }
 
 // Lookup implements router.Directory.
@@ -183,7 +240,7 @@ func (rt *Routes) Lookup(ctx context.Context, key []byte, reverse bool) ([]route
 
 // lookup returns the routes from a key on. The meta leader reads the shard index. Any other node asks the meta leader, which
 // also knows the leader of each shard from the reports. If the meta leader does not respond, the node reads the index through
-// the router. If the meta shard is down, the node uses the descriptors of its own replicas.
+// the router. If the meta shard is down, the node uses the descriptors of its own replicas, or else asks the survivors.
 func (rt *Routes) lookup(ctx context.Context, key []byte, limit int, reverse, forwarded bool) ([]router.Route, error) {
 	if meta := rt.cfg.Meta.Desc(); meta.Contains(key) && !reverse ||
 		reverse && bytes.Compare(key, meta.Start) > 0 && bytes.Compare(key, meta.End) <= 0 {
@@ -196,7 +253,7 @@ func (rt *Routes) lookup(ctx context.Context, key []byte, limit int, reverse, fo
 				return rt.withLeaders(local), nil
 			}
 		}
-		routes, err := rt.forwardLookup(ctx, lead, key, limit, reverse)
+		routes, err := rt.forwardLookup(ctx, lead, 3, &pb.LookupRequest{Key: key, Limit: uint32(limit), Reverse: reverse})
 		if err == nil && len(routes) > 0 {
 			return routes, nil
 		}
@@ -204,18 +261,33 @@ func (rt *Routes) lookup(ctx context.Context, key []byte, limit int, reverse, fo
 	}
 	read, cancel := shareOfDeadline(ctx, 2)
 	defer cancel()
-	shards, err := rt.cfg.Dir.Lookup(read, key, limit, reverse)
+	if rt.cfg.Meta.Leader() == 0 {
+		read, cancel = context.WithTimeout(read, leaderlessWait)
+		defer cancel()
+	}
+	routes, err := rt.readIndex(read, rt.cfg.Dir, key, limit, reverse)
 	if err == nil {
-		descs := make([]*base.Descriptor, len(shards))
-		for i := range shards {
-			descs[i] = shards[i].Desc
-		}
-		return rt.withLeaders(descs), nil
+		return routes, nil
 	}
 	if local := rt.cfg.Store.DescriptorsFrom(key, limit, reverse); len(local) > 0 {
 		return rt.withLeaders(local), nil
 	}
+	if routes := rt.askSurvivors(ctx, key, limit, reverse); len(routes) > 0 {
+		return routes, nil
+	}
 	return nil, err
+}
+
+func (rt *Routes) readIndex(ctx context.Context, dir *placement.Directory, key []byte, limit int, reverse bool) ([]router.Route, error) {
+	shards, err := dir.Lookup(ctx, key, limit, reverse)
+	if err != nil {
+		return nil, err
+	}
+	descs := make([]*base.Descriptor, len(shards))
+	for i := range shards {
+		descs[i] = shards[i].Desc
+	}
+	return rt.withLeaders(descs), nil
 }
 
 // withLeaders turns descriptors into routes by adding the leaders that this node knows.
@@ -231,32 +303,35 @@ func (rt *Routes) withLeaders(descs []*base.Descriptor) []router.Route {
 	return out
 }
 
-func (rt *Routes) forwardLookup(ctx context.Context, lead base.StoreID, key []byte, limit int, reverse bool) (
-	[]router.Route, error) {
-	if lead == 0 || lead == rt.Self.Store {
+// forwardLookup sends a lookup to another node, as the first of so many attempts that share the deadline.
+func (rt *Routes) forwardLookup(ctx context.Context, to base.StoreID, attempts int, req *pb.LookupRequest) ([]router.Route, error) {
+	if to == 0 || to == rt.Self.Store {
 		return nil, errors.New("leader of the meta shard is unknown")
 	}
-	cc, err := rt.cfg.Peers.Dial(lead)
+	cc, err := rt.cfg.Peers.Dial(to)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := shareOfDeadline(caller.Forward(ctx), 3)
+	ctx, cancel := shareOfDeadline(caller.Forward(ctx), attempts)
 	defer cancel()
-	resp, err := pb.NewRouteServiceClient(cc).Lookup(ctx, &pb.LookupRequest{
-		Key: key, Limit: uint32(limit), Reverse: reverse,
-	})
+	req.KnownMembers = new(rt.heard.Digest())
+	resp, err := pb.NewRouteServiceClient(cc).Lookup(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	rt.cfg.Peers.LearnAddresses(resp.Addresses)
-	for id, l := range resp.Labels {
-		rt.labels.set(base.StoreID(id), l.GetLabels())
+	changes := members.InLookup(resp)
+	for _, m := range changes.Changed {
+		rt.cfg.Peers.LearnAddresses(map[uint64]string{m.NodeId: m.Address})
+		if len(m.Labels) > 0 { // the other node may not know them yet
+			rt.labels.set(base.StoreID(m.NodeId), m.Labels)
+		}
 	}
+	rt.heard.Apply(changes)
 	out := make([]router.Route, 0, len(resp.Routes))
 	for _, r := range resp.Routes {
 		d, _, err := base.DecodeDescriptor(r.Descriptor_)
 		if err != nil {
-			return nil, fmt.Errorf("route from %s: %w", lead, err)
+			return nil, fmt.Errorf("route from %s: %w", to, err)
 		}
 		out = append(out, router.Route{Desc: d, Leader: base.StoreID(r.Leader)})
 	}
@@ -302,11 +377,12 @@ func shareOfDeadline(ctx context.Context, n int) (context.Context, context.Cance
 	return context.WithTimeout(ctx, limit)
 }
 
-// labelCache holds the labels of all nodes, which clients use to find nearby replicas. The meta leader fills its cache from
-// the node records, and the other nodes fill theirs from the meta leader's responses. The labels may be stale.
+// labelCache holds the labels of all nodes, which clients use to find nearby replicas. It is filled from the meta leader's responses,
+// and may be stale.
 type labelCache struct {
-	mu sync.Mutex
-	of map[base.StoreID]map[string]string // the inner maps are replaced, never modified
+	changes atomic.Uint64
+	mu      sync.Mutex
+	of      map[base.StoreID]map[string]string // the inner maps are replaced, never modified
 }
 
 func (c *labelCache) set(id base.StoreID, labels map[string]string) {
@@ -314,6 +390,7 @@ func (c *labelCache) set(id base.StoreID, labels map[string]string) {
 	defer c.mu.Unlock()
 	if !maps.Equal(c.of[id], labels) {
 		c.of[id] = maps.Clone(labels)
+		c.changes.Add(1)
 	}
 }
 

@@ -44,11 +44,15 @@ type Policy struct {
 	node    NodeSettings
 	balance placement.Balance
 	growth  plan.Growth    // of this node's driver; the zero value on other nodes
-	forPlan *rules.Planner // Set in the planner's form; use it only under the lock of the View
+	forPlan *rules.Planner // Placing(Set) in the planner's form; use it only under the lock of the View
+	members []plan.Member  // none below cluster version 6, because an older driver would shrink the meta shard again
 }
 
 // PolicyCache caches the Policy that is stored in the meta shard. It is safe for concurrent use.
 type PolicyCache struct {
+	// Members returns the nodes that are meant to hold replicas. Set it before the first read.
+	Members func(context.Context) ([]plan.Member, error)
+
 	dir   *placement.Directory
 	clock clock.Clock
 
@@ -112,7 +116,17 @@ func (b *PolicyCache) Reload(ctx context.Context) (Policy, error) {
 			}
 		}
 		set.ByRegion = byRegion
-		next.Revision, next.YAML, next.Set, next.forPlan = rec.Revision, rec.YAML, set, rules.NewPlanner(set)
+		next.Revision, next.YAML, next.Set = rec.Revision, rec.YAML, set
+	}
+	if b.Members != nil && old.node.Gate.Allows(clusterversion.V6) {
+		if next.members, err = b.Members(ctx); err != nil {
+			return old, fmt.Errorf("read the nodes: %w", err)
+		}
+	}
+	placing := next.Placing(next.Set)
+	isWide, wasWide := placing != next.Set, old.forPlan.Set() != old.Set
+	if next.Set != old.Set || isWide != wasWide { // a new planner checks all shards again
+		next.forPlan = rules.NewPlanner(placing)
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -186,7 +200,13 @@ func (b *PolicyCache) splitLimits() (size *uint64, requests *float64) {
 }
 
 // Effective returns the rule for a shard that starts at a routing key.
-func (p *Policy) Effective(start []byte) rules.Effective { return p.Set.Rule(p.Set.For(start)) }
+func (p *Policy) Effective(start []byte) rules.Effective {
+	set := p.forPlan.Set()
+	return set.Rule(set.For(start))
+}
+
+// Placing returns the rules by which the driver places replicas if the operator's rules are set. Health goes by the latter alone.
+func (p *Policy) Placing(set *rules.Set) *rules.Set { return withWideMeta(set, p.members) }
 
 // splitTarget returns the split size for a shard that starts at a routing key, and the key group that a split must keep
 // together. The group's Count is 0 if the rule defines no group.

@@ -8,15 +8,14 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/placement"
@@ -30,9 +29,10 @@ const nodeRecordsTTL = time.Second
 // Reports is what the meta leader knows about the nodes in its current term.
 type Reports struct {
 	// Latest holds the state of each node. It is empty unless this node is the meta leader.
-	Latest *placement.StoreReports
-	dir    *placement.Directory
-	clock  clock.Clock
+	Latest  *placement.StoreReports
+	dir     *placement.Directory
+	clock   clock.Clock
+	members memberList
 
 	mu struct {
 		sync.Mutex
@@ -47,7 +47,10 @@ type Reports struct {
 
 // NewReports returns empty Reports.
 func NewReports(dir *placement.Directory, c clock.Clock) *Reports {
-	return &Reports{Latest: placement.NewStoreReports(c), dir: dir, clock: c}
+	return &Reports{
+		Latest: placement.NewStoreReports(c), dir: dir, clock: c,
+		members: memberList{turn: semaphore.NewWeighted(1), etcdPorts: make(map[uint64][]byte)},
+	}
 }
 
 // Receiver handles the reports that nodes send to the meta leader. All fields are required.
@@ -82,10 +85,10 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 		return nil, cluster.RemovedStatus(id)
 	}
 	term, leads := r.Meta.Leads()
-	resp := &pb.ReportResponse{MetaDescriptor: r.Meta.Desc().Append(nil), Addresses: make(map[uint64]string)}
+	resp := &pb.ReportResponse{MetaDescriptor: r.Meta.Desc().Append(nil)}
 	if !leads {
 		resp.NotLeader, resp.Leader = true, uint64(r.Meta.Leader())
-		resp.Addresses = r.Peers.Addresses()
+		resp.Addresses = r.signposts()
 		r.Access.OnReport(ctx, req, resp)
 		return resp, nil
 	}
@@ -125,50 +128,16 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	}
 	r.Index.add(term, replicas.Replicas)
 	r.NoteTLS(report.Node.ID, req.Tls)
-	nodes, err := r.Nodes(ctx)
-	if err != nil {
+	if err := r.addMembers(ctx, req, resp); err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	for _, n := range nodes {
-		resp.Addresses[uint64(n.ID)] = n.Address
-	}
-	for _, id := range r.Retired() {
-		runs := id == r.Peers.Self.Store || r.Latest.Alive(id) // its next report ends the retirement
-		if !runs {
-			resp.Addresses[uint64(id)] = "" // see Peers.ForgetRetired
-		}
-	}
 	resp.WantFull, resp.Leader, resp.Versions = wantFull, uint64(r.Peers.Self.Store), versions
-	r.addNodeStates(ctx, report.Node.ID, resp)
+	if marks, err := r.Marks.All(ctx, r.dir, r.clock.Boot()); err == nil { // otherwise the next response brings this part
+		resp.Draining = marks.Mode(report.Node.ID).String()
+	}
 	resp.SplitBytes, resp.SplitRequests = r.Policy.splitLimits()
 	r.Access.OnReport(ctx, req, resp)
 	return resp, nil
-}
-
-// addNodeStates tells the sender its own drain mode, the nodes that should get no leaderships, and the removed nodes.
-func (r *Receiver) addNodeStates(ctx context.Context, sender base.StoreID, resp *pb.ReportResponse) {
-	marks, err := r.Marks.All(ctx, r.dir, r.clock.Boot())
-	if err == nil { // otherwise the next response brings this part
-		resp.Draining = marks.Mode(sender).String()
-		for id, c := range marks.Commissions {
-			if c == placement.Removed {
-				resp.Fenced = append(resp.Fenced, uint64(id))
-			}
-		}
-	}
-	resp.Flaws = make(map[uint64]uint32)
-	for id, st := range r.Latest.Stores() {
-		flaws := leadrank.Node{ // nodes tell each other whether they are slow
-			Drained: err == nil && marks.Mode(id) != placement.DrainNone, FailsCheck: st.Unhealthy != "",
-			LowDisk: st.Level == engine.SpaceLow.String(), FullDisk: st.Level == engine.SpaceCritical.String(),
-		}.Flaws()
-		if st.Alive && flaws != 0 { // a node that is down gets no leadership anyway
-			resp.Flaws[uint64(id)] = uint32(flaws)
-			resp.Unfit = append(resp.Unfit, uint64(id))
-		}
-	}
-	slices.Sort(resp.Fenced)
-	slices.Sort(resp.Unfit)
 }
 
 // IsDown reports whether a node is down according to its reports. A node that has not reported in this term first gets time

@@ -120,16 +120,7 @@ func (c *View) Descriptor(id base.ShardID) (*base.Descriptor, bool) {
 func (c *View) Shards(descs []*base.Descriptor) []placement.ShardState {
 	c.reported.RLock()
 	defer c.reported.RUnlock()
-	// Latest reads the clock with a system call, so it is asked once for each node, and not for each replica.
-	answers := make(map[base.StoreID]bool)
-	alive := func(id base.StoreID) bool {
-		answer, asked := answers[id]
-		if !asked {
-			answer = c.Latest.Alive(id)
-			answers[id] = answer
-		}
-		return answer
-	}
+	alive := c.cachedAlive()
 	out := make([]placement.ShardState, len(descs))
 	for i, d := range descs {
 		if sh := c.shardLocked(d.Shard); sh != nil {
@@ -139,6 +130,20 @@ func (c *View) Shards(descs []*base.Descriptor) []placement.ShardState {
 	return out
 }
 
+// cachedAlive asks Latest once for each node, and not for each replica, because Latest reads the clock.
+func (c *View) cachedAlive() func(base.StoreID) bool {
+	answers := make(map[base.StoreID]bool)
+	return func(id base.StoreID) bool {
+		answer, asked := answers[id]
+		if !asked {
+			answer = c.Latest.Alive(id)
+			answers[id] = answer
+		}
+		return answer
+	}
+}
+
+// shardState sums up the reports of a shard. Groups.appendSignature must cover what it reads.
 func (c *View) shardState(d *base.Descriptor, sh *plan.Shard, alive func(base.StoreID) bool) placement.ShardState {
 	out := placement.ShardState{PutBytes: sh.Put}
 	var silent, caughtUp uint64
@@ -216,11 +221,11 @@ func (c *View) DescribeNodes(infos []*pb.NodeInfo) {
 			if s == nil {
 				continue
 			}
-			info.Load, info.CpuMillis, info.ShardBytes = &pb.Load{}, s.CPUMillis, s.Bytes
-			for sh := range s.Shards {
-				if sh.Leader == s.ID {
-					AddLoad(info.Load, sh.Load)
-				}
+			l := s.Load
+			info.CpuMillis, info.ShardBytes = s.CPUMillis, s.Bytes
+			info.Load = &pb.Load{
+				Reads: float64(l.Reads), Writes: float64(l.Requests - l.Reads), CpuMicros: float64(l.CPUMicros),
+				ReadBytes: float64(l.ReadBytes), WriteBytes: float64(l.Bytes - l.ReadBytes),
 			}
 		}
 	})

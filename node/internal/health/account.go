@@ -95,12 +95,12 @@ func (a *Account) AwaitsReports(d *base.Descriptor, st *placement.ShardState) bo
 	return lacksVoter && st.FaultedAt == 0
 }
 
-// Add checks one shard against its placement rule. A shard need not survive the loss of a node if its rule or the size of the cluster
-// allows no spare voter.
-func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating bool) {
+// Add checks a shard against its placement rule, and counts it for count shards that are alike. A shard need not survive the loss of a
+// node if its rule or the size of the cluster allows no spare voter.
+func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating bool, count int) {
 	rule := a.rules.Of(string(d.Start))
 	if st.FaultOn != 0 {
-		a.stopped.Add(fmt.Sprintf("%s on %s (%s)", d.Shard, st.FaultOn, st.Fault))
+		a.stopped.addAlike(fmt.Sprintf("%s on %s (%s)", d.Shard, st.FaultOn, st.Fault), count)
 	}
 	if creating {
 		return
@@ -109,9 +109,9 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 		if a.refusing.Count == 0 {
 			a.refusal = fmt.Sprintf("%s: %s", d.Shard, st.Refusal)
 		}
-		a.refusing.Add(d.Shard.String())
+		a.refusing.addAlike(d.Shard.String(), count)
 	}
-	a.addVoters(d, st)
+	a.addVoters(d, st, count)
 	voters, onMembers := 0, 0
 	for _, r := range d.Replicas {
 		if r.Role == base.RoleVoter || r.Role == base.RoleIncoming {
@@ -124,21 +124,21 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 	// While volumes are being swapped, two members have one address, and both hold voters.
 	want := min(rule.Replicas, max(a.members, onMembers))
 	if voters < want {
-		a.short.Add(d.Shard.String())
+		a.short.addAlike(d.Shard.String(), count)
 	}
 	sound := a.soundReplicas(d, st.CaughtUpAt)
 	if want < 3 {
 		a.fewByRule = true
 	} else if !a.canSpareANode(d, sound) {
-		a.fragile.Add(d.Shard.String())
-		a.addRepair(d, st, rule.Fitter)
+		a.fragile.addAlike(d.Shard.String(), count)
+		a.addRepair(d, st, rule.Fitter, count)
 		return
 	}
-	a.zones.add(rule, d, among(d, sound))
+	a.zones.add(rule, d, among(d, sound), count)
 }
 
 // addRepair notes which nodes could replace a lost voter of a shard.
-func (a *Account) addRepair(d *base.Descriptor, st *placement.ShardState, rule *rules.Fitter) {
+func (a *Account) addRepair(d *base.Descriptor, st *placement.ShardState, rule *rules.Fitter, count int) {
 	isLost := func(r base.ReplicaDesc) bool {
 		return r.Role != base.RoleLearner && (!a.nodes[r.Store].GetAlive() || r.Store == st.FaultOn)
 	}
@@ -150,7 +150,7 @@ func (a *Account) addRepair(d *base.Descriptor, st *placement.ShardState, rule *
 			continue
 		}
 		if allowed, _ := rule.Allows(rules.Store{ID: id, Labels: n.Labels}); allowed {
-			*n.ShardsRepairable++
+			*n.ShardsRepairable += uint32(count)
 		}
 	}
 }
@@ -191,7 +191,7 @@ func (a *Account) canSpareANode(d *base.Descriptor, sound uint64) bool {
 
 // addVoters notes for which nodes a shard waits. A voter cannot catch up if it has stopped, or if its shard has lost its quorum, so
 // the shard does not wait for it then.
-func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState) {
+func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState, count int) {
 	if lostQuorum(d, st) {
 		return
 	}
@@ -201,9 +201,9 @@ func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState) {
 			continue
 		}
 		if n.Alive && st.CaughtUpAt&(1<<i) == 0 && st.FaultedAt&(1<<i) == 0 {
-			n.ShardsBehind++
+			n.ShardsBehind += uint32(count)
 			if st.Leader != 0 {
-				a.lagging[r.Store]++
+				a.lagging[r.Store] += count
 			}
 		}
 		for _, successor := range a.byAddress[n.Address] {
@@ -211,7 +211,7 @@ func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState) {
 				continue
 			}
 			if own, _ := d.ReplicaOn(base.StoreID(successor.NodeId)); own.Role != base.RoleVoter {
-				successor.ShardsBehind++
+				successor.ShardsBehind += uint32(count)
 			}
 		}
 	}

@@ -37,7 +37,7 @@ func TestAnEmptyNodeWaitsOnlyForShardsThatItCanHelp(t *testing.T) {
 			d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: base.StoreID(i + 1), Role: base.RoleVoter})
 		}
 		a := NewAccount(st.Nodes, &rules.Set{Defaults: rules.Settings{Constraints: &rules.Constraints{Required: tc.required}}})
-		a.Add(d, &tc.state, false)
+		a.Add(d, &tc.state, false, 1)
 		st.Findings = a.Results()
 		w := &Watcher{Self: tc.self, Empty: true}
 		if r, onlyOthers := w.judge(st, nil); r.OK || onlyOthers == tc.waits {

@@ -60,10 +60,10 @@ func ReachesOthers(ok, known bool) Result {
 	return Result{OK: ok, Detail: "see the checks of each peer"}
 }
 
-// Peers calls every other node, and returns a check "reaches nX" for each. A peer that other nodes reach may be unreachable from
+// Peers calls the neighbours, and returns a check "reaches nX" for each. A peer that other nodes reach may be unreachable from
 // this node, and a shard may depend on that one connection.
 func Peers(ctx context.Context, peers *cluster.Peers) []*pb.HealthCheck {
-	addrs := peers.Others()
+	addrs := peers.Neighbours()
 	ids := slices.Sorted(maps.Keys(addrs))
 	out := make([]*pb.HealthCheck, len(ids))
 	_ = cluster.InParallel(ids, func(id base.StoreID) error {

@@ -41,8 +41,12 @@ type NameList struct {
 }
 
 // Add counts a name.
-func (l *NameList) Add(name string) {
-	if l.Count++; len(l.first) < 5 {
+func (l *NameList) Add(name string) { l.addAlike(name, 1) }
+
+// addAlike counts n things, of which name is one.
+func (l *NameList) addAlike(name string, n int) {
+	l.Count += n
+	if len(l.first) < 5 {
 		l.first = append(l.first, name)
 	}
 }

@@ -24,7 +24,7 @@ const (
 	// is also at least pausePerShard for each shard.
 	minPause      = 50 * time.Millisecond
 	maxPause      = time.Second
-	pausePerShard = 50 * time.Microsecond
+	pausePerShard = 5 * time.Microsecond
 	// metricInterval is how often the meta leader reads the account for its metric.
 	metricInterval = 30 * time.Second
 	// mostSkips bounds the reads in a row that the meta leader skips. A fingerprint cannot show a fault that pauses only during a read.
@@ -143,7 +143,7 @@ func (w *Watcher) judge(st *pb.ClusterStatusResponse, err error) (r Result, only
 func (w *Watcher) read(ctx context.Context) (*pb.ClusterStatusResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
 	defer cancel()
-	return w.Status(ctx, &pb.ClusterStatusRequest{})
+	return w.Status(ctx, &pb.ClusterStatusRequest{ReadinessOf: uint64(w.Self)})
 }
 
 // Measure keeps Failed up to date until ctx ends. A read walks all shards, so it is skipped while a healthy cluster does not change.

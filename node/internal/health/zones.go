@@ -44,17 +44,17 @@ func newZoneAccount(nodes []*pb.NodeInfo, set *rules.Set) *zoneAccount {
 	return &zoneAccount{domains: plan.NewDomains(members), warning: set.IgnoredRegions(stores), surviving: map[string]int{}}
 }
 
-func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.StoreID) bool) {
-	z.shards++
+func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.StoreID) bool, count int) {
+	z.shards += count
 	named := false
 	for _, e := range z.domains.Exposures(rule, d, works) {
 		if !slices.Contains(z.labels, e.Label) {
 			z.labels = append(z.labels, e.Label)
 		}
 		if e.Domain == "" {
-			z.surviving[e.Label]++
+			z.surviving[e.Label] += count
 		} else if e.Avoidable && !named {
-			z.exposed.Add(fmt.Sprintf("%s (%s %s)", d.Shard, e.Label, e.Domain))
+			z.exposed.addAlike(fmt.Sprintf("%s (%s %s)", d.Shard, e.Label, e.Domain), count)
 			named = true
 		}
 	}

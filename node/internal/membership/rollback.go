@@ -176,7 +176,7 @@ func progressText(m *pb.Memory) string {
 	return text
 }
 
-// CheckAtStart compares this store with the records of all known peers. Call it before the process raises its incarnation or sends
+// CheckAtStart compares this store with the records of its witnesses. Call it before the process raises its incarnation or sends
 // anything. After an error the node must exit. Nothing was changed in that case, so the next start fails in the same way.
 func (r *RollbackDetector) CheckAtStart(ctx context.Context) error {
 	id, _ := r.cfg.Engine.Ident()
@@ -188,13 +188,9 @@ func (r *RollbackDetector) CheckAtStart(ctx context.Context) error {
 		err   error
 	}
 	answers := make(chan answer, len(id.Peers))
-	open := make(map[base.StoreID]string)
-	for _, p := range id.Peers {
-		if isFenced(&id, p.Store) || p.Addr == "" || p.Addr == r.cfg.Addr {
-			continue
-		}
-		open[p.Store] = p.Addr
-		r.requests.Go(func() { answers <- answer{p.Store, r.ask(ctx, cluster.NodeAddr{ID: p.Store, Addr: p.Addr}, false)} })
+	open := r.witnesses(&id)
+	for store, addr := range open {
+		r.requests.Go(func() { answers <- answer{store, r.ask(ctx, cluster.NodeAddr{ID: store, Addr: addr}, false)} })
 	}
 	dial := time.NewTicker(dialTimeout)
 	defer dial.Stop()
@@ -218,6 +214,27 @@ func (r *RollbackDetector) CheckAtStart(ctx context.Context) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.mu.refuse
+}
+
+// witnesses returns the nodes that a starting node asks: those that it has ever exchanged Raft messages with, the replicas of the meta
+// shard, and a few more. Any other node is asked before its first Raft message.
+func (r *RollbackDetector) witnesses(id *engine.Ident) map[base.StoreID]string {
+	others := make(map[base.StoreID]string)
+	var needed []base.StoreID
+	for _, p := range id.Peers {
+		if !isFenced(id, p.Store) && p.Addr != "" && p.Addr != r.cfg.Addr {
+			others[p.Store] = p.Addr
+		}
+		if p.Incarnation > 0 {
+			needed = append(needed, p.Store)
+		}
+	}
+	if id.Meta != nil {
+		for _, replica := range id.Meta.Replicas {
+			needed = append(needed, replica.Store)
+		}
+	}
+	return cluster.ChooseNeighbours(id.Store, others, needed)
 }
 
 // ask compares the records of this node and of one peer. After an *engine.OpenError this node must exit. After any other error,

@@ -13,7 +13,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"sync/atomic"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/leadrank"
+	"github.com/shardd/shardd/internal/members"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 )
@@ -55,6 +56,8 @@ type Config struct {
 	OnResponse func(*pb.ReportResponse) error
 	// OnAccepted is called with the meta leader's response to a report of the replicas.
 	OnAccepted func(*pb.ReportResponse)
+	// LearnLabels is called with the labels of each node.
+	LearnLabels func(base.StoreID, map[string]string)
 	// AfterReport is called after every attempt to report.
 	AfterReport func()
 
@@ -65,10 +68,9 @@ type Config struct {
 
 // Reporter reports to the meta leader periodically, and at once after Config.Wake. Its methods are safe for concurrent use.
 type Reporter struct {
-	cfg    Config
-	source replicaSource
-	// unfit holds the nodes that should get no leaderships, according to the meta leader.
-	unfit atomic.Pointer[map[base.StoreID]leadrank.Flaws]
+	cfg     Config
+	source  replicaSource
+	members members.List // according to the meta leader
 
 	// Only Run uses these fields.
 	delta     delta
@@ -92,19 +94,49 @@ func (s storeSource) Contacts() map[base.StoreID]cluster.Contact { return s.cont
 
 // Flaws returns why a node should not lead, according to the meta leader.
 func (rp *Reporter) Flaws(id base.StoreID) leadrank.Flaws {
-	if unfit := rp.unfit.Load(); unfit != nil {
-		return (*unfit)[id]
-	}
-	return 0
+	return leadrank.Flaws(rp.Member(id).GetFlaws())
 }
 
-// unfitNodes returns the flaws that a response names. A meta leader of an older release gives no reasons, so the worst is assumed.
-func unfitNodes(resp *pb.ReportResponse) map[base.StoreID]leadrank.Flaws {
-	unfit := make(map[base.StoreID]leadrank.Flaws, len(resp.Unfit))
-	for _, id := range resp.Unfit {
-		unfit[base.StoreID(id)] = cmp.Or(leadrank.Flaws(resp.Flaws[id]), leadrank.Unhealthy)
+// Member returns what the meta leader has said about a node, or nil.
+func (rp *Reporter) Member(id base.StoreID) *pb.Member { return rp.members.All()[uint64(id)] }
+
+// learnMembers acts on the whole list each time, which retries whatever has failed.
+func (rp *Reporter) learnMembers(resp *pb.ReportResponse) {
+	if resp.Members != nil {
+		rp.members.Apply(resp.Members)
+	} else {
+		rp.members.Set(listedMembers(resp))
 	}
-	return unfit
+	var removed []uint64
+	addrs := make(map[uint64]string)
+	for id, m := range rp.members.All() {
+		addrs[id] = m.Address
+		switch {
+		case m.Removed:
+			removed = append(removed, id)
+		case m.Address == "":
+			rp.cfg.Peers.ForgetRetired(base.StoreID(id))
+		case resp.Members != nil:
+			rp.cfg.LearnLabels(base.StoreID(id), m.Labels)
+		}
+	}
+	rp.cfg.Peers.LearnAddresses(addrs)
+	rp.cfg.Fences.Learn(removed)
+}
+
+// listedMembers converts the response of a release up to 0.4.0. It does not say why a node is unfit, so the worst is assumed.
+func listedMembers(resp *pb.ReportResponse) map[uint64]*pb.Member {
+	list := make(map[uint64]*pb.Member, len(resp.Addresses))
+	for id, addr := range resp.Addresses {
+		list[id] = &pb.Member{Address: addr}
+		if slices.Contains(resp.Unfit, id) {
+			list[id].Flaws = uint32(leadrank.Unhealthy)
+		}
+	}
+	for _, id := range resp.Fenced {
+		list[id] = &pb.Member{Removed: true}
+	}
+	return list
 }
 
 // Run sends reports until ctx ends.
@@ -183,10 +215,6 @@ func (rp *Reporter) report(ctx context.Context) error {
 	}
 	acked()
 	rp.delta.full = resp.WantFull
-	unfit := unfitNodes(resp)
-	rp.unfit.Store(&unfit)
-	rp.cfg.Fences.Learn(resp.Fenced)
-	rp.cfg.Peers.ForgetRetired(resp.Addresses)
 	rp.cfg.OnAccepted(resp)
 	return nil
 }
@@ -254,6 +282,7 @@ func (rp *Reporter) send(ctx context.Context, p cluster.NodeAddr, req *pb.Report
 		}
 		return nil, fmt.Errorf("report to %s: the node does not lead the meta shard", who)
 	}
+	rp.learnMembers(resp)
 	rp.cfg.Meta.SetHint(base.StoreID(resp.Leader))
 	return resp, nil
 }
@@ -264,5 +293,6 @@ func (rp *Reporter) newReport() *pb.ReportRequest {
 	rp.number++
 	req.ClusterId, req.NodeId, req.Incarnation, req.Address = self.Cluster[:], uint64(self.Store), self.Incarnation, self.Addr
 	req.Number = rp.number
+	req.KnownMembers = new(rp.members.Digest())
 	return req
 }

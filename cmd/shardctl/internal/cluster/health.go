@@ -28,7 +28,7 @@ func newHealth(o *env.Conn) *cobra.Command {
 		Use:   "health",
 		Short: "Check every node and shard, and report what is wrong",
 		Long: `Check every node and shard. On a terminal, the command prints a verdict and then only the failed checks. With --all, or
-if the output is not a terminal, it prints all checks. The verdict is one of:
+if the output is not a terminal and the cluster has at most nine nodes, it prints all checks. The verdict is one of:
 
   healthy            all checks pass
   degraded but safe  a check fails, but every shard has a quorum and its data is on at least two running nodes
@@ -53,21 +53,27 @@ run "shardctl nodes remove".`,
 				checks := s.Checks
 				if len(checks) == 0 {
 					return err
-				} else if !o.JSON() && !env.IsTerminal(c.OutOrStdout()) {
+				}
+				terminal, large := env.IsTerminal(c.OutOrStdout()), len(s.Nodes) > verdict.FewNodes
+				listsAll := all || !large
+				if !o.JSON() && !terminal && listsAll {
 					return cmp.Or(PrintHealth(c, checks, false), err)
 				}
-				level, why := verdict.Judge(checks, func() ([]node, []*sharddv1.ShardInfo, error) {
+				level, why := verdict.Judge(checks, func(silent []uint64) (*sharddv1.ClusterStatusResponse, error) {
 					ctx, cancel := context.WithTimeout(c.Context(), round.Timeout) // a node that hangs may have used up the first timeout
 					defer cancel()
 					if s.Via != "" {
-						return inventory(ctx, a.At(s.Via))
+						return inventory(a.At(s.Via)).Detailed(ctx, silent)
 					}
-					return inventory(ctx, a)
+					return inventory(a).Detailed(ctx, silent)
 				})
 				if e, ok := errors.AsType[*cli.Error](err); ok && !o.JSON() {
 					e.Err = fmt.Errorf("%d of %d checks failed", verdict.Failed(checks), len(checks)) // the verdict says the rest
 				}
 				out := map[string]any{"ok": err == nil, "verdict": level.String(), "checks": checks}
+				if !listsAll {
+					checks = mergeAlike(checks)
+				}
 				return render.Print(c, o.JSON(), out, err, verdictText(level, why, checks, all))
 			})
 		},
@@ -91,15 +97,21 @@ func verdictText(level verdict.Level, why string, checks []verdict.Check, all bo
 	return fmt.Sprintf("%s: %s\n", level, why) + render.Either(len(shown) == 0, "", "\n"+checkColumns.Wrapped(shown))
 }
 
-func inventory(ctx context.Context, a *admin.Client) (nodes []node, shards []*sharddv1.ShardInfo, err error) {
-	for s, err := range a.ListShards(ctx) {
-		if err != nil {
-			return nil, nil, err
-		}
-		shards = append(shards, s)
+// inventory returns the way to the details of the cluster's status.
+func inventory(a *admin.Client) verdict.Inventory {
+	return verdict.Inventory{
+		Status: func(ctx context.Context, req *sharddv1.ClusterStatusRequest) (*sharddv1.ClusterStatusResponse, error) {
+			return admin.Read(ctx, a, "cluster status", sharddv1.AdminServiceClient.ClusterStatus, req)
+		},
+		Shards: a.ListShards,
 	}
-	nodes, err = a.ListNodes(ctx)
-	return nodes, shards, err
+}
+
+// askedNode does without the addresses of all members, which every node would repeat.
+type askedNode struct{ *admin.Client }
+
+func (n askedNode) Findings(ctx context.Context) (*sharddv1.HealthResponse, error) {
+	return admin.Read(ctx, n.Client, "health", sharddv1.AdminServiceClient.Health, &sharddv1.HealthRequest{Findings: true, WithoutPeers: true})
 }
 
 func waitHealthy(ctx context.Context, a *admin.Client, o *env.Conn, wait time.Duration) (*verdict.Survey, error) {
@@ -115,7 +127,7 @@ func waitHealthy(ctx context.Context, a *admin.Client, o *env.Conn, wait time.Du
 	}
 }
 
-// healthPause is the time between two rounds of `health --wait`. In a round each node opens a connection to every other one, and
+// healthPause is the time between two rounds of `health --wait`. In a round each node opens a connection to its neighbours, and
 // each pair is a check. A millisecond per check therefore keeps the whole cluster at about 1,000 handshakes a second at most.
 func healthPause(checks int, left time.Duration) time.Duration {
 	return max(200*time.Millisecond, min(time.Duration(checks)*time.Millisecond, left))
@@ -130,7 +142,7 @@ func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check,
 // Asker returns the way to ask each node at its own address.
 func Asker(a *admin.Client) verdict.Asker {
 	return verdict.Asker{
-		At:       func(n *sharddv1.NodeInfo) (verdict.Node, error) { return a.At(n.GetAddress()), nil },
+		At:       func(n *sharddv1.NodeInfo) (verdict.Node, error) { return askedNode{a.At(n.GetAddress())}, nil },
 		NoAnswer: func(address string, err error) string { return "at " + address + ": " + env.DialReason(err.Error()) },
 	}
 }

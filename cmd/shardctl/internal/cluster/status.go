@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/jobs"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 func newStatus(o *env.Conn) *cobra.Command {
@@ -29,16 +30,13 @@ func newStatus(o *env.Conn) *cobra.Command {
 			if err := o.RequireCluster(ctx, a); err != nil {
 				return err
 			}
-			st, err := a.ClusterStatus(ctx)
-			if err != nil {
+			// A user who is not an admin may see only the nodes.
+			st, err := inventory(a).Detailed(ctx, nil)
+			if st == nil || (err != nil && !errors.Is(err, admin.ErrDenied)) {
 				return err
 			}
 			alive, members := render.NodesUp(st.GetNodes())
-			// A user who is not an admin may see only the nodes.
-			ill, err := illShards(ctx, a, st.GetNodes())
-			if err != nil && !errors.Is(err, admin.ErrDenied) {
-				return err
-			}
+			ill := st.GetDetails()
 			running, err := a.ListJobs(ctx, true, 0)
 			if err != nil && !errors.Is(err, admin.ErrDenied) {
 				return err
@@ -52,8 +50,8 @@ func newStatus(o *env.Conn) *cobra.Command {
 				out := map[string]any{"cluster_id": st.GetClusterId(), "shards": st.GetShards(),
 					"shards_without_leader": st.GetShardsWithoutLeader(), "shards_creating": st.GetShardsCreating(),
 					"shards_under_replicated": st.GetShardsUnderReplicated(), "meta_leader": render.NodeName(st.GetMetaLeader()),
-					"nodes": render.ListOf(st.GetNodes(), render.ToNodeJSON), "joint": shardNames(ill.joint, 0),
-					"replica_down": shardNames(ill.down, 0), "jobs": render.ListOf(running, jobs.ToJSON),
+					"nodes": render.ListOf(st.GetNodes(), render.ToNodeJSON), "joint": shardNames(ill.GetJoint(), 0),
+					"replica_down": shardNames(ill.GetReplicaDown(), 0), "jobs": render.ListOf(running, jobs.ToJSON),
 					"cluster_version": max(st.GetClusterVersion(), 1)}
 				if driver != nil {
 					out["driver"] = driverJSON(driver)
@@ -71,11 +69,14 @@ func newStatus(o *env.Conn) *cobra.Command {
 				"version", versionLine(st),
 				"nodes", fmt.Sprintf("%d of %d up", alive, members),
 				"shards", shardLine(st),
-				"replica down", strings.Join(shardNames(ill.down, render.MaxNames), " "),
-				"joint", strings.Join(shardNames(ill.joint, render.MaxNames), " "),
+				"replica down", strings.Join(shardNames(ill.GetReplicaDown(), render.MaxNames), " "),
+				"joint", strings.Join(shardNames(ill.GetJoint(), render.MaxNames), " "),
 				"driver", driverLine(driver),
 				"tls", tls, "tls, next", tlsNext, "access", accessLine(st))
 			left := slices.DeleteFunc(slices.Clone(st.GetNodes()), render.Removed)
+			if len(left) > verdict.FewNodes {
+				return render.Write(c.OutOrStdout(), statusVerdict(st)+"\n"+summary+nodeSummary(left)+firstJobs(running))
+			}
 			return render.Write(c.OutOrStdout(), summary+"\n"+nodeTable(left)+jobs.Columns.Section(running))
 		}),
 	}
@@ -156,33 +157,6 @@ func versionLine(st *sharddv1.ClusterStatusResponse) string {
 	return fmt.Sprint(at)
 }
 
-// ill lists the shards with problems that status prints, in key order.
-type ill struct {
-	joint []uint64 // between two configurations
-	down  []uint64 // a replica is on a node that is down
-}
-
-// illShards looks at every shard of the cluster.
-func illShards(ctx context.Context, a *admin.Client, nodes []*sharddv1.NodeInfo) (ill, error) {
-	up := map[uint64]bool{}
-	for _, n := range nodes {
-		up[n.GetNodeId()] = n.GetAlive()
-	}
-	var out ill
-	for s, err := range a.ListShards(ctx) {
-		if err != nil {
-			return out, err
-		}
-		if render.Joint(s) {
-			out.joint = append(out.joint, s.GetShardId())
-		}
-		if slices.ContainsFunc(s.GetReplicas(), func(r *sharddv1.ReplicaInfo) bool { return !up[r.GetNodeId()] }) {
-			out.down = append(out.down, s.GetShardId())
-		}
-	}
-	return out, nil
-}
-
 // shardNames returns the names of the first most shards, or of all shards if most is 0, and then the number of omitted shards.
 func shardNames(ids []uint64, most int) []string {
 	return render.Abridge(render.ListOf(ids, render.ShardName), most)
@@ -228,7 +202,7 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 		case all:
 			parts = append(parts, m+" on all nodes")
 		default:
-			parts = append(parts, m+" on "+strings.Join(in[m], " "))
+			parts = append(parts, m+" on "+someNames(in[m]))
 		}
 	}
 	modes = strings.Join(parts, ", ")
@@ -239,7 +213,7 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 		next = "create certificates with `shardctl certs`, then restart the nodes one at a time with them and with tls-mode accept"
 	case len(off) > 0 && len(require) > 0:
 		modes += ": these nodes cannot connect to each other"
-		next = "start " + strings.Join(require, " ") + " with tls-mode accept"
+		next = "start " + someNames(require) + " with tls-mode accept"
 	case up < members && len(off)+len(accept) > 0:
 		// A restart could cost the quorum, and the mode of a node that does not report is unknown.
 		next = "bring back or remove the nodes that are down before you restart another node"
@@ -247,7 +221,7 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 		next = "start " + off[0] + " with its certificate and tls-mode accept"
 	case len(accept) > 0 && len(plain) > 0:
 		next = "configure TLS in all clients (--tls-ca, client.WithTLS): in the last hour, clients connected to " +
-			strings.Join(plain, " ") + " without TLS"
+			someNames(plain) + " without TLS"
 	case len(accept) > 0:
 		next = "start " + accept[0] + " without tls-mode, so that it requires TLS"
 	}

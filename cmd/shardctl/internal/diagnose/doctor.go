@@ -199,7 +199,7 @@ func takeSurvey(ctx context.Context, o *env.Conn, a *admin.Client) (*survey, err
 		self, _ := a.NodeStatus(first) // without it, only the endpoints' view counts
 		found := cluster.Asker(a).FindStatus(first, a, self)
 		if found.Status == nil {
-			s.MetaError = cause(found.Err)
+			s.MetaError, listed = cause(found.Err), found.Nodes[1:] // the first is an endpoint
 			return
 		}
 		s.Status, listed = found.Status, found.Nodes

@@ -1,0 +1,78 @@
+package control
+
+import (
+	"bytes"
+	"context"
+	"slices"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/rules"
+)
+
+// The more nodes a cluster has, the likelier two of them are down together, and all depend on the meta shard. So the driver gives it
+// wideMeta replicas once wideMetaFrom nodes may hold one. That leaves two nodes for the repair of the two losses that it survives.
+const wideMeta, wideMetaFrom = 5, 7
+
+// withWideMeta returns the rules by which the driver places replicas. That is set itself, unless the meta shard should have more replicas.
+func withWideMeta(set *rules.Set, members []plan.Member) *rules.Set {
+	if len(members) < wideMetaFrom {
+		return set
+	}
+	wide := *set
+	wide.Rules = slices.Clone(set.Rules)
+	key := base.SystemStart()
+	at, found := slices.BinarySearchFunc(set.Rules, key, func(r rules.Rule, key []byte) int { return bytes.Compare(r.Prefix, key) })
+	if !found {
+		wide.Rules = slices.Insert(wide.Rules, at, rules.Rule{Name: "built-in-meta", Prefix: key})
+	}
+	chosen := set.Defaults.Replicas != nil || wide.Rules[at].Replicas != nil || len(wide.Rule(at).Groups) > 0
+	if chosen {
+		return set
+	}
+	before := &rules.Planned{Fitter: rules.NewFitter(wide.Rule(at))}
+	wide.Rules[at].Replicas = new(wideMeta)
+	after := &rules.Planned{Fitter: rules.NewFitter(wide.Rule(at))}
+	allowed := 0
+	for _, m := range members {
+		if ok, _ := after.Fitter.Allows(rules.Store{ID: m.ID, Labels: m.Labels}); ok {
+			allowed++
+		}
+	}
+	if allowed < wideMetaFrom+after.Learners || losesADomain(members, before, after) {
+		return set
+	}
+	return &wide
+}
+
+// losesADomain reports whether only the rule before survives the loss of a failure domain. For example, in zones of five, one and one
+// nodes, three of five replicas would share a zone.
+func losesADomain(members []plan.Member, before, after plan.Rule) bool {
+	domains := plan.NewDomains(members)
+	was := domains.Exposures(before, &base.Descriptor{}, nil)
+	for i, e := range domains.Exposures(after, &base.Descriptor{}, nil) {
+		if was[i].Avoidable && !e.Avoidable {
+			return true
+		}
+	}
+	return false
+}
+
+// Staying returns the nodes that are meant to hold replicas. It includes those that are down, so that a failure changes no rule.
+func (r *Reports) Staying(ctx context.Context, cache *jobs.Marks) (members []plan.Member, err error) {
+	nodes, err := r.Nodes(ctx)
+	if err != nil {
+		return nil, err
+	}
+	marks, err := cache.All(ctx, r.dir, r.clock.Boot())
+	taken := make(map[string]bool, len(nodes)) // a node and its successor are one machine
+	for _, n := range slices.Backward(nodes) {
+		if marks.Mode(n.ID) != placement.DrainReplicas && marks.Commissions[n.ID] == placement.InCommission && !taken[n.Address] {
+			taken[n.Address] = true
+			members = append(members, plan.Member{ID: n.ID, Labels: n.Labels})
+		}
+	}
+	return members, err
+}

@@ -1,0 +1,40 @@
+package control
+
+import (
+	"testing"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/rules"
+)
+
+func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
+	for _, c := range []struct {
+		zones, rules string
+		want         int
+	}{
+		{"abcabc", "", 3},
+		{"abcabca", "", 5},
+		{"aaaaaaa", "", 5},
+		{"aaaaabc", "", 3},
+		{"abcabcabc", "defaults: {replicas: 3}", 3},
+		{"abcabcabc", "rules: [{name: m, shards: system, replicas: 7}]", 7},
+		{"abcabcabc", "rules: [{name: m, shards: system, leaders: {prefer: [zone=a]}}, {name: u, prefix: u, replicas: 1}]", 5},
+		{"abcabcabc", "rules: [{name: m, shards: system, constraints: {required: [zone=a]}}]", 3},
+	} {
+		var members []plan.Member
+		for i, zone := range c.zones {
+			members = append(members, plan.Member{ID: base.StoreID(i + 1), Labels: map[string]string{"zone": string(zone)}})
+		}
+		written := testutil.Result(rules.Parse("rules", []byte(c.rules)))(t)
+		text := string(written.Marshal())
+		set := withWideMeta(written, members)
+		if got := set.Rule(set.For(base.SystemStart())).Replicas; got != c.want {
+			t.Errorf("%+v: %d replicas", c, got)
+		}
+		if set.Rule(set.For(base.UserStart())).Replicas != 3 || string(written.Marshal()) != text {
+			t.Errorf("%+v: other rules have changed", c)
+		}
+	}
+}
