@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/diagnose"
 	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/snapshotter"
@@ -93,7 +94,9 @@ func (s *Activity) SetSnapshotLimits(_ context.Context, req *pb.SetSnapshotLimit
 		}
 	}
 	send, receive := s.Snapshots.SetLimits(req.SendBytesPerSecond, req.ReceiveBytesPerSecond)
-	s.Logger.Info("snapshot limits set", "send_bytes_per_second", send, "receive_bytes_per_second", receive)
+	if rpcpolicy.Changes(req) {
+		s.Logger.Info("snapshot limits set", "send_bytes_per_second", send, "receive_bytes_per_second", receive)
+	}
 	return &pb.SetSnapshotLimitsResponse{SendBytesPerSecond: send, ReceiveBytesPerSecond: receive}, nil
 }
 

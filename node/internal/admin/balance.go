@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
@@ -41,6 +42,14 @@ func (s *Balance) BalanceStatus(ctx context.Context, req *pb.BalanceStatusReques
 func (s *Balance) SetBalance(ctx context.Context, req *pb.SetBalanceRequest) (*pb.SetBalanceResponse, error) {
 	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.SetBalance); !local {
 		return resp, err
+	}
+	if !rpcpolicy.Changes(req) {
+		p, err := s.Policy.Reload(ctx)
+		if err != nil {
+			return nil, cluster.DirectoryStatus(err)
+		}
+		paused, _ := s.Policy.Recorded()
+		return &pb.SetBalanceResponse{Limits: p.Limits(), Paused: paused.Names()}, nil
 	}
 	var pause, resume placement.Part
 	for _, set := range []struct {

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -72,11 +74,11 @@ var table = map[string]Policy{
 	pb.AdminService_GetJob_FullMethodName:            {Allow: Admins, retry: readOnly},
 	pb.AdminService_CancelJob_FullMethodName:         {Allow: Admins, retry: idempotent, AuditResult: jobResult},
 	pb.AdminService_Undrain_FullMethodName:           {Allow: Admins, retry: idempotent},
-	pb.AdminService_SetSnapshotLimits_FullMethodName: {Allow: Admins, retry: idempotent},
+	pb.AdminService_SetSnapshotLimits_FullMethodName: {Allow: Admins, retry: idempotentUnlessEmpty},
 	pb.AdminService_Reclaim_FullMethodName:           {Allow: Admins, BeforeJoin: true, retry: reclaimRetry},
 	pb.AdminService_Why_FullMethodName:               {Allow: Admins, retry: readOnly},
 	pb.AdminService_BalanceStatus_FullMethodName:     {Allow: Admins, retry: readOnly},
-	pb.AdminService_SetBalance_FullMethodName:        {Allow: Admins, retry: idempotent},
+	pb.AdminService_SetBalance_FullMethodName:        {Allow: Admins, retry: idempotentUnlessEmpty},
 	pb.AdminService_Simulate_FullMethodName:          {Allow: Admins, retry: readOnly},
 	pb.AdminService_GetZones_FullMethodName:          {Allow: Admins, retry: readOnly},
 	pb.AdminService_ApplyZones_FullMethodName:        {Allow: Admins, retry: neverUnlessDryRun, AuditResult: zonesResult},
@@ -192,6 +194,15 @@ func neverUnlessDryRun(req any) retryClass {
 	return classNever
 }
 
+// idempotentUnlessEmpty is for requests that only read the settings if they name none.
+func idempotentUnlessEmpty(req any) retryClass {
+	m := req.(proto.Message)
+	if proto.Size(m) == 0 || proto.Equal(m, &pb.SetBalanceRequest{Limits: &pb.BalanceLimits{}}) {
+		return classReadOnly
+	}
+	return classIdempotent
+}
+
 func reclaimRetry(req any) retryClass {
 	if req.(*pb.ReclaimRequest).Start {
 		return classIdempotent
@@ -200,7 +211,7 @@ func reclaimRetry(req any) retryClass {
 }
 
 func recoverQuorumRetry(req any) retryClass {
-	if req.(*pb.RecoverQuorumRequest).Action == "status" {
+	if action := req.(*pb.RecoverQuorumRequest).Action; action == "status" || action == "plan" {
 		return classReadOnly
 	}
 	return classIdempotent // a repeated start is recognized by its token

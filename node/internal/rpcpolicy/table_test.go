@@ -96,6 +96,11 @@ func TestRequestsAreClassifiedByTheirFields(t *testing.T) {
 		{&pb.ReclaimRequest{Start: true}, true, true},
 		{&pb.RecoverQuorumRequest{Action: "status"}, true, false},
 		{&pb.RecoverQuorumRequest{Action: "start"}, true, true},
+		{&pb.RecoverQuorumRequest{Action: "plan"}, true, false},
+		{&pb.SetBalanceRequest{Limits: &pb.BalanceLimits{}}, true, false},
+		{&pb.SetBalanceRequest{Limits: &pb.BalanceLimits{Operators: 1}}, true, true},
+		{&pb.SetSnapshotLimitsRequest{}, true, false},
+		{&pb.SetSnapshotLimitsRequest{SendBytesPerSecond: 1 << 20}, true, true},
 		{&pb.PutRequest{}, false, true},
 		{nil, false, true},
 	} {
