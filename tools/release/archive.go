@@ -73,6 +73,7 @@ func (r *release) common() ([]entry, error) {
 
 // shared returns the files for other programs: clients in other languages, Prometheus and Grafana. Archives have them at the top,
 // and packages in /usr/share/shardd. The directory api keeps the layout of the repository, in which the .proto files import each other.
+// It also returns the manual, under the names by which messages refer to its pages.
 func (r *release) shared() ([]entry, error) {
 	var all []entry
 	for _, pattern := range []string{
@@ -89,7 +90,13 @@ func (r *release) shared() ([]entry, error) {
 			all = append(all, entry{strings.TrimPrefix(name, "docs/"), filepath.Join(r.src, filepath.FromSlash(name)), 0o644})
 		}
 	}
-	return all, nil
+	err := fs.WalkDir(os.DirFS(r.src), "docs", func(name string, d fs.DirEntry, err error) error {
+		if err == nil && d.Type().IsRegular() {
+			all = append(all, entry{name, filepath.Join(r.src, filepath.FromSlash(name)), 0o644})
+		}
+		return err
+	})
+	return all, err
 }
 
 // file names one of the files beside this program, as the commit has it.
