@@ -13,12 +13,12 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // TestThePageOnSecurityWorksAsPrinted types every command of the page into one shell, in a folder with the binaries.
 func TestThePageOnSecurityWorksAsPrinted(t *testing.T) {
 	parallel(t)
-	b := binaries(t)
 	if _, err := exec.LookPath("openssl"); err != nil {
 		t.Skip("the page has commands of openssl, which is not installed")
 	}
@@ -35,6 +35,26 @@ func TestThePageOnSecurityWorksAsPrinted(t *testing.T) {
 	if n := strings.Count(commands, "./shardctl "); n < 15 {
 		t.Fatalf("only %d commands found:\n%s", n, commands)
 	}
+	followPage(t, root, page, commands)
+}
+
+func TestTheProgramOfTheREADMEWorksAsPrinted(t *testing.T) {
+	parallel(t)
+	root := testutil.Result(harness.ModuleRoot())(t)
+	page := onFreePorts(t, string(testutil.Result(os.ReadFile(filepath.Join(root, "README.md")))(t)))
+	addr := regexp.MustCompile(`\{"(127.0.0.1:\d+)"\}`).FindStringSubmatch(page)[1]
+	followPage(t, root, page, strings.ReplaceAll(`
+		./shardd start --data-dir data/first --listen ADDRESS --disk-reserve=-1 2>shardd.log &
+		./shardctl init --endpoints ADDRESS
+		go run ./data/hello
+		test "$(./shardctl get user/2 --endpoints ADDRESS)" = grace
+		kill $! && wait`, "ADDRESS", addr))
+}
+
+// followPage types commands in a folder with the binaries and the programs of a page.
+func followPage(t *testing.T, root, page, commands string) {
+	t.Helper()
+	b := binaries(t)
 	dir := t.TempDir()
 	for name, binary := range map[string]string{"shardd": b.Shardd, "shardctl": b.Shardctl} {
 		if err := os.Symlink(binary, filepath.Join(dir, name)); err != nil {
