@@ -299,3 +299,16 @@ func TestAMetricMayLiveOnUnderItsWholeName(t *testing.T) {
 		}
 	}
 }
+
+func TestNewExportsAreReportedUnlessTheyAreForUsers(t *testing.T) {
+	old, today := tree(t, "", "", ""), tree(t, "client/client.go", "func Open(", "func New() {}\nfunc Open(")
+	for root, text := range map[string]string{old: "package router", today: "package router\nfunc New() {}"} {
+		if err := os.MkdirAll(filepath.Join(root, "router"), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		writeFile(t, filepath.Join(root, "router", "router.go"), text)
+	}
+	if added, err := newExports(old, today); len(added) != 1 || added[0] != "./router.New: added" {
+		t.Errorf("got %q, %v", added, err)
+	}
+}

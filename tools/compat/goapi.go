@@ -8,6 +8,7 @@ import (
 	"go/token"
 	"go/types"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -22,7 +23,34 @@ var private = []string{"bench", "cmd", "e2e", "internal", "tools"}
 // codes is the package of shardctl's exit codes. Of it only the Exit constants are compared.
 const codes = "./internal/cli"
 
-func goAPI(old, today string) ([]string, error) {
+// forUsers are the folders whose packages programs are meant to import (docs/design/overview.md).
+var forUsers = []string{"api", "client", "embed"}
+
+// goAPI returns the breaks.
+func goAPI(old, today string) (out []string, _ error) {
+	changes, err := apiChanges(old, today)
+	for _, c := range changes {
+		if !c.Compatible && (!strings.HasPrefix(c.Message, codes+".") || strings.HasPrefix(c.Message, codes+".Exit")) {
+			out = append(out, c.Message)
+		}
+	}
+	return out, err
+}
+
+// newExports returns what the packages that are not for users have added. The next release would have to keep it for ever.
+func newExports(old, today string) (out []string, _ error) {
+	changes, err := apiChanges(old, today)
+	exempt := regexp.MustCompile(`^(\.|package github.com/shardd/shardd)/(internal|` + strings.Join(forUsers, "|") + `)\b`)
+	for _, c := range changes {
+		if c.Compatible && strings.HasSuffix(c.Message, ": added") && !exempt.MatchString(c.Message) {
+			out = append(out, c.Message)
+		}
+	}
+	slices.Sort(out)
+	return out, err
+}
+
+func apiChanges(old, today string) ([]apidiff.Change, error) {
 	var modules [2]*apidiff.Module
 	var errs [2]error
 	var wg sync.WaitGroup
@@ -33,13 +61,7 @@ func goAPI(old, today string) ([]string, error) {
 	if err := cmp.Or(errs[:]...); err != nil {
 		return nil, err
 	}
-	var out []string
-	for _, c := range apidiff.ModuleChanges(modules[0], modules[1]).Changes {
-		if !c.Compatible && (!strings.HasPrefix(c.Message, codes+".") || strings.HasPrefix(c.Message, codes+".Exit")) {
-			out = append(out, c.Message)
-		}
-	}
-	return out, nil
+	return apidiff.ModuleChanges(modules[0], modules[1]).Changes, nil
 }
 
 // loadAPI reads what the public packages of the module in dir export.

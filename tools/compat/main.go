@@ -16,6 +16,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 )
 
 // A check compares one kind of thing in two checkouts and returns a line for each break.
@@ -71,6 +72,14 @@ func run(w io.Writer, root string) (bool, error) {
 			return false, fmt.Errorf("compare with %s: %w", rel.commit, err)
 		}
 		ok = ok && works
+	}
+	added, err := newExports(filepath.Join(tmp, releases[0].commit), root)
+	if err != nil {
+		return false, err
+	}
+	if len(added) > 0 {
+		fmt.Fprintf(w, "\nPackages that are not for users export these names since %s. Make internal what you can before the release:\n\n    %s\n\n",
+			releases[0].commit, strings.Join(added, "\n    "))
 	}
 	// An allowance for every release is needed as long as one release needs it, so this comes after all comparisons.
 	reported := map[*allowance]bool{}
