@@ -88,7 +88,7 @@ type meteredCluster struct {
 	db     *client.DB
 }
 
-func shardKey(i int) []byte { return fmt.Appendf(nil, "user%012d", i) }
+func startOfShard(i int) []byte { return fmt.Appendf(nil, "user%012d", i) }
 
 // newMeteredCluster creates a cluster on the first nodes of so many machines.
 func newMeteredCluster(t *testing.T, machines, nodes, shards int) *meteredCluster {
@@ -103,7 +103,7 @@ func newMeteredCluster(t *testing.T, machines, nodes, shards int) *meteredCluste
 	}
 	var splits [][]byte
 	for i := 1; i < shards; i++ {
-		splits = append(splits, shardKey(i))
+		splits = append(splits, startOfShard(i))
 	}
 	dial := grpc.WithContextDialer(c.Dial)
 	c.admin = testutil.Result(admin.Open(c.addrs[:1], dial))(t)
@@ -186,7 +186,7 @@ func (c *meteredCluster) costs() []cost {
 				}
 			}
 		})},
-		{"bytes of a read snapshot", c.during(sent, func() { testutil.Must(t, testutil.Result(c.db.All().Snapshot(ctx))(t).Close()) })},
+		{"bytes of a read snapshot", c.during(sent, func() { testutil.Must(t, testutil.Result(c.db.Snapshot(ctx))(t).Close()) })},
 	}
 }
 
@@ -218,7 +218,7 @@ func TestGrowthByDoublingStaysInItsZones(t *testing.T) {
 		value := make([]byte, 128<<10)
 		for i := range shards {
 			rand.Read(value)
-			testutil.Result(c.db.All().Put(t.Context(), shardKey(i), value))(t)
+			testutil.Result(c.db.All().Put(t.Context(), startOfShard(i), value))(t)
 		}
 		c.awaitRest()
 		var across float64

@@ -55,7 +55,7 @@ func newReporters(t *testing.T, copysets, count int) (all []*reporter, shards []
 	start := base.UserStart()
 	for i := range count {
 		d := &base.Descriptor{
-			Shard: base.ShardID(i + 3), Start: start, End: base.UserKey(shardKey(i + 1)), Epoch: base.Epoch{ConfVer: 1, Version: 2},
+			Shard: base.ShardID(i + 3), Start: start, End: base.UserKey(startOfShard(i + 1)), Epoch: base.Epoch{ConfVer: 1, Version: 2},
 			NextReplicaID: growthZones + 1,
 		}
 		for j := range growthZones {

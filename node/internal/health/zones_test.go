@@ -39,7 +39,7 @@ func TestTheZoneCheckFailsOnlyIfASaferPlacementExists(t *testing.T) {
 			d.Replicas = append(d.Replicas, base.ReplicaDesc{Store: id + 1, Role: base.RoleVoter})
 		}
 		z := newZoneAccount(nodes, set)
-		z.add(rules.NewPlanner(set).Of(""), d, func(base.StoreID) bool { return true })
+		z.add(rules.NewPlanner(set).Of(""), d, func(base.StoreID) bool { return true }, 1)
 		if got := z.result(); got.OK != c.ok || !strings.HasPrefix(got.Detail, c.want) {
 			t.Errorf("%+v: %+v", c, got)
 		}
