@@ -14,7 +14,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/freespace"
-	"github.com/shardd/shardd/internal/governor"
 )
 
 // tolerance is how much garbage a pass leaves.
@@ -41,7 +40,7 @@ type pass struct {
 	tolerance  tolerance
 	requested  bool
 	sweeps     bool // heavy overwrites have ended, so the pass first sweeps all stripes that are worth it
-	yields     bool // space is not pressing, so it pauses after each census if the governor says so
+	yields     bool // space is not pressing, so it pauses during a census if the governor says so
 	shortenLog bool // few writes are expected, so the segments of the write-ahead log are freed too
 
 	regions   []region // still to be measured; if empty at the start, the pass lists all regions
@@ -158,18 +157,14 @@ func (p *pass) compactRegions(ctx context.Context) (failure error) {
 
 // compactRegion compacts a range if it has too much garbage.
 func (p *pass) compactRegion(ctx context.Context, r lsm.Range) error {
-	began := p.State.Now()
 	inv, err := lsm.Take(p.DB)
 	if err != nil {
 		return err
 	}
-	c, err := takeCensus(ctx, p.DB, inv, r)
+	c, err := p.takeCensus(ctx, inv, r)
 	p.scanned += c.entries
 	if err != nil {
 		return err
-	}
-	if p.yields {
-		defer ctxutil.Sleep(ctx, min(p.Governor.Pause(governor.Reclaim, p.State.Now()-began), Tick))
 	}
 	wastes := func(t lsm.Table) bool {
 		return t.Overlaps(r) && layout.IsDataKey(t.Lo) && wastesFile(&t, p.tolerance.keys)
@@ -188,7 +183,7 @@ func (p *pass) compactRegion(ctx context.Context, r lsm.Range) error {
 		if wastes(*t) {
 			return true
 		}
-		own, err := takeCensus(ctx, p.DB, inv, t.Range) // the table may hold old entries that a view once needed
+		own, err := p.takeCensus(ctx, inv, t.Range) // the table may hold old entries that a view once needed
 		return err == nil && p.tooMuch(own)
 	})
 	p.noteCompacted(r)
@@ -203,7 +198,7 @@ func (p *pass) checkCompact(ctx context.Context, inv *lsm.Inventory, r lsm.Range
 		return nil
 	}
 	if !r.Contains(bottom) { // the free space may still be enough for the live rows
-		if c, err = takeCensus(ctx, p.DB, inv, bottom); err != nil {
+		if c, err = p.takeCensus(ctx, inv, bottom); err != nil {
 			return err
 		}
 		p.scanned += c.entries

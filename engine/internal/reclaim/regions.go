@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"sort"
 
@@ -13,6 +12,8 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 )
 
 // Deletes and overwrites do not read the old row, so the store does not know how much garbage they make. Pebble's estimates do
@@ -92,25 +93,29 @@ type census struct {
 	inline     uint64 // of the live bytes, those that a compaction has to copy
 }
 
+// censusStep is the number of rows after which a census may pause. They take about a millisecond.
+const censusStep = 2048
+
 // takeCensus scans the keys of a range, those in memtables included.
-func takeCensus(ctx context.Context, db *pebble.DB, inv *lsm.Inventory, r lsm.Range) (c census, err error) {
-	all, err := db.ScanStatistics(ctx, r.Lo, r.Hi, pebble.ScanStatisticsOptions{})
-	if err != nil {
-		return c, storeerr.FromPebble(err)
-	}
-	for _, n := range all.Accumulated.KindsCount {
-		c.entries += uint64(n)
-	}
-	it, err := db.NewIter(&pebble.IterOptions{LowerBound: r.Lo, UpperBound: r.Hi})
-	if err != nil {
-		return c, storeerr.FromPebble(err)
-	}
-	const trailer = 8 // the sequence number and kind, which Pebble counts with each key
-	for ok := it.First(); ok; ok = it.Next() {
-		key, value := uint64(len(it.Key())+trailer), it.LazyValue()
-		c.live += key + uint64(value.Len())
-		if c.inline += key; value.Fetcher == nil {
-			c.inline += uint64(value.Len())
+func (p *pass) takeCensus(ctx context.Context, inv *lsm.Inventory, r lsm.Range) (c census, err error) {
+	var scanned uint64
+	for rest := r; bytes.Compare(rest.Lo, rest.Hi) < 0 && ctx.Err() == nil; {
+		began := p.State.Now()
+		end, err := c.addLiveRows(p.DB, rest)
+		if err != nil {
+			return c, storeerr.FromPebble(err)
+		}
+		all, err := p.DB.ScanStatistics(ctx, rest.Lo, end, pebble.ScanStatisticsOptions{})
+		if err != nil {
+			return c, storeerr.FromPebble(err)
+		}
+		for _, n := range all.Accumulated.KindsCount {
+			c.entries += uint64(n)
+		}
+		scanned += all.BytesRead
+		rest.Lo = end
+		if p.yields {
+			ctxutil.Sleep(ctx, min(p.Governor.Pause(governor.Reclaim, p.State.Now()-began), Tick))
 		}
 	}
 	// A table may hold an old entry beside the new entry, because a view needed it. No scan sees the old entry.
@@ -120,8 +125,32 @@ func takeCensus(ctx context.Context, db *pebble.DB, inv *lsm.Inventory, r lsm.Ra
 			inTables += t.RawBytes
 		}
 	}
-	c.dead = max(all.BytesRead, inTables, c.live) - c.live
-	return c, errors.Join(storeerr.FromPebble(it.Close()), ctx.Err())
+	c.dead = max(scanned, inTables, c.live) - c.live
+	return c, ctx.Err()
+}
+
+// addLiveRows counts the first censusStep rows of a range, and returns where the others begin.
+func (c *census) addLiveRows(db *pebble.DB, r lsm.Range) (end []byte, err error) {
+	it, err := db.NewIter(&pebble.IterOptions{LowerBound: r.Lo, UpperBound: r.Hi})
+	if err != nil {
+		return nil, err
+	}
+	const trailer = 8 // the sequence number and kind, which Pebble counts with each key
+	rows := 0
+	for ok := it.First(); ok && rows < censusStep; ok = it.Next() {
+		key, value := uint64(len(it.Key())+trailer), it.LazyValue()
+		rows++
+		c.live += key + uint64(value.Len())
+		c.inline += key
+		if value.Fetcher == nil {
+			c.inline += uint64(value.Len())
+		}
+	}
+	end = r.Hi
+	if it.Valid() {
+		end = bytes.Clone(it.Key())
+	}
+	return end, it.Close()
 }
 
 // inputsOf returns the tables that a compaction of r reads, and the keys that it rewrites in the last level. Those keys may reach

@@ -33,7 +33,7 @@ func (c *Checkpoints) Pace(written int) {
 	if c.cfg.Pause == nil || c.flushes.areUrgent() {
 		return
 	}
-	logged, epoch, b := c.logged(), c.flushes.Epoch(), &c.flushes.bursts
+	logged, epoch, b := c.wal.logged.Load(), c.flushes.Epoch(), &c.flushes.bursts
 	b.mu.Lock()
 	now := c.cfg.State.Now()
 	b.ahead += int64(written) - keepUp*(logged-b.logged)
@@ -51,12 +51,6 @@ func (c *Checkpoints) Pace(written int) {
 	time.Sleep(pause)
 }
 
-// logged returns the running total of the commits' bytes.
-func (c *Checkpoints) logged() int64 {
-	end := c.wal.End()
-	return int64(end.Segment())*int64(c.cfg.SegmentBytes) + int64(end.offset())
-}
-
 // DeletionRate is the full speed of deleting files, in bytes a second.
 const DeletionRate = 512 << 20
 
@@ -67,9 +61,9 @@ func (c *Checkpoints) PaceDeletion(size int64) {
 	if c.cfg.Pause == nil || c.cfg.State.Opening() {
 		return
 	}
-	before := c.logged()
+	before := c.wal.logged.Load()
 	for range min(size/piece, mostPieces) {
-		if c.cfg.State.IsClosing() || 2*keepUp*(c.logged()-before) >= size {
+		if c.cfg.State.IsClosing() || 2*keepUp*(c.wal.logged.Load()-before) >= size {
 			return
 		}
 		time.Sleep(c.cfg.Pause(time.Second*piece/DeletionRate, false))
@@ -85,8 +79,7 @@ func (c *Checkpoints) lockSoon() {
 // SetBehind says whether compactions are behind.
 func (f *Flushes) SetBehind(behind bool) { f.bursts.behind.Store(behind) }
 
-// Unhurried wraps Flush or Checkpoints.FlushAll for background work, whose wait does not end the pauses of the flush. Without it,
-// the p99 of gets beside a pass that reclaims space is 36 times that alone (make bench-background ARGS=--slow-disk).
+// Unhurried wraps Flush or Checkpoints.FlushAll for background work, whose wait does not end the pauses of the flush.
 func (f *Flushes) Unhurried(flush func() error) func() error {
 	return func() error {
 		f.bursts.unhurried.Add(1)

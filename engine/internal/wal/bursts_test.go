@@ -29,7 +29,7 @@ func TestBackgroundWritesPauseUnlessTheyWouldFallBehind(t *testing.T) {
 			for range 11 {
 				c.Pace(spillBytes)
 				time.Sleep(time.Millisecond)
-				log.mu.open.pos += tc.committed
+				log.logged.Add(int64(tc.committed))
 			}
 			if got := time.Since(began) - 11*time.Millisecond; got != tc.want {
 				t.Errorf("%s: the writes have paused for %s", name, got)
@@ -44,7 +44,7 @@ func TestDeletionsPauseUnlessTheyWouldFallBehind(t *testing.T) {
 			log := &Log{cfg: Config{State: lifecycle.New(nil)}}
 			log.cfg.State.MarkOpened()
 			log.cfg.Pause = func(time.Duration, bool) time.Duration {
-				log.mu.open.pos += committed
+				log.logged.Add(int64(committed))
 				return time.Millisecond
 			}
 			c, began := &Checkpoints{cfg: &log.cfg, wal: log}, time.Now()

@@ -111,6 +111,7 @@ type Log struct {
 	readers sync.RWMutex
 
 	written atomic.Uint64 // bytes, since New
+	logged  atomic.Int64  // the same without the padding of frames, which can exceed small commits
 	synced  atomic.Uint64 // walPos of the next frame: all before it is durable
 	stalled atomic.Int64  // see FullSince
 	full    atomic.Bool   // commits must wait
@@ -200,6 +201,7 @@ func (w *Log) Append(b *batch.Writes) (end Pos, due bool, err error) {
 	if b.DeletesRange {
 		w.mu.rangeDeleted = f.end()
 	}
+	w.logged.Add(int64(len(f.buf) - before))
 	w.checkRoomLocked()
 	return f.end(), before < w.writeBehind() && len(f.buf) >= w.writeBehind(), nil
 }
