@@ -58,7 +58,7 @@ func newNodes(seeds []string, dial []grpc.DialOption, labels map[string]string, 
 	n.caller = rpc.NewCaller(cluster, n.met)
 	n.mu.conns = make(map[string]*rpc.Conn)
 	n.mu.addrs = make(map[base.StoreID]string)
-	n.unfollow = members.Follow(n.refreshMembers)
+	n.unfollow = members.Follow(members.Interval, n.refreshMembers)
 	for _, s := range seeds {
 		if _, err := n.conn(s); err != nil {
 			_ = n.close() // the bad address is the error to report

@@ -210,7 +210,7 @@ func (m *member) loops() []func(context.Context) {
 		m.access.WriteFirst,
 		m.peers.Rejoin,
 		m.peers.WarnWhileIsolated,
-		func(ctx context.Context) { m.fences.CheckRemoved(ctx, n.cfg.Settings.ReportInterval) },
+		func(ctx context.Context) { m.fences.CheckRemoved(ctx, n.cfg.Settings.ReportInterval, m.meta.IsHere()) },
 		m.recoverer.Run,
 		m.spaceLoop,
 		m.index.Run,

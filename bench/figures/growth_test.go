@@ -171,10 +171,14 @@ func (c *meteredCluster) costs() []cost {
 	const seconds = 4
 	ofLeader := leader.sent.Load()
 	ofAll := c.during(sent, func() { time.Sleep(seconds*time.Second + time.Millisecond) })
+	var open []float64
+	for _, m := range c.meters {
+		open = append(open, float64(m.open.Load()))
+	}
 	return []cost{
 		{"bytes a second from the idle meta leader", float64(leader.sent.Load()-ofLeader) / seconds},
 		{"bytes a second from all idle nodes", ofAll / seconds},
-		{"open connections", c.total(func(m *meter) int64 { return m.open.Load() })},
+		{"open connections of the median node, times the nodes", median(open) * float64(len(open))},
 		{"connections of `health`", c.during(dials, func() {
 			asker := verdict.Asker{
 				At:       func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.Address), nil },

@@ -64,7 +64,7 @@ func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 		dial: append(rpc.DialOptions(), opts...), caller: rpc.NewCaller(cluster, nil),
 	}}
 	c.conns.mu.byAddr = make(map[string]*rpc.Conn)
-	c.conns.unfollow = members.Follow(c.refreshMembers)
+	c.conns.unfollow = members.Follow(time.Second, c.refreshMembers) // a short command is over by then
 	for _, e := range endpoints {
 		if _, err := c.conns.get(e); err != nil {
 			_ = c.Close() // the bad endpoint is the error to report

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node"
 )
 
@@ -225,7 +226,7 @@ func (f *fleet) awaitShards(what string, check func(*pb.ShardInfo) error) {
 func (f *fleet) awaitSpread() {
 	f.awaitShards("every shard has its voters in three zones", func(s *pb.ShardInfo) error {
 		for _, voters := range voterSets(s.GetReplicas()) {
-			if len(voters) != fleetVoters || f.truth.zonesOf(voters) != fleetVoters {
+			if !isComplete(base.ShardID(s.GetShardId()).String(), voters) || f.truth.zonesOf(voters) != fleetVoters {
 				return fmt.Errorf("its voters are %s", f.truth.describe(voters))
 			}
 		}

@@ -206,7 +206,7 @@ type spreadAudit struct {
 
 type auditedShard struct {
 	confVer uint64
-	voters  []uint64             // the last set of fleetVoters voters
+	voters  []uint64             // the last complete set
 	added   map[uint64]time.Time // when each node got its replica, which is about when it was chosen
 }
 
@@ -255,11 +255,16 @@ func (a *spreadAudit) see(descriptor string) {
 	}
 	s.added = added
 	for _, voters := range voterSets(replicas) {
-		if len(voters) == fleetVoters {
+		if isComplete(name, voters) {
 			a.judgeLocked(name, s, voters)
 			s.voters = voters
 		}
 	}
+}
+
+// isComplete reports whether a shard may rest with so many voters. The meta shard of a large fleet without rules has five.
+func isComplete(shard string, voters []uint64) bool {
+	return len(voters) == fleetVoters || (shard == "s1" && len(voters) == 5)
 }
 
 func parseReplicas(text string) (replicas []*pb.ReplicaInfo) {

@@ -131,9 +131,8 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 			"cannot simulate %d added nodes; the limit is %d", len(req.AddNodes), maxAdded)
 	}
 	cfg := p.PlanConfig()
-	cfg.Off = 0                                    // simulate as if nothing were paused
-	cfg.Rules = rules.NewPlanner(p.Placing(p.Set)) // a planner has state, so do not share the driver's
-	send, receive := s.Snapshots.SetLimits(0, 0)   // changes nothing
+	cfg.Off = 0                                  // simulate as if nothing were paused
+	send, receive := s.Snapshots.SetLimits(0, 0) // changes nothing
 	trial := plan.Trial{Rate: max(min(send, receive)/uint64(cfg.StoreSnapshots), 1)}
 	for _, text := range req.AddNodes {
 		labels, err := parseLabels(text)
@@ -142,13 +141,13 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 		}
 		trial.Add = append(trial.Add, labels)
 	}
+	set := p.Set
 	if req.RulesYaml != "" {
-		set, err := rules.Parse("rules", []byte(req.RulesYaml))
+		set, err = rules.Parse("rules", []byte(req.RulesYaml))
 		if err != nil {
 			return nil, status.Error(codes.InvalidArgument, err.Error())
 		}
 		set.ByRegion = p.Set.ByRegion
-		trial.Rules = rules.NewPlanner(p.Placing(set))
 	}
 	var v *plan.View
 	s.View.Read(func(live *plan.View) { v = live.Clone() })
@@ -175,6 +174,7 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 			return nil, status.Errorf(codes.NotFound, "no node has the label %s", req.Lose)
 		}
 	}
+	cfg.Rules = rules.NewPlanner(p.Placing(set, trial)) // a planner has state, so do not share the driver's
 	return simulationProto(plan.Simulate(v, cfg, trial)), nil
 }
 

@@ -281,6 +281,9 @@ func (a *Authorizer) call(ctx context.Context, p *authorization, method string, 
 		return nil, transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
 			fmt.Sprintf("%s may ask only about itself", p.who))
 	}
+	if q, ok := req.(*pb.LookupRequest); ok && q.ShardId != 0 {
+		return nil, transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf("%s may look up only keys", p.who))
+	}
 	resp, err := next(ctx, req)
 	if err == nil {
 		err = viewer{p, a.seed}.redact(method, req, resp)

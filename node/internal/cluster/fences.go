@@ -83,9 +83,15 @@ func (f *Fences) ExitIfRemoved(err error) {
 
 // CheckRemoved asks the neighbours whether this node still belongs to the cluster, and retries silent peers after each
 // interval. A starting node has to ask, because it may share no shard with the nodes that know of its removal.
-func (f *Fences) CheckRemoved(ctx context.Context, interval time.Duration) {
+//
+// A node with a replica of the meta shard asks all nodes. Otherwise many nodes that a recovery has given up could return together, and
+// go on as the old cluster. Once they have lost their meta leader, their search for one meets the survivors.
+func (f *Fences) CheckRemoved(ctx context.Context, interval time.Duration, hasMeta bool) {
 	const attempts = 10
 	self, pending := f.Peers.Self, f.Peers.Neighbours()
+	if hasMeta {
+		pending = f.Peers.Others()
+	}
 	for range attempts {
 		for id, addr := range pending {
 			ask, cancel := context.WithTimeout(ctx, ProbeTimeout)

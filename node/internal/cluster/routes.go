@@ -225,7 +225,7 @@ func (rt *Routes) routesFor(ctx context.Context, req *pb.LookupRequest) ([]route
 	if req.OwnReplica {
 		return rt.readOwnReplica(ctx, req.Key, limit, req.Reverse)
 	}
-	if req.ShardId != 0 && caller.IsForwarded(ctx) {
+	if req.ShardId != 0 {
 		if d, ok := rt.cfg.Reports.Descriptor(base.ShardID(req.ShardId)); ok {
 			return []router.Route{{Desc: d}}, nil
 		}

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
@@ -17,7 +18,8 @@ import (
 const wideMeta, wideMetaFrom = 5, 7
 
 // withWideMeta returns the rules by which the driver places replicas. That is set itself, unless the meta shard should have more replicas.
-func withWideMeta(set *rules.Set, members []plan.Member) *rules.Set {
+// Members that are down count for the size of the cluster, but the others must have room for a safe placement.
+func withWideMeta(set *rules.Set, members []plan.Member, down []base.StoreID) *rules.Set {
 	if len(members) < wideMetaFrom {
 		return set
 	}
@@ -35,13 +37,16 @@ func withWideMeta(set *rules.Set, members []plan.Member) *rules.Set {
 	before := &rules.Planned{Fitter: rules.NewFitter(wide.Rule(at))}
 	wide.Rules[at].Replicas = new(wideMeta)
 	after := &rules.Planned{Fitter: rules.NewFitter(wide.Rule(at))}
-	allowed := 0
-	for _, m := range members {
-		if ok, _ := after.Fitter.Allows(rules.Store{ID: m.ID, Labels: m.Labels}); ok {
-			allowed++
-		}
+	isDown := func(m plan.Member) bool { return slices.Contains(down, m.ID) }
+	allowed := slices.DeleteFunc(slices.Clone(members), func(m plan.Member) bool {
+		ok, _ := after.Fitter.Allows(rules.Store{ID: m.ID, Labels: m.Labels})
+		return !ok
+	})
+	if len(allowed) < wideMetaFrom+after.Learners {
+		return set
 	}
-	if allowed < wideMetaFrom+after.Learners || losesADomain(members, before, after) {
+	running := slices.DeleteFunc(allowed, isDown)
+	if len(running) < wideMeta+after.Learners || losesADomain(running, before, after) {
 		return set
 	}
 	return &wide
@@ -60,7 +65,7 @@ func losesADomain(members []plan.Member, before, after plan.Rule) bool {
 	return false
 }
 
-// Staying returns the nodes that are meant to hold replicas. It includes those that are down, so that a failure changes no rule.
+// Staying returns the nodes that are meant to hold replicas.
 func (r *Reports) Staying(ctx context.Context, cache *jobs.Marks) (members []plan.Member, err error) {
 	nodes, err := r.Nodes(ctx)
 	if err != nil {
@@ -75,4 +80,29 @@ func (r *Reports) Staying(ctx context.Context, cache *jobs.Marks) (members []pla
 		}
 	}
 	return members, err
+}
+
+// Down returns the nodes whose replicas the driver replaces.
+func (c *View) Down() (down []base.StoreID) {
+	c.Read(func(v *plan.View) {
+		for _, s := range v.Stores() {
+			if s.Down() {
+				down = append(down, s.ID)
+			}
+		}
+	})
+	return down
+}
+
+// Placing returns the rules by which the driver places replicas after a change of the nodes, if the operator's rules are set. Health goes
+// by set alone.
+func (p *Policy) Placing(set *rules.Set, change plan.Trial) *rules.Set {
+	if !p.node.Gate.Allows(clusterversion.V6) { // an older driver would shrink the meta shard again
+		return set
+	}
+	members := slices.DeleteFunc(slices.Clone(p.members), func(m plan.Member) bool { return slices.Contains(change.Remove, m.ID) })
+	for i, labels := range change.Add {
+		members = append(members, plan.Member{ID: ^base.StoreID(i), Labels: labels})
+	}
+	return withWideMeta(set, members, slices.Concat(p.down, change.Lose))
 }

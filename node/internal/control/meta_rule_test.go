@@ -1,6 +1,7 @@
 package control
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
@@ -11,12 +12,15 @@ import (
 
 func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
 	for _, c := range []struct {
-		zones, rules string
+		zones, rules string // a node with a capital letter is down
 		want         int
 	}{
 		{"abcabc", "", 3},
 		{"abcabca", "", 5},
 		{"aaaaaaa", "", 5},
+		{"Abcabca", "", 5},
+		{"aBCabca", "", 3},
+		{"AAAaaaa", "", 3},
 		{"aaaaabc", "", 3},
 		{"abcabcabc", "defaults: {replicas: 3}", 3},
 		{"abcabcabc", "rules: [{name: m, shards: system, replicas: 7}]", 7},
@@ -24,12 +28,16 @@ func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
 		{"abcabcabc", "rules: [{name: m, shards: system, constraints: {required: [zone=a]}}]", 3},
 	} {
 		var members []plan.Member
+		var down []base.StoreID
 		for i, zone := range c.zones {
-			members = append(members, plan.Member{ID: base.StoreID(i + 1), Labels: map[string]string{"zone": string(zone)}})
+			members = append(members, plan.Member{ID: base.StoreID(i + 1), Labels: map[string]string{"zone": strings.ToLower(string(zone))}})
+			if zone < 'a' {
+				down = append(down, members[i].ID)
+			}
 		}
 		written := testutil.Result(rules.Parse("rules", []byte(c.rules)))(t)
 		text := string(written.Marshal())
-		set := withWideMeta(written, members)
+		set := withWideMeta(written, members, down)
 		if got := set.Rule(set.For(base.SystemStart())).Replicas; got != c.want {
 			t.Errorf("%+v: %d replicas", c, got)
 		}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
@@ -45,13 +46,15 @@ type Policy struct {
 	balance placement.Balance
 	growth  plan.Growth    // of this node's driver; the zero value on other nodes
 	forPlan *rules.Planner // Placing(Set) in the planner's form; use it only under the lock of the View
-	members []plan.Member  // none below cluster version 6, because an older driver would shrink the meta shard again
+	members []plan.Member
+	down    []base.StoreID
 }
 
 // PolicyCache caches the Policy that is stored in the meta shard. It is safe for concurrent use.
 type PolicyCache struct {
-	// Members returns the nodes that are meant to hold replicas. Set it before the first read.
+	// Members returns the nodes that are meant to hold replicas, and Down those that are lost. Set both before the first read.
 	Members func(context.Context) ([]plan.Member, error)
+	Down    func() []base.StoreID
 
 	dir   *placement.Directory
 	clock clock.Clock
@@ -118,12 +121,13 @@ func (b *PolicyCache) Reload(ctx context.Context) (Policy, error) {
 		set.ByRegion = byRegion
 		next.Revision, next.YAML, next.Set = rec.Revision, rec.YAML, set
 	}
-	if b.Members != nil && old.node.Gate.Allows(clusterversion.V6) {
+	if b.Members != nil {
+		next.down = b.Down()
 		if next.members, err = b.Members(ctx); err != nil {
 			return old, fmt.Errorf("read the nodes: %w", err)
 		}
 	}
-	placing := next.Placing(next.Set)
+	placing := next.Placing(next.Set, plan.Trial{})
 	isWide, wasWide := placing != next.Set, old.forPlan.Set() != old.Set
 	if next.Set != old.Set || isWide != wasWide { // a new planner checks all shards again
 		next.forPlan = rules.NewPlanner(placing)
@@ -204,9 +208,6 @@ func (p *Policy) Effective(start []byte) rules.Effective {
 	set := p.forPlan.Set()
 	return set.Rule(set.For(start))
 }
-
-// Placing returns the rules by which the driver places replicas if the operator's rules are set. Health goes by the latter alone.
-func (p *Policy) Placing(set *rules.Set) *rules.Set { return withWideMeta(set, p.members) }
 
 // splitTarget returns the split size for a shard that starts at a routing key, and the key group that a split must keep
 // together. The group's Count is 0 if the rule defines no group.

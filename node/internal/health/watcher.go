@@ -103,7 +103,11 @@ func (w *Watcher) AwaitRejoin(ctx context.Context) {
 			w.OnReady()
 			return
 		}
-		ctxutil.Sleep(ctx, max(pause, time.Duration(st.GetShards())*pausePerShard))
+		forShards := time.Duration(st.GetShards()) * pausePerShard
+		if st.GetClusterId() != "" { // a release up to 0.4.0 has sent the whole status, for which it reads the whole index
+			forShards *= 10
+		}
+		ctxutil.Sleep(ctx, max(pause, forShards))
 	}
 }
 

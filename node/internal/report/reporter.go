@@ -33,6 +33,8 @@ const (
 	retryInterval = 50 * time.Millisecond
 	// reportGap is the minimum time between two reports. Changes within that time share one report.
 	reportGap = 5 * time.Millisecond
+	// retriedPerReport is how many unchanged members a report looks at, in the mean.
+	retriedPerReport = 16
 	// confirmWithin is how long a follower that has caught up usually needs to confirm its position. While one is expected to, the
 	// next report follows after half of that time.
 	confirmWithin = 200 * time.Millisecond
@@ -100,12 +102,16 @@ func (rp *Reporter) Flaws(id base.StoreID) leadrank.Flaws {
 // Member returns what the meta leader has said about a node, or nil.
 func (rp *Reporter) Member(id base.StoreID) *pb.Member { return rp.members.All()[uint64(id)] }
 
-// learnMembers acts on the whole list each time, which retries whatever has failed.
+// learnMembers acts on the whole list if it has changed. It also does so now and then, which retries whatever has failed.
 func (rp *Reporter) learnMembers(resp *pb.ReportResponse) {
+	before := rp.members.Digest()
 	if resp.Members != nil {
 		rp.members.Apply(resp.Members)
 	} else {
 		rp.members.Set(listedMembers(resp))
+	}
+	if every := uint64(len(rp.members.All())/retriedPerReport + 1); rp.members.Digest() == before && rp.number%every != 0 {
+		return
 	}
 	var removed []uint64
 	addrs := make(map[uint64]string)

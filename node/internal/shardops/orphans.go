@@ -234,6 +234,7 @@ func (or *Orphans) indexedDescs(ctx context.Context, o shard.Orphan) (own, owner
 		if owner != nil && owner.Shard == o.Shard {
 			return owner, owner, nil
 		}
+		return nil, owner, status.Errorf(codes.NotFound, "no shard %s", o.Shard) // a shard keeps its start key
 	}
 	own, err = or.Shards.Routes.FindInIndex(ctx, o.Shard)
 	return own, owner, err

@@ -30,7 +30,7 @@ func newStatus(o *env.Conn) *cobra.Command {
 			if err := o.RequireCluster(ctx, a); err != nil {
 				return err
 			}
-			// A user who is not an admin may see only the nodes.
+			// Only admins may list the jobs, or get the details from an older release.
 			st, err := inventory(a).Detailed(ctx, nil)
 			if st == nil || (err != nil && !errors.Is(err, admin.ErrDenied)) {
 				return err
