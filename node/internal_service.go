@@ -59,6 +59,9 @@ func (n *Node) checkCluster(req any) error {
 	if err != nil {
 		return err
 	}
+	if m := n.member.Load(); m != nil && m.cluster == c { // Ident copies the records of all nodes
+		return nil
+	}
 	if id, ok := n.eng.Ident(); ok && id.Cluster != c {
 		return cluster.WrongCluster(n.addr, id.Cluster, c)
 	}

@@ -252,6 +252,9 @@ func (n *Node) exitError(code int, err error) error {
 
 // self returns the node's id, 0 while it has none.
 func (n *Node) self() base.StoreID {
+	if m := n.member.Load(); m != nil {
+		return m.self
+	}
 	id, _ := n.eng.Ident()
 	return id.Store
 }

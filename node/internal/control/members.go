@@ -15,18 +15,16 @@ import (
 	"github.com/shardd/shardd/placement"
 )
 
-// Each report pays for membersPerReport members, and the list is built again once it is paid for, or memberListTTL old. So a report
-// costs the same in any cluster, and the list of a small cluster is always current.
+// A list of up to fewMembers is built for each report. A longer one is used for memberListTTL, so a report costs the same in any cluster.
 const (
-	membersPerReport = 16
-	memberListTTL    = 250 * time.Millisecond
+	fewMembers    = 16
+	memberListTTL = 250 * time.Millisecond
 )
 
 // memberList is what the meta leader tells all nodes about each other.
 type memberList struct {
 	members.List
 	turn      *semaphore.Weighted // guards the rest, also while the meta shard is read
-	paid      int
 	expires   time.Duration
 	etcdPorts map[uint64][]byte
 }
@@ -63,8 +61,7 @@ func (r *Receiver) refreshMembers(ctx context.Context, req *pb.ReportRequest) er
 	}
 	defer l.turn.Release(1)
 	l.etcdPorts[req.NodeId] = req.EtcdPort
-	l.paid += membersPerReport
-	if l.paid < len(l.All()) && r.clock.Boot() < l.expires {
+	if len(l.All()) > fewMembers && r.clock.Boot() < l.expires {
 		return nil
 	}
 	list, err := r.listMembers(ctx)
@@ -75,7 +72,6 @@ func (r *Receiver) refreshMembers(ctx context.Context, req *pb.ReportRequest) er
 		m.EtcdPort = l.etcdPorts[id]
 	}
 	l.Set(list)
-	l.paid = 0
 	l.expires = r.clock.Boot() + memberListTTL
 	return nil
 }
