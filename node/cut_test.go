@@ -120,6 +120,44 @@ func TestEveryCutSucceedsAndIsOneInstantWhileLeadersChange(t *testing.T) {
 	})
 }
 
+func TestCutsAndViewsDoNotPauseWritesForASlowDisk(t *testing.T) {
+	for name, slowLeader := range map[string]bool{"of the leader": true, "of both followers": false} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			ps := startSettled(t, 3, 2)
+			newLedger(1).put(t, ps[0], 10, 2)
+			views := ps[0].member().views
+			leader, _, _ := ps[0].member().store.Leader(2)
+			for _, p := range ps {
+				if (p.store() == leader) == slowLeader {
+					p.Disk().DelayLogSyncs(300 * time.Millisecond)
+				}
+			}
+			ctx, stop := context.WithCancel(t.Context())
+			defer stop()
+			var wg sync.WaitGroup
+			var w alternatingWriter
+			wg.Go(func() { w.run(ctx, t, ps[1]) })
+			var states []twoShardState
+			for range 8 {
+				time.Sleep(170 * time.Millisecond)
+				after := w.acknowledged()
+				cut := testutil.Result(views.Cut(ctx, nil))(t)
+				states = append(states, twoShardState{after, [2]uint64{cut.Shards[0].Stamp, cut.Shards[1].Stamp}})
+				opened := testutil.Result(views.OpenView(ctx, &pb.OpenViewRequest{}))(t)
+				if opened.HeldUs > 5000 {
+					t.Errorf("writes were paused for %d µs", opened.HeldUs)
+				}
+				testutil.Result(views.CloseView(ctx, &pb.CloseViewRequest{ViewId: opened.ViewId}))(t)
+			}
+			stop()
+			wg.Wait()
+			for _, s := range states {
+				w.check(t, s)
+			}
+		})
+	}
+}
+
 func TestViewsAreOneInstantBelowClusterVersion5(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		var ps []*proc

@@ -20,6 +20,10 @@ import (
 
 // This file has the workers' side of write pauses (docs/design/views.md). reservation.go has the steps that a view takes.
 // All of this state is in memory, and none of it wakes a quiesced replica.
+//
+// A pause stops a leader at its commit index. It does not wait for the entries in flight, because one slow disk would then keep all
+// shards paused. Instead the leader delays the acknowledgements of those entries, which looks to Raft like a slow network. Nobody
+// can have seen an entry that its leader has not committed, so such writes take effect after the cut.
 
 const (
 	// MaxHold is the longest time for which a write waits, however many pauses overlap.
@@ -43,6 +47,7 @@ type heldLeaders struct {
 	w         *worker
 	shares    []*reservedShare
 	blocked   map[*replica]time.Duration // leaders whose writes wait, and since when
+	acks      map[*replica][]inMessage   // acknowledgements that wait with those writes
 	withheld  map[*replica]struct{}      // followers whose committed entries wait
 	postponed map[*replica]postponedCalls
 	rests     map[base.ShardID]coolDown
@@ -51,7 +56,7 @@ type heldLeaders struct {
 // reservedShare is one worker's share of a Reservation. Only that worker changes it.
 type reservedShare struct {
 	leaders map[*replica]*reservedLeader // fixed once the pause has begun
-	written []*reservedLeader            // those whose logs have grown since they were described
+	written []*reservedLeader            // those that have appended or committed entries since they were described
 
 	joined, paused, resumed, ended bool
 	since                          time.Duration // when the pause began
@@ -90,12 +95,13 @@ func (l *heldLeaders) join(p *reservedShare) {
 	if l.rests == nil {
 		l.blocked, l.withheld = make(map[*replica]time.Duration), make(map[*replica]struct{})
 		l.postponed, l.rests = make(map[*replica]postponedCalls), make(map[base.ShardID]coolDown)
+		l.acks = make(map[*replica][]inMessage)
 	}
 	p.joined = true
 	l.shares = append(l.shares, p)
 }
 
-// noteEntries is told of every Ready that writes, so it sees each log that grows, for whatever reason (C3).
+// noteEntries is told of every Ready that writes or commits, so it sees each log that advances, for whatever reason (C3).
 func (l *heldLeaders) noteEntries(r *replica) {
 	for _, p := range l.shares {
 		if leader := p.leaders[r]; leader != nil {
@@ -126,9 +132,24 @@ func (l *heldLeaders) blocks(r *replica) bool {
 	return l.w.now < since+MaxHold
 }
 
+// delays reports whether a message could commit an entry during a pause (C1). If so, it keeps the message until a pause ends.
+func (l *heldLeaders) delays(r *replica, m *inMessage) bool {
+	mayCommit := m.msg.Type == raftpb.MsgAppResp && !m.msg.Reject && m.msg.Index > r.commit.Load()
+	if !mayCommit || !l.blocks(r) {
+		return false
+	}
+	l.acks[r] = append(l.acks[r], *m)
+	return true
+}
+
 // resume ends the pause of a share. The cool-down takes time for each shard, so it is charged in the next pass.
 func (l *heldLeaders) resume(p *reservedShare) {
 	p.resumed = true
+	for r, acks := range l.acks { // another pause delays them again
+		r.in.putBack(l.w.store, acks)
+		l.w.activate(r)
+	}
+	clear(l.acks)
 	for r := range l.blocked {
 		if !l.has(r) {
 			delete(l.blocked, r)
@@ -251,7 +272,7 @@ func mayHold(r *replica) bool {
 	return st.RaftState == raft.StateLeader && st.LeadTransferee == 0 && r.appliedState().Term == st.Term
 }
 
-// HeldShard is a shard at the end of its leader's Raft log.
+// HeldShard is a shard at its leader's commit index.
 type HeldShard struct {
 	Desc     *base.Descriptor
 	Index    uint64
@@ -259,6 +280,10 @@ type HeldShard struct {
 	Parts    *apply.Parts
 	CaughtUp []base.StoreID // whose logs reach Index: a quorum at least
 }
+
+// pauseIndex returns the index at which a pause would stop a leader now. The published commit index would not do, because that of
+// a shard's only voter follows its disk without any acknowledgement.
+func pauseIndex(r *replica) uint64 { return r.worker.rn.BasicStatus().Commit }
 
 // describe notes a leader's state at an index. It fails unless the replica has applied exactly that index, and serves its range.
 func (l *reservedLeader) describe(index uint64) bool {
@@ -355,7 +380,7 @@ func (s *Store) Holdable(ctx context.Context, spans wire.Spans) ([]*base.Descrip
 	return slices.DeleteFunc(descs, func(d *base.Descriptor) bool { return d == nil }), slices.Max(rests), nil
 }
 
-// Hold stops the proposals of the shards of spans that this store leads and can hold. It returns once their logs are applied
+// Hold stops the writes of the shards of spans that this store leads and can hold. It returns once their commits are applied
 // here. The caller calls release in any case, also after an error; that waits until the workers know, or its ctx ends.
 //
 // With Holdable, Pin and Confirm it opens a view below cluster version 5. That pause takes time for each shard, unlike a Reservation's.

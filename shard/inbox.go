@@ -156,6 +156,18 @@ func (in *inbox) pushFirst(m *engine.SnapshotMeta) {
 	}
 }
 
+// putBack returns acknowledgements to the front of the inbox, even if it is full.
+func (in *inbox) putBack(s *Store, acks []inMessage) {
+	size := int64(len(acks)) * messageOverhead
+	in.Lock()
+	defer in.Unlock()
+	if in.closed == wire.OK {
+		in.msgBytes += size
+		s.used.inbox.Add(size)
+		in.msgs = slices.Insert(in.msgs, 0, acks...)
+	}
+}
+
 // Unreachable tells a local replica that an append to another replica was lost.
 func (s *Store) Unreachable(shard base.ShardID, from, to base.ReplicaID) {
 	r := s.replicas.lookup(shard)

@@ -17,9 +17,9 @@ import (
 // Reservation is a store's part in one consistent cut of many shards (docs/design/views.md). Its steps are, in this order:
 //
 //	Add       describes leaders, and postpones their splits, merges, moves and transfers (C5)
-//	Pause     stops their proposals (C1), and describes again those that were written since
+//	Pause     stops their proposals and commits (C1), and describes again those that were written since
 //	OpenView  copies them
-//	Resume    lets the writes go on, and checks that no log has grown during the pause (C3)
+//	Resume    lets the writes go on, and checks that no log has advanced during the pause (C3)
 //	Confirm   checks that the leaders still lead (C3)
 //	Pin       copies the followers (C6)
 //	End       must be called in any case, and may come at any time
@@ -74,7 +74,7 @@ func (res *Reservation) leaders() (out []*reservedLeader) {
 }
 
 // Add reserves the shards of spans that this store leads, except those that are splitting, merging or changing their leader. It
-// returns them, and how long the caller has to let them rest before Pause (C4). A shard with writes in flight has only its Desc,
+// returns them, and how long the caller has to let them rest before Pause (C4). A shard with unapplied commits has only its Desc,
 // and Pause returns the rest. Add may be repeated, but adds nothing after Pause.
 func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard, time.Duration, error) {
 	replicas := res.store.holds.leadersOf(spans)
@@ -94,7 +94,7 @@ func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard,
 		}
 		l.term = r.lead.Load().term
 		// The caller may get only one of two results for a shard. Pause then tells it what counts.
-		if again || !l.describe(r.lastIndex()) {
+		if again || !l.describe(pauseIndex(r)) {
 			l.held = HeldShard{Desc: r.desc.Load()}
 			p.markWritten(l)
 		}
@@ -105,7 +105,7 @@ func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard,
 	return slices.DeleteFunc(shards, func(h HeldShard) bool { return h.Desc == nil }), slices.Max(rests), nil
 }
 
-// Pause stops the proposals of the reserved shards for at most MaxHold. Once their logs are applied here, it returns the shards
+// Pause stops the writes of the reserved shards for at most MaxHold. Once their commits are applied here, it returns the shards
 // for which the result of Add is outdated. The store's followers in the spans of followed stop applying entries, until Pin or End.
 func (res *Reservation) Pause(ctx context.Context, followed wire.Spans) ([]HeldShard, error) {
 	type draining struct {
@@ -123,7 +123,7 @@ func (res *Reservation) Pause(ctx context.Context, followed wire.Spans) ([]HeldS
 				return fmt.Errorf("%s has lost its leader", l.r.shard)
 			}
 			l.written = false
-			written[w.index] = append(written[w.index], draining{l, l.r.lastIndex()})
+			written[w.index] = append(written[w.index], draining{l, pauseIndex(l.r)})
 		}
 		p.written = nil
 		return nil
@@ -170,7 +170,7 @@ func (res *Reservation) OpenView(spans wire.Spans) (*engine.MultiView, error) {
 	return res.store.engine.OpenMultiView(descs)
 }
 
-// Resume ends the pause. It returns nil if no reserved shard has appended an entry since Pause (C3). It may be repeated.
+// Resume ends the pause. It returns nil if no reserved shard has appended or committed an entry since Pause (C3). It may be repeated.
 func (res *Reservation) Resume(ctx context.Context) error {
 	return res.onShares(ctx, func(w *worker, p *reservedShare) error {
 		res.resume(w, p)
@@ -178,7 +178,7 @@ func (res *Reservation) Resume(ctx context.Context) error {
 		case !p.paused:
 			return errNotReserved
 		case len(p.written) > 0:
-			return fmt.Errorf("the Raft log of %s has grown during its write pause", p.written[0].r.shard)
+			return fmt.Errorf("the Raft log of %s has advanced during its write pause", p.written[0].r.shard)
 		}
 		return nil
 	})

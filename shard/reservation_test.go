@@ -88,6 +88,36 @@ func TestAPauseReportsOnlyTheShardsThatWereWrittenSinceTheSurvey(t *testing.T) {
 	testutil.Must(t, busy.confirm())
 }
 
+func TestAPauseNeitherAwaitsNorCommitsTheEntriesInFlight(t *testing.T) {
+	for _, outlasted := range []bool{false, true} {
+		c, lead := liveShard(t, nil)
+		version := c.put(7, "a", "2").Arg
+		res, _ := c.reserve(lead)
+		deliverAcks := c.holdMessages(lead)
+		a := newAnswers(t)
+		c.write(lead, op(wire.OpPut, 7, "a", "3"), a, 0)
+		c.settle()
+		if held := res.pause(); len(held) != 1 || held[0].Stamp != version {
+			t.Fatalf("paused at %+v, want version %d", held, version)
+		}
+		overlapping, _ := c.reserve(lead)
+		overlapping.pause()
+		deliverAcks()
+		c.settle()
+		overlapping.end()
+		if a.missing() != 1 {
+			t.Fatal("the write was committed during the pause")
+		}
+		if outlasted {
+			c.until("the write outlasts the pause", func() bool { return a.missing() == 0 })
+		}
+		err := res.resume()
+		if (err != nil) != outlasted || a.missing() != 0 {
+			t.Errorf("outlasted %t: the pause ends with %v, and %d writes wait", outlasted, err, a.missing())
+		}
+	}
+}
+
 func TestAReservationThatWasBrokenIsNotConfirmed(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	outlasted, _ := c.reserve(lead)

@@ -551,6 +551,9 @@ func (w *worker) step(r *replica) {
 func (w *worker) stepMessages(r *replica) {
 	for i := range w.msgs {
 		m := &w.msgs[i]
+		if len(w.holds.shares) > 0 && w.holds.delays(r, m) {
+			continue
+		}
 		r.learnPeer(base.ReplicaID(m.msg.From), m.store)
 		if m.msg.Reject || m.msg.Term != r.worker.term || !overlap.Replicates(m.msg.Type) {
 			w.wake(r) // among other things, a replica that looks for a leader then gets a heartbeat (V12)
@@ -596,6 +599,8 @@ func (w *worker) ready(r *replica) bool {
 	stores, last := termOrVote || len(rd.Entries) > 0, uint64(0)
 	if stores {
 		last = rw.disk.Write(rd.Entries)
+	}
+	if stores || hard {
 		w.holds.noteEntries(r)
 	}
 	exclusive := rw.disk.Syncing() && (w.store.cfg.NoOverlap || rw.disk.Exclusive(&rd, termOrVote, rw.leads))

@@ -104,7 +104,7 @@ func (s *Service) holdReserved(req *pb.HoldShardsRequest) (*pb.HoldShardsRespons
 	shards, err := h.shards.Pause(ctx, followed)
 	if err != nil {
 		h.end()
-		return nil, status.Errorf(codes.Unavailable, "the writes in flight were not applied in time: %v", err)
+		return nil, status.Errorf(codes.Unavailable, "the committed writes were not applied in time: %v", err)
 	}
 	s.keepParts(h, shards)
 	resp := &pb.HoldShardsResponse{Shards: describeHeld(shards, spans), Reservation: h.number}

@@ -41,8 +41,8 @@ const (
 	firstPause = 2 * time.Millisecond
 	lastPause  = 200 * time.Millisecond
 
-	// The first holds end early by themselves. One slow sync would otherwise stop the writes of all shards for as long, and
-	// a moment later the disk is mostly free again.
+	// The first holds end early by themselves. One node that stalls would otherwise stop the writes of all shards for as long, and
+	// a moment later it mostly responds again.
 	briefHolds    = 5
 	briefHold     = 10 * time.Millisecond
 	briefPerShard = 60 * time.Microsecond

@@ -75,7 +75,7 @@ func (s *Service) holdUnreserved(req *pb.HoldShardsRequest) (*pb.HoldShardsRespo
 	})
 	if err != nil {
 		h.end()
-		return nil, status.Errorf(codes.Unavailable, "the writes in flight were not applied in time: %v", err)
+		return nil, status.Errorf(codes.Unavailable, "the committed writes were not applied in time: %v", err)
 	}
 	return &pb.HoldShardsResponse{Shards: describeHeld(shards, spans)}, nil
 }
