@@ -20,8 +20,8 @@ type Config struct {
 	// Off lists the paused parts of the planner.
 	Off Parts
 
-	// Operators limits the operators that run at the same time (64). Raise it in big clusters. Each operator costs the
-	// meta shard a few writes.
+	// Operators limits the operators that run at the same time (64). Growth has a limit for big clusters. Each operator
+	// costs the meta shard a few writes.
 	Operators int
 	// StoreSnapshots limits the replicas that move to one store at the same time, and those that move away from it (4
 	// each).
@@ -115,6 +115,8 @@ func ParsePart(s string) (Parts, error) {
 // Names returns the words of the parts.
 func (p Parts) Names() []string { return namesOf(p, partNames[:]) }
 
+const defaultOperators = 64
+
 // WithDefaults returns the settings with every zero field filled in.
 func (c Config) WithDefaults() Config {
 	setDefault(&c.Voters, 3)
@@ -124,10 +126,10 @@ func (c Config) WithDefaults() Config {
 	if c.Rules == nil {
 		c.Rules = &Uniform{Voters: c.Voters, Levels: c.Levels}
 	}
-	setDefault(&c.Operators, 64)
+	setDefault(&c.Operators, defaultOperators)
 	setDefault(&c.StoreSnapshots, 4)
 	setDefault(&c.StoreTransfers, 8)
-	setDefault(&c.Boundaries, 32)
+	setDefault(&c.Boundaries, defaultOperators/2)
 	setDefault(&c.DownAfter, defaults.DownAfter)
 	setDefault(&c.AliveFor, 10*time.Second)
 	setDefault(&c.Grace, time.Minute)

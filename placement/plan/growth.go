@@ -18,6 +18,9 @@ const (
 	shrinkAt = growAt * 3 / 4
 	// shrinkAfter is how long the stores must be too small for the size before it halves.
 	shrinkAfter = 10 * time.Minute
+
+	// operatorsPerStore matches the Raft snapshots that a node receives at a time.
+	operatorsPerStore = 2
 )
 
 // GrownSplitBytes returns the split size that a cluster has reached once its largest store has grown to so many bytes.
@@ -31,12 +34,14 @@ func splitBytesFor(storeBytes, factor uint64) uint64 {
 	return size
 }
 
-// Growth chooses the split size from the reports of the stores. A new driver begins with the zero value. Nothing is stored.
+// Growth chooses the split size and the limit on operators from the reports of the stores. A new driver begins with the zero value.
+// Nothing is stored.
 type Growth struct {
 	size       uint64
 	storeBytes uint64        // of the largest store
 	justified  time.Duration // when the stores were last large enough for size
 	settled    bool
+	stores     int
 	excess     uint64 // the size of the largest shard from the time of a higher split size, or 0
 }
 
@@ -46,9 +51,13 @@ type Growth struct {
 // no leaders.
 func (g *Growth) Observe(v *View, now time.Duration) {
 	g.storeBytes = 0
+	g.stores = 0
 	for _, s := range v.order {
 		if s.Commission != Removed {
 			g.storeBytes = max(g.storeBytes, s.DiskBytes)
+		}
+		if s.mustReport() {
+			g.stores++
 		}
 	}
 	most := splitBytesFor(g.storeBytes, shrinkAt)
@@ -93,6 +102,12 @@ func (g Growth) Sizes() (split, merge uint64) {
 	}
 	return g.size, g.size / 4
 }
+
+// Operators returns Config.Operators for a cluster in which nobody has set it.
+func (g Growth) Operators() int { return max(defaultOperators, operatorsPerStore*g.stores) }
+
+// Boundaries returns Config.Boundaries.
+func (g Growth) Boundaries() int { return g.Operators() / 2 }
 
 // String says why the split size is what it is.
 func (g Growth) String() string {

@@ -132,7 +132,7 @@ func (b *PolicyCache) spreadsByRegion(ctx context.Context) (bool, error) {
 	return b.dir.SpreadsByRegion(ctx)
 }
 
-// setGrowth publishes the automatic split size that the driver has chosen.
+// setGrowth publishes the automatic limits that the driver has chosen.
 func (b *PolicyCache) setGrowth(g plan.Growth) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -202,7 +202,7 @@ func (p *Policy) splitTarget(start []byte) (size uint64, group engine.KeyGroup) 
 // limits returns the driver's limits: those set for the cluster, or else those of this node. 0 selects the planner's default.
 func (p *Policy) limits() placement.BalanceLimits {
 	s := p.node
-	own := placement.BalanceLimits{DownAfter: s.DownAfter, MergeAge: s.MergeAge}
+	own := placement.BalanceLimits{Operators: uint32(p.growth.Operators()), DownAfter: s.DownAfter, MergeAge: s.MergeAge}
 	if s.MergeBytes > 0 {
 		own.MergeBytes = uint64(s.MergeBytes)
 	}
@@ -223,7 +223,7 @@ func (p *Policy) PlanConfig() plan.Config {
 	l := p.limits()
 	own := p.node.Split.WithDefaults()
 	cfg := plan.Config{
-		Rules: p.forPlan, Operators: int(l.Operators), StoreSnapshots: int(l.NodeSnapshots),
+		Rules: p.forPlan, Operators: int(l.Operators), Boundaries: p.growth.Boundaries(), StoreSnapshots: int(l.NodeSnapshots),
 		StoreTransfers: int(l.NodeTransfers), DownAfter: l.DownAfter, SplitBytes: l.SplitBytes,
 		SplitRequests: uint64(l.SplitRequests), SplitByteRate: uint64(neverIfNegative(own.RequestBytes)),
 		SplitCPUMicros: uint64(neverIfNegative(own.CPUMicros)), MergeBytes: l.MergeBytes, MergeAge: l.MergeAge, Off: p.pausedParts(),
