@@ -96,7 +96,7 @@ func (m *member) wireStore() (err error) {
 	m.snapshots, err = snapshotter.New(snapshotter.Config{
 		Engine: n.eng, Cluster: m.cluster, Store: m.self, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
 		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes, Received: n.intake.Received,
-		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Governor: n.governor, Strained: strained,
+		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Governor: n.governor, Strained: strained, Source: m.snapshotSource,
 		Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	if err != nil {

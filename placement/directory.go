@@ -97,6 +97,12 @@ func (d *Directory) Nodes(ctx context.Context) ([]Node, error) {
 	return decodeRows(rows, DecodeNode)
 }
 
+// Node returns the record of one node, or ErrNotFound.
+func (d *Directory) Node(ctx context.Context, id base.StoreID) (Node, error) {
+	n, _, err := d.node(ctx, id)
+	return n, err
+}
+
 // RegisterNode updates the record of a known node. It writes only if something has changed. ErrStale means that a
 // later incarnation has registered, ErrNotFound that the id was never given out.
 func (d *Directory) RegisterNode(ctx context.Context, n Node) error {

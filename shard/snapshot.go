@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/governor"
+	"github.com/shardd/shardd/internal/leadrank"
 )
 
 // Sending snapshots. Offer: raft asks the log for a snapshot and gets the position of the applied state (R10). Request:
@@ -45,6 +46,8 @@ type SnapshotRequest struct {
 	// Queued tells the leader that the snapshot waits for its turn and has read nothing, so that no log is kept for it
 	// meanwhile. A sender that has called it with true calls it with false before it reads the shard. It never blocks.
 	Queued func(bool)
+	// Followers are the stores of the other replicas that seem fit to send the snapshot instead. See Store.SnapshotSource.
+	Followers []base.StoreID
 }
 
 // sendingSnapshot is a snapshot between MsgSnap and Done. The log must not be truncated above Index in the meantime.
@@ -113,9 +116,59 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 	}
 	s.cfg.Snapshots.Send(SnapshotRequest{
 		Shard: r.shard, From: r.id, To: to, ToStore: store, Term: m.Term, Index: index, Recovery: recovery,
-		Done: ended, Queued: queued.Store,
+		Done: ended, Queued: queued.Store, Followers: r.fitSenders(to, now),
 	})
 }
+
+// fitSenders returns the stores of the followers that a leader may ask to send a snapshot. A drained store is fit for that.
+func (r *replica) fitSenders(to base.ReplicaID, now time.Duration) (stores []base.StoreID) {
+	const unfit = leadrank.Slow | leadrank.FullDisk | leadrank.Unhealthy
+	r.worker.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
+		rep, ok := r.desc.Load().Replica(base.ReplicaID(id))
+		if !ok || rep.Replica == r.id || rep.Replica == to || pr.State == tracker.StateSnapshot {
+			return
+		}
+		pr.RecentActive = true // each check for a quorum clears it
+		if r.isActive(id, &pr, now) && r.store.flawsOf(rep.Store)&unfit == 0 {
+			stores = append(stores, rep.Store)
+		}
+	})
+	return stores
+}
+
+// SnapshotSource is a follower that sends a Raft snapshot for its leader (W3).
+type SnapshotSource struct{ r *replica }
+
+// SnapshotSource waits until the replica of a shard has applied an index. It fails if ctx ends first, or if the replica is not in
+// the leader's term.
+func (s *Store) SnapshotSource(ctx context.Context, shard base.ShardID, term, index uint64) (SnapshotSource, error) {
+	for {
+		r := s.replicas.serving(shard)
+		if r == nil || r.faulted.Load() != nil || r.lead.Load().term != term {
+			return SnapshotSource{}, fmt.Errorf("%s has no working replica of %s in term %d", s.cfg.Store, shard, term)
+		}
+		s.holds.awaitIndexes(ctx, []*replica{r}, func(int) uint64 { return index })
+		if r.applied.Load() >= index {
+			return SnapshotSource{r}, nil
+		}
+		if !ctxutil.Sleep(ctx, s.cfg.Tick) {
+			return SnapshotSource{}, fmt.Errorf("%s has not applied index %d in time", r, index)
+		}
+	}
+}
+
+// Check returns nil if a view of the shard that was opened before the call may be sent. A removal or an install changes the data in
+// another step than the applied state.
+func (src SnapshotSource) Check() error {
+	r := src.r
+	if r.dataGoing.Load() || r.faulted.Load() != nil || r.store.replicas.serving(r.shard) != r {
+		return fmt.Errorf("%s has been stopped, replaced or removed", r)
+	}
+	return nil
+}
+
+// Failed stops the replica if the error of its snapshot shows that its data is damaged.
+func (src SnapshotSource) Failed(err error) { src.r.store.faults.damaged(src.r, err) }
 
 // isRecovery reports whether the shard has too few working voters until a follower has its snapshot. The replica that
 // replaces a lost one begins as a learner, like that of any move, so it is recognized by the voter that is down.

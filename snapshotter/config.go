@@ -100,6 +100,9 @@ type Config struct {
 	// Received returns how many bytes have arrived on the accepted connection with a remote address. nil: only
 	// whole messages, of up to 1 MiB, count as progress.
 	Received func(from string) uint64
+	// Source returns the local replica of a shard once it has applied an index, if it follows the leader of the term. nil: this
+	// store sends no snapshots for other stores.
+	Source func(ctx context.Context, shard base.ShardID, term, index uint64) (Source, error)
 
 	Logger     *slog.Logger          // nil: none
 	Registerer prometheus.Registerer // nil: none

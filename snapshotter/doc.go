@@ -18,6 +18,8 @@
 // The second Reserve describes the pinned state. A shard smaller than Config.SmallBytes is sent from Reserve to Finish without
 // waiting for the grant, but the receiver may still decline it.
 //
+// The sender is the leader, or a follower that it has asked (see delegate.go).
+//
 // # Failures
 //
 //   - If the stream breaks, the sender keeps the pinned state and the receiver keeps the staged chunks, both for

@@ -98,6 +98,7 @@ type host struct {
 	store   base.StoreID
 	fs      *engine.FS
 	dir     string
+	addr    string
 	engine  *engine.Engine
 	target  *target
 	service *Service
@@ -210,6 +211,7 @@ func (h *host) start(o options) {
 		Conns: 100, MessageBytes: transport.MaxMessageSize, MaxMessage: transport.MaxMessageSize, Node: func(string) bool { return true },
 	})
 	cfg.Received = l.Received
+	h.addr = l.Addr().String()
 	s, err := New(cfg)
 	if err != nil {
 		h.t.Fatal(err)

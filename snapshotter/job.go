@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // A job is one request at the sender. It waits in the queue, gets a slot, is streamed in one or more attempts, and
@@ -27,6 +28,11 @@ type job struct {
 	ctx    context.Context // ends with ErrReplaced or ErrStopped
 	cancel context.CancelCauseFunc
 	done   sync.Once
+
+	leader base.StoreID // in whose name the snapshot is sent
+	source Source       // nil unless that is another store
+	// delegates says that the job's next turn offers it to a follower, which takes no slot. The queue clears it after that turn.
+	delegates bool
 
 	seq       uint64        // the queue's
 	notBefore time.Duration // the queue's; boot time
@@ -42,7 +48,7 @@ type job struct {
 }
 
 func newJob(s *Service, req Request) *job {
-	j := &job{s: s, req: req, key: jobKey{req.Shard, req.To}}
+	j := &job{s: s, req: req, key: jobKey{req.Shard, req.To}, leader: s.cfg.Store, delegates: req.Delegate != nil}
 	j.ctx, j.cancel = context.WithCancelCause(context.Background())
 	j.meter = newMeter(s.cfg.Clock, Progress{
 		Shard: req.Shard, FromStore: s.cfg.Store, ToStore: req.ToStore, ToReplica: req.To, Sending: true,
@@ -69,7 +75,9 @@ func (j *job) cause(otherwise error) error {
 func (j *job) finish(err error) {
 	j.done.Do(func() {
 		j.cancel(ErrStopped)
-		j.report(err)
+		if j.meter.progress().FromStore == j.s.cfg.Store { // otherwise the follower has reported it
+			j.report(err)
+		}
 		if j.req.Done != nil {
 			j.req.Done(err)
 		}
@@ -193,6 +201,8 @@ func (s *Service) sendSnapshot(j *job) (err error) {
 			return context.Cause(j.ctx)
 		case !resumable(err, t):
 			return err
+		case j.source != nil && status.Code(err) == codes.Aborted:
+			return err // the leader has taken over, and another stream would push its snapshot out
 		}
 		if status.Code(err) == codes.DataLoss {
 			if t.damaged++; t.damaged > maxDamaged {

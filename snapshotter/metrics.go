@@ -25,6 +25,7 @@ const (
 type metrics struct {
 	send, receive side
 	declines      *prometheus.CounterVec
+	takenBack     prometheus.Counter
 	damaged       prometheus.Counter
 	collectors    promutil.Group
 }
@@ -54,6 +55,8 @@ func newMetrics() *metrics {
 		"Bytes of Raft snapshot chunks received, including retransmissions.")
 	m.declines = f.CounterVec("shardd_snapshotter_declined_total", "Raft snapshots that this store declined, by reason.", "reason")
 	m.damaged = f.Counter("shardd_snapshotter_damaged_chunks_total", "Raft snapshot chunks that arrived with a wrong checksum.")
+	m.takenBack = f.Counter("shardd_snapshotter_taken_back_total",
+		"Raft snapshots that this leader sent because a nearer follower could not. The log says why.")
 
 	fill := func(d *side, name string, bytes prometheus.Counter, words [numResults]string) {
 		d.bytes, d.resumes, d.throttle = bytes, resumes.WithLabelValues(name), throttled.WithLabelValues(name)

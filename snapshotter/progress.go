@@ -34,7 +34,7 @@ type Progress struct {
 	Shard              base.ShardID
 	FromStore, ToStore base.StoreID
 	ToReplica          base.ReplicaID
-	Sending            bool // this store is the sender
+	Sending            bool // this store is the sender, or the leader for which FromStore sends
 	Phase              Phase
 	Done, Total        uint64  // bytes of chunks sent or received; Total is an estimate and never below Done
 	Rate               float64 // bytes per second, over the last seconds
@@ -79,6 +79,7 @@ type meter struct {
 		moved  bool
 
 		declined *DeclinedError // until it is granted
+		delegate base.StoreID   // the follower that sends the snapshot, or 0
 	}
 }
 
@@ -118,6 +119,14 @@ func (m *meter) decline(d *DeclinedError) {
 	m.mu.declined = d
 }
 
+// setDelegate starts the count again for another sender. 0 is this store.
+func (m *meter) setDelegate(store base.StoreID) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.mu.delegate = store
+	m.mu.done = 0
+}
+
 func (m *meter) setTotal(n uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -153,6 +162,7 @@ func (m *meter) progress() Progress {
 	defer m.mu.Unlock()
 	now := m.clock.Boot()
 	p := m.fixed
+	p.FromStore = cmp.Or(m.mu.delegate, p.FromStore)
 	p.Phase, p.Done, p.Total = m.mu.phase, m.mu.done, max(m.mu.total, m.mu.done)
 	p.Elapsed = now - m.mu.start
 	if d := m.mu.declined; d != nil {

@@ -29,6 +29,7 @@ type queue struct {
 		waiting []*job
 		ended   []*job // replaced while they waited; their Done is for Run to call
 		active  map[*job]struct{}
+		sending int // active jobs that have a slot
 		nextSeq uint64
 		stopped bool
 	}
@@ -75,8 +76,11 @@ func (q *queue) next(now time.Duration) (ready, ended []*job, wait time.Duration
 			wait = min(wait, j.notBefore-now)
 			return false
 		}
-		if len(q.mu.active) >= q.slots {
-			return false
+		if !j.delegates {
+			if q.mu.sending >= q.slots {
+				return false
+			}
+			q.mu.sending++
 		}
 		q.mu.active[j] = struct{}{}
 		ready = append(ready, j)
@@ -92,6 +96,10 @@ func (q *queue) leave(j *job, again bool, notBefore time.Duration) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	delete(q.mu.active, j)
+	if !j.delegates {
+		q.mu.sending--
+	}
+	j.delegates = false
 	if again && !q.mu.stopped && q.mu.current[j.key] == j {
 		j.notBefore = notBefore
 		q.mu.waiting = append(q.mu.waiting, j)
@@ -130,5 +138,5 @@ func (q *queue) meters() []*meter {
 func (q *queue) state() (active, waiting int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return len(q.mu.active), len(q.mu.waiting)
+	return q.mu.sending, len(q.mu.waiting)
 }

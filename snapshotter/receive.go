@@ -2,6 +2,7 @@ package snapshotter
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -230,10 +232,11 @@ func (r *recvStream) serve() error {
 	s := r.s
 	p := parsePriority(ev.reserve.GetPriority())
 	r.priority = p
+	sender := senderOf(meta, ev.reserve)
 	fresh := &session{
-		shard: meta.Shard, from: meta.FromStore, to: meta.To, term: meta.RaftTerm,
+		shard: meta.Shard, from: sender, to: meta.To, term: meta.RaftTerm,
 		meter: newMeter(s.cfg.Clock, Progress{
-			Shard: meta.Shard, FromStore: meta.FromStore, ToStore: meta.ToStore, ToReplica: meta.To, Priority: p,
+			Shard: meta.Shard, FromStore: sender, ToStore: meta.ToStore, ToReplica: meta.To, Priority: p,
 			Total: ev.reserve.GetTotalBytes(),
 		}),
 	}
@@ -300,12 +303,25 @@ func (r *recvStream) checkReserve(f *sharddv1.SnapshotReserve) (*engine.Snapshot
 	if m.ToStore != cfg.Store {
 		return nil, status.Errorf(codes.FailedPrecondition, "the snapshot is for %s, but this node is %s", m.ToStore, cfg.Store)
 	}
-	if who := transport.CallerOf(r.ctx); who.Encrypted && who.Node != m.FromStore {
-		return nil, status.Errorf(codes.Unauthenticated,
-			"the snapshot claims to come from %s, but the sender has the certificate of %s",
-			m.FromStore, who.Identity)
+	sender := senderOf(m, f)
+	if _, listed := m.Desc.ReplicaOn(sender); sender != m.FromStore && !listed {
+		return nil, status.Errorf(codes.InvalidArgument, "%s sends a snapshot of %s, but has no replica of it", sender, m.Shard)
 	}
-	return m, nil
+	return m, checkCaller(r.ctx, sender)
+}
+
+// senderOf returns the store that a snapshot's data comes from.
+func senderOf(m *engine.SnapshotMeta, f *sharddv1.SnapshotReserve) base.StoreID {
+	return cmp.Or(base.StoreID(f.GetDelegateNode()), m.FromStore)
+}
+
+// checkCaller fails if a call has the certificate of another node than it claims.
+func checkCaller(ctx context.Context, claimed base.StoreID) error {
+	if who := transport.CallerOf(ctx); who.Encrypted && who.Node != claimed {
+		return status.Errorf(codes.Unauthenticated,
+			"the snapshot claims to come from %s, but the sender has the certificate of %s", claimed, who.Identity)
+	}
+	return nil
 }
 
 // accept asks the target about the state that is announced. What was staged of another state goes.

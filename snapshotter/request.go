@@ -1,10 +1,12 @@
 package snapshotter
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"time"
 
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -48,6 +50,9 @@ type Request struct {
 	// Queued may be nil. It is called with true when the request begins to wait for a slot, and with false before the replica
 	// is read. The leader need not keep its log for the snapshot in between. It must not block.
 	Queued func(bool)
+	// Delegate may be nil. It returns the store of a follower that should send the snapshot, or 0 for this store. It is called once,
+	// on a goroutine of the service, and may block. If the follower fails, this store sends the snapshot.
+	Delegate func(context.Context) base.StoreID
 }
 
 var (
@@ -68,6 +73,10 @@ type DeclinedError struct {
 	Reason string
 	Wait   time.Duration // when to ask again; 0: not for the same state
 	NoRoom bool          // its disk is too full: another store may take the replica
+}
+
+func declinedBy(store base.StoreID, d *sharddv1.SnapshotDeclined) *DeclinedError {
+	return &DeclinedError{Store: store, Reason: d.GetReason(), Wait: time.Duration(d.GetWaitMs()) * time.Millisecond, NoRoom: d.GetNoRoom()}
 }
 
 // Error names the store and the reason.

@@ -12,6 +12,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // errIdle ends a stream on which nothing was heard from the receiver; it may be resumed.
@@ -42,6 +43,7 @@ type sendStream struct {
 func (s *Service) attempt(j *job, t *transfer) error {
 	ctx, cancel := context.WithCancelCause(j.ctx)
 	defer cancel(nil)
+	j.meter.enter(Reserving)
 	cc, err := s.cfg.Dial(j.req.ToStore)
 	if err != nil {
 		return &brokenError{fmt.Errorf("dial %s: %w", j.req.ToStore, err)}
@@ -105,8 +107,7 @@ func (a *sendStream) listen() {
 			a.installed = true
 			return
 		case *sharddv1.StreamResponse_Declined:
-			wait := time.Duration(f.Declined.GetWaitMs()) * time.Millisecond
-			a.err = &DeclinedError{Store: a.j.req.ToStore, Reason: f.Declined.GetReason(), Wait: wait, NoRoom: f.Declined.GetNoRoom()}
+			a.err = declinedBy(a.j.req.ToStore, f.Declined)
 			return
 		}
 	}
@@ -114,7 +115,6 @@ func (a *sendStream) listen() {
 
 // talk sends everything from reserve to finish. io.EOF means that the stream has ended and the listener knows why.
 func (a *sendStream) talk() error {
-	a.j.meter.enter(Reserving)
 	if a.t.small != nil {
 		return a.talkSmall()
 	}
@@ -165,10 +165,14 @@ func (a *sendStream) send(m any) error {
 
 func (a *sendStream) reserve(meta []byte, total uint64) error {
 	a.j.meter.setTotal(total)
+	var delegate base.StoreID
+	if a.j.source != nil {
+		delegate = a.s.cfg.Store
+	}
 	return a.send(&sharddv1.StreamRequest{Frame: &sharddv1.StreamRequest_Reserve{
 		Reserve: &sharddv1.SnapshotReserve{
 			ClusterId: a.s.cfg.Cluster[:], SnapshotId: a.t.id[:], Meta: meta, Priority: a.j.req.Priority.String(),
-			TotalBytes: total,
+			TotalBytes: total, DelegateNode: uint64(delegate),
 		},
 	}})
 }

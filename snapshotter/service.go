@@ -83,9 +83,12 @@ func (s *Service) Register(r grpc.ServiceRegistrar) { sharddv1.RegisterSnapshotS
 
 // Send asks for a snapshot to be sent. It never blocks. A request for a shard and target replica for which another one
 // waits or runs replaces that one, which ends with ErrReplaced. Requests made before Run wait for it.
-func (s *Service) Send(req Request) {
-	j := newJob(s, req)
-	j.setQueued(true)
+func (s *Service) Send(req Request) { s.enqueue(newJob(s, req)) }
+
+func (s *Service) enqueue(j *job) {
+	if !j.delegates { // a follower's snapshot may be as old as Request.Index, so the leader must keep its log from there
+		j.setQueued(true)
+	}
 	old, ok := s.queue.add(j)
 	if old != nil {
 		old.cancel(ErrReplaced)
@@ -155,7 +158,11 @@ func (s *Service) poll() time.Duration {
 		j.finish(j.cause(ErrReplaced))
 	}
 	for _, j := range ready {
-		s.tasks.Go(func() { s.runJob(j) })
+		if j.delegates {
+			s.tasks.Go(func() { s.delegateJob(j) })
+		} else {
+			s.tasks.Go(func() { s.runJob(j) })
+		}
 	}
 	for _, sn := range s.inbox.expired(now - s.cfg.Timeouts.Resume) {
 		s.drop(sn, errAbandoned)

@@ -69,7 +69,7 @@ func (s *Service) firstMeta(j *job) (m *engine.SnapshotMeta, err error) {
 
 func (s *Service) metaOf(j *job, v *engine.View, size uint64) *engine.SnapshotMeta {
 	return &engine.SnapshotMeta{
-		Shard: j.req.Shard, From: j.req.From, To: j.req.To, FromStore: s.cfg.Store, ToStore: j.req.ToStore,
+		Shard: j.req.Shard, From: j.req.From, To: j.req.To, FromStore: j.leader, ToStore: j.req.ToStore,
 		RaftTerm: j.req.Term, Desc: v.Desc(), Applied: v.Applied(), ApproxBytes: size,
 	}
 }
@@ -87,6 +87,12 @@ func (s *Service) openView(j *job) (*engine.View, error) {
 	case applied < j.req.Index:
 		err = fmt.Errorf("%s has applied index %d, but the snapshot needs index %d: %w", j.req.Shard, applied, j.req.Index,
 			ErrStale)
+	case j.source == nil:
+	case v.Applied().Term != j.req.Term: // W3
+		err = fmt.Errorf("%s has last applied an entry of term %d, but the leader has term %d: %w", j.req.Shard, v.Applied().Term,
+			j.req.Term, ErrStale)
+	default:
+		err = j.source.Check()
 	}
 	if err != nil {
 		return nil, errors.Join(err, v.Close())

@@ -36,6 +36,7 @@ const (
 	// Stores write change records for an archive, and shards apply replays.
 	V5 Version = 5
 	// V6 means that a split keyspace commits to a log beside its head, and that shards apply fenced batches.
+	// Followers send Raft snapshots, and each node gets only its part of a view's plan.
 	// Transactions read the past, add to binary counters, share commits, and may have up to 10 MiB.
 	V6 Version = 6
 

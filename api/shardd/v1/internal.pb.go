@@ -469,6 +469,196 @@ func (x *RecallResponse) GetAccess() []byte {
 	return nil
 }
 
+type DelegateRequest struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId       []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ShardId         uint64                 `protobuf:"varint,2,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
+	LeaderNode      uint64                 `protobuf:"varint,3,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"`
+	LeaderReplicaId uint64                 `protobuf:"varint,4,opt,name=leader_replica_id,json=leaderReplicaId,proto3" json:"leader_replica_id,omitempty"`
+	Term            uint64                 `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"`
+	ToNode          uint64                 `protobuf:"varint,6,opt,name=to_node,json=toNode,proto3" json:"to_node,omitempty"`
+	ToReplicaId     uint64                 `protobuf:"varint,7,opt,name=to_replica_id,json=toReplicaId,proto3" json:"to_replica_id,omitempty"`
+	// The leader keeps its log above this index, so the snapshot must not be older.
+	Index uint64 `protobuf:"varint,8,opt,name=index,proto3" json:"index,omitempty"`
+	// recovery or rebalance.
+	Priority      string `protobuf:"bytes,9,opt,name=priority,proto3" json:"priority,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DelegateRequest) Reset() {
+	*x = DelegateRequest{}
+	mi := &file_shardd_v1_internal_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DelegateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DelegateRequest) ProtoMessage() {}
+
+func (x *DelegateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_internal_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DelegateRequest.ProtoReflect.Descriptor instead.
+func (*DelegateRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *DelegateRequest) GetClusterId() []byte {
+	if x != nil {
+		return x.ClusterId
+	}
+	return nil
+}
+
+func (x *DelegateRequest) GetShardId() uint64 {
+	if x != nil {
+		return x.ShardId
+	}
+	return 0
+}
+
+func (x *DelegateRequest) GetLeaderNode() uint64 {
+	if x != nil {
+		return x.LeaderNode
+	}
+	return 0
+}
+
+func (x *DelegateRequest) GetLeaderReplicaId() uint64 {
+	if x != nil {
+		return x.LeaderReplicaId
+	}
+	return 0
+}
+
+func (x *DelegateRequest) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *DelegateRequest) GetToNode() uint64 {
+	if x != nil {
+		return x.ToNode
+	}
+	return 0
+}
+
+func (x *DelegateRequest) GetToReplicaId() uint64 {
+	if x != nil {
+		return x.ToReplicaId
+	}
+	return 0
+}
+
+func (x *DelegateRequest) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *DelegateRequest) GetPriority() string {
+	if x != nil {
+		return x.Priority
+	}
+	return ""
+}
+
+// DelegateResponse reports the progress of a snapshot. If the follower fails, the call ends with an error.
+type DelegateResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A snapshotter.Phase.
+	Phase      uint32 `protobuf:"varint,1,opt,name=phase,proto3" json:"phase,omitempty"`
+	BytesDone  uint64 `protobuf:"varint,2,opt,name=bytes_done,json=bytesDone,proto3" json:"bytes_done,omitempty"`
+	BytesTotal uint64 `protobuf:"varint,3,opt,name=bytes_total,json=bytesTotal,proto3" json:"bytes_total,omitempty"`
+	// Set if the receiver has declined the last attempt.
+	Declined *SnapshotDeclined `protobuf:"bytes,4,opt,name=declined,proto3" json:"declined,omitempty"`
+	// This is the last response. The snapshot is installed unless it was declined.
+	Ended         bool `protobuf:"varint,5,opt,name=ended,proto3" json:"ended,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DelegateResponse) Reset() {
+	*x = DelegateResponse{}
+	mi := &file_shardd_v1_internal_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DelegateResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DelegateResponse) ProtoMessage() {}
+
+func (x *DelegateResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_internal_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DelegateResponse.ProtoReflect.Descriptor instead.
+func (*DelegateResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *DelegateResponse) GetPhase() uint32 {
+	if x != nil {
+		return x.Phase
+	}
+	return 0
+}
+
+func (x *DelegateResponse) GetBytesDone() uint64 {
+	if x != nil {
+		return x.BytesDone
+	}
+	return 0
+}
+
+func (x *DelegateResponse) GetBytesTotal() uint64 {
+	if x != nil {
+		return x.BytesTotal
+	}
+	return 0
+}
+
+func (x *DelegateResponse) GetDeclined() *SnapshotDeclined {
+	if x != nil {
+		return x.Declined
+	}
+	return nil
+}
+
+func (x *DelegateResponse) GetEnded() bool {
+	if x != nil {
+		return x.Ended
+	}
+	return false
+}
+
 type StreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Frame:
@@ -483,7 +673,7 @@ type StreamRequest struct {
 
 func (x *StreamRequest) Reset() {
 	*x = StreamRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[6]
+	mi := &file_shardd_v1_internal_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -495,7 +685,7 @@ func (x *StreamRequest) String() string {
 func (*StreamRequest) ProtoMessage() {}
 
 func (x *StreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[6]
+	mi := &file_shardd_v1_internal_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -508,7 +698,7 @@ func (x *StreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamRequest.ProtoReflect.Descriptor instead.
 func (*StreamRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StreamRequest) GetFrame() isStreamRequest_Frame {
@@ -577,15 +767,17 @@ type SnapshotReserve struct {
 	// Fixed layout of engine.SnapshotMeta.
 	Meta []byte `protobuf:"bytes,3,opt,name=meta,proto3" json:"meta,omitempty"`
 	// recovery or rebalance.
-	Priority      string `protobuf:"bytes,4,opt,name=priority,proto3" json:"priority,omitempty"`
-	TotalBytes    uint64 `protobuf:"varint,5,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
+	Priority   string `protobuf:"bytes,4,opt,name=priority,proto3" json:"priority,omitempty"`
+	TotalBytes uint64 `protobuf:"varint,5,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
+	// Set if this follower sends the snapshot for the leader that meta names. Needs cluster version 6.
+	DelegateNode  uint64 `protobuf:"varint,6,opt,name=delegate_node,json=delegateNode,proto3" json:"delegate_node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SnapshotReserve) Reset() {
 	*x = SnapshotReserve{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[7]
+	mi := &file_shardd_v1_internal_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -597,7 +789,7 @@ func (x *SnapshotReserve) String() string {
 func (*SnapshotReserve) ProtoMessage() {}
 
 func (x *SnapshotReserve) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[7]
+	mi := &file_shardd_v1_internal_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -610,7 +802,7 @@ func (x *SnapshotReserve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotReserve.ProtoReflect.Descriptor instead.
 func (*SnapshotReserve) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SnapshotReserve) GetClusterId() []byte {
@@ -648,6 +840,13 @@ func (x *SnapshotReserve) GetTotalBytes() uint64 {
 	return 0
 }
 
+func (x *SnapshotReserve) GetDelegateNode() uint64 {
+	if x != nil {
+		return x.DelegateNode
+	}
+	return 0
+}
+
 // SnapshotPart is a piece of one chunk; a chunk is one SST.
 type SnapshotPart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -662,7 +861,7 @@ type SnapshotPart struct {
 
 func (x *SnapshotPart) Reset() {
 	*x = SnapshotPart{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[8]
+	mi := &file_shardd_v1_internal_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -674,7 +873,7 @@ func (x *SnapshotPart) String() string {
 func (*SnapshotPart) ProtoMessage() {}
 
 func (x *SnapshotPart) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[8]
+	mi := &file_shardd_v1_internal_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -687,7 +886,7 @@ func (x *SnapshotPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotPart.ProtoReflect.Descriptor instead.
 func (*SnapshotPart) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SnapshotPart) GetChunk() uint32 {
@@ -728,7 +927,7 @@ type SnapshotFinish struct {
 
 func (x *SnapshotFinish) Reset() {
 	*x = SnapshotFinish{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[9]
+	mi := &file_shardd_v1_internal_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -740,7 +939,7 @@ func (x *SnapshotFinish) String() string {
 func (*SnapshotFinish) ProtoMessage() {}
 
 func (x *SnapshotFinish) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[9]
+	mi := &file_shardd_v1_internal_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -753,7 +952,7 @@ func (x *SnapshotFinish) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotFinish.ProtoReflect.Descriptor instead.
 func (*SnapshotFinish) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SnapshotFinish) GetChunks() uint32 {
@@ -785,7 +984,7 @@ type StreamResponse struct {
 
 func (x *StreamResponse) Reset() {
 	*x = StreamResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[10]
+	mi := &file_shardd_v1_internal_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -797,7 +996,7 @@ func (x *StreamResponse) String() string {
 func (*StreamResponse) ProtoMessage() {}
 
 func (x *StreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[10]
+	mi := &file_shardd_v1_internal_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -810,7 +1009,7 @@ func (x *StreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamResponse.ProtoReflect.Descriptor instead.
 func (*StreamResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{10}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StreamResponse) GetFrame() isStreamResponse_Frame {
@@ -896,7 +1095,7 @@ type SnapshotGranted struct {
 
 func (x *SnapshotGranted) Reset() {
 	*x = SnapshotGranted{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[11]
+	mi := &file_shardd_v1_internal_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -908,7 +1107,7 @@ func (x *SnapshotGranted) String() string {
 func (*SnapshotGranted) ProtoMessage() {}
 
 func (x *SnapshotGranted) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[11]
+	mi := &file_shardd_v1_internal_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -921,7 +1120,7 @@ func (x *SnapshotGranted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotGranted.ProtoReflect.Descriptor instead.
 func (*SnapshotGranted) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{11}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SnapshotGranted) GetChunks() uint32 {
@@ -951,7 +1150,7 @@ type SnapshotDeclined struct {
 
 func (x *SnapshotDeclined) Reset() {
 	*x = SnapshotDeclined{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[12]
+	mi := &file_shardd_v1_internal_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -963,7 +1162,7 @@ func (x *SnapshotDeclined) String() string {
 func (*SnapshotDeclined) ProtoMessage() {}
 
 func (x *SnapshotDeclined) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[12]
+	mi := &file_shardd_v1_internal_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -976,7 +1175,7 @@ func (x *SnapshotDeclined) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotDeclined.ProtoReflect.Descriptor instead.
 func (*SnapshotDeclined) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{12}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SnapshotDeclined) GetReason() string {
@@ -1010,7 +1209,7 @@ type SnapshotStaged struct {
 
 func (x *SnapshotStaged) Reset() {
 	*x = SnapshotStaged{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[13]
+	mi := &file_shardd_v1_internal_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1022,7 +1221,7 @@ func (x *SnapshotStaged) String() string {
 func (*SnapshotStaged) ProtoMessage() {}
 
 func (x *SnapshotStaged) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[13]
+	mi := &file_shardd_v1_internal_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1035,7 +1234,7 @@ func (x *SnapshotStaged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotStaged.ProtoReflect.Descriptor instead.
 func (*SnapshotStaged) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{13}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SnapshotStaged) GetChunks() uint32 {
@@ -1060,7 +1259,7 @@ type SnapshotInstalled struct {
 
 func (x *SnapshotInstalled) Reset() {
 	*x = SnapshotInstalled{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[14]
+	mi := &file_shardd_v1_internal_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1072,7 +1271,7 @@ func (x *SnapshotInstalled) String() string {
 func (*SnapshotInstalled) ProtoMessage() {}
 
 func (x *SnapshotInstalled) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[14]
+	mi := &file_shardd_v1_internal_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1085,7 +1284,7 @@ func (x *SnapshotInstalled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotInstalled.ProtoReflect.Descriptor instead.
 func (*SnapshotInstalled) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{14}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{16}
 }
 
 type KeyValue struct {
@@ -1098,7 +1297,7 @@ type KeyValue struct {
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[15]
+	mi := &file_shardd_v1_internal_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1110,7 +1309,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[15]
+	mi := &file_shardd_v1_internal_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1123,7 +1322,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{15}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -1157,7 +1356,7 @@ type AdoptRequest struct {
 
 func (x *AdoptRequest) Reset() {
 	*x = AdoptRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[16]
+	mi := &file_shardd_v1_internal_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1169,7 +1368,7 @@ func (x *AdoptRequest) String() string {
 func (*AdoptRequest) ProtoMessage() {}
 
 func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[16]
+	mi := &file_shardd_v1_internal_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1182,7 +1381,7 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{16}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AdoptRequest) GetClusterId() []byte {
@@ -1236,7 +1435,7 @@ type AdoptResponse struct {
 
 func (x *AdoptResponse) Reset() {
 	*x = AdoptResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[17]
+	mi := &file_shardd_v1_internal_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1248,7 +1447,7 @@ func (x *AdoptResponse) String() string {
 func (*AdoptResponse) ProtoMessage() {}
 
 func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[17]
+	mi := &file_shardd_v1_internal_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1261,7 +1460,7 @@ func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
 func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{17}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AdoptResponse) GetIncarnation() uint64 {
@@ -1281,7 +1480,7 @@ type CreateReplicasRequest struct {
 
 func (x *CreateReplicasRequest) Reset() {
 	*x = CreateReplicasRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[18]
+	mi := &file_shardd_v1_internal_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1293,7 +1492,7 @@ func (x *CreateReplicasRequest) String() string {
 func (*CreateReplicasRequest) ProtoMessage() {}
 
 func (x *CreateReplicasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[18]
+	mi := &file_shardd_v1_internal_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1306,7 +1505,7 @@ func (x *CreateReplicasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateReplicasRequest.ProtoReflect.Descriptor instead.
 func (*CreateReplicasRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{18}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CreateReplicasRequest) GetClusterId() []byte {
@@ -1331,7 +1530,7 @@ type CreateReplicasResponse struct {
 
 func (x *CreateReplicasResponse) Reset() {
 	*x = CreateReplicasResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[19]
+	mi := &file_shardd_v1_internal_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1343,7 +1542,7 @@ func (x *CreateReplicasResponse) String() string {
 func (*CreateReplicasResponse) ProtoMessage() {}
 
 func (x *CreateReplicasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[19]
+	mi := &file_shardd_v1_internal_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1356,7 +1555,7 @@ func (x *CreateReplicasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateReplicasResponse.ProtoReflect.Descriptor instead.
 func (*CreateReplicasResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{19}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{21}
 }
 
 type JoinRequest struct {
@@ -1376,7 +1575,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[20]
+	mi := &file_shardd_v1_internal_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1388,7 +1587,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[20]
+	mi := &file_shardd_v1_internal_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1401,7 +1600,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{20}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *JoinRequest) GetAddress() string {
@@ -1468,7 +1667,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[21]
+	mi := &file_shardd_v1_internal_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1480,7 +1679,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[21]
+	mi := &file_shardd_v1_internal_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1493,7 +1692,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{21}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *JoinResponse) GetClusterId() []byte {
@@ -1588,7 +1787,7 @@ type ReportRequest struct {
 
 func (x *ReportRequest) Reset() {
 	*x = ReportRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[22]
+	mi := &file_shardd_v1_internal_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1600,7 +1799,7 @@ func (x *ReportRequest) String() string {
 func (*ReportRequest) ProtoMessage() {}
 
 func (x *ReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[22]
+	mi := &file_shardd_v1_internal_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1613,7 +1812,7 @@ func (x *ReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRequest.ProtoReflect.Descriptor instead.
 func (*ReportRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{22}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReportRequest) GetClusterId() []byte {
@@ -1837,7 +2036,7 @@ type Contacts struct {
 
 func (x *Contacts) Reset() {
 	*x = Contacts{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[23]
+	mi := &file_shardd_v1_internal_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1849,7 +2048,7 @@ func (x *Contacts) String() string {
 func (*Contacts) ProtoMessage() {}
 
 func (x *Contacts) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[23]
+	mi := &file_shardd_v1_internal_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1862,7 +2061,7 @@ func (x *Contacts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Contacts.ProtoReflect.Descriptor instead.
 func (*Contacts) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{23}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Contacts) GetIncarnations() map[uint64]uint64 {
@@ -1906,7 +2105,7 @@ type ReplicaReport struct {
 
 func (x *ReplicaReport) Reset() {
 	*x = ReplicaReport{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[24]
+	mi := &file_shardd_v1_internal_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1918,7 +2117,7 @@ func (x *ReplicaReport) String() string {
 func (*ReplicaReport) ProtoMessage() {}
 
 func (x *ReplicaReport) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[24]
+	mi := &file_shardd_v1_internal_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1931,7 +2130,7 @@ func (x *ReplicaReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaReport.ProtoReflect.Descriptor instead.
 func (*ReplicaReport) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{24}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReplicaReport) GetDescriptor_() []byte {
@@ -2101,7 +2300,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[25]
+	mi := &file_shardd_v1_internal_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2113,7 +2312,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[25]
+	mi := &file_shardd_v1_internal_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2126,7 +2325,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReportResponse) GetAddresses() map[uint64]string {
@@ -2232,7 +2431,7 @@ type ReplicaRequest struct {
 
 func (x *ReplicaRequest) Reset() {
 	*x = ReplicaRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[26]
+	mi := &file_shardd_v1_internal_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2443,7 @@ func (x *ReplicaRequest) String() string {
 func (*ReplicaRequest) ProtoMessage() {}
 
 func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[26]
+	mi := &file_shardd_v1_internal_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2456,7 @@ func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReplicaRequest) GetClusterId() []byte {
@@ -2294,7 +2493,7 @@ type ReplicaResponse struct {
 
 func (x *ReplicaResponse) Reset() {
 	*x = ReplicaResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[27]
+	mi := &file_shardd_v1_internal_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2306,7 +2505,7 @@ func (x *ReplicaResponse) String() string {
 func (*ReplicaResponse) ProtoMessage() {}
 
 func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[27]
+	mi := &file_shardd_v1_internal_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2319,7 +2518,7 @@ func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReplicaResponse) GetStatus() *ReplicaStatus {
@@ -2354,7 +2553,7 @@ type TransferRequest struct {
 
 func (x *TransferRequest) Reset() {
 	*x = TransferRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[28]
+	mi := &file_shardd_v1_internal_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2366,7 +2565,7 @@ func (x *TransferRequest) String() string {
 func (*TransferRequest) ProtoMessage() {}
 
 func (x *TransferRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[28]
+	mi := &file_shardd_v1_internal_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2379,7 +2578,7 @@ func (x *TransferRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferRequest.ProtoReflect.Descriptor instead.
 func (*TransferRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TransferRequest) GetClusterId() []byte {
@@ -2414,7 +2613,7 @@ type TransferResponse struct {
 
 func (x *TransferResponse) Reset() {
 	*x = TransferResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[29]
+	mi := &file_shardd_v1_internal_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2426,7 +2625,7 @@ func (x *TransferResponse) String() string {
 func (*TransferResponse) ProtoMessage() {}
 
 func (x *TransferResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[29]
+	mi := &file_shardd_v1_internal_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2439,7 +2638,7 @@ func (x *TransferResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferResponse.ProtoReflect.Descriptor instead.
 func (*TransferResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{29}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TransferResponse) GetTerm() uint64 {
@@ -2469,7 +2668,7 @@ type ReplicaChange struct {
 
 func (x *ReplicaChange) Reset() {
 	*x = ReplicaChange{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[30]
+	mi := &file_shardd_v1_internal_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2481,7 +2680,7 @@ func (x *ReplicaChange) String() string {
 func (*ReplicaChange) ProtoMessage() {}
 
 func (x *ReplicaChange) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[30]
+	mi := &file_shardd_v1_internal_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2494,7 +2693,7 @@ func (x *ReplicaChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaChange.ProtoReflect.Descriptor instead.
 func (*ReplicaChange) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{30}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReplicaChange) GetOp() string {
@@ -2531,7 +2730,7 @@ type ChangeReplicasRequest struct {
 
 func (x *ChangeReplicasRequest) Reset() {
 	*x = ChangeReplicasRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[31]
+	mi := &file_shardd_v1_internal_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2543,7 +2742,7 @@ func (x *ChangeReplicasRequest) String() string {
 func (*ChangeReplicasRequest) ProtoMessage() {}
 
 func (x *ChangeReplicasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[31]
+	mi := &file_shardd_v1_internal_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2556,7 +2755,7 @@ func (x *ChangeReplicasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReplicasRequest.ProtoReflect.Descriptor instead.
 func (*ChangeReplicasRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{31}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ChangeReplicasRequest) GetClusterId() []byte {
@@ -2600,7 +2799,7 @@ type ChangeReplicasResponse struct {
 
 func (x *ChangeReplicasResponse) Reset() {
 	*x = ChangeReplicasResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[32]
+	mi := &file_shardd_v1_internal_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2612,7 +2811,7 @@ func (x *ChangeReplicasResponse) String() string {
 func (*ChangeReplicasResponse) ProtoMessage() {}
 
 func (x *ChangeReplicasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[32]
+	mi := &file_shardd_v1_internal_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2625,7 +2824,7 @@ func (x *ChangeReplicasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReplicasResponse.ProtoReflect.Descriptor instead.
 func (*ChangeReplicasResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{32}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ChangeReplicasResponse) GetDescriptor_() []byte {
@@ -2660,7 +2859,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[33]
+	mi := &file_shardd_v1_internal_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2672,7 +2871,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[33]
+	mi := &file_shardd_v1_internal_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2685,7 +2884,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{33}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *VerifyRequest) GetClusterId() []byte {
@@ -2722,7 +2921,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[34]
+	mi := &file_shardd_v1_internal_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2734,7 +2933,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[34]
+	mi := &file_shardd_v1_internal_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2747,7 +2946,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{34}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *VerifyResponse) GetVerifyId() uint64 {
@@ -2789,7 +2988,7 @@ type ChecksumRequest struct {
 
 func (x *ChecksumRequest) Reset() {
 	*x = ChecksumRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[35]
+	mi := &file_shardd_v1_internal_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2801,7 +3000,7 @@ func (x *ChecksumRequest) String() string {
 func (*ChecksumRequest) ProtoMessage() {}
 
 func (x *ChecksumRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[35]
+	mi := &file_shardd_v1_internal_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2814,7 +3013,7 @@ func (x *ChecksumRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChecksumRequest.ProtoReflect.Descriptor instead.
 func (*ChecksumRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{35}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ChecksumRequest) GetClusterId() []byte {
@@ -2860,7 +3059,7 @@ type ChecksumResponse struct {
 
 func (x *ChecksumResponse) Reset() {
 	*x = ChecksumResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[36]
+	mi := &file_shardd_v1_internal_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2872,7 +3071,7 @@ func (x *ChecksumResponse) String() string {
 func (*ChecksumResponse) ProtoMessage() {}
 
 func (x *ChecksumResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[36]
+	mi := &file_shardd_v1_internal_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2885,7 +3084,7 @@ func (x *ChecksumResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChecksumResponse.ProtoReflect.Descriptor instead.
 func (*ChecksumResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{36}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ChecksumResponse) GetState() string {
@@ -2956,7 +3155,7 @@ type SpanSum struct {
 
 func (x *SpanSum) Reset() {
 	*x = SpanSum{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[37]
+	mi := &file_shardd_v1_internal_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2968,7 +3167,7 @@ func (x *SpanSum) String() string {
 func (*SpanSum) ProtoMessage() {}
 
 func (x *SpanSum) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[37]
+	mi := &file_shardd_v1_internal_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2981,7 +3180,7 @@ func (x *SpanSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SpanSum.ProtoReflect.Descriptor instead.
 func (*SpanSum) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{37}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SpanSum) GetLast() []byte {
@@ -3014,7 +3213,7 @@ type SnapshotsRequest struct {
 
 func (x *SnapshotsRequest) Reset() {
 	*x = SnapshotsRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[38]
+	mi := &file_shardd_v1_internal_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3026,7 +3225,7 @@ func (x *SnapshotsRequest) String() string {
 func (*SnapshotsRequest) ProtoMessage() {}
 
 func (x *SnapshotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[38]
+	mi := &file_shardd_v1_internal_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3039,7 +3238,7 @@ func (x *SnapshotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotsRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{38}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SnapshotsRequest) GetClusterId() []byte {
@@ -3076,7 +3275,7 @@ type SplitShardRequest struct {
 
 func (x *SplitShardRequest) Reset() {
 	*x = SplitShardRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[39]
+	mi := &file_shardd_v1_internal_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3088,7 +3287,7 @@ func (x *SplitShardRequest) String() string {
 func (*SplitShardRequest) ProtoMessage() {}
 
 func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[39]
+	mi := &file_shardd_v1_internal_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3101,7 +3300,7 @@ func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardRequest.ProtoReflect.Descriptor instead.
 func (*SplitShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{39}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SplitShardRequest) GetClusterId() []byte {
@@ -3200,7 +3399,7 @@ type SplitShardResponse struct {
 
 func (x *SplitShardResponse) Reset() {
 	*x = SplitShardResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[40]
+	mi := &file_shardd_v1_internal_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3212,7 +3411,7 @@ func (x *SplitShardResponse) String() string {
 func (*SplitShardResponse) ProtoMessage() {}
 
 func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[40]
+	mi := &file_shardd_v1_internal_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3225,7 +3424,7 @@ func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardResponse.ProtoReflect.Descriptor instead.
 func (*SplitShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{40}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SplitShardResponse) GetDescriptors() [][]byte {
@@ -3266,7 +3465,7 @@ type FreezeShardRequest struct {
 
 func (x *FreezeShardRequest) Reset() {
 	*x = FreezeShardRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[41]
+	mi := &file_shardd_v1_internal_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3278,7 +3477,7 @@ func (x *FreezeShardRequest) String() string {
 func (*FreezeShardRequest) ProtoMessage() {}
 
 func (x *FreezeShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[41]
+	mi := &file_shardd_v1_internal_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3291,7 +3490,7 @@ func (x *FreezeShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeShardRequest.ProtoReflect.Descriptor instead.
 func (*FreezeShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{41}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *FreezeShardRequest) GetClusterId() []byte {
@@ -3362,7 +3561,7 @@ type FreezeShardResponse struct {
 
 func (x *FreezeShardResponse) Reset() {
 	*x = FreezeShardResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[42]
+	mi := &file_shardd_v1_internal_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3374,7 +3573,7 @@ func (x *FreezeShardResponse) String() string {
 func (*FreezeShardResponse) ProtoMessage() {}
 
 func (x *FreezeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[42]
+	mi := &file_shardd_v1_internal_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3387,7 +3586,7 @@ func (x *FreezeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeShardResponse.ProtoReflect.Descriptor instead.
 func (*FreezeShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{42}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *FreezeShardResponse) GetIndex() uint64 {
@@ -3431,7 +3630,7 @@ type FreezeStateRequest struct {
 
 func (x *FreezeStateRequest) Reset() {
 	*x = FreezeStateRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[43]
+	mi := &file_shardd_v1_internal_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3443,7 +3642,7 @@ func (x *FreezeStateRequest) String() string {
 func (*FreezeStateRequest) ProtoMessage() {}
 
 func (x *FreezeStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[43]
+	mi := &file_shardd_v1_internal_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3456,7 +3655,7 @@ func (x *FreezeStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeStateRequest.ProtoReflect.Descriptor instead.
 func (*FreezeStateRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{43}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *FreezeStateRequest) GetClusterId() []byte {
@@ -3506,7 +3705,7 @@ type FreezeStateResponse struct {
 
 func (x *FreezeStateResponse) Reset() {
 	*x = FreezeStateResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[44]
+	mi := &file_shardd_v1_internal_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3518,7 +3717,7 @@ func (x *FreezeStateResponse) String() string {
 func (*FreezeStateResponse) ProtoMessage() {}
 
 func (x *FreezeStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[44]
+	mi := &file_shardd_v1_internal_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3531,7 +3730,7 @@ func (x *FreezeStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeStateResponse.ProtoReflect.Descriptor instead.
 func (*FreezeStateResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{44}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *FreezeStateResponse) GetFrozen() bool {
@@ -3571,7 +3770,7 @@ type CommitMergeRequest struct {
 
 func (x *CommitMergeRequest) Reset() {
 	*x = CommitMergeRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[45]
+	mi := &file_shardd_v1_internal_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3583,7 +3782,7 @@ func (x *CommitMergeRequest) String() string {
 func (*CommitMergeRequest) ProtoMessage() {}
 
 func (x *CommitMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[45]
+	mi := &file_shardd_v1_internal_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3596,7 +3795,7 @@ func (x *CommitMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitMergeRequest.ProtoReflect.Descriptor instead.
 func (*CommitMergeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{45}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *CommitMergeRequest) GetClusterId() []byte {
@@ -3659,7 +3858,7 @@ type CommitMergeResponse struct {
 
 func (x *CommitMergeResponse) Reset() {
 	*x = CommitMergeResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[46]
+	mi := &file_shardd_v1_internal_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3671,7 +3870,7 @@ func (x *CommitMergeResponse) String() string {
 func (*CommitMergeResponse) ProtoMessage() {}
 
 func (x *CommitMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[46]
+	mi := &file_shardd_v1_internal_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3684,7 +3883,7 @@ func (x *CommitMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitMergeResponse.ProtoReflect.Descriptor instead.
 func (*CommitMergeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{46}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *CommitMergeResponse) GetDescriptor_() []byte {
@@ -3724,7 +3923,7 @@ type AbortMergeRequest struct {
 
 func (x *AbortMergeRequest) Reset() {
 	*x = AbortMergeRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[47]
+	mi := &file_shardd_v1_internal_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3736,7 +3935,7 @@ func (x *AbortMergeRequest) String() string {
 func (*AbortMergeRequest) ProtoMessage() {}
 
 func (x *AbortMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[47]
+	mi := &file_shardd_v1_internal_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3749,7 +3948,7 @@ func (x *AbortMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMergeRequest.ProtoReflect.Descriptor instead.
 func (*AbortMergeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{47}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *AbortMergeRequest) GetClusterId() []byte {
@@ -3813,7 +4012,7 @@ type AbortMergeResponse struct {
 
 func (x *AbortMergeResponse) Reset() {
 	*x = AbortMergeResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[48]
+	mi := &file_shardd_v1_internal_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3825,7 +4024,7 @@ func (x *AbortMergeResponse) String() string {
 func (*AbortMergeResponse) ProtoMessage() {}
 
 func (x *AbortMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[48]
+	mi := &file_shardd_v1_internal_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3838,7 +4037,7 @@ func (x *AbortMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMergeResponse.ProtoReflect.Descriptor instead.
 func (*AbortMergeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{48}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *AbortMergeResponse) GetDecision() string {
@@ -3880,7 +4079,7 @@ type MergeDecisionRequest struct {
 
 func (x *MergeDecisionRequest) Reset() {
 	*x = MergeDecisionRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[49]
+	mi := &file_shardd_v1_internal_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3892,7 +4091,7 @@ func (x *MergeDecisionRequest) String() string {
 func (*MergeDecisionRequest) ProtoMessage() {}
 
 func (x *MergeDecisionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[49]
+	mi := &file_shardd_v1_internal_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3905,7 +4104,7 @@ func (x *MergeDecisionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeDecisionRequest.ProtoReflect.Descriptor instead.
 func (*MergeDecisionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{49}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *MergeDecisionRequest) GetClusterId() []byte {
@@ -3976,7 +4175,7 @@ type MergeDecisionResponse struct {
 
 func (x *MergeDecisionResponse) Reset() {
 	*x = MergeDecisionResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[50]
+	mi := &file_shardd_v1_internal_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3988,7 +4187,7 @@ func (x *MergeDecisionResponse) String() string {
 func (*MergeDecisionResponse) ProtoMessage() {}
 
 func (x *MergeDecisionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[50]
+	mi := &file_shardd_v1_internal_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4001,7 +4200,7 @@ func (x *MergeDecisionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeDecisionResponse.ProtoReflect.Descriptor instead.
 func (*MergeDecisionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{50}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *MergeDecisionResponse) GetDecision() string {
@@ -4038,7 +4237,7 @@ type ShardKeysRequest struct {
 
 func (x *ShardKeysRequest) Reset() {
 	*x = ShardKeysRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[51]
+	mi := &file_shardd_v1_internal_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4050,7 +4249,7 @@ func (x *ShardKeysRequest) String() string {
 func (*ShardKeysRequest) ProtoMessage() {}
 
 func (x *ShardKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[51]
+	mi := &file_shardd_v1_internal_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4063,7 +4262,7 @@ func (x *ShardKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardKeysRequest.ProtoReflect.Descriptor instead.
 func (*ShardKeysRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{51}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ShardKeysRequest) GetClusterId() []byte {
@@ -4106,7 +4305,7 @@ type ShardKeysResponse struct {
 
 func (x *ShardKeysResponse) Reset() {
 	*x = ShardKeysResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[52]
+	mi := &file_shardd_v1_internal_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4118,7 +4317,7 @@ func (x *ShardKeysResponse) String() string {
 func (*ShardKeysResponse) ProtoMessage() {}
 
 func (x *ShardKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[52]
+	mi := &file_shardd_v1_internal_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4131,7 +4330,7 @@ func (x *ShardKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardKeysResponse.ProtoReflect.Descriptor instead.
 func (*ShardKeysResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{52}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ShardKeysResponse) GetKeys() []*HotKey {
@@ -4190,7 +4389,7 @@ type RecoverReplicaRequest struct {
 
 func (x *RecoverReplicaRequest) Reset() {
 	*x = RecoverReplicaRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[53]
+	mi := &file_shardd_v1_internal_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4202,7 +4401,7 @@ func (x *RecoverReplicaRequest) String() string {
 func (*RecoverReplicaRequest) ProtoMessage() {}
 
 func (x *RecoverReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[53]
+	mi := &file_shardd_v1_internal_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4215,7 +4414,7 @@ func (x *RecoverReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverReplicaRequest.ProtoReflect.Descriptor instead.
 func (*RecoverReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{53}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RecoverReplicaRequest) GetClusterId() []byte {
@@ -4297,7 +4496,7 @@ type RecoverReplicaResponse struct {
 
 func (x *RecoverReplicaResponse) Reset() {
 	*x = RecoverReplicaResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[54]
+	mi := &file_shardd_v1_internal_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4309,7 +4508,7 @@ func (x *RecoverReplicaResponse) String() string {
 func (*RecoverReplicaResponse) ProtoMessage() {}
 
 func (x *RecoverReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[54]
+	mi := &file_shardd_v1_internal_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4322,7 +4521,7 @@ func (x *RecoverReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverReplicaResponse.ProtoReflect.Descriptor instead.
 func (*RecoverReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{54}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RecoverReplicaResponse) GetDescriptor_() []byte {
@@ -4351,7 +4550,7 @@ type FenceStoresRequest struct {
 
 func (x *FenceStoresRequest) Reset() {
 	*x = FenceStoresRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[55]
+	mi := &file_shardd_v1_internal_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4363,7 +4562,7 @@ func (x *FenceStoresRequest) String() string {
 func (*FenceStoresRequest) ProtoMessage() {}
 
 func (x *FenceStoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[55]
+	mi := &file_shardd_v1_internal_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4376,7 +4575,7 @@ func (x *FenceStoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceStoresRequest.ProtoReflect.Descriptor instead.
 func (*FenceStoresRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{55}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *FenceStoresRequest) GetClusterId() []byte {
@@ -4443,7 +4642,7 @@ type FenceStoresResponse struct {
 
 func (x *FenceStoresResponse) Reset() {
 	*x = FenceStoresResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[56]
+	mi := &file_shardd_v1_internal_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4455,7 +4654,7 @@ func (x *FenceStoresResponse) String() string {
 func (*FenceStoresResponse) ProtoMessage() {}
 
 func (x *FenceStoresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[56]
+	mi := &file_shardd_v1_internal_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4468,7 +4667,7 @@ func (x *FenceStoresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceStoresResponse.ProtoReflect.Descriptor instead.
 func (*FenceStoresResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{56}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{58}
 }
 
 type InventoryRequest struct {
@@ -4486,7 +4685,7 @@ type InventoryRequest struct {
 
 func (x *InventoryRequest) Reset() {
 	*x = InventoryRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[57]
+	mi := &file_shardd_v1_internal_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4498,7 +4697,7 @@ func (x *InventoryRequest) String() string {
 func (*InventoryRequest) ProtoMessage() {}
 
 func (x *InventoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[57]
+	mi := &file_shardd_v1_internal_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4511,7 +4710,7 @@ func (x *InventoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InventoryRequest.ProtoReflect.Descriptor instead.
 func (*InventoryRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{57}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *InventoryRequest) GetClusterId() []byte {
@@ -4569,7 +4768,7 @@ type InventoryResponse struct {
 
 func (x *InventoryResponse) Reset() {
 	*x = InventoryResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[58]
+	mi := &file_shardd_v1_internal_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4581,7 +4780,7 @@ func (x *InventoryResponse) String() string {
 func (*InventoryResponse) ProtoMessage() {}
 
 func (x *InventoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[58]
+	mi := &file_shardd_v1_internal_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4594,7 +4793,7 @@ func (x *InventoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InventoryResponse.ProtoReflect.Descriptor instead.
 func (*InventoryResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{58}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *InventoryResponse) GetNodeId() uint64 {
@@ -4733,7 +4932,7 @@ type LocalReplica struct {
 
 func (x *LocalReplica) Reset() {
 	*x = LocalReplica{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[59]
+	mi := &file_shardd_v1_internal_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4745,7 +4944,7 @@ func (x *LocalReplica) String() string {
 func (*LocalReplica) ProtoMessage() {}
 
 func (x *LocalReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[59]
+	mi := &file_shardd_v1_internal_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4758,7 +4957,7 @@ func (x *LocalReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalReplica.ProtoReflect.Descriptor instead.
 func (*LocalReplica) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{59}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LocalReplica) GetShardId() uint64 {
@@ -4882,7 +5081,7 @@ type SnapshotsResponse struct {
 
 func (x *SnapshotsResponse) Reset() {
 	*x = SnapshotsResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[60]
+	mi := &file_shardd_v1_internal_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4894,7 +5093,7 @@ func (x *SnapshotsResponse) String() string {
 func (*SnapshotsResponse) ProtoMessage() {}
 
 func (x *SnapshotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[60]
+	mi := &file_shardd_v1_internal_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4907,7 +5106,7 @@ func (x *SnapshotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotsResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{60}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *SnapshotsResponse) GetSnapshots() []*SnapshotProgress {
@@ -4927,7 +5126,7 @@ type EndFreezeRequest struct {
 
 func (x *EndFreezeRequest) Reset() {
 	*x = EndFreezeRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[61]
+	mi := &file_shardd_v1_internal_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4939,7 +5138,7 @@ func (x *EndFreezeRequest) String() string {
 func (*EndFreezeRequest) ProtoMessage() {}
 
 func (x *EndFreezeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[61]
+	mi := &file_shardd_v1_internal_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4952,7 +5151,7 @@ func (x *EndFreezeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndFreezeRequest.ProtoReflect.Descriptor instead.
 func (*EndFreezeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{61}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *EndFreezeRequest) GetClusterId() []byte {
@@ -4983,7 +5182,7 @@ type EndFreezeResponse struct {
 
 func (x *EndFreezeResponse) Reset() {
 	*x = EndFreezeResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[62]
+	mi := &file_shardd_v1_internal_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4995,7 +5194,7 @@ func (x *EndFreezeResponse) String() string {
 func (*EndFreezeResponse) ProtoMessage() {}
 
 func (x *EndFreezeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[62]
+	mi := &file_shardd_v1_internal_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5008,7 +5207,7 @@ func (x *EndFreezeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndFreezeResponse.ProtoReflect.Descriptor instead.
 func (*EndFreezeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{62}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *EndFreezeResponse) GetThawed() bool {
@@ -5055,7 +5254,7 @@ type PingRequest struct {
 
 func (x *PingRequest) Reset() {
 	*x = PingRequest{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[63]
+	mi := &file_shardd_v1_internal_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5067,7 +5266,7 @@ func (x *PingRequest) String() string {
 func (*PingRequest) ProtoMessage() {}
 
 func (x *PingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[63]
+	mi := &file_shardd_v1_internal_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5080,7 +5279,7 @@ func (x *PingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
 func (*PingRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{63}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *PingRequest) GetClusterId() []byte {
@@ -5101,7 +5300,7 @@ type PingResponse struct {
 
 func (x *PingResponse) Reset() {
 	*x = PingResponse{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[64]
+	mi := &file_shardd_v1_internal_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5113,7 +5312,7 @@ func (x *PingResponse) String() string {
 func (*PingResponse) ProtoMessage() {}
 
 func (x *PingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[64]
+	mi := &file_shardd_v1_internal_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5126,7 +5325,7 @@ func (x *PingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingResponse.ProtoReflect.Descriptor instead.
 func (*PingResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{64}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *PingResponse) GetWallUnixMicros() int64 {
@@ -5161,7 +5360,7 @@ type EtcdPort struct {
 
 func (x *EtcdPort) Reset() {
 	*x = EtcdPort{}
-	mi := &file_shardd_v1_internal_proto_msgTypes[65]
+	mi := &file_shardd_v1_internal_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5173,7 +5372,7 @@ func (x *EtcdPort) String() string {
 func (*EtcdPort) ProtoMessage() {}
 
 func (x *EtcdPort) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_internal_proto_msgTypes[65]
+	mi := &file_shardd_v1_internal_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5186,7 +5385,7 @@ func (x *EtcdPort) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPort.ProtoReflect.Descriptor instead.
 func (*EtcdPort) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{65}
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *EtcdPort) GetAddress() string {
@@ -5268,12 +5467,32 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\tconfirmed\x18\x04 \x01(\bR\tconfirmed\x12\x18\n" +
 	"\aremoved\x18\x05 \x01(\bR\aremoved\x12\x18\n" +
 	"\arunning\x18\x06 \x01(\bR\arunning\x12\x16\n" +
-	"\x06access\x18< \x01(\fR\x06access\"\xb4\x01\n" +
+	"\x06access\x18< \x01(\fR\x06access\"\x9b\x02\n" +
+	"\x0fDelegateRequest\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x19\n" +
+	"\bshard_id\x18\x02 \x01(\x04R\ashardId\x12\x1f\n" +
+	"\vleader_node\x18\x03 \x01(\x04R\n" +
+	"leaderNode\x12*\n" +
+	"\x11leader_replica_id\x18\x04 \x01(\x04R\x0fleaderReplicaId\x12\x12\n" +
+	"\x04term\x18\x05 \x01(\x04R\x04term\x12\x17\n" +
+	"\ato_node\x18\x06 \x01(\x04R\x06toNode\x12\"\n" +
+	"\rto_replica_id\x18\a \x01(\x04R\vtoReplicaId\x12\x14\n" +
+	"\x05index\x18\b \x01(\x04R\x05index\x12\x1a\n" +
+	"\bpriority\x18\t \x01(\tR\bpriority\"\xb7\x01\n" +
+	"\x10DelegateResponse\x12\x14\n" +
+	"\x05phase\x18\x01 \x01(\rR\x05phase\x12\x1d\n" +
+	"\n" +
+	"bytes_done\x18\x02 \x01(\x04R\tbytesDone\x12\x1f\n" +
+	"\vbytes_total\x18\x03 \x01(\x04R\n" +
+	"bytesTotal\x127\n" +
+	"\bdeclined\x18\x04 \x01(\v2\x1b.shardd.v1.SnapshotDeclinedR\bdeclined\x12\x14\n" +
+	"\x05ended\x18\x05 \x01(\bR\x05ended\"\xb4\x01\n" +
 	"\rStreamRequest\x126\n" +
 	"\areserve\x18\x01 \x01(\v2\x1a.shardd.v1.SnapshotReserveH\x00R\areserve\x12-\n" +
 	"\x04part\x18\x02 \x01(\v2\x17.shardd.v1.SnapshotPartH\x00R\x04part\x123\n" +
 	"\x06finish\x18\x03 \x01(\v2\x19.shardd.v1.SnapshotFinishH\x00R\x06finishB\a\n" +
-	"\x05frame\"\xa2\x01\n" +
+	"\x05frame\"\xc7\x01\n" +
 	"\x0fSnapshotReserve\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x1f\n" +
@@ -5282,7 +5501,8 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x04meta\x18\x03 \x01(\fR\x04meta\x12\x1a\n" +
 	"\bpriority\x18\x04 \x01(\tR\bpriority\x12\x1f\n" +
 	"\vtotal_bytes\x18\x05 \x01(\x04R\n" +
-	"totalBytes\"d\n" +
+	"totalBytes\x12#\n" +
+	"\rdelegate_node\x18\x06 \x01(\x04R\fdelegateNode\"d\n" +
 	"\fSnapshotPart\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\rR\x05chunk\x12\x16\n" +
 	"\x06header\x18\x02 \x01(\fR\x06header\x12\x12\n" +
@@ -5768,9 +5988,10 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\tInventory\x12\x1b.shardd.v1.InventoryRequest\x1a\x1c.shardd.v1.InventoryResponse\x12=\n" +
 	"\x06Recall\x12\x18.shardd.v1.RecallRequest\x1a\x19.shardd.v1.RecallResponse\x12F\n" +
 	"\tForgotten\x12\x1b.shardd.v1.ForgottenRequest\x1a\x1c.shardd.v1.ForgottenResponse\x127\n" +
-	"\x04Ping\x12\x16.shardd.v1.PingRequest\x1a\x17.shardd.v1.PingResponse2T\n" +
+	"\x04Ping\x12\x16.shardd.v1.PingRequest\x1a\x17.shardd.v1.PingResponse2\x9b\x01\n" +
 	"\x0fSnapshotService\x12A\n" +
-	"\x06Stream\x12\x18.shardd.v1.StreamRequest\x1a\x19.shardd.v1.StreamResponse(\x010\x01B1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
+	"\x06Stream\x12\x18.shardd.v1.StreamRequest\x1a\x19.shardd.v1.StreamResponse(\x010\x01\x12E\n" +
+	"\bDelegate\x12\x1a.shardd.v1.DelegateRequest\x1a\x1b.shardd.v1.DelegateResponse0\x01B1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
 var (
 	file_shardd_v1_internal_proto_rawDescOnce sync.Once
@@ -5784,7 +6005,7 @@ func file_shardd_v1_internal_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_internal_proto_rawDescData
 }
 
-var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
 var file_shardd_v1_internal_proto_goTypes = []any{
 	(*Memory)(nil),                 // 0: shardd.v1.Memory
 	(*Life)(nil),                   // 1: shardd.v1.Life
@@ -5792,81 +6013,83 @@ var file_shardd_v1_internal_proto_goTypes = []any{
 	(*ForgottenResponse)(nil),      // 3: shardd.v1.ForgottenResponse
 	(*RecallRequest)(nil),          // 4: shardd.v1.RecallRequest
 	(*RecallResponse)(nil),         // 5: shardd.v1.RecallResponse
-	(*StreamRequest)(nil),          // 6: shardd.v1.StreamRequest
-	(*SnapshotReserve)(nil),        // 7: shardd.v1.SnapshotReserve
-	(*SnapshotPart)(nil),           // 8: shardd.v1.SnapshotPart
-	(*SnapshotFinish)(nil),         // 9: shardd.v1.SnapshotFinish
-	(*StreamResponse)(nil),         // 10: shardd.v1.StreamResponse
-	(*SnapshotGranted)(nil),        // 11: shardd.v1.SnapshotGranted
-	(*SnapshotDeclined)(nil),       // 12: shardd.v1.SnapshotDeclined
-	(*SnapshotStaged)(nil),         // 13: shardd.v1.SnapshotStaged
-	(*SnapshotInstalled)(nil),      // 14: shardd.v1.SnapshotInstalled
-	(*KeyValue)(nil),               // 15: shardd.v1.KeyValue
-	(*AdoptRequest)(nil),           // 16: shardd.v1.AdoptRequest
-	(*AdoptResponse)(nil),          // 17: shardd.v1.AdoptResponse
-	(*CreateReplicasRequest)(nil),  // 18: shardd.v1.CreateReplicasRequest
-	(*CreateReplicasResponse)(nil), // 19: shardd.v1.CreateReplicasResponse
-	(*JoinRequest)(nil),            // 20: shardd.v1.JoinRequest
-	(*JoinResponse)(nil),           // 21: shardd.v1.JoinResponse
-	(*ReportRequest)(nil),          // 22: shardd.v1.ReportRequest
-	(*Contacts)(nil),               // 23: shardd.v1.Contacts
-	(*ReplicaReport)(nil),          // 24: shardd.v1.ReplicaReport
-	(*ReportResponse)(nil),         // 25: shardd.v1.ReportResponse
-	(*ReplicaRequest)(nil),         // 26: shardd.v1.ReplicaRequest
-	(*ReplicaResponse)(nil),        // 27: shardd.v1.ReplicaResponse
-	(*TransferRequest)(nil),        // 28: shardd.v1.TransferRequest
-	(*TransferResponse)(nil),       // 29: shardd.v1.TransferResponse
-	(*ReplicaChange)(nil),          // 30: shardd.v1.ReplicaChange
-	(*ChangeReplicasRequest)(nil),  // 31: shardd.v1.ChangeReplicasRequest
-	(*ChangeReplicasResponse)(nil), // 32: shardd.v1.ChangeReplicasResponse
-	(*VerifyRequest)(nil),          // 33: shardd.v1.VerifyRequest
-	(*VerifyResponse)(nil),         // 34: shardd.v1.VerifyResponse
-	(*ChecksumRequest)(nil),        // 35: shardd.v1.ChecksumRequest
-	(*ChecksumResponse)(nil),       // 36: shardd.v1.ChecksumResponse
-	(*SpanSum)(nil),                // 37: shardd.v1.SpanSum
-	(*SnapshotsRequest)(nil),       // 38: shardd.v1.SnapshotsRequest
-	(*SplitShardRequest)(nil),      // 39: shardd.v1.SplitShardRequest
-	(*SplitShardResponse)(nil),     // 40: shardd.v1.SplitShardResponse
-	(*FreezeShardRequest)(nil),     // 41: shardd.v1.FreezeShardRequest
-	(*FreezeShardResponse)(nil),    // 42: shardd.v1.FreezeShardResponse
-	(*FreezeStateRequest)(nil),     // 43: shardd.v1.FreezeStateRequest
-	(*FreezeStateResponse)(nil),    // 44: shardd.v1.FreezeStateResponse
-	(*CommitMergeRequest)(nil),     // 45: shardd.v1.CommitMergeRequest
-	(*CommitMergeResponse)(nil),    // 46: shardd.v1.CommitMergeResponse
-	(*AbortMergeRequest)(nil),      // 47: shardd.v1.AbortMergeRequest
-	(*AbortMergeResponse)(nil),     // 48: shardd.v1.AbortMergeResponse
-	(*MergeDecisionRequest)(nil),   // 49: shardd.v1.MergeDecisionRequest
-	(*MergeDecisionResponse)(nil),  // 50: shardd.v1.MergeDecisionResponse
-	(*ShardKeysRequest)(nil),       // 51: shardd.v1.ShardKeysRequest
-	(*ShardKeysResponse)(nil),      // 52: shardd.v1.ShardKeysResponse
-	(*RecoverReplicaRequest)(nil),  // 53: shardd.v1.RecoverReplicaRequest
-	(*RecoverReplicaResponse)(nil), // 54: shardd.v1.RecoverReplicaResponse
-	(*FenceStoresRequest)(nil),     // 55: shardd.v1.FenceStoresRequest
-	(*FenceStoresResponse)(nil),    // 56: shardd.v1.FenceStoresResponse
-	(*InventoryRequest)(nil),       // 57: shardd.v1.InventoryRequest
-	(*InventoryResponse)(nil),      // 58: shardd.v1.InventoryResponse
-	(*LocalReplica)(nil),           // 59: shardd.v1.LocalReplica
-	(*SnapshotsResponse)(nil),      // 60: shardd.v1.SnapshotsResponse
-	(*EndFreezeRequest)(nil),       // 61: shardd.v1.EndFreezeRequest
-	(*EndFreezeResponse)(nil),      // 62: shardd.v1.EndFreezeResponse
-	(*PingRequest)(nil),            // 63: shardd.v1.PingRequest
-	(*PingResponse)(nil),           // 64: shardd.v1.PingResponse
-	(*EtcdPort)(nil),               // 65: shardd.v1.EtcdPort
-	nil,                            // 66: shardd.v1.AdoptRequest.AddressesEntry
-	nil,                            // 67: shardd.v1.JoinRequest.LabelsEntry
-	nil,                            // 68: shardd.v1.JoinResponse.AddressesEntry
-	nil,                            // 69: shardd.v1.ReportRequest.LabelsEntry
-	nil,                            // 70: shardd.v1.Contacts.IncarnationsEntry
-	nil,                            // 71: shardd.v1.ReportResponse.AddressesEntry
-	nil,                            // 72: shardd.v1.ReportResponse.FlawsEntry
-	nil,                            // 73: shardd.v1.InventoryResponse.AddressesEntry
-	nil,                            // 74: shardd.v1.InventoryResponse.LabelsEntry
-	(*Versions)(nil),               // 75: shardd.v1.Versions
-	(*Load)(nil),                   // 76: shardd.v1.Load
-	(*TLS)(nil),                    // 77: shardd.v1.TLS
-	(*ReplicaStatus)(nil),          // 78: shardd.v1.ReplicaStatus
-	(*HotKey)(nil),                 // 79: shardd.v1.HotKey
-	(*SnapshotProgress)(nil),       // 80: shardd.v1.SnapshotProgress
+	(*DelegateRequest)(nil),        // 6: shardd.v1.DelegateRequest
+	(*DelegateResponse)(nil),       // 7: shardd.v1.DelegateResponse
+	(*StreamRequest)(nil),          // 8: shardd.v1.StreamRequest
+	(*SnapshotReserve)(nil),        // 9: shardd.v1.SnapshotReserve
+	(*SnapshotPart)(nil),           // 10: shardd.v1.SnapshotPart
+	(*SnapshotFinish)(nil),         // 11: shardd.v1.SnapshotFinish
+	(*StreamResponse)(nil),         // 12: shardd.v1.StreamResponse
+	(*SnapshotGranted)(nil),        // 13: shardd.v1.SnapshotGranted
+	(*SnapshotDeclined)(nil),       // 14: shardd.v1.SnapshotDeclined
+	(*SnapshotStaged)(nil),         // 15: shardd.v1.SnapshotStaged
+	(*SnapshotInstalled)(nil),      // 16: shardd.v1.SnapshotInstalled
+	(*KeyValue)(nil),               // 17: shardd.v1.KeyValue
+	(*AdoptRequest)(nil),           // 18: shardd.v1.AdoptRequest
+	(*AdoptResponse)(nil),          // 19: shardd.v1.AdoptResponse
+	(*CreateReplicasRequest)(nil),  // 20: shardd.v1.CreateReplicasRequest
+	(*CreateReplicasResponse)(nil), // 21: shardd.v1.CreateReplicasResponse
+	(*JoinRequest)(nil),            // 22: shardd.v1.JoinRequest
+	(*JoinResponse)(nil),           // 23: shardd.v1.JoinResponse
+	(*ReportRequest)(nil),          // 24: shardd.v1.ReportRequest
+	(*Contacts)(nil),               // 25: shardd.v1.Contacts
+	(*ReplicaReport)(nil),          // 26: shardd.v1.ReplicaReport
+	(*ReportResponse)(nil),         // 27: shardd.v1.ReportResponse
+	(*ReplicaRequest)(nil),         // 28: shardd.v1.ReplicaRequest
+	(*ReplicaResponse)(nil),        // 29: shardd.v1.ReplicaResponse
+	(*TransferRequest)(nil),        // 30: shardd.v1.TransferRequest
+	(*TransferResponse)(nil),       // 31: shardd.v1.TransferResponse
+	(*ReplicaChange)(nil),          // 32: shardd.v1.ReplicaChange
+	(*ChangeReplicasRequest)(nil),  // 33: shardd.v1.ChangeReplicasRequest
+	(*ChangeReplicasResponse)(nil), // 34: shardd.v1.ChangeReplicasResponse
+	(*VerifyRequest)(nil),          // 35: shardd.v1.VerifyRequest
+	(*VerifyResponse)(nil),         // 36: shardd.v1.VerifyResponse
+	(*ChecksumRequest)(nil),        // 37: shardd.v1.ChecksumRequest
+	(*ChecksumResponse)(nil),       // 38: shardd.v1.ChecksumResponse
+	(*SpanSum)(nil),                // 39: shardd.v1.SpanSum
+	(*SnapshotsRequest)(nil),       // 40: shardd.v1.SnapshotsRequest
+	(*SplitShardRequest)(nil),      // 41: shardd.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),     // 42: shardd.v1.SplitShardResponse
+	(*FreezeShardRequest)(nil),     // 43: shardd.v1.FreezeShardRequest
+	(*FreezeShardResponse)(nil),    // 44: shardd.v1.FreezeShardResponse
+	(*FreezeStateRequest)(nil),     // 45: shardd.v1.FreezeStateRequest
+	(*FreezeStateResponse)(nil),    // 46: shardd.v1.FreezeStateResponse
+	(*CommitMergeRequest)(nil),     // 47: shardd.v1.CommitMergeRequest
+	(*CommitMergeResponse)(nil),    // 48: shardd.v1.CommitMergeResponse
+	(*AbortMergeRequest)(nil),      // 49: shardd.v1.AbortMergeRequest
+	(*AbortMergeResponse)(nil),     // 50: shardd.v1.AbortMergeResponse
+	(*MergeDecisionRequest)(nil),   // 51: shardd.v1.MergeDecisionRequest
+	(*MergeDecisionResponse)(nil),  // 52: shardd.v1.MergeDecisionResponse
+	(*ShardKeysRequest)(nil),       // 53: shardd.v1.ShardKeysRequest
+	(*ShardKeysResponse)(nil),      // 54: shardd.v1.ShardKeysResponse
+	(*RecoverReplicaRequest)(nil),  // 55: shardd.v1.RecoverReplicaRequest
+	(*RecoverReplicaResponse)(nil), // 56: shardd.v1.RecoverReplicaResponse
+	(*FenceStoresRequest)(nil),     // 57: shardd.v1.FenceStoresRequest
+	(*FenceStoresResponse)(nil),    // 58: shardd.v1.FenceStoresResponse
+	(*InventoryRequest)(nil),       // 59: shardd.v1.InventoryRequest
+	(*InventoryResponse)(nil),      // 60: shardd.v1.InventoryResponse
+	(*LocalReplica)(nil),           // 61: shardd.v1.LocalReplica
+	(*SnapshotsResponse)(nil),      // 62: shardd.v1.SnapshotsResponse
+	(*EndFreezeRequest)(nil),       // 63: shardd.v1.EndFreezeRequest
+	(*EndFreezeResponse)(nil),      // 64: shardd.v1.EndFreezeResponse
+	(*PingRequest)(nil),            // 65: shardd.v1.PingRequest
+	(*PingResponse)(nil),           // 66: shardd.v1.PingResponse
+	(*EtcdPort)(nil),               // 67: shardd.v1.EtcdPort
+	nil,                            // 68: shardd.v1.AdoptRequest.AddressesEntry
+	nil,                            // 69: shardd.v1.JoinRequest.LabelsEntry
+	nil,                            // 70: shardd.v1.JoinResponse.AddressesEntry
+	nil,                            // 71: shardd.v1.ReportRequest.LabelsEntry
+	nil,                            // 72: shardd.v1.Contacts.IncarnationsEntry
+	nil,                            // 73: shardd.v1.ReportResponse.AddressesEntry
+	nil,                            // 74: shardd.v1.ReportResponse.FlawsEntry
+	nil,                            // 75: shardd.v1.InventoryResponse.AddressesEntry
+	nil,                            // 76: shardd.v1.InventoryResponse.LabelsEntry
+	(*Versions)(nil),               // 77: shardd.v1.Versions
+	(*Load)(nil),                   // 78: shardd.v1.Load
+	(*TLS)(nil),                    // 79: shardd.v1.TLS
+	(*ReplicaStatus)(nil),          // 80: shardd.v1.ReplicaStatus
+	(*HotKey)(nil),                 // 81: shardd.v1.HotKey
+	(*SnapshotProgress)(nil),       // 82: shardd.v1.SnapshotProgress
 }
 var file_shardd_v1_internal_proto_depIdxs = []int32{
 	1,  // 0: shardd.v1.Memory.lives:type_name -> shardd.v1.Life
@@ -5874,96 +6097,99 @@ var file_shardd_v1_internal_proto_depIdxs = []int32{
 	0,  // 2: shardd.v1.RecallRequest.remembered:type_name -> shardd.v1.Memory
 	0,  // 3: shardd.v1.RecallResponse.own:type_name -> shardd.v1.Memory
 	0,  // 4: shardd.v1.RecallResponse.remembered:type_name -> shardd.v1.Memory
-	7,  // 5: shardd.v1.StreamRequest.reserve:type_name -> shardd.v1.SnapshotReserve
-	8,  // 6: shardd.v1.StreamRequest.part:type_name -> shardd.v1.SnapshotPart
-	9,  // 7: shardd.v1.StreamRequest.finish:type_name -> shardd.v1.SnapshotFinish
-	11, // 8: shardd.v1.StreamResponse.granted:type_name -> shardd.v1.SnapshotGranted
-	12, // 9: shardd.v1.StreamResponse.declined:type_name -> shardd.v1.SnapshotDeclined
-	13, // 10: shardd.v1.StreamResponse.staged:type_name -> shardd.v1.SnapshotStaged
-	14, // 11: shardd.v1.StreamResponse.installed:type_name -> shardd.v1.SnapshotInstalled
-	15, // 12: shardd.v1.AdoptRequest.meta_data:type_name -> shardd.v1.KeyValue
-	66, // 13: shardd.v1.AdoptRequest.addresses:type_name -> shardd.v1.AdoptRequest.AddressesEntry
-	75, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
-	67, // 15: shardd.v1.JoinRequest.labels:type_name -> shardd.v1.JoinRequest.LabelsEntry
-	75, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
-	68, // 17: shardd.v1.JoinResponse.addresses:type_name -> shardd.v1.JoinResponse.AddressesEntry
-	75, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
-	69, // 19: shardd.v1.ReportRequest.labels:type_name -> shardd.v1.ReportRequest.LabelsEntry
-	24, // 20: shardd.v1.ReportRequest.replicas:type_name -> shardd.v1.ReplicaReport
-	76, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
-	75, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
-	77, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
-	23, // 24: shardd.v1.ReportRequest.contacts:type_name -> shardd.v1.Contacts
-	70, // 25: shardd.v1.Contacts.incarnations:type_name -> shardd.v1.Contacts.IncarnationsEntry
-	76, // 26: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
-	71, // 27: shardd.v1.ReportResponse.addresses:type_name -> shardd.v1.ReportResponse.AddressesEntry
-	72, // 28: shardd.v1.ReportResponse.flaws:type_name -> shardd.v1.ReportResponse.FlawsEntry
-	75, // 29: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
-	78, // 30: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
-	30, // 31: shardd.v1.ChangeReplicasRequest.changes:type_name -> shardd.v1.ReplicaChange
-	37, // 32: shardd.v1.ChecksumResponse.spans:type_name -> shardd.v1.SpanSum
-	79, // 33: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
-	15, // 34: shardd.v1.RecoverReplicaRequest.meta_data:type_name -> shardd.v1.KeyValue
-	59, // 35: shardd.v1.InventoryResponse.replicas:type_name -> shardd.v1.LocalReplica
-	73, // 36: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
-	74, // 37: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
-	80, // 38: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	65, // 39: shardd.v1.PingResponse.etcd:type_name -> shardd.v1.EtcdPort
-	16, // 40: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
-	18, // 41: shardd.v1.InternalService.CreateReplicas:input_type -> shardd.v1.CreateReplicasRequest
-	20, // 42: shardd.v1.InternalService.Join:input_type -> shardd.v1.JoinRequest
-	22, // 43: shardd.v1.InternalService.Report:input_type -> shardd.v1.ReportRequest
-	26, // 44: shardd.v1.InternalService.Replica:input_type -> shardd.v1.ReplicaRequest
-	28, // 45: shardd.v1.InternalService.Transfer:input_type -> shardd.v1.TransferRequest
-	31, // 46: shardd.v1.InternalService.ChangeReplicas:input_type -> shardd.v1.ChangeReplicasRequest
-	33, // 47: shardd.v1.InternalService.Verify:input_type -> shardd.v1.VerifyRequest
-	35, // 48: shardd.v1.InternalService.Checksum:input_type -> shardd.v1.ChecksumRequest
-	38, // 49: shardd.v1.InternalService.Snapshots:input_type -> shardd.v1.SnapshotsRequest
-	39, // 50: shardd.v1.InternalService.SplitShard:input_type -> shardd.v1.SplitShardRequest
-	41, // 51: shardd.v1.InternalService.FreezeShard:input_type -> shardd.v1.FreezeShardRequest
-	43, // 52: shardd.v1.InternalService.FreezeState:input_type -> shardd.v1.FreezeStateRequest
-	45, // 53: shardd.v1.InternalService.CommitMerge:input_type -> shardd.v1.CommitMergeRequest
-	47, // 54: shardd.v1.InternalService.AbortMerge:input_type -> shardd.v1.AbortMergeRequest
-	49, // 55: shardd.v1.InternalService.MergeDecision:input_type -> shardd.v1.MergeDecisionRequest
-	61, // 56: shardd.v1.InternalService.EndFreeze:input_type -> shardd.v1.EndFreezeRequest
-	51, // 57: shardd.v1.InternalService.ShardKeys:input_type -> shardd.v1.ShardKeysRequest
-	53, // 58: shardd.v1.InternalService.RecoverReplica:input_type -> shardd.v1.RecoverReplicaRequest
-	55, // 59: shardd.v1.InternalService.FenceStores:input_type -> shardd.v1.FenceStoresRequest
-	57, // 60: shardd.v1.InternalService.Inventory:input_type -> shardd.v1.InventoryRequest
-	4,  // 61: shardd.v1.InternalService.Recall:input_type -> shardd.v1.RecallRequest
-	2,  // 62: shardd.v1.InternalService.Forgotten:input_type -> shardd.v1.ForgottenRequest
-	63, // 63: shardd.v1.InternalService.Ping:input_type -> shardd.v1.PingRequest
-	6,  // 64: shardd.v1.SnapshotService.Stream:input_type -> shardd.v1.StreamRequest
-	17, // 65: shardd.v1.InternalService.Adopt:output_type -> shardd.v1.AdoptResponse
-	19, // 66: shardd.v1.InternalService.CreateReplicas:output_type -> shardd.v1.CreateReplicasResponse
-	21, // 67: shardd.v1.InternalService.Join:output_type -> shardd.v1.JoinResponse
-	25, // 68: shardd.v1.InternalService.Report:output_type -> shardd.v1.ReportResponse
-	27, // 69: shardd.v1.InternalService.Replica:output_type -> shardd.v1.ReplicaResponse
-	29, // 70: shardd.v1.InternalService.Transfer:output_type -> shardd.v1.TransferResponse
-	32, // 71: shardd.v1.InternalService.ChangeReplicas:output_type -> shardd.v1.ChangeReplicasResponse
-	34, // 72: shardd.v1.InternalService.Verify:output_type -> shardd.v1.VerifyResponse
-	36, // 73: shardd.v1.InternalService.Checksum:output_type -> shardd.v1.ChecksumResponse
-	60, // 74: shardd.v1.InternalService.Snapshots:output_type -> shardd.v1.SnapshotsResponse
-	40, // 75: shardd.v1.InternalService.SplitShard:output_type -> shardd.v1.SplitShardResponse
-	42, // 76: shardd.v1.InternalService.FreezeShard:output_type -> shardd.v1.FreezeShardResponse
-	44, // 77: shardd.v1.InternalService.FreezeState:output_type -> shardd.v1.FreezeStateResponse
-	46, // 78: shardd.v1.InternalService.CommitMerge:output_type -> shardd.v1.CommitMergeResponse
-	48, // 79: shardd.v1.InternalService.AbortMerge:output_type -> shardd.v1.AbortMergeResponse
-	50, // 80: shardd.v1.InternalService.MergeDecision:output_type -> shardd.v1.MergeDecisionResponse
-	62, // 81: shardd.v1.InternalService.EndFreeze:output_type -> shardd.v1.EndFreezeResponse
-	52, // 82: shardd.v1.InternalService.ShardKeys:output_type -> shardd.v1.ShardKeysResponse
-	54, // 83: shardd.v1.InternalService.RecoverReplica:output_type -> shardd.v1.RecoverReplicaResponse
-	56, // 84: shardd.v1.InternalService.FenceStores:output_type -> shardd.v1.FenceStoresResponse
-	58, // 85: shardd.v1.InternalService.Inventory:output_type -> shardd.v1.InventoryResponse
-	5,  // 86: shardd.v1.InternalService.Recall:output_type -> shardd.v1.RecallResponse
-	3,  // 87: shardd.v1.InternalService.Forgotten:output_type -> shardd.v1.ForgottenResponse
-	64, // 88: shardd.v1.InternalService.Ping:output_type -> shardd.v1.PingResponse
-	10, // 89: shardd.v1.SnapshotService.Stream:output_type -> shardd.v1.StreamResponse
-	65, // [65:90] is the sub-list for method output_type
-	40, // [40:65] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	14, // 5: shardd.v1.DelegateResponse.declined:type_name -> shardd.v1.SnapshotDeclined
+	9,  // 6: shardd.v1.StreamRequest.reserve:type_name -> shardd.v1.SnapshotReserve
+	10, // 7: shardd.v1.StreamRequest.part:type_name -> shardd.v1.SnapshotPart
+	11, // 8: shardd.v1.StreamRequest.finish:type_name -> shardd.v1.SnapshotFinish
+	13, // 9: shardd.v1.StreamResponse.granted:type_name -> shardd.v1.SnapshotGranted
+	14, // 10: shardd.v1.StreamResponse.declined:type_name -> shardd.v1.SnapshotDeclined
+	15, // 11: shardd.v1.StreamResponse.staged:type_name -> shardd.v1.SnapshotStaged
+	16, // 12: shardd.v1.StreamResponse.installed:type_name -> shardd.v1.SnapshotInstalled
+	17, // 13: shardd.v1.AdoptRequest.meta_data:type_name -> shardd.v1.KeyValue
+	68, // 14: shardd.v1.AdoptRequest.addresses:type_name -> shardd.v1.AdoptRequest.AddressesEntry
+	77, // 15: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
+	69, // 16: shardd.v1.JoinRequest.labels:type_name -> shardd.v1.JoinRequest.LabelsEntry
+	77, // 17: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
+	70, // 18: shardd.v1.JoinResponse.addresses:type_name -> shardd.v1.JoinResponse.AddressesEntry
+	77, // 19: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
+	71, // 20: shardd.v1.ReportRequest.labels:type_name -> shardd.v1.ReportRequest.LabelsEntry
+	26, // 21: shardd.v1.ReportRequest.replicas:type_name -> shardd.v1.ReplicaReport
+	78, // 22: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
+	77, // 23: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
+	79, // 24: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
+	25, // 25: shardd.v1.ReportRequest.contacts:type_name -> shardd.v1.Contacts
+	72, // 26: shardd.v1.Contacts.incarnations:type_name -> shardd.v1.Contacts.IncarnationsEntry
+	78, // 27: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
+	73, // 28: shardd.v1.ReportResponse.addresses:type_name -> shardd.v1.ReportResponse.AddressesEntry
+	74, // 29: shardd.v1.ReportResponse.flaws:type_name -> shardd.v1.ReportResponse.FlawsEntry
+	77, // 30: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
+	80, // 31: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
+	32, // 32: shardd.v1.ChangeReplicasRequest.changes:type_name -> shardd.v1.ReplicaChange
+	39, // 33: shardd.v1.ChecksumResponse.spans:type_name -> shardd.v1.SpanSum
+	81, // 34: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
+	17, // 35: shardd.v1.RecoverReplicaRequest.meta_data:type_name -> shardd.v1.KeyValue
+	61, // 36: shardd.v1.InventoryResponse.replicas:type_name -> shardd.v1.LocalReplica
+	75, // 37: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
+	76, // 38: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
+	82, // 39: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
+	67, // 40: shardd.v1.PingResponse.etcd:type_name -> shardd.v1.EtcdPort
+	18, // 41: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
+	20, // 42: shardd.v1.InternalService.CreateReplicas:input_type -> shardd.v1.CreateReplicasRequest
+	22, // 43: shardd.v1.InternalService.Join:input_type -> shardd.v1.JoinRequest
+	24, // 44: shardd.v1.InternalService.Report:input_type -> shardd.v1.ReportRequest
+	28, // 45: shardd.v1.InternalService.Replica:input_type -> shardd.v1.ReplicaRequest
+	30, // 46: shardd.v1.InternalService.Transfer:input_type -> shardd.v1.TransferRequest
+	33, // 47: shardd.v1.InternalService.ChangeReplicas:input_type -> shardd.v1.ChangeReplicasRequest
+	35, // 48: shardd.v1.InternalService.Verify:input_type -> shardd.v1.VerifyRequest
+	37, // 49: shardd.v1.InternalService.Checksum:input_type -> shardd.v1.ChecksumRequest
+	40, // 50: shardd.v1.InternalService.Snapshots:input_type -> shardd.v1.SnapshotsRequest
+	41, // 51: shardd.v1.InternalService.SplitShard:input_type -> shardd.v1.SplitShardRequest
+	43, // 52: shardd.v1.InternalService.FreezeShard:input_type -> shardd.v1.FreezeShardRequest
+	45, // 53: shardd.v1.InternalService.FreezeState:input_type -> shardd.v1.FreezeStateRequest
+	47, // 54: shardd.v1.InternalService.CommitMerge:input_type -> shardd.v1.CommitMergeRequest
+	49, // 55: shardd.v1.InternalService.AbortMerge:input_type -> shardd.v1.AbortMergeRequest
+	51, // 56: shardd.v1.InternalService.MergeDecision:input_type -> shardd.v1.MergeDecisionRequest
+	63, // 57: shardd.v1.InternalService.EndFreeze:input_type -> shardd.v1.EndFreezeRequest
+	53, // 58: shardd.v1.InternalService.ShardKeys:input_type -> shardd.v1.ShardKeysRequest
+	55, // 59: shardd.v1.InternalService.RecoverReplica:input_type -> shardd.v1.RecoverReplicaRequest
+	57, // 60: shardd.v1.InternalService.FenceStores:input_type -> shardd.v1.FenceStoresRequest
+	59, // 61: shardd.v1.InternalService.Inventory:input_type -> shardd.v1.InventoryRequest
+	4,  // 62: shardd.v1.InternalService.Recall:input_type -> shardd.v1.RecallRequest
+	2,  // 63: shardd.v1.InternalService.Forgotten:input_type -> shardd.v1.ForgottenRequest
+	65, // 64: shardd.v1.InternalService.Ping:input_type -> shardd.v1.PingRequest
+	8,  // 65: shardd.v1.SnapshotService.Stream:input_type -> shardd.v1.StreamRequest
+	6,  // 66: shardd.v1.SnapshotService.Delegate:input_type -> shardd.v1.DelegateRequest
+	19, // 67: shardd.v1.InternalService.Adopt:output_type -> shardd.v1.AdoptResponse
+	21, // 68: shardd.v1.InternalService.CreateReplicas:output_type -> shardd.v1.CreateReplicasResponse
+	23, // 69: shardd.v1.InternalService.Join:output_type -> shardd.v1.JoinResponse
+	27, // 70: shardd.v1.InternalService.Report:output_type -> shardd.v1.ReportResponse
+	29, // 71: shardd.v1.InternalService.Replica:output_type -> shardd.v1.ReplicaResponse
+	31, // 72: shardd.v1.InternalService.Transfer:output_type -> shardd.v1.TransferResponse
+	34, // 73: shardd.v1.InternalService.ChangeReplicas:output_type -> shardd.v1.ChangeReplicasResponse
+	36, // 74: shardd.v1.InternalService.Verify:output_type -> shardd.v1.VerifyResponse
+	38, // 75: shardd.v1.InternalService.Checksum:output_type -> shardd.v1.ChecksumResponse
+	62, // 76: shardd.v1.InternalService.Snapshots:output_type -> shardd.v1.SnapshotsResponse
+	42, // 77: shardd.v1.InternalService.SplitShard:output_type -> shardd.v1.SplitShardResponse
+	44, // 78: shardd.v1.InternalService.FreezeShard:output_type -> shardd.v1.FreezeShardResponse
+	46, // 79: shardd.v1.InternalService.FreezeState:output_type -> shardd.v1.FreezeStateResponse
+	48, // 80: shardd.v1.InternalService.CommitMerge:output_type -> shardd.v1.CommitMergeResponse
+	50, // 81: shardd.v1.InternalService.AbortMerge:output_type -> shardd.v1.AbortMergeResponse
+	52, // 82: shardd.v1.InternalService.MergeDecision:output_type -> shardd.v1.MergeDecisionResponse
+	64, // 83: shardd.v1.InternalService.EndFreeze:output_type -> shardd.v1.EndFreezeResponse
+	54, // 84: shardd.v1.InternalService.ShardKeys:output_type -> shardd.v1.ShardKeysResponse
+	56, // 85: shardd.v1.InternalService.RecoverReplica:output_type -> shardd.v1.RecoverReplicaResponse
+	58, // 86: shardd.v1.InternalService.FenceStores:output_type -> shardd.v1.FenceStoresResponse
+	60, // 87: shardd.v1.InternalService.Inventory:output_type -> shardd.v1.InventoryResponse
+	5,  // 88: shardd.v1.InternalService.Recall:output_type -> shardd.v1.RecallResponse
+	3,  // 89: shardd.v1.InternalService.Forgotten:output_type -> shardd.v1.ForgottenResponse
+	66, // 90: shardd.v1.InternalService.Ping:output_type -> shardd.v1.PingResponse
+	12, // 91: shardd.v1.SnapshotService.Stream:output_type -> shardd.v1.StreamResponse
+	7,  // 92: shardd.v1.SnapshotService.Delegate:output_type -> shardd.v1.DelegateResponse
+	67, // [67:93] is the sub-list for method output_type
+	41, // [41:67] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_internal_proto_init() }
@@ -5972,25 +6198,25 @@ func file_shardd_v1_internal_proto_init() {
 		return
 	}
 	file_shardd_v1_admin_proto_init()
-	file_shardd_v1_internal_proto_msgTypes[6].OneofWrappers = []any{
+	file_shardd_v1_internal_proto_msgTypes[8].OneofWrappers = []any{
 		(*StreamRequest_Reserve)(nil),
 		(*StreamRequest_Part)(nil),
 		(*StreamRequest_Finish)(nil),
 	}
-	file_shardd_v1_internal_proto_msgTypes[10].OneofWrappers = []any{
+	file_shardd_v1_internal_proto_msgTypes[12].OneofWrappers = []any{
 		(*StreamResponse_Granted)(nil),
 		(*StreamResponse_Declined)(nil),
 		(*StreamResponse_Staged)(nil),
 		(*StreamResponse_Installed)(nil),
 	}
-	file_shardd_v1_internal_proto_msgTypes[25].OneofWrappers = []any{}
+	file_shardd_v1_internal_proto_msgTypes[27].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_internal_proto_rawDesc), len(file_shardd_v1_internal_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   75,
+			NumMessages:   77,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

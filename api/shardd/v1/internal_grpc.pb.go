@@ -1053,7 +1053,8 @@ var InternalService_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	SnapshotService_Stream_FullMethodName = "/shardd.v1.SnapshotService/Stream"
+	SnapshotService_Stream_FullMethodName   = "/shardd.v1.SnapshotService/Stream"
+	SnapshotService_Delegate_FullMethodName = "/shardd.v1.SnapshotService/Delegate"
 )
 
 // SnapshotServiceClient is the client API for SnapshotService service.
@@ -1063,6 +1064,8 @@ const (
 // SnapshotService carries a shard's state from store to store. Stream opens a conversation that the sender leads.
 type SnapshotServiceClient interface {
 	Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamRequest, StreamResponse], error)
+	// Delegate has a follower send a snapshot in its leader's name, for as long as the call lasts. Needs cluster version 6.
+	Delegate(ctx context.Context, in *DelegateRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DelegateResponse], error)
 }
 
 type snapshotServiceClient struct {
@@ -1086,6 +1089,25 @@ func (c *snapshotServiceClient) Stream(ctx context.Context, opts ...grpc.CallOpt
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type SnapshotService_StreamClient = grpc.BidiStreamingClient[StreamRequest, StreamResponse]
 
+func (c *snapshotServiceClient) Delegate(ctx context.Context, in *DelegateRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DelegateResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &SnapshotService_ServiceDesc.Streams[1], SnapshotService_Delegate_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[DelegateRequest, DelegateResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type SnapshotService_DelegateClient = grpc.ServerStreamingClient[DelegateResponse]
+
 // SnapshotServiceServer is the server API for SnapshotService service.
 // All implementations must embed UnimplementedSnapshotServiceServer
 // for forward compatibility.
@@ -1093,6 +1115,8 @@ type SnapshotService_StreamClient = grpc.BidiStreamingClient[StreamRequest, Stre
 // SnapshotService carries a shard's state from store to store. Stream opens a conversation that the sender leads.
 type SnapshotServiceServer interface {
 	Stream(grpc.BidiStreamingServer[StreamRequest, StreamResponse]) error
+	// Delegate has a follower send a snapshot in its leader's name, for as long as the call lasts. Needs cluster version 6.
+	Delegate(*DelegateRequest, grpc.ServerStreamingServer[DelegateResponse]) error
 	mustEmbedUnimplementedSnapshotServiceServer()
 }
 
@@ -1105,6 +1129,9 @@ type UnimplementedSnapshotServiceServer struct{}
 
 func (UnimplementedSnapshotServiceServer) Stream(grpc.BidiStreamingServer[StreamRequest, StreamResponse]) error {
 	return status.Error(codes.Unimplemented, "method Stream not implemented")
+}
+func (UnimplementedSnapshotServiceServer) Delegate(*DelegateRequest, grpc.ServerStreamingServer[DelegateResponse]) error {
+	return status.Error(codes.Unimplemented, "method Delegate not implemented")
 }
 func (UnimplementedSnapshotServiceServer) mustEmbedUnimplementedSnapshotServiceServer() {}
 func (UnimplementedSnapshotServiceServer) testEmbeddedByValue()                         {}
@@ -1134,6 +1161,17 @@ func _SnapshotService_Stream_Handler(srv interface{}, stream grpc.ServerStream) 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type SnapshotService_StreamServer = grpc.BidiStreamingServer[StreamRequest, StreamResponse]
 
+func _SnapshotService_Delegate_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(DelegateRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(SnapshotServiceServer).Delegate(m, &grpc.GenericServerStream[DelegateRequest, DelegateResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type SnapshotService_DelegateServer = grpc.ServerStreamingServer[DelegateResponse]
+
 // SnapshotService_ServiceDesc is the grpc.ServiceDesc for SnapshotService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1147,6 +1185,11 @@ var SnapshotService_ServiceDesc = grpc.ServiceDesc{
 			Handler:       _SnapshotService_Stream_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
+		},
+		{
+			StreamName:    "Delegate",
+			Handler:       _SnapshotService_Delegate_Handler,
+			ServerStreams: true,
 		},
 	},
 	Metadata: "shardd/v1/internal.proto",

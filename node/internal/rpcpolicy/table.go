@@ -46,6 +46,8 @@ var table = map[string]Policy{
 	"/shardd.v1.Peer/Bulk":                   {Allow: Nodes, AllowRemoved: true},
 	pb.SnapshotService_Stream_FullMethodName: {Allow: Nodes},
 
+	pb.SnapshotService_Delegate_FullMethodName: {Allow: Nodes},
+
 	pb.AdminService_NodeStatus_FullMethodName:     {Allow: Principals, AllowRemoved: true, BeforeJoin: true, retry: readOnly},
 	pb.AdminService_ClusterStatus_FullMethodName:  {Allow: Principals, retry: readOnly},
 	pb.AdminService_ListNodes_FullMethodName:      {Allow: Principals, retry: readOnly},
