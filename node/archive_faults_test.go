@@ -181,6 +181,30 @@ func TestAnAvoidedLeaderStillGivesItsUnresolvedBatches(t *testing.T) {
 	})
 }
 
+func TestFollowersShipForALeaderThatCannotWriteInALargerCluster(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		var broken atomic.Bool
+		c := storage.startCluster(t, "p", 5, 10, func(cfg *Config) {
+			name := cfg.Labels["name"]
+			cfg.Settings.Backup = backup.WithS3Transport(storage.access, roundTripFunc(func(r *http.Request) (*http.Response, error) {
+				if name == "p4" && broken.Load() {
+					return nil, errors.New("no route")
+				}
+				return storage.s3.RoundTrip(r)
+			}))
+		})
+		c.startArchive(continuousSchedule())
+		broken.Store(true)
+		newLedger(1).put(t, c.procs[0], 50, 10)
+		c.wantRestored(timeOfPoint(c.awaitPoint()), "r/", c.scan("k"))
+		_, leaders := c.procs[4].member().store.Counts()
+		if imaged := c.total(imageBytes); leaders == 0 || imaged > 0 {
+			t.Errorf("the node leads %d shards, and the archive has %.0f bytes of images", leaders, imaged)
+		}
+	})
+}
+
 func TestAnArchiveKeepsToAKeyThatAllNodesHave(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		storage, files := newArchiveStorage(t), map[string]string{}

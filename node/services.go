@@ -46,7 +46,7 @@ func newBackups(m *member) *backups.Service {
 	}
 	return backups.New(backups.Config{
 		Cluster: m.cluster, Node: m.self, Access: access, Meta: cluster.MetaKV{Router: m.router},
-		Views: m.views, Describe: m.views.Describe, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
+		Views: m.views, Describe: m.views.Describe, Shards: m.views.Shards, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
 		Leads: m.leadsMeta, LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
 
 		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Standby,

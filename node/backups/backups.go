@@ -95,6 +95,8 @@ type Config struct {
 	Governor *governor.Governor
 	// Describe is views.Service.Describe. If it is nil, each shard gets files of its own.
 	Describe func(context.Context, *pb.ViewPlan) []*pb.CopiedShard
+	// Shards is views.Service.Shards. If it is nil, each node fetches the whole plan for an incremental backup.
+	Shards func(ctx context.Context, id string, start, end []byte) ([]*pb.ViewShard, error)
 	// Cut and Overlay are those of views.Service, and Feeds is shard.Store.Feeds. If they are nil, no schedule can be continuous.
 	Cut     func(context.Context, []*pb.ViewRange) (*pb.ViewPlan, error)
 	Overlay func(id string, sh *pb.ViewShard) ([]feed.Event, error)

@@ -194,26 +194,45 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 			}
 		}
 	}
-	start := func(t *task) bool {
-		i := slices.IndexFunc(t.nodes, func(n uint64) bool { return !busy[n] && failures[n] < storageTries })
-		if i < 0 || ctx.Err() != nil {
-			return false
-		}
-		busy[t.nodes[i]] = true
+	isFree := func(node uint64) bool { return !busy[node] && failures[node] < storageTries && ctx.Err() == nil }
+	start := func(t *task, node uint64) {
+		busy[node], t.taken = true, true
 		go func() {
-			written, err := c.writeAt(ctx, base.StoreID(t.nodes[i]), t)
-			results <- result{t, t.nodes[i], written, err}
+			written, err := c.writeAt(ctx, base.StoreID(node), t)
+			results <- result{t, node, written, err}
 		}()
-		return true
 	}
-	for todo = slices.DeleteFunc(todo, start); len(busy) > 0; todo = slices.DeleteFunc(todo, start) {
+	queues := make(map[uint64][]*task) // a task waits at each of its nodes
+	offer := func(t *task) {
+		t.taken = false
+		if i := slices.IndexFunc(t.nodes, isFree); i >= 0 {
+			start(t, t.nodes[i])
+			return
+		}
+		for _, node := range t.nodes {
+			queues[node] = append(queues[node], t)
+		}
+	}
+	startNext := func(node uint64) {
+		for ; isFree(node) && len(queues[node]) > 0; queues[node] = queues[node][1:] {
+			if t := queues[node][0]; !t.taken {
+				start(t, node)
+			}
+		}
+	}
+	for _, t := range todo {
+		offer(t)
+	}
+	for len(busy) > 0 {
 		r := <-results
-		if delete(busy, r.node); r.err == nil {
+		delete(busy, r.node)
+		if r.err == nil {
 			failures[r.node] = 0
 			c.accept(ctx, st, r.task, r.written)
+			startNext(r.node)
 			continue
 		}
-		todo, failure = append(todo, r.task), longjob.AtNode(base.StoreID(r.node), r.err)
+		failure = longjob.AtNode(base.StoreID(r.node), r.err)
 		if failures[r.node]++; status.Code(failure) != codes.Unknown { // the node or its copy is gone
 			failures[r.node] = storageTries
 		}
@@ -222,8 +241,10 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 		} else if ctx.Err() == nil && failures[r.node] == storageTries {
 			c.log.Warn("a node could not back up a shard", "shard", base.ShardID(r.shard.ID).String(), "err", longjob.Text(failure))
 		}
+		startNext(r.node)
+		offer(r.task)
 	}
-	if len(todo) == 0 {
+	if !slices.ContainsFunc(todo, func(t *task) bool { return !t.taken }) {
 		return nil
 	}
 	return cmp.Or(context.Cause(ctx), failure, errors.New("no node has a copy of a shard in the backup's view"))

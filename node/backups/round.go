@@ -42,6 +42,8 @@ const (
 	applyWait = 3 * time.Second
 	// holeWait is how long missing changes are expected from a node that does not respond.
 	holeWait = time.Minute
+	// maxStrayPieces is for how many pieces a node is asked although it has no replica of them, in case that it had one before.
+	maxStrayPieces = 256
 )
 
 // round is the way to one cut.
@@ -56,6 +58,7 @@ type round struct {
 	nodes   []base.StoreID
 	polls   map[base.StoreID]*pb.PollArchiveResponse // of the nodes that have responded
 	cut     *pb.ViewPlan
+	lagging []*pb.ViewShard // at least those shards of the cut that the archive has not reached
 	overlay backup.Stream
 	unsent  map[base.StoreID][]*pb.ViewShard // the overlay that leaders have yet to write
 	failed  map[base.StoreID]bool            // nodes whose calls have failed; they get no more
@@ -191,6 +194,7 @@ func leaderOf(sh *pb.ViewShard) base.StoreID { return base.StoreID(sh.Nodes[0]) 
 // begin compares the cut with the frontier. The first cut of a timeline is its first frontier.
 func (r *round) begin(ctx context.Context) error {
 	r.reached, r.unsent, r.failed = slices.Clone(r.frontier), make(map[base.StoreID][]*pb.ViewShard), make(map[base.StoreID]bool)
+	r.lagging = slices.Clone(r.cut.Shards)
 	r.avoided = r.s.shippers.avoided()
 	if r.avoided[r.s.cfg.Node] { // the destination has probably been down for all, and the round needs this node anyway
 		r.avoided = nil
@@ -215,25 +219,51 @@ func (r *round) begin(ctx context.Context) error {
 }
 
 // byLeader returns a request to each leader for the pieces that are behind the cut.
-func (r *round) byLeader() shipment {
+func (r *round) byLeader() shipment { return r.byReplica(0) }
+
+// byReplica is byLeader for the node at a position in each shard's list.
+func (r *round) byReplica(position int) shipment {
 	all := make(shipment)
-	r.eachBehind(func(leader base.StoreID, piece *pb.ArchivePiece) {
-		if all[leader] == nil {
-			all[leader] = &pb.ShipChangesRequest{}
+	for _, sh := range r.lagging {
+		if pieces := r.behind(sh); len(pieces) > 0 && position < len(sh.Nodes) {
+			node := base.StoreID(sh.Nodes[position])
+			if all[node] == nil {
+				all[node] = &pb.ShipChangesRequest{}
+			}
+			all[node].Pieces = append(all[node].Pieces, pieces...)
 		}
-		all[leader].Pieces = append(all[leader].Pieces, piece)
-	})
+	}
 	return all
 }
 
-func (r *round) eachBehind(visit func(leader base.StoreID, piece *pb.ArchivePiece)) {
-	for _, sh := range r.cut.Shards {
-		for _, p := range r.reached.Within(r.keysOf(sh)) {
-			if p.Value < sh.Stamp {
-				visit(leaderOf(sh), &pb.ArchivePiece{Start: []byte(p.Start), End: []byte(p.End), At: p.Value, Goal: sh.Stamp})
-			}
+// behind returns the pieces of a shard that have not reached the cut.
+func (r *round) behind(sh *pb.ViewShard) (pieces []*pb.ArchivePiece) {
+	for _, p := range r.reached.Within(r.keysOf(sh)) {
+		if p.Value < sh.Stamp {
+			pieces = append(pieces, &pb.ArchivePiece{Start: []byte(p.Start), End: []byte(p.End), At: p.Value, Goal: sh.Stamp})
 		}
 	}
+	return pieces
+}
+
+// dropReached updates the list of the shards that are behind the cut.
+func (r *round) dropReached() {
+	r.lagging = slices.DeleteFunc(r.lagging, func(sh *pb.ViewShard) bool { return len(r.behind(sh)) == 0 })
+}
+
+// piecesFor returns the pieces behind the cut of a node's replicas, and the first of the others.
+func (r *round) piecesFor(node base.StoreID) (pieces []*pb.ArchivePiece) {
+	strays := 0
+	for _, sh := range r.lagging {
+		if slices.Contains(sh.Nodes, uint64(node)) {
+			pieces = append(pieces, r.behind(sh)...)
+		} else if strays < maxStrayPieces {
+			some := r.behind(sh)
+			pieces = append(pieces, some...)
+			strays += len(some)
+		}
+	}
+	return pieces
 }
 
 // isAtCut reports whether no image has taken the frontier beyond the cut (H3).
@@ -250,9 +280,33 @@ func (r *round) shipFromLeaders(ctx context.Context) error {
 		next[leader] = cmp.Or(next[leader], &pb.ShipChangesRequest{})
 		next[leader].ViewId, next[leader].Overlay, next[leader].ReturnOverlay = r.cut.ViewId, shards, r.avoided[leader]
 	}
+	return r.shipFromReplicas(ctx, 0, next)
+}
+
+// shipFromFollowers asks the followers of many shards at the same time, each only for its own.
+func (r *round) shipFromFollowers(ctx context.Context) error {
+	for position := 1; ; position++ {
+		next := r.byReplica(position)
+		if len(next) == 0 {
+			return nil
+		}
+		maps.DeleteFunc(next, func(node base.StoreID, _ *pb.ShipChangesRequest) bool { return !r.mayAsk(node) })
+		if err := r.shipFromReplicas(ctx, position, next); err != nil {
+			return err
+		}
+	}
+}
+
+func (r *round) mayAsk(node base.StoreID) bool {
+	return r.polls[node] != nil && !r.failed[node] && !r.avoided[node]
+}
+
+// shipFromReplicas sends requests of byReplica, and repeats those that end early.
+func (r *round) shipFromReplicas(ctx context.Context, position int, next shipment) error {
 	for len(next) > 0 {
 		cursors, _, _ := r.wave(ctx, next)
-		next = r.byLeader()
+		r.dropReached()
+		next = r.byReplica(position)
 		maps.DeleteFunc(next, func(node base.StoreID, _ *pb.ShipChangesRequest) bool { return cursors[node] == 0 })
 		for node, req := range next {
 			req.Cursor = cursors[node]
@@ -281,19 +335,23 @@ func (r *round) shipTheRest(ctx context.Context) (everyNodeAsked bool, err error
 	return everyNodeAsked, err
 }
 
-// shipFromAnyNode asks one node after the other for all that is missing, until a whole lap brings nothing. A former replica may be
+// shipFromAnyNode asks one node after the other for what is missing, until a whole lap brings nothing. A former replica may be
 // the only one with some records, and the records of one span may alternate between nodes.
 func (r *round) shipFromAnyNode(ctx context.Context) (everyNodeAsked bool, _ error) {
-	nodes := slices.DeleteFunc(slices.Sorted(maps.Keys(r.polls)), func(node base.StoreID) bool { return r.failed[node] || r.avoided[node] })
+	if len(r.nodes) > 3 { // otherwise a lap is just as short
+		if err := r.shipFromFollowers(ctx); err != nil {
+			return false, err
+		}
+	}
+	nodes := slices.DeleteFunc(slices.Clone(r.nodes), func(node base.StoreID) bool { return !r.mayAsk(node) })
 	everyNodeAsked = len(nodes) == len(r.nodes)
 	var cursor uint64
 	for turn, fruitless := 0, 0; fruitless < len(nodes); {
-		req := &pb.ShipChangesRequest{Cursor: cursor}
-		r.eachBehind(func(_ base.StoreID, piece *pb.ArchivePiece) { req.Pieces = append(req.Pieces, piece) })
+		node := nodes[turn%len(nodes)]
+		req := &pb.ShipChangesRequest{Cursor: cursor, Pieces: r.piecesFor(node)}
 		if len(req.Pieces) == 0 {
 			break
 		}
-		node := nodes[turn%len(nodes)]
 		if r.failed[node] {
 			turn, fruitless = turn+1, fruitless+1
 			continue

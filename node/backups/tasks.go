@@ -27,6 +27,7 @@ type task struct {
 	nodes     []uint64     // that can write it, the best first
 	members   int
 	unchanged []uint64 // the members of a run for which the files are up to date
+	taken     bool     // a node writes it, or has done so
 }
 
 // member is a shard of the view that is not done.

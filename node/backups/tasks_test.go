@@ -13,22 +13,24 @@ import (
 	"github.com/shardd/shardd/internal/longjob"
 )
 
-// manyShards is a coordinator with a view of 8,192 shards of 5 KiB.
+// manyShards is a coordinator with a view of shards of 5 KiB.
 type manyShards struct {
 	*copier
 	plan  *pb.ViewPlan
 	about []*pb.CopiedShard
 }
 
-func newManyShards(version clusterversion.Version) *manyShards {
+func newManyShards(version clusterversion.Version) *manyShards { return newViewOf(8192, version) }
+
+func newViewOf(shards int, version clusterversion.Version) *manyShards {
 	m := &manyShards{plan: &pb.ViewPlan{ViewId: "first"}}
 	start := base.UserStart()
-	for i := range 8192 {
-		end := base.UserKey(fmt.Appendf(nil, "%04d", i+1))
+	for i := range shards {
+		end := base.UserKey(fmt.Appendf(nil, "%07d", i+1))
 		m.plan.Shards = append(m.plan.Shards, &pb.ViewShard{ShardId: uint64(i), Start: start, End: end, Nodes: []uint64{1, 2, 3}})
 		m.about, start = append(m.about, &pb.CopiedShard{State: fmt.Sprintf("s%d@1", i), SizeBytes: 5 << 10}), end
 	}
-	m.plan.Shards[8191].End = base.UserEnd()
+	m.plan.Shards[shards-1].End = base.UserEnd()
 	s := &Service{cfg: Config{
 		Gate: clusterversion.NewGate(version), Describe: func(context.Context, *pb.ViewPlan) []*pb.CopiedShard { return m.about },
 	}}
@@ -125,5 +127,12 @@ func TestANodeTakesAChangedShardThatItLacksAsChangedEverywhere(t *testing.T) {
 	w := &shardWriter{s: s, req: &pb.BackUpShardRequest{BaseViewId: "v1", Joined: true}, shard: backup.Shard{Files: make([]backup.File, 1)}}
 	if changed, err := w.changes(t.Context()); err != nil || fmt.Sprintf("%q", changed) != `[{"" ""}]` {
 		t.Errorf("%q, %v", changed, err)
+	}
+}
+
+func BenchmarkTasksOfAMillionShards(b *testing.B) {
+	m := newViewOf(1_000_000, clusterversion.V6)
+	for b.Loop() {
+		m.tasks(b.Context(), m.plan)
 	}
 }

@@ -1,11 +1,9 @@
 package backups
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"slices"
-	"sort"
 	"sync"
 	"time"
 
@@ -139,6 +137,15 @@ func (c *copier) openTracked(ctx context.Context, req *pb.OpenViewRequest) (*pb.
 	return opened, err
 }
 
+// members returns at least those shards of the view that the task has keys of.
+func (w *shardWriter) members(ctx context.Context) ([]*pb.ViewShard, error) {
+	if shards := w.s.cfg.Shards; shards != nil {
+		return shards(ctx, w.shard.View, w.shard.Start, w.shard.End)
+	}
+	plan, err := w.s.cfg.Views.Plan(ctx, w.shard.View)
+	return plan.GetShards(), err
+}
+
 // changes returns the parts of the shard or run that may differ from its earlier files. That includes all of a changed shard if
 // this node cannot tell.
 func (w *shardWriter) changes(ctx context.Context) ([]backup.Span, error) {
@@ -146,7 +153,7 @@ func (w *shardWriter) changes(ctx context.Context) ([]backup.Span, error) {
 	if len(sh.Files) == 0 {
 		return nil, nil
 	}
-	plan, err := w.s.cfg.Views.Plan(ctx, sh.View)
+	members, err := w.members(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -156,11 +163,10 @@ func (w *shardWriter) changes(ctx context.Context) ([]backup.Span, error) {
 		written, tracked = t.Written(whole)
 	}
 	unchanged := slices.Sorted(slices.Values(w.req.UnchangedShardIds))
-	first := sort.Search(len(plan.Shards), func(i int) bool { return bytes.Compare(plan.Shards[i].End, whole.Start) > 0 })
-	for _, vs := range plan.Shards[first:] {
+	for _, vs := range members {
 		span, ok := whole.Within(vs.Start, vs.End)
 		if !ok {
-			break
+			continue
 		}
 		if _, skip := slices.BinarySearch(unchanged, vs.ShardId); skip {
 			continue

@@ -21,7 +21,7 @@ func shardOver(start, end string) *heldShard {
 func TestHeldShardsMustCoverTheRangesExactlyOnce(t *testing.T) {
 	spans := wire.Spans{wire.UserSpan([]byte("b"), []byte("f"))}
 	for second, ok := range map[string]bool{"c": false, "d": true, "e": false} {
-		if err := (tiling{shardOver("a", "d"), shardOver(second, "g")}).check(spans); (err == nil) != ok {
+		if _, err := (tiling{shardOver("a", "d"), shardOver(second, "g")}).check(spans); (err == nil) != ok {
 			t.Errorf("[a, d) and [%s, g): %v", second, err)
 		}
 	}
@@ -30,7 +30,7 @@ func TestHeldShardsMustCoverTheRangesExactlyOnce(t *testing.T) {
 func TestASurveyAsksAgainForExactlyTheMissingKeys(t *testing.T) {
 	span := func(start, end string) wire.Span { return wire.UserSpan([]byte(start), []byte(end)) }
 	shards := tiling{shardOver("a", "c"), shardOver("d", "e"), shardOver("e", "h"), shardOver("m", "n")}
-	got := shards.gaps(wire.Spans{span("b", "f"), span("g", "i"), span("k", "l"), span("m", "")})
+	got := gaps(must(shards.check(nil)), wire.Spans{span("b", "f"), span("g", "i"), span("k", "l"), span("m", "")})
 	if want := (wire.Spans{span("c", "d"), span("h", "i"), span("k", "l"), span("n", "")}); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -80,9 +80,10 @@ func TestAPreparedWriteCountsOnlyIfItsBatchHasHappened(t *testing.T) {
 			}
 			held = append(held, h)
 		}
+		slices.SortFunc(held, byStart)
 		var mu sync.Mutex
 		var sealed []byte
-		unsealed, err := countParts(t.Context(), held, held.keys(), func(_ context.Context, _ wire.TxnID, n int, anchor []byte) (*wire.Part, error) {
+		unsealed, err := countParts(t.Context(), held, must(held.check(nil)), func(_ context.Context, _ wire.TxnID, n int, anchor []byte) (*wire.Part, error) {
 			mu.Lock()
 			defer mu.Unlock()
 			if sealed = append(sealed, anchor[1]); tc.states[n] == '?' {

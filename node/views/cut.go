@@ -1,7 +1,6 @@
 package views
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -31,11 +30,17 @@ const (
 	surveyTimeout = time.Second
 	// surveyRound is how long a survey waits for a slow node before it asks the others again.
 	surveyRound = 100 * time.Millisecond
+	// maxGaps is for how many missing ranges a survey asks at a time, because each node gets the list.
+	maxGaps = 128
+	// extraPerHundredNodes extends the time limits that cover the coordinator's work for each shard.
+	extraPerHundredNodes = 200 * time.Millisecond
+	// maxRouted is the most shards for which an attempt uses the router. More are on most nodes anyway.
+	maxRouted = 4096
 )
 
 // Cut returns the shards of ranges as they were at one instant during the call. No ranges mean all keys. Each shard has its
-// timestamp, and its leader as its only node. Cut pauses writes as OpenView does, but makes one attempt and copies nothing, so the
-// plan's id serves only for Overlay. It needs cluster version 5.
+// timestamp, and the nodes of its replicas, the leader first. Cut pauses writes as OpenView does, but makes one attempt and copies
+// nothing, so the plan's id serves only for Overlay. It needs cluster version 5.
 func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan, error) {
 	if !s.cfg.Gate.Allows(clusterversion.V5) {
 		return nil, status.Errorf(codes.FailedPrecondition, "a cut needs cluster version 5, but the cluster is at %s: "+
@@ -53,11 +58,17 @@ func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan
 		return nil, status.Errorf(codes.Unavailable, "could not take a cut: %s", longjob.Text(err))
 	}
 	s.dropCopies(t.asked, t.id, "")
-	plan := &pb.ViewPlan{ViewId: t.id, MomentMs: uint64(t.moment.UnixMilli()) + 1}
+	plan := &pb.ViewPlan{ViewId: t.id, MomentMs: uint64(t.moment.UnixMilli()) + 1, Shards: make([]*pb.ViewShard, len(t.read))}
 	for _, h := range t.read {
-		plan.Shards = append(plan.Shards, &pb.ViewShard{
-			ShardId: uint64(h.desc.Shard), Start: h.desc.Start, End: h.desc.End, Nodes: []uint64{uint64(h.leader)}, Parts: h.counted, Stamp: h.Stamp,
-		})
+		nodes := append(make([]uint64, 0, len(h.desc.Replicas)), uint64(h.leader))
+		for _, rep := range h.desc.Replicas {
+			if rep.Store != h.leader {
+				nodes = append(nodes, uint64(rep.Store))
+			}
+		}
+		plan.Shards[h.position] = &pb.ViewShard{
+			ShardId: uint64(h.desc.Shard), Start: h.desc.Start, End: h.desc.End, Nodes: nodes, Parts: h.counted, Stamp: h.Stamp,
+		}
 	}
 	return plan, nil
 }
@@ -66,144 +77,40 @@ func (t *try) cutPhases() []phase {
 	return []phase{{"survey", t.surveyRested}, {"hold", t.hold}, {"release", t.release}}
 }
 
-// heldShard is a shard as its leader has described it.
-type heldShard struct {
-	*pb.HeldShard
-	desc    *base.Descriptor
-	leader  base.StoreID
-	read    bool     // it has keys to be read
-	copies  []uint64 // nodes that have pinned it
-	counted []*pb.CountedPart
-}
-
-// majority returns how many copies the shard needs.
-func (h *heldShard) majority() int {
-	voters := 0
-	for _, rep := range h.desc.Replicas {
-		if rep.Role == base.RoleVoter || rep.Role == base.RoleIncoming {
-			voters++
-		}
+// settle checks that the shards cover the keys, and works out all that takes time for each shard.
+func (t *try) settle() error {
+	if err := t.check(); err != nil {
+		return err
 	}
-	return voters/2 + 1
-}
-
-func (h *heldShard) span() wire.Span { return wire.Span{Start: h.desc.Start, End: h.desc.End} }
-
-// tiling is shards in key order.
-type tiling []*heldShard
-
-func (t tiling) keys() wire.Spans {
-	spans := make([]wire.Span, len(t))
-	for i, h := range t {
-		spans[i] = h.span()
-	}
-	return wire.Union(spans)
-}
-
-var errUncovered = errors.New("a shard has no leader, or is splitting, merging or changing its leader: see `shardctl health`")
-
-// check returns an error unless each key of spans lies in exactly one shard (C2). The error names no key, since the caller
-// may have no right to know.
-func (t tiling) check(spans wire.Spans) error {
-	for i := 1; i < len(t); i++ {
-		if a, b := t[i-1], t[i]; a.desc.Overlaps(b.desc) {
-			return fmt.Errorf("%s on %s and %s on %s claim the same keys", a.desc.Shard, a.leader, b.desc.Shard, b.leader)
-		}
-	}
-	if len(t.gaps(spans)) > 0 {
-		return errUncovered
-	}
-	return nil
-}
-
-// gaps returns the keys of spans that lie in no shard.
-func (t tiling) gaps(spans wire.Spans) (out wire.Spans) {
-	have := t.keys()
-	for _, s := range spans {
-		for len(have) > 0 && bytes.Compare(have[0].End, s.Start) <= 0 {
-			have = have[1:]
-		}
-		for i := 0; i < len(have) && bytes.Compare(have[i].Start, s.End) < 0; i++ {
-			if bytes.Compare(s.Start, have[i].Start) < 0 {
-				out = append(out, wire.Span{Start: s.Start, End: have[i].Start})
+	t.read = make([]*heldShard, 0, len(t.shards))
+	members := make(map[base.StoreID]bool)
+	for _, led := range t.led {
+		for _, h := range led {
+			h.read = t.spans.Meets(wire.Spans{h.span()})
+			if h.read {
+				t.read = append(t.read, h)
 			}
-			s.Start = have[i].End
-		}
-		if bytes.Compare(s.Start, s.End) < 0 {
-			out = append(out, s)
-		}
-	}
-	return out
-}
-
-// refused returns an error if a shard cannot get its majority of copies without the nodes that refuse.
-func (t tiling) refused(refusals map[base.StoreID]string) error {
-	for _, h := range t {
-		willing := len(h.desc.Replicas)
-		for _, rep := range h.desc.Replicas {
-			if why, ok := refusals[rep.Store]; ok {
-				if willing--; willing < h.majority() {
-					return status.Errorf(codes.ResourceExhausted, "%s: %s", rep.Store, why)
-				}
+			for _, rep := range h.desc.Replicas {
+				members[rep.Store] = true
 			}
 		}
 	}
+	position := 0
+	for _, h := range t.shards {
+		if h.read {
+			h.position = position
+			position++
+		}
+	}
+	maps.DeleteFunc(members, func(node base.StoreID, _ bool) bool { return t.led[node] != nil })
+	t.leaders, t.followers = slices.Sorted(maps.Keys(t.led)), slices.Sorted(maps.Keys(members))
 	return nil
-}
-
-// shardAt names a shard as one leader has described it.
-type shardAt struct {
-	shard  base.ShardID
-	leader base.StoreID
-}
-
-// learn takes a leader's descriptions, which replace its earlier ones. It reports whether the ranges have changed.
-func (t *try) learn(leader base.StoreID, shards []*pb.HeldShard) (reshaped bool, err error) {
-	for _, described := range shards {
-		d, _, err := base.DecodeDescriptor(described.EncodedDescriptor)
-		if err != nil {
-			return false, fmt.Errorf("descriptor from %s: %w", leader, err)
-		}
-		h := t.known[shardAt{d.Shard, leader}]
-		reshaped = reshaped || h == nil || !bytes.Equal(h.desc.End, d.End) // a shard's start never changes
-		if h == nil {
-			h = &heldShard{leader: leader}
-			t.known[shardAt{d.Shard, leader}], t.shards = h, append(t.shards, h)
-		}
-		h.HeldShard, h.desc = described, d
-		if len(h.Parts) > 0 {
-			t.withParts[h] = struct{}{}
-		}
-	}
-	if reshaped {
-		slices.SortFunc(t.shards, func(a, b *heldShard) int { return bytes.Compare(a.desc.Start, b.desc.Start) })
-	}
-	return reshaped, nil
 }
 
 // forgetShards drops what the attempt has learned.
 func (t *try) forgetShards() {
-	t.shards, t.known, t.withParts = nil, make(map[shardAt]*heldShard), make(map[*heldShard]struct{})
+	t.census = newCensus(slices.Clone(t.toHold))
 	t.reservations = make(map[base.StoreID]uint64)
-}
-
-// settle checks that the shards cover the keys, and works out all that takes time for each shard.
-func (t *try) settle() error {
-	t.keys, t.read = t.shards.keys(), nil
-	leaders, members := make(map[base.StoreID]bool), make(map[base.StoreID]bool)
-	for _, h := range t.shards {
-		h.read = t.spans.Meets(wire.Spans{h.span()})
-		if h.read {
-			t.read = append(t.read, h)
-		}
-		for _, rep := range h.desc.Replicas {
-			members[rep.Store] = true
-		}
-		leaders[h.leader] = true
-	}
-	maps.DeleteFunc(members, func(node base.StoreID, _ bool) bool { return leaders[node] })
-	t.leaders, t.followers = slices.Sorted(maps.Keys(leaders)), slices.Sorted(maps.Keys(members))
-	return t.shards.check(t.toHold)
 }
 
 // sameReservation returns an error if a node has replaced the reservation that its earlier responses belong to. The new one would
@@ -235,83 +142,131 @@ func (t *try) surveyRested(ctx context.Context) error {
 
 // surveyor collects the responses to a survey.
 type surveyor struct {
-	t        *try
-	replies  *longjob.Replies[pb.SurveyShardsResponse]
-	pending  map[base.StoreID]bool
-	refusals map[base.StoreID]string
-	rest     time.Duration
-	err      error // errUncovered while more responses may help
+	t         *try
+	replies   *longjob.Replies[surveyed]
+	pending   map[base.StoreID]bool
+	responded map[base.StoreID]bool
+	refusals  map[base.StoreID]string
+	rest      time.Duration
+	err       error // errUncovered while more responses may help
+}
+
+// surveyed is a response with its shards decoded.
+type surveyed struct {
+	*pb.SurveyShardsResponse
+	shards tiling
+	err    error
 }
 
 // survey finds the leaders. A view that cannot be had fails here, before it has stopped any write.
 func (t *try) survey(ctx context.Context) (rest time.Duration, err error) {
 	t.forgetShards()
 	sv := &surveyor{
-		t: t, replies: longjob.NewReplies[pb.SurveyShardsResponse](len(t.nodes) + len(t.s.allNodes())),
-		pending: make(map[base.StoreID]bool), refusals: make(map[base.StoreID]string), err: errUncovered,
+		t: t, replies: longjob.NewReplies[surveyed](len(t.nodes) + len(t.s.allNodes())), pending: make(map[base.StoreID]bool),
+		responded: make(map[base.StoreID]bool), refusals: make(map[base.StoreID]string), err: errUncovered,
 	}
 	if t.reserves {
 		sv.reserveAll(ctx)
 	} else {
-		sv.ask(t.nodes, &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold), Principal: t.share})
+		sv.ask(toEach(t.nodes, &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold), Principal: t.share}))
 		sv.replies.Until(ctx, sv.take)
 	}
 	if len(sv.refusals) > 0 {
-		sv.replies.Within(ctx, stragglerWait, func(r longjob.Reply[pb.SurveyShardsResponse]) { sv.take(r) })
+		sv.replies.Within(ctx, stragglerWait, func(r longjob.Reply[surveyed]) { sv.take(r) })
 	}
+	err = t.settle()
 	t.teachRouter()
-	return sv.rest, cmp.Or(sv.err, t.shards.refused(sv.refusals), t.settle())
+	if !errors.Is(sv.err, errUncovered) {
+		err = cmp.Or(sv.err, err)
+	}
+	return sv.rest, cmp.Or(err, t.shards.refused(sv.refusals))
 }
 
 // reserveAll asks for the missing shards until their changes have finished. Those that are reserved stay as they are (C5).
 func (sv *surveyor) reserveAll(ctx context.Context) {
 	t := sv.t
-	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
+	extra := time.Duration(len(t.nodes)/100) * extraPerHundredNodes
+	ctx, cancel := context.WithTimeout(ctx, surveyTimeout+extra)
 	defer cancel()
+	request := func(missing wire.Spans) *pb.SurveyShardsRequest {
+		return &pb.SurveyShardsRequest{
+			Ranges: rangesOf(t.toHold), Principal: t.share, ViewId: t.id, Missing: rangesOf(missing), ExtraMs: uint32(extra.Milliseconds()),
+		}
+	}
 	for nodes, pause := t.nodes, firstPause; ; nodes, pause = t.s.allNodes(), min(2*pause, surveyRound) {
 		t.asked = distinct(append(t.asked, nodes...))
-		sv.ask(nodes, &pb.SurveyShardsRequest{
-			Ranges: rangesOf(t.toHold), Principal: t.share, ViewId: t.id, Missing: rangesOf(t.shards.gaps(t.toHold)),
-		})
-		round, cancel := context.WithTimeout(ctx, surveyRound)
-		done := sv.replies.Until(round, sv.take)
-		cancel()
-		if done || !ctxutil.Sleep(ctx, pause) {
+		missing := gaps(t.keys, t.toHold)
+		reqs := toEach(nodes, request(missing[:min(len(missing), maxGaps)]))
+		if len(missing) > maxGaps { // most of them are probably on the nodes that have not responded
+			unheard := slices.DeleteFunc(slices.Clone(nodes), func(node base.StoreID) bool { return sv.responded[node] })
+			maps.Copy(reqs, toEach(unheard, request(t.toHold)))
+		}
+		sv.ask(reqs)
+		if sv.collect(ctx) || !ctxutil.Sleep(ctx, pause) {
 			return
 		}
 	}
 }
 
-// ask calls those of nodes that have answered their earlier calls.
-func (sv *surveyor) ask(nodes []base.StoreID, req *pb.SurveyShardsRequest) {
-	s, reqs := sv.t.s, toEach(nodes, req)
+// ask calls those nodes that have answered their earlier calls.
+func (sv *surveyor) ask(reqs map[base.StoreID]*pb.SurveyShardsRequest) {
+	s := sv.t.s
 	maps.DeleteFunc(reqs, func(node base.StoreID, _ *pb.SurveyShardsRequest) bool { return sv.pending[node] })
 	for node := range reqs {
 		sv.pending[node] = true
 	}
-	callInto(sv.replies, s, bind(s, s.SurveyShards, peerClient.SurveyShards), reqs)
+	call := bind(s, s.SurveyShards, peerClient.SurveyShards)
+	callInto(sv.replies, s, func(ctx context.Context, node base.StoreID, req *pb.SurveyShardsRequest) (*surveyed, error) {
+		resp, err := call(ctx, node, req)
+		if err != nil {
+			return nil, err
+		}
+		shards, err := decodeShards(node, resp.Shards)
+		return &surveyed{resp, shards, err}, nil
+	}, reqs)
 }
 
-// take reports whether the survey has succeeded or failed with this response.
-func (sv *surveyor) take(r longjob.Reply[pb.SurveyShardsResponse]) (done bool) {
+// collect takes responses until none comes for surveyRound. It reports whether the survey has succeeded or failed.
+func (sv *surveyor) collect(ctx context.Context) (done bool) {
+	for arrived := true; arrived && !done; {
+		next, cancel := context.WithTimeout(ctx, surveyRound)
+		arrived = sv.replies.Until(next, func(r longjob.Reply[surveyed]) bool {
+			done = sv.take(r)
+			return true
+		})
+		cancel()
+	}
+	return done || !errors.Is(sv.t.check(), errUncovered)
+}
+
+// take reports whether the survey is known to have succeeded or failed with this response.
+func (sv *surveyor) take(r longjob.Reply[surveyed]) (done bool) {
 	t := sv.t
 	delete(sv.pending, r.Node)
 	if r.Err != nil || sv.err != nil && !errors.Is(sv.err, errUncovered) {
 		return false
 	}
+	sv.responded[r.Node] = true
 	if r.Resp.Refusal != "" && !t.cutOnly {
 		sv.refusals[r.Node] = r.Resp.Refusal
 	}
 	if len(r.Resp.Shards) > 0 {
 		sv.rest = max(sv.rest, time.Duration(r.Resp.RestUs)*time.Microsecond)
-		_, err := t.learn(r.Node, r.Resp.Shards)
-		sv.err = cmp.Or(err, t.sameReservation(r.Node, r.Resp.Reservation), t.shards.check(t.toHold))
+		t.learn(r.Node, r.Resp.shards)
+		coverage := errUncovered
+		if t.unpaired == 0 {
+			coverage = t.check()
+		}
+		sv.err = cmp.Or(r.Resp.err, t.sameReservation(r.Node, r.Resp.Reservation), coverage)
 	}
 	return !errors.Is(sv.err, errUncovered)
 }
 
 // teachRouter tells the node's router where the shards are, so that Seal requests find them at once.
 func (t *try) teachRouter() {
+	if len(t.shards) > maxRouted {
+		return
+	}
 	routes := make([]router.Route, len(t.shards))
 	for i, h := range t.shards {
 		routes[i] = router.Route{Desc: h.desc, Leader: h.leader}
@@ -343,16 +298,14 @@ func (t *try) hold(ctx context.Context) error {
 		t.asked = distinct(append(t.asked, t.followers...))
 		callAll(s, hold, toEach(t.followers, req))
 	}
-	reshaped := false
+	t.copied = make(map[base.StoreID]bool)
 	err := callAll(s, hold, toEach(t.leaders, req)).Each(ctx, func(node base.StoreID, resp *pb.HoldShardsResponse) error {
-		if resp.Copied {
-			t.copied = append(t.copied, node)
-		}
-		changed, err := t.learn(node, resp.Shards)
-		reshaped = reshaped || changed
+		t.copied[node] = resp.Copied
+		shards, err := decodeShards(node, resp.Shards)
+		t.learn(node, shards)
 		return cmp.Or(err, t.sameReservation(node, resp.Reservation))
 	})
-	if err == nil && reshaped { // a merge that was in flight has finished
+	if err == nil && t.reshaped { // a merge that was in flight has finished
 		err = t.settle()
 	}
 	if err != nil {

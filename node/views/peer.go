@@ -36,6 +36,7 @@ func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest)
 type hold struct {
 	shards *shard.Reservation               // nil below cluster version 5
 	number uint64                           // of the reservation
+	extra  time.Duration                    // see maxExtra
 	locked map[base.ShardID]shard.HeldShard // the described shards that had unresolved batches; guarded by Service.mu
 
 	ctx  context.Context
@@ -60,7 +61,7 @@ func limitOf(req *pb.HoldShardsRequest) time.Duration {
 func (s *Service) finishHold(id string, h *hold, took time.Duration) {
 	h.took = took
 	close(h.over)
-	time.AfterFunc(callTimeout, func() { // the coordinator may yet ask how long it took
+	time.AfterFunc(callTimeout+h.extra, func() { // the coordinator may yet ask how long it took
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		delete(s.mu.holds, id)
@@ -159,9 +160,13 @@ func (s *Service) PublishPlan(ctx context.Context, req *pb.PublishPlanRequest) (
 	if err := checkID(req.Plan.GetViewId()); err != nil {
 		return nil, err
 	}
-	s.table.addPlan(newPlan(req.Plan))
+	p, err := decodePlan(req)
+	if err != nil {
+		return nil, err
+	}
+	s.table.addPlan(p)
 	s.endHold(ctx, req.Plan.ViewId)
-	_, err := s.table.copyOf(req.Plan.ViewId)
+	_, err = s.table.copyOf(req.Plan.ViewId)
 	return &pb.PublishPlanResponse{}, err
 }
 
@@ -171,7 +176,18 @@ func (s *Service) FetchPlan(_ context.Context, req *pb.FetchPlanRequest) (*pb.Fe
 	if err != nil {
 		return nil, err
 	}
-	return &pb.FetchPlanResponse{Plan: c.plan.ViewPlan}, nil
+	switch p := c.plan; {
+	case !p.isPart():
+		return &pb.FetchPlanResponse{Plan: p.ViewPlan}, nil
+	case req.Limit == 0:
+		return &pb.FetchPlanResponse{Plan: p.header()}, nil
+	}
+	shards := overlapping(c.plan.Shards, wire.Span{Start: req.Start, End: req.End})
+	n := min(uint32(len(shards)), req.Limit)
+	if req.Reverse {
+		shards = shards[len(shards)-int(n):]
+	}
+	return &pb.FetchPlanResponse{Plan: &pb.ViewPlan{Shards: shards[:n]}}, nil
 }
 
 // ReadCopy implements ViewPeerService.
@@ -227,7 +243,13 @@ func (s *Service) RenewCopy(_ context.Context, req *pb.RenewCopyRequest) (*pb.Re
 		return nil, err
 	}
 	s.table.addPlan(c.plan)
-	return &pb.RenewCopyResponse{}, nil
+	resp := &pb.RenewCopyResponse{}
+	if req.WithPositions {
+		for _, sh := range c.plan.Shards {
+			resp.Positions = append(resp.Positions, sh.Position)
+		}
+	}
+	return resp, nil
 }
 
 // DropCopy implements ViewPeerService.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sort"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -26,37 +25,6 @@ const (
 
 // pageWork bounds the walk of one page over deleted rows.
 func pageWork() engine.Work { return engine.Work{Keys: 64 << 10, Time: 20 * time.Millisecond} }
-
-// plan is a ViewPlan with what follows from it.
-type plan struct {
-	*pb.ViewPlan
-	spans wire.Spans
-	nodes []base.StoreID // with a copy
-}
-
-func newPlan(p *pb.ViewPlan) *plan {
-	var nodes []base.StoreID
-	for _, sh := range p.Shards {
-		for _, n := range sh.Nodes {
-			nodes = append(nodes, base.StoreID(n))
-		}
-	}
-	return &plan{ViewPlan: p, spans: spansOf(p.Ranges), nodes: distinct(nodes)}
-}
-
-// first returns the shard in which a scan of span begins, or nil if the view does not have all of span.
-func (p *plan) first(span wire.Span, reverse bool) *pb.ViewShard {
-	i := sort.Search(len(p.Shards), func(i int) bool {
-		if reverse {
-			return bytes.Compare(p.Shards[i].End, span.End) >= 0
-		}
-		return bytes.Compare(p.Shards[i].End, span.Start) > 0
-	})
-	if i == len(p.Shards) || !p.spans.Covers(span) {
-		return nil
-	}
-	return p.Shards[i]
-}
 
 // viewCopy reads what one node has of a view.
 type viewCopy struct {

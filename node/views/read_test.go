@@ -20,7 +20,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-func openEngine(t *testing.T, fs *engine.FS) *engine.Engine {
+func openEngine(t testing.TB, fs *engine.FS) *engine.Engine {
 	e := must(engine.Open(engine.Options{Dir: "data", FS: fs, Fatal: func(err error) { t.Error(err) }}))
 	t.Cleanup(func() {
 		if err := e.Close(); err != nil {

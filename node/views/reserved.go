@@ -26,10 +26,12 @@ const (
 	maxReservation = 2 * surveyTimeout
 	// maxFollowerWait ends it sooner once followers wait, which they do for the pause and then for their copy.
 	maxFollowerWait = 2 * shard.MaxHold
+	// maxExtra bounds the time that the coordinator of a large cluster adds to the survey, and to the followers' wait.
+	maxExtra = 5 * time.Second
 )
 
 // reservation returns the node's reservation for an attempt, which it makes if there is none.
-func (s *Service) reservation(id string) (*hold, error) {
+func (s *Service) reservation(id string, extra time.Duration) (*hold, error) {
 	if err := checkID(id); err != nil {
 		return nil, err
 	}
@@ -40,7 +42,8 @@ func (s *Service) reservation(id string) (*hold, error) {
 	h, known := s.mu.holds[id]
 	if !known {
 		h = &hold{shards: s.cfg.Store.Reserve(), number: rand.Uint64(), over: make(chan struct{}), locked: map[base.ShardID]shard.HeldShard{}}
-		h.ctx, h.end = context.WithTimeout(s.ctx, maxReservation)
+		h.extra = min(extra, maxExtra)
+		h.ctx, h.end = context.WithTimeout(s.ctx, maxReservation+2*h.extra)
 		s.mu.holds[id] = h
 	}
 	s.mu.Unlock()
@@ -63,7 +66,7 @@ func (s *Service) reservation(id string) (*hold, error) {
 }
 
 func (s *Service) reserve(req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse, error) {
-	h, err := s.reservation(req.ViewId)
+	h, err := s.reservation(req.ViewId, time.Duration(req.ExtraMs)*time.Millisecond)
 	if err != nil {
 		return nil, err
 	}
@@ -83,7 +86,7 @@ func (s *Service) holdReserved(req *pb.HoldShardsRequest) (*pb.HoldShardsRespons
 		return nil, err
 	}
 	defer s.running.Done()
-	h, err := s.reservation(req.ViewId)
+	h, err := s.reservation(req.ViewId, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -91,7 +94,7 @@ func (s *Service) holdReserved(req *pb.HoldShardsRequest) (*pb.HoldShardsRespons
 	ctx, cancel := context.WithTimeout(h.ctx, limit)
 	defer cancel()
 	resume := time.AfterFunc(limit, func() { _ = h.shards.Resume(h.ctx) }) // ReleaseShards learns whether that did harm
-	abandon := time.AfterFunc(maxFollowerWait, h.end)
+	abandon := time.AfterFunc(maxFollowerWait+h.extra, h.end)
 	context.AfterFunc(h.ctx, func() {
 		resume.Stop()
 		abandon.Stop()
@@ -171,7 +174,7 @@ func (s *Service) Overlay(id string, sh *pb.ViewShard) (writes []feed.Event, _ e
 }
 
 func (s *Service) releaseReserved(id string) (*pb.ReleaseShardsResponse, error) {
-	h, err := s.reservation(id)
+	h, err := s.reservation(id, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -185,7 +188,7 @@ func (s *Service) releaseReserved(id string) (*pb.ReleaseShardsResponse, error) 
 }
 
 func (s *Service) pinFollowers(req *pb.PinShardsRequest) ([]base.ShardID, error) {
-	h, err := s.reservation(req.ViewId)
+	h, err := s.reservation(req.ViewId, 0)
 	if err != nil {
 		return nil, err
 	}

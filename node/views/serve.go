@@ -18,8 +18,12 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// maxKeys bounds the keys of one GetInView.
-const maxKeys = 1024
+const (
+	// maxKeys bounds the keys of one GetInView.
+	maxKeys = 1024
+	// maxNamedFailures bounds the nodes that an error names.
+	maxNamedFailures = 5
+)
 
 func checkID(id string) error {
 	if _, err := strconv.ParseUint(id, 16, 64); err != nil || len(id) != 16 {
@@ -44,34 +48,30 @@ func (f failures) status(id string, nodes int) error {
 		texts = append(texts, longjob.Text(err))
 	}
 	slices.Sort(texts)
+	if more := len(texts) - maxNamedFailures; more > 1 {
+		texts = append(texts[:maxNamedFailures], strconv.Itoa(more)+" more nodes have failed")
+	}
 	if nodes == 0 {
 		return status.Errorf(codes.NotFound, "view %s: %s", id, strings.Join(texts, "; "))
 	}
 	return status.Errorf(codes.Unavailable, "no copy of view %s can be reached: %s", id, strings.Join(texts, "; "))
 }
 
-// find returns the plan of a view that the caller may use. It asks the other nodes if this one has none.
+// find returns the plan of a view that the caller may use, or a part of it. It asks the other nodes if this one has none.
 func (s *Service) find(ctx context.Context, id string) (*plan, error) {
 	if err := checkID(id); err != nil {
 		return nil, err
 	}
 	p := s.table.planOf(id)
 	if p == nil {
-		var failed failures
-		nodes := s.allNodes()
-		callAll(s, bind(s, s.FetchPlan, peerClient.FetchPlan), toEach(nodes, &pb.FetchPlanRequest{ViewId: id})).Until(ctx,
-			func(r longjob.Reply[pb.FetchPlanResponse]) bool {
-				if r.Err != nil {
-					failed = append(failed, r.Err)
-					return status.Code(r.Err) == codeClosed
-				}
-				p = newPlan(r.Resp.Plan)
-				return true
-			})
-		if p == nil {
-			return nil, failed.status(id, len(nodes))
+		err := s.fetch(ctx, s.allNodes(), &pb.FetchPlanRequest{ViewId: id}, func(fetched *pb.ViewPlan) bool {
+			p = newPlan(fetched)
+			return true
+		})
+		if err != nil {
+			return nil, err
 		}
-		s.table.addPlan(p)
+		s.table.cachePlan(p)
 	}
 	if c := callerOf(ctx); !c.Admin && c.Principal != p.Principal {
 		return nil, status.Errorf(codes.PermissionDenied, "view %s can only be used by %s and by admins, not by %s",
@@ -97,7 +97,11 @@ func (s *Service) GetInView(ctx context.Context, req *pb.GetInViewRequest) (*pb.
 			return nil, status.Errorf(codes.OutOfRange, "%.64q is outside the ranges of view %s", k, p.ViewId)
 		}
 	}
-	resp, err := s.read(ctx, p, p.first(wire.SpanOf(base.UserKey(req.Keys[0])), false), &pb.ReadCopyRequest{Get: req})
+	sh, err := s.locate(ctx, p, wire.SpanOf(base.UserKey(req.Keys[0])), false)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := s.read(ctx, p, sh, &pb.ReadCopyRequest{Get: req})
 	return resp.GetGet(), err
 }
 
@@ -116,7 +120,11 @@ func (s *Service) ScanView(ctx context.Context, req *pb.ScanViewRequest) (*pb.Sc
 			req.Start, req.End, p.ViewId)
 	}
 	ctx = scanqueue.Forward(ctx, callerOf(ctx).Name)
-	resp, err := s.read(ctx, p, p.first(span, req.Reverse), &pb.ReadCopyRequest{Scan: req})
+	sh, err := s.locate(ctx, p, span, req.Reverse)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := s.read(ctx, p, sh, &pb.ReadCopyRequest{Scan: req})
 	return resp.GetScan(), err
 }
 
@@ -156,29 +164,57 @@ func (s *Service) RenewView(ctx context.Context, req *pb.RenewViewRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
-	errs := make(map[uint64]error)
-	left := slices.Clone(p.Shards)
-	closed := callAll(s, bind(s, s.RenewCopy, peerClient.RenewCopy), toEach(p.nodes, &pb.RenewCopyRequest{ViewId: p.ViewId})).Until(ctx,
+	nodes := s.holders(p)
+	replies := make(map[base.StoreID]longjob.Reply[pb.RenewCopyResponse])
+	renew := &pb.RenewCopyRequest{ViewId: p.ViewId, WithPositions: p.isPart()}
+	closed := callAll(s, bind(s, s.RenewCopy, peerClient.RenewCopy), toEach(nodes, renew)).Until(ctx,
 		func(r longjob.Reply[pb.RenewCopyResponse]) bool {
-			if errs[uint64(r.Node)] = r.Err; r.Err == nil {
-				left = slices.DeleteFunc(left, func(sh *pb.ViewShard) bool { return slices.Contains(sh.Nodes, uint64(r.Node)) })
-			}
+			replies[r.Node] = r
 			err = r.Err
 			return status.Code(err) == codeClosed
 		})
 	if closed { // also if a node has missed that, whose copy would live on
 		return nil, failures{err}.status(p.ViewId, 1)
 	}
-	if len(left) == 0 {
+	suspects, ok := p.renewedBy(nodes, replies)
+	if ok {
 		return &pb.RenewViewResponse{}, nil
 	}
 	var failed failures
-	for _, node := range left[0].Nodes {
-		if errs[node] != nil {
-			failed = append(failed, errs[node])
+	for _, node := range suspects {
+		if err := replies[node].Err; err != nil {
+			failed = append(failed, err)
 		}
 	}
-	return nil, failed.status(p.ViewId, len(left[0].Nodes))
+	return nil, failed.status(p.ViewId, len(suspects))
+}
+
+// renewedBy reports whether every shard has a copy that was renewed. If one has none, it returns the nodes that may have had one.
+func (p *plan) renewedBy(asked []base.StoreID, replies map[base.StoreID]longjob.Reply[pb.RenewCopyResponse]) (suspects []base.StoreID, ok bool) {
+	if !p.isPart() {
+		for _, sh := range p.Shards {
+			if !slices.ContainsFunc(sh.Nodes, func(n uint64) bool { return replies[base.StoreID(n)].Resp != nil }) {
+				for _, n := range sh.Nodes {
+					suspects = append(suspects, base.StoreID(n))
+				}
+				return suspects, false
+			}
+		}
+		return nil, true
+	}
+	renewed := make([]bool, p.TotalShards)
+	for _, node := range asked {
+		resp := replies[node].Resp
+		if resp == nil {
+			suspects = append(suspects, node)
+		}
+		for _, position := range resp.GetPositions() {
+			if position < p.TotalShards {
+				renewed[position] = true
+			}
+		}
+	}
+	return suspects, !slices.Contains(renewed, false)
 }
 
 // CloseView implements ViewService. A node that cannot be reached frees its copy when that expires.
@@ -191,7 +227,7 @@ func (s *Service) CloseView(ctx context.Context, req *pb.CloseViewRequest) (*pb.
 	if by != p.Owner {
 		s.cfg.Logger.Info("view closed by a caller other than its owner", "view", p.ViewId, "owner", p.Owner, "by", by)
 	}
-	s.dropCopies(append(slices.Clone(p.nodes), s.cfg.Node), p.ViewId, by).Within(ctx, callTimeout, func(longjob.Reply[pb.DropCopyResponse]) {})
+	s.dropCopies(append(s.holders(p), s.cfg.Node), p.ViewId, by).Within(ctx, callTimeout, func(longjob.Reply[pb.DropCopyResponse]) {})
 	return &pb.CloseViewResponse{}, nil
 }
 

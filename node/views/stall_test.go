@@ -22,7 +22,9 @@ func TestAViewOutlastsAFreezeButNotRepeatedOnes(t *testing.T) {
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
 		})
 		go s.table.run(t.Context()) // the bubble waits for it
-		s.table.addPlan(newPlan(&pb.ViewPlan{ViewId: id, TtlMs: 3000}))
+		p := newPlan(&pb.ViewPlan{ViewId: id, TtlMs: 3000})
+		s.table.cachePlan(p) // in place of a copy
+		s.table.addPlan(p)
 		freeze := func() {
 			synctest.Wait()
 			clock.Suspend(time.Minute)

@@ -49,7 +49,8 @@ type ending struct{ reason, text string }
 
 // entry is what a node has of a view.
 type entry struct {
-	plan            *plan             // nil: not published yet
+	plan            *plan             // of the copy; nil: not published yet
+	cached          *plan             // what the node has made or fetched to pass reads on; may be nil
 	data            *engine.MultiView // nil: the node only passes reads on
 	followers       *followerCopy     // nil: data has all shards of the node's copy
 	principal       string            // whose share the copy counts against; "": nobody's
@@ -165,28 +166,37 @@ func (t *table) addCopyLocked(id, principal string, data *engine.MultiView) erro
 	return nil
 }
 
-// addPlan keeps a plan, and the copy that belongs to it, for the plan's time to live.
+// addPlan keeps a copy, with its plan, for the plan's time to live.
 func (t *table) addPlan(p *plan) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	e := t.mu.entries[p.ViewId]
-	if e == nil {
-		if len(t.mu.entries)-t.mu.copies >= maxBarePlans {
-			return
-		}
-		e = &entry{}
-		t.mu.entries[p.ViewId] = e
-		ctxutil.Poke(t.wake)
+	if e := t.mu.entries[p.ViewId]; e != nil {
+		e.plan, e.expires = p, t.expiryOf(p)
 	}
-	e.plan, e.expires = p, t.cfg.Clock.Boot()+time.Duration(p.TtlMs)*time.Millisecond
 }
 
-// planOf returns the plan of a view, or nil.
+func (t *table) expiryOf(p *plan) time.Duration {
+	return t.cfg.Clock.Boot() + time.Duration(p.TtlMs)*time.Millisecond
+}
+
+// cachePlan keeps a plan for as long as the node's copy, or without one for the plan's time to live.
+func (t *table) cachePlan(p *plan) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if e := t.mu.entries[p.ViewId]; e != nil {
+		e.cached = p
+	} else if len(t.mu.entries)-t.mu.copies < maxBarePlans {
+		t.mu.entries[p.ViewId] = &entry{cached: p, expires: t.expiryOf(p)}
+		ctxutil.Poke(t.wake)
+	}
+}
+
+// planOf returns the plan by which the node passes on the reads of a view, or nil.
 func (t *table) planOf(id string) *plan {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if e := t.mu.entries[id]; e != nil {
-		return e.plan
+		return cmp.Or(e.cached, e.plan)
 	}
 	return nil
 }
@@ -251,7 +261,7 @@ func (t *table) list() (out []*pb.ViewInfo) {
 		if e.plan != nil && e.data != nil {
 			out = append(out, &pb.ViewInfo{
 				ViewId: id, Owner: e.plan.Owner, AgeMs: uint64((t.cfg.Clock.Boot() - e.opened).Milliseconds()),
-				Ranges: rangesOf(e.plan.spans), Shards: uint32(len(e.plan.Shards)), KeptBytes: map[uint64]uint64{uint64(t.cfg.Node): e.kept},
+				Ranges: rangesOf(e.plan.spans), Shards: e.plan.size(), KeptBytes: map[uint64]uint64{uint64(t.cfg.Node): e.kept},
 			})
 		}
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard"
 )
 
 // Taking a view: the cut (cut.go), in which the leaders are copied, then the followers' copies, and then the plan. If the
@@ -82,11 +83,7 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 	}
 	err = retry.Do(ctx, func() (err error) {
 		t := o.newTry(nodes)
-		phases := append(t.cutPhases(), phase{"pin", t.pin}, phase{"publish", t.publish})
-		if !t.reserves {
-			phases = t.version4Phases()
-		}
-		resp, err = t.run(ctx, phases)
+		resp, err = t.run(ctx, t.viewPhases())
 		return err
 	})
 	if err == nil || retry.Final(err) {
@@ -147,10 +144,12 @@ func (s *Service) newOrder(req *pb.OpenViewRequest, c Caller) (*order, error) {
 func (o *order) likelyNodes(ctx context.Context) (nodes []base.StoreID) {
 	ctx, cancel := context.WithTimeout(ctx, stragglerWait)
 	defer cancel()
+	routed := 0
 	for _, span := range o.spans {
 		for at := span.Start; span.Contains(at); {
 			rt, err := o.s.cfg.Router.Locate(ctx, at)
-			if err != nil {
+			routed++
+			if err != nil || routed > maxRouted {
 				return o.s.allNodes()
 			}
 			for _, rep := range rt.Desc.Replicas {
@@ -172,21 +171,43 @@ type try struct {
 	brief    bool
 	moment   time.Time // at which all shards were held
 
-	// What the leaders have reported; see learn.
-	shards       tiling
-	known        map[shardAt]*heldShard
-	withParts    map[*heldShard]struct{}
+	// What the leaders have reported.
+	census
 	reservations map[base.StoreID]uint64
 
 	// What follows from that; see settle.
-	keys      wire.Spans
-	read      tiling // the shards with keys to be read
+	read      []*heldShard // the shards with keys to be read, by leader: a walk in key order would jump around in memory
 	leaders   []base.StoreID
 	followers []base.StoreID // nodes that have replicas of the shards, but lead none
 
-	copied  []base.StoreID // have copied the shards that they lead
+	copied  map[base.StoreID]bool // have copied the shards that they lead
 	pins    *longjob.Replies[pb.PinShardsResponse]
 	pinTook time.Duration // until a majority had responded
+	pinning map[base.StoreID][]askedCopy
+	copies  copyCount
+}
+
+// askedCopy is a copy of a shard that a node is asked for.
+type askedCopy struct {
+	shard.Position
+	read, replica int32 // indexes in copyCount.missing and copyCount.has
+}
+
+// copyCount notes which replicas have copied the shards of try.read, in that order.
+type copyCount struct {
+	has     []bool               // for each replica
+	missing []int16              // for each shard: the copies that it lacks for a majority
+	lacking int                  // shards without a majority
+	holders map[base.StoreID]int // the number of copies on each node
+}
+
+func (c *copyCount) add(node base.StoreID, asked askedCopy) {
+	c.has[asked.replica] = true
+	c.holders[node]++
+	c.missing[asked.read]--
+	if c.missing[asked.read] == 0 {
+		c.lacking--
+	}
 }
 
 func newViewID() string { return fmt.Sprintf("%016x", rand.Uint64()) }
@@ -198,6 +219,13 @@ func (o *order) newTry(nodes []base.StoreID) *try {
 type phase struct {
 	name string
 	run  func(context.Context) error
+}
+
+func (t *try) viewPhases() []phase {
+	if !t.reserves {
+		return t.version4Phases()
+	}
+	return append(t.cutPhases(), phase{"pin", t.pin}, phase{"publish", t.publish})
 }
 
 func (t *try) run(ctx context.Context, phases []phase) (*pb.OpenViewResponse, error) {
@@ -237,25 +265,33 @@ func (t *try) pin(ctx context.Context) error {
 }
 
 func (t *try) callPin() {
-	s := t.s
-	reqs := make(map[base.StoreID]*pb.PinShardsRequest)
-	for _, h := range t.read {
-		if slices.Contains(t.copied, h.leader) {
-			h.copies = append(h.copies, uint64(h.leader))
-		}
+	s, c := t.s, &t.copies
+	*c = copyCount{missing: make([]int16, len(t.read)), lacking: len(t.read), holders: make(map[base.StoreID]int)}
+	t.pinning = make(map[base.StoreID][]askedCopy)
+	for i, h := range t.read {
+		c.missing[i] = int16(h.majority())
 		for _, rep := range h.desc.Replicas {
-			if reqs[rep.Store] == nil {
-				reqs[rep.Store] = &pb.PinShardsRequest{
-					ViewId: t.id, Principal: t.share, Reserved: t.reserves, LeadersCopied: slices.Contains(t.copied, rep.Store),
-				}
+			asked := askedCopy{read: int32(i), replica: int32(len(c.has))}
+			c.has = append(c.has, false)
+			if !t.reserves || rep.Store != h.leader {
+				asked.Position = shard.Position{Shard: h.desc.Shard, Index: h.Index, Wait: slices.Contains(h.CaughtUp, uint64(rep.Store))}
+				t.pinning[rep.Store] = append(t.pinning[rep.Store], asked)
+			} else if t.copied[h.leader] {
+				c.add(h.leader, asked)
 			}
-			if t.reserves && rep.Store == h.leader {
-				continue // the leader has gone on, but the call makes it tell its followers what is committed
-			}
-			reqs[rep.Store].Shards = append(reqs[rep.Store].Shards, &pb.ShardPosition{
-				ShardId: uint64(h.desc.Shard), Index: h.Index, Wait: slices.Contains(h.CaughtUp, uint64(rep.Store)),
-			})
 		}
+	}
+	nodes := slices.Collect(maps.Keys(t.pinning))
+	if t.reserves { // a leader has gone on, but the call makes it tell its followers what is committed
+		nodes = append(nodes, t.leaders...)
+	}
+	reqs := make(map[base.StoreID]*pb.PinShardsRequest)
+	for _, node := range distinct(nodes) {
+		shards := make([]*pb.ShardPosition, len(t.pinning[node]))
+		for i, asked := range t.pinning[node] {
+			shards[i] = &pb.ShardPosition{ShardId: uint64(asked.Shard), Index: asked.Index, Wait: asked.Wait}
+		}
+		reqs[node] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.share, Shards: shards, Reserved: t.reserves, LeadersCopied: t.copied[node]}
 	}
 	t.asked = distinct(slices.AppendSeq(slices.Clone(t.asked), maps.Keys(reqs)))
 	t.pins = callAll(s, bind(s, s.PinShards, peerClient.PinShards), reqs)
@@ -269,7 +305,7 @@ func (t *try) awaitPins(ctx context.Context) error {
 		if r.Err != nil && status.Code(failure) != codes.ResourceExhausted {
 			failure = r.Err
 		}
-		return !slices.ContainsFunc(t.read, func(h *heldShard) bool { return len(h.copies) < h.majority() })
+		return t.copies.lacking == 0
 	}) {
 		return nil
 	}
@@ -280,29 +316,65 @@ func (t *try) awaitPins(ctx context.Context) error {
 }
 
 func (t *try) takePin(r longjob.Reply[pb.PinShardsResponse]) {
-	pinned := slices.Sorted(slices.Values(r.Resp.GetShardIds()))
-	for _, h := range t.read {
-		if _, ok := slices.BinarySearch(pinned, uint64(h.desc.Shard)); ok {
-			h.copies = append(h.copies, uint64(r.Node))
+	pinned := r.Resp.GetShardIds()
+	slices.Sort(pinned)
+	for _, asked := range t.pinning[r.Node] {
+		ok := len(pinned) == len(t.pinning[r.Node])
+		if !ok {
+			_, ok = slices.BinarySearch(pinned, uint64(asked.Shard))
+		}
+		if ok {
+			t.copies.add(r.Node, asked)
 		}
 	}
 }
 
-func (t *try) publish(ctx context.Context) error {
+// plannedShards returns the plan's entries for the shards of t.read, in that order. A leader's copy is listed first.
+func (t *try) plannedShards() []*pb.ViewShard {
+	shards, has := make([]*pb.ViewShard, len(t.read)), t.copies.has
+	for i, h := range t.read {
+		nodes := make([]uint64, 0, len(h.desc.Replicas))
+		for n, rep := range h.desc.Replicas {
+			if has[n] && rep.Store == h.leader {
+				nodes = slices.Insert(nodes, 0, uint64(rep.Store))
+			} else if has[n] {
+				nodes = append(nodes, uint64(rep.Store))
+			}
+		}
+		has = has[len(h.desc.Replicas):]
+		shards[i] = &pb.ViewShard{
+			ShardId: uint64(h.desc.Shard), Start: h.desc.Start, End: h.desc.End, Nodes: nodes, Parts: h.counted, Position: uint32(h.position),
+		}
+	}
+	return shards
+}
+
+func (t *try) publish(ctx context.Context) (err error) {
 	s := t.s
 	t.pins.Within(ctx, max(stragglerWait, min(t.pinTook, maxStragglerWait)), t.takePin)
 	p := &pb.ViewPlan{
 		ViewId: t.id, Owner: t.caller.Name, Principal: t.caller.Principal, TtlMs: uint32(t.ttl.Milliseconds()), Ranges: rangesOf(t.spans),
 	}
-	for _, h := range t.read {
-		p.Shards = append(p.Shards, &pb.ViewShard{
-			ShardId: uint64(h.desc.Shard), Start: h.desc.Start, End: h.desc.End, Nodes: h.copies, Parts: h.counted,
-		})
+	p.Shards = make([]*pb.ViewShard, len(t.read))
+	shards := t.plannedShards()
+	for _, sh := range shards {
+		p.Shards[sh.Position] = sh
 	}
-	nodes := newPlan(p).nodes
-	s.dropCopies(slices.DeleteFunc(slices.Clone(t.asked), func(n base.StoreID) bool { return slices.Contains(nodes, n) }), t.id, "")
-	return callAll(s, bind(s, s.PublishPlan, peerClient.PublishPlan), toEach(nodes, &pb.PublishPlanRequest{Plan: p})).Each(ctx,
+	whole := &plan{ViewPlan: p, spans: t.spans, nodes: slices.Sorted(maps.Keys(t.copies.holders))}
+	reqs := toEach(whole.nodes, &pb.PublishPlanRequest{Plan: p})
+	if len(whole.nodes) > maxUndivided && s.cfg.Gate.Allows(clusterversion.V6) {
+		reqs, err = divide(whole.header(), shards, t.copies.holders)
+		if err != nil {
+			return err
+		}
+	}
+	s.dropCopies(slices.DeleteFunc(slices.Clone(t.asked), func(n base.StoreID) bool { return reqs[n] != nil }), t.id, "")
+	err = callAll(s, bind(s, s.PublishPlan, peerClient.PublishPlan), reqs).Each(ctx,
 		func(base.StoreID, *pb.PublishPlanResponse) error { return nil })
+	if err == nil {
+		s.table.cachePlan(whole)
+	}
+	return err
 }
 
 func (s *Service) dropCopies(nodes []base.StoreID, id, closedBy string) *longjob.Replies[pb.DropCopyResponse] {

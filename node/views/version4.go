@@ -24,7 +24,8 @@ func (t *try) holdAll(ctx context.Context) error {
 	t.forgetShards()
 	err := callAll(s, bind(s, s.HoldShards, peerClient.HoldShards), toEach(t.asked, req)).Each(ctx,
 		func(node base.StoreID, resp *pb.HoldShardsResponse) error {
-			_, err := t.learn(node, resp.Shards)
+			shards, err := decodeShards(node, resp.Shards)
+			t.learn(node, shards)
 			return err
 		})
 	return cmp.Or(err, t.settle())

@@ -6,6 +6,8 @@
 //
 //	take.go     the coordinator's attempts, and their last phases: pin, publish
 //	cut.go      their first phases, which find the shards' positions at one instant: survey, hold (the write pause), release
+//	census.go   the shards that the leaders have described, and whether they cover the keys
+//	plan.go     the plan, its parts, and the search for a shard in the parts of other nodes
 //	batches.go  decides which unfinished cross-shard batches belong to the view
 //	peer.go     the RPCs between nodes
 //	reserved.go each node's side of the phases

@@ -14,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement/recovery"
 )
@@ -27,15 +28,6 @@ const (
 	coarseBytes      = 4 << 20
 	measuredTogether = 128
 )
-
-// Plan returns the plan of a view. It must not be changed.
-func (s *Service) Plan(ctx context.Context, id string) (*pb.ViewPlan, error) {
-	p, err := s.find(ctx, id)
-	if err != nil {
-		return nil, err
-	}
-	return p.ViewPlan, nil
-}
 
 // State names the state of the shard with a range of user keys. If two views have the same one, they have the same rows
 // there: whatever changes a row raises the shard's stamp. It is empty if open batches lie over the rows (B2).
@@ -67,38 +59,63 @@ func (s *Service) stateIn(c *viewCopy, sh *pb.ViewShard) (string, error) {
 // of that shard has responded. Nodes below cluster version 5 describe nothing.
 func (s *Service) Describe(ctx context.Context, p *pb.ViewPlan) []*pb.CopiedShard {
 	out := make([]*pb.CopiedShard, len(p.Shards))
-	others := slices.DeleteFunc(newPlan(p).nodes, func(node base.StoreID) bool { return node == s.cfg.Node })
-	for _, node := range slices.Insert(others, 0, s.cfg.Node) {
-		var missing []uint32
+	// Each round asks the next node of each shard that is left. All shards put the nodes in the same order, so that a node tends to
+	// describe all that it has of a range, which scaleDown needs.
+	rank := func(node uint64) uint64 {
+		if base.StoreID(node) == s.cfg.Node {
+			return 0
+		}
+		return node
+	}
+	var nodes []uint64
+	for round := 0; ; round++ {
+		asked := make(map[base.StoreID][]uint32)
 		for i, sh := range p.Shards {
-			if out[i] == nil && slices.Contains(sh.Nodes, uint64(node)) {
-				missing = append(missing, uint32(i))
+			if out[i] == nil && round < len(sh.Nodes) {
+				nodes = append(nodes[:0], sh.Nodes...)
+				slices.SortFunc(nodes, func(a, b uint64) int { return cmp.Compare(rank(a), rank(b)) })
+				node := base.StoreID(nodes[round])
+				asked[node] = append(asked[node], uint32(i))
 			}
 		}
-		for some := range slices.Chunk(missing, describeAtOnce) {
-			resp, err := bind(s, s.ReadCopy, peerClient.ReadCopy)(ctx, node,
-				&pb.ReadCopyRequest{Describe: &pb.DescribeCopyRequest{ViewId: p.ViewId, Positions: some}})
-			if err != nil {
-				s.cfg.Logger.Debug("a node cannot describe its copy of a view", "view", p.ViewId, "err", err)
-				break
-			}
-			for _, sh := range resp.Shards {
+		if len(asked) == 0 {
+			return out
+		}
+		replies := longjob.CallAll(slices.Collect(maps.Keys(asked)), func(node base.StoreID) (*pb.ReadCopyResponse, error) {
+			return s.describeAt(ctx, node, p.ViewId, asked[node]), nil
+		})
+		for _, r := range replies.Wait() {
+			for _, sh := range r.Resp.Shards {
 				if int(sh.Position) < len(out) {
 					out[sh.Position] = sh
 				}
 			}
 		}
 	}
-	return out
+}
+
+// describeAt returns what a node has described before its first failure.
+func (s *Service) describeAt(ctx context.Context, node base.StoreID, id string, positions []uint32) *pb.ReadCopyResponse {
+	all := &pb.ReadCopyResponse{}
+	for some := range slices.Chunk(positions, describeAtOnce) {
+		req := &pb.ReadCopyRequest{Describe: &pb.DescribeCopyRequest{ViewId: id, Positions: some}}
+		resp, err := bind(s, s.ReadCopy, peerClient.ReadCopy)(ctx, node, req)
+		if err != nil {
+			s.cfg.Logger.Debug("a node cannot describe its copy of a view", "view", id, "err", err)
+			break
+		}
+		all.Shards = append(all.Shards, resp.Shards...)
+	}
+	return all
 }
 
 // describeCopy is a node's side of Describe.
 func (s *Service) describeCopy(c *viewCopy, positions []uint32) (out []*pb.CopiedShard, err error) {
 	for _, at := range positions {
-		if int(at) >= len(c.plan.Shards) || !c.has(c.plan.Shards[at]) {
+		sh := c.plan.at(at)
+		if !c.has(sh) {
 			continue
 		}
-		sh := c.plan.Shards[at]
 		now, ok := s.cfg.Store.Summary(base.ShardID(sh.ShardId))
 		if !ok {
 			continue
@@ -110,7 +127,7 @@ func (s *Service) describeCopy(c *viewCopy, positions []uint32) (out []*pb.Copie
 		out = append(out, &pb.CopiedShard{Position: at, State: state, SizeBytes: now.SizeBytes})
 	}
 	for some := range slices.Chunk(out, measuredTogether) {
-		hull := wire.Span{Start: c.plan.Shards[some[0].Position].Start, End: c.plan.Shards[some[len(some)-1].Position].End}
+		hull := wire.Span{Start: c.plan.at(some[0].Position).Start, End: c.plan.at(some[len(some)-1].Position).End}
 		if bytes.Compare(hull.Start, hull.End) < 0 {
 			scaleDown(some, s.cfg.Engine.ApproxBytes(hull.Start, hull.End))
 		}
@@ -166,13 +183,10 @@ func (s *Service) Walk(ctx context.Context, id string, start, end []byte, visit 
 	}
 	for left := wire.UserSpan(start, end); err == nil && bytes.Compare(left.Start, left.End) < 0; {
 		sh, span := c.nextStretch(left)
-		switch {
-		case sh == nil:
-			return c.check(sh)
-		case c.has(sh):
+		if c.has(sh) {
 			err = c.walk(sh, span, visit, func() error { return s.mayGoOn(ctx, id) })
-		default:
-			err = s.walkElsewhere(ctx, c.plan, sh, span, visit)
+		} else {
+			span.End, err = s.walkElsewhere(ctx, cmp.Or(s.table.planOf(id), c.plan), left, visit)
 		}
 		left.Start = span.End
 	}
@@ -186,7 +200,7 @@ func (s *Service) mayGoOn(ctx context.Context, id string) error {
 }
 
 // nextStretch returns the first shard of a span, and the keys that can be read together with it. Adjacent shards share one
-// iterator if one part of the copy has them and no open batch lies over them. The shard is nil if the view does not have all of the span.
+// iterator if one part of the copy has them and no open batch lies over them. The shard is nil if plan.first finds none.
 func (c *viewCopy) nextStretch(span wire.Span) (*pb.ViewShard, wire.Span) {
 	first := c.plan.first(span, false)
 	if first == nil {
@@ -205,23 +219,28 @@ func (c *viewCopy) nextStretch(span wire.Span) (*pb.ViewShard, wire.Span) {
 	return first, span
 }
 
-// walkElsewhere reads a span of one shard from the copies of other nodes.
-func (s *Service) walkElsewhere(ctx context.Context, p *plan, sh *pb.ViewShard, span wire.Span, visit func(wire.Row) error) error {
+// walkElsewhere reads the first shard of a span from the copies of other nodes, and returns where it has stopped.
+func (s *Service) walkElsewhere(ctx context.Context, p *plan, span wire.Span, visit func(wire.Row) error) (end []byte, _ error) {
 	if !s.cfg.Gate.Allows(clusterversion.V5) {
-		return status.Error(codeNoCopy, notCopied)
+		return nil, status.Error(codeNoCopy, notCopied)
 	}
+	sh, err := s.locate(ctx, p, span, false)
+	if err != nil {
+		return nil, err
+	}
+	span, _ = span.Within(sh.Start, sh.End)
 	for from := span.Start[1:]; ; {
 		resp, err := s.read(ctx, p, sh, &pb.ReadCopyRequest{Walk: &pb.ScanViewRequest{ViewId: p.ViewId, Start: from, End: span.End[1:]}})
 		if err != nil {
-			return err
+			return nil, err
 		}
 		for _, r := range resp.Rows {
 			if err := visit(wire.Row{Key: r.Key, Value: r.Value, Version: r.Version, Expiry: r.Expiry}); err != nil {
-				return err
+				return nil, err
 			}
 		}
 		if len(resp.Next) == 0 {
-			return nil
+			return span.End, nil
 		}
 		from = resp.Next
 	}

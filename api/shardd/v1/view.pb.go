@@ -834,7 +834,9 @@ type SurveyShardsRequest struct {
 	// If set, the node reserves the shards for this view, and describes them fully. Needs cluster version 5.
 	ViewId string `protobuf:"bytes,3,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
 	// With view_id: the parts of the ranges in which to look for shards.
-	Missing       []*ViewRange `protobuf:"bytes,4,rep,name=missing,proto3" json:"missing,omitempty"`
+	Missing []*ViewRange `protobuf:"bytes,4,rep,name=missing,proto3" json:"missing,omitempty"`
+	// With view_id: how much longer than usual the reservation may last, because the cluster is large. Older releases ignore it.
+	ExtraMs       uint32 `protobuf:"varint,5,opt,name=extra_ms,json=extraMs,proto3" json:"extra_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -895,6 +897,13 @@ func (x *SurveyShardsRequest) GetMissing() []*ViewRange {
 		return x.Missing
 	}
 	return nil
+}
+
+func (x *SurveyShardsRequest) GetExtraMs() uint32 {
+	if x != nil {
+		return x.ExtraMs
+	}
+	return 0
 }
 
 type SurveyShardsResponse struct {
@@ -1551,7 +1560,11 @@ type ViewPlan struct {
 	// In key order.
 	Shards []*ViewShard `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
 	// Only of a cut: the time at which all its shards were paused, in Unix milliseconds, rounded up.
-	MomentMs      uint64 `protobuf:"varint,7,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
+	MomentMs uint64 `protobuf:"varint,7,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
+	// Set if each node has only a part of the plan, with the shards of its copy: the number of all shards. Needs cluster version 6.
+	TotalShards uint32 `protobuf:"varint,8,opt,name=total_shards,json=totalShards,proto3" json:"total_shards,omitempty"`
+	// With total_shards: the nodes that have parts. Empty if they are many.
+	Nodes         []uint64 `protobuf:"varint,9,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1635,6 +1648,20 @@ func (x *ViewPlan) GetMomentMs() uint64 {
 	return 0
 }
 
+func (x *ViewPlan) GetTotalShards() uint32 {
+	if x != nil {
+		return x.TotalShards
+	}
+	return 0
+}
+
+func (x *ViewPlan) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
 type ViewShard struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	ShardId uint64                 `protobuf:"varint,1,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
@@ -1645,7 +1672,9 @@ type ViewShard struct {
 	Nodes []uint64       `protobuf:"varint,4,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
 	Parts []*CountedPart `protobuf:"bytes,5,rep,name=parts,proto3" json:"parts,omitempty"`
 	// The shard's timestamp. Only a cut without copies has it.
-	Stamp         uint64 `protobuf:"varint,6,opt,name=stamp,proto3" json:"stamp,omitempty"`
+	Stamp uint64 `protobuf:"varint,6,opt,name=stamp,proto3" json:"stamp,omitempty"`
+	// The shard's position in the whole plan of a view. Older releases do not set it.
+	Position      uint32 `protobuf:"varint,7,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1722,6 +1751,13 @@ func (x *ViewShard) GetStamp() uint64 {
 	return 0
 }
 
+func (x *ViewShard) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
 // CountedPart is an unresolved participant of a batch that was already committed when the view was opened.
 type CountedPart struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -1793,8 +1829,10 @@ func (x *CountedPart) GetEnd() []byte {
 }
 
 type PublishPlanRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Plan          *ViewPlan              `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Plan  *ViewPlan              `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
+	// If the plan has total_shards: an encoded ViewPlan with only the shards of the node's part, in any order.
+	EncodedShards []byte `protobuf:"bytes,2,opt,name=encoded_shards,json=encodedShards,proto3" json:"encoded_shards,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1836,6 +1874,13 @@ func (x *PublishPlanRequest) GetPlan() *ViewPlan {
 	return nil
 }
 
+func (x *PublishPlanRequest) GetEncodedShards() []byte {
+	if x != nil {
+		return x.EncodedShards
+	}
+	return nil
+}
+
 type PublishPlanResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1873,8 +1918,13 @@ func (*PublishPlanResponse) Descriptor() ([]byte, []int) {
 }
 
 type FetchPlanRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ViewId        string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	// A node with a part of the plan returns its first shards in this range of routing keys, or its last ones, up to the limit.
+	Start         []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	Reverse       bool   `protobuf:"varint,4,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	Limit         uint32 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1914,6 +1964,34 @@ func (x *FetchPlanRequest) GetViewId() string {
 		return x.ViewId
 	}
 	return ""
+}
+
+func (x *FetchPlanRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *FetchPlanRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *FetchPlanRequest) GetReverse() bool {
+	if x != nil {
+		return x.Reverse
+	}
+	return false
+}
+
+func (x *FetchPlanRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
 }
 
 type FetchPlanResponse struct {
@@ -2181,7 +2259,7 @@ func (x *CopiedRow) GetExpiry() uint64 {
 type DescribeCopyRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	// Positions in the plan's list of shards.
+	// Positions in the whole plan's list of shards.
 	Positions     []uint32 `protobuf:"varint,2,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2296,6 +2374,7 @@ func (x *CopiedShard) GetSizeBytes() uint64 {
 type RenewCopyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ViewId        string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	WithPositions bool                   `protobuf:"varint,2,opt,name=with_positions,json=withPositions,proto3" json:"with_positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2337,8 +2416,17 @@ func (x *RenewCopyRequest) GetViewId() string {
 	return ""
 }
 
+func (x *RenewCopyRequest) GetWithPositions() bool {
+	if x != nil {
+		return x.WithPositions
+	}
+	return false
+}
+
 type RenewCopyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If requested: the positions of the shards in the node's part of the plan.
+	Positions     []uint32 `protobuf:"varint,1,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2371,6 +2459,13 @@ func (x *RenewCopyResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use RenewCopyResponse.ProtoReflect.Descriptor instead.
 func (*RenewCopyResponse) Descriptor() ([]byte, []int) {
 	return file_shardd_v1_view_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *RenewCopyResponse) GetPositions() []uint32 {
+	if x != nil {
+		return x.Positions
+	}
+	return nil
 }
 
 type DropCopyRequest struct {
@@ -2612,12 +2707,13 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"kept_bytes\x18\x06 \x03(\v2\".shardd.v1.ViewInfo.KeptBytesEntryR\tkeptBytes\x1a<\n" +
 	"\x0eKeptBytesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xaa\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xc5\x01\n" +
 	"\x13SurveyShardsRequest\x12,\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12\x1c\n" +
 	"\tprincipal\x18\x02 \x01(\tR\tprincipal\x12\x17\n" +
 	"\aview_id\x18\x03 \x01(\tR\x06viewId\x12.\n" +
-	"\amissing\x18\x04 \x03(\v2\x14.shardd.v1.ViewRangeR\amissing\"\x99\x01\n" +
+	"\amissing\x18\x04 \x03(\v2\x14.shardd.v1.ViewRangeR\amissing\x12\x19\n" +
+	"\bextra_ms\x18\x05 \x01(\rR\aextraMs\"\x99\x01\n" +
 	"\x14SurveyShardsResponse\x12,\n" +
 	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.HeldShardR\x06shards\x12\x17\n" +
 	"\arest_us\x18\x02 \x01(\x04R\x06restUs\x12\x18\n" +
@@ -2660,7 +2756,7 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1a\n" +
 	"\breserved\x18\x03 \x01(\bR\breserved\"0\n" +
 	"\x15ReleaseShardsResponse\x12\x17\n" +
-	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xe7\x01\n" +
+	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xa0\x02\n" +
 	"\bViewPlan\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x1c\n" +
@@ -2668,24 +2764,32 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x04 \x01(\rR\x05ttlMs\x12,\n" +
 	"\x06ranges\x18\x05 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12,\n" +
 	"\x06shards\x18\x06 \x03(\v2\x14.shardd.v1.ViewShardR\x06shards\x12\x1b\n" +
-	"\tmoment_ms\x18\a \x01(\x04R\bmomentMs\"\xa8\x01\n" +
+	"\tmoment_ms\x18\a \x01(\x04R\bmomentMs\x12!\n" +
+	"\ftotal_shards\x18\b \x01(\rR\vtotalShards\x12\x14\n" +
+	"\x05nodes\x18\t \x03(\x04R\x05nodes\"\xc4\x01\n" +
 	"\tViewShard\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\x12\x14\n" +
 	"\x05nodes\x18\x04 \x03(\x04R\x05nodes\x12,\n" +
 	"\x05parts\x18\x05 \x03(\v2\x16.shardd.v1.CountedPartR\x05parts\x12\x14\n" +
-	"\x05stamp\x18\x06 \x01(\x04R\x05stamp\"c\n" +
+	"\x05stamp\x18\x06 \x01(\x04R\x05stamp\x12\x1a\n" +
+	"\bposition\x18\a \x01(\rR\bposition\"c\n" +
 	"\vCountedPart\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\fR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +
 	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x04 \x01(\fR\x03end\"=\n" +
+	"\x03end\x18\x04 \x01(\fR\x03end\"d\n" +
 	"\x12PublishPlanRequest\x12'\n" +
-	"\x04plan\x18\x01 \x01(\v2\x13.shardd.v1.ViewPlanR\x04plan\"\x15\n" +
-	"\x13PublishPlanResponse\"+\n" +
+	"\x04plan\x18\x01 \x01(\v2\x13.shardd.v1.ViewPlanR\x04plan\x12%\n" +
+	"\x0eencoded_shards\x18\x02 \x01(\fR\rencodedShards\"\x15\n" +
+	"\x13PublishPlanResponse\"\x83\x01\n" +
 	"\x10FetchPlanRequest\x12\x17\n" +
-	"\aview_id\x18\x01 \x01(\tR\x06viewId\"<\n" +
+	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x12\x18\n" +
+	"\areverse\x18\x04 \x01(\bR\areverse\x12\x14\n" +
+	"\x05limit\x18\x05 \x01(\rR\x05limit\"<\n" +
 	"\x11FetchPlanResponse\x12'\n" +
 	"\x04plan\x18\x01 \x01(\v2\x13.shardd.v1.ViewPlanR\x04plan\"\xdc\x01\n" +
 	"\x0fReadCopyRequest\x12-\n" +
@@ -2711,10 +2815,12 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x1d\n" +
 	"\n" +
-	"size_bytes\x18\x03 \x01(\x04R\tsizeBytes\"+\n" +
+	"size_bytes\x18\x03 \x01(\x04R\tsizeBytes\"R\n" +
 	"\x10RenewCopyRequest\x12\x17\n" +
-	"\aview_id\x18\x01 \x01(\tR\x06viewId\"\x13\n" +
-	"\x11RenewCopyResponse\"G\n" +
+	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12%\n" +
+	"\x0ewith_positions\x18\x02 \x01(\bR\rwithPositions\"1\n" +
+	"\x11RenewCopyResponse\x12\x1c\n" +
+	"\tpositions\x18\x01 \x03(\rR\tpositions\"G\n" +
 	"\x0fDropCopyRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x1b\n" +
 	"\tclosed_by\x18\x02 \x01(\tR\bclosedBy\"+\n" +

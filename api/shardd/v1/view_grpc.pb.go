@@ -367,7 +367,7 @@ const (
 type ViewPeerServiceClient interface {
 	// SurveyShards reports the shards whose writes the node could pause, and when it could do so. It can also reserve them.
 	SurveyShards(ctx context.Context, in *SurveyShardsRequest, opts ...grpc.CallOption) (*SurveyShardsResponse, error)
-	// HoldShards pauses writes to the shards that the node leads, and responds once their Raft logs are applied.
+	// HoldShards pauses writes to the shards that the node leads, and responds once their committed entries are applied.
 	HoldShards(ctx context.Context, in *HoldShardsRequest, opts ...grpc.CallOption) (*HoldShardsResponse, error)
 	// PinShards creates the node's copy of a view from its replicas that are at the index of the write pause.
 	PinShards(ctx context.Context, in *PinShardsRequest, opts ...grpc.CallOption) (*PinShardsResponse, error)
@@ -375,7 +375,7 @@ type ViewPeerServiceClient interface {
 	ReleaseShards(ctx context.Context, in *ReleaseShardsRequest, opts ...grpc.CallOption) (*ReleaseShardsResponse, error)
 	// PublishPlan makes a view readable.
 	PublishPlan(ctx context.Context, in *PublishPlanRequest, opts ...grpc.CallOption) (*PublishPlanResponse, error)
-	// FetchPlan returns the plan of a view.
+	// FetchPlan returns the plan of a view, or shards from the node's part of it.
 	FetchPlan(ctx context.Context, in *FetchPlanRequest, opts ...grpc.CallOption) (*FetchPlanResponse, error)
 	// ReadCopy reads from the node's copy.
 	ReadCopy(ctx context.Context, in *ReadCopyRequest, opts ...grpc.CallOption) (*ReadCopyResponse, error)
@@ -503,7 +503,7 @@ func (c *viewPeerServiceClient) ListCopies(ctx context.Context, in *ListCopiesRe
 type ViewPeerServiceServer interface {
 	// SurveyShards reports the shards whose writes the node could pause, and when it could do so. It can also reserve them.
 	SurveyShards(context.Context, *SurveyShardsRequest) (*SurveyShardsResponse, error)
-	// HoldShards pauses writes to the shards that the node leads, and responds once their Raft logs are applied.
+	// HoldShards pauses writes to the shards that the node leads, and responds once their committed entries are applied.
 	HoldShards(context.Context, *HoldShardsRequest) (*HoldShardsResponse, error)
 	// PinShards creates the node's copy of a view from its replicas that are at the index of the write pause.
 	PinShards(context.Context, *PinShardsRequest) (*PinShardsResponse, error)
@@ -511,7 +511,7 @@ type ViewPeerServiceServer interface {
 	ReleaseShards(context.Context, *ReleaseShardsRequest) (*ReleaseShardsResponse, error)
 	// PublishPlan makes a view readable.
 	PublishPlan(context.Context, *PublishPlanRequest) (*PublishPlanResponse, error)
-	// FetchPlan returns the plan of a view.
+	// FetchPlan returns the plan of a view, or shards from the node's part of it.
 	FetchPlan(context.Context, *FetchPlanRequest) (*FetchPlanResponse, error)
 	// ReadCopy reads from the node's copy.
 	ReadCopy(context.Context, *ReadCopyRequest) (*ReadCopyResponse, error)
