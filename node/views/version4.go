@@ -24,7 +24,8 @@ func (t *try) holdAll(ctx context.Context) error {
 	t.forgetShards()
 	err := callAll(s, bind(s, s.HoldShards, peerClient.HoldShards), toEach(t.asked, req)).Each(ctx,
 		func(node base.StoreID, resp *pb.HoldShardsResponse) error {
-			_, err := t.learn(node, resp.Shards)
+			shards, err := decodeShards(node, resp.Shards)
+			t.learn(node, shards)
 			return err
 		})
 	return cmp.Or(err, t.settle())
@@ -75,7 +76,7 @@ func (s *Service) holdUnreserved(req *pb.HoldShardsRequest) (*pb.HoldShardsRespo
 	})
 	if err != nil {
 		h.end()
-		return nil, status.Errorf(codes.Unavailable, "the writes in flight were not applied in time: %v", err)
+		return nil, status.Errorf(codes.Unavailable, "the committed writes were not applied in time: %v", err)
 	}
 	return &pb.HoldShardsResponse{Shards: describeHeld(shards, spans)}, nil
 }
