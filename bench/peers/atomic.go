@@ -24,6 +24,7 @@ import (
 
 type atomicConfig struct {
 	Shardd, Etcd string
+	Profiles     string
 	Repeats      int
 	Turn         time.Duration
 	Only         []string
@@ -43,16 +44,19 @@ func atomicCommand() *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&cfg.Shardd, "shardd", "", "the binary of shardd")
 	f.StringVar(&cfg.Etcd, "etcd", "", "the binary of etcdnode")
+	f.StringVar(&cfg.Profiles, "profiles", "", "write the nodes' CPU profiles of the part cost to this folder")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each part")
 	f.DurationVar(&cfg.Turn, "turn", 2*time.Second, "duration of one repeat")
 	f.StringArrayVar(&cfg.Only, "only", []string{"repeat", "hot", "bank", "cost", "counter", "readers"}, "run only this part; repeatable")
 	return c
 }
 
+type atomicPart func(ctx context.Context, cfg atomicConfig, dir string) error
+
 func runAtomic(ctx context.Context, cfg atomicConfig) error {
-	parts := map[string]func(context.Context, atomicConfig, string) error{
-		"repeat": measureRepeat, "hot": measureHot, "bank": measureBank,
-		"cost": measureCost, "counter": measureCounter, "readers": measureReaders,
+	parts := map[string]atomicPart{
+		"repeat": measureRepeat, "hot": measureHot, "bank": besideEtcd(bankAccounts, measureBank),
+		"cost": besideEtcd(uniformAccounts, measureCost), "counter": measureCounter, "readers": measureReaders,
 	}
 	if cfg.Repeats < 1 || cfg.Turn <= 0 {
 		return errors.New("--repeats and --turn must be positive")
@@ -77,7 +81,7 @@ func startAccounts(ctx context.Context, binary, dir string, accounts int) (*syst
 	for i := 1; i < atomicShards; i++ {
 		splits = append(splits, account(i*accounts/atomicShards))
 	}
-	return sharddCluster{binary: binary, dir: dir, splits: splits, flags: []string{"--balance=false"}}.start(ctx)
+	return sharddCluster{binary: binary, dir: dir, splits: splits, flags: []string{"--balance=false", "--pprof"}}.start(ctx)
 }
 
 // samples holds the turns of one side.
@@ -116,18 +120,25 @@ func moved(balance string, by int) string {
 	return strconv.Itoa(n + by)
 }
 
+// besideEtcd returns a part that runs measure on a cluster for so many accounts, and one of etcd.
+func besideEtcd(accounts int, measure func(ctx context.Context, cfg atomicConfig, s, e *system) error) atomicPart {
+	return func(ctx context.Context, cfg atomicConfig, dir string) error {
+		s, err := startAccounts(ctx, cfg.Shardd, dir, accounts)
+		if err != nil {
+			return err
+		}
+		defer s.close()
+		e, err := startEtcd(ctx, cfg.Etcd, dir)
+		if err != nil {
+			return err
+		}
+		defer e.close()
+		return measure(ctx, cfg, s, e)
+	}
+}
+
 // measureBank moves money between random accounts. Both systems read the two accounts in one round trip.
-func measureBank(ctx context.Context, cfg atomicConfig, dir string) error {
-	s, err := startAccounts(ctx, cfg.Shardd, dir, bankAccounts)
-	if err != nil {
-		return err
-	}
-	defer s.close()
-	e, err := startEtcd(ctx, cfg.Etcd, dir)
-	if err != nil {
-		return err
-	}
-	defer e.close()
+func measureBank(ctx context.Context, cfg atomicConfig, s, e *system) error {
 	transfers := [2]func(c int, from, to []byte, tries *int64) error{
 		func(c int, from, to []byte, tries *int64) error {
 			_, err := concurrency.NewSTM(e.etcd[c%len(e.etcd)], func(stm concurrency.STM) error {

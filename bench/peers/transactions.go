@@ -83,18 +83,8 @@ func fillAccounts(n int, write func(keys [][]byte) error) (err error) {
 	return err
 }
 
-func measureCost(ctx context.Context, cfg atomicConfig, dir string) error {
-	s, err := startAccounts(ctx, cfg.Shardd, dir, uniformAccounts)
-	if err != nil {
-		return err
-	}
-	defer s.close()
-	e, err := startEtcd(ctx, cfg.Etcd, dir)
-	if err != nil {
-		return err
-	}
-	defer e.close()
-	err = fillAccounts(uniformAccounts, func(keys [][]byte) error {
+func measureCost(ctx context.Context, cfg atomicConfig, s, e *system) error {
+	err := fillAccounts(uniformAccounts, func(keys [][]byte) error {
 		return errors.Join(changeFirst(ctx, s.shardd, keys, len(keys)), changeFirstInEtcd(ctx, e, 0, keys, len(keys)))
 	})
 	if err != nil {
@@ -102,11 +92,17 @@ func measureCost(ctx context.Context, cfg atomicConfig, dir string) error {
 	}
 	fmt.Println("\n| keys read | changed | a second | etcd | CPU of servers and client, ms | etcd | of etcd |\n|--:|--:|--:|--:|--:|--:|--:|")
 	for _, k := range []struct{ read, changed int }{{2, 2}, {8, 1}} {
-		sides, err := alternate(cfg, bankClients, []*system{s, e},
-			func(int) error { return changeFirst(ctx, s.shardd, randomAccounts(k.read, uniformAccounts), k.changed) },
-			func(c int) error {
-				return changeFirstInEtcd(ctx, e, c, randomAccounts(k.read, uniformAccounts), k.changed)
-			})
+		change := func(int) error { return changeFirst(ctx, s.shardd, randomAccounts(k.read, uniformAccounts), k.changed) }
+		sides, err := alternate(cfg, bankClients, []*system{s, e}, change, func(c int) error {
+			return changeFirstInEtcd(ctx, e, c, randomAccounts(k.read, uniformAccounts), k.changed)
+		})
+		if err == nil && cfg.Profiles != "" {
+			const length = 4 * time.Second
+			var profiler errgroup.Group
+			profiler.Go(func() error { return s.profile(ctx, cfg.Profiles, fmt.Sprint("read", k.read), length) })
+			_, err = new(samples).turn(bankClients, length, change)
+			err = errors.Join(err, profiler.Wait())
+		}
 		if err != nil {
 			return err
 		}
