@@ -809,7 +809,8 @@ func (w *worker) tickJoint(r *replica, ticks int) {
 // voter has the whole log and takes over. Without such a voter, raft's check for a quorum ends the leadership.
 func (w *worker) tickNonvoter(r *replica, ticks int) {
 	rw := &r.worker
-	if rw.shedWait -= int32(ticks); rw.transfer == nil && rw.shedWait <= 0 && rw.rn.BasicStatus().RaftState == raft.StateLeader {
+	rw.shedWait -= int32(ticks)
+	if rw.transfer == nil && rw.shedWait <= 0 && rw.rn.BasicStatus().RaftState == raft.StateLeader {
 		rw.shedWait = int32(w.store.cfg.HeartbeatTick)
 		w.transfers.start(r, transferRequest{done: func(uint64, error) {}})
 	}
