@@ -48,13 +48,36 @@ func (t *try) end(o outcome, a answer) {
 	}
 }
 
-func coordinate(p *process, batch *request) {
-	c := &coordinator{process: p, batch: batch, patience: basePatience}
-	c.mortal = true
-	c.setDeadline(c.w.oneOf(60, 400))
+func newCoordinator(p *process, batch *request) *coordinator {
+	p.mortal = true
+	p.setDeadline(p.w.oneOf(60, 400))
+	return &coordinator{process: p, batch: batch, patience: basePatience}
+}
+
+func coordinate(p *process, l *leader, batch *request) {
+	if batch.shared && !batch.resent {
+		joinGroup(p, batch)
+		return
+	}
+	c := newCoordinator(p, batch)
+	if !batch.anchored || !c.commitWithIntent(l) {
+		c.run()
+	}
+}
+
+// run uses two-phase commit.
+func (c *coordinator) run() {
+	t := c.attempts()
+	c.batch.reply(c.answer(t))
+	c.setDeadline(resolveTime)
+	c.release(t)
+}
+
+// attempts returns the last try.
+func (c *coordinator) attempts() *try {
 	t := c.try()
 	for t.outcome > tryCommitted && t.outcome < tryFailed && !c.timedOut() &&
-		(!c.unsure || batch.session.sequence != 0 || !c.w.has(a5NoSession)) {
+		(!c.unsure || c.batch.session.sequence != 0 || !c.w.has(a5NoSession)) {
 		c.release(t)
 		c.ordered = c.ordered || t.outcome == tryLocked
 		if t.outcome == trySealed {
@@ -62,9 +85,7 @@ func coordinate(p *process, batch *request) {
 		}
 		t = c.try()
 	}
-	batch.reply(c.answer(t))
-	c.setDeadline(resolveTime)
-	c.release(t)
+	return t
 }
 
 // answer returns what the client is told after the last try.
@@ -75,7 +96,7 @@ func (c *coordinator) answer(t *try) answer {
 			return t.answer
 		}
 		c.release(t)
-		a := c.do(op{code: opSettle, key: b.steps.keys().first(), session: b.session, result: t.answer.result, write: b.write})[0]
+		a := c.do(op{code: opSettle, key: b.anchor(), session: b.session, result: t.answer.result, write: b.write})[0]
 		if !a.decided() {
 			return answerOf(ambiguous)
 		}
@@ -177,6 +198,11 @@ func (c *coordinator) prepare(t *try, spans []keySet) {
 		}
 	}
 	ops[0].spans, ops[0].session = spans, b.session
+	if b.anchored && b.session.sequence != 0 && c.w.has(t17Anchor) {
+		i := slices.IndexFunc(spans, func(keys keySet) bool { return keys.has(b.anchor()) })
+		ops[i].steps = append(ops[i].steps, sessionStep(b.anchor(), b.session))
+		ops[0].session = session{}
+	}
 	together := len(ops)
 	if c.ordered {
 		together = 1

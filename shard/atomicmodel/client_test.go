@@ -134,6 +134,14 @@ func (c *client) write(reads []read, writes steps) status {
 		c.sequence++
 		o.session = session{c.slot, c.sequence, max(1, c.node.clock(w)+c.correction)}
 	}
+	if w.profile.cheapCommits && len(writes) > 0 {
+		o.anchored = len(reads) > 0 && w.chance(80)
+		o.shared = !o.anchored && o.session.sequence != 0
+		o.key = o.anchor()
+		if o.shared {
+			o.key = 0 // it stands for the counter
+		}
+	}
 	w.logf("write %d begins: session %v, steps %v", o.write.id, o.session, o.steps)
 	res := c.send(o)
 	w.oracle.answered(o.write, res)

@@ -52,6 +52,7 @@ type leader struct {
 
 	queue      []*request // for locks
 	inbox      []*request // on their way to the log
+	intents    []*intent  // also those that have ended
 	holds      holds
 	reserved   map[int]*reservation
 	recovering map[tryID]bool
@@ -85,7 +86,7 @@ func (l *leader) receive(r *request) {
 	case r.code == opRelease:
 		r.reply(l.release(r.hold, r.view))
 	case r.code == opTransact && r.epoch == l.state().epoch: // even if it is deposed or frozen
-		w.spawn(l.node, func(p *process) { coordinate(p, r) })
+		w.spawn(l.node, func(p *process) { coordinate(p, l, r) })
 	case !l.serves(r), len(l.queue) >= w.profile.queueLimit && !(r.code.endsLocks() && w.has(t8)):
 		r.reply(answerOf(refused))
 	case r.code == opResolve && !w.profile.lastRelease:
@@ -172,7 +173,10 @@ func (l *leader) commit() {
 			continue
 		}
 		a := answerOf(refused)
-		if l.serves(r) {
+		if l.serves(r) && l.admits(r.intent) {
+			if w.has(t16Log) {
+				l.spoilIntents(r)
+			}
 			a = l.shard.nextState().apply(w, &r.op, l.node.clock(w))
 			if w.trace != nil {
 				w.logf("%v applies %v: %v", l.state().keys, r.op, a.result)

@@ -85,14 +85,16 @@ const (
 	remove       stepKind = "delete" // of a key or a range
 	checkVersion stepKind = "check"
 	checkRange   stepKind = "check-range"
+	member       stepKind = "session"
 )
 
 type step struct {
 	kind          stepKind
 	keys          keySet
-	value         int // of a put
-	index         int // of a condition in its batch
-	count, newest int // of a condition
+	value         int     // of a put
+	index         int     // of a condition in its batch
+	count, newest int     // of a condition
+	session       session // of a member
 }
 
 func (s step) String() string { return fmt.Sprint(s.kind, s.keys) }
@@ -120,7 +122,7 @@ func (ss steps) keysOf(kinds ...stepKind) (keys keySet) {
 }
 
 func (ss steps) writes() keySet { return ss.keysOf(put, remove) }
-func (ss steps) keys() keySet   { return ss.keysOf(put, remove, checkVersion, checkRange) }
+func (ss steps) keys() keySet   { return ss.keysOf(put, remove, checkVersion, checkRange, member) }
 
 // blocks reports whether the locks of ss keep o out.
 func (ss steps) blocks(w *world, o steps) bool {
@@ -240,8 +242,10 @@ func (st *state) refuseCopy(w *world, s session) (answer, bool) {
 	if st.stamp > st.sessionFloor+2*sessionAge {
 		st.expire(st.stamp - sessionAge)
 	}
+	same := func(o session) bool { return o.slot == s.slot && o.sequence == s.sequence }
 	isHead := func(p part) bool {
-		return p.state == prepared && p.session.slot == s.slot && p.session.sequence == s.sequence
+		isMember := slices.ContainsFunc(p.steps, func(o step) bool { return same(o.session) })
+		return (p.state == prepared && same(p.session)) || (isMember && w.has(t14KeepOut))
 	}
 	switch rec := st.sessions[s.slot]; {
 	case s.sequence == rec.sequence && w.has(a1Same):
@@ -312,6 +316,7 @@ func (st *state) batch(w *world, o *op) answer {
 	res := st.check(w, o.steps)
 	if res.status == ok {
 		st.write(o.steps, res.version)
+		o.write.intent = o.intent
 	}
 	if res.decided() {
 		w.oracle.decided(o.write, res)
@@ -326,6 +331,11 @@ func (st *state) prepare(w *world, o *op) answer {
 	if o.id.born <= st.sealFloor {
 		w.seen["Prepare below the seal floor"]++
 		return answer{result: result{status: sealed, version: st.sealFloor}}
+	}
+	for _, s := range o.steps {
+		if a, isCopy := st.refuseCopy(w, s.session); isCopy && w.has(t14Check) {
+			return a
+		}
 	}
 	res := st.check(w, o.steps)
 	if res.status == ok {
@@ -365,6 +375,11 @@ func (st *state) resolve(w *world, o *op) answer {
 			st.stamp = max(st.stamp, o.version)
 		}
 		st.write(p.steps, o.version)
+		for _, s := range p.steps {
+			if w.has(t14Record) {
+				st.record(w, s.session, result{status: ok, version: o.version})
+			}
+		}
 		if p.state != piece && w.has(a4Record) {
 			st.record(w, p.session, result{status: ok, version: o.version})
 		}

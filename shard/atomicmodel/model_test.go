@@ -60,11 +60,10 @@ func TestTheRulesHold(t *testing.T) {
 	walks = setting(t, "SHARDD_WALKS", walks)
 	seen := map[string]int{}
 	for seed := 1; seed <= walks; seed++ {
-		for what, n := range mustHold(t, seed).seen {
-			seen[what] += n
-		}
-		for what, n := range mustHold(t, readerSeeds+seed).seen {
-			seen[what] += n
+		for _, first := range []int{0, readerSeeds, commitSeeds} {
+			for what, n := range mustHold(t, first+seed).seen {
+				seen[what] += n
+			}
 		}
 	}
 	t.Logf("%d walks: %v", walks, seen)
@@ -74,7 +73,7 @@ func TestTheRulesHold(t *testing.T) {
 		"Prepare below the seal floor", "Resolve beyond a split", "part split and united", "abort by recovery",
 		"commit by recovery", "overlapping holds", "open batch in a snapshot", "Seal by a snapshot",
 		"write behind a Resolve", "read from a part", "cut", "shard that a hold does not report",
-		"run", "read below a watermark", "read of the past", "exact past",
+		"run", "read below a watermark", "read of the past", "exact past", "group commit", "commit with an intent",
 	} {
 		if seen[what] < walks/50 {
 			t.Errorf("%q %d times in %d walks: the model does not test what it is for", what, seen[what], walks)

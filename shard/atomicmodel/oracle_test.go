@@ -4,11 +4,12 @@ import "slices"
 
 // oracle knows what the store holds at every moment. It does not look at which rule is left out.
 type oracle struct {
-	w        *world
-	history  []rows // after each write that has happened
-	happened []*write
-	versions [maxKeys]int // the last of each key, even if that is deleted
-	stopped  map[*leader]int
+	w         *world
+	history   []rows // after each write that has happened
+	happened  []*write
+	sightings []sighting
+	versions  [maxKeys]int // the last of each key, even if that is deleted
+	stopped   map[*leader]int
 }
 
 // write is what the oracle knows of one call of a client, with all its copies.
@@ -20,6 +21,16 @@ type write struct {
 	calm   bool   // it began after the faults
 	torn   bool   // a range condition was cut, so it may fail without a change
 	result result // the first one, or the definite error that its client was told
+
+	intent  *intent  // under which it has committed, or nil
+	members []*write // if it stands for a group
+}
+
+// sighting is reads that must have been true together between two moments.
+type sighting struct {
+	what         string
+	began, ended int
+	reads        []read
 }
 
 // tryFacts has the stamp at which each part of a try was prepared, or 0.
@@ -46,6 +57,12 @@ func (o *oracle) prepared(prepare *op, stamp int) {
 // decided notes that a write happens now, or that a shard has recorded its conflict.
 func (o *oracle) decided(wr *write, res result) {
 	w := o.w
+	if wr.members != nil {
+		for _, m := range wr.members {
+			o.decided(m, res)
+		}
+		return
+	}
 	if wr.result.status != "" && wr.result != res || wr.result.status == ok {
 		w.breaks("second outcome: write %d comes to %v after %v", wr.id, res, wr.result)
 	}
@@ -53,9 +70,14 @@ func (o *oracle) decided(wr *write, res result) {
 		return
 	}
 	w.logf("write %d happens with version %d", wr.id, res.version)
-	next := *o.truth()
-	if !allTrue(wr.reads, &next) {
-		w.breaks("not serializable: write %d happens, but what it has read has changed", wr.id)
+	if wr.intent != nil {
+		w.seen["commit with an intent"]++
+		o.happenAt(wr.intent.instant, wr)
+	} else {
+		o.happenAt(o.reserve(), wr)
+	}
+	if slices.ContainsFunc(wr.steps, func(s step) bool { return s.newest >= res.version }) {
+		w.breaks("falling version: write %d gets %d, and has read a later row", wr.id, res.version)
 	}
 	for k := range wr.steps.writes().all() {
 		if res.version <= o.versions[k] {
@@ -63,9 +85,6 @@ func (o *oracle) decided(wr *write, res result) {
 		}
 		o.versions[k] = res.version
 	}
-	next.write(wr.steps, res.version)
-	o.history = append(o.history, next)
-	o.happened = append(o.happened, wr)
 }
 
 // answered checks what the caller of a write is told.
@@ -89,12 +108,16 @@ func (o *oracle) answered(wr *write, res result) {
 // checkReads wants one moment since the call began at which all reads were true.
 func (o *oracle) checkReads(what string, began int, reads ...read) {
 	o.w.seen[what]++
-	for i := began; i < len(o.history); i++ {
-		if allTrue(reads, &o.history[i]) {
-			return
-		}
+	s := sighting{what, began, o.moment(), slices.Clone(reads)}
+	o.sightings = append(o.sightings, s)
+	o.checkSighting(s)
+}
+
+func (o *oracle) checkSighting(s sighting) {
+	during := o.history[s.began : s.ended+1]
+	if !slices.ContainsFunc(during, func(truth rows) bool { return allTrue(s.reads, &truth) }) {
+		o.w.breaks("wrong %s: %v was true at no moment of %v", s.what, s.reads, during)
 	}
-	o.w.breaks("wrong %s: %v was true at no moment of %v", what, reads, o.history[began:])
 }
 
 // applied checks the state and the answer after an entry.

@@ -63,7 +63,17 @@ func (p *process) serveRead(rt route, r *read) bool {
 	for k := range applied.keys.all() {
 		p.node.watermarks[k] = max(p.node.watermarks[k], watermark)
 	}
+	intents := len(rt.leader.intents)
+	if rt.leader.intended(r.keys, intents) && w.has(t15Reads) {
+		return false
+	}
+	if intents > 0 { // an intent ends only once its batch is applied
+		applied = rt.leader.state()
+	}
 	locks, view := look(), look()
+	if r.page && rt.leader.intended(r.keys, intents) && w.has(t15Page) {
+		return false
+	}
 	r.rows = view.rows
 	if !w.has(t7Order) {
 		locks = look()

@@ -10,6 +10,7 @@ type node struct {
 	skew   int // of its clock
 	born   int // of its last try, or the highest seal floor that it has met
 	routes [maxKeys]route
+	line   []*request // that wait for a group commit
 
 	watermarks [maxKeys]int // that its reads have brought
 }
@@ -72,6 +73,9 @@ type op struct {
 	session  session
 	steps    steps
 	resent   bool     // Transact
+	anchored bool     // Transact: its session is at its lowest written key
+	shared   bool     // Transact: it may join a group
+	intent   *intent  // Batch
 	noWait   bool     // Prepare
 	id       tryID    // operations on parts
 	number   int      // Prepare, Seal

@@ -60,6 +60,21 @@ const (
 	t11Removed   rule = "T11Removed"   // a removal makes a read young too
 	t12Wait      rule = "T12Wait"      // a probe waits for the locks that it finds
 	t12Quiet     rule = "T12Quiet"     // the rounds go on until one finds no write up to the target
+	t14Check     rule = "T14Check"     // a Prepare checks the sessions of its members
+	t14KeepOut   rule = "T14KeepOut"   // while it is prepared, it keeps their copies out
+	t14Record    rule = "T14Record"    // its commit records their results
+	t14Anchor    rule = "T14Anchor"    // it does so in the shard of each member's lowest key
+	t14Apart     rule = "T14Apart"     // members do not conflict
+	t14Unsure    rule = "T14Unsure"    // a member inherits the doubt of a group that was sealed
+	t15Reads     rule = "T15Reads"     // a read heeds intents
+	t15Page      rule = "T15Page"      // a page also heeds those that came meanwhile
+	t15Probe     rule = "T15Probe"     // a probe waits for them
+	t15Twice     rule = "T15Twice"     // absent keys and ranges are checked twice, with no removal in between
+	t16Log       rule = "T16Log"       // a conflicting entry spoils an intent
+	t16Hold      rule = "T16Hold"      // so does the end of a hold
+	t16Floor     rule = "T16Floor"     // its version is above those that it has read
+	t17Anchor    rule = "T17Anchor"    // two-phase commit keeps the session where an intent would
+	t17Resent    rule = "T17Resent"    // a second copy uses no intent
 
 	c1Writes    rule = "C1Writes"    // a held shard takes no write
 	c1Resolve   rule = "C1Resolve"   // nor a Seal, Resolve or Forget
@@ -149,6 +164,21 @@ var removals = []struct {
 	{t11Removed, "wrong run", readerSeeds},
 	{t12Wait, "wrong past", readerSeeds},
 	{t12Quiet, "wrong past", readerSeeds + 1386},
+	{t14Check, "second outcome", commitSeeds},
+	{t14KeepOut, "second outcome", commitSeeds},
+	{t14Record, "second outcome", commitSeeds},
+	{t14Anchor, "second outcome", commitSeeds},
+	{t14Apart, "not serializable", commitSeeds},
+	{t14Unsure, "wrong answer", commitSeeds},
+	{t15Reads, "wrong read", commitSeeds},
+	{t15Page, "wrong read", commitSeeds},
+	{t15Probe, "wrong", commitSeeds},
+	{t15Twice, "not serializable", commitSeeds},
+	{t16Log, "not serializable", commitSeeds},
+	{t16Hold, "wrong snapshot", commitSeeds},
+	{t16Floor, "falling version", commitSeeds},
+	{t17Anchor, "second outcome", commitSeeds},
+	{t17Resent, "wrong answer", commitSeeds},
 	{c1Writes, "spoiled snapshot", 3},
 	{c1Resolve, "spoiled snapshot", 2},
 	{c1Limit, "no progress", 7},

@@ -61,6 +61,9 @@ func (l *leader) release(id int, view *state) answer {
 }
 
 func (l *leader) endHold(id int) {
+	if l.w.has(t16Hold) {
+		l.spoilIntents(nil)
+	}
 	h := &l.holds
 	h.ids = slices.DeleteFunc(h.ids, func(other int) bool { return other == id })
 	if len(h.ids) == 0 || !l.w.has(c4Overlap) {

@@ -81,6 +81,9 @@ func (c *client) probe(p pastPiece) (settled, high, next int, ok bool) {
 		if settled = st.watermark(p.keys, nil); settled < arrived && w.has(t12Wait) {
 			continue
 		}
+		if l.intended(p.keys, len(l.intents)) && w.has(t15Probe) {
+			continue
+		}
 		next = math.MaxInt
 		for k := range p.keys.all() {
 			if i, _ := slices.BinarySearch(st.changes[k], p.at+1); i < len(st.changes[k]) {
@@ -131,7 +134,7 @@ func (c *client) readPast() {
 }
 
 // checkPast wants the writes that a reader sees to include those from before its call, to be whole, and to include all that they
-// depend on. The reader can then be serialized right after them.
+// depend on. A write depends on the earlier readers of its keys only if those have logged their reads.
 func (o *oracle) checkPast(pieces []pastPiece, began int, exact bool) {
 	o.w.seen["read of the past"]++
 	var seen read
@@ -152,11 +155,18 @@ func (o *oracle) checkPast(pieces []pastPiece, began int, exact bool) {
 		}
 		if later {
 			missedWrites |= wr.steps.writes()
-			missedKeys |= wr.steps.keys()
+			missedKeys |= wr.loggedKeys()
 		}
 		seen.rows.write(wr.steps.within(shown), wr.result.version)
 	}
 	if exact {
 		o.checkReads("exact past", began, seen)
 	}
+}
+
+func (wr *write) loggedKeys() keySet {
+	if wr.intent != nil {
+		return wr.intent.steps.keys()
+	}
+	return wr.steps.keys()
 }

@@ -48,6 +48,8 @@ type profile struct {
 	// lastRelease makes the nodes behave as those of the last release, which remain in a cluster during an upgrade. They lack
 	// T10, keep one removal stamp for a whole shard, send no Seal after an abort, and reserve no shards.
 	lastRelease bool
+	// cheapCommits lets the clients ask for intents and group commits.
+	cheapCommits bool
 
 	habits []habit // of all clients; nil: each draws its own
 }
@@ -79,7 +81,9 @@ func newWorld(seed int, removed rule) *world {
 		w.profile.lastRelease = false
 		w.profile.habits = readerHabits()
 	}
-	if seed >= readerSeeds && seed%4 == 3 { // a run begins between two Prepares, of which the later has the lower stamp
+	if seed >= commitSeeds {
+		w.profile.forCommits(seed)
+	} else if seed >= readerSeeds && seed%4 == 3 { // a run begins between two Prepares, of which the later has the lower stamp
 		w.profile = profile{
 			keys: maxKeys, clients: maxClients, queueLimit: 100, skew: sessionAhead, late: 30, jump: 20,
 			habits: []habit{(*client).putTwo, (*client).track, (*client).track},
