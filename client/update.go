@@ -166,6 +166,9 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 	// The leader of a counter coordinates, so that it can commit the additions of many transactions together.
 	op := wire.Op{Code: wire.OpBatch, Key: wire.CounterOf(steps), Arg: claim.Owner, Value: steps}
 	op.SharesVersion = op.Key != nil && tx.committed == nil // a caller may use its version as a unique token
+	if len(tx.tracker.Reads) > 0 && !tx.tracker.Unproven && claim.Owner == 0 {
+		tx.scope.db.router.Anchor(&op)
+	}
 	a, _, err := tx.scope.db.do(tx.ctx, op)
 	if err != nil {
 		e := opError("update", wire.KeyOfStep(steps, 0)[1:], err).(*OpError)

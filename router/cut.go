@@ -101,7 +101,7 @@ var errStaleCut = fmt.Errorf("the shard of the batch was split: %w", ErrCrossSha
 // spread makes a Batch whose keys reach beyond its shard a Transact, and the reverse.
 func spread(req *request) {
 	op := &req.call.op
-	op.Code, op.Flags = wire.OpBatch, op.Flags&^(wire.FlagResent|wire.FlagSharedVersion)
+	op.Code, op.Flags = wire.OpBatch, op.Flags&^(wire.FlagResent|wire.FlagSharedVersion|wire.FlagAnchored)
 	if outside(op, req.entry.desc) == nil {
 		return
 	}
@@ -111,6 +111,32 @@ func spread(req *request) {
 	if op.SharesVersion {
 		op.Flags |= wire.FlagSharedVersion
 	}
+	if op.Anchored {
+		op.Flags |= wire.FlagAnchored
+	}
+}
+
+// maxAnchoredBytes bounds the batches that Anchor accepts. A larger one would keep its keys locked during many reads.
+const maxAnchoredBytes = 64 << 10
+
+// Anchor marks the Batch that commits a transaction as anchored, if it seems to write one shard and to read others. The cluster must be
+// at version 6.
+func (r *Router) Anchor(op *wire.Op) {
+	anchored := *op
+	anchored.Anchored = true
+	anchored.Key = anchored.Anchor()
+	e := r.cache.at(anchored.Key)
+	if e == nil || len(op.Value) > maxAnchoredBytes || outside(op, e.desc) == nil || op.MeetsKeyspaceRoot() { // a fence may move the anchor
+		return
+	}
+	for _, s := range wire.Steps(op.Value) {
+		// A step that reveals its row can fail for another reason than a conflict, and the caller would have to know which one has.
+		blindWrite := !s.Reveals() && e.desc.Contains(s.Key) && string(s.End()) <= string(e.desc.End)
+		if !blindWrite && !s.IsRead() {
+			return
+		}
+	}
+	*op = anchored
 }
 
 // FailedRow returns the row on which a batch with FlagReturnValue has failed. If the answer lacks the value, it reads the row as

@@ -22,7 +22,7 @@ var ErrOutcomeLost = errors.New("the outcome can no longer be determined")
 type Unresolved struct {
 	cluster base.ClusterID
 	session wire.Session
-	anchor  []byte // its lowest key, whose shard has the session record (A4)
+	anchor  []byte // see wire.Op.Anchor
 	partial bool   // it is a piece of a DeleteRange, and not the last one
 
 	others []*Unresolved // further pieces of that DeleteRange, which were in flight at the same time
@@ -34,13 +34,7 @@ func (req *request) unresolved(cluster func() base.ClusterID) *Unresolved {
 	if cluster == nil || req.slots == nil || !op.HasSession() {
 		return nil
 	}
-	anchor := op.Key
-	for i, s := range wire.Steps(op.Steps()) {
-		if i == 0 || bytes.Compare(s.Key, anchor) < 0 {
-			anchor = s.Key
-		}
-	}
-	return &Unresolved{cluster: cluster(), session: op.Session, anchor: bytes.Clone(anchor)}
+	return &Unresolved{cluster: cluster(), session: op.Session, anchor: bytes.Clone(op.Anchor())}
 }
 
 // Resolve settles a write, and never applies it. If applied is true, a is the answer of the write. Otherwise the write has not

@@ -512,6 +512,9 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 		if p.trace != nil {
 			p.trace.applied.set(now)
 		}
+		if p.link != nil {
+			r.locks.Load().intents.applied.Store(p.link)
+		}
 	}
 	if len(run.waits) > 0 {
 		r.measureDelay(run.waits, now)

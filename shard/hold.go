@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/raft/v3"
@@ -46,6 +47,7 @@ type heldLeaders struct {
 	withheld  map[*replica]struct{}      // followers whose committed entries wait
 	postponed map[*replica]postponedCalls
 	rests     map[base.ShardID]coolDown
+	ended     atomic.Uint64 // the number of pauses so far, which any goroutine may read (T16)
 }
 
 // reservedShare is one worker's share of a Reservation. Only that worker changes it.
@@ -129,6 +131,7 @@ func (l *heldLeaders) blocks(r *replica) bool {
 // resume ends the pause of a share. The cool-down takes time for each shard, so it is charged in the next pass.
 func (l *heldLeaders) resume(p *reservedShare) {
 	p.resumed = true
+	l.ended.Add(1)
 	for r := range l.blocked {
 		if !l.has(r) {
 			delete(l.blocked, r)

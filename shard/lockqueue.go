@@ -19,6 +19,7 @@ import (
 //	scan     also waits for Prepares that are on their way, and keeps later ones waiting, or it might never find its range free
 //	write    waits for everything but reads, and leaves the queue when it goes to the log
 //	prepare  waits for everything but gets, and stays until its locks are published
+//	intent   is a Prepare that never waits, keeps gets waiting too, and stays until its batch is applied
 //	claim    waits like a write, and stays until its owner's write takes its place, or its time is over
 //
 // A lock whose Resolve has arrived keeps only some reads waiting; see resolveQueue. Under overload, the queue refuses the Prepares
@@ -61,6 +62,7 @@ type queued struct {
 	passAt    time.Duration // from when on a renewal of TTLs passes claims and all who wait; 0: never
 	follows   uint64        // the number of the last plain write when the request arrived, and later when it went to the inbox
 	upTo      uint64        // of a probe: it passes the participants that were prepared at higher stamps
+	intent    *Intent       // that it stands for, or nil
 	pace      pace
 	listed    bool
 	granted   bool
@@ -137,7 +139,7 @@ func (e *queued) stays() bool { return e.code == wire.OpPrepare || e.code == wir
 // yieldsTo reports whether e has to wait for o, which is granted or has come before it.
 func (e *queued) yieldsTo(o *queued) bool {
 	switch {
-	case e.code == wire.OpGet, o.code == wire.OpGet:
+	case e.code == wire.OpGet && o.intent == nil, o.code == wire.OpGet:
 		return false
 	case e.code == wire.OpScan && (o.code != wire.OpPrepare || !o.granted):
 		return false // o may be waiting for the claim of the one who scans
@@ -239,7 +241,8 @@ func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 		q.advance()
 		return wire.Answer{}, true
 	}
-	if !op.Code.WaitsForLocks() || op.Code.IsPlainWrite() && q.length.Load() == 0 && len(q.table.Load().parts.Locked()) == 0 {
+	_, hasIntent := req.Waiter.(*Intent)
+	if hasIntent || !op.Code.WaitsForLocks() || op.Code.IsPlainWrite() && q.length.Load() == 0 && len(q.table.Load().parts.Locked()) == 0 {
 		return q.enqueue(req, op, now)
 	}
 	if !r.lead.Load().leads {
@@ -391,6 +394,9 @@ func (q *lockQueue) advance() {
 	readWaits := false
 	for _, e := range q.mu.list {
 		e.gone = e.gone || e.until != 0 && (now >= e.until || !leads)
+		if e.intent != nil {
+			e.intent.expireLocked()
+		}
 	}
 	for i, e := range q.mu.list {
 		switch {

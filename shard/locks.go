@@ -30,6 +30,7 @@ type replicaLocks struct {
 	table    atomic.Pointer[lockTable]
 	queue    lockQueue
 	resolves resolveQueue
+	intents  replicaIntents
 }
 
 // lockTable holds a shard's two-phase commit records at one applied index.
@@ -43,6 +44,7 @@ func locksOf(r *replica) *replicaLocks {
 	if r.locks.Load() == nil {
 		l := &replicaLocks{}
 		l.table.Store(&lockTable{})
+		l.intents.table.Store(&intentTable{})
 		l.queue.r, l.queue.table, l.queue.resolves, l.resolves.r = r, &l.table, &l.resolves, r
 		r.locks.CompareAndSwap(nil, l)
 	}
@@ -88,6 +90,7 @@ type locks struct {
 	sessions *apply.SessionCache
 	bytes    atomic.Int64  // of all part records
 	appeared chan struct{} // capacity 1
+	bars     intentBars
 
 	waitSeconds *prometheus.HistogramVec
 

@@ -88,9 +88,11 @@ func (s *Store) readPast(r *replica, op *wire.Op, buf []byte) []byte {
 
 // probe answers a wire.PastProbe (T12). If it has to wait for locks, the Arg of its response is op.Began for the next attempt.
 func (s *Store) probe(r *replica, op *wire.Op, span, shard wire.Span) wire.Answer {
+	r.barIntents(barForReaders)
+	intents := r.locks.Load().openIntents()
 	stamp := r.appliedState().Stamp
 	settled := r.settled(stamp, span)
-	if arrived := cmp.Or(op.Began, stamp); settled < arrived {
+	if arrived := cmp.Or(op.Began, stamp); settled < arrived || intents.writesSince(span) {
 		a := apply.Locked(nil)
 		a.Arg = arrived
 		return a

@@ -29,10 +29,11 @@ type proposal struct {
 	bytes       int64
 	at          time.Duration // proposed
 	reqs        []WriteRequest
-	open        int    // reqs without an answer
-	trace       *Trace // of one of reqs that is followed
-	foreground  bool   // one of reqs is a foreground write
-	lowBytes    int64  // of those with low priority
+	open        int      // reqs without an answer
+	trace       *Trace   // of one of reqs that is followed
+	foreground  bool     // one of reqs is a foreground write
+	lowBytes    int64    // of those with low priority
+	link        *logLink // behind the entry, or nil
 }
 
 var proposalPool = sync.Pool{New: func() any { return new(proposal) }}
@@ -152,7 +153,7 @@ func (s *Store) refuseTooNew(op *wire.Op) (a wire.Answer, ok bool) {
 	if s.cfg.Gate.Allows(clusterversion.Latest) || s.cfg.Gate.Allows(op.MinVersion()) {
 		return a, true
 	}
-	if op.HasRequestID() { // only a node sends one, and only once it knows that the cluster has the version
+	if op.HasRequestID() || op.IsAnchored() { // its sender knows that the cluster has the version
 		return s.busy("cluster-version", busySizeMs), false
 	}
 	return answerText(wire.Invalid, fmt.Sprintf("%s at cluster version %s: %v", op.Code, s.cfg.Gate.Active(), wire.ErrUnknown)), false
@@ -319,6 +320,8 @@ func (w *worker) propose(r *replica) {
 				r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.TimedOut})
 			case req.state.sheddable && req.Deadline-w.now < min(fastest, shortDeadline):
 				r.complete(req.Waiter, req.Req, r.tooLate(req.Deadline-w.now, fastest))
+			case !w.admitsIntent(r, req, data[wire.EntryHeaderSize:], st.Term, wall):
+				r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.Sealed})
 			default:
 				if p.foreground = p.foreground || req.state.class == foreground; req.state.class == lowPriority {
 					p.lowBytes += int64(len(req.Raw))
@@ -344,6 +347,7 @@ func (w *worker) propose(r *replica) {
 		h.Hint = s.admissions.hint(r, p, w.now)
 		h.Append(data[:0])
 		p.bytes = int64(len(data))
+		p.link = r.linkEntry(data[wire.EntryHeaderSize:], st.Term)
 		r.in.uncommitted.Add(p.bytes)
 		s.used.uncommitted.Add(p.bytes)
 		ents = append(ents, raftpb.Entry{Data: data})

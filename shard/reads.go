@@ -74,6 +74,10 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 		if (req.Follower || req.MaxAge > 0) && s.asks.read(r, req, now) {
 			continue
 		}
+		fromFollower := req.IndexOnly && req.Key != nil
+		if fromFollower && r.postponeIndex(req, now) {
+			continue
+		}
 		a, queued, ok := r.admitRead(req, now)
 		if !ok {
 			s.metrics.refused(a.Code)
@@ -411,7 +415,7 @@ func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
 	case op.Past == wire.PastRead:
 		t = r.beginRead()
 		buf = s.readPast(r, op, buf)
-	case op.Past != wire.Present:
+	case !op.Past.IsPresent():
 		return s.readPast(r, op, buf)
 	case op.Code == wire.OpGet:
 		t = r.beginRead()
@@ -421,6 +425,9 @@ func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
 		buf = s.scan(r, op, buf, end)
 	default:
 		return appendAnswer(buf, op, 0, answerText(wire.Invalid, fmt.Sprintf("%s is not a read", op.Code)))
+	}
+	if op.Past == wire.Recheck && wire.IsLocked(buf[at:]) {
+		buf = appendAnswer(buf[:at], op, op.Version, wire.Answer{Code: wire.ConditionFailed})
 	}
 	r.endRead(t, op, buf[at:])
 	return buf
@@ -435,7 +442,7 @@ func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
 // descriptor and freeze are checked, and the lease is checked again by a clock that is read after all of this. That
 // last check notices a pause at any point before.
 func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) {
-	if op.Code != wire.OpGet || op.Past != wire.Present || s.live == nil {
+	if op.Code != wire.OpGet || !op.Past.IsPresent() || s.live == nil {
 		return buf, false
 	}
 	r := s.replicas.serving(op.Shard)
@@ -493,10 +500,11 @@ func appendAnswer(buf []byte, op *wire.Op, version uint64, a wire.Answer) []byte
 
 // beforeView is the lock state that a read records before it opens its view of the engine (T7).
 type beforeView struct {
-	version uint64     // of the descriptor whose range the locks cover
-	locks   *lockTable // nil: the replica has never had any
-	stamp   uint64     // with FlagStamps
-	lag     wire.Lag   // with FlagStamps
+	version uint64       // of the descriptor whose range the locks cover
+	locks   *lockTable   // nil: the replica has never had any
+	intents *intentTable // nil if locks is
+	stamp   uint64       // with FlagStamps
+	lag     wire.Lag     // with FlagStamps
 }
 
 func (r *replica) beforeView(op *wire.Op) (v beforeView) {
@@ -505,7 +513,9 @@ func (r *replica) beforeView(op *wire.Op) (v beforeView) {
 		v.stamp = r.appliedState().Stamp
 		v.lag = r.lag(v.stamp)
 	}
-	v.locks = r.locks.Load().published()
+	l := r.locks.Load()
+	v.intents = l.openIntents()
+	v.locks = l.published()
 	return v
 }
 
@@ -540,6 +550,8 @@ func (s *Store) get(r *replica, op *wire.Op, buf []byte) []byte {
 		return appendAnswer(buf[:at], op, a.Version, answerText(wire.Failed, "read: "+err.Error()))
 	case !r.serves(op, before.version):
 		return appendAnswer(buf[:at], op, a.Version, r.mismatchOf(op))
+	case before.intents.writes(op.Key):
+		return appendAnswer(buf[:at], op, a.Version, apply.Locked(nil))
 	case !ok:
 		a.Code = wire.NotFound
 	}
@@ -557,6 +569,9 @@ func (s *Store) get(r *replica, op *wire.Op, buf []byte) []byte {
 	}
 	if due := (dueRows{clock: s.clock}); h.Expiry != 0 && due.add(op, op.Key, h.Expiry) {
 		return appendAnswer(buf[:at], op, a.Version, due.answer())
+	}
+	if op.Past == wire.Recheck {
+		out = out[:len(buf)]
 	}
 	if op.Flags&wire.FlagExpiry != 0 {
 		out = binary.BigEndian.AppendUint64(out, h.Expiry)
@@ -611,10 +626,15 @@ func (s *Store) scan(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
 	}
 	if err == nil && locks != nil {
 		var holder *apply.Part
+		span := pageSpan(op, buf[at+wire.AnswerHeaderSize:], more, next)
 		if before.locks != nil {
-			holder = before.locks.writer(pageSpan(op, buf[at+wire.AnswerHeaderSize:], more, next), locks)
+			holder = before.locks.writer(span, locks)
 		}
-		if holder != nil || before.locks == nil {
+		intended := before.intents.writesSince(span)
+		if intended && op.Past != wire.Recheck {
+			r.barIntents(barForReaders)
+		}
+		if holder != nil || before.locks == nil || intended {
 			_ = it.Close()
 			return appendAnswer(buf[:at], op, d.Epoch.Version, apply.Locked(holder))
 		}

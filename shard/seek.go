@@ -27,8 +27,8 @@ func (s *Store) SeekRows(scan *wire.Op, use func(SeekFunc)) {
 	if r.dataGoing.Load() || r.frozen.Load() != nil || !r.serves(scan, before.version) {
 		return
 	}
-	locks := r.locks.Load().published().newest()
-	if locks != before.locks || locks != nil && locks.writer(wire.Span{Start: scan.Key, End: scan.Value}, locks) != nil {
+	locks, span := r.locks.Load().published().newest(), wire.Span{Start: scan.Key, End: scan.Value}
+	if locks != before.locks || (locks != nil && locks.writer(span, locks) != nil) || before.intents.writesSince(span) {
 		return
 	}
 	var answer []byte

@@ -27,6 +27,9 @@ type Sub struct {
 // IsCheck reports whether the step is a condition.
 func (s *Sub) IsCheck() bool { return s.Code.is(checkStep) }
 
+// IsRead reports whether the step is a condition of the kinds that stand for the reads of a transaction.
+func (s *Sub) IsRead() bool { return s.Code == OpCheckVersion || s.Code == OpCheckRange }
+
 // CheckRange returns the condition that [lo, hi) has exactly so many rows, and none with a version above newest. If a page
 // of a scan had these, the condition holds exactly as long as the page is unchanged: every later write to its shard gets
 // a higher version. It stands before all writes of its batch.
@@ -104,13 +107,39 @@ func (o *Op) Steps() []byte {
 	return nil
 }
 
+// IsAnchored reports whether the operation has FlagAnchored, or gets it whenever it is a Transact.
+func (o *Op) IsAnchored() bool {
+	return o.Anchored || (o.Code == OpTransact && o.Flags&FlagAnchored != 0)
+}
+
+// Anchor returns the key whose shard has the session record of a valid write. That is its lowest key (A4), or the lowest key that it
+// writes if it is anchored (T17).
+func (o *Op) Anchor() []byte {
+	var lowest, written []byte
+	for _, s := range Steps(o.Steps()) {
+		if lowest == nil || string(s.Key) < string(lowest) {
+			lowest = s.Key
+		}
+		if s.IsWrite() && (written == nil || string(s.Key) < string(written)) {
+			written = s.Key
+		}
+	}
+	switch {
+	case written != nil && o.IsAnchored():
+		return written
+	case lowest != nil:
+		return lowest
+	}
+	return o.Key
+}
+
 // MinVersion returns the lowest cluster version at which all members can apply a valid write.
 func (o *Op) MinVersion() clusterversion.Version {
 	v := opTable[o.Code].since
 	if o.Flags&(FlagSession|FlagReturnValue) != 0 {
 		v = max(v, v2)
 	}
-	if len(o.Value) > base.MaxBatchSize+int(beyondMaxValue(o.Code, 0)) {
+	if len(o.Value) > base.MaxBatchSize+int(beyondMaxValue(o.Code, 0)) || o.IsAnchored() {
 		v = max(v, v6)
 	}
 	if o.HasRequestID() {

@@ -28,6 +28,9 @@ const (
 	FlagKeysOnly uint8 = 1 << 2
 	// FlagSharedVersion lets a Transact commit together with others that add to its counter. It shares its bit with FlagKeysOnly.
 	FlagSharedVersion uint8 = 1 << 2
+	// FlagAnchored lets a Transact commit without logging in the shards that it only reads; see Op.Anchor. Its conditions must have been
+	// true before it was sent, and its result does not say which of them has failed. The flag shares its bit with FlagIfVersion.
+	FlagAnchored uint8 = 1 << 0
 	// FlagFollower lets any replica serve a Get or Scan. It stays linearizable.
 	FlagFollower uint8 = 1 << 3
 	// FlagStale lets any replica serve a Get or Scan, from a state that is at most MaxAge old.
@@ -83,6 +86,8 @@ type Op struct {
 	At      uint64 // the version that goes with Past
 	// SharesVersion has a router set FlagSharedVersion if the batch becomes a Transact. It is no part of the encoding.
 	SharesVersion bool
+	// Anchored does the same for FlagAnchored.
+	Anchored bool
 	// Keeper is the node that has the history for a read of the past, or 0. A router tries it first. It is no part of the encoding.
 	Keeper base.StoreID
 	// Trace is the span that sends the operation, if that is sampled. It is no part of the encoding; see OpTraceContext.
@@ -237,7 +242,7 @@ func (o *Op) Validate() error {
 	if len(o.Key) == 0 || len(o.Key) > base.MaxKeySize+1 {
 		return keyError(o.Code, len(o.Key))
 	}
-	if o.Past != Present {
+	if !o.Past.IsPresent() {
 		if err := o.validatePast(); err != nil {
 			return err
 		}

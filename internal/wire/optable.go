@@ -127,7 +127,7 @@ const (
 	pointFlags = FlagSession | FlagIfVersion
 	batchFlags = FlagSession | FlagReturnValue
 
-	transactFlags = batchFlags | FlagResent | FlagSharedVersion
+	transactFlags = batchFlags | FlagResent | FlagSharedVersion | FlagAnchored
 )
 
 // opTable describes every operation. It has an element for every byte, so that a lookup needs no bounds check.

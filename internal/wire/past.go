@@ -13,7 +13,7 @@ import (
 // In the encoding, the operation's code has pastBit, so that older nodes reject it. Its value section begins with u8 mode | u64 At.
 type PastMode uint8
 
-// The modes. Only a Scan may have the last two, and then reads no rows.
+// The modes. Only a Scan may probe or renew, and then reads no rows.
 const (
 	Present PastMode = 0
 	// PastRead returns the rows as the writes with versions up to At have left them. The result is ConditionFailed if the node no
@@ -24,7 +24,13 @@ const (
 	PastProbe PastMode = 2
 	// PastRenew has a node keep the rows of the range as of At for RenewalKeeps.
 	PastRenew PastMode = 3
+	// Recheck reads the present for a transaction that holds locks. Instead of waiting for other locks, it has the result ConditionFailed.
+	// A Get returns no value.
+	Recheck PastMode = 4
 )
+
+// IsPresent reports whether the mode reads the present rows.
+func (m PastMode) IsPresent() bool { return m == Present || m == Recheck }
 
 // How long a node keeps history after a request, if it has the memory.
 const (
@@ -69,7 +75,7 @@ func (o *Op) validatePast() error {
 }
 
 // ReadsPage reports whether the operation is a Scan that reads rows.
-func (o *Op) ReadsPage() bool { return o.Code == OpScan && o.Past <= PastRead }
+func (o *Op) ReadsPage() bool { return o.Code == OpScan && (o.Past.IsPresent() || o.Past == PastRead) }
 
 // Probe says how far the writes of a range have come. A batch over several shards has happened once all its participants are
 // prepared.

@@ -2,8 +2,6 @@ package wire
 
 import (
 	"bytes"
-	"hash/crc32"
-	"math"
 	"slices"
 	"sort"
 
@@ -78,6 +76,12 @@ func (ss Spans) from(key []byte) Spans {
 	return ss[sort.Search(len(ss), func(i int) bool { return string(ss[i].End) > string(key) }):]
 }
 
+// Contains reports whether a key is in the set.
+func (ss Spans) Contains(key []byte) bool {
+	rest := ss.from(key)
+	return len(rest) > 0 && string(rest[0].Start) <= string(key)
+}
+
 // Covers reports whether all keys of s are in the set.
 func (ss Spans) Covers(s Span) bool {
 	rest := ss.from(s.Start)
@@ -98,27 +102,18 @@ func (ss Spans) Meets(other Spans) bool {
 }
 
 // Footprint is the keys that an operation needs: Reads shared, Writes for itself alone.
-type Footprint struct {
-	Reads, Writes Spans
-	// hashes has a bit for each key, or is 0 if that is not known. Each write is compared with all locks of its shard, and
-	// most pairs share no bit.
-	hashes uint64
-}
+type Footprint struct{ Reads, Writes Spans }
 
 // FootprintOf returns the footprint of valid steps. It points into them.
 func FootprintOf(steps []byte) (f Footprint) {
 	for _, s := range Steps(steps) {
-		f.hashes |= 1 << (crc32.ChecksumIEEE(s.Key) % 64)
-		if s.End() != nil {
-			f.hashes = math.MaxUint64
-		}
 		if s.IsCheck() {
 			f.Reads = append(f.Reads, s.Span())
 		} else {
 			f.Writes = append(f.Writes, s.Span())
 		}
 	}
-	return Footprint{Union(f.Reads), Union(f.Writes), f.hashes}
+	return Footprint{Union(f.Reads), Union(f.Writes)}
 }
 
 // Footprint returns the footprint of a valid operation. It points into the operation.
@@ -138,8 +133,5 @@ func (o *Op) Footprint() Footprint {
 
 // Conflicts reports whether one of the two writes a key that the other needs.
 func (f *Footprint) Conflicts(o *Footprint) bool {
-	if f.hashes != 0 && o.hashes != 0 && f.hashes&o.hashes == 0 {
-		return false
-	}
 	return f.Writes.Meets(o.Writes) || f.Writes.Meets(o.Reads) || f.Reads.Meets(o.Writes)
 }

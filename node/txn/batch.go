@@ -95,12 +95,10 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 		ctx = router.WithLowPriority(ctx)
 	}
 	b.startsTTL = b.op.StartsTTL()
-	if b.c.cfg.Gate.Allows(clusterversion.V6) {
-		if a := b.awaitGroup(ctx); a != nil {
-			b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
-			done(*a)
-			return
-		}
+	if a := b.shortcut(ctx); a != nil {
+		b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
+		done(*a)
+		return
 	}
 	t := b.attempts(ctx)
 	if b.turn != nil {
@@ -114,6 +112,20 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 		b.unclaim(ctx)
 	}
 	b.finish(t)
+}
+
+// shortcut returns the answer to a batch, or nil if it needs a two-phase commit of its own.
+func (b *batch) shortcut(ctx context.Context) *wire.Answer {
+	switch {
+	case b.op.IsAnchored():
+		if a, ok := b.commitWithIntent(ctx); ok {
+			return &a
+		}
+		b.anchorSession()
+	case b.c.cfg.Gate.Allows(clusterversion.V6):
+		return b.awaitGroup(ctx)
+	}
+	return nil
 }
 
 // attempts tries the batch as long as that may help, and returns the last attempt.
@@ -172,7 +184,7 @@ func (b *batch) answer(ctx context.Context, t *try) wire.Answer {
 			failure = failure[:4]
 		}
 		settled, err := b.c.cfg.Router.Do(ctx, wire.Op{
-			Code: wire.OpSettle, Flags: wire.FlagSession, Session: b.op.Session, Key: t.pieces[0].Span.Start, Arg: a.Arg, Value: failure,
+			Code: wire.OpSettle, Flags: wire.FlagSession, Session: b.op.Session, Key: b.op.Anchor(), Arg: a.Arg, Value: failure,
 		})
 		if err != nil || settled.Code == wire.Expired {
 			return textAnswer(wire.Ambiguous,
@@ -343,7 +355,10 @@ func (b *batch) prepares(t *try) []wire.Op {
 			Spans: []wire.Span{spans[0], p.Span}, Steps: p.Steps,
 		}
 		if i == 0 {
-			part.Spans, part.Session = spans, b.op.Session
+			part.Spans = spans
+		}
+		if i == 0 && !b.op.IsAnchored() {
+			part.Session = b.op.Session
 		}
 		ops[i] = wire.Op{Code: wire.OpPrepare, Flags: b.op.Flags & wire.FlagReturnValue, Key: p.Span.Start, Arg: b.claim.Owner, Value: part.Encode()}
 		if !b.ordered && (i < len(ops)-1 || b.startsTTL) { // whoever waits holds only lower keys (T6)

@@ -65,7 +65,7 @@ func newMember(ctx context.Context, b *batch) *member {
 	}
 	m := &member{client: b.client, count: 1, size: len(op.Value), verdict: make(chan verdict, 1)}
 	m.deadline, _ = ctx.Deadline()
-	var anchor, others []byte
+	var others []byte
 	for _, s := range wire.Steps(op.Value) {
 		switch {
 		case s.End() != nil || s.CopiesRow(): // their limits hold for a whole batch
@@ -80,16 +80,13 @@ func newMember(ctx context.Context, b *batch) *member {
 			others = s.Append(others)
 			m.count++
 		}
-		if anchor == nil || bytes.Compare(s.Key, anchor) < 0 {
-			anchor = s.Key
-		}
 	}
 	m.counters = wire.Union(m.counters)
 	m.others = wire.FootprintOf(others)
 	if len(m.adds) > maxAdds || m.needs(m.counters) {
 		return nil
 	}
-	session := wire.SessionStep(anchor, op.Session)
+	session := wire.SessionStep(op.Anchor(), op.Session)
 	m.steps = append(session.Append(nil), others...)
 	return m
 }

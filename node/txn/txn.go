@@ -6,6 +6,7 @@
 //	batch.go       the coordinator: divides a batch by shard, prepares the participants, responds, and retries
 //	contention.go  predicts which keys a batch will have to wait for
 //	group.go       commits batches that add to one counter together
+//	intent.go      commits transactions that write one shard, with one log entry
 //	resolve.go     determines the outcome of an attempt, and applies it in all shards
 //	recover.go     finishes attempts that their coordinator has abandoned
 //

@@ -1,0 +1,156 @@
+package txn
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// A transaction that writes only one shard, which this node leads, needs no two-phase commit (T15 to T17). Lock: its keys there get a
+// shard.Intent. Recheck: the leaders of the other shards repeat its reads, and log nothing. Commit: the rest is a plain batch. A crash
+// in between leaves nothing to recover. Nothing here waits for a lock. The batch then uses two-phase commit, which knows how to.
+
+// recheckTimeout bounds the time for which a silent shard keeps the keys of an intent locked.
+const recheckTimeout = basePatience / 2
+
+// commitWithIntent returns false if nothing has happened, and the batch needs two-phase commit.
+func (b *batch) commitWithIntent(ctx context.Context) (wire.Answer, bool) {
+	if b.op.Flags&^wire.FlagSession != wire.FlagAnchored || b.op.Arg != 0 || b.op.Low {
+		return wire.Answer{}, false
+	}
+	own, reads, ok := b.divide()
+	if !ok {
+		return wire.Answer{}, false
+	}
+	intent := b.c.cfg.Store.Intend(&own)
+	if intent == nil {
+		return wire.Answer{}, false
+	}
+	a := b.recheck(ctx, reads)
+	if a.Code != wire.OK {
+		intent.Release()
+		return a, a.Code == wire.ConditionFailed
+	}
+	deadline, _ := ctx.Deadline()
+	select {
+	case a = <-intent.Commit(a.Arg, time.Until(deadline)):
+		return a, a.Code.IsResult() || a.Code == wire.Ambiguous || a.Code == wire.Expired
+	case <-ctx.Done():
+		return textAnswer(wire.Ambiguous, "the deadline passed before the write was committed"), true
+	}
+}
+
+// remoteRead is a condition on another shard.
+type remoteRead struct {
+	wire.Sub
+	before uint64 // see wire.Stamps
+}
+
+// mayComeAndGo reports whether the condition can be true twice, and false in between.
+func (rd *remoteRead) mayComeAndGo() bool { return rd.Code == wire.OpCheckRange || rd.Arg == 0 }
+
+// divide returns the batch for the coordinator's own shard, and the conditions on the others. ok is false if other steps are left.
+func (b *batch) divide() (own wire.Op, reads []remoteRead, ok bool) {
+	d, ok := b.c.cfg.Store.Descriptor(b.op.Shard)
+	if !ok || d.Epoch.Version != b.op.Version {
+		return own, nil, false
+	}
+	own = b.op
+	own.Code, own.Value = wire.OpBatch, nil
+	own.Flags &^= wire.FlagAnchored
+	own.Arg = rand.Uint64() | 1 // like the owner of a claim, it keeps others waiting, so admission control lets it pass
+	for _, s := range wire.Steps(b.op.Value) {
+		switch {
+		case d.Contains(s.Key) && string(s.End()) <= string(d.End):
+			own.Value = s.Append(own.Value)
+		case s.IsRead():
+			reads = append(reads, remoteRead{Sub: s})
+		default:
+			return own, nil, false
+		}
+	}
+	return own, reads, len(own.Value) > 0
+}
+
+// recheck returns OK if all reads were true at one instant during the call. Arg is then at least the version of each write that they
+// have seen. The instant is the start of the last round. A row's version shows that it has not changed since the client read it, but
+// an absent key or a range needs an earlier round (T9).
+func (b *batch) recheck(ctx context.Context, reads []remoteRead) wire.Answer {
+	ctx, cancel := context.WithTimeout(ctx, recheckTimeout)
+	defer cancel()
+	var floor uint64
+	for _, last := range []bool{false, true} {
+		var ops []wire.Op
+		var asked []*remoteRead
+		for i := range reads {
+			if rd := &reads[i]; last || rd.mayComeAndGo() {
+				ops = append(slices.Grow(ops, len(reads)-i), rd.op())
+				asked = append(asked, rd)
+			}
+		}
+		failed, unknown := false, false
+		b.c.cfg.Router.DoEach(ctx, ops, func(i int, a wire.Answer, err error) {
+			rd := asked[i]
+			if err != nil || a.Code == wire.ConditionFailed || a.Flags&wire.FlagMore != 0 {
+				unknown = true
+				return
+			}
+			if rd.mayComeAndGo() {
+				stamps := a.CutStamps()
+				unknown = unknown || (last && stamps.Removed > rd.before)
+				rd.before = stamps.Before
+				floor = max(floor, stamps.Removed)
+			}
+			failed = failed || !rd.holds(&a)
+			floor = max(floor, rd.Arg)
+		})
+		switch {
+		case failed:
+			return conditionFailed(wire.Failure{}, 0)
+		case unknown:
+			return wire.Answer{Code: wire.Unavailable}
+		}
+	}
+	return wire.Answer{Code: wire.OK, Arg: floor}
+}
+
+func (rd *remoteRead) op() wire.Op {
+	op := wire.Op{Code: wire.OpGet, Key: rd.Key, Past: wire.Recheck}
+	if rd.Code == wire.OpCheckRange {
+		op.Code, op.Flags = wire.OpScan, wire.FlagKeysOnly
+		op.Value = rd.End()
+		op.Arg = wire.ScanArg(rd.Rows()+1, 0)
+	}
+	if rd.mayComeAndGo() {
+		op.Flags |= wire.FlagStamps
+	}
+	return op
+}
+
+// holds evaluates the condition on the complete result of op, without its stamps.
+func (rd *remoteRead) holds(a *wire.Answer) bool {
+	if rd.Code != wire.OpCheckRange {
+		return a.Arg == rd.Arg
+	}
+	rows := uint32(0)
+	for rest := a.Payload; len(rest) > 0; rows++ {
+		var row wire.Row
+		var err error
+		if rest, err = wire.DecodeRow(rest, &row); err != nil || row.Version > rd.Arg {
+			return false
+		}
+	}
+	return rows == rd.Rows()
+}
+
+// anchorSession prepares an anchored batch for two-phase commit. Its session has to stay in the shard in which a copy with an intent
+// would record it (T17).
+func (b *batch) anchorSession() {
+	if b.op.HasSession() {
+		step := wire.SessionStep(b.op.Anchor(), b.op.Session)
+		b.op.Value = step.Append(slices.Clip(b.op.Value))
+	}
+}
