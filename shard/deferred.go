@@ -13,6 +13,8 @@ import (
 // sessions. With one or two writes in an entry, that costs as much as the rows do. A leader has to apply at once, because its
 // clients wait. Usually nobody waits for a follower. So on a busy worker, a follower leaves committed Puts and Deletes in its
 // apply queue until it has deferBytes of them, or for a little less than the settle time (steady.go). It then applies them together.
+// A shard that takes part in two-phase commits defers these and batches too. Most of their records then come and go within one call, and
+// are never written. That takes a transfer from 0.61 to 0.53 of etcd's CPU time (peers atomic --only cost).
 //
 // To the rest of the store this looks like a slow apply worker, so no rule depends on it. Whatever waits for the follower ends
 // the delay at once: a read, a view, a request to park the replica, and any entry of another kind, such as the first entry of
@@ -52,11 +54,30 @@ func (d *deferredApplies) accepts(r *replica, t *applyTask) bool {
 		return false
 	}
 	for i := range t.ents {
-		if !wire.Blind(t.ents[i].Data) {
+		if data := t.ents[i].Data; !wire.Blind(data) && (r.locks.Load() == nil || !readsSingleRows(data)) {
 			return false
 		}
 	}
 	return !s.feeds.watched(r)
+}
+
+// readsSingleRows reports whether a data entry has only writes of clients and steps of two-phase commit, whose work its size bounds.
+func readsSingleRows(data []byte) bool {
+	var op wire.Op
+	for ops := data[wire.EntryHeaderSize:]; len(ops) > 0; {
+		var err error
+		_, ops, err = wire.DecodeOp(ops, &op)
+		ordinary := op.Code.GetsSession() || op.Code == wire.OpPrepare || op.Code.EndsLocks()
+		if err != nil || !ordinary || op.Code.OnRange() || op.MeetsKeyspaceRoot() {
+			return false
+		}
+		for _, s := range wire.Steps(op.Steps()) {
+			if s.End() != nil || s.CopiesRow() {
+				return false
+			}
+		}
+	}
+	return true
 }
 
 // readsNeedApply reports whether reads wait for a replica, or stale reads will soon need an index that the leader has confirmed.
