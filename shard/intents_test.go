@@ -1,0 +1,94 @@
+package shard
+
+import (
+	"math"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+func (c lockTest) tryIntent(key string) *Intent {
+	batch := op(wire.OpBatch, lockedShard, key, string(putSteps(key)))
+	return c.leader(lockedShard).store.Intend(&batch)
+}
+
+// newIntentTest returns a shard that takes intents.
+func newIntentTest(t *testing.T) lockTest {
+	c := newLockTest(t, nil)
+	if c.tryIntent("b") != nil {
+		t.Fatal("a leader that does not know its entries in flight has taken an intent")
+	}
+	c.put(lockedShard, "b", "old")
+	c.until("an intent", func() bool {
+		in := c.tryIntent("b")
+		if in != nil {
+			in.Release()
+		}
+		return in != nil
+	})
+	return c
+}
+
+func (c lockTest) commit(in *Intent, floor uint64) wire.Code {
+	return receive(c.until, "the result of an intent", in.Commit(floor, time.Hour)).Code
+}
+
+func TestNobodyReadsPastAnIntent(t *testing.T) {
+	c := newIntentTest(t)
+	in, store := c.tryIntent("b"), c.leader(lockedShard).store
+	if c.tryIntent("b") != nil || c.getNow("c", 0).Code != wire.NotFound {
+		t.Error("the intent does not lock exactly its key")
+	}
+	get, scan := op(wire.OpGet, lockedShard, "b", ""), op(wire.OpScan, lockedShard, "a", "")
+	scan.Value = base.UserKey([]byte("z"))
+	for _, read := range []wire.Op{get, scan} {
+		waits := wire.IsLocked(store.Read(&read, nil))
+		read.Past = wire.Recheck
+		if code := wire.CodeOf(store.Read(&read, nil)); !waits || code != wire.ConditionFailed {
+			t.Errorf("a %s waits: %t, and its recheck is %s", read.Code, waits, code)
+		}
+	}
+	index := make(answerQueue, 1)
+	store.ReadIndex([]ReadRequest{{Shard: lockedShard, Key: scan.Key, IndexOnly: true, Waiter: index}})
+	c.put(lockedShard, "c", "unrelated")
+	before := store.replicas.serving(lockedShard).applied.Load()
+	if code := c.commit(in, 0); code != wire.OK {
+		t.Fatal(code)
+	}
+	if a := receive(c.until, "a read index", index); a.Code != wire.OK || a.Arg <= before || c.tryIntent("d") != nil {
+		t.Errorf("a follower got %+v with a batch after index %d, or has not kept further intents out", a, before)
+	}
+	c.mustGet(lockedShard, "b", "batch")
+}
+
+func TestAnIntentThatWasNotRespectedDoesNotCommit(t *testing.T) {
+	put := op(wire.OpPut, lockedShard, "b", "old")
+	for name, run := range map[string]func(lockTest) wire.Code{
+		"a write in the same entry": func(c lockTest) wire.Code {
+			c.send(put)
+			return c.commit(c.tryIntent("b"), 0)
+		},
+		"a write that was in flight": func(c lockTest) wire.Code {
+			req := c.send(put)
+			in := c.tryIntent("b")
+			c.want(req, wire.OK)
+			return c.commit(in, 0)
+		},
+		"more writes than it keeps": func(c lockTest) wire.Code {
+			in := c.tryIntent("b")
+			c.put(lockedShard, "c", string(make([]byte, maxChainBytes)))
+			return c.commit(in, 0)
+		},
+		"a read of a later version": func(c lockTest) wire.Code { return c.commit(c.tryIntent("b"), math.MaxInt64) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newIntentTest(t)
+			if code := run(c); code != wire.Sealed {
+				t.Errorf("the result is %s", code)
+			}
+			c.mustGet(lockedShard, "b", "old")
+		})
+	}
+}
