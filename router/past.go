@@ -7,10 +7,13 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"math"
 	"slices"
 	"sort"
 	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -21,7 +24,7 @@ var (
 	// ErrUnsettled says that OpenPast has found no state, because the shards kept changing.
 	ErrUnsettled = errors.New("the shards kept changing")
 	// ErrHistoryLost says that rows of a Past have changed, and that their node no longer has the old ones.
-	ErrHistoryLost = errors.New("rows have changed, and their node has failed, given up their shard or run out of memory for old rows")
+	ErrHistoryLost = errors.New("rows have changed, and their node has failed, given up their shard or run out of room for old rows")
 )
 
 const (
@@ -29,9 +32,9 @@ const (
 	// with slow clocks can catch up.
 	quickRounds = 3
 	maxRounds   = 18
-	// The first renewal comes early, because a busy node may lack the memory for all of wire.ProbeKeeps.
-	firstRenewal = wire.ProbeKeeps / 12
-	renewEvery   = wire.RenewalKeeps / 5
+	// maxExactShards is the most shards of an exact Past. More are rarely all quiet, and a read snapshot needs no request for each.
+	maxExactShards = 256
+	renewEvery     = wire.RenewalKeeps / 5
 )
 
 // Past is one state of some spans, which can be read while writes go on. It is safe for concurrent use.
@@ -59,10 +62,11 @@ type pastPiece struct {
 	wire.Span
 	at     uint64
 	keeper base.StoreID // has the history
+	era    uint32       // at the keeper
 }
 
 func (p *pastPiece) op(mode wire.PastMode) wire.Op {
-	return wire.Op{Code: wire.OpScan, Key: p.Start, Value: p.End, Past: mode, At: p.at, Keeper: p.keeper}
+	return wire.Op{Code: wire.OpScan, Key: p.Start, Value: p.End, Past: mode, At: p.at, Era: p.era, Keeper: p.keeper}
 }
 
 // OpenPast finds a state of some spans that has every write that was acknowledged before the call. If exact is true, it accepts only
@@ -91,23 +95,78 @@ func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*P
 	return nil, ErrUnsettled
 }
 
-// divide appends the parts of a piece that lie in the shards that are known now.
+// silenceGrace is the least time for which Responding waits for a shard after the last response of another.
+const silenceGrace = 50 * time.Millisecond
+
+// Responding probes the shards of some spans, and returns the spans without those shards that take much longer than the others. It fails
+// like OpenPast, or with the error of ctx.
+func (r *Router) Responding(ctx context.Context, spans wire.Spans) (wire.Spans, error) {
+	call, cancel := context.WithCancel(ctx)
+	defer cancel()
+	silence := time.AfterFunc(math.MaxInt64, cancel) // each response sets it
+	defer silence.Stop()
+	probes, call := errgroup.WithContext(call)
+	probes.SetLimit(inFlight)
+
+	var mu sync.Mutex
+	var responding []wire.Span
+	var slowest time.Duration
+	probe := func(piece pastPiece) error {
+		began := time.Now()
+		_, err := r.Do(call, piece.op(wire.PastProbe))
+		if err != nil && !errors.Is(err, ErrCrossShard) { // a shard that was split has responded too
+			return err
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		responding = append(responding, piece.Span)
+		slowest = max(slowest, time.Since(began))
+		silence.Reset(silenceGrace + 2*slowest)
+		return nil
+	}
+	for _, span := range spans {
+		for piece, err := range r.piecesOf(call, pastPiece{Span: span}) {
+			if err = cmp.Or(err, call.Err()); err != nil {
+				probes.Go(func() error { return err })
+				break
+			}
+			probes.Go(func() error { return probe(piece) })
+		}
+	}
+	if err := probes.Wait(); err != nil && (!errors.Is(err, context.Canceled) || ctx.Err() != nil) {
+		return nil, err
+	}
+	return wire.Union(responding), nil
+}
+
+// piecesOf iterates over the parts of a piece that lie in the shards that are known now.
+func (r *Router) piecesOf(ctx context.Context, whole pastPiece) iter.Seq2[pastPiece, error] {
+	return func(yield func(pastPiece, error) bool) {
+		part := whole
+		for rest, _ := whole.Shortened(); rest.Contains(rest.Start); rest.Start = part.End {
+			rt, err := r.Locate(ctx, rest.Start)
+			if err == nil {
+				part.Span, _ = rest.Within(rest.Start, rt.Desc.End)
+			}
+			if !yield(part, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
+// divide appends the results of piecesOf.
 func (r *Router) divide(ctx context.Context, out []pastPiece, whole pastPiece) ([]pastPiece, error) {
-	whole.Span, _ = whole.Shortened()
-	for whole.Contains(whole.Start) {
-		rt, err := r.Locate(ctx, whole.Start)
+	for part, err := range r.piecesOf(ctx, whole) {
 		if err != nil {
 			return out, err
 		}
-		part := whole
-		part.Span, _ = whole.Within(whole.Start, rt.Desc.End)
 		out = append(out, part)
-		whole.Start = part.End
 	}
 	return out, nil
 }
 
-// probe makes one round, and reports whether the state is found. It fails with ErrUnsettled if a shard has a new leader.
+// probe makes one round, and reports whether the state is found. It fails with ErrUnsettled if a shard has a new leader or era.
 func (p *Past) probe(ctx context.Context, spans wire.Spans, exact bool) (done bool, err error) {
 	first := p.pieces == nil
 	if first {
@@ -116,6 +175,9 @@ func (p *Past) probe(ctx context.Context, spans wire.Spans, exact bool) (done bo
 				return false, err
 			}
 		}
+	}
+	if exact && len(p.pieces) > maxExactShards {
+		return false, ErrUnsettled
 	}
 	var asked []*pastPiece
 	var ops []wire.Op
@@ -135,13 +197,15 @@ func (p *Past) probe(ctx context.Context, spans wire.Spans, exact bool) (done bo
 	for i, piece := range asked {
 		found, ok := wire.ProbeOf(answers[i].Payload)
 		keeper := base.StoreID(answers[i].Arg)
-		if !ok || (!first && keeper != piece.keeper) {
+		sameHistory := keeper == piece.keeper && found.Era == piece.era
+		if !ok || (!first && !sameHistory) {
 			return false, ErrUnsettled
 		}
 		if first || exact {
 			p.Version = max(p.Version, found.High)
 		}
 		piece.keeper = keeper
+		piece.era = found.Era
 		piece.at = min(p.Version, max(piece.at, found.Settled))
 		next = min(next, found.Next)
 		p.Exact = len(p.pieces) == 1 && piece.at == found.High
@@ -157,7 +221,7 @@ func (p *Past) probe(ctx context.Context, spans wire.Spans, exact bool) (done bo
 
 // renew keeps the history until ctx ends. It ignores failures, which show when a read needs the history.
 func (p *Past) renew(ctx context.Context) {
-	for pause := firstRenewal; ctxutil.Sleep(ctx, pause); pause = min(2*pause, renewEvery) {
+	for pause := wire.FirstRenewal; ctxutil.Sleep(ctx, pause); pause = min(2*pause, renewEvery) {
 		round, cancel := context.WithTimeout(ctx, renewEvery)
 		var parts []pastPiece
 		for _, piece := range p.pieces {
@@ -191,7 +255,7 @@ func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error) {
 		if len(pieces) == 0 || !pieces[0].Contains(key) {
 			return nil, &Error{Op: wire.OpGet, Key: key, Kind: ErrInvalid, Reason: fmt.Errorf("%q is outside the reader's range", key)}
 		}
-		ops[i] = wire.Op{Code: wire.OpGet, Key: key, Past: wire.PastRead, At: pieces[0].at, Keeper: pieces[0].keeper}
+		ops[i] = wire.Op{Code: wire.OpGet, Key: key, Past: wire.PastRead, At: pieces[0].at, Era: pieces[0].era, Keeper: pieces[0].keeper}
 	}
 	answers, errs := p.r.DoMany(ctx, ops)
 	if slices.ContainsFunc(answers, func(a wire.Answer) bool { return a.Code == wire.ConditionFailed }) {

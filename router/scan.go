@@ -171,6 +171,7 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	}
 	if c.past != nil {
 		op.Past, op.At, op.Keeper = wire.PastRead, c.past.at, c.past.keeper
+		op.Era = c.past.era
 	}
 	sent := c.r.ticks.Load()
 	c.o.ReadMode.Set(&op)

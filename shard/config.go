@@ -145,6 +145,8 @@ type Config struct {
 	// RecentChangesBytes bounds the changes of the last seconds that are kept for all keys, so that a watch can start in the
 	// past. The replaced rows that are kept for reads of the past may take as much again. Default 0: none are kept.
 	RecentChangesBytes int64
+	// ViewDiskBytes bounds the obsolete files that a long read of the past keeps on disk. Default: a quarter of the disk.
+	ViewDiskBytes uint64
 
 	// MaxSizePerMsg (64 KiB) x MaxInflightMsgs (128) bounds what is in flight to one follower. A single entry may be
 	// larger.

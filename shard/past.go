@@ -58,7 +58,7 @@ func (s *Store) readPast(r *replica, op *wire.Op, buf []byte) []byte {
 	case op.Past == wire.PastProbe:
 		a = s.probe(r, op, span, wire.Span{Start: d.Start, End: d.End})
 	case op.Past == wire.PastRenew:
-		s.feeds.undo.Pin(span, op.At)
+		s.feeds.undo.Renew(span, op.Era)
 	case r.settled(r.appliedState().Stamp, span) < op.At:
 		a = r.notLeader() // the replica lags
 	case op.Code == wire.OpGet:
@@ -97,12 +97,13 @@ func (s *Store) probe(r *replica, op *wire.Op, span, shard wire.Span) wire.Answe
 		a.Arg = arrived
 		return a
 	}
-	floor, next, ok := s.feeds.undo.Keep(span, shard, &r.announced, op.At)
+	p, ok := s.feeds.undo.Keep(span, shard, &r.announced, op.At)
 	if !ok {
 		return wire.Answer{}
 	}
 	// The stamp is taken again, because a Resolve may have raised it before the locks were checked.
-	p := wire.Probe{Settled: settled, High: max(r.appliedState().Stamp, floor), Next: next}
+	p.High = max(p.High, r.appliedState().Stamp)
+	p.Settled = settled
 	return wire.Answer{Arg: uint64(s.cfg.Store), Payload: p.Encode()}
 }
 
@@ -113,7 +114,14 @@ func historyLost() wire.Answer { return wire.Answer{Code: wire.ConditionFailed} 
 func (s *Store) getPast(r *replica, op *wire.Op, span wire.Span, buf []byte) (wire.Answer, []byte, error) {
 	h, out, found, err := s.engine.Get(op.Key, buf)
 	if !found || h.Version > op.At {
-		changed, complete := s.feeds.undo.Rows(span, op.At, false)
+		changed, stored, complete := s.feeds.undo.Rows(span, op.Era, op.At, false)
+		if stored != nil {
+			kept, value, failure := stored.Get(op.Key)
+			if failure != nil { // the replica is not faulted, because it may no longer use a damaged file
+				return historyLost(), buf, err
+			}
+			h, out = kept, append(buf, value...)
+		}
 		for old := range changed {
 			h = engine.ValueHeader{Version: old.Version, Expiry: old.Expiry}
 			out = append(buf, old.Value...)
@@ -139,7 +147,13 @@ func (s *Store) scanPast(r *replica, op *wire.Op, span wire.Span, buf []byte) (a
 	if p.stored, err = s.engine.NewPage(span.Start, span.End, p.reverse, s.cfg.ScanWork); err != nil {
 		return answerText(wire.Failed, "open view: "+err.Error()), buf, nil
 	}
-	changed, complete := s.feeds.undo.Rows(span, op.At, p.reverse)
+	changed, stored, complete := s.feeds.undo.Rows(span, op.Era, op.At, p.reverse)
+	if stored != nil {
+		_ = p.stored.Close() // none of its rows are used
+		if p.stored, err = stored.NewPage(span.Start, span.End, p.reverse, s.cfg.ScanWork); err != nil {
+			return historyLost(), buf, nil
+		}
+	}
 	p.lost = !complete && r.removedWithin(span) > op.At
 	for old := range changed {
 		if !p.advanceTo(old.Key) || !p.add(old.Row) {
@@ -155,7 +169,11 @@ func (s *Store) scanPast(r *replica, op *wire.Op, span wire.Span, buf []byte) (a
 	case cut:
 		a = wire.Answer{Flags: wire.FlagMore | wire.FlagNext, Arg: uint64(len(next)), Payload: bytes.Clone(next)}
 	}
-	return a, p.buf, p.stored.Close()
+	err = p.stored.Close()
+	if err != nil && stored != nil { // as in getPast
+		return historyLost(), buf, nil
+	}
+	return a, p.buf, err
 }
 
 // pastPage merges the stored rows with those that writes have replaced.

@@ -117,9 +117,9 @@ func (s *Store) initParts() {
 	cfg := &s.cfg
 	s.feeds.histories = changelog.New(cfg.WatchHistoryBytes, historyLinger)
 	s.feeds.recent = changelog.NewRecent(cfg.RecentChangesBytes, s.engine.Pin)
-	s.feeds.undo = changelog.NewUndo(cfg.RecentChangesBytes, s.engine)
+	s.feeds.undo = changelog.NewUndo(cfg.RecentChangesBytes, cfg.ViewDiskBytes, s.engine)
 	promutil.With(cfg.Registerer).GaugeFunc("shardd_shard_old_row_bytes",
-		"Memory used by replaced rows that read-only transactions may still need. At a quarter of watch-history, the oldest readers fail.",
+		"Memory used by replaced rows that read-only transactions may still need. The limit is a quarter of watch-history.",
 		func() float64 { return float64(s.feeds.undo.Bytes()) })
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
 	s.locks.init(cfg.Limits.StoreApply/8, cfg.Registerer)
@@ -272,6 +272,7 @@ func (s *Store) stop() {
 		r.applyQueue.close(r, "store is stopping")
 	}
 	s.feeds.recent.Close()
+	s.feeds.undo.Close()
 	s.log.Info("store stopped", "store", s.cfg.Store, "replicas", len(all))
 }
 

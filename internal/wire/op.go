@@ -74,6 +74,7 @@ type Op struct {
 	Code    OpCode
 	Flags   uint8
 	Past    PastMode // of a Get or Scan
+	Era     uint32   // goes with Past; see Probe
 	Req     uint64
 	Shard   base.ShardID
 	Version uint64 // Epoch.Version that the sender believes; conf changes do not disturb data operations
@@ -176,6 +177,7 @@ func (o *Op) Append(buf []byte) []byte {
 		buf = o.Session.append(buf)
 	} else if o.Past != Present {
 		buf = binary.BigEndian.AppendUint64(append(buf, byte(o.Past)), o.At)
+		buf = binary.BigEndian.AppendUint32(buf, o.Era)
 	}
 	return append(buf, o.Value...)
 }

@@ -10,7 +10,7 @@ import (
 // PastMode says what a Get or Scan does with Op.At. Such operations need cluster version 6, and never enter a Raft log
 // (docs/design/atomic.md#reading-the-past).
 //
-// In the encoding, the operation's code has pastBit, so that older nodes reject it. Its value section begins with u8 mode | u64 At.
+// In the encoding, the operation's code has pastBit, so that older nodes reject it. Its value section begins with u8 mode | u64 At | u32 Era.
 type PastMode uint8
 
 // The modes. Only a Scan may probe or renew, and then reads no rows.
@@ -22,7 +22,7 @@ const (
 	// PastProbe has the leader keep the history of the range for ProbeKeeps. Arg of the response is the node, and its payload a Probe.
 	// There is no payload if the node lacks the memory.
 	PastProbe PastMode = 2
-	// PastRenew has a node keep the rows of the range as of At for RenewalKeeps.
+	// PastRenew has a node keep what Era has of the range for RenewalKeeps.
 	PastRenew PastMode = 3
 	// Recheck reads the present for a transaction that holds locks. Instead of waiting for other locks, it has the result ConditionFailed.
 	// A Get returns no value.
@@ -38,9 +38,13 @@ const (
 	RenewalKeeps = 10 * time.Second
 )
 
+// FirstRenewal is the time after which a reader first renews. It comes early, because a busy node may lack the memory for all of
+// ProbeKeeps. The later pauses double at most.
+const FirstRenewal = ProbeKeeps / 12
+
 const (
 	pastBit  = 0x80
-	pastSize = 9
+	pastSize = 13
 )
 
 // codeOf returns the code of the encoded operation at the front of b.
@@ -62,6 +66,7 @@ func (o *Op) decodePast(raw []byte) error {
 	}
 	o.Past = PastMode(o.Value[0])
 	o.At = binary.BigEndian.Uint64(o.Value[1:])
+	o.Era = binary.BigEndian.Uint32(o.Value[9:])
 	o.Value = o.Value[pastSize:]
 	return nil
 }
@@ -86,24 +91,29 @@ type Probe struct {
 	High uint64
 	// Next is at most the lowest version above Op.At among those writes and the settled ones. It is NoChange if there is none.
 	Next uint64
+	// Era names the part of the node's history that has the versions up to Settled.
+	Era uint32
 }
+
+const probeSize = 28
 
 // NoChange is above all versions.
 const NoChange = math.MaxUint64
 
 // Encode returns the payload.
 func (p Probe) Encode() []byte {
-	b := binary.BigEndian.AppendUint64(make([]byte, 0, 24), p.Settled)
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, probeSize), p.Settled)
 	b = binary.BigEndian.AppendUint64(b, p.High)
-	return binary.BigEndian.AppendUint64(b, p.Next)
+	b = binary.BigEndian.AppendUint64(b, p.Next)
+	return binary.BigEndian.AppendUint32(b, p.Era)
 }
 
 // ProbeOf decodes a payload. ok is false if it is too short.
 func ProbeOf(b []byte) (_ Probe, ok bool) {
-	if len(b) < 24 {
+	if len(b) < probeSize {
 		return Probe{}, false
 	}
-	return Probe{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:]), binary.BigEndian.Uint64(b[16:])}, true
+	return Probe{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:]), binary.BigEndian.Uint64(b[16:]), binary.BigEndian.Uint32(b[24:])}, true
 }
 
 // Lag comes with the result of a read with FlagStamps, and gives the shard's watermark: every write of the shard with a version up to

@@ -3,6 +3,7 @@ package changelog
 import (
 	"bytes"
 	"maps"
+	"math"
 	"math/rand/v2"
 	"sync/atomic"
 	"testing"
@@ -20,8 +21,8 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := testutil.Result(engine.Open(engine.Options{Dir: "store", FS: engine.NewMemFS(), Fatal: func(err error) { t.Error(err) }}))(t)
 		defer e.Close()
-		const limit = 24 << 10
-		u, rnd := NewUndo(limit, e), rand.New(rand.NewPCG(uint64(seeds.One(t)), 0))
+		const limit = 16 << 10
+		u, rnd := NewUndo(limit, 0, e), rand.New(rand.NewPCG(uint64(seeds.One(t)), 0))
 		anySpan := func() wire.Span {
 			from := rnd.IntN(30)
 			return wire.Span{Start: userKey("%02d", from), End: userKey("%02d", from+1+rnd.IntN(10))}
@@ -30,10 +31,11 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 			span wire.Span
 			at   uint64
 			want map[string]uint64
+			era  uint32
 		}
 		var readers [6]reader
 		var version atomic.Uint64
-		stored, outcomes := map[string]uint64{}, map[bool]int{}
+		stored, outcomes, fromViews := map[string]uint64{}, map[bool]int{}, 0
 		for range 3000 {
 			var events []feed.Event
 			b := e.NewBatch()
@@ -46,7 +48,7 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 					b.DeleteRange(span.Start, span.End)
 					maps.DeleteFunc(stored, func(key string, _ uint64) bool { return span.Contains([]byte(key)) })
 				} else {
-					change.Value = make([]byte, rnd.IntN(2000))
+					change.Value = make([]byte, rnd.IntN(100))
 					b.Put(change.Key, engine.ValueHeader{Version: change.Version}, change.Value)
 					stored[string(change.Key)] = change.Version
 				}
@@ -61,14 +63,24 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 
 			r := &readers[rnd.IntN(len(readers))]
 			if r.want == nil || rnd.IntN(8) == 0 {
-				*r = reader{anySpan(), version.Load(), maps.Clone(stored)}
-				u.Keep(r.span, r.span, &version, 0)
+				*r = reader{span: anySpan(), at: version.Load(), want: maps.Clone(stored)}
+				p, _ := u.Keep(r.span, r.span, &version, 0)
+				r.era = p.Era
 			}
-			u.Pin(r.span, r.at)
+			u.Renew(r.span, r.era)
 			reverse := rnd.IntN(2) == 0
-			rows, ok := u.Rows(r.span, r.at, reverse)
+			rows, view, ok := u.Rows(r.span, r.era, r.at, reverse)
 			outcomes[ok]++
 			got := maps.Clone(stored)
+			if view != nil {
+				fromViews++
+				clear(got)
+				it := testutil.Result(view.NewPage(r.span.Start, r.span.End, false, engine.Work{Keys: math.MaxInt}))(t)
+				for ; it.Valid(); it.Next() {
+					got[string(it.Key())] = it.Header().Version
+				}
+				it.Close()
+			}
 			var last []byte
 			for row := range rows {
 				if last != nil && (bytes.Compare(row.Key, last) < 0) != reverse {
@@ -84,8 +96,8 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 			}
 		}
 		time.Sleep(wire.RenewalKeeps + 2*undoSweep)
-		if outcomes[true] < 300 || outcomes[false] < 30 || u.Bytes() != 0 || u.active.Load() {
-			t.Errorf("the reads were complete %v times, and %d bytes are left without readers", outcomes, u.Bytes())
+		if fromViews < 200 || outcomes[true] < fromViews+200 || outcomes[false] < 30 || u.Bytes() != 0 || u.active.Load() {
+			t.Errorf("the reads were complete %v times, %d used views, and %d bytes are left without readers", outcomes, fromViews, u.Bytes())
 		}
 	})
 }
