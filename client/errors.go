@@ -17,8 +17,8 @@ var (
 	// ErrOutOfRange means that a key is outside the bounds of the Range. No request was sent.
 	ErrOutOfRange = errors.New("key outside the range")
 	// ErrConflict means that a condition of CompareAndSwap, CompareAndDelete or Batch did not hold; see ConflictError. Update
-	// and View return it if they keep conflicting with other writers until their deadline. A read of a Txn returns it if
-	// the run cannot go on with one state.
+	// and View return it if they keep conflicting with other writers until their deadline. A read of a Transaction returns it
+	// if that cannot go on with one state.
 	ErrConflict = errors.New("condition does not hold")
 	// ErrSnapshotLost means that some of a Snapshot's data is no longer available on any node. The error text gives the reason.
 	// Take a new snapshot. Read returns it too.

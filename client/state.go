@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -59,10 +60,31 @@ func valuesOf(answers []wire.Answer, err error) ([]Value, error) {
 	return values, err
 }
 
+// scan fails only once it comes to keys that the state lacks, because its caller may stop before.
 func (s *state) scan(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
-	if !s.spans.Covers(span) {
-		return func(yield func(wire.Row, error) bool) { yield(wire.Row{}, errOutsideSnapshot) }
+	if s.spans.Covers(span) {
+		return s.scanCovered(ctx, span, o)
 	}
+	return func(yield func(wire.Row, error) bool) {
+		for _, own := range s.spans {
+			part, ok := span.Within(own.Start, own.End)
+			comesFirst := (o.Reverse && bytes.Equal(part.End, span.End)) || (!o.Reverse && bytes.Equal(part.Start, span.Start))
+			if !ok || !comesFirst {
+				continue
+			}
+			rows := 0
+			for row, err := range s.scanCovered(ctx, part, o) {
+				rows++
+				if !yield(row, err) || err != nil || rows == o.Limit {
+					return
+				}
+			}
+		}
+		yield(wire.Row{}, errOutsideSnapshot)
+	}
+}
+
+func (s *state) scanCovered(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
 	if s.past != nil {
 		return s.past.Scan(ctx, span, o)
 	}
@@ -77,7 +99,7 @@ func (s *state) scan(ctx context.Context, span wire.Span, o router.ScanOptions) 
 }
 
 // readError returns the public form of the error of a transaction's read of a user key.
-func readError(op string, key []byte, err error) error {
+func (tx *Txn) readError(op string, key []byte, err error) error {
 	if e, ok := errors.AsType[*OpError](err); ok {
 		return e
 	}
@@ -85,6 +107,8 @@ func readError(op string, key []byte, err error) error {
 		key = e.Key[1:]
 	}
 	switch {
+	case errors.Is(err, router.ErrOutdated) && tx.retried: // its function takes ErrConflict for the result of IfValue
+		err = fmt.Errorf("%w: %w", ErrUnavailable, err)
 	case errors.Is(err, router.ErrOutdated):
 		err = fmt.Errorf("%w: %w", ErrConflict, err)
 	case errors.Is(err, router.ErrHistoryLost):
@@ -115,10 +139,10 @@ type probeFailure struct {
 	until time.Time
 }
 
-// openPast is Router.OpenPast within the time that a purpose is worth.
-func (db *DB) openPast(ctx context.Context, spans wire.Spans, key lineKey) (*router.Past, error) {
+// openPast is Router.OpenPast within the time that a purpose is worth. It sets s.past, and may remove silent shards from s.spans.
+func (db *DB) openPast(ctx context.Context, s *state, key lineKey) (err error) {
 	if f := db.states.failure.Load(); f != nil && f.key == key && time.Now().Before(f.until) {
-		return nil, f.err
+		return f.err
 	}
 	timeout := db.timeout
 	if deadline, ok := ctx.Deadline(); ok {
@@ -129,28 +153,36 @@ func (db *DB) openPast(ctx context.Context, spans wire.Spans, key lineKey) (*rou
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	past, err := db.router.OpenPast(ctx, spans, key.purpose == forView)
+	spans := s.spans
+	if key.hasty {
+		spans, err = db.router.Responding(ctx, spans)
+	}
+	if err == nil {
+		s.spans = spans
+		s.past, err = db.router.OpenPast(ctx, spans, key.purpose == forView)
+	}
 	if errors.Is(err, ErrDenied) || (key.purpose != forRead && errors.Is(err, context.DeadlineExceeded)) {
 		db.states.failure.Store(&probeFailure{key, err, time.Now().Add(failureLasts)})
 	}
-	return past, err
+	return err
 }
 
 // openState finds a state of some spans of the Range. It takes a read snapshot only if it has to.
 func (r *Range) openState(ctx context.Context, spans wire.Spans, key lineKey) (*state, error) {
-	past, err := r.db.openPast(ctx, spans, key)
+	s := &state{spans: spans}
+	err := r.db.openPast(ctx, s, key)
 	if err == nil {
-		return &state{spans: spans, past: past}, nil
+		return s, nil
 	}
 	snapshotHelps := errors.Is(err, ErrDenied) || errors.Is(err, ErrInvalid) || errors.Is(err, router.ErrUnsettled)
 	if key.purpose == forTrial || !snapshotHelps {
 		return nil, opError("read", r.lo, err)
 	}
-	snapshot, err := r.db.snapshot(ctx, spans, true)
+	s.snapshot, err = r.db.snapshot(ctx, s.spans, true)
 	if err != nil {
 		return nil, err
 	}
-	return &state{spans: spans, snapshot: snapshot}, nil
+	return s, nil
 }
 
 // sharedStates lets the concurrent transactions on the same keys share a state. A state must be younger than the calls that use it. So
@@ -165,6 +197,7 @@ type sharedStates struct {
 type lineKey struct {
 	keys    string
 	purpose purpose
+	hasty   bool // the state leaves out the shards that do not respond
 }
 
 type line struct {
@@ -183,8 +216,8 @@ type opening struct {
 }
 
 // shareState is openState for concurrent callers. Unless it fails, the caller must call release.
-func (r *Range) shareState(ctx context.Context, spans wire.Spans, p purpose) (_ *state, release func(), _ error) {
-	key := lineKey{fmt.Sprintf("%x", spans), p}
+func (r *Range) shareState(ctx context.Context, spans wire.Spans, p purpose, hasty bool) (_ *state, release func(), _ error) {
+	key := lineKey{fmt.Sprintf("%x", spans), p, hasty}
 	for {
 		l, o, release := r.db.states.join(key)
 		opener := false

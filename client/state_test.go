@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -125,12 +126,143 @@ func TestAViewNeedsNoShardThatItDoesNotRead(t *testing.T) {
 		})
 		time.Sleep(100 * time.Millisecond)
 		defer keepWriting(t, 5*time.Millisecond, raiseBoth(t, db))()
-		for _, limit := range []time.Duration{2 * time.Second, 300 * time.Millisecond} {
-			if err := db.View(within(t, limit), compareBoth(t, 20*time.Millisecond, since, &runs)); err != nil {
-				t.Errorf("within %s: %v", limit, err)
+		err := db.View(within(t, 200*time.Millisecond), func(tx *client.Txn) error {
+			listRows(tx.Scan(db.All(), client.Limit(1)))
+			return compareBoth(t, 20*time.Millisecond, since, &runs)(tx)
+		})
+		if err != nil || runs != 2 {
+			t.Errorf("%d runs: %v", runs, err)
+		}
+	})
+}
+
+func TestAViewOfManyShardsRunsTwiceWhateverItReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var splits []string
+		for i := range 300 {
+			splits = append(splits, fmt.Sprintf("m%03d", i))
+		}
+		db, runs := clienttest.Start(t, clienttest.WithNodes(1), splitAt(splits...)).Client(t), 0
+		read := compareBoth(t, 20*time.Millisecond, succeeds(raiseBoth(t, db)())(t), &runs)
+		defer keepWriting(t, 5*time.Millisecond, raiseBoth(t, db))()
+		err := db.View(t.Context(), func(tx *client.Txn) error {
+			listRows(tx.Scan(db.Prefix([]byte(splits[runs*70%len(splits)]))))
+			return read(tx)
+		})
+		if err != nil || runs != 2 {
+			t.Errorf("%d runs: %v", runs, err)
+		}
+	})
+}
+
+// In release 0.4.0, a conflict never showed at a read.
+func TestAFunctionNeedNotExpectAConflictAtARead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m")).Client(t)
+		succeeds(raiseBoth(t, db)())(t)
+		for name, mishandle := range map[string]func(*client.Txn, error) error{
+			"swallows": func(tx *client.Txn, _ error) error { _ = tx.Put([]byte("wrong"), nil); return nil },
+			"flattens": func(_ *client.Txn, err error) error { return errors.New(err.Error()) },
+			"maps":     func(*client.Txn, error) error { return client.ErrNotFound },
+			"panics":   func(_ *client.Txn, err error) error { panic(err) },
+			"loops": func(tx *client.Txn, err error) error {
+				for !errors.Is(err, client.ErrNotFound) {
+					_, err = tx.Get([]byte("free"))
+				}
+				return nil
+			},
+		} {
+			for _, run := range []runner{db.View, db.Update} {
+				var seen []error
+				err := run(t.Context(), func(tx *client.Txn) error {
+					succeeds(tx.Get(lowKey()))(t)
+					if len(seen) == 0 {
+						succeeds(raiseBoth(t, db)())(t)
+					}
+					_, err := tx.Get(highKey())
+					seen = append(seen, err)
+					if err != nil {
+						return mishandle(tx, err)
+					}
+					return nil
+				})
+				if err != nil || len(seen) != 2 || !errors.Is(seen[0], client.ErrUnavailable) || errors.Is(seen[0], client.ErrConflict) {
+					t.Errorf("a function that %s has seen %v, and its caller %v", name, seen, err)
+				}
+			}
+		}
+		if _, err := db.All().Get(t.Context(), []byte("wrong")); !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("a discarded run has written: %v", err)
+		}
+		defer func() {
+			if recover() == nil {
+				t.Error("the panic of a run without a conflict is lost")
+			}
+		}()
+		_ = db.View(t.Context(), func(*client.Txn) error { panic("a bug") })
+	})
+}
+
+func TestRowsThatAScanHasFetchedAheadCauseNoConflict(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, ctx := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m")).Client(t), t.Context()
+		for want, opts := range map[string][]client.ScanOption{"1x3": nil, "3x1": {client.Reverse()}, "1x": {client.Limit(2)}} {
+			for _, n := range []string{"1", "2", "3"} {
+				succeeds(db.All().Put(ctx, []byte("k"+n), []byte(n)))(t)
+			}
+			tx, got := succeeds(db.Begin(ctx))(t), ""
+			for row := range tx.Scan(db.Prefix([]byte("k")), opts...) {
+				if got == "" {
+					succeeds(db.All().Batch(ctx, client.NewBatch().Put([]byte("k2"), []byte("x")).Put(highKey(), nil)))(t)
+					succeeds(tx.Get(highKey()))(t)
+				}
+				got += string(row.Value)
+			}
+			if err := errors.Join(tx.Put(lowKey(), nil), tx.Commit(ctx)); err != nil || got != want {
+				t.Errorf("the rows are %q, want %q: %v", got, want, err)
 			}
 		}
 	})
+}
+
+func TestAReadOutlastsMoreWritesThanFitInMemory(t *testing.T) {
+	for diskLimit, want := range map[uint64]error{0: nil, 1: client.ErrSnapshotLost} {
+		synctest.Test(t, func(t *testing.T) {
+			const memory = 2 << 20 // for old rows
+			c := clienttest.Start(t, clienttest.WithNodes(1), splitAt("k5"), clienttest.WithNodeConfig(func(_ int, cfg *node.Config) {
+				cfg.Settings.MemoryBytes, cfg.Settings.ViewDiskBytes = 256<<20, diskLimit
+			}))
+			db, ctx, noise := c.Client(t), t.Context(), rand.NewChaCha8([32]byte{})
+			rewrite := func() {
+				value := make([]byte, 64<<10)
+				for i := range 2 * memory / len(value) {
+					noise.Read(value)
+					succeeds(db.All().Put(ctx, fmt.Append(nil, "k", i), value))(t)
+				}
+			}
+			rewrite()
+			rows, row := listRows(db.All().Scan(ctx)), succeeds(db.All().Get(ctx, []byte("k60")))(t)
+			err := db.Read(ctx, func(tx *client.Txn) error {
+				for range 12 {
+					testutil.Must(t, db.Read(ctx, func(*client.Txn) error { return nil })) // other readers come and go
+					rewrite()
+					if used := clusterSum(t, c, "shardd_shard_old_row_bytes"); used > memory {
+						t.Errorf("old rows take %.0f bytes", used)
+					}
+					time.Sleep(10 * time.Second)
+				}
+				succeeds(db.All().Batch(ctx, client.NewBatch().DeleteRange(lowKey(), highKey())))(t)
+				got, err := tx.Get([]byte("k60"))
+				if err == nil && (!bytes.Equal(got.Bytes, row.Bytes) || !slices.Equal(listRows(tx.Scan(db.All())), rows)) {
+					t.Error("the rows have changed")
+				}
+				return err
+			})
+			if !errors.Is(err, want) {
+				t.Errorf("with a view-disk-limit of %d: %v, want %v", diskLimit, err, want)
+			}
+		})
+	}
 }
 
 func TestViewsLeaveSnapshotsForBackups(t *testing.T) {

@@ -27,7 +27,9 @@ type Txn struct {
 	ctx      context.Context
 	scope    *Range
 	writable bool
+	retried  bool  // a conflict at a read ends only this run
 	err      error // the first one
+	ignored  int   // reads since then
 
 	tracker *router.Tracker // reads the present rows, unless there is a state
 	state   *state
@@ -53,11 +55,39 @@ var errTxnOver = fmt.Errorf("the transaction has ended: use it only inside its f
 // run calls the function with a handle of its own, which is useless afterwards.
 func (tx *Txn) run(fn func(*Txn) error) error {
 	handle := *tx
-	result := fn(&handle)
+	result := handle.call(fn)
 	_ = handle.checkSize("commit", nil) // noted in err
 	*tx = handle
 	handle.end()
 	return result
+}
+
+// call protects a function that does not expect its reads to fail on a healthy cluster. It may go on with the empty result of such a read,
+// and panic. Its run is discarded anyway.
+func (tx *Txn) call(fn func(*Txn) error) error {
+	defer func() {
+		if tx.discarded() {
+			_ = recover()
+		}
+	}()
+	return fn(tx)
+}
+
+func (tx *Txn) discarded() bool { return tx.retried && tx.err != nil && endsOnlyTheRun(tx.err) }
+
+// maxIgnored is the number of failed reads after which the function of a discarded run seems to be in an endless loop, such as one that
+// waits for ErrNotFound. It is more than a transaction with 4 MiB of conditions can read.
+const maxIgnored = 1 << 18
+
+// beginRead ends such a loop.
+func (tx *Txn) beginRead() {
+	if !tx.discarded() {
+		return
+	}
+	tx.ignored++
+	if tx.ignored > maxIgnored {
+		panic(tx.err) // call recovers
+	}
 }
 
 func (tx *Txn) end() { *tx = Txn{scope: tx.scope, version: tx.version, err: errTxnOver} }
@@ -134,6 +164,7 @@ func (tx *Txn) Peek(keys ...[]byte) ([]Value, error) {
 // get lays the transaction's writes over the values that stored returns for routing keys.
 func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Value, error) {
 	const op = "get"
+	tx.beginRead()
 	values := make([]Value, len(keys))
 	var asked [][]byte
 	var places []int
@@ -153,7 +184,7 @@ func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Val
 	}
 	found, err := stored(asked)
 	if err != nil {
-		return nil, tx.fail(readError(op, keys[places[0]], err))
+		return nil, tx.fail(tx.readError(op, keys[places[0]], err))
 	}
 	for i := range found {
 		values[places[i]] = found[i]
@@ -232,7 +263,7 @@ func (tx *Txn) IfValue(key, value []byte) error {
 // Scan iterates over the rows of r, which must be within the Range of the transaction. The transaction depends on the keys up to
 // the last row that the loop consumed, or on all of r if the loop ran to its end. The transaction commits only if no row was
 // added to or removed from those keys. Scan does not see writes made during the loop. It supports the options Limit, Reverse and
-// KeysOnly. Other reads inside the loop may also conflict with changes of the rows that Scan has fetched ahead, which Limit avoids.
+// KeysOnly.
 func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 	return tx.scan(r, opts, tx.scanStored)
 }
@@ -251,6 +282,7 @@ func (tx *Txn) scan(r *Range, opts []ScanOption, stored func(wire.Span, router.S
 	const op = "scan"
 	o := scanOptions(opts)
 	return func(yield func(Row, error) bool) {
+		tx.beginRead()
 		if err := errors.Join(r.checkScan(&o), tx.scope.covers(r)); err != nil || tx.err != nil {
 			yield(Row{}, tx.fail(opError(op, r.lo, err)))
 			return
@@ -258,7 +290,7 @@ func (tx *Txn) scan(r *Range, opts []ScanOption, stored func(wire.Span, router.S
 		rows := 0
 		for row, err := range tx.writes.over(r.span(), o, stored) {
 			if err != nil {
-				err = readError(op, r.lo, r.explainDenial(tx.ctx, err))
+				err = tx.readError(op, r.lo, r.explainDenial(tx.ctx, err))
 			}
 			if tx.fail(err) != nil || tx.checkSize(op, r.lo) != nil {
 				yield(Row{}, tx.err)

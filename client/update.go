@@ -25,8 +25,8 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 // operations. If fn returns an error, nothing is written and Update returns that error.
 //
 // If another writer changed something that fn read, Update runs fn again. So fn must have no side effects except through tx. Each run
-// sees one state of the data. A read that would break this fails with ErrConflict, which fn should return, and Update discards the
-// run. Below cluster version 6, a discarded run may instead see inconsistent reads.
+// sees one state of the data. A read that would break this fails with ErrUnavailable, which fn should return. Update then discards
+// the run, whatever fn returns, and also if it panics. Below cluster version 6, a discarded run may instead see inconsistent reads.
 //
 // After two conflicts, or if other writers are already waiting for a key that fn read, a transaction that writes claims its keys
 // and runs fn again. Other writers then wait until it commits, but for at most one second plus twice the duration of the last run.
@@ -57,6 +57,7 @@ type updater struct {
 
 func (u *updater) try(ctx context.Context, losses int) (done bool, err error) {
 	tx := newTxn(ctx, u.scope, true)
+	tx.retried = true
 	tx.tracker.Frugal = !u.writes && !u.tried
 	if !u.writes && (losses >= claimAfter || u.took > quickRun || u.tried) {
 		release, err := u.fixState(tx)
@@ -115,7 +116,7 @@ func (u *updater) fixState(tx *Txn) (release func(), err error) {
 		if u.took > quickRun { // a miss would waste much time
 			u.misses = max(u.misses, 1)
 		}
-		if tx.state, release, err = u.scope.shareState(tx.ctx, u.spans(), forTrial); err == nil {
+		if tx.state, release, err = u.shareState(tx.ctx, forTrial, false); err == nil {
 			return release, nil
 		}
 		u.tried, u.narrow = true, true // it may still be a writer
@@ -211,8 +212,8 @@ const (
 //
 // If writers end the first run, View runs fn once more on a fixed state of the whole Range. If several of its shards are busy, that
 // is a Snapshot, which briefly pauses their writes. Concurrent Views of the Range share it. Further runs are needed only if a node
-// fails, a shard of the Range is unavailable, the nodes are out of room, or the cluster is below version 6. In a Range of more
-// than 256 shards, the second run gets only the keys that the first asked for, and is repeated if it needs others.
+// fails, fn needs a shard that was slow to respond, the nodes are out of room, or the cluster is below version 6. The cost of that
+// state grows with the shards of the Range, so choose a narrow one.
 func (r *Range) View(ctx context.Context, fn func(tx *Txn) error) error {
 	return r.transact(ctx, "view", (&viewer{scope: r, fn: fn}).try)
 }
@@ -224,19 +225,19 @@ func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return d
 // every write that was acknowledged before the call. It may read any amount until ctx ends, and no writer waits for it. If ctx has no
 // deadline, WithTimeout applies to each request. Read first contacts every shard of the Range, so choose a narrow one.
 //
-// Read is serializable, but unlike View not strictly so. Of two writes that are both made after the call and before fn
-// starts, it may see only the later one, even if one client made both. That cannot happen if the later one has read the earlier.
+// Read sees whole transactions, and with each of them all writes that it has read or replaced. But unlike View, it is not strictly
+// serializable. Of two other writes that are both made after the call and before fn starts, it may see only the later one.
 //
-// The nodes keep the rows that are replaced meanwhile in memory. A read of such a row fails with ErrSnapshotLost if its node has
-// failed, has given up the shard, or has run out of that memory. Read uses a Snapshot instead if the cluster is below version 6, if the
-// client may read only a part of the Range, or if the clocks of busy shards differ by more than about 100 ms.
+// The nodes keep the rows that are replaced meanwhile, first in memory and then on disk. A read of such a row fails with ErrSnapshotLost
+// if its node has failed, has given up the shard, or has run out of room. Read uses a Snapshot instead if the cluster is below version 6,
+// if the client may read only a part of the Range, or if the clocks of busy shards differ by more than about 100 ms.
 func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
 	ctx, ob := r.db.observer.start(ctx, "read")
 	defer ob.end(&err)
 	if r.db.closed.Load() {
 		return opError("read", r.lo, ErrClosed)
 	}
-	s, release, err := r.shareState(ctx, wire.Spans{r.span()}, forRead)
+	s, release, err := r.shareState(ctx, wire.Spans{r.span()}, forRead, false)
 	if err != nil {
 		return err
 	}

@@ -16,8 +16,6 @@ const (
 	snapshotAfter = 3
 	// maxViewSpans is the number of spans above which it asks for one that has them all.
 	maxViewSpans = 64
-	// maxWholeShards is the most shards that a View pauses only to rule out a third run.
-	maxWholeShards = 256
 	// wholeRange is the number of misses from which spans returns the whole Range.
 	wholeRange = 2
 )
@@ -37,9 +35,10 @@ type viewer struct {
 
 func (v *viewer) try(ctx context.Context, losses int) (done bool, err error) {
 	tx := newTxn(ctx, v.scope, false)
+	tx.retried = true
 	tx.tracker.Frugal = losses == 0
 	if losses > 0 {
-		release, err := v.fixState(tx, !v.narrow && v.scope.hasFewShards(ctx))
+		release, err := v.fixState(tx, true)
 		if err != nil {
 			return true, err
 		}
@@ -60,22 +59,27 @@ func (v *viewer) try(ctx context.Context, losses int) (done bool, err error) {
 	return false, nil
 }
 
-// hasFewShards reports whether the Range has at most maxWholeShards, as far as the client can find them.
-func (r *Range) hasFewShards(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout/4)
-	defer cancel()
-	at := r.from
-	for range maxWholeShards {
-		rt, err := r.db.router.Locate(ctx, at)
-		if err != nil {
-			return false
-		}
-		at = rt.Desc.End
-		if !r.span().Contains(at) {
-			return true
-		}
+// shareState returns a state of the keys that earlier runs have asked for, and of as many others as they suggest. whole asks for all keys
+// of the Range, so that the run cannot miss any. It does not wait for a shard that the runs have not needed.
+func (v *viewer) shareState(ctx context.Context, p purpose, whole bool) (_ *state, release func(), _ error) {
+	spans := v.spans()
+	if whole {
+		spans = wire.Spans{v.scope.span()}
 	}
-	return false
+	guesses := whole || v.misses > 0
+	if !guesses || v.misses > wholeRange || len(v.asked) == 0 {
+		return v.scope.shareState(ctx, spans, p, false)
+	}
+	if s, release, err := v.scope.shareState(ctx, spans, p, true); err == nil {
+		lacks := func(asked wire.Span) bool {
+			return !s.spans.Meets(wire.Spans{asked}) || (v.misses > 0 && !s.spans.Covers(asked)) // a scan may end early
+		}
+		if !slices.ContainsFunc(v.asked, lacks) {
+			return s, release, nil
+		}
+		release()
+	}
+	return v.scope.shareState(ctx, slices.Clone(v.asked), p, false)
 }
 
 // endsOnlyTheRun reports whether another run may succeed after the error of a read.
@@ -84,17 +88,12 @@ func endsOnlyTheRun(err error) bool {
 }
 
 // fixState gives a run an exact state, or leaves it to read the present. Unless it fails, the caller must call release.
-// whole asks for all keys of the Range, so that the run cannot miss any.
 func (v *viewer) fixState(tx *Txn, whole bool) (release func(), err error) {
 	if !v.narrow {
 		deadline, _ := tx.ctx.Deadline()
 		ctx, cancel := context.WithTimeout(tx.ctx, time.Until(deadline)*2/3) // the rest is for the narrow way
 		defer cancel()
-		spans := v.spans()
-		if whole {
-			spans = wire.Spans{v.scope.span()}
-		}
-		if tx.state, release, err = v.scope.shareState(ctx, spans, forView); err == nil {
+		if tx.state, release, err = v.shareState(ctx, forView, whole); err == nil {
 			return release, nil
 		}
 		v.narrow = true

@@ -74,10 +74,13 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	raises := before < clusterversion.Latest
 	t.Logf("from cluster version %s to %s", before, clusterversion.Latest)
 	l := newRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
-	stop, finishTxns := l.Run(1), func() {}
+	stop, finishTxns, checkCalls := l.Run(1), func() {}, func(string) {}
 	if before >= clusterversion.V2 {
 		finishTxns = workload.NewTransactions(t, c.DB(), c.DB(client.WithoutSessions()), uint64(seeds.One(t))).Run(1)
+		db := c.DB(client.WithTimeout(harness.Patience))
+		checkCalls = func(when string) { checkTransactionCalls(t, db, when) }
 	}
+	checkCalls("before the upgrade")
 	change := func(i int, bin harness.Binaries, what string) {
 		t.Helper()
 		if code, err := c.Nodes[i].Proc.Stop(harness.Patience); err != nil || code != 0 {
@@ -105,12 +108,14 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	c.WaitTiles() // the merge looks its right shard up in the index
 	c.Do(&sharddv1.JobSpec{Kind: admin.KindMerge, ShardId: first.GetShardId()})
 	l.WaitWrites("after a split and a merge among nodes of both releases")
+	checkCalls("among nodes of both releases")
 	change(2, today, "with all nodes upgraded")
 	out, errOut, code := c.Ctl("upgrade", "finalize", "--timeout", "60s")
 	if code != 0 || !strings.Contains(out, "version  "+clusterversion.Latest.String()) {
 		t.Fatalf("finalize: %d\n%s%s", code, out, errOut)
 	}
 	l.WaitWrites("after the upgrade")
+	checkCalls("after the upgrade")
 	stop()
 	finishTxns()
 	t.Logf("%d operations", l.Judge(1))
@@ -136,6 +141,49 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	c.Start(0)
 	c.WaitHealthy()
 	l.CompareLedger()
+}
+
+// checkTransactionCalls makes the calls that work in another way below cluster version 6, on keys of the first and the last shard.
+func checkTransactionCalls(t *testing.T, db *client.DB, when string) {
+	t.Helper()
+	ctx, low, high := t.Context(), []byte("!calls"), []byte("~calls")
+	raise := func() error {
+		return db.Update(ctx, func(tx *client.Txn) error { return errors.Join(tx.Add(low, 1), tx.Add(high, 1)) })
+	}
+	testutil.Must(t, raise())
+	for name, run := range map[string]func(context.Context, func(*client.Txn) error) error{"Read": db.Read, "View": db.View, "Update": db.Update} {
+		runs := 0
+		err := run(ctx, func(tx *client.Txn) error {
+			runs++
+			first, errFirst := tx.Get(low)
+			if runs == 1 {
+				testutil.Must(t, raise())
+			}
+			second, errSecond := tx.Get(high)
+			if first.Version != second.Version {
+				return fmt.Errorf("it has seen %+v and %+v", first, second)
+			}
+			return errors.Join(errFirst, errSecond)
+		})
+		if err != nil || (name == "Read") != (runs == 1) {
+			t.Errorf("%s, %s has run %d times: %v", when, name, runs, err)
+		}
+	}
+	for _, want := range []error{client.ErrConflict, nil} {
+		tx := testutil.Result(db.Begin(ctx))(t)
+		testutil.Result(tx.Get(low))(t)
+		if want != nil {
+			testutil.Must(t, raise())
+		}
+		if err := errors.Join(tx.Delete(high), tx.Commit(ctx)); !errors.Is(err, want) {
+			t.Errorf("%s, Commit returns %v, want %v", when, err, want)
+		}
+	}
+	err := db.Update(ctx, func(tx *client.Txn) error { return errors.Join(tx.Delete(low), tx.AddBinary(high, 1)) })
+	if _, absent := db.All().Get(ctx, high); (err != nil && !errors.Is(err, client.ErrInvalid)) || (err == nil) != (absent == nil) {
+		t.Errorf("%s, AddBinary returns %v, and a read of its key %v", when, err, absent)
+	}
+	testutil.Result(db.All().Batch(ctx, client.NewBatch().Delete(low).Delete(high)))(t)
 }
 
 // The clients of split keyspaces go on while the nodes are upgraded from the last release without a log. A lock lasts from before the

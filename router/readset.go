@@ -72,11 +72,9 @@ func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 	return r.scanTracked(ctx, lo, hi, o, rs, true, nil)
 }
 
-// scanTracked is ScanTracked. If whole is false, the range is one page of a wider scan, so it does not name a keyspace. admit
-// may be nil. Otherwise it gets each page before the caller does, and may end the scan.
-func (r *Router) scanTracked(
-	ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet, whole bool, admit func(*cursor, *page, Read) error,
-) iter.Seq2[wire.Row, error] {
+// scanTracked is ScanTracked. If whole is false, the range is one page of a wider scan, so it does not name a keyspace. t may be
+// nil. Otherwise it gets each page before the caller does, and may end the scan or have it fetch rows again.
+func (r *Router) scanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet, whole bool, t *Tracker) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		span, ok := wire.Span{Start: lo, End: hi}.Shortened()
 		if !ok {
@@ -86,7 +84,12 @@ func (r *Router) scanTracked(
 			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff,
 		})
 		c.stamps, c.named = true, c.named && whole
-		for last := false; !last; {
+		open := &openPage{}
+		if t != nil {
+			t.open = append(t.open, open)
+			defer func() { t.open = slices.DeleteFunc(t.open, func(other *openPage) bool { return other == open }) }()
+		}
+		for pages, last := 1, false; !last; pages++ {
 			from, to := c.lo, c.hi
 			p, err := c.fetch(ctx)
 			if err != nil {
@@ -106,37 +109,86 @@ func (r *Router) scanTracked(
 			case bytes.Compare(c.lo, to) <= 0:
 				rd.End = bytes.Clone(c.lo)
 			}
-			if admit != nil {
-				err = admit(c, &p, rd)
+			if t != nil {
+				err = t.admitPage(ctx, c, &p, rd, pages)
 			}
-			// The caller may read more while it has a row. Until it stops, it depends on the whole page.
-			at := len(*rs)
+			*open = openPage{rs: rs, reverse: o.Reverse, page: p, asked: asked, at: len(*rs), guarded: guard.Key != nil}
 			*rs = append(*rs, rd)
 			if err != nil {
 				yield(wire.Row{}, err)
 				return
 			}
-			if guard.Key != nil {
+			if open.guarded {
 				*rs = append(*rs, guard)
 			}
-			taken := 0
-			for row := range p.all {
-				taken++
-				if yield(row, nil) {
-					continue
-				}
-				var needed Read
-				(*rs)[at], needed = p.read(asked, taken, o.Reverse)
-				if needed.Key == nil {
-					needed = expiryGuard(&row) // other scans may know the places behind it, so the guard is not removed
-				}
-				if guard.Key != nil {
-					(*rs)[at+1] = needed
-				}
+			if !open.deliver(yield) {
 				return
+			}
+			if open.shortened {
+				last = !open.rewind(c)
 			}
 		}
 	}
+}
+
+// openPage is the page of a tracked scan whose rows the caller is taking. The caller may read more while it has a row. Until the page is
+// shortened, it depends on all of it.
+type openPage struct {
+	page
+	asked   wire.Span
+	reverse bool
+
+	rs      *ReadSet
+	at      int  // of its read in rs
+	guarded bool // an expiry guard follows that
+
+	taken     int
+	row       wire.Row // the last of these; it has no key unless the caller is looking at it
+	shortened bool
+}
+
+// deliver yields rows until the page is used up or shortened, and reports whether the caller wants more.
+func (p *openPage) deliver(yield func(wire.Row, error) bool) bool {
+	defer func() { p.row = wire.Row{} }()
+	for p.row = range p.all {
+		p.taken++
+		if !yield(p.row, nil) {
+			p.shorten()
+			return false
+		}
+		if p.shortened {
+			break
+		}
+	}
+	return true
+}
+
+// shorten makes the caller depend only on the rows that it has taken, and reports whether that is a change.
+func (p *openPage) shorten() bool {
+	if p.shortened || p.row.Key == nil {
+		return false
+	}
+	p.shortened = true
+	rd, guard := p.read(p.asked, p.taken, p.reverse)
+	(*p.rs)[p.at] = rd
+	if guard.Key == nil {
+		guard = expiryGuard(&p.row) // other scans may know the places behind it, so the guard is not removed
+	}
+	if p.guarded {
+		(*p.rs)[p.at+1] = guard
+	}
+	return true
+}
+
+// rewind moves a cursor back to the end of a shortened page, and reports whether anything is left to scan.
+func (p *openPage) rewind(c *cursor) bool {
+	c.left += p.n - p.taken
+	if rd := &(*p.rs)[p.at]; p.reverse {
+		c.hi = rd.Key
+	} else {
+		c.lo = rd.End
+	}
+	return c.left > 0 && bytes.Compare(c.lo, c.hi) < 0
 }
 
 // read returns what a caller has seen who has taken n rows of a page, and their expiry guard, which has no key if none of them expires.

@@ -36,6 +36,7 @@ type Tracker struct {
 	versions map[string]uint64 // of the keys in Reads, so that a key is listed once
 	repeated int               // reads
 	forgot   bool
+	open     []*openPage // of the scans that are running
 }
 
 const (
@@ -83,17 +84,21 @@ func (t *Tracker) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error)
 
 // Scan reads a span as ScanTracked does. It may also fail with ErrOutdated.
 func (t *Tracker) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
-	pages := 0
-	return t.r.scanTracked(ctx, span.Start, span.End, o, &t.Reads, true, func(c *cursor, p *page, rd Read) error {
-		t.Unproven = t.Unproven || p.lag == 0
-		pages++
-		if pages > 2 && !p.last && !t.Unproven && !t.forgot && t.young(&rd) {
-			// Without this, a client that knows no watermarks would repeat all its reads at each shard.
-			c.lookAhead(ctx, 4*pages)
-			return t.advance(ctx, ReadSet{rd}, t.r.ticks.Load())
+	return t.r.scanTracked(ctx, span.Start, span.End, o, &t.Reads, true, t)
+}
+
+// admitPage is admit for the last of so many pages of a scan.
+func (t *Tracker) admitPage(ctx context.Context, c *cursor, p *page, rd Read, pages int) error {
+	t.Unproven = t.Unproven || p.lag == 0
+	if pages > 2 && !p.last && !t.Unproven && !t.forgot && t.young(&rd) {
+		// Without this, a client that knows no watermarks would repeat all its reads at each shard.
+		c.lookAhead(ctx, 4*pages)
+		if err := t.advance(ctx, ReadSet{rd}, t.r.ticks.Load()); !errors.Is(err, ErrOutdated) {
+			return err
 		}
-		return t.admit(ctx, ReadSet{rd}, p.sent)
-	})
+		// That has also checked the page itself, whose rows the caller may never take.
+	}
+	return t.admit(ctx, ReadSet{rd}, p.sent)
 }
 
 func (t *Tracker) empty() bool { return len(t.Reads) == 0 && !t.forgot }
@@ -139,11 +144,19 @@ func (t *Tracker) advance(ctx context.Context, fresh ReadSet, tick uint64) error
 	if err != nil {
 		return err
 	}
-	if !same {
+	if same {
+		t.since = tick
+		return nil
+	}
+	// The change may be among the rows that a scan has only fetched ahead.
+	shortened := false
+	for _, p := range t.open {
+		shortened = p.shorten() || shortened
+	}
+	if !shortened {
 		return ErrOutdated
 	}
-	t.since = tick
-	return nil
+	return t.advance(ctx, fresh, tick)
 }
 
 // lookAhead learns the watermarks of the next shards of a scan, as far as they respond in time.
