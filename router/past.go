@@ -13,8 +13,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
@@ -40,7 +38,7 @@ const (
 // Past is one state of some spans, which can be read while writes go on. It is safe for concurrent use.
 //
 // The state has the writes with versions up to a target that had happened at one instant. A write has a higher version than all that it
-// depends on, and happens later, so such a state is consistent. The target is the highest timestamp of the shards.
+// has read or replaced, and happens later, so such a state is consistent. The target is the highest timestamp of the shards.
 //
 // A shard that is behind the target could still give out lower versions. So it is read at its own timestamp, below which nothing
 // can change. OpenPast probes these shards until a whole round finds no new write up to the target. The instant is the start of that
@@ -98,42 +96,47 @@ func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*P
 // silenceGrace is the least time for which Responding waits for a shard after the last response of another.
 const silenceGrace = 50 * time.Millisecond
 
+var errSilence = errors.New("no further shard responds")
+
 // Responding probes the shards of some spans, and returns the spans without those shards that take much longer than the others. It fails
 // like OpenPast, or with the error of ctx.
 func (r *Router) Responding(ctx context.Context, spans wire.Spans) (wire.Spans, error) {
-	call, cancel := context.WithCancel(ctx)
-	defer cancel()
-	silence := time.AfterFunc(math.MaxInt64, cancel) // each response sets it
+	ctx, end := context.WithCancelCause(ctx)
+	defer end(nil)
+	silence := time.AfterFunc(math.MaxInt64, func() { end(errSilence) }) // each response sets it
 	defer silence.Stop()
-	probes, call := errgroup.WithContext(call)
-	probes.SetLimit(inFlight)
 
 	var mu sync.Mutex
 	var responding []wire.Span
 	var slowest time.Duration
-	probe := func(piece pastPiece) error {
+	slots := make(chan struct{}, inFlight)
+	probe := func(piece pastPiece) {
+		defer func() { <-slots }()
 		began := time.Now()
-		_, err := r.Do(call, piece.op(wire.PastProbe))
+		_, err := r.Do(ctx, piece.op(wire.PastProbe))
 		if err != nil && !errors.Is(err, ErrCrossShard) { // a shard that was split has responded too
-			return err
+			end(err)
+			return
 		}
 		mu.Lock()
 		defer mu.Unlock()
 		responding = append(responding, piece.Span)
 		slowest = max(slowest, time.Since(began))
 		silence.Reset(silenceGrace + 2*slowest)
-		return nil
 	}
+	var probes sync.WaitGroup
 	for _, span := range spans {
-		for piece, err := range r.piecesOf(call, pastPiece{Span: span}) {
-			if err = cmp.Or(err, call.Err()); err != nil {
-				probes.Go(func() error { return err })
+		for piece, err := range r.piecesOf(ctx, pastPiece{Span: span}) {
+			if err != nil || ctx.Err() != nil {
+				end(err)
 				break
 			}
-			probes.Go(func() error { return probe(piece) })
+			slots <- struct{}{}
+			probes.Go(func() { probe(piece) })
 		}
 	}
-	if err := probes.Wait(); err != nil && (!errors.Is(err, context.Canceled) || ctx.Err() != nil) {
+	probes.Wait()
+	if err := context.Cause(ctx); err != nil && !errors.Is(err, errSilence) {
 		return nil, err
 	}
 	return wire.Union(responding), nil

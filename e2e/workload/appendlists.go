@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/history"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 const (
@@ -21,7 +22,8 @@ const (
 	listLife       = 256 // elements that are given out before all lists are replaced, so that they stay short
 	hotLists       = 6   // that the clients of one beat choose from
 	listBeat       = 530 * time.Millisecond
-	listInfix      = "/list/" // is in the key of each list
+	followerCycle  = 15 * time.Second // only its last third has follower reads, because they keep intents out
+	listInfix      = "/list/"         // is in the key of each list
 )
 
 // appendLists appends unique elements to lists in every way that there is to write, reads them in every way, and records
@@ -29,6 +31,7 @@ const (
 type appendLists struct {
 	round    int
 	elements atomic.Int64 // the last one given out
+	prefixes []string     // that come before those of the slots, in turn; may be nil
 
 	mu struct {
 		sync.Mutex
@@ -45,6 +48,35 @@ func (a *appendLists) workload() clientSet {
 	}
 }
 
+// RunSkews is Run for many transactions that read three lists and append to one, beside plain writers and readers. The keys of the lists
+// begin with the prefixes.
+func (l *Transactions) RunSkews(prefixes ...string) (finish func()) {
+	ctx, clients := newClientGroup(l.t.Context(), l.t)
+	a := &appendLists{prefixes: prefixes}
+	l.lists = a
+	for id := range 4 {
+		c := &txnClient{load: l, id: id, db: l.db, rnd: rand.New(rand.NewPCG(l.seed, uint64(id)))}
+		clients.Go(func() {
+			for ; ctxutil.Sleep(ctx, c.upTo(100*time.Millisecond)); c.turn++ {
+				keys := a.pick(c, 3)
+				switch n := c.rnd.IntN(20); {
+				case n == 0:
+					a.read(c)
+				case n < 8:
+					a.swap(c, keys[0])
+				default:
+					a.update(c, keys, keys[:1])
+				}
+				a.get(c, keys[1:])
+			}
+		})
+	}
+	return func() {
+		clients.stop()
+		l.judge(0)
+	}
+}
+
 func slotPrefix(slot int) []byte {
 	return fmt.Appendf(nil, "%02d%s%d/", firstListShard+slot/2, listInfix, slot%2)
 }
@@ -58,7 +90,11 @@ func listBoundaries() (keys [][]byte) {
 
 func (a *appendLists) keysOf(generation int64) (keys [][]byte) {
 	for slot := range listSlots {
-		keys = append(keys, fmt.Appendf(slotPrefix(slot), "%d/%d", a.round, generation))
+		prefix := slotPrefix(slot)
+		if a.prefixes != nil {
+			prefix = append([]byte(a.prefixes[slot%len(a.prefixes)]), prefix...)
+		}
+		keys = append(keys, fmt.Appendf(prefix, "%d/%d", a.round, generation))
 	}
 	return keys
 }
@@ -206,7 +242,7 @@ func (a *appendLists) get(c *txnClient, keys [][]byte) ([]client.Value, history.
 	values, lists := make([]client.Value, len(keys)), history.Lists{}
 	for i, key := range keys {
 		how, opts := "get", []client.ReadOption(nil)
-		if c.rnd.IntN(3) == 0 {
+		if c.load.now()%followerCycle >= followerCycle*2/3 && c.rnd.IntN(3) > 0 {
 			how, opts = "get at a follower", append(opts, client.AtFollower())
 		}
 		t := beginTxn(c, how)

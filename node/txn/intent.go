@@ -37,6 +37,9 @@ func (b *batch) commitWithIntent(ctx context.Context) (wire.Answer, bool) {
 	deadline, _ := ctx.Deadline()
 	select {
 	case a = <-intent.Commit(a.Arg, time.Until(deadline)):
+		if a.Code == wire.OK {
+			b.c.metrics.intents.Inc()
+		}
 		return a, a.Code.IsResult() || a.Code == wire.Ambiguous || a.Code == wire.Expired
 	case <-ctx.Done():
 		return textAnswer(wire.Ambiguous, "the deadline passed before the write was committed"), true

@@ -126,6 +126,7 @@ func textAnswer(code wire.Code, text string) wire.Answer {
 
 type metrics struct {
 	batches, tries, recoveries *prometheus.CounterVec
+	intents                    prometheus.Counter
 	lockSeconds                prometheus.Histogram
 	oldest                     prometheus.Gauge
 }
@@ -142,6 +143,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		recoveries: f.CounterVec("shardd_txn_recoveries_total",
 			"Cross-shard batches that this node recovered because their coordinator had not finished them, by outcome. Failures mean "+
 				"that a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
+		intents: f.Counter("shardd_txn_intent_commits_total", "Cross-shard transactions that committed without two-phase commit."),
 		lockSeconds: f.Histogram("shardd_txn_lock_seconds",
 			"Time from the first Prepare of a two-phase commit attempt until its last lock is released.",
 			prometheus.ExponentialBuckets(0.00025, 2.5, 12)),
