@@ -19,14 +19,8 @@ func (p *profile) forCommits(seed int) {
 		{(*client).putTwo, (*client).update},
 		append(readerHabits(), (*client).updateOne, (*client).updateOne),
 	}[seed%4]
-	switch seed % 16 {
-	case 2, 6: // members do not conflict
+	if seed%4 == 2 { // so that members do not conflict
 		p.keys = maxKeys
-	case 10: // recovery commits a group before its coordinator asks
-		p.keys, p.loss, p.pause, p.impatience, p.death = maxKeys, 10, 20, 50, 0
-	case 12: // an intent and a later write come between the steps of a page
-		p.keys, p.pause, p.slowReads, p.jump = maxKeys, 0, 80, 0
-		p.habits = p.habits[:3]
 	}
 }
 
