@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/raft/v3"
@@ -51,6 +52,7 @@ type heldLeaders struct {
 	withheld  map[*replica]struct{}      // followers whose committed entries wait
 	postponed map[*replica]postponedCalls
 	rests     map[base.ShardID]coolDown
+	ended     atomic.Uint64 // the number of pauses so far, which any goroutine may read (T16)
 }
 
 // reservedShare is one worker's share of a Reservation. Only that worker changes it.
@@ -150,6 +152,7 @@ func (l *heldLeaders) resume(p *reservedShare) {
 		l.w.activate(r)
 	}
 	clear(l.acks)
+	l.ended.Add(1)
 	for r := range l.blocked {
 		if !l.has(r) {
 			delete(l.blocked, r)
