@@ -51,7 +51,7 @@ func (r *Reclaimer) planCuts(ctx context.Context, u usage, files int64) {
 
 func (r *Reclaimer) setCuts(files int64, sweepsAreComing bool) {
 	if sweepsAreComing || files < r.MostBlobFiles() {
-		r.sweeper.cuts.Store(new(r.sweeper.edges))
+		r.sweeper.cuts.Store(new(r.sweeper.edges.withKeyspaceTables()))
 	} else {
 		r.sweeper.cuts.Store(nil)
 	}
@@ -143,6 +143,30 @@ type edges [][]byte
 
 func (e edges) stripeOf(key []byte) int {
 	return sort.Search(len(e), func(i int) bool { return bytes.Compare(key, e[i]) < 0 })
+}
+
+// withKeyspaceTables adds the keys between the tables of each keyspace that is large enough to have an edge. Every write touches all of
+// its tables, so a file that spanned two of them would make compactions rewrite the older rows in between.
+func (e edges) withKeyspaceTables() edges {
+	all := slices.Clone(e)
+	for _, key := range e {
+		all = append(all, keyspaceTableStarts(key)...)
+	}
+	slices.SortFunc(all, bytes.Compare)
+	return slices.CompactFunc(all, bytes.Equal)
+}
+
+// keyspaceTableStarts returns where the current rows, the versions, the changes and the log of a row's keyspace begin, if it has one.
+func keyspaceTableStarts(key []byte) (starts edges) {
+	prefix := base.KeyspaceOf(key)
+	id, _, isRow := bytes.Cut(key[len(prefix):], []byte("/"))
+	if prefix == nil || !isRow {
+		return nil
+	}
+	for _, table := range []byte("cvxy") {
+		starts = append(starts, slices.Concat(prefix, id, []byte{'/', table}))
+	}
+	return starts
 }
 
 func (e edges) keysOf(i int) lsm.Range {

@@ -63,3 +63,14 @@ func TestCompactionsPostponeCopiesWhileThereIsTooMuchGarbage(t *testing.T) {
 		}
 	}
 }
+
+func TestFilesEndAtTheTablesOfAKeyspaceThatHasAnEdge(t *testing.T) {
+	const rows = "\x02_etcd/a/01234567/"
+	r := newReclaimer(t)
+	r.sweeper.edges = edges{[]byte("\x02_etcd/-/a"), []byte(rows + "v1"), []byte(rows + "v2"), []byte("\x02user/1/key")}
+	r.setCuts(0, true)
+	got := bytes.ReplaceAll(bytes.Join(*r.sweeper.cuts.Load(), []byte(" ")), []byte(rows), nil)
+	if string(got) != "\x02_etcd/-/a c v v1 v2 x y \x02user/1/key" {
+		t.Errorf("files end at %q", got)
+	}
+}
