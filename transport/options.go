@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/shardd/shardd/internal/rpc"
@@ -41,6 +42,7 @@ const ClientUserTimeout = serverPingTimeout
 func ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(rpc.NewCodec()),
+		experimental.BufferPool(&rpc.Buffers), // as in rpc.DialOptions
 		grpc.ReadBufferSize(rpc.IOBuffer),
 		grpc.WriteBufferSize(rpc.IOBuffer),
 		grpc.InitialWindowSize(rpc.StreamWindow),
