@@ -164,15 +164,15 @@ func (v *View) holds(ctx context.Context, c *etcdpb.Compare) (bool, error) {
 	keys, byValue := rows.KeyRange{Key: c.Key, End: c.RangeEnd}, c.Target == etcdpb.Compare_VALUE
 	ifEmpty := !byValue && satisfies(&rows.Entry{}, c)
 	if keys.Single() {
-		defer v.memory.Resize(v.memory.Size()) // the response does not keep the key
-		entries, err := v.collect(ctx, keys, v.revision(), 0, nil)
-		if err == nil && byValue {
-			err = v.load(ctx, entries)
-		}
-		if err != nil || len(entries) == 0 {
+		e, err := v.One(ctx, c.Key, v.revision())
+		if err != nil || !e.Live() {
 			return ifEmpty, err
 		}
-		return satisfies(entries[0], c), nil
+		if byValue {
+			defer v.memory.Resize(v.memory.Size()) // the response does not keep the value
+			err = v.load(ctx, []*rows.Entry{&e})
+		}
+		return satisfies(&e, c), err
 	}
 	s, all := scanner{v: v}, true
 	defer s.close()

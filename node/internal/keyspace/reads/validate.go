@@ -101,22 +101,18 @@ type writeSet struct {
 	deletes []rows.KeyRange
 }
 
-// addPuts adds keys, and reports whether one of them is put or deleted already. Like etcd, it overlooks a deletion that reaches
+// addPut adds a key, and reports whether it is put or deleted already. Like etcd, it overlooks a deletion that reaches
 // to the last key. One revision may therefore change a key more than once.
-func (w *writeSet) addPuts(keys map[string]bool) (overlap bool) {
-	for key := range keys {
-		if w.puts[key] || slices.ContainsFunc(w.deletes, func(r rows.KeyRange) bool { return !r.ToEnd() && r.Contains([]byte(key)) }) {
-			return true
-		}
-		w.puts[key] = true
-	}
-	return false
+func (w *writeSet) addPut(key []byte) (overlap bool) {
+	before := len(w.puts)
+	w.puts[string(key)] = true
+	return len(w.puts) == before || slices.ContainsFunc(w.deletes, func(r rows.KeyRange) bool { return !r.ToEnd() && r.Contains(key) })
 }
 
 // writesOf returns the writes of a branch, or reports that the branch puts a key that it also puts or deletes elsewhere. It takes
 // the operations in the order in which etcd checks them, so that the same transactions pass.
 func writesOf(ops []*etcdpb.RequestOp) (w writeSet, overlap bool) {
-	w.puts = map[string]bool{}
+	w.puts = make(map[string]bool, len(ops))
 	for _, op := range ops {
 		if d := op.GetRequestDeleteRange(); d != nil {
 			w.deletes = append(w.deletes, rows.KeyRange{Key: d.Key, End: d.RangeEnd})
@@ -129,14 +125,19 @@ func writesOf(ops []*etcdpb.RequestOp) (w writeSet, overlap bool) {
 			for key := range failure.puts { // only one branch runs, so both may put a key
 				success.puts[key] = true
 			}
-			if badSuccess || badFailure || w.addPuts(success.puts) {
+			if badSuccess || badFailure {
 				return w, true
+			}
+			for key := range success.puts {
+				if w.addPut([]byte(key)) {
+					return w, true
+				}
 			}
 			w.deletes = append(append(w.deletes, success.deletes...), failure.deletes...)
 		}
 	}
 	for _, op := range ops {
-		if p := op.GetRequestPut(); p != nil && w.addPuts(map[string]bool{string(p.Key): true}) {
+		if p := op.GetRequestPut(); p != nil && w.addPut(p.Key) {
 			return w, true
 		}
 	}
