@@ -57,7 +57,7 @@ type Keyspace struct {
 func (s *Service) newKeyspace(name string, stored rows.Tables, h *rows.Head) *Keyspace {
 	k := &Keyspace{service: s, name: name, birth: h.Birth, memory: s.memory.NewAccount(), users: s.newKnownUsers()}
 	k.ctx, k.close = context.WithCancel(s.ctx)
-	k.tail = tail.NewReader(tail.Config{Rows: stored, Replica: s.cfg.Replica, Head: k.head, Open: k.ctx})
+	k.tail = tail.NewReader(tail.Config{Rows: stored, Replica: s.cfg.Replica, Head: k.head, Open: k.ctx, Budget: &s.tails})
 	k.rows = stored.From(k.tail)
 	k.noteHead(h)
 

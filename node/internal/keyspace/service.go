@@ -63,7 +63,7 @@ type Config struct {
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
 	// CacheBytes bounds each of the five kinds of cached data: current rows, versions, recent changes, older changes and users.
-	// The counts of keys and the logins share as much again. The tails of the logs take at most twice as much.
+	// The counts of keys and the logins share as much again. The tails of the logs take about four times as much.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
@@ -97,6 +97,7 @@ type Service struct {
 	versions *versions.Cache
 	pages    *watch.Pages
 	indexes  *budget.Cache[uint64, *counts.Index]
+	tails    tail.Budget // of the readers, which also count those of the local sequencers
 	links    links
 	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
@@ -129,6 +130,7 @@ func New(cfg Config) *Service {
 		Current: sequencer.NewCache(cfg.CacheBytes), Tails: tail.Budget{Limit: 2 * int64(cfg.CacheBytes)},
 		NoRecoverySince: s.catalog.NoRecoverySince, Go: s.tasks.start, Clock: cfg.Clock, Logger: cfg.Logger,
 	}
+	s.tails.Limit = 2 * s.writers.Tails.Limit
 	s.pages = watch.NewPages(cfg.CacheBytes)
 	s.indexes = budget.NewCache[uint64, *counts.Index](cfg.CacheBytes / 2)
 	s.sessions = users.NewSessions(cfg.CacheBytes / 2)

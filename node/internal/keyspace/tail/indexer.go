@@ -38,7 +38,7 @@ const (
 	maxPointDeletes = 8192
 )
 
-// Budget bounds the tails of the sequencers of one node. It is safe for concurrent use.
+// Budget bounds the tails of the sequencers of one node, or those of its readers. It is safe for concurrent use.
 type Budget struct {
 	Limit int64
 	used  atomic.Int64
@@ -91,7 +91,7 @@ func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, budget *Budget) 
 	if c.Start == h.LogEnd {
 		return newIndexer(b.Rows, newTail(c), budget), nil
 	}
-	t, err := load(ctx, b.Rows, newTail(c), h.LogEnd)
+	t, err := load(ctx, b.Rows, newTail(c), h.LogEnd, nil)
 	switch {
 	case err != nil:
 		return nil, err

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
@@ -23,6 +24,8 @@ type Config struct {
 	Head func(context.Context) (*rows.Head, error)
 	// Open ends when the keyspace is closed. It has no scan owner, because all readers wait for the loading of the tail.
 	Open context.Context
+	// Budget is shared by the readers of all keyspaces. A read whose tail does not fit waits until enough of that is indexed.
+	Budget *Budget
 }
 
 // Reader is the rows.Source of one keyspace on one node. Its rows are at least as new as every head that it has been told of. It loads
@@ -36,13 +39,37 @@ type Reader struct {
 // keepFor is the age at which a tail is usually indexed. The next reader then trims it. After as long again without one, it is dropped.
 const keepFor = 2 * roundDelay
 
+// A read whose tail does not fit looks at the checkpoint every roomPoll, and gives up after roomTimeout.
+const roomPoll, roomTimeout = roundDelay / 20, 5 * roundDelay
+
 // shared is the newest state that one kind of readers knows.
 type shared struct {
 	loading *semaphore.Weighted
+	budget  *Budget
 
-	mu    sync.Mutex
-	state state
-	drop  *time.Timer
+	mu       sync.Mutex
+	state    state
+	drop     *time.Timer
+	reserved int64 // for the tail that is being loaded
+	charged  int64 // to the budget
+}
+
+// reserve sets the memory for the tail that is being loaded, if the budget allows that.
+func (s *shared) reserve(bytes int64) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if bytes > s.budget.share(s.charged) {
+		return false
+	}
+	s.reserved = bytes
+	s.chargeLocked()
+	return true
+}
+
+func (s *shared) chargeLocked() {
+	bytes := max(s.state.tail.Bytes(), s.reserved)
+	s.budget.used.Add(bytes - s.charged)
+	s.charged = bytes
 }
 
 // state describes a head. Its tail may be nil, or end before logEnd.
@@ -59,10 +86,11 @@ func (s state) loaded() bool {
 
 // NewReader returns a reader, which needs a head before it can read.
 func NewReader(cfg Config) *Reader {
-	r := &Reader{cfg: cfg}
-	r.linearizable.loading = semaphore.NewWeighted(1)
-	r.serializable.loading = semaphore.NewWeighted(1)
-	return r
+	return &Reader{
+		cfg:          cfg,
+		linearizable: shared{loading: semaphore.NewWeighted(1), budget: cfg.Budget},
+		serializable: shared{loading: semaphore.NewWeighted(1), budget: cfg.Budget},
+	}
 }
 
 // NoteHead tells the reader of a committed head. The tail is that of the head, or nil if the caller does not have it.
@@ -91,6 +119,7 @@ func (s *shared) note(h *rows.Head, t *Tail) {
 		s.state.aged = false
 		s.drop.Reset(keepFor)
 	}
+	s.chargeLocked()
 }
 
 func (s *shared) age() {
@@ -98,6 +127,7 @@ func (s *shared) age() {
 	defer s.mu.Unlock()
 	if s.state.aged {
 		s.state.tail = nil
+		s.chargeLocked()
 		return
 	}
 	s.state.aged = true
@@ -124,6 +154,7 @@ func (s *shared) extend(ctx context.Context, wanted state, load func(state) (*Ta
 	if newest.tail != wanted.tail && newest.tail != nil && newest.tail.end >= wanted.logEnd {
 		return newest, nil
 	}
+	defer s.reserve(0)
 	newest.tail, err = load(newest)
 	if err == nil {
 		s.note(nil, newest.tail)
@@ -149,12 +180,16 @@ func (r *Reader) source(ctx context.Context, mode router.ReadMode) (rows.Source,
 	if replica != nil {
 		s = r.serializable.get()
 		if s.logEnd != 0 { // even if the log has not grown, because a later checkpoint admits more replicas
-			s, err = r.serializable.extend(ctx, s, func(s state) (*Tail, error) { return r.loadAt(replica, s) })
+			s, err = r.serializable.extend(ctx, s, func(s state) (*Tail, error) { return r.loadAt(replica, s, &r.serializable) })
+		}
+		if errors.Is(err, errNoRoom) {
+			err = rows.ErrNotLocal
 		}
 	} else {
 		s = r.linearizable.get()
 		if !s.loaded() && mode != rows.AnyAge {
-			s, err = r.linearizable.extend(ctx, s, func(s state) (*Tail, error) { return r.load(ctx, s) })
+			giveUp := time.Now().Add(roomTimeout)
+			s, err = r.linearizable.extend(ctx, s, func(s state) (*Tail, error) { return r.loadOnceItFits(ctx, s, giveUp) })
 		}
 	}
 	if err != nil {
@@ -163,21 +198,33 @@ func (r *Reader) source(ctx context.Context, mode router.ReadMode) (rows.Source,
 	return (&shards{Config: &r.cfg, tail: s.tail, headVersion: s.version, serializable: replica}).source(), nil
 }
 
-func (r *Reader) loadAt(replica *rows.Replica, s state) (*Tail, error) {
-	return load(rows.WithReplica(r.cfg.Open, replica), r.cfg.Rows, s.tail, s.logEnd)
+func (r *Reader) loadAt(replica *rows.Replica, s state, into *shared) (*Tail, error) {
+	return load(rows.WithReplica(r.cfg.Open, replica), r.cfg.Rows, s.tail, s.logEnd, into.reserve)
+}
+
+func (r *Reader) loadOnceItFits(ctx context.Context, s state, giveUp time.Time) (*Tail, error) {
+	for {
+		t, err := r.load(ctx, s)
+		if !errors.Is(err, errNoRoom) || time.Now().After(giveUp) {
+			return t, err
+		}
+		if !ctxutil.Sleep(ctx, roomPoll) {
+			return nil, ctx.Err()
+		}
+	}
 }
 
 // load loads the tail of a state, from the local replica if that has its head.
 func (r *Reader) load(ctx context.Context, s state) (*Tail, error) {
 	if replica := r.cfg.Replica(r.cfg.Rows.HeadKey()); replica != nil && replica.Stamp >= s.version {
-		if t, err := r.loadAt(replica, s); err == nil {
+		if t, err := r.loadAt(replica, s, &r.linearizable); err == nil {
 			return t, nil
 		}
 	}
 	unowned, cancel := context.WithCancel(r.cfg.Open)
 	defer cancel()
 	defer context.AfterFunc(ctx, cancel)()
-	t, err := load(unowned, r.cfg.Rows, s.tail, s.logEnd)
+	t, err := load(unowned, r.cfg.Rows, s.tail, s.logEnd, r.linearizable.reserve)
 	if rows.IsDamage(err) || errors.Is(err, context.Canceled) {
 		if _, err := r.cfg.Head(ctx); err != nil { // the keyspace may have been deleted
 			return nil, err

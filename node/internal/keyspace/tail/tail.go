@@ -31,6 +31,7 @@ package tail
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -38,6 +39,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/router"
 )
 
 // write is a put or a delete of a row.
@@ -167,6 +169,9 @@ func (t *Tail) find(key []byte) *write {
 	return nil
 }
 
+// Has reports whether the tail has a write of a key without the prefix.
+func (t *Tail) Has(key []byte) bool { return t.find(key) != nil }
+
 // sorted returns the last write of each key.
 func (t *Tail) sorted() (all run) {
 	for _, r := range slices.Backward(t.runs) {
@@ -180,17 +185,24 @@ func Load(ctx context.Context, r rows.Tables, h *rows.Head) (*Tail, error) {
 	if h.LogEnd == 0 {
 		return nil, nil
 	}
-	return load(ctx, r, nil, h.LogEnd)
+	return load(ctx, r, nil, h.LogEnd, nil)
 }
 
-// load extends a tail, which may be nil, to at least the offset end. It also moves it to the present checkpoint.
-func load(ctx context.Context, r rows.Tables, t *Tail, end int64) (*Tail, error) {
+// errNoRoom means that a tail does not fit in its budget.
+var errNoRoom = fmt.Errorf("the node has no memory for the unindexed writes of the keyspace: %w", router.ErrOverloaded)
+
+// load extends a tail, which may be nil, to at least the offset end. It also moves it to the present checkpoint. Unless reserve is nil, it
+// must agree to the size of a longer tail.
+func load(ctx context.Context, r rows.Tables, t *Tail, end int64, reserve func(bytes int64) bool) (*Tail, error) {
 	for failedAt := uint64(0); ; {
 		c, err := readCheckpoint(ctx, r, t)
 		if err != nil {
 			return nil, err
 		}
 		t = t.From(c)
+		if reserve != nil && t.end < end && !reserve(t.Bytes()+end-t.end) {
+			return nil, errNoRoom
+		}
 		records, err := readRecords(ctx, r, t.end, end)
 		switch {
 		case err != nil:

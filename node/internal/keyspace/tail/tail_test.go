@@ -3,12 +3,15 @@ package tail
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"maps"
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/testutil"
@@ -19,6 +22,14 @@ import (
 
 // table is a rows.Source in memory.
 type table map[string]string
+
+func tableOf(b *rows.Batch) table {
+	stored := table{}
+	for _, step := range wire.Steps(b.Steps) {
+		stored[string(step.Key)] = string(step.Value)
+	}
+	return stored
+}
 
 func (m table) Get(_ context.Context, _ router.ReadMode, keys [][]byte) (found []wire.Row, _ error) {
 	for _, key := range keys {
@@ -95,10 +106,7 @@ func TestAGapInTheLogIsDamage(t *testing.T) {
 	record.Put(r.CurrentKey([]byte("k")), make([]byte, 2<<20))
 	b.PutCheckpoint(&rows.Checkpoint{Start: h.LogEnd})
 	b.PutRecord(&h, record.Steps, true)
-	stored := table{}
-	for _, step := range wire.Steps(b.Steps) {
-		stored[string(step.Key)] = string(step.Value)
-	}
+	stored := tableOf(b)
 	if whole := testutil.Result(Load(t.Context(), r.From(stored), &h))(t); len(whole.find([]byte("ck")).value) != 2<<20 {
 		t.Error("a record of three rows has not come back")
 	}
@@ -109,4 +117,63 @@ func TestAGapInTheLogIsDamage(t *testing.T) {
 			t.Errorf("without %q: %v", key, err)
 		}
 	}
+}
+
+// indexedLater is a log whose checkpoint moves to its end at some time.
+type indexedLater struct {
+	table
+	after table
+	at    time.Time
+}
+
+func (l *indexedLater) Get(ctx context.Context, mode router.ReadMode, keys [][]byte) ([]wire.Row, error) {
+	if time.Now().Before(l.at) {
+		return l.table.Get(ctx, mode, keys)
+	}
+	return l.after.Get(ctx, mode, keys)
+}
+
+func TestAReadWhoseTailDoesNotFitWaitsForTheIndexer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const size = 100 << 10
+		r, h := rows.New(nil, "a", 1), rows.Head{LogEnd: 1, RowVersion: 1}
+		key, record := r.CurrentKey([]byte("k")), r.NewRecord()
+		record.Put(key, make([]byte, size))
+		before, after := &rows.Batch{Rows: r}, &rows.Batch{Rows: r}
+		before.PutCheckpoint(&rows.Checkpoint{Start: h.LogEnd})
+		before.PutRecord(&h, record.Steps, true)
+		after.PutCheckpoint(&rows.Checkpoint{Start: h.LogEnd})
+		after.Put(key, make([]byte, size))
+
+		budget := &Budget{Limit: size * 5 / 2}
+		for i, c := range []struct {
+			indexedAfter, takes time.Duration
+			err                 error
+		}{
+			{time.Hour, 0, nil},
+			{time.Second, time.Second, nil},
+			{time.Hour, 2*keepFor - time.Second, nil}, // until the first reader has dropped its tail
+			{time.Hour, roomTimeout, errNoRoom},
+		} {
+			if c.err != nil {
+				budget.Limit = size
+			}
+			began := time.Now()
+			reader := NewReader(Config{
+				Rows:    r.From(&indexedLater{tableOf(before), tableOf(after), began.Add(c.indexedAfter)}),
+				Replica: func([]byte) *rows.Replica { return nil }, Open: t.Context(), Budget: budget,
+			})
+			reader.NoteHead(&h, nil)
+			found, err := reader.Get(t.Context(), rows.AtLeader, [][]byte{key})
+			if took := time.Since(began); !errors.Is(err, c.err) || took < c.takes || took > c.takes+roomPoll {
+				t.Fatalf("read %d took %s, and returned %v", i, took, err)
+			}
+			if err == nil && len(found[0].Value) != size {
+				t.Errorf("read %d has %d bytes", i, len(found[0].Value))
+			}
+		}
+		if budget.Used() != 0 {
+			t.Errorf("idle readers keep %d bytes", budget.Used())
+		}
+	})
 }
