@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testutil"
@@ -312,6 +314,91 @@ func TestABackupHasTheWritesThatAreOnlyInTheLog(t *testing.T) {
 				t.Errorf("%s has %v", name, got)
 			}
 		}
+	})
+}
+
+func TestAnArchiveAndAStandbyHaveTheWritesThatAreOnlyInTheLog(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		p := startSplitEtcd(t, 1, func(c *Config) {
+			c.Settings.Backup = storage.access
+			c.Settings.ArchiveInterval = time.Second
+		})[0]
+		source, standby := storage.connect(t, []*proc{p.proc}), storage.startCluster(t, "s", 1, 1, nil)
+		p.mustPut("deleted", "", 0)
+		schedule := continuousSchedule()
+		schedule.Spec.StartKey, schedule.Spec.EndKey = nil, nil
+		source.startArchive(schedule)
+		testutil.Result(standby.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, Follow: true}, nil))(t)
+		p.deleteKeys("deleted", "")
+
+		// Steady writes leave a tail at nearly any restore point. Each adds a key, so a lost one leaves a gap or damage.
+		writing, stop := context.WithCancel(t.Context())
+		var writer sync.WaitGroup
+		defer writer.Wait()
+		defer stop()
+		var written atomic.Int64
+		writer.Go(func() {
+			for ctxutil.Sleep(writing, 13*time.Millisecond) {
+				if err := p.tryPut(fmt.Sprint("m", written.Load()), "v"); err != nil {
+					t.Error(err)
+				}
+				written.Add(1)
+			}
+		})
+		source.awaitPoint()
+		least := written.Load()
+		at := timeOfPoint(source.awaitPoint())
+		eventually(t, "the standby has records of the log", func(context.Context) error {
+			if stored := inTables(standby.procs[0].rowsBelow(base.KeyspacePrefix(testKeyspace)), "y"); len(stored) <= 2 {
+				return fmt.Errorf("it has only %v", stored)
+			}
+			return nil
+		})
+		testutil.Result(standby.admin.Promote(testContext(t), false))(t)
+		stop()
+		fresh := storage.startCluster(t, "f", 1, 1, nil).procs[0]
+		fresh.mustRestore(&pb.RestoreRequest{Url: s3URL, At: at})
+		for _, copied := range []*proc{standby.procs[0], fresh} {
+			got := copied.contents(testKeyspace)
+			for i := range max(len(got), int(least)) {
+				if got[fmt.Sprint("m", i)] != "v" {
+					t.Fatalf("%s lacks key %d: %v", copied.name, i, got)
+				}
+			}
+			copied.putInKeyspace("later")
+			copied.wantSoundKeyspace(testKeyspace, int64(len(got)+1))
+		}
+	})
+}
+
+func TestTheSweepMakesRoomOnADiskThatIsTooFullForTheTail(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startSplitEtcd(t, 1, smallDiskLimits)
+		p := ps[0]
+		for range 10 {
+			p.mustPut("m", "indexed", 0)
+		}
+		p.awaitIndex()
+		p.Disk().SetFree(7 << 20)
+		for p.tryPut("m", "logged") == nil { // until the store has measured its disk
+			time.Sleep(70 * time.Millisecond)
+		}
+		_, revision := p.countKeys()
+		testutil.Result(p.Compact(testContext(t), &etcdpb.CompactionRequest{Revision: revision}))(t)
+		awaitRows := func(changes int, hasRecords bool) {
+			eventually(t, "the sweep", func(context.Context) error {
+				if stored := p.rowsByTable(); stored["v"] != 1 || stored["x"] != changes || (stored["y"] > 2) != hasRecords {
+					return fmt.Errorf("the rows are %v", stored)
+				}
+				return nil
+			})
+		}
+		awaitRows(0, true)
+		p.wantValue("m", "logged")
+		setFreeSpace(ps, 1<<30, engine.SpaceOK)
+		awaitRows(1, false)
+		p.wantSoundKeyspace(testKeyspace, 1)
 	})
 }
 

@@ -142,7 +142,11 @@ func (g *group) prepare() {
 		writes = b.Rows.NewRecord()
 	}
 	if g.sent >= s.pausedUntil {
-		if err := g.sweep(s.host.Open, writes); err != nil {
+		deletions := writes
+		if s.sweepsPastLog() {
+			deletions = b
+		}
+		if err := g.sweep(s.host.Open, deletions); err != nil {
 			s.pausedUntil = g.sent + failurePause
 			s.host.Logger.Debug("cannot sweep a keyspace; will retry", "keyspace", s.host.Name, "err", err)
 		}
@@ -166,7 +170,7 @@ func (g *group) prepare() {
 	g.write(writes)
 	g.offsets = b.PutRecord(&g.head, writes.Steps, slices.ContainsFunc(g.evaluated, func(e evaluated) bool { return e.addsData }))
 	g.tail, _ = g.tail.Append(writes.Steps) // encoded here
-	g.open = len(g.offsets) > 0 && len(g.leases) == 0 && g.users == nil
+	g.open = len(g.offsets) > 0 && len(g.leases) == 0 && g.users == nil && !s.sweepsPastLog()
 }
 
 // send commits a group. If the group changes nothing, send only confirms that the state on which it was evaluated is still the present

@@ -2,10 +2,12 @@ package sequencer
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/router"
 )
 
 // A compaction only sets a number in the head. The sweep then follows the change rows with two cursors, and deletes rows in the
@@ -74,7 +76,7 @@ func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 	if !ok {
 		return nil
 	}
-	if s.log.failure != nil { // the clients need the room in the tail
+	if s.log.failure != nil && !s.sweepsPastLog() { // the clients need the room in the tail
 		return s.log.whyStuck()
 	}
 	compacted := s.head.Compacted
@@ -93,6 +95,12 @@ func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 		return nil
 	}
 	changes := w.ahead[:min(limit, len(w.ahead))]
+	if s.sweepsPastLog() {
+		changes = s.indexedChanges(changes)
+		if len(changes) == 0 {
+			return s.log.whyStuck()
+		}
+	}
 	var deleted [][]byte
 	for _, c := range changes {
 		if !c.Live() && c.At.Rev < compacted {
@@ -110,6 +118,23 @@ func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 		g.swept.changes++
 	}
 	return nil
+}
+
+// sweepsPastLog reports whether the sweep deletes rows in their shards although there is a log. It does so while a full disk stops the
+// indexer, which may need the very space that the sweep frees.
+func (s *sequencer) sweepsPastLog() bool {
+	return errors.Is(s.log.failure, router.ErrDiskFull) && len(s.flights) == 0
+}
+
+// indexedChanges returns the changes before the first one in the tail. The indexer would bring the rows of a later one back.
+func (s *sequencer) indexedChanges(changes []*rows.Change) []*rows.Change {
+	r := s.keys.Rows
+	for i, c := range changes {
+		if s.log.proposed.Has(r.ChangeKey(c.At)[len(r.Prefix):]) {
+			return changes[:i]
+		}
+	}
+	return changes
 }
 
 // sweepChange moves the cursors past one change.
