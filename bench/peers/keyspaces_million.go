@@ -6,10 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sync/errgroup"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 )
@@ -77,6 +79,8 @@ func millionCells(ctx context.Context, all [2]*objects) (cells []comparison) {
 		}
 	}
 	add("get", "uniform gets", (*objects).get, manyClients, 16, 1)
+	add("warm-get", "uniform gets once each node has read all values", (*objects).get, manyClients)
+	cells[len(cells)-1].prepare = sync.OnceValue(func() error { return errors.Join(all[0].warm(ctx), all[1].warm(ctx)) })
 	add("put", "uniform puts", (*objects).put, 1, 16, manyClients)
 	add("update", "Kubernetes' update", (*objects).update, manyClients)
 	return append(cells, comparison{
@@ -90,13 +94,32 @@ func millionCells(ctx context.Context, all [2]*objects) (cells []comparison) {
 	})
 }
 
+// warm makes each node read all values. It compares them, which costs less than a list.
+func (o *objects) warm(ctx context.Context) error {
+	var nodes errgroup.Group
+	for _, endpoint := range o.db.clients[0].Endpoints() {
+		nodes.Go(func() error {
+			db, err := openEtcd([]string{endpoint}, 1)
+			if err != nil {
+				return err
+			}
+			for i := 0; i < len(o.state) && err == nil; i += namespaceKeys {
+				notEmpty := clientv3.Compare(clientv3.Value(objectKey(i)), "!=", "").WithRange(objectKey(i + namespaceKeys))
+				_, err = db.client().Txn(ctx).If(notEmpty).Commit()
+			}
+			return errors.Join(err, db.close())
+		})
+	}
+	return nodes.Wait()
+}
+
 // compactAll deletes all history.
 func (o *objects) compactAll(ctx context.Context) error {
 	o.compactTo = 0
 	return o.compact(ctx)
 }
 
-// measureGrowth doubles a keyspace on one node three times, and prints the costs of Kubernetes' requests at each size. It has no
+// measureGrowth grows a keyspace on one node, and prints the costs of Kubernetes' requests at three sizes. It has no
 // baseline, because etcd does not reach these sizes.
 func (r *keyspacesRun) measureGrowth(ctx context.Context, dir string) (err error) {
 	s := &side{system: &system{}}
@@ -114,7 +137,7 @@ func (r *keyspacesRun) measureGrowth(ctx context.Context, dir string) (err error
 	fmt.Println("\n| GiB | shards | CPU us: loaded key | get | listed key | update in the mix | updates/s | their p99 ms | MiB of memory |")
 	fmt.Println("|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
 	d := cmp.Or(r.Duration, 5*time.Second)
-	for gib := r.GiB / 8; gib <= r.GiB; gib *= 2 {
+	for gib := r.GiB / 16; gib <= r.GiB; gib *= 4 {
 		loaded := len(o.state)
 		o.state = append(o.state, make([]objectState, int(gib*(1<<30)/largeBytes)-loaded)...)
 		var costs turnResults

@@ -72,6 +72,23 @@ func (l *rangeLoad) checkCounts() error {
 	return nil
 }
 
+func (l *rangeLoad) turn(ctx context.Context, clients int, d time.Duration, t *samples) (float64, error) {
+	rate, err := t.turn(clients, d, func(c int) error { return l.step(ctx, l.clientOf(c)) })
+	return rate, cmp.Or(err, l.checkCounts())
+}
+
+// measureFirstRanges lets many clients begin together, before any node has counted the keys. That cannot be repeated.
+func (r *keyspacesRun) measureFirstRanges(ctx context.Context, sides pair, loads [2]*rangeLoad) error {
+	var results [2]turnResults
+	for i, s := range sides {
+		if err := results[i].add(ctx, s, func(t *samples) (float64, error) { return loads[i].turn(ctx, manyClients, time.Second, t) }); err != nil {
+			return fmt.Errorf("the first ranges of %s: %w", s.name, err)
+		}
+	}
+	r.printRow(comparison{cell: "range-first", title: fmt.Sprintf("the first second of ranges, %d clients, once", manyClients), format: "%.0f/s"}, results)
+	return nil
+}
+
 func (r *keyspacesRun) measureRanges(ctx context.Context, dir string) error {
 	return r.withSides(ctx, dir, 1, nil, func(sides pair) error {
 		keys := r.Keys / 2
@@ -80,13 +97,14 @@ func (r *keyspacesRun) measureRanges(ctx context.Context, dir string) error {
 			return err
 		}
 		loads := [2]*rangeLoad{{objects: all[0]}, {objects: all[1]}}
+		if err := r.measureFirstRanges(ctx, sides, loads); err != nil {
+			return err
+		}
 		return r.compare(ctx, sides, comparison{
 			cell: "range", title: fmt.Sprintf("ranges with a limit over %d keys, 5 %% inserts, %d clients", keys, rangeClients),
 			format: "%.0f/s", duration: 3 * time.Second,
 			turn: func(side int, d time.Duration, t *samples) (float64, error) {
-				l := loads[side]
-				rate, err := t.turn(rangeClients, d, func(c int) error { return l.step(ctx, l.clientOf(c)) })
-				return rate, cmp.Or(err, l.checkCounts())
+				return loads[side].turn(ctx, rangeClients, d, t)
 			},
 		})
 	})
