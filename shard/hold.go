@@ -24,7 +24,7 @@ import (
 //
 // A pause stops a leader at its commit index. It does not wait for the entries in flight, because one slow disk would then keep all
 // shards paused. Instead the leader delays the acknowledgements of those entries, which looks to Raft like a slow network. Nobody
-// can have seen an entry that its leader has not committed, so such writes take effect after the cut.
+// can have seen an entry that its leader has not committed, so such writes take effect after the cut. The exception is an Intent.
 
 const (
 	// MaxHold is the longest time for which a write waits, however many pauses overlap.
@@ -71,6 +71,7 @@ type reservedShare struct {
 type reservedLeader struct {
 	r       *replica
 	term    uint64
+	intents uint64 // the cut must include this index (T16)
 	held    HeldShard
 	written bool // it is in reservedShare.written
 }
@@ -288,10 +289,11 @@ type HeldShard struct {
 // a shard's only voter follows its disk without any acknowledgement.
 func pauseIndex(r *replica) uint64 { return r.worker.rn.BasicStatus().Commit }
 
-// describe notes a leader's state at an index. It fails unless the replica has applied exactly that index, and serves its range.
+// describe notes a leader's state at an index. It fails unless the replica has applied exactly that index with all its intents, and
+// serves its range.
 func (l *reservedLeader) describe(index uint64) bool {
 	r := l.r
-	if !leadsHere(r) || r.applied.Load() != index || r.frozen.Load() != nil {
+	if !leadsHere(r) || r.applied.Load() != index || index < l.intents || r.frozen.Load() != nil {
 		return false
 	}
 	h := HeldShard{Desc: r.desc.Load(), Index: index, Stamp: r.appliedState().Stamp, Parts: r.locks.Load().parts()}

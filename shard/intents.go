@@ -22,6 +22,7 @@ import (
 //   - Writers wait in the lock queue. But the queue does not know the plain writes that are already in flight, and neither a new
 //     leader nor a read snapshot knows the intent. So the worker refuses to propose the batch if a conflicting entry, an election or a
 //     write pause has come in between (T16).
+//   - A write pause leaves out the entries in flight. So a reservation waits for the intents that are proposed, and admits no others.
 //
 // The owner must call either Commit or Release.
 type Intent struct {
@@ -66,7 +67,7 @@ const (
 	// follows a transaction, and lack the transaction.
 	barForFollowers = 3 * time.Second
 	// barForReaders lets a scan find its range free, and a reader of the past finish its probes.
-	barForReaders = 250 * time.Millisecond
+	barForReaders = wire.ProbeBarsIntents
 )
 
 // intentBars says until when shards take no new intents. Shards share the elements, so that a replica needs no memory for this.
@@ -190,7 +191,7 @@ func (w *worker) admitsIntent(r *replica, req *WriteRequest, ops []byte, term, s
 	req.Deadline = math.MaxInt64 // the keys stay locked as long as the entry may commit
 	undisturbed := in.term == term && in.pauses == w.holds.ended.Load() && link == locksOf(r).intents.proposed
 	aboveFloor := stamp > in.floor || r.appliedState().Stamp >= in.floor
-	return undisturbed && aboveFloor && !in.conflictsWith(ops)
+	return undisturbed && aboveFloor && !w.holds.isReserved(r) && !in.conflictsWith(ops)
 }
 
 func (in *Intent) conflictsWith(ops []byte) bool {
@@ -222,6 +223,14 @@ func (r *replica) linkEntry(ops []byte, term uint64) *logLink {
 	}
 	l.intents.proposed = link
 	return link
+}
+
+// intentsIndex returns an index up to which a leader's log has all intents that are proposed and not applied, or 0. It runs on the worker.
+func (r *replica) intentsIndex() uint64 {
+	if t := r.locks.Load().openIntents(); t == nil || len(t.open) == 0 {
+		return 0
+	}
+	return r.lastIndex()
 }
 
 // openIntents returns the present table. l may be nil, and the result is then.

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"context"
 	"math"
 	"testing"
 	"time"
@@ -81,6 +82,11 @@ func TestAnIntentThatWasNotRespectedDoesNotCommit(t *testing.T) {
 			c.put(lockedShard, "c", string(make([]byte, maxChainBytes)))
 			return c.commit(in, 0)
 		},
+		"a reservation": func(c lockTest) wire.Code {
+			res, _ := c.reserve(c.leader(lockedShard))
+			defer res.end()
+			return c.commit(c.tryIntent("b"), 0)
+		},
 		"a read of a later version": func(c lockTest) wire.Code { return c.commit(c.tryIntent("b"), math.MaxInt64) },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -90,5 +96,50 @@ func TestAnIntentThatWasNotRespectedDoesNotCommit(t *testing.T) {
 			}
 			c.mustGet(lockedShard, "b", "old")
 		})
+	}
+}
+
+// Another shard of the cut may have a write that follows the transaction, so the cut cannot leave the transaction out.
+func TestACutIncludesAnIntentInFlightOrFails(t *testing.T) {
+	for _, acknowledged := range []bool{true, false} {
+		c := newIntentTest(t)
+		lead := c.leader(lockedShard)
+		deliverAcks := c.holdMessages(lead)
+		result := c.tryIntent("b").Commit(0, time.Hour)
+		c.settle()
+
+		res, added := reserved{c.cluster, lead.store.Reserve()}, make(chan error, 1)
+		waiting, giveUp := context.WithCancel(t.Context())
+		defer giveUp()
+		go func() {
+			_, _, err := res.res.Add(waiting, allUserKeys())
+			added <- err
+		}()
+		r := lead.store.replicas.serving(lockedShard)
+		for reserved := false; !reserved; {
+			_ = c.withoutTicks(func(ctx context.Context) error {
+				return lead.store.holds.onReplicas(ctx, []*replica{r}, func(w *worker, _ int) { reserved = w.holds.isReserved(r) })
+			})
+		}
+		if acknowledged {
+			deliverAcks()
+		} else {
+			giveUp()
+		}
+		var held []HeldShard
+		err := c.withoutTicks(func(ctx context.Context) (err error) {
+			<-added
+			held, err = res.res.Pause(ctx, nil)
+			return err
+		})
+		res.end()
+		if (err == nil) != acknowledged {
+			t.Fatalf("acknowledged %t: the pause returns %v", acknowledged, err)
+		}
+		if acknowledged {
+			if version := receive(c.until, "the result of the intent", result).Arg; len(held) != 1 || held[0].Stamp != version {
+				t.Errorf("paused at %+v, want version %d", held, version)
+			}
+		}
 	}
 }

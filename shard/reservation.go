@@ -82,6 +82,7 @@ func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard,
 		return nil, 0, nil
 	}
 	shards, rests := make([]HeldShard, len(replicas)), make([]time.Duration, len(replicas))
+	intents := make([]uint64, len(replicas))
 	if err := res.store.holds.onReplicas(ctx, replicas, func(w *worker, i int) {
 		r, p := replicas[i], res.shareOf(w)
 		if p == nil || p.paused || !w.holds.mayReserve(p, r) {
@@ -93,6 +94,8 @@ func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard,
 			p.leaders[r] = l
 		}
 		l.term = r.lead.Load().term
+		l.intents = r.intentsIndex()
+		intents[i] = l.intents
 		// The caller may get only one of two results for a shard. Pause then tells it what counts.
 		if again || !l.describe(pauseIndex(r)) {
 			l.held = HeldShard{Desc: r.desc.Load()}
@@ -102,6 +105,7 @@ func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard,
 	}); err != nil {
 		return nil, 0, err
 	}
+	res.store.holds.awaitIndexes(ctx, replicas, func(i int) uint64 { return intents[i] })
 	return slices.DeleteFunc(shards, func(h HeldShard) bool { return h.Desc == nil }), slices.Max(rests), nil
 }
 

@@ -38,6 +38,9 @@ const (
 	RenewalKeeps = 10 * time.Second
 )
 
+// ProbeBarsIntents is for how long after a probe a shard's transactions use two-phase commit, whose versions follow their serial order.
+const ProbeBarsIntents = 250 * time.Millisecond
+
 // FirstRenewal is the time after which a reader first renews. It comes early, because a busy node may lack the memory for all of
 // ProbeKeeps. The later pauses double at most.
 const FirstRenewal = ProbeKeeps / 12
