@@ -159,7 +159,13 @@ func (db *DB) openPast(ctx context.Context, s *state, key lineKey) (err error) {
 	}
 	if err == nil {
 		s.spans = spans
+		began := time.Now()
 		s.past, err = db.router.OpenPast(ctx, spans, key.purpose == forView)
+		// After slow probes, the state may have a write and lack a transaction that has read the row before.
+		if err == nil && key.purpose == forTrial && !s.past.Exact && time.Since(began) >= wire.ProbeBarsIntents {
+			s.past.Close()
+			s.past, err = nil, router.ErrUnsettled
+		}
 	}
 	if errors.Is(err, ErrDenied) || (key.purpose != forRead && errors.Is(err, context.DeadlineExceeded)) {
 		db.states.failure.Store(&probeFailure{key, err, time.Now().Add(failureLasts)})

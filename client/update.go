@@ -225,7 +225,7 @@ func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return d
 // every write that was acknowledged before the call. It may read any amount until ctx ends, and no writer waits for it. If ctx has no
 // deadline, WithTimeout applies to each request. Read first contacts every shard of the Range, so choose a narrow one.
 //
-// Read sees whole transactions, and with each of them all writes that it has read or replaced. But unlike View, it is not strictly
+// Read sees whole transactions, and with each of them all writes that it has read or replaced. But unlike View, it is not
 // serializable. Of two other writes that are both made after the call and before fn starts, it may see only the later one.
 //
 // The nodes keep the rows that are replaced meanwhile, first in memory and then on disk. A read of such a row fails with ErrSnapshotLost
