@@ -170,7 +170,12 @@ func TestShardsOutliveAZoneAndSpreadOverTheZonesAgain(t *testing.T) {
 		c.mustServe("without a zone")
 		c.start(lost, at).ready()
 		c.running[lost] = c.running[lost][2:]
-		c.awaitPlacement(at, oneInEach)
+		c.awaitPlacement(at, func(shard uint64) []string {
+			if shard == uint64(base.MetaShard) { // the cluster now has seven members, until the decommission
+				return slices.Sorted(slices.Values([]string{lost, other, other, "c", "c"}))
+			}
+			return oneInEach(shard)
+		})
 
 		resp, err := at.admin().DecommissionNode(testContext(t), &pb.DecommissionNodeRequest{NodeId: uint64(c.running[other][0].store())})
 		if err != nil {
