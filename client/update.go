@@ -230,7 +230,7 @@ func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return d
 //
 // The nodes keep the rows that are replaced meanwhile, first in memory and then on disk. A read of such a row fails with ErrSnapshotLost
 // if its node has failed, has given up the shard, or has run out of room. Read uses a Snapshot instead if the cluster is below version 6,
-// if the client may read only a part of the Range, or if the clocks of busy shards differ by more than about 100 ms.
+// if the client may read only a part of the Range, or if wrong clocks or very fast writes keep it from starting for about 100 ms.
 func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
 	ctx, ob := r.db.observer.start(ctx, "read")
 	defer ob.end(&err)

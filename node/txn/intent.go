@@ -12,6 +12,8 @@ import (
 // A transaction that writes only one shard, which this node leads, needs no two-phase commit (T15 to T17). Lock: its keys there get a
 // shard.Intent. Recheck: the leaders of the other shards repeat its reads, and log nothing. Commit: the rest is a plain batch. A crash
 // in between leaves nothing to recover. Nothing here waits for a lock. The batch then uses two-phase commit, which knows how to.
+//
+// This takes reading eight keys and changing one from 1.09 to 0.50 of etcd's CPU time (peers atomic --only cost).
 
 // recheckTimeout bounds the time for which a silent shard keeps the keys of an intent locked.
 const recheckTimeout = basePatience / 2
