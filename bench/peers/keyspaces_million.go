@@ -119,7 +119,7 @@ func (o *objects) compactAll(ctx context.Context) error {
 	return o.compact(ctx)
 }
 
-// measureGrowth grows a keyspace on one node, and prints the costs of Kubernetes' requests at three sizes. It has no
+// measureGrowth doubles a keyspace on one node three times, and prints the costs of Kubernetes' requests at each size. It has no
 // baseline, because etcd does not reach these sizes.
 func (r *keyspacesRun) measureGrowth(ctx context.Context, dir string) (err error) {
 	s := &side{system: &system{}}
@@ -137,7 +137,7 @@ func (r *keyspacesRun) measureGrowth(ctx context.Context, dir string) (err error
 	fmt.Println("\n| GiB | shards | CPU us: loaded key | get | listed key | update in the mix | updates/s | their p99 ms | MiB of memory |")
 	fmt.Println("|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
 	d := cmp.Or(r.Duration, 5*time.Second)
-	for gib := r.GiB / 16; gib <= r.GiB; gib *= 4 {
+	for gib := r.GiB / 8; gib <= r.GiB; gib *= 2 {
 		loaded := len(o.state)
 		o.state = append(o.state, make([]objectState, int(gib*(1<<30)/largeBytes)-loaded)...)
 		var costs turnResults
