@@ -30,6 +30,8 @@ const (
 	sourceWait = 3 * time.Second
 	// maxQueuedAhead is how many waiting snapshots make a follower refuse another, because the leader's log grows meanwhile.
 	maxQueuedAhead = 16
+	// maxQueuedFor is how long a snapshot may wait for a slot at a follower.
+	maxQueuedFor = time.Minute
 	// reportEvery is how often a follower reports its progress, and delegateSilence how long the leader waits for a report.
 	reportEvery     = 250 * time.Millisecond
 	delegateSilence = sourceWait + 2*time.Second
@@ -100,6 +102,9 @@ func (s *Service) askFollower(j *job, follower base.StoreID) error {
 		silence.Reset(delegateSilence)
 		advances := j.mirror(resp)
 		now := s.cfg.Clock.Boot()
+		if Phase(resp.Phase) == Waiting && resp.Declined == nil && j.meter.spent()[Waiting] > maxQueuedFor {
+			return fmt.Errorf("%w: no slot for %s", ErrTimeout, maxQueuedFor)
+		}
 		if advances {
 			moved = now
 		} else if now-moved > s.cfg.Timeouts.ReserveWait+delegateSilence {

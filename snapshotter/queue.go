@@ -72,6 +72,13 @@ func (q *queue) next(now time.Duration) (ready, ended []*job, wait time.Duration
 		return cmp.Or(cmp.Compare(b.req.Priority, a.req.Priority), cmp.Compare(a.seq, b.seq))
 	})
 	q.mu.waiting = slices.DeleteFunc(q.mu.waiting, func(j *job) bool {
+		if j.ctx.Err() != nil { // its leader has ended the call
+			if q.mu.current[j.key] == j {
+				delete(q.mu.current, j.key)
+			}
+			ended = append(ended, j)
+			return true
+		}
 		if j.notBefore > now {
 			wait = min(wait, j.notBefore-now)
 			return false

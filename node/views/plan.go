@@ -30,7 +30,7 @@ const (
 	// maxLocatedBytes bounds the shards of other parts that a node keeps for one view. Each takes shardOverhead beyond its encoding.
 	maxLocatedBytes = 256 << 10
 	shardOverhead   = 200
-	// routeTimeout is how long a search for a shard waits for the meta shard before it asks all nodes (L3).
+	// routeTimeout is how long a search for a shard waits for the meta shard, and for the replicas, before it asks all nodes (L3).
 	routeTimeout = 250 * time.Millisecond
 	// gatherAtOnce bounds the parts that are in flight while a node puts a plan together.
 	gatherAtOnce = 100
@@ -210,7 +210,10 @@ func (s *Service) locate(ctx context.Context, p *plan, span wire.Span, reverse b
 		}
 		return sh != nil
 	}
-	err := s.fetch(ctx, s.routedNodes(ctx, span, reverse), req, take)
+	routed := s.routedNodes(ctx, span, reverse)
+	brief, cancel := context.WithTimeout(ctx, routeTimeout)
+	defer cancel()
+	err := s.fetch(brief, routed, req, take)
 	if err != nil {
 		err = s.fetch(ctx, s.holders(p), req, take)
 	}

@@ -52,7 +52,7 @@ func (f failures) status(id string, nodes int) error {
 		texts = append(texts[:maxNamedFailures], strconv.Itoa(more)+" more nodes have failed")
 	}
 	if nodes == 0 {
-		return status.Errorf(codes.NotFound, "view %s: %s", id, strings.Join(texts, "; "))
+		return status.Errorf(codes.NotFound, "view %s: %s", id, cmp.Or(strings.Join(texts, "; "), "no node has a copy of one of its shards"))
 	}
 	return status.Errorf(codes.Unavailable, "no copy of view %s can be reached: %s", id, strings.Join(texts, "; "))
 }

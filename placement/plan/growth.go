@@ -106,8 +106,10 @@ func (g Growth) Sizes() (split, merge uint64) {
 // Operators returns Config.Operators for a cluster in which nobody has set it.
 func (g Growth) Operators() int { return max(defaultOperators, operatorsPerStore*g.stores) }
 
-// Boundaries returns Config.Boundaries.
-func (g Growth) Boundaries() int { return g.Operators() / 2 }
+// Boundaries returns Config.Boundaries for a limit on operators. It grows to at most half of that, which leaves room for repairs.
+func (g Growth) Boundaries(operators int) int {
+	return max(defaultOperators, min(g.Operators(), operators)) / 2
+}
 
 // String says why the split size is what it is.
 func (g Growth) String() string {

@@ -223,7 +223,7 @@ func (p *Policy) PlanConfig() plan.Config {
 	l := p.limits()
 	own := p.node.Split.WithDefaults()
 	cfg := plan.Config{
-		Rules: p.forPlan, Operators: int(l.Operators), Boundaries: p.growth.Boundaries(), StoreSnapshots: int(l.NodeSnapshots),
+		Rules: p.forPlan, Operators: int(l.Operators), Boundaries: p.growth.Boundaries(int(l.Operators)), StoreSnapshots: int(l.NodeSnapshots),
 		StoreTransfers: int(l.NodeTransfers), DownAfter: l.DownAfter, SplitBytes: l.SplitBytes,
 		SplitRequests: uint64(l.SplitRequests), SplitByteRate: uint64(neverIfNegative(own.RequestBytes)),
 		SplitCPUMicros: uint64(neverIfNegative(own.CPUMicros)), MergeBytes: l.MergeBytes, MergeAge: l.MergeAge, Off: p.pausedParts(),
