@@ -21,7 +21,7 @@ import (
 	"github.com/shardd/shardd/node/console"
 )
 
-const largeNodes, largeShards, lostNode, spareNode = 30, 10_000, 4, 1
+const largeNodes, largeShards, lostNode, spareNode = 102, 10_000, 4, 1
 
 // Stages of the generated cluster.
 const (
@@ -195,7 +195,7 @@ func (g generated) Invoke(_ context.Context, method string, req, reply any, _ ..
 	return nil
 }
 
-func TestThirtyNodesAndTenThousandShards(t *testing.T) {
+func TestAHundredNodesAndTenThousandShards(t *testing.T) {
 	g := generated{self: 1, stage: new(atomic.Int32)}
 	c, mux := console.New(console.Config{Backend: g}), http.NewServeMux()
 	for _, r := range c.Routes() {
@@ -207,10 +207,14 @@ func TestThirtyNodesAndTenThousandShards(t *testing.T) {
 
 	p := openTab(t, server.URL)
 	p.shows("#verdict", "Healthy")
+	p.shows("#zones", "34 of 34")
+	p.holds(`!document.querySelector('.node')`)
+	p.shoot("large zones")
+	p.find("#zones a").MustClick()
 	p.shows(".node", markup)
-	p.holds(`[...document.querySelectorAll('.node canvas')].filter(c => c.height > 60).length === args[0]`, largeNodes)
+	p.holds(`[...document.querySelectorAll('.node canvas')].filter(c => c.height > 20).length === args[0]`, largeNodes)
 	p.shows("#missing", `n2 \(restarted`)
-	p.shoot("30 map")
+	p.shoot("large map")
 	p.find("#chart-writes").MustHover()
 	p.shows("#tip", `median [\d.]+ ms[^]*p99 [\d.]+ ms`)
 	t.Logf("drawing the map takes %.0f ms at best", p.MustEval(`async () => {
@@ -221,7 +225,10 @@ func TestThirtyNodesAndTenThousandShards(t *testing.T) {
 	g.stage.Store(nodeLost)
 	p.shows("#verdict", "of 10000 shards have a replica down")
 	p.shows("#page", "shards in trouble")
-	p.shoot("30 dead")
+	p.find("#zones a").MustClick()
+	p.holds(`document.querySelectorAll('.node').length === 1`)
+	p.shoot("large dead")
+	p.find("#zones a").MustClick()
 	g.stage.Store(healed)
 	p.shows("#activity", "from n4 to n1 · "+markup)
 	p.holds("flights > 0")
@@ -229,14 +236,17 @@ func TestThirtyNodesAndTenThousandShards(t *testing.T) {
 	p.search("s10000")
 	p.shows("#panel", "user/10000[^]*older release")
 	p.escape()
+	p.visit("health")
+	p.shows("#page", `The other \d+ checks pass`)
+	p.shoot("large health")
 	p.visit("heat")
 	p.find("#heat").MustHover()
 	p.shows("#tip", "requests per second[^]*user/04")
-	p.shoot("30 heat")
+	p.shoot("large heat")
 	p.visit("jobs")
 	p.shows(".job", "80.0 MiB of 200.0 MiB[^]*shardctl jobs cancel j7")
-	p.shoot("30 jobs")
+	p.shoot("large jobs")
 	p.visit("backups")
 	p.shows("#page", "backup is 2 h old[^]*running[^]*3,100 of 10,000 shards[^]*1.2 TiB[^]*AccessDenied")
-	p.shoot("30 backups")
+	p.shoot("large backups")
 }
