@@ -110,29 +110,36 @@ func (r *Router) Responding(ctx context.Context, spans wire.Spans) (wire.Spans, 
 	var responding []wire.Span
 	var slowest time.Duration
 	slots := make(chan struct{}, inFlight)
-	probe := func(piece pastPiece) {
+	probe := func(op wire.Op) {
 		defer func() { <-slots }()
 		began := time.Now()
-		_, err := r.Do(ctx, piece.op(wire.PastProbe))
+		_, err := r.Do(ctx, op)
 		if err != nil && !errors.Is(err, ErrCrossShard) { // a shard that was split has responded too
 			end(err)
 			return
 		}
 		mu.Lock()
 		defer mu.Unlock()
-		responding = append(responding, piece.Span)
+		responding = append(responding, wire.Span{Start: op.Key, End: op.Value})
 		slowest = max(slowest, time.Since(began))
 		silence.Reset(silenceGrace + 2*slowest)
 	}
 	var probes sync.WaitGroup
+	asked := 0
 	for _, span := range spans {
 		for piece, err := range r.piecesOf(ctx, pastPiece{Span: span}) {
 			if err != nil || ctx.Err() != nil {
 				end(err)
 				break
 			}
+			// A real probe also finds stuck locks. But it costs writers time, so it goes only to as many shards as an exact Past may probe.
+			op := piece.op(wire.PastProbe)
+			if asked >= maxExactShards {
+				op = wire.Op{Code: wire.OpScan, Flags: wire.FlagKeysOnly, Key: piece.Start, Value: piece.End, Arg: wire.ScanArg(1, 0)}
+			}
+			asked++
 			slots <- struct{}{}
-			probes.Go(func() { probe(piece) })
+			probes.Go(func() { probe(op) })
 		}
 	}
 	probes.Wait()

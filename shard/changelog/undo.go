@@ -3,6 +3,7 @@ package changelog
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"iter"
 	"math"
 	"math/rand/v2"
@@ -85,9 +86,13 @@ func newEra(id uint32) *era {
 func (e *era) size() int64 { return e.zoneBytes + e.recordBytes }
 
 // neglect is higher the less likely an era still has readers. Their pauses between renewals grow with their age, so it stays below about 1
-// while there are any, and falls as they get older.
+// while there are any, and falls as they get older. Most readers end before their first renewal, so an era without one starts at 2.
 func (e *era) neglect(now time.Time) float64 {
-	return float64(now.Sub(e.renewed)) / float64(e.renewed.Sub(e.probed)+wire.FirstRenewal)
+	overdue := float64(now.Sub(e.renewed)) / float64(e.renewed.Sub(e.probed)+wire.FirstRenewal)
+	if e.renewed.Equal(e.probed) {
+		return 2 + overdue
+	}
+	return overdue
 }
 
 // OldRow is the record of one change. Its row has version 0 if the key was absent. It is immutable.
@@ -415,12 +420,29 @@ func (u *Undo) end(e *era) {
 		return true
 	})
 	var err error
-	if e.view, err = u.engine.OpenMultiView(ranges); err != nil {
+	e.view, err = u.engine.OpenMultiView(ranges)
+	if errors.Is(err, engine.ErrViewLost) {
+		e.view, err = u.engine.OpenMultiView(u.dropExcisedLocked(e, ranges))
+	}
+	if err != nil {
 		return // its readers lose their history
 	}
 	e.recordBytes += viewOverhead
 	u.mu.ended = append(u.mu.ended, e)
 	u.mu.endedBytes += e.size()
+}
+
+// dropExcisedLocked drops the zones whose rows are being removed or replaced, and returns the ranges of the others.
+func (u *Undo) dropExcisedLocked(e *era, ranges []*base.Descriptor) []*base.Descriptor {
+	return slices.DeleteFunc(ranges, func(d *base.Descriptor) bool {
+		view, err := u.engine.OpenMultiView([]*base.Descriptor{d})
+		if err != nil {
+			e.zones.Delete(zoneAt{start: d.Start})
+			return true
+		}
+		_ = view.Close() // it was never read
+		return false
+	})
 }
 
 func (u *Undo) beginEraLocked() {
