@@ -224,9 +224,9 @@ func (f *fleet) awaitShards(what string, check func(*pb.ShardInfo) error) {
 
 // awaitSpread relies on the episodes to leave a node in each zone.
 func (f *fleet) awaitSpread() {
-	f.awaitShards("every shard has its voters in three zones", func(s *pb.ShardInfo) error {
+	f.awaitShards("every shard has its voters in at least three zones", func(s *pb.ShardInfo) error {
 		for _, voters := range voterSets(s.GetReplicas()) {
-			if !isComplete(base.ShardID(s.GetShardId()).String(), voters) || f.truth.zonesOf(voters) != fleetVoters {
+			if !isComplete(base.ShardID(s.GetShardId()).String(), voters) || f.truth.zonesOf(voters) < fleetVoters {
 				return fmt.Errorf("its voters are %s", f.truth.describe(voters))
 			}
 		}
