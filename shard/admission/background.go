@@ -46,7 +46,6 @@ func (p *Pacer) SetShare(share float64, uncommitted int64) {
 	p.room = window - uncommitted
 }
 
-
 func (p *Pacer) shorten(pause time.Duration) time.Duration {
 	return time.Duration(float64(pause) * (1 - p.skipped))
 }
