@@ -723,18 +723,18 @@ const wantedFor = 10 * time.Second
 
 // redial is the pace at which a link tries a node that cannot be reached. It belongs to the link's sender.
 type redial struct {
-	pause backoff
-	timer *time.Timer // runs while the node is tried again
+	pauses ctxutil.Backoff
+	timer  *time.Timer // runs while the node is tried again
 }
 
 func (r *redial) init(cfg *MuxConfig) {
-	r.pause = backoff{least: cfg.RedialMin, most: cfg.RedialMax, factor: 2, jitter: 0.3}
+	r.pauses = ctxutil.Backoff{First: cfg.RedialMin, Most: cfg.RedialMax, Jitter: 0.3}
 	r.timer = time.NewTimer(time.Hour)
 	r.timer.Stop()
 }
 
 func (r *redial) succeeded() {
-	r.pause.reset()
+	r.pauses.Reset()
 	r.timer.Stop()
 }
 
@@ -742,7 +742,7 @@ func (r *redial) succeeded() {
 // that has been done operations go on failing: a host that swallows what is sent to it costs none of them OpenTimeout.
 func (l *link) shunLocked(err error) {
 	now := time.Now()
-	pause := l.redial.pause.next()
+	pause := l.redial.pauses.Next()
 	l.mu.down, l.mu.downUntil = err, now.Add(pause)
 	if now.Sub(l.mu.wanted) < wantedFor {
 		l.redial.timer.Reset(pause)

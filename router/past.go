@@ -231,7 +231,8 @@ func (p *Past) probe(ctx context.Context, spans wire.Spans, exact bool) (done bo
 
 // renew keeps the history until ctx ends. It ignores failures, which show when a read needs the history.
 func (p *Past) renew(ctx context.Context) {
-	for pause := wire.FirstRenewal; ctxutil.Sleep(ctx, pause); pause = min(2*pause, renewEvery) {
+	pauses := ctxutil.Backoff{First: wire.FirstRenewal, Most: renewEvery}
+	for ctxutil.Sleep(ctx, pauses.Next()) {
 		round, cancel := context.WithTimeout(ctx, renewEvery)
 		var parts []pastPiece
 		for _, piece := range p.pieces {

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -144,7 +145,7 @@ func denied(err error) bool {
 type pacer struct {
 	used     bool
 	electing bool // a replica has known no leader, and none has been named since
-	exp      *backoff
+	pauses   int  // so far
 }
 
 func (p *pacer) next(act action, a *wire.Answer, cfg *Config) time.Duration {
@@ -159,10 +160,8 @@ func (p *pacer) next(act action, a *wire.Answer, cfg *Config) time.Duration {
 		p.used = true
 		return 0
 	}
-	if p.exp == nil {
-		p.exp = &backoff{least: cfg.BackoffMin, most: cfg.BackoffMax, factor: 1.5, jitter: 0.5}
-	}
-	d := p.exp.next()
+	d := ctxutil.Backoff{First: cfg.BackoffMin, Most: max(cfg.BackoffMin, cfg.BackoffMax), Factor: 1.5, Jitter: 0.5}.At(p.pauses)
+	p.pauses++
 	if act == waitFor && a.Code == wire.Busy {
 		// The node's own wish, spread so that those it turned away do not come back together.
 		asked := min(time.Duration(min(a.Arg, 60_000))*time.Millisecond, maxBusyPause)

@@ -594,9 +594,9 @@ func (s *shardSize) measure(r *replica, now time.Duration) {
 	case s.wait == 0:
 		s.wait = min(max(remeasureFirst, remeasurePerReplica*time.Duration(store.replicas.count.Load())), remeasureTrickle)
 	case written > 0:
-		s.wait = min(2*s.wait, remeasureTrickle)
+		s.wait = ctxutil.Backoff{Most: remeasureTrickle}.After(s.wait)
 	default:
-		s.wait = min(2*s.wait, remeasureLast)
+		s.wait = ctxutil.Backoff{Most: remeasureLast}.After(s.wait)
 	}
 	rows := s.rows.read(store.engine, []wire.Span{{Start: d.Start, End: d.End}})
 	requests := s.requests.read(store.engine, requestSpans(d, r.appliedState().Atomic.Generations))

@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -565,7 +566,7 @@ type thawing struct {
 	term     uint64 // of the leadership
 	ticks    int    // since this leader knows of the freeze
 	wait     int    // ticks until the next question
-	pause    int    // after that one
+	asked    int    // questions so far
 	asking   bool   // one is under way
 	proposed bool   // a Thaw is
 }
@@ -588,7 +589,7 @@ func (m *merges) tickFrozen(r *replica, ticks int) {
 	t := rw.leading.thaw
 	if t == nil || t.id != f.ID || t.term != rw.term {
 		// The first question waits, since a merge that goes well is over long before.
-		t = &thawing{id: f.ID, term: rw.term, wait: ticksOf(cfg, askPause), pause: ticksOf(cfg, askPause)}
+		t = &thawing{id: f.ID, term: rw.term, wait: ticksOf(cfg, askPause)}
 		rw.leading.thaw = t
 	}
 	t.ticks += ticks
@@ -611,8 +612,9 @@ func (m *merges) tickFrozen(r *replica, ticks int) {
 			if r.worker.leading.thaw != t {
 				return // another leadership, or another merge
 			}
-			t.asking, t.wait = false, t.pause
-			t.pause = min(2*t.pause, ticksOf(cfg, maxAskPause))
+			t.asking = false
+			t.wait = ticksOf(cfg, ctxutil.Backoff{First: askPause, Most: maxAskPause}.At(t.asked))
+			t.asked++
 			m.onMergeOutcome(r, f, out)
 		})
 	})

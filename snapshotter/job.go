@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	mathrand "math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // A job is one request at the sender. It waits in the queue, gets a slot, is streamed in one or more attempts, and
@@ -191,7 +191,8 @@ func (s *Service) sendSnapshot(j *job) (err error) {
 	if err := s.prepareSmall(j, t); err != nil {
 		return err
 	}
-	for pause := firstPause; ; pause = min(2*pause, maxPause) {
+	pauses := ctxutil.Backoff{First: firstPause, Most: maxPause, Jitter: 0.3}
+	for {
 		staged := t.staged
 		err := s.attempt(j, t)
 		switch {
@@ -210,8 +211,9 @@ func (s *Service) sendSnapshot(j *job) (err error) {
 			}
 		}
 		if t.staged > staged {
-			pause = firstPause
+			pauses.Reset()
 		}
+		pause := pauses.Next()
 		if idle := s.cfg.Clock.Boot() - max(t.alive, time.Duration(t.advanced.Load())); idle+pause > s.cfg.Timeouts.Resume {
 			return fmt.Errorf("no progress for %s: %w", idle.Round(time.Millisecond), err)
 		}
@@ -219,8 +221,7 @@ func (s *Service) sendSnapshot(j *job) (err error) {
 		s.metrics.send.resumes.Inc()
 		s.log.Debug("snapshot stream broke", slog.String("shard", j.req.Shard.String()),
 			slog.String("to", j.req.ToStore.String()), slog.Uint64("staged", uint64(t.staged)), slog.Any("error", err))
-		// Half of the pause by chance, so that the senders of a receiver that restarts do not come back at once.
-		if err := sleep(j.ctx, pause/2+mathrand.N(pause/2)); err != nil {
+		if err := sleep(j.ctx, pause); err != nil {
 			return err
 		}
 		if t.small != nil {

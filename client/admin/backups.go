@@ -62,7 +62,8 @@ func (c *Client) BackupStatus(ctx context.Context) (*sharddv1.BackupCatalog, err
 // WaitBackup waits until a job has ended, and keeps waiting while the cluster is unreachable. The result's state is done, failed
 // or cancelled. If progress is not nil, it is called with the job a few times a second.
 func (c *Client) WaitBackup(ctx context.Context, id string, progress func(*sharddv1.BackupJob)) (*sharddv1.BackupJob, error) {
-	for pause := 10 * time.Millisecond; ; pause = min(2*pause, 250*time.Millisecond) {
+	pauses := ctxutil.Backoff{First: 10 * time.Millisecond, Most: 250 * time.Millisecond}
+	for {
 		catalog, err := c.BackupStatus(ctx)
 		switch i := slices.IndexFunc(catalog.GetJobs(), func(j *sharddv1.BackupJob) bool { return j.Id == id }); {
 		case ctx.Err() == nil && mayPass(err):
@@ -75,7 +76,7 @@ func (c *Client) WaitBackup(ctx context.Context, id string, progress func(*shard
 		case progress != nil:
 			progress(catalog.Jobs[i])
 		}
-		ctxutil.Sleep(ctx, pause)
+		ctxutil.Sleep(ctx, pauses.Next())
 	}
 }
 

@@ -252,12 +252,13 @@ func must(t testing.TB, what string, f func(context.Context) error) {
 
 // retry calls f until it succeeds, its request turns out to be invalid, or ctx ends.
 func retry(ctx context.Context, f func(context.Context) error) error {
-	for pause := 2 * time.Millisecond; ; pause = min(2*pause, 50*time.Millisecond) {
+	pauses := ctxutil.Backoff{First: 2 * time.Millisecond, Most: 50 * time.Millisecond}
+	for {
 		err := f(ctx)
 		if err == nil || errors.Is(err, client.ErrInvalid) || errors.Is(err, admin.ErrInvalid) {
 			return err
 		}
-		if !ctxutil.Sleep(ctx, pause) {
+		if !ctxutil.Sleep(ctx, pauses.Next()) {
 			return fmt.Errorf("gave up; check that a majority of the nodes are running and connected: %w", err)
 		}
 	}

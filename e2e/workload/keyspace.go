@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/e2e/history"
+	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
@@ -193,7 +194,8 @@ func oneOf[T any](rnd *rand.Rand, choices ...T) T { return choices[rnd.IntN(len(
 func (c *etcdClient) until(what string, limit time.Duration, try func() error) {
 	defer func(ctx context.Context) { c.ctx = ctx }(c.ctx)
 	parent := c.ctx
-	for began, pause := time.Now(), 100*time.Millisecond; ; pause = min(2*pause, 5*time.Second) {
+	pauses := ctxutil.Backoff{First: 100 * time.Millisecond, Most: 5 * time.Second}
+	for began := time.Now(); ; {
 		var cancel context.CancelFunc
 		c.ctx, cancel = context.WithTimeout(parent, Patience)
 		c.reconnect()
@@ -203,7 +205,7 @@ func (c *etcdClient) until(what string, limit time.Duration, try func() error) {
 		} else if time.Since(began) > limit {
 			c.t.Fatalf("the %s: expected that %s within %s: %v", c.name, what, limit, err)
 		}
-		time.Sleep(pause)
+		time.Sleep(pauses.Next())
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // repeatWindow is for how long after its first attempt a request may be repeated (kv.proto).
@@ -162,7 +163,8 @@ func (w *RequestIDs) count(r *repeatable) {
 func settle(t testing.TB, rnd *rand.Rand, r *repeatable) string {
 	ctx, cancel := context.WithDeadline(t.Context(), r.sent.Add(repeatWindow))
 	defer cancel()
-	for pause := 50 * time.Millisecond; ctx.Err() == nil; pause = min(2*pause, 5*time.Second) {
+	pauses := ctxutil.Backoff{First: 50 * time.Millisecond, Most: 5 * time.Second}
+	for ctx.Err() == nil {
 		// Some timeouts are so short that the next attempt overlaps this one.
 		attempt, stop := context.WithTimeout(ctx, 10*time.Millisecond<<rnd.IntN(10))
 		response, err := r.attempt(attempt)
@@ -174,7 +176,7 @@ func settle(t testing.TB, rnd *rand.Rand, r *repeatable) string {
 			t.Errorf("the %s %s got a definite error: %v", r.kind, r.id, err)
 			return ""
 		}
-		time.Sleep(pause)
+		time.Sleep(pauses.Next())
 	}
 	return ""
 }

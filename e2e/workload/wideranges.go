@@ -110,7 +110,8 @@ func (w *WideRanges) exercise() {
 
 // persist repeats try until it succeeds. It fails the test and returns false if that takes longer than any storm.
 func (w *WideRanges) persist(name string, try func(context.Context) error) bool {
-	for began, pause := time.Now(), 100*time.Millisecond; !w.t.Failed(); pause = min(2*pause, 5*time.Second) {
+	pauses := ctxutil.Backoff{First: 100 * time.Millisecond, Most: 5 * time.Second}
+	for began := time.Now(); !w.t.Failed(); {
 		ctx, cancel := context.WithTimeout(w.t.Context(), wideAttemptTimeout)
 		err := try(ctx)
 		cancel()
@@ -121,7 +122,7 @@ func (w *WideRanges) persist(name string, try func(context.Context) error) bool 
 		if time.Since(began) > repeatWindow {
 			w.t.Errorf("%s: %q has failed for %s: %v", WideRangesName, name, repeatWindow, err)
 		}
-		if !ctxutil.Sleep(w.t.Context(), pause) {
+		if !ctxutil.Sleep(w.t.Context(), pauses.Next()) {
 			break
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"sync"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Denials are folded by who was denied what. The first ones of a kind have lines of their own; after that a line now and
@@ -114,7 +116,7 @@ func (r *repeated) tell(now time.Time, out *[]Event) {
 		return
 	}
 	*out = append(*out, r.line())
-	r.wait = min(2*r.wait, lastWait)
+	r.wait = ctxutil.Backoff{Most: lastWait}.After(r.wait)
 	r.next = now.Add(r.wait)
 }
 

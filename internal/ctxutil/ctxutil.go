@@ -1,5 +1,5 @@
-// Package ctxutil has the waits that background loops share: a sleep that a context ends, a signal that wakes it early, and the
-// wait for a group of calls.
+// Package ctxutil has the waits that background loops share: a sleep that a context ends, a signal that wakes it early, pauses
+// that grow, and the wait for a group of calls.
 package ctxutil
 
 import (

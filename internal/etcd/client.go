@@ -11,7 +11,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -20,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
 	pb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/userfile"
 )
@@ -129,26 +129,32 @@ type response interface{ GetHeader() *pb.ResponseHeader }
 // call makes a request that may be repeated. Until the cluster has answered once, each member gets one attempt, so that a wrong
 // address fails quickly.
 func (c *Client) call(ctx context.Context, method string, req any, resp response) error {
-	attempts := 0
-	pauses := &backoff.ExponentialBackOff{InitialInterval: 20 * time.Millisecond, MaxInterval: time.Second, Multiplier: 2}
-	_, err := backoff.Retry(ctx, func() (none struct{}, err error) {
-		attempts++
+	pauses := ctxutil.Backoff{First: 20 * time.Millisecond, Most: time.Second}
+	end := time.Now().Add(time.Duration(max(3, len(c.conns))) * c.cfg.Timeout)
+	for attempts := 1; ; attempts++ {
 		at := c.current.Load()
-		switch err = c.attempt(ctx, c.conns[at], method, req, resp); {
-		case err == nil, errors.Is(err, pb.ErrTooManyRequests):
+		err := c.attempt(ctx, c.conns[at], method, req, resp)
+		switch {
+		case err == nil:
+			return c.checkCluster(resp)
+		case errors.Is(err, pb.ErrTooManyRequests):
 		case errors.Is(err, pb.ErrInvalidAuthToken), strings.Contains(err.Error(), "revision in header is old"),
 			errors.Is(err, pb.ErrAuthOldRevision): // etcd 3.4 has only the text
 			c.token.Store(nil)
 		case unanswered(err) && (c.cluster.Load() != 0 || attempts < len(c.conns)):
 			c.current.CompareAndSwap(at, (at+1)%int64(len(c.conns)))
 		default:
-			err = backoff.Permanent(err)
+			return cmp.Or(ctx.Err(), err)
 		}
-		return none, err
-	}, backoff.WithBackOff(pauses), backoff.WithMaxElapsedTime(time.Duration(max(3, len(c.conns)))*c.cfg.Timeout))
-	if err != nil {
-		return cmp.Or(ctx.Err(), err)
+		pause := pauses.Next()
+		if pause > time.Until(end) || !ctxutil.Sleep(ctx, pause) {
+			return cmp.Or(ctx.Err(), err)
+		}
 	}
+}
+
+// checkCluster fails if a response is from another cluster than the first one was.
+func (c *Client) checkCluster(resp response) error {
 	if id := resp.GetHeader().GetClusterId(); !c.cluster.CompareAndSwap(0, id) && id != c.cluster.Load() {
 		return cli.Usagef("%s are members of different etcd clusters", strings.Join(c.cfg.URLs, ", "))
 	}

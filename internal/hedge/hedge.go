@@ -3,8 +3,11 @@ package hedge
 
 import (
 	"context"
+	"math"
 	"sync"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Call runs call for server 0, and then for servers 1 to n-1 until handle returns true. It starts the next call when a result
@@ -51,7 +54,7 @@ func Call[R any](
 		case <-timer.C:
 			if started < n {
 				start()
-				delay *= 2
+				delay = ctxutil.Backoff{Most: math.MaxInt64}.After(delay)
 				timer.Reset(delay)
 			}
 		case <-abort:

@@ -123,6 +123,8 @@ var banned = []struct {
 	{"Bootstrap", []string{"shard"}, nil, false, "a new shard's state is written directly"},
 }
 
+var ownBackoff = regexp.MustCompile(`(?i)(pause|wait|delay|backoff) (= min\(2\*|\*= 2)`)
+
 // problems returns one line for each rule that the file breaks.
 func problems(t testing.TB, name string, src []byte) []string {
 	t.Helper()
@@ -136,6 +138,9 @@ func problems(t testing.TB, name string, src []byte) []string {
 	}
 	if lines := bytes.Count(src, []byte("\n")); lines > limit {
 		problem(token.Position{Line: lines}, "%d lines, at most %d: split it by noun or verb", lines, limit)
+	}
+	if at := ownBackoff.FindIndex(src); at != nil && !strings.HasSuffix(name, "_test.go") {
+		problem(token.Position{Line: 1 + bytes.Count(src[:at[0]], []byte("\n"))}, "a pause that grows: use ctxutil.Backoff")
 	}
 	set := token.NewFileSet()
 	file, err := parser.ParseFile(set, name, src, parser.SkipObjectResolution)

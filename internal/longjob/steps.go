@@ -2,7 +2,6 @@ package longjob
 
 import (
 	"context"
-	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -13,9 +12,8 @@ import (
 
 // Retry says how a step is repeated.
 type Retry struct {
-	// The pause after a failure doubles from First to Last. With Jitter, it is shortened by up to a half.
-	First, Last time.Duration
-	Jitter      bool
+	// Pauses yields the pause after each failure.
+	Pauses ctxutil.Backoff
 	// Final reports whether no further attempt could change an error.
 	Final func(error) bool
 	// GiveUp is told of each other failure, and reports whether it is the last. It may lower Count if the step has made progress.
@@ -44,11 +42,7 @@ func (r Retry) Do(ctx context.Context, step func() error) error {
 		if r.GiveUp(&f) {
 			return f.Err
 		}
-		pause := min(r.First<<min(f.Count-1, 20), r.Last)
-		if r.Jitter {
-			pause -= rand.N(pause / 2)
-		}
-		if !ctxutil.Sleep(ctx, pause) {
+		if !ctxutil.Sleep(ctx, r.Pauses.At(f.Count-1)) {
 			return f.Err
 		}
 	}

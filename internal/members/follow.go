@@ -30,7 +30,7 @@ func Follow(first time.Duration, refresh func(context.Context) bool) (stop func(
 	var loop sync.WaitGroup
 	loop.Go(func() {
 		for pause := first; ctxutil.Sleep(ctx, pause); {
-			pause = min(2*pause, longestPause)
+			pause = ctxutil.Backoff{Most: longestPause}.After(pause)
 			if refresh(ctx) {
 				pause = Interval
 			}

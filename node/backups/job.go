@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/rpc"
 )
@@ -159,7 +160,8 @@ func (j *job) withStorage(f func(backup.Storage) error) error {
 // retry opens the location again for each try of a step.
 func (j *job) retry(ctx context.Context, step func(context.Context, backup.Storage) error) error {
 	defer j.tried(nil)
-	return longjob.Retry{First: firstPause, Last: lastPause, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
+	pauses := ctxutil.Backoff{First: firstPause, Most: lastPause}
+	return longjob.Retry{Pauses: pauses, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
 		f.Count = j.tried(f.Err)
 		j.log.Warn("backup job is delayed", "tries", f.Count, "err", longjob.Text(f.Err))
 		return f.Count == maxTries

@@ -60,7 +60,8 @@ func (s *Service) retainIfDue(ctx context.Context) (worked bool) {
 			worked = true
 			if err := s.retainAlone(ctx, sc, c.Jobs[len(c.Jobs)-1].Id); err != nil {
 				s.cfg.Logger.Warn("retention has failed; will retry", "schedule", sc.Name, "err", longjob.Text(err))
-				now.at, now.retry = s.cfg.Clock.Boot(), min(max(2*last.retry, retainRetry), retainInterval)
+				now.at = s.cfg.Clock.Boot()
+				now.retry = ctxutil.Backoff{First: retainRetry, Most: retainInterval}.After(last.retry)
 			}
 		}
 		s.retained[sc.Name] = now

@@ -177,7 +177,8 @@ func (s *Service) runProbes(ctx context.Context) {
 func (s *Service) probeAvoided(ctx context.Context, a *pb.ArchiveState) {
 	var due []base.StoreID
 	for node, state := range s.shippers.snapshot() {
-		if state.failure != "" && s.cfg.Clock.Boot()-state.failedAt >= min(probeInterval<<min(state.relapses, 10), maxProbePause) {
+		pauses := ctxutil.Backoff{First: probeInterval, Most: maxProbePause}
+		if state.failure != "" && s.cfg.Clock.Boot()-state.failedAt >= pauses.At(state.relapses) {
 			due = append(due, node)
 		}
 	}

@@ -115,7 +115,8 @@ func (s *Service) localStandby(leads func() bool) *pb.ReplayState {
 
 // retryBriefly is the retry of a standby, which reports a failure soon and then begins again.
 func retryBriefly(ctx context.Context, step func() error) error {
-	return longjob.Retry{First: 100 * time.Millisecond, Last: time.Second, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
+	pauses := ctxutil.Backoff{First: 100 * time.Millisecond, Most: time.Second}
+	return longjob.Retry{Pauses: pauses, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
 		return f.Count == standbyTries || status.Code(f.Err) == codes.DeadlineExceeded
 	}}.Do(ctx, step)
 }
@@ -302,7 +303,8 @@ func (f *follower) look(ctx context.Context, storage backup.Storage, asked bool)
 	if err != nil {
 		return err
 	}
-	f.reviewAt, f.reviewPause = now+f.reviewPause, min(2*f.reviewPause, lastReview)
+	f.reviewAt = now + f.reviewPause
+	f.reviewPause = ctxutil.Backoff{Most: lastReview}.After(f.reviewPause)
 	if lost := f.review(histories); lost != nil {
 		f.stopped = lost.Error()
 		if asked || f.state.Goal == 0 {

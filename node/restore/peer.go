@@ -161,7 +161,7 @@ func (s *Service) IngestRows(ctx context.Context, req *pb.IngestRowsRequest) (*p
 	// Most refusals, as for a view or a change of leaders, pass much sooner than the rows could be staged again.
 	var refused *shard.BoundaryError
 	err = longjob.Retry{
-		First: 20 * time.Millisecond, Last: 250 * time.Millisecond,
+		Pauses: ctxutil.Backoff{First: 20 * time.Millisecond, Most: 250 * time.Millisecond},
 		Final:  func(err error) bool { return !errors.As(err, &refused) || !refused.Retry },
 		GiveUp: func(f *longjob.Failure) bool { return f.Count > 6 },
 	}.Do(ctx, func() error { return s.cfg.Store.Ingest(ctx, set.Shard, &cmd) })

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
@@ -357,7 +358,8 @@ func (j *job) retry(ctx context.Context, step func() error) error {
 	var failedFor time.Duration
 	err := ctx.Err()
 	if err == nil {
-		err = longjob.Retry{First: 10 * time.Millisecond, Last: 1280 * time.Millisecond, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
+		pauses := ctxutil.Backoff{First: 10 * time.Millisecond, Most: 1280 * time.Millisecond}
+		err = longjob.Retry{Pauses: pauses, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
 			failedFor = f.For
 			if f.For > time.Second { // the index of shards is often behind for a moment
 				j.Update(func(p *pb.RestoreResponse) { p.Detail = longjob.Text(f.Err) })

@@ -193,7 +193,8 @@ func (sv *surveyor) reserveAll(ctx context.Context) {
 			Ranges: rangesOf(t.toHold), Principal: t.share, ViewId: t.id, Missing: rangesOf(missing), ExtraMs: uint32(extra.Milliseconds()),
 		}
 	}
-	for nodes, pause := t.nodes, firstPause; ; nodes, pause = t.s.allNodes(), min(2*pause, surveyRound) {
+	pauses := ctxutil.Backoff{First: firstPause, Most: surveyRound}
+	for nodes := t.nodes; ; nodes = t.s.allNodes() {
 		t.asked = distinct(append(t.asked, nodes...))
 		missing := gaps(t.keys, t.toHold)
 		reqs := toEach(nodes, request(missing[:min(len(missing), maxGaps)]))
@@ -202,7 +203,7 @@ func (sv *surveyor) reserveAll(ctx context.Context) {
 			maps.Copy(reqs, toEach(unheard, request(t.toHold)))
 		}
 		sv.ask(reqs)
-		if sv.collect(ctx) || !ctxutil.Sleep(ctx, pause) {
+		if sv.collect(ctx) || !ctxutil.Sleep(ctx, pauses.Next()) {
 			return
 		}
 	}

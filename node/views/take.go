@@ -74,8 +74,8 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 	var why error // of the last attempt that the deadline has not cut short
 	nodes := o.likelyNodes(ctx)
 	retry := longjob.Retry{
-		First: firstPause, Last: lastPause, Jitter: true,
-		Final: func(err error) bool { return status.Code(err) == codes.ResourceExhausted },
+		Pauses: ctxutil.Backoff{First: firstPause, Most: lastPause, Jitter: 0.3},
+		Final:  func(err error) bool { return status.Code(err) == codes.ResourceExhausted },
 		GiveUp: func(f *longjob.Failure) bool {
 			why, nodes = f.Err, s.allNodes()
 			return false

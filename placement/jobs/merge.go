@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -237,7 +238,7 @@ func (t *mergeTask) attemptEnded(err error) {
 		return
 	}
 	t.trouble = err.Error()
-	t.pause = t.r.clock.Boot() + backoff<<min(t.tries-1, 3)
+	t.pause = t.r.clock.Boot() + ctxutil.Backoff{First: backoff, Most: 8 * backoff}.At(t.tries-1)
 	t.logf("a merge attempt failed", "reason", t.trouble)
 	switch {
 	case errors.Is(err, ErrRefused), errors.Is(err, ErrAborted) && t.tries >= mergeAttempts:

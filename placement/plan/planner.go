@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 )
 
@@ -229,7 +230,7 @@ func (p *Planner) backoff(id base.ShardID, now time.Duration, cfg *Config) *back
 		w = &backoff{}
 		p.backoffs[id] = w
 	}
-	w.until = now + min(cfg.Backoff<<min(w.tries, 16), cfg.MaxBackoff)
+	w.until = now + ctxutil.Backoff{First: cfg.Backoff, Most: cfg.MaxBackoff}.At(int(w.tries))
 	w.tries = min(w.tries+1, 16)
 	w.retryOnNewStores = true
 	w.unserved = 0

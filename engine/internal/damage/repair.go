@@ -57,8 +57,9 @@ func (d *Registry) RunRepair(ctx context.Context, evacuate Evacuator) {
 		return len(d.CorruptFiles()) > 0 || d.HasDamagedBlobs()
 	}
 	for ctxutil.Await(ctx, d.located) {
-		for pause := minRepairPause; attempt() && ctxutil.SleepOrWake(ctx, pause, d.located); {
-			pause = min(2*pause, maxRepairPause)
+		pauses := ctxutil.Backoff{First: minRepairPause, Most: maxRepairPause}
+		for ctx.Err() == nil && attempt() {
+			ctxutil.SleepOrWake(ctx, pauses.Next(), d.located)
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // The operating system may briefly run out of file descriptors or memory. Nothing is corrupt then, and the same call succeeds
@@ -71,7 +72,9 @@ func (s *Shortages) Retry(do func() error) error {
 	s.waiting.Add(1)
 	defer s.waiting.Add(-1)
 	var waited time.Duration // while opening or closing
-	for pause := minBackoff; isShortage(err); pause = min(2*pause, maxBackoff) {
+	pauses := ctxutil.Backoff{First: minBackoff, Most: maxBackoff}
+	for isShortage(err) {
+		pause := pauses.Next()
 		s.retries.Inc()
 		first := err
 		s.err.Store(&first)

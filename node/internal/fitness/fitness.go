@@ -240,7 +240,7 @@ func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
 		case m.rest == 0 || well >= 2*longestRest:
 			m.rest = firstRest
 		case well >= m.rest:
-			m.rest = min(2*m.rest, longestRest)
+			m.rest = ctxutil.Backoff{Most: longestRest}.After(m.rest)
 		}
 		m.lastFault, m.lastCause, m.faultAt = v.Fault, cause, now
 	}

@@ -101,7 +101,8 @@ func sequence[R proto.Message](ctx context.Context, s *Service, name string, kin
 func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
 	clock := k.service.cfg.Clock
 	giveUp := clock.Boot() + findTimeout
-	for pause := firstPause; ; pause = min(2*pause, lastPause) {
+	pauses := ctxutil.Backoff{First: firstPause, Most: lastPause}
+	for {
 		resp, err := k.attempt(ctx, kind, req, size)
 		if err != errNotSequencer || clock.Boot() > giveUp {
 			return resp, err
@@ -110,7 +111,7 @@ func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, s
 		if _, err := k.head(ctx); err != nil {
 			return nil, err
 		}
-		ctxutil.Sleep(ctx, pause)
+		ctxutil.Sleep(ctx, pauses.Next())
 	}
 }
 

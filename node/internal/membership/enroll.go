@@ -202,7 +202,7 @@ func (e *Enroller) Adopt(ctx context.Context, req *pb.AdoptRequest) (*pb.AdoptRe
 func (e *Enroller) Join(ctx context.Context, addrs []string) error {
 	nonce := make([]byte, 16)
 	rand.Read(nonce) // never fails
-	pause := 100 * time.Millisecond
+	pauses := ctxutil.Backoff{First: 100 * time.Millisecond, Most: 2 * time.Second}
 	for {
 		var failures []error
 		for _, addr := range addrs {
@@ -218,13 +218,12 @@ func (e *Enroller) Join(ctx context.Context, addrs []string) error {
 		if len(failures) > 0 && ctx.Err() == nil && e.cfg.OnJoinFailure != nil {
 			e.cfg.OnJoinFailure(errors.Join(failures...))
 		}
-		if !ctxutil.SleepOrWake(ctx, pause, e.enrolled) {
+		if !ctxutil.SleepOrWake(ctx, pauses.Next(), e.enrolled) {
 			return nil
 		}
 		if _, ok := e.cfg.Engine.Ident(); ok {
 			return nil
 		}
-		pause = min(2*pause, 2*time.Second)
 	}
 }
 

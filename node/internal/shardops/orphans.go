@@ -86,8 +86,8 @@ type Orphans struct {
 // orphanBackoff says when to check an orphan again.
 type orphanBackoff struct {
 	replica base.ReplicaID
-	rounds  int // left to wait
-	next    int // rounds to wait after the next check
+	left    time.Duration // to wait; each round takes off its mean length
+	checks  int
 }
 
 // Run checks the orphans periodically until ctx ends.
@@ -107,11 +107,12 @@ func (or *Orphans) reconcile(ctx context.Context) {
 	listed := make(map[base.ShardID]bool, len(orphans))
 	awaited := or.Shards.Local.awaited.take()
 	budget, awaitedBudget := orphansPerRound, orphansPerRound
+	round := orphanRoundIntervals * or.ReportInterval
 	for _, o := range orphans {
 		listed[o.Shard] = true
 		a := backoffs[o.Shard]
 		if a == nil || a.replica != o.Replica {
-			a = &orphanBackoff{replica: o.Replica, next: 1}
+			a = &orphanBackoff{replica: o.Replica}
 			backoffs[o.Shard] = a
 		}
 		switch {
@@ -121,11 +122,12 @@ func (or *Orphans) reconcile(ctx context.Context) {
 			awaitedBudget--
 			or.check(ctx, o)
 		case budget == 0: // the remaining orphans get their turn while the checked ones back off
-		case a.rounds > 0:
-			a.rounds--
+		case a.left > 0:
+			a.left -= round
 		default:
 			budget--
-			a.rounds, a.next = a.next, min(2*a.next, maxOrphanBackoff)
+			a.left = ctxutil.Backoff{First: round, Most: maxOrphanBackoff * round}.At(a.checks)
+			a.checks++
 			or.check(ctx, o)
 		}
 	}

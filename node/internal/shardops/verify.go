@@ -143,7 +143,9 @@ func (c *Client) startVerification(ctx context.Context, id base.ShardID, rate ui
 
 // collect polls the members until each has a result or has failed.
 func (v *verification) collect(ctx context.Context, report func(done, total uint64)) error {
-	for v.interval = minVerifyPoll; ; v.interval = min(2*v.interval, maxVerifyPoll) {
+	pauses := ctxutil.Backoff{First: minVerifyPoll, Most: maxVerifyPoll}
+	for {
+		v.interval = pauses.Next()
 		var wg sync.WaitGroup
 		for _, p := range v.members {
 			if !p.over {
