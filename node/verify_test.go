@@ -6,10 +6,12 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // verified compares the replicas of a shard from p.
@@ -116,4 +118,21 @@ func testVerifyReadsNoFasterThanAsked(t *testing.T) {
 	if err != nil || len(seen) < 2 {
 		t.Errorf("progress %v, want it in steps; %v", seen, err)
 	}
+}
+
+func TestVerifyKeepsItsRate(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSettled(t, 1, 1)[0]
+		b := p.n.eng.NewBatch()
+		defer b.Close()
+		for i := range 8 {
+			b.Put(base.UserKey(fmt.Append(nil, i)), engine.ValueHeader{Version: 1}, make([]byte, 256<<10))
+		}
+		testutil.Must(t, p.n.eng.Commit(b, false))
+		began := time.Now()
+		p.verified(2, 1<<20)
+		if took := time.Since(began); took < 2*time.Second || took > 2500*time.Millisecond {
+			t.Errorf("2 MiB at 1 MiB/s took %s", took)
+		}
+	})
 }

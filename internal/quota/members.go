@@ -88,7 +88,7 @@ func (a *Account) assignRequestLocked(m *member, now time.Duration) bool {
 		return true
 	}
 	m.recent, m.at = m.recent*math.Exp((m.at-now).Seconds()), now
-	left := 1 + (now+time.Second-time.Duration(a.paid.Load())).Seconds()*float64(limit)
+	left := 1 + a.rate.left(limit)
 	if m.recent > 3*left {
 		return false
 	}
@@ -98,8 +98,10 @@ func (a *Account) assignRequestLocked(m *member, now time.Duration) bool {
 
 // refund gives one request back, and returns the time that a request takes of the rate.
 func (a *Account) refund() time.Duration {
-	cost := mulDiv(1, int64(time.Second), a.limits.Load()[Requests])
-	a.paid.Add(-cost)
+	limit := a.limits.Load()[Requests]
+	if limit != None {
+		a.rate.charge(-1, limit)
+	}
 	a.requests.Add(math.MaxUint64) // subtracts one
-	return time.Duration(cost)
+	return time.Second / time.Duration(max(limit, 1))
 }

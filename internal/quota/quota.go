@@ -125,9 +125,7 @@ type Account struct {
 	bytes    atomic.Int64
 	requests atomic.Uint64
 	refused  [NumKinds]atomic.Uint64
-	// paid is the Boot time, in nanoseconds, up to which requests have used up what the limit gives. It may lie a second
-	// ahead.
-	paid atomic.Int64
+	rate     requestRate
 
 	open [Streams + 1]int64 // connections and streams; guarded by Table.mu
 
@@ -153,7 +151,7 @@ func (t *Table) accountLocked(who Who) *Account {
 		maps.DeleteFunc(t.mu.accounts, func(_ Who, a *Account) bool { return a.open == [Streams + 1]int64{} })
 		t.mu.sweep = max(maxIdle, 2*len(t.mu.accounts))
 	}
-	a = &Account{all: t, who: who}
+	a = &Account{all: t, who: who, rate: requestRate{clock: t.cfg.Clock}}
 	limits := t.cfg.Limits(who)
 	a.limits.Store(&limits)
 	t.mu.accounts[who] = a
@@ -235,32 +233,11 @@ func (a *Account) Request(n int) (allowed int, pause time.Duration) {
 		return n, 0
 	}
 	if limit := a.limits.Load()[Requests]; limit != None {
-		n, pause = a.take(int64(n), limit)
+		n, pause = a.rate.take(n, limit)
 	}
 	a.requests.Add(uint64(n))
 	return n, pause
 }
-
-func (a *Account) take(n, limit int64) (int, time.Duration) {
-	const second = int64(time.Second)
-	now := int64(a.all.cfg.Clock.Boot())
-	for {
-		was := a.paid.Load()
-		from := max(was, now)
-		got := max(min(n, mulDiv(now+second-from, limit, second)), 0)
-		to := from + mulDiv(got, second, limit)
-		if got > 0 && !a.paid.CompareAndSwap(was, to) {
-			continue
-		}
-		if got == n {
-			return int(got), 0
-		}
-		return int(got), time.Duration(to + mulDiv(n-got, second, limit) - now - second)
-	}
-}
-
-// mulDiv returns a*b/c without overflow where the result has room.
-func mulDiv(a, b, c int64) int64 { return int64(float64(a) * float64(b) / float64(c)) }
 
 // Call takes a call that is n requests: all or none. What it takes beyond the limit is missing later, so that a call
 // of more requests than a second has is possible.
@@ -273,7 +250,7 @@ func (a *Account) Call(n int) (allowed bool) {
 	}
 	a.requests.Add(uint64(n - 1))
 	if limit := a.limits.Load()[Requests]; limit != None {
-		a.paid.Add(mulDiv(int64(n-1), int64(time.Second), limit))
+		a.rate.charge(n-1, limit)
 	}
 	return true
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -304,7 +305,8 @@ func (r *replayer) replayWave(ctx context.Context, wave []backup.Stream) error {
 			return errNotOwner
 		}
 	}
-	began := r.cfg.Clock.Boot()
+	limit := rate.NewLimiter(rate.Limit(r.rate), int(size))
+	limit.AllowN(time.Now(), limit.Burst()) // it starts empty, and fills during the writes
 	err := r.fenced(ctx, func() (failure error) {
 		nodes, replies := r.workers(), longjob.NewReplies[struct{}](len(left))
 		for i := range left {
@@ -320,7 +322,7 @@ func (r *replayer) replayWave(ctx context.Context, wave []backup.Stream) error {
 		return failure
 	})
 	if r.rate > 0 {
-		ctxutil.Sleep(ctx, time.Duration(float64(size)/float64(r.rate)*float64(time.Second))-(r.cfg.Clock.Boot()-began))
+		ctxutil.Sleep(ctx, limit.ReserveN(time.Now(), limit.Burst()).Delay())
 	}
 	return err
 }

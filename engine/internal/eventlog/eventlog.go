@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
@@ -83,22 +85,17 @@ const failureEvery = 10 * time.Second
 
 // Limiter passes at most one line every ten seconds and counts the others. The zero value is ready to use.
 type Limiter struct {
-	mu      sync.Mutex
-	last    time.Time
-	skipped int
+	once    sync.Once
+	lines   *rate.Limiter
+	skipped atomic.Int64
 }
 
 // Log writes the line together with the number of lines suppressed before it, or suppresses the line.
 func (r *Limiter) Log(l *Log, level slog.Level, msg string, err error) {
-	r.mu.Lock()
-	now := time.Now()
-	if !r.last.IsZero() && now.Sub(r.last) < failureEvery {
-		r.skipped++
-		r.mu.Unlock()
+	r.once.Do(func() { r.lines = rate.NewLimiter(rate.Every(failureEvery), 1) })
+	if !r.lines.Allow() {
+		r.skipped.Add(1)
 		return
 	}
-	skipped := r.skipped
-	r.last, r.skipped = now, 0
-	r.mu.Unlock()
-	l.Log(level, msg, slog.String("error", storeerr.OneLine(err.Error())), slog.Int("left_out", skipped))
+	l.Log(level, msg, slog.String("error", storeerr.OneLine(err.Error())), slog.Int64("left_out", r.skipped.Swap(0)))
 }

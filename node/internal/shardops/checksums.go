@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/time/rate"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -211,20 +212,20 @@ func (v *Checksums) compute(ctx context.Context, q queuedRun) {
 		v.finish(q, nil, err)
 		return
 	}
-	rate := cmp.Or(q.BytesPerSecond, defaultVerifyRate)
-	start, read, counted := v.clock.Boot(), uint64(0), uint64(0)
+	const step = 256 << 10
+	limit := rate.NewLimiter(rate.Limit(cmp.Or(q.BytesPerSecond, defaultVerifyRate)), 2*step+base.MaxValueSize)
+	limit.AllowN(time.Now(), limit.Burst()) // it starts empty, or small shards would never wait
+	var read, counted uint64
 	s := newSummer()
 	for ; it.Valid(); it.Next() {
 		read += s.add(it)
-		if read-counted < 256<<10 {
+		if read-counted < step {
 			continue
 		}
 		v.setProgress(q, s.rows, read, read-counted)
+		pause := limit.ReserveN(time.Now(), min(int(read-counted), limit.Burst())).Delay()
 		counted = read
-		if wait := ahead(read, rate, v.clock.Boot()-start); wait > 0 {
-			ctxutil.Sleep(ctx, wait)
-		}
-		if ctx.Err() != nil {
+		if !ctxutil.Sleep(ctx, pause) {
 			break
 		}
 	}
@@ -233,12 +234,6 @@ func (v *Checksums) compute(ctx context.Context, q queuedRun) {
 	}
 	v.setProgress(q, s.rows, read, read-counted)
 	v.finish(q, s.end(), err)
-}
-
-// ahead returns how long to wait after reading read bytes in the time took, so as not to exceed rate bytes per second. It uses
-// the average over the whole computation, so that a slow disk is not slowed down further.
-func ahead(read, rate uint64, took time.Duration) time.Duration {
-	return time.Duration(float64(read)/float64(rate)*float64(time.Second)) - took
 }
 
 func (v *Checksums) setProgress(q queuedRun, rows, read, more uint64) {

@@ -3,7 +3,6 @@ package shardops
 import (
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -46,21 +45,6 @@ func TestAReplicaKeptAsideIsNotGivenUp(t *testing.T) {
 	} {
 		if got := isFaulted(tc.st, 2); got != tc.want {
 			t.Errorf("%v: %t", tc.st, got)
-		}
-	}
-}
-
-func TestAChecksumWaitsWhileItIsAheadOfItsRate(t *testing.T) {
-	for _, c := range []struct {
-		read, rate uint64
-		took, want time.Duration
-	}{
-		{1 << 20, 1 << 20, 0, time.Second},
-		{1 << 20, 4 << 20, 50 * time.Millisecond, 200 * time.Millisecond},
-		{8 << 20, 1 << 20, 9 * time.Second, -time.Second},
-	} {
-		if got := ahead(c.read, c.rate, c.took); got != c.want {
-			t.Errorf("%d bytes at %d/s after %s: wait %s, want %s", c.read, c.rate, c.took, got, c.want)
 		}
 	}
 }
