@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: demo build test test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-shards bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
+.PHONY: demo build test test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
 
 # These three targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -63,9 +63,6 @@ release-check: ## install, start, upgrade and remove each of them in a throw-awa
 PROFILE = cmd/shardd/release.pgo
 BUILD_AS_RELEASED = CGO_ENABLED=0 go build -pgo=$(PROFILE) -o build/shardd ./cmd/shardd
 
-bench: ## micro-benchmarks of each stage, with allocations
-	go test -run NONE -bench . -benchmem ./bench ./engine ./shard/apply
-
 # One stage after the other: intake, store (propose, pass, log, apply), pass of three stores, log, frames, apply, read, client.
 MICRO = go test -run NONE -benchmem -benchtime 300ms -count 6 -timeout 60m ./bench -bench \
 	'Intake|Store|Pass/shards=16|LogAppend/groups=16/sync=false|TransportFrame|Apply/writes=16|Read$$|RoundTrip'
@@ -84,12 +81,6 @@ bench-figures: ## the figures of docs/performance.md, docs/howto/sizing.md and t
 	CGO_ENABLED=0 go run ./bench/publish $(ARGS)
 
 # ARGS goes to the program of each target below: make bench-big ARGS='--gib 4 --dir /tmp/big'.
-bench-peers: ## Shardd beside etcd, NATS KV and dragonboat, into build/peers; about 8 minutes
-	cd bench/peers && go run . run --only update-c256,a-c256,c-c256,update-c64,update-c1 --peer-only update-c256,a-c256,c-c256 --peer-repeats 3 $(ARGS)
-
-bench-shards: ## updates per second with 16, 1,024 and 8,192 shards, beside etcd; about 6 minutes
-	cd bench/peers && go run . shards $(ARGS)
-
 bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a CPU limit each; needs the right to create cgroups
 	cd bench/peers && go run . scale $(ARGS)
 

@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/scanskip"
@@ -256,29 +255,6 @@ func TestTheHeadOfAQueueIsLookedAtWhileKeysAreTaken(t *testing.T) {
 	e.reader.Heads.Wait()
 	if n := look(); n > 2*scanskip.HeadDeleted {
 		t.Errorf("walked over %d entries of %d that were deleted", n, keys)
-	}
-}
-
-func BenchmarkHeadOfAQueue(b *testing.B) {
-	const taken = 1_000_000
-	o := testOptions(b, nil) // on disk
-	o.Dir = b.TempDir()
-	e := mustOpen(b, o)
-	defer mustClose(b, e)
-	putRows(b, e, 0, taken+10)
-	deleteRows(b, e, 0, taken)
-	start := time.Now()
-	for i := 0; b.Loop(); i++ {
-		it, err := e.NewPage(rowKey(0), base.UserEnd(), false, Work{Keys: 1 << 30})
-		if err != nil || !it.Valid() {
-			b.Fatal(err)
-		}
-		if err := it.Close(); err != nil {
-			b.Fatal(err)
-		}
-		if i == 0 {
-			b.ReportMetric(float64(time.Since(start).Microseconds())/1000, "first-ms")
-		}
 	}
 }
 

@@ -314,37 +314,3 @@ func TestReadersNeverMeetARowOlderThanAnotherOfItsBatch(t *testing.T) {
 		t.Errorf("%d hits, %d misses: nothing was tried", hits, misses)
 	}
 }
-
-func BenchmarkGetOfACachedRow(b *testing.B) {
-	for _, budget := range []int64{-1, 16 << 20} {
-		b.Run(fmt.Sprintf("cached=%t", budget > 0), func(b *testing.B) {
-			o := testOptions(b, NewMemFS())
-			o.RowCacheBytes = budget
-			e := mustOpen(b, o)
-			defer mustClose(b, e)
-			const rows = 4000
-			for i := range rows {
-				commit(b, e, false, func(b *Batch) { b.Put(userKey(i), ValueHeader{}, make([]byte, 1024)) })
-			}
-			if err := e.checkpoints.FlushAll(); err != nil {
-				b.Fatal(err)
-			}
-			var buf []byte
-			get := func(i int) {
-				_, v, ok, err := e.Get(userKey(i%rows), buf[:0])
-				if err != nil || !ok {
-					b.Fatal(ok, err)
-				}
-				buf = v
-			}
-			for i := range 2 * rows {
-				get(i / 2)
-			}
-			b.ReportAllocs()
-			b.ResetTimer()
-			for i := range b.N {
-				get(i)
-			}
-		})
-	}
-}

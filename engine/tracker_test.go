@@ -2,8 +2,6 @@ package engine
 
 import (
 	"errors"
-	"fmt"
-	"math/rand/v2"
 	"testing"
 
 	"github.com/shardd/shardd/engine/internal/layout"
@@ -164,31 +162,5 @@ func TestATrackerSaysWhenItCannotTell(t *testing.T) {
 	}
 	if _, ok := tr.Written(span); ok {
 		t.Error("after a recovery")
-	}
-}
-
-// BenchmarkTrackedCommit has what tracking adds to a put, for uniform keys out of a few and out of many. -cpu 1 includes folding.
-func BenchmarkTrackedCommit(b *testing.B) {
-	for _, keys := range []int{100_000, 10_000_000} {
-		for _, tracked := range []bool{false, true} {
-			b.Run(fmt.Sprintf("keys=%d/tracked=%t", keys, tracked), func(b *testing.B) {
-				o := testOptions(b, NewMemFS())
-				o.CacheBytes, o.MemTableBytes = 256<<20, 64<<20
-				e := mustOpen(b, o)
-				defer mustClose(b, e)
-				if tracked {
-					mustTrack(b, e, allData())
-				}
-				rng, value := rand.New(rand.NewPCG(1, 2)), make([]byte, 100)
-				b.ResetTimer()
-				for n := 0; n < b.N; n += 16 {
-					commit(b, e, false, func(batch *Batch) {
-						for range 16 {
-							batch.Put(fmt.Appendf([]byte{layout.DataStart}, "user%019d", uint64(rng.IntN(keys))*0x9e3779b97f4a7c15>>1), ValueHeader{Version: 1}, value)
-						}
-					})
-				}
-			})
-		}
 	}
 }

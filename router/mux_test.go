@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"sync"
 	"sync/atomic"
@@ -527,27 +526,3 @@ func (l *loop) Recv() ([]byte, error) {
 }
 
 func (l *loop) CloseSend() error { return nil }
-
-// BenchmarkRoundTrip is a routed read through the Mux over a stream in memory: everything of the client but gRPC.
-func BenchmarkRoundTrip(b *testing.B) {
-	for _, clients := range []int{1, 64} {
-		b.Run(fmt.Sprint("clients=", clients), func(b *testing.B) {
-			m := NewMux(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
-				return &loop{ctx: ctx, frames: make(chan []byte, 16)}, nil
-			}, MuxConfig{})
-			defer m.Close()
-			r := New(Config{Directory: newWorld(0, 10, 20, 30), Sender: m})
-			b.ReportAllocs()
-			b.SetParallelism(clients)
-			b.ResetTimer()
-			b.RunParallel(func(pb *testing.PB) {
-				op := wire.Op{Code: wire.OpGet, Key: key(15)}
-				for pb.Next() {
-					if _, err := r.Do(context.Background(), op); err != nil {
-						b.Error(err)
-					}
-				}
-			})
-		})
-	}
-}

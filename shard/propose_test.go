@@ -8,7 +8,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
 
-	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
@@ -122,35 +121,6 @@ func TestWaitingReadsShareOneReadIndex(t *testing.T) {
 	c.settle()
 	if a.missing() != 0 || n.store.contexts.Load() != before+1 {
 		t.Fatalf("%d missing, %d read indexes", a.missing(), n.store.contexts.Load()-before)
-	}
-}
-
-// BenchmarkIdleTick is the cost of one tick of 1,000 followers: what an idle store pays ten times a second. They are
-// learners, so that no election disturbs the peace.
-func BenchmarkIdleTick(b *testing.B) {
-	eng, err := engine.Open(engine.Options{Dir: "data", FS: engine.NewMemFS()})
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer func() { _ = eng.Close() }()
-	s, err := New(Config{Store: 1, Incarnation: 1, Engine: eng, Sender: &lateSender{}, Workers: 1})
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer s.stop()
-	for i := range 1000 {
-		d := desc(shardID(10+i), fmt.Sprintf("%04d", i), fmt.Sprintf("%04d", i+1), 1, 2)
-		d.Replicas[0].Role = base.RoleLearner
-		if err := s.Create(d, nil, false); err != nil {
-			b.Fatal(err)
-		}
-	}
-	for s.Poll() {
-	}
-	b.ReportAllocs()
-	for b.Loop() {
-		s.TickAll()
-		s.Poll()
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -892,3 +893,8 @@ func TestAStoreWhoseCompactionsAreBehindIsStrained(t *testing.T) {
 		t.Error("a store that is behind is not strained")
 	}
 }
+
+// nobody is a Sender that drops all messages.
+type nobody struct{}
+
+func (nobody) Send(base.StoreID, []raftwire.RaftMessage) {}

@@ -369,35 +369,3 @@ func TestScansArePagedBoundedAndCheckedAgainstTheRange(t *testing.T) {
 		t.Fatalf("empty range: %s, %d rows", a.Code, len(rows))
 	}
 }
-
-// BenchmarkReplicatedWrite is one client write through three stores in process: pass, log, quorum, apply, answer.
-func BenchmarkReplicatedWrite(b *testing.B) {
-	for _, groups := range []int{1, 16, 128} {
-		b.Run(fmt.Sprint(groups, "groups"), func(b *testing.B) {
-			var shards []*base.Descriptor
-			for i := range groups {
-				shards = append(shards, desc(shardID(10+i), fmt.Sprintf("%04d", i), fmt.Sprintf("%04d", i+1), 1, 2, 3))
-			}
-			run := startRunning(b, shards)
-			defer run.stop(b)
-			value := fmt.Sprintf("%01000d", 1)
-			for i := range groups {
-				run.do(op(wire.OpPut, shardID(10+i), fmt.Sprintf("%04d", i), value))
-			}
-			var next atomic.Int64
-			b.SetParallelism(128)
-			b.ReportAllocs()
-			b.ResetTimer()
-			b.RunParallel(func(pb *testing.PB) {
-				for pb.Next() {
-					i := int(next.Add(1))
-					g := i % groups
-					key := fmt.Sprintf("%04d/%d", g, i%1000)
-					if a := run.do(op(wire.OpPut, shardID(10+g), key, value)); a.Code != wire.OK {
-						b.Errorf("put: %s %s", a.Code, a.Payload)
-					}
-				}
-			})
-		})
-	}
-}

@@ -362,39 +362,3 @@ func benchMessages(entries, size int) []raftwire.RaftMessage {
 func benchCases() map[string][]raftwire.RaftMessage {
 	return map[string][]raftwire.RaftMessage{"append-2KiB": benchMessages(1, 2048), "no-entries": benchMessages(0, 0)}
 }
-
-func BenchmarkFrameEncode(b *testing.B) {
-	for name, msgs := range benchCases() {
-		b.Run(name, func(b *testing.B) {
-			b.ReportAllocs()
-			for b.Loop() {
-				f := newOutgoing(kindMessages)
-				for i := range msgs {
-					f.add(&msgs[i])
-				}
-				bufs := f.finish()
-				b.SetBytes(int64(bufs.Len()))
-				bufs.Free()
-			}
-			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(msgs)), "ns/msg")
-		})
-	}
-}
-
-func BenchmarkFrameDecode(b *testing.B) {
-	for name, msgs := range benchCases() {
-		b.Run(name, func(b *testing.B) {
-			frame, _ := AppendFrame(nil, msgs)
-			b.ReportAllocs()
-			b.SetBytes(int64(len(frame)))
-			var out []raftwire.RaftMessage
-			for b.Loop() {
-				var err error
-				if out, _, err = DecodeFrame(frame, 1, 2, out[:0]); err != nil {
-					b.Fatal(err)
-				}
-			}
-			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(msgs)), "ns/msg")
-		})
-	}
-}

@@ -247,35 +247,6 @@ func TestTransportWithoutPeersOrRunStaysQuiet(t *testing.T) {
 	}
 }
 
-// BenchmarkLoopback sends the appends of one pass over real TCP, 64 groups with an entry each, and waits for them.
-func BenchmarkLoopback(b *testing.B) {
-	for _, size := range []int{0, 1024, 16 << 10} {
-		b.Run(fmt.Sprintf("entry-%d", size), func(b *testing.B) {
-			book := newBook()
-			count := &counter{recorder: newRecorder(), full: make(chan struct{}, 1)}
-			one := start(b, book, 1, "", func(c *Config) { c.CompressMin = -1 })
-			two := start(b, book, 2, "", func(c *Config) { c.Handler = count })
-			count.want = 1
-			one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, 1, nil)})
-			<-count.full
-			msgs := make([]raftwire.RaftMessage, 64)
-			for i := range msgs {
-				msgs[i] = appendMsg(base.ShardID(i), 1, make([]byte, size))
-			}
-			b.ReportAllocs()
-			b.SetBytes(int64(len(msgs) * (size + messageSize + entrySize)))
-			for b.Loop() {
-				count.want = len(msgs)
-				one.tr.Send(2, msgs)
-				<-count.full
-			}
-			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(msgs)), "ns/msg")
-			one.stop()
-			two.stop()
-		})
-	}
-}
-
 // counter tells when a number of messages is there.
 type counter struct {
 	*recorder

@@ -6,7 +6,6 @@
 //	peers shards                   updates per second with 16, 1,024 and 8,192 shards, in turns with etcd
 //	peers big --dir DIR            YCSB A and C on more data than memory, beside etcd, then table.md and results.json
 //	peers aged --dir DIR           rates and costs of a store that is overwritten again and again, beside another build and etcd
-//	peers jobs                     time to start a watch of all keys and to verify, as the shards grow in number
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
 //	peers atomic                   batches over shards, hot keys, and transfers beside etcd's STM
 //	peers keyspaces                keyspaces beside etcd, both through etcd's own client
@@ -36,7 +35,7 @@ func main() {
 	defer stop()
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
-	root.AddCommand(scaleCommand(), keyspacesCommand(), agedCommand(), jobsCommand())
+	root.AddCommand(scaleCommand(), keyspacesCommand(), agedCommand())
 	root.AddCommand(overloadCommand(), priorityCommand(), backgroundCommand(), failoverCommand(), degradedCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)

@@ -22,6 +22,7 @@ type part struct {
 	full    string // with these at the published size,
 	smoke   string // or these at the smallest size
 	sizing  bool   // it is for the sizing page, which names its own machine
+	table   bool   // a page links to its table.md
 }
 
 func parts() []part {
@@ -33,7 +34,7 @@ func parts() []part {
 		oneTurn   = "--turns 1 --turn 300ms --records 1000"
 	)
 	return []part{
-		{name: "peers", minutes: 7, peers: "run --only update-c256,a-c256,c-c256,update-c1",
+		{name: "peers", minutes: 7, table: true, peers: "run --only update-c256,a-c256,c-c256,update-c1",
 			full:  "--peer-only update-c256,a-c256,c-c256 --peer-repeats 3",
 			smoke: "--systems etcd,shardd --repeats 1 --records 1000 --updates 500 --duration 300ms --warmup 0s"},
 		{name: "shards", minutes: 6, peers: "shards", smoke: "--shards 4 " + oneTurn},
@@ -48,7 +49,7 @@ func parts() []part {
 		{name: "archive", minutes: 9, test: "TestFiguresOfArchive/(rate|latency|failover)"},
 		{name: "backups", minutes: 3, test: "TestFiguresOfBackups"},
 		{name: "aged-etcd", minutes: 10, peers: aged + "etcd", full: "--gb 2 --interval 10s --updates 5m", smoke: agedSmoke},
-		{name: "aged", minutes: 65, peers: aged + "shardd", full: "--gb 2 --interval 10s --updates 1h", smoke: agedSmoke},
+		{name: "aged", minutes: 65, table: true, peers: aged + "shardd", full: "--gb 2 --interval 10s --updates 1h", smoke: agedSmoke},
 		{name: "rows-20m", minutes: 20, peers: oneNode, full: "--gb 20 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
 		{name: "rows-2m", minutes: 4, peers: oneNode, full: "--gb 2 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
 		{name: "terabyte", minutes: 4, engine: "BenchmarkTerabyteLoad", smoke: "-load.gib 8 -load.repeats 1", sizing: true},
@@ -115,6 +116,18 @@ func (r *run) execute(p part) error {
 		cmd.Env = append(cmd.Env, "SHARDD_E2E="+size, "SHARDD_FIGURES_BIN="+temp, "SHARDD_FIGURES_DIR="+r.dir)
 	}
 	return cmd.Run()
+}
+
+// removeRepeats deletes the files of a finished part that only repeat its results.json. Most of them have served to resume it.
+func (p part) removeRepeats(dir string) error {
+	files, err := os.ReadDir(dir)
+	for _, f := range files {
+		needed := f.Name() == "results.json" || f.Name() == doneFile || (p.table && f.Name() == "table.md")
+		if !needed {
+			err = errors.Join(err, os.RemoveAll(filepath.Join(dir, f.Name())))
+		}
+	}
+	return err
 }
 
 // defaultEnv returns the environment without the variables that would change the settings of the servers.

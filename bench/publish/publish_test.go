@@ -65,6 +65,7 @@ func (c *checkout) measure(b build, smoke bool, names ...string) error {
 	return r.advance(wanted, func(p part) error {
 		c.executed = append(c.executed, p.name)
 		write(c.t, filepath.Join(r.dir, p.name, "results.json"), testutil.ReadFile(c.t, "testdata/"+p.name+".json"))
+		write(c.t, filepath.Join(r.dir, p.name, "turn.json"), "{}")
 		if p.name == c.failing {
 			return errors.New("interrupted")
 		}
@@ -99,6 +100,9 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 		if !kept || !strings.Contains(page, "build first") || strings.Contains(page, "old figures") {
 			t.Errorf("%s:\n%s", path, page)
 		}
+	}
+	if repeats, _ := filepath.Glob(filepath.Join(c.root, publishedDir, "*", "turn.json")); len(repeats) > 0 {
+		t.Errorf("these files are published too: %v", repeats)
 	}
 	const slowDisk = "| syncs of 300 ms | 11 s (1.1) | 12 s | no recovery in 30 s (0) |\n"
 	if page := c.read("docs/performance.md"); !strings.Contains(page, slowDisk) {

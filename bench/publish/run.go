@@ -83,6 +83,9 @@ func (r *run) advance(wanted []part, execute func(part) error) error {
 		if err := os.WriteFile(filepath.Join(r.dir, p.name, doneFile), note, 0o644); err != nil {
 			return err
 		}
+		if err := p.removeRepeats(filepath.Join(r.dir, p.name)); err != nil {
+			return err
+		}
 		// A result that the pages cannot use should show now, and not after the last part.
 		if _, err := render(r.dir); err != nil {
 			return err

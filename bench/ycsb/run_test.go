@@ -351,26 +351,3 @@ func (n nothing) Read(context.Context, []byte) ([]byte, error)                  
 func (nothing) Insert(context.Context, []byte, []byte) error                      { return nil }
 func (nothing) Update(context.Context, []byte, []byte) error                      { return nil }
 func (nothing) Scan(context.Context, []byte, int, func(key, record []byte)) error { return nil }
-
-// BenchmarkDriver is what the driver itself costs per operation, which a report cannot tell from the store's client.
-func BenchmarkDriver(b *testing.B) {
-	for _, name := range Workloads() {
-		b.Run("workload="+name, func(b *testing.B) {
-			set, err := newSettings(mustWorkload(b, name, "recordcount=100000", "operationcount=0"))
-			if err != nil {
-				b.Fatal(err)
-			}
-			w := newWorkload(set, nothing{make([]byte, 1010)})
-			w.chooseFrom()
-			d := newDriver(plan{threads: 1}, w)
-			d.base = time.Now()
-			k := d.workers[0]
-			k.caller = b.Context()
-			b.ReportAllocs()
-			for b.Loop() {
-				now := d.now()
-				k.runOne(b.Context(), sample{intended: now, start: now}, true)
-			}
-		})
-	}
-}

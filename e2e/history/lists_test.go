@@ -94,16 +94,3 @@ func TestOneStaleReadInALongHistoryGivesAShortCycle(t *testing.T) {
 		t.Fatalf("want a cycle of the reader and the writer that it has missed, got: %v", err)
 	}
 }
-
-func BenchmarkCheckLists(b *testing.B) {
-	for _, n := range []int{20_000, 200_000} {
-		b.Run(fmt.Sprint(n), func(b *testing.B) {
-			txns, final := serialHistory(n)
-			for b.Loop() {
-				if err := CheckLists(txns, final); err != nil {
-					b.Fatal(err)
-				}
-			}
-		})
-	}
-}

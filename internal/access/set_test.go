@@ -267,35 +267,6 @@ func TestDiffNamesEachRightThatChanges(t *testing.T) {
 	}
 }
 
-func BenchmarkMay(b *testing.B) {
-	d := First("ops")
-	for i := range 1000 {
-		p := Principal{Name: fmt.Sprintf("tenant-%04d", i)}
-		for j := range 50 {
-			p.Grants = append(p.Grants, Grant{On: Prefix(fmt.Appendf(nil, "tenant-%04d/table-%02d/", i, j)), May: Read | Write})
-		}
-		d.Principals = append(d.Principals, p)
-	}
-	s := d.Compile()
-	key, to := []byte("tenant-0500/table-33/row-1"), []byte("tenant-0500/table-33/row-9")
-	b.Run("key", func(b *testing.B) {
-		b.ReportAllocs()
-		for b.Loop() {
-			if !s.Of("tenant-0500").MayKey(Read, key) {
-				b.Fatal("denied")
-			}
-		}
-	})
-	b.Run("range", func(b *testing.B) {
-		b.ReportAllocs()
-		for b.Loop() {
-			if !s.Of("tenant-0500").May(Read, key, to) {
-				b.Fatal("denied")
-			}
-		}
-	})
-}
-
 func TestChecksDoNotAllocate(t *testing.T) {
 	s := mustParse(t, sample).Compile()
 	key := []byte("shop/1")

@@ -337,22 +337,3 @@ func TestKeyFilesAsPeopleSaveThem(t *testing.T) {
 		}
 	}
 }
-
-// BenchmarkEncryption writes and reads one file of a backup in memory.
-func BenchmarkEncryption(b *testing.B) {
-	_, s := sealedInMemory()
-	content := noise(FileBytes)
-	check(s.Put(b.Context(), "a.rows", content))
-	b.Run("put", func(b *testing.B) {
-		b.SetBytes(FileBytes)
-		for b.Loop() {
-			check(s.Put(b.Context(), "a.rows", content))
-		}
-	})
-	b.Run("get", func(b *testing.B) {
-		b.SetBytes(FileBytes)
-		for b.Loop() {
-			must(io.Copy(io.Discard, must(s.Get(b.Context(), "a.rows"))))
-		}
-	})
-}

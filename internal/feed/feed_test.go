@@ -97,12 +97,3 @@ func FuzzDecode(f *testing.F) {
 		}
 	})
 }
-
-func BenchmarkDecode(b *testing.B) {
-	e := Event{Kind: Put, Key: make([]byte, 12), Value: make([]byte, 64), Version: 1 << 56, Stamp: 1 << 56}
-	for packed := e.Append(nil); b.Loop(); {
-		if _, err := e.Decode(packed); err != nil {
-			b.Fatal(err)
-		}
-	}
-}

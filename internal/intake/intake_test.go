@@ -279,22 +279,6 @@ func TestWhatTheServerGivesUpIsNotCounted(t *testing.T) {
 	}
 }
 
-// BenchmarkScan is the price of looking at what a client sends: frames of operations in reads of 64 KiB.
-func BenchmarkScan(b *testing.B) {
-	s := newScript(b).ask(1, "/ops")
-	f := &frames{large: &large{all: &messages{Pool: budget.New(1<<30, 0)}}, most: 64 << 20}
-	f.scan(s.Bytes())
-	s.Reset()
-	for s.Len() < 64<<10 {
-		s.message(1, 1000, 1000)
-	}
-	b.SetBytes(int64(s.Len()))
-	b.ReportAllocs()
-	for b.Loop() {
-		f.scan(s.Bytes())
-	}
-}
-
 // Hazard: requests that had come counted no more, and a thousand writers of large values took the memory of a node.
 func TestAWholeRequestCountsUntilItIsAnswered(t *testing.T) {
 	all := &messages{Pool: budget.New(1<<30, 0)}

@@ -113,19 +113,3 @@ func TestAnHourIsKeptAndAlignedWhateverTheWallClocksSay(t *testing.T) {
 		}
 	}
 }
-
-func BenchmarkCountAFrame(b *testing.B) {
-	m := NewMeter(&testClock{})
-	for b.Loop() {
-		m.Count(Read, 16)
-	}
-}
-
-func BenchmarkTimeAUnaryCall(b *testing.B) {
-	m := NewMeter(&testClock{})
-	began := time.Now().Add(-time.Millisecond)
-	for b.Loop() {
-		_ = time.Now()
-		m.Time(Read, began)
-	}
-}

@@ -129,10 +129,3 @@ func TestANodeTakesAChangedShardThatItLacksAsChangedEverywhere(t *testing.T) {
 		t.Errorf("%q, %v", changed, err)
 	}
 }
-
-func BenchmarkTasksOfAMillionShards(b *testing.B) {
-	m := newViewOf(1_000_000, clusterversion.V6)
-	for b.Loop() {
-		m.tasks(b.Context(), m.plan)
-	}
-}

@@ -108,25 +108,6 @@ func BenchmarkApplyCommit(b *testing.B) {
 	}
 }
 
-// BenchmarkApplyRequestIDs is BenchmarkApplyCommit for puts that each have a new request id.
-func BenchmarkApplyRequestIDs(b *testing.B) {
-	s := &store{tb: b, memTable: 64 << 20}
-	s.create()
-	defer s.close()
-	rng := rand.New(rand.NewPCG(1, 1))
-	value := string(make([]byte, 100))
-	b.ReportAllocs()
-	for n := 0; n < b.N; n += benchOps * benchEntries {
-		b.StopTimer()
-		ents := benchCall(0, func(string, string) wire.Op {
-			return withRequestID(putOp(benchKey(rng.IntN(1_000_000)), value), rng.Int())
-		})
-		s.renumber(ents)
-		b.StartTimer()
-		s.apply(ents, false)
-	}
-}
-
 // renumber makes ents the ones after the applied index.
 func (s *store) renumber(ents []raftpb.Entry) {
 	at := s.m.Applied().Index

@@ -133,19 +133,3 @@ func TestChangesOfKeyspacesAreLeftOutAndTheirRowsHaveNoPast(t *testing.T) {
 		t.Error("a key outside the keyspaces has no past")
 	}
 }
-
-func BenchmarkRecent(b *testing.B) {
-	for _, size := range []int{16, 1 << 10} {
-		b.Run(fmt.Sprintf("put-%dB", size), func(b *testing.B) {
-			r, shard, events := openRecent(b, 32<<20), allKeys(), make([]feed.Event, 16)
-			for i := range events {
-				events[i] = feed.Event{Kind: feed.Put, Key: userKey("user%016d", i), Value: make([]byte, size)}
-			}
-			b.ReportAllocs()
-			b.ResetTimer()
-			for n := 0; n < b.N; n += len(events) {
-				r.Append(r.Prepare(), shard, events)
-			}
-		})
-	}
-}

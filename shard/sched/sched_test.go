@@ -131,19 +131,6 @@ func TestRunNeverLosesAKeyNorRunsAWorkerTwice(t *testing.T) {
 	run.Wait()
 }
 
-func BenchmarkEnqueuePoll(b *testing.B) {
-	p := New(1, func(int, []uint64) {})
-	keys := make([]uint64, 128)
-	for i := range keys {
-		keys[i] = uint64(i)
-	}
-	b.ReportAllocs()
-	for b.Loop() {
-		p.EnqueueMany(keys)
-		p.Poll(0)
-	}
-}
-
 // With one P, Go runs the worker as soon as the first producer ends. The order of goroutines is only nearly fixed, so the test
 // compares totals with a wide margin.
 func TestAWorkerThatYieldsTakesTheKeysOfWaitingProducersTogether(t *testing.T) {

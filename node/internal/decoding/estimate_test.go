@@ -111,19 +111,3 @@ func FuzzEstimate(f *testing.F) {
 		}
 	})
 }
-
-func BenchmarkEstimate(b *testing.B) {
-	put := &pb.BatchStep{Step: &pb.BatchStep_Put{Put: &pb.PutStep{Key: make([]byte, 50), Value: make([]byte, 1000)}}}
-	m := &pb.BatchRequest{Steps: []*pb.BatchStep{put, put, put}}
-	s, encoded := shapeOf(m), encode(b, m)
-	b.Run("estimate", func(b *testing.B) {
-		for b.Loop() {
-			_, _ = s.estimate(encoded, 1, FreeBytes)
-		}
-	})
-	b.Run("decode", func(b *testing.B) {
-		for b.Loop() {
-			_ = proto.Unmarshal(encoded, &pb.BatchRequest{})
-		}
-	})
-}
