@@ -166,7 +166,7 @@ type cost struct {
 
 func (c *meteredCluster) costs() []cost {
 	t, ctx := c.t, c.t.Context()
-	sent, dials := func(m *meter) int64 { return m.sent.Load() }, func(m *meter) int64 { return m.dials.Load() }
+	sent := func(m *meter) int64 { return m.sent.Load() }
 	leader := c.meters[c.addrs[testutil.Result(c.admin.ClusterStatus(ctx))(t).MetaLeader-1]]
 	const seconds = 4
 	ofLeader := leader.sent.Load()
@@ -179,19 +179,31 @@ func (c *meteredCluster) costs() []cost {
 		{"bytes a second from the idle meta leader", float64(leader.sent.Load()-ofLeader) / seconds},
 		{"bytes a second from all idle nodes", ofAll / seconds},
 		{"open connections of the median node, times the nodes", median(open) * float64(len(open))},
-		{"connections of `health`", c.during(dials, func() {
-			asker := verdict.Asker{
-				At:       func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.Address), nil },
-				NoAnswer: func(_ string, err error) string { return err.Error() },
-			}
-			for _, check := range asker.Survey(ctx, c.admin, testutil.Result(c.admin.NodeStatus(ctx))(t), 5*time.Second).Checks {
-				if !check.OK {
-					t.Errorf("a check fails: %+v", check)
-				}
-			}
-		})},
+		{"connections of `health`", c.dialsOfHealth()},
 		{"bytes of a read snapshot", c.during(sent, func() { testutil.Must(t, testutil.Result(c.db.Snapshot(ctx))(t).Close()) })},
 	}
+}
+
+// dialsOfHealth counts the connections that the nodes open for `shardctl health`.
+func (c *meteredCluster) dialsOfHealth() float64 {
+	t, ctx := c.t, c.t.Context()
+	asker := verdict.Asker{
+		At:       func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.Address), nil },
+		NoAnswer: func(_ string, err error) string { return err.Error() },
+	}
+	survey := func() {
+		for _, check := range asker.Survey(ctx, c.admin, testutil.Result(c.admin.NodeStatus(ctx))(t), 5*time.Second).Checks {
+			if !check.OK {
+				t.Errorf("a check fails: %+v", check)
+			}
+		}
+	}
+	dials := func(m *meter) int64 { return m.dials.Load() }
+	first := c.during(dials, survey)
+	if second := c.during(dials, survey); first > 1.1*second {
+		t.Errorf("`health` opens %.0f connections, and then %.0f: nodes dial twice where they are not connected", first, second)
+	}
+	return first
 }
 
 // TestGrowthWithTheNodes also runs without SHARDD_E2E, because counts do not depend on the machine.

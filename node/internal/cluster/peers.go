@@ -59,6 +59,14 @@ func (c *ConnPool) To(addr string) (*transport.Conn, error) {
 	return c.open[addr], nil
 }
 
+// Connected reports whether the pool has an established connection to an address.
+func (c *ConnPool) Connected(addr string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	cc, ok := c.open[addr]
+	return ok && cc.GetState() == connectivity.Ready
+}
+
 // NodeStatus asks the node at an address for its status, whatever cluster that node belongs to.
 func (c *ConnPool) NodeStatus(ctx context.Context, addr string) (*pb.NodeStatusResponse, error) {
 	cc, err := c.To(addr)

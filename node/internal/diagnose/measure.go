@@ -51,6 +51,7 @@ func Disk(ctx context.Context, eng *engine.Engine, dataDir string) *pb.DiskStats
 // because it bounds the error best.
 func Ping(ctx context.Context, peers *cluster.Peers, clock clock.Clock, to cluster.NodeAddr) *pb.PeerProbe {
 	p := &pb.PeerProbe{NodeId: uint64(to.ID), Address: to.Addr}
+	wasConnected := peers.Conns.Connected(to.Addr) // otherwise the first ping tries a new connection
 	c := peers.InternalAt(to)
 	var err error
 	for i := 0; i < pingSamples && err == nil; i++ {
@@ -70,7 +71,7 @@ func Ping(ctx context.Context, peers *cluster.Peers, clock clock.Clock, to clust
 	}
 	if p.RoundTripMicros == 0 {
 		p.Error = status.Convert(err).Message()
-	} else if ctx.Err() == nil {
+	} else if wasConnected && ctx.Err() == nil {
 		p.Error = peers.WhyNoNewConnection(ctx, to.Addr)
 	}
 	return p

@@ -80,6 +80,7 @@ func Peers(ctx context.Context, peers *cluster.Peers) []*pb.HealthCheck {
 func reaches(ctx context.Context, peers *cluster.Peers, id base.StoreID, addr string) Result {
 	probe, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
 	defer cancel()
+	wasConnected := peers.Conns.Connected(addr)
 	switch st, err := peers.Conns.NodeStatus(probe, addr); {
 	case err != nil:
 		return Fail("%s does not answer %s; check the network between them: %v", addr, peers.Self.Store, err)
@@ -87,6 +88,8 @@ func reaches(ctx context.Context, peers *cluster.Peers, id base.StoreID, addr st
 		return Fail("the node at %s belongs to cluster %s; start %s at its own address", addr, cmp.Or(st.ClusterId, "none"), id)
 	case base.StoreID(st.NodeId) != id:
 		return Fail("the node at %s is %s; start %s at its own address", addr, base.StoreID(st.NodeId), id)
+	case !wasConnected: // so the call has shown that a new connection works
+		return Pass("%s", addr)
 	}
 	if why := peers.WhyNoNewConnection(ctx, addr); why != "" {
 		return Fail("%s: %s", addr, why)
