@@ -123,7 +123,7 @@ type purpose uint8
 const (
 	forRead  purpose = iota // any state, at any cost
 	forView                 // an exact state, if all shards respond
-	forTrial                // any state, if all shards respond and no writer has to pause
+	forTrial                // a serializable state, if all shards respond and no writer has to pause
 )
 
 // probeTimeout is how long a transaction waits for shards that it may not need.
@@ -159,10 +159,8 @@ func (db *DB) openPast(ctx context.Context, s *state, key lineKey) (err error) {
 	}
 	if err == nil {
 		s.spans = spans
-		began := time.Now()
 		s.past, err = db.router.OpenPast(ctx, spans, key.purpose == forView)
-		// After slow probes, the state may have a write and lack a transaction that has read the row before.
-		if err == nil && key.purpose == forTrial && !s.past.Exact && time.Since(began) >= wire.ProbeBarsIntents {
+		if err == nil && key.purpose == forTrial && !s.past.Serializable {
 			s.past.Close()
 			s.past, err = nil, router.ErrUnsettled
 		}

@@ -48,6 +48,9 @@ type Past struct {
 	Version uint64
 	// Exact says that the state has all writes that had happened at its instant.
 	Exact bool
+	// Serializable says that the state is a prefix of a serial order of all transactions. Probes keep intents out only briefly. So after
+	// slow probes, a state may have a write, and lack a transaction that has read the row before.
+	Serializable bool
 
 	r       *Router
 	pieces  []pastPiece // in key order
@@ -72,6 +75,7 @@ func (p *pastPiece) op(mode wire.PastMode) wire.Op {
 // must Close the result.
 func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*Past, error) {
 	p := &Past{r: r}
+	began := time.Now()
 	rounds := maxRounds
 	if exact {
 		rounds = quickRounds
@@ -84,6 +88,7 @@ func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*P
 		case err != nil:
 			return nil, err
 		case done:
+			p.Serializable = p.Exact || time.Since(began) < wire.ProbeBarsIntents
 			life, stop := context.WithCancel(context.Background())
 			p.stop = stop
 			p.renewer.Go(func() { p.renew(life) })

@@ -101,3 +101,13 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 		}
 	})
 }
+
+func TestAnEraWithALongReaderOutranksThoseOfShortReaders(t *testing.T) {
+	now := time.Now()
+	long := era{probed: now.Add(-3 * wire.FirstRenewal), renewed: now.Add(-2 * wire.FirstRenewal)} // its next renewal is due
+	short := era{probed: now, renewed: now}
+	abandoned := era{probed: now.Add(-7 * wire.FirstRenewal), renewed: now.Add(-6 * wire.FirstRenewal)}
+	if a, b, c := long.neglect(now), short.neglect(now), abandoned.neglect(now); a >= b || b >= c {
+		t.Errorf("the neglect is %.1f with a long reader, %.1f with a short one, and %.1f without any", a, b, c)
+	}
+}
