@@ -18,7 +18,7 @@ import (
 // startForIntents is startTwoLeaders with leaders that are old enough to take intents.
 func startForIntents(t *testing.T) (*clienttest.Cluster, *client.DB) {
 	c, db := startTwoLeaders(t)
-	time.Sleep(3 * time.Second)
+	time.Sleep(3 * time.Second) // in virtual time, the fixed period after an election
 	return c, db
 }
 

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -89,5 +90,18 @@ func TestAFollowerSendsOnlyWhatItsLeaderCanContinue(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+func TestAWaitingSnapshotEndsWithItsLeadersCall(t *testing.T) {
+	q := newQueue(0)
+	ctx, cancel := context.WithCancel(t.Context())
+	q.add(&job{ctx: ctx, notBefore: time.Hour})
+	if _, ended, _ := q.next(0); len(ended) != 0 {
+		t.Error("the snapshot does not wait")
+	}
+	cancel()
+	if _, ended, _ := q.next(0); len(ended) != 1 || len(q.mu.current) != 0 {
+		t.Errorf("%d snapshots have ended, and %d are left", len(ended), len(q.mu.current))
 	}
 }

@@ -239,7 +239,13 @@ func TestFiguresOfGrowthBeyondWholeNodes(t *testing.T) {
 	t.Logf("A new meta leader has read %d shards from %d reporters after %.0f s.", count, len(all), time.Since(began).Seconds())
 
 	idle := sized(3*time.Second, time.Minute) // the slowest periodic work runs once a minute
-	time.Sleep(2 * time.Second)
+	reports.Store(0)
+	c.Until("two more rounds of reports, which carry the last changes", func(context.Context) error {
+		if n := reports.Load(); n < int64(2*len(all)) {
+			return fmt.Errorf("%d reports", n)
+		}
+		return nil
+	})
 	before := own()
 	reports.Store(0)
 	bytes.Store(0)

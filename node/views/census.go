@@ -192,7 +192,8 @@ func (t tiling) refused(refusals map[base.StoreID]string) error {
 		willing := len(h.desc.Replicas)
 		for _, rep := range h.desc.Replicas {
 			if why, ok := refusals[rep.Store]; ok {
-				if willing--; willing < h.majority() {
+				willing--
+				if willing < h.majority() {
 					return status.Errorf(codes.ResourceExhausted, "%s: %s", rep.Store, why)
 				}
 			}

@@ -79,3 +79,12 @@ func TestASmallCopyMayWaitForALargeOne(t *testing.T) {
 		t.Errorf("the deadlines are %s and %s", a, b)
 	}
 }
+
+func TestSplitsLeaveHalfOfTheOperatorsOfALargeCluster(t *testing.T) {
+	g := Growth{stores: 1000}
+	for operators, want := range map[int]int{g.Operators(): 1000, 100: 50} {
+		if got := g.Boundaries(operators); got != want {
+			t.Errorf("splits and merges get %d of %d operators, want %d", got, operators, want)
+		}
+	}
+}
