@@ -1,5 +1,8 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
+# One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
+export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
+
 .PHONY: demo build test test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
 
 # These three targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,

@@ -19,3 +19,15 @@ func TestOnlyTheMakefileHasTheVersion(t *testing.T) {
 		}
 	}
 }
+
+func TestReleasesTestsAndFiguresUseOneGoVersion(t *testing.T) {
+	for name, want := range map[string]string{
+		"Makefile":               "\nexport GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)\n",
+		".ci/run":                "\nGOTOOLCHAIN=$(cat tools/release/toolchain.txt)\nexport GOTOOLCHAIN\n",
+		"tools/release/build.go": "go:embed toolchain.txt\n",
+	} {
+		if !strings.Contains(string(read(t, name)), want) {
+			t.Errorf("%s lacks %q", name, want)
+		}
+	}
+}
