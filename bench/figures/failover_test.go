@@ -89,6 +89,9 @@ func TestFiguresOfFailover(t *testing.T) {
 		return
 	}
 	c := newCluster(t, nodes)
+	for _, n := range c.Nodes {
+		n.Balance = true
+	}
 	c.StartAll()
 	c.Init(workload.Splits(shards))
 	c.WaitHealthy()
@@ -139,6 +142,7 @@ func TestFiguresOfFailover(t *testing.T) {
 	}
 	f.Kill, f.Other = sumGaps(of), sumGaps(other)
 	c.WaitHealthy()
+	c.MustCtl("balance", "pause") // it would undo the transfers
 
 	var idle, moved, restarted []float64
 	for i := range transfers {

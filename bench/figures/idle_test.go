@@ -19,7 +19,7 @@ import (
 )
 
 // idleFigures is what many shards cost on three nodes while nobody uses them, and how they come back after restarts and
-// after the loss of a node. Settings are the defaults, but that shards are not merged.
+// after the loss of a node. Settings are the defaults. Merges are paused once the sleeping shards are measured.
 type idleFigures struct {
 	Command string          `json:"command"`
 	Machine sysinfo.Machine `json:"machine"`
@@ -130,7 +130,7 @@ func (s *idleRun) make(shards int) float64 {
 	s.t.Helper()
 	s.c, s.shards = newCluster(s.t, 3), shards
 	for _, n := range s.c.Nodes {
-		n.Balance, n.Args = true, append(n.Args, "--pprof", "--merge-size=-1")
+		n.Balance, n.Args = true, append(n.Args, "--pprof")
 	}
 	s.c.StartAll()
 	var splits [][]byte
@@ -170,6 +170,7 @@ func (s *idleRun) measure() {
 		f.RSSPerReplica = (float64(f.Asleep.RSS) - float64(f.Base.RSS)) / float64(f.Shards-1)
 		s.save("asleep", *f.Asleep)
 	}
+	s.c.MustCtl("balance", "pause", "merge") // the shards will soon be old enough
 	if f.Lost == nil {
 		f.Lost = s.lose()
 		s.save("lost", *f.Lost)

@@ -54,8 +54,7 @@ func shardsCommand() *cobra.Command {
 	f.IntSliceVar(&cfg.Counts, "shards", []int{16, 1024, 8192}, "numbers of shards")
 	f.StringVar(&cfg.Baseline, "baseline", "", "another shardd binary to compare with")
 	f.StringVar(&cfg.Programs.Bin, "bin", "", "a directory that the command servers has filled (default: build etcd)")
-	// The number of shards is what is measured: none may split by its load, nor merge.
-	f.StringArrayVar(&cfg.Flags, "shardd-flag", []string{"--balance=false"}, "a flag of shardd start; repeatable")
+	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "a flag of shardd start; repeatable")
 	cfg.Programs.sharddFlag(c)
 	workFlag(c, &cfg.Work)
 	return c

@@ -8,6 +8,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"text/template"
 )
@@ -90,6 +91,43 @@ func (r *results) keyspacesCell(name string) (keyspacesRow, error) {
 		return row, fmt.Errorf("the results of keyspaces have no cell %q", name)
 	}
 	return row, nil
+}
+
+// comparison is the rate of a load, as a multiple of etcd's.
+type comparison struct {
+	Load  string
+	Ratio float64
+}
+
+// Worst returns the published load whose rate compares worst with etcd's.
+func (r *results) Worst() comparison {
+	var all []comparison
+	for _, name := range append(millionCells(), "update", "get", "list") {
+		if row, found := r.Keyspaces[name]; found {
+			all = append(all, comparison{keyspaceLoad(name), row.Ratio.Median})
+		}
+	}
+	for _, row := range r.Shards {
+		all = append(all, comparison{fmt.Sprintf("uniform updates on %.0f shards", row.Shards), row.Ratio.Median})
+	}
+	for _, row := range cmp.Or(r.Peers, &peers{}).Rows {
+		all = append(all, comparison{fmt.Sprintf("%s, clients: %d", title(row.Workload), row.Clients), row.Ratio.Median})
+	}
+	return slices.MinFunc(all, func(a, b comparison) int { return cmp.Compare(a.Ratio, b.Ratio) })
+}
+
+func keyspaceLoad(cell string) string {
+	load, large := strings.CutPrefix(cell, "million-")
+	kind, clients, _ := strings.Cut(load, "-")
+	switch {
+	case !large:
+		return kind + "s in a keyspace of one shard"
+	case kind == "load":
+		return "loading a million keys into a keyspace"
+	case clients == "1":
+		return kind + "s by one client in a keyspace of a million keys"
+	}
+	return fmt.Sprintf("%ss by %s clients in a keyspace of a million keys", kind, clients)
 }
 
 // number prints a figure with two decimals below 1, one below 10, and none from there on.

@@ -38,7 +38,7 @@ func parts() []part {
 			full:  "--peer-only update-c256,a-c256,c-c256 --peer-repeats 3",
 			smoke: "--systems etcd,shardd --repeats 1 --records 1000 --updates 500 --duration 300ms --warmup 0s"},
 		{name: "shards", minutes: 6, peers: "shards", smoke: "--shards 4 " + oneTurn},
-		{name: "keyspaces", minutes: 12, peers: "keyspaces --only update,get,list,put,watch,many,million-get-256,million-put-256,million-update-256",
+		{name: "keyspaces", minutes: 16, peers: "keyspaces --only update,get,list,put,watch,many," + strings.Join(millionCells(), ","),
 			smoke: "--repeats 1 --duration 200ms --keys 500 --keyspaces 2 --clusters 1"},
 		{name: "degraded", minutes: 40, peers: "degraded --shards 16,1024,0 --lasts 30s",
 			full: "--only disk,cpu,thin,lossy,mtu,cut,one-way,disk-and-dead", smoke: "--only disk --duration 500ms"},
@@ -58,6 +58,12 @@ func parts() []part {
 		{name: "huge-pages", minutes: 1, peers: setting + "--huge-pages=false --only update-c256", smoke: oneTurn, sizing: true},
 		{name: "overlap", minutes: 1, peers: setting + "--overlap-syncs=false --only update-c64", smoke: oneTurn, sizing: true},
 	}
+}
+
+// millionCells returns the published cells of the keyspace of a million keys.
+func millionCells() []string {
+	return []string{"million-load", "million-get-1", "million-get-16", "million-get-256", "million-put-1", "million-put-16", "million-put-256",
+		"million-update-256"}
 }
 
 // selectParts returns the parts with these names, or all for no name.

@@ -166,3 +166,13 @@ func TestAnHourIsSummedUpAndDrawnToScale(t *testing.T) {
 		t.Errorf("%+v", c)
 	}
 }
+
+func TestTheWorstLoadIsTheLowestRate(t *testing.T) {
+	r := results{Shards: []shardsRow{{Shards: 16, Ratio: stat{Median: 5}}}, Keyspaces: map[string]keyspacesRow{}}
+	for cell, ratio := range map[string]float64{"get": 1.3, "million-put-16": 0.9, "million-put-16-cpu": 0.5, "watch": 0.7} {
+		r.Keyspaces[cell] = keyspacesRow{Ratio: stat{Median: ratio}}
+	}
+	if got, want := r.Worst(), (comparison{"puts by 16 clients in a keyspace of a million keys", 0.9}); got != want {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
