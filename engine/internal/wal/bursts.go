@@ -88,6 +88,18 @@ func (f *Flushes) Unhurried(flush func() error) func() error {
 	}
 }
 
+// hurryAfter makes the caller an unhurried waiter for a time, or until it calls end.
+func (f *Flushes) hurryAfter(d time.Duration) (end func()) {
+	f.bursts.unhurried.Add(1)
+	hurry := func() { f.bursts.unhurried.Add(-1) }
+	timer := time.AfterFunc(d, hurry)
+	return func() {
+		if timer.Stop() {
+			hurry()
+		}
+	}
+}
+
 func (f *Flushes) areUrgent() bool {
 	epoch := f.Epoch()
 	f.mu.Lock()

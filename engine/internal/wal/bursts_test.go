@@ -99,3 +99,20 @@ func TestOnlyPausesWithinAFlushCountForIt(t *testing.T) {
 		}
 	})
 }
+
+func TestAnIngestionHurriesAFlushOnlyAfterItsGrace(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := NewFlushes(lifecycle.New(nil))
+		f.hurryAfter(ingestionGrace)()
+		end := f.hurryAfter(ingestionGrace)
+		waiter := f.wait()
+		early := f.areUrgent()
+		time.Sleep(ingestionGrace + time.Millisecond)
+		late := f.areUrgent()
+		f.unwait(waiter)
+		end()
+		if early || !late || f.areUrgent() {
+			t.Errorf("urgent is %t at first, %t after the grace, and %t in the end", early, late, f.areUrgent())
+		}
+	})
+}

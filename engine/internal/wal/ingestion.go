@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -17,12 +18,17 @@ import (
 // adds a sublevel to L0. A snapshot usually replaces keys that have not been written for a long time. PrepareIngestion leaves the
 // flush out if it can prove that no replay writes those keys.
 
+// ingestionGrace is how long the flush that an ingestion waits for may still yield to requests. At full speed it saturates a slow disk.
+// With the grace, the p99 of gets beside moves is 2.0 times that alone, instead of 2.8 (make bench-background ARGS=--slow-disk).
+const ingestionGrace = 2 * time.Second
+
 // PrepareIngestion makes all commits durable, and ensures that no start replays an earlier write to the spans, or an earlier Raft
 // entry of the shards. The spans belong to replicas of these shards. Nothing may write to them until the ingestion has ended.
 func (c *Checkpoints) PrepareIngestion(spans []wire.Span, shards []base.ShardID) error {
 	if !c.wal.on.Load() {
 		return c.flushes.Flush()
 	}
+	defer c.flushes.hurryAfter(ingestionGrace)()
 	// An excise cancels a running flush. A series of ingestions could keep a long flush from ever ending.
 	if err := c.flushes.awaitRunning(); err != nil {
 		return err
