@@ -9,6 +9,10 @@ import (
 
 // Pebble has no call that changes its sizes, and Open copies the options. This file reaches that copy through private fields.
 //
+// Without it, Pebble has to open with the largest sizes. Three small stores on a machine with 24 GiB then take 1,259 MiB under updates
+// instead of 715 MiB, for the same CPU time. To measure that, let CanResize return false in one of two builds, and compare them with
+// go run -C bench/peers . builds --only uniform-update-c256.
+//
 // INVARIANT(resize): once it is open, Pebble 2.1 reads MemTableSize, LBaseMaxBytes and TargetFileSizes only under DB.mu, or under
 // commitPipeline.mu when it creates a log. A writer that holds both locks therefore races with nothing. With the race detector,
 // TestTheMemTableBeginsToGrowWithoutARestart in package engine tests this.
