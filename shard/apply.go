@@ -15,7 +15,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
-	"github.com/shardd/shardd/internal/prefetch"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 	"github.com/shardd/shardd/shard/changelog"
@@ -48,7 +47,6 @@ type applyTask struct {
 	ents  []raftpb.Entry
 	waits []*proposal // by index
 	bytes int64
-	data  prefetch.Range // the start of the first entry
 }
 
 const entryOverhead = 64
@@ -72,7 +70,7 @@ func (w *worker) overApply(r *replica) bool {
 // handToApply queues committed entries for apply and returns the number of conf changes among them.
 func (w *worker) handToApply(r *replica, ents []raftpb.Entry) (confs int) {
 	rw, s := &r.worker, w.store
-	t := applyTask{ents: ents, data: prefetch.Start(ents[0].Data)}
+	t := applyTask{ents: ents}
 	for i := range ents {
 		e := &ents[i]
 		t.bytes += int64(len(e.Data)) + entryOverhead
@@ -186,7 +184,6 @@ type applyWorker struct {
 	store *Store
 	runs  []*applyRun
 	free  []*applyRun
-	found []*replica    // scratch of process
 	busy  ctxutil.Mutex // held from the first entry of a batch until it is published
 }
 
@@ -234,17 +231,11 @@ func (aw *applyWorker) process(keys []uint64) {
 	slices.SortFunc(keys, cmp.Compare[uint64]) // state is written in shard order
 	for _, k := range keys {
 		if r := aw.store.replicas.lookup(base.ShardID(k)); r != nil {
-			aw.found = append(aw.found, r)
+			if run := aw.take(r); run != nil {
+				aw.runs = append(aw.runs, run)
+			}
 		}
 	}
-	for i, r := range aw.found {
-		prefetchTakes(aw.found, i)
-		if run := aw.take(r); run != nil {
-			aw.runs = append(aw.runs, run)
-		}
-	}
-	clear(aw.found)
-	aw.found = aw.found[:0]
 	aw.applyRuns()
 }
 
@@ -432,8 +423,7 @@ func (aw *applyWorker) applyAll(runs []*applyRun) {
 	began := aw.store.clock.Boot()
 	b := aw.store.engine.NewBatch()
 	defer b.Close()
-	for i, run := range runs {
-		prefetchApplies(runs, i)
+	for _, run := range runs {
 		if err := run.apply(b); err != nil {
 			if len(runs) == 1 {
 				aw.fail(run, faultText(err))

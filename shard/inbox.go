@@ -35,11 +35,7 @@ func (s *Store) Step(msgs []raftwire.RaftMessage) {
 	for i := range msgs {
 		replicas = append(replicas, s.replicas.byShard[msgs[i].Shard])
 	}
-	many := len(s.replicas.byShard) >= prefetchFrom
 	for i, r := range replicas {
-		if many {
-			prefetchIntake(replicas, i)
-		}
 		m := &msgs[i]
 		if r == nil {
 			s.metrics.dropped(s.lifecycle.createFromMessageLocked(m))

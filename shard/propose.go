@@ -74,12 +74,8 @@ func (s *Store) write(reqs []WriteRequest, admitted bool) {
 	for i := range reqs {
 		replicas = append(replicas, s.replicas.byShard[reqs[i].Shard])
 	}
-	many := len(s.replicas.byShard) >= prefetchFrom
 	s.replicas.RUnlock()
 	for i, r := range replicas {
-		if many {
-			prefetchIntake(replicas, i)
-		}
 		req := &reqs[i]
 		if r == nil || r.uninitialised() {
 			var op wire.Op

@@ -15,7 +15,6 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/prefetch"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
@@ -95,8 +94,7 @@ type replicaWorker struct {
 	// Raft state.
 	rn            *raft.RawNode
 	log           *engine.Log
-	disk          overlap.Disk     // how much of log is durable
-	raftMemory    []prefetch.Range // where the state of rn is; nil if that is not known (prefetch.go)
+	disk          overlap.Disk // how much of log is durable
 	term          uint64
 	keptCommit    uint64 // the commit index that is on disk or being written
 	committedTerm uint64 // highest term of a committed entry; reads wait until it equals term

@@ -119,8 +119,7 @@ func (s *steadyReplicas) lookAtDue() {
 			s.due = append(s.due, e.r)
 		}
 	}
-	for i, r := range s.due {
-		s.w.prefetchVisits(s.due, i)
+	for _, r := range s.due {
 		s.look(r)
 	}
 	clear(s.due)

@@ -135,7 +135,6 @@ func (w *worker) process(keys []uint64) {
 		w.resumeAt = 0
 	}
 	for i, r := range w.active {
-		w.prefetchVisits(w.active, i)
 		w.visit(r)
 		if invariant.Enabled {
 			w.check(r)
@@ -284,7 +283,6 @@ func (w *worker) activate(r *replica) {
 func (w *worker) activateAll(shards []uint64) {
 	for _, k := range shards {
 		if r := w.byShard[k]; r != nil {
-			r.prefetchActivation()
 			w.found = append(w.found, r)
 		}
 	}
@@ -376,8 +374,7 @@ func (w *worker) finishPass(p *pass) {
 		p.traces[i] = nil
 	}
 	p.traces = p.traces[:0]
-	for i, g := range p.groups {
-		w.prefetchSynced(p.groups, i)
+	for _, g := range p.groups {
 		rw := &g.r.worker
 		rw.disk.Synced(g.last)
 		waits := rw.inflight() || rw.withheld // all else that waits for the sync is in awaitingSync
@@ -402,12 +399,10 @@ func (w *worker) visit(r *replica) {
 		w.stepWhole(r)
 	}
 	if rw := &r.worker; rw.unusual {
-		rw.unusual, rw.raftMemory = false, nil
+		rw.unusual = false
 		if !rw.awake() && !w.maySkipTicks(r) {
 			w.wake(r)
 		}
-	} else {
-		w.locateRaft(r)
 	}
 }
 

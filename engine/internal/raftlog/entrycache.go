@@ -6,8 +6,6 @@ import (
 	"sync/atomic"
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
-
-	"github.com/shardd/shardd/internal/prefetch"
 )
 
 // The entry cache keeps the newest raft entries of all replicas in memory, so that sending and applying them reads
@@ -112,9 +110,8 @@ type ring struct {
 
 func entryCost(e *raftpb.Entry) int64 { return int64(len(e.Data)) + entryOverhead }
 
-// append adds entries behind the index before ents[0], replacing what the ring has from there on. It returns the memory at
-// the ring's new end.
-func (r *ring) append(ents []raftpb.Entry) (end prefetch.Range) {
+// append adds entries behind the index before ents[0], replacing what the ring has from there on.
+func (r *ring) append(ents []raftpb.Entry) {
 	first := ents[0].Index
 	var added int64
 	for i := range ents {
@@ -133,13 +130,11 @@ func (r *ring) append(ents []raftpb.Entry) (end prefetch.Range) {
 	}
 	r.mu.open += added
 	r.mu.ents = append(r.mu.ents, ents...)
-	end = prefetch.End(r.mu.ents)
 	r.mu.Unlock()
 	if newRun {
 		r.cache.push(cacheRun{ring: r, start: first})
 	}
 	r.cache.charge(added - freed)
-	return end
 }
 
 // cutLocked removes the entries from index on and returns their cost.

@@ -20,7 +20,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/prefetch"
 )
 
 // Log is the Raft log of one replica. It implements raft.Storage. Only the replica's worker may use it, except for Bytes and
@@ -44,11 +43,9 @@ type Log struct {
 		// Term seldom has to read the disk for a follower that lags.
 		termStart, priorTerm uint64
 
-		sizes    []uint32       // of the entries that this process run wrote: the last len(sizes) ones
-		dropped  int            // sizes in the array in front of those, at most
-		oldBytes uint64         // estimate for those before them
-		cached   prefetch.Range // where the ring had its end after the last append
-		lastData prefetch.Range // the start of the last entry that was appended
+		sizes    []uint32 // of the entries that this process run wrote: the last len(sizes) ones
+		dropped  int      // sizes in the array in front of those, at most
+		oldBytes uint64   // estimate for those before them
 		snapshot func() (raftpb.SnapshotMetadata, bool)
 	}
 }
@@ -207,7 +204,7 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 	newLast := ents[len(ents)-1].Index
 	l.last.Store(newLast)
 	l.bytes.Store(size)
-	l.worker.cached, l.worker.lastData = l.ring.append(ents), prefetch.Start(ents[len(ents)-1].Data)
+	l.ring.append(ents)
 }
 
 // cut forgets the sizes of the entries from index to the end and returns their sum.
@@ -320,10 +317,10 @@ func (l *Log) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
 // Started frees the InitialState. Call it once Raft has started.
 func (l *Log) Started() { l.worker.initial = nil }
 
-// Prefetch starts to load the memory that an append and a read of the last entries use.
-func (l *Log) Prefetch() {
-	prefetch.Load(l.worker.cached, l.worker.lastData, prefetch.End(l.worker.sizes))
-}
+// Prefetch does nothing.
+//
+// Deprecated: It was only a hint to the CPU. Remove the call.
+func (l *Log) Prefetch() {}
 
 // FirstIndex implements raft.Storage.
 func (l *Log) FirstIndex() (uint64, error) { return l.first.Load(), nil }
