@@ -67,7 +67,6 @@ type worker struct {
 	steady       steadyReplicas
 
 	msgs     []inMessage // scratch of step
-	found    []*replica  // scratch of activateAll
 	free     []*pass
 	synced   []*pass      // scratch of collect
 	created  []*replica   // scratch of collect
@@ -279,18 +278,13 @@ func (w *worker) activate(r *replica) {
 	}
 }
 
-// activateAll activates the replicas of some shards. It looks them all up first, so that their cache misses overlap.
+// activateAll activates the replicas of some shards.
 func (w *worker) activateAll(shards []uint64) {
 	for _, k := range shards {
 		if r := w.byShard[k]; r != nil {
-			w.found = append(w.found, r)
+			w.activate(r)
 		}
 	}
-	for _, r := range w.found {
-		w.activate(r)
-	}
-	clear(w.found)
-	w.found = w.found[:0]
 }
 
 // mayStart decides whether a pass over n groups may start a sync, or its new entries wait for a running one. Waiting

@@ -191,7 +191,7 @@ func (s *Service) sendSnapshot(j *job) (err error) {
 	if err := s.prepareSmall(j, t); err != nil {
 		return err
 	}
-	pauses := ctxutil.Backoff{First: firstPause, Most: maxPause, Jitter: 0.3}
+	pauses := ctxutil.Backoff{First: firstPause * 3 / 4, Most: maxPause * 3 / 4, Jitter: 1. / 3} // so none exceeds maxPause
 	for {
 		staged := t.staged
 		err := s.attempt(j, t)

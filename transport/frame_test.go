@@ -347,18 +347,3 @@ func FuzzFirstFrame(f *testing.F) {
 		}
 	})
 }
-
-func benchMessages(entries, size int) []raftwire.RaftMessage {
-	msgs := make([]raftwire.RaftMessage, 64)
-	for i := range msgs {
-		msgs[i] = raftwire.RaftMessage{Shard: base.ShardID(i), From: 1, To: 2, Msg: raftpb.Message{Type: raftpb.MsgApp, Term: 5}}
-		for j := range entries {
-			msgs[i].Msg.Entries = append(msgs[i].Msg.Entries, raftpb.Entry{Term: 5, Index: uint64(j), Data: make([]byte, size)})
-		}
-	}
-	return msgs
-}
-
-func benchCases() map[string][]raftwire.RaftMessage {
-	return map[string][]raftwire.RaftMessage{"append-2KiB": benchMessages(1, 2048), "no-entries": benchMessages(0, 0)}
-}

@@ -135,6 +135,13 @@ func (cfg shardsConfig) measure(ctx context.Context, etcd *system, binaries []st
 			all.OpsPerSec.Median, rate.Median, rate.Min, rate.Max, all.P50.Median/1000, all.P99.Median/1000, all.ServerCPU.Median,
 			cpu.Median, cpu.Min, cpu.Max, all.RSSMiB.Median)
 	}
+	status, err := systems[1].admin.ClusterStatus(ctx)
+	if err != nil {
+		return row, err
+	}
+	if now := int(status.GetShards()) - 1; now != shards { // without the meta shard
+		note("the placement driver has made %d shards of %d", now, shards)
+	}
 	return shardsRow{Shards: shards, Etcd: sum(cells[0]), Shardd: sum(cells[1]), Ratio: ratio(cells[0], cells[1], throughput)}, nil
 }
 

@@ -17,7 +17,7 @@ type requestRate struct {
 	bucket *rate.Limiter
 }
 
-// lock takes r.mu, gives the bucket a limit, and returns the time for its calls.
+// lock takes r.mu, and returns the time for calls of the bucket. A changed limit begins with a full bucket, so raising it helps at once.
 func (r *requestRate) lock(limit int64) time.Time {
 	r.mu.Lock()
 	now := time.Unix(0, int64(r.clock.Boot()))

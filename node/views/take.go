@@ -38,7 +38,7 @@ const (
 	// get as long again as the majority has taken, up to maxStragglerWait.
 	stragglerWait    = 20 * time.Millisecond
 	maxStragglerWait = 100 * time.Millisecond
-	// The pause between two tries doubles from firstPause to lastPause.
+	// The pause between two tries doubles from firstPause to lastPause. Jitter shortens it by up to a half.
 	firstPause = 2 * time.Millisecond
 	lastPause  = 200 * time.Millisecond
 
@@ -74,7 +74,7 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 	var why error // of the last attempt that the deadline has not cut short
 	nodes := o.likelyNodes(ctx)
 	retry := longjob.Retry{
-		Pauses: ctxutil.Backoff{First: firstPause, Most: lastPause, Jitter: 0.3},
+		Pauses: ctxutil.Backoff{First: firstPause * 3 / 4, Most: lastPause * 3 / 4, Jitter: 1. / 3},
 		Final:  func(err error) bool { return status.Code(err) == codes.ResourceExhausted },
 		GiveUp: func(f *longjob.Failure) bool {
 			why, nodes = f.Err, s.allNodes()

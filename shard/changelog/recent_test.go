@@ -104,7 +104,6 @@ func TestAPastCountsARemovalThatIsCommittedButNotYetAppended(t *testing.T) {
 	}
 }
 
-// BenchmarkRecent measures what one put adds to apply.
 func TestChangesOfKeyspacesAreLeftOutAndTheirRowsHaveNoPast(t *testing.T) {
 	r, shard, row, other := openRecent(t, 1<<20), allKeys(), userKey("_etcd/prod/row"), userKey("a")
 	hasPast := func(span wire.Span) bool {

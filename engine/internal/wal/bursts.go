@@ -70,7 +70,7 @@ func (c *Checkpoints) PaceDeletion(size int64) {
 	}
 }
 
-// lockSoon locks c.mu, and ends the pauses of the spill or flush that holds it.
+// lockSoon locks c.mu, and ends the pauses of the spill or flush that holds it, unless the caller is unhurried.
 func (c *Checkpoints) lockSoon() {
 	defer c.flushes.unwait(c.flushes.wait())
 	c.mu.Lock()
