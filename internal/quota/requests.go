@@ -9,7 +9,8 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 )
 
-// requestRate is the token bucket of an account's requests. It holds the requests of one second.
+// requestRate is the token bucket of an account's requests. It holds the requests of one second. Its locks cost a frame about 130 ns,
+// where a single get takes several µs (go test ./internal/quota -run NONE -bench Frame).
 type requestRate struct {
 	clock clock.Clock
 
