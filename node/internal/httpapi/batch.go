@@ -85,7 +85,11 @@ func parseBatch(body []byte) (steps []*pb.BatchStep, _ error) {
 	if err := expect(in, json.Delim('{'), "steps", json.Delim('[')); err != nil {
 		return nil, err
 	}
+	end := int64(len(bytes.TrimRight(body, " \t\r\n")))
 	for size := 0; in.More(); {
+		if in.InputOffset() >= end { // from Go 1.27 on, More is also true at the end of a truncated body
+			return nil, errBatchShape
+		}
 		p, err := readFields(in)
 		var step *pb.BatchStep
 		if err == nil {
