@@ -490,39 +490,3 @@ func TestMuxCompletesEveryOperationOnceUnderBreaks(t *testing.T) {
 		t.Errorf("nothing succeeded, %d failed", failed.Load())
 	}
 }
-
-// loop is a stream that answers at once, for benchmarks.
-type loop struct {
-	ctx    context.Context
-	frames chan []byte
-}
-
-func (l *loop) Send(f []byte) error {
-	out := make([]byte, 0, len(f)+len(f)/2)
-	var op wire.Op
-	for len(f) > 0 {
-		_, rest, err := wire.DecodeOp(f, &op)
-		if err != nil {
-			return err
-		}
-		out = (&wire.Answer{Req: op.Req, Version: op.Version, Payload: op.Key}).Append(out)
-		f = rest
-	}
-	select {
-	case l.frames <- out:
-		return nil
-	case <-l.ctx.Done():
-		return io.EOF
-	}
-}
-
-func (l *loop) Recv() ([]byte, error) {
-	select {
-	case f := <-l.frames:
-		return f, nil
-	case <-l.ctx.Done():
-		return nil, l.ctx.Err()
-	}
-}
-
-func (l *loop) CloseSend() error { return nil }

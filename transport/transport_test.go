@@ -246,16 +246,3 @@ func TestTransportWithoutPeersOrRunStaysQuiet(t *testing.T) {
 		t.Error("ran twice")
 	}
 }
-
-// counter tells when a number of messages is there.
-type counter struct {
-	*recorder
-	want int
-	full chan struct{}
-}
-
-func (c *counter) Step(msgs []raftwire.RaftMessage) {
-	if c.want -= len(msgs); c.want == 0 {
-		c.full <- struct{}{}
-	}
-}

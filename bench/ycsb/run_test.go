@@ -344,10 +344,3 @@ func TestConfigWithoutStoreOrWithBadPropertiesIsRefused(t *testing.T) {
 		t.Error("a load with bad properties")
 	}
 }
-
-type nothing struct{ record []byte }
-
-func (n nothing) Read(context.Context, []byte) ([]byte, error)                    { return n.record, nil }
-func (nothing) Insert(context.Context, []byte, []byte) error                      { return nil }
-func (nothing) Update(context.Context, []byte, []byte) error                      { return nil }
-func (nothing) Scan(context.Context, []byte, int, func(key, record []byte)) error { return nil }
