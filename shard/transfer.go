@@ -376,6 +376,12 @@ func (s *Store) PauseLeading(paused bool) {
 func (h *handOver) fill() bool {
 	h.s.replicas.RLock()
 	defer h.s.replicas.RUnlock()
+	for id := range h.stuck {
+		if r := h.s.replicas.byShard[id]; r == nil || !r.lead.Load().leads { // a leader may step down after a failed transfer
+			h.moved++
+			delete(h.stuck, id)
+		}
+	}
 	for id, r := range h.s.replicas.byShard {
 		if r.lead.Load().leads && !h.alone[id] && h.tries[id] < handOverTries {
 			h.todo = append(h.todo, id)

@@ -273,6 +273,16 @@ func TestHandOverTriesAgainWhatDoesNotArrive(t *testing.T) {
 	}
 }
 
+func TestHandOverReportsNoFailureOfALeadershipThatHasLeft(t *testing.T) {
+	c := newCluster(t, 3, nil)
+	c.create(desc(7, "", "", 1, 2, 3))
+	c.leads(7, 2)
+	h := &handOver{s: c.nodes[1].store, stuck: map[base.ShardID]error{7: errors.New(reasonLate)}}
+	if h.fill() || h.moved != 1 || len(h.reasons()) > 0 {
+		t.Errorf("%d moved, and %v are left: %v", h.moved, h.todo, h.reasons())
+	}
+}
+
 // A client whose route still ends at a store with a stalled disk must hear at once that its write has not happened, not
 // wait there for its deadline while another replica leads.
 func TestAStoreWithAStalledDiskRefusesWritesAtOnce(t *testing.T) {
