@@ -19,7 +19,8 @@ import (
 // flush out if it can prove that no replay writes those keys.
 
 // ingestionGrace is how long the flush that an ingestion waits for may still yield to requests. At full speed it saturates a slow disk.
-// With the grace, the p99 of gets beside moves is 2.0 times that alone, instead of 2.8 (make bench-background ARGS=--slow-disk).
+// With the grace, the p99 of gets beside moves is 2.0 times that alone, instead of 2.8, but single runs differ by more than that
+// (make bench-background ARGS=--slow-disk).
 const ingestionGrace = 2 * time.Second
 
 // PrepareIngestion makes all commits durable, and ensures that no start replays an earlier write to the spans, or an earlier Raft
