@@ -126,8 +126,8 @@ func newAccountWatcher(m *member) *health.Watcher {
 		Stopped:  func(ctx context.Context) bool { return m.reachability.ClusterIsStopped(ctx, m.meta.Desc()) },
 		OnReady:  m.reportNow.Poke, // each report updates grpc.health.v1
 		Failed: promutil.With(m.n.reg).GaugeVec("shardd_driver_failed_check",
-			"1 while the named health check of the cluster fails, otherwise 0. The meta leader updates it every 30 seconds, "+
-				"or about every ten minutes while a healthy cluster does not change.", "check"),
+			"1 while the named health check of the cluster fails, or warns of shards that depend on one zone, otherwise 0. "+
+				"The meta leader updates it every 30 seconds, or about every ten minutes while a healthy cluster does not change.", "check"),
 		Fingerprint: m.admin.StatusFingerprint,
 	}
 }

@@ -3,24 +3,31 @@ package node
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 )
 
 // labelledCluster starts a balanced cluster with one node for each letter of values.
-func labelledCluster(t *testing.T, label, values string, shards int) (ps []*proc) {
+func labelledCluster(t *testing.T, label, values string, shards int, prepare ...func(*proc)) (ps []*proc) {
 	for i, value := range values {
 		p := newProc(t, fmt.Sprintf("p%d", i))
 		p.tune = func(cfg *Config) {
 			balanced(cfg)
 			cfg.Labels[label] = string(value)
 			cfg.Settings.SnapshotReceiveBytes = 64 << 10
+		}
+		for _, f := range prepare {
+			f(p)
 		}
 		ps = append(ps, p.start())
 	}
@@ -70,6 +77,37 @@ func TestJobsHealthAndWhyAgreeOnTheLossOfARegion(t *testing.T) {
 		testutil.Must(t, err)
 		awaitZoneCheck(t, p, true, "any one region may be lost")
 	})
+}
+
+func TestShardsThatAreYetToSpreadAlertButStopNoRollingRestart(t *testing.T) {
+	for _, version := range []clusterversion.Version{clusterversion.V5, clusterversion.V6} {
+		t.Run("version "+version.String(), func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				ps := labelledCluster(t, "zone", "aabc", 1, func(p *proc) {
+					p.made = func(n *Node) { n.versions.Supported.Greatest = version }
+				})
+				p := ps[0]
+				atRest(t, p)
+				testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Pause: []string{"all"}}))(t)
+				sets := testutil.Result(setsOfUserShards(testContext(t), p))(t)
+				p.job(&pb.JobSpec{Kind: "move", ShardId: 2, FromNode: 4, ToNode: uint64(1 + sets["[1 3 4]"])})
+				slowToCopy := make([]byte, 512<<10)
+				_, _ = rand.NewChaCha8([32]byte{}).Read(slowToCopy) // it never fails
+				p.putRows(wire.Row{Key: []byte("k"), Value: slowToCopy})
+				awaitZoneCheck(t, p, version == clusterversion.V5, "s2 (zone a)")
+
+				time.Sleep(35 * time.Second) // the metric has an interval of 30 s
+				leader := ps[slices.IndexFunc(ps, func(p *proc) bool { return p.member().leadsMeta() })]
+				if checks := testutil.Series(t, leader.n.reg, "shardd_driver_failed_check"); checks[verdict.ZoneToSpare] != 1 {
+					t.Errorf("the alert would not fire: %v", checks)
+				}
+
+				testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Resume: []string{"all"}}))(t)
+				awaitZoneCheck(t, p, true, verdict.SpreadingPrefix)
+				awaitZoneCheck(t, p, true, "any one zone may be lost")
+			})
+		})
+	}
 }
 
 func TestADecommissionBesideTheDriverReportsNoObstacle(t *testing.T) {

@@ -150,8 +150,8 @@ func (f *fleet) auditStatus(askNodes bool) {
 		at := began.Add(-noticedWithin)
 		return f.truth.isNew(c.Where, at) || f.truth.isNew(strings.TrimPrefix(c.Name, "reaches "), at)
 	})
-	if verdict.Failed(checks) > 0 && f.truth.faultlessSince(began) {
-		failed := slices.DeleteFunc(checks, func(c verdict.Check) bool { return c.OK })
+	failed := slices.DeleteFunc(checks, func(c verdict.Check) bool { return !c.Alerts() })
+	if len(failed) > 0 && f.truth.faultlessSince(began) {
 		f.timeline.Errorf("false alarm: the cluster has no fault, but health says %v", failed)
 		f.describe()
 	}

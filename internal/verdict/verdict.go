@@ -42,11 +42,17 @@ const (
 // WarningPrefix begins the detail of a check that passes, but has found something that an operator should decide.
 const WarningPrefix = "warning: "
 
+// SpreadingPrefix begins the warning of ZoneToSpare about shards that are not spread yet.
+const SpreadingPrefix = WarningPrefix + "until their replicas have moved, "
+
 // NoZones is the detail of ZoneToSpare in a cluster with one failure domain.
 const NoZones = "not checked, because no label of the spread divides the nodes"
 
 // Warns reports whether the check has a warning.
 func (c Check) Warns() bool { return strings.HasPrefix(c.Detail, WarningPrefix) }
+
+// Alerts reports whether the result should raise an alert if it lasts.
+func (c Check) Alerts() bool { return !c.OK || strings.HasPrefix(c.Detail, SpreadingPrefix) }
 
 // Failed counts the checks that fail.
 func Failed(checks []Check) (n int) {

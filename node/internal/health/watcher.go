@@ -185,8 +185,8 @@ func (w *Watcher) updateFailed(ctx context.Context) (passed bool) {
 	}
 	passed = true
 	for _, c := range verdict.OfCluster(st) {
-		w.Failed.WithLabelValues(c.Name).Set(failureValue(c.OK))
-		passed = passed && c.OK
+		w.Failed.WithLabelValues(c.Name).Set(failureValue(!c.Alerts()))
+		passed = passed && !c.Alerts()
 	}
 	return passed
 }

@@ -60,10 +60,15 @@ func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.St
 	}
 }
 
-func (z *zoneAccount) result() Result {
+// result only warns of exposed shards if they are expected to spread.
+func (z *zoneAccount) result(spreading bool) Result {
 	if z.exposed.Count > 0 {
-		return Fail("%d shards would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what their voters wait for",
+		failure := Fail("%d shards would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what their voters wait for",
 			z.exposed.Count, &z.exposed)
+		if spreading {
+			return Pass("%s", verdict.SpreadingPrefix+failure.Detail)
+		}
+		return failure
 	}
 	var parts []string
 	for _, label := range z.labels {

@@ -40,7 +40,7 @@ func TestTheZoneCheckFailsOnlyIfASaferPlacementExists(t *testing.T) {
 		}
 		z := newZoneAccount(nodes, set)
 		z.add(rules.NewPlanner(set).Of(""), d, func(base.StoreID) bool { return true }, 1)
-		if got := z.result(); got.OK != c.ok || !strings.HasPrefix(got.Detail, c.want) {
+		if got := z.result(false); got.OK != c.ok || !strings.HasPrefix(got.Detail, c.want) {
 			t.Errorf("%+v: %+v", c, got)
 		}
 	}
