@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
@@ -321,6 +322,35 @@ func TestAPromotionThatNobodyHasWorkedOnLapses(t *testing.T) {
 		time.Sleep(6 * time.Minute)
 		standby.procs[0].start()
 		standby.awaitStatus("the end of the request", func(s *pb.BackupCatalog) bool { return !s.Standby.Promote })
+	})
+}
+
+func TestAPromotionShowsItsErrorUntilItSucceeds(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		source, standby := storage.startCluster(t, "p", 1, 1, nil), storage.startCluster(t, "s", 1, 1, nil)
+		p := source.procs[0]
+		testutil.Result(source.admin.CreateKeyspace(testContext(t), &pb.CreateKeyspaceRequest{Name: testKeyspace}))(t)
+		head := p.rowsBelow(p.locateKeyspace().Rows.HeadKey()[1:])[0]
+		const laterLayout = 50
+		p.writeRaw(wire.OpPut, head.Key, binary.AppendVarint(nil, laterLayout))
+		schedule := continuousSchedule()
+		schedule.Spec.StartKey, schedule.Spec.EndKey = nil, nil
+		source.startArchive(schedule)
+		standby.procs[0].mustRestore(&pb.RestoreRequest{Url: s3URL, Follow: true})
+
+		_, err := standby.admin.Promote(testContext(t), false)
+		wantErrorWith(t, "the promotion", err, "upgrade this node")
+		for range 40 {
+			time.Sleep(250 * time.Millisecond)
+			if state := testutil.Result(standby.admin.BackupStatus(testContext(t)))(t).Standby; state.Error == "" {
+				t.Fatalf("the status hides the error: %v", state)
+			}
+		}
+		standby.procs[0].writeRaw(wire.OpPut, head.Key, head.Value)
+		if state := testutil.Result(standby.admin.Promote(testContext(t), false))(t); state.Error != "" {
+			t.Errorf("the error outlasts the promotion: %v", state)
+		}
 	})
 }
 

@@ -295,7 +295,10 @@ func (r *replayer) promote(ctx context.Context) error {
 		if state.Phase == following && state.Error != "" {
 			state.Notes = append(state.Notes, "the standby had stopped before the promotion: "+state.Error)
 		}
-		state.Phase, state.Epoch, state.Error = promoting, epoch+1, ""
+		if state.Phase != promoting { // the error of the last attempt stands until one succeeds
+			state.Error = ""
+		}
+		state.Phase, state.Epoch = promoting, epoch+1
 		r.noteProgress(state, "began to open the keys")
 	}); err != nil {
 		return err
@@ -373,6 +376,9 @@ func (s *Service) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.Prom
 			return nil, status.Error(codes.FailedPrecondition, "the standby does not have its backup yet: repeat `shardctl backup restore --follow`. "+
 				"To give the standby up instead, pass --force")
 		case state.Phase != promoted:
+			if state.Phase == promoting { // the caller waits for the result of an attempt
+				state.Error = ""
+			}
 			state.Promote, state.Force, state.Progress = true, state.Force || req.Force, ""
 			s.noteProgress(state, "received the request to promote")
 		case req.Force && recovered != 0:

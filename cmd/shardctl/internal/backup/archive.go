@@ -202,14 +202,14 @@ func describeKeyspaces(keyspaces []*sharddv1.KeyspaceInfo) (out []restoredKeyspa
 		if out = append(out, j); j.Active {
 			lines += fmt.Sprintf("\nkeyspace %s is active at revision %d", k.Name, k.Revision)
 		} else {
-			lines, inactive = lines+fmt.Sprintf("\nkeyspace %s is not active: %s", k.Name, k.Problem), append(inactive, k.Name)
+			lines, inactive = lines+fmt.Sprintf("\nkeyspace %s could not be activated: %s", k.Name, k.Problem), append(inactive, k.Name)
 		}
 	}
 	if len(inactive) == 0 {
 		return out, lines, nil
 	}
 	return out, lines, cli.Fail(cli.ExitFailed, "Do not repeat the restore. Fix the cause, and run `shardctl keyspace activate NAME`.",
-		"all rows are restored, but these keyspaces are not active: %s", strings.Join(inactive, ", "))
+		"all rows are restored, but these keyspaces could not be activated: %s", strings.Join(inactive, ", "))
 }
 
 func describeNotes(notes []string) (lines string) {
