@@ -236,6 +236,14 @@ func TestSimulateShowsWhatANewNodeGets(t *testing.T) {
 	}
 }
 
+func TestSimulateLeavesOutRemovedNodes(t *testing.T) {
+	v := evenView(3, 5)
+	v.SetMember(Member{ID: 4, Commission: Removed}, v.now)
+	if got := Simulate(v, Config{}, Trial{}); len(got.Nodes) != 3 {
+		t.Fatalf("%+v", got.Nodes)
+	}
+}
+
 func TestSimulateListsRemainingProblems(t *testing.T) {
 	v := evenView(6, 30)
 	lost := Simulate(v, Config{}, Trial{Lose: []base.StoreID{1}})

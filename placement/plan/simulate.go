@@ -180,7 +180,8 @@ func (w *simulation) applyTrial(t *Trial) map[base.StoreID]*TrialNode {
 func (w *simulation) summarize(out *TrialResult, nodes map[base.StoreID]*TrialNode) {
 	for _, s := range w.v.order {
 		n := nodes[s.ID]
-		if n == nil {
+		isMember := s.Listed && s.Commission != Removed
+		if n == nil || (!isMember && n.Before.Replicas == 0) {
 			continue
 		}
 		n.After = TrialCounts{s.Replicas, s.Leaders, s.Bytes}

@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"strings"
 	"time"
 
@@ -175,7 +176,25 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 		}
 	}
 	cfg.Rules = rules.NewPlanner(p.Placing(set, trial)) // a planner has state, so do not share the driver's
-	return simulationProto(plan.Simulate(v, cfg, trial)), nil
+	resp := simulationProto(plan.Simulate(v, cfg, trial))
+	if req.RulesYaml != "" {
+		resp.Problems = append(resp.Problems, unmetRules(set, v, trial)...)
+	}
+	return resp, nil
+}
+
+// unmetRules returns the reasons for which ApplyZones would refuse the rules on the nodes of a trial.
+func unmetRules(set *rules.Set, v *plan.View, trial plan.Trial) (reasons []string) {
+	stores := slices.DeleteFunc(activeStores(v), func(s rules.Store) bool { return slices.Contains(trial.Remove, s.ID) })
+	for i, labels := range trial.Add {
+		stores = append(stores, rules.Store{ID: ^base.StoreID(i), Labels: labels})
+	}
+	for _, p := range set.Check(stores) {
+		if p.Fatal {
+			reasons = append(reasons, p.String())
+		}
+	}
+	return reasons
 }
 
 func simulationProto(t *plan.TrialResult) *pb.SimulateResponse {

@@ -78,11 +78,7 @@ func (s *Zones) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.
 	counts := make(map[[2]string]int)
 	ranges := append(old.Set.Ranges(), next.Ranges()...)
 	s.View.Read(func(v *plan.View) {
-		for _, s := range v.Stores() {
-			if s.Listed && s.Commission == plan.Active {
-				stores = append(stores, rules.Store{ID: s.ID, Labels: s.Labels})
-			}
-		}
+		stores = activeStores(v)
 		for _, r := range ranges {
 			counts[[2]string{string(r.Start), string(r.End)}] = shardsIn(v, string(r.Start), string(r.End))
 		}
@@ -210,4 +206,13 @@ func labelText(labels map[string]string) string {
 		out = append(out, k+"="+labels[k])
 	}
 	return strings.Join(out, ",")
+}
+
+func activeStores(v *plan.View) (stores []rules.Store) {
+	for _, s := range v.Stores() {
+		if s.Listed && s.Commission == plan.Active {
+			stores = append(stores, rules.Store{ID: s.ID, Labels: s.Labels})
+		}
+	}
+	return stores
 }
