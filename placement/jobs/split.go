@@ -181,7 +181,7 @@ func splitSteps(j *placement.Job, state placement.StepState, detail string) []pl
 	case len(s.Keys) > 1:
 		name = fmt.Sprintf("split at %d keys", len(s.Keys))
 	case s.Parts > 0:
-		name = fmt.Sprintf("split into %d parts of the same %s", s.Parts, s.By)
+		name = fmt.Sprintf("split into up to %d parts of about the same %s", s.Parts, s.By)
 	default:
 		name = "split by " + s.By.String()
 	}

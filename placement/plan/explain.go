@@ -186,7 +186,7 @@ func (r *round) describePeer(sh *Shard, a *projectedStore) string {
 	case p.Role == 0:
 		return "holds a replica that is no longer a member of the shard"
 	case sh.Leader == a.ID:
-		return fmt.Sprintf("leads this shard, and %d shards in total", a.leaders)
+		return fmt.Sprintf("leads this shard, and %d in total", a.leaders)
 	}
 	return "has a " + p.Role.String()
 }

@@ -167,7 +167,7 @@ func nextVersion(v *sharddv1.ClusterVersionResponse) string {
 	case v.GetAccepted() > v.GetCluster():
 		return fmt.Sprintf("%d, being finalized", v.GetAccepted())
 	case v.GetNext() <= v.GetCluster():
-		return "none yet" + paused
+		return "none yet" + render.Either(v.GetPaused(), "; later upgrades are paused until `shardctl upgrade resume`", "")
 	case paused != "":
 		return fmt.Sprintf("%d%s", v.GetNext(), paused)
 	}

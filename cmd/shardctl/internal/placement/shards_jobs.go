@@ -159,7 +159,7 @@ A file has one key per line. Quote a key that contains spaces or unprintable byt
 For a .csv file, the command reads the first column, or the column that --column names by number or heading. The name -
 reads standard input. If you name a SHARD, all keys must be in that shard. The cluster skips a key that already starts a
 shard. If a placement rule keeps a group of keys together, a split key inside the group moves to the start of the
-group.` + jobs.Help,
+group. Such a group, or a small keyspace, can also make --parts yield fewer parts.` + jobs.Help,
 		Example: `  shardctl shards split s12 --at user5000 --wait
   shardctl shards split s12 --parts 4 --by load --wait
   shardctl shards split --keys-file keys.txt --dry-run
