@@ -348,6 +348,7 @@ func TestAPromotionShowsItsErrorUntilItSucceeds(t *testing.T) {
 			}
 		}
 		standby.procs[0].writeRaw(wire.OpPut, head.Key, head.Value)
+		time.Sleep(100 * time.Millisecond) // an attempt that has read the old row may still record its error
 		if state := testutil.Result(standby.admin.Promote(testContext(t), false))(t); state.Error != "" {
 			t.Errorf("the error outlasts the promotion: %v", state)
 		}

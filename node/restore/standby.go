@@ -295,7 +295,7 @@ func (r *replayer) promote(ctx context.Context) error {
 		if state.Phase == following && state.Error != "" {
 			state.Notes = append(state.Notes, "the standby had stopped before the promotion: "+state.Error)
 		}
-		if state.Phase != promoting { // the error of the last attempt stands until one succeeds
+		if state.Phase != promoting { // a new attempt must not hide the error of the last
 			state.Error = ""
 		}
 		state.Phase, state.Epoch = promoting, epoch+1

@@ -24,6 +24,7 @@ type zoneAccount struct {
 	labels    []string       // that divide the nodes
 	surviving map[string]int // shards by label
 	exposed   NameList
+	byFault   bool // some of them are placed well, but a voter does not work
 }
 
 func newZoneAccount(nodes []*pb.NodeInfo, set *rules.Set) *zoneAccount {
@@ -58,6 +59,10 @@ func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.St
 			named = true
 		}
 	}
+	if named && !z.byFault {
+		withAllVoters := z.domains.Exposures(rule, d, func(base.StoreID) bool { return true })
+		z.byFault = !slices.ContainsFunc(withAllVoters, func(e plan.Exposure) bool { return e.Domain != "" && e.Avoidable })
+	}
 }
 
 // result only warns of exposed shards if they are expected to spread.
@@ -65,7 +70,7 @@ func (z *zoneAccount) result(spreading bool) Result {
 	if z.exposed.Count > 0 {
 		failure := Fail("%d shards would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what their voters wait for",
 			z.exposed.Count, &z.exposed)
-		if spreading {
+		if spreading && !z.byFault {
 			return Pass("%s", verdict.SpreadingPrefix+failure.Detail)
 		}
 		return failure

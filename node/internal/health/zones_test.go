@@ -45,3 +45,26 @@ func TestTheZoneCheckFailsOnlyIfASaferPlacementExists(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyThePlacementOfVotersIsExpectedToImprove(t *testing.T) {
+	set := testutil.Result(rules.Parse("zones", []byte("defaults: {replicas: 5}")))(t)
+	for _, c := range []struct {
+		zones string // the first five nodes have the voters
+		down  base.StoreID
+		ok    bool
+	}{{zones: "aaabcb", ok: true}, {zones: "aabbc", down: 5}} {
+		var nodes []*pb.NodeInfo
+		for i, zone := range c.zones {
+			nodes = append(nodes, &pb.NodeInfo{NodeId: uint64(i + 1), Labels: map[string]string{"zone": string(zone)}})
+		}
+		d := &base.Descriptor{Shard: 2}
+		for id := range base.StoreID(5) {
+			d.Replicas = append(d.Replicas, base.ReplicaDesc{Store: id + 1, Role: base.RoleVoter})
+		}
+		z := newZoneAccount(nodes, set)
+		z.add(rules.NewPlanner(set).Of(""), d, func(id base.StoreID) bool { return id != c.down }, 1)
+		if got := z.result(true); got.OK != c.ok || !strings.Contains(got.Detail, "would stop") {
+			t.Errorf("%+v: %+v", c, got)
+		}
+	}
+}
