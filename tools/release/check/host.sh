@@ -146,7 +146,7 @@ check_helm() {
 # The last commit is served as the release by a module proxy in a directory. The module cache is a private one, since the real one
 # would keep this stand-in for the version for ever.
 check_module() {
-	local module=github.com/shardd/shardd nested downloads
+	local module=github.com/shardd/shardd nested downloads compiler
 	local at=$PWD/proxy/$module/@v
 	mkdir -p "$at"
 	echo "v$VERSION" >"$at/list"
@@ -155,8 +155,9 @@ check_module() {
 	mapfile -t nested < <(git -C "$REPO" ls-files '*/go.mod' | sed 's|^|:!|; s|/go.mod$||')
 	git -C "$REPO" archive --prefix "$module@v$VERSION/" -o "$at/v$VERSION.zip" HEAD . "${nested[@]}"
 	downloads=$(go env GOMODCACHE)/cache/download
+	compiler=$(go env GOROOT)/bin/go # without the checksum database, Go would refuse to fetch it into the private cache
 	GOPROXY=file://$PWD/proxy,file://$downloads GOSUMDB=off GOMODCACHE=$PWD/modules GOBIN=$PWD CGO_ENABLED=0 GOFLAGS=-trimpath \
-		go install "$module/cmd/...@v$VERSION"
+		GOTOOLCHAIN=local "$compiler" install "$module/cmd/...@v$VERSION"
 	./shardd start --data-dir data &
 	first_use ./shardctl
 	stop $!

@@ -47,7 +47,7 @@ export OLD=$WORK_DIR/old/$last
 if [ ! -x "$OLD/shardd" ]; then
 	mkdir "$scratch/src"
 	git -C "$REPO" archive "$last" | tar -x -C "$scratch/src"
-	CGO_ENABLED=0 go build -C "$scratch/src" -buildvcs=false -o "$OLD/" ./cmd/shardd ./cmd/shardctl
+	CGO_ENABLED=0 go build -C "$scratch/src" -buildvcs=false -trimpath -o "$OLD/" ./cmd/shardd ./cmd/shardctl
 fi
 if [[ " $* " =~ \ (tar|deb|rpm)\  && ! -d $WORK_DIR/debian ]]; then
 	mmdebstrap --quiet --variant=apt --include=systemd,dbus,man-db,rpm bookworm "$scratch/debian"
