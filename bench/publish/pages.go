@@ -33,7 +33,7 @@ func render(dir string) (map[string]string, error) {
 	t, err := template.New("").Option("missingkey=error").Funcs(template.FuncMap{
 		"n": number, "whole": whole, "title": title, "chart": newChart,
 		"div":  func(a, b float64) float64 { return a / b },
-		"cell": r.keyspacesCell,
+		"cell": r.keyspacesCell, "millionCells": millionCells, "millionLoad": millionLoad,
 	}).ParseFS(templates, "*.tmpl")
 	if err != nil {
 		return nil, err
@@ -117,17 +117,22 @@ func (r *results) Worst() comparison {
 }
 
 func keyspaceLoad(cell string) string {
-	load, large := strings.CutPrefix(cell, "million-")
-	kind, clients, _ := strings.Cut(load, "-")
-	switch {
-	case !large:
-		return kind + "s in a keyspace of one shard"
-	case kind == "load":
-		return "loading a million keys into a keyspace"
-	case clients == "1":
-		return kind + "s by one client in a keyspace of a million keys"
+	if slices.Contains(millionCells(), cell) {
+		return millionLoad(cell) + " in a keyspace of a million keys"
 	}
-	return fmt.Sprintf("%ss by %s clients in a keyspace of a million keys", kind, clients)
+	return cell + "s in a keyspace of one shard"
+}
+
+// millionLoad returns the words for one of millionCells.
+func millionLoad(cell string) string {
+	kind, clients, _ := strings.Cut(strings.TrimPrefix(cell, "million-"), "-")
+	switch {
+	case kind == "load":
+		return "bulk loading"
+	case clients == "1":
+		return kind + "s by one client"
+	}
+	return fmt.Sprintf("%ss by %s clients", kind, clients)
 }
 
 // number prints a figure with two decimals below 1, one below 10, and none from there on.

@@ -104,9 +104,13 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 	if repeats, _ := filepath.Glob(filepath.Join(c.root, publishedDir, "*", "turn.json")); len(repeats) > 0 {
 		t.Errorf("these files are published too: %v", repeats)
 	}
-	const slowDisk = "| syncs of 300 ms | 11 s (1.1) | 12 s | no recovery in 30 s (0) |\n"
-	if page := c.read("docs/performance.md"); !strings.Contains(page, slowDisk) {
-		t.Errorf("the page lacks %q:\n%s", slowDisk, page)
+	for _, row := range []string{
+		"| syncs of 300 ms | 11 s (1.1) | 12 s | no recovery in 30 s (0) |\n",
+		"| gets by one client | 1,000 | 1,500 | 1.5 (1.5 to 1.5) | 0.50 |\n",
+	} {
+		if page := c.read("docs/performance.md"); !strings.Contains(page, row) {
+			t.Errorf("the page lacks %q:\n%s", row, page)
+		}
 	}
 	testutil.Must(t, xml.Unmarshal([]byte(c.read(chartPath)), &struct{}{}))
 
