@@ -106,7 +106,7 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 	}
 	for _, row := range []string{
 		"| syncs of 300 ms | 11 s (1.1) | 12 s | no recovery in 30 s (0) |\n",
-		"| gets by one client | 1,000 | 1,500 | 1.5 (1.5 to 1.5) | 0.50 |\n",
+		"| gets by one client | 1,000 | 1,500 | 1.5 | 0.50 |\n",
 	} {
 		if page := c.read("docs/performance.md"); !strings.Contains(page, row) {
 			t.Errorf("the page lacks %q:\n%s", row, page)
