@@ -42,7 +42,7 @@ func TestTheMetaShardOfSevenNodesSurvivesTwoLosses(t *testing.T) {
 		ps := labelledCluster(t, "zone", "abcabca", 3)
 		awaitMetaVoters(t, ps[0], 5)
 		atRest(t, ps[0])
-		awaitZoneCheck(t, ps[0], true, "any one zone may be lost")
+		awaitZoneCheck(t, ps[0], "any one zone may be lost")
 		on := awaitMetaVoters(t, ps[0], 5).Replicas
 		lost, survivor := []*proc{ps[on[0].Store-1], ps[on[1].Store-1]}, ps[on[2].Store-1]
 		for _, p := range lost {

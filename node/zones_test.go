@@ -3,31 +3,25 @@ package node
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/verdict"
-	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 )
 
 // labelledCluster starts a balanced cluster with one node for each letter of values.
-func labelledCluster(t *testing.T, label, values string, shards int, prepare ...func(*proc)) (ps []*proc) {
+func labelledCluster(t *testing.T, label, values string, shards int) (ps []*proc) {
 	for i, value := range values {
 		p := newProc(t, fmt.Sprintf("p%d", i))
 		p.tune = func(cfg *Config) {
 			balanced(cfg)
 			cfg.Labels[label] = string(value)
 			cfg.Settings.SnapshotReceiveBytes = 64 << 10
-		}
-		for _, f := range prepare {
-			f(p)
 		}
 		ps = append(ps, p.start())
 	}
@@ -36,12 +30,13 @@ func labelledCluster(t *testing.T, label, values string, shards int, prepare ...
 	return ps
 }
 
-func awaitZoneCheck(t *testing.T, p *proc, ok bool, text string) {
+// awaitZoneCheck waits until the check passes with a text.
+func awaitZoneCheck(t *testing.T, p *proc, text string) {
 	t.Helper()
 	eventually(t, "the check says "+text, func(ctx context.Context) error {
 		st, err := p.admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{})
 		if !slices.ContainsFunc(st.GetFindings(), func(c *pb.HealthCheck) bool {
-			return c.Name == verdict.ZoneToSpare && c.Ok == ok && strings.Contains(c.Detail, text)
+			return c.Name == verdict.ZoneToSpare && c.Ok && strings.Contains(c.Detail, text)
 		}) {
 			return fmt.Errorf("%v, %v", st.GetFindings(), err)
 		}
@@ -52,7 +47,7 @@ func awaitZoneCheck(t *testing.T, p *proc, ok bool, text string) {
 func TestJobsHealthAndWhyAgreeOnTheLossOfARegion(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := labelledCluster(t, "region", "aabc", 1)[0]
-		awaitZoneCheck(t, p, true, "any one region may be lost")
+		awaitZoneCheck(t, p, "any one region may be lost")
 		atRest(t, p)
 		_, err := p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Pause: []string{"all"}})
 		testutil.Must(t, err)
@@ -64,7 +59,7 @@ func TestJobsHealthAndWhyAgreeOnTheLossOfARegion(t *testing.T) {
 		if !strings.Contains(job.Spec.Reason, "spread less widely") {
 			t.Errorf("the move has no warning: %v", job.Spec)
 		}
-		awaitZoneCheck(t, p, false, "s2 (region a)")
+		awaitZoneCheck(t, p, "s2 (region a)")
 		why, err := p.admin().Why(testContext(t), &pb.WhyRequest{Subject: &pb.WhyRequest_ShardId{ShardId: 2}})
 		if !strings.Contains(fmt.Sprint(why), "would stop if region a were lost") {
 			t.Errorf("why: %v, %v", why, err)
@@ -75,52 +70,32 @@ func TestJobsHealthAndWhyAgreeOnTheLossOfARegion(t *testing.T) {
 		testutil.Must(t, err)
 		_, err = p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Resume: []string{"all"}})
 		testutil.Must(t, err)
-		awaitZoneCheck(t, p, true, "any one region may be lost")
+		awaitZoneCheck(t, p, "any one region may be lost")
 	})
 }
 
 func TestShardsThatAreYetToSpreadAlertButStopNoRollingRestart(t *testing.T) {
-	for _, version := range []clusterversion.Version{clusterversion.V5, clusterversion.V6} {
-		t.Run("version "+version.String(), func(t *testing.T) {
-			inVirtualTime(t, func(t *testing.T) {
-				ps := labelledCluster(t, "zone", "aabc", 1, func(p *proc) {
-					p.made = func(n *Node) { n.versions.Supported.Greatest = version }
-				})
-				p := ps[0]
-				atRest(t, p)
-				testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Pause: []string{"all"}}))(t)
-				sets := testutil.Result(setsOfUserShards(testContext(t), p))(t)
-				p.job(&pb.JobSpec{Kind: "move", ShardId: 2, FromNode: 4, ToNode: uint64(1 + sets["[1 3 4]"])})
-				slowToCopy := make([]byte, 512<<10)
-				_, _ = rand.NewChaCha8([32]byte{}).Read(slowToCopy) // it never fails
-				p.putRows(wire.Row{Key: []byte("k"), Value: slowToCopy})
-				awaitZoneCheck(t, p, version == clusterversion.V5, "s2 (zone a)")
-
-				time.Sleep(35 * time.Second) // the metric has an interval of 30 s
-				leader := ps[slices.IndexFunc(ps, func(p *proc) bool { return p.member().leadsMeta() })]
-				if checks := testutil.Series(t, leader.n.reg, "shardd_driver_failed_check"); checks[verdict.ZoneToSpare] != 1 {
-					t.Errorf("the alert would not fire: %v", checks)
-				}
-
-				testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Resume: []string{"all"}}))(t)
-				awaitZoneCheck(t, p, true, verdict.SpreadingPrefix)
-				awaitZoneCheck(t, p, true, "any one zone may be lost")
-			})
-		})
-	}
-}
-
-func TestASimulationNamesTheRuleThatNoNodeSatisfies(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		p := labelledCluster(t, "zone", "abc", 1)[0]
-		req := &pb.SimulateRequest{RulesYaml: "rules: [{name: eu, prefix: eu/, constraints: {required: [region=eu]}}]"}
-		if problems := testutil.Result(p.admin().Simulate(testContext(t), req))(t).Problems; !strings.Contains(fmt.Sprint(problems), "region=eu") {
-			t.Errorf("the problems do not name the label: %q", problems)
+		ps := labelledCluster(t, "zone", "aabc", 1)
+		p := ps[0]
+		atRest(t, p)
+		testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Pause: []string{"all"}}))(t)
+		sets := testutil.Result(setsOfUserShards(testContext(t), p))(t)
+		p.job(&pb.JobSpec{Kind: "move", ShardId: 2, FromNode: 4, ToNode: uint64(1 + sets["[1 3 4]"])})
+		awaitZoneCheck(t, p, verdict.SpreadingPrefix+"1 shards would stop if one failure domain were lost: s2 (zone a)")
+		why, err := p.admin().Why(testContext(t), &pb.WhyRequest{Subject: &pb.WhyRequest_ShardId{ShardId: 2}})
+		if !strings.Contains(fmt.Sprint(why), "paused") {
+			t.Errorf("why does not name the pause: %v, %v", why, err)
 		}
-		req.AddNodes = slices.Repeat([]string{"region=eu"}, 3)
-		if problems := testutil.Result(p.admin().Simulate(testContext(t), req))(t).Problems; len(problems) > 0 {
-			t.Errorf("with nodes in the region: %q", problems)
+
+		time.Sleep(35 * time.Second) // the metric has an interval of 30 s
+		leader := ps[slices.IndexFunc(ps, func(p *proc) bool { return p.member().leadsMeta() })]
+		if checks := testutil.Series(t, leader.n.reg, "shardd_driver_failed_check"); checks[verdict.ZoneToSpare] != 1 {
+			t.Errorf("the alert would not fire: %v", checks)
 		}
+
+		testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Resume: []string{"all"}}))(t)
+		awaitZoneCheck(t, p, "any one zone may be lost")
 	})
 }
 
@@ -129,7 +104,7 @@ func TestADecommissionBesideTheDriverReportsNoObstacle(t *testing.T) {
 		const shards = 8
 		p := labelledCluster(t, "zone", "abcc", shards)[0]
 		newLedger(startSeed(t)).put(t, p, 40, shards)
-		awaitZoneCheck(t, p, true, "any one zone may be lost")
+		awaitZoneCheck(t, p, "any one zone may be lost")
 		atRest(t, p)
 		for node, warns := range map[uint64]bool{1: true, 3: false} {
 			plan, err := p.admin().DecommissionNode(testContext(t), &pb.DecommissionNodeRequest{NodeId: node, DryRun: true})

@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -120,7 +119,6 @@ func (s *Cluster) takeCensus(ctx context.Context, req *pb.ClusterStatusRequest) 
 		ClusterId: s.Self.Cluster.String(), Nodes: nodes, MetaLeader: uint64(s.Meta.Leader()), ClusterVersion: uint32(s.Gate.Active()),
 		AccessVersion: s.Authorizer.Version(),
 	}}
-	c.account.Spreading = policy.Spreads() || !s.Gate.Allows(clusterversion.V6) // operators may pause the driver for the upgrade
 	c.account.DoubtLost(s.LostWithin)
 	c.reports = control.Groups[shardGroup]{View: s.View, Rules: policy.Set, New: c.newSettledGroup, Add: (*shardGroup).add}
 	if req.Details {

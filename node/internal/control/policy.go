@@ -265,9 +265,6 @@ func neverIfNegative(limit float64) float64 {
 	return limit
 }
 
-// Spreads reports whether the driver may move replicas to spread them.
-func (p *Policy) Spreads() bool { return p.pausedParts()&plan.PartReplicas == 0 }
-
 // pausedParts returns the parts of the planner that are paused or disabled.
 func (p *Policy) pausedParts() plan.Parts {
 	var off plan.Parts

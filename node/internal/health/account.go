@@ -18,10 +18,6 @@ import (
 // facts, and the meta leader adds them up for ClusterStatus. Every verdict about the data follows from that response: those of
 // `shardctl health`, doctor and the console directly, and readiness and the alerts through a Watcher.
 type Account struct {
-	// Spreading makes shards that depend on one zone a warning. Health is the gate of rolling restarts, which must not wait for the
-	// hours of moves that follow a new zone, or an upgrade from a release that did not keep the spread.
-	Spreading bool
-
 	nodes     map[base.StoreID]*pb.NodeInfo
 	byAddress map[string][]*pb.NodeInfo
 	doubted   map[base.StoreID]bool
@@ -257,7 +253,7 @@ func (a *Account) Results() []*pb.HealthCheck {
 		writes.named(verdict.Writes), current.named(verdict.CaughtUp),
 	}
 	// A shard that cannot spare a node cannot spare a zone. A second failure would add nothing, and a pass would be wrong.
-	if zones := a.zones.result(a.Spreading && spare.OK); spare.OK || !zones.OK {
+	if zones := a.zones.result(spare.OK); spare.OK || !zones.OK {
 		checks = append(checks, zones.named(verdict.ZoneToSpare))
 	}
 	return checks

@@ -65,12 +65,13 @@ func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.St
 	}
 }
 
-// result only warns of exposed shards if they are expected to spread.
-func (z *zoneAccount) result(spreading bool) Result {
+// result only warns of shards whose placement alone exposes them, as long as the cluster can spare a node. Health is the gate of
+// rolling restarts. Those must not wait for the hours of moves that follow a new zone, or for moves that an operator has paused.
+func (z *zoneAccount) result(nodeToSpare bool) Result {
 	if z.exposed.Count > 0 {
 		failure := Fail("%d shards would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what their voters wait for",
 			z.exposed.Count, &z.exposed)
-		if spreading && !z.byFault {
+		if nodeToSpare && !z.byFault {
 			return Pass("%s", verdict.SpreadingPrefix+failure.Detail)
 		}
 		return failure
