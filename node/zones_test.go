@@ -99,6 +99,20 @@ func TestShardsThatAreYetToSpreadAlertButStopNoRollingRestart(t *testing.T) {
 	})
 }
 
+func TestASimulationNamesTheRuleThatNoNodeSatisfies(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := labelledCluster(t, "zone", "abc", 1)[0]
+		req := &pb.SimulateRequest{RulesYaml: "rules: [{name: eu, prefix: eu/, constraints: {required: [region=eu]}}]"}
+		if problems := testutil.Result(p.admin().Simulate(testContext(t), req))(t).Problems; !strings.Contains(fmt.Sprint(problems), "region=eu") {
+			t.Errorf("the problems do not name the label: %q", problems)
+		}
+		req.AddNodes = slices.Repeat([]string{"region=eu"}, 3)
+		if problems := testutil.Result(p.admin().Simulate(testContext(t), req))(t).Problems; len(problems) > 0 {
+			t.Errorf("with nodes in the region: %q", problems)
+		}
+	})
+}
+
 func TestADecommissionBesideTheDriverReportsNoObstacle(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const shards = 8

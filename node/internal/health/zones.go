@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/placement/rules"
 )
 
-// zoneAccount sums up whether a zone may be lost, or any other failure domain by which the rules spread. Its check fails only for
+// zoneAccount sums up whether a zone may be lost, or any other failure domain by which the rules spread. Its check objects only to
 // shards that could survive the loss. A cluster in two zones is as sound as it can be, so it passes and is told of its limit.
 type zoneAccount struct {
 	domains *plan.Domains
