@@ -29,7 +29,7 @@ var showing = []string{
 	"keyspace check prod", "keyspace list", "keyspace show prod",
 	"nodes list", "nodes liveness", "snapshots limits", "snapshots list", "upgrade status", "unsafe recover-quorum --status",
 	"shards list", "shards locate a", "shards log s2", "shards show s2",
-	"why s2", "why n1", "why key a", "why keyspace prod", "why writes", "zones explain s2", "zones show",
+	"why s2", "why n1", "why j1", "why key a", "why keyspace prod", "why writes", "zones explain s2", "zones show",
 
 	"access apply DIR/access.yaml --dry-run", "zones apply DIR/rules.yaml --dry-run",
 	"backup restore all a --prefix --to-prefix b --dry-run", "import DIR/rows.csv --dry-run", "txn put a 2 --dry-run", "verify --dry-run",
@@ -54,7 +54,8 @@ func TestEveryCommandIsKnownToShowOrToChange(t *testing.T) {
 	needsNoCluster := []string{"certs", "context", "completion", "splits"}
 	var visit func(c *cobra.Command)
 	visit = func(c *cobra.Command) {
-		if c.Hidden || slices.Contains(needsNoCluster, c.Name()) || c.Name() == "etcd" { // etcd_test.go has the moves from and to etcd
+		needsEtcd := c.Name() == "etcd"
+		if c.Hidden || slices.Contains(needsNoCluster, c.Name()) || needsEtcd {
 			return
 		}
 		for _, sub := range c.Commands() {
@@ -109,13 +110,15 @@ func TestCommandsThatOnlyShowChangeNothingAndAreNotAudited(t *testing.T) {
 func (s *securedSite) state() string {
 	var all strings.Builder
 	for _, command := range []string{
-		"scan -o json", "jobs list -o json", "views list", "zones show", "access show", "snapshots limits", "upgrade status", "keyspace list",
+		"scan -o json", "jobs list -o json", "views list", "keyspace list", "backup schedule list",
+		"zones show", "access show", "balance limits", "snapshots limits", "upgrade status",
 	} {
 		code, stdout, stderr := s.execute(s.node, s.args("ops", command)...)
 		if code != 0 {
 			s.site.t.Fatalf("%s: exit code %d: %s", command, code, stderr)
 		}
-		all.WriteString(stdout)
+		settings, _, _ := strings.Cut(stdout, "the largest store has") // balance limits ends with a size that changes by itself
+		all.WriteString(settings)
 	}
 	return all.String()
 }
