@@ -85,6 +85,8 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		{"node.answers n1 bad", "certs show", func() { n.Relay, n.DirectError = "b:1", "TLS: x509: unknown authority" }},
 		{"node.answers n1 bad", "certs show", func() { n.Report, n.Error = nil, "the other end refuses the certificate shown by this one" }},
 		{"settings.driver cluster warn", "balance resume", func() { c.Driver.Paused = []string{"merge", "repair"} }},
+		{"settings.driver cluster warn", "balance resume", func() { c.Driver.State, c.Driver.Paused = "paused", []string{"all"} }},
+		{"settings.driver cluster warn", "--balance=true", func() { c.Driver.State = "paused" }},
 		{"settings.driver cluster warn", "down-after is 10s", func() { c.Driver.Limits = &pb.BalanceLimits{DownAfterMs: 10_000} }},
 		{"limits.files n1 warn", "ulimit -n 65536", func() { r.System.MaxFiles = 1024 }},
 		{"limits.files n1 bad", "ulimit -n 131072", func() { r.System.OpenFiles = 65000 }},

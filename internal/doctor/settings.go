@@ -75,8 +75,12 @@ func driverSettings(c *Cluster) (out []Result) {
 	if c.Driver == nil {
 		return []Result{result(Skipped, "", "the placement driver has not answered")}
 	}
-	if slices.Contains(c.Driver.GetPaused(), "repair") {
+	switch paused := c.Driver.GetPaused(); {
+	case slices.Contains(paused, "repair"), slices.Contains(paused, "all"):
 		out = append(out, result(Warn, "`shardctl balance resume`", "repair is paused: lost replicas are not replaced"))
+	case c.Driver.GetState() == "paused":
+		out = append(out, result(Warn, "restart the meta leader with `shardd start --balance=true`",
+			"the meta leader runs with --balance=false: lost replicas are not replaced"))
 	}
 	if after := time.Duration(c.Driver.GetLimits().GetDownAfterMs()) * time.Millisecond; after > 0 && after < time.Minute {
 		out = append(out, result(Warn, "`shardctl balance limits --set down-after=5m`",
