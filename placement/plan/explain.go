@@ -88,7 +88,7 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 		}
 		served = true
 		if cfg.Off&k.part != 0 {
-			w.Lines = append(w.Lines, Line{k.by, "paused"})
+			w.Lines = append(w.Lines, Line{k.by, "the driver's part " + k.part.Names()[0] + " is paused; see `shardctl balance status`"})
 			continue
 		}
 		t := &trace{}
