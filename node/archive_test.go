@@ -94,12 +94,18 @@ func (c archiveCluster) awaitStatus(what string, holds func(*pb.BackupCatalog) b
 // awaitPoint waits for a restore point that has all writes so far. It writes a row, because an idle cluster makes few points.
 func (c archiveCluster) awaitPoint() *pb.ArchiveState {
 	c.t.Helper()
-	time.Sleep(2 * time.Millisecond) // the time of a point is rounded up
-	since := uint64(time.Now().UnixMilli())
-	c.put(0, "tick", "")
-	return c.awaitStatus("a restore point", func(s *pb.BackupCatalog) bool {
-		return s.Archive.GetBase() != "" && s.Archive.MomentMs > since+1 && s.Archive.StoredRound == s.Archive.Round
-	}).Archive
+	for {
+		time.Sleep(2 * time.Millisecond) // the time of a point is rounded up
+		since := uint64(time.Now().UnixMilli())
+		c.put(0, "tick", "")
+		point := c.awaitStatus("a restore point", func(s *pb.BackupCatalog) bool {
+			return s.Archive.GetBase() != "" && s.Archive.MomentMs > since && s.Archive.StoredRound == s.Archive.Round
+		}).Archive
+		// A point from the millisecond of the write may or may not have it. If it has, the cluster is idle, and no other point follows.
+		if point.MomentMs > since+1 {
+			return point
+		}
+	}
 }
 
 func (c archiveCluster) storage() backup.Storage {
