@@ -82,7 +82,7 @@ func TestShardsThatAreYetToSpreadAlertButStopNoRollingRestart(t *testing.T) {
 		testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Pause: []string{"all"}}))(t)
 		sets := testutil.Result(setsOfUserShards(testContext(t), p))(t)
 		p.job(&pb.JobSpec{Kind: "move", ShardId: 2, FromNode: 4, ToNode: uint64(1 + sets["[1 3 4]"])})
-		awaitZoneCheck(t, p, verdict.SpreadingPrefix+"1 shards would stop if one failure domain were lost: s2 (zone a)")
+		awaitZoneCheck(t, p, verdict.SpreadingPrefix+"1 shard would stop if one failure domain were lost: s2 (zone a)")
 		why, err := p.admin().Why(testContext(t), &pb.WhyRequest{Subject: &pb.WhyRequest_ShardId{ShardId: 2}})
 		if !strings.Contains(fmt.Sprint(why), "part replicas is paused") {
 			t.Errorf("why does not name the pause: %v, %v", why, err)

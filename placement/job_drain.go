@@ -292,7 +292,7 @@ func drainText(j *Job, left uint64, blocked []string) string {
 	if len(j.Moves) == 0 && uint64(len(blocked)) >= left {
 		return "blocked: " + firstFew(blocked)
 	}
-	return fmt.Sprintf("%d shards cannot be moved now: %s", len(blocked), firstFew(blocked))
+	return fmt.Sprintf("%s cannot be moved now: %s", base.Count(len(blocked), "shard"), firstFew(blocked))
 }
 
 // firstFew returns the first few entries of a list as text, and how many more there are.

@@ -59,7 +59,7 @@ Exit codes: 0 no problems, 13 problems found or the directory is not a readable 
 			if n := len(in.Problems); n > 0 {
 				return cli.Fail(engine.ExitCorrupt, "Keep the directory for inspection, and start the node on an empty "+
 					"directory with --join; it gets its data from the other replicas. If there are no other replicas, `shardd debug salvage` "+
-					"exports the readable rows.", "%s has %s", in.Dir, cli.Count(n, "problem"))
+					"exports the readable rows.", "%s has %s", in.Dir, base.Count(n, "problem"))
 			}
 			return nil
 		},

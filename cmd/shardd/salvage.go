@@ -154,8 +154,8 @@ func (s *salvage) report(err error) error {
 	}
 	if s.doubts > 0 {
 		return cli.Fail(engine.ExitCorrupt, "Load the rows into a new cluster with `shardctl import`, then check the keys that are in doubt.",
-			"salvaged %s, with %s of keys in doubt", cli.Count(s.rows, "row"), cli.Count(s.doubts, "range"))
+			"salvaged %s, with %s of keys in doubt", base.Count(s.rows, "row"), base.Count(s.doubts, "range"))
 	}
-	_, err = fmt.Fprintf(s.c.ErrOrStderr(), "salvaged %s; nothing is in doubt\n", cli.Count(s.rows, "row"))
+	_, err = fmt.Fprintf(s.c.ErrOrStderr(), "salvaged %s; nothing is in doubt\n", base.Count(s.rows, "row"))
 	return err
 }

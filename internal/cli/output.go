@@ -104,14 +104,6 @@ func Bytes(n uint64) string {
 	return fmt.Sprintf("%.1f %s", f, units[i])
 }
 
-// Count shows a number with a noun whose plural ends in s: 1 shard, 2 shards.
-func Count[N int | int64 | uint32 | uint64](n N, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	return fmt.Sprintf("%d %ss", n, noun)
-}
-
 // JSON writes one value, indented.
 func JSON(w io.Writer, v any) error {
 	enc := NewJSONEncoder(w)

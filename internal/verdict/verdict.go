@@ -67,7 +67,7 @@ func Failed(checks []Check) (n int) {
 // OfCluster returns the checks of the cluster as a whole.
 func OfCluster(st *pb.ClusterStatusResponse) (checks []Check) {
 	count := func(name string, n uint32, what string) {
-		detail := fmt.Sprintf("%d shards", st.GetShards())
+		detail := base.Count(st.GetShards(), "shard")
 		if n > 0 {
 			detail = fmt.Sprintf("%d of %s %s", n, detail, what)
 		}

@@ -72,8 +72,8 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	if present, err := backup.Present(ctx, st, c.known); err != nil {
 		return err
 	} else if n := len(c.known) - len(present); n > 0 {
-		return invalid("%s cannot find the files of %d shards at %s: the files were removed, or the nodes do not share "+
-			"that location", c.s.cfg.Node, n, st.URL())
+		return invalid("%s cannot find the files of %s at %s: the files were removed, or the nodes do not share "+
+			"that location", c.s.cfg.Node, base.Count(n, "shard"), st.URL())
 	}
 	m := c.manifest()
 	if err := c.s.addConfiguration(ctx, m); err != nil {

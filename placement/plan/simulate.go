@@ -187,14 +187,15 @@ func (w *simulation) summarize(out *TrialResult, nodes map[base.StoreID]*TrialNo
 		n.After = TrialCounts{s.Replicas, s.Leaders, s.Bytes}
 		out.Nodes = append(out.Nodes, *n)
 		if s.leaving() && s.Replicas > 0 {
-			out.Problems = append(out.Problems, fmt.Sprintf("%s keeps %d replicas", s.ID, s.Replicas))
+			out.Problems = append(out.Problems, fmt.Sprintf("%s keeps %s", s.ID, base.Count(s.Replicas, "replica")))
 		}
 	}
 	slices.SortFunc(out.Nodes, func(a, b TrialNode) int { return cmp.Compare(a.ID, b.ID) })
 	for i, set := range w.v.needs {
 		if n := set.Len(); n > 0 && Need(1<<i) != NeedHotKey && Need(1<<i) != NeedMerge {
 			first, _ := set.Min()
-			out.Problems = append(out.Problems, fmt.Sprintf("%d shards are %s, including %s", n, needPhrases[i], first.ID))
+			shardsAre := base.CountWith(n, "shard is", "shards are")
+			out.Problems = append(out.Problems, fmt.Sprintf("%s %s, including %s", shardsAre, needPhrases[i], first.ID))
 		}
 	}
 }

@@ -100,7 +100,7 @@ func (ro *Roster) checkEmpty(ctx context.Context, id base.StoreID, listing []*ba
 	switch c := marks.Commissions[id]; {
 	case len(listing) > 0:
 		return status.Errorf(codes.FailedPrecondition,
-			"%s has replicas of %d shards, including %s: %s", id, len(listing), listing[0].Shard, remedy)
+			"%s has replicas of %s, including %s: %s", id, base.Count(len(listing), "shard"), listing[0].Shard, remedy)
 	case c != placement.Decommissioned && c != placement.Removed:
 		return status.Errorf(codes.FailedPrecondition, "%s has not been decommissioned: %s", id, remedy)
 	case st.Alive && st.Replicas > 0:

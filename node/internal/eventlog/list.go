@@ -192,9 +192,9 @@ func backupEvent(j *pb.BackupJob) *pb.ClusterEvent {
 
 // Restored returns the event of a restore that has ended, given its last progress and its error.
 func Restored(req *pb.RestoreRequest, p *pb.RestoreResponse, err error) *pb.ClusterEvent {
-	e := &pb.ClusterEvent{Topic: Backups, Summary: fmt.Sprintf("Restored %s from backup %s", plural(p.Rows, "row"), p.BackupId), Detail: req.Url}
+	e := &pb.ClusterEvent{Topic: Backups, Summary: fmt.Sprintf("Restored %s from backup %s", base.Count(p.Rows, "row"), p.BackupId), Detail: req.Url}
 	if p.Phase != "done" { // otherwise an error only says that the caller did not get this progress
-		e.Summary, e.Warning = fmt.Sprintf("The restore of backup %s stopped after %s", p.BackupId, plural(p.Rows, "row")), true
+		e.Summary, e.Warning = fmt.Sprintf("The restore of backup %s stopped after %s", p.BackupId, base.Count(p.Rows, "row")), true
 		e.Detail = join(e.Detail, redact.Secrets(status.Convert(err).Message()))
 	}
 	if req.Follow {
@@ -248,11 +248,4 @@ func join(text, failure string) string {
 		return text
 	}
 	return text + "; " + failure
-}
-
-func plural(n uint64, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	return fmt.Sprintf("%d %ss", n, noun)
 }

@@ -196,7 +196,7 @@ func (o *observation) compare(old *state) (*state, []*pb.ClusterEvent) {
 	if old == nil {
 		old = o.firstState()
 		events.add(Cluster, "The event log begins with %s at cluster version %s; %s is the meta leader",
-			plural(uint64(len(o.records)), "node"), o.Version, o.Leader)
+			base.Count(len(o.records), "node"), o.Version, o.Leader)
 	}
 	if old.Term > o.Term { // this node is no longer the leader
 		return old, nil

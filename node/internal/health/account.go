@@ -222,31 +222,31 @@ func (a *Account) Results() []*pb.HealthCheck {
 	writes, current := Pass("no leader refuses puts"), Pass("no running voter lags")
 	spare, short, stopped := Pass("any one node may be lost"), Pass("as the placement rules require"), Pass("none")
 	if a.refusing.Count > 0 {
-		writes = Fail("%d shards accept no puts: %s; %s", a.refusing.Count, &a.refusing, a.refusal)
+		writes = Fail("%s no puts: %s; %s", base.CountWith(a.refusing.Count, "shard accepts", "shards accept"), &a.refusing, a.refusal)
 	}
 	if len(a.lagging) > 0 {
 		var nodes NameList
 		for _, id := range slices.Sorted(maps.Keys(a.lagging)) {
-			nodes.Add(fmt.Sprintf("%s (%d shards)", id, a.lagging[id]))
+			nodes.Add(fmt.Sprintf("%s (%s)", id, base.Count(a.lagging[id], "shard")))
 		}
 		current = Fail("voters have not caught up on %s; if that lasts, check the disk and the links there", &nodes)
 	}
 	switch {
 	case a.fragile.Count > 0:
-		spare = Fail("%d shards would stop if one more node failed: %s; stop no node until their voters run, have caught up and "+
-			"pass their checks", a.fragile.Count, &a.fragile)
+		spare = Fail("%s would stop if one more node failed: %s; stop no node until their voters run, have caught up and "+
+			"pass their checks", base.Count(a.fragile.Count, "shard"), &a.fragile)
 	case a.members < 3:
 		spare = Pass("a cluster of %d cannot survive the loss of a node; that takes three or more nodes", a.members)
 	case a.fewByRule:
 		spare = Pass("any one node may be lost, except for shards whose rule asks for fewer than 3 replicas")
 	}
 	if a.short.Count > 0 {
-		short = Fail("%d shards have fewer replicas than their rule asks for: %s; `shardctl balance status` shows the repair",
-			a.short.Count, &a.short)
+		short = Fail("%s fewer replicas than the rule asks for: %s; `shardctl balance status` shows the repair",
+			base.CountWith(a.short.Count, "shard has", "shards have"), &a.short)
 	}
 	if a.stopped.Count > 0 {
-		stopped = Fail("%d replicas stopped after a fault: %s; `shardctl why SHARD` says whether the placement driver can replace them",
-			a.stopped.Count, &a.stopped)
+		stopped = Fail("%s stopped after a fault: %s; `shardctl why SHARD` says whether the placement driver can replace them",
+			base.Count(a.stopped.Count, "replica"), &a.stopped)
 	}
 	checks := []*pb.HealthCheck{
 		spare.named(verdict.NodeToSpare), short.named("replicas wanted"), stopped.named("replicas stopped"),

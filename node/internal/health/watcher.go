@@ -121,7 +121,7 @@ func (w *Watcher) judge(st *pb.ClusterStatusResponse, err error) (r Result, only
 	case at < 0 || !st.Nodes[at].Alive:
 		return Fail("the meta shard's leader does not hear this node; check the network"), false
 	case st.ShardsCreating > 0:
-		return Fail("%d shards are still being created", st.ShardsCreating), false
+		return Fail("%s still being created", base.CountWith(st.ShardsCreating, "shard is", "shards are")), false
 	case st.Nodes[at].ShardsBehind > 0:
 		return Fail("this node has not caught up with %d of the shards; stop no other node. "+
 			"`shardctl health` and `shardctl balance status` show the progress", st.Nodes[at].ShardsBehind), false

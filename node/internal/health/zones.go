@@ -69,8 +69,8 @@ func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.St
 // rolling restarts. Those must not wait for the hours of moves that follow a new zone, or for moves that an operator has paused.
 func (z *zoneAccount) result(nodeToSpare bool) Result {
 	if z.exposed.Count > 0 {
-		failure := Fail("%d shards would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what their voters wait for",
-			z.exposed.Count, &z.exposed)
+		failure := Fail("%s would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what their voters wait for",
+			base.Count(z.exposed.Count, "shard"), &z.exposed)
 		if nodeToSpare && !z.byFault {
 			return Pass("%s", verdict.SpreadingPrefix+failure.Detail)
 		}
@@ -83,7 +83,8 @@ func (z *zoneAccount) result(nodeToSpare bool) Result {
 			parts = append(parts, "any one "+label+" may be lost")
 			break // so may any part of it
 		}
-		parts = append(parts, fmt.Sprintf("the rules and the nodes do not protect %d shards from the loss of a %s", exposed, label))
+		shards := base.Count(exposed, "shard")
+		parts = append(parts, fmt.Sprintf("the rules and the nodes do not protect %s from the loss of a %s", shards, label))
 	}
 	text := cmp.Or(strings.Join(parts, "; "), verdict.NoZones)
 	if z.warning != "" {

@@ -17,13 +17,13 @@ func TestTheZoneCheckFailsOnlyIfASaferPlacementExists(t *testing.T) {
 		want            string
 	}{
 		{nodes: "xa xb xc", ok: true, want: "any one zone may be lost"},
-		{nodes: "xa xa xb xc", want: "1 shards would stop if one failure domain were lost: s2 (zone a)"},
-		{nodes: "xa xa xb xb", ok: true, want: "the rules and the nodes do not protect 1 shards from the loss of a zone"},
+		{nodes: "xa xa xb xc", want: "1 shard would stop if one failure domain were lost: s2 (zone a)"},
+		{nodes: "xa xa xb xb", ok: true, want: "the rules and the nodes do not protect 1 shard from the loss of a zone"},
 		{nodes: "xa xa xb xc", defaults: "constraints: {prohibited: [zone=c]}", ok: true, want: "the rules and the nodes do not"},
 		{nodes: "xa xa xb xc", defaults: "groups: [{replicas: 2, required: [zone=a]}]", ok: true, want: "the rules and the nodes do not"},
 		{nodes: "xa xa xb xc", defaults: "groups: [{role: learner, required: [zone=c]}]", ok: true, want: "the rules and the nodes do not"},
 		{nodes: "xa xa xb xc", defaults: "spread: []", ok: true, want: "not checked"},
-		{nodes: "xa xb xc ya za", want: "1 shards would stop if one failure domain were lost: s2 (region x)"},
+		{nodes: "xa xb xc ya za", want: "1 shard would stop if one failure domain were lost: s2 (region x)"},
 		{nodes: "xa xb xc ya za", older: true, ok: true, want: "warning: the nodes are in several regions"},
 		{nodes: "xa xb xc ya za", defaults: "spread: [zone]", older: true, ok: true, want: "any one zone may be lost"},
 	} {

@@ -299,9 +299,9 @@ func (c backupCall) follow(id string) error {
 		return c.print(j, "backup %s is deleted", j.Deletes)
 	}
 	return c.print(j, "%s backup %s is done: %s, %s, as of %s%s\nread %s from %d of %s and wrote %s in %s\nNext: shardctl backup verify %s",
-		j.Kind, id, cli.Count(j.Rows, "row"), cli.Bytes(j.Bytes), j.Moment,
+		j.Kind, id, base.Count(j.Rows, "row"), cli.Bytes(j.Bytes), j.Moment,
 		render.Either(j.KeyID == "", "", ", encrypted with the key "+j.KeyID), cli.Bytes(j.ReadBytes), j.Shards-j.ShardsUnchanged,
-		cli.Count(j.Shards, "shard"), cli.Bytes(j.WrittenBytes), render.Duration(render.Millis(j.TookMS)), cli.Quote([]byte(j.URL)))
+		base.Count(j.Shards, "shard"), cli.Bytes(j.WrittenBytes), render.Duration(render.Millis(j.TookMS)), cli.Quote([]byte(j.URL)))
 }
 
 const waitUsage = "wait until the job finishes; with --wait=false, print its ID and return at once"

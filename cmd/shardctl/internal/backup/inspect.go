@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -214,16 +215,16 @@ the next backup. The exit code is 1 if anything is damaged or missing.` + direct
 				Warning  string   `json:"warning,omitempty"`
 				Rounds   uint64   `json:"archive_rounds,omitempty"`
 			}{toBackupJSON(resp.Backup), len(resp.Problems) == 0, resp.Problems, resp.Warning, resp.Archive.GetLast() - resp.Archive.GetStart()}
-			archive := render.Either(out.Rounds == 0, "", ", and "+cli.Count(out.Rounds, "round")+" of the archive")
+			archive := render.Either(out.Rounds == 0, "", ", and "+base.Count(out.Rounds, "round")+" of the archive")
 			if out.OK {
-				return c.print(out, "backup %s is intact: %s, %s in %s%s%s", out.ID, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes),
-					cli.Count(out.Files, "file"), archive, render.Either(out.Warning == "", "", "\nwarning: "+out.Warning))
+				return c.print(out, "backup %s is intact: %s, %s in %s%s%s", out.ID, base.Count(out.Rows, "row"), cli.Bytes(out.Bytes),
+					base.Count(out.Files, "file"), archive, render.Either(out.Warning == "", "", "\nwarning: "+out.Warning))
 			}
 			err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. Other backups may share these files, so verify them too.",
-				"backup %s is damaged in %d of %s", out.ID, len(out.Problems), cli.Count(out.Files, "file"))
+				"backup %s is damaged in %d of %s", out.ID, len(out.Problems), base.Count(out.Files, "file"))
 			if out.Rounds > 0 {
 				err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. A damaged file of the archive affects only the times after it.",
-					"backup %s and its %s of the archive have %s", out.ID, cli.Count(out.Rounds, "round"), cli.Count(len(out.Problems), "damaged file"))
+					"backup %s and its %s of the archive have %s", out.ID, base.Count(out.Rounds, "round"), base.Count(len(out.Problems), "damaged file"))
 			} else if resp.Archive != nil {
 				err = cli.Fail(cli.ExitFailed, "Put the directory archive back, or remove the schedule and set it again.",
 					"the archive of backup %s is lost, so no later time can be restored", out.ID)

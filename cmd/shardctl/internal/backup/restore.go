@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -210,14 +211,14 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	switch moment := pointTime(p.MomentMs); {
 	case p.At == "":
 	case req.DryRun:
-		rest += fmt.Sprintf("\nwould replay %s of the archive, up to %s", cli.Count(p.TotalRounds, "round"), moment)
+		rest += fmt.Sprintf("\nwould replay %s of the archive, up to %s", base.Count(p.TotalRounds, "round"), moment)
 		for _, line := range p.Plan {
 			rest += "\nfound " + line
 		}
 	case req.Follow:
 		rest += "\nthe cluster is a standby, and has the data of " + moment
 	default:
-		rest += fmt.Sprintf("\nreplayed %s of the archive; the data is that of %s", cli.Count(p.Changes, "change"), moment)
+		rest += fmt.Sprintf("\nreplayed %s of the archive; the data is that of %s", base.Count(p.Changes, "change"), moment)
 	}
 	for _, k := range p.ReplacedKeyspaces {
 		out.Replaced = append(out.Replaced, k.Name)
@@ -238,7 +239,7 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	if req.Follow && !req.DryRun {
 		rest += "\nNext: shardctl backup status"
 	}
-	err = c.print(out, "%s %s (%s) of backup %s into %s%s", verb, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes), out.Backup,
+	err = c.print(out, "%s %s (%s) of backup %s into %s%s", verb, base.Count(out.Rows, "row"), cli.Bytes(out.Bytes), out.Backup,
 		render.UserRange(p.Start, p.End), rest)
 	switch {
 	case inactive != nil:
@@ -297,7 +298,7 @@ func (m *restoreMeter) describe(p *sharddv1.RestoreResponse) string {
 	line := fmt.Sprintf("backup %s: %s, %s of %s", p.BackupId, p.Phase, cli.Bytes(p.Bytes), cli.Bytes(p.TotalBytes))
 	switch {
 	case p.Phase == "replaying":
-		line = fmt.Sprintf("archive: replaying, %d of %s", p.Rounds, cli.Count(p.TotalRounds, "round"))
+		line = fmt.Sprintf("archive: replaying, %d of %s", p.Rounds, base.Count(p.TotalRounds, "round"))
 	case p.Phase != "ingesting":
 	case m.since.IsZero():
 		m.since, m.first = time.Now(), p.Bytes

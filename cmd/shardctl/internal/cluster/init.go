@@ -81,7 +81,7 @@ file has one key per line, quoted as shardctl prints keys, or in hex digits with
 					return err
 				}
 				state := render.Either(r.GetExisted(), "existed before, left as it is", "made")
-				text := fmt.Sprintf("cluster %s: %s, %s\n", r.GetClusterId(), state, cli.Count(r.GetShards(), "shard"))
+				text := fmt.Sprintf("cluster %s: %s, %s\n", r.GetClusterId(), state, base.Count(r.GetShards(), "shard"))
 				if len(nodes) == 1 && !r.GetExisted() {
 					text += fmt.Sprintf(growText, nodes[0]+o.NodeTLSFlags())
 				}

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/jobs"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/verdict"
 )
@@ -236,7 +237,7 @@ func decommissionText(node uint64, r *sharddv1.DecommissionNodeResponse, plan bo
 	verb := render.Either(plan, "would move", "move")
 	took := render.Either(r.GetTookMs() > 0, "about "+render.Duration(render.Millis(r.GetTookMs())), "")
 	return cli.Fields("node", render.NodeName(node),
-		verb, fmt.Sprintf("%s, %d of them leaders, %s", cli.Count(r.GetReplicas(), "replica"), r.GetLeaders(), cli.Bytes(r.GetBytes())),
+		verb, fmt.Sprintf("%s, %d of them leaders, %s", base.Count(r.GetReplicas(), "replica"), r.GetLeaders(), cli.Bytes(r.GetBytes())),
 		"takes", took) + render.Section("obstacles", r.GetBlocked())
 }
 
@@ -295,7 +296,7 @@ If a shard has lost a majority of its replicas, use "shardctl unsafe recover-quo
 				text := name + ": removed\n"
 				if shards > 0 {
 					text = fmt.Sprintf("%s: removed; %s had a replica there, and the cluster will create replacements on the other "+
-						"nodes\n`shardctl balance status` shows the progress.\n", name, cli.Count(shards, "shard"))
+						"nodes\n`shardctl balance status` shows the progress.\n", name, base.Count(shards, "shard"))
 				}
 				return render.Print(c, o.JSON(), map[string]any{"node": name, "commission": "removed", "shards": shards}, nil, text)
 			})

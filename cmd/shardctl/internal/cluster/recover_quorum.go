@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -116,7 +117,7 @@ func (f *recoverFlags) nodes(c *cobra.Command, o *env.Conn) ([]uint64, error) {
 // phrase is the text that the user types to confirm. It has the nodes and the number of shards that may lose data, so it
 // does not confirm a plan with other losses.
 func phrase(plan *sharddv1.RecoverQuorumResponse, failed []uint64) string {
-	return fmt.Sprintf("give up %s and recover %s", render.NodeNames(failed), cli.Count(len(plan.GetShards()), "shard"))
+	return fmt.Sprintf("give up %s and recover %s", render.NodeNames(failed), base.Count(len(plan.GetShards()), "shard"))
 }
 
 // recovering reports whether a recovery is in progress.
@@ -285,7 +286,7 @@ func recoveryText(r *sharddv1.RecoverQuorumResponse, failed []uint64) string {
 			"`shardctl nodes remove NODE --dead` takes a lost node out of the cluster.\n", render.NodeNames(failed))
 	}
 	losses := render.ListOf(r.GetShards(), func(s lostShard) string { return shardOf(s) + ": " + s.GetLoss() })
-	text := cli.Fields("permanently lost", render.NodeNames(failed), "to recover", cli.Count(len(r.GetShards()), "shard")+" without a quorum")
+	text := cli.Fields("permanently lost", render.NodeNames(failed), "to recover", base.Count(len(r.GetShards()), "shard")+" without a quorum")
 	text += planColumns.Section(r.GetShards()) + render.Section("what may be lost", losses)
 	if r.GetPlanToken() == "" { // the plan cannot be started
 		return text + render.Section("obstacles", r.GetProblems())

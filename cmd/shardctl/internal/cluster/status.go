@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/jobs"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/verdict"
 )
@@ -117,7 +118,7 @@ func driverLine(b *sharddv1.BalanceStatusResponse) string {
 	}
 	line := render.DriverState(b)
 	if n := len(b.GetRunning()); n > 0 {
-		line += ", " + cli.Count(n, "operator")
+		line += ", " + base.Count(n, "operator")
 	}
 	if p := b.GetPaused(); len(p) > 0 {
 		line += "; paused: " + strings.Join(p, " ")

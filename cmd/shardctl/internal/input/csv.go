@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -282,7 +283,7 @@ func (w *rowWidths) end() error {
 
 func (w *rowWidths) tooWide(line, cells int) error {
 	return fmt.Errorf("line %d has %d cells below %s: put quotes around a cell that holds %q, or add a heading", line, cells,
-		cli.Count(w.headings, "heading"), w.sep)
+		base.Count(w.headings, "heading"), w.sep)
 }
 
 // csvSource works around three problems of encoding/csv. That package turns CR LF within quotes into LF, so csvSource doubles the

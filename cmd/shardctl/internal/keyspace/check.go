@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -37,8 +38,8 @@ func checkText(r *sharddv1.KeyspaceCheck) string {
 		return ""
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "checked revision %d: %s, %s, %s, %s; %s\n", r.Revision, cli.Count(r.Keys, "key"), cli.Count(r.Versions, "version"),
-		cli.Count(r.Leases, "lease"), cli.Bytes(uint64(r.Bytes)), render.Either(r.ProblemCount == 0, "no problems", cli.Count(r.ProblemCount, "problem")))
+	fmt.Fprintf(&b, "checked revision %d: %s, %s, %s, %s; %s\n", r.Revision, base.Count(r.Keys, "key"), base.Count(r.Versions, "version"),
+		base.Count(r.Leases, "lease"), cli.Bytes(uint64(r.Bytes)), render.Either(r.ProblemCount == 0, "no problems", base.Count(r.ProblemCount, "problem")))
 	b.WriteString(render.Indent(r.Problems))
 	if more := r.ProblemCount - int64(len(r.Problems)); more > 0 {
 		fmt.Fprintf(&b, "  and %d more\n", more)

@@ -59,7 +59,7 @@ func maxRequestBytes(k info) int64 {
 }
 
 func requestsText(k info) string {
-	return fmt.Sprintf("up to %s and %s", cli.Bytes(uint64(maxRequestBytes(k))), cli.Count(maxTxnOps(k), "operation"))
+	return fmt.Sprintf("up to %s and %s", cli.Bytes(uint64(maxRequestBytes(k))), base.Count(maxTxnOps(k), "operation"))
 }
 
 func sizeText(k info) string {

@@ -114,7 +114,7 @@ func runSteps(ctx context.Context, c *cobra.Command, db *client.DB, steps []txnS
 	}
 	out, text := map[string]any{}, "all conditions hold; there was nothing to write"
 	if slices.ContainsFunc(steps, txnStep.writes) {
-		out, text = render.WithVersion(version), fmt.Sprintf("committed %s: version %d", cli.Count(len(steps), "step"), version)
+		out, text = render.WithVersion(version), fmt.Sprintf("committed %s: version %d", base.Count(len(steps), "step"), version)
 	}
 	out["committed"], out["steps"] = true, len(steps)
 	return render.Printf(c, asJSON, out, "%s\n", text)

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -87,7 +88,7 @@ func explainJSON(id uint64, r *sharddv1.ExplainZonesResponse) map[string]any {
 func explainText(id uint64, r *sharddv1.ExplainZonesResponse) string {
 	state := "all is well"
 	if n := len(r.GetProblems()); n > 0 {
-		state = render.Either(n == 1, "a problem", cli.Count(n, "problem")) + ", see below"
+		state = render.Either(n == 1, "a problem", base.Count(n, "problem")) + ", see below"
 	}
 	text := cli.Fields("shard", render.ShardName(id), "rule", r.GetRule(), "state", state, "spread", strings.Join(r.GetSpread(), "; "))
 	text += "\n" + fitColumns.Text(r.GetReplicas()) + render.Section("problems", r.GetProblems())

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/keyspace"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
 	"github.com/shardd/shardd/internal/wire"
@@ -107,7 +108,7 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 			return err
 		}
 		return cli.Fail(cli.ExitUsage, "Change these rows in etcd, or skip them with --skip-bad.",
-			"%s cannot be stored in Shardd; nothing was written", cli.Count(done.bad, "row"))
+			"%s cannot be stored in Shardd; nothing was written", base.Count(done.bad, "row"))
 	}
 	if err == nil && done.rows+done.bad+done.leased+done.expired+done.ofKeyspaces == 0 {
 		if err := f.explainNoKeys(c, name); err != nil {

@@ -125,7 +125,7 @@ func (im *keyspaceImport) check(ctx context.Context, name string) (done *rowProg
 		return nil, err
 	case done.bad > 0 && !im.skipBad:
 		return nil, errors.Join(done.end(im.asJSON), cli.Fail(cli.ExitUsage, "Change these keys in etcd, or skip them with --skip-bad.",
-			"%s cannot be stored in a keyspace; nothing was written", cli.Count(done.bad, "key")))
+			"%s cannot be stored in a keyspace; nothing was written", base.Count(done.bad, "key")))
 	case quota > 0 && im.size >= quota:
 		return nil, cli.Fail(cli.ExitUsage, "Pass a larger --quota, with room for the history of later writes.",
 			"the keys take %s, but the quota is %s; nothing was written", cli.Bytes(uint64(im.size)), cli.Bytes(uint64(quota)))
@@ -206,7 +206,7 @@ func (o *oversizedKeys) warn(w io.Writer) {
 			cli.Bytes(base.KeyspaceMaxRequestBytes))
 	}
 	fmt.Fprintf(w, "warning: clients can read %s, but may be unable to write them again, because a request may have only %s; "+
-		"an update of %s takes %s\n%s\n", cli.Count(o.count, "large key"), cli.Bytes(uint64(o.limit)), cli.Quote(o.largest),
+		"an update of %s takes %s\n%s\n", base.Count(o.count, "large key"), cli.Bytes(uint64(o.limit)), cli.Quote(o.largest),
 		cli.Bytes(uint64(o.needs)), remedy)
 }
 

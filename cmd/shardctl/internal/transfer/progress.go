@@ -10,6 +10,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -69,7 +70,7 @@ func (p *rowProgress) addBad(key []byte, why error, show bool) {
 // String is the state in a line.
 func (p *rowProgress) String() string {
 	took := max(time.Since(p.began), time.Millisecond)
-	return fmt.Sprintf("%s %s, %s in %s (%s rows/s)", p.verb, cli.Count(p.rows, "row"), cli.Bytes(uint64(p.bytes)), render.Duration(took),
+	return fmt.Sprintf("%s %s, %s in %s (%s rows/s)", p.verb, base.Count(p.rows, "row"), cli.Bytes(uint64(p.bytes)), render.Duration(took),
 		render.Rate(float64(p.rows)/took.Seconds()))
 }
 
