@@ -215,17 +215,21 @@ func shards(c *Cluster) []Result {
 	}
 	var failed []string
 	stopped := false
+	remedy := "`shardctl balance status` shows the driver's moves, and `shardctl zones show` shows the rules that set the spread"
 	checks := verdict.OfCluster(c.Status)
 	for _, k := range checks {
 		if !k.OK || k.Warns() {
 			failed = append(failed, k.Name+": "+k.Detail)
 			stopped = stopped || k.Level() > verdict.Degraded
 		}
+		if !k.OK { // otherwise there is at most a warning about the spread, and no node is at fault
+			remedy = "`shardctl health` names the nodes that cause this"
+		}
 	}
 	if len(failed) == 0 {
 		return []Result{result(OK, "", "all %d shards pass the %d checks of the cluster", c.Status.GetShards(), len(checks))}
 	}
-	return []Result{result(grade(true, stopped), "`shardctl health` names the nodes that cause this", "%s", strings.Join(failed, "; "))}
+	return []Result{result(grade(true, stopped), remedy, "%s", strings.Join(failed, "; "))}
 }
 
 // micros returns a measurement with three significant digits.

@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // sound returns three nodes with default settings and nothing to find.
@@ -61,6 +62,10 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		{"node.health n1 bad", "damage: 7.sst", func() { r.Checks = []*pb.HealthCheck{{Name: "damage", Detail: "7.sst"}} }},
 		{"cluster.shards cluster warn", "a replica down", func() { c.Status.ShardsUnderReplicated = 1 }},
 		{"cluster.shards cluster bad", "writes: full", func() { c.Status.Findings = []*pb.HealthCheck{{Name: "writes", Detail: "full"}} }},
+		{"cluster.shards cluster warn", "names the nodes", func() { c.Status.ShardsUnderReplicated = 1 }},
+		{"cluster.shards cluster warn", "balance status", func() {
+			c.Status.Findings = []*pb.HealthCheck{{Name: verdict.ZoneToSpare, Ok: true, Detail: verdict.SpreadingPrefix}}
+		}},
 		{"cluster.meta cluster bad", "no leader", func() { c.MetaError = "no leader" }},
 		{"disk.sync n1 warn", "median 12.3ms", func() { r.Disk.SyncMicros[0] = 12_345 }},
 		{"disk.sync n1 bad", "300ms", func() { r.Disk.SyncMicros = []uint64{300_000} }},
