@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -41,11 +42,22 @@ defaults.`,
 			if err != nil {
 				return err
 			}
-			yaml := cmp.Or(strings.TrimSpace(r.GetYaml()), "# No rules: the built-in rule applies to all keys. docs/reference/zones.md describes it.")
-			return render.Printf(c, o.JSON(), map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()},
-				"# revision %d\n%s\n", r.GetRevision(), yaml)
+			out := map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()}
+			return render.Print(c, o.JSON(), out, nil, rulesText(r.GetRevision(), r.GetYaml()))
 		}),
 	}
+}
+
+const noRules = "# No rules: the built-in rule applies to all keys. docs/reference/zones.md describes it."
+
+// ownComments matches the comments that rulesText writes.
+var ownComments = regexp.MustCompile(`(?m)^(# revision \d+|` + regexp.QuoteMeta(noRules) + `)\r?\n`)
+
+// rulesText returns the rules below their revision. People edit that text and apply it, and the cluster stores it with its
+// comments. The comments of an earlier call are therefore left out, because they are no longer true.
+func rulesText(revision uint64, yaml string) string {
+	rules := strings.TrimSpace(ownComments.ReplaceAllString(yaml, ""))
+	return fmt.Sprintf("# revision %d\n%s\n", revision, cmp.Or(rules, noRules))
 }
 
 func newZonesExplain(o *env.Conn) *cobra.Command {
@@ -90,8 +102,11 @@ func explainText(id uint64, r *sharddv1.ExplainZonesResponse) string {
 	if n := len(r.GetProblems()); n > 0 {
 		state = render.Either(n == 1, "a problem", base.Count(n, "problem")) + ", see below"
 	}
-	text := cli.Fields("shard", render.ShardName(id), "rule", r.GetRule(), "state", state, "spread", strings.Join(r.GetSpread(), "; "))
-	text += "\n" + fitColumns.Text(r.GetReplicas()) + render.Section("problems", r.GetProblems())
+	fields := []string{"shard", render.ShardName(id), "rule", r.GetRule(), "state", state}
+	for i, line := range cli.Wrap(strings.Join(r.GetSpread(), "; "), cli.Width-len("spread  ")) {
+		fields = append(fields, render.Either(i == 0, "spread", ""), line)
+	}
+	text := cli.Fields(fields...) + "\n" + fitColumns.Text(r.GetReplicas()) + render.Section("problems", r.GetProblems())
 	if len(r.GetOthers()) > 0 {
 		text += "\nnodes that have no replica\n" + render.CandidateTable(r.GetOthers(), "")
 	}
