@@ -29,6 +29,7 @@ type Account struct {
 	refusal                           string               // of the first shard in refusing
 	lagging                           map[base.StoreID]int // running voters that have not caught up
 	fewByRule                         bool                 // the rules of some shards ask for fewer than three replicas
+	fewNodes                          bool                 // the rules of some shards ask for more replicas than there are nodes
 }
 
 // NewAccount returns the account of a cluster with the given nodes and no shards yet. Add updates their fields ShardsBehind and
@@ -125,6 +126,8 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 	want := min(rule.Replicas, max(a.members, onMembers))
 	if voters < want {
 		a.short.addAlike(d.Shard.String(), count)
+	} else if voters < rule.Replicas {
+		a.fewNodes = true
 	}
 	sound := a.soundReplicas(d, st.CaughtUpAt)
 	if want < 3 {
@@ -243,6 +246,8 @@ func (a *Account) Results() []*pb.HealthCheck {
 	if a.short.Count > 0 {
 		short = Fail("%s fewer replicas than the rule asks for: %s; `shardctl balance status` shows the repair",
 			base.CountWith(a.short.Count, "shard has", "shards have"), &a.short)
+	} else if a.fewNodes {
+		short = Pass("one on each node; the placement rules ask for more, which takes more nodes")
 	}
 	if a.stopped.Count > 0 {
 		stopped = Fail("%s stopped after a fault: %s; `shardctl why SHARD` says whether the placement driver can replace them",

@@ -2,6 +2,8 @@ package health
 
 import (
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -42,6 +44,35 @@ func TestAnEmptyNodeWaitsOnlyForShardsThatItCanHelp(t *testing.T) {
 		w := &Watcher{Self: tc.self, Empty: true}
 		if r, onlyOthers := w.judge(st, nil); r.OK || onlyOthers == tc.waits {
 			t.Errorf("%s: %+v, with a time limit: %t", name, r, onlyOthers)
+		}
+	}
+}
+
+func TestTheRulesAreNotCalledMetWhileNodesAreMissing(t *testing.T) {
+	for _, tc := range []struct {
+		nodes, voters int
+		ok            bool
+		want          string
+	}{
+		{nodes: 3, voters: 3, ok: true, want: "as the placement rules require"},
+		{nodes: 1, voters: 1, ok: true, want: "the placement rules ask for more"},
+		{nodes: 2, voters: 1, want: "1 shard has fewer replicas"},
+	} {
+		var nodes []*pb.NodeInfo
+		for i := range tc.nodes {
+			nodes = append(nodes, &pb.NodeInfo{NodeId: uint64(i + 1), Address: fmt.Sprint(i), Alive: true, Draining: "none",
+				Commission: placement.InCommission.String()})
+		}
+		d := &base.Descriptor{Shard: 2}
+		for i := range tc.voters {
+			d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: base.StoreID(i + 1), Role: base.RoleVoter})
+		}
+		a := NewAccount(nodes, &rules.Set{})
+		a.Add(d, &placement.ShardState{Leader: 1}, false, 1)
+		checks := a.Results()
+		got := checks[slices.IndexFunc(checks, func(c *pb.HealthCheck) bool { return c.Name == "replicas wanted" })]
+		if got.Ok != tc.ok || !strings.Contains(got.Detail, tc.want) {
+			t.Errorf("%+v: got %v", tc, got)
 		}
 	}
 }
