@@ -50,14 +50,11 @@ defaults.`,
 
 const noRules = "# No rules: the built-in rule applies to all keys. docs/reference/zones.md describes it."
 
-// ownComments matches the comments that rulesText writes.
-var ownComments = regexp.MustCompile(`(?m)^(# revision \d+|` + regexp.QuoteMeta(noRules) + `)\r?\n`)
+// rulesHeader matches the comments that rulesText writes.
+var rulesHeader = regexp.MustCompile(`^(# revision \d+|` + regexp.QuoteMeta(noRules) + `)$`)
 
-// rulesText returns the rules below their revision. People edit that text and apply it, and the cluster stores it with its
-// comments. The comments of an earlier call are therefore left out, because they are no longer true.
 func rulesText(revision uint64, yaml string) string {
-	rules := strings.TrimSpace(ownComments.ReplaceAllString(yaml, ""))
-	return fmt.Sprintf("# revision %d\n%s\n", revision, cmp.Or(rules, noRules))
+	return fmt.Sprintf("# revision %d\n%s\n", revision, cmp.Or(render.StoredYAML(yaml, rulesHeader), noRules))
 }
 
 func newZonesExplain(o *env.Conn) *cobra.Command {

@@ -9,10 +9,11 @@ import (
 )
 
 func TestRulesThatWereShownAndAppliedHaveOneTrueHeader(t *testing.T) {
-	const rules = "# revision 2 needs review\ndefaults: {replicas: 5}\n"
+	const rules = "  defaults: {replicas: 5}\n# revision 2 needs review\n  rules: []\n"
 	for name, stored := range map[string]string{
 		"written by hand":      rules,
 		"added to no rules":    rulesText(0, "") + rules,
+		"added above no rules": rules + noRules,
 		"edited twice":         "# revision 2\n# revision 1\n" + rules,
 		"saved with CR and LF": "# revision 2\r\n" + rules,
 	} {

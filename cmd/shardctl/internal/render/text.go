@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 
@@ -112,3 +113,16 @@ func Printf(c *cobra.Command, asJSON bool, v any, format string, args ...any) er
 
 // Optional returns the name of an ID, or "" if the ID is 0.
 func Optional(id uint64, name func(uint64) string) string { return Either(id == 0, "", name(id)) }
+
+// StoredYAML returns a document that the cluster stores with its comments, without the lines that match header. People edit the
+// output of a show command and apply it, so the document may contain the header of an earlier call, which is no longer true.
+func StoredYAML(yaml string, header *regexp.Regexp) string {
+	var kept strings.Builder
+	for line := range strings.Lines(yaml) {
+		if !header.MatchString(strings.TrimRight(line, "\r\n")) {
+			kept.WriteString(line)
+		}
+	}
+	text := strings.TrimLeft(kept.String(), "\r\n") // the first line keeps its indentation
+	return strings.TrimRight(text, " \t\r\n")
+}

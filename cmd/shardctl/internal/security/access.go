@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -71,10 +72,17 @@ when. The field "version" keeps your next change from undoing a change that anot
 			if o.JSON() || r.GetVersion() == 0 {
 				return render.Print(c, o.JSON(), out, nil, firstAccess+"\n")
 			}
-			text := fmt.Sprintf("# applied by %s at %s\n%s\n", cli.Quote([]byte(r.GetAppliedBy())), at, strings.TrimSpace(r.GetYaml()))
+			text := accessText(r.GetAppliedBy(), at, r.GetYaml())
 			return cmp.Or(render.Write(c.OutOrStdout(), text), render.Write(c.ErrOrStderr(), notEverywhere(r.GetBehind())))
 		}),
 	}
+}
+
+// accessHeader matches the comment that accessText writes.
+var accessHeader = regexp.MustCompile(`^# applied by .+ at \d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ$`)
+
+func accessText(by, at, yaml string) string {
+	return fmt.Sprintf("# applied by %s at %s\n%s\n", cli.Quote([]byte(by)), at, render.StoredYAML(yaml, accessHeader))
 }
 
 // notEverywhere names the nodes that do not decide by the newest document.
