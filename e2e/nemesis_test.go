@@ -232,7 +232,8 @@ func (n *nemesis) waitWritesDuring(fault string) {
 			return err
 		}
 		out, _, _ := n.c.Ctl("health", "-o", "json")
-		if i := strings.Index(out, "replicas have stopped"); i >= 0 {
+		i := max(strings.Index(out, "1 replica has stopped"), strings.Index(out, "replicas have stopped"))
+		if i >= 0 {
 			n.t.Logf("during: %s, damage was met as well: %s %v", fault, out[strings.LastIndex(out[:i], "\""):i], err)
 			return nil
 		}

@@ -122,7 +122,7 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 		leaders == 0 && left == 0 && len(j.Moves) == 0 && (!node.Alive || node.Replicas == 0):
 		a.End, a.State = true, JobDone
 	case left == 0 && len(j.Moves) == 0 && j.Spec.Replicas:
-		moving = fmt.Sprintf("%s still has %d replicas on its disk that no shard lists", j.Spec.From, node.Replicas)
+		moving = fmt.Sprintf("%s still has %s on its disk that no shard lists", j.Spec.From, base.Count(node.Replicas, "replica"))
 		over = stuck >= w.Limits.Stall
 	default:
 		over = stuck >= w.Limits.Stall && len(j.Moves) == 0

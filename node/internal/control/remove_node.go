@@ -104,7 +104,7 @@ func (ro *Roster) checkEmpty(ctx context.Context, id base.StoreID, listing []*ba
 	case c != placement.Decommissioned && c != placement.Removed:
 		return status.Errorf(codes.FailedPrecondition, "%s has not been decommissioned: %s", id, remedy)
 	case st.Alive && st.Replicas > 0:
-		return status.Errorf(codes.Aborted, "%s is still deleting %d replicas: try again in a moment", id, st.Replicas)
+		return status.Errorf(codes.Aborted, "%s is still deleting %s: try again in a moment", id, base.Count(st.Replicas, "replica"))
 	}
 	return nil
 }

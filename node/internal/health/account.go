@@ -236,7 +236,7 @@ func (a *Account) Results() []*pb.HealthCheck {
 	}
 	switch {
 	case a.fragile.Count > 0:
-		spare = Fail("%s would stop if one more node failed: %s; stop no node until their voters run, have caught up and "+
+		spare = Fail("%s would stop if one more node failed: %s; stop no node until the voters run, have caught up and "+
 			"pass their checks", base.Count(a.fragile.Count, "shard"), &a.fragile)
 	case a.members < 3:
 		spare = Pass("a cluster of %d cannot survive the loss of a node; that takes three or more nodes", a.members)
@@ -247,10 +247,10 @@ func (a *Account) Results() []*pb.HealthCheck {
 		short = Fail("%s fewer replicas than the rule asks for: %s; `shardctl balance status` shows the repair",
 			base.CountWith(a.short.Count, "shard has", "shards have"), &a.short)
 	} else if a.fewNodes {
-		short = Pass("one on each node; the placement rules ask for more, which takes more nodes")
+		short = Pass("some placement rules ask for more replicas than there are nodes")
 	}
 	if a.stopped.Count > 0 {
-		stopped = Fail("%s stopped after a fault: %s; `shardctl why SHARD` says whether the placement driver can replace them",
+		stopped = Fail("%s stopped after a fault: %s; `shardctl why SHARD` says whether the placement driver can replace a stopped replica",
 			base.Count(a.stopped.Count, "replica"), &a.stopped)
 	}
 	checks := []*pb.HealthCheck{

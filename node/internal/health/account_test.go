@@ -55,7 +55,7 @@ func TestTheRulesAreNotCalledMetWhileNodesAreMissing(t *testing.T) {
 		want          string
 	}{
 		{nodes: 3, voters: 3, ok: true, want: "as the placement rules require"},
-		{nodes: 1, voters: 1, ok: true, want: "the placement rules ask for more"},
+		{nodes: 1, voters: 1, ok: true, want: "more replicas than there are nodes"},
 		{nodes: 2, voters: 1, want: "1 shard has fewer replicas"},
 	} {
 		var nodes []*pb.NodeInfo

@@ -65,8 +65,8 @@ func Damage(eng *engine.Engine, stoppedReplicas int) Result {
 			"If a shard has no other replica, overwrite, delete or restore those rows, which the process log names")
 	}
 	if stoppedReplicas > 0 {
-		says = append(says, fmt.Sprintf("%d replicas have stopped: `shardctl why SHARD` says whether the placement driver "+
-			"can replace them", stoppedReplicas))
+		says = append(says, fmt.Sprintf("%s stopped: `shardctl why SHARD` says whether the placement driver "+
+			"can replace a stopped replica", base.CountWith(stoppedReplicas, "replica has", "replicas have")))
 	}
 	if len(files) > 0 {
 		says = append(says, "If damage comes back and other nodes have the same shards, replace the disk and start the node on an "+

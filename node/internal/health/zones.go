@@ -69,7 +69,7 @@ func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.St
 // rolling restarts. Those must not wait for the hours of moves that follow a new zone, or for moves that an operator has paused.
 func (z *zoneAccount) result(nodeToSpare bool) Result {
 	if z.exposed.Count > 0 {
-		failure := Fail("%s would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what their voters wait for",
+		failure := Fail("%s would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what its voters wait for",
 			base.Count(z.exposed.Count, "shard"), &z.exposed)
 		if nodeToSpare && !z.byFault {
 			return Pass("%s", verdict.SpreadingPrefix+failure.Detail)
