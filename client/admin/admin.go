@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
@@ -39,9 +40,14 @@ type conns struct {
 	mu       struct {
 		sync.Mutex
 		closed bool
-		byAddr map[string]*rpc.Conn
+		open   map[connKey]*rpc.Conn
 		late   map[string]time.Time // until when an endpoint is asked last, see hedged
 	}
+}
+
+type connKey struct {
+	addr       string
+	background bool // only for the periodic request for the members; see getForBackground
 }
 
 // Open returns a Client for the nodes at endpoints (host:port). It does not connect yet. Dial options are added to the defaults;
@@ -63,8 +69,10 @@ func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 	c := &Client{endpoints: endpoints, follows: true, conns: &conns{
 		dial: append(rpc.DialOptions(), opts...), caller: rpc.NewCaller(cluster, nil),
 	}}
-	c.conns.mu.byAddr = make(map[string]*rpc.Conn)
-	c.conns.unfollow = members.Follow(time.Second, c.refreshMembers) // a short command is over by then
+	c.conns.mu.open = make(map[connKey]*rpc.Conn)
+	c.conns.unfollow = members.Follow(time.Second, func(ctx context.Context) bool { // a short command is over by then
+		return c.refreshMembers(ctx, c.conns.getForBackground)
+	})
 	for _, e := range endpoints {
 		if _, err := c.conns.get(e); err != nil {
 			_ = c.Close() // the bad endpoint is the error to report
@@ -83,10 +91,10 @@ func (c *Client) Close() error {
 	defer c.conns.mu.Unlock()
 	c.conns.mu.closed = true
 	var errs []error
-	for _, cc := range c.conns.mu.byAddr {
+	for _, cc := range c.conns.mu.open {
 		errs = append(errs, cc.Close())
 	}
-	c.conns.mu.byAddr = nil
+	c.conns.mu.open = nil
 	return errors.Join(errs...)
 }
 
@@ -102,18 +110,32 @@ func (c *Client) At(endpoint string) *Client {
 func (c *conns) get(addr string) (grpc.ClientConnInterface, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	return c.getLocked(connKey{addr: addr})
+}
+
+// getForBackground shares the connection of the user's calls only while it is ready. After a failed dial, gRPC fails every call
+// until its next attempt. A dial that the user has not asked for would thus fail their first call to a node that has just started.
+func (c *conns) getForBackground(addr string) (grpc.ClientConnInterface, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	shared := c.mu.open[connKey{addr: addr}]
+	ready := shared != nil && shared.GetState() == connectivity.Ready
+	return c.getLocked(connKey{addr: addr, background: !ready})
+}
+
+func (c *conns) getLocked(key connKey) (grpc.ClientConnInterface, error) {
 	if c.mu.closed {
 		return nil, errors.New("the client is closed")
 	}
-	if cc := c.mu.byAddr[addr]; cc != nil {
+	if cc := c.mu.open[key]; cc != nil {
 		return c.caller.ToAny(cc), nil
 	}
-	cc, err := rpc.NewClient(addr, c.dial...)
+	cc, err := rpc.NewClient(key.addr, c.dial...)
 	if err != nil {
-		return nil, fmt.Errorf("endpoint %q: %w", addr, err)
+		return nil, fmt.Errorf("endpoint %q: %w", key.addr, err)
 	}
-	c.mu.byAddr[addr] = rpc.NewConn(addr, cc)
-	return c.caller.ToAny(c.mu.byAddr[addr]), nil
+	c.mu.open[key] = rpc.NewConn(key.addr, cc)
+	return c.caller.ToAny(c.mu.open[key]), nil
 }
 
 // Init creates a cluster from the nodes at the given addresses, and divides the key space at the user keys in splits. It is

@@ -67,7 +67,15 @@ func newNetwork() network {
 // start serves f at a new address until the test ends.
 func (nw network) start(t *testing.T, f sharddv1.AdminServiceServer) string {
 	t.Helper()
-	lis, err := nw.host.Listen(nw.NewAddr())
+	addr := nw.NewAddr()
+	nw.startAt(t, addr, f)
+	return addr
+}
+
+// startAt serves f until the test ends, or stops the server.
+func (nw network) startAt(t *testing.T, addr string, f sharddv1.AdminServiceServer) *grpc.Server {
+	t.Helper()
+	lis, err := nw.host.Listen(addr)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -81,7 +89,7 @@ func (nw network) start(t *testing.T, f sharddv1.AdminServiceServer) string {
 			t.Errorf("serve: %v", err)
 		}
 	})
-	return lis.Addr().String()
+	return s
 }
 
 func (nw network) open(t *testing.T, endpoints ...string) *admin.Client {
