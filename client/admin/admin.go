@@ -30,7 +30,7 @@ type Client struct {
 	follows   bool // another member may stand in for the endpoints
 }
 
-// conns are the connections of a Client and its views, by address.
+// conns are the connections of a Client and its views.
 type conns struct {
 	dial     []grpc.DialOption
 	caller   *rpc.Caller // holds on to the cluster that answers first
@@ -118,9 +118,15 @@ func (c *conns) get(addr string) (grpc.ClientConnInterface, error) {
 func (c *conns) getForBackground(addr string) (grpc.ClientConnInterface, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	shared := c.mu.open[connKey{addr: addr}]
-	ready := shared != nil && shared.GetState() == connectivity.Ready
-	return c.getLocked(connKey{addr: addr, background: !ready})
+	shared, own := connKey{addr: addr}, connKey{addr: addr, background: true}
+	if cc := c.mu.open[shared]; cc == nil || cc.GetState() != connectivity.Ready {
+		return c.getLocked(own)
+	}
+	if cc := c.mu.open[own]; cc != nil {
+		delete(c.mu.open, own)
+		_ = cc.Close() // fails only if closed already
+	}
+	return c.getLocked(shared)
 }
 
 func (c *conns) getLocked(key connKey) (grpc.ClientConnInterface, error) {
@@ -130,7 +136,11 @@ func (c *conns) getLocked(key connKey) (grpc.ClientConnInterface, error) {
 	if cc := c.mu.open[key]; cc != nil {
 		return c.caller.ToAny(cc), nil
 	}
-	cc, err := rpc.NewClient(key.addr, c.dial...)
+	newClient := rpc.NewClient
+	if key.background {
+		newClient = grpc.NewClient // ignores rpc.Tunnels, whose relays must be the connections that stay in use
+	}
+	cc, err := newClient(key.addr, c.dial...)
 	if err != nil {
 		return nil, fmt.Errorf("endpoint %q: %w", key.addr, err)
 	}

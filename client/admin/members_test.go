@@ -1,9 +1,17 @@
 package admin_test
 
 import (
+	"context"
+	"net"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // The client has asked for the members while the node was away, as it does when `shardctl init` waits for a slow start.
@@ -24,4 +32,42 @@ func TestTheFirstCallReachesANodeThatHasJustStarted(t *testing.T) {
 			}
 		})
 	}
+}
+
+// countedConn takes itself off a count when it is closed.
+type countedConn struct {
+	net.Conn
+	closed atomic.Bool
+	open   *atomic.Int32
+}
+
+func (c *countedConn) Close() error {
+	if !c.closed.Swap(true) {
+		c.open.Add(-1)
+	}
+	return c.Conn.Close()
+}
+
+func TestAClientInUseKeepsOneConnectionToANode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nw := newNetwork()
+		var open atomic.Int32
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := nw.host.Dial(ctx, addr)
+			if err != nil {
+				return nil, err
+			}
+			open.Add(1)
+			return &countedConn{Conn: conn, open: &open}, nil
+		}
+		c := testutil.Result(admin.Open([]string{nw.start(t, &fake{})}, grpc.WithContextDialer(dial)))(t)
+		defer c.Close()
+		time.Sleep(2 * time.Second) // the background request connects first
+		testutil.Result(c.NodeStatus(t.Context()))(t)
+		time.Sleep(time.Minute)
+		synctest.Wait()
+		if n := open.Load(); n != 1 {
+			t.Errorf("%d connections are open", n)
+		}
+	})
 }

@@ -123,6 +123,24 @@ func TestCommandsWorkThroughOneForwardedPort(t *testing.T) {
 	}
 }
 
+func TestTunnelsOpenAlthoughTheClientWasIdleAtFirst(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		addrs := s.startNodes(2)
+		d := s.forwardedTo(false, addrs[0])
+		d.want(0, "made", "init", addrs...)
+		conn := env.Conn{Network: d.network, Endpoints: []string{d.endpoints}}
+		a := testutil.Result(conn.OpenAdmin())(t)
+		defer a.Close()
+		time.Sleep(2 * time.Second) // the client asks for the members, over a connection of its own
+		testutil.Result(a.NodeStatus(t.Context()))(t)
+		time.Sleep(10 * time.Second) // it closes that connection
+		if st, err := a.At(addrs[1]).NodeStatus(t.Context()); err != nil || st.Address != addrs[1] {
+			t.Errorf("through the forwarded port: %v, %v", st, err)
+		}
+	})
+}
+
 func TestATunnelGivesItsCallerNoRights(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		v, ca := vault{t: t, dir: t.TempDir()}, pkitest.New(t, base.ClusterID{})
