@@ -79,12 +79,16 @@ func (l *List) Set(byID map[uint64]*pb.Member) {
 }
 
 func equal(a, b *pb.Member) bool {
-	return a.Address == b.Address && a.Flaws == b.Flaws && a.Removed == b.Removed && maps.Equal(a.Labels, b.Labels) &&
-		bytes.Equal(a.EtcdPort, b.EtcdPort)
+	return a.Address == b.Address && a.Flaws == b.Flaws && a.Removed == b.Removed && a.Down == b.Down &&
+		maps.Equal(a.Labels, b.Labels) && bytes.Equal(a.EtcdPort, b.EtcdPort)
 }
 
 func hash(m *pb.Member) uint64 {
-	sum := sha256.Sum256(fmt.Appendf(nil, "%d %q %d %t %q %q", m.NodeId, m.Address, m.Flaws, m.Removed, m.Labels, m.EtcdPort))
+	text := fmt.Appendf(nil, "%d %q %d %t %q %q", m.NodeId, m.Address, m.Flaws, m.Removed, m.Labels, m.EtcdPort)
+	if m.Down { // other members keep the hash that 0.5.0 gives them
+		text = append(text, " down"...)
+	}
+	sum := sha256.Sum256(text)
 	return binary.BigEndian.Uint64(sum[:])
 }
 

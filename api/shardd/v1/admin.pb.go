@@ -594,7 +594,9 @@ type ClusterStatusResponse struct {
 	// Version of the access document; 0: none.
 	AccessVersion uint64 `protobuf:"varint,60,opt,name=access_version,json=accessVersion,proto3" json:"access_version,omitempty"`
 	// Only on request, and not from releases up to 0.4.0.
-	Details       *ShardDetails `protobuf:"bytes,9,opt,name=details,proto3" json:"details,omitempty"`
+	Details *ShardDetails `protobuf:"bytes,9,opt,name=details,proto3" json:"details,omitempty"`
+	// As in ListNodesResponse.
+	RetiredNodes  []*NodeInfo `protobuf:"bytes,10,rep,name=retired_nodes,json=retiredNodes,proto3" json:"retired_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -702,6 +704,13 @@ func (x *ClusterStatusResponse) GetAccessVersion() uint64 {
 func (x *ClusterStatusResponse) GetDetails() *ShardDetails {
 	if x != nil {
 		return x.Details
+	}
+	return nil
+}
+
+func (x *ClusterStatusResponse) GetRetiredNodes() []*NodeInfo {
+	if x != nil {
+		return x.RetiredNodes
 	}
 	return nil
 }
@@ -824,8 +833,10 @@ func (*ListNodesRequest) Descriptor() ([]byte, []int) {
 }
 
 type ListNodesResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Nodes         []*NodeInfo            `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Nodes []*NodeInfo            `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	// The nodes that another node has replaced, and that can still return with their volumes. Not from releases up to 0.5.0.
+	RetiredNodes  []*NodeInfo `protobuf:"bytes,2,rep,name=retired_nodes,json=retiredNodes,proto3" json:"retired_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -867,6 +878,13 @@ func (x *ListNodesResponse) GetNodes() []*NodeInfo {
 	return nil
 }
 
+func (x *ListNodesResponse) GetRetiredNodes() []*NodeInfo {
+	if x != nil {
+		return x.RetiredNodes
+	}
+	return nil
+}
+
 type NodeInfo struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NodeId      uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -890,7 +908,7 @@ type NodeInfo struct {
 	Draining string `protobuf:"bytes,16,opt,name=draining,proto3" json:"draining,omitempty"`
 	// Set if a check of the node fails; says which.
 	Unhealthy string `protobuf:"bytes,17,opt,name=unhealthy,proto3" json:"unhealthy,omitempty"`
-	// empty, decommissioning, decommissioned or removed.
+	// empty, decommissioning, decommissioned or removed; in retired_nodes, retired.
 	Commission string `protobuf:"bytes,18,opt,name=commission,proto3" json:"commission,omitempty"`
 	Load       *Load  `protobuf:"bytes,19,opt,name=load,proto3" json:"load,omitempty"`
 	// Load of the processor of the node's process, in thousandths of a core.
@@ -2603,7 +2621,9 @@ type Member struct {
 	Flaws   uint32 `protobuf:"varint,5,opt,name=flaws,proto3" json:"flaws,omitempty"`
 	Removed bool   `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
 	// An encoded EtcdPort. Empty if the node has none, or has not reported it.
-	EtcdPort      []byte `protobuf:"bytes,7,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
+	EtcdPort []byte `protobuf:"bytes,7,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
+	// The node has stopped reporting to the meta leader. Not from releases up to 0.5.0.
+	Down          bool `protobuf:"varint,8,opt,name=down,proto3" json:"down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2685,6 +2705,13 @@ func (x *Member) GetEtcdPort() []byte {
 		return x.EtcdPort
 	}
 	return nil
+}
+
+func (x *Member) GetDown() bool {
+	if x != nil {
+		return x.Down
+	}
+	return false
 }
 
 type NodeLabels struct {
@@ -9863,7 +9890,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x14ClusterStatusRequest\x12\x18\n" +
 	"\adetails\x18\x01 \x01(\bR\adetails\x12!\n" +
 	"\fsilent_nodes\x18\x02 \x03(\x04R\vsilentNodes\x12!\n" +
-	"\freadiness_of\x18\x03 \x01(\x04R\vreadinessOf\"\xe6\x03\n" +
+	"\freadiness_of\x18\x03 \x01(\x04R\vreadinessOf\"\xa0\x04\n" +
 	"\x15ClusterStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12)\n" +
@@ -9877,16 +9904,19 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x0fcluster_version\x18( \x01(\rR\x0eclusterVersion\x122\n" +
 	"\bfindings\x18\b \x03(\v2\x16.shardd.v1.HealthCheckR\bfindings\x12%\n" +
 	"\x0eaccess_version\x18< \x01(\x04R\raccessVersion\x121\n" +
-	"\adetails\x18\t \x01(\v2\x17.shardd.v1.ShardDetailsR\adetails\"\xad\x01\n" +
+	"\adetails\x18\t \x01(\v2\x17.shardd.v1.ShardDetailsR\adetails\x128\n" +
+	"\rretired_nodes\x18\n" +
+	" \x03(\v2\x13.shardd.v1.NodeInfoR\fretiredNodes\"\xad\x01\n" +
 	"\fShardDetails\x12\x14\n" +
 	"\x05joint\x18\x01 \x03(\x04R\x05joint\x12!\n" +
 	"\freplica_down\x18\x02 \x03(\x04R\vreplicaDown\x12%\n" +
 	"\x0ewithout_quorum\x18\x03 \x01(\rR\rwithoutQuorum\x12!\n" +
 	"\fsingle_voter\x18\x04 \x01(\rR\vsingleVoter\x12\x1a\n" +
 	"\bdoubtful\x18\x05 \x01(\rR\bdoubtful\"\x12\n" +
-	"\x10ListNodesRequest\">\n" +
+	"\x10ListNodesRequest\"x\n" +
 	"\x11ListNodesResponse\x12)\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x13.shardd.v1.NodeInfoR\x05nodes\"\xbc\a\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x13.shardd.v1.NodeInfoR\x05nodes\x128\n" +
+	"\rretired_nodes\x18\x02 \x03(\v2\x13.shardd.v1.NodeInfoR\fretiredNodes\"\xbc\a\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12!\n" +
@@ -10064,7 +10094,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\rMemberChanges\x12\x14\n" +
 	"\x05whole\x18\x01 \x01(\bR\x05whole\x12+\n" +
 	"\achanged\x18\x02 \x03(\v2\x11.shardd.v1.MemberR\achanged\x12\x12\n" +
-	"\x04gone\x18\x03 \x03(\x04R\x04gone\"\x8e\x02\n" +
+	"\x04gone\x18\x03 \x03(\x04R\x04gone\"\xa2\x02\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x12\n" +
 	"\x04hash\x18\x02 \x01(\x06R\x04hash\x12\x18\n" +
@@ -10072,7 +10102,8 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x06labels\x18\x04 \x03(\v2\x1d.shardd.v1.Member.LabelsEntryR\x06labels\x12\x14\n" +
 	"\x05flaws\x18\x05 \x01(\rR\x05flaws\x12\x18\n" +
 	"\aremoved\x18\x06 \x01(\bR\aremoved\x12\x1b\n" +
-	"\tetcd_port\x18\a \x01(\fR\betcdPort\x1a9\n" +
+	"\tetcd_port\x18\a \x01(\fR\betcdPort\x12\x12\n" +
+	"\x04down\x18\b \x01(\bR\x04down\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x82\x01\n" +
@@ -10855,174 +10886,176 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	11,  // 3: shardd.v1.ClusterStatusResponse.nodes:type_name -> shardd.v1.NodeInfo
 	26,  // 4: shardd.v1.ClusterStatusResponse.findings:type_name -> shardd.v1.HealthCheck
 	8,   // 5: shardd.v1.ClusterStatusResponse.details:type_name -> shardd.v1.ShardDetails
-	11,  // 6: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
-	137, // 7: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
-	12,  // 8: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
-	0,   // 9: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
-	1,   // 10: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
-	16,  // 11: shardd.v1.ListShardsResponse.shards:type_name -> shardd.v1.ShardInfo
-	15,  // 12: shardd.v1.ShardInfo.replicas:type_name -> shardd.v1.ReplicaInfo
-	12,  // 13: shardd.v1.ShardInfo.load:type_name -> shardd.v1.Load
-	16,  // 14: shardd.v1.DescribeShardResponse.shard:type_name -> shardd.v1.ShardInfo
-	21,  // 15: shardd.v1.DescribeShardResponse.replicas:type_name -> shardd.v1.ReplicaStatus
-	22,  // 16: shardd.v1.ReplicaStatus.progress:type_name -> shardd.v1.FollowerProgress
-	26,  // 17: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
-	26,  // 18: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
-	138, // 19: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
-	33,  // 20: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
-	139, // 21: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
-	140, // 22: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
-	30,  // 23: shardd.v1.LookupResponse.members:type_name -> shardd.v1.MemberChanges
-	31,  // 24: shardd.v1.MemberChanges.changed:type_name -> shardd.v1.Member
-	141, // 25: shardd.v1.Member.labels:type_name -> shardd.v1.Member.LabelsEntry
-	142, // 26: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
-	34,  // 27: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
-	35,  // 28: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
-	34,  // 29: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
-	36,  // 30: shardd.v1.StartJobResponse.job:type_name -> shardd.v1.Job
-	36,  // 31: shardd.v1.ListJobsResponse.jobs:type_name -> shardd.v1.Job
-	36,  // 32: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
-	36,  // 33: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
-	51,  // 34: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	55,  // 35: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
-	54,  // 36: shardd.v1.LatencyResponse.yields:type_name -> shardd.v1.BackgroundYield
-	58,  // 37: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
-	59,  // 38: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
-	59,  // 39: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
-	62,  // 40: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
-	65,  // 41: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
-	66,  // 42: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
-	66,  // 43: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
-	69,  // 44: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
-	68,  // 45: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
-	68,  // 46: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
-	72,  // 47: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
-	72,  // 48: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
-	75,  // 49: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
-	74,  // 50: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
-	75,  // 51: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
-	75,  // 52: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
-	79,  // 53: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
-	80,  // 54: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
-	87,  // 55: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
-	69,  // 56: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
-	94,  // 57: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
-	98,  // 58: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
-	99,  // 59: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
-	101, // 60: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
-	11,  // 61: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
-	16,  // 62: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
-	12,  // 63: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
-	106, // 64: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
-	36,  // 65: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
-	117, // 66: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
-	120, // 67: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
-	5,   // 68: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
-	127, // 69: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
-	128, // 70: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
-	129, // 71: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
-	143, // 72: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
-	26,  // 73: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
-	134, // 74: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
-	135, // 75: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
-	32,  // 76: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
-	2,   // 77: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
-	4,   // 78: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
-	6,   // 79: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
-	9,   // 80: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
-	13,  // 81: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
-	19,  // 82: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
-	23,  // 83: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
-	17,  // 84: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
-	25,  // 85: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
-	37,  // 86: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
-	39,  // 87: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
-	41,  // 88: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
-	43,  // 89: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
-	45,  // 90: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
-	47,  // 91: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
-	49,  // 92: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
-	123, // 93: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
-	63,  // 94: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
-	52,  // 95: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
-	56,  // 96: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
-	60,  // 97: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
-	67,  // 98: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
-	71,  // 99: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
-	76,  // 100: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
-	78,  // 101: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
-	82,  // 102: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
-	84,  // 103: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
-	86,  // 104: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
-	89,  // 105: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
-	91,  // 106: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
-	93,  // 107: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
-	96,  // 108: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
-	100, // 109: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
-	103, // 110: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
-	105, // 111: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
-	108, // 112: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
-	110, // 113: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
-	112, // 114: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
-	114, // 115: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
-	116, // 116: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
-	119, // 117: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
-	121, // 118: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
-	125, // 119: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
-	130, // 120: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
-	132, // 121: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
-	28,  // 122: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
-	3,   // 123: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
-	5,   // 124: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
-	7,   // 125: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
-	10,  // 126: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
-	14,  // 127: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
-	20,  // 128: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
-	24,  // 129: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
-	18,  // 130: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
-	27,  // 131: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
-	38,  // 132: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
-	40,  // 133: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
-	42,  // 134: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
-	44,  // 135: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
-	46,  // 136: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
-	48,  // 137: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
-	50,  // 138: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
-	124, // 139: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
-	64,  // 140: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
-	53,  // 141: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
-	57,  // 142: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
-	61,  // 143: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
-	70,  // 144: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
-	73,  // 145: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
-	77,  // 146: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
-	81,  // 147: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
-	83,  // 148: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
-	85,  // 149: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
-	88,  // 150: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
-	90,  // 151: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
-	92,  // 152: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
-	95,  // 153: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
-	97,  // 154: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
-	102, // 155: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
-	104, // 156: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
-	107, // 157: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
-	109, // 158: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
-	111, // 159: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
-	113, // 160: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
-	115, // 161: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
-	118, // 162: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
-	120, // 163: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
-	122, // 164: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
-	126, // 165: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
-	131, // 166: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
-	133, // 167: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
-	29,  // 168: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
-	123, // [123:169] is the sub-list for method output_type
-	77,  // [77:123] is the sub-list for method input_type
-	77,  // [77:77] is the sub-list for extension type_name
-	77,  // [77:77] is the sub-list for extension extendee
-	0,   // [0:77] is the sub-list for field type_name
+	11,  // 6: shardd.v1.ClusterStatusResponse.retired_nodes:type_name -> shardd.v1.NodeInfo
+	11,  // 7: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
+	11,  // 8: shardd.v1.ListNodesResponse.retired_nodes:type_name -> shardd.v1.NodeInfo
+	137, // 9: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
+	12,  // 10: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
+	0,   // 11: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
+	1,   // 12: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
+	16,  // 13: shardd.v1.ListShardsResponse.shards:type_name -> shardd.v1.ShardInfo
+	15,  // 14: shardd.v1.ShardInfo.replicas:type_name -> shardd.v1.ReplicaInfo
+	12,  // 15: shardd.v1.ShardInfo.load:type_name -> shardd.v1.Load
+	16,  // 16: shardd.v1.DescribeShardResponse.shard:type_name -> shardd.v1.ShardInfo
+	21,  // 17: shardd.v1.DescribeShardResponse.replicas:type_name -> shardd.v1.ReplicaStatus
+	22,  // 18: shardd.v1.ReplicaStatus.progress:type_name -> shardd.v1.FollowerProgress
+	26,  // 19: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
+	26,  // 20: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
+	138, // 21: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
+	33,  // 22: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
+	139, // 23: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
+	140, // 24: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
+	30,  // 25: shardd.v1.LookupResponse.members:type_name -> shardd.v1.MemberChanges
+	31,  // 26: shardd.v1.MemberChanges.changed:type_name -> shardd.v1.Member
+	141, // 27: shardd.v1.Member.labels:type_name -> shardd.v1.Member.LabelsEntry
+	142, // 28: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
+	34,  // 29: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
+	35,  // 30: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
+	34,  // 31: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
+	36,  // 32: shardd.v1.StartJobResponse.job:type_name -> shardd.v1.Job
+	36,  // 33: shardd.v1.ListJobsResponse.jobs:type_name -> shardd.v1.Job
+	36,  // 34: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
+	36,  // 35: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
+	51,  // 36: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
+	55,  // 37: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
+	54,  // 38: shardd.v1.LatencyResponse.yields:type_name -> shardd.v1.BackgroundYield
+	58,  // 39: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
+	59,  // 40: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
+	59,  // 41: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
+	62,  // 42: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
+	65,  // 43: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
+	66,  // 44: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
+	66,  // 45: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
+	69,  // 46: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
+	68,  // 47: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
+	68,  // 48: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
+	72,  // 49: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
+	72,  // 50: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
+	75,  // 51: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
+	74,  // 52: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
+	75,  // 53: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
+	75,  // 54: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
+	79,  // 55: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
+	80,  // 56: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
+	87,  // 57: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
+	69,  // 58: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
+	94,  // 59: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
+	98,  // 60: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
+	99,  // 61: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
+	101, // 62: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
+	11,  // 63: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
+	16,  // 64: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
+	12,  // 65: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
+	106, // 66: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
+	36,  // 67: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
+	117, // 68: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
+	120, // 69: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
+	5,   // 70: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
+	127, // 71: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
+	128, // 72: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
+	129, // 73: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
+	143, // 74: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
+	26,  // 75: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
+	134, // 76: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
+	135, // 77: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
+	32,  // 78: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
+	2,   // 79: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
+	4,   // 80: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
+	6,   // 81: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
+	9,   // 82: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
+	13,  // 83: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
+	19,  // 84: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
+	23,  // 85: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
+	17,  // 86: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
+	25,  // 87: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
+	37,  // 88: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
+	39,  // 89: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
+	41,  // 90: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
+	43,  // 91: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
+	45,  // 92: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
+	47,  // 93: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
+	49,  // 94: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
+	123, // 95: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
+	63,  // 96: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
+	52,  // 97: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
+	56,  // 98: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
+	60,  // 99: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
+	67,  // 100: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
+	71,  // 101: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
+	76,  // 102: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
+	78,  // 103: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
+	82,  // 104: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
+	84,  // 105: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
+	86,  // 106: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
+	89,  // 107: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
+	91,  // 108: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
+	93,  // 109: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
+	96,  // 110: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
+	100, // 111: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
+	103, // 112: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
+	105, // 113: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
+	108, // 114: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
+	110, // 115: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
+	112, // 116: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
+	114, // 117: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
+	116, // 118: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
+	119, // 119: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
+	121, // 120: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
+	125, // 121: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
+	130, // 122: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
+	132, // 123: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
+	28,  // 124: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
+	3,   // 125: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
+	5,   // 126: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
+	7,   // 127: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
+	10,  // 128: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
+	14,  // 129: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
+	20,  // 130: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
+	24,  // 131: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
+	18,  // 132: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
+	27,  // 133: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
+	38,  // 134: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
+	40,  // 135: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
+	42,  // 136: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
+	44,  // 137: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
+	46,  // 138: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
+	48,  // 139: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
+	50,  // 140: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
+	124, // 141: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
+	64,  // 142: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
+	53,  // 143: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
+	57,  // 144: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
+	61,  // 145: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
+	70,  // 146: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
+	73,  // 147: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
+	77,  // 148: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
+	81,  // 149: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
+	83,  // 150: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
+	85,  // 151: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
+	88,  // 152: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
+	90,  // 153: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
+	92,  // 154: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
+	95,  // 155: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
+	97,  // 156: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
+	102, // 157: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
+	104, // 158: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
+	107, // 159: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
+	109, // 160: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
+	111, // 161: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
+	113, // 162: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
+	115, // 163: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
+	118, // 164: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
+	120, // 165: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
+	122, // 166: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
+	126, // 167: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
+	131, // 168: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
+	133, // 169: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
+	29,  // 170: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
+	125, // [125:171] is the sub-list for method output_type
+	79,  // [79:125] is the sub-list for method input_type
+	79,  // [79:79] is the sub-list for extension type_name
+	79,  // [79:79] is the sub-list for extension extendee
+	0,   // [0:79] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_admin_proto_init() }
