@@ -834,9 +834,13 @@ type ArchiveState struct {
 	Losses         uint32 `protobuf:"varint,24,opt,name=losses,proto3" json:"losses,omitempty"`
 	AcceptedLosses uint32 `protobuf:"varint,25,opt,name=accepted_losses,json=acceptedLosses,proto3" json:"accepted_losses,omitempty"`
 	// Why the destination could not be compared with the catalog.
-	AuditError    string   `protobuf:"bytes,20,opt,name=audit_error,json=auditError,proto3" json:"audit_error,omitempty"`
-	NodeErrors    []string `protobuf:"bytes,21,rep,name=node_errors,json=nodeErrors,proto3" json:"node_errors,omitempty"`
-	SilentNodes   []uint64 `protobuf:"varint,22,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
+	AuditError  string   `protobuf:"bytes,20,opt,name=audit_error,json=auditError,proto3" json:"audit_error,omitempty"`
+	NodeErrors  []string `protobuf:"bytes,21,rep,name=node_errors,json=nodeErrors,proto3" json:"node_errors,omitempty"`
+	SilentNodes []uint64 `protobuf:"varint,22,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
+	// The cluster version that every standby of the timeline is taken to have. 0: no coordinator has set it yet.
+	StandbyVersion uint32 `protobuf:"varint,26,opt,name=standby_version,json=standbyVersion,proto3" json:"standby_version,omitempty"`
+	// The cluster version that the archived rows need to be served. It is kept up to date only while standby_version is below the cluster's.
+	NeededVersion uint32 `protobuf:"varint,27,opt,name=needed_version,json=neededVersion,proto3" json:"needed_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1044,6 +1048,20 @@ func (x *ArchiveState) GetSilentNodes() []uint64 {
 		return x.SilentNodes
 	}
 	return nil
+}
+
+func (x *ArchiveState) GetStandbyVersion() uint32 {
+	if x != nil {
+		return x.StandbyVersion
+	}
+	return 0
+}
+
+func (x *ArchiveState) GetNeededVersion() uint32 {
+	if x != nil {
+		return x.NeededVersion
+	}
+	return 0
 }
 
 // RestorableTimes is a span of time in which the archive has restore points.
@@ -3180,7 +3198,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
 	"\x06forked\x18\x05 \x01(\bR\x06forked\x12\x1d\n" +
 	"\n" +
-	"tries_left\x18\x06 \x01(\rR\ttriesLeft\"\xa6\x06\n" +
+	"tries_left\x18\x06 \x01(\rR\ttriesLeft\"\xf6\x06\n" +
 	"\fArchiveState\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12-\n" +
@@ -3210,7 +3228,9 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"auditError\x12\x1f\n" +
 	"\vnode_errors\x18\x15 \x03(\tR\n" +
 	"nodeErrors\x12!\n" +
-	"\fsilent_nodes\x18\x16 \x03(\x04R\vsilentNodes\"\xb6\x01\n" +
+	"\fsilent_nodes\x18\x16 \x03(\x04R\vsilentNodes\x12'\n" +
+	"\x0fstandby_version\x18\x1a \x01(\rR\x0estandbyVersion\x12%\n" +
+	"\x0eneeded_version\x18\x1b \x01(\rR\rneededVersion\"\xb6\x01\n" +
 	"\x0fRestorableTimes\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\tR\btimeline\x12\x17\n" +
 	"\afrom_ms\x18\x02 \x01(\x03R\x06fromMs\x12\x13\n" +

@@ -521,6 +521,8 @@ type ReplayState struct {
 	// The last step that a standby has made, and its time.
 	Progress   string `protobuf:"bytes,25,opt,name=progress,proto3" json:"progress,omitempty"`
 	ProgressMs uint64 `protobuf:"varint,26,opt,name=progress_ms,json=progressMs,proto3" json:"progress_ms,omitempty"`
+	// Why a promotion of the standby would fail, or leave a keyspace inactive, although the replay advances.
+	Obstacle string `protobuf:"bytes,28,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
 	// The rest is for the nodes, and may change with any release.
 	Token string `protobuf:"bytes,17,opt,name=token,proto3" json:"token,omitempty"`
 	// Identifies the coordinator that may change the record.
@@ -694,6 +696,13 @@ func (x *ReplayState) GetProgressMs() uint64 {
 		return x.ProgressMs
 	}
 	return 0
+}
+
+func (x *ReplayState) GetObstacle() string {
+	if x != nil {
+		return x.Obstacle
+	}
+	return ""
 }
 
 func (x *ReplayState) GetToken() string {
@@ -1526,7 +1535,7 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x06rounds\x18\x15 \x01(\x04R\x06rounds\x12!\n" +
 	"\ftotal_rounds\x18\x16 \x01(\x04R\vtotalRounds\x12\x18\n" +
 	"\achanges\x18\x17 \x01(\x04R\achanges\x12\x12\n" +
-	"\x04plan\x18\x18 \x03(\tR\x04plan\"\xf0\x05\n" +
+	"\x04plan\x18\x18 \x03(\tR\x04plan\"\x8c\x06\n" +
 	"\vReplayState\x12-\n" +
 	"\x05phase\x18\x01 \x01(\x0e2\x17.shardd.v1.StandbyPhaseR\x05phase\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1a\n" +
@@ -1547,7 +1556,8 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x05notes\x18\x10 \x03(\tR\x05notes\x12\x1a\n" +
 	"\bprogress\x18\x19 \x01(\tR\bprogress\x12\x1f\n" +
 	"\vprogress_ms\x18\x1a \x01(\x04R\n" +
-	"progressMs\x12\x14\n" +
+	"progressMs\x12\x1a\n" +
+	"\bobstacle\x18\x1c \x01(\tR\bobstacle\x12\x14\n" +
 	"\x05token\x18\x11 \x01(\tR\x05token\x12\x14\n" +
 	"\x05owner\x18\x12 \x01(\x04R\x05owner\x12\x14\n" +
 	"\x05epoch\x18\x13 \x01(\x04R\x05epoch\x12\x14\n" +
