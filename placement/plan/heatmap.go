@@ -8,7 +8,10 @@ import (
 // HotHistory keeps the load of the key space over time in three layers: the last half hour in columns of 15 seconds,
 // the last four hours in columns of two minutes, and the last week in columns of half an hour. A column divides the
 // key space into ranges of about equal weight, so busy parts have many ranges and quiet parts few. The memory limit
-// bounds the number of ranges. Shards without a known leader do not count.
+// bounds the number of ranges.
+//
+// An unknown load is never shown as zero. A mean over time leaves out the times without a known load. A sum over ranges leaves out the
+// unknown ranges, and is unknown itself if the others were idle.
 //
 // Columns with their own bounds that are merged on demand are an idea of the key visualiser of TiDB's PD.
 type HotHistory struct {
@@ -34,6 +37,32 @@ const (
 
 // hotLoad is requests, bytes and microseconds of processor per second.
 type hotLoad [3]float32
+
+// unknownLoad stands for a range without a known load.
+func unknownLoad() hotLoad { return hotLoad{-1, -1, -1} }
+
+func (l hotLoad) known() bool { return l[0] >= 0 }
+
+// hotSum adds up the loads of ranges.
+type hotSum struct {
+	sum        hotLoad
+	incomplete bool
+}
+
+func (s *hotSum) add(l hotLoad) {
+	if l.known() {
+		s.sum.add(l, 1)
+	} else {
+		s.incomplete = true
+	}
+}
+
+func (s *hotSum) load() hotLoad {
+	if s.incomplete && s.sum == (hotLoad{}) {
+		return unknownLoad()
+	}
+	return s.sum
+}
 
 // hotColumn is the load of each range between begin and end. It has one more bound than loads.
 type hotColumn struct {
@@ -67,16 +96,16 @@ func (h *HotHistory) Observe(v *View, now time.Duration) {
 			if sh.Start < c.bounds[n-1] {
 				continue // an older range that overlaps
 			}
-			c.bounds, c.loads = append(c.bounds, sh.Start), append(c.loads, hotLoad{}) // a gap
+			c.bounds, c.loads = append(c.bounds, sh.Start), append(c.loads, unknownLoad()) // a gap
 		}
-		var l hotLoad
-		if sh.Leader != 0 {
-			l = hotLoad{float32(sh.Load.Requests()), float32(sh.Load.Bytes()), float32(sh.Load.CPUMicros)}
+		l := unknownLoad()
+		if load, ok := v.CurrentLoad(sh); ok {
+			l = hotLoad{float32(load.Requests()), float32(load.Bytes()), float32(load.CPUMicros)}
 		}
 		c.bounds, c.loads = append(c.bounds, sh.End), append(c.loads, l)
 	}
-	if len(c.loads) == 0 {
-		return // without reports the load is unknown, not zero
+	if !slices.ContainsFunc(c.loads, hotLoad.known) {
+		return // the next round may have the first reports
 	}
 	h.next = now + span
 	h.add(0, c)
@@ -151,27 +180,26 @@ func (c *hotColumn) coarsen(rows int) *hotColumn {
 	if len(c.loads) <= rows {
 		return c
 	}
-	var total hotLoad
+	var total, sum hotSum
 	for _, l := range c.loads {
-		total.add(l, 1)
+		total.add(l)
 	}
 	out := &hotColumn{begin: c.begin, end: c.end, bounds: []string{c.bounds[0]}}
-	var sum hotLoad
 	at := 0.0
 	for i, l := range c.loads {
-		sum.add(l, 1)
+		sum.add(l)
 		w := 1 / float64(len(c.loads))
 		most := 0.0
 		for m := range l {
-			if total[m] > 0 {
-				most = max(most, float64(l[m]/total[m]))
+			if total.sum[m] > 0 {
+				most = max(most, float64(l[m]/total.sum[m]))
 			}
 		}
 		at += w + most
 		left := rows - len(out.loads)
 		if last := i == len(c.loads)-1; last || left > 1 && at >= 2.0/float64(rows) {
-			out.bounds, out.loads = append(out.bounds, c.bounds[i+1]), append(out.loads, sum)
-			sum, at = hotLoad{}, 0
+			out.bounds, out.loads = append(out.bounds, c.bounds[i+1]), append(out.loads, sum.load())
+			sum, at = hotSum{}, 0
 		}
 	}
 	return out
@@ -182,6 +210,9 @@ func (l *hotLoad) add(o hotLoad, share float32) {
 		l[i] += o[i] * share
 	}
 }
+
+// divided leaves an unknown load unknown, because that stays negative.
+func (l hotLoad) divided(by float32) hotLoad { return hotLoad{l[0] / by, l[1] / by, l[2] / by} }
 
 // merge returns the mean of columns, weighted by their time, with the bounds of all of them.
 func merge(in []*hotColumn) *hotColumn {
@@ -196,12 +227,24 @@ func merge(in []*hotColumn) *hotColumn {
 	for _, c := range in {
 		whole += c.end - c.begin
 	}
+	known := make([]float32, len(out.loads)) // the share of the time
 	for _, c := range in {
 		share := 1 / float32(len(in))
 		if whole > 0 {
 			share = float32(float64(c.end-c.begin) / float64(whole))
 		}
-		c.spread(bounds, func(row int, l hotLoad) { out.loads[row].add(l, share) })
+		c.spread(bounds, func(row int, l hotLoad) {
+			if l.known() {
+				out.loads[row].add(l, share)
+				known[row] += share
+			}
+		})
+	}
+	for row, sum := range out.loads {
+		out.loads[row] = unknownLoad()
+		if known[row] > 0 {
+			out.loads[row] = sum.divided(known[row])
+		}
 	}
 	return out
 }
@@ -211,9 +254,6 @@ func merge(in []*hotColumn) *hotColumn {
 func (c *hotColumn) spread(bounds []string, to func(row int, l hotLoad)) {
 	last := len(bounds) - 2
 	for i, l := range c.loads {
-		if l == (hotLoad{}) {
-			continue
-		}
 		lo, _ := slices.BinarySearch(bounds, c.bounds[i])
 		if lo > 0 && (lo > last || bounds[lo] != c.bounds[i]) {
 			lo--
@@ -223,8 +263,7 @@ func (c *hotColumn) spread(bounds []string, to func(row int, l hotLoad)) {
 		if hi <= lo {
 			continue
 		}
-		var part hotLoad
-		part.add(l, 1/float32(hi-lo))
+		part := l.divided(float32(hi - lo))
 		for r := lo; r < hi; r++ {
 			to(r, part)
 		}
@@ -262,13 +301,15 @@ func (h *HotHistory) Map(now, back time.Duration, columns, rows int, by string) 
 	n := len(m.Bounds) - 1
 	m.Cells = make([]float64, n*columns)
 	for i, c := range slots {
-		for r := range n {
-			if c == nil {
-				m.Cells[r*columns+i] = -1
-			}
-		}
+		sums := make([]hotSum, n)
 		if c != nil {
-			c.spread(m.Bounds, func(row int, l hotLoad) { m.Cells[row*columns+i] += float64(l[which]) })
+			c.spread(m.Bounds, func(row int, l hotLoad) { sums[row].add(l) })
+		}
+		for r, sum := range sums {
+			if c == nil || m.Bounds[r] < c.bounds[0] || m.Bounds[r+1] > c.bounds[len(c.loads)] {
+				sum.add(unknownLoad())
+			}
+			m.Cells[r*columns+i] = float64(sum.load()[which])
 		}
 	}
 	return m

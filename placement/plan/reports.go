@@ -94,8 +94,15 @@ func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
 			}
 		}
 	}
+	if s.silent {
+		for _, sh := range s.shards {
+			if sh.Leader == s.ID {
+				v.discountUnknownLoad(sh)
+			}
+		}
+	}
 	changed := !s.Known || s.Disk != r.Disk || (s.Unhealthy == "") != (r.Unhealthy == "") || (s.Slow == "") != (r.Slow == "")
-	s.Seen, s.Known = max(s.Seen, r.At), true
+	s.Seen, s.Known, s.silent = max(s.Seen, r.At), true, false
 	s.DiskBytes, s.DiskFree, s.DiskCapacity, s.Disk = r.DiskBytes, r.DiskFree, r.DiskCapacity, r.Disk
 	s.DiskLow = r.DiskLow
 	s.diskLowIsSet = r.DiskLowIsSet
@@ -190,6 +197,9 @@ func (v *View) applyReplicaReport(s *Store, r *ReplicaReport) {
 	}
 	switch {
 	case r.Leads && r.Term >= sh.Term:
+		if sh.Leader != s.ID {
+			v.beginHandover(sh)
+		}
 		v.setLeader(sh, s.ID, r.Term)
 		v.applyLeaderReport(sh, r)
 	case !r.Leads && sh.Leader == s.ID && r.Term >= sh.Term:
@@ -201,7 +211,7 @@ func (v *View) applyReplicaReport(s *Store, r *ReplicaReport) {
 
 // applyLeaderReport applies what only the leader of a shard reports.
 func (v *View) applyLeaderReport(sh *Shard, r *ReplicaReport) {
-	v.setNumbers(sh, r.Size, r.Put, r.Load)
+	v.setNumbers(sh, r.Size, r.Put, v.withFormerReads(sh, r.Load))
 	if !sh.sizeIsCurrent && r.Desc != nil && r.Desc.Epoch.Version == sh.Epoch.Version {
 		sh.sizeIsCurrent = true
 		v.classify(sh)
@@ -263,6 +273,7 @@ func (v *View) setLeader(sh *Shard, to base.StoreID, term uint64) {
 		sh.Term = term
 		return
 	}
+	v.discountUnknownLoad(sh)
 	v.updateTotals(sh, -1)
 	was := sh.Leader
 	sh.Leader, sh.Term, sh.Led = to, term, v.now

@@ -138,6 +138,7 @@ type Store struct {
 	// shards are the shards that list the store in their descriptor, or that the store has reported. Peer.pos is an
 	// index into it.
 	shards []*Shard
+	silent bool // see View.Silence
 	// down, alive and slow are the results of the last Tick.
 	down, alive, slow bool
 	checkedFlaws      leadrank.Flaws // its flaws at the last Tick
@@ -147,6 +148,9 @@ type Store struct {
 // Shards calls f for each shard that lists the store or has a replica on it, in no particular order, until f returns
 // false. f must not change the view.
 func (s *Store) Shards(f func(*Shard) bool) { slices.Values(s.shards)(f) }
+
+// Silent reports whether the store is known to have stopped since its last report.
+func (s *Store) Silent() bool { return s.silent }
 
 // Held returns the number of shards that Shards visits.
 func (s *Store) Held() int { return len(s.shards) }

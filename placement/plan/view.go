@@ -18,7 +18,7 @@ import (
 // ErrStale means that a later report of the same store has already arrived.
 var ErrStale = errors.New("stale report")
 
-// View is the cluster as its stores report it. Only SetMember, Forget, Report and Tick change it.
+// View is the cluster as its stores report it. Only SetMember, Forget, Report, Silence and Tick change it.
 //
 // INVARIANT(index): the totals of each Store equal those of a walk over all shards, byKey holds every shard with a
 // range, and Peer.pos is the index of the shard in Store.shards. Check tests this.
@@ -37,6 +37,8 @@ type View struct {
 	// rechecks holds the shards whose checks must run again at a later time. The key is that time in units of
 	// recheckUnit.
 	rechecks map[int64][]base.ShardID
+
+	handovers map[base.ShardID]*handover
 
 	limits thresholds
 	rules  Rules
@@ -68,7 +70,7 @@ type thresholds struct {
 func NewView() *View {
 	v := &View{
 		stores: make(map[base.StoreID]*Store), shards: make(map[base.ShardID]*Shard),
-		byKey: btree.NewG(64, keyLess), rechecks: make(map[int64][]base.ShardID),
+		byKey: btree.NewG(64, keyLess), rechecks: make(map[int64][]base.ShardID), handovers: make(map[base.ShardID]*handover),
 		bestFits: make(map[Rule]Fit), copysets: copysetState{layouts: make(map[Rule]*copyset.Layout)},
 	}
 	for i := range v.needs {
@@ -273,6 +275,7 @@ func (v *View) Tick(cfg *Config, now time.Duration) {
 		}
 	}
 	v.refreshBestFits()
+	v.fadeFormerReads()
 	for slot, ids := range v.rechecks {
 		if int64(v.now/recheckUnit) < slot {
 			continue
@@ -300,9 +303,17 @@ func (v *View) isDown(s *Store, cfg *Config) bool {
 	return s.Commission == Removed || s.ReplacedBy != 0 || v.now-s.Seen > cfg.DownAfter
 }
 
-// Alive reports whether a store has reported within cfg.AliveFor.
+// Silence records that a store is known to have stopped. Until its next report it is not alive, and the loads of the shards that it
+// has led are unknown. Its replicas are replaced no sooner, because it may be restarting.
+func (v *View) Silence(id base.StoreID) {
+	if s := v.stores[id]; s != nil {
+		s.silent = true
+	}
+}
+
+// Alive reports whether a store has reported within cfg.AliveFor, and is not known to have stopped since.
 func (v *View) Alive(s *Store, cfg *Config) bool {
-	return s.Known && s.Commission != Removed && s.ReplacedBy == 0 && v.now-s.Seen <= cfg.AliveFor
+	return s.Known && !s.silent && s.Commission != Removed && s.ReplacedBy == 0 && v.now-s.Seen <= cfg.AliveFor
 }
 
 // CaughtUp reports whether a replica has the recent writes of its shard, as far as the leader's last report goes. It does not check
@@ -443,6 +454,9 @@ func (v *View) Clone() *View {
 		c.byKey.ReplaceOrInsert(c.shards[sh.ID])
 		return true
 	})
+	for id, h := range v.handovers {
+		c.handovers[id] = new(*h)
+	}
 	c.limits, c.rules = v.limits, v.rules
 	maps.Copy(c.copysets.layouts, v.copysets.layouts)
 	return c
