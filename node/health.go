@@ -8,7 +8,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/shardops"
@@ -125,7 +124,7 @@ func newAccountWatcher(m *member) *health.Watcher {
 		Reported: func() bool { return m.peers.LastReport() != 0 },
 		Stopped:  func(ctx context.Context) bool { return m.reachability.ClusterIsStopped(ctx, m.meta.Desc()) },
 		OnReady:  m.reportNow.Poke, // each report updates grpc.health.v1
-		Failed: promutil.With(m.n.reg).GaugeVec("shardd_driver_failed_check",
+		Failed: exportedWhile(m.n.reg, m.leadsMeta).GaugeVec("shardd_driver_failed_check",
 			"1 while the named health check of the cluster fails, or warns of shards that depend on one zone, otherwise 0. "+
 				"The meta leader updates it every 30 seconds, or about every ten minutes while a healthy cluster does not change.", "check"),
 		Fingerprint: m.admin.StatusFingerprint,

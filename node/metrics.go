@@ -51,6 +51,26 @@ func addNodeGauges(reg prometheus.Registerer, gate *clusterversion.Gate, c clock
 		func() float64 { return float64(c.Wall().UnixMilli()) / 1000 })
 }
 
+// exportedWhile returns a factory of metrics that have no series unless a condition holds at the time of the scrape.
+func exportedWhile(reg prometheus.Registerer, holds func() bool) promutil.Factory {
+	return func(c prometheus.Collector) prometheus.Collector {
+		reg.MustRegister(conditional{c, holds})
+		return c
+	}
+}
+
+type conditional struct {
+	prometheus.Collector
+	holds func() bool
+}
+
+// Collect implements prometheus.Collector.
+func (c conditional) Collect(ch chan<- prometheus.Metric) {
+	if c.holds() {
+		c.Collector.Collect(ch)
+	}
+}
+
 // formerNames maps the current name of each renamed metric to its name in the last release.
 var formerNames = map[string]string{
 	"shardd_snapshotter_received_bytes_total":      "shardd_snapshotter_received_bytes",

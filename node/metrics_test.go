@@ -183,6 +183,9 @@ func kindOf(reg *prometheus.Registry, d *metricDoc) string {
 	var have prometheus.AlreadyRegisteredError
 	err := reg.Register(prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: d.name, Help: d.help}, d.labels))
 	if errors.As(err, &have) {
+		if c, ok := have.ExistingCollector.(conditional); ok {
+			have.ExistingCollector = c.Collector
+		}
 		switch have.ExistingCollector.(type) {
 		case *prometheus.CounterVec:
 			return "counter"

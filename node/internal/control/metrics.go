@@ -60,7 +60,10 @@ func (m *driverMetrics) idle() {
 	m.driving.Set(0)
 	m.noRoom.Set(0)
 	m.scattered.Set(0)
+	m.shards.Set(0)
+	m.mismatch.Set(0)
 	m.problems.Reset()
+	m.spread.Reset()
 	for _, k := range opKinds {
 		m.running.WithLabelValues(k.String()).Set(0)
 	}
