@@ -232,7 +232,8 @@ func (m *member) wireJobs() {
 	m.jobs = jobs.New(m.jobCluster, m.dir, m.clock, m.log, n.reg)
 	m.roster = &control.Roster{
 		Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, View: m.plan, Fences: m.fences, Peers: m.peers, Ops: m.shards,
-		DescribeTLS: n.secure.describe, ReportInterval: n.cfg.Settings.ReportInterval, Clock: m.clock, Logger: m.log,
+		DescribeTLS: n.secure.describe, LostWithin: m.transport.LostWithin, ReportInterval: n.cfg.Settings.ReportInterval,
+		Clock: m.clock, Logger: m.log,
 	}
 }
 

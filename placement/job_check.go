@@ -13,12 +13,15 @@ import (
 // NodeStatus is what is known of a node when a job is about to move replicas.
 type NodeStatus struct {
 	ID base.StoreID
-	// Heard means that the node has reported to this meta leader, and Alive that it has done so within AliveFor.
+	// Heard means that the node has reported to this meta leader, and Alive that it has done so within AliveFor, and is not known
+	// to have stopped since.
 	Heard, Alive bool
-	Draining     DrainMode
-	Level        string // ok, low or critical
-	FreeBytes    uint64 // 0 if it does not say
-	Unhealthy    string
+	// JustStopped means that the node is known to have stopped less than AliveFor ago. It may be restarting, so jobs still wait for it.
+	JustStopped bool
+	Draining    DrainMode
+	Level       string // ok, low or critical
+	FreeBytes   uint64 // 0 if it does not say
+	Unhealthy   string
 	// Replicas and Leaders count what the node holds. Replicas includes those that are on their way to it.
 	Replicas, Leaders uint32
 	// Weight is the share of replicas that the node should hold, by the size of its disk.

@@ -73,6 +73,7 @@ export const count = new Intl.NumberFormat('en').format;
 export const rate = new Intl.NumberFormat('en', {notation: 'compact', maximumFractionDigits: 1}).format;
 export const plural = (n, noun) => `${count(n)} ${noun}${n === 1 ? '' : 's'}`;
 export const requests = load => load ? load.reads + load.writes : 0;
+export const requestRate = load => load ? rate(requests(load)) : '–';
 export const nodeTitle = node => `n${node.node_id} ${node.name}`.trim();
 export const labels = node => Object.entries(node.labels).map(pair => pair.join('=')).join(' ');
 export const range = shard => h('code', shard.shard_id === 1 ? 'system' : [h('bdi', shard.start || 'first'), ' .. ', h('bdi', shard.end || 'last')]);

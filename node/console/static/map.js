@@ -1,6 +1,6 @@
 // The map: a card for each node, and on its canvas a cell for each replica, in key order.
 
-import {$, badge, bytes, card, colour, count, h, href, labels, lightScheme, link, loaded, nodeTitle, plural, range, rate, requests, route, showTip, table} from './dom.js';
+import {$, badge, bytes, card, colour, count, h, href, labels, lightScheme, link, loaded, nodeTitle, plural, range, rate, requestRate, requests, route, showTip, table} from './dom.js';
 import {eventList} from './eventlog.js';
 import {drawCharts, requestsCard} from './requests.js';
 import {isDown, state, trouble} from './state.js';
@@ -42,7 +42,7 @@ function nodeCard(node) {
   return h('section.card.stack.node' + (node.alive ? '' : '.down'),
     h('div.row', h('h2', link('n' + node.node_id, nodeTitle(node))), node.meta_leader && badge('dim', 'meta'), h('span.row.end', nodeBadges(node))),
     h('p.dim.small', {title: where}, where),
-    h('p.small', node.alive ? `${plural(node.replicas, 'replica')} · leads ${count(node.leaders)} · ${rate(requests(node.load))} req/s`
+    h('p.small', node.alive ? `${plural(node.replicas, 'replica')} · leads ${count(node.leaders)} · ${requestRate(node.load)} req/s`
       : node.last_seen_ms ? `not seen for ${count(Math.round(node.last_seen_ms / 1000))} s` : 'silent'),
     h('canvas', {id: 'replicas-' + node.node_id, 'data-node': node.node_id, role: 'img', 'aria-label': 'Replicas on n' + node.node_id}));
 }
@@ -109,7 +109,7 @@ export function mapPage() {
       h('section.card.stack', h('div.row', h('h2', 'Latest events'), h('a.end.small', {href: href({page: 'events'})}, 'All events')),
         h('div', {id: 'activity'}, loaded(state.views.eventlog, eventList))),
       card('Busiest shards', loaded(state.views.nodes, top => table(['Shard', 'Req/s', 'Size', 'Keys'],
-        top.shards.map(s => [link('s' + s.shard_id), rate(requests(s.load)), bytes(s.size_bytes), range(s)])))),
+        top.shards.map(s => [link('s' + s.shard_id), requestRate(s.load), bytes(s.size_bytes), range(s)])))),
       ill.length > 0 && card(`${plural(ill.length, 'shard')} in trouble`, table(['Shard', 'State', 'Keys'],
         ill.slice(0, 8).map(s => [link('s' + s.shard_id), badge('warn', trouble(s)), range(s)])))),
   ];

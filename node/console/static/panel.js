@@ -10,6 +10,7 @@ const heading = (title, ...more) => h('div.row', h('h1', title), more, h('a.end'
 const buttons = (names, args) => [h('h3', 'Actions'), h('div.actions', names.map(name => actionButton(name, args)))];
 const folded = (title, content) => h('details', h('summary.dim', title), h('div.stack.folded', content));
 const forAdmins = show => state.session.admin ? loaded(state.detail, show) : h('p.dim', 'Only admins may see placement decisions.');
+const shardRate = row => row.leader ? rate(row.requests) : '–'; // only a leader reports the load
 
 // An entry whose lines have no verdict holds findings, and no decision.
 const isFindings = d => d.candidates.length > 0 && d.candidates.every(c => !c.verdict);
@@ -42,7 +43,7 @@ function shardPanel(id, number) {
   const row = state.shards.get(number), shard = row ?? state.detail?.describe?.shard;
   return [
     heading('Shard ' + id, row && trouble(row) && badge('warn', trouble(row))),
-    shard && h('p', range(shard), row && h('span.dim', ` · ${bytes(row.size_bytes)} · ${rate(row.requests)} req/s`)),
+    shard && h('p', range(shard), row && h('span.dim', ` · ${bytes(row.size_bytes)} · ${shardRate(row)} req/s`)),
     forAdmins(detail => [
       why(id, detail.why),
       h('h3', 'Replicas'), loaded(detail.describe, replicaTable),
@@ -77,7 +78,7 @@ function keyPanel() {
     return [
       h('code.command', h('bdi', key)),
       h('p', {id: 'holder'}, 'This key belongs to shard ', link('s' + id), led ? [', which ', link('n' + leader), ' leads.'] : ', which has no known leader.'),
-      row && h('p', range(row), h('span.dim', ` · ${bytes(row.size_bytes)} · ${rate(row.requests)} req/s`)),
+      row && h('p', range(row), h('span.dim', ` · ${bytes(row.size_bytes)} · ${shardRate(row)} req/s`)),
       h('h3', 'Replicas'),
       table(['Node', 'Role', 'State', 'Address'], replicas.map(({node_id: n, role, address}) => [
         link('n' + n, state.nodes.has(n) ? nodeTitle(state.nodes.get(n)) : 'n' + n), led && n === leader ? 'leader' : role,

@@ -48,18 +48,23 @@ func (s *Load) Top(ctx context.Context, req *pb.TopRequest) (*pb.TopResponse, er
 	}
 	resp := &pb.TopResponse{Nodes: nodes, Total: &pb.Load{}}
 	now := s.Clock.Boot()
-	busierFirst := func(a, b *plan.Shard) int {
-		return cmp.Or(cmp.Compare(measure(b), measure(a)), cmp.Compare(a.ID, b.ID))
+	type measured struct {
+		*plan.Shard
+		value uint64
+	}
+	busierFirst := func(a, b measured) int {
+		return cmp.Or(cmp.Compare(b.value, a.value), cmp.Compare(a.ID, b.ID))
 	}
 	s.View.Read(func(v *plan.View) {
 		resp.ShardCount = uint64(v.Len())
-		var top []*plan.Shard
+		var top []measured
 		for sh := range v.Shards("") {
-			control.AddLoad(resp.Total, sh.Load)
-			top = insertBounded(top, sh, most, busierFirst)
+			load, _ := v.CurrentLoad(sh) // an unknown load adds nothing, and sorts last
+			control.AddLoad(resp.Total, load)
+			top = insertBounded(top, measured{sh, measure(load, sh.Size)}, most, busierFirst)
 		}
 		for _, sh := range top {
-			info := shardInfo{desc: sh.Desc(), leader: sh.Leader, term: sh.Term, putBytes: sh.Put}
+			info := shardInfo{desc: sh.Desc(), leader: v.CurrentLeader(sh.Shard), term: sh.Term, putBytes: sh.Put}
 			out := info.proto()
 			s.View.DescribeLocked(out, now)
 			resp.Shards = append(resp.Shards, out)
@@ -77,16 +82,16 @@ func insertBounded[T any](list []T, v T, most int, order func(a, b T) int) []T {
 }
 
 // measureOf returns the measure by which shards are compared.
-func measureOf(by string) (func(*plan.Shard) uint64, error) {
+func measureOf(by string) (func(load plan.Load, size uint64) uint64, error) {
 	switch by {
 	case "", "requests":
-		return func(s *plan.Shard) uint64 { return s.Load.Requests() }, nil
+		return func(l plan.Load, _ uint64) uint64 { return l.Requests() }, nil
 	case "bytes":
-		return func(s *plan.Shard) uint64 { return s.Load.Bytes() }, nil
+		return func(l plan.Load, _ uint64) uint64 { return l.Bytes() }, nil
 	case "cpu":
-		return func(s *plan.Shard) uint64 { return uint64(s.Load.CPUMicros) }, nil
+		return func(l plan.Load, _ uint64) uint64 { return uint64(l.CPUMicros) }, nil
 	case "size":
-		return func(s *plan.Shard) uint64 { return s.Size }, nil
+		return func(_ plan.Load, size uint64) uint64 { return size }, nil
 	}
 	return nil, status.Errorf(codes.InvalidArgument, "by %.32q: want requests, bytes, cpu or size", by)
 }

@@ -78,6 +78,9 @@ func (s *Nodes) decommission(ctx context.Context, node base.StoreID, dry bool) (
 	s.View.Read(func(v *plan.View) {
 		if st := v.Store(node); st != nil {
 			resp.Leaders, resp.Bytes = uint32(st.Leaders), st.Bytes
+			if st.Silent() {
+				resp.Leaders = 0
+			}
 		}
 	})
 	resp.TookMs = s.moveTime(resp.Bytes, resp.Replicas)

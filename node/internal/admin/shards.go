@@ -173,15 +173,17 @@ func shardInfos(page []placement.Shard, view *control.View, store *shard.Store) 
 	for i := range page {
 		descs[i] = page[i].Desc
 	}
-	states := view.Shards(descs)
+	states, nodes := view.Shards(descs), view.Latest.Stores()
 	out := make([]shardInfo, len(page))
 	for i, d := range descs {
 		st := states[i]
 		out[i] = shardInfo{
 			desc: d, creating: page[i].Creating, leader: st.Leader, term: st.Term, putBytes: st.PutBytes, state: st,
 		}
-		// The local replica knows of a new leader before its report comes.
-		if lead, term, ok := store.Leader(d.Shard); ok && term > st.Term {
+		// The local replica knows of a new leader before its report comes, but it remembers a dead one until the next election.
+		lead, term, ok := store.Leader(d.Shard)
+		node, reported := nodes[lead]
+		if ok && term > st.Term && (!reported || node.Alive) {
 			out[i].leader, out[i].term = lead, term
 		}
 	}

@@ -10,7 +10,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -19,7 +18,8 @@ const absentInterval = time.Second
 
 // CallAbsent calls the members that do not report, whenever this node is the meta leader, until ctx ends. An empty node at such an
 // address learns from the call that it must not create a cluster (membership.Enroller.NoteCall). Nobody else calls a lost node
-// once its replicas have been replaced. CallAbsent also retires the members that a new node has replaced.
+// once its replicas have been replaced. A member that does not respond either is known to be down, so its last report stops counting
+// even if nobody asks for a status. CallAbsent also retires the members that a new node has replaced.
 func (ro *Roster) CallAbsent(ctx context.Context) {
 	for ctxutil.Sleep(ctx, clock.UntilAligned(absentInterval)) {
 		if _, leads := ro.Meta.Leads(); leads {
@@ -33,7 +33,7 @@ func (ro *Roster) callAbsent(ctx context.Context) {
 	stores, absent := ro.Reports.Stores(), ro.Peers.Others()
 	maps.DeleteFunc(absent, func(id base.StoreID, _ string) bool {
 		st, reported := stores[id]
-		return reported && st.LastSeen <= 2*ro.ReportInterval
+		return reported && !ro.inDoubt(st, 2*ro.ReportInterval)
 	})
 	if len(absent) == 0 {
 		return
@@ -47,11 +47,19 @@ func (ro *Roster) callAbsent(ctx context.Context) {
 	maps.DeleteFunc(absent, func(id base.StoreID, _ string) bool {
 		return marks.Commissions[id] == placement.Decommissioned || marks.Commissions[id] == placement.Removed
 	})
-	_ = cluster.InParallel(slices.Collect(maps.Values(absent)), func(addr string) error { // the responses do not matter
+	if ctx.Err() != nil { // the calls would fail whether or not the nodes run
+		return
+	}
+	asked := ro.Clock.Boot()
+	// All calls begin at once. One that waited for its turn behind dead nodes would fail without having been made.
+	ctxutil.Gather(slices.Collect(maps.Keys(absent)), func(id base.StoreID) error {
 		// Peers.To would not send the call to a node that is not the member.
-		cc, err := ro.Peers.Conns.To(addr)
+		cc, err := ro.Peers.Conns.To(absent[id])
 		if err == nil {
 			_, err = pb.NewInternalServiceClient(cc).Ping(ctx, &pb.PingRequest{ClusterId: ro.Peers.Self.Cluster[:]})
+		}
+		if err != nil {
+			ro.Reports.Silent(id, asked)
 		}
 		return err
 	})

@@ -96,6 +96,7 @@ func (d *Driver) Run(ctx context.Context) {
 		if term, ok := d.cfg.Meta.Leads(); ok {
 			d.cfg.Reports.EnterTerm(term)
 			d.lead(ctx, term)
+			d.cfg.View.leave(term)
 			d.metrics.idle()
 			d.cfg.Policy.setGrowth(plan.Growth{})
 			continue // this node may already lead again, and lead has consumed that signal

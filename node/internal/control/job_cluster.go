@@ -160,6 +160,7 @@ func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.Node
 		out[r.ID] = placement.NodeStatus{
 			ID: r.ID, Heard: reported, Alive: st.Alive, Draining: marks.Mode(r.ID), Level: st.Level, FreeBytes: st.FreeBytes,
 			Unhealthy: st.Unhealthy, Replicas: st.Replicas, Leaders: st.Leaders,
+			JustStopped: reported && !st.Alive && st.LastSeen <= placement.AliveFor,
 		}
 	}
 	c.View.Read(func(v *plan.View) {

@@ -28,7 +28,7 @@ const nodeRecordsTTL = time.Second
 
 // Reports is what the meta leader knows about the nodes in its current term.
 type Reports struct {
-	// Latest holds the state of each node. It is empty unless this node is the meta leader.
+	// Latest holds the state of each node. It is current only while this node is the meta leader.
 	Latest  *placement.StoreReports
 	dir     *placement.Directory
 	clock   clock.Clock
@@ -258,6 +258,7 @@ func (c *View) setMembers(term uint64, records []placement.Node, marks jobs.Node
 	c.enterLocked(term)
 	c.reported.Lock() // SetMember may add a store
 	defer c.reported.Unlock()
+	c.silenceLocked()
 	listed := make(map[base.StoreID]bool, len(records))
 	for _, rec := range records {
 		listed[rec.ID] = true

@@ -4,7 +4,6 @@ import (
 	"context"
 	"log/slog"
 	"slices"
-	"sync"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -29,7 +28,8 @@ type Roster struct {
 	Fences         *cluster.Fences
 	Peers          *cluster.Peers
 	Ops            *shardops.Client
-	DescribeTLS    func([]*pb.NodeInfo) // adds the state of each node's certificate
+	DescribeTLS    func([]*pb.NodeInfo)                   // adds the state of each node's certificate
+	LostWithin     func(base.StoreID, time.Duration) bool // see transport.Transport
 	ReportInterval time.Duration
 	Clock          clock.Clock
 	Logger         *slog.Logger
@@ -104,14 +104,19 @@ func (ro *Roster) Live(ctx context.Context) (live []uint64, err error) {
 	return live, nil
 }
 
-// probe refreshes what is known about the nodes. It calls the nodes whose reports are late, and gives each live node time for
+// inDoubt reports whether the last report of a node may be outdated: it is older than late, or the connection has broken since.
+func (ro *Roster) inDoubt(st placement.StoreState, late time.Duration) bool {
+	return st.LastSeen > late || ro.LostWithin(st.Node.ID, st.LastSeen)
+}
+
+// probe refreshes what is known about the nodes. It calls the nodes whose reports are in doubt, and gives each live node time for
 // its first report to this leader. It returns the nodes that responded.
 func (ro *Roster) probe(ctx context.Context, records []placement.Node) map[base.StoreID]bool {
 	late := ro.ReportInterval * 5 / 4
 	stores := ro.Reports.Stores()
 	var silent []placement.Node
 	for _, r := range records {
-		if st, ok := stores[r.ID]; (!ok || st.LastSeen > late) && !ro.Peers.Book.IsFenced(r.ID) {
+		if st, ok := stores[r.ID]; (!ok || ro.inDoubt(st, late)) && !ro.Peers.Book.IsFenced(r.ID) {
 			silent = append(silent, r)
 		}
 	}
@@ -140,17 +145,16 @@ func (ro *Roster) probe(ctx context.Context, records []placement.Node) map[base.
 	return heard
 }
 
-// responding calls the selected nodes in parallel, and returns the nodes that respond.
+// responding calls the selected nodes all at once, and returns the nodes that respond.
 func (ro *Roster) responding(ctx context.Context, nodes []placement.Node, which func(base.StoreID) bool) map[base.StoreID]bool {
-	var mu sync.Mutex
+	responds := ctxutil.Gather(nodes, func(n placement.Node) bool {
+		return n.ID != ro.Peers.Self.Store && which(n.ID) && ro.Peers.Responds(ctx, cluster.NodeAddr{ID: n.ID, Addr: n.Address})
+	})
 	out := map[base.StoreID]bool{}
-	_ = cluster.InParallel(nodes, func(n placement.Node) error {
-		if n.ID != ro.Peers.Self.Store && which(n.ID) && ro.Peers.Responds(ctx, cluster.NodeAddr{ID: n.ID, Addr: n.Address}) {
-			mu.Lock()
-			defer mu.Unlock()
+	for i, n := range nodes {
+		if responds[i] {
 			out[n.ID] = true
 		}
-		return nil
-	})
+	}
 	return out
 }

@@ -16,9 +16,9 @@ import (
 )
 
 // View is the planner's picture of the cluster together with the driver's state. It is built from reports and node records,
-// and starts empty.
+// and is empty unless this node is the meta leader.
 type View struct {
-	// Latest says which nodes are alive. Shards needs it.
+	// Latest says which nodes are alive, for statuses and for the planner alike.
 	Latest *placement.StoreReports
 
 	mu sync.Mutex // guards everything below
@@ -39,11 +39,34 @@ func (c *View) enterLocked(term uint64) {
 	if c.term == term && c.view != nil {
 		return
 	}
+	c.resetLocked(term)
+}
+
+// leave drops the picture of a term that has ended, because no report updates it any more.
+func (c *View) leave(term uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.term == term {
+		c.resetLocked(term)
+	}
+}
+
+func (c *View) resetLocked(term uint64) {
 	c.reported.Lock()
 	defer c.reported.Unlock()
 	c.term, c.view = term, plan.NewView()
 	c.driverState = newDriverState()
 	c.contacts = make(map[base.StoreID]map[base.StoreID]uint64)
+}
+
+// silenceLocked tells the planner's view which nodes are down. A report reaches Latest first and the view under mu, so this never
+// undoes a report.
+func (c *View) silenceLocked() {
+	for id, st := range c.Latest.Stores() {
+		if !st.Alive {
+			c.view.Silence(id)
+		}
+	}
 }
 
 // inTerm calls f with the lock held, unless the view does not belong to term.
@@ -190,12 +213,15 @@ func (c *View) DescribeLocked(out *pb.ShardInfo, now time.Duration) {
 	if sh == nil {
 		return
 	}
-	out.SizeBytes, out.Load = sh.Size, AddLoad(&pb.Load{}, sh.Load)
+	out.SizeBytes = sh.Size
+	if load, ok := c.view.CurrentLoad(sh); ok {
+		out.Load = AddLoad(&pb.Load{}, load)
+		if k := sh.HotKey(); k != "" {
+			out.HotKey = []byte(k)
+		}
+	}
 	into, _ := sh.MergingInto()
 	out.MergingInto = uint64(into)
-	if k := sh.HotKey(); k != "" {
-		out.HotKey = []byte(k)
-	}
 	if r := sh.Rule(); r != nil {
 		out.Rule = r.Name()
 	}
@@ -213,16 +239,29 @@ func (c *View) DescribeShards(infos []*pb.ShardInfo, now time.Duration) {
 	})
 }
 
-// DescribeNodes adds the load and the data size to each node.
+// DescribeNodes adds the data size to each node, and the load if that is known. For a node that has stopped reporting, it replaces
+// the counts of the last report by what the shards say now.
 func (c *View) DescribeNodes(infos []*pb.NodeInfo) {
 	c.Read(func(v *plan.View) {
+		c.silenceLocked() // the caller has just probed the nodes
 		for _, info := range infos {
 			s := v.Store(base.StoreID(info.NodeId))
 			if s == nil {
 				continue
 			}
+			info.ShardBytes = s.Bytes
+			if s.Silent() {
+				info.Replicas = uint32(s.Replicas)
+				if info.Alive { // it responds, so it may still lead
+					info.Leaders = uint32(s.Leaders)
+				}
+				continue
+			}
+			info.CpuMillis = s.CPUMillis
+			if !s.Known || !s.Full && info.Leaders > 0 {
+				continue
+			}
 			l := s.Load
-			info.CpuMillis, info.ShardBytes = s.CPUMillis, s.Bytes
 			info.Load = &pb.Load{
 				Reads: float64(l.Reads), Writes: float64(l.Requests - l.Reads), CpuMicros: float64(l.CPUMicros),
 				ReadBytes: float64(l.ReadBytes), WriteBytes: float64(l.Bytes - l.ReadBytes),
