@@ -159,7 +159,8 @@ func TestANewMetaLeaderNamesTheNodesThatLackTheAccessDocument(t *testing.T) {
 	defer unread.Close()
 	m := late.member()
 	m.n.auth.Attach(authz.Member{
-		Cluster: m.cluster, IsRemoved: m.addresses.IsFenced, OnRecorded: func() {}, Logger: slog.New(slog.NewTextHandler(blocked, nil)),
+		Cluster: m.cluster, IsRemoved: m.addresses.IsFenced, IsRetired: m.addresses.IsRetired, OnRecorded: func() {},
+		Logger: slog.New(slog.NewTextHandler(blocked, nil)),
 	})
 	for _, call := range []string{"first", "repeated"} {
 		lead.reports.Latest.Reset()

@@ -74,7 +74,7 @@ func (n *Node) defaultQuotas() quota.Limits {
 // newAccessDistributor also attaches the node's authorizer to the member.
 func newAccessDistributor(m *member) *authz.Distributor {
 	m.n.auth.Attach(authz.Member{
-		Cluster: m.cluster, Logger: m.log, OnRecorded: m.reportNow.Poke, IsRemoved: m.addresses.IsFenced,
+		Cluster: m.cluster, Logger: m.log, OnRecorded: m.reportNow.Poke, IsRemoved: m.addresses.IsFenced, IsRetired: m.addresses.IsRetired,
 	})
 	return authz.NewDistributor(authz.DistributorConfig{
 		Authorizer: m.n.auth, Directory: m.dir, Gate: m.gate, Certificate: m.n.secure.own,

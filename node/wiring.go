@@ -55,6 +55,9 @@ func newMember(n *Node) (*member, error) {
 		Book: m.addresses, Conns: n.conns, SnapshotConns: n.bulk, Join: n.cfg.Join, Started: n.born, Background: &m.background,
 		CheckServing: n.checkServing,
 		Sharing:      func() []base.StoreID { return m.store.PeerStores() },
+		Silent:       func() []base.StoreID { return m.mux.Silent() },
+		IsDown:       func(id base.StoreID) bool { return m.reporter.Member(id).GetDown() },
+		OnRetired:    func(id base.StoreID) { m.endConnections(id, "the node was retired") },
 		Exit:         func(code int, err error) { n.failWith(n.exitError(code, err)) },
 		Clock:        m.clock, Logger: log, Misdirected: n.metrics.misdirected.WithLabelValues("caller"),
 	})
@@ -300,14 +303,19 @@ func (m *member) addEvent(e *pb.ClusterEvent) {
 func (m *member) enforceFences(c engine.FenceChange) {
 	for _, f := range c.Add {
 		m.transport.Fence(f.Store)
-		m.n.secure.tls.End("the node was removed", func(c *x509.Certificate) bool {
-			id, err := pki.IdentityOf(c)
-			return err == nil && id.Node == f.Store
-		})
+		m.endConnections(f.Store, "the node was removed")
 	}
 	for _, s := range c.Lift {
 		m.transport.Unfence(s)
 	}
+}
+
+// endConnections closes the connections with a node's certificate, except those to the HTTP port.
+func (m *member) endConnections(of base.StoreID, why string) {
+	m.n.secure.tls.End(why, func(c *x509.Certificate) bool {
+		id, err := pki.IdentityOf(c)
+		return err == nil && id.Node == of
+	})
 }
 
 // storeCalls takes the calls of the store's workers to the parts that are built on the store. The store makes no call before it runs,

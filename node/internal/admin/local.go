@@ -138,7 +138,7 @@ func (s *Local) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*pb.Diag
 	var wg sync.WaitGroup
 	resp.Checks = append(resp.Checks, s.Checks.Findings()...)
 	if peers, _ := s.Peers(); peers != nil {
-		addrs := peers.Neighbours()
+		addrs := peers.Watched()
 		resp.Peers = make([]*pb.PeerProbe, len(addrs))
 		for i, id := range slices.Sorted(maps.Keys(addrs)) {
 			wg.Go(func() { resp.Peers[i] = diagnose.Ping(ctx, peers, s.Clock, cluster.NodeAddr{ID: id, Addr: addrs[id]}) })

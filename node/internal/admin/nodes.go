@@ -36,7 +36,11 @@ func (s *Nodes) ListNodes(ctx context.Context, req *pb.ListNodesRequest) (*pb.Li
 		return resp, err
 	}
 	nodes, err := s.Roster.List(ctx)
-	return &pb.ListNodesResponse{Nodes: nodes}, err
+	if err != nil {
+		return nil, err
+	}
+	retired, err := s.Roster.Retired(ctx)
+	return &pb.ListNodesResponse{Nodes: nodes, RetiredNodes: retired}, err
 }
 
 // DecommissionNode implements AdminService. The response lists the obstacles, for all shards of the node.

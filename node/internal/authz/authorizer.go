@@ -5,6 +5,7 @@
 // A gRPC call passes these checks in order:
 //
 //	certificate.go  does the connection prove enough for this kind of call?
+//	former.go       does the certificate belong to a node that has left the cluster?
 //	authorizer.go   who is the caller, and does the access document allow the method (see package rpcpolicy)?
 //	quota.go        is the caller within its limits?
 //	keys.go         does the caller have rights to the keys in the request?
@@ -40,7 +41,6 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/caller"
-	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/fence"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
@@ -69,6 +69,7 @@ type Config struct {
 type Member struct {
 	Cluster   base.ClusterID
 	IsRemoved func(base.StoreID) bool // reports whether a node was removed from the cluster
+	IsRetired func(base.StoreID) bool // reports whether a node was replaced, and has not returned
 	// OnRecorded is called after a new access document is on disk. It must not block.
 	OnRecorded func()
 	Logger     *slog.Logger
@@ -124,11 +125,12 @@ func (a *Authorizer) admit(ctx context.Context, method string) (*authorization, 
 // admitSince is admit for a call that began earlier. The token must have been valid at that time.
 func (a *Authorizer) admitSince(ctx context.Context, method string, began time.Time) (*authorization, error) {
 	p := &authorization{who: caller.Of(ctx), tokenTime: began}
-	rule := rpcpolicy.Of(method).Allow
+	policy := rpcpolicy.Of(method)
+	rule := policy.Allow
 	if rule == rpcpolicy.Anybody || rule == 0 { // the server rejects an unknown method itself
 		return p, nil
 	}
-	if err := a.checkRemoved(p.who); err != nil && !rpcpolicy.Of(method).AllowRemoved {
+	if err := a.checkMemberCalls(ctx, p.who, policy); err != nil {
 		return p, err
 	}
 	doc := a.doc.Load()
@@ -141,14 +143,6 @@ func (a *Authorizer) admitSince(ctx context.Context, method string, began time.T
 	}
 	p.set = doc.Set
 	return p, p.check(method[strings.LastIndexByte(method, '/')+1:], rule)
-}
-
-// checkRemoved rejects a node that was removed from the cluster. Its certificate is still valid.
-func (a *Authorizer) checkRemoved(who caller.Identity) error {
-	if m := a.member.Load(); m != nil && who.Encrypted && who.Node != 0 && m.IsRemoved(who.Node) {
-		return cluster.RemovedStatus(who.Node)
-	}
-	return nil
 }
 
 // identify takes the caller's name from a token. It ignores a token that comes with a certificate or without encryption.
@@ -212,6 +206,9 @@ func (p *authorization) check(what string, rule rpcpolicy.Callers) error {
 // Unary is the gRPC interceptor that authorizes, counts, redacts and audits a call.
 func (a *Authorizer) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	p, err := a.admit(ctx, info.FullMethod)
+	if err == nil {
+		err = a.limitRetired(p.who, req)
+	}
 	if err != nil {
 		a.audit.refused(p.who, info.FullMethod, err)
 		return nil, err

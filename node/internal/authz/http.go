@@ -39,7 +39,7 @@ func (a *Authorizer) Pages(mux *http.ServeMux) http.Handler {
 // admitPage is admit for an HTTP request.
 func (a *Authorizer) admitPage(r *http.Request, rule rpcpolicy.Callers) (*authorization, error) {
 	p, doc := &authorization{who: caller.Of(r.Context())}, a.doc.Load()
-	if err := a.checkRemoved(p.who); err != nil {
+	if err := a.checkMember(p.who); err != nil {
 		return p, err
 	}
 	if err := a.identify(p, caller.TokenIn(r.Header["Authorization"]), doc); err != nil || doc == nil {

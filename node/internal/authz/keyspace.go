@@ -104,7 +104,7 @@ func (c *KeyspaceConn) Identify(token string) *KeyspaceCaller {
 			return k.refuse(ErrDenied, err)
 		}
 	}
-	if err := a.checkRemoved(k.who); err != nil {
+	if err := a.checkMember(k.who); err != nil {
 		return k.refuse(ErrDenied, err)
 	}
 	c.latest.Store(k)

@@ -50,8 +50,7 @@ func (a *Authorizer) StreamGuard(stream context.Context) serve.Guard {
 
 func (g *streamGuard) current() *streamRights {
 	doc, clock := g.a.doc.Load(), g.a.cfg.Clock
-	if r := g.cached.Load(); r != nil && r.doc == doc && (r.until.IsZero() || clock.Wall().Before(r.until)) &&
-		(r.err == nil || clock.Boot() < r.recheck) {
+	if r := g.cached.Load(); r != nil && r.doc == doc && g.stillHold(r) {
 		return r
 	}
 	r := &streamRights{doc: doc}
@@ -62,6 +61,18 @@ func (g *streamGuard) current() *streamRights {
 	}
 	g.cached.Store(r)
 	return r
+}
+
+// stillHold reports whether rights that were found under the document in force need no new look.
+func (g *streamGuard) stillHold(r *streamRights) bool {
+	switch clock := g.a.cfg.Clock; {
+	case r.err != nil:
+		return clock.Boot() < r.recheck
+	case r.who.Node != 0:
+		return g.a.checkMember(r.who) == nil
+	default:
+		return r.until.IsZero() || clock.Wall().Before(r.until)
+	}
 }
 
 // Denied implements serve.Guard.

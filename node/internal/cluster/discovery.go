@@ -29,8 +29,12 @@ func (ps *Peers) LearnAddresses(book map[uint64]string) {
 
 // ForgetRetired drops the address of a node that the meta leader lists as retired.
 func (ps *Peers) ForgetRetired(id base.StoreID) {
-	if id != ps.Self.Store {
-		ps.Book.setAddr(id, "", ps.Book.Incarnation(id))
+	if id == ps.Self.Store || ps.Book.IsRetired(id) {
+		return
+	}
+	ps.Book.setAddr(id, "", ps.Book.Incarnation(id))
+	if ps.Book.IsRetired(id) {
+		ps.OnRetired(id)
 	}
 }
 

@@ -30,6 +30,7 @@ const IdleTimeout = 2 * time.Minute
 // ConnPool keeps one gRPC connection per address. A broken or idle connection reconnects automatically.
 type ConnPool struct {
 	Options []grpc.DialOption // must not change after the first call of To
+	failed  failedAddrs
 
 	mu     sync.Mutex
 	open   map[string]*transport.Conn
@@ -51,7 +52,13 @@ func (c *ConnPool) To(addr string) (*transport.Conn, error) {
 	if cc, ok := c.open[addr]; ok {
 		return cc, nil
 	}
-	cc, err := grpc.NewClient("passthrough:///"+addr, append(slices.Clip(c.Options), grpc.WithIdleTimeout(IdleTimeout))...)
+	noteFailure := grpc.OnFinish(func(err error) {
+		if gotNoResponse(err) {
+			c.failed.add(addr)
+		}
+	})
+	options := append(slices.Clip(c.Options), grpc.WithIdleTimeout(IdleTimeout), grpc.WithDefaultCallOptions(noteFailure))
+	cc, err := grpc.NewClient("passthrough:///"+addr, options...)
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", addr, err)
 	}
@@ -110,6 +117,12 @@ type PeersConfig struct {
 
 	// Sharing returns the nodes that share a shard with this node.
 	Sharing func() []base.StoreID
+	// Silent returns the nodes that do not respond to the operations on their open streams.
+	Silent func() []base.StoreID
+	// IsDown reports whether the meta leader has said that a node is down.
+	IsDown func(base.StoreID) bool
+	// OnRetired is called once the address book has a node as retired. It closes the connections of that node.
+	OnRetired func(base.StoreID)
 	// CheckServing returns an Unavailable status unless this node serves as a member. An RPC that this node sends to itself
 	// skips the gRPC server, so it is checked here.
 	CheckServing func() error
@@ -247,7 +260,12 @@ func (ps *Peers) OpenStream(ctx context.Context, to base.StoreID) (router.FrameS
 	if cc.GetState() == connectivity.TransientFailure {
 		cc.ResetConnectBackoff() // helps the next attempt; router.Mux has a backoff of its own
 	}
-	return transport.OpenBatch(ctx, ps.caller.To(cc, to), transport.ClassNode)
+	stream, err := transport.OpenBatch(ctx, ps.caller.To(cc, to), transport.ClassNode)
+	if err != nil {
+		ps.noteFailure(to) // the pool does not see a timeout, because router.Mux cancels the call
+		return nil, err
+	}
+	return stream, nil
 }
 
 // Responds reports whether the expected node of this cluster responds at an address within ProbeTimeout.
@@ -276,7 +294,7 @@ func (ps *Peers) WhyNoNewConnection(ctx context.Context, addr string) string {
 	if cause := verdict.TLSCause(s.Message()); cause != "" {
 		return verdict.NoNewConnection + cause
 	}
-	if (s.Code() == codes.Unavailable || s.Code() == codes.DeadlineExceeded) && transport.OutcomeIn(err) == "" {
+	if gotNoResponse(err) {
 		return verdict.NoNewConnection + s.Message()
 	}
 	return "" // any response counts: the peer may be starting, or run a release without Ping

@@ -89,7 +89,9 @@ func (r *Receiver) listMembers(ctx context.Context) (map[uint64]*pb.Member, erro
 	list := make(map[uint64]*pb.Member, len(nodes))
 	for _, n := range nodes {
 		m := &pb.Member{Address: n.Address, Labels: n.Labels}
-		if st := stores[n.ID]; st.Alive { // a node that is down gets no leadership anyway
+		st, reported := stores[n.ID]
+		m.Down = r.IsDown(st, reported)
+		if st.Alive { // a node that is down gets no leadership anyway
 			m.Flaws = uint32(leadrank.Node{ // nodes tell each other whether they are slow
 				Drained: marks.Mode(n.ID) != placement.DrainNone, FailsCheck: st.Unhealthy != "",
 				LowDisk: st.Level == engine.SpaceLow.String(), FullDisk: st.Level == engine.SpaceCritical.String(),

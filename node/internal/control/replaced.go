@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -18,7 +19,8 @@ import (
 // stops when that node reports. A removal cannot be undone, so only an operator removes a node.
 //
 // Instead, the old node is retired once no shard lists it, if the operator has given the new node the same name, as Kubernetes does.
-// The cluster no longer lists a retired node, calls it or waits for it. Its next report, from any address, ends the retirement.
+// The cluster lists a retired node apart from its members, and no longer calls it or waits for it. Its certificate is good only for
+// its return (see package authz). Its next report, from any address, ends the retirement.
 
 // findSuccessors returns, for each member at whose address another member responds, that other member. It calls only addresses that
 // two records share.
@@ -106,4 +108,33 @@ func (ro *Roster) retire(ctx context.Context, id base.StoreID) error {
 	}
 	ro.Logger.Warn("node retired because another has its address and name; it can still return", "retired", id.String())
 	return nil
+}
+
+// Retired describes the retired nodes.
+func (ro *Roster) Retired(ctx context.Context) ([]*pb.NodeInfo, error) {
+	_, retired, err := ro.Dir.CurrentNodes(ctx)
+	if err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	if len(retired) == 0 {
+		return nil, nil
+	}
+	records, err := ro.Dir.Nodes(ctx)
+	if err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	names, err := ro.Dir.NodeNames(ctx)
+	if err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	var out []*pb.NodeInfo
+	for _, r := range records {
+		if slices.Contains(retired, r.ID) {
+			out = append(out, &pb.NodeInfo{
+				NodeId: uint64(r.ID), Address: r.Address, HttpAddress: r.HTTP, Labels: r.Labels, Version: r.Version,
+				Incarnation: r.Incarnation, Name: names[r.ID], Commission: "retired",
+			})
+		}
+	}
+	return out, nil
 }

@@ -60,10 +60,10 @@ func ReachesOthers(ok, known bool) Result {
 	return Result{OK: ok, Detail: "see the checks of each peer"}
 }
 
-// Peers calls the neighbours, and returns a check "reaches nX" for each. A peer that other nodes reach may be unreachable from
-// this node, and a shard may depend on that one connection.
+// Peers calls the watched nodes, and returns a check "reaches nX" for each. A peer that other nodes reach may be unreachable from
+// this node, and a shard or this node's clients may depend on that one connection.
 func Peers(ctx context.Context, peers *cluster.Peers) []*pb.HealthCheck {
-	addrs := peers.Neighbours()
+	addrs := peers.Watched()
 	ids := slices.Sorted(maps.Keys(addrs))
 	out := make([]*pb.HealthCheck, len(ids))
 	_ = cluster.InParallel(ids, func(id base.StoreID) error {

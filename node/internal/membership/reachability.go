@@ -58,6 +58,9 @@ type ReachabilityConfig struct {
 // Each node therefore probes its peers with a new connection, and reports failures to them in its liveness heartbeats. A node
 // that was never reachable receives no heartbeats at all. It notices instead that its peers respond to RPCs but send nothing.
 // A node that most of its peers cannot reach gives up its leaderships and fails a health check.
+//
+// Reachability also probes the other links on which requests have failed (see cluster.Peers.ProbeFailing). No heartbeats pass there,
+// so those probes only feed ReachesOthers.
 type Reachability struct {
 	cfg    ReachabilityConfig
 	misses map[base.StoreID]missed // owned by Run
@@ -65,6 +68,8 @@ type Reachability struct {
 	// Run replaces these values and never modifies them. oneWay is nil before the first round.
 	oneWay atomic.Pointer[map[base.StoreID]int] // the peers that respond but send nothing, with the number of rounds
 	cutOff atomic.Pointer[string]               // names the peers that cannot reach this node; nil if most peers can
+
+	requestsFail atomic.Bool // a link on which requests have failed has also failed its last probe
 }
 
 // NewReachability returns the Reachability of a node. Probing starts with Run.
@@ -73,10 +78,11 @@ func NewReachability(cfg ReachabilityConfig) *Reachability { return &Reachabilit
 // CutOff reports whether most peers cannot connect to this node.
 func (rc *Reachability) CutOff() bool { return rc.cutOff.Load() != nil }
 
-// ReachesOthers reports whether this node can connect to all its peers. known is false before the first round of probes.
+// ReachesOthers reports whether this node can connect to all its peers, and to the nodes that its requests need. known is false
+// before the first round of probes.
 func (rc *Reachability) ReachesOthers() (ok, known bool) {
 	u := rc.cfg.Liveness.unreached.Load()
-	return u != nil && len(*u) == 0, u != nil
+	return u != nil && len(*u) == 0 && !rc.requestsFail.Load(), u != nil
 }
 
 // LivePeers reports for this node and its peers whether they show signs of life. It returns nil if that is unknown.
@@ -158,6 +164,7 @@ func (rc *Reachability) connect(ctx context.Context) (again bool) {
 	errs := make([]error, len(peers))
 	mute := make([]bool, len(peers))
 	var wg sync.WaitGroup
+	wg.Go(func() { rc.requestsFail.Store(len(rc.cfg.Peers.ProbeFailing(ctx)) > 0) })
 	for i, s := range peers {
 		addr, ok := rc.cfg.Peers.Book.Addr(s)
 		if !ok {
@@ -261,7 +268,12 @@ func (rc *Reachability) apply() {
 	if 2*len(who) <= live {
 		if old != nil {
 			rc.cutOff.Store(nil)
-			rc.cfg.Logger.Info("other nodes can open connections to this node again")
+			if live > 0 {
+				rc.cfg.Logger.Info("other nodes can open connections to this node again")
+			} else {
+				// Only peers report failed probes. If the verdict stayed, the node would get no replicas, and so no peers, for ever.
+				rc.cfg.Logger.Warn("no peer is left to say whether other nodes can open connections to this node")
+			}
 			rc.cfg.OnChange()
 		}
 		return

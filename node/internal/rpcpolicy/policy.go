@@ -37,8 +37,10 @@ const (
 // Policy is one row of the table. The zero Policy is that of an unknown RPC.
 type Policy struct {
 	Allow Callers
-	// AllowRemoved lets a removed node make the call. The response tells that node that it was removed, and it exits.
+	// AllowRemoved lets a removed or retired node make the call. The response tells a removed node so, and it exits.
 	AllowRemoved bool
+	// AllowRetired lets a retired node make the call, because it needs the call to return.
+	AllowRetired bool
 	// BeforeJoin serves an RPC even while the node is not a member, or is stopping. Its handler must be a method of
 	// admin.Local or, in InternalService, of membership.Enroller or membership.RollbackDetector.
 	BeforeJoin bool

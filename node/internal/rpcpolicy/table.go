@@ -159,7 +159,7 @@ var table = map[string]Policy{
 	pb.InternalService_Adopt_FullMethodName:          {Allow: Nodes, BeforeJoin: true},
 	pb.InternalService_CreateReplicas_FullMethodName: {Allow: Nodes},
 	pb.InternalService_Join_FullMethodName:           {Allow: Nodes, AllowRemoved: true, AuditSuccess: true, AuditResult: joinResult},
-	pb.InternalService_Report_FullMethodName:         {Allow: Nodes, retry: idempotent},
+	pb.InternalService_Report_FullMethodName:         {Allow: Nodes, AllowRetired: true, retry: idempotent},
 	pb.InternalService_Replica_FullMethodName:        {Allow: Nodes},
 	pb.InternalService_Transfer_FullMethodName:       {Allow: Nodes},
 	pb.InternalService_ChangeReplicas_FullMethodName: {Allow: Nodes, retry: changeReplicasRetry},
