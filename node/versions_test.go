@@ -13,6 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/memnet"
 )
 
 // firstRelease has a node speak the first cluster version only.
@@ -202,4 +203,50 @@ func testTheClusterRisesByItselfUnlessItIsPaused(t *testing.T) {
 	}
 	set(&no)
 	reached(t, ps, clusterversion.Latest)
+}
+
+func TestANodeThatWasJustStoppedForARollbackBlocksTheUpgrade(t *testing.T) {
+	const settle = 20 * time.Second
+	for name, byHand := range map[string]bool{"finalized by an operator": true, "finalized by itself": false} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			ps := olderProcs(t, 3, settle)
+			for _, p := range ps {
+				p.upgrade()
+				p.ready()
+			}
+			var left time.Duration
+			eventually(t, "all nodes support the next version", func(ctx context.Context) error {
+				st, err := ps[0].admin().ClusterVersion(ctx, &pb.ClusterVersionRequest{})
+				left = time.Duration(st.GetRaiseInMs()) * time.Millisecond
+				if left == 0 {
+					return fmt.Errorf("%v, %v", st, err)
+				}
+				return nil
+			})
+			ps = metaLeaderFirst(t, ps)
+			if !byHand {
+				time.Sleep(left - 100*time.Millisecond)
+			}
+			for _, p := range ps[:2] { // no connection breaks, as when a machine is switched off
+				clusterOf(t).Net.ChangeLink(p.Host, ps[2].Host, func(l *memnet.Link) { l.Cut = true })
+				clusterOf(t).Net.ChangeLink(ps[2].Host, p.Host, func(l *memnet.Link) { l.Cut = true })
+			}
+			if byHand {
+				_, err := ps[1].admin().SetClusterVersion(testContext(t), &pb.SetClusterVersionRequest{Finalize: true})
+				if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "does not report") {
+					t.Errorf("finalize: %v", err)
+				}
+			}
+			eventually(t, "the node blocks the upgrade", func(ctx context.Context) error {
+				st, err := ps[0].admin().ClusterVersion(ctx, &pb.ClusterVersionRequest{})
+				if len(st.GetWaiting()) == 0 {
+					return fmt.Errorf("%v, %v", st, err)
+				}
+				if st.Accepted != 1 {
+					t.Errorf("the other nodes can no longer be rolled back: %v", st)
+				}
+				return nil
+			})
+		})
+	}
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
@@ -72,7 +73,8 @@ type UpgraderConfig struct {
 //	active   all nodes have accepted, and each node may write the new formats once it learns of that
 //
 // A node may return to the previous release until its directory is marked. A node that is down therefore blocks the upgrade,
-// unless it was removed or decommissioned.
+// unless it was removed or decommissioned. It may have been stopped for a rollback a moment ago, so the stage accept begins only on
+// reports that are newer than the decision to begin it.
 type Upgrader struct {
 	cfg UpgraderConfig
 
@@ -179,16 +181,23 @@ func (u *Upgrader) CheckReport(ctx context.Context, req *pb.ReportRequest) (out 
 	return out, false, nil
 }
 
-// supportedByAll returns the highest version that all nodes support, the highest that all have accepted, and the reasons that
-// block a higher version. Both versions are 0 while a node that could return does not report.
-func (u *Upgrader) supportedByAll(ctx context.Context) (next, accepted clusterversion.Version, waiting []string, err error) {
+// support sums up the reports of all nodes.
+type support struct {
+	// next is the highest version that all support, and accepted the highest that all have accepted. Both are 0 while a node that
+	// could return does not report.
+	next, accepted clusterversion.Version
+	waiting        []string      // the reasons that block a higher version
+	age            time.Duration // of the oldest report
+}
+
+func (u *Upgrader) supportedByAll(ctx context.Context) (support, error) {
 	nodes, err := u.cfg.Reports.Nodes(ctx)
 	if err != nil {
-		return 0, 0, nil, err
+		return support{}, err
 	}
 	marks, err := u.cfg.Marks.All(ctx, u.cfg.Dir, u.cfg.Clock.Boot())
 	if err != nil {
-		return 0, 0, nil, err
+		return support{}, err
 	}
 	stores := u.cfg.Reports.Stores()
 	latest := u.cfg.Local.Supported.Greatest
@@ -197,7 +206,7 @@ func (u *Upgrader) supportedByAll(ctx context.Context) (next, accepted clusterve
 			latest = max(latest, st.Speaks.Greatest)
 		}
 	}
-	next, accepted = latest, latest
+	all := support{next: latest, accepted: latest}
 	var silent, older []string
 	for _, n := range nodes {
 		st, reported := stores[n.ID]
@@ -213,14 +222,35 @@ func (u *Upgrader) supportedByAll(ctx context.Context) (next, accepted clusterve
 		if g := max(st.Speaks.Greatest, clusterversion.V1); g < latest {
 			older = append(older, fmt.Sprintf("%s (%s) supports only cluster version %s: start the newer release on that node", n.ID,
 				n.Address, st.Speaks))
-			next = min(next, g)
+			all.next = min(all.next, g)
 		}
-		accepted = min(accepted, max(st.Accepted, clusterversion.V1))
+		all.accepted = min(all.accepted, max(st.Accepted, clusterversion.V1))
+		all.age = max(all.age, st.LastSeen)
 	}
 	if len(silent) > 0 {
-		next, accepted = 0, 0
+		all.next, all.accepted = 0, 0
 	}
-	return next, accepted, append(silent, older...), nil
+	all.waiting = append(silent, older...)
+	return all, nil
+}
+
+// confirmSupport is supportedByAll. If the nodes support a version above accepted, it waits until each has said so again or counts
+// as down.
+func (u *Upgrader) confirmSupport(ctx context.Context, accepted clusterversion.Version) (support, error) {
+	began := u.cfg.Clock.Boot()
+	for {
+		waited := u.cfg.Clock.Boot() - began
+		all, err := u.supportedByAll(ctx)
+		if err != nil {
+			return support{}, cluster.DirectoryStatus(err)
+		}
+		if all.next <= accepted || all.age < waited {
+			return all, nil
+		}
+		if !ctxutil.Sleep(ctx, cluster.PollInterval) {
+			return support{}, status.FromContextError(ctx.Err()).Err()
+		}
+	}
 }
 
 // Advance moves an upgrade to its next stage if that is possible. The meta leader calls it periodically, with its Raft term.
@@ -232,22 +262,22 @@ func (u *Upgrader) Advance(ctx context.Context, term uint64, stillLeads func() b
 	if err != nil || v.Active >= u.cfg.Local.Supported.Greatest && v.Accepted <= v.Active {
 		return
 	}
-	next, accepted, _, err := u.supportedByAll(ctx)
+	all, err := u.supportedByAll(ctx)
 	if err != nil {
 		return
 	}
-	settled := u.settled(term, next, now)
+	settled := u.settled(term, all.next, now) - all.age // as far as the reports confirm it
 	var change func(*placement.Versions) error
 	switch {
 	case v.Accepted > v.Active:
-		if accepted < v.Accepted {
+		if all.accepted < v.Accepted {
 			return
 		}
 		change = func(r *placement.Versions) error { r.Active = max(r.Active, v.Accepted); return nil }
-	case next > v.Active && !v.Paused && settled >= u.cfg.Settle:
+	case all.next > v.Active && !v.Paused && settled >= u.cfg.Settle:
 		change = func(r *placement.Versions) error {
 			if !r.Paused {
-				r.Accepted = max(r.Accepted, next)
+				r.Accepted = max(r.Accepted, all.next)
 			}
 			return nil
 		}
@@ -284,22 +314,22 @@ func (u *Upgrader) Status(ctx context.Context, _ *pb.ClusterVersionRequest) (*pb
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	next, accepted, waiting, err := u.supportedByAll(ctx)
+	all, err := u.supportedByAll(ctx)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
 	resp := &pb.ClusterVersionResponse{
-		Cluster: uint32(v.Active), Accepted: uint32(v.Accepted), Next: uint32(next), Paused: v.Paused, Waiting: waiting,
+		Cluster: uint32(v.Active), Accepted: uint32(v.Accepted), Next: uint32(all.next), Paused: v.Paused, Waiting: all.waiting,
 	}
 	switch {
 	case v.Accepted > v.Active:
-		if len(waiting) == 0 && accepted < v.Accepted {
+		if len(all.waiting) == 0 && all.accepted < v.Accepted {
 			resp.Waiting = append(resp.Waiting, "some nodes have not marked their data directories yet")
 		}
-	case next > v.Active && !v.Paused:
+	case all.next > v.Active && !v.Paused:
 		term, _ := u.cfg.Meta.Leads()
 		now := u.cfg.Clock.Boot()
-		resp.RaiseInMs = uint64(max(u.cfg.Settle-u.settled(term, next, now), 0).Milliseconds())
+		resp.RaiseInMs = uint64(max(u.cfg.Settle-u.settled(term, all.next, now), 0).Milliseconds())
 	}
 	return resp, nil
 }
@@ -313,12 +343,13 @@ func (u *Upgrader) Set(ctx context.Context, req *pb.SetClusterVersionRequest) (
 		if err != nil {
 			return nil, cluster.DirectoryStatus(err)
 		}
-		var waiting []string
-		if next, _, waiting, err = u.supportedByAll(ctx); err != nil {
-			return nil, cluster.DirectoryStatus(err)
+		all, err := u.confirmSupport(ctx, v.Accepted)
+		if err != nil {
+			return nil, err
 		}
-		if next <= v.Active && len(waiting) > 0 {
-			return nil, status.Errorf(codes.FailedPrecondition, "the cluster stays at version %s: %s", v.Active, waiting[0])
+		next = all.next
+		if next <= v.Active && len(all.waiting) > 0 {
+			return nil, status.Errorf(codes.FailedPrecondition, "the cluster stays at version %s: %s", v.Active, all.waiting[0])
 		}
 	}
 	_, err := u.change(ctx, func(r *placement.Versions) error {
