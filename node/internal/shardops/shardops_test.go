@@ -101,3 +101,23 @@ func TestAComparisonNamesTheMinorityAndTheKeyRange(t *testing.T) {
 		t.Errorf("n1 differs in the second span: %q", got)
 	}
 }
+
+func TestAComparisonNeedsTwoReplicasThatAreStillMembers(t *testing.T) {
+	voters := func(ids ...int) *base.Descriptor {
+		d := &base.Descriptor{}
+		for _, id := range ids {
+			d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(id), Store: base.StoreID(id), Role: base.RoleVoter})
+		}
+		return d
+	}
+	for now, complete := range map[*base.Descriptor]bool{voters(1, 2, 4): true, voters(1): true, voters(1, 4, 5): false, voters(4, 5, 6): false} {
+		v := &verification{}
+		for _, r := range voters(1, 2, 3).Replicas {
+			v.members = append(v.members, &verifiedReplica{replica: r})
+		}
+		v.dropDeparted(now)
+		if err := v.incomplete(); (err == nil) != complete {
+			t.Errorf("the replicas are now %v: %v", now.Replicas, err)
+		}
+	}
+}

@@ -60,15 +60,11 @@ func (c *Client) Verify(ctx context.Context, id base.ShardID, rate uint64, repor
 		if run.incomplete() == nil {
 			return run.compare(), nil
 		}
-		// Ignore the replicas that have left the shard meanwhile.
 		now, err := c.Status(ctx, id)
 		if err != nil {
 			return run.compare(), err
 		}
-		run.members = slices.DeleteFunc(run.members, func(p *verifiedReplica) bool {
-			_, listed := now.Desc.Replica(p.replica.Replica)
-			return !listed
-		})
+		run.dropDeparted(now.Desc)
 		differences = run.compare()
 		again := slices.ContainsFunc(run.members, func(p *verifiedReplica) bool { return p.again })
 		if !again || len(differences) > 0 || attempt == verifyAttempts {
@@ -228,6 +224,25 @@ func (v *verification) checksumAt(ctx context.Context, at base.StoreID) (*pb.Che
 	defer cancel()
 	req := &pb.ChecksumRequest{ClusterId: v.shards.clusterID(), ShardId: uint64(v.shard), VerifyId: v.id}
 	return callNode(ctx, v.shards.Peers, at, req, v.shards.Checksums.Checksum, pb.InternalServiceClient.Checksum)
+}
+
+// dropDeparted ignores the members that have left the shard meanwhile. If no two are left to compare, the voters that have replaced
+// them count as not compared.
+func (v *verification) dropDeparted(now *base.Descriptor) {
+	v.members = slices.DeleteFunc(v.members, func(p *verifiedReplica) bool {
+		_, listed := now.Replica(p.replica.Replica)
+		return !listed
+	})
+	compared := slices.DeleteFunc(slices.Clone(v.members), func(p *verifiedReplica) bool { return p.empty })
+	if len(compared) >= 2 || len(now.Replicas) < 2 {
+		return
+	}
+	for _, r := range now.Replicas {
+		isCompared := func(p *verifiedReplica) bool { return p.replica.Replica == r.Replica }
+		if r.Role != base.RoleLearner && !slices.ContainsFunc(compared, isCompared) {
+			v.members = append(v.members, &verifiedReplica{replica: r, again: true, why: "it received its data during the comparison"})
+		}
+	}
 }
 
 // incomplete returns an error that names the replicas which have data but no checksum, or nil if there are none.
