@@ -44,7 +44,8 @@ type Config struct {
 	MemoryBytes int64
 	// TLS names the node's certificate. The program's own client then needs credentials like any other client. Default: no TLS.
 	TLS node.TLS
-	// Logger receives the node's log. By default, warnings and errors go to slog.Default().
+	// Logger receives the node's log. By default, warnings and errors go to slog.Default(). It is called from a queue, so a
+	// logger that blocks loses lines, but does not hold up the node.
 	Logger *slog.Logger
 
 	// Configure may change any other setting, such as Labels or HTTP. It is called once, with the configuration that follows from

@@ -102,6 +102,8 @@ func Start(cfg Config) (_ *Node, err error) {
 	if len(nc.Join) == 0 && len(cfg.Peers) == 0 {
 		nc.Embedding.Founders = []string{n.addr}
 	}
+	logs := newLogQueue(nc.Logger)
+	nc.Logger = logs.logger()
 	fatal, also := make(chan error, 1), nc.Fatal
 	nc.Fatal = func(err error) { // it is called at most once
 		fatal <- err
@@ -112,12 +114,14 @@ func Start(cfg Config) (_ *Node, err error) {
 	inner, err := node.New(nc)
 	if err != nil {
 		_ = n.listener.Close() // New has usually closed it
+		logs.close()
 		return nil, err
 	}
 	var ctx context.Context
 	ctx, n.stop = context.WithCancel(context.Background())
 	go func() {
 		defer close(n.done)
+		defer logs.close()
 		if err := n.supervise(ctx, inner, fatal, nc.Logger); err != nil {
 			n.err = fmt.Errorf("embed: the node has failed: %w", err)
 			nc.Logger.Error("the embedded node has stopped", "err", err)
