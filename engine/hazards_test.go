@@ -24,6 +24,9 @@ func TestHelperLosesItsDisk(t *testing.T) {
 	e := mustOpen(t, o)
 	commit(t, e, true, func(b *Batch) { b.Put(userKey(0), ValueHeader{}, nil) })
 	fmt.Println("acknowledged before")
+	if fault == "unread" {
+		stallStderr(t)
+	}
 	if fault == "sync" {
 		fs.FailSyncs(errors.New("the disk lost a page"))
 	} else {
@@ -33,6 +36,28 @@ func TestHelperLosesItsDisk(t *testing.T) {
 	b.Put(userKey(1), ValueHeader{}, nil)
 	e.CommitAsync(b, func() { fmt.Println("acknowledged after") })
 	select {}
+}
+
+// stallStderr makes every write to os.Stderr block.
+func stallStderr(t *testing.T) {
+	r, w, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { r.Close() })
+	go w.Write(make([]byte, 4<<20))
+	if _, err := r.Read(make([]byte, 1)); err != nil { // the write has begun, and keeps all others waiting
+		t.Fatal(err)
+	}
+	os.Stderr = w
+}
+
+func TestTheProcessEndsEvenIfNobodyReadsTheReason(t *testing.T) {
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestHelperLosesItsDisk$", "-test.timeout=30s")
+	cmd.Env = append(os.Environ(), helperFault+"=unread")
+	if out, err := cmd.Output(); cmd.ProcessState.ExitCode() != 1 || string(out) != "acknowledged before\n" {
+		t.Fatalf("%v\n%s", err, out)
+	}
 }
 
 // cockroach#37102, tikv#10562: the process ends on the first error of its disk, with a reason and before anything more

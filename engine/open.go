@@ -7,6 +7,7 @@ import (
 	"os"
 	"runtime/debug"
 	"strings"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -392,6 +393,7 @@ func (e *Engine) onFailure(err error) {
 		e.opts.Fatal(err)
 		return
 	}
+	time.AfterFunc(time.Second, func() { os.Exit(1) }) // either write may block for ever
 	// Write to stderr too, because the logger's output may be on the failed disk.
 	e.opts.Logger.Error("store stopped: nothing is acknowledged any more", "error", err)
 	fmt.Fprintf(os.Stderr, "shardd: store stopped: %v\n", err)

@@ -4,7 +4,9 @@ package main
 
 import (
 	"fmt"
+	"io"
 	"os"
+	"runtime"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -16,9 +18,18 @@ import (
 
 func main() {
 	cli.AbortOnCrash()
-	ctx, stop := untilSignal(os.Stderr)
-	code := cli.Execute(ctx, newRoot(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
+	root, args, inherited := newRoot(), os.Args[1:], os.Stderr
+	var errOut io.Writer = inherited
+	// A node never waits for the reader of its standard error. Other commands do, because that may be a pager.
+	if c, _, _ := root.Find(args); c != nil && c.Name() == "start" {
+		os.Stderr = unblockCrashOutput(inherited)
+		c.SetErr(os.Stderr)
+		errOut = &lastMessages{to: os.Stderr}
+	}
+	ctx, stop := untilSignal(&lastMessages{to: os.Stderr})
+	code := cli.Execute(ctx, root, args, os.Stdin, os.Stdout, errOut)
 	stop()
+	runtime.KeepAlive(inherited) // the garbage collector would close descriptor 2
 	os.Exit(code)
 }
 

@@ -38,6 +38,7 @@ func (s supervisor) tell(state string) {
 		if err != nil {
 			return err
 		}
+		_ = c.SetWriteDeadline(time.Now().Add(lastMessageTimeout)) // the exit waits for this write
 		_, err = c.Write([]byte(state))
 		return errors.Join(err, c.Close())
 	}()
