@@ -151,7 +151,7 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 		version clusterversion.Version // that its clusters are at
 	}{
 		{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}, {"052e249f", clusterversion.V4},
-		{"6c442d71", clusterversion.V5}, {"cb76d125", clusterversion.V5},
+		{"6c442d71", clusterversion.V5}, {"cb76d125", clusterversion.V5}, {"edf122c6", clusterversion.V6},
 	} {
 		runInVirtualTime(t, release.name, func(t *testing.T) {
 			from := filepath.Join("testdata", release.name)
@@ -167,8 +167,9 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 				compareRows(t, p.name+" before the upgrade", scanFixture(t, p), rows)
 			}
 			checkSettings(t, ps[0])
-			if on, err := ps[0].member().dir.SpreadsByRegion(testContext(t)); on || err != nil {
-				t.Errorf("the cluster spreads by region unasked: %t, %v", on, err)
+			on, err := ps[0].member().dir.SpreadsByRegion(testContext(t))
+			if want := release.version >= clusterversion.V6; on != want || err != nil {
+				t.Errorf("the cluster spreads by region: %t, but it was created with %t; %v", on, want, err)
 			}
 			for _, p := range ps {
 				if v := p.versions(t); v.Cluster != uint32(release.version) || v.Accepted != uint32(release.version) {
