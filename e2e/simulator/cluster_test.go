@@ -70,6 +70,8 @@ type member struct {
 	fatal   chan error // the failure of that node's store
 	damaged bool       // the disk is lost, or may hold a damaged file
 	flipped []string   // the files that were damaged
+
+	withoutJoin bool // the node starts without --join
 }
 
 func (m *member) String() string {
@@ -236,7 +238,7 @@ func (c *cluster) start(m *member) error {
 
 func (c *cluster) launch(m *member) error {
 	var join []string
-	if c.admin != nil {
+	if c.admin != nil && !m.withoutJoin {
 		join = slices.DeleteFunc(c.addrs(), func(addr string) bool { return addr == m.Addr() })
 	}
 	fatal, settings := make(chan error, 1), c.scenario.settings

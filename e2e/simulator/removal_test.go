@@ -61,7 +61,7 @@ func (r *removedRule) build(t *testing.T) (binary string) {
 	}
 	binary = filepath.Join(dir, "simulator.test")
 	args := []string{"test", "-c", "-vet=off", "-overlay", write("overlay.json", string(text)), "-o", binary}
-	if !r.inFleet { // a fleet is judged from the outside, so it can use the packages that are already compiled
+	if !r.inFleet && !r.inCopies { // these are judged from the outside, so they can use the packages that are already compiled
 		args = append(args, "-tags=invariants")
 	}
 	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
@@ -77,6 +77,8 @@ func (r *removedRule) seeds() (first, step int64) {
 		return -randomSeed(), 1
 	case r.inFleet:
 		return smallFleetSeed, fleetSeedStep
+	case r.inCopies:
+		return firstCopiesSeed, copiesSeedStep
 	case r.inKeyspace:
 		return 3*randomSeed() + 1, 3 // see hasKeyspace
 	}

@@ -14,11 +14,27 @@ type removedRule struct {
 	inKeyspace bool
 	// inFleet says that the seeds of fleets find it (fleet_test.go).
 	inFleet bool
+	// inCopies says that the seeds of clones and old volumes find it (copies_test.go).
+	inCopies bool
 }
 
 // removedRules returns the safety rules whose removal the simulator has to find, one at a time.
 func removedRules() []removedRule {
 	return []removedRule{
+		{
+			code: "join-addresses-are-witnesses", inCopies: true,
+			what: "A node asks only the peers that its directory knows.",
+			edits: []edit{
+				{"node/internal/membership/witnesses.go", "silent[addr] = 0", "_ = addr"},
+			},
+		},
+		{
+			code: "one-acceptance-is-not-enough", inCopies: true,
+			what: "A copy that was cut off exchanges Raft messages with the first peer that accepts it.",
+			edits: []edit{
+				{"node/internal/membership/rollback.go", "r.mu.verified[s] = true", "r.mu.verified[s] = true; r.witnessed.Store(true)"},
+			},
+		},
 		{
 			code: "R1",
 			what: "Replicas acknowledge, commit and apply Raft entries before they have synced them.",

@@ -45,6 +45,9 @@ func TestSimulation(t *testing.T) { runSeeds(t, 1, 1) }
 // TestFleets is TestSimulation for the seeds of fleets alone.
 func TestFleets(t *testing.T) { runSeeds(t, smallFleetSeed, fleetSeedStep) }
 
+// TestCopies is TestSimulation for the seeds of clones and old volumes alone.
+func TestCopies(t *testing.T) { runSeeds(t, firstCopiesSeed, copiesSeedStep) }
+
 // runSeeds runs the seed first, or those that the environment selects from the series first, first+step and so on.
 func runSeeds(t *testing.T, first, step int64) {
 	minutes := 0.0

@@ -57,6 +57,9 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if isFleet(seed) {
 		return simulateFleet(t, seed, nodeLog)
 	}
+	if isCopies(seed) {
+		return simulateCopies(t, seed, nodeLog)
+	}
 	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{T: t}
 	scenario := newScenario(d)
 	if isLarge(seed) {
