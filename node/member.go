@@ -226,6 +226,7 @@ func (m *member) loops() []func(context.Context) {
 		func(ctx context.Context) { m.keyspaceManager().Tidy(ctx, n.hasKeyspaceRows) },
 		m.background.Run,
 		m.liveness.TrackPeers,
+		n.rollback.Run,
 		n.rollback.RunCounter,
 		m.reachability.Run,
 		m.fitness.Run,

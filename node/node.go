@@ -208,7 +208,7 @@ func (n *Node) openMembership() {
 		OnJoinFailure: n.reportJoinFailure, CrashPoint: n.crashPoint, Clock: n.cfg.Clock, Logger: n.log,
 	})
 	n.rollback = membership.NewRollbackDetector(membership.RollbackConfig{
-		Addr: n.addr, Engine: n.eng, Conns: n.conns, OnAccess: n.auth.Receive, ExitError: n.exitError, Fail: n.failWith,
+		Addr: n.addr, Join: n.cfg.Join, Engine: n.eng, Conns: n.conns, OnAccess: n.auth.Receive, ExitError: n.exitError, Fail: n.failWith,
 		Stopping: n.stopping.Load, Draining: n.drain, Killed: n.halt, Logger: n.log, Registerer: n.reg,
 	})
 }

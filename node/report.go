@@ -17,7 +17,7 @@ func newReporter(m *member) *report.Reporter {
 	return report.New(report.Config{
 		Store: m.store, Peers: m.peers, Meta: m.meta, Fences: m.fences, Interval: m.n.cfg.Settings.ReportInterval, Wake: m.reportNow,
 		Receive: m.receiver.Report, Describe: m.describeNode, Reports: m.n.metrics.reports, Clock: m.clock, Logger: m.log,
-		Contacts: m.reachability.Contacts, LearnLabels: m.routes.LearnLabels,
+		Contacts: m.reachability.Contacts, LearnLabels: m.routes.LearnLabels, Witnessed: m.n.rollback.Witnessed,
 		OnResponse: func(resp *pb.ReportResponse) error {
 			if err := m.upgrader.Learn(resp.Versions); err != nil {
 				return err

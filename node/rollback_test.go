@@ -17,7 +17,14 @@ import (
 // refused starts a node that must end by itself, as a copy, with nothing changed: what it has on disk is returned.
 func refused(t *testing.T, p *proc, says string) engine.Ident {
 	t.Helper()
-	p.start()
+	awaitRefusal(t, p.start(), says)
+	id, _ := p.n.eng.Ident()
+	return id
+}
+
+// awaitRefusal waits until a node exits as a copy.
+func awaitRefusal(t *testing.T, p *proc, says string) {
+	t.Helper()
 	select {
 	case <-p.Done():
 	case <-testContext(t).Done():
@@ -27,8 +34,20 @@ func refused(t *testing.T, p *proc, says string) engine.Ident {
 	if engine.ExitCode(p.Wait()) != engine.ExitOtherStore || !strings.Contains(p.Wait().Error(), says) {
 		t.Fatalf("%s ended with %v (exit code %d), want 12 and %q", p.name, p.Wait(), engine.ExitCode(p.Wait()), says)
 	}
-	id, _ := p.n.eng.Ident()
-	return id
+}
+
+func awaitServing(t *testing.T, p *proc) {
+	t.Helper()
+	eventually(t, p.name+" serves", func(context.Context) error { return p.n.checkServing() })
+}
+
+func termAll(t *testing.T, ps ...*proc) {
+	t.Helper()
+	for _, p := range ps {
+		if err := p.term(); err != nil {
+			t.Fatal(err)
+		}
+	}
 }
 
 // tallied waits until a node remembers that another one has promised something since it had a tally.
@@ -104,27 +123,14 @@ func oldDirectory(t *testing.T, ps []*proc) {
 		}
 	}
 	for range 3 {
-		ps[2].start()
-		eventually(t, "start", func(context.Context) error {
-			if ps[2].n.member.Load() == nil {
-				return errors.New("starting")
-			}
-			return nil
-		})
+		awaitServing(t, ps[2].start())
 		if err := ps[2].term(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	ps[2].start()
 	ps[0].start()
-	select {
-	case <-ps[2].Done():
-	case <-testContext(t).Done():
-		t.Fatal("it goes on beside a node that remembers more")
-	}
-	if engine.ExitCode(ps[2].Wait()) != engine.ExitOtherStore {
-		t.Errorf("ended with %v", ps[2].Wait())
-	}
+	awaitRefusal(t, ps[2], "old copy")
 	ps[1].start()
 	newLedger(startSeed(t)).put(t, ps[0], 10, 2)
 	ps[2].SetDisk(latest)
@@ -133,67 +139,157 @@ func oldDirectory(t *testing.T, ps []*proc) {
 }
 
 // Two of three nodes come back from old copies and go on together. The third one has acknowledged writes that they lack.
-func TestANodeKeepsAwayFromAnOldCopy(t *testing.T) { inVirtualTime(t, testANodeKeepsAwayFromAnOldCopy) }
+func TestAMajorityOfOldCopiesDrivesOutNobody(t *testing.T) {
+	inVirtualTime(t, testAMajorityOfOldCopiesDrivesOutNobody)
+}
 
-func testANodeKeepsAwayFromAnOldCopy(t *testing.T) {
+func testAMajorityOfOldCopiesDrivesOutNobody(t *testing.T) {
 	ps := startSettled(t, 3, 1)
-	l := newLedger(startSeed(t))
-	l.put(t, ps[0], 10, 1)
-	for _, p := range ps[:2] {
-		tallied(t, ps[2], p, 0)
+	copies, third := ps[:2], ps[2]
+	for _, p := range copies {
+		tallied(t, third, p, 0)
 	}
 	var old []*engine.FS
 	var had []uint64
-	for _, p := range ps[:2] {
+	for _, p := range copies {
 		old, had = append(old, p.Disk().CrashClone(100, 1)), append(had, tallyOf(p))
 	}
-	l.put(t, ps[0], 10, 1)
-	for i, p := range ps[:2] {
-		tallied(t, ps[2], p, had[i])
+	newLedger(startSeed(t)).put(t, ps[0], 10, 1)
+	for i, p := range copies {
+		tallied(t, third, p, had[i])
 	}
-	for _, p := range ps {
-		if err := p.term(); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for i, p := range ps[:2] {
+	thirdID := third.store()
+	termAll(t, ps...)
+	for i, p := range copies {
 		p.SetDisk(old[i])
 		p.start()
 	}
-	newLedger(startSeed(t)).put(t, ps[0], 5, 1)
-	for range 2 {
-		refused(t, ps[2], "older copy")
+	ofCopies := newLedger(startSeed(t))
+	ofCopies.put(t, ps[0], 5, 1)
+	awaitServing(t, third.start())
+	for _, p := range copies {
+		awaitRefusal(t, p, "old copy")
+		refused(t, p, "old copy")
 	}
-	eventually(t, "health says so, where the node has asked before it ended", func(ctx context.Context) error {
-		var said []string
-		for _, p := range ps[:2] {
-			h, err := p.admin().Health(ctx, &pb.HealthRequest{})
-			if err == nil && !h.Ok && strings.Contains(fmt.Sprint(h.Checks), "has seen newer state") {
-				return nil
-			}
-			said = append(said, fmt.Sprint(h, err))
-		}
-		return errors.New(strings.Join(said, "; "))
+	if !third.Running() {
+		t.Fatalf("the node with the newer data has ended: %v", third.Wait())
+	}
+
+	// The operator chooses the copies, as the runbook says.
+	termAll(t, third)
+	for _, p := range copies {
+		p.start()
+	}
+	eventually(t, "removal", func(ctx context.Context) error {
+		_, err := ps[0].admin().RemoveNode(ctx, &pb.RemoveNodeRequest{NodeId: uint64(thirdID), Dead: true})
+		return err
 	})
-	for _, p := range ps[:2] {
-		eventually(t, "readiness", func(context.Context) error { return p.n.checks.Ready() })
-	}
-	// The first way out that the message names: its writes are whole, and the copies are refused.
-	for _, p := range ps[:2] {
-		if err := p.term(); err != nil {
-			t.Fatal(err)
-		}
-	}
-	ps[2].start()
-	eventually(t, "start", func(context.Context) error {
-		if ps[2].n.member.Load() == nil {
-			return errors.New("starting")
+	eventually(t, "fences", func(context.Context) error {
+		if slices.ContainsFunc(copies, func(p *proc) bool { return !p.member().addresses.IsFenced(thirdID) }) {
+			return errors.New("a node has not heard of the removal")
 		}
 		return nil
 	})
-	for _, p := range ps[:2] {
-		refused(t, p, "old copy")
+	refused(t, third, "removed")
+	ofCopies.check(t, ps[0])
+}
+
+func TestACloneOfALoneNodeExits(t *testing.T) {
+	t.Parallel()
+	for _, atRest := range []bool{false, true} {
+		runInVirtualTime(t, fmt.Sprint("at rest ", atRest), func(t *testing.T) {
+			original, l := startSettled(t, 1, 1)[0], newLedger(startSeed(t))
+			l.put(t, original, 5, 1)
+			if atRest {
+				termAll(t, original)
+			}
+			clone := newProc(t, "clone")
+			clone.SetDisk(original.Disk().CrashClone(100, 1))
+			clone.join = []string{original.Addr()}
+			if atRest {
+				awaitServing(t, original.start())
+			}
+			refused(t, clone, "Nothing here was changed")
+
+			// While the original is down, nothing tells the clone what it is.
+			termAll(t, original)
+			awaitServing(t, clone.start())
+			original.start()
+			awaitRefusal(t, clone, "has already served")
+			l.check(t, original)
+		})
 	}
+}
+
+// One list of --join serves all machines, so the original also asks the clone.
+func TestAnOlderCloneThatServesYieldsToItsOriginal(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		original, clone, l := startSettled(t, 1, 1)[0], newProc(t, "clone"), newLedger(startSeed(t))
+		tallied(t, original, original, 0)
+		clone.SetDisk(original.Disk().CrashClone(100, 1))
+		had := tallyOf(original)
+		l.put(t, original, 5, 1)
+		tallied(t, original, original, had)
+		termAll(t, original)
+		awaitServing(t, clone.start())
+		original.join = []string{clone.Addr()}
+		original.start()
+		awaitRefusal(t, clone, "another process runs as n1")
+		l.check(t, original)
+	})
+}
+
+func TestANodeIsNoCloneOfItself(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p, l := startSettled(t, 1, 1)[0], newLedger(startSeed(t))
+		termAll(t, p)
+		p.join, p.tune = []string{p.Addr()}, func(c *Config) { c.Advertise = "other-name:7400" }
+		l.put(t, p.start(), 5, 1)
+		l.check(t, p)
+	})
+}
+
+// No pings show that the original runs, because it has no replicas.
+func TestACloneOfANodeThatSharesNoShardExits(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := growProcs(t, 2, 1)
+		clone := newProc(t, "clone")
+		clone.SetDisk(ps[1].Disk().CrashClone(100, 1))
+		refused(t, clone, "another process runs as n2")
+	})
+}
+
+// The copy is from the time when the cluster had one node, so it knows no witness, and is a quorum by itself.
+func TestACopyFromBeforeTheClusterGrewExits(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		first, second, l := startSettled(t, 1, 1)[0], newProc(t, "second"), newLedger(startSeed(t))
+		old, had := first.Disk().CrashClone(100, 1), tallyOf(first)
+		second.join = []string{first.Addr()}
+		second.start().ready()
+		first.add(2, second.store())
+		l.put(t, first, 5, 1)
+		tallied(t, second, first, had)
+		termAll(t, first, second)
+		latest := first.Disk()
+
+		// The second node returns to a copy that serves. The copy then remembers whom to ask.
+		first.SetDisk(old.CrashClone(100, 1))
+		awaitServing(t, first.start())
+		awaitServing(t, second.start())
+		awaitRefusal(t, first, "old copy")
+		refused(t, first, "old copy")
+
+		first.SetDisk(old.CrashClone(100, 1))
+		first.join = []string{second.Addr()}
+		before := refused(t, first, "old copy")
+		if len(before.Peers) > 0 {
+			t.Errorf("the refused copy has recorded %v", before.Peers)
+		}
+
+		first.SetDisk(latest)
+		l.check(t, first.start())
+		l.check(t, second)
+	})
 }
 
 // A replica that has more than its leader stops, and waits for a person: health says so, the node serves on.

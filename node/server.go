@@ -11,10 +11,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/budget"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
@@ -57,10 +59,19 @@ func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServe
 	}
 	doorStream := func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 		n.enroller.NoteCall(info.FullMethod)
+		if isForwarded(ss.Context(), info.FullMethod) && !n.rollback.Witnessed() {
+			// On a copy from the time when it was alone, this node would acknowledge the write by itself.
+			return transport.WithOutcome(codes.Unavailable, transport.NotDone, "no other node has checked the data directory of "+n.addr+" yet")
+		}
 		return door.Stream(srv, ss, info, next)
 	}
 	return []grpc.UnaryServerInterceptor{serve.RepeatOutcomes, n.auth.CertificateUnary, doorUnary, n.auth.Unary, n.requests.Unary},
 		[]grpc.StreamServerInterceptor{n.auth.CertificateStream, doorStream, n.auth.Stream}
+}
+
+// isForwarded reports whether another member opens a stream to forward operations to this node.
+func isForwarded(ctx context.Context, method string) bool {
+	return method == "/"+rpc.OpsService+"/Node" && len(metadata.ValueFromIncomingContext(ctx, rpc.NodeKey)) > 0
 }
 
 // grpcServer is a gRPC server that bounds the memory of decoded requests, for every service that is registered with it.

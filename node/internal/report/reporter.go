@@ -11,6 +11,7 @@ package report
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -48,6 +49,8 @@ type Config struct {
 	Fences   *cluster.Fences
 	Interval time.Duration
 	Wake     cluster.Wakeup // asks for a report before the interval has passed
+	// Witnessed is false while this process may still turn out to run on a copy. Its reports would outdate those of the original.
+	Witnessed func() bool
 	// Receive handles a report if this node is the receiver.
 	Receive func(context.Context, *pb.ReportRequest) (*pb.ReportResponse, error)
 	// Describe returns a report with the state of the node itself. The Reporter adds the ids and the replicas.
@@ -251,6 +254,8 @@ func (rp *Reporter) send(ctx context.Context, p cluster.NodeAddr, req *pb.Report
 		resp, err = rp.cfg.Receive(ctx, req)
 	case p.Addr == "":
 		err = fmt.Errorf("the address of %s is unknown", p.ID)
+	case !rp.cfg.Witnessed():
+		err = errors.New("no other node has checked the data directory of this node yet")
 	default:
 		resp, err = rp.cfg.Peers.InternalAt(p).Report(ctx, req)
 	}

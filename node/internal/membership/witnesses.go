@@ -1,0 +1,171 @@
+package membership
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/cluster"
+)
+
+// dialTimeout is how long a round waits for unreachable witnesses. The next round asks them again.
+const dialTimeout = time.Second
+
+// CheckAtStart compares this store with the records of its witnesses. Call it before the process raises its incarnation or sends
+// anything. After an error the node must exit. Nothing was changed in that case, so the next start fails in the same way.
+func (r *RollbackDetector) CheckAtStart(ctx context.Context) error {
+	r.askAll(ctx)
+	if len(r.agreeingPeers()) > 0 {
+		r.becomeWitnessed()
+	}
+	return r.refusal()
+}
+
+// Run goes on asking the witnesses that were silent at the start, and those that the node learns of later. Call it after Attach.
+func (r *RollbackDetector) Run(ctx context.Context) {
+	for ctxutil.SleepOrWake(ctx, clock.UntilAligned(dialTimeout), r.askNow) {
+		// A round counts only if it begins after an acceptance. The network may return in the middle of an earlier round.
+		accepted := len(r.agreeingPeers()) > 0
+		r.askAll(ctx)
+		if accepted && ctx.Err() == nil {
+			r.becomeWitnessed()
+		}
+	}
+}
+
+// Witnessed reports whether a peer has accepted this process, and no witness within its reach has refused it.
+func (r *RollbackDetector) Witnessed() bool { return r.witnessed.Load() }
+
+func (r *RollbackDetector) becomeWitnessed() {
+	if r.refusal() != nil || r.witnessed.Swap(true) {
+		return
+	}
+	if m := r.serving.Load(); m != nil {
+		for _, s := range r.agreeingPeers() {
+			m.transport.Retry(s)
+		}
+	}
+}
+
+func (r *RollbackDetector) agreeingPeers() []base.StoreID {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Collect(maps.Keys(r.mu.verified))
+}
+
+// witnesses returns the nodes that a node asks by itself: those that it has ever exchanged Raft messages with, the replicas of the meta
+// shard, and a few more. Any other node is asked before its first Raft message.
+func (r *RollbackDetector) witnesses(id *engine.Ident) map[base.StoreID]string {
+	others := make(map[base.StoreID]string)
+	var needed []base.StoreID
+	for _, p := range id.Peers {
+		if !isFenced(id, p.Store) && p.Addr != "" && p.Addr != r.cfg.Addr {
+			others[p.Store] = p.Addr
+		}
+		if p.Incarnation > 0 {
+			needed = append(needed, p.Store)
+		}
+	}
+	if id.Meta != nil {
+		for _, replica := range id.Meta.Replicas {
+			needed = append(needed, replica.Store)
+		}
+	}
+	return cluster.ChooseNeighbours(id.Store, others, needed)
+}
+
+// silentWitnesses returns the addresses that a round asks, each with the node that is expected there, or 0.
+//
+// An old copy has an old list of peers, which is empty if the cluster began with one node. So a round also asks the addresses of --join.
+func (r *RollbackDetector) silentWitnesses() map[string]base.StoreID {
+	silent := make(map[string]base.StoreID)
+	if !r.Witnessed() {
+		for _, addr := range r.join {
+			silent[addr] = 0
+		}
+	}
+	id, _ := r.cfg.Engine.Ident()
+	others := r.witnesses(&id)
+	for _, s := range r.agreeingPeers() {
+		delete(others, s)
+	}
+	for s, addr := range others {
+		silent[addr] = s
+	}
+	return silent
+}
+
+// askAll runs one round. It uses new connections, because one that has failed before would fail at once during its backoff.
+func (r *RollbackDetector) askAll(ctx context.Context) {
+	open := r.silentWitnesses()
+	if len(open) == 0 {
+		return
+	}
+	conns := cluster.NewConnPool(r.cfg.Conns.Options)
+	defer conns.Close()
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
+	defer cancel()
+
+	type response struct {
+		addr string
+		err  error
+	}
+	responses := make(chan response, len(open))
+	for addr, expected := range open {
+		requests.Go(func() { responses <- response{addr, r.askAt(ctx, conns, addr, expected)} })
+	}
+	dial := time.NewTicker(dialTimeout)
+	defer dial.Stop()
+	for len(open) > 0 {
+		select {
+		case resp := <-responses:
+			delete(open, resp.addr)
+			if mustExit(resp.err) {
+				return
+			}
+			if resp.err == nil {
+				r.join = slices.DeleteFunc(r.join, func(addr string) bool { return addr == resp.addr })
+			}
+		case <-dial.C:
+			maps.DeleteFunc(open, func(addr string, _ base.StoreID) bool { return !conns.Connected(addr) })
+		case <-r.cfg.Killed:
+			return
+		}
+	}
+}
+
+// askAt compares records with whichever node is at an address. It returns nil if that node has no objection.
+func (r *RollbackDetector) askAt(ctx context.Context, conns *cluster.ConnPool, addr string, expected base.StoreID) error {
+	if expected != 0 {
+		err := r.ask(ctx, conns, cluster.NodeAddr{ID: expected, Addr: addr})
+		if status.Code(err) != codes.Unavailable {
+			return err
+		}
+	}
+	st, err := conns.NodeStatus(ctx, addr)
+	if err != nil {
+		return err
+	}
+	id, _ := r.cfg.Engine.Ident()
+	switch found := base.StoreID(st.NodeId); {
+	case st.ClusterId == "":
+		return status.Errorf(codes.Unavailable, "the node at %s belongs to no cluster", addr)
+	case st.ClusterId != id.Cluster.String(), isFenced(&id, found): // an operator has discarded what a removed node knows
+		return nil
+	case found == id.Store:
+		return r.askTwin(ctx, conns, addr)
+	default:
+		return r.ask(ctx, conns, cluster.NodeAddr{ID: found, Addr: addr})
+	}
+}
