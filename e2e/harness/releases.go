@@ -61,8 +61,7 @@ func buildCommit(binary, commit string) error {
 	if err != nil {
 		return err
 	}
-	git := func(args ...string) *exec.Cmd { return exec.Command("git", append([]string{"-C", root}, args...)...) }
-	if out, err := git("cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
+	if out, err := exec.Command("git", "-C", root, "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
 		return fmt.Errorf("%w: find commit %s: %w: %s", errNoHistory, commit, err, strings.TrimSpace(string(out)))
 	}
 	// Always the same folder, one run at a time: paths are part of what the build cache knows its packages by.
@@ -79,14 +78,23 @@ func buildCommit(binary, commit string) error {
 	if err := errors.Join(os.RemoveAll(src), os.MkdirAll(src, 0o700)); err != nil {
 		return err
 	}
-	archive := filepath.Join(src, "src.tar")
-	if out, err := git("archive", "-o", archive, commit).CombinedOutput(); err != nil {
-		return fmt.Errorf("take %s out of the history: %w\n%s", commit, err, out)
-	}
-	if out, err := exec.Command("tar", "-C", src, "-xf", archive).CombinedOutput(); err != nil {
-		return fmt.Errorf("unpack %s: %w\n%s", commit, err, out)
+	if err := Unpack(root, commit, src); err != nil {
+		return err
 	}
 	return GoBuild(context.Background(), src, noDebugInfo, "-buildvcs=false", "-o", binary, "./cmd/shardd")
+}
+
+// Unpack writes the files of a commit of the repository at root into dir, which must exist.
+func Unpack(root, commit, dir string) error {
+	archive := filepath.Join(dir, "src.tar")
+	defer os.Remove(archive)
+	if out, err := exec.Command("git", "-C", root, "archive", "-o", archive, commit).CombinedOutput(); err != nil {
+		return fmt.Errorf("take %s out of the history: %w\n%s", commit, err, out)
+	}
+	if out, err := exec.Command("tar", "-C", dir, "-xf", archive).CombinedOutput(); err != nil {
+		return fmt.Errorf("unpack %s: %w\n%s", commit, err, out)
+	}
+	return nil
 }
 
 // Use has node i run other commands from its next start on.
