@@ -4,7 +4,6 @@ import (
 	"context"
 	"slices"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
@@ -25,13 +24,8 @@ func (n *nodes) refreshMembers(ctx context.Context) bool {
 	n.refreshes++
 	first := n.refreshes % min(len(addrs), informants)
 	addrs[0], addrs[first] = addrs[first], addrs[0]
-	changes, _ := members.Ask(ctx, n.members.Digest(), addrs, func(addr string) (grpc.ClientConnInterface, error) {
-		cc, err := n.conn(addr)
-		if err != nil {
-			return nil, err
-		}
-		return n.caller.To(cc, 0), nil
-	})
+	asker := members.Asker{Conn: n.conn, DialOptions: n.dial, Caller: n.caller}
+	changes, _ := asker.Ask(ctx, n.members.Digest(), addrs)
 	if changes == nil {
 		return false
 	}

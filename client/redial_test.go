@@ -5,10 +5,13 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -62,6 +65,26 @@ func TestTheFirstStreamToANodeThatIsBackOpens(t *testing.T) {
 		}
 		if err := s.CloseSend(); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+// The client asks for the members while the node is away. That must leave nothing behind for a call to fail on.
+func TestTheFirstCallOfAnIdleClientReachesANodeThatIsBack(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		network := memnet.New(1)
+		host, addr := network.NewHost("test"), network.NewAddr()
+		n := testutil.Result(newNodes([]string{addr}, []grpc.DialOption{grpc.WithContextDialer(host.Dial)}, nil, base.ClusterID{}))(t)
+		defer func() { testutil.Must(t, n.close()) }()
+		for _, away := range []time.Duration{6 * time.Second, 15 * time.Second, 2 * time.Minute} {
+			time.Sleep(away)
+			server, lis := grpc.NewServer(transport.ServerOptions()...), testutil.Result(host.Listen(addr))(t)
+			go func() { _ = server.Serve(lis) }() // the call shows whether it serves
+			_, err := n.Lookup(t.Context(), base.UserStart(), false)
+			if status.Code(err) != codes.Unimplemented {
+				t.Errorf("after %s, the server without services has not responded: %v", away, err)
+			}
+			server.Stop()
 		}
 	})
 }

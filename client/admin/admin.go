@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/connectivity"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
@@ -40,14 +39,9 @@ type conns struct {
 	mu       struct {
 		sync.Mutex
 		closed bool
-		open   map[connKey]*rpc.Conn
+		open   map[string]*rpc.Conn // by address
 		late   map[string]time.Time // until when an endpoint is asked last, see hedged
 	}
-}
-
-type connKey struct {
-	addr       string
-	background bool // only for the periodic request for the members; see getForBackground
 }
 
 // Open returns a Client for the nodes at endpoints (host:port). It does not connect yet. Dial options are added to the defaults;
@@ -69,10 +63,8 @@ func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 	c := &Client{endpoints: endpoints, follows: true, conns: &conns{
 		dial: append(rpc.DialOptions(), opts...), caller: rpc.NewCaller(cluster, nil),
 	}}
-	c.conns.mu.open = make(map[connKey]*rpc.Conn)
-	c.conns.unfollow = members.Follow(time.Second, func(ctx context.Context) bool { // a short command is over by then
-		return c.refreshMembers(ctx, c.conns.getForBackground)
-	})
+	c.conns.mu.open = make(map[string]*rpc.Conn)
+	c.conns.unfollow = members.Follow(time.Second, c.refreshMembers) // a short command is over by then
 	for _, e := range endpoints {
 		if _, err := c.conns.get(e); err != nil {
 			_ = c.Close() // the bad endpoint is the error to report
@@ -108,44 +100,29 @@ func (c *Client) At(endpoint string) *Client {
 }
 
 func (c *conns) get(addr string) (grpc.ClientConnInterface, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.getLocked(connKey{addr: addr})
+	cc, err := c.conn(addr)
+	if err != nil {
+		return nil, err
+	}
+	return c.caller.ToAny(cc), nil
 }
 
-// getForBackground shares the connection of the user's calls only while it is ready. After a failed dial, gRPC fails every call
-// until its next attempt. A dial that the user has not asked for would thus fail their first call to a node that has just started.
-func (c *conns) getForBackground(addr string) (grpc.ClientConnInterface, error) {
+// conn returns the connection to an address, which dials when it is first used.
+func (c *conns) conn(addr string) (*rpc.Conn, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	shared, own := connKey{addr: addr}, connKey{addr: addr, background: true}
-	if cc := c.mu.open[shared]; cc == nil || cc.GetState() != connectivity.Ready {
-		return c.getLocked(own)
-	}
-	if cc := c.mu.open[own]; cc != nil {
-		delete(c.mu.open, own)
-		_ = cc.Close() // fails only if closed already
-	}
-	return c.getLocked(shared)
-}
-
-func (c *conns) getLocked(key connKey) (grpc.ClientConnInterface, error) {
 	if c.mu.closed {
 		return nil, errors.New("the client is closed")
 	}
-	if cc := c.mu.open[key]; cc != nil {
-		return c.caller.ToAny(cc), nil
+	if cc := c.mu.open[addr]; cc != nil {
+		return cc, nil
 	}
-	newClient := rpc.NewClient
-	if key.background {
-		newClient = grpc.NewClient // ignores rpc.Tunnels, whose relays must be the connections that stay in use
-	}
-	cc, err := newClient(key.addr, c.dial...)
+	cc, err := rpc.NewClient(addr, c.dial...)
 	if err != nil {
-		return nil, fmt.Errorf("endpoint %q: %w", key.addr, err)
+		return nil, fmt.Errorf("endpoint %q: %w", addr, err)
 	}
-	c.mu.open[key] = rpc.NewConn(key.addr, cc)
-	return c.caller.ToAny(c.mu.open[key]), nil
+	c.mu.open[addr] = rpc.NewConn(addr, cc)
+	return c.mu.open[addr], nil
 }
 
 // Init creates a cluster from the nodes at the given addresses, and divides the key space at the user keys in splits. It is

@@ -14,9 +14,8 @@ import (
 // A Client follows the membership. While none of its endpoints responds, another member stands in for them. That applies only to calls
 // about the cluster, because a call about the responding node must not describe or change another one.
 
-// refreshMembers asks for the members over the connections that get returns, and chooses the stand-in. It reports whether a node has
-// responded.
-func (c *Client) refreshMembers(ctx context.Context, get func(addr string) (grpc.ClientConnInterface, error)) bool {
+// refreshMembers serves members.Follow, and chooses the stand-in.
+func (c *Client) refreshMembers(ctx context.Context) bool {
 	addrs, previous := slices.Clone(c.endpoints), c.conns.standIn.Load()
 	for _, m := range c.conns.members.All() {
 		switch {
@@ -27,7 +26,8 @@ func (c *Client) refreshMembers(ctx context.Context, get func(addr string) (grpc
 			addrs = append(addrs, m.Address)
 		}
 	}
-	changes, from := members.Ask(ctx, c.conns.members.Digest(), addrs, get)
+	asker := members.Asker{Conn: c.conns.conn, DialOptions: c.conns.dial, Caller: c.conns.caller}
+	changes, from := asker.Ask(ctx, c.conns.members.Digest(), addrs)
 	if changes == nil {
 		return false
 	}
@@ -51,7 +51,7 @@ func call[R any](ctx context.Context, c *Client, name string, p pace,
 	}
 	search, cancel := context.WithTimeout(ctx, findTime)
 	defer cancel()
-	c.refreshMembers(search, c.conns.get)
+	c.refreshMembers(search)
 	if next := c.withStandIn(); !slices.Contains(first.endpoints, next.endpoints[0]) {
 		return callEndpoints(ctx, next, name, p, do)
 	}

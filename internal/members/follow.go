@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -42,20 +43,23 @@ func Follow(first time.Duration, refresh func(context.Context) bool) (stop func(
 	}
 }
 
+// Asker asks the nodes of a client for the members.
+//
+// Its requests never dial the client's connections. After a failed dial, gRPC fails every call until its next attempt, so a dial that
+// the user has not asked for would fail their first call to a node that has returned. Unless a connection is ready, a request
+// therefore gets one of its own. Only a response makes the client's connection dial, which the later requests then share.
+type Asker struct {
+	Conn        func(addr string) (*rpc.Conn, error) // returns the client's connection
+	DialOptions []grpc.DialOption
+	Caller      *rpc.Caller
+}
+
 // Ask returns the changes since a digest from the first of the addresses that responds, and that address. It returns nil if none does.
-// It looks up the meta shard, for which a node of any release needs no other node.
-func Ask(ctx context.Context, known uint64, addrs []string, dial func(string) (grpc.ClientConnInterface, error)) (
-	changes *pb.MemberChanges, from string) {
+func (a Asker) Ask(ctx context.Context, known uint64, addrs []string) (changes *pb.MemberChanges, from string) {
 	const mostRefusals = 3
 	refusals := 0
 	hedge.Call(ctx, len(addrs), hedgeAfter, ctx.Done(), func(ctx context.Context, at int) (*pb.LookupResponse, error) {
-		cc, err := dial(addrs[at])
-		if err != nil {
-			return nil, err
-		}
-		ctx, cancel := context.WithTimeout(ctx, askTimeout)
-		defer cancel()
-		return pb.NewRouteServiceClient(cc).Lookup(ctx, &pb.LookupRequest{Key: base.SystemStart(), KnownMembers: &known})
+		return a.askAt(ctx, known, addrs[at])
 	}, func(at int, resp *pb.LookupResponse, err error) bool {
 		if err == nil {
 			changes, from = InLookup(resp), addrs[at]
@@ -68,4 +72,32 @@ func Ask(ctx context.Context, known uint64, addrs []string, dial func(string) (g
 		return denied || refusals == mostRefusals // the other nodes would do the same
 	})
 	return changes, from
+}
+
+func (a Asker) askAt(ctx context.Context, known uint64, addr string) (*pb.LookupResponse, error) {
+	shared, err := a.Conn(addr)
+	if err != nil {
+		return nil, err
+	}
+	if shared.GetState() == connectivity.Ready {
+		return a.lookUpMeta(ctx, known, shared)
+	}
+	own, err := grpc.NewClient(addr, a.DialOptions...) // rpc.NewClient would make it the relay of the client's tunnels
+	if err != nil {
+		return nil, err
+	}
+	defer own.Close()
+	resp, err := a.lookUpMeta(ctx, known, rpc.NewConn(addr, own))
+	if err == nil {
+		shared.Connect() // if it is idle
+		shared.Redial()  // if it has failed
+	}
+	return resp, err
+}
+
+// lookUpMeta looks up the meta shard, for which a node of any release needs no other node.
+func (a Asker) lookUpMeta(ctx context.Context, known uint64, cc *rpc.Conn) (*pb.LookupResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	return pb.NewRouteServiceClient(a.Caller.To(cc, 0)).Lookup(ctx, &pb.LookupRequest{Key: base.SystemStart(), KnownMembers: &known})
 }
