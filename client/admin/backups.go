@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -91,14 +92,18 @@ func (c *Client) ListBackups(ctx context.Context, url string) ([]*sharddv1.Backu
 // If progress is not nil, it is called with the partial result every few seconds.
 func (c *Client) VerifyBackup(ctx context.Context, url, id string, progress func(*sharddv1.VerifyBackupResponse),
 ) (*sharddv1.VerifyBackupResponse, error) {
-	var problems []string
+	var problems, warnings []string
 	for req := (&sharddv1.VerifyBackupRequest{Url: url, Id: id}); ; {
 		resp, err := askBackups(ctx, c, "verify backup", storage, backupClient.VerifyBackup, req)
 		if err != nil {
 			return nil, err
 		}
 		problems = append(problems, resp.Problems...)
-		if resp.Problems = problems; resp.NextFile >= resp.Backup.GetFiles() && resp.Archive.GetRound() == resp.Archive.GetLast() {
+		if resp.Warning != "" && !slices.Contains(warnings, resp.Warning) {
+			warnings = append(warnings, resp.Warning)
+		}
+		resp.Problems, resp.Warning = problems, strings.Join(warnings, "; ")
+		if resp.NextFile >= resp.Backup.GetFiles() && resp.Archive.GetRound() == resp.Archive.GetLast() {
 			return resp, nil
 		}
 		if req.Id, req.FirstFile, req.Archive = resp.Backup.Id, resp.NextFile, resp.Archive; progress != nil {

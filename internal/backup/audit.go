@@ -87,6 +87,7 @@ func (a *Auditor) Audit(ctx context.Context, s Storage, last uint64, current str
 	bases, err := Bases(ctx, s, a.Timeline)
 	bases = withBaseOf(newest, bases)
 	if err != nil || len(bases) == 0 {
+		f.Partial = true
 		return f, err
 	}
 	if err := a.checkParts(ctx, s, a.divide(bases, last, current), bases[0], last); err != nil {
@@ -97,6 +98,7 @@ func (a *Auditor) Audit(ctx context.Context, s Storage, last uint64, current str
 	}
 	bases = slices.DeleteFunc(withBaseOf(newest, bases), func(b Base) bool { return a.parts[partID{base: b.ID}] == nil })
 	if len(bases) == 0 {
+		f.Partial = true
 		return f, nil
 	}
 	var holes []hole

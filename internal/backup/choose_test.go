@@ -104,6 +104,65 @@ func TestNoWayToChooseGuessesTheCluster(t *testing.T) {
 	}
 }
 
+// Rule H11. The old cluster has restore points at the seconds 0, 10 and 20.
+func TestAClusterThatHasTakenALocationOverIsChosen(t *testing.T) {
+	for name, c := range map[string]struct {
+		init           int
+		backups        []int
+		refused, warns bool
+	}{
+		"the first backup after a rebuild":     {init: 25, backups: []int{30}, warns: true},
+		"later backups after a rebuild":        {init: 25, backups: []int{30, 40, 50}},
+		"the first backup of a former standby": {init: 5, backups: []int{30}, refused: true},
+		"its later backups":                    {init: 5, backups: []int{30, 40}},
+		"two clusters at the same time":        {init: 5, backups: []int{15, 30, 40}, refused: true},
+	} {
+		s, newest := writeArchive(t, t.TempDir(), 0, 10, 20), ""
+		for _, second := range c.backups {
+			at, origin := afterSeconds(second), Origin{InitMS: uint64(afterSeconds(c.init).UnixMilli())}
+			newest = NewID(at)
+			testutil.Must(t, WriteManifest(t.Context(), s, &Manifest{ID: newest, Moment: at, Cluster: "d", Origin: origin, Shards: []Shard{{}}}))
+		}
+		resp, err := Verify(t.Context(), s, &pb.VerifyBackupRequest{})
+		if (err != nil) != c.refused || err == nil && (resp.Backup.Id != newest || (resp.Warning != "") != c.warns) {
+			t.Errorf("%s: %v, %v", name, resp, err)
+		}
+		isOld := func(m *Manifest) bool { return m.Cluster == "c" }
+		if _, err := VerifyFor(t.Context(), s, &pb.VerifyBackupRequest{}, isOld); !errors.Is(err, ErrLocation) {
+			t.Errorf("%s, for the old cluster: %v", name, err)
+		}
+	}
+}
+
+func TestRestoresPassOverAClusterThatHadStopped(t *testing.T) {
+	s, ctx := writeArchive(t, t.TempDir(), 0, 10, 20), t.Context()
+	addTimeline(t, s, Lineage{Init: afterSeconds(50)})
+	origin := Origin{InitMS: uint64(afterSeconds(50).UnixMilli())}
+	base := testutil.Result(ReadManifest(ctx, s, ""))(t)
+	base.Origin = origin
+	testutil.Must(t, DeleteManifest(ctx, s, base.ID), WriteManifest(ctx, s, base))
+	if source, err := FindPoint(ctx, s, At{Time: afterSeconds(102)}, ""); err != nil || source.Last.Timeline != 2 {
+		t.Errorf("a time at which only the rebuilt cluster existed: %+v, %v", source, err)
+	}
+	for i := range comparedBackups {
+		at := afterSeconds(200 + i)
+		testutil.Must(t, WriteManifest(ctx, s, &Manifest{ID: NewID(at), Moment: at, Cluster: "c", Origin: origin, Shards: []Shard{{}}}))
+	}
+	testutil.Result(FindPoint(ctx, s, At{Timeline: 1}, ""))(t)
+	if _, _, err := FindBackup(ctx, s, "", notKnownEarlier); err != nil {
+		t.Errorf("the newest backup, long after the rebuild: %v", err)
+	}
+}
+
+func TestAnAuditOfNothingIsNotComplete(t *testing.T) {
+	s, first := openDir(t, t.TempDir()), &Round{Timeline: 1, Number: 1}
+	first.Close(archiveBegun, false)
+	testutil.Must(t, sealAndPublish(t, s, first))
+	if found := testutil.Result((&Auditor{Timeline: 1}).Audit(t.Context(), s, 1, ""))(t); !found.Partial {
+		t.Errorf("without a base, the audit has found %+v", found)
+	}
+}
+
 // Rule H10.
 func TestACopyNeitherReplacesARoundNorEndsATimeline(t *testing.T) {
 	s := writeArchive(t, t.TempDir(), 0, 10, 20)

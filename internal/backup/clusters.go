@@ -9,33 +9,100 @@ import (
 
 // Several clusters may have used one location: a test cluster with the settings of production, a cluster that was built again, or a
 // copy beside its original. That only one of them has what a request asks for does not make it the right one. So each choice for which
-// the caller has named neither a backup nor a timeline passes checkCluster (H11).
+// the caller has named neither a backup nor a timeline is compared with the other clusters (H11).
+//
+// Only clusters that have used the location at the same time compete. Suppose that A writes until Monday, and B is initialized on
+// Tuesday. Then B has taken A's place, and "the newest" means B. But if A also writes on Wednesday, the newest is a matter of chance.
 
 // otherCluster is a timeline or a backup that does not come from the chosen cluster.
 type otherCluster struct {
-	what  string
-	since time.Time // it is known to have had no data of its own before
+	what   string
+	backup *Manifest // for a timeline, one that its cluster could have made
+	since  time.Time // it is known to have had no data of its own before
+	until  time.Time // of its last data at the location
 }
 
-// checkCluster fails if the caller may mean another cluster than that of backup m. own is the timeline of m, or nil. asked is the time
-// to restore, or zero for the newest state. A cluster that began after that time cannot be meant, and only causes a note.
+// neighbours is a chosen backup, and what other clusters have at its location.
+type neighbours struct {
+	chosen string
+	others []otherCluster
+	// takeover is the time from which the location has been the chosen cluster's: that of its oldest recent backup. If isFirst, the
+	// chosen backup is that one and proves nothing, so the cluster's init counts.
+	takeover time.Time
+	isFirst  bool
+}
+
+// neighboursOf takes a backup with its timeline, which may be nil.
+func (c *chooser) neighboursOf(ctx context.Context, m *Manifest, own *History) (*neighbours, error) {
+	line := lineOf(own, c.histories)
+	n := &neighbours{chosen: describeBackup(m), others: c.otherTimelines(ctx, m, own, line)}
+	n.takeover, n.isFirst = time.UnixMilli(int64(m.Origin.InitMS)), true
+	if own != nil {
+		n.chosen = fmt.Sprintf("backup %s in timeline %s", m.ID, own)
+	}
+	for _, id := range c.recent {
+		if id == m.ID {
+			continue
+		}
+		isOwn, err := c.addBackup(ctx, n, id, m, func(h *History) bool { return h.sharesCluster(m, own, line) })
+		if err != nil {
+			return nil, err
+		}
+		if isOwn && n.isFirst && id < m.ID {
+			n.takeover, _ = ParseID(id) // it was listed as an id
+			n.isFirst = false
+		}
+	}
+	return n, nil
+}
+
+// addBackup reports whether a backup is from the cluster of m. If not, it becomes one of the others, unless its timeline stands for it or
+// it cannot be restored.
+func (c *chooser) addBackup(ctx context.Context, n *neighbours, id string, m *Manifest, isOwn func(*History) bool) (bool, error) {
+	if h := c.historyOf(id); h != nil {
+		return isOwn(h), nil
+	}
+	other, err := ReadListed(ctx, c.storage, id)
+	switch {
+	case isLost(err):
+		return false, nil
+	case err != nil:
+		return false, fmt.Errorf("find the cluster of backup %s: %w; try again, or give an ID", id, err)
+	case other.Cluster == m.Cluster && sameInit(m, other, notKnownEarlier):
+		return true, nil
+	}
+	n.others = append(n.others, otherCluster{describeBackup(other), other, time.UnixMilli(int64(other.Origin.InitMS)), other.Moment})
+	return false, nil
+}
+
+// check fails if the caller may mean another cluster. asked is the time to restore, or zero for the newest state. A cluster that began
+// after that time cannot be meant, and nor can one that had stopped before the takeover.
+func (n *neighbours) check(url string, asked time.Time) (notes []string, _ error) {
+	for _, other := range n.others {
+		switch {
+		case !asked.IsZero() && asked.Before(other.since):
+			notes = []string{"another cluster began after that time, and has written " + other.what}
+		case !other.until.Before(n.takeover):
+			return nil, n.errAmbiguous(url, other)
+		case n.isFirst:
+			notes = []string{"an earlier cluster has used this location, and has written " + other.what}
+		}
+	}
+	return notes, nil
+}
+
+func (n *neighbours) errAmbiguous(url string, other otherCluster) error {
+	return fmt.Errorf("%w: the choice is ambiguous, because different clusters have written %s and %s: "+
+		"add the ID of a backup from `shardctl backup list %s`", ErrLocation, n.chosen, other.what, url)
+}
+
+// checkCluster is neighbours.check for backup m. own is its timeline, or nil.
 func (c *chooser) checkCluster(ctx context.Context, m *Manifest, own *History, asked time.Time) (notes []string, _ error) {
-	backups, err := c.otherBackups(ctx, m)
+	n, err := c.neighboursOf(ctx, m, own)
 	if err != nil {
 		return nil, err
 	}
-	chosen := describeBackup(m)
-	if own != nil {
-		chosen = fmt.Sprintf("backup %s in timeline %s", m.ID, own)
-	}
-	for _, other := range append(c.otherTimelines(ctx, m, own), backups...) {
-		if asked.IsZero() || !asked.Before(other.since) {
-			return nil, fmt.Errorf("%w: the choice is ambiguous, because different clusters have written %s and %s: "+
-				"add the ID of a backup from `shardctl backup list %s`", ErrLocation, chosen, other.what, c.storage.URL())
-		}
-		notes = []string{"another cluster began after that time, and has written " + other.what}
-	}
-	return notes, nil
+	return n.check(c.storage.URL(), asked)
 }
 
 func notKnownEarlier(*Manifest) bool { return false }
@@ -45,13 +112,12 @@ func describeBackup(m *Manifest) string {
 }
 
 // otherTimelines leaves out those that cannot be restored.
-func (c *chooser) otherTimelines(ctx context.Context, m *Manifest, own *History) (others []otherCluster) {
-	line := lineOf(own, c.histories)
+func (c *chooser) otherTimelines(ctx context.Context, m *Manifest, own *History, line []*History) (others []otherCluster) {
 	for _, h := range c.histories {
 		if h.Newest == nil || h.sharesCluster(m, own, line) || !c.mayHaveBase(ctx, h) {
 			continue
 		}
-		other := otherCluster{"timeline " + h.String(), h.Init}
+		other := otherCluster{"timeline " + h.String(), h.firstBackup(), h.Init, h.Newest.Point().Time}
 		isCopy := own != nil && slices.ContainsFunc(h.Succeeds, func(p Predecessor) bool { return p.Timeline == own.Timeline })
 		if isCopy {
 			other.since = h.Newest.Begun
@@ -64,10 +130,15 @@ func (c *chooser) otherTimelines(ctx context.Context, m *Manifest, own *History)
 // sharesCluster reports whether one cluster has written h and a backup. Only the backup's timeline can tell a copy from its original.
 func (h *History) sharesCluster(m *Manifest, own *History, line []*History) bool {
 	if own == nil {
-		begun := &Manifest{Moment: h.Newest.Begun, Origin: Origin{InitMS: uint64(max(h.Init.UnixMilli(), 0))}}
-		return h.Newest.Cluster == m.Cluster && sameInit(m, begun, notKnownEarlier)
+		return h.Newest.Cluster == m.Cluster && sameInit(m, h.firstBackup(), notKnownEarlier)
 	}
 	return slices.Contains(line, h)
+}
+
+// firstBackup returns what a backup from the beginning of a timeline would say about its cluster.
+func (h *History) firstBackup() *Manifest {
+	r := h.Newest
+	return &Manifest{ID: NewID(r.Begun), Cluster: r.Cluster, Moment: r.Begun, Origin: Origin{InitMS: uint64(max(h.Init.UnixMilli(), 0))}}
 }
 
 // lineOf returns a timeline with its ancestors and descendants. Each timeline names only its latest ancestors.
@@ -90,23 +161,6 @@ func lineOf(own *History, all []*History) []*History {
 	return append(reach((*History).Follows), reach(precedes)...)
 }
 
-// otherBackups looks at the recent backups that belong to no timeline, and leaves out those that cannot be restored.
-func (c *chooser) otherBackups(ctx context.Context, m *Manifest) (others []otherCluster, _ error) {
-	for _, id := range c.recent {
-		if id == m.ID || c.historyOf(id) != nil {
-			continue
-		}
-		switch other, err := ReadListed(ctx, c.storage, id); {
-		case isLost(err):
-		case err != nil:
-			return nil, fmt.Errorf("find the cluster of backup %s: %w; try again, or give an ID", id, err)
-		case other.Cluster != m.Cluster || !sameInit(m, other, notKnownEarlier):
-			others = append(others, otherCluster{describeBackup(other), time.UnixMilli(int64(other.Origin.InitMS))})
-		}
-	}
-	return others, nil
-}
-
 // historyOf returns the readable timeline that has named a backup, or nil.
 func (c *chooser) historyOf(id string) *History {
 	for _, h := range c.histories {
@@ -117,16 +171,26 @@ func (c *chooser) historyOf(id string) *History {
 	return nil
 }
 
-// findToVerify returns the backup with an id, or the newest if id is empty and the location has only one cluster's.
-func findToVerify(ctx context.Context, s Storage, id string) (*Manifest, error) {
+// findToVerify returns the backup with an id. Without one it returns the newest, unless the caller may mean another cluster's. A cluster
+// that has backups at the location means its own.
+func findToVerify(ctx context.Context, s Storage, id string, isOwn func(*Manifest) bool) (_ *Manifest, notes []string, _ error) {
 	m, err := ReadManifest(ctx, s, id)
-	if err != nil || id != "" {
-		return m, err
+	if err != nil || id != "" || isOwn(m) {
+		return m, nil, err
 	}
 	c, err := newChooser(ctx, s)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	_, err = c.checkCluster(ctx, m, c.historyOf(m.ID), time.Time{})
-	return m, err
+	n, err := c.neighboursOf(ctx, m, c.historyOf(m.ID))
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, other := range n.others {
+		if isOwn(other.backup) {
+			return nil, nil, n.errAmbiguous(s.URL(), other)
+		}
+	}
+	notes, err = n.check(s.URL(), time.Time{})
+	return m, notes, err
 }

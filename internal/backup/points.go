@@ -302,8 +302,8 @@ func beginRounds(ctx context.Context, s Storage, m *Manifest, resp *pb.VerifyBac
 	// This is only a warning, because the backup may have been copied without its archive. Its start round may not be published yet.
 	reachesBackup := func(h *History) bool { return h.Timeline == m.Archive.Timeline && h.Last+1 >= m.Archive.Round }
 	if m.Archive.Timeline != 0 && !slices.ContainsFunc(histories, reachesBackup) {
-		resp.Warning = fmt.Sprintf("no later time can be restored, because timeline %s of the archive is gone, or ends before this backup",
-			m.Archive.Timeline)
+		AddWarning(resp, fmt.Sprintf("no later time can be restored, because timeline %s of the archive is gone, or ends before this backup",
+			m.Archive.Timeline))
 	}
 	return err
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"slices"
+	"strings"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -115,12 +116,18 @@ func ListManifests(ctx context.Context, s Storage) (list []*pb.BackupInfo, _ err
 
 // Verify checks files of a backup for some seconds, and after them the rounds of an archive that build on the backup.
 func Verify(ctx context.Context, s Storage, req *pb.VerifyBackupRequest) (*pb.VerifyBackupResponse, error) {
-	m, err := findToVerify(ctx, s, req.Id)
+	return VerifyFor(ctx, s, req, func(*Manifest) bool { return false })
+}
+
+// VerifyFor is Verify for a cluster, whose backups isOwn tells.
+func VerifyFor(ctx context.Context, s Storage, req *pb.VerifyBackupRequest, isOwn func(*Manifest) bool) (*pb.VerifyBackupResponse, error) {
+	m, notes, err := findToVerify(ctx, s, req.Id, isOwn)
 	if err != nil {
 		return nil, err
 	}
 	files, began := m.Files(), time.Now()
 	resp := &pb.VerifyBackupResponse{Backup: m.info(), NextFile: min(req.FirstFile, uint32(len(files))), Archive: req.Archive}
+	AddWarning(resp, notes...)
 	for _, f := range files[resp.NextFile:] {
 		if err := VerifyFile(ctx, WithKey(s, m.KeyID), f); errors.Is(err, ErrDamaged) {
 			resp.Problems = append(resp.Problems, err.Error())
@@ -135,4 +142,13 @@ func Verify(ctx context.Context, s Storage, req *pb.VerifyBackupRequest) (*pb.Ve
 		return resp, nil
 	}
 	return resp, verifyRounds(ctx, s, m, resp, began.Add(verifyTime))
+}
+
+// AddWarning adds to the warning of a response those texts that it lacks.
+func AddWarning(resp *pb.VerifyBackupResponse, texts ...string) {
+	for _, text := range texts {
+		if !strings.Contains(resp.Warning, text) {
+			resp.Warning = strings.TrimPrefix(resp.Warning+"; "+text, "; ")
+		}
+	}
 }

@@ -4,9 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"strings"
-
-	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
@@ -19,16 +16,12 @@ import (
 // VerifyBackup implements BackupService.
 func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest) (resp *pb.VerifyBackupResponse, err error) {
 	err = s.withStorage(req.Url, func(st backup.Storage) (err error) {
-		if req.Id == "" {
-			req = proto.CloneOf(req)
-			req.Id = s.newestIfOwn(ctx, st)
-		}
-		resp, err = backup.Verify(ctx, st, req)
+		resp, err = backup.VerifyFor(ctx, st, req, func(m *backup.Manifest) bool { return s.hasMade(ctx, m) })
 		if err != nil || resp.NextFile < resp.Backup.Files || resp.Archive.GetRound() != resp.Archive.GetLast() {
 			return err
 		}
 		if unseen := s.CheckNodes(ctx, req.Url, resp.Backup.Id); isFinal(unseen) {
-			addWarning(resp, "a restore in this cluster may fail: "+longjob.Text(unseen))
+			backup.AddWarning(resp, "a restore in this cluster may fail: "+longjob.Text(unseen))
 		}
 		if len(resp.Problems) > 0 {
 			return nil
@@ -38,28 +31,20 @@ func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest)
 	return resp, err
 }
 
-// newestIfOwn returns the id of the newest backup if it is known to be this cluster's. The caller then means no other cluster.
-func (s *Service) newestIfOwn(ctx context.Context, st backup.Storage) string {
-	m, err := backup.ReadManifest(ctx, st, "")
-	if err != nil || m.Cluster != s.cfg.Cluster.String() {
-		return ""
+// hasMade reports whether a backup is known to be this cluster's.
+func (s *Service) hasMade(ctx context.Context, m *backup.Manifest) bool {
+	if m.Cluster != s.cfg.Cluster.String() {
+		return false
 	}
 	created, err := s.clusterCreated(ctx)
-	if err != nil || !isMadeSince(m.ID, m.Origin.InitMS, created, s.time.read().Now) {
-		return ""
-	}
-	return m.ID
-}
-
-func addWarning(resp *pb.VerifyBackupResponse, text string) {
-	resp.Warning = strings.TrimPrefix(resp.Warning+"; "+text, "; ")
+	return err == nil && isMadeSince(m.ID, m.Origin.InitMS, created, s.time.read().Now)
 }
 
 // verifyTail finds an archive that ends earlier than the catalog says, or is gone. The destination alone cannot show that.
 func (s *Service) verifyTail(ctx context.Context, st backup.Storage, resp *pb.VerifyBackupResponse) error {
 	c, err := s.read(ctx)
 	if err != nil {
-		addWarning(resp, "the end of the archive was not compared with the cluster: "+longjob.Text(err))
+		backup.AddWarning(resp, "the end of the archive was not compared with the cluster: "+longjob.Text(err))
 		return nil
 	}
 	verified := resp.Archive.GetTimeline()
@@ -84,7 +69,7 @@ func (s *Service) verifyTail(ctx context.Context, st backup.Storage, resp *pb.Ve
 		resp.Problems = append(resp.Problems, loss)
 		resp.Archive = cmp.Or(resp.Archive, &pb.VerifiedRounds{Timeline: a.Timeline})
 	case loss != "" || a.Loss != "":
-		addWarning(resp, "other times of the archive cannot be restored: "+cmp.Or(loss, a.Loss))
+		backup.AddWarning(resp, "other times of the archive cannot be restored: "+cmp.Or(loss, a.Loss))
 	}
 	return err
 }

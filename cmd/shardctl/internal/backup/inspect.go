@@ -109,7 +109,7 @@ func (d directReader) VerifyBackup(ctx context.Context, url, id string, progress
 				return err
 			}
 			all.Backup, all.NextFile, all.Archive, all.Problems = some.Backup, some.NextFile, some.Archive, append(all.Problems, some.Problems...)
-			all.Warning = some.Warning
+			backup.AddWarning(all, some.Warning)
 			progress(all)
 		}
 		return nil
