@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"slices"
@@ -151,8 +152,34 @@ func (p *pruner) read(ctx context.Context) (err error) {
 	if p.backups, err = backup.ListManifests(ctx, p.storage); err != nil {
 		return err
 	}
+	if err := p.confirmTimelines(ctx); err != nil {
+		return err
+	}
 	p.later, err = p.fence(ctx)
 	return err
+}
+
+// confirmTimelines fails if an old timeline has bases that were not seen before the backups were listed (B5). A location that looks
+// empty for a moment would otherwise take from those backups the protection of their timeline (H13).
+func (p *pruner) confirmTimelines(ctx context.Context) error {
+	timelines, err := backup.Timelines(ctx, p.storage)
+	if err != nil {
+		return err
+	}
+	for _, t := range timelines {
+		hasBases := func(h *backup.History) bool { return h.Timeline == t && len(h.Bases) > 0 }
+		if uint64(t) == p.catalog.Archive.GetTimeline() || slices.ContainsFunc(p.histories, hasBases) {
+			continue
+		}
+		bases, err := backup.Bases(ctx, p.storage, t)
+		if err != nil {
+			return err
+		}
+		if len(bases) > 0 {
+			return fmt.Errorf("%s did not list the backups of timeline %s a moment ago", p.storage.URL(), t)
+		}
+	}
+	return nil
 }
 
 func (p *pruner) isCurrent(h *backup.History) bool {
@@ -219,6 +246,18 @@ func (p *pruner) isContinued(h *backup.History, sc *pb.BackupSchedule) bool {
 	return (h.Ended != "" || isLeftover) && h.Newest.Schedule == sc.Name && spanOf(sc.Spec).Covers(h.Newest.Span)
 }
 
+// wasMadeToStay reports whether a release before 0.5.0 has made the last backup of a timeline. Those promised that later backups would
+// not push it out, so an upgrade must not delete it. Their manifests name no archive.
+func (p *pruner) wasMadeToStay(ctx context.Context, h *backup.History) (bool, error) {
+	for _, b := range slices.Backward(p.backups) {
+		if h.HasBase(b.Id) && b.Error == "" {
+			m, err := backup.ReadListed(ctx, p.storage, b.Id)
+			return err == nil && m.Archive == backup.ArchiveStart{}, err
+		}
+	}
+	return false, nil
+}
+
 // retain applies the limits of a job's schedule to the backups up to that job.
 func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
 	if err := p.survey(ctx); err != nil {
@@ -262,8 +301,14 @@ func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
 	var current *backup.History
 	for _, h := range p.histories {
 		if p.isContinued(h, sc) {
-			continued = append(continued, h)
-			continue
+			kept, err := p.wasMadeToStay(ctx, h)
+			if err != nil {
+				return err
+			}
+			if !kept {
+				continued = append(continued, h)
+				continue
+			}
 		}
 		isManaged := p.isManaged(h) && h.Newest.Schedule == sc.Name && h.Newest.Equal(spanOf(sc.Spec))
 		if isManaged {
@@ -351,6 +396,14 @@ func (p *pruner) prune(ctx context.Context, histories []*backup.History) error {
 		return slices.ContainsFunc(p.backups, func(b *pb.BackupInfo) bool { return b.Id == id })
 	}
 	for _, h := range histories {
+		for _, b := range h.Bases {
+			if exists(b.ID) {
+				continue
+			}
+			if err := p.confirmDeleted(ctx, b.ID); err != nil {
+				return err
+			}
+		}
 		var keepAfter uint64
 		if p.isCurrent(h) {
 			keepAfter = p.catalog.nextBaseStart()
@@ -360,6 +413,18 @@ func (p *pruner) prune(ctx context.Context, histories []*backup.History) error {
 		}
 	}
 	return nil
+}
+
+// confirmDeleted fails if a base exists although the listing has lacked it (B5). An empty listing would otherwise cost all rounds.
+func (p *pruner) confirmDeleted(ctx context.Context, id string) error {
+	_, err := backup.ReadListed(ctx, p.storage, id)
+	switch {
+	case errors.Is(err, fs.ErrNotExist), errors.Is(err, backup.ErrDamaged), errors.Is(err, backup.ErrLocation): // see expiredOf
+		return nil
+	case err != nil:
+		return err
+	}
+	return fmt.Errorf("%s did not list backup %s a moment ago", p.storage.URL(), id)
 }
 
 // nextBaseStart returns the lowest start round that a base of the archive may have which no round has named yet.
