@@ -59,8 +59,8 @@ func (n *Node) addHealthChecks() {
 	add("access", health.Finding, ofMember(func(*member) result { return health.Access(n.auth.Version()) }))
 	add("admission", health.Finding, ofMember(func(m *member) result { return health.Admission(m.self, m.store.Admission()) }))
 	add("log", health.Finding, ofMember(func(*member) result { return health.WriteAheadLog(n.eng.WALStatus(), !s.NoOverlap) }))
-	add("backups", health.Finding, ofMember(func(m *member) result { return health.OnlyIfFailed(m.backups.Trouble()) }))
-	add("standby", health.Finding, ofMember(func(m *member) result { return health.OnlyIfFailed(m.restores.Trouble()) }))
+	add("backups", health.Finding, ofMember(func(m *member) result { return health.FailOrWarn(m.backups.Trouble(), m.backups.Warning()) }))
+	add("standby", health.Finding, ofMember(func(m *member) result { return health.FailOrWarn(m.restores.Trouble(), m.restores.Warning()) }))
 	add("reaches others", health.Metric, ofMember(func(m *member) result {
 		return health.ReachesOthers(m.reachability.ReachesOthers())
 	}))

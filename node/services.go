@@ -7,6 +7,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/backups"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
@@ -49,7 +51,10 @@ func newBackups(m *member) *backups.Service {
 		Views: m.views, Describe: m.views.Describe, Shards: m.views.Shards, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
 		Leads: m.leadsMeta, LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
 
-		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Standby,
+		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Status,
+		NeededVersion: func(ctx context.Context, span wire.Span) (clusterversion.Version, error) {
+			return m.keyspaceManager().NeededVersion(ctx, span) // the keyspaces are created after the backups
+		},
 		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
 		Governor: m.n.governor, Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
 	})
@@ -69,7 +74,7 @@ func newRestores(m *member) *restore.Service {
 		Storage: n.cfg.Settings.Backup, Nodes: c.Nodes, Peers: m.peers.IDs, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader,
 		Rules: c.Rules, RulesAfter: c.RulesAfter, Split: c.Split, Scatter: c.Scatter,
 		OnPromoted: func(state *pb.ReplayState) { m.addEvent(eventlog.Promoted(state)) },
-		CheckNodes: m.backups.CheckNodes, Keyspaces: keyspaces, Admin: &m.admin, CheckAccess: n.auth.CheckRestored,
+		CheckNodes: m.backups.CheckNodes, Keyspaces: keyspaces, Obstacle: keyspaces.Obstacle, Admin: &m.admin, CheckAccess: n.auth.CheckRestored,
 		Replace: func(ctx context.Context, name string, head []byte) (restore.Replacement, error) {
 			return keyspaces.BeginReplacement(ctx, name, head)
 		},

@@ -64,6 +64,8 @@ type archiver struct {
 	closedAt  time.Duration           // boot time of the last restore point
 	currentAt time.Time               // the last time at which the last restore point was known to be up to date
 	holeSince time.Duration           // boot time since which changes are missing; 0 if none are
+
+	versionOf, versionAt time.Duration // the closedAt that checkVersion has last looked at, and when it may look again
 }
 
 // runArchive coordinates the archive whenever this node leads the meta shard. On every node it ends a recording that is not needed.
@@ -132,6 +134,7 @@ func (a *archiver) step(ctx context.Context) time.Duration {
 		return 0
 	default:
 		r.report(ctx, nil)
+		r.checkVersion(ctx)
 	}
 	return interval
 }
@@ -381,6 +384,9 @@ func explainArchive(a *pb.ArchiveState) {
 	}
 	if a.AuditError != "" {
 		a.Warnings = append(a.Warnings, "cannot check that the destination has the archive: "+a.AuditError)
+	}
+	if outgrowsStandbys(a) {
+		a.Warnings = append(a.Warnings, describeOlderStandbys(a))
 	}
 	a.Warnings = append(a.Warnings, a.NodeErrors...)
 	for _, node := range a.SilentNodes {

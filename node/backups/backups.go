@@ -16,6 +16,7 @@
 //	archive.go    the timeline of a continuous schedule, on the meta shard's leader (docs/design/archive.md)
 //	timeline.go   when a timeline ends, and how a cluster finds out that it is a copy
 //	audit.go      how the catalog is compared with the destination
+//	standbys.go   whether standbys of an older release could take over
 //	shippers.go   which nodes a round avoids
 //	round.go      how a round brings the archive up to a cut
 //	ship.go       how a node writes its changes to the archive
@@ -105,7 +106,9 @@ type Config struct {
 	Transfer func(context.Context, base.ShardID, base.StoreID) (term uint64, _ error)
 	// ArchiveInterval is the time between two restore points. 0 means 5 s.
 	ArchiveInterval time.Duration
-	// Standby is restore.Standby. If it is nil, BackupStatus shows no standby.
+	// NeededVersion returns the lowest cluster version that can serve the rows of a span. If it is nil, any version can.
+	NeededVersion func(context.Context, wire.Span) (clusterversion.Version, error)
+	// Standby is restore.Status. If it is nil, BackupStatus shows no standby.
 	Standby func(context.Context, placement.KV) (*pb.ReplayState, error)
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID

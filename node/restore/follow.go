@@ -17,6 +17,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/longjob"
@@ -29,6 +30,7 @@ import (
 //	Review  it lists the archive, to find a lost round, an end or a successor: at first, after a query, if no round comes, and to promote
 //	Verify  it reads all files up to a later point, and keeps up to twice stepBytes in memory (H14)
 //	Replay  replay.go
+//	Check   at a restore point, it finds out whether a promotion could activate the keyspaces
 //
 // After a crash in Replay, the next leader first finishes that step.
 
@@ -45,6 +47,8 @@ const (
 	stepRounds = 256
 	// maxLooks is how many indexes are read one by one, before a listing is the quicker way to the newest.
 	maxLooks = 8
+	// checkPauses is how many times as long as the step Check has taken the standby goes without it, because it reads every keyspace.
+	checkPauses = 10
 )
 
 // Follow runs the cluster's standby whenever this node leads the meta shard, until ctx ends.
@@ -149,6 +153,15 @@ type follower struct {
 	pointAt, queryAt, reviewAt time.Duration
 	reviewPause                time.Duration
 	queried                    uint64 // the last round for which a query was found
+
+	checked checkedState
+	checkAt time.Duration
+}
+
+// checkedState is what the result of the step Check depends on.
+type checkedState struct {
+	cut     uint64
+	version clusterversion.Version
 }
 
 func (f *follower) run(ctx context.Context) error {
@@ -170,6 +183,9 @@ func (f *follower) run(ctx context.Context) error {
 		}
 		if err := f.record(ctx, asked, failure); err != nil || f.unsure {
 			return errors.Join(failure, err)
+		}
+		if err := f.checkPromotion(ctx); err != nil {
+			return err
 		}
 		pause := followInterval
 		if failure != nil {
@@ -212,6 +228,32 @@ func (f *follower) record(ctx context.Context, asked bool, failure error) error 
 			f.noteProgress(state, "called off the promotion")
 		}
 	})
+}
+
+// checkPromotion is the step Check. Nothing else writes the rows meanwhile, so it sees a state of the source.
+func (f *follower) checkPromotion(ctx context.Context) error {
+	now, began := checkedState{f.state.Cut, f.cfg.Gate.Active()}, f.cfg.Clock.Boot()
+	isDue := now != f.checked && began >= f.checkAt
+	if !isDue || f.cfg.Obstacle == nil || f.state.Promote || !isConsistent(f.state) {
+		return nil
+	}
+	checking, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	var obstacle string
+	err := f.retry(checking, func() (err error) {
+		obstacle, err = f.cfg.Obstacle(checking, targetOf(f.state))
+		return err
+	})
+	took := f.cfg.Clock.Boot() - began
+	if err == nil {
+		f.checked, f.checkAt = now, began+checkPauses*took
+	} else {
+		obstacle, f.checkAt = "its keyspaces cannot be read: "+longjob.Text(err), began+took+failurePause
+	}
+	if obstacle == f.state.Obstacle {
+		return nil
+	}
+	return f.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Obstacle = obstacle })
 }
 
 func (f *follower) close() {

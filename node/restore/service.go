@@ -83,6 +83,8 @@ type Config struct {
 	// access document in force, and otherwise returns the version of the present one. Rules must see what Admin has just applied.
 	Admin       Admin
 	CheckAccess func(ctx context.Context, yaml string) (version uint64, err error)
+	// Obstacle says why the keyspaces in a span could not be activated, or returns "". If it is nil, a standby does not check that.
+	Obstacle func(context.Context, wire.Span) (string, error)
 	// OnPromoted is called on the node that has promoted the standby. It may be nil.
 	OnPromoted func(*pb.ReplayState)
 	// Activate makes a restored keyspace serve requests. It is used only if Keyspaces is nil.

@@ -298,7 +298,7 @@ func (r *replayer) promote(ctx context.Context) error {
 		if state.Phase != promoting { // a new attempt must not hide the error of the last
 			state.Error = ""
 		}
-		state.Phase, state.Epoch = promoting, epoch+1
+		state.Phase, state.Epoch, state.Obstacle = promoting, epoch+1, ""
 		r.noteProgress(state, "began to open the keys")
 	}); err != nil {
 		return err
@@ -429,7 +429,7 @@ func (s *Service) show(state *pb.ReplayState) {
 	switch {
 	case !isStandby(state):
 		s.standbyFailing.Reset()
-	case state.Error == "":
+	case state.Error == "" && obstacleOf(state) == "":
 		s.standbyFailing.WithLabelValues().Set(0)
 	default:
 		s.standbyFailing.WithLabelValues().Set(1)
@@ -452,5 +452,33 @@ func (s *Service) Trouble() error {
 	} else if state.Error != "" {
 		return errors.New("the standby does not advance: see `shardctl backup status`")
 	}
+	if obstacle := obstacleOf(state); obstacle != "" {
+		return errors.New(obstacle)
+	}
 	return nil
+}
+
+// Warning returns why a standby without Trouble cannot take over yet, or "".
+func (s *Service) Warning() string {
+	if state := s.shown.Load(); isStandby(state) && state.Phase != promoting && state.Cut == 0 {
+		return "the standby has not reached a restore point yet: see `shardctl backup status`"
+	}
+	return ""
+}
+
+// obstacleOf also looks at the phase, because an older release promotes a standby without clearing the obstacle.
+func obstacleOf(state *pb.ReplayState) string {
+	if state.GetPhase() != following || state.Obstacle == "" {
+		return ""
+	}
+	return "the standby could not take over: " + state.Obstacle
+}
+
+// Status is Standby for an operator. Its error includes the obstacle, so that every release of shardctl shows that.
+func Status(ctx context.Context, meta placement.KV) (*pb.ReplayState, error) {
+	state, err := Standby(ctx, meta)
+	if obstacle := obstacleOf(state); obstacle != "" {
+		state.Error = strings.TrimPrefix(state.Error+"; "+obstacle, "; ")
+	}
+	return state, err
 }

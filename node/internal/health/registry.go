@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // Scope says where the result of a check appears. Scopes can be combined with |.
@@ -65,12 +66,15 @@ func FromError(err error) Result {
 	return Pass("ok")
 }
 
-// OnlyIfFailed is FromError for a check that is left out while it passes.
-func OnlyIfFailed(err error) Result {
-	if err == nil {
-		return Result{}
+// FailOrWarn is FromError for a check that is left out while it has neither an error nor a warning.
+func FailOrWarn(err error, warning string) Result {
+	switch {
+	case err != nil:
+		return FromError(err)
+	case warning != "":
+		return Pass("%s%s", verdict.WarningPrefix, warning)
 	}
-	return FromError(err)
+	return Result{}
 }
 
 func (r Result) named(name string) *pb.HealthCheck {

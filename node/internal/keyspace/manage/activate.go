@@ -41,19 +41,11 @@ func (s *Manager) Activate(ctx context.Context, name string) error {
 // checkAndActivate is Activate with the option to repair. Its result does not describe the keyspace.
 func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool) (*pb.ActivateKeyspaceResponse, error) {
 	k, err := s.cfg.Catalog.Locate(ctx, name)
-	switch state := k.Head.State; {
-	case err != nil || state == rows.Active && !repair && !k.Catalog.Damaged:
+	if err != nil || k.Head.State == rows.Active && !repair && !k.Catalog.Damaged {
 		return &pb.ActivateKeyspaceResponse{}, err
-	case state == rows.Loading, state == rows.Creating, state == rows.Incomplete && !repair, k.Several, k.Empty:
-		return nil, k.ErrInactive()
 	}
-	if err := requireVersionFor(k.Head.Requests, s.cfg.Gate); err != nil { // the rows may come from a backup of another cluster
+	if err := s.mayActivate(&k, repair); err != nil {
 		return nil, err
-	}
-	if k.Head.Users.Version != 0 {
-		if err := users.RequireVersion(s.cfg.Gate); err != nil {
-			return nil, err
-		}
 	}
 	report, err := s.check(ctx, k.Rows)
 	if err != nil {
@@ -87,6 +79,19 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 	}
 	resp.Activated = err == nil
 	return resp, err
+}
+
+// mayActivate is the part of the step Check that needs only the head.
+func (s *Manager) mayActivate(k *catalog.Location, repair bool) error {
+	state, needed := k.Head.State, k.Head.MinVersion()
+	switch {
+	case state == rows.Loading, state == rows.Creating, state == rows.Incomplete && !repair, k.Several, k.Empty:
+		return k.ErrInactive()
+	case !s.cfg.Gate.Allows(needed): // the rows may come from another cluster
+		return status.Errorf(codes.FailedPrecondition, "keyspace %s needs cluster version %s, but the cluster is at version %s: "+
+			"upgrade all nodes, and see `shardctl upgrade status`", k.Name, needed, s.cfg.Gate.Active())
+	}
+	return nil
 }
 
 // settleLog gives the shards of an inactive keyspace the writes of its log.

@@ -166,7 +166,8 @@ func (s *Manager) List(ctx context.Context) ([]catalog.Info, error) {
 	return s.list(ctx, func(string) bool { return true })
 }
 
-func (s *Manager) list(ctx context.Context, wanted func(name string) bool) ([]catalog.Info, error) {
+// names returns the wanted names that may be those of keyspaces, in order.
+func (s *Manager) names(ctx context.Context, wanted func(name string) bool) ([]string, error) {
 	names, err := s.cfg.Catalog.Children(ctx, []byte(base.KeyspaceRoot))
 	if err != nil || len(names) == 0 {
 		return nil, err
@@ -177,7 +178,14 @@ func (s *Manager) list(ctx context.Context, wanted func(name string) bool) ([]ca
 	}
 	names = slices.DeleteFunc(append(names, listed...), func(name string) bool { return base.CheckKeyspaceName(name) != nil || !wanted(name) })
 	slices.Sort(names)
-	names = slices.Compact(names)
+	return slices.Compact(names), nil
+}
+
+func (s *Manager) list(ctx context.Context, wanted func(name string) bool) ([]catalog.Info, error) {
+	names, err := s.names(ctx, wanted)
+	if err != nil || len(names) == 0 {
+		return nil, err
+	}
 	all := make([]catalog.Info, len(names))
 	var calls errgroup.Group
 	calls.SetLimit(concurrentDescriptions)

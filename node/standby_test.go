@@ -1,0 +1,199 @@
+package node
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/placement"
+)
+
+// startAtVersion starts a cluster of one node that supports no later version until it is upgraded.
+func (c archiveCluster) startAtVersion(t *testing.T, name string, v clusterversion.Version) archiveCluster {
+	p := newProc(t, name)
+	p.made = func(n *Node) { n.versions.Supported.Greatest = v }
+	p.tune = func(cfg *Config) {
+		cfg.Settings.Backup, cfg.Settings.ArchiveInterval, cfg.Settings.UpgradeSettle = c.access, time.Second, time.Second
+	}
+	initAll(t, p.start(), []*proc{p}, 1)
+	settled(t, p, 1)
+	return c.connect(t, []*proc{p})
+}
+
+func (c archiveCluster) upgrade() {
+	c.procs[0].upgrade()
+	reached(c.t, c.procs, clusterversion.Latest)
+}
+
+// archiveKeyspace creates testKeyspace, and archives all keys.
+func (c archiveCluster) archiveKeyspace() *pb.BackupSchedule {
+	c.check(c.procs[0].member().keyspaceManager().Create(testContext(c.t), testKeyspace, catalog.Limits{}))
+	schedule := continuousSchedule()
+	schedule.Spec.StartKey, schedule.Spec.EndKey = nil, nil
+	c.startArchive(schedule)
+	return schedule
+}
+
+// giveKeyspaceALog makes the archived rows need cluster version 6.
+func (c archiveCluster) giveKeyspaceALog() {
+	p := c.procs[0]
+	splitAt(c.t, c.procs, []uint64{101}, string(p.locateKeyspace().Rows.Key(rows.TableVersions, 0)[1:]))
+	p.putInKeyspace("a")
+	p.awaitLog(true)
+	c.awaitPoint()
+}
+
+// awaitFinding waits until the text of a health check contains want. It begins with "ok " or "failed ", or is "absent".
+func (c archiveCluster) awaitFinding(name, want string) {
+	c.t.Helper()
+	eventually(c.t, "the check "+name, func(ctx context.Context) error {
+		health, err := c.admin.Findings(ctx)
+		got := "absent"
+		for _, check := range health.GetFindings() {
+			if check.Name == name {
+				got = map[bool]string{true: "ok ", false: "failed "}[check.Ok] + check.Detail
+			}
+		}
+		if err == nil && !strings.Contains(got, want) {
+			err = fmt.Errorf("got %q, want %q", got, want)
+		}
+		return err
+	})
+}
+
+func TestASourceAndItsOlderStandbySayThatItCouldNotTakeOver(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		source, standby := storage.startAtVersion(t, "p", clusterversion.V5), storage.startAtVersion(t, "s", clusterversion.V5)
+		schedule := source.archiveKeyspace()
+		testutil.Result(standby.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, Follow: true}, nil))(t)
+		source.upgrade()
+		source.awaitPoint()
+		source.awaitStatus("rows that version 5 can serve", func(s *pb.BackupCatalog) bool { return s.Archive.NeededVersion != 0 })
+		source.awaitFinding("backups", "absent")
+		standby.awaitFinding("standby", "absent")
+		source.startArchive(schedule) // that accepts nothing in advance
+
+		source.giveKeyspaceALog()
+		source.awaitFinding("backups", "ok warning: the archive has keyspaces that need cluster version 6")
+		source.awaitStatus("the warning", func(s *pb.BackupCatalog) bool { return len(s.Archive.Warnings) == 1 })
+		standby.awaitFinding("standby", "failed the standby could not take over: keyspace test needs cluster version 6")
+		standby.awaitStatus("the error", func(s *pb.BackupCatalog) bool { return strings.Contains(s.Standby.Error, "cluster version 6") })
+
+		standby.upgrade()
+		standby.awaitFinding("standby", "absent")
+		source.startArchive(schedule)
+		source.awaitFinding("backups", "absent")
+		if promoted := testutil.Result(standby.admin.Promote(testContext(t), false))(t); promoted.Keyspaces[0].Problem != "" {
+			t.Errorf("promoted %v", promoted)
+		}
+	})
+}
+
+func TestASourceWarnsOnlyIfItsVersionHasRisenDuringTheTimeline(t *testing.T) {
+	for name, c := range map[string]struct {
+		begunAt clusterversion.Version
+		want    string
+	}{
+		"upgraded":       {clusterversion.V5, "ok warning: "},
+		"never upgraded": {clusterversion.V6, "absent"},
+	} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			source := newArchiveStorage(t).startAtVersion(t, "p", c.begunAt)
+			source.archiveKeyspace()
+			source.upgrade()
+			editRecord(source, placement.BackupsKey(), new(pb.BackupCatalog), func(s *pb.BackupCatalog) {
+				s.Archive.StandbyVersion = 0 // as 0.5.0 leaves it
+			})
+			source.giveKeyspaceALog()
+			source.awaitStatus("the standbys' version", func(s *pb.BackupCatalog) bool { return s.Archive.StandbyVersion == uint32(c.begunAt) })
+			source.awaitFinding("backups", c.want)
+		})
+	}
+}
+
+func TestAStandbySaysWhatElseWouldKeepItFromTakingOver(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		source, standby := storage.startCluster(t, "p", 1, 1, nil), storage.startCluster(t, "s", 1, 1, nil)
+		source.archiveKeyspace()
+		testutil.Result(standby.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, Follow: true}, nil))(t)
+		m, k := source.procs[0].member(), source.procs[0].locateKeyspace()
+
+		m.keyspaces.Catalog().NoteDamage(testContext(t), k.Catalog, true)
+		standby.awaitFinding("standby", "failed the standby could not take over: keyspace test is unfinished or damaged")
+
+		laterLayout := wire.Sub{Code: wire.OpPut, Key: k.Rows.HeadKey(), Value: binary.AppendVarint(nil, 99)}
+		source.check(cluster.MetaKV{Router: m.router}.Apply(testContext(t), []wire.Sub{laterLayout}))
+		standby.awaitFinding("standby", "failed the standby could not take over: keyspace test cannot be read: the keyspace has layout 99")
+
+		editRecord(standby, placement.StandbyKey(), new(pb.ReplayState), func(s *pb.ReplayState) {
+			*s = pb.ReplayState{Phase: pb.StandbyPhase_STANDBY_PHASE_SEEDING, Url: s3URL}
+		})
+		standby.awaitFinding("standby", "ok warning: the standby has not reached a restore point")
+	})
+}
+
+func TestAnUpgradeExpiresNoTimelineThatWasMadeToStay(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, sc := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil), continuousSchedule()
+		old, storage := c.startArchive(sc), c.storage()
+		m := testutil.Result(backup.ReadManifest(t.Context(), storage, old.Base))(t)
+		m.Archive = backup.ArchiveStart{} // as 0.4.0 writes it
+		testutil.Must(t, backup.DeleteManifest(t.Context(), storage, m.ID), backup.WriteManifest(t.Context(), storage, m))
+		sc.Cron, sc.Continuous = "@every 20s", false
+		testutil.Result(c.admin.SetBackupSchedule(testContext(t), sc))(t)
+		time.Sleep(65 * time.Second)
+		if left := c.objects("/manifest"); len(left) != 1+int(sc.Keep) {
+			t.Errorf("the manifests are %q", left)
+		}
+		c.wantRestored(backup.Timeline(old.Timeline).String(), "r/", c.scan("k"))
+	})
+}
+
+// Rule B5. The location looks empty for both listings of a folder, and then comes back.
+func TestRetentionBelievesNoEmptyListing(t *testing.T) {
+	for name, folder := range map[string]string{"of backups": "", "of timelines": "archive/"} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			c, sc := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil), continuousSchedule()
+			c.startArchive(sc)
+			sc.Spec.EndKey = []byte("k5") // the first timeline stays, because it has more keys
+			c.startArchive(sc)
+			if folder != "" { // only then would the backup of the first timeline count with the later ones
+				sc.Spec.EndKey, sc.Continuous = []byte("l"), false
+				editRecord(c, placement.BackupsKey(), new(pb.BackupCatalog), func(s *pb.BackupCatalog) { s.PastTimelines = nil })
+				testutil.Result(c.admin.SetBackupSchedule(testContext(t), sc))(t)
+			}
+			time.Sleep(20 * time.Second)
+			before, lies := slices.Concat(c.objects("/bases/"), c.objects("/manifest")), 2
+			c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, _ string) bool {
+				_, listed, _ := strings.Cut(r.URL.Query().Get("prefix"), "/")
+				if !r.URL.Query().Has("list-type") || listed != folder || lies == 0 {
+					return false
+				}
+				lies--
+				fmt.Fprint(w, "<ListBucketResult/>")
+				return true
+			})
+			editRecord(c, placement.BackupsKey(), new(pb.BackupCatalog), func(s *pb.BackupCatalog) { s.Schedules[0].Keep = 1 })
+			time.Sleep(20 * time.Second)
+			c.s3.SetHook(nil)
+			if after := slices.Concat(c.objects("/bases/"), c.objects("/manifest")); lies > 0 || !slices.Equal(before, after) {
+				t.Errorf("with %d empty listings to go, %q have become %q", lies, before, after)
+			}
+		})
+	}
+}
