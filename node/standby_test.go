@@ -139,6 +139,7 @@ func TestAStandbySaysWhatElseWouldKeepItFromTakingOver(t *testing.T) {
 		laterLayout := wire.Sub{Code: wire.OpPut, Key: k.Rows.HeadKey(), Value: binary.AppendVarint(nil, 99)}
 		source.check(cluster.MetaKV{Router: m.router}.Apply(testContext(t), []wire.Sub{laterLayout}))
 		standby.awaitFinding("standby", "failed the standby could not take over: keyspace test cannot be read: the keyspace has layout 99")
+		standby.awaitFinding("keyspaces", "failed some keyspaces cannot be read")
 
 		editRecord(standby, placement.StandbyKey(), new(pb.ReplayState), func(s *pb.ReplayState) {
 			*s = pb.ReplayState{Phase: pb.StandbyPhase_STANDBY_PHASE_SEEDING, Url: s3URL}

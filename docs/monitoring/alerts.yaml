@@ -216,7 +216,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The archive has lost a file, a node cannot use it, or the standby does not advance"
+          summary: "The archive has lost a file, a node cannot use it, or the standby does not advance or could not take over"
           description: "A restore or a failover may lack writes. `shardctl backup status` says why."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddarchivefailing
 

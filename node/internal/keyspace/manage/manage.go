@@ -224,7 +224,8 @@ func (s *Manager) Findings(ctx context.Context) (findings []*pb.HealthCheck) {
 		}
 	}
 	switch {
-	case err != nil && len(all) > 0: // otherwise there may be no keyspaces, and the checks of the shards name the cause
+	case err != nil && len(all) > 0, // otherwise there may be no keyspaces, and the checks of the shards name the cause
+		status.Code(err) == codes.FailedPrecondition: // a head has the layout of a later release
 		add(false, "some keyspaces cannot be read: see `shardctl keyspace list`")
 	case len(findings) == 0 && len(all) > 0:
 		add(true, fmt.Sprintf("%d of %[1]d active and below their quota", len(all)))
