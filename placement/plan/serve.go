@@ -117,8 +117,12 @@ func (r *round) repair(sh *Shard, tr *trace) {
 		r.trim(sh, tr)
 		return
 	}
+	c.extra = from == nil && !c.learner
 	floor := r.floor(c)
-	if r.repairWithOwnStores(c, floor) {
+	if r.repairWithOwnStores(c, floor, tr) {
+		return
+	}
+	if c.extra && floor == nil && r.dropEvenVoter(sh) {
 		return
 	}
 	// The leader sends the data. With copysets, two stores lead all shards of a lost store. A longer queue there would not
@@ -145,6 +149,9 @@ func (r *round) repair(sh *Shard, tr *trace) {
 		}
 		return
 	}
+	if r.awaitsPair(c, to, tr) {
+		return
+	}
 	op := Operator{Kind: OpAdd, Shard: sh.ID, To: to.ID, Learner: c.learner, Priority: priority(sh),
 		Reason: "the shard has too few replicas"}
 	if from != nil {
@@ -162,9 +169,12 @@ func (f Fit) lacks(learner bool) bool {
 }
 
 // repairWithOwnStores serves a vacancy whose best store has a replica in the other role. It returns false if there is no such store.
-func (r *round) repairWithOwnStores(c *vacancy, floor *Fit) bool {
+func (r *round) repairWithOwnStores(c *vacancy, floor *Fit, tr *trace) bool {
 	sh := c.shard
 	promote := func(s *Store) {
+		if r.awaitsPair(c, s, tr) {
+			return
+		}
 		r.propose(Operator{Kind: OpPromote, Shard: sh.ID, To: s.ID, Priority: priority(sh), Reason: "the shard has too few voters"}, nil)
 	}
 	// If there is a learner that the rule does not ask for, promoting it is the quickest way to another voter.
@@ -241,7 +251,7 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 		learner := p.Role == base.RoleLearner
 		c := r.vacate(sh, p.Store, learner)
 		if !sh.rule.Fit(c.keep).lacks(learner) {
-			r.remove(sh, p.Store, Comply, p.Store.String()+" is being emptied, and the shard has enough other replicas")
+			r.removeSpare(sh, p, p.Store.String()+" is being emptied, and the shard has enough other replicas")
 			return
 		}
 		floor := r.floor(&c)
@@ -394,18 +404,29 @@ func (r *round) trim(sh *Shard, tr *trace) {
 	if pick == nil {
 		return
 	}
-	// A voter that does not answer may be lost or may come back. Until that is known, no voter that answers is
-	// superfluous.
-	if gone := sh.ListedOn(pick.ID); !learner && rank < 4 && pick.alive && gone.Flags&PeerUninitialised == 0 &&
-		h.live-1 < h.voters+fit.Voters {
-		r.recordUnserved(sh, "a voter is not responding, so none of the healthy voters can be removed", nil)
-		return
-	}
 	why := "the shard has too many replicas"
 	if learner {
 		why = "the rule does not ask for this learner"
 	}
-	r.remove(sh, pick.ID, Comply, why)
+	r.removeSpare(sh, sh.ListedOn(pick.ID), why)
+}
+
+// removeSpare removes a replica that the rule does not need. A voter that does not respond may be lost or may come back. Until that is
+// known, no working voter is spare: five voters of which one is silent survive another failure, but four do not.
+func (r *round) removeSpare(sh *Shard, spare *Peer, why string) {
+	isIdleVoter := func(p Peer) bool {
+		return p.Role != base.RoleLearner && (!r.v.responds(sh, &p) || p.Flags&PeerUninitialised != 0)
+	}
+	if spare.Role != base.RoleLearner && !isIdleVoter(*spare) && slices.ContainsFunc(sh.Listed(), isIdleVoter) {
+		r.recordUnserved(sh, "a voter is not responding, so none of the healthy voters can be removed", nil)
+		return
+	}
+	r.remove(sh, spare.Store, Comply, why)
+}
+
+// responds reports whether a replica runs, and is heard by its leader.
+func (v *View) responds(sh *Shard, p *Peer) bool {
+	return v.stores[p.Store].alive && p.Flags&(PeerFaulted|PeerSilent) == 0 && v.leaderHears(sh, p)
 }
 
 // betterToRemove reports whether a shard should rather lose its replica on a than that on b. fa and fb are the fits without

@@ -53,6 +53,7 @@ type vacancy struct {
 	shard   *Shard
 	keep    []Placed // the replicas that stay
 	learner bool
+	extra   bool // a voter that replaces none
 	// timeout is how long a store that cannot take the replica yet remains a prospect.
 	timeout time.Duration
 }

@@ -332,9 +332,7 @@ func (v *View) leaderHears(sh *Shard, p *Peer) bool {
 // Only repairs and drains move the replicas of such a shard. Any other move would keep the shard locked, and might take the
 // store that its repair needs.
 func (v *View) hasDeadReplica(sh *Shard) bool {
-	return slices.ContainsFunc(sh.Listed(), func(p Peer) bool {
-		return !v.stores[p.Store].alive || p.Flags&(PeerFaulted|PeerSilent) != 0 || !v.leaderHears(sh, &p)
-	})
+	return slices.ContainsFunc(sh.Listed(), func(p Peer) bool { return !v.responds(sh, &p) })
 }
 
 // Down reports whether the replicas of a store are to be replaced, as of the last Tick.

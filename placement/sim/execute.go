@@ -343,7 +343,7 @@ func (c *Cluster) remove(sh *shard, op *plan.Operator) (bool, string) {
 		return false, ""
 	case from.Role == base.RoleVoter:
 		// One of the other voters may have died since this was planned.
-		if c.healthy(sh, from) && len(c.healthyVoters(sh))-1 < c.wantedVoters(sh) {
+		if c.healthy(sh, from) && len(c.healthyVoters(sh))-1 < c.neededVoters(sh) {
 			return false, "too few of the other voters are alive"
 		}
 		c.changeReplicas(sh, "demote "+op.From.String(), func(d *base.Descriptor) { setRole(d, op.From, base.RoleOutgoing) })

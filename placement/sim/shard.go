@@ -3,6 +3,7 @@ package sim
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/placement/plan"
@@ -80,7 +81,7 @@ func (c *Cluster) changeReplicas(sh *shard, what string, edit func(d *base.Descr
 		return false
 	}
 	before := len(c.healthyVoters(sh))
-	was, want := sh.desc, c.wantedVoters(sh)
+	was, want := sh.desc, c.neededVoters(sh)
 	d := sh.desc.Clone()
 	edit(d)
 	d.Epoch.ConfVer++
@@ -128,8 +129,15 @@ func (c *Cluster) changeReplicas(sh *shard, what string, edit func(d *base.Descr
 }
 
 // wantedVoters is how many voters the rule of a shard asks for.
-func (c *Cluster) wantedVoters(sh *shard) int {
-	return c.rule(sh).Fit(nil).Voters
+// neededVoters returns how many healthy voters a change must leave. That is the number of the rule. But a shard that is short of it may
+// go from four healthy voters to three, or from six to five, which tolerate as many failures.
+func (c *Cluster) neededVoters(sh *shard) int {
+	want, healthy := c.rule(sh).Fit(nil).Voters, len(c.healthyVoters(sh))
+	hasFailed := func(r base.ReplicaDesc) bool { return !c.healthy(sh, &r) }
+	if healthy < want && healthy >= 4 && healthy%2 == 0 && !slices.ContainsFunc(sh.desc.Replicas, hasFailed) {
+		return healthy - 1
+	}
+	return want
 }
 
 func (c *Cluster) rule(sh *shard) plan.Rule {

@@ -265,3 +265,46 @@ func TestANewDriverDoesUrgentWorkWithoutUnrelatedReports(t *testing.T) {
 		t.Errorf("the first round waits for %q and proposes %v, want one split and three repairs", c.Last().Waiting, p)
 	}
 }
+
+// survivesAnyZone judges by the true state.
+func (c *Cluster) survivesAnyZone(sh *shard) bool {
+	return !slices.ContainsFunc(c.order, func(lost *store) bool {
+		return !base.HasQuorum(sh.desc, func(s base.StoreID) bool { return c.stores[s].labels["zone"] != lost.labels["zone"] })
+	})
+}
+
+func TestAShardThatCannotGetFiveVotersStillSurvivesAZone(t *testing.T) {
+	for name, tc := range map[string]struct {
+		spoil func(*Cluster) // n5
+		tries bool           // only an attempt shows that n5 takes no replica
+	}{
+		"full":           {spoil: func(c *Cluster) { c.SetCapacity(5, 1<<20) }},
+		"silent":         {spoil: func(c *Cluster) { c.Lose(5) }},
+		"decommissioned": {spoil: func(c *Cluster) { c.Commission(5, plan.Decommissioning) }},
+		"refuses":        {spoil: func(c *Cluster) { c.SetRefuses(5, true) }, tries: true},
+	} {
+		c := New(plan.Config{Off: plan.PartReplicas | plan.PartMerge}, Options{})
+		for _, zone := range "abcab" {
+			c.AddNode(map[string]string{"zone": string(zone)}, 0)
+		}
+		c.AddShards(3, 8<<20, func(int) []base.StoreID { return []base.StoreID{1, 2, 3} })
+		tc.spoil(c)
+		c.Run(20 * time.Second)
+		c.cfg.Rules = &plan.Uniform{Voters: 5, Levels: plan.DefaultLevels()}
+		c.Run(5 * time.Minute)
+		if added := c.Stats().Done[plan.OpAdd]; (added > 0) != tc.tries {
+			t.Errorf("%s: %d voters were added", name, added)
+		}
+		for _, sh := range c.shards {
+			if !c.survivesAnyZone(sh) {
+				t.Errorf("%s: %s depends on one zone", name, sh.desc)
+			}
+		}
+
+		c.AddNode(map[string]string{"zone": "c"}, 0)
+		c.Run(5 * time.Minute)
+		if wrong := slices.Concat(c.Wrong(), c.Faults()); len(wrong) > 0 {
+			t.Errorf("%s: with another node, %q", name, wrong)
+		}
+	}
+}
