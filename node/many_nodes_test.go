@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -56,6 +57,31 @@ func TestTheMetaShardOfSevenNodesSurvivesTwoLosses(t *testing.T) {
 			p.start()
 		}
 		awaitMetaVoters(t, survivor, 3)
+	})
+}
+
+func TestTheMetaShardGrowsOnlyIfBothExtraVotersFit(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := labelledCluster(t, "zone", "abcabc", 1)
+		atRest(t, ps[0])
+		for _, p := range ps {
+			p.Disk().SetCapacity(150 << 30)
+			p.Disk().SetFree(freespace.LeastLow * 3 / 2) // enough for writes, but not for another replica
+		}
+		time.Sleep(5 * time.Second) // the stores measure their disks, and report
+		before := ps[0].member().meta.Desc().Epoch
+		seventh := newProc(t, "p6")
+		seventh.tune, seventh.join = ps[0].tune, addrs(ps)
+		seventh.start()
+		seventh.ready()
+		time.Sleep(15 * time.Second)
+		if d := ps[0].member().meta.Desc(); d.Epoch != before {
+			t.Errorf("with room for one more voter, the meta shard has changed to %s", d)
+		}
+
+		ps[4].Disk().SetFree(100 << 30)
+		awaitMetaVoters(t, ps[2], 5)
+		awaitZoneCheck(t, ps[0], "any one zone may be lost")
 	})
 }
 

@@ -226,7 +226,7 @@ func (m *member) wireJobs() {
 		SnapshotSendBytes: s.SnapshotSendBytes, Gate: m.gate,
 	})
 	m.rules.Members = func(ctx context.Context) ([]plan.Member, error) { return m.reports.Staying(ctx, &m.jobs.Marks) }
-	m.rules.Down = m.plan.Down
+	m.rules.MetaRoom = func(cfg plan.Config) control.MetaRoom { return m.plan.MetaRoom(m.meta.Desc(), cfg) }
 	m.index = control.NewIndexWriter(m.meta, m.dir, m.planNow, n.metrics.indexed, m.log)
 	m.jobCluster = &control.JobCluster{
 		Shards: m.shards, Merger: m.merges, Meta: m.meta, Dir: m.dir, Reports: m.reports,

@@ -17,9 +17,16 @@ import (
 // wideMeta replicas once wideMetaFrom nodes may hold one. That leaves two nodes for the repair of the two losses that it survives.
 const wideMeta, wideMetaFrom = 5, 7
 
+// MetaRoom says where the meta shard could have replicas.
+type MetaRoom struct {
+	voters int            // that it has
+	down   []base.StoreID // the nodes whose replicas the driver replaces
+	able   []base.StoreID // the nodes that have a replica, or are known to be able to take one now
+}
+
 // withWideMeta returns the rules by which the driver places replicas. That is set itself, unless the meta shard should have more replicas.
-// Members that are down count for the size of the cluster, but the others must have room for a safe placement.
-func withWideMeta(set *rules.Set, members []plan.Member, down []base.StoreID) *rules.Set {
+// Members that are down or full count for the size of the cluster, but all replicas must fit safely on the others.
+func withWideMeta(set *rules.Set, members []plan.Member, room MetaRoom) *rules.Set {
 	if len(members) < wideMetaFrom {
 		return set
 	}
@@ -37,7 +44,6 @@ func withWideMeta(set *rules.Set, members []plan.Member, down []base.StoreID) *r
 	before := &rules.Planned{Fitter: rules.NewFitter(wide.Rule(at))}
 	wide.Rules[at].Replicas = new(wideMeta)
 	after := &rules.Planned{Fitter: rules.NewFitter(wide.Rule(at))}
-	isDown := func(m plan.Member) bool { return slices.Contains(down, m.ID) }
 	allowed := slices.DeleteFunc(slices.Clone(members), func(m plan.Member) bool {
 		ok, _ := after.Fitter.Allows(rules.Store{ID: m.ID, Labels: m.Labels})
 		return !ok
@@ -45,8 +51,13 @@ func withWideMeta(set *rules.Set, members []plan.Member, down []base.StoreID) *r
 	if len(allowed) < wideMetaFrom+after.Learners {
 		return set
 	}
-	running := slices.DeleteFunc(allowed, isDown)
-	if len(running) < wideMeta+after.Learners || losesADomain(running, before, after) {
+	running := slices.DeleteFunc(allowed, func(m plan.Member) bool { return slices.Contains(room.down, m.ID) })
+	able := slices.DeleteFunc(slices.Clone(running), func(m plan.Member) bool { return !slices.Contains(room.able, m.ID) })
+	places := len(able)
+	if room.voters >= wideMeta { // a lost voter that cannot be replaced yet is no reason to give up working ones
+		places = len(running)
+	}
+	if places < wideMeta+after.Learners || losesADomain(able, before, after) {
 		return set
 	}
 	return &wide
@@ -82,16 +93,25 @@ func (r *Reports) Staying(ctx context.Context, cache *jobs.Marks) (members []pla
 	return members, err
 }
 
-// Down returns the nodes whose replicas the driver replaces.
-func (c *View) Down() (down []base.StoreID) {
+// MetaRoom returns where the meta shard could have replicas. meta is its descriptor, which cannot come from the reports, because a
+// new meta leader has none yet.
+func (c *View) MetaRoom(meta *base.Descriptor, cfg plan.Config) (room MetaRoom) {
+	for _, r := range meta.Replicas {
+		room.able = append(room.able, r.Store)
+		if r.Role == base.RoleVoter || r.Role == base.RoleIncoming {
+			room.voters++
+		}
+	}
 	c.Read(func(v *plan.View) {
 		for _, s := range v.Stores() {
 			if s.Down() {
-				down = append(down, s.ID)
+				room.down = append(room.down, s.ID)
+			} else if c.planner != nil && c.planner.CanTake(v, cfg, base.MetaShard, s) {
+				room.able = append(room.able, s.ID)
 			}
 		}
 	})
-	return down
+	return room
 }
 
 // Placing returns the rules by which the driver places replicas after a change of the nodes, if the operator's rules are set. Health goes
@@ -101,8 +121,10 @@ func (p *Policy) Placing(set *rules.Set, change plan.Trial) *rules.Set {
 		return set
 	}
 	members := slices.DeleteFunc(slices.Clone(p.members), func(m plan.Member) bool { return slices.Contains(change.Remove, m.ID) })
+	room := MetaRoom{voters: p.room.voters, down: slices.Concat(p.room.down, change.Lose), able: slices.Clone(p.room.able)}
 	for i, labels := range change.Add {
 		members = append(members, plan.Member{ID: ^base.StoreID(i), Labels: labels})
+		room.able = append(room.able, ^base.StoreID(i))
 	}
-	return withWideMeta(set, members, slices.Concat(p.down, change.Lose))
+	return withWideMeta(set, members, room)
 }

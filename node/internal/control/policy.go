@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
@@ -47,14 +46,14 @@ type Policy struct {
 	growth  plan.Growth    // of this node's driver; the zero value on other nodes
 	forPlan *rules.Planner // Placing(Set) in the planner's form; use it only under the lock of the View
 	members []plan.Member
-	down    []base.StoreID
+	room    MetaRoom
 }
 
 // PolicyCache caches the Policy that is stored in the meta shard. It is safe for concurrent use.
 type PolicyCache struct {
-	// Members returns the nodes that are meant to hold replicas, and Down those that are lost. Set both before the first read.
-	Members func(context.Context) ([]plan.Member, error)
-	Down    func() []base.StoreID
+	// Members returns the nodes that are meant to hold replicas, and MetaRoom those that can. Set both before the first read.
+	Members  func(context.Context) ([]plan.Member, error)
+	MetaRoom func(plan.Config) MetaRoom
 
 	dir   *placement.Directory
 	clock clock.Clock
@@ -122,7 +121,7 @@ func (b *PolicyCache) Reload(ctx context.Context) (Policy, error) {
 		next.Revision, next.YAML, next.Set = rec.Revision, rec.YAML, set
 	}
 	if b.Members != nil {
-		next.down = b.Down()
+		next.room = b.MetaRoom(next.PlanConfig())
 		if next.members, err = b.Members(ctx); err != nil {
 			return old, fmt.Errorf("read the nodes: %w", err)
 		}
