@@ -99,6 +99,31 @@ func TestShardsThatAreYetToSpreadAlertButStopNoRollingRestart(t *testing.T) {
 	})
 }
 
+func TestAFourthVoterThatCostsAZoneIsRemovedAgain(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := labelledCluster(t, "zone", "abca", 1)
+		p := ps[1]
+		atRest(t, p)
+		testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Pause: []string{"all"}}))(t)
+		testutil.Result(p.admin().ApplyZones(testContext(t), &pb.ApplyZonesRequest{Yaml: "defaults: {replicas: 5}"}))(t)
+		free := uint64(1)
+		if _, taken := awaitMetaVoters(t, p, 3).ReplicaOn(1); taken {
+			free = 4
+		}
+		p.job(&pb.JobSpec{Kind: placement.JobAddReplica.String(), ShardId: 1, ToNode: free}) // as release 0.5.0 does
+		awaitMetaVoters(t, p, 4)
+
+		testutil.Result(p.admin().SetBalance(testContext(t), &pb.SetBalanceRequest{Resume: []string{"all"}}))(t)
+		awaitMetaVoters(t, p, 3)
+		atRest(t, p)
+		awaitZoneCheck(t, p, "any one zone may be lost")
+		st := testutil.Result(p.admin().ClusterStatus(testContext(t), &pb.ClusterStatusRequest{}))(t)
+		if checks := verdict.OfCluster(st); verdict.Failed(checks) > 0 {
+			t.Errorf("the cluster is as sound as it can be, but health says %v", checks)
+		}
+	})
+}
+
 func TestASimulationNamesTheRuleThatNoNodeSatisfies(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := labelledCluster(t, "zone", "abc", 1)[0]

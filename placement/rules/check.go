@@ -54,15 +54,26 @@ func (s *Set) Check(stores []Store) []Problem {
 	return out
 }
 
-// IgnoredRegions returns a warning if the stores are in several regions, and the defaults ignore that although nobody has asked them
-// to. Otherwise it returns an empty string.
+// IgnoredRegions returns a warning if a spread by region could protect shards on these stores, and the defaults lack it although nobody
+// has asked them to. Otherwise it returns an empty string.
 func (s *Set) IgnoredRegions(stores []Store) string {
-	elsewhere := func(o Store) bool { return o.Labels[regionLabel] != stores[0].Labels[regionLabel] }
-	if s.ByRegion || s.Defaults.Spread != nil || !slices.ContainsFunc(stores, elsewhere) {
+	if s.ByRegion || s.Defaults.Spread != nil || !regionsMatter(stores) {
 		return ""
 	}
 	return "the nodes are in several regions, but replicas are not spread by region, so the loss of one may stop shards: " +
 		"apply rules with `defaults: {spread: [" + strings.Join(regionalSpread, ", ") + "]}`, or with another spread"
+}
+
+// regionsMatter reports whether the loss of a region can stop a shard that is spread by zone, but not one that is spread by region.
+// No placement survives that loss in two regions. If each region is one store or one zone, the two spreads are the same.
+func regionsMatter(stores []Store) bool {
+	regions, zones, pairs := map[string]bool{}, map[string]bool{}, map[[2]string]bool{}
+	for _, s := range stores {
+		region, zone := s.Labels[regionLabel], s.Labels["zone"]
+		regions[region], zones[zone], pairs[[2]string{region, zone}] = true, true, true
+	}
+	regionsAreZones := len(regions) == len(pairs) && len(zones) == len(pairs)
+	return len(regions) >= 3 && len(regions) < len(stores) && !regionsAreZones
 }
 
 type checker struct {

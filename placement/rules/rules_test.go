@@ -450,3 +450,17 @@ func TestNoRulesAreTheBuiltInOnes(t *testing.T) {
 		t.Errorf("%s, want %s", s.Marshal(), Default().Marshal())
 	}
 }
+
+func TestIgnoredRegionsAreNamedOnlyIfASpreadByRegionCouldHelp(t *testing.T) {
+	for nodes, warns := range map[string]bool{ // a region and a zone for each node
+		"xa yb zc": false, "xa ya za": false, "xa xa yb yb zc zc": false, "xa xb yc yd": false, "xa xb yc zd": true, "xa xa ya za": true,
+	} {
+		var stores []Store
+		for _, at := range strings.Fields(nodes) {
+			stores = append(stores, Store{Labels: map[string]string{"region": at[:1], "zone": at[1:]}})
+		}
+		if got := new(Set).IgnoredRegions(stores); (got != "") != warns {
+			t.Errorf("%s: %q", nodes, got)
+		}
+	}
+}

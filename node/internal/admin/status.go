@@ -114,12 +114,13 @@ func (s *Cluster) takeCensus(ctx context.Context, req *pb.ClusterStatusRequest) 
 	if err != nil {
 		return nil, err
 	}
-	policy, _ := s.Policy.Current(ctx) // after an error, the previous policy is in force
+	policy, policyErr := s.Policy.Current(ctx) // after an error, the previous policy is in force
 	c := &census{account: health.NewAccount(nodes, policy.Set), settleBy: s.settleDeadline(ctx), resp: &pb.ClusterStatusResponse{
 		ClusterId: s.Self.Cluster.String(), Nodes: nodes, MetaLeader: uint64(s.Meta.Leader()), ClusterVersion: uint32(s.Gate.Active()),
 		AccessVersion: s.Authorizer.Version(),
 	}}
 	c.account.DoubtLost(s.LostWithin)
+	c.account.DoubtRules(policyErr)
 	c.reports = control.Groups[shardGroup]{View: s.View, Rules: policy.Set, New: c.newSettledGroup, Add: (*shardGroup).add}
 	if req.Details {
 		c.tally = verdict.NewTally(nodes, req.SilentNodes)

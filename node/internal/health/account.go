@@ -23,7 +23,8 @@ type Account struct {
 	doubted   map[base.StoreID]bool
 	rules     *rules.Planner
 	zones     *zoneAccount
-	members   int // the nodes that are meant to hold replicas
+	members   int   // the nodes that are meant to hold replicas
+	rulesErr  error // why the rules may be outdated
 
 	refusing, fragile, short, stopped NameList
 	refusal                           string               // of the first shard in refusing
@@ -60,6 +61,9 @@ func (a *Account) DoubtLost(lostWithin func(base.StoreID, time.Duration) bool) {
 		a.doubted[id] = lostWithin(id, time.Duration(n.LastSeenMs+1)*time.Millisecond)
 	}
 }
+
+// DoubtRules says that the rules could not be read, so those of the account may be outdated or the built-in ones. err may be nil.
+func (a *Account) DoubtRules(err error) { a.rulesErr = err }
 
 // among turns a set of positions in a descriptor into a predicate on stores.
 func among(d *base.Descriptor, set uint64) func(base.StoreID) bool {
@@ -124,6 +128,10 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 	}
 	// While volumes are being swapped, two members have one address, and both hold voters.
 	want := min(rule.Replicas, max(a.members, onMembers))
+	// The driver does without the last voter that the nodes could hold, if that one would cost the shard a failure domain.
+	if want < rule.Replicas && want%2 == 0 && voters == want-1 && a.zones.survivesMoreThanAllVoters(rule, d) {
+		want = voters
+	}
 	if voters < want {
 		a.short.addAlike(d.Shard.String(), count)
 	} else if voters < rule.Replicas {
@@ -243,10 +251,14 @@ func (a *Account) Results() []*pb.HealthCheck {
 	case a.fewByRule:
 		spare = Pass("any one node may be lost, except for shards whose rule asks for fewer than 3 replicas")
 	}
-	if a.short.Count > 0 {
+	switch {
+	case a.rulesErr != nil:
+		short = Fail("not checked, because the meta leader cannot read the placement rules: %v; if that lasts, see `shardctl zones show`",
+			a.rulesErr)
+	case a.short.Count > 0:
 		short = Fail("%s fewer replicas than the rule asks for: %s; `shardctl balance status` shows the repair",
 			base.CountWith(a.short.Count, "shard has", "shards have"), &a.short)
-	} else if a.fewNodes {
+	case a.fewNodes:
 		short = Pass("some placement rules ask for more replicas than there are nodes")
 	}
 	if a.stopped.Count > 0 {

@@ -1,6 +1,7 @@
 package health
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -74,5 +75,14 @@ func TestTheRulesAreNotCalledMetWhileNodesAreMissing(t *testing.T) {
 		if got.Ok != tc.ok || !strings.Contains(got.Detail, tc.want) {
 			t.Errorf("%+v: got %v", tc, got)
 		}
+	}
+}
+
+func TestTheRulesAreNotCalledMetIfTheyCannotBeRead(t *testing.T) {
+	a := NewAccount(nil, rules.Default())
+	a.DoubtRules(errors.New("no quorum"))
+	checks := a.Results()
+	if got := checks[slices.IndexFunc(checks, func(c *pb.HealthCheck) bool { return c.Name == "replicas wanted" })]; got.Ok {
+		t.Error(got)
 	}
 }

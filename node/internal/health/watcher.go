@@ -29,6 +29,8 @@ const (
 	metricInterval = 30 * time.Second
 	// mostSkips bounds the reads in a row that the meta leader skips. A fingerprint cannot show a fault that pauses only during a read.
 	mostSkips = 20
+	// unreadCheck takes the place of the cluster's checks while the account cannot be read, as it does in `shardctl health`.
+	unreadCheck = "answers"
 )
 
 // Watcher reads the cluster's Account for a node: for its readiness after a start, and for the alerts while it is the meta leader.
@@ -177,9 +179,12 @@ func (w *Watcher) Measure(ctx context.Context) {
 func (w *Watcher) updateFailed(ctx context.Context) (passed bool) {
 	st, err := w.read(ctx)
 	if err != nil {
+		// The earlier results are outdated, but no series at all would look like no failure.
 		w.Failed.Reset()
+		w.Failed.WithLabelValues(unreadCheck).Set(1)
 		return false
 	}
+	w.Failed.DeleteLabelValues(unreadCheck)
 	if !slices.ContainsFunc(st.Findings, func(c *pb.HealthCheck) bool { return c.Name == verdict.ZoneToSpare }) {
 		w.Failed.DeleteLabelValues(verdict.ZoneToSpare)
 	}

@@ -60,6 +60,9 @@ func TestAHealthyClusterIsRarelyReadUnlessItChanges(t *testing.T) {
 			if got := current().reads; got != s.reads {
 				t.Errorf("%s: %d reads, want %d", s.name, got, s.reads)
 			}
+			if exported := w.Failed.DeleteLabelValues(unreadCheck); exported != (s.err != nil) {
+				t.Errorf("%s: a failed read is exported: %t", s.name, exported)
+			}
 		}
 		mu.Lock()
 		now = step{fingerprint: "e"}

@@ -18,13 +18,16 @@ import (
 // shards that could survive the loss. A cluster in two zones is as sound as it can be, so it passes and is told of its limit.
 type zoneAccount struct {
 	domains *plan.Domains
-	warning string
+	// If the built-in spread ignores the regions, regional has the rules with a spread that does not, and warning says so.
+	regional *rules.Planner
+	warning  string
 
-	shards    int
-	labels    []string       // that divide the nodes
-	surviving map[string]int // shards by label
-	exposed   NameList
-	byFault   bool // some of them are placed well, but a voter does not work
+	shards      int
+	labels      []string       // that divide the nodes
+	surviving   map[string]int // shards by label
+	exposed     NameList
+	byFault     bool // some of them are placed well, but a voter does not work
+	inOneRegion bool // regional would save some shard from the loss of a region
 }
 
 func newZoneAccount(nodes []*pb.NodeInfo, set *rules.Set) *zoneAccount {
@@ -42,7 +45,25 @@ func newZoneAccount(nodes []*pb.NodeInfo, set *rules.Set) *zoneAccount {
 		}
 		members = append(members, m)
 	}
-	return &zoneAccount{domains: plan.NewDomains(members), warning: set.IgnoredRegions(stores), surviving: map[string]int{}}
+	z := &zoneAccount{domains: plan.NewDomains(members), warning: set.IgnoredRegions(stores), surviving: map[string]int{}}
+	if z.warning != "" {
+		regional := *set
+		regional.ByRegion = true
+		z.regional = rules.NewPlanner(&regional)
+	}
+	return z
+}
+
+// placement returns the exposures of a shard whose voters all work.
+func (z *zoneAccount) placement(rule plan.Rule, d *base.Descriptor) []plan.Exposure {
+	return z.domains.Exposures(rule, d, func(base.StoreID) bool { return true })
+}
+
+func couldBeSafer(e plan.Exposure) bool { return e.Domain != "" && e.Avoidable }
+
+// survivesMoreThanAllVoters reports whether a shard survives a loss that it would not with as many voters as its rule and the nodes allow.
+func (z *zoneAccount) survivesMoreThanAllVoters(rule plan.Rule, d *base.Descriptor) bool {
+	return slices.ContainsFunc(z.placement(rule, d), func(e plan.Exposure) bool { return e.Domain == "" && !e.Avoidable })
 }
 
 func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.StoreID) bool, count int) {
@@ -60,13 +81,16 @@ func (z *zoneAccount) add(rule plan.Rule, d *base.Descriptor, works func(base.St
 		}
 	}
 	if named && !z.byFault {
-		withAllVoters := z.domains.Exposures(rule, d, func(base.StoreID) bool { return true })
-		z.byFault = !slices.ContainsFunc(withAllVoters, func(e plan.Exposure) bool { return e.Domain != "" && e.Avoidable })
+		z.byFault = !slices.ContainsFunc(z.placement(rule, d), couldBeSafer)
+	}
+	if z.regional != nil && !z.inOneRegion {
+		z.inOneRegion = slices.ContainsFunc(z.placement(z.regional.Of(string(d.Start)), d), couldBeSafer)
 	}
 }
 
 // result only warns of shards whose placement alone exposes them, as long as the cluster can spare a node. Health is the gate of
 // rolling restarts. Those must not wait for the hours of moves that follow a new zone, or for moves that an operator has paused.
+// The verdict takes the warning into account all the same.
 func (z *zoneAccount) result(nodeToSpare bool) Result {
 	if z.exposed.Count > 0 {
 		failure := Fail("%s would stop if one failure domain were lost: %s; `shardctl why SHARD` shows what its voters wait for",
@@ -87,7 +111,7 @@ func (z *zoneAccount) result(nodeToSpare bool) Result {
 		parts = append(parts, fmt.Sprintf("the rules and the nodes do not protect %s from the loss of a %s", shards, label))
 	}
 	text := cmp.Or(strings.Join(parts, "; "), verdict.NoZones)
-	if z.warning != "" {
+	if z.inOneRegion {
 		text = verdict.WarningPrefix + z.warning + "; " + text
 	}
 	return Pass("%s", text)

@@ -25,6 +25,10 @@ func TestTheZoneCheckFailsOnlyIfASaferPlacementExists(t *testing.T) {
 		{nodes: "xa xa xb xc", defaults: "spread: []", ok: true, want: "not checked"},
 		{nodes: "xa xb xc ya za", want: "1 shard would stop if one failure domain were lost: s2 (region x)"},
 		{nodes: "xa xb xc ya za", older: true, ok: true, want: "warning: the nodes are in several regions"},
+		{nodes: "xa yb zc", older: true, ok: true, want: "any one zone may be lost"},
+		{nodes: "xa yb zc xd xe", older: true, ok: true, want: "any one zone may be lost"},
+		{nodes: "xa xb yc yd", older: true, ok: true, want: "any one zone may be lost"},
+		{nodes: "xa xb xc ya za", defaults: "constraints: {required: [region=x]}", older: true, ok: true, want: "any one zone may be lost"},
 		{nodes: "xa xb xc ya za", defaults: "spread: [zone]", older: true, ok: true, want: "any one zone may be lost"},
 	} {
 		set, err := rules.Parse("zones", []byte("defaults: {"+c.defaults+"}"))
