@@ -35,14 +35,15 @@ func (t *Tally) Adder(s *pb.ShardInfo) func(shard uint64) {
 	down := slices.ContainsFunc(s.GetReplicas(), func(r *pb.ReplicaInfo) bool { return !t.alive[r.NodeId] })
 	running, hasQuorum := runningVoters(s, t.alive)
 	responding, quorumResponds := runningVoters(s, t.responding)
-	caughtUp := caughtUpVoters(s)
+	caughtUp := caughtUpVoters(s, t.alive)
+	witnesses := caughtUpVoters(s, t.responding) // none if the leader has not reported
 	return func(shard uint64) {
 		switch {
 		case !hasQuorum:
 			d.WithoutQuorum++
 		case running == 1 || caughtUp == 1:
 			d.SingleVoter++
-		case !quorumResponds || responding == 1:
+		case !quorumResponds || responding == 1 || witnesses < 2:
 			d.Doubtful++
 		}
 		if joint {

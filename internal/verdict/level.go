@@ -16,7 +16,7 @@ type Level int
 
 // The levels, from best to worst.
 const (
-	Healthy     Level = iota // all checks pass
+	Healthy     Level = iota // all checks pass, and no shard needlessly depends on one failure domain
 	Degraded                 // every shard has a quorum and at least two running replicas
 	AtRisk                   // no shard is known to have stopped, but a fault threatens data or service
 	Unavailable              // at least one shard does not serve
@@ -51,10 +51,11 @@ func (c Check) Level() Level {
 
 // Judge returns the level of a cluster and a sentence that explains it. The checks cannot tell how many replicas of a shard
 // still run, so Judge calls detailed, see Inventory, unless the checks alone decide. An error from it means AtRisk.
+// A check that passes but alerts lowers the level too, so only Failed says whether a rolling restart may go on.
 func Judge(checks []Check, detailed func(silent []uint64) (*pb.ClusterStatusResponse, error)) (Level, string) {
 	level, worst := Healthy, Check{}
 	for _, c := range checks {
-		if !c.OK && c.Level() > level {
+		if c.Alerts() && c.Level() > level {
 			level, worst = c.Level(), c
 		}
 	}
@@ -76,11 +77,13 @@ func Judge(checks []Check, detailed func(silent []uint64) (*pb.ClusterStatusResp
 	case slices.ContainsFunc(checks, func(c Check) bool { return !c.OK && c.Name == Writes }):
 		return AtRisk, "some shards accept no puts"
 	case doubtful > 0:
-		return AtRisk, fmt.Sprintf("%d of %d shards may stop, because too few of their voters respond", doubtful, st.Shards)
+		return AtRisk, fmt.Sprintf("%d of %d shards may stop, because too few of their voters respond and have caught up", doubtful, st.Shards)
 	case single > 0:
 		return AtRisk, fmt.Sprintf("all shards serve, but %d of %d have only one running voter with their recent writes", single, st.Shards)
 	case level == AtRisk:
 		return level, fmt.Sprintf("all shards serve, but the check %q fails (%s)", worst.Name, worst.Where)
+	case worst.Name == ZoneToSpare:
+		return level, "all shards serve, but some would stop if one failure domain were lost"
 	}
 	return level, "every shard has a quorum, and its data is on at least two running nodes"
 }
@@ -98,9 +101,10 @@ func silentNodes(checks []Check) (ids []uint64) {
 	return ids
 }
 
-func caughtUpVoters(s *pb.ShardInfo) (n int) {
+// caughtUpVoters counts the voters that are up and have the recent writes of a shard.
+func caughtUpVoters(s *pb.ShardInfo, isUp map[uint64]bool) (n int) {
 	for _, r := range s.GetReplicas() {
-		if r.GetRole() != "learner" && !r.GetBehind() {
+		if r.GetRole() != "learner" && !r.GetBehind() && isUp[r.GetNodeId()] {
 			n++
 		}
 	}

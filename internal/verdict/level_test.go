@@ -69,3 +69,29 @@ func TestAdviceGivesUpOnlyNodesThatNobodyHears(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAWarningOfANarrowSpreadLowersTheVerdict(t *testing.T) {
+	sound := func([]uint64) (*pb.ClusterStatusResponse, error) {
+		return &pb.ClusterStatusResponse{Details: &pb.ShardDetails{}}, nil
+	}
+	for detail, want := range map[string]Level{SpreadingPrefix + "s2": Degraded, WarningPrefix + "regions": Healthy, NoZones: Healthy} {
+		if got, why := Judge([]Check{{Where: "cluster", Name: ZoneToSpare, OK: true, Detail: detail}}, sound); got != want {
+			t.Errorf("%s: %s (%s), want %s", detail, got, why, want)
+		}
+	}
+}
+
+func TestDataIsNotCalledSafeWithoutTwoVotersThatAreKnownToHaveIt(t *testing.T) {
+	nodes := []*pb.NodeInfo{{NodeId: 1, Alive: true}, {NodeId: 2, Alive: true}, {NodeId: 3, Alive: true}}
+	for behind, want := range map[[3]bool]uint32{{}: 0, {false, false, true}: 0, {false, true, false}: 1, {true, true, true}: 1} {
+		shard := new(pb.ShardInfo)
+		for i, n := range nodes {
+			shard.Replicas = append(shard.Replicas, &pb.ReplicaInfo{NodeId: n.NodeId, Role: "voter", Behind: behind[i]})
+		}
+		tally := NewTally(nodes, []uint64{3})
+		tally.Adder(shard)(2)
+		if tally.Details.Doubtful != want {
+			t.Errorf("n3 is silent, and %v are behind: %v", behind, tally.Details)
+		}
+	}
+}

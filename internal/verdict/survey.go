@@ -34,6 +34,12 @@ type Survey struct {
 	Checks []Check
 }
 
+// Large reports whether the cluster has more than FewNodes, without those that were removed.
+func (s *Survey) Large() bool {
+	members := slices.DeleteFunc(slices.Clone(s.Nodes), func(n *pb.NodeInfo) bool { return n.GetCommission() == "removed" })
+	return len(members) > FewNodes
+}
+
 // Survey runs all checks. self is the status of the first node. The search for the cluster's status takes at most timeout, which should
 // leave ctx time for the checks of the nodes.
 func (a Asker) Survey(ctx context.Context, first Node, self *pb.NodeStatusResponse, timeout time.Duration) *Survey {

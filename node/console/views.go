@@ -293,10 +293,11 @@ func (r reader) report(ctx context.Context, from pb.AdminServiceClient, s *verdi
 	inventory := verdict.Inventory{Status: askedNode{from}.status, Shards: askedNode{from}.shards}
 	level, why := verdict.Judge(s.Checks, func(silent []uint64) (*pb.ClusterStatusResponse, error) { return inventory.Detailed(ctx, silent) })
 	checks := s.Checks
-	if r.brief && len(s.Nodes) > verdict.FewNodes {
+	if r.brief && s.Large() {
 		checks = slices.DeleteFunc(slices.Clone(checks), func(c verdict.Check) bool { return c.OK && !c.Warns() && c.Where != "cluster" })
 	}
-	return object{"ok": level == verdict.Healthy, "verdict": level.String(), "why": why, "checks": checks, "check_count": len(s.Checks)}
+	passes := verdict.Failed(s.Checks) == 0
+	return object{"ok": passes, "verdict": level.String(), "why": why, "checks": checks, "check_count": len(s.Checks)}
 }
 
 // health asks the cluster and every node.

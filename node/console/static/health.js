@@ -6,6 +6,7 @@ import {state} from './state.js';
 const maxReasons = 4;
 
 const capitalized = text => text[0].toUpperCase() + text.slice(1);
+const warns = check => check.ok && check.detail?.startsWith('warning: ');
 
 // verdict returns its tone, its title, its reasons and its mark. Without a connection the last verdict counts for nothing.
 export function verdict() {
@@ -13,13 +14,14 @@ export function verdict() {
   if (state.lost) return ['warn', 'No connection to this node', [`${state.lost}. Reconnecting. The data on this page may be out of date.`, otherConsoles()]];
   if (!health) return ['dim', 'Checking…', ['Checking every node.']];
   if (health.code) return ['warn', 'Health is unknown', [health.error]];
-  if (health.ok) return ['good', 'Healthy', [`All ${count(health.check_count)} checks pass: every node responds, and every shard accepts writes and has its replicas.`], '✓'];
+  if (health.verdict === 'healthy') return ['good', 'Healthy', [`All ${count(health.check_count)} checks pass: every node responds, and every shard accepts writes and has its replicas.`], '✓'];
   // What does not answer is the likely cause of the rest.
   const rank = c => c.name === 'answers' ? 0 : c.where === 'cluster' ? 1 : 2;
-  const bad = health.checks.filter(c => !c.ok).sort((a, b) => rank(a) - rank(b));
+  // If no check fails, a warning has lowered the verdict.
+  const bad = health.checks.filter(c => health.ok ? warns(c) : !c.ok).sort((a, b) => rank(a) - rank(b));
   const reasons = bad.slice(0, maxReasons).map(c => [h('b', linked(c.where)), h('span.dim', ` ${c.name}: `), linked(c.detail)]);
   if (bad.length > maxReasons) reasons.push(h('a', {href: href({page: 'health'})}, `and ${bad.length - maxReasons} more`));
-  const summary = `${capitalized(health.why)}. ${bad.length} of ${plural(health.check_count, 'check')} failed:`;
+  const summary = `${capitalized(health.why)}. ${bad.length} of ${plural(health.check_count, 'check')} ${health.ok ? 'warned' : 'failed'}:`;
   return [health.verdict === 'degraded but safe' ? 'warn' : 'bad', capitalized(health.verdict), [summary, ...reasons], '!'];
 }
 
@@ -32,7 +34,7 @@ export const verdictCard = (tone, title, reasons, mark = '?') => h('section.card
   h('span.mark', {'aria-hidden': true}, mark), h('div', h('h1', title), h('ul', reasons.map(r => h('li', r)))));
 
 export const checkTable = checks => table(null, checks.toSorted((a, b) => a.ok - b.ok)
-  .map(c => [c.name, badge(c.ok ? 'good' : 'bad', c.ok ? 'ok' : 'bad'), c.detail !== 'ok' && linked(c.detail)]));
+  .map(c => [c.name, warns(c) ? badge('warn', 'warn') : badge(c.ok ? 'good' : 'bad', c.ok ? 'ok' : 'bad'), c.detail !== 'ok' && linked(c.detail)]));
 
 function checksCard(where, checks, unfolds) {
   const bad = checks.filter(c => !c.ok).length, node = state.nodes.get(Number(where.slice(1)));
