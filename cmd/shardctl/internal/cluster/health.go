@@ -27,17 +27,17 @@ func newHealth(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "health",
 		Short: "Check every node and shard, and report what is wrong",
-		Long: `Check every node and shard. On a terminal, the command prints a verdict and then only the failed checks. With --all, or
-if the output is not a terminal and the cluster has at most nine nodes, it prints all checks. The verdict is one of:
+		Long: `Check every node and shard. On a terminal, the command prints a verdict and then only the failures and warnings. With
+--all, or if the output is not a terminal, it prints all checks. The verdict is one of:
 
   healthy            all checks pass
-  degraded but safe  a check fails, but every shard has a quorum and its data is on at least two running nodes
+  degraded but safe  a check fails or a shard could be spread more safely, but every shard has a quorum and two running replicas
   at risk            a shard refuses puts or has only one voter that keeps up, or there is a fault such as a full disk
   unavailable        at least one shard cannot serve reads and writes
 
-The exit code is 0 if the cluster is healthy, 4 for every other verdict, and 7 if no endpoint responds. A cluster of one or two
-nodes cannot survive the loss of a node, but can still be healthy. A node that is permanently lost fails the check until you
-run "shardctl nodes remove".`,
+The exit code is 0 if all checks pass, 4 if one fails, and 7 if no endpoint responds. Shards that have yet to be spread over the
+zones lower the verdict but fail no check, so that a rolling restart can go on. A cluster of one or two nodes cannot survive the
+loss of a node, but can still be healthy. A node that is permanently lost fails the check until you run "shardctl nodes remove".`,
 		Example: "  shardctl health\n  shardctl health --wait --timeout 30s",
 		RunE: func(c *cobra.Command, _ []string) error {
 			round := *o
@@ -54,9 +54,8 @@ run "shardctl nodes remove".`,
 				if len(checks) == 0 {
 					return err
 				}
-				terminal, large := env.IsTerminal(c.OutOrStdout()), len(s.Nodes) > verdict.FewNodes
-				listsAll := all || !large
-				if !o.JSON() && !terminal && listsAll {
+				piped, sumsUp := !o.JSON() && !env.IsTerminal(c.OutOrStdout()), s.Large() && !all
+				if piped && !sumsUp {
 					return cmp.Or(PrintHealth(c, checks, false), err)
 				}
 				level, why := verdict.Judge(checks, func(silent []uint64) (*sharddv1.ClusterStatusResponse, error) {
@@ -67,11 +66,14 @@ run "shardctl nodes remove".`,
 					}
 					return inventory(a).Detailed(ctx, silent)
 				})
+				if piped {
+					return cmp.Or(render.Write(c.OutOrStdout(), checkColumns.Wrapped(checks)+"\n"+verdictLine(level, why, checks)), err)
+				}
 				if e, ok := errors.AsType[*cli.Error](err); ok && !o.JSON() {
 					e.Err = fmt.Errorf("%d of %d checks failed", verdict.Failed(checks), len(checks)) // the verdict says the rest
 				}
 				out := map[string]any{"ok": err == nil, "verdict": level.String(), "checks": checks}
-				if !listsAll {
+				if sumsUp {
 					checks = mergeAlike(checks)
 				}
 				return render.Print(c, o.JSON(), out, err, verdictText(level, why, checks, all))
@@ -79,13 +81,18 @@ run "shardctl nodes remove".`,
 		},
 	}
 	c.Flags().BoolVar(&all, "all", false, "print the checks that pass, too")
-	c.Flags().DurationVar(&limit, "wait", 0, "repeat the checks until the cluster is healthy, or until --timeout if you pass it")
+	c.Flags().DurationVar(&limit, "wait", 0, "repeat the checks until all pass, or until --timeout if you pass it")
 	wait = cli.MakeSwitch(c, "wait", "--wait --timeout VALUE", 0)
 	return c
 }
 
-// verdictText gives the verdict and then the failed checks, or all checks.
+// verdictText is for a terminal. It gives the verdict and then the failures and warnings, or all checks.
 func verdictText(level verdict.Level, why string, checks []verdict.Check, all bool) string {
+	shown := slices.DeleteFunc(slices.Clone(checks), func(k verdict.Check) bool { return k.OK && !k.Warns() && !all })
+	return verdictLine(level, why, checks) + render.Either(len(shown) == 0, "", "\n"+checkColumnsWith("warn").Wrapped(shown))
+}
+
+func verdictLine(level verdict.Level, why string, checks []verdict.Check) string {
 	for _, k := range checks {
 		// A small cluster is healthy although it cannot survive the loss of a node or a zone.
 		aboutLoss := k.Name == verdict.NodeToSpare || (k.Name == verdict.ZoneToSpare && k.Detail != verdict.NoZones)
@@ -93,8 +100,7 @@ func verdictText(level verdict.Level, why string, checks []verdict.Check, all bo
 			why += "; " + k.Detail
 		}
 	}
-	shown := slices.DeleteFunc(slices.Clone(checks), func(k verdict.Check) bool { return k.OK && !k.Warns() && !all })
-	return fmt.Sprintf("%s: %s\n", level, why) + render.Either(len(shown) == 0, "", "\n"+checkColumns.Wrapped(shown))
+	return fmt.Sprintf("%s: %s\n", level, why)
 }
 
 // inventory returns the way to the details of the cluster's status.
@@ -192,9 +198,15 @@ func strangers(o *env.Conn, of *sharddv1.ClusterStatusResponse) (out []verdict.C
 	return out
 }
 
-var checkColumns = render.Columns[verdict.Check]{
-	{Header: "WHERE", Value: func(k verdict.Check) string { return render.NodeTitle(k.Where, k.NodeName) }},
-	{Header: "CHECK", Value: func(k verdict.Check) string { return k.Name }},
-	{Header: "STATE", Value: func(k verdict.Check) string { return render.Either(k.OK, "ok", "BAD") }},
-	{Header: "DETAIL", Value: func(k verdict.Check) string { return strings.ReplaceAll(k.Detail, "\n", " ") }},
+// checkColumns may be read by scripts, which know only the states ok and BAD.
+var checkColumns = checkColumnsWith("ok")
+
+// checkColumnsWith returns the table of checks, in which a check that passes with a warning has the given state.
+func checkColumnsWith(warns string) render.Columns[verdict.Check] {
+	return render.Columns[verdict.Check]{
+		{Header: "WHERE", Value: func(k verdict.Check) string { return render.NodeTitle(k.Where, k.NodeName) }},
+		{Header: "CHECK", Value: func(k verdict.Check) string { return k.Name }},
+		{Header: "STATE", Value: func(k verdict.Check) string { return render.Either(k.OK, render.Either(k.Warns(), warns, "ok"), "BAD") }},
+		{Header: "DETAIL", Value: func(k verdict.Check) string { return strings.ReplaceAll(k.Detail, "\n", " ") }},
+	}
 }

@@ -46,7 +46,12 @@ func newStatus(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			tls, tlsNext := tlsState(st.GetNodes())
+			forPerson := !o.JSON() && env.IsTerminal(c.OutOrStdout())
+			mostNames := 0
+			if forPerson {
+				mostNames = verdict.FewNodes
+			}
+			tls, tlsNext := tlsState(st.GetNodes(), mostNames)
 			if o.JSON() {
 				out := map[string]any{"cluster_id": st.GetClusterId(), "shards": st.GetShards(),
 					"shards_without_leader": st.GetShardsWithoutLeader(), "shards_creating": st.GetShardsCreating(),
@@ -75,10 +80,15 @@ func newStatus(o *env.Conn) *cobra.Command {
 				"driver", driverLine(driver),
 				"tls", tls, "tls, next", tlsNext, "access", accessLine(st))
 			left := slices.DeleteFunc(slices.Clone(st.GetNodes()), render.Removed)
-			if len(left) > verdict.FewNodes {
+			large := len(left) > verdict.FewNodes
+			if large && forPerson {
 				return render.Write(c.OutOrStdout(), statusVerdict(st)+"\n"+summary+nodeSummary(left)+firstJobs(running))
 			}
-			return render.Write(c.OutOrStdout(), summary+"\n"+nodeTable(left)+jobs.Columns.Section(running))
+			text := summary + "\n" + nodeTable(left) + jobs.Columns.Section(running)
+			if large {
+				text += "\n" + zoneTable(left) + "\n" + statusVerdict(st)
+			}
+			return render.Write(c.OutOrStdout(), text)
 		}),
 	}
 }
@@ -173,8 +183,8 @@ const (
 const quietFor = time.Hour
 
 // tlsState returns the TLS modes of the nodes and the next step towards requiring TLS. Both are empty for a cluster without TLS
-// that listens only on loopback addresses.
-func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
+// that listens only on loopback addresses. A list names at most so many nodes, or all if most is 0.
+func tlsState(nodes []*sharddv1.NodeInfo, most int) (modes, next string) {
 	in := map[string][]string{}
 	var plain []string // nodes that still have clients without TLS
 	private, all := true, 0
@@ -203,7 +213,7 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 		case all:
 			parts = append(parts, m+" on all nodes")
 		default:
-			parts = append(parts, m+" on "+someNames(in[m]))
+			parts = append(parts, m+" on "+someNames(in[m], most))
 		}
 	}
 	modes = strings.Join(parts, ", ")
@@ -214,7 +224,7 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 		next = "create certificates with `shardctl certs`, then restart the nodes one at a time with them and with tls-mode accept"
 	case len(off) > 0 && len(require) > 0:
 		modes += ": these nodes cannot connect to each other"
-		next = "start " + someNames(require) + " with tls-mode accept"
+		next = "start " + someNames(require, most) + " with tls-mode accept"
 	case up < members && len(off)+len(accept) > 0:
 		// A restart could cost the quorum, and the mode of a node that does not report is unknown.
 		next = "bring back or remove the nodes that are down before you restart another node"
@@ -222,7 +232,7 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 		next = "start " + off[0] + " with its certificate and tls-mode accept"
 	case len(accept) > 0 && len(plain) > 0:
 		next = "configure TLS in all clients (--tls-ca, client.WithTLS): in the last hour, clients connected to " +
-			someNames(plain) + " without TLS"
+			someNames(plain, most) + " without TLS"
 	case len(accept) > 0:
 		next = "start " + accept[0] + " without tls-mode, so that it requires TLS"
 	}

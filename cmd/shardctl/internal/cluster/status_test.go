@@ -47,7 +47,7 @@ func TestStatusNamesTheNextStepToTLS(t *testing.T) {
 			}
 			nodes = append(nodes, info)
 		}
-		modes, next := tlsState(nodes)
+		modes, next := tlsState(nodes, 0)
 		if !strings.HasPrefix(modes, c.modes) || (modes == "") != (c.modes == "") || !strings.Contains(next, c.next) || (next == "") != (c.next == "") {
 			t.Errorf("%q: %q, %q\nwant %q, %q", c.nodes, modes, next, c.modes, c.next)
 		}
@@ -82,6 +82,8 @@ func TestHealthPrintsTheVerdictAndThenOnlyFailedChecks(t *testing.T) {
 	}{
 		{verdict.Healthy, []verdict.Check{engine}, false, "healthy: why\n"},
 		{verdict.Healthy, []verdict.Check{engine}, true, "healthy: why\n\nWHERE  CHECK   STATE  DETAIL\nn1     engine  ok\n"},
+		{verdict.Healthy, []verdict.Check{engine, {Where: "n1", Name: "space", OK: true, Detail: "warning: low"}}, false,
+			"healthy: why\n\nWHERE  CHECK  STATE  DETAIL\nn1     space  warn   warning: low\n"},
 		{verdict.Degraded, []verdict.Check{engine, down}, false,
 			"degraded but safe: why\n\nWHERE  CHECK    STATE  DETAIL\nn3     answers  BAD    refused\n"},
 	} {

@@ -14,7 +14,9 @@ import (
 	"github.com/shardd/shardd/internal/verdict"
 )
 
-// For a cluster of more than verdict.FewNodes, health and status lead with the verdict and the exceptions, and sum up the rest.
+// On a terminal, health and status of a cluster of more than verdict.FewNodes lead with the verdict and the exceptions, and sum up
+// the rest. A pipe gets every row, as for a small cluster. The verdict and the sums follow those rows, because release 0.5.0 has
+// printed them to pipes too, and scripts may search for them.
 
 const (
 	// mostAlike is the number of nodes that get a line of their own for the same check.
@@ -23,8 +25,8 @@ const (
 	mostRows = 6
 )
 
-func someNames(names []string) string {
-	return strings.Join(render.Abridge(names, verdict.FewNodes), " ")
+func someNames(names []string, most int) string {
+	return strings.Join(render.Abridge(names, most), " ")
 }
 
 // mergeAlike keeps the first few failures or warnings of each check, and puts the others into one line.
@@ -53,7 +55,7 @@ func mergeAlike(checks []verdict.Check) (merged []verdict.Check) {
 		}
 		places := slices.Compact(render.ListOf(found[mostAlike:], func(c verdict.Check) string { return c.Where }))
 		rest.Where = fmt.Sprintf("%d more", len(found)-mostAlike)
-		rest.Detail = render.Either(rest.OK, verdict.WarningPrefix, "") + "on " + someNames(places) + "; --all shows each"
+		rest.Detail = render.Either(rest.OK, verdict.WarningPrefix, "") + "on " + someNames(places, verdict.FewNodes) + "; --all shows each"
 		merged = append(append(merged, found[:mostAlike]...), rest)
 	}
 	return merged
@@ -69,7 +71,7 @@ func statusVerdict(st *sharddv1.ClusterStatusResponse) string {
 			verdict.Check{Where: where, Name: "answers", OK: n.GetAlive()},
 			verdict.Check{Where: where, Name: failed, OK: failed == "" || !n.GetAlive()})
 	}
-	if verdict.Failed(checks) == 0 {
+	if !slices.ContainsFunc(checks, verdict.Check.Alerts) {
 		return "no fault is reported; `shardctl health` also checks each node\n"
 	}
 	if st.Details == nil {
@@ -103,12 +105,16 @@ func nodeSummary(nodes []node) string {
 	if more := len(exceptions) - mostRows; more > 0 {
 		text += fmt.Sprintf("and %d more\n", more)
 	}
+	return text + "\n" + zoneTable(nodes) + "\nThe sums are of the nodes that are up. `shardctl nodes list` shows every node.\n"
+}
+
+func zoneTable(nodes []node) string {
 	byZone := make(map[string][]node)
 	for _, n := range nodes {
 		byZone[zoneOf(n)] = append(byZone[zoneOf(n)], n)
 	}
 	zones := render.ListOf(slices.Sorted(maps.Keys(byZone)), func(zone string) []node { return byZone[zone] })
-	return text + "\n" + zoneColumns.Text(zones) + "\nThe sums are of the nodes that are up. `shardctl nodes list` shows every node.\n"
+	return zoneColumns.Text(zones)
 }
 
 func zoneOf(n node) string {
