@@ -130,6 +130,10 @@ func TestTheCertificateOfARetiredNodeServesOnlyForItsReturn(t *testing.T) {
 		if r := listed.RetiredNodes; len(listed.Nodes) != 3 || len(r) != 1 || r[0].NodeId != 3 || r[0].Name != machine.name {
 			t.Errorf("the list is %v", listed)
 		}
+		st := testutil.Result(at.admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{}))(t)
+		if r := st.RetiredNodes; len(st.Nodes) != 3 || len(r) != 1 || r[0].NodeId != 3 {
+			t.Errorf("the status is %v", st)
+		}
 		wantAll(denied)
 		// Join passes too if it names the node, which is then told that its id is taken.
 		if got, want := methodsOpenTo(ctx, old), []string{"Bulk", "Control", "NodeStatus", "Recall", "Report"}; !slices.Equal(got, want) {

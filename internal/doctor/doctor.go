@@ -128,6 +128,20 @@ func Names() (out []string) {
 	return out
 }
 
+// Explains reports whether a result says why some of the selected results were not measured. A selection must include it, or else
+// the disk of a node that is down would pass, and so would the shards of a cluster without a quorum.
+func (r Result) Explains(selected []Result) bool {
+	switch r.Name {
+	case "node.answers":
+		return r.State == Bad || r.State == Skipped
+	case "cluster.meta":
+		return r.State == Bad && slices.ContainsFunc(selected, func(s Result) bool {
+			return s.Name == "cluster.shards" || s.Name == "settings.driver"
+		})
+	}
+	return false
+}
+
 // Judge runs all checks.
 func Judge(c *Cluster) (out []Result) {
 	for _, k := range checks {
@@ -195,7 +209,11 @@ func health(_ *Cluster, n *Node) Result {
 
 func meta(c *Cluster) []Result {
 	if c.MetaError == "" {
-		return []Result{result(OK, "", "the meta shard answers")}
+		evidence := "the meta shard answers"
+		if retired := c.Status.GetRetiredNodes(); len(retired) > 0 { // no warning, because a replacement leaves a sound cluster
+			evidence += "; " + verdict.Retired(retired)
+		}
+		return []Result{result(OK, "", "%s", evidence)}
 	}
 	if !slices.ContainsFunc(c.Nodes, func(n *Node) bool { return n.ID != 0 }) {
 		return []Result{result(Skipped, "", "there is no cluster yet")}

@@ -48,16 +48,17 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		}
 	}
 	const allUnsafe = "settings.unsafe n1 warn, settings.unsafe n2 warn, settings.unsafe n3 warn"
+	const differUnknown = "settings.differ cluster skipped"
 	for _, tc := range []struct {
 		want, says string
 		fault      func()
 	}{
 		{"", "", func() {}},
-		{"node.answers n1 bad", "remove n1 --dead", func() {
+		{"node.answers n1 bad, " + differUnknown, "remove n1 --dead", func() {
 			n.Report, n.Error = nil, "refused"
 			c.Nodes[1].Report.Peers[0], c.Nodes[2].Report.Peers[0] = &pb.PeerProbe{NodeId: 1, Error: "x"}, &pb.PeerProbe{NodeId: 1, Error: "x"}
 		}},
-		{"node.answers n1 skipped", "older release", func() { n.Report = nil }},
+		{"node.answers n1 skipped, " + differUnknown, "older release", func() { n.Report = nil }},
 		{"node.answers n1 warn", "only through b:1", func() { n.Relay = "b:1" }},
 		{"node.health n1 bad", "damage: 7.sst", func() { r.Checks = []*pb.HealthCheck{{Name: "damage", Detail: "7.sst"}} }},
 		{"cluster.shards cluster warn", "a replica down", func() { c.Status.ShardsUnderReplicated = 1 }},
@@ -88,7 +89,11 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		{"network.reach n1 bad", "n3 at c:1 (no route)", func() { r.Peers[1] = &pb.PeerProbe{NodeId: 3, Address: "c:1", Error: "no route"} }},
 		{"network.reach n1 bad", "certs show", func() { r.Peers[1].Error = "a new one fails: TLS: x509: unknown authority" }},
 		{"node.answers n1 bad", "certs show", func() { n.Relay, n.DirectError = "b:1", "TLS: x509: unknown authority" }},
-		{"node.answers n1 bad", "certs show", func() { n.Report, n.Error = nil, "the other end refuses the certificate shown by this one" }},
+		{"node.answers n1 bad, " + differUnknown, "certs show", func() {
+			n.Report, n.Error = nil, "the other end refuses the certificate shown by this one"
+		}},
+		{"node.answers n1 bad, cluster.meta cluster bad, " + differUnknown + ", settings.names cluster skipped, " +
+			"settings.versions cluster skipped", "", func() { *n, c.MetaError = Node{ID: 1, Error: "refused"}, "no leader" }},
 		{"settings.driver cluster warn", "balance resume", func() { c.Driver.Paused = []string{"merge", "repair"} }},
 		{"settings.driver cluster warn", "balance resume", func() { c.Driver.State, c.Driver.Paused = "paused", []string{"all"} }},
 		{"settings.driver cluster warn", "--balance=true", func() { c.Driver.State = "paused" }},
@@ -121,12 +126,38 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 				continue
 			}
 			got = append(got, fmt.Sprint(f.Name, " ", f.Where, " ", f.State))
+			if strings.HasPrefix(f.Evidence, "not known of n1;") { // n1 has its own finding
+				continue
+			}
 			if !strings.Contains(f.Evidence+f.Remedy, tc.says) || f.State != Skipped && !strings.Contains(f.Remedy, "`") {
 				t.Errorf("%+v: want %q and a command", f, tc.says)
 			}
 		}
 		if strings.Join(got, ", ") != tc.want {
 			t.Errorf("found %q, want %q", got, tc.want)
+		}
+	}
+}
+
+func resultsOf(c *Cluster, name string) []Result {
+	return slices.DeleteFunc(Judge(c), func(r Result) bool { return r.Name != name })
+}
+
+func TestRetiredNodesAreNamedWithoutAWarning(t *testing.T) {
+	c := sound()
+	c.Status.RetiredNodes = []*pb.NodeInfo{{NodeId: 7}}
+	if r := resultsOf(c, "cluster.meta")[0]; r.State != OK || !strings.Contains(r.Evidence, "`shardctl nodes remove n7 --dead`") {
+		t.Errorf("%+v", r)
+	}
+}
+
+func TestASelectionThatNeedsTheMetaShardShowsItsFailure(t *testing.T) {
+	c := sound()
+	c.Status, c.Driver, c.MetaError = nil, nil, "no leader"
+	meta := resultsOf(c, "cluster.meta")[0]
+	for name, want := range map[string]bool{"cluster.shards": true, "settings.driver": true, "disk.sync": false} {
+		if got := meta.Explains(resultsOf(c, name)); got != want {
+			t.Errorf("%s: %t, want %t", name, got, want)
 		}
 	}
 }

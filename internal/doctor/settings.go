@@ -159,13 +159,34 @@ func differingSettings(c *Cluster) (out []Result) {
 	case compared == 0:
 		return []Result{result(Skipped, "", "fewer than two nodes have reported their settings")}
 	}
-	return []Result{result(OK, "", "the nodes agree on all %d settings that must be equal", compared)}
+	missing := c.lacking(func(n *Node) bool { return len(n.Report.GetSettings()) > 0 })
+	return []Result{unlessUnknown(missing, "the nodes agree on all %d settings that must be equal", compared)}
+}
+
+// lacking returns the members of which something is not known.
+func (c *Cluster) lacking(known func(*Node) bool) (members []string) {
+	for _, n := range c.Nodes {
+		if n.ID != 0 && !known(n) {
+			members = append(members, n.String())
+		}
+	}
+	return members
+}
+
+// unlessUnknown passes a comparison of all members, unless some of them were left out.
+func unlessUnknown(missing []string, format string, args ...any) Result {
+	evidence := fmt.Sprintf(format, args...)
+	if len(missing) > 0 {
+		return result(Skipped, "", "not known of %s; otherwise %s", strings.Join(missing, " "), evidence)
+	}
+	return result(OK, "", "%s", evidence)
 }
 
 func duplicateNames(c *Cluster) []Result {
 	groups := slices.DeleteFunc(c.groupBy(func(n *Node) string { return strings.ToLower(n.Name) }), func(g group) bool { return len(g.nodes) < 2 })
 	if len(groups) == 0 {
-		return []Result{result(OK, "", "no name is used twice")}
+		missing := c.lacking(func(n *Node) bool { return n.Error == "" || c.MetaError == "" }) // the meta shard has all names
+		return []Result{unlessUnknown(missing, "no name is used twice")}
 	}
 	return []Result{result(Warn, "restart one of the nodes with `shardd start --name OTHER`, or remove a replaced node with "+
 		"`shardctl nodes remove NODE --dead`",
@@ -180,6 +201,8 @@ func versions(c *Cluster) []Result {
 	if len(groups) == 0 {
 		return []Result{unknown()}
 	}
-	return []Result{result(grade(len(groups) > 1, false), "finish the upgrade; `shardctl upgrade status` shows what blocks it",
-		"%s", describe(groups))}
+	if len(groups) == 1 {
+		return []Result{unlessUnknown(c.lacking(func(n *Node) bool { return n.Version != "" }), "%s", describe(groups))}
+	}
+	return []Result{result(Warn, "finish the upgrade; `shardctl upgrade status` shows what blocks it", "%s", describe(groups))}
 }

@@ -37,7 +37,7 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 		return resp, err
 	}
 	if req.ReadinessOf == 0 {
-		return s.takeCensus(ctx, req)
+		return s.fullStatus(ctx, req)
 	}
 	all, err := s.Readiness.get(ctx, s.takeCensus)
 	if err != nil {
@@ -48,6 +48,19 @@ func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusReques
 		Shards: all.Shards, ShardsWithoutLeader: all.ShardsWithoutLeader, ShardsCreating: all.ShardsCreating,
 		ShardsUnderReplicated: all.ShardsUnderReplicated, Findings: all.Findings,
 	}, nil
+}
+
+func (s *Cluster) fullStatus(ctx context.Context, req *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
+	retired, err := s.Roster.Retired(ctx)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := s.takeCensus(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	resp.RetiredNodes = retired
+	return resp, nil
 }
 
 // SharedStatus gives each caller the result of a census that began after its call.

@@ -21,20 +21,42 @@ import (
 
 func newNodes(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{Use: "nodes", Short: "List, drain and remove nodes"}
-	c.AddCommand(&cobra.Command{
+	c.AddCommand(newNodesList(o), newNodesDrain(o), newNodesUndrain(o), newNodesDecommission(o), newNodesRecommission(o),
+		newNodesRemove(o), newNodesLiveness(o), newNodesReclaim(o))
+	return c
+}
+
+func newNodesList(o *env.Conn) *cobra.Command {
+	var all bool
+	c := &cobra.Command{
 		Use:     "list",
 		Short:   "List all nodes except retired ones, which another node has replaced",
-		Example: `  shardctl nodes list`,
+		Example: "  shardctl nodes list\n  shardctl nodes list --all",
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
-			nodes, err := a.ListNodes(ctx)
+			resp, err := admin.Read(ctx, a, "list nodes", sharddv1.AdminServiceClient.ListNodes, &sharddv1.ListNodesRequest{})
 			if err != nil {
 				return err
 			}
-			return render.Print(c, o.JSON(), render.ListOf(nodes, render.ToNodeJSON), nil, nodeTable(nodes))
+			nodes, text := nodeList(resp, all, env.IsTerminal(c.OutOrStdout()))
+			return render.Print(c, o.JSON(), render.ListOf(nodes, render.ToNodeJSON), nil, text)
 		}),
-	}, newNodesDrain(o), newNodesUndrain(o), newNodesDecommission(o), newNodesRecommission(o), newNodesRemove(o),
-		newNodesLiveness(o), newNodesReclaim(o))
+	}
+	c.Flags().BoolVar(&all, "all", false, "list the retired nodes too")
 	return c
+}
+
+// nodeList returns the nodes to list, and their table. Scripts count its rows, so only a terminal gets the note about retired nodes.
+func nodeList(resp *sharddv1.ListNodesResponse, all, terminal bool) (nodes []node, text string) {
+	nodes = resp.GetNodes()
+	if all {
+		nodes = slices.Concat(nodes, resp.GetRetiredNodes())
+	}
+	return nodes, nodeTable(nodes) + retiredNote(resp.GetRetiredNodes(), terminal)
+}
+
+// retiredNote is not wrapped, so that its command can be copied.
+func retiredNote(retired []node, terminal bool) string {
+	return render.Either(terminal && len(retired) > 0, "\n"+verdict.Retired(retired)+"\n", "")
 }
 
 type node = *sharddv1.NodeInfo

@@ -68,6 +68,9 @@ func newStatus(o *env.Conn) *cobra.Command {
 				if v := st.GetAccessVersion(); v != 0 {
 					out["access_version"] = v
 				}
+				if retired := st.GetRetiredNodes(); len(retired) > 0 {
+					out["retired_nodes"] = render.ListOf(retired, render.ToNodeJSON)
+				}
 				return cli.JSON(c.OutOrStdout(), out)
 			}
 			summary := cli.Fields(
@@ -81,10 +84,11 @@ func newStatus(o *env.Conn) *cobra.Command {
 				"tls", tls, "tls, next", tlsNext, "access", accessLine(st))
 			left := slices.DeleteFunc(slices.Clone(st.GetNodes()), render.Removed)
 			large := len(left) > verdict.FewNodes
+			retired := retiredNote(st.GetRetiredNodes(), forPerson)
 			if large && forPerson {
-				return render.Write(c.OutOrStdout(), statusVerdict(st)+"\n"+summary+nodeSummary(left)+firstJobs(running))
+				return render.Write(c.OutOrStdout(), statusVerdict(st)+"\n"+summary+nodeSummary(left)+retired+firstJobs(running))
 			}
-			text := summary + "\n" + nodeTable(left) + jobs.Columns.Section(running)
+			text := summary + "\n" + nodeTable(left) + retired + jobs.Columns.Section(running)
 			if large {
 				text += "\n" + zoneTable(left) + "\n" + statusVerdict(st)
 			}

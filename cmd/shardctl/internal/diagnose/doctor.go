@@ -35,10 +35,10 @@ func newDoctor(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "doctor [CHECK ...]",
 		Short: "Check the disks, clocks, network, limits and settings of all nodes",
-		Long: `Check the machines that the nodes run on. Each node times a few disk syncs and a few calls to every other node, and
-reports its limits and settings. Each finding comes with its evidence and with a command that fixes it. One reachable
-endpoint is enough, and the cluster needs no quorum. A node that cannot be reached from here is queried through the
-endpoint.
+		Long: `Check the machines that the nodes run on. Each node times a few disk syncs and a few calls to other nodes, and
+reports its limits and settings. In a cluster of more than nine nodes, it calls its neighbours and the nodes to which
+its requests fail. Each finding comes with its evidence and with a command that fixes it. One reachable endpoint is
+enough, and the cluster needs no quorum. A node that cannot be reached from here is queried through the endpoint.
 
 The exit code is 4 if a check is bad, and 7 if no endpoint responds. With --strict, a warning also gives exit code 4.
 A node that could not be checked is always reported. CHECK is a group such as disk, or one of these checks:
@@ -99,10 +99,13 @@ type linkJSON struct {
 // toDoctorJSON judges a survey. only names checks or groups; none: all.
 func toDoctorJSON(s *survey, only []string, strict bool) doctorJSON {
 	out := doctorJSON{OK: true, Checks: []doctor.Result{}, Links: []linkJSON{}}
-	for _, r := range doctor.Judge(&s.Cluster) {
-		// Otherwise the disk of a node that is down would pass.
-		unchecked := r.Name == "node.answers" && (r.State == doctor.Bad || r.State == doctor.Skipped)
-		if len(only) == 0 || unchecked || slices.Contains(only, r.Name) || slices.Contains(only, checkGroup(r.Name)) {
+	isSelected := func(r doctor.Result) bool {
+		return len(only) == 0 || slices.Contains(only, r.Name) || slices.Contains(only, checkGroup(r.Name))
+	}
+	results := doctor.Judge(&s.Cluster)
+	selected := slices.DeleteFunc(slices.Clone(results), func(r doctor.Result) bool { return !isSelected(r) })
+	for _, r := range results {
+		if isSelected(r) || r.Explains(selected) {
 			out.Checks = append(out.Checks, r)
 			out.OK = out.OK && r.State != doctor.Bad && (r.State != doctor.Warn || !strict)
 		}

@@ -31,7 +31,7 @@ type nodeJSON struct {
 	Draining    string            `json:"draining"`   // none, leaders or replicas
 	Unhealthy   string            `json:"unhealthy,omitempty"`
 	HeapBytes   uint64            `json:"go_heap_bytes"`
-	Commission  string            `json:"commission"` // none, decommissioning, decommissioned or removed
+	Commission  string            `json:"commission"` // none, decommissioning, decommissioned, removed or retired
 	ShardBytes  uint64            `json:"shard_bytes"`
 	CPUMillis   uint64            `json:"cpu_millis"` // thousandths of a core
 	Load        *loadJSON         `json:"load,omitempty"`
@@ -73,6 +73,9 @@ func NodeState(n *sharddv1.NodeInfo) string {
 	if Removed(n) {
 		return "removed"
 	}
+	if Retired(n) {
+		return "retired"
+	}
 	state := "up"
 	if !n.GetAlive() {
 		state = "down"
@@ -101,10 +104,13 @@ func NodeState(n *sharddv1.NodeInfo) string {
 // Removed reports whether a node was removed from the cluster. Lists still show it, and no count includes it.
 func Removed(n *sharddv1.NodeInfo) bool { return n.GetCommission() == "removed" }
 
+// Retired reports whether another node has replaced a node. It is no member until it returns.
+func Retired(n *sharddv1.NodeInfo) bool { return n.GetCommission() == "retired" }
+
 // NodesUp counts the members that are up, and all members.
 func NodesUp(nodes []*sharddv1.NodeInfo) (up, all int) {
 	for _, n := range nodes {
-		if !Removed(n) {
+		if !Removed(n) && !Retired(n) {
 			all++
 		}
 		if n.GetAlive() && !Removed(n) {
