@@ -50,6 +50,8 @@ func TestEndToEnd(t *testing.T) {
 	tr := newTrial(t)
 	tr.today.build(t)
 	program, today := tr.old.buildTests(t, "e2e", otherPrograms), tr.today.programs()
+	// The old tests build still older releases from the history, which their own folder lacks.
+	history := testutil.Result(exec.Command("git", "-C", tr.root, "rev-parse", "--absolute-git-dir").Output())(t)
 	tr.judge(t, func(suspects differences) differences {
 		tests := *endToEnd
 		var failed []string
@@ -60,7 +62,8 @@ func TestEndToEnd(t *testing.T) {
 			tests = "^(" + strings.Join(failed, "|") + ")$"
 		}
 		cmd := exec.Command(program, "-test.run", tests, "-test.skip", ownUpgrades, "-test.parallel", "8")
-		cmd.Env = append(os.Environ(), "SHARDD_E2E=short", "JUDGED_SHARDD="+today.Shardd, "JUDGED_SHARDCTL="+today.Shardctl)
+		cmd.Env = append(os.Environ(), "SHARDD_E2E=short", "GIT_DIR="+strings.TrimSpace(string(history)),
+			"JUDGED_SHARDD="+today.Shardd, "JUDGED_SHARDCTL="+today.Shardctl)
 		return tr.runTests(t, "e2e", cmd)
 	})
 }
