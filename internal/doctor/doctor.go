@@ -195,14 +195,21 @@ func health(_ *Cluster, n *Node) Result {
 			"yet, run `shardctl init %s`", n.Address),
 			"the node belongs to no cluster")
 	}
-	var failed []string
+	var failed, warnings []string
 	for _, k := range n.Report.GetChecks() {
-		if !k.GetOk() {
+		warning, warns := strings.CutPrefix(k.GetDetail(), verdict.WarningPrefix)
+		switch {
+		case !k.GetOk():
 			failed = append(failed, k.GetName()+": "+k.GetDetail())
+		case warns:
+			warnings = append(warnings, k.GetName()+": "+warning)
 		}
 	}
 	if len(failed) > 0 {
 		return result(Bad, "`shardctl health` shows how this affects the shards", "%s", strings.Join(failed, "; "))
+	}
+	if len(warnings) > 0 {
+		return result(Warn, "do what the warning says; `shardctl health` shows it too", "%s", strings.Join(warnings, "; "))
 	}
 	return result(OK, "", "passes its %d own checks", len(n.Report.GetChecks()))
 }

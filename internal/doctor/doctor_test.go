@@ -60,6 +60,7 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		}},
 		{"node.answers n1 skipped, " + differUnknown, "older release", func() { n.Report = nil }},
 		{"node.answers n1 warn", "only through b:1", func() { n.Relay = "b:1" }},
+		{"node.health n1 warn", "backups: old", func() { r.Checks = []*pb.HealthCheck{{Name: "backups", Ok: true, Detail: "warning: old"}} }},
 		{"node.health n1 bad", "damage: 7.sst", func() { r.Checks = []*pb.HealthCheck{{Name: "damage", Detail: "7.sst"}} }},
 		{"cluster.shards cluster warn", "a replica down", func() { c.Status.ShardsUnderReplicated = 1 }},
 		{"cluster.shards cluster bad", "writes: full", func() { c.Status.Findings = []*pb.HealthCheck{{Name: "writes", Detail: "full"}} }},
