@@ -7,10 +7,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -192,6 +194,64 @@ func testAMajorityOfOldCopiesDrivesOutNobody(t *testing.T) {
 	})
 	refused(t, third, "removed")
 	ofCopies.check(t, ps[0])
+}
+
+// A cluster is cloned for a drill. One of the clones then finds the original nodes, and each side has lost what the other remembers.
+func TestANodeOfAClonedClusterDrivesOutNobody(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startSettled(t, 3, 1)
+		termAll(t, ps...)
+		var original []*engine.FS
+		var had []uint64
+		for _, p := range ps {
+			original, had = append(original, p.Disk().CrashClone(100, 1)), append(had, tallyOf(p))
+		}
+		run := func() {
+			for _, p := range ps {
+				p.start()
+			}
+			settled(t, ps[0], 1)
+			for i, p := range ps {
+				for _, witness := range ps {
+					tallied(t, witness, p, had[i])
+				}
+			}
+		}
+		run()
+		termAll(t, ps...)
+		clone := newProc(t, "clone")
+		clone.SetDisk(ps[0].Disk())
+		for i, p := range ps {
+			p.SetDisk(original[i])
+		}
+		run()
+		refused(t, clone, "another history")
+		for _, p := range ps {
+			newLedger(startSeed(t)).put(t, p, 1, 1)
+		}
+	})
+}
+
+// The node shares no shard with the other any more, so no Raft message leads to a comparison.
+func TestAnOldCopyOfAnEmptiedFirstNodeExits(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		first, second := startSettled(t, 1, 1)[0], newProc(t, "second")
+		old, had := first.Disk().CrashClone(100, 1), tallyOf(first)
+		second.join = []string{first.Addr()}
+		second.start().ready()
+		for _, id := range allShards(1) {
+			first.add(id, second.store())
+		}
+		tallied(t, second, first, had)
+		for _, id := range allShards(1) {
+			first.change(id, hasRole(first.store(), base.RoleLearner), shard.ReplicaChange{Op: shard.Demote, Store: first.store()})
+			second.change(id, gone(first.store()), shard.ReplicaChange{Op: shard.Remove, Store: first.store()})
+		}
+		termAll(t, first)
+		time.Sleep(3 * cluster.IdleTimeout) // until the second node has closed its Raft streams
+		first.SetDisk(old)
+		awaitRefusal(t, first.start(), "old copy")
+	})
 }
 
 func TestACloneOfALoneNodeExits(t *testing.T) {

@@ -236,7 +236,7 @@ func (m *member) wireJobs() {
 	m.roster = &control.Roster{
 		Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, View: m.plan, Fences: m.fences, Peers: m.peers, Ops: m.shards,
 		DescribeTLS: n.secure.describe, LostWithin: m.transport.LostWithin, ReportInterval: n.cfg.Settings.ReportInterval,
-		Clock: m.clock, Logger: m.log,
+		Recheck: n.rollback.Recheck, Clock: m.clock, Logger: m.log,
 	}
 }
 

@@ -110,7 +110,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has detected an old copy of a node's data"
-          description: "A node runs on a data directory that was restored from a copy, so it has forgotten votes and acknowledged writes."
+          description: "A replica has acknowledged writes that the rest of its shard has forgotten, because other nodes run on old copies."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddoldcopy
 
       - alert: SharddNodesCutOff

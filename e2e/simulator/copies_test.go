@@ -111,10 +111,11 @@ func (c *copies) counter(at, of *member) float64 {
 func (c *copies) snapshot(members ...*member) {
 	c.write()
 	for _, m := range members {
-		counter, atRest := c.counter(m, m)+1, c.dice.oneIn(2) // a node may count once more when it stops
+		atRest := c.dice.oneIn(2)
 		if atRest {
 			c.ended(m, m.Stop())
 		}
+		counter := c.counter(m, m) + 1 // the metric rises after the sync
 		c.snapshots[m] = append(c.snapshots[m], volume{m.Disk().CrashClone(100, 1), counter})
 		if atRest {
 			c.restart(m)
@@ -183,6 +184,9 @@ func (c *copies) restoreVolumes() {
 	old := map[*member]volume{}
 	for _, m := range restored {
 		old[m] = pick(c.dice, c.snapshots[m]...)
+		if ignorant != nil {
+			old[m] = c.snapshots[m][len(c.snapshots[m])-1]
+		}
 	}
 	restored = slices.DeleteFunc(slices.Clone(restored), func(m *member) bool {
 		return !slices.ContainsFunc(others, func(witness *member) bool { return c.counter(witness, m) > old[m].counter })
@@ -197,7 +201,8 @@ func (c *copies) restoreVolumes() {
 	how := pick(c.dice, reachable, cutOff, stopped)
 	if ignorant != nil {
 		c.restart(ignorant)
-		how = pick(c.dice, reachable, cutOff)
+		how = pick(c.dice, reachable, cutOff, cutOff)
+		defer c.network.injectBetween(hostsOf(restored), hostsOf(others), memnet.Link{Latency: 60 * time.Millisecond})() // so it responds first
 	}
 	if len(restored) > 1 && len(members) > len(restored)+1 {
 		how = reachable // copies that have accepted each other may also be accepted by a node that knows no better

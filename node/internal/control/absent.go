@@ -10,6 +10,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -60,6 +61,8 @@ func (ro *Roster) callAbsent(ctx context.Context) {
 		}
 		if err != nil {
 			ro.Reports.Silent(id, asked)
+		} else { // it may run on a copy from the time when it was alone, and report to itself
+			ro.Recheck(cluster.NodeAddr{ID: id, Addr: absent[id]})
 		}
 		return err
 	})

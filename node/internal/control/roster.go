@@ -30,6 +30,7 @@ type Roster struct {
 	Ops            *shardops.Client
 	DescribeTLS    func([]*pb.NodeInfo)                   // adds the state of each node's certificate
 	LostWithin     func(base.StoreID, time.Duration) bool // see transport.Transport
+	Recheck        func(cluster.NodeAddr)                 // see membership.RollbackDetector
 	ReportInterval time.Duration
 	Clock          clock.Clock
 	Logger         *slog.Logger

@@ -55,7 +55,7 @@ type RollbackConfig struct {
 // that n2 was down when the lost writes were made. If the network returns and n2 responds first, n2 records the incarnation of the
 // copy, and would then refuse the latest directory of n3. So one acceptance is not enough. A process is witnessed only once a peer has
 // accepted it, and it has asked all the other witnesses that it can reach. Until then it takes no part in the cluster. witnesses.go
-// has these rounds, and twins.go the case of two processes with one id.
+// has these rounds, twins.go the case of two processes with one id, and forks.go that of two clusters with one id.
 type RollbackDetector struct {
 	cfg      RollbackConfig
 	serving  atomic.Pointer[attached] // nil until Attach
@@ -221,12 +221,17 @@ func (r *RollbackDetector) ask(ctx context.Context, conns *cluster.ConnPool, pee
 	r.cfg.OnAccess(resp.Access)
 	where := fmt.Sprintf("%s at %s", peer.ID, peer.Addr)
 	id, _ = r.cfg.Engine.Ident() // the write counter may have risen during the RPC
-	own := ownProgress(&id)
+	req.Own = ownProgress(&id)
+	forked := isFork(req, resp)
 	switch {
 	case resp.Removed:
 		return r.exit(fmt.Errorf("%s says: %s: %w", where, id.Store, transport.ErrRemoved))
-	case behind(own, resp.Remembered):
-		return r.exitAsOldCopy(id.Store, peer, own, resp.Remembered)
+	case forked && req.Serving && !resp.Confirmed:
+		return fmt.Errorf("%s belongs to another cluster with the same id, and exits", where)
+	case forked:
+		return r.exitAsFork(where)
+	case behind(req.Own, resp.Remembered):
+		return r.exitAsOldCopy(id.Store, peer, req.Own, resp.Remembered)
 	case resp.Running:
 		return r.exit(fmt.Errorf("another process runs as %s and is connected to %s, so this directory is a copy of its data. %s",
 			id.Store, where, r.twinAdvice()))
@@ -277,9 +282,19 @@ func (r *RollbackDetector) isVerified(s base.StoreID) bool {
 // verifySoon starts the check with a peer in the background, unless the check has passed or is in flight.
 func (r *RollbackDetector) verifySoon(peer cluster.NodeAddr) {
 	r.mu.Lock()
+	passed := r.mu.verified[peer.ID]
+	r.mu.Unlock()
+	if !passed {
+		r.Recheck(peer)
+	}
+}
+
+// Recheck starts the check with a peer in the background, even if an earlier process of that peer has passed it.
+func (r *RollbackDetector) Recheck(peer cluster.NodeAddr) {
+	r.mu.Lock()
 	defer r.mu.Unlock()
 	m := r.serving.Load()
-	if m == nil || r.mu.verified[peer.ID] || r.mu.asking[peer.ID] || peer.Addr == "" || r.cfg.Stopping() {
+	if m == nil || r.mu.asking[peer.ID] || peer.Addr == "" || r.cfg.Stopping() {
 		return
 	}
 	r.mu.asking[peer.ID] = true
@@ -365,13 +380,19 @@ func (r *RollbackDetector) Recall(ctx context.Context, req *pb.RecallRequest) (*
 	}
 	resp.Access = r.cfg.Engine.Access()
 	r.cfg.OnAccess(req.Access)
+	where, forked := fmt.Sprintf("%s at %s", asker, req.Address), isFork(req, resp)
 	switch {
+	case forked && req.Serving && !r.Witnessed():
+		_ = r.exitAsFork(where) // the response tells the peer
+	case forked:
+		resp.Confirmed = true
+		r.cfg.Logger.Warn("a node of another cluster with the same id was refused", "peer", where)
 	case behind(resp.Own, req.Remembered):
 		_ = r.exitAsOldCopy(id.Store, cluster.NodeAddr{ID: asker, Addr: req.Address}, resp.Own, req.Remembered) // the response tells the peer
 	case behind(req.Own, resp.Remembered):
 		r.rollbacks.WithLabelValues("refused").Inc()
-		r.cfg.Logger.Warn("a node was started on an old copy of its data", "peer", fmt.Sprintf("%s at %s", asker, req.Address),
-			"has", progressText(req.Own), "remembered", progressText(resp.Remembered))
+		r.cfg.Logger.Warn("a node was started on an old copy of its data", "peer", where, "has", progressText(req.Own),
+			"remembered", progressText(resp.Remembered))
 	case r.otherProcessRuns(ctx, req):
 		resp.Running = true
 	default:

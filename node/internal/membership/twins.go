@@ -17,7 +17,8 @@ import (
 )
 
 // Twins are two processes that run as one node, as after a machine was cloned. Usually a peer hears both, and refuses the second. A
-// cluster of one node has no peer, so twins that meet also compare their own write counters, and one of them exits.
+// cluster of one node has no peer, so twins that meet also compare their own write counters, and one of them exits. A twin that its
+// peers have accepted leaves the decision to them.
 
 const (
 	// listenTimeout bounds the time for which a peer listens for a twin.
@@ -84,7 +85,7 @@ func (r *RollbackDetector) askTwin(ctx context.Context, conns *cluster.ConnPool,
 		Own: ownProgress(&id), Serving: r.serving.Load() != nil, Process: r.nonce,
 	})
 	olderRelease := status.Code(err) == codes.InvalidArgument || status.Code(err) == codes.Unimplemented
-	if olderRelease || resp.GetRunning() {
+	if (olderRelease || resp.GetRunning()) && !r.Witnessed() {
 		return r.exitAsTwin(id.Store, addr)
 	}
 	return err
@@ -95,7 +96,7 @@ func (r *RollbackDetector) meetTwin(id *engine.Ident, req *pb.RecallRequest) *pb
 	resp := &pb.RecallResponse{Own: ownProgress(id), Serving: r.serving.Load() != nil}
 	switch {
 	case req.Process == r.nonce, r.refusal() != nil: // twins that ask each other must not both exit
-	case survives(twin{req.Own, req.Serving}, twin{resp.Own, resp.Serving}):
+	case !r.Witnessed() && survives(twin{req.Own, req.Serving}, twin{resp.Own, resp.Serving}):
 		_ = r.exitAsTwin(id.Store, req.Address) // the response lets the twin go on
 	default:
 		resp.Running = true
@@ -106,7 +107,8 @@ func (r *RollbackDetector) meetTwin(id *engine.Ident, req *pb.RecallRequest) *pb
 }
 
 func (r *RollbackDetector) exitAsTwin(self base.StoreID, addr string) error {
-	return r.exit(fmt.Errorf("another process runs as %s at %s, so this directory is a copy of its data. %s", self, addr, r.twinAdvice()))
+	return r.exit(fmt.Errorf("another process runs as %s at %s, so one of the two directories is a copy, and this process yields. %s",
+		self, addr, r.twinAdvice()))
 }
 
 func (r *RollbackDetector) twinAdvice() string {
@@ -114,7 +116,7 @@ func (r *RollbackDetector) twinAdvice() string {
 	if r.serving.Load() == nil {
 		return "Nothing here was changed. " + remedy
 	}
-	return "The node has already served on this copy, so save any new rows with `shardd debug salvage` before you delete it. " + remedy
+	return "This directory has already served, so save its rows with `shardd debug salvage` before you delete it. " + remedy
 }
 
 // twin is the state of one of two processes with the same id.

@@ -35,6 +35,11 @@ func (r *RollbackDetector) Run(ctx context.Context) {
 	for ctxutil.SleepOrWake(ctx, clock.UntilAligned(dialTimeout), r.askNow) {
 		// A round counts only if it begins after an acceptance. The network may return in the middle of an earlier round.
 		accepted := len(r.agreeingPeers()) > 0
+		if !accepted { // a link on which a connection takes longer than a round must still lead to a first acceptance
+			for s, addr := range r.silentWitnesses() {
+				r.verifySoon(cluster.NodeAddr{ID: s, Addr: addr})
+			}
+		}
 		r.askAll(ctx)
 		if accepted && ctx.Err() == nil {
 			r.becomeWitnessed()
@@ -83,30 +88,27 @@ func (r *RollbackDetector) witnesses(id *engine.Ident) map[base.StoreID]string {
 	return cluster.ChooseNeighbours(id.Store, others, needed)
 }
 
-// silentWitnesses returns the addresses that a round asks, each with the node that is expected there, or 0.
-//
-// An old copy has an old list of peers, which is empty if the cluster began with one node. So a round also asks the addresses of --join.
-func (r *RollbackDetector) silentWitnesses() map[string]base.StoreID {
-	silent := make(map[string]base.StoreID)
-	if !r.Witnessed() {
-		for _, addr := range r.join {
-			silent[addr] = 0
-		}
-	}
+// silentWitnesses returns the witnesses that have not accepted this process.
+func (r *RollbackDetector) silentWitnesses() map[base.StoreID]string {
 	id, _ := r.cfg.Engine.Ident()
-	others := r.witnesses(&id)
+	silent := r.witnesses(&id)
 	for _, s := range r.agreeingPeers() {
-		delete(others, s)
-	}
-	for s, addr := range others {
-		silent[addr] = s
+		delete(silent, s)
 	}
 	return silent
 }
 
 // askAll runs one round. It uses new connections, because one that has failed before would fail at once during its backoff.
 func (r *RollbackDetector) askAll(ctx context.Context) {
-	open := r.silentWitnesses()
+	open := make(map[string]bool)
+	for _, addr := range r.silentWitnesses() {
+		open[addr] = true
+	}
+	if !r.Witnessed() { // an old copy has an old list of peers, which is empty if the cluster began with one node
+		for _, addr := range r.join {
+			open[addr] = true
+		}
+	}
 	if len(open) == 0 {
 		return
 	}
@@ -122,8 +124,8 @@ func (r *RollbackDetector) askAll(ctx context.Context) {
 		err  error
 	}
 	responses := make(chan response, len(open))
-	for addr, expected := range open {
-		requests.Go(func() { responses <- response{addr, r.askAt(ctx, conns, addr, expected)} })
+	for addr := range open {
+		requests.Go(func() { responses <- response{addr, r.askAt(ctx, conns, addr)} })
 	}
 	dial := time.NewTicker(dialTimeout)
 	defer dial.Stop()
@@ -138,7 +140,7 @@ func (r *RollbackDetector) askAll(ctx context.Context) {
 				r.join = slices.DeleteFunc(r.join, func(addr string) bool { return addr == resp.addr })
 			}
 		case <-dial.C:
-			maps.DeleteFunc(open, func(addr string, _ base.StoreID) bool { return !conns.Connected(addr) })
+			maps.DeleteFunc(open, func(addr string, _ bool) bool { return !conns.Connected(addr) })
 		case <-r.cfg.Killed:
 			return
 		}
@@ -146,13 +148,7 @@ func (r *RollbackDetector) askAll(ctx context.Context) {
 }
 
 // askAt compares records with whichever node is at an address. It returns nil if that node has no objection.
-func (r *RollbackDetector) askAt(ctx context.Context, conns *cluster.ConnPool, addr string, expected base.StoreID) error {
-	if expected != 0 {
-		err := r.ask(ctx, conns, cluster.NodeAddr{ID: expected, Addr: addr})
-		if status.Code(err) != codes.Unavailable {
-			return err
-		}
-	}
+func (r *RollbackDetector) askAt(ctx context.Context, conns *cluster.ConnPool, addr string) error {
 	st, err := conns.NodeStatus(ctx, addr)
 	if err != nil {
 		return err

@@ -36,7 +36,8 @@ func (r *RollbackDetector) raiseCounter(counted uint64) uint64 {
 	if now == counted || !r.acceptedByHalf(m.store.PeerStores()) {
 		return counted
 	}
-	t, err := r.cfg.Engine.RaiseTally(m.transport.Process())
+	id, _ := r.cfg.Engine.Ident()
+	t, err := r.cfg.Engine.RaiseTally(runID(&id, m.transport.Process()))
 	if err != nil {
 		m.peers.Logger.Warn("cannot raise the write counter of this store", "err", err)
 		return counted
