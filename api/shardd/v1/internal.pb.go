@@ -378,7 +378,7 @@ type RecallResponse struct {
 	// Of the node that asks.
 	Remembered *Memory `protobuf:"bytes,2,opt,name=remembered,proto3" json:"remembered,omitempty"`
 	Serving    bool    `protobuf:"varint,3,opt,name=serving,proto3" json:"serving,omitempty"`
-	// Most of the stores that share shards with this node have let it in.
+	// The nodes belong to two clusters with one id, and this one stays. Up to 0.5.0: most of its peers have accepted it.
 	Confirmed bool `protobuf:"varint,4,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
 	// The node that asks was removed from the cluster.
 	Removed bool `protobuf:"varint,5,opt,name=removed,proto3" json:"removed,omitempty"`
