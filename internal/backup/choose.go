@@ -65,11 +65,12 @@ func FindBackup(ctx context.Context, s Storage, id string, earlier func(*Manifes
 		return nil, nil, fmt.Errorf("%w: the location has backups of different clusters, with the timelines %s and %s: choose one with --at, "+
 			"or an ID from `shardctl backup list %s`", ErrLocation, rivals[0], rivals[1], s.URL())
 	}
-	if _, err := c.checkCluster(ctx, m, own, time.Time{}); err != nil {
+	notes, err = c.checkCluster(ctx, m, own, time.Time{})
+	if err != nil {
 		return nil, nil, err
 	}
 	if first, _ := ParseID(c.ids[0]); len(c.ids) > len(c.recent) && m.initFollows(first) {
-		notes = []string{"the location also has backups from before the init of this backup's cluster: see `shardctl backup list`"}
+		notes = append(notes, "the location also has backups from before the init of this backup's cluster: see `shardctl backup list`")
 	}
 	return m, append(notes, c.passedOver(own, m.Moment)...), nil
 }

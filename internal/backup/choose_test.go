@@ -71,13 +71,14 @@ func TestNoWayToChooseGuessesTheCluster(t *testing.T) {
 			testutil.Must(t, WriteManifest(t.Context(), s, &Manifest{ID: NewID(at), Moment: at, Cluster: cluster, Origin: origin, Shards: []Shard{{}}}))
 		}
 	}
+	copied := Lineage{Init: afterSeconds(-1), Succeeds: []Predecessor{{Timeline: 1, Round: 2, Forked: true}}}
 	timeline := func(l Lineage) func(Storage) { return func(s Storage) { addTimeline(t, s, l) } }
 	for name, c := range map[string]struct {
 		add     func(Storage)
 		seconds []int // restore points that are ambiguous, unlike that at second 10
 	}{
 		"another timeline":           {timeline(Lineage{Init: afterSeconds(15)}), []int{20, 102}},
-		"a copy":                     {timeline(Lineage{Succeeds: []Predecessor{{Timeline: 1, Round: 2, Forked: true}}}), []int{102}},
+		"a copy":                     {timeline(copied), []int{102}},
 		"another cluster's backup":   {plain("d"), []int{20}},
 		"a rebuilt cluster's backup": {plain("c"), []int{20}},
 	} {
@@ -107,24 +108,28 @@ func TestNoWayToChooseGuessesTheCluster(t *testing.T) {
 // Rule H11. The old cluster has restore points at the seconds 0, 10 and 20.
 func TestAClusterThatHasTakenALocationOverIsChosen(t *testing.T) {
 	for name, c := range map[string]struct {
-		init           int
-		backups        []int
-		refused, warns bool
+		init    int // 0: the backups do not record it
+		backups []int
+		refused bool
 	}{
-		"the first backup after a rebuild":     {init: 25, backups: []int{30}, warns: true},
-		"later backups after a rebuild":        {init: 25, backups: []int{30, 40, 50}},
-		"the first backup of a former standby": {init: 5, backups: []int{30}, refused: true},
-		"its later backups":                    {init: 5, backups: []int{30, 40}},
-		"two clusters at the same time":        {init: 5, backups: []int{15, 30, 40}, refused: true},
+		"the first backup after a rebuild":      {init: 25, backups: []int{30}},
+		"later backups after a rebuild":         {init: 25, backups: []int{30, 40, 50}},
+		"a neighbour with a short retention":    {init: 5, backups: []int{30, 40}, refused: true},
+		"two clusters at the same time":         {init: 5, backups: []int{15, 30, 40}, refused: true},
+		"an unknown init":                       {backups: []int{30, 40}},
+		"an unknown init, but at the same time": {backups: []int{15, 30, 40}, refused: true},
 	} {
 		s, newest := writeArchive(t, t.TempDir(), 0, 10, 20), ""
 		for _, second := range c.backups {
-			at, origin := afterSeconds(second), Origin{InitMS: uint64(afterSeconds(c.init).UnixMilli())}
+			at, origin := afterSeconds(second), Origin{}
+			if c.init != 0 {
+				origin.InitMS = uint64(afterSeconds(c.init).UnixMilli())
+			}
 			newest = NewID(at)
 			testutil.Must(t, WriteManifest(t.Context(), s, &Manifest{ID: newest, Moment: at, Cluster: "d", Origin: origin, Shards: []Shard{{}}}))
 		}
 		resp, err := Verify(t.Context(), s, &pb.VerifyBackupRequest{})
-		if (err != nil) != c.refused || err == nil && (resp.Backup.Id != newest || (resp.Warning != "") != c.warns) {
+		if (err != nil) != c.refused || err == nil && (resp.Backup.Id != newest || resp.Warning == "") {
 			t.Errorf("%s: %v, %v", name, resp, err)
 		}
 		isOld := func(m *Manifest) bool { return m.Cluster == "c" }
@@ -141,7 +146,7 @@ func TestRestoresPassOverAClusterThatHadStopped(t *testing.T) {
 	base := testutil.Result(ReadManifest(ctx, s, ""))(t)
 	base.Origin = origin
 	testutil.Must(t, DeleteManifest(ctx, s, base.ID), WriteManifest(ctx, s, base))
-	if source, err := FindPoint(ctx, s, At{Time: afterSeconds(102)}, ""); err != nil || source.Last.Timeline != 2 {
+	if source, err := FindPoint(ctx, s, At{Time: afterSeconds(102)}, ""); err != nil || source.Last.Timeline != 2 || len(source.Notes) != 1 {
 		t.Errorf("a time at which only the rebuilt cluster existed: %+v, %v", source, err)
 	}
 	for i := range comparedBackups {
@@ -149,8 +154,31 @@ func TestRestoresPassOverAClusterThatHadStopped(t *testing.T) {
 		testutil.Must(t, WriteManifest(ctx, s, &Manifest{ID: NewID(at), Moment: at, Cluster: "c", Origin: origin, Shards: []Shard{{}}}))
 	}
 	testutil.Result(FindPoint(ctx, s, At{Timeline: 1}, ""))(t)
-	if _, _, err := FindBackup(ctx, s, "", notKnownEarlier); err != nil {
-		t.Errorf("the newest backup, long after the rebuild: %v", err)
+	if _, notes, err := FindBackup(ctx, s, "", notKnownEarlier); err != nil || !strings.Contains(fmt.Sprint(notes), "another cluster") {
+		t.Errorf("the newest backup, long after the rebuild: %q, %v", notes, err)
+	}
+}
+
+// Rule H11. The other cluster's only backup is older than all that the archiving cluster has kept.
+func TestTheLatestPointIsNotSilentlyThatOfANeighbour(t *testing.T) {
+	for name, c := range map[string]struct {
+		init    time.Time
+		refused bool
+	}{
+		"created before that backup": {afterSeconds(5), true},
+		"created after it":           {afterSeconds(50), false},
+		"created at an unknown time": {time.Time{}, true},
+	} {
+		s, ctx := openDir(t, t.TempDir()), t.Context()
+		addTimeline(t, s, Lineage{Init: c.init})
+		for second, cluster := range map[int]string{20: "production", 90: "c"} {
+			at := afterSeconds(second)
+			testutil.Must(t, WriteManifest(ctx, s, &Manifest{ID: NewID(at), Moment: at, Cluster: cluster, Shards: []Shard{{}}}))
+		}
+		source, err := FindPoint(ctx, s, At{}, "")
+		if errors.Is(err, ErrLocation) != c.refused || !c.refused && (err != nil || len(source.Notes) != 1) {
+			t.Errorf("%s: %+v, %v", name, source, err)
+		}
 	}
 }
 

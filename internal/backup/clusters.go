@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -11,8 +12,10 @@ import (
 // copy beside its original. That only one of them has what a request asks for does not make it the right one. So each choice for which
 // the caller has named neither a backup nor a timeline is compared with the other clusters (H11).
 //
-// Only clusters that have used the location at the same time compete. Suppose that A writes until Monday, and B is initialized on
-// Tuesday. Then B has taken A's place, and "the newest" means B. But if A also writes on Wednesday, the newest is a matter of chance.
+// Suppose that A writes until Monday, and B is initialized on Tuesday. Then B has probably taken A's place, and "the newest" means B.
+// But if A also writes on Wednesday, the newest is a matter of chance. B's oldest backup cannot stand in for its init, because
+// retention moves it forward, past the last backup of a slower neighbour. Even after Monday, A may only be waiting for its next turn,
+// so the choice of B always comes with a note.
 
 // otherCluster is a timeline or a backup that does not come from the chosen cluster.
 type otherCluster struct {
@@ -26,19 +29,23 @@ type otherCluster struct {
 type neighbours struct {
 	chosen string
 	others []otherCluster
-	// takeover is the time from which the location has been the chosen cluster's: that of its oldest recent backup. If isFirst, the
-	// chosen backup is that one and proves nothing, so the cluster's init counts.
-	takeover time.Time
-	isFirst  bool
+	// created is the time of the chosen cluster's init if hasInit. Otherwise it is the earliest time at which that is known to have existed.
+	created time.Time
+	hasInit bool
 }
 
 // neighboursOf takes a backup with its timeline, which may be nil.
 func (c *chooser) neighboursOf(ctx context.Context, m *Manifest, own *History) (*neighbours, error) {
 	line := lineOf(own, c.histories)
 	n := &neighbours{chosen: describeBackup(m), others: c.otherTimelines(ctx, m, own, line)}
-	n.takeover, n.isFirst = time.UnixMilli(int64(m.Origin.InitMS)), true
+	n.created = m.Moment
+	initMS := m.Origin.InitMS
 	if own != nil {
 		n.chosen = fmt.Sprintf("backup %s in timeline %s", m.ID, own)
+		n.created, initMS = own.Newest.Begun, cmp.Or(initMS, own.firstBackup().Origin.InitMS)
+	}
+	if initMS != 0 {
+		n.created, n.hasInit = time.UnixMilli(int64(initMS)), true
 	}
 	for _, id := range c.recent {
 		if id == m.ID {
@@ -48,9 +55,9 @@ func (c *chooser) neighboursOf(ctx context.Context, m *Manifest, own *History) (
 		if err != nil {
 			return nil, err
 		}
-		if isOwn && n.isFirst && id < m.ID {
-			n.takeover, _ = ParseID(id) // it was listed as an id
-			n.isFirst = false
+		made, _ := ParseID(id) // it was listed as an id
+		if isOwn && !n.hasInit && made.Before(n.created) {
+			n.created = made
 		}
 	}
 	return n, nil
@@ -76,16 +83,17 @@ func (c *chooser) addBackup(ctx context.Context, n *neighbours, id string, m *Ma
 }
 
 // check fails if the caller may mean another cluster. asked is the time to restore, or zero for the newest state. A cluster that began
-// after that time cannot be meant, and nor can one that had stopped before the takeover.
-func (n *neighbours) check(url string, asked time.Time) (notes []string, _ error) {
+// after that time cannot be meant, and one that has not written since the chosen cluster's init only causes a note. If that init is
+// unknown, only a caller that changes nothing may guess.
+func (n *neighbours) check(url string, asked time.Time, mayGuess bool) (notes []string, _ error) {
 	for _, other := range n.others {
 		switch {
 		case !asked.IsZero() && asked.Before(other.since):
 			notes = []string{"another cluster began after that time, and has written " + other.what}
-		case !other.until.Before(n.takeover):
+		case !other.until.Before(n.created), !n.hasInit && !mayGuess:
 			return nil, n.errAmbiguous(url, other)
-		case n.isFirst:
-			notes = []string{"an earlier cluster has used this location, and has written " + other.what}
+		default:
+			notes = []string{"another cluster has used this location earlier, and has written " + other.what}
 		}
 	}
 	return notes, nil
@@ -96,13 +104,13 @@ func (n *neighbours) errAmbiguous(url string, other otherCluster) error {
 		"add the ID of a backup from `shardctl backup list %s`", ErrLocation, n.chosen, other.what, url)
 }
 
-// checkCluster is neighbours.check for backup m. own is its timeline, or nil.
+// checkCluster is neighbours.check for a restore of backup m. own is its timeline, or nil.
 func (c *chooser) checkCluster(ctx context.Context, m *Manifest, own *History, asked time.Time) (notes []string, _ error) {
 	n, err := c.neighboursOf(ctx, m, own)
 	if err != nil {
 		return nil, err
 	}
-	return n.check(c.storage.URL(), asked)
+	return n.check(c.storage.URL(), asked, false)
 }
 
 func notKnownEarlier(*Manifest) bool { return false }
@@ -191,6 +199,6 @@ func findToVerify(ctx context.Context, s Storage, id string, isOwn func(*Manifes
 			return nil, nil, n.errAmbiguous(s.URL(), other)
 		}
 	}
-	notes, err = n.check(s.URL(), time.Time{})
+	notes, err = n.check(s.URL(), time.Time{}, true)
 	return m, notes, err
 }
