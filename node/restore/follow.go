@@ -154,8 +154,9 @@ type follower struct {
 	reviewPause                time.Duration
 	queried                    uint64 // the last round for which a query was found
 
-	checked checkedState
-	checkAt time.Duration
+	checked      checkedState
+	checkAt      time.Duration
+	failingSince *time.Duration // when the checks began to fail, or nil
 }
 
 // checkedState is what the result of the step Check depends on.
@@ -248,12 +249,28 @@ func (f *follower) checkPromotion(ctx context.Context) error {
 	if err == nil {
 		f.checked, f.checkAt = now, began+checkPauses*took
 	} else {
-		obstacle, f.checkAt = "its keyspaces cannot be read: "+longjob.Text(err), began+took+failurePause
+		f.checkAt = began + took + failurePause
 	}
+	obstacle = f.noteCheck(obstacle, err, began+took)
 	if obstacle == f.state.Obstacle {
 		return nil
 	}
 	return f.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Obstacle = obstacle })
+}
+
+// noteCheck returns the obstacle to store after a check. A failed check says nothing about the rows, so the last result stands. It may
+// become as old as a restore point may.
+func (f *follower) noteCheck(found string, failure error, now time.Duration) string {
+	switch {
+	case failure == nil:
+		f.failingSince = nil
+		return found
+	case f.failingSince == nil:
+		f.failingSince = &now
+	case now-*f.failingSince > maxLag:
+		return fmt.Sprintf("its keyspaces have been unreadable for more than %s: %s", maxLag, longjob.Text(failure))
+	}
+	return f.state.Obstacle
 }
 
 func (f *follower) close() {

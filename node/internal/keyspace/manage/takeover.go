@@ -26,7 +26,8 @@ type copied struct {
 	unreadable error // its head has the layout of a later release
 }
 
-// copiedIn returns the keyspaces whose rows lie in a span of routing keys, in the order of their names.
+// copiedIn returns the keyspaces whose rows lie in a span of routing keys, in the order of their names. It leaves out those that
+// are still being created or imported: their source does not serve them either, and a promotion goes on without them.
 func (s *Manager) copiedIn(ctx context.Context, span wire.Span) ([]*copied, error) {
 	names, err := s.names(ctx, func(name string) bool {
 		_, overlaps := rows.PrefixSpan(base.KeyspacePrefix(name)).Within(span.Start, span.End)
@@ -48,7 +49,8 @@ func (s *Manager) copiedIn(ctx context.Context, span wire.Span) ([]*copied, erro
 				return err
 			}
 			isWhole := wire.Spans{span}.Covers(wire.Span{Start: k.Rows.Prefix, End: base.PrefixEnd(k.Rows.Prefix)})
-			if isWhole && !k.Empty && k.Head.State != rows.Incomplete {
+			isBeingFilled := !k.Several && (k.Head.State == rows.Loading || k.Head.State == rows.Creating)
+			if isWhole && !isBeingFilled && !k.Empty && k.Head.State != rows.Incomplete {
 				all[i] = &copied{k, err}
 			}
 			return nil
@@ -79,8 +81,8 @@ func (r Restorer) Obstacle(ctx context.Context, span wire.Span) (string, error) 
 		switch {
 		case k.unreadable != nil:
 			return fmt.Sprintf("keyspace %s cannot be read: %s", k.Name, status.Convert(k.unreadable).Message()), nil
-		case k.Head.State == rows.Loading, k.Head.State == rows.Creating, k.Head.State == rows.Damaged, k.Catalog.Damaged:
-			return fmt.Sprintf("keyspace %s is unfinished or damaged: see `shardctl keyspace list` on the source", k.Name), nil
+		case k.Head.State == rows.Damaged, k.Catalog.Damaged:
+			return fmt.Sprintf("keyspace %s is damaged: see `shardctl keyspace list` on the source", k.Name), nil
 		case refusal != nil:
 			return status.Convert(refusal).Message(), nil
 		}
