@@ -12,11 +12,13 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/manage"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/placement"
 )
@@ -54,6 +56,14 @@ func (c archiveCluster) giveKeyspaceALog() {
 	p.putInKeyspace("a")
 	p.awaitLog(true)
 	c.awaitPoint()
+}
+
+// makeBaseOld rewrites a manifest as 0.4.0 would have written it.
+func (c archiveCluster) makeBaseOld(id string) {
+	ctx, storage := c.t.Context(), c.storage()
+	m := testutil.Result(backup.ReadManifest(ctx, storage, id))(c.t)
+	m.Archive = backup.ArchiveStart{}
+	testutil.Must(c.t, backup.DeleteManifest(ctx, storage, id), backup.WriteManifest(ctx, storage, m))
 }
 
 // awaitFinding waits until the text of a health check contains want. It begins with "ok " or "failed ", or is "absent".
@@ -114,7 +124,14 @@ func TestASourceWarnsOnlyIfItsVersionHasRisenDuringTheTimeline(t *testing.T) {
 		runInVirtualTime(t, name, func(t *testing.T) {
 			source := newArchiveStorage(t).startAtVersion(t, "p", c.begunAt)
 			source.archiveKeyspace()
+			if c.begunAt == clusterversion.V5 {
+				source.makeBaseOld(source.awaitPoint().Base)
+			}
 			source.upgrade()
+			testutil.Result(source.procs[0].member().dir.UpdateVersions(testContext(t), func(v *placement.Versions) error {
+				v.Paused = true // that rewrites the record, but raises nothing
+				return nil
+			}))(t)
 			editRecord(source, placement.BackupsKey(), new(pb.BackupCatalog), func(s *pb.BackupCatalog) {
 				s.Archive.StandbyVersion = 0 // as 0.5.0 leaves it
 			})
@@ -134,7 +151,7 @@ func TestAStandbySaysWhatElseWouldKeepItFromTakingOver(t *testing.T) {
 		m, k := source.procs[0].member(), source.procs[0].locateKeyspace()
 
 		m.keyspaces.Catalog().NoteDamage(testContext(t), k.Catalog, true)
-		standby.awaitFinding("standby", "failed the standby could not take over: keyspace test is unfinished or damaged")
+		standby.awaitFinding("standby", "failed the standby could not take over: keyspace test is damaged")
 
 		laterLayout := wire.Sub{Code: wire.OpPut, Key: k.Rows.HeadKey(), Value: binary.AppendVarint(nil, 99)}
 		source.check(cluster.MetaKV{Router: m.router}.Apply(testContext(t), []wire.Sub{laterLayout}))
@@ -148,13 +165,28 @@ func TestAStandbySaysWhatElseWouldKeepItFromTakingOver(t *testing.T) {
 	})
 }
 
+func TestAKeyspaceThatIsBeingFilledIsNoObstacle(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p, ctx := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil).procs[0], testContext(t)
+		keyspaces := manage.Restorer{Manager: p.member().keyspaceManager()}
+		testutil.Must(t, keyspaces.Manager.Create(ctx, testKeyspace, catalog.Limits{}))
+		k := p.locateKeyspace()
+		for _, state := range []rows.State{rows.Loading, rows.Creating, rows.Damaged} {
+			k.Head.State = state
+			testutil.Must(t, (&rows.Batch{Rows: k.Rows}).Commit(ctx, &k.Head))
+			obstacle := testutil.Result(keyspaces.Obstacle(ctx, rows.PrefixSpan(base.KeyspacePrefix(testKeyspace))))(t)
+			if (obstacle != "") != (state == rows.Damaged) {
+				t.Errorf("in state %v, the obstacle is %q", state, obstacle)
+			}
+		}
+	})
+}
+
 func TestAnUpgradeExpiresNoTimelineThatWasMadeToStay(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c, sc := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil), continuousSchedule()
-		old, storage := c.startArchive(sc), c.storage()
-		m := testutil.Result(backup.ReadManifest(t.Context(), storage, old.Base))(t)
-		m.Archive = backup.ArchiveStart{} // as 0.4.0 writes it
-		testutil.Must(t, backup.DeleteManifest(t.Context(), storage, m.ID), backup.WriteManifest(t.Context(), storage, m))
+		old := c.startArchive(sc)
+		c.makeBaseOld(old.Base)
 		sc.Cron, sc.Continuous = "@every 20s", false
 		testutil.Result(c.admin.SetBackupSchedule(testContext(t), sc))(t)
 		time.Sleep(65 * time.Second)

@@ -295,12 +295,6 @@ func (d *Directory) Versions(ctx context.Context) (Versions, error) {
 	return v, err
 }
 
-// VersionsSince is Versions with the time at which the record has last changed. That is in 1970 if it is as Init has written it.
-func (d *Directory) VersionsSince(ctx context.Context) (Versions, time.Time, error) {
-	v, ver, err := d.versions(ctx)
-	return v, wire.TimeOf(ver), err
-}
-
 func (d *Directory) versions(ctx context.Context) (Versions, uint64, error) {
 	v, ver, err := readRecord(ctx, d.kv, "the cluster's version", versionKey(), DecodeVersions)
 	if err == nil && ver == 0 {

@@ -279,8 +279,7 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 		sc.Continuous = asked.Continuous
 		c.dropStaleArchive()
 		if a := c.Archive; a != nil && sc.Continuous {
-			a.AcceptedLosses = a.Losses
-			a.StandbyVersion = max(a.StandbyVersion, a.NeededVersion)
+			acceptOneFinding(a)
 		}
 		resp.Schedule = proto.CloneOf(sc)
 		if sc.Continuous && c.Archive == nil && floor.IsZero() { // the first round brings the backup forward, usually within a second

@@ -2,23 +2,24 @@ package backups
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"time"
+	"io/fs"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
-	"github.com/shardd/shardd/placement"
 )
 
 // A standby checks by itself whether it could serve the rows that it copies. But those of 0.5.0 and before do not, and a source knows
 // nothing of its standbys, which only read the destination. So the source compares two cluster versions:
 //
-//	StandbyVersion  the one at which it began the timeline, and for which the standbys of that timeline were built
+//	StandbyVersion  the lowest that it is known to have had during the timeline, whose standbys may have been built for it
 //	NeededVersion   the one that the archived rows need now
 //
 // It warns while the second is higher. By setting the schedule again, the operator says that the standbys have caught up. A cluster
-// whose version has not risen during the timeline never warns, and reads nothing for this.
+// whose version has not risen during the timeline never warns, and reads no keyspace for this.
 
 // checkPauses is how many times as long as a check has taken the coordinator goes without one, because it reads every keyspace.
 const checkPauses = 10
@@ -44,7 +45,10 @@ func (r *round) recordVersions(ctx context.Context) (err error) {
 	defer cancel()
 	standbys := clusterversion.Version(r.asked.StandbyVersion)
 	if standbys == 0 {
-		standbys, err = r.s.versionSince(ctx, timeOf(r.asked.BegunMs))
+		err = r.s.withArchive(r.asked.Target.Url, func(st backup.Storage) (err error) { // the round's own is closed
+			standbys, err = r.firstKnownVersion(ctx, st)
+			return err
+		})
 		if err != nil {
 			return err
 		}
@@ -64,22 +68,48 @@ func (r *round) recordVersions(ctx context.Context) (err error) {
 	})
 }
 
-// versionSince returns a version that the cluster has had at least since a timeline began. An older release, which records none, may
-// have begun it and raised the version afterwards. Then only the first version with archives is certain.
-func (s *Service) versionSince(ctx context.Context, begun time.Time) (clusterversion.Version, error) {
-	v, changed, err := placement.NewDirectory(s.cfg.Meta).VersionsSince(ctx)
-	if unixMS(changed) > unixMS(begun) {
-		return clusterversion.V5, err
+// firstKnownVersion returns the lowest version that the cluster is known to have had during a timeline which has none recorded. Nothing
+// says when a version rose: a pause of upgrades rewrites its record too. But a base without an ArchiveStart is from 0.4.0 or before,
+// which had no version above 5.
+func (r *round) firstKnownVersion(ctx context.Context, st backup.Storage) (clusterversion.Version, error) {
+	active := r.s.cfg.Gate.Active()
+	bases, err := backup.Bases(ctx, st, r.timeline())
+	if err != nil {
+		return 0, err
 	}
-	return v.Active, err
+	for _, b := range bases {
+		switch m, err := backup.ReadListed(ctx, st, b.ID); {
+		case errors.Is(err, fs.ErrNotExist), errors.Is(err, backup.ErrDamaged), errors.Is(err, backup.ErrKey):
+		case err != nil:
+			return 0, err
+		case m.Archive == backup.ArchiveStart{}:
+			return clusterversion.V5, nil
+		default:
+			return active, nil
+		}
+	}
+	return active, nil
+}
+
+// acceptOneFinding is what setting the schedule again does to an archive. It has always accepted a loss, and health shows no warning
+// beside that failure. So the warning stays until the next time.
+func acceptOneFinding(a *pb.ArchiveState) {
+	if !hasNewLoss(a) {
+		a.StandbyVersion = max(a.StandbyVersion, a.NeededVersion)
+	}
+	a.AcceptedLosses = a.Losses
 }
 
 func outgrowsStandbys(a *pb.ArchiveState) bool { return a.GetNeededVersion() > a.GetStandbyVersion() }
 
 func describeOlderStandbys(a *pb.ArchiveState) string {
-	return fmt.Sprintf("the archive has keyspaces that need cluster version %d, so a standby that is still at version %d could not take over: "+
-		"upgrade and finalize every standby. After that, or if there is none, repeat `shardctl backup schedule set %s` with its present arguments",
-		a.NeededVersion, a.StandbyVersion, a.Schedule)
+	text := fmt.Sprintf("the archive has keyspaces that need cluster version %d, so a standby that is still at version %d could not take over: "+
+		"upgrade and finalize every standby", a.NeededVersion, a.StandbyVersion)
+	if hasNewLoss(a) { // the usual remedy would accept the loss
+		return text + ". This warning can be ended once the archive's lost files are back, or their loss is accepted"
+	}
+	return text + fmt.Sprintf(". After that, or if there is none, repeat `shardctl backup schedule set %s` with its present arguments",
+		a.Schedule)
 }
 
 // Warning returns what an operator should do about an archive that works, or "". Only the coordinator tells.
