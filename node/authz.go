@@ -4,10 +4,12 @@ import (
 	"os"
 
 	"github.com/shardd/shardd/internal/audit"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/fence"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
 )
 
@@ -71,11 +73,25 @@ func (n *Node) defaultQuotas() quota.Limits {
 	}
 }
 
-// newAccessDistributor also attaches the node's authorizer to the member.
-func newAccessDistributor(m *member) *authz.Distributor {
+// attachAuthorizer needs the member's reporter, because calls are already arriving.
+func (m *member) attachAuthorizer() {
 	m.n.auth.Attach(authz.Member{
-		Cluster: m.cluster, Logger: m.log, OnRecorded: m.reportNow.Poke, IsRemoved: m.addresses.IsFenced, IsRetired: m.addresses.IsRetired,
+		Cluster: m.cluster, Logger: m.log, OnRecorded: m.reportNow.Poke, IsRemoved: m.addresses.IsFenced, IsRetired: m.isRetired,
 	})
+}
+
+// isRetired also asks the meta leader's list, because a mere Raft handshake ends a retirement in the address book. It ignores a stale
+// list, which would keep out a node that has returned since.
+func (m *member) isRetired(id base.StoreID) bool {
+	if m.addresses.IsRetired(id) {
+		return true
+	}
+	listed := m.reporter.Member(id)
+	isListedAsRetired := listed != nil && !listed.Removed && listed.Address == "" && id != m.self
+	return isListedAsRetired && m.clock.Boot()-m.peers.LastReport() < placement.AliveFor
+}
+
+func newAccessDistributor(m *member) *authz.Distributor {
 	return authz.NewDistributor(authz.DistributorConfig{
 		Authorizer: m.n.auth, Directory: m.dir, Gate: m.gate, Certificate: m.n.secure.own,
 		LiveNodes: m.roster.Live, Meta: m.meta, Founder: m.n.enroller.Founder, Clock: m.clock, Logger: m.log,

@@ -27,7 +27,7 @@ func awaitRetired(t *testing.T, ps []*proc, want ...base.StoreID) {
 	eventually(t, fmt.Sprint(want, " are retired"), func(ctx context.Context) error {
 		for _, p := range ps {
 			for id := base.StoreID(1); id <= 4; id++ {
-				if p.member().addresses.IsRetired(id) != slices.Contains(want, id) {
+				if m, isWanted := p.member(), slices.Contains(want, id); m.addresses.IsRetired(id) != isWanted || m.isRetired(id) != isWanted {
 					return fmt.Errorf("%s disagrees about %s", p.name, id)
 				}
 			}
@@ -134,6 +134,12 @@ func TestTheCertificateOfARetiredNodeServesOnlyForItsReturn(t *testing.T) {
 		if r := st.RetiredNodes; len(st.Nodes) != 3 || len(r) != 1 || r[0].NodeId != 3 {
 			t.Errorf("the status is %v", st)
 		}
+		book := at.member().addresses
+		testutil.Must(t, book.Hello(3, machine.n.addr, book.Incarnation(3)))
+		if got := untilTold(ctx, func() string { return old.visit(ctx, "/metrics") }); got != denied {
+			t.Errorf("after a handshake without a report: %s", got)
+		}
+		awaitRetired(t, ps, 3)
 		wantAll(denied)
 		// Join passes too if it names the node, which is then told that its id is taken.
 		if got, want := methodsOpenTo(ctx, old), []string{"Bulk", "Control", "NodeStatus", "Recall", "Report"}; !slices.Equal(got, want) {

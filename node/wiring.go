@@ -73,6 +73,7 @@ func newMember(n *Node) (*member, error) {
 	m.wireMembership()
 	m.wireDriver()
 	m.reporter = newReporter(m)
+	m.attachAuthorizer()
 	m.keyspaces = newKeyspaces(m)
 	m.wireAdmin()
 	m.account = newAccountWatcher(m)
