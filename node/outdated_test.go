@@ -70,8 +70,11 @@ func TestTheLastReportOfALostNodeStopsCounting(t *testing.T) {
 			t.Errorf("the planner has counted on the node for %s", took)
 		}
 		nodes, err := lead.member().jobCluster.Nodes(ctx)
-		if n := nodes[lost]; err != nil || n.Alive || !n.JustStopped {
+		if n := nodes[lost]; err != nil || n.Alive || n.Gone() || n.Leaders == 0 {
 			t.Errorf("jobs see %+v, %v", n, err)
+		}
+		if disk := lead.member().jobCluster.Disk(ctx, lost, 2); disk != placement.DiskSilent {
+			t.Errorf("jobs do not wait for the disk of the node: %v", disk)
 		}
 		n, err := lead.listedNode(ctx, lost)
 		if err != nil || n.Alive || n.Replicas != shards+1 || n.Leaders != 0 || n.Load != nil || n.CpuMillis != 0 {

@@ -16,7 +16,8 @@ type NodeStatus struct {
 	// Heard means that the node has reported to this meta leader, and Alive that it has done so within AliveFor, and is not known
 	// to have stopped since.
 	Heard, Alive bool
-	// JustStopped means that the node is known to have stopped less than AliveFor ago. It may be restarting, so jobs still wait for it.
+	// JustStopped means that the node is known to have stopped less than AliveFor ago. It may only be stalled or restarting, so a job
+	// gives it nothing new, but does not end on the assumption that it is gone.
 	JustStopped bool
 	Draining    DrainMode
 	Level       string // ok, low or critical
@@ -26,6 +27,17 @@ type NodeStatus struct {
 	Replicas, Leaders uint32
 	// Weight is the share of replicas that the node should hold, by the size of its disk.
 	Weight copyset.Weight
+}
+
+// Gone reports whether a job may stop waiting for the node.
+func (n *NodeStatus) Gone() bool { return !n.Alive && !n.JustStopped }
+
+// leaderships returns how many shards the node may still lead.
+func (n *NodeStatus) leaderships() uint64 {
+	if n.Gone() {
+		return 0
+	}
+	return uint64(n.Leaders)
 }
 
 // LevelOK is the level of a disk with room.

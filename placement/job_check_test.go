@@ -182,6 +182,24 @@ func stepTexts(steps []Step) string {
 	return b.String()
 }
 
+func TestADrainWaitsForANodeThatHasJustStopped(t *testing.T) {
+	for name, replicas := range map[string]bool{"it may still lead": false, "it may still have replicas": true} {
+		for _, justStopped := range []bool{true, false} {
+			j, w := drainCase(3)
+			j.Spec.Replicas, w.Shards = replicas, nil
+			n := w.Nodes[1]
+			n.Alive, n.JustStopped = false, justStopped
+			if replicas {
+				n.Leaders = 0
+			}
+			w.Nodes[1] = n
+			if a := NextDrain(j, w); a.End == justStopped {
+				t.Errorf("%s, and has just stopped: %t; the drain does %+v", name, justStopped, a)
+			}
+		}
+	}
+}
+
 func TestDrainMovesTwoReplicasAtOnceAndTheMetaShardLast(t *testing.T) {
 	j, w := drainCase(4)
 	a := NextDrain(j, w)

@@ -79,10 +79,7 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 	left := uint64(len(w.Shards))
 	a := DrainAction{Total: max(j.Total, left)}
 	a.Done = a.Total - left
-	var leaders uint64
-	if node.Alive {
-		leaders = uint64(node.Leaders)
-	}
+	leaders := node.leaderships()
 	blocked := blockedLeaders(j, w)
 	moving := ""
 	if j.Spec.Replicas {
@@ -119,7 +116,7 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 		}
 	case w.Settling:
 	case leaders == 0 && !j.Spec.Replicas,
-		leaders == 0 && left == 0 && len(j.Moves) == 0 && (!node.Alive || node.Replicas == 0):
+		leaders == 0 && left == 0 && len(j.Moves) == 0 && (node.Gone() || node.Replicas == 0):
 		a.End, a.State = true, JobDone
 	case left == 0 && len(j.Moves) == 0 && j.Spec.Replicas:
 		moving = fmt.Sprintf("%s still has %s on its disk that no shard lists", j.Spec.From, base.Count(node.Replicas, "replica"))
@@ -198,7 +195,8 @@ const StepBlocked = "blocked"
 func PlanDrain(j *Job, w DrainInput, bytes func(base.ShardID) uint64) []Step {
 	const most = maxSteps - 4
 	start, blocked, waiting := chooseMoves(j, w, len(w.Shards))
-	steps := drainSteps(&Job{Spec: j.Spec}, &DrainAction{}, uint64(w.Nodes[j.Spec.From].Leaders), "", nil)[:2]
+	node := w.Nodes[j.Spec.From]
+	steps := drainSteps(&Job{Spec: j.Spec}, &DrainAction{}, node.leaderships(), "", nil)[:2]
 	for _, m := range start[:min(len(start), most)] {
 		steps = append(steps, Step{Name: fmt.Sprintf("%s to %s", m.Shard, m.To), Bytes: bytes(m.Shard)})
 	}

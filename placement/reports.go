@@ -71,7 +71,7 @@ func (s *ReplicaState) silent(id base.ReplicaID) bool {
 	return false
 }
 
-// StoreState is what the view knows of one store. A store that is not alive has no leaders and no heap.
+// StoreState is what the view knows of one store.
 type StoreState struct {
 	Node      Node
 	Alive     bool
@@ -210,9 +210,6 @@ func (v *StoreReports) Stores() map[base.StoreID]StoreState {
 	for id, s := range v.mu.stores {
 		state := s.state
 		state.Alive, state.LastSeen = s.alive(now), now-s.seen
-		if !state.Alive {
-			state.Leaders, state.HeapBytes = 0, 0
-		}
 		out[id] = state
 	}
 	return out

@@ -398,12 +398,21 @@ func (s *scatterTask) plan(ctx context.Context) {
 			s.lead(ctx, a.Shard, a.To)
 		}
 		s.planned = -drainLook
-	case len(s.job.Moves) == 0:
+	case len(s.job.Moves) == 0 && !anyJustStopped(w.Nodes): // such a node may be back for its share in a moment
 		s.steps(placement.ScatterSteps(s.job, &a, "", placement.JobDone))
 		s.finish(placement.JobDone, "")
 	default:
 		s.steps(placement.ScatterSteps(s.job, &a, "", 0))
 	}
+}
+
+func anyJustStopped(nodes map[base.StoreID]placement.NodeStatus) bool {
+	for _, n := range nodes {
+		if n.JustStopped {
+			return true
+		}
+	}
+	return false
 }
 
 // refreshMoved asks the leaders for the descriptors of the shards whose moves have just ended. The index lags behind, and the

@@ -202,6 +202,27 @@ func TestAMoveOutlastsARestartOfItsTarget(t *testing.T) {
 	})
 }
 
+func TestAScatterWaitsForANodeThatHasJustStopped(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := newBench(t)
+		r := b.stoppedRunner(4)
+		b.fakeCluster.mu.nodes[5] = placement.NodeStatus{JustStopped: true, Level: placement.LevelOK}
+		j := b.start(r, placement.JobSpec{Kind: placement.JobScatter, Start: base.UserStart(), End: base.UserEnd()})
+		b.background(r.Run)
+		time.Sleep(placement.AliveFor)
+		if got := b.stored(j.ID); got.State.Ended() {
+			t.Fatalf("the scatter is %s", got.State)
+		}
+		b.fakeCluster.mu.Lock()
+		b.fakeCluster.mu.nodes[5] = placement.NodeStatus{Alive: true, Level: placement.LevelOK}
+		b.fakeCluster.mu.Unlock()
+		b.await(j.ID, placement.JobDone)
+		if all := b.desc(2) + b.desc(3) + b.desc(4); !strings.Contains(all, "n5") {
+			t.Errorf("n5 has got no replica: %s", all)
+		}
+	})
+}
+
 // Scatters, decommissions and merges move replicas with the same code as a drain.
 func TestADrainChoosesAnotherNodeIfItsTargetDies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -201,7 +201,7 @@ func (r *Runner) downNodes(ctx context.Context) map[base.StoreID]bool {
 	}
 	settling, down := r.settling(nodes), make(map[base.StoreID]bool)
 	for id, n := range nodes {
-		if !n.Alive && !n.JustStopped && (n.Heard || !settling) {
+		if n.Gone() && (n.Heard || !settling) {
 			down[id] = true
 		}
 	}

@@ -106,10 +106,15 @@ func (c *JobCluster) Disk(ctx context.Context, at base.StoreID, id base.ShardID)
 		return placement.DiskGone
 	}
 	st, reported := c.Reports.Latest.Stores()[at]
-	if c.Reports.IsDown(st, reported) {
+	if c.Reports.IsDown(st, reported) && !justStopped(st, reported) {
 		return placement.DiskDown
 	}
 	return placement.DiskSilent
+}
+
+// justStopped computes placement.NodeStatus.JustStopped.
+func justStopped(st placement.StoreState, reported bool) bool {
+	return reported && !st.Alive && st.LastSeen <= placement.AliveFor
 }
 
 // Fault returns why a replica has stopped for good, as its node reports it.
@@ -160,7 +165,7 @@ func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.Node
 		out[r.ID] = placement.NodeStatus{
 			ID: r.ID, Heard: reported, Alive: st.Alive, Draining: marks.Mode(r.ID), Level: st.Level, FreeBytes: st.FreeBytes,
 			Unhealthy: st.Unhealthy, Replicas: st.Replicas, Leaders: st.Leaders,
-			JustStopped: reported && !st.Alive && st.LastSeen <= placement.AliveFor,
+			JustStopped: justStopped(st, reported),
 		}
 	}
 	c.View.Read(func(v *plan.View) {

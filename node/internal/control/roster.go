@@ -69,8 +69,10 @@ func (ro *Roster) List(ctx context.Context) ([]*pb.NodeInfo, error) {
 		}
 		if st, ok := stores[r.ID]; ok {
 			info.Alive, info.LastSeenMs = st.Alive, uint64(st.LastSeen.Milliseconds())
-			info.Replicas, info.Leaders = st.Replicas, st.Leaders
-			info.DiskBytes, info.GoHeapBytes = st.DiskBytes, st.HeapBytes
+			info.Replicas, info.DiskBytes = st.Replicas, st.DiskBytes
+			if st.Alive {
+				info.Leaders, info.GoHeapBytes = st.Leaders, st.HeapBytes
+			}
 			info.DiskFreeBytes, info.DiskLevel, info.Unhealthy = st.FreeBytes, st.Level, st.Unhealthy
 			if st.Speaks != (clusterversion.Range{}) {
 				info.Versions = &pb.Versions{
