@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"slices"
+	"strings"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -22,6 +23,8 @@ type MetaRoom struct {
 	voters int            // that it has
 	down   []base.StoreID // the nodes whose replicas the driver replaces
 	able   []base.StoreID // the nodes that have a replica, or are known to be able to take one now
+	heard  []base.StoreID // the nodes that the driver can judge, because they have reported in this term
+	mixed  bool           // the members run different releases
 }
 
 // withWideMeta returns the rules by which the driver places replicas. That is set itself, unless the meta shard should have more replicas.
@@ -52,7 +55,13 @@ func withWideMeta(set *rules.Set, members []plan.Member, room MetaRoom) *rules.S
 		return set
 	}
 	running := slices.DeleteFunc(allowed, func(m plan.Member) bool { return slices.Contains(room.down, m.ID) })
-	able := slices.DeleteFunc(slices.Clone(running), func(m plan.Member) bool { return !slices.Contains(room.able, m.ID) })
+	// Releases up to 0.5.0 take every running node for able, and would add again what this one removes.
+	keepsExtra := room.mixed && room.voters > before.Replicas
+	able := slices.DeleteFunc(slices.Clone(running), func(m plan.Member) bool {
+		// To grow takes evidence of room, and to shrink evidence of its lack. A new meta leader has neither.
+		presumed := room.voters >= wideMeta && !slices.Contains(room.heard, m.ID)
+		return !keepsExtra && !presumed && !slices.Contains(room.able, m.ID)
+	})
 	places := len(able)
 	if room.voters >= wideMeta { // a lost voter that cannot be replaced yet is no reason to give up working ones
 		places = len(running)
@@ -87,10 +96,17 @@ func (r *Reports) Staying(ctx context.Context, cache *jobs.Marks) (members []pla
 	for _, n := range slices.Backward(nodes) {
 		if marks.Mode(n.ID) != placement.DrainReplicas && marks.Commissions[n.ID] == placement.InCommission && !taken[n.Address] {
 			taken[n.Address] = true
-			members = append(members, plan.Member{ID: n.ID, Labels: n.Labels})
+			members = append(members, plan.Member{ID: n.ID, Labels: n.Labels, Release: releaseOf(n.Version)})
 		}
 	}
 	return members, err
+}
+
+// releaseOf drops the kind of build from the version that a node reports (see cli.Version and package embed), because that may differ
+// for good. Development builds that record no commit cannot be told apart.
+func releaseOf(version string) string {
+	release, _, _ := strings.Cut(version, " go")
+	return strings.TrimSuffix(release, " embedded")
 }
 
 // MetaRoom returns where the meta shard could have replicas. meta is its descriptor, which cannot come from the reports, because a
@@ -106,8 +122,11 @@ func (c *View) MetaRoom(meta *base.Descriptor, cfg plan.Config) (room MetaRoom) 
 		for _, s := range v.Stores() {
 			if s.Down() {
 				room.down = append(room.down, s.ID)
-			} else if c.planner != nil && c.planner.CanTake(v, cfg, base.MetaShard, s) {
-				room.able = append(room.able, s.ID)
+			} else if c.planner != nil && s.Known {
+				room.heard = append(room.heard, s.ID)
+				if c.planner.CanTake(v, cfg, base.MetaShard, s) {
+					room.able = append(room.able, s.ID)
+				}
 			}
 		}
 	})
@@ -121,7 +140,9 @@ func (p *Policy) Placing(set *rules.Set, change plan.Trial) *rules.Set {
 		return set
 	}
 	members := slices.DeleteFunc(slices.Clone(p.members), func(m plan.Member) bool { return slices.Contains(change.Remove, m.ID) })
-	room := MetaRoom{voters: p.room.voters, down: slices.Concat(p.room.down, change.Lose), able: slices.Clone(p.room.able)}
+	room := p.room
+	room.down, room.able = slices.Concat(room.down, change.Lose), slices.Clone(room.able)
+	room.mixed = slices.ContainsFunc(members, func(m plan.Member) bool { return m.Release != members[0].Release })
 	for i, labels := range change.Add {
 		members = append(members, plan.Member{ID: ^base.StoreID(i), Labels: labels})
 		room.able = append(room.able, ^base.StoreID(i))

@@ -1,19 +1,26 @@
 package control
 
 import (
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
 )
 
 func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
+	gate := clusterversion.NewGate(clusterversion.V6)
 	for _, c := range []struct {
 		zones, rules string // a node with a capital letter is down
-		room         string // for each node: v has a voter, + can take one, - cannot; by default all can
+		room         string // for each node: v has a voter, + can take one, - cannot, o cannot and is older, ? has not reported; by default all can
 		want         int
 	}{
 		{"abcabc", "", "", 3},
@@ -36,6 +43,11 @@ func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
 		{"abcabca", "", "vvvvv--", 5},
 		{"abCabca", "", "vvvvv--", 5},
 		{"Aaaaaaa", "", "vvvvv--", 5},
+		{"abcabca", "", "vvv????", 3},
+		{"abcabca", "", "vvvv???v", 5}, // the fifth voter is on a node that is leaving
+		{"abcabca", "", "vvvv---v", 3},
+		{"abcabca", "", "vvv--ov", 5},
+		{"abcabca", "", "vvv--o+", 3},
 	} {
 		var members []plan.Member
 		var room MetaRoom
@@ -44,19 +56,54 @@ func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
 			if zone < 'a' {
 				room.down = append(room.down, members[i].ID)
 			}
-			if c.room == "" || c.room[i] != '-' {
+			state := byte('+')
+			if c.room != "" {
+				state = c.room[i]
+			}
+			if state == 'v' || state == '+' {
 				room.able = append(room.able, members[i].ID)
+			}
+			if state != '?' {
+				room.heard = append(room.heard, members[i].ID)
+			}
+			if state == 'o' {
+				members[i].Release = "older"
 			}
 		}
 		room.voters = strings.Count(c.room, "v")
 		written := testutil.Result(rules.Parse("rules", []byte(c.rules)))(t)
 		text := string(written.Marshal())
-		set := withWideMeta(written, members, room)
+		policy := Policy{node: NodeSettings{Gate: gate}, members: members, room: room}
+		set := policy.Placing(written, plan.Trial{})
 		if got := set.Rule(set.For(base.SystemStart())).Replicas; got != c.want {
 			t.Errorf("%+v: %d replicas", c, got)
 		}
 		if set.Rule(set.For(base.UserStart())).Replicas != 3 || string(written.Marshal()) != text {
 			t.Errorf("%+v: other rules have changed", c)
 		}
+	}
+}
+
+func TestTheReleaseOfANodeIgnoresItsCompilerAndPlatform(t *testing.T) {
+	for version, want := range map[string]string{
+		"v0.5.0 go1.27.3 linux/amd64": "v0.5.0", "v0.5.0 go1.26.0 linux/arm64": "v0.5.0", "v0.5.0 embedded": "v0.5.0",
+		"devel 0123456789ab go1.27.3 linux/amd64": "devel 0123456789ab",
+	} {
+		if got := releaseOf(version); got != want {
+			t.Errorf("%s: %q", version, got)
+		}
+	}
+}
+
+func TestOnlyAReportShowsWhetherANodeCanTakeAMetaReplica(t *testing.T) {
+	v := &View{Latest: placement.NewStoreReports(clock.System())}
+	v.setMembers(1, []placement.Node{{ID: 1}, {ID: 2}, {ID: 3}}, jobs.NodeMarks{}, time.Second)
+	v.planner = plan.NewPlanner(time.Second)
+	for id, disk := range map[base.StoreID]plan.Disk{1: plan.DiskOK, 2: plan.DiskLow} { // no round has seen these reports
+		testutil.Result(v.report(1, &plan.StoreReport{Store: id, Full: true, Disk: disk, At: time.Second}))(t)
+	}
+	room := v.MetaRoom(&base.Descriptor{}, plan.Config{})
+	if !slices.Equal(room.heard, []base.StoreID{1, 2}) || !slices.Equal(room.able, []base.StoreID{1}) {
+		t.Errorf("%+v", room)
 	}
 }

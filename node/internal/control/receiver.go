@@ -264,7 +264,7 @@ func (c *View) setMembers(term uint64, records []placement.Node, marks jobs.Node
 		listed[rec.ID] = true
 		c.view.SetMember(plan.Member{
 			ID: rec.ID, Labels: rec.Labels, Commission: plan.Commission(marks.Commissions[rec.ID]),
-			Drain: plan.Drain(marks.Modes[rec.ID]), ReplacedBy: c.successors[rec.ID],
+			Drain: plan.Drain(marks.Modes[rec.ID]), ReplacedBy: c.successors[rec.ID], Release: releaseOf(rec.Version),
 		}, now)
 	}
 	for _, s := range c.view.Stores() {
