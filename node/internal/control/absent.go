@@ -39,18 +39,19 @@ func (ro *Roster) callAbsent(ctx context.Context) {
 	if len(absent) == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, absentInterval*3/4)
-	defer cancel()
-	marks, err := ro.Jobs.Marks.All(ctx, ro.Dir, ro.Clock.Boot())
+	const timeout = absentInterval * 3 / 4
+	read, cancel := context.WithTimeout(ctx, timeout)
+	marks, err := ro.Jobs.Marks.All(read, ro.Dir, ro.Clock.Boot())
+	cancel()
 	if err != nil {
 		return
 	}
 	maps.DeleteFunc(absent, func(id base.StoreID, _ string) bool {
 		return marks.Commissions[id] == placement.Decommissioned || marks.Commissions[id] == placement.Removed
 	})
-	if ctx.Err() != nil { // the calls would fail whether or not the nodes run
-		return
-	}
+	// The calls have their own timeout, or a slow meta shard would make healthy nodes count as down.
+	ctx, cancel = context.WithTimeout(ctx, timeout)
+	defer cancel()
 	asked := ro.Clock.Boot()
 	// All calls begin at once. One that waited for its turn behind dead nodes would fail without having been made.
 	ctxutil.Gather(slices.Collect(maps.Keys(absent)), func(id base.StoreID) error {
