@@ -60,7 +60,8 @@ func TestAPipeGetsTheRowsOfAllNodes(t *testing.T) {
 		ten := serveNodes(t, 10, 0)
 		ten.run(0, "^WHERE CHECK STATE DETAIL "+checks.String()+".* healthy: all 13 checks pass$", "health")
 		ten.run(0, "^cluster c .*"+nodes.String()+"10 of 10 .* no fault is reported", "status")
-		serveNodes(t, 3, 7).run(0, "^WHERE CHECK STATE DETAIL n1 answers .* replicas ok 1 shard$", "health")
+		serveNodes(t, 3, 7).run(0, "^WHERE CHECK STATE DETAIL n1 answers .* replicas ok 1 shard healthy: all 6 checks pass$", "health")
+		serveNodes(t, 3, 6).run(0, "^WHERE CHECK STATE DETAIL n1 answers .* replicas ok 1 shard$", "health")
 	})
 }
 
