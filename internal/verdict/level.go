@@ -60,10 +60,13 @@ func Judge(checks []Check, detailed func(silent []uint64) (*pb.ClusterStatusResp
 		}
 	}
 	const stopped = "some shards cannot serve reads or writes"
-	switch level {
-	case Healthy:
+	const narrow = "all shards serve, but some would stop if one failure domain were lost"
+	switch {
+	case level == Healthy:
 		return level, fmt.Sprintf("all %d checks pass", len(checks))
-	case Unavailable:
+	case Failed(checks) == 0: // the details would take a shard whose rule asks for one replica for a fault
+		return Degraded, narrow
+	case level == Unavailable:
 		return level, stopped
 	}
 	st, err := detailed(silentNodes(checks))
@@ -83,7 +86,7 @@ func Judge(checks []Check, detailed func(silent []uint64) (*pb.ClusterStatusResp
 	case level == AtRisk:
 		return level, fmt.Sprintf("all shards serve, but the check %q fails (%s)", worst.Name, worst.Where)
 	case worst.Name == ZoneToSpare:
-		return level, "all shards serve, but some would stop if one failure domain were lost"
+		return level, narrow
 	}
 	return level, "every shard has a quorum, and its data is on at least two running nodes"
 }

@@ -71,11 +71,11 @@ func TestAdviceGivesUpOnlyNodesThatNobodyHears(t *testing.T) {
 }
 
 func TestOnlyAWarningOfANarrowSpreadLowersTheVerdict(t *testing.T) {
-	sound := func([]uint64) (*pb.ClusterStatusResponse, error) {
-		return &pb.ClusterStatusResponse{Details: &pb.ShardDetails{}}, nil
+	oneReplicaByRule := func([]uint64) (*pb.ClusterStatusResponse, error) {
+		return &pb.ClusterStatusResponse{Details: &pb.ShardDetails{SingleVoter: 1}}, nil
 	}
 	for detail, want := range map[string]Level{SpreadingPrefix + "s2": Degraded, WarningPrefix + "regions": Healthy, NoZones: Healthy} {
-		if got, why := Judge([]Check{{Where: "cluster", Name: ZoneToSpare, OK: true, Detail: detail}}, sound); got != want {
+		if got, why := Judge([]Check{{Where: "cluster", Name: ZoneToSpare, OK: true, Detail: detail}}, oneReplicaByRule); got != want {
 			t.Errorf("%s: %s (%s), want %s", detail, got, why, want)
 		}
 	}
