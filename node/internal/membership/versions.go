@@ -274,7 +274,7 @@ func (u *Upgrader) Advance(ctx context.Context, term uint64, stillLeads func() b
 			return
 		}
 		change = func(r *placement.Versions) error { r.Active = max(r.Active, v.Accepted); return nil }
-	case all.next > v.Active && !v.Paused && settled >= u.cfg.Settle:
+	case all.next > v.Active && !v.Paused && settled >= max(u.cfg.Settle, 0):
 		change = func(r *placement.Versions) error {
 			if !r.Paused {
 				r.Accepted = max(r.Accepted, all.next)

@@ -1,0 +1,57 @@
+package membership
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/jobs"
+)
+
+// emptyMeta is a meta shard without records, so its cluster has the first version.
+type emptyMeta struct{ placement.KV }
+
+func (emptyMeta) Get(context.Context, []byte) ([]byte, uint64, error) { return nil, 0, nil }
+
+func (emptyMeta) Scan(context.Context, []byte, []byte, int, bool) ([]placement.Row, error) {
+	return nil, nil
+}
+
+// onlyNode holds the reports of a cluster that consists of n1.
+type onlyNode struct{ *placement.StoreReports }
+
+func (onlyNode) Nodes(context.Context) ([]placement.Node, error) {
+	return []placement.Node{{ID: 1}}, nil
+}
+
+func (onlyNode) IsDown(st placement.StoreState, _ bool) bool { return !st.Alive }
+
+type advancedClock struct {
+	clock.Clock
+	by time.Duration
+}
+
+func (c *advancedClock) Boot() time.Duration { return c.Clock.Boot() + c.by }
+
+func TestAnUpgradeThatNeedNotSettleStillWaitsForANewReport(t *testing.T) {
+	wall := &advancedClock{Clock: clock.System()}
+	reports := onlyNode{placement.NewStoreReports(wall)}
+	supported := clusterversion.Range{Least: clusterversion.V1, Greatest: clusterversion.Latest}
+	u := NewUpgrader(UpgraderConfig{
+		Local: &LocalVersions{Supported: supported}, Settle: -time.Hour, Dir: placement.NewDirectory(emptyMeta{}),
+		Marks: new(jobs.Marks), Reports: reports, Clock: wall,
+	})
+	for _, confirmed := range []bool{false, true} {
+		testutil.Result(reports.Add(&placement.Report{Node: placement.Node{ID: 1}, Speaks: supported}))(t)
+		wall.by += time.Second
+		begins := false
+		u.Advance(t.Context(), 1, func() bool { begins = true; return false })
+		if begins != confirmed {
+			t.Errorf("a report has followed the decision: %t, and the upgrade begins: %t", confirmed, begins)
+		}
+	}
+}
