@@ -34,9 +34,10 @@ const (
 )
 
 func (s *Load) Top(ctx context.Context, req *pb.TopRequest) (*pb.TopResponse, error) {
-	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.Top); !local {
-		return resp, err
-	}
+	return readReports(ctx, s.Meta, req, s.top, pb.AdminServiceClient.Top)
+}
+
+func (s *Load) top(ctx context.Context, req *pb.TopRequest) (*pb.TopResponse, error) {
 	measure, err := measureOf(req.By)
 	if err != nil {
 		return nil, err

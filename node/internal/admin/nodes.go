@@ -32,9 +32,10 @@ type Nodes struct {
 }
 
 func (s *Nodes) ListNodes(ctx context.Context, req *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
-	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.ListNodes); !local {
-		return resp, err
-	}
+	return readReports(ctx, s.Meta, req, s.listNodes, pb.AdminServiceClient.ListNodes)
+}
+
+func (s *Nodes) listNodes(ctx context.Context, _ *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
 	nodes, err := s.Roster.List(ctx)
 	if err != nil {
 		return nil, err

@@ -49,3 +49,20 @@ func forward[Req, Resp any](ctx context.Context, meta *cluster.Meta, req Req,
 	}, remote)
 	return resp, local, err
 }
+
+// readReports serves a request that reads the nodes' reports at the meta leader. The reports are dropped when its term ends, so a
+// request that has outlasted the term is repeated at the new leader.
+func readReports[Req, Resp any](ctx context.Context, meta *cluster.Meta, req Req, local func(context.Context, Req) (Resp, error),
+	remote func(pb.AdminServiceClient, context.Context, Req, ...grpc.CallOption) (Resp, error)) (Resp, error) {
+	for {
+		resp, isLocal, err := forward(ctx, meta, req, remote)
+		if !isLocal {
+			return resp, err
+		}
+		began, _ := meta.Leads()
+		resp, err = local(ctx, req)
+		if term, leads := meta.Leads(); err != nil || leads && term == began {
+			return resp, err
+		}
+	}
+}

@@ -39,9 +39,10 @@ const (
 )
 
 func (s *Shards) ListShards(ctx context.Context, req *pb.ListShardsRequest) (*pb.ListShardsResponse, error) {
-	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.ListShards); !local {
-		return resp, err
-	}
+	return readReports(ctx, s.Meta, req, s.listShards, pb.AdminServiceClient.ListShards)
+}
+
+func (s *Shards) listShards(ctx context.Context, req *pb.ListShardsRequest) (*pb.ListShardsResponse, error) {
 	limit := cmp.Or(int(req.Limit), listPage)
 	page, next, err := s.Dir.ListShards(ctx, req.After, min(limit, maxListPage))
 	if err != nil {

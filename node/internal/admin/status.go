@@ -33,9 +33,10 @@ const (
 )
 
 func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
-	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.ClusterStatus); !local {
-		return resp, err
-	}
+	return readReports(ctx, s.Meta, req, s.clusterStatus, pb.AdminServiceClient.ClusterStatus)
+}
+
+func (s *Cluster) clusterStatus(ctx context.Context, req *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
 	if req.ReadinessOf == 0 {
 		return s.fullStatus(ctx, req)
 	}
