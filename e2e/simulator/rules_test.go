@@ -25,7 +25,7 @@ func removedRules() []removedRule {
 			code: "join-addresses-are-witnesses", inCopies: true,
 			what: "A node asks only the peers that its directory knows.",
 			edits: []edit{
-				{"node/internal/membership/witnesses.go", "silent[addr] = 0", "_ = addr"},
+				{"node/internal/membership/witnesses.go", "for _, addr := range r.join {", "for _, addr := range r.join[:0] {"},
 			},
 		},
 		{

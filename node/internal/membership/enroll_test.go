@@ -108,8 +108,14 @@ func TestOnlyAPeerWithAllItsStateIsVerified(t *testing.T) {
 		{"the latest directory", &pb.Memory{Tally: 10, Lives: []*pb.Life{{Id: run}}}, true},
 	} {
 		_, err := r.Recall(t.Context(), &pb.RecallRequest{ClusterId: testCluster[:], NodeId: 1, AskedNodeId: 2, Own: c.own})
-		if err != nil || r.isVerified(1) != c.want {
-			t.Errorf("%s: verified %t (%v), want %t", c.what, r.isVerified(1), err, c.want)
+		if agrees := len(r.agreeingPeers()) > 0; err != nil || agrees != c.want {
+			t.Errorf("%s: verified %t (%v), want %t", c.what, agrees, err, c.want)
 		}
+	}
+	if r.isVerified(1) {
+		t.Error("Raft messages may pass before the other witnesses were asked")
+	}
+	if err := r.CheckAtStart(t.Context()); err != nil || !r.isVerified(1) {
+		t.Errorf("after a round: verified %t (%v)", r.isVerified(1), err)
 	}
 }

@@ -23,7 +23,7 @@ const dialTimeout = time.Second
 // CheckAtStart compares this store with the records of its witnesses. Call it before the process raises its incarnation or sends
 // anything. After an error the node must exit. Nothing was changed in that case, so the next start fails in the same way.
 func (r *RollbackDetector) CheckAtStart(ctx context.Context) error {
-	r.askAll(ctx)
+	r.askAll(ctx, r.cfg.Conns)
 	if len(r.agreeingPeers()) > 0 {
 		r.becomeWitnessed()
 	}
@@ -40,7 +40,9 @@ func (r *RollbackDetector) Run(ctx context.Context) {
 				r.verifySoon(cluster.NodeAddr{ID: s, Addr: addr})
 			}
 		}
-		r.askAll(ctx)
+		conns := cluster.NewConnPool(r.cfg.Conns.Options) // a connection that has failed before would fail at once during its backoff
+		r.askAll(ctx, conns)
+		conns.Close()
 		if accepted && ctx.Err() == nil {
 			r.becomeWitnessed()
 		}
@@ -98,8 +100,8 @@ func (r *RollbackDetector) silentWitnesses() map[base.StoreID]string {
 	return silent
 }
 
-// askAll runs one round. It uses new connections, because one that has failed before would fail at once during its backoff.
-func (r *RollbackDetector) askAll(ctx context.Context) {
+// askAll runs one round.
+func (r *RollbackDetector) askAll(ctx context.Context, conns *cluster.ConnPool) {
 	open := make(map[string]bool)
 	for _, addr := range r.silentWitnesses() {
 		open[addr] = true
@@ -112,8 +114,6 @@ func (r *RollbackDetector) askAll(ctx context.Context) {
 	if len(open) == 0 {
 		return
 	}
-	conns := cluster.NewConnPool(r.cfg.Conns.Options)
-	defer conns.Close()
 	var requests sync.WaitGroup
 	defer requests.Wait()
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
