@@ -209,7 +209,7 @@ func (c *meteredCluster) dialsOfHealth() float64 {
 // TestGrowthWithTheNodes also runs without SHARDD_E2E, because counts do not depend on the machine.
 func TestGrowthWithTheNodes(t *testing.T) {
 	const shardsPerNode, mostExponent = 10, 1.2
-	sizes := sized([2]int{12, 30}, [2]int{15, 60})
+	sizes := sized([2]int{15, 30}, [2]int{15, 60})
 	var costs [2][]cost
 	for i, nodes := range sizes {
 		testcluster.Run(t, func(t *testing.T) { costs[i] = newMeteredCluster(t, nodes, nodes, shardsPerNode*nodes).costs() })
