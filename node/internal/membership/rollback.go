@@ -254,8 +254,8 @@ func (r *RollbackDetector) exitAsOldCopy(self base.StoreID, witness cluster.Node
 		}
 	}
 	return r.exit(fmt.Errorf("this is an old copy of the data of %s: it ends at %s, but %s at %s has seen %s. "+
-		"The copy lacks acknowledged writes or votes, so the node must not run on it. Start the node on its latest directory. "+
-		"If that directory is lost, or if the node has served on this copy, follow docs/runbooks/alerts.md#sharddoldcopy",
+		"The copy lacks acknowledged writes or votes, so the node must not run on it. It may hold new writes if the node has served "+
+		"on it, so keep it and follow docs/runbooks/alerts.md#sharddoldcopy",
 		self, progressText(own), witness.ID, witness.Addr, progressText(remembered)))
 }
 

@@ -107,7 +107,7 @@ func (r *RollbackDetector) meetTwin(id *engine.Ident, req *pb.RecallRequest) *pb
 }
 
 func (r *RollbackDetector) exitAsTwin(self base.StoreID, addr string) error {
-	return r.exit(fmt.Errorf("another process runs as %s at %s, so one of the two directories is a copy, and this process yields. %s",
+	return r.exit(fmt.Errorf("another process runs as %s at %s, so one of the two directories is a copy, and this process exits. %s",
 		self, addr, r.twinAdvice()))
 }
 
