@@ -174,18 +174,15 @@ func startReporters(t *testing.T, leader *pb.NodeStatusResponse, all []*reporter
 	}
 }
 
-// timeStatus returns the median time of the whole command.
-func timeStatus(t *testing.T, c *harness.Cluster) (seconds float64) {
+// timeStatus returns the median time of the whole command. Its output is a pipe, which gets a row for each node.
+func timeStatus(t *testing.T, c *harness.Cluster, reporters int) (seconds float64) {
 	var times []float64
-	for i := range 3 {
+	for range 3 {
 		began := time.Now()
 		out, stderr, code := c.Ctl("status")
 		times = append(times, time.Since(began).Seconds())
-		if code != 0 || strings.Count(out, "\n") > 40 {
-			t.Fatalf("status exits with %d, or does not fit a screen:\n%s%s", code, out, stderr)
-		}
-		if i == 0 {
-			t.Log("\n" + out)
+		if code != 0 || strings.Count(out, " 127.0.0.1:") < reporters {
+			t.Fatalf("status exits with %d, or lacks nodes:\n%s%s", code, out, stderr)
 		}
 	}
 	return median(times)
@@ -257,9 +254,9 @@ func TestFiguresOfGrowthBeyondWholeNodes(t *testing.T) {
 	if received > 600*max(accepted, int64(len(all))) {
 		t.Errorf("%d responses have %d bytes, so they list the nodes", accepted, received)
 	}
-	t.Logf("`shardctl status` takes %.2f s.", timeStatus(t, c))
+	t.Logf("`shardctl status` takes %.2f s.", timeStatus(t, c, len(all)))
 
 	all[0].stop()
 	awaitFirstCopyset("the shards of a lost node are counted")
-	t.Logf("With a node that hangs, it takes %.2f s.", timeStatus(t, c))
+	t.Logf("With a node that hangs, it takes %.2f s.", timeStatus(t, c, len(all)))
 }
