@@ -39,10 +39,13 @@ const (
 	// Followers send Raft snapshots, and each node gets only its part of a view's plan.
 	// Transactions read the past, add to binary counters, share commits, and may have up to 10 MiB.
 	V6 Version = 6
+	// V7 means that transactions read at a version. Shards apply raises of their timestamps, and commits with a given version.
+	// Stores record a ceiling of versions, and exchange it in beats of store liveness and in votes.
+	V7 Version = 7
 
 	// Oldest and Latest are the range that this binary speaks.
 	Oldest = V1
-	Latest = V6
+	Latest = V7
 )
 
 // String returns the number.
