@@ -37,6 +37,7 @@ var PebbleFormats = [...]pebble.FormatMajorVersion{
 	pebble.FormatValueSeparation, // V4
 	pebble.FormatValueSeparation, // V5
 	pebble.FormatValueSeparation, // V6
+	pebble.FormatValueSeparation, // V7
 }
 
 // PebbleFormat is the format of a store whose cluster is at v.
