@@ -126,7 +126,8 @@ func textAnswer(code wire.Code, text string) wire.Answer {
 
 type metrics struct {
 	batches, tries, recoveries *prometheus.CounterVec
-	intents                    prometheus.Counter
+	fallbacks                  *prometheus.CounterVec
+	intents, grouped           prometheus.Counter
 	lockSeconds                prometheus.Histogram
 	oldest                     prometheus.Gauge
 }
@@ -144,10 +145,19 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Cross-shard batches that this node recovered because their coordinator had not finished them, by outcome. Failures mean "+
 				"that a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
 		intents: f.Counter("shardd_txn_intent_commits_total", "Cross-shard transactions that committed without two-phase commit."),
+		grouped: f.Counter("shardd_txn_group_commits_total", "Transactions that added to a counter and committed in a group of two or more."),
+		fallbacks: f.CounterVec("shardd_txn_fallbacks_total",
+			"Transactions that needed a two-phase commit of their own, by the cheaper path that they could not take (`group` or `intent`) "+
+				"and the reason.", "path", "reason"),
 		lockSeconds: f.Histogram("shardd_txn_lock_seconds",
 			"Time from the first Prepare of a two-phase commit attempt until its last lock is released.",
 			prometheus.ExponentialBuckets(0.00025, 2.5, 12)),
 		oldest: f.Gauge("shardd_txn_oldest_lock_seconds",
 			"Age of the oldest lock in the shards that this node leads. If it exceeds a few seconds, see `shardctl locks`."),
 	}
+}
+
+// fallback counts a batch that cannot take a cheaper path, "group" or "intent".
+func (m *metrics) fallback(path, reason string) {
+	m.fallbacks.WithLabelValues(path, reason).Inc()
 }
