@@ -59,6 +59,15 @@ func (e *Engine) Access() []byte { return e.identity.Access() }
 // RecordAccess durably replaces the access document.
 func (e *Engine) RecordAccess(doc []byte) error { return e.identity.RecordAccess(doc) }
 
+// Ceiling returns the store's ceiling of versions, as far as it is durable, or 0. It takes no lock.
+func (e *Engine) Ceiling() uint64 { return e.identity.Ceiling() }
+
+// RaiseCeiling starts to record a ceiling of versions, and fails below cluster version 7. Once the ceiling is durable, Ceiling
+// returns it, and done is called as by CommitAsync. A ceiling that is not higher than all before is ignored, and done is not called.
+func (e *Engine) RaiseCeiling(ceiling uint64, done func()) error {
+	return e.identity.RaiseCeiling(ceiling, done)
+}
+
 // AcceptedVersion returns the highest cluster version whose formats this store may hold. Older binaries refuse the store.
 func (e *Engine) AcceptedVersion() clusterversion.Version {
 	e.version.Lock()

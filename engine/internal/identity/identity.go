@@ -1,6 +1,6 @@
 // Package identity keeps the records that a store has about itself and about other stores: its ids and incarnation, its longest
-// lease promise, the addresses of peers, fences, write counters and the access document. Reads come from memory. A change is
-// durable when its method returns, except for RecordTally. The package never contacts another store.
+// lease promise, the addresses of peers, fences, write counters, the access document and the ceiling. Reads come from memory. A
+// change is durable when its method returns, except for RecordTally and RaiseCeiling. The package never contacts another store.
 package identity
 
 import (
@@ -26,6 +26,7 @@ import (
 // same order. The waits for room in the write-ahead log and for the sync happen outside the lock, so they delay no reader.
 type Records struct {
 	recording atomic.Pointer[layout.Recording] // read by every apply
+	ceiling   atomic.Uint64                    // the highest that is durable
 
 	cfg Config
 	mu  struct {
@@ -33,6 +34,7 @@ type Records struct {
 		have    bool
 		v       layout.Ident
 		access  []byte        // the access document; never changed, only replaced
+		ceiling uint64        // the highest that was written
 		pending chan struct{} // closed when the latest change is durable; nil if none was made
 	}
 }
@@ -112,6 +114,9 @@ func (r *Records) loadRecord(k, v []byte) (err error) {
 		id.Recovery, err = layout.DecodeRecovery(v)
 	case string(k) == string(layout.AccessKey()):
 		r.mu.access, err = layout.DecodeAccess(v)
+	case string(k) == string(layout.CeilingKey()):
+		r.mu.ceiling, err = layout.DecodeCeiling(v)
+		r.ceiling.Store(r.mu.ceiling)
 	case string(k) == string(layout.RecordingKey()):
 		var recording *layout.Recording
 		recording, err = layout.DecodeRecording(v)
@@ -499,5 +504,29 @@ func (r *Records) SetRecording(next *layout.Recording) error {
 		}
 		r.recording.Store(next)
 		return true, nil
+	})
+}
+
+// Ceiling returns the highest ceiling that is durable. It takes no lock.
+func (r *Records) Ceiling() uint64 { return r.ceiling.Load() }
+
+// RaiseCeiling writes a ceiling, and calls done once Ceiling returns it. It does neither unless the ceiling is higher than all before.
+func (r *Records) RaiseCeiling(ceiling uint64, done func()) error {
+	if !r.cfg.Gate.Allows(clusterversion.V7) {
+		return errors.New("raise the ceiling of versions: the node has not reached cluster version 7")
+	}
+	b := r.newBatch()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if ceiling <= r.mu.ceiling {
+		b.Close()
+		return nil
+	}
+	r.mu.ceiling = ceiling
+	batch.Raw(b).SetRecord(layout.CeilingKey(), layout.EncodeCeiling(ceiling))
+	return r.cfg.CommitSynced(b, func() {
+		b.Close()
+		r.ceiling.Store(ceiling) // syncs are reported in the order of their commits
+		done()
 	})
 }

@@ -134,6 +134,19 @@ func DecodeAccess(b []byte) ([]byte, error) {
 	return append([]byte{}, body[1:]...), nil
 }
 
+// EncodeCeiling returns the record of a store's ceiling of versions: u8 version | u64 ceiling | u32 crc.
+func EncodeCeiling(ceiling uint64) []byte {
+	return SealCRC(binary.BigEndian.AppendUint64([]byte{V1}, ceiling))
+}
+
+func DecodeCeiling(b []byte) (uint64, error) {
+	body, err := OpenRecord("ceiling of versions", b, 1+8, true)
+	if err != nil {
+		return 0, err
+	}
+	return U64At(body, 1), nil
+}
+
 // Recording says for which archive a store writes change records.
 type Recording struct {
 	Timeline   uint64 // is never 0

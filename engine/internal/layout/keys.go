@@ -36,6 +36,7 @@ const (
 	StorePeer      byte = 'p'
 	storeRecovery  byte = 'q'
 	StoreTally     byte = 't'
+	storeCeiling   byte = 'v'
 )
 
 const (
@@ -119,6 +120,9 @@ func IsDataKey(k []byte) bool {
 func TallyKey(s base.StoreID) []byte { return storeKey(StoreTally, s) }
 
 func AccessKey() []byte { return []byte{SpaceLocal, SpanStore, storeAccess} }
+
+// CeilingKey is the key of the store's ceiling of versions.
+func CeilingKey() []byte { return []byte{SpaceLocal, SpanStore, storeCeiling} }
 
 // RecordingKey is the key of the store's Recording.
 func RecordingKey() []byte { return []byte{SpaceLocal, SpanStore, storeRecording} }
