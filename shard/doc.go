@@ -29,6 +29,7 @@
 //	expiry.go                         removal of expired rows                               sweeper
 //	requests.go                       removal of old request records                        rotator
 //	lease.go, election.go             leader leases, elections
+//	ceiling.go                        the bound on versions that are read without the log   ceiling
 //	slow_elections.go                 longer timeouts while a quorum needs a slow disk
 //	quiesce.go, steady.go             which replicas get ticks; writes without them
 //	pacing.go                         how many elections run at once, and which go first

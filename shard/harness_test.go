@@ -65,8 +65,9 @@ type testNode struct {
 	mute     bool          // its Monitor is not heard
 	deaf     bool          // it forgets what leaders release
 	released []liveness.Group
-	skew     atomic.Int64 // of its clock, which timers of the store read too
-	onBoot   func()       // its clock is about to be read
+	skew     atomic.Int64  // of its clock, which timers of the store read too
+	wallSkew time.Duration // of its wall clock
+	onBoot   func()        // its clock is about to be read
 }
 
 // newCluster returns stores with store liveness, as in production, once they support each other.
@@ -184,7 +185,7 @@ func (n *testNode) Boot() time.Duration {
 }
 
 // Wall implements clock.Clock.
-func (n *testNode) Wall() time.Time { return n.c.clock.Wall() }
+func (n *testNode) Wall() time.Time { return n.c.clock.Wall().Add(n.wallSkew) }
 
 // lateSender breaks the circle between a store and its network, and lets a test look at what is sent.
 type lateSender struct {
@@ -294,6 +295,7 @@ func (c *cluster) settle() {
 				syncing = syncing || w.syncing > 0
 			}
 			syncing = syncing || !n.hold && n.store.lifecycle.busy()
+			syncing = syncing || !n.hold && !n.lazy && n.store.ceiling.told < n.store.ceiling.written
 		})
 		if !syncing {
 			return

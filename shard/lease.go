@@ -51,18 +51,23 @@ type leaseVoter struct {
 // holds reports whether the lease has a quorum at the time now. A caller must load the lease and read the clock after
 // the step that the lease is to protect.
 func (l *lease) holds(live *liveness.Monitor, now time.Duration) bool {
+	return l.covers(live, now, 0, 0)
+}
+
+// covers is holds, but counts only the voters whose ceilings are at least version. own is the ceiling of this store.
+func (l *lease) covers(live *liveness.Monitor, now time.Duration, own, version uint64) bool {
 	for i := range l.halves {
 		h := &l.halves[i]
 		if h.voters == 0 {
 			continue
 		}
 		need := h.voters/2 + 1
-		if h.self {
+		if h.self && own >= version {
 			need--
 		}
 		for j := 0; need > 0 && j < len(h.others); j++ {
 			v := &h.others[j]
-			if s := live.Held(v.store); s != nil && s.Epoch == v.epoch && s.Until > now {
+			if s := live.Held(v.store); s != nil && s.Epoch == v.epoch && s.Until > now && s.Ceiling >= version {
 				need--
 			}
 		}
@@ -189,7 +194,8 @@ func (w *worker) publishLease(r *replica) {
 
 // beginLeading sets up a new leadership. Its first entry is in the Ready that shows the leadership.
 func (w *worker) beginLeading(r *replica, term uint64, ents []raftpb.Entry) {
-	r.grant.Store(nil) // it follows nobody
+	r.grant.Store(nil)                      // it follows nobody
+	r.raiseFloor(w.store.recordedCeiling()) // its vote for itself
 	rw := &r.worker
 	w.queue.cancelElection(r)
 	rw.retries, rw.voteGrace = 0, 0
@@ -484,6 +490,9 @@ func (w *worker) afterStep(r *replica, m *inMessage) {
 		r.worker.voteGrace = int32(graceElections * w.store.cfg.ElectionTick)
 	case t == raftpb.MsgVoteResp && m.msg.Reject:
 		r.worker.voteGrace = 0
+	case t == raftpb.MsgVoteResp:
+		// Index is the voter's ceiling. The candidate's own counts here too, since it may propose before beginLeading.
+		r.raiseFloor(max(m.msg.Index, w.store.recordedCeiling()))
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/shard/liveness"
 )
 
@@ -36,8 +37,12 @@ const (
 
 // Liveness hands a message of another store's Monitor to this store's. The transport calls it.
 func (s *Store) Liveness(from base.StoreID, incarnation uint64, payload []byte) {
-	if s.live != nil {
-		s.live.Receive(from, incarnation, payload)
+	if s.live == nil {
+		return
+	}
+	s.live.Receive(from, incarnation, payload)
+	if s.live.WantedCeiling() > s.recordedCeiling() {
+		ctxutil.Poke(s.ceiling.wake)
 	}
 }
 

@@ -85,6 +85,9 @@ func (o *outbox) post(r *replica, m *raftpb.Message) {
 		w.store.metrics.dropped("no-address")
 		return
 	}
+	if m.Type == raftpb.MsgVoteResp && !m.Reject {
+		m.Index = w.store.recordedCeiling() // Raft neither sets nor reads this field of a vote
+	}
 	r.worker.compaction.noteIngestsSent(r, m.Entries)
 	o.add(store, raftwire.RaftMessage{
 		Shard: r.shard, From: r.id, To: to, FromStore: w.store.cfg.Store, ToStore: store, Msg: *m,

@@ -60,6 +60,7 @@ type replica struct {
 	announced  atomic.Uint64                 // no change has a higher version; stored before feeds sees the change
 	removals   atomic.Pointer[removalLog]    // which keys were removed; nil unless transactions have recently asked
 	skips      atomic.Pointer[apply.Skips]   // stamps that the shard never had; stored before a higher one shows
+	floor      atomic.Uint64                 // see raiseFloor
 	silent     atomic.Int64                  // ticks since the last word from a leader, or since this one led
 	newer      atomic.Bool                   // messages for a newer replica of the shard have come to this store
 	quiesced   atomic.Bool                   // it is neither ticked nor looked at

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/changelog"
@@ -35,6 +36,7 @@ type Store struct {
 	// The parts. Each owns the state of one subject; doc.go lists them with their files.
 	lifecycle  lifecycle
 	admissions admissions
+	ceiling    ceiling
 	installs   installs
 	ingestions ingestions
 	faults     faults
@@ -132,6 +134,7 @@ func (s *Store) initParts() {
 	s.asks.init(s)
 	s.lifecycle.init(s)
 	s.faults.store, s.holds.store, s.merges.store = s, s, s
+	s.ceiling.store, s.ceiling.wake = s, make(chan struct{}, 1)
 	s.installs = installs{store: s, wake: make(chan struct{}, 1)}
 	s.peerStores.store, s.peerStores.supporters.held = s, make(map[base.StoreID]bool)
 }
@@ -147,6 +150,7 @@ func (s *Store) Run(ctx context.Context) error {
 	wg.Go(func() { _ = s.applyPool.Run(ctx) })
 	wg.Go(func() { runQueue(ctx, s.lifecycle.poll, s.lifecycle.wake) })
 	wg.Go(func() { runQueue(ctx, s.installs.poll, s.installs.wake) })
+	wg.Go(func() { runQueue(ctx, s.ceiling.poll, s.ceiling.wake) })
 	wg.Go(func() { s.tickLoop(ctx) })
 	wg.Go(func() { s.admissions.run(ctx) })
 	s.sweeper.start(ctx, &wg)
@@ -219,6 +223,9 @@ func (s *Store) tick(idle bool) {
 		s.pool.Enqueue(w.control)
 	}
 	s.asks.tick()
+	if s.ceiling.inDemand() {
+		ctxutil.Poke(s.ceiling.wake)
+	}
 }
 
 // TickAll gives every awake replica one tick of raft's clock, with one wake-up per worker. It is for tests that own the
@@ -237,6 +244,7 @@ func (s *Store) Poll() (worked bool) {
 	}
 	_, released := s.admissions.poll(false)
 	worked = s.lifecycle.poll() || released || worked
+	worked = s.ceiling.poll() || worked
 	return s.installs.poll() || worked
 }
 

@@ -201,8 +201,12 @@ func (m *Monitor) sendLocked(p *peer, now time.Duration, healthy bool) {
 	if pr := p.promise.Load(); pr.binds(now) {
 		b.granted, b.epoch, b.grantedFor = p.granted, pr.epoch, p.grantedFor
 	}
+	if m.mu.wanted != 0 || p.wantsCeiling {
+		b.ceiling, b.wanted = m.mu.ceiling, m.mu.wanted
+		b.queries = b.queries[:min(len(b.queries), maxItems-1)] // stay within MaxBody
+	}
 	m.metrics.sent.Inc()
-	m.cfg.Send(p.store, b.append(make([]byte, 0, bodyFixed+groupSize*(len(b.releases)+len(b.queries)))))
+	m.cfg.Send(p.store, b.append(make([]byte, 0, bodyFixed+ceilingSize+groupSize*(len(b.releases)+len(b.queries)))))
 }
 
 // Receive takes a body from the transport, which knows the incarnation of its sender (0: not known). It is cheap, never
@@ -247,6 +251,8 @@ func (m *Monitor) takeLocked(from base.StoreID, incarnation uint64, b *body, now
 		p.asked.Store(int64(now))
 	}
 	p.unreached = b.unreached
+	p.wantsCeiling = b.wanted != 0
+	m.peersWant.Store(max(m.peersWant.Load(), b.wanted))
 	if b.rate != 0 || p.limits {
 		p.limits = b.rate != 0
 		m.eventLocked(event{kind: writeRate, store: from, rate: b.rate})
@@ -331,11 +337,14 @@ func (m *Monitor) heardLocked(p *peer, b *body, now time.Duration) {
 	d := b.grantedFor
 	until := at + d - time.Duration(float64(d)*float64(max(b.margin, m.margin))/million) - 1
 	old := p.held.Load()
-	if old != nil && (b.epoch < old.Epoch || b.epoch == old.Epoch && until <= old.Until) || until <= now {
+	if old != nil && (b.epoch < old.Epoch || b.epoch == old.Epoch && until <= old.Until && b.ceiling <= old.Ceiling) || until <= now {
 		return
 	}
-	p.held.Store(&Support{Epoch: b.epoch, Until: until})
 	isFresh := old == nil || old.Epoch != b.epoch
+	if !isFresh {
+		until = max(until, old.Until)
+	}
+	p.held.Store(&Support{Epoch: b.epoch, Until: until, Ceiling: b.ceiling})
 	if isFresh || !p.counted || old.Until <= now {
 		p.counted = true
 		m.eventLocked(event{kind: supportGained, store: p.store, epoch: b.epoch, fresh: isFresh})

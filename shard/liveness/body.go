@@ -21,12 +21,14 @@ import (
 //	 88 u64 number of the first release | 96 u64 number of the first question
 //	104 u32 releases | 108 u32 questions
 //	112 releases, then questions, each: 0 u64 shard | 8 u64 term | 16 u64 replica of the follower, 0: whichever it has
+//	    then, with flagCeiling: 0 u64 ceiling that the sender has recorded | 8 u64 ceiling that it wants, 0: none
 //
 // Numbers of bodies and items start at 1 and belong to one incarnation of their sender.
 const (
 	bodyVersion = 1
 	bodyFixed   = 112
 	groupSize   = 24
+	ceilingSize = 16
 
 	// maxItems bounds each of the two lists of a body.
 	maxItems = 1024
@@ -41,6 +43,8 @@ const (
 	maxDisk   uint8 = 2
 	// flagUnreached: new connections to the receiver fail.
 	flagUnreached uint8 = 1 << 3
+	// flagCeiling: the body ends with ceilings, of which at least one is not 0.
+	flagCeiling uint8 = 1 << 4
 
 	million = 1_000_000
 
@@ -91,6 +95,7 @@ type body struct {
 	firstRelease      uint64
 	firstQuestion     uint64
 	releases, queries []Group
+	ceiling, wanted   uint64
 }
 
 func (m *body) append(b []byte) []byte {
@@ -100,6 +105,9 @@ func (m *body) append(b []byte) []byte {
 	}
 	if m.unreached {
 		flags |= flagUnreached
+	}
+	if m.ceiling|m.wanted != 0 {
+		flags |= flagCeiling
 	}
 	flags |= m.disk << diskShift
 	b = append(b, bodyVersion, flags)
@@ -112,7 +120,11 @@ func (m *body) append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint32(b, uint32(len(m.releases)))
 	b = binary.BigEndian.AppendUint32(b, uint32(len(m.queries)))
 	b = appendGroups(b, m.releases)
-	return appendGroups(b, m.queries)
+	b = appendGroups(b, m.queries)
+	if flags&flagCeiling != 0 {
+		b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, m.ceiling), m.wanted)
+	}
+	return b
 }
 
 func appendGroups(b []byte, gs []Group) []byte {
@@ -141,10 +153,15 @@ func parseBody(b []byte) (body, error) {
 		releasesTaken: u64(b[72:]), questionsTaken: u64(b[80:]), firstRelease: u64(b[88:]), firstQuestion: u64(b[96:]),
 	}
 	releases, queries := binary.BigEndian.Uint32(b[104:]), binary.BigEndian.Uint32(b[108:])
+	if end := len(b) - ceilingSize; b[1]&flagCeiling != 0 && end >= bodyFixed {
+		b, m.ceiling, m.wanted = b[:end], u64(b[end:]), u64(b[end+8:])
+	}
 	bad := func(d time.Duration) bool { return d < 0 || d > maxDuration }
 	switch {
-	case b[1]&^(flagAsks|flagsDisk|flagUnreached) != 0 || m.disk > maxDisk:
+	case b[1]&^(flagAsks|flagsDisk|flagUnreached|flagCeiling) != 0 || m.disk > maxDisk:
 		return body{}, fmt.Errorf("unknown flags %x: %w", b[1:2], ErrBody)
+	case b[1]&flagCeiling != 0 && m.ceiling|m.wanted == 0:
+		return body{}, fmt.Errorf("the flags announce ceilings, but there are none: %w", ErrBody)
 	case m.rate > maxRate:
 		return body{}, fmt.Errorf("the write rate is %d, but the limit is %d: %w", m.rate, maxRate, ErrBody)
 	case m.margin >= million:

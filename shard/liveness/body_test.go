@@ -16,6 +16,10 @@ import (
 func goldenBodies() map[string]body {
 	return map[string]body{
 		"first words": {asks: true, margin: 50_000, from: 3, seq: 1, promise: 800 * ms, firstRelease: 1, firstQuestion: 1},
+		"ceilings": {
+			margin: 50_000, from: 3, seq: 2, firstRelease: 1, firstQuestion: 1, releases: []Group{{Shard: 12, Term: 4}},
+			ceiling: 0x0102030405060708, wanted: 0x1112131415161718,
+		},
 		"everything": {
 			asks: true, margin: 50_000, from: 3, to: 7, seq: 12, heard: 11, promise: 800 * ms,
 			granted: 10, epoch: 3<<32 | 2, grantedFor: 700 * ms, releasesTaken: 5, questionsTaken: 6,
@@ -27,7 +31,7 @@ func goldenBodies() map[string]body {
 
 func TestBodiesAreGolden(t *testing.T) {
 	var f golden.File
-	for _, name := range []string{"first words", "everything"} {
+	for _, name := range []string{"first words", "everything", "ceilings"} {
 		m := goldenBodies()[name]
 		f.Add(name, m.append(nil))
 	}
@@ -51,6 +55,9 @@ func drawBody(t *rapid.T) body {
 	if rapid.Bool().Draw(t, "grants") {
 		m.granted, m.epoch = rapid.Uint64Min(1).Draw(t, "granted"), rapid.Uint64Min(1).Draw(t, "epoch")
 		m.grantedFor = dur(d.Draw(t, "granted for"))
+	}
+	if rapid.Bool().Draw(t, "has ceilings") {
+		m.ceiling, m.wanted = u64.Draw(t, "ceiling"), u64.Draw(t, "wanted")
 	}
 	groups := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Group {
 		return Group{base.ShardID(u64.Draw(t, "shard")), u64.Draw(t, "term"), base.ReplicaID(u64.Draw(t, "follower"))}

@@ -160,6 +160,8 @@ func EpochIncarnation(epoch uint64) uint64 { return epoch >> epochBits }
 type Support struct {
 	Epoch uint64
 	Until time.Duration
+	// Ceiling is what the store had recorded when it granted the support, or 0 if it has not said; see SetCeiling.
+	Ceiling uint64
 }
 
 // promise is this store's support for another store's leases. It is immutable and replaced by compare-and-swap, so exactly one
@@ -185,19 +187,20 @@ type peer struct {
 
 	// Guarded by Monitor.mu.
 
-	listed      bool          // by SetPeers: this store asks it for support
-	incarnation uint64        // its highest; 0: nothing heard
-	seq         uint64        // its highest body
-	heardAt     time.Duration // when that body came
-	asks        bool          // whether that body asked for support
-	limits      bool          // that body had a write rate
-	disk        uint8         // how full its disk is, by that body
-	granted     uint64        // number of its body that the promise answers
-	grantedFor  time.Duration
-	stretch     stretch
-	unreached   bool   // it cannot open connections to this store
-	announced   uint64 // epoch whose end was reported
-	counted     bool   // its support of this store was valid at the last look
+	listed       bool          // by SetPeers: this store asks it for support
+	incarnation  uint64        // its highest; 0: nothing heard
+	seq          uint64        // its highest body
+	heardAt      time.Duration // when that body came
+	asks         bool          // whether that body asked for support
+	limits       bool          // that body had a write rate
+	disk         uint8         // how full its disk is, by that body
+	granted      uint64        // number of its body that the promise answers
+	grantedFor   time.Duration
+	stretch      stretch
+	unreached    bool   // it cannot open connections to this store
+	wantsCeiling bool   // its latest body asked for a ceiling
+	announced    uint64 // epoch whose end was reported
+	counted      bool   // its support of this store was valid at the last look
 
 	sent      uint64 // number of our last body
 	sentAt    [sentRing]sentBody
@@ -223,23 +226,25 @@ type sentBody struct {
 // Monitor is one store's end of the protocol. All methods are safe for concurrent use. Epoch, Supports and Held take no
 // lock.
 type Monitor struct {
-	cfg     Config
-	metrics *metrics
-	margin  uint32 // millionths
-	quiet   time.Duration
-	keeper  recordKeeper
-	wake    chan struct{}
-	peers   atomic.Pointer[map[base.StoreID]*peer] // replaced under mu
-	allowed atomic.Int64                           // the longest promise that may be given, in ns; set under mu
+	cfg       Config
+	metrics   *metrics
+	margin    uint32 // millionths
+	quiet     time.Duration
+	keeper    recordKeeper
+	wake      chan struct{}
+	peers     atomic.Pointer[map[base.StoreID]*peer] // replaced under mu
+	allowed   atomic.Int64                           // the longest promise that may be given, in ns; set under mu
+	peersWant atomic.Uint64                          // the highest ceiling that a peer has asked for; set under mu
 
 	mu struct {
 		sync.Mutex
-		counter  uint64 // of epochs
-		disk     uint8  // as of the last beat
-		rng      *rand.Rand
-		events   []event       // not delivered yet
-		draining bool          // by somebody
-		slack    time.Duration // by which beats leave early to be in step; only Run has any
+		counter         uint64 // of epochs
+		disk            uint8  // as of the last beat
+		ceiling, wanted uint64 // see SetCeiling
+		rng             *rand.Rand
+		events          []event       // not delivered yet
+		draining        bool          // by somebody
+		slack           time.Duration // by which beats leave early to be in step; only Run has any
 	}
 }
 
@@ -296,6 +301,24 @@ func (m *Monitor) SetPeers(stores []base.StoreID) {
 		ctxutil.Poke(m.wake)
 	}
 }
+
+// SetCeiling sets the ceiling that this store has on disk, and the one that it wants its peers to record, or 0. A ceiling is
+// a number that only rises; the Monitor just passes it on. Two stores exchange ceilings only while one of them wants one,
+// which must not happen below cluster version 7.
+func (m *Monitor) SetCeiling(recorded, wanted uint64) {
+	m.mu.Lock()
+	defer m.unlock()
+	for _, p := range *m.peers.Load() {
+		if wanted > m.mu.wanted || recorded > m.mu.ceiling && p.wantsCeiling {
+			p.urgent = true
+			ctxutil.Poke(m.wake)
+		}
+	}
+	m.mu.ceiling, m.mu.wanted = recorded, wanted
+}
+
+// WantedCeiling returns the highest ceiling that any peer has asked this store to record. It takes no lock.
+func (m *Monitor) WantedCeiling() uint64 { return m.peersWant.Load() }
 
 func (m *Monitor) peer(s base.StoreID) *peer { return (*m.peers.Load())[s] }
 
