@@ -119,7 +119,7 @@ func TestASourceWarnsOnlyIfItsVersionHasRisenDuringTheTimeline(t *testing.T) {
 		want    string
 	}{
 		"upgraded":       {clusterversion.V5, "ok warning: "},
-		"never upgraded": {clusterversion.V6, "absent"},
+		"never upgraded": {clusterversion.Latest, "absent"},
 	} {
 		runInVirtualTime(t, name, func(t *testing.T) {
 			source := newArchiveStorage(t).startAtVersion(t, "p", c.begunAt)

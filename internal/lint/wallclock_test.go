@@ -55,6 +55,7 @@ var wallClockReaders = map[string]string{
 	"node/watch/origin.go":                      viaAges,
 	"placement/jobs/start.go":                   forPeople,
 	"placement/jobs/task.go":                    forPeople,
+	"shard/ceiling.go":                          forVersions,
 	"shard/expiry.go":                           forDeadline,
 	"shard/propose.go":                          forVersions,
 }
