@@ -22,7 +22,7 @@ type (
 	View = read.View
 	// MultiView is a consistent view of many shards of a store.
 	MultiView = read.MultiView
-	// Pin keeps the rows of a store readable as they were at one instant, for some seconds.
+	// Pin keeps the rows of a store readable as they were at one instant.
 	Pin = read.Pin
 )
 
@@ -77,7 +77,7 @@ func (e *Engine) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
 }
 
 // Pin pins the current rows, which costs as much as opening an iterator. The engine releases all pins when it closes, and when
-// it reclaims space on request, for lack of space, or on an idle store. It releases the oldest pins if they keep too many memtables.
+// it reclaims space on request, for lack of space, or on an idle store. It releases some if they keep too many memtables: see Pin.Hold.
 func (e *Engine) Pin() *Pin { return e.pins.Pin(e.reader) }
 
 // KeptBytes returns the size of the files that only open views and iterators still need.

@@ -1,7 +1,6 @@
 // Package changelog keeps the recent changes of the watched ranges of one store in memory (docs/design/watch.md). A history
 // belongs to keys and not to a replica, so splits and merges do not concern it. It knows from which stamp on it is complete.
-// Recent keeps the changes of all other keys for some seconds, for watches that start in the past.
-// Undo keeps the rows that writes replace, while transactions read the past.
+// Recent keeps the changes of all keys for some seconds, for watches that start in the past and for reads at a version.
 // The package never waits for a reader: at its limit it drops the oldest changes.
 package changelog
 

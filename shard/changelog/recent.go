@@ -3,6 +3,7 @@ package changelog
 import (
 	"bytes"
 	"iter"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -19,7 +20,7 @@ const (
 	Window = 10 * time.Second
 	// A segment takes changes until the next tick, or until it has its share of the memory.
 	tick             = Window / 2
-	segmentsPerLimit = 4
+	segmentsPerLimit = 8
 	// blockBytes is the size of the buffers that hold the events.
 	blockBytes = 64 << 10
 	// segmentOverhead, recordOverhead and skipOverhead are about the memory of each beside its keys and events.
@@ -28,14 +29,16 @@ const (
 	skipOverhead    = 96
 )
 
-// Recent keeps the changes of the last seconds to all keys of a store, watched or not, for watches that start in the past.
+// Recent keeps the changes of the last seconds to all keys of a store, watched or not, for watches that start in the past
+// and for reads at a version (rows.go). Readers can have it keep some of them for longer (keep.go).
 //
 // The changes alone would not do. A reader names the version of a row, which may be years old, and a put does not read the row
 // that it replaces. So the changes are kept in segments, and each segment pins the rows as they were when it began. The pinned
 // rows prove that the reader has missed nothing before the segment (N3), and the segments have everything since (N8).
 //
 // INVARIANT(recent): a change that is committed after a segment has pinned the rows is in that segment or a later one, or a
-// skip in one of them covers its key, or its key is in keyspaceRows and leftOut is set.
+// skip in one of them covers its key, or its key is in keyspaceRows and leftOut is set. If that segment was dropped, the one
+// before the gap has its skips and its lowest version.
 // TestAPastBeginsAfterASkipAndCountsRemovalsThatItsRowsMayShow tests the first two cases, and
 // TestChangesOfKeyspacesAreLeftOutAndTheirRowsHaveNoPast tests the third.
 //
@@ -45,6 +48,13 @@ type Recent struct {
 	blockSize int
 	pin       func() *engine.Pin
 	leftOut   atomic.Bool // Takes has declined a change of keyspaceRows
+
+	// disk is locked during a tick, so that no tick uses the engine after Close. It is locked before mu.
+	disk struct {
+		sync.Mutex
+		engine *engine.Engine // nil: no limit
+		limit  uint64
+	}
 
 	// spare has the blocks of dropped segments until the store is idle. A sync.Pool would lose them to the GC before they are needed.
 	spare struct {
@@ -61,6 +71,12 @@ type Recent struct {
 		inFlight map[base.ShardID]announcement
 		timer    *time.Timer
 		closed   bool
+
+		dropped        []*segment // for unlock to release
+		high           uint64     // the highest version so far that was announced, skipped or left out
+		unknown        time.Time  // of the last change that is in no segment, or of the start
+		keptUntil      time.Time  // the end of the last Keep
+		leftOutRemoved uint64     // the highest stamp of a removal that was left out
 	}
 }
 
@@ -69,12 +85,33 @@ type segment struct {
 	number  uint64
 	rows    *engine.Pin
 	records []record
-	skips   []wire.Span
+	skips   []skip
 	blocks  [][]byte
 	free    []byte // the rest of the last block, with length 0
 	bytes   int64
 	ticks   int
-	refs    atomic.Int32 // Recent itself, and each Past
+	refs    atomic.Int32 // Recent itself, and each reader
+
+	high     uint64    // Recent.mu.high when the rows were pinned, so they show no higher version
+	low      uint64    // the lowest version in records
+	lost     uint64    // the lowest version in the dropped segments between this one and the next
+	leftOut  uint64    // the lowest version that was left out before the next segment began
+	changed  time.Time // by the last Append
+	removals bool      // one of the records has some
+
+	keptUntil   time.Time // the end of the last Keep with this base
+	keptVersion uint64    // the highest version of such a Keep
+	keptFiles   uint64    // the least Engine.KeptBytes that a tick has seen
+
+	// Readers build the indexes. Each has its own lock.
+	byKey   keyIndex
+	removed removalIndex
+}
+
+// skip says that a span has changes that are in no record. Their versions are at least low.
+type skip struct {
+	wire.Span
+	low uint64
 }
 
 // record is consecutive events of one shard. It is immutable.
@@ -85,11 +122,31 @@ type record struct {
 	removals bool // it has an event other than a put
 }
 
-// announcement says that changes of a shard remove rows. They may be committed already, but have not been appended yet.
+// announcement is changes of a shard that may be committed already, but have not been appended yet. It is immutable.
 type announcement struct {
-	span   wire.Span
-	ticket Ticket
-	stamp  uint64 // of the last change
+	span     wire.Span
+	ticket   Ticket
+	low      uint64 // the lowest version
+	stamp    uint64 // of the last change
+	removals []byte // the events other than puts
+}
+
+// versionsOf returns the lowest and the highest version of some changes. A prepared batch may commit below earlier changes.
+func versionsOf(events []feed.Event) (low, high uint64) {
+	low = wire.NoChange
+	for i := range events {
+		low, high = min(low, events[i].Version), max(high, events[i].Version)
+	}
+	return low, high
+}
+
+func overlap(a, b wire.Span) bool {
+	return string(a.Start) < string(b.End) && string(b.Start) < string(a.End)
+}
+
+// concerns reports whether an event is about a key of a span.
+func concerns(e *feed.Event, span wire.Span) bool {
+	return span.Contains(e.Key) || e.IsRange() && overlap(span, wire.Span{Start: e.Key, End: e.Value})
 }
 
 // Ticket is the number of the last segment that certainly pinned the rows before a commit.
@@ -102,6 +159,7 @@ func NewRecent(limit int64, pin func() *engine.Pin) *Recent {
 	}
 	r := &Recent{limit: limit, blockSize: int(min(blockBytes, limit/16)), pin: pin}
 	r.mu.removed, r.mu.inFlight = feed.NewRemovals(maxRemovalPieces, maxRemovalKey), make(map[base.ShardID]announcement)
+	r.mu.unknown = time.Now()
 	return r
 }
 
@@ -113,10 +171,12 @@ func (r *Recent) Keeps(d *base.Descriptor) bool {
 // keyspaceRows is the span of the rows of all keyspaces.
 var keyspaceRows = wire.Span{Start: base.UserKey([]byte(base.KeyspaceRoot)), End: base.PrefixEnd(base.UserKey([]byte(base.KeyspaceRoot)))}
 
-// Takes reports whether some changes of a shard have to be announced and appended. It must be called before they are committed.
+// Takes reports whether some changes of a shard have to be announced and appended. It must be called before they are committed,
+// and again after that. The first result is for Announce, and the second for Append.
 //
 // Keyspaces store their own history, so a copy of their changes would only use memory and displace the changes of other keys.
-// Once Takes has declined such changes, their rows have no Past.
+// Once Takes has declined such changes, their rows have no Past. It takes them only while a Keep lasts, because a reader
+// at a version cannot tell the rows of a keyspace from other keys below the same prefix.
 func (r *Recent) Takes(d *base.Descriptor, events []feed.Event) bool {
 	if len(events) == 0 || !r.Keeps(d) {
 		return false
@@ -126,7 +186,23 @@ func (r *Recent) Takes(d *base.Descriptor, events []feed.Event) bool {
 			return true
 		}
 	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if time.Now().Before(r.mu.keptUntil) {
+		return true
+	}
 	r.leftOut.Store(true)
+	delete(r.mu.inFlight, d.Shard) // the last Keep may have ended since the first call
+	low, high := versionsOf(events)
+	r.mu.high = max(r.mu.high, high)
+	if n := len(r.mu.segments); n > 0 {
+		r.mu.segments[n-1].leftOut = min(r.mu.segments[n-1].leftOut, low)
+	}
+	for i := range events {
+		if events[i].Kind != feed.Put {
+			r.mu.leftOutRemoved = max(r.mu.leftOutRemoved, events[i].Stamp)
+		}
+	}
 	return false
 }
 
@@ -143,7 +219,7 @@ func (r *Recent) Bytes() int64 {
 // Prepare must be called before changes are committed, so that the rows are pinned without them.
 func (r *Recent) Prepare() Ticket {
 	r.mu.Lock()
-	defer r.mu.Unlock()
+	defer r.unlock()
 	r.prepareLocked()
 	return Ticket(r.mu.last)
 }
@@ -151,26 +227,45 @@ func (r *Recent) Prepare() Ticket {
 // Announce must be called before the changes of a shard are committed, and Append after that. Rows that are pinned in between
 // may lack a row that the changes remove, and with it the only evidence of an earlier put.
 func (r *Recent) Announce(t Ticket, shard *base.Descriptor, events []feed.Event) {
-	if !slices.ContainsFunc(events, func(e feed.Event) bool { return e.Kind != feed.Put }) {
+	if len(events) == 0 {
 		return
+	}
+	low, high := versionsOf(events)
+	a := announcement{span: wire.Span{Start: shard.Start, End: shard.End}, ticket: t, low: low, stamp: events[len(events)-1].Stamp}
+	for i := range events {
+		if events[i].Kind != feed.Put {
+			a.removals = events[i].Append(a.removals)
+		}
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.mu.inFlight[shard.Shard] = announcement{wire.Span{Start: shard.Start, End: shard.End}, t, events[len(events)-1].Stamp}
+	r.mu.inFlight[shard.Shard] = a
+	r.mu.high = max(r.mu.high, high)
+}
+
+// newestLocked returns the segment that began last, or nil if it has been dropped.
+func (r *Recent) newestLocked() *segment {
+	if n := len(r.mu.segments); n > 0 && r.mu.segments[n-1].number == r.mu.last {
+		return r.mu.segments[n-1]
+	}
+	return nil
 }
 
 // prepareLocked begins a segment unless the newest one can take more changes.
 func (r *Recent) prepareLocked() {
-	if n := len(r.mu.segments); n > 0 {
-		if s := r.mu.segments[n-1]; s.ticks == 0 && s.bytes < r.limit/segmentsPerLimit && len(s.skips) == 0 && !s.rows.Released() {
-			return
-		}
+	s := r.newestLocked()
+	if s == nil || s.ticks > 0 || s.bytes >= r.limit/segmentsPerLimit || len(s.skips) > 0 || s.rows.Released() {
+		r.beginLocked()
 	}
+}
+
+func (r *Recent) beginLocked() {
 	if r.mu.closed {
 		return
 	}
 	r.mu.last++
-	s := &segment{number: r.mu.last, rows: r.pin()}
+	const none = wire.NoChange
+	s := &segment{number: r.mu.last, rows: r.pin(), high: r.mu.high, low: none, lost: none, leftOut: none, keptFiles: none}
 	s.refs.Store(1)
 	r.mu.segments = append(r.mu.segments, s)
 	if r.growLocked(s, segmentOverhead); r.mu.timer == nil {
@@ -189,19 +284,23 @@ func (r *Recent) Append(t Ticket, shard *base.Descriptor, events []feed.Event) {
 	for i := range events {
 		size += len(events[i].Key) + len(events[i].Value)
 	}
+	low, high := versionsOf(events)
+	now := time.Now()
 	r.mu.Lock()
 	defer r.unlock()
 	delete(r.mu.inFlight, shard.Shard)
+	r.mu.high = max(r.mu.high, high)
 	if int64(size) > r.limit/2 { // it would only displace the changes of other shards
-		r.skipLocked(shard.Start, shard.End, events[len(events)-1].Stamp)
+		r.skipLocked(shard.Start, shard.End, low, events[len(events)-1].Stamp)
 		return
 	}
-	if len(r.mu.segments) == 0 {
-		if r.prepareLocked(); r.mu.closed {
+	if r.newestLocked() == nil {
+		if r.beginLocked(); r.mu.closed {
 			return
 		}
 	}
-	s := r.mu.segments[len(r.mu.segments)-1]
+	s := r.newestLocked()
+	s.low, s.changed = min(s.low, low), later(s.changed, now)
 	rec := record{shard: shard, events: s.free, ticket: t}
 	for i := range events {
 		e := &events[i]
@@ -218,6 +317,7 @@ func (r *Recent) Append(t Ticket, shard *base.Descriptor, events []feed.Event) {
 func (r *Recent) addLocked(s *segment, rec record) {
 	if n := len(rec.events); n > 0 {
 		s.records, s.free = append(s.records, rec), rec.events[n:]
+		s.removals = s.removals || rec.removals
 		r.growLocked(s, recordOverhead)
 	}
 }
@@ -253,30 +353,23 @@ func (r *Recent) Skip(start, end []byte, stamp uint64) {
 	}
 	r.mu.Lock()
 	defer r.unlock()
-	r.skipLocked(start, end, stamp)
+	r.mu.high = max(r.mu.high, stamp)
+	r.skipLocked(start, end, 0, stamp)
+	// A replica that was removed has not appended its last changes.
+	maps.DeleteFunc(r.mu.inFlight, func(_ base.ShardID, a announcement) bool { return overlap(a.span, wire.Span{Start: start, End: end}) })
 }
 
-func (r *Recent) skipLocked(start, end []byte, stamp uint64) {
+func (r *Recent) skipLocked(start, end []byte, low, stamp uint64) {
 	r.mu.removed.Add(start, end, stamp)
+	r.mu.unknown = time.Now()
 	if n := len(r.mu.segments); n > 0 {
-		s := r.mu.segments[n-1]
-		s.skips = append(s.skips, wire.Span{Start: bytes.Clone(start), End: bytes.Clone(end)})
-		r.growLocked(s, skipOverhead+len(start)+len(end))
+		r.addSkipLocked(r.mu.segments[n-1], skip{wire.Span{Start: bytes.Clone(start), End: bytes.Clone(end)}, low})
 	}
 }
 
-// age runs at each tick while there are segments.
-func (r *Recent) age() {
-	r.mu.Lock()
-	defer r.unlock()
-	for _, s := range r.mu.segments {
-		s.ticks++
-	}
-	if n := len(r.mu.segments); n > 0 && !r.mu.segments[n-1].expired() {
-		r.mu.timer.Reset(tick)
-	} else {
-		r.mu.timer = nil
-	}
+func (r *Recent) addSkipLocked(s *segment, k skip) {
+	s.skips = append(s.skips, k)
+	r.growLocked(s, skipOverhead+len(k.Start)+len(k.End))
 }
 
 func (s *segment) expired() bool { return s.ticks > int(Window/tick) }
@@ -286,6 +379,8 @@ func (r *Recent) Close() {
 	if r == nil {
 		return
 	}
+	r.disk.Lock()
+	defer r.disk.Unlock()
 	r.mu.Lock()
 	defer r.unlock()
 	if r.mu.closed = true; r.mu.timer != nil {
@@ -293,14 +388,13 @@ func (r *Recent) Close() {
 	}
 }
 
-// unlock drops the segments that are too old or too many, and unlocks. Releasing a pin may wait for the engine, so it comes last.
+// unlock drops the segments that are too many, and unlocks. Releasing a pin may wait for the engine, so it comes last.
 func (r *Recent) unlock() {
-	var dropped []*segment
-	for len(r.mu.segments) > 0 && (r.mu.bytes > r.limit || r.mu.segments[0].expired() || r.mu.closed) {
-		s := r.mu.segments[0]
-		addRemovals(&r.mu.removed, s.records)
-		r.mu.segments, r.mu.bytes, dropped = slices.Delete(r.mu.segments, 0, 1), r.mu.bytes-s.bytes, append(dropped, s)
+	for len(r.mu.segments) > 0 && (r.mu.bytes > r.limit || r.mu.closed) {
+		r.dropLocked(r.victimLocked())
 	}
+	dropped := r.mu.dropped
+	r.mu.dropped = nil
 	idle := r.mu.timer == nil || r.mu.closed
 	r.mu.Unlock()
 	if r.release(dropped); idle {
@@ -347,12 +441,12 @@ func (r *Recent) Past(span wire.Span) *Past {
 	for i, s := range p.segments {
 		s.refs.Add(1)
 		p.records = append(p.records, s.records)
-		if s.rows.Released() || slices.ContainsFunc(s.skips, p.overlaps) {
+		if s.rows.Released() || r.beforeGapLocked(i) || slices.ContainsFunc(s.skips, func(k skip) bool { return p.overlaps(k.Span) }) {
 			first = i + 1
 		}
 	}
 	for _, a := range r.mu.inFlight {
-		if first < len(p.segments) && uint64(a.ticket) < p.segments[first].number && p.overlaps(a.span) {
+		if a.removals != nil && first < len(p.segments) && uint64(a.ticket) < p.segments[first].number && p.overlaps(a.span) {
 			p.Removed = max(p.Removed, a.stamp)
 		}
 	}
@@ -375,9 +469,7 @@ func (r *Recent) Past(span wire.Span) *Past {
 // Close releases the rows and the changes. Chunks stay valid.
 func (p *Past) Close() { p.recent.release(p.segments) }
 
-func (p *Past) overlaps(s wire.Span) bool {
-	return string(s.Start) < string(p.span.End) && string(p.span.Start) < string(s.End)
-}
+func (p *Past) overlaps(s wire.Span) bool { return overlap(p.span, s) }
 
 // events iterates over the events of the span in some records. An event is valid until the next one.
 func (p *Past) events(wanted func(*record) bool) iter.Seq2[*base.Descriptor, *feed.Event] {
@@ -391,8 +483,7 @@ func (p *Past) events(wanted func(*record) bool) iter.Seq2[*base.Descriptor, *fe
 				}
 				for rest := rec.events; len(rest) > 0; {
 					rest, _ = e.Decode(rest) // encoded by this process
-					concerned := p.span.Contains(e.Key) || e.IsRange() && p.overlaps(wire.Span{Start: e.Key, End: e.Value})
-					if concerned && !yield(rec.shard, &e) {
+					if concerns(&e, p.span) && !yield(rec.shard, &e) {
 						return
 					}
 				}

@@ -1,10 +1,12 @@
 package read
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -13,11 +15,12 @@ import (
 
 // Pin keeps the rows of a store readable as they were at one instant. It is an iterator that is never positioned, so unlike a
 // View it costs no flush, has no effect on compactions, and needs no care around an excise. It keeps the memtables and files of
-// that instant, so it should live for seconds. The engine may release it at any time. It is safe for concurrent use.
+// that instant, so few should live for long. The engine may release it at any time. It is safe for concurrent use.
 type Pin struct {
 	pins     *Pins
 	it       *pebble.Iterator // guarded by pins.mu
 	released atomic.Bool
+	wanted   atomic.Pointer[time.Time] // see Hold
 }
 
 // Pins holds the pins of a store. The zero value is ready for use.
@@ -53,14 +56,21 @@ func (s *Pins) ReleaseAll() {
 	}
 }
 
-// ReleaseOldest releases one pin, and returns false if there is none.
+// ReleaseOldest releases the oldest pin that nobody holds, or else the one whose hold ends first. It returns false if there is none.
 func (s *Pins) ReleaseOldest() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.held) == 0 {
 		return false
 	}
-	s.held[0].releaseLocked()
+	now := time.Now()
+	left := func(p *Pin) time.Duration {
+		if until := p.wanted.Load(); until != nil {
+			return max(until.Sub(now), 0)
+		}
+		return 0
+	}
+	slices.MinFunc(s.held, func(a, b *Pin) int { return cmp.Compare(left(a), left(b)) }).releaseLocked()
 	return true
 }
 
@@ -74,6 +84,9 @@ func (s *Pins) Close() {
 
 // Released reports whether the rows can no longer be read.
 func (p *Pin) Released() bool { return p.released.Load() }
+
+// Hold says that a reader needs the pin until a time. If the pins keep too many memtables, the engine releases others first.
+func (p *Pin) Hold(until time.Time) { p.wanted.Store(&until) }
 
 // Release ends the pin. A second call does nothing. Open pages are not affected.
 func (p *Pin) Release() {
@@ -101,6 +114,18 @@ func (p *Pin) NewPage(lo, hi []byte, w Work) (*Iter, error) {
 	}
 	i.allow(w)
 	i.at(i.it.SeekGEWithLimit(lo, i.work.limit[:]))
+	return i, nil
+}
+
+// NewReversePage is NewPage from the last key down.
+func (p *Pin) NewReversePage(lo, hi []byte, w Work) (*Iter, error) {
+	i, err := p.clone(lo, hi)
+	if err != nil {
+		return nil, fmt.Errorf("pinned page of [%x, %x): %w", lo, hi, err)
+	}
+	i.reverse = true
+	i.allow(w)
+	i.at(i.it.SeekLTWithLimit(hi, i.work.limit[:]))
 	return i, nil
 }
 

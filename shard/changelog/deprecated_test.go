@@ -3,7 +3,6 @@ package changelog
 import (
 	"bytes"
 	"maps"
-	"math"
 	"math/rand/v2"
 	"sync/atomic"
 	"testing"
@@ -35,7 +34,7 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 		}
 		var readers [6]reader
 		var version atomic.Uint64
-		stored, outcomes, fromViews := map[string]uint64{}, map[bool]int{}, 0
+		stored, outcomes := map[string]uint64{}, map[bool]int{}
 		for range 3000 {
 			var events []feed.Event
 			b := e.NewBatch()
@@ -69,18 +68,9 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 			}
 			u.Renew(r.span, r.era)
 			reverse := rnd.IntN(2) == 0
-			rows, view, ok := u.Rows(r.span, r.era, r.at, reverse)
+			rows, _, ok := u.Rows(r.span, r.era, r.at, reverse)
 			outcomes[ok]++
 			got := maps.Clone(stored)
-			if view != nil {
-				fromViews++
-				clear(got)
-				it := testutil.Result(view.NewPage(r.span.Start, r.span.End, false, engine.Work{Keys: math.MaxInt}))(t)
-				for ; it.Valid(); it.Next() {
-					got[string(it.Key())] = it.Header().Version
-				}
-				it.Close()
-			}
 			var last []byte
 			for row := range rows {
 				if last != nil && (bytes.Compare(row.Key, last) < 0) != reverse {
@@ -95,19 +85,9 @@ func TestUndoReturnsTheTruthOrNothing(t *testing.T) {
 				}
 			}
 		}
-		time.Sleep(wire.RenewalKeeps + 2*undoSweep)
-		if fromViews < 200 || outcomes[true] < fromViews+200 || outcomes[false] < 30 || u.Bytes() != 0 || u.active.Load() {
-			t.Errorf("the reads were complete %v times, %d used views, and %d bytes are left without readers", outcomes, fromViews, u.Bytes())
+		time.Sleep(wire.RenewalKeeps + time.Second)
+		if outcomes[true] < 300 || outcomes[false] < 30 || u.Bytes() != 0 || u.Wants(anySpan()) {
+			t.Errorf("the reads were complete %v times, and %d bytes are left without readers", outcomes, u.Bytes())
 		}
 	})
-}
-
-func TestAnEraWithALongReaderOutranksThoseOfShortReaders(t *testing.T) {
-	now := time.Now()
-	long := era{probed: now.Add(-3 * wire.FirstRenewal), renewed: now.Add(-2 * wire.FirstRenewal)} // its next renewal is due
-	short := era{probed: now, renewed: now}
-	abandoned := era{probed: now.Add(-7 * wire.FirstRenewal), renewed: now.Add(-6 * wire.FirstRenewal)}
-	if a, b, c := long.neglect(now), short.neglect(now), abandoned.neglect(now); a >= b || b >= c {
-		t.Errorf("the neglect is %.1f with a long reader, %.1f with a short one, and %.1f without any", a, b, c)
-	}
 }
