@@ -11,7 +11,7 @@ const leastMemTableLimit = 32 << 20
 
 // limitPinnedMemTables releases the oldest pins while the memtables take too much memory. Each pin keeps all memtables of its instant,
 // so during fast writes the pins would together keep several times as many as Pebble itself. Pebble takes the memory of memtables from
-// the block cache, so they cost nothing extra up to its size.
+// the block cache, so they cost nothing extra up to its size. Pins that readers hold go last.
 func (e *Engine) limitPinnedMemTables(m *pebble.Metrics, s *sizes) {
 	const recycled = 1
 	limit := uint64(max(s.mostCache, (compactsched.MaxMemTables+recycled)*s.pebbleMemTableBytes.Load(), leastMemTableLimit))

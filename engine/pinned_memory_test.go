@@ -3,6 +3,7 @@ package engine
 import (
 	"testing"
 	"testing/synctest"
+	"time"
 )
 
 func TestPinsKeepFewMemTables(t *testing.T) {
@@ -22,4 +23,18 @@ func TestPinsKeepFewMemTables(t *testing.T) {
 			t.Errorf("after ten memtables, the first pin is released: %t, and the last: %t", first, last)
 		}
 	})
+}
+
+func TestAHeldPinIsReleasedLast(t *testing.T) {
+	e := mustOpen(t, testOptions(t, NewMemFS()))
+	defer mustClose(t, e)
+	long, short, ended, plain := e.Pin(), e.Pin(), e.Pin(), e.Pin()
+	long.Hold(time.Now().Add(2 * time.Hour))
+	short.Hold(time.Now().Add(time.Hour))
+	ended.Hold(time.Now().Add(-time.Hour))
+	for i, p := range []*Pin{ended, plain, short, long} {
+		if p.Released() || !e.pins.ReleaseOldest() || !p.Released() {
+			t.Fatalf("pin %d was not released in its turn", i)
+		}
+	}
 }
