@@ -2,7 +2,7 @@ package atomicmodel
 
 import "slices"
 
-// Commits that log nothing in the shards that they only read (T15 to T17).
+// Commits that log nothing in the shards that they only read (T15 to T17, T20).
 
 // commitSeeds is the first seed of the walks that have such commits, and group commits.
 const commitSeeds = 2_000_000
@@ -17,8 +17,12 @@ func (p *profile) forCommits(seed int) {
 		{(*client).updateOne, (*client).put, (*client).scan, (*client).snapshot},
 		{(*client).updateOne, (*client).put, (*client).removeOne, (*client).removeOne},
 		{(*client).putTwo, (*client).update},
-		append(readerHabits(), (*client).updateOne, (*client).updateOne),
+		append(readerHabits(), (*client).updateOne, (*client).removeOne),
 	}[seed%4]
+	if seed%16 == 13 { // a row comes and goes during the rechecks, in a shard whose clock is behind the intent's version
+		p.jump, p.pause, p.slowReads = 3, 20, 0
+		p.habits = []habit{(*client).blink, (*client).blink, (*client).updateLast}
+	}
 	if seed%4 == 2 { // so that members do not conflict
 		p.keys = maxKeys
 	}
@@ -27,10 +31,22 @@ func (p *profile) forCommits(seed int) {
 func (c *client) removeOne() { c.write(nil, steps{{kind: remove, keys: only(c.w.anyKey())}}) }
 func (c *client) updateOne() { c.write(c.anyReads(c.w.upTo(3)), steps{c.anyPut()}) }
 
+// blink puts a row into one of the first two keys, and removes it again.
+func (c *client) blink() {
+	key := only(c.w.rng.IntN(2))
+	c.write(nil, steps{{kind: put, keys: key, value: c.w.newID()}})
+	c.write(nil, steps{{kind: remove, keys: key}})
+}
+
+// updateLast reads the keys that blink writes, and writes the third.
+func (c *client) updateLast() {
+	c.write(c.read(span(0, 2), true), steps{{kind: put, keys: only(2), value: c.w.newID()}})
+}
+
 // intent is a lock in the memory of a leader.
 type intent struct {
 	steps   steps
-	floor   int // of its version
+	version int
 	spoiled bool
 	ended   bool
 
@@ -58,23 +74,47 @@ func (l *leader) spoilIntents(r *request) {
 	}
 }
 
-// admits reports whether the batch of an intent may enter the log. in may be nil.
-func (l *leader) admits(in *intent) bool {
-	if in == nil {
-		return true
+// lowestOpen returns the lowest version of the open intents but one, or 0.
+func (l *leader) lowestOpen(except *intent) (lowest int) {
+	for _, in := range l.intents {
+		if !in.ended && in != except && (lowest == 0 || in.version < lowest) {
+			lowest = in.version
+		}
 	}
-	above := max(l.state().stamp+1, l.node.clock(l.w)) > in.floor
-	return !in.spoiled && (above || !l.w.has(t16Floor))
+	return lowest
+}
+
+// intentVersion returns the version of a batch that takes its locks now.
+func (l *leader) intentVersion(batch steps) int {
+	w := l.w
+	below := max(l.node.timestamp, l.highest())
+	if w.has(t20Floor) {
+		below = max(below, l.floor)
+	}
+	for _, version := range l.resolving { // it passes their locks (T10), and they may not be in the log yet
+		if w.has(t20Resolve) {
+			below = max(below, version)
+		}
+	}
+	for _, s := range batch {
+		if w.has(t16Floor) {
+			below = max(below, s.newest)
+		}
+	}
+	return max(below+1, l.node.clock(w))
 }
 
 // commitWithIntent returns false if the batch has to use two-phase commit.
 func (c *coordinator) commitWithIntent(l *leader) bool {
 	w, b, st := c.w, c.batch, l.state()
-	in := &intent{steps: b.steps.within(st.keys), checked: b.steps.keys() &^ st.keys}
+	in := &intent{steps: b.steps.within(st.keys), checked: b.steps.keys() &^ st.keys, version: l.intentVersion(b.steps)}
 	r := &request{op: b.op, epoch: st.epoch, granted: true}
-	r.code, r.steps, r.intent = opBatch, in.steps, in
+	r.code, r.steps, r.intent, r.version = opBatch, in.steps, in, in.version
 	torn := c.torn([]keySet{st.keys, ^st.keys}) >= 0
 	if (b.resent && w.has(t17Resent)) || torn || !st.keys.covers(b.steps.writes()) || l.blocked(r) {
+		return false
+	}
+	if slices.ContainsFunc(l.log, func(e *entry) bool { return e.steps.blocks(w, in.steps) }) && w.has(t16Flight) {
 		return false
 	}
 	l.intents = append(l.intents, in)
@@ -104,7 +144,7 @@ func (c *coordinator) commitWithIntent(l *leader) bool {
 	return true
 }
 
-// recheck shows that conditions in other shards were all true at the start of its last round.
+// recheck shows that conditions in other shards were all true at the start of its last round, and at the intent's version.
 func (c *coordinator) recheck(in *intent, conditions steps) answer {
 	w := c.w
 	before := make([]int, len(conditions))
@@ -123,16 +163,17 @@ func (c *coordinator) recheck(in *intent, conditions steps) answer {
 			c.stumble()
 			rt := c.node.locate(w, s.keys.first())
 			switch {
-			case !rt.keys.covers(s.keys) || !c.serveRead(rt, &r):
+			case !rt.keys.covers(s.keys):
+				return answerOf(refused)
+			case last && w.has(t20Raise) && !c.raiseFloor(rt, s.keys, in.version, false), !c.serveRead(rt, &r):
 				return answerOf(refused)
 			case !s.holds(w, &r.rows):
 				return answer{result: result{status: conflict, step: s.index}}
 			case last && mayComeAndGo && r.removed > before[i] && w.has(t15Twice):
 				return answerOf(refused)
-			case mayComeAndGo:
-				in.floor = max(in.floor, r.removed)
+			case mayComeAndGo && r.removed >= in.version && w.has(t20Removed):
+				return answerOf(refused)
 			}
-			in.floor = max(in.floor, s.newest)
 			before[i] = r.before
 		}
 	}

@@ -33,6 +33,9 @@ func (s *shard) mayReshape() bool {
 // elect begins a term. The old leader commits nothing more, but only a lease check tells that to its readers and holds.
 func (s *shard) elect() {
 	old := s.leader
+	if old != nil {
+		old.cutLog()
+	}
 	s.leader = &leader{
 		w: s.w, shard: s, node: s.w.anyNode(), reserved: map[int]*reservation{}, recovering: map[tryID]bool{}, resolving: map[tryID]int{},
 	}
@@ -40,6 +43,9 @@ func (s *shard) elect() {
 		s.w.logf("%v has a new leader", s.state.keys)
 		old.last = s.state
 		old.advance()
+		if s.w.profile.versions {
+			s.leader.inheritFloor()
+		}
 	}
 }
 
@@ -52,11 +58,13 @@ type leader struct {
 
 	queue      []*request // for locks
 	inbox      []*request // on their way to the log
+	log        []*entry   // in flight
+	floor      int        // later entries and intents get higher versions
 	intents    []*intent  // also those that have ended
 	holds      holds
 	reserved   map[int]*reservation
 	recovering map[tryID]bool
-	resolving  map[tryID]int // the versions of the Resolves in the inbox; 0 aborts
+	resolving  map[tryID]int // the versions of the Resolves in the inbox or in flight; 0 aborts
 }
 
 func (l *leader) hasLease() bool { return l.last == nil }
@@ -161,33 +169,4 @@ func (l *leader) leave(r *request) {
 func (l *leader) propose(r *request) {
 	l.inbox = append(l.inbox, r)
 	l.w.after(l.w.upTo(3), l.commit)
-}
-
-// commit takes the inbox through the log, unless the shard is held.
-func (l *leader) commit() {
-	w, inbox := l.w, l.inbox
-	l.inbox = nil
-	for _, r := range inbox {
-		if l.holds.keepBack(w, r.code) {
-			l.inbox = append(l.inbox, r)
-			continue
-		}
-		a := answerOf(refused)
-		if l.serves(r) && l.admits(r.intent) {
-			if w.has(t16Log) {
-				l.spoilIntents(r)
-			}
-			a = l.shard.nextState().apply(w, &r.op, l.node.clock(w))
-			if w.trace != nil {
-				w.logf("%v applies %v: %v", l.state().keys, r.op, a.result)
-			}
-			w.oracle.applied(l.state(), a)
-		}
-		if r.code == opResolve {
-			delete(l.resolving, r.id)
-		}
-		l.leave(r)
-		r.reply(a)
-	}
-	l.advance()
 }

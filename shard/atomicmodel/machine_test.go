@@ -78,6 +78,34 @@ func (r *rows) write(ss steps, version int) {
 	}
 }
 
+// change is a write to one key.
+type change struct {
+	row     row
+	version int // also of a removal
+	time    int // at which it was applied
+}
+
+// history has all changes of each key, in the order of their versions.
+type history [maxKeys][]change
+
+func (h *history) add(ss steps, version, time int) {
+	var after rows
+	after.write(ss, version)
+	for k := range ss.writes().all() {
+		h[k] = append(h[k], change{after[k], version, time})
+	}
+}
+
+// at returns the last change of a key up to a version.
+func (h *history) at(key, version int) change {
+	for _, c := range slices.Backward(h[key]) {
+		if c.version <= version {
+			return c
+		}
+	}
+	return change{}
+}
+
 type stepKind string
 
 const (
@@ -178,8 +206,10 @@ type state struct {
 
 	rows         rows
 	stamp        int
-	removed      [maxKeys]int   // no key was removed at a higher stamp
-	changes      [maxKeys][]int // the versions of each key
+	removed      [maxKeys]int // no key was removed at a higher stamp
+	unlocked     [maxKeys]int // the stamp after the last merge, or the last write that held a lock on the key
+	open         int          // the lowest version that an intent may still commit with, or 0
+	history      history
 	sessions     [maxClients]sessionRecord
 	sessionFloor int
 	parts        []part
@@ -208,9 +238,31 @@ func (st *state) writeLocks() (keys keySet) {
 	return keys
 }
 
-// apply runs an operation that a leader has proposed when its clock showed stamp.
-func (st *state) apply(w *world, o *op, stamp int) answer {
-	st.stamp = max(st.stamp+1, stamp)
+// watermark returns a version up to which the shard has applied all writes. Every replica can tell it.
+func (st *state) watermark(w *world) int {
+	mark := st.stamp
+	for _, p := range st.parts {
+		if p.steps.writes() != 0 && w.has(watermarkParts) {
+			mark = min(mark, p.version-1)
+		}
+	}
+	if st.open != 0 && w.has(t20Open) {
+		mark = min(mark, st.open-1)
+	}
+	return mark
+}
+
+func (st *state) apply(w *world, e *entry) answer {
+	o := &e.op
+	passed := o.intent != nil && o.version <= st.stamp
+	heldOpen := st.open != 0 && st.open <= o.version
+	st.stamp, st.open = max(st.stamp+1, e.lowest()), e.open
+	if passed {
+		w.seen["intent below the stamp"]++
+		if !heldOpen {
+			return answerOf(refused)
+		}
+	}
 	if a, isCopy := st.refuseCopy(w, o.session); isCopy {
 		return a
 	}
@@ -298,12 +350,17 @@ func (st *state) check(w *world, ss steps) result {
 	return result{status: ok, version: st.stamp}
 }
 
-func (st *state) write(ss steps, version int) {
+func (st *state) write(w *world, ss steps, version int) {
+	w.oracle.written(ss.writes(), version)
 	st.rows.write(ss, version)
-	for k := range ss.writes().all() {
-		st.changes[k] = append(st.changes[k], version)
-	}
+	st.history.add(ss, version, w.now)
 	st.noteRemoved(ss.keysOf(remove))
+}
+
+func (st *state) noteUnlocked(keys keySet) {
+	for k := range keys.all() {
+		st.unlocked[k] = st.stamp
+	}
 }
 
 func (st *state) noteRemoved(keys keySet) {
@@ -314,8 +371,16 @@ func (st *state) noteRemoved(keys keySet) {
 
 func (st *state) batch(w *world, o *op) answer {
 	res := st.check(w, o.steps)
+	if res.status == ok && o.intent != nil {
+		st.stamp = max(st.stamp, o.version)
+		st.noteUnlocked(o.steps.writes())
+		res.version = o.version
+		if !w.has(t20Fixed) {
+			res.version = st.stamp
+		}
+	}
 	if res.status == ok {
-		st.write(o.steps, res.version)
+		st.write(w, o.steps, res.version)
 		o.write.intent = o.intent
 	}
 	if res.decided() {
@@ -374,7 +439,8 @@ func (st *state) resolve(w *world, o *op) answer {
 		if w.has(commitStamp) {
 			st.stamp = max(st.stamp, o.version)
 		}
-		st.write(p.steps, o.version)
+		st.write(w, p.steps, o.version)
+		st.noteUnlocked(p.steps.writes())
 		for _, s := range p.steps {
 			if w.has(t14Record) {
 				st.record(w, s.session, result{status: ok, version: o.version})
@@ -433,9 +499,10 @@ func (st *state) narrow(keys keySet) {
 func (st *state) merge(w *world, right *state) {
 	st.keys, st.epoch, st.stamp = st.keys|right.keys, w.newID(), max(st.stamp, right.stamp)
 	st.noteRemoved(st.keys)
+	st.noteUnlocked(st.keys)
 	st.rows.copyFrom(&right.rows, right.keys)
 	for k := range right.keys.all() {
-		st.changes[k] = right.changes[k]
+		st.history[k] = right.history[k]
 	}
 	if w.has(a3Merge) {
 		st.sessionFloor = max(st.sessionFloor, right.sessionFloor)

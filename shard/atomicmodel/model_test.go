@@ -73,7 +73,9 @@ func TestTheRulesHold(t *testing.T) {
 		"Prepare below the seal floor", "Resolve beyond a split", "part split and united", "abort by recovery",
 		"commit by recovery", "overlapping holds", "open batch in a snapshot", "Seal by a snapshot",
 		"write behind a Resolve", "read from a part", "cut", "shard that a hold does not report",
-		"run", "read below a watermark", "read of the past", "exact past", "group commit", "commit with an intent",
+		"group commit", "commit with an intent", "intent below the stamp", "run", "run that advances", "run that falls back",
+		"View by age", "View after a probe", "reader of one shard", "read-only Commit", "wait for an undecided write",
+		"logged raise", "read below a ceiling", "floor logged at a boundary", "restart",
 	} {
 		if seen[what] < walks/50 {
 			t.Errorf("%q %d times in %d walks: the model does not test what it is for", what, seen[what], walks)

@@ -10,6 +10,12 @@ type oracle struct {
 	sightings []sighting
 	versions  [maxKeys]int // the last of each key, even if that is deleted
 	stopped   map[*leader]int
+
+	// The order of versions. The numbers are the highest of each key.
+	byVersion    history
+	readUpTo     [maxKeys]int
+	watermarks   [maxKeys]int
+	acknowledged [maxKeys]int
 }
 
 // write is what the oracle knows of one call of a client, with all its copies.
@@ -85,6 +91,56 @@ func (o *oracle) decided(wr *write, res result) {
 		}
 		o.versions[k] = res.version
 	}
+	if w.profile.versions {
+		o.order(wr)
+	}
+}
+
+// order wants the order of versions to be a serial order.
+func (o *oracle) order(wr *write) {
+	version := wr.result.version
+	for k := range wr.steps.writes().all() {
+		if version <= o.readUpTo[k] {
+			o.w.breaks("write below a read: key %d gets %d, and was read at %d", k, version, o.readUpTo[k])
+		}
+	}
+	o.checkAt("wrong order", version, wr.reads)
+	o.byVersion.add(wr.steps, version, o.w.now)
+}
+
+// checkAt wants reads to show exactly the writes up to a version. For the writes that are still to come, order checks that.
+func (o *oracle) checkAt(breach string, version int, reads []read) {
+	for _, r := range reads {
+		for k := range r.keys.all() {
+			if want := o.byVersion.at(k, version).row; r.rows[k] != want {
+				o.w.breaks("%s: key %d was read as %v, and is %v at version %d", breach, k, r.rows[k], want, version)
+			}
+			o.readUpTo[k] = max(o.readUpTo[k], version)
+		}
+	}
+}
+
+// checkRun checks a run at both ends of the interval from which it may take its version.
+func (o *oracle) checkRun(reads []read) {
+	o.w.seen["run"]++
+	from, upTo := interval(reads)
+	o.checkAt("wrong run", from, reads)
+	o.checkAt("wrong run", upTo, reads)
+}
+
+func (o *oracle) checkBegin(version int, acknowledged []int) {
+	if newest := slices.Max(acknowledged); version < newest {
+		o.w.breaks("stale Begin: it reads at %d, and %d was acknowledged before", version, newest)
+	}
+}
+
+// written checks a write that a shard applies against the watermarks that its keys have had.
+func (o *oracle) written(keys keySet, version int) {
+	for k := range keys.all() {
+		if version <= o.watermarks[k] {
+			o.w.breaks("passed watermark: key %d gets %d after the watermark %d", k, version, o.watermarks[k])
+		}
+	}
 }
 
 // answered checks what the caller of a write is told.
@@ -102,6 +158,11 @@ func (o *oracle) answered(wr *write, res result) {
 		w.breaks("wrong answer: condition %d of write %d was true all the time", res.step, wr.id)
 	default:
 		wr.result = res
+	}
+	if res.status == ok {
+		for k := range wr.steps.writes().all() {
+			o.acknowledged[k] = max(o.acknowledged[k], res.version)
+		}
 	}
 }
 
@@ -124,6 +185,12 @@ func (o *oracle) checkSighting(s sighting) {
 func (o *oracle) applied(st *state, a answer) {
 	if a.status == locked && len(st.parts) == 0 {
 		o.w.breaks("wrong answer: %v says locked, and has no locks", st.keys)
+	}
+	if o.w.profile.versions {
+		mark := st.watermark(o.w)
+		for k := range st.keys.all() {
+			o.watermarks[k] = max(o.watermarks[k], mark)
+		}
 	}
 	o.checkRows()
 }
@@ -191,7 +258,7 @@ func (o *oracle) stoodStill(l *leader, ticks int) {
 func (o *oracle) checkEnd() {
 	o.checkRows()
 	for _, s := range o.w.shards {
-		if l := s.leader; len(l.queue)+len(l.inbox) > 0 || !s.writable() {
+		if l := s.leader; len(l.queue)+len(l.inbox)+len(l.log) > 0 || !s.writable() {
 			o.w.breaks("no progress: %v is held or frozen, or has requests that wait", s.state.keys)
 		}
 		later := *s.state

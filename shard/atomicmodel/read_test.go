@@ -1,5 +1,7 @@
 package atomicmodel
 
+import "math"
+
 // read is what a client has seen of one key, or of a page within one shard.
 type read struct {
 	keys    keySet
@@ -7,6 +9,11 @@ type read struct {
 	rows    rows
 	before  int // it has seen everything up to this stamp
 	removed int // it has seen no removal of its keys above this one
+	changed int // the time at which the last of its changes was applied
+
+	from, upTo int   // the versions at which it holds, if a run has read it
+	route      route // of a read at a version
+	exact      bool  // see leader.exact
 }
 
 func (r *read) condition(index int) step {
@@ -19,18 +26,28 @@ func (r *read) condition(index int) step {
 
 // read gets a key, or scans a range page by page. It returns nil at the deadline. A read has no effect, so one that is
 // lost and sent again is the same as one that is late.
-func (p *process) read(keys keySet, page bool) (out []read) {
+func (p *process) read(keys keySet, page bool) []read {
+	return p.readPieces(keys, page, func(rt route, r *read) bool {
+		began := p.w.oracle.moment()
+		served := p.serveRead(rt, r)
+		if served {
+			p.w.oracle.checkReads("read", began, *r)
+		}
+		return served
+	})
+}
+
+func (p *process) readPieces(keys keySet, page bool, serve func(route, *read) bool) (out []read) {
 	for keys != 0 {
 		if p.timedOut() {
 			return nil
 		}
-		rt, began := p.node.locate(p.w, keys.first()), p.w.oracle.moment()
+		rt := p.node.locate(p.w, keys.first())
 		r := read{keys: keys & rt.keys, page: page}
-		if p.sleep(p.w.upTo(8)); !p.serveRead(rt, &r) {
+		if p.sleep(p.w.upTo(8)); !serve(rt, &r) {
 			p.node.lookUp(p.w, keys.first())
 			continue
 		}
-		p.w.oracle.checkReads("read", began, r)
 		out, keys = append(out, r), keys&^r.keys
 	}
 	return out
@@ -56,13 +73,6 @@ func (p *process) serveRead(rt route, r *read) bool {
 		return applied
 	}
 	r.before = look().stamp
-	watermark := r.before
-	if w.has(t11Locks) {
-		watermark = applied.watermark(applied.keys, rt.leader.resolving)
-	}
-	for k := range applied.keys.all() {
-		p.node.watermarks[k] = max(p.node.watermarks[k], watermark)
-	}
 	intents := len(rt.leader.intents)
 	if rt.leader.intended(r.keys, intents) && w.has(t15Reads) {
 		return false
@@ -92,6 +102,9 @@ func (p *process) serveRead(rt route, r *read) bool {
 			r.removed = max(r.removed, last.removed[k])
 		}
 	}
+	for k := range r.keys.all() {
+		r.changed = max(r.changed, last.history.at(k, math.MaxInt).time)
+	}
 	return lockedKeys&r.keys == 0 || !w.has(t7Locks) || !r.page && rt.leader.readCommitted(locks, r)
 }
 
@@ -113,6 +126,7 @@ func (l *leader) readCommitted(locks *state, r *read) bool {
 		if w.seen["read from a part"]++; w.has(t10Value) {
 			r.rows.copyFrom(&after, r.keys)
 		}
+		r.changed = w.now
 		return true
 	}
 	return false

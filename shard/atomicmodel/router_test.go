@@ -12,7 +12,9 @@ type node struct {
 	routes [maxKeys]route
 	line   []*request // that wait for a group commit
 
-	watermarks [maxKeys]int // that its reads have brought
+	timestamp   int // no write in its logs has a higher version
+	ceiling     int // that it has recorded on disk
+	peerCeiling int // the highest that a peer has confirmed to it, which makes a quorum
 }
 
 type route struct {
@@ -23,6 +25,8 @@ type route struct {
 
 // clock returns the node's time as a stamp, which is positive whatever the skew.
 func (n *node) clock(w *world) int { return 10*sessionAge + w.now + n.skew }
+
+func (n *node) cover(version int) { n.timestamp = max(n.timestamp, version) }
 
 func (n *node) jump(w *world) { n.skew = w.oneOf(-1, 1) * w.upTo(w.profile.skew) }
 
@@ -55,6 +59,7 @@ const (
 	opResolve  opCode = "resolve"
 	opForget   opCode = "forget"
 	opSettle   opCode = "settle"
+	opRaise    opCode = "raise"
 	opHold     opCode = "hold"
 	opRelease  opCode = "release"
 
@@ -80,7 +85,7 @@ type op struct {
 	id       tryID    // operations on parts
 	number   int      // Prepare, Seal
 	spans    []keySet // Prepare
-	version  int      // Resolve; 0 aborts
+	version  int      // Resolve, where 0 aborts; Batch with an intent
 	result   result   // Settle
 	hold     int      // Hold, Release
 	view     *state   // Release: stands for the held index

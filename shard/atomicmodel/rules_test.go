@@ -55,11 +55,15 @@ const (
 	t9Range      rule = "T9Range"      // so does a range
 	t10Commit    rule = "T10Commit"    // a read passes a lock only after a Resolve that commits has arrived
 	t10Value     rule = "T10Value"     // it then returns the row that the part writes
-	t11Before    rule = "T11Before"    // a watermark counts only if it was known before the instant
-	t11Locks     rule = "T11Locks"     // it stays below the parts that are not decided
-	t11Removed   rule = "T11Removed"   // a removal makes a read young too
+	t11Interval  rule = "T11Interval"  // a run keeps a version at which all its reads hold
+	t11Removed   rule = "T11Removed"   // a result holds only from the last removal on
+	t11End       rule = "T11End"       // a run without writes ends with a check
+	t11Old       rule = "T11Old"       // ages do not end a run that has read an old row
+	t11Exact     rule = "T11Exact"     // the probe for a second run needs an instant without locks
+	t12Appended  rule = "T12Appended"  // a node's timestamp covers the entries that it has not applied
 	t12Wait      rule = "T12Wait"      // a probe waits for the locks that it finds
-	t12Quiet     rule = "T12Quiet"     // the rounds go on until one finds no write up to the target
+	t12Unlocked  rule = "T12Unlocked"  // a reader of one shard checks its reads if a locked write was applied above its version
+	t12Intended  rule = "T12Intended"  // it also does if an intent is open
 	t14Check     rule = "T14Check"     // a Prepare checks the sessions of its members
 	t14KeepOut   rule = "T14KeepOut"   // while it is prepared, it keeps their copies out
 	t14Record    rule = "T14Record"    // its commit records their results
@@ -68,13 +72,30 @@ const (
 	t14Unsure    rule = "T14Unsure"    // a member inherits the doubt of a group that was sealed
 	t15Reads     rule = "T15Reads"     // a read heeds intents
 	t15Page      rule = "T15Page"      // a page also heeds those that came meanwhile
-	t15Probe     rule = "T15Probe"     // a probe waits for them
+	t15Probe     rule = "T15Probe"     // an exact probe waits for them
 	t15Twice     rule = "T15Twice"     // absent keys and ranges are checked twice, with no removal in between
 	t16Log       rule = "T16Log"       // a conflicting entry spoils an intent
-	t16Hold      rule = "T16Hold"      // so does the end of a hold
+	t16Flight    rule = "T16Flight"    // it takes no lock while a conflicting entry is in flight
+	t16Hold      rule = "T16Hold"      // the end of a hold spoils it
 	t16Floor     rule = "T16Floor"     // its version is above those that it has read
 	t17Anchor    rule = "T17Anchor"    // two-phase commit keeps the session where an intent would
 	t17Resent    rule = "T17Resent"    // a second copy uses no intent
+	t18Floor     rule = "T18Floor"     // later entries get versions above a read
+	t18Flight    rule = "T18Flight"    // a read waits for the entries in flight that may get a version up to its own
+	t18Parts     rule = "T18Parts"     // it waits for such parts
+	t18Intents   rule = "T18Intents"   // and for such intents
+	t19Logged    rule = "T19Logged"    // a floor that no ceiling covers is logged before the read
+	t19Quorum    rule = "T19Quorum"    // a ceiling counts once a quorum has recorded it
+	t19Votes     rule = "T19Votes"     // votes carry ceilings
+	t19Durable   rule = "T19Durable"   // a ceiling outlasts a restart
+	t19Split     rule = "T19Split"     // the floor is logged before a split
+	t19Freeze    rule = "T19Freeze"    // and before a freeze
+	t20Fixed     rule = "T20Fixed"     // an intent commits with the version that it got with its locks
+	t20Floor     rule = "T20Floor"     // that version is above the floor
+	t20Resolve   rule = "T20Resolve"   // and above the Resolves that have arrived
+	t20Raise     rule = "T20Raise"     // a recheck raises the floor to it
+	t20Removed   rule = "T20Removed"   // a recheck fails after a removal that is not below it
+	t20Open      rule = "T20Open"      // a watermark stays below the open intents
 
 	c1Writes    rule = "C1Writes"    // a held shard takes no write
 	c1Resolve   rule = "C1Resolve"   // nor a Seal, Resolve or Forget
@@ -94,14 +115,15 @@ const (
 	c4Rest      rule = "C4Rest"      // a leader rests after a hold
 	c5          rule = "C5"          // a reserved shard begins no split or merge
 
-	sealOutside   rule = "SealOutside"   // a snapshot seals the parts in shards that it does not hold
-	sealWhileHeld rule = "SealWhileHeld" // it does so before it releases its holds
-	sharedLocks   rule = "SharedLocks"   // conditions lock their keys
-	rangeCount    rule = "RangeCount"    // a range condition compares the number of rows
-	rangeNewest   rule = "RangeNewest"   // and their highest version
-	freshCut      rule = "FreshCut"      // a coordinator looks up the route before it calls a range condition torn
-	commitStamp   rule = "CommitStamp"   // a commit raises the shard's stamp to the version of the batch
-	recovery      rule = "Recovery"      // leaders end the tries that their coordinators have left
+	sealOutside    rule = "SealOutside"    // a snapshot seals the parts in shards that it does not hold
+	sealWhileHeld  rule = "SealWhileHeld"  // it does so before it releases its holds
+	sharedLocks    rule = "SharedLocks"    // conditions lock their keys
+	rangeCount     rule = "RangeCount"     // a range condition compares the number of rows
+	rangeNewest    rule = "RangeNewest"    // and their highest version
+	freshCut       rule = "FreshCut"       // a coordinator looks up the route before it calls a range condition torn
+	commitStamp    rule = "CommitStamp"    // a commit raises the shard's stamp to the version of the batch
+	watermarkParts rule = "WatermarkParts" // a watermark stays below the prepared parts
+	recovery       rule = "Recovery"       // leaders end the tries that their coordinators have left
 )
 
 // removals says what goes wrong without each rule. The search begins at a seed that is known to show it, since some
@@ -159,26 +181,48 @@ var removals = []struct {
 	{t9Range, "wrong View", 3721},
 	{t10Commit, "wrong read", 2},
 	{t10Value, "wrong read", 4},
-	{t11Before, "wrong run", readerSeeds},
-	{t11Locks, "wrong run", readerSeeds + 43},
-	{t11Removed, "wrong run", readerSeeds},
-	{t12Wait, "wrong past", readerSeeds},
-	{t12Quiet, "wrong past", readerSeeds + 1386},
+	{t11Interval, "wrong run", readerSeeds},
+	{t11Removed, "wrong run", readerSeeds + 6},
+	{t11End, "wrong View", readerSeeds + 6},
+	{t11Old, "wrong View by age", readerSeeds + 5},
+	{t11Exact, "wrong View after a probe", readerSeeds + 5954},
+	{t12Appended, "stale Begin", readerSeeds + 2},
+	{t12Wait, "stale Begin", readerSeeds + 24},
+	{t12Unlocked, "wrong reader of one shard", readerSeeds + 1051},
+	{t12Intended, "wrong reader of one shard", readerSeeds + 327},
 	{t14Check, "second outcome", commitSeeds},
-	{t14KeepOut, "second outcome", commitSeeds + 101},
+	{t14KeepOut, "second outcome", commitSeeds + 42},
 	{t14Record, "second outcome", commitSeeds},
-	{t14Anchor, "second outcome", commitSeeds},
-	{t14Apart, "not serializable", commitSeeds},
-	{t14Unsure, "wrong answer", commitSeeds + 2043},
-	{t15Reads, "wrong read", commitSeeds},
-	{t15Page, "wrong read", commitSeeds + 7181},
-	{t15Probe, "wrong past", commitSeeds + 103},
-	{t15Twice, "not serializable", commitSeeds + 93},
-	{t16Log, "not serializable", commitSeeds + 309},
-	{t16Hold, "wrong snapshot", commitSeeds},
-	{t16Floor, "falling version", commitSeeds},
-	{t17Anchor, "second outcome", commitSeeds + 23},
-	{t17Resent, "wrong answer", commitSeeds},
+	{t14Anchor, "second outcome", commitSeeds + 2},
+	{t14Apart, "not serializable", commitSeeds + 30},
+	{t14Unsure, "wrong answer", commitSeeds + 3841},
+	{t15Reads, "wrong read", commitSeeds + 5},
+	{t15Page, "wrong read", commitSeeds + 470},
+	{t15Probe, "wrong View after a probe", readerSeeds + 51},
+	{t15Twice, "not serializable", commitSeeds + 1981},
+	{t16Log, "not serializable", commitSeeds + 286},
+	{t16Flight, "not serializable", commitSeeds + 416},
+	{t16Hold, "wrong snapshot", commitSeeds + 8},
+	{t16Floor, "falling version", commitSeeds + 132},
+	{t17Anchor, "second outcome", commitSeeds + 3},
+	{t17Resent, "wrong answer", commitSeeds + 7},
+	{t18Floor, "write below a read", readerSeeds},
+	{t18Flight, "write below a read", readerSeeds + 14},
+	{t18Parts, "wrong run", readerSeeds},
+	{t18Intents, "write below a read", readerSeeds + 3},
+	{t19Logged, "write below a read", readerSeeds + 94},
+	{t19Quorum, "write below a read", readerSeeds + 1156},
+	{t19Votes, "write below a read", readerSeeds + 719},
+	{t19Durable, "write below a read", readerSeeds + 262},
+	{t19Split, "write below a read", readerSeeds + 118},
+	{t19Freeze, "write below a read", readerSeeds + 366},
+	{t20Fixed, "wrong order", commitSeeds + 4},
+	{t20Floor, "write below a read", readerSeeds + 11},
+	{t20Resolve, "falling version", readerSeeds + 9383},
+	{t20Raise, "write below a read", commitSeeds + 4},
+	{t20Removed, "wrong order", commitSeeds + 519},
+	{t20Open, "passed watermark", commitSeeds},
+	{t18Floor, "starved read", readerSeeds + 14},
 	{c1Writes, "spoiled snapshot", 3},
 	{c1Resolve, "spoiled snapshot", 2},
 	{c1Limit, "no progress", 7},
@@ -203,5 +247,6 @@ var removals = []struct {
 	{rangeNewest, "not serializable", 11},
 	{freshCut, "no progress", 842},
 	{commitStamp, "falling version", 2},
+	{watermarkParts, "passed watermark", readerSeeds},
 	{recovery, "no progress", 1},
 }

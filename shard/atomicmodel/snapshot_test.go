@@ -30,6 +30,7 @@ func (l *leader) hold(id int) answer {
 	if l.state().frozen && w.has(c2Frozen) || w.now < h.restUntil && w.has(c4Rest) {
 		return answerOf(refused)
 	}
+	l.flush()
 	if h.ids = append(h.ids, id); h.stopped {
 		w.seen["overlapping holds"]++
 	} else {

@@ -50,6 +50,10 @@ type profile struct {
 	lastRelease bool
 	// cheapCommits lets the clients ask for intents and group commits.
 	cheapCommits bool
+	// versions adds what reads at a version depend on: entries in flight, the timestamps of nodes, and restarts.
+	versions bool
+	// ceilings lets the nodes record ceilings. Without them, every raise of a floor is logged.
+	ceilings bool
 
 	habits []habit // of all clients; nil: each draws its own
 }
@@ -77,17 +81,13 @@ func newWorld(seed int, removed rule) *world {
 		}
 	}
 	w.profile.lastRelease = seed%5 == 1 || seed%5 == 2
-	if seed >= readerSeeds {
-		w.profile.lastRelease = false
-		w.profile.habits = readerHabits()
-	}
 	if seed >= commitSeeds {
 		w.profile.forCommits(seed)
-	} else if seed >= readerSeeds && seed%4 == 3 { // a run begins between two Prepares, of which the later has the lower stamp
-		w.profile = profile{
-			keys: maxKeys, clients: maxClients, queueLimit: 100, skew: sessionAhead, late: 30, jump: 20,
-			habits: []habit{(*client).putTwo, (*client).track, (*client).track},
-		}
+	} else if seed >= readerSeeds {
+		w.profile.forReaders(seed)
+	}
+	if seed >= readerSeeds {
+		w.profile.lastRelease, w.profile.versions, w.profile.ceilings = false, true, w.chance(75)
 	}
 	w.oracle = oracle{w: w, history: []rows{{}}, stopped: map[*leader]int{}}
 	w.shards = []*shard{newShard(w, &state{keys: w.allKeys()})}
@@ -107,6 +107,14 @@ func (w *world) fault(percent int) bool  { return !w.calm && w.chance(percent) }
 func (w *world) allKeys() keySet         { return span(0, w.profile.keys) }
 func (w *world) anyKey() int             { return w.rng.IntN(w.profile.keys) }
 func (w *world) anyNode() *node          { return &w.nodes[w.rng.IntN(len(w.nodes))] }
+
+func (w *world) peerOf(n *node) *node {
+	for {
+		if peer := w.anyNode(); peer != n {
+			return peer
+		}
+	}
+}
 
 func (w *world) anySpan() keySet {
 	a, b := w.anyKey(), w.anyKey()
@@ -179,6 +187,13 @@ func (w *world) disturb() {
 	if w.fault(w.profile.election) {
 		w.shardOf(w.anyKey()).elect()
 	}
+	if w.profile.versions && w.fault(w.profile.election/2) {
+		if w.chance(50) {
+			w.restart(w.anyNode())
+		} else {
+			w.restart(&w.nodes[0], &w.nodes[1], &w.nodes[2])
+		}
+	}
 	if w.fault(w.profile.jump / 3) {
 		w.anyNode().jump(w)
 	}
@@ -195,6 +210,7 @@ func (w *world) split(key int) {
 		return
 	}
 	w.logf("%v splits at %d", s.state.keys, key)
+	s.leader.logFloor(t19Split)
 	right := newShard(w, s.nextState().split(w, key))
 	w.shards = slices.Insert(w.shards, slices.Index(w.shards, s)+1, right)
 	s.leader.advance()
@@ -206,6 +222,7 @@ func (w *world) merge(right *shard) {
 	if !right.mayReshape() {
 		return
 	}
+	right.leader.logFloor(t19Freeze)
 	right.nextState().frozen = true
 	right.leader.advance()
 	w.after(w.upTo(20), func() {
@@ -216,6 +233,7 @@ func (w *world) merge(right *shard) {
 			return
 		}
 		w.logf("%v and %v merge", left.state.keys, right.state.keys)
+		left.leader.flush()
 		left.nextState().merge(w, right.state)
 		w.shards = slices.Delete(w.shards, i, i+1)
 		left.leader.advance()

@@ -1,0 +1,105 @@
+package atomicmodel
+
+// entry is a request in a leader's log.
+type entry struct {
+	*request
+	clock   int // of the leader when it proposed the entry
+	raise   int // the leader's floor then
+	open    int // the lowest version of the other open intents then, or 0
+	highest int // no version of the entry is higher
+}
+
+// lowest returns a bound for the stamp that the entry will get.
+func (e *entry) lowest() int { return max(e.clock, e.raise+1) }
+
+// commit takes the inbox to the log, unless the shard is held.
+func (l *leader) commit() {
+	w, inbox := l.w, l.inbox
+	l.inbox = nil
+	for _, r := range inbox {
+		switch {
+		case l.holds.keepBack(w, r.code):
+			l.inbox = append(l.inbox, r)
+		case !l.serves(r), r.intent != nil && r.intent.spoiled:
+			l.finish(r, answerOf(refused))
+		case w.profile.versions:
+			l.appendEntry(r)
+			w.after(w.upTo(w.oneOf(3, 3, 20)), func() { l.applyFirst(min(1, len(l.log))) })
+		default:
+			l.appendEntry(r)
+			l.applyNext()
+		}
+	}
+	l.advance()
+}
+
+func (l *leader) appendEntry(r *request) {
+	w := l.w
+	if w.has(t16Log) {
+		l.spoilIntents(r)
+	}
+	e := &entry{request: r, clock: l.node.clock(w), raise: l.floor, open: l.lowestOpen(r.intent)}
+	e.highest = max(l.highest()+1, e.lowest(), r.version)
+	if w.has(t12Appended) {
+		l.node.cover(e.highest)
+	}
+	l.log = append(l.log, e)
+}
+
+// highest returns a bound for the shard's stamp after the entries in flight.
+func (l *leader) highest() int {
+	if n := len(l.log); n > 0 {
+		return l.log[n-1].highest
+	}
+	return l.state().stamp
+}
+
+// applyNext commits the oldest entry in flight. One follower has appended it, and does not know yet that it is committed.
+func (l *leader) applyNext() {
+	w, e := l.w, l.log[0]
+	l.log = l.log[1:]
+	if w.profile.versions {
+		known := e.highest
+		if !w.has(t12Appended) {
+			known = l.state().stamp
+		}
+		w.peerOf(l.node).cover(known)
+		l.node.cover(e.highest)
+	}
+	a := l.shard.nextState().apply(w, e)
+	if w.trace != nil {
+		w.logf("%v applies %v: %v", l.state().keys, e.op, a.result)
+	}
+	w.oracle.applied(l.state(), a)
+	l.finish(e.request, a)
+}
+
+func (l *leader) applyFirst(n int) {
+	for range n {
+		l.applyNext()
+	}
+	if n > 0 {
+		l.advance()
+	}
+}
+
+func (l *leader) flush() { l.applyFirst(len(l.log)) }
+
+// cutLog ends a term. The next leader commits some of the entries in flight, and overwrites the others.
+func (l *leader) cutLog() {
+	if len(l.log) > 0 {
+		l.applyFirst(l.w.rng.IntN(len(l.log) + 1))
+	}
+	for _, e := range l.log {
+		l.finish(e.request, answerOf(refused))
+	}
+	l.log = nil
+}
+
+func (l *leader) finish(r *request, a answer) {
+	if r.code == opResolve {
+		delete(l.resolving, r.id)
+	}
+	l.leave(r)
+	r.reply(a)
+}
