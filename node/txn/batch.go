@@ -10,7 +10,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -20,8 +19,9 @@ type batch struct {
 	c        *Coordinator
 	op       wire.Op
 	client   string
-	counters wire.Spans // of the first member, if it stands for a group
-	turn     *line      // whose turn it has, or nil
+	counters wire.Spans // that it adds to; of a group, those that all members add to
+	group    bool       // it stands for the members of a group
+	passTurn func()     // ends its turn in a line, if it has one; idempotent
 
 	// A batch waits for locks in three ways, all in key order (T6). At first only its last Prepare may wait. For the participants
 	// that are known to be contended, it waits with a claim before it sends any Prepare. If that fails, it becomes ordered.
@@ -30,6 +30,11 @@ type batch struct {
 	conflicts int          // attempts that have met a lock
 	ordered   bool         // the Prepares go one by one, and each may wait
 	uncount   func()       // takes the batch out of Coordinator.writers
+
+	// A batch that adds to counters also steps aside; see INVARIANT(aside).
+	blocked       []byte // steps whose keys it has to wait for before its next attempt
+	stalls        int    // attempts that have waited too long
+	claimsCounter bool   // the claim includes a counter
 
 	patience time.Duration // of the next try
 	// startsTTL says that a step has a TTL, which begins at the Prepare of its part. No Prepare of such a batch may wait for
@@ -94,19 +99,21 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	if b.op.Low {
 		ctx = router.WithLowPriority(ctx)
 	}
-	b.startsTTL = b.op.StartsTTL()
+	b.startsTTL, b.passTurn = b.op.StartsTTL(), func() {}
+	b.claim.Owner = cmp.Or(b.op.Arg, rand.Uint64()|1)
+	if b.op.Arg == 0 { // otherwise the client has claimed the keys, and stepping aside would give them up
+		b.counters = countersOf(b.op.Value)
+	}
 	if a := b.shortcut(ctx); a != nil {
 		b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
 		done(*a)
 		return
 	}
 	t := b.attempts(ctx)
-	if b.turn != nil {
-		b.c.passTurn(b.turn)
-	}
+	b.passTurn()
 	a := b.answer(ctx, t)
 	b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
-	b.op, t.pieces = wire.Op{}, nil // no limit counts the batch once it is answered, so nothing may point into it
+	b.op, b.counters, b.blocked, t.pieces = wire.Op{}, nil, nil, nil // no limit counts the batch once it is answered, so nothing may point into it
 	done(a)
 	if t.outcome != committed { // otherwise the Prepares have used the claim up
 		b.unclaim(ctx)
@@ -122,7 +129,7 @@ func (b *batch) shortcut(ctx context.Context) *wire.Answer {
 			return &a
 		}
 		b.anchorSession()
-	case b.c.cfg.Gate.Allows(clusterversion.V6):
+	case wire.CounterOf(b.op.Value) != nil:
 		return b.awaitGroup(ctx)
 	}
 	return nil
@@ -131,21 +138,23 @@ func (b *batch) shortcut(ctx context.Context) *wire.Answer {
 // attempts tries the batch as long as that may help, and returns the last attempt.
 func (b *batch) attempts(ctx context.Context) *try {
 	b.patience = basePatience + time.Duration(len(b.op.Value)>>10)*patiencePerKiB
-	b.claim.Owner, b.uncount = cmp.Or(b.op.Arg, rand.Uint64()|1), func() {}
+	b.uncount = func() {}
 	t := b.try(ctx)
 	for t.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()) {
 		b.release(ctx, t)
 		if b.unclaim(ctx); ctx.Err() != nil {
 			break
 		}
-		switch t.outcome {
-		case locked:
+		switch {
+		case b.blocked != nil:
+			b.stalls++
+		case t.outcome == locked:
 			b.conflicts++
 			b.ordered = b.ordered || b.startsTTL || b.conflicts >= maxConflicts
-		case sealed:
+		case t.outcome == sealed:
 			b.patience = min(2*b.patience, maxPatience)
 		}
-		if b.counters != nil && b.ordered { // the members must not all wait for the keys or the shard of one
+		if b.group && (b.ordered || b.stalls > 0) { // the members must not all wait for the keys or the shard of one
 			break
 		}
 		t = b.try(ctx)
@@ -156,7 +165,7 @@ func (b *batch) attempts(ctx context.Context) *try {
 
 func (b *batch) unclaim(ctx context.Context) {
 	b.c.cfg.Router.Unclaim(ctx, b.claim)
-	b.claim.Keys = nil
+	b.claim.Keys, b.claimsCounter = nil, false
 }
 
 // finish ends the last try after the client has its answer. The client's deadline does not apply: it may be the very reason
@@ -237,7 +246,16 @@ func (b *batch) abortUnknown(ctx context.Context, t *try) error {
 // try cuts the batch and prepares its parts.
 func (b *batch) try(ctx context.Context) *try {
 	t := &try{}
-	if b.cut(ctx, t); t.outcome == committed {
+	if b.blocked != nil {
+		if err := b.stepAside(ctx, b.blocked); err != nil {
+			t.end(failed, refusal(err))
+		}
+		b.blocked = nil
+	}
+	if t.outcome == committed {
+		b.cut(ctx, t)
+	}
+	if t.outcome == committed {
 		b.awaitTurn(ctx, t)
 	}
 	if t.outcome == committed {
@@ -314,7 +332,10 @@ func (b *batch) awaitTurn(ctx context.Context, t *try) {
 		if wanted := b.ordered && b.startsTTL || !b.ordered && b.contended[i]; !wanted {
 			continue
 		}
-		switch err := b.c.cfg.Router.ExtendClaim(ctx, &b.claim, p, b.patience); {
+		switch stalled, err := b.claimPiece(ctx, p); {
+		case stalled:
+			b.stall(t, i, err)
+			return
 		case errors.Is(err, router.ErrCrossShard):
 			t.end(recut, wire.Answer{Code: wire.TimedOut})
 			return
@@ -339,7 +360,7 @@ func (b *batch) predictConflicts(t *try) {
 		}
 	}
 	for i, p := range t.pieces {
-		if b.counters.Meets(wire.Spans{p.Span}) { // the previous turn of the group's line still has its locks
+		if b.group && b.counters.Meets(wire.Spans{p.Span}) { // the previous turn of the group's line still has its locks
 			b.contended[i] = true
 		}
 	}
@@ -376,7 +397,9 @@ func (b *batch) patienceOf(t *try) time.Duration {
 func (b *batch) prepare(ctx context.Context, t *try, ops []wire.Op) {
 	if b.ordered {
 		for i := 0; i < len(ops) && t.outcome == committed; i++ {
+			ctx, stop := b.limitPrepares(ctx, t, i, i)
 			a, err := b.c.cfg.Router.Do(ctx, ops[i])
+			stop()
 			b.take(t, i, a, err)
 		}
 		return
@@ -385,9 +408,14 @@ func (b *batch) prepare(ctx context.Context, t *try, ops []wire.Op) {
 	ctx, cancel := context.WithTimeout(ctx, b.patienceOf(t))
 	defer cancel()
 	last := len(ops) - 1
+	ctx, stop := b.limitPrepares(ctx, t, 0, last)
+	defer stop()
 	mayWait := ops[last].Flags&wire.FlagNoWait == 0 // the last Prepare may be waiting for a lock
 	withdrawn := false
 	b.c.cfg.Router.DoEach(ctx, ops, func(i int, a wire.Answer, err error) {
+		if i == 0 && last > 0 && err == nil && a.Code == wire.OK {
+			b.c.round.Store(int64(b.c.cfg.Clock.Boot() - t.began))
+		}
 		if i == last {
 			if mayWait = false; withdrawn && err == nil && a.Code == wire.Sealed && a.Arg == 0 {
 				return
@@ -412,6 +440,8 @@ func (b *batch) take(t *try, i int, a wire.Answer, err error) {
 	case errors.Is(err, router.ErrTooLate) && !b.ordered: // the batch may have more time than this attempt
 		b.contended[i] = true
 		t.end(locked, refusal(err))
+	case b.adds() && (errors.Is(err, router.ErrUnavailable) || err == nil && a.Code == wire.Sealed && a.Arg == 0): // see limitPrepares
+		b.stall(t, i, err)
 	case errors.Is(err, router.ErrUnavailable) && !b.ordered:
 		b.conflicts = maxConflicts // so that the other keys are not locked again and again while this shard is down
 		t.end(locked, refusal(err))

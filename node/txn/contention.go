@@ -1,10 +1,17 @@
 package txn
 
 import (
+	"bytes"
+	"context"
+	"errors"
 	"hash/maphash"
+	"slices"
 	"sync/atomic"
+	"time"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
 )
 
 // writers counts, by key, the batches that this node is coordinating and that write the key. It predicts lock conflicts, so that
@@ -51,4 +58,180 @@ func (w *writers) most(steps []byte) (n int32) {
 		n = max(n, w.counter(s.Key).Load())
 	}
 	return n
+}
+
+// Stepping aside. Suppose that all transactions add to "total", and one of them also writes "user/7", which a slow Update has claimed.
+// If it waited for "user/7" with a lock, a claim or a queue place on "total", or with the turn of its line, all others would wait too.
+//
+// INVARIANT(aside): a batch that adds to counters waits longer than its waitLimit only for one thing at a time, which is one counter
+// or its other keys in one shard. Meanwhile it holds no turn, and nothing on another counter.
+//
+// An attempt takes its keys in key order, like that of any batch, and is given a few rounds of consensus for each wait. That is
+// enough if the holder is an ordinary batch. Otherwise the attempt stalls: the batch releases everything, and waits with a claim on the
+// keys that were in its way. It keeps that claim for the next attempt, or a series of slow holders would starve it. The claim may be out
+// of key order, but it expires after the same limit, and so cannot cause a deadlock (T6). The limit doubles with each stall, so a batch
+// that needs several busy keys gets them in the end.
+//
+// Taking counters last would need no limit. But a key can be a counter to one batch and a plain key to another, so the two would
+// deadlock, and the key that a batch waits for may be a counter too.
+
+const (
+	minWaitLimit = 20 * time.Millisecond
+	waitRounds   = 4
+	maxDoublings = 10
+)
+
+// countersOf returns the keys that some steps add to.
+func countersOf(steps []byte) wire.Spans {
+	var keys []wire.Span
+	for _, s := range wire.Steps(steps) {
+		if s.Adds() {
+			keys = append(keys, wire.SpanOf(s.Key))
+		}
+	}
+	return wire.Union(keys)
+}
+
+// adds reports whether INVARIANT(aside) applies to the batch.
+func (b *batch) adds() bool { return b.group || len(b.counters) > 0 }
+
+// waitLimit returns how long the first attempt of a batch that adds to counters may wait for one participant.
+func (c *Coordinator) waitLimit() time.Duration {
+	return max(minWaitLimit, waitRounds*time.Duration(c.round.Load()))
+}
+
+// waitLimit grows with the batch, whose own Prepares may delay the requests of limitPrepares, and with each stall.
+func (b *batch) waitLimit() time.Duration {
+	return (b.c.waitLimit() + time.Duration(len(b.op.Value)>>10)*patiencePerKiB) << min(b.stalls, maxDoublings)
+}
+
+// separate returns a step for each counter among some steps, and the steps on the other keys. Counters beyond maxAdds count as other
+// keys, because each costs a round trip.
+func (b *batch) separate(steps []byte) (counters [][]byte, others []byte) {
+	var keys [][]byte
+	for _, s := range wire.Steps(steps) {
+		onCounter := s.End() == nil && b.counters.Contains(s.Key)
+		switch {
+		case s.Code == wire.OpSession, onCounter && slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, s.Key) }):
+		case onCounter && len(keys) < maxAdds:
+			put := wire.Sub{Code: wire.OpPut, Key: s.Key}
+			keys, counters = append(keys, s.Key), append(counters, put.Append(nil))
+		default:
+			others = s.Append(others)
+		}
+	}
+	return counters, others
+}
+
+// stall ends an attempt that has waited too long for participant i. err is nil if its Prepare was withdrawn.
+func (b *batch) stall(t *try, i int, err error) {
+	b.blocked, b.contended[i] = append(b.blocked, t.pieces[i].Steps...), true
+	a := wire.Answer{Code: wire.TimedOut}
+	if err != nil {
+		a = refusal(err)
+	}
+	t.end(locked, a)
+}
+
+// stepAside waits until the keys of some steps have been free. The batch must hold nothing. It is left with brief claims.
+func (b *batch) stepAside(ctx context.Context, steps []byte) error {
+	pieces, err := b.c.cfg.Router.Cut(ctx, steps)
+	if err != nil {
+		return err
+	}
+	await := func(p router.Piece, steps []byte) error {
+		if b.claimsCounter {
+			b.unclaim(ctx)
+		}
+		p.Steps = steps
+		err := b.c.cfg.Router.ExtendClaim(ctx, &b.claim, p, b.waitLimit())
+		if errors.Is(err, router.ErrCrossShard) || errors.Is(err, router.ErrInvalid) { // the next attempt decides
+			return nil
+		}
+		return err
+	}
+	for _, p := range pieces {
+		counters, others := b.separate(p.Steps)
+		if len(b.counters) == 1 { // the attempt itself may wait for it
+			counters = nil
+		}
+		for _, counter := range counters {
+			if err := await(p, counter); err != nil {
+				return err
+			}
+			b.claimsCounter = true
+		}
+		if others == nil {
+			continue
+		}
+		uncount := b.c.awaited.add(others)
+		err := await(p, others)
+		uncount()
+		if err != nil {
+			return err
+		}
+	}
+	b.claimsCounter = false // that claim is brief
+	return nil
+}
+
+// claimPiece claims the keys of a participant. stalled says that it has given up after the batch's waitLimit.
+func (b *batch) claimPiece(ctx context.Context, p router.Piece) (stalled bool, err error) {
+	routes := b.c.cfg.Router
+	if !b.adds() {
+		return false, routes.ExtendClaim(ctx, &b.claim, p, b.patience)
+	}
+	// A claim replaces the owner's last one in its shard. So this must not follow stepAside there, but the whole piece can follow this.
+	counters, others := b.separate(p.Steps)
+	if len(counters) > 0 && !b.claimsCounter && !slices.ContainsFunc(b.claim.Keys, p.Span.Contains) {
+		b.claimsCounter = true
+		err := routes.ExtendClaim(ctx, &b.claim, router.Piece{Span: p.Span, Steps: counters[0]}, b.patience)
+		if whole := len(counters) == 1 && others == nil; err != nil || whole || b.conflicts == 0 {
+			return false, err
+		}
+	}
+	b.claimsCounter = b.claimsCounter || len(counters) > 0
+	// Not a deadline: a queue of slow holders would take a short one for overload, and refuse the claim even at its turn.
+	brief, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer time.AfterFunc(b.waitLimit(), cancel).Stop()
+	err = routes.ExtendClaim(brief, &b.claim, p, b.patience)
+	return err != nil && brief.Err() != nil && ctx.Err() == nil, err
+}
+
+// limitPrepares applies the waitLimit to the Prepares of the participants from first to last, until the caller calls stop. A short
+// deadline would leave the outcome of a slow Prepare unknown. So it withdraws those that still wait for a lock, which does nothing to
+// the others, and cancels the returned context only if a shard turns out to have no leader.
+func (b *batch) limitPrepares(ctx context.Context, t *try, first, last int) (_ context.Context, stop func()) {
+	if !b.adds() {
+		return ctx, func() {}
+	}
+	var withdrawals []wire.Op
+	for i := first; i <= last; i++ {
+		key := wire.SpanOf(t.spans[i].Start)
+		onlyLowestCounter := len(b.counters) > 0 && bytes.Equal(key.Start, b.counters[0].Start) && bytes.Equal(key.End, t.spans[i].End)
+		if !onlyLowestCounter || i < last { // otherwise no counter is locked while it waits
+			withdrawals = append(withdrawals, wire.Op{Code: wire.OpClaim, Key: key.Start, Arg: b.claim.Owner})
+		}
+	}
+	limit, mayCancel := b.waitLimit(), b.group || b.op.HasSession() // see batch.unsure
+	ctx, cancel := context.WithCancel(ctx)
+	ended := make(chan struct{})
+	timer := time.AfterFunc(limit, func() {
+		defer close(ended)
+		for again := true; again; again = ctxutil.Sleep(ctx, limit) { // a withdrawal may overtake its Prepare
+			brief, stop := context.WithTimeout(ctx, limit)
+			_, errs := b.c.cfg.Router.DoMany(brief, withdrawals)
+			stop()
+			if mayCancel && slices.ContainsFunc(errs, func(err error) bool { return errors.Is(err, router.ErrUnavailable) }) {
+				cancel()
+			}
+		}
+	})
+	return ctx, func() {
+		cancel()
+		if !timer.Stop() {
+			<-ended
+		}
+	}
 }

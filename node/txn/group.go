@@ -2,12 +2,15 @@ package txn
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"math"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -17,6 +20,9 @@ import (
 // Join: a batch enters the line of one of its counters. Commit: the steps of the members are concatenated, each behind a step that has
 // its session. Their additions become one step for each counter, so that watchers see one value for each version. Disband: if the
 // group does not commit, its members run alone, and so get their own errors. After a crash, the group is recovered like any batch.
+//
+// Nobody waits in a line for the keys of another batch (INVARIANT(aside)). A turn ends after the waitLimit, even if its batch has not.
+// If a group stalls, each member steps aside for its own keys and joins again, which leaves behind only the one that was in the way.
 
 const (
 	maxMemberBytes = 16 << 10
@@ -54,14 +60,32 @@ type member struct {
 type verdict struct {
 	answer *wire.Answer // nil: it has to run alone
 	unsure bool         // see batch.unsure
+	reason string       // why there is no answer
 }
 
-// newMember returns nil if a batch cannot share a commit.
-func newMember(ctx context.Context, b *batch) *member {
+// The reasons why a batch that adds to a counter runs alone, as shardd_txn_fallbacks_total reports them.
+const (
+	oldCluster   = "version"     // the cluster is below version 6
+	ownVersion   = "own-version" // its caller gets the version
+	hasOptions   = "options"     // it has a claim, a request id, low priority or no session
+	unfitSteps   = "steps"       // it is too large, or has a step that a group cannot have
+	sharesKeys   = "conflict"    // another member needs one of its other keys
+	mustWait     = "locked"      // one of its keys is not available
+	groupAborted = "aborted"     // its step or its group has failed
+)
+
+// newMember returns the member for a batch that adds to a counter, or the reason why it cannot share a commit.
+func newMember(ctx context.Context, b *batch) (_ *member, reason string) {
 	op := &b.op
-	ordinary := op.Flags == wire.FlagSession|wire.FlagSharedVersion && !op.HasRequestID() && op.Arg == 0 && !op.Low
-	if !ordinary || b.startsTTL || len(op.Value) > maxMemberBytes || wire.CounterOf(op.Value) == nil {
-		return nil
+	switch {
+	case !b.c.cfg.Gate.Allows(clusterversion.V6):
+		return nil, oldCluster
+	case op.Flags&wire.FlagSharedVersion == 0:
+		return nil, ownVersion
+	case op.Flags != wire.FlagSession|wire.FlagSharedVersion || op.HasRequestID() || op.Arg != 0 || op.Low:
+		return nil, hasOptions
+	case b.startsTTL || len(op.Value) > maxMemberBytes:
+		return nil, unfitSteps
 	}
 	m := &member{client: b.client, count: 1, size: len(op.Value), verdict: make(chan verdict, 1)}
 	m.deadline, _ = ctx.Deadline()
@@ -69,9 +93,9 @@ func newMember(ctx context.Context, b *batch) *member {
 	for _, s := range wire.Steps(op.Value) {
 		switch {
 		case s.End() != nil || s.CopiesRow(): // their limits hold for a whole batch
-			return nil
+			return nil, unfitSteps
 		case s.Code == wire.OpAdd && (wire.NumberOf(s.Value) > maxAddend || wire.NumberOf(s.Value) < -maxAddend):
-			return nil
+			return nil, unfitSteps
 		case s.Adds():
 			s.Key, s.Value = bytes.Clone(s.Key), bytes.Clone(s.Value)
 			m.adds = append(m.adds, s)
@@ -84,11 +108,11 @@ func newMember(ctx context.Context, b *batch) *member {
 	m.counters = wire.Union(m.counters)
 	m.others = wire.FootprintOf(others)
 	if len(m.adds) > maxAdds || m.needs(m.counters) {
-		return nil
+		return nil, unfitSteps
 	}
 	session := wire.SessionStep(op.Anchor(), op.Session)
 	m.steps = append(session.Append(nil), others...)
-	return m
+	return m, ""
 }
 
 func (m *member) needs(keys wire.Spans) bool {
@@ -147,56 +171,76 @@ func (ls *lines) take(l *line) []*member {
 	return members
 }
 
-// awaitGroup commits a batch in a group if that helps. If it returns no answer, the caller has to run the batch.
+// awaitGroup commits a batch that adds to a counter in a group if that helps. If it returns no answer, the caller has to run the batch.
 func (b *batch) awaitGroup(ctx context.Context) *wire.Answer {
-	m := newMember(ctx, b)
-	if m == nil {
-		return nil
+	m, reason := newMember(ctx, b)
+	if _, others := b.separate(b.op.Value); b.adds() && b.c.awaited.most(others) > 0 { // it would only stall an attempt too
+		b.blocked, reason = others, cmp.Or(reason, mustWait)
 	}
+	v := verdict{reason: reason}
+	if reason == "" {
+		v = b.waitInLine(ctx, m)
+		if v.reason == mustWait && !v.unsure {
+			err := b.stepAside(ctx, b.op.Value)
+			b.unclaim(ctx)
+			if err == nil {
+				v = b.waitInLine(ctx, m)
+			}
+		}
+	}
+	if v.answer == nil && v.reason != "" {
+		b.c.metrics.fallback("group", v.reason)
+	}
+	b.unsure = v.unsure
+	return v.answer
+}
+
+// waitInLine returns the verdict of a member. That is empty if the member has the turn itself, or has run out of time in the line.
+func (b *batch) waitInLine(ctx context.Context, m *member) verdict {
 	l, waits := b.c.lines.join(m)
 	if !waits {
-		b.turn = l
-		return nil
+		b.passTurn = b.c.beginTurn(l)
+		return verdict{}
 	}
-	// The turn may be stuck on a shard that this batch does not need.
-	impatient := time.NewTimer(min(basePatience, time.Until(m.deadline)/2))
-	defer impatient.Stop()
-	for {
-		select {
-		case v := <-m.verdict:
-			b.unsure = v.unsure
-			return v.answer
-		case <-impatient.C:
-			if b.c.lines.leave(l, m) {
-				return nil
-			}
-		case <-ctx.Done():
-			if b.c.lines.leave(l, m) {
-				return nil
-			}
-			return new(textAnswer(wire.Ambiguous, "a shard did not respond in time"))
+	select {
+	case v := <-m.verdict:
+		return v
+	case <-ctx.Done():
+		if b.c.lines.leave(l, m) {
+			return verdict{}
 		}
+		return verdict{answer: new(textAnswer(wire.Ambiguous, "a shard did not respond in time"))}
 	}
 }
 
-// passTurn starts the next group of a line. The caller is among Coordinator.running.
-func (c *Coordinator) passTurn(l *line) {
-	if members := c.lines.take(l); len(members) > 0 {
-		c.running.Go(func() { c.runGroup(l, members) })
+// beginTurn starts the next group of a line after the waitLimit, or when pass is called. The caller must call that before it leaves
+// Coordinator.running.
+func (c *Coordinator) beginTurn(l *line) (pass func()) {
+	next := sync.OnceFunc(func() {
+		if members := c.lines.take(l); len(members) > 0 {
+			c.running.Go(func() { c.runGroup(members, c.beginTurn(l)) })
+		}
+	})
+	timer := time.AfterFunc(c.waitLimit(), next)
+	return func() {
+		timer.Stop()
+		next()
 	}
 }
 
 // runGroup gives each member its verdict, and passes the turn on.
-func (c *Coordinator) runGroup(l *line, waiting []*member) {
+func (c *Coordinator) runGroup(waiting []*member, passTurn func()) {
 	var members []*member
 	var deadline time.Time
-	b := &batch{c: c, op: wire.Op{Code: wire.OpTransact}, client: waiting[0].client, counters: waiting[0].counters}
+	b := &batch{c: c, op: wire.Op{Code: wire.OpTransact}, client: waiting[0].client, counters: slices.Clone(waiting[0].counters), group: true}
+	b.claim.Owner = rand.Uint64() | 1
 	for _, m := range waiting {
 		if slices.ContainsFunc(members, m.conflicts) {
-			m.verdict <- verdict{}
+			m.verdict <- verdict{reason: sharesKeys}
 			continue
 		}
 		members = append(members, m)
+		b.counters = slices.DeleteFunc(b.counters, func(key wire.Span) bool { return !m.counters.Covers(key) })
 		b.op.Value = append(b.op.Value, m.steps...)
 		if m.deadline.After(deadline) {
 			deadline = m.deadline
@@ -206,7 +250,13 @@ func (c *Coordinator) runGroup(l *line, waiting []*member) {
 	ctx, cancel := context.WithDeadline(c.ctx, deadline)
 	defer cancel()
 	t := b.attempts(ctx)
-	v := verdict{unsure: b.unsure}
+	v := verdict{unsure: b.unsure, reason: groupAborted}
+	if t.outcome == locked {
+		v.reason = mustWait
+	}
+	if t.outcome == committed && len(members) > 1 {
+		c.metrics.grouped.Add(float64(len(members)))
+	}
 	if t.outcome == committed || t.outcome == undecided {
 		v.answer = new(t.answer)
 		defer b.finish(t)
@@ -219,13 +269,13 @@ func (c *Coordinator) runGroup(l *line, waiting []*member) {
 	if i := failedMember(t, members); i >= 0 && !b.unsure && len(members) > 1 {
 		// Only that member runs alone. The others keep the turn.
 		members[i].verdict <- v
-		c.running.Go(func() { c.runGroup(l, slices.Delete(members, i, i+1)) })
+		c.running.Go(func() { c.runGroup(slices.Delete(members, i, i+1), passTurn) })
 		return
 	}
 	for _, m := range members {
 		m.verdict <- v
 	}
-	c.passTurn(l)
+	passTurn()
 }
 
 // appendSums appends one step for each counter of some members.

@@ -4,7 +4,7 @@
 // leader of any participating shard can determine the outcome and finish the batch.
 //
 //	batch.go       the coordinator: divides a batch by shard, prepares the participants, responds, and retries
-//	contention.go  predicts which keys a batch will have to wait for
+//	contention.go  predicts which keys a batch will have to wait for, and keeps its counters free meanwhile
 //	group.go       commits batches that add to one counter together
 //	intent.go      commits transactions that write one shard, with one log entry
 //	resolve.go     determines the outcome of an attempt, and applies it in all shards
@@ -49,7 +49,9 @@ type Coordinator struct {
 	cfg     Config
 	metrics *metrics
 	born    atomic.Uint64 // of the last try, or the highest seal floor that was met
+	round   atomic.Int64  // how long the last Prepare took that could not wait for a lock, in nanoseconds
 	writers writers
+	awaited writers // counts only the keys that batches have stepped aside for
 	lines   lines
 
 	ctx     context.Context // ends with Run
@@ -72,7 +74,7 @@ type Coordinator struct {
 func New(cfg Config) *Coordinator {
 	c := &Coordinator{cfg: cfg, metrics: newMetrics(cfg.Registerer), wake: make(chan struct{}, 1)}
 	c.lines.of = make(map[string]*line)
-	c.writers.seed = maphash.MakeSeed()
+	c.writers.seed, c.awaited.seed = maphash.MakeSeed(), maphash.MakeSeed()
 	c.watching.tries = make(map[wire.TxnID]*watched)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return c
