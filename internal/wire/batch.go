@@ -112,6 +112,9 @@ func (o *Op) IsAnchored() bool {
 	return o.Anchored || (o.Code == OpTransact && o.Flags&FlagAnchored != 0)
 }
 
+// HasFixedVersion reports whether the operation is a Batch with FlagFixedVersion.
+func (o *Op) HasFixedVersion() bool { return o.Code == OpBatch && o.Flags&FlagFixedVersion != 0 }
+
 // Anchor returns the key whose shard has the session record of a valid write. That is its lowest key (A4), or the lowest key that it
 // writes if it is anchored (T17).
 func (o *Op) Anchor() []byte {
@@ -141,6 +144,9 @@ func (o *Op) MinVersion() clusterversion.Version {
 	}
 	if len(o.Value) > base.MaxBatchSize+int(beyondMaxValue(o.Code, 0)) || o.IsAnchored() {
 		v = max(v, v6)
+	}
+	if o.HasFixedVersion() {
+		v = max(v, v7)
 	}
 	if o.HasRequestID() {
 		v = max(v, v4)

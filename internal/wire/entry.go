@@ -112,7 +112,7 @@ func Blind(data []byte) bool {
 	if KindOf(data) != EntryData {
 		return false
 	}
-	for b := data[EntryHeaderSize:]; len(b) > 0; {
+	for b := withoutRaise(data[EntryHeaderSize:]); len(b) > 0; {
 		if len(b) < HeaderSize {
 			return false
 		}

@@ -29,7 +29,11 @@ func validateFenced(steps []byte) (err error) {
 	return nil
 }
 
-// BeginsFenced reports whether the first operation in the data of an entry is an OpFenced.
+// BeginsFenced reports whether the first write in the data of an entry is an OpFenced.
 func BeginsFenced(data []byte) bool {
-	return len(data) >= EntryHeaderSize+HeaderSize && KindOf(data) == EntryData && OpCode(data[EntryHeaderSize+4]) == OpFenced
+	if KindOf(data) != EntryData {
+		return false
+	}
+	ops := withoutRaise(data[EntryHeaderSize:])
+	return len(ops) >= HeaderSize && OpCode(ops[4]) == OpFenced
 }

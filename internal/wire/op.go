@@ -31,6 +31,9 @@ const (
 	// FlagAnchored lets a Transact commit without logging in the shards that it only reads; see Op.Anchor. Its conditions must have been
 	// true before it was sent, and its result does not say which of them has failed. The flag shares its bit with FlagIfVersion.
 	FlagAnchored uint8 = 1 << 0
+	// FlagFixedVersion gives a Batch the version Arg instead of the shard's next one. Only a leader's own intent may have it. It shares its
+	// bit with FlagIfVersion.
+	FlagFixedVersion uint8 = 1 << 0
 	// FlagFollower lets any replica serve a Get or Scan. It stays linearizable.
 	FlagFollower uint8 = 1 << 3
 	// FlagStale lets any replica serve a Get or Scan, from a state that is at most MaxAge old.
@@ -66,7 +69,7 @@ const HeaderSize = 48
 //	DeleteRange  Key = start, Value = end (exclusive)
 //	Batch        Key = first key written or checked (for routing), Value = concatenated sub-operations (see Sub),
 //	             Arg = owner of the claim that it uses up, or 0
-//	Transact     as Batch
+//	Transact     as Batch; with FlagAnchored, Arg is the transaction's read version, or 0
 //	Claim        Key = any key of the shard, Arg = owner, Value = u32 ms for which it holds | steps whose keys it claims;
 //	             an empty Value gives the claim up
 //	ReadIndex    Key = start of the shard, Arg = the node that is meant, Value = 16 bytes of its cluster's id
@@ -74,7 +77,7 @@ type Op struct {
 	Code    OpCode
 	Flags   uint8
 	Past    PastMode // of a Get or Scan
-	Era     uint32   // goes with Past; see Probe
+	Issuer  uint32   // the node that At comes from, or 0; it can confirm a version that seems to lie in the future
 	Req     uint64
 	Shard   base.ShardID
 	Version uint64 // Epoch.Version that the sender believes; conf changes do not disturb data operations
@@ -84,16 +87,14 @@ type Op struct {
 	Session Session // with FlagSession on a write, nowhere else
 	Key     []byte
 	Value   []byte
-	At      uint64 // the version that goes with Past
+	At      uint64 // the version that goes with Past; of a write, it is no part of the encoding
 	// SharesVersion has a router set FlagSharedVersion if the batch becomes a Transact. It is no part of the encoding.
 	SharesVersion bool
 	// Anchored does the same for FlagAnchored.
 	Anchored bool
-	// Keeper is the node that has the history for a read of the past, or 0. A router tries it first. It is no part of the encoding.
-	Keeper base.StoreID
 	// Trace is the span that sends the operation, if that is sampled. It is no part of the encoding; see OpTraceContext.
 	Trace *TraceContext
-	// Began is the stamp at which a read first met an expired row at this node, or a probe a lock, or 0. It is no part of the encoding either.
+	// Began is the stamp at which a read first had to wait at this node, or 0. It is no part of the encoding either.
 	Began uint64
 	// Owner says whose share of the CPU a scan uses, and is 0 for the cluster's own scans. Append does not encode it; see AppendScanTag.
 	Owner uint32
@@ -177,7 +178,7 @@ func (o *Op) Append(buf []byte) []byte {
 		buf = o.Session.append(buf)
 	} else if o.Past != Present {
 		buf = binary.BigEndian.AppendUint64(append(buf, byte(o.Past)), o.At)
-		buf = binary.BigEndian.AppendUint32(buf, o.Era)
+		buf = binary.BigEndian.AppendUint32(buf, o.Issuer)
 	}
 	return append(buf, o.Value...)
 }
@@ -244,7 +245,7 @@ func (o *Op) Validate() error {
 	if len(o.Key) == 0 || len(o.Key) > base.MaxKeySize+1 {
 		return keyError(o.Code, len(o.Key))
 	}
-	if !o.Past.IsPresent() {
+	if o.Past != Present {
 		if err := o.validatePast(); err != nil {
 			return err
 		}
@@ -264,6 +265,8 @@ func (o *Op) Validate() error {
 		return validatePartOp(o)
 	case replayValue:
 		return validateReplay(o)
+	case raiseValue:
+		return validateRaise(o.Value)
 	case fencedSteps:
 		return validateFenced(o.Value)
 	}
@@ -382,8 +385,8 @@ const FlagRecorded uint8 = 1 << 3
 // FlagLocked on a Busy answer says that a batch over several shards, or a claim, is in the way.
 const FlagLocked uint8 = 1 << 4
 
-// FlagDue comes with FlagLocked if it is expired rows that are in a read's way. Arg is the time that they were judged by, and the
-// payload the Value of an Expire. Such an answer never leaves its node.
+// FlagDue comes with FlagLocked if a read needs a log entry first, and Arg is its Op.Began from then on. The payload is the Value of an
+// Expire if expired rows are in the way. Without one, the shard's timestamp has to rise. Such an answer never leaves its node.
 const FlagDue uint8 = 1 << 5
 
 // FlagTooLate on a Busy answer says that the queue for the request's keys is too long to serve it before its timeout.
@@ -414,6 +417,7 @@ type Answer struct {
 	Code    Code
 	Flags   uint8
 	Lag     Lag
+	Node    uint32 // has sent it; a router sets that for a read with a PastMode, and it is no part of the encoding
 	Req     uint64
 	Arg     uint64
 	Version uint64 // Epoch.Version of the descriptor that served the operation

@@ -52,6 +52,7 @@ const (
 	OpFenced       OpCode = 32 // puts and deletes under a fencing token; see fenced.go
 	OpAddBinary    OpCode = 33 // the row and Value are little-endian numbers of eight bytes; the sum wraps around
 	OpSession      OpCode = 34 // see SessionStep
+	OpRaise        OpCode = 35 // raises the shard's timestamp; see raise.go
 )
 
 // opInfo is one row of opTable.
@@ -114,6 +115,7 @@ const (
 	partValue            // see part.go
 	replayValue          // see Replay
 	fencedSteps          // see fenced.go
+	raiseValue           // see raise.go
 )
 
 const (
@@ -122,6 +124,7 @@ const (
 	v4 = clusterversion.V4
 	v5 = clusterversion.V5
 	v6 = clusterversion.V6
+	v7 = clusterversion.V7
 
 	readFlags  = flagsAnyReplica | FlagStamps | FlagExpiry
 	pointFlags = FlagSession | FlagIfVersion
@@ -140,11 +143,12 @@ var opTable = [256]opInfo{
 	OpPut:         {name: "put", since: v1, is: plainWrite | writeStep, operand: userValue, flags: pointFlags},
 	OpDelete:      {name: "delete", since: v1, is: plainWrite | writeStep, flags: pointFlags},
 	OpDeleteRange: {name: "delete-range", since: v1, is: plainWrite | writeStep, operand: rangeEnd, flags: FlagSession},
-	OpBatch:       {name: "batch", since: v1, is: plainWrite | usesClaim, operand: stepList, flags: batchFlags},
+	OpBatch:       {name: "batch", since: v1, is: plainWrite | usesClaim, operand: stepList, flags: batchFlags | FlagFixedVersion},
 	OpTransact:    {name: "transact", since: v2, is: write | hasSession | usesClaim, operand: stepList, flags: transactFlags},
 	OpClaim:       {name: "claim", since: v2, is: write | queues | usesClaim, operand: claimValue},
 	OpExpire:      {name: "expire", since: v2, is: write | nodesOnly, operand: stepList},
 	OpRotate:      {name: "rotate", since: v4, is: write | nodesOnly},
+	OpRaise:       {name: "raise", since: v7, is: write | nodesOnly, operand: raiseValue},
 	OpReplay:      {name: "replay", since: v5, is: write | nodesOnly | throttled, operand: replayValue},
 	OpFenced:      {name: "fenced", since: v6, is: write | nodesOnly | plain | queues | throttled, operand: fencedSteps, flags: FlagOwed},
 

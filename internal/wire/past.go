@@ -5,41 +5,49 @@ import (
 	"fmt"
 	"math"
 	"time"
+
+	"github.com/shardd/shardd/internal/base"
 )
 
-// PastMode says what a Get or Scan does with Op.At. Such operations need cluster version 6, and never enter a Raft log
-// (docs/design/atomic.md#reading-the-past).
+// PastMode says what a Get or Scan does with Op.At. Such operations never enter a Raft log (docs/design/atomic.md#reading-at-a-version).
+// The modes up to Recheck need cluster version 6, and the others version 7.
 //
-// In the encoding, the operation's code has pastBit, so that older nodes reject it. Its value section begins with u8 mode | u64 At | u32 Era.
+// In the encoding, the operation's code has pastBit, so that older nodes reject it. Its value section begins with u8 mode | u64 At | u32 Issuer.
 type PastMode uint8
 
 // The modes. Only a Scan may probe or renew, and then reads no rows.
 const (
 	Present PastMode = 0
-	// PastRead returns the rows as the writes with versions up to At have left them. The result is ConditionFailed if the node no
-	// longer has these rows.
+	// PastRead returns the rows as the writes with versions up to At have left them, at any replica whose log has passed At. The result is
+	// ConditionFailed if the node no longer has these rows.
 	PastRead PastMode = 1
-	// PastProbe has the leader keep the history of the range for ProbeKeeps. Arg of the response is the node, and its payload a Probe.
-	// There is no payload if the node lacks the memory.
+	// PastProbe asks the leader how far the writes of the range have come. Arg of the response is the node, and its payload a Probe.
 	PastProbe PastMode = 2
-	// PastRenew has a node keep what Era has of the range for RenewalKeeps.
+	// PastRenew has a node keep the history of At for RenewalKeeps. Only clients of release 0.5.0 send it.
 	PastRenew PastMode = 3
-	// Recheck reads the present for a transaction that holds locks. Instead of waiting for other locks, it has the result ConditionFailed.
-	// A Get returns no value.
+	// Recheck reads the present for a transaction that holds locks, and gives later writes versions above At. Instead of waiting for other
+	// locks, it has the result ConditionFailed. A Get returns no value.
 	Recheck PastMode = 4
+	// ReadAt is PastRead at the leader, which first makes sure that no later write gets a version up to At.
+	ReadAt PastMode = 5
+	// ReadLatest is ReadAt with a version that the leader chooses. That is at least At, and includes every acknowledged write of the keys.
+	ReadLatest PastMode = 6
+	// Timestamp is a Get without a shard. It asks a node for a NodeTime. The node keeps the history of At for RenewalKeeps or, if At is 0,
+	// that of the present for ProbeKeeps.
+	Timestamp PastMode = 7
 )
 
-// IsPresent reports whether the mode reads the present rows.
-func (m PastMode) IsPresent() bool { return m == Present || m == Recheck }
+// IsPresent reports whether the mode reads the present rows, and so waits for all locks and for the removal of expired rows.
+func (m PastMode) IsPresent() bool { return m == Present || m == Recheck || m == ReadLatest }
+
+// IsVersioned reports whether the mode returns the rows at a version. The Stamps of its result have that version as Before.
+func (m PastMode) IsVersioned() bool { return m == PastRead || m == ReadAt || m == ReadLatest }
 
 // How long a node keeps history after a request, if it has the memory.
 const (
 	ProbeKeeps   = 3 * time.Second
 	RenewalKeeps = 10 * time.Second
 )
-
-// ProbeBarsIntents is for how long after a probe a shard's transactions use two-phase commit, whose versions follow their serial order.
-const ProbeBarsIntents = 250 * time.Millisecond
 
 // FirstRenewal is the time after which a reader first renews. It comes early, because a busy node may lack the memory for all of
 // ProbeKeeps. The later pauses double at most.
@@ -64,26 +72,73 @@ func (o *Op) decodePast(raw []byte) error {
 		return nil // Validate rejects the code
 	}
 	o.Code = codeOf(raw)
-	if len(o.Value) < pastSize || o.Value[0] == byte(Present) || o.Flags&flagsAnyReplica != 0 {
-		return fmt.Errorf("%s: a read of the past needs a mode and a timestamp, and cannot be a follower read: %w", o.Code, ErrInvalid)
+	if len(o.Value) < pastSize || o.Value[0] == byte(Present) {
+		return fmt.Errorf("%s: a read of the past needs a mode and a timestamp: %w", o.Code, ErrInvalid)
 	}
 	o.Past = PastMode(o.Value[0])
 	o.At = binary.BigEndian.Uint64(o.Value[1:])
-	o.Era = binary.BigEndian.Uint32(o.Value[9:])
+	o.Issuer = binary.BigEndian.Uint32(o.Value[9:])
 	o.Value = o.Value[pastSize:]
 	return nil
 }
 
 func (o *Op) validatePast() error {
-	known := o.Past == PastRead || (o.Code == OpScan && o.Past <= PastRenew)
-	if !known || o.Flags&FlagStamps != 0 {
+	known := o.Past.IsVersioned() || o.Past == Recheck
+	if o.Flags&FlagStamps == 0 && o.Code == OpGet {
+		known = known || o.Past == Timestamp
+	} else if o.Flags&FlagStamps == 0 {
+		known = known || o.Past == PastProbe || o.Past == PastRenew
+	}
+	switch {
+	case !known:
 		return fmt.Errorf("%s: mode %d with flags %#x: %w", o.Code, o.Past, o.Flags, ErrUnknown)
+	case o.Flags&FlagStale != 0, o.Flags&FlagFollower != 0 && o.Past != PastRead:
+		return fmt.Errorf("%s: mode %d cannot be a follower read: %w", o.Code, o.Past, ErrInvalid)
 	}
 	return nil
 }
 
 // ReadsPage reports whether the operation is a Scan that reads rows.
-func (o *Op) ReadsPage() bool { return o.Code == OpScan && (o.Past.IsPresent() || o.Past == PastRead) }
+func (o *Op) ReadsPage() bool { return o.Code == OpScan && o.Past != PastProbe && o.Past != PastRenew }
+
+// NoteWait prepares a read for its next attempt, after an answer with FlagLocked.
+func (o *Op) NoteWait(a *Answer) {
+	if a.Flags&FlagDue != 0 || o.Past == PastProbe {
+		o.Began = a.Arg
+	}
+}
+
+// TimestampOp returns the request of the mode Timestamp. Its key only makes it valid, and needs no grant.
+func TimestampOp(keep uint64) Op {
+	return Op{Code: OpGet, Key: base.UserKey([]byte{0}), Past: Timestamp, At: keep}
+}
+
+// NodeTime is the payload of the response to the mode Timestamp.
+type NodeTime struct {
+	// Logged is at least the version of every write in the node's Raft logs, applied or not.
+	Logged uint64
+	// Trusted is the highest version that the node knows not to come from a client's imagination.
+	Trusted uint64
+	// Wall is the node's clock. The writes that it proposes later get higher versions.
+	Wall uint64
+	// LastPeer is the highest id of the nodes that share a shard with this one. It shows a client that its list of members is outdated.
+	LastPeer base.StoreID
+}
+
+// Encode returns the payload.
+func (t NodeTime) Encode() []byte {
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, 32), t.Logged)
+	b = binary.BigEndian.AppendUint64(b, t.Trusted)
+	b = binary.BigEndian.AppendUint64(b, t.Wall)
+	return binary.BigEndian.AppendUint64(b, uint64(t.LastPeer))
+}
+
+// NodeTimeOf decodes a response. ok is false if it is a refusal.
+func NodeTimeOf(a *Answer) (_ NodeTime, ok bool) {
+	in := Reader{Rest: a.Payload}
+	t := NodeTime{Logged: in.Fixed(8), Trusted: in.Fixed(8), Wall: in.Fixed(8), LastPeer: base.StoreID(in.Fixed(8))}
+	return t, a.Code == OK && in.Err == nil
+}
 
 // Probe says how far the writes of a range have come. A batch over several shards has happened once all its participants are
 // prepared.
@@ -94,10 +149,13 @@ type Probe struct {
 	High uint64
 	// Next is at most the lowest version above Op.At among those writes and the settled ones. It is NoChange if there is none.
 	Next uint64
-	// Era names the part of the node's history that has the versions up to Settled.
+	// Logged is at least NodeTime.Logged. It is 0 only below cluster version 7.
+	Logged uint64
+	// Era is ignored by nodes, and no longer sent. It stays because changelog.Undo returns it.
 	Era uint32
 }
 
+// probeSize is the part of a Probe that release 0.5.0 knows. It ends with four bytes that are no longer used.
 const probeSize = 28
 
 // NoChange is above all versions.
@@ -105,23 +163,30 @@ const NoChange = math.MaxUint64
 
 // Encode returns the payload.
 func (p Probe) Encode() []byte {
-	b := binary.BigEndian.AppendUint64(make([]byte, 0, probeSize), p.Settled)
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, probeSize+8), p.Settled)
 	b = binary.BigEndian.AppendUint64(b, p.High)
 	b = binary.BigEndian.AppendUint64(b, p.Next)
-	return binary.BigEndian.AppendUint32(b, p.Era)
+	return binary.BigEndian.AppendUint64(append(b, 0, 0, 0, 0), p.Logged)
 }
 
 // ProbeOf decodes a payload. ok is false if it is too short.
-func ProbeOf(b []byte) (_ Probe, ok bool) {
+func ProbeOf(b []byte) (p Probe, ok bool) {
 	if len(b) < probeSize {
-		return Probe{}, false
+		return p, false
 	}
-	return Probe{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:]), binary.BigEndian.Uint64(b[16:]), binary.BigEndian.Uint32(b[24:])}, true
+	p = Probe{Settled: binary.BigEndian.Uint64(b), High: binary.BigEndian.Uint64(b[8:]), Next: binary.BigEndian.Uint64(b[16:])}
+	if len(b) >= probeSize+8 {
+		p.Logged = binary.BigEndian.Uint64(b[probeSize:])
+	}
+	return p, true
 }
 
 // Lag comes with the result of a read with FlagStamps, and gives the shard's watermark: every write of the shard with a version up to
 // the watermark has already happened. It is 0 below cluster version 6. Otherwise it is 1 plus the distance of the watermark from
 // Stamps.Before in milliseconds, rounded up. So it fits two bytes of the header that older clients ignore.
+//
+// With a versioned read it is instead 1 plus the age of the result: the milliseconds since its keys last changed, or fewer. It is 0 if
+// they may have changed since the version.
 type Lag uint16
 
 const stampMilli = StampSecond / 1000
@@ -139,3 +204,9 @@ func (a Answer) Watermark() uint64 {
 	before := a.CutStamps().Before
 	return before - min(before, uint64(a.Lag-1)*stampMilli)
 }
+
+// AgeOf returns the Lag of a versioned read whose keys have not changed for d.
+func AgeOf(d time.Duration) Lag { return Lag(min(1+d.Milliseconds(), math.MaxUint16)) }
+
+// Age is the reverse of AgeOf. It is reduced by 5 %, the bound on the drift of two clocks on which leases rest too.
+func (l Lag) Age() time.Duration { return time.Duration(max(l, 1)-1) * time.Millisecond * 19 / 20 }

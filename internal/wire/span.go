@@ -116,17 +116,25 @@ func FootprintOf(steps []byte) (f Footprint) {
 	return Footprint{Union(f.Reads), Union(f.Writes)}
 }
 
+// Span returns the keys of a valid Get or Scan.
+func (o *Op) Span() Span {
+	if o.Code == OpScan {
+		return Span{o.Key, o.Value}
+	}
+	return SpanOf(o.Key)
+}
+
 // Footprint returns the footprint of a valid operation. It points into the operation.
 func (o *Op) Footprint() Footprint {
 	switch o.Code {
-	case OpGet:
-		return Footprint{Reads: Spans{SpanOf(o.Key)}}
-	case OpScan:
-		return Footprint{Reads: Spans{{o.Key, o.Value}}}
+	case OpGet, OpScan:
+		return Footprint{Reads: Spans{o.Span()}}
 	case OpPut, OpDelete:
 		return Footprint{Writes: Spans{SpanOf(o.Key)}}
 	case OpDeleteRange:
 		return Footprint{Writes: Spans{{o.Key, o.Value}}}
+	case OpExpire:
+		return FootprintOf(o.Value)
 	}
 	return FootprintOf(o.Steps())
 }

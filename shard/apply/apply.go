@@ -71,7 +71,6 @@ func (m *Machine) Apply(b *engine.Batch, ents []raftpb.Entry, sink Sink) error {
 		return m.fault(err)
 	}
 	r.emit(b, ents)
-	r.listRemovals()
 	if m.Observe != nil {
 		for i := range r.writes {
 			m.Observe(r.writes[i].change())
@@ -130,6 +129,9 @@ func (r *run) entry(e *raftpb.Entry) error {
 	if e.Type != raftpb.EntryNormal {
 		return fmt.Errorf("%s must be applied by the store, not by Apply: %w", e.Type, base.ErrCorrupt)
 	}
+	if e.Term != r.m.state.Term { // intents end with their leadership
+		r.m.state.Atomic.OpenIntent = 0
+	}
 	if len(e.Data) == 0 {
 		return nil
 	}
@@ -149,6 +151,7 @@ func (r *run) entry(e *raftpb.Entry) error {
 	}
 	op := &r.decoded
 	r.now, r.copied = h.Stamp, 0
+	r.m.state.Atomic.OpenIntent = 0 // unless an OpRaise repeats it
 	if e.Term != r.m.writeTerm && h.Count > 0 && r.m.state.Freeze == nil {
 		r.m.noteSkip(e.Term, h.Stamp)
 	}
@@ -185,6 +188,12 @@ func (r *run) operation(op *wire.Op) error {
 			return fmt.Errorf("%w: %w", err, base.ErrNewer)
 		}
 		r.invalid(op, err.Error)
+		return nil
+	}
+	if op.Code == wire.OpRaise {
+		st.Stamp = max(st.Stamp, op.Arg)
+		st.Atomic.OpenIntent = max(st.Atomic.OpenIntent, op.OpenIntent())
+		r.ok(op)
 		return nil
 	}
 	d := r.m.desc
@@ -336,15 +345,25 @@ func (r *run) batch(op *wire.Op) error {
 		r.outside(op, op.Key)
 		return nil
 	}
+	r.m.state.Stamp = max(r.m.state.Stamp, r.versionOf(op))
 	r.number = 0
 	begin, held, err := r.steps(op, op.Value)
 	if held {
 		if len(r.writes) != begin.mark+1 {
 			r.number = 0
 		}
-		r.decided(op, result{code: wire.OK, detail: uint64(r.number), version: r.m.state.Stamp})
+		r.decided(op, result{code: wire.OK, detail: uint64(r.number), version: r.versionOf(op)})
 	}
 	return err
+}
+
+// versionOf returns the version of the rows that a batch writes. A fixed one may lie below the shard's timestamp, as that of a
+// two-phase commit may (T20).
+func (r *run) versionOf(op *wire.Op) uint64 {
+	if op.HasFixedVersion() {
+		return op.Arg
+	}
+	return r.m.state.Stamp
 }
 
 // fenced applies a validated OpFenced (K11).
@@ -389,6 +408,10 @@ func (r *run) steps(op *wire.Op, steps []byte) (begin savepoint, held bool, err 
 		if err != errDue {
 			return begin, held, err
 		}
+		if op.HasFixedVersion() { // the removal would get a higher version than the batch that follows it
+			r.answer(op, wire.Answer{Code: wire.Sealed})
+			return begin, false, nil
+		}
 		// Before the savepoint: a row that a failed condition has called absent must not come back.
 		if err := r.expireKeysOf(steps); err != nil {
 			return begin, false, err
@@ -414,7 +437,7 @@ func (r *run) runSteps(op *wire.Op, steps []byte, mark int, swept bool) (held bo
 			}
 			held = holds(&s, cur)
 		case !s.Modifies():
-			r.write(&s, r.m.state.Stamp)
+			r.write(&s, r.versionOf(op))
 			continue
 		}
 		if err != nil {
@@ -422,7 +445,7 @@ func (r *run) runSteps(op *wire.Op, steps []byte, mark int, swept bool) (held bo
 		}
 		why := wire.CauseCondition
 		if s.Modifies() {
-			if why, held = r.modify(&s, cur); r.copied > room {
+			if why, held = r.modify(&s, cur, r.versionOf(op)); r.copied > room {
 				why, held = wire.CauseBatchSize, false
 			}
 		}
@@ -608,9 +631,6 @@ type Machine struct {
 	removed uint64 // no row was removed at a higher stamp
 	cacheID uint64 // of its entries in Sessions; 0: it has none
 
-	removals     []Removal // by the last call of Apply, until they are taken
-	removalFloor uint64    // every removal above this stamp is in removals, or was taken
-
 	requestBytes uint64 // of the request records that were written, until they are taken
 
 	skips     *Skips
@@ -630,7 +650,7 @@ type Machine struct {
 
 // New returns the machine of a shard that stands at st under descriptor d, both as loaded from the engine.
 func New(e *engine.Engine, d *base.Descriptor, st engine.AppliedState) *Machine {
-	return &Machine{engine: e, desc: d, state: st, removed: st.Stamp, removalFloor: st.Stamp}
+	return &Machine{engine: e, desc: d, state: st, removed: st.Stamp}
 }
 
 // Removed returns a stamp above which no row of the shard was removed. It is no part of the state: a new machine knows
@@ -708,7 +728,7 @@ func (m *Machine) ApplyBoundary(
 			m.noteSkip(term, st.Stamp)
 		}
 		m.state = *st
-		m.removed, m.removalFloor, m.cacheID = st.Stamp, st.Stamp, 0 // a merge brings the history and the sessions of another shard
+		m.removed, m.cacheID = st.Stamp, 0 // a merge brings the history and the sessions of another shard
 	}
 	m.state.Index, m.state.Term = index, term
 	b.SetApplied(m.desc.Shard, &m.state)

@@ -45,21 +45,7 @@ type Removal struct {
 	Stamp uint64
 }
 
-// TakeRemovals returns the removals of the last call of Apply, whose keys point into its entries. Any other row that was
-// removed since the last TakeRemovals was removed at or below the stamp floor.
-func (m *Machine) TakeRemovals() (removals []Removal, floor uint64) {
-	removals, m.removals = m.removals, nil
-	return removals, m.removalFloor
-}
-
-func (r *run) listRemovals() {
-	m := r.m
-	if n := len(m.removals); n > 0 { // nobody has taken them
-		m.removals, m.removalFloor = nil, max(m.removalFloor, m.removals[n-1].Stamp)
-	}
-	for i := range r.writes {
-		if w := &r.writes[i]; w.kind != writePut {
-			m.removals = append(m.removals, Removal{wire.Span{Start: w.key, End: w.value}, w.applied})
-		}
-	}
-}
+// TakeRemovals lists no removals, and returns a stamp above which no row was removed.
+//
+// Deprecated: Use Removed, and Observe for the keys.
+func (m *Machine) TakeRemovals() (removals []Removal, floor uint64) { return nil, m.removed }

@@ -31,7 +31,7 @@
 // Each operation takes the stamp last = max(last+1, entry stamp), a Batch one for all its steps. Versions therefore
 // grow strictly per key, whatever the leaders' clocks do, and an operation's version does not depend on its neighbours'
 // success. The rows of a batch over several shards get the highest stamp of its Prepares, which may be lower than that of
-// a write to another key before its Resolve.
+// a write to another key before its Resolve. So may the fixed version of an intent's batch.
 //
 // # The overlay
 //

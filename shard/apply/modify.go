@@ -11,7 +11,7 @@ import (
 const maxCopied = 4 << 20
 
 // modify collects the put that a step makes of the row cur, or says why it cannot.
-func (r *run) modify(s *wire.Sub, cur current) (why wire.Cause, ok bool) {
+func (r *run) modify(s *wire.Sub, cur current, version uint64) (why wire.Cause, ok bool) {
 	value, expiry, exists := s.Value, cur.expiry, cur.version != 0
 	switch {
 	case s.Code == wire.OpPutUntil:
@@ -38,7 +38,7 @@ func (r *run) modify(s *wire.Sub, cur current) (why wire.Cause, ok bool) {
 			r.copied += len(cur.value)
 		}
 	}
-	r.put(s.Key, value, r.m.state.Stamp, expiry)
+	r.put(s.Key, value, version, expiry)
 	return 0, true
 }
 

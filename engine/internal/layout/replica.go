@@ -69,6 +69,8 @@ type Atomic struct {
 	Rotations    uint32 // how often the generations of request records were rotated; its parity is the current generation
 	Generations  uint8  // a bit for each generation that may have request records
 
+	OpenIntent uint64 // the lowest version at which an intent may still commit, although the timestamp may have passed it; 0: none
+
 	ReplayEpoch uint64 // the highest epoch of a replay that has written to the shard
 	Closed      ClosedSpan
 }

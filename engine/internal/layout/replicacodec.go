@@ -59,6 +59,7 @@ const (
 
 	partRequests byte = 16 // written from clusterversion.V4 on
 	partReplay   byte = 32 // written from clusterversion.V5 on
+	partIntent   byte = 64 // written from clusterversion.V7 on, before partReplay
 )
 
 // Check verifies that b has layout version 1 and want bytes. If exact is false, b may be longer.
@@ -224,6 +225,9 @@ func AppliedLen(a *AppliedState) int {
 	if hasRequests(&a.Atomic) {
 		n += requestsLen
 	}
+	if a.Atomic.OpenIntent != 0 {
+		n += 8
+	}
 	if t := &a.Atomic; t.ReplayEpoch != 0 {
 		n += replayFixedLen + len(t.Closed.Start) + len(t.Closed.End)
 	}
@@ -292,6 +296,10 @@ func PutApplied(dst []byte, a *AppliedState) {
 		dst[at+4] = t.Generations
 		at += requestsLen
 	}
+	if a.Atomic.OpenIntent != 0 {
+		*parts |= partIntent
+		put(a.Atomic.OpenIntent)
+	}
 	if t := &a.Atomic; t.ReplayEpoch != 0 {
 		*parts |= partReplay
 		put(t.ReplayEpoch, t.Closed.Epoch)
@@ -335,7 +343,7 @@ func DecodeApplied(b []byte) (AppliedState, error) {
 func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error) {
 	fail := func(why string) ([]byte, error) { return nil, fmt.Errorf("%s: %s: %w", what, why, storeerr.ErrCorrupt) }
 	parts, b := b[0], b[1:]
-	if parts&^(partFreeze|partMerges|partEnd|partAtomic|partRequests|partReplay) != 0 {
+	if parts&^(partFreeze|partMerges|partEnd|partAtomic|partRequests|partReplay|partIntent) != 0 {
 		return nil, fmt.Errorf("%s: unknown parts %#x: %w", what, parts, base.ErrNewer)
 	}
 	if parts&partFreeze != 0 {
@@ -375,6 +383,12 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 			return fail("the generations of request records are truncated, zero or unknown")
 		}
 		b = b[requestsLen:]
+	}
+	if parts&partIntent != 0 {
+		if len(b) < 8 || U64At(b, 0) == 0 {
+			return fail("the version of the open intent is truncated or zero")
+		}
+		a.Atomic.OpenIntent, b = U64At(b, 0), b[8:]
 	}
 	if parts&partReplay == 0 {
 		return b, nil

@@ -139,6 +139,9 @@ func deniedStep(r *access.Rights, s *pb.BatchStep) denial {
 
 // deniedOp checks an operation of a stream of clients, which was found valid.
 func deniedOp(r *access.Rights, op *wire.Op) denial {
+	if op.Past == wire.Timestamp { // it concerns no key
+		return denial{}
+	}
 	condition := op.Flags&wire.FlagIfVersion != 0
 	if op.Code == wire.OpClaim && len(op.Value) > 0 {
 		// A claim blocks writers, so a caller that may only read must not make one.
