@@ -496,15 +496,13 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 	unlocked := s.locks.publish(r)
 	r.applied.Store(st.Index)
 	if unlocked {
-		r.locks.Load().queue.advance()
+		r.isolation.Advance()
 	}
 	for _, p := range run.waits {
 		if p.trace != nil {
 			p.trace.applied.set(now)
 		}
-		if p.link != nil {
-			r.locks.Load().intents.applied.Store(p.link)
-		}
+		p.entry.End()
 	}
 	if len(run.waits) > 0 {
 		r.measureDelay(run.waits, now)

@@ -64,7 +64,7 @@ type ReadRequest struct {
 	// IndexOnly asks a leader for the read index alone, for a read at another store. The index is the Arg of the OK
 	// answer, and Version is not checked.
 	IndexOnly bool
-	// Settled says that the read is of a version that can no longer change, so it needs no read index.
+	// Settled says that the request reads no rows that could still change, so it needs no read index.
 	Settled bool
 
 	Trace *Trace // nil: not traced

@@ -54,7 +54,7 @@ func (d *deferredApplies) accepts(r *replica, t *applyTask) bool {
 		return false
 	}
 	for i := range t.ents {
-		if data := t.ents[i].Data; !wire.Blind(data) && (r.locks.Load() == nil || !readsSingleRows(data)) {
+		if data := t.ents[i].Data; !wire.Blind(data) && (!r.isolation.HasLocks() || !readsSingleRows(data)) {
 			return false
 		}
 	}
@@ -67,7 +67,7 @@ func readsSingleRows(data []byte) bool {
 	for ops := data[wire.EntryHeaderSize:]; len(ops) > 0; {
 		var err error
 		_, ops, err = wire.DecodeOp(ops, &op)
-		ordinary := op.Code.GetsSession() || op.Code == wire.OpPrepare || op.Code.EndsLocks()
+		ordinary := op.Code.GetsSession() || op.Code == wire.OpPrepare || op.Code.EndsLocks() || op.Code == wire.OpRaise
 		if err != nil || !ordinary || op.Code.OnRange() || op.MeetsKeyspaceRoot() {
 			return false
 		}

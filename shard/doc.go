@@ -18,12 +18,10 @@
 //	deferred.go                       busy followers apply several entries together
 //	admit.go                          backpressure while compactions are behind             admissions
 //	overload.go, priority.go          load shedding; background work that yields            admissions
-//	reads.go, follower_reads.go       the paths of a read                                   asks
-//	seek.go                           many reads from one view
-//	locks.go, lockqueue.go            two-phase commit locks, and waiting for them          locks
-//	resolves.go                       outcomes of batches that are not applied yet
-//	past.go                           watermarks, and reads of replaced rows
-//	removals.go                       recent deletes, for read-only transactions
+//	reads.go, follower_reads.go       when a read may run                                   asks
+//	rows.go, seek.go                  reading rows, at the present or at a version
+//	locks.go, intents.go              the store's side of package isolation                 locks
+//	versions.go, ceiling.go           versions to read at, and how they outlast a leader    ceiling
 //	hold.go, reservation.go           write pauses for consistent read snapshots            holds
 //	feeds.go                          rows and changes for watches                          feeds
 //	expiry.go                         removal of expired rows                               sweeper
@@ -109,7 +107,7 @@
 //
 // # Locks
 //
-// The lock order, outermost first, is Store.replicas, replica.in, worker.mu, lifecycle.mu, replica.wait, replica.applyQueue,
+// The lock order, outermost first, is Store.replicas, the locks of package isolation, replica.in, worker.mu, lifecycle.mu, replica.wait, replica.applyQueue,
 // replica.state, the locks of the pools, and the lock of the Monitor. No lock is held during an engine commit, or during a call
 // to the Sender, a Waiter or a callback.
 package shard

@@ -18,7 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/apply"
+	"github.com/shardd/shardd/shard/internal/isolation"
 )
 
 // Expiry (docs/design/expiry.md). No replica hides a row by its own clock (E1). A leader proposes to remove the rows that its
@@ -63,6 +63,9 @@ type dueRows struct {
 
 // add notes a row that has an expiry, if it is due.
 func (d *dueRows) add(op *wire.Op, key []byte, expiry uint64) bool {
+	if !op.Past.IsPresent() {
+		return false
+	}
 	if d.now == 0 {
 		d.now = wire.StampAt(d.clock.Wall().Add(-time.Duration(op.MaxAge) * time.Millisecond))
 		if op.Began != 0 { // or a scan would never end where rows expire all the time
@@ -77,8 +80,8 @@ func (d *dueRows) add(op *wire.Op, key []byte, expiry uint64) bool {
 }
 
 func (d *dueRows) answer() wire.Answer {
-	a := apply.Locked(nil)
-	a.Flags, a.Arg, a.Payload = a.Flags|wire.FlagDue, d.now, d.steps
+	a := isolation.NeedsEntry(d.now)
+	a.Payload = d.steps
 	return a
 }
 
@@ -119,23 +122,28 @@ func (f waiterFunc) Complete(_ uint64, a wire.Answer) { f(a) }
 
 // AwaitExpiry is AwaitLocks for a read whose answer has wire.FlagDue too. Before it runs again, op.Began must be due.Arg.
 func (s *Store) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
-	s.sweeper.reads.Inc()
-	// A locked row cannot be removed (E2), and the read may neither return it nor call it absent (E1). So the read waits as a
-	// writer of the row would. It cannot starve, since a due row takes no further shared locks.
-	if r := s.replicas.serving(op.Shard); r != nil && len(r.locks.Load().parts().Locked()) > 0 {
-		l, rows := r.locks.Load(), wire.FootprintOf(bytes.Clone(due.Payload))
-		if l.parts().Holder(&rows) != nil {
-			req.Version = op.Version
-			l.queue.addRead(wire.OpGet, rows, 0, req)
-			return
-		}
-	}
-	s.sweeper.expire(wire.Op{Shard: op.Shard, Version: op.Version, Key: op.Key, Value: due.Payload}, req.Deadline, func(a wire.Answer) {
+	done := func(a wire.Answer) {
 		if a.Req = req.Req; a.Code == wire.Ambiguous {
 			a.Code = wire.Unavailable
 		}
 		req.Waiter.Complete(req.Req, a)
-	})
+	}
+	r := s.replicas.serving(op.Shard)
+	switch {
+	case r == nil:
+		done(s.absentFor(op))
+	case len(due.Payload) == 0 && !s.trusts(op.At):
+		s.confirmVersion(op, done)
+	case len(due.Payload) == 0:
+		r.logEntry(req.Deadline, done)
+	default:
+		s.sweeper.reads.Inc()
+		// A locked row cannot be removed (E2), and the read may neither return it nor call it absent (E1). So the read waits as a
+		// writer of the row would. It cannot starve, since a due row takes no further shared locks.
+		if !r.isolation.AwaitWriting(wire.FootprintOf(bytes.Clone(due.Payload)), req.waiting(op.Version)) {
+			s.sweeper.expire(wire.Op{Shard: op.Shard, Version: op.Version, Key: op.Key, Value: due.Payload}, req.Deadline, done)
+		}
+	}
 }
 
 func (w *sweeper) expire(op wire.Op, deadline time.Duration, done waiterFunc) {

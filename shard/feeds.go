@@ -25,7 +25,6 @@ const historyLinger = time.Minute
 type feeds struct {
 	histories *changelog.Log
 	recent    *changelog.Recent // nil: none are kept
-	undo      *changelog.Undo   // has zones only in the shards that recent keeps
 }
 
 // collects reports whether apply has to collect the changes of an initialised replica.
@@ -35,9 +34,6 @@ func (f *feeds) collects(r *replica) bool { return f.recent.Keeps(r.desc.Load())
 func (f *feeds) prepare(runs []*applyRun) {
 	var ticket changelog.Ticket
 	for _, run := range runs {
-		if d := run.r.desc.Load(); len(run.events) > 0 && f.undo.Wants(wire.Span{Start: d.Start, End: d.End}) {
-			f.undo.Record(run.events)
-		}
 		if f.recent.Takes(run.r.desc.Load(), run.events) {
 			if ticket == 0 {
 				ticket = f.recent.Prepare()
@@ -66,7 +62,6 @@ func (f *feeds) record(run *applyRun) []*changelog.History {
 
 // skip records that [start, end) has reached a stamp by changes that apply has not seen (N1).
 func (f *feeds) skip(start, end []byte, stamp uint64) {
-	f.undo.Skip(wire.Span{Start: start, End: end}, stamp)
 	f.recent.Skip(start, end, stamp)
 	f.histories.Skip(start, end, stamp)
 }
@@ -152,7 +147,8 @@ func (f Feed) check() error {
 	if why, bad := f.r.faultReason(); bad {
 		return &FaultedError{Shard: f.r.shard, Replica: f.r.id, Reason: why}
 	}
-	if f.r.dataGoing.Load() || f.r.frozen.Load() != nil || f.r.desc.Load().Epoch.Version != f.Desc.Epoch.Version {
+	epoch := f.Desc.Epoch.Version
+	if _, ok := f.r.checkView(&wire.Op{Code: wire.OpGet, Key: f.Span.Start, Version: epoch}, epoch, nil); !ok {
 		return fmt.Errorf("%s is being split, merged or moved", f.r.shard)
 	}
 	return nil
@@ -186,8 +182,8 @@ func (f Feed) CatchUp(maxAge time.Duration) (wait func(context.Context) error) {
 
 // Position returns how far the replica has applied.
 func (f Feed) Position() (feed.Position, error) {
-	stamp := f.r.appliedState().Stamp
-	p := feed.Position{Phase: feed.Following, Stamp: stamp, Mark: f.r.settled(stamp, f.Span), Epoch: f.Desc.Epoch.Version}
+	at := (*host)(f.r).Applied()
+	p := feed.Position{Phase: feed.Following, Stamp: at.Stamp, Mark: f.r.isolation.Settled(at, f.Span), Epoch: f.Desc.Epoch.Version}
 	return p, f.check()
 }
 

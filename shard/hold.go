@@ -296,7 +296,7 @@ func (l *reservedLeader) describe(index uint64) bool {
 	if !leadsHere(r) || r.applied.Load() != index || index < l.intents || r.frozen.Load() != nil {
 		return false
 	}
-	h := HeldShard{Desc: r.desc.Load(), Index: index, Stamp: r.appliedState().Stamp, Parts: r.locks.Load().parts()}
+	h := HeldShard{Desc: r.desc.Load(), Index: index, Stamp: r.appliedState().Stamp, Parts: r.isolation.Parts()}
 	h.CaughtUp = make([]base.StoreID, 0, len(h.Desc.Replicas))
 	r.worker.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if rep, ok := h.Desc.Replica(base.ReplicaID(id)); ok && pr.Match >= index {

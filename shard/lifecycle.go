@@ -616,6 +616,7 @@ func (l *lifecycle) load(each bool) (all []*replica, err error) {
 func (l *lifecycle) newReplica(st engine.ReplicaState) (*replica, error) {
 	s := l.store
 	r := &replica{store: s, shard: st.Shard, id: st.Mark.ReplicaID, born: s.clock.Boot()}
+	r.isolation.Init((*host)(r))
 	r.load.begin(r.born)
 	r.desc.Store(st.Desc)
 	r.leaseDesc.Store(st.Desc)

@@ -14,75 +14,55 @@ import (
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
+	"github.com/shardd/shardd/shard/internal/isolation"
 )
 
-// Locks of batches over several shards, as readers see them. A batch may have happened while its rows are not written
-// yet, so nobody may read the stored row of a key that a prepared part writes. The locks belong to the state machine
-// (apply/parts.go). Apply announces the next table before it commits its batch, and publishes it afterwards, before the applied
-// index.
-//
-// A read takes the published table before it opens its view (T7). For one key that is enough: a lock that comes later
-// belongs to a batch that happens after the read began. A page also checks every table that was announced until its
-// view was open. Otherwise it could miss a batch and have a write that followed it.
+// The store's side of package isolation: what that needs of a replica, and the records of two-phase commits in all replicas.
 
-// replicaLocks is a replica's lock state. It is allocated at the replica's first two-phase commit or claim.
-type replicaLocks struct {
-	table    atomic.Pointer[lockTable]
-	queue    lockQueue
-	resolves resolveQueue
-	intents  replicaIntents
-}
+// host is a replica as package isolation sees it.
+type host replica
 
-// lockTable holds a shard's two-phase commit records at one applied index.
-type lockTable struct {
-	parts *apply.Parts
-	next  atomic.Pointer[lockTable]
-}
+func (h *host) Store() *isolation.Store          { return &h.store.locks.shared }
+func (h *host) BelowCeiling(version uint64) bool { return (*replica)(h).belowCeiling(version) }
+func (h *host) NotLeader() wire.Answer           { return (*replica)(h).notLeader() }
+func (h *host) Watched() bool                    { return h.store.feeds.watched((*replica)(h)) }
+func (h *host) Wake()                            { h.store.pool.Enqueue(uint64(h.shard)) }
+func (h *host) LogEntry()                        { (*replica)(h).logEntry(0, func(wire.Answer) {}) }
 
-// locksOf returns the locks of a replica, which it makes if there are none.
-func locksOf(r *replica) *replicaLocks {
-	if r.locks.Load() == nil {
-		l := &replicaLocks{}
-		l.table.Store(&lockTable{})
-		l.intents.table.Store(&intentTable{})
-		l.queue.r, l.queue.table, l.queue.resolves, l.resolves.r = r, &l.table, &l.resolves, r
-		r.locks.CompareAndSwap(nil, l)
+func (h *host) Status() isolation.Status {
+	lead := h.lead.Load()
+	status := isolation.Status{Term: lead.term, Leads: lead.leads, Frozen: h.frozen.Load() != nil}
+	if d := h.desc.Load(); d != nil {
+		status.Epoch = d.Epoch.Version
 	}
-	return r.locks.Load()
+	return status
 }
 
-// published returns the table that readers go by. l may be nil, and the result is then.
-func (l *replicaLocks) published() *lockTable {
-	if l == nil {
-		return nil
-	}
-	return l.table.Load()
+func (h *host) Applied() isolation.Applied {
+	h.state.Lock()
+	defer h.state.Unlock()
+	st := &h.state.applied
+	return isolation.Applied{Stamp: st.Stamp, Term: st.Term, OpenIntent: st.Atomic.OpenIntent}
 }
 
-// parts returns the published parts. l may be nil.
-func (l *replicaLocks) parts() *apply.Parts {
-	if l == nil {
-		return nil
+// queueWrite sends a write on to the inbox once no lock is in its way, or returns the answer that ends it.
+func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Answer, bool) {
+	if r.isolation.Passes(op) {
+		return r.isolation.Pass(op, func() (wire.Answer, bool) { return r.enqueue(req, op, now) })
 	}
-	return l.table.Load().parts
-}
-
-// newest returns the last table that was announced.
-func (t *lockTable) newest() *lockTable {
-	for t != nil && t.next.Load() != nil {
-		t = t.next.Load()
+	if op.Code == wire.OpPrepare && r.lead.Load().leads && r.store.locks.bytes.Load() > r.store.cfg.Limits.StoreQueue {
+		return r.store.busy("store-locks", busyStoreMs), false
 	}
-	return t
-}
-
-// writer returns a part that writes a key of span, in any table from t to last, or nil.
-func (t *lockTable) writer(span wire.Span, last *lockTable) *apply.Part {
-	f := wire.Footprint{Reads: wire.Spans{span}}
-	for ; ; t = t.next.Load() {
-		if p := t.parts.Holder(&f); p != nil || t == last {
-			return p
-		}
+	own := *req
+	enqueue := func(w isolation.Waiter, now time.Duration) (wire.Answer, bool) {
+		req, op := own, wire.Op{}
+		req.Waiter = w
+		_, _, _ = wire.DecodeOp(req.Raw, &op) // admitted
+		return r.enqueue(&req, &op, now)
 	}
+	return r.isolation.Write(op, isolation.Request{
+		Epoch: req.Version, ID: req.Req, Deadline: req.Deadline, Waiter: req.Waiter, Raw: req.Raw, Enqueue: enqueue,
+	}, now)
 }
 
 // locks tracks which replicas have two-phase commit records.
@@ -90,9 +70,7 @@ type locks struct {
 	sessions *apply.SessionCache
 	bytes    atomic.Int64  // of all part records
 	appeared chan struct{} // capacity 1
-	bars     intentBars
-
-	waitSeconds *prometheus.HistogramVec
+	shared   isolation.Store
 
 	mu struct {
 		sync.Mutex
@@ -100,42 +78,39 @@ type locks struct {
 	}
 }
 
-func (l *locks) init(cacheBytes int64, reg prometheus.Registerer) {
+func (l *locks) init(s *Store) {
 	l.appeared, l.mu.replicas = make(chan struct{}, 1), make(map[*replica]int)
-	l.sessions = apply.NewSessionCache(cacheBytes)
-	f := promutil.With(reg)
-	l.waitSeconds = f.HistogramVec("shardd_shard_lock_wait_seconds",
+	limits := &s.cfg.Limits
+	l.sessions = apply.NewSessionCache(limits.StoreApply / 8)
+	f := promutil.With(s.cfg.Registerer)
+	waits := f.HistogramVec("shardd_shard_lock_wait_seconds",
 		"Time that requests waited for keys that were locked, or reserved by a transaction, by operation. If waits are long, `shardctl "+
 			"locks` shows who holds which keys.", prometheus.ExponentialBuckets(0.00025, 2.5, 12), "operation")
+	l.shared = isolation.Store{
+		Clock: s.clock, Queued: &s.used.queue, GroupQueue: limits.GroupQueue, StoreQueue: limits.StoreQueue, Busy: s.busy,
+		Waited: func(op wire.OpCode, d time.Duration) { waits.WithLabelValues(op.String()).Observe(d.Seconds()) },
+	}
 	f.GaugeFunc("shardd_shard_part_bytes", "Memory used by the records of unfinished cross-shard batches.",
 		func() float64 { return float64(l.bytes.Load()) })
 }
 
 // announce tells readers what the machine of a replica is about to commit. The caller owns the machine.
 func (l *locks) announce(r *replica) {
-	r.announceRemovals()
-	r.announced.Store(r.machine.Stamp())
-	if parts := r.machine.Parts(); parts != r.locks.Load().parts() {
-		locksOf(r).published().next.Store(&lockTable{parts: parts})
-	}
+	r.removed.Store(r.machine.Removed())
+	l.shared.NoteStamp(r.machine.Stamp())
+	r.isolation.Announce(r.machine.Parts())
 }
 
-// publish makes the announced table the one that readers go by, and reports whether there was one.
+// publish makes the announced records the ones that readers go by, and reports whether there were any.
 func (l *locks) publish(r *replica) bool {
-	rl := r.locks.Load()
-	if rl == nil {
-		return false
+	changed := r.isolation.Publish()
+	if changed {
+		l.countParts(r)
 	}
-	next := rl.published().next.Load()
-	if next == nil {
-		return false
-	}
-	rl.table.Store(next)
-	l.countParts(r)
-	return true
+	return changed
 }
 
-// load reads the parts of a new replica, before it serves.
+// load reads the parts of a new replica and the entries that it has yet to apply, before it serves.
 func (l *locks) load(r *replica) error {
 	if r.machine == nil {
 		return nil
@@ -145,16 +120,22 @@ func (l *locks) load(r *replica) error {
 	}
 	l.announce(r)
 	l.publish(r)
+	_, last := r.worker.log.Bounds()
+	for e, err := range r.entries(r.machine.Applied().Index+1, last) {
+		if err != nil {
+			break // Raft meets the damage too, if the entry matters
+		}
+		l.shared.NoteEntry(e.Data)
+	}
 	return nil
 }
 
 // countParts notes how many bytes of part records a replica has now.
 func (l *locks) countParts(r *replica) {
-	rl := r.locks.Load()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	bytes := rl.parts().Bytes()
-	if rl.queue.closed.Load() {
+	bytes := r.isolation.Parts().Bytes()
+	if r.isolation.Closed() {
 		bytes = 0
 	}
 	l.bytes.Add(int64(bytes - l.mu.replicas[r]))
@@ -168,11 +149,8 @@ func (l *locks) countParts(r *replica) {
 
 // close ends the waits at a replica that is disposed of. Its table stays for reads that are under way.
 func (l *locks) close(r *replica) {
-	q := &locksOf(r).queue // apply may still be at work, and publish a first table
-	q.closed.Store(true)
+	r.isolation.Close()
 	l.countParts(r)
-	q.resolves.flush()
-	q.advance()
 }
 
 // ShardParts holds a local replica's records of cross-shard batches.
@@ -190,7 +168,7 @@ func (l *locks) Parts() []ShardParts {
 	defer l.mu.Unlock()
 	out := make([]ShardParts, 0, len(l.mu.replicas))
 	for r := range l.mu.replicas {
-		out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: r.locks.Load().parts()})
+		out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: r.isolation.Parts()})
 	}
 	slices.SortFunc(out, func(a, b ShardParts) int { return cmp.Compare(a.Shard, b.Shard) })
 	return out
@@ -199,8 +177,8 @@ func (l *locks) Parts() []ShardParts {
 // Contended returns the replicas that have locks or a queue for them, by shard. It looks at all replicas, and wakes none.
 func (s *Store) Contended() (out []ShardParts) {
 	for _, r := range s.replicas.all() {
-		if rl := r.locks.Load(); rl != nil && (len(rl.parts().Locked()) > 0 || rl.queue.length.Load() > 0) {
-			out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: rl.parts()})
+		if parts := r.isolation.Parts(); len(parts.Locked()) > 0 || len(r.lockWaiters()) > 0 {
+			out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: parts})
 		}
 	}
 	return out
@@ -217,12 +195,12 @@ func (s *Store) AwaitLocks(op *wire.Op, req ReadRequest) {
 		req.Waiter.Complete(req.Req, s.absentFor(op))
 		return
 	}
-	req.Version = op.Version
-	if op.Past == wire.PastProbe {
-		locksOf(r).queue.addRead(wire.OpGet, op.Footprint(), op.Began, req)
-		return
-	}
-	locksOf(r).queue.addRead(op.Code, op.Footprint(), 0, req)
+	r.isolation.Await(op, req.waiting(op.Version))
+}
+
+// waiting returns a read as it waits for locks at an epoch.
+func (req *ReadRequest) waiting(epoch uint64) isolation.Request {
+	return isolation.Request{Epoch: epoch, ID: req.Req, Deadline: req.Deadline, Waiter: req.Waiter}
 }
 
 // Coordinates reports whether this store is the one to coordinate a Transact: it leads the shard of its key. If not, it
@@ -250,8 +228,15 @@ type LockWaiter struct {
 
 // LockWaiters returns the queue for the locks of a shard, the first one first.
 func (s *Store) LockWaiters(shard base.ShardID) []LockWaiter {
-	if r := s.replicas.serving(shard); r != nil && r.locks.Load() != nil {
-		return r.locks.Load().queue.list(s.clock.Boot())
+	if r := s.replicas.serving(shard); r != nil {
+		return r.lockWaiters()
 	}
 	return nil
+}
+
+func (r *replica) lockWaiters() (out []LockWaiter) {
+	r.isolation.Waiters(func(op wire.OpCode, keys wire.Footprint, since time.Duration, granted bool) {
+		out = append(out, LockWaiter{Op: op, Keys: keys, For: r.store.clock.Boot() - since, Granted: granted})
+	})
+	return out
 }

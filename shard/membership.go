@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/shard/internal/isolation"
 )
 
 // Changes of members. Ask: the request goes to the leader's worker. Check: the worker checks it against the applied
@@ -468,7 +469,12 @@ func (run *applyRun) applyConf(b *engine.Batch, e *raftpb.Entry) error {
 // proposeConf returns an error.
 func (w *worker) proposeConf(r *replica, c *confContext, done func(*base.Descriptor, error)) error {
 	c.id = w.store.proposals.Add(1)
-	if err := r.worker.rn.ProposeConfChange(c.change()); err != nil {
+	var entry isolation.Entry
+	err := r.logFloor(&entry)
+	if entry.End(); err == nil {
+		err = r.worker.rn.ProposeConfChange(c.change())
+	}
+	if err != nil {
 		return &ChangeError{Shard: r.shard, Reason: "Raft rejected the proposal: " + err.Error(), Retry: true}
 	}
 	r.worker.track(&tracked{id: c.id, conf: true, decided: true, done: func(d *base.Descriptor, _ uint64, err error) { done(d, err) }})

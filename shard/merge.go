@@ -147,7 +147,7 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 		return boundaryOutcome{}, fmt.Errorf("%s: %w", name, err)
 	}
 	return boundaryOutcome{
-		applied: &next, desc: wide, parts: l.machine.Parts().Merge(r.locks.Load().parts()),
+		applied: &next, desc: wide, parts: l.machine.Parts().Merge(r.isolation.Parts()),
 		publish: func(ownLocked func()) { s.lifecycle.publishMerged(r, l, ownLocked) },
 		after: func() {
 			s.metrics.merges.WithLabelValues("committed").Inc()

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/internal/isolation"
 )
 
 // Writes. Write checks them against the published descriptor and leader, and queues them in the inbox. The worker makes
@@ -29,16 +30,17 @@ type proposal struct {
 	bytes       int64
 	at          time.Duration // proposed
 	reqs        []WriteRequest
-	open        int      // reqs without an answer
-	trace       *Trace   // of one of reqs that is followed
-	foreground  bool     // one of reqs is a foreground write
-	lowBytes    int64    // of those with low priority
-	link        *logLink // behind the entry, or nil
+	open        int    // reqs without an answer
+	trace       *Trace // of one of reqs that is followed
+	foreground  bool   // one of reqs is a foreground write
+	lowBytes    int64  // of those with low priority
+	entry       isolation.Entry
 }
 
 var proposalPool = sync.Pool{New: func() any { return new(proposal) }}
 
 func (p *proposal) free() {
+	p.entry.End()
 	clear(p.reqs)
 	*p = proposal{reqs: p.reqs[:0]}
 	proposalPool.Put(p)
@@ -119,6 +121,9 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	if err := op.Validate(); err != nil {
 		return answerText(wire.Invalid, err.Error()), false
 	}
+	if _, intent := req.Waiter.(*Intent); !intent && (op.HasFixedVersion() || op.Code == wire.OpRaise) {
+		return answerText(wire.Invalid, fmt.Sprintf("%s: only the shard's leader may choose a version", op.Code)), false
+	}
 	if a, ok := s.refuseTooNew(&op); !ok {
 		return a, false
 	}
@@ -137,10 +142,7 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 			return a, ok
 		}
 	}
-	if r.locks.Load() != nil || !op.Code.IsPlainWrite() {
-		return locksOf(r).queue.addWrite(&op, req, now)
-	}
-	return r.enqueue(req, &op, now)
+	return r.queueWrite(&op, req, now)
 }
 
 // refuseTooNew rejects a write that would stop the replicas on older nodes. Routers match the end of its message. ok
@@ -316,7 +318,7 @@ func (w *worker) propose(r *replica) {
 				r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.TimedOut})
 			case req.state.sheddable && req.Deadline-w.now < min(fastest, shortDeadline):
 				r.complete(req.Waiter, req.Req, r.tooLate(req.Deadline-w.now, fastest))
-			case !w.admitsIntent(r, req, data[wire.EntryHeaderSize:], st.Term, wall):
+			case !w.admitsIntent(r, req, data[wire.EntryHeaderSize:], st.Term):
 				r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.Sealed})
 			default:
 				if p.foreground = p.foreground || req.state.class == foreground; req.state.class == lowPriority {
@@ -339,11 +341,11 @@ func (w *worker) propose(r *replica) {
 			continue
 		}
 		p.id, p.open, p.at = s.proposals.Add(1), len(p.reqs), w.now
+		data = r.startEntry(p, data, wall)
 		h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(p.reqs)), Proposal: p.id, Stamp: wall}
 		h.Hint = s.admissions.hint(r, p, w.now)
 		h.Append(data[:0])
 		p.bytes = int64(len(data))
-		p.link = r.linkEntry(data[wire.EntryHeaderSize:], st.Term)
 		r.in.uncommitted.Add(p.bytes)
 		s.used.uncommitted.Add(p.bytes)
 		ents = append(ents, raftpb.Entry{Data: data})
@@ -728,11 +730,18 @@ func (r *replica) reject(command string, retry bool, format string, args ...any)
 func (r *replica) proposeBoundary(kind wire.EntryKind, command string, body func([]byte) []byte, done boundaryDone) {
 	id := r.store.proposals.Add(1)
 	h := wire.EntryHeader{Kind: kind, Proposal: id}
-	if err := r.worker.rn.Propose(body(h.Append(nil))); err != nil {
+	entry := &isolation.Entry{Boundary: true}
+	err := r.logFloor(entry)
+	if err == nil {
+		err = r.worker.rn.Propose(body(h.Append(nil)))
+	}
+	if err != nil {
+		entry.End()
 		done(nil, 0, r.reject(command, true, "Raft rejected the proposal: %s", err))
 		return
 	}
 	r.worker.track(&tracked{id: id, decided: true, done: func(d *base.Descriptor, index uint64, err error) {
+		entry.End()
 		done(d, index, boundaryError(r.shard, command, err))
 	}})
 }

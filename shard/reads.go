@@ -2,21 +2,15 @@ package shard
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
-	"errors"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
 
 	"go.etcd.io/etcd/raft/v3"
 
-	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/apply"
-	"github.com/shardd/shardd/shard/loadstats"
 )
 
 // Linearizable reads. ReadIndex checks a read first. At a leader whose lease holds, the present commit index is the
@@ -60,6 +54,10 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 	now := s.clock.Boot()
 	for i := range reqs {
 		req := &reqs[i]
+		if req.Settled {
+			req.Waiter.Complete(req.Req, wire.Answer{Req: req.Req})
+			continue
+		}
 		r := s.replicas.serving(req.Shard)
 		if r == nil {
 			a := s.absent(req.Key, req.End)
@@ -67,15 +65,11 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 			req.Waiter.Complete(req.Req, a)
 			continue
 		}
-		if req.Settled {
-			r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.OK})
-			continue
-		}
 		if (req.Follower || req.MaxAge > 0) && s.asks.read(r, req, now) {
 			continue
 		}
-		fromFollower := req.IndexOnly && req.Key != nil
-		if fromFollower && r.postponeIndex(req, now) {
+		if fromFollower := req.IndexOnly && req.Key != nil; fromFollower && r.isolation.HasIntents() {
+			r.postponeIndex(*req, now)
 			continue
 		}
 		a, queued, ok := r.admitRead(req, now)
@@ -390,197 +384,6 @@ func (r *replica) sweepWaiting(now time.Duration) bool {
 	return len(r.wait.reads) > 0
 }
 
-// maxScanBytes is the most that a client may ask for in one page, keys and values.
-const maxScanBytes = 4 << 20
-
-// Read appends the whole encoded answer of a Get or Scan to buf. It reads what is applied here. For a linearizable
-// read, ReadIndex must have completed with OK before. The order of the steps matters (V6): the view is opened, then the
-// published descriptor and the freeze are checked, and then the view is read. So a range that was given away before the
-// view was opened is refused. After an answer with wire.FlagLocked, AwaitLocks or AwaitExpiry says when to read again.
-func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, PageEnd{}) }
-
-func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
-	r := s.replicas.serving(op.Shard)
-	if r == nil {
-		return appendAnswer(buf, op, 0, s.absentFor(op))
-	}
-	if why, bad := r.faultReason(); bad {
-		return appendAnswer(buf, op, 0, answerText(wire.Failed, why))
-	}
-	if err := op.Validate(); err != nil {
-		return appendAnswer(buf, op, 0, answerText(wire.Invalid, err.Error()))
-	}
-	at, t := len(buf), timed{}
-	switch {
-	case op.Past == wire.PastRead:
-		t = r.beginRead()
-		buf = s.readPast(r, op, buf)
-	case !op.Past.IsPresent():
-		return s.readPast(r, op, buf)
-	case op.Code == wire.OpGet:
-		t = r.beginRead()
-		buf = s.get(r, op, buf)
-	case op.Code == wire.OpScan:
-		t = r.beginRead()
-		buf = s.scan(r, op, buf, end)
-	default:
-		return appendAnswer(buf, op, 0, answerText(wire.Invalid, fmt.Sprintf("%s is not a read", op.Code)))
-	}
-	if op.Past == wire.Recheck && wire.IsLocked(buf[at:]) {
-		buf = appendAnswer(buf[:at], op, op.Version, wire.Answer{Code: wire.ConditionFailed})
-	}
-	r.endRead(t, op, buf[at:])
-	return buf
-}
-
-// ReadNow is ReadIndex and Read in one, for a Get at a leader whose lease holds and that has applied everything that it
-// knows to be committed. It needs no message, no sync and no other goroutine. If these conditions do not hold, it
-// returns buf unchanged and false, and the caller has to use ReadIndex. op must be valid, and now a clock value from
-// before this call. It is safe for concurrent use.
-//
-// The order of the steps matters (V5, V6): the commit index is compared with the applied one, the view is opened,
-// descriptor and freeze are checked, and the lease is checked again by a clock that is read after all of this. That
-// last check notices a pause at any point before.
-func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) {
-	if op.Code != wire.OpGet || !op.Past.IsPresent() || s.live == nil {
-		return buf, false
-	}
-	r := s.replicas.serving(op.Shard)
-	if r == nil {
-		return buf, false
-	}
-	l := r.leaseAt(now)
-	if l == nil || r.applied.Load() < max(r.commit.Load(), l.first) || r.faulted.Load() != nil {
-		return buf, false
-	}
-	at := len(buf)
-	t := r.beginRead()
-	out := s.get(r, op, buf)
-	if !r.stillHolds(l.term) || wire.IsLocked(out[at:]) {
-		return out[:at], false
-	}
-	if op.MaxAge > 0 {
-		r.followerReads.noteLeased(r, r.applied.Load(), time.Duration(op.MaxAge)*time.Millisecond, now)
-	}
-	r.endRead(t, op, out[at:])
-	s.leaseReads.Add(1)
-	return out, true
-}
-
-// beginRead counts a read, and times it if it is sampled.
-func (r *replica) beginRead() timed {
-	r.store.changes.mark(r)
-	if !loadstats.Picked(r.load.reads.Add(1)) {
-		return timed{}
-	}
-	return timed{start: r.store.clock.Boot()}
-}
-
-// endRead counts a read. answer is the whole encoded answer.
-func (r *replica) endRead(t timed, op *wire.Op, answer []byte) {
-	l := &r.load
-	l.readBytes.Add(uint64(len(answer)))
-	if t.start == 0 {
-		return
-	}
-	now := r.store.clock.Boot()
-	l.nanos.Add(uint64(now-t.start) * loadstats.SampleEvery)
-	if now-time.Duration(l.folded.Load()) >= foldAfter {
-		r.store.foldLoad(r, now)
-	}
-	if sm := l.sampler.Load(); sm != nil {
-		sm.Read(op, answer, now)
-	}
-}
-
-func appendAnswer(buf []byte, op *wire.Op, version uint64, a wire.Answer) []byte {
-	a.Req, a.Version = op.Req, version
-	return a.Append(buf)
-}
-
-// beforeView is the lock state that a read records before it opens its view of the engine (T7).
-type beforeView struct {
-	version uint64       // of the descriptor whose range the locks cover
-	locks   *lockTable   // nil: the replica has never had any
-	intents *intentTable // nil if locks is
-	stamp   uint64       // with FlagStamps
-	lag     wire.Lag     // with FlagStamps
-}
-
-func (r *replica) beforeView(op *wire.Op) (v beforeView) {
-	v.version = r.desc.Load().Epoch.Version
-	if op.Flags&wire.FlagStamps != 0 {
-		v.stamp = r.appliedState().Stamp
-		v.lag = r.lag(v.stamp)
-	}
-	l := r.locks.Load()
-	v.intents = l.openIntents()
-	v.locks = l.published()
-	return v
-}
-
-// appendStamps ends the payload of a read with its stamps, if it has asked for them. code is the result of the read.
-func (v *beforeView) appendStamps(r *replica, op *wire.Op, code wire.Code, buf []byte) []byte {
-	if op.Flags&wire.FlagStamps == 0 {
-		return buf
-	}
-	stamps := wire.Stamps{Before: v.stamp, Removed: r.removed.Load()}
-	if op.Code == wire.OpScan || code == wire.NotFound { // the version of a row shows by itself whether the row was removed
-		stamps.Removed = r.removedWithin(op.Footprint().Reads[0])
-	}
-	return stamps.Append(buf)
-}
-
-// get reads one key. The look-up is its own view, so the descriptor is checked after it.
-func (s *Store) get(r *replica, op *wire.Op, buf []byte) []byte {
-	at := len(buf)
-	a := wire.Answer{Req: op.Req}
-	buf = a.AppendHeader(buf, 0)
-	before := r.beforeView(op)
-	h, out, ok, err := s.engine.Get(op.Key, buf)
-	d := r.desc.Load()
-	a.Version, a.Lag = d.Epoch.Version, before.lag
-	switch {
-	case r.dataGoing.Load(): // checked after the look-up, which may have found the data gone or replaced
-		return appendAnswer(buf[:at], op, a.Version, r.notLeader())
-	case r.frozen.Load() != nil: // checked after the look-up, since L may have owned the range by then
-		return appendAnswer(buf[:at], op, a.Version, s.merges.frozenAnswer())
-	case err != nil:
-		s.faults.damaged(r, err)
-		return appendAnswer(buf[:at], op, a.Version, answerText(wire.Failed, "read: "+err.Error()))
-	case !r.serves(op, before.version):
-		return appendAnswer(buf[:at], op, a.Version, r.mismatchOf(op))
-	case before.intents.writes(op.Key):
-		return appendAnswer(buf[:at], op, a.Version, apply.Locked(nil))
-	case !ok:
-		a.Code = wire.NotFound
-	}
-	if t := before.locks; t != nil && t.parts != nil {
-		if holder := t.writer(wire.SpanOf(op.Key), t); holder != nil {
-			value, version, committed := r.locks.Load().resolves.committedRow(holder, op.Key) // T10
-			if !committed {
-				return appendAnswer(buf[:at], op, a.Version, apply.Locked(holder))
-			}
-			a.Code, h, out = wire.OK, engine.ValueHeader{Version: version}, append(buf, value...)
-		}
-	}
-	if op.Flags&wire.FlagStamps != 0 && before.locks != nil && r.locks.Load().queue.hasWriter(op.Key) {
-		a.Flags = wire.FlagContended
-	}
-	if due := (dueRows{clock: s.clock}); h.Expiry != 0 && due.add(op, op.Key, h.Expiry) {
-		return appendAnswer(buf[:at], op, a.Version, due.answer())
-	}
-	if op.Past == wire.Recheck {
-		out = out[:len(buf)]
-	}
-	if op.Flags&wire.FlagExpiry != 0 {
-		out = binary.BigEndian.AppendUint64(out, h.Expiry)
-	}
-	a.Arg, out = h.Version, before.appendStamps(r, op, a.Code, out)
-	a.AppendHeader(out[:at], len(out)-at-wire.AnswerHeaderSize) // written over the header that reserved the space
-	return out
-}
-
 // onlyVoter reports whether no other replica of the shard votes.
 func onlyVoter(d *base.Descriptor, id base.ReplicaID) bool {
 	for _, rep := range d.Replicas {
@@ -591,99 +394,6 @@ func onlyVoter(d *base.Descriptor, id base.ReplicaID) bool {
 	return true
 }
 
-func (s *Store) scan(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
-	at := len(buf)
-	reverse := op.Flags&wire.FlagReverse != 0
-	before := r.beforeView(op)
-	it, err := s.engine.NewPage(op.Key, op.Value, reverse, s.cfg.ScanWork)
-	if err != nil {
-		return appendAnswer(buf[:at], op, 0, answerText(wire.Failed, "open view: "+err.Error()))
-	}
-	d, locks := r.desc.Load(), r.locks.Load().published().newest()
-	if r.dataGoing.Load() {
-		_ = it.Close()
-		return appendAnswer(buf[:at], op, d.Epoch.Version, r.notLeader())
-	}
-	if r.frozen.Load() != nil {
-		_ = it.Close()
-		return appendAnswer(buf[:at], op, d.Epoch.Version, s.merges.frozenAnswer())
-	}
-	if !r.serves(op, before.version) {
-		_ = it.Close()
-		return appendAnswer(buf[:at], op, d.Epoch.Version, r.mismatchOf(op))
-	}
-	rows, size := wire.SplitScanArg(op.Arg)
-	a := wire.Answer{Req: op.Req, Version: d.Epoch.Version, Lag: before.lag}
-	buf = a.AppendHeader(buf, 0)
-	page := pageBounds{
-		rows: s.pageRows(rows), size: s.pageBytes(size), keysOnly: op.Flags&wire.FlagKeysOnly != 0,
-		work: s.cfg.ScanWork, end: end, due: dueRows{clock: s.clock},
-	}
-	buf, more, next, err := page.rowsOf(op, it, buf)
-	if err == nil && page.due.steps != nil {
-		_ = it.Close()
-		return appendAnswer(buf[:at], op, d.Epoch.Version, page.due.answer())
-	}
-	if err == nil && locks != nil {
-		var holder *apply.Part
-		span := pageSpan(op, buf[at+wire.AnswerHeaderSize:], more, next)
-		if before.locks != nil {
-			holder = before.locks.writer(span, locks)
-		}
-		intended := before.intents.writesSince(span)
-		if intended && op.Past != wire.Recheck {
-			r.barIntents(barForReaders)
-		}
-		if holder != nil || before.locks == nil || intended {
-			_ = it.Close()
-			return appendAnswer(buf[:at], op, d.Epoch.Version, apply.Locked(holder))
-		}
-	}
-	buf = before.appendStamps(r, op, a.Code, append(buf, next...))
-	if cerr := it.Close(); err == nil {
-		err = cerr
-	}
-	if errors.Is(err, errGivenUp) {
-		return appendAnswer(buf[:at], op, d.Epoch.Version, answerText(wire.TimedOut, "scan: "+err.Error()))
-	}
-	if err != nil {
-		s.faults.damaged(r, err)
-		return appendAnswer(buf[:at], op, d.Epoch.Version, answerText(wire.Failed, "scan: "+err.Error()))
-	}
-	if more {
-		a.Flags = wire.FlagMore
-	}
-	if len(next) > 0 {
-		a.Flags, a.Arg = a.Flags|wire.FlagNext, uint64(len(next))
-	}
-	a.AppendHeader(buf[:at], len(buf)-at-wire.AnswerHeaderSize)
-	return buf
-}
-
-// pageSpan returns the keys that a page speaks of.
-func pageSpan(op *wire.Op, rows []byte, more bool, next []byte) wire.Span {
-	if !more {
-		return wire.Span{Start: op.Key, End: op.Value}
-	}
-	last := wire.Row{Key: next}
-	for len(next) == 0 && len(rows) > 0 {
-		rows, _ = wire.DecodeRow(rows, &last) // encoded here
-	}
-	if op.Flags&wire.FlagReverse != 0 {
-		return wire.Span{Start: last.Key, End: op.Value}
-	}
-	return wire.Span{Start: op.Key, End: wire.SpanOf(last.Key).End}
-}
-
-// errGivenUp ends a page that nobody waits for any more.
-var errGivenUp = errors.New("the caller cancelled the read")
-
-func (s *Store) pageRows(asked uint32) int { return cmp.Or(int(asked), s.cfg.ScanRows) }
-
-func (s *Store) pageBytes(asked uint32) int {
-	return cmp.Or(int(min(asked, maxScanBytes)), s.cfg.ScanBytes)
-}
-
 // Descriptor returns the published descriptor of a shard that has an initialised replica here.
 func (s *Store) Descriptor(shard base.ShardID) (*base.Descriptor, bool) {
 	r := s.replicas.serving(shard)
@@ -691,66 +401,4 @@ func (s *Store) Descriptor(shard base.ShardID) (*base.Descriptor, bool) {
 		return nil, false
 	}
 	return r.desc.Load(), true
-}
-
-// PageEnd says how a page of a scan may end when the scan reaches its work limit.
-type PageEnd struct {
-	// Early allows a page without a row, with the key at which to go on. The client must understand that.
-	Early bool
-	// GoOn is called if Early is false and the page has no row yet: it reports whether to go on. nil means yes.
-	GoOn func() bool
-}
-
-// ReadPage is Read with control over how a page of a Scan ends.
-func (s *Store) ReadPage(op *wire.Op, buf []byte, end PageEnd) []byte { return s.read(op, buf, end) }
-
-// rowsOf encodes one page. more reports whether a limit has ended it. If that was the limit of its work and end.Early
-// allows it, next is the key at which to go on.
-func (p *pageBounds) rowsOf(op *wire.Op, it *engine.Iter, buf []byte) (out []byte, more bool, next []byte, err error) {
-	for used := 0; ; {
-		for ; it.Valid(); it.Next() {
-			if p.rows == 0 || len(p.due.steps) >= expireBytes {
-				return buf, true, nil, nil
-			}
-			h := it.Header()
-			if h.Expiry != 0 && p.due.add(op, it.Key(), h.Expiry) {
-				continue
-			}
-			row := wire.Row{Key: it.Key(), Version: h.Version}
-			if op.Flags&wire.FlagExpiry != 0 {
-				row.Expiry = h.Expiry
-			}
-			if !p.keysOnly {
-				row.Value = it.Value()
-			}
-			n := row.Size() // with its header, or a page of many short keys would outgrow an answer
-			if used > 0 && used+n > p.size {
-				return buf, true, nil, nil
-			}
-			buf = row.Append(buf)
-			used += n
-			p.rows--
-		}
-		at, cut := it.Cut()
-		switch {
-		case !cut:
-			return buf, false, nil, it.Err()
-		case p.end.Early:
-			return buf, true, at, nil
-		case used > 0, p.due.steps != nil:
-			return buf, true, nil, nil
-		case p.end.GoOn != nil && !p.end.GoOn():
-			return buf, false, nil, errGivenUp
-		}
-		it.Resume(p.work)
-	}
-}
-
-// pageBounds bound one page.
-type pageBounds struct {
-	rows, size int
-	keysOnly   bool
-	work       engine.Work
-	end        PageEnd
-	due        dueRows // if it has any, the page is void
 }

@@ -276,7 +276,7 @@ func (l *lifecycle) commitRenewal(in *renewal, applied engine.AppliedState, term
 	}
 	b := l.store.engine.NewBatch()
 	b.SetMark(r.shard, engine.ReplicaMark{ReplicaID: r.id, NextReplicaID: d.NextReplicaID})
-	if parts := r.locks.Load().parts(); cut {
+	if parts := r.isolation.Parts(); cut {
 		applied.Atomic.Parts = parts.Within(d).Write(b, r.shard, parts)
 	}
 	b.SetDescriptor(d)

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
+	"github.com/shardd/shardd/shard/internal/isolation"
 	"github.com/shardd/shardd/shard/overlap"
 )
 
@@ -55,12 +56,8 @@ type replica struct {
 	merged     atomic.Pointer[wire.Answer]   // answer to waiting requests once the shard is merged away; set once
 	grant      atomic.Pointer[leaseGrant]    // to the leader that it follows; nil: none; written by its worker
 	lease      atomic.Pointer[lease]         // of this leader; nil: none
-	locks      atomic.Pointer[replicaLocks]  // nil: it has met no part and no claim
 	removed    atomic.Uint64                 // no row was removed at a higher stamp; stored before the removal shows
-	announced  atomic.Uint64                 // no change has a higher version; stored before feeds sees the change
-	removals   atomic.Pointer[removalLog]    // which keys were removed; nil unless transactions have recently asked
 	skips      atomic.Pointer[apply.Skips]   // stamps that the shard never had; stored before a higher one shows
-	floor      atomic.Uint64                 // see raiseFloor
 	silent     atomic.Int64                  // ticks since the last word from a leader, or since this one led
 	newer      atomic.Bool                   // messages for a newer replica of the shard have come to this store
 	quiesced   atomic.Bool                   // it is neither ticked nor looked at
@@ -74,6 +71,7 @@ type replica struct {
 	size shardSize
 	load load
 
+	isolation     isolation.Shard
 	in            inbox
 	wait          waiting
 	followerReads followerReads
@@ -344,7 +342,7 @@ func (r *replica) learnPeer(id base.ReplicaID, s base.StoreID) {
 func (r *replica) newMachine(d *base.Descriptor, st engine.AppliedState) *apply.Machine {
 	m := apply.New(r.store.engine, d, st)
 	m.Sessions = r.store.locks.sessions
-	m.SetParts(r.locks.Load().parts())
+	m.SetParts(r.isolation.Parts())
 	m.Mismatch = func(op *wire.Op) []byte { return r.mismatchOf(op).Payload }
 	return m
 }

@@ -1,6 +1,9 @@
 package shard
 
-import "github.com/shardd/shardd/internal/wire"
+import (
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/internal/isolation"
+)
 
 // SeekFunc returns a row, whose value is valid until its next call. The version of an absent row is 0. ok is false if only Store.Read
 // can tell.
@@ -10,10 +13,14 @@ type SeekFunc = func(key []byte) (row wire.Row, ok bool)
 // for each. SeekRows does not call use if the replica cannot serve the scan, or if a row of the range is locked.
 func (s *Store) SeekRows(scan *wire.Op, use func(SeekFunc)) {
 	r := s.replicas.serving(scan.Shard)
-	if r == nil || r.faulted.Load() != nil || scan.Code != wire.OpScan || scan.Validate() != nil {
+	if r == nil || r.faulted.Load() != nil || scan.Code != wire.OpScan || scan.Past != wire.Present || scan.Validate() != nil {
 		return
 	}
-	before := r.beforeView(scan)
+	var gate isolation.Gate
+	epoch := r.desc.Load().Epoch.Version
+	if _, ok := r.isolation.Enter(&gate, scan); !ok {
+		return
+	}
 	view, err := s.engine.NewSeeker(scan.Key, scan.Value)
 	if err != nil {
 		return
@@ -23,12 +30,11 @@ func (s *Store) SeekRows(scan *wire.Op, use func(SeekFunc)) {
 			s.faults.damaged(r, err)
 		}
 	}()
-	// As in a scan, these checks follow the opening of the view.
-	if r.dataGoing.Load() || r.frozen.Load() != nil || !r.serves(scan, before.version) {
+	gate.Opened()
+	if _, ok := r.checkView(scan, epoch, nil); !ok {
 		return
 	}
-	locks, span := r.locks.Load().published().newest(), wire.Span{Start: scan.Key, End: scan.Value}
-	if locks != before.locks || (locks != nil && locks.writer(span, locks) != nil) || before.intents.writesSince(span) {
+	if _, ok := gate.Check(scan.Span(), 0); !ok {
 		return
 	}
 	var answer []byte
@@ -36,7 +42,7 @@ func (s *Store) SeekRows(scan *wire.Op, use func(SeekFunc)) {
 		t := r.beginRead()
 		h, value, _, err := view.Get(key)
 		get := wire.Op{Code: wire.OpGet, Key: key} // the load counts as that of a get
-		answer = appendAnswer(answer[:0], &get, before.version, wire.Answer{Payload: value})
+		answer = appendAnswer(answer[:0], &get, epoch, wire.Answer{Payload: value})
 		r.endRead(t, &get, answer)
 		return wire.Row{Key: key, Value: value, Version: h.Version}, err == nil && h.Expiry == 0
 	})

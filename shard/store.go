@@ -119,12 +119,12 @@ func (s *Store) initParts() {
 	cfg := &s.cfg
 	s.feeds.histories = changelog.New(cfg.WatchHistoryBytes, historyLinger)
 	s.feeds.recent = changelog.NewRecent(cfg.RecentChangesBytes, s.engine.Pin)
-	s.feeds.undo = changelog.NewUndo(cfg.RecentChangesBytes, cfg.ViewDiskBytes, s.engine)
+	s.feeds.recent.LimitDisk(s.engine, cfg.ViewDiskBytes)
 	promutil.With(cfg.Registerer).GaugeFunc("shardd_shard_old_row_bytes",
-		"Memory used by replaced rows that read-only transactions may still need. The limit is a quarter of watch-history.",
-		func() float64 { return float64(s.feeds.undo.Bytes()) })
+		"Memory of the recent changes that are kept only for long transactions. It is part of shardd_watch_recent_bytes.",
+		func() float64 { return float64(s.feeds.recent.HeldBytes()) })
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
-	s.locks.init(cfg.Limits.StoreApply/8, cfg.Registerer)
+	s.locks.init(s)
 	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, gate: cfg.Gate, upkeep: cfg.Upkeep, describe: s.engine.DescribeSpace}
 	s.suspects = suspects{replicas: &s.replicas, tick: cfg.Tick, electionTick: cfg.ElectionTick}
 	s.sweeper = sweeper{engine: s.engine, replicas: &s.replicas, write: s.Write, admissions: &s.admissions, clock: s.clock, log: s.log}
@@ -280,7 +280,6 @@ func (s *Store) stop() {
 		r.applyQueue.close(r, "store is stopping")
 	}
 	s.feeds.recent.Close()
-	s.feeds.undo.Close()
 	s.log.Info("store stopped", "store", s.cfg.Store, "replicas", len(all))
 }
 

@@ -607,6 +607,9 @@ func (w *worker) ready(r *replica) bool {
 	if rw.leads && len(rd.CommittedEntries) > 0 && !plain(rd.CommittedEntries) {
 		w.wake(r) // others wait for such entries, so a lost commit notice must be repeated soon
 	}
+	for i := range rd.Entries {
+		w.store.locks.shared.NoteEntry(rd.Entries[i].Data)
+	}
 	writes := w.bind(r, rd.Entries)
 	if len(rw.tracked) > 0 {
 		rw.bindTracked(r.shard, rd.Entries, &rw.leading)

@@ -35,6 +35,8 @@ var layers = map[string]int{
 	"shard/changelog": 2,
 	"shard/liveness":  2,
 	"shard/loadstats": 2,
+
+	"shard/internal/isolation": 2,
 	"snapshotter":     2,
 
 	"shard":              3,

@@ -179,18 +179,12 @@ func (r *localRead) respond(buf []byte) {
 		out = wire.Answer{Code: wire.Failed, Payload: []byte(err.Error())}
 	}
 	transport.PutBuffer(buf)
-	switch {
-	case out.Flags&wire.FlagDue != 0:
-		r.op.Began = out.Arg
-		r.l.store.AwaitExpiry(&r.op, &out, readRequest(&r.op, 0, r.deadline, r))
-	case out.Flags&wire.FlagLocked != 0:
-		if r.op.Past == wire.PastProbe {
-			r.op.Began = out.Arg
-		}
-		r.l.store.AwaitLocks(&r.op, readRequest(&r.op, 0, r.deadline, r))
-	default:
+	if out.Flags&wire.FlagLocked == 0 {
 		r.done(out, nil)
+		return
 	}
+	r.op.NoteWait(&out)
+	await(r.l.store, &r.op, &out, readRequest(&r.op, 0, r.deadline, r))
 }
 
 // readQueue runs confirmed reads. A new goroutine for each read would spend more time on growing its stack than on reading a cached
@@ -251,6 +245,13 @@ func (a *IndexAsker) AskIndex(
 		Code: wire.OpReadIndex, Shard: shard, Key: start, Timeout: uint32(max(1, timeout/time.Millisecond)),
 		Arg: uint64(to), Value: a.Cluster[:],
 	}
+	a.Mux.Send(context.Background(), to, &op, done)
+}
+
+// AskTimestamp implements shard.TimestampAsker.
+func (a *IndexAsker) AskTimestamp(to base.StoreID, timeout time.Duration, done func(wire.Answer, error)) {
+	op := wire.TimestampOp(0)
+	op.Timeout = uint32(max(1, timeout/time.Millisecond))
 	a.Mux.Send(context.Background(), to, &op, done)
 }
 

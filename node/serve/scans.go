@@ -36,7 +36,7 @@ func withScanOwner(ctx context.Context) context.Context {
 // isClientGet reports whether long scans yield to an operation. Nodes also send gets, but only for the rows of the cluster and of
 // keyspaces. Those do not count, or a list of a keyspace would yield to its own gets.
 func isClientGet(op *wire.Op) bool {
-	return op.Code == wire.OpGet && len(op.Key) > 1 && op.Key[0] == base.SpaceUser && !op.MeetsKeyspaceRoot()
+	return op.Code == wire.OpGet && op.Past != wire.Timestamp && len(op.Key) > 1 && op.Key[0] == base.SpaceUser && !op.MeetsKeyspaceRoot()
 }
 
 // pageOf describes the next page of a scan to the queue.

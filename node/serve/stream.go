@@ -335,8 +335,8 @@ func (st *opStream) fullLocked(p *parsed) bool {
 func readRequest(op *wire.Op, req uint64, deadline time.Duration, w shard.Waiter) shard.ReadRequest {
 	return shard.ReadRequest{
 		Shard: op.Shard, Version: op.Version, Key: op.Key, End: scanEnd(op), Req: req, Deadline: deadline, Waiter: w,
-		Follower: op.Flags&wire.FlagFollower != 0, MaxAge: time.Duration(op.MaxAge) * time.Millisecond,
-		IndexOnly: op.Code == wire.OpReadIndex, Settled: op.Past == wire.PastRead || op.Past == wire.PastRenew,
+		Follower: op.Flags&wire.FlagFollower != 0 || op.Past == wire.PastRead, MaxAge: time.Duration(op.MaxAge) * time.Millisecond,
+		IndexOnly: op.Code == wire.OpReadIndex, Settled: op.Past == wire.Timestamp || op.Past == wire.PastRenew,
 	}
 }
 
@@ -564,18 +564,20 @@ func (st *opStream) encodeSlot(f *finished) {
 func (st *opStream) awaitLocks(id uint64, answer []byte) {
 	var a wire.Answer
 	_, _ = wire.DecodeAnswer(answer, &a) // encoded here
-	due := a.Flags&wire.FlagDue != 0
 	st.mu.Lock()
 	st.mu.slots[id].again = true
-	if due || st.mu.slots[id].op.Past == wire.PastProbe {
-		st.mu.slots[id].op.Began = a.Arg
-	}
+	st.mu.slots[id].op.NoteWait(&a)
 	op, until := st.mu.slots[id].op, st.mu.slots[id].until
 	st.mu.Unlock()
-	if due {
-		st.m.Store.AwaitExpiry(&op, &a, readRequest(&op, id, until, st))
+	await(st.m.Store, &op, &a, readRequest(&op, id, until, st))
+}
+
+// await completes a request once a read may run again whose answer has wire.FlagLocked.
+func await(store *shard.Store, op *wire.Op, a *wire.Answer, req shard.ReadRequest) {
+	if a.Flags&wire.FlagDue != 0 {
+		store.AwaitExpiry(op, a, req)
 	} else {
-		st.m.Store.AwaitLocks(&op, readRequest(&op, id, until, st))
+		store.AwaitLocks(op, req)
 	}
 }
 

@@ -1,4 +1,4 @@
-package shard
+package isolation
 
 import (
 	"sync"
@@ -18,16 +18,14 @@ import (
 // Because nobody waits for them, a Resolve that commits and a Forget are delayed until the shard's next write, and share its log
 // entry. They are proposed after resolveDelay at the latest. Watches and some reads do wait for the rows, so a shard does not
 // delay a Resolve while it is watched, or if a read has recently waited.
-//
-// The lock order is lockQueue.mu, resolveQueue.mu, the replica's inbox.
 type resolveQueue struct {
-	r      *replica
+	shard  *Shard
 	length atomic.Int32 // of mu.delayed
 
 	mu struct {
 		sync.Mutex
 		versions   map[wire.TxnID]uint64 // of the batches that are being resolved; 0 aborts
-		delayed    []WriteRequest
+		delayed    []Request
 		timer      *time.Timer
 		hurryUntil time.Duration // no Resolve is delayed before this time
 	}
@@ -54,9 +52,14 @@ func (w *resolving) Complete(req uint64, a wire.Answer) {
 	w.waiter.Complete(req, a)
 }
 
-// add takes a valid Resolve or Forget, and completes it later. parts are the shard's published records.
-func (q *resolveQueue) add(op *wire.Op, req WriteRequest, parts *apply.Parts, now time.Duration) {
-	delay, watched := op.Code == wire.OpForget, q.r.store.feeds.watched(q.r)
+// add takes a valid Resolve or Forget, and completes it later.
+func (q *resolveQueue) add(op *wire.Op, req Request, now time.Duration) {
+	s := q.shard
+	delay, watched, parts := op.Code == wire.OpForget, s.replica.Watched(), s.Parts()
+	if op.Code == wire.OpResolve { // whatever passes its locks from now on must get a higher version
+		s.replica.Store().NoteStamp(op.Arg)
+		s.RaiseFloor(op.Arg)
+	}
 	q.mu.Lock()
 	if op.Code == wire.OpResolve {
 		id := wire.TxnID(op.Value)
@@ -97,15 +100,13 @@ func (q *resolveQueue) flush() {
 	if q.length.Load() == 0 {
 		return
 	}
-	r, now := q.r, q.r.store.clock.Boot()
-	var refused []answered
+	s, now := q.shard, q.shard.replica.Store().Clock.Boot()
+	var refusals []func()
 	q.mu.Lock()
 	for i := range q.mu.delayed {
 		req := &q.mu.delayed[i]
-		var op wire.Op
-		_, _, _ = wire.DecodeOp(req.Raw, &op) // admitted
-		if a, ok := r.enqueue(req, &op, now); !ok {
-			refused = append(refused, answered{req.Waiter, req.Req, a})
+		if a, ok := req.Enqueue(req.Waiter, now); !ok {
+			refusals = append(refusals, func() { s.complete(req.Waiter, req.ID, a) })
 		}
 	}
 	q.mu.delayed = nil
@@ -114,9 +115,9 @@ func (q *resolveQueue) flush() {
 		q.mu.timer.Stop()
 	}
 	q.mu.Unlock()
-	r.store.pool.Enqueue(uint64(r.shard))
-	for _, x := range refused {
-		r.complete(x.waiter, x.req, x.answer)
+	s.replica.Wake()
+	for _, refuse := range refusals {
+		refuse()
 	}
 }
 
@@ -143,10 +144,9 @@ func (q *resolveQueue) commits(id wire.TxnID) bool {
 
 // committedRow returns the row that p stores under a key, if the batch is known to be committed. An abort proves nothing to a
 // reader, because recovery also sends one for a batch that was committed and forgotten long ago.
-func (q *resolveQueue) committedRow(p *apply.Part, key []byte) (value []byte, version uint64, ok bool) {
-	if version, _ = q.outcome(p.ID); version == 0 {
-		return nil, 0, false
+func (q *resolveQueue) committedRow(p *apply.Part, key []byte) (row wire.Row, ok bool) {
+	if row.Version, _ = q.outcome(p.ID); row.Version != 0 {
+		row.Value, ok = p.Stores(key)
 	}
-	value, ok = p.Stores(key)
-	return value, version, ok
+	return row, ok
 }

@@ -1,4 +1,4 @@
-package shard
+package isolation
 
 import (
 	"bytes"
@@ -11,11 +11,11 @@ import (
 	"github.com/shardd/shardd/shard/apply"
 )
 
-// lockQueue holds the requests that wait for locks at a leader. Conflicting requests are served in order of arrival (T6). The queue
+// queue holds the requests that wait for locks at a leader. Conflicting requests are served in order of arrival (T6). The queue
 // is in memory only and decides only the order: apply and reads check the locks themselves.
 //
 //	get      waits for locks, and keeps nobody waiting
-//	probe    is a get that waits only for the locks that were there when it arrived
+//	read at  is a get or scan that waits only for the writes that may get a version up to its own, and keeps nobody waiting
 //	scan     also waits for Prepares that are on their way, and keeps later ones waiting, or it might never find its range free
 //	write    waits for everything but reads, and leaves the queue when it goes to the log
 //	prepare  waits for everything but gets, and stays until its locks are published
@@ -27,12 +27,11 @@ import (
 //
 // An owner renews a claim by sending it again, so a claim may last a long time. A write that only renews TTLs must not wait until
 // its rows expire, so it overtakes claims and waiting requests once any of them has blocked it for a third of the TTL.
-type lockQueue struct {
-	r        *replica
-	resolves *resolveQueue
-	table    *atomic.Pointer[lockTable]
-	length   atomic.Int32 // of mu.list
-	closed   atomic.Bool  // the replica is disposed of
+type queue struct {
+	shard  *Shard
+	locks  *locks
+	length atomic.Int32 // of mu.list
+	closed atomic.Bool  // the replica is disposed of
 
 	// The owner of a claim must see the plain writes that were in flight when the claim arrived, and those that waited in front of
 	// it. A claim therefore goes through the log, unless these writes are known to be applied. Plain writes are numbered for that.
@@ -48,12 +47,12 @@ type lockQueue struct {
 	}
 }
 
-// queued is one request in a lockQueue.
+// queued is one request in a queue.
 type queued struct {
-	q         *lockQueue
+	q         *queue
 	code      wire.OpCode
 	keys      wire.Footprint
-	req       WriteRequest // of a read: without Raw
+	req       Request
 	since     time.Duration
 	try       wire.TxnID    // of a Prepare
 	owner     uint64        // of a claim, or of a Prepare that its coordinator may withdraw
@@ -61,13 +60,15 @@ type queued struct {
 	until     time.Duration // when a granted claim ends
 	passAt    time.Duration // from when on a renewal of TTLs passes claims and all who wait; 0: never
 	follows   uint64        // the number of the last plain write when the request arrived, and later when it went to the inbox
-	upTo      uint64        // of a probe: it passes the participants that were prepared at higher stamps
+	upTo      uint64        // of a read at a version: it passes the participants and intents above that
 	intent    *Intent       // that it stands for, or nil
 	pace      pace
 	listed    bool
 	granted   bool
 	withdrawn bool
 	gone      bool
+
+	onlyIntents bool // the read passes all participants
 
 	// What it was found waiting for. It is not compared with the others again while that is there.
 	behind *queued
@@ -81,6 +82,8 @@ type queued struct {
 
 const (
 	maxQueued = 4096
+	// These are the pauses that refused clients should make, in ms.
+	fullMs, tooLateMs = 20, 50
 	// queueLook is the time between two looks for deadlines, ended claims and a lost leadership.
 	queueLook = 20 * time.Millisecond
 )
@@ -113,7 +116,7 @@ func (e *queued) leastWait() time.Duration {
 
 // missesDeadlineLocked reports whether the request at a place in the list should leave its turn to the next one. In a queue that
 // is served in order of arrival, overload gives every turn to a request that is about to time out, and so none would finish.
-func (q *lockQueue) missesDeadlineLocked(at int, now time.Duration) bool {
+func (q *queue) missesDeadlineLocked(at int, now time.Duration) bool {
 	e := q.mu.list[at]
 	needed := min(slices.Max(e.pace.turns[:])*3/2, now-e.since)
 	return e.stays() && e.req.Deadline-now < needed &&
@@ -121,8 +124,8 @@ func (q *lockQueue) missesDeadlineLocked(at int, now time.Duration) bool {
 }
 
 // tooLate is the answer to a request that cannot be served before its deadline.
-func (q *lockQueue) tooLate() wire.Answer {
-	a := q.r.store.busy("lock-wait", busyStoreMs)
+func (q *queue) tooLate() wire.Answer {
+	a := q.shard.replica.Store().Busy("lock-wait", tooLateMs)
 	a.Flags = wire.FlagTooLate
 	a.Payload = []byte("lock-wait: more batches are waiting for these keys than can finish before the deadline; " +
 		"write the keys less often, or see `shardctl locks`")
@@ -139,7 +142,9 @@ func (e *queued) stays() bool { return e.code == wire.OpPrepare || e.code == wir
 // yieldsTo reports whether e has to wait for o, which is granted or has come before it.
 func (e *queued) yieldsTo(o *queued) bool {
 	switch {
-	case e.code == wire.OpGet && o.intent == nil, o.code == wire.OpGet:
+	case e.code == wire.OpGet && o.intent == nil, o.code == wire.OpGet, o.upTo != 0:
+		return false
+	case e.upTo != 0 && (o.intent == nil || o.intent.version > e.upTo):
 		return false
 	case e.code == wire.OpScan && (o.code != wire.OpPrepare || !o.granted):
 		return false // o may be waiting for the claim of the one who scans
@@ -150,8 +155,8 @@ func (e *queued) yieldsTo(o *queued) bool {
 }
 
 // blockedLocked reports whether a request at a place in the list has to wait.
-func (q *lockQueue) blockedLocked(e *queued, at int, now time.Duration) bool {
-	parts := q.table.Load().parts
+func (q *queue) blockedLocked(e *queued, at int, now time.Duration) bool {
+	parts := q.locks.table.Load().parts
 	urgent := e.passAt != 0 && now >= e.passAt
 	if urgent {
 		at, e.behind = 0, nil
@@ -183,13 +188,13 @@ func (q *lockQueue) blockedLocked(e *queued, at int, now time.Duration) bool {
 }
 
 // passesLocked reports whether a request may go on although it conflicts with the locks of p (T10).
-func (q *lockQueue) passesLocked(e *queued, p *apply.Part) bool {
-	if e.upTo != 0 {
-		return p.Version > e.upTo
+func (q *queue) passesLocked(e *queued, p *apply.Part) bool {
+	if e.onlyIntents || (e.upTo != 0 && p.Version > e.upTo) {
+		return true
 	}
 	if e.code.IsRead() {
 		// A read of expired rows waits as a writer of the rows.
-		if e.code != wire.OpGet || len(e.keys.Writes) > 0 || !q.resolves.commits(p.ID) {
+		if e.code != wire.OpGet || len(e.keys.Writes) > 0 || !q.locks.resolves.commits(p.ID) {
 			return false
 		}
 		if e.searched != p {
@@ -198,7 +203,7 @@ func (q *lockQueue) passesLocked(e *queued, p *apply.Part) bool {
 		}
 		return e.stored
 	}
-	if !q.resolves.has(p.ID) {
+	if !q.locks.resolves.has(p.ID) {
 		return false
 	}
 	// A read that needs the keys unlocked would starve if each Prepare were applied together with the Resolve before it.
@@ -208,7 +213,7 @@ func (q *lockQueue) passesLocked(e *queued, p *apply.Part) bool {
 }
 
 // hasWriter reports whether one of the last requests in the queue writes a key.
-func (q *lockQueue) hasWriter(key []byte) bool {
+func (q *queue) hasWriter(key []byte) bool {
 	const most = 64
 	if q.length.Load() == 0 {
 		return false
@@ -223,7 +228,7 @@ func (q *lockQueue) hasWriter(key []byte) bool {
 
 // passTimeLocked returns the passAt of a write that renews a TTL. Every request in its way counts, since that request may itself
 // be waiting for a claim on other keys.
-func (q *lockQueue) passTimeLocked(e *queued, ttl time.Duration) time.Duration {
+func (q *queue) passTimeLocked(e *queued, ttl time.Duration) time.Duration {
 	var first time.Duration
 	for _, o := range q.mu.list {
 		if at := o.since + ttl/3; !o.gone && (first == 0 || at < first) && e.yieldsTo(o) {
@@ -233,29 +238,43 @@ func (q *lockQueue) passTimeLocked(e *queued, ttl time.Duration) time.Duration {
 	return first
 }
 
-// addWrite sends a write on to the log, now or in its turn, or returns the answer that ends it.
-func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Answer, bool) {
-	r := q.r
-	if (op.Code == wire.OpResolve || op.Code == wire.OpForget) && r.lead.Load().leads {
-		q.resolves.add(op, *req, q.table.Load().parts, now)
+// Passes reports whether a write may go to the log without a look at the queue. The owner then calls Pass instead of Write.
+func (s *Shard) Passes(op *wire.Op) bool {
+	if !op.Code.IsPlainWrite() {
+		return !op.Code.WaitsForLocks() && op.Code != wire.OpResolve && op.Code != wire.OpForget
+	}
+	l := s.locks.Load()
+	return l == nil || op.HasFixedVersion() || l.queue.length.Load() == 0 && len(s.Parts().Locked()) == 0
+}
+
+// Pass calls enqueue for a write, which hands it to the replica behind the Resolve requests that have arrived.
+func (s *Shard) Pass(op *wire.Op, enqueue func() (wire.Answer, bool)) (wire.Answer, bool) {
+	l := s.locks.Load()
+	if l != nil {
+		l.resolves.flush()
+	}
+	a, ok := enqueue()
+	if l != nil && op.Code.IsPlainWrite() {
+		l.queue.lastWrite.Add(1)
+	}
+	return a, ok
+}
+
+// Write sends any other valid write on to the log, now or in its turn, or returns the answer that ends it.
+func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Answer, bool) {
+	q, leads := &s.ensureLocks().queue, s.replica.Status().Leads
+	switch {
+	case !leads:
+		return s.replica.NotLeader(), false
+	case op.Code == wire.OpResolve || op.Code == wire.OpForget:
+		q.locks.resolves.add(op, req, now)
 		q.advance()
 		return wire.Answer{}, true
-	}
-	_, hasIntent := req.Waiter.(*Intent)
-	if hasIntent || !op.Code.WaitsForLocks() || op.Code.IsPlainWrite() && q.length.Load() == 0 && len(q.table.Load().parts.Locked()) == 0 {
-		return q.enqueue(req, op, now)
-	}
-	if !r.lead.Load().leads {
-		return r.notLeader(), false
-	}
-	if op.Code == wire.OpClaim && len(op.Value) == 0 {
+	case op.Code == wire.OpClaim && len(op.Value) == 0:
 		q.giveUp(op.Arg)
 		return wire.Answer{Code: wire.OK}, false
 	}
-	if op.Code == wire.OpPrepare && r.store.locks.bytes.Load() > r.store.cfg.Limits.StoreQueue {
-		return r.store.busy("store-locks", busyStoreMs), false
-	}
-	e := &queued{q: q, code: op.Code, req: *req, since: now, follows: q.lastWrite.Load()}
+	e := &queued{q: q, code: op.Code, req: req, since: now, follows: q.lastWrite.Load()}
 	if op.Code == wire.OpClaim {
 		// A copy, since the claim outlives its request.
 		e.keys, e.owner, e.hold = wire.FootprintOf(bytes.Clone(op.Steps())), op.Arg, op.ClaimTime()
@@ -297,7 +316,7 @@ func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 	listed := blocked || e.stays() || at < len(q.mu.list)
 	if listed && !q.insertLocked(e, at) {
 		q.mu.Unlock()
-		return r.store.busy("lock-queue", busyGroupMs), false
+		return s.replica.Store().Busy("lock-queue", fullMs), false
 	}
 	q.mu.Unlock()
 	if !blocked {
@@ -309,30 +328,29 @@ func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 	return wire.Answer{}, true
 }
 
-// addRead lets a read wait for the locks that conflict with keys. upTo is 0 unless it is a probe.
-func (q *lockQueue) addRead(code wire.OpCode, keys wire.Footprint, upTo uint64, req ReadRequest) {
-	w := WriteRequest{Version: req.Version, Req: req.Req, Deadline: req.Deadline, Waiter: req.Waiter}
-	e := &queued{q: q, code: code, keys: keys, upTo: upTo, req: w, since: q.r.store.clock.Boot()}
+// addRead lets a read wait for the locks that conflict with its keys.
+func (q *queue) addRead(e *queued, req Request) {
+	store := q.shard.replica.Store()
+	e.q, e.req, e.since = q, req, store.Clock.Boot()
 	q.mu.Lock()
 	ok := q.insertLocked(e, len(q.mu.list))
 	q.mu.Unlock()
 	if !ok {
-		q.r.complete(req.Waiter, req.Req, q.r.store.busy("lock-queue", busyGroupMs))
+		q.shard.complete(req.Waiter, req.ID, store.Busy("lock-queue", fullMs))
 		return
 	}
 	q.advance()
 }
 
 // insertLocked puts a request into the list, unless that is full.
-func (q *lockQueue) insertLocked(e *queued, at int) bool {
-	s := q.r.store
-	if n, lim := len(q.mu.list), &s.cfg.Limits; n >= maxQueued ||
-		n > 0 && (q.mu.bytes+e.size() > lim.GroupQueue || s.used.queue.Load()+e.size() > lim.StoreQueue) {
+func (q *queue) insertLocked(e *queued, at int) bool {
+	s := q.shard.replica.Store()
+	if n := len(q.mu.list); n >= maxQueued || n > 0 && (q.mu.bytes+e.size() > s.GroupQueue || s.Queued.Load()+e.size() > s.StoreQueue) {
 		return false
 	}
 	q.mu.list, e.listed = slices.Insert(q.mu.list, at, e), true
 	q.mu.bytes += e.size()
-	s.used.queue.Add(e.size())
+	s.Queued.Add(e.size())
 	q.length.Store(int32(len(q.mu.list)))
 	if q.mu.timer == nil {
 		q.mu.timer = time.AfterFunc(queueLook, q.look)
@@ -341,7 +359,7 @@ func (q *lockQueue) insertLocked(e *queued, at int) bool {
 }
 
 // dropClaimLocked ends the claims of an owner, and returns the one that was granted, or nil.
-func (q *lockQueue) dropClaimLocked(owner uint64) (granted *queued) {
+func (q *queue) dropClaimLocked(owner uint64) (granted *queued) {
 	for _, e := range q.mu.list {
 		switch {
 		case e.code != wire.OpClaim || e.owner != owner || e.gone:
@@ -355,7 +373,7 @@ func (q *lockQueue) dropClaimLocked(owner uint64) (granted *queued) {
 }
 
 // giveUp ends the claims of an owner, and withdraws its Prepares that are still waiting.
-func (q *lockQueue) giveUp(owner uint64) {
+func (q *queue) giveUp(owner uint64) {
 	if owner == 0 {
 		return
 	}
@@ -370,7 +388,7 @@ func (q *lockQueue) giveUp(owner uint64) {
 	q.advance()
 }
 
-func (q *lockQueue) look() {
+func (q *queue) look() {
 	q.advance()
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -381,15 +399,16 @@ func (q *lockQueue) look() {
 	}
 }
 
-// advance lets every request go on whose turn has come, and ends those that wait in vain. Store.replicas is not held.
-func (q *lockQueue) advance() {
-	r, s := q.r, q.r.store
+// advance lets every request go on whose turn has come, and ends those that wait in vain.
+func (q *queue) advance() {
+	r, s := q.shard, q.shard.replica.Store()
 	q.mu.Lock()
 	if len(q.mu.list) == 0 {
 		q.mu.Unlock()
 		return
 	}
-	now, leads, version := s.clock.Boot(), r.lead.Load().leads, r.desc.Load().Epoch.Version
+	now, status := s.Clock.Boot(), r.replica.Status()
+	leads, version := status.Leads, status.Epoch
 	var ready, ended, late []*queued
 	readWaits := false
 	for _, e := range q.mu.list {
@@ -403,8 +422,8 @@ func (q *lockQueue) advance() {
 		case e.gone, e.granted:
 		case !leads || now >= e.req.Deadline || e.withdrawn: // a follower hears of a Resolve late
 			e.gone, ended = true, append(ended, e)
-		case e.req.Version == version && q.blockedLocked(e, i, now): // an old route is refused further on
-			readWaits = readWaits || e.code.IsRead() && e.holder != nil && q.resolves.commits(e.holder.ID)
+		case e.req.Epoch == version && q.blockedLocked(e, i, now): // an old route is refused further on
+			readWaits = readWaits || e.code.IsRead() && e.holder != nil && q.locks.resolves.commits(e.holder.ID)
 		case q.missesDeadlineLocked(i, now):
 			e.gone, late = true, append(late, e)
 		default:
@@ -421,65 +440,55 @@ func (q *lockQueue) advance() {
 		}
 		return e.gone
 	})
-	s.used.queue.Add(q.mu.bytes - before)
+	s.Queued.Add(q.mu.bytes - before)
 	q.length.Store(int32(len(q.mu.list)))
 	q.mu.Unlock()
 
 	if readWaits {
-		q.resolves.hurry(now)
+		q.locks.resolves.hurry(now)
 	}
 	for _, e := range late {
-		s.locks.waitSeconds.WithLabelValues(e.code.String()).Observe((now - e.since).Seconds())
-		r.complete(e.req.Waiter, e.req.Req, q.tooLate())
+		s.Waited(e.code, now-e.since)
+		r.complete(e.req.Waiter, e.req.ID, q.tooLate())
 	}
 	for _, e := range ended {
-		a := r.notLeader()
+		a := r.replica.NotLeader()
 		if e.withdrawn {
 			a = wire.Answer{Code: wire.Sealed} // the router would send it again after any other refusal
 		} else if leads {
-			a = apply.Locked(q.table.Load().parts.Holder(&e.keys))
-			s.locks.waitSeconds.WithLabelValues(e.code.String()).Observe((now - e.since).Seconds())
+			a = apply.Locked(q.locks.table.Load().parts.Holder(&e.keys))
+			s.Waited(e.code, now-e.since)
 		}
-		r.complete(e.req.Waiter, e.req.Req, a)
+		r.complete(e.req.Waiter, e.req.ID, a)
 	}
 	for _, e := range ready {
-		s.locks.waitSeconds.WithLabelValues(e.code.String()).Observe((now - e.since).Seconds())
+		s.Waited(e.code, now-e.since)
 		if e.code.IsRead() {
-			r.complete(e.req.Waiter, e.req.Req, wire.Answer{Code: wire.OK})
+			r.complete(e.req.Waiter, e.req.ID, wire.Answer{Code: wire.OK})
 			continue
 		}
 		var op wire.Op
 		_, _, _ = wire.DecodeOp(e.req.Raw, &op) // admitted
-		if e.propose(&op, now); r.in.writeBytes.Load() > 0 {
-			s.pool.Enqueue(uint64(r.shard))
+		e.propose(&op, now)
+		r.replica.Wake()
+	}
+}
+
+// propose hands a granted write to the replica, or answers it.
+func (e *queued) propose(op *wire.Op, now time.Duration) {
+	q, waiter := e.q, e.req.Waiter
+	if e.stays() {
+		waiter = e
+	}
+	if e.code == wire.OpClaim && q.unapplied.Load() > max(e.follows, q.lastQueued.Load()) {
+		if status := q.shard.replica.Status(); e.req.Epoch == status.Epoch && !status.Frozen {
+			q.shard.complete(e, e.req.ID, wire.Answer{Code: wire.OK})
+			return
 		}
 	}
-}
-
-// enqueue puts a write into the inbox of the replica, behind the Resolve requests that have arrived.
-func (q *lockQueue) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wire.Answer, bool) {
-	q.resolves.flush()
-	a, ok := q.r.enqueue(req, op, now)
-	if op.Code.IsPlainWrite() {
-		q.lastWrite.Add(1)
-	}
-	return a, ok
-}
-
-// propose puts a granted write into the inbox of its replica, or answers it.
-func (e *queued) propose(op *wire.Op, now time.Duration) {
-	q, r, req := e.q, e.q.r, e.req
-	if e.stays() {
-		req.Waiter = e
-	}
-	if e.code == wire.OpClaim && q.unapplied.Load() > max(e.follows, q.lastQueued.Load()) &&
-		req.Version == r.desc.Load().Epoch.Version && r.frozen.Load() == nil {
-		r.complete(e, req.Req, wire.Answer{Code: wire.OK})
-		return
-	}
 	e.follows = q.lastWrite.Load()
-	if a, ok := q.enqueue(&req, op, now); !ok {
-		r.complete(req.Waiter, req.Req, a)
+	if a, ok := q.shard.Pass(op, func() (wire.Answer, bool) { return e.req.Enqueue(waiter, now) }); !ok {
+		q.shard.complete(waiter, e.req.ID, a)
 	} else if e.listed && !e.stays() {
 		q.lastQueued.Store(q.lastWrite.Load())
 	}
@@ -493,7 +502,7 @@ func (e *queued) Complete(req uint64, a wire.Answer) {
 	}
 	if e.code == wire.OpClaim && a.Code == wire.OK {
 		q.mu.Lock()
-		e.until = q.r.store.clock.Boot() + e.hold
+		e.until = q.shard.replica.Store().Clock.Boot() + e.hold
 		q.mu.Unlock()
 	} else {
 		q.leave(e)
@@ -501,20 +510,24 @@ func (e *queued) Complete(req uint64, a wire.Answer) {
 	e.req.Waiter.Complete(req, a)
 }
 
-func (q *lockQueue) leave(e *queued) {
+func (q *queue) leave(e *queued) {
 	q.mu.Lock()
 	e.gone = true
 	q.mu.Unlock()
 	q.advance()
 }
 
-func (q *lockQueue) list(now time.Duration) (out []LockWaiter) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	for _, e := range q.mu.list {
+// Waiters calls visit for the requests in the queue, the first one first.
+func (s *Shard) Waiters(visit func(op wire.OpCode, keys wire.Footprint, since time.Duration, granted bool)) {
+	l := s.locks.Load()
+	if l == nil || l.queue.length.Load() == 0 {
+		return
+	}
+	l.queue.mu.Lock()
+	defer l.queue.mu.Unlock()
+	for _, e := range l.queue.mu.list {
 		if !e.gone {
-			out = append(out, LockWaiter{Op: e.code, Keys: e.keys, For: now - e.since, Granted: e.granted})
+			visit(e.code, e.keys, e.since, e.granted)
 		}
 	}
-	return out
 }

@@ -1,0 +1,132 @@
+package isolation
+
+import (
+	"sync/atomic"
+
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// The floor (T18). A read at version T raises the shard's floor to T, and each entry that is proposed later starts above the floor. That
+// leaves the entries in flight, which a read must wait for if they touch its keys. One lock orders the two, so an entry is either in
+// the list that the read looks at, or above its version.
+//
+// The floor is in memory. So a read may rely on it only up to the applied timestamp, or up to the ceiling that the next leader will
+// start from (T19). Beyond both, the read first has an entry logged.
+
+func raise(n *atomic.Uint64, to uint64) {
+	for old := n.Load(); old < to && !n.CompareAndSwap(old, to); {
+		old = n.Load()
+	}
+}
+
+// Logged returns at least the version of every write in the store's logs, applied or not (T12).
+func (s *Store) Logged() uint64 { return s.logged.Load() }
+
+// NoteStamp tells the store of a timestamp that a shard has, or is about to get.
+func (s *Store) NoteStamp(stamp uint64) { raise(&s.logged, stamp) }
+
+// NoteEntry tells the store of the data of an entry, before that enters a log.
+func (s *Store) NoteEntry(data []byte) {
+	for old := s.logged.Load(); !s.logged.CompareAndSwap(old, wire.StampAfter(old, data)); {
+		old = s.logged.Load()
+	}
+}
+
+// RaiseFloor gives the entries of all shards versions above one from now on, as long as this process leads them. No read relies on that.
+// It keeps a shard whose clock is behind from writing into the past of a reader that has not come to it yet.
+func (s *Store) RaiseFloor(version uint64) { raise(&s.floor, version) }
+
+// Now returns the highest version that the store knows, and at least its wall clock.
+func (s *Store) Now() uint64 {
+	return max(s.logged.Load(), s.floor.Load(), wire.StampAt(s.Clock.Wall()))
+}
+
+// RaiseFloor gives all entries that are proposed from now on versions above one.
+func (s *Shard) RaiseFloor(version uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.floor = max(s.floor, version)
+}
+
+// Entry is a log entry in flight. Its owner calls Shard.Propose before it enters the log. It calls End once the entry's effects are
+// published, or the leadership that has proposed it is over.
+type Entry struct {
+	// Ops are the encoded operations.
+	Ops []byte
+	// Boundary says that the entry concerns all keys, as a split does.
+	Boundary bool
+
+	shard      *Shard
+	low        uint64 // at most its lowest version
+	prev, next *Entry
+}
+
+// Propose puts an entry in flight, whose Stamp is wall. If ok is true, the entry must begin with a wire.RaiseOp of the other results.
+// An entry without operations stands for a command that takes no timestamp. The owner then logs the raise before that command.
+func (s *Shard) Propose(e *Entry, wall uint64) (floor, openIntent uint64, ok bool) {
+	store := s.replica.Store()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if floor = s.floor; e.Ops != nil {
+		floor = max(floor, store.floor.Load())
+	}
+	if !e.Boundary {
+		e.low = max(wall, floor+1)
+	}
+	if e.shard, e.next = s, s.inFlight; e.next != nil {
+		e.next.prev = e
+	}
+	s.inFlight = e
+	store.NoteStamp(max(wall, floor))
+	store.logged.Add(uint64(len(e.Ops)/wire.SubHeaderSize) + 1) // as in wire.StampAfter, but before an intent can take a version
+	if l := s.locks.Load(); l != nil {
+		openIntent = l.intents.Load().pass(e)
+		ok = openIntent != 0 || (e.Ops == nil && l.logged != 0)
+		l.logged = openIntent
+	}
+	return floor, openIntent, ok || (floor >= wall && floor > s.replica.Applied().Stamp)
+}
+
+// End takes the entry out of flight. It does nothing for an entry that is not in flight.
+func (e *Entry) End() {
+	s := e.shard
+	if s == nil {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if e.next != nil {
+		e.next.prev = e.prev
+	}
+	if e.prev != nil {
+		e.prev.next = e.next
+	} else {
+		s.inFlight = e.next
+	}
+	*e = Entry{}
+}
+
+// fix returns the highest version from least up to most that no entry will give to a key of a span, unless it is applied already. ok is
+// false if there is none until another entry is applied. Without a ceiling, the version must also reach wanted.
+func (s *Shard) fix(span wire.Span, least, wanted, most uint64) (version uint64, ok bool) {
+	s.mu.Lock()
+	s.floor = max(s.floor, most)
+	version = most
+	for e := s.inFlight; e != nil; e = e.next {
+		if e.low <= version && (e.Boundary || wire.Touches(e.Ops, span)) {
+			version = max(e.low, 1) - 1
+		}
+	}
+	s.mu.Unlock()
+
+	at := s.replica.Applied()
+	applied := min(at.Stamp, most)
+	if status := s.replica.Status(); !status.Leads || status.Term != at.Term { // another leader's intents are not in the table
+		applied = min(applied, at.OpenIntent-1)
+	}
+	if !s.replica.BelowCeiling(most) {
+		return applied, applied >= max(least, wanted)
+	}
+	version = max(version, applied)
+	return version, version >= least
+}

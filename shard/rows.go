@@ -1,0 +1,432 @@
+package shard
+
+import (
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/internal/isolation"
+	"github.com/shardd/shardd/shard/loadstats"
+)
+
+// Reading rows. Every get and page passes the replica's isolation.Gate, and reads the present rows. A read at a version is done then,
+// unless something has changed above that version. Only in that case does it read the history.
+
+// maxScanBytes is the most that a client may ask for in one page, keys and values.
+const maxScanBytes = 4 << 20
+
+// Read appends the whole encoded answer of a Get or Scan to buf. It reads what is applied here. For a linearizable
+// read, ReadIndex must have completed with OK before. After an answer with wire.FlagLocked, AwaitLocks or AwaitExpiry says when to
+// read again.
+func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, PageEnd{}) }
+
+func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
+	if op.Past == wire.Timestamp {
+		return appendAnswer(buf, op, 0, s.timestamp(op))
+	}
+	r := s.replicas.serving(op.Shard)
+	if r == nil {
+		return appendAnswer(buf, op, 0, s.absentFor(op))
+	}
+	if why, bad := r.faultReason(); bad {
+		return appendAnswer(buf, op, 0, answerText(wire.Failed, why))
+	}
+	if err := op.Validate(); err != nil {
+		return appendAnswer(buf, op, 0, answerText(wire.Invalid, err.Error()))
+	}
+	if !op.Code.IsRead() {
+		return appendAnswer(buf, op, 0, answerText(wire.Invalid, fmt.Sprintf("%s is not a read", op.Code)))
+	}
+	if op.Code == wire.OpScan && !op.ReadsPage() {
+		a, ok := s.refuseMode(op)
+		if ok {
+			a = s.probe(r, op)
+		}
+		return appendAnswer(buf, op, r.desc.Load().Epoch.Version, a)
+	}
+	at, t := len(buf), r.beginRead()
+	buf = s.readRows(r, op, buf, end)
+	r.endRead(t, op, buf[at:])
+	return buf
+}
+
+// ReadNow is ReadIndex and Read in one, for a Get at a leader whose lease holds and that has applied everything that it
+// knows to be committed. It needs no message, no sync and no other goroutine. If these conditions do not hold, it
+// returns buf unchanged and false, and the caller has to use ReadIndex. op must be valid, and now a clock value from
+// before this call. It is safe for concurrent use.
+//
+// The order of the steps matters (V5, V6): the commit index is compared with the applied one, the view is opened,
+// descriptor and freeze are checked, and the lease is checked again by a clock that is read after all of this. That
+// last check notices a pause at any point before.
+func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) {
+	if op.Past == wire.Timestamp {
+		return appendAnswer(buf, op, 0, s.timestamp(op)), true
+	}
+	if op.Code != wire.OpGet || s.live == nil {
+		return buf, false
+	}
+	r := s.replicas.serving(op.Shard)
+	if r == nil {
+		return buf, false
+	}
+	l := r.leaseAt(now)
+	if l == nil || r.applied.Load() < max(r.commit.Load(), l.first) || r.faulted.Load() != nil {
+		return buf, false
+	}
+	at := len(buf)
+	t := r.beginRead()
+	out := s.readRows(r, op, buf, PageEnd{})
+	if !r.stillHolds(l.term) || wire.IsLocked(out[at:]) {
+		return out[:at], false
+	}
+	if op.MaxAge > 0 {
+		r.followerReads.noteLeased(r, r.applied.Load(), time.Duration(op.MaxAge)*time.Millisecond, now)
+	}
+	r.endRead(t, op, out[at:])
+	s.leaseReads.Add(1)
+	return out, true
+}
+
+// beginRead counts a read, and times it if it is sampled.
+func (r *replica) beginRead() timed {
+	r.store.changes.mark(r)
+	if !loadstats.Picked(r.load.reads.Add(1)) {
+		return timed{}
+	}
+	return timed{start: r.store.clock.Boot()}
+}
+
+// endRead counts a read. answer is the whole encoded answer.
+func (r *replica) endRead(t timed, op *wire.Op, answer []byte) {
+	l := &r.load
+	l.readBytes.Add(uint64(len(answer)))
+	if t.start == 0 {
+		return
+	}
+	now := r.store.clock.Boot()
+	l.nanos.Add(uint64(now-t.start) * loadstats.SampleEvery)
+	if now-time.Duration(l.folded.Load()) >= foldAfter {
+		r.store.foldLoad(r, now)
+	}
+	if sm := l.sampler.Load(); sm != nil {
+		sm.Read(op, answer, now)
+	}
+}
+
+func appendAnswer(buf []byte, op *wire.Op, version uint64, a wire.Answer) []byte {
+	a.Req, a.Version = op.Req, version
+	return a.Append(buf)
+}
+
+// found is what a read has found in its view.
+type found struct {
+	wire.Answer        // without its payload
+	out         []byte // ends with that payload, from start on
+	start       int
+	next        []byte // of a page; see wire.Answer.Page
+	newest      uint64 // version of its rows
+	due         dueRows
+	err         error
+}
+
+// readRows appends the answer to a valid Get or page.
+func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
+	at, epoch := len(buf), r.desc.Load().Epoch.Version
+	f := found{out: append(buf, make([]byte, wire.AnswerHeaderSize)...), start: at + wire.AnswerHeaderSize}
+	if refusal, ok := s.find(r, op, epoch, end, &f); !ok {
+		return appendAnswer(f.out[:at], op, r.desc.Load().Epoch.Version, refusal)
+	}
+	f.Req, f.Version = op.Req, epoch
+	f.AppendHeader(f.out[:at], len(f.out)-f.start) // written over the space that was reserved for it
+	return f.out
+}
+
+// find takes a read through the gate, in the order that isolation.Gate explains. It fills f, or returns the refusal.
+func (s *Store) find(r *replica, op *wire.Op, epoch uint64, end PageEnd, f *found) (refusal wire.Answer, ok bool) {
+	if op.Past != wire.Present {
+		if refusal, ok = s.refuseMode(op); !ok {
+			return refusal, false
+		}
+		if op.Past != wire.PastRead && !s.trusts(op.At) {
+			return isolation.NeedsEntry(op.Began), false
+		}
+	}
+	var stamps wire.Stamps
+	if op.Flags&wire.FlagStamps != 0 && !op.Past.IsVersioned() {
+		stamps.Before, f.Lag = r.watermark()
+	}
+	var gate isolation.Gate
+	if refusal, ok = r.isolation.Enter(&gate, op); !ok {
+		return refusal, false
+	}
+	if op.Code == wire.OpGet { // the look-up is its own view
+		h, out, _, err := s.engine.Get(op.Key, f.out)
+		gate.Opened()
+		f.out, f.err = out, err
+		f.endRow(op, h, s.clock)
+	} else if it, err := s.engine.NewPage(op.Key, op.Value, op.Flags&wire.FlagReverse != 0, s.cfg.ScanWork); err != nil {
+		return answerText(wire.Failed, "open view: "+err.Error()), false
+	} else {
+		gate.Opened()
+		s.readPage(op, it, end, f)
+	}
+	if refusal, ok = r.checkView(op, epoch, f.err); !ok {
+		return refusal, false
+	}
+	if !gate.Free() {
+		if refusal, ok = gate.Check(f.span(op), f.newest); !ok && op.Past == wire.Recheck {
+			return wire.Answer{Code: wire.ConditionFailed}, false
+		} else if !ok {
+			return refusal, false
+		}
+	}
+	if row := &gate.Committed; row.Version != 0 {
+		f.out = append(f.out[:f.start], row.Value...)
+		f.endRow(op, engine.ValueHeader{Version: row.Version}, s.clock)
+	}
+	if f.due.steps != nil {
+		return f.due.answer(), false
+	}
+	if op.Flags&wire.FlagStamps == 0 && !op.Past.IsVersioned() {
+		return refusal, true
+	}
+
+	removed := r.removedFrom(op, f)
+	if !op.Past.IsVersioned() {
+		stamps.Removed = removed
+	} else if changed := max(f.newest, removed); changed > gate.Version {
+		if !s.readHistory(op, gate.Version, f) {
+			return historyLost(op), false
+		}
+		stamps = wire.Stamps{Before: gate.Version, Removed: min(r.removedFrom(op, f), gate.Version)}
+	} else {
+		stamps = wire.Stamps{Before: gate.Version, Removed: removed}
+		if !gate.Outdated && op.Past != wire.PastRead {
+			f.Lag = wire.AgeOf(0)
+		}
+		if f.Lag != 0 && gate.Committed.Version == 0 {
+			f.Lag = wire.AgeOf(s.feeds.recent.Age(op.Span(), changed))
+		}
+	}
+	if op.Flags&wire.FlagStamps != 0 {
+		if f.out = stamps.Append(f.out); op.Code == wire.OpGet && r.isolation.Contended(op.Key) {
+			f.Flags = wire.FlagContended
+		}
+	}
+	return refusal, true
+}
+
+// watermark returns the applied timestamp, and the wire.Lag that clients of release 0.5.0 get their watermarks from.
+func (r *replica) watermark() (stamp uint64, _ wire.Lag) {
+	at := (*host)(r).Applied()
+	if !r.store.cfg.Gate.Allows(clusterversion.V6) {
+		return at.Stamp, 0
+	}
+	return at.Stamp, wire.LagOf(at.Stamp, r.isolation.Watermark(at))
+}
+
+// checkView makes the checks of rule V6, which follow the opening of a view. epoch is the descriptor's from before, and err the result of
+// reading the view. So a range that was given away before the view was opened is refused.
+func (r *replica) checkView(op *wire.Op, epoch uint64, err error) (refusal wire.Answer, ok bool) {
+	switch {
+	case r.dataGoing.Load(): // the view may have found the data gone or replaced
+		return r.notLeader(), false
+	case r.frozen.Load() != nil: // the left neighbour may have owned the range by then
+		return r.store.merges.frozenAnswer(), false
+	case !r.serves(op, epoch):
+		return r.mismatchOf(op), false
+	case err == nil:
+		return refusal, true
+	case errors.Is(err, errGivenUp):
+		return answerText(wire.TimedOut, "scan: "+err.Error()), false
+	}
+	r.store.faults.damaged(r, err)
+	return answerText(wire.Failed, "read: "+err.Error()), false
+}
+
+// removedFrom returns a stamp above which no row was removed that a read could have found (T9). The read has already opened its view.
+func (r *replica) removedFrom(op *wire.Op, f *found) uint64 {
+	removed, recent := r.removed.Load(), r.store.feeds.recent
+	hasRow := op.Code == wire.OpGet && f.Code == wire.OK // its version shows by itself whether the row was removed
+	switch {
+	case hasRow && op.Past.IsVersioned():
+		return 0
+	case hasRow, removed == 0, !recent.Keeps(r.desc.Load()):
+		return removed
+	}
+	return min(removed, recent.Removed(f.span(op)))
+}
+
+// historyLost is the answer to a read whose rows have changed and are no longer kept (T13).
+func historyLost(op *wire.Op) wire.Answer {
+	if op.Past == wire.ReadLatest { // a write has just overtaken it, and a later version will do
+		return wire.Answer{Code: wire.Busy, Arg: 1, Payload: []byte("the rows keep changing")}
+	}
+	return wire.Answer{Code: wire.ConditionFailed}
+}
+
+// readHistory replaces f by the rows at a version, and reports whether the store still has them. A failure does not fault the replica,
+// which may no longer use the damaged file.
+func (s *Store) readHistory(op *wire.Op, version uint64, f *found) bool {
+	work := s.cfg.ScanWork
+	if op.Code == wire.OpGet {
+		work = engine.Work{Keys: math.MaxInt}
+	}
+	rows := s.feeds.recent.Rows(op.Span(), version, op.Code == wire.OpScan && op.Flags&wire.FlagReverse != 0, work)
+	if rows == nil {
+		return false
+	}
+	*f = found{out: f.out[:f.start], start: f.start}
+	if op.Code == wire.OpScan {
+		s.readPage(op, rows, PageEnd{Early: true}, f)
+		return f.err == nil
+	}
+	var h engine.ValueHeader
+	if rows.Valid() {
+		h, f.out = rows.Header(), append(f.out, rows.Value()...)
+	}
+	f.endRow(op, h, s.clock)
+	return rows.Close() == nil && h.Version <= version
+}
+
+// endRow completes a get whose value, if it has found a row, is in f.out.
+func (f *found) endRow(op *wire.Op, h engine.ValueHeader, c clock.Clock) {
+	f.Code, f.Arg, f.newest, f.due = wire.OK, h.Version, h.Version, dueRows{clock: c}
+	if h.Version == 0 {
+		f.Code = wire.NotFound
+	}
+	if h.Expiry != 0 {
+		f.due.add(op, op.Key, h.Expiry)
+	}
+	if op.Past == wire.Recheck {
+		f.out = f.out[:f.start]
+	}
+	if op.Flags&wire.FlagExpiry != 0 {
+		f.out = binary.BigEndian.AppendUint64(f.out, h.Expiry)
+	}
+}
+
+// cursor iterates over the present rows or those of the history; see engine.Iter.
+type cursor interface {
+	Valid() bool
+	Next() bool
+	Key() []byte
+	Header() engine.ValueHeader
+	Value() []byte
+	Cut() (at []byte, cut bool)
+	Err() error
+	Close() error
+}
+
+// readPage reads the page of a scan into f, and closes the cursor.
+func (s *Store) readPage(op *wire.Op, it cursor, end PageEnd, f *found) {
+	rows, size := wire.SplitScanArg(op.Arg)
+	page := pageBounds{
+		rows: s.pageRows(rows), size: s.pageBytes(size), keysOnly: op.Flags&wire.FlagKeysOnly != 0,
+		work: s.cfg.ScanWork, end: end, due: dueRows{clock: s.clock},
+	}
+	out, more, next, err := page.rowsOf(op, it, f.out)
+	f.out, f.newest, f.due = append(out, next...), page.newest, page.due
+	f.next = f.out[len(out):]
+	if f.err = cmp.Or(err, it.Close()); more {
+		f.Flags = wire.FlagMore
+	}
+	if len(next) > 0 {
+		f.Flags, f.Arg = f.Flags|wire.FlagNext, uint64(len(next))
+	}
+}
+
+// span returns the keys that the result speaks of.
+func (f *found) span(op *wire.Op) wire.Span {
+	if f.Flags&wire.FlagMore == 0 {
+		return op.Span()
+	}
+	last := wire.Row{Key: f.next}
+	for rows := f.out[f.start:]; len(f.next) == 0 && len(rows) > 0; {
+		rows, _ = wire.DecodeRow(rows, &last) // encoded here
+	}
+	if op.Flags&wire.FlagReverse != 0 {
+		return wire.Span{Start: last.Key, End: op.Value}
+	}
+	return wire.Span{Start: op.Key, End: wire.SpanOf(last.Key).End}
+}
+
+// errGivenUp ends a page that nobody waits for any more.
+var errGivenUp = errors.New("the caller cancelled the read")
+
+func (s *Store) pageRows(asked uint32) int { return cmp.Or(int(asked), s.cfg.ScanRows) }
+
+func (s *Store) pageBytes(asked uint32) int {
+	return cmp.Or(int(min(asked, maxScanBytes)), s.cfg.ScanBytes)
+}
+
+// PageEnd says how a page of a scan may end when the scan reaches its work limit.
+type PageEnd struct {
+	// Early allows a page without a row, with the key at which to go on. The client must understand that.
+	Early bool
+	// GoOn is called if Early is false and the page has no row yet: it reports whether to go on. nil means yes.
+	GoOn func() bool
+}
+
+// ReadPage is Read with control over how a page of a Scan ends.
+func (s *Store) ReadPage(op *wire.Op, buf []byte, end PageEnd) []byte { return s.read(op, buf, end) }
+
+// rowsOf encodes one page. more reports whether a limit has ended it. If that was the limit of its work and end.Early
+// allows it, next is the key at which to go on.
+func (p *pageBounds) rowsOf(op *wire.Op, it cursor, buf []byte) (out []byte, more bool, next []byte, err error) {
+	for used := 0; ; {
+		for ; it.Valid(); it.Next() {
+			if p.rows == 0 || len(p.due.steps) >= expireBytes {
+				return buf, true, nil, nil
+			}
+			h := it.Header()
+			if h.Expiry != 0 && p.due.add(op, it.Key(), h.Expiry) {
+				continue
+			}
+			row := wire.Row{Key: it.Key(), Version: h.Version}
+			if op.Flags&wire.FlagExpiry != 0 {
+				row.Expiry = h.Expiry
+			}
+			if !p.keysOnly {
+				row.Value = it.Value()
+			}
+			n := row.Size() // with its header, or a page of many short keys would outgrow an answer
+			if used > 0 && used+n > p.size {
+				return buf, true, nil, nil
+			}
+			buf = row.Append(buf)
+			used += n
+			p.rows--
+			p.newest = max(p.newest, h.Version)
+		}
+		at, cut := it.Cut()
+		switch {
+		case !cut:
+			return buf, false, nil, it.Err()
+		case p.end.Early:
+			return buf, true, at, nil
+		case used > 0, p.due.steps != nil:
+			return buf, true, nil, nil
+		case p.end.GoOn != nil && !p.end.GoOn():
+			return buf, false, nil, errGivenUp
+		}
+		it.(*engine.Iter).Resume(p.work) // pages of the history always end early
+	}
+}
+
+// pageBounds bound one page.
+type pageBounds struct {
+	rows, size int
+	keysOnly   bool
+	work       engine.Work
+	end        PageEnd
+	due        dueRows // if it has any, the page is void
+	newest     uint64  // version of its rows
+}

@@ -1,0 +1,149 @@
+package shard
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/internal/isolation"
+)
+
+// Versions to read at (docs/design/atomic.md#reading-at-a-version). A transaction gets its version from the timestamps of nodes, or
+// from probes of shards. A node reads at a version only if it trusts it, and logs it if the ceiling does not cover it.
+
+// TimestampAsker is an IndexAsker that can also send a wire.TimestampOp to another store. It has the same contract.
+type TimestampAsker interface {
+	AskTimestamp(to base.StoreID, timeout time.Duration, done func(wire.Answer, error))
+}
+
+// trusted returns the highest version that a client cannot have made up. A read at a higher one would push all later versions there.
+func (s *Store) trusted() uint64 {
+	return max(s.locks.shared.Now(), s.recordedCeiling(), wire.StampAt(s.clock.Wall().Add(ceilingLead)))
+}
+
+func (s *Store) trusts(version uint64) bool {
+	return version <= s.locks.shared.Logged() || version <= s.trusted()
+}
+
+// refuseMode refuses a read whose mode is too new for the cluster. Routers match the end of its message.
+func (s *Store) refuseMode(op *wire.Op) (a wire.Answer, ok bool) {
+	needed := clusterversion.V6
+	if op.Past > wire.Recheck || (op.Past == wire.Recheck && op.At != 0) {
+		needed = clusterversion.V7
+	}
+	switch {
+	case s.cfg.Gate.Allows(needed):
+		return a, true
+	case op.At != 0: // its sender knows that the cluster has the version
+		return s.busy("cluster-version", busySizeMs), false
+	}
+	return answerText(wire.Invalid, fmt.Sprintf("a read at a version at cluster version %s: %v", s.cfg.Gate.Active(), wire.ErrUnknown)), false
+}
+
+// timestamp answers a wire.TimestampOp (T12).
+func (s *Store) timestamp(op *wire.Op) wire.Answer {
+	if a, ok := s.refuseMode(op); !ok {
+		return a
+	}
+	t := wire.NodeTime{Logged: s.locks.shared.Logged(), Trusted: s.trusted(), Wall: wire.StampAt(s.clock.Wall())}
+	if peers := s.PeerStores(); len(peers) > 0 {
+		t.LastPeer = slices.Max(peers)
+	}
+	if op.At == 0 {
+		s.keep(t.Logged, wire.ProbeKeeps)
+	} else if op.At <= t.Trusted {
+		s.keep(op.At, wire.RenewalKeeps)
+	}
+	return wire.Answer{Payload: t.Encode()}
+}
+
+// keep keeps the history of a trusted version for a time. From now on, the writes of this store stay out of that history.
+func (s *Store) keep(version uint64, d time.Duration) {
+	s.feeds.recent.Keep(version, d)
+	s.locks.shared.RaiseFloor(version)
+}
+
+// probe answers a wire.PastProbe or wire.PastRenew.
+func (s *Store) probe(r *replica, op *wire.Op) wire.Answer {
+	if op.Past == wire.PastRenew {
+		s.feeds.recent.Keep(op.At, wire.RenewalKeeps)
+		return wire.Answer{}
+	}
+	epoch := r.desc.Load().Epoch.Version
+	p, refusal, ok := r.isolation.Probe(op)
+	if a, serves := r.checkView(op, epoch, nil); !serves {
+		return a
+	} else if !ok {
+		return refusal
+	}
+	if s.cfg.Gate.Allows(clusterversion.V7) {
+		p.Logged = max(s.locks.shared.Logged(), 1)
+	}
+	s.feeds.recent.Keep(max(p.High, p.Logged), wire.ProbeKeeps)
+	s.feeds.recent.Keep(p.Settled, wire.ProbeKeeps)
+	return wire.Answer{Arg: uint64(s.cfg.Store), Payload: p.Encode()}
+}
+
+// confirmVersion asks the node that a read's version comes from, and calls done with OK if the store trusts the version now.
+func (s *Store) confirmVersion(op *wire.Op, done waiterFunc) {
+	version, issuer := op.At, base.StoreID(op.Issuer)
+	future := answerText(wire.Invalid, fmt.Sprintf("version %d lies in the future: read at a version that a transaction has returned", version))
+	asker, ok := s.cfg.Indexes.(TimestampAsker)
+	if !ok || issuer == 0 || issuer == s.cfg.Store {
+		done(future)
+		return
+	}
+	asker.AskTimestamp(issuer, s.cfg.IndexTimeout, func(a wire.Answer, err error) {
+		switch t, ok := wire.NodeTimeOf(&a); {
+		case err != nil || !ok:
+			done(answerText(wire.Unavailable, fmt.Sprintf("version %d is far ahead of this node's clock, and %s does not confirm it", version, issuer)))
+		case t.Trusted < version:
+			done(future)
+		default:
+			s.locks.shared.RaiseFloor(version)
+			done(wire.Answer{})
+		}
+	})
+}
+
+func (r *replica) raiseFloor(version uint64) { r.isolation.RaiseFloor(version) }
+
+// logEntry proposes an entry that changes no row. Like every entry, it takes the floor into the log.
+func (r *replica) logEntry(deadline time.Duration, done waiterFunc) {
+	s, op := r.store, wire.RaiseOp(r.shard, 0, 0)
+	now := s.clock.Boot()
+	req := WriteRequest{Shard: r.shard, Version: r.desc.Load().Epoch.Version, Raw: op.Append(nil), Deadline: s.deadline(deadline, now), Waiter: done}
+	op.Key = r.desc.Load().Start // for the sample of the load
+	if a, ok := r.enqueue(&req, &op, now); !ok {
+		r.complete(done, 0, a)
+		return
+	}
+	s.pool.Enqueue(uint64(r.shard))
+}
+
+// startEntry puts the entry of a proposal in flight. data has room for the header, and then the operations. The result has a raise
+// between the two if the entry needs one.
+func (r *replica) startEntry(p *proposal, data []byte, wall uint64) []byte {
+	p.entry.Ops = data[wire.EntryHeaderSize:]
+	floor, intent, ok := r.isolation.Propose(&p.entry, wall)
+	if !ok {
+		return data
+	}
+	raise := wire.RaiseOp(r.shard, floor, intent)
+	p.reqs = slices.Insert(p.reqs, 0, WriteRequest{}) // nobody waits for it
+	return append(raise.Append(make([]byte, wire.EntryHeaderSize, len(data)+raise.Size())), p.entry.Ops...)
+}
+
+// logFloor precedes a command that changes the shard's keys or voters, after which the ceiling may not reach the next leader (T19).
+// The caller ends e. It runs on the worker.
+func (r *replica) logFloor(e *isolation.Entry) error {
+	floor, intent, ok := r.isolation.Propose(e, 0)
+	if !ok || r.frozen.Load() != nil {
+		return nil
+	}
+	h, raise := wire.EntryHeader{Kind: wire.EntryData, Count: 1}, wire.RaiseOp(r.shard, floor, intent)
+	return r.worker.rn.Propose(raise.Append(h.Append(nil)))
+}
