@@ -1,34 +1,88 @@
 package client
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
 
-// Transaction is a transaction for a program with a retry loop of its own. It has the guarantees and limits of one run of Update. A
-// read or Commit fails with ErrConflict where Update would run its function again.
+// Transaction is a transaction that its caller ends, as in TiKV and FoundationDB. It reads any amount at one version, and may then
+// commit, with the limits of Update. Other writers do not make its reads fail: a conflict shows at Commit.
 //
-// The nodes hold nothing for a Transaction before its Commit, so it is harmless to abandon one. It never claims keys, so faster
-// writers can starve it. It is not safe for concurrent use.
+// It holds no lock before its Commit, so faster writers can starve it. The nodes keep the rows that are replaced meanwhile, until it
+// ends or is garbage collected. A read of such a row fails with ErrSnapshotLost if no replica of its shard still has it, because all
+// have restarted, given up the shard or run out of room. Txn says which methods are safe for concurrent use.
 type Transaction struct{ *Txn }
 
 // Begin starts a transaction over any keys; see Range.Begin.
 func (db *DB) Begin(ctx context.Context) (*Transaction, error) { return db.All().Begin(ctx) }
 
-// Begin starts a transaction over keys of the Range. It sends no request. ctx applies to all reads of the transaction. If it has no
-// deadline, WithTimeout applies to each request.
+// Begin starts a transaction over keys of the Range, which sees every write that was acknowledged before the call. That takes one
+// round trip. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
+//
+// Below cluster version 7, the transaction reads the present rows instead, and a read may fail with ErrConflict.
 func (r *Range) Begin(ctx context.Context) (*Transaction, error) {
-	if r.db.closed.Load() {
-		return nil, opError("begin", r.lo, ErrClosed)
+	tx := newTxn(ctx, r, true)
+	switch err := tx.openPast("begin", 0); {
+	case err == nil:
+		tx.tracker = tx.state.past.NewTracker()
+	case snapshotHelps(err):
+		tx.tracker = r.db.router.NewTracker()
+	default:
+		return nil, err
 	}
-	return &Transaction{newTxn(ctx, r, true)}, nil
+	return &Transaction{tx}, nil
+}
+
+// BeginAt starts a transaction over any keys; see Range.BeginAt.
+func (db *DB) BeginAt(ctx context.Context, version uint64) (*Transaction, error) {
+	return db.All().BeginAt(ctx, version)
+}
+
+// BeginAt is Begin at the ReadVersion of another transaction, which may belong to another client. Both then see the same state. Keep
+// the other one open until this one has begun, or its history may be lost. BeginAt fails with ErrInvalid below cluster version 7, and
+// so does a read at a version that lies in the future.
+func (r *Range) BeginAt(ctx context.Context, version uint64) (*Transaction, error) {
+	if version == 0 {
+		return nil, opError("begin", r.lo, fmt.Errorf("the version is 0: pass the ReadVersion of a transaction from Begin: %w", ErrInvalid))
+	}
+	tx := newTxn(ctx, r, true)
+	if err := tx.openPast("begin", version); err != nil {
+		return nil, err
+	}
+	tx.tracker = tx.state.past.NewTracker()
+	return &Transaction{tx}, nil
+}
+
+// openPast gives the transaction the state of its Range at a version, or at a new one if that is 0.
+func (tx *Txn) openPast(op string, version uint64) (err error) {
+	r := tx.scope
+	s := &state{spans: wire.Spans{r.span()}}
+	switch {
+	case r.db.closed.Load():
+		err = ErrClosed
+	case version == 0:
+		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, false)
+	default:
+		s.past, err = r.db.router.OpenPastAt(tx.ctx, s.spans, version)
+	}
+	if err != nil {
+		return opError(op, r.lo, err)
+	}
+	tx.setState(s)
+	return nil
 }
 
 // Commit ends the transaction, and applies its writes atomically. If something that it has read has changed, Commit writes nothing
 // and fails with ErrConflict. If a method of the transaction has failed it, Commit returns that error. Other errors are the same as
 // for Update.
+//
+// Without writes, Commit confirms that the reads are strictly serializable. That can fail only if the transaction has read several
+// shards, and has seen a write that may have been made while Begin ran. A reader that is content with Read's guarantee calls Rollback.
 func (t *Transaction) Commit(ctx context.Context) (err error) {
 	const op = "commit"
 	ctx, ob := t.scope.db.observer.start(ctx, op)
@@ -40,7 +94,13 @@ func (t *Transaction) Commit(ctx context.Context) (err error) {
 	t.ctx = ctx
 	var done bool
 	if t.needsCommit(nil) {
-		done, err = t.commit(t.steps(nil), &router.Claim{}, nil)
+		steps := t.steps(nil)
+		if t.versionKnown && t.state != nil && len(t.tracker.Reads) == 0 { // only a read puts the writes above its version
+			if _, err := t.state.get(ctx, [][]byte{wire.KeyOfStep(steps, 0)}); errors.Is(err, ErrUnavailable) {
+				return opError(op, t.scope.lo, err)
+			}
+		}
+		done, err = t.commit(steps, &router.Claim{}, nil)
 	} else {
 		done, err = t.finishReading(nil)
 	}
@@ -51,4 +111,38 @@ func (t *Transaction) Commit(ctx context.Context) (err error) {
 }
 
 // Rollback ends the transaction, and discards its writes. After Commit it does nothing, so it can be deferred.
-func (t *Transaction) Rollback() { t.end() }
+func (t *Transaction) Rollback() {
+	if t.state != nil {
+		t.state.close()
+	}
+	t.end()
+}
+
+// Read runs fn once as a read-only transaction over any keys; see Range.Read.
+func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return db.All().Read(ctx, fn) }
+
+// Read is Begin, one run of fn, and Rollback, for a function that does not write. fn sees one state, which has every write that was
+// acknowledged before the call. It may read any amount until ctx ends, and no writer waits for it.
+//
+// Read is serializable. Unlike View, it is not strictly so: of two unrelated writes that are both made after the call, it may see only
+// the later one if the nodes' clocks differ. Below cluster version 7, Read uses a Snapshot.
+func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
+	ctx, ob := r.db.observer.start(ctx, "read")
+	defer ob.end(&err)
+	tx := newTxn(ctx, r, false)
+	switch err := tx.openPast("read", 0); {
+	case err == nil:
+		defer tx.state.close()
+	case snapshotHelps(err):
+		s, release, err := r.shareState(ctx, wire.Spans{r.span()}, stateKind{})
+		if err != nil {
+			return err
+		}
+		defer release()
+		tx.setState(s)
+	default:
+		return err
+	}
+	result := tx.run(fn)
+	return cmp.Or(tx.err, result)
+}

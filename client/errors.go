@@ -17,11 +17,11 @@ var (
 	// ErrOutOfRange means that a key is outside the bounds of the Range. No request was sent.
 	ErrOutOfRange = errors.New("key outside the range")
 	// ErrConflict means that a condition of CompareAndSwap, CompareAndDelete or Batch did not hold; see ConflictError. Update
-	// and View return it if they keep conflicting with other writers until their deadline. A read of a Transaction returns it
-	// if that cannot go on with one state.
+	// and View return it if they keep conflicting with other writers until their deadline. So does the Commit of a
+	// Transaction whose reads have changed.
 	ErrConflict = errors.New("condition does not hold")
 	// ErrSnapshotLost means that some of a Snapshot's data is no longer available on any node. The error text gives the reason.
-	// Take a new snapshot. Read returns it too.
+	// Take a new snapshot. A read of a transaction returns it if the nodes no longer have the rows of its version.
 	ErrSnapshotLost = errors.New("the snapshot is lost")
 	// ErrClosed means that the DB or Snapshot was closed. Writes that Close interrupts also match ErrAmbiguous.
 	ErrClosed = router.ErrClosed

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"maps"
 	"slices"
 
 	"google.golang.org/grpc/connectivity"
@@ -32,6 +33,13 @@ func (n *nodes) refreshMembers(ctx context.Context) bool {
 	n.learn(changes)
 	n.forgetFormerMembers()
 	return true
+}
+
+// Members implements router.MemberDirectory.
+func (n *nodes) Members() []base.StoreID {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return slices.AppendSeq(make([]base.StoreID, 0, len(n.mu.addrs)), maps.Keys(n.mu.addrs))
 }
 
 // prefer makes the client ask an address first from now on.

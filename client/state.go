@@ -22,9 +22,6 @@ type state struct {
 	snapshot *Snapshot
 }
 
-// exact reports whether a reader of the state is strictly serializable.
-func (s *state) exact() bool { return s.past == nil || s.past.Exact }
-
 func (s *state) close() {
 	if s.past != nil {
 		s.past.Close()
@@ -117,91 +114,55 @@ func (tx *Txn) readError(op string, key []byte, err error) error {
 	return opError(op, key, err)
 }
 
-// purpose says who needs a state.
-type purpose uint8
-
-const (
-	forRead  purpose = iota // any state, at any cost
-	forView                 // an exact state, if all shards respond
-	forTrial                // a serializable state, if all shards respond and no writer has to pause
-)
-
-// probeTimeout is how long a transaction waits for shards that it may not need.
-const probeTimeout = time.Second
-
-// failureLasts is how long transactions do not probe the same keys again after a denial, or after a shard has not responded. They would
-// only fill the audit log, or wait for a shard that they may not need.
-const failureLasts = 10 * time.Second
-
-type probeFailure struct {
-	key   lineKey
-	err   error
-	until time.Time
-}
-
-// openPast is Router.OpenPast within the time that a purpose is worth. It sets s.past, and may remove silent shards from s.spans.
-func (db *DB) openPast(ctx context.Context, s *state, key lineKey) (err error) {
-	if f := db.states.failure.Load(); f != nil && f.key == key && time.Now().Before(f.until) {
-		return f.err
-	}
-	timeout := db.timeout
-	if deadline, ok := ctx.Deadline(); ok {
-		timeout = time.Until(deadline)
-	}
-	if key.purpose != forRead {
-		timeout = min(timeout/2, probeTimeout)
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	spans := s.spans
-	if key.hasty {
-		spans, err = db.router.Responding(ctx, spans)
-	}
-	if err == nil {
-		s.spans = spans
-		s.past, err = db.router.OpenPast(ctx, spans, key.purpose == forView)
-		if err == nil && key.purpose == forTrial && !s.past.Serializable {
-			s.past.Close()
-			s.past, err = nil, router.ErrUnsettled
+// openState finds a state of some spans of the Range that was the present one at an instant. It takes a read snapshot only if it has to.
+func (r *Range) openState(ctx context.Context, spans wire.Spans, kind stateKind) (s *state, err error) {
+	s = &state{spans: spans}
+	if kind.hasty && !r.db.states.deniedLately() {
+		if responding, err := r.db.router.Responding(ctx, spans); err == nil {
+			s.spans = responding
+		} else if errors.Is(err, ErrDenied) {
+			r.db.states.denied.Store(new(time.Now()))
 		}
 	}
-	if errors.Is(err, ErrDenied) || (key.purpose != forRead && errors.Is(err, context.DeadlineExceeded)) {
-		db.states.failure.Store(&probeFailure{key, err, time.Now().Add(failureLasts)})
-	}
-	return err
-}
-
-// openState finds a state of some spans of the Range. It takes a read snapshot only if it has to.
-func (r *Range) openState(ctx context.Context, spans wire.Spans, key lineKey) (*state, error) {
-	s := &state{spans: spans}
-	err := r.db.openPast(ctx, s, key)
-	if err == nil {
-		return s, nil
-	}
-	snapshotHelps := errors.Is(err, ErrDenied) || errors.Is(err, ErrInvalid) || errors.Is(err, router.ErrUnsettled)
-	if key.purpose == forTrial || !snapshotHelps {
-		return nil, opError("read", r.lo, err)
+	if !kind.lasting && !r.db.states.deniedLately() {
+		if s.past, err = r.db.router.OpenPast(ctx, s.spans, true); err == nil {
+			return s, nil
+		} else if !snapshotHelps(err) {
+			return nil, opError("read", r.lo, err)
+		}
 	}
 	s.snapshot, err = r.db.snapshot(ctx, s.spans, true)
-	if err != nil {
-		return nil, err
-	}
-	return s, nil
+	return s, err
+}
+
+// snapshotHelps reports whether a read snapshot may succeed after an error of OpenPast. It needs rights only on the keys that are read.
+func snapshotHelps(err error) bool {
+	return errors.Is(err, ErrDenied) || errors.Is(err, router.ErrUnsettled)
+}
+
+// deniedLately reports whether a probe was denied a moment ago. More of them would only fill the audit log.
+func (s *sharedStates) deniedLately() bool {
+	at := s.denied.Load()
+	return at != nil && time.Since(*at) < 10*time.Second
 }
 
 // sharedStates lets the concurrent transactions on the same keys share a state. A state must be younger than the calls that use it. So
 // the callers that arrive while one is being opened wait together, and one of them opens the next for all.
 type sharedStates struct {
-	failure atomic.Pointer[probeFailure] // the last one
+	denied atomic.Pointer[time.Time]
 
 	mu    sync.Mutex
 	lines map[lineKey]*line
 }
 
 type lineKey struct {
-	keys    string
-	purpose purpose
+	keys string
+	kind stateKind
+}
+
+type stateKind struct {
 	hasty   bool // the state leaves out the shards that do not respond
+	lasting bool // it is a snapshot, which needs no history
 }
 
 type line struct {
@@ -220,8 +181,8 @@ type opening struct {
 }
 
 // shareState is openState for concurrent callers. Unless it fails, the caller must call release.
-func (r *Range) shareState(ctx context.Context, spans wire.Spans, p purpose, hasty bool) (_ *state, release func(), _ error) {
-	key := lineKey{fmt.Sprintf("%x", spans), p, hasty}
+func (r *Range) shareState(ctx context.Context, spans wire.Spans, kind stateKind) (_ *state, release func(), _ error) {
+	key := lineKey{fmt.Sprintf("%x", spans), kind}
 	for {
 		l, o, release := r.db.states.join(key)
 		opener := false
@@ -229,7 +190,7 @@ func (r *Range) shareState(ctx context.Context, spans wire.Spans, p purpose, has
 		case l.turn <- struct{}{}:
 			opener = r.db.states.begin(l, o)
 			if opener {
-				o.state, o.err = r.openState(ctx, spans, key)
+				o.state, o.err = r.openState(ctx, spans, kind)
 				o.abandoned = errors.Is(o.err, context.Canceled) || outOfTime(ctx)
 				close(o.done)
 			}
@@ -296,7 +257,7 @@ func (s *sharedStates) leave(key lineKey, o *opening) *state {
 	if l.users == 0 {
 		delete(s.lines, key)
 	}
-	if o.users > 0 {
+	if o.users > 0 || o.err != nil {
 		return nil
 	}
 	return o.state

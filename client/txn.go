@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"iter"
 	"math"
+	"sync"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -21,33 +22,32 @@ const Uncommitted uint64 = math.MaxUint64
 
 // Txn is one run of the function passed to Update, View or Read. Its reads see its own writes, which the client buffers until the
 // function returns. Any error from a Txn method fails the transaction, regardless of what the function returns. The exceptions
-// are ErrNotFound and the conflict of IfValue. A Txn is not safe for concurrent use, and is valid only until the function
-// returns.
+// are ErrNotFound and the conflict of IfValue. Several goroutines may call Get, MultiGet, Scan, Peek and PeekScan at once, but
+// not while another method runs. A Txn is valid only until the function returns.
 type Txn struct {
 	ctx      context.Context
 	scope    *Range
 	writable bool
-	retried  bool  // a conflict at a read ends only this run
-	err      error // the first one
-	ignored  int   // reads since then
+	retried  bool // a failed read may end only this run
 
-	tracker *router.Tracker // reads the present rows, unless there is a state
-	state   *state
-	asked   []wire.Span // see ask
-	version uint64      // see ReadVersion
+	tracker *router.Tracker // records the reads; nil if nothing will check them
+	state   *state          // nil until the version is fixed
+	version uint64          // of the state, or the highest of the rows that were read
 
-	counted   int  // reads in readBytes
-	readBytes int  // of their conditions
-	scanned   int  // rows
-	scans     int  // that are running
-	contended bool // another writer was waiting for a key when it was read
 	writes    writeSet
 	fences    []byte // the encoded conditions of IfValue and Touch
 	committed *versionSink
+
+	mu           *sync.Mutex // guards the rest while reads are running
+	err          error       // the first one
+	ignored      int         // reads since then
+	scanned      int         // rows
+	contended    bool        // another writer was waiting for a key when it was read
+	versionKnown bool        // ReadVersion was called
 }
 
 func newTxn(ctx context.Context, r *Range, writable bool) *Txn {
-	return &Txn{ctx: ctx, scope: r, writable: writable, tracker: r.db.router.NewTracker()}
+	return &Txn{ctx: ctx, scope: r, writable: writable, mu: new(sync.Mutex)}
 }
 
 var errTxnOver = fmt.Errorf("the transaction has ended: use it only inside its function, or until Commit or Rollback: %w", ErrInvalid)
@@ -73,7 +73,12 @@ func (tx *Txn) call(fn func(*Txn) error) error {
 	return fn(tx)
 }
 
-func (tx *Txn) discarded() bool { return tx.retried && tx.err != nil && endsOnlyTheRun(tx.err) }
+func (tx *Txn) discarded() bool { return tx.retried && endsOnlyTheRun(tx.fail(nil)) }
+
+// endsOnlyTheRun reports whether another run may succeed after the error of a read.
+func endsOnlyTheRun(err error) bool {
+	return errors.Is(err, router.ErrOutdated) || errors.Is(err, errOutsideSnapshot) || errors.Is(err, ErrSnapshotLost)
+}
 
 // maxIgnored is the number of failed reads after which the function of a discarded run seems to be in an endless loop, such as one that
 // waits for ErrNotFound. It is more than a transaction with 4 MiB of conditions can read.
@@ -84,16 +89,21 @@ func (tx *Txn) beginRead() {
 	if !tx.discarded() {
 		return
 	}
-	tx.ignored++
-	if tx.ignored > maxIgnored {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.ignored++; tx.ignored > maxIgnored {
 		panic(tx.err) // call recovers
 	}
 }
 
-func (tx *Txn) end() { *tx = Txn{scope: tx.scope, version: tx.version, err: errTxnOver} }
+func (tx *Txn) end() {
+	*tx = Txn{scope: tx.scope, version: tx.readVersion(), mu: tx.mu, err: errTxnOver}
+}
 
 // fail notes an error, which may be nil, and returns the first one of the transaction.
 func (tx *Txn) fail(err error) error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
 	tx.err = cmp.Or(tx.err, err)
 	return tx.err
 }
@@ -103,26 +113,25 @@ var errTooLarge = errors.New("the transaction is too large")
 
 // checkSize applies the limits of a commit. A transaction that needs none may read any amount.
 func (tx *Txn) checkSize(op string, key []byte) error {
-	if tx.err != nil {
-		return tx.err
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	size := len(tx.fences) + tx.writes.bytes
+	if tx.tracker != nil {
+		size += tx.tracker.Bytes()
 	}
-	for reads := tx.tracker.Reads; tx.counted < len(reads); tx.counted++ {
-		s := reads[tx.counted].Condition()
-		tx.readBytes += s.Size()
-	}
-	switch size := tx.readBytes + len(tx.fences) + tx.writes.bytes; {
-	case !tx.needsCommit(nil) && !tx.tracker.Unproven:
-		if size > base.MaxTxnSize && tx.scans == 0 {
+	switch {
+	case tx.err != nil:
+	case !tx.needsCommit(nil):
+		if size > base.MaxTxnSize {
 			tx.tracker.Forget()
-			tx.counted = 0
 		}
 	case size > base.MaxTxnSize:
-		return tx.fail(tooLarge(op, key, size))
-	case tx.writable && tx.scanned > wire.MaxCheckedRows:
-		return tx.fail(opError(op, key, fmt.Errorf("%w: it scanned more than %d rows: scan with a Limit, or use View: %w",
-			errTooLarge, wire.MaxCheckedRows, ErrInvalid)))
+		tx.err = tooLarge(op, key, size)
+	case tx.scanned > wire.MaxCheckedRows:
+		tx.err = opError(op, key, fmt.Errorf("%w: it scanned more than %d rows: scan with a Limit, or use View: %w",
+			errTooLarge, wire.MaxCheckedRows, ErrInvalid))
 	}
-	return nil
+	return tx.err
 }
 
 func tooLarge(op string, key []byte, size int) error {
@@ -130,10 +139,31 @@ func tooLarge(op string, key []byte, size int) error {
 		"split it into smaller transactions: %w", errTooLarge, size, base.MaxTxnSize, ErrInvalid))
 }
 
-// ReadVersion returns the version at which the transaction reads. No row that it has read has a higher version, unless Peek or
-// PeekScan returned the row, and its own writes get a higher one. The version may rise with each read, and may be 0 before the first.
-// Each shard counts its versions itself, so a later write of other keys can still get a lower one.
-func (tx *Txn) ReadVersion() uint64 { return tx.version }
+// ReadVersion returns the version at which the transaction reads. It sees exactly the writes up to that version, unless it uses Peek or
+// PeekScan, and its own writes get a higher one. After Begin and in a Read, the version is fixed, and at least that of every write to
+// the Range that was acknowledged before. In Update and View it is 0 before the first read, and may rise with each read.
+//
+// Below cluster version 7, and in a run on a Snapshot, it is only the highest version of the rows that were read.
+func (tx *Txn) ReadVersion() uint64 {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.versionKnown = true
+	return tx.readVersion()
+}
+
+func (tx *Txn) readVersion() uint64 {
+	if tx.tracker != nil {
+		return max(tx.version, tx.tracker.Version())
+	}
+	return tx.version
+}
+
+// noteRows records that stored rows were read.
+func (tx *Txn) noteRows(version uint64, scanned int, contended bool) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.version, tx.scanned, tx.contended = max(tx.version, version), tx.scanned+scanned, tx.contended || contended
+}
 
 // Get returns the value of a key, or ErrNotFound.
 func (tx *Txn) Get(key []byte) (Value, error) {
@@ -151,15 +181,18 @@ func (tx *Txn) Get(key []byte) (Value, error) {
 func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) { return tx.get(keys, tx.getStored) }
 
 // Peek is MultiGet without a dependency: later writes of the keys cause no conflict. In return, the values may be newer than the state
-// that the transaction's other reads see. Peek sees the transaction's own writes. In a Read, it is the same as MultiGet.
+// that the transaction's other reads see. Peek sees the transaction's own writes. After Begin and in a Read, it sees that same state.
 func (tx *Txn) Peek(keys ...[]byte) ([]Value, error) {
-	if tx.state != nil && !tx.writable {
-		return tx.MultiGet(keys)
-	}
 	return tx.get(keys, func(keys [][]byte) ([]Value, error) {
+		if tx.peeksState() {
+			return tx.state.get(tx.ctx, keys)
+		}
 		return valuesOf(tx.scope.db.router.GetTracked(tx.ctx, keys, new(router.ReadSet)))
 	})
 }
+
+// peeksState is false for a state of Update, which may lack the keys.
+func (tx *Txn) peeksState() bool { return tx.state != nil && !(tx.retried && tx.writable) }
 
 // get lays the transaction's writes over the values that stored returns for routing keys.
 func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Value, error) {
@@ -180,7 +213,7 @@ func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Val
 		}
 	}
 	if len(asked) == 0 {
-		return values, tx.err
+		return values, tx.fail(nil)
 	}
 	found, err := stored(asked)
 	if err != nil {
@@ -199,32 +232,17 @@ func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Val
 
 // getStored reads routing keys in the transaction's state.
 func (tx *Txn) getStored(keys [][]byte) (values []Value, err error) {
-	for _, key := range keys {
-		tx.ask(wire.SpanOf(key))
-	}
-	if tx.state != nil {
-		values, err = tx.state.get(tx.ctx, keys)
-		for _, key := range keys {
-			tx.noteForClaim(router.Read{Key: key})
-		}
+	var answers []wire.Answer
+	if tx.tracker != nil {
+		answers, err = tx.tracker.Get(tx.ctx, keys)
+		values, _ = valuesOf(answers, nil)
 	} else {
-		answers, failure := tx.tracker.Get(tx.ctx, keys)
-		for i := range answers {
-			tx.contended = tx.contended || answers[i].Flags&wire.FlagContended != 0
-		}
-		values, err = valuesOf(answers, failure)
+		values, err = tx.state.get(tx.ctx, keys)
 	}
-	for _, v := range values {
-		tx.version = max(tx.version, v.Version)
+	for i, v := range values {
+		tx.noteRows(v.Version, 0, answers != nil && answers[i].Flags&wire.FlagContended != 0)
 	}
 	return values, err
-}
-
-// noteForClaim records a read of a fixed state. No commit checks it, but the next run of an Update may claim its keys.
-func (tx *Txn) noteForClaim(rd router.Read) {
-	if tx.state != nil && tx.writable {
-		tx.tracker.Reads = append(tx.tracker.Reads, rd)
-	}
 }
 
 // IfValue makes the transaction commit only if a key still holds the given value. Unlike Get, it does not make an Update
@@ -239,7 +257,7 @@ func (tx *Txn) IfValue(key, value []byte) error {
 		return err
 	}
 	fence := wire.Sub{Code: wire.OpCheckValue, Key: base.UserKey(key), Value: value}
-	if _, own := tx.writes.find(fence.Key); tx.writable && tx.state == nil && !own {
+	if _, own := tx.writes.find(fence.Key); tx.writable && tx.tracker != nil && !own {
 		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: fence.Key})
 		if err != nil {
 			return tx.fail(opError(op, key, err))
@@ -270,10 +288,10 @@ func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 
 // PeekScan is Scan without a dependency; see Peek. Its rows do not count against the limits of the transaction.
 func (tx *Txn) PeekScan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
-	if tx.state != nil && !tx.writable {
-		return tx.Scan(r, opts...)
-	}
 	return tx.scan(r, opts, func(span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
+		if tx.peeksState() {
+			return tx.state.scan(tx.ctx, span, o)
+		}
 		return r.db.router.Scan(tx.ctx, span.Start, span.End, router.ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit})
 	})
 }
@@ -283,17 +301,19 @@ func (tx *Txn) scan(r *Range, opts []ScanOption, stored func(wire.Span, router.S
 	o := scanOptions(opts)
 	return func(yield func(Row, error) bool) {
 		tx.beginRead()
-		if err := errors.Join(r.checkScan(&o), tx.scope.covers(r)); err != nil || tx.err != nil {
+		if err := errors.Join(r.checkScan(&o), tx.scope.covers(r)); err != nil || tx.fail(nil) != nil {
 			yield(Row{}, tx.fail(opError(op, r.lo, err)))
 			return
 		}
 		rows := 0
 		for row, err := range tx.writes.over(r.span(), o, stored) {
 			if err != nil {
-				err = tx.readError(op, r.lo, r.explainDenial(tx.ctx, err))
+				err = tx.fail(tx.readError(op, r.lo, r.explainDenial(tx.ctx, err)))
+			} else {
+				err = tx.checkSize(op, r.lo)
 			}
-			if tx.fail(err) != nil || tx.checkSize(op, r.lo) != nil {
-				yield(Row{}, tx.err)
+			if err != nil {
+				yield(Row{}, err)
 				return
 			}
 			if rows++; !yield(Row{Key: row.Key[1:], Value: row.Value, Version: row.Version}, nil) || rows == o.Limit {
@@ -306,34 +326,19 @@ func (tx *Txn) scan(r *Range, opts []ScanOption, stored func(wire.Span, router.S
 // scanStored iterates over rows as the cluster has them.
 func (tx *Txn) scanStored(span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
-		if tx.err != nil {
-			yield(wire.Row{}, tx.err)
+		if err := tx.fail(nil); err != nil {
+			yield(wire.Row{}, err)
 			return
 		}
-		tx.ask(span)
-		scan := tx.tracker.Scan
-		if tx.state != nil {
-			scan = tx.state.scan
+		scan := tx.state.scan
+		if tx.tracker != nil {
+			scan = tx.tracker.Scan
 		}
-		tx.scans++
-		defer func() { tx.scans-- }()
 		for row, err := range scan(tx.ctx, span, o) {
-			tx.scanned++
-			tx.version = max(tx.version, row.Version)
-			if yield(row, err) {
-				continue
-			}
-			if o.Reverse {
-				span.Start = bytes.Clone(row.Key)
-			} else {
-				span.End = wire.SpanOf(row.Key).End
-			}
-			if err != nil {
+			if tx.noteRows(row.Version, 1, false); !yield(row, err) {
 				return
 			}
-			break
 		}
-		tx.noteForClaim(router.Read{Key: wire.ShortBound(span.Start), End: wire.ShortBound(span.End)})
 	}
 }
 
@@ -398,7 +403,7 @@ func (tx *Txn) Touch(key []byte, ttl time.Duration) error {
 	}
 	own, written := tx.writes.find(s.Key)
 	exists := written && own.Code != wire.OpDelete
-	if !written && tx.state == nil {
+	if !written && tx.tracker != nil {
 		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: s.Key})
 		if err != nil {
 			return tx.fail(opError(op, key, err))

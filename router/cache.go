@@ -18,7 +18,6 @@ type entry struct {
 	skew   atomic.Uint64 // the shard's stamps less our clock, modulo 2^64, if it has refused a session for that
 
 	writes, lowWrites window
-	watermarks        watermarks
 }
 
 func (e *entry) route() Route { return Route{Desc: e.desc, Leader: base.StoreID(e.leader.Load())} }

@@ -102,6 +102,9 @@ var errStaleCut = fmt.Errorf("the shard of the batch was split: %w", ErrCrossSha
 func spread(req *request) {
 	op := &req.call.op
 	op.Code, op.Flags = wire.OpBatch, op.Flags&^(wire.FlagResent|wire.FlagSharedVersion|wire.FlagAnchored)
+	if op.Anchored { // it has no claim
+		op.Arg = 0
+	}
 	if outside(op, req.entry.desc) == nil {
 		return
 	}
@@ -112,7 +115,7 @@ func spread(req *request) {
 		op.Flags |= wire.FlagSharedVersion
 	}
 	if op.Anchored {
-		op.Flags |= wire.FlagAnchored
+		op.Flags, op.Arg = op.Flags|wire.FlagAnchored, op.At
 	}
 }
 
@@ -120,7 +123,7 @@ func spread(req *request) {
 const maxAnchoredBytes = 64 << 10
 
 // Anchor marks the Batch that commits a transaction as anchored, if it seems to write one shard and to read others. The cluster must be
-// at version 6.
+// at version 6, and at version 7 if op.At is the version at which the transaction has read.
 func (r *Router) Anchor(op *wire.Op) {
 	anchored := *op
 	anchored.Anchored = true

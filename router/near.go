@@ -159,6 +159,17 @@ func (r *Router) rank(req *request, rep *base.ReplicaDesc) int {
 // near reports whether the attempt went to a replica as such, not to the supposed leader.
 func (req *request) near() bool { return req.call.op.AnyReplica() && !req.led }
 
+// askOthersForHistory is called when a replica has lost the rows of a version. It reports whether the read goes on to another. The leader
+// has fixed the version by then, so any replica can serve it.
+func (req *request) askOthersForHistory() bool {
+	op := &req.call.op
+	if op.Past != wire.ReadAt && (op.Past != wire.PastRead || !req.near()) {
+		return false
+	}
+	op.Past, op.Flags, req.delay = wire.PastRead, op.Flags|wire.FlagFollower, 0
+	return true
+}
+
 // learnNear takes from the answer of a replica what it says about the shard. The next one is asked whatever it says.
 func (r *Router) learnNear(req *request, act action, a *wire.Answer) {
 	switch act {

@@ -1,312 +1,176 @@
 package router
 
 import (
-	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
-	"math"
+	"runtime"
 	"slices"
-	"sort"
-	"sync"
+	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
 var (
-	// ErrUnsettled says that OpenPast has found no state, because the shards kept changing.
+	// ErrUnsettled says that OpenPast has found no state, and that a read snapshot would give one.
 	ErrUnsettled = errors.New("the shards kept changing")
-	// ErrHistoryLost says that rows of a Past have changed, and that their node no longer has the old ones.
-	ErrHistoryLost = errors.New("rows have changed, and their node has failed, given up their shard or run out of room for old rows")
+	// ErrHistoryLost says that rows have changed since the version of a read, and that no replica still has the old ones.
+	ErrHistoryLost = errors.New("rows have changed, and their nodes have restarted, given up their shard or run out of room for old rows")
 )
 
-const (
-	// quickRounds of probes are enough unless clocks differ. The later rounds pause, for about 100 ms in all, so that busy shards
-	// with slow clocks can catch up.
-	quickRounds = 3
-	maxRounds   = 18
-	// maxExactShards is the most shards of an exact Past. More are rarely all quiet, and a read snapshot needs no request for each.
-	maxExactShards = 256
-	renewEvery     = wire.RenewalKeeps / 5
-)
-
-// Past is one state of some spans, which can be read while writes go on. It is safe for concurrent use.
-//
-// The state has the writes with versions up to a target that had happened at one instant. A write has a higher version than all that it
-// has read or replaced, and happens later, so such a state is consistent. The target is the highest timestamp of the shards.
-//
-// A shard that is behind the target could still give out lower versions. So it is read at its own timestamp, below which nothing
-// can change. OpenPast probes these shards until a whole round finds no new write up to the target. The instant is the start of that
-// round (T12). No shard makes a promise about its future versions, so there is none that an election or a restart could break.
+// Past is the state of the rows at one version, which can be read while writes go on. It is safe for concurrent use.
 type Past struct {
-	// Version is at least the version of every row.
+	// Version is at least the version of every row. The state has exactly the writes up to it.
 	Version uint64
-	// Exact says that the state has all writes that had happened at its instant.
+	// Exact says that the state was the present one at an instant during OpenPast.
 	Exact bool
-	// Serializable says that the state is a prefix of a serial order of all transactions. Probes keep intents out only briefly. So after
-	// slow probes, a state may have a write, and lack a transaction that has read the row before.
+	// Serializable is always true: the state is a prefix of a serial order of all transactions.
 	Serializable bool
 
 	r       *Router
-	pieces  []pastPiece // in key order
-	stop    context.CancelFunc
-	renewer sync.WaitGroup
+	when    when
+	renewer *renewer
+
+	earlier uint64       // writes up to this version were proposed before OpenPast was called
+	missing base.StoreID // the one node that has given no timestamp, or 0
+	silent  wire.Spans   // whose shards have not responded to a probe
 }
 
-// pastPiece is the part of a Past that lay in one shard.
-type pastPiece struct {
-	wire.Span
-	at     uint64
-	keeper base.StoreID // has the history
-	era    uint32       // at the keeper
-}
-
-func (p *pastPiece) op(mode wire.PastMode) wire.Op {
-	return wire.Op{Code: wire.OpScan, Key: p.Start, Value: p.End, Past: mode, At: p.at, Era: p.era, Keeper: p.keeper}
-}
-
-// OpenPast finds a state of some spans that has every write that was acknowledged before the call. If exact is true, it accepts only
-// an Exact state, and gives up soon. It fails with ErrUnsettled or an *Error, which is ErrInvalid below cluster version 6. The caller
-// must Close the result.
+// OpenPast finds a version that includes every write of some spans that was acknowledged before the call (T12). If exact is true, it
+// accepts only an Exact state, which the spans can have if they lie in one shard. It fails with ErrUnsettled or an *Error. Below
+// cluster version 7, its error matches both ErrUnsettled and ErrInvalid. The caller should Close the result.
 func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*Past, error) {
-	p := &Past{r: r}
-	began := time.Now()
-	rounds := maxRounds
-	if exact {
-		rounds = quickRounds
-	}
-	for round := range rounds {
-		r.pause(ctx, time.Duration(round-quickRounds)*time.Millisecond)
-		switch done, err := p.probe(ctx, spans, exact); {
-		case errors.Is(err, ErrCrossShard), errors.Is(err, ErrUnsettled):
-			p = &Past{r: r}
-		case err != nil:
-			return nil, err
-		case done:
-			p.Serializable = p.Exact || time.Since(began) < wire.ProbeBarsIntents
-			life, stop := context.WithCancel(context.Background())
-			p.stop = stop
-			p.renewer.Go(func() { p.renew(life) })
-			return p, nil
-		}
-	}
-	return nil, ErrUnsettled
-}
-
-// silenceGrace is the least time for which Responding waits for a shard after the last response of another.
-const silenceGrace = 50 * time.Millisecond
-
-var errSilence = errors.New("no further shard responds")
-
-// Responding probes the shards of some spans, and returns the spans without those shards that take much longer than the others. It fails
-// like OpenPast, or with the error of ctx.
-func (r *Router) Responding(ctx context.Context, spans wire.Spans) (wire.Spans, error) {
-	ctx, end := context.WithCancelCause(ctx)
-	defer end(nil)
-	silence := time.AfterFunc(math.MaxInt64, func() { end(errSilence) }) // each response sets it
-	defer silence.Stop()
-
-	var mu sync.Mutex
-	var responding []wire.Span
-	var slowest time.Duration
-	slots := make(chan struct{}, inFlight)
-	probe := func(op wire.Op) {
-		defer func() { <-slots }()
-		began := time.Now()
-		_, err := r.Do(ctx, op)
-		if err != nil && !errors.Is(err, ErrCrossShard) { // a shard that was split has responded too
-			end(err)
-			return
-		}
-		mu.Lock()
-		defer mu.Unlock()
-		responding = append(responding, wire.Span{Start: op.Key, End: op.Value})
-		slowest = max(slowest, time.Since(began))
-		silence.Reset(silenceGrace + 2*slowest)
-	}
-	var probes sync.WaitGroup
-	asked := 0
-	for _, span := range spans {
-		for piece, err := range r.piecesOf(ctx, pastPiece{Span: span}) {
-			if err != nil || ctx.Err() != nil {
-				end(err)
-				break
-			}
-			// A real probe also finds stuck locks. But it costs writers time, so it goes only to as many shards as an exact Past may probe.
-			op := piece.op(wire.PastProbe)
-			if asked >= maxExactShards {
-				op = wire.Op{Code: wire.OpScan, Flags: wire.FlagKeysOnly, Key: piece.Start, Value: piece.End, Arg: wire.ScanArg(1, 0)}
-			}
-			asked++
-			slots <- struct{}{}
-			probes.Go(func() { probe(op) })
-		}
-	}
-	probes.Wait()
-	if err := context.Cause(ctx); err != nil && !errors.Is(err, errSilence) {
+	p := &Past{Serializable: true, r: r}
+	nodes, err := p.findVersion(ctx, spans, exact)
+	if err != nil {
 		return nil, err
 	}
-	return wire.Union(responding), nil
+	p.open(nodes)
+	return p, nil
 }
 
-// piecesOf iterates over the parts of a piece that lie in the shards that are known now.
-func (r *Router) piecesOf(ctx context.Context, whole pastPiece) iter.Seq2[pastPiece, error] {
-	return func(yield func(pastPiece, error) bool) {
-		part := whole
-		for rest, _ := whole.Shortened(); rest.Contains(rest.Start); rest.Start = part.End {
-			rt, err := r.Locate(ctx, rest.Start)
-			if err == nil {
-				part.Span, _ = rest.Within(rest.Start, rt.Desc.End)
-			}
-			if !yield(part, err) || err != nil {
-				return
-			}
-		}
+// OpenPastAt is OpenPast for a version that another Past or a Tracker has.
+func (r *Router) OpenPastAt(ctx context.Context, spans wire.Spans, version uint64) (*Past, error) {
+	p := &Past{Serializable: true, r: r}
+	nodes, err := p.findVersion(ctx, spans, false) // a node with a slow clock needs to know who can confirm the version
+	if err != nil {
+		return nil, err
 	}
+	p.Version, p.earlier, p.missing, p.silent = version, wire.NoChange, 0, nil
+	p.open(nodes)
+	return p, nil
 }
 
-// divide appends the results of piecesOf.
-func (r *Router) divide(ctx context.Context, out []pastPiece, whole pastPiece) ([]pastPiece, error) {
-	for part, err := range r.piecesOf(ctx, whole) {
-		if err != nil {
-			return out, err
-		}
-		out = append(out, part)
-	}
-	return out, nil
-}
-
-// probe makes one round, and reports whether the state is found. It fails with ErrUnsettled if a shard has a new leader or era.
-func (p *Past) probe(ctx context.Context, spans wire.Spans, exact bool) (done bool, err error) {
-	first := p.pieces == nil
-	if first {
-		for _, span := range spans {
-			if p.pieces, err = p.r.divide(ctx, p.pieces, pastPiece{Span: span}); err != nil {
-				return false, err
-			}
-		}
-	}
-	if exact && len(p.pieces) > maxExactShards {
-		return false, ErrUnsettled
-	}
-	var asked []*pastPiece
-	var ops []wire.Op
-	for i := range p.pieces {
-		if piece := &p.pieces[i]; first || exact || piece.at < p.Version {
-			op := piece.op(wire.PastProbe)
-			op.Keeper = 0 // only the leader knows
-			asked = append(asked, piece)
-			ops = append(ops, op)
-		}
-	}
-	answers, errs := p.r.DoMany(ctx, ops)
-	if err := cmp.Or(errs...); err != nil {
-		return false, err
-	}
-	next := uint64(wire.NoChange)
-	for i, piece := range asked {
-		found, ok := wire.ProbeOf(answers[i].Payload)
-		keeper := base.StoreID(answers[i].Arg)
-		sameHistory := keeper == piece.keeper && found.Era == piece.era
-		if !ok || (!first && !sameHistory) {
-			return false, ErrUnsettled
-		}
-		if first || exact {
-			p.Version = max(p.Version, found.High)
-		}
-		piece.keeper = keeper
-		piece.era = found.Era
-		piece.at = min(p.Version, max(piece.at, found.Settled))
-		next = min(next, found.Next)
-		p.Exact = len(p.pieces) == 1 && piece.at == found.High
-	}
-	quiet := !first && next == wire.NoChange && len(asked) == len(p.pieces)
-	p.Exact = p.Exact || quiet
-	if exact {
-		return p.Exact, nil
-	}
-	behind := slices.ContainsFunc(asked, func(piece *pastPiece) bool { return piece.at < p.Version })
-	return !behind || (!first && next > p.Version), nil
-}
-
-// renew keeps the history until ctx ends. It ignores failures, which show when a read needs the history.
-func (p *Past) renew(ctx context.Context) {
-	pauses := ctxutil.Backoff{First: wire.FirstRenewal, Most: renewEvery}
-	for ctxutil.Sleep(ctx, pauses.Next()) {
-		round, cancel := context.WithTimeout(ctx, renewEvery)
-		var parts []pastPiece
-		for _, piece := range p.pieces {
-			parts, _ = p.r.divide(round, parts, piece)
-		}
-		ops := make([]wire.Op, len(parts))
-		for i := range parts {
-			ops[i] = parts[i].op(wire.PastRenew)
-		}
-		p.r.DoMany(round, ops)
-		cancel()
-	}
+func (p *Past) open(nodes []base.StoreID) {
+	version := max(p.Version, 1)
+	p.Version, p.when.mode, p.when.at = version, wire.ReadAt, version
+	p.renewer = p.r.renew(nodes, func() uint64 { return version })
+	runtime.AddCleanup(p, func(k *renewer) { k.stopped.Store(true) }, p.renewer)
 }
 
 // Close stops the renewals. The nodes drop the history some seconds later.
-func (p *Past) Close() {
-	p.stop()
-	p.renewer.Wait()
-}
+func (p *Past) Close() { p.renewer.stop() }
 
-// from returns the pieces that end above a key.
-func (p *Past) from(key []byte) []pastPiece {
-	return p.pieces[sort.Search(len(p.pieces), func(i int) bool { return bytes.Compare(p.pieces[i].End, key) > 0 }):]
+// check fails if the version may lack an acknowledged write of a shard, unless the result of a read is still the present one.
+func (p *Past) check(key []byte, lag wire.Lag) error {
+	if lag != 0 || (p.missing == 0 && len(p.silent) == 0) {
+		return nil
+	}
+	e := p.r.cache.at(key)
+	otherVoter := func(rep base.ReplicaDesc) bool { return rep.Role != base.RoleLearner && rep.Store != p.missing }
+	if e != nil && slices.ContainsFunc(e.desc.Replicas, otherVoter) && !p.silent.Meets(wire.Spans{{Start: e.desc.Start, End: e.desc.End}}) {
+		return nil
+	}
+	return &Error{Op: wire.OpGet, Key: key, Kind: ErrUnavailable, Reason: errors.New("the shard did not respond when the transaction began")}
 }
 
 // Get reads keys of the spans, as DoMany does. It fails with ErrHistoryLost or an *Error.
 func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error) {
-	ops := make([]wire.Op, len(keys))
-	for i, key := range keys {
-		pieces := p.from(key)
-		if len(pieces) == 0 || !pieces[0].Contains(key) {
-			return nil, &Error{Op: wire.OpGet, Key: key, Kind: ErrInvalid, Reason: fmt.Errorf("%q is outside the reader's range", key)}
-		}
-		ops[i] = wire.Op{Code: wire.OpGet, Key: key, Past: wire.PastRead, At: pieces[0].at, Era: pieces[0].era, Keeper: pieces[0].keeper}
+	answers, err := p.r.getTracked(ctx, keys, p.when, new(ReadSet))
+	for i := 0; i < len(answers) && err == nil; i++ {
+		err = p.check(keys[i], answers[i].Lag)
 	}
-	answers, errs := p.r.DoMany(ctx, ops)
-	if slices.ContainsFunc(answers, func(a wire.Answer) bool { return a.Code == wire.ConditionFailed }) {
-		return nil, ErrHistoryLost
-	}
-	return answers, cmp.Or(errs...)
+	return answers, err
 }
 
 // Scan iterates over the rows of a span within those of the Past. Of the options it heeds Reverse, KeysOnly and Limit. It fails like Get.
 func (p *Past) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
-		span, _ := span.Shortened()
-		pieces := p.from(span.Start)
-		pieces = pieces[:sort.Search(len(pieces), func(i int) bool { return bytes.Compare(pieces[i].Start, span.End) >= 0 })]
-		inOrder := slices.All(pieces)
-		if o.Reverse {
-			inOrder = slices.Backward(pieces)
-		}
+		span, more := span.Shortened()
 		c := newCursor(p.r, span.Start, span.End, ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit})
-		for i := range inOrder {
-			c.past = &pieces[i]
-			part, _ := span.Within(c.past.Start, c.past.End)
-			c.lo, c.hi = part.Start, part.End
-			for c.left > 0 && bytes.Compare(c.lo, c.hi) < 0 {
-				page, err := c.fetch(ctx)
-				if err != nil {
-					yield(wire.Row{}, err)
+		for c.when = p.when; more; {
+			page, err := c.fetch(ctx)
+			if err == nil {
+				err = p.check(page.start, page.lag)
+			}
+			if err != nil {
+				yield(wire.Row{}, err)
+				return
+			}
+			for row := range page.all {
+				if !yield(row, nil) {
 					return
 				}
-				for row := range page.all {
-					if !yield(row, nil) {
-						return
-					}
-				}
 			}
+			more = !page.last
 		}
 	}
+}
+
+// renewer has nodes keep the history of a version. It ignores failures, which show when a read needs the history.
+type renewer struct {
+	timer   *time.Timer
+	stopped atomic.Bool
+}
+
+// renew starts a renewer for some nodes or, if there are none, for all those of a small cluster.
+func (r *Router) renew(nodes []base.StoreID, version func() uint64) *renewer {
+	k, pause := &renewer{}, wire.FirstRenewal
+	k.timer = time.AfterFunc(time.Hour, func() {
+		if k.stopped.Load() {
+			return
+		}
+		to := nodes
+		if all := r.members(); to == nil && len(all) <= fewNodes {
+			to = all
+		}
+		for _, node := range to {
+			r.askTime(context.Background(), node, version(), func(_ wire.Answer, err error) {
+				if errors.Is(err, ErrClosed) {
+					k.stopped.Store(true)
+				}
+			})
+		}
+		pause = min(2*pause, wire.RenewalKeeps/5)
+		k.timer.Reset(pause)
+	})
+	k.timer.Reset(wire.FirstRenewal)
+	return k
+}
+
+func (k *renewer) stop() {
+	k.stopped.Store(true)
+	k.timer.Stop()
+}
+
+var errBelowVersion7 = fmt.Errorf("%w, and a read at a version needs cluster version 7: %w", ErrUnsettled, ErrInvalid)
+
+// belowVersion7 reports whether a node has just refused to read at a version.
+func (r *Router) belowVersion7() bool {
+	until := r.tooOld.Load()
+	return until != nil && time.Now().Before(*until)
+}
+
+// noteIfBelowVersion7 reports whether an error is such a refusal.
+func (r *Router) noteIfBelowVersion7(err error) bool {
+	e, ok := errors.AsType[*Error](err)
+	refused := errors.Is(err, errBelowVersion7) || (ok && e.Kind == ErrInvalid && strings.HasSuffix(e.Error(), wire.ErrUnknown.Error()))
+	if refused {
+		r.tooOld.Store(new(time.Now().Add(patience)))
+	}
+	return refused
 }

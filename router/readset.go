@@ -6,6 +6,7 @@ import (
 	"iter"
 	"math"
 	"slices"
+	"sync"
 
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -16,7 +17,27 @@ type Read struct {
 	Rows     uint32 // of a range
 	Version  uint64 // of the key, 0 if it is absent; of a range the highest of its rows
 	Stamps   wire.Stamps
+
+	lag  wire.Lag
+	node uint32
 }
+
+// changed returns the lowest version at which the read is known to have its result.
+func (rd *Read) changed() uint64 {
+	if rd.End == nil && rd.Version != 0 {
+		return rd.Version
+	}
+	return max(rd.Version, rd.Stamps.Removed)
+}
+
+// when says which rows a read returns. The zero value stands for the present ones.
+type when struct {
+	mode   wire.PastMode
+	at     uint64
+	issuer uint32
+}
+
+func (w when) set(op *wire.Op) { op.Past, op.At, op.Issuer = w.mode, w.at, w.issuer }
 
 // Condition returns the step of a batch that holds if the read would have the same result.
 func (rd *Read) Condition() wire.Sub {
@@ -52,16 +73,24 @@ func (rs ReadSet) Conditions(buf []byte) []byte {
 // GetTracked reads keys at their leaders, as DoMany does, and adds the reads to rs, which keeps the keys. The error is
 // that of the first key that could not be read.
 func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]wire.Answer, error) {
+	return r.getTracked(ctx, keys, when{}, rs)
+}
+
+func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *ReadSet) ([]wire.Answer, error) {
 	ops := make([]wire.Op, len(keys))
 	for i, k := range keys {
 		ops[i] = wire.Op{Code: wire.OpGet, Flags: wire.FlagStamps, Key: k}
+		w.set(&ops[i])
 	}
 	answers, errs := r.DoMany(ctx, ops)
 	for i := range answers {
+		a := &answers[i]
 		if errs[i] != nil {
 			return nil, errs[i]
+		} else if a.Code == wire.ConditionFailed {
+			return nil, ErrHistoryLost
 		}
-		*rs = append(*rs, Read{Key: keys[i], Version: answers[i].Arg, Stamps: answers[i].CutStamps()})
+		*rs = append(*rs, Read{Key: keys[i], Version: a.Arg, Stamps: a.CutStamps(), lag: a.Lag, node: a.Node})
 	}
 	return answers, nil
 }
@@ -69,126 +98,77 @@ func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the
 // caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly, Limit and Cutoff.
 func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet) iter.Seq2[wire.Row, error] {
-	return r.scanTracked(ctx, lo, hi, o, rs, true, nil)
+	return r.scanTracked(wire.Span{Start: lo, End: hi}, o, rs, new(sync.Mutex), func(c *cursor, add func(page, Read)) error {
+		p, rd, err := c.fetchTracked(ctx)
+		add(p, rd)
+		return err
+	})
 }
 
-// scanTracked is ScanTracked. If whole is false, the range is one page of a wider scan, so it does not name a keyspace. t may be
-// nil. Otherwise it gets each page before the caller does, and may end the scan or have it fetch rows again.
-func (r *Router) scanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet, whole bool, t *Tracker) iter.Seq2[wire.Row, error] {
+// scanTracked is ScanTracked with pages that come from fetch. mu guards rs, so fetch holds it while it adds its page.
+func (r *Router) scanTracked(
+	span wire.Span, o ScanOptions, rs *ReadSet, mu *sync.Mutex, fetch func(c *cursor, add func(page, Read)) error,
+) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
-		span, ok := wire.Span{Start: lo, End: hi}.Shortened()
+		span, ok := span.Shortened()
 		if !ok {
 			return
 		}
 		c := newCursor(r, span.Start, span.End, ScanOptions{
 			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff,
 		})
-		c.stamps, c.named = true, c.named && whole
-		open := &openPage{}
-		if t != nil {
-			t.open = append(t.open, open)
-			defer func() { t.open = slices.DeleteFunc(t.open, func(other *openPage) bool { return other == open }) }()
+		var p page
+		var at int // of its read in rs
+		add := func(next page, rd Read) {
+			if p, at = next, len(*rs); bytes.Compare(rd.Key, rd.End) < 0 {
+				*rs = append(*rs, rd)
+			}
+			if p.guard.Key != nil {
+				*rs = append(*rs, p.guard)
+			}
 		}
-		for pages, last := 1, false; !last; pages++ {
-			from, to := c.lo, c.hi
-			p, err := c.fetch(ctx)
-			if err != nil {
+		for !p.last {
+			asked := wire.Span{Start: c.lo, End: c.hi}
+			if err := fetch(c, add); err != nil {
 				yield(wire.Row{}, err)
 				return
 			}
-			last = p.last
-			if p.n == 0 && bytes.Equal(from, c.lo) && bytes.Equal(to, c.hi) {
-				continue
-			}
-			asked := wire.Span{Start: from, End: to}
-			rd, guard := p.read(asked, p.n, o.Reverse)
-			switch {
-			case c.left <= 0:
-			case o.Reverse:
-				rd.Key = bytes.Clone(c.hi)
-			case bytes.Compare(c.lo, to) <= 0:
-				rd.End = bytes.Clone(c.lo)
-			}
-			if t != nil {
-				err = t.admitPage(ctx, c, &p, rd, pages)
-			}
-			*open = openPage{rs: rs, reverse: o.Reverse, page: p, asked: asked, at: len(*rs), guarded: guard.Key != nil}
-			*rs = append(*rs, rd)
-			if err != nil {
-				yield(wire.Row{}, err)
+			taken := 0
+			for row := range p.all {
+				if taken++; yield(row, nil) {
+					continue
+				}
+				// The caller depends only on the rows that it has taken. Other scans may know places in rs, so a guard stays.
+				rd, guard := p.read(asked, taken, o.Reverse)
+				mu.Lock()
+				defer mu.Unlock()
+				if (*rs)[at] = rd; guard.Key != nil {
+					(*rs)[at+1] = guard
+				} else if p.guard.Key != nil {
+					(*rs)[at+1] = expiryGuard(&row)
+				}
 				return
 			}
-			if open.guarded {
-				*rs = append(*rs, guard)
-			}
-			if !open.deliver(yield) {
-				return
-			}
-			if open.shortened {
-				last = !open.rewind(c)
-			}
 		}
 	}
 }
 
-// openPage is the page of a tracked scan whose rows the caller is taking. The caller may read more while it has a row. Until the page is
-// shortened, it depends on all of it.
-type openPage struct {
-	page
-	asked   wire.Span
-	reverse bool
-
-	rs      *ReadSet
-	at      int  // of its read in rs
-	guarded bool // an expiry guard follows that
-
-	taken     int
-	row       wire.Row // the last of these; it has no key unless the caller is looking at it
-	shortened bool
-}
-
-// deliver yields rows until the page is used up or shortened, and reports whether the caller wants more.
-func (p *openPage) deliver(yield func(wire.Row, error) bool) bool {
-	defer func() { p.row = wire.Row{} }()
-	for p.row = range p.all {
-		p.taken++
-		if !yield(p.row, nil) {
-			p.shorten()
-			return false
-		}
-		if p.shortened {
-			break
-		}
+// fetchTracked is fetch for a page with stamps and an expiry guard. It also returns the read of the whole page.
+func (c *cursor) fetchTracked(ctx context.Context) (p page, rd Read, err error) {
+	asked := wire.Span{Start: c.lo, End: c.hi}
+	c.stamps = true
+	if p, err = c.fetch(ctx); err != nil {
+		return p, rd, err
 	}
-	return true
-}
-
-// shorten makes the caller depend only on the rows that it has taken, and reports whether that is a change.
-func (p *openPage) shorten() bool {
-	if p.shortened || p.row.Key == nil {
-		return false
+	rd, p.guard = p.read(asked, p.n, c.o.Reverse)
+	switch {
+	case c.left <= 0:
+	case c.o.Reverse:
+		rd.Key = bytes.Clone(c.hi)
+	case bytes.Compare(c.lo, asked.End) <= 0:
+		rd.End = bytes.Clone(c.lo)
 	}
-	p.shortened = true
-	rd, guard := p.read(p.asked, p.taken, p.reverse)
-	(*p.rs)[p.at] = rd
-	if guard.Key == nil {
-		guard = expiryGuard(&p.row) // other scans may know the places behind it, so the guard is not removed
-	}
-	if p.guarded {
-		(*p.rs)[p.at+1] = guard
-	}
-	return true
-}
-
-// rewind moves a cursor back to the end of a shortened page, and reports whether anything is left to scan.
-func (p *openPage) rewind(c *cursor) bool {
-	c.left += p.n - p.taken
-	if rd := &(*p.rs)[p.at]; p.reverse {
-		c.hi = rd.Key
-	} else {
-		c.lo = rd.End
-	}
-	return c.left > 0 && bytes.Compare(c.lo, c.hi) < 0
+	return p, rd, nil
 }
 
 // read returns what a caller has seen who has taken n rows of a page, and their expiry guard, which has no key if none of them expires.
@@ -212,6 +192,7 @@ func (p *page) read(span wire.Span, n int, reverse bool) (rd, guard Read) {
 		span, _ = span.Within(span.Start, successor(last.Key))
 	}
 	rd.Key, rd.End, rd.Stamps = bytes.Clone(span.Start), bytes.Clone(span.End), p.stamps
+	rd.lag, rd.node = p.lag, p.node
 	return rd, expiryGuard(&firstDue)
 }
 
@@ -224,11 +205,12 @@ func (r *Router) Unchanged(ctx context.Context, rs ReadSet) (bool, error) {
 	if rs = rs.WithoutGuards(); len(rs) <= 1 {
 		return true, nil
 	}
-	return r.readAgain(ctx, rs)
+	return r.readAgain(ctx, rs, when{}, 0)
 }
 
-// readAgain reports whether each of some reads, which are no guards, has been true from its own time until this call.
-func (r *Router) readAgain(ctx context.Context, rs ReadSet) (bool, error) {
+// readAgain reports whether each of some reads, which are no guards, has been true from its own time until this call. They are known
+// to hold up to the version known.
+func (r *Router) readAgain(ctx context.Context, rs ReadSet, w when, known uint64) (bool, error) {
 	var points, again ReadSet
 	var keys [][]byte
 	for _, rd := range rs {
@@ -236,39 +218,43 @@ func (r *Router) readAgain(ctx context.Context, rs ReadSet) (bool, error) {
 			points, keys = append(points, rd), append(keys, rd.Key)
 		}
 	}
-	for at := 0; at < len(keys); at += inFlight { // the values are not kept
-		if _, err := r.GetTracked(ctx, keys[at:min(at+inFlight, len(keys))], &again); err != nil {
+	for part := range slices.Chunk(keys, inFlight) { // the values are not kept
+		if _, err := r.getTracked(ctx, part, w, &again); err != nil {
 			return false, err
 		}
 	}
 	for i, rd := range points {
-		if again[i].Version != rd.Version || rd.Version == 0 && again[i].Stamps.Removed > rd.Stamps.Before {
+		if again[i].Version != rd.Version || rd.Version == 0 && again[i].Stamps.Removed > max(known, rd.Stamps.Before) {
 			return false, nil
 		}
 	}
-	for i := range rs {
-		if rs[i].End == nil {
+	for _, rd := range rs {
+		if rd.End == nil {
 			continue
 		}
-		if same, err := r.rangeUnchanged(ctx, &rs[i]); !same {
-			return false, err
+		c, rows := newCursor(r, rd.Key, rd.End, ScanOptions{KeysOnly: true, Limit: int(rd.Rows) + 1}), uint32(0)
+		c.when, c.named = w, false // a page of a wider scan does not name a keyspace
+		for last := false; !last; {
+			p, part, err := c.fetchTracked(ctx)
+			if err != nil || part.Version > rd.Version || part.Stamps.Removed > max(known, rd.Stamps.Before) {
+				return false, err
+			}
+			rows, last = rows+part.Rows, p.last
+		}
+		if rows != rd.Rows {
+			return false, nil
 		}
 	}
 	return true, nil
 }
 
-func (r *Router) rangeUnchanged(ctx context.Context, rd *Read) (bool, error) {
-	var pages ReadSet
-	for _, err := range r.scanTracked(ctx, rd.Key, rd.End, ScanOptions{KeysOnly: true, Limit: int(rd.Rows) + 1}, &pages, false, nil) {
-		if err != nil {
-			return false, err
+// Spans returns the keys that were read.
+func (rs ReadSet) Spans() wire.Spans {
+	spans := make([]wire.Span, len(rs))
+	for i, rd := range rs {
+		if spans[i] = (wire.Span{Start: rd.Key, End: rd.End}); rd.End == nil {
+			spans[i] = wire.SpanOf(rd.Key)
 		}
 	}
-	rows := uint32(0)
-	for _, p := range pages {
-		if rows += p.Rows; p.Version > rd.Version || p.Stamps.Removed > rd.Stamps.Before {
-			return false, nil
-		}
-	}
-	return rows == rd.Rows, nil
+	return wire.Union(spans)
 }

@@ -151,8 +151,6 @@ func (r *Router) target(ctx context.Context, req *request) bool {
 	req.store = 0
 	if req.call.op.AnyReplica() {
 		req.store = r.pickNear(req)
-	} else if keeper := req.call.op.Keeper; keeper != 0 && !r.shunned.has(keeper) {
-		req.store = keeper
 	}
 	if req.led = req.store == 0; req.led {
 		req.store = req.pick(base.StoreID(r.hung.Load()))
@@ -254,6 +252,9 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 	if act == accept && req.clip && req.call.op.Code == wire.OpScan && a.Version != 0 && a.Version != req.call.op.Version {
 		act = search // the page was cut from another range than the one we would resume after
 	}
+	if act == accept && a.Code == wire.ConditionFailed && req.askOthersForHistory() {
+		return
+	}
 	if act == accept {
 		if r.hung.Load() == uint64(req.store) && !r.shunned.has(req.store) {
 			r.hung.Store(0)
@@ -264,8 +265,8 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		if req.call.op.AnyReplica() {
 			r.metrics.servedBy(req)
 		}
-		if a.Lag != 0 {
-			req.entry.watermarks.add(a.Watermark(), r.ticks.Add(1))
+		if req.call.op.Past != wire.Present {
+			a.Node = uint32(req.store)
 		}
 		req.over, req.answer = true, *a
 		return
@@ -351,17 +352,9 @@ func endedBy(ctx context.Context, err error) error {
 	return err
 }
 
-// keeperAttempts is how often a read of the past goes to a node that has its history and does not serve it. A stream may have broken,
-// or the node may not have applied a split yet.
-const keeperAttempts = 4
-
 // learn repairs the cache, or the choice of replica, from what came back.
 func (r *Router) learn(req *request, act action, a *wire.Answer) {
 	e := req.entry
-	keeperWillServe := act == repair || act == waitFor || (req.out.err == nil && a.Code == wire.TimedOut)
-	if !keeperWillServe && req.attempts >= keeperAttempts {
-		req.call.op.Keeper = 0 // another replica can still serve the rows that have not changed
-	}
 	if e != nil && req.near() {
 		if !req.until.IsZero() { // it was sent
 			r.learnNear(req, act, a)

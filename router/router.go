@@ -31,6 +31,11 @@ type Directory interface {
 	Lookup(ctx context.Context, key []byte, reverse bool) ([]Route, error)
 }
 
+// MemberDirectory is a Directory that also knows the nodes of the cluster. The caller of Members owns the result.
+type MemberDirectory interface {
+	Members() []base.StoreID
+}
+
 // Sender carries one operation to one node. Send may set op.Req, keeps neither op nor what it points to after it has
 // returned, and calls done exactly once, from any goroutine; done does not block. An error that wraps ErrNotSent says
 // that no byte has left; after any other error a write may have happened.
@@ -116,7 +121,7 @@ type Router struct {
 	hung     atomic.Uint64 // the base.StoreID that last let an attempt run out
 	sessions sessions
 	spin     atomic.Uint32
-	ticks    atomic.Uint64 // counts the watermarks that have arrived
+	tooOld   atomic.Pointer[time.Time] // until when the cluster counts as below version 7
 }
 
 // New returns a Router with an empty cache.

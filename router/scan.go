@@ -123,10 +123,10 @@ type cursor struct {
 	o         ScanOptions
 	left      int
 	pageBytes uint32
-	spin      uint32     // so that one replica serves page after page, where any may
-	stamps    bool       // its pages have them
-	named     bool       // the whole range of the scan names a keyspace
-	past      *pastPiece // nil: it reads the present
+	spin      uint32 // so that one replica serves page after page, where any may
+	stamps    bool   // its pages have them
+	named     bool   // the whole range of the scan names a keyspace
+	when      when
 }
 
 type page struct {
@@ -137,7 +137,9 @@ type page struct {
 
 	stamps wire.Stamps
 	lag    wire.Lag
-	sent   uint64 // Router.ticks before its request
+	node   uint32
+	start  []byte // a key of its shard
+	guard  Read   // see fetchTracked
 }
 
 // all iterates over the rows.
@@ -169,11 +171,7 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	if c.stamps {
 		op.Flags |= wire.FlagStamps
 	}
-	if c.past != nil {
-		op.Past, op.At, op.Keeper = wire.PastRead, c.past.at, c.past.keeper
-		op.Era = c.past.era
-	}
-	sent := c.r.ticks.Load()
+	c.when.set(&op)
 	c.o.ReadMode.Set(&op)
 	req.asked.spin = c.spin
 	c.r.prepare(ctx, &req, op)
@@ -221,7 +219,7 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	default:
 		c.lo = hi
 	}
-	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps, lag: req.answer.Lag, sent: sent}
+	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps, lag: req.answer.Lag, node: req.answer.Node, start: lo}
 	if c.o.Reverse {
 		p.at = c.hi
 	}

@@ -1,221 +1,272 @@
 package router
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"iter"
-	"math/bits"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// ErrOutdated says that a Tracker cannot show that a read belongs to the same state as its earlier reads.
+// ErrOutdated says that other writers have changed what a transaction has read. A read fails with it only at cluster version 6.
 var ErrOutdated = errors.New("other writers have changed the data that the transaction was reading")
 
-// Tracker reads the present rows for one run of a transaction, and returns only rows that all existed at one instant (T11). It is
-// not safe for concurrent use.
+// Tracker reads for one run of a transaction, and records what the run depends on. All its reads hold at one version (T11). Its
+// methods are safe for concurrent use, but its fields may be used only while none of them runs.
 //
-// Each response has its shard's watermark, up to which all writes have happened. A row at or below a watermark that the Router knew
-// before the instant has not changed since then. That is the usual case, and costs nothing. For a younger row, the Tracker repeats its
-// other reads. If they still hold, the instant moves forward. Otherwise the read fails with ErrOutdated.
-//
-// This is a lazy snapshot (Riegel, Felber and Fetzer, DISC 2006), with one clock for each shard.
+// The first read brings the version. A later read asks for the newest rows, which usually have not changed since then. If they have,
+// the Tracker repeats its earlier reads. If these still hold, the version moves forward. Otherwise it stays for good, and the Tracker
+// reads the older rows. This is a lazy snapshot (Riegel, Felber and Fetzer, DISC 2006).
 type Tracker struct {
 	// Reads is what the run depends on, unless Forget was called.
 	Reads ReadSet
-	// Unproven says that a node has sent no watermark, as below cluster version 6. The reads then need a check with Unchanged.
+	// Unproven says that the cluster is below version 7. The reads then need a check with Confirm or Unchanged.
 	Unproven bool
-	// Frugal makes a read fail rather than repeat the earlier reads many times, for a caller that can use a Past instead.
+	// Conflicts says that the run has read a row which somebody else has replaced or locked since, so its commit is hopeless.
+	Conflicts bool
+	// Frugal has no effect.
+	//
+	// Deprecated: Every Tracker limits how often it repeats its reads.
 	Frugal bool
 
-	r        *Router
-	since    uint64            // the value of Router.ticks before the instant
+	r     *Router
+	past  *Past // that has given the version, or nil
+	began time.Time
+	turn  chan struct{} // capacity 1: held during a read that may move the version
+
+	mu       sync.Mutex
+	when     when              // of the next read; its version is 0 before the first
 	versions map[string]uint64 // of the keys in Reads, so that a key is listed once
-	repeated int               // reads
+	counted  int               // reads in bytes
+	bytes    int
+	repeated int // reads
+	scans    int // that are running
 	forgot   bool
-	open     []*openPage // of the scans that are running
+	young    bool         // a result may have come about after the run began
+	shard    base.ShardID // of the first read at a Past
+	several  bool         // another shard was read too
 }
 
-const (
-	// firstTries is how often the first keys of a run are read, as long as they change before they are confirmed.
-	firstTries = 3
-	// A frugal Tracker repeats freeRepeats reads, and repeatsPerRead more for each of its own.
-	freeRepeats    = 1024
-	repeatsPerRead = 8
-	// lookAheadTimeout bounds the wait for the watermarks of shards that a scan may never reach.
-	lookAheadTimeout = 100 * time.Millisecond
-)
+// repeatsPerRead limits the reads that a Tracker repeats to move its version, for each of its own.
+const repeatsPerRead = 8
 
 // NewTracker returns a Tracker without reads.
-func (r *Router) NewTracker() *Tracker { return &Tracker{r: r, versions: make(map[string]uint64)} }
-
-// Forget frees the reads so far. The instant can then no longer move. It must not be called during a Scan.
-func (t *Tracker) Forget() {
-	t.Reads, t.forgot = nil, true
-	clear(t.versions)
+func (r *Router) NewTracker() *Tracker {
+	t := &Tracker{r: r, began: time.Now(), turn: make(chan struct{}, 1), versions: make(map[string]uint64)}
+	if t.Unproven = r.belowVersion7(); !t.Unproven {
+		t.when.mode = wire.ReadLatest
+	}
+	return t
 }
 
-// Get reads keys as GetTracked does. It may also fail with ErrOutdated.
-func (t *Tracker) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error) {
-	for try := 1; ; try++ {
-		sent := t.r.ticks.Load()
-		fresh := make(ReadSet, 0, len(keys))
-		answers, err := t.r.GetTracked(ctx, keys, &fresh)
-		if err != nil {
-			return nil, err
-		}
-		t.Unproven = t.Unproven || slices.ContainsFunc(answers, func(a wire.Answer) bool { return a.Lag == 0 })
-		err = t.admit(ctx, fresh, sent)
-		if errors.Is(err, ErrOutdated) && t.empty() && try < firstTries {
-			continue
-		}
-		for _, rd := range fresh {
+// NewTracker returns a Tracker that reads at the version of p.
+func (p *Past) NewTracker() *Tracker {
+	return &Tracker{r: p.r, past: p, when: p.when, versions: make(map[string]uint64)}
+}
+
+// Keep has the nodes keep the history of the Tracker's version until stop is called. They keep some seconds anyway.
+func (t *Tracker) Keep() (stop func()) { return t.r.renew(nil, t.Version).stop }
+
+// Version returns the version at which all reads so far hold. It is 0 before the first read, and if the Tracker is Unproven.
+func (t *Tracker) Version() uint64 { return t.next().at }
+
+func (t *Tracker) next() when {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.when
+}
+
+// Bytes returns the size of the conditions of all reads, including those that were forgotten.
+func (t *Tracker) Bytes() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for ; t.counted < len(t.Reads); t.counted++ {
+		s := t.Reads[t.counted].Condition()
+		t.bytes += s.Size()
+	}
+	return t.bytes
+}
+
+// Forget frees the reads so far. The version can then no longer move. It does nothing during a Scan.
+func (t *Tracker) Forget() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.scans == 0 {
+		t.Reads, t.counted, t.forgot = nil, 0, true
+		clear(t.versions)
+	}
+}
+
+// Get reads keys as GetTracked does. It may also fail like Past.Get, or with ErrOutdated.
+func (t *Tracker) Get(ctx context.Context, keys [][]byte) (answers []wire.Answer, err error) {
+	err = t.read(ctx, func(w when) (reads ReadSet, err error) {
+		answers, err = t.r.getTracked(ctx, keys, w, &reads)
+		return reads, err
+	}, func(reads ReadSet) {
+		for _, rd := range reads {
+			t.Conflicts = t.Conflicts || (rd.lag == 0 && rd.Version != 0 && t.when.mode == wire.ReadAt)
 			if v, ok := t.versions[string(rd.Key)]; !ok || v != rd.Version {
-				t.Reads = append(t.Reads, rd)
-				t.versions[string(rd.Key)] = rd.Version
+				t.Reads, t.versions[string(rd.Key)] = append(t.Reads, rd), rd.Version
 			}
 		}
-		return answers, err
-	}
+	})
+	return answers, err
 }
 
-// Scan reads a span as ScanTracked does. It may also fail with ErrOutdated.
+// Scan reads a span as ScanTracked does. It may fail like Get.
 func (t *Tracker) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
-	return t.r.scanTracked(ctx, span.Start, span.End, o, &t.Reads, true, t)
+	rows := t.r.scanTracked(span, o, &t.Reads, &t.mu, func(c *cursor, add func(page, Read)) error {
+		before, p := *c, page{}
+		return t.read(ctx, func(w when) (_ ReadSet, err error) {
+			*c = before
+			c.when = w
+			reads := make(ReadSet, 1)
+			p, reads[0], err = c.fetchTracked(ctx)
+			return reads, err
+		}, func(reads ReadSet) { add(p, reads[0]) })
+	})
+	count := func(n int) {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.scans += n
+	}
+	return func(yield func(wire.Row, error) bool) {
+		count(1)
+		defer count(-1)
+		rows(yield)
+	}
 }
 
-// admitPage is admit for the last of so many pages of a scan.
-func (t *Tracker) admitPage(ctx context.Context, c *cursor, p *page, rd Read, pages int) error {
-	t.Unproven = t.Unproven || p.lag == 0
-	if pages > 2 && !p.last && !t.Unproven && !t.forgot && t.young(&rd) {
-		// Without this, a client that knows no watermarks would repeat all its reads at each shard.
-		c.lookAhead(ctx, 4*pages)
-		if err := t.advance(ctx, ReadSet{rd}, t.r.ticks.Load()); !errors.Is(err, ErrOutdated) {
-			return err
+// read calls fetch until its reads hold at the Tracker's version, and then add, with mu held.
+func (t *Tracker) read(ctx context.Context, fetch func(when) (ReadSet, error), add func(ReadSet)) error {
+	if t.past == nil {
+		t.turn <- struct{}{}
+		defer func() { <-t.turn }()
+	}
+	w := t.next()
+	fresh, err := fetch(w)
+	if w == (when{mode: wire.ReadLatest}) && t.r.noteIfBelowVersion7(err) {
+		t.Unproven, w = true, when{}
+		fresh, err = fetch(w)
+	}
+	if err == nil && w.mode == wire.ReadLatest {
+		var again bool
+		if w, again, err = t.choose(ctx, w, fresh); again && err == nil {
+			fresh, err = fetch(when{wire.ReadAt, w.at, w.issuer})
 		}
-		// That has also checked the page itself, whose rows the caller may never take.
 	}
-	return t.admit(ctx, ReadSet{rd}, p.sent)
-}
-
-func (t *Tracker) empty() bool { return len(t.Reads) == 0 && !t.forgot }
-
-// young reports whether the result of a read may have come about after the instant.
-func (t *Tracker) young(rd *Read) bool {
-	changed := rd.Version
-	if rd.End != nil || rd.Version == 0 {
-		changed = max(changed, rd.Stamps.Removed)
-	}
-	e := t.r.cache.at(rd.Key)
-	return e == nil || string(rd.End) > string(e.desc.End) || changed > e.watermarks.knownAt(t.since)
-}
-
-// admit shows that some reads, which were sent after a tick, were true together with the earlier ones.
-func (t *Tracker) admit(ctx context.Context, fresh ReadSet, sent uint64) error {
-	if t.empty() {
-		t.since = sent
-	}
-	young, last := 0, 0
-	for i := range fresh {
-		if t.young(&fresh[i]) {
-			young++
-			last = i
-		}
-	}
-	switch {
-	case young == 0 || t.Unproven:
-		return nil
-	case young == 1: // its own time is the new instant
-		return t.advance(ctx, slices.Concat(fresh[:last], fresh[last+1:]), sent)
-	}
-	return t.advance(ctx, fresh, t.r.ticks.Load())
-}
-
-// advance moves the instant behind a tick, if the earlier reads and some new ones still hold.
-func (t *Tracker) advance(ctx context.Context, fresh ReadSet, tick uint64) error {
-	t.repeated += len(t.Reads)
-	if t.forgot || (t.Frugal && t.repeated > freeRepeats+repeatsPerRead*len(t.Reads)) {
-		return ErrOutdated
-	}
-	same, err := t.r.readAgain(ctx, append(t.Reads.WithoutGuards(), fresh...))
 	if err != nil {
 		return err
 	}
-	if same {
-		t.since = tick
+	checked := false
+	if w.mode == wire.Present {
+		checked, err = t.checkAtVersion6(ctx, fresh)
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.when = w
+	for i := range fresh {
+		err = cmp.Or(err, t.noteLocked(&fresh[i]))
+	}
+	t.young = t.young && !checked
+	add(fresh) // also after ErrOutdated, since the next run may claim the keys
+	return err
+}
+
+// choose returns the version for some fresh reads and the earlier ones, and whether the fresh ones must be read again at that version.
+func (t *Tracker) choose(ctx context.Context, w when, fresh ReadSet) (_ when, again bool, err error) {
+	changed := uint64(0)
+	for i := range fresh {
+		changed = max(changed, fresh[i].changed())
+	}
+	if len(fresh) == 0 || (w.at != 0 && changed <= w.at) {
+		return w, false, nil
+	}
+	byVersion := func(a, b Read) int { return cmp.Compare(a.Stamps.Before, b.Stamps.Before) }
+	to := slices.MinFunc(fresh, byVersion)
+	if again = changed > to.Stamps.Before; again {
+		to = slices.MaxFunc(fresh, byVersion)
+	}
+	later := when{wire.ReadLatest, to.Stamps.Before, to.node}
+	holds := false
+	if earlier, ok := t.repeatable(0); ok {
+		holds, err = t.r.readAgain(ctx, earlier, later, w.at)
+	}
+	if holds {
+		return later, again, nil
+	}
+	w.mode = wire.ReadAt
+	return w, true, err
+}
+
+// repeatable returns the reads so far, unless repeating them and some more would cost too much.
+func (t *Tracker) repeatable(more int) (_ ReadSet, ok bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n := len(t.Reads) + more
+	if t.forgot || t.repeated+n > repeatsPerRead*n {
+		return nil, false
+	}
+	t.repeated += n
+	return t.Reads.WithoutGuards(), true
+}
+
+// checkAtVersion6 reports whether it has found some fresh reads true together with the earlier ones. Nodes at that version have no
+// older rows to offer, so it fails with ErrOutdated if they are not. Before it, a read never failed for that reason.
+func (t *Tracker) checkAtVersion6(ctx context.Context, fresh ReadSet) (bool, error) {
+	if len(fresh) == 0 || fresh[0].lag == 0 {
+		return false, nil
+	}
+	reads, ok := t.repeatable(len(fresh))
+	if !ok {
+		return false, nil
+	}
+	if len(fresh) > 1 { // a single read is the instant itself
+		reads = append(reads, fresh...)
+	}
+	same, err := t.r.readAgain(ctx, reads, when{}, 0)
+	if !same {
+		return false, cmp.Or(err, ErrOutdated)
+	}
+	return true, nil
+}
+
+// noteLocked records what Confirm needs to know of a read.
+func (t *Tracker) noteLocked(rd *Read) error {
+	if t.past == nil {
+		now := time.Now() // the monotonic clock misses a suspension, and the wall clock may be set back
+		t.young = t.young || t.Unproven || rd.lag.Age() <= max(now.Sub(t.began), now.Round(0).Sub(t.began))
 		return nil
 	}
-	// The change may be among the rows that a scan has only fetched ahead.
-	shortened := false
-	for _, p := range t.open {
-		shortened = p.shorten() || shortened
-	}
-	if !shortened {
-		return ErrOutdated
-	}
-	return t.advance(ctx, fresh, tick)
-}
-
-// lookAhead learns the watermarks of the next shards of a scan, as far as they respond in time.
-func (c *cursor) lookAhead(ctx context.Context, shards int) {
-	ctx, cancel := context.WithTimeout(ctx, lookAheadTimeout)
-	defer cancel()
-	var ops []wire.Op
-	for rest := (wire.Span{Start: c.lo, End: c.hi}); len(ops) < shards && rest.Contains(rest.Start); {
-		e := c.r.cached(&request{clip: true, reverse: c.o.Reverse, lo: rest.Start, hi: rest.End})
-		if e == nil {
-			break
-		}
-		part, _ := rest.Within(e.desc.Start, e.desc.End)
-		ops = append(ops, wire.Op{
-			Code: wire.OpScan, Flags: wire.FlagStamps | wire.FlagKeysOnly, Key: part.Start, Value: part.End, Arg: wire.ScanArg(1, 0),
-		})
-		if c.o.Reverse {
-			rest.End = part.Start
-		} else {
-			rest.Start = part.End
-		}
-	}
-	c.r.DoMany(ctx, ops)
-}
-
-// watermarks has some of the watermarks that a shard has reported, each with the tick at which it arrived. Slot k is replaced half
-// as often as slot k-1, so that long transactions also find one from before their instant.
-type watermarks struct {
-	mu      sync.Mutex
-	highest uint64
-	count   uint16
-	slots   []knownWatermark
-}
-
-type knownWatermark struct{ version, tick uint64 }
-
-func (w *watermarks) add(version, tick uint64) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if version <= w.highest {
-		return
-	}
-	w.highest = version
-	w.count++
-	if k := bits.TrailingZeros16(w.count); k < len(w.slots) {
-		w.slots[k] = knownWatermark{version, tick}
+	t.young = t.young || rd.changed() > t.past.earlier
+	if e := t.r.cache.at(rd.Key); e != nil && (t.shard == 0 || t.shard == e.desc.Shard) {
+		t.shard = e.desc.Shard
 	} else {
-		w.slots = append(w.slots, knownWatermark{version, tick})
+		t.several = true
 	}
+	return t.past.check(rd.Key, rd.lag)
 }
 
-// knownAt returns a watermark that had arrived by a tick, or 0.
-func (w *watermarks) knownAt(tick uint64) (version uint64) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for _, s := range w.slots {
-		if s.tick <= tick {
-			version = max(version, s.version)
-		}
+// Confirm reports whether a run without a commit is strictly serializable. The state at a version may have a write, and lack an
+// earlier one on a node with a faster clock. That cannot be if all results are older than the run, or come from one request or
+// from one shard of a Past. Otherwise Confirm repeats the reads.
+func (t *Tracker) Confirm(ctx context.Context) (bool, error) {
+	switch {
+	case !t.young, t.past != nil && !t.several:
+		return true, nil
+	case t.forgot:
+		return false, nil
+	case t.Unproven:
+		return t.r.Unchanged(ctx, t.Reads)
 	}
-	return version
+	reads := t.Reads.WithoutGuards()
+	if len(reads) <= 1 {
+		return true, nil
+	}
+	return t.r.readAgain(ctx, reads, when{wire.ReadLatest, t.when.at, t.when.issuer}, t.when.at)
 }

@@ -100,6 +100,9 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 		ctx = router.WithLowPriority(ctx)
 	}
 	b.startsTTL, b.passTurn = b.op.StartsTTL(), func() {}
+	if b.op.IsAnchored() { // it has a read version, and no claim
+		b.op.At, b.op.Arg = b.op.Arg, 0
+	}
 	b.claim.Owner = cmp.Or(b.op.Arg, rand.Uint64()|1)
 	if b.op.Arg == 0 { // otherwise the client has claimed the keys, and stepping aside would give them up
 		b.counters = countersOf(b.op.Value)

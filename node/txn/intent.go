@@ -2,10 +2,11 @@ package txn
 
 import (
 	"context"
-	"math/rand/v2"
 	"slices"
 	"time"
 
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -20,31 +21,44 @@ const recheckTimeout = basePatience / 2
 
 // commitWithIntent returns false if nothing has happened, and the batch needs two-phase commit.
 func (b *batch) commitWithIntent(ctx context.Context) (wire.Answer, bool) {
-	if b.op.Flags&^wire.FlagSession != wire.FlagAnchored || b.op.Arg != 0 || b.op.Low {
-		return wire.Answer{}, false
+	a, obstacle := b.tryIntent(ctx)
+	if obstacle != "" {
+		b.c.metrics.fallback("intent", obstacle)
+	} else if a.Code == wire.OK {
+		b.c.metrics.intents.Inc()
 	}
+	return a, obstacle == ""
+}
+
+// tryIntent returns the result of the batch, or the reason why it cannot have an intent.
+func (b *batch) tryIntent(ctx context.Context) (a wire.Answer, obstacle string) {
 	own, reads, ok := b.divide()
-	if !ok {
-		return wire.Answer{}, false
+	if !ok || b.op.Flags&^wire.FlagSession != wire.FlagAnchored || b.op.Low {
+		return a, "steps"
+	}
+	if !b.c.cfg.Gate.Allows(clusterversion.V7) {
+		return a, "version"
 	}
 	intent := b.c.cfg.Store.Intend(&own)
 	if intent == nil {
-		return wire.Answer{}, false
+		return a, "locked"
 	}
-	a := b.recheck(ctx, reads)
-	if a.Code != wire.OK {
+	if a = b.recheck(ctx, reads, intent.Version()); a.Code == wire.ConditionFailed {
 		intent.Release()
-		return a, a.Code == wire.ConditionFailed
+		return a, ""
+	} else if a.Code != wire.OK {
+		intent.Release()
+		return a, "recheck"
 	}
 	deadline, _ := ctx.Deadline()
 	select {
 	case a = <-intent.Commit(a.Arg, time.Until(deadline)):
-		if a.Code == wire.OK {
-			b.c.metrics.intents.Inc()
+		if a.Code.IsResult() || a.Code == wire.Ambiguous || a.Code == wire.Expired {
+			return a, ""
 		}
-		return a, a.Code.IsResult() || a.Code == wire.Ambiguous || a.Code == wire.Expired
+		return a, "refused"
 	case <-ctx.Done():
-		return textAnswer(wire.Ambiguous, "the deadline passed before the write was committed"), true
+		return textAnswer(wire.Ambiguous, "the deadline passed before the write was committed"), ""
 	}
 }
 
@@ -66,13 +80,12 @@ func (b *batch) divide() (own wire.Op, reads []remoteRead, ok bool) {
 	own = b.op
 	own.Code, own.Value = wire.OpBatch, nil
 	own.Flags &^= wire.FlagAnchored
-	own.Arg = rand.Uint64() | 1 // like the owner of a claim, it keeps others waiting, so admission control lets it pass
 	for _, s := range wire.Steps(b.op.Value) {
 		switch {
 		case d.Contains(s.Key) && string(s.End()) <= string(d.End):
 			own.Value = s.Append(own.Value)
 		case s.IsRead():
-			reads = append(reads, remoteRead{Sub: s})
+			reads, own.At = append(reads, remoteRead{Sub: s}), max(own.At, s.Arg)
 		default:
 			return own, nil, false
 		}
@@ -82,8 +95,8 @@ func (b *batch) divide() (own wire.Op, reads []remoteRead, ok bool) {
 
 // recheck returns OK if all reads were true at one instant during the call. Arg is then at least the version of each write that they
 // have seen. The instant is the start of the last round. A row's version shows that it has not changed since the client read it, but
-// an absent key or a range needs an earlier round (T9).
-func (b *batch) recheck(ctx context.Context, reads []remoteRead) wire.Answer {
+// an absent key or a range needs an earlier round (T9). Later writes in the shards that were read get versions above version (T20).
+func (b *batch) recheck(ctx context.Context, reads []remoteRead, version uint64) wire.Answer {
 	ctx, cancel := context.WithTimeout(ctx, recheckTimeout)
 	defer cancel()
 	var floor uint64
@@ -92,7 +105,7 @@ func (b *batch) recheck(ctx context.Context, reads []remoteRead) wire.Answer {
 		var asked []*remoteRead
 		for i := range reads {
 			if rd := &reads[i]; last || rd.mayComeAndGo() {
-				ops = append(slices.Grow(ops, len(reads)-i), rd.op())
+				ops = append(slices.Grow(ops, len(reads)-i), rd.op(version, b.c.cfg.Node))
 				asked = append(asked, rd)
 			}
 		}
@@ -122,8 +135,8 @@ func (b *batch) recheck(ctx context.Context, reads []remoteRead) wire.Answer {
 	return wire.Answer{Code: wire.OK, Arg: floor}
 }
 
-func (rd *remoteRead) op() wire.Op {
-	op := wire.Op{Code: wire.OpGet, Key: rd.Key, Past: wire.Recheck}
+func (rd *remoteRead) op(version uint64, issuer base.StoreID) wire.Op {
+	op := wire.Op{Code: wire.OpGet, Key: rd.Key, Past: wire.Recheck, At: version, Issuer: uint32(issuer)}
 	if rd.Code == wire.OpCheckRange {
 		op.Code, op.Flags = wire.OpScan, wire.FlagKeysOnly
 		op.Value = rd.End()
