@@ -1,6 +1,7 @@
 package client_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -15,10 +16,14 @@ import (
 	"github.com/shardd/shardd/internal/testutil"
 )
 
-// startForIntents is startTwoLeaders with leaders that are old enough to take intents.
+// startForIntents is startTwoLeaders with ceilings that are ahead, so that reads log nothing.
 func startForIntents(t *testing.T) (*clienttest.Cluster, *client.DB) {
 	c, db := startTwoLeaders(t)
-	time.Sleep(3 * time.Second) // in virtual time, the fixed period after an election
+	testutil.Must(t, db.Read(t.Context(), func(tx *client.Txn) error {
+		_, err := tx.MultiGet([][]byte{lowKey(), highKey()})
+		return err
+	}))
+	time.Sleep(time.Second) // in virtual time, two heartbeats
 	return c, db
 }
 
@@ -38,6 +43,19 @@ func TestShardsThatAreOnlyReadLogNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startForIntents(t)
 		const n = 20
+		var others sync.WaitGroup
+		defer others.Wait()
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		others.Go(func() {
+			for range db.All().Watch(ctx, client.FromNow()) {
+			}
+		})
+		c.TransferLeader(t, highKey(), c.Nodes()[2]) // whichever node serves the watch, it follows one of the two shards
+		defer keepWriting(t, 10*time.Millisecond, func() (uint64, error) {
+			return 0, db.Read(t.Context(), func(tx *client.Txn) error { listRows(tx.Scan(db.All())); return nil })
+		})()
+		time.Sleep(time.Second)
 		attempts := clusterSum(t, c, "shardd_txn_tries_total")
 		entries := clusterSum(t, c, "shardd_shard_proposals_total")
 		for range n {
@@ -126,6 +144,9 @@ func TestAWritePauseEndsTheIntentsOfItsShards(t *testing.T) {
 		stop()
 		if clusterSum(t, c, "shardd_txn_tries_total") == before {
 			t.Error("no transaction has had to use two-phase commit")
+		}
+		if clusterSum(t, c, "shardd_txn_fallbacks_total") == 0 {
+			t.Error("no fallback was counted")
 		}
 	})
 }

@@ -155,10 +155,10 @@ func TestAViewOfManyShardsRunsTwiceWhateverItReads(t *testing.T) {
 	})
 }
 
-// In release 0.4.0, a conflict never showed at a read.
-func TestAFunctionNeedNotExpectAConflictAtARead(t *testing.T) {
+func TestAFunctionNeedNotExpectToLoseItsHistory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m")).Client(t)
+		c := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m"))
+		db := c.Client(t)
 		succeeds(raiseBoth(t, db)())(t)
 		for name, mishandle := range map[string]func(*client.Txn, error) error{
 			"swallows": func(tx *client.Txn, _ error) error { _ = tx.Put([]byte("wrong"), nil); return nil },
@@ -178,6 +178,8 @@ func TestAFunctionNeedNotExpectAConflictAtARead(t *testing.T) {
 					succeeds(tx.Get(lowKey()))(t)
 					if len(seen) == 0 {
 						succeeds(raiseBoth(t, db)())(t)
+						c.Nodes()[0].Crash(t)
+						c.Nodes()[0].Restart(t)
 					}
 					_, err := tx.Get(highKey())
 					seen = append(seen, err)
@@ -186,7 +188,7 @@ func TestAFunctionNeedNotExpectAConflictAtARead(t *testing.T) {
 					}
 					return nil
 				})
-				if err != nil || len(seen) != 2 || !errors.Is(seen[0], client.ErrUnavailable) || errors.Is(seen[0], client.ErrConflict) {
+				if err != nil || len(seen) != 2 || !errors.Is(seen[0], client.ErrSnapshotLost) {
 					t.Errorf("a function that %s has seen %v, and its caller %v", name, seen, err)
 				}
 			}
@@ -206,20 +208,21 @@ func TestAFunctionNeedNotExpectAConflictAtARead(t *testing.T) {
 func TestRowsThatAScanHasFetchedAheadCauseNoConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db, ctx := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m")).Client(t), t.Context()
-		for want, opts := range map[string][]client.ScanOption{"1x3": nil, "3x1": {client.Reverse()}, "1x": {client.Limit(2)}} {
+		for want, opts := range map[string][]client.ScanOption{"1": nil, "3": {client.Reverse()}} {
 			for _, n := range []string{"1", "2", "3"} {
 				succeeds(db.All().Put(ctx, []byte("k"+n), []byte(n)))(t)
 			}
-			tx, got := succeeds(db.Begin(ctx))(t), ""
-			for row := range tx.Scan(db.Prefix([]byte("k")), opts...) {
-				if got == "" {
-					succeeds(db.All().Batch(ctx, client.NewBatch().Put([]byte("k2"), []byte("x")).Put(highKey(), nil)))(t)
-					succeeds(tx.Get(highKey()))(t)
+			got := ""
+			err := db.Update(ctx, func(tx *client.Txn) error {
+				for row := range tx.Scan(db.Prefix([]byte("k")), opts...) {
+					succeeds(db.All().Put(ctx, []byte("k2"), []byte("x")))(t)
+					got += string(row.Value)
+					break
 				}
-				got += string(row.Value)
-			}
-			if err := errors.Join(tx.Put(lowKey(), nil), tx.Commit(ctx)); err != nil || got != want {
-				t.Errorf("the rows are %q, want %q: %v", got, want, err)
+				return tx.Put(highKey(), nil)
+			})
+			if err != nil || got != want {
+				t.Errorf("the runs have taken %q, want %q: %v", got, want, err)
 			}
 		}
 	})
@@ -351,12 +354,13 @@ func TestAReadWithoutItsHistoryReturnsNoNewerRow(t *testing.T) {
 	for _, change := range []*client.Batch{client.NewBatch().Put(lowKey(), nil), client.NewBatch().Delete(lowKey())} {
 		for _, scan := range []bool{false, true} {
 			synctest.Test(t, func(t *testing.T) {
-				c := clienttest.Start(t)
+				c := clienttest.Start(t, clienttest.WithNodes(1))
 				db := c.Client(t)
 				succeeds(raiseBoth(t, db)())(t)
 				err := db.Read(t.Context(), func(tx *client.Txn) error {
-					c.Leader(t, lowKey()).Crash(t)
 					succeeds(db.All().Batch(t.Context(), change))(t)
+					c.Nodes()[0].Stop(t)
+					c.Nodes()[0].Restart(t)
 					succeeds(tx.Get(highKey()))(t)
 					if scan {
 						listRows(tx.Scan(db.All()))

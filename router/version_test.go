@@ -1,0 +1,113 @@
+package router
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// timestamps is a cluster whose nodes have ten times their id as their timestamp, and whose shards have 1000. All its rows have changed.
+type timestamps struct {
+	*world
+	nodes    int
+	silent   []base.StoreID
+	lastPeer base.StoreID
+	old      bool
+
+	asked, probes atomic.Int64
+}
+
+func (s *timestamps) Members() (ids []base.StoreID) {
+	for i := range s.nodes {
+		ids = append(ids, base.StoreID(i+1))
+	}
+	return ids
+}
+
+func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+	a := wire.Answer{Version: op.Version}
+	switch {
+	case slices.Contains(s.silent, to):
+		return
+	case s.old:
+		a.Code, a.Payload = wire.Invalid, []byte(wire.ErrUnknown.Error())
+	case op.Past == wire.Timestamp:
+		s.asked.Add(1)
+		a.Payload = wire.NodeTime{Logged: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
+	case op.Past == wire.PastProbe:
+		s.probes.Add(1)
+		a.Payload = wire.Probe{Settled: 1000, High: 1000, Logged: 1}.Encode()
+	default:
+		a.Payload = wire.Stamps{Before: op.At}.Append(nil)
+	}
+	done(a, nil)
+}
+
+func allKeys() wire.Spans { return wire.Spans{{Start: base.UserStart(), End: base.UserEnd()}} }
+
+func TestWhereAVersionComesFrom(t *testing.T) {
+	for name, c := range map[string]struct {
+		cluster       *timestamps
+		version       uint64
+		asked, probes int64
+		most          time.Duration
+	}{
+		"all nodes":              {&timestamps{nodes: 3}, 30, 3, 0, 0},
+		"all nodes but one":      {&timestamps{nodes: 3, silent: []base.StoreID{3}}, 20, 2, 0, silenceGrace},
+		"two nodes are silent":   {&timestamps{nodes: 5, silent: []base.StoreID{4, 5}}, 1000, 3, 2, patience},
+		"a node is unknown":      {&timestamps{nodes: 3, lastPeer: 4}, 1000, 3, 2, 0},
+		"few shards, many nodes": {&timestamps{nodes: 1000}, 1000, 0, 2, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s, began := c.cluster, time.Now()
+			s.world = newWorld(0, 1)
+			p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), false))(t)
+			defer p.Close()
+			if took := time.Since(began); p.Version != c.version || s.asked.Load() != c.asked || s.probes.Load() != c.probes || took > c.most {
+				t.Errorf("%s: version %d from %d nodes and %d probes, after %s", name, p.Version, s.asked.Load(), s.probes.Load(), took)
+			}
+			testutil.Result(p.Get(t.Context(), [][]byte{key(0), key(1)}))(t)
+		})
+	}
+}
+
+func TestAShardThatWasSilentGivesNoOldRows(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &timestamps{world: newWorld(0, 1), nodes: 1000, silent: []base.StoreID{2}}
+		r := New(Config{Directory: s, Sender: s})
+		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), false))(t)
+		defer p.Close()
+		if spans := testutil.Result(r.Responding(t.Context(), allKeys()))(t); len(spans) != 1 || spans.Covers(wire.SpanOf(key(1))) {
+			t.Errorf("%q respond", spans)
+		}
+		s.silent = nil
+		testutil.Result(p.Get(t.Context(), [][]byte{key(0)}))(t)
+		if _, err := p.Get(t.Context(), [][]byte{key(1)}); !errors.Is(err, ErrUnavailable) {
+			t.Errorf("%v, want ErrUnavailable", err)
+		}
+	})
+}
+
+func TestAnOldClusterHasNoPastUntilItIsUpgraded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &timestamps{world: newWorld(0), nodes: 3, old: true}
+		r := New(Config{Directory: s, Sender: s})
+		if _, err := r.OpenPast(t.Context(), allKeys(), false); !errors.Is(err, ErrUnsettled) || !errors.Is(err, ErrInvalid) {
+			t.Errorf("%v, want ErrUnsettled and ErrInvalid", err)
+		}
+		if !r.NewTracker().Unproven {
+			t.Error("a Tracker tries versions again at once")
+		}
+		s.old = false
+		time.Sleep(patience)
+		testutil.Result(r.OpenPast(t.Context(), allKeys(), false))(t).Close()
+	})
+}
