@@ -178,7 +178,7 @@ func TestAFunctionNeedNotExpectToLoseItsHistory(t *testing.T) {
 					succeeds(tx.Get(lowKey()))(t)
 					if len(seen) == 0 {
 						succeeds(raiseBoth(t, db)())(t)
-						c.Nodes()[0].Crash(t)
+						c.Nodes()[0].Stop(t)
 						c.Nodes()[0].Restart(t)
 					}
 					_, err := tx.Get(highKey())

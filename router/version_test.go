@@ -17,10 +17,11 @@ import (
 // timestamps is a cluster whose nodes have ten times their id as their timestamp, and whose shards have 1000. All its rows have changed.
 type timestamps struct {
 	*world
-	nodes    int
-	silent   []base.StoreID
-	lastPeer base.StoreID
-	old      bool
+	nodes       int
+	silent      []base.StoreID
+	silentShard base.ShardID
+	lastPeer    base.StoreID
+	old         bool
 
 	asked, probes atomic.Int64
 }
@@ -35,7 +36,7 @@ func (s *timestamps) Members() (ids []base.StoreID) {
 func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
 	a := wire.Answer{Version: op.Version}
 	switch {
-	case slices.Contains(s.silent, to):
+	case slices.Contains(s.silent, to), s.silentShard != 0 && op.Shard == s.silentShard:
 		return
 	case s.old:
 		a.Code, a.Payload = wire.Invalid, []byte(wire.ErrUnknown.Error())
@@ -81,14 +82,14 @@ func TestWhereAVersionComesFrom(t *testing.T) {
 
 func TestAShardThatWasSilentGivesNoOldRows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &timestamps{world: newWorld(0, 1), nodes: 1000, silent: []base.StoreID{2}}
+		s := &timestamps{world: newWorld(0, 1), nodes: 1000, silentShard: 3}
 		r := New(Config{Directory: s, Sender: s})
 		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), false))(t)
 		defer p.Close()
 		if spans := testutil.Result(r.Responding(t.Context(), allKeys()))(t); len(spans) != 1 || spans.Covers(wire.SpanOf(key(1))) {
 			t.Errorf("%q respond", spans)
 		}
-		s.silent = nil
+		s.silentShard = 0
 		testutil.Result(p.Get(t.Context(), [][]byte{key(0)}))(t)
 		if _, err := p.Get(t.Context(), [][]byte{key(1)}); !errors.Is(err, ErrUnavailable) {
 			t.Errorf("%v, want ErrUnavailable", err)
