@@ -8,11 +8,19 @@
 //
 // A Range rejects any key outside its bounds without contacting the cluster.
 //
+// # Transactions
+//
+// A transaction reads one state, and a conflict shows at its commit. There are two ways to run one:
+//
+//   - [Range.Update] and [Range.View] take a function, and run it again after a conflict.
+//   - [Range.Begin] returns a transaction that you end yourself. [Range.BeginAt] starts another at the same version.
+//
 // # Consistency
 //
 //   - Single-key operations, [Range.Batch], [Range.Update] and [Range.View] are strictly serializable, even across shards.
+//   - So is a transaction from [Range.Begin] that commits. [Range.Read] is one without a commit, and is serializable.
 //   - [Range.Scan] and [Range.MultiGet] are linearizable for each row, but the rows together are not a consistent snapshot.
-//   - [Range.Read], [Range.View] and [DB.Snapshot] read a consistent snapshot of many rows. Read runs its function exactly once.
+//   - [DB.Snapshot] reads a consistent snapshot of many rows, for hours if necessary.
 //   - [Range.DeleteAll] is atomic only within each shard.
 //   - [Mirror.Wait] waits until a [Mirror] shows a write. [ReturnVersion] gives the version of a write that returns none.
 //   - The options [AtFollower] and [Stale] let the nearest replica serve a read instead of the leader.

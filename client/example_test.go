@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 )
@@ -154,6 +156,101 @@ func ExampleOpError() {
 	// Output:
 	// batch a true
 	// nothing was written
+}
+
+// rename moves a value to another key. After ErrConflict, its caller may try again.
+func rename(ctx context.Context, db *client.DB, from, to []byte) error {
+	tx, err := db.Begin(ctx)
+	if err != nil {
+		return err
+	}
+	defer tx.Rollback() // does nothing after Commit
+	v, err := tx.Get(from)
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(tx.Delete(from), tx.Put(to, v.Bytes)); err != nil {
+		return err
+	}
+	return tx.Commit(ctx)
+}
+
+func ExampleDB_Begin() {
+	ctx, cancel := exampleContext()
+	defer cancel()
+	db, stop := exampleDB(ctx)
+	defer stop()
+
+	draft, final := []byte("files/draft"), []byte("files/final")
+	if _, err := db.All().Put(ctx, draft, []byte("text")); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(rename(ctx, db, draft, final))
+	fmt.Println(errors.Is(rename(ctx, db, draft, final), client.ErrNotFound))
+	v, err := db.All().Get(ctx, final)
+	fmt.Println(string(v.Bytes), err)
+	// Output:
+	// <nil>
+	// true
+	// text <nil>
+}
+
+// dump reads some ranges in parallel, all at one version.
+func dump(ctx context.Context, db *client.DB, parts []*client.Range, emit func(client.Row)) error {
+	first, err := db.Begin(ctx)
+	if err != nil {
+		return err
+	}
+	defer first.Rollback() // until then, the nodes keep its version
+	version := first.ReadVersion()
+	var workers errgroup.Group
+	for _, part := range parts {
+		workers.Go(func() error {
+			tx, err := part.BeginAt(ctx, version) // also in another process
+			if err != nil {
+				return err
+			}
+			defer tx.Rollback()
+			for row, err := range tx.Scan(part) {
+				if err != nil {
+					return err
+				}
+				emit(row)
+			}
+			return nil
+		})
+	}
+	return workers.Wait()
+}
+
+func ExampleRange_BeginAt() {
+	ctx, cancel := exampleContext()
+	defer cancel()
+	db, stop := exampleDB(ctx, "stock/")
+	defer stop()
+
+	setAll := func(value string) {
+		batch := client.NewBatch()
+		for _, key := range []string{"orders/1", "stock/fig", "stock/pear"} {
+			batch.Put([]byte(key), []byte(value))
+		}
+		if _, err := db.All().Batch(ctx, batch); err != nil {
+			log.Fatal(err)
+		}
+	}
+	setAll("old")
+	parts := []*client.Range{db.Prefix([]byte("orders/")), db.Prefix([]byte("stock/"))}
+	err := dump(ctx, db, parts, func(row client.Row) {
+		setAll("new") // the dump does not see this
+		fmt.Printf("%s = %s\n", row.Key, row.Value)
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	// Unordered output:
+	// orders/1 = old
+	// stock/fig = old
+	// stock/pear = old
 }
 
 func ExampleTxn_Add() {

@@ -14,7 +14,8 @@
 //	Resolve  settles a write whose outcome is unknown
 //	Cut      divides the steps of a batch by shard
 //	ReadSet  records and validates a transaction's reads; Claim blocks other writers after repeated conflicts
-//	Tracker  keeps the reads of one run within one state; Past reads a fixed state while writes go on
+//	Tracker  keeps the reads of one run at one version, which it moves forward while they hold
+//	Past     finds a version that has every acknowledged write, reads at it, and has the nodes keep its history
 //
 // An error that matches ErrUnavailable, ErrOverloaded, ErrDiskFull, ErrCrossShard or ErrInvalid means that nothing was written
 // and nothing will be. ErrAmbiguous means that a write may or may not have happened. The router retries such a write only if it
