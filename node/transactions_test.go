@@ -39,7 +39,7 @@ func TestTransactionsFallBackUntilTheClusterIsUpgraded(t *testing.T) {
 			}
 			return err
 		}
-		if err := errors.Join(db.Read(ctx, readTwice), db.View(ctx, readTwice)); err != nil || runs != 1+4 {
+		if err := errors.Join(db.Read(ctx, readTwice), db.View(ctx, readTwice)); err != nil || runs != 1+2 {
 			t.Errorf("%d runs at version 5: %v", runs, err)
 		}
 		for _, err := range []error{db.Update(ctx, binary), db.Update(ctx, large)} {
@@ -51,7 +51,7 @@ func TestTransactionsFallBackUntilTheClusterIsUpgraded(t *testing.T) {
 		reached(t, []*proc{p}, clusterversion.Latest)
 		runs = 0
 		err := errors.Join(db.Update(ctx, binary), db.Update(ctx, large), db.Read(ctx, readTwice), db.View(ctx, readTwice))
-		if err != nil || runs != 1+2 {
+		if err != nil || runs != 1+1 {
 			t.Errorf("%d runs after the upgrade: %v", runs, err)
 		}
 	})

@@ -153,7 +153,15 @@ func measureReaders(ctx context.Context, cfg atomicConfig, dir string) error {
 		return err
 	}
 	listAll := func(tx *client.Txn) error { return list(tx.Scan(all)) }
-	fmt.Println("\n| writers | p50 of a plain scan, ms | of a Read | of a View | Read / scan |\n|--:|--:|--:|--:|--:|")
+	begin := func(int) error {
+		t, err := all.Begin(ctx)
+		if err != nil {
+			return err
+		}
+		defer t.Rollback()
+		return listAll(t.Txn)
+	}
+	fmt.Println("\n| writers | p50 of a plain scan, ms | Read / scan | Begin / scan | View / scan |\n|--:|--:|--:|--:|--:|")
 	for _, load := range []struct {
 		writers int
 		pause   time.Duration
@@ -170,13 +178,14 @@ func measureReaders(ctx context.Context, cfg atomicConfig, dir string) error {
 			})
 		}
 		sides, err := alternate(cfg, 1, []*system{s}, func(int) error { return list(all.Scan(ctx)) },
-			func(int) error { return all.Read(ctx, listAll) }, func(int) error { return all.View(ctx, listAll) })
+			func(int) error { return all.Read(ctx, listAll) }, begin, func(int) error { return all.View(ctx, listAll) })
 		stop()
 		if err := errors.Join(err, writers.Wait()); err != nil {
 			return err
 		}
-		plain, read := median(sides[0].p50), median(sides[1].p50)
-		fmt.Printf("| %d | %.1f | %.1f | %.1f | %.2f |\n", load.writers, plain, read, median(sides[2].p50), read/plain)
+		plain := median(sides[0].p50)
+		fmt.Printf("| %d | %.1f | %.2f | %.2f | %.2f |\n", load.writers, plain,
+			median(sides[1].p50)/plain, median(sides[2].p50)/plain, median(sides[3].p50)/plain)
 	}
 	return nil
 }
