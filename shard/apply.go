@@ -36,8 +36,8 @@ type applyQueue struct {
 	deferred   atomic.Bool  // it has tasks that no apply worker was woken for (deferred.go)
 	halt       *halt        // the boundary entry at which apply has halted; no task is taken until it is done
 	halted     atomic.Bool  // halt is set
-	bytes      atomic.Int64 // in the queue or being applied, with the entry of halt
 	wakeWorker atomic.Bool  // the worker waits for room in the queue, or for apply to finish
+	bytes      atomic.Int64 // in the queue or being applied, with the entry of halt
 }
 
 // atRest reports whether apply does nothing for the replica: it has no entries, or has halted at a boundary entry.

@@ -7,10 +7,15 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/internal/isolation"
 )
 
+// floorOf returns the version above which a shard's next entry starts.
 func (n *testNode) floorOf(shard base.ShardID) uint64 {
-	return n.store.replicas.lookup(shard).floor.Load()
+	var e isolation.Entry
+	defer e.End()
+	floor, _, _ := n.store.replicas.lookup(shard).isolation.Propose(&e, 0)
+	return floor
 }
 
 func (n *testNode) belowCeiling(shard base.ShardID, version uint64) bool {

@@ -27,7 +27,6 @@
 //	expiry.go                         removal of expired rows                               sweeper
 //	requests.go                       removal of old request records                        rotator
 //	lease.go, election.go             leader leases, elections
-//	ceiling.go                        the bound on versions that are read without the log   ceiling
 //	slow_elections.go                 longer timeouts while a quorum needs a slow disk
 //	quiesce.go, steady.go             which replicas get ticks; writes without them
 //	pacing.go                         how many elections run at once, and which go first
@@ -107,7 +106,7 @@
 //
 // # Locks
 //
-// The lock order, outermost first, is Store.replicas, the locks of package isolation, replica.in, worker.mu, lifecycle.mu, replica.wait, replica.applyQueue,
-// replica.state, the locks of the pools, and the lock of the Monitor. No lock is held during an engine commit, or during a call
-// to the Sender, a Waiter or a callback.
+// The lock order, outermost first, is Store.replicas, the locks of package isolation, replica.in, worker.mu, lifecycle.mu,
+// replica.wait, replica.applyQueue, replica.state, the locks of the pools, and the lock of the Monitor. No lock is held during an
+// engine commit, or during a call to the Sender, a Waiter or a callback.
 package shard

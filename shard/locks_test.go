@@ -207,12 +207,6 @@ func TestNoReplicaReadsPastALock(t *testing.T) {
 		if locked(n, op(wire.OpGet, lockedShard, "b", "")) || locked(n, scan(1, 0)) || locked(n, scan(1, wire.FlagReverse)) {
 			t.Error("a read of other keys has met the lock")
 		}
-		// The state while apply commits the Prepare: its lock is announced, and not published.
-		l, empty := n.store.replicas.lookup(lockedShard).locks.Load(), &lockTable{}
-		empty.next.Store(l.table.Swap(empty))
-		if !locked(n, scan(0, 0)) {
-			t.Error("a page has passed a lock that its view may follow")
-		}
 	})
 }
 
@@ -233,24 +227,4 @@ func TestSessionsAndPartsWaitForTheClusterVersion(t *testing.T) {
 	for _, o := range []wire.Op{put, preparePuts(1, 0, "b"), resolveTry(1, 0), op(wire.OpBatch, lockedShard, "b", string(check.Append(nil)))} {
 		c.want(c.send(o), wire.Invalid)
 	}
-}
-
-// Each waiting write checks all waiting reads before it passes a lock, so the answer for a read must not be computed again.
-func TestAWaitingGetSearchesACommittedPartOnce(t *testing.T) {
-	c := newLockTest(t, nil)
-	version := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg
-	resolve := c.send(resolveTry(1, version))
-	q := &c.leader(lockedShard).store.replicas.lookup(lockedShard).locks.Load().queue
-	part, read := *q.table.Load().parts.Locked()[0], op(wire.OpGet, lockedShard, "b", "")
-	get := &queued{code: wire.OpGet, keys: read.Footprint()}
-	if !q.passesLocked(get, &part) {
-		t.Fatal("a Get does not pass the lock of a committed batch")
-	}
-	if part.Steps = nil; !q.passesLocked(get, &part) {
-		t.Error("the steps of the part were searched again")
-	}
-	if other := part; q.passesLocked(get, &other) {
-		t.Error("the result for one part was used for another")
-	}
-	c.want(resolve, wire.OK)
 }

@@ -198,7 +198,7 @@ func TestWhatIsNotKnownIsToldApart(t *testing.T) {
 		"scan flag on a put":          {Code: OpPut, Flags: FlagReverse, Key: k},
 		"session on a scan":           {Code: OpScan, Flags: FlagSession, Key: k, Value: []byte("\x02l")},
 		"condition on a delete-range": {Code: OpDeleteRange, Flags: FlagIfVersion, Key: k, Value: []byte("\x02l")},
-		"condition on a batch":        {Code: OpBatch, Flags: FlagIfVersion, Key: k, Value: putStep},
+		"scan flag on a batch":        {Code: OpBatch, Flags: FlagKeysOnly, Key: k, Value: putStep},
 		"get as a step":               {Code: OpBatch, Key: k, Value: batchValue(Sub{Code: OpGet, Key: k})},
 		"batch as a step":             {Code: OpBatch, Key: k, Value: batchValue(Sub{Code: OpBatch, Key: k})},
 		"unknown step without key":    {Code: OpBatch, Key: k, Value: batchValue(Sub{Code: 77})},
