@@ -22,6 +22,16 @@ const (
 // String is the outcome as one word.
 func (o Outcome) String() string { return [...]string{"committed", "aborted", "ambiguous"}[o] }
 
+// Promise is what a transaction may expect of its place in the order of all. Only a reader can have less than Strict.
+type Promise uint8
+
+// Promises.
+const (
+	Strict       Promise = iota // it takes effect between its call and its return
+	Fresh                       // it is serializable, and sees every append that was acknowledged before its call
+	Serializable                // it sees one state, which may be old
+)
+
 // Lists holds a list of elements for each key.
 type Lists map[string][]int64
 
@@ -32,11 +42,26 @@ type Txn struct {
 	Outcome      Outcome
 	Reads        Lists
 	Appends      map[string]int64
+	Promise      Promise
+
+	// The rest is for CheckVersions. A version that is not known is 0.
+
+	RowVersions map[string]uint64 // of the lists in Reads
+	ReadVersion uint64            // Reads has exactly the appends up to it
+	Version     uint64            // of Appends
 }
 
 // String is the transaction on one line.
 func (t *Txn) String() string {
-	return fmt.Sprintf("%s [%s, %s] %s, read %v, appended %v", t.Name, t.Call, t.Return, t.Outcome, t.Reads, t.Appends)
+	return fmt.Sprintf("%s [%s, %s] %s, read %v%s, appended %v%s",
+		t.Name, t.Call, t.Return, t.Outcome, t.Reads, atVersion(t.ReadVersion), t.Appends, atVersion(t.Version))
+}
+
+func atVersion(v uint64) string {
+	if v == 0 {
+		return ""
+	}
+	return fmt.Sprint(" at version ", v)
 }
 
 // Anomalies that CheckLists finds.
@@ -46,30 +71,23 @@ var (
 	ErrAbortedRead = errors.New("aborted read")
 	ErrLostAppend  = errors.New("lost append")
 	ErrOrder       = errors.New("incompatible order")
+	ErrStale       = errors.New("stale read")
 	ErrCycle       = errors.New("dependency cycle")
 )
 
-// CheckLists returns the first anomaly of a history, or nil if it is strictly serializable. All lists start empty, and
-// final has them as they were at one moment after all transactions had returned.
+// CheckLists returns the first anomaly of a history, or nil if it is serializable and keeps the Promise of each transaction. All lists
+// start empty, and final has them as they were at one moment after all transactions had returned.
 //
 // It works as Elle does (Kingsbury and Alvaro, VLDB 2020): a list shows the order of its own versions, so the dependencies
-// between transactions need no search. Apart from sorting, the time is linear in the size of the history.
+// between transactions need no search. If the lists are short, the time is about linear in the size of the history.
 func CheckLists(txns []Txn, final Lists) error {
-	c := listChecker{txns: txns, final: final, writer: map[element]int{}, kept: map[element]bool{}}
-	for i := range txns {
-		for key, e := range txns[i].Appends {
-			c.writer[element{key, e}] = i
-		}
-	}
+	c := newListChecker(txns, final)
 	for _, key := range slices.Sorted(maps.Keys(final)) {
 		if err := c.checkElements(key, final[key]); err != nil {
 			return err
 		}
-		for _, e := range final[key] {
-			c.kept[element{key, e}] = true
-		}
 	}
-	for _, check := range []func(*Txn) error{c.checkAppends, c.checkReads} {
+	for _, check := range []func(*Txn) error{c.checkAppends, c.checkReads, c.checkFresh} {
 		for i := range txns {
 			if !c.happened(&txns[i]) {
 				continue
@@ -79,7 +97,12 @@ func CheckLists(txns []Txn, final Lists) error {
 			}
 		}
 	}
-	cycle := c.dependencies().shortCycle()
+	cycle := c.dependencies(Serializable).shortCycle()
+	if cycle == nil {
+		strict := c.dependencies(Strict)
+		strict.addRealTime(txns)
+		cycle = strict.shortCycle()
+	}
 	if cycle == nil {
 		return nil
 	}
@@ -100,6 +123,26 @@ type listChecker struct {
 	final  Lists
 	writer map[element]int  // index in txns
 	kept   map[element]bool // it is in final
+}
+
+func newListChecker(txns []Txn, final Lists) *listChecker {
+	c := &listChecker{txns: txns, final: final, writer: map[element]int{}, kept: map[element]bool{}}
+	for i := range txns {
+		for key, e := range txns[i].Appends {
+			c.writer[element{key, e}] = i
+		}
+	}
+	for key, list := range final {
+		for _, e := range list {
+			c.kept[element{key, e}] = true
+		}
+	}
+	return c
+}
+
+// writerAt returns the index of the transaction that has appended an element of a final list.
+func (c *listChecker) writerAt(key string, at int) int {
+	return c.writer[element{key, c.final[key][at]}]
 }
 
 // happened reports whether a transaction was acknowledged or has left a trace.
@@ -152,28 +195,41 @@ func (c *listChecker) checkReads(t *Txn) error {
 	return nil
 }
 
-// dependencies returns the graph of a history in which every read is a prefix of its final list.
-func (c *listChecker) dependencies() *graph {
+func (c *listChecker) checkFresh(t *Txn) error {
+	if t.Promise != Fresh {
+		return nil
+	}
+	for key, list := range t.Reads {
+		for at := len(list); at < len(c.final[key]); at++ {
+			if w := &c.txns[c.writerAt(key, at)]; w.Outcome == Committed && w.Return < t.Call {
+				return fmt.Errorf("%w: %q lacks the append of: %s", ErrStale, key, w)
+			}
+		}
+	}
+	return nil
+}
+
+// dependencies returns the graph of a history in which every read is a prefix of its final list. It leaves out the reads of the
+// transactions with a promise below the weakest.
+func (c *listChecker) dependencies(weakest Promise) *graph {
 	g := newGraph(len(c.txns))
-	writerAt := func(key string, at int) int { return c.writer[element{key, c.final[key][at]}] }
 	for key, list := range c.final {
 		for at := 1; at < len(list); at++ {
-			g.add(edge{writerAt(key, at-1), writerAt(key, at), writeWrite, key})
+			g.add(edge{c.writerAt(key, at-1), c.writerAt(key, at), writeWrite, key})
 		}
 	}
 	for i := range c.txns {
-		if !c.happened(&c.txns[i]) {
+		if !c.happened(&c.txns[i]) || c.txns[i].Promise > weakest {
 			continue
 		}
 		for key, list := range c.txns[i].Reads {
 			if len(list) > 0 {
-				g.add(edge{writerAt(key, len(list)-1), i, writeRead, key})
+				g.add(edge{c.writerAt(key, len(list)-1), i, writeRead, key})
 			}
 			if len(list) < len(c.final[key]) {
-				g.add(edge{i, writerAt(key, len(list)), readWrite, key})
+				g.add(edge{i, c.writerAt(key, len(list)), readWrite, key})
 			}
 		}
 	}
-	g.addRealTime(c.txns)
 	return g
 }

@@ -38,7 +38,11 @@ func TestEachAnomalyOfListsIsFound(t *testing.T) {
 		{"ambiguous and never done", []Txn{{Outcome: Ambiguous, Reads: onlyY, Appends: x1}}, empty, nil, ""},
 		{"ambiguous and done late", []Txn{{Outcome: Ambiguous, Appends: x1}, {Call: 1, Return: 2, Reads: empty}}, onlyX, nil, ""},
 		{"aborted after a torn read", []Txn{{Appends: both}, {Outcome: Aborted, Reads: onlyX}}, xy, nil, ""},
+		{"causal reverse in a Read", []Txn{{Appends: x1}, {Call: 1, Return: 2, Appends: y2}, {Return: 3, Reads: onlyY, Promise: Fresh}}, xy, nil, ""},
+		{"old state in a run", []Txn{{Appends: x1}, {Call: 1, Return: 2, Reads: empty, Promise: Serializable}}, onlyX, nil, ""},
 
+		{"old state in a Read", []Txn{{Appends: x1}, {Call: 1, Return: 2, Reads: empty, Promise: Fresh}}, onlyX, ErrStale, ""},
+		{"read skew in a run", []Txn{{Appends: both}, {Reads: onlyX, Promise: Serializable}}, xy, ErrCycle, "rw wr"},
 		{"garbage", nil, onlyX, ErrGarbage, ""},
 		{"element of another key", []Txn{{Appends: x1}, {Reads: Lists{"y": {1}}}}, onlyX, ErrGarbage, ""},
 		{"duplicate", []Txn{{Appends: x1}}, Lists{"x": {1, 1}}, ErrDuplicate, ""},
