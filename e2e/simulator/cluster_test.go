@@ -43,6 +43,7 @@ type cluster struct {
 	network  *network
 	admin    *admin.Client // the faults of links spare its connections
 	backups  backupStorage
+	commits  commitPaths
 
 	mu      sync.Mutex
 	members []*member
@@ -126,7 +127,8 @@ func (c *cluster) openAdmin() {
 func (c *cluster) openClient(name string, opts ...client.Option) *client.DB {
 	host := c.machines.Net.NewHost(name)
 	c.network.addHost(host)
-	db, err := client.Open(c.t.Context(), c.addrs(), append(opts, client.WithDialOptions(grpc.WithContextDialer(host.Dial)))...)
+	opts = append(opts, client.WithDialOptions(grpc.WithContextDialer(host.Dial), grpc.WithChainStreamInterceptor(c.commits.intercept)))
+	db, err := client.Open(c.t.Context(), c.addrs(), opts...)
 	c.must("open a client", err)
 	c.t.Cleanup(func() { db.Close() })
 	return db
@@ -272,7 +274,7 @@ func (c *cluster) launch(m *member) error {
 			Join: join, Settings: settings, Version: "simulated", Logger: c.nodeLog.With("machine", m.Machine.String()),
 			Name: m.Machine.String(), Labels: labels, Etcd: etcd, HTTPListener: web, Fatal: func(err error) { fatal <- err },
 		})
-		return m.node, err
+		return countedNode{m.node, c}, err
 	})
 }
 

@@ -16,6 +16,8 @@ type removedRule struct {
 	inFleet bool
 	// inCopies says that the seeds of clones and old volumes find it (copies_test.go).
 	inCopies bool
+	// inSkews says that it needs the dense transactions of the seeds in skews_test.go.
+	inSkews bool
 }
 
 // removedRules returns the safety rules whose removal the simulator has to find, one at a time.
@@ -158,6 +160,28 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "T18", inSkews: true,
+			what: "A read at a version does not raise the floor, so a later write can get a version up to it.",
+			edits: []edit{
+				{"shard/internal/isolation/floor.go", "s.floor = max(s.floor, most)", ""},
+			},
+		},
+		{
+			code: "T19", inSkews: true,
+			what: "A new leader ignores the ceilings of its voters, so it can write below a version that its predecessor has served.",
+			edits: []edit{
+				{"shard/lease.go", "r.raiseFloor(max(m.msg.Index, w.store.recordedCeiling()))", ""},
+				{"shard/lease.go", "r.raiseFloor(w.store.recordedCeiling())", ""},
+			},
+		},
+		{
+			code: "T20", inSkews: true,
+			what: "A commit with an intent takes the shard's next version, and not the one at which its reads were checked.",
+			edits: []edit{
+				{"shard/apply/apply.go", "if op.HasFixedVersion() {\n\t\treturn op.Arg", "if false {\nreturn op.Arg"},
+			},
+		},
+		{
 			code: "C1",
 			what: "A view includes the prepared writes of a batch although another part of that batch is not prepared.",
 			edits: []edit{
@@ -169,10 +193,10 @@ func removedRules() []removedRule {
 			what: "A replica hides a row that is due by its own clock, before any log entry has removed the row.",
 			edits: []edit{
 				{
-					"shard/reads.go", "return appendAnswer(buf[:at], op, a.Version, due.answer())",
-					"a.Code, h, out = wire.NotFound, engine.ValueHeader{}, buf",
+					"shard/rows.go", "if f.due.steps != nil {",
+					"if f.due.steps != nil && op.Code == wire.OpGet {\nf.out = f.out[:f.start]\nf.endRow(op, engine.ValueHeader{}, s.clock)",
 				},
-				{"shard/reads.go", "if err == nil && page.due.steps != nil {", "if false && page.due.steps != nil {"},
+				{"shard/rows.go", "return f.due.answer(), false", ""},
 			},
 		},
 		{

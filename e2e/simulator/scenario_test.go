@@ -25,6 +25,8 @@ type scenario struct {
 	settings node.Settings
 	keyspace bool // whether the nodes have etcd ports and serve keyspaces
 
+	watches, followerReads bool // whether the workloads use them
+
 	maxNodes   int
 	capacities []uint64 // of the machines' disks, in turn; empty if they report none
 	zones      []string // of the machines, in turn; empty if they have no labels
@@ -122,6 +124,14 @@ func newScenario(d dice) *scenario {
 	return s
 }
 
+// chooseReaders leaves out the watches, the follower reads or both for some seeds, because a leader treats intents differently beside
+// them. The first seeds, which CI runs, have all four combinations.
+func (s *scenario) chooseReaders(seed int64) {
+	kind := seed % 5
+	s.watches = hasKeyspace(seed) || (kind != 2 && kind != 3)
+	s.followerReads = kind != 2 && kind != 4
+}
+
 // isLarge reports whether a seed has enough nodes for copysets. Such a seed is slow, so none of those that CI runs is large.
 func isLarge(seed int64) bool { return seed > 1000 && seed%10 == 7 }
 
@@ -154,9 +164,11 @@ func (s *scenario) String() string {
 	c := &s.settings
 	return fmt.Sprintf("%d nodes, splits at %q\n"+
 		"latency %s, syncs take %s, clocks may be wrong by %s\n"+
-		"leases %t, sleep %t, overlap %t, balance %t, workers %d+%d, memtable %d KiB, short logs %t, down-after %s, merge-age %s (0s: default)\n"+
-		"busiest workloads: %s\nmost frequent faults: %s",
+		"leases %t, sleep %t, overlap %t, balance %t, workers %d+%d, memtable %d KiB, "+
+		"short logs %t, short history %t, down-after %s, merge-age %s (0s: default)\n"+
+		"watches %t, follower reads %t, busiest workloads: %s\nmost frequent faults: %s",
 		s.nodes, s.splits, s.latency, s.syncTime, s.clockError,
-		!c.NoLeases, !c.NoSleep, !c.NoOverlap, !c.NoBalance, c.Workers, c.ApplyWorkers, c.MemTableBytes>>10, c.LogFloorBytes > 0, c.DownAfter, c.MergeAge,
-		strings.Join(busy, ", "), strings.Join(s.favourite, ", "))
+		!c.NoLeases, !c.NoSleep, !c.NoOverlap, !c.NoBalance, c.Workers, c.ApplyWorkers, c.MemTableBytes>>10, c.LogFloorBytes > 0,
+		c.WatchHistoryBytes > 0, c.DownAfter, c.MergeAge,
+		s.watches, s.followerReads, strings.Join(busy, ", "), strings.Join(s.favourite, ", "))
 }

@@ -48,6 +48,9 @@ func TestFleets(t *testing.T) { runSeeds(t, smallFleetSeed, fleetSeedStep) }
 // TestCopies is TestSimulation for the seeds of clones and old volumes alone.
 func TestCopies(t *testing.T) { runSeeds(t, firstCopiesSeed, copiesSeedStep) }
 
+// TestSkews is TestSimulation for the seeds of dense transactions alone.
+func TestSkews(t *testing.T) { runSeeds(t, firstSkewsSeed, skewsSeedStep) }
+
 // runSeeds runs the seed first, or those that the environment selects from the series first, first+step and so on.
 func runSeeds(t *testing.T, first, step int64) {
 	minutes := 0.0
@@ -108,7 +111,7 @@ func randomSeed() int64 { return rand.Int64N(1<<40) + 1 }
 // search runs the seeds first, first+step and so on with a binary of this test, one per core. It starts at least one, and no more
 // after the end or a failure.
 func search(ctx context.Context, binary string, first, step int64, end time.Time) (sum *totals, failures []failure) {
-	sum = &totals{result: result{Faults: map[string]int{}, Operations: map[string]int{}}}
+	sum = &totals{result: result{Faults: map[string]int{}, Operations: map[string]int{}, Commits: map[string]int{}}}
 	var mu sync.Mutex
 	started := int64(0)
 	next := func() (seed int64, ok bool) {
@@ -232,6 +235,9 @@ func (s *totals) add(r *result, cpu time.Duration) {
 	for name, n := range r.Operations {
 		s.Operations[name] += n
 	}
+	for path, n := range r.Commits {
+		s.Commits[path] += n
+	}
 }
 
 func (s *totals) String() string {
@@ -239,15 +245,23 @@ func (s *totals) String() string {
 		return "no seed has passed"
 	}
 	list := func(counts map[string]int) string {
-		var items []string
 		total := 0
-		for _, name := range slices.Sorted(maps.Keys(counts)) {
-			items, total = append(items, fmt.Sprintf("%7d %s", counts[name], name)), total+counts[name]
+		for _, n := range counts {
+			total += n
 		}
-		return fmt.Sprintf("%d\n%s", total, strings.Join(items, "\n"))
+		return fmt.Sprint(total, table(counts))
 	}
 	return fmt.Sprintf("%d seeds have passed: %s of cluster time, %.0f %% of it in storms of faults\n"+
-		"%s of CPU time: %.0f minutes of cluster time per CPU minute\nfaults: %s\noperations that succeeded: %s",
+		"%s of CPU time: %.0f minutes of cluster time per CPU minute\nfaults: %s\noperations that succeeded: %s\npaths of commits:%s",
 		s.seeds, s.ClusterTime.Round(time.Second), 100*s.StormTime.Seconds()/s.ClusterTime.Seconds(),
-		s.cpu.Round(time.Second), s.ClusterTime.Seconds()/s.cpu.Seconds(), list(s.Faults), list(s.Operations))
+		s.cpu.Round(time.Second), s.ClusterTime.Seconds()/s.cpu.Seconds(), list(s.Faults), list(s.Operations), table(s.Commits))
+}
+
+// table returns a line for each count. Each begins with a line break.
+func table(counts map[string]int) string {
+	var b strings.Builder
+	for _, name := range slices.Sorted(maps.Keys(counts)) {
+		fmt.Fprintf(&b, "\n%7d %s", counts[name], name)
+	}
+	return b.String()
 }

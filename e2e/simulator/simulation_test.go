@@ -32,6 +32,7 @@ type result struct {
 	StormTime   time.Duration  // the part of ClusterTime with faults
 	Faults      map[string]int // that have taken place
 	Operations  map[string]int // that have succeeded
+	Commits     map[string]int // by path
 }
 
 // simulation is one cluster from its first start to its last stop.
@@ -60,8 +61,12 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if isCopies(seed) {
 		return simulateCopies(t, seed, nodeLog)
 	}
+	if isSkews(seed) {
+		return simulateSkews(t, seed, nodeLog)
+	}
 	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{T: t}
 	scenario := newScenario(d)
+	scenario.chooseReaders(seed)
 	if isLarge(seed) {
 		scenario.enlarge(d)
 	}
@@ -106,6 +111,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	s.checkStores()
 
 	s.result.ClusterTime, s.result.Operations = time.Since(began), s.transactions.Succeeded()
+	s.result.Commits = s.commits.counts()
 	s.result.Operations["registers: write"] = s.registers.Counts().Acked
 	maps.Copy(s.result.Operations, s.requestIDs.Succeeded())
 	for _, n := range s.transfers.Counts() {
@@ -138,7 +144,9 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 
 	s.transactions = workload.NewTransactions(s.timeline, second, s.bare, s.dice.Uint64())
 	s.transactions.Pace, s.transactions.ClockError = s.rhythm.wait, s.scenario.clockError
-	s.transactions.EveryRun = true
+	s.transactions.Versioned = true
+	s.transactions.NoWatches, s.transactions.NoFollowerReads = !s.scenario.watches, !s.scenario.followerReads
+	s.registers.NoFollowerReads = !s.scenario.followerReads
 
 	for prefix := range registerPrefixes {
 		workload.Fill(s.timeline, s.db, prefix, fillBytes)

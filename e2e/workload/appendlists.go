@@ -22,8 +22,7 @@ const (
 	listLife       = 256 // elements that are given out before all lists are replaced, so that they stay short
 	hotLists       = 6   // that the clients of one beat choose from
 	listBeat       = 530 * time.Millisecond
-	followerCycle  = 15 * time.Second // only its last third has follower reads, because they keep intents out
-	listInfix      = "/list/"         // is in the key of each list
+	listInfix      = "/list/" // is in the key of each list
 )
 
 // appendLists appends unique elements to lists in every way that there is to write, reads them in every way, and records
@@ -39,13 +38,18 @@ type appendLists struct {
 	}
 }
 
-func (a *appendLists) workload() clientSet {
-	return clientSet{
+func (a *appendLists) workload(versioned bool) clientSet {
+	w := clientSet{
 		name:    "lists",
 		beat:    listBeat,
 		clients: []func(*txnClient){a.write, a.write, a.write, a.write, a.read},
 		work:    []string{"lists: update", "lists: batch", "lists: swap", "lists: get", "lists: view", "lists: snapshot"},
 	}
+	if versioned {
+		w.clients = append(w.clients, a.readAtVersion)
+		w.work = append(w.work, "lists: commit", "lists: read", "lists: begin at", "lists: commit of a reader")
+	}
+	return w
 }
 
 // RunSkews is Run for many transactions that read three lists and append to one, beside plain writers and readers. The keys of the lists
@@ -54,6 +58,9 @@ func (l *Transactions) RunSkews(prefixes ...string) (finish func()) {
 	ctx, clients := newClientGroup(l.t.Context(), l.t)
 	a := &appendLists{prefixes: prefixes}
 	l.lists = a
+	if !l.NoWatches {
+		clients.Go(func() { l.watchLists(ctx) })
+	}
 	for id := range 4 {
 		c := &txnClient{load: l, id: id, db: l.db, rnd: rand.New(rand.NewPCG(l.seed, uint64(id)))}
 		clients.Go(func() {
@@ -62,7 +69,11 @@ func (l *Transactions) RunSkews(prefixes ...string) (finish func()) {
 				switch n := c.rnd.IntN(20); {
 				case n == 0:
 					a.read(c)
-				case n < 8:
+				case n < 5 && l.Versioned:
+					a.readAtVersion(c)
+				case n < 8 && l.Versioned:
+					a.commit(c, keys, keys[:1])
+				case n < 13:
 					a.swap(c, keys[0])
 				default:
 					a.update(c, keys, keys[:1])
@@ -116,7 +127,11 @@ func (a *appendLists) pick(c *txnClient, n int) [][]byte {
 }
 
 func beginTxn(c *txnClient, how string) history.Txn {
-	return history.Txn{Name: fmt.Sprintf("%s of client %d", how, c.id), Call: c.load.now(), Appends: map[string]int64{}}
+	return newTxn(fmt.Sprintf("%s of client %d", how, c.id), c.load.now())
+}
+
+func newTxn(name string, call time.Duration) history.Txn {
+	return history.Txn{Name: name, Call: call, Reads: history.Lists{}, RowVersions: map[string]uint64{}, Appends: map[string]int64{}}
 }
 
 // record adds a transaction to the history. Unless it has a time of return, that is now.
@@ -137,37 +152,46 @@ func (a *appendLists) extend(t *history.Txn, key []byte) []byte {
 	return value
 }
 
-func decodeLists(keys [][]byte, values []client.Value) (history.Lists, error) {
-	lists := history.Lists{}
+// noteLists adds the values of some lists to the reads of t. It fails if t has read one of them before, with another result.
+func noteLists(t *history.Txn, keys [][]byte, values []client.Value) error {
 	for i, v := range values {
+		key := string(keys[i])
+		if before, ok := t.RowVersions[key]; ok && before != v.Version {
+			return fmt.Errorf("list %q has version %d, but had %d in: %s", key, v.Version, before, t)
+		}
 		var list []int64
 		if v.Exists() {
 			if err := json.Unmarshal(v.Bytes, &list); err != nil {
-				return nil, fmt.Errorf("list %q is %q: %w", keys[i], v.Bytes, err)
+				return fmt.Errorf("list %q is %q: %w", key, v.Bytes, err)
 			}
 		}
-		lists[string(keys[i])] = list
+		t.Reads[key], t.RowVersions[key] = list, v.Version
 	}
-	return lists, nil
+	return nil
 }
 
-func readLists(r reader, keys [][]byte) (history.Lists, error) {
+func readLists(t *history.Txn, r reader, keys [][]byte) error {
 	values, err := r.MultiGet(keys)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	return decodeLists(keys, values)
+	return noteLists(t, keys, values)
 }
 
 // write reads some lists and appends to the first of them. Those that it only reads could show a write skew.
 func (a *appendLists) write(c *txnClient) {
 	keys := a.pick(c, 2+c.rnd.IntN(3))
 	written := keys[:1+c.rnd.IntN(len(keys))]
-	switch c.turn % 4 {
-	case 0:
+	if c.rnd.IntN(2) == 0 {
+		written = keys[:1] // its commit can use an intent
+	}
+	switch turn := c.turn % 5; {
+	case turn == 0:
 		a.batch(c, keys, written)
-	case 2:
+	case turn == 2:
 		a.swap(c, keys[0])
+	case turn == 4 && c.load.Versioned:
+		a.commit(c, keys, written)
 	default:
 		a.update(c, keys, written)
 	}
@@ -176,24 +200,31 @@ func (a *appendLists) write(c *txnClient) {
 
 // update gives each run of its function elements of its own, so that a run that was thrown away is known if it shows.
 func (a *appendLists) update(c *txnClient, keys, written [][]byte) {
-	t, decline := beginTxn(c, "update"), c.rnd.IntN(20) == 0
-	result := c.update("lists: update", func(tx *client.Txn) (err error) {
-		if len(t.Appends) > 0 {
+	t, decline, runs := beginTxn(c, "update"), c.rnd.IntN(20) == 0, 0
+	result := c.update("lists: update", func(tx *client.Txn) error {
+		if runs++; runs > 1 {
 			a.record(c, t, history.Aborted)
 			t = beginTxn(c, "repeated update")
 		}
-		if t.Reads, err = readLists(tx, keys); err != nil {
+		if err := a.readInRun(c, &t, tx, keys, runs == 1); err != nil {
 			return err
 		}
-		for _, key := range written {
-			err = errors.Join(err, tx.Put(key, a.extend(&t, key)))
-		}
+		err := a.appendTo(&t, tx, written)
 		if err == nil && decline {
 			return errDeclined
 		}
 		return err
 	})
 	a.record(c, t, result)
+}
+
+// appendTo appends to some lists that t has read.
+func (a *appendLists) appendTo(t *history.Txn, tx *client.Txn, keys [][]byte) (err error) {
+	for _, key := range keys {
+		err = errors.Join(err, tx.Put(key, a.extend(t, key)))
+	}
+	tx.ReturnVersion(&t.Version)
+	return err
 }
 
 // batch counts as a read of the lists that its conditions name.
@@ -242,13 +273,13 @@ func (a *appendLists) get(c *txnClient, keys [][]byte) ([]client.Value, history.
 	values, lists := make([]client.Value, len(keys)), history.Lists{}
 	for i, key := range keys {
 		how, opts := "get", []client.ReadOption(nil)
-		if c.load.now()%followerCycle >= followerCycle*2/3 && c.rnd.IntN(3) > 0 {
+		if !c.load.NoFollowerReads && c.rnd.IntN(3) == 0 {
 			how, opts = "get at a follower", append(opts, client.AtFollower())
 		}
 		t := beginTxn(c, how)
 		if !c.read("lists: get", func(ctx context.Context) (err error) {
 			if values[i], err = c.db.All().Get(ctx, key, opts...); err == nil || errors.Is(err, client.ErrNotFound) {
-				t.Reads, err = decodeLists(keys[i:i+1], values[i:i+1])
+				err = noteLists(&t, keys[i:i+1], values[i:i+1])
 			}
 			return err
 		}) {
@@ -263,17 +294,17 @@ func (a *appendLists) get(c *txnClient, keys [][]byte) ([]client.Value, history.
 // read reads some of the lists, so that a snapshot meets batches with parts outside of it.
 func (a *appendLists) read(c *txnClient) {
 	keys, t := a.pick(c, 2+c.rnd.IntN(listSlots/2)), beginTxn(c, "view")
-	read := func(r reader) (err error) {
-		t.Reads, err = readLists(r, keys)
-		return err
-	}
 	var ok bool
-	if c.turn%2 == 0 {
-		ok = c.view("lists: view", read)
+	if runs := 0; c.turn%2 == 0 {
+		ok = c.view("lists: view", func(tx *client.Txn) error {
+			runs++
+			t = newTxn(t.Name, t.Call) // a later run may read a state from before it began
+			return a.readInRun(c, &t, tx, keys, runs == 1)
+		})
 	} else {
 		ok = c.snapshot("lists: snapshot", func(r reader) error {
 			t.Name, t.Return = fmt.Sprint("snapshot of client ", c.id), c.load.now() // its moment is not that of its reads
-			return read(r)
+			return readLists(&t, r, keys)
 		}, keys...)
 	}
 	if ok {

@@ -85,9 +85,9 @@ func auditBank(c *txnClient) {
 	byScan := func(r reader) error { return auditBankByScan(c.db, r, opts...) }
 	switch c.turn % 3 {
 	case 0:
-		c.view("bank: view by gets", auditBankByGets)
+		c.view("bank: view by gets", func(tx *client.Txn) error { return auditBankByGets(tx) })
 	case 1:
-		c.view("bank: view by scan", byScan)
+		c.view("bank: view by scan", func(tx *client.Txn) error { return byScan(tx) })
 	case 2:
 		c.snapshot("bank: snapshot", byScan, []byte(bankPrefix))
 	}

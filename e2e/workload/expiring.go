@@ -56,8 +56,8 @@ func expiringWorkload(round int) clientSet {
 	}
 	audit := func(c *txnClient) {
 		before := least.Load()
-		c.view("counters: view", func(r reader) error {
-			v, err := r.MultiGet(counters)
+		c.view("counters: view", func(tx *client.Txn) error {
+			v, err := tx.MultiGet(counters)
 			if err != nil {
 				return err
 			}
@@ -90,7 +90,11 @@ func watchRowExpire(c *txnClient) {
 	// One wrong clock may stamp the row, and another one may end it.
 	life.Earliest, life.Latest = life.Earliest.Add(-2*c.load.ClockError), life.Latest.Add(2*c.load.ClockError)
 	for i := 0; i < 20 && seenGone < 3 && c.read("expiry: get", func(ctx context.Context) error {
-		gone, err := life.Get(ctx, all, key, []client.ReadOption{client.AtFollower()}[:i%2]...)
+		var opts []client.ReadOption
+		if i%2 == 1 && !c.load.NoFollowerReads {
+			opts = append(opts, client.AtFollower())
+		}
+		gone, err := life.Get(ctx, all, key, opts...)
 		if gone {
 			seenGone++
 		} else if err == nil && seenGone > 0 {

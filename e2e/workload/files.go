@@ -2,7 +2,6 @@ package workload
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
 	"strconv"
@@ -57,7 +56,7 @@ func changeFile(c *txnClient) {
 		return errors.Join(tx.Put(entry, inode), tx.Put(inode, entry))
 	}
 	if c.turn%3 != 0 {
-		c.update("files: create or unlink", func(tx *client.Txn) error {
+		c.updateOrBegin("files: create or unlink", func(tx *client.Txn) error {
 			inode, err := inodeOf(tx, from)
 			if inode == nil {
 				return errors.Join(err, link(tx, from, created), tx.Add([]byte(fileCounter), 1))
@@ -66,7 +65,7 @@ func changeFile(c *txnClient) {
 		})
 		return
 	}
-	c.update("files: rename", func(tx *client.Txn) error {
+	c.updateOrBegin("files: rename", func(tx *client.Txn) error {
 		inode, err := inodeOf(tx, from)
 		if err != nil || inode == nil || bytes.Equal(from, to) {
 			return err
@@ -81,11 +80,7 @@ func changeFile(c *txnClient) {
 
 // listFiles pauses between the directories, so that it reads rows that have been replaced.
 func listFiles(c *txnClient) {
-	c.read("files: list", func(ctx context.Context) error {
-		return c.db.Prefix([]byte(filesPrefix)).Read(ctx, func(tx *client.Txn) error {
-			return auditFiles(c.db, tx, c.upTo(300*time.Millisecond))
-		})
-	})
+	c.readOnce("files: list", filesPrefix, func(tx *client.Txn) error { return auditFiles(c.db, tx, c.upTo(300*time.Millisecond)) })
 }
 
 func auditFiles(db *client.DB, tx *client.Txn, pause time.Duration) error {

@@ -76,7 +76,7 @@ func (s *longSnapshots) take(c *txnClient, lists *appendLists) {
 		if h.rows, err = h.dump(c.db, r); err != nil {
 			return err
 		}
-		if t.Reads, err = readLists(r, h.lists); err != nil {
+		if err := readLists(&t, r, h.lists); err != nil {
 			return err
 		}
 		if err := auditBankByGets(r); err != nil {

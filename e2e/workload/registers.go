@@ -49,6 +49,8 @@ type Registers struct {
 	Seed  uint64 // decides the operations
 	// LowPriority gives every third write low priority.
 	LowPriority bool
+	// NoFollowerReads sends all gets to leaders.
+	NoFollowerReads bool
 
 	t      testing.TB
 	rec    history.Recorder
@@ -217,7 +219,7 @@ func (c *registerClient) del(ctx context.Context, shard int, key string) {
 func (c *registerClient) get(ctx context.Context, key string) (version uint64, value string, ok bool) {
 	op := history.Op{Client: c.id, Key: key, Kind: history.Get, Call: c.Now()}
 	var opts []client.ReadOption
-	if c.rnd != nil && c.rnd.IntN(3) == 0 { // the judge has none
+	if c.rnd != nil && c.rnd.IntN(3) == 0 && !c.NoFollowerReads { // the judge has none
 		opts = append(opts, client.AtFollower()) // as fresh as at the leader
 	}
 	v, err := c.db().All().Get(ctx, []byte(key), opts...)

@@ -31,14 +31,21 @@ func SingleKeys(round int) [][]byte {
 	return [][]byte{fmt.Append(nil, "c-single/counter/", round), fmt.Append(nil, "s-single/journal/", round)}
 }
 
-func singleKeyWorkload(round int) clientSet {
+func singleKeyWorkload(round int, watches, staleReads bool) clientSet {
 	keys := SingleKeys(round)
 	s := &singleKeys{counter: keys[0], journal: keys[1], sums: map[int64]time.Duration{}, entries: map[string]history.Outcome{},
 		written: map[int64]uint64{}}
-	return clientSet{
-		name: "single keys", beat: 570 * time.Millisecond, clients: []func(*txnClient){s.add, s.add, s.append, s.audit, s.readAndWatch},
-		work: []string{"single keys: add", "single keys: append", "single keys: touch", "single keys: stale get", "single keys: get"},
+	w := clientSet{
+		name: "single keys", beat: 570 * time.Millisecond, clients: []func(*txnClient){s.add, s.add, s.append, s.audit},
+		work: []string{"single keys: add", "single keys: append", "single keys: touch", "single keys: get"},
 	}
+	if watches {
+		w.clients = append(w.clients, s.readAndWatch)
+	}
+	if staleReads {
+		w.clients, w.work = append(w.clients, s.readStale), append(w.work, "single keys: stale get")
+	}
+	return w
 }
 
 // least returns the highest sum that was returned before a time.
@@ -168,7 +175,7 @@ func (s *singleKeys) append(c *txnClient) {
 	}))
 }
 
-func (s *singleKeys) audit(c *txnClient) {
+func (s *singleKeys) readStale(c *txnClient) {
 	bound := time.Millisecond << c.rnd.IntN(14)
 	least := s.least(c.load.now() - bound)
 	c.read("single keys: stale get", func(ctx context.Context) error {
@@ -181,6 +188,9 @@ func (s *singleKeys) audit(c *txnClient) {
 		}
 		return nil
 	})
+}
+
+func (s *singleKeys) audit(c *txnClient) {
 	var acked []string
 	s.mu.Lock()
 	for entry, outcome := range s.entries {

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/history"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/router"
 )
 
 // clientSet is a set of clients that run transactions over the same keys.
@@ -35,8 +36,10 @@ type Transactions struct {
 	Pace Pacer
 	// ClockError bounds how far the wall clock of any node is from that of the clients.
 	ClockError time.Duration
-	// EveryRun checks the runs that Update and View discard, too. It needs cluster version 6.
-	EveryRun bool
+	// Versioned adds Begin and BeginAt, and checks versions and the runs that Update and View discard. It needs cluster version 7.
+	Versioned bool
+	// NoWatches leaves out the watches, and NoFollowerReads the reads at followers. Both change how a leader treats intents.
+	NoWatches, NoFollowerReads bool
 
 	t         testing.TB
 	db, bare  *client.DB // with and without sessions
@@ -45,7 +48,7 @@ type Transactions struct {
 	lists     *appendLists // of this round
 	workloads []clientSet  // of this round
 	snapshots longSnapshots
-	watched   struct{ changes, resets int } // in all rounds
+	watched   struct{ rounds, changes, resets int } // in all rounds
 
 	mu struct {
 		sync.Mutex
@@ -79,10 +82,15 @@ func TransactionBoundaries() [][][]byte {
 func (l *Transactions) Run(round int) (finish func()) {
 	ctx, clients := newClientGroup(l.t.Context(), l.t)
 	l.lists = &appendLists{round: round}
-	l.workloads = []clientSet{bankWorkload(), indexWorkload(), l.lists.workload(), l.snapshots.workload(l.lists), expiringWorkload(round),
-		singleKeyWorkload(round), fileWorkload()}
-	watches, judgeWatches := l.watchWorkload(round)
-	l.workloads = append(l.workloads, watches)
+	l.workloads = []clientSet{bankWorkload(), indexWorkload(), l.lists.workload(l.Versioned), l.snapshots.workload(l.lists),
+		expiringWorkload(round), singleKeyWorkload(round, !l.NoWatches, !l.NoFollowerReads), fileWorkload()}
+	judgeWatches := func() {}
+	if !l.NoWatches {
+		var watches clientSet
+		watches, judgeWatches = l.watchWorkload(round)
+		l.workloads = append(l.workloads, watches)
+		clients.Go(func() { l.watchLists(ctx) })
+	}
 	from, id := l.now(), 0
 	var work []string
 	for _, w := range l.workloads {
@@ -142,19 +150,24 @@ func (l *Transactions) judge(round int) {
 	l.t.Helper()
 	ctx, cancel := context.WithTimeout(l.t.Context(), Patience)
 	defer cancel()
-	var final history.Lists
-	err := l.db.View(ctx, func(tx *client.Txn) (err error) {
-		final, err = readLists(tx, l.lists.allKeys())
+	var last history.Txn
+	err := l.db.View(ctx, func(tx *client.Txn) error {
+		last = newTxn("the last view", l.now())
+		err := readLists(&last, tx, l.lists.allKeys())
 		return errors.Join(err, auditBankByScan(l.db, tx), auditIndex(l.db, tx), auditFiles(l.db, tx, 0))
 	})
+	final := last.Reads
 	if err == nil {
 		err = history.CheckLists(l.lists.mu.txns, final)
+	}
+	if err == nil && l.Versioned {
+		err = history.CheckVersions(l.lists.mu.txns, final)
 	}
 	if err != nil {
 		l.t.Errorf("round %d: %v", round, err)
 		return
 	}
-	l.t.Logf("round %d: %d transactions on %d lists are strictly serializable", round, len(l.lists.mu.txns), len(final))
+	l.t.Logf("round %d: %d transactions on %d lists keep their guarantees", round, len(l.lists.mu.txns), len(final))
 }
 
 // Report logs what the clients have counted, and fails the test if no watch has delivered a change.
@@ -171,7 +184,9 @@ func (l *Transactions) Report() {
 	}
 	l.t.Logf("long snapshots read unchanged after 0 to %d faults: %v times", snapshotFaults, l.mu.unchanged)
 	l.t.Logf("all of these: %v", all)
-	l.reportWatches()
+	if l.watched.rounds > 0 {
+		l.reportWatches()
+	}
 }
 
 // Succeeded returns how often each kind of operation has succeeded.
@@ -267,13 +282,40 @@ func (c *txnClient) update(op string, f func(*client.Txn) error) history.Outcome
 	})
 }
 
-// checkRun fails the test if the result of one run is a broken invariant, and returns the result.
+// checkRun fails the test if the result of one run is a broken invariant, or a read that other writers have made fail. It returns the
+// result.
 func (c *txnClient) checkRun(op string, result error) error {
 	_, ofClient := errors.AsType[*client.OpError](result)
-	if c.load.EveryRun && result != nil && !ofClient && !errors.Is(result, errDeclined) {
+	broken := result != nil && !ofClient && !errors.Is(result, errDeclined)
+	conflict := errors.Is(result, client.ErrConflict) || errors.Is(result, router.ErrOutdated)
+	if c.load.Versioned && (broken || conflict) {
 		c.load.t.Errorf("%s, in one run of client %d: %v", op, c.id, result)
 	}
 	return result
+}
+
+// transact is update with Begin and Commit, and without a second run.
+func (c *txnClient) transact(op string, f func(*client.Txn) error) history.Outcome {
+	return c.write(op, func(ctx context.Context) error {
+		tx, err := c.db.Begin(ctx)
+		if err != nil {
+			return err
+		}
+		defer tx.Rollback()
+		if err := c.checkRun(op, f(tx.Txn)); err != nil {
+			return err
+		}
+		_, err = c.resolve(tx.Commit(ctx))
+		return err
+	})
+}
+
+// updateOrBegin is update or, now and then, transact.
+func (c *txnClient) updateOrBegin(op string, f func(*client.Txn) error) history.Outcome {
+	if c.load.Versioned && c.rnd.IntN(3) == 0 {
+		return c.transact(op, f)
+	}
+	return c.update(op, f)
 }
 
 // resolve settles the error of a write if that is ambiguous. The error is then nil if the write was applied, and errDeclined if it
@@ -301,9 +343,16 @@ type reader interface {
 	Scan(r *client.Range, opts ...client.ScanOption) iter.Seq2[client.Row, error]
 }
 
-func (c *txnClient) view(op string, f func(reader) error) (ok bool) {
+func (c *txnClient) view(op string, f func(*client.Txn) error) (ok bool) {
 	return c.read(op, func(ctx context.Context) error {
 		return c.db.View(ctx, func(tx *client.Txn) error { return c.checkRun(op, f(tx)) })
+	})
+}
+
+// readOnce calls f in a Read of a prefix.
+func (c *txnClient) readOnce(op, prefix string, f func(*client.Txn) error) (ok bool) {
+	return c.read(op, func(ctx context.Context) error {
+		return c.db.Prefix([]byte(prefix)).Read(ctx, func(tx *client.Txn) error { return c.checkRun(op, f(tx)) })
 	})
 }
 

@@ -69,12 +69,12 @@ func changeIndex(c *txnClient) {
 	}
 	user := fmt.Sprint(c.rnd.IntN(indexUsers))
 	set := func(op, name string) {
-		c.update(op, func(tx *client.Txn) error { return setName(c.db, tx, user, named[user], name) })
+		c.updateOrBegin(op, func(tx *client.Txn) error { return setName(c.db, tx, user, named[user], name) })
 	}
 	switch {
 	case free == indexNames || c.turn%8 == 0:
 		from := c.rnd.IntN(indexNames - 1)
-		c.update("index: delete range", func(tx *client.Txn) error { return releaseNames(c.db, tx, from, from+2) })
+		c.updateOrBegin("index: delete range", func(tx *client.Txn) error { return releaseNames(c.db, tx, from, from+2) })
 	case !named[user]:
 		set("index: claim", fmt.Sprint(free))
 	case c.rnd.IntN(3) == 0:
@@ -148,7 +148,12 @@ func namesIn(r reader, entries *client.Range) (map[string]string, error) {
 }
 
 func viewIndex(c *txnClient) {
-	c.view("index: view", func(r reader) error { return auditIndex(c.db, r) })
+	audit := func(tx *client.Txn) error { return auditIndex(c.db, tx) }
+	if c.load.Versioned && c.turn%3 == 0 {
+		c.readOnce("index: read", indexPrefix, audit)
+	} else {
+		c.view("index: view", audit)
+	}
 }
 
 func auditIndex(db *client.DB, r reader) error {

@@ -43,6 +43,7 @@ func (l *Transactions) watchWorkload(round int) (_ clientSet, judge func()) {
 		if err := errors.Join(err, load.Check()); err != nil {
 			l.t.Errorf("round %d: %v", round, err)
 		}
+		l.watched.rounds++
 		changes := load.Count(client.EventPut) + load.Count(client.EventDelete) + load.Count(client.EventDeleteRange)
 		l.watched.changes, l.watched.resets = l.watched.changes+changes, l.watched.resets+load.Count(client.EventReset)
 		l.t.Logf("round %d: checked %d changes and %d marks of watches, with %d resets", round, changes,
