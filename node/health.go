@@ -50,7 +50,8 @@ func (n *Node) addHealthChecks() {
 	add("files", health.Node, n.filesCheck)
 	add("certificate", health.Node, func() result { return health.Certificate(n.secure.own) })
 	add("audit log", health.Node, func() result { return health.AuditLog(n.audit) })
-	add("quorums", health.Node, ofMember(func(m *member) result { return health.FromError(m.orphans.CheckQuorums()) }))
+	// It asks the engine for sizes, and the metrics may still be gathered after that is closed.
+	add("quorums", health.Node, whileServing(func(m *member) result { return health.FromError(m.orphans.CheckQuorums()) }))
 	add("merges", health.Node, ofMember(func(m *member) result {
 		return health.Merges(m.store.Frozen(), shardops.MergeTicks*s.Tick)
 	}))
