@@ -9,7 +9,7 @@ import (
 )
 
 func FuzzDecodeOp(f *testing.F) {
-	for _, o := range samples() {
+	for _, o := range append(samples(), versionSamples()...) {
 		b := o.Append(nil)
 		f.Add(b)
 		f.Add(b[:len(b)-1])

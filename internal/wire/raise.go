@@ -46,17 +46,34 @@ func withoutRaise(ops []byte) []byte {
 	return ops[min(uint64(binary.BigEndian.Uint32(ops)), uint64(len(ops))):]
 }
 
+// RaiseOf returns the Arg of the OpRaise that begins the data of an entry. ok is false if there is none.
+func RaiseOf(data []byte) (floor uint64, ok bool) {
+	if KindOf(data) != EntryData || !beginsWithRaise(data[EntryHeaderSize:]) {
+		return 0, false
+	}
+	return binary.BigEndian.Uint64(data[EntryHeaderSize+32:]), true
+}
+
+// LeastVersion returns the version to which a valid write may raise its shard's timestamp, whatever the clock says. Only a Resolve and
+// a Replay have one.
+func (o *Op) LeastVersion() uint64 {
+	switch o.Code {
+	case OpResolve:
+		return o.Arg
+	case OpReplay:
+		r, _ := DecodeReplay(o.Value)
+		return r.Floor
+	}
+	return 0
+}
+
 // StampAfter returns at least the timestamp that a shard has after an entry, if it had at most before. A timestamp is used up only by an
-// operation or a step, and neither is smaller than SubHeaderSize. The leader puts the version of a Resolve into an OpRaise.
+// operation or a step, and neither is smaller than SubHeaderSize. The leader puts an Op.LeastVersion into an OpRaise.
 func StampAfter(before uint64, data []byte) uint64 {
 	switch KindOf(data) {
 	case EntryData:
-		ops := data[EntryHeaderSize:]
-		before = max(before, binary.BigEndian.Uint64(data[16:]))
-		if beginsWithRaise(ops) {
-			before = max(before, binary.BigEndian.Uint64(ops[32:]))
-		}
-		return before + uint64(len(ops)/SubHeaderSize)
+		floor, _ := RaiseOf(data)
+		return max(before, binary.BigEndian.Uint64(data[16:]), floor) + uint64((len(data)-EntryHeaderSize)/SubHeaderSize)
 	case EntryIngest:
 		c, _ := DecodeIngest(data[EntryHeaderSize:]) // apply faults the replica if it is damaged
 		return max(before, c.Version, c.Now)
