@@ -153,7 +153,11 @@ func (r *run) entry(e *raftpb.Entry) error {
 	r.now, r.copied = h.Stamp, 0
 	r.m.state.Atomic.OpenIntent = 0 // unless an OpRaise repeats it
 	if e.Term != r.m.writeTerm && h.Count > 0 && r.m.state.Freeze == nil {
-		r.m.noteSkip(e.Term, h.Stamp)
+		floor, _ := wire.RaiseOf(e.Data)
+		r.m.noteSkip(max(h.Stamp, floor))
+		if h.Stamp != 0 { // otherwise the entry only logs the floor, and the jump to the leader's clock is yet to come
+			r.m.writeTerm = e.Term
+		}
 	}
 	for r.op = 0; len(data) > 0; r.op++ {
 		if _, data, err = wire.DecodeOp(data, op); err != nil {
@@ -725,7 +729,8 @@ func (m *Machine) ApplyBoundary(
 		if merged {
 			m.skips = nil // the other shard may have had those stamps
 		} else if term != m.writeTerm && st.Stamp > m.state.Stamp {
-			m.noteSkip(term, st.Stamp)
+			m.noteSkip(st.Stamp)
+			m.writeTerm = term
 		}
 		m.state = *st
 		m.removed, m.cacheID = st.Stamp, 0 // a merge brings the history and the sessions of another shard

@@ -31,8 +31,7 @@ func (s *Skips) Find(stamp uint64) (below uint64, skipped bool) {
 func (m *Machine) Skips() *Skips { return m.skips }
 
 // noteSkip records that the first write of a term takes the shard's stamp to next.
-func (m *Machine) noteSkip(term, next uint64) {
-	m.writeTerm = term
+func (m *Machine) noteSkip(next uint64) {
 	var known []skip
 	if m.skips != nil {
 		known = m.skips.ranges
