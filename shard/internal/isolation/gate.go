@@ -114,6 +114,9 @@ func (g *Gate) Check(span wire.Span, newest uint64) (refusal wire.Answer, ok boo
 			if !g.get || !committed || (!g.plainGet() && row.Version <= newest) {
 				return apply.Locked(p), false
 			}
+			if g.mode == wire.ReadLatest && row.Version > g.Version { // the batch may have been acknowledged before the read began
+				return NeedsEntry(row.Version), false
+			}
 			if heeds(row.Version) {
 				g.Committed = row
 			}
