@@ -194,8 +194,8 @@ func (w *worker) publishLease(r *replica) {
 
 // beginLeading sets up a new leadership. Its first entry is in the Ready that shows the leadership.
 func (w *worker) beginLeading(r *replica, term uint64, ents []raftpb.Entry) {
-	r.grant.Store(nil)                      // it follows nobody
-	r.raiseFloor(w.store.recordedCeiling()) // its vote for itself
+	r.grant.Store(nil)                                // it follows nobody
+	r.isolation.RaiseFloor(w.store.recordedCeiling()) // its vote for itself
 	rw := &r.worker
 	w.queue.cancelElection(r)
 	rw.retries, rw.voteGrace = 0, 0
@@ -492,7 +492,7 @@ func (w *worker) afterStep(r *replica, m *inMessage) {
 		r.worker.voteGrace = 0
 	case t == raftpb.MsgVoteResp:
 		// Index is the voter's ceiling. The candidate's own counts here too, since it may propose before beginLeading.
-		r.raiseFloor(max(m.msg.Index, w.store.recordedCeiling()))
+		r.isolation.RaiseFloor(max(m.msg.Index, w.store.recordedCeiling()))
 	}
 }
 

@@ -249,6 +249,9 @@ func (s *Store) countApplied(r *replica, ents []raftpb.Entry, took, now time.Dur
 			ops += uint64(h.Count)
 			bytes += uint64(len(ents[i].Data))
 		}
+		if _, raises := wire.RaiseOf(ents[i].Data); raises {
+			ops--
+		}
 	}
 	if ops == 0 {
 		return

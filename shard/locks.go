@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
@@ -47,6 +48,9 @@ func (h *host) Applied() isolation.Applied {
 
 // queueWrite sends a write on to the inbox once no lock is in its way, or returns the answer that ends it.
 func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Answer, bool) {
+	if least := op.LeastVersion(); least != 0 && r.store.cfg.Gate.Allows(clusterversion.V7) {
+		r.isolation.RaiseFloor(least) // so that the entry shows every store how high its versions are (T12)
+	}
 	if r.isolation.Passes(op) {
 		return r.isolation.Pass(op, func() (wire.Answer, bool) { return r.enqueue(req, op, now) })
 	}
@@ -161,9 +165,8 @@ type ShardParts struct {
 }
 
 // Parts returns the replicas that have part records, by shard. It wakes none.
-func (s *Store) Parts() []ShardParts { return s.locks.Parts() }
-
-func (l *locks) Parts() []ShardParts {
+func (s *Store) Parts() []ShardParts {
+	l := &s.locks
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	out := make([]ShardParts, 0, len(l.mu.replicas))

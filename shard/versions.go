@@ -109,8 +109,6 @@ func (s *Store) confirmVersion(op *wire.Op, done waiterFunc) {
 	})
 }
 
-func (r *replica) raiseFloor(version uint64) { r.isolation.RaiseFloor(version) }
-
 // logEntry proposes an entry that changes no row. Like every entry, it takes the floor into the log.
 func (r *replica) logEntry(deadline time.Duration, done waiterFunc) {
 	s, op := r.store, wire.RaiseOp(r.shard, 0, 0)
@@ -133,7 +131,7 @@ func (r *replica) startEntry(p *proposal, data []byte, wall uint64) []byte {
 		return data
 	}
 	raise := wire.RaiseOp(r.shard, floor, intent)
-	p.reqs = slices.Insert(p.reqs, 0, WriteRequest{}) // nobody waits for it
+	p.reqs = slices.Insert(p.reqs, 0, WriteRequest{state: p.reqs[0].state}) // nobody waits for it, but measureDelay times the first request
 	return append(raise.Append(make([]byte, wire.EntryHeaderSize, len(data)+raise.Size())), p.entry.Ops...)
 }
 

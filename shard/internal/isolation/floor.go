@@ -41,7 +41,8 @@ func (s *Store) Now() uint64 {
 	return max(s.logged.Load(), s.floor.Load(), wire.StampAt(s.Clock.Wall()))
 }
 
-// RaiseFloor gives all entries that are proposed from now on versions above one.
+// RaiseFloor gives all entries that are proposed from now on versions above one. The owner calls it with the wire.Op.LeastVersion of
+// each write. A floor may put a wire.OpRaise into the log, so it must stay 0 below cluster version 7.
 func (s *Shard) RaiseFloor(version uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -56,12 +56,9 @@ func (w *resolving) Complete(req uint64, a wire.Answer) {
 func (q *resolveQueue) add(op *wire.Op, req Request, now time.Duration) {
 	s := q.shard
 	delay, watched, parts := op.Code == wire.OpForget, s.replica.Watched(), s.Parts()
-	if op.Code == wire.OpResolve { // whatever passes its locks from now on must get a higher version
-		s.replica.Store().NoteStamp(op.Arg)
-		s.RaiseFloor(op.Arg)
-	}
 	q.mu.Lock()
 	if op.Code == wire.OpResolve {
+		s.replica.Store().NoteStamp(op.Arg) // an intent or a read that passes its locks must choose a version from there on
 		id := wire.TxnID(op.Value)
 		if _, known := q.mu.versions[id]; !known && parts.HasLocks(id) {
 			if q.mu.versions == nil {
