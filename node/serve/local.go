@@ -149,12 +149,7 @@ func (r *localRead) Complete(_ uint64, a wire.Answer) {
 }
 
 func (r *localRead) runInTurn(maxBytes int) scanqueue.Result {
-	if r.l.clock.Boot() >= r.deadline {
-		defer r.l.reads.running.Done()
-		r.done(wire.Answer{Code: wire.TimedOut, Payload: []byte(scanTimedOut)}, nil)
-		return scanqueue.Result{}
-	}
-	buf, result := readPage(r.l.store, r.op, maxBytes)
+	buf, result := takeTurn(r.l.store, r.op, r.l.clock.Boot() < r.deadline, maxBytes)
 	r.page.Again = true // it is only submitted again after a wait for a lock or an expired row
 	result.Respond = func() {
 		defer r.l.reads.running.Done()

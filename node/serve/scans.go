@@ -20,11 +20,8 @@ import (
 // Scans. Queue: a confirmed scan waits in the node's scanqueue.Queue, and holds no memory meanwhile. Read: in its turn, it reads one
 // page, whose work is bounded. Finish: the page passes the fence after the turn, because the fence may wait for other shards.
 
-const (
-	// maxPageBuffer bounds the first size of a buffer for a page.
-	maxPageBuffer = 256 << 10
-	scanTimedOut  = "the scan timed out waiting for its turn"
-)
+// maxPageBuffer bounds the first size of a buffer for a page.
+const maxPageBuffer = 256 << 10
 
 // withScanOwner returns the context for the scans of a unary call. They belong to its principal, or else to its host.
 func withScanOwner(ctx context.Context) context.Context {
@@ -50,6 +47,15 @@ func pageOf(store *shard.Store, op *wire.Op, timeout time.Duration) scanqueue.Pa
 		p.Wide = bytes.Equal(op.Key, d.Start) && bytes.Equal(op.Value, d.End)
 	}
 	return p
+}
+
+// takeTurn is readPage in the turn of a page. If nobody waits for the page any more, it only encodes the refusal.
+func takeTurn(store *shard.Store, op wire.Op, wanted bool, maxBytes int) ([]byte, scanqueue.Result) {
+	if wanted {
+		return readPage(store, op, maxBytes)
+	}
+	a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the scan timed out waiting for its turn")}
+	return a.Append(transport.GetBuffer(a.Size())), scanqueue.Result{}
 }
 
 // readPage returns the encoded response to a scan, in a buffer of the transport. maxBytes limits the page, unless it is 0. It does
@@ -111,13 +117,7 @@ func (st *opStream) queueScan(id uint64) {
 // scan runs in the turn of a page. The page counts among the server's readers until it has been passed on.
 func (st *opStream) scan(id uint64, maxBytes int) scanqueue.Result {
 	op, wanted := st.wanted(id)
-	if !wanted {
-		defer st.srv.readers.Done()
-		a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte(scanTimedOut)}
-		st.push(finished{slot: id, encoded: a.Append(transport.GetBuffer(a.Size()))})
-		return scanqueue.Result{}
-	}
-	buf, result := readPage(st.m.Store, op, maxBytes)
+	buf, result := takeTurn(st.m.Store, op, wanted, maxBytes)
 	buf = st.shown(buf, 0)
 	result.Respond = func() {
 		defer st.srv.readers.Done()
