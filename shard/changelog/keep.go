@@ -10,68 +10,65 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Which segments stay. The base of a version is the newest segment whose pinned rows show no higher version. A reader needs its
-// base, and those later segments that have a version up to its own. Versions follow the clocks, so these are few, however much is
-// written while it reads. The other segments are dropped as usual, and leave a gap. A segment is held if only a Keep saves it.
+// Which segments stay. A reader needs the base of its version, and those later segments that have a version up to its own. Versions
+// follow the clocks, so these are few, however much is written while it reads. The other segments are dropped as usual, and leave
+// a gap. A segment is held if only a Keep saves it.
+//
+// The base is the newest segment whose pinned rows show no higher version. The version of an idle shard may be hours old, and then
+// there is no such segment. The base is then the oldest one, which is the likeliest to have been pinned before the rows changed.
+// A skip or a gap with changes up to the version ends that search, because no pin before it can serve.
 
-// Keep keeps what Rows needs for a version for at least d, as far as memory and disk allow. It does nothing for a version
-// that is lost already.
+// baseLocked returns the index of the base for a span at a version, or -1.
+func (r *Recent) baseLocked(span wire.Span, version uint64) int {
+	base := -1
+	for i, s := range slices.Backward(r.mu.segments) {
+		if s.lost <= version || s.skipped(span, version) {
+			break
+		}
+		if !s.rows.Released() {
+			if base = i; s.high <= version {
+				break
+			}
+		}
+	}
+	return base
+}
+
+// Keep keeps what Rows needs for a version for at least d, as far as memory and disk allow. It cannot bring back
+// rows that are lost already.
 func (r *Recent) Keep(version uint64, d time.Duration) {
 	if r == nil {
 		return
 	}
-	until := time.Now().Add(d)
+	until := time.Since(r.start) + d
 	r.mu.Lock()
 	defer r.unlock()
-	r.mu.keptUntil = later(r.mu.keptUntil, until)
+	r.mu.keptUntil = max(r.mu.keptUntil, until)
+	if s := r.newestLocked(); s != nil && len(s.skips) > 0 {
+		s.sealed = true // Takes leaves nothing out from now on
+	}
 	r.prepareLocked()
-	if s := r.newestLocked(); s != nil && s.leftOut != wire.NoChange {
-		r.beginLocked() // Takes leaves nothing out from now on
-	}
-	if needed := r.fromBaseLocked(version); needed != nil {
-		s := needed[0]
-		s.keptUntil, s.keptVersion = later(s.keptUntil, until), max(s.keptVersion, version)
-		s.rows.Hold(s.keptUntil)
-	}
-}
-
-func later(a, b time.Time) time.Time {
-	if a.After(b) {
-		return a
-	}
-	return b
-}
-
-// fromBaseLocked returns the base of a version and all later segments, or nil if the version is lost.
-func (r *Recent) fromBaseLocked(version uint64) []*segment {
-	for i, s := range slices.Backward(r.mu.segments) {
-		if s.lost <= version {
-			break
-		}
-		if s.high <= version && !s.rows.Released() {
-			return r.mu.segments[i:]
+	// The spans of the readers are unknown. Those with a skip have their base after it, and the others may have it before.
+	base := r.baseLocked(wire.Span{}, version)
+	for i := base; i >= 0 && i < len(r.mu.segments); i++ {
+		s := r.mu.segments[i]
+		if i == base || slices.ContainsFunc(r.mu.segments[i-1].skips, func(k skip) bool { return k.from <= version }) {
+			s.keptUntil, s.keptVersion = max(s.keptUntil, until), max(s.keptVersion, version)
+			s.rows.Hold(r.start.Add(s.keptUntil))
 		}
 	}
-	return nil
 }
 
 // neededForLocked returns how much longer a Keep needs the segment at an index.
-func (r *Recent) neededForLocked(i int, now time.Time) (d time.Duration) {
+func (r *Recent) neededForLocked(i int, now time.Duration) (d time.Duration) {
 	s := r.mu.segments[i]
 	for _, base := range r.mu.segments[:i+1] {
-		if base.keptUntil.After(now) && (base == s || s.low <= base.keptVersion) {
-			d = max(d, base.keptUntil.Sub(now))
+		if base == s || s.low <= base.keptVersion {
+			d = max(d, base.keptUntil-now)
 		}
 	}
 	return d
 }
-
-// beforeGapLocked reports whether a segment was dropped that began after the one at an index.
-func (r *Recent) beforeGapLocked(i int) bool {
-	return r.mu.last-r.mu.segments[i].number >= uint64(len(r.mu.segments)-i)
-}
-
-func (r *Recent) heldLocked(i int) bool { return r.mu.segments[i].expired() || r.beforeGapLocked(i) }
 
 // HeldBytes returns the memory of the segments that are kept only because of Keep.
 func (r *Recent) HeldBytes() (bytes int64) {
@@ -80,8 +77,8 @@ func (r *Recent) HeldBytes() (bytes int64) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for i, s := range r.mu.segments {
-		if r.heldLocked(i) {
+	for _, s := range r.mu.segments {
+		if s.expired() {
 			bytes += s.bytes
 		}
 	}
@@ -91,7 +88,7 @@ func (r *Recent) HeldBytes() (bytes int64) {
 // victimLocked returns the index of the oldest segment that no Keep needs, or else of the one whose Keep ends first. Of several
 // with the same end it takes the newest, which the fewest versions need. The last segment goes last, since new readers begin there.
 func (r *Recent) victimLocked() (victim int) {
-	now, least := time.Now(), time.Duration(math.MaxInt64)
+	now, least := time.Since(r.start), time.Duration(math.MaxInt64)
 	for i := 0; i < len(r.mu.segments)-1 && least > 0; i++ {
 		if d := r.neededForLocked(i, now); d <= least {
 			victim, least = i, d
@@ -105,15 +102,15 @@ func (r *Recent) dropLocked(i int) {
 	s := r.mu.segments[i]
 	if i > 0 {
 		before := r.mu.segments[i-1]
-		before.lost, before.leftOut = min(before.lost, s.low, s.lost), min(before.leftOut, s.leftOut)
+		before.lost = min(before.lost, s.low, s.lost)
 		for _, k := range s.skips {
 			r.addSkipLocked(before, k)
 		}
 	}
-	addRemovals(&r.mu.removed, s.records)
-	r.mu.unknown = later(r.mu.unknown, s.changed)
+	r.mu.unknown = max(r.mu.unknown, s.changed)
 	r.mu.bytes -= s.bytes
-	r.mu.segments, r.mu.dropped = slices.Delete(r.mu.segments, i, i+1), append(r.mu.dropped, s)
+	r.mu.segments = slices.Delete(r.mu.segments, i, i+1)
+	r.releaseLocked(s)
 }
 
 // LimitDisk has r drop a held segment once its pin keeps more than limit bytes of obsolete files, or the disk of e is low. A limit
@@ -128,13 +125,8 @@ func (r *Recent) LimitDisk(e *engine.Engine, limit uint64) {
 func (r *Recent) age() {
 	r.disk.Lock()
 	defer r.disk.Unlock()
-	r.mu.Lock()
-	e, closed := r.disk.engine, r.mu.closed
-	r.mu.Unlock()
-	if closed {
-		return
-	}
 	level, files, limit := engine.SpaceOK, uint64(0), uint64(math.MaxUint64)
+	e := r.disk.engine
 	if e != nil {
 		level, _, _, _ = e.Space()
 		files, limit = e.KeptBytes(), cmp.Or(r.disk.limit, e.DiskCapacity()/4, limit)
@@ -145,12 +137,12 @@ func (r *Recent) age() {
 		s.ticks++
 		s.keptFiles = min(s.keptFiles, files)
 	}
-	now, hadReader := time.Now(), false
+	now, hadReader := time.Since(r.start), false
 	for i := 0; i < len(r.mu.segments); {
 		s := r.mu.segments[i]
 		tooCostly := level != engine.SpaceOK || files-s.keptFiles > limit
-		if r.heldLocked(i) && (tooCostly || r.neededForLocked(i, now) == 0) {
-			hadReader = hadReader || !s.keptUntil.IsZero()
+		if s.expired() && (tooCostly || r.neededForLocked(i, now) == 0) {
+			hadReader = hadReader || s.keptUntil != 0
 			r.dropLocked(i)
 		} else {
 			i++
@@ -177,19 +169,19 @@ func (r *Recent) Age(span wire.Span, version uint64) time.Duration {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.mu.closed || r.leftOut.Load() && overlap(span, keyspaceRows) {
+	if r.mu.leftOut && overlap(span, keyspaceRows) {
 		return 0
 	}
-	for _, a := range r.mu.inFlight {
-		if a.low <= version && overlap(span, a.span) {
+	for _, k := range r.mu.inFlight {
+		if k.low <= version && overlap(span, k.Span) {
 			return 0
 		}
 	}
 	last := r.mu.unknown
 	for _, s := range r.mu.segments {
 		if s.low <= version {
-			last = later(last, s.changed)
+			last = max(last, s.changed)
 		}
 	}
-	return time.Since(last)
+	return time.Since(r.start) - last
 }

@@ -6,8 +6,9 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
+
+	"github.com/google/btree"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
@@ -25,8 +26,8 @@ const (
 	blockBytes = 64 << 10
 	// segmentOverhead, recordOverhead and skipOverhead are about the memory of each beside its keys and events.
 	segmentOverhead = 2 << 10
-	recordOverhead  = 96
-	skipOverhead    = 96
+	recordOverhead  = 64
+	skipOverhead    = 128
 )
 
 // Recent keeps the changes of the last seconds to all keys of a store, watched or not, for watches that start in the past
@@ -36,99 +37,87 @@ const (
 // that it replaces. So the changes are kept in segments, and each segment pins the rows as they were when it began. The pinned
 // rows prove that the reader has missed nothing before the segment (N3), and the segments have everything since (N8).
 //
+// Each segment also has the record of removals as it was at its pin, which shows whether the pinned rows may lack an earlier row.
+//
 // INVARIANT(recent): a change that is committed after a segment has pinned the rows is in that segment or a later one, or a
-// skip in one of them covers its key, or its key is in keyspaceRows and leftOut is set. If that segment was dropped, the one
-// before the gap has its skips and its lowest version.
-// TestAPastBeginsAfterASkipAndCountsRemovalsThatItsRowsMayShow tests the first two cases, and
-// TestChangesOfKeyspacesAreLeftOutAndTheirRowsHaveNoPast tests the third.
+// skip in one of them covers its key. If that segment was dropped, the one before the gap has its skips and its lowest version.
+// TestTheHistoryReturnsTheTruthOrNothing tests this.
+//
+// INVARIANT(budget): the segments, their indexes, the spare blocks and the removals take at most the limit. A reader keeps its
+// segments beyond that, but only for one page. TestTheHistoryStaysWithinItsMemory tests this.
 //
 // A store without writes has no segment and no timer. Recent is safe for concurrent use. A nil Recent keeps nothing.
 type Recent struct {
-	limit     int64
 	blockSize int
 	pin       func() *engine.Pin
-	leftOut   atomic.Bool // Takes has declined a change of keyspaceRows
+	start     time.Time // all other times count from it
 
 	// disk is locked during a tick, so that no tick uses the engine after Close. It is locked before mu.
 	disk struct {
 		sync.Mutex
-		engine *engine.Engine // nil: no limit
+		engine *engine.Engine // nil: no limit, or closed
 		limit  uint64
-	}
-
-	// spare has the blocks of dropped segments until the store is idle. A sync.Pool would lose them to the GC before they are needed.
-	spare struct {
-		sync.Mutex
-		blocks [][]byte
 	}
 
 	mu struct {
 		sync.Mutex
-		segments []*segment // the oldest first
-		last     uint64     // number of the newest segment so far
-		bytes    int64
-		removed  feed.Removals // by changes that are in no segment
-		inFlight map[base.ShardID]announcement
+		limit    int64                 // 0 after Close
+		segments []*segment            // the oldest first
+		bytes    int64                 // of the segments
+		removed  removals              // by all changes that were announced, skipped or left out
+		high     uint64                // the highest version of those changes
+		inFlight map[base.ShardID]skip // changes that may be committed already, but have not been appended yet
 		timer    *time.Timer
-		closed   bool
 
-		dropped        []*segment // for unlock to release
-		high           uint64     // the highest version so far that was announced, skipped or left out
-		unknown        time.Time  // of the last change that is in no segment, or of the start
-		keptUntil      time.Time  // the end of the last Keep
-		leftOutRemoved uint64     // the highest stamp of a removal that was left out
+		leftOut   bool          // Takes has declined a change of keyspaceRows
+		unknown   time.Duration // of the last change that is in no segment, or of the start
+		keptUntil time.Duration // the end of the last Keep
+
+		// spare has the blocks of dropped segments until the store is idle. A sync.Pool would lose them to the GC before they are needed.
+		spare  [][]byte
+		unused []*engine.Pin // for unlock to release
 	}
 }
 
-// segment is the changes that were appended during some time. Recent.mu guards its fields, and its slices only grow.
+// segment is the changes that were appended during some time. Recent.mu guards its fields, and its records only grow.
 type segment struct {
-	number  uint64
 	rows    *engine.Pin
+	high    uint64   // Recent.mu.high at the pin, so the rows show no higher version
+	removed removals // Recent.mu.removed at the pin
+
 	records []record
 	skips   []skip
-	blocks  [][]byte
-	free    []byte // the rest of the last block, with length 0
-	bytes   int64
-	ticks   int
-	refs    atomic.Int32 // Recent itself, and each reader
+	low     uint64        // the lowest version in records
+	lost    uint64        // the lowest version in the dropped segments between this one and the next
+	changed time.Duration // by the last Append
 
-	high     uint64    // Recent.mu.high when the rows were pinned, so they show no higher version
-	low      uint64    // the lowest version in records
-	lost     uint64    // the lowest version in the dropped segments between this one and the next
-	leftOut  uint64    // the lowest version that was left out before the next segment began
-	changed  time.Time // by the last Append
-	removals bool      // one of the records has some
+	blocks [][]byte
+	free   []byte // the rest of the last block, with length 0
+	bytes  int64
+	ticks  int
+	sealed bool // the readers of a skipped span need a later pin
+	refs   int  // Recent itself, and each reader
 
-	keptUntil   time.Time // the end of the last Keep with this base
-	keptVersion uint64    // the highest version of such a Keep
-	keptFiles   uint64    // the least Engine.KeptBytes that a tick has seen
+	keptUntil   time.Duration // the end of the last Keep with this base
+	keptVersion uint64        // the highest version of such a Keep
+	keptFiles   uint64        // the least Engine.KeptBytes that a tick has seen
 
-	// Readers build the indexes. Each has its own lock.
-	byKey   keyIndex
-	removed removalIndex
+	indexing  sync.Mutex // guards index
+	index     keyIndex
+	unindexed int // the changes whose place in the index is not yet counted in bytes
 }
 
-// skip says that a span has changes that are in no record. Their versions are at least low.
+// skip says that a span has changes that are in no record.
 type skip struct {
 	wire.Span
-	low uint64
+	low  uint64 // their versions are at least this
+	from uint64 // a later pin cannot show the span at a lower version
 }
 
 // record is consecutive events of one shard. It is immutable.
 type record struct {
-	shard    *base.Descriptor
-	events   []byte
-	ticket   Ticket
-	removals bool // it has an event other than a put
-}
-
-// announcement is changes of a shard that may be committed already, but have not been appended yet. It is immutable.
-type announcement struct {
-	span     wire.Span
-	ticket   Ticket
-	low      uint64 // the lowest version
-	stamp    uint64 // of the last change
-	removals []byte // the events other than puts
+	shard  *base.Descriptor
+	events []byte
 }
 
 // versionsOf returns the lowest and the highest version of some changes. A prepared batch may commit below earlier changes.
@@ -149,7 +138,7 @@ func concerns(e *feed.Event, span wire.Span) bool {
 	return span.Contains(e.Key) || e.IsRange() && overlap(span, wire.Span{Start: e.Key, End: e.Value})
 }
 
-// Ticket is the number of the last segment that certainly pinned the rows before a commit.
+// Ticket shows that Prepare has been called. It is not 0.
 type Ticket uint64
 
 // NewRecent returns a Recent of at most limit bytes, or nil if limit is 0. pin pins the rows of the store.
@@ -157,9 +146,8 @@ func NewRecent(limit int64, pin func() *engine.Pin) *Recent {
 	if limit <= 0 {
 		return nil
 	}
-	r := &Recent{limit: limit, blockSize: int(min(blockBytes, limit/16)), pin: pin}
-	r.mu.removed, r.mu.inFlight = feed.NewRemovals(maxRemovalPieces, maxRemovalKey), make(map[base.ShardID]announcement)
-	r.mu.unknown = time.Now()
+	r := &Recent{start: time.Now(), blockSize: int(min(blockBytes, limit/16)), pin: pin}
+	r.mu.limit, r.mu.removed, r.mu.inFlight = limit, newRemovals(limit), make(map[base.ShardID]skip)
 	return r
 }
 
@@ -187,21 +175,18 @@ func (r *Recent) Takes(d *base.Descriptor, events []feed.Event) bool {
 		}
 	}
 	r.mu.Lock()
-	defer r.mu.Unlock()
-	if time.Now().Before(r.mu.keptUntil) {
+	defer r.unlock()
+	if time.Since(r.start) < r.mu.keptUntil {
 		return true
 	}
-	r.leftOut.Store(true)
 	delete(r.mu.inFlight, d.Shard) // the last Keep may have ended since the first call
 	low, high := versionsOf(events)
-	r.mu.high = max(r.mu.high, high)
-	if n := len(r.mu.segments); n > 0 {
-		r.mu.segments[n-1].leftOut = min(r.mu.segments[n-1].leftOut, low)
+	r.mu.leftOut, r.mu.high = true, max(r.mu.high, high)
+	if slices.ContainsFunc(events, func(e feed.Event) bool { return e.Kind != feed.Put }) {
+		r.mu.removed.add(removalOf(keyspaceRows.Start, keyspaceRows.End, events[len(events)-1].Stamp))
 	}
-	for i := range events {
-		if events[i].Kind != feed.Put {
-			r.mu.leftOutRemoved = max(r.mu.leftOutRemoved, events[i].Stamp)
-		}
+	if s := r.newestLocked(); s != nil {
+		r.addSkipLocked(s, skip{keyspaceRows, low, low})
 	}
 	return false
 }
@@ -221,56 +206,42 @@ func (r *Recent) Prepare() Ticket {
 	r.mu.Lock()
 	defer r.unlock()
 	r.prepareLocked()
-	return Ticket(r.mu.last)
+	return 1
 }
 
 // Announce must be called before the changes of a shard are committed, and Append after that. Rows that are pinned in between
 // may lack a row that the changes remove, and with it the only evidence of an earlier put.
-func (r *Recent) Announce(t Ticket, shard *base.Descriptor, events []feed.Event) {
-	if len(events) == 0 {
-		return
-	}
+func (r *Recent) Announce(_ Ticket, shard *base.Descriptor, events []feed.Event) {
 	low, high := versionsOf(events)
-	a := announcement{span: wire.Span{Start: shard.Start, End: shard.End}, ticket: t, low: low, stamp: events[len(events)-1].Stamp}
-	for i := range events {
-		if events[i].Kind != feed.Put {
-			a.removals = events[i].Append(a.removals)
-		}
-	}
+	found := removalsIn(events)
 	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.mu.inFlight[shard.Shard] = a
+	defer r.unlock()
+	r.mu.inFlight[shard.Shard] = skip{Span: wire.Span{Start: shard.Start, End: shard.End}, low: low}
 	r.mu.high = max(r.mu.high, high)
+	r.mu.removed.add(found...)
 }
 
-// newestLocked returns the segment that began last, or nil if it has been dropped.
 func (r *Recent) newestLocked() *segment {
-	if n := len(r.mu.segments); n > 0 && r.mu.segments[n-1].number == r.mu.last {
+	if n := len(r.mu.segments); n > 0 {
 		return r.mu.segments[n-1]
 	}
 	return nil
 }
 
-// prepareLocked begins a segment unless the newest one can take more changes.
-func (r *Recent) prepareLocked() {
-	s := r.newestLocked()
-	if s == nil || s.ticks > 0 || s.bytes >= r.limit/segmentsPerLimit || len(s.skips) > 0 || s.rows.Released() {
-		r.beginLocked()
+// prepareLocked returns the newest segment if that can take more changes, and otherwise begins one.
+func (r *Recent) prepareLocked() *segment {
+	if s := r.newestLocked(); s != nil && s.ticks == 0 && s.bytes < r.mu.limit/segmentsPerLimit && !s.sealed && !s.rows.Released() {
+		return s
 	}
-}
-
-func (r *Recent) beginLocked() {
-	if r.mu.closed {
-		return
-	}
-	r.mu.last++
 	const none = wire.NoChange
-	s := &segment{number: r.mu.last, rows: r.pin(), high: r.mu.high, low: none, lost: none, leftOut: none, keptFiles: none}
-	s.refs.Store(1)
+	s := &segment{rows: r.pin(), high: r.mu.high, removed: r.mu.removed, low: none, lost: none, keptFiles: none, refs: 1}
+	s.index.points = btree.NewG(16, change.less)
 	r.mu.segments = append(r.mu.segments, s)
-	if r.growLocked(s, segmentOverhead); r.mu.timer == nil {
+	r.growLocked(s, segmentOverhead+int(s.removed.bytes()))
+	if r.mu.timer == nil {
 		r.mu.timer = time.AfterFunc(tick, r.age)
 	}
+	return s
 }
 
 func (r *Recent) growLocked(s *segment, bytes int) {
@@ -279,36 +250,29 @@ func (r *Recent) growLocked(s *segment, bytes int) {
 }
 
 // Append records the committed changes of a shard. It copies them.
-func (r *Recent) Append(t Ticket, shard *base.Descriptor, events []feed.Event) {
+func (r *Recent) Append(_ Ticket, shard *base.Descriptor, events []feed.Event) {
 	size := 0
 	for i := range events {
 		size += len(events[i].Key) + len(events[i].Value)
 	}
-	low, high := versionsOf(events)
-	now := time.Now()
+	low, _ := versionsOf(events)
 	r.mu.Lock()
 	defer r.unlock()
 	delete(r.mu.inFlight, shard.Shard)
-	r.mu.high = max(r.mu.high, high)
-	if int64(size) > r.limit/2 { // it would only displace the changes of other shards
-		r.skipLocked(shard.Start, shard.End, low, events[len(events)-1].Stamp)
+	if int64(size) > r.mu.limit/2 { // it would only displace the changes of other shards
+		r.skipLocked(skip{wire.Span{Start: shard.Start, End: shard.End}, low, low})
 		return
 	}
-	if r.newestLocked() == nil {
-		if r.beginLocked(); r.mu.closed {
-			return
-		}
-	}
-	s := r.newestLocked()
-	s.low, s.changed = min(s.low, low), later(s.changed, now)
-	rec := record{shard: shard, events: s.free, ticket: t}
+	s := r.prepareLocked()
+	s.low, s.changed, s.unindexed = min(s.low, low), time.Since(r.start), s.unindexed+len(events)
+	rec := record{shard, s.free}
 	for i := range events {
 		e := &events[i]
 		if n := e.Size(); n > cap(rec.events)-len(rec.events) {
 			r.addLocked(s, rec)
-			rec.events, rec.removals = r.allocateLocked(s, n), false
+			rec.events = r.allocateLocked(s, n)
 		}
-		rec.events, rec.removals = e.Append(rec.events), rec.removals || e.Kind != feed.Put
+		rec.events = e.Append(rec.events)
 	}
 	r.addLocked(s, rec)
 }
@@ -317,7 +281,6 @@ func (r *Recent) Append(t Ticket, shard *base.Descriptor, events []feed.Event) {
 func (r *Recent) addLocked(s *segment, rec record) {
 	if n := len(rec.events); n > 0 {
 		s.records, s.free = append(s.records, rec), rec.events[n:]
-		s.removals = s.removals || rec.removals
 		r.growLocked(s, recordOverhead)
 	}
 }
@@ -328,22 +291,14 @@ func (r *Recent) allocateLocked(s *segment, n int) []byte {
 		r.growLocked(s, n)
 		return make([]byte, 0, n)
 	}
-	block := r.takeBlock()
-	s.blocks = append(s.blocks, block)
-	r.growLocked(s, r.blockSize)
-	return block
-}
-
-func (r *Recent) takeBlock() (block []byte) {
-	r.spare.Lock()
-	defer r.spare.Unlock()
-	last := len(r.spare.blocks) - 1
-	if last < 0 {
-		return make([]byte, 0, r.blockSize)
+	if len(r.mu.spare) == 0 {
+		r.mu.spare = append(r.mu.spare, make([]byte, 0, r.blockSize))
 	}
-	block = r.spare.blocks[last]
-	r.spare.blocks = slices.Delete(r.spare.blocks, last, last+1)
-	return block
+	last := len(r.mu.spare) - 1
+	s.blocks = append(s.blocks, r.mu.spare[last])
+	r.mu.spare = slices.Delete(r.mu.spare, last, last+1)
+	r.growLocked(s, r.blockSize)
+	return s.blocks[len(s.blocks)-1]
 }
 
 // Skip records that [start, end) has reached a stamp by changes that were not appended.
@@ -351,25 +306,37 @@ func (r *Recent) Skip(start, end []byte, stamp uint64) {
 	if r == nil || string(start) >= string(base.UserEnd()) {
 		return
 	}
+	span := wire.Span{Start: bytes.Clone(start), End: bytes.Clone(end)}
 	r.mu.Lock()
 	defer r.unlock()
 	r.mu.high = max(r.mu.high, stamp)
-	r.skipLocked(start, end, 0, stamp)
+	r.mu.removed.add(removalOf(start, end, stamp))
+	r.skipLocked(skip{span, 0, stamp})
 	// A replica that was removed has not appended its last changes.
-	maps.DeleteFunc(r.mu.inFlight, func(_ base.ShardID, a announcement) bool { return overlap(a.span, wire.Span{Start: start, End: end}) })
+	maps.DeleteFunc(r.mu.inFlight, func(_ base.ShardID, k skip) bool { return overlap(k.Span, span) })
 }
 
-func (r *Recent) skipLocked(start, end []byte, low, stamp uint64) {
-	r.mu.removed.Add(start, end, stamp)
-	r.mu.unknown = time.Now()
-	if n := len(r.mu.segments); n > 0 {
-		r.addSkipLocked(r.mu.segments[n-1], skip{wire.Span{Start: bytes.Clone(start), End: bytes.Clone(end)}, low})
+func (r *Recent) skipLocked(k skip) {
+	r.mu.unknown = time.Since(r.start)
+	if s := r.newestLocked(); s != nil {
+		s.sealed = true
+		r.addSkipLocked(s, k)
 	}
 }
 
+// addSkipLocked adds a skip, or joins it to the last one. A busy keyspace repeats the same span with every batch.
 func (r *Recent) addSkipLocked(s *segment, k skip) {
+	if n := len(s.skips) - 1; n >= 0 && bytes.Equal(s.skips[n].Start, k.Start) && bytes.Equal(s.skips[n].End, k.End) {
+		s.skips[n].low, s.skips[n].from = min(s.skips[n].low, k.low), min(s.skips[n].from, k.from)
+		return
+	}
 	s.skips = append(s.skips, k)
 	r.growLocked(s, skipOverhead+len(k.Start)+len(k.End))
+}
+
+// skipped reports whether the segment lacks changes of a span up to a version.
+func (s *segment) skipped(span wire.Span, version uint64) bool {
+	return slices.ContainsFunc(s.skips, func(k skip) bool { return k.low <= version && overlap(span, k.Span) })
 }
 
 func (s *segment) expired() bool { return s.ticks > int(Window/tick) }
@@ -381,37 +348,53 @@ func (r *Recent) Close() {
 	}
 	r.disk.Lock()
 	defer r.disk.Unlock()
+	r.disk.engine = nil
 	r.mu.Lock()
 	defer r.unlock()
-	if r.mu.closed = true; r.mu.timer != nil {
-		r.mu.timer.Stop()
-	}
+	r.mu.limit = 0
 }
 
-// unlock drops the segments that are too many, and unlocks. Releasing a pin may wait for the engine, so it comes last.
+// unlock drops what exceeds the limit, and unlocks. Releasing a pin may wait for the engine, so it comes last.
 func (r *Recent) unlock() {
-	for len(r.mu.segments) > 0 && (r.mu.bytes > r.limit || r.mu.closed) {
+	limit := r.mu.limit - r.mu.removed.bytes()
+	for len(r.mu.segments) > 0 && r.mu.bytes > limit {
 		r.dropLocked(r.victimLocked())
 	}
-	dropped := r.mu.dropped
-	r.mu.dropped = nil
-	idle := r.mu.timer == nil || r.mu.closed
+	if len(r.mu.segments) == 0 {
+		r.mu.spare = nil
+	} else if fit := int((limit - r.mu.bytes) / int64(max(r.blockSize, 1))); fit < len(r.mu.spare) {
+		r.mu.spare = slices.Delete(r.mu.spare, fit, len(r.mu.spare))
+	}
+	unused := r.mu.unused
+	r.mu.unused = nil
 	r.mu.Unlock()
-	if r.release(dropped); idle {
-		r.spare.Lock()
-		defer r.spare.Unlock()
-		r.spare.blocks = nil
+	for _, rows := range unused {
+		rows.Release()
 	}
 }
 
-func (r *Recent) release(segments []*segment) {
-	for _, s := range segments {
-		if s.refs.Add(-1) == 0 {
-			s.rows.Release()
-			r.spare.Lock()
-			r.spare.blocks = append(r.spare.blocks, s.blocks...)
-			r.spare.Unlock()
-		}
+func (r *Recent) releaseLocked(s *segment) {
+	if s.refs--; s.refs == 0 {
+		r.mu.unused, r.mu.spare = append(r.mu.unused, s.rows), append(r.mu.spare, s.blocks...)
+	}
+}
+
+// borrowed is a segment that a reader uses, with the records that it had at the time.
+type borrowed struct {
+	*segment
+	seen []record
+}
+
+func (s *segment) borrowLocked() borrowed {
+	s.refs++
+	return borrowed{s, s.records}
+}
+
+func (r *Recent) release(segments []borrowed) {
+	r.mu.Lock()
+	defer r.unlock()
+	for _, b := range segments {
+		r.releaseLocked(b.segment)
 	}
 }
 
@@ -424,8 +407,7 @@ type Past struct {
 
 	recent   *Recent
 	span     wire.Span
-	segments []*segment
-	records  [][]record
+	segments []borrowed
 }
 
 // Past returns the oldest state of a span from which all changes are known, or nil. The caller must Close it.
@@ -433,71 +415,50 @@ func (r *Recent) Past(span wire.Span) *Past {
 	if r == nil {
 		return nil
 	}
-	p := &Past{recent: r, span: span}
-	first := 0 // of the segments that count
 	r.mu.Lock()
+	defer r.unlock()
 	r.prepareLocked() // on an idle store, the past is the present
-	p.Removed, p.segments = r.mu.removed.Highest(span.Start, span.End), slices.Clone(r.mu.segments)
-	for i, s := range p.segments {
-		s.refs.Add(1)
-		p.records = append(p.records, s.records)
-		if s.rows.Released() || r.beforeGapLocked(i) || slices.ContainsFunc(s.skips, func(k skip) bool { return p.overlaps(k.Span) }) {
+	first := 0        // of the segments that count
+	for i, s := range r.mu.segments {
+		if s.rows.Released() || s.lost != wire.NoChange || s.skipped(span, wire.NoChange) {
 			first = i + 1
 		}
 	}
-	for _, a := range r.mu.inFlight {
-		if a.removals != nil && first < len(p.segments) && uint64(a.ticket) < p.segments[first].number && p.overlaps(a.span) {
-			p.Removed = max(p.Removed, a.stamp)
-		}
-	}
-	r.unlock()
-	if first == len(p.segments) || r.leftOut.Load() && p.overlaps(keyspaceRows) {
-		p.Close()
+	if first == len(r.mu.segments) || r.mu.leftOut && overlap(span, keyspaceRows) {
 		return nil
 	}
-	p.Rows = p.segments[first].rows
-	mayBePinned := func(rec *record) bool { return rec.removals && uint64(rec.ticket) < p.segments[first].number }
-	for _, e := range p.events(mayBePinned) {
-		if e.Kind != feed.Put {
-			p.Removed = max(p.Removed, e.Stamp)
-		}
+	p := &Past{Rows: r.mu.segments[first].rows, Removed: r.mu.segments[first].removed.highest(span), recent: r, span: span}
+	for _, s := range r.mu.segments[first:] {
+		p.segments = append(p.segments, s.borrowLocked())
 	}
-	p.records = p.records[first:]
 	return p
 }
 
 // Close releases the rows and the changes. Chunks stay valid.
 func (p *Past) Close() { p.recent.release(p.segments) }
 
-func (p *Past) overlaps(s wire.Span) bool { return overlap(p.span, s) }
-
-// events iterates over the events of the span in some records. An event is valid until the next one.
-func (p *Past) events(wanted func(*record) bool) iter.Seq2[*base.Descriptor, *feed.Event] {
-	return func(yield func(*base.Descriptor, *feed.Event) bool) {
-		var e feed.Event
-		for _, records := range p.records {
-			for i := range records {
-				rec := &records[i]
-				if !wanted(rec) || !p.overlaps(wire.Span{Start: rec.shard.Start, End: rec.shard.End}) {
-					continue
-				}
-				for rest := rec.events; len(rest) > 0; {
-					rest, _ = e.Decode(rest) // encoded by this process
-					if concerns(&e, p.span) && !yield(rec.shard, &e) {
-						return
-					}
+// events iterates over the events of the span. An event is valid until the next one.
+func (p *Past) events(yield func(*base.Descriptor, *feed.Event) bool) {
+	var e feed.Event
+	for _, s := range p.segments {
+		for _, rec := range s.seen {
+			if !overlap(p.span, wire.Span{Start: rec.shard.Start, End: rec.shard.End}) {
+				continue
+			}
+			for rest := rec.events; len(rest) > 0; {
+				rest, _ = e.Decode(rest) // encoded by this process
+				if concerns(&e, p.span) && !yield(rec.shard, &e) {
+					return
 				}
 			}
 		}
 	}
 }
 
-func everyRecord(*record) bool { return true }
-
 // LastAbsence returns the position after the last operation that has left the only key of the span absent.
 func (p *Past) LastAbsence() (stamp, version uint64, ok bool) {
 	var last, absent feed.Event
-	for _, e := range p.events(everyRecord) {
+	for _, e := range p.events {
 		if e.Stamp != last.Stamp && last.Kind != feed.Put {
 			absent = last
 		}
@@ -519,7 +480,7 @@ func (p *Past) Chunks(after uint64) iter.Seq[*Chunk] {
 			c.Events, buf = bytes.Clone(buf), buf[:0]
 			return yield(c)
 		}
-		for d, e := range p.events(everyRecord) {
+		for d, e := range p.events {
 			if e.Stamp <= after {
 				continue
 			}

@@ -34,15 +34,22 @@ func openRecent(t testing.TB, limit int64) *Recent {
 	return r
 }
 
+// add records a batch without committing it.
+func add(r *Recent, shard *base.Descriptor, events ...feed.Event) {
+	ticket := r.Prepare()
+	r.Announce(ticket, shard, events)
+	r.Append(ticket, shard, events)
+}
+
 func TestEveryRemovalIsEitherKeptOrCounted(t *testing.T) {
 	const limit = 256 << 10
 	r, shard, rnd := openRecent(t, limit), allKeys(), rand.New(rand.NewPCG(1, 1))
 	var all []feed.Event
 	for stamp := uint64(1); stamp <= 40_000; stamp++ {
 		all = append(all, feed.Event{Kind: feed.Delete, Key: userKey("queue/%06d", rnd.IntN(1e6)), Version: stamp, Stamp: stamp})
-		r.Append(r.Prepare(), shard, all[len(all)-1:])
-		if r.Bytes() > limit || r.mu.removed.Len() > maxRemovalPieces {
-			t.Fatalf("%d bytes and %d spans", r.Bytes(), r.mu.removed.Len())
+		add(r, shard, all[len(all)-1])
+		if r.Bytes() > limit || len(r.mu.removed.older) > r.mu.removed.pieces {
+			t.Fatalf("%d bytes and %d spans", r.Bytes(), len(r.mu.removed.older))
 		}
 	}
 	for i := 0; i < len(all); i += 199 {
@@ -75,14 +82,18 @@ func TestAPastBeginsAfterASkipAndCountsRemovalsThatItsRowsMayShow(t *testing.T) 
 		}
 	}
 	r.Append(r.Prepare(), shard, []feed.Event{{Kind: feed.Put, Key: a, Stamp: 2}, {Kind: feed.Put, Key: b, Stamp: 3}})
-	slow := r.Prepare()
 	r.Skip(a, b, 4)
 	want(a, 4, 0)
 	want(b, 0, 1)
-	r.Append(r.Prepare(), shard, []feed.Event{{Kind: feed.Delete, Key: a, Stamp: 5}})
+	add(r, shard, feed.Event{Kind: feed.Delete, Key: a, Stamp: 5})
 	want(a, 4, 1)
-	r.Append(slow, shard, []feed.Event{{Kind: feed.Delete, Key: a, Stamp: 6}})
-	want(a, 6, 2)
+	slow, deletion := r.Prepare(), []feed.Event{{Kind: feed.Delete, Key: a, Stamp: 7}}
+	r.Announce(slow, shard, deletion)
+	r.Skip(userKey("a\x00"), b, 6)
+	r.mu.segments[1].rows.Release()
+	r.Prepare()
+	r.Append(slow, shard, deletion)
+	want(a, 7, 1)
 }
 
 func TestAPastCountsARemovalThatIsCommittedButNotYetAppended(t *testing.T) {

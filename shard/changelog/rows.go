@@ -4,10 +4,8 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
-	"iter"
 	"math"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/google/btree"
@@ -17,96 +15,51 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// changeOverhead is about the memory of a change in a keyIndex.
-const changeOverhead = 64
+// changeOverhead is the most memory of a change in a keyIndex, whose nodes may be half empty.
+const changeOverhead = 96
 
-// place is where an event is in a segment: the index of its record in the upper half, and its offset there in the lower.
-type place uint64
-
-// eventsFrom iterates over the events of the records from an index on. An event is valid until the next one.
-func eventsFrom(records []record, from int, onlyRemovals bool) iter.Seq2[place, *feed.Event] {
-	return func(yield func(place, *feed.Event) bool) {
-		var e feed.Event
-		for i := from; i < len(records); i++ {
-			all := records[i].events
-			for rest := all; len(rest) > 0 && (records[i].removals || !onlyRemovals); {
-				at := place(i)<<32 | place(len(all)-len(rest))
-				rest, _ = e.Decode(rest) // encoded by this process
-				if (e.Kind != feed.Put || !onlyRemovals) && !yield(at, &e) {
-					return
-				}
-			}
-		}
-	}
-}
-
-// countIndex counts the memory that a reader has added to an index of a segment.
-func (r *Recent) countIndex(s *segment, bytes int) {
-	if bytes == 0 {
-		return
-	}
-	r.mu.Lock()
-	defer r.unlock()
-	if slices.Contains(r.mu.segments, s) {
-		r.growLocked(s, bytes)
-	}
-}
-
-// keyIndex finds the changes of a segment by key. It points into the blocks of the segment.
+// keyIndex finds the changes of a segment by key. Readers build it. It points into the blocks of the segment.
 type keyIndex struct {
-	sync.Mutex
-	changes
-}
-
-// changes is the content of a keyIndex.
-type changes struct {
 	records []record // those that are indexed
 	points  *btree.BTreeG[change]
-	ranges  []rangeDeletion
+	ranges  []change
 }
 
-// change is a put or the removal of one key. The versions of a key rise in the order of appending.
+// change is an event in a keyIndex. The versions of a key rise in the order of appending, and are never 0.
 type change struct {
 	key     []byte
 	version uint64
-	place   place
+	place   uint64 // the index of its record in the upper half, and its offset there in the lower
 }
 
 func (a change) less(b change) bool {
 	return cmp.Or(bytes.Compare(a.key, b.key), cmp.Compare(a.version, b.version), cmp.Compare(a.place, b.place)) < 0
 }
 
-type rangeDeletion struct {
-	wire.Span
-	version uint64
-	place   place
+func (x *keyIndex) event(c change) (e feed.Event) {
+	_, _ = e.Decode(x.records[c.place>>32].events[uint32(c.place):]) // encoded by this process
+	return e
 }
 
-// extend indexes the records that are new. It returns a copy for one reader, and the bytes that it has added.
-func (x *keyIndex) extend(records []record) (_ changes, added int) {
-	x.Lock()
-	defer x.Unlock()
-	if x.points == nil {
-		x.points = btree.NewG(16, change.less)
-	}
-	for at, e := range eventsFrom(records, len(x.records), false) {
-		added += changeOverhead
-		if e.IsRange() {
-			x.ranges = append(x.ranges, rangeDeletion{wire.Span{Start: e.Key, End: e.Value}, e.Version, at})
-		} else {
-			x.points.ReplaceOrInsert(change{e.Key, e.Version, at})
+// indexed indexes the records that are new. It returns a copy for one reader, without the range deletions that are not its concern.
+func (b borrowed) indexed(span wire.Span, version uint64) keyIndex {
+	b.indexing.Lock()
+	defer b.indexing.Unlock()
+	x := &b.index
+	for i := len(x.records); i < len(b.seen); i++ {
+		x.records = b.seen[:i+1]
+		var e feed.Event
+		for rest := b.seen[i].events; len(rest) > 0; {
+			place := uint64(i)<<32 | uint64(len(b.seen[i].events)-len(rest))
+			if rest, _ = e.Decode(rest); e.IsRange() { // encoded by this process
+				x.ranges = append(x.ranges, change{e.Key, e.Version, place})
+			} else {
+				x.points.ReplaceOrInsert(change{e.Key, e.Version, place})
+			}
 		}
 	}
-	if len(records) > len(x.records) {
-		x.records = records
-	}
-	return changes{x.records, x.points.Clone(), x.ranges}, added
-}
-
-// cursor walks over the changed keys of one segment. It has only the range deletions that matter to its reader.
-type cursor struct {
-	changes
-	next []byte // the first key that the reader has not visited, or nil
+	foreign := func(c change) bool { return c.version > version || !concerns(new(x.event(c)), span) }
+	return keyIndex{x.records, x.points.Clone(), slices.DeleteFunc(slices.Clone(x.ranges), foreign)}
 }
 
 // Rows is one page of the rows at a version. Its methods mean the same as those of engine.Iter, and it must be closed.
@@ -114,18 +67,22 @@ type cursor struct {
 // The row of a key is its last change up to the version in the base of the version or a later segment. If there is none, it is
 // the row that the base has pinned. Only the versions of one key rise in the order of appending, so any segment may have such a change.
 //
+// The pin may be younger than the version. A pinned row is still right if its own version is not higher, and an absent one if no
+// row of the span was removed above the version before the pin. Otherwise the old row is lost.
+//
 // INVARIANT(rows): Rows yields the rows that the writes up to its version have left, or it fails.
 // TestTheHistoryReturnsTheTruthOrNothing tests this.
 type Rows struct {
 	recent   *Recent
-	segments []*segment
+	segments []borrowed
 	span     wire.Span
 	version  uint64
 	reverse  bool
 
-	pinned   *engine.Iter // nil if it could not be opened
-	onPinned bool         // the key at hand is that of pinned, which must not move while its value is in use
-	cursors  []cursor     // the oldest first
+	pinned   *engine.Iter
+	onPinned bool       // the key at hand is that of pinned, which must not move while its value is in use
+	indexes  []keyIndex // of the segments
+	from     change     // the changes beyond it, in the direction of the page, have not been visited
 
 	work     engine.Work
 	deadline time.Time
@@ -140,120 +97,92 @@ type Rows struct {
 // Rows returns the rows of a span as the writes with versions up to the given one have left them, or nil if r cannot prove them.
 // All changes of the span up to that version must have been appended or skipped.
 func (r *Recent) Rows(span wire.Span, version uint64, reverse bool, work engine.Work) *Rows {
-	if r == nil {
-		return nil
-	}
-	segments, records := r.acquire(span, version)
+	segments := r.acquire(span, version)
 	if segments == nil {
 		return nil
 	}
-	p := &Rows{recent: r, segments: segments, span: span, version: version, reverse: reverse, work: work}
+	p := &Rows{recent: r, segments: segments, span: span, version: version, reverse: reverse, work: work, from: change{key: span.Start}}
 	open := segments[0].rows.NewPage
 	if reverse {
-		open = segments[0].rows.NewReversePage
+		open, p.from.key = segments[0].rows.NewReversePage, span.End
 	}
-	if p.pinned, p.err = open(span.Start, span.End, work); p.err != nil {
-		return p
+	if p.pinned, p.err = open(span.Start, span.End, work); p.err != nil { // the engine has just released the pin
+		r.release(segments)
+		return nil
 	}
-	for i, s := range segments {
-		all, added := s.byKey.extend(records[i])
-		r.countIndex(s, added)
-		c := cursor{changes: changes{records: all.records, points: all.points}}
-		for _, d := range all.ranges {
-			if d.version <= version && overlap(span, d.Span) {
-				c.ranges = append(c.ranges, d)
-			}
-		}
-		if reverse {
-			p.seek(&c, change{key: span.End})
-		} else {
-			p.seek(&c, change{key: span.Start})
-		}
-		p.cursors = append(p.cursors, c)
+	for _, s := range segments {
+		p.indexes = append(p.indexes, s.indexed(span, version))
 	}
 	p.deadline = time.Now().Add(work.Time)
 	p.advance()
 	return p
 }
 
-// acquire returns the base of a version and the later segments that it needs, with their records. The caller releases them.
-func (r *Recent) acquire(span wire.Span, version uint64) (segments []*segment, records [][]record) {
+// acquire returns the base of a version and the later segments that it needs, or nil. The caller releases them.
+func (r *Recent) acquire(span wire.Span, version uint64) (segments []borrowed) {
+	if r == nil {
+		return nil
+	}
 	r.mu.Lock()
 	defer r.unlock()
 	if version >= r.mu.high {
 		r.prepareLocked() // on an idle store, the past is the present
 	}
-	all := r.fromBaseLocked(version)
-	skipped := func(k skip) bool { return k.low <= version && overlap(span, k.Span) }
-	for _, s := range all {
-		if skipped(skip{keyspaceRows, s.leftOut}) || slices.ContainsFunc(s.skips, skipped) {
-			return nil, nil
+	base := r.baseLocked(span, version)
+	if base < 0 || r.mu.segments[base].high > version && r.mu.segments[base].removed.highest(span) > version {
+		return nil
+	}
+	for i, s := range r.mu.segments[base:] {
+		if s.low <= version {
+			r.growLocked(s, s.unindexed*changeOverhead) // before the index grows, so that there is room for it
+			segments, s.unindexed = append(segments, s.borrowLocked()), 0
+		} else if i == 0 {
+			segments = append(segments, s.borrowLocked())
+			segments[0].seen = nil // only its pin is needed
 		}
 	}
-	for i, s := range all {
-		switch {
-		case s.low <= version:
-			records = append(records, s.records)
-		case i == 0:
-			records = append(records, nil) // only its pin is needed
-		default:
-			continue
-		}
-		s.refs.Add(1)
-		segments = append(segments, s)
-	}
-	return segments, records
+	return segments
 }
 
-// seek moves a cursor to the first change beyond a position, in the direction of the page.
-func (p *Rows) seek(c *cursor, from change) {
-	c.next = nil
-	visit := func(found change) bool {
-		if p.reverse && !found.less(from) {
-			return true
-		}
-		if p.span.Contains(found.key) {
-			c.next = found.key
+// nextKey returns the first key that has not been visited, and that has a pinned row or a change. It returns nil if there is none.
+func (p *Rows) nextKey() (key []byte) {
+	if p.pinned.Valid() {
+		key = p.pinned.Key()
+	}
+	take := func(c change) bool {
+		if p.span.Contains(c.key) && (key == nil || p.precedes(c.key, key)) {
+			key = c.key
 		}
 		return false
 	}
-	if p.reverse {
-		c.points.DescendLessOrEqual(from, visit)
-	} else {
-		c.points.AscendGreaterOrEqual(from, visit)
+	for _, x := range p.indexes {
+		if p.reverse {
+			x.points.DescendLessOrEqual(p.from, take)
+		} else {
+			x.points.AscendGreaterOrEqual(p.from, take)
+		}
 	}
+	return key
 }
 
-func (p *Rows) precedes(a, b []byte) bool {
-	if p.reverse {
-		a, b = b, a
-	}
-	return bytes.Compare(a, b) < 0
-}
+// precedes reports whether the page visits a before b. Equal keys count as in order only in reverse.
+func (p *Rows) precedes(a, b []byte) bool { return (bytes.Compare(a, b) < 0) != p.reverse }
 
-// advance visits keys until one has a row, or the span or the work ends.
+// advance visits keys until one has a row, or the span or the work ends. A page visits at least one key.
 func (p *Rows) advance() {
 	for p.valid = false; !p.valid; p.visited++ {
 		if p.onPinned {
 			p.pinned.Next()
 		}
-		var key []byte
-		if p.pinned.Valid() {
-			key = p.pinned.Key()
-		}
-		for i := range p.cursors {
-			if next := p.cursors[i].next; next != nil && (key == nil || p.precedes(next, key)) {
-				key = next
-			}
-		}
+		key := p.nextKey()
 		end, cut := p.pinned.Cut()
 		switch {
 		case p.Err() != nil, key == nil && !cut:
 			return
-		case cut && (key == nil || p.precedes(end, key) || p.reverse && bytes.Equal(end, key)): // its pinned row is unknown
+		case cut && (key == nil || p.precedes(end, key)): // its pinned row is unknown
 			p.key, p.cut = append(p.key[:0], end...), true
 			return
-		case p.spent():
+		case p.visited > 0 && (p.visited >= p.work.Keys || p.work.Time > 0 && time.Now().After(p.deadline)):
 			if p.cut = true; p.reverse { // a cut in reverse names a key that the next page visits
 				p.key = append(p.key[:0], key...)
 			}
@@ -264,35 +193,26 @@ func (p *Rows) advance() {
 	}
 }
 
-// spent reports whether the work is used up. A page visits at least one key.
-func (p *Rows) spent() bool {
-	const keysPerClockReading = 16
-	return p.visited > 0 && (p.visited >= p.work.Keys || p.work.Time > 0 && p.visited%keysPerClockReading == 0 && time.Now().After(p.deadline))
-}
-
-// visit finds the row of p.key, and moves the cursors past it.
+// visit finds the row of p.key, and moves p.from past it.
 func (p *Rows) visit() {
+	p.from = change{key: p.key}
+	if !p.reverse {
+		p.from = change{p.key, math.MaxUint64, math.MaxUint64}
+	}
 	p.onPinned = p.pinned.Valid() && bytes.Equal(p.pinned.Key(), p.key)
 	p.row = feed.Event{} // no change so far
-	for i := range p.cursors {
-		c := &p.cursors[i]
-		var at place
-		if bytes.Equal(c.next, p.key) {
-			c.points.DescendLessOrEqual(change{p.key, p.version, math.MaxUint64}, func(last change) bool {
-				if bytes.Equal(last.key, p.key) {
-					at = last.place
-					_, _ = p.row.Decode(c.records[at>>32].events[uint32(at):]) // encoded by this process
-				}
-				return false
-			})
-			if p.reverse {
-				p.seek(c, change{key: p.key})
-			} else {
-				p.seek(c, change{p.key, math.MaxUint64, math.MaxUint64})
+	for _, x := range p.indexes {
+		var last change
+		x.points.DescendLessOrEqual(change{p.key, p.version, math.MaxUint64}, func(c change) bool {
+			if bytes.Equal(c.key, p.key) {
+				last, p.row = c, x.event(c)
 			}
-		}
-		if slices.ContainsFunc(c.ranges, func(d rangeDeletion) bool { return d.place >= at && d.Contains(p.key) }) {
-			p.row.Kind = feed.DeleteRange
+			return false
+		})
+		for _, c := range x.ranges {
+			if c.place >= last.place && string(c.key) <= string(p.key) && string(p.key) < string(x.event(c).Value) {
+				p.row.Kind = feed.DeleteRange
+			}
 		}
 	}
 	if p.row.Kind == 0 && p.onPinned {
@@ -331,18 +251,10 @@ func (p *Rows) Value() []byte { return p.row.Value }
 func (p *Rows) Cut() (key []byte, ok bool) { return p.key, p.cut }
 
 // Err returns the first failure. After one, the history is lost for this page, but the replica need not be damaged.
-func (p *Rows) Err() error {
-	if p.err != nil {
-		return p.err
-	}
-	return p.pinned.Err()
-}
+func (p *Rows) Err() error { return cmp.Or(p.err, p.pinned.Err()) }
 
 // Close releases the page and returns Err. It must not be used afterwards.
 func (p *Rows) Close() error {
 	p.recent.release(p.segments)
-	if p.pinned == nil {
-		return p.err
-	}
 	return cmp.Or(p.err, p.pinned.Close())
 }

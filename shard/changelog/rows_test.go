@@ -78,8 +78,8 @@ func (s *testStore) steps(d *base.Descriptor, events []feed.Event) []func() {
 			if s.Takes(d, events) {
 				s.Append(ticket, d, events)
 			}
-			if s.Bytes() > s.limit {
-				s.t.Fatalf("%d bytes, want at most %d", s.Bytes(), s.limit)
+			if s.Bytes() > s.mu.limit {
+				s.t.Fatalf("%d bytes, want at most %d", s.Bytes(), s.mu.limit)
 			}
 		},
 	}
@@ -116,6 +116,9 @@ func (s *testStore) check(span wire.Span, version uint64, reverse bool, keysPerP
 		}
 		var last, at []byte
 		for ; rows.Valid(); rows.Next() {
+			if rows.Header().Version > version {
+				s.t.Fatalf("%q has version %d, which is above %d", rows.Key(), rows.Header().Version, version)
+			}
 			got, last = append(got, rowText(rows.Key(), rows.Header().Version, rows.Value())), bytes.Clone(rows.Key())
 		}
 		at, more = rows.Cut()
@@ -129,8 +132,11 @@ func (s *testStore) check(span wire.Span, version uint64, reverse bool, keysPerP
 			rest.End = wire.SpanOf(at).End
 		}
 		stuck := more && bytes.Equal(before.Start, rest.Start) && bytes.Equal(before.End, rest.End)
-		if err := rows.Close(); err != nil || stuck || rows.visited > keysPerPage {
-			s.t.Fatalf("the page of %q has visited %d keys and ends at %q: %v", before, rows.visited, at, err)
+		if stuck || rows.visited > keysPerPage {
+			s.t.Fatalf("the page of %q has visited %d keys and ends at %q", before, rows.visited, at)
+		}
+		if rows.Close() != nil {
+			return false
 		}
 	}
 	if reverse {
@@ -142,7 +148,7 @@ func (s *testStore) check(span wire.Span, version uint64, reverse bool, keysPerP
 	return true
 }
 
-// checkRemovalsAndAge compares Removed and Age with the log. exact says that nothing has been dropped, skipped or left out.
+// checkRemovalsAndAge compares Removed and Age with the log. exact says that nothing has been joined, skipped or left out.
 func (s *testStore) checkRemovalsAndAge(span wire.Span, version uint64, exact bool) {
 	s.t.Helper()
 	removed, age := uint64(0), s.Age(span, version)
@@ -212,6 +218,71 @@ func TestTheHistoryReturnsTheTruthOrNothing(t *testing.T) {
 			})
 		})
 	}
+	t.Run("idle shards", func(t *testing.T) {
+		seeds.Each(t, 4, func(t *testing.T, seed int64) {
+			withStore(t, 1<<20, func(s *testStore) { readIdleShards(s, rand.New(rand.NewPCG(uint64(seed), 0))) })
+		})
+	})
+}
+
+// readIdleShards keeps the last stamp of an idle shard, which may be below every pin. Then the shard changes, and no read may fail.
+func readIdleShards(s *testStore, rnd *rand.Rand) {
+	idle, busy, moved := &testShard{prefix: "a", stamp: 100}, &testShard{prefix: "b"}, &testShard{prefix: "c"}
+	write := func(h *testShard, id int) {
+		h.stamp = max(idle.stamp, busy.stamp) + 30 // above what a prepared batch may subtract
+		for _, step := range s.steps(h.desc(id), h.batch(rnd, 2<<10)) {
+			step()
+		}
+	}
+	pause := func() { time.Sleep([]time.Duration{0, time.Second, tick, time.Minute}[rnd.IntN(4)]) }
+	span := wire.Span{Start: idle.key(0), End: idle.key(testShardKeys)}
+	for round := range 20 {
+		write(idle, 1)
+		for range rnd.IntN(3) {
+			pause()
+			write(busy, 2)
+		}
+		if pause(); rnd.IntN(3) == 0 { // the shard has arrived in a Raft snapshot
+			s.Skip(span.Start, span.End, idle.stamp)
+		}
+		version := idle.stamp
+		if rnd.IntN(3) == 0 { // as Begin does
+			version = max(version, busy.stamp)
+		}
+		for range 1 + rnd.IntN(30) {
+			s.Keep(version, 3*time.Second)
+			time.Sleep(2 * time.Second)
+			for range rnd.IntN(10) {
+				write(busy, 2)
+			}
+			if rnd.IntN(10) == 0 {
+				s.Skip(moved.key(0), moved.key(testShardKeys), 1)
+			}
+			if write(idle, 1); !s.check(span, version, rnd.IntN(2) == 0, 1+rnd.IntN(30)) {
+				s.t.Fatalf("round %d: version %d is lost", round, version)
+			}
+		}
+	}
+}
+
+func TestAVersionBelowThePinIsLostOnlyWhereRowsHaveChanged(t *testing.T) {
+	withStore(t, 1<<20, func(s *testStore) {
+		same, replaced, removed := userKey("a"), userKey("b"), userKey("c")
+		for _, key := range [][]byte{same, replaced, removed} {
+			s.write(feed.Put, key, 1, 1)
+		}
+		s.write(feed.Put, replaced, 2, 1)
+		s.write(feed.Delete, removed, 3, 0)
+		time.Sleep(time.Hour)
+		s.write(feed.Delete, same, 4, 0)
+		var got []bool
+		for _, key := range [][]byte{same, replaced, removed} {
+			got = append(got, s.check(wire.SpanOf(key), 1, false, 9))
+		}
+		if want := []bool{true, false, false}; !slices.Equal(got, want) {
+			t.Errorf("the reads are complete: %v, want %v", got, want)
+		}
+	})
 }
 
 // writeAndReadAtRandom has skips, released pins and a keyspace only if it is hostile. Otherwise no kept version may be lost.
@@ -221,7 +292,7 @@ func writeAndReadAtRandom(s *testStore, rnd *rand.Rand, hostile bool) {
 		shards[0].prefix = base.KeyspaceRoot
 	}
 	var readers [4]uint64
-	outcomes, start := map[bool]int{}, time.Now()
+	outcomes := map[bool]int{}
 	for step := range uint64(4000) {
 		id := rnd.IntN(len(shards))
 		h := shards[id]
@@ -266,9 +337,10 @@ func writeAndReadAtRandom(s *testStore, rnd *rand.Rand, hostile bool) {
 				uncommitted = uncommitted || len(other.pending) == 2
 			}
 		}
-		s.checkRemovalsAndAge(span, *version, !hostile && !uncommitted && time.Since(start) < Window)
+		s.checkRemovalsAndAge(span, *version, !hostile && !uncommitted)
 		if settled {
 			outcomes[s.check(span, *version, rnd.IntN(2) == 0, 1+rnd.IntN(30))]++
+			s.check(span, *version-rnd.Uint64N(1+*version/(1+rnd.Uint64N(8))), rnd.IntN(2) == 0, 1+rnd.IntN(30)) // nobody has kept it
 		}
 	}
 	for _, h := range shards {
@@ -328,13 +400,14 @@ func TestAReaderOfAllKeysWorksBesideABusyKeyspace(t *testing.T) {
 		everything, row := wire.Span{Start: base.UserStart(), End: base.UserEnd()}, userKey("_etcd/prod/row")
 		s.write(feed.Put, userKey("a"), 1, 1)
 		s.write(feed.Put, row, 2, 1)
-		inFlight := s.steps(allKeys(), []feed.Event{{Kind: feed.Put, Key: row, Version: 3, Stamp: 3}})
+		s.write(feed.Put, row, 3, 1)
+		inFlight := s.steps(allKeys(), []feed.Event{{Kind: feed.Put, Key: row, Version: 4, Stamp: 4}})
 		inFlight[0]()
-		s.Keep(3, time.Second)
+		s.Keep(4, time.Second)
 		inFlight[1]()
 		inFlight[2]()
-		s.write(feed.Delete, row, 4, 0)
-		if !s.check(everything, 3, false, 9) || s.check(everything, 2, false, 9) || s.Age(everything, 0) != 0 {
+		s.write(feed.Delete, row, 5, 0)
+		if !s.check(everything, 4, false, 9) || s.check(everything, 2, false, 9) || s.Age(everything, 0) != 0 {
 			t.Error("want the rows at the kept version, and neither rows nor an age where changes were left out")
 		}
 	})
@@ -390,10 +463,20 @@ func BenchmarkRecordAPut(b *testing.B) {
 	}
 }
 
+func BenchmarkRecordADelete(b *testing.B) {
+	r, shard, rnd := openRecent(b, 64<<20), allKeys(), rand.New(rand.NewPCG(1, 1))
+	events := []feed.Event{{Kind: feed.Delete}}
+	for b.Loop() {
+		events[0].Stamp++
+		events[0].Key = userKey("row/%08d", rnd.IntN(1e8))
+		add(r, shard, events...)
+	}
+}
+
 func BenchmarkRemovedInAQueue(b *testing.B) {
 	r, shard := openRecent(b, 64<<20), allKeys()
 	for stamp := range uint64(30_000) {
-		r.Append(r.Prepare(), shard, []feed.Event{{Kind: feed.Delete, Key: userKey("queue/%06d", stamp), Version: stamp, Stamp: stamp}})
+		add(r, shard, feed.Event{Kind: feed.Delete, Key: userKey("queue/%06d", stamp), Version: stamp, Stamp: stamp})
 	}
 	span := wire.Span{Start: userKey("queue/001"), End: userKey("queue/029")}
 	for b.Loop() {

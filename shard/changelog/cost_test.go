@@ -1,0 +1,104 @@
+package changelog
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"runtime"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+func liveHeap() int64 {
+	var m runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&m)
+	return int64(m.HeapAlloc)
+}
+
+// The test measures the heap, because the history's own count cannot show what it has forgotten to count.
+func TestTheHistoryStaysWithinItsMemory(t *testing.T) {
+	const limit = 4 << 20
+	for name, change := range map[string]func(n uint64) feed.Event{
+		"small puts":   func(n uint64) feed.Event { return feed.Event{Kind: feed.Put, Key: userKey("%07d", n)} },
+		"long deletes": func(n uint64) feed.Event { return feed.Event{Kind: feed.Delete, Key: userKey("%-70x", n*n*2654435761)} },
+		"ranges": func(n uint64) feed.Event {
+			return feed.Event{Kind: feed.DeleteRange, Key: userKey("%07d", n), Value: userKey("%07d", n+1)}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withStore(t, limit, func(s *testStore) {
+				shard, before, most := allKeys(), liveHeap(), int64(0)
+				for version := uint64(1); version <= 200_000; version++ {
+					e := change(version)
+					e.Version, e.Stamp = version, version
+					if add(s.Recent, shard, e); version%10_000 != 0 {
+						continue
+					}
+					most = max(most, liveHeap()-before)
+					for i := uint64(1); version > 100_000 && i < 60_000; i += 2000 { // each segment gets an index
+						s.Keep(version-i, time.Second)
+						if rows := s.Rows(wire.SpanOf(e.Key), version-i, false, engine.Work{Keys: 1}); rows != nil {
+							_ = rows.Close() // other tests check the rows
+						}
+					}
+					most = max(most, liveHeap()-before)
+				}
+				if t.Logf("%d bytes", most); most > limit || most < limit/4 {
+					t.Errorf("the history took %d bytes, want between a quarter of %d and all", most, limit)
+				}
+			})
+		})
+	}
+}
+
+// Apply waits for the same lock as these two. They use neither the records nor an index, so their work does not grow with the writes.
+func TestRemovedAndAgeAllocateNothingAndReadNoChanges(t *testing.T) {
+	withStore(t, 64<<20, func(s *testStore) {
+		shard, long := allKeys(), fmt.Sprintf("%100s", "")
+		for stamp := uint64(1); stamp <= 20_000; stamp++ {
+			add(s.Recent, shard, feed.Event{Kind: feed.Delete, Key: userKey("%06d%s", stamp, long), Version: stamp, Stamp: stamp})
+		}
+		inFlight := []feed.Event{{Kind: feed.Delete, Key: userKey("z"), Version: 20_001, Stamp: 20_001}}
+		s.Announce(s.Prepare(), shard, inFlight)
+		defer s.Append(1, shard, inFlight)
+		time.Sleep(time.Second)
+		for _, seg := range s.mu.segments {
+			seg.records = nil
+		}
+		span := wire.Span{Start: userKey("000001%s", long), End: userKey("019990%s", long)}
+		allocs := testing.AllocsPerRun(10, func() {
+			if removed, age := s.Removed(span), s.Age(span, 20_000); removed != 19_990 || age != time.Second {
+				t.Fatalf("removals up to %d, and the age %v", removed, age)
+			}
+		})
+		if allocs != 0 {
+			t.Errorf("%v allocations", allocs)
+		}
+	})
+}
+
+func TestACopyOfTheRemovalsNeverChangesAndMissesNothing(t *testing.T) {
+	r, rnd := newRemovals(0), rand.New(rand.NewPCG(1, 1))
+	everything := wire.Span{Start: base.UserStart(), End: base.UserEnd()}
+	var copies []removals
+	var all []feed.Event
+	for stamp := uint64(1); len(copies) < 200; {
+		var events []feed.Event
+		for range []int{1, 3, 300}[rnd.IntN(3)] {
+			events = append(events, feed.Event{Kind: feed.Delete, Key: userKey("%x", rnd.Uint32()), Stamp: stamp})
+		}
+		r.add(removalsIn(events)...)
+		copies, all, stamp = append(copies, r), append(all, events...), stamp+1
+	}
+	for _, e := range all {
+		c := &copies[e.Stamp-1]
+		if own, last := c.highest(wire.SpanOf(e.Key)), r.highest(wire.SpanOf(e.Key)); own != e.Stamp || last < own || c.highest(everything) != own {
+			t.Fatalf("%q was removed at %d, but its copy says %d, and the last one %d", e.Key, e.Stamp, own, last)
+		}
+	}
+}
