@@ -244,7 +244,9 @@ func TestAnAbandonedTransactionKeepsNoHistory(t *testing.T) {
 		if !held() {
 			t.Error("an open transaction has no history")
 		}
-		runtime.KeepAlive(tx)
+		if _, err := tx.Get(lowKey()); !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("a read of a row that was written after Begin: %v", err)
+		}
 		for round := 0; held(); round++ { // a cleanup runs at some time after a collection
 			if runtime.GC(); round == 100 {
 				t.Fatal("the history is still kept")
