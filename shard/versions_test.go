@@ -45,9 +45,7 @@ func TestNoWriteGetsAVersionUpToARead(t *testing.T) {
 			c.leads(9, leader.id%3+1)
 			return 9
 		},
-		"merge into a shard of another leader": func(c *cluster, leader *testNode) base.ShardID {
-			c.leads(7, leader.id%3+1)
-			c.put(7, "b", "")
+		"merge": func(c *cluster, _ *testNode) base.ShardID {
 			c.mustMerge(1, 8, 7)
 			return 7
 		},
@@ -56,8 +54,11 @@ func TestNoWriteGetsAVersionUpToARead(t *testing.T) {
 			c.mustChange(8, demote(other))
 			c.until("the end of the joint configuration", func() bool { return !isJoint(c.desc(8)) })
 			c.leads(8, unaware)
-			c.put(8, "n", "")
+			c.leased(8)
 			c.mustChange(8, demote(leader.id))
+			c.until("the end of the joint configuration", func() bool { return !isJoint(c.desc(8)) })
+			c.each(func(n *testNode) { c.stop(n) })
+			c.start(c.nodes[unaware])
 			return 8
 		},
 	} {
