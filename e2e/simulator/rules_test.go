@@ -170,8 +170,8 @@ func removedRules() []removedRule {
 			code: "T19", inSkews: true,
 			what: "A new leader ignores the ceilings of its voters, so it can write below a version that its predecessor has served.",
 			edits: []edit{
-				{"shard/lease.go", "r.raiseFloor(max(m.msg.Index, w.store.recordedCeiling()))", ""},
-				{"shard/lease.go", "r.raiseFloor(w.store.recordedCeiling())", ""},
+				{"shard/lease.go", "r.isolation.RaiseFloor(max(m.msg.Index, w.store.recordedCeiling()))", ""},
+				{"shard/lease.go", "r.isolation.RaiseFloor(w.store.recordedCeiling())", ""},
 			},
 		},
 		{
