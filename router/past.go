@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -129,7 +130,7 @@ type renewer struct {
 
 // renew starts a renewer for some nodes or, if there are none, for all those of a small cluster.
 func (r *Router) renew(nodes []base.StoreID, version func() uint64) *renewer {
-	k, pause := &renewer{}, wire.FirstRenewal
+	k, pauses := &renewer{}, ctxutil.Backoff{First: 2 * wire.FirstRenewal, Most: wire.RenewalKeeps / 5}
 	k.timer = time.AfterFunc(time.Hour, func() {
 		if k.stopped.Load() {
 			return
@@ -145,8 +146,7 @@ func (r *Router) renew(nodes []base.StoreID, version func() uint64) *renewer {
 				}
 			})
 		}
-		pause = min(2*pause, wire.RenewalKeeps/5)
-		k.timer.Reset(pause)
+		k.timer.Reset(pauses.Next())
 	})
 	k.timer.Reset(wire.FirstRenewal)
 	return k

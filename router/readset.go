@@ -83,6 +83,7 @@ func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *Read
 		w.set(&ops[i])
 	}
 	answers, errs := r.DoMany(ctx, ops)
+	*rs = slices.Grow(*rs, len(keys))
 	for i := range answers {
 		a := &answers[i]
 		if errs[i] != nil {

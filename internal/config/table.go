@@ -197,7 +197,7 @@ func Table(c *Config) []*Setting {
 			{Name: "watch-history", Value: bytesVar(nil, 0), Field: "WatchHistoryBytes",
 				Doc: "Maximum memory for the change log of watched ranges. If a watcher needs changes that are no longer in the " +
 					"change log, it must read the current rows again. The changes of the last seconds to all keys take up to a " +
-					"quarter of this in addition, and so do the old rows that read-only transactions need.",
+					"quarter of this in addition, together with the older ones that long transactions need.",
 				Zero: "means 1/32 of the memory, but between 8 and 128 MiB", MinusOne: meansZero},
 			{Name: "gc-percent", Value: intVar(&c.GCPercent, defaults.GCPercent), Range: between(10, 10000),
 				Doc: "Upper limit for GOGC. With a small heap, a higher value saves CPU time: at Go's default of 100, the GC uses a " +

@@ -37,7 +37,7 @@ var layers = map[string]int{
 	"shard/loadstats": 2,
 
 	"shard/internal/isolation": 2,
-	"snapshotter":     2,
+	"snapshotter":              2,
 
 	"shard":              3,
 	"shard/atomicmodel":  3, // tests only

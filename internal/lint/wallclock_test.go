@@ -24,6 +24,7 @@ var wallClockReaders = map[string]string{
 	"internal/audit/log.go":                     forPeople,
 	"internal/etcd/write.go":                    forDeadline,
 	"internal/traffic/meter.go":                 forSkew,
+	"internal/wire/past.go":                     forVersions,
 	"node/backups/archive.go":                   forPeople,
 	"node/backups/backups.go":                   forPeople,
 	"node/backups/serve.go":                     forDeadline,
@@ -57,7 +58,9 @@ var wallClockReaders = map[string]string{
 	"placement/jobs/task.go":                    forPeople,
 	"shard/ceiling.go":                          forVersions,
 	"shard/expiry.go":                           forDeadline,
+	"shard/internal/isolation/floor.go":         forVersions,
 	"shard/propose.go":                          forVersions,
+	"shard/versions.go":                         forVersions,
 }
 
 // readsWallClock reports whether a file uses Clock.Wall, takes the calendar time from time.Now, or gives time.Since or time.Until a
