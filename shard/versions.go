@@ -82,8 +82,7 @@ func (s *Store) probe(r *replica, op *wire.Op) wire.Answer {
 	if s.cfg.Gate.Allows(clusterversion.V7) {
 		p.Logged = max(s.locks.shared.Logged(), 1)
 	}
-	s.feeds.recent.Keep(max(p.High, p.Logged), wire.ProbeKeeps)
-	s.feeds.recent.Keep(p.Settled, wire.ProbeKeeps)
+	s.feeds.recent.Keep(s.locks.shared.Logged(), wire.ProbeKeeps) // the stamp of an idle shard would renew the oldest pin for ever
 	return wire.Answer{Arg: uint64(s.cfg.Store), Payload: p.Encode()}
 }
 

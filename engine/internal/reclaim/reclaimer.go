@@ -277,7 +277,8 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	} else {
 		p.resumed = l.left
 	}
-	if p.shortenLog = p.requested || quiet || level != space.SpaceOK; p.shortenLog {
+	needed := p.requested || level != space.SpaceOK
+	if p.shortenLog = needed || quiet; needed { // on a quiet store, only open transactions still have pins
 		r.Space.Unpin()
 	}
 
