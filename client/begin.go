@@ -45,7 +45,7 @@ func (db *DB) BeginAt(ctx context.Context, version uint64) (*Transaction, error)
 
 // BeginAt is Begin at the ReadVersion of another transaction, which may belong to another client. Both then see the same state. Keep
 // the other one open until this one has begun, or its history may be lost. BeginAt fails with ErrInvalid below cluster version 7, and
-// so does a read at a version that lies in the future.
+// so does a read at a version that lies in the future. Its Commit without writes checks nothing, since its state is meant to be old.
 func (r *Range) BeginAt(ctx context.Context, version uint64) (*Transaction, error) {
 	if version == 0 {
 		return nil, opError("begin", r.lo, fmt.Errorf("the version is 0: pass the ReadVersion of a transaction from Begin: %w", ErrInvalid))
