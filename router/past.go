@@ -7,7 +7,6 @@ import (
 	"iter"
 	"runtime"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -167,8 +166,7 @@ func (r *Router) belowVersion7() bool {
 
 // noteIfBelowVersion7 reports whether an error is such a refusal.
 func (r *Router) noteIfBelowVersion7(err error) bool {
-	e, ok := errors.AsType[*Error](err)
-	refused := errors.Is(err, errBelowVersion7) || (ok && e.Kind == ErrInvalid && strings.HasSuffix(e.Error(), wire.ErrUnknown.Error()))
+	refused := errors.Is(err, errBelowVersion7)
 	if refused {
 		r.tooOld.Store(new(time.Now().Add(patience)))
 	}

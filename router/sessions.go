@@ -126,7 +126,9 @@ func (r *Router) handleSession(req *request, a *wire.Answer) bool {
 		op.Session.Born, req.delay = a.Arg, req.pacer.next(repair, a, &r.cfg)
 	case !tooNew(a):
 		return false
-	case op.Past != wire.Present || op.MinVersion() >= clusterversion.V6:
+	case op.Past != wire.Present:
+		req.fail(ErrInvalid, errBelowVersion7)
+	case op.MinVersion() >= clusterversion.V6:
 		req.fail(ErrInvalid, errors.New("this operation needs cluster version 6, which is enabled once all nodes are upgraded"))
 	case op.Code == wire.OpTransact && op.SharesVersion: // the node has no group commit
 		op.SharesVersion, req.delay = false, 0

@@ -38,7 +38,7 @@ func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done 
 	switch {
 	case slices.Contains(s.silent, to), s.silentShard != 0 && op.Shard == s.silentShard:
 		return
-	case s.old:
+	case s.old && op.Past != wire.Present:
 		a.Code, a.Payload = wire.Invalid, []byte(wire.ErrUnknown.Error())
 	case op.Past == wire.Timestamp:
 		s.asked.Add(1)
@@ -110,5 +110,18 @@ func TestAnOldClusterHasNoPastUntilItIsUpgraded(t *testing.T) {
 		s.old = false
 		time.Sleep(patience)
 		testutil.Result(r.OpenPast(t.Context(), allKeys(), false))(t).Close()
+	})
+}
+
+func TestATrackerReadsThePresentOfAnOldCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &timestamps{world: newWorld(0), nodes: 3, old: true}
+		tracker := New(Config{Directory: s, Sender: s}).NewTracker()
+		if _, err := tracker.Get(t.Context(), [][]byte{key(0)}); err != nil || !tracker.Unproven {
+			t.Errorf("unproven %t: %v", tracker.Unproven, err)
+		}
+		if _, err := New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), true); !errors.Is(err, ErrUnsettled) {
+			t.Errorf("a probe: %v, want ErrUnsettled", err)
+		}
 	})
 }
