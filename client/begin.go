@@ -32,6 +32,7 @@ func (r *Range) Begin(ctx context.Context) (*Transaction, error) {
 		tx.tracker = tx.state.past.NewTracker()
 	case snapshotHelps(err):
 		tx.tracker = r.db.router.NewTracker()
+		tx.release = tx.tracker.KeepFor(ctx, wire.Spans{r.span()})
 	default:
 		return nil, err
 	}
@@ -74,6 +75,7 @@ func (tx *Txn) openPast(op string, version uint64) (err error) {
 		return opError(op, r.lo, err)
 	}
 	tx.setState(s)
+	tx.release = s.close
 	return nil
 }
 
@@ -83,6 +85,7 @@ func (tx *Txn) openPast(op string, version uint64) (err error) {
 //
 // Without writes, Commit confirms that the reads are strictly serializable. That can fail only if the transaction has read several
 // shards, and has seen a write that may have been made while Begin ran. A reader that is content with Read's guarantee calls Rollback.
+// A reader of one shard is not checked. It can miss a write to several shards that was made after Begin, and see a slightly later one.
 func (t *Transaction) Commit(ctx context.Context) (err error) {
 	const op = "commit"
 	ctx, ob := t.scope.db.observer.start(ctx, op)
@@ -110,12 +113,13 @@ func (t *Transaction) Commit(ctx context.Context) (err error) {
 	return err
 }
 
-// Rollback ends the transaction, and discards its writes. After Commit it does nothing, so it can be deferred.
+// Rollback ends the transaction, and discards its writes. After Commit it does nothing, so it can be deferred. Other goroutines may
+// still be reading, and then get ErrInvalid.
 func (t *Transaction) Rollback() {
-	if t.state != nil {
-		t.state.close()
-	}
 	t.end()
+	if t.release != nil {
+		t.release()
+	}
 }
 
 // Read runs fn once as a read-only transaction over any keys; see Range.Read.
@@ -132,7 +136,7 @@ func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
 	tx := newTxn(ctx, r, false)
 	switch err := tx.openPast("read", 0); {
 	case err == nil:
-		defer tx.state.close()
+		defer tx.release()
 	case snapshotHelps(err):
 		s, release, err := r.shareState(ctx, wire.Spans{r.span()}, stateKind{})
 		if err != nil {

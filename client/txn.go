@@ -30,6 +30,7 @@ type Txn struct {
 	writable bool
 	retried  bool // a failed read may end only this run
 
+	release func()          // ends the renewals of a Begin or Read; idempotent
 	tracker *router.Tracker // records the reads; nil if nothing will check them
 	state   *state          // nil until the version is fixed
 	version uint64          // of the state, or the highest of the rows that were read
@@ -96,8 +97,11 @@ func (tx *Txn) beginRead() {
 	}
 }
 
+// end makes all further calls fail. It leaves the other fields alone, because reads may be running.
 func (tx *Txn) end() {
-	*tx = Txn{scope: tx.scope, version: tx.readVersion(), mu: tx.mu, err: errTxnOver}
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.err = errTxnOver
 }
 
 // fail notes an error, which may be nil, and returns the first one of the transaction.
@@ -148,10 +152,6 @@ func (tx *Txn) ReadVersion() uint64 {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	tx.versionKnown = true
-	return tx.readVersion()
-}
-
-func (tx *Txn) readVersion() uint64 {
 	if tx.tracker != nil {
 		return max(tx.version, tx.tracker.Version())
 	}

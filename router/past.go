@@ -35,7 +35,8 @@ type Past struct {
 	when    when
 	renewer *renewer
 
-	earlier uint64       // writes up to this version were proposed before OpenPast was called
+	began   time.Time    // when OpenPast was called
+	earlier uint64       // writes up to this version were proposed before that; 0 unless all nodes have responded
 	missing base.StoreID // the one node that has given no timestamp, or 0
 	silent  wire.Spans   // whose shards have not responded to a probe
 }
@@ -44,7 +45,7 @@ type Past struct {
 // accepts only an Exact state, which the spans can have if they lie in one shard. It fails with ErrUnsettled or an *Error. Below
 // cluster version 7, its error matches both ErrUnsettled and ErrInvalid. The caller should Close the result.
 func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*Past, error) {
-	p := &Past{Serializable: true, r: r}
+	p := &Past{Serializable: true, r: r, began: time.Now()}
 	nodes, err := p.findVersion(ctx, spans, exact)
 	if err != nil {
 		return nil, err
@@ -69,7 +70,7 @@ func (p *Past) open(nodes []base.StoreID) {
 	version := max(p.Version, 1)
 	p.Version, p.when.mode, p.when.at = version, wire.ReadAt, version
 	p.renewer = p.r.renew(nodes, func() uint64 { return version })
-	runtime.AddCleanup(p, func(k *renewer) { k.stopped.Store(true) }, p.renewer)
+	runtime.AddCleanup(p, (*renewer).abandon, p.renewer)
 }
 
 // Close stops the renewals. The nodes drop the history some seconds later.
@@ -150,6 +151,9 @@ func (r *Router) renew(nodes []base.StoreID, version func() uint64) *renewer {
 	k.timer.Reset(wire.FirstRenewal)
 	return k
 }
+
+// abandon is stop for a cleanup, which must not touch a timer in virtual time.
+func (k *renewer) abandon() { k.stopped.Store(true) }
 
 func (k *renewer) stop() {
 	k.stopped.Store(true)

@@ -143,6 +143,9 @@ func (r *Router) scanTracked(
 				rd, guard := p.read(asked, taken, o.Reverse)
 				mu.Lock()
 				defer mu.Unlock()
+				if len(*rs) == 0 { // a Tracker has forgotten its reads
+					return
+				}
 				if (*rs)[at] = rd; guard.Key != nil {
 					(*rs)[at+1] = guard
 				} else if p.guard.Key != nil {

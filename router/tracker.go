@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
+	"weak"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
@@ -45,7 +47,6 @@ type Tracker struct {
 	counted  int               // reads in bytes
 	bytes    int
 	repeated int // reads
-	scans    int // that are running
 	forgot   bool
 	young    bool         // a result may have come about after the run began
 	shard    base.ShardID // of the first read at a Past
@@ -66,11 +67,27 @@ func (r *Router) NewTracker() *Tracker {
 
 // NewTracker returns a Tracker that reads at the version of p.
 func (p *Past) NewTracker() *Tracker {
-	return &Tracker{r: p.r, past: p, when: p.when, versions: make(map[string]uint64)}
+	return &Tracker{r: p.r, past: p, began: p.began, when: p.when, versions: make(map[string]uint64)}
 }
 
 // Keep has the nodes keep the history of the Tracker's version until stop is called. They keep some seconds anyway.
 func (t *Tracker) Keep() (stop func()) { return t.r.renew(nil, t.Version).stop }
+
+// KeepFor is Keep at the nodes of some spans, in a cluster of any size. It also ends when the Tracker is garbage collected.
+func (t *Tracker) KeepFor(ctx context.Context, spans wire.Spans) (stop func()) {
+	if t.Unproven {
+		return func() {}
+	}
+	tracker := weak.Make(t)
+	k := t.r.renew(t.r.nodesOf(ctx, spans), func() uint64 {
+		if t := tracker.Value(); t != nil {
+			return t.Version()
+		}
+		return 0
+	})
+	runtime.AddCleanup(t, (*renewer).abandon, k)
+	return k.stop
+}
 
 // Version returns the version at which all reads so far hold. It is 0 before the first read, and if the Tracker is Unproven.
 func (t *Tracker) Version() uint64 { return t.next().at }
@@ -81,7 +98,7 @@ func (t *Tracker) next() when {
 	return t.when
 }
 
-// Bytes returns the size of the conditions of all reads, including those that were forgotten.
+// Bytes returns the size of the conditions of the reads. After Forget it keeps its last value.
 func (t *Tracker) Bytes() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -92,14 +109,11 @@ func (t *Tracker) Bytes() int {
 	return t.bytes
 }
 
-// Forget frees the reads so far. The version can then no longer move. It does nothing during a Scan.
+// Forget frees the reads so far, and stops recording them. The version can then no longer move.
 func (t *Tracker) Forget() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.scans == 0 {
-		t.Reads, t.counted, t.forgot = nil, 0, true
-		clear(t.versions)
-	}
+	t.Reads, t.counted, t.versions, t.forgot = nil, 0, nil, true
 }
 
 // Get reads keys as GetTracked does. It may also fail like Past.Get, or with ErrOutdated.
@@ -110,7 +124,7 @@ func (t *Tracker) Get(ctx context.Context, keys [][]byte) (answers []wire.Answer
 	}, func(reads ReadSet) {
 		for _, rd := range reads {
 			t.Conflicts = t.Conflicts || (rd.lag == 0 && rd.Version != 0 && t.when.mode == wire.ReadAt)
-			if v, ok := t.versions[string(rd.Key)]; !ok || v != rd.Version {
+			if v, ok := t.versions[string(rd.Key)]; !t.forgot && (!ok || v != rd.Version) {
 				t.Reads, t.versions[string(rd.Key)] = append(t.Reads, rd), rd.Version
 			}
 		}
@@ -120,7 +134,7 @@ func (t *Tracker) Get(ctx context.Context, keys [][]byte) (answers []wire.Answer
 
 // Scan reads a span as ScanTracked does. It may fail like Get.
 func (t *Tracker) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
-	rows := t.r.scanTracked(span, o, &t.Reads, &t.mu, func(c *cursor, add func(page, Read)) error {
+	return t.r.scanTracked(span, o, &t.Reads, &t.mu, func(c *cursor, add func(page, Read)) error {
 		before, p := *c, page{}
 		return t.read(ctx, func(w when) (_ ReadSet, err error) {
 			*c = before
@@ -128,18 +142,13 @@ func (t *Tracker) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.
 			reads := make(ReadSet, 1)
 			p, reads[0], err = c.fetchTracked(ctx)
 			return reads, err
-		}, func(reads ReadSet) { add(p, reads[0]) })
+		}, func(reads ReadSet) {
+			add(p, reads[0])
+			if t.forgot {
+				t.Reads = nil
+			}
+		})
 	})
-	count := func(n int) {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		t.scans += n
-	}
-	return func(yield func(wire.Row, error) bool) {
-		count(1)
-		defer count(-1)
-		rows(yield)
-	}
 }
 
 // read calls fetch until its reads hold at the Tracker's version, and then add, with mu held.
@@ -238,12 +247,13 @@ func (t *Tracker) checkAtVersion6(ctx context.Context, fresh ReadSet) (bool, err
 
 // noteLocked records what Confirm needs to know of a read.
 func (t *Tracker) noteLocked(rd *Read) error {
+	now := time.Now() // the monotonic clock misses a suspension, and the wall clock may be set back
+	old := !t.Unproven && rd.lag.Age() > max(now.Sub(t.began), now.Round(0).Sub(t.began))
 	if t.past == nil {
-		now := time.Now() // the monotonic clock misses a suspension, and the wall clock may be set back
-		t.young = t.young || t.Unproven || rd.lag.Age() <= max(now.Sub(t.began), now.Round(0).Sub(t.began))
+		t.young = t.young || !old
 		return nil
 	}
-	t.young = t.young || rd.changed() > t.past.earlier
+	t.young = t.young || (!old && rd.changed() > t.past.earlier)
 	if e := t.r.cache.at(rd.Key); e != nil && (t.shard == 0 || t.shard == e.desc.Shard) {
 		t.shard = e.desc.Shard
 	} else {
@@ -255,6 +265,9 @@ func (t *Tracker) noteLocked(rd *Read) error {
 // Confirm reports whether a run without a commit is strictly serializable. The state at a version may have a write, and lack an
 // earlier one on a node with a faster clock. That cannot be if all results are older than the run, or come from one request or
 // from one shard of a Past. Otherwise Confirm repeats the reads.
+//
+// One shard orders its writes as real time does, with one exception that Confirm misses. A transaction across shards may get its version
+// from a faster clock, and be acknowledged before this shard learns that version.
 func (t *Tracker) Confirm(ctx context.Context) (bool, error) {
 	switch {
 	case !t.young, t.past != nil && !t.several:

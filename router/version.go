@@ -62,7 +62,7 @@ func (p *Past) findVersion(ctx context.Context, spans wire.Spans, exact bool) (n
 			return nodes, err
 		}
 	}
-	*p = Past{Serializable: true, r: p.r}
+	*p = Past{Serializable: true, r: p.r, began: p.began}
 	tooOld := false
 	_, p.silent, err = p.r.probeShards(ctx, spans, patience, func(a *wire.Answer) { tooOld = tooOld || p.take(a).Logged == 0 })
 	if tooOld {

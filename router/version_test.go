@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"errors"
+	"runtime"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -123,5 +124,22 @@ func TestATrackerReadsThePresentOfAnOldCluster(t *testing.T) {
 		if _, err := New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), true); !errors.Is(err, ErrUnsettled) {
 			t.Errorf("a probe: %v, want ErrUnsettled", err)
 		}
+	})
+}
+
+func TestATrackerRenewsAtTheNodesOfItsSpansInALargeCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &timestamps{world: newWorld(0, 1), nodes: 1000}
+		r := New(Config{Directory: s, Sender: s})
+		tracker := r.NewTracker()
+		stop := tracker.KeepFor(t.Context(), allKeys())
+		time.Sleep(wire.FirstRenewal)
+		synctest.Wait()
+		stop()
+		time.Sleep(time.Minute)
+		if want := len(r.nodesOf(t.Context(), allKeys())); want == 0 || s.asked.Load() != int64(want) {
+			t.Errorf("%d renewals, want %d", s.asked.Load(), want)
+		}
+		runtime.KeepAlive(tracker)
 	})
 }

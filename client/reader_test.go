@@ -1,0 +1,104 @@
+package client_test
+
+import (
+	"errors"
+	"fmt"
+	"runtime"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
+)
+
+// readAbsentKeys reads keys whose conditions take the given multiple of the limit of a commit.
+func readAbsentKeys(t *testing.T, tx *client.Txn, limits int) {
+	padding, keys := strings.Repeat("x", base.MaxKeySize-16), make([][]byte, 64)
+	for n := 0; n*len(padding) < limits*base.MaxTxnSize; {
+		for i := range keys {
+			n++
+			keys[i] = fmt.Append(nil, "b", n, padding)
+		}
+		succeeds(tx.MultiGet(keys))(t)
+	}
+}
+
+func TestAReadOnlyCommitOfOldRowsSucceedsWhileANodeIsDown(t *testing.T) {
+	for _, large := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c, db := startSkewed(t, 0)
+			succeeds(raiseBoth(t, db)())(t)
+			c.Nodes()[2].Crash(t)
+			time.Sleep(2 * time.Second)
+			tx := succeeds(db.Begin(t.Context()))(t)
+			succeeds(tx.MultiGet([][]byte{lowKey(), highKey()}))(t)
+			if large {
+				readAbsentKeys(t, tx.Txn, 1)
+			}
+			succeeds(raiseBoth(t, db)())(t)
+			if err := tx.Commit(t.Context()); err != nil {
+				t.Errorf("large %t: %v", large, err)
+			}
+		})
+	}
+}
+
+func TestReadsInsideAScanTakeBoundedMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db := clienttest.Start(t, clienttest.WithNodes(1)).Client(t)
+		succeeds(raiseBoth(t, db)())(t)
+		heap := func() int64 {
+			var stats runtime.MemStats
+			runtime.GC()
+			runtime.GC() // the second one empties the pools
+			runtime.ReadMemStats(&stats)
+			return int64(stats.HeapAlloc)
+		}
+		tx := succeeds(db.Begin(t.Context()))(t)
+		for _, err := range tx.Scan(db.All()) {
+			testutil.Must(t, err)
+			before := heap()
+			readAbsentKeys(t, tx.Txn, 2)
+			if grown := heap() - before; grown > 2*base.MaxTxnSize {
+				t.Errorf("the heap has grown by %d bytes", grown)
+			}
+			break // this shortens a read that has been forgotten
+		}
+		tx.Rollback()
+	})
+}
+
+func TestRollbackEndsTheReadsOfOtherGoroutines(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, db := startSkewed(t, 0)
+		succeeds(raiseBoth(t, db)())(t)
+		c.SetLatency(time.Millisecond)
+		for range 20 {
+			tx := succeeds(db.Begin(t.Context()))(t)
+			var readers sync.WaitGroup
+			for range 4 {
+				readers.Go(func() {
+					var err error
+					for err == nil {
+						for _, err = range tx.Scan(db.All()) {
+							if err == nil {
+								_, err = tx.Get(lowKey())
+							}
+						}
+					}
+					if !errors.Is(err, client.ErrInvalid) {
+						t.Errorf("%v, want ErrInvalid", err)
+					}
+				})
+			}
+			time.Sleep(4 * time.Millisecond) // responses arrive at this instant
+			tx.Rollback()
+			readers.Wait()
+		}
+	})
+}
