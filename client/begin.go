@@ -49,7 +49,8 @@ func (db *DB) BeginAt(ctx context.Context, version uint64) (*Transaction, error)
 // so does a read at a version that lies in the future. Its Commit without writes checks nothing, since its state is meant to be old.
 func (r *Range) BeginAt(ctx context.Context, version uint64) (*Transaction, error) {
 	if version == 0 {
-		return nil, opError("begin", r.lo, fmt.Errorf("the version is 0: pass the ReadVersion of a transaction from Begin: %w", ErrInvalid))
+		return nil, opError("begin", r.lo, fmt.Errorf("the version is 0: pass the ReadVersion of a transaction from Begin, "+
+			"in a cluster at version 7 or later: %w", ErrInvalid))
 	}
 	tx := newTxn(ctx, r, true)
 	if err := tx.openPast("begin", version); err != nil {
@@ -83,9 +84,9 @@ func (tx *Txn) openPast(op string, version uint64) (err error) {
 // and fails with ErrConflict. If a method of the transaction has failed it, Commit returns that error. Other errors are the same as
 // for Update.
 //
-// Without writes, Commit confirms that the reads are strictly serializable. That can fail only if the transaction has read several
-// shards, and has seen a write that may have been made while Begin ran. A reader that is content with Read's guarantee calls Rollback.
-// A reader of one shard is not checked. It can miss a write to several shards that was made after Begin, and see a slightly later one.
+// Without writes, Commit confirms that the reads are strictly serializable. That can fail only if the transaction has seen a write that
+// may have been made while Begin ran, and if its reads or concurrent writes span several shards. A reader that is content with Read's
+// guarantee calls Rollback.
 func (t *Transaction) Commit(ctx context.Context) (err error) {
 	const op = "commit"
 	ctx, ob := t.scope.db.observer.start(ctx, op)
@@ -108,7 +109,7 @@ func (t *Transaction) Commit(ctx context.Context) (err error) {
 		done, err = t.finishReading(nil)
 	}
 	if !done {
-		return opError(op, t.scope.lo, fmt.Errorf("%w: %w", ErrConflict, router.ErrOutdated))
+		return opError(op, t.scope.lo, fmt.Errorf("%w: %w: begin it again, or end a reader with Rollback", ErrConflict, router.ErrOutdated))
 	}
 	return err
 }

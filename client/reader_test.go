@@ -102,3 +102,31 @@ func TestRollbackEndsTheReadsOfOtherGoroutines(t *testing.T) {
 		}
 	})
 }
+
+// A batch is acknowledged before its shards learn its version. So even in one shard, a later write can get a lower version.
+func TestAReadOnlyCommitChecksTheOrderOfWritesInOneShard(t *testing.T) {
+	for _, scans := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c, db := startSkewed(t, -time.Hour)
+			other := []byte("y")
+			succeeds(db.All().Put(t.Context(), other, []byte("old")))(t)
+			succeeds(db.All().Put(t.Context(), lowKey(), []byte("old")))(t)
+			tx := succeeds(db.Begin(t.Context()))(t)
+			c.SetPeerLatency(10 * time.Millisecond)
+			earlier := succeeds(db.All().Batch(t.Context(), client.NewBatch().Put(lowKey(), nil).Put(highKey(), nil)))(t)
+			later := succeeds(db.All().Put(t.Context(), other, []byte("later")))(t)
+			if version := tx.ReadVersion(); later > version || earlier <= version {
+				t.Fatalf("the writes at %d and %d are not out of order around %d", earlier, later, version)
+			}
+			if scans {
+				listRows(tx.Scan(succeeds(db.Range(other, nil))(t)))
+			} else {
+				succeeds(tx.MultiGet([][]byte{other, highKey()}))(t)
+			}
+			if err := tx.Commit(t.Context()); !errors.Is(err, client.ErrConflict) {
+				t.Errorf("scans %t: %v, want a conflict", scans, err)
+			}
+		})
+	}
+}
+

@@ -18,8 +18,9 @@ type Read struct {
 	Version  uint64 // of the key, 0 if it is absent; of a range the highest of its rows
 	Stamps   wire.Stamps
 
-	lag  wire.Lag
-	node uint32
+	lag   wire.Lag
+	node  uint32
+	flags uint8
 }
 
 // changed returns the lowest version at which the read is known to have its result.
@@ -91,7 +92,7 @@ func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *Read
 		} else if a.Code == wire.ConditionFailed {
 			return nil, ErrHistoryLost
 		}
-		*rs = append(*rs, Read{Key: keys[i], Version: a.Arg, Stamps: a.CutStamps(), lag: a.Lag, node: a.Node})
+		*rs = append(*rs, Read{Key: keys[i], Version: a.Arg, Stamps: a.CutStamps(), lag: a.Lag, node: a.Node, flags: a.Flags})
 	}
 	return answers, nil
 }
@@ -196,7 +197,7 @@ func (p *page) read(span wire.Span, n int, reverse bool) (rd, guard Read) {
 		span, _ = span.Within(span.Start, successor(last.Key))
 	}
 	rd.Key, rd.End, rd.Stamps = bytes.Clone(span.Start), bytes.Clone(span.End), p.stamps
-	rd.lag, rd.node = p.lag, p.node
+	rd.lag, rd.node, rd.flags = p.lag, p.node, p.flags
 	return rd, expiryGuard(&firstDue)
 }
 

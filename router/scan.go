@@ -137,6 +137,7 @@ type page struct {
 
 	stamps wire.Stamps
 	lag    wire.Lag
+	flags  uint8
 	node   uint32
 	start  []byte // a key of its shard
 	guard  Read   // see fetchTracked
@@ -219,7 +220,8 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	default:
 		c.lo = hi
 	}
-	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps, lag: req.answer.Lag, node: req.answer.Node, start: lo}
+	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps, start: lo}
+	p.lag, p.node, p.flags = req.answer.Lag, req.answer.Node, req.answer.Flags
 	if c.o.Reverse {
 		p.at = c.hi
 	}

@@ -41,16 +41,16 @@ type Tracker struct {
 	began time.Time
 	turn  chan struct{} // capacity 1: held during a read that may move the version
 
-	mu       sync.Mutex
-	when     when              // of the next read; its version is 0 before the first
-	versions map[string]uint64 // of the keys in Reads, so that a key is listed once
-	counted  int               // reads in bytes
-	bytes    int
-	repeated int // reads
-	forgot   bool
-	young    bool         // a result may have come about after the run began
-	shard    base.ShardID // of the first read at a Past
-	several  bool         // another shard was read too
+	mu        sync.Mutex
+	when      when              // of the next read; its version is 0 before the first
+	versions  map[string]uint64 // of the keys in Reads, so that a key is listed once
+	counted   int               // reads in bytes
+	bytes     int
+	repeated  int // reads
+	forgot    bool
+	young     bool         // a result may have come about after the run began
+	shard     base.ShardID // of the first read at a Past
+	unordered bool         // another shard was read too, or that one is not ordered
 }
 
 // repeatsPerRead limits the reads that a Tracker repeats to move its version, for each of its own.
@@ -254,23 +254,20 @@ func (t *Tracker) noteLocked(rd *Read) error {
 		return nil
 	}
 	t.young = t.young || (!old && rd.changed() > t.past.earlier)
-	if e := t.r.cache.at(rd.Key); e != nil && (t.shard == 0 || t.shard == e.desc.Shard) {
+	if e := t.r.cache.at(rd.Key); e != nil && (t.shard == 0 || t.shard == e.desc.Shard) && rd.flags&wire.FlagUnordered == 0 {
 		t.shard = e.desc.Shard
 	} else {
-		t.several = true
+		t.unordered = true
 	}
 	return t.past.check(rd.Key, rd.lag)
 }
 
 // Confirm reports whether a run without a commit is strictly serializable. The state at a version may have a write, and lack an
 // earlier one on a node with a faster clock. That cannot be if all results are older than the run, or come from one request or
-// from one shard of a Past. Otherwise Confirm repeats the reads.
-//
-// One shard orders its writes as real time does, with one exception that Confirm misses. A transaction across shards may get its version
-// from a faster clock, and be acknowledged before this shard learns that version.
+// from one shard of a Past that has kept the order of real time. Otherwise Confirm repeats the reads.
 func (t *Tracker) Confirm(ctx context.Context) (bool, error) {
 	switch {
-	case !t.young, t.past != nil && !t.several:
+	case !t.young, t.past != nil && !t.unordered:
 		return true, nil
 	case t.forgot:
 		return false, nil
@@ -278,7 +275,7 @@ func (t *Tracker) Confirm(ctx context.Context) (bool, error) {
 		return t.r.Unchanged(ctx, t.Reads)
 	}
 	reads := t.Reads.WithoutGuards()
-	if len(reads) <= 1 {
+	if len(reads) == 0 || (len(reads) == 1 && (t.past == nil || reads[0].End == nil)) {
 		return true, nil
 	}
 	return t.r.readAgain(ctx, reads, when{wire.ReadLatest, t.when.at, t.when.issuer}, t.when.at)

@@ -281,6 +281,7 @@ func (h *halt) publish(out *boundaryOutcome) {
 		r.state.Unlock()
 		// The published locks must cover the published range at any moment (T7).
 		s.locks.announce(r)
+		s.locks.shared.NoteBoundary()
 		if string(r.machine.Descriptor().End) > string(r.desc.Load().End) {
 			s.locks.publish(r)
 		}

@@ -219,6 +219,9 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, end PageEnd, f *foun
 		if f.out = stamps.Append(f.out); op.Code == wire.OpGet && r.isolation.Contended(op.Key) {
 			f.Flags = wire.FlagContended
 		}
+		if op.Past == wire.ReadAt && !r.isolation.Ordered(gate.Version) {
+			f.Flags |= wire.FlagUnordered
+		}
 	}
 	return refusal, true
 }

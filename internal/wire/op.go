@@ -396,6 +396,10 @@ const FlagTooLate uint8 = 1 << 6
 // It shares its bit with FlagTooLate.
 const FlagContended uint8 = 1 << 6
 
+// FlagUnordered on the result of a ReadAt says that the shard's versions around At may not be in the order of real time. It shares its
+// bit with FlagRecorded.
+const FlagUnordered uint8 = 1 << 3
+
 // IsLocked reports whether the answer at the front of b, which has a whole header, has FlagLocked.
 func IsLocked(b []byte) bool { return b[5]&FlagLocked != 0 }
 

@@ -47,8 +47,9 @@ type Store struct {
 	// Waited is told how long a request has waited for locks.
 	Waited func(wire.OpCode, time.Duration)
 
-	logged atomic.Uint64 // see Logged
-	floor  atomic.Uint64 // of all shards
+	logged   atomic.Uint64 // see Logged
+	floor    atomic.Uint64 // of all shards
+	reshaped atomic.Uint64 // Logged at the last split or merge
 }
 
 // Waiter receives the one response to a request.
@@ -113,6 +114,7 @@ func (s *Shard) complete(w Waiter, id uint64, a wire.Answer) {
 // announces the next table before it commits its batch, and publishes it afterwards.
 type lockTable struct {
 	parts *apply.Parts
+	stamp uint64 // Store.Logged when it was announced
 	next  atomic.Pointer[lockTable]
 }
 
@@ -143,8 +145,19 @@ func (s *Shard) Parts() *apply.Parts {
 // Announce tells readers which records the state machine is about to commit.
 func (s *Shard) Announce(parts *apply.Parts) {
 	if parts != s.Parts() {
-		s.ensureLocks().table.Load().next.Store(&lockTable{parts: parts})
+		s.ensureLocks().table.Load().next.Store(&lockTable{parts: parts, stamp: s.replica.Store().Logged()})
 	}
+}
+
+// NoteBoundary must be called before a split or merge is published.
+func (s *Store) NoteBoundary() { raise(&s.reshaped, s.Logged()) }
+
+// Ordered reports whether the writes of the shard up to a version came before those above it in real time. The caller has read at that
+// version. A two-phase commit breaks that order, because it is acknowledged before the shard learns its version. So does a merge, and
+// a split forgets both.
+func (s *Shard) Ordered(version uint64) bool {
+	t := s.published().newest()
+	return (t == nil || t.stamp <= version) && s.replica.Store().reshaped.Load() <= version
 }
 
 // Publish makes the announced records the ones that readers go by. If it returns true, the caller must call Advance soon.
