@@ -20,10 +20,10 @@ import (
 // Uncommitted is the Version that a transaction sees when it reads a row that it has written itself.
 const Uncommitted uint64 = math.MaxUint64
 
-// Txn is one run of the function passed to Update, View or Read. Its reads see its own writes, which the client buffers until the
-// function returns. Any error from a Txn method fails the transaction, regardless of what the function returns. The exceptions
+// Txn is a Transaction, or one run of the function passed to Update, View or Read. Its reads see its own writes, which the client
+// buffers until the commit. Any error from a Txn method fails the transaction, regardless of what the function returns. The exceptions
 // are ErrNotFound and the conflict of IfValue. Several goroutines may call Get, MultiGet, Scan, Peek and PeekScan at once, but
-// not while another method runs. A Txn is valid only until the function returns.
+// not while another method runs. A Txn is valid until its function returns, or until Commit or Rollback.
 type Txn struct {
 	ctx      context.Context
 	scope    *Range

@@ -17,9 +17,10 @@ import (
 
 var (
 	// ErrUnsettled says that OpenPast has found no state, and that a read snapshot would give one.
-	ErrUnsettled = errors.New("the shards kept changing")
+	ErrUnsettled = errors.New("only a read snapshot can give a state")
 	// ErrHistoryLost says that rows have changed since the version of a read, and that no replica still has the old ones.
-	ErrHistoryLost = errors.New("rows have changed, and their nodes have restarted, given up their shard or run out of room for old rows")
+	ErrHistoryLost = errors.New("rows have changed, and no node has the old ones: begin a new transaction; nodes keep them only for open " +
+		"transactions, and lose them when they restart, give up the shard or run out of room")
 )
 
 // Past is the state of the rows at one version, which can be read while writes go on. It is safe for concurrent use.
@@ -160,7 +161,8 @@ func (k *renewer) stop() {
 	k.timer.Stop()
 }
 
-var errBelowVersion7 = fmt.Errorf("%w, and a read at a version needs cluster version 7: %w", ErrUnsettled, ErrInvalid)
+var errBelowVersion7 = fmt.Errorf("a read at a version needs cluster version 7, which is enabled once all nodes are upgraded; %w: %w",
+	ErrUnsettled, ErrInvalid)
 
 // belowVersion7 reports whether a node has just refused to read at a version.
 func (r *Router) belowVersion7() bool {

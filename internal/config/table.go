@@ -239,8 +239,8 @@ func Table(c *Config) []*Setting {
 				Doc: "Maximum number of views that the node keeps open. A view is the point-in-time data that nodes keep for a read " +
 					"snapshot or a backup. The node rejects further views; `shardctl views list` shows the open views."},
 			{Name: "view-disk-limit", Value: bytesVar(nil, 0), Field: "ViewDiskBytes",
-				Doc: "Maximum disk space for obsolete files that cannot be deleted because open views still use them. Above the " +
-					"limit, the node frees the data that it keeps for the oldest views.",
+				Doc: "Maximum disk space for obsolete files that cannot be deleted because open views or long transactions " +
+					"still use them. Above the limit, the node frees the data that it keeps for the oldest ones.",
 				Zero: "means a quarter of the disk", MinusOne: meansZero},
 		}),
 
