@@ -84,7 +84,12 @@ func (p *pass) run(ctx context.Context) error {
 		p.tolerance.budget += p.scanned
 		err = errors.Join(err, p.compactRegions(ctx))
 	}
-	err = errors.Join(err, p.rewriteValues(ctx))
+	rewriteErr := p.rewriteValues(ctx)
+	merged := p.mergeFiles(ctx, !p.requested) // after the rewrites, which make files small
+	if merged && p.requested && rewriteErr == nil {
+		rewriteErr = p.rewriteValues(ctx)
+	}
+	err = errors.Join(err, rewriteErr)
 	if ctx.Err() != nil || !p.found && !p.requested {
 		return err
 	}
@@ -112,7 +117,7 @@ func (p *pass) plan() error {
 	list := func() (entries float64, err error) {
 		inv, err := lsm.Take(p.DB)
 		if err == nil {
-			p.regions = regionsOf(inv, uint64(p.TableBytes))
+			p.regions = regionsOf(inv, uint64(p.TableBytes), nil)
 		}
 		for i := range p.regions {
 			entries += p.regions[i].entries

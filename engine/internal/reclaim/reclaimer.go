@@ -8,8 +8,8 @@
 //	Values  It lets Pebble rewrite the blob files with the most garbage (blobrewrites.go).
 //	Files   It waits until Pebble has deleted the old files.
 //
-// Between passes, sweeps bound the garbage that overwrites leave in blob files (sweep.go), and values that are often
-// scanned are copied into key order (scanned.go).
+// Between passes, sweeps bound the garbage that overwrites leave in blob files (sweep.go), values that are often
+// scanned are copied into key order (scanned.go), and small files are merged (smallfiles.go).
 //
 // The Reclaimer keeps only the edges of its stripes on disk. It makes one pass after each start, and further passes only after writes.
 package reclaim
@@ -149,6 +149,7 @@ type Reclaimer struct {
 		left              []region
 		room              uint64        // the most free space above the low threshold since the last pass
 		flushed           uint64        // usage.flushed at the end of the last pass
+		files             uint64        // the fewest tables and blob files since the last check for small ones
 		obsolete          uint64        // obsoleteBytes at the last check
 		obsoleteSince     time.Duration // when obsolete last changed
 		wrote, ended, due time.Duration // when keys last changed, when the last pass ended, and when its cool-down ends
@@ -227,11 +228,13 @@ func (r *Reclaimer) Run(ctx context.Context) {
 			if r.Sweep(ctx) { // passes get their turn under overload too
 				r.Poll(ctx)
 			}
+			r.mergeNewFiles(ctx)
 		case <-r.wake:
 			r.Poll(ctx)
 		case <-tick.C:
 			r.Poll(ctx)
 			r.SortScanned(ctx)
+			r.mergeNewFiles(ctx)
 			tick.Reset(clock.UntilAligned(Tick))
 		}
 	}

@@ -28,14 +28,16 @@ type region struct {
 	entries float64
 	newer   float64 // entries that may hide others
 	known   float64 // bytes under range tombstones, or cut out of files
+
+	smallFiles float64 // see smallfiles.go
 }
 
 // suspected estimates the bytes of garbage. It decides the order in which regions are measured.
 func (r *region) suspected() float64 { return r.known + r.bytes*r.newer/max(r.entries, 1) }
 
 // regionsOf divides all keys into regions of at least size bytes, with the most suspected region first. No boundary cuts a table
-// of the last level.
-func regionsOf(inv *lsm.Inventory, size uint64) []region {
+// of the last level. smallFiles counts those of one table, and may be nil.
+func regionsOf(inv *lsm.Inventory, size uint64, smallFiles func(*lsm.Table) float64) []region {
 	tables := slices.Clone(inv.Tables)
 	slices.SortFunc(tables, func(a, b lsm.Table) int { return bytes.Compare(a.Lo, b.Lo) })
 	bounds := [][]byte{{layout.SpaceLocal}, {layout.DataStart}, {layout.DataEnd}}
@@ -64,6 +66,10 @@ func regionsOf(inv *lsm.Inventory, size uint64) []region {
 		if t.LastLevel {
 			newer = t.Deletions
 		}
+		var small float64
+		if smallFiles != nil {
+			small = smallFiles(t)
+		}
 		share := 1 / float64(max(end-first, 1))
 		for j := first; j < end; j++ {
 			r := &regions[j]
@@ -71,6 +77,7 @@ func regionsOf(inv *lsm.Inventory, size uint64) []region {
 			r.entries += share * float64(t.Entries)
 			r.newer += share * float64(newer)
 			r.known += share * float64(t.RangeDeleted+cutOut(t))
+			r.smallFiles += share * small
 		}
 	}
 	slices.SortStableFunc(regions, func(a, b region) int { return cmp.Compare(b.suspected(), a.suspected()) })

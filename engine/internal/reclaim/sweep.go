@@ -189,7 +189,6 @@ func (r *Reclaimer) sweepBest(ctx context.Context, u usage) bool {
 func (r *Reclaimer) sweepLeft(ctx context.Context, inv *lsm.Inventory) bool {
 	s := &r.sweeper
 	s.credit = max(s.credit, 0)
-	defer s.step.Store(nil)
 	for tables := lastLevelIn(inv, s.left.Range); !bytes.Equal(s.left.Lo, s.left.Hi); {
 		n := min(len(tables), 1)
 		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.FlushBytes()) {
@@ -200,9 +199,7 @@ func (r *Reclaimer) sweepLeft(ctx context.Context, inv *lsm.Inventory) bool {
 			step.Hi = tables[n].Lo
 			copied *= float64(sizeOf(tables[:n])) / float64(max(sizeOf(tables), 1))
 		}
-		// A table that crossed these bounds on its way down would make the step copy the values of its neighbours too.
-		s.step.Store(&edges{step.Lo, step.Hi})
-		if err := r.sortValues(ctx, step); err != nil {
+		if err := r.sortStep(ctx, step); err != nil {
 			if !errors.Is(err, errSortLater) && !errors.Is(err, errBusy) {
 				s.left = stripe{}
 			}
@@ -214,6 +211,14 @@ func (r *Reclaimer) sweepLeft(ctx context.Context, inv *lsm.Inventory) bool {
 		s.left.Lo, tables = step.Hi, tables[n:]
 	}
 	return true
+}
+
+// sortStep is sortValues, during which new files end at the bounds of the range. A table that crossed them on its way down would make
+// the step copy the values of its neighbours too.
+func (r *Reclaimer) sortStep(ctx context.Context, keys lsm.Range) error {
+	r.sweeper.step.Store(&edges{keys.Lo, keys.Hi})
+	defer r.sweeper.step.Store(nil)
+	return r.sortValues(ctx, keys)
 }
 
 // sortValues compacts a range and copies its values in key order. It returns errSortLater if that is not safe now.
@@ -246,7 +251,7 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 	defer r.deferrable.Add(-1)
 	r.Rewrites.setSorted(bottom.Hull(keys))
 	defer r.Rewrites.setSorted(lsm.Range{})
-	err = r.rewrite(ctx, asked, func(t *lsm.Table) bool { return t.HasBlobs })
+	err = r.rewrite(ctx, asked, func(t *lsm.Table) bool { return t.HasBlobs || r.isSmallTable(t) })
 	r.noteCompacted(asked)
 	if err != nil && ctx.Err() == nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "cannot copy values into key order", err)

@@ -1,0 +1,117 @@
+package reclaim
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
+)
+
+// Pebble merges only files whose keys overlap. Suppose that a log with ascending keys gets one row for each flush that other writes
+// cause. Each flush then leaves a blob file of one value, and perhaps a table of one key, and neither holds any garbage.
+//
+// The Reclaimer therefore counts the small files of each region. It sorts the values of a region that has too many for its size, which
+// leaves one blob file for each table, and full tables. A file that several regions share counts for each in part. Those that are
+// sorted pass their part on to the others.
+const (
+	// smallPerFlush is how many times larger than a small file the memtable is. A flush that is cut at all stripes has larger files.
+	smallPerFlush = 64
+	// copiedPerFlush bounds the cost of merging: at most this part of a memtable is copied to remove one small file.
+	copiedPerFlush = 8
+	// leastMerged is the number of small files that is worth a flush and a compaction.
+	leastMerged = 16
+)
+
+// isSmall takes the uncompressed size of values, so that a load does not seem slow because it compresses well.
+func (r *Reclaimer) isSmall(bytes uint64) bool { return bytes < uint64(r.FlushBytes()/smallPerFlush) }
+
+func (r *Reclaimer) isSmallTable(t *lsm.Table) bool {
+	bytes := t.Bytes
+	for _, size := range t.References {
+		bytes += size
+	}
+	return r.isSmall(bytes)
+}
+
+// crowdedRegions returns the regions of data whose small files are worth merging.
+func (r *Reclaimer) crowdedRegions(inv *lsm.Inventory) []region {
+	users := make(map[uint64]int) // how many tables refer to each small blob file
+	for _, b := range inv.Blobs {
+		if r.isSmall(b.Values) {
+			users[b.ID] = 0
+		}
+	}
+	for i := range inv.Tables {
+		for id := range inv.Tables[i].References {
+			if _, small := users[id]; small {
+				users[id]++
+			}
+		}
+	}
+	regions := regionsOf(inv, uint64(r.TableBytes), func(t *lsm.Table) (files float64) {
+		if r.isSmallTable(t) {
+			files++
+		}
+		for id := range t.References {
+			if n := users[id]; n > 0 {
+				files += 1 / float64(n)
+			}
+		}
+		return files
+	})
+	perFile := float64(r.FlushBytes() / copiedPerFlush)
+	return slices.DeleteFunc(regions, func(g region) bool {
+		return !layout.IsDataKey(g.Lo) || g.smallFiles < max(leastMerged, g.bytes/perFile)
+	})
+}
+
+func (r *Reclaimer) countFiles() uint64 {
+	m := r.DB.Metrics()
+	return uint64(m.Total().TablesCount) + m.BlobFiles.LiveCount
+}
+
+// mergeNewFiles merges small files if the store has gained many files since the last check. Listing all tables is too costly to
+// repeat after each flush.
+func (r *Reclaimer) mergeNewFiles(ctx context.Context) {
+	files := r.countFiles()
+	r.loop.files = min(r.loop.files, files)
+	if files >= r.loop.files+max(leastMerged, r.loop.files/8) {
+		r.mergeFiles(ctx, true)
+	}
+}
+
+// mergeFiles sorts the crowded regions, and reports whether it has sorted any. If sweeps is set, they get their turns in between.
+func (r *Reclaimer) mergeFiles(ctx context.Context, sweeps bool) (merged bool) {
+	if !r.maySort(ctx) {
+		r.loop.files = 0 // the next tick tries again
+		return false
+	}
+	defer func() { r.loop.files = r.countFiles() }()
+	// Tables that reach the last level with nothing below them keep their files. The second round finds them there.
+	for range 2 {
+		inv, err := lsm.Take(r.DB)
+		if err != nil {
+			return merged
+		}
+		crowded := r.crowdedRegions(inv)
+		if len(crowded) == 0 {
+			break
+		}
+		for _, g := range crowded {
+			err := r.sortStep(ctx, g.Range)
+			if errors.Is(err, errBusy) {
+				return merged
+			}
+			if err == nil {
+				merged = true
+				r.NoteWrite() // the old copies in larger files are garbage now
+			}
+			if sweeps {
+				r.Sweep(ctx)
+			}
+		}
+	}
+	return merged
+}
