@@ -1,8 +1,10 @@
 package engine
 
 import (
+	"bytes"
 	"fmt"
 	"math"
+	"runtime/debug"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -160,7 +162,7 @@ func TestABlobFileThatMeetsAFullDiskStopsNothing(t *testing.T) {
 				var struck atomic.Bool
 				storefs.FailOnly(fs, ".blob")
 				setHook(fs, func() {
-					if lsm.CalledByPebble(where) && !struck.Swap(true) {
+					if bytes.Contains(debug.Stack(), []byte(where)) && !struck.Swap(true) {
 						fs.FailWrites(syscall.ENOSPC)
 						time.AfterFunc(5*time.Second, func() { fs.FailWrites(nil) })
 					}

@@ -4,8 +4,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/shardd/shardd/engine/internal/layout"
-	"github.com/shardd/shardd/engine/internal/lsm"
 )
 
 // A flush or compaction that meets a full disk must not stop the store. Pebble 2.1 handles the failed write of an sstable, and
@@ -19,10 +20,22 @@ const manifestAhead = 512 << 10
 // Charge is called before n bytes are added to a table. Its error fails the write.
 type Charge func(n int) error
 
-// blobMayFail reports whether the caller writes the values of a blob file, and not its end.
-func blobMayFail() bool { return lsm.CalledByPebble("sstable/blob.(*FileWriter).drainWriteQueue") }
+// blobFile lets the guard see whether Pebble has reached the end of a blob file. It lies above the buffer, which delays the writes.
+type blobFile struct {
+	vfs.File
+	guard *guardFile
+}
 
-func (f *guardFile) mustNotFail() bool { return layout.IsBlob(f.name) && !blobMayFail() }
+func (f blobFile) Write(p []byte) (int, error) {
+	f.guard.tail = append(f.guard.tail[:0], p[max(len(p)-layout.BlobFooterLen, 0):]...)
+	return f.File.Write(p)
+}
+
+// mustNotFail reports whether Pebble's latest write may have completed a blob file: it ends with the footer, or is short enough to
+// be a part of it. A value that only looks like a footer makes one write wait instead of failing.
+func (f *guardFile) mustNotFail() bool {
+	return layout.IsBlob(f.name) && (len(f.tail) < layout.BlobFooterLen || layout.CheckBlobFooter(vfs.NewMemFile(f.tail)) == nil)
+}
 
 // takeSpace prepares a write of n bytes, or refuses it.
 func (f *guardFile) takeSpace(n int) error {

@@ -1,8 +1,12 @@
 package storefs
 
 import (
+	"syscall"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2/objstorage/objstorageprovider"
+	"github.com/cockroachdb/pebble/v2/sstable/blob"
+	"github.com/cockroachdb/pebble/v2/sstable/block"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/lifecycle"
@@ -30,5 +34,36 @@ func TestTheManifestTakesItsSpaceInAdvance(t *testing.T) {
 	}
 	if disk.calls > 7 {
 		t.Errorf("100 writes have made %d allocations", disk.calls)
+	}
+}
+
+// Pebble panics if a write fails while it finishes a blob file. The sizes move the end of the buffer through the index and the footer.
+func TestOnlyAWriteBeforeTheEndOfABlobFileIsRefused(t *testing.T) {
+	refused := 0
+	for size := writeBufferBytes - 200; size < writeBufferBytes+200; size++ {
+		disk, state := NewMemFS(), lifecycle.New(nil)
+		guard := NewGuard(Dir{FS: Raw(disk), Path: "/"}, disk, state, NewShortages(state, nil, nil), &ReadBuffers{}, Hooks{
+			Discards: func(string) bool { return false }, FileSynced: func(string, int64) {},
+			BeforeTable: func(string, vfs.DiskWriteCategory) (Charge, error) {
+				return func(int) error { return syscall.ENOSPC }, nil
+			},
+		})
+		file, err := guard.Create("/000001.blob", vfs.WriteCategoryUnspecified)
+		if err != nil {
+			t.Fatal(err)
+		}
+		w := blob.NewFileWriter(1, objstorageprovider.NewFileWritable(file), blob.FileWriterOptions{Compression: block.NoCompression})
+		w.AddValue(make([]byte, size))
+		_, err = w.Close()
+		_, missing := Raw(disk).Stat("/000001.blob")
+		if (err == nil) != (missing == nil) || state.Stopped() {
+			t.Fatalf("a value of %d bytes: %v; its file: %v; the store: %v", size, err, missing, state.Failure())
+		}
+		if err != nil {
+			refused++
+		}
+	}
+	if refused < 200 || refused == 400 {
+		t.Errorf("%d of 400 files were refused", refused)
 	}
 }

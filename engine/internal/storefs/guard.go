@@ -71,6 +71,7 @@ type guardFile struct {
 
 	charge    Charge // may be nil
 	allocated int64  // see allocateAhead
+	tail      []byte // of the latest write to a blob file; see mustNotFail
 }
 
 // isPebblesTable reports whether a file is a table of the database, and not one that is staged for it.
@@ -85,14 +86,15 @@ func (g *guardFS) frozen(name string) bool {
 }
 
 // judge handles the error of a write or sync. If the error stops the store, judge returns nil to pretend success.
-func (g *guardFS) judge(name string, err error, sync bool) error {
+func (f *guardFile) judge(err error, sync bool) error {
+	g, name := f.g, f.name
 	switch {
 	case err == nil || g.state.Stopped():
 		return nil
 	case layout.IsSST(name) && (!sync || vfs.IsNoSpaceError(err)):
 		g.hooks.TableFailed(err)
 		return err
-	case layout.IsBlob(name) && vfs.IsNoSpaceError(err) && blobMayFail():
+	case layout.IsBlob(name) && vfs.IsNoSpaceError(err) && !f.mustNotFail():
 		g.abandon(name)
 		g.hooks.TableFailed(err)
 		return err
@@ -119,15 +121,18 @@ func (g *guardFS) open(op, name string, charge Charge, create func() (vfs.File, 
 	if err == nil {
 		// Segments are written in whole pages and rarely read. The page cache would cost a copy and evict tables.
 		direct := g.fs.mem == nil && strings.HasSuffix(name, layout.SegmentSuffix) && setDirect(file.Fd(), true)
-		file = &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct, charge: charge}
-		if layout.IsTable(name) {
-			buffered := &bufferedFile{File: file} // above the guard, which treats failed writes and failed syncs differently
-			if g.isPebblesTable(name) {
-				buffered.pace = g.hooks.TableGrown
-			}
-			file = buffered
+		guarded := &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct, charge: charge}
+		if !guarded.table {
+			return guarded, nil
 		}
-		return file, nil
+		buffered := &bufferedFile{File: guarded} // above the guard, which treats failed writes and failed syncs differently
+		if g.isPebblesTable(name) {
+			buffered.pace = g.hooks.TableGrown
+		}
+		if layout.IsBlob(name) {
+			return blobFile{buffered, guarded}, nil
+		}
+		return buffered, nil
 	}
 	if layout.IsTable(name) && !g.state.Stopped() {
 		g.hooks.TableFailed(err)
@@ -297,7 +302,7 @@ func (f *guardFile) Write(p []byte) (int, error) {
 	for vfs.IsNoSpaceError(err) && f.mustNotFail() && f.g.awaitSpace() {
 		err = f.g.shortages.Retry(resume)
 	}
-	if err = f.g.judge(f.name, err, false); err != nil {
+	if err = f.judge(err, false); err != nil {
 		return n, err
 	}
 	return len(p), nil
@@ -327,14 +332,14 @@ func (f *guardFile) WriteAt(p []byte, offset int64) (int, error) {
 	if err != nil {
 		err = &os.PathError{Op: "write", Path: f.name, Err: err}
 	}
-	return len(p), f.g.judge(f.name, err, false)
+	return len(p), f.judge(err, false)
 }
 
 func (f *guardFile) sync(do func() error) error {
 	if f.frozen() {
 		return nil
 	}
-	return f.g.judge(f.name, f.g.fs.syncing(f.name, do), true)
+	return f.judge(f.g.fs.syncing(f.name, do), true)
 }
 
 func (f *guardFile) Sync() error     { return f.syncAll(f.File.Sync) }
@@ -375,7 +380,7 @@ func (f *guardFile) Close() error {
 	if f.frozen() {
 		return nil
 	}
-	return f.g.judge(f.name, err, false)
+	return f.judge(err, false)
 }
 
 // swallow is a file that discards all writes.
