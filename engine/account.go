@@ -3,6 +3,8 @@ package engine
 import (
 	"context"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/space"
@@ -22,6 +24,7 @@ func (e *Engine) assembleAccount() {
 	}
 	e.jobs = &space.Jobs{
 		Account: e.account, State: e.state, RetryWait: e.opts.spaceWait,
+		Sweeps:  func(i pebble.CompactionInfo) bool { return e.reclaimer.Rewrites.Sweeps(i) },
 		Awaited: func() bool { return e.reclaimer.Compacts() },
 		Copied:  func() { e.reclaimer.NoteWrite() },
 		Inventory: func(tables map[uint64]bool) (inv *lsm.Inventory) {

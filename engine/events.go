@@ -53,8 +53,8 @@ func (p pebbleLogger) Fatalf(format string, args ...any) {
 func newListener(e *Engine) *pebble.EventListener {
 	m, log := &e.metrics, e.events
 	var background, compactions, flushes eventlog.Limiter
-	jobEnded := func(err error) {
-		e.jobs.Ended(err)
+	jobEnded := func(id int, err error) {
+		e.jobs.Ended(id, err)
 		ctxutil.Poke(e.checkPins)
 	}
 	return &pebble.EventListener{
@@ -67,19 +67,21 @@ func newListener(e *Engine) *pebble.EventListener {
 		},
 		DataCorruption: e.damage.FoundByPebble,
 		TableIngested:  func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
+		// These two may wait for space. A job that creates a file holds none of Pebble's locks.
+		TableCreated:    func(i pebble.TableCreateInfo) { e.jobs.FileCreated(i.JobID, i.Path) },
+		BlobFileCreated: func(i pebble.BlobFileCreateInfo) { e.jobs.FileCreated(i.JobID, i.Path) },
 		CompactionBegin: func(i pebble.CompactionInfo) {
 			e.jobs.CompactionBegan(i)
-			e.reclaimer.Rewrites.CompactionBegan(i)
 			e.buffers.CompactionBegan()
 			e.backlog.CompactionBegan()
 		},
 		CompactionEnd: func(i pebble.CompactionInfo) {
-			jobEnded(i.Err)
+			jobEnded(i.JobID, i.Err)
 			e.buffers.CompactionEnded()
 			e.backlog.CompactionEnded()
 			m.compactions.Inc()
 			m.compactionSeconds.Add(i.TotalDuration.Seconds())
-			if i.Err != nil && !errors.Is(i.Err, pebble.ErrCancelledCompaction) { // an ingestion came between
+			if i.Err != nil && !errors.Is(i.Err, pebble.ErrCancelledCompaction) { // by an ingestion, or by space.Jobs
 				e.damage.Met(i.Err)
 				e.backlog.CompactionFailed(i.Err)
 				compactions.Log(log, slog.LevelWarn, "compaction failed", i.Err)
@@ -94,7 +96,7 @@ func newListener(e *Engine) *pebble.EventListener {
 			e.backlog.CompactionBegan() // it takes the place of one
 		},
 		BlobFileRewriteEnd: func(i pebble.BlobFileRewriteInfo) {
-			jobEnded(i.Err)
+			jobEnded(i.JobID, i.Err)
 			e.reclaimer.Rewrites.Ended(i)
 			e.buffers.CompactionEnded()
 			e.backlog.CompactionEnded()
@@ -116,7 +118,7 @@ func newListener(e *Engine) *pebble.EventListener {
 			e.checkpoints.FlushBegan()
 		},
 		FlushEnd: func(i pebble.FlushInfo) {
-			jobEnded(i.Err)
+			jobEnded(i.JobID, i.Err)
 			e.backlog.TablesAdded()
 			m.flushes.Inc()
 			m.flushSeconds.Add(i.TotalDuration.Seconds())

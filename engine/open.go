@@ -149,19 +149,24 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 		Discards:     func(path string) bool { return e.wal.Discards(path) },
 		FileSynced:   func(path string, size int64) { e.witness.FileSynced(path, size) },
 		TableFailed:  func(err error) { e.space.TableFull(err) },
-		BeforeTable: func(path string, category vfs.DiskWriteCategory) (storefs.Charge, error) {
-			e.space.Wait()
-			e.checkpoints.BeforeTable()
-			if layout.IsBlob(path) {
-				if err := e.reclaimer.MayCreateBlob(); err != nil {
-					return nil, err
-				}
-			}
-			return e.jobs.NewTable(category)
-		},
+		BeforeTable:  e.beforeTable,
+		Charge:       func(path string, n int) error { return e.jobs.Charge(path, n) },
 		TableOpened:  func(path string, file vfs.File) vfs.File { return e.damage.CheckedFile(file, path) },
 		TableDamaged: func(path string, err error) { e.damage.FoundFile(path, err) },
 	})
+}
+
+// beforeTable may delay or refuse the creation of a table or a blob file.
+func (e *Engine) beforeTable(path string, category vfs.DiskWriteCategory) error {
+	e.space.Wait()
+	e.checkpoints.BeforeTable()
+	switch {
+	case !layout.IsBlob(path) || category == "pebble-memtable-flush":
+		return nil
+	case category == "pebble-compaction":
+		return e.jobs.MayCopyValues()
+	}
+	return e.reclaimer.MayRewrite() // also for an unknown category, because an unchecked rewrite can panic
 }
 
 func (e *Engine) openDB() (err error) {

@@ -1,7 +1,6 @@
 package lsm
 
 import (
-	"bytes"
 	"runtime"
 	"slices"
 	"strings"
@@ -24,14 +23,4 @@ func CalledByPebble(names ...string) bool {
 			return false
 		}
 	}
-}
-
-// Goroutine identifies a job of Pebble. One goroutine raises the job's first and last event, asks for its policy and creates its files.
-type Goroutine string
-
-// CurrentGoroutine identifies the caller's goroutine. It formats the stack, so it is too slow to call for each write.
-func CurrentGoroutine() Goroutine {
-	var buf [64]byte
-	header := buf[:runtime.Stack(buf[:], false)] // "goroutine 17 [running]:"
-	return Goroutine(bytes.Fields(header)[1])
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -37,19 +36,18 @@ type BlobRewrites struct {
 		input  string  // the name of the file that is being rewritten, or empty
 		err    error   // why rewrites have stopped early
 
-		sorted  lsm.Range       // compactions of the last level within these keys are to copy their values
-		sorters []lsm.Goroutine // the compactions to which that applies
+		sorted lsm.Range // compactions of the last level within these keys are to copy their values
 	}
 }
 
 func (w *BlobRewrites) setSorted(keys lsm.Range) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.mu.sorted, w.mu.sorters = keys, nil
+	w.mu.sorted = keys
 }
 
-// CompactionBegan handles Pebble's CompactionBegin event.
-func (w *BlobRewrites) CompactionBegan(i pebble.CompactionInfo) {
+// Sweeps reports whether a compaction is to copy its values into key order.
+func (w *BlobRewrites) Sweeps(i pebble.CompactionInfo) bool {
 	var keys lsm.Range
 	for _, level := range i.Input {
 		if n := len(level.Tables); level.Level == lsm.LastLevel && n > 0 {
@@ -58,9 +56,7 @@ func (w *BlobRewrites) CompactionBegan(i pebble.CompactionInfo) {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if keys.Hi != nil && w.mu.sorted.Contains(keys) {
-		w.mu.sorters = append(w.mu.sorters, lsm.CurrentGoroutine())
-	}
+	return keys.Hi != nil && w.mu.sorted.Contains(keys)
 }
 
 // Govern makes Pebble consult w before each compaction.
@@ -73,9 +69,6 @@ func (w *BlobRewrites) Govern(po *pebble.Options) {
 		defer w.mu.Unlock()
 		if damaged {
 			p.MaxBlobReferenceDepth = math.MaxInt32
-		} else if len(w.mu.sorters) > 0 && slices.Contains(w.mu.sorters, lsm.CurrentGoroutine()) {
-			// With 1, values that are in order would keep their garbage. Pebble calls 0 invalid, but checks that only when it opens.
-			p.MaxBlobReferenceDepth = 0
 		} else if w.overdue.Load() {
 			// All tables reach the limit at about the same time. Their old values stay as garbage until the last has been copied.
 			p.MaxBlobReferenceDepth *= 2
@@ -122,14 +115,14 @@ func (w *BlobRewrites) Ended(i pebble.BlobFileRewriteInfo) {
 	}
 }
 
-// MayCreateBlob must be called before Pebble creates a blob file. It refuses the output of a rewrite that could not finish: Pebble
+// MayRewrite must be called before a rewrite creates its blob file. It refuses a rewrite that could not finish: Pebble
 // 2.1 panics when a rewrite reads a damaged block, and a rewrite that runs out of space is wasted. The check runs this
 // late because the rewrite has released Pebble's locks by then.
-func (r *Reclaimer) MayCreateBlob() error {
+func (r *Reclaimer) MayRewrite() error {
 	r.Rewrites.mu.Lock()
 	name := r.Rewrites.mu.input
 	r.Rewrites.mu.Unlock()
-	if name == "" || !lsm.CalledByPebble("(*DB).runBlobFileRewriteLocked") {
+	if name == "" {
 		return nil
 	}
 	return r.checkRewrite(name)

@@ -63,8 +63,11 @@ func newReclaimer(t *testing.T) *Reclaimer {
 	})
 	r.FlushBytes = func() int64 { return r.MemTableBytes }
 	r.Rewrites.Govern(po)
+	jobs := &space.Jobs{Account: r.Space, State: state, Sweeps: r.Rewrites.Sweeps}
+	jobs.Govern(po)
 	po.EventListener = &pebble.EventListener{
-		BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended, CompactionBegin: r.Rewrites.CompactionBegan,
+		BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended, CompactionBegin: jobs.CompactionBegan,
+		CompactionEnd: func(i pebble.CompactionInfo) { jobs.Ended(i.JobID, i.Err) },
 	}
 	db, err := pebble.Open(dir.Path, po)
 	if err != nil {
@@ -75,6 +78,7 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		events.Close()
 	})
 	r.DB = db
+	state.MarkOpened()
 	return r
 }
 

@@ -2,6 +2,7 @@ package space
 
 import (
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,18 +23,24 @@ const checksPerRoom = 64
 //
 // Pebble picks a compaction whatever its size. The free space only limits the tables that it adds to its first choice, and for
 // those of L0 it leaves out the values. Above the depth limit, the compaction then copies all values of all its tables. So Jobs
-// steps in at three points, at which the job holds none of Pebble's locks:
+// steps in at two points, at which the job holds none of Pebble's locks:
 //
-//	Policy  A compaction may copy its values only if it can reserve them. Otherwise it copies the keys and the references.
-//	Create  Any other job reserves the size of its input, or what there is. Deleted rows can make the output much smaller, so
-//	        it may try. After a failure, compactions that may not fit are refused for fullRetry.
-//	Write   A job fails when it reaches its floor. Its output is deleted, and Pebble tries again later.
+//	First file  A compaction that may copy its values reserves them. Any other job reserves the size of its input, or what there
+//	            is. Deleted rows can make the output much smaller, so it may try. After a failure, compactions that may not fit
+//	            are refused for fullRetry.
+//	Write       A job fails when it reaches its floor. Its output is deleted, and Pebble tries again later.
+//
+// Events name their job, but the call that asks for the depth limit does not, and it may come under Pebble's locks. So that call
+// decides nothing about space. It only notes its answer in all jobs that are starting, because any of them may have asked. A
+// compaction whose values then do not fit is cancelled. Pebble starts it again at once, and for fullRetry there is no depth limit, so
+// it copies only the keys and the references.
 //
 // Nothing fails while the store opens, because PrepareStart has checked the space for that.
 type Jobs struct {
 	Account   *freespace.Account
 	State     *lifecycle.State
 	Inventory func(tables map[uint64]bool) *lsm.Inventory // nil unless the store is open
+	Sweeps    func(pebble.CompactionInfo) bool            // reports whether a compaction is to copy its values at any depth
 	Awaited   func() bool                                 // reports whether a pass waits for a compaction whose live rows fit
 	Copied    func()                                      // called when a compaction has made garbage by copying values; must not block
 	RetryWait time.Duration                               // delays the compaction after a failed one, because Pebble may retry at once
@@ -42,15 +49,29 @@ type Jobs struct {
 	retryAt atomic.Int64 // on the engine's clock: until when compactions that may not fit are refused
 	mu      struct {     // taken under Pebble's locks
 		sync.Mutex
-		running map[lsm.Goroutine]*job
+		running map[int]*job                            // by Pebble's job ID
+		copyAt  [freespace.Deferrable + 1]time.Duration // by rank: until when no values are copied
 	}
 }
 
+const (
+	// sweepLimit makes a compaction copy its values. With 1, values that are in order would keep their garbage. Pebble calls 0
+	// invalid, but checks that only when it opens.
+	sweepLimit = 0
+	noLimit    = math.MaxInt32
+)
+
 type job struct {
-	category vfs.DiskWriteCategory // with which Pebble creates its files
-	rank     freespace.Rank
-	bytes    uint64          // of the input, without the values that tables refer to
-	tables   map[uint64]bool // the IDs of the input; nil unless the job is a compaction
+	rank   freespace.Rank
+	bytes  uint64          // of the input, without the values that tables refer to
+	tables map[uint64]bool // the IDs of the input; nil unless the job is a compaction
+	sweeps bool
+
+	// Guarded by the lock of Jobs.
+	limit   int      // the lowest depth limit that the job may have been given
+	forced  bool     // that limit was meant for a sweep
+	files   []string // the paths of its output; empty while it is starting
+	refusal error    // fails its writes
 
 	space     *freespace.Reservation
 	reserved  bool
@@ -59,40 +80,38 @@ type job struct {
 
 // FlushBegan handles Pebble's FlushBegin event.
 func (s *Jobs) FlushBegan(i pebble.FlushInfo) {
-	s.begin(&job{category: "pebble-memtable-flush", rank: freespace.Flush, bytes: i.InputBytes})
+	s.begin(i.JobID, &job{rank: freespace.Flush, bytes: i.InputBytes})
 }
 
 // RewriteBegan handles Pebble's BlobFileRewriteBegin event.
 func (s *Jobs) RewriteBegan(i pebble.BlobFileRewriteInfo) {
-	s.begin(&job{category: "pebble-blob-file-rewrite", rank: freespace.Compaction, bytes: i.Input.Size})
+	s.begin(i.JobID, &job{rank: freespace.Compaction, bytes: i.Input.Size})
 }
 
 // CompactionBegan handles Pebble's CompactionBegin event.
 func (s *Jobs) CompactionBegan(i pebble.CompactionInfo) {
-	j := &job{category: "pebble-compaction", rank: freespace.Compaction, tables: make(map[uint64]bool)}
+	j := &job{rank: freespace.Compaction, tables: make(map[uint64]bool), sweeps: s.Sweeps(i)}
 	for _, level := range i.Input {
 		for _, t := range level.Tables {
 			j.bytes += t.Size
 			j.tables[uint64(t.FileNum)] = true
 		}
 	}
-	s.begin(j)
+	s.begin(i.JobID, j)
 }
 
-func (s *Jobs) begin(j *job) {
-	j.space = s.Account.Open()
-	id := lsm.CurrentGoroutine()
+func (s *Jobs) begin(id int, j *job) {
+	j.space, j.limit = s.Account.Open(), noLimit
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.running == nil {
-		s.mu.running = make(map[lsm.Goroutine]*job)
+		s.mu.running = make(map[int]*job)
 	}
 	s.mu.running[id] = j
 }
 
 // Ended handles the last event of any job.
-func (s *Jobs) Ended(err error) {
-	id := lsm.CurrentGoroutine()
+func (s *Jobs) Ended(id int, err error) {
 	s.mu.Lock()
 	j := s.mu.running[id]
 	delete(s.mu.running, id)
@@ -112,66 +131,105 @@ func (s *Jobs) Ended(err error) {
 	}
 }
 
-// current returns the job of the calling goroutine, or nil.
-func (s *Jobs) current() *job {
-	id := lsm.CurrentGoroutine()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.mu.running[id]
-}
-
-// only returns the running job whose files have a category, or nil unless there is exactly one. That usually saves the call of
-// current, which took 5 % of the CPU time of BenchmarkAgedStore.
-func (s *Jobs) only(category vfs.DiskWriteCategory) (found *job) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, j := range s.mu.running {
-		if j.category != category {
-			continue
-		}
-		if found != nil {
-			return nil
-		}
-		found = j
-	}
-	return found
-}
-
-// Govern keeps compactions from copying values that they cannot reserve. It must be the last to change the policy.
+// Govern gives sweeps their depth limit, and lifts the limit while values do not fit. It must be the last to change the policy.
 func (s *Jobs) Govern(po *pebble.Options) {
 	wanted := po.Experimental.ValueSeparationPolicy
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
 		p := wanted()
-		if lsm.CalledByPebble("(*DB).runCompaction") && !s.reserveValues(p.MaxBlobReferenceDepth) {
-			p.MaxBlobReferenceDepth = math.MaxInt32
-		}
+		p.MaxBlobReferenceDepth = s.depthLimit(p.MaxBlobReferenceDepth)
 		return p
 	}
 }
 
-// reserveValues reserves the values of the caller's compaction if it may be above the depth limit, and reports whether it has.
-func (s *Jobs) reserveValues(limit int) bool {
-	j := s.current()
-	if j == nil || j.tables == nil {
-		return false
+func (s *Jobs) depthLimit(limit int) int {
+	if limit == noLimit || s.State.Opening() {
+		return noLimit
 	}
-	inv := s.Inventory(j.tables)
-	if inv == nil {
-		return false
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := s.State.Now()
+	if now < s.mu.copyAt[freespace.Optional] {
+		limit = noLimit
 	}
-	values, depth := valuesOf(inv)
-	if depth <= limit {
-		return false
+	forced := false
+	for _, j := range s.mu.running {
+		if j.sweeps && j.starting() && now >= s.mu.copyAt[freespace.Deferrable] {
+			limit, forced = sweepLimit, true
+		}
 	}
+	for _, j := range s.mu.running {
+		if j.tables != nil && j.starting() {
+			j.limit, j.forced = min(j.limit, limit), j.forced || forced
+		}
+	}
+	return limit
+}
+
+func (j *job) starting() bool { return len(j.files) == 0 }
+
+// FileCreated handles Pebble's TableCreated and BlobFileCreated events, which come before the first write. It may wait for space.
+func (s *Jobs) FileCreated(id int, path string) {
+	s.mu.Lock()
+	j := s.mu.running[id]
+	if j == nil { // an ingestion
+		s.mu.Unlock()
+		return
+	}
+	first := j.starting()
+	j.files = append(j.files, path) // from now on, limit does not change
+	s.mu.Unlock()
+	if !first {
+		return
+	}
+	err := s.reserveValues(j)
+	if err == nil && !j.reserved {
+		err = s.reserveInput(j)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	j.refusal = err
+}
+
+// reserveValues reserves the values of a compaction that may copy them, or returns the error that cancels it.
+func (s *Jobs) reserveValues(j *job) error {
 	rank := freespace.Optional
-	if limit == 0 { // a sweep
+	switch {
+	case j.limit == noLimit:
+		return nil
+	case j.forced && !j.sweeps: // it has started together with a sweep
+		s.pause() // or the two would start together again
+		return pebble.ErrCancelledCompaction
+	case j.forced:
 		rank = freespace.Deferrable
 	}
-	if j.space.Reserve(rank, j.bytes+values) != nil {
-		return false
+	if inv := s.Inventory(j.tables); inv != nil {
+		values, depth := valuesOf(inv)
+		if depth <= j.limit {
+			return nil
+		}
+		if j.space.Reserve(rank, j.bytes+values) == nil {
+			j.rank, j.reserved = rank, true
+			return nil
+		}
 	}
-	j.rank, j.reserved = rank, true
-	return true
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.mu.copyAt[rank] = s.State.Now() + fullRetry
+	return pebble.ErrCancelledCompaction
+}
+
+// MayCopyValues must be called before a compaction creates a blob file. It fails while any compaction is refused, which would
+// otherwise read the values of a whole table before it noticed a failed write. The file system is not told which compaction calls,
+// so another may fail too in that moment.
+func (s *Jobs) MayCopyValues() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, j := range s.mu.running {
+		if j.refusal != nil {
+			return j.refusal
+		}
+	}
+	return nil
 }
 
 // valuesOf returns the disk space of the values of some tables, and an upper bound of the depth that Pebble computes for them.
@@ -192,31 +250,16 @@ func valuesOf(inv *lsm.Inventory) (bytes uint64, depth int) {
 	return bytes, depth
 }
 
-// NewTable must be called before Pebble creates a table or a blob file, and charge before each write to it. charge is nil if the
-// file belongs to no job.
-func (s *Jobs) NewTable(category vfs.DiskWriteCategory) (charge func(n int) error, err error) {
-	j := s.only(category)
-	if j == nil {
-		j = s.current()
+func (s *Jobs) pause() {
+	select {
+	case <-time.After(s.RetryWait):
+	case <-s.State.Closing():
 	}
-	if j == nil {
-		return nil, nil
-	}
-	if err := s.reserveInput(j); err != nil {
-		return nil, err
-	}
-	return func(n int) error { return s.charge(j, n) }, nil
 }
 
 func (s *Jobs) reserveInput(j *job) error {
-	if j.reserved {
-		return nil
-	}
 	if j.tables != nil && s.failed.Swap(false) {
-		select {
-		case <-time.After(s.RetryWait):
-		case <-s.State.Closing():
-		}
+		s.pause()
 	}
 	err := j.space.ReserveUpTo(j.rank, j.bytes)
 	failedLately := j.tables != nil && int64(s.State.Now()) < s.retryAt.Load()
@@ -227,7 +270,24 @@ func (s *Jobs) reserveInput(j *job) error {
 	return nil
 }
 
-func (s *Jobs) charge(j *job, n int) error {
+// writerOf returns the job that has created a file, or nil, and the error if that job was refused.
+func (s *Jobs) writerOf(path string) (*job, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, j := range s.mu.running {
+		if slices.Contains(j.files, path) {
+			return j, j.refusal
+		}
+	}
+	return nil, nil
+}
+
+// Charge must be called before n bytes are added to a table or a blob file. Its error must fail the write.
+func (s *Jobs) Charge(path string, n int) error {
+	j, err := s.writerOf(path)
+	if j == nil || err != nil {
+		return err
+	}
 	if j.unchecked.Add(-int64(n)) < 0 && !s.State.Opening() {
 		room, err := j.space.MayWrite(uint64(n))
 		if err != nil {

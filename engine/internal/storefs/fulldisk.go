@@ -17,9 +17,6 @@ import (
 // only has to hold the edits of the jobs that are ending.
 const manifestAhead = 512 << 10
 
-// Charge is called before n bytes are added to a table. Its error fails the write.
-type Charge func(n int) error
-
 // blobFile lets the guard see whether Pebble has reached the end of a blob file. It lies above the buffer, which delays the writes.
 type blobFile struct {
 	vfs.File
@@ -39,11 +36,11 @@ func (f *guardFile) mustNotFail() bool {
 
 // takeSpace prepares a write of n bytes, or refuses it.
 func (f *guardFile) takeSpace(n int) error {
-	if f.charge == nil {
+	if !f.charged {
 		f.allocateAhead(f.offset + int64(n))
 		return nil
 	}
-	err := f.charge(n)
+	err := f.g.hooks.Charge(f.name, n)
 	if err == nil || f.mustNotFail() {
 		return nil
 	}

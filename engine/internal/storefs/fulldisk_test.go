@@ -44,9 +44,8 @@ func TestOnlyAWriteBeforeTheEndOfABlobFileIsRefused(t *testing.T) {
 		disk, state := NewMemFS(), lifecycle.New(nil)
 		guard := NewGuard(Dir{FS: Raw(disk), Path: "/"}, disk, state, NewShortages(state, nil, nil), &ReadBuffers{}, Hooks{
 			Discards: func(string) bool { return false }, FileSynced: func(string, int64) {},
-			BeforeTable: func(string, vfs.DiskWriteCategory) (Charge, error) {
-				return func(int) error { return syscall.ENOSPC }, nil
-			},
+			BeforeTable: func(string, vfs.DiskWriteCategory) error { return nil },
+			Charge:      func(string, int) error { return syscall.ENOSPC },
 		})
 		file, err := guard.Create("/000001.blob", vfs.WriteCategoryUnspecified)
 		if err != nil {

@@ -51,7 +51,9 @@ type Hooks struct {
 	ReadMissed   func(took time.Duration)                  // a read has missed the page cache
 
 	// BeforeTable may delay or refuse the creation of one of Pebble's tables.
-	BeforeTable func(path string, c vfs.DiskWriteCategory) (Charge, error)
+	BeforeTable func(path string, c vfs.DiskWriteCategory) error
+	// Charge is called before n bytes are added to one of Pebble's tables. Its error fails the write.
+	Charge func(path string, n int) error
 }
 
 // NewGuard wraps the file system of dir in a guard (see guardFS). faults supplies the faults that tests inject.
@@ -69,7 +71,7 @@ type guardFile struct {
 	direct bool  // opened for direct I/O
 	offset int64 // of the next Write
 
-	charge    Charge // may be nil
+	charged   bool   // it is one of Pebble's tables
 	allocated int64  // see allocateAhead
 	tail      []byte // of the latest write to a blob file; see mustNotFail
 }
@@ -105,7 +107,7 @@ func (f *guardFile) judge(err error, sync bool) error {
 }
 
 // open creates a file and wraps it. If the store is stopped, or the error stops it, open returns a file that discards all writes.
-func (g *guardFS) open(op, name string, charge Charge, create func() (vfs.File, error)) (vfs.File, error) {
+func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.File, error) {
 	if g.frozen(name) || g.hooks.Discards(name) {
 		return swallow{vfs.NewMemFile(nil)}, nil
 	}
@@ -121,12 +123,12 @@ func (g *guardFS) open(op, name string, charge Charge, create func() (vfs.File, 
 	if err == nil {
 		// Segments are written in whole pages and rarely read. The page cache would cost a copy and evict tables.
 		direct := g.fs.mem == nil && strings.HasSuffix(name, layout.SegmentSuffix) && setDirect(file.Fd(), true)
-		guarded := &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct, charge: charge}
+		guarded := &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct, charged: g.isPebblesTable(name)}
 		if !guarded.table {
 			return guarded, nil
 		}
 		buffered := &bufferedFile{File: guarded} // above the guard, which treats failed writes and failed syncs differently
-		if g.isPebblesTable(name) {
+		if guarded.charged {
 			buffered.pace = g.hooks.TableGrown
 		}
 		if layout.IsBlob(name) {
@@ -150,26 +152,23 @@ func (g *guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error)
 			return nil, err
 		}
 	}
-	var charge Charge
 	if g.isPebblesTable(name) {
-		var err error
-		charge, err = g.hooks.BeforeTable(name, c)
-		if err != nil {
+		if err := g.hooks.BeforeTable(name, c); err != nil {
 			return nil, err
 		}
 	}
-	return g.open("create", name, charge, func() (vfs.File, error) { return g.FS.Create(name, c) })
+	return g.open("create", name, func() (vfs.File, error) { return g.FS.Create(name, c) })
 }
 
 func (g *guardFS) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
-	return g.open("open", name, nil, func() (vfs.File, error) { return g.FS.OpenReadWrite(name, c, opts...) })
+	return g.open("open", name, func() (vfs.File, error) { return g.FS.OpenReadWrite(name, c, opts...) })
 }
 
 func (g *guardFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if g.hooks.Discards(to) {
 		_ = g.Remove(from) // a log from before the switch; if this fails, the next start deletes it
 	}
-	return g.open("reuse", to, nil, func() (vfs.File, error) {
+	return g.open("reuse", to, func() (vfs.File, error) {
 		g.fs.twice.RLock()
 		defer g.fs.twice.RUnlock()
 		if _, err := g.FS.Stat(to); err == nil { // the previous attempt renamed the file, then ran out of file descriptors
