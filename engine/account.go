@@ -5,8 +5,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
-	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/pebbleinternals"
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/freespace"
@@ -48,7 +48,7 @@ func (e *Engine) ifRunning(f func()) {
 // replacedBytes returns the size of the files that readers keep, or that wait for their deletion.
 func (e *Engine) replacedBytes() (n uint64) {
 	e.ifRunning(func() {
-		n = compactsched.KeptBytes(e.db) // first, so that a file that is released meanwhile is not missed
+		n = pebbleinternals.KeptBytes(e.db) // first, so that a file that is released meanwhile is not missed
 		m := e.db.Metrics()
 		n += m.Table.ObsoleteSize + m.BlobFiles.ObsoleteSize
 	})
@@ -64,7 +64,7 @@ func (e *Engine) releaseCostlyPins(ctx context.Context) {
 			return
 		case <-e.checkPins:
 		}
-		kept := compactsched.KeptBytes(e.db)
+		kept := pebbleinternals.KeptBytes(e.db)
 		if kept > 0 && kept > e.account.Room(freespace.Deferrable)/2 {
 			e.pins.ReleaseAll()
 		}

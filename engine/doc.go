@@ -19,6 +19,8 @@
 //	              eventlog      a queue to the process log that never blocks
 //	              storefs       the file system: the guard against failed syncs, retries, injected faults
 //	              lsm, sst      the tables of a database; building and verifying single tables
+//	              pebbleinternals
+//	                            what the engine takes from Pebble without a public interface
 //	Writing       batch         Batch, and the steps that create, split, merge and remove replicas
 //	              late          applied states and session records that have not entered the memtable yet
 //	              wal           the write-ahead log: syncs, checkpoints and replay

@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/late"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/pebbleinternals"
 	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/raftlog"
 	"github.com/shardd/shardd/engine/internal/read"
@@ -58,6 +59,10 @@ func Open(o Options) (*Engine, error) {
 	if o.MemTableBytes < wanted {
 		e.events.Log(slog.LevelInfo, "using a smaller memtable until the next start, because the disk has little room",
 			slog.Int64("memtable_bytes", o.MemTableBytes))
+	}
+	if err := pebbleinternals.Check(); err != nil {
+		e.events.Log(slog.LevelWarn, "untested version of Pebble: the store may take more memory, keep replaced files for longer, "+
+			"and use a CPU to retry a damaged table; build with the version in Shardd's go.mod", slog.String("reason", err.Error()))
 	}
 	if err := e.openDB(); err != nil {
 		e.events.Close()

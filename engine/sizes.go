@@ -6,6 +6,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/pebbleinternals"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/freespace"
@@ -19,7 +20,7 @@ import (
 //     are flushed less than half full. The memtables of a small store thus take up to four times the size at which they are flushed.
 //
 // That waste matters if the memtable has little room to grow. Pebble then opens a small store with the least sizes, and gets the
-// largest ones through compactsched.TryResize once the store has become large.
+// largest ones through pebbleinternals.TryResize once the store has become large.
 
 const (
 	// diskPerMemTable is how many times larger than the largest memtable the disk is. A larger memtable is not needed to fill the
@@ -55,7 +56,7 @@ func memTableSize(s compactsched.MemTableSize, storeBytes, diskBytes int64) (_ c
 	if diskBytes > 0 {
 		s.Most = max(min(s.Most, diskBytes/diskPerMemTable), s.Least)
 	}
-	if s.Most < roomToGrow*s.Least && s.For(storeBytes) == s.Least && compactsched.CanResize() {
+	if s.Most < roomToGrow*s.Least && s.For(storeBytes) == s.Least && pebbleinternals.Check() == nil {
 		return s, s.Least
 	}
 	return s, s.Most
@@ -120,7 +121,7 @@ func (e *Engine) growPebble(m *pebble.Metrics, s *sizes) {
 	}
 	po := e.opts.pebbleOptions()
 	allowGrowth(po, s.memTable.Most) // below roomToGrow, FlushSplitBytes stays the same
-	resized := compactsched.TryResize(e.db, po)
+	resized := pebbleinternals.TryResize(e.db, po)
 	if resized {
 		s.pebbleMemTableBytes.Store(s.memTable.Most)
 		e.backlog.SetBaseLevel(po.LBaseMaxBytes)

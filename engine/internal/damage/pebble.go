@@ -29,12 +29,6 @@ func (d *Registry) FoundByPebble(i pebble.DataCorruptionInfo) {
 	d.Found(i.Path, keys, i.String())
 }
 
-// onBackgroundJob reports whether the caller runs in a job of Pebble that reads tables without holding Pebble's locks, and that
-// Pebble retries after a failure. The stack is the only way to tell, because Pebble's event does not say who read the block.
-func onBackgroundJob() bool {
-	return lsm.CalledByPebble("(*DB).compactAndWrite", "(*DB).runBlobFileRewriteLocked", "(*DB).loadTableStats")
-}
-
 // ExtraCompactions returns how many compactions may run beyond the usual limit: a held job uses no CPU. Pebble asks only after
 // a flush or a compaction, perhaps between two holds, so a damaged table counts even while no job is held.
 func (d *Registry) ExtraCompactions() int {

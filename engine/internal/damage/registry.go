@@ -35,6 +35,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/pebbleinternals"
 	"github.com/shardd/shardd/engine/internal/sst"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
@@ -137,7 +138,7 @@ func (d *Registry) Found(path string, keys lsm.Range, detail string) {
 		d.Events.Log(slog.LevelError, "damaged file", slog.String("file", path),
 			slog.String("keys", fmt.Sprintf("[%x, %x)", f.Lo, f.Hi)), slog.String("detail", storeerr.OneLine(detail)))
 	}
-	if !d.opened.Load() || layout.IsBlob(path) && d.HasDamagedBlobs() || !onBackgroundJob() {
+	if !d.opened.Load() || layout.IsBlob(path) && d.HasDamagedBlobs() || !pebbleinternals.OnRetriedJob() {
 		return
 	}
 	d.Held.Add(1)

@@ -1,4 +1,4 @@
-package compactsched
+package pebbleinternals
 
 import (
 	"testing"
@@ -13,8 +13,8 @@ func TestAResizeNeitherWaitsForACommitNorLowersASize(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	in, ok := internalsOf(db)
-	if !ok || !CanResize() {
+	in, ok := fieldsOf(db)
+	if !ok || Check() != nil {
 		t.Fatal("Pebble's private fields have changed")
 	}
 	if field[int](db, "opts") != nil || field[int](db, "gone") != nil || field[int](db, "gone", "mu") != nil {

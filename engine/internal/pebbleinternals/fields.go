@@ -1,4 +1,4 @@
-package compactsched
+package pebbleinternals
 
 import (
 	"reflect"
@@ -7,10 +7,10 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Pebble has no call that changes its sizes, and Open copies the options. This file reaches that copy through private fields.
+// Pebble has no call that changes its sizes, and Open copies the options. TryResize reaches that copy through private fields.
 //
 // Without it, Pebble has to open with the largest sizes. Three small stores on a machine with 24 GiB then take 1,259 MiB under updates
-// instead of 715 MiB, for the same CPU time. To measure that, let CanResize return false in one of two builds, and compare them with
+// instead of 715 MiB, for the same CPU time. To measure that, let Check fail in one of two builds, and compare them with
 // go run -C bench/peers . builds --only uniform-update-c256.
 //
 // INVARIANT(resize): once it is open, Pebble 2.1 reads MemTableSize, LBaseMaxBytes and TargetFileSizes only under DB.mu, or under
@@ -19,17 +19,14 @@ import (
 //
 // The size from which a batch bypasses the memtable is read without a lock. It stays as it is, which is safe while sizes only rise.
 
-// CanResize reports whether Pebble has the fields that TryResize needs. A program that embeds a node may select another version.
-func CanResize() bool {
-	_, ok := internalsOf(new(pebble.DB))
-	return ok
-}
-
 // TryResize raises the sizes of db's memtables, base level and tables to those in to. It does nothing and returns false while a
 // commit holds the pipeline, because a write stall can last for any time. It must not be called from one of Pebble's events.
 func TryResize(db *pebble.DB, to *pebble.Options) bool {
-	in, ok := internalsOf(db)
-	if !ok || !in.commitMu.TryLock() {
+	if Check() != nil {
+		return false
+	}
+	in, _ := fieldsOf(db)
+	if !in.commitMu.TryLock() {
 		return false
 	}
 	defer in.commitMu.Unlock()
@@ -43,14 +40,33 @@ func TryResize(db *pebble.DB, to *pebble.Options) bool {
 	return true
 }
 
-type internals struct {
-	commitMu, mu *sync.Mutex // in lock order
-	opts         *pebble.Options
+// KeptBytes returns the size of the replaced tables and blob files that readers still keep. Pebble 2.1 never sets the metric for
+// such blob files, so this reads its private counters. Without them the result is too low. The account of free space then counts less
+// as about to be freed, so it refuses jobs earlier, and pins can keep more than their share.
+func KeptBytes(db *pebble.DB) uint64 {
+	if Check() != nil {
+		m := db.Metrics()
+		return m.Table.ZombieSize + m.BlobFiles.ZombieSize
+	}
+	in, _ := fieldsOf(db)
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	return *in.keptTables + *in.keptBlobs
 }
 
-func internalsOf(db *pebble.DB) (in internals, ok bool) {
-	in = internals{field[sync.Mutex](db, "commit", "mu"), field[sync.Mutex](db, "mu", "Mutex"), field[pebble.Options](db, "opts")}
-	return in, in.commitMu != nil && in.mu != nil && in.opts != nil
+type fields struct {
+	commitMu, mu          *sync.Mutex // in lock order
+	opts                  *pebble.Options
+	keptTables, keptBlobs *uint64
+}
+
+func fieldsOf(db *pebble.DB) (in fields, ok bool) {
+	in = fields{
+		commitMu: field[sync.Mutex](db, "commit", "mu"), mu: field[sync.Mutex](db, "mu", "Mutex"), opts: field[pebble.Options](db, "opts"),
+		keptTables: field[uint64](db, "mu", "versions", "zombieTables", "totalSize"),
+		keptBlobs:  field[uint64](db, "mu", "versions", "zombieBlobs", "totalSize"),
+	}
+	return in, in.commitMu != nil && in.mu != nil && in.opts != nil && in.keptTables != nil && in.keptBlobs != nil
 }
 
 // field follows a path of field names, and returns nil unless it leads to a T. A nil pointer on the way leads to a new zero value.
