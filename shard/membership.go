@@ -51,6 +51,9 @@ type ReplicaChange struct {
 	Op      ReplicaOp
 	Store   base.StoreID
 	Replica base.ReplicaID
+	// Repair tells AddLearner that the shard lacks a sound voter, so the learner's Raft snapshot is a recovery. Only the present leader
+	// remembers it.
+	Repair bool
 }
 
 // ChangeError rejects a change of replicas: the change has had no effect and never will. Retry says that the same request may
@@ -129,6 +132,7 @@ func (w *worker) tryChange(r *replica, req *changeRequest) {
 		}
 	}
 	if err == nil {
+		rw.noteLearner(r, req.changes[0])
 		err = w.proposeConf(r, &c, req.done)
 	}
 	if err != nil {

@@ -41,7 +41,7 @@ type SnapshotRequest struct {
 	ToStore  base.StoreID
 	Term     uint64 // of the leader that asks
 	Index    uint64 // the snapshot must be at this index or above
-	Recovery bool   // the follower is a voter, or a voter is down; such snapshots go first and faster
+	Recovery bool   // the shard lacks a sound voter; such snapshots go first and faster
 	Done     func(error)
 	// Queued tells the leader that the snapshot waits for its turn and has read nothing, so that no log is kept for it
 	// meanwhile. A sender that has called it with true calls it with false before it reads the shard. It never blocks.
@@ -82,6 +82,18 @@ type followerSnapshots struct {
 	sending  []sendingSnapshot
 	catching []catchUp
 	reports  []snapshotReport
+	// newest is the learner that this replica has proposed last.
+	newest struct {
+		id      base.ReplicaID
+		repairs bool
+	}
+}
+
+// noteLearner records why a learner is about to be proposed. It ignores other changes.
+func (f *followerSnapshots) noteLearner(r *replica, ch ReplicaChange) {
+	if ch.Op == AddLearner {
+		f.newest.id, f.newest.repairs = r.desc.Load().NextReplicaID, ch.Repair
+	}
 }
 
 // maxSnapshotWait is the longest time for which a receiver can hold back the next attempt.
@@ -107,7 +119,7 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 	id, queued := s.sends.Add(1), new(atomic.Bool)
 	f.endCatchUp(to)
 	f.sending = append(f.sending, sendingSnapshot{To: to, Index: index, Started: now, term: m.Term, id: id, queued: queued, offered: index})
-	recovery := r.isRecovery(to, now)
+	recovery := to == f.newest.id && f.newest.repairs || r.isRecovery(to, now)
 	s.metrics.snapshots.Inc()
 	s.log.Info("a follower needs a Raft snapshot", "replica", r.String(), "to", base.ReplicaName(r.shard, to), "store", store,
 		"index", index, "recovery", recovery)
@@ -170,8 +182,8 @@ func (src SnapshotSource) Check() error {
 // Failed stops the replica if the error of its snapshot shows that its data is damaged.
 func (src SnapshotSource) Failed(err error) { src.r.store.faults.damaged(src.r, err) }
 
-// isRecovery reports whether the shard has too few working voters until a follower has its snapshot. The replica that
-// replaces a lost one begins as a learner, like that of any move, so it is recognized by the voter that is down.
+// isRecovery reports whether the leader itself can see that the shard lacks a voter: the follower is one, or another is down. It
+// knows neither how many voters the shard should have, nor which have stopped after a fault. See ReplicaChange.Repair for those.
 func (r *replica) isRecovery(to base.ReplicaID, now time.Duration) bool {
 	s := r.store
 	return slices.ContainsFunc(r.desc.Load().Replicas, func(rep base.ReplicaDesc) bool {

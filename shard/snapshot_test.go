@@ -858,12 +858,12 @@ func (k *stuckInstall) persist(t *testing.T, what string, f func() error) {
 var waitUntil = testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until
 
 func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
-	c := newCluster(t, 5, nil)
+	c := newCluster(t, 6, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	lead := c.leader(7)
 	lead.ship.hold = true
-	addLearner := func(on base.StoreID) (req SnapshotRequest) {
-		c.changed(7, ReplicaChange{Op: AddLearner, Store: on})
+	addLearner := func(on base.StoreID, repair bool) (req SnapshotRequest) {
+		c.changed(7, ReplicaChange{Op: AddLearner, Store: on, Repair: repair})
 		c.until("a snapshot is wanted", func() bool {
 			for _, req = range lead.ship.waiting() {
 				if req.ToStore == on {
@@ -874,12 +874,15 @@ func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
 		})
 		return req
 	}
-	if addLearner(4).Recovery {
+	if !addLearner(6, true).Recovery {
+		t.Error("the snapshot for a repair does not count as a recovery")
+	}
+	if addLearner(4, false).Recovery {
 		t.Error("the snapshot for a complete shard counts as a recovery")
 	}
 	c.stop(c.nodes[lead.id%3+1])
 	c.ticks(100)
-	if !addLearner(5).Recovery {
+	if !addLearner(5, false).Recovery {
 		t.Error("the snapshot for a shard with a voter that is down does not count as a recovery")
 	}
 }

@@ -159,6 +159,16 @@ func (v *View) health(sh *Shard) health {
 	return h
 }
 
+// LacksVoter reports whether a shard has a voter that does not work, or fewer voters than its rule asks for.
+func (v *View) LacksVoter(id base.ShardID) bool {
+	sh := v.Shard(id)
+	if sh == nil || sh.rule == nil {
+		return false
+	}
+	h := v.health(sh)
+	return h.live < h.voters || sh.rule.Fit(v.placed(sh, nil)).Voters > 0
+}
+
 // leaving reports whether a store must lose its replicas.
 func (s *Store) leaving() bool { return s.Commission != Active || s.Drain == DrainReplicas }
 

@@ -285,3 +285,29 @@ func TestIndexesFollowRandomReports(t *testing.T) {
 		}
 	})
 }
+
+func TestAShardLacksAVoterIfOneIsMissingOrFaulted(t *testing.T) {
+	for name, c := range map[string]struct {
+		stores  []base.StoreID
+		faulted base.StoreID
+		want    bool
+	}{
+		"complete": {[]base.StoreID{1, 2, 3}, 0, false},
+		"missing":  {[]base.StoreID{1, 2}, 0, true},
+		"faulted":  {[]base.StoreID{1, 2, 3}, 3, true},
+	} {
+		v, d := NewView(), desc(2, "a", "z", 1, 1, c.stores...)
+		for _, id := range c.stores {
+			replica := holds(d, id, id == 1)
+			if id == c.faulted {
+				replica.Faulted = "damaged"
+			}
+			v.SetMember(Member{ID: id}, 0)
+			mustReport(t, v, StoreReport{Store: id, Incarnation: 1, At: time.Second, Full: true, Replicas: []ReplicaReport{replica}})
+		}
+		NewPlanner(0).Round(v, Config{}, time.Second, nil)
+		if got := v.LacksVoter(d.Shard); got != c.want {
+			t.Errorf("%s: got %t", name, got)
+		}
+	}
+}

@@ -2678,7 +2678,9 @@ type ReplicaChange struct {
 	Op     string `protobuf:"bytes,1,opt,name=op,proto3" json:"op,omitempty"`
 	NodeId uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// 0: whichever replica is on the node.
-	ReplicaId     uint64 `protobuf:"varint,3,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	ReplicaId uint64 `protobuf:"varint,3,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	// With add-learner: the shard has fewer sound voters than its placement rule asks for, so the Raft snapshot is a recovery.
+	Repair        bool `protobuf:"varint,4,opt,name=repair,proto3" json:"repair,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2732,6 +2734,13 @@ func (x *ReplicaChange) GetReplicaId() uint64 {
 		return x.ReplicaId
 	}
 	return 0
+}
+
+func (x *ReplicaChange) GetRepair() bool {
+	if x != nil {
+		return x.Repair
+	}
+	return false
 }
 
 type ChangeReplicasRequest struct {
@@ -5701,12 +5710,13 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\ato_node\x18\x03 \x01(\x04R\x06toNode\">\n" +
 	"\x10TransferResponse\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06leader\x18\x02 \x01(\x04R\x06leader\"W\n" +
+	"\x06leader\x18\x02 \x01(\x04R\x06leader\"o\n" +
 	"\rReplicaChange\x12\x0e\n" +
 	"\x02op\x18\x01 \x01(\tR\x02op\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1d\n" +
 	"\n" +
-	"replica_id\x18\x03 \x01(\x04R\treplicaId\"\xa0\x01\n" +
+	"replica_id\x18\x03 \x01(\x04R\treplicaId\x12\x16\n" +
+	"\x06repair\x18\x04 \x01(\bR\x06repair\"\xa0\x01\n" +
 	"\x15ChangeReplicasRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x19\n" +

@@ -84,8 +84,11 @@ func (c *JobCluster) Change(ctx context.Context, id base.ShardID, confVer uint64
 		placement.ChangeDemote: shard.Demote, placement.ChangeRemove: shard.Remove,
 	}
 	out := make([]shard.ReplicaChange, len(changes))
-	for i, c := range changes {
-		out[i] = shard.ReplicaChange{Op: ops[c.Op], Store: c.Store, Replica: c.Replica}
+	for i, ch := range changes {
+		out[i] = shard.ReplicaChange{Op: ops[ch.Op], Store: ch.Store, Replica: ch.Replica}
+		if ch.Op == placement.ChangeAddLearner {
+			c.View.Read(func(v *plan.View) { out[i].Repair = v.LacksVoter(id) })
+		}
 	}
 	_, err := c.Shards.ChangeReplicas(ctx, id, confVer, out)
 	return CallError(err)

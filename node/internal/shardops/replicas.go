@@ -27,7 +27,7 @@ func (c *Client) ChangeReplicas(ctx context.Context, id base.ShardID, confVer ui
 	req := &pb.ChangeReplicasRequest{ClusterId: c.clusterID(), ShardId: uint64(id), ConfVer: confVer}
 	for _, ch := range changes {
 		req.Changes = append(req.Changes, &pb.ReplicaChange{Op: opNames[ch.Op],
-			NodeId: uint64(ch.Store), ReplicaId: uint64(ch.Replica)})
+			NodeId: uint64(ch.Store), ReplicaId: uint64(ch.Replica), Repair: ch.Repair})
 	}
 	resp, at, err := cluster.CallLeader(ctx, c.Routes, id, req, c.Local.ChangeReplicas, pb.InternalServiceClient.ChangeReplicas)
 	if err != nil {
@@ -45,7 +45,7 @@ func (s *Server) ChangeReplicas(ctx context.Context, req *pb.ChangeReplicasReque
 			return nil, status.Errorf(codes.InvalidArgument, "change the replicas of s%d: unknown operation %q", req.ShardId, c.Op)
 		}
 		changes = append(changes, shard.ReplicaChange{
-			Op: shard.ReplicaOp(op), Store: base.StoreID(c.NodeId), Replica: base.ReplicaID(c.ReplicaId),
+			Op: shard.ReplicaOp(op), Store: base.StoreID(c.NodeId), Replica: base.ReplicaID(c.ReplicaId), Repair: c.Repair,
 		})
 	}
 	d, err := s.store.ChangeReplicas(ctx, base.ShardID(req.ShardId), req.ConfVer, changes)
