@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/governor"
 )
 
@@ -72,7 +73,10 @@ func (e *Engine) writePauses() func(time.Duration, bool) time.Duration {
 		if flushing {
 			kind = governor.Flush
 		}
-		if pause := e.opts.Governor.Pause(kind, worked); pause > 0 && yields && !e.space.IsLow() {
+		_, free, low, _ := e.space.Space()
+		margin := freespace.Margin(low)
+		e.opts.Governor.SetCost(kind, margin-min(free, margin), margin-low) // garbage stays while the work waits
+		if pause := e.opts.Governor.Pause(kind, worked); yields {
 			return pause
 		}
 		return 0

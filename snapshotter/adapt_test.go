@@ -74,3 +74,30 @@ func TestAnExplicitLimitDoesNotAdapt(t *testing.T) {
 		t.Error("only the direction without a configured limit should adapt")
 	}
 }
+
+func TestARepairBesideUnrelatedStallsTakesAtMostTwiceAsLong(t *testing.T) {
+	const stall, every = 30 * time.Millisecond, time.Second / 3
+	repair := func(bytes int, stalls bool) time.Duration {
+		p := newAdaptivePacer(t)
+		began := p.clock.Boot()
+		for next := began + every; bytes > 0; bytes -= partBytes {
+			p.governor.NoteRequest()
+			if stalls && p.clock.now >= next {
+				p.clock.now, next = p.clock.now+stall, next+every
+				p.governor.NoteWait(governor.CPU, stall, 0)
+			}
+			p.adapt(Recovery)
+			if err := p.takeAll(t.Context(), partBytes); err != nil {
+				t.Fatal(err)
+			}
+		}
+		return p.clock.Boot() - began
+	}
+	for _, gib := range []int{4, 100} {
+		quiet, stalled := repair(gib<<30, false), repair(gib<<30, true)
+		t.Logf("%d GiB take %s, and %s beside stalls", gib, quiet, stalled)
+		if stalled > 2*quiet {
+			t.Error("that is more than twice as long")
+		}
+	}
+}

@@ -9,12 +9,14 @@
 //	  full speed  │  each kind slows down, geometrically,  │ to its floor
 //
 // The level outlasts a short job, so the next flush already begins at the speed that the last one has found.
+//
+// Two rules limit the yielding. It must help: delays that go on without the work do not count (bucket.go). And waiting has a price:
+// work speeds up as it costs disk space or redundancy (work.go).
 package governor
 
 import (
 	"math"
 	"runtime"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -28,10 +30,6 @@ import (
 const (
 	// tolerance is the longest wait that is no delay. It allows for one time slice of Linux, and for the error of Go's timers.
 	tolerance = 4 * time.Millisecond
-	// A bucket leaks one part in leak of the time.
-	leak = 50
-	// free and full are levels of a bucket. One wait adds at most free, so a single stall slows nothing down.
-	free, full = 20 * time.Millisecond, 80 * time.Millisecond
 	// linger is for how long after a request, a question or a read from the disk the governor expects another.
 	linger = 500 * time.Millisecond
 )
@@ -104,9 +102,10 @@ type Governor struct {
 	mu struct { // no other lock is taken under it
 		sync.Mutex
 		updated, requestsUntil, readsUntil time.Duration
-		levels, delayedAt                  [numCauses]time.Duration
-		askedUntil, owed                   [numKinds]time.Duration
-		yielded                            [numKinds][numCauses]time.Duration
+		askedUntil                         time.Duration // by any kind of work
+		buckets                            [Compactions]bucket
+		behind                             bool // see SetBehind
+		work                               [numKinds]work
 		probing                            bool
 	}
 }
@@ -116,7 +115,7 @@ func New(c clock.Clock, reg prometheus.Registerer, probesCPU bool) *Governor {
 	f := promutil.With(reg)
 	g := &Governor{clock: c, probesCPU: probesCPU}
 	g.delays = f.CounterVec("shardd_admission_foreground_delay_seconds_total",
-		"Time during which foreground requests were delayed. Background work yields if this exceeds 2 % of the time.", "cause")
+		"Time during which foreground requests were delayed. Background work yields if it adds more than 2 % of the time.", "cause")
 	g.yields = f.CounterVec("shardd_admission_background_yield_seconds_total",
 		"Time that background work has given up for foreground requests. A second at a quarter of its speed counts as 0.75.", "work", "cause")
 	g.delays.WithLabelValues(CPU.String())
@@ -167,7 +166,7 @@ func (g *Governor) NoteRead(took time.Duration) {
 }
 
 // NoteWait records a wait that has just ended, and how long it would have been without queues. It reports whether the wait was a
-// delay, and one of so many that this node's work is at its floor.
+// delay, and one of so many that this node's work is at its floor. For the cause Compactions, call SetBehind instead.
 func (g *Governor) NoteWait(c Cause, took, usual time.Duration) bool {
 	excess := took - 2*usual - tolerance
 	if g == nil || excess <= 0 {
@@ -175,13 +174,15 @@ func (g *Governor) NoteWait(c Cause, took, usual time.Duration) bool {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	b := &g.mu.buckets[c]
 	if now := g.updateLocked(); now < g.mu.requestsUntil {
-		excess = min(excess, now-g.mu.delayedAt[c]) // concurrent waits count once
-		g.mu.delayedAt[c] = now
-		g.mu.levels[c] = min(g.mu.levels[c]+min(excess, free), full)
-		g.delays.WithLabelValues(c.String()).Add(excess.Seconds())
+		delay := b.add(excess, now)
+		if c != Leaders { // each leader runs the trial of its commits, and needs its followers at their floor for that
+			b.try(delay, now)
+		}
+		g.delays.WithLabelValues(c.String()).Add(delay.Seconds())
 	}
-	return g.mu.levels[c] == full
+	return b.level == full
 }
 
 // SetBehind says whether compactions are behind. That slows work down even without foreground requests.
@@ -191,10 +192,7 @@ func (g *Governor) SetBehind(behind bool) {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.mu.levels[Compactions] = 0
-	if behind {
-		g.mu.levels[Compactions] = full
-	}
+	g.mu.behind = behind
 }
 
 // updateLocked lets the buckets leak, empties them if the foreground has ended, and returns the time.
@@ -203,12 +201,12 @@ func (g *Governor) updateLocked() time.Duration {
 	if g.requested.Swap(false) {
 		g.mu.requestsUntil = now + linger
 	}
-	leaked := now/leak - g.mu.updated/leak
-	if now >= g.mu.requestsUntil {
-		leaked = full
-	}
-	for c := range Compactions {
-		g.mu.levels[c] = max(g.mu.levels[c]-leaked, 0)
+	for c := range g.mu.buckets {
+		b := &g.mu.buckets[c]
+		b.drain(g.mu.updated, now)
+		if now >= g.mu.requestsUntil {
+			b.empty()
+		}
 	}
 	g.mu.updated = now
 	return now
@@ -221,20 +219,40 @@ func (g *Governor) Share(k Kind) float64 {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	now, last := g.updateLocked(), kinds[k].last
-	if k <= Scan && now >= g.mu.readsUntil {
-		last = CPU
+	now, w := g.updateLocked(), &g.mu.work[k]
+	if now >= w.askedUntil+period {
+		w.run = run{}
 	}
-	level := slices.Max(g.mu.levels[:last+1])
-	share := math.Pow(kinds[k].floor, float64(max(level-free, 0))/float64(full-free))
-	if sinceAsked := now + linger - g.mu.askedUntil[k]; share < 1 && sinceAsked < linger {
-		cause, lost := Cause(slices.Index(g.mu.levels[:], level)), time.Duration((1-share)*float64(sinceAsked))
-		g.mu.yielded[k][cause] += lost
-		g.yields.WithLabelValues(k.String(), cause.String()).Add(lost.Seconds())
+	slowdown, cause := g.slowdownLocked(k, now)
+	share := math.Pow(kinds[k].floor, slowdown)
+	if sinceAsked := now + linger - w.askedUntil; sinceAsked < linger {
+		if lost := w.run.add(sinceAsked, share, cause); lost > 0 {
+			w.yielded[cause] += lost
+			g.yields.WithLabelValues(k.String(), cause.String()).Add(lost.Seconds())
+		}
 	}
-	g.mu.askedUntil[k] = now + linger
+	w.askedUntil, g.mu.askedUntil = now+linger, now+linger
 	g.probeLocked(now)
 	return share
+}
+
+// slowdownLocked returns how far a kind of work is on the way from full speed to its floor, from 0 to 1, and for which cause.
+func (g *Governor) slowdownLocked(k Kind, now time.Duration) (float64, Cause) {
+	last := kinds[k].last
+	switch {
+	case last == Compactions && g.mu.behind: // at any cost, because more speed would stop all writes
+		return 1, Compactions
+	case k <= Scan && now >= g.mu.readsUntil:
+		last = CPU
+	}
+	worst := CPU
+	for c := range min(last+1, Compactions) {
+		if g.mu.buckets[c].level > g.mu.buckets[worst].level {
+			worst = c
+		}
+	}
+	filled := float64(max(g.mu.buckets[worst].level-free, 0)) / float64(full-free)
+	return filled * g.patienceLocked(k), worst
 }
 
 // Pause returns for how long a worker should pause after it has worked for some time. It saves up pauses that no timer could keep.
@@ -245,15 +263,15 @@ func (g *Governor) Pause(k Kind, worked time.Duration) time.Duration {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	owed := g.mu.owed[k] + time.Duration(float64(worked)*(1/share-1))
-	g.mu.owed[k] = owed % time.Millisecond
+	owed := g.mu.work[k].owed + time.Duration(float64(worked)*(1/share-1))
+	g.mu.work[k].owed = owed % time.Millisecond
 	return owed.Truncate(time.Millisecond)
 }
 
 // probeLocked measures how long a new request would wait for a CPU: a timer fires, and goes to the end of Go's run queue. Unlike
 // Go's own histogram of scheduling latencies, that includes the kernel's run queue, and the throttling of a container.
 func (g *Governor) probeLocked(now time.Duration) {
-	if !g.probesCPU || g.mu.probing || now >= min(g.mu.requestsUntil, slices.Max(g.mu.askedUntil[:])) {
+	if !g.probesCPU || g.mu.probing || now >= min(g.mu.requestsUntil, g.mu.askedUntil) {
 		return
 	}
 	g.mu.probing = true
@@ -275,5 +293,8 @@ func (g *Governor) Yielded() (all [numKinds][numCauses]time.Duration) {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.mu.yielded
+	for k := range all {
+		all[k] = g.mu.work[k].yielded
+	}
+	return all
 }

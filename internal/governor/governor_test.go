@@ -83,17 +83,18 @@ func TestBackgroundWorkGetsWhatIsSpareOnAnyNumberOfCores(t *testing.T) {
 }
 
 func TestEachKindKeepsItsFloorAndItsRank(t *testing.T) {
+	const price = 1.01 // a repair gains a little from the time that it loses
 	withGovernor(t, func(t *testing.T, g *Governor) {
 		for range 100 {
 			g.serve(CPU, 2*tolerance, time.Millisecond)
 			for k := range numKinds - 1 {
-				if g.Share(k) > g.Share(k+1) {
+				if g.Share(k) > price*g.Share(k+1) {
 					t.Fatalf("%s gets more than %s", k, k+1)
 				}
 			}
 		}
 		for k := range numKinds {
-			if g.Share(k) != kinds[k].floor || g.Yielded()[k][CPU] == 0 {
+			if share := g.Share(k); share < kinds[k].floor || share > price*kinds[k].floor || g.Yielded()[k][CPU] == 0 {
 				t.Errorf("%s gets %g, and has yielded %v", k, g.Share(k), g.Yielded()[k])
 			}
 		}
@@ -129,7 +130,7 @@ func TestOnlyALastingDelayOfForegroundRequestsSlowsWorkDown(t *testing.T) {
 		},
 		"delays that have ended": func(g *Governor) {
 			g.serve(CPU, free, time.Minute)
-			g.serve(CPU, time.Millisecond, leak*(full-free))
+			g.serve(CPU, time.Millisecond, trialTime+leak*(full-free))
 		},
 	} {
 		withGovernor(t, func(t *testing.T, g *Governor) {

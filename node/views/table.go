@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/quota"
 )
 
@@ -304,7 +305,7 @@ func (t *table) sweep() bool {
 	t.kept = kept
 	limit := cmp.Or(t.cfg.MaxKeptBytes, t.cfg.Engine.DiskCapacity()/4, math.MaxUint64)
 	over := make(map[string]ending)
-	var most uint64
+	var most, ofBackups uint64
 	t.mu.Lock()
 	some := len(t.mu.entries) > 0
 	for id, e := range t.mu.entries {
@@ -320,10 +321,15 @@ func (t *table) sweep() bool {
 			over[id] = ending{reasonEvicted, fmt.Sprintf("it kept %d bytes on disk, and view-disk-limit allows %d", e.kept, limit)}
 		default:
 			most = max(most, e.kept)
+			if e.principal == "" { // as for every backup
+				ofBackups = max(ofBackups, e.kept)
+			}
 		}
 	}
 	t.mu.Unlock()
 	t.metrics.kept.Set(float64(most))
+	_, free, low, _ := t.cfg.Engine.Space()
+	t.cfg.Governor.SetCost(governor.Backup, ofBackups, min(limit, ofBackups+free-min(low, free))) // at either bound, the view is evicted
 	for id, why := range over {
 		t.end(id, why)
 	}

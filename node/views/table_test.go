@@ -13,7 +13,9 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/longjob"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 type manualClock struct{ now time.Duration }
@@ -72,6 +74,40 @@ func TestANodeFreesCopiesThatExpireOrKeepTooMuch(t *testing.T) {
 	says(t, renewAfter(0, d), "view-disk-limit")
 	if s.table.sweep() {
 		t.Error("the node goes on sweeping without a view")
+	}
+}
+
+func TestABackupStopsYieldingBeforeItsViewFillsTheDisk(t *testing.T) {
+	const id = "000000000000000a"
+	clock, e := &manualClock{}, openEngine(t, engine.NewMemFS())
+	g := governor.New(clock, nil, false)
+	s := New(Config{Engine: e, Clock: clock, MaxViews: 2, Governor: g, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
+	defer s.table.close()
+	for range 10 {
+		g.NoteRequest()
+		clock.now += 50 * time.Millisecond
+		g.NoteWait(governor.CPU, time.Second, 0)
+	}
+	put := func(b *engine.Batch) { b.Put(base.UserKey([]byte("k")), engine.ValueHeader{Version: 1}, nil) }
+	write(t, e, put)
+	says(t, s.table.addCopy(id, "", must(e.OpenMultiView([]*base.Descriptor{shardOver("", "").desc}))), "")
+	waitUntil := testutil.Poll{Limit: time.Minute, Every: time.Millisecond}.Until
+	waitUntil(t, "the view keeps a table", func() bool {
+		write(t, e, put)
+		says(t, e.FreeKept(), "")
+		return e.KeptBytes() > 0
+	})
+	shareWithin := func(limit uint64) float64 {
+		s.cfg.MaxKeptBytes = limit
+		s.table.sweep()
+		return g.Share(governor.Backup)
+	}
+	if ample, tight := shareWithin(1<<30), shareWithin(e.KeptBytes()*3/2); ample > 0.1 || tight < 1 {
+		t.Errorf("a backup gets %.2f with ample room, and %.2f with little", ample, tight)
+	}
+	s.table.end(id, ending{reasonClosed, "closed"})
+	if share := shareWithin(1); share > 0.1 {
+		t.Errorf("a restore gets %.2f after the backup has ended", share)
 	}
 }
 

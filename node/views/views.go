@@ -37,6 +37,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
@@ -44,7 +45,7 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
-// Config says for which node views are served. All fields but Scans and MaxKeptBytes are required.
+// Config says for which node views are served. All fields but Scans, MaxKeptBytes and Governor are required.
 type Config struct {
 	Node   base.StoreID
 	Store  *shard.Store
@@ -61,6 +62,8 @@ type Config struct {
 	MaxViews int
 	// MaxKeptBytes bounds the obsolete files that they keep. 0: a quarter of the disk.
 	MaxKeptBytes uint64
+	// Governor hears how much of the disk the waiting of a backup has cost.
+	Governor *governor.Governor
 
 	Clock      clock.Clock
 	Logger     *slog.Logger

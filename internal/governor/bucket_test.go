@@ -1,0 +1,130 @@
+package governor
+
+import (
+	"math/rand/v2"
+	"testing"
+	"time"
+)
+
+const ms = time.Millisecond
+
+// handClock moves only when a test moves it.
+type handClock struct{ now time.Duration }
+
+func (c *handClock) Boot() time.Duration { return c.now }
+func (c *handClock) Wall() time.Time     { return time.Unix(0, int64(c.now)) }
+
+// host runs a backup or a restore beside requests. Both pause in the same way, after about each millisecond of work.
+type host struct {
+	*Governor
+	handClock
+	// Every so often, requests meet a wait. It may depend on the part of that time in which the job has worked.
+	every func() time.Duration
+	wait  func(busy float64) time.Duration
+
+	done, delayed time.Duration
+}
+
+func newHost(every time.Duration, wait func(busy float64) time.Duration) *host {
+	h := &host{every: func() time.Duration { return every }, wait: wait}
+	h.Governor = New(&h.handClock, nil, false)
+	return h
+}
+
+func always(d time.Duration) func(float64) time.Duration {
+	return func(float64) time.Duration { return d }
+}
+
+// runWhile runs the job. A wait stops it too.
+func (h *host) runWhile(more func() bool) {
+	var resumes, waited time.Duration
+	for more() {
+		before, span := h.done, max(h.every()-waited, ms)
+		for end := h.now + span; h.now < end && more(); {
+			h.NoteRequest()
+			if h.now += ms; h.now > resumes {
+				h.done += ms
+				resumes = h.now + h.Pause(Backup, ms)
+			}
+		}
+		waited = h.wait(float64(h.done-before) / float64(span))
+		h.now += waited
+		h.delayed += max(waited-tolerance, 0)
+		h.NoteWait(CPU, waited, 0)
+	}
+}
+
+// runFor returns the job's part of its full speed, and the part of the time in which requests were delayed.
+func (h *host) runFor(d time.Duration) (speed, delayed float64) {
+	began := h.now
+	h.done, h.delayed = 0, 0
+	h.runWhile(func() bool { return h.now < began+d })
+	return float64(h.done) / float64(h.now-began), float64(h.delayed) / float64(h.now-began)
+}
+
+func TestAJobBesideUnrelatedStallsTakesAtMostTwiceAsLong(t *testing.T) {
+	for _, c := range []struct {
+		job, stall, every time.Duration
+		random            bool
+	}{
+		{3 * time.Second, 30 * ms, time.Second / 3, false},
+		{time.Hour, 30 * ms, time.Second / 3, false},
+		{time.Minute, 100 * ms, time.Second / 3, false},
+		{time.Minute, 200 * ms, 700 * ms, false},
+		{time.Minute, 10 * ms, 50 * ms, false},
+		{10 * time.Minute, 30 * ms, time.Second / 3, true},
+	} {
+		h := newHost(c.every, always(c.stall))
+		if rng := rand.New(rand.NewPCG(1, 2)); c.random {
+			h.every = func() time.Duration { return scale(c.every, rng.ExpFloat64()) }
+		}
+		h.runWhile(func() bool { return h.done < c.job })
+		t.Logf("%+v: %.2f times as long", c, float64(h.now)/float64(c.job))
+		if h.now > 2*c.job {
+			t.Error("that is too long")
+		}
+	}
+}
+
+// In each case, the delays at full speed are several times those at the floor.
+func TestWorkStillYieldsToTheDelaysThatItAdds(t *testing.T) {
+	for name, c := range map[string]struct{ without, added time.Duration }{
+		"on a quiet machine":       {0, 40 * ms},
+		"even at its floor":        {tolerance, 80 * ms},
+		"to other delays":          {10 * ms, 40 * ms},
+		"to the stalls of a quota": {25 * ms, 45 * ms},
+	} {
+		const every = 100 * ms
+		wait := func(busy float64) time.Duration { return c.without + scale(c.added, busy) }
+		speed, delayed := newHost(every, wait).runFor(10 * time.Minute)
+		atFloor := float64(max(wait(kinds[Backup].floor)-tolerance, 0)) / float64(every)
+		t.Logf("%s: the work gets %.2f, and requests are delayed for %.3f of the time, or %.3f at its floor", name, speed, delayed, atFloor)
+		if delayed > atFloor+1.5/leak {
+			t.Error("the work adds too much")
+		}
+	}
+}
+
+func TestABaselineEndsSoonAfterItsStalls(t *testing.T) {
+	for _, stalls := range []time.Duration{2 * time.Second, time.Hour} {
+		h := newHost(100*ms, always(30*ms))
+		h.runFor(stalls)
+		h.wait = func(busy float64) time.Duration { return scale(30*ms, busy) } // the job takes their place
+		h.runFor(min(trust*stalls, longestTrust) + 2*trialTime)
+		if _, delayed := h.runFor(10 * time.Second); delayed > 1.5/leak {
+			t.Errorf("after stalls for %s, the job still delays requests for %.3f of the time", stalls, delayed)
+		}
+	}
+}
+
+func TestAQueueThatDrainsIsNoBaseline(t *testing.T) {
+	h := newHost(100*ms, always(40*ms))
+	h.runWhile(func() bool { return h.Share(Backup) > kinds[Backup].floor })
+	h.runFor(trialTime / 3)
+	h.wait = always(0)
+	h.runFor(trialTime)
+	h.NoteWait(CPU, free, 0)
+	if share := h.Share(Backup); share > 2*kinds[Backup].floor {
+		t.Errorf("yielding has helped, and yet the job gets %.2f", share)
+	}
+}
