@@ -3,6 +3,7 @@ package engine
 import (
 	"context"
 
+	"github.com/shardd/shardd/engine/internal/pebbleinternals"
 	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -81,10 +82,7 @@ func (e *Engine) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
 func (e *Engine) Pin() *Pin { return e.pins.Pin(e.reader) }
 
 // KeptBytes returns the size of the files that only open views and iterators still need.
-func (e *Engine) KeptBytes() uint64 {
-	m := e.db.Metrics()
-	return m.Table.ZombieSize + m.BlobFiles.ZombieSize
-}
+func (e *Engine) KeptBytes() uint64 { return pebbleinternals.KeptBytes(e.db) }
 
 // FreeKept makes Pebble delete the files that closed views have pinned. Pebble would wait for its next flush or compaction, which
 // may never come on a store that rejects writes for lack of space.

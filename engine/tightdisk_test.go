@@ -196,3 +196,13 @@ func TestPinsEndBeforeTheirBlobFilesUseUpTheFreeSpace(t *testing.T) {
 		})
 	}
 }
+
+func TestKeptBytesIncludeBlobFiles(t *testing.T) {
+	withLayers(t, 8000, func(t *testing.T, e *Engine, _ rowSet, compact func() error) {
+		e.Pin()
+		testutil.Must(t, compact())
+		if kept := e.KeptBytes(); kept < 2_000_000 {
+			t.Errorf("a pin keeps all values, but only %d bytes are reported", kept)
+		}
+	})
+}
