@@ -1,6 +1,7 @@
 package space
 
 import (
+	"errors"
 	"math"
 	"slices"
 	"sync"
@@ -218,14 +219,15 @@ func (s *Jobs) reserveValues(j *job) error {
 	return pebble.ErrCancelledCompaction
 }
 
-// MayCopyValues must be called before a compaction creates a blob file. It fails while any compaction is refused, which would
+// MayCopyValues must be called before a compaction creates a blob file. It fails while any compaction is cancelled, which would
 // otherwise read the values of a whole table before it noticed a failed write. The file system is not told which compaction calls,
-// so another may fail too in that moment.
+// so another may start again too in that moment. A refusal for lack of space does not count, because the other would then fail for
+// good, although it has its space.
 func (s *Jobs) MayCopyValues() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, j := range s.mu.running {
-		if j.refusal != nil {
+		if errors.Is(j.refusal, pebble.ErrCancelledCompaction) {
 			return j.refusal
 		}
 	}

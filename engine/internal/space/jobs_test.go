@@ -85,3 +85,14 @@ func TestOfTwoCompactionsThatStartTogetherOnlyTheSweepCopies(t *testing.T) {
 		}
 	})
 }
+
+func TestACompactionThatLacksSpaceFailsNoOther(t *testing.T) {
+	s := newJobs(0)
+	s.Awaited = func() bool { return false }
+	s.retryAt.Store(int64(time.Hour))
+	s.CompactionBegan(pebble.CompactionInfo{JobID: 1, Input: []pebble.LevelInfo{{Tables: []pebble.TableInfo{{Size: 2 << 30}}}}})
+	s.FileCreated(1, "1.sst")
+	if err := s.Charge("1.sst", 1); !errors.Is(err, syscall.ENOSPC) || s.MayCopyValues() != nil {
+		t.Errorf("the refused compaction gets %v, and the blob file of another %v", err, s.MayCopyValues())
+	}
+}
