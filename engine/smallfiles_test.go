@@ -2,9 +2,12 @@ package engine
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/internal/testutil"
 )
@@ -73,4 +76,27 @@ func TestTheNumberOfFilesFollowsTheBytes(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestAnIdleStoreGivesUpFilesThatCannotBeMerged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const rows = 40
+		o, s := upkeptOptions(t), rowSet{}
+		o.tune = func(po *pebble.Options) { // as if each row had a stripe of its own
+			po.Experimental.SpanPolicyFunc = func(start []byte) (pebble.SpanPolicy, []byte, error) {
+				return pebble.SpanPolicy{}, append(slices.Clone(start), 0), nil
+			}
+		}
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		s.write(t, e, rows, always(300))
+		testutil.Must(t, e.flushes.Flush())
+		time.Sleep(10 * time.Minute)
+		before := e.db.Metrics()
+		time.Sleep(10 * time.Minute)
+		if n := e.db.Metrics().Compact.Count - before.Compact.Count; n > 0 || before.BlobFiles.LiveCount < rows {
+			t.Errorf("the idle store has made %d compactions of %d blob files", n, before.BlobFiles.LiveCount)
+		}
+		s.check(t, e, rows)
+	})
 }

@@ -150,6 +150,7 @@ type Reclaimer struct {
 		room              uint64        // the most free space above the low threshold since the last pass
 		flushed           uint64        // usage.flushed at the end of the last pass
 		files             uint64        // the fewest tables and blob files since the last check for small ones
+		unmergeable       float64       // the small files that a merge without gain has left
 		obsolete          uint64        // obsoleteBytes at the last check
 		obsoleteSince     time.Duration // when obsolete last changed
 		wrote, ended, due time.Duration // when keys last changed, when the last pass ended, and when its cool-down ends

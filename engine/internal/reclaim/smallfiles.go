@@ -15,6 +15,10 @@ import (
 // The Reclaimer therefore counts the small files of each region. It sorts the values of a region that has too many for its size, which
 // leaves one blob file for each table, and full tables. A file that several regions share counts for each in part. Those that are
 // sorted pass their part on to the others.
+//
+// Sorting does not always help. Files end at the edges of the stripes, so a region whose stripes have been emptied stays crowded.
+// Each merge asks for another pass, so an idle store would merge for ever. After a merge without gain, the Reclaimer therefore waits
+// for more small files.
 const (
 	// smallPerFlush is how many times larger than a small file the memtable is. A flush that is cut at all stripes has larger files.
 	smallPerFlush = 64
@@ -89,22 +93,21 @@ func (r *Reclaimer) mergeFiles(ctx context.Context, sweeps bool) (merged bool) {
 		return false
 	}
 	defer func() { r.loop.files = r.countFiles() }()
+	crowded, small := r.findCrowded()
+	r.loop.unmergeable = min(r.loop.unmergeable, small)
+	if small < r.loop.unmergeable+leastMerged {
+		return false
+	}
+	before, failed := small, false
 	// Tables that reach the last level with nothing below them keep their files. The second round finds them there.
-	for range 2 {
-		inv, err := lsm.Take(r.DB)
-		if err != nil {
-			return merged
-		}
-		crowded := r.crowdedRegions(inv)
-		if len(crowded) == 0 {
-			break
-		}
+	for round := 0; round < 2 && len(crowded) > 0; round++ {
 		for _, g := range crowded {
-			err := r.sortStep(ctx, g.Range)
-			if errors.Is(err, errBusy) {
+			switch err := r.sortStep(ctx, g.Range); {
+			case errors.Is(err, errBusy):
 				return merged
-			}
-			if err == nil {
+			case err != nil:
+				failed = true
+			default:
 				merged = true
 				r.NoteWrite() // the old copies in larger files are garbage now
 			}
@@ -112,6 +115,23 @@ func (r *Reclaimer) mergeFiles(ctx context.Context, sweeps bool) (merged bool) {
 				r.Sweep(ctx)
 			}
 		}
+		crowded, small = r.findCrowded()
+	}
+	if !failed && small > before-1 {
+		r.loop.unmergeable = small
 	}
 	return merged
+}
+
+// findCrowded returns the crowded regions and the number of their small files. It finds none if the tables cannot be listed.
+func (r *Reclaimer) findCrowded() (crowded []region, small float64) {
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		return nil, 0
+	}
+	crowded = r.crowdedRegions(inv)
+	for i := range crowded {
+		small += crowded[i].smallFiles
+	}
+	return crowded, small
 }
