@@ -21,7 +21,18 @@ type ScratchFile = interface {
 
 // NewScratchFile creates a temporary file in the data directory. The file is never synced, and the next Open deletes it if the
 // process dies. Its errors do not stop the store. A write fails with ErrNoRoom before the free space becomes critical.
-func (e *Engine) NewScratchFile() (ScratchFile, error) {
+func (e *Engine) NewScratchFile() (ScratchFile, error) { return e.newScratchFile(freespace.Urgent) }
+
+// NewExportFile is NewScratchFile for a file that grows with the rows of the store. It leaves the space that writes need, unless the
+// store already rejects them.
+func (e *Engine) NewExportFile() (ScratchFile, error) {
+	if level, _, _, _ := e.Space(); level != SpaceOK {
+		return e.NewScratchFile()
+	}
+	return e.newScratchFile(freespace.Foreign)
+}
+
+func (e *Engine) newScratchFile(rank freespace.Rank) (ScratchFile, error) {
 	fs := storefs.Raw(e.opts.FS)
 	dir := fs.PathJoin(e.opts.Dir, ingest.StagingDir)
 	if err := fs.MkdirAll(dir, 0o755); err != nil {
@@ -32,7 +43,7 @@ func (e *Engine) NewScratchFile() (ScratchFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &scratchFile{File: file, remove: func() error { return fs.Remove(path) }, space: e.account}, nil
+	return &scratchFile{File: file, remove: func() error { return fs.Remove(path) }, space: e.account, rank: rank}, nil
 }
 
 // ScratchRoom returns how many more bytes temporary files may take. They may use half of the space between the two thresholds, so
@@ -43,10 +54,11 @@ type scratchFile struct {
 	vfs.File
 	remove func() error
 	space  *freespace.Account
+	rank   freespace.Rank
 }
 
 func (f *scratchFile) Write(p []byte) (int, error) {
-	if f.space.Check(freespace.Urgent, uint64(len(p))) != nil {
+	if f.space.Check(f.rank, uint64(len(p))) != nil {
 		return 0, ErrNoRoom
 	}
 	return f.File.Write(p)

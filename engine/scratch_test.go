@@ -38,3 +38,21 @@ func TestAScratchFileLeavesRoomOnTheDiskAndIsDeleted(t *testing.T) {
 	}
 	mustClose(t, e)
 }
+
+func TestAnExportStopsNoWritesAndWorksWhileTheyAreRejected(t *testing.T) {
+	fs := NewMemFS()
+	o := testOptions(t, fs)
+	o.LowSpaceBytes = 8000
+	e := mustOpen(t, o)
+	defer mustClose(t, e)
+	for free, want := range map[uint64]error{10_000: nil, 9999: ErrNoRoom, 7999: nil} {
+		fs.SetFree(free)
+		f, err := e.NewExportFile()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := f.Write(make([]byte, 1000)); !errors.Is(errors.Join(err, f.Close()), want) {
+			t.Errorf("with %d bytes free: %v, want %v", free, err, want)
+		}
+	}
+}

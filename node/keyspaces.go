@@ -26,7 +26,8 @@ func newKeyspaces(m *member) *keyspace.Service {
 		Replica:      m.localReplica,
 		ReadLeased:   func(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) { return m.store.ReadNow(op, buf, now) },
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile, ScratchRoom: n.eng.ScratchRoom,
-		RequestBytes: n.memory.keyspaceRequests, WatchBytes: n.memory.keyspaceWatches, CacheBytes: n.memory.keyspaceCache,
+		NewExportFile: n.eng.NewExportFile,
+		RequestBytes:  n.memory.keyspaceRequests, WatchBytes: n.memory.keyspaceWatches, CacheBytes: n.memory.keyspaceCache,
 		MaxWatchers: n.memory.keyspaceWatchers, MaxResponseBytes: n.memory.keyspaceResponse,
 		UserShares: n.cfg.Settings.KeyspaceShares, Clock: m.clock, Logger: m.log,
 	})

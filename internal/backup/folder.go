@@ -80,15 +80,25 @@ func openFolder(dir string, a Access) (Storage, error) {
 	if a.FolderRate != 0 {
 		f.pace = rate.Limit(a.FolderRate) / writeChunk
 	}
-	if onOneDisk(root, a.storeDir) {
+	if onOneDisk(filepath.Join(root, rel), a.storeDir) {
 		f.space = a.space
 	}
 	return bounded{f}, nil
 }
 
-func onOneDisk(a, b string) bool {
+// onOneDisk reports whether a folder is on the disk of a store, or would be created there.
+func onOneDisk(folder, storeDir string) bool {
 	var x, y syscall.Stat_t
-	return syscall.Stat(a, &x) == nil && syscall.Stat(b, &y) == nil && x.Dev == y.Dev
+	for syscall.Stat(folder, &x) != nil && folder != filepath.Dir(folder) {
+		folder = filepath.Dir(folder)
+	}
+	return syscall.Stat(storeDir, &y) == nil && x.Dev == y.Dev
+}
+
+// takesSpace reports whether a file grows with the rows. The others are small, and ending or deleting a backup needs some of them.
+func takesSpace(name string) bool {
+	isMark := strings.HasSuffix(name, ".query") || strings.HasSuffix(name, ".end")
+	return strings.Contains(name, "/data/") && !isMark || filepath.Base(name) == manifestName
 }
 
 func (f *folder) URL() string  { return "file://" + filepath.Join(f.root.Name(), f.dir) }
@@ -98,11 +108,11 @@ func (f *folder) Put(ctx context.Context, name string, data []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	if f.space != nil && strings.Contains(name, "/data/") { // other files are small, and deleting a backup needs some
+	if f.space != nil && takesSpace(name) {
 		room := f.space.Open()
 		defer room.Release()
-		if err := room.Reserve(freespace.Urgent, uint64(len(data))); err != nil {
-			return fmt.Errorf("backup-dir is on the disk of the data directory: %w", err)
+		if err := room.Reserve(freespace.Foreign, uint64(len(data))); err != nil {
+			return fmt.Errorf("backup-dir is on the disk of the data directory, and must leave the space that writes need: %w", err)
 		}
 	}
 	exclusive := isExclusive(name)

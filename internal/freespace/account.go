@@ -15,6 +15,9 @@ type Rank uint8
 const (
 	// Optional work only makes reads faster. It leaves the Margin.
 	Optional Rank = iota
+	// Foreign files, such as backups, are of no use to the store, and it cannot delete them to make room. They leave the Recovery of
+	// the low threshold, so they neither stop writes nor keep them from resuming.
+	Foreign
 	// Deferrable work can be done later, elsewhere or in another way. It leaves the low threshold.
 	Deferrable
 	// Urgent work has somebody waiting for it. It may use the upper half of the space between the two thresholds.
@@ -40,11 +43,14 @@ const deletionPoll, deletionTimeout = 20 * time.Millisecond, time.Second
 // MayWrite as it goes, and deletes its output if that fails. The floors make the lower ranks give up first.
 //
 // Before the Account refuses anything but a flush, it frees the replaced files that pins keep. A call can then take a second.
+// Before it refuses a flush, it uses the reserve, because a flush is what a start would need that space for.
 type Account struct {
 	Measure  func() (free, low, critical uint64) // checks the disk
 	Replaced func() uint64                       // the size of the files that the store has replaced, but not yet deleted
 	Unpin    func()                              // releases the pins, which keep such files
 	Closing  <-chan struct{}                     // ends all waits; may be nil
+	// UseReserve gives about n bytes of the store's reserve file back to the disk, and returns how many. It may be nil.
+	UseReserve func(n uint64) uint64
 
 	mu struct {
 		sync.Mutex
@@ -93,6 +99,8 @@ func (d disk) floor(rank Rank, borrowed uint64) uint64 {
 	switch rank {
 	case Optional:
 		return Margin(d.low)
+	case Foreign:
+		return Recovery(d.low)
 	case Deferrable:
 		return d.low
 	case Urgent:
@@ -134,6 +142,9 @@ func (a *Account) decide(rank Rank, try func(d disk, borrowed uint64) Shortage) 
 		return try(d, replaced+a.mu.written)
 	}
 	s := attempt(plenty) // the highest floor needs no list of files
+	for s.missing() > 0 && rank == Flush && a.UseReserve != nil && a.UseReserve(s.missing()) > 0 {
+		s = attempt(plenty)
+	}
 	if s.missing() > 0 && rank != Flush {
 		replaced := a.Replaced()
 		helps := replaced >= s.missing() || rank == Compaction // a compaction may need less than it asks for
@@ -201,7 +212,7 @@ func (r *Reservation) takeLocked(rank Rank, d disk, s Shortage) {
 	r.setLocked(rank, min(s.Need, s.room()))
 	r.floor = s.Floor
 	if rank < Urgent { // a few writes of clients must not undo a long job
-		r.floor = d.floor(rank+1, 0)
+		r.floor = d.floor(max(rank+1, Deferrable), 0)
 	}
 }
 

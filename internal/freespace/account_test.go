@@ -34,10 +34,10 @@ func wantRoom(t *testing.T, a *Account, rank Rank, want uint64) {
 
 func TestEachRankLeavesItsFloor(t *testing.T) {
 	for free, rooms := range map[uint64][Flush + 1]uint64{
-		10000: {3600, 6800, 8000, 9100, 9900},
-		3000:  {0, 0, 1000, 2100, 2900},
-		1000:  {0, 0, 0, 600, 900},
-		400:   {0, 0, 0, 300, 350},
+		10000: {3600, 6400, 6800, 8000, 9100, 9900},
+		3000:  {0, 0, 0, 1000, 2100, 2900},
+		1000:  {0, 0, 0, 0, 600, 900},
+		400:   {0, 0, 0, 0, 300, 350},
 		0:     {},
 	} {
 		for rank, room := range rooms {
@@ -98,4 +98,21 @@ func TestPinsAreReleasedOnlyIfThatAvoidsARefusal(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestOnlyAFlushUsesTheReserve(t *testing.T) {
+	d, reserve := &testDisk{}, uint64(1000)
+	a := d.account()
+	a.UseReserve = func(n uint64) uint64 {
+		n = min(n, reserve)
+		d.free, reserve = d.free+n, reserve-n
+		return n
+	}
+	if err := a.Check(Compaction, 100); err == nil || reserve != 1000 {
+		t.Errorf("a compaction leaves %d bytes of the reserve: %v", reserve, err)
+	}
+	if err := a.Check(Flush, 700); err != nil || reserve < 200 {
+		t.Errorf("a flush leaves %d bytes of the reserve: %v", reserve, err)
+	}
+	wantRoom(t, a, Flush, 900)
 }

@@ -85,7 +85,7 @@ func (s *Service) newKeyspace(name string, stored rows.Tables, h *rows.Head) *Ke
 		Leaders: s.cfg.Leaders, Forward: k.forward, Scope: k.scope(), UsersSince: k.usersSince, KeepUsers: k.users.keep, Identify: k.identify,
 	}
 	k.exporter = export.New(export.Config{
-		Rows: k.rows, Versions: keys.Versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewScratchFile,
+		Rows: k.rows, Versions: keys.Versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewExportFile,
 	})
 	return k
 }

@@ -57,6 +57,8 @@ type Config struct {
 	NewScratchFile func() (spill.ScratchFile, error)
 	// ScratchRoom returns how many more bytes such files may take.
 	ScratchRoom func() uint64
+	// NewExportFile creates the file in which the keys of a snapshot or a hash are sorted.
+	NewExportFile func() (spill.ScratchFile, error)
 	// MaxResponseBytes bounds one response.
 	MaxResponseBytes int64
 

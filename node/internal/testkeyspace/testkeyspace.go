@@ -117,7 +117,7 @@ func (f *Fixture) start() {
 			return nil
 		},
 		ReadLeased:     store.ReadNow,
-		NewScratchFile: eng.NewScratchFile, ScratchRoom: eng.ScratchRoom, MaxResponseBytes: math.MaxInt32,
+		NewScratchFile: eng.NewScratchFile, NewExportFile: eng.NewExportFile, ScratchRoom: eng.ScratchRoom, MaxResponseBytes: math.MaxInt32,
 		RequestBytes: 128 << 20, WatchBytes: 128 << 20, CacheBytes: 4 << 20, MaxWatchers: 100, Clock: now, Logger: log,
 	})
 	f.run(func(ctx context.Context) error {
