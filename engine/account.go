@@ -8,7 +8,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/pebbleinternals"
 	"github.com/shardd/shardd/engine/internal/space"
-	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/freespace"
 )
 
@@ -16,11 +15,7 @@ import (
 func (e *Engine) assembleAccount() {
 	e.account = &freespace.Account{
 		Replaced: e.replacedBytes, Unpin: e.pins.ReleaseAll, Closing: e.state.Closing(),
-		Measure: func() (free, low, critical uint64) {
-			free, _, _ = storefs.Usage(e.opts.FS, e.opts.Dir)
-			low, critical = e.space.Thresholds()
-			return free, low, critical
-		},
+		Measure: e.space.Usable, UseReserve: e.space.UseReserve,
 	}
 	e.jobs = &space.Jobs{
 		Account: e.account, State: e.state, RetryWait: e.opts.spaceWait,

@@ -203,13 +203,13 @@ func TestAFailedSyncOfATableStopsTheStore(t *testing.T) {
 	}
 }
 
-func TestAFullDiskUnderTheLogStopsTheStore(t *testing.T) {
+func TestASyncThatFindsTheDiskFullStopsTheStore(t *testing.T) {
 	fs := NewMemFS()
 	fatal := make(chan error, 10)
 	o := testOptions(t, fs)
 	o.Fatal = func(err error) { fatal <- err }
 	e := mustOpen(t, o)
-	fs.FailWrites(syscall.ENOSPC)
+	fs.FailSyncs(syscall.ENOSPC)
 	b := e.NewBatch()
 	b.Put(userKey(0), ValueHeader{}, nil)
 	if err := e.Commit(b, true); !errors.Is(err, ErrStopped) || !errors.Is(err, syscall.ENOSPC) {

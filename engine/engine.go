@@ -253,5 +253,9 @@ func (e *Engine) SpaceChanged() <-chan struct{} { return e.space.Changed() }
 // DescribeSpace returns a clause for messages, with the free space, the thresholds and the names of their settings.
 func (e *Engine) DescribeSpace() string { return e.space.Describe() }
 
+// GiveUpOnSpace prepares a shutdown. From now on, a write that finds the disk full and the reserve used up stops the store within a
+// second. It would otherwise wait until Close, which a caller that waits for its commits never reaches.
+func (e *Engine) GiveUpOnSpace() { e.state.GiveUpOnSpace() }
+
 // DiskCapacity returns the size of the store's file system in bytes, or 0 if it is unknown.
 func (e *Engine) DiskCapacity() uint64 { return e.space.DiskCapacity() }

@@ -30,7 +30,7 @@ func TestHelperLosesItsDisk(t *testing.T) {
 	if fault == "sync" {
 		fs.FailSyncs(errors.New("the disk lost a page"))
 	} else {
-		fs.FailWrites(syscall.ENOSPC)
+		fs.FailWrites(syscall.EIO)
 	}
 	b := e.NewBatch()
 	b.Put(userKey(1), ValueHeader{}, nil)
@@ -63,7 +63,7 @@ func TestTheProcessEndsEvenIfNobodyReadsTheReason(t *testing.T) {
 // cockroach#37102, tikv#10562: the process ends on the first error of its disk, with a reason and before anything more
 // is acknowledged.
 func TestTheProcessEndsOnTheFirstErrorOfItsDisk(t *testing.T) {
-	for fault, reason := range map[string]string{"sync": "the disk lost a page", "space": syscall.ENOSPC.Error()} {
+	for fault, reason := range map[string]string{"sync": "the disk lost a page", "write": syscall.EIO.Error()} {
 		t.Run(fault, func(t *testing.T) {
 			cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestHelperLosesItsDisk$", "-test.timeout=30s")
 			cmd.Env = append(os.Environ(), helperFault+"="+fault)

@@ -124,7 +124,7 @@ func assemble(o Options) *Engine {
 	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, storeFollower{e.sizes, e})
 	e.space = space.NewMonitor(space.Config{
 		Dir: e.dir, Disk: o.FS, State: e.state, Events: e.events, WAL: e.wal, Limits: o.spaceLimits(), RetryWait: o.spaceWait,
-		Needs: e.sizes.needs,
+		Needs: e.sizes.needs, TempDir: e.dir.File(ingest.StagingDir),
 	})
 	e.damage = damage.New(damage.Config{
 		Dir: storefs.Dir{FS: storefs.Raw(o.FS), Path: o.Dir}, State: e.state, Events: e.events, Hold: o.damageHold,
@@ -154,6 +154,7 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 		Discards:     func(path string) bool { return e.wal.Discards(path) },
 		FileSynced:   func(path string, size int64) { e.witness.FileSynced(path, size) },
 		TableFailed:  func(err error) { e.space.TableFull(err) },
+		DiskFull:     func(err error, n uint64) uint64 { return e.space.DiskFull(err, n) },
 		BeforeTable:  e.beforeTable,
 		Charge:       func(path string, n int) error { return e.jobs.Charge(path, n) },
 		TableOpened:  func(path string, file vfs.File) vfs.File { return e.damage.CheckedFile(file, path) },
@@ -166,7 +167,7 @@ func (e *Engine) beforeTable(path string, category vfs.DiskWriteCategory) error 
 	e.space.Wait()
 	e.checkpoints.BeforeTable()
 	switch {
-	case !layout.IsBlob(path) || category == "pebble-memtable-flush":
+	case !layout.IsBlob(path) || category == storefs.FlushCategory:
 		return nil
 	case category == "pebble-compaction":
 		return e.jobs.MayCopyValues()

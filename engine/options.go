@@ -79,7 +79,7 @@ type Options struct {
 	// CriticalSpaceBytes is the free space below which Space says SpaceCritical, in bytes; default a quarter of
 	// LowSpaceBytes before that rise. It must fit the writes in flight: a few memtables.
 	CriticalSpaceBytes int64
-	// ReserveBytes is the size of the file that is kept to be freed when the store starts on a full disk, in bytes;
+	// ReserveBytes is the size of the file that is kept to be freed when the disk is full, in bytes;
 	// default what a replay of the write-ahead log needs, and at least 1 % of the store or 256 MiB, whichever is less.
 	// Negative: none.
 	ReserveBytes int64

@@ -215,7 +215,7 @@ func TestAFlushOnAFullDiskTriesAgainWithoutASpinAndEndsWhenSpaceReturns(t *testi
 	}
 }
 
-func TestAFullDiskEndsTheStoreAndItStartsAgainWithTheReserveFreed(t *testing.T) {
+func TestAStoreThatAFullDiskHasEndedStartsAgainWithTheReserveFreed(t *testing.T) {
 	fs := NewMemFS()
 	o := testOptions(t, fs)
 	o.LowSpaceBytes, o.CriticalSpaceBytes, o.ReserveBytes = 8<<20, 2<<20, 1<<20
@@ -225,7 +225,7 @@ func TestAFullDiskEndsTheStoreAndItStartsAgainWithTheReserveFreed(t *testing.T) 
 	e := mustOpen(t, o)
 	commit(t, e, true, func(b *Batch) { b.Put(userKey(1), ValueHeader{Version: 1}, []byte("kept")) })
 	fs.SetFree(0)
-	fs.FailWrites(syscall.ENOSPC)
+	fs.FailSyncs(syscall.ENOSPC)
 	b := e.NewBatch()
 	b.Put(userKey(2), ValueHeader{Version: 1}, []byte("lost"))
 	if err := e.Commit(b, true); err == nil || !strings.Contains(err.Error(), syscall.ENOSPC.Error()) {
@@ -237,6 +237,8 @@ func TestAFullDiskEndsTheStoreAndItStartsAgainWithTheReserveFreed(t *testing.T) 
 	if err := e.Close(); err == nil {
 		t.Fatal("closed without a word")
 	}
+	fs.FailSyncs(nil)
+	fs.FailWrites(syscall.ENOSPC)
 	wantRefusal(t, o, ExitNoSpace) // still nothing: the reserve of this disk is no help
 	if n := filesWith(t, fs, layout.ReserveName); len(n) != 0 {
 		t.Fatal("the reserve was not freed")

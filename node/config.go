@@ -176,7 +176,7 @@ type Settings struct {
 	LogStoreCapBytes int64
 	LogSpareBytes    int64
 	// LowSpaceBytes and CriticalSpaceBytes are the thresholds of free disk space. ReserveBytes is the size of a ballast file that
-	// the node deletes when it starts on a full disk, or -1 for no such file. Default: see engine.Options.
+	// lets the node run and start on a full disk, or -1 for no such file. Default: see engine.Options.
 	LowSpaceBytes      int64
 	CriticalSpaceBytes int64
 	ReserveBytes       int64

@@ -330,8 +330,8 @@ func TestANodeWithAStalledDiskLeadsNothingAndSaysSo(t *testing.T) {
 	l.check(t, sick)
 }
 
-// tikv#5420, #10562: a full disk made a node that cannot restart, and took its peers along. It must end, be refused with
-// its own exit code while there is no space, and catch up once there is; nobody else notices more than a lost node.
+// tikv#5420, #10562: a full disk made a node that cannot restart, and took its peers along. After a failed sync it must end, be
+// refused with its own exit code while there is no space, and catch up once there is. The others notice only a lost node.
 func TestAFullDiskEndsItsNodeAndNobodyElse(t *testing.T) {
 	inVirtualTime(t, testAFullDiskEndsItsNodeAndNobodyElse)
 }
@@ -353,7 +353,7 @@ func testAFullDiskEndsItsNodeAndNobodyElse(t *testing.T) {
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 4*shards, shards)
 
-	sick.Disk().FailWrites(syscall.ENOSPC)
+	sick.Disk().FailSyncs(syscall.ENOSPC) // a failed write would only wait
 	select {
 	case err := <-ended: // its own reports, probes and logs are writes enough
 		if !errors.Is(err, syscall.ENOSPC) {
@@ -365,6 +365,8 @@ func testAFullDiskEndsItsNodeAndNobodyElse(t *testing.T) {
 	sick.halt()
 	l.put(t, ps[1], 4*shards, shards)
 
+	sick.Disk().FailSyncs(nil)
+	sick.Disk().FailWrites(syscall.ENOSPC)
 	if _, err := New(sick.config()); engine.ExitCode(err) != engine.ExitNoSpace || !errors.Is(err, syscall.ENOSPC) {
 		t.Errorf("start on a full disk: %v", err)
 	}

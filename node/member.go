@@ -170,6 +170,7 @@ func (m *member) run(ctx context.Context) error {
 		etcd.Wait()
 	}
 	n.stopping.Store(true)
+	n.eng.GiveUpOnSpace()
 	n.setHealth(false)
 	stopLoops()
 	background.Wait()

@@ -78,6 +78,14 @@ func (d *Disk) Fill(left int64) {
 	}
 }
 
+// LeaveInodes limits a disk in memory to so many more files than it has now.
+func (d *Disk) LeaveInodes(n uint64) {
+	d.c.t.Helper()
+	var st unix.Statfs_t
+	testutil.Must(d.c.t, unix.Statfs(d.path, &st))
+	testutil.Must(d.c.t, unix.Mount("", d.path, "", unix.MS_REMOUNT, fmt.Sprintf("nr_inodes=%d", st.Files-st.Ffree+n)))
+}
+
 // Empty gives the space of Fill back.
 func (d *Disk) Empty() {
 	d.c.t.Helper()

@@ -349,26 +349,24 @@ func (in *incident) lowSpace() bool {
 	return true
 }
 
-// fullDisk makes every write fail. The node must end, must refuse to start, and must start once there is space.
+// fullDisk fills a disk that notices it only at a sync. The node must end, must refuse to start, and must start once there is space.
 func (in *incident) fullDisk() bool {
 	m := in.victim()
 	if m == nil || !m.Running() {
 		return false
 	}
-	fill := func() {
-		m.Disk().SetFree(0)
-		m.Disk().FailWrites(syscall.ENOSPC)
-	}
 	in.strike("the disk of %s is full, for %s", m, in.lasts)
-	fill()
+	m.Disk().SetFree(0)
+	m.Disk().FailSyncs(syscall.ENOSPC)
 	select {
 	case <-m.fatal:
 	case <-m.Done(): // it has met damage, or was still starting
 	case <-time.After(healthNotices):
-		in.timeline.Errorf("the store of %s has not noticed that its writes fail", m)
+		in.timeline.Errorf("the store of %s has not noticed that its syncs fail", m)
 	}
 	_ = m.Crash(100, 0) // shardd exits when its store fails
-	fill()
+	m.Disk().SetFree(0)
+	m.Disk().FailWrites(syscall.ENOSPC)
 	if err := in.launch(m); engine.ExitCode(err) != engine.ExitNoSpace && (err == nil || !m.damaged) {
 		in.timeline.Errorf("%s starts on a full disk with %v, want exit code %d", m, err, engine.ExitNoSpace)
 		return true

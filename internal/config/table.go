@@ -224,7 +224,7 @@ func Table(c *Config) []*Setting {
 				Doc:  "Free disk space below which followers on the node also reject new Raft entries.",
 				Zero: "means a quarter of disk-low, without what that adds for a compaction"},
 			{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Field: "ReserveBytes",
-				Doc:  "Size of a placeholder file that the node deletes when it starts on a full disk, to free space for recovery.",
+				Doc:  "Size of a placeholder file whose space lets the node run and start on a full disk.",
 				Zero: "means that the file grows to the space needed to replay the write-ahead log", MinusOne: "disables the file"},
 			{Name: "compression", Value: enumVar(nil, "fast", "fast", "balanced"), Field: "Compression",
 				Doc: "Compression of data on disk. fast: MinLZ, or Snappy where that is faster. balanced: Zstd for long-lived data, " +

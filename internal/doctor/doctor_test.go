@@ -75,6 +75,7 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		{"disk.space n1 warn", "5.0 GiB of 100", func() { r.Disk.FreeBytes = 5 << 30 }},
 		{"disk.space n1 bad", "3.0 GiB (disk-low)", func() { r.Disk.FreeBytes, r.Status.DiskLevel = 3<<30+1, "low" }},
 		{"disk.space n1 bad", "0 B of", func() { r.Disk.FreeBytes = 0 }},
+		{"node.health n1 bad, disk.space n1 bad", "3 free inodes", func() { r.Checks = []*pb.HealthCheck{{Name: "space", Detail: "3 free inodes"}} }},
 		{"disk.filesystem n1 bad", "tmpfs", func() { r.Disk.FileSystem = "tmpfs" }},
 		{"disk.filesystem n1 bad", "nobarrier", func() { r.Disk.UnsafeOptions = []string{"nobarrier"} }},
 		{"disk.filesystem n1 warn", "nfs4", func() { r.Disk.FileSystem = "nfs4" }},

@@ -40,6 +40,11 @@ func diskSpace(_ *Cluster, n *Node) Result {
 		return unknown()
 	}
 	level := n.Report.GetStatus().GetDiskLevel() // it stays low until a little more than the threshold is free
+	for _, c := range n.Report.GetChecks() {
+		if c.Name == "space" && !c.Ok && free >= freespace.Recovery(low) { // only the node knows in which other way the disk is full
+			return result(Bad, "on the node, `df -i` shows the free inodes, and `quota` the quotas of its user", "%s", c.Detail)
+		}
+	}
 	return result(grade(free < freespace.Margin(low), free < low || level == "low" || level == "critical"),
 		fmt.Sprintf("grow the disk, or add a node and move data off this one: `shardctl nodes drain %s --replicas`", n),
 		"%s of %s free; warnings begin below %s, and writes stop below %s (disk-low)",

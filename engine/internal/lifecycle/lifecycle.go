@@ -24,6 +24,7 @@ type State struct {
 
 	failed, dead, closing chan struct{}
 	endWaits              sync.Once
+	impatient             atomic.Bool // see GiveUpOnSpace
 
 	failure struct {
 		sync.Mutex
@@ -124,3 +125,9 @@ func (s *State) Closing() <-chan struct{} { return s.closing }
 
 // IsClosing reports whether EndWaits has been called.
 func (s *State) IsClosing() bool { return ctxutil.IsClosed(s.closing) }
+
+// GiveUpOnSpace makes the writes that wait for disk space fail, now and later.
+func (s *State) GiveUpOnSpace() { s.impatient.Store(true) }
+
+// WaitsForSpace reports whether a write may wait for disk space.
+func (s *State) WaitsForSpace() bool { return !s.Opening() && !s.impatient.Load() }

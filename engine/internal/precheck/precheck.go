@@ -191,7 +191,7 @@ func LockDir(fs vfs.FS, dir string) (*pebble.Lock, error) {
 	switch {
 	case err == nil:
 		return lock, nil
-	case vfs.IsNoSpaceError(err):
+	case storeerr.IsNoSpace(err):
 		return nil, &storeerr.OpenError{Code: storeerr.ExitNoSpace, Dir: dir, Err: err}
 	case errors.Is(err, os.ErrNotExist), errors.As(err, new(*os.PathError)): // a held lock may give EACCES too, but without a path
 		return nil, fmt.Errorf("lock data directory %s: %w", dir, err)

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lsm"
@@ -188,7 +187,7 @@ func (r *Reclaimer) Compact(ctx context.Context, keys lsm.Range) error {
 	}
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
-	} else if vfs.IsNoSpaceError(err) {
+	} else if storeerr.IsNoSpace(err) {
 		err = ErrNoSpace
 	}
 	return fmt.Errorf("compact: %w", storeerr.FromPebble(err))

@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/freespace"
 )
 
@@ -124,7 +124,7 @@ func (s *Jobs) Ended(id int, err error) {
 	switch {
 	case j.rank == freespace.Optional && err == nil:
 		s.Copied()
-	case j.tables != nil && vfs.IsNoSpaceError(err):
+	case j.tables != nil && storeerr.IsNoSpace(err):
 		s.failed.Store(true)
 		if j.reserved { // a refusal does not postpone the next attempt
 			s.retryAt.Store(int64(s.State.Now() + fullRetry))

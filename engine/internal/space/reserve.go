@@ -20,12 +20,18 @@ import (
 // A start writes the replayed log to tables. Without space for them, a store could neither start nor be emptied. The RESERVE file
 // holds that space. It grows with the write-ahead log as long as the free space stays above the low threshold.
 //
+// A running store uses the reserve when the disk is full, so that it can still write its log and serve reads. It takes small pieces,
+// because the program that has filled the disk would take whatever is left free.
+//
 // A start first computes how much space it needs. If that is not available, it changes nothing and says how much to free, because
 // a replay that failed half-way would leave tables behind.
 const (
 	// A start also writes a manifest, which grows with the store.
 	storePerReserve = 100
 	maxBaseReserve  = 256 << 20
+
+	// leastPiece is what a running store takes of the reserve at a time. It holds the probes of an idle store for two minutes.
+	leastPiece = 512 << 10
 
 	// manifestBytesPerFile is a generous size of the entry for one table or blob file, without its keys.
 	manifestBytesPerFile = 1 << 10
@@ -65,7 +71,7 @@ func (r *reserve) grow(free, total, low uint64) {
 	if err != nil {
 		return
 	}
-	if err = r.preallocate(file, want); err != nil && !vfs.IsNoSpaceError(err) {
+	if err = r.preallocate(file, want); err != nil && !storeerr.IsNoSpace(err) {
 		err = fillFile(file, r.size, want)
 	}
 	if err = errors.Join(err, file.Close()); err == nil {
@@ -74,11 +80,44 @@ func (r *reserve) grow(free, total, low uint64) {
 	}
 	r.cfg.Events.Log(slog.LevelWarn, "cannot grow the RESERVE file; the store may be unable to start on a full disk",
 		slog.String("error", err.Error()))
-	if r.size == 0 {
-		if err := r.remove(); err != nil {
-			r.cfg.Events.Log(slog.LevelWarn, "cannot remove the RESERVE file", slog.String("error", err.Error()))
-		}
+	r.shrinkTo(r.size) // the attempt may have taken all that a quota has left
+}
+
+// shrinkTo reports whether it has succeeded.
+func (r *reserve) shrinkTo(size int64) bool {
+	if size > 0 && storefs.Shrink(r.cfg.Disk, r.cfg.Dir.File(layout.ReserveName), size) == nil {
+		r.size = size
+		return true
 	}
+	err := r.remove() // this also frees an inode, and works on file systems that need space to shrink a file
+	if err != nil {
+		r.cfg.Events.Log(slog.LevelWarn, "cannot remove the RESERVE file", slog.String("error", err.Error()))
+	}
+	return err == nil
+}
+
+// UseReserve gives n bytes of the reserve back to the disk, or what is left of it, and returns how many it has freed.
+func (s *Monitor) UseReserve(n uint64) (freed uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	r := &s.reserve
+	freed = min(max(n, leastPiece), uint64(r.size))
+	if freed == 0 || s.cfg.State.Opening() || s.cfg.State.Stopped() || !r.shrinkTo(r.size-int64(freed)) {
+		return 0
+	}
+	s.reserveLines.Log(s.cfg.Events, slog.LevelWarn, "the disk is full; the store is using up its RESERVE file",
+		fmt.Errorf("%d MiB of it are left", r.size>>20))
+	return freed
+}
+
+// DiskFull handles a write of n bytes that has failed with err, and that may use the reserve. It returns the bytes that it has freed.
+func (s *Monitor) DiskFull(err error, n uint64) (freed uint64) {
+	s.noteQuota(err)
+	s.measure() // the goroutine that polls may be waiting for this write
+	if freed = s.UseReserve(n); freed == 0 {
+		s.waitLines.Log(s.cfg.Events, slog.LevelError, "the disk is full and the reserve is used up; the store waits for free space", err)
+	}
+	return freed
 }
 
 func (r *reserve) remove() error {

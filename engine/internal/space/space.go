@@ -1,4 +1,4 @@
-// Package space monitors the free space on the store's disk, and keeps a reserve file so that the store can start on a full disk.
+// Package space monitors the free space on the store's disk, and keeps a reserve file so that the store can run and start on a full disk.
 // It only reports the level of free space; the layers above decide which writes to reject.
 package space
 
@@ -9,17 +9,16 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
-
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/freespace"
 )
 
 // SpaceLevel says how full the store's disk is, by the rule of package freespace. The layers above reject growth long before a write
-// fails, because a failed write of the write-ahead log or of the manifest ends the process.
+// fails, because a store that cannot write its log serves nothing.
 type SpaceLevel uint8
 
 // The levels, from enough to almost nothing.
@@ -48,11 +47,16 @@ type Monitor struct {
 	measuring     sync.Mutex // taken after mu; never held while the reserve grows
 	changed       chan struct{}
 	level         atomic.Uint32
+	byteLevel     SpaceLevel // without the other causes; guarded by measuring
 	free          atomic.Uint64
 	total         atomic.Uint64
 	low, critical atomic.Uint64
+	inodes        atomic.Pointer[inodes]
+	overQuota     atomic.Bool
 	reserve       reserve
 	retryAt       atomic.Int64 // on the engine's clock: when to create tables again, regardless of free space
+
+	reserveLines, waitLines eventlog.Limiter
 }
 
 // Limits are the sizes that a Monitor works with, in bytes. For the first three, zero selects the default.
@@ -67,6 +71,7 @@ type Limits struct {
 type Config struct {
 	Limits
 	Dir       storefs.Dir
+	TempDir   string      // a start deletes it
 	Disk      *storefs.FS // the file system below the guard
 	State     *lifecycle.State
 	Events    *eventlog.Log
@@ -79,6 +84,7 @@ type Config struct {
 func NewMonitor(cfg Config) *Monitor {
 	s := &Monitor{cfg: cfg, changed: make(chan struct{}, 1)}
 	s.reserve.cfg = &s.cfg
+	s.inodes.Store(&inodes{})
 	return s
 }
 
@@ -93,10 +99,14 @@ func (s *Monitor) DiskCapacity() uint64 { return s.total.Load() }
 // Changed returns a channel, for one reader, that is signalled when the level changes.
 func (s *Monitor) Changed() <-chan struct{} { return s.changed }
 
-// Describe compares the free space of the latest poll with the thresholds, and names their settings.
+// Describe compares the free space of the latest poll with the thresholds, and names their settings. If the disk is full in
+// another way, it begins with that.
 func (s *Monitor) Describe() string {
 	level, free, low, critical := s.Space()
 	text := fmt.Sprintf("%d MiB are free, disk-low is %d MiB and disk-critical is %d MiB", free>>20, wal.WholeMiB(low), wal.WholeMiB(critical))
+	if other := s.describeOther(); other != "" {
+		return other + "; " + text
+	}
 	if level != SpaceOK {
 		text += fmt.Sprintf("; writes resume at %d MiB", wal.WholeMiB(freespace.Recovery(low)))
 	}
@@ -129,6 +139,7 @@ func (s *Monitor) Thresholds() (low, critical uint64) {
 func (s *Monitor) Poll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.retryQuota()
 	known := s.measure()
 	if level, free, low, _ := s.Space(); known && level == SpaceOK && !s.cfg.State.Stopped() {
 		s.reserve.grow(free, s.total.Load(), freespace.Recovery(low))
@@ -142,10 +153,8 @@ func (s *Monitor) measure() bool {
 	free, total, known := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path)
 	low, critical := s.Thresholds()
 	old := SpaceLevel(s.level.Load())
-	level := SpaceOK
-	if known {
-		level = levelOf(old, free, low, critical)
-	}
+	s.byteLevel = levelOf(s.byteLevel, free, low, critical) // unknown space is plenty
+	level := max(s.byteLevel, s.measureOthers())
 	s.free.Store(free)
 	if known {
 		s.total.Store(total)
@@ -158,9 +167,14 @@ func (s *Monitor) measure() bool {
 		if level == SpaceOK {
 			severity = slog.LevelInfo
 		}
-		s.cfg.Events.Log(severity, "level of free disk space has changed", slog.String("from", old.String()),
-			slog.String("to", level.String()), slog.Uint64("free_bytes", free), slog.Uint64("low_bytes", low),
-			slog.Uint64("critical_bytes", critical))
+		attrs := []slog.Attr{
+			slog.String("from", old.String()), slog.String("to", level.String()),
+			slog.Uint64("free_bytes", free), slog.Uint64("low_bytes", low), slog.Uint64("critical_bytes", critical),
+		}
+		if other := s.describeOther(); other != "" {
+			attrs = append(attrs, slog.String("reason", other))
+		}
+		s.cfg.Events.Log(severity, "level of free disk space has changed", attrs...)
 		select {
 		case s.changed <- struct{}{}:
 		default:
@@ -185,7 +199,8 @@ const (
 
 // TableFull notes that a table could not be written if err says that the disk is full.
 func (s *Monitor) TableFull(err error) {
-	if vfs.IsNoSpaceError(err) {
+	if storeerr.IsNoSpace(err) {
+		s.noteQuota(err)
 		s.retryAt.Store(int64(s.cfg.State.Now() + fullRetry))
 	}
 }

@@ -11,7 +11,6 @@ import (
 	"syscall"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/internal/base"
 )
@@ -80,7 +79,7 @@ func Classify(dir string, err error) error {
 	var errno syscall.Errno
 	var se *SyncError
 	switch {
-	case vfs.IsNoSpaceError(err):
+	case IsNoSpace(err):
 		return &OpenError{Code: ExitNoSpace, Dir: dir, Err: err}
 	case errors.Is(err, base.ErrNewer): // before damage, which it matches too
 		return &OpenError{Code: ExitNewerFormat, Dir: dir, Err: err}
@@ -141,3 +140,8 @@ func (e *SyncError) Error() string { return fmt.Sprintf("sync %s: %v", e.File, e
 
 // Unwrap returns the system's error.
 func (e *SyncError) Unwrap() error { return e.Err }
+
+// IsNoSpace reports whether err says that the disk is full, has no free inodes, or that a quota is used up.
+func IsNoSpace(err error) bool {
+	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+}

@@ -16,6 +16,7 @@ func TestClassifyPicksTheExitCode(t *testing.T) {
 	}{
 		{nil, 0},
 		{syscall.ENOSPC, ExitNoSpace},
+		{syscall.EDQUOT, ExitNoSpace},
 		{base.ErrNewer, ExitNewerFormat},
 		{ErrCorrupt, ExitCorrupt},
 		{os.ErrNotExist, ExitCorrupt},

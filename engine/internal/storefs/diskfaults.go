@@ -22,13 +22,22 @@ import (
 type spaceLimit struct {
 	dir   string
 	bytes int64
+	quota bool // the file system does not report the limit
 }
 
 // LimitSpace lets the files of a directory grow by at most free bytes. Unlike with SetFree, writes use that space up and then
 // fail, and removals give it back. SetFree removes the limit, and a clone does not inherit it.
 func (f *FS) LimitSpace(dir string, free uint64) {
-	f.limit.Store(&spaceLimit{dir, f.usedBytes(dir) + int64(free)})
+	f.limit.Store(&spaceLimit{dir: dir, bytes: f.usedBytes(dir) + int64(free)})
 }
+
+// LimitQuota is LimitSpace for a quota: it does not show in the free space, and writes fail with EDQUOT.
+func LimitQuota(f *FS, dir string, free uint64) {
+	f.limit.Store(&spaceLimit{dir: dir, bytes: f.usedBytes(dir) + int64(free), quota: true})
+}
+
+// SetFreeInodes makes the file system report that it can hold so many more files.
+func SetFreeInodes(f *FS, n uint64) { f.inodes.Store(n + 1) }
 
 func (f *FS) usedBytes(dir string) (used int64) {
 	names, _ := f.inner.List(dir) // a missing directory is empty
@@ -40,26 +49,22 @@ func (f *FS) usedBytes(dir string) (used int64) {
 	return used
 }
 
-// limitedFree returns the free bytes under LimitSpace.
-func (f *FS) limitedFree() (free uint64, limited bool) {
+func (f *FS) freeUnder(l *spaceLimit) int64 { return max(0, l.bytes-f.usedBytes(l.dir)) }
+
+// fits fails if LimitSpace or LimitQuota does not let a file reach a size.
+func (f *FS) fits(file vfs.File, size int64) error {
 	l := f.limit.Load()
 	if l == nil {
-		return 0, false
-	}
-	return uint64(max(0, l.bytes-f.usedBytes(l.dir))), true
-}
-
-// fits fails if LimitSpace does not let a file reach a size.
-func (f *FS) fits(file vfs.File, size int64) error {
-	free, limited := f.limitedFree()
-	if !limited {
 		return nil
 	}
 	info, err := file.Stat()
-	if err == nil && size-info.Size() > int64(free) {
-		return syscall.ENOSPC
+	switch {
+	case err != nil || size-info.Size() <= f.freeUnder(l):
+		return err
+	case l.quota:
+		return syscall.EDQUOT
 	}
-	return err
+	return syscall.ENOSPC
 }
 
 // TearOverwrite makes the power fail while a part of the named file is being overwritten, after skip such writes have
@@ -108,8 +113,8 @@ func (f *FS) SetCapacity(bytes uint64) { f.capacity.Store(bytes) }
 
 // FakeFree returns the free bytes that SetFree or LimitSpace dictate, if either is in effect.
 func FakeFree(f *FS) (bytes uint64, ok bool) {
-	if free, limited := f.limitedFree(); limited {
-		return free, true
+	if l := f.limit.Load(); l != nil && !l.quota {
+		return uint64(f.freeUnder(l)), true
 	}
 	v := f.free.Load()
 	return v - 1, v != 0

@@ -27,6 +27,7 @@ type FS struct {
 	failOpens atomic.Pointer[error] // see FailOpens
 	logDelay  atomic.Int64          // DelayLogSyncs's duration
 	limit     atomic.Pointer[spaceLimit]
+	inodes    atomic.Uint64 // SetFreeInodes's number plus one; 0 if not set
 
 	// twice excludes CrashClone while a log is recycled or a table is linked. Pebble's in-memory file system takes its read lock
 	// twice in those operations, so a clone that began in between would deadlock.
@@ -81,6 +82,39 @@ func Usage(f *FS, dir string) (free, total uint64, known bool) {
 		total = v
 	}
 	return free, total, known
+}
+
+// Inodes returns how many more files the file system can hold, and how many in all. total is 0 if it has no such limit.
+func Inodes(f *FS, dir string) (free, total uint64) {
+	if v := f.inodes.Load(); v > 0 {
+		return v - 1, math.MaxUint32
+	}
+	var stat syscall.Statfs_t
+	if f.mem != nil || syscall.Statfs(dir, &stat) != nil {
+		return 0, 0
+	}
+	return stat.Ffree, stat.Files
+}
+
+// TryToTake creates a file of so many bytes and deletes it again. A file system that cannot allocate space in advance tells only
+// whether the file can be created.
+func TryToTake(f *FS, path string, bytes int64) error {
+	if err := f.inner.MkdirAll(f.inner.PathDir(path), 0o755); err != nil {
+		return err
+	}
+	file, err := f.inner.Create(path, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return err
+	}
+	return errors.Join(f.fits(file, bytes), file.Preallocate(0, bytes), file.Close(), f.inner.Remove(path))
+}
+
+// Shrink cuts a file whose content does not matter to size bytes, and frees what it has allocated beyond them.
+func Shrink(f *FS, path string, size int64) error {
+	if f.mem != nil {
+		return WriteFile(f.inner, path, make([]byte, size))
+	}
+	return os.Truncate(path, size)
 }
 
 // Room returns the free space plus the size of the files in dir, which need not exist yet. It stops counting at enough, and returns

@@ -7,11 +7,20 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
-// A flush or compaction that meets a full disk must not stop the store. Pebble 2.1 handles the failed write of an sstable, and
-// of the values in a blob file. But it panics if the last write of a blob file fails, so that write waits for space instead. Pebble
-// cannot survive a failed write of the manifest either, so the manifest takes its space in advance.
+// A full disk must not stop the store. Pebble 2.1 handles the failed write of an sstable, and of the values in a blob file. All other
+// writes are vital: those of the logs, the manifest and the small files, and the last write of a blob file.
+//
+// A vital write that finds the disk full takes a piece of the reserve and continues where it has stopped. Without a reserve it waits
+// for space, and the layers above see a stalled disk. Both are safe, because a failed write loses nothing that was written before.
+// That is not true of a failed sync, which stops the store whatever its cause (rule S3).
+//
+// A flush may use the reserve too, because it lets the log become short again. It never waits, so that its output is deleted.
+
+// FlushCategory is the category with which Pebble creates the files of a flush.
+const FlushCategory vfs.DiskWriteCategory = "pebble-memtable-flush"
 
 // manifestAhead is the least space that the manifest keeps allocated beyond its end. No new table is written on a full disk, so it
 // only has to hold the edits of the jobs that are ending.
@@ -68,9 +77,39 @@ func (f *guardFile) allocateAhead(end int64) {
 	}
 }
 
+// findSpace reports whether a write of n bytes that has failed with err is to be repeated. It may wait.
+func (f *guardFile) findSpace(err error, n int) bool {
+	vital := !f.table || f.mustNotFail()
+	if !storeerr.IsNoSpace(err) || !vital && !f.ofFlush {
+		return false
+	}
+	freed := f.g.useReserve(err, n)
+	if freed > 0 && (strings.HasSuffix(f.name, layout.SegmentSuffix) || layout.IsLog(f.name)) {
+		// The program that has filled the disk would take the rest of the piece. If it was faster, the write fails again.
+		_ = f.File.Preallocate(f.offset, int64(freed))
+	}
+	return freed > 0 || vital && f.g.awaitSpace()
+}
+
+// findSpaceFor is findSpace for the creation of a file. Pebble repeats a job whose table cannot be created.
+func (g *guardFS) findSpaceFor(name string, c vfs.DiskWriteCategory, err error) bool {
+	vital := !layout.IsTable(name)
+	if !storeerr.IsNoSpace(err) || !vital && c != FlushCategory {
+		return false
+	}
+	return g.useReserve(err, 0) > 0 || vital && g.awaitSpace()
+}
+
+func (g *guardFS) useReserve(err error, n int) (freed uint64) {
+	if g.hooks.DiskFull == nil || g.state.Opening() || g.state.Stopped() {
+		return 0
+	}
+	return g.hooks.DiskFull(err, uint64(n))
+}
+
 // awaitSpace pauses before a write to a full disk is repeated. It returns false if the store cannot wait.
 func (g *guardFS) awaitSpace() bool {
-	if g.state.Opening() {
+	if !g.state.WaitsForSpace() {
 		return false
 	}
 	select {

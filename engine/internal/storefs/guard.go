@@ -24,7 +24,7 @@ import (
 // down normally. The false successes are harmless because the store acknowledges nothing any more (rule S3).
 //
 // Tables are not frozen, because nothing refers to a new table until the manifest does. Pebble also handles a full disk while
-// writing an sstable, by retrying at once; Hooks.TableFailed lets the engine slow those retries down. For blob files on a full
+// writing an sstable, by retrying at once; Hooks.TableFailed lets the engine slow those retries down. For all other files on a full
 // disk, see fulldisk.go. Any other failed write of a blob file stops the store.
 type guardFS struct {
 	vfs.FS
@@ -38,7 +38,7 @@ type guardFS struct {
 }
 
 // Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown, TableDeleted,
-// FitsInMemory and ReadMissed are required. A table is an sstable or a blob file.
+// FitsInMemory, ReadMissed and DiskFull are required. A table is an sstable or a blob file.
 type Hooks struct {
 	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
 	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
@@ -54,6 +54,8 @@ type Hooks struct {
 	BeforeTable func(path string, c vfs.DiskWriteCategory) error
 	// Charge is called before n bytes are added to one of Pebble's tables. Its error fails the write.
 	Charge func(path string, n int) error
+	// DiskFull is called when a write of n bytes that may use the reserve has failed with err. It returns the bytes that it has freed.
+	DiskFull func(err error, n uint64) (freed uint64)
 }
 
 // NewGuard wraps the file system of dir in a guard (see guardFS). faults supplies the faults that tests inject.
@@ -72,6 +74,7 @@ type guardFile struct {
 	offset int64 // of the next Write
 
 	charged   bool   // it is one of Pebble's tables
+	ofFlush   bool   // a flush writes it
 	allocated int64  // see allocateAhead
 	tail      []byte // of the latest write to a blob file; see mustNotFail
 }
@@ -93,10 +96,10 @@ func (f *guardFile) judge(err error, sync bool) error {
 	switch {
 	case err == nil || g.state.Stopped():
 		return nil
-	case layout.IsSST(name) && (!sync || vfs.IsNoSpaceError(err)):
+	case layout.IsSST(name) && (!sync || storeerr.IsNoSpace(err)):
 		g.hooks.TableFailed(err)
 		return err
-	case layout.IsBlob(name) && vfs.IsNoSpaceError(err) && !f.mustNotFail():
+	case layout.IsBlob(name) && storeerr.IsNoSpace(err) && !f.mustNotFail():
 		g.abandon(name)
 		g.hooks.TableFailed(err)
 		return err
@@ -107,23 +110,28 @@ func (f *guardFile) judge(err error, sync bool) error {
 }
 
 // open creates a file and wraps it. If the store is stopped, or the error stops it, open returns a file that discards all writes.
-func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.File, error) {
+func (g *guardFS) open(op, name string, c vfs.DiskWriteCategory, create func() (vfs.File, error)) (vfs.File, error) {
 	if g.frozen(name) || g.hooks.Discards(name) {
 		return swallow{vfs.NewMemFile(nil)}, nil
 	}
 	var file vfs.File
-	err := g.shortages.Retry(func() error {
+	attempt := func() error {
 		err := g.fs.writing(name)
 		if err != nil {
 			return &os.PathError{Op: op, Path: name, Err: err}
 		}
 		file, err = create()
 		return err
-	})
+	}
+	err := g.shortages.Retry(attempt)
+	for g.findSpaceFor(name, c, err) {
+		err = g.shortages.Retry(attempt)
+	}
 	if err == nil {
 		// Segments are written in whole pages and rarely read. The page cache would cost a copy and evict tables.
 		direct := g.fs.mem == nil && strings.HasSuffix(name, layout.SegmentSuffix) && setDirect(file.Fd(), true)
 		guarded := &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct, charged: g.isPebblesTable(name)}
+		guarded.ofFlush = c == FlushCategory
 		if !guarded.table {
 			return guarded, nil
 		}
@@ -157,18 +165,18 @@ func (g *guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error)
 			return nil, err
 		}
 	}
-	return g.open("create", name, func() (vfs.File, error) { return g.FS.Create(name, c) })
+	return g.open("create", name, c, func() (vfs.File, error) { return g.FS.Create(name, c) })
 }
 
 func (g *guardFS) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
-	return g.open("open", name, func() (vfs.File, error) { return g.FS.OpenReadWrite(name, c, opts...) })
+	return g.open("open", name, c, func() (vfs.File, error) { return g.FS.OpenReadWrite(name, c, opts...) })
 }
 
 func (g *guardFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if g.hooks.Discards(to) {
 		_ = g.Remove(from) // a log from before the switch; if this fails, the next start deletes it
 	}
-	return g.open("reuse", to, func() (vfs.File, error) {
+	return g.open("reuse", to, c, func() (vfs.File, error) {
 		g.fs.twice.RLock()
 		defer g.fs.twice.RUnlock()
 		if _, err := g.FS.Stat(to); err == nil { // the previous attempt renamed the file, then ran out of file descriptors
@@ -298,7 +306,7 @@ func (f *guardFile) Write(p []byte) (int, error) {
 	if isShortage(err) {
 		err = f.g.shortages.Retry(resume)
 	}
-	for vfs.IsNoSpaceError(err) && f.mustNotFail() && f.g.awaitSpace() {
+	for f.findSpace(err, len(p)-n) {
 		err = f.g.shortages.Retry(resume)
 	}
 	if err = f.judge(err, false); err != nil {
@@ -327,7 +335,11 @@ func (f *guardFile) WriteAt(p []byte, offset int64) (int, error) {
 	if f.frozen() {
 		return len(p), nil
 	}
-	err := f.g.shortages.Retry(func() error { return f.g.fs.overwriting(f.File, f.name, p, offset) })
+	attempt := func() error { return f.g.fs.overwriting(f.File, f.name, p, offset) }
+	err := f.g.shortages.Retry(attempt)
+	for f.findSpace(err, len(p)) {
+		err = f.g.shortages.Retry(attempt)
+	}
 	if err != nil {
 		err = &os.PathError{Op: "write", Path: f.name, Err: err}
 	}

@@ -19,7 +19,7 @@ import (
 // later. But a read error stops a replica permanently, and a failure to create a log ends the process. So such calls are retried
 // here with exponential backoff, and the layers above see a slow disk instead of an error.
 //
-// A full disk does not clear up by itself and is not retried here; see package space.
+// For a full disk, see fulldisk.go.
 const (
 	minBackoff = time.Millisecond
 	maxBackoff = time.Second

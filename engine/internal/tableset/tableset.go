@@ -20,7 +20,6 @@ import (
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
@@ -168,7 +167,7 @@ func noRoom(err error) error {
 		return fmt.Errorf("%w: %d MiB are free, transfers in progress need %d MiB, and %d MiB must stay free (disk-low)",
 			ErrNoRoom, s.Free>>20, (s.Need+s.Others)>>20, s.Floor>>20)
 	}
-	if vfs.IsNoSpaceError(err) {
+	if storeerr.IsNoSpace(err) {
 		return fmt.Errorf("%w: %w", ErrNoRoom, err)
 	}
 	return err
