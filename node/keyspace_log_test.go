@@ -155,6 +155,7 @@ func TestAShardWithoutAQuorumStopsOnlyItsKeysUntilTheTailIsFull(t *testing.T) {
 		for i, from := range []*etcdProc{p, others[0]} {
 			p.job(&pb.JobSpec{Kind: "move", ShardId: shardOfM, FromNode: from.id(t), ToNode: lost[i].id(t)})
 		}
+		wantRelief := p.prepareRelief()
 		p.awaitIndex()
 		time.Sleep(2 * time.Second) // for the round that follows the moves
 		p.mustPut("m", "unindexed", 0)
@@ -183,10 +184,17 @@ func TestAShardWithoutAQuorumStopsOnlyItsKeysUntilTheTailIsFull(t *testing.T) {
 			err = p.tryPut("large", strings.Repeat("v", 512<<10))
 		}
 		wantEtcdError(t, "with a full tail", err, etcdpb.ErrNoLeader)
+		wantRelief()
+		if f := p.backlog(); f["bytes"] < 4<<20 || f["wait_seconds"] < 20 {
+			t.Errorf("the backlog is %v", f)
+		}
 		for _, node := range lost {
 			node.start()
 		}
 		p.awaitIndex()
+		if f := p.backlog(); len(f) != 2 || f["bytes"] > 1<<20 || f["wait_seconds"] > 1 {
+			t.Errorf("the backlog is still %v", f)
+		}
 		p.mustPut("m2", "", 0)
 		p.wantSoundKeyspace(testKeyspace, 43)
 	})

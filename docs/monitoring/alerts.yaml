@@ -229,6 +229,15 @@ groups:
           description: "At its quota, a keyspace rejects puts and new leases. Raise the quota with `shardctl keyspace set`, or delete keys and compact the history."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddkeyspacenearquota
 
+      - alert: SharddKeyspaceBacklog
+        expr: max by (job, keyspace) (shardd_keyspace_backlog_wait_seconds) > 30
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} has not copied its writes to its shards for {{ $value | humanizeDuration }}"
+          description: "One of its shards takes no writes. The keyspace rejects puts and new leases once its backlog is full. `shardctl health` names the cause."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddkeyspacebacklog
+
       - alert: SharddCertificate
         expr: shardd_node_failed_check{check="certificate"} == 1
         for: 5m

@@ -355,6 +355,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddKeyspaceNearQuota", severity="warning"}', value: 1}
 
+  - name: a keyspace whose backlog is stuck
+    interval: 1m
+    input_series:
+      - {series: 'shardd_keyspace_backlog_wait_seconds{job="shardd", instance="n1", keyspace="a"}', values: '0 40 0x7 60+60x10'}
+      - {series: 'shardd_keyspace_backlog_wait_seconds{job="shardd", instance="n1", keyspace="busy"}', values: '1x20'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 13m
+        exp_samples:
+          - {labels: '{alertname="SharddKeyspaceBacklog", severity="warning"}', value: 1}
+
   - name: any other check
     interval: 1m
     input_series:

@@ -99,6 +99,12 @@ var rows = []row{
 		{"Problems", "short", 0, "Shards that need action by the placement driver.",
 			one(`max by (kind) (shardd_driver_problem_shards{job="$cluster"})`, "{{kind}}")},
 	}},
+	{"Keyspaces", false, []panel{
+		{"Backlog", "bytes", 0, "Committed writes that are not yet copied to the shards of a split keyspace.",
+			one(`max by (keyspace) (shardd_keyspace_backlog_bytes{@})`, "{{keyspace}}")},
+		{"Wait of the backlog", "s", 0, "If this keeps growing, a shard of the keyspace takes no writes.",
+			one(`max by (keyspace) (shardd_keyspace_backlog_wait_seconds{@})`, "{{keyspace}}")},
+	}},
 	{"Disk", false, []panel{
 		{"Free space", "bytes", 0, "", one(`shardd_engine_disk_free_bytes{@}`, "{{instance}}")},
 		{"Synced writes, p99", "s", 0, "Disk sync time. Every write waits for a sync on a majority of replicas.",

@@ -45,6 +45,10 @@ var (
 		"The watchers and the watch streams of all keyspaces, as they count against the limit of this node.", nil, nil)
 	unindexedDesc = prometheus.NewDesc("shardd_keyspace_unindexed_bytes",
 		"The committed writes of split keyspaces that the sequencers of this node have not yet copied to their shards.", nil, nil)
+	backlogDesc = newDesc("backlog_bytes",
+		"The committed writes of the keyspace that are not yet copied to its shards. Only the sequencer reports them.")
+	backlogAgeDesc = newDesc("backlog_wait_seconds",
+		"For how long the sequencer has had a backlog without copying any of it to the shards. Only the sequencer reports it.")
 	refusedDesc = newDesc("refused_requests_total", "Requests to this node that the keyspace has rejected: at its quota or on a full "+
 		"disk (no_space), at a limit of memory or of a queue (busy), or because rows are damaged (damaged).", "reason")
 )
@@ -59,7 +63,7 @@ func (s *Service) Collector() prometheus.Collector { return collector{s} }
 func (collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		revisionDesc, bytesDesc, quotaDesc, leasesDesc, watchersDesc, groupsDesc, termsDesc, refusedDesc, reservedDesc, allWatchersDesc,
-		unindexedDesc,
+		unindexedDesc, backlogDesc, backlogAgeDesc,
 	} {
 		ch <- d
 	}
@@ -84,6 +88,10 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		counter(refusedDesc, f.refusedAtQuota.Load(), "no_space")
 		counter(refusedDesc, f.refusedAsBusy.Load(), "busy")
 		counter(refusedDesc, f.refusedAsDamaged.Load(), "damaged")
+		if writes.Running || writes.Backlog > 0 { // a takeover may wait for the same shard as the backlog
+			gauge(backlogDesc, writes.Backlog)
+			gauge(backlogAgeDesc, int64(writes.BacklogWait.Seconds()))
+		}
 		if writes.Running {
 			gauge(revisionDesc, writes.Revision)
 			gauge(bytesDesc, writes.Bytes)

@@ -65,7 +65,7 @@ type Config struct {
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
 	// CacheBytes bounds each of the five kinds of cached data: current rows, versions, recent changes, older changes and users.
-	// The counts of keys and the logins share as much again. The tails of the logs take about four times as much.
+	// The counts of keys and the logins share as much again. The tails of the logs take about five times as much.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int
@@ -129,10 +129,10 @@ func New(cfg Config) *Service {
 	})
 	s.writers = &sequencer.Node{
 		ID: cfg.Node, Gate: cfg.Gate, MaxLeases: base.KeyspaceMaxLeases, UserShares: cfg.UserShares,
-		Current: sequencer.NewCache(cfg.CacheBytes), Tails: tail.Budget{Limit: 2 * int64(cfg.CacheBytes)},
+		Current: sequencer.NewCache(cfg.CacheBytes), Tails: tail.NewMemory(2 * int64(cfg.CacheBytes)),
 		NoRecoverySince: s.catalog.NoRecoverySince, Go: s.tasks.start, Clock: cfg.Clock, Logger: cfg.Logger,
 	}
-	s.tails.Limit = 2 * s.writers.Tails.Limit
+	s.tails.Limit = 2 * s.writers.Tails.Limit()
 	s.pages = watch.NewPages(cfg.CacheBytes)
 	s.indexes = budget.NewCache[uint64, *counts.Index](cfg.CacheBytes / 2)
 	s.sessions = users.NewSessions(cfg.CacheBytes / 2)

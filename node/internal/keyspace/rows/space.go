@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// A shard on a full disk refuses every write that contains a put. But all batches of a keyspace put its head, and a deletion puts
+// A shard that is too large or on a full disk refuses every put. But all batches of a keyspace put its head, and a deletion puts
 // a tombstone and a change row. Without an exception, no lease could end and nothing could be compacted. Upkeep defines that
 // exception (K7), and Refusals tells whether the other writes are refused.
 
@@ -40,6 +40,8 @@ func Upkeep(steps []byte) (size int64, ok bool) {
 		case bytes.Equal(s.Key, replaced) && len(s.Value) <= maxHeadBytes:
 		case bytes.Equal(s.Key, checkpoint) && len(s.Value) <= maxCheckpointBytes:
 		case table == tableBirth && len(s.Value) > 0 && s.Value[0] == logOfUpkeep:
+			size += int64(s.Size())
+		case table == tableHead && bytes.Equal(s.Value, (&Head{State: Incomplete}).encode()): // the deletion of a keyspace begins
 			size += int64(s.Size())
 		case table == TableLeases, table == TableAttachments, table == tableUsers, recordsDeletion(table, s.Value):
 			size += int64(s.Size())
@@ -83,15 +85,15 @@ const (
 // Refusals returns how many shards a span of routing keys has, and how many of them refuse new data for lack of disk space. A shard
 // that does not respond in time does not count as refusing.
 func Refusals(ctx context.Context, r *router.Router, span wire.Span) (refusing, shards int) {
-	return refusals(ctx, r, span, 0)
+	return refusals(ctx, r, span, 0, router.ErrDiskFull)
 }
 
-// refusals asks about so many bytes of upkeep, or with 0 about new data.
+// refusals asks about so many bytes of upkeep, or with 0 about new data. It counts the shards that respond with an error of a kind.
 //
 // It asks each leader for a claim on a key. A claim meets the same check as the write that it announces, but it changes no row, and
 // an idle shard grants it without a log entry. The announced write is of a kind that keyspaces never make, so its argument is free
 // to carry the number of bytes.
-func refusals(ctx context.Context, r *router.Router, span wire.Span, upkeep int64) (refusing, shards int) {
+func refusals(ctx context.Context, r *router.Router, span wire.Span, upkeep int64, kind error) (refusing, shards int) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	var probes []wire.Op
@@ -100,7 +102,7 @@ func refusals(ctx context.Context, r *router.Router, span wire.Span, upkeep int6
 		probes = append(probes, wire.Op{Code: wire.OpClaim, Key: key, Arg: probeOwner, Value: wire.ClaimValue(0, write.Append(nil))})
 	}
 	r.DoEach(ctx, probes, func(_ int, _ wire.Answer, err error) {
-		refusing += int(Flag(errors.Is(err, router.ErrDiskFull)))
+		refusing += int(Flag(errors.Is(err, kind)))
 	})
 	return refusing, len(probes)
 }
@@ -127,8 +129,19 @@ func (r Tables) ProbeKeys(ctx context.Context) [][]byte {
 
 // DiskIsFull reports whether any shard of the keyspace refuses new data for lack of disk space.
 func (r Tables) DiskIsFull(ctx context.Context) bool {
-	refusing, _ := refusals(ctx, r.Router, r.span(), 0)
+	refusing, _ := refusals(ctx, r.Router, r.span(), 0, router.ErrDiskFull)
 	return refusing > 0
+}
+
+// IsOversized reports whether any shard of the keyspace refuses new data for its size, or is overloaded.
+func (r Tables) IsOversized(ctx context.Context) bool {
+	refusing, _ := refusals(ctx, r.Router, r.span(), 0, router.ErrOverloaded)
+	return refusing > 0
+}
+
+// RefusesGrowth reports whether a batch has had no effect for a reason that may not apply to upkeep: a full disk, or the size of a shard.
+func RefusesGrowth(err error) bool {
+	return (errors.Is(err, router.ErrDiskFull) || errors.Is(err, router.ErrOverloaded)) && !errors.Is(err, router.ErrAmbiguous)
 }
 
 // HasRoomToDelete reports whether every shard of the keyspace would accept all rows of some deletions.
@@ -138,7 +151,7 @@ func (r Tables) HasRoomToDelete(ctx context.Context, deletions []*Change) bool {
 	for _, c := range deletions {
 		size += rowsPerDeletion * int64(wire.SubHeaderSize+len(r.Prefix)+len(c.Key)+maxNumberBytes)
 	}
-	refusing, _ := refusals(ctx, r.Router, r.span(), size)
+	refusing, _ := refusals(ctx, r.Router, r.span(), size, router.ErrDiskFull)
 	return refusing == 0
 }
 

@@ -54,7 +54,7 @@ func (s *sequencer) nextOverlap() time.Duration {
 	queued := s.mu.bytes
 	s.mu.Unlock()
 	switch {
-	case !last.open || len(s.flights) == maxFlights || s.log.fullSince != 0 || !s.wantsLog():
+	case !last.open || len(s.flights) == maxFlights || !s.wantsLog():
 		return rows.Never
 	case queued >= overlapBytes:
 		return 0
@@ -250,7 +250,7 @@ func (s *sequencer) fail(g *group) error {
 	s.flights = nil
 	s.goBack()
 
-	failed := g.retryOnFullDisk(err, g.served)
+	failed := g.retryRelief(err, g.served)
 	switch {
 	case unknown:
 		finishAll(failed, etcdpb.ErrTimeout)
@@ -295,14 +295,19 @@ func (g *group) requeue() {
 	g.s.requeue(again)
 }
 
+// cacheFetched keeps the current rows that a group has read and not changed.
+func (g *group) cacheFetched() {
+	for _, key := range g.fetched {
+		if g.byKey[key] == nil {
+			g.s.cacheCurrent(key, g.stored[key])
+		}
+	}
+}
+
 // advance lets later groups see a proposed one. goBack undoes it.
 func (g *group) advance() {
 	s := g.s
-	for _, key := range g.fetched {
-		if g.byKey[key] == nil {
-			s.cacheCurrent(key, g.stored[key])
-		}
-	}
+	g.cacheFetched()
 	s.sweeper.advance(g)
 	for key, changes := range g.byKey {
 		s.cacheCurrent(key, changes[len(changes)-1].Meta)

@@ -23,9 +23,10 @@
 //	queue.go      requests, their queue, and parking
 //	sequencer.go  one term: the takeover and the loop
 //	group.go      evaluating the requests of a group
+//	admission.go  which limits apply to a request, and the wait for room
 //	commit.go     proposing and landing groups
 //	gather.go     the wait for busy clients between two groups
-//	log.go        when a keyspace has a log, and backpressure from its indexer
+//	log.go        when a keyspace has a log, and its indexer
 //	large.go      a change that needs several batches
 //	leases.go     leases and their timers
 //	renewals.go   confirming the term for many renewals at once

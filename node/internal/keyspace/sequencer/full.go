@@ -3,9 +3,11 @@ package sequencer
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/router"
 )
 
@@ -17,7 +19,8 @@ import (
 
 // shortage is what a sequencer knows about a lack of space.
 type shortage struct {
-	disk bool // a shard has refused a batch, and has not had room since
+	disk      bool        // a shard has refused a batch, and has not had room since
+	oversized atomic.Bool // likewise, for the size of the shard
 
 	// tombstones is the size of the deletions at the revision tombstonesAt.
 	tombstones, tombstonesAt int64
@@ -56,17 +59,6 @@ func (g *group) atQuota(ctx context.Context) bool {
 	return h.Bytes-known.tombstones >= h.Quota
 }
 
-// addsData reports whether the request that has just been evaluated puts a key or grants a lease.
-func (g *group) addsData(r *Request) bool {
-	for _, c := range g.changes[len(g.changes)-int(g.steps):] {
-		if c.Live() {
-			return true
-		}
-	}
-	_, grants := r.Message.(*etcdpb.LeaseGrantRequest)
-	return grants
-}
-
 // checkDisk refuses a request that adds data while a disk is full. It asks the shards about that at most once for each group.
 //
 // A change that needs several batches begins only if all of it fits. Once it is decided, nothing else can be written before it.
@@ -80,7 +72,7 @@ func (g *group) checkDisk(ctx context.Context, r *Request) error {
 			return err
 		}
 	}
-	if !g.addsData(r) {
+	if r.effect == tail.Relief {
 		if large && g.steps > 0 && !g.s.keys.Rows.HasRoomToDelete(ctx, g.changes[len(g.changes)-int(g.steps):]) {
 			return etcdpb.ErrNoSpace
 		}
@@ -95,14 +87,24 @@ func (g *group) checkDisk(ctx context.Context, r *Request) error {
 	return nil
 }
 
-// retryOnFullDisk handles a group whose batch a shard has refused for lack of space. It returns the requests that have to fail, and
+// noteRefusal takes the reason for which a shard has refused new data, or nil.
+func (s *sequencer) noteRefusal(err error) {
+	switch {
+	case errors.Is(err, router.ErrDiskFull):
+		s.shortage.disk = true
+	case errors.Is(err, router.ErrOverloaded):
+		s.noteOversized()
+	}
+}
+
+// retryRelief handles a group whose batch a shard has refused for its disk or size. It returns the requests that have to fail, and
 // puts the others back into the queue. After any other outcome it returns all requests.
-func (g *group) retryOnFullDisk(err error, served []*Request) (finished []*Request) {
+func (g *group) retryRelief(err error, served []*Request) (finished []*Request) {
 	s := g.s
-	if !errors.Is(err, router.ErrDiskFull) || g.decided {
+	if !rows.RefusesGrowth(err) || g.decided {
 		return served
 	}
-	s.shortage.disk = true
+	s.noteRefusal(err)
 	var again []*Request
 	grew := false
 	for i, r := range served {

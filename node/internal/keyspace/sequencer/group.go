@@ -116,18 +116,19 @@ func (g *group) evaluate(ctx context.Context, requests []*Request) (served, rest
 		before, reserved := g.mark(), r.Memory.Size()
 		r.Response, r.Err = g.serve(ctx, r)
 		if r.Err == nil {
-			r.Err = cmp.Or(g.checkSize(r), g.checkDisk(ctx, r))
-		}
-		if r.Err == nil {
-			r.Err = g.checkShare(ctx, r)
+			r.Err = g.admit(ctx, r, g.bytes-before.bytes)
 		}
 		switch {
 		case r.Err != nil:
 			g.rollBack(before)
 			r.Memory.Resize(reserved)
-			if r.expiry {
+			switch {
+			case r.expiry:
 				g.s.expiryFailed(r.Err)
-			} else if errors.Is(r.Err, tail.ErrStalled) {
+			case errors.Is(r.Err, errMustWait):
+				g.s.wait(r)
+				continue
+			case errors.Is(r.Err, tail.ErrStalled):
 				g.s.park(r)
 				continue
 			}
@@ -137,7 +138,7 @@ func (g *group) evaluate(ctx context.Context, requests []*Request) (served, rest
 			g.s.deferred = !r.expiry
 			return served, requests[i:]
 		}
-		g.evaluated = append(g.evaluated, evaluated{reserved, r.Err == nil && g.addsData(r)})
+		g.evaluated = append(g.evaluated, evaluated{reserved, r.Err == nil && r.effect == tail.Growth})
 		g.head.Revision, g.steps = g.Revision(), 0
 		g.large = g.bytes > batchBytes
 		served = append(served, r)

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -32,7 +33,7 @@ type Node struct {
 	// UserShares keeps a part of each keyspace's quota and leases for its smaller users. See tenants.go.
 	UserShares bool
 	Current    *Cache
-	Tails      tail.Budget
+	Tails      *tail.Memory
 	// NoRecoverySince reports, without blocking, whether a head is known to be newer than the last recovery of lost quorums.
 	NoRecoverySince func(*rows.Head) bool
 	// Go starts a goroutine that the node joins. It returns false and does nothing if the node is stopping.
@@ -95,6 +96,9 @@ type Host struct {
 // Figures are the metrics of a Host.
 type Figures struct {
 	Groups, Terms int64
+	// Backlog is the size of the tail, and BacklogWait for how long none of it has been indexed.
+	Backlog     int64
+	BacklogWait time.Duration
 	// The other fields are valid only if Running is set, which means that a sequencer has taken over.
 	Running                        bool
 	Revision, Bytes, Quota, Leases int64
@@ -108,6 +112,9 @@ func (k *Host) Figures() Figures {
 	if s != nil {
 		f.Running = s.leases.isLoaded()
 		f.Leases = int64(s.leases.count())
+		if x := s.log.shown.Load(); x != nil {
+			f.Backlog, f.BacklogWait = x.Backlog()
+		}
 	}
 	return f
 }

@@ -26,14 +26,15 @@ import (
 //
 // No row is converted either way.
 
-// logState is what a sequencer knows about the log. The indexer and the tails are nil if there is none.
+// logState is what a sequencer knows about the log. The indexer, its account and the tails are nil if there is none.
 type logState struct {
 	indexer *tail.Indexer
+	shown   atomic.Pointer[tail.Indexer] // the indexer, for the metrics
+	account *tail.Account
 	stop    func() // ends the indexer
 	// committed belongs to the stored head, and proposed also has the groups in flight.
 	committed, proposed *tail.Tail
 	failure             error         // why the indexer is stuck, or nil
-	fullSince           time.Duration // on the boot clock; 0 if the tail has room
 	switchAfter         time.Duration // no log is opened or closed before then
 
 	stalls  tail.Stalls
@@ -95,32 +96,25 @@ func (s *sequencer) lookAtShards() {
 	l.epochs = epochs
 }
 
-// tendLog opens or closes the log if that is due, and reports whether another group may begin. An error ends the term.
-func (s *sequencer) tendLog() (hasRoom bool, err error) {
+// tendLog follows the indexer, and opens or closes the log if that is due. An error ends the term.
+func (s *sequencer) tendLog() error {
 	l := &s.log
 	s.lookAtShards()
-	if l.indexer == nil {
-		if s.wantsLog() && s.now() >= l.switchAfter {
-			err = s.openLog()
+	if l.indexer != nil {
+		if err := s.followIndexer(); err != nil {
+			return err
 		}
-		return true, s.postpone(err)
 	}
-	limit, err := s.followIndexer()
 	switch {
-	case err != nil:
-		return false, err
-	case !s.wantsLog() && len(s.flights) == 0 && s.now() >= l.switchAfter:
-		return true, s.postpone(s.closeLog())
-	case l.proposed.Bytes() < limit:
-		l.fullSince = 0
-		return true, nil
+	case s.now() < l.switchAfter:
+	case l.indexer == nil && s.wantsLog() && !s.awaitsSplit(tail.Growth): // the first checkpoint is a new row
+		err := s.openLog()
+		s.noteRefusal(err)
+		return s.postpone(err)
+	case !s.wantsLog() && len(s.flights) == 0:
+		return s.postpone(s.closeLog())
 	}
-	// Backpressure: requests wait for the indexer, but not for ever.
-	l.fullSince = cmp.Or(l.fullSince, s.now())
-	for s.now()-l.fullSince >= commitTimeout && s.queueLength() > 0 {
-		finishAll(s.dequeue(), l.whyStuck())
-	}
-	return false, nil
+	return nil
 }
 
 // postpone lets the term go on after an error that has left the head as it was.
@@ -132,7 +126,7 @@ func (s *sequencer) postpone(err error) error {
 	return nil
 }
 
-// whyStuck returns the error for a request that has had no effect because the tail is not indexed.
+// whyStuck returns the error for a request that has had no effect because the tail is not indexed, or a shard is too large.
 func (l *logState) whyStuck() error {
 	switch {
 	case errors.Is(l.failure, router.ErrDiskFull):
@@ -143,12 +137,12 @@ func (l *logState) whyStuck() error {
 	return tail.ErrStalled
 }
 
-// followIndexer drops what has been indexed from the tails, and returns the size at which they are full.
-func (s *sequencer) followIndexer() (limit int64, err error) {
+// followIndexer drops what has been indexed from the tails, and gives its memory back.
+func (s *sequencer) followIndexer() error {
 	l := &s.log
 	now := l.indexer.Status()
 	if now.Deposed {
-		return 0, rows.ErrHeadChanged
+		return rows.ErrHeadChanged
 	}
 	if now.Failure != nil && l.failure == nil {
 		s.host.Logger.Info("cannot write to a shard of a keyspace; will retry", "keyspace", s.host.Name, "err", now.Failure)
@@ -157,7 +151,7 @@ func (s *sequencer) followIndexer() (limit int64, err error) {
 		l.stalls.Ended()
 	}
 	l.failure = now.Failure
-	s.shortage.disk = s.shortage.disk || now.DiskFull
+	s.noteRefusal(now.Refusal)
 	if len(s.flights) == 0 {
 		l.proposed = now.Tail
 	}
@@ -165,23 +159,25 @@ func (s *sequencer) followIndexer() (limit int64, err error) {
 	if now.Tail != l.committed {
 		s.setStored(&s.stored, now.Tail)
 	}
-	return now.Limit, nil
+	l.account.Settle(l.proposed.Bytes())
+	return nil
 }
 
 // openLog writes s.head with a log, and starts the indexer.
 func (s *sequencer) openLog() error {
-	x, err := tail.TakeOver(s.host.Open, s.newBatch(), &s.head, &s.host.Tails)
+	x, err := tail.TakeOver(s.host.Open, s.newBatch(), &s.head, s.host.Tails)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithCancel(s.host.Open)
 	var running sync.WaitGroup
-	s.log.indexer = x
+	s.log.indexer, s.log.account = x, x.Account()
+	s.log.shown.Store(x)
 	s.log.proposed = x.Status().Tail
 	s.log.stop = func() {
 		cancel()
 		running.Wait()
-		x.Release()
+		x.Account().Settle(0)
 	}
 	s.setStored(&s.head, s.log.proposed)
 	running.Go(func() { x.Run(ctx, func() { ctxutil.Poke(s.wake) }) })
@@ -221,7 +217,7 @@ func (s *sequencer) closeLog() error {
 	defer cancel()
 	l.indexer.Hurry()
 	for {
-		if _, err := s.followIndexer(); err != nil {
+		if err := s.followIndexer(); err != nil {
 			return err
 		}
 		if l.committed.Bytes() == 0 {
@@ -248,6 +244,6 @@ func (s *sequencer) stopIndexer() {
 		return
 	}
 	l.stop()
-	l.indexer, l.proposed, l.failure = nil, nil, nil
-	l.fullSince = 0
+	l.shown.Store(nil)
+	l.indexer, l.account, l.proposed, l.failure = nil, nil, nil, nil
 }

@@ -42,6 +42,8 @@ type Request struct {
 	deadline    time.Duration // on the boot clock; 0 means none
 	parkedUntil time.Duration // likewise; 0 unless the request has waited for a stalled shard
 	permitted   bool          // the renewal has passed permitLater
+	effect      tail.Effect   // as of its last evaluation
+	needs       int64         // of memory in the tail; likewise
 	user        *users.User   // nil unless permissions restrict the caller
 }
 
@@ -69,10 +71,15 @@ func (s *sequencer) enqueue(r *Request) {
 	}
 	var err error
 	s.mu.Lock()
+	held, free := s.mu.queue.Held(r.Owner), limit-s.queueLengthLocked()
+	for e := range tail.Effects {
+		held += s.mu.waiters[e].queue.Held(r.Owner)
+		free -= s.mu.waiters[e].queue.Len()
+	}
 	switch {
 	case s.mu.ended:
 		err = ErrNotSequencer
-	case !withinShare(r.Owner, s.mu.queue.Held(r.Owner), limit-s.queueLengthLocked()):
+	case !withinShare(r.Owner, held, free):
 		err = etcdpb.ErrTooManyRequests
 	default:
 		s.mu.queue.Push(r.Owner, r)
@@ -88,7 +95,7 @@ func (s *sequencer) enqueue(r *Request) {
 	}
 }
 
-// dequeue takes about as many requests as one group can hold. Their owners take turns.
+// dequeue takes about as many requests as one group can hold. Their owners take turns, and those that have waited for room go first.
 func (s *sequencer) dequeue() []*Request {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -97,10 +104,17 @@ func (s *sequencer) dequeue() []*Request {
 	for _, r := range taken {
 		size += r.Size + changeOverhead
 	}
-	for size < groupBytes && s.mu.queue.Len() > 0 {
-		r, _ := s.mu.queue.Pop()
+	take := func(r *Request) (more bool) {
 		s.mu.bytes -= r.Size
 		taken, size = append(taken, r), size+r.Size+changeOverhead
+		return size < groupBytes
+	}
+	if size < groupBytes {
+		s.resumeLocked(take)
+	}
+	for size < groupBytes && s.mu.queue.Len() > 0 {
+		r, _ := s.mu.queue.Pop()
+		take(r)
 	}
 	return taken
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/shares"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/router"
 )
 
@@ -45,13 +46,14 @@ type sequencer struct {
 
 	mu struct {
 		sync.Mutex
-		first  []*Request // those that a group has put back; they precede the queue
-		queue  shares.Queue[*Request]
-		bytes  int        // of the requests in queue
-		wakeAt int        // the length of the queue from which a request wakes the sequencer; see gather
-		held   []*Request // renewals that wait until the leases are loaded
-		loaded bool
-		ended  bool
+		first   []*Request // those that a group has put back; they precede the queue
+		queue   shares.Queue[*Request]
+		waiters [tail.Effects]waiters
+		bytes   int        // of the requests in queue and waiters
+		wakeAt  int        // the length of the queue from which a request wakes the sequencer; see gather
+		held    []*Request // renewals that wait until the leases are loaded
+		loaded  bool
+		ended   bool
 	}
 
 	// The fields below belong to the goroutine of run. Times are on the boot clock.
@@ -110,6 +112,9 @@ func (s *sequencer) run() {
 	ended()
 	s.mu.Lock()
 	waiting := slices.Concat(s.mu.held, s.parked.requests, s.mu.first, s.mu.queue.Drain())
+	for e := range tail.Effects {
+		waiting = append(waiting, s.mu.waiters[e].queue.Drain()...)
+	}
 	s.mu.held, s.mu.first, s.mu.ended = nil, nil, true
 	s.mu.Unlock()
 	for _, r := range waiting {
@@ -192,8 +197,8 @@ func (s *sequencer) sleep() {
 	case len(s.flights) > 0:
 		s.awaitFlight()
 		return
-	case s.log.fullSince != 0:
-		until = now + failurePause
+	case s.anyWaits():
+		until = min(until, now+failurePause)
 	case len(s.parked.requests) > 0:
 		until = min(until, s.parked.until)
 	}
@@ -209,7 +214,7 @@ func (s *sequencer) poll() (worked bool, err error) {
 		return true, s.land()
 	}
 	s.unpark()
-	if hasRoom, err := s.tendLog(); !hasRoom || err != nil {
+	if err := s.tendLog(); err != nil {
 		return false, err
 	}
 	now := s.now()
@@ -217,6 +222,7 @@ func (s *sequencer) poll() (worked bool, err error) {
 		return false, nil
 	}
 	requests := s.dequeue()
+	s.failWaiters()
 	if len(requests) == 0 && (len(s.flights) > 0 || now < s.nextDuty()) {
 		return false, nil
 	}
@@ -233,6 +239,10 @@ func (s *sequencer) poll() (worked bool, err error) {
 	g.served, rest = g.evaluate(s.host.Open, requests)
 	g.full = len(rest) > 0 || g.bytes >= groupBytes/2
 	s.requeue(slices.DeleteFunc(rest, func(r *Request) bool { return r.expiry }))
+	if allWait := len(g.served) == 0 && s.anyWaits(); allWait && (len(s.flights) > 0 || now < s.nextDuty()) {
+		g.cacheFetched()
+		return true, nil
+	}
 	return true, s.propose(g)
 }
 

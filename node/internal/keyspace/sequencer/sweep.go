@@ -7,6 +7,7 @@ import (
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 	"github.com/shardd/shardd/router"
 )
 
@@ -114,10 +115,26 @@ func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 		if len(b.Steps) > sweepBytes-8*rows.MaxKeyBytes {
 			break
 		}
+		if !s.sweepsPastLog() && !g.reserveForSweep(c) {
+			break
+		}
 		g.sweepChange(b, c, compacted)
 		g.swept.changes++
 	}
+	if g.swept.changes == 0 {
+		w.nextBatch = g.sent + failurePause
+	}
 	return nil
+}
+
+// reserveForSweep takes memory in the tail for the deletions of a change, which have its keys but not its value. The sweep uses the spare
+// memory only to keep up with its group. Otherwise it would take all of that before the indexer has noticed a stalled shard.
+func (g *group) reserveForSweep(c *rows.Change) bool {
+	as := tail.Growth
+	if g.swept.changes < 2*len(g.changes) {
+		as = tail.Relief
+	}
+	return g.s.log.account.Reserve(as, int64(g.sizeOf(c)-len(c.Value)))
 }
 
 // sweepsPastLog reports whether the sweep deletes rows in their shards although there is a log. It does so while a full disk stops the

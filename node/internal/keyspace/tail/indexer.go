@@ -7,7 +7,6 @@ import (
 	"math"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -38,40 +37,28 @@ const (
 	maxPointDeletes = 8192
 )
 
-// Budget bounds the tails of the sequencers of one node, or those of its readers. It is safe for concurrent use.
-type Budget struct {
-	Limit int64
-	used  atomic.Int64
-}
-
-// Used returns the memory of all tails.
-func (b *Budget) Used() int64 { return b.used.Load() }
-
-// share returns the size at which a tail is full. A tail that cannot be indexed takes at most half of what the others leave.
-func (b *Budget) share(own int64) int64 { return max(b.Limit-b.used.Load()+own, 2) / 2 }
-
 // Indexer writes the tail of one keyspace to its shards. It is safe for concurrent use.
 type Indexer struct {
 	rows    rows.Tables
-	budget  *Budget
+	account *Account
 	buffers sync.Pool
 	wake    chan struct{}
 
 	mu        sync.Mutex
 	tail      *Tail
-	charged   int64     // to the budget
+	moved     time.Time // when the checkpoint last moved, or the tail got its first write
 	offsets   []int64   // of the records since the takeover that are not deleted yet
 	due       time.Time // of the next round; zero if there are no writes for it
 	survey    time.Time // when to learn the timestamps of unknown; zero if there are no such parts
 	unknown   []part
 	endSurvey func() // gives up the empty batches in flight
 	failure   error  // of the last attempt
-	diskFull  bool
+	refusal   error  // see Status
 	deposed   bool
 }
 
 // TakeOver commits a batch together with h, and makes the caller the owner of the index. If h has no log, it gets one.
-func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, budget *Budget) (*Indexer, error) {
+func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, memory *Memory) (_ *Indexer, err error) {
 	next := *h
 	c, err := readCheckpoint(ctx, b.Rows, nil)
 	if h.LogEnd == 0 && (err == nil || rows.IsDamage(err)) {
@@ -81,6 +68,15 @@ func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, budget *Budget) 
 	} else if err != nil {
 		return nil, err
 	}
+	account, err := memory.inherit(max(next.LogEnd-c.Start, 0))
+	if err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			account.Settle(0)
+		}
+	}()
 	c.Fence++
 	b.PutCheckpoint(c)
 	if err := b.Commit(ctx, &next); err != nil {
@@ -89,7 +85,7 @@ func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, budget *Budget) 
 	*h = next
 	c.RowVersion = h.RowVersion
 	if c.Start == h.LogEnd {
-		return newIndexer(b.Rows, newTail(c), budget), nil
+		return newIndexer(b.Rows, newTail(c), account), nil
 	}
 	t, err := load(ctx, b.Rows, newTail(c), h.LogEnd, nil)
 	switch {
@@ -100,27 +96,30 @@ func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, budget *Budget) 
 	case t.end != h.LogEnd:
 		return nil, rows.Damage("the log ends at offset %d, but the head says %d", t.end, h.LogEnd)
 	}
-	return newIndexer(b.Rows, t, budget), nil
+	account.Settle(t.Bytes())
+	return newIndexer(b.Rows, t, account), nil
 }
 
-func newIndexer(r rows.Tables, t *Tail, budget *Budget) *Indexer {
-	x := &Indexer{rows: r, budget: budget, wake: make(chan struct{}, 1), survey: time.Now(), unknown: allKeys(), endSurvey: func() {}}
+func newIndexer(r rows.Tables, t *Tail, account *Account) *Indexer {
+	x := &Indexer{
+		rows: r, account: account, wake: make(chan struct{}, 1),
+		tail: t, moved: time.Now(), survey: time.Now(), unknown: allKeys(), endSurvey: func() {},
+	}
 	x.buffers.New = func() any { return new([]byte) }
-	x.setTailLocked(t)
 	return x
 }
 
-func (x *Indexer) setTailLocked(t *Tail) {
-	x.tail = t
-	x.budget.used.Add(t.Bytes() - x.charged)
-	x.charged = t.Bytes()
-}
+// Account returns the memory of the tail. The caller of TakeOver keeps it up to date, and settles it at 0 once Run has returned.
+func (x *Indexer) Account() *Account { return x.account }
 
-// Release returns the memory of the tail to the budget, once Run has returned.
-func (x *Indexer) Release() {
+// Backlog returns the size of the tail, and for how long none of it has been indexed.
+func (x *Indexer) Backlog() (bytes int64, waited time.Duration) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.setTailLocked(nil)
+	if x.tail.Bytes() == 0 {
+		return 0, 0
+	}
+	return x.tail.Bytes(), time.Since(x.moved)
 }
 
 // Add takes the tail of a committed group, and the offsets of its rows in the log.
@@ -130,9 +129,12 @@ func (x *Indexer) Add(t *Tail, offsets []int64) {
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.setTailLocked(t.From(x.tail.checkpoint))
+	if x.tail.Bytes() == 0 {
+		x.moved = time.Now()
+	}
+	x.tail = t.From(x.tail.checkpoint)
 	x.offsets = append(x.offsets, offsets...)
-	if x.charged > x.budget.share(x.charged)*2/3 { // writes must not wait for a shard that none of them needs
+	if x.tail.Bytes() > x.account.share()*2/3 { // writes must not wait for a shard that none of them needs
 		x.endSurvey()
 	}
 	if x.due.IsZero() {
@@ -145,7 +147,7 @@ func (x *Indexer) Add(t *Tail, offsets []int64) {
 
 func (x *Indexer) fillsRoundLocked() bool {
 	enough := max(roundBytes, shardBytes*int64(len(x.tail.checkpoint.Stamps)))
-	return x.charged > min(enough, x.budget.share(x.charged)/3)
+	return x.tail.Bytes() > min(enough, x.account.share()/3)
 }
 
 // Hurry makes the next round begin at once.
@@ -173,9 +175,8 @@ func (x *Indexer) Survey() {
 type Status struct {
 	Tail       *Tail // the committed writes that are not indexed yet
 	Checkpoint *rows.Checkpoint
-	Limit      int64 // the size at which the tail should take no more writes
 	Failure    error // why the last attempt has left writes, or nil
-	DiskFull   bool  // a shard has refused new data since the last call
+	Refusal    error // why a shard has refused new data since the last call, or nil
 	Deposed    bool  // somebody else owns the index
 }
 
@@ -183,8 +184,8 @@ type Status struct {
 func (x *Indexer) Status() Status {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	s := Status{x.tail, x.tail.checkpoint, x.budget.share(x.charged), x.failure, x.diskFull, x.deposed}
-	x.diskFull = false
+	s := Status{x.tail, x.tail.checkpoint, x.failure, x.refusal, x.deposed}
+	x.refusal = nil
 	return s
 }
 
@@ -204,7 +205,7 @@ func (x *Indexer) Run(ctx context.Context, changed func()) {
 			deposed := errors.Is(err, rows.ErrRowExists)
 			x.mu.Lock()
 			x.failure, x.deposed = err, deposed
-			x.diskFull = x.diskFull || r.diskFull
+			x.refusal = cmp.Or(r.refusal, x.refusal)
 			if err == nil && len(r.left) > 0 {
 				for _, p := range r.left {
 					x.unknown = append(x.unknown, part{start: p.start, end: p.end}) // its empty run would keep the tail in memory
@@ -305,7 +306,10 @@ func (x *Indexer) store(ctx context.Context, c *rows.Checkpoint) (err error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.offsets = x.offsets[n:]
-	x.setTailLocked(x.tail.From(c))
+	x.tail = x.tail.From(c)
+	if c.Start > old.Start {
+		x.moved = time.Now()
+	}
 	return nil
 }
 
@@ -373,7 +377,7 @@ func seize(ctx context.Context, r rows.Tables, begin func() *rows.Batch, create 
 
 // indexOnce writes a tail, and fences all shards.
 func indexOnce(ctx context.Context, r rows.Tables, t *Tail) (err error) {
-	x := newIndexer(r, t, &Budget{})
+	x := newIndexer(r, t, &Account{memory: &Memory{}})
 	round := newRound(r, t, &x.buffers)
 	round.surveyed = allKeys()
 	for range maxQuickAttempts {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"iter"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -27,6 +28,18 @@ type Config struct {
 	// Budget is shared by the readers of all keyspaces. A read whose tail does not fit waits until enough of that is indexed.
 	Budget *Budget
 }
+
+// Budget bounds the tails that the readers of one node keep. It is safe for concurrent use.
+type Budget struct {
+	Limit int64
+	used  atomic.Int64
+}
+
+// Used returns the memory of all tails.
+func (b *Budget) Used() int64 { return b.used.Load() }
+
+// share returns the largest size of a tail. One that cannot be indexed takes at most half of what the others leave.
+func (b *Budget) share(own int64) int64 { return max(b.Limit-b.used.Load()+own, 2) / 2 }
 
 // Reader is the rows.Source of one keyspace on one node. Its rows are at least as new as every head that it has been told of. It loads
 // the tail only when somebody reads, so a node that merely forwards writes pays nothing. It is safe for concurrent use.

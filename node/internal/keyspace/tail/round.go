@@ -43,12 +43,12 @@ type round struct {
 	surveyed []part
 	attempts int
 
-	mu       sync.Mutex
-	left     []part
-	stamps   feed.Map[uint64]
-	fence    uint64 // that the next attempt needs
-	diskFull bool   // a shard has refused new data
-	err      error  // why a part is left
+	mu      sync.Mutex
+	left    []part
+	stamps  feed.Map[uint64]
+	fence   uint64 // that the next attempt needs
+	refusal error  // why a shard has refused new data
+	err     error  // why a part is left
 }
 
 func newRound(r rows.Tables, t *Tail, buffers *sync.Pool) *round {
@@ -144,22 +144,22 @@ func (r *round) writeShard(ctx context.Context, shard *base.Descriptor, p part, 
 	}
 }
 
-// send writes one batch. Its rows are committed already, so a full disk has to take them too.
+// send writes one batch. Its rows are committed already, so a shard has to take them even if it is too large, or its disk is full.
 func (r *round) send(ctx context.Context, op wire.Op) (wire.Answer, error) {
 	for {
 		r.mu.Lock()
-		if r.diskFull {
+		if r.refusal != nil {
 			op.Flags = wire.FlagOwed
 		}
 		r.mu.Unlock()
 		call, cancel := context.WithTimeout(ctx, batchTimeout<<min(r.attempts, 2))
 		a, err := r.rows.Router.Do(call, op)
 		cancel()
-		if !errors.Is(err, router.ErrDiskFull) || op.Flags != 0 {
+		if !rows.RefusesGrowth(err) || op.Flags != 0 {
 			return a, err
 		}
 		r.mu.Lock()
-		r.diskFull = true
+		r.refusal = err
 		r.mu.Unlock()
 	}
 }

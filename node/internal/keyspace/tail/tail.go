@@ -20,6 +20,7 @@
 // that the tail lacks, so it serves them without a message to its leader (K12).
 //
 //	tail.go     the tail in memory, and loading it
+//	memory.go   the memory that the tails of a node's sequencers share
 //	overlay.go  laying a tail over other rows
 //	shards.go   reading the rows below the tail, from local replicas if possible
 //	reader.go   the tail that the readers of a node share
