@@ -36,6 +36,7 @@ func allFaults() []fault {
 		{"slow network", 2, (*incident).slowNetwork},
 		{"clock jump", 2, (*incident).clockJump},
 		{"slow disk", 1, (*incident).slowDisk},
+		{"unrelated stalls", 1, (*incident).unrelatedStalls},
 		{"low disk space", 1, (*incident).lowSpace},
 		{"full disk", 1, (*incident).fullDisk},
 		{"damaged file", 1, (*incident).damageFile},
