@@ -99,6 +99,7 @@ type leading struct {
 	term    uint64
 	first   uint64 // index of the first entry of the term; not 0 while this replica leads
 	stamps  []followerStamp
+	repairs bool   // the newest learner was added with ReplicaChange.Repair
 	gaveUp  bool   // no lease for the rest of the term (V4)
 	again   bool   // another transfer was tried since
 	yielded bool   // it has started a transfer because its disk has stalled

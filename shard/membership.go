@@ -132,7 +132,9 @@ func (w *worker) tryChange(r *replica, req *changeRequest) {
 		}
 	}
 	if err == nil {
-		rw.noteLearner(r, req.changes[0])
+		if ch := req.changes[0]; ch.Op == AddLearner {
+			rw.leading.repairs = ch.Repair
+		}
 		err = w.proposeConf(r, &c, req.done)
 	}
 	if err != nil {

@@ -82,18 +82,6 @@ type followerSnapshots struct {
 	sending  []sendingSnapshot
 	catching []catchUp
 	reports  []snapshotReport
-	// newest is the learner that this replica has proposed last.
-	newest struct {
-		id      base.ReplicaID
-		repairs bool
-	}
-}
-
-// noteLearner records why a learner is about to be proposed. It ignores other changes.
-func (f *followerSnapshots) noteLearner(r *replica, ch ReplicaChange) {
-	if ch.Op == AddLearner {
-		f.newest.id, f.newest.repairs = r.desc.Load().NextReplicaID, ch.Repair
-	}
 }
 
 // maxSnapshotWait is the longest time for which a receiver can hold back the next attempt.
@@ -119,7 +107,8 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 	id, queued := s.sends.Add(1), new(atomic.Bool)
 	f.endCatchUp(to)
 	f.sending = append(f.sending, sendingSnapshot{To: to, Index: index, Started: now, term: m.Term, id: id, queued: queued, offered: index})
-	recovery := to == f.newest.id && f.newest.repairs || r.isRecovery(to, now)
+	repairs := r.worker.leading.repairs && to == r.desc.Load().NextReplicaID-1
+	recovery := repairs || r.isRecovery(to, now)
 	s.metrics.snapshots.Inc()
 	s.log.Info("a follower needs a Raft snapshot", "replica", r.String(), "to", base.ReplicaName(r.shard, to), "store", store,
 		"index", index, "recovery", recovery)
