@@ -38,6 +38,8 @@ func toStatus(ctx context.Context, err error) error {
 		return etcdpb.ErrNoSpace
 	case errors.Is(err, router.ErrUnavailable), errors.Is(err, errNotSequencer):
 		return etcdpb.ErrNoLeader
+	case errors.Is(err, context.DeadlineExceeded): // of a wait in this node
+		return etcdpb.ErrTimeout
 	}
 	return status.Error(codes.Internal, err.Error())
 }
