@@ -129,4 +129,3 @@ func TestAReadOnlyCommitChecksTheOrderOfWritesInOneShard(t *testing.T) {
 		})
 	}
 }
-

@@ -59,8 +59,8 @@ func (b *bucket) drain(from, to time.Duration) {
 	unused := max(leaked-b.level, 0)
 	b.level = max(b.level-leaked, 0)
 	base.credit = min(base.credit+earned+unused, scale(2*trialTime, base.part)) // stalls may come at uneven intervals
-	if b.level < full-free { // yielding has helped
-		b.trial.running = false
+	if b.level < full-free {
+		b.trial.running = false // yielding has helped
 	}
 }
 
