@@ -36,7 +36,7 @@ var releaseLine = regexp.MustCompile(`(?m)^[0-9a-f]{7,40}$`)
 var building sync.Mutex
 
 // Release returns the given commands of today, with the shardd of a released commit in place of today's. It builds that from
-// the history of the checkout, once for a run. Without that history the test is skipped, but fails in the short runs of CI.
+// the history of the checkout, once for a run. Without that history the test is skipped, unless SHARDD_E2E has asked for it.
 func Release(t testing.TB, today Binaries, commit string) Binaries {
 	t.Helper()
 	building.Lock()
@@ -46,7 +46,7 @@ func Release(t testing.TB, today Binaries, commit string) Binaries {
 		return bin
 	}
 	err := buildCommit(bin.Shardd, commit)
-	if errors.Is(err, errNoHistory) && os.Getenv("SHARDD_E2E") != "short" {
+	if errors.Is(err, errNoHistory) && os.Getenv("SHARDD_E2E") == "" {
 		t.Skip(err)
 	}
 	testutil.Must(t, err)
