@@ -142,6 +142,8 @@ func denied(err error) bool {
 // pacer gives the pauses between the attempts of one operation: the first repair is tried at once, the rest back off
 // exponentially with jitter. A full node is never asked again without a pause. A leader that is named after an election is asked
 // at once, since the pauses have grown long by then.
+//
+// The pauses grow by a factor of 1.5 instead of 2, because a leadership transfer takes only about 15 ms.
 type pacer struct {
 	used     bool
 	electing bool // a replica has known no leader, and none has been named since

@@ -17,7 +17,7 @@ import (
 
 // BenchmarkSplitBehindAnInstall splits a shard while a snapshot of a few rows is being installed, on a real disk and beside
 // writes of 1 KiB. It reports the medians of the split, of the installation, and of a split with nothing beside it but the
-// writes.
+// writes. When installations and splits shared a goroutine, the split took about 80 ms instead of 6 to 18 ms.
 func BenchmarkSplitBehindAnInstall(b *testing.B) {
 	eng, err := engine.Open(engine.Options{Dir: b.TempDir() + "/data", Fatal: func(err error) { b.Errorf("fatal: %v", err) }})
 	if err != nil {

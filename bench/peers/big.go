@@ -22,6 +22,9 @@ import (
 //
 // Records have 4,000 bytes by default, because etcd keeps an index of all keys in memory. With records of 1,000 bytes, that index
 // alone takes more than an eighth of the data.
+//
+// Both systems have a Go memory limit of three quarters of the cgroup, and no swap. etcd never compacts its history, and is limited
+// only after its start, which reads the whole database.
 
 // bigConfig is what such a run covers.
 type bigConfig struct {

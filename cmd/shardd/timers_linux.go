@@ -20,6 +20,10 @@ const (
 // 20 µs. With few clients, those polls are more than half of the node's context switches. Go has no setting for the interval, but
 // the timer slack lengthens it. The price is that the runtime may take up to a millisecond to put an idle or blocked processor
 // back to work.
+//
+// With 64 clients on 16 shards and the kernel's slack, an update takes 3.3 context switches over three nodes, and timerSlack saves
+// a third of them. The saving is a part of one core, and was measured only on two. Leases are unaffected by late timers, because
+// they compare clock readings.
 func relaxTimers() {
 	slack, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0)
 	if err != nil || time.Duration(slack) != kernelTimerSlack {

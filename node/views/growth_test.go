@@ -152,6 +152,7 @@ func TestTheBytesOfAViewGrowLinearlyWithTheNodes(t *testing.T) {
 }
 
 // BenchmarkPlanOfAMillionShards measures the coordinator's work for the view of a backup on 1,000 nodes.
+// It takes 4.1 s on two cores of 2 GHz, which is why the time limits of a cut grow with the nodes.
 func BenchmarkPlanOfAMillionShards(b *testing.B) {
 	c := newSimulatedCluster(b, 1000, 1_000_000)
 	var opened *pb.OpenViewResponse

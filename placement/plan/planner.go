@@ -120,6 +120,8 @@ func (p *Planner) Round(v *View, cfg Config, now time.Duration, running []*Opera
 }
 
 // run serves the needs of shards in their order, and then balances the stores.
+//
+// A slow store gets the replicas that a rule needs, because a slow voter is better than none, but none for balance.
 func (r *round) run() {
 	if r.p.waitsForReports {
 		r.serveUrgent()

@@ -44,6 +44,7 @@ type Config struct {
 	// divide a second or seconds divide them: a process that does other things each second wakes once for both.
 	Interval time.Duration
 	// CheckInterval is the mean time between two checks of what Follows returns (V8); default 10 s, negative: none.
+	// An interval of 30 s would be too slow, because nothing else wakes a group whose release was lost.
 	CheckInterval time.Duration
 	Clock         clock.Clock
 
