@@ -153,7 +153,7 @@ func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) 
 	}
 	ns.secure = o.tls != nil
 	db := &DB{nodes: ns, snapshots: new(sync.Map), timeout: o.timeout, observer: newObserver(&o)}
-	db.states = &sharedStates{lines: make(map[lineKey]*line)}
+	db.states = &sharedStates{inFlight: make(map[openingKey]*opening)}
 	db.mux = router.NewMux(ns.open, router.MuxConfig{
 		Buffer: rpc.GetBuffer, Logger: o.logger, Registerer: o.registerer,
 	})

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -147,15 +148,15 @@ func (s *sharedStates) deniedLately() bool {
 }
 
 // sharedStates lets the concurrent transactions on the same keys share a state. A state must be younger than the calls that use it. So
-// the callers that arrive while one is being opened wait together, and one of them opens the next for all.
+// the callers that arrive while one is being opened only wait for its end. The first of them then opens the next, and the others join it.
 type sharedStates struct {
 	denied atomic.Pointer[time.Time]
 
-	mu    sync.Mutex
-	lines map[lineKey]*line
+	mu       sync.Mutex
+	inFlight map[openingKey]*opening
 }
 
-type lineKey struct {
+type openingKey struct {
 	keys string
 	kind stateKind
 }
@@ -165,15 +166,10 @@ type stateKind struct {
 	lasting bool // it is a snapshot, which needs no history
 }
 
-type line struct {
-	turn  chan struct{} // capacity 1: held while a state is being opened
-	next  *opening      // that has not begun, or nil
-	users int
-}
-
+// opening is one call of openState. Its opener is a user as long as others can join, so users reaches 0 only once.
 type opening struct {
-	done  chan struct{} // closed once the fields below users are set
-	users int
+	users atomic.Int32
+	done  chan struct{} // closed once the fields below are set
 
 	state     *state
 	err       error
@@ -182,31 +178,21 @@ type opening struct {
 
 // shareState is openState for concurrent callers. Unless it fails, the caller must call release.
 func (r *Range) shareState(ctx context.Context, spans wire.Spans, kind stateKind) (_ *state, release func(), _ error) {
-	key := lineKey{fmt.Sprintf("%x", spans), kind}
-	for {
-		l, o, release := r.db.states.join(key)
-		opener := false
-		select {
-		case l.turn <- struct{}{}:
-			opener = r.db.states.begin(l, o)
-			if opener {
-				o.state, o.err = r.openState(ctx, spans, kind)
-				o.abandoned = errors.Is(o.err, context.Canceled) || outOfTime(ctx)
-				close(o.done)
-			}
-			<-l.turn
-		case <-o.done:
-		case <-ctx.Done():
-			release()
+	key := openingKey{fmt.Sprintf("%x", spans), kind}
+	for first := true; ; first = false {
+		o, opener := r.db.states.join(key)
+		if opener {
+			o.state, o.err = r.openState(ctx, spans, kind)
+			o.abandoned = o.err != nil && (errors.Is(o.err, context.Canceled) || outOfTime(ctx))
+			r.db.states.finish(key)
+		} else if !ctxutil.Await(ctx, o.done) {
+			o.release()
 			return nil, nil, opError("read", r.lo, fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err()))
 		}
-		if o.err == nil {
-			return o.state, release, nil
+		if usable := opener || (!first && !o.abandoned); usable {
+			return o.state, o.release, o.err
 		}
-		release()
-		if opener || !o.abandoned {
-			return nil, nil, o.err
-		}
+		o.release()
 	}
 }
 
@@ -216,49 +202,28 @@ func outOfTime(ctx context.Context) bool {
 	return ok && time.Until(deadline) < 100*time.Millisecond
 }
 
-func (s *sharedStates) join(key lineKey) (l *line, o *opening, release func()) {
+// join makes the caller a user of the opening in flight. If there is none, the caller becomes the opener of a new one, and must call finish.
+func (s *sharedStates) join(key openingKey) (o *opening, opener bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if l = s.lines[key]; l == nil {
-		l = &line{turn: make(chan struct{}, 1)}
-		s.lines[key] = l
+	o, running := s.inFlight[key]
+	if !running {
+		o = &opening{done: make(chan struct{})}
+		s.inFlight[key] = o
 	}
-	if l.next == nil {
-		l.next = &opening{done: make(chan struct{})}
-	}
-	o = l.next
-	l.users++
-	o.users++
-	return l, o, func() {
-		if unused := s.leave(key, o); unused != nil {
-			unused.close()
-		}
-	}
+	o.users.Add(1)
+	return o, !running
 }
 
-// begin reports whether the caller, who has the turn, is the one to open o. Otherwise o is done.
-func (s *sharedStates) begin(l *line, o *opening) bool {
+func (s *sharedStates) finish(key openingKey) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if l.next != o {
-		return false
-	}
-	l.next = nil
-	return true
+	close(s.inFlight[key].done)
+	delete(s.inFlight, key)
 }
 
-// leave returns the state of o if the caller was its last user.
-func (s *sharedStates) leave(key lineKey, o *opening) *state {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	l := s.lines[key]
-	l.users--
-	o.users--
-	if l.users == 0 {
-		delete(s.lines, key)
+func (o *opening) release() {
+	if o.users.Add(-1) == 0 && o.err == nil {
+		o.state.close()
 	}
-	if o.users > 0 || o.err != nil {
-		return nil
-	}
-	return o.state
 }

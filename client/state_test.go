@@ -74,16 +74,7 @@ func compareBoth(t *testing.T, pause time.Duration, since uint64, runs *int) fun
 func TestEveryRunSeesOneState(t *testing.T) {
 	for _, skew := range []time.Duration{0, time.Hour} {
 		synctest.Test(t, func(t *testing.T) {
-			var shifted atomic.Int64
-			c := clienttest.Start(t, splitAt("m"), clienttest.WithNodeConfig(func(i int, cfg *node.Config) {
-				if i == 1 {
-					cfg.Clock = shiftedClock{cfg.Clock, &shifted}
-				}
-			}))
-			c.TransferLeader(t, lowKey(), c.Nodes()[0])
-			c.TransferLeader(t, highKey(), c.Nodes()[1])
-			shifted.Store(int64(skew))
-			db := c.Client(t)
+			_, db := startSkewed(t, skew)
 			for i, run := range []runner{db.Read, db.View, db.Update} {
 				since, runs := succeeds(raiseBoth(t, db)())(t), 0
 				stop := keepWriting(t, 5*time.Millisecond, raiseBoth(t, db))
@@ -290,6 +281,35 @@ func TestViewsLeaveSnapshotsForBackups(t *testing.T) {
 			_, err = views.OpenView(t.Context(), &pb.OpenViewRequest{Narrow: true})
 		}
 		succeeds(db.Snapshot(t.Context()))(t)
+	})
+}
+
+func TestASharedStateIsYoungerThanEachOfItsViews(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clienttest.Start(t, splitAt("m"))
+		db := c.Client(t)
+		succeeds(raiseBoth(t, db)())(t)
+		c.SetLatency(time.Millisecond)
+		defer keepWriting(t, 0, raiseBoth(t, db))()
+		var wg sync.WaitGroup
+		for i := range 100 {
+			time.Sleep(time.Millisecond) // so that some arrive while a state is being opened
+			wg.Go(func() {
+				var acknowledged uint64
+				runs := 0
+				err := db.View(t.Context(), func(tx *client.Txn) error {
+					err := compareBoth(t, 50*time.Millisecond, acknowledged, &runs)(tx)
+					if runs == 1 {
+						acknowledged = succeeds(raiseBoth(t, db)())(t)
+					}
+					return err
+				})
+				if err != nil || runs != 2 {
+					t.Errorf("view %d has taken %d runs: %v", i, runs, err)
+				}
+			})
+		}
+		wg.Wait()
 	})
 }
 
