@@ -96,14 +96,11 @@ func (r *Router) pages(ctx context.Context, lo, hi []byte, o ScanOptions) (next 
 		return func() (page, error) { return page{last: true}, nil }, func() {}
 	}
 	lo, hi = span.Start, span.End
-	if o.Parallel > 1 && bytes.Compare(lo, hi) < 0 {
+	if (o.Parallel > 1 || o.Prefetch) && bytes.Compare(lo, hi) < 0 {
 		w := newWide(ctx, r, lo, hi, o)
 		return w.next, w.stop
 	}
 	c := newCursor(r, lo, hi, o)
-	if o.Prefetch {
-		return c.ahead(ctx)
-	}
 	return func() (page, error) { return c.fetch(ctx) }, func() {}
 }
 
@@ -229,44 +226,6 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 		cut.Left, p.last = p.at, true
 	}
 	return p, nil
-}
-
-// ahead returns a fetch that has the next page read while the caller works on this one, and what ends and joins it.
-func (c *cursor) ahead(ctx context.Context) (next func() (page, error), stop func()) {
-	type result struct {
-		page
-		err error
-	}
-	var pending chan result
-	cancel := func() {}
-	next = func() (page, error) {
-		var res result
-		if pending != nil {
-			res = <-pending
-			pending = nil
-		} else {
-			res.page, res.err = c.fetch(ctx)
-		}
-		cancel()
-		if res.err == nil && !res.last {
-			var fetchCtx context.Context
-			fetchCtx, cancel = context.WithCancel(ctx)
-			ch := make(chan result, 1)
-			go func() {
-				var r result
-				r.page, r.err = c.fetch(fetchCtx)
-				ch <- r
-			}()
-			pending = ch
-		}
-		return res.page, res.err
-	}
-	return next, func() {
-		cancel()
-		if pending != nil {
-			<-pending
-		}
-	}
 }
 
 // walk checks the rows of a page and returns at most most of them, the last key and their number.

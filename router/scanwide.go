@@ -2,6 +2,7 @@ package router
 
 import (
 	"context"
+	"math"
 	"sync"
 
 	"github.com/shardd/shardd/internal/base"
@@ -18,6 +19,8 @@ import (
 //
 // Memory: all pages that are being fetched or wait hold room. The leg whose turn it is may go over the budget by one
 // page while it holds none, so that the legs behind it can never starve it.
+//
+// A scan with only Prefetch has one leg for its whole range, which fetches a page once the caller has taken the one before.
 type wide struct {
 	r      *Router
 	o      ScanOptions
@@ -32,7 +35,6 @@ type wide struct {
 
 	// The rest belongs to the caller of next.
 	lo, hi []byte // on no leg yet
-	given  bool   // all of it is on legs
 	legs   []*leg // in the order of the scan
 	held   int64  // room of the page that the caller works on, of legs[0]
 	left   int    // rows until the limit, if there is one
@@ -53,7 +55,9 @@ const (
 )
 
 func newWide(ctx context.Context, r *Router, lo, hi []byte, o ScanOptions) *wide {
-	if o.Budget <= 0 {
+	if o.Parallel <= 1 { // only two pages exist at a time
+		o.Parallel, o.Budget = 1, math.MaxInt
+	} else if o.Budget <= 0 {
 		o.Budget = defaultBudget
 	}
 	w := &wide{r: r, o: o, from: lo, to: hi, lo: lo, hi: hi, left: o.Limit}
@@ -96,7 +100,9 @@ func (w *wide) next() (page, error) {
 			continue
 		}
 		w.held = int64(len(p.rows))
-		p.last, p.at = false, nil // of its leg
+		if w.o.Parallel > 1 {
+			p.last, p.at = false, nil // of its leg
+		}
 		if w.o.Limit > 0 {
 			if p.n >= w.left {
 				p.rows, _, _, _ = walk(p.rows, w.left) // fetch has walked it
@@ -108,28 +114,25 @@ func (w *wide) next() (page, error) {
 	}
 }
 
-// start puts shards on legs until enough are being read.
+// start puts shards on legs until enough are being read. If it cannot be found out where a shard ends, the rest of the range goes on
+// one leg, whose cursor finds its way or the error.
 func (w *wide) start() {
-	for len(w.legs) < w.o.Parallel && !w.given {
-		lo, hi := w.cut()
-		l := &leg{c: newCursor(w.r, lo, hi, w.o), pages: make(chan page, legPages)}
+	for len(w.legs) < w.o.Parallel && string(w.lo) < string(w.hi) {
+		lo, hi, waiting := w.lo, w.hi, 0
+		if w.o.Parallel > 1 {
+			lo, hi = w.r.firstShardOf(w.ctx, lo, hi, w.o.Reverse)
+			waiting = legPages
+		}
+		if w.o.Reverse {
+			w.hi = lo
+		} else {
+			w.lo = hi
+		}
+		l := &leg{c: newCursor(w.r, lo, hi, w.o), pages: make(chan page, waiting)}
 		l.c.pageBytes, l.c.named = w.page, wire.Span{Start: w.from, End: w.to}.NamesKeyspace()
 		w.legs = append(w.legs, l)
 		w.wg.Go(func() { w.run(l) })
 	}
-}
-
-// cut takes what lies in one shard off the range. If it cannot be found out where that ends, everything goes on one leg,
-// whose cursor finds its way or the error.
-func (w *wide) cut() (lo, hi []byte) {
-	lo, hi = w.r.firstShardOf(w.ctx, w.lo, w.hi, w.o.Reverse)
-	if w.o.Reverse {
-		w.hi = lo
-	} else {
-		w.lo = hi
-	}
-	w.given = string(w.lo) >= string(w.hi)
-	return lo, hi
 }
 
 // run reads a leg to its end.
