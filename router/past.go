@@ -101,26 +101,7 @@ func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error) {
 
 // Scan iterates over the rows of a span within those of the Past. Of the options it heeds Reverse, KeysOnly and Limit. It fails like Get.
 func (p *Past) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
-	return func(yield func(wire.Row, error) bool) {
-		span, more := span.Shortened()
-		c := newCursor(p.r, span.Start, span.End, ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit})
-		for c.when = p.when; more; {
-			page, err := c.fetch(ctx)
-			if err == nil {
-				err = p.check(page.start, page.lag)
-			}
-			if err != nil {
-				yield(wire.Row{}, err)
-				return
-			}
-			for row := range page.all {
-				if !yield(row, nil) {
-					return
-				}
-			}
-			more = !page.last
-		}
-	}
+	return p.r.Scan(ctx, span.Start, span.End, ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, past: p})
 }
 
 // renewer has nodes keep the history of a version. It ignores failures, which show when a read needs the history.

@@ -25,6 +25,8 @@ type ScanOptions struct {
 	ReadMode
 	// Cutoff ends a slow scan early. It may be nil, and must be nil with Prefetch or Parallel.
 	Cutoff *Cutoff
+
+	past *Past // whose rows are read, or nil
 }
 
 // Cutoff ends a scan, without an error, after the first page that arrives at or after a time.
@@ -75,9 +77,7 @@ func (r *Router) ScanWhile(ctx context.Context, lo, hi []byte, o ScanOptions,
 				yield(wire.Row{}, err)
 				return
 			}
-			var row wire.Row
-			for b := p.rows; len(b) > 0; {
-				b, _ = wire.DecodeRow(b, &row) // fetch has walked it
+			for row := range p.all {
 				if !yield(row, nil) {
 					return
 				}
@@ -110,6 +110,9 @@ func newCursor(r *Router, lo, hi []byte, o ScanOptions) *cursor {
 	if o.Limit > 0 {
 		c.left = o.Limit
 	}
+	if o.past != nil {
+		c.when = o.past.when
+	}
 	return c
 }
 
@@ -136,8 +139,7 @@ type page struct {
 	lag    wire.Lag
 	flags  uint8
 	node   uint32
-	start  []byte // a key of its shard
-	guard  Read   // see fetchTracked
+	guard  Read // see fetchTracked
 }
 
 // all iterates over the rows.
@@ -182,6 +184,11 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 		return page{}, ErrHistoryLost
 	}
 	lo, hi := req.call.op.Key, req.call.op.Value // what the shard was asked for
+	if past := c.o.past; past != nil {
+		if err := past.check(lo, req.answer.Lag); err != nil {
+			return page{}, err
+		}
+	}
 	var stamps wire.Stamps
 	if c.stamps {
 		stamps = req.answer.CutStamps()
@@ -217,7 +224,7 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	default:
 		c.lo = hi
 	}
-	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps, start: lo}
+	p := page{rows: rows, n: n, last: c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, at: c.lo, stamps: stamps}
 	p.lag, p.node, p.flags = req.answer.Lag, req.answer.Node, req.answer.Flags
 	if c.o.Reverse {
 		p.at = c.hi
