@@ -34,6 +34,20 @@ func versionOf(t *testing.T, db *client.DB, key []byte) uint64 {
 
 func second[T any](_ T, err error) error { return err }
 
+func TestAnAmbiguousCommitNamesAKeyThatItWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clienttest.Start(t, clienttest.WithNodes(1))
+		db := c.Client(t)
+		tx := succeeds(db.Begin(t.Context()))(t)
+		succeeds(tx.MultiGet([][]byte{lowKey()}))(t)
+		tx.Put(highKey(), nil)
+		err := ambiguously(t, c, db, c.LoseAnswers, tx.Commit)
+		if e, ok := errors.AsType[*client.OpError](err); !ok || e.Op != "commit" || string(e.Key) != string(highKey()) {
+			t.Errorf("%v, want the commit of %q", err, highKey())
+		}
+	})
+}
+
 func TestResolveTellsWhetherAWriteWasApplied(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m"))

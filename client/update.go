@@ -73,7 +73,7 @@ func (tx *Txn) finishReading(result error) (done bool, err error) {
 // commit sends the steps of a run. done is false after a conflict.
 func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done bool, err error) {
 	if len(steps) > base.MaxTxnSize { // the bound of a page can grow after checkSize has counted it
-		return true, tooLarge("update", nil, len(steps))
+		return true, tooLarge(tx.commitName(), nil, len(steps))
 	}
 	// The leader of a counter coordinates, so that it can commit the additions of many transactions together.
 	op := wire.Op{Code: wire.OpBatch, Key: wire.CounterOf(steps), Arg: claim.Owner, Value: steps, At: tx.tracker.Version()}
@@ -83,7 +83,7 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 	}
 	a, _, err := tx.scope.db.do(tx.ctx, op)
 	if err != nil {
-		e := opError("update", wire.KeyOfStep(steps, 0)[1:], err).(*OpError)
+		e := opError(tx.commitName(), firstWritten(steps)[1:], err).(*OpError)
 		e.unresolved.declined, e.unresolved.noVersion = result != nil, tx.writes.bytes == 0
 		return true, e
 	}
@@ -100,6 +100,24 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 	return true, result
 }
 
+// commitName is the operation that the error of a commit names.
+func (tx *Txn) commitName() string {
+	if tx.retried {
+		return "update"
+	}
+	return "commit"
+}
+
+// firstWritten returns the first key that some steps write, or their first key if they are only conditions.
+func firstWritten(steps []byte) []byte {
+	for _, s := range wire.Steps(steps) {
+		if s.IsWrite() {
+			return s.Key
+		}
+	}
+	return wire.KeyOfStep(steps, 0)
+}
+
 // rejected reports whether a commit that has failed ends the transaction. After a conflict it does not. If a step cannot modify
 // its row, another run would help only if this one had outdated reads, which other shards may not have checked.
 func (tx *Txn) rejected(steps []byte, f wire.Failure) (done bool, err error) {
@@ -109,7 +127,7 @@ func (tx *Txn) rejected(steps []byte, f wire.Failure) (done bool, err error) {
 	if done, err = tx.scope.db.router.Unchanged(tx.ctx, tx.tracker.Reads); err != nil {
 		return true, opError("check reads", tx.scope.lo, err)
 	}
-	return done, opError("update", wire.KeyOfStep(steps, f.Step)[1:], valueError{f.Cause})
+	return done, opError(tx.commitName(), wire.KeyOfStep(steps, f.Step)[1:], valueError{f.Cause})
 }
 
 // View runs fn as a read-only transaction over keys of the Range. It is strictly serializable: its reads are those of one instant
