@@ -116,7 +116,8 @@ func TestAConflictShowsOnlyAtTheCommit(t *testing.T) {
 				t.Errorf("%+v, want version %d", values, first)
 			}
 			var want error
-			if first = next; writes {
+			first = next
+			if writes {
 				want = client.ErrConflict
 				testutil.Must(t, tx.Put([]byte("b"), nil))
 			}
@@ -199,7 +200,8 @@ func TestAReaderOutlastsTheLossOfAnyNode(t *testing.T) {
 				want := listRows(db.All().Scan(t.Context()))
 				testutil.Must(t, db.Read(t.Context(), func(tx *client.Txn) error {
 					succeeds(raiseBoth(t, db)())(t)
-					if c.Nodes()[i].Crash(t); restart {
+					c.Nodes()[i].Crash(t)
+					if restart {
 						c.Nodes()[i].Restart(t)
 						c.TransferLeader(t, lowKey(), c.Nodes()[i])
 					}
@@ -221,7 +223,8 @@ func TestASilentNodeHardlyDelaysBegin(t *testing.T) {
 		acknowledged, began := succeeds(raiseBoth(t, db)())(t), time.Now()
 		for range 10 {
 			tx := succeeds(db.Begin(t.Context()))(t)
-			if tx.Rollback(); tx.ReadVersion() < acknowledged {
+			tx.Rollback()
+			if tx.ReadVersion() < acknowledged {
 				t.Errorf("version %d lacks the write at %d", tx.ReadVersion(), acknowledged)
 			}
 		}
@@ -248,7 +251,8 @@ func TestAnAbandonedTransactionKeepsNoHistory(t *testing.T) {
 			t.Errorf("a read of a row that was written after Begin: %v", err)
 		}
 		for round := 0; held(); round++ { // a cleanup runs at some time after a collection
-			if runtime.GC(); round == 100 {
+			runtime.GC()
+			if round == 100 {
 				t.Fatal("the history is still kept")
 			}
 		}

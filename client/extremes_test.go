@@ -87,7 +87,8 @@ func testLongestKey(t *testing.T, db *client.DB, key []byte) {
 		ok(name+" view", r.View(ctx, func(tx *client.Txn) error {
 			finds(name+" view", 1, tx.Scan(r))
 			_, err := tx.Get(key)
-			if runs++; runs <= 3 { // the last run is on a snapshot
+			runs++
+			if runs <= 3 { // the last run is on a snapshot
 				put()
 			}
 			return err
@@ -95,7 +96,8 @@ func testLongestKey(t *testing.T, db *client.DB, key []byte) {
 		runs = 0
 		ok(name+" update", r.Update(ctx, func(tx *client.Txn) error {
 			finds(name+" update", 1, tx.Scan(r))
-			if runs++; runs <= 2 { // the last run has a claim
+			runs++
+			if runs <= 2 { // the last run has a claim
 				put()
 			}
 			err := errors.Join(tx.IfValue(key, nil), tx.DeleteAll(r))

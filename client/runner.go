@@ -102,7 +102,8 @@ func (u *runner) try(ctx context.Context, losses int) (done bool, err error) {
 			return true, err
 		}
 	}
-	if u.lost = u.read.Conditions(nil); len(u.lost) <= base.MaxTxnSize {
+	u.lost = u.read.Conditions(nil)
+	if len(u.lost) <= base.MaxTxnSize {
 		u.lost = tx.writes.steps(u.lost)
 	}
 	return false, nil
@@ -133,7 +134,8 @@ func (u *runner) fixState(tx *Txn) (release func(), err error) {
 }
 
 func (tx *Txn) setState(s *state) {
-	if tx.state = s; s.past != nil {
+	tx.state = s
+	if s.past != nil {
 		tx.version = s.past.Version
 	}
 }

@@ -189,7 +189,8 @@ func (r *Range) shareState(ctx context.Context, spans wire.Spans, kind stateKind
 			o.release()
 			return nil, nil, opError("read", r.lo, fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err()))
 		}
-		if usable := opener || (!first && !o.abandoned); usable {
+		usable := opener || (!first && !o.abandoned)
+		if usable {
 			return o.state, o.release, o.err
 		}
 		o.release()

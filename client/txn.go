@@ -92,7 +92,8 @@ func (tx *Txn) beginRead() {
 	}
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	if tx.ignored++; tx.ignored > maxIgnored {
+	tx.ignored++
+	if tx.ignored > maxIgnored {
 		panic(tx.err) // call recovers
 	}
 }
@@ -335,7 +336,8 @@ func (tx *Txn) scanStored(span wire.Span, o router.ScanOptions) iter.Seq2[wire.R
 			scan = tx.tracker.Scan
 		}
 		for row, err := range scan(tx.ctx, span, o) {
-			if tx.noteRows(row.Version, 1, false); !yield(row, err) {
+			tx.noteRows(row.Version, 1, false)
+			if !yield(row, err) {
 				return
 			}
 		}

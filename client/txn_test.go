@@ -169,7 +169,8 @@ func testWhatMakesATxnRunAgain(t *testing.T, c txnCase) {
 				if tx.Get(c.key("x")); kind != 1 {
 					tx.Put(c.key("z"), nil)
 				}
-				if runs++; runs == 1 {
+				runs++
+				if runs == 1 {
 					change.do()
 					if kind != 0 { // a reader checks its reads only when it meets a newer row
 						c.put(t, "w")
@@ -190,7 +191,8 @@ func testALoserGetsItsTurn(t *testing.T, c txnCase) {
 	runs := 0
 	err := c.Update(t.Context(), func(tx *client.Txn) error {
 		tx.MultiGet([][]byte{c.key("a"), c.key("z")})
-		if runs++; runs <= 2 {
+		runs++
+		if runs <= 2 {
 			c.put(t, "z")
 		} else {
 			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)

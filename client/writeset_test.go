@@ -129,7 +129,8 @@ func testBlindWritesDoNotConflict(t *testing.T, c txnCase) {
 	} {
 		runs := 0
 		err := c.Update(t.Context(), func(tx *client.Txn) error {
-			if runs++; runs == 1 {
+			runs++
+			if runs == 1 {
 				defer func() { succeeds(c.Batch(t.Context(), test.disturb))(t) }()
 			}
 			return test.fn(tx)

@@ -122,7 +122,8 @@ func (r *Router) scanTracked(
 		var p page
 		var at int // of its read in rs
 		add := func(next page, rd Read) {
-			if p, at = next, len(*rs); bytes.Compare(rd.Key, rd.End) < 0 {
+			p, at = next, len(*rs)
+			if bytes.Compare(rd.Key, rd.End) < 0 {
 				*rs = append(*rs, rd)
 			}
 			if p.guard.Key != nil {
@@ -137,7 +138,8 @@ func (r *Router) scanTracked(
 			}
 			taken := 0
 			for row := range p.all {
-				if taken++; yield(row, nil) {
+				taken++
+				if yield(row, nil) {
 					continue
 				}
 				// The caller depends only on the rows that it has taken. Other scans may know places in rs, so a guard stays.
@@ -147,7 +149,8 @@ func (r *Router) scanTracked(
 				if len(*rs) == 0 { // a Tracker has forgotten its reads
 					return
 				}
-				if (*rs)[at] = rd; guard.Key != nil {
+				(*rs)[at] = rd
+				if guard.Key != nil {
 					(*rs)[at+1] = guard
 				} else if p.guard.Key != nil {
 					(*rs)[at+1] = expiryGuard(&row)
@@ -257,7 +260,8 @@ func (r *Router) readAgain(ctx context.Context, rs ReadSet, w when, known uint64
 func (rs ReadSet) Spans() wire.Spans {
 	spans := make([]wire.Span, len(rs))
 	for i, rd := range rs {
-		if spans[i] = (wire.Span{Start: rd.Key, End: rd.End}); rd.End == nil {
+		spans[i] = (wire.Span{Start: rd.Key, End: rd.End})
+		if rd.End == nil {
 			spans[i] = wire.SpanOf(rd.Key)
 		}
 	}

@@ -59,7 +59,8 @@ const repeatsPerRead = 8
 // NewTracker returns a Tracker without reads.
 func (r *Router) NewTracker() *Tracker {
 	t := &Tracker{r: r, began: time.Now(), turn: make(chan struct{}, 1), versions: make(map[string]uint64)}
-	if t.Unproven = r.belowVersion7(); !t.Unproven {
+	t.Unproven = r.belowVersion7()
+	if !t.Unproven {
 		t.when.mode = wire.ReadLatest
 	}
 	return t
@@ -198,7 +199,8 @@ func (t *Tracker) choose(ctx context.Context, w when, fresh ReadSet) (_ when, ag
 	}
 	byVersion := func(a, b Read) int { return cmp.Compare(a.Stamps.Before, b.Stamps.Before) }
 	to := slices.MinFunc(fresh, byVersion)
-	if again = changed > to.Stamps.Before; again {
+	again = changed > to.Stamps.Before
+	if again {
 		to = slices.MaxFunc(fresh, byVersion)
 	}
 	later := when{wire.ReadLatest, to.Stamps.Before, to.node}

@@ -57,7 +57,8 @@ func (p *Past) findVersion(ctx context.Context, spans wire.Spans, exact bool) (n
 		}
 		return p.r.nodesOf(ctx, spans), nil
 	}
-	if nodes = p.r.members(); len(nodes) <= fewNodes || p.r.hasShards(ctx, spans, len(nodes)) {
+	nodes = p.r.members()
+	if len(nodes) <= fewNodes || p.r.hasShards(ctx, spans, len(nodes)) {
 		if ok, err := p.askNodes(ctx, nodes); ok || err != nil {
 			return nodes, err
 		}
@@ -96,20 +97,23 @@ func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID) (ok bool, err
 		case <-ctx.Done():
 			return false, nil // the probes report it
 		case <-silence.C:
-			if pending = 0; len(missing) == 1 {
+			pending = 0
+			if len(missing) == 1 {
 				p.r.shunned.add(missing[0])
 			}
 			continue
 		}
 		t, ok := wire.NodeTimeOf(&res.answer)
-		if tooOld = tooOld || tooNew(&res.answer); res.err != nil || !ok {
+		tooOld = tooOld || tooNew(&res.answer)
+		if res.err != nil || !ok {
 			continue
 		}
 		if t.Trusted > all.Trusted {
 			all.Trusted, p.when.issuer = t.Trusted, uint32(res.node)
 		}
 		p.Version, all.Wall, all.LastPeer = max(p.Version, t.Logged), min(all.Wall, t.Wall), max(all.LastPeer, t.LastPeer)
-		if missing = slices.DeleteFunc(missing, func(n base.StoreID) bool { return n == res.node }); len(missing) == 1 {
+		missing = slices.DeleteFunc(missing, func(n base.StoreID) bool { return n == res.node })
+		if len(missing) == 1 {
 			silence.Reset(silenceGrace + 2*time.Since(began))
 		}
 	}
@@ -248,7 +252,8 @@ func (r *Router) piecesOf(ctx context.Context, spans wire.Spans) iter.Seq2[shard
 // hasShards reports whether some spans have at least n pieces.
 func (r *Router) hasShards(ctx context.Context, spans wire.Spans, n int) bool {
 	for range r.piecesOf(ctx, spans) {
-		if n--; n == 0 {
+		n--
+		if n == 0 {
 			return true
 		}
 	}

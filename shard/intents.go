@@ -33,7 +33,8 @@ func (s *Store) Intend(op *wire.Op) *Intent {
 		return nil
 	}
 	in := &Intent{store: s, pauses: s.workerOf(r.shard).holds.ended.Load(), answer: make(chan wire.Answer, 1)}
-	if in.lock = r.isolation.Intend(op.Footprint(), op.Value, op.At); in.lock == nil {
+	in.lock = r.isolation.Intend(op.Footprint(), op.Value, op.At)
+	if in.lock == nil {
 		return nil
 	}
 	fixed := *op // its Arg also lets it pass admission control, like the owner of a claim

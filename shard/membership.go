@@ -477,7 +477,8 @@ func (w *worker) proposeConf(r *replica, c *confContext, done func(*base.Descrip
 	c.id = w.store.proposals.Add(1)
 	var entry isolation.Entry
 	err := r.logFloor(&entry)
-	if entry.End(); err == nil {
+	entry.End()
+	if err == nil {
 		err = r.worker.rn.ProposeConfChange(c.change())
 	}
 	if err != nil {

@@ -216,7 +216,8 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, end PageEnd, f *foun
 		}
 	}
 	if op.Flags&wire.FlagStamps != 0 {
-		if f.out = stamps.Append(f.out); op.Code == wire.OpGet && r.isolation.Contended(op.Key) {
+		f.out = stamps.Append(f.out)
+		if op.Code == wire.OpGet && r.isolation.Contended(op.Key) {
 			f.Flags = wire.FlagContended
 		}
 		if op.Past == wire.ReadAt && !r.isolation.Ordered(gate.Version) {
@@ -338,7 +339,8 @@ func (s *Store) readPage(op *wire.Op, it cursor, end PageEnd, f *found) {
 	out, more, next, err := page.rowsOf(op, it, f.out)
 	f.out, f.newest, f.due = append(out, next...), page.newest, page.due
 	f.next = f.out[len(out):]
-	if f.err = cmp.Or(err, it.Close()); more {
+	f.err = cmp.Or(err, it.Close())
+	if more {
 		f.Flags = wire.FlagMore
 	}
 	if len(next) > 0 {

@@ -24,7 +24,8 @@ func (c *cluster) readAt(n *testNode, shard base.ShardID, key string, mode wire.
 		get.NoteWait(&a)
 		logged := make(answerQueue, 1)
 		n.store.AwaitExpiry(&get, &a, ReadRequest{Waiter: logged})
-		if a = receive(c.until, "an entry for a read", logged); a.Code != wire.OK {
+		a = receive(c.until, "an entry for a read", logged)
+		if a.Code != wire.OK {
 			return a
 		}
 	}
@@ -89,7 +90,8 @@ func TestAnOnlyVoterWritesAboveItsReadsAfterARestart(t *testing.T) {
 		c.create(desc(7, "", "", 1))
 		n := c.leased(7)
 		at := aheadOf(n)
-		if n.wallSkew = time.Minute; ceiling {
+		n.wallSkew = time.Minute
+		if ceiling {
 			c.untilBelowCeiling(n, 7, at)
 		}
 		if a := c.readAt(n, 7, "x", wire.ReadAt, at); a.Code != wire.NotFound {

@@ -85,7 +85,8 @@ func TestLocks(t *testing.T) {
 				runs := 0
 				is(t, db.Update(ctx, func(tx *client.Txn) error {
 					_, _ = tx.Get([]byte("a"))
-					if runs++; runs <= 2 {
+					runs++
+					if runs <= 2 {
 						_, _ = db.All().Add(ctx, []byte("a"), 1)
 					} else {
 						go lock.TryAcquire(ctx, db, key, "bob", time.Hour) // waits in front of the renewal, if the row is claimed
@@ -109,7 +110,8 @@ func TestLocks(t *testing.T) {
 			hot, runs, fenced := []byte("a"), 0, make(chan error, 1)
 			is(t, db.Update(ctx, func(tx *client.Txn) error {
 				_, _ = tx.Get(hot)
-				if runs++; runs <= 2 {
+				runs++
+				if runs <= 2 {
 					_, _ = db.All().Add(ctx, hot, 1)
 				} else if runs == 3 {
 					go func() {

@@ -43,7 +43,8 @@ func (b *batch) tryIntent(ctx context.Context) (a wire.Answer, obstacle string) 
 	if intent == nil {
 		return a, "locked"
 	}
-	if a = b.recheck(ctx, reads, intent.Version()); a.Code == wire.ConditionFailed {
+	a = b.recheck(ctx, reads, intent.Version())
+	if a.Code == wire.ConditionFailed {
 		intent.Release()
 		return a, ""
 	} else if a.Code != wire.OK {

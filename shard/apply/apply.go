@@ -448,7 +448,8 @@ func (r *run) runSteps(op *wire.Op, steps []byte, mark int, swept bool) (held bo
 		}
 		why := wire.CauseCondition
 		if s.Modifies() {
-			if why, held = r.modify(&s, cur, r.versionOf(op)); r.copied > room {
+			why, held = r.modify(&s, cur, r.versionOf(op))
+			if r.copied > room {
 				why, held = wire.CauseBatchSize, false
 			}
 		}

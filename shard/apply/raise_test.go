@@ -29,7 +29,8 @@ func TestAnIntentStaysOpenOnlyWhileEachEntryOfItsTermNamesIt(t *testing.T) {
 		s.apply([]raftpb.Entry{naming()}, true)
 		s.crash(0, 1)
 		before := s.m.Applied().Atomic.OpenIntent
-		if s.apply([]raftpb.Entry{end()}, true); before != 110 || s.m.Applied().Atomic.OpenIntent != 0 {
+		s.apply([]raftpb.Entry{end()}, true)
+		if before != 110 || s.m.Applied().Atomic.OpenIntent != 0 {
 			t.Errorf("the open intent is %d, and %d after %s", before, s.m.Applied().Atomic.OpenIntent, name)
 		}
 	}

@@ -44,7 +44,8 @@ func (p *process) readPieces(keys keySet, page bool, serve func(route, *read) bo
 		}
 		rt := p.node.locate(p.w, keys.first())
 		r := read{keys: keys & rt.keys, page: page}
-		if p.sleep(p.w.upTo(8)); !serve(rt, &r) {
+		p.sleep(p.w.upTo(8))
+		if !serve(rt, &r) {
 			p.node.lookUp(p.w, keys.first())
 			continue
 		}

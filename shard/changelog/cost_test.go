@@ -36,7 +36,8 @@ func TestTheHistoryStaysWithinItsMemory(t *testing.T) {
 				for version := uint64(1); version <= 200_000; version++ {
 					e := change(version)
 					e.Version, e.Stamp = version, version
-					if add(s.Recent, shard, e); version%10_000 != 0 {
+					add(s.Recent, shard, e)
+					if version%10_000 != 0 {
 						continue
 					}
 					most = max(most, liveHeap()-before)
@@ -48,7 +49,8 @@ func TestTheHistoryStaysWithinItsMemory(t *testing.T) {
 					}
 					most = max(most, liveHeap()-before)
 				}
-				if t.Logf("%d bytes", most); most > limit || most < limit/4 {
+				t.Logf("%d bytes", most)
+				if most > limit || most < limit/4 {
 					t.Errorf("the history took %d bytes, want between a quarter of %d and all", most, limit)
 				}
 			})

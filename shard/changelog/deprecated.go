@@ -86,7 +86,8 @@ func (u *Undo) Keep(span, shard wire.Span, announced *atomic.Uint64, after uint6
 	last := announced.Load()
 	u.floors.Update(string(shard.Start), string(shard.End), func(floor uint64) uint64 { return min(floor, last) })
 	p = wire.Probe{Next: wire.NoChange, Era: 1}
-	if _, p.High = u.floorsLocked(span); last > after {
+	_, p.High = u.floorsLocked(span)
+	if last > after {
 		p.Next = after + 1
 	}
 	return p, u.limit > 0
@@ -110,7 +111,8 @@ func (u *Undo) skipLocked(span wire.Span, version uint64) {
 }
 
 func (u *Undo) growLocked(bytes int) {
-	if u.bytes += int64(recordOverhead + bytes); u.bytes > u.limit {
+	u.bytes += int64(recordOverhead + bytes)
+	if u.bytes > u.limit {
 		u.forgetLocked()
 	}
 }

@@ -26,7 +26,8 @@ func (r *Recent) baseLocked(span wire.Span, version uint64) int {
 			break
 		}
 		if !s.rows.Released() {
-			if base = i; s.high <= version {
+			base = i
+			if s.high <= version {
 				break
 			}
 		}

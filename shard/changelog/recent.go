@@ -374,7 +374,8 @@ func (r *Recent) unlock() {
 }
 
 func (r *Recent) releaseLocked(s *segment) {
-	if s.refs--; s.refs == 0 {
+	s.refs--
+	if s.refs == 0 {
 		r.mu.unused, r.mu.spare = append(r.mu.unused, s.rows), append(r.mu.spare, s.blocks...)
 	}
 }

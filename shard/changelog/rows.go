@@ -51,7 +51,8 @@ func (b borrowed) indexed(span wire.Span, version uint64) keyIndex {
 		var e feed.Event
 		for rest := b.seen[i].events; len(rest) > 0; {
 			place := uint64(i)<<32 | uint64(len(b.seen[i].events)-len(rest))
-			if rest, _ = e.Decode(rest); e.IsRange() { // encoded by this process
+			rest, _ = e.Decode(rest) // encoded by this process
+			if e.IsRange() {
 				x.ranges = append(x.ranges, change{e.Key, e.Version, place})
 			} else {
 				x.points.ReplaceOrInsert(change{e.Key, e.Version, place})
@@ -183,7 +184,8 @@ func (p *Rows) advance() {
 			p.key, p.cut = append(p.key[:0], end...), true
 			return
 		case p.visited > 0 && (p.visited >= p.work.Keys || p.work.Time > 0 && time.Now().After(p.deadline)):
-			if p.cut = true; p.reverse { // a cut in reverse names a key that the next page visits
+			p.cut = true
+			if p.reverse { // a cut in reverse names a key that the next page visits
 				p.key = append(p.key[:0], key...)
 			}
 			return

@@ -123,7 +123,8 @@ func (s *testStore) check(span wire.Span, version uint64, reverse bool, keysPerP
 		}
 		at, more = rows.Cut()
 		before := rest
-		switch at = bytes.Clone(at); {
+		at = bytes.Clone(at)
+		switch {
 		case !reverse:
 			rest.Start = wire.SpanOf(at).End
 		case bytes.Equal(at, last):
@@ -242,7 +243,8 @@ func readIdleShards(s *testStore, rnd *rand.Rand) {
 			pause()
 			write(busy, 2)
 		}
-		if pause(); rnd.IntN(3) == 0 { // the shard has arrived in a Raft snapshot
+		pause()
+		if rnd.IntN(3) == 0 { // the shard has arrived in a Raft snapshot
 			s.Skip(span.Start, span.End, idle.stamp)
 		}
 		version := idle.stamp
@@ -258,7 +260,8 @@ func readIdleShards(s *testStore, rnd *rand.Rand) {
 			if rnd.IntN(10) == 0 {
 				s.Skip(moved.key(0), moved.key(testShardKeys), 1)
 			}
-			if write(idle, 1); !s.check(span, version, rnd.IntN(2) == 0, 1+rnd.IntN(30)) {
+			write(idle, 1)
+			if !s.check(span, version, rnd.IntN(2) == 0, 1+rnd.IntN(30)) {
 				s.t.Fatalf("round %d: version %d is lost", round, version)
 			}
 		}

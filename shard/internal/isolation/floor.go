@@ -68,13 +68,15 @@ func (s *Shard) Propose(e *Entry, wall uint64) (floor, openIntent uint64, ok boo
 	store := s.replica.Store()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if floor = s.floor; e.Ops != nil {
+	floor = s.floor
+	if e.Ops != nil {
 		floor = max(floor, store.floor.Load())
 	}
 	if !e.Boundary {
 		e.low = max(wall, floor+1)
 	}
-	if e.shard, e.next = s, s.inFlight; e.next != nil {
+	e.shard, e.next = s, s.inFlight
+	if e.next != nil {
 		e.next.prev = e
 	}
 	s.inFlight = e

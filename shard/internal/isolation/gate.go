@@ -40,7 +40,8 @@ func (s *Shard) Enter(g *Gate, op *wire.Op) (refusal wire.Answer, ok bool) {
 	*g = Gate{shard: s, get: op.Code == wire.OpGet, mode: op.Past}
 	switch {
 	case op.Past == wire.PastRead:
-		if g.Version = op.At; s.Settled(s.replica.Applied(), op.Span()) < op.At {
+		g.Version = op.At
+		if s.Settled(s.replica.Applied(), op.Span()) < op.At {
 			return s.replica.NotLeader(), false // the replica lags
 		}
 		return refusal, true

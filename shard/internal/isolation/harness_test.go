@@ -253,7 +253,8 @@ func (l *leader) settle() {
 func (l *leader) do(o wire.Op) uint64 {
 	l.t.Helper()
 	out := l.send(o)
-	if l.settle(); !out.done || out.Code != wire.OK {
+	l.settle()
+	if !out.done || out.Code != wire.OK {
 		l.t.Fatalf("%s: done %t with %s %s", o.Code, out.done, out.Code, out.Payload)
 	}
 	return out.Arg
@@ -276,7 +277,8 @@ func (l *leader) read(o wire.Op) (p passage) {
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	if p.Opened(); !p.Free() {
+	p.Opened()
+	if !p.Free() {
 		p.refusal, p.ok = p.Check(o.Span(), h.Version)
 	}
 	p.row = max(h.Version, p.Committed.Version)

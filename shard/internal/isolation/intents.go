@@ -92,7 +92,8 @@ func (t *intentTable) pass(e *Entry) uint64 {
 		if in.proposed || in.spoiled {
 			continue
 		}
-		if in.spoiled = e.Boundary || in.conflictsWith(e.Ops); !in.spoiled {
+		in.spoiled = e.Boundary || in.conflictsWith(e.Ops)
+		if !in.spoiled {
 			lowest = min(lowest, in.version)
 		}
 	}
@@ -127,7 +128,8 @@ func (in *Intent) Release() {
 	q.mu.Lock()
 	named := in.endLocked()
 	q.mu.Unlock()
-	if q.advance(); named {
+	q.advance()
+	if named {
 		q.shard.replica.LogEntry() // or the watermark of an idle shard would stay below the intent
 	}
 }

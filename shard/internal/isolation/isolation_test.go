@@ -166,7 +166,8 @@ func TestAWaitingGetSearchesACommittedPartOnce(t *testing.T) {
 		if !q.passesLocked(get, &part) {
 			l.t.Fatal("a Get does not pass the lock of a committed batch")
 		}
-		if part.Steps = nil; !q.passesLocked(get, &part) {
+		part.Steps = nil
+		if !q.passesLocked(get, &part) {
 			l.t.Error("the steps of the part were searched again")
 		}
 		if other := part; q.passesLocked(get, &other) {
@@ -186,7 +187,8 @@ func TestAnIntentIsRefusedWhereItWouldHaveToWait(t *testing.T) {
 		"another intent with the key":  func(l *leader) { l.intend("a") },
 	} {
 		withLeader(t, func(l *leader) {
-			if obstacle(l); l.intend("a") != nil {
+			obstacle(l)
+			if l.intend("a") != nil {
 				l.t.Errorf("an intent has passed %s", name)
 			}
 		})
@@ -205,7 +207,8 @@ func TestAnIntentIsSpoiledByWhatTheQueueDoesNotKnow(t *testing.T) {
 			in := l.intend("a")
 			overtake(l)
 			batch := l.commit(in, "a")
-			if l.settle(); batch.Code != wire.Sealed || l.HasIntents() {
+			l.settle()
+			if batch.Code != wire.Sealed || l.HasIntents() {
 				l.t.Errorf("after %s, the result is %s and the intent is open: %t", name, batch.Code, l.HasIntents())
 			}
 		})
@@ -248,7 +251,8 @@ func TestAFollowersIndexWaitsOnlyForTheIntentsThatAreOpen(t *testing.T) {
 		if l.intend("b") == nil || index.done {
 			l.t.Fatalf("the request keeps later intents out, or has not waited (%t)", index.done)
 		}
-		if first.Release(); !index.done || index.Code != wire.OK {
+		first.Release()
+		if !index.done || index.Code != wire.OK {
 			l.t.Errorf("the request has %+v", index)
 		}
 	})

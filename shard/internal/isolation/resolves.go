@@ -142,7 +142,8 @@ func (q *resolveQueue) commits(id wire.TxnID) bool {
 // committedRow returns the row that p stores under a key, if the batch is known to be committed. An abort proves nothing to a
 // reader, because recovery also sends one for a batch that was committed and forgotten long ago.
 func (q *resolveQueue) committedRow(p *apply.Part, key []byte) (row wire.Row, ok bool) {
-	if row.Version, _ = q.outcome(p.ID); row.Version != 0 {
+	row.Version, _ = q.outcome(p.ID)
+	if row.Version != 0 {
 		row.Value, ok = p.Stores(key)
 	}
 	return row, ok
