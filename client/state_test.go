@@ -284,30 +284,30 @@ func TestViewsLeaveSnapshotsForBackups(t *testing.T) {
 	})
 }
 
-func TestASharedStateIsYoungerThanEachOfItsViews(t *testing.T) {
+func TestAViewSharesNoStateThatIsOlderThanItsCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := clienttest.Start(t, splitAt("m"))
-		db := c.Client(t)
-		succeeds(raiseBoth(t, db)())(t)
-		c.SetLatency(time.Millisecond)
-		defer keepWriting(t, 0, raiseBoth(t, db))()
+		c := clienttest.Start(t, clienttest.WithNodes(1), splitAt("m"))
+		var snapshots atomic.Int32
+		taken := make(chan struct{})
+		db := c.Client(t, client.WithHooks(client.Hooks{Done: func(_ context.Context, r client.OpResult) {
+			if r.Op == "snapshot" && snapshots.Add(1) == 1 {
+				close(taken)
+				time.Sleep(time.Second) // the other Views find this opening in flight
+			}
+		}}))
+		view := func() {
+			runs := 0
+			read := compareBoth(t, 50*time.Millisecond, succeeds(raiseBoth(t, db)())(t), &runs)
+			if err := db.View(t.Context(), read); err != nil || runs != 2 {
+				t.Errorf("%d runs: %v", runs, err)
+			}
+		}
+		defer keepWriting(t, 5*time.Millisecond, raiseBoth(t, db))()
 		var wg sync.WaitGroup
-		for i := range 100 {
-			time.Sleep(time.Millisecond) // so that some arrive while a state is being opened
-			wg.Go(func() {
-				var acknowledged uint64
-				runs := 0
-				err := db.View(t.Context(), func(tx *client.Txn) error {
-					err := compareBoth(t, 50*time.Millisecond, acknowledged, &runs)(tx)
-					if runs == 1 {
-						acknowledged = succeeds(raiseBoth(t, db)())(t)
-					}
-					return err
-				})
-				if err != nil || runs != 2 {
-					t.Errorf("view %d has taken %d runs: %v", i, runs, err)
-				}
-			})
+		wg.Go(view)
+		<-taken
+		for range 10 {
+			wg.Go(view)
 		}
 		wg.Wait()
 	})

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -90,6 +91,28 @@ func TestScanThatIsBrokenOffJoinsItsPrefetch(t *testing.T) {
 			break
 		}
 	}
+}
+
+func TestPrefetchStaysOnePageAheadAcrossShards(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const rows = 30
+		w := newWorld(rows, 10, 20)
+		w.maxRows = 1
+		r := New(Config{Directory: w, Sender: w})
+		for range r.Scan(t.Context(), base.UserStart(), base.UserEnd(), ScanOptions{}) { // finds the leaders
+		}
+		before, taken := w.sent, 0
+		for _, err := range r.Scan(t.Context(), base.UserStart(), base.UserEnd(), ScanOptions{Prefetch: true, Budget: 1}) {
+			taken++
+			synctest.Wait()
+			if sent := w.sent - before; err != nil || sent != min(taken+1, rows) {
+				t.Fatalf("%d requests at page %d: %v", sent, taken, err)
+			}
+		}
+		if taken != rows {
+			t.Errorf("%d rows, want %d", taken, rows)
+		}
+	})
 }
 
 func TestScanResumesBehindAKeyOfTheLargestSize(t *testing.T) {
