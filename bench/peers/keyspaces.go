@@ -25,6 +25,7 @@ import (
 //	keyspaces_streams.go  renewals of leases, and watches that resume
 //	keyspaces_million.go  a keyspace that has split by itself, and one that keeps growing
 //	keyspaces_many.go     the load of many small keyspaces
+//	keyspaces_tool.go     the loads of etcd's own benchmark
 
 type keyspacesConfig struct {
 	Programs  programs
@@ -55,6 +56,7 @@ func keyspacesParts() []keyspacesPart {
 		{[]string{"resume", "renew", "renew-forwarded", "renew-long"}, (*keyspacesRun).measureStreams},
 		{[]string{"large", "large-compact"}, (*keyspacesRun).measureLarge},
 		{millionCellNames(), (*keyspacesRun).measureMillion},
+		{toolCellNames(), (*keyspacesRun).measureTool},
 		{[]string{"many"}, (*keyspacesRun).measureMany},
 		{[]string{"growth"}, (*keyspacesRun).measureGrowth},
 	}
@@ -73,10 +75,10 @@ func keyspacesCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error { return runKeyspaces(cmd.Context(), cfg) }}
 	f := c.Flags()
 	f.StringVar(&cfg.Dir, "dir", "../../build/keyspaces", "directory for the results")
-	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure; million stands for all whose names begin with it")
+	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure; million and tool stand for all whose names begin with them")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each cell")
 	f.DurationVar(&cfg.Duration, "duration", 0,
-		"measured time of a repeat (default: 1s for renewals, 1.5s for put and watch, 10s for the large cells and many, 5s for growth, "+
+		"measured time of a repeat (default: 1s for renewals and the tool cells, 1.5s for put and watch, 10s for the large cells and many, 5s for growth, "+
 			"1m for million-compact, 3s for the others)")
 	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells from list to split-puts, and changes that the cell resume is behind; "+
 		"the cell range has half as many, and the million cells ten times as many")
@@ -108,8 +110,10 @@ type keyspacesRow struct {
 }
 
 func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
-	if i := slices.Index(cfg.Only, "million"); i >= 0 {
-		cfg.Only = slices.Replace(cfg.Only, i, i+1, millionCellNames()...)
+	for group, cells := range map[string][]string{"million": millionCellNames(), "tool": toolCellNames()} {
+		if i := slices.Index(cfg.Only, group); i >= 0 {
+			cfg.Only = slices.Replace(cfg.Only, i, i+1, cells...)
+		}
 	}
 	if err := checkNames("--only", cfg.Only, keyspacesCells()); err != nil {
 		return err
@@ -230,7 +234,11 @@ func (r *keyspacesRun) printRow(c comparison, results [2]turnResults) {
 	a, b := results[0], results[1]
 	r.record(c.cell, a.figure, b.figure)
 	r.record(c.cell+"-cpu", a.serverCPU, b.serverCPU)
-	fmt.Printf("%s %s | %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), both("%.1f", a.p99, b.p99),
+	p99 := both("%.1f", a.p99, b.p99)
+	if median(a.p99) == 0 { // the cell only counts its operations
+		p99 = ""
+	}
+	fmt.Printf("%s %s | %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), p99,
 		both("%.1f", a.serverCPU, b.serverCPU), ratioOf(b.serverCPU, a.serverCPU).spread(), both("%.0f", a.clientCPU, b.clientCPU))
 }
 

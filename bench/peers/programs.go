@@ -24,7 +24,7 @@ func (p *programs) sharddFlag(c *cobra.Command) {
 }
 
 func serversCommand() *cobra.Command {
-	return &cobra.Command{Use: "servers DIR", Short: "Build the servers of the other systems, for run --bin DIR", Args: cobra.ExactArgs(1),
+	return &cobra.Command{Use: "servers DIR", Short: "Build the servers of the other systems and etcd's benchmark, for run --bin DIR", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			for _, c := range contenders() {
 				if c.pkg == "" {
@@ -36,7 +36,11 @@ func serversCommand() *cobra.Command {
 				}
 				fmt.Println(path)
 			}
-			return nil
+			path, err := buildTool(cmd.Context(), args[0])
+			if err == nil {
+				fmt.Println(path)
+			}
+			return err
 		}}
 }
 
