@@ -64,6 +64,19 @@ func TestARowThatIsReadAgainIsKeptWithItsHeader(t *testing.T) {
 	}
 }
 
+func TestAnAbsenceIsKeptUntilTheRowIsWritten(t *testing.T) {
+	e := newEngine(t)
+	warm(t, e, userKey(1))
+	if v, found, cached := rowOf(t, e, userKey(1)); v != "" || found || !cached {
+		t.Fatalf("before the put: %q, found %t, cached %t", v, found, cached)
+	}
+	commit(t, e, false, func(b *Batch) { b.Put(userKey(1), ValueHeader{}, nil) })
+	warm(t, e, userKey(1))
+	if _, found, _ := rowOf(t, e, userKey(1)); !found {
+		t.Fatal("the empty row is taken for absent")
+	}
+}
+
 func TestEveryChangeDropsTheRowsThatItChanges(t *testing.T) {
 	for _, sync := range []bool{false, true} {
 		for _, c := range []struct {

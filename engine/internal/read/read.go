@@ -51,14 +51,17 @@ func NewReader(db *pebble.DB, rows *rowcache.Cache, gaps *scanskip.Gaps, state *
 	return r
 }
 
-// Get reads one row and appends its value to buf. If keep is true, it offers the row to the row cache.
+// Get reads one row and appends its value to buf. If keep is true, it offers the row, or its absence, to the row cache.
 func (r *Reader) Get(key, buf []byte, keep bool) (h layout.ValueHeader, value []byte, ok bool, err error) {
 	row, ticket := r.rows.Get(key)
 	if row != nil {
-		return row.Header, append(buf, row.Value()...), true, nil
+		return row.Header, append(buf, row.Value()...), !row.Absent, nil
 	}
 	v, closer, err := r.db.Get(key)
 	if errors.Is(err, pebble.ErrNotFound) {
+		if keep {
+			r.rows.PutAbsent(ticket, key)
+		}
 		return layout.ValueHeader{}, buf, false, nil
 	}
 	if err != nil {

@@ -1,5 +1,5 @@
 // Package rowcache caches frequently read rows, so that a Get costs a copy instead of a look-up through memtables, tables and
-// blob files. It never reads or writes the database itself.
+// blob files. It also caches that a key has no row. It never reads or writes the database itself.
 //
 // INVARIANT: a cached row is what Pebble would return now. Each stripe of the cache has a gate. A writer calls Begin, which
 // closes the gates of its rows and drops the rows, then makes its write visible, and then calls End. A reader that misses gets a
@@ -61,6 +61,7 @@ type Row struct {
 	keyLen int
 	pos    int  // in the clock
 	used   bool // since the hand passed
+	Absent bool // the key has no row
 }
 
 // Value returns the user's bytes. The caller must not change them.
@@ -136,12 +137,19 @@ func (c *Cache) seenBefore(s *rowStripe, hash uint64) bool {
 
 // Put offers a row that was read from Pebble after t was taken. It copies key and value.
 func (c *Cache) Put(t Ticket, key []byte, h layout.ValueHeader, value []byte) {
+	c.put(t, key, h, value, false)
+}
+
+// PutAbsent is Put for a key that Pebble has not found.
+func (c *Cache) PutAbsent(t Ticket, key []byte) { c.put(t, key, layout.ValueHeader{}, nil, true) }
+
+func (c *Cache) put(t Ticket, key []byte, h layout.ValueHeader, value []byte, absent bool) {
 	size := len(key) + len(value)
 	if !t.open || size > MaxCachedRow || !t.again && t.room < int64(size)+rowOverhead {
 		return
 	}
 	data := append(append(slices.Grow([]byte(nil), size), key...), value...) // its capacity is what it takes
-	r := &Row{hash: t.hash, Header: h, data: data, keyLen: len(key)}
+	r := &Row{hash: t.hash, Header: h, data: data, keyLen: len(key), Absent: absent}
 	s := c.stripe(t.hash)
 	s.mu.Lock()
 	defer s.mu.Unlock()
