@@ -5,11 +5,13 @@ cd "$(dirname "$0")"
 go tool -modfile=../tools/go.mod buf lint
 go tool -modfile=../tools/go.mod buf generate
 
-# etcd_protocol PLUGIN FOLDER runs one plugin on a part of etcd's protocol. The package comment there says why they are separate.
+# etcd_protocol PLUGIN PATH [OPTION] runs one plugin on a part of etcd's protocol. The package comment there says why they are separate.
 etcd_protocol() {
   local source=../internal/etcd/protocol/proto
   go tool -modfile=../tools/go.mod buf generate "$source" --path "$source/$2" --template '{"version": "v2", "plugins": [{
-    "local": ["go", "tool", "-modfile=../tools/go.mod", "'"$1"'"], "out": "..", "opt": "module=github.com/shardd/shardd"}]}'
+    "local": ["go", "tool", "-modfile=../tools/go.mod", "'"$1"'"], "out": "..", "opt": "module=github.com/shardd/shardd'"${3:+,$3}"'"}]}'
 }
 etcd_protocol protoc-gen-go shardd
 etcd_protocol protoc-gen-go-grpc services
+# Keys and events are encoded without reflection; see rpc.Size.
+etcd_protocol protoc-gen-go-vtproto shardd/etcd/kv.proto features=marshal+size

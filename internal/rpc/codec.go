@@ -88,19 +88,49 @@ func poolFor(size int) mem.BufferPool {
 	return mem.DefaultBufferPool()
 }
 
+// generated is a message with the encoder of vtprotobuf, which needs no reflection.
+type generated interface {
+	SizeVT() int
+	MarshalToSizedBufferVT([]byte) (int, error)
+}
+
+// Size is proto.Size, but faster for a message with a generated encoder.
+func Size(m proto.Message) int {
+	if g, ok := m.(generated); ok {
+		return g.SizeVT()
+	}
+	return proto.Size(m)
+}
+
+// Marshal is proto.Marshal, but faster for a message with a generated encoder.
+func Marshal(m proto.Message) ([]byte, error) {
+	b := make([]byte, Size(m))
+	return b, marshalInto(b, m)
+}
+
+// marshalInto encodes a message into b, whose length must be the result of the last call of Size.
+func marshalInto(b []byte, m proto.Message) (err error) {
+	if g, ok := m.(generated); ok {
+		_, err = g.MarshalToSizedBufferVT(b)
+	} else {
+		_, err = proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(b[:0], m)
+	}
+	return err
+}
+
 func marshalProto(v any) (mem.BufferSlice, error) {
 	m, err := messageOf(v)
 	if err != nil {
 		return nil, err
 	}
-	size, sized := proto.Size(m), proto.MarshalOptions{UseCachedSize: true}
+	size := Size(m)
 	if mem.IsBelowBufferPoolingThreshold(size) {
-		b, err := sized.Marshal(m)
-		return mem.BufferSlice{mem.SliceBuffer(b)}, err
+		b := make([]byte, size)
+		return mem.BufferSlice{mem.SliceBuffer(b)}, marshalInto(b, m)
 	}
 	pool := poolFor(size)
 	buf := pool.Get(size)
-	if _, err := sized.MarshalAppend((*buf)[:0], m); err != nil {
+	if err := marshalInto(*buf, m); err != nil {
 		pool.Put(buf)
 		return nil, err
 	}

@@ -1,13 +1,18 @@
 package rpc
 
 import (
+	"bytes"
+	"math/rand/v2"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
 func TestBuffersReturnWhatTheyPromise(t *testing.T) {
@@ -73,5 +78,58 @@ func TestTheCodecWorksInAProgramThatHasReplacedThatOfGRPC(t *testing.T) {
 			t.Errorf("a value of %d bytes comes back with %d: %v", size, len(got.Value), err)
 		}
 		data.Free()
+	}
+}
+
+// fill sets each field of a message with even odds, down to a depth.
+func fill(r *rand.Rand, m protoreflect.Message, depth int) {
+	value := func(f protoreflect.FieldDescriptor, empty func() protoreflect.Value) protoreflect.Value {
+		switch f.Kind() {
+		case protoreflect.MessageKind:
+			v := empty()
+			fill(r, v.Message(), depth-1)
+			return v
+		case protoreflect.BoolKind:
+			return protoreflect.ValueOfBool(r.IntN(2) == 0)
+		case protoreflect.EnumKind:
+			return protoreflect.ValueOfEnum(protoreflect.EnumNumber(r.IntN(4) - 1))
+		case protoreflect.Int64Kind:
+			return protoreflect.ValueOfInt64(int64(r.Uint64()) >> r.IntN(80))
+		case protoreflect.Uint64Kind:
+			return protoreflect.ValueOfUint64(r.Uint64() >> r.IntN(80))
+		case protoreflect.StringKind:
+			return protoreflect.ValueOfString(strings.Repeat("é", r.IntN(3)*100))
+		}
+		return protoreflect.ValueOfBytes(bytes.Repeat([]byte{0xff}, r.IntN(3)*700))
+	}
+	fields := m.Descriptor().Fields()
+	for i := 0; i < fields.Len() && depth > 0; i++ {
+		switch f := fields.Get(i); {
+		case r.IntN(2) == 0:
+		case f.IsList():
+			for list := m.Mutable(f).List(); list.Len() < 2; {
+				list.Append(value(f, list.NewElement))
+			}
+		default:
+			m.Set(f, value(f, func() protoreflect.Value { return m.NewField(f) }))
+		}
+	}
+}
+
+func TestGeneratedEncodersAgreeWithProtobuf(t *testing.T) {
+	r := rand.New(rand.NewPCG(1, 1))
+	for _, kind := range []generated{&etcdpb.TxnRequest{}, &etcdpb.TxnResponse{}, &etcdpb.WatchRequest{}, &etcdpb.WatchResponse{}} {
+		for range 300 {
+			m := kind.(proto.Message).ProtoReflect().New()
+			fill(r, m, 5)
+			sent, got := m.Interface(), m.New().Interface()
+			encoded, err := NewCodec().Marshal(sent)
+			if err == nil {
+				err = proto.Unmarshal(encoded.Materialize(), got)
+			}
+			if err != nil || !proto.Equal(sent, got) || Size(sent) != proto.Size(sent) {
+				t.Fatalf("%v has %d bytes instead of %d, and arrives as %v: %v", sent, Size(sent), proto.Size(sent), got, err)
+			}
+		}
 	}
 }

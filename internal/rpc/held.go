@@ -23,16 +23,14 @@ type Held struct {
 }
 
 func (h *Held) marshal() (mem.BufferSlice, error) {
-	buf := Buffers.Get(proto.Size(h.Message))
-	b, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend((*buf)[:0], h.Message)
-	if err != nil {
+	buf := Buffers.Get(Size(h.Message))
+	if err := marshalInto(*buf, h.Message); err != nil {
 		Buffers.Put(buf)
 		h.Gone()
 		return nil, fmt.Errorf("marshal %T: %w", h.Message, err)
 	}
-	*buf = b
 	pool := &heldPool{gone: sync.OnceFunc(h.Gone)}
-	if mem.IsBelowBufferPoolingThreshold(cap(b)) {
+	if mem.IsBelowBufferPoolingThreshold(cap(*buf)) {
 		pool.gone() // such buffers are never given back, and too small to count
 	} else {
 		// What is queued when a connection breaks is left to the garbage collector.

@@ -7,6 +7,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // The port receives a request before it knows the keyspace. So its servers accept what any keyspace could allow, and the
@@ -24,7 +25,7 @@ const (
 
 // checkSize refuses a request that is too large for the keyspace of its call, with the error that etcd's gRPC server has for it.
 func (c *call) checkSize(req proto.Message) error {
-	size, limit := int64(proto.Size(req)), int64(base.KeyspaceDefaultRequestBytes+messageMargin)
+	size, limit := int64(rpc.Size(req)), int64(base.KeyspaceDefaultRequestBytes+messageMargin)
 	if size > limit && c.keyspaces != nil {
 		limits, err := c.keyspaces.RequestLimits(c, c.name)
 		if err != nil {

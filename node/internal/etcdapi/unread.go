@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/budget"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -28,7 +29,7 @@ const (
 
 // holdResponse returns what the interceptor of a unary call passes to gRPC. It may take over the call's reservation.
 func (s *Server) holdResponse(c *call, resp proto.Message) any {
-	size := proto.Size(resp)
+	size := rpc.Size(resp)
 	if size <= smallResponse || c.keyspaces == nil {
 		return resp
 	}
@@ -39,7 +40,7 @@ func (s *Server) holdResponse(c *call, resp proto.Message) any {
 
 // holdMessage waits until there is memory for a message of a stream, and returns what to pass to gRPC.
 func (s *Server) holdMessage(ctx context.Context, c *call, m proto.Message) (any, error) {
-	size := int64(proto.Size(m))
+	size := int64(rpc.Size(m))
 	if size <= smallResponse || c.keyspaces == nil {
 		return m, nil
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -79,7 +80,7 @@ const (
 // sequence has the sequencer of a keyspace serve a request, on whichever node it runs.
 func sequence[R proto.Message](ctx context.Context, s *Service, name string, kind kind, req proto.Message) (R, error) {
 	return with(ctx, s, name, func(k *Keyspace) (none R, err error) {
-		size := proto.Size(req)
+		size := rpc.Size(req)
 		if err := k.admitSize(ctx, size); err != nil {
 			return none, err
 		}
@@ -182,7 +183,7 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	if to == 0 {
 		return nil, errNotSequencer
 	}
-	encoded, err := proto.Marshal(req)
+	encoded, err := rpc.Marshal(req)
 	if err != nil {
 		return nil, err
 	}

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/sequencer"
 )
@@ -134,7 +135,7 @@ func (o *outbox) nextFrame() *pb.SequenceResponse {
 func (c finishedCall) reply() *pb.SequencerReply {
 	reply, err := &pb.SequencerReply{Id: c.id}, c.Err
 	if err == nil {
-		reply.Response, err = proto.Marshal(c.Response)
+		reply.Response, err = rpc.Marshal(c.Response)
 	}
 	if reply.NotSequencer = err == errNotSequencer; err != nil && !reply.NotSequencer {
 		s := status.Convert(toStatus(context.Background(), err))
