@@ -31,6 +31,7 @@ func (n *Node) newServer() {
 	unary, stream := n.interceptors()
 	options := slices.Concat(transport.ServerOptions(), n.secure.tls.ServerOptions(), n.memory.serverOptions())
 	n.server = newGRPCServer(n.memory.poolSizes, append(options,
+		grpc.NumStreamWorkers(rpc.Workers),
 		grpc.UnknownServiceHandler(n.late.serve),
 		grpc.ChainUnaryInterceptor(unary...),
 		grpc.ChainStreamInterceptor(stream...),

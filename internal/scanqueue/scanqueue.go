@@ -29,6 +29,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 )
@@ -384,6 +385,7 @@ func (q *Queue) wakeAtLocked(at, now time.Duration) {
 
 // work reads a page, and then further ones for as long as one may be read at once.
 func (q *Queue) work(j *job) {
+	ctxutil.GrowStack()
 	for j != nil {
 		from := q.now()
 		q.waits[j.class].Observe((from - j.since).Seconds())

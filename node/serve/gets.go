@@ -143,19 +143,8 @@ func (st *opStream) startGettersLocked(n int) {
 	}
 }
 
-// growStack gives a new goroutine the stack that a look-up needs. To grow it in steps inside Pebble takes 4 % of a Get's time.
-//
-//go:noinline
-func growStack(zero int) byte {
-	if zero != 0 {
-		var frame [10 << 10]byte
-		return frame[zero]
-	}
-	return 0
-}
-
 func (st *opStream) runGets() {
-	growStack(0)
+	ctxutil.GrowStack()
 	q, srv := &st.mu.gets, st.srv
 	st.mu.Lock()
 	defer st.mu.Unlock()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
@@ -213,6 +214,7 @@ func (q *readQueue) startLocked() {
 }
 
 func (q *readQueue) work() {
+	ctxutil.GrowStack()
 	q.mu.Lock()
 	for q.starting = false; len(q.waiting) > 0; {
 		r := q.waiting[0]

@@ -27,6 +27,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
@@ -114,7 +115,10 @@ func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Answe
 	c.mu.Lock()
 	closed := c.mu.closed
 	if !closed {
-		c.running.Go(func() { b.run(timeout, done) })
+		c.running.Go(func() {
+			ctxutil.GrowStack()
+			b.run(timeout, done)
+		})
 	}
 	c.mu.Unlock()
 	if closed {

@@ -117,9 +117,6 @@ const (
 	streamWindow = 128 << 10
 	// ioBuffer is the size of the read and the write buffer of a connection. One API server opens about 60 connections.
 	ioBuffer = 32 << 10
-	// workers is the number of goroutines that keep their grown stacks between calls. With 256 clients, they cut the CPU time of a
-	// get from 66-75 µs to 58 µs. A call that finds no free worker gets a new goroutine, so workers limit nothing.
-	workers = 300
 )
 
 // Server serves one port.
@@ -180,7 +177,7 @@ func New(cfg Config) (*Server, error) {
 		grpc.ReadBufferSize(ioBuffer), grpc.WriteBufferSize(ioBuffer), grpc.WaitForHandlers(true),
 		grpc.ForceServerCodecV2(portCodec{rpc.NewCodec()}),
 	))
-	s.grpc, s.mixed = grpc.NewServer(append(options, grpc.NumStreamWorkers(workers))...), grpc.NewServer(options...)
+	s.grpc, s.mixed = grpc.NewServer(append(options, grpc.NumStreamWorkers(rpc.Workers))...), grpc.NewServer(options...)
 	err := s.register()
 	if err == nil {
 		s.web, err = s.newHTTP()

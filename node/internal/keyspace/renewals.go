@@ -1,6 +1,7 @@
 package keyspace
 
 import (
+	"cmp"
 	"context"
 
 	"golang.org/x/sync/errgroup"
@@ -44,14 +45,19 @@ func (s *Service) renewAll(ctx context.Context, name string, kind kind, ids []in
 	}
 	var others errgroup.Group
 	for i, id := range ids {
-		if resps[i] == nil {
-			others.Go(func() (err error) {
-				resps[i], err = sequence[*etcdpb.LeaseKeepAliveResponse](ctx, s, name, kind, &etcdpb.LeaseKeepAliveRequest{ID: id})
-				return err
-			})
+		forward := func() (err error) {
+			resps[i], err = sequence[*etcdpb.LeaseKeepAliveResponse](ctx, s, name, kind, &etcdpb.LeaseKeepAliveRequest{ID: id})
+			return err
+		}
+		switch {
+		case resps[i] != nil:
+		case i == len(ids)-1: // most streams renew one lease at a time, which thus needs no goroutine
+			err = forward()
+		default:
+			others.Go(forward)
 		}
 	}
-	if err := others.Wait(); err != nil {
+	if err := cmp.Or(others.Wait(), err); err != nil {
 		return nil, err
 	}
 	return resps, nil
