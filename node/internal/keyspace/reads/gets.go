@@ -48,7 +48,10 @@ func keyOfGet(r *etcdpb.RangeRequest) []byte {
 // headAndKey reads the head. If key is not nil, it may also return the key's current row, as it was at some time after that read.
 // The caller must modify neither result.
 func (k *Reader) headAndKey(ctx context.Context, key []byte) (*rows.Head, *rows.Entry, error) {
-	if key == nil || rows.ReplicaOf(ctx) != nil {
+	if replica := rows.ReplicaOf(ctx); replica != nil {
+		return replica.Head, nil, nil
+	}
+	if key == nil {
 		h, err := k.Head(ctx)
 		return h, nil, err
 	}

@@ -27,6 +27,8 @@ type Replica struct {
 	// Seek calls use with a view of the replica, unless that cannot serve the scan. See shard.Store.SeekRows.
 	Seek  func(scan *wire.Op, use func(SeekFunc))
 	Scans *scanqueue.Queue
+	// Head is the head that the replica has served at the start of a serializable read, or nil.
+	Head *Head
 }
 
 // SeekFunc is shard.SeekFunc.
