@@ -81,7 +81,7 @@ next demo reuses it. The exit code is 1 if an operation failed.`,
 	fl.DurationVar(&f.duration, "duration", 10*time.Second, "how long to run the workload")
 	fl.StringVar(&f.etcdListen, "etcd-listen", "", "host:port at which to serve etcd's API, such as 127.0.0.1:2379")
 	fl.BoolVar(&f.exit, "exit", false, "exit after the summary instead of continuing to serve")
-	fl.StringVar(&f.dataDir, "data-dir", "", "directory in which to keep the data (default: a temporary directory)")
+	fl.Var(userfile.PathFlag{To: &f.dataDir}, "data-dir", "directory in which to keep the data (default: a temporary directory)")
 	fl.StringVar(&f.logLevel, "log-level", "error",
 		"lowest level that the nodes log to standard error: debug, info, warn or error")
 	return c

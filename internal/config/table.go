@@ -14,7 +14,7 @@ func Table(c *Config) []*Setting {
 	unchecked := atLeast(math.Inf(-1))
 	return slices.Concat(
 		group("A first cluster", []*Setting{
-			{Name: "data-dir", Value: stringVar(&c.DataDir, ""),
+			{Name: "data-dir", Value: pathVar(&c.DataDir, ""),
 				Doc: "Directory that holds the node's data. It is created if it does not exist, and only one process can use it at a " +
 					"time. Required."},
 			{Name: "listen", Value: addrVar(&c.Listen, defaults.Listen),
@@ -88,7 +88,7 @@ func Table(c *Config) []*Setting {
 				Doc: "Format of the process log. Text is coloured on a terminal."},
 			{Name: "log-level", Value: enumVar(&c.LogLevel, "info", "debug", "info", "warn", "error"),
 				Doc: "Lowest level that is written to the process log."},
-			{Name: "audit-log", Value: stringVar(&c.AuditLog, "auto"),
+			{Name: "audit-log", Value: pathVar(&c.AuditLog, "auto"),
 				Doc: "File that records changes to the cluster and denied requests, as one JSON object per line. auto: audit.log in " +
 					"the data directory. stderr: standard error, together with the process log. off: no audit log."},
 			{Name: "audit-size", Value: bytesVar(&c.AuditBytes, defaults.AuditBytes), Range: atLeast(1 << 20),
@@ -109,7 +109,7 @@ func Table(c *Config) []*Setting {
 		}),
 
 		group("Backups", []*Setting{
-			{Name: "backup-dir", Value: stringVar(nil, ""), Field: "Backup.Dir",
+			{Name: "backup-dir", Value: pathVar(nil, ""), Field: "Backup.Dir",
 				Doc: "Directory in which the node may write and read backups. All nodes must see the same files there, for example on " +
 					"a network file system. If empty, backups to directories are disabled."},
 			{Name: "backup-key-file", Value: fileVar(&c.BackupKeyFile), Field: "Backup.KeyFile",

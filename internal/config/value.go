@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/tracing"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // Value is a setting's typed slot. Set reads the text of a flag, a variable or a YAML scalar; setting the text that
@@ -88,14 +89,17 @@ func stringVar(at *string, def string) Value {
 	return textVar(at, def, "string", func(s string) (string, error) { return s, nil })
 }
 
-// fileVar is the name of a file. It rejects a secret, which would appear wherever the settings are printed.
+// pathVar is the name of a directory or a file.
+func pathVar(at *string, def string) Value { return textVar(at, def, "string", userfile.Path) }
+
+// fileVar is a pathVar for credentials. It rejects a secret, which would appear wherever the settings are printed.
 func fileVar(at *string) Value {
 	return textVar(at, "", "string", func(s string) (string, error) {
 		if pki.IsSecret(s) {
 			return "", errors.New("the value is a private key or a token, but must be the name of a file: put the secret in a " +
 				"file that only the node can read")
 		}
-		return s, nil
+		return userfile.Path(s)
 	})
 }
 

@@ -25,6 +25,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/userfile"
 	"github.com/shardd/shardd/internal/yamlfile"
 )
 
@@ -92,6 +93,9 @@ func (f *File) parseContext(name, value *yaml.Node) error {
 				continue
 			}
 			err := f.text(key, value, p.to)
+			if expanded, unknown := userfile.Path(*p.to); unknown == nil { // opening the file reports any other path
+				*p.to = expanded
+			}
 			if err == nil && *p.to != "" && !filepath.IsAbs(*p.to) {
 				*p.to = filepath.Join(filepath.Dir(f.path), *p.to)
 			}

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // folder is where certificates and keys are.
@@ -44,7 +45,8 @@ signs all certificates. These commands create the files for three nodes and one 
 Each command prints the next step. docs/howto/secure.md describes the whole procedure, and the requirements for
 certificates from your own PKI.`,
 	}
-	c.PersistentFlags().StringVar(&d.dir, "dir", "certs", "directory of the certificates and keys")
+	d.dir = "certs"
+	c.PersistentFlags().Var(userfile.PathFlag{To: &d.dir}, "dir", "directory of the certificates and keys")
 	c.AddCommand(newCertsCA(o, d), newCertsNode(o, d), newCertsClient(o, d), newCertsShow(o, d), newCertsTokenKey(o, d),
 		newCertsToken(o, d))
 	return c
