@@ -51,7 +51,7 @@ file has one key per line, quoted as shardctl prints keys, or in hex digits with
   shardctl bench ycsb splits --shards 16 | shardctl init a:7400 b:7400 c:7400 --splits-file -`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {
-			splits, err := f.keys(c.InOrStdin())
+			splits, err := f.keys(c.InOrStdin(), c.ErrOrStderr())
 			if err != nil {
 				return err
 			}
@@ -95,7 +95,7 @@ file has one key per line, quoted as shardctl prints keys, or in hex digits with
 	cli.OlderFlag(c, "nodes", "ADDR ...")
 	fl.IntVar(&f.shards, "shards", 0, "divide the keys evenly by their first two bytes into this many shards")
 	fl.StringArrayVar(&f.splits, "split", nil, "key at which a new shard starts; may be repeated")
-	fl.StringVar(&f.file, "splits-file", "", "file with one split key per line; - reads standard input")
+	fl.StringVar(&f.file, "splits-file", "", "file with one split key or # comment per line; - reads standard input")
 	fl.BoolVar(&f.hex, "hex", false, "the keys of --split and --splits-file are hex digits")
 	c.MarkFlagsMutuallyExclusive("shards", "split")
 	c.MarkFlagsMutuallyExclusive("shards", "splits-file")
@@ -177,7 +177,7 @@ func (f *initFlags) addresses(args, endpoints []string) ([]string, error) {
 	return nodes, nil
 }
 
-func (f *initFlags) keys(in io.Reader) ([][]byte, error) {
+func (f *initFlags) keys(in io.Reader, warnings io.Writer) ([][]byte, error) {
 	if f.shards != 0 {
 		return evenSplits(f.shards)
 	}
@@ -192,7 +192,7 @@ func (f *initFlags) keys(in io.Reader) ([][]byte, error) {
 	if f.file == "" {
 		return keys, nil
 	}
-	more, err := input.KeyFile{Flag: "splits-file", Name: f.file, Hex: f.hex, Column: "1"}.Read(in)
+	more, err := input.KeyFile{Flag: "splits-file", Name: f.file, Hex: f.hex, Column: "1", Warnings: warnings}.Read(in)
 	return append(keys, more...), err
 }
 

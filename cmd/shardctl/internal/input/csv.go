@@ -146,6 +146,15 @@ func isHeading(name string) func(cell string) bool {
 	return func(cell string) bool { return strings.EqualFold(strings.TrimSpace(cell), name) }
 }
 
+func sameHeading(cell, heading string) bool {
+	return isHeading(strings.TrimSpace(heading))(strings.TrimPrefix(cell, byteOrderMark)) // each of the joined files may have one
+}
+
+// isData reports whether a cell is anything but the usual heading of keys or values.
+func isData(cell string) bool { return !heading(cell) && !isHeading("value")(cell) }
+
+const byteOrderMark = "\ufeff"
+
 func hasText(cells []string) bool {
 	return slices.ContainsFunc(cells, func(cell string) bool { return cell != "" })
 }
@@ -161,8 +170,10 @@ func (t CSV) Read(text *bufio.Reader, each func(line int, cells []string) error)
 	rows := csv.NewReader(&csvSource{in: text, sep: byte(t.Sep), line: 1, rowLine: 1})
 	rows.Comma, rows.FieldsPerRecord, rows.ReuseRecord = t.Sep, -1, true
 	at, widths := t.Positions(nil), rowWidths{sep: t.Sep}
+	var headings []string
 	if t.named() {
-		headings, err := t.readHeadings(rows, int64(text.Size()))
+		var err error
+		headings, err = t.readHeadings(rows, int64(text.Size()))
 		if err != nil {
 			return err
 		}
@@ -182,6 +193,10 @@ func (t CSV) Read(text *bufio.Reader, each func(line int, cells []string) error)
 		case line < t.From:
 			continue
 		}
+		if slices.EqualFunc(row, headings, sameHeading) {
+			return cli.Usagef("%s line %d repeats the headings, as in joined files: delete the line; if it is a row, rename "+
+				"a heading", t.What, line)
+		}
 		if last := slices.Max(at); len(row) < last {
 			return cli.Usagef("%s line %d has %d columns, and column %d is wanted; to skip lines above a heading, name the column by "+
 				"its heading", t.What, line, len(row), last)
@@ -191,6 +206,10 @@ func (t CSV) Read(text *bufio.Reader, each func(line int, cells []string) error)
 		}
 		for i, column := range at {
 			cells[i] = row[column-1] // CSV has its own quotes: what is between them is the text itself
+		}
+		if line == 1 && !slices.ContainsFunc(cells, isData) {
+			return cli.Usagef("%s line 1 looks like headings: choose the columns by those, or delete the line; if it is a row, move it down",
+				t.What)
 		}
 		if err := each(line, cells); err != nil {
 			return cli.Usagef("%s line %d: %w", t.What, line, err)
@@ -243,7 +262,7 @@ func (t CSV) readHeadings(rows *csv.Reader, within int64) ([]string, error) {
 		// tabs too, and with them empty cells.
 		rows.TrimLeadingSpace = t.Sep != '\t' && len(row) > 1 &&
 			!slices.ContainsFunc(row[1:], func(cell string) bool { return !strings.HasPrefix(cell, " ") })
-		return row, nil
+		return slices.Clone(row), nil
 	}
 	return nil, cli.Usagef("%s has no columns %q; it begins with %s", t.What, t.Columns, cli.QuoteText([]byte(first[:min(len(first), 200)])))
 }

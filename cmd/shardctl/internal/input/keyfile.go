@@ -8,6 +8,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -23,9 +24,11 @@ type KeyFile struct {
 	Name   string // - is standard input
 	Hex    bool
 	Column string // of a table: its number, from 1, or its heading
+	// Warnings is told of the first key that looks like a comment.
+	Warnings io.Writer
 }
 
-// Read returns the keys of the file. Blank lines and cells are left out.
+// Read returns the keys of the file. Blank lines and cells are left out, and so are lines that begin with # and a space.
 func (f KeyFile) Read(stdin io.Reader) ([][]byte, error) {
 	in := stdin
 	if f.Name != "-" {
@@ -45,6 +48,10 @@ func (f KeyFile) Read(stdin io.Reader) ([][]byte, error) {
 		err = f.lines(text, keys)
 	}
 	if err == nil {
+		if keys.doubtful != "" {
+			fmt.Fprintf(f.Warnings, "warning: --%s %s %s is taken for a key; a comment needs a line that begins with # and a space\n",
+				f.Flag, f.Name, keys.doubtful)
+		}
 		return keys.keys, nil
 	}
 	if e := new(cli.Error); !errors.As(err, &e) {
@@ -65,6 +72,9 @@ const (
 // keyList gathers the keys of a file. When it is full, a sample drops a random half of its keys, and any other list fails.
 type keyList struct {
 	sample bool
+	// doubtful names the first line that may be meant as a comment, or as a key with one.
+	doubtful string
+
 	keys   [][]byte
 	bytes  int
 	odds   uint64   // a sample takes a key if these bits of a random number are 0
@@ -97,11 +107,27 @@ func (l *keyList) add(key []byte) error {
 	return nil
 }
 
+var (
+	comment      = regexp.MustCompile(`^#+(\s|$)`)
+	maybeComment = regexp.MustCompile(`^#|^// |\s#(\s|$)`)
+)
+
+// skips reports whether the text of a key is blank or a comment.
+func (l *keyList) skips(line int, text string) bool {
+	if text == "" || comment.MatchString(text) {
+		return true
+	}
+	if l.doubtful == "" && !strings.HasPrefix(text, `"`) && maybeComment.MatchString(text) {
+		l.doubtful = fmt.Sprintf("line %d: %.80q", line, text)
+	}
+	return false
+}
+
 func (f KeyFile) lines(text io.Reader, keys *keyList) error {
 	lines, n := ScanLines(text, maxKeyLine), 1
 	for ; lines.Scan(); n++ {
-		line := string(bytes.TrimSpace(lines.Bytes()))
-		if line == "" {
+		line := strings.TrimSpace(strings.TrimPrefix(lines.Text(), byteOrderMark))
+		if keys.skips(n, line) {
 			continue
 		}
 		if len(keys.keys) == 0 && !f.Hex && heading(line) {
@@ -141,8 +167,8 @@ func (f KeyFile) separator(t CSV, text *bufio.Reader) rune {
 }
 
 func (f KeyFile) table(t CSV, text *bufio.Reader, keys *keyList) error {
-	return t.Read(text, func(_ int, cells []string) error {
-		if cells[0] == "" {
+	return t.Read(text, func(line int, cells []string) error {
+		if keys.skips(line, cells[0]) {
 			return nil
 		}
 		k, err := cli.Key(cells[0], f.Hex)

@@ -28,6 +28,9 @@ func TestAFileOfKeysIsReadAsPeopleSaveIt(t *testing.T) {
 		{"CR", "k.txt", "1", "é\ruser5\r"},
 		{"UTF-16", "k.txt", "1", utf16le("é\r\nuser5\r\n")},
 		{"quoted", "k.txt", "1", `"\xc3\xa9"` + "\nuser5\n"},
+		{"comments", "k.txt", "1", "# one shard for each user\né\n#\n  ## more\nuser5\n"},
+		{"joined files", "k.txt", "1", "\ufeffé\n\ufeffuser5\n"},
+		{"a comment in one column", "k.csv", "1", "# users\né\nuser5\n"},
 		{"one column", "k.csv", "1", "é\nuser5\n"},
 		{"one column with a heading", "k.csv", "user", "user\né\nuser5\n"},
 		{"a table with CR", "k.csv", "user", "id,user\r1,é\r2,user5\r"},
@@ -56,6 +59,8 @@ func TestAFileOfKeysIsReadAsPeopleSaveIt(t *testing.T) {
 func TestAFileOfKeysThatMayMeanTwoThingsIsRefused(t *testing.T) {
 	for _, tc := range []struct{ name, column, text, want string }{
 		{"-", "1", "Split key\na\nb\n", `line 1 is "Split key": if that is a heading, delete it`},
+		{"k.csv", "user", "id,user\n1,a\n\ufeffID, user\n2,b\n", "line 3 repeats the headings"},
+		{"k.csv", "1", "key,region\na,eu\n", "line 1 looks like headings"},
 		{"k.csv", "mail", "id;user\n1;a\n", `has no columns ["mail"]; it begins with id, user`},
 		{"k.csv", "2", "Users\n1;a\n2;b\n", "line 1 has 1 columns, and column 2 is wanted"},
 		{"k.csv", "user", "user\nLovelace, Ada\nb\n", "line 2 has 2 cells below 1 heading"},
@@ -92,5 +97,15 @@ func TestALargeSampleIsThinnedOutEvenly(t *testing.T) {
 	second := slices.IndexFunc(l.keys, func(key []byte) bool { return key[0] == 1 })
 	if l.bytes > maxKeyList || second < len(l.keys)*45/100 || second > len(l.keys)*55/100 {
 		t.Errorf("%d bytes in %d keys, of which %d are from the first half", l.bytes, len(l.keys), second)
+	}
+}
+
+func TestAKeyThatLooksLikeACommentIsKeptWithAWarning(t *testing.T) {
+	for text, want := range map[string]string{"a\n#eu/\n#us/\n": `line 2: "#eu/"`, "a\neu/ # Europe\nus/\n": "line 2", "a\n\"# b\"\nc#\n": ""} {
+		var warnings strings.Builder
+		keys, err := KeyFile{Flag: "keys-file", Name: "-", Warnings: &warnings}.Read(strings.NewReader(text))
+		if got := warnings.String(); err != nil || len(keys) != 3 || !strings.Contains(got, want) || want == "" && got != "" {
+			t.Errorf("%q: %q, %v, with the warning %q", text, keys, err, got)
+		}
 	}
 }

@@ -169,7 +169,7 @@ group. Such a group, or a small keyspace, can also make --parts yield fewer part
 	fl := c.Flags()
 	fl.StringArrayVar(&s.at, "at", nil, "key at which to split, quoted as shardctl prints keys; may be repeated")
 	fl.BoolVar(&s.hex, "hex", false, "keys are hex digits")
-	fl.StringVar(&s.file, "keys-file", "", "file with one split key per line; - reads standard input")
+	fl.StringVar(&s.file, "keys-file", "", "file with one split key or # comment per line; - reads standard input")
 	fl.StringVar(&s.sample, "sample", "", "file with a sample of future keys, one per line or as CSV; - reads standard input")
 	fl.StringVar(&s.column, "column", "1", "number or heading of the key column in a CSV file")
 	fl.Uint32Var(&s.parts, "parts", 0, "number of parts; 0 means 2")
@@ -181,12 +181,12 @@ group. Such a group, or a small keyspace, can also make --parts yield fewer part
 		c.MarkFlagsMutuallyExclusive("by", keys)
 	}
 	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
-		return s.spec(args, c.InOrStdin())
+		return s.spec(args, c.InOrStdin(), c.ErrOrStderr())
 	})
 }
 
 // spec is the job that the flags ask for. in is standard input.
-func (s *splitFlags) spec(args []string, in io.Reader) (*sharddv1.JobSpec, error) {
+func (s *splitFlags) spec(args []string, in io.Reader, warnings io.Writer) (*sharddv1.JobSpec, error) {
 	spec := &sharddv1.JobSpec{Kind: admin.KindSplit}
 	var err error
 	if len(args) > 0 {
@@ -205,14 +205,16 @@ func (s *splitFlags) spec(args []string, in io.Reader) (*sharddv1.JobSpec, error
 			keys = append(keys, k)
 		}
 	case s.file != "":
-		if keys, err = (input.KeyFile{Flag: "keys-file", Name: s.file, Hex: s.hex, Column: s.column}).Read(in); err != nil {
+		keys, err = input.KeyFile{Flag: "keys-file", Name: s.file, Hex: s.hex, Column: s.column, Warnings: warnings}.Read(in)
+		if err != nil {
 			return nil, err
 		}
 	case s.sample != "":
 		if s.parts < 2 {
 			return nil, cli.Usagef("--sample needs --parts 2 or more")
 		}
-		if keys, err = (input.KeyFile{Flag: "sample", Name: s.sample, Hex: s.hex, Column: s.column}).Read(in); err != nil {
+		keys, err = input.KeyFile{Flag: "sample", Name: s.sample, Hex: s.hex, Column: s.column, Warnings: warnings}.Read(in)
+		if err != nil {
 			return nil, err
 		}
 		if keys, err = quantiles(keys, int(s.parts)); err != nil {
