@@ -172,3 +172,15 @@ func TestPropertiesAreReadWithAnyLineEnd(t *testing.T) {
 		}
 	}
 }
+
+func TestSlowScansAreAcceptedOnlyIfTheyAreOff(t *testing.T) {
+	p := Properties{}
+	err := p.Read(strings.NewReader("maxscanrate=0\nscanoptimelimit=0\ndiscardscannedrecord=false\n"))
+	if err != nil || p.Validate() != nil {
+		t.Fatal(err, p.Validate())
+	}
+	p["maxscanrate"] = "100"
+	if err := p.Validate(); err == nil || !strings.Contains(err.Error(), "maxscanrate=100: must be 0") {
+		t.Errorf("a limit on scans: %v", err)
+	}
+}

@@ -83,6 +83,12 @@ func newSettings(p Properties) (*settings, error) {
 		seed:          uint64(r.integer("seed", 0, math.MaxInt64)),
 	}
 	r.boolean("readallfields")
+	r.boolean("discardscannedrecord")
+	for _, key := range []string{"maxscanrate", "scanoptimelimit"} {
+		if r.number(key, 0, math.MaxFloat64) > 0 {
+			r.bad(key, "must be 0, because every scan runs at full speed and to its end")
+		}
+	}
 	if t := p.Get("table"); t != "" && t != defaultTable {
 		s.keyPrefix = t + ":" + s.keyPrefix
 	}
