@@ -54,6 +54,30 @@ func (s *Set) Check(stores []Store) []Problem {
 	return out
 }
 
+// FewerReplicas warns about each rule under which some keys have fewer voters than under an old set.
+func (s *Set) FewerReplicas(old *Set) (out []Problem) {
+	had := map[int]int{} // by the new rule, the most voters that any of its keys had
+	for _, r := range slices.Concat(old.Ranges(), s.Ranges()) {
+		rule := s.For(r.Start)
+		had[rule] = max(had[rule], old.Rule(old.For(r.Start)).Replicas)
+	}
+	for i := -1; i < len(s.Rules); i++ {
+		e := s.Rule(i)
+		if e.Replicas >= had[i] {
+			continue
+		}
+		p := Problem{Rule: e.Name, Text: fmt.Sprintf("shards go from %d replicas to %d, and the other copies are deleted", had[i], e.Replicas)}
+		if e.Replicas == 1 {
+			p.Text += ": the loss of one disk then loses data"
+		}
+		if i >= 0 {
+			p.Line = s.Rules[i].line
+		}
+		out = append(out, p)
+	}
+	return out
+}
+
 // IgnoredRegions returns a warning if a spread by region could protect shards on these stores, and the defaults lack it although nobody
 // has asked them to. Otherwise it returns an empty string.
 func (s *Set) IgnoredRegions(stores []Store) string {

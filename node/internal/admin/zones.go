@@ -86,7 +86,7 @@ func (s *Zones) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.
 	resp := &pb.ApplyZonesResponse{Revision: old.Revision}
 	resp.Diff = rules.Diff(old.Set, next, func(start, end []byte) int { return counts[[2]string{string(start), string(end)}] })
 	var fatal []string
-	for _, p := range next.Check(stores) {
+	for _, p := range append(next.Check(stores), next.FewerReplicas(old.Set)...) {
 		if p.Fatal {
 			fatal = append(fatal, p.String())
 		}
