@@ -16,6 +16,7 @@ import (
 	"io"
 	"io/fs"
 	"net/http"
+	"net/url"
 	"os"
 	"path"
 	"regexp"
@@ -87,10 +88,23 @@ func newTransport(a Access) (*http.Transport, error) {
 		return minio.DefaultTransport(false)
 	}
 	transport, err := minio.DefaultTransport(true)
-	if file := cmp.Or(a.S3CAFile, os.Getenv("AWS_CA_BUNDLE")); file != "" && err == nil {
+	if err != nil {
+		return nil, err
+	}
+	transport.OnProxyConnectResponse = nameRefusingProxy
+	if file := cmp.Or(a.S3CAFile, os.Getenv("AWS_CA_BUNDLE")); file != "" {
 		transport.TLSClientConfig.RootCAs, err = loadRoots(file)
 	}
 	return transport, err
+}
+
+// nameRefusingProxy replaces the error of net/http, which has only the text of the status. "Forbidden" would seem to come from S3.
+func nameRefusingProxy(_ context.Context, proxy *url.URL, connect *http.Request, resp *http.Response) error {
+	if resp.StatusCode == http.StatusOK {
+		return nil
+	}
+	return fmt.Errorf("the proxy %s from HTTPS_PROXY refuses to connect to %s (status %d); allow that at the proxy, or add the host "+
+		"to NO_PROXY", proxy.Host, connect.Host, resp.StatusCode)
 }
 
 func loadRoots(file string) (*x509.CertPool, error) {

@@ -9,6 +9,7 @@ import (
 	"log"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -413,5 +414,21 @@ func TestACredentialsFileMayHaveAnyLineEnds(t *testing.T) {
 		if v, err := (keys{file}).Retrieve(); err != nil || v.AccessKeyID != "ID" || v.SecretAccessKey != "secret" {
 			t.Errorf("%q: %+v, %v", end, v, err)
 		}
+	}
+}
+
+// The test uses the real clock, because it uses TCP.
+func TestAProxyThatRefusesIsNamed(t *testing.T) {
+	withoutAWSVariables(t)
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) }))
+	defer proxy.Close()
+	transport, err := newTransport(Access{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	transport.Proxy = http.ProxyURL(&url.URL{Scheme: "http", Host: proxy.Listener.Addr().String(), User: url.UserPassword("me", "SECRET")})
+	_, err = transport.RoundTrip(httptest.NewRequest(http.MethodGet, "https://s3.test/bucket", nil))
+	if want := "the proxy " + proxy.Listener.Addr().String() + " from HTTPS_PROXY refuses"; !strings.Contains(fmt.Sprint(err), want) {
+		t.Errorf("got %v, want %q", err, want)
 	}
 }
