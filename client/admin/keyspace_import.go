@@ -2,9 +2,11 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -25,8 +27,8 @@ type KeyspaceImport struct {
 }
 
 // BeginKeyspaceImport creates a keyspace for the keys and leases of an etcd cluster. The keyspace serves nothing until Finish has
-// succeeded. If an earlier import of the name has not finished, its keyspace is deleted. The call fails with ErrConflict if any
-// other keyspace has the name. Users and roles need cluster version 5.
+// succeeded. If an earlier import of the name has not finished, its keyspace is deleted, unless that import follows its source.
+// The call fails with ErrConflict if any other keyspace has the name. Users and roles need cluster version 5.
 func (c *Client) BeginKeyspaceImport(ctx context.Context, req *sharddv1.BeginKeyspaceImportRequest) (*KeyspaceImport, error) {
 	if err := c.requireRequestLimits(ctx, "begin the import", req.GetMaxTxnOps(), req.GetMaxRequestBytes()); err != nil {
 		return nil, err
@@ -61,9 +63,37 @@ func (im *KeyspaceImport) Load(ctx context.Context, leases []*sharddv1.ImportedL
 
 // Finish activates the keyspace. It is idempotent.
 func (im *KeyspaceImport) Finish(ctx context.Context) (*sharddv1.KeyspaceInfo, error) {
-	req := &sharddv1.FinishKeyspaceImportRequest{Name: im.name, ImportId: im.id, Total: im.loaded}
-	resp, err := importStep(ctx, im.client, "finish the import", sharddv1.KeyspaceImportServiceClient.FinishKeyspaceImport, req)
+	return im.client.FinishKeyspaceImport(ctx, &sharddv1.FinishKeyspaceImportRequest{Name: im.name, ImportId: im.id, Total: im.loaded})
+}
+
+// ID returns the id by which UpdateKeyspaceImport names the import.
+func (im *KeyspaceImport) ID() uint64 { return im.id }
+
+// UpdateKeyspaceImport stores the next changes of an import that follows a running source. It needs cluster version 7.
+func (c *Client) UpdateKeyspaceImport(ctx context.Context, req *sharddv1.UpdateKeyspaceImportRequest) (*sharddv1.FollowedImport, error) {
+	resp, err := importStep(ctx, c, "import changes", sharddv1.KeyspaceImportServiceClient.UpdateKeyspaceImport, req)
+	return resp.GetState(), err
+}
+
+// DescribeKeyspaceImport returns the state of an import that follows a running source, or has done so. It fails with ErrNotFound if
+// the keyspace has no such import.
+func (c *Client) DescribeKeyspaceImport(ctx context.Context, name string) (*sharddv1.FollowedImport, error) {
+	req := &sharddv1.DescribeKeyspaceImportRequest{Name: name}
+	resp, err := importStep(ctx, c, "describe the import", sharddv1.KeyspaceImportServiceClient.DescribeKeyspaceImport, req)
+	return resp.GetState(), err
+}
+
+// FinishKeyspaceImport activates the keyspace of an import. It is idempotent.
+func (c *Client) FinishKeyspaceImport(ctx context.Context, req *sharddv1.FinishKeyspaceImportRequest) (*sharddv1.KeyspaceInfo, error) {
+	resp, err := importStep(ctx, c, "finish the import", sharddv1.KeyspaceImportServiceClient.FinishKeyspaceImport, req)
 	return resp.GetKeyspace(), err
+}
+
+// IsImportOutdated reports whether UpdateKeyspaceImport or FinishKeyspaceImport has failed because another call came first. That may
+// have been an earlier attempt of the same call. Continue from the result of DescribeKeyspaceImport.
+func IsImportOutdated(err error) bool {
+	e, ok := errors.AsType[*Error](err)
+	return ok && e.Code == codes.Aborted
 }
 
 // importStep makes a call, and repeats it while the cluster is unavailable or overloaded.

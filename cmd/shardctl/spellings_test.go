@@ -141,7 +141,8 @@ func TestCommandsUseTheStandardSpellings(t *testing.T) {
 		c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 			switch standard := insteadOf["--"+f.Name]; {
 			case f.Hidden:
-			case c.Name() == "restore" && f.Name == "follow", c.Name() == "promote" && f.Name == "force": // they mean neither --wait nor --yes
+			case (c.Name() == "restore" || c.Name() == "etcd") && f.Name == "follow": // it does not mean --wait
+			case c.Name() == "promote" && f.Name == "force": // it does not mean --yes
 			case standard != "":
 				t.Errorf("%s --%s: use %s", c.CommandPath(), f.Name, standard)
 			case slices.Contains([]string{"prefix", "wait", "dry-run", "yes"}, f.Name) && f.Value.Type() != "bool":

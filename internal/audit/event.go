@@ -159,7 +159,8 @@ func (l *Log) collect(m protoreflect.Message, out map[string]any) {
 			return true
 		}
 		if f.Kind() == protoreflect.MessageKind {
-			if !f.IsList() && f.Name() != "users" { // the users of an import have a revision of their own
+			// The users of an import have a revision of their own, and its witness has the checksum of a value.
+			if !f.IsList() && f.Name() != "users" && f.Name() != "witness" {
 				l.collect(v.Message(), out)
 			}
 			return true

@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"net"
 	"net/url"
 	"strings"
 	"sync/atomic"
@@ -37,6 +38,8 @@ type Config struct {
 	User, Password string
 	// Timeout bounds one attempt of a call. Once the cluster has answered, a call is repeated for three times as long.
 	Timeout time.Duration
+	// Dial replaces TCP, if it is set.
+	Dial func(ctx context.Context, addr string) (net.Conn, error)
 }
 
 // Client calls one member of an etcd cluster, and the next when that one fails.
@@ -80,8 +83,16 @@ func (cfg *Config) dial(address string, secure *tls.Config) (*grpc.ClientConn, e
 	case cfg.CA != "" || cfg.Cert != "":
 		return nil, cli.Usagef("%s would not use the certificates: write https://%s", address, u.Host)
 	}
-	return grpc.NewClient("passthrough:///"+u.Host, grpc.WithTransportCredentials(creds),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswerBytes)))
+	options := []grpc.DialOption{
+		grpc.WithTransportCredentials(creds), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswerBytes)),
+		grpc.WithNoProxy(), // a proxy for the web is not on the way to etcd, as it is not on the way to the nodes
+		// Changes that wait in this window are safe from a compaction, unlike those that etcd could not send yet.
+		grpc.WithStaticStreamWindowSize(maxAnswerBytes), grpc.WithStaticConnWindowSize(maxAnswerBytes),
+	}
+	if cfg.Dial != nil {
+		options = append(options, grpc.WithContextDialer(cfg.Dial))
+	}
+	return grpc.NewClient("passthrough:///"+u.Host, options...)
 }
 
 func (cfg *Config) tls() (*tls.Config, error) {
@@ -130,7 +141,7 @@ type response interface{ GetHeader() *pb.ResponseHeader }
 // address fails quickly.
 func (c *Client) call(ctx context.Context, method string, req any, resp response) error {
 	pauses := ctxutil.Backoff{First: 20 * time.Millisecond, Most: time.Second}
-	end := time.Now().Add(time.Duration(max(3, len(c.conns))) * c.cfg.Timeout)
+	end := c.retryDeadline()
 	for attempts := 1; ; attempts++ {
 		at := c.current.Load()
 		err := c.attempt(ctx, c.conns[at], method, req, resp)
@@ -153,10 +164,24 @@ func (c *Client) call(ctx context.Context, method string, req any, resp response
 	}
 }
 
+// retryDeadline returns the time until which a call that begins now is repeated.
+func (c *Client) retryDeadline() time.Time {
+	return time.Now().Add(time.Duration(max(3, len(c.conns))) * c.cfg.Timeout)
+}
+
+// withToken adds the token of the last login to a context.
+func (c *Client) withToken(ctx context.Context) context.Context {
+	if token := c.token.Load(); token != nil && *token != "" {
+		return metadata.AppendToOutgoingContext(ctx, pb.TokenKey, *token)
+	}
+	return ctx
+}
+
 // checkCluster fails if a response is from another cluster than the first one was.
 func (c *Client) checkCluster(resp response) error {
 	if id := resp.GetHeader().GetClusterId(); !c.cluster.CompareAndSwap(0, id) && id != c.cluster.Load() {
-		return cli.Usagef("%s are members of different etcd clusters", strings.Join(c.cfg.URLs, ", "))
+		return cli.Usagef("the responses of %s come from different etcd clusters, or etcd was restored from a snapshot",
+			strings.Join(c.cfg.URLs, ", "))
 	}
 	return nil
 }

@@ -1,13 +1,16 @@
-// Package etcd reads the keys of etcd 3 from a snapshot file or a running cluster, and writes keys to a running cluster. Its
-// errors name their remedy and have an exit code. It never changes a file, and connects only to the endpoints that it is given.
+// Package etcd reads the keys of etcd 3 from a snapshot file, a running cluster or kine. It also follows a running cluster, and
+// writes keys to one. Its errors name their remedy and have an exit code. It never changes a file, and connects only to the endpoints
+// that it is given.
 package etcd
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -18,6 +21,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
 	pb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
@@ -39,58 +43,131 @@ type live struct {
 	revision   int64
 }
 
+// allKeys returns both the first key and the end of all keys, which are the same to etcd.
+func allKeys() []byte { return []byte{0} }
+
 // At returns the keys with a prefix at a revision, or at the present one for 0.
 func (c *Client) At(ctx context.Context, prefix []byte, revision int64) (Source, error) {
 	l := &live{c: c, start: prefix, end: base.PrefixEnd(prefix)}
-	// To etcd, a zero byte is both the first key and the end of all keys.
 	if len(l.start) == 0 {
-		l.start = []byte{0}
+		l.start = allKeys()
 	}
 	if l.end == nil {
-		l.end = []byte{0}
+		l.end = allKeys()
 	}
-	var resp pb.RangeResponse
-	if err := c.call(ctx, pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: l.start, CountOnly: true}, &resp); err != nil {
-		return nil, c.explain(err)
+	newest, err := c.revisionOf(ctx, l.start)
+	if err != nil {
+		return nil, err
 	}
-	l.revision = cmp.Or(revision, resp.GetHeader().GetRevision())
+	l.revision = cmp.Or(revision, newest)
+	if c.isKine(ctx) {
+		return kine{l}, nil
+	}
 	return l, nil
 }
+
+// revisionOf returns the present revision. It asks about a key that the user may read.
+func (c *Client) revisionOf(ctx context.Context, key []byte) (int64, error) {
+	resp, err := c.read(ctx, &pb.RangeRequest{Key: key, CountOnly: true})
+	return resp.GetHeader().GetRevision(), err
+}
+
+// read makes one Range request. If the response would be too large, it lowers the limit of req.
+func (c *Client) read(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+	for {
+		var resp pb.RangeResponse
+		switch err := c.call(ctx, pb.KV_Range_FullMethodName, req, &resp); {
+		case status.Code(err) == codes.ResourceExhausted && req.Limit > 1: // over maxAnswerBytes
+			req.Limit = max(1, req.Limit/16)
+		case errors.Is(err, pb.ErrCompacted):
+			return nil, fmt.Errorf("read revision %d: %w", req.Revision, ErrCompacted)
+		case err != nil:
+			return nil, c.explain(err)
+		default:
+			return &resp, nil
+		}
+	}
+}
+
+// count returns the number of keys in a range at a revision.
+func (c *Client) count(ctx context.Context, start, end []byte, revision int64) (int64, error) {
+	resp, err := c.read(ctx, &pb.RangeRequest{Key: start, RangeEnd: end, Revision: revision, CountOnly: true})
+	if err == nil && resp.Count == 0 && bytes.Equal(start, allKeys()) && bytes.Equal(end, allKeys()) {
+		// A server that does not understand a range without an end still understands the prefix of Kubernetes' keys.
+		return c.count(ctx, []byte("/"), []byte("0"), revision)
+	}
+	return resp.GetCount(), err
+}
+
+// readPage returns a page of keys, and adapts the limit of req for the next page.
+func (c *Client) readPage(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+	page, err := c.read(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	if page.More && len(page.Kvs) == 0 {
+		return nil, c.incomplete("it has more keys from %q on, but returns none", req.Key)
+	}
+	req.Limit = max(1, min(4*req.Limit, maxPageRows, req.Limit*pageBytes/int64(max(1, proto.Size(page)))))
+	return page, nil
+}
+
+func (c *Client) incomplete(format string, args ...any) error {
+	return cli.Fail(cli.ExitFailed, "If that address is a proxy, name a member of etcd itself. Or choose the keys, as in `/registry/ --prefix`.",
+		"the listing of %s is incomplete: %s", strings.Join(c.cfg.URLs, ", "), fmt.Sprintf(format, args...))
+}
+
+func keyAfter(key []byte) []byte { return slices.Concat(key, []byte{0}) }
 
 // Revision implements Source.
 func (l *live) Revision() int64 { return l.revision }
 
 // Scan implements Source.
 func (l *live) Scan(ctx context.Context, after []byte, each func(Row) error) error {
-	req := &pb.RangeRequest{Key: l.start, RangeEnd: l.end, Revision: l.revision, Limit: firstPageRows}
-	if after != nil {
-		req.Key = slices.Concat(after, []byte{0})
-	}
-	for {
-		var page pb.RangeResponse
-		switch err := l.c.call(ctx, pb.KV_Range_FullMethodName, req, &page); {
-		case status.Code(err) == codes.ResourceExhausted && req.Limit > 1: // over maxAnswerBytes
-			req.Limit = max(1, req.Limit/16)
-			continue
-		case errors.Is(err, pb.ErrCompacted):
-			return fmt.Errorf("read revision %d: %w", l.revision, ErrCompacted)
-		case err != nil:
-			return l.c.explain(err)
-		}
-		ttls, err := l.c.timesToLive(ctx, page.Kvs)
+	return l.list(ctx, after, l.start, l.end, func(kvs []*pb.KeyValue) error {
+		ttls, err := l.c.timesToLive(ctx, kvs)
 		if err != nil {
 			return l.c.explain(err)
 		}
-		for _, kv := range page.Kvs {
+		for _, kv := range kvs {
 			if err := each(rowOf(kv, *ttls[kv.Lease])); err != nil {
 				return err
 			}
 		}
-		if !page.More || len(page.Kvs) == 0 {
+		return nil
+	})
+}
+
+// list calls each for the pages of the range from start to end. The next page follows the last key that each leaves in a page.
+//
+// Other servers than etcd speak its protocol, and some return nothing for a range that they do not understand. So list fails unless
+// it has seen as many keys as the server counts in the range of l.
+func (l *live) list(ctx context.Context, after, start, end []byte, each func([]*pb.KeyValue) error) error {
+	countFrom := l.start
+	if after != nil {
+		start, countFrom = keyAfter(after), keyAfter(after)
+	}
+	want, err := l.c.count(ctx, countFrom, l.end, l.revision)
+	if err != nil {
+		return err
+	}
+	req := &pb.RangeRequest{Key: start, RangeEnd: end, Revision: l.revision, Limit: firstPageRows}
+	for listed := int64(0); ; {
+		page, err := l.c.readPage(ctx, req)
+		if err != nil {
+			return err
+		}
+		if err := each(page.Kvs); err != nil {
+			return err
+		}
+		listed += int64(len(page.Kvs))
+		switch {
+		case listed > want, !page.More && listed < want:
+			return l.c.incomplete("it counts %s at revision %d, but lists %d", base.Count(want, "key"), l.revision, listed)
+		case !page.More:
 			return nil
 		}
-		req.Key = slices.Concat(page.Kvs[len(page.Kvs)-1].Key, []byte{0})
-		req.Limit = max(1, min(4*req.Limit, maxPageRows, req.Limit*pageBytes/int64(proto.Size(&page))))
+		req.Key = keyAfter(page.Kvs[len(page.Kvs)-1].Key)
 	}
 }
 

@@ -12,7 +12,6 @@ import (
 	"unicode/utf8"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -116,16 +115,21 @@ func (l *live) Users(ctx context.Context) (*sharddv1.KeyspaceUsers, error) {
 	return snapshot.Users(ctx)
 }
 
+// UsersAreAt reports whether the users and roles are still those of a revision, which saves the snapshot that Users needs. It returns
+// false if etcd does not tell, as 3.4 does not.
+func (c *Client) UsersAreAt(ctx context.Context, revision uint64, enabled bool) bool {
+	var now pb.AuthStatusResponse
+	err := c.call(ctx, pb.Auth_AuthStatus_FullMethodName, &pb.AuthStatusRequest{}, &now)
+	return err == nil && revision != 0 && now.AuthRevision == revision && now.Enabled == enabled
+}
+
 // saveSnapshot writes a snapshot of the member that has answered the last call.
 func (c *Client) saveSnapshot(ctx context.Context, w io.Writer) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	silence := time.AfterFunc(c.cfg.Timeout, cancel)
 	defer silence.Stop()
-	if token := c.token.Load(); token != nil && *token != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, pb.TokenKey, *token)
-	}
-	stream, err := pb.NewMaintenanceClient(c.conns[c.current.Load()]).Snapshot(ctx, &pb.SnapshotRequest{})
+	stream, err := pb.NewMaintenanceClient(c.conns[c.current.Load()]).Snapshot(c.withToken(ctx), &pb.SnapshotRequest{})
 	if err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"io"
+	"net"
 	"net/http"
 	"strings"
 	"time"
@@ -26,8 +27,11 @@ func (c *Client) HasV2Keys(ctx context.Context) bool {
 	if err != nil {
 		return false
 	}
-	// A transport on its own follows no redirect.
-	resp, err := (&http.Transport{TLSClientConfig: c.tls, DisableKeepAlives: true}).RoundTrip(req)
+	transport := &http.Transport{TLSClientConfig: c.tls, DisableKeepAlives: true} // on its own, it follows no redirect
+	if dial := c.cfg.Dial; dial != nil {
+		transport.DialContext = func(ctx context.Context, _, addr string) (net.Conn, error) { return dial(ctx, addr) }
+	}
+	resp, err := transport.RoundTrip(req)
 	if err != nil {
 		return false
 	}

@@ -436,7 +436,7 @@ type FinishKeyspaceImportRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Name     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	ImportId uint64                 `protobuf:"varint,2,opt,name=import_id,json=importId,proto3" json:"import_id,omitempty"`
-	// The number of leases and keys in all calls of LoadKeyspace.
+	// The number of leases and keys in all calls of LoadKeyspace, or FollowedImport.offset. ABORTED: the latter is out of date.
 	Total         uint64 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -537,6 +537,472 @@ func (x *FinishKeyspaceImportResponse) GetKeyspace() *KeyspaceInfo {
 	return nil
 }
 
+type UpdateKeyspaceImportRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Name     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	ImportId uint64                 `protobuf:"varint,2,opt,name=import_id,json=importId,proto3" json:"import_id,omitempty"`
+	// FollowedImport.offset, or 0 in the first call.
+	Offset uint64 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	// Where the import stands once this call has taken effect.
+	Position *ImportPosition `protobuf:"bytes,4,opt,name=position,proto3" json:"position,omitempty"`
+	// Each replaces the stored key, and version 0 deletes it. A key may precede its lease. A lease that is still missing at the end of
+	// the import expires at once. The values, seven times the keys and 512 bytes for each key or lease may add up to 3 MiB, unless
+	// there is only one key.
+	Keys []*ImportedKey `protobuf:"bytes,5,rep,name=keys,proto3" json:"keys,omitempty"`
+	// Delete all leases, but not their keys. The call must have no leases.
+	ClearLeases bool             `protobuf:"varint,6,opt,name=clear_leases,json=clearLeases,proto3" json:"clear_leases,omitempty"`
+	Leases      []*ImportedLease `protobuf:"bytes,7,rep,name=leases,proto3" json:"leases,omitempty"`
+	// If set, it replaces the users and roles.
+	Users *KeyspaceUsers `protobuf:"bytes,8,opt,name=users,proto3" json:"users,omitempty"`
+	// If set, it replaces the limits. Its name is ignored.
+	Limits         *CreateKeyspaceRequest `protobuf:"bytes,9,opt,name=limits,proto3" json:"limits,omitempty"`
+	NormalPriority bool                   `protobuf:"varint,10,opt,name=normal_priority,json=normalPriority,proto3" json:"normal_priority,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *UpdateKeyspaceImportRequest) Reset() {
+	*x = UpdateKeyspaceImportRequest{}
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateKeyspaceImportRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateKeyspaceImportRequest) ProtoMessage() {}
+
+func (x *UpdateKeyspaceImportRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateKeyspaceImportRequest.ProtoReflect.Descriptor instead.
+func (*UpdateKeyspaceImportRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_import_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *UpdateKeyspaceImportRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *UpdateKeyspaceImportRequest) GetImportId() uint64 {
+	if x != nil {
+		return x.ImportId
+	}
+	return 0
+}
+
+func (x *UpdateKeyspaceImportRequest) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *UpdateKeyspaceImportRequest) GetPosition() *ImportPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *UpdateKeyspaceImportRequest) GetKeys() []*ImportedKey {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *UpdateKeyspaceImportRequest) GetClearLeases() bool {
+	if x != nil {
+		return x.ClearLeases
+	}
+	return false
+}
+
+func (x *UpdateKeyspaceImportRequest) GetLeases() []*ImportedLease {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
+func (x *UpdateKeyspaceImportRequest) GetUsers() *KeyspaceUsers {
+	if x != nil {
+		return x.Users
+	}
+	return nil
+}
+
+func (x *UpdateKeyspaceImportRequest) GetLimits() *CreateKeyspaceRequest {
+	if x != nil {
+		return x.Limits
+	}
+	return nil
+}
+
+func (x *UpdateKeyspaceImportRequest) GetNormalPriority() bool {
+	if x != nil {
+		return x.NormalPriority
+	}
+	return false
+}
+
+type UpdateKeyspaceImportResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	State         *FollowedImport        `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateKeyspaceImportResponse) Reset() {
+	*x = UpdateKeyspaceImportResponse{}
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateKeyspaceImportResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateKeyspaceImportResponse) ProtoMessage() {}
+
+func (x *UpdateKeyspaceImportResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateKeyspaceImportResponse.ProtoReflect.Descriptor instead.
+func (*UpdateKeyspaceImportResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_import_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *UpdateKeyspaceImportResponse) GetState() *FollowedImport {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
+type DescribeKeyspaceImportRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeKeyspaceImportRequest) Reset() {
+	*x = DescribeKeyspaceImportRequest{}
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeKeyspaceImportRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeKeyspaceImportRequest) ProtoMessage() {}
+
+func (x *DescribeKeyspaceImportRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeKeyspaceImportRequest.ProtoReflect.Descriptor instead.
+func (*DescribeKeyspaceImportRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_import_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *DescribeKeyspaceImportRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type DescribeKeyspaceImportResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	State         *FollowedImport        `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeKeyspaceImportResponse) Reset() {
+	*x = DescribeKeyspaceImportResponse{}
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeKeyspaceImportResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeKeyspaceImportResponse) ProtoMessage() {}
+
+func (x *DescribeKeyspaceImportResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeKeyspaceImportResponse.ProtoReflect.Descriptor instead.
+func (*DescribeKeyspaceImportResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_import_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *DescribeKeyspaceImportResponse) GetState() *FollowedImport {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
+// FollowedImport is the state of an import that follows a running source. A row of the keyspace stores its position and keys.
+type FollowedImport struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Position *ImportPosition        `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
+	// The number of keys in the keyspace while it is loading.
+	Keys     int64  `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
+	ImportId uint64 `protobuf:"varint,3,opt,name=import_id,json=importId,proto3" json:"import_id,omitempty"`
+	// It changes with each update.
+	Offset uint64 `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"`
+	// The activation has begun, so the position is final. FinishKeyspaceImport completes the activation.
+	Ended         bool          `protobuf:"varint,5,opt,name=ended,proto3" json:"ended,omitempty"`
+	Keyspace      *KeyspaceInfo `protobuf:"bytes,6,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FollowedImport) Reset() {
+	*x = FollowedImport{}
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FollowedImport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FollowedImport) ProtoMessage() {}
+
+func (x *FollowedImport) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FollowedImport.ProtoReflect.Descriptor instead.
+func (*FollowedImport) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_import_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *FollowedImport) GetPosition() *ImportPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *FollowedImport) GetKeys() int64 {
+	if x != nil {
+		return x.Keys
+	}
+	return 0
+}
+
+func (x *FollowedImport) GetImportId() uint64 {
+	if x != nil {
+		return x.ImportId
+	}
+	return 0
+}
+
+func (x *FollowedImport) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *FollowedImport) GetEnded() bool {
+	if x != nil {
+		return x.Ended
+	}
+	return false
+}
+
+func (x *FollowedImport) GetKeyspace() *KeyspaceInfo {
+	if x != nil {
+		return x.Keyspace
+	}
+	return nil
+}
+
+// ImportPosition is all that a client needs to resume an import. Nodes read only revision and copied.
+type ImportPosition struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId uint64                 `protobuf:"varint,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The keyspace has all changes up to this revision, for the keys that are copied.
+	Revision int64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The keys below next_key are copied, or all keys if copied is set.
+	NextKey []byte `protobuf:"bytes,3,opt,name=next_key,json=nextKey,proto3" json:"next_key,omitempty"`
+	Copied  bool   `protobuf:"varint,4,opt,name=copied,proto3" json:"copied,omitempty"`
+	// The newest change that was seen, with a checksum in place of its value. A source that lacks it has lost writes.
+	Witness *ImportedKey `protobuf:"bytes,5,opt,name=witness,proto3" json:"witness,omitempty"`
+	// Random ids of the latest client that follows the source, and of the latest that has tried to finish.
+	Follower  uint64 `protobuf:"varint,6,opt,name=follower,proto3" json:"follower,omitempty"`
+	Finisher  uint64 `protobuf:"varint,7,opt,name=finisher,proto3" json:"finisher,omitempty"`
+	SkipUsers bool   `protobuf:"varint,8,opt,name=skip_users,json=skipUsers,proto3" json:"skip_users,omitempty"`
+	// What the source's AuthStatus says for as long as the stored users are current.
+	AuthRevision  uint64 `protobuf:"varint,9,opt,name=auth_revision,json=authRevision,proto3" json:"auth_revision,omitempty"`
+	AuthEnabled   bool   `protobuf:"varint,10,opt,name=auth_enabled,json=authEnabled,proto3" json:"auth_enabled,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportPosition) Reset() {
+	*x = ImportPosition{}
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportPosition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportPosition) ProtoMessage() {}
+
+func (x *ImportPosition) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_import_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportPosition.ProtoReflect.Descriptor instead.
+func (*ImportPosition) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_import_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ImportPosition) GetClusterId() uint64 {
+	if x != nil {
+		return x.ClusterId
+	}
+	return 0
+}
+
+func (x *ImportPosition) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *ImportPosition) GetNextKey() []byte {
+	if x != nil {
+		return x.NextKey
+	}
+	return nil
+}
+
+func (x *ImportPosition) GetCopied() bool {
+	if x != nil {
+		return x.Copied
+	}
+	return false
+}
+
+func (x *ImportPosition) GetWitness() *ImportedKey {
+	if x != nil {
+		return x.Witness
+	}
+	return nil
+}
+
+func (x *ImportPosition) GetFollower() uint64 {
+	if x != nil {
+		return x.Follower
+	}
+	return 0
+}
+
+func (x *ImportPosition) GetFinisher() uint64 {
+	if x != nil {
+		return x.Finisher
+	}
+	return 0
+}
+
+func (x *ImportPosition) GetSkipUsers() bool {
+	if x != nil {
+		return x.SkipUsers
+	}
+	return false
+}
+
+func (x *ImportPosition) GetAuthRevision() uint64 {
+	if x != nil {
+		return x.AuthRevision
+	}
+	return 0
+}
+
+func (x *ImportPosition) GetAuthEnabled() bool {
+	if x != nil {
+		return x.AuthEnabled
+	}
+	return false
+}
+
 var File_shardd_v1_keyspace_import_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_keyspace_import_proto_rawDesc = "" +
@@ -577,10 +1043,51 @@ const file_shardd_v1_keyspace_import_proto_rawDesc = "" +
 	"\timport_id\x18\x02 \x01(\x04R\bimportId\x12\x14\n" +
 	"\x05total\x18\x03 \x01(\x04R\x05total\"S\n" +
 	"\x1cFinishKeyspaceImportResponse\x123\n" +
-	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace2\xb7\x02\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace\"\xb1\x03\n" +
+	"\x1bUpdateKeyspaceImportRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
+	"\timport_id\x18\x02 \x01(\x04R\bimportId\x12\x16\n" +
+	"\x06offset\x18\x03 \x01(\x04R\x06offset\x125\n" +
+	"\bposition\x18\x04 \x01(\v2\x19.shardd.v1.ImportPositionR\bposition\x12*\n" +
+	"\x04keys\x18\x05 \x03(\v2\x16.shardd.v1.ImportedKeyR\x04keys\x12!\n" +
+	"\fclear_leases\x18\x06 \x01(\bR\vclearLeases\x120\n" +
+	"\x06leases\x18\a \x03(\v2\x18.shardd.v1.ImportedLeaseR\x06leases\x12.\n" +
+	"\x05users\x18\b \x01(\v2\x18.shardd.v1.KeyspaceUsersR\x05users\x128\n" +
+	"\x06limits\x18\t \x01(\v2 .shardd.v1.CreateKeyspaceRequestR\x06limits\x12'\n" +
+	"\x0fnormal_priority\x18\n" +
+	" \x01(\bR\x0enormalPriority\"O\n" +
+	"\x1cUpdateKeyspaceImportResponse\x12/\n" +
+	"\x05state\x18\x01 \x01(\v2\x19.shardd.v1.FollowedImportR\x05state\"3\n" +
+	"\x1dDescribeKeyspaceImportRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"Q\n" +
+	"\x1eDescribeKeyspaceImportResponse\x12/\n" +
+	"\x05state\x18\x01 \x01(\v2\x19.shardd.v1.FollowedImportR\x05state\"\xdb\x01\n" +
+	"\x0eFollowedImport\x125\n" +
+	"\bposition\x18\x01 \x01(\v2\x19.shardd.v1.ImportPositionR\bposition\x12\x12\n" +
+	"\x04keys\x18\x02 \x01(\x03R\x04keys\x12\x1b\n" +
+	"\timport_id\x18\x03 \x01(\x04R\bimportId\x12\x16\n" +
+	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x14\n" +
+	"\x05ended\x18\x05 \x01(\bR\x05ended\x123\n" +
+	"\bkeyspace\x18\x06 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace\"\xcf\x02\n" +
+	"\x0eImportPosition\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x19\n" +
+	"\bnext_key\x18\x03 \x01(\fR\anextKey\x12\x16\n" +
+	"\x06copied\x18\x04 \x01(\bR\x06copied\x120\n" +
+	"\awitness\x18\x05 \x01(\v2\x16.shardd.v1.ImportedKeyR\awitness\x12\x1a\n" +
+	"\bfollower\x18\x06 \x01(\x04R\bfollower\x12\x1a\n" +
+	"\bfinisher\x18\a \x01(\x04R\bfinisher\x12\x1d\n" +
+	"\n" +
+	"skip_users\x18\b \x01(\bR\tskipUsers\x12#\n" +
+	"\rauth_revision\x18\t \x01(\x04R\fauthRevision\x12!\n" +
+	"\fauth_enabled\x18\n" +
+	" \x01(\bR\vauthEnabled2\x8f\x04\n" +
 	"\x15KeyspaceImportService\x12d\n" +
 	"\x13BeginKeyspaceImport\x12%.shardd.v1.BeginKeyspaceImportRequest\x1a&.shardd.v1.BeginKeyspaceImportResponse\x12O\n" +
 	"\fLoadKeyspace\x12\x1e.shardd.v1.LoadKeyspaceRequest\x1a\x1f.shardd.v1.LoadKeyspaceResponse\x12g\n" +
+	"\x14UpdateKeyspaceImport\x12&.shardd.v1.UpdateKeyspaceImportRequest\x1a'.shardd.v1.UpdateKeyspaceImportResponse\x12m\n" +
+	"\x16DescribeKeyspaceImport\x12(.shardd.v1.DescribeKeyspaceImportRequest\x1a).shardd.v1.DescribeKeyspaceImportResponse\x12g\n" +
 	"\x14FinishKeyspaceImport\x12&.shardd.v1.FinishKeyspaceImportRequest\x1a'.shardd.v1.FinishKeyspaceImportResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
 var (
@@ -595,35 +1102,56 @@ func file_shardd_v1_keyspace_import_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_keyspace_import_proto_rawDescData
 }
 
-var file_shardd_v1_keyspace_import_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_shardd_v1_keyspace_import_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_shardd_v1_keyspace_import_proto_goTypes = []any{
-	(*BeginKeyspaceImportRequest)(nil),   // 0: shardd.v1.BeginKeyspaceImportRequest
-	(*BeginKeyspaceImportResponse)(nil),  // 1: shardd.v1.BeginKeyspaceImportResponse
-	(*LoadKeyspaceRequest)(nil),          // 2: shardd.v1.LoadKeyspaceRequest
-	(*LoadKeyspaceResponse)(nil),         // 3: shardd.v1.LoadKeyspaceResponse
-	(*ImportedLease)(nil),                // 4: shardd.v1.ImportedLease
-	(*ImportedKey)(nil),                  // 5: shardd.v1.ImportedKey
-	(*FinishKeyspaceImportRequest)(nil),  // 6: shardd.v1.FinishKeyspaceImportRequest
-	(*FinishKeyspaceImportResponse)(nil), // 7: shardd.v1.FinishKeyspaceImportResponse
-	(*KeyspaceUsers)(nil),                // 8: shardd.v1.KeyspaceUsers
-	(*KeyspaceInfo)(nil),                 // 9: shardd.v1.KeyspaceInfo
+	(*BeginKeyspaceImportRequest)(nil),     // 0: shardd.v1.BeginKeyspaceImportRequest
+	(*BeginKeyspaceImportResponse)(nil),    // 1: shardd.v1.BeginKeyspaceImportResponse
+	(*LoadKeyspaceRequest)(nil),            // 2: shardd.v1.LoadKeyspaceRequest
+	(*LoadKeyspaceResponse)(nil),           // 3: shardd.v1.LoadKeyspaceResponse
+	(*ImportedLease)(nil),                  // 4: shardd.v1.ImportedLease
+	(*ImportedKey)(nil),                    // 5: shardd.v1.ImportedKey
+	(*FinishKeyspaceImportRequest)(nil),    // 6: shardd.v1.FinishKeyspaceImportRequest
+	(*FinishKeyspaceImportResponse)(nil),   // 7: shardd.v1.FinishKeyspaceImportResponse
+	(*UpdateKeyspaceImportRequest)(nil),    // 8: shardd.v1.UpdateKeyspaceImportRequest
+	(*UpdateKeyspaceImportResponse)(nil),   // 9: shardd.v1.UpdateKeyspaceImportResponse
+	(*DescribeKeyspaceImportRequest)(nil),  // 10: shardd.v1.DescribeKeyspaceImportRequest
+	(*DescribeKeyspaceImportResponse)(nil), // 11: shardd.v1.DescribeKeyspaceImportResponse
+	(*FollowedImport)(nil),                 // 12: shardd.v1.FollowedImport
+	(*ImportPosition)(nil),                 // 13: shardd.v1.ImportPosition
+	(*KeyspaceUsers)(nil),                  // 14: shardd.v1.KeyspaceUsers
+	(*KeyspaceInfo)(nil),                   // 15: shardd.v1.KeyspaceInfo
+	(*CreateKeyspaceRequest)(nil),          // 16: shardd.v1.CreateKeyspaceRequest
 }
 var file_shardd_v1_keyspace_import_proto_depIdxs = []int32{
-	8, // 0: shardd.v1.BeginKeyspaceImportRequest.users:type_name -> shardd.v1.KeyspaceUsers
-	4, // 1: shardd.v1.LoadKeyspaceRequest.leases:type_name -> shardd.v1.ImportedLease
-	5, // 2: shardd.v1.LoadKeyspaceRequest.keys:type_name -> shardd.v1.ImportedKey
-	9, // 3: shardd.v1.FinishKeyspaceImportResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
-	0, // 4: shardd.v1.KeyspaceImportService.BeginKeyspaceImport:input_type -> shardd.v1.BeginKeyspaceImportRequest
-	2, // 5: shardd.v1.KeyspaceImportService.LoadKeyspace:input_type -> shardd.v1.LoadKeyspaceRequest
-	6, // 6: shardd.v1.KeyspaceImportService.FinishKeyspaceImport:input_type -> shardd.v1.FinishKeyspaceImportRequest
-	1, // 7: shardd.v1.KeyspaceImportService.BeginKeyspaceImport:output_type -> shardd.v1.BeginKeyspaceImportResponse
-	3, // 8: shardd.v1.KeyspaceImportService.LoadKeyspace:output_type -> shardd.v1.LoadKeyspaceResponse
-	7, // 9: shardd.v1.KeyspaceImportService.FinishKeyspaceImport:output_type -> shardd.v1.FinishKeyspaceImportResponse
-	7, // [7:10] is the sub-list for method output_type
-	4, // [4:7] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	14, // 0: shardd.v1.BeginKeyspaceImportRequest.users:type_name -> shardd.v1.KeyspaceUsers
+	4,  // 1: shardd.v1.LoadKeyspaceRequest.leases:type_name -> shardd.v1.ImportedLease
+	5,  // 2: shardd.v1.LoadKeyspaceRequest.keys:type_name -> shardd.v1.ImportedKey
+	15, // 3: shardd.v1.FinishKeyspaceImportResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
+	13, // 4: shardd.v1.UpdateKeyspaceImportRequest.position:type_name -> shardd.v1.ImportPosition
+	5,  // 5: shardd.v1.UpdateKeyspaceImportRequest.keys:type_name -> shardd.v1.ImportedKey
+	4,  // 6: shardd.v1.UpdateKeyspaceImportRequest.leases:type_name -> shardd.v1.ImportedLease
+	14, // 7: shardd.v1.UpdateKeyspaceImportRequest.users:type_name -> shardd.v1.KeyspaceUsers
+	16, // 8: shardd.v1.UpdateKeyspaceImportRequest.limits:type_name -> shardd.v1.CreateKeyspaceRequest
+	12, // 9: shardd.v1.UpdateKeyspaceImportResponse.state:type_name -> shardd.v1.FollowedImport
+	12, // 10: shardd.v1.DescribeKeyspaceImportResponse.state:type_name -> shardd.v1.FollowedImport
+	13, // 11: shardd.v1.FollowedImport.position:type_name -> shardd.v1.ImportPosition
+	15, // 12: shardd.v1.FollowedImport.keyspace:type_name -> shardd.v1.KeyspaceInfo
+	5,  // 13: shardd.v1.ImportPosition.witness:type_name -> shardd.v1.ImportedKey
+	0,  // 14: shardd.v1.KeyspaceImportService.BeginKeyspaceImport:input_type -> shardd.v1.BeginKeyspaceImportRequest
+	2,  // 15: shardd.v1.KeyspaceImportService.LoadKeyspace:input_type -> shardd.v1.LoadKeyspaceRequest
+	8,  // 16: shardd.v1.KeyspaceImportService.UpdateKeyspaceImport:input_type -> shardd.v1.UpdateKeyspaceImportRequest
+	10, // 17: shardd.v1.KeyspaceImportService.DescribeKeyspaceImport:input_type -> shardd.v1.DescribeKeyspaceImportRequest
+	6,  // 18: shardd.v1.KeyspaceImportService.FinishKeyspaceImport:input_type -> shardd.v1.FinishKeyspaceImportRequest
+	1,  // 19: shardd.v1.KeyspaceImportService.BeginKeyspaceImport:output_type -> shardd.v1.BeginKeyspaceImportResponse
+	3,  // 20: shardd.v1.KeyspaceImportService.LoadKeyspace:output_type -> shardd.v1.LoadKeyspaceResponse
+	9,  // 21: shardd.v1.KeyspaceImportService.UpdateKeyspaceImport:output_type -> shardd.v1.UpdateKeyspaceImportResponse
+	11, // 22: shardd.v1.KeyspaceImportService.DescribeKeyspaceImport:output_type -> shardd.v1.DescribeKeyspaceImportResponse
+	7,  // 23: shardd.v1.KeyspaceImportService.FinishKeyspaceImport:output_type -> shardd.v1.FinishKeyspaceImportResponse
+	19, // [19:24] is the sub-list for method output_type
+	14, // [14:19] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_keyspace_import_proto_init() }
@@ -639,7 +1167,7 @@ func file_shardd_v1_keyspace_import_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_keyspace_import_proto_rawDesc), len(file_shardd_v1_keyspace_import_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,9 +19,11 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	KeyspaceImportService_BeginKeyspaceImport_FullMethodName  = "/shardd.v1.KeyspaceImportService/BeginKeyspaceImport"
-	KeyspaceImportService_LoadKeyspace_FullMethodName         = "/shardd.v1.KeyspaceImportService/LoadKeyspace"
-	KeyspaceImportService_FinishKeyspaceImport_FullMethodName = "/shardd.v1.KeyspaceImportService/FinishKeyspaceImport"
+	KeyspaceImportService_BeginKeyspaceImport_FullMethodName    = "/shardd.v1.KeyspaceImportService/BeginKeyspaceImport"
+	KeyspaceImportService_LoadKeyspace_FullMethodName           = "/shardd.v1.KeyspaceImportService/LoadKeyspace"
+	KeyspaceImportService_UpdateKeyspaceImport_FullMethodName   = "/shardd.v1.KeyspaceImportService/UpdateKeyspaceImport"
+	KeyspaceImportService_DescribeKeyspaceImport_FullMethodName = "/shardd.v1.KeyspaceImportService/DescribeKeyspaceImport"
+	KeyspaceImportService_FinishKeyspaceImport_FullMethodName   = "/shardd.v1.KeyspaceImportService/FinishKeyspaceImport"
 )
 
 // KeyspaceImportServiceClient is the client API for KeyspaceImportService service.
@@ -32,11 +34,18 @@ const (
 // responds. Every call may be repeated after a failure.
 type KeyspaceImportServiceClient interface {
 	// BeginKeyspaceImport creates a keyspace in the state loading, in which it serves nothing. It replaces a keyspace that is in that
-	// state already. ALREADY_EXISTS: another keyspace has the name. FAILED_PRECONDITION: the cluster version is below 4.
+	// state already, unless that import follows its source. ALREADY_EXISTS: another keyspace has the name. FAILED_PRECONDITION: the
+	// cluster version is below 4.
 	BeginKeyspaceImport(ctx context.Context, in *BeginKeyspaceImportRequest, opts ...grpc.CallOption) (*BeginKeyspaceImportResponse, error)
 	// LoadKeyspace stores the next leases and keys atomically. The calls of one import must follow each other.
 	// FAILED_PRECONDITION: the keyspace was deleted, or another import has replaced it.
 	LoadKeyspace(ctx context.Context, in *LoadKeyspaceRequest, opts ...grpc.CallOption) (*LoadKeyspaceResponse, error)
+	// UpdateKeyspaceImport takes the place of LoadKeyspace in an import that follows a running source. It changes keys, leases, users
+	// and limits atomically with the position in the source. It needs cluster version 7. ABORTED: the offset is out of date, perhaps
+	// because an earlier attempt of this call has succeeded. The caller then continues from the result of DescribeKeyspaceImport.
+	UpdateKeyspaceImport(ctx context.Context, in *UpdateKeyspaceImportRequest, opts ...grpc.CallOption) (*UpdateKeyspaceImportResponse, error)
+	// DescribeKeyspaceImport returns the state of an import that has had an update, even after its end. NOT_FOUND: there is none.
+	DescribeKeyspaceImport(ctx context.Context, in *DescribeKeyspaceImportRequest, opts ...grpc.CallOption) (*DescribeKeyspaceImportResponse, error)
 	// FinishKeyspaceImport activates the keyspace at a revision far above that of the source, and without its history.
 	FinishKeyspaceImport(ctx context.Context, in *FinishKeyspaceImportRequest, opts ...grpc.CallOption) (*FinishKeyspaceImportResponse, error)
 }
@@ -69,6 +78,26 @@ func (c *keyspaceImportServiceClient) LoadKeyspace(ctx context.Context, in *Load
 	return out, nil
 }
 
+func (c *keyspaceImportServiceClient) UpdateKeyspaceImport(ctx context.Context, in *UpdateKeyspaceImportRequest, opts ...grpc.CallOption) (*UpdateKeyspaceImportResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UpdateKeyspaceImportResponse)
+	err := c.cc.Invoke(ctx, KeyspaceImportService_UpdateKeyspaceImport_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keyspaceImportServiceClient) DescribeKeyspaceImport(ctx context.Context, in *DescribeKeyspaceImportRequest, opts ...grpc.CallOption) (*DescribeKeyspaceImportResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DescribeKeyspaceImportResponse)
+	err := c.cc.Invoke(ctx, KeyspaceImportService_DescribeKeyspaceImport_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keyspaceImportServiceClient) FinishKeyspaceImport(ctx context.Context, in *FinishKeyspaceImportRequest, opts ...grpc.CallOption) (*FinishKeyspaceImportResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FinishKeyspaceImportResponse)
@@ -87,11 +116,18 @@ func (c *keyspaceImportServiceClient) FinishKeyspaceImport(ctx context.Context, 
 // responds. Every call may be repeated after a failure.
 type KeyspaceImportServiceServer interface {
 	// BeginKeyspaceImport creates a keyspace in the state loading, in which it serves nothing. It replaces a keyspace that is in that
-	// state already. ALREADY_EXISTS: another keyspace has the name. FAILED_PRECONDITION: the cluster version is below 4.
+	// state already, unless that import follows its source. ALREADY_EXISTS: another keyspace has the name. FAILED_PRECONDITION: the
+	// cluster version is below 4.
 	BeginKeyspaceImport(context.Context, *BeginKeyspaceImportRequest) (*BeginKeyspaceImportResponse, error)
 	// LoadKeyspace stores the next leases and keys atomically. The calls of one import must follow each other.
 	// FAILED_PRECONDITION: the keyspace was deleted, or another import has replaced it.
 	LoadKeyspace(context.Context, *LoadKeyspaceRequest) (*LoadKeyspaceResponse, error)
+	// UpdateKeyspaceImport takes the place of LoadKeyspace in an import that follows a running source. It changes keys, leases, users
+	// and limits atomically with the position in the source. It needs cluster version 7. ABORTED: the offset is out of date, perhaps
+	// because an earlier attempt of this call has succeeded. The caller then continues from the result of DescribeKeyspaceImport.
+	UpdateKeyspaceImport(context.Context, *UpdateKeyspaceImportRequest) (*UpdateKeyspaceImportResponse, error)
+	// DescribeKeyspaceImport returns the state of an import that has had an update, even after its end. NOT_FOUND: there is none.
+	DescribeKeyspaceImport(context.Context, *DescribeKeyspaceImportRequest) (*DescribeKeyspaceImportResponse, error)
 	// FinishKeyspaceImport activates the keyspace at a revision far above that of the source, and without its history.
 	FinishKeyspaceImport(context.Context, *FinishKeyspaceImportRequest) (*FinishKeyspaceImportResponse, error)
 	mustEmbedUnimplementedKeyspaceImportServiceServer()
@@ -109,6 +145,12 @@ func (UnimplementedKeyspaceImportServiceServer) BeginKeyspaceImport(context.Cont
 }
 func (UnimplementedKeyspaceImportServiceServer) LoadKeyspace(context.Context, *LoadKeyspaceRequest) (*LoadKeyspaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LoadKeyspace not implemented")
+}
+func (UnimplementedKeyspaceImportServiceServer) UpdateKeyspaceImport(context.Context, *UpdateKeyspaceImportRequest) (*UpdateKeyspaceImportResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method UpdateKeyspaceImport not implemented")
+}
+func (UnimplementedKeyspaceImportServiceServer) DescribeKeyspaceImport(context.Context, *DescribeKeyspaceImportRequest) (*DescribeKeyspaceImportResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DescribeKeyspaceImport not implemented")
 }
 func (UnimplementedKeyspaceImportServiceServer) FinishKeyspaceImport(context.Context, *FinishKeyspaceImportRequest) (*FinishKeyspaceImportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FinishKeyspaceImport not implemented")
@@ -170,6 +212,42 @@ func _KeyspaceImportService_LoadKeyspace_Handler(srv interface{}, ctx context.Co
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KeyspaceImportService_UpdateKeyspaceImport_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UpdateKeyspaceImportRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeyspaceImportServiceServer).UpdateKeyspaceImport(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KeyspaceImportService_UpdateKeyspaceImport_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeyspaceImportServiceServer).UpdateKeyspaceImport(ctx, req.(*UpdateKeyspaceImportRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _KeyspaceImportService_DescribeKeyspaceImport_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeKeyspaceImportRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeyspaceImportServiceServer).DescribeKeyspaceImport(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KeyspaceImportService_DescribeKeyspaceImport_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeyspaceImportServiceServer).DescribeKeyspaceImport(ctx, req.(*DescribeKeyspaceImportRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _KeyspaceImportService_FinishKeyspaceImport_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(FinishKeyspaceImportRequest)
 	if err := dec(in); err != nil {
@@ -202,6 +280,14 @@ var KeyspaceImportService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "LoadKeyspace",
 			Handler:    _KeyspaceImportService_LoadKeyspace_Handler,
+		},
+		{
+			MethodName: "UpdateKeyspaceImport",
+			Handler:    _KeyspaceImportService_UpdateKeyspaceImport_Handler,
+		},
+		{
+			MethodName: "DescribeKeyspaceImport",
+			Handler:    _KeyspaceImportService_DescribeKeyspaceImport_Handler,
 		},
 		{
 			MethodName: "FinishKeyspaceImport",

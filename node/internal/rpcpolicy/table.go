@@ -125,9 +125,11 @@ var table = map[string]Policy{
 	pb.KeyspaceService_ActivateKeyspace_FullMethodName:  {Allow: Admins, retry: idempotent, AuditResult: activationResult},
 	pb.KeyspaceService_DeleteKeyspace_FullMethodName:    {Allow: Admins, retry: never, AuditResult: keyspaceResult},
 
-	pb.KeyspaceImportService_BeginKeyspaceImport_FullMethodName:  {Allow: Admins, retry: idempotent},
-	pb.KeyspaceImportService_LoadKeyspace_FullMethodName:         {Allow: Admins, retry: idempotent},
-	pb.KeyspaceImportService_FinishKeyspaceImport_FullMethodName: {Allow: Admins, retry: idempotent, AuditResult: keyspaceResult},
+	pb.KeyspaceImportService_BeginKeyspaceImport_FullMethodName:    {Allow: Admins, retry: idempotent},
+	pb.KeyspaceImportService_LoadKeyspace_FullMethodName:           {Allow: Admins, retry: idempotent},
+	pb.KeyspaceImportService_UpdateKeyspaceImport_FullMethodName:   {Allow: Admins, retry: idempotent},
+	pb.KeyspaceImportService_DescribeKeyspaceImport_FullMethodName: {Allow: Admins, retry: readOnly},
+	pb.KeyspaceImportService_FinishKeyspaceImport_FullMethodName:   {Allow: Admins, retry: idempotent, AuditResult: keyspaceResult},
 
 	pb.KeyspacePeerService_Sequence_FullMethodName: {Allow: Nodes},
 

@@ -31,6 +31,8 @@ const DefaultEndpoint = defaults.Listen
 type Network struct {
 	Dial    func(ctx context.Context, addr string) (net.Conn, error)
 	Options []admin.Option // options that make the clients use Dial
+	// DialEtcd connects to the etcd of an import or export.
+	DialEtcd func(ctx context.Context, addr string) (net.Conn, error)
 }
 
 func (n Network) dial(ctx context.Context, addr string) (net.Conn, error) {

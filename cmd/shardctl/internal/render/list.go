@@ -75,7 +75,7 @@ func (cs Columns[T]) Lines(rows []T) []string {
 }
 
 // Either returns yes if the condition holds, and no otherwise.
-func Either(condition bool, yes, no string) string {
+func Either[T any](condition bool, yes, no T) T {
 	if condition {
 		return yes
 	}

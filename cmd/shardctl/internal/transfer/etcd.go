@@ -104,7 +104,7 @@ func (f *etcdFlags) badPosition() error {
 // client returns a client of the members that urls lists.
 func (f *etcdFlags) client(c *cobra.Command, o *env.Conn, urls string) (*etcd.Client, error) {
 	cfg := f.config
-	cfg.URLs, cfg.Password = strings.Split(urls, ","), o.Getenv(etcdPasswordVariable)
+	cfg.URLs, cfg.Password, cfg.Dial = strings.Split(urls, ","), o.Getenv(etcdPasswordVariable), o.Network.DialEtcd
 	if f.passwordFile != "" {
 		b, err := input.ReadFile("--etcd-password-file", f.passwordFile, c.InOrStdin())
 		if err == nil {

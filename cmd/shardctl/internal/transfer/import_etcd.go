@@ -34,20 +34,23 @@ type etcdImport struct {
 	skipUsers bool
 	limits    func() *sharddv1.CreateKeyspaceRequest
 
-	asJSON bool
-	source etcd.Source
-	stored []byte // in etcd, the key of the row up to which all are stored
+	follow, finish bool
+
+	asJSON  bool
+	source  etcd.Source
+	cluster *etcd.Client // of the source; nil for a file
+	stored  []byte       // in etcd, the key of the row up to which all are stored
 }
 
 func newImportEtcd(o *env.Conn) *cobra.Command {
 	var f etcdImport
 	c := &cobra.Command{
 		Use:   "etcd FILE|URL[,URL...] [KEY --prefix]",
-		Short: "Import keys from an etcd snapshot file or a running etcd",
+		Short: "Import keys from an etcd snapshot file, a running etcd or kine",
 		Long: `Import the keys of etcd 3 as they were at one revision. History and the keys of etcd's v2 API are not copied.
 
   FILE   a file from "etcdctl snapshot save", whose hash is verified, or member/snap/db of a stopped member
-  URL    http://HOST:PORT or https://HOST:PORT of one or more members; the import never writes to etcd
+  URL    http://HOST:PORT or https://HOST:PORT of one or more members, or of kine; the import never writes to them
 
 All keys are checked first. If a key or a value is too large, the import lists that key and writes nothing.
 
@@ -59,14 +62,20 @@ keys that clients could not put again within --max-request-bytes.
 The keyspace also gets etcd's users and roles with their passwords, unless you pass --skip-users, or choose or rename
 keys. If authentication is enabled in etcd, these users can then use the keyspace without a grant.
 
+With --follow, programs keep using etcd during the import. The command copies the keys without checking them first, and
+then keeps the keyspace up to date. After an interruption, repeat it, and it resumes. Once it has caught up, stop the
+programs, and run the same command with --finish beside it. That activates the keyspace, and both commands end. They fail
+if etcd was written after the final revision.
+
 Without --keyspace, the keys become ordinary rows, and existing rows are overwritten. A key with a lease gets a TTL, and
 expires unless a client renews it in Shardd. An interrupted import prints the --from flag that resumes it.`,
-		Example: "  shardctl import etcd snapshot.db --keyspace prod\n  shardctl import etcd snapshot.db --dry-run\n  shardctl import etcd snapshot.db /app/ --prefix --to-prefix app/\n" +
+		Example: "  shardctl import etcd http://etcd1:2379 --keyspace prod --follow\n  shardctl import etcd http://etcd1:2379 --keyspace prod --finish\n" +
+			"  shardctl import etcd snapshot.db --keyspace prod\n  shardctl import etcd snapshot.db --dry-run\n  shardctl import etcd snapshot.db /app/ --prefix --to-prefix app/\n" +
 			"  shardctl import etcd https://etcd1:2379 --etcd-cacert ca.crt --etcd-user root --etcd-password-file password",
 		Args: etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			f.asJSON = o.JSON()
-			switch err := cmp.Or(f.settle(c), f.checkKeyspaceFlags(c)); {
+			switch err := cmp.Or(f.settle(c), f.checkKeyspaceFlags(c), f.checkFollowFlags(c)); {
 			case err != nil:
 				return err
 			case f.leases != "ttl" && f.leases != "permanent" && f.leases != "skip":
@@ -91,6 +100,8 @@ expires unless a client renews it in Shardd. An interrupted import prints the --
 	f.priority.addFlag(c)
 	c.Flags().StringVar(&f.keyspace, "keyspace", "", "create a keyspace with this name, and import into it")
 	c.Flags().BoolVar(&f.skipUsers, "skip-users", false, "with --keyspace: leave out etcd's users and roles")
+	c.Flags().BoolVar(&f.follow, "follow", false, "with --keyspace: copy a running etcd, and keep the keyspace up to date until --finish")
+	c.Flags().BoolVar(&f.finish, "finish", false, "end an import with --follow, once the programs that write to etcd have stopped")
 	f.limits = keyspace.AddLimitFlags(c)
 	return c
 }
@@ -203,6 +214,7 @@ func (f *etcdImport) open(ctx context.Context, o *env.Conn, c *cobra.Command, na
 			fmt.Fprintf(c.ErrOrStderr(), "warning: %s has keys in its v2 store, which the import does not copy: "+
 				"`ETCDCTL_API=2 etcdctl ls --recursive` lists them\n", name)
 		}
+		f.cluster = cluster
 		return cluster.Close, nil
 	}
 	file, err := etcd.OpenSnapshot(ctx, name, []byte(f.prefix))

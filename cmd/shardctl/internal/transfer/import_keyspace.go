@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"maps"
 	"slices"
 
@@ -40,7 +41,7 @@ type keyspaceImport struct {
 // checkKeyspaceFlags rejects the flags that do not apply to the chosen target.
 func (f *etcdImport) checkKeyspaceFlags(c *cobra.Command) error {
 	intoKeyspace := c.Flags().Changed("keyspace")
-	for _, flag := range slices.Concat(keyspace.LimitFlagNames(), []string{"skip-users"}) {
+	for _, flag := range slices.Concat(keyspace.LimitFlagNames(), []string{"skip-users", "follow", "finish"}) {
 		if !intoKeyspace && c.Flags().Changed(flag) {
 			return cli.Usagef("--%s needs --keyspace", flag)
 		}
@@ -78,6 +79,9 @@ func (f *etcdImport) intoKeyspace(ctx context.Context, o *env.Conn, c *cobra.Com
 	}
 	defer closeSource()
 	im := &keyspaceImport{etcdImport: f, c: c, leases: map[int64]etcd.Lease{}}
+	if f.follow || f.finish {
+		return (&followedImport{keyspaceImport: im, admin: a}).run(ctx, o, name)
+	}
 	done, err := im.check(ctx, name)
 	if err == nil {
 		err = im.findUsers(ctx, a)
@@ -87,7 +91,7 @@ func (f *etcdImport) intoKeyspace(ctx context.Context, o *env.Conn, c *cobra.Com
 		done, err = im.load(ctx, o, a)
 	}
 	if errors.Is(err, etcd.ErrCompacted) {
-		return advise(o.Explain(ctx, err), "Try again, or import a file from `etcdctl snapshot save FILE`.")
+		return advise(o.Explain(ctx, err), "Pass --follow, or import a file from `etcdctl snapshot save FILE`.")
 	} else if err != nil {
 		return err
 	}
@@ -166,11 +170,15 @@ func (im *keyspaceImport) findUsers(ctx context.Context, a *admin.Client) error 
 		}
 	}
 	im.users = found
-	if found.Enabled {
+	im.noteAuthentication(found)
+	return nil
+}
+
+func (im *keyspaceImport) noteAuthentication(users *sharddv1.KeyspaceUsers) {
+	if users.GetEnabled() {
 		fmt.Fprintf(im.c.ErrOrStderr(), "note: authentication is enabled in the source, so its users can use keyspace %s without a "+
 			"grant; --skip-users leaves them out\n", im.keyspace)
 	}
-	return nil
 }
 
 // updateOverhead bounds what a conditional update adds to its value and the three copies of its key: a comparison, a put with a
@@ -238,13 +246,17 @@ func (im *keyspaceImport) scan(ctx context.Context, done *rowProgress, showBad b
 	})
 }
 
-// load creates the keyspace, reads the source again into it, and activates it.
-func (im *keyspaceImport) load(ctx context.Context, o *env.Conn, a *admin.Client) (*rowProgress, error) {
+func (im *keyspaceImport) beginImport(ctx context.Context, a *admin.Client, revision int64) (*admin.KeyspaceImport, error) {
 	limits := im.limits()
-	target, err := a.BeginKeyspaceImport(ctx, &sharddv1.BeginKeyspaceImportRequest{
-		Name: im.keyspace, Revision: im.source.Revision(), QuotaBytes: limits.QuotaBytes, HistoryAgeMs: limits.HistoryAgeMs,
+	return a.BeginKeyspaceImport(ctx, &sharddv1.BeginKeyspaceImportRequest{
+		Name: im.keyspace, Revision: revision, QuotaBytes: limits.QuotaBytes, HistoryAgeMs: limits.HistoryAgeMs,
 		MaxTxnOps: limits.MaxTxnOps, MaxRequestBytes: limits.MaxRequestBytes, Users: im.users,
 	})
+}
+
+// load creates the keyspace, reads the source again into it, and activates it.
+func (im *keyspaceImport) load(ctx context.Context, o *env.Conn, a *admin.Client) (*rowProgress, error) {
+	target, err := im.beginImport(ctx, a, im.source.Revision())
 	if err != nil {
 		return nil, err
 	}
@@ -261,11 +273,19 @@ func (im *keyspaceImport) load(ctx context.Context, o *env.Conn, a *admin.Client
 	return done, nil
 }
 
+// leaseBatches returns the leases in parts that each fit into one call.
+func (im *keyspaceImport) leaseBatches() iter.Seq[[]*sharddv1.ImportedLease] {
+	leases := render.ListOf(slices.Sorted(maps.Keys(im.leases)), func(id int64) *sharddv1.ImportedLease {
+		return &sharddv1.ImportedLease{Id: id, Ttl: im.leases[id].TTL, RemainingTtl: im.leases[id].Remaining}
+	})
+	return slices.Chunk(leases, loadBytes/loadOverhead)
+}
+
+// loadCost is what a key counts towards loadBytes.
+func loadCost(k *sharddv1.ImportedKey) int { return 5*len(k.Key) + len(k.Value) + loadOverhead }
+
 func (im *keyspaceImport) copyTo(ctx context.Context, target *admin.KeyspaceImport, done *rowProgress) error {
-	for ids := range slices.Chunk(slices.Sorted(maps.Keys(im.leases)), loadBytes/loadOverhead) {
-		leases := render.ListOf(ids, func(id int64) *sharddv1.ImportedLease {
-			return &sharddv1.ImportedLease{Id: id, Ttl: im.leases[id].TTL, RemainingTtl: im.leases[id].Remaining}
-		})
+	for leases := range im.leaseBatches() {
 		if err := target.Load(ctx, leases, nil); err != nil {
 			return err
 		}
@@ -273,7 +293,7 @@ func (im *keyspaceImport) copyTo(ctx context.Context, target *admin.KeyspaceImpo
 	var keys []*sharddv1.ImportedKey
 	size := 0
 	err := im.scan(ctx, done, false, func(k *sharddv1.ImportedKey) (err error) {
-		cost := 5*len(k.Key) + len(k.Value) + loadOverhead
+		cost := loadCost(k)
 		if len(keys) > 0 && size+cost > loadBytes {
 			err = target.Load(ctx, nil, keys)
 			keys, size = nil, 0

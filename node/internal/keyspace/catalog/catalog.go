@@ -208,7 +208,7 @@ func ErrNotFound(name string) error {
 func errInactive(name string, s rows.State) error {
 	const activate = "run `shardctl keyspace activate %[1]s`"
 	why := map[rows.State]string{
-		rows.Loading:    "is still being imported: if that has failed, run `shardctl keyspace delete %[1]s` and start again",
+		rows.Loading:    "is still being imported: finish or repeat the import, or run `shardctl keyspace delete %[1]s`",
 		rows.Incomplete: "is being deleted or restored: if that was interrupted, repeat the restore or run `shardctl keyspace delete %[1]s`",
 		rows.Restored:   "was restored and is not active yet: once the restore has ended, " + activate + ", or promote the cluster if it is a standby",
 		rows.Recovered:  "may have lost writes in a recovery of lost quorums: " + activate,

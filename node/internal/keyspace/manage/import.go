@@ -93,6 +93,13 @@ func (s *Manager) beginImport(ctx context.Context, name string, limits catalog.L
 	case k.Head.State != rows.Loading:
 		return 0, status.Error(codes.AlreadyExists, "the name is taken: "+status.Convert(k.ErrInactive()).Message())
 	default:
+		switch state, err := readFollowed(ctx, k.Rows); {
+		case err != nil:
+			return 0, err
+		case state != nil:
+			return 0, status.Errorf(codes.AlreadyExists, "another import follows an etcd into keyspace %s: continue it with --follow or "+
+				"--finish, or discard it with `shardctl keyspace delete %[1]s`", name)
+		}
 		// A head without a revision stops the other import, so that it cannot finish before the deletion.
 		if err := k.Rows.NewBatch(&k.Head).Commit(ctx, &rows.Head{State: rows.Loading}); err != nil {
 			return 0, err
@@ -192,15 +199,9 @@ func importLeases(ctx context.Context, b *rows.Batch, req *pb.LoadKeyspaceReques
 	}
 	delete(needed, 0)
 	for _, l := range req.Leases {
-		if l.Id == 0 || l.Ttl < 0 || l.Ttl > rows.MaxLeaseTTL || l.RemainingTtl < 0 {
-			return invalidImport("lease %x has a TTL of %d s, of which %d s remain", l.Id, l.Ttl, l.RemainingTtl)
+		if err := putLease(b, l); err != nil {
+			return err
 		}
-		ttl := max(l.Ttl, rows.MinLeaseTTL)
-		remaining := ttl
-		if l.RemainingTtl > 0 {
-			remaining = min(l.RemainingTtl, ttl)
-		}
-		b.Put(b.Rows.LeaseKey(l.Id), rows.LeaseRow{TTL: ttl, Ends: rows.After(0, remaining)}.Encode())
 		delete(needed, l.Id)
 	}
 	if len(needed) == 0 {
@@ -218,39 +219,69 @@ func importLeases(ctx context.Context, b *rows.Batch, req *pb.LoadKeyspaceReques
 	return err
 }
 
+func putLease(b *rows.Batch, l *pb.ImportedLease) error {
+	if l.Id == 0 || l.Ttl < 0 || l.Ttl > rows.MaxLeaseTTL || l.RemainingTtl < 0 {
+		return invalidImport("lease %x has a TTL of %d s, of which %d s remain", l.Id, l.Ttl, l.RemainingTtl)
+	}
+	ttl := max(l.Ttl, rows.MinLeaseTTL)
+	remaining := ttl
+	if l.RemainingTtl > 0 {
+		remaining = min(l.RemainingTtl, ttl)
+	}
+	b.Put(b.Rows.LeaseKey(l.Id), rows.LeaseRow{TTL: ttl, Ends: rows.After(0, remaining)}.Encode())
+	return nil
+}
+
 // importKeys adds the keys of a request, and counts their bytes in h.
 func importKeys(b *rows.Batch, req *pb.LoadKeyspaceRequest, h *rows.Head) error {
-	seen := make(map[string]bool, len(req.Keys))
+	if err := checkKeys(req.Keys); err != nil {
+		return err
+	}
 	for i, k := range req.Keys {
+		b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.Rows.CurrentKey(k.Key)})
+		if err := putKey(b, k, uint32(req.Offset)+uint32(i), 0, h); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkKeys checks the sizes of the keys of one call, and that they differ.
+func checkKeys(keys []*pb.ImportedKey) error {
+	seen := make(map[string]bool, len(keys))
+	for _, k := range keys {
 		if err := base.CheckKeyspaceEntry(k.Key, len(k.Value)); err != nil {
 			return invalidImport("key %.100q: %v", k.Key, err)
-		}
-		if k.Version < 1 || k.Version > maxImportedRevision || k.CreateRevision < 1 || k.CreateRevision > k.ModRevision || k.ModRevision > h.Revision {
-			return invalidImport("key %.100q has version %d, create revision %d and mod revision %d, in a source at revision %d",
-				k.Key, k.Version, k.CreateRevision, k.ModRevision, h.Revision)
 		}
 		if seen[string(k.Key)] {
 			return invalidImport("it has a key twice")
 		}
 		seen[string(k.Key)] = true
-		b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.Rows.CurrentKey(k.Key)})
-		b.Apply(&rows.Change{Entry: rows.Entry{Key: k.Key, Value: k.Value, Meta: rows.Meta{
-			At: rows.Position{Rev: k.ModRevision, Step: uint32(req.Offset) + uint32(i)}, Create: k.CreateRevision, Version: k.Version, Lease: k.Lease,
-			Size: uint32(len(k.Value)), First: true,
-		}}})
-		h.Bytes += rows.StoredSize(k.Key, uint32(len(k.Value)))
 	}
+	return nil
+}
+
+// putKey writes a version of a key, and counts its bytes in h. prevLease is the lease of the version that it replaces.
+func putKey(b *rows.Batch, k *pb.ImportedKey, step uint32, prevLease int64, h *rows.Head) error {
+	if k.Version < 1 || k.Version > maxImportedRevision || k.CreateRevision < 1 || k.CreateRevision > k.ModRevision || k.ModRevision > h.Revision {
+		return invalidImport("key %.100q has version %d, create revision %d and mod revision %d, in a source at revision %d",
+			k.Key, k.Version, k.CreateRevision, k.ModRevision, h.Revision)
+	}
+	b.Apply(&rows.Change{PrevLease: prevLease, Entry: rows.Entry{Key: k.Key, Value: k.Value, Meta: rows.Meta{
+		At: rows.Position{Rev: k.ModRevision, Step: step}, Create: k.CreateRevision, Version: k.Version, Lease: k.Lease,
+		Size: uint32(len(k.Value)), First: true,
+	}}})
+	h.Bytes += rows.StoredSize(k.Key, uint32(len(k.Value)))
 	return nil
 }
 
 // FinishKeyspaceImport implements KeyspaceImportService.
 func (im Importer) FinishKeyspaceImport(ctx context.Context, req *pb.FinishKeyspaceImportRequest) (*pb.FinishKeyspaceImportResponse, error) {
 	r, h, err := im.Manager.findImport(ctx, req.Name, req.ImportId)
-	switch {
-	case err != nil || h.State == rows.Active:
-	case h.Origin == 0 && uint64(h.Large.Next) != req.Total:
-		err = invalidImport("it should have %d leases and keys, but %d are stored", req.Total, h.Large.Next)
-	default:
+	if err == nil && h.Origin == 0 {
+		err = im.Manager.completeImport(ctx, req, r, &h)
+	}
+	if err == nil && h.State != rows.Active {
 		h.Large = rows.LargeChange{}
 		err = im.Manager.activate(ctx, req.Name, r, h)
 	}
@@ -263,4 +294,23 @@ func (im Importer) FinishKeyspaceImport(ctx context.Context, req *pb.FinishKeysp
 			fmt.Sprintf("%s: %d bytes, continues at revision %d, %s", info.Name, info.Bytes, info.Revision, limitsText(info)))
 	}
 	return &pb.FinishKeyspaceImportResponse{Keyspace: info}, err
+}
+
+// completeImport checks that an import may be activated. It adds the leases that an import that follows its source may lack.
+func (s *Manager) completeImport(ctx context.Context, req *pb.FinishKeyspaceImportRequest, r rows.Tables, h *rows.Head) error {
+	state, err := s.followedState(ctx, req.Name, r, h)
+	complete := uint64(h.Large.Next) == req.Total
+	switch {
+	case err != nil:
+		return err
+	case state == nil && !complete:
+		return invalidImport("it should have %d leases and keys, but %d are stored", req.Total, h.Large.Next)
+	case state == nil:
+		return nil
+	case !complete:
+		return rows.ErrHeadChanged
+	case !state.Position.GetCopied():
+		return invalidImport("it has not copied all keys yet")
+	}
+	return addEndedLeases(ctx, r, h)
 }

@@ -11,6 +11,7 @@
 //	restore.go   the other parts of a restore
 //	replace.go   replacing the rows of a keyspace with those of a backup
 //	import.go    filling a new keyspace from etcd
+//	follow.go    keeping such a keyspace up to date until it is activated
 package manage
 
 import (

@@ -31,6 +31,7 @@ import (
 //	x AT                  change: what happened at this position
 //	y                     birth: it has no content, but its version changes when the rows are copied
 //	yc                    checkpoint: how far the log is indexed; absent if there has never been a log
+//	yi                    import: the position in the source, as a FollowedImport message; absent unless an import has followed one
 //	yl OFFSET             a part of the log
 //	z                     head
 //
@@ -115,6 +116,8 @@ func (r Tables) Suffix(key []byte) []byte { return key[len(r.Prefix)+1:] }
 func (r Tables) HeadKey() []byte  { return r.Key(tableHead, 0) }
 func (r Tables) BirthKey() []byte { return r.Key(tableBirth, 0) }
 func (r Tables) UsersKey() []byte { return r.Key(tableUsers, 0) }
+
+func (r Tables) ImportKey() []byte { return r.FullKey("yi") }
 
 func (r Tables) CurrentKey(key []byte) []byte { return append(r.Key(TableCurrent, len(key)), key...) }
 
