@@ -187,7 +187,8 @@ func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
 	del := (&wire.Sub{Code: wire.OpDelete, Key: base.UserKey([]byte("x00001"))}).Append(nil)
 	for what, o := range map[string]wire.Op{
 		"delete": op(wire.OpDelete, 7, "x00000", ""), "batch of deletes": op(wire.OpBatch, 7, "x00001", string(del)),
-		"range deletion": op(wire.OpDeleteRange, 7, "x", string(base.UserKey([]byte("y")))),
+		"range deletion":               op(wire.OpDeleteRange, 7, "x", string(base.UserKey([]byte("y")))),
+		"delete that may record a row": recordingDelete("x00002"),
 	} {
 		if a := ask(o); a.Code != wire.OK {
 			t.Errorf("%s: %s %s", what, a.Code, a.Payload)

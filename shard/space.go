@@ -40,14 +40,14 @@ func (s *Store) SetSpace(level engine.SpaceLevel) {
 	}
 }
 
-// addsBytes reports whether a valid write stores a value.
+// addsBytes reports whether a valid write stores a value in a row.
 func addsBytes(op *wire.Op) bool {
 	for _, step := range wire.Steps(op.Steps()) {
 		if step.Code == wire.OpPut || step.Modifies() {
 			return true
 		}
 	}
-	return op.Code == wire.OpPut || op.RecordsValue()
+	return op.Code == wire.OpPut
 }
 
 // Full disks of other stores. A follower in critical need of space takes no entries while the others are a quorum
@@ -315,7 +315,11 @@ func (g *space) refuseEntries(r *replica, m *raftwire.RaftMessage) bool {
 // says whether it makes sense to try again. The records of the control plane always pass, since without them no shard
 // could be moved and no node be added.
 func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
-	if !g.tight.Load() || r.shard == base.MetaShard || !addsBytes(op) || !r.lead.Load().leads {
+	if !g.tight.Load() || r.shard == base.MetaShard || !r.lead.Load().leads {
+		return wire.Answer{}, true
+	}
+	adds := addsBytes(op)
+	if !adds && !op.RecordsValue() {
 		return wire.Answer{}, true
 	}
 	refusal, ok := g.refuseGrowth(r)
@@ -323,6 +327,11 @@ func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 		return wire.Answer{}, true
 	}
 	size, ok := g.upkeepOf(op)
+	if !adds {
+		// A deletion records a row if its condition fails, so it pays for that in advance. It borrows nothing, because a thousand
+		// such payments would leave nothing for the leases of keyspaces.
+		size, ok = wire.MaxReturnedValue, !g.borrows(r)
+	}
 	switch {
 	case !ok:
 		return refusal, false
@@ -350,13 +359,17 @@ func isOwed(op *wire.Op) bool { return op.Code == wire.OpFenced && op.Flags&wire
 // leader knows only the level of such a disk, and its followers take small entries however little space is left.
 const maxBorrowed = 4 << 20
 
+// borrows reports whether a leader needs the full disks of other stores to commit.
+func (g *space) borrows(r *replica) bool {
+	return g.isStrained(r) || !base.HasQuorum(r.desc.Load(), func(o base.StoreID) bool {
+		return o == g.self || g.takesEntries(o)
+	})
+}
+
 // admitUpkeep counts the bytes of upkeep on a disk that is short of space, or refuses them if they do not fit.
 func (g *space) admitUpkeep(r *replica, op *wire.Op, size int64) (a wire.Answer, ok bool) {
 	a = g.refusal("too little disk space is left even to record a deletion, which must leave half of disk-critical free")
-	borrows := g.isStrained(r) || !base.HasQuorum(r.desc.Load(), func(o base.StoreID) bool {
-		return o == g.self || g.takesEntries(o)
-	})
-	borrows = borrows && !isOwed(op) // its writer bounds what it owes, and can free no space until that is written
+	borrows := g.borrows(r) && !isOwed(op) // its writer bounds what it owes, and can free no space until that is written
 	if size > g.fullSpare.Load() || borrows && g.borrowed.Load()+size > maxBorrowed {
 		a.Arg = wire.DiskFullForGood
 		return a, false

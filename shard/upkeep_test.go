@@ -59,3 +59,41 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	leader.store.SetSpare(0)
 	want("without new bytes", 0, wire.OK, 0)
 }
+
+// recordingDelete returns a conditional delete with a request id, which asks for the row on which it fails.
+func recordingDelete(key string) wire.Op {
+	o := op(wire.OpBatch, 7, key, "")
+	o.Value = (&wire.Sub{Code: wire.OpCheckAbsent, Key: o.Key}).Append(nil)
+	o.Value = (&wire.Sub{Code: wire.OpDelete, Key: o.Key}).Append(o.Value)
+	o.Flags, o.Session = wire.FlagSession|wire.FlagReturnValue, wire.RequestID{1}.Session()
+	return o
+}
+
+func TestADeleteThatMayRecordARowTakesSpareBytes(t *testing.T) {
+	c := newCluster(t, 3, nil)
+	c.create(desc(7, "", "", 1, 2, 3))
+	c.put(7, "a", "1")
+	leader := c.leader(7)
+	space, r := &leader.store.space, leader.store.replicas.lookup(7)
+	want := func(what string, write wire.Op, code wire.Code) {
+		t.Helper()
+		if a, _ := space.refuseWrite(r, &write); a.Code != code {
+			t.Errorf("%s: %s, want %s", what, a.Code, code)
+		}
+	}
+	space.setLevel(engine.SpaceLow)
+	leader.store.SetSpare(wire.MaxReturnedValue)
+	withPut := recordingDelete("a")
+	withPut.Value = (&wire.Sub{Code: wire.OpPut, Key: withPut.Key}).Append(withPut.Value)
+	want("with a put", withPut, wire.DiskFull)
+	want("within the spare bytes", recordingDelete("a"), wire.OK)
+	want("beyond them", recordingDelete("a"), wire.DiskFull)
+
+	leader.store.SetSpare(1 << 30)
+	for id, n := range c.nodes {
+		if n != leader {
+			space.setOther(id, engine.SpaceCritical)
+		}
+	}
+	want("on the full disks of followers", recordingDelete("a"), wire.DiskFull)
+}
