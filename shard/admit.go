@@ -80,7 +80,7 @@ type admissions struct {
 
 	governor   *governor.Governor // nil with NoAdmission
 	foreground lately             // a replica has had a foreground write
-	slow       lately             // the commits of such writes that this store leads were delayed
+	slow       lately             // the governor runs a trial of the commits of such writes
 	shed       lately             // a write was rejected for a shard's backlog
 	yielding   lately             // a low-priority write has waited
 	pausing    lately             // background work has paused

@@ -125,9 +125,9 @@ func (r *replica) measureDelay(applied []*proposal, now time.Duration) {
 
 	g := &r.store.admissions
 	if !c.Low {
-		delayed := g.governor.NoteWait(governor.Commits, c.Latency, unloaded)
-		if delayed {
-			g.slow.note(now)
+		hintFor := g.governor.NoteWait(governor.Commits, c.Latency, unloaded)
+		if hintFor > 0 {
+			g.slow.noteUntil(now + hintFor)
 		}
 	}
 	if lowBytes > 0 {

@@ -29,9 +29,11 @@ const (
 // lately remembers whether something has happened within the last linger. It is safe for concurrent use.
 type lately struct{ until atomic.Int64 }
 
-func (l *lately) note(now time.Duration) {
-	if until := int64(now + linger); until-l.until.Load() > int64(linger/64) { // most calls only read the shared cache line
-		l.until.Store(until)
+func (l *lately) note(now time.Duration) { l.noteUntil(now + linger) }
+
+func (l *lately) noteUntil(until time.Duration) {
+	if int64(until)-l.until.Load() > int64(linger/64) { // most calls only read the shared cache line
+		l.until.Store(int64(until))
 	}
 }
 
@@ -65,7 +67,7 @@ func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duratio
 		if e := &ents[i]; e.Type == raftpb.EntryNormal && wire.KindOf(e.Data) == wire.EntryData {
 			switch wire.HintOf(e.Data) {
 			case wire.HintSlow:
-				g.governor.NoteWait(governor.Leaders, linger, 0)
+				g.governor.NoteSlowLeader()
 				fallthrough
 			case wire.HintNone:
 				g.noteForeground(now)

@@ -48,15 +48,14 @@ func (in *incident) unrelatedStalls() bool {
 }
 
 // The stalls delay syncs and commits, and leaders pass that on to their followers. All three causes must stop slowing work down.
-// When that happens depends on how many of the stalls meet a request. Package governor tests how much time is lost until then.
 func TestWorkDoesNotKeepYieldingToUnrelatedStalls(t *testing.T) {
+	const lasts = 20 * time.Second
 	testcluster.Run(t, func(t *testing.T) {
 		c := startPlainCluster(t, 3)
 		db := c.openClient("client").All()
-		ctx, cancel := context.WithCancel(t.Context())
-		var load sync.WaitGroup
-		defer load.Wait()
+		ctx, cancel := context.WithTimeout(t.Context(), lasts)
 		defer cancel()
+		var load sync.WaitGroup
 		load.Go(func() { c.stall(ctx, c.all(), 30*time.Millisecond, time.Second/3) })
 		putEvery := func(pause time.Duration, priority context.Context, key string) {
 			for ctxutil.Sleep(ctx, pause) {
@@ -69,24 +68,18 @@ func TestWorkDoesNotKeepYieldingToUnrelatedStalls(t *testing.T) {
 			load.Go(func() { putEvery(10*time.Millisecond, t.Context(), key) })
 			load.Go(func() { putEvery(100*time.Millisecond, client.LowPriority(t.Context()), key) })
 		}
-		began := time.Now()
+		load.Wait()
 		for _, m := range c.all() {
-			for before, now := 0., 0.; now == 0 || now > before; before, now = now, lowPriorityYield(t, m) {
-				if time.Since(began) > 3*time.Minute {
-					t.Fatalf("low-priority writes at %s have yielded for %.1f s: they should yield, and then return to full speed", m, now)
+			var yielded float64
+			for labels, seconds := range testutil.Series(t, m.node.Metrics(), "shardd_admission_background_yield_seconds_total") {
+				if strings.Contains(labels, "low-priority-write") {
+					yielded += seconds
 				}
-				time.Sleep(2 * time.Second)
+			}
+			t.Logf("low-priority writes at %s have yielded for %.1f s of %s", m, yielded, lasts)
+			if yielded == 0 || yielded > lasts.Seconds()/2 {
+				t.Error("they should yield at first, but keep half of their speed")
 			}
 		}
 	})
-}
-
-// lowPriorityYield returns the seconds that low-priority writes have lost at a node.
-func lowPriorityYield(t *testing.T, m *member) (sum float64) {
-	for labels, seconds := range testutil.Series(t, m.node.Metrics(), "shardd_admission_background_yield_seconds_total") {
-		if strings.Contains(labels, "low-priority-write") {
-			sum += seconds
-		}
-	}
-	return sum
 }

@@ -16,17 +16,19 @@ const (
 // bucket is the leaky bucket of one cause of delay.
 //
 // A wait does not say who has caused it. A busy host may stall the node three times a second, whatever the node does. Such delays
-// fill the bucket too, and work that yields to them gains nothing for anybody. Only an experiment can tell the two apart, and a full
-// bucket is that experiment, because all work is then at its floor:
+// fill the bucket too, and work that yields to them gains nothing for anybody. Only an experiment can tell the two apart:
 //
-//	Trial:     A full bucket stays full for trialTime. The first half lets the queues drain that the work has built. The rest is measured
-//	           from one delay to another, so that periodic stalls are not miscounted.
-//	Baseline:  If the delays still exceed the leak, yielding has not helped. Their part of the time becomes the baseline, and the work
-//	           starts again at full speed.
+//	Trial:     The work runs at its floor for trialTime. The first half second lets the queues drain that the work has built. The
+//	           rest is measured from one delay to another, so that periodic stalls are not miscounted. If the rest has no delay, the
+//	           trial goes on until trialTime has passed without one.
+//	Baseline:  The delays of the trial are not the work's. Their part of the time becomes the baseline, and they leave the bucket.
 //	Credit:    The baseline earns credit, which pays for delays before they reach the bucket. So work may add to the baseline what it
 //	           may add on a quiet machine, and yields as usual if it adds more. Delays count with their whole length here. Otherwise
 //	           work could lengthen the stalls of a CPU quota unnoticed.
-//	Expiry:    The work's own delays could take the place of stalls that have ended. So a baseline expires, and needs another trial.
+//	Expiry:    The work's own delays could take the place of stalls that have ended. So a baseline expires unless a trial renews it.
+//
+// A trial must not wait for a full bucket. Delays that barely exceed the leak take ten seconds to fill it, and the work is slow for
+// most of that time. See wantsTrial.
 //
 // There is no baseline if requests are delayed most of the time. That part can hardly grow, so it would not show what the work adds.
 type bucket struct {
@@ -34,81 +36,119 @@ type bucket struct {
 	delayedAt time.Duration // the end of the last delay
 
 	trial struct {
-		running       bool
-		began         time.Duration
+		began, length time.Duration
+		ends          time.Duration // 0 if none is running
 		from, delayed time.Duration // the measurement
 	}
 	baseline struct {
-		part         float64
-		credit       time.Duration
-		since, until time.Duration // since the first of a series of trials
+		part      float64
+		credit    time.Duration
+		stalls    bool          // the last trial has found more delays than the bucket leaks
+		since, at time.Duration // from the first to the last of the trials that agree on that
+		until     time.Duration
 	}
+}
+
+func (b *bucket) onTrial() bool { return b.trial.ends > 0 }
+
+// explainsStalls reports whether the bucket would fill without its baseline.
+func (b *bucket) explainsStalls(now time.Duration) bool {
+	return b.baseline.stalls && now < b.baseline.until
+}
+
+// isDue reports whether the result of the last trial is half expired.
+func (b *bucket) isDue(now time.Duration) bool { return now >= (b.baseline.at+b.baseline.until)/2 }
+
+// slowdown returns how far the work is on the way from full speed to its floor, from 0 to 1.
+func (b *bucket) slowdown() float64 {
+	if b.onTrial() {
+		return 1
+	}
+	return float64(max(b.level-free, 0)) / float64(full-free)
 }
 
 // drain lets the time pass between two moments.
 func (b *bucket) drain(from, to time.Duration) {
+	if b.onTrial() && to >= b.trial.ends {
+		b.endTrial()
+	}
 	base := &b.baseline
 	if to >= base.until {
 		base.part = 0
 	}
-	earned := scale(to-from, base.part)
-	if b.trial.running {
-		from = min(max(from, b.trial.began+trialTime), to)
-	}
-	leaked := to/leak - from/leak
+	earned, leaked := scale(to-from, base.part), to/leak-from/leak
 	unused := max(leaked-b.level, 0)
 	b.level = max(b.level-leaked, 0)
 	base.credit = min(base.credit+earned+unused, scale(2*trialTime, base.part)) // stalls may come at uneven intervals
-	if b.level < full-free {
-		b.trial.running = false // yielding has helped
-	}
 }
 
 // empty forgets the delays, but not the baseline.
-func (b *bucket) empty() { b.level, b.trial.running = 0, false }
+func (b *bucket) empty() { b.level, b.trial.ends = 0, 0 }
 
 // add records a delay that has just ended, and returns its part that no other delay has covered.
 func (b *bucket) add(delay, now time.Duration) time.Duration {
-	delay = min(delay, now-b.delayedAt)
+	gap := now - b.delayedAt
+	delay = min(delay, gap)
 	b.delayedAt = now
 	paid := min(delay, b.baseline.credit)
 	b.baseline.credit -= paid
-	b.level = min(b.level+min(delay-paid, free), full)
+	if added := min(delay-paid, free); gap < trialTime {
+		b.level = min(b.level+added, full)
+	} else { // a single stall; a series of them could keep the bucket full, and no trial would meet one
+		b.level = max(b.level, added)
+	}
+	t := &b.trial
+	switch {
+	case !b.onTrial():
+	case now < t.began+trialTime/2:
+		t.from, t.ends = now, max(t.ends, now+trialTime)
+	default:
+		t.delayed, t.ends = t.delayed+delay, max(t.began+t.length, now)
+	}
 	return delay
 }
 
-// try begins, continues or ends a trial, after add has recorded a delay.
-func (b *bucket) try(delay, now time.Duration) {
-	t := &b.trial
-	switch {
-	case !t.running:
-		t.running, t.began, t.from, t.delayed = b.level == full, now, now, 0
-	case now < t.began+trialTime/2:
-		t.from = now
-	case now < t.began+trialTime:
-		t.delayed += delay
-	default:
-		t.running = false
-		b.setBaseline(float64(t.delayed+delay)/float64(now-t.from), now)
-	}
+// wantsTrial reports whether a trial should begin with the delay that has just ended. A trial costs little if the work is slow anyway:
+// because the bucket is half full, or because another cause holds it at its floor. That also brings the trials of all causes, and of
+// all nodes, into step. Such a trial still waits until it is due, so work that does cause its delays keeps an even speed.
+func (b *bucket) wantsTrial(now time.Duration, atFloor bool) bool {
+	renews := b.explainsStalls(now)
+	expires := renews && now >= b.baseline.until-trialTime
+	cheap := b.level >= full/2 || atFloor && (renews || b.level > free)
+	return !b.onTrial() && (b.level == full || expires || cheap && b.isDue(now))
 }
 
-// setBaseline takes the result of a trial, which is the part of the time in which requests were delayed.
-func (b *bucket) setBaseline(part float64, now time.Duration) {
-	base := &b.baseline
-	helped, saturated := part <= 1./leak, part > 1./2
-	if helped || saturated {
-		base.part, base.until = 0, 0
-		return
+// beginTrial begins a trial. If the bucket has filled in spite of the last one, that may have fallen between two bursts of stalls. The
+// next then takes twice as long, and so do those that renew its baseline.
+func (b *bucket) beginTrial(now time.Duration) {
+	t, renews := &b.trial, b.explainsStalls(now)
+	misled := !b.isDue(now) || renews && b.level >= full/2
+	switch {
+	case misled:
+		t.length = 2 * trialTime
+	case !renews:
+		t.length = trialTime
 	}
-	if continues := base.until > 0 && now < base.until+longestTrust; !continues {
-		base.since = b.trial.began
+	t.began, t.ends, t.from, t.delayed = now, now+t.length, now, 0
+}
+
+// endTrial makes the delays of the trial the baseline.
+func (b *bucket) endTrial() {
+	t, base := &b.trial, &b.baseline
+	quiet := t.ends - b.delayedAt // periodic delays are at least this far apart
+	part := float64(t.delayed) / float64(max(b.delayedAt-t.from, quiet))
+	if part > 1./2 {
+		part = 0
 	}
-	explainsMore := part > base.part+1./leak
-	base.part, base.until = part, now+min(trust*(now-base.since), longestTrust)
-	if explainsMore {
-		b.level = 0
+	stalls := part > 1./leak
+	if agrees := stalls == base.stalls && base.at > 0 && t.ends < base.until+longestTrust; !agrees {
+		base.since = t.began
 	}
+	explained := scale(leak*full, max(part-base.part, 0)) // over as much time as a bucket remembers
+	b.level = max(b.level-explained, 0)
+	base.part, base.stalls, base.at = part, stalls, t.ends
+	base.until = base.at + min(trust*(base.at-base.since), longestTrust)
+	t.ends = 0
 }
 
 func scale(d time.Duration, by float64) time.Duration { return time.Duration(float64(d) * by) }

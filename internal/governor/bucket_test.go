@@ -124,7 +124,92 @@ func TestAQueueThatDrainsIsNoBaseline(t *testing.T) {
 	h.wait = always(0)
 	h.runFor(trialTime)
 	h.NoteWait(CPU, free, 0)
-	if share := h.Share(Backup); share > 2*kinds[Backup].floor {
+	if share := h.Share(Backup); share > 0.25 {
 		t.Errorf("yielding has helped, and yet the job gets %.2f", share)
+	}
+}
+
+// Such delays barely exceed the leak, and a trial can miss them.
+func TestWorkLosesLittleTimeIfFewStallsMeetARequest(t *testing.T) {
+	for _, c := range []struct {
+		met     float64
+		longest time.Duration
+	}{{1, 18 * ms}, {1, 30 * ms}, {0.75, 30 * ms}, {0.5, 30 * ms}, {0.5, 45 * ms}} {
+		const runs = 100
+		var mean, worst float64
+		for seed := range uint64(runs) {
+			rng := rand.New(rand.NewPCG(seed, 0))
+			h := newHost(time.Second/3, func(float64) time.Duration {
+				if rng.Float64() >= c.met {
+					return 0
+				}
+				return c.longest - scale(10*ms, rng.Float64())
+			})
+			h.runFor(20 * time.Second)
+			lost := h.Yielded()[Backup][CPU].Seconds()
+			mean, worst = mean+lost/runs, max(worst, lost)
+		}
+		t.Logf("%+v: the work loses %.1f s of 20 s, and at most %.1f s", c, mean, worst)
+		if mean > 5 || c.met == 1 && worst > 5 {
+			t.Error("that is too much")
+		}
+	}
+}
+
+// A trial begins with a delay, so a pattern can put all further delays into its first half.
+func TestATrialMeetsAnyPatternOfStalls(t *testing.T) {
+	for length := 2; length <= 6; length++ {
+		for pattern := range 1 << length {
+			stall := 0
+			h := newHost(time.Second/3, func(float64) time.Duration {
+				stall++
+				return time.Duration(pattern>>(stall%length)&1) * 30 * ms
+			})
+			h.runFor(20 * time.Second)
+			if lost := h.Yielded()[Backup][CPU]; lost > 10*time.Second {
+				t.Errorf("with the pattern %0*b, the work loses %s of 20 s", length, pattern, lost)
+			}
+		}
+	}
+}
+
+// Each node follows shards of all others, so it is at its floor during all their trials.
+func TestTheTrialsOfManyLeadersComeIntoStep(t *testing.T) {
+	const nodes, tick, every, settle, end = 30, 10 * ms, 300 * ms, 3 * time.Minute, 10 * time.Minute
+	var clock handClock
+	var all [nodes]*Governor
+	for i := range all {
+		all[i] = New(&clock, nil, false)
+	}
+	var hintUntil, atFloor time.Duration
+	for ; clock.now < end; clock.now += tick {
+		for i, g := range all {
+			g.NoteRequest()
+			stallsFrom := time.Duration(i) * (2*time.Second + tick)
+			stalled := clock.now >= stallsFrom && (clock.now-stallsFrom)%every == 0
+			if stalled {
+				hintUntil = max(hintUntil, clock.now+g.NoteWait(Commits, 30*ms, 0))
+			}
+			if clock.now < hintUntil {
+				g.NoteSlowLeader()
+			}
+		}
+		if clock.now >= settle && all[0].Share(Backup) < 1 {
+			atFloor += tick
+		}
+	}
+	part := float64(atFloor) / float64(end-settle)
+	t.Logf("the work yields for %.2f of the time", part)
+	if part > 0.1 {
+		t.Error("that is too much")
+	}
+}
+
+func TestStallsThatNoTrialMeetsDoNotKeepABucketFull(t *testing.T) {
+	h := newHost(trialTime, always(30*ms))
+	h.overload(Backup, trialTime)
+	h.runFor(leak * full)
+	if share := h.Share(Backup); share < 1 {
+		t.Errorf("the job gets %.2f", share)
 	}
 }

@@ -30,7 +30,7 @@ import (
 const (
 	// tolerance is the longest wait that is no delay. It allows for one time slice of Linux, and for the error of Go's timers.
 	tolerance = 4 * time.Millisecond
-	// linger is for how long after a request, a question or a read from the disk the governor expects another.
+	// linger is for how long after a request, a question, a hint or a read from the disk the governor expects another.
 	linger = 500 * time.Millisecond
 )
 
@@ -103,8 +103,9 @@ type Governor struct {
 		sync.Mutex
 		updated, requestsUntil, readsUntil time.Duration
 		askedUntil                         time.Duration // by any kind of work
-		buckets                            [Compactions]bucket
-		behind                             bool // see SetBehind
+		buckets                            [Leaders]bucket
+		slowLeaderUntil                    time.Duration // see NoteSlowLeader
+		behind                             bool          // see SetBehind
 		work                               [numKinds]work
 		probing                            bool
 	}
@@ -165,24 +166,41 @@ func (g *Governor) NoteRead(took time.Duration) {
 	g.mu.readsUntil = g.updateLocked() + linger
 }
 
-// NoteWait records a wait that has just ended, and how long it would have been without queues. It reports whether the wait was a
-// delay, and one of so many that this node's work is at its floor. For the cause Compactions, call SetBehind instead.
-func (g *Governor) NoteWait(c Cause, took, usual time.Duration) bool {
+// NoteWait records a wait that has just ended, and how long it would have been without queues. For the causes Leaders and Compactions,
+// call NoteSlowLeader and SetBehind instead.
+//
+// A trial of Commits needs the work of the followers at its floor too. NoteWait returns for how long they must call NoteSlowLeader.
+func (g *Governor) NoteWait(c Cause, took, usual time.Duration) time.Duration {
 	excess := took - 2*usual - tolerance
 	if g == nil || excess <= 0 {
-		return false
+		return 0
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	b := &g.mu.buckets[c]
-	if now := g.updateLocked(); now < g.mu.requestsUntil {
-		delay := b.add(excess, now)
-		if c != Leaders { // each leader runs the trial of its commits, and needs its followers at their floor for that
-			b.try(delay, now)
-		}
-		g.delays.WithLabelValues(c.String()).Add(delay.Seconds())
+	now, b := g.updateLocked(), &g.mu.buckets[c]
+	if now >= g.mu.requestsUntil {
+		return 0
 	}
-	return b.level == full
+	delay := b.add(excess, now)
+	g.delays.WithLabelValues(c.String()).Add(delay.Seconds())
+	slowdown, _ := g.worstLocked(Leaders, now)
+	if b.wantsTrial(now, slowdown == 1) {
+		b.beginTrial(now)
+	}
+	return max(b.trial.ends-now-linger, 0)
+}
+
+// NoteSlowLeader records that the leader of a shard runs a trial of its commits. Work that could delay them goes to its floor.
+func (g *Governor) NoteSlowLeader() {
+	if g == nil {
+		return
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	now := g.clock.Boot()
+	added := now + linger - max(g.mu.slowLeaderUntil, now)
+	g.mu.slowLeaderUntil = now + linger
+	g.delays.WithLabelValues(Leaders.String()).Add(added.Seconds())
 }
 
 // SetBehind says whether compactions are behind. That slows work down even without foreground requests.
@@ -203,10 +221,10 @@ func (g *Governor) updateLocked() time.Duration {
 	}
 	for c := range g.mu.buckets {
 		b := &g.mu.buckets[c]
-		b.drain(g.mu.updated, now)
 		if now >= g.mu.requestsUntil {
 			b.empty()
 		}
+		b.drain(g.mu.updated, now)
 	}
 	g.mu.updated = now
 	return now
@@ -245,14 +263,21 @@ func (g *Governor) slowdownLocked(k Kind, now time.Duration) (float64, Cause) {
 	case k <= Scan && now >= g.mu.readsUntil:
 		last = CPU
 	}
-	worst := CPU
-	for c := range min(last+1, Compactions) {
-		if g.mu.buckets[c].level > g.mu.buckets[worst].level {
-			worst = c
+	slowdown, cause := g.worstLocked(last, now)
+	return slowdown * g.patienceLocked(k), cause
+}
+
+// worstLocked returns the largest slowdown of the causes up to last, apart from Compactions.
+func (g *Governor) worstLocked(last Cause, now time.Duration) (slowdown float64, worst Cause) {
+	for c := range min(last+1, Leaders) {
+		if s := g.mu.buckets[c].slowdown(); s > slowdown {
+			slowdown, worst = s, c
 		}
 	}
-	filled := float64(max(g.mu.buckets[worst].level-free, 0)) / float64(full-free)
-	return filled * g.patienceLocked(k), worst
+	if last >= Leaders && slowdown < 1 && now < g.mu.slowLeaderUntil {
+		return 1, Leaders
+	}
+	return slowdown, worst
 }
 
 // Pause returns for how long a worker should pause after it has worked for some time. It saves up pauses that no timer could keep.
