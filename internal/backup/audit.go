@@ -198,7 +198,7 @@ func (p *part) auditRounds(ctx context.Context, s Storage, t Timeline, oldest Ba
 		first := p.round + uint64(i)*roundsPerGroup
 		from, to := max(first, oldest.Start+1), min(first+roundsPerGroup-1, last)
 		indexes, files := v.sizes[t.groupDir(roundsDir, first)], v.sizes[t.groupDir(dataDir, first)]
-		hash := xxhash.Sum64String(fmt.Sprintln(from, to, s.(*encrypted).ring.ids(), indexes, files)) // in the order of the names
+		hash := xxhash.Sum64String(fmt.Sprintln(from, to, s.(*encrypted).ring.IDs(), indexes, files)) // in the order of the names
 		if from > to || known.listings == hash && len(known.holes) == 0 && len(indexes) > 0 {
 			continue
 		}

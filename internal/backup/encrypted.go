@@ -8,6 +8,8 @@ import (
 	"io"
 	"path"
 	"sync"
+
+	"github.com/shardd/shardd/internal/keyfile"
 )
 
 // envelopeFormat is the format of an encrypted JSON object. Older releases then ask for a newer release, and report no damage.
@@ -22,7 +24,7 @@ type envelope struct {
 // encrypted is the Storage that Open and WithKey return. All objects of a backup have the same key, or none (B8).
 type encrypted struct {
 	Storage
-	ring      keyring
+	ring      keyfile.Ring
 	oneBackup bool   // it comes from WithKey
 	keyID     string // of that backup
 
@@ -61,7 +63,7 @@ func (e *encrypted) putThrough(ctx context.Context, buf *[]byte, name string, da
 	} else if e.keyID == "" {
 		return e.Storage.Put(ctx, name, data)
 	}
-	key, err := e.ring.find(e.keyID, name)
+	key, err := findKey(e.ring, e.keyID, name)
 	if err != nil {
 		return err
 	}
@@ -119,7 +121,7 @@ func (e *encrypted) unseal(name string, stored io.ReadCloser) (io.ReadCloser, er
 	if e.keyID != "" && keyID != e.keyID {
 		return nil, damaged(name, "it has another key than its backup")
 	}
-	key, err := e.ring.find(keyID, name)
+	key, err := findKey(e.ring, keyID, name)
 	if err != nil {
 		return nil, err
 	}

@@ -21,6 +21,8 @@ import (
 	"unicode/utf16"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+
+	"github.com/shardd/shardd/internal/keyfile"
 )
 
 // The backups in testdata/encrypted1 have goldenKey.
@@ -65,7 +67,7 @@ func (o *oneObject) Get(context.Context, string) (io.ReadCloser, error) {
 
 func sealedInMemory() (*oneObject, Storage) {
 	o := new(oneObject)
-	return o, WithKey(&encrypted{Storage: o, ring: must(parseKeys(goldenKey))}, goldenKeyID)
+	return o, WithKey(&encrypted{Storage: o, ring: must(keyfile.Parse(goldenKey))}, goldenKeyID)
 }
 
 func readAll(s Storage, name string) ([]byte, error) {
@@ -221,7 +223,7 @@ func TestABlockCanBeReadWithTheHeaderAlone(t *testing.T) {
 	check(s.Put(t.Context(), "a", content))
 	_, salt, err := parseHeader("a", o.data[:sealHeader])
 	check(err)
-	aead := must(objectCipher(must(parseKeys(goldenKey))[0], salt, "a"))
+	aead := must(objectCipher(must(keyfile.Parse(goldenKey))[0], salt, "a"))
 	third := nonce{11: 2}
 	if got, err := aead.Open(nil, third[:], o.data[sealHeader+2*sealBlock:][:sealBlock], nil); !bytes.Equal(got, content[2*sealContent:][:sealContent]) {
 		t.Errorf("the third block: %v", err)

@@ -47,7 +47,7 @@ func (v *Inventory) list(ctx context.Context, s Storage, dir string) error {
 
 func (v *Inventory) check(ctx context.Context, o Object, keyID string) error {
 	if keyID != "" {
-		if _, err := v.storage.(*encrypted).ring.find(keyID, o.Path); err != nil {
+		if _, err := findKey(v.storage.(*encrypted).ring, keyID, o.Path); err != nil {
 			return err
 		}
 	}

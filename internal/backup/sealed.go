@@ -4,14 +4,14 @@ import (
 	"bytes"
 	"crypto/aes"
 	"crypto/cipher"
-	"crypto/hkdf"
 	"crypto/rand"
-	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
 	"fmt"
 	"io"
 	"slices"
+
+	"github.com/shardd/shardd/internal/keyfile"
 )
 
 // An encrypted object is a header and one or more sealed blocks. Numbers are big-endian.
@@ -31,7 +31,7 @@ const (
 	saltBytes   = 32
 
 	keyIDAt    = len(sealMagic) + 1
-	saltAt     = keyIDAt + keyIDBytes
+	saltAt     = keyIDAt + keyfile.IDBytes
 	headerCRC  = saltAt + saltBytes
 	sealHeader = headerCRC + 4
 
@@ -53,8 +53,8 @@ func headerSum(name string, header []byte) uint32 {
 	return crc(slices.Concat(header[:headerCRC], []byte(name)))
 }
 
-func objectCipher(key masterKey, salt []byte, name string) (cipher.AEAD, error) {
-	derived, err := hkdf.Key(sha256.New, key.secret[:], salt, "shardd backup object 1 "+name, keyBytes)
+func objectCipher(key keyfile.Key, salt []byte, name string) (cipher.AEAD, error) {
+	derived, err := key.Derive(salt, "shardd backup object 1 "+name)
 	if err != nil {
 		return nil, err
 	}
@@ -71,9 +71,9 @@ type nonce [12]byte
 func (n *nonce) increment() { binary.BigEndian.PutUint64(n[4:], binary.BigEndian.Uint64(n[4:])+1) }
 
 // seal returns an encrypted object. It uses the memory of buf if that is large enough.
-func seal(buf []byte, key masterKey, name string, content []byte) ([]byte, error) {
+func seal(buf []byte, key keyfile.Key, name string, content []byte) ([]byte, error) {
 	out := slices.Grow(buf[:0], sealHeader+len(content)+(len(content)/sealContent+1)*sealTag)
-	out, err := hex.AppendDecode(append(append(out, sealMagic...), sealVersion), []byte(key.id))
+	out, err := hex.AppendDecode(append(append(out, sealMagic...), sealVersion), []byte(key.ID))
 	if err != nil {
 		return nil, err
 	}
