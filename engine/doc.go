@@ -17,7 +17,7 @@
 //	              storeerr      errors and exit codes
 //	              lifecycle     opening, closing and the first failure
 //	              eventlog      a queue to the process log that never blocks
-//	              storefs       the file system: the guard against failed syncs, retries, injected faults
+//	              storefs       the file system: the guard against failed syncs, retries, encryption, injected faults
 //	              lsm, sst      the tables of a database; building and verifying single tables
 //	              pebbleinternals
 //	                            what the engine takes from Pebble without a public interface
@@ -40,6 +40,7 @@
 //	Resources     space         free disk space, what Pebble's jobs may take of it, and the reserve for a start on a full disk
 //	              reclaim       freeing the space of deleted, overwritten and expired rows
 //	              compactsched  when compactions run, how far they are behind, and how the memtable grows
+//	              convert       bringing all files under the current encryption key
 //	Corruption    precheck      checks before Pebble opens
 //	              damage        tracking damaged files, the scrub, and the repair of blob files
 //	              salvage       rewriting damaged tables at a start
@@ -50,7 +51,7 @@
 //
 // A commit runs on the caller's goroutine until the batch is visible. One goroutine then syncs the write-ahead log and runs the
 // callbacks. Others probe an idle disk and poll its free space, take checkpoints, write to the process log, call OnCorrupt, and
-// reclaim, repair and scrub. Open starts them and Close joins them.
+// reclaim, repair, convert and scrub. Open starts them and Close joins them.
 //
 // # Data directory
 //

@@ -9,9 +9,11 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/convert"
 	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/expiry"
@@ -40,6 +42,7 @@ import (
 type Engine struct {
 	opts    Options
 	dir     storefs.Dir // guarded; everything that changes the directory goes through it
+	files   vfs.FS      // below the guard; it encrypts if there is a key file
 	db      *pebble.DB  // nil until Pebble has opened
 	state   *lifecycle.State
 	events  *eventlog.Log
@@ -82,6 +85,7 @@ type Engine struct {
 	reporter   sync.WaitGroup // runs damage.Run
 	scrubber   *damage.Scrubber
 	reclaimer  *reclaim.Reclaimer
+	converter  *convert.Converter
 	expired    reclaim.Expired
 	stopUpkeep context.CancelFunc
 	upkeepDone chan struct{} // closed when the loops of startUpkeep have ended
@@ -95,7 +99,8 @@ type Engine struct {
 
 	version struct {
 		sync.Mutex
-		marked clusterversion.Version // the STORE marker allows the formats up to this version
+		marked    clusterversion.Version // the STORE marker allows the formats up to this version
+		encrypted bool                   // and it allows encrypted files
 	}
 
 	lock       *pebble.Lock

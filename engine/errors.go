@@ -13,6 +13,7 @@ const (
 	ExitCorrupt      = storeerr.ExitCorrupt      // the directory is damaged, or is not a shardd directory
 	ExitNoSpace      = storeerr.ExitNoSpace      // the disk is full
 	ExitNewerFormat  = storeerr.ExitNewerFormat  // a newer version wrote the directory
+	ExitKey          = storeerr.ExitKey          // a key of the store's files is missing, or the key file cannot be read
 )
 
 // ExitCode returns the exit code for an error of this package, or 0 if the error has none.

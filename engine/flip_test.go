@@ -180,9 +180,14 @@ func TestOneFlippedBitAnywhereCostsAtMostTheReplicasThatItIsIn(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
+	t.Run("clear", func(t *testing.T) { flipBits(t, "") })
+	t.Run("encrypted", func(t *testing.T) { flipBits(t, "1") })
+}
+
+func flipBits(t *testing.T, keys string) {
 	rng, _ := seeded(t)
 	fs := NewMemFS()
-	o := testOptions(t, fs)
+	o := withKeys(t, testOptions(t, fs), keys)
 	o.blockBytes = 2 << 10
 	flipStore(t, o)
 	files := filesWith(t, fs, "")
@@ -192,7 +197,7 @@ func TestOneFlippedBitAnywhereCostsAtMostTheReplicasThatItIsIn(t *testing.T) {
 	outcomes := make(map[string]int)
 	// Most bits of some files are never read, so thirty rounds may all end alike.
 	for round := 0; round < 30 || round < 300 && (outcomes["stopped some"] == 0 || outcomes["refused"] == 0); round++ {
-		outcomes[flipOnce(t, rng, fs, files[round%len(files)])]++
+		outcomes[flipOnce(t, rng, fs, keys, files[round%len(files)])]++
 	}
 	t.Logf("%v", outcomes)
 	if outcomes["stopped some"] == 0 || outcomes["refused"] == 0 {
@@ -200,7 +205,7 @@ func TestOneFlippedBitAnywhereCostsAtMostTheReplicasThatItIsIn(t *testing.T) {
 	}
 }
 
-func flipOnce(t *testing.T, rng *rand.Rand, from *FS, name string) (outcome string) {
+func flipOnce(t *testing.T, rng *rand.Rand, from *FS, keys, name string) (outcome string) {
 	t.Helper()
 	fs := from.CrashClone(100, 1)
 	b := readFile(t, fs, name)
@@ -212,7 +217,7 @@ func flipOnce(t *testing.T, rng *rand.Rand, from *FS, name string) (outcome stri
 	b[at] ^= 1 << rng.IntN(8)
 	writeFile(t, fs, name, b)
 	what := fmt.Sprintf("%s, byte %d of %d", name, at, used)
-	o := testOptions(t, fs)
+	o := withKeys(t, testOptions(t, fs), keys)
 	o.damageHold, o.blockBytes = 10*time.Millisecond, 2<<10
 	first, err := flipLife(t, o, what)
 	if err != nil {

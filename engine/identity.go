@@ -95,7 +95,8 @@ func (e *Engine) AcceptVersion(v clusterversion.Version) error {
 			return fmt.Errorf("begin the write-ahead log of cluster version %s: %w", v, err)
 		}
 	}
-	if err := precheck.WriteMarker(e.dir.FS, e.opts.Dir, layout.FormatOf(v), layout.MarkerReady); err != nil {
+	marker := layout.Marker{Format: layout.FormatOf(v), State: layout.MarkerReady, Encrypted: e.version.encrypted}
+	if err := precheck.WriteMarker(e.dir.FS, e.opts.Dir, marker); err != nil {
 		return fmt.Errorf("mark the store for cluster version %s: %w", v, err)
 	}
 	e.witness.MarkerWritten(layout.FormatOf(v), layout.MarkerReady)

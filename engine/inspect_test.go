@@ -192,7 +192,7 @@ func TestInspectRefusesWhatOpenRefuses(t *testing.T) {
 	e = mustOpen(t, o) // the lock is free again
 	mustClose(t, e)
 
-	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.NewestFormat+1, layout.MarkerReady))
+	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.Marker{Format: layout.NewestFormat + 1, State: layout.MarkerReady}))
 	if c := code(o); c != ExitNewerFormat {
 		t.Errorf("newer format: code %d", c)
 	}
@@ -200,7 +200,7 @@ func TestInspectRefusesWhatOpenRefuses(t *testing.T) {
 	if c := code(o); c != ExitCorrupt {
 		t.Errorf("not ours: code %d", c)
 	}
-	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(FormatVersion, layout.MarkerReady))
+	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.Marker{Format: FormatVersion, State: layout.MarkerReady}))
 	damageTable(t, fs, currentManifest(t, fs), 20)
 	if c := code(o); c != ExitCorrupt {
 		t.Errorf("damaged manifest: code %d", c)

@@ -38,10 +38,10 @@ type agedStore struct {
 	staged           TableSet
 }
 
-func ageStore(t *testing.T, version clusterversion.Version) *agedStore {
+func ageStore(t *testing.T, version clusterversion.Version, keys string) *agedStore {
 	fs := NewMemFS()
 	fs.SetFree(1 << 40)
-	o := pebbleLogOptions(t, fs)
+	o := withKeys(t, pebbleLogOptions(t, fs), keys)
 	o.Gate = clusterversion.NewGate(clusterversion.V1)
 	o.segmentBytes, o.MemTableBytes, o.blockBytes, o.ReserveBytes, o.CacheBytes = 8<<10, 128<<10, 1<<10, 100, 1<<20
 	s := &agedStore{walModel: newWALModel(t, rand.New(rand.NewPCG(1, 1)), mustOpen(t, o)), options: o, written: map[string]bool{}}
@@ -172,7 +172,7 @@ func (s *agedStore) startsWhole(t *testing.T, fs *FS, what string) bool {
 
 // salvagesWhole reports whether all rows are salvaged without a doubt. It fails the test if a row is wrong and not in doubt.
 func (s *agedStore) salvagesWhole(t *testing.T, fs *FS, what string) bool {
-	rows, losses := salvageAll(t, fs)
+	rows, losses := salvageWith(t, fs, s.options.KeyFile)
 	losses = slices.DeleteFunc(losses, func(l Loss) bool { return strings.Contains(l.Reason, "had not applied") }) // the model has not either
 	want := maps.Clone(s.rows)
 	maps.DeleteFunc(want, func(k string, _ []byte) bool { return k[0] != base.SpaceUser }) // a salvage returns no records
@@ -190,11 +190,14 @@ func TestWhicheverFileIsCutZeroedStaleOrMissingAStoreIsWholeOrRefused(t *testing
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
-	for _, version := range []clusterversion.Version{clusterversion.V2, clusterversion.V3} {
-		s := ageStore(t, version)
+	for _, c := range []struct {
+		version clusterversion.Version
+		keys    string
+	}{{clusterversion.V2, ""}, {clusterversion.V3, ""}, {clusterversion.V3, "1"}} {
+		s := ageStore(t, c.version, c.keys)
 		for end, from := range map[string]*FS{"a crash": s.crashed, "a stop": s.stopped} {
 			s.eachLoss(t, from, func(fs *FS, name, how string) {
-				what := fmt.Sprintf("%s after %s, %s %s", version, end, name, how)
+				what := fmt.Sprintf("%s with keys %q after %s, %s %s", c.version, c.keys, end, name, how)
 				salvaged, started := s.salvagesWhole(t, fs, what), s.startsWhole(t, fs, what)
 				needless := slices.Contains([]string{wal.WitnessName, layout.ReserveName, damage.ListName, "LOCK"}, name) ||
 					end == "a stop" && strings.HasSuffix(name, layout.SegmentSuffix) && how != "missing"

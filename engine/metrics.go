@@ -115,6 +115,8 @@ type collector struct {
 	space  *prometheus.Desc
 	low    *prometheus.Desc
 	margin *prometheus.Desc
+	keys   *prometheus.Desc
+	left   *prometheus.Desc
 }
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
@@ -140,6 +142,8 @@ func newCollector(e *Engine) *collector {
 		low:    desc("disk_low_bytes", "Free space below which the node rejects writes that add data: the value of disk-low in effect."),
 		margin: desc("disk_margin_bytes", "Free space below which the node is close to disk-low. "+
 			"With the default disk-low, it then gets no new replicas."),
+		keys: desc("encryption_key_bytes", "Bytes of the store's files by the id of their encryption key. The key none means in clear.", "key"),
+		left: desc("encryption_unconverted_bytes", "Bytes of the store's files that are not yet under the first key of store-key-file."),
 		gauges: []gauge{
 			g("block_cache_bytes", "Bytes in the block cache.", G,
 				func(m *M) float64 { return float64(m.BlockCache.Size) }),
@@ -218,7 +222,7 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, g := range c.gauges {
 		ch <- g.desc
 	}
-	for _, d := range []*prometheus.Desc{c.level, c.fsync, c.cache, c.drops, c.age, c.staged, c.free, c.space, c.low, c.margin} {
+	for _, d := range []*prometheus.Desc{c.level, c.fsync, c.cache, c.drops, c.age, c.staged, c.free, c.space, c.low, c.margin, c.keys, c.left} {
 		ch <- d
 	}
 }
@@ -242,6 +246,11 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	for _, g := range c.gauges {
 		ch <- prometheus.MustNewConstMetric(g.desc, g.kind, g.read(m))
 	}
+	encryption := c.e.encryptionOf(c.e.diskUsed(m))
+	for _, u := range encryption.Uses {
+		ch <- prometheus.MustNewConstMetric(c.keys, prometheus.GaugeValue, float64(u.Bytes), u.Key)
+	}
+	ch <- prometheus.MustNewConstMetric(c.left, prometheus.GaugeValue, float64(encryption.Left()))
 	for i := range m.Levels {
 		ch <- prometheus.MustNewConstMetric(c.level, prometheus.GaugeValue, float64(m.Levels[i].TablesSize),
 			strconv.Itoa(i))

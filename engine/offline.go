@@ -41,14 +41,24 @@ func assembleReadOnly(o Options) (*Engine, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
 	}
-	e := assemble(o.withDefaults())
-	e.useFS(storefs.ReadOnly(storefs.Raw(e.opts.FS)))
+	o = o.withDefaults()
+	keys, err := o.readKeys()
+	if err != nil {
+		return nil, err
+	}
+	e := assemble(o, keys)
+	e.useFS(storefs.ReadOnly(e.files))
+	// This does not rely on the STORE marker, which may be damaged. The tools report all other errors themselves.
+	if err := e.converter.Begin(); errors.Is(err, storeerr.ErrKey) {
+		e.events.Close()
+		return nil, storeerr.Classify(o.Dir, err)
+	}
 	return e, nil
 }
 
 // Inspect reads the store in o.Dir, which no process may have open, and changes nothing in it. It uses only the options Dir, FS,
-// Logger and CacheBytes. It fails with an *OpenError if the directory is in use, holds no store, has a newer format, or has damage
-// that keeps Pebble from opening. It lists all other problems in the result.
+// KeyFile, Logger and CacheBytes. It fails with an *OpenError if the directory is in use, holds no store, has a newer format, needs
+// another key, or has damage that keeps Pebble from opening. It lists all other problems in the result.
 func Inspect(o Options) (*Inspection, error) {
 	e, err := assembleReadOnly(o)
 	if err != nil {
@@ -70,15 +80,17 @@ func Inspect(o Options) (*Inspection, error) {
 	if err != nil {
 		return nil, storeerr.Classify(o.Dir, fmt.Errorf("inspect: %w", err))
 	}
+	out.Keys = e.converter.Status().Uses
 	return out, nil
 }
 
 // SalvageRows passes the readable user rows in o.Dir to visit, in key order, and the ranges that may be incomplete to lost. It changes
 // nothing in the directory, which no process may have open. Each value was written to its key at some time. Outside the losses, the
 // rows are exactly those that the store had applied. Memory use is the block cache plus up to twice the rows in the write-ahead log.
-// SalvageRows uses only the options Dir, FS, Logger and CacheBytes.
+// SalvageRows uses only the options Dir, FS, KeyFile, Logger and CacheBytes.
 //
-// It fails with the error of visit, or with an *OpenError if the directory is in use, holds no store, or has a newer format.
+// It fails with the error of visit, or with an *OpenError if the directory is in use, holds no store, has a newer format, or needs
+// another key.
 func SalvageRows(o Options, visit RowFunc, lost func(Loss)) error {
 	e, err := assembleReadOnly(o)
 	if err != nil {

@@ -32,6 +32,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/keyfile"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -43,7 +44,7 @@ const cachePerReadBuffers = 16
 
 // Open opens or creates the store in Options.Dir.
 //
-// Open refuses a foreign directory before it touches anything. It then takes the lock, checks the manifest and the logs, checks
+// Open refuses a foreign directory before it touches anything. It then takes the lock, checks the keys, the manifest, the logs and
 // the free space, writes the STORE marker, opens Pebble, replays the write-ahead log and loads the identity. A crash at any point
 // leaves a directory that opens again. Everything that Open replays is synced when Open returns, so entries that the previous
 // process wrote but never synced may now be acknowledged.
@@ -55,7 +56,11 @@ func Open(o Options) (*Engine, error) {
 	}
 	wanted := o.withDefaults().MemTableBytes
 	o = o.fitToDisk().withDefaults()
-	e := assemble(o)
+	keys, err := o.readKeys()
+	if err != nil {
+		return nil, err
+	}
+	e := assemble(o, keys)
 	if o.MemTableBytes < wanted {
 		e.events.Log(slog.LevelInfo, "using a smaller memtable until the next start, because the disk has little room",
 			slog.Int64("memtable_bytes", o.MemTableBytes))
@@ -68,7 +73,6 @@ func Open(o Options) (*Engine, error) {
 		e.events.Close()
 		return nil, storeerr.Classify(o.Dir, err)
 	}
-	var err error
 	e.identity, err = identity.Load(e.db, identity.Config{
 		Dir: o.Dir, Gate: o.Gate, State: e.state, Batches: e.batches, AwaitRoom: e.wal.AwaitRoom,
 		CommitSynced: e.commitAsync, CommitUnsynced: func(b *Batch) error { return e.Commit(b, false) },
@@ -102,18 +106,19 @@ func Open(o Options) (*Engine, error) {
 }
 
 // assemble makes an engine with all its parts. Its database is not open yet.
-func assemble(o Options) *Engine {
+func assemble(o Options, keys keyfile.Ring) *Engine {
 	e := &Engine{opts: o}
 	e.state = lifecycle.New(e.onFailure)
 	e.events = eventlog.New(o.Logger)
 	e.metrics.init()
 	e.shortages = storefs.NewShortages(e.state, e.events, e.metrics.shortages)
 	e.buffers.Limit = o.MaxCacheBytes / cachePerReadBuffers
-	e.useFS(storefs.Raw(o.FS))
+	e.files = e.assembleFiles(keys)
+	e.useFS(e.files)
 	e.rows = rowcache.New(o.RowCacheBytes)
 	e.scheduler = compactsched.NewScheduler()
 	e.wal = wal.New(wal.Config{
-		Files: e.walFiles(), Disk: o.FS, State: e.state, Metrics: e.metrics.wal,
+		Files: e.walFiles(), Disk: o.FS, State: e.state, Metrics: e.metrics.wal, Unguarded: e.files, Encrypted: e.encrypts(),
 		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, SpareBytes: o.spareBytes, MostKept: o.mostKept,
 		ChangesBytes: o.KeptChangesBytes, SpaceIsLow: func() bool { return e.space.IsLow() },
 		Governor: o.Governor, Pause: e.writePauses(),
@@ -127,7 +132,7 @@ func assemble(o Options) *Engine {
 		Needs: e.sizes.needs, TempDir: e.dir.File(ingest.StagingDir),
 	})
 	e.damage = damage.New(damage.Config{
-		Dir: storefs.Dir{FS: storefs.Raw(o.FS), Path: o.Dir}, State: e.state, Events: e.events, Hold: o.damageHold,
+		Dir: storefs.Dir{FS: e.files, Path: o.Dir}, State: e.state, Events: e.events, Hold: o.damageHold,
 		OnCorrupt: o.OnCorrupt, Corruptions: e.metrics.corruptions, Repaired: e.metrics.repairedFiles,
 	})
 	e.assembleAccount()
@@ -177,7 +182,7 @@ func (e *Engine) beforeTable(path string, category vfs.DiskWriteCategory) error 
 
 func (e *Engine) openDB() (err error) {
 	dir, fs := e.opts.Dir, e.dir.FS
-	if _, _, found, err := precheck.ReadMarker(fs, dir); err != nil {
+	if _, found, err := precheck.ReadMarker(fs, dir); err != nil {
 		return err
 	} else if !found {
 		if err := storefs.MakeDir(fs, dir); err != nil {
@@ -194,10 +199,15 @@ func (e *Engine) openDB() (err error) {
 		}
 	}()
 
-	format, state, found, err := precheck.ReadMarker(fs, dir) // read again, now under the lock
+	marker, found, err := precheck.ReadMarker(fs, dir) // read again, now under the lock
+	e.version.encrypted = marker.Encrypted || e.encrypts()
+	if err == nil && e.version.encrypted {
+		err = e.converter.Begin() // first, so that a missing key is never taken for damage
+	}
 	if err != nil {
 		return err
 	}
+	format, state := marker.Format, marker.State
 	if !found {
 		state = layout.MarkerCreating
 	}
@@ -222,7 +232,12 @@ func (e *Engine) openDB() (err error) {
 	logged, needsWAL := checked.Logged, e.version.marked >= clusterversion.V3
 	if logged != nil {
 		err = e.checkpoints.Secure(logged, short)
-	} else if state == layout.MarkerReady && needsWAL { // before the marker, which says that there is one
+	}
+	if err == nil && found && e.version.encrypted && !marker.Encrypted { // before the first encrypted file
+		marker.Encrypted = true
+		err = precheck.WriteMarker(fs, dir, marker)
+	}
+	if err == nil && logged == nil && state == layout.MarkerReady && needsWAL { // before the marker, which says that there is one
 		err = e.checkpoints.Begin()
 	}
 	if err != nil {
@@ -273,7 +288,7 @@ func (e *Engine) openDB() (err error) {
 	po.FS = fs
 	if !storefs.InMemory(e.opts.FS) {
 		// Below the guard, whose waits are not the disk's.
-		timed, closer := vfs.WithDiskHealthChecks(storefs.Raw(e.opts.FS), e.opts.DiskSlow, nil, po.EventListener.DiskSlow)
+		timed, closer := vfs.WithDiskHealthChecks(e.files, e.opts.DiskSlow, nil, po.EventListener.DiskSlow)
 		po.FS = e.guard(timed)
 		e.fsClose = func() error { return errors.Join(e.witness.Close(), closer.Close()) }
 	}
@@ -378,9 +393,10 @@ func (e *Engine) closeDB(db *pebble.DB) error {
 
 // mark writes the STORE marker, through the guard, which turns its errors into a failure of the store.
 func (e *Engine) mark(state byte) error {
-	err := precheck.WriteMarker(e.dir, e.opts.Dir, layout.FormatOf(e.version.marked), state)
+	marker := layout.Marker{Format: layout.FormatOf(e.version.marked), State: state, Encrypted: e.version.encrypted}
+	err := precheck.WriteMarker(e.dir, e.opts.Dir, marker)
 	if err == nil {
-		e.witness.MarkerWritten(layout.FormatOf(e.version.marked), state)
+		e.witness.MarkerWritten(marker.Format, state)
 	}
 	if e.state.Stopped() {
 		return e.state.Failure()

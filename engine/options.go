@@ -31,6 +31,9 @@ type Options struct {
 	Dir string
 	// FS is where Dir lives; nil means the disk. Tests give a NewMemFS, for which the sizes below default small.
 	FS *FS
+	// KeyFile names a file with the keys that encrypt the store, one on each line. The first key encrypts new files, and the store
+	// converts all other files in the background. The line "none" stands for no encryption. Only Open reads the file. Default: none.
+	KeyFile string
 	// Logger receives Pebble's events; nil discards them. It is called from a goroutine of its own and may block.
 	Logger *slog.Logger
 	// Registerer receives the metrics; nil means none. Close takes them out again.

@@ -412,7 +412,7 @@ func TestAFullDiskAtAnyMomentOfOpenIsRefusedAndOpensAgain(t *testing.T) {
 func TestNewerFormatsAreRefused(t *testing.T) {
 	for name, age := range map[string]func(t *testing.T, fs *FS){
 		"marker": func(t *testing.T, fs *FS) {
-			writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.NewestFormat+1, layout.MarkerReady))
+			writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.Marker{Format: layout.NewestFormat + 1, State: layout.MarkerReady}))
 		},
 		"pebble": func(t *testing.T, fs *FS) {
 			f, err := storefs.Raw(fs).Create(fmt.Sprintf("%s/marker.format-version.000099.%03d", testDir, FormatMajor+1),

@@ -17,10 +17,16 @@ import (
 // salvageAll leaves out the losses about keys of which the store has no replica.
 func salvageAll(t *testing.T, fs *FS) (rows map[string][]byte, losses []Loss) {
 	t.Helper()
+	return salvageWith(t, fs, "")
+}
+
+func salvageWith(t *testing.T, fs *FS, keyFile string) (rows map[string][]byte, losses []Loss) {
+	t.Helper()
 	rows = map[string][]byte{}
 	before, _ := fs.Files(testDir)
 	var last []byte
-	err := SalvageRows(Options{Dir: testDir, FS: fs, CacheBytes: 1 << 20, MemTableBytes: 64 << 10}, func(key, value []byte, _ uint64) error {
+	o := Options{Dir: testDir, FS: fs, KeyFile: keyFile, CacheBytes: 1 << 20, MemTableBytes: 64 << 10}
+	err := SalvageRows(o, func(key, value []byte, _ uint64) error {
 		if bytes.Compare(key, last) <= 0 {
 			t.Errorf("%q comes after %q", key, last)
 		}

@@ -9,7 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/ingest"
-	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/freespace"
 )
 
@@ -33,12 +33,12 @@ func (e *Engine) NewExportFile() (ScratchFile, error) {
 }
 
 func (e *Engine) newScratchFile(rank freespace.Rank) (ScratchFile, error) {
-	fs := storefs.Raw(e.opts.FS)
+	fs := e.files
 	dir := fs.PathJoin(e.opts.Dir, ingest.StagingDir)
 	if err := fs.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
-	path := fs.PathJoin(dir, fmt.Sprintf("scratch-%016x", rand.Uint64()))
+	path := fs.PathJoin(dir, fmt.Sprintf("%s%016x", layout.ScratchPrefix, rand.Uint64()))
 	file, err := fs.Create(path, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, err

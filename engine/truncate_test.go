@@ -90,7 +90,7 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 		batch.Raw(b).SetRecord(layout.IdentKey(), layout.EncodeIdent(&id))
 	})
 	mustClose(t, e)
-	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(1, layout.MarkerReady))
+	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.Marker{Format: 1, State: layout.MarkerReady}))
 	remove(t, fs, wal.WitnessName) // such a store has none
 	e = mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)

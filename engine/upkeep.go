@@ -45,11 +45,12 @@ const (
 func (e *Engine) assembleUpkeep() {
 	o := &e.opts
 	e.scrubber = &damage.Scrubber{Registry: e.damage, Interval: o.ScrubInterval, Scrubs: e.metrics.scrubs, Bytes: e.metrics.scrubbedBytes}
+	e.converter.Dir, e.converter.Space, e.converter.Scrubber = e.dir, e.account, e.scrubber
 	e.reclaimer = reclaim.New(reclaim.Config{
 		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
 		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
 		Flush: e.flushes.Unhurried(e.flushes.Flush), FlushAll: e.flushes.Unhurried(e.checkpoints.FlushAll),
-		FlushesAreBehind: e.checkpoints.FlushesAreBehind, Unguarded: storefs.Raw(o.FS),
+		FlushesAreBehind: e.checkpoints.FlushesAreBehind, Unguarded: e.files,
 		// The other open files are left to tables, and to the uncut files that may follow.
 		MostBlobFiles: func() int64 { return int64(o.OpenFiles-o.OpenFiles/8) - e.blobDepth.Max },
 		FlushBytes:    func() int64 { now, _ := e.sizes.MemTableBytes(); return now },
@@ -108,7 +109,7 @@ func (f storeFollower) Follow(m *pebble.Metrics) {
 	f.e.limitPinnedMemTables(m, f.sizes)
 }
 
-// startUpkeep starts the loops that reclaim space, repair blob files and scrub. They end when they are cancelled or the store fails.
+// startUpkeep starts the loops that reclaim space, repair, convert and scrub. They end when they are cancelled or the store fails.
 func (e *Engine) startUpkeep() {
 	ctx, cancel := context.WithCancel(context.Background())
 	e.stopUpkeep, e.upkeepDone = cancel, make(chan struct{})
@@ -117,6 +118,9 @@ func (e *Engine) startUpkeep() {
 	if !e.opts.noUpkeep {
 		loops.Go(func() { e.reclaimer.Run(ctx) })
 		loops.Go(func() { e.damage.RunRepair(ctx, e.reclaimer.Evacuate) })
+		if e.version.encrypted {
+			loops.Go(func() { e.convertFiles(ctx) })
+		}
 		if e.opts.ScrubInterval > 0 {
 			loops.Go(func() { e.scrubber.Run(ctx) })
 		}

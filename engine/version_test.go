@@ -14,7 +14,7 @@ import (
 // formats returns what marker and ident say on disk.
 func formats(t *testing.T, fs *FS) (marker, ident uint32) {
 	t.Helper()
-	marker, _, found, err := precheck.ReadMarker(storefs.Raw(fs), testDir)
+	m, found, err := precheck.ReadMarker(storefs.Raw(fs), testDir)
 	if err != nil || !found {
 		t.Fatal(found, err)
 	}
@@ -25,7 +25,7 @@ func formats(t *testing.T, fs *FS) (marker, ident uint32) {
 	if in.Ident != nil {
 		ident = in.Ident.Format
 	}
-	return marker, ident
+	return m.Format, ident
 }
 
 func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {

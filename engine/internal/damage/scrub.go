@@ -64,7 +64,7 @@ func (s *Scrubber) Scrub(ctx context.Context) (failure error) {
 	names := slices.Sorted(maps.Keys(sizes))
 	first := rand.IntN(max(len(names), 1))
 	for _, name := range slices.Concat(names[first:], names[:first]) {
-		if err := s.check(ctx, name, limit); ctx.Err() != nil {
+		if err := s.Check(ctx, name, limit); ctx.Err() != nil {
 			return ctx.Err()
 		} else if failure == nil {
 			failure = err
@@ -75,7 +75,8 @@ func (s *Scrubber) Scrub(ctx context.Context) (failure error) {
 	return failure
 }
 
-func (s *Scrubber) check(ctx context.Context, name string, limit *rate.Limiter) error {
+// Check verifies one file, and registers it if it is damaged and in use. limit may be nil.
+func (s *Scrubber) Check(ctx context.Context, name string, limit *rate.Limiter) error {
 	why := sst.CheckFile(ctx, s.Dir.FS, s.Dir.File(name), limit)
 	if !errors.Is(why, storeerr.ErrCorrupt) && !errors.Is(why, os.ErrNotExist) {
 		return why

@@ -13,6 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/convert"
 	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/identity"
 	"github.com/shardd/shardd/engine/internal/layout"
@@ -79,6 +80,8 @@ type Inspection struct {
 	UsedBytes    uint64   // of all files of the database
 	Damaged      []string // files that the running store found damaged; the next start rewrites their readable parts
 	ReserveBytes uint64   // size of the RESERVE file, which is freed on a full disk; 0 if there is none
+
+	Keys []convert.KeyUse // the files that can hold rows, by their encryption key
 }
 
 // Config has the dependencies of an inspection.
@@ -101,11 +104,11 @@ type inspector struct {
 // Run locks the directory and inspects it. It fails where Open would refuse the directory before reading any record.
 func Run(cfg Config) (out *Inspection, err error) {
 	dir := cfg.Files.Dir
-	format, state, found, err := precheck.ReadMarker(dir.FS, dir.Path)
+	marker, found, err := precheck.ReadMarker(dir.FS, dir.Path)
 	if err != nil {
 		return nil, err
 	}
-	if !found || state != layout.MarkerReady {
+	if !found || marker.State != layout.MarkerReady {
 		err := errors.New("there is no store in it, or the creation of the store did not finish")
 		return nil, &storeerr.OpenError{Code: storeerr.ExitCorrupt, Dir: dir.Path, Err: err}
 	}
@@ -114,7 +117,7 @@ func Run(cfg Config) (out *Inspection, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	checked, err := precheck.CheckStore(cfg.Files, format, state)
+	checked, err := precheck.CheckStore(cfg.Files, marker.Format, marker.State)
 	if err != nil {
 		return nil, err
 	}

@@ -19,7 +19,17 @@ const (
 	SegmentSuffix  = ".wal" // the engine's own write-ahead log
 	ReserveName    = "RESERVE"
 	StripesName    = "STRIPES"
+	ScratchPrefix  = "scratch-" // temporary files, such as spills and exports
 )
+
+// HoldsRows reports whether a name is that of a lasting file of the store in which keys or values of rows can appear.
+func HoldsRows(name string) bool {
+	_, table := TableNumber(name)
+	_, manifest := FileNumber(name, ManifestPrefix, "")
+	_, log := FileNumber(name, "", LogSuffix)
+	_, segment := FileNumber(name, "", SegmentSuffix)
+	return table || manifest || log || segment || strings.TrimSuffix(name, ".tmp") == StripesName
+}
 
 func IsSST(name string) bool  { return strings.HasSuffix(name, ".sst") }
 func IsBlob(name string) bool { return strings.HasSuffix(name, ".blob") }

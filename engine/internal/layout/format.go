@@ -75,7 +75,8 @@ const FormatMajor = pebble.FormatValueSeparation
 // STORE.tmp, which counts as empty. In the state "creating", Pebble may create missing files. In the state "ready", a missing
 // database is corruption, because it may have held acknowledged data.
 //
-// Layout: "shardd store\n" | u8 version | u32 format | u8 state | u32 crc.
+// Layout: "shardd store\n" | u8 version | u32 format | u8 state | u32 crc. The version is 2 while the directory may hold encrypted
+// files, so that releases which would take them for damage refuse it.
 const (
 	MarkerName  = "STORE"
 	MarkerTemp  = "STORE.tmp"
@@ -86,33 +87,47 @@ const (
 	MarkerReady    byte = 2
 )
 
-func EncodeMarker(format uint32, state byte) []byte {
-	b := append([]byte(MarkerMagic), V1)
-	b = binary.BigEndian.AppendUint32(b, format)
-	b = append(b, state)
+// Marker is the content of the STORE file.
+type Marker struct {
+	Format    uint32
+	State     byte
+	Encrypted bool
+}
+
+func EncodeMarker(m Marker) []byte {
+	version := byte(V1)
+	if m.Encrypted {
+		version = V2
+	}
+	b := append([]byte(MarkerMagic), version)
+	b = binary.BigEndian.AppendUint32(b, m.Format)
+	b = append(b, m.State)
 	return SealCRC(b)
 }
 
 // DecodeMarker decodes the STORE file. It fails with ErrCorrupt or base.ErrNewer.
-func DecodeMarker(b []byte) (format uint32, state byte, err error) {
+func DecodeMarker(b []byte) (Marker, error) {
 	const what = "STORE marker"
 	if !bytes.HasPrefix(b, []byte(MarkerMagic)) {
-		return 0, 0, fmt.Errorf("%s: the file was not written by shardd: %w", what, storeerr.ErrCorrupt)
+		return Marker{}, fmt.Errorf("%s: the file was not written by shardd: %w", what, storeerr.ErrCorrupt)
 	}
 	body, err := OpenCRC(what, b)
 	if err != nil {
-		return 0, 0, err
+		return Marker{}, err
 	}
-	rest := body[len(MarkerMagic):]
-	if err := Check(what, rest, markerLen-len(MarkerMagic)-CRCLen, true); err != nil {
-		return 0, 0, err
+	rest, version := body[min(len(MarkerMagic), len(body)):], byte(V1)
+	if len(rest) > 0 && rest[0] > V1 {
+		version = V2
 	}
-	format, state = binary.BigEndian.Uint32(rest[1:]), rest[5]
-	if format > NewestFormat {
-		return 0, 0, fmt.Errorf("%s: format %d, this binary supports up to %d: %w", what, format, NewestFormat, base.ErrNewer)
+	if err := checkVersion(what, rest, version, markerLen-len(MarkerMagic)-CRCLen, true); err != nil {
+		return Marker{}, err
 	}
-	if format == 0 || (state != MarkerCreating && state != MarkerReady) {
-		return 0, 0, fmt.Errorf("%s: invalid format %d or state %d: %w", what, format, state, storeerr.ErrCorrupt)
+	m := Marker{Format: binary.BigEndian.Uint32(rest[1:]), State: rest[5], Encrypted: version == V2}
+	if m.Format > NewestFormat {
+		return Marker{}, fmt.Errorf("%s: format %d, this binary supports up to %d: %w", what, m.Format, NewestFormat, base.ErrNewer)
 	}
-	return format, state, nil
+	if m.Format == 0 || (m.State != MarkerCreating && m.State != MarkerReady) {
+		return Marker{}, fmt.Errorf("%s: invalid format %d or state %d: %w", what, m.Format, m.State, storeerr.ErrCorrupt)
+	}
+	return m, nil
 }

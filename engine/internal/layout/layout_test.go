@@ -138,10 +138,10 @@ func goldenValues() map[string]struct {
 		"recovery": {EncodeRecovery(testRecovery()), testRecovery(),
 			func(b []byte) (any, error) { return DecodeRecovery(b) }},
 		"meta": {EncodeMeta(ident.Meta), ident.Meta, func(b []byte) (any, error) { return DecodeMeta(b) }},
-		"marker": {EncodeMarker(1, MarkerReady), MarkerReady, func(b []byte) (any, error) {
-			_, s, err := DecodeMarker(b)
-			return s, err
-		}},
+		"marker": {EncodeMarker(Marker{1, MarkerReady, false}), Marker{1, MarkerReady, false},
+			func(b []byte) (any, error) { return DecodeMarker(b) }},
+		"marker_encrypted": {EncodeMarker(Marker{1, MarkerReady, true}), Marker{1, MarkerReady, true},
+			func(b []byte) (any, error) { return DecodeMarker(b) }},
 	}
 }
 
@@ -168,7 +168,7 @@ func TestStoredLayoutsMatchTheGoldenFiles(t *testing.T) {
 			}
 			other := bytes.Clone(g.bytes)
 			at := 0
-			if name == "marker" {
+			if strings.HasPrefix(name, "marker") {
 				at = len(MarkerMagic)
 			}
 			other[at]++
@@ -335,11 +335,11 @@ func FuzzRecovery(f *testing.F) {
 
 func FuzzMarker(f *testing.F) {
 	fuzzDecoder(f, "marker", func(b []byte) ([]byte, error) {
-		if v, s, err := DecodeMarker(resealed(b)); err == nil && !bytes.Equal(EncodeMarker(v, s), resealed(b)) {
+		if m, err := DecodeMarker(resealed(b)); err == nil && !bytes.Equal(EncodeMarker(m), resealed(b)) {
 			return nil, nil
 		}
-		v, s, err := DecodeMarker(b)
-		return EncodeMarker(v, s), err
+		m, err := DecodeMarker(b)
+		return EncodeMarker(m), err
 	})
 }
 

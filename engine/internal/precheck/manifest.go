@@ -48,7 +48,7 @@ type Manifest struct {
 	wal.FileEnd
 	FirstLog uint64 // Pebble's logs before this one are flushed
 	Tables   map[uint64]ManifestTable
-	backings map[uint64]bool
+	backings map[uint64]uint64 // sizes, by file number
 	Blobs    map[uint64]uint64 // sizes, by file number
 }
 
@@ -61,7 +61,7 @@ type ManifestTable struct {
 
 func NewManifest(num uint64) *Manifest {
 	return &Manifest{
-		FileEnd: wal.FileEnd{Num: num}, Tables: map[uint64]ManifestTable{}, backings: map[uint64]bool{}, Blobs: map[uint64]uint64{},
+		FileEnd: wal.FileEnd{Num: num}, Tables: map[uint64]ManifestTable{}, backings: map[uint64]uint64{}, Blobs: map[uint64]uint64{},
 	}
 }
 
@@ -75,7 +75,7 @@ func checkManifest(fs vfs.FS, dir string) (*Manifest, error) {
 	name := fs.PathBase(desc.ManifestFilename)
 	num, _ := layout.FileNumber(name, layout.ManifestPrefix, "")
 	m := NewManifest(num)
-	b, err := storefs.ReadFile(fs, desc.ManifestFilename)
+	b, err := ReadManifest(fs, desc.ManifestFilename)
 	if err == nil {
 		err = CheckRecords(b)
 	}
@@ -86,6 +86,29 @@ func checkManifest(fs vfs.FS, dir string) (*Manifest, error) {
 		return nil, fmt.Errorf("manifest %s: %w", name, err)
 	}
 	return m, nil
+}
+
+// ReadManifest returns the content of a manifest. A sector that a crash has lost is stored as zeros, which an encrypted file would turn
+// into noise. So behind the intact records, stored zeros are returned as zeros, and a torn end looks as it does in clear.
+func ReadManifest(fs vfs.FS, path string) ([]byte, error) {
+	b, err := storefs.ReadFile(fs, path)
+	if err != nil {
+		return nil, err
+	}
+	at, _ := intactChunks(b)
+	if at >= len(b) {
+		return b, nil
+	}
+	stored, err := storefs.ReadFile(vfs.Root(fs), path)
+	if err != nil || len(stored) != storefs.HeaderLen+len(b) {
+		return b, err
+	}
+	for stored = stored[storefs.HeaderLen:]; at < len(b); at += sector - at%sector {
+		if end := min(len(b), at+sector-at%sector); isZero(stored[at:end]) {
+			clear(b[at:end])
+		}
+	}
+	return b, nil
 }
 
 // editReader decodes the fields of an edit.
@@ -141,8 +164,8 @@ func (m *Manifest) Apply(edit []byte) error {
 			num, t := r.table(tag == TagTableWithMore)
 			m.Tables[num] = t
 		case tagBacking:
-			m.backings[r.Uvarint()] = true
-			r.skip(1)
+			file := r.Uvarint()
+			m.backings[file] = r.Uvarint()
 		case tagDeletedBacking:
 			delete(m.backings, r.Uvarint())
 		case TagBlob:
@@ -176,6 +199,18 @@ func (m *Manifest) Files() map[string]bool {
 		names[layout.BlobName(num)] = true
 	}
 	return names
+}
+
+// tableSizes returns the sizes of the sstables that are in use, by name.
+func (m *Manifest) tableSizes() map[string]uint64 {
+	sizes := make(map[string]uint64)
+	for _, t := range m.Tables {
+		sizes[layout.TableName(t.File)] = t.Bytes
+	}
+	for num, size := range m.backings { // their tables are only parts
+		sizes[layout.TableName(num)] = size
+	}
+	return sizes
 }
 
 // StoreBytes returns the size of the tables and the blob files that are in use.

@@ -62,6 +62,7 @@ func CheckStore(files wal.Files, format uint32, state byte) (s *Result, err erro
 	if err := s.Manifest.Reaches(s.Seen.Manifest); err != nil {
 		return nil, err
 	}
+	storefs.ExpectTables(dir.FS, s.Manifest.tableSizes)
 	s.PebbleLogBytes, err = checkPebbleLogs(dir, s.Manifest.FirstLog, s.Seen.Logs[:])
 	return s, err
 }
@@ -123,35 +124,35 @@ func ListPebbleLogs(dir storefs.Dir, first uint64) (nums []uint64, err error) {
 
 // ReadMarker reads the STORE marker. found is false if the directory is missing, or holds only what a crashed first open leaves.
 // A directory that has other files but no marker is an error.
-func ReadMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, err error) {
+func ReadMarker(fs vfs.FS, dir string) (m layout.Marker, found bool, err error) {
 	names, err := fs.List(dir)
 	if errors.Is(err, os.ErrNotExist) {
-		return 0, 0, false, nil
+		return m, false, nil
 	}
 	if err != nil {
-		return 0, 0, false, err
+		return m, false, err
 	}
 	if !slices.Contains(names, layout.MarkerName) {
 		for _, n := range names {
 			switch n {
 			case "LOCK", layout.MarkerTemp, "lost+found":
 			default:
-				return 0, 0, false, fmt.Errorf("the directory has no STORE marker, but is not empty (it contains %q): %w", n, storeerr.ErrCorrupt)
+				return m, false, fmt.Errorf("the directory has no STORE marker, but is not empty (it contains %q): %w", n, storeerr.ErrCorrupt)
 			}
 		}
-		return 0, 0, false, nil
+		return m, false, nil
 	}
 	b, err := storefs.ReadFile(fs, fs.PathJoin(dir, layout.MarkerName))
 	if err == nil {
-		format, state, err = layout.DecodeMarker(b)
+		m, err = layout.DecodeMarker(b)
 	}
-	return format, state, err == nil, err
+	return m, err == nil, err
 }
 
 // WriteMarker replaces the marker: the new content is whole and synced before it gets the name.
-func WriteMarker(fs vfs.FS, dir string, format uint32, state byte) error {
+func WriteMarker(fs vfs.FS, dir string, m layout.Marker) error {
 	tmp := fs.PathJoin(dir, layout.MarkerTemp)
-	if err := storefs.WriteFile(fs, tmp, layout.EncodeMarker(format, state)); err != nil {
+	if err := storefs.WriteFile(fs, tmp, layout.EncodeMarker(m)); err != nil {
 		return err
 	}
 	if err := fs.Rename(tmp, fs.PathJoin(dir, layout.MarkerName)); err != nil {

@@ -19,18 +19,19 @@ func TestADirectoryWithOtherFilesNeedsAMarker(t *testing.T) {
 		}
 	}
 	create("LOCK")
-	if _, _, found, err := ReadMarker(fs, "/"); found || err != nil {
+	if _, found, err := ReadMarker(fs, "/"); found || err != nil {
 		t.Errorf("after a crashed first open: found %t, %v", found, err)
 	}
 	create("notes.txt")
-	if _, _, _, err := ReadMarker(fs, "/"); !errors.Is(err, storeerr.ErrCorrupt) {
+	if _, _, err := ReadMarker(fs, "/"); !errors.Is(err, storeerr.ErrCorrupt) {
 		t.Errorf("with a foreign file: %v", err)
 	}
-	if err := WriteMarker(fs, "/", layout.FormatVersion, layout.MarkerReady); err != nil {
+	want := layout.Marker{Format: layout.FormatVersion, State: layout.MarkerReady}
+	if err := WriteMarker(fs, "/", want); err != nil {
 		t.Fatal(err)
 	}
-	if format, state, found, err := ReadMarker(fs, "/"); !found || format != layout.FormatVersion || state != layout.MarkerReady {
-		t.Errorf("format %d, state %d, found %t, %v", format, state, found, err)
+	if m, found, err := ReadMarker(fs, "/"); !found || m != want {
+		t.Errorf("%+v, found %t, %v", m, found, err)
 	}
 }
 

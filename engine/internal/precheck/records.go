@@ -115,18 +115,7 @@ func logTrailer(num uint32) []byte {
 // CheckRecords looks through a file in which every record was synced before the next was written. A crash tears at most
 // the last one, and leaves its missing part as the end of the file or as zeros by whole sectors; all else is damage.
 func CheckRecords(b []byte) error {
-	at, records := 0, 0
-	for at < len(b) {
-		at += Padding(b, at)
-		c, ok := ChunkAt(b, at)
-		if !ok {
-			break
-		}
-		if c.part == chunkFull || c.part == chunkLast {
-			records++
-		}
-		at = c.End
-	}
+	at, records := intactChunks(b)
 	if at < len(b) {
 		if !tornAt(b, at) {
 			return fmt.Errorf("record %d, at byte %d, is damaged: %w", records, at, storeerr.ErrCorrupt)
@@ -142,6 +131,22 @@ func CheckRecords(b []byte) error {
 		return fmt.Errorf("the file has no intact record: %w", storeerr.ErrCorrupt)
 	}
 	return nil
+}
+
+// intactChunks returns the position of the first bad chunk, or the end, and the number of records before it.
+func intactChunks(b []byte) (at, records int) {
+	for at < len(b) {
+		at += Padding(b, at)
+		c, ok := ChunkAt(b, at)
+		if !ok {
+			break
+		}
+		if c.part == chunkFull || c.part == chunkLast {
+			records++
+		}
+		at = c.End
+	}
+	return at, records
 }
 
 // tornAt reports whether the bad chunk at a position can be what is left of an unfinished write.

@@ -94,7 +94,7 @@ func (s *salvager) run() (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	_, _, _, err = precheck.ReadMarker(dir.FS, dir.Path) // a damaged marker does not matter here
+	_, _, err = precheck.ReadMarker(dir.FS, dir.Path) // a damaged marker does not matter here
 	if err = errors.Join(err, precheck.CheckPebbleFormat(dir.FS, dir.Path)); errors.Is(err, base.ErrNewer) {
 		return err
 	}

@@ -114,7 +114,7 @@ func (t *tableSurvey) readManifest(names []string, synced wal.FileEnd) error {
 	if num == 0 {
 		return errors.New("the manifest is gone")
 	}
-	b, err := storefs.ReadFile(dir.FS, dir.File(layout.ManifestName(num)))
+	b, err := precheck.ReadManifest(dir.FS, dir.File(layout.ManifestName(num)))
 	if err != nil {
 		return err
 	}

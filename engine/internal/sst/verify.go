@@ -50,7 +50,16 @@ func Validate(table []byte) (err error) {
 
 // CheckFile verifies all blocks of a table or a blob file, including blocks without live rows. It fails with ErrCorrupt at the
 // first damaged block, and holds one block in memory at a time. If limit is not nil, it limits the bytes read per second.
-func CheckFile(ctx context.Context, fs vfs.FS, path string, limit *rate.Limiter) (err error) {
+func CheckFile(ctx context.Context, fs vfs.FS, path string, limit *rate.Limiter) error {
+	return checkFile(ctx, fs, path, layout.IsBlob(path), limit)
+}
+
+// CheckCopy is CheckFile for a copy of the named file.
+func CheckCopy(ctx context.Context, fs vfs.FS, path, of string) error {
+	return checkFile(ctx, fs, path, layout.IsBlob(of), nil)
+}
+
+func checkFile(ctx context.Context, fs vfs.FS, path string, isBlob bool, limit *rate.Limiter) (err error) {
 	file, err := fs.Open(path, vfs.SequentialReadsOption)
 	if err != nil {
 		return err
@@ -65,7 +74,7 @@ func CheckFile(ctx context.Context, fs vfs.FS, path string, limit *rate.Limiter)
 	}()
 	defer recoverDamage(&err)
 	list := tableBlocks
-	if layout.IsBlob(path) {
+	if isBlob {
 		list = blobBlocks
 	}
 	blocks, err := list(keptOpen{file})

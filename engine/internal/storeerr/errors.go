@@ -23,6 +23,7 @@ const (
 	ExitCorrupt      = 13 // the directory is damaged, or is not a shardd directory
 	ExitNoSpace      = 14 // the disk is full
 	ExitNewerFormat  = 15 // written by a newer version
+	ExitKey          = 16 // a key of the store's files is missing, or the key file cannot be read
 )
 
 // OpenError says why a data directory was refused. The attempt to open the directory has lost no data.
@@ -55,6 +56,8 @@ func remedies(code int) string {
 		return "no space left: free some disk space and start again"
 	case ExitNewerFormat:
 		return "written by a newer version: start that version of shardd"
+	case ExitKey:
+		return "nothing is damaged or changed: set store-key-file to a file that has every key of this store"
 	}
 	return "cannot be opened"
 }
@@ -81,6 +84,8 @@ func Classify(dir string, err error) error {
 	switch {
 	case IsNoSpace(err):
 		return &OpenError{Code: ExitNoSpace, Dir: dir, Err: err}
+	case errors.Is(err, ErrKey):
+		return &OpenError{Code: ExitKey, Dir: dir, Err: err}
 	case errors.Is(err, base.ErrNewer): // before damage, which it matches too
 		return &OpenError{Code: ExitNewerFormat, Dir: dir, Err: err}
 	case pebble.IsCorruptionError(err), errors.Is(err, ErrCorrupt),
@@ -118,6 +123,9 @@ func (e *damageError) Unwrap() []error { return []error{ErrCorrupt, e.err} }
 
 // ErrCorrupt marks stored bytes that fail a checksum or do not follow their layout.
 var ErrCorrupt = base.ErrCorrupt
+
+// ErrKey marks an encrypted file whose key the store does not have. That is no damage.
+var ErrKey = errors.New("the store is encrypted")
 
 // ErrInvalidKey marks a write outside the data families or with inverted bounds. Nothing of its batch is written.
 var ErrInvalidKey = errors.New("invalid key for stored data")

@@ -1,6 +1,7 @@
 // Package storefs is the file system below Pebble and the write-ahead log. Its guard stops the store at the first failed sync and
 // then freezes the directory (guard.go). It retries operations that lack file descriptors or memory (shortage.go), buffers writes
-// and reads ahead, and lets tests inject faults (diskfaults.go). It never retries a sync, and knows nothing about keys.
+// and reads ahead, encrypts files (encrypted.go), and lets tests inject faults (diskfaults.go). It never retries a sync, and knows
+// nothing about rows.
 package storefs
 
 import (
@@ -61,7 +62,7 @@ func NewMemFS() *FS {
 // Wrap returns an FS on top of one of Pebble's file systems.
 func Wrap(inner vfs.FS) *FS { return &FS{inner: inner} }
 
-// Raw returns the underlying file system, which has no guard and no injected faults.
+// Raw returns the underlying file system, which has no guard, no encryption and no injected faults.
 func Raw(f *FS) vfs.FS { return f.inner }
 
 // InMemory reports whether f comes from NewMemFS. f may be nil.

@@ -241,7 +241,9 @@ func (g *guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err 
 		return nil, err
 	}
 	if g.fs.mem == nil && slices.Contains(opts, vfs.RandomReadsOption) {
-		file = &yielding{File: file, readCached: readCached, fitsInMemory: g.hooks.FitsInMemory, waiting: &g.waiting, missed: g.hooks.ReadMissed}
+		file = &yielding{
+			File: file, readCached: cachedReadOf(file), fitsInMemory: g.hooks.FitsInMemory, waiting: &g.waiting, missed: g.hooks.ReadMissed,
+		}
 	}
 	if g.isPebblesTable(name) {
 		file = g.hooks.TableOpened(name, file)
@@ -271,6 +273,15 @@ func (g *guardFS) List(dir string) (names []string, err error) {
 		return err
 	})
 	return names, err
+}
+
+// Stat needs a descriptor for an encrypted file.
+func (g *guardFS) Stat(name string) (info vfs.FileInfo, err error) {
+	err = g.shortages.Retry(func() error {
+		info, err = g.FS.Stat(name)
+		return err
+	})
+	return info, err
 }
 
 // Link is not frozen, because only ingestions link files and they check for ErrStopped. Lock is called before any failure.

@@ -33,7 +33,8 @@ import (
 )
 
 const (
-	tableSetDir  = "ingest"
+	// DirName is the directory of the sets, inside the data directory.
+	DirName      = "ingest"
 	tableSetName = "%d-%x-%x-%d-%t" // shard, ID, version, number of tables, whether rows expire
 	// setTableBytes is the uncompressed size at which a table ends. Read holds one table in memory.
 	setTableBytes = 16 << 20
@@ -81,7 +82,7 @@ type Store struct {
 // Load finds the sets that earlier process runs have staged.
 func (t *Store) Load() error {
 	t.mu.staged, t.mu.writing = make(map[TableSet]stagedSet), make(map[TableSet]bool)
-	names, err := t.Dir.List(t.Dir.File(tableSetDir))
+	names, err := t.Dir.List(t.Dir.File(DirName))
 	if len(names) == 0 || err != nil {
 		return storefs.IgnoreMissing(err)
 	}
@@ -95,7 +96,7 @@ func (t *Store) Load() error {
 }
 
 func (t *Store) dirOf(s stagedSet) string {
-	return t.Dir.PathJoin(t.Dir.File(tableSetDir),
+	return t.Dir.PathJoin(t.Dir.File(DirName),
 		fmt.Sprintf(tableSetName, uint64(s.Shard), s.ID, s.Version, s.tables, s.expiring))
 }
 
@@ -104,7 +105,7 @@ func (t *Store) tablePath(dir string, i int) string {
 }
 
 func (t *Store) syncNames() error {
-	return errors.Join(storefs.SyncDir(t.Dir.FS, t.Dir.File(tableSetDir)), storefs.SyncDir(t.Dir.FS, t.Dir.Path))
+	return errors.Join(storefs.SyncDir(t.Dir.FS, t.Dir.File(DirName)), storefs.SyncDir(t.Dir.FS, t.Dir.Path))
 }
 
 func (t *Store) lookup(set TableSet) (stagedSet, bool) {
@@ -221,7 +222,7 @@ func (t *Store) checkSpace(w *ingest.Writer, room *freespace.Reservation) error 
 
 // keep moves a set from dir to its durable place.
 func (t *Store) keep(dir string, s stagedSet) error {
-	if err := errors.Join(storefs.SyncDir(t.Dir.FS, dir), t.Dir.MkdirAll(t.Dir.File(tableSetDir), 0o755)); err != nil {
+	if err := errors.Join(storefs.SyncDir(t.Dir.FS, dir), t.Dir.MkdirAll(t.Dir.File(DirName), 0o755)); err != nil {
 		return err
 	}
 	if err := t.Dir.Rename(dir, t.dirOf(s)); err != nil {

@@ -124,7 +124,8 @@ func (c *Checkpoints) Begin() error {
 	}
 	c.file.Lock()
 	defer c.file.Unlock()
-	if err := c.recordLocked(checkpoint{framing: w.framing, entries: start, redo: start, synced: start}); err != nil {
+	first := checkpoint{framing: w.framing, entries: start, redo: start, synced: start, needsHeader: c.cfg.Encrypted}
+	if err := c.recordLocked(first); err != nil {
 		return err
 	}
 	if err := storefs.SyncDir(c.cfg.Dir, c.cfg.Dir.Path); err != nil {
@@ -599,7 +600,22 @@ func readSpilled(files Files, all []spilled, readFirst, store func([]spilled) er
 func (c *Checkpoints) Close() error {
 	if c.wal.on.Load() && !c.cfg.State.Stopped() {
 		c.record(checkpointMark{}, c.wal.End())
+		c.recordClosed()
 	}
 	c.witness.RecordLogs(c.wal)
 	return c.wal.CloseFile()
+}
+
+// recordClosed lets the next start do without the header of the last segment, because no frame lies behind the recorded end.
+func (c *Checkpoints) recordClosed() {
+	c.file.Lock()
+	defer c.file.Unlock()
+	next := c.file.checkpoint
+	if !next.needsHeader {
+		return
+	}
+	next.needsHeader = false
+	if err := c.recordLocked(next); err != nil {
+		c.cfg.State.Fail(err)
+	}
 }

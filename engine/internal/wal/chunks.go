@@ -33,7 +33,7 @@ func newChunkReader(files, unguarded Files, block, kept int) *chunkReader {
 
 // unguarded returns the log's files without the guard, so that one which cannot be read does not stop the store.
 func (c *Config) unguarded() Files {
-	return Files{Dir: storefs.Dir{FS: storefs.Raw(c.Disk), Path: c.Dir.Path}}
+	return Files{Dir: storefs.Dir{FS: c.Unguarded, Path: c.Dir.Path}}
 }
 
 // readAhead is readAt for a caller that reads in order.

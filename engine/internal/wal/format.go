@@ -31,6 +31,7 @@ import (
 //	            'v' uv length | uv position | u32 crc   /  which are written from cluster version 5 on
 //	CHECKPOINT  twice, 4 KiB apart: u8 version | u32 block | u64 salt | u64 entries | u64 redo | u64 synced | u32 crc
 //	            behind the first copy: u64 manifest | u64 its size | u32 crc, or zeros from a release that does not know them
+//	            The version is 2 from the start of an encrypted store to its clean stop; see Replay.checkHeader.
 //
 // The tag is the frame's position plus a salt that is chosen at each start. So neither the old content of a reused file nor a
 // value that looks like a frame is mistaken for a frame. A frame is written only after the previous frame is durable, and never
@@ -206,7 +207,8 @@ type checkpoint struct {
 	redo    Pos // batches before it are in Pebble's tables; those behind it refer to nothing before entries
 	synced  Pos // the log reaches at least this far, and Pebble's tables no further
 
-	Manifest FileEnd // Pebble's manifest lists those tables if it is at least this long
+	needsHeader bool    // frames may be appended to encrypted segments, whose headers are synced first
+	Manifest    FileEnd // Pebble's manifest lists those tables if it is at least this long
 }
 
 // before reports whether c was recorded earlier than other.
@@ -232,7 +234,11 @@ func checkpointFields(b []byte) checkpoint {
 // appendCheckpoint appends the content of the file, which has two copies. The file is overwritten in place, so it needs no free
 // space.
 func appendCheckpoint(b []byte, c checkpoint) []byte {
-	one := layout.SealCRC(c.appendFields([]byte{layout.V1}))
+	version := byte(layout.V1)
+	if c.needsHeader {
+		version = layout.V2
+	}
+	one := layout.SealCRC(c.appendFields([]byte{version}))
 	first := make([]byte, MaxBlock)
 	copy(first[copy(first, one):], layout.SealCRC(c.Manifest.append(nil)))
 	return append(append(b, first...), one...)
@@ -255,11 +261,16 @@ func decodeCheckpoint(file []byte) (checkpoint, error) {
 }
 
 func decodeCheckpointCopy(one []byte) (c checkpoint, err error) {
-	b, err := layout.OpenRecord(CheckpointName, one, CheckpointLen-layout.CRCLen, true)
+	b, err := layout.OpenCRC(CheckpointName, one)
+	if err == nil {
+		err = base.CheckLayout(CheckpointName, b[0], layout.V1, layout.V2)
+	}
 	if err != nil {
 		return c, err
 	}
-	if c = checkpointFields(b[1:]); c.block <= 0 || c.block > MaxBlock || c.entries > c.redo || c.redo > c.synced {
+	c = checkpointFields(b[1:])
+	c.needsHeader = b[0] == layout.V2
+	if c.block <= 0 || c.block > MaxBlock || c.entries > c.redo || c.redo > c.synced {
 		return c, fmt.Errorf("%s has inconsistent positions: %w", CheckpointName, storeerr.ErrCorrupt)
 	}
 	return c, nil

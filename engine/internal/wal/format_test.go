@@ -53,6 +53,12 @@ func TestTheLayoutOfTheLogMatchesTheGoldenFiles(t *testing.T) {
 			t.Errorf("byte %d damaged: %+v, %v", at, got, err)
 		}
 	}
+	want.needsHeader = true
+	file = appendCheckpoint(nil, want)
+	checkGolden(t, "wal_checkpoint_encrypted", file[:CheckpointLen])
+	if got, err := decodeCheckpoint(file); err != nil || got != want {
+		t.Errorf("encrypted: %+v, %v", got, err)
+	}
 }
 
 func FuzzLogRecords(f *testing.F) {

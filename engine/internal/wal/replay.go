@@ -89,6 +89,9 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		return nil, fmt.Errorf("the frame at %s is damaged or missing, although the write-ahead log was synced up to %s: %w",
 			r.end, r.synced, storeerr.ErrCorrupt)
 	}
+	if err := r.checkHeader(); err != nil {
+		return nil, err
+	}
 	sizes, err := ListSegments(r.Dir)
 	if err != nil {
 		return nil, err
@@ -108,6 +111,19 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		}
 	}
 	return r, nil
+}
+
+// checkHeader fails if the last segment has lost the header of its encryption. All its frames would then look like one torn write.
+func (r *Replay) checkHeader() error {
+	if !r.needsHeader {
+		return nil
+	}
+	name := SegmentName(r.end.Segment())
+	info, err := r.Dir.Stat(r.Dir.File(name))
+	if err == nil && !storefs.IsEncrypted(info) {
+		return fmt.Errorf("the header of %s is damaged: %w", name, storeerr.ErrCorrupt)
+	}
+	return err
 }
 
 // load reads a segment.

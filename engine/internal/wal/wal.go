@@ -46,6 +46,9 @@ type Config struct {
 	State   *lifecycle.State
 	Metrics Metrics
 
+	Unguarded vfs.FS // reads the content of files without the guard
+	Encrypted bool   // new files are encrypted
+
 	SegmentBytes  int         // the size at which a segment is complete
 	MemTableBytes int64       // the least size of a memtable; commits wait while more than this is unwritten
 	SpareBytes    int         // of recent segments that keep their Raft entries under any load, if the disk has room
@@ -338,7 +341,14 @@ func (w *Log) createSegment(n uint32) (file vfs.File, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := storefs.SyncDir(w.files, w.cfg.Dir.Path); err != nil {
+	if w.cfg.Encrypted { // an empty write stores the header, which Check relies on
+		_, err = file.Write(nil)
+		err = errors.Join(err, file.SyncData())
+	}
+	if err == nil {
+		err = storefs.SyncDir(w.files, w.cfg.Dir.Path)
+	}
+	if err != nil {
 		return nil, errors.Join(err, file.Close())
 	}
 	return file, nil

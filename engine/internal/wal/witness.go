@@ -207,8 +207,12 @@ func (w *Witness) ManifestInUse(path string) {
 		w.cfg.State.Fail(err)
 		return
 	}
+	size := uint64(info.Size())
+	if w.cfg.Encrypted { // this process run has written the file
+		size -= storefs.HeaderLen
+	}
 	num, _ := layout.FileNumber(fs.PathBase(path), layout.ManifestPrefix, "")
-	w.update(func(v *Witnessed) { v.Manifest = FileEnd{num, uint64(info.Size())} })
+	w.update(func(v *Witnessed) { v.Manifest = FileEnd{num, size} })
 }
 
 // FileSynced is called after each sync of a file, with the number of bytes that were appended to it.
