@@ -147,7 +147,7 @@ func (c *Config) nodeConfig() (node.Config, error) {
 		return nc, nil
 	}
 	// The program may change its working directory later. And within one process, the lock of a data directory works by its name.
-	for _, path := range []*string{&nc.DataDir, &nc.TLS.Cert, &nc.TLS.Key, &nc.TLS.CA} {
+	for _, path := range []*string{&nc.DataDir, &nc.TLS.Cert, &nc.TLS.Key, &nc.TLS.CA, &nc.Settings.StoreKeyFile} {
 		if *path != "" {
 			abs, err := filepath.Abs(*path)
 			if err != nil {

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/keyfile"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -180,6 +181,8 @@ type Settings struct {
 	LowSpaceBytes      int64
 	CriticalSpaceBytes int64
 	ReserveBytes       int64
+	// StoreKeyFile names the file with the keys that encrypt the data directory (docs/howto/encrypt.md). Default: no encryption.
+	StoreKeyFile string
 	// ScrubInterval is the period in which all data files are read once to detect corruption. A negative value turns scrubbing
 	// off. Default 24 h.
 	ScrubInterval time.Duration
@@ -239,6 +242,9 @@ func (c Config) Validate() error {
 	}
 	if err := backup.CheckAccess(c.Settings.Backup); err != nil {
 		bad("%w", err)
+	}
+	if err := keyfile.CheckName(c.Settings.StoreKeyFile); err != nil { // the engine reads the file, and knows which keys it needs
+		bad("store-key-file: %w", err)
 	}
 	checkAddr := func(name, addr string) {
 		if _, _, err := net.SplitHostPort(addr); err != nil {

@@ -60,6 +60,7 @@ func (n *Node) addHealthChecks() {
 	add("access", health.Finding, ofMember(func(*member) result { return health.Access(n.auth.Version()) }))
 	add("admission", health.Finding, ofMember(func(m *member) result { return health.Admission(m.self, m.store.Admission()) }))
 	add("progress", health.Finding, func() result { return health.Progress(n.governor.Stuck()) })
+	add("encryption", health.Finding, func() result { return health.Encryption(n.eng) })
 	add("log", health.Finding, ofMember(func(*member) result { return health.WriteAheadLog(n.eng.WALStatus(), !s.NoOverlap) }))
 	add("backups", health.Finding, ofMember(func(m *member) result { return health.FailOrWarn(m.backups.Trouble(), m.backups.Warning()) }))
 	add("standby", health.Finding, ofMember(func(m *member) result { return health.FailOrWarn(m.restores.Trouble(), m.restores.Warning()) }))

@@ -142,7 +142,7 @@ func New(cfg Config) (_ *Node, err error) {
 		n.governor = governor.New(cfg.Clock, n.reg, true)
 	}
 	n.eng, err = engine.Open(engine.Options{
-		Dir: cfg.DataDir, FS: cfg.FS, Gate: n.gate, OpenFiles: n.files.tables, Compression: s.Compression,
+		Dir: cfg.DataDir, FS: cfg.FS, KeyFile: s.StoreKeyFile, Gate: n.gate, OpenFiles: n.files.tables, Compression: s.Compression,
 		CacheBytes: s.CacheBytes, MemTableBytes: s.MemTableBytes, EntryCacheBytes: s.EntryCacheBytes, RowCacheBytes: s.RowCacheBytes,
 		MaxCacheBytes: s.MaxCacheBytes, MaxMemTableBytes: s.MaxMemTableBytes, MaxCompactions: s.MaxCompactions,
 		KeptChangesBytes: s.ArchiveDiskBytes,

@@ -76,6 +76,8 @@ func isAboutTheEndpoint[Q any](req *Q) bool {
 		return true
 	case *sharddv1.ReclaimRequest:
 		return req.GetNodeId() == 0
+	case *sharddv1.EncryptionRequest:
+		return req.GetNodeId() == 0
 	case *sharddv1.DiagnoseRequest:
 		return req.GetNodeId() == 0
 	case *sharddv1.DebugInfoRequest:

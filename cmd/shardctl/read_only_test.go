@@ -27,7 +27,7 @@ var showing = []string{
 	"hot keys s2", "hot map", "hot shards", "locks", "views list", "watches",
 	"jobs list", "jobs show j1", "jobs watch j1",
 	"keyspace check prod", "keyspace list", "keyspace show prod",
-	"nodes list", "nodes liveness", "snapshots limits", "snapshots list", "upgrade status", "unsafe recover-quorum --status",
+	"nodes encryption", "nodes list", "nodes liveness", "snapshots limits", "snapshots list", "upgrade status", "unsafe recover-quorum --status",
 	"shards list", "shards locate a", "shards log s2", "shards show s2",
 	"why s2", "why n1", "why j1", "why key a", "why keyspace prod", "why writes", "zones explain s2", "zones show",
 

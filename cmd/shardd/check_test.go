@@ -31,6 +31,7 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 		"--heartbeat-ticks 4":                     "three times",
 		"--labels a=" + strings.Repeat("x", 2000): "1024 bytes",
 		"--labels a=\xff":                         "not UTF-8",
+		"--store-key-file check_test.go":          "store-key-file: check_test.go: line 1 has more than one word",
 		"--backup-key-file check_test.go":         "line 1 has more than one word",
 		"--backup-s3-ca check_test.go":            "PEM",
 		"--backup-s3-auth-endpoint http://[::1]":  "is for roles",

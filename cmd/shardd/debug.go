@@ -1,8 +1,11 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"io"
+	"os"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -11,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/keyfile"
 )
 
 func newDebug() *cobra.Command {
@@ -22,8 +26,15 @@ func newDebug() *cobra.Command {
 	return c
 }
 
+// keyFileFlag adds --store-key-file to a command. The result returns its value, or else that of the node's environment variable.
+func keyFileFlag(c *cobra.Command) func() string {
+	file := c.Flags().String("store-key-file", "", "file with the keys of an encrypted directory (default $SHARDD_STORE_KEY_FILE)")
+	return func() string { return cmp.Or(*file, os.Getenv("SHARDD_STORE_KEY_FILE")) }
+}
+
 func newDebugStore() *cobra.Command {
 	var output string
+	var keyFile func() string
 	c := &cobra.Command{
 		Use:   "store DIR",
 		Short: "List the contents of a stopped node's data directory, and report problems",
@@ -37,14 +48,14 @@ ranges, and data that no replica owns. It changes nothing, and rejects a directo
 PARTS counts the records of unfinished cross-shard batches. The cluster finishes those batches automatically.
 
 Exit codes: 0 no problems, 13 problems found or the directory is not a readable store, 10 the directory is in use,
-15 the data was written by a newer version.`,
+15 the data was written by a newer version, 16 a key is missing.`,
 		Example: `  shardd debug store /var/lib/shardd`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if output != "text" && output != "json" {
 				return cli.Usagef("-o %s: want text or json", output)
 			}
-			in, err := engine.Inspect(engine.Options{Dir: args[0]})
+			in, err := engine.Inspect(engine.Options{Dir: args[0], KeyFile: keyFile()})
 			if err != nil {
 				return startError(err)
 			}
@@ -64,6 +75,7 @@ Exit codes: 0 no problems, 13 problems found or the directory is not a readable 
 			return nil
 		},
 	}
+	keyFile = keyFileFlag(c)
 	c.Flags().StringVarP(&output, "output", "o", "text", "output format: text or json")
 	return c
 }
@@ -92,6 +104,9 @@ func storeText(in *engine.Inspection) string {
 	if in.FreeBytes > 0 {
 		pairs = append(pairs, "free on disk", cli.Bytes(in.FreeBytes))
 	}
+	for _, k := range keyViews(in) {
+		pairs = append(pairs, "key "+k.Key, cli.Bytes(k.Bytes)+" in "+base.Count(k.Files, "file"))
+	}
 	if len(in.Damaged) > 0 {
 		pairs = append(pairs, "damaged files", strings.Join(in.Damaged, " "))
 	}
@@ -107,6 +122,17 @@ func storeText(in *engine.Inspection) string {
 		text += "\n" + cli.Table([]string{"SHARD", "PROBLEM"}, rows)
 	}
 	return text
+}
+
+// keyViews returns the files by key, or nothing if all are in clear.
+func keyViews(in *engine.Inspection) (views []keyView) {
+	if !slices.ContainsFunc(in.Keys, func(u engine.KeyUse) bool { return u.Key != keyfile.None }) {
+		return nil
+	}
+	for _, u := range in.Keys {
+		views = append(views, keyView(u))
+	}
+	return views
 }
 
 func storeHeader() []string {
@@ -178,8 +204,14 @@ type (
 		ReserveBytes uint64        `json:"reserve_bytes"`
 		FreeBytes    uint64        `json:"free_bytes"`
 		Damaged      []string      `json:"damaged_files,omitempty"`
+		Keys         []keyView     `json:"encryption_keys,omitempty"`
 		Replicas     []replicaView `json:"replicas"`
 		Problems     []problemView `json:"problems"`
+	}
+	keyView struct {
+		Key   string `json:"key"`
+		Files int    `json:"files"`
+		Bytes uint64 `json:"bytes"`
 	}
 	identView struct {
 		Cluster        string     `json:"cluster"`
@@ -256,7 +288,7 @@ type (
 func storeJSON(in *engine.Inspection) storeView {
 	v := storeView{
 		Dir: in.Dir, UsedBytes: in.UsedBytes, ReserveBytes: in.ReserveBytes, FreeBytes: in.FreeBytes, Damaged: in.Damaged,
-		Replicas: []replicaView{}, Problems: []problemView{},
+		Keys: keyViews(in), Replicas: []replicaView{}, Problems: []problemView{},
 	}
 	if id := in.Ident; id != nil {
 		v.Ident = &identView{

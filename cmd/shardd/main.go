@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/keyfile"
 )
 
 func main() {
@@ -43,6 +44,7 @@ const exitHelp = `Exit codes:
   13  the data is corrupt
   14  no space left on the disk
   15  the data was written by a newer version
+  16  the data needs a key that store-key-file lacks, or that file cannot be read
  134  crashed, or was killed by a watchdog (SIGABRT); the stack traces are on standard error`
 
 func newRoot() *cobra.Command {
@@ -88,6 +90,10 @@ it cannot detect a port that is in use, corrupt data, or a certificate that belo
 			if err != nil {
 				return badConfig(err)
 			}
+			storeKeys, err := keyfile.ReadForStore(cfg.StoreKeyFile)
+			if err != nil {
+				return badConfig(fmt.Errorf("store-key-file: %w", err))
+			}
 			warnings, err := checkMachine(cfg)
 			if err != nil {
 				return badConfig(err)
@@ -112,6 +118,9 @@ it cannot detect a port that is in use, corrupt data, or a certificate that belo
 			}
 			if ids, _ := backup.KeyIDs(cfg.BackupKeyFile); err == nil && len(ids) > 0 { // checkSettings has read the file
 				_, err = fmt.Fprintln(c.OutOrStdout(), "backup keys, of which the first encrypts:", strings.Join(ids, ", "))
+			}
+			if err == nil && len(storeKeys) > 0 {
+				_, err = fmt.Fprintln(c.OutOrStdout(), "store keys, of which the first encrypts:", strings.Join(storeKeys.IDs(), ", "))
 			}
 			return err
 		},

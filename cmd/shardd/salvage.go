@@ -22,7 +22,8 @@ import (
 )
 
 func newDebugSalvage() *cobra.Command {
-	return &cobra.Command{
+	var keyFile func() string
+	c := &cobra.Command{
 		Use:   "salvage DIR [FILE]",
 		Short: "Export the readable rows of a node that does not start, for \"shardctl import\"",
 		Long: `Export the readable rows in a stopped node's data directory to FILE or standard output, as JSON lines for "shardctl import".
@@ -35,7 +36,7 @@ keep their expiry times. The file includes the keyspaces, which the import bring
 document and the cluster settings are not exported. See docs/runbooks/salvage.md for the full procedure.
 
 Exit codes: 0 no keys are in doubt, 13 some keys are in doubt or DIR holds no store, 10 the directory is in use,
-15 the data was written by a newer version.`,
+15 the data was written by a newer version, 16 a key is missing.`,
 		Example: "  shardd debug salvage /var/lib/shardd rows.jsonl 2> doubts.txt\n  shardctl import rows.jsonl",
 		Args:    cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -44,19 +45,21 @@ Exit codes: 0 no keys are in doubt, 13 some keys are in doubt or DIR holds no st
 			} else if !info.IsDir() {
 				return cli.Usagef("%s is not a directory", args[0])
 			}
-			s := &salvage{c: c, dir: args[0]}
+			s := &salvage{c: c, dir: args[0], keyFile: keyFile()}
 			if len(args) == 1 || args[1] == "-" {
 				return s.report(s.write(c.OutOrStdout()))
 			}
 			return s.report(s.writeFile(args[1]))
 		},
 	}
+	keyFile = keyFileFlag(c)
+	return c
 }
 
 // salvage is one run of `debug salvage`.
 type salvage struct {
 	c            *cobra.Command
-	dir          string
+	dir, keyFile string
 	rows, doubts int
 }
 
@@ -103,7 +106,7 @@ func (s *salvage) write(out io.Writer) error {
 	buffered := bufio.NewWriterSize(out, 256<<10)
 	enc := json.NewEncoder(buffered)
 	enc.SetEscapeHTML(false)
-	err := engine.SalvageRows(engine.Options{Dir: s.dir}, func(key, value []byte, expiry uint64) error {
+	err := engine.SalvageRows(engine.Options{Dir: s.dir, KeyFile: s.keyFile}, func(key, value []byte, expiry uint64) error {
 		if err := s.c.Context().Err(); err != nil {
 			return err
 		}

@@ -69,6 +69,7 @@ type Config struct {
 	BackupS3Endpoint, BackupKeyFile string
 
 	ReserveBytes int64
+	StoreKeyFile string
 
 	SplitBytes int64 // 0: grows with the stores; -1: never by size
 

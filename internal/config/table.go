@@ -230,6 +230,10 @@ func Table(c *Config) []*Setting {
 				Doc: "Compression of data on disk. fast: MinLZ, or Snappy where that is faster. balanced: Zstd for long-lived data, " +
 					"which saves space and makes writes use about a tenth more CPU time. Existing data changes its compression only " +
 					"when it is compacted."},
+			{Name: "store-key-file", Value: fileVar(&c.StoreKeyFile), Field: "StoreKeyFile",
+				Doc: "File with the keys that encrypt the data directory, in the format of backup-key-file. The first key encrypts, and " +
+					"the node converts its other files in the background. A first line `none` turns encryption off. Changes to the " +
+					"file take effect at the next start. If empty, the data is not encrypted."},
 			{Name: "scrub-interval", Value: durationVar(nil, defaults.ScrubInterval), Field: "ScrubInterval", KeepZero: true, ZeroIsOff: true,
 				Range: atLeast(time.Second), GoRange: unchecked,
 				Doc: "Period in which the node reads all its data files once, to find corruption while other replicas are still " +

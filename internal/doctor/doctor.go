@@ -107,6 +107,7 @@ var checks = []check{
 	{name: "disk.sync", report: diskSync},
 	{name: "disk.space", report: diskSpace},
 	{name: "disk.filesystem", report: fileSystem},
+	{name: "disk.encryption", report: encryption},
 	{name: "clock.offset", report: clockOffset},
 	{name: "network.reach", report: reach},
 	{name: "network.latency", report: latency},
@@ -146,6 +147,9 @@ func (r Result) Explains(selected []Result) bool {
 func Judge(c *Cluster) (out []Result) {
 	for _, k := range checks {
 		add := func(r Result, where, name string) {
+			if r.State == "" { // the check does not apply
+				return
+			}
 			r.Name, r.Where, r.NodeName = k.name, where, name
 			out = append(out, r)
 		}

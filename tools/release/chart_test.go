@@ -39,6 +39,7 @@ var examples = []example{
 	{name: "monitored", values: monitoredValues},
 	{name: "one node", values: `{replicas: 1, spread: {machines: preferred}, etcd: {enabled: true}}`,
 		has: []string{"preferredDuring", `"keyspace","create","default"`}, lacks: []string{"requiredDuring"}},
+	{name: "encrypted", values: `{storage: {keySecret: disk}}`, has: []string{"--store-key-file=", `name: "disk"`}},
 	{name: "folder", values: `
 tls: {secret: nodes, adminSecret: admin}
 etcd: {enabled: true, keyspace: prod, advertise: "$(POD_NAME).example.com:12379"}

@@ -8805,6 +8805,220 @@ func (x *SetClusterVersionResponse) GetState() *ClusterVersionResponse {
 	return nil
 }
 
+type EncryptionRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in DiagnoseRequest.
+	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EncryptionRequest) Reset() {
+	*x = EncryptionRequest{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EncryptionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EncryptionRequest) ProtoMessage() {}
+
+func (x *EncryptionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EncryptionRequest.ProtoReflect.Descriptor instead.
+func (*EncryptionRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
+}
+
+func (x *EncryptionRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+// EncryptionResponse names keys by their ids. The id "none" stands for no encryption.
+type EncryptionResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The key of new files.
+	CurrentKey string `protobuf:"bytes,2,opt,name=current_key,json=currentKey,proto3" json:"current_key,omitempty"`
+	// The keys that store-key-file had when the node started, in its order. Empty without that setting.
+	Keys []string  `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
+	Uses []*KeyUse `protobuf:"bytes,4,rep,name=uses,proto3" json:"uses,omitempty"`
+	// The bytes that are not under the current key. Once this is 0, the node needs no other key.
+	UnconvertedBytes uint64 `protobuf:"varint,5,opt,name=unconverted_bytes,json=unconvertedBytes,proto3" json:"unconverted_bytes,omitempty"`
+	// Why the node cannot convert these bytes now. It keeps trying.
+	Blocked string `protobuf:"bytes,6,opt,name=blocked,proto3" json:"blocked,omitempty"`
+	// Set if store-key-file has since got another first key, has lost a key that is in use, or cannot be read.
+	KeyFileProblem string `protobuf:"bytes,7,opt,name=key_file_problem,json=keyFileProblem,proto3" json:"key_file_problem,omitempty"`
+	// Names in the data directory that belong neither to the store nor to the audit log. They are not encrypted, and not counted.
+	OtherFiles    []string `protobuf:"bytes,8,rep,name=other_files,json=otherFiles,proto3" json:"other_files,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EncryptionResponse) Reset() {
+	*x = EncryptionResponse{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EncryptionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EncryptionResponse) ProtoMessage() {}
+
+func (x *EncryptionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EncryptionResponse.ProtoReflect.Descriptor instead.
+func (*EncryptionResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
+}
+
+func (x *EncryptionResponse) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *EncryptionResponse) GetCurrentKey() string {
+	if x != nil {
+		return x.CurrentKey
+	}
+	return ""
+}
+
+func (x *EncryptionResponse) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *EncryptionResponse) GetUses() []*KeyUse {
+	if x != nil {
+		return x.Uses
+	}
+	return nil
+}
+
+func (x *EncryptionResponse) GetUnconvertedBytes() uint64 {
+	if x != nil {
+		return x.UnconvertedBytes
+	}
+	return 0
+}
+
+func (x *EncryptionResponse) GetBlocked() string {
+	if x != nil {
+		return x.Blocked
+	}
+	return ""
+}
+
+func (x *EncryptionResponse) GetKeyFileProblem() string {
+	if x != nil {
+		return x.KeyFileProblem
+	}
+	return ""
+}
+
+func (x *EncryptionResponse) GetOtherFiles() []string {
+	if x != nil {
+		return x.OtherFiles
+	}
+	return nil
+}
+
+// KeyUse is the files of a node that can hold rows, and have one key.
+type KeyUse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// "unreadable" if the disk cannot read the headers of the files.
+	Key           string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Files         uint32 `protobuf:"varint,2,opt,name=files,proto3" json:"files,omitempty"`
+	Bytes         uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyUse) Reset() {
+	*x = KeyUse{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyUse) ProtoMessage() {}
+
+func (x *KeyUse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
+func (*KeyUse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
+}
+
+func (x *KeyUse) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *KeyUse) GetFiles() uint32 {
+	if x != nil {
+		return x.Files
+	}
+	return 0
+}
+
+func (x *KeyUse) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 type ReclaimRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node that is meant; the one that is asked passes the call on. 0: the one that is asked.
@@ -8817,7 +9031,7 @@ type ReclaimRequest struct {
 
 func (x *ReclaimRequest) Reset() {
 	*x = ReclaimRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8829,7 +9043,7 @@ func (x *ReclaimRequest) String() string {
 func (*ReclaimRequest) ProtoMessage() {}
 
 func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8842,7 +9056,7 @@ func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimRequest.ProtoReflect.Descriptor instead.
 func (*ReclaimRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *ReclaimRequest) GetNodeId() uint64 {
@@ -8880,7 +9094,7 @@ type ReclaimResponse struct {
 
 func (x *ReclaimResponse) Reset() {
 	*x = ReclaimResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8892,7 +9106,7 @@ func (x *ReclaimResponse) String() string {
 func (*ReclaimResponse) ProtoMessage() {}
 
 func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8905,7 +9119,7 @@ func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimResponse.ProtoReflect.Descriptor instead.
 func (*ReclaimResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *ReclaimResponse) GetNodeId() uint64 {
@@ -8974,7 +9188,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8986,7 +9200,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8999,7 +9213,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *DiagnoseRequest) GetNodeId() uint64 {
@@ -9019,14 +9233,16 @@ type DiagnoseResponse struct {
 	// By the names of the settings file, as in effect.
 	Settings map[string]string `protobuf:"bytes,5,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The node's own checks, as in HealthResponse.
-	Checks        []*HealthCheck `protobuf:"bytes,6,rep,name=checks,proto3" json:"checks,omitempty"`
+	Checks []*HealthCheck `protobuf:"bytes,6,rep,name=checks,proto3" json:"checks,omitempty"`
+	// The node does not read the headers for this, so the bytes under the current key are an estimate.
+	Encryption    *EncryptionResponse `protobuf:"bytes,7,opt,name=encryption,proto3" json:"encryption,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[126]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9038,7 +9254,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[126]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9051,7 +9267,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *DiagnoseResponse) GetStatus() *NodeStatusResponse {
@@ -9096,6 +9312,13 @@ func (x *DiagnoseResponse) GetChecks() []*HealthCheck {
 	return nil
 }
 
+func (x *DiagnoseResponse) GetEncryption() *EncryptionResponse {
+	if x != nil {
+		return x.Encryption
+	}
+	return nil
+}
+
 // DiskStats describes the disk of a data directory.
 type DiskStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -9118,7 +9341,7 @@ type DiskStats struct {
 
 func (x *DiskStats) Reset() {
 	*x = DiskStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[127]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9130,7 +9353,7 @@ func (x *DiskStats) String() string {
 func (*DiskStats) ProtoMessage() {}
 
 func (x *DiskStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[127]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9143,7 +9366,7 @@ func (x *DiskStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStats.ProtoReflect.Descriptor instead.
 func (*DiskStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *DiskStats) GetSyncMicros() []uint64 {
@@ -9218,7 +9441,7 @@ type SystemStats struct {
 
 func (x *SystemStats) Reset() {
 	*x = SystemStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[128]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9230,7 +9453,7 @@ func (x *SystemStats) String() string {
 func (*SystemStats) ProtoMessage() {}
 
 func (x *SystemStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[128]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9243,7 +9466,7 @@ func (x *SystemStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SystemStats.ProtoReflect.Descriptor instead.
 func (*SystemStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *SystemStats) GetOpenFiles() uint64 {
@@ -9333,7 +9556,7 @@ type PeerProbe struct {
 
 func (x *PeerProbe) Reset() {
 	*x = PeerProbe{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[129]
+	mi := &file_shardd_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9345,7 +9568,7 @@ func (x *PeerProbe) String() string {
 func (*PeerProbe) ProtoMessage() {}
 
 func (x *PeerProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[129]
+	mi := &file_shardd_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9358,7 +9581,7 @@ func (x *PeerProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerProbe.ProtoReflect.Descriptor instead.
 func (*PeerProbe) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *PeerProbe) GetNodeId() uint64 {
@@ -9406,7 +9629,7 @@ type DebugInfoRequest struct {
 
 func (x *DebugInfoRequest) Reset() {
 	*x = DebugInfoRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[130]
+	mi := &file_shardd_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9418,7 +9641,7 @@ func (x *DebugInfoRequest) String() string {
 func (*DebugInfoRequest) ProtoMessage() {}
 
 func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[130]
+	mi := &file_shardd_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9431,7 +9654,7 @@ func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoRequest.ProtoReflect.Descriptor instead.
 func (*DebugInfoRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *DebugInfoRequest) GetNodeId() uint64 {
@@ -9455,7 +9678,7 @@ type DebugInfoResponse struct {
 
 func (x *DebugInfoResponse) Reset() {
 	*x = DebugInfoResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[131]
+	mi := &file_shardd_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9467,7 +9690,7 @@ func (x *DebugInfoResponse) String() string {
 func (*DebugInfoResponse) ProtoMessage() {}
 
 func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[131]
+	mi := &file_shardd_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9480,7 +9703,7 @@ func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoResponse.ProtoReflect.Descriptor instead.
 func (*DebugInfoResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *DebugInfoResponse) GetMetrics() []byte {
@@ -9520,7 +9743,7 @@ type ListLocksRequest struct {
 
 func (x *ListLocksRequest) Reset() {
 	*x = ListLocksRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[132]
+	mi := &file_shardd_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9532,7 +9755,7 @@ func (x *ListLocksRequest) String() string {
 func (*ListLocksRequest) ProtoMessage() {}
 
 func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[132]
+	mi := &file_shardd_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9545,7 +9768,7 @@ func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksRequest.ProtoReflect.Descriptor instead.
 func (*ListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *ListLocksRequest) GetShardId() uint64 {
@@ -9590,7 +9813,7 @@ type ListLocksResponse struct {
 
 func (x *ListLocksResponse) Reset() {
 	*x = ListLocksResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[133]
+	mi := &file_shardd_v1_admin_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9602,7 +9825,7 @@ func (x *ListLocksResponse) String() string {
 func (*ListLocksResponse) ProtoMessage() {}
 
 func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[133]
+	mi := &file_shardd_v1_admin_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9615,7 +9838,7 @@ func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksResponse.ProtoReflect.Descriptor instead.
 func (*ListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{133}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *ListLocksResponse) GetLocks() []*Lock {
@@ -9666,7 +9889,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[134]
+	mi := &file_shardd_v1_admin_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9678,7 +9901,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[134]
+	mi := &file_shardd_v1_admin_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9691,7 +9914,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{134}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{137}
 }
 
 func (x *Lock) GetShardId() uint64 {
@@ -9784,7 +10007,7 @@ type LockedKeys struct {
 
 func (x *LockedKeys) Reset() {
 	*x = LockedKeys{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[135]
+	mi := &file_shardd_v1_admin_proto_msgTypes[138]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9796,7 +10019,7 @@ func (x *LockedKeys) String() string {
 func (*LockedKeys) ProtoMessage() {}
 
 func (x *LockedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[135]
+	mi := &file_shardd_v1_admin_proto_msgTypes[138]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9809,7 +10032,7 @@ func (x *LockedKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockedKeys.ProtoReflect.Descriptor instead.
 func (*LockedKeys) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{135}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{138}
 }
 
 func (x *LockedKeys) GetStart() []byte {
@@ -10568,7 +10791,24 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x06paused\x18\x02 \x01(\bH\x00R\x06paused\x88\x01\x01B\t\n" +
 	"\a_paused\"T\n" +
 	"\x19SetClusterVersionResponse\x127\n" +
-	"\x05state\x18\x01 \x01(\v2!.shardd.v1.ClusterVersionResponseR\x05state\"?\n" +
+	"\x05state\x18\x01 \x01(\v2!.shardd.v1.ClusterVersionResponseR\x05state\",\n" +
+	"\x11EncryptionRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x9b\x02\n" +
+	"\x12EncryptionResponse\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1f\n" +
+	"\vcurrent_key\x18\x02 \x01(\tR\n" +
+	"currentKey\x12\x12\n" +
+	"\x04keys\x18\x03 \x03(\tR\x04keys\x12%\n" +
+	"\x04uses\x18\x04 \x03(\v2\x11.shardd.v1.KeyUseR\x04uses\x12+\n" +
+	"\x11unconverted_bytes\x18\x05 \x01(\x04R\x10unconvertedBytes\x12\x18\n" +
+	"\ablocked\x18\x06 \x01(\tR\ablocked\x12(\n" +
+	"\x10key_file_problem\x18\a \x01(\tR\x0ekeyFileProblem\x12\x1f\n" +
+	"\vother_files\x18\b \x03(\tR\n" +
+	"otherFiles\"F\n" +
+	"\x06KeyUse\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05files\x18\x02 \x01(\rR\x05files\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"?\n" +
 	"\x0eReclaimRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\bR\x05start\"\xfe\x01\n" +
@@ -10586,14 +10826,17 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"free_bytes\x18\a \x01(\x04R\tfreeBytes\x12\x14\n" +
 	"\x05error\x18\b \x01(\tR\x05error\"*\n" +
 	"\x0fDiagnoseRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x83\x03\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\xc2\x03\n" +
 	"\x10DiagnoseResponse\x125\n" +
 	"\x06status\x18\x01 \x01(\v2\x1d.shardd.v1.NodeStatusResponseR\x06status\x12(\n" +
 	"\x04disk\x18\x02 \x01(\v2\x14.shardd.v1.DiskStatsR\x04disk\x12.\n" +
 	"\x06system\x18\x03 \x01(\v2\x16.shardd.v1.SystemStatsR\x06system\x12*\n" +
 	"\x05peers\x18\x04 \x03(\v2\x14.shardd.v1.PeerProbeR\x05peers\x12E\n" +
 	"\bsettings\x18\x05 \x03(\v2).shardd.v1.DiagnoseResponse.SettingsEntryR\bsettings\x12.\n" +
-	"\x06checks\x18\x06 \x03(\v2\x16.shardd.v1.HealthCheckR\x06checks\x1a;\n" +
+	"\x06checks\x18\x06 \x03(\v2\x16.shardd.v1.HealthCheckR\x06checks\x12=\n" +
+	"\n" +
+	"encryption\x18\a \x01(\v2\x1d.shardd.v1.EncryptionResponseR\n" +
+	"encryption\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf6\x01\n" +
@@ -10664,7 +10907,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"LockedKeys\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1c\n" +
-	"\texclusive\x18\x03 \x01(\bR\texclusive2\xb1\x1a\n" +
+	"\texclusive\x18\x03 \x01(\bR\texclusive2\xfc\x1a\n" +
 	"\fAdminService\x127\n" +
 	"\x04Init\x12\x16.shardd.v1.InitRequest\x1a\x17.shardd.v1.InitResponse\x12I\n" +
 	"\n" +
@@ -10684,7 +10927,9 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\aUndrain\x12\x19.shardd.v1.UndrainRequest\x1a\x1a.shardd.v1.UndrainResponse\x12^\n" +
 	"\x11SetSnapshotLimits\x12#.shardd.v1.SetSnapshotLimitsRequest\x1a$.shardd.v1.SetSnapshotLimitsResponse\x12R\n" +
 	"\rListSnapshots\x12\x1f.shardd.v1.ListSnapshotsRequest\x1a .shardd.v1.ListSnapshotsResponse\x12@\n" +
-	"\aReclaim\x12\x19.shardd.v1.ReclaimRequest\x1a\x1a.shardd.v1.ReclaimResponse\x12C\n" +
+	"\aReclaim\x12\x19.shardd.v1.ReclaimRequest\x1a\x1a.shardd.v1.ReclaimResponse\x12I\n" +
+	"\n" +
+	"Encryption\x12\x1c.shardd.v1.EncryptionRequest\x1a\x1d.shardd.v1.EncryptionResponse\x12C\n" +
 	"\bLiveness\x12\x1a.shardd.v1.LivenessRequest\x1a\x1b.shardd.v1.LivenessResponse\x12@\n" +
 	"\aLatency\x12\x19.shardd.v1.LatencyRequest\x1a\x1a.shardd.v1.LatencyResponse\x12U\n" +
 	"\x0eRequestHistory\x12 .shardd.v1.RequestHistoryRequest\x1a!.shardd.v1.RequestHistoryResponse\x12I\n" +
@@ -10732,7 +10977,7 @@ func file_shardd_v1_admin_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_admin_proto_rawDescData
 }
 
-var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 144)
+var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 147)
 var file_shardd_v1_admin_proto_goTypes = []any{
 	(*Versions)(nil),                  // 0: shardd.v1.Versions
 	(*TLS)(nil),                       // 1: shardd.v1.TLS
@@ -10857,30 +11102,33 @@ var file_shardd_v1_admin_proto_goTypes = []any{
 	(*ClusterVersionResponse)(nil),    // 120: shardd.v1.ClusterVersionResponse
 	(*SetClusterVersionRequest)(nil),  // 121: shardd.v1.SetClusterVersionRequest
 	(*SetClusterVersionResponse)(nil), // 122: shardd.v1.SetClusterVersionResponse
-	(*ReclaimRequest)(nil),            // 123: shardd.v1.ReclaimRequest
-	(*ReclaimResponse)(nil),           // 124: shardd.v1.ReclaimResponse
-	(*DiagnoseRequest)(nil),           // 125: shardd.v1.DiagnoseRequest
-	(*DiagnoseResponse)(nil),          // 126: shardd.v1.DiagnoseResponse
-	(*DiskStats)(nil),                 // 127: shardd.v1.DiskStats
-	(*SystemStats)(nil),               // 128: shardd.v1.SystemStats
-	(*PeerProbe)(nil),                 // 129: shardd.v1.PeerProbe
-	(*DebugInfoRequest)(nil),          // 130: shardd.v1.DebugInfoRequest
-	(*DebugInfoResponse)(nil),         // 131: shardd.v1.DebugInfoResponse
-	(*ListLocksRequest)(nil),          // 132: shardd.v1.ListLocksRequest
-	(*ListLocksResponse)(nil),         // 133: shardd.v1.ListLocksResponse
-	(*Lock)(nil),                      // 134: shardd.v1.Lock
-	(*LockedKeys)(nil),                // 135: shardd.v1.LockedKeys
-	nil,                               // 136: shardd.v1.NodeStatusResponse.LabelsEntry
-	nil,                               // 137: shardd.v1.NodeInfo.LabelsEntry
-	nil,                               // 138: shardd.v1.HealthResponse.PeersEntry
-	nil,                               // 139: shardd.v1.LookupResponse.AddressesEntry
-	nil,                               // 140: shardd.v1.LookupResponse.LabelsEntry
-	nil,                               // 141: shardd.v1.Member.LabelsEntry
-	nil,                               // 142: shardd.v1.NodeLabels.LabelsEntry
-	nil,                               // 143: shardd.v1.DiagnoseResponse.SettingsEntry
+	(*EncryptionRequest)(nil),         // 123: shardd.v1.EncryptionRequest
+	(*EncryptionResponse)(nil),        // 124: shardd.v1.EncryptionResponse
+	(*KeyUse)(nil),                    // 125: shardd.v1.KeyUse
+	(*ReclaimRequest)(nil),            // 126: shardd.v1.ReclaimRequest
+	(*ReclaimResponse)(nil),           // 127: shardd.v1.ReclaimResponse
+	(*DiagnoseRequest)(nil),           // 128: shardd.v1.DiagnoseRequest
+	(*DiagnoseResponse)(nil),          // 129: shardd.v1.DiagnoseResponse
+	(*DiskStats)(nil),                 // 130: shardd.v1.DiskStats
+	(*SystemStats)(nil),               // 131: shardd.v1.SystemStats
+	(*PeerProbe)(nil),                 // 132: shardd.v1.PeerProbe
+	(*DebugInfoRequest)(nil),          // 133: shardd.v1.DebugInfoRequest
+	(*DebugInfoResponse)(nil),         // 134: shardd.v1.DebugInfoResponse
+	(*ListLocksRequest)(nil),          // 135: shardd.v1.ListLocksRequest
+	(*ListLocksResponse)(nil),         // 136: shardd.v1.ListLocksResponse
+	(*Lock)(nil),                      // 137: shardd.v1.Lock
+	(*LockedKeys)(nil),                // 138: shardd.v1.LockedKeys
+	nil,                               // 139: shardd.v1.NodeStatusResponse.LabelsEntry
+	nil,                               // 140: shardd.v1.NodeInfo.LabelsEntry
+	nil,                               // 141: shardd.v1.HealthResponse.PeersEntry
+	nil,                               // 142: shardd.v1.LookupResponse.AddressesEntry
+	nil,                               // 143: shardd.v1.LookupResponse.LabelsEntry
+	nil,                               // 144: shardd.v1.Member.LabelsEntry
+	nil,                               // 145: shardd.v1.NodeLabels.LabelsEntry
+	nil,                               // 146: shardd.v1.DiagnoseResponse.SettingsEntry
 }
 var file_shardd_v1_admin_proto_depIdxs = []int32{
-	136, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
+	139, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
 	0,   // 1: shardd.v1.NodeStatusResponse.versions:type_name -> shardd.v1.Versions
 	1,   // 2: shardd.v1.NodeStatusResponse.tls:type_name -> shardd.v1.TLS
 	11,  // 3: shardd.v1.ClusterStatusResponse.nodes:type_name -> shardd.v1.NodeInfo
@@ -10889,7 +11137,7 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	11,  // 6: shardd.v1.ClusterStatusResponse.retired_nodes:type_name -> shardd.v1.NodeInfo
 	11,  // 7: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
 	11,  // 8: shardd.v1.ListNodesResponse.retired_nodes:type_name -> shardd.v1.NodeInfo
-	137, // 9: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
+	140, // 9: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
 	12,  // 10: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
 	0,   // 11: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
 	1,   // 12: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
@@ -10901,14 +11149,14 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	22,  // 18: shardd.v1.ReplicaStatus.progress:type_name -> shardd.v1.FollowerProgress
 	26,  // 19: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
 	26,  // 20: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
-	138, // 21: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
+	141, // 21: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
 	33,  // 22: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
-	139, // 23: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
-	140, // 24: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
+	142, // 23: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
+	143, // 24: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
 	30,  // 25: shardd.v1.LookupResponse.members:type_name -> shardd.v1.MemberChanges
 	31,  // 26: shardd.v1.MemberChanges.changed:type_name -> shardd.v1.Member
-	141, // 27: shardd.v1.Member.labels:type_name -> shardd.v1.Member.LabelsEntry
-	142, // 28: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
+	144, // 27: shardd.v1.Member.labels:type_name -> shardd.v1.Member.LabelsEntry
+	145, // 28: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
 	34,  // 29: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
 	35,  // 30: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
 	34,  // 31: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
@@ -10950,112 +11198,116 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	36,  // 67: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
 	117, // 68: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
 	120, // 69: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
-	5,   // 70: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
-	127, // 71: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
-	128, // 72: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
-	129, // 73: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
-	143, // 74: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
-	26,  // 75: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
-	134, // 76: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
-	135, // 77: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
-	32,  // 78: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
-	2,   // 79: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
-	4,   // 80: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
-	6,   // 81: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
-	9,   // 82: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
-	13,  // 83: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
-	19,  // 84: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
-	23,  // 85: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
-	17,  // 86: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
-	25,  // 87: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
-	37,  // 88: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
-	39,  // 89: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
-	41,  // 90: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
-	43,  // 91: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
-	45,  // 92: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
-	47,  // 93: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
-	49,  // 94: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
-	123, // 95: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
-	63,  // 96: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
-	52,  // 97: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
-	56,  // 98: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
-	60,  // 99: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
-	67,  // 100: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
-	71,  // 101: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
-	76,  // 102: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
-	78,  // 103: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
-	82,  // 104: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
-	84,  // 105: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
-	86,  // 106: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
-	89,  // 107: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
-	91,  // 108: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
-	93,  // 109: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
-	96,  // 110: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
-	100, // 111: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
-	103, // 112: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
-	105, // 113: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
-	108, // 114: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
-	110, // 115: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
-	112, // 116: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
-	114, // 117: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
-	116, // 118: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
-	119, // 119: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
-	121, // 120: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
-	125, // 121: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
-	130, // 122: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
-	132, // 123: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
-	28,  // 124: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
-	3,   // 125: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
-	5,   // 126: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
-	7,   // 127: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
-	10,  // 128: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
-	14,  // 129: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
-	20,  // 130: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
-	24,  // 131: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
-	18,  // 132: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
-	27,  // 133: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
-	38,  // 134: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
-	40,  // 135: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
-	42,  // 136: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
-	44,  // 137: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
-	46,  // 138: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
-	48,  // 139: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
-	50,  // 140: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
-	124, // 141: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
-	64,  // 142: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
-	53,  // 143: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
-	57,  // 144: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
-	61,  // 145: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
-	70,  // 146: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
-	73,  // 147: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
-	77,  // 148: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
-	81,  // 149: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
-	83,  // 150: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
-	85,  // 151: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
-	88,  // 152: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
-	90,  // 153: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
-	92,  // 154: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
-	95,  // 155: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
-	97,  // 156: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
-	102, // 157: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
-	104, // 158: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
-	107, // 159: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
-	109, // 160: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
-	111, // 161: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
-	113, // 162: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
-	115, // 163: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
-	118, // 164: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
-	120, // 165: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
-	122, // 166: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
-	126, // 167: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
-	131, // 168: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
-	133, // 169: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
-	29,  // 170: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
-	125, // [125:171] is the sub-list for method output_type
-	79,  // [79:125] is the sub-list for method input_type
-	79,  // [79:79] is the sub-list for extension type_name
-	79,  // [79:79] is the sub-list for extension extendee
-	0,   // [0:79] is the sub-list for field type_name
+	125, // 70: shardd.v1.EncryptionResponse.uses:type_name -> shardd.v1.KeyUse
+	5,   // 71: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
+	130, // 72: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
+	131, // 73: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
+	132, // 74: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
+	146, // 75: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
+	26,  // 76: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
+	124, // 77: shardd.v1.DiagnoseResponse.encryption:type_name -> shardd.v1.EncryptionResponse
+	137, // 78: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
+	138, // 79: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
+	32,  // 80: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
+	2,   // 81: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
+	4,   // 82: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
+	6,   // 83: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
+	9,   // 84: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
+	13,  // 85: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
+	19,  // 86: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
+	23,  // 87: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
+	17,  // 88: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
+	25,  // 89: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
+	37,  // 90: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
+	39,  // 91: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
+	41,  // 92: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
+	43,  // 93: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
+	45,  // 94: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
+	47,  // 95: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
+	49,  // 96: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
+	126, // 97: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
+	123, // 98: shardd.v1.AdminService.Encryption:input_type -> shardd.v1.EncryptionRequest
+	63,  // 99: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
+	52,  // 100: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
+	56,  // 101: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
+	60,  // 102: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
+	67,  // 103: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
+	71,  // 104: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
+	76,  // 105: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
+	78,  // 106: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
+	82,  // 107: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
+	84,  // 108: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
+	86,  // 109: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
+	89,  // 110: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
+	91,  // 111: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
+	93,  // 112: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
+	96,  // 113: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
+	100, // 114: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
+	103, // 115: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
+	105, // 116: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
+	108, // 117: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
+	110, // 118: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
+	112, // 119: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
+	114, // 120: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
+	116, // 121: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
+	119, // 122: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
+	121, // 123: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
+	128, // 124: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
+	133, // 125: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
+	135, // 126: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
+	28,  // 127: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
+	3,   // 128: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
+	5,   // 129: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
+	7,   // 130: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
+	10,  // 131: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
+	14,  // 132: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
+	20,  // 133: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
+	24,  // 134: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
+	18,  // 135: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
+	27,  // 136: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
+	38,  // 137: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
+	40,  // 138: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
+	42,  // 139: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
+	44,  // 140: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
+	46,  // 141: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
+	48,  // 142: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
+	50,  // 143: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
+	127, // 144: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
+	124, // 145: shardd.v1.AdminService.Encryption:output_type -> shardd.v1.EncryptionResponse
+	64,  // 146: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
+	53,  // 147: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
+	57,  // 148: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
+	61,  // 149: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
+	70,  // 150: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
+	73,  // 151: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
+	77,  // 152: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
+	81,  // 153: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
+	83,  // 154: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
+	85,  // 155: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
+	88,  // 156: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
+	90,  // 157: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
+	92,  // 158: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
+	95,  // 159: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
+	97,  // 160: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
+	102, // 161: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
+	104, // 162: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
+	107, // 163: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
+	109, // 164: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
+	111, // 165: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
+	113, // 166: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
+	115, // 167: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
+	118, // 168: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
+	120, // 169: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
+	122, // 170: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
+	129, // 171: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
+	134, // 172: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
+	136, // 173: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
+	29,  // 174: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
+	128, // [128:175] is the sub-list for method output_type
+	81,  // [81:128] is the sub-list for method input_type
+	81,  // [81:81] is the sub-list for extension type_name
+	81,  // [81:81] is the sub-list for extension extendee
+	0,   // [0:81] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_admin_proto_init() }
@@ -11074,14 +11326,14 @@ func file_shardd_v1_admin_proto_init() {
 	file_shardd_v1_admin_proto_msgTypes[91].OneofWrappers = []any{}
 	file_shardd_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
 	file_shardd_v1_admin_proto_msgTypes[121].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[129].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[132].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_admin_proto_rawDesc), len(file_shardd_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   144,
+			NumMessages:   147,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

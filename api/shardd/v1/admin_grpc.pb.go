@@ -36,6 +36,7 @@ const (
 	AdminService_SetSnapshotLimits_FullMethodName = "/shardd.v1.AdminService/SetSnapshotLimits"
 	AdminService_ListSnapshots_FullMethodName     = "/shardd.v1.AdminService/ListSnapshots"
 	AdminService_Reclaim_FullMethodName           = "/shardd.v1.AdminService/Reclaim"
+	AdminService_Encryption_FullMethodName        = "/shardd.v1.AdminService/Encryption"
 	AdminService_Liveness_FullMethodName          = "/shardd.v1.AdminService/Liveness"
 	AdminService_Latency_FullMethodName           = "/shardd.v1.AdminService/Latency"
 	AdminService_RequestHistory_FullMethodName    = "/shardd.v1.AdminService/RequestHistory"
@@ -107,6 +108,8 @@ type AdminServiceClient interface {
 	ListSnapshots(ctx context.Context, in *ListSnapshotsRequest, opts ...grpc.CallOption) (*ListSnapshotsResponse, error)
 	// Reclaim has a node give back the disk space of deleted and overwritten rows now, or says how far that is. It needs no quorum.
 	Reclaim(ctx context.Context, in *ReclaimRequest, opts ...grpc.CallOption) (*ReclaimResponse, error)
+	// Encryption has a node read the headers of its files, and returns the bytes under each key. It needs no quorum.
+	Encryption(ctx context.Context, in *EncryptionRequest, opts ...grpc.CallOption) (*EncryptionResponse, error)
 	// Liveness returns what the node that answers and the others promise each other at this moment.
 	Liveness(ctx context.Context, in *LivenessRequest, opts ...grpc.CallOption) (*LivenessResponse, error)
 	// Latency returns what the node that answers knows of the stages of sampled requests, since it was started.
@@ -338,6 +341,16 @@ func (c *adminServiceClient) Reclaim(ctx context.Context, in *ReclaimRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReclaimResponse)
 	err := c.cc.Invoke(ctx, AdminService_Reclaim_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) Encryption(ctx context.Context, in *EncryptionRequest, opts ...grpc.CallOption) (*EncryptionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EncryptionResponse)
+	err := c.cc.Invoke(ctx, AdminService_Encryption_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -665,6 +678,8 @@ type AdminServiceServer interface {
 	ListSnapshots(context.Context, *ListSnapshotsRequest) (*ListSnapshotsResponse, error)
 	// Reclaim has a node give back the disk space of deleted and overwritten rows now, or says how far that is. It needs no quorum.
 	Reclaim(context.Context, *ReclaimRequest) (*ReclaimResponse, error)
+	// Encryption has a node read the headers of its files, and returns the bytes under each key. It needs no quorum.
+	Encryption(context.Context, *EncryptionRequest) (*EncryptionResponse, error)
 	// Liveness returns what the node that answers and the others promise each other at this moment.
 	Liveness(context.Context, *LivenessRequest) (*LivenessResponse, error)
 	// Latency returns what the node that answers knows of the stages of sampled requests, since it was started.
@@ -782,6 +797,9 @@ func (UnimplementedAdminServiceServer) ListSnapshots(context.Context, *ListSnaps
 }
 func (UnimplementedAdminServiceServer) Reclaim(context.Context, *ReclaimRequest) (*ReclaimResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Reclaim not implemented")
+}
+func (UnimplementedAdminServiceServer) Encryption(context.Context, *EncryptionRequest) (*EncryptionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Encryption not implemented")
 }
 func (UnimplementedAdminServiceServer) Liveness(context.Context, *LivenessRequest) (*LivenessResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Liveness not implemented")
@@ -1190,6 +1208,24 @@ func _AdminService_Reclaim_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).Reclaim(ctx, req.(*ReclaimRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_Encryption_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EncryptionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).Encryption(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_Encryption_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).Encryption(ctx, req.(*EncryptionRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1772,6 +1808,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Reclaim",
 			Handler:    _AdminService_Reclaim_Handler,
+		},
+		{
+			MethodName: "Encryption",
+			Handler:    _AdminService_Encryption_Handler,
 		},
 		{
 			MethodName: "Liveness",

@@ -34,18 +34,19 @@ import (
 type Local struct {
 	Status func() *pb.NodeStatusResponse
 	// Peers returns nil until the node is a member. The error says why the node does not serve, which includes stopping.
-	Peers       func() (*cluster.Peers, error)
-	Enroller    *membership.Enroller
-	Engine      *engine.Engine
-	Checks      *health.Registry
-	Metrics     prometheus.Gatherer
-	RecentLog   *redact.Log
-	Settings    map[string]string // as text, by name
-	DataDir     string            // see diagnose.Disk
-	MaxFiles    int
-	MemoryBytes int64
-	Clock       clock.Clock
-	Logger      *slog.Logger
+	Peers                  func() (*cluster.Peers, error)
+	Enroller               *membership.Enroller
+	Engine                 *engine.Engine
+	Checks                 *health.Registry
+	Metrics                prometheus.Gatherer
+	RecentLog              *redact.Log
+	Settings               map[string]string // as text, by name
+	DataDir                string            // see diagnose.Disk
+	StoreKeyFile, AuditLog string            // as in the settings
+	MaxFiles               int
+	MemoryBytes            int64
+	Clock                  clock.Clock
+	Logger                 *slog.Logger
 
 	// ApplyCommitted waits until the node's replicas have applied the entries that they know to be committed, or ctx ends.
 	ApplyCommitted func(ctx context.Context)
@@ -144,6 +145,7 @@ func (s *Local) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*pb.Diag
 			wg.Go(func() { resp.Peers[i] = diagnose.Ping(ctx, peers, s.Clock, cluster.NodeAddr{ID: id, Addr: addrs[id]}) })
 		}
 	}
+	resp.Encryption = s.encryptionReport(s.Engine.Encryption())
 	resp.Disk = diagnose.Disk(ctx, s.Engine, s.DataDir)
 	wg.Wait()
 	return resp, nil

@@ -78,6 +78,7 @@ var table = map[string]Policy{
 	pb.AdminService_Undrain_FullMethodName:           {Allow: Admins, retry: idempotent},
 	pb.AdminService_SetSnapshotLimits_FullMethodName: {Allow: Admins, retry: idempotentUnlessEmpty},
 	pb.AdminService_Reclaim_FullMethodName:           {Allow: Admins, BeforeJoin: true, retry: reclaimRetry},
+	pb.AdminService_Encryption_FullMethodName:        {Allow: Admins, BeforeJoin: true, retry: readOnly},
 	pb.AdminService_Why_FullMethodName:               {Allow: Admins, retry: readOnly},
 	pb.AdminService_BalanceStatus_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.AdminService_SetBalance_FullMethodName:        {Allow: Admins, retry: idempotentUnlessEmpty},

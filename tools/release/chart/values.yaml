@@ -12,10 +12,12 @@ image:
   pullPolicy: "" # Always, IfNotPresent or Never; the default is that of Kubernetes
   pullSecrets: [] # names of Secrets
 
-# The volume of each node. Kubernetes rejects a change to these values after the installation.
+# The volume of each node. Kubernetes rejects a change to size or className after the installation.
 storage:
   size: 20Gi
   className: "" # the default is the cluster's default class
+  # Secret whose key "store.keys" is the key file that encrypts the volumes. Restart the pods after the Secret changes.
+  keySecret: ""
 
 # The node sizes its caches from the memory limit.
 resources:

@@ -17,6 +17,9 @@
 - --tls-cert=/etc/shardd/$(POD_NAME).crt
 - --tls-key=/etc/shardd/$(POD_NAME).key
 {{- end }}
+{{- if .Values.storage.keySecret }}
+- --store-key-file=/etc/shardd/store/store.keys
+{{- end }}
 {{- if .Values.etcd.enabled }}
 - --etcd-listen=0.0.0.0:2379
 {{- with .Values.etcd.keyspace }}
@@ -74,6 +77,11 @@
 - secret:
     name: {{ quote . }}
 {{ include "shardd.adminFiles" $ }}
+{{- end }}
+{{- with .Values.storage.keySecret }}
+- secret:
+    name: {{ quote . }}
+    items: [{key: store.keys, path: store/store.keys}]
 {{- end }}
 {{- with .Values.backup.keySecret }}
 - secret:
