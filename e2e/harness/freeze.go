@@ -33,6 +33,13 @@ func (c *Cluster) PutOnFile(i int, bytes int64) (*Disk, error) {
 	return d, nil
 }
 
+// Image writes all that is cached to the disk, and returns the path of the file that holds it. Only for a disk of PutOnFile.
+func (d *Disk) Image() string {
+	d.Freeze()
+	d.Thaw()
+	return d.path + ".img"
+}
+
 // Linux's FIFREEZE and FITHAW, which golang.org/x/sys/unix does not name.
 const (
 	fiFreeze = 0xc0045877

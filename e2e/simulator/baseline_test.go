@@ -122,6 +122,11 @@ func (c *cluster) checkGoroutines() error {
 	return nil
 }
 
+// offlineOptions are those of the tools that read the directory of a stopped node.
+func (c *cluster) offlineOptions(m *member) engine.Options {
+	return engine.Options{Dir: dataDir, FS: m.Disk(), KeyFile: m.keys.file(), CacheBytes: 1 << 20, Logger: c.nodeLog}
+}
+
 // checkStores stops all nodes, and inspects their directories as `shardd debug store` does.
 func (c *cluster) checkStores() {
 	for _, m := range c.all() {
@@ -132,7 +137,7 @@ func (c *cluster) checkStores() {
 		if m.damaged {
 			continue // damage in a part that nothing reads any more stays until a compaction
 		}
-		store, err := engine.Inspect(engine.Options{Dir: dataDir, FS: m.Disk(), CacheBytes: 1 << 20, Logger: c.nodeLog})
+		store, err := engine.Inspect(c.offlineOptions(m))
 		c.must("inspect the store of "+m.String(), err)
 		if len(store.Problems) > 0 || store.Ident.Store != base.StoreID(m.id.Load()) {
 			c.timeline.Errorf("the store of %s belongs to %s and has the problems %v", m, store.Ident.Store, store.Problems)

@@ -71,6 +71,7 @@ type member struct {
 	fatal   chan error // the failure of that node's store
 	damaged bool       // the disk is lost, or may hold a damaged file
 	flipped []string   // the files that were damaged
+	keys    *storeKeys // nil if the seed encrypts no store
 
 	withoutJoin bool // the node starts without --join
 }
@@ -152,7 +153,7 @@ func (c *cluster) addMember() *member {
 	if c.added == 2 {
 		m.boundTo = keyspaceName
 	}
-	m.httpAddr = c.machines.Net.NewAddr()
+	m.httpAddr, m.keys = c.machines.Net.NewAddr(), c.newStoreKeys()
 	c.network.addHost(m.Host)
 	c.members = append(c.members, m)
 	return m
@@ -244,7 +245,7 @@ func (c *cluster) launch(m *member) error {
 		join = slices.DeleteFunc(c.addrs(), func(addr string) bool { return addr == m.Addr() })
 	}
 	fatal, settings := make(chan error, 1), c.scenario.settings
-	settings.Backup = c.backups.access
+	settings.Backup, settings.StoreKeyFile = c.backups.access, m.keys.file()
 	if route := c.backups.route; route != nil {
 		settings.Backup = backup.WithS3Transport(settings.Backup, route(m))
 	}

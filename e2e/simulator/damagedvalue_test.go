@@ -91,7 +91,7 @@ func (s *simulation) checkADamagedValueIsRepaired(read bool) {
 		s.ended(m, m.Stop())
 		damaged := slices.ContainsFunc(s.valueFiles(m), func(name string) bool {
 			return s.editFile(m, name, func(data []byte) bool {
-				at := bytes.Index(data, value[1000:1032])
+				at := bytes.Index(data, value[1000:1032]) // not found in an encrypted file, for which the storms flip bits
 				if at >= 0 {
 					s.timeline.Logf("%s is stopped, and a bit of a value flips in %s (it is read: %t)", m, name, read)
 					data[at] ^= 1

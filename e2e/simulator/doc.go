@@ -38,6 +38,11 @@
 // At the end, the idle cluster must resend a lost append, keep a batch atomic although one Prepare arrives late, reclaim deleted
 // rows, and repair a flipped bit in a value.
 //
+// # Encrypted stores
+//
+// In odd seeds with storms, most nodes have a key file. A node may start with a new first key after each outage, and loses its old
+// keys after each round (keys_test.go).
+//
 // # The archive
 //
 // The simulator applies each published round to a map. Restores of random points must equal the map, and so must a standby that

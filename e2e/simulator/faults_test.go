@@ -128,6 +128,7 @@ func (in *incident) outage(how string, end func(*member)) bool {
 	in.strike("%s %s, for %s", m, how, in.lasts)
 	end(m)
 	in.endure(true)
+	in.changeKeys(m)
 	in.timeline.Logf("%s starts", m)
 	m.Host.Plug()
 	in.cluster.restart(m)

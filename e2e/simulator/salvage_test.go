@@ -44,7 +44,7 @@ func (s *simulation) checkSalvage(keyspaces ...keyspaceContent) {
 	doubt := func(l engine.Loss) {
 		s.timeline.Logf("the salvage doubts the keys from %q to %q: %s", l.Lo, l.Hi, l.Reason)
 	}
-	s.must("salvage", engine.SalvageRows(engine.Options{Dir: dataDir, FS: m.Disk(), CacheBytes: 1 << 20, Logger: s.nodeLog},
+	s.must("salvage", engine.SalvageRows(s.offlineOptions(m),
 		func(key, value []byte, _ uint64) error {
 			for _, k := range keyspaces {
 				if key := key[len(base.UserStart()):]; bytes.HasPrefix(key, base.KeyspacePrefix(k.name)) {

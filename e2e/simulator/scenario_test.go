@@ -23,7 +23,8 @@ type scenario struct {
 	nodes    int
 	splits   [][]byte
 	settings node.Settings
-	keyspace bool // whether the nodes have etcd ports and serve keyspaces
+	keyspace bool   // whether the nodes have etcd ports and serve keyspaces
+	keySeed  uint64 // of the keys that encrypt stores; 0 if none is encrypted
 
 	watches, followerReads bool // whether the workloads use them
 

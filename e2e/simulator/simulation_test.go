@@ -70,6 +70,9 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if isLarge(seed) {
 		scenario.enlarge(d)
 	}
+	if encryptsStores(seed) {
+		scenario.keySeed = uint64(seed)
+	}
 	if hasKeyspace(seed) {
 		scenario.addKeyspaces()
 	}
@@ -195,6 +198,7 @@ func (s *simulation) runRound(round int) {
 	s.repair()
 	s.checkEveryKeyIsServed(s.db)
 	s.timeline.Logf("the cluster is healthy, and its replicas are equal")
+	s.destroyOldKeys()
 	if s.keyspace != nil {
 		s.runTrialOf(round)
 	}
