@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -411,6 +410,7 @@ func TestChangeRecordsOutliveTheirKey(t *testing.T) {
 func TestReadersMoveToTheConvertedFiles(t *testing.T) {
 	o, rows := testOptions(t, nil), rowSet{}
 	o.Dir, o.MemTableBytes, o.CacheBytes, o.RowCacheBytes, o.ReserveBytes = t.TempDir(), 1<<20, 1<<10, -1, -1
+	rng, _ := seeded(t)
 	const n = 2000
 	for _, keys := range []string{"", "1", "21", "-2"} {
 		e := mustOpen(t, withKeys(t, o, keys))
@@ -427,7 +427,7 @@ func TestReadersMoveToTheConvertedFiles(t *testing.T) {
 					converting = false
 				default:
 				}
-				i := rand.IntN(n)
+				i := rng.IntN(n)
 				if _, v, _, err := e.Get(userKey(i), nil); err != nil || !bytes.Equal(v, rows[i]) {
 					t.Fatalf("keys %s, row %d: %v", keys, i, err)
 				}

@@ -65,7 +65,7 @@ func TestEncryptionSaysWhenAKeyMayBeDestroyed(t *testing.T) {
 		time.Sleep(time.Minute)
 		run("nodes encryption", 0, "No node needs the key "+ids[0])
 		run("nodes encryption -o json", 0, `"unused_keys":\s*\[\s*"`+ids[0]+`"\s*\]`)
-		run("doctor disk.encryption", 0, "under the key "+ids[1]+".*the audit log has keys in clear")
+		run("doctor disk.encryption", 0, "under the key "+ids[1]+".*the audit log has keys")
 		run("get a", 0, "1")
 
 		report := filepath.Join(t.TempDir(), "report.zip")

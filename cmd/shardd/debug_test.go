@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -12,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // debugStore makes a store with replicas in several states, and with problems if asked to.
@@ -126,5 +128,27 @@ func TestDebugStoreRefusesWhatItMustNotRead(t *testing.T) {
 	}
 	if code, _, errOut := runShardd(t, "debug", "store"); code != cli.ExitUsage {
 		t.Fatalf("no directory: %d, %s", code, errOut)
+	}
+}
+
+func TestEveryCommandNamesTheMissingKeyOfAnEncryptedStore(t *testing.T) {
+	keyFile := func(text string) string { return testutil.WriteFile(t, filepath.Join(t.TempDir(), "keys"), text) }
+	dir, right := t.TempDir(), keyFile(strings.Repeat("1", 64))
+	e := testutil.Result(engine.Open(engine.Options{Dir: dir, KeyFile: right, MemTableBytes: 1 << 20, ReserveBytes: -1}))(t)
+	id := e.Encryption().Current
+	testutil.Must(t, e.Close())
+	for _, wrong := range []string{"", keyFile(strings.Repeat("2", 64)), keyFile("half a key"), right + ".gone"} {
+		for _, command := range []string{"debug store", "debug salvage", "start --listen 127.0.0.1:0 --data-dir"} {
+			code, _, stderr := runShardd(t, append(strings.Fields(command), dir, "--store-key-file", wrong)...)
+			if code != engine.ExitKey || !strings.Contains(stderr, id) {
+				t.Errorf("%s with %q: exit code %d: %s", command, wrong, code, stderr)
+			}
+		}
+	}
+	for command, want := range map[string]string{"debug store": "key " + id, "config check --data-dir": "the first encrypts: " + id} {
+		code, stdout, stderr := runShardd(t, append(strings.Fields(command), dir, "--store-key-file", right)...)
+		if code != 0 || !strings.Contains(stdout, want) {
+			t.Errorf("%s: exit code %d: %s%s", command, code, stdout, stderr)
+		}
 	}
 }

@@ -12,7 +12,7 @@ import (
 func Encryption(r *pb.EncryptionResponse) string {
 	var parts []string
 	for _, u := range r.GetUses() {
-		parts = append(parts, fmt.Sprintf("%.1f MiB %s", float64(u.GetBytes())/(1<<20), underKey(u.GetKey())))
+		parts = append(parts, size(u.GetBytes())+" "+underKey(u.GetKey()))
 	}
 	text := strings.Join(parts, ", ")
 	switch {
@@ -22,6 +22,14 @@ func Encryption(r *pb.EncryptionResponse) string {
 		return text + "; converting until all is " + underKey(r.GetCurrentKey())
 	}
 	return text
+}
+
+// size rounds up, so that a few bytes in clear never look like none.
+func size(bytes uint64) string {
+	if bytes < 1<<20 {
+		return fmt.Sprint((bytes+1<<10-1)>>10, " KiB")
+	}
+	return fmt.Sprint((bytes+1<<20-1)>>20, " MiB")
 }
 
 func underKey(id string) string {

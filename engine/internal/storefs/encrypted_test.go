@@ -214,9 +214,10 @@ func BenchmarkEncryption(b *testing.B) {
 		for _, size := range []int{1 << 10, 8 << 10} {
 			b.Run(fmt.Sprintf("read-%dKiB/%s", size>>10, side.name), func(b *testing.B) {
 				file, buf := openOnDisk(b, side.fs, content), make([]byte, size)
+				rng := rand.New(rand.NewPCG(1, 1))
 				b.ReportAllocs()
 				for b.Loop() {
-					if _, err := file.ReadAt(buf, rand.Int64N(int64(len(content)-size))); err != nil {
+					if _, err := file.ReadAt(buf, rng.Int64N(int64(len(content)-size))); err != nil {
 						b.Fatal(err)
 					}
 				}
