@@ -55,7 +55,7 @@ type Status struct {
 	Current string   // the id of the key for new files, or "none"
 	Uses    []KeyUse
 	Others  []string // names in the data directory that are not the store's, so that it neither encrypts nor counts them
-	Blocked error    // why the last attempt has left files unconverted, or nil
+	Blocked error    // why the last pass has left files unconverted; nil once another file has been converted
 }
 
 // Left returns the bytes that are not under the current key yet. Once it is 0, the store needs no other key, even after a crash.
@@ -191,6 +191,7 @@ func (c *Converter) pass(ctx context.Context) (done bool, failure error) {
 
 // deduct takes a converted file out of the figures. It leaves the last file of a key, because only a survey may say that none is left.
 func (s *Status) deduct(f file) {
+	s.Blocked = nil
 	for i := range s.Uses {
 		if u := &s.Uses[i]; u.Key == f.key && u.Files > 1 && u.Bytes > f.bytes {
 			u.Files, u.Bytes = u.Files-1, u.Bytes-f.bytes
