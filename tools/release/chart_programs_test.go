@@ -49,6 +49,7 @@ func newKubelet(t *testing.T) *kubelet {
 		"nodes": {"ca.crt": file("ca.crt"), "shardd-0.crt": file("node-1.crt"), "shardd-0.key": file("node-1.key")},
 		"admin": {"tls.crt": file("client-admin.crt"), "tls.key": file("client-admin.key")},
 		"keys":  {"backup.keys": []byte(strings.Repeat("0123456789abcdef", 4) + "\n")},
+		"disk":  {"store.keys": []byte(strings.Repeat("fedcba9876543210", 4) + "\n")},
 		"s3":    {"credentials": []byte("[default]\naws_access_key_id = a\naws_secret_access_key = b\n")},
 		"s3-ca": {"ca.crt": file("ca.crt")},
 	}
