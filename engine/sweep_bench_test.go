@@ -26,6 +26,12 @@ var (
 // wait for background work, so the figures are counts that do not depend on the machine. Run it with -benchtime 1x.
 //
 // A scaled-down table has too few rows to reach the depth limit, and no pass is due by the clock.
+//
+// These are its results. The load leaves most files uncut.
+//
+//	after restart                     1     2     3     4     5     6
+//	most space, of the loaded size    1.49  1.73  1.83  1.52  1.51  1.46
+//	bytes swept per byte put          0.00  0.00  4.43  1.82  1.95  2.03
 func BenchmarkSweptStore(b *testing.B) {
 	const valueBytes, bound = 1000, 2.0
 	shrink, disk := *sweptShrink, &peakFS{FS: unsyncedFS{vfs.NewMem()}, sizes: map[string]int64{}}

@@ -66,7 +66,7 @@ type request struct {
 	slow     int       // attempts of a write that have used up their time
 	pacer    pacer
 	windowed bool       // it may wait in a window
-	window   *window    // in which it has a place, or nil
+	window   *window    // in which it has a place, or nil; kept during an election, which thus causes no storm of retries
 	entered  time.Time  // when it got that place
 	span     trace.Span // of this attempt, or nil
 	untraced bool       // see maxTracedOfMany

@@ -2,6 +2,26 @@
 // what happens without it.
 //
 // A program that embeds a node may select another version of Pebble, so Open calls Check and logs its result.
+//
+// # Upgrading Pebble
+//
+// Check each item against Pebble's source, and then change the version below. Also check what the rest of the engine assumes about
+// Pebble's behaviour. The tests are in package engine.
+//
+//   - Package precheck has its own decoder for the manifest.
+//   - The jobs that are held after damage have none of Pebble's locks
+//     (TestACompactionOverADamagedTableNeitherSpinsNorFloodsTheLogNorHoldsUpTheOthers,
+//     TestStatisticsOfADamagedTableAreNotLoadedInASpin).
+//   - A damaged blob file raises no event, so the engine takes its name from the error text
+//     (TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired).
+//   - A depth limit of 0 makes a compaction copy its values. Pebble rejects it only when it opens.
+//   - A compaction asks for its depth limit between its first event and its first file. It starts again after
+//     ErrCancelledCompaction (TestACompactionCopiesItsValuesOnlyIfTheyFit).
+//   - Pebble survives no failed write at the end of a blob file or in the manifest. The first waits for space, and the manifest is
+//     allocated in advance.
+//   - The write category tells the blob files of flushes, compactions and rewrites apart. A file of an unknown category is checked
+//     as a rewrite.
+//   - Pebble doubles each new memtable until one is flushed less than half full (TestTheCacheAndTheMemTableGrowWithTheStore).
 package pebbleinternals
 
 import (

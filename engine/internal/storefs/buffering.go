@@ -108,6 +108,7 @@ func (f *readahead) ReadAt(p []byte, off int64) (int, error) {
 	last := f.last.Swap(end)
 	inOrder := last > 0 && off >= last && off-last <= readaheadGap
 	// One get in a few hundred continues the previous one by chance, and a prefetch reads as much as forty gets do.
+	// Prefetching for those made up a third of the bytes that YCSB C read.
 	twice := f.inOrder.Swap(inOrder) && inOrder
 	switch from, to := f.from.Load(), f.to.Load(); {
 	case off < to && off >= from-readaheadBytes:

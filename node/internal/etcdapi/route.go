@@ -57,6 +57,9 @@ func (s *Server) routeOf(c *call, m Member) (_ *route, err error) {
 
 // choose finds the keyspace of a call. A host name that means a keyspace wins even if the caller has no right to that keyspace.
 // Otherwise a client with the wrong credentials would quietly use another one.
+//
+// The choice by grant depends on the access document, the nodes' names and the certificate. If it used the catalog, creating or
+// deleting a keyspace could redirect a client.
 func (s *Server) choose(c *call, m Member, host string) (name string, chosen choice, err error) {
 	label, _, _ := strings.Cut(host, ".")
 	names := s.hostNames(c.conn, m)

@@ -19,7 +19,8 @@ type NodeStatus struct {
 // Known reports whether the status describes the keyspace.
 func (n *NodeStatus) Known() bool { return n.State == rows.Active }
 
-// NodeStatus is Status if a quorum responds within a second, and LocalStatus otherwise.
+// NodeStatus is Status if a quorum responds within a second, and LocalStatus otherwise. It tries the quorum first, because a replica
+// cannot tell that it is partitioned.
 func (s *Service) NodeStatus(ctx context.Context, name string) (NodeStatus, error) {
 	info, responded, err := s.quickStatus(ctx, name)
 	if !responded {

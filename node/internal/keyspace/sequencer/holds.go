@@ -14,6 +14,7 @@ import (
 // Near its quota, a keyspace keeps too little history for a long read. A request on any node can therefore *hold* the history: the
 // sequencer then compacts for the quota only up to the held revision, and refuses puts if that leaves no room. A hold lives in the
 // memory of the sequencer, and ends with its term. Readers still check the head afterwards (K4), so a lost hold only costs an attempt.
+// Streams hold nothing, because their clients set the pace.
 
 const (
 	// maxHold bounds a hold, and thereby the time for which puts may be refused if its node dies.

@@ -135,7 +135,8 @@ func (k *Host) leadership() Leadership {
 	return Leadership{}
 }
 
-// Leads reports whether this node should run the sequencer.
+// Leads reports whether this node should run the sequencer. Only its own store decides that, because two nodes that went by hints
+// could depose each other for ever.
 func (k *Host) Leads() bool { return k.leadership().Leader == k.ID }
 
 // Start starts a sequencer if this node leads and runs none.

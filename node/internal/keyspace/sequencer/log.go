@@ -185,6 +185,7 @@ func (s *sequencer) openLog() error {
 }
 
 // resumeLog begins a term of a keyspace that has a log. A record cannot require that its revision is new, so it checks that once.
+// After lost writes, the keyspace thus stops instead of reusing a revision.
 func (s *sequencer) resumeLog() error {
 	if err := s.openLog(); err != nil {
 		return err
