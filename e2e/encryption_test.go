@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"archive/zip"
 	"bytes"
 	"context"
 	"crypto/rand"
@@ -89,11 +90,28 @@ func TestNoRowReachesTheVolumeOfAnEncryptedNodeInClear(t *testing.T) {
 		t.Errorf("a restored row is %q: %v", v.Bytes, err)
 	}
 
+	wantNoKeyInDiagnostics(t, c, strings.Repeat("1", 64))
+
 	c.Kill(1)
 	for _, command := range []string{"store", "salvage"} {
 		if _, stderr, code := harness.Run(t, "", binaries(t).Shardd, "debug", command, c.Nodes[1].Dir); code != engine.ExitKey {
 			t.Errorf("debug %s without the key: exit code %d, %s", command, code, stderr)
 		}
+	}
+}
+
+// wantNoKeyInDiagnostics searches the log of the second node, and a debug archive, which has the settings, metrics and checks of all nodes.
+func wantNoKeyInDiagnostics(t *testing.T, c *harness.Cluster, key string) {
+	path := filepath.Join(t.TempDir(), "debug.zip")
+	c.MustCtl("debug", "zip", path)
+	archive := testutil.Result(zip.OpenReader(path))(t)
+	defer archive.Close()
+	text := testutil.ReadFile(t, c.Nodes[1].LogPath)
+	for _, f := range archive.File {
+		text += string(testutil.Result(fs.ReadFile(archive, f.Name))(t))
+	}
+	if !strings.Contains(text, "shardd_engine_encryption_key_bytes") || strings.Contains(text, key) {
+		t.Error("the log or the archive has the key, or the archive lacks the metrics")
 	}
 }
 

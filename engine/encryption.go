@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/keyfile"
 )
 
@@ -41,6 +42,7 @@ func (o Options) readKeys() (keyfile.Ring, error) {
 // assembleFiles returns the file system below the guard. A store without a key file uses the disk directly.
 func (e *Engine) assembleFiles(keys keyfile.Ring) vfs.FS {
 	e.converter = &convert.Converter{Stored: storefs.Raw(e.opts.FS), Keys: keys, State: e.state, Events: e.events, Governor: e.opts.Governor}
+	e.unconverted = make(chan struct{}, 1)
 	if len(keys) == 0 {
 		return e.converter.Stored
 	}
@@ -53,6 +55,18 @@ func (e *Engine) HasKeyFile() bool { return len(e.converter.Keys) > 0 }
 
 // encrypts reports whether new files are encrypted.
 func (e *Engine) encrypts() bool { return e.converter.Keys.Current() != keyfile.None }
+
+// keepConverted converts the files at the start, and again whenever a survey meets a header that has since become unreadable or is lost.
+func (e *Engine) keepConverted(ctx context.Context) {
+	for {
+		e.convertFiles(ctx)
+		select {
+		case <-e.unconverted:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
 
 // convertFiles brings all files under the current key. Once all are in clear, it lets older releases open the directory again.
 func (e *Engine) convertFiles(ctx context.Context) {
@@ -91,5 +105,8 @@ func (e *Engine) SurveyEncryption() (EncryptionStatus, error) {
 	}
 	st := e.converter.Status()
 	st.Uses = s.Uses() // the converter may have changed its figures since
+	if st.Left() > 0 {
+		ctxutil.Poke(e.unconverted)
+	}
 	return st, nil
 }

@@ -347,6 +347,23 @@ func TestAFileThatHasLostItsHeaderIsRepairedAndNotConverted(t *testing.T) {
 	}
 }
 
+func TestAHeaderThatIsLostLaterIsNoticedByASurvey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := withKeys(t, upkeptOptions(t), "1")
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		rowSet{}.write(t, e, 10, always(spreadValue))
+		settleTables(t, e)
+		synctest.Wait()
+		loseHeader(t, o.FS, filesWith(t, o.FS, ".sst")[0])
+		testutil.Result(e.SurveyEncryption())(t)
+		time.Sleep(10 * time.Second)
+		if st := e.Encryption(); st.Blocked == nil || len(e.DamagedFiles()) == 0 {
+			t.Errorf("%v are damaged: %+v", e.DamagedFiles(), st)
+		}
+	})
+}
+
 func TestALogThatHasLostItsHeaderIsNotTakenForATornWrite(t *testing.T) {
 	o := withKeys(t, testOptions(t, NewMemFS()), "1")
 	e := mustOpen(t, o)

@@ -81,14 +81,15 @@ type Engine struct {
 	backlog   *compactsched.Meter
 
 	// Background work (upkeep.go).
-	damage     *damage.Registry
-	reporter   sync.WaitGroup // runs damage.Run
-	scrubber   *damage.Scrubber
-	reclaimer  *reclaim.Reclaimer
-	converter  *convert.Converter
-	expired    reclaim.Expired
-	stopUpkeep context.CancelFunc
-	upkeepDone chan struct{} // closed when the loops of startUpkeep have ended
+	damage      *damage.Registry
+	reporter    sync.WaitGroup // runs damage.Run
+	scrubber    *damage.Scrubber
+	reclaimer   *reclaim.Reclaimer
+	converter   *convert.Converter
+	unconverted chan struct{} // a survey has found files that are not under the current key
+	expired     reclaim.Expired
+	stopUpkeep  context.CancelFunc
+	upkeepDone  chan struct{} // closed when the loops of startUpkeep have ended
 
 	// Moving rows in bulk (snapshots.go).
 	staged    ingest.Quota

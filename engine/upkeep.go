@@ -119,7 +119,7 @@ func (e *Engine) startUpkeep() {
 		loops.Go(func() { e.reclaimer.Run(ctx) })
 		loops.Go(func() { e.damage.RunRepair(ctx, e.reclaimer.Evacuate) })
 		if e.version.encrypted {
-			loops.Go(func() { e.convertFiles(ctx) })
+			loops.Go(func() { e.keepConverted(ctx) })
 		}
 		if e.opts.ScrubInterval > 0 {
 			loops.Go(func() { e.scrubber.Run(ctx) })

@@ -213,3 +213,13 @@ func TestAWrongFileOrAddressIsRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestAKeyInPlaceOfItsFileIsNotShown(t *testing.T) {
+	key := strings.Repeat("1", 64)
+	for _, name := range []string{"SHARDD_STORE_KEY_FILE", "SHARDD_BACKUP_KEY_FILE"} {
+		_, table, err := Load(pflag.NewFlagSet("", pflag.ContinueOnError), []string{name + "=" + key})
+		if table != nil || err == nil || strings.Contains(err.Error(), key) {
+			t.Errorf("%s: %d settings can be shown, and the error is %v", name, len(table), err)
+		}
+	}
+}

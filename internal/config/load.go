@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/shardd/shardd/internal/keyfile"
 	"github.com/shardd/shardd/internal/userfile"
 	"github.com/shardd/shardd/internal/yamlfile"
 )
@@ -85,6 +86,11 @@ func Load(flags *pflag.FlagSet, environ []string) (*Config, []*Setting, error) {
 			errs = append(errs, &BadSettingError{Where: "--" + s.Name, Name: s.Name, Err: err})
 		}
 		s.From, s.where = FromFlag, ""
+	}
+	for _, name := range []string{"backup-key-file", "store-key-file"} { // not in Set, because pflag's error would show the key
+		if err := keyfile.CheckName(find(table, name).Value.String()); err != nil {
+			errs = append(errs, fmt.Errorf("%s: %w", name, err))
+		}
 	}
 	parsed := errors.Join(errs...) == nil
 	for _, s := range table {

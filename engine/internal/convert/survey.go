@@ -75,7 +75,7 @@ func (s *Survey) add(dir storefs.Dir) error {
 		}
 		key, size, err := storefs.KeyOf(dir.FS, dir.File(name))
 		switch {
-		case errors.Is(err, syscall.EIO):
+		case storefs.BadSector(err):
 			s.files = append(s.files, file{dir.File(name), Unreadable, uint64(size)})
 		case errors.Is(err, os.ErrNotExist):
 		case err != nil:

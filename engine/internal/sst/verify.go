@@ -19,6 +19,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // The functions in this file compare checksums themselves. At a mismatch, Pebble would search for the flipped bit, which takes
@@ -32,7 +33,7 @@ func BlockIsIntact(b []byte) bool {
 
 // Unreadable reports whether a read error means that the bytes are lost: the file is truncated, or the disk cannot read them.
 func Unreadable(err error) bool {
-	return errors.Is(err, io.EOF) || errors.Is(err, syscall.EIO) || errors.Is(err, syscall.EBADMSG)
+	return errors.Is(err, io.EOF) || storefs.BadSector(err)
 }
 
 // Validate verifies the checksum of every block of a table in memory. Unlike Pebble's own check it does not decompress the

@@ -7,8 +7,10 @@ import (
 	"crypto/rand"
 	"encoding/binary"
 	"encoding/hex"
+	"errors"
 	"io"
 	"reflect"
+	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
@@ -24,8 +26,8 @@ import (
 // The file's key is HKDF-SHA256 of the master key and the salt. The counter is the number of the 16-byte block within the content.
 // A whole page keeps the content aligned for direct I/O, and keeps its sectors where they would be in clear.
 //
-// The second copy of the record keeps one flipped bit from costing the whole file, and so does accepting either half of the magic.
-// No client can make a file in clear look encrypted, because the first 16 bytes of every such file are a header of ours or Pebble's.
+// The second copy of the record keeps one flipped bit from costing the whole file, and so does accepting one wrong byte in the magic.
+// No client can make a file in clear look encrypted, because every such file begins with at least four bytes of ours or Pebble's.
 const (
 	HeaderLen = 4096
 
@@ -62,12 +64,17 @@ func (h header) put(page []byte) {
 
 // readHeader takes a file without an intact header for one in clear. If it was encrypted, its content then fails its own checksums.
 func readHeader(file vfs.File) (header, error) {
-	const half = len(headerMagic) / 2
 	h, b := header{keyID: keyfile.None}, make([]byte, headerUsedLen)
 	if _, err := file.ReadAt(b, 0); err != nil && err != io.EOF {
 		return h, err
 	}
-	if string(b[:half]) != headerMagic[:half] && string(b[half:2*half]) != headerMagic[half:] {
+	wrong := 0
+	for i := range len(headerMagic) {
+		if b[i] != headerMagic[i] {
+			wrong++
+		}
+	}
+	if wrong > 1 {
 		return h, nil
 	}
 	for b = b[len(headerMagic):]; len(b) > 0; b = b[headerRecordLen:] {
@@ -79,6 +86,9 @@ func readHeader(file vfs.File) (header, error) {
 	}
 	return h, nil
 }
+
+// BadSector reports whether the disk cannot read some bytes of a file, now or for good.
+func BadSector(err error) bool { return errors.Is(err, syscall.EIO) || errors.Is(err, syscall.EBADMSG) }
 
 // keystream is AES-CTR at any offset. It is safe for concurrent use.
 type keystream interface {

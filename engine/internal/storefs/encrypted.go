@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strings"
 	"sync"
-	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
@@ -106,7 +105,7 @@ func (e *Encrypted) open(path string, opts []vfs.OpenOption) (_ vfs.File, curren
 	f := &decryptingFile{File: file, fs: e, path: path}
 	h, err := readHeader(file)
 	switch {
-	case errors.Is(err, syscall.EIO) && e.keys.Current() != keyfile.None:
+	case BadSector(err):
 		return f, false, nil // the reads try again, because their callers know how to tell a brief failure from damage
 	case err == nil && !h.encrypted():
 		return file, h.keyID == e.keys.Current(), nil
@@ -154,14 +153,20 @@ func (e *Encrypted) Stat(path string) (vfs.FileInfo, error) {
 		return nil, err
 	}
 	h, err := readHeader(file)
-	if err != nil && !errors.Is(err, syscall.EIO) { // the reader of the file will meet that error
+	if err != nil && !BadSector(err) { // the reader of the file will meet that error
 		return nil, err
 	}
+	return e.describe(path, info, h.encrypted(), err != nil), nil
+}
+
+// describe leaves the header out of the size of a file. If the header is lost or unreadable, the manifest tells whether there is one. A
+// table that it has not listed was written by this process run.
+func (e *Encrypted) describe(path string, info vfs.FileInfo, encrypted, unreadable bool) vfs.FileInfo {
 	listed, ok := e.tables[e.PathBase(path)]
-	if h.encrypted() || ok && uint64(info.Size()) == listed+HeaderLen {
-		return contentInfo{info}, nil
+	if encrypted || ok && uint64(info.Size()) == listed+HeaderLen || !ok && unreadable && e.keys.Current() != keyfile.None {
+		return contentInfo{info}
 	}
-	return info, nil
+	return info
 }
 
 // forWriting opens a file, and wraps it if it is to be encrypted.

@@ -110,6 +110,60 @@ func TestNoFlippedBitOfAHeaderMatters(t *testing.T) {
 	}
 }
 
+func TestUserKeysCannotPassForAHeader(t *testing.T) {
+	mem, page := vfs.NewMem(), make([]byte, HeaderLen)
+	newHeader(ringOf(t, "1")[0].ID).put(page)
+	copy(page, []byte{1, 0, 0, 9}) // the first key of STRIPES follows such bytes
+	testutil.Must(t, WriteFile(mem, "STRIPES", page))
+	if id, _, err := KeyOf(mem, "STRIPES"); id != keyfile.None || err != nil {
+		t.Errorf("the file needs the key %s: %v", id, err)
+	}
+}
+
+// badStartFS has files whose first bytes cannot be read while *fault is set.
+type badStartFS struct {
+	vfs.FS
+	fault *error
+}
+
+type badStartFile struct {
+	vfs.File
+	fault *error
+}
+
+func (fs badStartFS) Open(name string, opts ...vfs.OpenOption) (vfs.File, error) {
+	file, err := fs.FS.Open(name, opts...)
+	return badStartFile{file, fs.fault}, err
+}
+
+func (f badStartFile) ReadAt(p []byte, off int64) (int, error) {
+	if off == 0 && *f.fault != nil {
+		return 0, *f.fault
+	}
+	return f.File.ReadAt(p, off)
+}
+
+func TestAnUnreadableHeaderFailsOnlyTheReadsThatMeetIt(t *testing.T) {
+	content, key := randomBytes(10_000), ringOf(t, "1")
+	off := testutil.Result(keyfile.ReadForStore(testutil.WriteFile(t, filepath.Join(t.TempDir(), "keys"), "none\n"+strings.Repeat("1", 64))))(t)
+	for i := range 8 {
+		mem, fault := vfs.NewMem(), []error{syscall.EIO, syscall.EBADMSG}[i&1]
+		testutil.Must(t, WriteFile([]vfs.FS{mem, Encrypt(mem, key)}[i>>1&1], "1.sst", bytes.Clone(content)))
+		fs := Encrypt(badStartFS{mem, &fault}, []keyfile.Ring{key, off}[i>>2])
+		fs.tables = map[string]uint64{"1.sst": uint64(len(content))}
+		file, got := testutil.Result(fs.Open("1.sst"))(t), make([]byte, 100)
+		size := testutil.Result(file.Stat())(t).Size()
+		if _, err := file.ReadAt(got, 5000); !errors.Is(err, fault) || size != int64(len(content)) {
+			t.Errorf("case %d: the file has %d bytes, and a read ends with %v", i, size, err)
+		}
+		fault = nil
+		if _, err := file.ReadAt(got, 5000); err != nil || !bytes.Equal(got, content[5000:5100]) {
+			t.Errorf("case %d: once the disk works again, the read differs: %v", i, err)
+		}
+		testutil.Must(t, file.Close())
+	}
+}
+
 // stingyFS has files that take only a few bytes of each write.
 type stingyFS struct{ vfs.FS }
 

@@ -8,8 +8,6 @@ import (
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-
-	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // This file has the open files of an Encrypted. Their Fd is that of the stored bytes, so it is good for advice and flags, but not for
@@ -29,52 +27,62 @@ func cachedReadOf(file vfs.File) cachedRead {
 	return readCached
 }
 
-// decryptingFile reads an encrypted file. It decrypts in the caller's buffer.
+// decryptingFile reads an encrypted file, or one whose header the disk could not read when it was opened. It decrypts in the caller's buffer.
 type decryptingFile struct {
 	vfs.File
 	fs     *Encrypted
 	path   string
-	stream atomic.Pointer[keystream] // nil while the disk cannot read the header
+	stream atomic.Pointer[keystream] // nil while the disk cannot read the header; points to nil if the file is in clear
 	next   int64                     // the offset of the next Read
 }
 
-func (f *decryptingFile) use(h header) error {
-	stream, err := f.fs.keystream(f.path, h)
+func (f *decryptingFile) use(h header) (err error) {
+	var stream keystream
+	if h.encrypted() {
+		stream, err = f.fs.keystream(f.path, h)
+	}
 	if err == nil {
 		f.stream.Store(&stream)
 	}
 	return err
 }
 
-// decrypt completes a read of n bytes that has returned readErr.
-func (f *decryptingFile) decrypt(p []byte, off int64, n int, readErr error) (int, error) {
-	if n <= 0 {
-		return n, readErr
-	}
+// keystream returns nil for a file in clear. It reads the header if that is still unknown.
+func (f *decryptingFile) keystream() (keystream, error) {
 	if f.stream.Load() == nil {
 		h, err := readHeader(f.File)
-		if err == nil && !h.encrypted() {
-			err = fmt.Errorf("%s has no header: %w", f.fs.PathBase(f.path), storeerr.ErrCorrupt)
-		}
 		if err == nil {
 			err = f.use(h)
 		}
 		if err != nil {
-			return 0, err
+			return nil, err
 		}
 	}
-	(*f.stream.Load()).XORKeyStreamAt(p[:n], p[:n], uint64(off))
-	return n, readErr
+	return *f.stream.Load(), nil
+}
+
+// decrypt reads content with a function that reads stored bytes.
+func (f *decryptingFile) decrypt(p []byte, off int64, read func([]byte, int64) (int, error)) (int, error) {
+	stream, err := f.keystream()
+	if err != nil {
+		return 0, err
+	}
+	if stream == nil {
+		return read(p, off)
+	}
+	n, err := read(p, HeaderLen+off)
+	if n > 0 {
+		stream.XORKeyStreamAt(p[:n], p[:n], uint64(off))
+	}
+	return n, err
 }
 
 func (f *decryptingFile) ReadAt(p []byte, off int64) (int, error) {
-	n, err := f.File.ReadAt(p, HeaderLen+off)
-	return f.decrypt(p, off, n, err)
+	return f.decrypt(p, off, f.File.ReadAt)
 }
 
 func (f *decryptingFile) readCached(fd uintptr, p []byte, off int64) (int, error) {
-	n, err := readCached(fd, p, HeaderLen+off)
-	return f.decrypt(p, off, n, err)
+	return f.decrypt(p, off, func(p []byte, off int64) (int, error) { return readCached(fd, p, off) })
 }
 
 func (f *decryptingFile) Read(p []byte) (int, error) { return readNext(f, p, &f.next) }
@@ -94,7 +102,8 @@ func (f *decryptingFile) Stat() (vfs.FileInfo, error) {
 	if err != nil {
 		return nil, err
 	}
-	return contentInfo{info}, nil
+	stream, err := f.keystream()
+	return f.fs.describe(f.path, info, stream != nil, err != nil), nil // the reads will meet the error
 }
 
 func (f *decryptingFile) Prefetch(off, length int64) error {
