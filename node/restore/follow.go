@@ -26,7 +26,7 @@ import (
 
 // The meta shard's leader brings a standby from one restore point to the next.
 //
-//	Look    it reads the next index by its name, which needs no listing
+//	Look    it reads the next index by its name, which needs no listing (backup.Tail)
 //	Review  it lists the archive, to find a lost round, an end or a successor: at first, after a query, if no round comes, and to promote
 //	Verify  it reads all files up to a later point, and keeps up to twice stepBytes in memory (H14)
 //	Replay  replay.go
@@ -38,15 +38,10 @@ const (
 	// followTimeout is how long the storage may be silent before the standby reports that.
 	followTimeout = 10 * time.Second
 	// failurePause is the time between two attempts to read what could not be read.
-	failurePause  = 5 * time.Second
-	queryInterval = 10 * time.Second
-	// A standby reviews its archive after firstReview without a round, and then ever less often. An idle source makes one each minute.
-	firstReview, lastReview = 75 * time.Second, 20 * time.Minute
+	failurePause = 5 * time.Second
 	// A step ends at the first restore point after stepBytes of files, or after stepRounds.
 	stepBytes  = 16 << 20
 	stepRounds = 256
-	// maxLooks is how many indexes are read one by one, before a listing is the quicker way to the newest.
-	maxLooks = 8
 	// checkPauses is how many times as long as the step Check has taken the standby goes without it, because it reads every keyspace.
 	checkPauses = 10
 )
@@ -146,13 +141,10 @@ type follower struct {
 	storage backup.Storage // nil until it is opened
 	unsure  bool           // writes have failed and may still arrive, so the next term has to keep them out with a new epoch
 
-	seen, point uint64   // the last round and the last restore point that the archive is known to have
-	stopped     string   // why no round follows, according to the last review
-	rivals      []string // notes about newer timelines of other clusters
-
-	pointAt, queryAt, reviewAt time.Duration
-	reviewPause                time.Duration
-	queried                    uint64 // the last round for which a query was found
+	tail    *backup.Tail
+	stopped string   // why no round follows, according to the last review
+	rivals  []string // notes about newer timelines of other clusters
+	pointAt time.Duration
 
 	checked      checkedState
 	checkAt      time.Duration
@@ -175,7 +167,7 @@ func (f *follower) run(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	f.seen, f.pointAt, f.reviewPause = f.state.Round, f.cfg.Clock.Boot(), firstReview
+	f.tail, f.pointAt = backup.NewTail(backup.Timeline(f.state.Timeline), f.state.Round), f.cfg.Clock.Boot()
 	for f.state.Phase != promoting && !f.state.Force {
 		asked := f.state.Promote
 		failure := f.catchUp(ctx, asked)
@@ -302,7 +294,7 @@ func (f *follower) catchUp(ctx context.Context, asked bool) error {
 	if unseen != nil && (f.state.Goal == 0 || !isFinal(unseen)) {
 		return unseen
 	}
-	for !isConsistent(f.state) || f.state.Cut < f.point {
+	for !isConsistent(f.state) || f.state.Cut < f.tail.Point {
 		var goal *backup.Round
 		var verified backup.Storage
 		if err := f.retry(ctx, func() (err error) {
@@ -321,49 +313,22 @@ func (f *follower) catchUp(ctx context.Context, asked bool) error {
 	return unseen
 }
 
-// see takes a round that the archive has.
-func (f *follower) see(r *backup.Round) {
-	f.point = max(f.point, r.Point().Round)
-	if r.Number > f.seen {
-		f.seen, f.stopped = r.Number, ""
-		if f.reviewAt != 0 { // the first review of a term is never put off
-			f.reviewAt, f.reviewPause = f.cfg.Clock.Boot()+firstReview, firstReview
-		}
-	}
-}
-
 // look is the steps Look and Review.
 func (f *follower) look(ctx context.Context, storage backup.Storage, asked bool) error {
-	timeline, looks := backup.Timeline(f.state.Timeline), 0
-	for ; looks < maxLooks; looks++ {
-		r, err := backup.PeekRound(ctx, storage, timeline, f.seen+1)
-		if err != nil {
-			return err
-		} else if r == nil {
-			break
-		}
-		f.see(r)
+	before := f.tail.Seen
+	reviewIsDue, err := f.tail.Look(ctx, storage, f.cfg.Clock.Boot())
+	if f.tail.Seen > before {
+		f.stopped = ""
+	}
+	if err != nil || !reviewIsDue && !asked && f.state.Goal != 0 {
+		return err
 	}
 	now := f.cfg.Clock.Boot()
-	if now >= f.queryAt && f.queried != f.seen {
-		queried, err := backup.IsQueried(ctx, storage, timeline, f.seen)
-		if err != nil {
-			return err
-		}
-		f.queryAt = now + queryInterval
-		if queried {
-			f.queried, f.reviewAt, f.reviewPause = f.seen, now, queryInterval
-		}
-	}
-	if now < f.reviewAt && !asked && looks < maxLooks && f.state.Goal != 0 {
-		return nil
-	}
 	histories, err := backup.Histories(ctx, storage)
 	if err != nil {
 		return err
 	}
-	f.reviewAt = now + f.reviewPause
-	f.reviewPause = ctxutil.Backoff{Most: lastReview}.After(f.reviewPause)
+	f.tail.Reviewed(now)
 	if lost := f.review(histories); lost != nil {
 		f.stopped = lost.Error()
 		if asked || f.state.Goal == 0 {
@@ -382,7 +347,7 @@ func (f *follower) review(histories []*backup.History) error {
 	}
 	own := histories[i]
 	if own.Newest != nil {
-		f.see(own.Newest)
+		f.tail.See(own.Newest, f.cfg.Clock.Boot())
 	}
 	if own.Err != nil {
 		return own.Err
@@ -402,7 +367,7 @@ func (f *follower) review(histories []*backup.History) error {
 			f.rivals = append(f.rivals, fmt.Sprintf("timeline %s at the same URL is newer than the one that the standby has followed", h))
 		}
 	}
-	if f.stopped == "" && len(f.rivals) > 0 && f.cfg.Clock.Boot()-f.pointAt >= firstReview-followTimeout {
+	if f.stopped == "" && len(f.rivals) > 0 && f.cfg.Clock.Boot()-f.pointAt >= backup.FirstReview-followTimeout {
 		f.stopped = f.rivals[0] + ": if the source was built again, build a new standby"
 	}
 	return nil
@@ -416,12 +381,12 @@ func (f *follower) nextGoal(ctx context.Context, storage backup.Storage) (goal *
 	if !isConsistent(f.state) { // there is no whole point to keep
 		number := f.state.Goal
 		if number < chain.Round { // an older release has stored no goal yet
-			number = f.point
+			number = f.tail.Point
 		}
 		return backup.ReadRound(ctx, storage, chain.Timeline, number)
 	}
-	if chain.Round == f.point { // an older release has stopped before the overlay
-		return backup.ReadRound(ctx, storage, chain.Timeline, f.point)
+	if chain.Round == f.tail.Point { // an older release has stopped before the overlay
+		return backup.ReadRound(ctx, storage, chain.Timeline, f.tail.Point)
 	}
 	var size int64
 	verify := func(files backup.Stream) error {
@@ -434,7 +399,7 @@ func (f *follower) nextGoal(ctx context.Context, storage backup.Storage) (goal *
 		return reads.Wait()
 	}
 	var skipped error
-	err := chain.Follow(ctx, storage, f.point, func(r *backup.Round) error {
+	err := chain.Follow(ctx, storage, f.tail.Point, func(r *backup.Round) error {
 		if err := verify(r.Files()); err != nil {
 			return err
 		}
@@ -453,5 +418,5 @@ func (f *follower) nextGoal(ctx context.Context, storage backup.Storage) (goal *
 	if goal != nil {
 		return goal, nil
 	}
-	return nil, cmp.Or(err, skipped, fmt.Errorf("round %d is no longer a restore point", f.point))
+	return nil, cmp.Or(err, skipped, fmt.Errorf("round %d is no longer a restore point", f.tail.Point))
 }
