@@ -25,7 +25,7 @@ import (
 // An archive has the changes of a key range, in numbered rounds (docs/design/archive.md). It lies beside the backups:
 //
 //	archive/TIMELINE/begun                      the lineage (lineage.go); written first, so it also marks the right location
-//	archive/TIMELINE/data/GROUP/*.changes       changes (changes.go)
+//	archive/TIMELINE/data/GROUP/*.changes       changes, or an image (changes.go)
 //	archive/TIMELINE/data/GROUP/*.state         the newest round and the positions that it has reached, for the next coordinator
 //	archive/TIMELINE/data/GROUP/ROUND.query     asks the writer, if there still is one, for another round
 //	archive/TIMELINE/data/GROUP/ROUND.end       why the timeline has ended with that round

@@ -17,6 +17,11 @@ import (
 //	put             a row with a version
 //	deletion        version 0, expiry 0
 //	range deletion  version 0, expiry 1; the key and the value are the bounds
+//
+// An image has the same rows: each page is a range deletion and puts. Only the file's name tells an image from a log of changes,
+// because older releases take an index with an unknown field for damaged. Releases up to 0.5.0 give both the same kind of name.
+
+const logSuffix, imageSuffix = ".log.changes", ".image.changes"
 
 // changeOverhead is about the memory that a replay needs for a change, beside its key and value.
 const changeOverhead = 128
@@ -42,6 +47,7 @@ type ChangeWriter struct {
 	KeyID    string
 	Timeline Timeline
 	Round    uint64
+	Image    bool // the changes are rows that stand for lost changes
 
 	enc    encoder
 	sealed []byte
@@ -81,7 +87,11 @@ func (w *ChangeWriter) store(ctx context.Context) error {
 	if f.Changes == 0 {
 		return nil
 	}
-	f.Object, f.KeyID = w.enc.finish(w.Timeline.newDataName(w.Round, ".changes")), w.KeyID
+	suffix := logSuffix
+	if w.Image {
+		suffix = imageSuffix
+	}
+	f.Object, f.KeyID = w.enc.finish(w.Timeline.newDataName(w.Round, suffix)), w.KeyID
 	if f.Start = bytes.Clone(w.hull.Start[1:]); !bytes.Equal(w.hull.End, base.UserEnd()) {
 		f.End = wire.SpanOf(w.hull.End[1:]).End
 	}

@@ -152,6 +152,7 @@ func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest, overlay 
 		w := &shipper{s: s, ctx: ctx, began: s.cfg.Clock.Boot(), out: s.spareWriter.ChangeWriter}
 		s.spareWriter = spareWriter{}
 		w.out.Storage, w.out.KeyID, w.out.Timeline, w.out.Round = st, req.KeyId, backup.Timeline(req.Timeline), req.Round
+		w.out.Image = req.Image // such a request has no overlay
 		if err := checkLocation(ctx, st, w.out.Timeline); err != nil {
 			return err
 		}
