@@ -271,6 +271,37 @@ paths:
         4XX: {$ref: "#/components/responses/Rejected"}
         5XX: {$ref: "#/components/responses/Failed"}
 
+  /v1/changes:
+    get:
+      operationId: changes
+      summary: Follow the changes of a range in the continuous backup
+      description: |
+        A durable feed, which can be resumed for as long as the archive is retained. It begins with a `reset` and all rows, unless
+        `after` or `cursor` is given. A cluster without an archive of the range responds with 409, and a damaged archive gives `DATA_LOSS`.
+      parameters:
+        - $ref: "#/components/parameters/prefix"
+        - $ref: "#/components/parameters/start"
+        - $ref: "#/components/parameters/end"
+        - name: after
+          in: query
+          description: Skip the rows, and begin with the `mark` of the last restore point up to this time, or of the `latest` one.
+          schema: {type: string, example: "2030-01-31T11:58:00Z"}
+        - name: cursor
+          in: query
+          description: Resume after a line of an earlier feed of the same range.
+          schema: {type: string}
+      responses:
+        "200":
+          description: |
+            One Change on each line. A line arrives about every second. After several seconds without one, or when the stream ends,
+            resume at another node with the last cursor.
+          content:
+            application/x-ndjson:
+              schema: {$ref: "#/components/schemas/Change"}
+        "410": {$ref: "#/components/responses/Lost"}
+        4XX: {$ref: "#/components/responses/Rejected"}
+        5XX: {$ref: "#/components/responses/Failed"}
+
 components:
   securitySchemes:
     token: {type: http, scheme: bearer, bearerFormat: JWT, description: Accepted only over TLS.}
@@ -512,6 +543,40 @@ components:
         end_base64: {type: string, format: byte}
         version: {$ref: "#/components/schemas/Version"}
         expires: {type: string, format: date-time}
+        cursor: {type: string}
+        code: {type: string}
+        error: {type: string}
+    Change:
+      type: object
+      description: |
+        | kind | meaning | fields |
+        |---|---|---|
+        | `row`, `put` | a row after a `reset`; a new value | `key`, `value`, `version`, `expires` if it has a TTL |
+        | `delete` | the key was deleted, or its TTL ended | `key` |
+        | `delete-range` | the keys of a range were deleted. An empty `end` means no end | `start`, `end` |
+        | `reset` | discard the range, whose rows follow | `start`, `end` |
+        | `mark` | the lines so far add up to the state of a restore point, with whole transactions | `point`, `time`, `cursor` |
+        | `progress` | a position to resume from | `cursor` |
+        | `heartbeat` | the node is still reading | |
+        | `lost` | the last line: the cursor has expired, or its timeline has ended. Start again without a cursor | `code`, `error` |
+        | `error` | the last line: after `UNAVAILABLE`, resume at another node | `code`, `error` |
+      required: [kind]
+      properties:
+        kind:
+          type: string
+          enum: [row, put, delete, delete-range, reset, mark, progress, heartbeat, lost, error]
+        key: {type: string}
+        key_base64: {type: string, format: byte}
+        value: {type: string}
+        value_base64: {type: string, format: byte}
+        start: {type: string}
+        start_base64: {type: string, format: byte}
+        end: {type: string}
+        end_base64: {type: string, format: byte}
+        version: {$ref: "#/components/schemas/Version"}
+        expires: {type: string, format: date-time}
+        point: {type: string, description: "TIMELINE/ROUND, with which a restore selects the same state."}
+        time: {type: string, format: date-time}
         cursor: {type: string}
         code: {type: string}
         error: {type: string}

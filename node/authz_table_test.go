@@ -107,6 +107,7 @@ var asked = map[string]proto.Message{
 	pb.KVService_Commit_FullMethodName:      &pb.CommitRequest{Steps: []*pb.BatchStep{putStep("own/k", "")}},
 	pb.KVService_Claim_FullMethodName:       &pb.ClaimRequest{Steps: []*pb.BatchStep{putStep("own/k", "")}, HoldMs: 1},
 	pb.WatchService_Watch_FullMethodName:    &pb.WatchRequest{Start: []byte("own/"), End: []byte("own0")},
+	pb.WatchService_Changes_FullMethodName:  &pb.ChangesRequest{Start: []byte("own/"), End: []byte("own0")},
 	pb.ViewService_OpenView_FullMethodName:  &pb.OpenViewRequest{TtlMs: 1, Ranges: []*pb.ViewRange{{Start: []byte("own/"), End: []byte("own0")}}},
 	pb.ViewService_GetInView_FullMethodName: &pb.GetInViewRequest{Keys: [][]byte{[]byte("own/k")}},
 	pb.ViewService_ScanView_FullMethodName:  &pb.ScanViewRequest{Start: []byte("own/"), End: []byte("own0")},
@@ -209,6 +210,7 @@ var dataRequests = map[string]string{
 	"POST /v1/batch":      `/v1/batch {"steps": [{"op": "del", "key": "own/k"}]}`,
 	"GET /v1/watch":       "/v1/watch?prefix=own/",
 	"POST /v1/watch":      "/v1/watch?prefix=own/ cursor",
+	"GET /v1/changes":     "/v1/changes?prefix=own/",
 }
 
 // visit asks for a page and says whether it was shown. A method may precede the path, and then a body may follow it.

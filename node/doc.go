@@ -6,7 +6,7 @@
 //	serve     reads and writes, as unary RPCs and as batched streams
 //	txn       batches that span shards, with two-phase commit
 //	views     consistent read snapshots across shards
-//	watch     watches
+//	watch     watches, and feeds from the archive
 //	backups   backups and their schedules
 //	restore   restores from backups
 //	console   the web console

@@ -49,6 +49,11 @@ func startFenced(t *testing.T) *fencedCluster {
 	ca := pkitest.New(t, base.ClusterID{})
 	c := &fencedCluster{etcdProc: &etcdProc{proc: newProc(t, "1").withTLS(ca, 1, "")}}
 	c.http, c.auditLog = "127.0.0.1:0", c.audited(t)
+	tune, backups := c.tune, t.TempDir()
+	c.tune = func(cfg *Config) {
+		tune(cfg)
+		cfg.Settings.Backup.Dir = backups
+	}
 	initAll(t, c.start(), []*proc{c.proc}, 1)
 	settled(t, c.proc, 1)
 	applyRights(t, c.proc, "  - {name: user, grants: [{on: all, may: [read, write, watch]}]}\n")
@@ -95,6 +100,30 @@ func (c *fencedCluster) reset() {
 		steps = (&wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte(key)), Value: []byte("1")}).Append(steps)
 	}
 	if _, err := c.member().router.Do(testContext(c.t), wire.Op{Code: wire.OpBatch, Value: steps}); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// startArchive returns when an archive of all keys has a base.
+func (c *fencedCluster) startArchive() {
+	backups := c.member().backups
+	eventually(c.t, "the archive has a base", func(ctx context.Context) error {
+		extent, err := backups.Extent(ctx, 0)
+		if status.Code(err) == codes.FailedPrecondition {
+			schedule := &pb.BackupSchedule{Name: "all", Cron: "@daily", Keep: 2, Continuous: true, Spec: &pb.BackupSpec{Url: "all"}}
+			_, err = pb.NewBackupServiceClient(c.admin.conn).SetBackupSchedule(ctx, &pb.SetBackupScheduleRequest{Schedule: schedule})
+		}
+		if err == nil && !extent.HasBase {
+			return errors.New("it has none")
+		}
+		return err
+	})
+}
+
+// deleteRows deletes a prefix without passing the fence.
+func (c *fencedCluster) deleteRows(prefix string) {
+	start := base.UserKey([]byte(prefix))
+	if _, err := c.member().router.DeleteRange(testContext(c.t), start, base.PrefixEnd(start)); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -162,6 +191,10 @@ func TestEveryWayToKeysPassesTheFence(t *testing.T) {
 			c.protected = c.protected[:2]
 		}
 		for _, w := range ways() {
+			if w.fromArchive {
+				c.reset()
+				c.startArchive()
+			}
 			if w.onRange {
 				c.tryRanges(t, w)
 			} else {
@@ -189,7 +222,12 @@ func (c *fencedCluster) tryRanges(t *testing.T, w way) {
 	for _, as := range []*fenceClient{c.user, c.admin} {
 		for _, r := range [][2]string{{"A", "c"}, {"_etcd/", "_etcd0"}, {"_", inside + "x"}, {inside, "c"}, {"_etcd/backup/", "_etcd/backup0"}} {
 			within := slices.DeleteFunc(slices.Clone(ordinaryKeys), func(key string) bool { return key < r[0] || key >= r[1] })
-			c.try(t, w, as, r[0], r[1], within)
+			if w.fromArchive {
+				within = slices.DeleteFunc(within, func(key string) bool { return base.IsKeyspaceRow([]byte(key)) })
+			}
+			if len(within) > 0 {
+				c.try(t, w, as, r[0], r[1], within)
+			}
 		}
 	}
 	if w.ignoresNames {

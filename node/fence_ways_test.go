@@ -9,6 +9,7 @@ import (
 	"iter"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -38,6 +39,7 @@ type way struct {
 	stores       bool // it can add data
 	blind        bool // it neither returns nor changes keys
 	ignoresNames bool // it skips a keyspace even if its range names it
+	fromArchive  bool // it also hides own keys that have the form of a keyspace's rows
 
 	// run returns the keys that it has read.
 	run func(ctx context.Context, c *fenceClient, lo, hi []byte) ([]string, error)
@@ -111,7 +113,29 @@ func errorOnly[T any](_ T, err error) ([]string, error) { return nil, err }
 
 // ways is the table of all ways to keys.
 func ways() []way {
-	return append(append(append(unaryWays(), clientWays()...), httpWays()...), stepWays()...)
+	return slices.Concat(unaryWays(), clientWays(), httpWays(), stepWays(), feedWays())
+}
+
+// feedWays read the rows of the base, which must be those of fencedCluster.reset.
+func feedWays() []way {
+	return []way{
+		{name: pb.WatchService_Changes_FullMethodName, onRange: true, fromArchive: true,
+			run: func(ctx context.Context, c *fenceClient, lo, hi []byte) (got []string, _ error) {
+				for change, err := range c.keys(lo, hi).Changes(ctx) {
+					if err != nil || change.Kind == client.EventMark {
+						return got, err
+					}
+					if change.Kind == client.EventRow {
+						got = append(got, string(change.Key))
+					}
+				}
+				return nil, io.ErrUnexpectedEOF
+			}},
+		{name: "GET /v1/changes", onRange: true, fromArchive: true, run: func(ctx context.Context, c *fenceClient, lo, hi []byte) ([]string, error) {
+			keys, _, err := c.request(ctx, "GET", "/v1/changes?"+url.Values{"start": {string(lo)}, "end": {string(hi)}}.Encode(), "")
+			return keys, err
+		}},
+	}
 }
 
 func unaryWays() []way {

@@ -125,6 +125,7 @@ func newWatches(m *member) *watch.Service {
 		Peers: m.peers.IDs, Dial: m.peers.Dial,
 		// A watch keeps an RPC open on the connection to each peer. Half of the streams there are left for other RPCs.
 		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.watches * 4 / 5, // other nodes get the last fifth
+		Archive: m.backups.Extent, Storage: m.n.cfg.Settings.Backup, Governor: m.n.governor,
 		Scans: m.n.requests.Scans(), Gone: m.n.intake.Gone, Logger: m.log, Registerer: m.n.reg,
 	})
 }
@@ -158,6 +159,20 @@ func (s watchService) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingSer
 	}
 	defer done()
 	return m.watches.Watch(req, stream, who)
+}
+
+// Changes implements WatchService.
+func (s watchService) Changes(req *pb.ChangesRequest, stream grpc.ServerStreamingServer[pb.ChangesResponse]) error {
+	m, err := s.n.needMember()
+	if err != nil {
+		return err
+	}
+	who, done, err := s.n.auth.AdmitChanges(stream.Context(), req)
+	if err != nil {
+		return err
+	}
+	defer done()
+	return m.watches.Changes(req, stream, who)
 }
 
 // ListWatches implements WatchService.

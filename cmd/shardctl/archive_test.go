@@ -68,3 +68,28 @@ func TestARestoreToATimeAndAStandby(t *testing.T) {
 		u.run("backup schedule set prod prod --prefix user/", 0, "this ends the schedule's archive")
 	})
 }
+
+func TestChangesPrintsAFeedAsJSONLines(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		dir := t.TempDir()
+		u := newBackupUser(t, func(c *node.Config) { c.Settings.Backup.Dir = dir })
+		const changes = "changes user/ --prefix "
+		u.run(changes, cli.ExitUsage, "has no archive.*--continuous")
+		u.run("put user/1 ada --ttl 1h", 0, "")
+		u.run("backup schedule set prod prod --continuous", 0, "")
+		out := u.run(changes+"--max-marks 1", 0, `^{"end":"user0","kind":"reset","start":"user/"}\n`+
+			`{"expires":"\S+Z","key":"user/1","kind":"row","value":"ada","version":"\d+"}\n`+
+			`{"cursor":"\S+","kind":"mark","point":"[0-9a-f]{16}/\d+","time":"\S+Z"}\n$`)
+		mark := regexp.MustCompile(`"cursor":"(.*?)".*"time":"(.*?)"`).FindStringSubmatch(out)
+		u.run("txn del user/1 put user/2 bob put other x", 0, "")
+		const later = `{"key":"user/1","kind":"delete"}\n{"key":"user/2","kind":"put","value":"bob","version":"\d+"}\n{"cursor"`
+		u.run(changes+"--max-marks 2 --cursor "+mark[1], 0, later)
+		u.run(changes+"--max-marks 3 --after "+mark[2], 0, `^{"cursor":"\S+","kind":"mark"(?s:.*)`+later)
+		u.run(changes+"--max-marks 1 --after latest", 0, `^{"cursor":.*\n$`)
+		u.run(changes+"--after 2030-01-31T11:58", cli.ExitUsage, "no time zone")
+		u.run(changes+"--cursor=", cli.ExitUsage, "is empty")
+		u.run("changes --cursor "+mark[1], cli.ExitUsage, "its original range")
+		u.run("backup schedule set prod prod", 0, "")
+		u.run(changes+"--cursor "+mark[1], cli.ExitConflict, "has ended")
+	})
+}

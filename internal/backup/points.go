@@ -70,6 +70,18 @@ func ParseAt(text string) (at At, _ error) {
 	return at, err
 }
 
+// ParseTime reads a time as ParseAt does. For "latest" it returns one that is after all restore points.
+func ParseTime(text string) (time.Time, error) {
+	switch at, err := ParseAt(text); {
+	case at.Timeline != 0:
+		return time.Time{}, fmt.Errorf(`%.40q is not a time: give one with its zone, or "latest"`, text)
+	case err == nil && at.Time.IsZero():
+		return time.Date(9999, time.December, 31, 0, 0, 0, 0, time.UTC), nil
+	default:
+		return at.Time, err
+	}
+}
+
 // PointSource is what a restore to a point reads: a backup, and the rounds of a timeline after the base's start, up to Last.
 type PointSource struct {
 	Manifest *Manifest

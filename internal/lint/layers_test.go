@@ -108,7 +108,7 @@ var only = []struct {
 		[]string{"internal/etcd/...", "node/internal/keyspace/...", "node/internal/etcdapi", "node/internal/testkeyspace", "e2e/..."},
 		"only keyspaces, import and export know etcd"},
 	{"github.com/getkin/kin-openapi", nil, "only tests validate against the OpenAPI description"},
-	{"go.etcd.io/bbolt", []string{"internal/etcd"}, "only import and export know etcd"},
+	{"go.etcd.io/bbolt", []string{"internal/etcd", "client/examples/copy"}, "only import and export know etcd, and one example needs another store"},
 }
 
 // never lists dependencies that the layers alone would allow: on packages of ours direct or not, on others direct only.

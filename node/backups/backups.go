@@ -19,6 +19,7 @@
 //	standbys.go   whether standbys of an older release could take over
 //	shippers.go   which nodes a round avoids
 //	round.go      how a round brings the archive up to a cut
+//	extent.go     which rounds a feed may read
 //	ship.go       how a node writes its changes to the archive
 //
 // Each node writes directly to the storage. It fetches rows from other nodes only for the small shards of a run.

@@ -61,11 +61,7 @@ func (w *watcher) withoutKeyspaces(ctx context.Context, ev events) (events, erro
 			if err != nil {
 				return shown, err
 			}
-			keys := wire.SpanOf(e.Key)
-			if e.IsRange() {
-				keys.End = e.Value
-			}
-			hidden, err := hides(keys)
+			hidden, err := hides(keysOf(&e))
 			if err != nil {
 				return shown, err
 			}
@@ -78,4 +74,11 @@ func (w *watcher) withoutKeyspaces(ctx context.Context, ev events) (events, erro
 		keep(part)
 	}
 	return shown, nil
+}
+
+func keysOf(e *feed.Event) wire.Span {
+	if e.IsRange() {
+		return wire.Span{Start: e.Key, End: e.Value}
+	}
+	return wire.SpanOf(e.Key)
 }

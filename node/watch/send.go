@@ -23,21 +23,27 @@ const (
 	polledEvents = 1
 )
 
-// sender writes the responses of a watch.
-type sender struct {
-	w          *watcher
-	stream     grpc.ServerStreamingServer[pb.WatchResponse]
-	tooSlow    *time.Timer // ends the watch
-	lastCursor time.Time
-	blocked    time.Duration // in all sends so far
-	failed     bool          // the reader may lack events that the positions count
+// outlet is the stream of a watch or a feed.
+type outlet struct {
+	stream  grpc.ServerStream
+	allowed func() error  // see Caller
+	tooSlow *time.Timer   // ends the stream
+	blocked time.Duration // in all sends so far
+	failed  bool          // the reader may lack events that the positions count
 
 	events  atomic.Uint64
 	sending atomic.Pointer[time.Time] // since when; nil: it is not
 }
 
-func (o *sender) send(resp any) error {
-	err := o.w.caller.Allowed()
+// sender writes the responses of a watch.
+type sender struct {
+	outlet
+	w          *watcher
+	lastCursor time.Time
+}
+
+func (o *outlet) send(resp any) error {
+	err := o.allowed()
 	if err == nil {
 		began := time.Now()
 		o.sending.Store(&began)
@@ -52,7 +58,7 @@ func (o *sender) send(resp any) error {
 }
 
 // sendHeld sends a message that calls gone when gRPC is done with it.
-func (o *sender) sendHeld(r *room, message func(gone func()) any) error {
+func (o *outlet) sendHeld(r *room, message func(gone func()) any) error {
 	gone := r.lend()
 	err := o.send(message(gone))
 	// If the client cancels the stream during the send, gRPC may accept the message and then drop it without releasing it.

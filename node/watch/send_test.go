@@ -27,10 +27,7 @@ func (s droppingStream) SendMsg(any) error {
 func TestAResponseForAStreamThatIsCanceledDuringItsSendKeepsNoMemory(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	o := &sender{
-		w: &watcher{caller: Caller{Allowed: func() error { return nil }}}, stream: droppingStream{ctx: ctx, cancel: cancel},
-		tooSlow: time.NewTimer(sendTimeout),
-	}
+	o := &outlet{allowed: func() error { return nil }, stream: droppingStream{ctx: ctx, cancel: cancel}, tooSlow: time.NewTimer(sendTimeout)}
 	r := testRooms(t, 1<<20, func(string, time.Duration) bool { return false })()
 	if !r.fit(100 << 10) {
 		t.Fatal("the response does not fit")

@@ -26,6 +26,7 @@ const (
 	stateStarting  = "starting"
 	stateFollowing = "following"
 	stateSearching = "searching"
+	stateFeeding   = "feeding"
 	stateBlocked   = "blocked"
 )
 
@@ -49,9 +50,32 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 	if err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
+	if err := s.takeSlot(caller); err != nil {
+		return err
+	}
+	defer s.open.Release(caller.Principal)
+	begin, err := s.checkOrigin(stream.Context(), span, cursor)
+	if err != nil {
+		return err
+	}
+	w := &watcher{s: s, req: req, span: span, origin: begin.origin, caller: caller, began: time.Now(), moved: true,
+		peers: make(map[base.StoreID]*peer), results: make(chan func() error)}
+	for _, p := range cursor.Positions {
+		w.pieces = w.pieces.Add(p.Start, p.End, piece{Position: p.Value, node: s.cfg.Node})
+	}
+	w.out = sender{outlet: outlet{stream: stream, allowed: caller.Allowed}, w: w, lastCursor: w.began}
+	w.state.Store(stateStarting)
+	return s.runStream(scanqueue.Forward(stream.Context(), caller.Name), &w.out.outlet, w, func(ctx context.Context, end context.CancelCauseFunc) {
+		end(w.serve(ctx, begin.lost))
+		w.calls.Wait()
+	})
+}
+
+// takeSlot counts a watch or a feed in s.open, or fails with a status.
+func (s *Service) takeSlot(caller Caller) error {
 	switch held, free, ok := s.open.Take(caller.Principal, s.cfg.MaxWatches); {
 	case ok:
-		defer s.open.Release(caller.Principal)
+		return nil
 	case free > 0:
 		return status.Errorf(codes.ResourceExhausted, "%s has %d watches at %s, and the remaining watches are reserved for other "+
 			"callers: watch a prefix instead of many keys, and see `shardctl watches`", caller.Principal, held, s.cfg.Node)
@@ -59,31 +83,27 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 		return status.Errorf(codes.ResourceExhausted, "%s serves %d watches, which is the limit for its memory: watch a prefix "+
 			"instead of many keys, and see `shardctl watches`", s.cfg.Node, s.cfg.MaxWatches)
 	}
-	begin, err := s.checkOrigin(stream.Context(), span, cursor)
-	if err != nil {
-		return err
-	}
-	ctx, end := context.WithCancelCause(scanqueue.Forward(stream.Context(), caller.Name))
+}
+
+// listed is a watch or a feed, as ListWatches sees it.
+type listed interface{ info() *pb.WatchInfo }
+
+// runStream runs serve, and returns what that passes to end. It returns earlier if the reader is gone or too slow, or the node stops.
+func (s *Service) runStream(ctx context.Context, out *outlet, l listed, serve func(ctx context.Context, end context.CancelCauseFunc)) error {
+	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
-	w := &watcher{s: s, req: req, span: span, origin: begin.origin, caller: caller, began: time.Now(), moved: true,
-		peers: make(map[base.StoreID]*peer), results: make(chan func() error)}
-	for _, p := range cursor.Positions {
-		w.pieces = w.pieces.Add(p.Start, p.End, piece{Position: p.Value, node: s.cfg.Node})
-	}
-	w.out = sender{w: w, stream: stream, lastCursor: w.began, tooSlow: time.AfterFunc(sendTimeout, func() {
+	out.tooSlow = time.AfterFunc(sendTimeout, func() {
 		end(status.Errorf(codes.Unavailable, "the watcher has read nothing for %s: resume from the last cursor", sendTimeout))
-	})}
-	defer w.out.tooSlow.Stop()
-	w.state.Store(stateStarting)
+	})
+	defer out.tooSlow.Stop()
 	if err := s.enter(); err != nil {
 		return err
 	}
-	s.watches.Store(w, nil)
-	defer s.watches.Delete(w)
+	s.watches.Store(l, nil)
+	defer s.watches.Delete(l)
 	go func() { // only the return of the handler ends a Send that its reader blocks
 		defer s.running.Done()
-		end(w.serve(ctx, begin.lost))
-		w.calls.Wait()
+		serve(ctx, end)
 	}()
 	select {
 	case <-ctx.Done():
@@ -112,18 +132,25 @@ func (w *watcher) serve(ctx context.Context, lost error) error {
 	return err
 }
 
-// startOf returns the keys of a request, and where it begins with them.
-func (s *Service) startOf(req *pb.WatchRequest) (span wire.Span, _ feed.Cursor, _ error) {
-	if n := max(len(req.Start), len(req.End)); n > base.MaxKeySize+1 {
-		return span, feed.Cursor{}, fmt.Errorf("a range bound has %d bytes, but the limit is %d", n, base.MaxKeySize+1)
+// spanOf returns the routing keys of a request's range.
+func spanOf(start, end []byte) (wire.Span, error) {
+	if n := max(len(start), len(end)); n > base.MaxKeySize+1 {
+		return wire.Span{}, fmt.Errorf("a range bound has %d bytes, but the limit is %d", n, base.MaxKeySize+1)
 	}
-	if span = (wire.Span{Start: base.UserKey(req.Start), End: base.UserEnd()}); len(req.End) > 0 {
-		span.End = base.UserKey(req.End)
+	span := wire.UserSpan(start, end)
+	if string(span.Start) >= string(span.End) {
+		return span, fmt.Errorf("range %s: the start must be less than the end", rangeText(string(span.Start), string(span.End)))
+	}
+	return span, nil
+}
+
+// startOf returns the keys of a request, and where it begins with them.
+func (s *Service) startOf(req *pb.WatchRequest) (wire.Span, feed.Cursor, error) {
+	span, err := spanOf(req.Start, req.End)
+	if err != nil {
+		return span, feed.Cursor{}, err
 	}
 	start, end := string(span.Start), string(span.End)
-	if start >= end {
-		return span, feed.Cursor{}, fmt.Errorf("range %s: the start must be less than the end", rangeText(start, end))
-	}
 	var at feed.Position
 	switch from := req.From.(type) {
 	case *pb.WatchRequest_Now:
@@ -156,7 +183,9 @@ const listTimeout = time.Second
 func (s *Service) ListWatches(ctx context.Context, req *pb.ListWatchesRequest) *pb.ListWatchesResponse {
 	resp := &pb.ListWatchesResponse{}
 	for w := range s.watches.Range {
-		resp.Watches = append(resp.Watches, w.(*watcher).info())
+		info := w.(listed).info()
+		info.NodeId = uint64(s.cfg.Node)
+		resp.Watches = append(resp.Watches, info)
 	}
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
@@ -186,11 +215,13 @@ func (s *Service) ListWatches(ctx context.Context, req *pb.ListWatchesRequest) *
 }
 
 func (w *watcher) info() *pb.WatchInfo {
-	info := &pb.WatchInfo{
-		NodeId: uint64(w.s.cfg.Node), Owner: w.caller.Name, Start: w.req.Start, End: w.req.End,
-		AgeMs: uint64(time.Since(w.began).Milliseconds()), Events: w.out.events.Load(), State: w.state.Load().(string),
-	}
-	if since := w.out.sending.Load(); since != nil && time.Since(*since) > markEvery {
+	return w.out.describe(&pb.WatchInfo{Owner: w.caller.Name, Start: w.req.Start, End: w.req.End, State: w.state.Load().(string)}, w.began)
+}
+
+// describe adds what the outlet knows to the description of its watch or feed.
+func (o *outlet) describe(info *pb.WatchInfo, began time.Time) *pb.WatchInfo {
+	info.AgeMs, info.Events = uint64(time.Since(began).Milliseconds()), o.events.Load()
+	if since := o.sending.Load(); since != nil && time.Since(*since) > markEvery {
 		info.State = stateBlocked
 	}
 	return info

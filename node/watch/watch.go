@@ -9,6 +9,7 @@
 //	poll.go     a replica's response to a poll
 //	past.go     serves a reader whom the history does not reach back to
 //	memory.go   the memory limit for events
+//	changes.go  a feed, which sends the changes in the archive instead of polling replicas
 //
 // The package stores nothing on disk or in a Raft log, and runs no timer while there is no watch.
 package watch
@@ -21,14 +22,17 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/internal/scanqueue"
@@ -36,7 +40,7 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
-// Config says for which node watches are served. All fields but Scans are required.
+// Config says for which node watches are served. All fields but Scans and Governor are required.
 type Config struct {
 	Cluster base.ClusterID
 	Node    base.StoreID
@@ -50,6 +54,11 @@ type Config struct {
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
+
+	// Archive is backups.Service.Extent. Feeds read the archive through Storage, and yield as Governor says.
+	Archive  func(context.Context, backup.Timeline) (backup.Extent, error)
+	Storage  backup.Access
+	Governor *governor.Governor
 
 	// MaxWatches bounds the watches of this node's clients, and MaxUnsentBytes the events that wait for them. Those for other
 	// nodes may take a quarter of that in addition.
@@ -67,11 +76,12 @@ type Service struct {
 	cfg       Config
 	open      quota.Slots
 	createdMS atomic.Uint64 // 0 until a watch has needed it
-	watches   sync.Map      // *watcher, as keys
+	watches   sync.Map      // listed, as keys
 	// A watch holds room while it polls another node. With one budget, two nodes could each wait for the other.
 	forClients, forNodes *budget.Pool
+	manifests            *semaphore.Weighted // capacity 1; see withManifests
 
-	events, lost, failovers, memoryWaits prometheus.Counter
+	events, fed, lost, failovers, memoryWaits prometheus.Counter
 
 	ctx     context.Context // ends with Run
 	cancel  context.CancelFunc
@@ -81,10 +91,11 @@ type Service struct {
 
 // New returns a Service. It takes calls until Run has ended.
 func New(cfg Config) *Service {
-	s := &Service{cfg: cfg}
+	s := &Service{cfg: cfg, manifests: semaphore.NewWeighted(1)}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	f := promutil.With(cfg.Registerer)
 	s.events = f.Counter("shardd_watch_events_total", "Rows and changes sent to watchers. `shardctl watches` lists the watchers.")
+	s.fed = f.Counter("shardd_watch_feed_events_total", "Rows and changes sent from the archive to the consumers of feeds. `shardctl watches` lists them.")
 	s.lost = f.Counter("shardd_watch_lost_total", "Times that a watcher missed changes and had to read some keys again. The process "+
 		"log names the watcher. Make the watcher read faster, or raise watch-history.")
 	s.failovers = f.Counter("shardd_watch_failovers_total", "Times that a watch had to switch to another replica. Elections, "+

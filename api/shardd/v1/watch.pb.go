@@ -142,7 +142,7 @@ func (x WatchPiece_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WatchPiece_Outcome.Descriptor instead.
 func (WatchPiece_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{8, 0}
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{11, 0}
 }
 
 type WatchRequest struct {
@@ -451,6 +451,227 @@ func (x *WatchEvent) GetExpiresUnixMs() int64 {
 	return 0
 }
 
+type ChangesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// Exclusive. Empty means the end of the key space.
+	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	// Where the feed starts. By default it starts with all rows: KIND_RESET, the rows of the newest backup, and the changes
+	// since shortly before that backup.
+	//
+	// Types that are valid to be assigned to From:
+	//
+	//	*ChangesRequest_TimeUnixMs
+	//	*ChangesRequest_Cursor
+	From          isChangesRequest_From `protobuf_oneof:"from"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangesRequest) Reset() {
+	*x = ChangesRequest{}
+	mi := &file_shardd_v1_watch_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangesRequest) ProtoMessage() {}
+
+func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_watch_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
+func (*ChangesRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ChangesRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *ChangesRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *ChangesRequest) GetFrom() isChangesRequest_From {
+	if x != nil {
+		return x.From
+	}
+	return nil
+}
+
+func (x *ChangesRequest) GetTimeUnixMs() int64 {
+	if x != nil {
+		if x, ok := x.From.(*ChangesRequest_TimeUnixMs); ok {
+			return x.TimeUnixMs
+		}
+	}
+	return 0
+}
+
+func (x *ChangesRequest) GetCursor() string {
+	if x != nil {
+		if x, ok := x.From.(*ChangesRequest_Cursor); ok {
+			return x.Cursor
+		}
+	}
+	return ""
+}
+
+type isChangesRequest_From interface {
+	isChangesRequest_From()
+}
+
+type ChangesRequest_TimeUnixMs struct {
+	// Start with the mark of the last restore point up to this time, and send no rows.
+	TimeUnixMs int64 `protobuf:"varint,3,opt,name=time_unix_ms,json=timeUnixMs,proto3,oneof"`
+}
+
+type ChangesRequest_Cursor struct {
+	// Resume after a response of an earlier feed of the same range.
+	Cursor string `protobuf:"bytes,4,opt,name=cursor,proto3,oneof"`
+}
+
+func (*ChangesRequest_TimeUnixMs) isChangesRequest_From() {}
+
+func (*ChangesRequest_Cursor) isChangesRequest_From() {}
+
+type ChangesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only puts and rows have a version, and an expiry is a KIND_DELETE. The changes of a transaction that was committing at a
+	// mark come before that mark, and again after it.
+	Events []*WatchEvent `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
+	// The position after this response. It is empty in a response that only shows that the node is still reading.
+	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Set if the events so far add up to the state of a restore point.
+	Mark          *ChangesMark `protobuf:"bytes,3,opt,name=mark,proto3" json:"mark,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangesResponse) Reset() {
+	*x = ChangesResponse{}
+	mi := &file_shardd_v1_watch_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangesResponse) ProtoMessage() {}
+
+func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_watch_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
+func (*ChangesResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ChangesResponse) GetEvents() []*WatchEvent {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
+func (x *ChangesResponse) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
+func (x *ChangesResponse) GetMark() *ChangesMark {
+	if x != nil {
+		return x.Mark
+	}
+	return nil
+}
+
+type ChangesMark struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// TIMELINE/ROUND, with which a restore selects the same state.
+	Point         string `protobuf:"bytes,1,opt,name=point,proto3" json:"point,omitempty"`
+	TimeUnixMs    int64  `protobuf:"varint,2,opt,name=time_unix_ms,json=timeUnixMs,proto3" json:"time_unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangesMark) Reset() {
+	*x = ChangesMark{}
+	mi := &file_shardd_v1_watch_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangesMark) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangesMark) ProtoMessage() {}
+
+func (x *ChangesMark) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_watch_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangesMark.ProtoReflect.Descriptor instead.
+func (*ChangesMark) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ChangesMark) GetPoint() string {
+	if x != nil {
+		return x.Point
+	}
+	return ""
+}
+
+func (x *ChangesMark) GetTimeUnixMs() int64 {
+	if x != nil {
+		return x.TimeUnixMs
+	}
+	return 0
+}
+
 type ListWatchesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// List only the watches of the node that receives the request.
@@ -461,7 +682,7 @@ type ListWatchesRequest struct {
 
 func (x *ListWatchesRequest) Reset() {
 	*x = ListWatchesRequest{}
-	mi := &file_shardd_v1_watch_proto_msgTypes[3]
+	mi := &file_shardd_v1_watch_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -473,7 +694,7 @@ func (x *ListWatchesRequest) String() string {
 func (*ListWatchesRequest) ProtoMessage() {}
 
 func (x *ListWatchesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_watch_proto_msgTypes[3]
+	mi := &file_shardd_v1_watch_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -486,7 +707,7 @@ func (x *ListWatchesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWatchesRequest.ProtoReflect.Descriptor instead.
 func (*ListWatchesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{3}
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListWatchesRequest) GetLocal() bool {
@@ -507,7 +728,7 @@ type ListWatchesResponse struct {
 
 func (x *ListWatchesResponse) Reset() {
 	*x = ListWatchesResponse{}
-	mi := &file_shardd_v1_watch_proto_msgTypes[4]
+	mi := &file_shardd_v1_watch_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -519,7 +740,7 @@ func (x *ListWatchesResponse) String() string {
 func (*ListWatchesResponse) ProtoMessage() {}
 
 func (x *ListWatchesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_watch_proto_msgTypes[4]
+	mi := &file_shardd_v1_watch_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -532,7 +753,7 @@ func (x *ListWatchesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWatchesResponse.ProtoReflect.Descriptor instead.
 func (*ListWatchesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{4}
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListWatchesResponse) GetWatches() []*WatchInfo {
@@ -557,7 +778,7 @@ type WatchInfo struct {
 	End    []byte                 `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
 	AgeMs  uint64                 `protobuf:"varint,5,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
 	Events uint64                 `protobuf:"varint,6,opt,name=events,proto3" json:"events,omitempty"`
-	// starting, following, searching (for a replica), or blocked (by its reader).
+	// starting, following, searching (for a replica), feeding (from the archive), or blocked (by its reader).
 	State         string `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -565,7 +786,7 @@ type WatchInfo struct {
 
 func (x *WatchInfo) Reset() {
 	*x = WatchInfo{}
-	mi := &file_shardd_v1_watch_proto_msgTypes[5]
+	mi := &file_shardd_v1_watch_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -577,7 +798,7 @@ func (x *WatchInfo) String() string {
 func (*WatchInfo) ProtoMessage() {}
 
 func (x *WatchInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_watch_proto_msgTypes[5]
+	mi := &file_shardd_v1_watch_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -590,7 +811,7 @@ func (x *WatchInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchInfo.ProtoReflect.Descriptor instead.
 func (*WatchInfo) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WatchInfo) GetNodeId() uint64 {
@@ -659,7 +880,7 @@ type PollChangesRequest struct {
 
 func (x *PollChangesRequest) Reset() {
 	*x = PollChangesRequest{}
-	mi := &file_shardd_v1_watch_proto_msgTypes[6]
+	mi := &file_shardd_v1_watch_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -671,7 +892,7 @@ func (x *PollChangesRequest) String() string {
 func (*PollChangesRequest) ProtoMessage() {}
 
 func (x *PollChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_watch_proto_msgTypes[6]
+	mi := &file_shardd_v1_watch_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -684,7 +905,7 @@ func (x *PollChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollChangesRequest.ProtoReflect.Descriptor instead.
 func (*PollChangesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PollChangesRequest) GetStart() []byte {
@@ -738,7 +959,7 @@ type PollChangesResponse struct {
 
 func (x *PollChangesResponse) Reset() {
 	*x = PollChangesResponse{}
-	mi := &file_shardd_v1_watch_proto_msgTypes[7]
+	mi := &file_shardd_v1_watch_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -750,7 +971,7 @@ func (x *PollChangesResponse) String() string {
 func (*PollChangesResponse) ProtoMessage() {}
 
 func (x *PollChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_watch_proto_msgTypes[7]
+	mi := &file_shardd_v1_watch_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -763,7 +984,7 @@ func (x *PollChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollChangesResponse.ProtoReflect.Descriptor instead.
 func (*PollChangesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PollChangesResponse) GetPackedEvents() []byte {
@@ -822,7 +1043,7 @@ type WatchPiece struct {
 
 func (x *WatchPiece) Reset() {
 	*x = WatchPiece{}
-	mi := &file_shardd_v1_watch_proto_msgTypes[8]
+	mi := &file_shardd_v1_watch_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -834,7 +1055,7 @@ func (x *WatchPiece) String() string {
 func (*WatchPiece) ProtoMessage() {}
 
 func (x *WatchPiece) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_watch_proto_msgTypes[8]
+	mi := &file_shardd_v1_watch_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -847,7 +1068,7 @@ func (x *WatchPiece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPiece.ProtoReflect.Descriptor instead.
 func (*WatchPiece) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_watch_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WatchPiece) GetStart() []byte {
@@ -957,7 +1178,22 @@ const file_shardd_v1_watch_proto_rawDesc = "" +
 	"\vKIND_EXPIRE\x10\x04\x12\f\n" +
 	"\bKIND_ROW\x10\x05\x12\x0e\n" +
 	"\n" +
-	"KIND_RESET\x10\x06\"*\n" +
+	"KIND_RESET\x10\x06\"~\n" +
+	"\x0eChangesRequest\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\"\n" +
+	"\ftime_unix_ms\x18\x03 \x01(\x03H\x00R\n" +
+	"timeUnixMs\x12\x18\n" +
+	"\x06cursor\x18\x04 \x01(\tH\x00R\x06cursorB\x06\n" +
+	"\x04from\"\x84\x01\n" +
+	"\x0fChangesResponse\x12-\n" +
+	"\x06events\x18\x01 \x03(\v2\x15.shardd.v1.WatchEventR\x06events\x12\x16\n" +
+	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12*\n" +
+	"\x04mark\x18\x03 \x01(\v2\x16.shardd.v1.ChangesMarkR\x04mark\"E\n" +
+	"\vChangesMark\x12\x14\n" +
+	"\x05point\x18\x01 \x01(\tR\x05point\x12 \n" +
+	"\ftime_unix_ms\x18\x02 \x01(\x03R\n" +
+	"timeUnixMs\"*\n" +
 	"\x12ListWatchesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"h\n" +
 	"\x13ListWatchesResponse\x12.\n" +
@@ -1002,9 +1238,10 @@ const file_shardd_v1_watch_proto_rawDesc = "" +
 	"\x0eOUTCOME_SERVED\x10\x01\x12\x11\n" +
 	"\rOUTCOME_LATER\x10\x02\x12\x17\n" +
 	"\x13OUTCOME_UNAVAILABLE\x10\x03\x12\x0f\n" +
-	"\vOUTCOME_GAP\x10\x042\x9a\x01\n" +
+	"\vOUTCOME_GAP\x10\x042\xde\x01\n" +
 	"\fWatchService\x12<\n" +
-	"\x05Watch\x12\x17.shardd.v1.WatchRequest\x1a\x18.shardd.v1.WatchResponse0\x01\x12L\n" +
+	"\x05Watch\x12\x17.shardd.v1.WatchRequest\x1a\x18.shardd.v1.WatchResponse0\x01\x12B\n" +
+	"\aChanges\x12\x19.shardd.v1.ChangesRequest\x1a\x1a.shardd.v1.ChangesResponse0\x01\x12L\n" +
 	"\vListWatches\x12\x1d.shardd.v1.ListWatchesRequest\x1a\x1e.shardd.v1.ListWatchesResponse2`\n" +
 	"\x10WatchPeerService\x12L\n" +
 	"\vPollChanges\x12\x1d.shardd.v1.PollChangesRequest\x1a\x1e.shardd.v1.PollChangesResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
@@ -1022,38 +1259,45 @@ func file_shardd_v1_watch_proto_rawDescGZIP() []byte {
 }
 
 var file_shardd_v1_watch_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_shardd_v1_watch_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_shardd_v1_watch_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_shardd_v1_watch_proto_goTypes = []any{
 	(WatchEvent_Kind)(0),        // 0: shardd.v1.WatchEvent.Kind
 	(WatchPiece_Outcome)(0),     // 1: shardd.v1.WatchPiece.Outcome
 	(*WatchRequest)(nil),        // 2: shardd.v1.WatchRequest
 	(*WatchResponse)(nil),       // 3: shardd.v1.WatchResponse
 	(*WatchEvent)(nil),          // 4: shardd.v1.WatchEvent
-	(*ListWatchesRequest)(nil),  // 5: shardd.v1.ListWatchesRequest
-	(*ListWatchesResponse)(nil), // 6: shardd.v1.ListWatchesResponse
-	(*WatchInfo)(nil),           // 7: shardd.v1.WatchInfo
-	(*PollChangesRequest)(nil),  // 8: shardd.v1.PollChangesRequest
-	(*PollChangesResponse)(nil), // 9: shardd.v1.PollChangesResponse
-	(*WatchPiece)(nil),          // 10: shardd.v1.WatchPiece
+	(*ChangesRequest)(nil),      // 5: shardd.v1.ChangesRequest
+	(*ChangesResponse)(nil),     // 6: shardd.v1.ChangesResponse
+	(*ChangesMark)(nil),         // 7: shardd.v1.ChangesMark
+	(*ListWatchesRequest)(nil),  // 8: shardd.v1.ListWatchesRequest
+	(*ListWatchesResponse)(nil), // 9: shardd.v1.ListWatchesResponse
+	(*WatchInfo)(nil),           // 10: shardd.v1.WatchInfo
+	(*PollChangesRequest)(nil),  // 11: shardd.v1.PollChangesRequest
+	(*PollChangesResponse)(nil), // 12: shardd.v1.PollChangesResponse
+	(*WatchPiece)(nil),          // 13: shardd.v1.WatchPiece
 }
 var file_shardd_v1_watch_proto_depIdxs = []int32{
 	4,  // 0: shardd.v1.WatchResponse.events:type_name -> shardd.v1.WatchEvent
 	0,  // 1: shardd.v1.WatchEvent.kind:type_name -> shardd.v1.WatchEvent.Kind
-	7,  // 2: shardd.v1.ListWatchesResponse.watches:type_name -> shardd.v1.WatchInfo
-	10, // 3: shardd.v1.PollChangesRequest.pieces:type_name -> shardd.v1.WatchPiece
-	10, // 4: shardd.v1.PollChangesResponse.pieces:type_name -> shardd.v1.WatchPiece
-	1,  // 5: shardd.v1.WatchPiece.outcome:type_name -> shardd.v1.WatchPiece.Outcome
-	2,  // 6: shardd.v1.WatchService.Watch:input_type -> shardd.v1.WatchRequest
-	5,  // 7: shardd.v1.WatchService.ListWatches:input_type -> shardd.v1.ListWatchesRequest
-	8,  // 8: shardd.v1.WatchPeerService.PollChanges:input_type -> shardd.v1.PollChangesRequest
-	3,  // 9: shardd.v1.WatchService.Watch:output_type -> shardd.v1.WatchResponse
-	6,  // 10: shardd.v1.WatchService.ListWatches:output_type -> shardd.v1.ListWatchesResponse
-	9,  // 11: shardd.v1.WatchPeerService.PollChanges:output_type -> shardd.v1.PollChangesResponse
-	9,  // [9:12] is the sub-list for method output_type
-	6,  // [6:9] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	4,  // 2: shardd.v1.ChangesResponse.events:type_name -> shardd.v1.WatchEvent
+	7,  // 3: shardd.v1.ChangesResponse.mark:type_name -> shardd.v1.ChangesMark
+	10, // 4: shardd.v1.ListWatchesResponse.watches:type_name -> shardd.v1.WatchInfo
+	13, // 5: shardd.v1.PollChangesRequest.pieces:type_name -> shardd.v1.WatchPiece
+	13, // 6: shardd.v1.PollChangesResponse.pieces:type_name -> shardd.v1.WatchPiece
+	1,  // 7: shardd.v1.WatchPiece.outcome:type_name -> shardd.v1.WatchPiece.Outcome
+	2,  // 8: shardd.v1.WatchService.Watch:input_type -> shardd.v1.WatchRequest
+	5,  // 9: shardd.v1.WatchService.Changes:input_type -> shardd.v1.ChangesRequest
+	8,  // 10: shardd.v1.WatchService.ListWatches:input_type -> shardd.v1.ListWatchesRequest
+	11, // 11: shardd.v1.WatchPeerService.PollChanges:input_type -> shardd.v1.PollChangesRequest
+	3,  // 12: shardd.v1.WatchService.Watch:output_type -> shardd.v1.WatchResponse
+	6,  // 13: shardd.v1.WatchService.Changes:output_type -> shardd.v1.ChangesResponse
+	9,  // 14: shardd.v1.WatchService.ListWatches:output_type -> shardd.v1.ListWatchesResponse
+	12, // 15: shardd.v1.WatchPeerService.PollChanges:output_type -> shardd.v1.PollChangesResponse
+	12, // [12:16] is the sub-list for method output_type
+	8,  // [8:12] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_watch_proto_init() }
@@ -1067,13 +1311,17 @@ func file_shardd_v1_watch_proto_init() {
 		(*WatchRequest_Cursor)(nil),
 	}
 	file_shardd_v1_watch_proto_msgTypes[1].OneofWrappers = []any{}
+	file_shardd_v1_watch_proto_msgTypes[3].OneofWrappers = []any{
+		(*ChangesRequest_TimeUnixMs)(nil),
+		(*ChangesRequest_Cursor)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_watch_proto_rawDesc), len(file_shardd_v1_watch_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   9,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	WatchService_Watch_FullMethodName       = "/shardd.v1.WatchService/Watch"
+	WatchService_Changes_FullMethodName     = "/shardd.v1.WatchService/Changes"
 	WatchService_ListWatches_FullMethodName = "/shardd.v1.WatchService/ListWatches"
 )
 
@@ -40,7 +41,20 @@ type WatchServiceClient interface {
 	//   - FAILED_PRECONDITION: the cluster is at version 1.
 	//   - INVALID_ARGUMENT and PERMISSION_DENIED.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
-	// ListWatches returns the open watches of the cluster, the oldest first. It is for admins.
+	// Changes is a durable feed. It reads the changes of a range from the archive of the continuous backup, in order for each
+	// key, and some seconds after they were written. At each mark, the events so far add up to a state that the cluster has
+	// had, with whole transactions. It sends a response about every second, even an empty one. If no response arrives for
+	// several seconds, resume on another node with the last cursor.
+	//
+	// Errors:
+	//   - UNAVAILABLE: resume on another node.
+	//   - OUT_OF_RANGE: retention has deleted the next changes, or the timeline has ended. Start again with all rows.
+	//   - DATA_LOSS: a file of the archive is missing or damaged.
+	//   - FAILED_PRECONDITION: no archive has the range, or this node's settings do not let it read the archive.
+	//   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
+	//   - INVALID_ARGUMENT and PERMISSION_DENIED.
+	Changes(ctx context.Context, in *ChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ChangesResponse], error)
+	// ListWatches returns the open watches and feeds of the cluster, the oldest first. It is for admins.
 	ListWatches(ctx context.Context, in *ListWatchesRequest, opts ...grpc.CallOption) (*ListWatchesResponse, error)
 }
 
@@ -71,6 +85,25 @@ func (c *watchServiceClient) Watch(ctx context.Context, in *WatchRequest, opts .
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type WatchService_WatchClient = grpc.ServerStreamingClient[WatchResponse]
 
+func (c *watchServiceClient) Changes(ctx context.Context, in *ChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ChangesResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &WatchService_ServiceDesc.Streams[1], WatchService_Changes_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ChangesRequest, ChangesResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type WatchService_ChangesClient = grpc.ServerStreamingClient[ChangesResponse]
+
 func (c *watchServiceClient) ListWatches(ctx context.Context, in *ListWatchesRequest, opts ...grpc.CallOption) (*ListWatchesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListWatchesResponse)
@@ -98,7 +131,20 @@ type WatchServiceServer interface {
 	//   - FAILED_PRECONDITION: the cluster is at version 1.
 	//   - INVALID_ARGUMENT and PERMISSION_DENIED.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
-	// ListWatches returns the open watches of the cluster, the oldest first. It is for admins.
+	// Changes is a durable feed. It reads the changes of a range from the archive of the continuous backup, in order for each
+	// key, and some seconds after they were written. At each mark, the events so far add up to a state that the cluster has
+	// had, with whole transactions. It sends a response about every second, even an empty one. If no response arrives for
+	// several seconds, resume on another node with the last cursor.
+	//
+	// Errors:
+	//   - UNAVAILABLE: resume on another node.
+	//   - OUT_OF_RANGE: retention has deleted the next changes, or the timeline has ended. Start again with all rows.
+	//   - DATA_LOSS: a file of the archive is missing or damaged.
+	//   - FAILED_PRECONDITION: no archive has the range, or this node's settings do not let it read the archive.
+	//   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
+	//   - INVALID_ARGUMENT and PERMISSION_DENIED.
+	Changes(*ChangesRequest, grpc.ServerStreamingServer[ChangesResponse]) error
+	// ListWatches returns the open watches and feeds of the cluster, the oldest first. It is for admins.
 	ListWatches(context.Context, *ListWatchesRequest) (*ListWatchesResponse, error)
 	mustEmbedUnimplementedWatchServiceServer()
 }
@@ -112,6 +158,9 @@ type UnimplementedWatchServiceServer struct{}
 
 func (UnimplementedWatchServiceServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedWatchServiceServer) Changes(*ChangesRequest, grpc.ServerStreamingServer[ChangesResponse]) error {
+	return status.Error(codes.Unimplemented, "method Changes not implemented")
 }
 func (UnimplementedWatchServiceServer) ListWatches(context.Context, *ListWatchesRequest) (*ListWatchesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListWatches not implemented")
@@ -148,6 +197,17 @@ func _WatchService_Watch_Handler(srv interface{}, stream grpc.ServerStream) erro
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type WatchService_WatchServer = grpc.ServerStreamingServer[WatchResponse]
 
+func _WatchService_Changes_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ChangesRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(WatchServiceServer).Changes(m, &grpc.GenericServerStream[ChangesRequest, ChangesResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type WatchService_ChangesServer = grpc.ServerStreamingServer[ChangesResponse]
+
 func _WatchService_ListWatches_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListWatchesRequest)
 	if err := dec(in); err != nil {
@@ -182,6 +242,11 @@ var WatchService_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Watch",
 			Handler:       _WatchService_Watch_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "Changes",
+			Handler:       _WatchService_Changes_Handler,
 			ServerStreams: true,
 		},
 	},

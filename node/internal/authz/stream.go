@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/fence"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/node/watch"
@@ -106,7 +107,22 @@ func (g *streamGuard) Answered(a *wire.Answer) {
 // AdmitWatch authorizes a watch and counts it against the caller's quota until done is called. The watch must call
 // who.Allowed before each response, because the access document may change and the token may expire.
 func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (who watch.Caller, done func(), err error) {
-	const method = pb.WatchService_Watch_FullMethodName
+	return a.admitWatcher(stream, pb.WatchService_Watch_FullMethodName, req, fence.Gate.Watch)
+}
+
+// AdmitChanges is AdmitWatch for a feed, which needs the same grant.
+func (a *Authorizer) AdmitChanges(stream context.Context, req *pb.ChangesRequest) (who watch.Caller, done func(), err error) {
+	return a.admitWatcher(stream, pb.WatchService_Changes_FullMethodName, req, fence.Gate.Changes)
+}
+
+// watchedRange is the request of a watch or a feed.
+type watchedRange interface {
+	GetStart() []byte
+	GetEnd() []byte
+}
+
+func (a *Authorizer) admitWatcher(stream context.Context, method string, req watchedRange,
+	fenceOf func(g fence.Gate, start, end []byte) fence.Watch) (who watch.Caller, done func(), err error) {
 	g := &streamGuard{a: a, ctx: stream}
 	allowed := func() (err error) {
 		r := g.current()
@@ -118,7 +134,7 @@ func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (w
 		if r.unrestricted() {
 			return nil
 		}
-		if d := deniedRange(r.rights, access.Watch, req.Start, req.End); d.verb != 0 {
+		if d := deniedRange(r.rights, access.Watch, req.GetStart(), req.GetEnd()); d.verb != 0 {
 			err = r.denyKeys(d)
 			a.audit.called(stream, r.who, method, req, nil, err, 0)
 		}
@@ -129,8 +145,8 @@ func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (w
 	}
 	id := g.current().who
 	done, err = a.Quotas.call(id, req)
-	fence := a.cfg.Fence.For(g).Watch(req.Start, req.End)
-	return watch.Caller{Name: id.Name(), Principal: id.Principal, Allowed: allowed, Fence: fence}, done, err
+	fenced := fenceOf(a.cfg.Fence.For(g), req.GetStart(), req.GetEnd())
+	return watch.Caller{Name: id.Name(), Principal: id.Principal, Allowed: allowed, Fence: fenced}, done, err
 }
 
 // AdmitTunnel counts a tunnel against the caller's quota until done is called. It records the tunnel in the audit log, because

@@ -10,7 +10,7 @@
 //
 //	fence.go   which rows belong to keyspaces, and who may reach them
 //	writes.go  operations on single keys, range deletions, batches and claims
-//	reads.go   scans, read snapshots and watches
+//	reads.go   scans, read snapshots, watches and feeds
 package fence
 
 import (
@@ -178,6 +178,8 @@ func lookUpFailed(err error) string {
 type passage struct {
 	Gate
 	call string
+	// byForm takes all keys with the form of a keyspace's rows for such rows.
+	byForm bool
 
 	last     region // the last candidate, because consecutive keys mostly have the same one
 	lastOwn  bool   // it holds no keyspace
@@ -189,6 +191,10 @@ func (p *passage) regionOf(ctx context.Context, key []byte) (region, error) {
 	if !p.last.Contains(key) || len(key) == len(p.last.Start) {
 		c := candidate(key)
 		if !c.exists() {
+			return c, nil
+		}
+		if p.byForm {
+			p.last = c
 			return c, nil
 		}
 		found, err := p.fence.isKeyspace(ctx, c)

@@ -182,6 +182,14 @@ func (g Gate) Watch(start, end []byte) Watch {
 	return Watch{g.read("Watch", wire.UserSpan(start, end), true)}
 }
 
+// Changes returns the fence of a feed of user keys. A feed reads the past, and the cluster no longer knows the keyspaces that were
+// deleted since. So this fence goes by the form of a key alone, and also hides a user's own keys of that form.
+func (g Gate) Changes(start, end []byte) Watch {
+	read := g.read("Changes", wire.UserSpan(start, end), true)
+	read.byForm = true
+	return Watch{read}
+}
+
 // Skipped implements watch.Fence.
 func (w Watch) Skipped(ctx context.Context) (spans []wire.Span, _ error) {
 	l, _ := w.read.survey(ctx, w.read.span, rows.AnyAge) // Filter covers the keyspaces that are missing after an error

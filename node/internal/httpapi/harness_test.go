@@ -339,9 +339,10 @@ func (s *server) wantRows(query, want string) {
 
 // watcher reads the lines of a watch.
 type watcher struct {
-	t     *testing.T
-	body  io.Closer
-	lines *bufio.Reader
+	t      *testing.T
+	body   io.Closer
+	lines  *bufio.Reader
+	schema string // of a line
 }
 
 func (s *server) watch(line, body string, headers ...string) *watcher {
@@ -354,7 +355,11 @@ func (s *server) watch(line, body string, headers ...string) *watcher {
 		s.t.Fatalf("%s: %s %s", line, resp.Status, text)
 	}
 	response{Response: resp, t: s.t, what: line}.validate(s.newRequest(line, body, headers), true)
-	return &watcher{s.t, resp.Body, bufio.NewReader(resp.Body)}
+	schema := "Event"
+	if strings.Contains(line, "/v1/changes") {
+		schema = "Change"
+	}
+	return &watcher{s.t, resp.Body, bufio.NewReader(resp.Body), schema}
 }
 
 // next returns the next line that is a change, an error, or of a kind that is asked for.
@@ -366,8 +371,8 @@ func (w *watcher) next(also string) (ev item) {
 		var fields map[string]any
 		ev = item{}
 		testutil.Must(w.t, errors.Join(json.Unmarshal(line, &fields), json.Unmarshal(line, &ev)))
-		testutil.Must(w.t, spec(w.t).Components.Schemas["Event"].Value.VisitJSON(fields))
-		if ev.Kind == also || ev.Cursor == "" {
+		testutil.Must(w.t, spec(w.t).Components.Schemas[w.schema].Value.VisitJSON(fields))
+		if ev.Kind == also || ev.Cursor == "" && ev.Kind != "heartbeat" {
 			return ev
 		}
 	}

@@ -155,6 +155,8 @@ var routes = []Route{
 	{http.MethodGet, "/v1/watch", slices.Concat(watchParams, []string{"now", "version", "cursor"}),
 		pb.WatchService_Watch_FullMethodName, false, (*exchange).watch},
 	{http.MethodPost, "/v1/watch", watchParams, pb.WatchService_Watch_FullMethodName, false, (*exchange).watch},
+	{http.MethodGet, "/v1/changes", slices.Concat(rangeParams, []string{"after", "cursor"}),
+		pb.WatchService_Changes_FullMethodName, false, (*exchange).changes},
 }
 
 // Routes returns all operations of the API.
@@ -233,7 +235,7 @@ func (x *exchange) findRoute() (*Route, error) {
 	}
 	if allowed == nil {
 		return nil, withStatus(http.StatusNotFound,
-			notDone(codes.Unimplemented, "there is no such route: use /v1/kv/KEY, /v1/kv?prefix=PREFIX, /v1/batch or /v1/watch"))
+			notDone(codes.Unimplemented, "there is no such route: use /v1/kv/KEY, /v1/kv?prefix=PREFIX, /v1/batch, /v1/watch or /v1/changes"))
 	}
 	list := strings.Join(allowed, ", ")
 	x.w.Header().Set("Allow", list)

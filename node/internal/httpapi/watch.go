@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"strings"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -44,16 +45,23 @@ func (x *exchange) watchRequest() (*pb.WatchRequest, error) {
 	return req, err
 }
 
-// watch sends the responses of a watch as lines of JSON. The status is sent with the first line. An error after that is the last
-// line.
 func (x *exchange) watch() error {
 	req, err := x.watchRequest()
 	if err != nil {
 		return err
 	}
+	return sendLines(x, func(ctx context.Context) (grpc.ServerStreamingClient[pb.WatchResponse], error) {
+		return pb.NewWatchServiceClient(x.conn).Watch(ctx, req)
+	}, (*encoder).watchResponse)
+}
+
+// sendLines sends the responses of a watch or a feed as lines of JSON. The status is sent with the first line. An error after that
+// is the last line.
+func sendLines[Response any](x *exchange, call func(context.Context) (grpc.ServerStreamingClient[Response], error),
+	encode func(*encoder, *Response)) error {
 	ctx, cancel := context.WithCancel(x.ctx)
 	defer cancel()
-	stream, err := pb.NewWatchServiceClient(x.conn).Watch(ctx, req)
+	stream, err := call(ctx)
 	if err != nil {
 		return err
 	}
@@ -77,7 +85,7 @@ func (x *exchange) watch() error {
 			x.w.Header().Set("X-Accel-Buffering", "no") // nginx would hold the lines back
 			out = &encoder{x: x}
 		}
-		out.watchResponse(resp)
+		encode(out, resp)
 		out.flush()
 		if out.err != nil || x.control.Flush() != nil {
 			return nil
@@ -86,20 +94,25 @@ func (x *exchange) watch() error {
 	}
 }
 
+// event begins the line of an event.
+func (e *encoder) event(ev *pb.WatchEvent) {
+	e.beginObject()
+	e.word("kind", kindName(ev.Kind))
+	switch ev.Kind {
+	case pb.WatchEvent_KIND_DELETE_RANGE, pb.WatchEvent_KIND_RESET:
+		e.bytes("start", ev.Key)
+		e.bytes("end", ev.End)
+	case pb.WatchEvent_KIND_DELETE, pb.WatchEvent_KIND_EXPIRE:
+		e.bytes("key", ev.Key)
+	default:
+		e.bytes("key", ev.Key)
+		e.bytes("value", ev.Value)
+	}
+}
+
 func (e *encoder) watchResponse(resp *pb.WatchResponse) {
 	for _, ev := range resp.Events {
-		e.beginObject()
-		e.word("kind", kindName(ev.Kind))
-		switch ev.Kind {
-		case pb.WatchEvent_KIND_DELETE_RANGE, pb.WatchEvent_KIND_RESET:
-			e.bytes("start", ev.Key)
-			e.bytes("end", ev.End)
-		case pb.WatchEvent_KIND_DELETE, pb.WatchEvent_KIND_EXPIRE:
-			e.bytes("key", ev.Key)
-		default:
-			e.bytes("key", ev.Key)
-			e.bytes("value", ev.Value)
-		}
+		e.event(ev)
 		e.version(ev.Version)
 		e.expires(ev.ExpiresUnixMs)
 		e.endLine()

@@ -115,6 +115,7 @@ var table = map[string]Policy{
 	pb.BackupPeerService_ShipChanges_FullMethodName:         {Allow: Nodes},
 
 	pb.WatchService_Watch_FullMethodName:           {Allow: ByKeys}, // checked again before each response
+	pb.WatchService_Changes_FullMethodName:         {Allow: ByKeys}, // the same
 	pb.WatchService_ListWatches_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.WatchPeerService_PollChanges_FullMethodName: {Allow: Nodes},
 

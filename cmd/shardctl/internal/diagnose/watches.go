@@ -36,6 +36,7 @@ node. STATE is one of:
   starting   the initial rows are being sent
   following  changes are sent as they happen
   searching  some keys have no up-to-date replica; if this lasts, run "shardctl health"
+  feeding    it is a feed from the archive; see "shardctl changes"
   blocked    the client is not reading; it must start over once it is behind by more than "watch-history"`,
 		Example: `  shardctl watches`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
