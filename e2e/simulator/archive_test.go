@@ -46,6 +46,7 @@ type archive struct {
 
 	s3           *s3test.Server
 	dice         dice // belongs to the goroutine of the test
+	consumerDice dice
 	standbyRound int
 	published    chan struct{} // wakes the audit
 	inOutage     atomic.Bool
@@ -67,7 +68,7 @@ type archive struct {
 
 // newArchive adds an archive to a scenario. It draws from dice of its own, so the rest of the scenario does not depend on it.
 func newArchive(seed int64, s *scenario, s3 *s3test.Server) *archive {
-	a := &archive{s3: s3, dice: newDice(uint64(seed) << 32), published: make(chan struct{}, 1)}
+	a := &archive{s3: s3, dice: newDice(uint64(seed) << 32), consumerDice: newDice(uint64(seed)<<32 + 1), published: make(chan struct{}, 1)}
 	a.mu.dice, a.mu.counts = a.dice.fork(), map[string]int{}
 	a.standbyRound = 1 + a.dice.IntN(rounds)
 	s.workloads[workload.ChainName], s.settings.ArchiveDiskBytes = 0.5, pick[uint64](a.dice, 0, 0, 64<<10)
@@ -108,9 +109,10 @@ func (s *simulation) startArchive() (finish func()) {
 		_, err := a.pickPoint(ctx, a.dice)
 		return err
 	})
+	finishConsumers := s.startConsumers()
 	return func() {
 		stopChain()
-		s.finishArchive()
+		s.finishArchive(finishConsumers)
 		stop()
 	}
 }
@@ -345,7 +347,7 @@ func (in *incident) restorePoint() bool {
 }
 
 // finishArchive ends the schedule, verifies what it has written, and restores a random point into a new cluster.
-func (s *simulation) finishArchive() {
+func (s *simulation) finishArchive(finishConsumers func() map[uint64]workload.Rows) {
 	a := s.archive
 	s.await("the schedule is removed, and its last backup ends", time.Minute, func(ctx context.Context) error {
 		if err := s.admin.RemoveBackupSchedule(ctx, archiveFolder); err != nil && !errors.Is(err, admin.ErrNotFound) {
@@ -357,6 +359,7 @@ func (s *simulation) finishArchive() {
 		}
 		return err
 	})
+	marks := finishConsumers()
 	ctx, cancel := context.WithTimeout(context.Background(), backupWithin)
 	defer cancel()
 	backups, err := s.admin.ListBackups(ctx, archiveURL)
@@ -375,7 +378,9 @@ func (s *simulation) finishArchive() {
 	defer target.close()
 	restored, err := target.admin.Restore(ctx, &pb.RestoreRequest{Url: archiveURL, At: a.at(p)}, nil)
 	target.must("restore "+a.at(p), err)
-	target.must("the rows of "+a.at(p), target.readAllRows(target.db).Compare(p.rows))
+	rows := target.readAllRows(target.db)
+	target.must("the rows of "+a.at(p), rows.Compare(p.rows))
+	target.must("the feed's rows at "+a.at(p), marks[p.round].Compare(rows))
 	target.checkKeyspaces(restored.GetKeyspaces())
 	a.count("archive: restore into a new cluster")
 
