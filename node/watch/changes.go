@@ -38,6 +38,8 @@ const (
 	storageTimeout = 10 * time.Second
 	// filesAtOnce hides the latency of the storage, since a round has a file for each node.
 	filesAtOnce = 8
+	// busyLook is the time between two looks for a round after one with changes. Otherwise it is a heartbeat.
+	busyLook = heartbeat / 4
 	// leastShare is memory for the largest event.
 	leastShare = base.MaxValueSize + lastBlock
 
@@ -54,6 +56,9 @@ type feeder struct {
 	extent  backup.Extent
 	storage backup.Storage // nil until it is opened
 	cursor  backup.Cursor  // behind the events that were sent, or are in the response being built; zero before the step Begin
+
+	isBusy    bool      // the last round had changes
+	notBefore time.Time // the end of the governor's pause, which must not delay a mark
 
 	// sendToken guards the fields below against the heartbeats. It is no mutex, because a blocked mutex would stop virtual time.
 	sendToken chan struct{} // capacity 1
@@ -194,6 +199,7 @@ func (f *feeder) sendRound(ctx context.Context, r *backup.Round, after backup.Ch
 		return err
 	}
 	f.cursor.Chain, f.cursor.File, f.cursor.Events = after, 0, 0
+	f.isBusy = len(r.Waves) > 0
 	if !f.cursor.Marks(r) {
 		return nil
 	}
@@ -207,7 +213,11 @@ func (f *feeder) sendMark(r *backup.Round) error {
 
 // await is the step Await. It returns when it has read the extent again.
 func (f *feeder) await(ctx context.Context, tail *backup.Tail) error {
-	for ctxutil.Sleep(ctx, clock.UntilAligned(heartbeat)) {
+	pause := heartbeat
+	if f.isBusy {
+		pause = busyLook
+	}
+	for ctxutil.Sleep(ctx, clock.UntilAligned(pause)) {
 		storage, err := backup.ReloadKeys(f.storage, f.s.cfg.Storage)
 		if err != nil {
 			return err
@@ -218,8 +228,10 @@ func (f *feeder) await(ctx context.Context, tail *backup.Tail) error {
 		if err != nil {
 			return err
 		}
-		if err := f.send(&pb.ChangesResponse{}, nil); err != nil {
-			return err
+		if time.Since(f.sentAt) > heartbeat/2 { // only this goroutine writes sentAt
+			if err := f.send(&pb.ChangesResponse{}, nil); err != nil {
+				return err
+			}
 		}
 		if reviewIsDue {
 			tail.Reviewed(now)
@@ -234,13 +246,14 @@ func (f *feeder) await(ctx context.Context, tail *backup.Tail) error {
 
 func (f *feeder) sendFiles(ctx context.Context, files []backup.FeedFile) error {
 	for len(files) > 0 {
+		ctxutil.Sleep(ctx, time.Until(f.notBefore))
 		first := f.cursor.File
 		worked, err := f.sendSome(ctx, files[:min(len(files), filesAtOnce)])
 		if err != nil {
 			return err
 		}
 		files = files[f.cursor.File-first:]
-		ctxutil.Sleep(ctx, f.s.cfg.Governor.Pause(governor.Archive, worked))
+		f.notBefore = time.Now().Add(f.s.cfg.Governor.Pause(governor.Archive, worked))
 	}
 	return nil
 }
