@@ -38,7 +38,7 @@ type Config struct {
 	User, Password string
 	// Timeout bounds one attempt of a call. Once the cluster has answered, a call is repeated for three times as long.
 	Timeout time.Duration
-	// Dial replaces TCP, if it is set.
+	// Dial replaces TCP and the proxy of the environment, if it is set.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 }
 
@@ -85,7 +85,6 @@ func (cfg *Config) dial(address string, secure *tls.Config) (*grpc.ClientConn, e
 	}
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(creds), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswerBytes)),
-		grpc.WithNoProxy(), // a proxy for the web is not on the way to etcd, as it is not on the way to the nodes
 		// Changes that wait in this window are safe from a compaction, unlike those that etcd could not send yet.
 		grpc.WithStaticStreamWindowSize(maxAnswerBytes), grpc.WithStaticConnWindowSize(maxAnswerBytes),
 	}
@@ -235,6 +234,20 @@ func (c *Client) explain(err error) error {
 	case unanswered(err):
 		code, next = cli.ExitUnreachable, "Check whether the URL needs http:// or https://, and whether etcd requires "+
 			"--etcd-cert and --etcd-key. To wait longer, raise --etcd-timeout."
+	}
+	if refusal := proxyRefusal.FindStringSubmatch(text); refusal != nil {
+		text = "the proxy refuses to connect (status " + refusal[1] + ")"
+	}
+	fromEtcd := strings.HasPrefix(st.Message(), "etcdserver: ")
+	if advice := c.proxyAdvice(); advice != "" && unanswered(err) && !fromEtcd {
+		switch {
+		case strings.Contains(text, "tls:"): // the proxy has connected, so the other advice still applies
+			next = advice + "\n" + next
+		case st.Code() == codes.DeadlineExceeded:
+			next = advice + " To wait longer, raise --etcd-timeout."
+		default:
+			next = advice
+		}
 	}
 	return cli.Fail(code, next, "etcd at %s: %s", strings.Join(c.cfg.URLs, ", "), text)
 }

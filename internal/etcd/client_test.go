@@ -4,14 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"net/http"
-	"net/http/httptest"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -128,30 +123,5 @@ func TestCertificatesAndPasswords(t *testing.T) {
 	c.token.Store(new("expired.1"))
 	if rows := rowsOf(t, must(c.At(t.Context(), nil, 0)), nil); len(rows) != 3 {
 		t.Errorf("%q", rows)
-	}
-}
-
-// The test runs itself again, because Go reads the variables only once. It uses the real clock, because it uses TCP.
-func TestAProxyOfTheEnvironmentIsIgnored(t *testing.T) {
-	const variable = "SHARDD_TEST_ETCD_URL"
-	if url := os.Getenv(variable); url != "" {
-		_, _ = connect(t, Config{}, url).At(t.Context(), nil, 0) // only the connection counts
-		return
-	}
-	var direct, proxied atomic.Bool
-	listen := func(called *atomic.Bool) *httptest.Server {
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-			called.Store(true)
-			w.WriteHeader(http.StatusForbidden)
-		}))
-		t.Cleanup(server.Close)
-		return server
-	}
-	// Go uses no proxy for 127.0.0.1. It does for 0.0.0.0, which also leads to this machine.
-	url := strings.Replace(listen(&direct).URL, "127.0.0.1", "0.0.0.0", 1)
-	child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
-	child.Env = []string{variable + "=" + url, "HTTPS_PROXY=" + listen(&proxied).URL}
-	if out, err := child.CombinedOutput(); err != nil || !direct.Load() || proxied.Load() {
-		t.Errorf("direct: %t, through the proxy: %t, %v\n%s", direct.Load(), proxied.Load(), err, out)
 	}
 }

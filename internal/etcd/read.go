@@ -1,6 +1,6 @@
 // Package etcd reads the keys of etcd 3 from a snapshot file, a running cluster or kine. It also follows a running cluster, and
 // writes keys to one. Its errors name their remedy and have an exit code. It never changes a file, and connects only to the endpoints
-// that it is given.
+// that it is given, or to the proxy that HTTPS_PROXY names.
 package etcd
 
 import (
