@@ -389,6 +389,18 @@ func TestAFollowedImportResumesAfterAFullQuotaOrDisk(t *testing.T) {
 	})
 }
 
+func TestFinishResumesWithALargerQuota(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		m := newEtcdMove(t)
+		m.source.put("a", "1", 0)
+		m.follow("--quota=1MiB").stop()
+		m.source.writeOddKeys()
+		m.run("--finish", cli.ExitConflict, "resume the import with a larger --quota")
+		m.run("--finish --quota=1GiB", 0, "is active")
+		m.finish()
+	})
+}
+
 func TestAFollowedImportFinishesOnlyWithoutKeysThatAreTooLarge(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		m := newEtcdMove(t)

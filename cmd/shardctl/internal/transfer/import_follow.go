@@ -379,9 +379,12 @@ func (im *followedImport) add(ctx context.Context, k *sharddv1.ImportedKey) erro
 }
 
 func (im *followedImport) flush(ctx context.Context) error {
-	keys := im.batch.keys
+	req := &sharddv1.UpdateKeyspaceImportRequest{Keys: im.batch.keys}
 	im.batch = keyBatch{index: map[string]int{}}
-	return im.update(ctx, &sharddv1.UpdateKeyspaceImportRequest{Keys: keys})
+	if im.finish { // it catches up before its claim, and the changes may need its larger quota
+		req.Limits = im.changedLimits()
+	}
+	return im.update(ctx, req)
 }
 
 // update completes a request with the position, and sends it.
