@@ -260,6 +260,15 @@ func TestKeysAreHashedUnlessAskedForAndSecretsNeverShown(t *testing.T) {
 	}
 }
 
+func TestAnInnerFieldDoesNotReplaceAnOuterOne(t *testing.T) {
+	l := testLog(Config{Out: io.Discard})
+	defer l.Close(last)
+	got := l.Request(&pb.UpdateKeyspaceImportRequest{Name: "prod", Limits: &pb.CreateKeyspaceRequest{Name: "other", QuotaBytes: 5}})
+	if got["name"] != "prod" || got["quota_bytes"] == nil {
+		t.Errorf("got %v, want the name prod and a quota", got)
+	}
+}
+
 func TestANilLogKeepsNothing(t *testing.T) {
 	var l *Log
 	l.Add(Event{Call: "StartJob"})

@@ -160,8 +160,16 @@ func (l *Log) collect(m protoreflect.Message, out map[string]any) {
 		}
 		if f.Kind() == protoreflect.MessageKind {
 			// The users of an import have a revision of their own, and its witness has the checksum of a value.
-			if !f.IsList() && f.Name() != "users" && f.Name() != "witness" {
-				l.collect(v.Message(), out)
+			if f.IsList() || f.Name() == "users" || f.Name() == "witness" {
+				return true
+			}
+			// An inner field must not replace an outer one, or a caller could choose the name that the line shows.
+			inner := map[string]any{}
+			l.collect(v.Message(), inner)
+			for name, value := range inner {
+				if out[name] == nil {
+					out[name] = value
+				}
 			}
 			return true
 		}
