@@ -24,7 +24,8 @@ const (
 //	Baseline:  The delays of the trial are not the work's. Their part of the time becomes the baseline, and they leave the bucket.
 //	Credit:    The baseline earns credit, which pays for delays before they reach the bucket. So work may add to the baseline what it
 //	           may add on a quiet machine, and yields as usual if it adds more. Delays count with their whole length here. Otherwise
-//	           work could lengthen the stalls of a CPU quota unnoticed.
+//	           work could lengthen the stalls of a CPU quota unnoticed. Credit pays only for waits that are about as short as those of
+//	           the trial. Otherwise work could save up many short delays for one long one, and raise the requests' p99.
 //	Expiry:    The work's own delays could take the place of stalls that have ended. So a baseline expires unless a trial renews it.
 //
 // A trial must not wait for a full bucket. Delays that barely exceed the leak take ten seconds to fill it, and the work is slow for
@@ -39,10 +40,12 @@ type bucket struct {
 		began, length time.Duration
 		ends          time.Duration // 0 if none is running
 		from, delayed time.Duration // the measurement
+		longest       time.Duration // of its waits
 	}
 	baseline struct {
 		part      float64
 		credit    time.Duration
+		longest   time.Duration // of the trial's waits
 		stalls    bool          // the last trial has found more delays than the bucket leaks
 		since, at time.Duration // from the first to the last of the trials that agree on that
 		until     time.Duration
@@ -85,12 +88,15 @@ func (b *bucket) drain(from, to time.Duration) {
 // empty forgets the delays, but not the baseline.
 func (b *bucket) empty() { b.level, b.trial.ends = 0, 0 }
 
-// add records a delay that has just ended, and returns its part that no other delay has covered.
-func (b *bucket) add(delay, now time.Duration) time.Duration {
+// add records a wait beyond the tolerance that has just ended, and returns its part that no other wait has covered.
+func (b *bucket) add(wait, now time.Duration) time.Duration {
 	gap := now - b.delayedAt
-	delay = min(delay, gap)
+	delay := min(wait, gap)
 	b.delayedAt = now
 	paid := min(delay, b.baseline.credit)
+	if wait > b.baseline.longest+free {
+		paid = 0
+	}
 	b.baseline.credit -= paid
 	if added := min(delay-paid, free); gap < trialTime {
 		b.level = min(b.level+added, full)
@@ -104,6 +110,7 @@ func (b *bucket) add(delay, now time.Duration) time.Duration {
 		t.from, t.ends = now, max(t.ends, now+trialTime)
 	default:
 		t.delayed, t.ends = t.delayed+delay, max(t.began+t.length, now)
+		t.longest = max(t.longest, wait)
 	}
 	return delay
 }
@@ -129,7 +136,7 @@ func (b *bucket) beginTrial(now time.Duration) {
 	case !renews:
 		t.length = trialTime
 	}
-	t.began, t.ends, t.from, t.delayed = now, now+t.length, now, 0
+	t.began, t.ends, t.from, t.delayed, t.longest = now, now+t.length, now, 0, 0
 }
 
 // endTrial makes the delays of the trial the baseline.
@@ -146,7 +153,7 @@ func (b *bucket) endTrial() {
 	}
 	explained := scale(leak*full, max(part-base.part, 0)) // over as much time as a bucket remembers
 	b.level = max(b.level-explained, 0)
-	base.part, base.stalls, base.at = part, stalls, t.ends
+	base.part, base.longest, base.stalls, base.at = part, t.longest, stalls, t.ends
 	base.until = base.at + min(trust*(base.at-base.since), longestTrust)
 	t.ends = 0
 }

@@ -213,3 +213,25 @@ func TestStallsThatNoTrialMeetsDoNotKeepABucketFull(t *testing.T) {
 		t.Errorf("the job gets %.2f", share)
 	}
 }
+
+func TestABaselineOfShortWaitsPaysForNoLongOnes(t *testing.T) {
+	const ms = time.Millisecond
+	for wait, want := range map[time.Duration]time.Duration{10 * ms: 0, 150 * ms: 3 * free} {
+		var b bucket
+		now := time.Hour
+		b.beginTrial(now)
+		for ; b.onTrial(); now += 25 * ms {
+			b.add(10*ms, now)
+			b.drain(now, now+25*ms)
+		}
+		b.drain(now, now+2*trialTime)
+		now += 2 * trialTime
+		for range 3 {
+			now += 200 * ms
+			b.add(wait, now)
+		}
+		if b.level != want {
+			t.Errorf("three waits of %s fill the bucket to %s, want %s", wait, b.level, want)
+		}
+	}
+}
