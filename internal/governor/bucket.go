@@ -82,7 +82,9 @@ func (b *bucket) drain(from, to time.Duration) {
 	earned, leaked := scale(to-from, base.part), to/leak-from/leak
 	unused := max(leaked-b.level, 0)
 	b.level = max(b.level-leaked, 0)
-	base.credit = min(base.credit+earned+unused, scale(2*trialTime, base.part)) // stalls may come at uneven intervals
+	// Stalls may come at uneven intervals, so the credit can cover two of them. More would let work spend it in a burst.
+	most := max(scale(trialTime/2, base.part), min(2*base.longest, scale(2*trialTime, base.part)))
+	base.credit = min(base.credit+earned+unused, most)
 }
 
 // empty forgets the delays, but not the baseline.
