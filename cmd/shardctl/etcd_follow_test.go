@@ -176,7 +176,8 @@ func TestAFollowedImportResumesAfterAKillAtEachCall(t *testing.T) {
 		killAfter := func(calls int) importHook {
 			return func(r *importRun, _ any, send func() error) error {
 				err := send()
-				if calls--; calls > 0 {
+				calls--
+				if calls > 0 {
 					return err
 				}
 				r.kill()
