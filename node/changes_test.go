@@ -270,6 +270,23 @@ func TestAFeedNamesTheRemedyIfItCannotGoOn(t *testing.T) {
 	})
 }
 
+func TestAFeedSaysThatItsArchiveHasStopped(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil)
+		c.startArchive(continuousSchedule())
+		cursor := c.cursorOfNewestPoint()
+		c.denyPuts("", "AccessDenied")
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+		defer cancel()
+		for change, err := range c.db.Prefix([]byte("k")).Changes(ctx, client.AfterCursor(cursor)) {
+			testutil.Must(t, err)
+			if change.Kind == client.EventStalled && strings.Contains(change.Err.Error(), "has had no restore point for") {
+				break
+			}
+		}
+	})
+}
+
 func TestAFeedSendsNoRoundThatACopyOfTheClusterHasWritten(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newArchiveStorage(t).startCluster(t, "p", 1, 1, nil)

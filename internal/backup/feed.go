@@ -25,6 +25,7 @@ type Extent struct {
 	// These are zero once the timeline has ended.
 	Span    Span
 	HasBase bool
+	Overdue error // set if the next restore point should have come long ago
 }
 
 // Cursor is the position of a feed of some keys.

@@ -59,6 +59,13 @@ func IsKeyspaceRow(key []byte) bool {
 	return bytes.HasPrefix(key, []byte(KeyspaceRoot)) && keyspaceRow.Match(key)
 }
 
+// RowsOfKeyspace returns the prefix that the routing key of a row shares with all rows of its keyspace and id, or with the catalog. Its
+// user key must pass IsKeyspaceRow. The result shares memory with the key.
+func RowsOfKeyspace(key []byte) []byte {
+	n := 1 + len(keyspaceRow.Find(key[1:]))
+	return key[:n:n]
+}
+
 // The limits of a keyspace that an import has to know.
 const (
 	// KeyspaceMaxKeyBytes bounds a key. A zero byte counts twice.

@@ -355,12 +355,8 @@ func (s *Service) archiveTrouble(c catalog) error {
 	if a.Base+a.NextBase == "" && !comes && timeOf(c.continuous().GetNextMs()).Sub(s.cfg.Clock.Wall()) > firstRoundWait {
 		return fmt.Errorf("the archive of schedule %s has no backup to build on, so no time can be restored: see `shardctl backup status`", a.Schedule)
 	}
-	limit := graceTime + 3*s.cfg.ArchiveInterval
-	if a.Error == "" {
-		limit += idleInterval
-	}
-	if age := s.cfg.Clock.Wall().Sub(timeOf(max(a.MomentMs, a.BegunMs))); age > limit {
-		return fmt.Errorf("the archive of schedule %s has had no restore point for %s: see `shardctl backup status`", a.Schedule, age.Round(time.Second))
+	if err := s.overdue(a); err != nil {
+		return err
 	}
 	if hasFailingNode(a) {
 		return fmt.Errorf("a node cannot use the archive of schedule %s, or lacks its key: see `shardctl backup status`", a.Schedule)
@@ -368,6 +364,18 @@ func (s *Service) archiveTrouble(c catalog) error {
 	if hasNewLoss(a) {
 		return fmt.Errorf("the destination has lost earlier times of the archive of schedule %s (see `shardctl backup status`): "+
 			"put the files back, or set the schedule again to accept the loss", a.Schedule)
+	}
+	return nil
+}
+
+// overdue returns an error if the next restore point of an archive should have come long ago.
+func (s *Service) overdue(a *pb.ArchiveState) error {
+	limit := graceTime + 3*s.cfg.ArchiveInterval
+	if a.Error == "" {
+		limit += idleInterval
+	}
+	if age := s.cfg.Clock.Wall().Sub(timeOf(max(a.MomentMs, a.BegunMs))); age > limit {
+		return fmt.Errorf("the archive of schedule %s has had no restore point for %s: see `shardctl backup status`", a.Schedule, age.Round(time.Second))
 	}
 	return nil
 }

@@ -21,13 +21,13 @@ func (s *Service) Extent(ctx context.Context, t backup.Timeline) (backup.Extent,
 	case a != nil && (t == 0 || uint64(t) == a.Timeline):
 		return backup.Extent{
 			URL: a.Target.Url, Timeline: backup.Timeline(a.Timeline), Last: a.StoredRound, Span: spanOf(a.Target), HasBase: a.Base != "",
+			Overdue: s.overdue(a),
 		}, nil
+	case past != nil && past.Forked: // its last rounds may be those of another copy of the cluster
+		err = status.Errorf(codes.OutOfRange, "timeline %s has ended (%s), and may have writes that the cluster has lost: "+
+			"start again with all rows", t, past.Reason)
 	case past != nil:
-		ended := past.Reason
-		if past.Forked {
-			ended += ", so the timeline may have writes that the cluster has lost"
-		}
-		return backup.Extent{URL: past.Url, Timeline: t, Last: past.Round, Ended: ended}, nil
+		return backup.Extent{URL: past.Url, Timeline: t, Last: past.Round, Ended: past.Reason}, nil
 	case c.continuous() == nil:
 		err = failedPrecondition("the cluster has no archive, from which a feed is read: start one with " +
 			"`shardctl backup schedule set NAME URL --continuous`")

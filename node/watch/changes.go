@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -45,6 +46,8 @@ const (
 
 	startAgain = "start again with all rows"
 )
+
+var errNoBase = status.Error(codes.Unavailable, "the archive waits for a backup to build on: see `shardctl backup status`")
 
 // feeder is one feed.
 type feeder struct {
@@ -138,6 +141,9 @@ func (f *feeder) run(ctx context.Context) error {
 		if f.extent.Ended != "" {
 			return f.ended("")
 		}
+		if f.extent.Overdue != nil {
+			return status.Error(codes.Unavailable, f.extent.Overdue.Error())
+		}
 		if err := f.await(ctx, tail); err != nil {
 			return err
 		}
@@ -156,10 +162,12 @@ func (f *feeder) begin(ctx context.Context) error {
 		return status.Errorf(codes.FailedPrecondition, "the archive has only the keys of %s: ask for a range within that, or change "+
 			"the continuous schedule", rangeText(string(covered.Start), string(covered.End)))
 	case x.Last == 0, !x.HasBase && limit == nil:
-		return status.Error(codes.Unavailable, "the archive waits for a backup to build on: see `shardctl backup status`")
+		return errNoBase
 	}
 	source, err := withManifests(ctx, f.s, func() (*backup.PointSource, error) { return f.extent.FindPoint(ctx, f.storage, limit) })
 	switch {
+	case !f.extent.HasBase && errors.Is(err, fs.ErrNotExist):
+		return errNoBase
 	case limit != nil && errors.Is(err, fs.ErrNotExist) && backup.CheckTimeline(ctx, f.storage, f.extent.Timeline) == nil:
 		return status.Errorf(codes.OutOfRange, "timeline %s has no restore point for that time (%v): give another time, or %s",
 			f.extent.Timeline, err, startAgain)
@@ -213,7 +221,7 @@ func (f *feeder) sendMark(r *backup.Round) error {
 
 // await is the step Await. It returns when it has read the extent again.
 func (f *feeder) await(ctx context.Context, tail *backup.Tail) error {
-	pause := heartbeat
+	pause, began := heartbeat, time.Now()
 	if f.isBusy {
 		pause = busyLook
 	}
@@ -235,7 +243,7 @@ func (f *feeder) await(ctx context.Context, tail *backup.Tail) error {
 		}
 		if reviewIsDue {
 			tail.Reviewed(now)
-		} else if tail.Seen == f.cursor.Round {
+		} else if tail.Seen == f.cursor.Round && time.Since(began) < backup.FirstReview {
 			continue
 		}
 		f.extent, err = f.s.cfg.Archive(ctx, f.cursor.Timeline)
@@ -258,14 +266,15 @@ func (f *feeder) sendFiles(ctx context.Context, files []backup.FeedFile) error {
 	return nil
 }
 
-// sendSome is the steps Read and Send for as many files as its share of the memory holds. The share is a quarter of what is free, so
-// slow consumers leave memory for others. A file whose events exceed it is read again for the rest.
+// sendSome is the steps Read and Send for as many files as its share of the memory holds. The share is a quarter of what is free in
+// the first half of the pool, so slow consumers leave memory for watches.
+// A file whose events exceed it is read again for the rest.
 func (f *feeder) sendSome(ctx context.Context, files []backup.FeedFile) (worked time.Duration, _ error) {
 	pool := f.s.forClients
 	r := f.s.newRoom(ctx, pool, f.caller.Principal)
 	defer r.release()
 	var batch []*builder
-	need, share := 0, max(int(pool.Limit()-pool.Used())/4, leastShare)
+	need, share := 0, max(int(pool.Limit()/2-pool.Used())/4, leastShare)
 	for _, file := range files {
 		b := &builder{room: r, most: min(2*file.Bytes+lastBlock, share)} // half of a block may stay empty
 		if len(batch) > 0 && need+b.most+file.Buffers > share {
@@ -350,6 +359,11 @@ func (f *feeder) sendEvents(ctx context.Context, parts [][]byte, r *room) error 
 					return err
 				}
 			}
+			if !hidden && hides != nil && e.IsRange() {
+				if err := hideBounds(&e, hides); err != nil {
+					return err
+				}
+			}
 			if !hidden {
 				resp.Events, size = append(resp.Events, publicEvent(&e)), size+len(part)-len(rest)
 			}
@@ -367,6 +381,20 @@ func (f *feeder) sendEvents(ctx context.Context, parts [][]byte, r *room) error 
 		return nil
 	}
 	return f.send(resp, r)
+}
+
+// hideBounds moves a bound that lies in a hidden keyspace to the edge of that keyspace. The pages of an image end at the keys of rows,
+// which contain the keys of etcd's clients.
+func hideBounds(e *feed.Event, hides func(wire.Span) (bool, error)) error {
+	startHidden, startErr := hides(wire.SpanOf(e.Key))
+	endHidden, endErr := hides(wire.SpanOf(e.Value))
+	if startHidden {
+		e.Key = base.PrefixEnd(base.RowsOfKeyspace(e.Key))
+	}
+	if endHidden {
+		e.Value = base.RowsOfKeyspace(e.Value)
+	}
+	return cmp.Or(startErr, endErr)
 }
 
 // send adds the cursor to a response. r has the memory of its events, and may be nil if there are none.

@@ -34,8 +34,8 @@ func keepCopy(ctx context.Context, r *client.Range, store *bbolt.DB) error {
 	}
 }
 
-// follow commits the changes up to each mark together with its cursor. So after a crash the store has both or neither, and no
-// change is lost or applied twice.
+// follow commits the changes up to each mark together with its cursor. So after a crash the store has both or neither, and it
+// passes through each state of the cluster once. The feed itself repeats some changes, which does not alter a copy.
 func follow(ctx context.Context, r *client.Range, store *bbolt.DB, cursor string) error {
 	var tx *bbolt.Tx // nil between a mark and the next change
 	defer func() {
