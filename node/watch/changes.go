@@ -252,9 +252,13 @@ func (f *feeder) await(ctx context.Context, tail *backup.Tail) error {
 	return ctx.Err()
 }
 
+// sendFiles yields to requests while the feed catches up. In the newest round it does not, like a watch: a pause would only add lag,
+// because the same work would remain to be done.
 func (f *feeder) sendFiles(ctx context.Context, files []backup.FeedFile) error {
 	for len(files) > 0 {
-		ctxutil.Sleep(ctx, time.Until(f.notBefore))
+		if isBehind := f.cursor.InBase || f.cursor.Round+1 < f.extent.Last; isBehind {
+			ctxutil.Sleep(ctx, time.Until(f.notBefore))
+		}
 		first := f.cursor.File
 		worked, err := f.sendSome(ctx, files[:min(len(files), filesAtOnce)])
 		if err != nil {
