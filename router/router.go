@@ -182,9 +182,28 @@ func (r *Router) run(ctx context.Context, req *request) {
 
 // pause sleeps between attempts. It needs no timer if d is 0.
 func (r *Router) pause(ctx context.Context, d time.Duration) {
-	if d > 0 {
-		ctxutil.Sleep(ctx, d)
+	if d <= 0 {
+		return
 	}
+	g, _ := ctx.Value(giveUpKey{}).(giveUp)
+	ctxutil.SleepOrWake(ctx, d, g.wanted)
+	if ctxutil.IsClosed(g.wanted) {
+		g.cancel()
+	}
+}
+
+type giveUpKey struct{}
+
+type giveUp struct {
+	wanted <-chan struct{}
+	cancel context.CancelFunc
+}
+
+// WithGiveUp is context.WithCancel for one call of a Router. Once wanted is closed, the call cancels the context in its next pause
+// between two attempts. It then fails definitely, whereas a cancellation during an attempt leaves the outcome of a write unknown.
+func WithGiveUp(ctx context.Context, wanted <-chan struct{}) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	return context.WithValue(ctx, giveUpKey{}, giveUp{wanted, cancel}), cancel
 }
 
 // Learn puts routes into the cache, for example those that came with another answer.

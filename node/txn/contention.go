@@ -201,7 +201,8 @@ func (b *batch) claimPiece(ctx context.Context, p router.Piece) (stalled bool, e
 
 // limitPrepares applies the waitLimit to the Prepares of the participants from first to last, until the caller calls stop. A short
 // deadline would leave the outcome of a slow Prepare unknown. So it withdraws those that still wait for a lock, which does nothing to
-// the others, and cancels the returned context only if a shard turns out to have no leader.
+// the others, and ends the returned context only if a shard turns out to have no leader. It first lets the router choose the moment,
+// because a Prepare that is on its way to a follower would get an unknown outcome too.
 func (b *batch) limitPrepares(ctx context.Context, t *try, first, last int) (_ context.Context, stop func()) {
 	if !b.adds() {
 		return ctx, func() {}
@@ -215,21 +216,27 @@ func (b *batch) limitPrepares(ctx context.Context, t *try, first, last int) (_ c
 		}
 	}
 	limit, mayCancel := b.waitLimit(), b.group || b.op.HasSession() // see batch.unsure
-	ctx, cancel := context.WithCancel(ctx)
-	ended := make(chan struct{})
+	leaderless, ended := make(chan struct{}), make(chan struct{})
+	prepares, cancel := router.WithGiveUp(ctx, leaderless)
+	ctx, stopWithdrawing := context.WithCancel(ctx)
 	timer := time.AfterFunc(limit, func() {
 		defer close(ended)
 		for again := true; again; again = ctxutil.Sleep(ctx, limit) { // a withdrawal may overtake its Prepare
+			if ctxutil.IsClosed(leaderless) { // the router has made no pause
+				cancel()
+				return
+			}
 			brief, stop := context.WithTimeout(ctx, limit)
 			_, errs := b.c.cfg.Router.DoMany(brief, withdrawals)
 			stop()
 			if mayCancel && slices.ContainsFunc(errs, func(err error) bool { return errors.Is(err, router.ErrUnavailable) }) {
-				cancel()
+				close(leaderless)
 			}
 		}
 	})
-	return ctx, func() {
+	return prepares, func() {
 		cancel()
+		stopWithdrawing()
 		if !timer.Stop() {
 			<-ended
 		}
