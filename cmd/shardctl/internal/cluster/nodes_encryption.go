@@ -127,15 +127,31 @@ func unusedKeys(nodes []nodeEncryption) []string {
 	return slices.DeleteFunc(slices.Compact(unused), func(key string) bool { return slices.Contains(needed, key) })
 }
 
+// keyRow is one key of one node. Its key is empty if the node has not responded.
+type keyRow struct {
+	node, key, state string
+	files, bytes     uint64
+}
+
+func (r keyRow) isKnown() bool { return r.key != "" }
+
+var keyColumns = render.Columns[keyRow]{
+	{Header: "NODE", Value: func(r keyRow) string { return r.node }},
+	{Header: "KEY", Value: func(r keyRow) string { return r.key }, OnlyIf: keyRow.isKnown},
+	{Header: "STATE", Value: func(r keyRow) string { return r.state }},
+	{Header: "FILES", Value: func(r keyRow) string { return strconv.FormatUint(r.files, 10) }, OnlyIf: keyRow.isKnown},
+	{Header: "BYTES", Value: func(r keyRow) string { return cli.Bytes(r.bytes) }, OnlyIf: keyRow.isKnown},
+}
+
 func (v encryptionView) text() string {
-	var rows [][]string
+	var rows []keyRow
 	var notes strings.Builder
 	for _, n := range v.Nodes {
 		for _, u := range n.Keys {
-			rows = append(rows, []string{n.Node, u.Key, u.State, strconv.Itoa(int(u.Files)), cli.Bytes(u.Bytes)})
+			rows = append(rows, keyRow{n.Node, u.Key, u.State, uint64(u.Files), u.Bytes})
 		}
 		if n.err != nil {
-			rows = append(rows, []string{n.Node, "-", "unknown", "-", "-"})
+			rows = append(rows, keyRow{node: n.Node, state: "unknown"})
 		}
 		if len(n.OtherFiles) > 0 && n.CurrentKey != keyfile.None {
 			names := render.Printable(strings.Join(render.Abridge(n.OtherFiles, 5), ", "))
@@ -145,7 +161,7 @@ func (v encryptionView) text() string {
 	for _, key := range v.Unused {
 		fmt.Fprintf(&notes, "No node needs the key %s. Remove it from the key files, and it may be destroyed.\n", key)
 	}
-	text := cli.Table([]string{"NODE", "KEY", "STATE", "FILES", "BYTES"}, rows)
+	text := keyColumns.Text(rows)
 	if notes.Len() > 0 {
 		text += "\n" + notes.String()
 	}
