@@ -59,14 +59,15 @@ func TestBackupsAndRestoresPauseOnlyWhileForegroundWritesAreSlow(t *testing.T) {
 		time.Sleep(time.Second)
 		backUpAndRestore("quiet", false)
 
-		// Links that keep changing their latency make every other put slow.
+		// Links that keep changing their latency make every other put slow. That delays the puts for most of the time, so no trial
+		// takes it for a baseline.
 		ctx, stop := context.WithCancel(f.ctx)
 		var writing sync.WaitGroup
 		defer writing.Wait()
 		defer stop()
 		writing.Go(func() {
 			for i := 0; ctxutil.Sleep(ctx, 20*time.Millisecond); i++ {
-				c.SetPeerLatency(time.Duration(i%2) * 10 * time.Millisecond)
+				c.SetPeerLatency(time.Duration(i%2) * 100 * time.Millisecond)
 				_, _ = f.db.All().Put(ctx, []byte("a"), nil) // only the load matters
 			}
 		})

@@ -35,6 +35,7 @@ func TestImportsHaveLowPriorityUnlessTheFlagSaysNormal(t *testing.T) {
 func TestAnImportOutlastsOverloadWhileItMakesProgress(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		const timeout = 300 * time.Millisecond
+		const slow = 40 * time.Millisecond // delays the puts for most of the time, so no trial takes that for a baseline
 		c := clienttest.Start(t, clienttest.WithSplits([]byte("m")), clienttest.WithNodeConfig(func(_ int, cfg *node.Config) {
 			cfg.Settings.NoBalance = true // a new leader would measure the base latency again
 		}))
@@ -49,7 +50,7 @@ func TestAnImportOutlastsOverloadWhileItMakesProgress(t *testing.T) {
 		put(low, "a")
 		put(low, "a")
 		put(low, "z")
-		c.SetPeerLatency(20 * time.Millisecond)
+		c.SetPeerLatency(slow)
 		for range 8 {
 			put(low, "a")
 		}
@@ -61,7 +62,7 @@ func TestAnImportOutlastsOverloadWhileItMakesProgress(t *testing.T) {
 			for ctxutil.Sleep(ctx, 20*time.Millisecond) {
 				c.SetPeerLatency(0) // or the slow puts would soon count as usual
 				put(ctx, "z")
-				c.SetPeerLatency(20 * time.Millisecond)
+				c.SetPeerLatency(slow)
 				put(ctx, "z")
 			}
 		})
