@@ -13,7 +13,6 @@ import (
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestAWatcherThatDoesNotReadLosesNothingAndDelaysNobody(t *testing.T) {
@@ -91,69 +90,6 @@ func TestANodeThatIsCutOffEndsItsWatches(t *testing.T) {
 		}
 		if _, err := plain.Recv(); status.Code(err) != codes.Unavailable || errors.Is(err, etcdpb.ErrNoLeader) {
 			t.Errorf("the other watch ends with %v", err)
-		}
-	})
-}
-
-// addWatch creates a further watch on a stream, and returns the response.
-func addWatch(t *testing.T, stream etcdpb.Watch_WatchClient, create *etcdpb.WatchCreateRequest) *etcdpb.WatchResponse {
-	t.Helper()
-	testutil.Must(t, stream.Send(&etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: create}}))
-	resp, err := stream.Recv()
-	testutil.Must(t, err)
-	return resp
-}
-
-func TestAWatchWithAStartRevisionIsCreatedWithoutARoundTrip(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		const delay = 50 * time.Millisecond
-		sequencer, others := sequencerOf(startSplitEtcd(t, 3, nil))
-		follower := others[0]
-		stream := follower.openWatch(testContext(t), &etcdpb.WatchCreateRequest{Key: []byte("other")})
-		clusterOf(t).Net.ChangeLink(follower.Host, sequencer.Host, func(l *memnet.Link) { l.Latency = delay })
-		revision := follower.mustPut("k", "v", 0)
-
-		began := time.Now()
-		if created := addWatch(t, stream, &etcdpb.WatchCreateRequest{Key: []byte("k")}); time.Since(began) < delay || !created.Created {
-			t.Errorf("a watch of the future got %v after %s", created, time.Since(began))
-		}
-		began = time.Now()
-		created := addWatch(t, stream, &etcdpb.WatchCreateRequest{Key: []byte("k"), StartRevision: revision})
-		if time.Since(began) >= delay || created.Canceled || created.Header.Revision != revision {
-			t.Errorf("a watch from revision %d got %v after %s", revision, created, time.Since(began))
-		}
-		if resp, err := stream.Recv(); err != nil || len(resp.Events) != 1 || resp.WatchId != created.WatchId {
-			t.Errorf("it then got %v, %v", resp, err)
-		}
-
-		compacted := follower.mustPut("unwatched", "", 0)
-		_, err := follower.Compact(testContext(t), &etcdpb.CompactionRequest{Revision: compacted})
-		testutil.Must(t, err)
-		addWatch(t, stream, &etcdpb.WatchCreateRequest{Key: []byte("k"), StartRevision: revision})
-		if resp, err := stream.Recv(); err != nil || resp.CompactRevision != compacted {
-			t.Errorf("after a compaction at the same node, the watch got %v, %v", resp, err)
-		}
-	})
-}
-
-func TestK10AnOpenStreamGetsNoWatchAfterARevocation(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		_, ports, root, blue, _ := startTenants(t, 3)
-		create := &etcdpb.WatchCreateRequest{Key: []byte("blue/k"), StartRevision: 1}
-		var streams []etcdpb.Watch_WatchClient
-		for _, port := range ports {
-			stream, err := port.Watch(blue.ctx())
-			testutil.Must(t, err)
-			if resp := addWatch(t, stream, create); resp.Canceled {
-				t.Fatal(resp)
-			}
-			streams = append(streams, stream)
-		}
-		root.must(root.UserRevokeRole(root.ctx(), &etcdpb.AuthUserRevokeRoleRequest{Name: "blue", Role: "blue"}))
-		for i, stream := range streams {
-			if resp := addWatch(t, stream, create); resp.CancelReason != etcdpb.ErrPermissionDenied.Error() {
-				t.Errorf("node %d: %v", i+1, resp)
-			}
 		}
 	})
 }

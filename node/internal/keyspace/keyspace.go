@@ -75,7 +75,7 @@ func (s *Service) newKeyspace(name string, stored rows.Tables, h *rows.Head) *Ke
 	}))
 	k.feed = watch.NewFeed(h, watch.Config{
 		Node: s.cfg.Node, Rows: watched, Versions: versions.NewReader(watched, s.versions, serial, s.cfg.Scans),
-		Head: k.head, HeadOfWatch: k.headOfWatch, Header: k.watchHeader, Sequencer: remoteSequencer{k},
+		Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
 		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: files, Denial: k.watchDenial,
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
 		Pages: s.pages, Serial: serial, Scans: withScanOwner(k.ctx, name),

@@ -44,7 +44,8 @@ func (k *Keyspace) permitRead(ctx context.Context, head rows.Users, req users.Re
 	if c == nil {
 		return nil
 	}
-	if k.mayLackUsers(c, head) && rows.ReplicaOf(ctx) != nil {
+	// A replica may lack a revocation. If it has any user, it may also lack the step that has enabled authentication.
+	if (c.NeedsUser || head.Exist || head.Enabled || k.seen.users.Load() > int64(head.Version)) && rows.ReplicaOf(ctx) != nil {
 		return rows.ErrNotLocal
 	}
 	if !head.Enabled {
@@ -62,12 +63,6 @@ func (k *Keyspace) permitRead(ctx context.Context, head rows.Users, req users.Re
 		return err
 	}
 	return u.Check(req)
-}
-
-// mayLackUsers reports whether the head of a local replica is not enough to admit a caller. A replica may lack a revocation. If it has any
-// user, it may also lack the step that has enabled authentication.
-func (k *Keyspace) mayLackUsers(c *pb.KeyspaceCaller, head rows.Users) bool {
-	return c != nil && (c.NeedsUser || head.Exist || head.Enabled || k.seen.users.Load() > int64(head.Version))
 }
 
 // watchDenial returns the reason for which etcd cancels a new watch whose caller may not read its keys, or "".

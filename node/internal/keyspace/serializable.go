@@ -13,7 +13,6 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/reads"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
-	"github.com/shardd/shardd/node/internal/keyspace/users"
 )
 
 // A serializable read takes the same steps as a linearizable one, but asks no other node. It takes the head and the log from the local
@@ -120,23 +119,6 @@ func (k *Keyspace) atLocalReplica(ctx context.Context) (context.Context, *rows.H
 	}
 	replica.Head = h
 	return local, h
-}
-
-// headOfWatch returns the head under which a watch is created. A watch without a start revision begins after the present one, so it
-// needs a linearizable read. Any other watch gets the same events whenever it is created, so a serializable read will do, as in etcd.
-func (k *Keyspace) headOfWatch(ctx context.Context, start int64) (*rows.Head, error) {
-	if start == 0 {
-		return k.head(ctx)
-	}
-	_, h := k.atLocalReplica(ctx)
-	if h == nil || k.mayLackUsers(users.CallerOf(ctx), h.Users) {
-		return k.head(ctx)
-	}
-	h.Revision = max(h.Revision, k.seen.revision.Load()) // a watch reads no row at this revision
-	if k.seen.isAheadOf(h) {
-		return k.head(ctx)
-	}
-	return h, nil
 }
 
 // lacksQuorum reports whether a linearizable read of a keyspace's head gets no response in time.

@@ -51,8 +51,6 @@ type Config struct {
 	Serial uint64
 	// Head returns the result of a linearizable read of the head.
 	Head func(context.Context) (*rows.Head, error)
-	// HeadOfWatch returns the head under which a watch with a start revision is created. Its revision may be behind unless start is 0.
-	HeadOfWatch func(ctx context.Context, start int64) (*rows.Head, error)
 	// Header returns the header of a response.
 	Header    func(revision int64, term uint64) *etcdpb.ResponseHeader
 	Sequencer feedSource

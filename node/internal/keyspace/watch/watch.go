@@ -214,7 +214,7 @@ func (s *watchStream) handle(req *etcdpb.WatchRequest) error {
 }
 
 func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
-	h, err := s.feed.cfg.HeadOfWatch(s.ctx, r.StartRevision)
+	h, err := s.feed.cfg.Head(s.ctx)
 	if err != nil {
 		return err
 	}
