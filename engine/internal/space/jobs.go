@@ -263,11 +263,13 @@ func (s *Jobs) reserveInput(j *job) error {
 	if j.tables != nil && s.failed.Swap(false) {
 		s.pause()
 	}
-	err := j.space.ReserveUpTo(j.rank, j.bytes)
 	failedLately := j.tables != nil && int64(s.State.Now()) < s.retryAt.Load()
-	if err != nil && failedLately && !s.Awaited() {
+	if failedLately && !s.Awaited() { // a job that is refused must hold nothing, or a pass would find no room meanwhile
+		err := j.space.Reserve(j.rank, j.bytes)
+		j.reserved = err == nil
 		return err
 	}
+	_ = j.space.ReserveUpTo(j.rank, j.bytes) // the job may try with less
 	j.reserved = true
 	return nil
 }
