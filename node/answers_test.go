@@ -164,6 +164,7 @@ func testUnfinishedMessagesAreBoundedInSum(t *testing.T) {
 	heap := func() int {
 		var m runtime.MemStats
 		runtime.GC()
+		runtime.GC() // only the second one frees the pooled buffers of the refused messages
 		runtime.ReadMemStats(&m)
 		return int(m.HeapAlloc)
 	}
