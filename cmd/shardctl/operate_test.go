@@ -118,6 +118,7 @@ func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 			o.run(0, "done", "shards promote "+shard+" --on n2 --wait")
 			o.run(0, "done", "shards add-replica "+shard+" --to n3 --wait")
 		}
+		o.await(0, ` s2 .* n1 n2 n3 .* s3 .* n1 n2 n3 `, "shards list") // dry runs read the index, which follows the nodes' reports
 		o.await(0, "blocked .*no other node could take", "nodes drain n2 --replicas --dry-run")
 		o.stop(3)
 		o.await(0, "blocked .*on n3, which is down", "shards merge s2 --dry-run")
