@@ -86,7 +86,7 @@ bench-micro-baseline: ## keep the figures of this version for those to come
 
 # With these flags, the binaries change only if the product's code does. Their checksum decides whether a run can be resumed.
 FIGURES_FLAGS = -pgo=$(PROFILE) -trimpath
-bench-figures: ## the figures of docs/performance.md, docs/howto/sizing.md and the README; as root; three to four hours, and can be resumed; ARGS=-h lists the parts
+bench-figures: ## the figures of docs/performance.md, docs/howto/sizing.md and the README; as root; about 85 minutes on two cores, and can be resumed; ARGS=-h lists the parts
 	CGO_ENABLED=0 go build $(FIGURES_FLAGS) -buildvcs=false -o build/figures/ ./cmd/shardd ./cmd/shardctl
 	CGO_ENABLED=0 go run ./bench/publish $(ARGS)
 
@@ -127,13 +127,18 @@ bench-aged-quick: ## file reads and bytes for each operation on one overwritten 
 
 PGO = cd bench/peers && go run . builds --old ../../build/pgo/shardd --new ../../build/pgo/shardd --turns 1 --turn 8s --records 50000 \
 	--profiles ../../build/pgo
-pgo: ## renew the profile that guides the compiler, from updates and gets on 16 and 2,048 shards and in a keyspace; about 5 minutes
+PGO_KEYSPACES = cd bench/peers && go run . keyspaces --shardd ../../build/pgo/shardd --baseline ../../build/pgo/shardd --repeats 1 \
+	--profiles ../../build/pgo
+# A load weighs as much as it is profiled. etcd's benchmark has twelve loads, so each of them gets a short turn.
+pgo: ## renew the profile that guides the compiler, from updates and gets on 16 and 2,048 shards and in a keyspace, etcd's benchmark, and transfers across shards; about 12 minutes
 	rm -rf build/pgo
 	CGO_ENABLED=0 go build -trimpath -o build/pgo/shardd ./cmd/shardd
 	$(PGO) --only update-c64,a-c256,c-c256
 	$(PGO) --only uniform-update-c256 --shards 2048
-	cd bench/peers && go run . keyspaces --shardd ../../build/pgo/shardd --baseline ../../build/pgo/shardd --repeats 1 --duration 8s \
-		--keys 20000 --only get,puts --profiles ../../build/pgo
+	$(PGO_KEYSPACES) --only get,puts --duration 8s --keys 20000
+	$(PGO_KEYSPACES) --only tool --duration 2s
+	cd bench/peers && go build -o ../../build/pgo/etcdnode ./etcdnode && go run . atomic --shardd ../../build/pgo/shardd \
+		--etcd ../../build/pgo/etcdnode --only cost --repeats 1 --profiles ../../build/pgo
 	go tool pprof -proto -output $(PROFILE) build/pgo/shardd build/pgo/*.pprof
 
 bench-atomic: ## batches over shards, hot keys, and transfers beside etcd's STM

@@ -77,7 +77,7 @@ func (f archiveFigures) turn() { time.Sleep(sized(50*time.Millisecond, f.interva
 // because only good figures would then be published.
 func (f archiveFigures) want(met bool, format string, args ...any) {
 	f.Helper()
-	if !met && fullSize() && os.Getenv("SHARDD_FIGURES_DIR") == "" {
+	if !met && fullSize() && !publishing() {
 		f.Errorf("missed: "+format, args...)
 	} else {
 		f.Logf(format, args...)
@@ -141,7 +141,7 @@ func (f archiveFigures) compareRates() {
 	}
 	f.startArchive(on.putCluster, archiveURL)
 	inBase := on.puts.Load()
-	for repeat := range sized(1, 6) {
+	for repeat := range sized(1, 4) {
 		for i := range sides {
 			s := sides[(repeat+i)%len(sides)]
 			s.saturated(sized(4, 256), func() {
@@ -198,7 +198,7 @@ func (f archiveFigures) compareLatencies(shards int) offAndOn {
 	off.measureCapacity()
 	on.rate = off.rate
 	p99 := make(map[*putCluster][]float64)
-	for range sized(1, 4) {
+	for range sized(1, 2) {
 		for _, r := range []*putCluster{on, off} {
 			r.loaded(f.turn) // gathers changes for a whole round
 			for range 2 {

@@ -36,6 +36,9 @@ func TestFiguresOfBackups(t *testing.T) {
 	load.alone(db, "warming up")
 	var before, after []int64
 	rates := sized([]string{"0"}, []string{"64MiB", "0"})
+	if publishing() {
+		rates = rates[:1]
+	}
 	speeds, alone, beside := make([][]float64, len(rates)), make([][]float64, len(rates)), make([][]float64, len(rates))
 	for range sized(1, 3) {
 		for i, rate := range rates {

@@ -79,8 +79,8 @@ func TestFiguresOfFailover(t *testing.T) {
 	shards := sized(2, 16)
 	path := resultsPath(t, "failover")
 	f := &failover{Machine: sysinfo.DescribeMachine(), Command: figuresCommand(t), Nodes: nodes, Shards: shards,
-		Writers: shards, Times: sized(1, 20), Errors: map[string]int{}}
-	transfers, restarts := sized(1, 100), sized(1, 4)
+		Writers: shards, Times: sized(1, 10), Errors: map[string]int{}}
+	transfers, restarts := sized(1, 50), sized(1, 2)
 	if harness.ReadResult(t, path, f) {
 		t.Logf("going on after %d kills", len(f.Kills))
 	}

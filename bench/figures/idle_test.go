@@ -89,12 +89,6 @@ func TestFiguresOfIdleShards(t *testing.T) {
 	}
 	harness.ReadResult(t, s.path, f)
 	s.f = f
-	if f.Base == nil {
-		s.make(1)
-		s.settle(s.rest)
-		f.Base = s.use(s.watch)
-		s.end()
-	}
 	if f.Asleep == nil || f.Lost == nil || f.RestartOne == nil || f.RestartAll == nil || f.Awake == nil ||
 		f.NoLeases == nil {
 		f.Made = s.make(f.Shards)
@@ -163,8 +157,7 @@ func (s *idleRun) measure() {
 	f := s.f
 	s.untilAsleep()
 	if f.Asleep == nil {
-		s.settle(s.rest)
-		f.Asleep = s.use(s.watch)
+		f.Base, f.Asleep = s.useAsleep()
 		f.HeapPerReplica = (float64(f.Asleep.Heap) - float64(f.Base.Heap)) / float64(f.Shards-1)
 		f.LessMemTables = f.HeapPerReplica - (float64(f.Asleep.MemTables)-float64(f.Base.MemTables))/float64(f.Shards-1)
 		f.RSSPerReplica = (float64(f.Asleep.RSS) - float64(f.Base.RSS)) / float64(f.Shards-1)
@@ -192,6 +185,18 @@ func (s *idleRun) measure() {
 			s.save(o.name, **o.use)
 		}
 	}
+}
+
+// useAsleep watches a new cluster of one shard, and the sleeping shards of s. Both are idle, so they can share the long wait.
+func (s *idleRun) useAsleep() (oneShard, all *idleUse) {
+	s.t.Helper()
+	small := &idleRun{t: s.t}
+	small.make(1)
+	defer small.end()
+	s.settle(s.rest)
+	endSmall := small.beginWatch()
+	all = s.use(s.watch)
+	return endSmall(), all
 }
 
 // useWith starts the nodes anew, with one more flag, and watches them.
@@ -275,23 +280,32 @@ func (s *idleRun) sum() (sum nodeSums) {
 // use watches the nodes for a while.
 func (s *idleRun) use(watch time.Duration) *idleUse {
 	s.t.Helper()
-	before, began := s.sum(), time.Now()
+	end := s.beginWatch()
 	select { // not a wait for a condition: this is the time over which they are watched
 	case <-time.After(watch):
 	case <-s.t.Context().Done():
 	}
-	after, sec := s.sum(), time.Since(began).Seconds()
-	u := &idleUse{
-		Seconds: sec, CPU: (after.cpu - before.cpu) / sec * 100, Messages: (after.messages - before.messages) / sec,
-		Frames: (after.frames - before.frames) / sec, Asleep: after.asleep,
-		RSS: uint64(after.rss) / uint64(after.nodes), MemTables: uint64(after.memTables) / uint64(after.nodes),
-	}
-	for _, n := range s.c.Nodes {
-		if n.Proc.Running() {
-			u.Heap += liveHeap(s.t, n.HTTP) / uint64(after.nodes)
+	return end()
+}
+
+// beginWatch returns a function that reports what the nodes have used since this call.
+func (s *idleRun) beginWatch() (end func() *idleUse) {
+	s.t.Helper()
+	before, began := s.sum(), time.Now()
+	return func() *idleUse {
+		after, sec := s.sum(), time.Since(began).Seconds()
+		u := &idleUse{
+			Seconds: sec, CPU: (after.cpu - before.cpu) / sec * 100, Messages: (after.messages - before.messages) / sec,
+			Frames: (after.frames - before.frames) / sec, Asleep: after.asleep,
+			RSS: uint64(after.rss) / uint64(after.nodes), MemTables: uint64(after.memTables) / uint64(after.nodes),
 		}
+		for _, n := range s.c.Nodes {
+			if n.Proc.Running() {
+				u.Heap += liveHeap(s.t, n.HTTP) / uint64(after.nodes)
+			}
+		}
+		return u
 	}
-	return u
 }
 
 // stop ends nodes in order, at the same time, and returns the seconds that it took.

@@ -54,6 +54,9 @@ func enabled() bool { return os.Getenv("SHARDD_E2E") != "" && !testing.Short() }
 // fullSize reports whether this run measures. Otherwise it is a smoke run, in which no assertion may depend on speed.
 func fullSize() bool { return os.Getenv("SHARDD_E2E") == "figures" }
 
+// publishing reports whether bench/publish runs the tests. They then leave out the loads that no page shows.
+func publishing() bool { return os.Getenv("SHARDD_FIGURES_DIR") != "" }
+
 // sized chooses a value by the size of the run.
 func sized[T any](smoke, full T) T {
 	if fullSize() {

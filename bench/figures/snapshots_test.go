@@ -30,7 +30,9 @@ func TestFiguresOfSnapshots(t *testing.T) {
 			r := newSnapshotRun(t, shards)
 			r.measureCapacity()
 			costs = append(costs, r.compareTurns())
-			r.measureBalancing()
+			if !publishing() {
+				r.measureBalancing()
+			}
 		})
 	}
 	harness.PutResult(t, resultsPath(t, "snapshots"), costs)

@@ -107,6 +107,7 @@ type keyspacesRow struct {
 	Baseline stat `json:"baseline"`
 	Shardd   stat `json:"shardd"`
 	Ratio    stat `json:"ratio"`
+	Repeats  int  `json:"repeats"`
 }
 
 func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
@@ -245,7 +246,7 @@ func (r *keyspacesRun) printRow(c comparison, results [2]turnResults) {
 // record keeps a figure for results.json. A very short turn may use no measurable CPU time, and then has no ratio.
 func (r *keyspacesRun) record(name string, baseline, own []float64) {
 	if median(baseline) > 0 {
-		r.rows[name] = keyspacesRow{Baseline: statOf(baseline), Shardd: statOf(own), Ratio: ratioOf(own, baseline)}
+		r.rows[name] = keyspacesRow{Baseline: statOf(baseline), Shardd: statOf(own), Ratio: ratioOf(own, baseline), Repeats: len(own)}
 	}
 }
 

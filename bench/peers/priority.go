@@ -104,7 +104,7 @@ func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (er
 	if cfg.Dir == "" {
 		return nil
 	}
-	return writeFigures(cfg.Dir, []importFigures{{Machine: sysinfo.DescribeMachine(), Alone: figuresOfPuts(&r.alone),
+	return writeFigures(cfg.Dir, []importFigures{{Machine: sysinfo.DescribeMachine(), Repeats: cfg.Repeats, Alone: figuresOfPuts(&r.alone),
 		Beside: figuresOfPuts(&r.beside), Rate: median(r.importAlone), Kept: ratioOf(r.importSlow, r.importAlone)}})
 }
 
@@ -205,6 +205,7 @@ func (r *priorityRun) writeRows(file io.Writer) {
 // importFigures is what an import and small puts cost each other.
 type importFigures struct {
 	Machine sysinfo.Machine `json:"machine"`
+	Repeats int             `json:"repeats"`
 	Alone   putFigures      `json:"puts_alone"`
 	Beside  putFigures      `json:"puts_beside"`
 	Rate    float64         `json:"import_alone_mib_per_s"`

@@ -17,19 +17,12 @@ type sample struct {
 	P99                  float64 `json:"p99_ms"`
 	CPU                  float64 `json:"cpu_seconds"`
 	Disk                 float64 `json:"largest_directory_bytes"`
-	Memory               float64 `json:"mean_resident_bytes"`
-	Read                 float64 `json:"disk_bytes_read"`
-	Written              float64 `json:"disk_bytes_written"`
 }
 
 func (s sample) Rate() float64 { return s.Ops / s.Seconds }
 
 // CPUPerOp is in microseconds.
 func (s sample) CPUPerOp() float64 { return 1e6 * s.CPU / s.Ops }
-
-func (s sample) KiBReadPerOp() float64 { return s.Read / 1024 / s.Ops }
-
-func (s sample) KiBWrittenPerOp() float64 { return s.Written / 1024 / s.Ops }
 
 type samples []sample
 
@@ -42,15 +35,16 @@ func (r agedRun) Phase(name string) (samples, error) {
 	return of, nil
 }
 
-// Sum adds up the counts, and takes the largest latency and sizes.
+// Sum adds up the counts, and takes the largest latency and size.
 func (all samples) Sum() (sum sample) {
 	for _, s := range all {
 		sum.Seconds, sum.Ops, sum.Errors, sum.CPU = sum.Seconds+s.Seconds, sum.Ops+s.Ops, sum.Errors+s.Errors, sum.CPU+s.CPU
-		sum.Read, sum.Written = sum.Read+s.Read, sum.Written+s.Written
-		sum.P99, sum.Disk, sum.Memory = max(sum.P99, s.P99), max(sum.Disk, s.Disk), max(sum.Memory, s.Memory)
+		sum.P99, sum.Disk = max(sum.P99, s.P99), max(sum.Disk, s.Disk)
 	}
 	return sum
 }
+
+func (all samples) Minutes() float64 { return all.Sum().Seconds / 60 }
 
 // First sums up the samples that begin in the first minutes.
 func (all samples) First(minutes float64) sample {
@@ -78,27 +72,23 @@ const plotWidth, plotHeight = 640, 220
 // chart shows rates over time. Positions are pixels from the top left corner of the plot.
 type chart struct {
 	Minutes, Rates []tick
-	Shardd, Etcd   string // the points of a polyline
+	Points         string // of a polyline
 }
 
 type tick struct{ Value, At float64 }
 
 // newChart draws each sample at the middle of its interval. Both axes begin at 0.
-func newChart(shardd, etcd samples) chart {
-	minutes := max(shardd.Sum().Seconds, etcd.Sum().Seconds) / 60
-	peak := slices.MaxFunc(slices.Concat(shardd, etcd), byRate).Rate()
+func newChart(all samples) chart {
+	minutes, peak := all.Minutes(), slices.MaxFunc(all, byRate).Rate()
 	top := math.Ceil(peak/tickStep(peak)) * tickStep(peak)
 	x := func(minute float64) float64 { return math.Round(10*plotWidth*minute/minutes) / 10 }
 	y := func(rate float64) float64 { return math.Round(10*plotHeight*(1-rate/top)) / 10 }
-	line := func(all samples) (points string) {
-		var seconds float64
-		for _, s := range all {
-			points += fmt.Sprintf("%g,%g ", x((seconds+s.Seconds/2)/60), y(s.Rate()))
-			seconds += s.Seconds
-		}
-		return points
+	var c chart
+	var seconds float64
+	for _, s := range all {
+		c.Points += fmt.Sprintf("%g,%g ", x((seconds+s.Seconds/2)/60), y(s.Rate()))
+		seconds += s.Seconds
 	}
-	c := chart{Shardd: line(shardd), Etcd: line(etcd)}
 	for minute := 0.0; minute <= minutes; minute += tickStep(minutes) {
 		c.Minutes = append(c.Minutes, tick{minute, x(minute)})
 	}

@@ -1,8 +1,7 @@
 // Publish measures one build, and writes the figures of docs/performance.md, docs/howto/sizing.md and the README. `make bench-figures`
 // builds the binaries, and then runs it in the top folder of the checkout.
 //
-// Each part of a run is a command of bench/peers, a test of bench/figures, or a benchmark of package engine. The benchmark compiles
-// the checkout, so do not edit the engine during a run.
+// Each part of a run is a command of bench/peers or a test of bench/figures.
 //
 // The results collect in bench/results/pending/CHECKSUM.
 // The checksum is that of the binaries, so builds never mix, and a commit that changes only tests or pages continues the same run.

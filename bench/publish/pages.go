@@ -100,8 +100,15 @@ type comparison struct {
 }
 
 // Worst returns the published load whose rate compares worst with etcd's.
-func (r *results) Worst() comparison {
+func (r *results) Worst() (comparison, error) {
+	tool, err := r.Tool()
+	if err != nil {
+		return comparison{}, err
+	}
 	var all []comparison
+	for _, l := range tool {
+		all = append(all, comparison{"`" + l.Name + "` of etcd's benchmark", l.Rate.Ratio.Median})
+	}
 	for _, name := range append(millionCells(), "update", "get", "list") {
 		if row, found := r.Keyspaces[name]; found {
 			all = append(all, comparison{keyspaceLoad(name), row.Ratio.Median})
@@ -113,7 +120,7 @@ func (r *results) Worst() comparison {
 	for _, row := range cmp.Or(r.Peers, &peers{}).Rows {
 		all = append(all, comparison{fmt.Sprintf("%s, clients: %d", title(row.Workload), row.Clients), row.Ratio.Median})
 	}
-	return slices.MinFunc(all, func(a, b comparison) int { return cmp.Compare(a.Ratio, b.Ratio) })
+	return slices.MinFunc(all, func(a, b comparison) int { return cmp.Compare(a.Ratio, b.Ratio) }), nil
 }
 
 func keyspaceLoad(cell string) string {

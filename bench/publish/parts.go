@@ -17,46 +17,35 @@ type part struct {
 	name    string
 	minutes int    // an estimate for two cores
 	test    string // a test of bench/figures, or else
-	engine  string // a benchmark of package engine that has the flag -load.results, or
 	peers   string // the arguments of bench/peers,
 	full    string // with these at the published size,
 	smoke   string // or these at the smallest size
-	sizing  bool   // it is for the sizing page, which names its own machine
 	table   bool   // a page links to its table.md
 }
 
+// parts returns what a release measures. Experiments that only support a conclusion of the design are not among them. The pages keep
+// those conclusions outside the generated text, each with its command.
 func parts() []part {
-	const (
-		aged      = "aged --value-bytes 1000 --repeats 1 --overwrites 0 --mixed 0 --rest 0 --systems "
-		agedSmoke = "--gb 0.002 --interval 300ms --updates 2s"
-		oneNode   = aged + "shardd --nodes 1 --most-rows 20000000"
-		setting   = "builds --turns 12 --turn 2s --new-flag="
-		oneTurn   = "--turns 1 --turn 300ms --records 1000"
-	)
 	return []part{
 		{name: "peers", minutes: 7, table: true, peers: "run --only update-c256,a-c256,c-c256,update-c1",
-			full:  "--peer-only update-c256,a-c256,c-c256 --peer-repeats 3",
+			full:  "--repeats 3 --peer-only update-c256,a-c256,c-c256 --peer-repeats 2",
 			smoke: "--systems etcd,shardd --repeats 1 --records 1000 --updates 500 --duration 300ms --warmup 0s"},
-		{name: "shards", minutes: 6, peers: "shards", smoke: "--shards 4 " + oneTurn},
-		{name: "keyspaces", minutes: 16, peers: "keyspaces --only update,get,list,put,watch,many," + strings.Join(millionCells(), ","),
-			smoke: "--repeats 1 --duration 200ms --keys 500 --keyspaces 2 --clusters 1"},
-		{name: "degraded", minutes: 40, peers: "degraded --shards 16,1024,0 --lasts 30s",
-			full: "--only disk,cpu,thin,lossy,mtu,cut,one-way,disk-and-dead", smoke: "--only disk --duration 500ms"},
+		{name: "shards", minutes: 4, peers: "shards", full: "--turns 3", smoke: "--shards 4 --turns 1 --turn 300ms --records 1000"},
+		{name: "keyspaces", minutes: 17, peers: "keyspaces --only update,get,list,put,watch,many," + strings.Join(millionCells(), ","),
+			full:  "--only tool --repeats 3",
+			smoke: "--only tool-stm-locks,tool-watch-get --repeats 1 --duration 200ms --keys 500 --keyspaces 2 --clusters 1"},
+		{name: "degraded", minutes: 6, peers: "degraded --shards 16,1024,0 --lasts 30s",
+			full: "--only disk,disk-and-dead", smoke: "--only disk --duration 500ms"},
 		{name: "failover", minutes: 3, test: "TestFiguresOfFailover"},
-		{name: "idle", minutes: 10, test: "TestFiguresOfIdleShards"},
-		{name: "snapshots", minutes: 4, test: "TestFiguresOfSnapshots"},
+		{name: "idle", minutes: 7, test: "TestFiguresOfIdleShards"},
+		{name: "snapshots", minutes: 3, test: "TestFiguresOfSnapshots"},
 		{name: "repair", minutes: 2, test: "TestFiguresOfRepair"},
-		{name: "archive", minutes: 9, test: "TestFiguresOfArchive/(rate|latency|failover)"},
-		{name: "backups", minutes: 3, test: "TestFiguresOfBackups"},
-		{name: "aged-etcd", minutes: 10, peers: aged + "etcd", full: "--gb 2 --interval 10s --updates 5m", smoke: agedSmoke},
-		{name: "aged", minutes: 65, table: true, peers: aged + "shardd", full: "--gb 2 --interval 10s --updates 1h", smoke: agedSmoke},
-		{name: "rows-20m", minutes: 20, peers: oneNode, full: "--gb 20 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
-		{name: "rows-2m", minutes: 4, peers: oneNode, full: "--gb 2 --interval 10s --updates 140s", smoke: agedSmoke, sizing: true},
-		{name: "terabyte", minutes: 4, engine: "BenchmarkTerabyteLoad", smoke: "-load.gib 8 -load.repeats 1", sizing: true},
-		{name: "import", minutes: 4, peers: "priority", smoke: "--repeats 1 --duration 500ms", sizing: true},
-		{name: "row-cache", minutes: 1, peers: setting + "--row-cache=-1 --only c-c256", smoke: oneTurn, sizing: true},
-		{name: "huge-pages", minutes: 1, peers: setting + "--huge-pages=false --only update-c256", smoke: oneTurn, sizing: true},
-		{name: "overlap", minutes: 1, peers: setting + "--overlap-syncs=false --only update-c64", smoke: oneTurn, sizing: true},
+		{name: "archive", minutes: 6, test: "TestFiguresOfArchive/(rate|latency|failover)"},
+		{name: "backups", minutes: 5, test: "TestFiguresOfBackups"},
+		// The rate and the size of the store are steady after five minutes.
+		{name: "aged", minutes: 12, peers: "aged --systems shardd --value-bytes 1000 --repeats 1 --overwrites 0 --mixed 0 --rest 0",
+			full: "--gb 2 --interval 10s --updates 10m", smoke: "--gb 0.002 --interval 300ms --updates 2s"},
+		{name: "import", minutes: 2, peers: "priority", full: "--repeats 3", smoke: "--repeats 1 --duration 500ms"},
 	}
 }
 
@@ -110,14 +99,10 @@ func (r *run) execute(p part) error {
 	}
 	cmd := exec.Command("go")
 	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.Env = r.root, os.Stdout, os.Stderr, append(defaultEnv(), "TMPDIR="+temp)
-	switch {
-	case p.peers != "":
+	if p.peers != "" {
 		cmd.Args = append(strings.Fields("go run -C bench/peers . "+p.peers+" "+flags), "--shardd", shardd, "--dir", out)
 		cmd.Env = append(cmd.Env, "PATH="+temp+":"+os.Getenv("PATH")) // for shardctl
-	case p.engine != "":
-		cmd.Args = append(strings.Fields("go test ./engine -run NONE -benchtime 1x -timeout 1h -bench "+p.engine+" "+flags),
-			"-load.results", filepath.Join(out, "results.json"))
-	default:
+	} else {
 		cmd.Args = strings.Fields("go test -count 1 -timeout 1h -v -run ^" + p.test + "$ ./bench/figures")
 		cmd.Env = append(cmd.Env, "SHARDD_E2E="+size, "SHARDD_FIGURES_BIN="+temp, "SHARDD_FIGURES_DIR="+r.dir)
 	}

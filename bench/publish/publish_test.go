@@ -82,7 +82,7 @@ func wantError(t *testing.T, err error, text string) {
 
 func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 	c, b := newCheckout(t), build{Commit: "first", Checksum: "a"}
-	testutil.Must(t, c.measure(b, true), c.measure(b, false, "aged-etcd"))
+	testutil.Must(t, c.measure(b, true), c.measure(b, false, "aged"))
 	c.failing = "backups"
 	wantError(t, c.measure(b, false), "part backups")
 	if c.read("README.md") != oldPage || c.read("docs/performance.md") != oldPage {
@@ -91,7 +91,7 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 
 	c.failing, b.Commit = "", "second"
 	testutil.Must(t, c.measure(b, false))
-	if !slices.Equal(c.executed, []string{"backups", "aged", "rows-20m", "rows-2m", "terabyte", "import", "row-cache", "huge-pages", "overlap"}) {
+	if !slices.Equal(c.executed, []string{"backups", "import"}) {
 		t.Errorf("the resumed run executed %v", c.executed)
 	}
 	for _, path := range []string{"README.md", "docs/performance.md", "docs/howto/sizing.md"} {
@@ -107,6 +107,7 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 	for _, row := range []string{
 		"| syncs of 300 ms | 11 s (1.1) | 12 s | no recovery in 30 s (0) |\n",
 		"| gets by one client | 1,000 | 1,500 | 1.5 | 0.50 |\n",
+		"| `watch-get` | 1,000 | 500 | 0.50 | 2.0 |\n| geometric mean | | | 2.0 | 0.50 |\n",
 	} {
 		if page := c.read("docs/performance.md"); !strings.Contains(page, row) {
 			t.Errorf("the page lacks %q:\n%s", row, page)
@@ -115,6 +116,9 @@ func TestARunResumesAndIsPublishedOnlyWhenComplete(t *testing.T) {
 	testutil.Must(t, xml.Unmarshal([]byte(c.read(chartPath)), &struct{}{}))
 
 	page := c.read("README.md")
+	if !strings.Contains(page, "geometric means | 2.0 times etcd's rate, with 0.50 times its servers' CPU time |\n") {
+		t.Errorf("the README lacks the means of etcd's benchmark:\n%s", page)
+	}
 	testutil.Must(t, os.RemoveAll(filepath.Join(c.root, publishedDir, "idle")), c.measure(b, false))
 	if !slices.Equal(c.executed, []string{"idle"}) || c.read("README.md") != page {
 		t.Errorf("after one part was deleted, the run executed %v, and wrote:\n%s", c.executed, c.read("README.md"))
@@ -136,21 +140,10 @@ func TestAPageMixesNeitherBuildsNorMachines(t *testing.T) {
 	}
 }
 
-func TestTheSizingPageHasOneMachineOfItsOwn(t *testing.T) {
-	c, other := newCheckout(t), build{Checksum: "a", Machine: sysinfo.Machine{Cores: 64}}
-	testutil.Must(t, c.measure(build{Checksum: "a"}, false, "idle"), c.measure(other, false, "rows-20m"))
-	large := filepath.Join(pendingDir, "a/rows-20m/results.json")
-	write(t, filepath.Join(c.root, large), strings.Replace(c.read(large), `"cores":2`, `"cores":64`, 1))
-	wantError(t, c.measure(other, false, "rows-2m"), "but rows-20m with 64 cores")
-	testutil.Must(t, os.RemoveAll(filepath.Join(c.root, pendingDir, "a/rows-2m")))
-	wantError(t, c.measure(other, false, "import"), "but import with 2 cores")
-}
-
 func TestAMissingFigureIsNotPublishedAsZero(t *testing.T) {
 	for _, c := range []struct{ part, name string }{
 		{"aged", "ops"}, {"aged", "c right after"}, {"degraded", "recovery_s"}, {"keyspaces", "get"}, {"keyspaces", "median"}, {"idle", "asleep"},
-		{"rows-2m", "loaded_rows_per_s"}, {"rows-20m", "disk_bytes_read"},
-		{"terabyte", "open_s"}, {"import", "failed"}, {"overlap", "cpu_ratio"}, {"overlap", "machine"},
+		{"keyspaces", "tool-put-cpu"}, {"import", "failed"}, {"shards", "repeats"},
 	} {
 		dir, text := t.TempDir(), testutil.ReadFile(t, "testdata/"+c.part+".json")
 		write(t, filepath.Join(dir, c.part, "results.json"), strings.ReplaceAll(text, `"`+c.name+`"`, `"renamed"`))
@@ -165,8 +158,8 @@ func TestAnHourIsSummedUpAndDrawnToScale(t *testing.T) {
 	if first, slowest, last := hour.First(10).Rate(), hour.Slowest().Rate(), hour.Last(50).Rate(); first != 20_000 || slowest != 5000 || last != 6000 {
 		t.Errorf("first %v, slowest %v, last %v", first, slowest, last)
 	}
-	c := newChart(hour, hour[2:])
-	if c.Shardd != "53.3,0 320,165 586.7,110 " || c.Etcd != "53.3,110 " || c.Minutes[6] != (tick{60, plotWidth}) || c.Rates[1] != (tick{5000, 165}) {
+	c := newChart(hour)
+	if c.Points != "53.3,0 320,165 586.7,110 " || c.Minutes[6] != (tick{60, plotWidth}) || c.Rates[1] != (tick{5000, 165}) {
 		t.Errorf("%+v", c)
 	}
 }
@@ -176,7 +169,14 @@ func TestTheWorstLoadIsTheLowestRate(t *testing.T) {
 	for cell, ratio := range map[string]float64{"get": 1.3, "million-put-16": 0.9, "million-put-16-cpu": 0.5, "watch": 0.7} {
 		r.Keyspaces[cell] = keyspacesRow{Ratio: stat{Median: ratio}}
 	}
-	if got, want := r.Worst(), (comparison{"puts by 16 clients in a keyspace of a million keys", 0.9}); got != want {
-		t.Errorf("got %v, want %v", got, want)
+	wantWorst := func(want comparison) {
+		t.Helper()
+		got, err := r.Worst()
+		if err != nil || got != want {
+			t.Errorf("got %v and the error %v, want %v", got, err, want)
+		}
 	}
+	wantWorst(comparison{"puts by 16 clients in a keyspace of a million keys", 0.9})
+	r.Keyspaces["tool-stm"], r.Keyspaces["tool-stm-cpu"] = keyspacesRow{Ratio: stat{Median: 0.8}}, keyspacesRow{Ratio: stat{Median: 0.4}}
+	wantWorst(comparison{"`stm` of etcd's benchmark", 0.8})
 }

@@ -26,8 +26,8 @@ type results struct {
 	Snapshots       []snapshotCost
 	Repair, Backups *copyRates
 	Archive         *archive
-	Aged, AgedEtcd  []agedRun // one run each
-	Sizing          *sizing
+	Aged            []agedRun    // one run
+	Import          []importCost // one run
 }
 
 // stat is a figure over repeats.
@@ -35,12 +35,13 @@ type stat struct{ Median, Min, Max float64 }
 
 // service is one system under one load.
 type service struct {
-	Rate   stat `json:"ops_per_sec"`
-	P50    stat `json:"p50_us"`
-	P99    stat `json:"p99_us"`
-	CPU    stat `json:"server_cpu_us_per_op"`
-	Memory stat `json:"server_rss_mib"`
-	Errors int
+	Rate    stat `json:"ops_per_sec"`
+	P50     stat `json:"p50_us"`
+	P99     stat `json:"p99_us"`
+	CPU     stat `json:"server_cpu_us_per_op"`
+	Memory  stat `json:"server_rss_mib"`
+	Errors  int
+	Repeats int
 }
 
 type peers struct {
@@ -52,6 +53,7 @@ type peers struct {
 	}
 	Systems []struct {
 		System, Version string
+		Repeats         int
 		CPU             struct{ Value stat } `json:"server_cpu_us_per_update"`
 		Memory          struct{ Value stat } `json:"rss_mib_after_updates"`
 		Cells           []struct {
@@ -59,6 +61,16 @@ type peers struct {
 			Errors int
 		} `json:"cells,omitempty"` // only for systems other than etcd and Shardd
 	}
+}
+
+// PeerRepeats returns how often the systems other than etcd and Shardd have run.
+func (p *peers) PeerRepeats() (n int) {
+	for _, s := range p.Systems {
+		if s.Cells != nil {
+			n = s.Repeats
+		}
+	}
+	return n
 }
 
 // Errors counts the failed operations of all systems.
@@ -80,7 +92,10 @@ type shardsRow struct {
 	Ratio  stat `json:"throughput_ratio"`
 }
 
-type keyspacesRow struct{ Baseline, Shardd, Ratio stat }
+type keyspacesRow struct {
+	Baseline, Shardd, Ratio stat
+	Repeats                 int `json:"repeats,omitempty"`
+}
 
 // trial is one fault in one system.
 type trial struct {
@@ -104,12 +119,14 @@ func (all trials) Find(fault string, shards int) (trial, error) {
 
 // pauses sums up the longest pause of each writer in each event.
 type pauses struct {
-	P50 float64 `json:"p50_ms"`
-	P90 float64 `json:"p90_ms"`
-	Max float64 `json:"max_ms"`
+	Count float64
+	P50   float64 `json:"p50_ms"`
+	P90   float64 `json:"p90_ms"`
+	Max   float64 `json:"max_ms"`
 }
 
 type failover struct {
+	Writers        float64
 	Kills          int `json:"kills_wanted"`
 	Idle, Transfer pauses
 	Led            pauses `json:"kill_shards_led"`
@@ -166,18 +183,29 @@ type archive struct {
 
 type offAndOn struct{ Off, On float64 }
 
+type importCost struct {
+	Repeats int     `json:"repeats,omitempty"`
+	Alone   puts    `json:"puts_alone"`
+	Beside  puts    `json:"puts_beside"`
+	Rate    float64 `json:"import_alone_mib_per_s"`
+	Kept    stat    `json:"import_ratio"`
+}
+
+type puts struct {
+	P50    float64 `json:"p50_ms"`
+	P99    float64 `json:"p99_ms"`
+	Failed float64
+}
+
 // readResults reads the parts in dir that are done.
 func readResults(dir string) (*results, error) {
 	r := &results{}
 	_, err := harness.ReadJSON(filepath.Join(dir, buildFile), &r.Build)
-	if err == nil {
-		r.Sizing, err = readSizing(dir)
-	}
 	return r, errors.Join(err, readPart(dir, "peers", &r.Peers), readPart(dir, "shards", &r.Shards),
 		readPart(dir, "keyspaces", &r.Keyspaces), readPart(dir, "degraded", &r.Degraded), readPart(dir, "failover", &r.Failover),
 		readPart(dir, "idle", &r.Idle), readPart(dir, "snapshots", &r.Snapshots), readPart(dir, "repair", &r.Repair),
 		readPart(dir, "backups", &r.Backups), readPart(dir, "archive", &r.Archive),
-		readPart(dir, "aged", &r.Aged), readPart(dir, "aged-etcd", &r.AgedEtcd))
+		readPart(dir, "aged", &r.Aged), readPart(dir, "import", &r.Import))
 }
 
 func readPart[T any](dir, part string, into *T) error {

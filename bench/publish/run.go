@@ -70,7 +70,7 @@ func (r *run) advance(wanted []part, execute func(part) error) error {
 		if isDone(r.dir, p.name) {
 			continue
 		}
-		if !p.sizing && r.hardware != r.build.Hardware() {
+		if r.hardware != r.build.Hardware() {
 			return fmt.Errorf("%s was measured with %s, but this machine has %s: delete that folder to start again",
 				r.dir, r.build.Hardware(), r.hardware)
 		}
