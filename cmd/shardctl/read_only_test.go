@@ -47,7 +47,8 @@ var changing = []string{
 	"backup cancel", "backup create", "backup delete", "backup promote", "backup schedule remove", "backup schedule set",
 	"balance pause", "balance resume", "jobs cancel", "views close", "shards thaw", "shards transfer-leader",
 	"keyspace activate", "keyspace create", "keyspace delete", "keyspace set",
-	"nodes reclaim", "nodes recommission", "nodes remove", "nodes undrain", "upgrade finalize", "upgrade pause", "upgrade resume",
+	"nodes reclaim", "nodes recommission", "nodes remove", "nodes shrink", "nodes undrain",
+	"upgrade finalize", "upgrade pause", "upgrade resume",
 }
 
 func TestEveryCommandIsKnownToShowOrToChange(t *testing.T) {

@@ -17,9 +17,13 @@ const (
 
 type (
 	pod struct {
-		Metadata struct{ Name, DeletionTimestamp string }
-		Spec     struct{ NodeName string }
-		Status   struct{ Phase string }
+		Metadata struct{ Name, UID, DeletionTimestamp string }
+		Spec     struct {
+			NodeName, RestartPolicy    string
+			InitContainers, Containers []container
+			Volumes                    []volume
+		}
+		Status struct{ Phase string }
 	}
 	podList struct{ Items []pod }
 )

@@ -1,6 +1,8 @@
 // Package programs runs unmodified programs that were written for etcd on a keyspace. The keyspace lives in a cluster of real
 // processes, and in most tests a harness.Churn splits it, moves its shards and kills nodes meanwhile. Everything listens on loopback.
 //
+// The tests of the Helm chart are here too, because they need Kubernetes' programs. They skip without those.
+//
 // Run the tests with `make test-etcd-programs`, which sets SHARDD_E2E=programs. Without that they skip. With it, a test fails if
 // one of its programs is not on PATH. CONTRIBUTING.md lists the programs.
 package programs
@@ -54,7 +56,7 @@ func need(t *testing.T, programs ...string) {
 			t.Fatalf("this test needs %s: install it, or add its directory to PATH", name)
 		}
 	}
-	settings := regexp.MustCompile(`^(ETCD|KUBE|PATRONI|PG|VAULT|OTEL_|RABBITMQ_|ERL_)|(?i:_proxy)$`)
+	settings := regexp.MustCompile(`^(ETCD|HELM_|KUBE|PATRONI|PG|VAULT|OTEL_|RABBITMQ_|ERL_)|(?i:_proxy)$`)
 	for _, variable := range os.Environ() {
 		if name, _, _ := strings.Cut(variable, "="); settings.MatchString(name) {
 			t.Setenv(name, "") // restores the value after the test

@@ -130,6 +130,9 @@ type helmRelease struct {
 	Namespace string
 	Revision  int
 	IsInstall bool
+
+	// sets is the list of StatefulSets that lookup returns. It is nil without access to Kubernetes.
+	sets values
 }
 
 // render does the work of `helm template`, so that neither a release nor its tests need Helm. It returns the Kubernetes objects by the
@@ -145,7 +148,8 @@ func (r *release) render(as helmRelease, v values) (map[string]string, error) {
 		text, err := yaml.Marshal(v)
 		return string(bytes.TrimSuffix(text, []byte("\n"))), err
 	}
-	t.Funcs(sprig.HermeticTxtFuncMap()).Funcs(template.FuncMap{"include": include, "toYaml": toYAML})
+	lookup := func(_, _, _, _ string) values { return as.sets }
+	t.Funcs(sprig.HermeticTxtFuncMap()).Funcs(template.FuncMap{"include": include, "toYaml": toYAML, "lookup": lookup})
 	if _, err := t.ParseFS(os.DirFS(r.file("chart/templates")), "*"); err != nil {
 		return nil, err
 	}

@@ -30,7 +30,7 @@ type example struct {
 
 var examples = []example{
 	{name: "defaults", values: `{}`, has: []string{"image: shardd:1.2.3"}, lacks: []string{"--tls", "--etcd", "--backup", "projected:",
-		"imagePullPolicy", "kind: ServiceAccount", "PodMonitor", "NetworkPolicy"}},
+		"imagePullPolicy", "kind: ServiceAccount", "PodMonitor", "NetworkPolicy", "partition", "--upgrade-settle", "helm.sh/hook"}},
 	{name: "pods", values: podValues},
 	{name: "empty", values: `{podAnnotations: , podLabels: , affinity: , tmpVolume: , tls: , backup: {s3: }, settings: {cache: }, livenessProbe: }`,
 		lacks: []string{"emptyDir:", "--cache", "livenessProbe"}},
@@ -39,6 +39,7 @@ var examples = []example{
 	{name: "monitored", values: monitoredValues},
 	{name: "one node", values: `{replicas: 1, spread: {machines: preferred}, etcd: {enabled: true}}`,
 		has: []string{"preferredDuring", `"keyspace","create","default"`}, lacks: []string{"requiredDuring"}},
+	{name: "brakes", values: `{replicas: 5, upgrade: {canary: true, hold: true}}`, has: []string{"partition: 4", "--upgrade-settle="}},
 	{name: "encrypted", values: `{storage: {keySecret: disk}}`, has: []string{"--store-key-file=", `name: "disk"`}},
 	{name: "folder", values: `
 tls: {secret: nodes, adminSecret: admin}

@@ -3,7 +3,8 @@
 # Name of the StatefulSet and of its headless Service. The default is the name of the Helm release.
 fullnameOverride: ""
 
-# Number of nodes. Three survive the loss of one. Decommission a node before you lower this number.
+# Number of nodes. Three survive the loss of one. If you lower it, Helm first decommissions and removes the last nodes, and
+# afterwards deletes their volumes. It refuses if the other nodes cannot take their replicas.
 replicas: 3
 
 image:
@@ -11,6 +12,12 @@ image:
   tag: "" # the default is the version of the chart
   pullPolicy: "" # Always, IfNotPresent or Never; the default is that of Kubernetes
   pullSecrets: [] # names of Secrets
+
+upgrade:
+  # Change only the last pod. The others keep their image and settings, even if they restart, until you turn this off.
+  canary: false
+  # Never finalize an upgrade automatically, so that "helm rollback" keeps working. Changing this restarts the pods.
+  hold: false
 
 # The volume of each node. Kubernetes rejects a change to size or className after the installation.
 storage:

@@ -81,6 +81,17 @@ func Follow(o *env.Conn, c *cobra.Command, id uint64, last *sharddv1.Job, asJSON
 	return o.WithAdminNoDeadline(c, func(ctx context.Context, a *admin.Client) error { return watchJob(ctx, o, c, a, id, last, asJSON) })
 }
 
+// Await is Follow for a job that is one step of a command. It writes only to standard error.
+func Await(o *env.Conn, c *cobra.Command, j *sharddv1.Job) error {
+	return o.WithAdminNoDeadline(c, func(ctx context.Context, a *admin.Client) error {
+		ended, err := awaitJob(ctx, o, c, a, j.GetJobId(), j, c.ErrOrStderr())
+		if err != nil {
+			return err
+		}
+		return Result(ended)
+	})
+}
+
 // planFailure returns an error if the job of a dry run would fail at once. An obstacle that the job would wait for is no error.
 func planFailure(j *sharddv1.Job) error {
 	for _, s := range j.GetSteps() {

@@ -80,25 +80,33 @@ func newView(w io.Writer) jobView {
 
 // watchJob follows a job, prints the result and returns the error with its exit code.
 func watchJob(ctx context.Context, o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *sharddv1.Job, asJSON bool) error {
-	get := func(ctx context.Context) (*sharddv1.Job, error) { return a.GetJob(ctx, id) }
-	j, err := follow(ctx, get, newView(render.Messages(c, asJSON)), last)
-	name := render.JobName(id)
-	switch {
-	case c.Context().Err() != nil:
-		return cli.Fail(cli.ExitInterrupted, fmt.Sprintf("The job continues. `shardctl jobs watch %s` shows it, and `shardctl jobs "+
-			"cancel %[1]s` cancels it.", name), "no longer watching job %s", name)
-	case j == nil && ctx.Err() != nil && len(o.ReachableNodes()) == 0: // no node has confirmed that the job exists
-		return o.Unreachable(fmt.Errorf("no node has reported on job %s for %s", name, o.Timeout))
-	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() != nil:
-		return cli.Fail(cli.ExitTimeout, fmt.Sprintf("The job continues. `shardctl jobs watch %s` shows it. To wait longer, raise "+
-			"--timeout.", name), "job %s had not ended after %s", name, o.Timeout)
-	case err != nil && env.Retryable(err):
-		return cli.Fail(cli.ExitUnreachable, fmt.Sprintf("The job continues when a majority of the nodes is running. Run `shardctl "+
-			"health`, and then `shardctl jobs watch %s`.", name), "no node has reported on job %s for %s: %w", name, env.MaxSilence, err)
-	case err != nil:
+	j, err := awaitJob(ctx, o, c, a, id, last, render.Messages(c, asJSON))
+	if err != nil {
 		return err
 	}
 	return PrintResult(c, j, asJSON)
+}
+
+// awaitJob shows the progress of a job on w, and returns the job once it has ended.
+func awaitJob(ctx context.Context, o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *sharddv1.Job, w io.Writer) (
+	*sharddv1.Job, error) {
+	get := func(ctx context.Context) (*sharddv1.Job, error) { return a.GetJob(ctx, id) }
+	j, err := follow(ctx, get, newView(w), last)
+	name := render.JobName(id)
+	switch {
+	case c.Context().Err() != nil:
+		return nil, cli.Fail(cli.ExitInterrupted, fmt.Sprintf("The job continues. `shardctl jobs watch %s` shows it, and `shardctl jobs "+
+			"cancel %[1]s` cancels it.", name), "no longer watching job %s", name)
+	case j == nil && ctx.Err() != nil && len(o.ReachableNodes()) == 0: // no node has confirmed that the job exists
+		return nil, o.Unreachable(fmt.Errorf("no node has reported on job %s for %s", name, o.Timeout))
+	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() != nil:
+		return nil, cli.Fail(cli.ExitTimeout, fmt.Sprintf("The job continues. `shardctl jobs watch %s` shows it. To wait longer, raise "+
+			"--timeout.", name), "job %s had not ended after %s", name, o.Timeout)
+	case err != nil && env.Retryable(err):
+		return nil, cli.Fail(cli.ExitUnreachable, fmt.Sprintf("The job continues when a majority of the nodes is running. Run `shardctl "+
+			"health`, and then `shardctl jobs watch %s`.", name), "no node has reported on job %s for %s: %w", name, env.MaxSilence, err)
+	}
+	return j, err
 }
 
 // PrintResult prints a finished job, and returns the same error as Result.

@@ -28,6 +28,7 @@ Tests compare these tables with values.yaml.
 {{- /* An empty value means "none" where the chart can do without, and otherwise the default. */}}
 {{- $empty := mustFromJson `{
   "fullnameOverride": "", "replicas": 3, "image": {"repository": "shardd", "tag": "", "pullPolicy": "", "pullSecrets": []},
+  "upgrade": {"canary": false, "hold": false},
   "storage": {"size": "20Gi", "className": "", "keySecret": ""}, "resources": {},
   "spread": {"machines": "required", "zones": "preferred", "zoneLabel": false},
   "nodeSelector": {}, "tolerations": [], "affinity": {}, "priorityClassName": "", "commonLabels": {}, "podLabels": {}, "podAnnotations": {},

@@ -12,6 +12,10 @@
 {{- if .Values.spread.zoneLabel }}
 - --labels=zone=$(POD_ZONE)
 {{- end }}
+{{- if .Values.upgrade.hold }}
+# A hundred years. Unlike "shardctl upgrade pause", a flag arrives with the new image, so it cannot come too late.
+- --upgrade-settle=876000h
+{{- end }}
 {{- if .Values.tls.secret }}
 - --tls-ca=/etc/shardd/ca.crt
 - --tls-cert=/etc/shardd/$(POD_NAME).crt

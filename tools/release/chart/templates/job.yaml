@@ -7,11 +7,7 @@ container of its own. All commands are idempotent, and Kubernetes repeats those 
 {{- $name := include "shardd.name" . }}
 {{- $own := dict "app.kubernetes.io/name" (print $name "-init") }}
 
-{{- /* The first three nodes found the cluster, and the others join it. */}}
-{{- $founders := list }}
-{{- range until (min 3 .Values.replicas | int) }}
-  {{- $founders = append $founders (printf "%s-%d.%[1]s:7400" $name .) }}
-{{- end }}
+{{- $founders := include "shardd.founders" . | splitList "," }}
 {{- $init := concat (list "init" "--timeout=1m") $founders }}
 {{- $connect := list "--timeout=1m" (print "--endpoints=" (join "," $founders)) }}
 
@@ -30,23 +26,7 @@ container of its own. All commands are idempotent, and Kubernetes repeats those 
     {{- if .continuous }}{{ $args = append $args "--continuous" }}{{ end }}
     {{- $_ := set $commands "backup" (concat $args $connect) }}
   {{- end }}
-{{- end }}
-
-{{- define "shardd.shardctl" -}}
-- name: {{ .name }}
-  {{- include "shardd.container" .root | nindent 2 }}
-  command: [/usr/bin/shardctl]
-  args: {{ toJson .args }}
-  resources:
-    requests: {cpu: 50m, memory: 64Mi}
-    limits: {memory: 128Mi}
-  {{- if .root.Values.tls.secret }}
-  env: {{- include "shardd.adminEnv" . | nindent 4 }}
-  volumeMounts:
-    - {name: secrets, mountPath: /etc/shardd, readOnly: true}
-  {{- end }}
 {{- end -}}
-
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -60,11 +40,7 @@ spec: # creates the cluster, unless it exists
       labels: {{ merge (dict) $own .Values.podLabels .Values.commonLabels | toJson }}
     spec:
       restartPolicy: OnFailure
-      automountServiceAccountToken: false
-      {{- with pick .Values.affinity "nodeAffinity" }}
-      affinity: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- include "shardd.pod" . | nindent 6 }}
+      {{- include "shardd.jobPod" . | nindent 6 }}
       {{ if $commands }}initContainers{{ else }}containers{{ end }}:
         {{- include "shardd.shardctl" (dict "root" $ "name" "init" "args" $init) | nindent 8 }}
       {{- with $commands }}
@@ -72,15 +48,4 @@ spec: # creates the cluster, unless it exists
         {{- range $container, $args := . }}
         {{- include "shardd.shardctl" (dict "root" $ "name" $container "args" $args) | nindent 8 }}
         {{- end }}
-      {{- end }}
-      {{- with .Values.tls.secret }}
-      volumes:
-        - name: secrets
-          projected:
-            defaultMode: 288 # 0440
-            sources:
-              - secret:
-                  name: {{ quote . }}
-                  items: [{key: ca.crt, path: ca.crt}]
-              {{- include "shardd.adminFiles" $ | nindent 14 }}
       {{- end }}

@@ -17,6 +17,11 @@ spec:
   replicas: {{ int .Values.replicas }}
   podManagementPolicy: Parallel # no node becomes ready until all nodes have started and formed the cluster
   minReadySeconds: 10
+  {{- if .Values.upgrade.canary }}
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {partition: {{ sub (int .Values.replicas) 1 }}}
+  {{- end }}
   selector:
     matchLabels: {{ $selector }}
   template:

@@ -1,0 +1,275 @@
+package programs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/testutil"
+)
+
+// helmRelease is the chart, installed as "shardd" in a Kubernetes whose pods a podRunner runs.
+type helmRelease struct {
+	*podRunner
+	t     *testing.T
+	helm  tool
+	chart string
+}
+
+const (
+	todaysImage = "shardd:0.0.0-dev"
+	mostPods    = 5
+)
+
+// startHelm starts a control plane. images are those beside today's.
+func startHelm(t *testing.T, images func() map[string]harness.Binaries) *helmRelease {
+	t.Helper()
+	programs := []string{"helm", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl"}
+	for _, name := range programs {
+		if _, err := exec.LookPath(name); err != nil {
+			t.Skipf("%s is not on PATH", name)
+		}
+	}
+	need(t, programs...)
+	r := &podRunner{images: images(), pods: map[string]*startedPod{}}
+	r.images[todaysImage] = harness.Built()
+
+	c := startSecureCluster(t, "kube")
+	s := startAPIServer(t, c.Cluster, "kube-apiserver", urls("https", c.EtcdAddrs()), c.ca.Client("admin"))
+	s.awaitReady()
+	config := writeFile(t, filepath.Join(c.Dir, "kubeconfig"), fmt.Sprintf(kubeconfig, s.url, s.caFile, adminToken))
+	flags := []string{"--kubeconfig", config, "--secure-port", "0", "--leader-elect=false"}
+	startDaemon(t, c.Cluster, "kube-scheduler", exec.Command("kube-scheduler", flags...))
+	startDaemon(t, c.Cluster, "kube-controller-manager", exec.Command("kube-controller-manager",
+		append(flags, "--flex-volume-plugin-dir", t.TempDir(), "--pvclaimbinder-sync-period", "1s")...))
+	s.apply(manifest("Namespace", "shop", 0))
+	testutil.Must(t, registerNodes(t.Context(), s))
+
+	ports := harness.FreePorts(t, 2*mostPods)
+	r.s, r.dir, r.grpc, r.http = s, c.Dir, ports[:mostPods], ports[mostPods:]
+	var loops sync.WaitGroup
+	repeat := func(pause time.Duration, f func(context.Context) error) {
+		loops.Go(func() {
+			for ctx := t.Context(); ctxutil.Sleep(ctx, pause); {
+				if err := f(ctx); err != nil && ctx.Err() == nil {
+					t.Logf("will retry: %v", err)
+				}
+			}
+		})
+	}
+	repeat(pace, r.sync)
+	repeat(10*time.Second, func(ctx context.Context) error { return renewNodeLeases(ctx, s) })
+	t.Cleanup(func() {
+		loops.Wait()
+		r.kill()
+	})
+	return &helmRelease{podRunner: r, t: t, chart: quickChart(t),
+		helm: tool{t: t, name: "helm", flags: []string{"--kubeconfig", config, "--namespace", "shop"}}}
+}
+
+// quickChart returns a copy of the chart whose StatefulSet does not pause between two pods.
+func quickChart(t *testing.T) string {
+	t.Helper()
+	dir := t.TempDir()
+	testutil.Must(t, os.CopyFS(dir, os.DirFS("../../tools/release/chart")))
+	path := filepath.Join(dir, "templates", "statefulset.yaml")
+	writeFile(t, path, strings.Replace(string(testutil.Result(os.ReadFile(path))(t)), "minReadySeconds: 10", "minReadySeconds: 0", 1))
+	return dir
+}
+
+// try installs or upgrades the release, with these values beside the earlier ones.
+func (h *helmRelease) try(values string) error {
+	_, err := h.helm.try(values, "upgrade", "shardd", h.chart, "--install", "--reuse-values", "--timeout=2m", "--values=-",
+		"--set=settings.memtable=16MiB,settings.cache=32MiB")
+	return err
+}
+
+func (h *helmRelease) set(values string) {
+	h.t.Helper()
+	h.t.Logf("%s values: %s", time.Now().Format("15:04:05.000"), values)
+	testutil.Must(h.t, h.try(values))
+}
+
+func (h *helmRelease) rollback(revision int) {
+	h.t.Helper()
+	h.t.Logf("%s rollback to revision %d", time.Now().Format("15:04:05.000"), revision)
+	testutil.Result(h.helm.try("", "rollback", "shardd", fmt.Sprint(revision), "--timeout=2m"))(h.t)
+}
+
+// exec runs shardctl as `kubectl exec shardd-0` would.
+func (h *helmRelease) exec(args ...string) (string, error) {
+	p, err := fetch[pod](h.t.Context(), h.s, podsPath+"/shardd-0")
+	if err != nil {
+		return "", err
+	}
+	c := p.Spec.Containers[0]
+	c.Command, c.Args = []string{"shardctl"}, append(args, "--endpoints=shardd-0.shardd:7400")
+	cmd, err := h.command(h.t.Context(), p, c)
+	if err != nil {
+		return "", err
+	}
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		err = fmt.Errorf("shardctl %s: %w: %s", args, err, out)
+	}
+	return strings.TrimSpace(string(out)), err
+}
+
+func (h *helmRelease) ctl(args ...string) string {
+	h.t.Helper()
+	return testutil.Result(h.exec(args...))(h.t)
+}
+
+// await waits until the StatefulSet has finished its work, its pods run these images, and the cluster is healthy.
+func (h *helmRelease) await(images ...string) {
+	h.t.Helper()
+	until(h.t, fmt.Sprint("the pods run ", images), func() error {
+		set, err := fetch[struct {
+			Metadata struct{ Generation int }
+			Spec     struct {
+				UpdateStrategy struct{ RollingUpdate struct{ Partition int } }
+			}
+			Status struct{ ObservedGeneration, ReadyReplicas, UpdatedReplicas int }
+		}](h.t.Context(), h.s, "/apis/apps/v1/namespaces/shop/statefulsets/shardd")
+		pods, failed := fetch[podList](h.t.Context(), h.s, podsPath+"?labelSelector=app.kubernetes.io/name=shardd")
+		var got []string
+		for _, p := range pods.Items {
+			got = append(got, p.Spec.Containers[0].Image+p.Metadata.DeletionTimestamp)
+		}
+		isUpdated := set.Status.ObservedGeneration == set.Metadata.Generation &&
+			set.Status.UpdatedReplicas >= len(images)-set.Spec.UpdateStrategy.RollingUpdate.Partition
+		if !isUpdated || set.Status.ReadyReplicas != len(images) || !slices.Equal(got, images) {
+			return errors.Join(err, failed, fmt.Errorf("the set is %+v, with %v", set, got))
+		}
+		_, err = h.exec("health")
+		return err
+	})
+}
+
+func (h *helmRelease) awaitPods(n int) {
+	h.t.Helper()
+	h.await(slices.Repeat([]string{todaysImage}, n)...)
+}
+
+type listedNode struct{ Name, Commission string }
+
+// expectMembers compares the names of the nodes that are not removed. One that is out of commission has that after its name.
+func (h *helmRelease) expectMembers(want string) {
+	h.t.Helper()
+	var got []string
+	for _, n := range decode[[]listedNode](h.t, h.ctl("nodes", "list", "-o", "json")) {
+		if n.Commission != "removed" {
+			got = append(got, n.Name+strings.TrimSuffix(n.Commission, "none"))
+		}
+	}
+	slices.Sort(got)
+	if strings.Join(got, " ") != want {
+		h.t.Fatalf("the members are %q, want %s", got, want)
+	}
+}
+
+func (h *helmRelease) writeRows() {
+	h.t.Helper()
+	h.ctl("put", "a", "1")
+	h.ctl("put", "z", "2")
+}
+
+func (h *helmRelease) checkRows() {
+	h.t.Helper()
+	if got := h.ctl("get", "a") + h.ctl("get", "z"); got != "12" {
+		h.t.Fatalf("the rows have %q", got)
+	}
+}
+
+func noOtherImages() map[string]harness.Binaries { return map[string]harness.Binaries{} }
+
+func TestHelmRemovesNodesBeforeItLowersReplicas(t *testing.T) {
+	h := startHelm(t, noOtherImages)
+	h.set(`replicas: 3`)
+	h.awaitPods(3)
+	h.writeRows()
+	h.ctl("shards", "split", "--at", "m", "--wait")
+	h.set(`replicas: 5`)
+	h.awaitPods(5)
+	h.ctl("nodes", "drain", "shardd-1", "--replicas", "--wait") // so that the last pods have replicas
+	h.ctl("nodes", "undrain", "shardd-1")
+
+	// Two of the nodes can be emptied, but not the third.
+	if err := h.try(`replicas: 2`); err == nil {
+		t.Fatal("two pods were accepted for three replicas")
+	}
+	logs := testutil.Result(filepath.Glob(filepath.Join(h.dir, "shardd-shrink-*.log")))(t)
+	if len(logs) != 1 || !strings.Contains(harness.Tail(logs[0], 5), "wants 3 replicas") {
+		t.Fatalf("the logs %q do not give the reason", logs)
+	}
+	h.awaitPods(5)
+	h.expectMembers("shardd-0 shardd-1 shardd-2 shardd-3 shardd-4")
+
+	h.set(`replicas: 3`)
+	h.awaitPods(3)
+	h.expectMembers("shardd-0 shardd-1 shardd-2")
+	h.s.kubectl.expect("data-shardd-0 data-shardd-1 data-shardd-2", "get", "pvc", "-o", "jsonpath={.items[*].metadata.name}")
+
+	h.set(`replicas: 4`)
+	h.awaitPods(4)
+	h.expectMembers("shardd-0 shardd-1 shardd-2 shardd-3")
+	h.rollback(1)
+	h.awaitPods(3)
+	h.expectMembers("shardd-0 shardd-1 shardd-2")
+	h.checkRows()
+}
+
+func TestHelmUpgradesOnePodFirstAndRollsBack(t *testing.T) {
+	const old, today = "shardd:0.5.0", todaysImage
+	h := startHelm(t, func() map[string]harness.Binaries {
+		return map[string]harness.Binaries{old: harness.Release(t, harness.Built(), "edf122c6")}
+	})
+	type versions struct{ Version, Accepted, Next int }
+	status := func() versions { return decode[versions](t, h.ctl("upgrade", "status", "-o", "json")) }
+
+	// Without the hold, this variable has an upgrade finalized at once.
+	h.set(`{image: {tag: 0.5.0}, extraEnv: [{name: SHARDD_UPGRADE_SETTLE, value: "0"}]}`)
+	h.await(old, old, old)
+	h.writeRows()
+	before := status().Version
+
+	h.set(`{image: {tag: 0.0.0-dev}, upgrade: {canary: true, hold: true}}`)
+	h.await(old, old, today)
+	h.s.kubectl.run("delete", "pod", "shardd-1")
+	h.await(old, old, today)
+
+	h.set(`upgrade: {canary: false}`)
+	h.await(today, today, today)
+	until(t, "all nodes support the next version", func() error {
+		if v := status(); v.Next <= before {
+			return fmt.Errorf("the versions are %+v", v)
+		}
+		return nil
+	})
+	time.Sleep(5 * time.Second) // several reports of each node
+	if v := status(); v.Accepted != before {
+		t.Fatalf("the upgrade was not held: %+v", v)
+	}
+	h.rollback(1)
+	h.await(old, old, old)
+	h.checkRows()
+
+	h.set(`image: {tag: 0.0.0-dev}`)
+	h.await(today, today, today)
+	until(t, "an upgrade without the hold is finalized", func() error {
+		if v := status(); v.Version <= before {
+			return fmt.Errorf("the versions are %+v", v)
+		}
+		return nil
+	})
+}

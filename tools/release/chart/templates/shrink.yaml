@@ -1,0 +1,67 @@
+{{- include "shardd.addDefaults" . -}}
+{{- /*
+Hooks that take nodes out of the cluster before their pods go. If the Job fails, Helm leaves the StatefulSet alone.
+
+An upgrade runs the Job only if it lowers replicas, so other upgrades work while the cluster is down. A rollback always runs it, because
+Helm then takes the hooks that it has stored with the old revision. Without access to Kubernetes, as in "helm template", lookup
+returns nothing, and there are no hooks.
+*/}}
+{{- $name := include "shardd.name" . }}
+{{- $replicas := int .Values.replicas }}
+{{- $sets := lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
+{{- $running := 0 }}
+{{- range get $sets "items" | default list }}
+  {{- if eq .metadata.name $name }}{{ $running = int .spec.replicas }}{{ end }}
+{{- end }}
+{{- $shrinks := gt $running $replicas }}
+{{- $canShrink := not (regexMatch "^v?0\\.[0-5]\\." (toString .Values.image.tag)) }}
+{{- if and $shrinks (or .Release.IsInstall (not $canShrink)) }}
+  {{- $why := ternary "an installation" (print "the image " .Values.image.tag) .Release.IsInstall }}
+  {{- fail (printf "replicas is %d, but %d pods run, and %s cannot remove nodes: keep replicas at %[2]d for now" $replicas $running $why) }}
+{{- end }}
+
+{{- if and $sets $canShrink }}
+{{- /* The NetworkPolicy admits pods with this label. */}}
+{{- $own := dict "app.kubernetes.io/name" (print $name "-init") }}
+{{- $args := list "nodes" "shrink" $name (toString $replicas) (print "--endpoints=" (include "shardd.founders" .)) -}}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-shrink
+  labels: {{ merge (dict) $own .Values.commonLabels | toJson }}
+  annotations:
+    helm.sh/hook: pre-rollback{{ if $shrinks }},pre-upgrade{{ end }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  ttlSecondsAfterFinished: 3600 # Helm does not delete a failed hook when it uninstalls the release
+  template:
+    metadata:
+      labels: {{ merge (dict) $own .Values.podLabels .Values.commonLabels | toJson }}
+    spec:
+      restartPolicy: Never
+      {{- include "shardd.jobPod" . | nindent 6 }}
+      containers:
+        {{- include "shardd.shardctl" (dict "root" $ "name" "shrink" "args" $args) | nindent 8 }}
+
+{{- /*
+No node can start on the volume of a removed one, so it would block the next increase of replicas. Helm deletes an object that has the
+name of a hook, and later the hook itself. The StatefulSet's retention policy could delete the claims too, but it would also do so
+after "kubectl scale", when they still hold data.
+*/}}
+{{- range untilStep $replicas (max $running $replicas | int) 1 }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-{{ $name }}-{{ . }}
+  annotations:
+    helm.sh/hook: post-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+spec: # matches no volume
+  accessModes: [ReadWriteOnce]
+  storageClassName: shardd-none
+  resources: {requests: {storage: {{ quote $.Values.storage.size }}}}
+{{- end }}
+{{- end }}

@@ -1,0 +1,62 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	batchv1 "k8s.io/api/batch/v1"
+	corev1 "k8s.io/api/core/v1"
+	"sigs.k8s.io/yaml"
+)
+
+// upgradeOf returns an upgrade of a release that has so many pods, beside a larger StatefulSet.
+func upgradeOf(pods int) helmRelease {
+	set := func(name string, replicas int) values {
+		return values{"metadata": values{"name": name}, "spec": values{"replicas": replicas}}
+	}
+	return helmRelease{Name: "shardd", Namespace: "default", Revision: 2, sets: values{"items": []any{set("shardd", pods), set("other", 20)}}}
+}
+
+// hooks returns the Job that removes nodes, and the names of the claims that Helm deletes.
+func hooks(t *testing.T, as helmRelease, text string) (job batchv1.Job, claims []string) {
+	t.Helper()
+	objects, err := thisCheckout.render(as, withDefaults(t, text))
+	check(t, err)
+	docs := strings.Split(objects["shrink.yaml"], "\n---\n")
+	check(t, yaml.UnmarshalStrict([]byte(docs[0]), &job))
+	for _, doc := range docs[1:] {
+		var claim corev1.PersistentVolumeClaim
+		check(t, yaml.UnmarshalStrict([]byte(doc), &claim))
+		wantYAML(t, claim.Annotations["helm.sh/hook"], `post-upgrade`)
+		claims = append(claims, claim.Name)
+	}
+	return job, claims
+}
+
+func TestOnlyAnUpgradeThatLowersReplicasRemovesNodesAndVolumes(t *testing.T) {
+	job, claims := hooks(t, upgradeOf(5), `{replicas: 3}`)
+	wantYAML(t, job.Annotations["helm.sh/hook"], `pre-rollback,pre-upgrade`)
+	wantYAML(t, job.Spec.Template.Spec.Containers[0].Args[:4], `[nodes, shrink, shardd, "3"]`)
+	wantYAML(t, job.Spec.Template.Labels, `{app.kubernetes.io/name: shardd-init}`)
+	wantYAML(t, claims, `[data-shardd-3, data-shardd-4]`)
+
+	for _, pods := range []int{0, 2, 3} {
+		job, claims = hooks(t, upgradeOf(pods), `{replicas: 3}`)
+		wantYAML(t, job.Annotations["helm.sh/hook"], `pre-rollback`)
+		wantYAML(t, claims, `null`)
+	}
+}
+
+func TestReplicasCannotBeLoweredWhereNoHookWouldRun(t *testing.T) {
+	const oldImage = `{image: {tag: 0.5.0}}`
+	job, _ := hooks(t, upgradeOf(3), oldImage)
+	wantYAML(t, job.Name, `""`) // it would make every rollback fail
+
+	takeover := upgradeOf(5)
+	takeover.IsInstall = true
+	for text, as := range map[string]helmRelease{oldImage: upgradeOf(5), `{}`: takeover} {
+		if _, err := thisCheckout.render(as, withDefaults(t, text)); err == nil || !strings.Contains(err.Error(), "keep replicas at 5") {
+			t.Errorf("%s: got %v, want a refusal", text, err)
+		}
+	}
+}
