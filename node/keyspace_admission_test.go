@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
@@ -132,6 +134,59 @@ func TestAnOversizedShardStopsOnlyGrowth(t *testing.T) {
 			})
 		})
 	}
+}
+
+func wantSmallerParts(t *testing.T, err error) {
+	t.Helper()
+	if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "in smaller parts") {
+		t.Errorf("got %v, want the advice to delete in smaller parts", err)
+	}
+}
+
+func TestAStuckKeyspaceAcceptsALargeDeletionOrAsksForSmallerOnes(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSplitEtcd(t, 1, func(c *Config) { c.Settings.MemoryBytes = 1 << 30 })[0]
+		lost := joinProc(t, "node2", p.proc)
+		p.job(&pb.JobSpec{Kind: "move", ShardId: shardOfM, FromNode: p.id(t), ToNode: lost.id(t)})
+		const keys = 500 // a batch has room for the deletions of about 160
+		key := func(i int) []byte { return fmt.Appendf(nil, "a%03d%s", i, strings.Repeat("k", 3900)) }
+		for i := range keys {
+			p.mustPut(string(key(i)), "", 0)
+		}
+		p.awaitIndex()
+		time.Sleep(2 * time.Second) // for the round that follows the move
+		p.mustPut("m", "unindexed", 0)
+		lost.halt()
+		time.Sleep(15 * time.Second) // until the indexer has failed
+
+		deleted := 0
+		deleteNext := func(count int) error {
+			resp, err := p.DeleteRange(testContext(t), &etcdpb.DeleteRangeRequest{Key: key(deleted), RangeEnd: key(deleted + count)})
+			deleted += int(resp.GetDeleted())
+			return err
+		}
+		wantSmallerParts(t, deleteNext(200))
+		testutil.Must(t, deleteNext(100))
+		testutil.Must(t, deleteNext(100))
+
+		for p.tryPut("growth", strings.Repeat("v", 128<<10)) == nil {
+		}
+		testutil.Must(t, deleteNext(150))
+		wantSmallerParts(t, deleteNext(150))
+		var err error
+		for err == nil && deleted < keys {
+			err = deleteNext(10)
+		}
+		wantEtcdError(t, "once no deletion fits", err, etcdpb.ErrNoLeader)
+		if used := p.keyspaceGauges("unindexed_")["bytes"]; deleted == 350 || used > 8<<20 {
+			t.Errorf("%d keys are deleted, and the tail takes %.0f bytes", deleted, used)
+		}
+
+		lost.start()
+		p.awaitIndex()
+		testutil.Must(t, deleteNext(keys-deleted))
+		p.wantSoundKeyspace(testKeyspace, 2)
+	})
 }
 
 func TestWritersThatOutrunTheIndexerWaitAndNeverFail(t *testing.T) {

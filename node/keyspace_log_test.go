@@ -221,7 +221,7 @@ func TestNeitherASurveyNorALargeDeletionSpreadsTheOutageOfAShard(t *testing.T) {
 		var deletion sync.WaitGroup
 		deletion.Go(func() {
 			_, err := p.DeleteRange(testContext(t), &etcdpb.DeleteRangeRequest{Key: []byte("m"), RangeEnd: []byte("m~")})
-			wantEtcdError(t, "the deletion", err, etcdpb.ErrNoLeader)
+			wantSmallerParts(t, err)
 		})
 		for i := range 24 { // more than the tail holds
 			began := time.Now()

@@ -65,7 +65,7 @@ type Config struct {
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. WatchBytes bounds watch responses.
 	RequestBytes, WatchBytes int64
 	// CacheBytes bounds each of the five kinds of cached data: current rows, versions, recent changes, older changes and users.
-	// The counts of keys and the logins share as much again. The tails of the logs take about five times as much.
+	// The counts of keys and the logins share as much again. The tails of the logs take five to seven times as much.
 	CacheBytes int
 	// MaxWatchers bounds the watchers and the watch streams of all keyspaces together.
 	MaxWatchers int

@@ -6,6 +6,9 @@ import (
 	"errors"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/shares"
@@ -25,6 +28,10 @@ import (
 
 // errMustWait is the result of a request that has to wait for room. It never reaches a client.
 var errMustWait = errors.New("the keyspace has no room for the request yet")
+
+// errDeleteInParts has the code of etcd's "no leader", because the same request passes once the shard is back.
+var errDeleteInParts = status.Error(codes.Unavailable, "a shard of the keyspace does not respond, and the backlog has no room for so "+
+	"many deletions: delete the keys in smaller parts, or run `shardctl health` and start the nodes of that shard")
 
 // waiters holds the requests of one effect that wait for room.
 type waiters struct {
@@ -48,6 +55,7 @@ func (g *group) effectOf(r *Request) tail.Effect {
 // admit applies the limits to the request that has just been evaluated, and has added so many bytes to the group.
 func (g *group) admit(ctx context.Context, r *Request, bytes int) error {
 	r.effect, r.needs = g.effectOf(r), int64(bytes)
+	r.divisible = r.effect == tail.Relief && g.steps > 1
 	if g.bytes > batchBytes { // it either goes first in the next group, or does without the log
 		r.needs = 0
 	}
@@ -136,7 +144,15 @@ func (s *sequencer) failWaiters() {
 		s.mu.bytes -= r.Size
 	}
 	s.mu.Unlock()
-	if len(failed) > 0 {
-		finishAll(failed, s.log.whyStuck())
+	for _, r := range failed {
+		s.giveUp(r, s.log.whyStuck())
 	}
+}
+
+// giveUp fails a request that has waited in vain. If a smaller deletion would pass, the error says so.
+func (s *sequencer) giveUp(r *Request, cause error) {
+	if cause == tail.ErrStalled && r.divisible && s.hasRoom(tail.Relief, 1) {
+		cause = errDeleteInParts
+	}
+	r.Finish(nil, cause)
 }

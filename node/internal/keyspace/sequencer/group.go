@@ -114,6 +114,7 @@ func (g *group) evaluate(ctx context.Context, requests []*Request) (served, rest
 			continue
 		}
 		before, reserved := g.mark(), r.Memory.Size()
+		r.divisible = false // in case it does not get as far as admit
 		r.Response, r.Err = g.serve(ctx, r)
 		if r.Err == nil {
 			r.Err = g.admit(ctx, r, g.bytes-before.bytes)

@@ -44,6 +44,7 @@ type Request struct {
 	permitted   bool          // the renewal has passed permitLater
 	effect      tail.Effect   // as of its last evaluation
 	needs       int64         // of memory in the tail; likewise
+	divisible   bool          // it is relief that deletes several keys; likewise
 	user        *users.User   // nil unless permissions restrict the caller
 }
 
@@ -139,7 +140,7 @@ func (s *sequencer) park(r *Request) {
 	p, now := &s.parked, s.now()
 	r.parkedUntil = cmp.Or(r.parkedUntil, now+commitTimeout)
 	if now >= r.parkedUntil || len(p.requests) >= maxQueue/4 || p.bytes > s.keys.Memory.Limit()/8 {
-		r.Finish(nil, tail.ErrStalled)
+		s.giveUp(r, tail.ErrStalled)
 		return
 	}
 	if len(p.requests) == 0 || r.parkedUntil < p.until {

@@ -1,6 +1,10 @@
 package tail
 
-import "sync"
+import (
+	"sync"
+
+	"github.com/shardd/shardd/internal/base"
+)
 
 // Effect says whether a write adds to a keyspace, and so which limits apply to it.
 type Effect int
@@ -31,9 +35,10 @@ type Memory struct {
 	main, spare pool
 }
 
-// NewMemory returns a Memory whose main pool has so many bytes. The spare pool has a quarter as many.
+// NewMemory returns a Memory whose main pool has so many bytes. The spare pool has a quarter as many, but at least enough to
+// take the largest batch while it is empty.
 func NewMemory(bytes int64) *Memory {
-	return &Memory{main: pool{limit: bytes}, spare: pool{limit: bytes / 4}}
+	return &Memory{main: pool{limit: bytes}, spare: pool{limit: max(bytes/4, base.MaxBatchSize*4/3)}}
 }
 
 // Limit returns the size of both pools.

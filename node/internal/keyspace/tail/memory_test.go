@@ -56,10 +56,10 @@ func TestAnyNumberOfTailsKeepTheLimitAndLeaveTheSpareMemory(t *testing.T) {
 }
 
 func TestAStuckTailLeavesRoomToOthersAndGainsNoneByANewTerm(t *testing.T) {
-	m := NewMemory(8 << 20)
+	m := NewMemory(32 << 20)
 	stuck := mustInherit(t, m, 0)
 	grown, relieved := fill(stuck, Growth, 1<<10), fill(stuck, Relief, 1<<10)
-	if grown != 4<<20 || relieved != 1<<20 {
+	if grown != 16<<20 || relieved != 4<<20 {
 		t.Errorf("the first tail takes %d and %d bytes", grown, relieved)
 	}
 	stuck.Settle(0)
@@ -67,7 +67,7 @@ func TestAStuckTailLeavesRoomToOthersAndGainsNoneByANewTerm(t *testing.T) {
 		t.Error("a new term has room again")
 	}
 	other := mustInherit(t, m, 0)
-	if grown, relieved := fill(other, Growth, 1<<10), fill(other, Relief, 1<<10); grown != 2<<20 || relieved != 512<<10 {
+	if grown, relieved := fill(other, Growth, 1<<10), fill(other, Relief, 1<<10); grown != 8<<20 || relieved != 2<<20 {
 		t.Errorf("the second tail takes %d and %d bytes", grown, relieved)
 	}
 }
