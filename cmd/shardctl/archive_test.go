@@ -82,7 +82,8 @@ func TestChangesPrintsAFeedAsJSONLines(t *testing.T) {
 			`{"cursor":"\S+","kind":"mark","point":"[0-9a-f]{16}/\d+","time":"\S+Z"}\n$`)
 		mark := regexp.MustCompile(`"cursor":"(.*?)".*"time":"(.*?)"`).FindStringSubmatch(out)
 		u.run("txn del user/1 put user/2 bob put other x", 0, "")
-		const later = `{"key":"user/1","kind":"delete"}\n{"key":"user/2","kind":"put","value":"bob","version":"\d+"}\n{"cursor"`
+		const del, put = `{"key":"user/1","kind":"delete"}\n`, `{"key":"user/2","kind":"put","value":"bob","version":"\d+"}\n`
+		const later = "(" + del + put + "|" + put + del + `){"cursor"` // a feed orders only the changes of one key
 		u.run(changes+"--max-marks 2 --cursor "+mark[1], 0, later)
 		u.run(changes+"--max-marks 3 --after "+mark[2], 0, `^{"cursor":"\S+","kind":"mark"(?s:.*)`+later)
 		u.run(changes+"--max-marks 1 --after latest", 0, `^{"cursor":.*\n$`)

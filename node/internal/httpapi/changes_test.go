@@ -38,12 +38,17 @@ func TestAFeedResumesUntilItsTimelineEnds(t *testing.T) {
 		latest := s.watch(feed+"&after=latest", "")
 		latest.want("mark")
 
+		// A feed orders only the changes of one key, and a mark may come between any two. So each write waits for its mark.
 		s.do("PUT /v1/kv/a/2", "two").want(200)
+		w.want("put a/2 two")
+		w.want("mark")
 		s.do("DELETE /v1/kv/a/1", "").want(200)
-		for _, w := range []*watcher{w, latest, s.watch(feed+"&cursor="+cursor, "")} {
-			w.want("put a/2 two")
-			w.want("delete a/1")
-			w.want("mark")
+		w.want("delete a/1")
+		w.want("mark")
+		for _, w := range []*watcher{latest, s.watch(feed+"&cursor="+cursor, "")} {
+			for _, event := range []string{"put a/2 two", "mark", "delete a/1", "mark"} {
+				w.want(event)
+			}
 		}
 		testutil.Result(backups.RemoveBackupSchedule(t.Context(), &pb.RemoveBackupScheduleRequest{Name: "all"}))(t)
 		w.want("lost OUT_OF_RANGE")
