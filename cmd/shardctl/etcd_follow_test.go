@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -22,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd/etcdtest"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 )
 
@@ -52,6 +54,19 @@ type importRun struct {
 
 // importHook sees each call of a run that changes the import. send makes the call.
 type importHook func(r *importRun, req any, send func() error) error
+
+// killAfter kills a run once so many of its calls have taken effect.
+func killAfter(calls int) importHook {
+	return func(r *importRun, _ any, send func() error) error {
+		err := send()
+		calls--
+		if calls > 0 {
+			return err
+		}
+		r.kill()
+		return status.Error(codes.Canceled, "killed")
+	}
+}
 
 func (m *etcdMove) start(flags string, hook importHook) *importRun {
 	ctx, kill := context.WithCancel(m.Context())
@@ -173,17 +188,6 @@ func TestAFollowedImportResumesAfterAKillAtEachCall(t *testing.T) {
 		m := newEtcdMove(t)
 		m.source.writeOddKeys()
 		m.source.putLongKeys(400, "old") // a call has about 130 of them
-		killAfter := func(calls int) importHook {
-			return func(r *importRun, _ any, send func() error) error {
-				err := send()
-				calls--
-				if calls > 0 {
-					return err
-				}
-				r.kill()
-				return status.Error(codes.Canceled, "killed")
-			}
-		}
 		// catchUp returns the number of runs that were killed. The first call of a run stores only its id.
 		catchUp := func(change func(run int)) (killed int) {
 			for ; ; killed++ {
@@ -370,6 +374,76 @@ func TestAFollowedImportEndsWithTheLatestUsers(t *testing.T) {
 	})
 }
 
+func TestALateFollowerKeepsTheUsersThatAFinisherHasStored(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		m := newEtcdMove(t)
+		m.source.enableUsers()
+		m.follow("--etcd-user=root").stop()
+		_, err := m.source.auth.AuthDisable(m.source.logIn("root"), &etcdpb.AuthDisableRequest{})
+		m.source.must(err)
+
+		hasRead, activating := make(chan struct{}), make(chan struct{})
+		noteRead, noteActivating := sync.OnceFunc(func() { close(hasRead) }), sync.OnceFunc(func() { close(activating) })
+		follower := m.start("--follow --etcd-user=root", func(_ *importRun, _ any, send func() error) error {
+			noteRead()
+			<-activating
+			return send()
+		})
+		<-hasRead
+		_, err = m.source.auth.AuthEnable(t.Context(), &etcdpb.AuthEnableRequest{})
+		m.source.must(err)
+		m.start("--finish --etcd-user=root", func(_ *importRun, req any, send func() error) error {
+			if _, ok := req.(*sharddv1.FinishKeyspaceImportRequest); ok {
+				noteActivating()
+				follower.await("has caught up")
+			}
+			return send()
+		}).wantEnd(0, "is active")
+		m.to.client("copy").wantUsers()
+		follower.wantEnd(0, "is active")
+	})
+}
+
+func TestAFollowerLogsInOnceEtcdRequiresIt(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		m := newEtcdMove(t)
+		m.source.put("a", "1", 0)
+		follower := m.follow("--etcd-user=root")
+		m.source.enableUsers()
+		if !follower.await("following: 2 keys") {
+			t.Fatal(follower.output())
+		}
+	})
+}
+
+func TestTheAuditLogHasEachRunOfAnImportButNotItsChanges(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		log := filepath.Join(t.TempDir(), "audit.log")
+		m := newEtcdMove(t, func(cfg *node.Config) { cfg.Audit.Log = log })
+		m.source.put("a", "1", 0)
+		m.follow("").stop()
+		follower := m.follow("")
+		time.Sleep(10 * time.Second) // nothing changes
+		for i := range 5 {
+			m.source.put(fmt.Sprint("b", i), "1", 0)
+			time.Sleep(2 * time.Second)
+		}
+		if !follower.await("following: 6 keys") {
+			t.Fatal(follower.output())
+		}
+		follower.stop()
+		m.to.run("keyspace delete copy --yes", 0, "")
+		var lines string
+		m.to.until("the audit log has the deletion", func() bool {
+			lines = string(testutil.Result(os.ReadFile(log))(t))
+			return strings.Contains(lines, "DeleteKeyspace")
+		})
+		if got := strings.Count(lines, "KeyspaceImport"); got != 3 {
+			t.Errorf("the import has %d lines, want one for its beginning and one for each run:\n%s", got, lines)
+		}
+	})
+}
+
 func TestAFollowedImportResumesAfterAFullQuotaOrDisk(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		m := newEtcdMove(t, func(cfg *node.Config) { cfg.Settings.LowSpaceBytes = 64 << 20 })
@@ -403,18 +477,25 @@ func TestFinishResumesWithALargerQuota(t *testing.T) {
 }
 
 func TestAFollowedImportFinishesOnlyWithoutKeysThatAreTooLarge(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
-		m := newEtcdMove(t)
-		m.source.put("a", "1", 0)
-		long := strings.Repeat("k", 5000)
-		m.relay().rename = map[string]string{"k": long} // no keyspace could hold it
-		m.follow("").stop()
-		m.source.put("k", "1", 0)
-		m.run("--finish", cli.ExitConflict, `cannot finish while etcd has key "kkk.*etcd has 2 keys at revision 3, but keyspace copy has 1`)
-		m.source.delete("k", "")
-		m.source.put("a", "2", 0)
-		m.finish()
-	})
+	for name, key := range map[string]string{"in the middle": "k", "at the end of all keys": "\xff"} {
+		t.Run(name, func(t *testing.T) {
+			testcluster.Run(t, func(t *testing.T) {
+				m := newEtcdMove(t)
+				m.relay().rename = map[string]string{key: strings.Repeat(key, 1100<<10)} // no row could hold it
+				for i := range 15 {                                                      // the first page has 16 keys
+					m.source.put(fmt.Sprint("a", i), "1", 0)
+				}
+				m.source.put(key, "1", 0)
+				m.source.put("z", "1", 0)
+				const tooLarge = `cannot finish while etcd has key .*etcd has 17 keys at revision \d+, but keyspace copy has 16`
+				m.run("--follow", cli.ExitConflict, tooLarge)
+				m.source.put(key, "2", 0)
+				m.run("--finish", cli.ExitConflict, tooLarge)
+				m.source.delete(key, "")
+				m.finish()
+			})
+		})
+	}
 }
 
 func TestASecondImporterIsNoticed(t *testing.T) {

@@ -135,6 +135,25 @@ func TestAFollowedImportNoticesARestoredSource(t *testing.T) {
 	}
 }
 
+func TestAFollowedImportNoticesTheLossOfAChangeThatItHasStoredInPart(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		m := newEtcdMove(t)
+		relay, restored := m.relay(), m.from.create("restored")
+		m.source.putLongKeys(100, "old")
+		restored.putLongKeys(100, "old")
+		m.follow("").stop()
+		m.source.putLongKeys(100, strings.Repeat("lost", 2000)) // one revision that needs two calls
+		m.start("--follow", killAfter(2)).wantEnd(cli.ExitInterrupted, "")
+
+		relay.source.Store(&restored)
+		m.run("--finish", cli.ExitFailed, "restored from a snapshot: it is at revision 2, but had reached revision 3")
+		restored.put("other", "", 0)
+		m.run("--finish", cli.ExitFailed, "restored from a snapshot: it lacks the change of key .* at revision 3")
+		relay.source.Store(new(m.source))
+		m.finish()
+	})
+}
+
 func TestAFollowedImportNoticesAMissingRevision(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		m := newEtcdMove(t)

@@ -151,6 +151,8 @@ func (c *Client) call(ctx context.Context, method string, req any, resp response
 		case errors.Is(err, pb.ErrInvalidAuthToken), strings.Contains(err.Error(), "revision in header is old"),
 			errors.Is(err, pb.ErrAuthOldRevision): // etcd 3.4 has only the text
 			c.token.Store(nil)
+		case errors.Is(err, pb.ErrUserEmpty) && c.cfg.User != "": // authentication was enabled after the login
+			c.token.Store(nil)
 		case unanswered(err) && (c.cluster.Load() != 0 || attempts < len(c.conns)):
 			c.current.CompareAndSwap(at, (at+1)%int64(len(c.conns)))
 		default:

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	pb "github.com/shardd/shardd/internal/etcd/protocol"
 )
@@ -35,12 +36,14 @@ var ErrOtherHistory = errors.New("this etcd is not the one that the import has r
 // repeating its changes is harmless.
 //
 // A restored etcd can have the same cluster id, and soon passes the same revisions again with other writes. So the position also
-// has a witness, which is the newest change that was seen. Each new watch first checks that etcd still has it.
+// has a witness, which is the newest change that was seen. It may be ahead of Revision, as the copy may be. Each new watch first checks
+// that etcd still has it.
+//
+// etcd's keys can be larger than the row that stores the position. So the position names no key that is too long for a keyspace.
 type Follower struct {
 	c         *Client
 	at        *sharddv1.ImportPosition
 	watch     *watch
-	last      *pb.KeyValue // the last change that the watch has returned
 	pageLimit int64
 }
 
@@ -82,7 +85,10 @@ func (c *Client) Follow(ctx context.Context, at *sharddv1.ImportPosition) (*Foll
 func (f *Follower) Close() { f.watch.close() }
 
 // Newest returns etcd's present revision.
-func (f *Follower) Newest(ctx context.Context) (int64, error) { return f.c.newest(ctx, f.at.Revision) }
+func (f *Follower) Newest(ctx context.Context) (int64, error) { return f.c.newest(ctx, f.seen()) }
+
+// seen returns the newest revision of which the copy may have a change.
+func (f *Follower) seen() int64 { return max(f.at.Revision, f.at.Witness.GetModRevision()) }
 
 // Count returns the number of all keys at the revision of the position. It may fail with ErrCompacted, as Page does.
 func (f *Follower) Count(ctx context.Context) (int64, error) {
@@ -97,16 +103,14 @@ func (f *Follower) Changes(ctx context.Context, through int64, each func(*shardd
 			return err
 		}
 		for _, e := range events {
-			f.last = e.Kv
 			if f.at.Copied || bytes.Compare(e.Kv.Key, f.at.NextKey) < 0 {
 				if err := each(importedKey(e.Kv)); err != nil {
 					return err
 				}
 			}
+			f.noteWitness(e.Kv)
 		}
-		if f.watch.revision == f.last.GetModRevision() {
-			f.at.Revision, f.at.Witness = f.watch.revision, witnessOf(f.last)
-		}
+		f.at.Revision = f.watch.revision
 	}
 	return nil
 }
@@ -122,13 +126,31 @@ func (f *Follower) Page(ctx context.Context, each func(*sharddv1.ImportedKey) er
 		if err := each(importedKey(kv)); err != nil {
 			return err
 		}
-		f.at.NextKey = keyAfter(kv.Key)
-		if kv.ModRevision > f.at.Witness.GetModRevision() {
-			f.at.Witness = witnessOf(kv)
+		f.noteWitness(kv)
+		f.at.NextKey = nextStorableKey(kv.Key)
+		if f.at.NextKey == nil {
+			page.More = false
+			break
 		}
 	}
 	f.at.Copied, f.pageLimit = !page.More, req.Limit
 	return nil
+}
+
+// nextStorableKey returns a short key that follows this one. Only keys that are too long for a keyspace lie between the two.
+// It returns nil if all later keys are too long.
+func nextStorableKey(key []byte) []byte {
+	if len(key) > base.KeyspaceMaxKeyBytes {
+		return base.PrefixEnd(key[:base.KeyspaceMaxKeyBytes+1])
+	}
+	return keyAfter(key)
+}
+
+// noteWitness makes a change the witness, unless a newer one was seen.
+func (f *Follower) noteWitness(kv *pb.KeyValue) {
+	if kv.ModRevision >= f.at.Witness.GetModRevision() && len(kv.Key) <= base.KeyspaceMaxKeyBytes {
+		f.at.Witness = witnessOf(kv)
+	}
 }
 
 // verify checks that etcd has the history that led to the position.
@@ -137,7 +159,7 @@ func (f *Follower) verify(ctx context.Context) error {
 		return err
 	}
 	witness := f.at.Witness
-	found, err := f.c.read(ctx, &pb.RangeRequest{Key: witness.Key, Revision: f.at.Revision})
+	found, err := f.c.read(ctx, &pb.RangeRequest{Key: witness.Key, Revision: f.seen()})
 	if errors.Is(err, ErrCompacted) {
 		return errCompactedPast(f.at.Revision)
 	} else if err != nil {

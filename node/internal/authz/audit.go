@@ -67,6 +67,9 @@ func (a auditor) called(ctx context.Context, who caller.Identity, method string,
 	if !denied && !(err == nil && policy.AuditSuccess) && (policy.Allow != rpcpolicy.Admins || !rpcpolicy.Changes(req)) {
 		return
 	}
+	if err == nil && policy.AuditSkip != nil && policy.AuditSkip(req) {
+		return
+	}
 	hop := caller.IsForwarded(ctx)
 	if hop && who.Node != 0 { // the node that forwarded the call has recorded it
 		return

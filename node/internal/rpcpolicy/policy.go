@@ -51,6 +51,8 @@ type Policy struct {
 	// AuditSuccess records each successful call in the audit log. Denials, and the calls of admins that change something,
 	// are recorded in any case.
 	AuditSuccess bool
+	// AuditSkip, if set, reports whether a successful call of an admin has only written data, and so is not recorded.
+	AuditSkip func(req any) bool
 	// AuditResult, if set, returns what the audit log records about a successful call, such as the ID of a new job.
 	AuditResult func(req, resp any) map[string]any
 

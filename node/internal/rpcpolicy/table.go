@@ -129,7 +129,7 @@ var table = map[string]Policy{
 
 	pb.KeyspaceImportService_BeginKeyspaceImport_FullMethodName:    {Allow: Admins, retry: idempotent},
 	pb.KeyspaceImportService_LoadKeyspace_FullMethodName:           {Allow: Admins, retry: idempotent},
-	pb.KeyspaceImportService_UpdateKeyspaceImport_FullMethodName:   {Allow: Admins, retry: idempotent},
+	pb.KeyspaceImportService_UpdateKeyspaceImport_FullMethodName:   {Allow: Admins, retry: idempotent, AuditSkip: onlyImportsKeys},
 	pb.KeyspaceImportService_DescribeKeyspaceImport_FullMethodName: {Allow: Admins, retry: readOnly},
 	pb.KeyspaceImportService_FinishKeyspaceImport_FullMethodName:   {Allow: Admins, retry: idempotent, AuditResult: keyspaceResult},
 
@@ -228,6 +228,15 @@ func changeReplicasRetry(req any) retryClass {
 		return classNever
 	}
 	return classIdempotent
+}
+
+// The AuditSkip column.
+
+// onlyImportsKeys is true of the call that an import makes every second while it follows a busy etcd. Its lines would displace all
+// others. One call of each run sets the users or the limits, so the log still names the run.
+func onlyImportsKeys(req any) bool {
+	r := req.(*pb.UpdateKeyspaceImportRequest)
+	return r.Users == nil && r.Limits == nil && len(r.Leases) == 0 && !r.ClearLeases
 }
 
 // The AuditResult column.

@@ -250,9 +250,18 @@ func (im *followedImport) owner(at *sharddv1.ImportPosition) *uint64 {
 }
 
 // claim stores the id of this run, with its users and limits. If the run finishes the import, it also deletes the stored leases.
+//
+// A run that has stored its id in the meantime may have read newer users, and may be about to activate them. So claim then reads them again.
 func (im *followedImport) claim(ctx context.Context, users *sharddv1.KeyspaceUsers) error {
-	id := rand.Uint64() | 1
-	err := im.retry(ctx, func() error {
+	storedIDs := func() [2]uint64 { return [2]uint64{im.state.Position.Follower, im.state.Position.Finisher} }
+	id, idsAtRead := rand.Uint64()|1, storedIDs()
+	err := im.retry(ctx, func() (err error) {
+		if ids := storedIDs(); ids != idsAtRead {
+			if users, err = im.readUsers(ctx); err != nil {
+				return err
+			}
+			idsAtRead = ids
+		}
 		if err := im.openFollower(ctx); err != nil { // a run with the wrong etcd must not take over
 			return err
 		}
