@@ -159,6 +159,7 @@ func New(cfg Config) (_ *Node, err error) {
 	if err := n.checkAlone(); err != nil {
 		return nil, err
 	}
+	n.loadRemovals()
 	n.openAudit()
 	n.auth = newAuthorizer(n)
 	if n.lis == nil {

@@ -11,10 +11,12 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -108,6 +110,14 @@ func (s *security) certified() pki.Identity {
 	return s.own.Identity()
 }
 
+// podIssued returns when the node's certificate was issued, or 0 unless that names a pod.
+func (s *security) podIssued() uint64 {
+	if s.certified().Pod == "" {
+		return 0
+	}
+	return s.own.Issued()
+}
+
 // checkCertificate returns an error if the certificate and the data directory belong to different nodes.
 func (n *Node) checkCertificate() error {
 	cert := n.secure.certified()
@@ -119,11 +129,25 @@ func (n *Node) checkCertificate() error {
 		return fmt.Errorf("the certificate in %s is for cluster %s, but the data directory %s belongs to cluster %s: "+
 			"create a CA for that cluster with `shardctl certs ca --cluster %s`",
 			n.cfg.TLS.Cert, cert.Cluster, n.cfg.DataDir, id.Cluster, id.Cluster)
-	case id.Store != cert.Node:
+	case cert.Pod != "" && !n.gate.Allows(clusterversion.V7):
+		return fmt.Errorf("%s: %w", n.cfg.TLS.Cert, membership.ErrPodTooEarly)
+	case cert.Pod != "" && !cert.Covers(id.Store):
+		return fmt.Errorf("the certificate in %s is for %s, whose nodes are %s, %s and so on, but the data directory %s belongs to %s: "+
+			"replace the pod's volume, or create a certificate with `shardctl certs node %d`",
+			n.cfg.TLS.Cert, cert, cert.Node, cert.Node+pki.PodIDStep, n.cfg.DataDir, id.Store, id.Store)
+	case !cert.Covers(id.Store):
 		return fmt.Errorf("the certificate in %s is for %s, but the data directory %s belongs to %s: "+
 			"create its certificate with `shardctl certs node %d`", n.cfg.TLS.Cert, cert.Node, n.cfg.DataDir, id.Store, id.Store)
 	}
 	return nil
+}
+
+// loadRemovals shuts out the certificates of the removed nodes that are on record, before the first connection.
+func (n *Node) loadRemovals() {
+	id, _ := n.eng.Ident()
+	for _, f := range id.Fences {
+		n.secure.tls.NoteRemoval(f.Store, f.Issued)
+	}
 }
 
 // warnOpen logs a warning if the node listens without TLS on an address other than loopback.

@@ -3,14 +3,12 @@ package node
 import (
 	"cmp"
 	"context"
-	"crypto/x509"
 	"fmt"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
@@ -57,7 +55,7 @@ func newMember(n *Node) (*member, error) {
 		Sharing:      func() []base.StoreID { return m.store.PeerStores() },
 		Silent:       func() []base.StoreID { return m.mux.Silent() },
 		IsDown:       func(id base.StoreID) bool { return m.reporter.Member(id).GetDown() },
-		OnRetired:    func(id base.StoreID) { m.endConnections(id, "the node was retired") },
+		OnRetired:    func(id base.StoreID) { m.n.secure.tls.EndNode(id, "the node was retired") },
 		Exit:         func(code int, err error) { n.failWith(n.exitError(code, err)) },
 		Clock:        m.clock, Logger: log, Misdirected: n.metrics.misdirected.WithLabelValues("caller"),
 	})
@@ -262,7 +260,7 @@ func (m *member) wireDriver() {
 	n, s := m.n, &m.n.cfg.Settings
 	m.receiver = &control.Receiver{
 		Reports: m.reports, View: m.plan, Index: m.index, Policy: m.rules, Marks: &m.jobs.Marks, Peers: m.peers, Meta: m.meta,
-		Versions: m.upgrader, Access: m.access, NoteTLS: n.secure.learn,
+		Versions: m.upgrader, Access: m.access, NoteTLS: n.secure.learn, OwnIssued: n.secure.podIssued,
 	}
 	m.recorder = eventlog.NewRecorder(eventlog.RecorderConfig{
 		Log: m.events, Self: m.self, Leads: m.meta.Leads, Interval: s.PlanInterval, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
@@ -304,19 +302,12 @@ func (m *member) addEvent(e *pb.ClusterEvent) {
 func (m *member) enforceFences(c engine.FenceChange) {
 	for _, f := range c.Add {
 		m.transport.Fence(f.Store)
-		m.endConnections(f.Store, "the node was removed")
+		m.n.secure.tls.NoteRemoval(f.Store, f.Issued)
+		m.n.secure.tls.EndNode(f.Store, "the node was removed")
 	}
 	for _, s := range c.Lift {
 		m.transport.Unfence(s)
 	}
-}
-
-// endConnections closes the connections with a node's certificate, except those to the HTTP port.
-func (m *member) endConnections(of base.StoreID, why string) {
-	m.n.secure.tls.End(why, func(c *x509.Certificate) bool {
-		id, err := pki.IdentityOf(c)
-		return err == nil && id.Node == of
-	})
 }
 
 // storeCalls takes the calls of the store's workers to the parts that are built on the store. The store makes no call before it runs,

@@ -21,6 +21,7 @@
 //	'e' shard       event history of the shard: splits, merges, replicas, leaders
 //	'f'             bootstrap record, present until every first node and shard exists
 //	'g'             term of the meta leader that runs the placement driver
+//	'h' node        when the certificates of the node's pod were issued
 //	'i' kind        next free id
 //	'j' nonce       node id given to a join, so that a repeated join gets the same id
 //	'k' name        highest known revision of the keyspaces of that name (node/internal/keyspace/manage)

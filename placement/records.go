@@ -217,6 +217,7 @@ const (
 	tagNonce       = 'j'
 	tagNode        = 'n'
 	tagName        = 'm'
+	tagIssued      = 'h'
 	tagRetired     = 'p'
 	tagLock        = 'l'
 	tagDrain       = 'x'

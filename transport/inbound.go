@@ -111,7 +111,7 @@ func (t *Transport) greet(in *inbound, ss grpc.ServerStream) error {
 		ref := &refusal{reason: RefusedProtocol, text: err.Error()}
 		return t.refuse(in, ss, ref)
 	}
-	if who := CallerOf(ss.Context()); who.Encrypted && who.Node != in.peer.store {
+	if who := CallerOf(ss.Context()); who.Encrypted && !who.Covers(in.peer.store) {
 		return t.refuse(in, ss, &refusal{reason: RefusedCertificate, text: fmt.Sprintf(
 			"the peer claims to be %s but has the certificate of %s", in.peer.store, who.Identity)})
 	}

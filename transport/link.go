@@ -110,7 +110,7 @@ func (k *link) handshake(ctx context.Context) error {
 	desc := &grpc.StreamDesc{StreamName: l.kind.method(), ClientStreams: true, ServerStreams: true}
 	var err error
 	var other error // gRPC keeps only its text
-	only := rpc.OnlyTo(func(got Identity) error {
+	only := rpc.OnlyTo(l.peer, func(got Identity) error {
 		other = k.vetCertificate(got)
 		return other
 	})

@@ -66,6 +66,7 @@ type TLS struct {
 	hear    func(from net.Addr, err error)
 
 	revocation revocation
+	removals   pki.Removals
 }
 
 // NewTLS returns the part of an end with these credentials. A dialler needs neither log nor metrics: nil is none.
@@ -223,6 +224,7 @@ func (t *TLS) greet(c net.Conn, o offer, probe func(*opening) bool, tell func(ne
 		return nil, nil, err
 	}
 	t.opened.WithLabelValues("tls").Inc()
+	who.Removals = &t.removals
 	return &rpc.Sealed{Conn: conn, Raw: c, Who: who}, who, nil
 }
 

@@ -53,6 +53,7 @@ func (t *TLS) clientHandshake(ctx context.Context, raw net.Conn) (net.Conn, cred
 			return nil, nil, err
 		}
 	}
+	s.Who.Removals = &t.removals
 	c, err := t.revocation.watch(s, s.Who)
 	if err != nil {
 		return nil, nil, err

@@ -58,8 +58,8 @@ func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
 		a.Conn, _, err = open(c)
 	}
 	if err == nil && t != nil {
-		a.Remote = who.Remote
 		a.Conn, err = t.revocation.watch(a.Conn, who)
+		a.Remote = rpc.RemoteIn(who) // after watch, so that a removal either shows here or closes the connection
 	}
 	if err != nil {
 		return nil, err

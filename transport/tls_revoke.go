@@ -6,6 +6,7 @@ import (
 	"net"
 	"sync"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/rpc"
 )
@@ -45,6 +46,23 @@ func (t *TLS) Revoke(revoked func(*x509.Certificate) bool) {
 	t.revocation.revoked = revoked
 	t.revocation.mu.Unlock()
 	t.End("the certificate of the other end is revoked", revoked)
+}
+
+// NoteRemoval records that a node was removed. The certificates of its pod that were issued until a time, in Unix seconds, count as
+// that node's from now on.
+func (t *TLS) NoteRemoval(node base.StoreID, issued uint64) {
+	if t != nil {
+		t.removals.Add(node, issued)
+	}
+}
+
+// EndNode ends the open connections whose certificates belong to a node and to no other.
+func (t *TLS) EndNode(node base.StoreID, why string) {
+	t.End(why, func(c *x509.Certificate) bool {
+		id, err := pki.IdentityOf(c)
+		id = t.removals.Owner(id, c)
+		return err == nil && id.Pod == "" && id.Node == node
+	})
 }
 
 // End ends the connections that are open with certain certificates. The other ends may open new ones.

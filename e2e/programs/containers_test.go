@@ -2,6 +2,7 @@ package programs
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"net/http"
@@ -14,6 +15,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/pki/pkitest"
 )
 
 // The parts of a pod that podRunner reads.
@@ -28,6 +30,7 @@ type (
 	volume struct {
 		Name                  string
 		PersistentVolumeClaim *struct{ ClaimName string }
+		CSI                   *struct{ VolumeAttributes map[string]string }
 	}
 	claim struct {
 		Metadata struct{ Name, UID string }
@@ -37,13 +40,15 @@ type (
 
 const claimsPath = "/api/v1/namespaces/shop/persistentvolumeclaims"
 
-// podRunner stands in for the kubelets, the container runtime, the volume provisioner and the DNS of a cluster that runs the chart.
+// podRunner stands in for the kubelets, the container runtime, the volume provisioner, the DNS and cert-manager of a cluster that
+// runs the chart.
 //
 // A container is a process with the arguments and variables of its spec. The tag of its image selects the binaries. A volume is a
 // directory, and each pod's name and ports become addresses on loopback. Everything else is left to Kubernetes' own controllers.
 type podRunner struct {
 	s          *apiServer
 	dir        string
+	issuer     *pkitest.CA
 	images     map[string]harness.Binaries
 	grpc, http []string               // by ordinal
 	pods       map[string]*startedPod // by UID; only sync uses it
@@ -161,8 +166,32 @@ func (r *podRunner) isReady(ctx context.Context, p pod, c container) bool {
 // mount returns the directory of one of a pod's volumes.
 func (r *podRunner) mount(ctx context.Context, p pod, name string) (string, error) {
 	v := p.Spec.Volumes[slices.IndexFunc(p.Spec.Volumes, func(v volume) bool { return v.Name == name })]
+	if v.CSI != nil {
+		return r.issue(p, v.CSI.VolumeAttributes)
+	}
 	c, err := fetch[claim](ctx, r.s, claimsPath+"/"+v.PersistentVolumeClaim.ClaimName)
 	return filepath.Join(r.dir, c.Spec.VolumeName), err
+}
+
+// issue returns a directory with the certificate that a volume of the csi-driver asks for. Each pod gets a new one.
+func (r *podRunner) issue(p pod, attributes map[string]string) (string, error) {
+	dir := filepath.Join(r.dir, p.Metadata.UID)
+	if err := os.Mkdir(dir, 0o700); errors.Is(err, os.ErrExist) {
+		return dir, nil
+	}
+	list := func(name string) []string {
+		text := strings.NewReplacer("${POD_NAME}", p.Metadata.Name, "${POD_NAMESPACE}", "shop").Replace(attributes["csi.cert-manager.io/"+name])
+		return strings.FieldsFunc(text, func(r rune) bool { return r == ',' })
+	}
+	var uses []x509.ExtKeyUsage
+	for name, use := range map[string]x509.ExtKeyUsage{"server auth": x509.ExtKeyUsageServerAuth, "client auth": x509.ExtKeyUsageClientAuth} {
+		if slices.Contains(list("key-usages"), name) {
+			uses = append(uses, use)
+		}
+	}
+	f, err := r.issuer.Requested(list("uri-sans")[0], uses, list("dns-names")...)
+	return dir, errors.Join(err, os.Symlink(f.CA, filepath.Join(dir, "ca.crt")), os.Symlink(f.Cert, filepath.Join(dir, "tls.crt")),
+		os.Symlink(f.Key, filepath.Join(dir, "tls.key")))
 }
 
 // command returns the process of a container.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -41,7 +42,7 @@ func startHelm(t *testing.T, images func() map[string]harness.Binaries) *helmRel
 		}
 	}
 	need(t, programs...)
-	r := &podRunner{images: images(), pods: map[string]*startedPod{}}
+	r := &podRunner{images: images(), issuer: pkitest.NewForAnyCluster(t), pods: map[string]*startedPod{}}
 	r.images[todaysImage] = harness.Built()
 
 	c := startSecureCluster(t, "kube")
@@ -226,6 +227,41 @@ func TestHelmRemovesNodesBeforeItLowersReplicas(t *testing.T) {
 	h.rollback(1)
 	h.awaitPods(3)
 	h.expectMembers("shardd-0 shardd-1 shardd-2")
+	h.checkRows()
+}
+
+func TestAPodWithAReplacedVolumeJoinsUnderTLS(t *testing.T) {
+	h := startHelm(t, noOtherImages)
+	h.set(fmt.Sprintf(`tls: {issuer: ca, clusterID: %q}`, h.issuer.Cluster))
+	h.awaitPods(3)
+	h.writeRows()
+	first := filepath.Join(h.dir, mustFetch[pod](h.s, podsPath+"/shardd-2").Metadata.UID)
+	useFirstKey := func() error {
+		_, err := h.exec("get", "a", "--tls-cert", filepath.Join(first, "tls.crt"), "--tls-key", filepath.Join(first, "tls.key"), "--timeout=2s")
+		return err
+	}
+
+	h.s.kubectl.run("delete", "pvc", "data-shardd-2", "--wait=false")
+	h.s.kubectl.run("delete", "pod", "shardd-2")
+	h.awaitPods(3)
+	h.expectMembers("shardd-0 shardd-1 shardd-2")
+	if list := h.ctl("nodes", "list"); !strings.Contains(list, "n1003") {
+		t.Fatalf("the new node is not n1003:\n%s", list)
+	}
+
+	testutil.Must(t, useFirstKey())
+	h.ctl("nodes", "remove", "n3", "--dead", "--yes")
+	if err := useFirstKey(); err == nil || !strings.Contains(err.Error(), "removed") {
+		t.Fatalf("the key of the removed node gets %v", err)
+	}
+	h.awaitPods(3)
+
+	// The name of a pod can be used again after its node was removed.
+	for _, replicas := range []int{4, 3, 4} {
+		time.Sleep(time.Second) // certificates tell their time in seconds
+		h.set(fmt.Sprint("replicas: ", replicas))
+		h.awaitPods(replicas)
+	}
 	h.checkRows()
 }
 

@@ -41,7 +41,7 @@ const (
 	V6 Version = 6
 	// V7 means that transactions read at a version. Shards apply raises of their timestamps, and commits with a given version.
 	// Stores record a ceiling of versions, and exchange it in beats of store liveness and in votes.
-	// An import of a keyspace can follow its source.
+	// An import of a keyspace can follow its source. Certificates may name a pod, and the meta shard and fences record when they were issued.
 	V7 Version = 7
 
 	// Oldest and Latest are the range that this binary speaks.

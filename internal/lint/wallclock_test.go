@@ -15,6 +15,7 @@ const (
 	forPeople   = "it stores or shows a time for people to read"
 	forVersions = "it makes versions, ids or revisions, which rise whatever the clock says"
 	forDeadline = "it compares the clock with a calendar deadline that a user has set, such as a TTL, a schedule or a token's end"
+	forIssue    = "it makes a time that is compared with the dates in certificates"
 	forSkew     = "it measures or aligns the clocks of nodes"
 	viaAges     = "it passes the time to clock.ApparentAge or clock.IsFuture, or makes the same check"
 )
@@ -38,6 +39,7 @@ var wallClockReaders = map[string]string{
 	"node/internal/control/driver.go":           viaAges,
 	"node/internal/control/driver_operators.go": forPeople,
 	"node/internal/control/driver_status.go":    forPeople,
+	"node/internal/control/pod_certificates.go": forIssue,
 	"node/internal/diagnose/locks.go":           viaAges,
 	"node/internal/diagnose/measure.go":         forSkew,
 	"node/internal/eventlog/log.go":             forPeople,

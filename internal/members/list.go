@@ -79,7 +79,7 @@ func (l *List) Set(byID map[uint64]*pb.Member) {
 }
 
 func equal(a, b *pb.Member) bool {
-	return a.Address == b.Address && a.Flaws == b.Flaws && a.Removed == b.Removed && a.Down == b.Down &&
+	return a.Address == b.Address && a.Flaws == b.Flaws && a.Removed == b.Removed && a.Down == b.Down && a.IssuedS == b.IssuedS &&
 		maps.Equal(a.Labels, b.Labels) && bytes.Equal(a.EtcdPort, b.EtcdPort)
 }
 
@@ -87,6 +87,9 @@ func hash(m *pb.Member) uint64 {
 	text := fmt.Appendf(nil, "%d %q %d %t %q %q", m.NodeId, m.Address, m.Flaws, m.Removed, m.Labels, m.EtcdPort)
 	if m.Down { // other members keep the hash that 0.5.0 gives them
 		text = append(text, " down"...)
+	}
+	if m.IssuedS != 0 {
+		text = fmt.Appendf(text, " issued %d", m.IssuedS)
 	}
 	sum := sha256.Sum256(text)
 	return binary.BigEndian.Uint64(sum[:])

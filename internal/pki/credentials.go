@@ -132,6 +132,14 @@ func (c *Credentials) Serial() string {
 	return ""
 }
 
+// Issued returns [Issued] of the certificate, 0 without one.
+func (c *Credentials) Issued() uint64 {
+	if l := c.present.Load(); l.cert != nil {
+		return Issued(l.cert.Leaf)
+	}
+	return 0
+}
+
 // Expires returns when the certificate ends, or the CA that it depends on, if that is earlier.
 func (c *Credentials) Expires() time.Time { return c.present.Load().expires }
 

@@ -150,6 +150,8 @@ func (d *Description) checkTime(remedy string, now time.Time) {
 func howToRenew(id Identity) string {
 	what := "ca"
 	switch {
+	case id.Pod != "":
+		return "have the issuer of the pod's certificates renew it"
 	case id.Node != 0:
 		what = fmt.Sprintf("node %d", id.Node)
 	case id.Principal != "":

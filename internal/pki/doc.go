@@ -3,6 +3,7 @@
 //
 //	shardd://CLUSTER                  the certificate authority (CA) of a cluster
 //	shardd://CLUSTER/node/3           node n3
+//	shardd://CLUSTER/pod/db-2         the node in a pod of a StatefulSet: n3, or n1003 after its volume was replaced
 //	shardd://CLUSTER/principal/NAME   a user or a program
 //
 // If a certificate from another PKI has no such URI, its subject's common name is the principal's name. A node always needs the

@@ -19,14 +19,17 @@ const scheme = "shardd"
 type Identity struct {
 	// Cluster is zero for a principal of a PKI that knows no clusters.
 	Cluster   base.ClusterID
-	Node      base.StoreID // 0: no node
+	Node      base.StoreID // 0: no node; with Pod, the first of its ids
 	Principal string       // a person or a program; empty: none
+	Pod       string       // the pod of a StatefulSet, whichever node runs in it (see PodIDStep); empty: none
 }
 
 // String returns the form for logs and errors. The word in front keeps a principal that is called n3 from passing for
 // the node.
 func (id Identity) String() string {
 	switch {
+	case id.Pod != "":
+		return "pod " + id.Pod
 	case id.Node != 0:
 		return "node " + id.Node.String()
 	case id.Principal != "":
@@ -44,6 +47,8 @@ func (id Identity) URI() *url.URL {
 	}
 	u := &url.URL{Scheme: scheme, Host: id.Cluster.String()}
 	switch {
+	case id.Pod != "":
+		u.Path = "/pod/" + id.Pod
 	case id.Node != 0:
 		u.Path = "/node/" + strconv.FormatUint(uint64(id.Node), 10)
 	case id.Principal != "":
@@ -73,7 +78,7 @@ func ParseURI(s string) (Identity, error) {
 	}
 	parts := strings.Split(u.EscapedPath(), "/")
 	if len(parts) != 3 {
-		return bad("want /node/NUMBER or /principal/NAME after the cluster's id")
+		return bad("want /node/NUMBER or /principal/NAME after the cluster's id, or /pod/NAME")
 	}
 	switch kind, name := parts[1], parts[2]; kind {
 	case "node":
@@ -82,6 +87,10 @@ func ParseURI(s string) (Identity, error) {
 			return bad("the node id must be a number of at least 1")
 		}
 		id.Node = base.StoreID(n)
+	case "pod":
+		if id, err = PodIdentity(id.Cluster, name); err != nil {
+			return bad(err.Error())
+		}
 	case "principal":
 		if id.Principal, err = url.PathUnescape(name); err != nil {
 			return bad("the principal's name is not correctly escaped for a URI")
@@ -90,7 +99,7 @@ func ParseURI(s string) (Identity, error) {
 			return bad(err.Error())
 		}
 	default:
-		return bad("want /node/NUMBER or /principal/NAME after the cluster's id")
+		return bad("want /node/NUMBER or /principal/NAME after the cluster's id, or /pod/NAME")
 	}
 	return id, nil
 }

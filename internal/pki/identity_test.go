@@ -17,6 +17,8 @@ const testURI = "shardd://ab000000000000000000000000000001"
 func TestURIsNameNodesPrincipalsAndClusters(t *testing.T) {
 	for uri, id := range map[string]Identity{
 		"":                               {},
+		"/pod/db-0":                      {Node: 1, Pod: "db-0"},
+		"/pod/db-1-998":                  {Node: 999, Pod: "db-1-998"},
 		"/node/3":                        {Node: 3},
 		"/node/18446744073709551615":     {Node: 1<<64 - 1},
 		"/principal/shop":                {Principal: "shop"},
@@ -46,6 +48,9 @@ func TestURIsThatNameNobodyAreRefused(t *testing.T) {
 		strings.ToUpper(testURI) + "/node/3":               "32 hex digits",
 		testURI + ":80/node/3":                             "32 hex digits",
 		testURI + "/":                                      "want /node/NUMBER or /principal/NAME",
+		testURI + "/pod/db":                                "name of a StatefulSet's pod",
+		testURI + "/pod/db-02":                             "name of a StatefulSet's pod",
+		testURI + "/pod/db-999":                            "ordinal below 999",
 		testURI + "/node":                                  "want /node/NUMBER or /principal/NAME",
 		testURI + "/node/3/":                               "want /node/NUMBER or /principal/NAME",
 		testURI + "/nodes/3":                               "want /node/NUMBER or /principal/NAME",

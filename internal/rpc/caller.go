@@ -216,7 +216,7 @@ func (n *namedConn) Invoke(ctx context.Context, method string, req, resp any, op
 
 // only has a call or stream go to no other node than the one that is meant, as far as certificates tell.
 func (n *namedConn) only(want Identity) grpc.CallOption {
-	return OnlyTo(func(got Identity) error { return n.caller.judge(n.cc.addr, want, got, false) })
+	return OnlyTo(want.Node, func(got Identity) error { return n.caller.judge(n.cc.addr, want, got, false) })
 }
 
 // askFirst asks who answers, before a call that a node of an older version would take from anybody.

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 )
 
@@ -90,7 +91,9 @@ type Remote struct {
 // RemoteIn returns who is at the other end of a connection that gRPC has opened.
 func RemoteIn(a credentials.AuthInfo) Remote {
 	if i, ok := a.(*AuthInfo); ok {
-		return i.Remote
+		who := i.Remote
+		who.Identity = i.Removals.Owner(who.Identity, who.Certificate)
+		return who
 	}
 	return Remote{}
 }
@@ -99,6 +102,7 @@ func RemoteIn(a credentials.AuthInfo) Remote {
 type AuthInfo struct {
 	credentials.CommonAuthInfo
 	Remote
+	Removals *pki.Removals // nil in a client; RemoteIn applies it, because a connection can outlive a removal
 }
 
 // AuthType implements credentials.AuthInfo.
@@ -240,13 +244,15 @@ const remoteAlert = "remote error: tls: "
 // RefusesUs begins the error of a connection whose other end does not accept our certificate.
 const RefusesUs = "the other end refuses the certificate shown by this one"
 
-// OnlyTo has a call or stream go only to a node that judge accepts, by the certificate of the connection that it would take.
-func OnlyTo(judge func(got Identity) error) grpc.CallOption {
-	return grpc.PerRPCCredentials(meant{judge})
+// OnlyTo has a call or stream go only to a node that judge accepts, by the certificate of the connection that it would take. The
+// certificate of a pod counts as that of the node want if it covers that, and otherwise names no node.
+func OnlyTo(want base.StoreID, judge func(got Identity) error) grpc.CallOption {
+	return grpc.PerRPCCredentials(meant{want, judge})
 }
 
 // meant rides on gRPC's credentials of a call, which alone are asked between the choice of the connection and the first byte.
 type meant struct {
+	want  base.StoreID
 	judge func(got Identity) error
 }
 
@@ -257,7 +263,14 @@ func (m meant) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]
 	if who.Certificate == nil {
 		return nil, nil
 	}
-	return nil, m.judge(Identity{Cluster: who.Cluster, Node: who.Node})
+	got := Identity{Cluster: who.Cluster}
+	switch {
+	case who.Covers(m.want):
+		got.Node = m.want
+	case who.Pod == "":
+		got.Node = who.Node
+	}
+	return nil, m.judge(got)
 }
 
 // RequireTransportSecurity implements credentials.PerRPCCredentials.

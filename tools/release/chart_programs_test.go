@@ -79,6 +79,11 @@ func (k *kubelet) mount(t *testing.T, pod corev1.PodSpec, c corev1.Container) st
 		if i < 0 && m.Name != "data" {
 			t.Errorf("container %s mounts %s, which is no volume", c.Name, m.Name)
 		}
+		if i >= 0 && pod.Volumes[i].CSI != nil { // any node's certificate will do; e2e/programs issues what the volume asks for
+			for name, key := range map[string]string{"ca.crt": "ca.crt", "tls.crt": "shardd-0.crt", "tls.key": "shardd-0.key"} {
+				check(t, os.WriteFile(filepath.Join(root, m.MountPath, name), k.secrets["nodes"][key], 0o440))
+			}
+		}
 		if i < 0 || pod.Volumes[i].Projected == nil {
 			continue
 		}

@@ -40,6 +40,11 @@ var examples = []example{
 	{name: "one node", values: `{replicas: 1, spread: {machines: preferred}, etcd: {enabled: true}}`,
 		has: []string{"preferredDuring", `"keyspace","create","default"`}, lacks: []string{"requiredDuring"}},
 	{name: "brakes", values: `{replicas: 5, upgrade: {canary: true, hold: true}}`, has: []string{"partition: 4", "--upgrade-settle="}},
+	{name: "issuer", values: `
+tls: {issuer: ca, clusterID: 0123456789abcdef0123456789abcdef, hosts: [db.example.com]}
+podMonitor: {enabled: true, tlsSecret: scraper}`,
+		has: []string{`"shardd://0123456789abcdef0123456789abcdef/pod/${POD_NAME}"`, `/principal/admin"`, `.svc,db.example.com"`,
+			`fs-group: "65532"`, `{name: "scraper", key: ca.crt}`}, lacks: []string{"projected:"}},
 	{name: "encrypted", values: `{storage: {keySecret: disk}}`, has: []string{"--store-key-file=", `name: "disk"`}},
 	{name: "folder", values: `
 tls: {secret: nodes, adminSecret: admin}
@@ -348,10 +353,13 @@ func TestBadValuesAreRejectedWithTheRemedy(t *testing.T) {
 		`extraVolumes: [{name: data}]`:                     "choose another name",
 		`extraVolumeMounts: [{name: a, mountPath: /tmp/}]`: "tmpVolume",
 		`podMonitor: {enabled: true, tlsSecret: client}`:   "set both",
-		`replicas: 0`:                                                   "at least 1",
-		`spread: {zones: always}`:                                       `spread.zones is "always"`,
-		`tls: {secret: nodes}`:                                          "needed together",
-		`tls: {adminSecret: admin}`:                                     "needed together",
+		`replicas: 0`:               "at least 1",
+		`spread: {zones: always}`:   `spread.zones is "always"`,
+		`tls: {secret: nodes}`:      "needed together",
+		`tls: {adminSecret: admin}`: "needed together",
+		`tls: {issuer: ca}`:         "openssl rand",
+		`tls: {issuer: ca, secret: nodes, adminSecret: admin}`: "clear those",
+		`tls: {hosts: [db]}`:                                            "set tls.issuer",
 		`etcd: {keyspace: prod}`:                                        "set etcd.enabled",
 		`etcd: {enabled: true, keyspace: Prod}`:                         "lower-case",
 		`etcd: {enabled: true, advertise: "https://db:2379"}`:           "without a scheme",

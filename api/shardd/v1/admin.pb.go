@@ -2623,7 +2623,9 @@ type Member struct {
 	// An encoded EtcdPort. Empty if the node has none, or has not reported it.
 	EtcdPort []byte `protobuf:"bytes,7,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
 	// The node has stopped reporting to the meta leader. Not from releases up to 0.5.0.
-	Down          bool `protobuf:"varint,8,opt,name=down,proto3" json:"down,omitempty"`
+	Down bool `protobuf:"varint,8,opt,name=down,proto3" json:"down,omitempty"`
+	// Of a removed node: the certificates of its pod that were issued until this time, in Unix seconds, are shut out.
+	IssuedS       uint64 `protobuf:"varint,9,opt,name=issued_s,json=issuedS,proto3" json:"issued_s,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2712,6 +2714,13 @@ func (x *Member) GetDown() bool {
 		return x.Down
 	}
 	return false
+}
+
+func (x *Member) GetIssuedS() uint64 {
+	if x != nil {
+		return x.IssuedS
+	}
+	return 0
 }
 
 type NodeLabels struct {
@@ -10317,7 +10326,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\rMemberChanges\x12\x14\n" +
 	"\x05whole\x18\x01 \x01(\bR\x05whole\x12+\n" +
 	"\achanged\x18\x02 \x03(\v2\x11.shardd.v1.MemberR\achanged\x12\x12\n" +
-	"\x04gone\x18\x03 \x03(\x04R\x04gone\"\xa2\x02\n" +
+	"\x04gone\x18\x03 \x03(\x04R\x04gone\"\xbd\x02\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x12\n" +
 	"\x04hash\x18\x02 \x01(\x06R\x04hash\x12\x18\n" +
@@ -10326,7 +10335,8 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x05flaws\x18\x05 \x01(\rR\x05flaws\x12\x18\n" +
 	"\aremoved\x18\x06 \x01(\bR\aremoved\x12\x1b\n" +
 	"\tetcd_port\x18\a \x01(\fR\betcdPort\x12\x12\n" +
-	"\x04down\x18\b \x01(\bR\x04down\x1a9\n" +
+	"\x04down\x18\b \x01(\bR\x04down\x12\x19\n" +
+	"\bissued_s\x18\t \x01(\x04R\aissuedS\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x82\x01\n" +

@@ -4570,8 +4570,10 @@ type FenceStoresRequest struct {
 	Survivors []uint64 `protobuf:"varint,7,rep,packed,name=survivors,proto3" json:"survivors,omitempty"`
 	// Of the meta shard, if it has been made new.
 	MetaDescriptor []byte `protobuf:"bytes,8,opt,name=meta_descriptor,json=metaDescriptor,proto3" json:"meta_descriptor,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// See Member.
+	IssuedS       uint64 `protobuf:"varint,9,opt,name=issued_s,json=issuedS,proto3" json:"issued_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FenceStoresRequest) Reset() {
@@ -4658,6 +4660,13 @@ func (x *FenceStoresRequest) GetMetaDescriptor() []byte {
 		return x.MetaDescriptor
 	}
 	return nil
+}
+
+func (x *FenceStoresRequest) GetIssuedS() uint64 {
+	if x != nil {
+		return x.IssuedS
+	}
+	return 0
 }
 
 type FenceStoresResponse struct {
@@ -5893,7 +5902,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x16RecoverReplicaResponse\x12\x1e\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\fR\n" +
-	"descriptor\"\x88\x02\n" +
+	"descriptor\"\xa3\x02\n" +
 	"\x12FenceStoresRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x14\n" +
@@ -5905,7 +5914,8 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\n" +
 	"plan_token\x18\x06 \x01(\fR\tplanToken\x12\x1c\n" +
 	"\tsurvivors\x18\a \x03(\x04R\tsurvivors\x12'\n" +
-	"\x0fmeta_descriptor\x18\b \x01(\fR\x0emetaDescriptor\"\x15\n" +
+	"\x0fmeta_descriptor\x18\b \x01(\fR\x0emetaDescriptor\x12\x19\n" +
+	"\bissued_s\x18\t \x01(\x04R\aissuedS\"\x15\n" +
 	"\x13FenceStoresResponse\"\x99\x01\n" +
 	"\x10InventoryRequest\x12\x1d\n" +
 	"\n" +

@@ -373,11 +373,16 @@ func (r *Records) ChangeFences(c FenceChange) error {
 				return false, fmt.Errorf("fence stores: store id %s is 0 or is this store's own id (%s)", f.Store, id.Store)
 			}
 			i, found := findFence(fences, f.Store)
-			if found {
+			switch {
+			case !found:
+				fences = slices.Insert(fences, i, f)
+			case f.Issued > fences[i].Issued:
+				fences[i].Issued = f.Issued
+			default:
 				continue // the first fence of a store stays
 			}
-			fences, changed = slices.Insert(fences, i, f), true
-			b.SetRecord(layout.FenceKey(f.Store), layout.EncodeFence(f))
+			changed = true
+			b.SetRecord(layout.FenceKey(f.Store), layout.EncodeFence(fences[i]))
 		}
 		for _, s := range c.Lift {
 			if i, found := findFence(fences, s); found {

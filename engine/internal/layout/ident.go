@@ -176,7 +176,7 @@ func DecodeRecording(b []byte) (*Recording, error) {
 // have lost their quorum from the surviving replicas. Every store keeps both records itself, because the meta shard may be among
 // the lost shards.
 //
-//	fence     u8 version | u64 recovery | u32 crc                       (the store is in the key; recovery 0: it was removed)
+//	fence     u8 version | u64 recovery | [u64 issued] | u32 crc        (the store is in the key; recovery 0: it was removed)
 //	recovery  u8 version | u64 id | u64 coordinator | u8 stage | 32 token | u16 failed | u16 survivors
 //	          | u64 stores ... | u32 crc
 
@@ -243,6 +243,9 @@ func CheckRecovery(r *Recovery) error {
 type Fence struct {
 	Store    base.StoreID
 	Recovery uint64 // the recovery that gave the store up; 0 if the store was removed from the cluster
+	// Issued shuts out the certificates of the store's pod that were issued until this time, in Unix seconds. It is 0 if the store
+	// had no such certificate, as always below cluster version 7.
+	Issued uint64
 }
 
 const (
@@ -252,16 +255,28 @@ const (
 )
 
 func EncodeFence(f Fence) []byte {
-	return SealCRC(binary.BigEndian.AppendUint64([]byte{V1}, f.Recovery))
+	b := binary.BigEndian.AppendUint64([]byte{V1}, f.Recovery)
+	if f.Issued != 0 {
+		b = binary.BigEndian.AppendUint64(b, f.Issued)
+	}
+	return SealCRC(b)
 }
 
 func DecodeFence(store base.StoreID, b []byte) (Fence, error) {
 	const what = "fence"
-	body, err := OpenRecord(what, b, fenceLen-CRCLen, true)
+	want, hasIssued := fenceLen-CRCLen, len(b) == fenceLen+8
+	if hasIssued {
+		want += 8
+	}
+	body, err := OpenRecord(what, b, want, true)
 	if err != nil {
 		return Fence{}, err
 	}
-	return Fence{Store: store, Recovery: U64At(body, 1)}, nil
+	f := Fence{Store: store, Recovery: U64At(body, 1)}
+	if hasIssued {
+		f.Issued = U64At(body, 9)
+	}
+	return f, nil
 }
 
 func EncodeRecovery(r *Recovery) []byte {

@@ -131,6 +131,8 @@ func goldenValues() map[string]struct {
 		"peer":  {EncodePeer(&peer), peer, func(b []byte) (any, error) { return DecodePeer(2, b) }},
 		"fence": {EncodeFence(Fence{Store: 9, Recovery: 0x0102}), Fence{Store: 9, Recovery: 0x0102},
 			func(b []byte) (any, error) { return DecodeFence(9, b) }},
+		"fence_issued": {EncodeFence(Fence{Store: 9, Issued: 0x0304}), Fence{Store: 9, Issued: 0x0304},
+			func(b []byte) (any, error) { return DecodeFence(9, b) }},
 		"tally":   {EncodeTally(&tally), tally, func(b []byte) (any, error) { return DecodeTally(9, b) }},
 		"ceiling": {EncodeCeiling(0x0102030405060708), uint64(0x0102030405060708), func(b []byte) (any, error) { return DecodeCeiling(b) }},
 		"access": {EncodeAccess([]byte("document")), []byte("document"),

@@ -1,6 +1,7 @@
 package authz
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,9 +11,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
@@ -42,10 +45,17 @@ func checkCertificate(ctx context.Context, method string, req any) error {
 		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
 			fmt.Sprintf("%s is for nodes of the cluster, and the caller is %s", method, who.Identity))
 	}
-	if says := claimedNode(req); says != 0 && says != who.Node {
+	if _, joins := req.(*pb.JoinRequest); joins {
+		if named, err := pki.IdentityOf(who.Certificate); err == nil && named != who.Identity {
+			return status.Errorf(codes.AlreadyExists, "the certificate of %s was issued before %s was removed from that pod: "+
+				"get a new one; with cert-manager's csi-driver, delete the pod", named, who.Node)
+		}
+	}
+	if says := claimedNode(req); says != 0 && !who.Covers(says) {
 		// A node would take PermissionDenied to mean that it was removed from the cluster.
 		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
-			fmt.Sprintf("%s: the request claims to come from %s, but the certificate belongs to %s", method, says, who.Node))
+			fmt.Sprintf("%s: the request claims to come from %s, but the certificate belongs to %s", method, says,
+				cmp.Or(who.Pod, who.Node.String())))
 	}
 	return nil
 }

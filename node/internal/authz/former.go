@@ -18,15 +18,18 @@ import (
 // A removed node may make only the calls that tell it so. A retired node may also make those with which its volume returns: the
 // rollback check, the handshake of Raft and the report. Once it has returned, the cluster lists it again and it has all its rights.
 // When a node leaves, its connections to the main port and the etcd port are closed. The streams of the HTTP port check again by themselves.
+//
+// The certificate of a pod serves each node in that pod, so a retirement does not limit it. After a removal, its caller appears here as
+// the removed node (see pki.Removals).
 
 func (a *Authorizer) isRemoved(who caller.Identity) bool {
 	m := a.member.Load()
-	return m != nil && who.Encrypted && who.Node != 0 && m.IsRemoved(who.Node)
+	return m != nil && who.Encrypted && who.Node != 0 && who.Pod == "" && m.IsRemoved(who.Node)
 }
 
 func (a *Authorizer) isRetired(who caller.Identity) bool {
 	m := a.member.Load()
-	return m != nil && who.Encrypted && who.Node != 0 && m.IsRetired(who.Node)
+	return m != nil && who.Encrypted && who.Node != 0 && who.Pod == "" && m.IsRetired(who.Node)
 }
 
 // checkMember rejects the certificate of a node that is removed or retired.

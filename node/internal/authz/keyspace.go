@@ -48,7 +48,9 @@ type KeyspaceConn struct {
 
 // KeyspaceConn returns the authorizer of a connection.
 func (a *Authorizer) KeyspaceConn(remote transport.Remote, from net.Addr) *KeyspaceConn {
-	who := caller.Identity{Principal: remote.Principal, Node: remote.Node, Encrypted: remote.Encrypted, Host: caller.HostOf(from.String())}
+	who := caller.Identity{
+		Principal: remote.Principal, Node: remote.Node, Pod: remote.Pod, Encrypted: remote.Encrypted, Host: caller.HostOf(from.String()),
+	}
 	if remote.Certificate != nil {
 		who.Serial = pki.Serial(remote.Certificate)
 	}

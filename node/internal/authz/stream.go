@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/node/watch"
+	"github.com/shardd/shardd/transport"
 )
 
 // streamGuard implements serve.Guard. A stream may outlive many versions of the access document, so the rights of its client
@@ -69,6 +70,8 @@ func (g *streamGuard) stillHold(r *streamRights) bool {
 	switch clock := g.a.cfg.Clock; {
 	case r.err != nil:
 		return clock.Boot() < r.recheck
+	case r.who.Pod != "":
+		return transport.CallerOf(g.ctx).Pod != "" // a removal gives the certificate to the removed node
 	case r.who.Node != 0:
 		return g.a.checkMember(r.who) == nil
 	default:

@@ -22,6 +22,7 @@ import (
 type Identity struct {
 	Principal   string       // a user or program; "" if none is named
 	Node        base.StoreID // 0 if the caller is not a node
+	Pod         string       // set if the certificate names a pod; Node is then only the first of its ids
 	Serial      string       // of the certificate; "" if there is none
 	Encrypted   bool
 	TokenExpiry time.Time // zero unless a token names the principal
@@ -38,6 +39,8 @@ func (c Identity) String() string {
 	switch {
 	case c.Principal != "":
 		return c.Principal
+	case c.Pod != "":
+		return "pod " + c.Pod
 	case c.Node != 0:
 		return "node " + c.Node.String()
 	}
@@ -58,7 +61,7 @@ func (c Identity) Name() string {
 // Of returns who is at the other end of the connection of a call. It does not look at tokens.
 func Of(ctx context.Context) Identity {
 	who := transport.CallerOf(ctx)
-	c := Identity{Principal: who.Principal, Node: who.Node, Encrypted: who.Encrypted}
+	c := Identity{Principal: who.Principal, Node: who.Node, Pod: who.Pod, Encrypted: who.Encrypted}
 	if who.Certificate != nil {
 		c.Serial = pki.Serial(who.Certificate)
 	}

@@ -24,7 +24,7 @@ type AddressBook struct {
 	mu struct {
 		sync.Mutex
 		peers  map[base.StoreID]engine.PeerRecord
-		fenced map[base.StoreID]bool // see Fences
+		fenced map[base.StoreID]engine.Fence // see Fences
 	}
 }
 
@@ -42,9 +42,9 @@ func NewAddressBook(eng *engine.Engine, log *slog.Logger) *AddressBook {
 
 func (b *AddressBook) loadFences() {
 	id, _ := b.eng.Ident()
-	fenced := make(map[base.StoreID]bool, len(id.Fences))
+	fenced := make(map[base.StoreID]engine.Fence, len(id.Fences))
 	for _, f := range id.Fences {
-		fenced[f.Store] = true
+		fenced[f.Store] = f
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -56,7 +56,16 @@ func (b *AddressBook) loadFences() {
 func (b *AddressBook) get(id base.StoreID) (p engine.PeerRecord, fenced bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.mu.peers[id], b.mu.fenced[id]
+	_, fenced = b.mu.fenced[id]
+	return b.mu.peers[id], fenced
+}
+
+// hasFence reports whether a fence would add nothing.
+func (b *AddressBook) hasFence(f engine.Fence) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	have, ok := b.mu.fenced[f.Store]
+	return ok && have.Issued >= f.Issued
 }
 
 // Addr returns the address of a node. It returns false if the node is unknown, retired or fenced.
@@ -95,7 +104,7 @@ func (b *AddressBook) All() map[base.StoreID]string {
 	defer b.mu.Unlock()
 	out := make(map[base.StoreID]string, len(b.mu.peers))
 	for id, p := range b.mu.peers {
-		if p.Addr != "" && !b.mu.fenced[id] {
+		if _, fenced := b.mu.fenced[id]; p.Addr != "" && !fenced {
 			out[id] = p.Addr
 		}
 	}

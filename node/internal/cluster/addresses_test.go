@@ -60,8 +60,8 @@ func TestARemovedNodeIsFencedOnceAndStaysFenced(t *testing.T) {
 		Peers:    NewPeers(PeersConfig{Self: Self{Store: 1}, Book: b, Logger: b.log}),
 		OnChange: func(engine.FenceChange) { changes++ },
 	}
-	f.Learn([]uint64{1, 2})
-	f.Learn([]uint64{2})
+	f.Learn(engine.Fence{Store: 1}, engine.Fence{Store: 2})
+	f.Learn(engine.Fence{Store: 2})
 	b = NewAddressBook(b.eng, b.log)
 	if changes != 1 || b.IsFenced(1) || len(b.All()) != 0 {
 		t.Errorf("%d changes, n1 fenced: %t, addresses %v; want one change that fences only n2", changes, b.IsFenced(1), b.All())

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -39,13 +40,8 @@ func (f *Fences) Change(c engine.FenceChange) error {
 }
 
 // Learn fences the nodes that the meta leader lists as removed.
-func (f *Fences) Learn(removed []uint64) {
-	var add []engine.Fence
-	for _, id := range removed {
-		if s := base.StoreID(id); s != f.Peers.Self.Store && !f.Peers.Book.IsFenced(s) {
-			add = append(add, engine.Fence{Store: s})
-		}
-	}
+func (f *Fences) Learn(removed ...engine.Fence) {
+	add := slices.DeleteFunc(removed, func(r engine.Fence) bool { return r.Store == f.Peers.Self.Store || f.Peers.Book.hasFence(r) })
 	if len(add) == 0 {
 		return
 	}

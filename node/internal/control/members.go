@@ -27,6 +27,7 @@ type memberList struct {
 	turn      *semaphore.Weighted // guards the rest, also while the meta shard is read
 	expires   time.Duration
 	etcdPorts map[uint64][]byte
+	issued    map[base.StoreID]uint64 // see issuedOfRemoved
 }
 
 // addMembers tells the sender of a report what it does not know about the nodes.
@@ -107,7 +108,11 @@ func (r *Receiver) listMembers(ctx context.Context) (map[uint64]*pb.Member, erro
 	}
 	for id, c := range marks.Commissions {
 		if c == placement.Removed {
-			list[uint64(id)] = &pb.Member{Address: list[uint64(id)].GetAddress(), Removed: true}
+			issued, err := r.issuedOfRemoved(ctx, id)
+			if err != nil {
+				return nil, err
+			}
+			list[uint64(id)] = &pb.Member{Address: list[uint64(id)].GetAddress(), Removed: true, IssuedS: issued}
 		}
 	}
 	return list, nil

@@ -39,6 +39,7 @@ type Reports struct {
 		term       uint64        // of the meta shard; Latest belongs to this term
 		since      time.Duration // Boot time at which this node began to lead in the term
 		registered map[base.StoreID]placement.Node
+		issued     map[base.StoreID]uint64 // what noteCertificate has recorded in this term
 		nodes      []placement.Node
 		retired    []base.StoreID // read together with nodes
 		nodesAt    time.Duration  // Boot time at which nodes was read
@@ -49,7 +50,7 @@ type Reports struct {
 func NewReports(dir *placement.Directory, c clock.Clock) *Reports {
 	return &Reports{
 		Latest: placement.NewStoreReports(c), dir: dir, clock: c,
-		members: memberList{turn: semaphore.NewWeighted(1), etcdPorts: make(map[uint64][]byte)},
+		members: memberList{turn: semaphore.NewWeighted(1), etcdPorts: make(map[uint64][]byte), issued: make(map[base.StoreID]uint64)},
 	}
 }
 
@@ -66,6 +67,8 @@ type Receiver struct {
 	Access   accessSharer
 	// NoteTLS records the state of the sender's certificate.
 	NoteTLS func(base.StoreID, *pb.TLS)
+	// OwnIssued returns pki.Issued of this node's certificate, or 0 unless that names a pod.
+	OwnIssued func() uint64
 }
 
 type versionChecker interface {
@@ -114,6 +117,9 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	if err := r.register(ctx, &report.Node, req.Name); err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
+	if err := r.noteCertificate(ctx, report.Node.ID); err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
 	// A new node counts as ready after this report, so the leader's ident record must have it even if the leader stops now.
 	if _, known := r.Peers.Book.LastAddr(report.Node.ID); !known && report.Node.ID != r.Peers.Self.Store {
 		r.Peers.LearnAddresses(map[uint64]string{req.NodeId: req.Address})
@@ -159,7 +165,7 @@ func (r *Reports) EnterTerm(term uint64) {
 		return
 	}
 	r.mu.term, r.mu.registered, r.mu.nodes = term, map[base.StoreID]placement.Node{}, nil
-	r.mu.since = r.clock.Boot()
+	r.mu.since, r.mu.issued = r.clock.Boot(), map[base.StoreID]uint64{}
 	r.Latest.Reset()
 }
 

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
@@ -46,12 +47,16 @@ func (ro *Roster) Remove(ctx context.Context, id base.StoreID, dead bool) (shard
 	if err != nil {
 		return 0, err
 	}
+	fence := engine.Fence{Store: id}
+	if fence.Issued, err = ro.shutOutCertificates(ctx, id); err != nil {
+		return 0, err
+	}
 	if err := ro.Dir.SetCommission(ctx, id, placement.Removed); err != nil {
 		return 0, cluster.DirectoryStatus(err)
 	}
 	ro.Jobs.Marks.Forget()
-	ro.Fences.Learn([]uint64{uint64(id)})
-	ro.spreadFence(ctx, id, nodes)
+	ro.Fences.Learn(fence)
+	ro.spreadFence(ctx, fence, nodes)
 	if err := ro.Dir.Unretire(ctx, id); err != nil { // so that the lists show the removal
 		return 0, cluster.DirectoryStatus(err)
 	}
@@ -165,8 +170,9 @@ func (ro *Roster) CancelJobsFor(ctx context.Context, gone []base.StoreID) error 
 }
 
 // spreadFence tells the reachable nodes to reject a removed node at once.
-func (ro *Roster) spreadFence(ctx context.Context, id base.StoreID, nodes []placement.Node) {
-	req := &pb.FenceStoresRequest{ClusterId: ro.Peers.Self.Cluster[:], Nodes: []uint64{uint64(id)}}
+func (ro *Roster) spreadFence(ctx context.Context, fence engine.Fence, nodes []placement.Node) {
+	id := fence.Store
+	req := &pb.FenceStoresRequest{ClusterId: ro.Peers.Self.Cluster[:], Nodes: []uint64{uint64(id)}, IssuedS: fence.Issued}
 	ctx, cancel := context.WithTimeout(ctx, cluster.ForwardTimeout)
 	defer cancel()
 	err := cluster.InParallel(nodes, func(n placement.Node) error {

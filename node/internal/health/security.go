@@ -52,7 +52,7 @@ func CertificateExpiry(own *pki.Credentials, now time.Time) (detail string, soon
 	}
 	switch {
 	case worst == isFine:
-	case due.CA:
+	case due.CA || own.Identity().Pod != "":
 		detail += "; " + due.Remedy + ". No restart is needed"
 	default:
 		detail += fmt.Sprintf("; if shardctl issued it, renew it with `shardctl certs node %d --renew`. No restart is needed",

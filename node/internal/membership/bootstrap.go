@@ -16,7 +16,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
@@ -348,16 +351,27 @@ func (b *Bootstrapper) Admit(ctx context.Context, req *pb.JoinRequest) (*pb.Join
 	return resp, nil
 }
 
-// assignID records a new node in the meta shard. A node with a certificate gets the id that the certificate names.
+// assignID records a new node in the meta shard. A node with a certificate gets the id that the certificate names, or
+// the first unused id of its pod.
 func (b *Bootstrapper) assignID(ctx context.Context, req *pb.JoinRequest) (base.StoreID, error) {
 	r := placement.Node{
 		ID: base.StoreID(req.NodeId), Address: req.Address, HTTP: req.HttpAddress, Version: req.Version, Labels: req.Labels,
 	}
 	var id base.StoreID
 	var err error
-	if r.ID == 0 {
+	switch who := caller.Of(ctx); {
+	case who.Pod != "" && !b.cfg.Versions.Gate.Allows(clusterversion.V7):
+		return 0, status.Error(codes.FailedPrecondition, ErrPodTooEarly.Error())
+	case who.Pod != "":
+		for r.ID = who.Node; ; r.ID += pki.PodIDStep {
+			id, err = b.cfg.Dir.JoinAs(ctx, req.Nonce, r, RangeOf(req.Versions))
+			if !errors.As(err, new(*placement.NumberError)) {
+				break
+			}
+		}
+	case r.ID == 0:
 		id, err = b.cfg.Dir.JoinSpeaking(ctx, req.Nonce, r, RangeOf(req.Versions))
-	} else {
+	default:
 		id, err = b.cfg.Dir.JoinAs(ctx, req.Nonce, r, RangeOf(req.Versions))
 	}
 	if taken, ok := errors.AsType[*placement.NumberError](err); ok {

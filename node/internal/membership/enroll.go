@@ -29,6 +29,9 @@ import (
 // WaitingText is the state of a node without an ident. Other nodes compare this text during init, so it must not change.
 const WaitingText = "waiting for init or join"
 
+// ErrPodTooEarly refuses the certificate of a pod while the cluster may have nodes that cannot read it.
+var ErrPodTooEarly = errors.New("a certificate that names a pod needs cluster version 7: upgrade all nodes and run `shardctl upgrade finalize` first")
+
 // EnrollerConfig holds the dependencies of an [Enroller].
 type EnrollerConfig struct {
 	Node        placement.Node      // the addresses, release and labels of this node; the id is not known yet
@@ -115,6 +118,9 @@ func (e *Enroller) writeIdent(id engine.Ident, contents []placement.Pair, v clus
 	v = max(v, clusterversion.V1)
 	if err := e.cfg.Versions.Supported.Check("the node at "+e.cfg.Node.Address, v); err != nil {
 		return err
+	}
+	if v < clusterversion.V7 && e.cfg.Certificate().Pod != "" {
+		return ErrPodTooEarly
 	}
 	if rep, ok := id.Meta.ReplicaOn(id.Store); ok {
 		kvs := make([]engine.KV, len(contents))
@@ -280,7 +286,7 @@ func (e *Enroller) checkCertifiedID(c base.ClusterID, id base.StoreID) error {
 	case own.Cluster != c:
 		return fmt.Errorf("the other node belongs to cluster %s, but the certificate of this node is of cluster %s: "+
 			"`shardctl certs ca --cluster %[1]s` creates a CA for the other node's cluster", c, own.Cluster)
-	case own.Node != id:
+	case !own.Covers(id):
 		return fmt.Errorf("the cluster assigns this node the id %s, but its certificate names %s, because some nodes run a release "+
 			"that ignores certificates: upgrade those nodes, or start this node with a certificate for %[1]s "+
 			"(`shardctl certs node %[1]d`)", id, own.Node)

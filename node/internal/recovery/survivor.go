@@ -190,7 +190,7 @@ func fenceChange(req *pb.FenceStoresRequest) (c engine.FenceChange, err error) {
 		return c, nil
 	}
 	for _, s := range failed {
-		c.Add = append(c.Add, engine.Fence{Store: s, Recovery: req.RecoveryId})
+		c.Add = append(c.Add, engine.Fence{Store: s, Recovery: req.RecoveryId, Issued: req.IssuedS})
 	}
 	return c, nil
 }

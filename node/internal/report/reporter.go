@@ -20,6 +20,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -116,13 +117,13 @@ func (rp *Reporter) learnMembers(resp *pb.ReportResponse) {
 	if every := uint64(len(rp.members.All())/retriedPerReport + 1); rp.members.Digest() == before && rp.number%every != 0 {
 		return
 	}
-	var removed []uint64
+	var removed []engine.Fence
 	addrs := make(map[uint64]string)
 	for id, m := range rp.members.All() {
 		addrs[id] = m.Address
 		switch {
 		case m.Removed:
-			removed = append(removed, id)
+			removed = append(removed, engine.Fence{Store: base.StoreID(id), Issued: m.IssuedS})
 		case m.Address == "":
 			rp.cfg.Peers.ForgetRetired(base.StoreID(id))
 		case resp.Members != nil:
@@ -130,7 +131,7 @@ func (rp *Reporter) learnMembers(resp *pb.ReportResponse) {
 		}
 	}
 	rp.cfg.Peers.LearnAddresses(addrs)
-	rp.cfg.Fences.Learn(removed)
+	rp.cfg.Fences.Learn(removed...)
 }
 
 // listedMembers converts the response of a release up to 0.4.0. It does not say why a node is unfit, so the worst is assumed.

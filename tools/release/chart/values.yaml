@@ -99,7 +99,7 @@ podMonitor:
   enabled: false
   labels: {} # by which your Prometheus selects it
   interval: 15s
-  tlsSecret: "" # with TLS: Secret with tls.crt and tls.key of a client, which needs no grants
+  tlsSecret: "" # with TLS: Secret with tls.crt and tls.key of a client, which needs no grants; with tls.issuer, also ca.crt
 
 # A NetworkPolicy for connections to the nodes. It always admits the nodes and the Job. Both lists have the form of a rule's "from",
 # but an empty list admits nobody else.
@@ -118,6 +118,14 @@ settings: {}
 
 # Without TLS, anyone who can reach the pods has full access.
 tls:
+  # The cert-manager issuer from which its csi-driver gets a certificate for each pod. Setting it turns TLS on.
+  issuer: ""
+  issuerKind: Issuer # or ClusterIssuer
+  # With an issuer: the id of the cluster, in quotes. Create one with `openssl rand -hex 16`, or take it from `shardctl status`.
+  clusterID: ""
+  hosts: [] # with an issuer: DNS names for the certificates, beside those of the pod and of the Service
+
+  # Instead of an issuer, you can create the certificates yourself.
   # Secret with ca.crt, and with POD.crt and POD.key for each pod, such as shardd-0.crt. Setting it turns TLS on.
   secret: ""
   # Secret with tls.crt and tls.key of an admin. The Job that creates the cluster uses it, and so does shardctl in the pods.

@@ -43,8 +43,8 @@
 {{- end }}
 
 {{- if .Values.podMonitor.enabled }}
-  {{- if ne (empty .Values.tls.secret) (empty .Values.podMonitor.tlsSecret) }}
-    {{- fail "Prometheus needs a certificate if the nodes use TLS, and only then: set both tls.secret and podMonitor.tlsSecret, or neither" }}
+  {{- if ne (empty (or .Values.tls.secret .Values.tls.issuer)) (empty .Values.podMonitor.tlsSecret) }}
+    {{- fail "Prometheus needs a certificate if the nodes use TLS, and only then: set both podMonitor.tlsSecret and tls.secret or tls.issuer, or neither" }}
   {{- end }}
   {{- if and .Values.networkPolicy.enabled (not .Values.networkPolicy.httpClients) }}
     {{- fail "the NetworkPolicy would keep Prometheus from the metrics: add its pods to networkPolicy.httpClients" }}
@@ -52,6 +52,17 @@
 {{- end }}
 
 {{- with .Values.tls }}
+  {{- if not .issuer }}
+    {{- if or .clusterID .hosts }}
+      {{- fail "tls.clusterID and tls.hosts have no effect without an issuer: set tls.issuer" }}
+    {{- end }}
+  {{- else if or .secret .adminSecret }}
+    {{- fail "tls.issuer replaces tls.secret and tls.adminSecret: clear those" }}
+  {{- else if not (regexMatch "^[0-9a-f]{32}$" (toString .clusterID)) }}
+    {{- fail "tls.clusterID must have 32 lower-case hex digits: create them with `openssl rand -hex 16`, or for a running cluster take them from `shardctl status`" }}
+  {{- else if include "shardd.isOldImage" $ }}
+    {{- fail (printf "the image %s cannot use tls.issuer: upgrade it first" $.Values.image.tag) }}
+  {{- end }}
   {{- if ne (empty .secret) (empty .adminSecret) }}
     {{- fail "tls.secret and tls.adminSecret are needed together: the first has the certificates of the nodes, and the second that of an admin" }}
   {{- end }}

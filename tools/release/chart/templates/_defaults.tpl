@@ -37,7 +37,8 @@ Tests compare these tables with values.yaml.
   "extraEnv": [], "extraEnvFrom": [], "extraVolumes": [], "extraVolumeMounts": [], "tmpVolume": {},
   "podMonitor": {"enabled": false, "labels": {}, "interval": "15s", "tlsSecret": ""},
   "networkPolicy": {"enabled": false, "clients": [], "httpClients": []},
-  "service": {"type": "ClusterIP", "annotations": {}}, "settings": {}, "tls": {"secret": "", "adminSecret": ""},
+  "service": {"type": "ClusterIP", "annotations": {}}, "settings": {},
+  "tls": {"issuer": "", "issuerKind": "Issuer", "clusterID": "", "hosts": [], "secret": "", "adminSecret": ""},
   "etcd": {"enabled": false, "keyspace": "", "createKeyspace": false, "advertise": ""},
   "backup": {"url": "", "cron": "@daily", "incremental": false, "continuous": false, "keep": 7, "claim": "", "keySecret": "",
     "s3": {"endpoint": "", "region": "", "credentialsSecret": "", "caSecret": ""}}

@@ -23,6 +23,9 @@ volumes:
             items: [{key: ca.crt, path: ca.crt}]
         {{- include "shardd.adminFiles" $ | nindent 8 }}
 {{- end }}
+{{- if .Values.tls.issuer }}
+volumes: {{- include "shardd.issuedVolume" (dict "root" $ "path" "principal/admin" "uses" "client auth" "hosts" list) | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{/* A container of such a pod. */}}
@@ -38,5 +41,8 @@ volumes:
   env: {{- include "shardd.adminEnv" . | nindent 4 }}
   volumeMounts:
     - {name: secrets, mountPath: /etc/shardd, readOnly: true}
+  {{- else if .root.Values.tls.issuer }}
+  env: {{- include "shardd.issuedEnv" . | nindent 4 }}
+  volumeMounts: {{- include "shardd.issuedMount" . | nindent 4 }}
   {{- end }}
 {{- end }}

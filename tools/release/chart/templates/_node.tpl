@@ -20,6 +20,10 @@
 - --tls-ca=/etc/shardd/ca.crt
 - --tls-cert=/etc/shardd/$(POD_NAME).crt
 - --tls-key=/etc/shardd/$(POD_NAME).key
+{{- else if .Values.tls.issuer }}
+- --tls-ca=/etc/shardd-tls/ca.crt
+- --tls-cert=/etc/shardd-tls/tls.crt
+- --tls-key=/etc/shardd-tls/tls.key
 {{- end }}
 {{- if .Values.storage.keySecret }}
 - --store-key-file=/etc/shardd/store/store.keys

@@ -21,7 +21,7 @@ spec:
       scheme: https
       tlsConfig:
         serverName: {{ $name }}-client.{{ $.Release.Namespace }}.svc
-        ca: {secret: {name: {{ quote $.Values.tls.secret }}, key: ca.crt}}
+        ca: {secret: {name: {{ $.Values.tls.secret | default . | quote }}, key: ca.crt}}
         cert: {secret: {name: {{ quote . }}, key: tls.crt}}
         keySecret: {name: {{ quote . }}, key: tls.key}
       {{- end }}

@@ -14,7 +14,7 @@ returns nothing, and there are no hooks.
   {{- if eq .metadata.name $name }}{{ $running = int .spec.replicas }}{{ end }}
 {{- end }}
 {{- $shrinks := gt $running $replicas }}
-{{- $canShrink := not (regexMatch "^v?0\\.[0-5]\\." (toString .Values.image.tag)) }}
+{{- $canShrink := not (include "shardd.isOldImage" .) }}
 {{- if and $shrinks (or .Release.IsInstall (not $canShrink)) }}
   {{- $why := ternary "an installation" (print "the image " .Values.image.tag) .Release.IsInstall }}
   {{- fail (printf "replicas is %d, but %d pods run, and %s cannot remove nodes: keep replicas at %[2]d for now" $replicas $running $why) }}

@@ -61,6 +61,8 @@ spec:
             {{- end }}
             {{- if .Values.tls.secret }}
             {{- include "shardd.adminEnv" . | nindent 12 }}
+            {{- else if .Values.tls.issuer }}
+            {{- include "shardd.issuedEnv" . | nindent 12 }}
             {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
@@ -88,13 +90,16 @@ spec:
             {{- if $files }}
             - {name: secrets, mountPath: /etc/shardd, readOnly: true}
             {{- end }}
+            {{- if .Values.tls.issuer }}
+            {{- include "shardd.issuedMount" . | nindent 12 }}
+            {{- end }}
             {{- if .Values.backup.claim }}
             - {name: backups, mountPath: /backups}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      volumes:{{ if not (or $tmp $files .Values.backup.claim .Values.extraVolumes) }} []{{ end }}
+      volumes:{{ if not (or $tmp $files .Values.tls.issuer .Values.backup.claim .Values.extraVolumes) }} []{{ end }}
         {{- with $tmp }}
         - name: tmp
           {{- toYaml . | nindent 10 }}
@@ -104,6 +109,12 @@ spec:
           projected:
             defaultMode: 288 # 0440
             sources: {{- nindent 14 . }}
+        {{- end }}
+        {{- if .Values.tls.issuer }}
+        {{- $name := include "shardd.name" . }}
+        {{- $hosts := list (printf "${POD_NAME}.%s.${POD_NAMESPACE}.svc" $name) (printf "%s-client.${POD_NAMESPACE}.svc" $name) }}
+        {{- $request := dict "root" $ "path" "pod/${POD_NAME}" "uses" "server auth,client auth" "hosts" (concat $hosts .Values.tls.hosts) }}
+        {{- include "shardd.issuedVolume" $request | nindent 8 }}
         {{- end }}
         {{- with .Values.backup.claim }}
         - name: backups
