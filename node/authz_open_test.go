@@ -9,7 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
@@ -240,6 +242,33 @@ func testARemovedNodeIsToldOverTLSAndEnds(t *testing.T) {
 	if code := engine.ExitCode(out.Wait()); code != engine.ExitOtherStore {
 		t.Errorf("it ends with exit code %d: %v", code, out.Wait())
 	}
+}
+
+// The response to a join has the access document.
+func TestTheCertificateOfARemovedNodeCannotJoin(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ca := pkitest.New(t, base.ClusterID{})
+		ps := securedProcs(t, ca, 3)
+		for _, p := range ps[:2] {
+			if err := p.member().fences.Change(engine.FenceChange{Add: []engine.Fence{{Store: 3}}}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		<-ps[2].Done()
+		removed := pb.NewInternalServiceClient(ps[0].connect(dialAs(t, ca.Node(3))...))
+		for _, id := range []uint64{0, 3} {
+			eventually(t, "the join is refused", func(ctx context.Context) error {
+				_, err := removed.Join(ctx, &pb.JoinRequest{Address: "new:7400", Nonce: make([]byte, 16), NodeId: id, Versions: ps[0].n.versions.Message()})
+				if err == nil {
+					t.Fatalf("it has joined with the id %d", id)
+				}
+				if status.Code(err) == codes.AlreadyExists {
+					return nil
+				}
+				return err // the meta shard may have lost its leader
+			})
+		}
+	})
 }
 
 // While TLS is rolled out, callers without it are believed if they say that they are nodes; everybody else needs a name.

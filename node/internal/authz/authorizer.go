@@ -207,7 +207,7 @@ func (p *authorization) check(what string, rule rpcpolicy.Callers) error {
 func (a *Authorizer) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	p, err := a.admit(ctx, info.FullMethod)
 	if err == nil {
-		err = a.limitRetired(p.who, req)
+		err = a.limitFormer(p.who, req)
 	}
 	if err != nil {
 		a.audit.refused(p.who, info.FullMethod, err)

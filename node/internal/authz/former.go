@@ -2,6 +2,7 @@ package authz
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 
 	"google.golang.org/grpc/codes"
@@ -65,8 +66,8 @@ func retiredStatus(code codes.Code, who caller.Identity) error {
 		"%s is retired, because another node has replaced it: use another certificate, or start %[1]s on its volume", who.Node))
 }
 
-// limitRetired takes from the requests that a retired node may make what it does not need for its return.
-func (a *Authorizer) limitRetired(who caller.Identity, req any) error {
+// limitFormer takes from the requests of a retired or removed node what it does not need to return, or to learn that it cannot.
+func (a *Authorizer) limitFormer(who caller.Identity, req any) error {
 	switch r := req.(type) {
 	case *pb.RecallRequest:
 		if a.isRetired(who) {
@@ -75,6 +76,9 @@ func (a *Authorizer) limitRetired(who caller.Identity, req any) error {
 	case *pb.JoinRequest:
 		if r.NodeId == 0 && a.isRetired(who) { // it would get a new id
 			return retiredStatus(codes.PermissionDenied, who)
+		}
+		if a.isRemoved(who) { // the nonce of its first join would succeed again
+			r.NodeId, r.Nonce = uint64(who.Node), []byte(rand.Text())
 		}
 	}
 	return nil
