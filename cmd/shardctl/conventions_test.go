@@ -21,7 +21,7 @@ func TestAllCommandsFailAlike(t *testing.T) {
 		s := newSite(t)
 		gone, v := s.refusing(), &vault{t: t, dir: t.TempDir()}
 		words := map[string]string{"NODE": "n1", "SHARD": "s2", "JOB": "j1", "VERSION": "1", "PRINCIPAL": "ops", "NAME": "prod", "KEYSPACE": "prod",
-			"FILE": v.file("f", "principals: [{name: ops, grants: [{admin: true}]}]\n")}
+			"COUNT": "3", "FILE": v.file("f", "principals: [{name: ops, grants: [{admin: true}]}]\n")}
 		special := map[string][]string{
 			"why": {"s2"}, "move": {"s2", "--from=n1", "--to=n2"}, "split": {"s2"}, "scatter": {"s2"}, "recover-quorum": {"--failed=n2"},
 			"zip": {filepath.Join(v.dir, "a.zip")}, "import": {v.file("rows", `{"key":"a","value":"b"}`)}, "top": {"--once"},

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"os"
 	"regexp"
 	"strings"
@@ -12,11 +13,13 @@ import (
 	"google.golang.org/grpc"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
 	"github.com/shardd/shardd/transport"
 )
@@ -84,6 +87,41 @@ func TestHealthNamesTheCommandThatEndsANodesFinding(t *testing.T) {
 		o.run(0, "removed", "nodes remove n2")
 		o.run(0, "removed", "nodes remove n3 --dead --yes")
 		o.await(0, "", "health")
+	})
+}
+
+// The chart deletes the volumes of all pods beyond the count, so none of them may still be a member.
+func TestShrinkAlsoRemovesANodeThatJoinsMeanwhile(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		o := grow(t, 1, "")
+		addPod := func(name string) {
+			o.startNodes(1, joining(o.endpoint), func(c *node.Config) { c.Name = name })
+			o.await(0, name+` \S+ up`, "nodes list")
+		}
+		addPod("db-1")
+
+		progress, stderr := io.Pipe()
+		var stdout locked
+		ended := make(chan int, 1)
+		go func() {
+			defer stderr.Close()
+			vars := map[string]string{"SHARDCTL_ENDPOINTS": o.endpoint, "SHARDCTL_CONFIG": os.DevNull}
+			root := newRoot(func(name string) string { return vars[name] }, networkOf(o.Dial))
+			ended <- cli.Execute(t.Context(), root, strings.Fields("nodes shrink db 1"), strings.NewReader(""), &stdout, stderr)
+		}()
+		testutil.Result(progress.Read(make([]byte, 1)))(t) // the command has listed the nodes, and waits until its line is read
+		addPod("db-2")
+		rest := testutil.Result(io.ReadAll(progress))(t)
+		if code := <-ended; code != 0 || strings.Count(stdout.b.String(), "): removed") != 2 {
+			t.Errorf("exit code %d:\n%s%s", code, rest, &stdout.b)
+		}
+		for _, m := range o.Machines()[1:] {
+			if err := m.Stop(); err != nil && engine.ExitCode(err) != engine.ExitOtherStore {
+				t.Errorf("%s ended with %v", m, err)
+			}
+			m.SetDisk(engine.NewMemFS())
+			o.start(m) // the site expects the last run of each machine to end without an error
+		}
 	})
 }
 

@@ -30,7 +30,7 @@ func newNodesShrink(o *env.Conn) *cobra.Command {
 The Helm chart runs this command when you lower "replicas".
 
 The command removes no node until all of them are empty. If one cannot be emptied, it undoes its decommissions and exits
-with 6. It is safe to repeat, and continues an interrupted run.`,
+with 6. It is safe to repeat, and continues an interrupted run. To give up such a run, use "shardctl nodes recommission".`,
 		Example: "  shardctl nodes shrink shardd 3",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -54,29 +54,52 @@ type shrink struct {
 }
 
 func (s *shrink) run(set string, count int) error {
-	var leaving []node
-	err := s.o.WithAdmin(s.c, func(ctx context.Context, a *admin.Client) error {
+	var removed []node
+	for { // a pod that was pending may join while the others are emptied, and its volume is about to be deleted too
+		leaving, err := s.list(set, count)
+		if err != nil {
+			return err
+		}
+		if len(leaving) == 0 {
+			break
+		}
+		if err := s.takeOut(leaving); err != nil {
+			return err
+		}
+		removed = append(removed, leaving...)
+	}
+	text := fmt.Sprintf("%s has no node from %[1]s-%d on\n", set, count)
+	for _, n := range removed {
+		text += fmt.Sprintf("%s (%s): removed; delete its volume, because no node can start on it\n", render.NodeName(n.GetNodeId()), podOf(n))
+	}
+	names := render.ListOf(removed, func(n node) string { return render.NodeName(n.GetNodeId()) })
+	return render.Print(s.c, s.o.JSON(), map[string][]string{"removed": names}, nil, text)
+}
+
+// list returns the members that have to leave.
+func (s *shrink) list(set string, count int) (leaving []node, err error) {
+	err = s.o.WithAdmin(s.c, func(ctx context.Context, a *admin.Client) error {
 		nodes, err := a.ListNodes(ctx)
 		leaving = surplus(nodes, set, count)
 		return err
 	})
-	if err != nil {
-		return err
-	}
+	return leaving, err
+}
+
+// takeOut empties all nodes, and then removes them.
+func (s *shrink) takeOut(leaving []node) error {
 	for _, n := range leaving {
 		if err := s.empty(n); err != nil {
 			return err
 		}
 	}
-	text := fmt.Sprintf("%s has no node from %[1]s-%d on\n", set, count)
+	s.begun = nil // they can no longer be recommissioned
 	for _, n := range leaving {
 		if err := s.remove(n); err != nil {
 			return err
 		}
-		text += fmt.Sprintf("%s (%s): removed; delete its volume, because no node can start on it\n", render.NodeName(n.GetNodeId()), podOf(n))
 	}
-	removed := render.ListOf(leaving, func(n node) string { return render.NodeName(n.GetNodeId()) })
-	return render.Print(s.c, s.o.JSON(), map[string][]string{"removed": removed}, nil, text)
+	return nil
 }
 
 // podOf returns the name of a node's pod. A node that has not reported yet has no name, but its address begins with it.
@@ -133,7 +156,8 @@ func (s *shrink) begin(ctx context.Context, a *admin.Client, n node) (*sharddv1.
 				return nil, err
 			}
 		}
-		return nil, cli.Fail(cli.ExitConflict, "No node was removed. Keep more nodes, or resolve the obstacle.",
+		return nil, cli.Fail(cli.ExitConflict, "Keep more nodes, or resolve the obstacle. `shardctl nodes list` shows whether an earlier "+
+			"run has left nodes out of commission.",
 			"%s (%s) cannot be emptied: %s", render.NodeName(n.GetNodeId()), podOf(n), strings.Join(obstacles, "; "))
 	}
 	started, err := a.Decommission(ctx, n.GetNodeId(), false)
