@@ -224,9 +224,6 @@ func TestHelmRemovesNodesBeforeItLowersReplicas(t *testing.T) {
 	h.set(`replicas: 4`)
 	h.awaitPods(4)
 	h.expectMembers("shardd-0 shardd-1 shardd-2 shardd-3")
-	h.rollback(1)
-	h.awaitPods(3)
-	h.expectMembers("shardd-0 shardd-1 shardd-2")
 	h.checkRows()
 }
 

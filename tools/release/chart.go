@@ -131,8 +131,8 @@ type helmRelease struct {
 	Revision  int
 	IsInstall bool
 
-	// sets is the list of StatefulSets that lookup returns. It is nil without access to Kubernetes.
-	sets values
+	// set is the StatefulSet that lookup returns. It is nil without access to Kubernetes.
+	set values
 }
 
 // render does the work of `helm template`, so that neither a release nor its tests need Helm. It returns the Kubernetes objects by the
@@ -148,7 +148,7 @@ func (r *release) render(as helmRelease, v values) (map[string]string, error) {
 		text, err := yaml.Marshal(v)
 		return string(bytes.TrimSuffix(text, []byte("\n"))), err
 	}
-	lookup := func(_, _, _, _ string) values { return as.sets }
+	lookup := func(_, _, _, _ string) values { return as.set }
 	t.Funcs(sprig.HermeticTxtFuncMap()).Funcs(template.FuncMap{"include": include, "toYaml": toYAML, "lookup": lookup})
 	if _, err := t.ParseFS(os.DirFS(r.file("chart/templates")), "*"); err != nil {
 		return nil, err

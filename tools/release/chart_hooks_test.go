@@ -9,12 +9,9 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// upgradeOf returns an upgrade of a release that has so many pods, beside a larger StatefulSet.
+// upgradeOf returns an upgrade of a release that has so many pods.
 func upgradeOf(pods int) helmRelease {
-	set := func(name string, replicas int) values {
-		return values{"metadata": values{"name": name}, "spec": values{"replicas": replicas}}
-	}
-	return helmRelease{Name: "shardd", Namespace: "default", Revision: 2, sets: values{"items": []any{set("shardd", pods), set("other", 20)}}}
+	return helmRelease{Name: "shardd", Namespace: "default", Revision: 2, set: values{"spec": values{"replicas": pods}}}
 }
 
 // hooks returns the Job that removes nodes, and the names of the claims that Helm deletes.
@@ -35,14 +32,14 @@ func hooks(t *testing.T, as helmRelease, text string) (job batchv1.Job, claims [
 
 func TestOnlyAnUpgradeThatLowersReplicasRemovesNodesAndVolumes(t *testing.T) {
 	job, claims := hooks(t, upgradeOf(5), `{replicas: 3}`)
-	wantYAML(t, job.Annotations["helm.sh/hook"], `pre-rollback,pre-upgrade`)
+	wantYAML(t, job.Annotations["helm.sh/hook"], `pre-upgrade`)
 	wantYAML(t, job.Spec.Template.Spec.Containers[0].Args[:4], `[nodes, shrink, shardd, "3"]`)
 	wantYAML(t, job.Spec.Template.Labels, `{app.kubernetes.io/name: shardd-init}`)
 	wantYAML(t, claims, `[data-shardd-3, data-shardd-4]`)
 
 	for _, pods := range []int{0, 2, 3} {
 		job, claims = hooks(t, upgradeOf(pods), `{replicas: 3}`)
-		wantYAML(t, job.Annotations["helm.sh/hook"], `pre-rollback`)
+		wantYAML(t, job.Name, `""`)
 		wantYAML(t, claims, `null`)
 	}
 }
@@ -50,7 +47,7 @@ func TestOnlyAnUpgradeThatLowersReplicasRemovesNodesAndVolumes(t *testing.T) {
 func TestReplicasCannotBeLoweredWhereNoHookWouldRun(t *testing.T) {
 	const oldImage = `{image: {tag: 0.5.0}}`
 	job, _ := hooks(t, upgradeOf(3), oldImage)
-	wantYAML(t, job.Name, `""`) // it would make every rollback fail
+	wantYAML(t, job.Name, `""`)
 
 	takeover := upgradeOf(5)
 	takeover.IsInstall = true

@@ -2,17 +2,12 @@
 {{- /*
 Hooks that take nodes out of the cluster before their pods go. If the Job fails, Helm leaves the StatefulSet alone.
 
-An upgrade runs the Job only if it lowers replicas, so other upgrades work while the cluster is down. A rollback always runs it, because
-Helm then takes the hooks that it has stored with the old revision. Without access to Kubernetes, as in "helm template", lookup
-returns nothing, and there are no hooks.
+Only an upgrade that lowers replicas runs the Job, so other upgrades and all rollbacks work while the cluster is down. Without access to
+Kubernetes, as in "helm template", lookup returns nothing, and there are no hooks.
 */}}
 {{- $name := include "shardd.name" . }}
 {{- $replicas := int .Values.replicas }}
-{{- $sets := lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
-{{- $running := 0 }}
-{{- range get $sets "items" | default list }}
-  {{- if eq .metadata.name $name }}{{ $running = int .spec.replicas }}{{ end }}
-{{- end }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int }}
 {{- $shrinks := gt $running $replicas }}
 {{- $canShrink := not (include "shardd.isOldImage" .) }}
 {{- if and $shrinks (or .Release.IsInstall (not $canShrink)) }}
@@ -20,7 +15,7 @@ returns nothing, and there are no hooks.
   {{- fail (printf "replicas is %d, but %d pods run, and %s cannot remove nodes: keep replicas at %[2]d for now" $replicas $running $why) }}
 {{- end }}
 
-{{- if and $sets $canShrink }}
+{{- if $shrinks }}
 {{- /* The NetworkPolicy admits pods with this label. */}}
 {{- $own := dict "app.kubernetes.io/name" (print $name "-init") }}
 {{- $args := list "nodes" "shrink" $name (toString $replicas) (print "--endpoints=" (include "shardd.founders" .)) -}}
@@ -30,7 +25,7 @@ metadata:
   name: {{ $name }}-shrink
   labels: {{ merge (dict) $own .Values.commonLabels | toJson }}
   annotations:
-    helm.sh/hook: pre-rollback{{ if $shrinks }},pre-upgrade{{ end }}
+    helm.sh/hook: pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
 spec:
@@ -50,7 +45,7 @@ No node can start on the volume of a removed one, so it would block the next inc
 name of a hook, and later the hook itself. The StatefulSet's retention policy could delete the claims too, but it would also do so
 after "kubectl scale", when they still hold data.
 */}}
-{{- range untilStep $replicas (max $running $replicas | int) 1 }}
+{{- range untilStep $replicas $running 1 }}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
