@@ -3,14 +3,20 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages test-upgrades ci judge release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
+.PHONY: demo build test test-all test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages test-upgrades ci judge release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
 
-# These three targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
+# These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
 QUICK = CGO_ENABLED=0 GOFLAGS="$$(go env GOFLAGS) -gcflags=all=-dwarf=false"
 
-test: ## all tests but the long end-to-end ones
-	$(QUICK) go test ./...
+# The main packages of each layer, from the bottom up. The tests of client and cmd run whole nodes. .ci/run reads this line.
+LAYERS = ./engine ./shard ./transport ./snapshotter ./router ./placement ./placement/plan ./node/.../... ./client ./cmd/shardd ./cmd/shardctl ./e2e
+
+test: ## the tests of each layer; about five minutes on two cores
+	$(QUICK) go test -vet=off $(LAYERS)
+
+test-all: ## all tests but the long end-to-end ones; Go does not repeat those that make test has passed
+	$(QUICK) go test -vet=off ./...
 
 demo: ## three nodes in one process under load, with a summary
 	$(QUICK) go run ./cmd/shardd demo --exit --records 20000 --duration 5s
