@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -92,6 +93,10 @@ const (
 // maxConflicts is the number of attempts that may meet a lock before the batch becomes ordered.
 const maxConflicts = 3
 
+// retryPause precedes the attempts after those. An attempt may fail without any wait: shortly before the deadline, the router has no
+// time for a pause of its own. The batch would then spin until its deadline.
+const retryPause = time.Millisecond
+
 // run tries the batch until it has an answer, and then releases its locks.
 func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	ctx, cancel := context.WithTimeout(b.c.ctx, timeout)
@@ -143,9 +148,13 @@ func (b *batch) attempts(ctx context.Context) *try {
 	b.patience = basePatience + time.Duration(len(b.op.Value)>>10)*patiencePerKiB
 	b.uncount = func() {}
 	t := b.try(ctx)
-	for t.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()) {
+	for tries := 1; t.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()); tries++ {
 		b.release(ctx, t)
-		if b.unclaim(ctx); ctx.Err() != nil {
+		b.unclaim(ctx)
+		if tries > maxConflicts {
+			ctxutil.Sleep(ctx, retryPause)
+		}
+		if ctx.Err() != nil {
 			break
 		}
 		switch {
