@@ -204,24 +204,36 @@ func TestAdditionsThatWaitForDifferentKeysDoNotSlowTheOthers(t *testing.T) {
 }
 
 func TestAnAdditionIsNotStarvedByASeriesOfSlowTransactions(t *testing.T) {
-	for _, key := range []string{"a", "q", "z"} {
-		t.Run(key, func(t *testing.T) {
+	const hold = 300 * time.Millisecond
+	for name, tc := range map[string]struct {
+		key       string
+		busyAfter time.Duration // when the others begin to add to the counter
+	}{
+		"on a lower key":    {"a", 0},
+		"in the same shard": {"q", 0},
+		"on a higher key":   {"z", 0},
+		"on a lower key, and the counter becomes busy meanwhile":  {"a", hold},
+		"on a higher key, and the counter becomes busy meanwhile": {"z", hold},
+	} {
+		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := startCounterLoad(t)
 				unary := unaryClient(t, l.Cluster)
-				const hold = 300 * time.Millisecond
 				var done atomic.Bool
 				var wg sync.WaitGroup
 				for range 2 { // so that one always waits for the key
 					wg.Go(func() {
 						for !done.Load() {
-							_, _ = unary.Claim(t.Context(), claimOf([]byte(key), hold))
+							_, _ = unary.Claim(t.Context(), claimOf([]byte(tc.key), hold))
 						}
 					})
 				}
-				wg.Go(func() { l.run(8) })
+				wg.Go(func() {
+					time.Sleep(tc.busyAfter)
+					l.run(8)
+				})
 				time.Sleep(100 * time.Millisecond)
-				if took := timed(func() { l.add(withVersion, []byte(key)) }); took > 5*hold {
+				if took := timed(func() { l.add(withVersion, []byte(tc.key)) }); took > 5*hold {
 					t.Errorf("the addition took %s", took)
 				}
 				done.Store(true)

@@ -257,8 +257,8 @@ func (b *batch) abortUnknown(ctx context.Context, t *try) error {
 
 // try cuts the batch and prepares its parts.
 func (b *batch) try(ctx context.Context) *try {
-	t := &try{}
-	if b.blocked != nil {
+	t, stepsAside := &try{}, b.blocked != nil
+	if stepsAside {
 		if err := b.stepAside(ctx, b.blocked); err != nil {
 			t.end(failed, refusal(err))
 		}
@@ -268,7 +268,7 @@ func (b *batch) try(ctx context.Context) *try {
 		b.cut(ctx, t)
 	}
 	if t.outcome == committed {
-		b.awaitTurn(ctx, t)
+		b.awaitTurn(ctx, t, stepsAside)
 	}
 	if t.outcome == committed {
 		t.id, t.began = b.c.newID(), b.c.cfg.Clock.Boot()
@@ -336,11 +336,14 @@ func (b *batch) cut(ctx context.Context, t *try) {
 
 // awaitTurn claims the keys of the contended participants, or ends the attempt. While it waits, the batch holds no locks and has
 // written nothing to any log, so a refusal under overload costs almost nothing.
-func (b *batch) awaitTurn(ctx context.Context, t *try) {
+func (b *batch) awaitTurn(ctx context.Context, t *try, steppedAside bool) {
 	if b.contended == nil {
 		b.predictConflicts(t)
 	}
 	for i, p := range t.pieces {
+		if steppedAside && b.counters.Meets(wire.Spans{p.Span}) { // meeting a lock there would cost the claim that the batch has waited for
+			b.contended[i] = true
+		}
 		if wanted := b.ordered && b.startsTTL || !b.ordered && b.contended[i]; !wanted {
 			continue
 		}
