@@ -76,7 +76,7 @@ func (e *Engine) writePauses() func(time.Duration, bool) time.Duration {
 		}
 		_, free, low, _ := e.space.Space()
 		margin := freespace.Margin(low)
-		e.opts.Governor.SetCost(kind, margin-min(free, margin), margin-low) // garbage stays while the work waits
+		e.opts.Governor.SetCost(kind, float64(margin-min(free, margin))/float64(max(margin-low, 1))) // garbage stays while the work waits
 		if pause := e.opts.Governor.Pause(kind, worked); yields {
 			return pause
 		}

@@ -43,17 +43,17 @@ func (r *run) add(ran time.Duration, share float64, c Cause) time.Duration {
 	return lost
 }
 
-// SetCost says that the waiting of a kind of work has used up so much of an allowance, such as the free disk space. The work yields
+// SetCost says that the waiting of a kind of work has used up this part of an allowance, such as the free disk space. The work yields
 // less as that part grows. From one half on it runs at full speed, so that it has the other half to finish in.
 //
 // The governor keeps the cost of repairs itself. It is the time that they have lost, because shards lack a voter for that much longer.
-func (g *Governor) SetCost(k Kind, used, allowed uint64) {
+func (g *Governor) SetCost(k Kind, cost float64) {
 	if g == nil {
 		return
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.mu.work[k].cost = float64(used) / float64(max(allowed, 1))
+	g.mu.work[k].cost = cost
 }
 
 // patienceLocked returns how much of the usual slowdown applies to a kind of work, from 1 down to 0.

@@ -20,7 +20,7 @@ func (h *host) overload(k Kind, d time.Duration) (share float64) {
 func TestWorkSpeedsUpAsItsWaitingCostsSpace(t *testing.T) {
 	h := newHost(0, nil)
 	for used, want := range map[uint64]float64{0: 1. / 16, 25: 1. / 4, 50: 1, 200: 1} {
-		h.SetCost(Backup, used, 100)
+		h.SetCost(Backup, float64(used)/100)
 		if got := h.overload(Backup, time.Minute); got != want || h.Share(Reclaim) != kinds[Reclaim].floor {
 			t.Errorf("at %d %% of its allowance, a backup gets %g, and reclaiming %g", used, got, h.Share(Reclaim))
 		}
@@ -57,7 +57,7 @@ func TestAJobThatStaysAtItsFloorIsNamed(t *testing.T) {
 	want("after a period", "backup has lost 1m24s to cpu, and runs at 6 % of its speed")
 	h.overload(LowScan, 2*period)
 	want("after its end")
-	h.SetCost(Backup, 1, 2)
+	h.SetCost(Backup, 0.5)
 	h.overload(Backup, 2*period)
 	want("once it hurries")
 }

@@ -57,6 +57,7 @@ type entry struct {
 	principal       string            // whose share the copy counts against; "": nobody's
 	opened, expires time.Duration
 	kept            uint64 // bytes, see sweep
+	freeBefore      uint64 // bytes of the disk when the copy was made
 }
 
 // followerCopy has the shards that a node has copied after the write pause, because it does not lead them.
@@ -160,7 +161,8 @@ func (t *table) addCopyLocked(id, principal string, data *engine.MultiView) erro
 		return err
 	}
 	now := t.cfg.Clock.Boot()
-	t.mu.entries[id] = &entry{data: data, principal: principal, opened: now, expires: now + unpublishedTTL}
+	_, free, _, _ := t.cfg.Engine.Space()
+	t.mu.entries[id] = &entry{data: data, principal: principal, opened: now, expires: now + unpublishedTTL, freeBefore: free}
 	t.mu.copies++
 	t.metrics.open.Inc()
 	ctxutil.Poke(t.wake)
@@ -305,7 +307,9 @@ func (t *table) sweep() bool {
 	t.kept = kept
 	limit := cmp.Or(t.cfg.MaxKeptBytes, t.cfg.Engine.DiskCapacity()/4, math.MaxUint64)
 	over := make(map[string]ending)
-	var most, ofBackups uint64
+	_, free, low, _ := t.cfg.Engine.Space()
+	var most uint64
+	var backupCost float64
 	t.mu.Lock()
 	some := len(t.mu.entries) > 0
 	for id, e := range t.mu.entries {
@@ -321,15 +325,14 @@ func (t *table) sweep() bool {
 			over[id] = ending{reasonEvicted, fmt.Sprintf("it kept %d bytes on disk, and view-disk-limit allows %d", e.kept, limit)}
 		default:
 			most = max(most, e.kept)
-			if e.principal == "" { // as for every backup
-				ofBackups = max(ofBackups, e.kept)
+			if e.data != nil && e.principal == "" { // as for every backup
+				backupCost = max(backupCost, e.nearnessToEviction(limit, free, low))
 			}
 		}
 	}
 	t.mu.Unlock()
 	t.metrics.kept.Set(float64(most))
-	_, free, low, _ := t.cfg.Engine.Space()
-	t.cfg.Governor.SetCost(governor.Backup, ofBackups, min(limit, ofBackups+free-min(low, free))) // at either bound, the view is evicted
+	t.cfg.Governor.SetCost(governor.Backup, backupCost)
 	for id, why := range over {
 		t.end(id, why)
 	}
@@ -339,6 +342,15 @@ func (t *table) sweep() bool {
 		}
 	}
 	return some
+}
+
+// nearnessToEviction returns how much of its limit, or of the room above disk-low, a copy has used up, from 0 to 1.
+//
+// The room shrinks by more than the copy keeps. The engine sweeps no garbage while a view is open, so overwritten values stay in files
+// that are still in use.
+func (e *entry) nearnessToEviction(limit, free, low uint64) float64 {
+	taken, left := max(e.kept, e.freeBefore-min(free, e.freeBefore)), free-min(low, free)
+	return max(float64(e.kept)/float64(limit), float64(taken)/max(float64(taken)+float64(left), 1))
 }
 
 // close frees all copies, once nothing adds or reads any.

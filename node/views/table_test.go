@@ -79,7 +79,9 @@ func TestANodeFreesCopiesThatExpireOrKeepTooMuch(t *testing.T) {
 
 func TestABackupStopsYieldingBeforeItsViewFillsTheDisk(t *testing.T) {
 	const id = "000000000000000a"
-	clock, e := &manualClock{}, openEngine(t, engine.NewMemFS())
+	fs, clock := engine.NewMemFS(), &manualClock{}
+	fs.SetFree(8 << 30)
+	e := openEngine(t, fs)
 	g := governor.New(clock, nil, false)
 	s := New(Config{Engine: e, Clock: clock, MaxViews: 2, Governor: g, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 	defer s.table.close()
@@ -104,6 +106,10 @@ func TestABackupStopsYieldingBeforeItsViewFillsTheDisk(t *testing.T) {
 	}
 	if ample, tight := shareWithin(1<<30), shareWithin(e.KeptBytes()*3/2); ample > 0.1 || tight < 1 {
 		t.Errorf("a backup gets %.2f with ample room, and %.2f with little", ample, tight)
+	}
+	fs.SetFree(3 << 30) // garbage that no sweep removes
+	if share := shareWithin(1 << 30); share < 1 {
+		t.Errorf("a backup gets %.2f although most of the room has gone since it began", share)
 	}
 	s.table.end(id, ending{reasonClosed, "closed"})
 	if share := shareWithin(1); share > 0.1 {
