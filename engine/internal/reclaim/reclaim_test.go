@@ -226,6 +226,27 @@ func TestTheSpaceForACopyIsKnownAfterTheFilesHaveChanged(t *testing.T) {
 	}
 }
 
+func TestAPassBesideAViewLeavesTheMarginToWrites(t *testing.T) {
+	const low, copied = 128 << 20, 16 << 20
+	r := newReclaimer(t)
+	for _, tc := range []struct {
+		free uint64
+		view bool
+		want error
+	}{
+		{freespace.Margin(low), false, nil},
+		{freespace.Margin(low), true, errViewsKeepFiles},
+		{freespace.Margin(low) + copied, true, nil},
+		{low, true, nil}, // writes are rejected already, and newer files are not pinned
+	} {
+		r.ViewsOpen = func() bool { return tc.view }
+		r.Space.Measure = func() (_, _, critical uint64) { return tc.free, low, low / 4 }
+		if err := r.checkCopy(copied); !errors.Is(err, tc.want) {
+			t.Errorf("%+v: %v", tc, err)
+		}
+	}
+}
+
 func TestAPassRanksHigherWhileSpaceIsPressing(t *testing.T) {
 	for level, want := range map[space.SpaceLevel]governor.Kind{space.SpaceOK: governor.Reclaim, space.SpaceLow: governor.Flush} {
 		r := newReclaimer(t)

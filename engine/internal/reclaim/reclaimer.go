@@ -361,6 +361,7 @@ func (r *Reclaimer) mayFlush() bool {
 
 // checkCopy returns an error if the disk has no room for a copy of n live bytes. The jobs that write the copy reserve its space.
 // An open view pins the old files, so a copy then makes the store larger. That must not take the disk to a worse space level.
+// It also leaves the margin, which the writes use up while the view keeps sweeps from running.
 func (r *Reclaimer) checkCopy(n uint64) error {
 	if !r.ViewsOpen() {
 		if r.Space.Check(freespace.Compaction, n) != nil {
@@ -370,7 +371,7 @@ func (r *Reclaimer) checkCopy(n uint64) error {
 	}
 	rank := freespace.Compaction
 	if r.room() > 0 {
-		rank = freespace.Deferrable
+		rank = freespace.Optional
 	}
 	if r.Space.Room(rank) < n {
 		return errViewsKeepFiles
