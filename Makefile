@@ -68,7 +68,7 @@ test-upgrades: ## a cluster of every release in api/released.txt, upgraded node 
 	SHARDD_E2E=long $(QUICK) go test -count 1 -timeout 1h -run UpgradedUnderLoad ./e2e
 
 # The only place that has the version. The release program puts it into the binaries, the image and the chart.
-VERSION = 0.5.0
+VERSION = 0.6.0
 release: ## archives, packages, image, chart and manifests, into build/release-VERSION; takes Go and git
 	go run -C tools ./release $(VERSION)
 
