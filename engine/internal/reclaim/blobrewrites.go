@@ -136,7 +136,7 @@ func (r *Reclaimer) checkRoomToRewrite(name string) error {
 	r.State.IfOpen(func() {
 		var info vfs.FileInfo
 		info, err = r.Dir.Stat(r.Dir.File(name))
-		wholeFileFits := err == nil && uint64(info.Size()) <= r.Space.Room(freespace.Deferrable)
+		wholeFileFits := err == nil && uint64(info.Size()) <= r.Space.Room(freespace.Optional)
 		if !wholeFileFits { // counting the live values reads all references of the store
 			inv, err = lsm.Take(r.DB)
 		}

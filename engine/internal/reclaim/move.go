@@ -76,7 +76,7 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 	for i := range blobs {
 		need += blobs[i].LiveBytes()
 	}
-	if err := r.checkCopy(need); err != nil {
+	if err := r.checkCopyOfRank(freespace.Deferrable, need); err != nil {
 		return err
 	}
 	room := r.Space.Open() // the copies go through flushes, which may take nearly all space

@@ -78,6 +78,7 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		events.Close()
 	})
 	r.DB = db
+	r.Damage.Attach(db)
 	state.MarkOpened()
 	return r
 }
@@ -227,8 +228,14 @@ func TestTheSpaceForACopyIsKnownAfterTheFilesHaveChanged(t *testing.T) {
 }
 
 func TestAPassBesideAViewLeavesTheMarginToWrites(t *testing.T) {
-	const low, copied = 128 << 20, 16 << 20
+	const low, copied = 128 << 20, 1 << 20
 	r := newReclaimer(t)
+	write(t, r.DB, 10, 4<<10, func(int) bool { return true })
+	settle(t, r.DB)
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		t.Fatal(err)
+	}
 	for _, tc := range []struct {
 		free uint64
 		view bool
@@ -242,8 +249,15 @@ func TestAPassBesideAViewLeavesTheMarginToWrites(t *testing.T) {
 		r.ViewsOpen = func() bool { return tc.view }
 		r.Space.Measure = func() (_, _, critical uint64) { return tc.free, low, low / 4 }
 		if err := r.checkCopy(copied); !errors.Is(err, tc.want) {
-			t.Errorf("%+v: %v", tc, err)
+			t.Errorf("%+v: a compaction: %v", tc, err)
 		}
+		if err := r.checkRoomToRewrite(inv.Blobs[0].File); !errors.Is(err, tc.want) {
+			t.Errorf("%+v: a rewrite: %v", tc, err)
+		}
+	}
+	r.Space.Measure = func() (_, _, critical uint64) { return freespace.Margin(low), low, low / 4 }
+	if err := r.Evacuate(t.Context(), inv, inv.Blobs, nil); err != nil {
+		t.Errorf("the repair of a file has to wait for the view: %v", err)
 	}
 }
 

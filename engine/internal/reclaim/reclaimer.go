@@ -359,19 +359,21 @@ func (r *Reclaimer) mayFlush() bool {
 	return r.Space.Check(freespace.Flush, r.DB.Metrics().WAL.Size) == nil
 }
 
-// checkCopy returns an error if the disk has no room for a copy of n live bytes. The jobs that write the copy reserve its space.
-// An open view pins the old files, so a copy then makes the store larger. That must not take the disk to a worse space level.
-// It also leaves the margin, which the writes use up while the view keeps sweeps from running.
-func (r *Reclaimer) checkCopy(n uint64) error {
+// checkCopy is checkCopyOfRank for a copy that only reclaims space. Beside a view, it leaves the margin to the writes, whose garbage no
+// sweep removes meanwhile.
+func (r *Reclaimer) checkCopy(n uint64) error { return r.checkCopyOfRank(freespace.Optional, n) }
+
+// checkCopyOfRank returns an error if the disk has no room for a copy of n live bytes. The jobs that write the copy reserve its space.
+// An open view pins the old files, so a copy then makes the store larger. It then has the given rank, unless space is low already.
+func (r *Reclaimer) checkCopyOfRank(rank freespace.Rank, n uint64) error {
 	if !r.ViewsOpen() {
 		if r.Space.Check(freespace.Compaction, n) != nil {
 			return ErrNoSpace
 		}
 		return nil
 	}
-	rank := freespace.Compaction
-	if r.room() > 0 {
-		rank = freespace.Optional
+	if r.room() == 0 {
+		rank = freespace.Compaction
 	}
 	if r.Space.Room(rank) < n {
 		return errViewsKeepFiles
