@@ -27,6 +27,8 @@ type CSV struct {
 	Sep     rune
 	Columns []string // numbers from 1, or headings
 	From    int      // rows before this line are left out
+	// SkipHeadings leaves out a row that looks like headings, instead of refusing the file. It is for callers that need not see every row.
+	SkipHeadings bool
 }
 
 func IsCSV(name string) bool {
@@ -194,6 +196,9 @@ func (t CSV) Read(text *bufio.Reader, each func(line int, cells []string) error)
 			continue
 		}
 		if slices.EqualFunc(row, headings, sameHeading) {
+			if t.SkipHeadings {
+				continue
+			}
 			return cli.Usagef("%s line %d repeats the headings, as in joined files: delete the line; if it is a row, rename "+
 				"a heading", t.What, line)
 		}
@@ -208,6 +213,9 @@ func (t CSV) Read(text *bufio.Reader, each func(line int, cells []string) error)
 			cells[i] = row[column-1] // CSV has its own quotes: what is between them is the text itself
 		}
 		if line == 1 && !slices.ContainsFunc(cells, isData) {
+			if t.SkipHeadings {
+				continue
+			}
 			return cli.Usagef("%s line 1 looks like headings: choose the columns by those, or delete the line; if it is a row, move it down",
 				t.What)
 		}

@@ -28,7 +28,7 @@ type KeyFile struct {
 	Warnings io.Writer
 }
 
-// Read returns the keys of the file. Blank lines and cells are left out, and so are lines that begin with # and a space.
+// Read returns the keys of the file. Blank lines and cells are left out, and so are the lines of a plain list that begin with # and a space.
 func (f KeyFile) Read(stdin io.Reader) ([][]byte, error) {
 	in := stdin
 	if f.Name != "-" {
@@ -40,7 +40,7 @@ func (f KeyFile) Read(stdin io.Reader) ([][]byte, error) {
 		in = file
 	}
 	text, keys := userfile.Text(in), &keyList{sample: f.Flag == "sample"}
-	t := CSV{Name: f.Name, What: "--" + f.Flag + " " + f.Name, Columns: []string{f.Column}}
+	t := CSV{Name: f.Name, What: "--" + f.Flag + " " + f.Name, Columns: []string{f.Column}, SkipHeadings: keys.sample}
 	var err error
 	if t.Sep = f.separator(t, text); t.Sep != 0 {
 		err = f.table(t, text, keys)
@@ -49,7 +49,7 @@ func (f KeyFile) Read(stdin io.Reader) ([][]byte, error) {
 	}
 	if err == nil {
 		if keys.doubtful != "" {
-			fmt.Fprintf(f.Warnings, "warning: --%s %s %s is taken for a key; a comment needs a line that begins with # and a space\n",
+			fmt.Fprintf(f.Warnings, "warning: --%s %s %s is taken for a key; a comment needs a plain list, and a line that begins with # and a space\n",
 				f.Flag, f.Name, keys.doubtful)
 		}
 		return keys.keys, nil
@@ -108,28 +108,27 @@ func (l *keyList) add(key []byte) error {
 }
 
 var (
-	comment      = regexp.MustCompile(`^#+(\s|$)`)
+	comment      = regexp.MustCompile(`^#+\s`)
 	maybeComment = regexp.MustCompile(`^#|^// |\s#(\s|$)`)
 )
 
-// skips reports whether the text of a key is blank or a comment.
-func (l *keyList) skips(line int, text string) bool {
-	if text == "" || comment.MatchString(text) {
-		return true
-	}
+// doubt notes a key that may be meant as a comment.
+func (l *keyList) doubt(line int, text string) {
 	if l.doubtful == "" && !strings.HasPrefix(text, `"`) && maybeComment.MatchString(text) {
 		l.doubtful = fmt.Sprintf("line %d: %.80q", line, text)
 	}
-	return false
 }
 
 func (f KeyFile) lines(text io.Reader, keys *keyList) error {
 	lines, n := ScanLines(text, maxKeyLine), 1
-	for ; lines.Scan(); n++ {
+	for hasComments := false; lines.Scan(); n++ {
 		line := strings.TrimSpace(strings.TrimPrefix(lines.Text(), byteOrderMark))
-		if keys.skips(n, line) {
+		isComment := comment.MatchString(line) || hasComments && strings.Trim(line, "#") == "" // otherwise # is a key like any other
+		hasComments = hasComments || isComment
+		if isComment || line == "" {
 			continue
 		}
+		keys.doubt(n, line)
 		if len(keys.keys) == 0 && !f.Hex && heading(line) {
 			return cli.Usagef("--%s %s line %d is %q: if that is a heading, delete it; if it is a key, write it as %[4]q, with the quotes",
 				f.Flag, f.Name, n, line)
@@ -168,9 +167,10 @@ func (f KeyFile) separator(t CSV, text *bufio.Reader) rune {
 
 func (f KeyFile) table(t CSV, text *bufio.Reader, keys *keyList) error {
 	return t.Read(text, func(line int, cells []string) error {
-		if keys.skips(line, cells[0]) {
+		if cells[0] == "" || keys.sample && comment.MatchString(cells[0]) { // a sample loses nothing if that is a key
 			return nil
 		}
+		keys.doubt(line, cells[0])
 		k, err := cli.Key(cells[0], f.Hex)
 		if err != nil {
 			return err

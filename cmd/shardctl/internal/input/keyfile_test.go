@@ -59,8 +59,6 @@ func TestAFileOfKeysIsReadAsPeopleSaveIt(t *testing.T) {
 func TestAFileOfKeysThatMayMeanTwoThingsIsRefused(t *testing.T) {
 	for _, tc := range []struct{ name, column, text, want string }{
 		{"-", "1", "Split key\na\nb\n", `line 1 is "Split key": if that is a heading, delete it`},
-		{"k.csv", "user", "id,user\n1,a\n\ufeffID, user\n2,b\n", "line 3 repeats the headings"},
-		{"k.csv", "1", "key,region\na,eu\n", "line 1 looks like headings"},
 		{"k.csv", "mail", "id;user\n1;a\n", `has no columns ["mail"]; it begins with id, user`},
 		{"k.csv", "2", "Users\n1;a\n2;b\n", "line 1 has 1 columns, and column 2 is wanted"},
 		{"k.csv", "user", "user\nLovelace, Ada\nb\n", "line 2 has 2 cells below 1 heading"},
@@ -83,6 +81,25 @@ func TestAFileOfKeysThatMayMeanTwoThingsIsRefused(t *testing.T) {
 	}
 }
 
+func TestStrayHeadingsAreSkippedInASampleAndRefusedAmongSplitKeys(t *testing.T) {
+	for _, tc := range []struct{ column, text, want string }{
+		{"user", "id,user\n1,a\n\ufeffID, user\n2,b\n", "line 3 repeats the headings"},
+		{"1", "key,region\na,eu\nb,us\n", "line 1 looks like headings"},
+	} {
+		f := KeyFile{Flag: "sample", Name: filepath.Join(t.TempDir(), "k.csv"), Column: tc.column}
+		if err := os.WriteFile(f.Name, []byte(tc.text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if keys, err := f.Read(nil); err != nil || len(keys) != 2 {
+			t.Errorf("a sample of %q: %q, %v", tc.text, keys, err)
+		}
+		f.Flag = "keys-file"
+		if keys, err := f.Read(nil); err == nil || !strings.Contains(err.Error(), tc.want) {
+			t.Errorf("split keys of %q: %q, %v", tc.text, keys, err)
+		}
+	}
+}
+
 func TestALargeSampleIsThinnedOutEvenly(t *testing.T) {
 	const count = 4 * maxKeyList / base.MaxKeySize
 	l, keys := keyList{sample: true}, make([]byte, count+base.MaxKeySize)
@@ -101,11 +118,21 @@ func TestALargeSampleIsThinnedOutEvenly(t *testing.T) {
 }
 
 func TestAKeyThatLooksLikeACommentIsKeptWithAWarning(t *testing.T) {
-	for text, want := range map[string]string{"a\n#eu/\n#us/\n": `line 2: "#eu/"`, "a\neu/ # Europe\nus/\n": "line 2", "a\n\"# b\"\nc#\n": ""} {
+	for _, tc := range []struct{ file, text, want string }{
+		{"k.txt", "a\n#eu/\n#us/\n", `line 2: "#eu/"`},
+		{"k.txt", "a\neu/ # Europe\nus/\n", "line 2"},
+		{"k.txt", "!\n#\n$\n", `line 2: "#"`},
+		{"k.csv", "a,1\n# 1,2\nb,3\n", `line 2: "# 1"`},
+		{"k.txt", "a\n\"# b\"\nc#\n", ""},
+	} {
 		var warnings strings.Builder
-		keys, err := KeyFile{Flag: "keys-file", Name: "-", Warnings: &warnings}.Read(strings.NewReader(text))
-		if got := warnings.String(); err != nil || len(keys) != 3 || !strings.Contains(got, want) || want == "" && got != "" {
-			t.Errorf("%q: %q, %v, with the warning %q", text, keys, err, got)
+		f := KeyFile{Flag: "keys-file", Name: filepath.Join(t.TempDir(), tc.file), Column: "1", Warnings: &warnings}
+		if err := os.WriteFile(f.Name, []byte(tc.text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		keys, err := f.Read(nil)
+		if got := warnings.String(); err != nil || len(keys) != 3 || !strings.Contains(got, tc.want) || tc.want == "" && got != "" {
+			t.Errorf("%q: %q, %v, with the warning %q", tc.text, keys, err, got)
 		}
 	}
 }
