@@ -12,7 +12,7 @@ Kubernetes, as in "helm template", lookup returns nothing, and there are no hook
 {{- $canShrink := not (include "shardd.isOldImage" .) }}
 {{- if and $shrinks (or .Release.IsInstall (not $canShrink)) }}
   {{- $why := ternary "an installation" (print "the image " .Values.image.tag) .Release.IsInstall }}
-  {{- fail (printf "replicas is %d, but %d pods run, and %s cannot remove nodes: keep replicas at %[2]d for now" $replicas $running $why) }}
+  {{- fail (printf "replicas is %d, but %d pods run, and %s cannot remove nodes: keep replicas at %[2]d for now, or first remove the nodes yourself and run kubectl scale" $replicas $running $why) }}
 {{- end }}
 
 {{- if $shrinks }}
