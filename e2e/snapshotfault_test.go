@@ -112,6 +112,29 @@ func (s *snapshotCluster) leader() (at int) {
 	return at
 }
 
+// outrunLog writes to the large shard, and waits until no running replica has the entries that a stopped one needs next.
+func (s *snapshotCluster) outrunLog(db *client.DB) {
+	s.t.Helper()
+	var before uint64
+	s.Until("the logs of s2", func(ctx context.Context) error {
+		d, err := s.Admin.DescribeShard(ctx, bigShard)
+		for _, r := range d.GetReplicas() {
+			before = max(before, r.GetLastIndex())
+		}
+		return err
+	})
+	workload.Fill(s.t, db, 0, 6*mib) // more than the log keeps
+	s.Until("the logs of s2 are truncated", func(ctx context.Context) error {
+		d, err := s.Admin.DescribeShard(ctx, bigShard)
+		for _, r := range d.GetReplicas() {
+			if r.GetError() == "" && r.GetFirstIndex() <= before+1 {
+				return fmt.Errorf("the log of n%d begins at %d", r.GetNodeId(), r.GetFirstIndex())
+			}
+		}
+		return err
+	})
+}
+
 // sent is how many bytes of snapshots the running nodes have sent since they started.
 func (s *snapshotCluster) sent() (sum float64) {
 	s.t.Helper()
@@ -191,7 +214,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 
 	phase("source removed in mid-stream")
 	c.Kill(3)
-	workload.Fill(t, db, 0, 6*mib) // more than the log keeps
+	c.outrunLog(db)
 	c.Start(3)
 	c.midStream(1)
 	source := c.leader()
