@@ -3,7 +3,6 @@ package engine
 import (
 	"cmp"
 	"encoding/binary"
-	"encoding/json"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -21,7 +20,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/defaults"
-	"github.com/shardd/shardd/internal/sysinfo"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -33,7 +31,6 @@ var (
 	loadTuning   = flag.String("load.only", "", "BenchmarkTerabyteLoad runs only this tuning: fixed or growing")
 	loadFixedGiB = flag.Int64("load.fixed-gib", 256, "BenchmarkTerabyteLoad ends the load with fixed sizes at so many GiB")
 	loadValue    = flag.Int("load.value", 1024, "BenchmarkTerabyteLoad writes values of so many bytes")
-	loadResults  = flag.String("load.results", "", "BenchmarkTerabyteLoad also writes its results to this JSON file")
 )
 
 // BenchmarkTerabyteLoad loads rows in random order into a store that stands for 1 TiB on a server with 128 GiB of memory. It
@@ -74,32 +71,13 @@ func BenchmarkTerabyteLoad(b *testing.B) {
 			fmt.Printf("%-8s %4d GiB: %s\n", t.name, t.gib, r)
 		}
 	}
-	var rows []loadRow
 	for _, t := range tunings {
 		if len(t.loads) > 0 {
 			r := medianLoad(t.loads)
 			fmt.Printf("%-8s %4d GiB, medians of %d: %s\n", t.name, t.gib, len(t.loads), r)
 			b.ReportMetric(r.ratio(), t.name+"-last/second")
-			rows = append(rows, loadRow{Machine: sysinfo.DescribeMachine(), Tuning: t.name, GiB: t.gib, Loads: len(t.loads),
-				Rates: r.rates, Amplification: r.amplification, Files: r.files, Open: r.open})
 		}
 	}
-	if *loadResults != "" {
-		text, err := json.MarshalIndent(rows, "", "  ")
-		testutil.Must(b, err, os.WriteFile(*loadResults, append(text, '\n'), 0o644))
-	}
-}
-
-// loadRow has the medians of the loads with one tuning, for bench/publish.
-type loadRow struct {
-	Machine       sysinfo.Machine `json:"machine"`
-	Tuning        string          `json:"tuning"`
-	GiB           int64           `json:"gib"`
-	Loads         int             `json:"loads"`
-	Rates         [10]float64     `json:"mib_per_s_by_tenth"`
-	Amplification float64         `json:"amplification"`
-	Files         float64         `json:"files"`
-	Open          float64         `json:"open_s"`
 }
 
 // loadResult describes one load.
