@@ -27,23 +27,23 @@ type part struct {
 // those conclusions outside the generated text, each with its command.
 func parts() []part {
 	return []part{
-		{name: "peers", minutes: 7, table: true, peers: "run --only update-c256,a-c256,c-c256,update-c1",
+		{name: "peers", minutes: 4, table: true, peers: "run --only update-c256,a-c256,c-c256,update-c1",
 			full:  "--repeats 3 --peer-only update-c256,a-c256,c-c256 --peer-repeats 2",
 			smoke: "--systems etcd,shardd --repeats 1 --records 1000 --updates 500 --duration 300ms --warmup 0s"},
 		{name: "shards", minutes: 4, peers: "shards", full: "--turns 3", smoke: "--shards 4 --turns 1 --turn 300ms --records 1000"},
-		{name: "keyspaces", minutes: 17, peers: "keyspaces --only update,get,list,put,watch,many," + strings.Join(millionCells(), ","),
+		{name: "keyspaces", minutes: 10, peers: "keyspaces --only update,get,list,put,watch,many," + strings.Join(millionCells(), ","),
 			full:  "--only tool --repeats 3",
 			smoke: "--only tool-stm-locks,tool-watch-get --repeats 1 --duration 200ms --keys 500 --keyspaces 2 --clusters 1"},
 		{name: "degraded", minutes: 6, peers: "degraded --shards 16,1024,0 --lasts 30s",
 			full: "--only disk,disk-and-dead", smoke: "--only disk --duration 500ms"},
-		{name: "failover", minutes: 3, test: "TestFiguresOfFailover"},
-		{name: "idle", minutes: 7, test: "TestFiguresOfIdleShards"},
+		{name: "failover", minutes: 2, test: "TestFiguresOfFailover"},
+		{name: "idle", minutes: 6, test: "TestFiguresOfIdleShards"},
 		{name: "snapshots", minutes: 3, test: "TestFiguresOfSnapshots"},
-		{name: "repair", minutes: 2, test: "TestFiguresOfRepair"},
-		{name: "archive", minutes: 6, test: "TestFiguresOfArchive/(rate|latency|failover)"},
-		{name: "backups", minutes: 5, test: "TestFiguresOfBackups"},
+		{name: "repair", minutes: 1, test: "TestFiguresOfRepair"},
+		{name: "archive", minutes: 5, test: "TestFiguresOfArchive/(rate|latency|failover)"},
+		{name: "backups", minutes: 1, test: "TestFiguresOfBackups"},
 		// The rate and the size of the store are steady after five minutes.
-		{name: "aged", minutes: 12, peers: "aged --systems shardd --value-bytes 1000 --repeats 1 --overwrites 0 --mixed 0 --rest 0",
+		{name: "aged", minutes: 11, peers: "aged --systems shardd --value-bytes 1000 --repeats 1 --overwrites 0 --mixed 0 --rest 0",
 			full: "--gb 2 --interval 10s --updates 10m", smoke: "--gb 0.002 --interval 300ms --updates 2s"},
 		{name: "import", minutes: 2, peers: "priority", full: "--repeats 3", smoke: "--repeats 1 --duration 500ms"},
 	}
