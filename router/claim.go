@@ -128,7 +128,8 @@ func (r *Router) Unclaim(ctx context.Context, c Claim) {
 	if len(c.Keys) == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), unclaimTimeout)
+	// The caller's WithGiveUp would skip every pause, but could not end this call.
+	ctx, cancel := context.WithTimeout(context.WithValue(context.WithoutCancel(ctx), giveUpKey{}, giveUp{}), unclaimTimeout)
 	defer cancel()
 	ops := make([]wire.Op, len(c.Keys))
 	for i, k := range c.Keys {
