@@ -150,8 +150,9 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 		name    string
 		version clusterversion.Version // that its clusters are at
 	}{
-		{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}, {"052e249f", clusterversion.V4},
-		{"6c442d71", clusterversion.V5}, {"cb76d125", clusterversion.V5}, {"edf122c6", clusterversion.V6},
+		{"first-release", clusterversion.V1}, {"ef08990", clusterversion.V2}, {"283505f", clusterversion.V3},
+		{"052e249f", clusterversion.V4}, {"6c442d71", clusterversion.V5}, {"cb76d125", clusterversion.V5},
+		{"edf122c6", clusterversion.V6}, {"6a436baa", clusterversion.V7},
 	} {
 		runInVirtualTime(t, release.name, func(t *testing.T) {
 			from := filepath.Join("testdata", release.name)
