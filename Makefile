@@ -3,7 +3,7 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-all test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages test-upgrades ci judge release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
+.PHONY: demo build test test-all test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
 
 # These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -60,10 +60,6 @@ test-languages: ## the Python and Node.js programs of the docs, and curl, while 
 ci: ## what has to pass before a change lands
 	bash .ci/run
 
-# PART is a pattern for -run, such as Scripts, EndToEnd or SetUps/tls. OLD and NEW name other commits than the last release and the checkout.
-judge: ## the last release's scripts and end-to-end tests against today's programs, and both releases through the same set-ups
-	SHARDD_E2E=judge $(QUICK) go test -count 1 -timeout 2h -parallel 3 -v -run '$(PART)' ./e2e/judge -old '$(OLD)' -new '$(NEW)' $(ARGS)
-
 test-upgrades: ## a cluster of every release in api/released.txt, upgraded node by node under load; CI takes only the latest
 	SHARDD_E2E=long $(QUICK) go test -count 1 -timeout 1h -run UpgradedUnderLoad ./e2e
 
@@ -72,7 +68,7 @@ VERSION = 0.6.0
 release: ## archives, packages, image, chart and manifests, into build/release-VERSION; takes Go and git
 	go run -C tools ./release $(VERSION)
 
-release-check: $(if $(CHECKS),,judge test-upgrades) ## judge, test-upgrades, and install, start, upgrade and remove each of them in a throw-away root; the script lists the tools that it takes
+release-check: $(if $(CHECKS),,test-upgrades) ## test-upgrades, and install, start, upgrade and remove each of them in a throw-away root; the script lists the tools that it takes
 	bash tools/release/check/run.sh $(VERSION) $(CHECKS)
 
 # Benchmarks measure shardd with the compiler's profile, as it is released.

@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/testutil"
 )
 
-// Releases returns the commits in api/released.txt, the latest first. Today's nodes must work in one cluster with each of them.
+// Releases returns the commits in api/released.txt, the latest first.
 func Releases(t testing.TB) []string {
 	t.Helper()
 	root, err := ModuleRoot()
@@ -78,14 +78,14 @@ func buildCommit(binary, commit string) error {
 	if err := errors.Join(os.RemoveAll(src), os.MkdirAll(src, 0o700)); err != nil {
 		return err
 	}
-	if err := Unpack(root, commit, src); err != nil {
+	if err := unpack(root, commit, src); err != nil {
 		return err
 	}
 	return GoBuild(context.Background(), src, noDebugInfo, "-buildvcs=false", "-o", binary, "./cmd/shardd")
 }
 
-// Unpack writes the files of a commit of the repository at root into dir, which must exist.
-func Unpack(root, commit, dir string) error {
+// unpack writes the files of a commit of the repository at root into dir, which must exist.
+func unpack(root, commit, dir string) error {
 	archive := filepath.Join(dir, "src.tar")
 	defer os.Remove(archive)
 	if out, err := exec.Command("git", "-C", root, "archive", "-o", archive, commit).CombinedOutput(); err != nil {
