@@ -43,10 +43,12 @@ const (
 	// Stores record a ceiling of versions, and exchange it in beats of store liveness and in votes.
 	// An import of a keyspace can follow its source. Certificates may name a pod, and the meta shard and fences record when they were issued.
 	V7 Version = 7
+	// V8 brings the records that keep the defaults safe.
+	V8 Version = 8
 
 	// Oldest and Latest are the range that this binary speaks.
 	Oldest = V1
-	Latest = V7
+	Latest = V8
 )
 
 // String returns the number.

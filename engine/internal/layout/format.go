@@ -38,6 +38,7 @@ var PebbleFormats = [...]pebble.FormatMajorVersion{
 	pebble.FormatValueSeparation, // V5
 	pebble.FormatValueSeparation, // V6
 	pebble.FormatValueSeparation, // V7
+	pebble.FormatValueSeparation, // V8
 }
 
 // PebbleFormat is the format of a store whose cluster is at v.
