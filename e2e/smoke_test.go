@@ -56,6 +56,6 @@ func TestThreeProcessesServeAndOutliveAKill(t *testing.T) {
 		}
 	}
 	c.Verify()
-	ctl("health", "--wait", harness.Patience.String())
+	ctl("health", "--wait", "--timeout", harness.Patience.String())
 	c.StopAll()
 }

@@ -89,10 +89,10 @@ func TestExplainSaysWhatAWatchMeets(t *testing.T) {
 `)
 		s.run("ops", 0, "", "put shop/1 apples")
 		for _, who := range []string{"reader", "watcher", "halves"} {
-			s.run("ops", 0, "allowed.*line", "access explain "+who+" shop/ --to shop0 --may watch")
+			s.run("ops", 0, "allowed.*line", "access explain "+who+" shop/ --end shop0 --may watch")
 			s.run(who, 0, "apples", "watch --prefix shop/ --limit 1")
 		}
-		s.run("ops", 0, "DENIED", "access explain writer shop/ --to shop0 --may watch")
+		s.run("ops", 0, "DENIED", "access explain writer shop/ --end shop0 --may watch")
 		s.run("writer", cli.ExitDenied, `may: \[watch\]`, "watch --prefix shop/ --limit 1")
 		s.run("watcher", cli.ExitDenied, "may not read", "get shop/1")
 	})
@@ -149,11 +149,11 @@ revoked: [{principal: eve}, {serial: "0x%s"}]
 			"scan m r --reverse", "scan m shop0 --reverse", "scan shop/ z", "scan shop/ z --reverse", "del shop --prefix",
 		}
 		forAdmins := []string{
-			"shards list", "shards split --at b", "jobs list", "jobs watch j1", "access show", "zones get", "balance status", "watches",
+			"shards list", "shards split --at b", "jobs list", "jobs watch j1", "access show", "zones show", "balance status", "watches",
 			"backup create prod", "backup list prod", "backup restore prod", "nodes drain n1", "why shard s2",
 		}
 		forPrincipals := []string{
-			"status", "health", "health --wait 30s", "nodes list", "locks", "views list", "upgrade status", "doctor", "top --once", "hot shards",
+			"status", "health", "health --wait --timeout 30s", "nodes list", "locks", "views list", "upgrade status", "doctor", "top --once", "hot shards",
 			"debug zip " + filepath.Join(s.dir, "debug.zip"),
 		}
 		for who, lists := range map[string][][]string{

@@ -31,8 +31,8 @@ type backupUser struct {
 func newBackupUser(t *testing.T, tune func(*node.Config)) backupUser {
 	s := newSite(t)
 	u := backupUser{t, s, strings.Join(s.startNodes(3, tune), ",")}
-	u.run("init --shards 4 --nodes "+u.endpoints, 0, "")
-	u.run("health --wait 60s", 0, "")
+	u.run("init --shards 4 "+u.endpoints, 0, "")
+	u.run("health --wait --timeout 60s", 0, "")
 	return u
 }
 
@@ -69,13 +69,13 @@ func (u backupUser) tour(url string) {
 	list := u.list(url)
 	u.run("backup delete --yes "+url, 0, "is deleted", list[0].ID)
 	u.run("backup verify "+url, 0, "is intact: 3 rows")
-	u.run("backup restore --prefix user/ --to-prefix old/ "+url, 0, "restored 2 rows")
+	u.run("backup restore "+url+" user/ --prefix --to-prefix old/", 0, "restored 2 rows")
 	u.run("get old/3", 0, "d")
 	u.run("txn del old/1 del old/3", 0, "")
 	u.run("backup delete --yes "+url, 0, "is deleted", list[1].ID)
 	u.run("backup list "+url, 0, "no backups")
 
-	u.run("backup schedule set s --incremental --prefix user/ --keep 1 "+url, 0, "is set", "--cron", "@every 1s")
+	u.run("backup schedule set s "+url+" user/ --prefix --incremental --keep 1", 0, "is set", "--cron", "@every 1s")
 	u.until("retention", func() bool {
 		list := u.list(url)
 		return len(list) > 0 && list[0].Base != ""

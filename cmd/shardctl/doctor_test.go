@@ -137,7 +137,7 @@ func TestDiagnosingANamedCluster(t *testing.T) {
 		rules := (&vault{t: t, dir: t.TempDir()}).file("rules.yaml", fmt.Sprintf("# %s\nrules:\n"+
 			"  - {name: one, prefix: r%[1]s/, split: {delimiter: %[1]s, count: 1}}\n  - {name: two, prefix: '0xff%[1]x00'}\n", planted))
 		c.await(t, 0, "version", "put", "k"+planted, planted)
-		c.await(t, 0, "", "zones", "apply", "--yes", "-f", rules)
+		c.await(t, 0, "", "zones", "apply", "--yes", rules)
 		c.await(t, 0, planted, "jobs", "list") // the driver splits where the rules begin
 
 		// Names are shown and accepted.

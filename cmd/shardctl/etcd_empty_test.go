@@ -43,13 +43,13 @@ func TestAnImportFromEtcdThatFindsNothingSaysWhy(t *testing.T) {
 				run(code, pattern, append(append([]string{"import", "etcd"}, args...), target...)...)
 			}
 			in(0, `^warning: \S+ has no keys: nothing was ever written to it with etcd's v3 API.*v2 API.* 0 rows`, unused)
-			in(cli.ExitNotFound, "begins with /app/.*nothing was ever written.*v2 API", unused, "--prefix=/app/")
-			in(cli.ExitNotFound, "begins with app/.*slash", etcdFixture, "--prefix=app/")
+			in(cli.ExitNotFound, "begins with /app/.*nothing was ever written.*v2 API", unused, "/app/", "--prefix")
+			in(cli.ExitNotFound, "begins with app/.*slash", etcdFixture, "app/", "--prefix")
 		}
 		run(0, `"rows": 0.*warning: \S+ has no keys at revision 9: .* deleted.*v2 API`, "import", "etcd", emptied, "-o", "json")
-		run(0, "^warning: no key in .* follows the position", "import", "etcd", etcdFixture, "--prefix=/other/", "--from=file17:2f6f746865722f62")
+		run(0, "^warning: no key in .* follows the position", "import", "etcd", etcdFixture, "/other/", "--prefix", "--from=file17:2f6f746865722f62")
 		// The summary already explains keys that were left out.
-		run(0, "^imported 0 rows.*with a lease: 1", "import", "etcd", etcdFixture, "--prefix=/app/leased", "--leases=skip")
+		run(0, "^imported 0 rows.*with a lease: 1", "import", "etcd", etcdFixture, "/app/leased", "--prefix", "--leases=skip")
 	})
 }
 
@@ -59,7 +59,7 @@ func TestAnExportToEtcdThatFindsNothingSaysWhy(t *testing.T) {
 	run := commandsOnANode(t)
 	run(0, "^warning: the cluster has no ordinary rows.*snapshot save.*exported 0 rows", "export", "etcd", server.URL)
 	run(0, "", "put", "a", "1")
-	run(0, "^warning: no row begins with /a.*exported 0 rows", "export", "etcd", server.URL, "--prefix=/a")
+	run(0, "^warning: no row begins with /a.*exported 0 rows", "export", "etcd", server.URL, "/a", "--prefix")
 	run(0, "^warning: no row follows the position", "export", "etcd", server.URL, "--from=61")
 	run(0, "^exported 1 row", "export", "etcd", server.URL)
 }
@@ -86,5 +86,5 @@ func TestAnImportWarnsAboutKeysOfTheV2API(t *testing.T) {
 	const warning = `^warning: \S+ has keys in its v2 store, which the import does not copy`
 	run(0, warning+".*imported 1 row", "import", "etcd", server.URL)
 	run(0, warning+".*imported 1 row", "import", "etcd", server.URL, "--keyspace=a")
-	run(cli.ExitNotFound, warning, "import", "etcd", server.URL, "--prefix=/old")
+	run(cli.ExitNotFound, warning, "import", "etcd", server.URL, "/old", "--prefix")
 }

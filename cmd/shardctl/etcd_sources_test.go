@@ -256,7 +256,7 @@ func TestKineIsImportedWithoutFurtherFlags(t *testing.T) {
 	requireSame(t, "the keyspace", got, want)
 	u.run("keyspace check a", 0, "")
 	u.run("import etcd --keyspace b --leases skip "+url, 0, "imported 114 rows")
-	u.run("import etcd --keyspace c --prefix /registry/ "+url, 0, "imported 14 rows")
+	u.run("import etcd --keyspace c "+url+" /registry/ --prefix", 0, "imported 14 rows")
 	u.run("import etcd "+url, 0, `(?s)imported 115 rows.*expire: 1`)
 	u.run("import etcd --keyspace d --follow "+url, cli.ExitUsage, "kine, which cannot be followed")
 

@@ -38,25 +38,25 @@ func TestImportOfAnEtcdSnapshot(t *testing.T) {
 			run(code, pattern, append([]string{"import", "etcd", etcdFixture}, args...)...)
 		}
 		in(cli.ExitUsage, `key "/long/k+": the key has 4097 bytes.*nothing was written`)
-		in(cli.ExitUsage, `"bad": 1.*"key": "/long/k.*"hash_checked": true.*"revision": 17`, "--check", "-o", "json")
-		in(cli.ExitUsage, "the key is empty", "--prefix=/other/a", "--to-prefix=")
-		in(0, "checked 1 row", "--prefix=/long/", "--to-prefix=", "--check")
-		in(cli.ExitNotFound, "no key in .* begins with app/", "--prefix=app/")
+		in(cli.ExitUsage, `"bad": 1.*"key": "/long/k.*"hash_checked": true.*"revision": 17`, "--dry-run", "-o", "json")
+		in(cli.ExitUsage, "the key is empty", "/other/a", "--prefix", "--to-prefix=")
+		in(0, "checked 1 row", "/long/", "--prefix", "--to-prefix=", "--dry-run")
+		in(cli.ExitNotFound, "no key in .* begins with app/", "app/", "--prefix")
 		run(0, "exported 0 rows", "export")
 
 		in(0, "imported 8 rows", "--skip-bad")
 		run(0, "^again\n$", "get", "/app/back")
 		run(cli.ExitNotFound, "", "get", "/app/deleted")
 		run(0, `expires in (1h|5\dm)`, "ttl", "/app/leased")
-		in(0, "imported 5 rows.*with a lease: 1", "--prefix=/app/", "--leases=skip")
-		in(0, "imported 3 rows", "--prefix=/app/", "--to-prefix=b/", "--leases=permanent", fmt.Sprintf("--from=file17:%x", "/app/changed"))
+		in(0, "imported 5 rows.*with a lease: 1", "/app/", "--prefix", "--leases=skip")
+		in(0, "imported 3 rows", "/app/", "--prefix", "--to-prefix=b/", "--leases=permanent", fmt.Sprintf("--from=file17:%x", "/app/changed"))
 		run(0, "does not expire", "ttl", "b/leased")
 
 		in(cli.ExitUsage, "is not a position in", fmt.Sprintf("--from=17:%x", "/app/changed"))
 		run(cli.ExitUsage, "shardctl import etcd FILE", "import", etcdFixture)
 		run(cli.ExitUsage, "no default", "import", "etcd")
 		run(cli.ExitUsage, "want http://", "import", "etcd", refusing(t))
-		run(cli.ExitUnreachable, "Is etcd running", "export", "etcd", "http://"+refusing(t), "--check")
+		run(cli.ExitUnreachable, "Is etcd running", "export", "etcd", "http://"+refusing(t), "--dry-run")
 	})
 }
 
@@ -64,12 +64,12 @@ func TestImportOfAnEtcdSnapshot(t *testing.T) {
 func TestRowsGoToEtcdAndComeBack(t *testing.T) {
 	server := etcdtest.Start(t, "--max-request-bytes=5000")
 	run := commandsOnANode(t)
-	run(0, "", "import", "etcd", etcdFixture, "--prefix=/app/", "--to-prefix=a/")
+	run(0, "", "import", "etcd", etcdFixture, "/app/", "--prefix", "--to-prefix=a/")
 	run(0, "", "put", "a/d", strings.Repeat("x", 6000))
-	out := []string{"export", "etcd", server.URL, "--prefix=a/", "--to-prefix=/out/"}
-	run(0, "checked 7 rows", append(out, "--check")...)
-	run(0, `"one_moment": true`, append(out, "--check", "-o", "json")...)
-	run(0, "checked 0 rows", "import", "etcd", server.URL, "--check")
+	out := []string{"export", "etcd", server.URL, "a/", "--prefix", "--to-prefix=/out/"}
+	run(0, "checked 7 rows", append(out, "--dry-run")...)
+	run(0, `"one_moment": true`, append(out, "--dry-run", "-o", "json")...)
+	run(0, "checked 0 rows", "import", "etcd", server.URL, "--dry-run")
 	position := fmt.Sprintf("%x", "a/compacted")
 	run(cli.ExitFailed, `refuses key "/out/d".*--from `+position+`\.`, out...)
 	run(0, "", "put", "a/d", "small")
@@ -78,7 +78,7 @@ func TestRowsGoToEtcdAndComeBack(t *testing.T) {
 		t.Errorf("etcd has %q", got)
 	}
 
-	run(0, "imported 7 rows.*rows that expire: 1", "import", "etcd", server.URL, "--prefix=/out/", "--to-prefix=b/")
+	run(0, "imported 7 rows.*rows that expire: 1", "import", "etcd", server.URL, "/out/", "--prefix", "--to-prefix=b/")
 	run(0, `expires in (1h|5\dm)`, "ttl", "b/leased")
 	run(0, "^00ff\n$", "get", "--hex", "622fff")
 	server.Ctl("compact", "3")

@@ -31,7 +31,7 @@ func TestOneKeyspaceIsRestoredUnderAnyName(t *testing.T) {
 		u.run("backup restore all --keyspace typo", cli.ExitNotFound, "has no keyspace typo")
 		u.run("backup restore all --keyspace a --to-keyspace b", 0, `\nkeyspace b is active at revision \d+\n$`)
 		u.run("backup restore one --keyspace a --to-keyspace c -o json", 0, `"name": "c",\s+"active": true`)
-		u.run("backup restore all --prefix=_etcd/a/ --to-prefix _etcd/d/", 0, "keyspace d is active")
+		u.run("backup restore all _etcd/a/ --prefix --to-prefix _etcd/d/", 0, "keyspace d is active")
 		u.run("keyspace delete --yes a", 0, "")
 		u.run("backup restore one", 0, "keyspace a is active")
 		names := []string{"a", "b", "c", "d"}

@@ -220,8 +220,8 @@ func newKeyspaceUser(t *testing.T, nodes int, tune ...func(*node.Config)) keyspa
 		ports = append(ports, cfg.Etcd.Listener.Addr().String())
 	})...), ",")
 	u := keyspaceUser{backupUser{t, s, endpoints}, ports[0]}
-	u.run("init --nodes "+endpoints, 0, "")
-	u.run("health --wait 60s", 0, "")
+	u.run("init "+endpoints, 0, "")
+	u.run("health --wait --timeout 60s", 0, "")
 	return u
 }
 
@@ -436,7 +436,7 @@ func TestImportOfAnEtcdSnapshotIntoAKeyspace(t *testing.T) {
 		u.run("import etcd --keyspace a --from file17:2f "+etcdFixture, cli.ExitUsage, "--from does not apply")
 		u.run("import etcd --keyspace a --skip-bad --dry-run "+etcdFixture, 0, "checked 8 rows")
 		u.run("keyspace show a", cli.ExitNotFound, "")
-		u.run("import etcd --keyspace a --prefix=/app/ -o json "+etcdFixture, 0, `"name": "a"`)
+		u.run("import etcd --keyspace a -o json "+etcdFixture+" /app/ --prefix", 0, `"name": "a"`)
 		c := u.client("a")
 		want, _ := c.stateOfFile(etcdFixture, "/app/")
 		got, revision := c.state()

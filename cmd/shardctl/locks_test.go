@@ -87,7 +87,7 @@ func TestLocksAreShownWithWhoWaits(t *testing.T) {
 		const held = `s2 +held +\dm\S* +0{14}ab +n1 +192.0.2.7:4711 +exclusive +`
 		await(held+`secret/a\n +exclusive +secret/x \.\. last\n +shared +"secret\\x1b"\n`+
 			`s2 +get waits +\S+ +0{14}ab +- +- +shared +secret/a\n(?s:.*)without a quorum`, "locks")
-		await("There are more", "debug", "locks", "--limit=1")
+		await("There are more", "locks", "--limit=1")
 		await("^no key is locked", "locks", "s1")
 		await(`\nlocks\n.*\n  `+held+`secret/x \.\. last\n\n`, "why", "key", "z")
 		await(`\nlocks\n  no key is locked`, "why", "key", "other")

@@ -32,9 +32,7 @@ func checkMention(root *cobra.Command, words []string, prose bool) error {
 	for ; len(words) > 0 && commandWord.MatchString(words[0]); words = words[1:] {
 		at := slices.IndexFunc(c.Commands(), func(sub *cobra.Command) bool { return sub.Name() == words[0] || sub.HasAlias(words[0]) })
 		if at >= 0 {
-			if c = c.Commands()[at]; c.Hidden && c.Name() != "manual" {
-				return fmt.Errorf("%s is an older spelling: see the end of docs/reference/shardctl.md", c.CommandPath())
-			}
+			c = c.Commands()[at]
 			continue
 		}
 		if c == root && prose {
@@ -46,8 +44,8 @@ func checkMention(root *cobra.Command, words []string, prose bool) error {
 		break
 	}
 	for _, w := range words {
-		if m := flagWord.FindStringSubmatch(w); m != nil && c != root && m[1] != "help" && (c.Flag(m[1]) == nil || c.Flag(m[1]).Hidden) {
-			return fmt.Errorf("%s has no flag --%s, or the flag is an older spelling", c.CommandPath(), m[1])
+		if m := flagWord.FindStringSubmatch(w); m != nil && c != root && m[1] != "help" && c.Flag(m[1]) == nil {
+			return fmt.Errorf("%s has no flag --%s", c.CommandPath(), m[1])
 		}
 		if w == "shardd" || prose && (strings.HasSuffix(w, ",") || strings.HasSuffix(w, ".")) {
 			break

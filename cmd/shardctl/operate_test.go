@@ -164,7 +164,7 @@ func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 		o.run(cli.ExitConflict, "no quorum: s2 s3", "nodes decommission n2 --dry-run")
 		o.run(0, "blocked no quorum: s3;", "shards split --at x --dry-run")
 		o.run(0, "blocked no quorum: s2 s3;", "verify --dry-run")
-		o.run(0, "blocked no quorum: s3;", "shards scatter --from x --to y --dry-run")
+		o.run(0, "blocked no quorum: s3;", "shards scatter --start x --end y --dry-run")
 
 		document := (&vault{t: t, dir: t.TempDir()}).file("access.yaml", "principals: [{name: ops, grants: [{admin: true}]}]\n")
 		o.run(cli.ExitConflict, "requires a client certificate", "access apply --dry-run "+document)

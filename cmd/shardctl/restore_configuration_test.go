@@ -30,8 +30,8 @@ func newSiteIn(t *testing.T, nodes int, zone, backups string) (*securedSite, []s
 		c.Labels, c.Audit.Log = map[string]string{"zone": zone}, filepath.Join(s.dir, id.String()+".log")
 	})
 	s.node = addrs[0]
-	s.run("ops", 0, "", "init --nodes "+strings.Join(addrs, ","))
-	s.run("ops", 0, "", "health --wait 60s --timeout 2m")
+	s.run("ops", 0, "", "init "+strings.Join(addrs, ","))
+	s.run("ops", 0, "", "health --wait --timeout 2m")
 	return s, addrs
 }
 

@@ -41,7 +41,7 @@ func TestNoCommandPromisesWhatANodeWithoutTheBackupsCannotDo(t *testing.T) {
 		u.run("backup create prod", 0, "")
 		const dryRun = "backup restore prod --to-prefix z/ --dry-run"
 		u.run(dryRun, 0, "would restore")
-		u.run("backup restore prod --prefix=ab --dry-run", cli.ExitNotFound, "has no row")
+		u.run("backup restore prod ab --prefix --dry-run", cli.ExitNotFound, "has no row")
 
 		files, _ := filepath.Glob(filepath.Join(dir, "prod", "*", "data", "*.rows"))
 		if err := os.Rename(files[0], files[0]+".away"); err != nil {
@@ -57,7 +57,7 @@ func TestNoCommandPromisesWhatANodeWithoutTheBackupsCannotDo(t *testing.T) {
 			t.Fatal(err)
 		}
 		u.site.start(third, func(cfg *node.Config) { cfg.Settings.Backup.Dir = empty })
-		u.run("health --wait 60s", 0, "")
+		u.run("health --wait --timeout 60s", 0, "")
 		u.endpoints = u.site.Machines()[0].Addr()
 		const notShared = "n3: .* is not shared"
 		u.run(dryRun, cli.ExitUsage, notShared)

@@ -109,28 +109,6 @@ func TestTheLastColumnOfAWideTableIsBroken(t *testing.T) {
 	}
 }
 
-func TestTheReferenceKeepsWhatIsDeprecated(t *testing.T) {
-	run := func(*cobra.Command, []string) {}
-	root := &cobra.Command{Use: "tool", Short: "Tool"}
-	old := &cobra.Command{Use: "old", Short: "Old way", Deprecated: "use new", Run: run}
-	old.Flags().Int("size", 1, "how large")
-	old.Flags().Int("secret", 1, "for tests")
-	if err := errors.Join(old.Flags().MarkDeprecated("size", "use --bytes"), old.Flags().MarkHidden("secret")); err != nil {
-		t.Fatal(err)
-	}
-	root.AddCommand(old)
-	got := Reference(root, "x")
-	for _, want := range []string{"## tool old\n\n```\nDeprecated: use new\n\nOld way.\n",
-		"- `--size VALUE` (default 1): Deprecated: use --bytes. how large"} {
-		if !strings.Contains(got, want) {
-			t.Errorf("no %q in\n%s", want, got)
-		}
-	}
-	if strings.Contains(got, "secret") {
-		t.Errorf("hidden flag in\n%s", got)
-	}
-}
-
 func TestSlipsAreMendedAndFailuresOfJSONAreJSON(t *testing.T) {
 	for args, want := range map[string]string{
 		"stauts":               "tool: unknown command \"stauts\" for \"tool\"\nDid you mean `tool status`?",

@@ -1,5 +1,5 @@
 // Package cli has the code that shardd and shardctl share: exit codes, errors with advice, text and JSON output, keys and values
-// in arguments, older spellings of commands and flags, and the process logger. It never contacts a cluster.
+// in arguments, the reference page, and the process logger. It never contacts a cluster.
 package cli
 
 import (
@@ -89,7 +89,6 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, in io.Read
 		return &Error{Code: ExitUsage, Err: err, Next: next}
 	})
 	usageOnBadArgs(root)
-	chooseSwitchForms(root, args)
 	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return ExitOK

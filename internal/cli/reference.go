@@ -18,8 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/config"
 )
 
-// Reference returns the Markdown reference page for root and its subcommands. Unlike help, it includes deprecated commands and
-// older spellings, because they still work. how is the command that regenerates the page. tools/compat parses the page.
+// Reference returns the Markdown reference page for root and its subcommands. how is the command that regenerates the page.
 func Reference(root *cobra.Command, how string) string {
 	commands := documented(root)
 	p := page{shared: sharedFlags(commands), endings: make(map[string]string)}
@@ -34,10 +33,6 @@ func Reference(root *cobra.Command, how string) string {
 	for _, c := range commands[1:] {
 		fmt.Fprintf(&p, "\n## %s\n", c.CommandPath())
 		p.section(c)
-	}
-	if rows := olderRows(root); rows != "" {
-		p.WriteString("\n## Older spellings\n\nThese spellings from earlier releases still work. Help and completion omit them.\n\n" +
-			"| command | flag | default | use instead |\n| --- | --- | --- | --- |\n" + rows)
 	}
 	return p.String()
 }
@@ -61,9 +56,6 @@ func (p *page) section(c *cobra.Command) {
 		} else {
 			text = text[:at]
 		}
-	}
-	if c.Deprecated != "" {
-		text = "Deprecated: " + c.Deprecated + "\n\n" + text
 	}
 	if c.Example != "" && strings.TrimSpace(c.Example) != c.CommandPath() {
 		text += "\n\nExamples:\n" + c.Example
@@ -119,7 +111,7 @@ func flagsOf(c *cobra.Command) (flags []*pflag.Flag, hasSettings bool) {
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if config.IsSetting(f) {
 			hasSettings = true
-		} else if f.Name != "help" && (!f.Hidden || f.Deprecated != "") {
+		} else if f.Name != "help" && !f.Hidden {
 			flags = append(flags, f)
 		}
 	})
@@ -128,7 +120,13 @@ func flagsOf(c *cobra.Command) (flags []*pflag.Flag, hasSettings bool) {
 
 // flagItem returns the list item of a flag. It omits the default of a switch that is off, and an empty default.
 func flagItem(f *pflag.Flag) string {
-	names, def := flagForm(f)
+	names, def := "--"+f.Name, f.DefValue
+	if f.Shorthand != "" {
+		names = "-" + f.Shorthand + ", " + names
+	}
+	if def == "" || def == "[]" {
+		def = "none"
+	}
 	item, implied := "- `"+names+" VALUE`", "none"
 	if f.Value.Type() == "bool" {
 		item, implied = "- `"+names+"`", "false"
@@ -136,27 +134,7 @@ func flagItem(f *pflag.Flag) string {
 	if def != implied {
 		item += " (default " + def + ")"
 	}
-	if f.Deprecated != "" {
-		return item + ": Deprecated: " + f.Deprecated + ". " + f.Usage + "\n"
-	}
 	return item + ": " + f.Usage + "\n"
-}
-
-// flagCells returns the two table cells with the names and the default of a flag.
-func flagCells(f *pflag.Flag, suffix string) string {
-	names, def := flagForm(f)
-	return "`" + names + suffix + "` | " + def
-}
-
-func flagForm(f *pflag.Flag) (names, def string) {
-	names, def = "--"+f.Name, f.DefValue
-	if f.Shorthand != "" {
-		names = "-" + f.Shorthand + ", " + names
-	}
-	if def == "" || def == "[]" {
-		def = "none"
-	}
-	return names, def
 }
 
 // documented returns c and the commands below it that have a section in the reference, in the order of that page.
@@ -172,28 +150,6 @@ func documented(c *cobra.Command) []*cobra.Command {
 		all = append(all, documented(sub)...)
 	}
 	return all
-}
-
-// olderRows returns a table row for each older spelling in c and its subcommands. tools/compat reads these rows.
-func olderRows(c *cobra.Command) (rows string) {
-	command := c.Annotations[replacedBy]
-	if command != "" {
-		command = c.Root().Name() + " " + command
-		rows = fmt.Sprintf("| `%s` | | | `%s` |\n", strings.TrimSuffix(c.UseLine(), " [flags]"), command)
-	}
-	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
-		cells, current := flagCells(f, ""), cmp.Or(strings.Join(f.Annotations[replacedBy], ""), command)
-		if s, ok := f.Value.(*Switch); ok {
-			cells, current = flagCells(&s.older, " VALUE"), s.current
-		}
-		if current != "" && f.Name != "help" {
-			rows += fmt.Sprintf("| `%s` | %s | `%s` |\n", c.CommandPath(), cells, current)
-		}
-	})
-	for _, sub := range c.Commands() {
-		rows += olderRows(sub)
-	}
-	return rows
 }
 
 // NewManual returns the hidden command that writes the man pages and shell completions for the release packages.

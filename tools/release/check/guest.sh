@@ -145,7 +145,7 @@ package() {
 	$2 | grep 'Shardd is upgraded'
 	[ "$(unit MainPID) $(unit UnitFileState)" = "$pid enabled" ]
 	systemctl restart shardd
-	shardctl health --wait 2m
+	shardctl health --wait --timeout 2m
 	eventually sh -c 'shardctl nodes list | grep zone=a'
 
 	pid=$(unit MainPID)

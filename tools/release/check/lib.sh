@@ -47,7 +47,7 @@ write_old_data() {
 # finish_upgrade SHARDCTL... finalizes the upgrade of a node that runs on that data, and looks for the rows.
 finish_upgrade() {
 	local key
-	"$@" health --wait 2m
+	"$@" health --wait --timeout 2m
 	eventually "$@" upgrade finalize
 	"$@" put greeting again --timeout 2m
 	for key in 0 a é; do

@@ -308,7 +308,7 @@ const waitUsage = "wait until the job finishes; with --wait=false, print its ID 
 
 func newBackupCreate(o *env.Conn) *cobra.Command {
 	var f backupFlags
-	var wait, noWait bool
+	var wait bool
 	c := &cobra.Command{
 		Use:   "create URL [KEY --prefix]",
 		Short: "Create a consistent backup of all keys or of a range",
@@ -333,7 +333,7 @@ remove backups only with "shardctl backup delete".`,
 			if err != nil {
 				return err
 			}
-			if noWait || !wait {
+			if !wait {
 				return c.print(toBackupJobJSON(j), "backup %s is queued\nNext: shardctl backup watch %[1]s", j.Id)
 			}
 			return c.follow(j.Id)
@@ -341,8 +341,6 @@ remove backups only with "shardctl backup delete".`,
 	}
 	f.add(c, 1)
 	c.Flags().BoolVar(&wait, "wait", true, waitUsage)
-	c.Flags().BoolVar(&noWait, "no-wait", false, "")
-	cli.OlderFlag(c, "no-wait", "--wait=false")
 	return c
 }
 

@@ -21,9 +21,7 @@ import (
 )
 
 func newHealth(o *env.Conn) *cobra.Command {
-	var limit time.Duration // of the wait
-	var wait *cli.Switch
-	var all bool
+	var wait, all bool
 	c := &cobra.Command{
 		Use:   "health",
 		Short: "Check every node and shard, and report what is wrong",
@@ -40,14 +38,15 @@ zones lower the verdict but fail no check, so that a rolling restart can go on. 
 loss of a node, but can still be healthy. A node that is permanently lost fails the check until you run "shardctl nodes remove".`,
 		Example: "  shardctl health\n  shardctl health --wait --timeout 30s",
 		RunE: func(c *cobra.Command, _ []string) error {
+			var limit time.Duration // of the wait
 			round := *o
-			if wait.On && c.Flags().Changed("timeout") {
+			if wait && c.Flags().Changed("timeout") {
 				limit, round.Timeout = o.Timeout, min(o.Timeout, env.PollTimeout)
-			} else if wait.On {
+			} else if wait {
 				limit = 100 * 365 * 24 * time.Hour
 			}
 			whole := round
-			whole.Timeout += max(limit, 0)
+			whole.Timeout += limit
 			return whole.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				s, err := waitHealthy(ctx, a, &round, limit)
 				checks := s.Checks
@@ -83,8 +82,7 @@ loss of a node, but can still be healthy. A node that is permanently lost fails 
 		},
 	}
 	c.Flags().BoolVar(&all, "all", false, "print the checks that pass, too")
-	c.Flags().DurationVar(&limit, "wait", 0, "repeat the checks until all pass, or until --timeout if you pass it")
-	wait = cli.MakeSwitch(c, "wait", "--wait --timeout VALUE", 0)
+	c.Flags().BoolVar(&wait, "wait", false, "repeat the checks until all pass, or until --timeout if you pass it")
 	return c
 }
 

@@ -23,7 +23,6 @@ import (
 )
 
 type initFlags struct {
-	nodes  []string
 	splits []string
 	file   string
 	shards int
@@ -55,11 +54,11 @@ file has one key per line, quoted as shardctl prints keys, or in hex digits with
 			if err != nil {
 				return err
 			}
-			nodes, err := f.addresses(args, o.Endpoints)
+			nodes, err := addresses(args, o.Endpoints)
 			if err != nil {
 				return err
 			}
-			named := len(args)+len(f.nodes) > 0
+			named := len(args) > 0
 			asked := *o
 			asked.Cluster = "" // a new node has no cluster ID yet
 			if named {
@@ -91,8 +90,6 @@ file has one key per line, quoted as shardctl prints keys, or in hex digits with
 		},
 	}
 	fl := c.Flags()
-	fl.StringSliceVar(&f.nodes, "nodes", nil, "")
-	cli.OlderFlag(c, "nodes", "ADDR ...")
 	fl.IntVar(&f.shards, "shards", 0, "divide the keys evenly by their first two bytes into this many shards")
 	fl.StringArrayVar(&f.splits, "split", nil, "key at which a new shard starts; may be repeated")
 	fl.StringVar(&f.file, "splits-file", "", "file with one split key or # comment per line; - reads standard input")
@@ -160,15 +157,12 @@ The cluster then adds replicas automatically:
   shardctl balance status
 `
 
-// addresses are the nodes named as arguments or by --nodes, else the first endpoint.
-func (f *initFlags) addresses(args, endpoints []string) ([]string, error) {
-	switch {
-	case len(args) > 0 && len(f.nodes) > 0:
-		return nil, cli.Usagef("addresses are given twice: as arguments and by --nodes")
-	case len(args) == 0 && len(f.nodes) == 0:
+// addresses returns the nodes that args name, or else the first endpoint.
+func addresses(args, endpoints []string) ([]string, error) {
+	if len(args) == 0 {
 		return endpoints[:1], nil
 	}
-	nodes := base.Addresses(append(args, f.nodes...))
+	nodes := base.Addresses(args)
 	for _, n := range nodes {
 		if !strings.Contains(n, ":") {
 			return nil, cli.Usagef("address %q is not host:port (such as %s)", n, env.DefaultEndpoint)

@@ -21,7 +21,7 @@ func newDebug(o *env.Conn) *cobra.Command {
 		Use:   "debug",
 		Short: "Inspect the internals of running nodes",
 	}
-	c.AddCommand(newDebugLatency(o), newDebugZip(o), cli.OlderCommand(newLocks(o), "", "locks"))
+	c.AddCommand(newDebugLatency(o), newDebugZip(o))
 	return c
 }
 

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"strconv"
 	"strings"
 	"time"
 
@@ -102,21 +103,45 @@ func RateFlag(flag, text string) (uint64, error) {
 const MaxValue = 1 << 20
 
 // AddPrefix gives c the flag --prefix, which makes the last argument a key prefix. The argument is stored in prefix, and c.Args
-// and c.RunE see only the other arguments, of which c needs at least required. The older form "--prefix KEY" also sets prefix.
+// and c.RunE see only the other arguments, of which c needs at least required.
 func AddPrefix(c *cobra.Command, prefix *string, required int) {
-	c.Flags().StringVar(prefix, "prefix", "", "select all keys that begin with KEY")
-	flag := cli.MakeSwitch(c, "prefix", "KEY --prefix", required+1)
+	flag := &prefixFlag{command: c}
+	c.Flags().VarPF(flag, "prefix", "", "select all keys that begin with KEY").NoOptDefVal = "true"
 	withoutKey := func(next cobra.PositionalArgs) cobra.PositionalArgs {
 		return func(c *cobra.Command, args []string) error {
-			if flag.On && len(args) <= required {
+			switch {
+			case !flag.on:
+				return next(c, args)
+			case len(args) <= required:
 				return errors.New("--prefix needs a KEY as the last argument")
-			} else if flag.On {
-				*prefix, args = args[len(args)-1], args[:len(args)-1]
+			case len(args)-flag.argsBefore > 1: // "export --prefix users out.json" would take the key for the file
+				return errors.New("--prefix takes no value: put it after the arguments, of which KEY is the last")
 			}
-			return next(c, args)
+			*prefix = args[len(args)-1]
+			return next(c, args[:len(args)-1])
 		}
 	}
 	c.Args, c.RunE = withoutKey(c.Args), withoutKey(c.RunE)
+}
+
+// prefixFlag is a switch that knows its place among the arguments. An ordinary switch would take --prefix=0 for "off", and
+// the command would select all keys.
+type prefixFlag struct {
+	command    *cobra.Command
+	on         bool
+	argsBefore int
+}
+
+func (f *prefixFlag) Type() string { return "bool" }
+
+func (f *prefixFlag) String() string { return strconv.FormatBool(f.on) }
+
+func (f *prefixFlag) Set(text string) error {
+	if text != "true" {
+		return errors.New("it takes no value: write KEY --prefix")
+	}
+	f.on, f.argsBefore = true, f.command.Flags().NArg()
+	return nil
 }
 
 // Lifetime is a duration flag that also accepts days and years.

@@ -30,8 +30,7 @@ verification. Both users and the placement driver start jobs.
 A job runs in the cluster and continues when shardctl exits. Jobs are named j1, j2 and so on, and you may omit the
 letter.`,
 	}
-	c.AddCommand(newJobsList(o), newJobsShow(o), newJobsWatch(o), newJobsCancel(o),
-		cli.OlderCommand(newJobsShow(o), "describe", "jobs show"))
+	c.AddCommand(newJobsList(o), newJobsShow(o), newJobsWatch(o), newJobsCancel(o))
 	return c
 }
 

@@ -80,7 +80,6 @@ that contains spaces. A line that begins with # is a comment.`,
 	p.enc.Add(c)
 	c.Flags().StringVarP(&file, "file", "f", "", "read the steps from this file; - is standard input")
 	c.Flags().BoolVar(&dryRun, "dry-run", false, "parse and print the steps without running them")
-	cli.RenamedFlag(c, "check", "dry-run")
 	c.Flags().BoolVar(&p.openEnds, "yes", false, "allow range deletes that have no lower or no upper bound")
 	return c
 }

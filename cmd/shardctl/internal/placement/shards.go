@@ -23,7 +23,7 @@ func newShards(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{Use: "shards", Short: "List, split, merge and move shards"}
 	c.AddCommand(newShardsList(o), newShardsShow(o), newShardsLocate(o), newShardsTransfer(o), newShardsMove(o),
 		newShardsAddReplica(o), newShardsRemoveReplica(o), newShardsPromote(o), newShardsSplit(o), newShardsMerge(o),
-		newShardsThaw(o), newShardsScatter(o), newShardsLog(o), cli.OlderCommand(newShardsShow(o), "describe", "shards show"))
+		newShardsThaw(o), newShardsScatter(o), newShardsLog(o))
 	return c
 }
 

@@ -297,8 +297,6 @@ driver reacts only to load that it has seen.` + jobs.Help,
 	c.Flags().StringVar(&start, "start", "", "first key of the range, quoted as shardctl prints keys (default: no lower bound)")
 	c.Flags().StringVar(&end, "end", "", "end of the range, exclusive (default: no upper bound)")
 	c.Flags().BoolVar(&isHex, "hex", false, "keys are hex digits")
-	cli.RenamedFlag(c, "from", "start")
-	cli.RenamedFlag(c, "to", "end")
 	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
 		return scatterSpec(args, start, end, isHex)
 	})

@@ -26,7 +26,7 @@ func newZones(o *env.Conn) *cobra.Command {
 labels (region, zone, rack, host) to spread them over, the nodes that may store them, and the nodes that should lead.
 docs/reference/zones.md describes the file format.`,
 	}
-	c.AddCommand(newZonesShow(o), newZonesApply(o), newZonesExplain(o), cli.OlderCommand(newZonesShow(o), "get", "zones show"))
+	c.AddCommand(newZonesShow(o), newZonesApply(o), newZonesExplain(o))
 	return c
 }
 
@@ -119,7 +119,6 @@ type appliedJSON struct {
 }
 
 func newZonesApply(o *env.Conn) *cobra.Command {
-	var file string
 	var dryRun, yes bool
 	c := &cobra.Command{
 		Use:   "apply FILE",
@@ -133,27 +132,18 @@ simulate --rules FILE".`,
 		Example: `  shardctl zones show > rules.yaml
   shardctl zones apply rules.yaml --dry-run
   shardctl zones apply rules.yaml`,
-		Args: cobra.MaximumNArgs(1),
+		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			what := "--file"
-			switch {
-			case (file == "") == (len(args) == 0):
-				return cli.Usagef("pass one FILE with the rules; `shardctl zones show` prints the current rules")
-			case file == "":
-				what, file = "FILE", args[0]
-			}
-			if file == "-" && !yes && !dryRun {
+			if args[0] == "-" && !yes && !dryRun {
 				return cli.Usagef("cannot ask for confirmation because the rules come from standard input: pass --yes or --dry-run")
 			}
-			yaml, err := input.ReadYAML(what, file, c.InOrStdin())
+			yaml, err := input.ReadYAML("FILE", args[0], c.InOrStdin())
 			if err != nil {
 				return err
 			}
 			return applyZones(o, c, yaml, dryRun, yes, o.JSON())
 		},
 	}
-	c.Flags().StringVarP(&file, "file", "f", "", "")
-	cli.OlderFlag(c, "file", "FILE")
 	c.Flags().BoolVar(&dryRun, "dry-run", false, "check the rules and show the changes without applying them")
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask for confirmation")
 	c.MarkFlagsMutuallyExclusive("dry-run", "yes")

@@ -31,8 +31,7 @@ certificates and tokens. It says which keys each principal may read, write or wa
 Anything that it does not allow is denied. Without a document, everyone who can connect has full access.
 docs/reference/access.md describes the file.`,
 	}
-	c.AddCommand(newAccessShow(o), newAccessApply(o), newAccessExplain(o), newAccessUsage(o),
-		cli.OlderCommand(newAccessDiff(o), "", "access apply FILE --dry-run"))
+	c.AddCommand(newAccessShow(o), newAccessApply(o), newAccessExplain(o), newAccessUsage(o))
 	return c
 }
 
@@ -105,29 +104,6 @@ func readAccess(c *cobra.Command, file string) (string, error) {
 		return "", cli.Fail(cli.ExitUsage, "docs/reference/access.md describes the file.", "%w", err)
 	}
 	return access.Text(b)
-}
-
-func newAccessDiff(o *env.Conn) *cobra.Command {
-	return &cobra.Command{
-		Use:   "diff FILE",
-		Short: "Show what an access document would change, without applying it",
-		Long: `Show what an access document would change, without applying it. Each added right is printed with +, and each removed
-right with -. If FILE is -, the document is read from standard input.`,
-		Args: cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			text, err := readAccess(c, args[0])
-			if err != nil {
-				return err
-			}
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				r, err := a.CheckAccess(ctx, text)
-				if err != nil {
-					return err
-				}
-				return render.Print(c, o.JSON(), toAppliedAccess(r, false), nil, accessChange(r))
-			})
-		},
-	}
 }
 
 func newAccessApply(o *env.Conn) *cobra.Command {
@@ -275,7 +251,6 @@ key, exclusive. The output names the grant that allows the access, or the grant 
 		},
 	}
 	c.Flags().StringVar(&to, "end", "", `end of a range that begins at KEY, exclusive; "" means the end of all keys`)
-	cli.RenamedFlag(c, "to", "end")
 	c.Flags().StringVar(&may, "may", "read", "read, write or watch")
 	c.Flags().BoolVar(&isHex, "hex", false, "read keys as hex digits")
 	return c

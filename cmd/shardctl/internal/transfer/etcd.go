@@ -40,7 +40,6 @@ func (f *etcdFlags) add(c *cobra.Command) {
 	f.enc.Add(c)
 	fl.StringVar(&f.from, "from", "", "resume from the position that an interrupted run printed")
 	fl.BoolVar(&f.dryRun, "dry-run", false, "read and count the rows and list those that are too large, but write nothing")
-	cli.RenamedFlag(c, "check", "dry-run")
 	fl.BoolVar(&f.skipBad, "skip-bad", false, "skip rows that are too large")
 	fl.StringVar(&f.config.CA, "etcd-cacert", "", "CA certificate file for verifying etcd (default: the system's CAs)")
 	fl.StringVar(&f.config.Cert, "etcd-cert", "", "client certificate file for etcd")

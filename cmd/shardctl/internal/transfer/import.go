@@ -147,7 +147,6 @@ has stays as it is.`,
 	fl.IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
 	f.priority.addFlag(c)
 	fl.BoolVar(&f.dryRun, "dry-run", false, "check the file and list bad rows, but write nothing")
-	cli.RenamedFlag(c, "check", "dry-run")
 	fl.BoolVar(&f.noExpiry, "no-expiry", false, "store all rows without a TTL, including rows that have expired")
 	c.AddCommand(newImportEtcd(o))
 	return c
