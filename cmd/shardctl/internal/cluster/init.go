@@ -157,12 +157,12 @@ The cluster then adds replicas automatically:
   shardctl balance status
 `
 
-// addresses returns the nodes that args name, or else the first endpoint.
+// addresses returns the nodes that args name, or else the first endpoint. An argument may be a list with commas, as --endpoints is.
 func addresses(args, endpoints []string) ([]string, error) {
 	if len(args) == 0 {
 		return endpoints[:1], nil
 	}
-	nodes := base.Addresses(args)
+	nodes := base.Addresses(strings.Split(strings.Join(args, ","), ","))
 	for _, n := range nodes {
 		if !strings.Contains(n, ":") {
 			return nil, cli.Usagef("address %q is not host:port (such as %s)", n, env.DefaultEndpoint)
