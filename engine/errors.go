@@ -12,7 +12,7 @@ const (
 	ExitOtherStore   = storeerr.ExitOtherStore   // the directory belongs to another store, or to a removed one
 	ExitCorrupt      = storeerr.ExitCorrupt      // the directory is damaged, or is not a shardd directory
 	ExitNoSpace      = storeerr.ExitNoSpace      // the disk is full
-	ExitNewerFormat  = storeerr.ExitNewerFormat  // a newer version wrote the directory
+	ExitNewerFormat  = storeerr.ExitNewerFormat  // a newer version wrote the directory, or the releases of the nodes cannot work together
 	ExitKey          = storeerr.ExitKey          // a key of the store's files is missing, or the key file cannot be read
 )
 

@@ -8,9 +8,12 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/inspect"
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/rowsalvage"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 // This file has the tools that read the directory of a stopped store (packages inspect and rowsalvage).
@@ -59,7 +62,28 @@ func assembleReadOnly(o Options) (*Engine, error) {
 // Inspect reads the store in o.Dir, which no process may have open, and changes nothing in it. It uses only the options Dir, FS,
 // KeyFile, Logger and CacheBytes. It fails with an *OpenError if the directory is in use, holds no store, has a newer format, needs
 // another key, or has damage that keeps Pebble from opening. It lists all other problems in the result.
-func Inspect(o Options) (*Inspection, error) {
+func Inspect(o Options) (*Inspection, error) { return runInspection(o, false) }
+
+// ReadIdent is Inspect for the store's identity alone. It returns nil if the store has none.
+func ReadIdent(o Options) (*Ident, error) {
+	in, err := runInspection(o, true)
+	if err != nil {
+		return nil, err
+	}
+	return in.Ident, nil
+}
+
+// MarkedVersion returns the highest cluster version whose formats the store in o.Dir may hold, or 0 if there is no store yet. It
+// reads only the STORE marker, so a process may have the store open. It uses only the options Dir and FS.
+func MarkedVersion(o Options) (clusterversion.Version, error) {
+	marker, found, err := precheck.ReadMarker(storefs.Raw(o.withDefaults().FS), o.Dir)
+	if !found || marker.State != layout.MarkerReady {
+		return 0, storeerr.Classify(o.Dir, err)
+	}
+	return layout.VersionOf(marker.Format), nil
+}
+
+func runInspection(o Options, onlyIdent bool) (*Inspection, error) {
 	e, err := assembleReadOnly(o)
 	if err != nil {
 		return nil, err
@@ -76,7 +100,9 @@ func Inspect(o Options) (*Inspection, error) {
 		}
 		return errors.Join(use(db, e.diskUsed(db.Metrics())), e.closeDB(db))
 	}
-	out, err := inspect.Run(inspect.Config{Files: e.walFiles(), Disk: e.opts.FS, Gate: e.opts.Gate, Damage: e.damage, WithDB: withDB})
+	out, err := inspect.Run(inspect.Config{
+		Files: e.walFiles(), Disk: e.opts.FS, Gate: e.opts.Gate, Damage: e.damage, OnlyIdent: onlyIdent, WithDB: withDB,
+	})
 	if err != nil {
 		return nil, storeerr.Classify(o.Dir, fmt.Errorf("inspect: %w", err))
 	}

@@ -13,7 +13,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -138,39 +137,5 @@ func TestANodeWithKeysTakesNoConfigurationFromABackupInClearText(t *testing.T) {
 		if last, err := c.admin.Restore(testContext(t), req, nil); err != nil || !strings.Contains(fmt.Sprint(last.Notes), "not encrypted") {
 			t.Errorf("without it: %v, %v", last, err)
 		}
-	})
-}
-
-func TestNothingIsEncryptedBesideAnOlderRelease(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		dir, file, p := t.TempDir(), backupKeyFile(t, backupKey(1)), newProc(t, "p")
-		p.made = func(n *Node) { n.versions.Supported.Greatest = clusterversion.V4 }
-		p.tune = func(cfg *Config) { cfg.Settings.Backup.Dir = dir }
-		c := &backupCluster{t: t, dir: dir, procs: []*proc{p.start()}, rows: map[string]string{}}
-		initAll(t, p, c.procs, 1)
-		var err error
-		c.admin, err = admin.Open(addrs(c.procs), inMemory(t))
-		c.check(err)
-		defer c.admin.Close()
-		c.db, err = openDB(testContext(t), t, addrs(c.procs))
-		c.check(err)
-		defer c.db.Close()
-		_, err = c.admin.SetBackupSchedule(testContext(t), &pb.BackupSchedule{Name: "s", Cron: "@every 3s", Keep: 1, Spec: &pb.BackupSpec{Url: "b"}})
-		c.check(err)
-
-		c.restartWithKeys(file, p)
-		c.awaitScheduled("cluster version 5")
-		if _, err := c.admin.CreateBackup(testContext(t), &pb.BackupSpec{Url: "b"}); !errors.Is(err, admin.ErrConflict) {
-			t.Errorf("a new backup: %v", err)
-		}
-		testutil.WriteFile(t, file, "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f")
-		c.check(os.CopyFS(dir+"/golden", os.DirFS("../internal/backup/testdata/encrypted1")))
-		if _, err := c.admin.Restore(testContext(t), &pb.RestoreRequest{Url: "golden"}, nil); !errors.Is(err, admin.ErrConflict) ||
-			!strings.Contains(err.Error(), "cluster version 5") {
-			t.Errorf("a restore: %v", err)
-		}
-
-		c.restartWithKeys("", p)
-		c.awaitScheduled("")
 	})
 }

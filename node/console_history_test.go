@@ -13,7 +13,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/traffic"
 )
@@ -76,22 +75,6 @@ func testAnIdleClusterWritesNoHistory(t *testing.T) {
 	if after, _ := p.member().store.Status(base.MetaShard); after.Applied != before.Applied {
 		t.Errorf("the meta shard went from index %d to %d", before.Applied, after.Applied)
 	}
-}
-
-func TestEventsAreRecordedOnceAnUpgradeIsFinalized(t *testing.T) {
-	inVirtualTime(t, testEventsAreRecordedOnceAnUpgradeIsFinalized)
-}
-
-func testEventsAreRecordedOnceAnUpgradeIsFinalized(t *testing.T) {
-	p := olderProcs(t, 1, time.Second)[0]
-	p.job(&pb.JobSpec{Kind: "verify"})
-	if list, err := p.admin().ListEvents(testContext(t), &pb.ListEventsRequest{}); err != nil || !list.UpgradePending || len(list.Events) != 1 {
-		t.Errorf("before the upgrade: %v (%v), want only the job", list, err)
-	}
-	p.upgrade()
-	reached(t, []*proc{p}, clusterversion.Latest)
-	p.awaitEvent("The event log begins with 1 node at cluster version " + clusterversion.Latest.String())
-	p.awaitEvent("Verified all shards")
 }
 
 func TestBackupsAndRestoresAreInTheConsole(t *testing.T) {

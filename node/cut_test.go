@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testutil"
@@ -156,55 +155,6 @@ func TestCutsAndViewsDoNotPauseWritesForASlowDisk(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestViewsAreOneInstantBelowClusterVersion5(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		var ps []*proc
-		for _, name := range []string{"a", "b", "c"} {
-			p := newProc(t, name)
-			p.made = func(n *Node) { n.versions.Supported.Greatest = clusterversion.V4 }
-			ps = append(ps, p.start())
-		}
-		initAll(t, ps[0], ps, 2)
-		settled(t, ps[0], 2)
-		if _, err := ps[0].member().views.Cut(t.Context(), nil); status.Code(err) != codes.FailedPrecondition {
-			t.Errorf("a cut below version 5: %v", err)
-		}
-		delayLinks(t, ps)
-		ctx, stop := context.WithCancel(t.Context())
-		defer stop()
-		var wg sync.WaitGroup
-		var w alternatingWriter
-		wg.Go(func() { w.run(ctx, t, ps[1]) })
-		views := pb.NewViewServiceClient(ps[0].conn)
-		var states []twoShardState
-		for range 5 {
-			time.Sleep(20 * time.Millisecond)
-			s := twoShardState{after: w.acknowledged()}
-			opened, err := views.OpenView(ctx, &pb.OpenViewRequest{})
-			testutil.Must(t, err)
-			got, err := views.GetInView(ctx, &pb.GetInViewRequest{ViewId: opened.ViewId, Keys: [][]byte{[]byte("a"), []byte("z")}})
-			testutil.Must(t, err)
-			if got.Answered < 2 { // the node has a copy of only one shard
-				rest, err := views.GetInView(ctx, &pb.GetInViewRequest{ViewId: opened.ViewId, Keys: [][]byte{[]byte("z")}})
-				testutil.Must(t, err)
-				got.Rows = append(got.Rows, rest.Rows...)
-			}
-			for _, row := range got.Rows {
-				s.stamps[row.Key[0]/'z'] = row.Version
-			}
-			states = append(states, s)
-		}
-		stop()
-		wg.Wait()
-		for _, s := range states {
-			w.check(t, s)
-		}
-		if len(w.versions) < 10 {
-			t.Errorf("only %d puts have passed the views", len(w.versions))
-		}
-	})
 }
 
 // The node's copy of its followers has later rows of the shards that it leads, so it must not stand in for their lost copy.

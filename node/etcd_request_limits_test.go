@@ -2,7 +2,6 @@ package node
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -14,9 +13,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
@@ -122,7 +119,7 @@ func TestTheLargestRequestsFitTheSmallestNode(t *testing.T) {
 
 func TestBackupsCarryTheLimitsOnRequests(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		ps, dir := startWithBackups(t, 1)
+		ps, _ := startWithBackups(t, 1)
 		p := ps[0]
 		if err := p.setRequestLimits(200, 2<<20); err != nil {
 			t.Fatal(err)
@@ -134,47 +131,6 @@ func TestBackupsCarryTheLimitsOnRequests(t *testing.T) {
 		}
 		if _, err := p.Txn(testContext(t), txnOfPuts(200)); err != nil {
 			t.Error(err)
-		}
-
-		// A cluster that may have nodes of the last release does not activate the keyspace.
-		old := newProc(t, "old")
-		old.made = func(n *Node) { n.versions.Supported.Greatest = clusterversion.V4 }
-		old.tune = func(c *Config) { c.Settings.Backup.Dir = dir }
-		initAll(t, old.start(), []*proc{old}, 1)
-		settled(t, old, 1)
-		resp, err := old.tryRestore(ofKeyspace("b"))
-		if text := fmt.Sprint(resp, err); !strings.Contains(text, "cluster version 5") {
-			t.Errorf("a restore at cluster version 4: %s", text)
-		}
-	})
-}
-
-func TestLimitsOnRequestsNeedClusterVersion5(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		p, ctx := startAtVersion4(t), testContext(t)
-		create := &pb.CreateKeyspaceRequest{Name: "other", MaxTxnOps: 200}
-		_, err := p.keyspaceAdmin().CreateKeyspace(ctx, create)
-		wantRefusal(t, err, codes.FailedPrecondition, "needs cluster version 5")
-		wantRefusal(t, p.setRequestLimits(0, 2<<20), codes.FailedPrecondition, "needs cluster version 5")
-		if err := p.setRequestLimits(base.KeyspaceDefaultTxnOps, base.KeyspaceDefaultRequestBytes); err != nil {
-			t.Errorf("the defaults: %v", err)
-		}
-
-		// The client refuses without sending the request, which a node of the last release would accept.
-		client, err := admin.Open([]string{p.Addr()}, inMemory(t))
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer client.Close()
-		_, err = client.CreateKeyspace(ctx, create)
-		if refusal, _ := errors.AsType[*admin.Error](err); !errors.Is(err, admin.ErrConflict) || len(refusal.Endpoints) > 0 {
-			t.Errorf("the Go client: %v", err)
-		}
-
-		p.upgrade()
-		reached(t, []*proc{p}, clusterversion.Latest)
-		if err := p.setRequestLimits(200, 2<<20); err != nil {
-			t.Errorf("after the upgrade: %v", err)
 		}
 	})
 }

@@ -86,17 +86,6 @@ func wantRefusal(t *testing.T, err error, code codes.Code, text string) {
 	}
 }
 
-func TestKeyspacesNeedClusterVersion4(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		p := newProc(t, "p")
-		p.made = firstRelease
-		p.start()
-		initAll(t, p, []*proc{p}, 1)
-		_, err := p.keyspaceAdmin().CreateKeyspace(testContext(t), &pb.CreateKeyspaceRequest{Name: "a"})
-		wantRefusal(t, err, codes.FailedPrecondition, "need cluster version 4")
-	})
-}
-
 func TestChangesOfKeyspacesAreValidatedAndAudited(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := newProc(t, "p")

@@ -13,7 +13,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/memnet"
@@ -90,6 +89,13 @@ func (p *proc) wantSoundKeyspace(name string, keys int64) {
 // cutTo holds back what a node sends to another.
 func (p *etcdProc) cutTo(other *etcdProc) {
 	clusterOf(p.t).Net.ChangeLink(p.Host, other.Host, func(l *memnet.Link) { l.Cut = true })
+}
+
+func (p *proc) putInKeyspace(key string) {
+	p.t.Helper()
+	if _, err := p.member().keyspaces.Put(testContext(p.t), testKeyspace, &etcdpb.PutRequest{Key: []byte(key)}); err != nil {
+		p.t.Fatal(err)
+	}
 }
 
 func TestASplitKeyspaceWritesInOneRoundTripAndReadsInNone(t *testing.T) {
@@ -422,23 +428,6 @@ func TestARepairKeepsTheLogOfAKeyspaceThatHasLostItsHeadAndItsCheckpoint(t *test
 		testutil.Result(b.Run(testContext(t)))(t)
 		testutil.Result(p.activateKeyspace(testKeyspace, true))(t)
 		p.wantValue("m", "logged")
-		p.wantSoundKeyspace(testKeyspace, 2)
-	})
-}
-
-func TestASplitKeyspaceGetsItsLogAtClusterVersion6(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		p := startAtVersion4(t)
-		splitAt(t, []*proc{p}, []uint64{101}, string(p.locateKeyspace().Rows.Key(rows.TableVersions, 0)[1:]))
-		p.putInKeyspace("a")
-		time.Sleep(time.Minute)
-		if stored := inTables(p.rowsBelow(base.KeyspacePrefix(testKeyspace)), "y"); len(stored) != 1 || p.locateKeyspace().Head.LogEnd != 0 {
-			t.Errorf("an older release would not know the rows %v", stored)
-		}
-		p.upgrade()
-		reached(t, []*proc{p}, clusterversion.Latest)
-		p.awaitLog(true)
-		p.putInKeyspace("b")
 		p.wantSoundKeyspace(testKeyspace, 2)
 	})
 }

@@ -9,7 +9,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testutil"
 )
@@ -120,9 +119,6 @@ func testAnUnreachableNodeLeadsNothingAndSaysSo(t *testing.T) {
 	initAll(t, ps[0], ps, shards)
 	settled(t, ps[1], shards)
 	mutual(t, ps)
-	for _, p := range ps {
-		p.n.gate.Raise(clusterversion.V2)
-	}
 	m := shut.n.member.Load()
 	leads := func() (n int) {
 		for _, s := range m.store.Summaries() {

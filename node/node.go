@@ -135,6 +135,9 @@ func New(cfg Config) (_ *Node, err error) {
 	if err := n.openTLS(); err != nil {
 		return nil, err
 	}
+	if err := n.checkFirstStart(); err != nil {
+		return nil, err
+	}
 	n.memory = divideMemory(cfg.Settings.MemoryBytes, cfg.Settings.MemTableBytes)
 	n.planFiles()
 	s := &cfg.Settings
@@ -293,8 +296,8 @@ func (n *Node) closeAll() error {
 }
 
 // Run serves until ctx ends. It then stops gracefully within Config.StopTimeout, closes the data directory and returns nil. If Run
-// returns an error, the process should exit. The error carries an exit code (see engine.ExitCode) if the node was fenced (12) or
-// belongs to another cluster (11). Run may be called only once.
+// returns an error, the process should exit. The error carries an exit code (see engine.ExitCode) if the node was fenced (12),
+// belongs to another cluster (11), or has a release that cannot work with the other nodes (15). Run may be called only once.
 func (n *Node) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -322,7 +325,7 @@ func (n *Node) Run(ctx context.Context) error {
 	watch, stopWatch := context.WithCancel(ctx)
 	wg.Go(func() { n.secure.watch(watch) })
 	wg.Go(func() { n.trackLiveness(watch) })
-	err := n.serve(ctx)
+	err := n.withUpgradeRemedy(n.serve(ctx))
 	stopWatch()
 	n.stopping.Store(true)
 	n.dataAPI.Stop()

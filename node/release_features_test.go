@@ -18,8 +18,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -172,14 +175,17 @@ func TestAKilledClusterOfAnEarlierReleaseKeepsAllItsState(t *testing.T) {
 // checkFiles checks that the fixture has rows in tables, in blob files, and only in the write-ahead log.
 func (f *featureFixture) checkFiles(t *testing.T) {
 	// These values are random, so compression leaves them as they are. That the older ones are found in Pebble's files shows it.
-	want := f.want()
+	want, log := f.want(), ".wal"
+	if testutil.Result(engine.MarkedVersion(engine.Options{Dir: filepath.Join(f.dir, "n1")}))(t) < clusterversion.V3 {
+		log = ".log"
+	}
 	for key, extension := range map[string]string{
-		"a/table/small": ".sst", "z/table/large": ".blob", "a/wal/small": ".wal", "z/wal/large": ".wal",
+		"a/table/small": ".sst", "z/table/large": ".blob", "a/wal/small": log, "z/wal/large": log,
 	} {
 		row := want[slices.IndexFunc(want, func(r fixtureRow) bool { return r.Key == key })]
 		for _, node := range []string{"n1", "n2", "n3"} {
 			in := extensionsWith(t, filepath.Join(f.dir, node), row.Value[:16])
-			if !slices.Contains(in, extension) || extension == ".wal" && len(in) > 1 {
+			if !slices.Contains(in, extension) || extension == log && len(in) > 1 {
 				t.Fatalf("the fixture is wrong: %s has %s in %v files, want %s", node, key, in, extension)
 			}
 		}

@@ -173,9 +173,13 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 				t.Errorf("the cluster spreads by region: %t, but it was created with %t; %v", on, want, err)
 			}
 			for _, p := range ps {
-				if v := p.versions(t); v.Cluster != uint32(release.version) || v.Accepted != uint32(release.version) {
-					t.Errorf("%s has changed the directory's version to %v: the older release cannot take it back", p.name, v)
+				if v := p.versions(t); v.Cluster != uint32(clusterversion.Oldest) || v.Accepted != v.Cluster {
+					t.Errorf("%s is at %v, want the version of the previous release", p.name, v)
 				}
+			}
+			record, err := ps[0].member().dir.Versions(testContext(t))
+			if err != nil || record.Active != clusterversion.Oldest || record.Accepted != record.Active {
+				t.Errorf("the meta shard has %+v: %v", record, err)
 			}
 			eventually(t, "it is upgraded", func(ctx context.Context) error {
 				_, err := ps[3].admin().SetClusterVersion(ctx, &pb.SetClusterVersionRequest{Finalize: true})

@@ -20,7 +20,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
@@ -306,41 +305,6 @@ func TestNotDoneHoldsForAllAttemptsOfARequest(t *testing.T) {
 		time.Sleep(10 * time.Second)                       // the survivor has given up any leadership
 		_, err = kv.Batch(t.Context(), addOnce("id", "n")) // without a deadline, so that the node's own ends the call
 		wantOutcome(t, "a repeat without a quorum", err, codes.Unavailable, transport.OutcomeUnknown, "an earlier attempt")
-	})
-}
-
-func TestRequestIDsAreRefusedUntilTheClusterIsUpgraded(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		p := newProc(t, "p")
-		p.made = func(n *Node) { n.versions.Supported.Greatest = clusterversion.V3 }
-		p.tune = func(cfg *Config) { cfg.Settings.UpgradeSettle = time.Second }
-		initAll(t, p.start(), []*proc{p}, 1)
-		settled(t, p, 1)
-		key := []byte("n")
-		probe := &pb.CommitRequest{RequestId: "check"}
-		for _, req := range []proto.Message{
-			probe, addOnce("id", "n"), &pb.PutRequest{RequestId: "id", Key: key}, &pb.DeleteRequest{RequestId: "id", Key: key},
-			&pb.DeleteRangeRequest{RequestId: "id"}, &pb.CommitRequest{RequestId: "id", Steps: []*pb.BatchStep{putStep("n", "1")}},
-		} {
-			if resp, code := sendWrite(t, p.kv(), req); code != codes.Unimplemented || !strings.Contains(fmt.Sprint(resp), "finish the upgrade") {
-				t.Errorf("%T at cluster version 3: %v", req, resp)
-			}
-		}
-		// A leader that has not learned of the new version yet keeps the write out of its log.
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		put := wire.Op{Code: wire.OpPut, Flags: wire.FlagSession, Session: wire.RequestID{1}.Session(), Key: base.UserKey(key)}
-		if _, err := p.member().router.Do(ctx, put); err == nil || !strings.Contains(err.Error(), "cluster-version") {
-			t.Errorf("a write with an id at a leader of cluster version 3: %v", err)
-		}
-		p.upgrade()
-		reached(t, []*proc{p}, clusterversion.Latest)
-		if !mustWrite(t, p.kv(), probe).(*pb.CommitResponse).RequestIds {
-			t.Error("the upgraded cluster does not say that it supports request ids")
-		}
-		if got := numberAfter(t, p.kv(), addOnce("id", "n")); got != 1 {
-			t.Errorf("the first addition that was accepted returned %d", got)
-		}
 	})
 }
 

@@ -8,7 +8,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/shard"
@@ -74,13 +73,8 @@ func TestADoublingCopiesReplicasWithinTheirZones(t *testing.T) {
 // copyToZone is a shard whose leader has begun to add a replica in the zone of a follower. The copy takes seconds.
 type copyToZone struct{ leader, follower, receiver *proc }
 
-func startCopyToZone(t *testing.T, followerVersion clusterversion.Version) copyToZone {
-	prepare := func(p *proc, cfg *Config) {
-		cfg.Settings.SnapshotSendBytes = snapshotter.MinBytesPerSecond
-		if p.name == "p1" {
-			p.made = func(n *Node) { n.versions.Supported.Greatest = followerVersion }
-		}
-	}
+func startCopyToZone(t *testing.T) copyToZone {
+	prepare := func(_ *proc, cfg *Config) { cfg.Settings.SnapshotSendBytes = snapshotter.MinBytesPerSecond }
 	ps := startInZones(t, "abc", nil, prepare)
 	initAll(t, ps[0], ps, 1)
 	for i := range 32 {
@@ -111,18 +105,16 @@ func TestTheLeaderSendsOnlyTheSnapshotsThatANearerFollowerCannot(t *testing.T) {
 		}
 	}
 	for name, test := range map[string]struct {
-		version     clusterversion.Version
 		meanwhile   func(copyToZone)
 		leaderSends bool
 	}{
-		"writes go on":                 {clusterversion.V6, func(c copyToZone) { c.leader.putRandom("later", 1) }, false},
-		"it runs the last release":     {clusterversion.V5, func(copyToZone) {}, true},
-		"it dies":                      {clusterversion.V6, func(c copyToZone) { c.follower.halt() }, true},
-		"it falls silent":              {clusterversion.V6, func(c copyToZone) { c.follower.Host.Unplug() }, true},
-		"it cannot reach the receiver": {clusterversion.V6, func(c copyToZone) { cutLink(c.follower, c.receiver) }, true},
+		"writes go on":                 {func(c copyToZone) { c.leader.putRandom("later", 1) }, false},
+		"it dies":                      {func(c copyToZone) { c.follower.halt() }, true},
+		"it falls silent":              {func(c copyToZone) { c.follower.Host.Unplug() }, true},
+		"it cannot reach the receiver": {func(c copyToZone) { cutLink(c.follower, c.receiver) }, true},
 	} {
 		runInVirtualTime(t, name, func(t *testing.T) {
-			c := startCopyToZone(t, test.version)
+			c := startCopyToZone(t)
 			test.meanwhile(c)
 			want, _ := c.leader.member().store.Summary(2)
 			eventually(t, "the receiver catches up", func(context.Context) error {

@@ -13,7 +13,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -23,23 +22,6 @@ import (
 	"github.com/shardd/shardd/placement"
 )
 
-// startAtVersion starts a cluster of one node that supports no later version until it is upgraded.
-func (c archiveCluster) startAtVersion(t *testing.T, name string, v clusterversion.Version) archiveCluster {
-	p := newProc(t, name)
-	p.made = func(n *Node) { n.versions.Supported.Greatest = v }
-	p.tune = func(cfg *Config) {
-		cfg.Settings.Backup, cfg.Settings.ArchiveInterval, cfg.Settings.UpgradeSettle = c.access, time.Second, time.Second
-	}
-	initAll(t, p.start(), []*proc{p}, 1)
-	settled(t, p, 1)
-	return c.connect(t, []*proc{p})
-}
-
-func (c archiveCluster) upgrade() {
-	c.procs[0].upgrade()
-	reached(c.t, c.procs, clusterversion.Latest)
-}
-
 // archiveKeyspace creates testKeyspace, and archives all keys.
 func (c archiveCluster) archiveKeyspace() *pb.BackupSchedule {
 	c.check(c.procs[0].member().keyspaceManager().Create(testContext(c.t), testKeyspace, catalog.Limits{}))
@@ -47,15 +29,6 @@ func (c archiveCluster) archiveKeyspace() *pb.BackupSchedule {
 	schedule.Spec.StartKey, schedule.Spec.EndKey = nil, nil
 	c.startArchive(schedule)
 	return schedule
-}
-
-// giveKeyspaceALog makes the archived rows need cluster version 6.
-func (c archiveCluster) giveKeyspaceALog() {
-	p := c.procs[0]
-	splitAt(c.t, c.procs, []uint64{101}, string(p.locateKeyspace().Rows.Key(rows.TableVersions, 0)[1:]))
-	p.putInKeyspace("a")
-	p.awaitLog(true)
-	c.awaitPoint()
 }
 
 // makeBaseOld rewrites a manifest as 0.4.0 would have written it.
@@ -82,64 +55,6 @@ func (c archiveCluster) awaitFinding(name, want string) {
 		}
 		return err
 	})
-}
-
-func TestASourceAndItsOlderStandbySayThatItCouldNotTakeOver(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		storage := newArchiveStorage(t)
-		source, standby := storage.startAtVersion(t, "p", clusterversion.V5), storage.startAtVersion(t, "s", clusterversion.V5)
-		schedule := source.archiveKeyspace()
-		testutil.Result(standby.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, Follow: true}, nil))(t)
-		source.upgrade()
-		source.awaitPoint()
-		source.awaitStatus("rows that version 5 can serve", func(s *pb.BackupCatalog) bool { return s.Archive.NeededVersion != 0 })
-		source.awaitFinding("backups", "absent")
-		standby.awaitFinding("standby", "absent")
-		source.startArchive(schedule) // that accepts nothing in advance
-
-		source.giveKeyspaceALog()
-		source.awaitFinding("backups", "ok warning: the archive has keyspaces that need cluster version 6")
-		source.awaitStatus("the warning", func(s *pb.BackupCatalog) bool { return len(s.Archive.Warnings) == 1 })
-		standby.awaitFinding("standby", "failed the standby could not take over: keyspace test needs cluster version 6")
-		standby.awaitStatus("the error", func(s *pb.BackupCatalog) bool { return strings.Contains(s.Standby.Error, "cluster version 6") })
-
-		standby.upgrade()
-		standby.awaitFinding("standby", "absent")
-		source.startArchive(schedule)
-		source.awaitFinding("backups", "absent")
-		if promoted := testutil.Result(standby.admin.Promote(testContext(t), false))(t); promoted.Keyspaces[0].Problem != "" {
-			t.Errorf("promoted %v", promoted)
-		}
-	})
-}
-
-func TestASourceWarnsOnlyIfItsVersionHasRisenDuringTheTimeline(t *testing.T) {
-	for name, c := range map[string]struct {
-		begunAt clusterversion.Version
-		want    string
-	}{
-		"upgraded":       {clusterversion.V5, "ok warning: "},
-		"never upgraded": {clusterversion.Latest, "absent"},
-	} {
-		runInVirtualTime(t, name, func(t *testing.T) {
-			source := newArchiveStorage(t).startAtVersion(t, "p", c.begunAt)
-			source.archiveKeyspace()
-			if c.begunAt == clusterversion.V5 {
-				source.makeBaseOld(source.awaitPoint().Base)
-			}
-			source.upgrade()
-			testutil.Result(source.procs[0].member().dir.UpdateVersions(testContext(t), func(v *placement.Versions) error {
-				v.Paused = true // that rewrites the record, but raises nothing
-				return nil
-			}))(t)
-			editRecord(source, placement.BackupsKey(), new(pb.BackupCatalog), func(s *pb.BackupCatalog) {
-				s.Archive.StandbyVersion = 0 // as 0.5.0 leaves it
-			})
-			source.giveKeyspaceALog()
-			source.awaitStatus("the standbys' version", func(s *pb.BackupCatalog) bool { return s.Archive.StandbyVersion == uint32(c.begunAt) })
-			source.awaitFinding("backups", c.want)
-		})
-	}
 }
 
 func TestAStandbySaysWhatElseWouldKeepItFromTakingOver(t *testing.T) {

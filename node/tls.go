@@ -11,12 +11,10 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/health"
-	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -129,8 +127,6 @@ func (n *Node) checkCertificate() error {
 		return fmt.Errorf("the certificate in %s is for cluster %s, but the data directory %s belongs to cluster %s: "+
 			"create a CA for that cluster with `shardctl certs ca --cluster %s`",
 			n.cfg.TLS.Cert, cert.Cluster, n.cfg.DataDir, id.Cluster, id.Cluster)
-	case cert.Pod != "" && !n.gate.Allows(clusterversion.V7):
-		return fmt.Errorf("%s: %w", n.cfg.TLS.Cert, membership.ErrPodTooEarly)
 	case cert.Pod != "" && !cert.Covers(id.Store):
 		return fmt.Errorf("the certificate in %s is for %s, whose nodes are %s, %s and so on, but the data directory %s belongs to %s: "+
 			"replace the pod's volume, or create a certificate with `shardctl certs node %d`",

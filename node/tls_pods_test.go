@@ -13,7 +13,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/testutil"
@@ -179,24 +178,5 @@ func TestARemovalShutsOutTheEarlierCertificatesOfAPod(t *testing.T) {
 			t.Errorf("a new certificate as n2003: %s", got)
 		}
 		awaitReady(t, ps...)
-	})
-}
-
-func TestTheCertificateOfAPodWaitsForTheClusterVersion(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		ca := pkitest.New(t, base.ClusterID{})
-		first := newPod(t, ca, 0, ca.Node(1))
-		first.made = func(n *Node) { n.versions.Supported.Greatest = clusterversion.V6 }
-		initAll(t, first.start(), []*proc{first}, 1)
-		_, err := pb.NewInternalServiceClient(first.connect(dialAs(t, ca.Pod("db-1"))...)).Join(testContext(t), &pb.JoinRequest{
-			Address: "db-1:7400", Nonce: make([]byte, 16), NodeId: 2, Versions: first.n.versions.Message(),
-		})
-		if err == nil || !strings.Contains(err.Error(), "needs cluster version 7") {
-			t.Errorf("a join: %v", err)
-		}
-		testutil.Must(t, first.term())
-		if err := first.inPod(ca.Pod("db-0")).Start(first.build); err == nil || !strings.Contains(err.Error(), "needs cluster version 7") {
-			t.Errorf("a start: %v", err)
-		}
 	})
 }

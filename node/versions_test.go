@@ -16,18 +16,18 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 )
 
-// firstRelease has a node speak the first cluster version only.
-func firstRelease(n *Node) {
-	n.versions.Supported = clusterversion.Range{Least: clusterversion.V1, Greatest: clusterversion.V1}
+// previousRelease has a node support only the latest cluster version of the previous release.
+func previousRelease(n *Node) {
+	n.versions.Supported = clusterversion.Range{Least: clusterversion.Oldest, Greatest: clusterversion.Oldest}
 }
 
-// olderProcs makes a cluster of nodes that all speak the first version only.
+// olderProcs makes a cluster of nodes that all run the previous release.
 func olderProcs(t *testing.T, n int, settle time.Duration) []*proc {
 	t.Helper()
 	var ps []*proc
 	for i := range n {
 		p := newProc(t, fmt.Sprintf("p%d", i))
-		p.made = firstRelease
+		p.made = previousRelease
 		p.tune = func(cfg *Config) { cfg.Settings.UpgradeSettle = settle }
 		ps = append(ps, p.start())
 	}
@@ -84,20 +84,22 @@ func testANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
 	joined.join = addrs(ps)
 	joined.start().ready()
 	reached(t, []*proc{joined}, clusterversion.Latest)
-	_, err := pb.NewInternalServiceClient(ps[1].conn).Join(testContext(t), &pb.JoinRequest{Address: "old:1", Nonce: make([]byte, 16)})
-	want := fmt.Sprintf("the node at old:1 supports cluster version 1, but the cluster is at %s: upgrade that node to a newer release",
+	_, err := pb.NewInternalServiceClient(ps[1].conn).Join(testContext(t), &pb.JoinRequest{
+		Address: "old:1", Nonce: make([]byte, 16), Versions: &pb.Versions{Least: 1, Greatest: 7},
+	})
+	want := fmt.Sprintf("the node at old:1 supports cluster version 1 to 7, but the cluster is at %s: upgrade that node to a newer release",
 		clusterversion.Latest)
 	if status.Code(err) != codes.InvalidArgument || !strings.Contains(err.Error(), want) {
-		t.Errorf("a node of the first release joins: %v", err)
+		t.Errorf("a node of the previous release joins: %v", err)
 	}
 
 	mixed := startProcs(t, 1)
 	old := newProc(t, "old")
-	old.made = firstRelease
+	old.made = previousRelease
 	mixed = append(mixed, old.start())
 	initAll(t, mixed[0], mixed, 1)
 	for _, p := range mixed {
-		if v := p.versions(t); v.Cluster != 1 || v.Accepted != 1 {
+		if v := p.versions(t); v.Cluster != 7 || v.Accepted != 7 {
 			t.Errorf("%s, in a cluster with an older node, is at %v", p.name, v)
 		}
 	}
@@ -118,7 +120,7 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	ps[0].upgrade()
 	eventually(t, "the older nodes are named", func(ctx context.Context) error {
 		_, err := finalize(ps[0])
-		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "supports only cluster version 1") {
+		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "supports only cluster version 7") {
 			return fmt.Errorf("finalize: %v", err)
 		}
 		return nil
@@ -139,13 +141,13 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	last.start()
 	eventually(t, "nothing is in the way", func(ctx context.Context) error {
 		st, err := last.admin().ClusterVersion(ctx, &pb.ClusterVersionRequest{})
-		if err != nil || st.Next != uint32(clusterversion.Latest) || st.Cluster != 1 || len(st.Waiting) > 0 || st.RaiseInMs == 0 {
+		if err != nil || st.Next != uint32(clusterversion.Latest) || st.Cluster != 7 || len(st.Waiting) > 0 || st.RaiseInMs == 0 {
 			return fmt.Errorf("%v, %v", st, err)
 		}
 		return nil
 	})
 	for _, p := range ps {
-		if v := p.versions(t); v.Accepted != 1 {
+		if v := p.versions(t); v.Accepted != 7 {
 			t.Fatalf("%s: %v before the upgrade was finalized: it can no longer go back", p.name, v)
 		}
 	}
@@ -161,11 +163,11 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	if err := last.term(); err != nil {
 		t.Fatal(err)
 	}
-	last.made = firstRelease
+	last.made = previousRelease
 	last.start()
 	<-last.Done()
 	if engine.ExitCode(last.Wait()) != engine.ExitNewerFormat ||
-		!strings.Contains(last.Wait().Error(), lastID.String()+" supports cluster version 1, but the cluster is at "+clusterversion.Latest.String()) {
+		!strings.Contains(last.Wait().Error(), lastID.String()+" supports cluster version 7, but the cluster is at "+clusterversion.Latest.String()) {
 		t.Errorf("it ended with %v", last.Wait())
 	}
 }
@@ -198,7 +200,7 @@ func testTheClusterRisesByItselfUnlessItIsPaused(t *testing.T) {
 		return err
 	})
 	st, err := p.admin().ClusterVersion(testContext(t), &pb.ClusterVersionRequest{})
-	if err != nil || st.Cluster != 1 || st.Accepted != 1 || st.Next != uint32(clusterversion.Latest) || !st.Paused {
+	if err != nil || st.Cluster != 7 || st.Accepted != 7 || st.Next != uint32(clusterversion.Latest) || !st.Paused {
 		t.Fatalf("%v, %v", st, err)
 	}
 	set(&no)
@@ -242,7 +244,7 @@ func TestANodeThatWasJustStoppedForARollbackBlocksTheUpgrade(t *testing.T) {
 				if len(st.GetWaiting()) == 0 {
 					return fmt.Errorf("%v, %v", st, err)
 				}
-				if st.Accepted != 1 {
+				if st.Accepted != 7 {
 					t.Errorf("the other nodes can no longer be rolled back: %v", st)
 				}
 				return nil

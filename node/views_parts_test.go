@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -24,10 +23,8 @@ type spreadView struct {
 	plan *pb.ViewPlan
 }
 
-func openSpreadView(t *testing.T, lastNode clusterversion.Version) spreadView {
-	last := newProc(t, "last")
-	last.made = func(n *Node) { n.versions.Supported.Greatest = lastNode }
-	ps := append(startProcs(t, 5), last.start())
+func openSpreadView(t *testing.T) spreadView {
+	ps := startProcs(t, 6)
 	initAll(t, ps[0], ps, spreadShards)
 	settled(t, ps[0], spreadShards)
 	for i := range spreadShards {
@@ -73,36 +70,34 @@ func (v spreadView) byCopy(sh *pb.ViewShard) (with, without []*proc) {
 }
 
 func TestEveryNodeServesAViewWithoutItsCoordinator(t *testing.T) {
-	for _, version := range []clusterversion.Version{clusterversion.V5, clusterversion.V6} {
-		runInVirtualTime(t, "version "+version.String(), func(t *testing.T) {
-			v := openSpreadView(t, version)
-			id := v.plan.ViewId
-			v.ps[0].halt()
-			for i, p := range v.ps[1:] {
-				views := p.member().views
-				part := testutil.Result(views.FetchPlan(t.Context(), &pb.FetchPlanRequest{ViewId: id, End: base.UserEnd(), Limit: 100}))(t).Plan
-				if whole := len(part.Shards) == spreadShards; whole != (version == clusterversion.V5) {
-					t.Errorf("%s has got %d of %d shards", p.name, len(part.Shards), spreadShards)
-				}
-				testutil.Must(t, v.use(t.Context(), p, i%2 == 0))
+	inVirtualTime(t, func(t *testing.T) {
+		v := openSpreadView(t)
+		id := v.plan.ViewId
+		v.ps[0].halt()
+		for i, p := range v.ps[1:] {
+			views := p.member().views
+			part := testutil.Result(views.FetchPlan(t.Context(), &pb.FetchPlanRequest{ViewId: id, End: base.UserEnd(), Limit: 100}))(t).Plan
+			if len(part.Shards) == spreadShards {
+				t.Errorf("%s has got %d of %d shards", p.name, len(part.Shards), spreadShards)
 			}
-			gathered := testutil.Result(v.ps[1].member().views.Plan(t.Context(), id))(t)
-			if fmt.Sprint(gathered.Shards) != fmt.Sprint(v.plan.Shards) {
-				t.Errorf("the next coordinator of a backup would get %v, want %v", gathered, v.plan)
-			}
-			v.ps[0].start()
-			eventually(t, "a node without a part serves", func(ctx context.Context) error { return v.use(ctx, v.ps[0], false) })
-			testutil.Result(v.ps[2].member().views.CloseView(t.Context(), &pb.CloseViewRequest{ViewId: id}))(t)
-			if list := testutil.Result(v.ps[3].member().views.ListViews(t.Context(), nil))(t); len(list.Views) > 0 {
-				t.Errorf("after the close: %v", list)
-			}
-		})
-	}
+			testutil.Must(t, v.use(t.Context(), p, i%2 == 0))
+		}
+		gathered := testutil.Result(v.ps[1].member().views.Plan(t.Context(), id))(t)
+		if fmt.Sprint(gathered.Shards) != fmt.Sprint(v.plan.Shards) {
+			t.Errorf("the next coordinator of a backup would get %v, want %v", gathered, v.plan)
+		}
+		v.ps[0].start()
+		eventually(t, "a node without a part serves", func(ctx context.Context) error { return v.use(ctx, v.ps[0], false) })
+		testutil.Result(v.ps[2].member().views.CloseView(t.Context(), &pb.CloseViewRequest{ViewId: id}))(t)
+		if list := testutil.Result(v.ps[3].member().views.ListViews(t.Context(), nil))(t); len(list.Views) > 0 {
+			t.Errorf("after the close: %v", list)
+		}
+	})
 }
 
 func TestAShardOfAViewIsFoundAfterMovesAndLostOnlyWithItsCopies(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		v := openSpreadView(t, clusterversion.V6)
+		v := openSpreadView(t)
 		sh := v.plan.Shards[3]
 		with, without := v.byCopy(sh)
 		for i := range with {

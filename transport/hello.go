@@ -54,21 +54,22 @@ func (t *Transport) greeting(to base.StoreID) *hello {
 	return h
 }
 
-// vetVersion refuses a peer that does not speak the cluster's version, and one whose cluster is at a version that this
-// binary does not speak: neither may be sent anything. Of a version that it does speak it hears gladly.
+// vetVersion refuses a peer that does not support the cluster's version, and a peer that is at a version which this binary does not
+// support. If the peer knows of a higher version that this binary supports, vetVersion calls Config.Heard.
 func (t *Transport) vetVersion(h *hello) *refusal {
 	if t.cfg.Gate == nil {
 		return nil
 	}
 	have := t.cfg.Gate.Active()
 	err := h.speaks.Check(h.store.String(), max(have, h.active))
-	if err == nil && h.active > have {
-		if err = t.cfg.Speaks.Check(t.cfg.Store.String(), h.active); err == nil && t.cfg.Heard != nil {
-			t.cfg.Heard(h.active)
-		}
+	if err == nil {
+		err = t.cfg.Speaks.Check(t.cfg.Store.String(), h.active)
 	}
 	if err != nil {
 		return &refusal{reason: RefusedVersion, text: err.Error()}
+	}
+	if h.active > have && t.cfg.Heard != nil {
+		t.cfg.Heard(h.active)
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/raftwire"
 )
 
-const v1, v2 = clusterversion.V1, clusterversion.V2
+const v7, v8 = clusterversion.V7, clusterversion.V8
 
 // undump is the reverse of hex.Dump.
 func undump(t *testing.T, name string) (out []byte) {
@@ -66,13 +66,13 @@ func TestAStoreThatDoesNotSpeakTheClustersVersionIsRefused(t *testing.T) {
 		return func(c *Config) { c.Speaks, c.Gate = speaks, clusterversion.NewGate(active) }
 	}
 	b := newBook()
-	two := start(t, b, 2, "", at(clusterversion.Own, v2))
-	old := start(t, b, 1, "", at(clusterversion.Range{Least: v1, Greatest: v1}, v1))
+	two := start(t, b, 2, "", at(clusterversion.Own, v8))
+	old := start(t, b, 1, "", at(clusterversion.Range{Least: v7, Greatest: v7}, v7))
 	refused := two.tr.metrics.refusals.WithLabelValues("acceptor", RefusedVersion.String())
 	old.tr.Send(2, []raftwire.RaftMessage{voteMsg(1)})
 	untilMetric(t, "the refusal", refused)
 	ref := two.tr.vet(old.tr.greeting(2))
-	const want = "n1 supports cluster version 1, but the cluster is at 2: upgrade that node to a newer release"
+	const want = "n1 supports cluster version 7, but the cluster is at 8: upgrade that node to a newer release"
 	if ref == nil || ref.reason != RefusedVersion || ref.text != want {
 		t.Errorf("refused with %+v", ref)
 	}
@@ -84,15 +84,26 @@ func TestAStoreThatDoesNotSpeakTheClustersVersionIsRefused(t *testing.T) {
 	}
 }
 
+func TestAStoreBelowTheOldestVersionIsRefusedThoughItsBinarySupportsThat(t *testing.T) {
+	b := newBook()
+	two := start(t, b, 2, "", func(c *Config) { c.Gate = clusterversion.NewGate(clusterversion.Oldest) })
+	old := start(t, b, 1, "", func(c *Config) {
+		c.Speaks, c.Gate = clusterversion.Range{Least: 1, Greatest: clusterversion.Oldest}, clusterversion.NewGate(clusterversion.Oldest-1)
+	})
+	if ref := two.tr.vet(old.tr.greeting(2)); ref == nil || ref.reason != RefusedVersion || !strings.Contains(ref.text, "stop all nodes") {
+		t.Errorf("refused with %+v", ref)
+	}
+}
+
 func TestAPeerTellsOfTheClustersVersion(t *testing.T) {
 	b := newBook()
 	heard := make(chan clusterversion.Version, 10)
 	one := start(t, b, 1, "", func(c *Config) {
-		c.Gate, c.Heard = clusterversion.NewGate(v1), func(v clusterversion.Version) { heard <- v }
+		c.Gate, c.Heard = clusterversion.NewGate(v7), func(v clusterversion.Version) { heard <- v }
 	})
-	two := start(t, b, 2, "", func(c *Config) { c.Gate = clusterversion.NewGate(v2) })
+	two := start(t, b, 2, "", func(c *Config) { c.Gate = clusterversion.NewGate(v8) })
 	sendUntil(t, one, two, voteMsg(1))
-	if v := <-heard; v != v2 {
+	if v := <-heard; v != v8 {
 		t.Errorf("heard of %s", v)
 	}
 }

@@ -46,8 +46,9 @@ const (
 	// V8 brings the records that keep the defaults safe.
 	V8 Version = 8
 
-	// Oldest and Latest are the range that this binary speaks.
-	Oldest = V1
+	// Oldest and Latest are the range that this binary supports in a running cluster. Oldest is the latest version of the previous
+	// release. Data of all versions stays readable: a store that is below Oldest is raised to it when it opens.
+	Oldest = V7
 	Latest = V8
 )
 
@@ -119,7 +120,7 @@ func (r Range) Check(who string, cluster Version) error {
 	}
 	do := "upgrade that node to a newer release"
 	if r.known().Least > cluster {
-		do = "first upgrade all nodes to the intermediate release"
+		do = "stop all nodes, and then start them all with the newer release"
 	}
 	return fmt.Errorf("%s supports cluster version %s, but the cluster is at %s: %s", who, r, cluster, do)
 }

@@ -28,8 +28,8 @@ func TestARangeSaysWhatToDoAboutAClusterOutsideIt(t *testing.T) {
 		{Range{V1, V2}, V1, ""},
 		{Range{V1, V2}, V2, ""},
 		{Range{}, V2, "n3 supports cluster version 1, but the cluster is at 2: upgrade that node to a newer release"},
-		{Range{2, 3}, 1, "n3 supports cluster version 2 to 3, but the cluster is at 1: first upgrade all nodes to the " +
-			"intermediate release"},
+		{Range{2, 3}, 1, "n3 supports cluster version 2 to 3, but the cluster is at 1: stop all nodes, and then start them all " +
+			"with the newer release"},
 	} {
 		got := ""
 		if err := c.r.Check("n3", c.cluster); err != nil {

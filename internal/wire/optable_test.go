@@ -58,7 +58,7 @@ func TestEveryOperationHasACompleteRow(t *testing.T) {
 			t.Errorf("%s: two rows have the name %q", constant, row.name)
 		}
 		names[row.name] = true
-		if row.since < clusterversion.Oldest || row.since > clusterversion.Latest {
+		if row.since == 0 || row.since > clusterversion.Latest {
 			t.Errorf("%s: since is %d, which is not a cluster version", constant, row.since)
 		}
 		if c.is(request|checkStep|writeStep) == (c == OpTraceContext) {

@@ -90,6 +90,8 @@ type Config struct {
 	Disk   *storefs.FS
 	Gate   *clusterversion.Gate
 	Damage *damage.Registry
+	// OnlyIdent reads no replicas, and makes an unreadable identity an error.
+	OnlyIdent bool
 	// WithDB opens Pebble read-only and calls use with the database and the size of its files.
 	WithDB func(lock *pebble.Lock, use func(db *pebble.DB, usedBytes uint64) error) error
 }
@@ -154,10 +156,14 @@ func (in *inspector) read(db *pebble.DB, checked *precheck.Result) error {
 	for _, name := range in.out.Damaged {
 		in.problem(0, "file %s was found damaged; the next start rewrites its readable parts", name)
 	}
-	if records, err := identity.Load(in.db, identity.Config{Gate: in.Gate}); err != nil {
+	records, err := identity.Load(in.db, identity.Config{Gate: in.Gate})
+	if err != nil {
 		in.problem(0, "%v", err)
 	} else if id, ok := records.Ident(); ok {
 		in.out.Ident = &id
+	}
+	if in.OnlyIdent {
+		return err
 	}
 	in.spans()
 	in.checkReplicas(db)

@@ -3,6 +3,7 @@
 package storeerr
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -22,7 +23,7 @@ const (
 	ExitOtherStore   = 12 // the directory belongs to another store, or to a removed one
 	ExitCorrupt      = 13 // the directory is damaged, or is not a shardd directory
 	ExitNoSpace      = 14 // the disk is full
-	ExitNewerFormat  = 15 // written by a newer version
+	ExitNewerFormat  = 15 // written by a newer version, or the releases of the nodes cannot work together
 	ExitKey          = 16 // a key of the store's files is missing, or the key file cannot be read
 )
 
@@ -31,11 +32,13 @@ type OpenError struct {
 	Code int // one of the Exit constants
 	Dir  string
 	Err  error
+	// Remedy replaces the usual advice for the Code.
+	Remedy string
 }
 
 // Error names the directory, the reason and the remedy.
 func (e *OpenError) Error() string {
-	return fmt.Sprintf("data directory %s: %v (%s)", e.Dir, e.Err, remedies(e.Code))
+	return fmt.Sprintf("data directory %s: %v (%s)", e.Dir, e.Err, cmp.Or(e.Remedy, remedies(e.Code)))
 }
 
 // Unwrap returns the cause.

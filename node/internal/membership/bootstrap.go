@@ -157,6 +157,7 @@ func (b *Bootstrapper) advanceBootstrap(ctx context.Context, f *placement.Bootst
 // adoptAll adopts the founding nodes that are not known to be members.
 func (b *Bootstrapper) adoptAll(ctx context.Context, f *placement.Bootstrap, adopted map[base.StoreID]bool) error {
 	meta, _ := f.Descriptors()
+	version := max(f.Version, clusterversion.Oldest) // an older release may have begun the cluster
 	var contents []*pb.KeyValue
 	var errs []error
 	for _, r := range f.Nodes {
@@ -179,7 +180,7 @@ func (b *Bootstrapper) adoptAll(ctx context.Context, f *placement.Bootstrap, ado
 		}
 		req := &pb.AdoptRequest{
 			ClusterId: b.self.Cluster[:], NodeId: uint64(r.ID), MetaDescriptor: meta.Append(nil), MetaData: contents,
-			Addresses: map[uint64]string{}, Versions: &pb.Versions{Cluster: uint32(f.Version)},
+			Addresses: map[uint64]string{}, Versions: &pb.Versions{Cluster: uint32(version)},
 		}
 		for id, addr := range bootstrapAddrs(f) {
 			req.Addresses[uint64(id)] = addr
@@ -360,8 +361,6 @@ func (b *Bootstrapper) assignID(ctx context.Context, req *pb.JoinRequest) (base.
 	var id base.StoreID
 	var err error
 	switch who := caller.Of(ctx); {
-	case who.Pod != "" && !b.cfg.Versions.Gate.Allows(clusterversion.V7):
-		return 0, status.Error(codes.FailedPrecondition, ErrPodTooEarly.Error())
 	case who.Pod != "":
 		for r.ID = who.Node; ; r.ID += pki.PodIDStep {
 			id, err = b.cfg.Dir.JoinAs(ctx, req.Nonce, r, RangeOf(req.Versions))

@@ -29,9 +29,6 @@ import (
 // WaitingText is the state of a node without an ident. Other nodes compare this text during init, so it must not change.
 const WaitingText = "waiting for init or join"
 
-// ErrPodTooEarly refuses the certificate of a pod while the cluster may have nodes that cannot read it.
-var ErrPodTooEarly = errors.New("a certificate that names a pod needs cluster version 7: upgrade all nodes and run `shardctl upgrade finalize` first")
-
 // EnrollerConfig holds the dependencies of an [Enroller].
 type EnrollerConfig struct {
 	Node        placement.Node      // the addresses, release and labels of this node; the id is not known yet
@@ -115,12 +112,8 @@ const bootstrapVersion = 1
 //
 // Only the ident makes the node a member. A crash before that write leaves an empty node, and the next attempt deletes the replica.
 func (e *Enroller) writeIdent(id engine.Ident, contents []placement.Pair, v clusterversion.Version) error {
-	v = max(v, clusterversion.V1)
 	if err := e.cfg.Versions.Supported.Check("the node at "+e.cfg.Node.Address, v); err != nil {
 		return err
-	}
-	if v < clusterversion.V7 && e.cfg.Certificate().Pod != "" {
-		return ErrPodTooEarly
 	}
 	if rep, ok := id.Meta.ReplicaOn(id.Store); ok {
 		kvs := make([]engine.KV, len(contents))
@@ -237,6 +230,13 @@ func (e *Enroller) Join(ctx context.Context, addrs []string) error {
 func (e *Enroller) joinVia(ctx context.Context, addr string, nonce []byte) (done bool, err error) {
 	if addr == e.cfg.Node.Address {
 		return false, nil
+	}
+	st, err := e.cfg.Conns.NodeStatus(ctx, addr)
+	if err != nil {
+		return false, err
+	}
+	if err := checkNotOlder(st); err != nil {
+		return true, err
 	}
 	cc, err := e.cfg.Conns.To(addr)
 	if err != nil {

@@ -45,6 +45,7 @@ func adoption(t *testing.T, c base.ClusterID, node uint64) *pb.AdoptRequest {
 	meta, _ := f.Descriptors()
 	return &pb.AdoptRequest{
 		ClusterId: c[:], NodeId: node, MetaDescriptor: meta.Append(nil), Addresses: map[uint64]string{1: "a:1", 2: "b:1"},
+		Versions: &pb.Versions{Cluster: uint32(clusterversion.Oldest)},
 	}
 }
 

@@ -150,7 +150,11 @@ func (e *Enroller) preflight(ctx context.Context, nodes []string) ([]placement.N
 			return nil, 0, err
 		}
 		seen[st.Address] = addr
-		v = min(v, max(RangeOf(st.Versions).Greatest, clusterversion.V1))
+		v = min(v, RangeOf(st.Versions).Greatest)
+		if v < e.cfg.Versions.Supported.Least {
+			return nil, 0, status.Errorf(codes.FailedPrecondition, "node %s supports only cluster version %s, so nothing was changed: "+
+				"start it with the release of %s", addr, RangeOf(st.Versions), e.cfg.Node.Address)
+		}
 		records = append(records, placement.Node{
 			ID: base.StoreID(st.Tls.GetNodeId()), Address: st.Address, Version: st.Version, Labels: st.Labels,
 		})

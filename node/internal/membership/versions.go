@@ -99,11 +99,25 @@ func (u *Upgrader) get(ctx context.Context) (placement.Versions, error) {
 	if fresh {
 		return v, nil
 	}
-	v, err := u.cfg.Dir.Versions(ctx)
+	v, err := u.read(ctx)
 	if err == nil {
 		u.set(v, now)
 	}
 	return v, err
+}
+
+// read returns the version record of the meta shard. A cluster that was stopped whole and started with this release has a record
+// below clusterversion.Oldest. read raises that at once, even during a pause: the nodes already write the formats of Oldest.
+func (u *Upgrader) read(ctx context.Context) (placement.Versions, error) {
+	old, err := u.cfg.Dir.Versions(ctx)
+	if err != nil || old.Active >= clusterversion.Oldest {
+		return old, err
+	}
+	u.cfg.Logger.Info("raising the cluster version", "from", uint32(old.Active), "to", uint32(clusterversion.Oldest))
+	return u.cfg.Dir.UpdateVersions(ctx, func(r *placement.Versions) error {
+		r.Active = clusterversion.Oldest
+		return nil
+	})
 }
 
 func (u *Upgrader) set(v placement.Versions, now time.Duration) {
@@ -124,7 +138,7 @@ func (u *Upgrader) settled(term uint64, next clusterversion.Version, now time.Du
 	return now - u.since
 }
 
-// RangeOf returns the supported versions in a message. The first release sends no message, which gives the zero range.
+// RangeOf returns the supported versions in a message.
 func RangeOf(v *pb.Versions) clusterversion.Range {
 	return clusterversion.Range{
 		Least: clusterversion.Version(v.GetLeast()), Greatest: clusterversion.Version(v.GetGreatest()),
@@ -135,13 +149,16 @@ func RangeOf(v *pb.Versions) clusterversion.Range {
 // cluster's version, Learn stops the node and returns the reason.
 func (u *Upgrader) Learn(v *pb.Versions) error {
 	if v == nil {
-		return nil // a leader of the first release
+		return nil // the response is not from the meta leader
 	}
 	active, accepted := clusterversion.Version(v.Cluster), clusterversion.Version(v.Accepted)
+	if active < clusterversion.Oldest { // a leader of this release would have raised it
+		err := &OlderClusterError{Who: "the meta leader", Version: active}
+		u.cfg.Fail(err)
+		return err
+	}
 	if err := u.cfg.Local.Supported.Check(u.cfg.Self.String(), active); err != nil {
-		if active > u.cfg.Local.Supported.Greatest {
-			err = u.cfg.ExitError(engine.ExitNewerFormat, err)
-		}
+		err = u.cfg.ExitError(engine.ExitNewerFormat, err)
 		u.cfg.Fail(err)
 		return err
 	}
@@ -172,13 +189,7 @@ func (u *Upgrader) CheckReport(ctx context.Context, req *pb.ReportRequest) (out 
 		return nil, false, cluster.DirectoryStatus(err)
 	}
 	out = &pb.Versions{Cluster: uint32(v.Active), Accepted: uint32(v.Accepted)}
-	if err := RangeOf(req.Versions).Check(base.StoreID(req.NodeId).String(), v.Active); err != nil {
-		if req.Versions == nil { // the first release would not understand the response
-			return nil, true, status.Errorf(codes.FailedPrecondition, "%v (exit code %d)", err, engine.ExitNewerFormat)
-		}
-		return out, true, nil
-	}
-	return out, false, nil
+	return out, !RangeOf(req.Versions).Speaks(v.Active), nil
 }
 
 // support sums up the reports of all nodes.
@@ -219,12 +230,12 @@ func (u *Upgrader) supportedByAll(ctx context.Context) (support, error) {
 				n.Address))
 			continue
 		}
-		if g := max(st.Speaks.Greatest, clusterversion.V1); g < latest {
+		if g := st.Speaks.Greatest; g < latest {
 			older = append(older, fmt.Sprintf("%s (%s) supports only cluster version %s: start the newer release on that node", n.ID,
 				n.Address, st.Speaks))
 			all.next = min(all.next, g)
 		}
-		all.accepted = min(all.accepted, max(st.Accepted, clusterversion.V1))
+		all.accepted = min(all.accepted, st.Accepted)
 		all.age = max(all.age, st.LastSeen)
 	}
 	if len(silent) > 0 {
@@ -310,7 +321,7 @@ func (u *Upgrader) change(ctx context.Context, change func(*placement.Versions) 
 
 // Status implements the RPC ClusterVersion of AdminService on the meta leader.
 func (u *Upgrader) Status(ctx context.Context, _ *pb.ClusterVersionRequest) (*pb.ClusterVersionResponse, error) {
-	v, err := u.cfg.Dir.Versions(ctx)
+	v, err := u.read(ctx)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
@@ -339,7 +350,7 @@ func (u *Upgrader) Set(ctx context.Context, req *pb.SetClusterVersionRequest) (
 	*pb.SetClusterVersionResponse, error) {
 	var next clusterversion.Version
 	if req.Finalize {
-		v, err := u.cfg.Dir.Versions(ctx)
+		v, err := u.read(ctx)
 		if err != nil {
 			return nil, cluster.DirectoryStatus(err)
 		}

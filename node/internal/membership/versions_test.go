@@ -12,12 +12,15 @@ import (
 	"github.com/shardd/shardd/placement/jobs"
 )
 
-// emptyMeta is a meta shard without records, so its cluster has the first version.
-type emptyMeta struct{ placement.KV }
+// oldestMeta is a meta shard whose only record says that the cluster is at the oldest version.
+type oldestMeta struct{ placement.KV }
 
-func (emptyMeta) Get(context.Context, []byte) ([]byte, uint64, error) { return nil, 0, nil }
+func (oldestMeta) Get(context.Context, []byte) ([]byte, uint64, error) {
+	record := placement.Versions{Active: clusterversion.Oldest, Accepted: clusterversion.Oldest}
+	return record.Append(nil), 1, nil
+}
 
-func (emptyMeta) Scan(context.Context, []byte, []byte, int, bool) ([]placement.Row, error) {
+func (oldestMeta) Scan(context.Context, []byte, []byte, int, bool) ([]placement.Row, error) {
 	return nil, nil
 }
 
@@ -40,9 +43,9 @@ func (c *advancedClock) Boot() time.Duration { return c.Clock.Boot() + c.by }
 func TestAnUpgradeThatNeedNotSettleStillWaitsForANewReport(t *testing.T) {
 	wall := &advancedClock{Clock: clock.System()}
 	reports := onlyNode{placement.NewStoreReports(wall)}
-	supported := clusterversion.Range{Least: clusterversion.V1, Greatest: clusterversion.Latest}
+	supported := clusterversion.Own
 	u := NewUpgrader(UpgraderConfig{
-		Local: &LocalVersions{Supported: supported}, Settle: -time.Hour, Dir: placement.NewDirectory(emptyMeta{}),
+		Local: &LocalVersions{Supported: supported}, Settle: -time.Hour, Dir: placement.NewDirectory(oldestMeta{}),
 		Marks: new(jobs.Marks), Reports: reports, Clock: wall,
 	})
 	for _, confirmed := range []bool{false, true} {
