@@ -4,25 +4,17 @@ import (
 	"bytes"
 	"strings"
 	"testing"
-
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 func TestTheAccessDocumentOutlivesTheProcess(t *testing.T) {
-	fs, gate := NewMemFS(), clusterversion.NewGate(clusterversion.V1)
-	o := testOptions(t, fs)
-	o.Gate = gate
-	e := mustOpen(t, o)
+	fs := NewMemFS()
+	e := mustOpen(t, testOptions(t, fs))
 	if err := e.RecordAccess([]byte("a")); err == nil {
 		t.Error("recorded before the ident")
 	}
 	if err := e.WriteIdent(testIdent()); err != nil {
 		t.Fatal(err)
 	}
-	if err := e.RecordAccess([]byte("a")); err == nil || e.Access() != nil {
-		t.Errorf("written below the version that has it: %v, %q", err, e.Access())
-	}
-	gate.Raise(clusterversion.V2)
 	large := []byte(strings.Repeat("x", MaxAccess))
 	for _, doc := range [][]byte{[]byte("a"), large} {
 		if err := e.RecordAccess(doc); err != nil {

@@ -2,26 +2,16 @@ package engine
 
 import (
 	"testing"
-
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 func TestTheCeilingOnlyRisesAndCountsOnceItIsDurable(t *testing.T) {
 	fs := NewMemFS()
-	o := testOptions(t, fs)
-	o.Gate = clusterversion.NewGate(clusterversion.V6)
-	e := mustOpen(t, o)
+	e := mustOpen(t, testOptions(t, fs))
 	if err := e.WriteIdent(testIdent()); err != nil {
 		t.Fatal(err)
 	}
 	synced := make(chan struct{})
 	raise := func(ceiling uint64) error { return e.RaiseCeiling(ceiling, func() { close(synced) }) }
-	if err := raise(9); err == nil {
-		t.Fatal("written below the version that has it")
-	}
-	if err := e.RaiseVersion(clusterversion.V7); err != nil {
-		t.Fatal(err)
-	}
 	release := fs.HoldSyncs()
 	for _, ceiling := range []uint64{7, 3} {
 		if err := raise(ceiling); err != nil {

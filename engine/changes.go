@@ -19,8 +19,8 @@ type Recording = layout.Recording
 // Recording returns the archive for which batches need change records, or nil. The result must not be changed.
 func (e *Engine) Recording() *Recording { return e.identity.Recording() }
 
-// SetRecording durably replaces the recording, and frees the change records of the earlier one. nil ends the recording. It needs
-// cluster version 5. Calls must not overlap.
+// SetRecording durably replaces the recording, and frees the change records of the earlier one. nil ends the recording.
+// Calls must not overlap.
 func (e *Engine) SetRecording(r *Recording) error {
 	if old := e.Recording(); old == r || old != nil && r != nil && *old == *r {
 		return nil

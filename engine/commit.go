@@ -12,9 +12,8 @@ import (
 )
 
 // Every commit takes the same path. The batch enters the buffer of the write-ahead log and Pebble's memtable without waiting, and
-// is then visible. A synced batch is also queued for the wal.SyncWaiter, which runs its callback once it is durable. The log is
-// the engine's own, or Pebble's as long as an older release may still open the directory. Applied states and session
-// records are logged in the same way, but usually enter the memtable later (package late).
+// is then visible. A synced batch is also queued for the wal.SyncWaiter, which runs its callback once it is durable.
+// Applied states and session records are logged in the same way, but usually enter the memtable later (package late).
 
 // NewBatch returns an empty batch from a pool. Batch.Close puts it back.
 func (e *Engine) NewBatch() *Batch { return e.batches.Get() }
@@ -82,22 +81,19 @@ func (e *Engine) write(w *batch.Writes, sync bool) (it wal.SyncItem, err error) 
 	}
 	e.wal.Commits.RLock()
 	defer e.wal.Commits.RUnlock() // also if Pebble calls Fatalf, which ends this goroutine
-	if sync || !e.wal.On() {      // synced batches with such records are rare, and Pebble's log has only what enters the memtable
-		w.WriteThrough()
+	if sync {
+		w.WriteThrough() // synced batches with late records are rare
 	}
-	if e.wal.On() {
-		var due bool
-		if it.Pos, due, err = e.wal.Append(w); due && !sync {
-			e.syncs.Push(wal.SyncItem{Pos: it.Pos, Start: e.state.Now()})
-		}
-	} else if w.StoreLogOps(); sync {
-		it.B = w.Pebble()
+	var due bool
+	it.Pos, due, err = e.wal.Append(w)
+	if due && !sync {
+		e.syncs.Push(wal.SyncItem{Pos: it.Pos, Start: e.state.Now()})
 	}
 	if err == nil {
 		err = e.late.Drain(w.Direct...)
 	}
 	if err == nil {
-		err = e.late.Commit(w.Late, func() error { return e.insert(w, it.B != nil) })
+		err = e.late.Commit(w.Late, func() error { return e.insert(w) })
 	}
 	if err != nil {
 		e.state.Fail(fmt.Errorf("commit batch: %w", err))
@@ -106,20 +102,15 @@ func (e *Engine) write(w *batch.Writes, sync bool) (it wal.SyncItem, err error) 
 	return it, nil
 }
 
-// insert makes the keys of a batch visible. With syncPebble it also begins a sync of Pebble's log.
-func (e *Engine) insert(w *batch.Writes, syncPebble bool) (err error) {
-	if !syncPebble && !w.HasKeys() {
+// insert makes the keys of a batch visible.
+func (e *Engine) insert(w *batch.Writes) error {
+	if !w.HasKeys() {
 		return nil
 	}
 	e.metrics.wal.MemTableKeys.Add(float64(w.Keys.Count()))
 	turn, tracked := e.gaps.Begin(w.Keys), e.trackers.Begin(w.Keys)
 	e.rows.Begin(&w.Changed)
-	if syncPebble {
-		err = e.db.ApplyNoSyncWait(w.Keys, pebble.Sync)
-	} else {
-		err = e.db.Apply(w.Keys, pebble.NoSync)
-	}
-	if err != nil {
+	if err := e.db.Apply(w.Keys, pebble.NoSync); err != nil {
 		return err
 	}
 	e.rows.End(&w.Changed)

@@ -195,22 +195,16 @@ func lastLog(t *testing.T, fs *FS) string {
 
 func TestATruncatedLogTailLosesOnlyTheEnd(t *testing.T) { withBothLogs(t, truncatedLogTail) }
 
-func truncatedLogTail(t *testing.T, options func(testing.TB, *FS) Options) {
+func truncatedLogTail(t *testing.T, crash crasher) {
 	rng, _ := seeded(t)
-	fs := NewMemFS()
-	e := mustOpen(t, options(t, fs))
 	const n = 60
-	for i := range n {
-		commit(t, e, true, func(b *Batch) { b.Put(userKey(i), ValueHeader{Version: 1}, userValue(i)) })
-	}
-	crashed := fs.CrashClone(100, 1)
-	mustClose(t, e)
+	crashed := crash(t, testOptions(t, NewMemFS()), singlePuts(n))
 	name := lastLog(t, crashed)
 	whole := readFile(t, crashed, name)
 	for range 40 {
 		c := crashed.CrashClone(100, 1)
 		writeFile(t, c, name, whole[:rng.IntN(len(whole)+1)])
-		e := mustOpen(t, options(t, c))
+		e := mustOpen(t, testOptions(t, c))
 		ended := false
 		for i := range n {
 			_, v, ok, err := e.Get(userKey(i), nil)
@@ -225,16 +219,10 @@ func truncatedLogTail(t *testing.T, options func(testing.TB, *FS) Options) {
 
 func TestADamagedLogIsRefusedAndNeverGivesAWrongValue(t *testing.T) { withBothLogs(t, damagedLog) }
 
-func damagedLog(t *testing.T, options func(testing.TB, *FS) Options) {
+func damagedLog(t *testing.T, crash crasher) {
 	rng, _ := seeded(t)
-	fs := NewMemFS()
-	e := mustOpen(t, options(t, fs))
 	const n = 60
-	for i := range n {
-		commit(t, e, true, func(b *Batch) { b.Put(userKey(i), ValueHeader{Version: 1}, userValue(i)) })
-	}
-	crashed := fs.CrashClone(0, 1)
-	mustClose(t, e)
+	crashed := crash(t, testOptions(t, NewMemFS()), singlePuts(n))
 	name := lastLog(t, crashed)
 	whole := readFile(t, crashed, name)
 	end := len(bytes.TrimRight(whole, "\x00"))
@@ -245,7 +233,7 @@ func damagedLog(t *testing.T, options func(testing.TB, *FS) Options) {
 		at := rng.IntN(end)
 		b[at] ^= 1 << rng.IntN(8)
 		writeFile(t, c, name, b)
-		e, err := Open(options(t, c))
+		e, err := Open(testOptions(t, c))
 		if err != nil {
 			if ExitCode(err) != ExitCorrupt {
 				t.Fatalf("byte %d: %v", at, err)

@@ -58,7 +58,7 @@
 // Besides Pebble's files, the directory holds:
 //
 //	STORE              marks the directory as a store, and has its format (precheck)
-//	*.wal, CHECKPOINT  the write-ahead log (wal); before clusterversion.V3 the store uses Pebble's *.log
+//	*.wal, CHECKPOINT  the write-ahead log (wal); the first start on a store below clusterversion.V3 replays Pebble's *.log
 //	WITNESS            how far the other files have been synced (wal)
 //	RESERVE            space that a start on a full disk frees (space)
 //	STRIPES            the keys at which blob files are cut (reclaim)

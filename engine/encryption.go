@@ -68,7 +68,7 @@ func (e *Engine) keepConverted(ctx context.Context) {
 	}
 }
 
-// convertFiles brings all files under the current key. Once all are in clear, it lets older releases open the directory again.
+// convertFiles brings all files under the current key. Once all are in clear, it removes the mark of encryption from STORE.
 func (e *Engine) convertFiles(ctx context.Context) {
 	if !e.converter.Run(ctx) || e.encrypts() {
 		return

@@ -20,7 +20,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/keyfile"
 	"github.com/shardd/shardd/internal/testutil"
 )
@@ -137,7 +136,7 @@ func (f *auditedFile) note(p []byte, off int64) {
 func TestACrashAnywhereInAChangeOfKeysLosesNothingAndReusesNoKeystream(t *testing.T) {
 	rng, seed := seeded(t)
 	audit := &keystreamAudit{t: t, at: map[string][]byte{}}
-	o := smallWAL(pebbleLogOptions(t, NewMemFS()))
+	o := smallWAL(testOptions(t, NewMemFS()))
 	m := newWALModel(t, rng, mustOpen(t, o))
 	oneIn, checked := 8, 0
 	if testing.Short() {
@@ -162,9 +161,6 @@ func TestACrashAnywhereInAChangeOfKeysLosesNothingAndReusesNoKeystream(t *testin
 		for i := range m.logs {
 			m.logs[i] = mustLog(t, m.e, loadReplica(t, m.e, walDesc(i).Shard))
 		}
-		if run == 1 { // the first run has used Pebble's log
-			testutil.Must(t, m.e.AcceptVersion(clusterversion.V3))
-		}
 		var converting sync.WaitGroup
 		converting.Go(func() { m.e.convertFiles(t.Context()) })
 		for range 80 {
@@ -175,7 +171,7 @@ func TestACrashAnywhereInAChangeOfKeysLosesNothingAndReusesNoKeystream(t *testin
 
 		reopen := func(fs *FS, keys string, from int, when string) {
 			again := withKeys(t, o, keys)
-			again.FS, again.Gate = fs, clusterversion.NewGate(clusterversion.V2)
+			again.FS = fs
 			audit.watch(fs)
 			e := mustOpen(t, again)
 			defer mustClose(t, e)
@@ -231,31 +227,26 @@ func kindsWith(t *testing.T, fs *FS, text string) (kinds []string) {
 }
 
 func TestNoRowReachesTheDiskInClear(t *testing.T) {
-	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
-		const marker = "a-secret-marker"
-		for _, keys := range []string{"", "1"} {
-			o := withKeys(t, options(t, NewMemFS()), keys)
-			e := markedStore(t, o, marker)
-			scratch, got := testutil.Result(e.NewScratchFile())(t), make([]byte, len(marker)-1)
-			testutil.Result(scratch.Write([]byte(marker)))(t)
-			testutil.Result(scratch.ReadAt(got, 1))(t)
-			want := []string{".blob", ".log", ".sst", "MANIFEST-", "STRIPES", "ingest", "staging"}
-			if e.wal.On() {
-				want[1], want[2] = ".sst", ".wal"
-			}
-			if keys != "" {
-				want = nil
-			}
-			if kinds := kindsWith(t, o.FS, marker); !slices.Equal(kinds, want) || string(got) != marker[1:] {
-				t.Errorf("keys %q: the marker is in %v, and the scratch file has %q", keys, kinds, got)
-			}
-			if st := testutil.Result(e.SurveyEncryption())(t); len(st.Others) > 0 || len(st.Uses) != 1 || st.Left() > 0 {
-				t.Errorf("keys %q: %+v", keys, st)
-			}
-			testutil.Must(t, scratch.Close())
-			mustClose(t, e)
+	const marker = "a-secret-marker"
+	for _, keys := range []string{"", "1"} {
+		o := withKeys(t, testOptions(t, NewMemFS()), keys)
+		e := markedStore(t, o, marker)
+		scratch, got := testutil.Result(e.NewScratchFile())(t), make([]byte, len(marker)-1)
+		testutil.Result(scratch.Write([]byte(marker)))(t)
+		testutil.Result(scratch.ReadAt(got, 1))(t)
+		want := []string{".blob", ".sst", ".wal", "MANIFEST-", "STRIPES", "ingest", "staging"}
+		if keys != "" {
+			want = nil
 		}
-	})
+		if kinds := kindsWith(t, o.FS, marker); !slices.Equal(kinds, want) || string(got) != marker[1:] {
+			t.Errorf("keys %q: the marker is in %v, and the scratch file has %q", keys, kinds, got)
+		}
+		if st := testutil.Result(e.SurveyEncryption())(t); len(st.Others) > 0 || len(st.Uses) != 1 || st.Left() > 0 {
+			t.Errorf("keys %q: %+v", keys, st)
+		}
+		testutil.Must(t, scratch.Close())
+		mustClose(t, e)
+	}
 }
 
 func TestAnIdleStoreConvertsEveryFileAndBack(t *testing.T) {

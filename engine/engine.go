@@ -179,12 +179,8 @@ func (e *Engine) DiskStats() (freeBytes, usedBytes uint64) {
 
 // diskUsed returns the bytes of all files of a store.
 func (e *Engine) diskUsed(m *pebble.Metrics) uint64 {
-	used := pebbleBytes(m)
-	if e.wal.On() {
-		_, own := e.wal.Usage()
-		used += own - m.WAL.PhysicalSize - m.WAL.ObsoletePhysicalSize // discarded
-	}
-	return used
+	_, own := e.wal.Usage()
+	return pebbleBytes(m) + own - m.WAL.PhysicalSize - m.WAL.ObsoletePhysicalSize // Pebble's logs are discarded
 }
 
 // pebbleBytes returns the size of Pebble's files. Pebble 2.1 counts only the blob files created since it opened, so its own sum

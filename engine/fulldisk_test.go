@@ -45,28 +45,26 @@ func TestAStoreOnAFullDiskLivesOnItsReserve(t *testing.T) {
 		"0 MiB are free":          func(fs *FS) { fs.LimitSpace(testDir, 0) },
 		"a disk quota is used up": func(fs *FS) { storefs.LimitQuota(fs, testDir, 0) },
 	} {
-		withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
-			withReserve(t, options(t, NewMemFS()), func(t *testing.T, e *Engine, fs *FS) {
-				s := rowSet{}
-				for i := range 3 {
-					fill(fs) // the other program takes whatever becomes free
-					s[i] = noise(i, 8000)
-					commit(t, e, true, func(b *Batch) { b.Put(userKey(i), ValueHeader{Version: 1}, s[i]) })
-				}
-				fill(fs)
-				testutil.Must(t, e.checkpoints.FlushAll())
-				fill(fs)
-				wantSpace(t, e, SpaceCritical, says)
-				s.check(t, e, len(s))
-				if left := reserveLeft(t, fs); left == 0 || left == fullReserve {
-					t.Errorf("%d bytes of the reserve are left", left)
-				}
-				fs.SetFree(1 << 30)
-				wantSpace(t, e, SpaceOK, "1024 MiB are free")
-				if left := reserveLeft(t, fs); left != fullReserve {
-					t.Errorf("the reserve has grown back to %d bytes", left)
-				}
-			})
+		withReserve(t, testOptions(t, NewMemFS()), func(t *testing.T, e *Engine, fs *FS) {
+			s := rowSet{}
+			for i := range 3 {
+				fill(fs) // the other program takes whatever becomes free
+				s[i] = noise(i, 8000)
+				commit(t, e, true, func(b *Batch) { b.Put(userKey(i), ValueHeader{Version: 1}, s[i]) })
+			}
+			fill(fs)
+			testutil.Must(t, e.checkpoints.FlushAll())
+			fill(fs)
+			wantSpace(t, e, SpaceCritical, says)
+			s.check(t, e, len(s))
+			if left := reserveLeft(t, fs); left == 0 || left == fullReserve {
+				t.Errorf("%d bytes of the reserve are left", left)
+			}
+			fs.SetFree(1 << 30)
+			wantSpace(t, e, SpaceOK, "1024 MiB are free")
+			if left := reserveLeft(t, fs); left != fullReserve {
+				t.Errorf("the reserve has grown back to %d bytes", left)
+			}
 		})
 	}
 }

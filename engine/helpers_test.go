@@ -20,7 +20,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/base/basetest"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/testutil"
 )
@@ -37,19 +36,6 @@ func seeded(t testing.TB) (*rand.Rand, int64) {
 // testOptions fail the test on a fatal error. The store changes no files by itself after some time.
 func testOptions(t testing.TB, fs *FS) Options {
 	return Options{Dir: testDir, FS: fs, ProbeInterval: -1, noUpkeep: true, Fatal: func(err error) { t.Errorf("fatal: %v", err) }}
-}
-
-// pebbleLogOptions are those of a store that still writes Pebble's log, with its raft entries in Pebble.
-func pebbleLogOptions(t testing.TB, fs *FS) Options {
-	o := testOptions(t, fs)
-	o.Gate = clusterversion.NewGate(clusterversion.V2)
-	return o
-}
-
-// withBothLogs runs a test on a store with Pebble's log, and on one with its own.
-func withBothLogs(t *testing.T, test func(t *testing.T, options func(testing.TB, *FS) Options)) {
-	t.Run("pebble", func(t *testing.T) { test(t, pebbleLogOptions) })
-	t.Run("own", func(t *testing.T) { test(t, testOptions) })
 }
 
 func mustSpill(t testing.TB, e *Engine) {

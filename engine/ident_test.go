@@ -7,7 +7,6 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 func TestIdentSurvivesReopenAndKeepsTheHighestIncarnations(t *testing.T) {
@@ -68,40 +67,5 @@ func TestIdentSurvivesReopenAndKeepsTheHighestIncarnations(t *testing.T) {
 			t.Fatalf("a replaced ident kept parts of the old: %+v", got)
 		}
 		mustClose(t, e)
-	}
-}
-
-// A release that does not know when a shard has come to end where it does would take the record for damaged.
-func TestWhatAnOlderMemberDoesNotKnowIsWrittenOnceTheClusterAllowsIt(t *testing.T) {
-	gate := clusterversion.NewGate(clusterversion.V1)
-	o := testOptions(t, NewMemFS())
-	o.Gate = gate
-	e := mustOpen(t, o)
-	defer mustClose(t, e)
-	st := AppliedState{Index: 12, Term: 6, Conf: goldenConf, EndSince: 9}
-	kept := func() uint64 {
-		t.Helper()
-		b := e.NewBatch()
-		defer b.Close()
-		b.SetApplied(7, &st)
-		if err := e.Commit(b, false); err != nil {
-			t.Fatal(err)
-		}
-		v, ok, err := layout.GetRecord(e.db, layout.ShardKey(layout.SpanApplied, 7))
-		if err != nil || !ok {
-			t.Fatal(ok, err)
-		}
-		got, err := layout.DecodeApplied(v)
-		if err != nil || got.Index != 12 {
-			t.Fatal(got, err)
-		}
-		return got.EndSince
-	}
-	if got := kept(); got != 0 || st.EndSince != 9 {
-		t.Errorf("written at version 1: %d, in memory %d", got, st.EndSince)
-	}
-	gate.Raise(clusterversion.V2)
-	if got := kept(); got != 9 {
-		t.Errorf("written at version 2: %d", got)
 	}
 }

@@ -45,8 +45,7 @@ func (e *Engine) RecordMeta(d *base.Descriptor) error { return e.identity.Record
 // ChangeFences durably applies c. It fails with a *StaleRecoveryError if a later recovery is on record.
 func (e *Engine) ChangeFences(c FenceChange) error { return e.identity.ChangeFences(c) }
 
-// RaiseTally durably adds one to the store's write counter in the process run with the id life, and returns the counter. It
-// changes nothing while the cluster version is too old for the record.
+// RaiseTally durably adds one to the store's write counter in the process run with the id life, and returns the counter.
 func (e *Engine) RaiseTally(life uint64) (t Tally, err error) { return e.identity.RaiseTally(life) }
 
 // RecordTally records the write counter of another store if it is higher than the known one. It does not sync: the next sync,
@@ -62,8 +61,8 @@ func (e *Engine) RecordAccess(doc []byte) error { return e.identity.RecordAccess
 // Ceiling returns the store's ceiling of versions, as far as it is durable, or 0. It takes no lock.
 func (e *Engine) Ceiling() uint64 { return e.identity.Ceiling() }
 
-// RaiseCeiling starts to record a ceiling of versions, and fails below cluster version 7. Once the ceiling is durable, Ceiling
-// returns it, and done is called as by CommitAsync. A ceiling that is not higher than all before is ignored, and done is not called.
+// RaiseCeiling starts to record a ceiling of versions. Once the ceiling is durable, Ceiling returns it, and
+// done is called as by CommitAsync. A ceiling that is not higher than all before is ignored, and done is not called.
 func (e *Engine) RaiseCeiling(ceiling uint64, done func()) error {
 	return e.identity.RaiseCeiling(ceiling, done)
 }
@@ -89,12 +88,6 @@ func (e *Engine) AcceptVersion(v clusterversion.Version) error {
 	if e.state.Stopped() {
 		return e.state.StopErr()
 	}
-	beginsWAL := e.version.marked < clusterversion.V3 && v >= clusterversion.V3
-	if beginsWAL { // before the marker, which says that there is one
-		if err := e.checkpoints.Begin(); err != nil {
-			return fmt.Errorf("begin the write-ahead log of cluster version %s: %w", v, err)
-		}
-	}
 	marker := layout.Marker{Format: layout.FormatOf(v), State: layout.MarkerReady, Encrypted: e.version.encrypted}
 	if err := precheck.WriteMarker(e.dir.FS, e.opts.Dir, marker); err != nil {
 		return fmt.Errorf("mark the store for cluster version %s: %w", v, err)
@@ -104,9 +97,6 @@ func (e *Engine) AcceptVersion(v clusterversion.Version) error {
 		return e.state.StopErr()
 	}
 	e.version.marked = v
-	if beginsWAL {
-		return e.checkpoints.SwitchOver()
-	}
 	return nil
 }
 

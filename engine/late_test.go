@@ -151,28 +151,26 @@ func TestLateRecordsAreNeverMissedAndNeverComeBack(t *testing.T) {
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
-				synctest.Test(t, func(t *testing.T) {
-					fs := NewMemFS()
-					e := mustOpen(t, installedBy(options(t, fs), false))
-					defer mustClose(t, e)
-					for _, d := range []*base.Descriptor{left, right} {
-						commit(t, e, true, func(b *Batch) { b.CreateReplica(d, 2, 1, nil) })
-						applyOne(t, e, d, last-1)
-					}
-					if err := e.checkpoints.FlushAll(); err != nil {
-						t.Fatal(err)
-					}
-					synctest.Wait()
-					applyOne(t, e, left, last)
-					applyOne(t, e, right, last)
-					if held := e.late.Bytes() > 0; held != e.wal.On() {
-						t.Fatalf("late records: %t, own write-ahead log: %t", held, e.wal.On())
-					}
-					if got := c.run(t, store{e, fs}); got != c.want {
-						t.Errorf("got %d, want %d", got, c.want)
-					}
-				})
+			synctest.Test(t, func(t *testing.T) {
+				fs := NewMemFS()
+				e := mustOpen(t, installedBy(testOptions(t, fs), false))
+				defer mustClose(t, e)
+				for _, d := range []*base.Descriptor{left, right} {
+					commit(t, e, true, func(b *Batch) { b.CreateReplica(d, 2, 1, nil) })
+					applyOne(t, e, d, last-1)
+				}
+				if err := e.checkpoints.FlushAll(); err != nil {
+					t.Fatal(err)
+				}
+				synctest.Wait()
+				applyOne(t, e, left, last)
+				applyOne(t, e, right, last)
+				if e.late.Bytes() == 0 {
+					t.Fatal("there are no late records")
+				}
+				if got := c.run(t, store{e, fs}); got != c.want {
+					t.Errorf("got %d, want %d", got, c.want)
+				}
 			})
 		})
 	}

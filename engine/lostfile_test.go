@@ -25,10 +25,9 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// agedStore is a store that has been through restarts, ingestions and a change of version, with earlier copies of its disk.
+// agedStore is a store that has been through restarts and ingestions, with earlier copies of its disk.
 type agedStore struct {
 	*walModel
 	options          Options
@@ -38,11 +37,10 @@ type agedStore struct {
 	staged           TableSet
 }
 
-func ageStore(t *testing.T, version clusterversion.Version, keys string) *agedStore {
+func ageStore(t *testing.T, keys string) *agedStore {
 	fs := NewMemFS()
 	fs.SetFree(1 << 40)
-	o := withKeys(t, pebbleLogOptions(t, fs), keys)
-	o.Gate = clusterversion.NewGate(clusterversion.V1)
+	o := withKeys(t, testOptions(t, fs), keys)
 	o.segmentBytes, o.MemTableBytes, o.blockBytes, o.ReserveBytes, o.CacheBytes = 8<<10, 128<<10, 1<<10, 100, 1<<20
 	s := &agedStore{walModel: newWALModel(t, rand.New(rand.NewPCG(1, 1)), mustOpen(t, o)), options: o, written: map[string]bool{}}
 	steps := func(n int) {
@@ -55,9 +53,6 @@ func ageStore(t *testing.T, version clusterversion.Version, keys string) *agedSt
 		}
 	}
 	steps(20)
-	if err := s.e.AcceptVersion(version); err != nil {
-		t.Fatal(err)
-	}
 	steps(30)
 	mustClose(t, s.e)
 	steps(0)
@@ -138,7 +133,7 @@ func (s *agedStore) eachLoss(t *testing.T, from *FS, check func(fs *FS, name, ho
 // startsWhole reports whether the store starts and can be read. It fails the test if the store serves anything but its last state.
 func (s *agedStore) startsWhole(t *testing.T, fs *FS, what string) bool {
 	o := s.options
-	o.FS, o.Gate, o.damageHold = fs, clusterversion.NewGate(clusterversion.V1), time.Minute
+	o.FS, o.damageHold = fs, time.Minute
 	e, err := Open(o)
 	if err != nil {
 		if ExitCode(err) != ExitCorrupt {
@@ -190,14 +185,11 @@ func TestWhicheverFileIsCutZeroedStaleOrMissingAStoreIsWholeOrRefused(t *testing
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
-	for _, c := range []struct {
-		version clusterversion.Version
-		keys    string
-	}{{clusterversion.V2, ""}, {clusterversion.V3, ""}, {clusterversion.V3, "1"}} {
-		s := ageStore(t, c.version, c.keys)
+	for _, keys := range []string{"", "1"} {
+		s := ageStore(t, keys)
 		for end, from := range map[string]*FS{"a crash": s.crashed, "a stop": s.stopped} {
 			s.eachLoss(t, from, func(fs *FS, name, how string) {
-				what := fmt.Sprintf("%s with keys %q after %s, %s %s", c.version, c.keys, end, name, how)
+				what := fmt.Sprintf("with keys %q after %s, %s %s", keys, end, name, how)
 				salvaged, started := s.salvagesWhole(t, fs, what), s.startsWhole(t, fs, what)
 				needless := slices.Contains([]string{wal.WitnessName, layout.ReserveName, damage.ListName, "LOCK"}, name) ||
 					end == "a stop" && strings.HasSuffix(name, layout.SegmentSuffix) && how != "missing"
@@ -322,26 +314,24 @@ func TestAMissingFileOfValuesIsNotHiddenByALeftover(t *testing.T) {
 }
 
 func TestTheEndOfTheLogIsWitnessedWithinASecondAndNotAgainWhileIdle(t *testing.T) {
-	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
-		synctest.Test(t, func(t *testing.T) {
-			fs := NewMemFS()
-			o := options(t, fs)
-			o.ProbeInterval = time.Second
-			e := mustOpen(t, o)
-			defer mustClose(t, e)
-			commit(t, e, true, func(b *Batch) { b.Put(userKey(1), ValueHeader{Version: 1}, userValue(1)) })
-			time.Sleep(time.Second)
-			synctest.Wait()
-			o.FS = fs.CrashClone(0, 1)
-			for _, name := range append(filesWith(t, fs, layout.SegmentSuffix), filesWith(t, fs, layout.LogSuffix)...) {
-				writeFile(t, o.FS, name, nil)
-			}
-			wantRefusal(t, o, ExitCorrupt)
-			before := readFile(t, fs, wal.WitnessName)
-			time.Sleep(time.Minute)
-			if !bytes.Equal(readFile(t, fs, wal.WitnessName), before) {
-				t.Error("an idle store writes its witness")
-			}
-		})
+	synctest.Test(t, func(t *testing.T) {
+		fs := NewMemFS()
+		o := testOptions(t, fs)
+		o.ProbeInterval = time.Second
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		commit(t, e, true, func(b *Batch) { b.Put(userKey(1), ValueHeader{Version: 1}, userValue(1)) })
+		time.Sleep(time.Second)
+		synctest.Wait()
+		o.FS = fs.CrashClone(0, 1)
+		for _, name := range filesWith(t, fs, layout.SegmentSuffix) {
+			writeFile(t, o.FS, name, nil)
+		}
+		wantRefusal(t, o, ExitCorrupt)
+		before := readFile(t, fs, wal.WitnessName)
+		time.Sleep(time.Minute)
+		if !bytes.Equal(readFile(t, fs, wal.WitnessName), before) {
+			t.Error("an idle store writes its witness")
+		}
 	})
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 
 	"github.com/shardd/shardd/engine/internal/raftlog"
 	"github.com/shardd/shardd/engine/internal/wal"
@@ -77,14 +76,10 @@ func (m *engineMetrics) init() {
 			"follower that lags.")
 	counter(&m.wal.ReferencedBytes, "wal_referenced_bytes_total",
 		"Bytes saved in the write-ahead log by referring to values in Raft entries instead of logging them again.")
-	m.wal.SyncSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
-		Namespace: "shardd", Subsystem: "engine", Name: "wal_sync_seconds", Help: walSyncHelp, Buckets: walSyncBuckets(),
-	})
+	m.wal.SyncSeconds = f.Histogram("shardd_engine_wal_sync_seconds", "Time of each sync of the write-ahead log.", walSyncBuckets())
 	m.wal.CommitSeconds = f.Histogram("shardd_engine_commit_sync_seconds",
 		"Time from adding a batch to the write-ahead log until the batch is durable.", prometheus.ExponentialBuckets(50e-6, 2, 18)) // 50 us to 6.5 s
 }
-
-const walSyncHelp = "Time of each sync of the write-ahead log."
 
 // walSyncBuckets are those of Pebble's log, in seconds.
 func walSyncBuckets() (seconds []float64) {
@@ -106,7 +101,6 @@ type collector struct {
 	e      *Engine
 	gauges []gauge
 	level  *prometheus.Desc
-	fsync  *prometheus.Desc
 	cache  *prometheus.Desc
 	drops  *prometheus.Desc
 	age    *prometheus.Desc
@@ -132,7 +126,6 @@ func newCollector(e *Engine) *collector {
 	return &collector{
 		e:      e,
 		level:  desc("level_bytes", "Bytes of tables by level.", "level"),
-		fsync:  desc("wal_sync_seconds", walSyncHelp),
 		cache:  desc("entry_cache_bytes", "Bytes of Raft entries in the entry cache."),
 		drops:  desc("events_dropped_total", "Lines of the process log that the engine dropped because the logger did not keep up."),
 		age:    desc("sync_age_seconds", "Age of the oldest unfinished sync."),
@@ -170,12 +163,7 @@ func newCollector(e *Engine) *collector {
 			g("compactions_running", "Compactions in progress.", G,
 				func(m *M) float64 { return float64(m.Compact.NumInProgress) }),
 			g("wal_bytes_total", "Bytes written to the write-ahead log.", C,
-				func(m *M) float64 {
-					if e.wal.On() {
-						return float64(e.wal.BytesWritten())
-					}
-					return float64(m.WAL.BytesWritten)
-				}),
+				func(*M) float64 { return float64(e.wal.BytesWritten()) }),
 			g("flushed_bytes_total", "Bytes that flushes wrote to tables and blob files.", C, func(m *M) (sum float64) {
 				for i := range m.Levels {
 					sum += float64(m.Levels[i].TableBytesFlushed + m.Levels[i].BlobBytesFlushed)
@@ -199,11 +187,9 @@ func newCollector(e *Engine) *collector {
 				_, misses := e.rows.Counts()
 				return float64(misses)
 			}),
-			g("wal_files", "Files of the write-ahead log that are in use.", G, func(m *M) float64 {
-				if segments, _ := e.wal.Usage(); e.wal.On() {
-					return float64(segments)
-				}
-				return float64(m.WAL.Files)
+			g("wal_files", "Files of the write-ahead log that are in use.", G, func(*M) float64 {
+				segments, _ := e.wal.Usage()
+				return float64(segments)
 			}),
 			g("blob_bytes", "Bytes of blob files, which hold large values apart from their keys.", G,
 				func(m *M) float64 { return float64(m.BlobFiles.LiveSize) }),
@@ -222,7 +208,7 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, g := range c.gauges {
 		ch <- g.desc
 	}
-	for _, d := range []*prometheus.Desc{c.level, c.fsync, c.cache, c.drops, c.age, c.staged, c.free, c.space, c.low, c.margin, c.keys, c.left} {
+	for _, d := range []*prometheus.Desc{c.level, c.cache, c.drops, c.age, c.staged, c.free, c.space, c.low, c.margin, c.keys, c.left} {
 		ch <- d
 	}
 }
@@ -255,27 +241,4 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(c.level, prometheus.GaugeValue, float64(m.Levels[i].TablesSize),
 			strconv.Itoa(i))
 	}
-	if c.e.wal.On() {
-		ch <- c.e.metrics.wal.SyncSeconds
-	} else if h := secondsHistogram(c.fsync, m.LogWriter.FsyncLatency); h != nil {
-		ch <- h
-	}
-}
-
-// secondsHistogram turns Pebble's histogram of nanoseconds into one of seconds.
-func secondsHistogram(d *prometheus.Desc, h prometheus.Histogram) prometheus.Metric {
-	var out dto.Metric
-	if h == nil || h.Write(&out) != nil || out.Histogram == nil {
-		return nil
-	}
-	buckets := make(map[float64]uint64, len(out.Histogram.Bucket))
-	for _, b := range out.Histogram.Bucket {
-		buckets[b.GetUpperBound()/float64(time.Second)] = b.GetCumulativeCount()
-	}
-	m, err := prometheus.NewConstHistogram(d, out.Histogram.GetSampleCount(),
-		out.Histogram.GetSampleSum()/float64(time.Second), buckets)
-	if err != nil {
-		return nil
-	}
-	return m
 }

@@ -98,7 +98,7 @@ func runInspection(o Options, onlyIdent bool) (*Inspection, error) {
 		if err != nil {
 			return err
 		}
-		return errors.Join(use(db, e.diskUsed(db.Metrics())), e.closeDB(db))
+		return errors.Join(use(db, pebbleBytes(db.Metrics())), e.closeDB(db))
 	}
 	out, err := inspect.Run(inspect.Config{
 		Files: e.walFiles(), Disk: e.opts.FS, Gate: e.opts.Gate, Damage: e.damage, OnlyIdent: onlyIdent, WithDB: withDB,

@@ -31,7 +31,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/keyfile"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -156,8 +155,7 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 		ReadMissed:   e.opts.Governor.NoteRead,
 		TableDeleted: func(size int64) { e.checkpoints.PaceDeletion(size) },
 		TableGrown:   func(written int) { e.checkpoints.Pace(written) },
-		Discards:     func(path string) bool { return e.wal.Discards(path) },
-		FileSynced:   func(path string, size int64) { e.witness.FileSynced(path, size) },
+		FileSynced:   func(path string) { e.witness.FileSynced(path) },
 		TableFailed:  func(err error) { e.space.TableFull(err) },
 		DiskFull:     func(err error, n uint64) uint64 { return e.space.DiskFull(err, n) },
 		BeforeTable:  e.beforeTable,
@@ -229,7 +227,7 @@ func (e *Engine) openDB() (err error) {
 		return err
 	}
 	e.version.marked = max(layout.VersionOf(format), e.opts.Gate.Active())
-	logged, needsWAL := checked.Logged, e.version.marked >= clusterversion.V3
+	logged := checked.Logged
 	if logged != nil {
 		err = e.checkpoints.Secure(logged, short)
 	}
@@ -237,7 +235,7 @@ func (e *Engine) openDB() (err error) {
 		marker.Encrypted = true
 		err = precheck.WriteMarker(fs, dir, marker)
 	}
-	if err == nil && logged == nil && state == layout.MarkerReady && needsWAL { // before the marker, which says that there is one
+	if err == nil && logged == nil && state == layout.MarkerReady { // the store has Pebble's log; the next marker says that it has its own
 		err = e.checkpoints.Begin()
 	}
 	if err != nil {
@@ -252,7 +250,6 @@ func (e *Engine) openDB() (err error) {
 	if err := e.state.Failure(); err != nil {
 		return err
 	}
-	e.wal.SetOn(needsWAL)
 
 	po := e.opts.pebbleOptions()
 	e.blobDepth.Govern(po)
@@ -298,7 +295,7 @@ func (e *Engine) openDB() (err error) {
 		return precheck.OptionsError(fs, dir, err)
 	}
 	e.late = late.New(e.db, e.state, int(e.opts.MemTableBytes/lateShare), e.metrics.wal.MemTableKeys)
-	e.batches = batch.NewPool(e.db, e.rows, e.opts.Gate, e.state)
+	e.batches = batch.NewPool(e.db, e.rows, e.state)
 	e.checkpoints.Attach(e.db, e.late)
 	e.logs = raftlog.NewLogs(e.db, e.wal, e.opts.EntryCacheBytes, e.metrics.entryCache)
 	e.reader = read.NewReader(e.db, e.rows, &e.gaps, e.state, e.damage.ReadError)
@@ -332,20 +329,14 @@ func (e *Engine) finishOpen(state byte, logged *wal.Replay) error {
 			return err
 		}
 	}
-	if e.wal.On() {
-		if batch.MayHaveKeys(e.db, wire.SpanOf(layout.RecordingKey())) {
-			e.wal.KeepAllChanges()
-		}
-		if err := e.checkpoints.Begin(); err != nil {
-			return err
-		}
+	if batch.MayHaveKeys(e.db, wire.SpanOf(layout.RecordingKey())) {
+		e.wal.KeepAllChanges()
+	}
+	if err := e.checkpoints.Begin(); err != nil {
+		return err
 	}
 	if state != layout.MarkerCreating {
 		return nil
-	}
-	// Pebble makes the first log in its oldest format, which cannot tell damage from a torn end. Start the second.
-	if err := e.db.Flush(); err != nil {
-		return err
 	}
 	return e.mark(layout.MarkerReady)
 }

@@ -33,30 +33,28 @@ func crashWithALongLog(t *testing.T, o Options) Options {
 
 // Rule D5.
 func TestAStartThatLacksSpaceChangesNothingAndSaysHowMuchToFree(t *testing.T) {
-	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
-		o := options(t, NewMemFS())
-		o.ReserveBytes = 300 << 10
-		o = crashWithALongLog(t, o)
-		before, _ := o.FS.Files(testDir)
-		o.FS.LimitSpace(testDir, 100<<10)
-		_, err := Open(o)
-		if ExitCode(err) != ExitNoSpace {
-			t.Fatal(err)
-		}
-		if after, _ := o.FS.Files(testDir); !maps.Equal(before, after) {
-			t.Errorf("the files were %v, and are %v", before, after)
-		}
-		var mib uint64
-		_, advice, _ := strings.Cut(err.Error(), "free at least ")
-		if _, scanErr := fmt.Sscanf(advice, "%d MiB", &mib); scanErr != nil || mib > 3 {
-			t.Fatalf("%v: %v", err, scanErr)
-		}
-		o.FS.LimitSpace(testDir, 100<<10+mib<<20)
-		e := mustOpen(t, o)
-		o.FS.SetFree(FreeUnknown)
-		mustClose(t, e)
-		checkFilled(t, o, crashedRows)
-	})
+	o := testOptions(t, NewMemFS())
+	o.ReserveBytes = 300 << 10
+	o = crashWithALongLog(t, o)
+	before, _ := o.FS.Files(testDir)
+	o.FS.LimitSpace(testDir, 100<<10)
+	_, err := Open(o)
+	if ExitCode(err) != ExitNoSpace {
+		t.Fatal(err)
+	}
+	if after, _ := o.FS.Files(testDir); !maps.Equal(before, after) {
+		t.Errorf("the files were %v, and are %v", before, after)
+	}
+	var mib uint64
+	_, advice, _ := strings.Cut(err.Error(), "free at least ")
+	if _, scanErr := fmt.Sscanf(advice, "%d MiB", &mib); scanErr != nil || mib > 3 {
+		t.Fatalf("%v: %v", err, scanErr)
+	}
+	o.FS.LimitSpace(testDir, 100<<10+mib<<20)
+	e := mustOpen(t, o)
+	o.FS.SetFree(FreeUnknown)
+	mustClose(t, e)
+	checkFilled(t, o, crashedRows)
 }
 
 func TestTheSpaceForAStartCountsTheKeysInItsNewManifest(t *testing.T) {

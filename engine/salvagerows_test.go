@@ -62,25 +62,29 @@ func checkSalvaged(t *testing.T, what string, got, want map[string][]byte, losse
 }
 
 // storeToSalvage has two generations of tables and a log behind them. Every tenth value is separated.
-func storeToSalvage(t *testing.T, options func(testing.TB, *FS) Options) (fs *FS, rows map[string][]byte) {
-	o := options(t, NewMemFS())
+func storeToSalvage(t *testing.T, crash crasher) (fs *FS, rows map[string][]byte) {
+	o := testOptions(t, NewMemFS())
 	o.blockBytes = 1 << 10
 	e := mustOpen(t, o)
-	defer mustClose(t, e)
 	rows = map[string][]byte{}
-	put := func(generation, from, step int) {
+	puts := func(generation, from, step int) (batches []func(*Batch)) {
 		for i := from; i < 600; i += step {
 			key, value := userKey(i), noise(generation*1000+i, 40)
 			if i%10 == 0 {
 				value = noise(generation*1000+i, 300)
 			}
-			commit(t, e, generation == 3, func(b *Batch) { b.Put(key, ValueHeader{Version: 1}, value) })
+			batches = append(batches, func(b *Batch) { b.Put(key, ValueHeader{Version: 1}, value) })
 			rows[string(key)] = value
 		}
+		return batches
 	}
-	put(1, 0, 1)
+	for _, put := range puts(1, 0, 1) {
+		commit(t, e, false, put)
+	}
 	err := e.checkpoints.FlushAll()
-	put(2, 0, 3)
+	for _, put := range puts(2, 0, 3) {
+		commit(t, e, false, put)
+	}
 	commit(t, e, false, func(b *Batch) {
 		b.DeleteRange(userKey(100), userKey(110))
 		b.Delete(userKey(201))
@@ -91,13 +95,13 @@ func storeToSalvage(t *testing.T, options func(testing.TB, *FS) Options) (fs *FS
 	if err := errors.Join(err, e.checkpoints.FlushAll()); err != nil {
 		t.Fatal(err)
 	}
-	put(3, 1, 20)
-	return o.FS.CrashClone(100, 1), rows
+	mustClose(t, e)
+	return crash(t, o, puts(3, 1, 20)), rows
 }
 
 func TestSalvageLosesOnlyTheRowsThatTheDamageTouches(t *testing.T) {
-	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
-		from, want := storeToSalvage(t, options)
+	withBothLogs(t, func(t *testing.T, crash crasher) {
+		from, want := storeToSalvage(t, crash)
 		tables, blobs, manifest := filesWith(t, from, ".sst"), filesWith(t, from, ".blob"), currentManifest(t, from)
 		logs := append(filesWith(t, from, layout.LogSuffix), filesWith(t, from, layout.SegmentSuffix)...)
 		log := logs[len(logs)-1]
@@ -144,27 +148,25 @@ func TestSalvageLosesOnlyTheRowsThatTheDamageTouches(t *testing.T) {
 }
 
 func TestSalvageReportsWritesThatAreNotInRows(t *testing.T) {
-	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
-		fs := NewMemFS()
-		e := mustOpen(t, options(t, fs))
-		st := newReplica(t, e, 7)
-		newReplica(t, e, 8)
-		l := mustLog(t, e, st)
-		commit(t, e, true, func(b *Batch) { l.Append(b, entries(6, InitialIndex+1, "not applied")) })
-		if err := SalvageRows(Options{Dir: testDir, FS: fs}, nil, nil); ExitCode(err) != ExitInUse {
-			t.Errorf("while the store is open: %v", err)
+	fs := NewMemFS()
+	e := mustOpen(t, testOptions(t, fs))
+	st := newReplica(t, e, 7)
+	newReplica(t, e, 8)
+	l := mustLog(t, e, st)
+	commit(t, e, true, func(b *Batch) { l.Append(b, entries(6, InitialIndex+1, "not applied")) })
+	if err := SalvageRows(Options{Dir: testDir, FS: fs}, nil, nil); ExitCode(err) != ExitInUse {
+		t.Errorf("while the store is open: %v", err)
+	}
+	crashed := fs.CrashClone(0, 1)
+	mustClose(t, e)
+	for _, fs := range []*FS{crashed, fs} {
+		var got []Loss
+		if err := SalvageRows(Options{Dir: testDir, FS: fs}, nil, func(l Loss) { got = append(got, l) }); err != nil {
+			t.Fatal(err)
 		}
-		crashed := fs.CrashClone(0, 1)
-		mustClose(t, e)
-		for _, fs := range []*FS{crashed, fs} {
-			var got []Loss
-			if err := SalvageRows(Options{Dir: testDir, FS: fs}, nil, func(l Loss) { got = append(got, l) }); err != nil {
-				t.Fatal(err)
-			}
-			if len(got) != 3 || !bytes.Equal(got[0].Lo, base.UserStart()) || !bytes.Equal(got[2].Hi, base.UserEnd()) ||
-				!bytes.Equal(got[1].Lo, st.Desc.Start) || !strings.Contains(got[1].Reason, "s7 had not applied") {
-				t.Errorf("%q", got)
-			}
+		if len(got) != 3 || !bytes.Equal(got[0].Lo, base.UserStart()) || !bytes.Equal(got[2].Hi, base.UserEnd()) ||
+			!bytes.Equal(got[1].Lo, st.Desc.Start) || !strings.Contains(got[1].Reason, "s7 had not applied") {
+			t.Errorf("%q", got)
 		}
-	})
+	}
 }

@@ -51,27 +51,25 @@ func TestAnOrderlyStopLeavesNothingThatAStartNeedsInTheLog(t *testing.T) {
 }
 
 func TestACrashAtAnyMomentOfAStopLosesNothing(t *testing.T) {
-	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
-		fs := NewMemFS()
-		o := smallWAL(options(t, fs))
-		e := mustOpen(t, o)
-		fillAndSync(t, e, 10)
-		var mu sync.Mutex
-		var clones []*FS
-		stop := crashesAtEveryStep(fs, 1, 1, func(clone *FS) {
-			mu.Lock()
-			defer mu.Unlock()
-			clones = append(clones, clone)
-		})
-		mustClose(t, e)
-		stop()
-		if len(clones) < 10 {
-			t.Fatalf("only %d moments seen", len(clones))
-		}
-		for _, o.FS = range clones {
-			checkFilled(t, o, 10)
-		}
+	fs := NewMemFS()
+	o := smallWAL(testOptions(t, fs))
+	e := mustOpen(t, o)
+	fillAndSync(t, e, 10)
+	var mu sync.Mutex
+	var clones []*FS
+	stop := crashesAtEveryStep(fs, 1, 1, func(clone *FS) {
+		mu.Lock()
+		defer mu.Unlock()
+		clones = append(clones, clone)
 	})
+	mustClose(t, e)
+	stop()
+	if len(clones) < 10 {
+		t.Fatalf("only %d moments seen", len(clones))
+	}
+	for _, o.FS = range clones {
+		checkFilled(t, o, 10)
+	}
 }
 
 func TestAStopThatCannotWriteTablesEndsAndLosesNothing(t *testing.T) {

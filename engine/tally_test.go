@@ -6,7 +6,6 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 func TestATallyKnowsWhatOthersRemember(t *testing.T) {
@@ -42,9 +41,8 @@ func TestATallyKnowsWhatOthersRemember(t *testing.T) {
 
 func TestTalliesOutliveTheProcess(t *testing.T) {
 	fs := NewMemFS()
-	gate := clusterversion.NewGate(clusterversion.V1)
 	open := func() *Engine {
-		e, err := Open(Options{Dir: "data", FS: fs, Gate: gate})
+		e, err := Open(Options{Dir: "data", FS: fs})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -66,12 +64,6 @@ func TestTalliesOutliveTheProcess(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	raise(5, 0) // a member of the first release may have to open the directory
-	record(2, 9, 1)
-	if id, _ := e.Ident(); len(id.Tallies) > 0 {
-		t.Fatalf("written below the version that has it: %v", id.Tallies)
-	}
-	gate.Raise(clusterversion.V2)
 	raise(5, 1)
 	raise(5, 2)
 	record(2, 9, 1)

@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/raftlog"
-	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 func TestTruncationKeepsIndexTermAndConfiguration(t *testing.T) {
@@ -81,7 +81,7 @@ func (e *Engine) scanRaw(lo, hi []byte, f func(k []byte)) error {
 
 func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 	fs := NewMemFS()
-	e := mustOpen(t, pebbleLogOptions(t, fs))
+	e := mustOpen(t, testOptions(t, fs))
 	newReplica(t, e, 7)
 	id := testIdent()
 	id.Format, id.FormatMajor = 1, uint32(FormatMajor)
@@ -90,8 +90,7 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 		batch.Raw(b).SetRecord(layout.IdentKey(), layout.EncodeIdent(&id))
 	})
 	mustClose(t, e)
-	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.Marker{Format: 1, State: layout.MarkerReady}))
-	remove(t, fs, wal.WitnessName) // such a store has none
+	makeOld(t, fs, 1)
 	e = mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
 	st := loadReplica(t, e, 7)
@@ -184,7 +183,7 @@ func TestACrashAroundTruncationLeavesALogThatStartsAtOrBelowWhatIsApplied(t *tes
 
 // TestTheSeekOfABootTouchesFewKeysHoweverOftenTheLogWasTruncated counts what Pebble steps over inside.
 func TestTheSeekOfABootTouchesFewKeysHoweverOftenTheLogWasTruncated(t *testing.T) {
-	e := mustOpen(t, pebbleLogOptions(t, NewMemFS())) // all entries pass through Pebble
+	e := mustOpen(t, testOptions(t, NewMemFS()))
 	defer mustClose(t, e)
 	l := mustLog(t, e, newReplica(t, e, 7))
 	data := []byte("data")
@@ -200,6 +199,7 @@ func TestTheSeekOfABootTouchesFewKeysHoweverOftenTheLogWasTruncated(t *testing.T
 				l.Truncate(b, last-left, 6, goldenConf)
 			}
 		})
+		testutil.Must(t, e.checkpoints.SpillAll()) // all entries pass through Pebble
 		if step == 1000 {
 			if err := e.checkpoints.FlushAll(); err != nil {
 				t.Fatal(err)

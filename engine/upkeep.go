@@ -16,7 +16,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/governor"
 )
@@ -162,7 +161,7 @@ func (e *Engine) Salvage() (lost int, err error) {
 		if err = errors.Join(e.checkpoints.SpillAll(), e.late.DrainAll()); err == nil {
 			lost, err = salvage.Run(salvage.Config{
 				DB: e.db, Dir: e.dir, Events: e.events, Ingest: e.ingester.Ingest, Known: e.damage.Known, Lost: e.metrics.salvaged,
-				Version: e.opts.Gate.Active(), HasExpiries: e.version.marked >= clusterversion.V2,
+				Version: e.opts.Gate.Active(),
 			})
 		}
 		return err

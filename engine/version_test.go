@@ -29,7 +29,7 @@ func formats(t *testing.T, fs *FS) (marker, ident uint32) {
 }
 
 func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
-	const v1, v2 = FormatVersion, FormatVersion + 1
+	before, after := layout.FormatOf(clusterversion.Oldest), layout.NewestFormat
 	fs := NewMemFS()
 	at := func(marker, ident uint32) {
 		t.Helper()
@@ -40,7 +40,7 @@ func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
 	open := func() (*Engine, *clusterversion.Gate) {
 		t.Helper()
 		o := testOptions(t, fs)
-		o.Gate = clusterversion.NewGate(clusterversion.V1)
+		o.Gate = clusterversion.NewGate(clusterversion.Oldest)
 		return mustOpen(t, o), o.Gate
 	}
 	e, _ := open()
@@ -48,34 +48,34 @@ func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
 		t.Fatal(err)
 	}
 	mustClose(t, e)
-	at(v1, v1)
+	at(before, before)
 
 	e, g := open()
 	if _, err := e.RaiseIncarnation(); err != nil {
 		t.Fatal(err)
 	}
-	if err := e.AcceptVersion(clusterversion.V2); err != nil || g.Allows(clusterversion.V2) {
-		t.Fatalf("%v; a store that accepts a version writes it: %t", err, g.Allows(clusterversion.V2))
+	if err := e.AcceptVersion(clusterversion.Latest); err != nil || g.Allows(clusterversion.Latest) {
+		t.Fatalf("%v; a store that accepts a version writes it: %t", err, g.Allows(clusterversion.Latest))
 	}
 	mustClose(t, e)
-	at(v2, v1)
+	at(after, before)
 
 	e, g = open()
-	if g.Allows(clusterversion.V2) || e.AcceptedVersion() != clusterversion.V2 {
+	if g.Allows(clusterversion.Latest) || e.AcceptedVersion() != clusterversion.Latest {
 		t.Fatalf("after a restart: writes at %s, accepts %s", g.Active(), e.AcceptedVersion())
 	}
-	if err := e.RaiseVersion(clusterversion.V2); err != nil || !g.Allows(clusterversion.V2) {
+	if err := e.RaiseVersion(clusterversion.Latest); err != nil || !g.Allows(clusterversion.Latest) {
 		t.Fatal(err, g.Active())
 	}
 	mustClose(t, e)
-	at(v2, v2)
+	at(after, after)
 
 	e, g = open()
 	defer mustClose(t, e)
-	if !g.Allows(clusterversion.V2) {
+	if !g.Allows(clusterversion.Latest) {
 		t.Fatal("the version is forgotten after a restart")
 	}
-	if err := e.RaiseVersion(clusterversion.Latest + 1); !errors.Is(err, base.ErrNewer) || g.Active() != clusterversion.V2 {
+	if err := e.RaiseVersion(clusterversion.Latest + 1); !errors.Is(err, base.ErrNewer) || g.Active() != clusterversion.Latest {
 		t.Fatalf("raised to a version that the binary does not speak: %v", err)
 	}
 }
@@ -85,7 +85,7 @@ func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
 func TestACrashWhileTheVersionRisesLeavesNoGateAboveTheMarker(t *testing.T) {
 	fs := NewMemFS()
 	o := testOptions(t, fs)
-	o.Gate = clusterversion.NewGate(clusterversion.V1)
+	o.Gate = clusterversion.NewGate(clusterversion.Oldest)
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
 	if err := e.WriteIdent(testIdent()); err != nil {
@@ -119,7 +119,7 @@ func TestACrashWhileTheVersionRisesLeavesNoGateAboveTheMarker(t *testing.T) {
 	}
 }
 
-// TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster lets the first version have an older format of Pebble's files, as
+// TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster lets the oldest version have an older format of Pebble's files, as
 // the present one will be to a later release.
 func TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster(t *testing.T) {
 	now := layout.PebbleFormats
@@ -129,7 +129,7 @@ func TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster(t *testing.T) {
 		layout.PebbleFormats[0]--
 	}
 	o := testOptions(t, NewMemFS())
-	o.Gate = clusterversion.NewGate(clusterversion.V1)
+	o.Gate = clusterversion.NewGate(clusterversion.Oldest)
 	older := mustOpen(t, o)
 	defer mustClose(t, older)
 	if err := older.WriteIdent(testIdent()); err != nil {
@@ -148,7 +148,7 @@ func TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster(t *testing.T) {
 		}
 		closeView(t, v)
 	}
-	if err := older.RaiseVersion(clusterversion.V2); err != nil {
+	if err := older.RaiseVersion(clusterversion.Latest); err != nil {
 		t.Fatal(err)
 	}
 	if f := older.db.FormatMajorVersion(); f != FormatMajor {

@@ -22,7 +22,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -245,14 +244,13 @@ func crashesAtEveryStep(fs *FS, seed int64, oneIn int, note func(*FS)) (stop fun
 	return func() { setHook(fs, nil) }
 }
 
-// The store begins with Pebble's log and moves over on the way.
 func TestACrashAnywhereInTheLogLeavesAPrefixOfTheCommits(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
 	rng, seed := seeded(t)
 	fs := NewMemFS()
-	o := smallWAL(pebbleLogOptions(t, fs))
+	o := smallWAL(testOptions(t, fs))
 	m := newWALModel(t, rng, mustOpen(t, o))
 	type crash struct {
 		fs      *FS
@@ -280,12 +278,7 @@ func TestACrashAnywhereInTheLogLeavesAPrefixOfTheCommits(t *testing.T) {
 	}
 	steps(30)()
 	crashes = []crash{{durable: m.durable}}
-	run(1, func() {
-		if err := m.e.AcceptVersion(clusterversion.V3); err != nil {
-			t.Fatal(err)
-		}
-		steps(20)()
-	})
+	run(1, steps(20))
 	run(5, steps(300))
 	m.check(m.e, len(m.states)-1, "without a crash")
 	spilled, referred := testutil.Value(m.t, m.e.metrics.wal.SpilledBytes), testutil.Value(m.t, m.e.metrics.wal.ReferencedBytes)
@@ -294,7 +287,7 @@ func TestACrashAnywhereInTheLogLeavesAPrefixOfTheCommits(t *testing.T) {
 		t.Fatalf("too little happened: %g bytes spilled, %g referred to, %d crashes", spilled, referred, len(crashes))
 	}
 	for i, c := range crashes[:len(crashes)-1] {
-		o.FS, o.Gate = c.fs, clusterversion.NewGate(clusterversion.V2)
+		o.FS = c.fs
 		e := mustOpen(t, o)
 		m.check(e, c.durable, fmt.Sprintf("crash %d", i))
 		mustClose(t, e)
@@ -303,9 +296,6 @@ func TestACrashAnywhereInTheLogLeavesAPrefixOfTheCommits(t *testing.T) {
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
 	m.check(e, len(m.states)-1, "after a stop")
-	if logs := filesWith(t, fs, ".log"); len(logs) > 0 {
-		t.Errorf("logs of Pebble are left: %v", logs)
-	}
 }
 
 func TestACrashDuringReplayLosesNothing(t *testing.T) {

@@ -17,7 +17,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 const (
@@ -37,14 +36,13 @@ type Pool struct {
 
 	db    *pebble.DB
 	rows  *rowcache.Cache
-	gate  *clusterversion.Gate
 	state *lifecycle.State
 	free  sync.Pool
 }
 
-// NewPool returns a Pool for db. Its batches track their changes for rows, and write only the formats that gate allows.
-func NewPool(db *pebble.DB, rows *rowcache.Cache, gate *clusterversion.Gate, state *lifecycle.State) *Pool {
-	p := &Pool{db: db, rows: rows, gate: gate, state: state}
+// NewPool returns a Pool for db. Its batches track their changes for rows.
+func NewPool(db *pebble.DB, rows *rowcache.Cache, state *lifecycle.State) *Pool {
+	p := &Pool{db: db, rows: rows, state: state}
 	p.free.New = func() any { return &Batch{Writes{pool: p}} }
 	return p
 }
@@ -165,11 +163,6 @@ func (b *Batch) SetApplied(shard base.ShardID, a *layout.AppliedState) {
 	if err := layout.CheckApplied(a); err != nil {
 		b.w.Invalid(fmt.Errorf("applied state of %s: %w", shard, err))
 		return
-	}
-	if a.EndSince > 0 && !b.w.pool.gate.Allows(clusterversion.V2) {
-		older := *a
-		older.EndSince = 0
-		a = &older
 	}
 	k, v := b.w.setLate(shard, layout.ShardKeyLen, layout.AppliedLen(a))
 	layout.PutShardKey(k, layout.SpanApplied, shard)

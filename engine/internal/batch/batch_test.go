@@ -20,7 +20,7 @@ func TestAnInvalidWriteIsRememberedUntilReset(t *testing.T) {
 		"a mark without a next id": func(b *Batch) { b.SetMark(7, layout.ReplicaMark{ReplicaID: 1}) },
 		"a merge into itself":      func(b *Batch) { b.MergeReplica(7, 7) },
 	} {
-		b := NewPool(enginetest.NewDB(t), rowcache.New(1<<20), nil, lifecycle.New(nil)).Get()
+		b := NewPool(enginetest.NewDB(t), rowcache.New(1<<20), lifecycle.New(nil)).Get()
 		write(b)
 		first := b.Err()
 		if b.Put(row, layout.ValueHeader{}, nil); first == nil || b.Err() != first {

@@ -194,25 +194,6 @@ func (w *Writes) ClearLog(shard base.ShardID) {
 	w.LogOps = append(w.LogOps, LogOp{Kind: OpClear, Shard: shard})
 }
 
-// StoreLogOps turns LogOps into writes to Pebble, for a store that still uses Pebble's write-ahead log.
-func (w *Writes) StoreLogOps() {
-	for i := range w.LogOps {
-		op := &w.LogOps[i]
-		if op.Kind == OpClear {
-			continue
-		}
-		for j := range op.Entries {
-			e := &op.Entries[j]
-			k, v := w.Set(layout.LogKeyLen, layout.EntryHeaderLen+len(e.Data))
-			layout.PutLogKey(k, op.Shard, e.Index)
-			layout.PutEntryHeader(v, e.Type, e.Term)
-			copy(v[layout.EntryHeaderLen:], e.Data)
-		}
-		w.DeleteEntries(op.Shard, op.From+uint64(len(op.Entries)), op.To)
-	}
-	w.LogBytes = 0
-}
-
 // DeleteEntries deletes the entries from one index to another in Pebble.
 func (w *Writes) DeleteEntries(shard base.ShardID, from, to uint64) {
 	switch {

@@ -26,7 +26,7 @@ import (
 // The spans that a Raft snapshot carries, in this order. The numbers are part of the format of chunk headers.
 const (
 	SpanSession = layout.SpanSession // client sessions, under their keys in the local space
-	SpanRequest = layout.SpanRequest // request records, likewise; there are none before clusterversion.V4
+	SpanRequest = layout.SpanRequest // request records, likewise
 	SpanData    = layout.DataStart   // the shard's range in the data families
 )
 

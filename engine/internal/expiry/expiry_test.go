@@ -27,7 +27,7 @@ func TestPruningKeepsTheEntriesOfLiveAndStagedRows(t *testing.T) {
 	}
 	defer db.Close()
 	state, rows := lifecycle.New(nil), rowcache.New(0)
-	batches := batch.NewPool(db, rows, nil, state)
+	batches := batch.NewPool(db, rows, state)
 	commit := func(b *batch.Batch, _ bool) error { return db.Apply(batch.Raw(b).Pebble(), pebble.NoSync) }
 	x := NewIndex(db, read.NewReader(db, rows, new(scanskip.Gaps), state, storeerr.FromPebble), batches, commit)
 

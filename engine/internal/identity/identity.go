@@ -5,7 +5,6 @@ package identity
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -415,13 +414,10 @@ func cloneRecovery(r *layout.Recovery) *layout.Recovery {
 	return &c
 }
 
-// RaiseTally adds one to the store's own write counter, unless the cluster version is too old for the record.
+// RaiseTally adds one to the store's own write counter.
 func (r *Records) RaiseTally(life uint64) (t layout.Tally, err error) {
 	err = r.update("raise the write counter", func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		t = id.TallyOf(id.Store)
-		if !r.cfg.Gate.Allows(clusterversion.V2) {
-			return false, nil
-		}
 		if n := len(t.Lives); n == 0 || t.Lives[n-1].ID != life {
 			t.Lives = append(slices.Clone(t.Lives[max(0, n+1-layout.MaxLives):]), layout.Life{ID: life, From: t.Count})
 		}
@@ -434,9 +430,6 @@ func (r *Records) RaiseTally(life uint64) (t layout.Tally, err error) {
 
 // RecordTally records another store's write counter if it is higher than the known one. It does not sync.
 func (r *Records) RecordTally(t layout.Tally) error {
-	if !r.cfg.Gate.Allows(clusterversion.V2) {
-		return nil
-	}
 	b := r.newBatch()
 	defer b.Close()
 	r.mu.Lock()
@@ -466,7 +459,7 @@ func setTally(id *layout.Ident, b *batch.Writes, t layout.Tally) {
 }
 
 // A store keeps the latest access document that it has seen, so that a node that restarts while the meta shard is unavailable
-// still enforces it. The first release treats the key as corruption, so it is written only once the cluster version allows it.
+// still enforces it.
 
 // Access returns the document on record, nil if there is none. It must not be changed.
 func (r *Records) Access() []byte {
@@ -481,10 +474,7 @@ func (r *Records) RecordAccess(doc []byte) error {
 		return fmt.Errorf("record access document: it has %d bytes, and the limit is %d", len(doc), layout.MaxAccess)
 	}
 	return r.update("record access document", func(_ *layout.Ident, b *batch.Writes) (bool, error) {
-		switch {
-		case !r.cfg.Gate.Allows(clusterversion.V2):
-			return false, errors.New("record access document: the cluster version is too old for access control; upgrade all nodes first")
-		case r.mu.access != nil && string(doc) == string(r.mu.access):
+		if r.mu.access != nil && string(doc) == string(r.mu.access) {
 			return false, nil
 		}
 		b.SetRecord(layout.AccessKey(), layout.EncodeAccess(doc))
@@ -499,12 +489,9 @@ func (r *Records) Recording() *layout.Recording { return r.recording.Load() }
 // SetRecording replaces the recording, and returns when that is durable.
 func (r *Records) SetRecording(next *layout.Recording) error {
 	return r.update("record changes for an archive", func(_ *layout.Ident, b *batch.Writes) (bool, error) {
-		switch {
-		case !r.cfg.Gate.Allows(clusterversion.V5):
-			return false, errors.New("record changes for an archive: the node has not reached cluster version 5")
-		case next == nil:
+		if next == nil {
 			b.DeleteLocal(layout.RecordingKey())
-		default:
+		} else {
 			b.SetRecord(layout.RecordingKey(), layout.EncodeRecording(next))
 		}
 		r.recording.Store(next)
@@ -517,9 +504,6 @@ func (r *Records) Ceiling() uint64 { return r.ceiling.Load() }
 
 // RaiseCeiling writes a ceiling, and calls done once Ceiling returns it. It does neither unless the ceiling is higher than all before.
 func (r *Records) RaiseCeiling(ceiling uint64, done func()) error {
-	if !r.cfg.Gate.Allows(clusterversion.V7) {
-		return errors.New("raise the ceiling of versions: the node has not reached cluster version 7")
-	}
 	b := r.newBatch()
 	r.mu.Lock()
 	defer r.mu.Unlock()

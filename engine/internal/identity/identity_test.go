@@ -20,7 +20,7 @@ import (
 func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
 	db, state, syncs := enginetest.NewDB(t), lifecycle.New(nil), 0
 	cfg := Config{
-		Gate: clusterversion.NewGate(clusterversion.Latest), State: state, Batches: batch.NewPool(db, rowcache.New(0), nil, state),
+		Gate: clusterversion.NewGate(clusterversion.Latest), State: state, Batches: batch.NewPool(db, rowcache.New(0), state),
 		AwaitRoom: func() {},
 		CommitSynced: func(b *batch.Batch, done func()) error {
 			syncs++
@@ -64,7 +64,7 @@ func TestAChangeWaitsForRoomWithoutBlockingReaders(t *testing.T) {
 		return nil
 	}
 	r, err := Load(db, Config{
-		Gate: clusterversion.NewGate(clusterversion.Latest), State: state, Batches: batch.NewPool(db, rowcache.New(0), nil, state),
+		Gate: clusterversion.NewGate(clusterversion.Latest), State: state, Batches: batch.NewPool(db, rowcache.New(0), state),
 		AwaitRoom: func() {
 			if waits++; r.mu.TryLock() {
 				r.mu.Unlock()

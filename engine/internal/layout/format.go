@@ -28,22 +28,16 @@ func VersionOf(format uint32) clusterversion.Version {
 // NewestFormat is the highest format that this binary opens.
 const NewestFormat = FormatVersion + uint32(clusterversion.Latest-clusterversion.V1)
 
-// pebbleFormats lists the format of Pebble's files for each cluster version, starting at V1. A release with a newer Pebble adds a
-// line. Until the cluster reaches that version, stores and Raft snapshots keep the format that older nodes can read.
+// PebbleFormats lists the format of Pebble's files for each cluster version from clusterversion.Oldest on. Until the
+// cluster reaches the version of a newer Pebble, stores and Raft snapshots keep the format that all nodes can read.
 var PebbleFormats = [...]pebble.FormatMajorVersion{
-	pebble.FormatValueSeparation, // V1
-	pebble.FormatValueSeparation, // V2
-	pebble.FormatValueSeparation, // V3
-	pebble.FormatValueSeparation, // V4
-	pebble.FormatValueSeparation, // V5
-	pebble.FormatValueSeparation, // V6
 	pebble.FormatValueSeparation, // V7
 	pebble.FormatValueSeparation, // V8
 }
 
 // PebbleFormat is the format of a store whose cluster is at v.
 func PebbleFormat(v clusterversion.Version) pebble.FormatMajorVersion {
-	return PebbleFormats[v-clusterversion.V1]
+	return PebbleFormats[v-clusterversion.Oldest]
 }
 
 // CheckTableFormat rejects a table in a Raft snapshot if no supported cluster version writes its format.

@@ -244,7 +244,7 @@ type Fence struct {
 	Store    base.StoreID
 	Recovery uint64 // the recovery that gave the store up; 0 if the store was removed from the cluster
 	// Issued shuts out the certificates of the store's pod that were issued until this time, in Unix seconds. It is 0 if the store
-	// had no such certificate, as always below cluster version 7.
+	// had no such certificate.
 	Issued uint64
 }
 
@@ -327,8 +327,6 @@ func DecodeRecovery(b []byte) (*Recovery, error) {
 // counter may have grown too, so the record also lists, by random id, the process runs in which the counter grew.
 //
 //	tally  u8 version | u64 count | u16 lives | lives times: u64 id, u64 count before it | u32 crc      (the store is in the key)
-//
-// The first release treats this key as corruption, so it is written only once the cluster version allows it.
 
 // Tally is a store's write counter, as far as the holder of the record knows it.
 type Tally struct {

@@ -54,12 +54,12 @@ const (
 
 	partFreeze byte = 1
 	partMerges byte = 2
-	partEnd    byte = 4 // written from clusterversion.V2 on
+	partEnd    byte = 4
 	partAtomic byte = 8 // the same
 
-	partRequests byte = 16 // written from clusterversion.V4 on
-	partReplay   byte = 32 // written from clusterversion.V5 on
-	partIntent   byte = 64 // written from clusterversion.V7 on, before partReplay
+	partRequests byte = 16
+	partReplay   byte = 32
+	partIntent   byte = 64 // stored before partReplay
 )
 
 // Check verifies that b has layout version 1 and want bytes. If exact is false, b may be longer.

@@ -317,11 +317,6 @@ func (l *Log) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
 // Started frees the InitialState. Call it once Raft has started.
 func (l *Log) Started() { l.worker.initial = nil }
 
-// Prefetch does nothing.
-//
-// Deprecated: It was only a hint to the CPU. Remove the call.
-func (l *Log) Prefetch() {}
-
 // FirstIndex implements raft.Storage.
 func (l *Log) FirstIndex() (uint64, error) { return l.first.Load(), nil }
 

@@ -34,7 +34,7 @@ func newStore(t *testing.T, cacheBytes int64) store {
 	}
 	t.Cleanup(func() { _ = db.Close() })
 	c := prometheus.NewCounter(prometheus.CounterOpts{})
-	batches := batch.NewPool(db, rowcache.New(0), nil, lifecycle.New(nil))
+	batches := batch.NewPool(db, rowcache.New(0), lifecycle.New(nil))
 	return store{NewLogs(db, wal.New(wal.Config{}), cacheBytes, Metrics{c, c, c}), batches}
 }
 
@@ -52,9 +52,25 @@ func (s store) commit(t *testing.T, fill func(*batch.Batch)) {
 	b := s.batches.Get()
 	defer b.Close()
 	fill(b)
-	batch.Raw(b).StoreLogOps()
+	spill(batch.Raw(b))
 	if err := errors.Join(b.Err(), s.db.Apply(batch.Raw(b).Pebble(), pebble.NoSync)); err != nil {
 		t.Fatal(err)
+	}
+}
+
+// spill writes the changes of the Raft logs to Pebble, as if a checkpoint followed each commit.
+func spill(w *batch.Writes) {
+	for _, op := range w.LogOps {
+		if op.Kind == batch.OpClear {
+			continue
+		}
+		for _, e := range op.Entries {
+			k, v := w.Set(layout.LogKeyLen, layout.EntryHeaderLen+len(e.Data))
+			layout.PutLogKey(k, op.Shard, e.Index)
+			layout.PutEntryHeader(v, e.Type, e.Term)
+			copy(v[layout.EntryHeaderLen:], e.Data)
+		}
+		w.DeleteEntries(op.Shard, op.From+uint64(len(op.Entries)), op.To)
 	}
 }
 

@@ -23,7 +23,7 @@ import (
 // Cutting multiplies the number of blob files. Sweeps merge them again, so a store that is being overwritten is cut at any size. A
 // store that only grows would keep all those files, so it is cut only while they can stay open.
 //
-// The STRIPES file is only a hint, because any edges are correct. Older releases ignore it, and a store without it chooses new edges.
+// The STRIPES file is only a hint, because any edges are correct. A store without it chooses new edges.
 // The file has a version byte, a byte that is 1 if the store is being overwritten, each key after its length, and a checksum.
 
 // planCuts keeps the stripes even, and decides whether new files end at their edges.

@@ -48,8 +48,7 @@ type Config struct {
 	Known  func() []string    // the names of the files that are known to be damaged
 	Lost   prometheus.Counter // replicas that have lost records of the local space
 
-	Version     clusterversion.Version // the cluster version, which decides the format of the new tables
-	HasExpiries bool                   // the directory's format has an expiry index
+	Version clusterversion.Version // the cluster version, which decides the format of the new tables
 }
 
 // salvager is the state of one call of Run.
@@ -295,7 +294,7 @@ func (s *salvager) checkLocal() error {
 // rewriteLocal replaces the local space by a copy without the gaps and without the Raft records of the damaged replicas.
 func (s *salvager) rewriteLocal(gaps []gap, damaged map[base.ShardID]string) error {
 	var added []layout.KV // ascending
-	if s.HasExpiries && slices.ContainsFunc(gaps, func(g gap) bool { return g.span == layout.SpanExpiry }) {
+	if slices.ContainsFunc(gaps, func(g gap) bool { return g.span == layout.SpanExpiry }) {
 		added = append(added, layout.KV{Key: layout.ExpiryIncompleteKey()})
 	}
 	for _, shard := range slices.Sorted(maps.Keys(damaged)) {

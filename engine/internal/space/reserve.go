@@ -9,7 +9,6 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/storeerr"
@@ -59,9 +58,6 @@ func (r *reserve) grow(free, total, low uint64) {
 		return
 	}
 	segments, _ := r.cfg.WAL.Usage()
-	if !r.cfg.WAL.On() {
-		segments = compactsched.MaxMemTables // Pebble's logs hold as much as the memtables, and each byte is replayed once
-	}
 	want := r.cfg.reserveFor(r.cfg.Needs().Store, segments)
 	if want <= r.size || free < uint64(want-r.size)+low {
 		return

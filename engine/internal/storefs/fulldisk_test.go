@@ -43,7 +43,7 @@ func TestOnlyAWriteBeforeTheEndOfABlobFileIsRefused(t *testing.T) {
 	for size := writeBufferBytes - 200; size < writeBufferBytes+200; size++ {
 		disk, state := NewMemFS(), lifecycle.New(nil)
 		guard := NewGuard(Dir{FS: Raw(disk), Path: "/"}, disk, state, NewShortages(state, nil, nil), &ReadBuffers{}, Hooks{
-			Discards: func(string) bool { return false }, FileSynced: func(string, int64) {},
+			FileSynced:  func(string) {},
 			BeforeTable: func(string, vfs.DiskWriteCategory) error { return nil },
 			Charge:      func(string, int) error { return syscall.ENOSPC },
 		})

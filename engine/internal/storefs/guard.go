@@ -40,8 +40,7 @@ type guardFS struct {
 // Hooks are the calls by which a guard tells the rest of the engine about files. All but TableGrown, TableDeleted,
 // FitsInMemory, ReadMissed and DiskFull are required. A table is an sstable or a blob file.
 type Hooks struct {
-	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
-	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
+	FileSynced   func(path string)                         // called after each sync, except of write-ahead log segments
 	TableGrown   func(written int)                         // may delay the writer of one of Pebble's tables
 	TableDeleted func(size int64)                          // may delay the next deletion
 	TableFailed  func(err error)                           // a table could not be written
@@ -110,8 +109,10 @@ func (f *guardFile) judge(err error, sync bool) error {
 }
 
 // open creates a file and wraps it. If the store is stopped, or the error stops it, open returns a file that discards all writes.
+// It does the same for Pebble's logs, because the store has its own. Pebble's DisableWAL is no substitute: the engine reads the
+// length of Pebble's log to learn how full the memtable is.
 func (g *guardFS) open(op, name string, c vfs.DiskWriteCategory, create func() (vfs.File, error)) (vfs.File, error) {
-	if g.frozen(name) || g.hooks.Discards(name) {
+	if g.frozen(name) || layout.IsLog(name) {
 		return swallow{vfs.NewMemFile(nil)}, nil
 	}
 	var file vfs.File
@@ -173,8 +174,8 @@ func (g *guardFS) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vf
 }
 
 func (g *guardFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
-	if g.hooks.Discards(to) {
-		_ = g.Remove(from) // a log from before the switch; if this fails, the next start deletes it
+	if layout.IsLog(to) {
+		_ = g.Remove(from) // a log that an older release has left; if this fails, the next start deletes it
 	}
 	return g.open("reuse", to, c, func() (vfs.File, error) {
 		g.fs.twice.RLock()
@@ -371,7 +372,7 @@ func (f *guardFile) SyncData() error { return f.syncAll(f.File.SyncData) }
 func (f *guardFile) syncAll(do func() error) error {
 	err := f.sync(do)
 	if err == nil && f.offset > 0 && !f.g.state.Stopped() && !strings.HasSuffix(f.name, layout.SegmentSuffix) {
-		f.g.hooks.FileSynced(f.name, f.offset)
+		f.g.hooks.FileSynced(f.name)
 	}
 	return err
 }

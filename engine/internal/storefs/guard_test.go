@@ -12,9 +12,7 @@ import (
 
 func TestAFailedSyncStopsTheStoreAndFreezesTheDirectory(t *testing.T) {
 	disk, state := NewMemFS(), lifecycle.New(nil)
-	guard := NewGuard(Dir{FS: Raw(disk), Path: "/"}, disk, state, NewShortages(state, nil, nil), &ReadBuffers{}, Hooks{
-		Discards: func(string) bool { return false },
-	})
+	guard := NewGuard(Dir{FS: Raw(disk), Path: "/"}, disk, state, NewShortages(state, nil, nil), &ReadBuffers{}, Hooks{})
 	file, err := guard.Create("MANIFEST", vfs.WriteCategoryUnspecified)
 	if err != nil {
 		t.Fatal(err)

@@ -134,20 +134,6 @@ func (c *Checkpoints) Begin() error {
 	return w.release(n)
 }
 
-// SwitchOver moves a running store from Pebble's log to the one that begin has made. Pebble closes and syncs its log with the
-// memtable, so a crash from here on replays that log first and ours behind it.
-func (c *Checkpoints) SwitchOver() error {
-	w := c.wal
-	w.Commits.Lock()
-	defer w.Commits.Unlock()
-	w.on.Store(true)
-	if _, err := c.db.AsyncFlush(); err != nil {
-		return err
-	}
-	c.cfg.Events.Log(slog.LevelInfo, "the store has switched from Pebble's write-ahead log to its own")
-	return nil
-}
-
 // FlushBegan and flushEnded run under Pebble's locks.
 func (c *Checkpoints) FlushBegan() { c.flushEnd.Store(uint64(c.wal.End())) }
 
@@ -169,7 +155,7 @@ func (c *Checkpoints) noteFlushed(seq uint64) {
 // BeforeTable enforces rule D1: it syncs the log up to everything that Pebble's next table may contain. It also records that
 // position in CHECKPOINT, so that a start detects a shorter log. Replaying too little over newer tables would be inconsistent.
 func (c *Checkpoints) BeforeTable() {
-	if pos := Pos(c.flushEnd.Load()); pos != 0 && c.wal.on.Load() {
+	if pos := Pos(c.flushEnd.Load()); pos != 0 {
 		c.record(checkpointMark{}, pos)
 	}
 }
@@ -233,10 +219,7 @@ func (c *Checkpoints) run() {
 		case <-c.wal.wake:
 		case <-c.witness.wake:
 			c.witness.RecordLogs(c.wal)
-			if now, most := c.sizes.MemTableBytes(); c.wal.on.Load() || now == most {
-				continue
-			}
-			// Pebble's log has no segments that would wake this goroutine in time to flush the memtable.
+			continue
 		case <-aged:
 		case <-forced.done:
 			c.noteFlushed(forced.seq)
@@ -254,19 +237,13 @@ func (c *Checkpoints) run() {
 			now = c.cfg.MemTableBytes
 		}
 		filled := now < most && m.Flush.NumInProgress == 0 && m.WAL.Size >= uint64(now)
-		var err error
-		if c.wal.on.Load() {
-			limits := c.wal.adaptLength(now, low)
-			if aged = nil; limits.kept > keptSegments {
-				aged = time.After(keptTime)
-			}
-			// Only the last mark before a flush counts, and each mark inserts the late records.
-			early := m.WAL.Size < uint64(c.cfg.MemTableBytes/3) && c.late.Bytes() > 0
-			err = c.poll(&forced, limits, early, filled)
-		} else if filled && c.mayForce(&forced) {
-			forced.done, err = c.db.AsyncFlush()
+		limits := c.wal.adaptLength(now, low)
+		if aged = nil; limits.kept > keptSegments {
+			aged = time.After(keptTime)
 		}
-		if err != nil {
+		// Only the last mark before a flush counts, and each mark inserts the late records.
+		early := m.WAL.Size < uint64(c.cfg.MemTableBytes/3) && c.late.Bytes() > 0
+		if err := c.poll(&forced, limits, early, filled); err != nil {
 			c.cfg.State.Fail(fmt.Errorf("checkpoint of the write-ahead log: %w", err))
 		}
 	}
@@ -335,9 +312,8 @@ func (c *Checkpoints) Finish() {
 func (c *Checkpoints) emptyLog() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	own := c.wal.on.Load()
 	c.file.Lock()
-	empty := own && c.wal.End() == c.file.entries
+	empty := c.wal.End() == c.file.entries
 	c.file.Unlock()
 	if empty {
 		return nil
@@ -367,18 +343,16 @@ func (c *Checkpoints) emptyLog() error {
 		}
 		return nil
 	}
-	if own {
-		c.wal.syncTo(c.wal.End())
-		end := Pos(c.wal.synced.Load())
-		if err := c.spill(end, pace); err != nil {
-			return err
-		}
-		if err := pace(); err != nil { // the mark writes the late records
-			return err
-		}
-		if err := c.markLocked(end); err != nil {
-			return err
-		}
+	c.wal.syncTo(c.wal.End())
+	end := Pos(c.wal.synced.Load())
+	if err := c.spill(end, pace); err != nil {
+		return err
+	}
+	if err := pace(); err != nil { // the mark writes the late records
+		return err
+	}
+	if err := c.markLocked(end); err != nil {
+		return err
 	}
 	if err := pace(); err != nil {
 		return err
@@ -391,9 +365,6 @@ func (c *Checkpoints) emptyLog() error {
 
 // FlushAll flushes all commits and Raft entries to Pebble's tables, and ensures that no start replays them.
 func (c *Checkpoints) FlushAll() error {
-	if !c.wal.on.Load() {
-		return c.flushes.Flush()
-	}
 	c.lockSoon()
 	defer c.mu.Unlock()
 	c.wal.syncTo(c.wal.End())
@@ -598,7 +569,7 @@ func readSpilled(files Files, all []spilled, readFirst, store func([]spilled) er
 // Close makes all of the log durable, and records how far it reaches: the next start can then tell damage in its last frame
 // from a torn write.
 func (c *Checkpoints) Close() error {
-	if c.wal.on.Load() && !c.cfg.State.Stopped() {
+	if !c.cfg.State.Stopped() {
 		c.record(checkpointMark{}, c.wal.End())
 		c.recordClosed()
 	}

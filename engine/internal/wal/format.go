@@ -28,7 +28,7 @@ import (
 //	            'b' uv length | bytes            \  together a batch of Pebble, as in Pebble's own log
 //	            'r' uv length | uv position      /  the bytes stand in an entry, earlier in the log
 //	            'x' uv length | bytes                   \  together the batch's change records (changes.go),
-//	            'v' uv length | uv position | u32 crc   /  which are written from cluster version 5 on
+//	            'v' uv length | uv position | u32 crc   /
 //	CHECKPOINT  twice, 4 KiB apart: u8 version | u32 block | u64 salt | u64 entries | u64 redo | u64 synced | u32 crc
 //	            behind the first copy: u64 manifest | u64 its size | u32 crc, or zeros from a release that does not know them
 //	            The version is 2 from the start of an encrypted store to its clean stop; see Replay.checkHeader.

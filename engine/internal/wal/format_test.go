@@ -27,7 +27,7 @@ func TestTheLayoutOfTheLogMatchesTheGoldenFiles(t *testing.T) {
 	w := New(Config{State: state, MemTableBytes: 1 << 20,
 		Metrics: Metrics{ReferencedBytes: prometheus.NewCounter(prometheus.CounterOpts{})}})
 	w.mu.first, w.mu.open.pos = 3, posOf(3, 4096)
-	b := batch.NewPool(db, rowcache.New(0), nil, state).Get()
+	b := batch.NewPool(db, rowcache.New(0), state).Get()
 	raw := batch.Raw(b)
 	raw.ClearLog(8)
 	ents := []raftpb.Entry{{Term: 6, Index: 11, Data: []byte("a")}, {Term: 6, Index: 12, Data: bytes.Repeat([]byte("v"), 130)}}

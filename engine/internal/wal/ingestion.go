@@ -26,9 +26,6 @@ const ingestionGrace = 2 * time.Second
 // PrepareIngestion makes all commits durable, and ensures that no start replays an earlier write to the spans, or an earlier Raft
 // entry of the shards. The spans belong to replicas of these shards. Nothing may write to them until the ingestion has ended.
 func (c *Checkpoints) PrepareIngestion(spans []wire.Span, shards []base.ShardID) error {
-	if !c.wal.on.Load() {
-		return c.flushes.Flush()
-	}
 	defer c.flushes.hurryAfter(ingestionGrace)()
 	// An excise cancels a running flush. A series of ingestions could keep a long flush from ever ending.
 	if err := c.flushes.awaitRunning(); err != nil {

@@ -8,19 +8,15 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2"
-
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clock"
 )
 
-// SyncItem is a committed batch that waits for its sync. An empty batch has neither position nor Pebble batch, and only keeps its
-// place in the order.
+// SyncItem is a committed batch that waits for its sync. An empty batch has no position, and only keeps its place in the order.
 type SyncItem struct {
-	Pos   Pos           // the end of the batch in this package's log
-	B     *pebble.Batch // set if the batch is in Pebble's log instead
-	Done  func()        // called when the batch is durable; may be nil
+	Pos   Pos    // the end of the batch in the log
+	Done  func() // called when the batch is durable; may be nil
 	Start time.Duration
 	Data  bool // the batch is not just a probe
 }
@@ -110,11 +106,11 @@ func (w *SyncWaiter) run() {
 		for i := range taken {
 			w.finish(&taken[i])
 		}
-		clear(taken) // lets go of batches and callbacks
+		clear(taken) // lets go of the callbacks
 	}
 }
 
-// finish waits for one sync and runs the callback. After a failure no callback runs, even if Pebble reports the batch as synced:
+// finish waits for one sync and runs the callback. After a failure no callback runs:
 // the process is about to exit, and the next start decides from what is on disk.
 func (w *SyncWaiter) finish(it *SyncItem) {
 	w.oldest.Store(int64(it.Start))
@@ -126,11 +122,6 @@ func (w *SyncWaiter) finish(it *SyncItem) {
 		}
 	}
 	w.log.syncTo(it.Pos)
-	if it.B != nil {
-		if err := it.B.SyncWait(); err != nil {
-			w.cfg.State.Fail(fmt.Errorf("sync of the write-ahead log: %w", err))
-		}
-	}
 	if w.cfg.State.Stopped() {
 		return
 	}

@@ -15,7 +15,6 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/eventlog"
-	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
@@ -103,8 +102,7 @@ func (f *frame) end() Pos { return f.pos + Pos(len(f.buf)) }
 // Log appends records to the segments, and indexes the Raft entries in them. It is safe for concurrent use.
 type Log struct {
 	cfg     Config
-	files   vfs.FS      // like cfg.Dir, and reports a slow disk
-	on      atomic.Bool // changes under commits
+	files   vfs.FS // like cfg.Dir, and reports a slow disk
 	framing framing
 
 	// Commits is held shared from the moment a batch is logged until Pebble has applied it. While it is held exclusively, Pebble
@@ -147,19 +145,13 @@ type Log struct {
 	}
 }
 
-// New returns a log that is off. Checkpoints.Begin creates its first segment.
+// New returns a log without files. Checkpoints.Begin creates its first segment.
 func New(cfg Config) *Log {
 	w := &Log{cfg: cfg, files: cfg.Dir.FS, wake: make(chan struct{}, 1)}
 	w.mu.logs, w.mu.sizes = make(recentLogs), make(map[uint32]int64)
 	w.mu.most, w.mu.wanted = MaxSegments, MaxSegments
 	return w
 }
-
-// On reports whether commits go to this log. Otherwise they go to Pebble's log.
-func (w *Log) On() bool { return w.on.Load() }
-
-// SetOn chooses the log before Pebble opens. A running store uses Checkpoints.SwitchOver.
-func (w *Log) SetOn(on bool) { w.on.Store(on) }
 
 // WriteThrough sets the file system for writing segments, for example to one that reports a slow disk. Call it before commits.
 func (w *Log) WriteThrough(fs vfs.FS) { w.files = fs }
@@ -401,19 +393,15 @@ func (w *Log) Usage() (segments int, bytes uint64) {
 
 // WALStatus is the state of the write-ahead log.
 type WALStatus struct {
-	Own                   bool // false: the store still writes Pebble's log, and the rest is zero
-	Segments, MaxSegments int  // the segments in use, and the number at which commits wait
+	Segments, MaxSegments int // the segments in use, and the number at which commits wait
 	Bytes                 uint64
 	Full                  time.Duration // how long commits have been waiting because the log is full
 }
 
 // Status returns the current state of the log.
 func (w *Log) Status() WALStatus {
-	if !w.on.Load() {
-		return WALStatus{}
-	}
 	w.mu.Lock()
-	s := WALStatus{Own: true, MaxSegments: int(w.mu.most)}
+	s := WALStatus{MaxSegments: int(w.mu.most)}
 	w.mu.Unlock()
 	s.Segments, s.Bytes = w.Usage()
 	if since := w.stalled.Load(); since != 0 {
@@ -432,10 +420,6 @@ func (w *Log) CloseFile() error {
 	}
 	return file.Close()
 }
-
-// Discards reports whether a file is one of Pebble's logs and is unnecessary because this log is on. Pebble's DisableWAL cannot
-// be used, because a running store switches to this log when it joins a cluster or the cluster version rises.
-func (w *Log) Discards(name string) bool { return layout.IsLog(name) && w.on.Load() }
 
 // segmentReader reads from segments, and keeps the last one open.
 type segmentReader struct {

@@ -21,10 +21,10 @@ import (
 // was replaced by an older copy, still passes its own checksums. Only a second file can show that it once held more.
 //
 // Every number in it is a lower bound, and is written after the fact that it states has become durable. So an old or missing
-// WITNESS never refuses a good store, and releases that do not know the file may use the directory in between.
+// WITNESS never refuses a good store.
 //
 //	STORE, CHECKPOINT, the manifest   recorded after each sync, before anything depends on that sync
-//	the write-ahead logs              recorded once a second if something was committed, so that commits wait for one sync only
+//	the write-ahead log               recorded once a second if something was committed, so that commits wait for one sync only
 //
 // Layout, big-endian and within one sector:
 //
@@ -55,7 +55,7 @@ type Witnessed struct {
 	State      byte
 	Manifest   FileEnd
 	Checkpoint checkpoint             // without its manifest; synced may be ahead of that in CHECKPOINT
-	Logs       [witnessedLogs]FileEnd // Pebble's, newest first
+	Logs       [witnessedLogs]FileEnd // Pebble's, newest first; only stores below clusterversion.V3 have recorded them
 }
 
 func appendWitness(b []byte, w *Witnessed) []byte {
@@ -103,8 +103,8 @@ func ReadWitness(files Files) (w Witnessed, err error) {
 // Witness maintains the WITNESS file. A failure to write the file stops the store.
 type Witness struct {
 	cfg       *Config
-	committed atomic.Bool   // a commit was acknowledged since the ends of the logs were recorded
-	wake      chan struct{} // asks the goroutine of checkpoints to record them
+	committed atomic.Bool   // a commit was acknowledged since the end of the log was recorded
+	wake      chan struct{} // asks the goroutine of checkpoints to record it
 
 	mu struct { // never held over a call of the disk
 		sync.Mutex
@@ -215,38 +215,25 @@ func (w *Witness) ManifestInUse(path string) {
 	w.update(func(v *Witnessed) { v.Manifest = FileEnd{num, size} })
 }
 
-// FileSynced is called after each sync of a file, with the number of bytes that were appended to it.
-func (w *Witness) FileSynced(path string, size int64) {
+// FileSynced is called after each sync of a file.
+func (w *Witness) FileSynced(path string) {
 	name := storefs.Raw(w.cfg.Disk).PathBase(path)
 	// A new manifest is synced before Pebble switches to it, and does not count until then.
 	if num, ok := layout.FileNumber(name, layout.ManifestPrefix, ""); ok && num == w.manifestEnd().Num {
 		w.ManifestInUse(path)
-	} else if num, ok := layout.FileNumber(name, "", layout.LogSuffix); ok {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		if logs := &w.mu.Logs; num >= logs[0].Num {
-			if num > logs[0].Num {
-				copy(logs[1:], logs[:])
-			}
-			logs[0] = FileEnd{num, uint64(size)}
-		}
 	}
 }
 
-// tick asks the goroutine of Checkpoints to record the ends of the logs, if there were commits. It does not wait.
+// tick asks the goroutine of Checkpoints to record the end of the log, if there were commits. It does not wait.
 func (w *Witness) tick() {
 	if w.committed.Swap(false) {
 		ctxutil.Poke(w.wake)
 	}
 }
 
-// RecordLogs records how far the write-ahead logs are synced.
+// RecordLogs records how far the write-ahead log is synced.
 func (w *Witness) RecordLogs(own *Log) {
-	w.update(func(v *Witnessed) {
-		if own.on.Load() {
-			v.Checkpoint.synced = max(v.Checkpoint.synced, Pos(own.synced.Load()))
-		}
-	})
+	w.update(func(v *Witnessed) { v.Checkpoint.synced = max(v.Checkpoint.synced, Pos(own.synced.Load())) })
 }
 
 func (w *Witness) Close() error {

@@ -135,10 +135,7 @@ func Admission(self base.StoreID, a shard.Admission) Result {
 // WriteAheadLog reports how writes reach the disk, and whether they wait for space in the write-ahead log. A burst may fill
 // the log for a moment, so the check fails only after a second of waiting.
 func WriteAheadLog(w engine.WALStatus, overlap bool) Result {
-	says := "values are logged twice, in Pebble's write-ahead log, until the cluster version is 3"
-	if w.Own {
-		says = fmt.Sprintf("values are logged once, in %d of at most %d segments (%d MiB)", w.Segments, w.MaxSegments, w.Bytes>>20)
-	}
+	says := fmt.Sprintf("values are logged once, in %d of at most %d segments (%d MiB)", w.Segments, w.MaxSegments, w.Bytes>>20)
 	if overlap {
 		says += "; shards keep working during a sync"
 	} else {
