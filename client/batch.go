@@ -30,8 +30,11 @@ func (b *Batch) Put(key, value []byte) *Batch { return b.add(wire.OpPut, key, va
 // Delete removes a key.
 func (b *Batch) Delete(key []byte) *Batch { return b.add(wire.OpDelete, key, nil, 0) }
 
-// DeleteRange removes the keys in [lo, hi); a nil hi is the end of the key space.
+// DeleteRange removes the keys in [lo, hi); a nil hi is the end of the key space. Without either bound, the batch fails with ErrInvalid.
 func (b *Batch) DeleteRange(lo, hi []byte) *Batch {
+	if len(lo) == 0 && hi == nil && b.err == nil {
+		b.err = fmt.Errorf("step %d: %w", b.count, errUnbounded)
+	}
 	end := base.UserEnd()
 	if hi != nil {
 		end = base.UserKey(hi)

@@ -187,7 +187,11 @@ func (db *DB) Close() error {
 }
 
 // All returns the Range of every key.
-func (db *DB) All() *Range { return db.newRange(nil, nil) }
+func (db *DB) All() *Range {
+	r := db.newRange(nil, nil)
+	r.all = true
+	return r
+}
 
 // Prefix returns the Range of the keys that start with p.
 func (db *DB) Prefix(p []byte) *Range {

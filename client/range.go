@@ -31,6 +31,7 @@ type Range struct {
 	db       *DB
 	lo, hi   []byte // user keys; a nil hi is the end of the key space
 	from, to []byte // the same as routing keys
+	all      bool   // it comes from DB.All
 }
 
 // Bounds returns the bounds; a nil hi is the end of the key space.
@@ -87,12 +88,17 @@ func (r *Range) write(ctx context.Context, name string, key []byte, op wire.Op) 
 // shards at a time, so some shards after the failed one may be empty too.
 //
 // Each shard gives its deletion a version of its own. For an atomic deletion with one version, use Batch.DeleteRange.
+//
+// Only the Range of DB.All can remove every key. One with an empty prefix, or without bounds, fails with ErrInvalid.
 func (r *Range) DeleteAll(ctx context.Context) (err error) {
 	const op = "delete-all"
 	ctx, ob := r.db.observer.start(ctx, op)
 	defer ob.end(&err)
 	if r.db.closed.Load() {
 		return opError(op, r.lo, ErrClosed)
+	}
+	if err := r.checkBounded(); err != nil {
+		return opError(op, r.lo, err)
 	}
 	if err := r.checkRight(ctx, "write"); err != nil { // a deletion that is denied at a later shard would be partly done
 		return opError(op, r.lo, err)
@@ -101,6 +107,17 @@ func (r *Range) DeleteAll(ctx context.Context) (err error) {
 		e := opError(op, r.lo, err).(*OpError)
 		e.unresolved.noVersion = true
 		return e
+	}
+	return nil
+}
+
+var errUnbounded = fmt.Errorf("the range to delete has an empty prefix, or no bounds: to delete every key, call DeleteAll with db.All(): %w",
+	ErrInvalid)
+
+// checkBounded refuses the deletion of every key, if its cause may be an empty variable.
+func (r *Range) checkBounded() error {
+	if !r.all && len(r.lo) == 0 && r.hi == nil {
+		return errUnbounded
 	}
 	return nil
 }

@@ -446,10 +446,10 @@ func (tx *Txn) write(op string, code wire.OpCode, key, value []byte, opts ...Wri
 	return tx.checkSize(op, key)
 }
 
-// DeleteAll removes every key of r, which must be within the Range of the transaction.
+// DeleteAll removes every key of r, which must be within the Range of the transaction. Like Range.DeleteAll, it refuses an empty prefix.
 func (tx *Txn) DeleteAll(r *Range) error {
 	const op = "delete-all"
-	if err := tx.scope.covers(r); err != nil {
+	if err := cmp.Or(tx.scope.covers(r), r.checkBounded()); err != nil {
 		return tx.fail(opError(op, r.lo, err))
 	}
 	if span, ok := r.span().Shortened(); tx.checkWritable(op, r.lo) == nil && ok {

@@ -191,7 +191,7 @@ func (o keyOp) call(ctx context.Context, kv pb.KVServiceClient) (proto.Message, 
 	case wire.OpDelete:
 		return kv.Delete(ctx, &pb.DeleteRequest{Key: from, IfVersion: version})
 	case wire.OpDeleteRange:
-		return kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Start: from, End: to})
+		return kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Start: from, End: to, Unbounded: true})
 	}
 	req := &pb.BatchRequest{}
 	for _, s := range o.steps {
@@ -203,7 +203,7 @@ func (o keyOp) call(ctx context.Context, kv pb.KVServiceClient) (proto.Message, 
 		case wire.OpDelete:
 			step.Step = &pb.BatchStep_Delete{Delete: &pb.DeleteStep{Key: key}}
 		case wire.OpDeleteRange:
-			step.Step = &pb.BatchStep_DeleteRange{DeleteRange: &pb.DeleteRangeStep{Start: key, End: end}}
+			step.Step = &pb.BatchStep_DeleteRange{DeleteRange: &pb.DeleteRangeStep{Start: key, End: end, Unbounded: true}}
 		case wire.OpCheckPresent:
 			step.Step = &pb.BatchStep_Check{Check: &pb.CheckStep{Key: key, Condition: &pb.CheckStep_Present{Present: true}}}
 		case wire.OpCheckValue:

@@ -67,6 +67,9 @@ func newFenceClient(t *testing.T, p *proc, ca *pkitest.CA, principal string) *fe
 }
 
 func (c *fenceClient) keys(lo, hi []byte) *client.Range {
+	if len(lo) == 0 && hi == nil {
+		return c.db.All()
+	}
 	r, err := c.db.Range(lo, hi)
 	if err != nil {
 		c.t.Fatal(err)
@@ -92,7 +95,7 @@ func keysOfRows(rows []*pb.Row) (keys []string) {
 }
 
 func deleteRangeStep(lo, hi []byte) *pb.BatchStep {
-	return &pb.BatchStep{Step: &pb.BatchStep_DeleteRange{DeleteRange: &pb.DeleteRangeStep{Start: lo, End: hi}}}
+	return &pb.BatchStep{Step: &pb.BatchStep_DeleteRange{DeleteRange: &pb.DeleteRangeStep{Start: lo, End: hi, Unbounded: true}}}
 }
 
 func putKeyStep(key []byte) *pb.BatchStep {
@@ -185,7 +188,7 @@ func unaryWays() []way {
 		{name: "unary transaction that scans", onRange: true, run: scan(false, &pb.ReadOptions{Track: true})},
 		{name: pb.KVService_DeleteRange_FullMethodName, onRange: true, writes: true,
 			run: func(ctx context.Context, c *fenceClient, lo, hi []byte) (keys, error) {
-				return errorOnly(c.kv().DeleteRange(ctx, &pb.DeleteRangeRequest{Start: lo, End: hi}))
+				return errorOnly(c.kv().DeleteRange(ctx, &pb.DeleteRangeRequest{Start: lo, End: hi, Unbounded: true}))
 			}},
 		{name: pb.KVService_Batch_FullMethodName, onRange: true, writes: true,
 			run: func(ctx context.Context, c *fenceClient, lo, hi []byte) (keys, error) {

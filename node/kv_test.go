@@ -444,3 +444,31 @@ func testLookUpsTellTheLabelsOfAllNodes(t *testing.T) {
 		})
 	}
 }
+
+func TestADeletionWithAnEmptyBoundNeedsConsent(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := newProc(t, "p").start()
+		initAll(t, p, []*proc{p}, 1)
+		settled(t, p, 1)
+		for _, bounds := range []struct{ start, end []byte }{{}, {start: []byte("a")}, {end: []byte("z")}} {
+			for _, unbounded := range []bool{false, true} {
+				step := &pb.DeleteRangeStep{Start: bounds.start, End: bounds.end, Unbounded: unbounded}
+				steps := []*pb.BatchStep{{Step: &pb.BatchStep_DeleteRange{DeleteRange: step}}}
+				for _, req := range []proto.Message{
+					&pb.DeleteRangeRequest{Start: bounds.start, End: bounds.end, Unbounded: unbounded},
+					&pb.BatchRequest{Steps: steps}, &pb.CommitRequest{Steps: steps},
+				} {
+					mustWrite(t, p.kv(), &pb.PutRequest{Key: []byte("k")})
+					wantCode, wantRows := codes.InvalidArgument, 1
+					if unbounded {
+						wantCode, wantRows = codes.OK, 0
+					}
+					resp, code := sendWrite(t, p.kv(), req)
+					if rows := scanAllRows(t, p).Rows; code != wantCode || len(rows) != wantRows {
+						t.Errorf("%T{%v} returns %v, and leaves %v", req, req, resp, rows)
+					}
+				}
+			}
+		}
+	})
+}

@@ -57,6 +57,15 @@ func userRange(start, end []byte) (lo, hi []byte, err error) {
 	return lo, hi, nil
 }
 
+// rangeToDelete is userRange for a deletion. Protocol buffers do not tell an empty bound from a forgotten one.
+func rangeToDelete(start, end []byte, unbounded bool) (lo, hi []byte, err error) {
+	if !unbounded && (len(start) == 0 || len(end) == 0) {
+		return nil, nil, invalid("the range to delete has an empty start or end: give both, or set the field unbounded to delete " +
+			"from the first key or up to the last one")
+	}
+	return userRange(start, end)
+}
+
 // do runs one operation. id is the request id of a write, or empty.
 func (k *kvService) do(ctx context.Context, id string, op wire.Op) (wire.Answer, error) {
 	m, err := k.s.cfg.Member()
@@ -183,7 +192,7 @@ func (k *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	if err != nil {
 		return nil, err
 	}
-	lo, hi, err := userRange(req.Start, req.End)
+	lo, hi, err := rangeToDelete(req.Start, req.End, req.Unbounded)
 	if err != nil {
 		return nil, err
 	}
@@ -262,7 +271,7 @@ func subOf(step *pb.BatchStep) (sub wire.Sub, err error) {
 		sub.Key, err = userKey(s.Delete.GetKey())
 	case *pb.BatchStep_DeleteRange:
 		sub.Code = wire.OpDeleteRange
-		sub.Key, sub.Value, err = userRange(s.DeleteRange.GetStart(), s.DeleteRange.GetEnd())
+		sub.Key, sub.Value, err = rangeToDelete(s.DeleteRange.GetStart(), s.DeleteRange.GetEnd(), s.DeleteRange.GetUnbounded())
 	case *pb.BatchStep_Modify:
 		return modifyStep(s.Modify)
 	case *pb.BatchStep_Check:

@@ -566,10 +566,13 @@ func (x *DeleteResponse) GetVersion() uint64 {
 type DeleteRangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
-	// Exclusive. Empty means the end of the key space.
+	// Exclusive.
 	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
 	// Optional. Makes it safe to repeat the request; see KVService.
-	RequestId     string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// Allows an empty start or end, which then means the start or the end of the key space. Without this field, an empty
+	// bound fails with INVALID_ARGUMENT, because it may come from an empty variable or a misspelled field.
+	Unbounded     bool `protobuf:"varint,4,opt,name=unbounded,proto3" json:"unbounded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -623,6 +626,13 @@ func (x *DeleteRangeRequest) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
+}
+
+func (x *DeleteRangeRequest) GetUnbounded() bool {
+	if x != nil {
+		return x.Unbounded
+	}
+	return false
 }
 
 type DeleteRangeResponse struct {
@@ -801,8 +811,8 @@ func (*BatchStep_Check) isBatchStep_Step() {}
 
 func (*BatchStep_Modify) isBatchStep_Step() {}
 
-// ModifyStep is a write that the shard computes from the current row. It needs cluster version 2. All operations except
-// put also need read permission. Numbers are stored as decimal text, and an absent key is set to the operand. The step
+// ModifyStep is a write that the shard computes from the current row. All operations except put also need
+// read permission. Numbers are stored as decimal text, and an absent key is set to the operand. The step
 // fails with INVALID_ARGUMENT if the value is not a number, a sum overflows 64 bits, or the value would exceed 1 MiB.
 type ModifyStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -983,7 +993,7 @@ type ModifyStep_PutIfGreater struct {
 }
 
 type ModifyStep_AddBinary struct {
-	// Adds to a counter of eight bytes in little-endian order. The sum wraps around. It needs cluster version 6.
+	// Adds to a counter of eight bytes in little-endian order. The sum wraps around.
 	AddBinary int64 `protobuf:"fixed64,10,opt,name=add_binary,json=addBinary,proto3,oneof"`
 }
 
@@ -1099,10 +1109,12 @@ func (x *DeleteStep) GetKey() []byte {
 	return nil
 }
 
+// DeleteRangeStep has the fields of DeleteRangeRequest.
 type DeleteRangeStep struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	Unbounded     bool                   `protobuf:"varint,3,opt,name=unbounded,proto3" json:"unbounded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1149,6 +1161,13 @@ func (x *DeleteRangeStep) GetEnd() []byte {
 		return x.End
 	}
 	return nil
+}
+
+func (x *DeleteRangeStep) GetUnbounded() bool {
+	if x != nil {
+		return x.Unbounded
+	}
+	return false
 }
 
 // CheckStep is a condition on one key.
@@ -1687,8 +1706,7 @@ type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The version of all rows that were written, or 0 if there were no steps.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	// Set if the request had a request_id and the cluster supports ids. To check for support, send a Commit that has only
-	// a request_id, which writes nothing. Once any node has set this field, all nodes of the cluster support ids for good.
+	// Set if the request had a request_id.
 	RequestIds    bool `protobuf:"varint,2,opt,name=request_ids,json=requestIds,proto3" json:"request_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1907,12 +1925,13 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"request_id\x18\x03 \x01(\tR\trequestIdB\r\n" +
 	"\v_if_version\"*\n" +
 	"\x0eDeleteResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\"[\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\"y\n" +
 	"\x12DeleteRangeRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\x03 \x01(\tR\trequestId\"-\n" +
+	"request_id\x18\x03 \x01(\tR\trequestId\x12\x1c\n" +
+	"\tunbounded\x18\x04 \x01(\bR\tunbounded\"-\n" +
 	"\x13DeleteRangeResponse\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\"\x8c\x02\n" +
 	"\tBatchStep\x12&\n" +
@@ -1942,10 +1961,11 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\fR\x05value\"\x1e\n" +
 	"\n" +
 	"DeleteStep\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\"9\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\"W\n" +
 	"\x0fDeleteRangeStep\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\fR\x03end\"\x94\x01\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1c\n" +
+	"\tunbounded\x18\x03 \x01(\bR\tunbounded\"\x94\x01\n" +
 	"\tCheckStep\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\x06absent\x18\x02 \x01(\bH\x00R\x06absent\x12\x1a\n" +

@@ -59,20 +59,16 @@ const (
 //     So give each run of a transaction a new id, and settle a Commit by repeating it before you start another run.
 //   - With an id, NOT_DONE says that no attempt has written anything. It comes only with FAILED_PRECONDITION, ABORTED
 //     and INVALID_ARGUMENT. After any other error, an earlier attempt may have succeeded, whatever the list above says.
-//   - Ids need cluster version 4. Below it, a node fails the call with UNIMPLEMENTED, but a node of an older release
-//     ignores the id. CommitResponse.request_ids says how a program can check.
 //
-// The gRPC service config in service-config.json makes a library retry reads and writes. Load it only if the cluster
-// supports ids, and then give every write an id. Do not let a library retry writes without an id, unless they are
-// conditional or idempotent.
+// The gRPC service config in service-config.json makes a library retry reads, and writes that have an id. A node never
+// applies gRPC's retry of a write without an id. That retry fails with UNKNOWN, because the first attempt may have happened.
 //
 // To give the writes of a call low priority, send the metadata "shardd-priority: low". Such writes yield to other writes,
-// and fail with RESOURCE_EXHAUSTED if they get no turn before the deadline. Releases without priorities ignore it.
+// and fail with RESOURCE_EXHAUSTED if they get no turn before the deadline.
 //
 // To run a transaction, read with ReadOptions.track, buffer the writes, and send them to Commit with the tokens of the
 // reads. Transactions are strictly serializable. Nodes keep no transaction state between calls, so each call may go to a
-// different node, and abandoning a transaction needs no call. Transactions and cross-shard batches need cluster version
-// 2. A node of the first release returns no tokens, and fails Commit and Claim with UNIMPLEMENTED.
+// different node, and abandoning a transaction needs no call.
 type KVServiceClient interface {
 	// Get returns the value and version of one key.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
@@ -227,20 +223,16 @@ func (c *kVServiceClient) Claim(ctx context.Context, in *ClaimRequest, opts ...g
 //     So give each run of a transaction a new id, and settle a Commit by repeating it before you start another run.
 //   - With an id, NOT_DONE says that no attempt has written anything. It comes only with FAILED_PRECONDITION, ABORTED
 //     and INVALID_ARGUMENT. After any other error, an earlier attempt may have succeeded, whatever the list above says.
-//   - Ids need cluster version 4. Below it, a node fails the call with UNIMPLEMENTED, but a node of an older release
-//     ignores the id. CommitResponse.request_ids says how a program can check.
 //
-// The gRPC service config in service-config.json makes a library retry reads and writes. Load it only if the cluster
-// supports ids, and then give every write an id. Do not let a library retry writes without an id, unless they are
-// conditional or idempotent.
+// The gRPC service config in service-config.json makes a library retry reads, and writes that have an id. A node never
+// applies gRPC's retry of a write without an id. That retry fails with UNKNOWN, because the first attempt may have happened.
 //
 // To give the writes of a call low priority, send the metadata "shardd-priority: low". Such writes yield to other writes,
-// and fail with RESOURCE_EXHAUSTED if they get no turn before the deadline. Releases without priorities ignore it.
+// and fail with RESOURCE_EXHAUSTED if they get no turn before the deadline.
 //
 // To run a transaction, read with ReadOptions.track, buffer the writes, and send them to Commit with the tokens of the
 // reads. Transactions are strictly serializable. Nodes keep no transaction state between calls, so each call may go to a
-// different node, and abandoning a transaction needs no call. Transactions and cross-shard batches need cluster version
-// 2. A node of the first release returns no tokens, and fails Commit and Claim with UNIMPLEMENTED.
+// different node, and abandoning a transaction needs no call.
 type KVServiceServer interface {
 	// Get returns the value and version of one key.
 	Get(context.Context, *GetRequest) (*GetResponse, error)

@@ -227,7 +227,7 @@ func stepOf(p *params) (step *pb.BatchStep, _ error) {
 		step = deleteStep(key)
 	case "del-prefix", "del-range":
 		start, end := p.rangeToDelete()
-		step = &pb.BatchStep{Step: &pb.BatchStep_DeleteRange{DeleteRange: &pb.DeleteRangeStep{Start: start, End: end}}}
+		step = &pb.BatchStep{Step: &pb.BatchStep_DeleteRange{DeleteRange: &pb.DeleteRangeStep{Start: start, End: end, Unbounded: true}}}
 	case "add", "max", "min":
 		step = modifyStep(numberStep(op, key, p.integer("number"), ttl))
 	case "append":

@@ -66,6 +66,7 @@ func (x *exchange) deleteRange() error {
 	if req.Start, req.End = x.params.rangeToDelete(); x.params.err != nil {
 		return x.params.err
 	}
+	req.Unbounded = true // a prefix of 0xff bytes has no end
 	resp, err := call[*pb.DeleteRangeResponse](x, pb.KVService_DeleteRange_FullMethodName, req)
 	if err != nil {
 		return err

@@ -110,7 +110,11 @@ terminal, it also asks before it deletes the prefix of a keyspace.`,
 					if o.JSON() || mayHaveKeys(ctx, db.Prefix(key), o.Timeout/4) {
 						text = "all keys that begin with %s: gone\n"
 					}
-					err = db.Prefix(key).DeleteAll(ctx)
+					doomed := db.Prefix(key)
+					if len(key) == 0 {
+						doomed = db.All()
+					}
+					err = doomed.DeleteAll(ctx)
 				} else {
 					err = db.All().Delete(ctx, key)
 				}
