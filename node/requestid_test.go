@@ -97,7 +97,7 @@ func testARepeatedRequestGetsItsFirstResultWhateverBecomesOfItsShard(t *testing.
 		code  codes.Code
 		first proto.Message
 	}{
-		{req: &pb.DeleteRangeRequest{RequestId: "range over shards", End: []byte("s")}},
+		{req: &pb.DeleteRangeRequest{RequestId: "range over shards", Unbounded: true, End: []byte("s")}},
 		{req: &pb.DeleteRangeRequest{RequestId: "range in a shard", Start: []byte("a"), End: []byte("j")}},
 		{req: &pb.PutRequest{RequestId: "put", Key: []byte("a"), Value: []byte("first")}},
 		{req: &pb.PutRequest{RequestId: "create", Key: []byte("d\x00"), IfVersion: proto.Uint64(0)}},
@@ -124,7 +124,7 @@ func testARepeatedRequestGetsItsFirstResultWhateverBecomesOfItsShard(t *testing.
 		t.Errorf("the range was deleted in %d shards, want 2", shards)
 	}
 	// From now on, each request would change a row or have another result if it ran again.
-	mustWrite(t, ps[0].kv(), &pb.DeleteRangeRequest{})
+	mustWrite(t, ps[0].kv(), &pb.DeleteRangeRequest{Unbounded: true})
 	c.commit(codes.OK, nil, putStep("a", "later"), putStep("f", "later"), putStep("m", "later"))
 	rows, turn := scanAllRows(t, ps[0]), 0
 	check := func(after string) {
@@ -322,7 +322,7 @@ func (c *deafConn) Read(b []byte) (int, error) {
 	}
 }
 
-func TestTheServiceConfigRetriesAWriteWhoseResponseWasLost(t *testing.T) {
+func TestTheServiceConfigRetriesOnlyWritesWithAnID(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		config, err := os.ReadFile("../api/service-config.json")
 		if err != nil {
@@ -347,14 +347,18 @@ func TestTheServiceConfigRetriesAWriteWhoseResponseWasLost(t *testing.T) {
 		}
 		defer cc.Close()
 		kv, key := pb.NewKVServiceClient(cc), []byte("n")
-		mustWrite(t, kv, &pb.CommitRequest{RequestId: "check"})
-		for _, req := range []proto.Message{
-			addOnce("1", "n"),
-			&pb.CommitRequest{RequestId: "2", Steps: addOnce("", "n").Steps},
-			&pb.DeleteRangeRequest{RequestId: "3"},
-			&pb.PutRequest{RequestId: "4", Key: key, IfVersion: proto.Uint64(0)},
-			&pb.DeleteRequest{RequestId: "5", Key: key},
-		} {
+		mustWrite(t, kv, &pb.CommitRequest{})
+		writes := func(id string) []proto.Message {
+			return []proto.Message{
+				addOnce(id, "n"),
+				&pb.CommitRequest{RequestId: id, Steps: addOnce("", "m").Steps},
+				&pb.DeleteRangeRequest{RequestId: id, Unbounded: true},
+				&pb.PutRequest{RequestId: id, Key: key, IfVersion: proto.Uint64(0)},
+				&pb.DeleteRequest{RequestId: id, Key: key},
+			}
+		}
+		// loseResponse returns what the caller gets, and the rows after the first attempt.
+		loseResponse := func(req proto.Message) (proto.Message, *pb.ScanResponse) {
 			before, lossy, result := scanAllRows(t, p), conn.Load(), make(chan proto.Message, 1)
 			lossy.deaf.Store(true)
 			go func() {
@@ -369,7 +373,16 @@ func TestTheServiceConfigRetriesAWriteWhoseResponseWasLost(t *testing.T) {
 				return nil
 			})
 			lossy.Close()
-			retried := <-result
+			return <-result, written
+		}
+		for _, req := range writes("") {
+			got, written := loseResponse(req)
+			if !strings.Contains(fmt.Sprint(got), "without a request_id") || !proto.Equal(scanAllRows(t, p), written) {
+				t.Errorf("the retry of %v returned %v; the rows went from %v to %v", req, got, written, scanAllRows(t, p))
+			}
+		}
+		for _, req := range writes("id") {
+			retried, written := loseResponse(req)
 			if first := mustWrite(t, p.kv(), req); !proto.Equal(retried, first) || !proto.Equal(scanAllRows(t, p), written) {
 				t.Errorf("the retry of %v returned %v, want %v; the rows went from %v to %v", req, retried, first, written, scanAllRows(t, p))
 			}

@@ -8,8 +8,10 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
@@ -95,15 +97,19 @@ func earlierAttempt(text string) string {
 	return text + " (this attempt wrote nothing, but an earlier attempt with the same request id may have)"
 }
 
-// RepeatOutcomes is the outermost interceptor of calls to KVService. A node cannot tell a first attempt from a repeat, and a
-// library that retries shows its caller only the last status. So for a request with an id, NOT_DONE must hold for all attempts
-// (A8). That is true of a recorded result and of an invalid request. All other errors get the reason OUTCOME_UNKNOWN.
+// RepeatOutcomes is the outermost interceptor of calls to KVService. A library that retries shows its caller only the last status. So
+// for a request with an id, NOT_DONE must hold for all attempts (A8). That is true of a recorded result and of an invalid request.
+// All other errors get the reason OUTCOME_UNKNOWN.
 func RepeatOutcomes(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	resp, err := next(ctx, req)
-	if err == nil {
-		return resp, nil
+	write, ok := req.(interface{ GetRequestId() string })
+	if !ok {
+		return next(ctx, req)
 	}
-	if r, ok := req.(interface{ GetRequestId() string }); !ok || r.GetRequestId() == "" || transport.OutcomeIn(err) != transport.NotDone {
+	if write.GetRequestId() == "" {
+		return atMostOnce(ctx, req, next)
+	}
+	resp, err := next(ctx, req)
+	if err == nil || transport.OutcomeIn(err) != transport.NotDone {
 		return resp, err
 	}
 	s := status.Convert(err)
@@ -111,4 +117,22 @@ func RepeatOutcomes(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next 
 		return resp, err
 	}
 	return resp, transport.WithOutcome(s.Code(), transport.OutcomeUnknown, earlierAttempt(s.Message()))
+}
+
+// atMostOnce serves a write without a request id. gRPC marks its retries with a header, and makes no further one after a negative
+// pushback (gRFC A6). Even a conditional write is not safe to retry: it would report a failed condition after it has succeeded.
+func atMostOnce(ctx context.Context, req any, next grpc.UnaryHandler) (resp any, err error) {
+	if commit, ok := req.(*pb.CommitRequest); ok && len(commit.Steps) == 0 {
+		return next(ctx, req)
+	}
+	if len(metadata.ValueFromIncomingContext(ctx, "grpc-previous-rpc-attempts")) == 0 {
+		resp, err = next(ctx, req)
+	} else {
+		err = transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown, "gRPC has retried a write without a request_id, whose "+
+			"first attempt may have happened: read before you write again, and give each write a request_id so that it can be retried")
+	}
+	if err != nil {
+		_ = grpc.SetTrailer(ctx, metadata.Pairs("grpc-retry-pushback-ms", "-1")) // fails only for a call from within the process
+	}
+	return resp, err
 }

@@ -36,9 +36,7 @@ export async function call(client, method, fields) {
   }
 }
 
-// Returns a client, unless the cluster is too old for call to be safe.
+// Returns a client.
 export async function connect(target, credentials, moreOptions = {}) {
-  const kv = new KVService(target, credentials, { ...options, ...moreOptions });
-  if (!(await call(kv, "Commit", {})).requestIds) throw new Error("the cluster ignores request ids: upgrade it");
-  return kv;
+  return new KVService(target, credentials, { ...options, ...moreOptions });
 }

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import grpc
 from grpc import StatusCode
-from shardd.v1 import kv_pb2, kv_pb2_grpc
+from shardd.v1 import kv_pb2_grpc
 
 TRANSIENT = {
     StatusCode.UNAVAILABLE, StatusCode.UNKNOWN, StatusCode.DEADLINE_EXCEEDED,
@@ -36,8 +36,5 @@ def call(method, request):
 
 
 def connect(channel):
-    """Returns a client, unless the cluster is too old for call to be safe."""
-    kv = kv_pb2_grpc.KVServiceStub(channel)
-    if not call(kv.Commit, kv_pb2.CommitRequest()).request_ids:
-        raise RuntimeError("the cluster ignores request ids: upgrade it")
-    return kv
+    """Returns a client."""
+    return kv_pb2_grpc.KVServiceStub(channel)
