@@ -24,7 +24,7 @@ func (db *DB) Begin(ctx context.Context) (*Transaction, error) { return db.All()
 // Begin starts a transaction over keys of the Range, which sees every write that was acknowledged before the call. That takes one
 // round trip. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
 //
-// Below cluster version 7, the transaction reads the present rows instead, and a read may fail with ErrConflict.
+// A caller that may read only a part of the Range gets its version with its first read instead.
 func (r *Range) Begin(ctx context.Context) (*Transaction, error) {
 	tx := newTxn(ctx, r, true)
 	switch err := tx.openPast("begin", 0); {
@@ -45,12 +45,11 @@ func (db *DB) BeginAt(ctx context.Context, version uint64) (*Transaction, error)
 }
 
 // BeginAt is Begin at the ReadVersion of another transaction, which may belong to another client. Both then see the same state. Keep
-// the other one open until this one has begun, or its history may be lost. BeginAt fails with ErrInvalid below cluster version 7, and
-// so does a read at a version that lies in the future. Its Commit without writes checks nothing, since its state is meant to be old.
+// the other one open until this one has begun, or its history may be lost. A read at a version that lies in the future fails with
+// ErrInvalid. Its Commit without writes checks nothing, since its state is meant to be old.
 func (r *Range) BeginAt(ctx context.Context, version uint64) (*Transaction, error) {
 	if version == 0 {
-		return nil, opError("begin", r.lo, fmt.Errorf("the version is 0: pass the ReadVersion of a transaction from Begin, "+
-			"in a cluster at version 7 or later: %w", ErrInvalid))
+		return nil, opError("begin", r.lo, fmt.Errorf("the version is 0: pass the ReadVersion of a transaction from Begin: %w", ErrInvalid))
 	}
 	tx := newTxn(ctx, r, true)
 	if err := tx.openPast("begin", version); err != nil {
@@ -109,7 +108,8 @@ func (t *Transaction) Commit(ctx context.Context) (err error) {
 		done, err = t.finishReading(nil)
 	}
 	if !done {
-		return opError(op, t.scope.lo, fmt.Errorf("%w: %w: begin it again, or end a reader with Rollback", ErrConflict, router.ErrOutdated))
+		return opError(op, t.scope.lo, fmt.Errorf("%w: other writers have changed the data that the transaction was reading: "+
+			"begin it again, or end a reader with Rollback", ErrConflict))
 	}
 	return err
 }
@@ -130,7 +130,7 @@ func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return d
 // acknowledged before the call. It may read any amount until ctx ends, and no writer waits for it.
 //
 // Read is serializable. Unlike View, it is not strictly so: of two unrelated writes that are both made after the call, it may see only
-// the later one if the nodes' clocks differ. Below cluster version 7, Read uses a Snapshot.
+// the later one if the nodes' clocks differ. If the caller may read only a part of the Range, Read uses a Snapshot.
 func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
 	ctx, ob := r.db.observer.start(ctx, "read")
 	defer ob.end(&err)

@@ -92,7 +92,6 @@ type changes struct {
 	req      *sharddv1.ChangesRequest // starts behind the last response
 	yield    func(Change, error) bool
 	servedAt time.Time // the last cursor or EventStalled
-	served   bool      // a cursor has come
 }
 
 // run follows one node after the other.
@@ -126,10 +125,6 @@ func (c *changes) run(ctx context.Context) error {
 				return err
 			case codes.DataLoss, codes.FailedPrecondition:
 				verdicts = append(verdicts, err)
-			case codes.Unimplemented:
-				if !c.served { // otherwise a node that can serve it is restarting
-					verdicts = append(verdicts, err)
-				}
 			}
 			db.nodes.rank(addrs, len(addrs), map[int]bool{i: true})
 			if time.Since(c.servedAt) > db.timeout {
@@ -155,8 +150,6 @@ func changesError(err error) error {
 		return fmt.Errorf("%w: %s", ErrChangesLost, text)
 	case codes.DataLoss:
 		return fmt.Errorf("%w: %s", ErrArchiveDamaged, text)
-	case codes.Unimplemented:
-		return fmt.Errorf("%w: a node runs release 0.5.0 or earlier, which has no feed: upgrade all nodes", ErrInvalid)
 	}
 	_, err = watchError(err)
 	return err
@@ -207,7 +200,7 @@ func (c *changes) deliver(resp *sharddv1.ChangesResponse) bool {
 		return false
 	}
 	c.req = &sharddv1.ChangesRequest{Start: c.req.Start, End: c.req.End, From: &sharddv1.ChangesRequest_Cursor{Cursor: resp.Cursor}}
-	c.servedAt, c.served = time.Now(), true
+	c.servedAt = time.Now()
 	return true
 }
 

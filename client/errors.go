@@ -25,9 +25,6 @@ var (
 	ErrSnapshotLost = errors.New("the snapshot is lost")
 	// ErrClosed means that the DB or Snapshot was closed. Writes that Close interrupts also match ErrAmbiguous.
 	ErrClosed = router.ErrClosed
-	// ErrCrossShard means that the keys of a Batch are in more than one shard. Only a cluster that still has nodes of the first
-	// release returns it.
-	ErrCrossShard = router.ErrCrossShard
 	// ErrUnavailable means that no replica could serve the operation before the deadline.
 	ErrUnavailable = router.ErrUnavailable
 	// ErrOverloaded means that the cluster was too busy to accept the operation before the deadline.

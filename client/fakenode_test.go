@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
-	"maps"
 	"net"
 	"sort"
 	"sync"
@@ -28,8 +27,6 @@ import (
 // on.
 type fakeNode struct {
 	sharddv1.UnimplementedRouteServiceServer
-	sharddv1.UnimplementedAdminServiceServer
-	cluster string // what it answers when asked who it is; it does not say so by itself
 	addr    string
 	net     network // the zero value: the node listens on loopback
 	server  *grpc.Server
@@ -88,23 +85,23 @@ func dialling(dial dialFunc) client.Option {
 func startFake(t testing.TB, splits ...string) *fakeNode {
 	t.Helper()
 	nw := newNetwork()
-	return nw.startFake(t, nw.NewAddr(), "", splits...)
+	return nw.startFake(t, nw.NewAddr(), splits...)
 }
 
-func (nw network) startFake(t testing.TB, addr, cluster string, splits ...string) *fakeNode {
+func (nw network) startFake(t testing.TB, addr string, splits ...string) *fakeNode {
 	t.Helper()
-	n := serveFake(t, nw.listenAt(t, addr), cluster, splits)
+	n := serveFake(t, nw.listenAt(t, addr), splits)
 	n.net = nw
 	return n
 }
 
 func startFakeOnTCP(t testing.TB, splits ...string) *fakeNode {
 	t.Helper()
-	return serveFake(t, succeeds(net.Listen("tcp", "127.0.0.1:0"))(t), "", splits)
+	return serveFake(t, succeeds(net.Listen("tcp", "127.0.0.1:0"))(t), splits)
 }
 
-func serveFake(t testing.TB, lis net.Listener, cluster string, splits []string) *fakeNode {
-	n := &fakeNode{cluster: cluster, rows: map[string]client.Value{}, streams: map[*transport.Stream]chan struct{}{},
+func serveFake(t testing.TB, lis net.Listener, splits []string) *fakeNode {
+	n := &fakeNode{rows: map[string]client.Value{}, streams: map[*transport.Stream]chan struct{}{},
 		muted: make(chan struct{}, 16)}
 	lo := base.UserStart()
 	for i := range len(splits) + 1 {
@@ -122,9 +119,6 @@ func serveFake(t testing.TB, lis net.Listener, cluster string, splits []string) 
 	n.server = grpc.NewServer(transport.ServerOptions()...)
 	transport.RegisterBatch(n.server, n.serve)
 	sharddv1.RegisterRouteServiceServer(n.server, n)
-	if cluster != "" {
-		sharddv1.RegisterAdminServiceServer(n.server, n)
-	}
 	served := make(chan error, 1)
 	go func() { served <- n.server.Serve(lis) }()
 	t.Cleanup(func() {
@@ -143,9 +137,13 @@ func (n *fakeNode) Lookup(_ context.Context, req *sharddv1.LookupRequest) (*shar
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	resp := &sharddv1.LookupResponse{Addresses: map[uint64]string{1: n.addr}}
-	if n.book != nil {
-		resp.Addresses = maps.Clone(n.book)
+	book := n.book
+	if book == nil {
+		book = map[uint64]string{1: n.addr}
+	}
+	resp := &sharddv1.LookupResponse{Members: &sharddv1.MemberChanges{Whole: true}}
+	for id, addr := range book {
+		resp.Members.Changed = append(resp.Members.Changed, &sharddv1.Member{NodeId: id, Address: addr})
 	}
 	for _, d := range n.shards {
 		if d.Contains(req.GetKey()) || req.GetReverse() && bytes.Equal(d.End, req.GetKey()) || len(resp.Routes) > 0 {
@@ -153,10 +151,6 @@ func (n *fakeNode) Lookup(_ context.Context, req *sharddv1.LookupRequest) (*shar
 		}
 	}
 	return resp, nil
-}
-
-func (n *fakeNode) NodeStatus(context.Context, *sharddv1.NodeStatusRequest) (*sharddv1.NodeStatusResponse, error) {
-	return &sharddv1.NodeStatusResponse{ClusterId: n.cluster, NodeId: 1, Address: n.addr}, nil
 }
 
 // serve answers one stream until it ends or the test breaks it.

@@ -11,8 +11,8 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// WriteOption sets the expiry of a row, or asks for more of a write's result. All write options, and the methods that take them,
-// need cluster version 2. If several options set an expiry, the last one applies.
+// WriteOption sets the expiry of a row, or asks for more of a write's result. If several options set an expiry, the last one
+// applies.
 type WriteOption func(*writeOptions)
 
 type writeOptions struct {
@@ -91,8 +91,7 @@ func (s *versionSink) set(version uint64) {
 	}
 }
 
-// WithExpiry makes Get, MultiGet and Scan of a Range, and Scan of a Snapshot, fill in Expires. Nodes of the first release reject
-// this option.
+// WithExpiry makes Get, MultiGet and Scan of a Range, and Scan of a Snapshot, fill in Expires.
 func WithExpiry() ReadOption { return readOption(func(m *router.ReadMode) { m.Expiry = true }) }
 
 func expiresAt(expiry uint64) time.Time {

@@ -243,7 +243,7 @@ func (n *nodes) ask(ctx context.Context, addr string, key []byte, reverse bool) 
 		return nil, fmt.Errorf("the node knows no shard for %q", shorten(key))
 	}
 	n.prefer(addr)
-	n.learn(members.InLookup(resp))
+	n.learn(resp.Members)
 	return routes, nil
 }
 

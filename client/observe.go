@@ -68,8 +68,6 @@ func outcomeOf(err error) string {
 		return "closed"
 	case errors.Is(err, ErrDenied):
 		return "denied"
-	case errors.Is(err, ErrCrossShard):
-		return "cross-shard"
 	case errors.Is(err, ErrInvalid), errors.Is(err, ErrOutOfRange):
 		return "invalid"
 	case errors.Is(err, ErrOverloaded):

@@ -52,8 +52,7 @@ type Snapshot struct {
 // Snapshot fails with:
 //   - ErrUnavailable if one of the shards has no leader;
 //   - ErrOverloaded if the nodes have too many snapshots or too little disk space;
-//   - ErrDenied unless the client may read all of the ranges;
-//   - ErrInvalid if the cluster still has nodes of the first release.
+//   - ErrDenied unless the client may read all of the ranges.
 func (db *DB) Snapshot(ctx context.Context, ranges ...*Range) (*Snapshot, error) {
 	if len(ranges) == 0 {
 		ranges = []*Range{db.All()}
@@ -267,8 +266,6 @@ const (
 	viewPause = 50 * time.Millisecond
 )
 
-var errNoSnapshots = fmt.Errorf("%w: the cluster does not support read snapshots yet", ErrInvalid)
-
 // callViews makes a call of ViewService at one node after the other, until one has a final answer or the time is over.
 func callViews[Q, R any](
 	ctx context.Context, db *DB, method func(viewClient, context.Context, *Q, ...grpc.CallOption) (*R, error), req *Q,
@@ -330,10 +327,6 @@ func viewError(err error) (final bool, _ error) {
 		kind = ErrInvalid
 	case codes.PermissionDenied, codes.Unauthenticated:
 		kind = ErrDenied
-	case codes.FailedPrecondition:
-		kind = errNoSnapshots
-	case codes.Unimplemented:
-		kind, text = errNoSnapshots, "a node runs the first release: upgrade all nodes"
 	case codes.ResourceExhausted:
 		// The limits on a caller's rate and on the memory of answers name an outcome, and pass. Those on views do neither.
 		kind, final = ErrOverloaded, rpc.OutcomeIn(err) == ""

@@ -104,12 +104,7 @@ func (tx *Txn) readError(op string, key []byte, err error) error {
 	if e, ok := errors.AsType[*router.Error](err); ok && e.Op == wire.OpGet {
 		key = e.Key[1:]
 	}
-	switch {
-	case errors.Is(err, router.ErrOutdated) && tx.retried: // its function takes ErrConflict for the result of IfValue
-		err = fmt.Errorf("%w: %w", ErrUnavailable, err)
-	case errors.Is(err, router.ErrOutdated):
-		err = fmt.Errorf("%w: %w", ErrConflict, err)
-	case errors.Is(err, router.ErrHistoryLost):
+	if errors.Is(err, router.ErrHistoryLost) {
 		err = fmt.Errorf("%w: %w", ErrSnapshotLost, err)
 	}
 	return opError(op, key, err)

@@ -132,46 +132,6 @@ func TestAClientGoesOnWhereAnAddressWentToAnotherCluster(t *testing.T) {
 	})
 }
 
-// Nodes of older versions do not look for whom a stream is meant, and do not say who they are.
-func TestNodesThatDoNotNameThemselvesAreAskedWhoTheyAre(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
-		us, them := strings.Repeat("a1", 16), strings.Repeat("b2", 16)
-		nw := newNetwork()
-		old := nw.startFake(t, nw.NewAddr(), us)
-		db, err := nw.open(t.Context(), []string{old.addr})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer db.Close()
-		if _, err := db.All().Put(t.Context(), []byte("k"), []byte("1")); err != nil {
-			t.Fatal(err)
-		}
-		old.server.Stop()
-		stranger := nw.startFake(t, old.addr, them)
-		short := func() context.Context {
-			ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
-			t.Cleanup(cancel)
-			return ctx
-		}
-		// A read first: the stream to the node that went may not have ended yet, and what a write on it did is unknown.
-		if _, err := db.All().Get(short(), []byte("k")); !errors.Is(err, client.ErrOtherCluster) {
-			t.Errorf("get: %v", err)
-		}
-		_, err = db.All().Put(short(), []byte("k"), []byte("2"))
-		if !errors.Is(err, client.ErrOtherCluster) || errors.Is(err, client.ErrAmbiguous) || !strings.Contains(err.Error(), them) {
-			t.Errorf("put: %v", err)
-		}
-		if n := stranger.ops.Load(); n != 0 {
-			t.Errorf("the other cluster was given %d operations", n)
-		}
-		stranger.server.Stop()
-		nw.startFake(t, old.addr, us)
-		if _, err := db.All().Put(t.Context(), []byte("k"), []byte("3")); err != nil {
-			t.Errorf("put after the right node is back: %v", err)
-		}
-	})
-}
-
 func TestAnAdminClientStaysWithTheClusterThatItNames(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		ours := clienttest.Start(t, clienttest.WithNodes(1))

@@ -78,7 +78,7 @@ func (tx *Txn) discarded() bool { return tx.retried && endsOnlyTheRun(tx.fail(ni
 
 // endsOnlyTheRun reports whether another run may succeed after the error of a read.
 func endsOnlyTheRun(err error) bool {
-	return errors.Is(err, router.ErrOutdated) || errors.Is(err, errOutsideSnapshot) || errors.Is(err, ErrSnapshotLost)
+	return errors.Is(err, errOutsideSnapshot) || errors.Is(err, ErrSnapshotLost)
 }
 
 // maxIgnored is the number of failed reads after which the function of a discarded run seems to be in an endless loop, such as one that
@@ -148,7 +148,7 @@ func tooLarge(op string, key []byte, size int) error {
 // PeekScan, and its own writes get a higher one. After Begin and in a Read, the version is fixed, and at least that of every write to
 // the Range that was acknowledged before. In Update and View it is 0 before the first read, and may rise with each read.
 //
-// Below cluster version 7, and in a run on a Snapshot, it is only the highest version of the rows that were read.
+// In a run on a Snapshot, it is only the highest version of the rows that were read.
 func (tx *Txn) ReadVersion() uint64 {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
@@ -372,7 +372,7 @@ func (tx *Txn) Add(key []byte, n int64, opts ...WriteOption) error {
 }
 
 // AddBinary is Add for a counter that is stored as eight bytes in little-endian order, as FoundationDB does. The sum wraps around. If
-// the value has another length, the transaction fails with ErrInvalid. AddBinary needs cluster version 6.
+// the value has another length, the transaction fails with ErrInvalid.
 func (tx *Txn) AddBinary(key []byte, n int64, opts ...WriteOption) error {
 	return tx.write("add-binary", wire.OpAddBinary, key, binary.LittleEndian.AppendUint64(nil, uint64(n)), opts...)
 }

@@ -25,8 +25,7 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 //
 // If another writer changed something that fn read, Update runs fn again. So fn must have no side effects except through tx. Each run
 // sees one state of the data, and other writers do not make its reads fail. A run that outlives the nodes' history of rows gets
-// ErrSnapshotLost from a read. Update then discards that run, whatever fn returns, and also if it panics. Below cluster version 7, a
-// conflict may likewise show as ErrUnavailable at a read, and a discarded run may see inconsistent reads.
+// ErrSnapshotLost from a read. Update then discards that run, whatever fn returns, and also if it panics.
 //
 // After two conflicts, or if other writers are already waiting for a key that fn read, a transaction that writes claims its keys
 // and runs fn again. Other writers then wait until it commits, but for at most one second plus twice the duration of the last run.
@@ -34,7 +33,7 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 //
 // Update retries until the deadline of ctx, or for the time of WithTimeout if ctx has no deadline, and then fails with
 // ErrConflict. If more writers are waiting for its keys than can finish by then, it may fail earlier with ErrOverloaded. The
-// writes of a transaction and the keys that it reads may take 10 MiB together, or 4 MiB below cluster version 6, and it may scan
+// writes of a transaction and the keys that it reads may take 10 MiB together, and it may scan
 // 10,000 rows. A larger transaction fails with ErrInvalid. Other errors are the same as for Batch. Txn.ReturnVersion gives the version
 // of the writes.
 func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
@@ -78,7 +77,7 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 	// The leader of a counter coordinates, so that it can commit the additions of many transactions together.
 	op := wire.Op{Code: wire.OpBatch, Key: wire.CounterOf(steps), Arg: claim.Owner, Value: steps, At: tx.tracker.Version()}
 	op.SharesVersion = op.Key != nil && tx.committed == nil // a caller may use its version as a unique token
-	if len(tx.tracker.Reads) > 0 && !tx.tracker.Unproven && claim.Owner == 0 {
+	if len(tx.tracker.Reads) > 0 && claim.Owner == 0 {
 		tx.scope.db.router.Anchor(&op)
 	}
 	a, _, err := tx.scope.db.do(tx.ctx, op)

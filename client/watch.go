@@ -2,7 +2,6 @@ package client
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -238,8 +237,6 @@ func watchError(err error) (final bool, _ error) {
 		kind, final = ErrWatchLost, true
 	case codes.InvalidArgument, codes.FailedPrecondition:
 		kind, final = ErrInvalid, true
-	case codes.Unimplemented:
-		kind, final, text = ErrInvalid, true, "a node runs the first release, which does not support watches: upgrade all nodes"
 	case codes.PermissionDenied, codes.Unauthenticated:
 		kind, final = ErrDenied, true
 	case codes.ResourceExhausted:
@@ -326,8 +323,7 @@ func (w *watch) deliver(resp *sharddv1.WatchResponse) error {
 		if err != nil {
 			return status.Errorf(codes.OutOfRange, "progress: %v", err)
 		}
-		// A node of an older release names no origin.
-		w.cursor.Cluster, w.cursor.Origin = progress.Cluster, cmp.Or(progress.Origin, w.cursor.Origin)
+		w.cursor.Cluster, w.cursor.Origin = progress.Cluster, progress.Origin
 		for _, p := range progress.Positions {
 			w.cursor.Positions.Set(p.Start, p.End, p.Value)
 		}

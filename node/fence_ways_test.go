@@ -253,7 +253,6 @@ func clientWays() []way {
 		{name: "operation scan", onRange: true, run: scan()},
 		{name: "scan in reverse", onRange: true, run: scan(client.Reverse(), client.KeysOnly())},
 		{name: "scan of shards in parallel", onRange: true, run: scan(client.Parallel(4))},
-		{name: "scan of a client that knows no empty pages", onRange: true, ignoresNames: true, run: scanWithoutEmptyPages},
 		{name: "operation delete-range", onRange: true, writes: true, run: func(ctx context.Context, c *fenceClient, lo, hi []byte) (keys, error) {
 			return nil, c.keys(lo, hi).DeleteAll(ctx)
 		}},
@@ -334,34 +333,6 @@ type withoutMetadata struct{ grpc.ClientConnInterface }
 
 func (c withoutMetadata) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 	return c.ClientConnInterface.NewStream(metadata.NewOutgoingContext(ctx, nil), desc, method, opts...)
-}
-
-func scanWithoutEmptyPages(ctx context.Context, c *fenceClient, lo, hi []byte) (keys []string, _ error) {
-	for from, to := base.UserKey(lo), base.UserKey(hi); string(from) < string(to); {
-		a, err := c.send(ctx, wire.Op{Code: wire.OpScan, Key: from, Value: to, Arg: wire.ScanArg(2, 0)})
-		if err != nil {
-			return nil, err
-		}
-		if a.Flags&wire.FlagNext != 0 || a.Flags&wire.FlagMore != 0 && len(a.Payload) == 0 {
-			return nil, fmt.Errorf("the page from %q ends early", from)
-		}
-		var row wire.Row
-		for rest := a.Payload; len(rest) > 0; keys = append(keys, string(row.Key[1:])) {
-			if rest, err = wire.DecodeRow(rest, &row); err != nil {
-				return nil, err
-			}
-		}
-		if a.Flags&wire.FlagMore != 0 {
-			from = wire.SpanOf(row.Key).End
-			continue
-		}
-		route, err := c.n.member.Load().router.Locate(ctx, from)
-		if err != nil {
-			return nil, err
-		}
-		from = route.Desc.End
-	}
-	return keys, nil
 }
 
 // stepWays has a batch for each kind of step on one key.

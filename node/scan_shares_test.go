@@ -85,7 +85,7 @@ func TestEveryWayToReadARangePassesTheScanQueueWithItsPriority(t *testing.T) {
 				c.user.web.Transport = lowPriorityHTTP{c.user.web.Transport}
 			}
 			for _, w := range ways() {
-				if !w.onRange || w.writes || w.blind || w.fromArchive || low && w.ignoresNames { // that client sends no metadata
+				if !w.onRange || w.writes || w.blind || w.fromArchive {
 					continue
 				}
 				bytes := float64(scannedRows * scannedRowBytes)

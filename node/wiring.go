@@ -152,10 +152,10 @@ func (m *member) wireRouting() {
 		Directory: m.routes, Sender: m.local, Logger: m.log, Registerer: n.reg, Near: m.routes.Nearness, Tracer: n.tracers.router,
 		Sessions: true, CrossShard: true,
 	})
-	m.batches = txn.New(txn.Config{Node: m.self, Gate: n.gate, Store: m.store, Router: m.router, Clock: m.clock, Logger: m.log, Registerer: n.reg})
+	m.batches = txn.New(txn.Config{Node: m.self, Store: m.store, Router: m.router, Clock: m.clock, Logger: m.log, Registerer: n.reg})
 	metaKV.Router, m.local.Batches = m.router, m.batches
 
-	m.served = serve.Member{Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Batches: m.batches, Gate: n.gate}
+	m.served = serve.Member{Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Batches: m.batches}
 	m.events = &eventlog.Log{KV: metaKV, Dir: m.dir, Gate: m.gate, Clock: m.clock, Logger: m.log}
 }
 

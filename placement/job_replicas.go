@@ -248,7 +248,7 @@ func (r *replicaChange) whyLost(phase int) string {
 	switch {
 	case phase > phaseJoint:
 		return ""
-	case r.j.Spec.Kind == JobMove && base.IsKeptAside(r.w.SourceKeptAside, r.w.SourceFault):
+	case r.j.Spec.Kind == JobMove && r.w.SourceKeptAside:
 		return fmt.Sprintf("a move would discard the replica of %s on %s, which is %s", shard, r.j.Spec.From, r.w.SourceFault)
 	case r.adds && r.w.TargetRemoved:
 		return to.String() + " was removed from the cluster: choose another node"

@@ -122,8 +122,8 @@ func spread(req *request) {
 // maxAnchoredBytes bounds the batches that Anchor accepts. A larger one would keep its keys locked during many reads.
 const maxAnchoredBytes = 64 << 10
 
-// Anchor marks the Batch that commits a transaction as anchored, if it seems to write one shard and to read others. The cluster must be
-// at version 6, and at version 7 if op.At is the version at which the transaction has read.
+// Anchor marks the Batch that commits a transaction as anchored, if it seems to write one shard and to read others. op.At is the
+// version at which the transaction has read.
 func (r *Router) Anchor(op *wire.Op) {
 	anchored := *op
 	anchored.Anchored = true

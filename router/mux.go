@@ -209,9 +209,6 @@ type stream struct {
 	FrameStream
 	cancel context.CancelFunc
 	traces bool          // its node takes trace contexts
-	lows   bool          // its node takes wire.FlagLowPriority
-	fence  bool          // its node takes the flag for wire.Op.Named
-	tags   bool          // its node takes the tags of scans
 	ended  chan struct{} // closed when its receiver has returned
 }
 
@@ -514,7 +511,7 @@ func (l *link) ensure() (*stream, error) {
 	l.redial.succeeded()
 	s = &stream{
 		FrameStream: fs, cancel: cancel, ended: make(chan struct{}),
-		traces: takesTraceContext(fs), lows: takesPriorities(fs), fence: hasFence(fs), tags: takesScanTags(fs),
+		traces: takesTraceContext(fs),
 	}
 	l.mu.Lock()
 	l.mu.stream, l.mu.down, l.mu.opening = s, nil, time.Time{}
@@ -536,20 +533,10 @@ func (l *link) take(s *stream) [][]byte {
 		frames = l.compactLocked(frames, s.traces)
 	}
 	ops := -l.mu.traced // the loop counts their records too
-	for i, f := range frames {
-		if !s.tags {
-			f = wire.RemoveScanTags(f)
-			frames[i] = f
-		}
+	for _, f := range frames {
 		for at := 0; at < len(f); at += int(binary.BigEndian.Uint32(f[at:])) {
 			l.mu.slots[uint32(binary.BigEndian.Uint64(f[at+reqOffset:]))].state = slotSent
 			ops++
-			if !s.lows {
-				wire.UnmarkLow(f[at:])
-			}
-			if !s.fence {
-				wire.UnmarkNamed(f[at:])
-			}
 		}
 	}
 	l.mux.metrics.ops.Add(float64(ops))
@@ -559,12 +546,6 @@ func (l *link) take(s *stream) [][]byte {
 	l.mu.lastTake = l.mu.bytes
 	l.mu.frames, l.mu.bytes, l.mu.traced = nil, 0, 0
 	return frames
-}
-
-// hasFence reports whether the node at the other end of a stream knows the flag for wire.Op.Named.
-func hasFence(s FrameStream) bool {
-	f, ok := s.(interface{ HasFence() bool })
-	return ok && f.HasFence()
 }
 
 // reqOffset is where an encoded operation holds its request id (wire.HeaderSize's layout).

@@ -3,7 +3,6 @@ package router
 import (
 	"context"
 	"errors"
-	"fmt"
 	"iter"
 	"runtime"
 	"slices"
@@ -29,8 +28,6 @@ type Past struct {
 	Version uint64
 	// Exact says that the state was the present one at an instant during OpenPast.
 	Exact bool
-	// Serializable is always true: the state is a prefix of a serial order of all transactions.
-	Serializable bool
 
 	r       *Router
 	when    when
@@ -43,10 +40,10 @@ type Past struct {
 }
 
 // OpenPast finds a version that includes every write of some spans that was acknowledged before the call (T12). If exact is true, it
-// accepts only an Exact state, which the spans can have if they lie in one shard. It fails with ErrUnsettled or an *Error. Below
-// cluster version 7, its error matches both ErrUnsettled and ErrInvalid. The caller should Close the result.
+// accepts only an Exact state, which the spans can have if they lie in one shard. It fails with ErrUnsettled or an *Error. The
+// caller should Close the result.
 func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*Past, error) {
-	p := &Past{Serializable: true, r: r, began: time.Now()}
+	p := &Past{r: r, began: time.Now()}
 	nodes, err := p.findVersion(ctx, spans, exact)
 	if err != nil {
 		return nil, err
@@ -57,7 +54,7 @@ func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*P
 
 // OpenPastAt is OpenPast for a version that another Past or a Tracker has.
 func (r *Router) OpenPastAt(ctx context.Context, spans wire.Spans, version uint64) (*Past, error) {
-	p := &Past{Serializable: true, r: r}
+	p := &Past{r: r}
 	nodes, err := p.findVersion(ctx, spans, false) // a node with a slow clock needs to know who can confirm the version
 	if err != nil {
 		return nil, err
@@ -140,22 +137,4 @@ func (k *renewer) abandon() { k.stopped.Store(true) }
 func (k *renewer) stop() {
 	k.stopped.Store(true)
 	k.timer.Stop()
-}
-
-var errBelowVersion7 = fmt.Errorf("a read at a version needs cluster version 7, which is enabled once all nodes are upgraded; %w: %w",
-	ErrUnsettled, ErrInvalid)
-
-// belowVersion7 reports whether a node has just refused to read at a version.
-func (r *Router) belowVersion7() bool {
-	until := r.tooOld.Load()
-	return until != nil && time.Now().Before(*until)
-}
-
-// noteIfBelowVersion7 reports whether an error is such a refusal.
-func (r *Router) noteIfBelowVersion7(err error) bool {
-	refused := errors.Is(err, errBelowVersion7)
-	if refused {
-		r.tooOld.Store(new(time.Now().Add(patience)))
-	}
-	return refused
 }

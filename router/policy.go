@@ -1,7 +1,6 @@
 package router
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -54,12 +53,7 @@ func decide(write bool, a *wire.Answer, err error) action {
 // isMisrouted reports whether a shard has refused a key that the route has in its range, although the epochs agree. That happens
 // if the route is from before the cluster was built again.
 func isMisrouted(a *wire.Answer) bool {
-	return a.Code == wire.Invalid && (a.Flags&wire.FlagMisrouted != 0 || misroutedInOlderRelease(a))
-}
-
-// misroutedInOlderRelease recognizes the message of the releases that do not set FlagMisrouted.
-func misroutedInOlderRelease(a *wire.Answer) bool {
-	return a.Flags&wire.FlagDenied == 0 && bytes.Contains(a.Payload, []byte(`" is outside the range of s`))
+	return a.Code == wire.Invalid && a.Flags&wire.FlagMisrouted != 0
 }
 
 func decideCode(write bool, c wire.Code) action {

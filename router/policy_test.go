@@ -75,8 +75,6 @@ func TestOutcomesOfAttempts(t *testing.T) {
 		{"no hint: next replica", put, []any{aLost, aLost, aOK}, nil, 3},
 		{"denied: never again", put, []any{wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Payload: []byte("no")}}, ErrDenied, 1},
 		{"misrouted, in any words", put, []any{wire.Answer{Code: wire.Invalid, Flags: wire.FlagMisrouted, Payload: []byte("no")}, aOK}, nil, 2},
-		{"misrouted, as older nodes say it", put,
-			[]any{wire.Answer{Code: wire.Invalid, Payload: []byte(`put: key "k" is outside the range of s2`)}, aOK}, nil, 2},
 		{"shard moved away", put, []any{wire.Answer{Code: wire.ShardNotFound}, aOK}, nil, 2},
 		{"busy", put, []any{wire.Answer{Code: wire.Busy, Arg: 20}, aOK}, nil, 2},
 		{"node shuts down", put, []any{wire.Answer{Code: wire.Unavailable}, aOK}, nil, 2},

@@ -59,7 +59,6 @@ type request struct {
 	lookup   bool
 	out      outcome
 	said     error     // why the last attempt that was not cut short has failed
-	oneShard bool      // the cluster has refused to coordinate this Batch
 	slots    *slotPool // where the slot of its session is from; nil: this Router has given it none
 	unsure   error     // why it is not known what an earlier copy of the write has done; nil: none has done anything
 	barrier  bool      // it is the barrier of Resolve
@@ -232,9 +231,6 @@ func (r *Router) await(ctx context.Context, req *request) {
 func (r *Router) handleOutcome(ctx context.Context, req *request) {
 	a, err := &req.out.answer, req.out.err
 	if errors.Is(err, ErrCrossShard) {
-		if req.oneShard {
-			err = fmt.Errorf("%w: %w", err, errOldCluster)
-		}
 		req.fail(ErrCrossShard, err)
 		return
 	}

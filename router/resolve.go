@@ -76,8 +76,6 @@ func (req *request) handleBarrier(a *wire.Answer) bool {
 		why = "the shard no longer has the session record of this write"
 	case a.Code == wire.Ambiguous && a.Flags&wire.FlagRecorded != 0:
 		why = "so many later writes had an unknown outcome that the client has reused the session of this one"
-	case tooNew(a):
-		why = "the cluster is at version 1, which has no sessions"
 	default:
 		return false
 	}

@@ -32,7 +32,6 @@ func TestResolveNeverGuesses(t *testing.T) {
 	}{
 		"the record has expired": {wire.Answer{Code: wire.Expired, Arg: 77}, true},
 		"the slot was reused":    {wire.Answer{Code: wire.Ambiguous, Flags: wire.FlagRecorded}, true},
-		"the first release":      {firstRelease, true},
 		"denied":                 {wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied}, false},
 	} {
 		r, s := intercepted(newWorld(10, 5), func(int, *wire.Op) *wire.Answer { return &c.answer })

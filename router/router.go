@@ -121,7 +121,6 @@ type Router struct {
 	hung     atomic.Uint64 // the base.StoreID that last let an attempt run out
 	sessions sessions
 	spin     atomic.Uint32
-	tooOld   atomic.Pointer[time.Time] // until when the cluster counts as below version 7
 }
 
 // New returns a Router with an empty cache.
@@ -248,7 +247,7 @@ func (r *Router) route(ctx context.Context, req *request) error {
 		req.clip, req.hi, op.Code, op.Value = false, op.Value, wire.OpBatch, step.Append(nil)
 	}
 	switch {
-	case r.cfg.CrossShard && !req.oneShard && (op.Code == wire.OpBatch || op.Code == wire.OpTransact) && op.Key[0] == base.SpaceUser:
+	case r.cfg.CrossShard && (op.Code == wire.OpBatch || op.Code == wire.OpTransact) && op.Key[0] == base.SpaceUser:
 		spread(req) // if the shard has grown, its leader says so
 		return nil
 	case (op.Code == wire.OpPrepare || op.Code == wire.OpClaim || op.Code == wire.OpFenced) && outside(op, e.desc) != nil:

@@ -50,12 +50,6 @@ func ScanOwner(ctx context.Context) (owner uint32, low bool) {
 	return owner, isLowPriority(ctx)
 }
 
-// takesScanTags reports whether the node at the other end of a stream knows the tags of scans.
-func takesScanTags(s FrameStream) bool {
-	t, ok := s.(interface{ TakesScanTags() bool })
-	return ok && t.TakesScanTags()
-}
-
 // Scan iterates over the rows of [lo, hi) in order, shard by shard in pages. Each row is linearizable as of its page;
 // all together are not one snapshot. Rows are never reused, but rows of one page share memory: clone what is kept for
 // long. After an error, which is an *Error, the iteration ends. When it ends, by itself or because the caller has

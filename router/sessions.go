@@ -1,25 +1,20 @@
 package router
 
 import (
-	"bytes"
 	"errors"
 	"math"
 	"math/bits"
 	"math/rand/v2"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
 // sessions gives out the slots of a Router, one for each write under way (docs/design/atomic.md#sessions).
 type sessions struct {
-	offUntil atomic.Pointer[time.Time] // the cluster has none; nil: it has, as far as is known
-
 	pools [256]slotPool // by shard
 }
 
@@ -32,9 +27,6 @@ type slotPool struct {
 	taken     []uint64 // a bit for each slot
 	parked    []uint64 // taken slots of writes with an unknown outcome, the oldest first
 }
-
-// sessionsOffFor is how long writes go without a session after a node has refused one. The cluster may be upgraded.
-const sessionsOffFor = 10 * time.Second
 
 func (p *slotPool) take() wire.Session {
 	p.mu.Lock()
@@ -83,28 +75,15 @@ func (r *Router) openSession(req *request, now time.Time) {
 	if !op.Code.GetsSession() || op.HasSession() || op.Key[0] != base.SpaceUser {
 		return
 	}
-	if until := r.sessions.offUntil.Load(); until == nil || now.After(*until) {
-		req.slots = &r.sessions.pools[uint64(op.Shard)%uint64(len(r.sessions.pools))]
-		op.Flags, op.Session = op.Flags|wire.FlagSession, req.slots.take()
-		op.Session.Born = max(1, wire.StampAt(now)+req.entry.skew.Load())
-	}
+	req.slots = &r.sessions.pools[uint64(op.Shard)%uint64(len(r.sessions.pools))]
+	op.Flags, op.Session = op.Flags|wire.FlagSession, req.slots.take()
+	op.Session.Born = max(1, wire.StampAt(now)+req.entry.skew.Load())
 }
 
 // repeatable reports whether the operation may be sent again when its outcome is not known.
 func (req *request) repeatable() bool {
 	op := &req.call.op
 	return !op.Code.IsWrite() || op.HasSession() || op.Code.EndsLocks() || op.Code == wire.OpClaim
-}
-
-// errOldCluster is the reason for which a cluster of version 1 refuses what it does not know.
-var errOldCluster = errors.New("this operation needs cluster version 2, which is enabled once all nodes are upgraded; see " +
-	"`shardctl version`")
-
-// tooNew reports whether a node has refused an operation because it, or its cluster, is of the first release. That
-// release says so in words only, and takes a session in a batch of the full size for too many bytes.
-func tooNew(a *wire.Answer) bool {
-	return a.Code == wire.Invalid && a.Flags&wire.FlagDenied == 0 &&
-		(bytes.HasSuffix(a.Payload, []byte(wire.ErrUnknown.Error())) || bytes.HasPrefix(a.Payload, []byte("value section of")))
 }
 
 // handleSession acts on the answers that concern sessions and parts, and reports whether a was one.
@@ -124,23 +103,8 @@ func (r *Router) handleSession(req *request, a *wire.Answer) bool {
 		}
 		r.metrics.retries.WithLabelValues(a.Code.String()).Inc()
 		op.Session.Born, req.delay = a.Arg, req.pacer.next(repair, a, &r.cfg)
-	case !tooNew(a):
-		return false
-	case op.Past != wire.Present:
-		req.fail(ErrInvalid, errBelowVersion7)
-	case op.MinVersion() >= clusterversion.V6:
-		req.fail(ErrInvalid, errors.New("this operation needs cluster version 6, which is enabled once all nodes are upgraded"))
-	case op.Code == wire.OpTransact && op.SharesVersion: // the node has no group commit
-		op.SharesVersion, req.delay = false, 0
-	case op.Code == wire.OpTransact:
-		// Such a node has not looked at the route, which may be older than a merge.
-		op.Code, op.Flags, req.oneShard, req.delay = wire.OpBatch, op.Flags&^wire.FlagResent, true, 0
-	case req.slots != nil && op.HasSession() && req.unsure == nil:
-		until := time.Now().Add(sessionsOffFor)
-		r.sessions.offUntil.Store(&until)
-		op.Flags, req.delay = op.Flags&^wire.FlagSession, 0
 	default:
-		req.fail(ErrInvalid, errOldCluster)
+		return false
 	}
 	return true
 }

@@ -31,9 +31,6 @@ func intercepted(w *world, answer func(n int, op *wire.Op) *wire.Answer) (*Route
 	return New(Config{Directory: w, Sender: s, Sessions: true, CrossShard: true}), s
 }
 
-// firstRelease is what a node of that release says to a session or a Transact.
-var firstRelease = wire.Answer{Code: wire.Invalid, Payload: []byte("put: flags 0x20: unknown to this binary: invalid operation")}
-
 func putsOf(keys ...int) (steps []byte) {
 	for _, k := range keys {
 		steps = (&wire.Sub{Code: wire.OpPut, Key: key(k)}).Append(steps)
@@ -55,9 +52,7 @@ func TestWritesAreRepeatedUnderOneSession(t *testing.T) {
 		"lost twice":         {put, []wire.Answer{lost, lost, ok}, nil, same},
 		"lost, then refused": {put, []wire.Answer{lost, {Code: wire.Invalid}}, ErrAmbiguous, same},
 		"lost, then expired": {put, []wire.Answer{lost, expired}, ErrAmbiguous, same},
-		"lost, then too new": {put, []wire.Answer{lost, firstRelease}, ErrAmbiguous, same},
 		"a wrong clock":      {put, []wire.Answer{expired, ok}, nil, func(_, last wire.Op) bool { return last.Session.Born == 77 }},
-		"too new, then lost": {put, []wire.Answer{firstRelease, lost}, ErrAmbiguous, func(_, last wire.Op) bool { return !last.HasSession() }},
 		"a Prepare is lost":  {prepare, []wire.Answer{lost}, ErrAmbiguous, func(_, last wire.Op) bool { return !last.HasSession() }},
 		"a wide batch is lost": {wire.Op{Code: wire.OpBatch, Value: putsOf(1, 7)}, []wire.Answer{lost, ok}, nil, func(first, last wire.Op) bool {
 			return same(first, last) && last.Code == wire.OpTransact && last.Flags&^first.Flags == wire.FlagResent
@@ -84,24 +79,6 @@ func TestACopyOfADeleteRangeCoversTheSameKeysAfterASplit(t *testing.T) {
 	last := s.ops[len(s.ops)-1]
 	if err != nil || last.Session != s.ops[0].Session || fmt.Sprint(last.Footprint().Writes) != fmt.Sprint(s.ops[0].Footprint().Writes) {
 		t.Errorf("%v after %+v", err, s.ops)
-	}
-}
-
-func TestTheFirstReleaseTakesABatchOnceItsShardsAreMerged(t *testing.T) {
-	w := newWorld(10, 5)
-	r, _ := intercepted(w, func(_ int, op *wire.Op) *wire.Answer {
-		if op.MinVersion() > 1 {
-			return &firstRelease
-		}
-		return nil
-	})
-	wide := wire.Op{Code: wire.OpBatch, Value: putsOf(1, 7)}
-	if _, err := r.Do(t.Context(), wide); !errors.Is(err, ErrCrossShard) || !errors.Is(err, errOldCluster) {
-		t.Errorf("over two shards: %v", err)
-	}
-	w.mergeLocked(key(1))
-	if _, err := r.Do(t.Context(), wide); err != nil {
-		t.Error(err)
 	}
 }
 

@@ -3,7 +3,6 @@ package router
 import (
 	"cmp"
 	"context"
-	"errors"
 	"iter"
 	"runtime"
 	"slices"
@@ -15,9 +14,6 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// ErrOutdated says that other writers have changed what a transaction has read. A read fails with it only at cluster version 6.
-var ErrOutdated = errors.New("other writers have changed the data that the transaction was reading")
-
 // Tracker reads for one run of a transaction, and records what the run depends on. All its reads hold at one version (T11). Its
 // methods are safe for concurrent use, but its fields may be used only while none of them runs.
 //
@@ -27,14 +23,8 @@ var ErrOutdated = errors.New("other writers have changed the data that the trans
 type Tracker struct {
 	// Reads is what the run depends on, unless Forget was called.
 	Reads ReadSet
-	// Unproven says that the cluster is below version 7. The reads then need a check with Confirm or Unchanged.
-	Unproven bool
 	// Conflicts says that the run has read a row which somebody else has replaced or locked since, so its commit is hopeless.
 	Conflicts bool
-	// Frugal has no effect.
-	//
-	// Deprecated: Every Tracker limits how often it repeats its reads.
-	Frugal bool
 
 	r     *Router
 	past  *Past // that has given the version, or nil
@@ -58,12 +48,9 @@ const repeatsPerRead = 8
 
 // NewTracker returns a Tracker without reads.
 func (r *Router) NewTracker() *Tracker {
-	t := &Tracker{r: r, began: time.Now(), turn: make(chan struct{}, 1), versions: make(map[string]uint64)}
-	t.Unproven = r.belowVersion7()
-	if !t.Unproven {
-		t.when.mode = wire.ReadLatest
+	return &Tracker{
+		r: r, began: time.Now(), turn: make(chan struct{}, 1), when: when{mode: wire.ReadLatest}, versions: make(map[string]uint64),
 	}
-	return t
 }
 
 // NewTracker returns a Tracker that reads at the version of p.
@@ -76,9 +63,6 @@ func (t *Tracker) Keep() (stop func()) { return t.r.renew(nil, t.Version).stop }
 
 // KeepFor is Keep at the nodes of some spans, in a cluster of any size. It also ends when the Tracker is garbage collected.
 func (t *Tracker) KeepFor(ctx context.Context, spans wire.Spans) (stop func()) {
-	if t.Unproven {
-		return func() {}
-	}
 	tracker := weak.Make(t)
 	k := t.r.renew(t.r.nodesOf(ctx, spans), func() uint64 {
 		if t := tracker.Value(); t != nil {
@@ -90,7 +74,7 @@ func (t *Tracker) KeepFor(ctx context.Context, spans wire.Spans) (stop func()) {
 	return k.stop
 }
 
-// Version returns the version at which all reads so far hold. It is 0 before the first read, and if the Tracker is Unproven.
+// Version returns the version at which all reads so far hold. It is 0 before the first read.
 func (t *Tracker) Version() uint64 { return t.next().at }
 
 func (t *Tracker) next() when {
@@ -117,7 +101,7 @@ func (t *Tracker) Forget() {
 	t.Reads, t.counted, t.versions, t.forgot = nil, 0, nil, true
 }
 
-// Get reads keys as GetTracked does. It may also fail like Past.Get, or with ErrOutdated.
+// Get reads keys as GetTracked does. It may also fail like Past.Get.
 func (t *Tracker) Get(ctx context.Context, keys [][]byte) (answers []wire.Answer, err error) {
 	err = t.read(ctx, func(w when) (reads ReadSet, err error) {
 		answers, err = t.r.getTracked(ctx, keys, w, &reads)
@@ -160,10 +144,6 @@ func (t *Tracker) read(ctx context.Context, fetch func(when) (ReadSet, error), a
 	}
 	w := t.next()
 	fresh, err := fetch(w)
-	if w == (when{mode: wire.ReadLatest}) && t.r.noteIfBelowVersion7(err) {
-		t.Unproven, w = true, when{}
-		fresh, err = fetch(w)
-	}
 	if err == nil && w.mode == wire.ReadLatest {
 		var again bool
 		if w, again, err = t.choose(ctx, w, fresh); again && err == nil {
@@ -173,18 +153,13 @@ func (t *Tracker) read(ctx context.Context, fetch func(when) (ReadSet, error), a
 	if err != nil {
 		return err
 	}
-	checked := false
-	if w.mode == wire.Present {
-		checked, err = t.checkAtVersion6(ctx, fresh)
-	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.when = w
 	for i := range fresh {
 		err = cmp.Or(err, t.noteLocked(&fresh[i]))
 	}
-	t.young = t.young && !checked
-	add(fresh) // also after ErrOutdated, since the next run may claim the keys
+	add(fresh)
 	return err
 }
 
@@ -205,7 +180,7 @@ func (t *Tracker) choose(ctx context.Context, w when, fresh ReadSet) (_ when, ag
 	}
 	later := when{wire.ReadLatest, to.Stamps.Before, to.node}
 	holds := false
-	if earlier, ok := t.repeatable(0); ok {
+	if earlier, ok := t.repeatable(); ok {
 		holds, err = t.r.readAgain(ctx, earlier, later, w.at)
 	}
 	if holds {
@@ -215,11 +190,11 @@ func (t *Tracker) choose(ctx context.Context, w when, fresh ReadSet) (_ when, ag
 	return w, true, err
 }
 
-// repeatable returns the reads so far, unless repeating them and some more would cost too much.
-func (t *Tracker) repeatable(more int) (_ ReadSet, ok bool) {
+// repeatable returns the reads so far, unless repeating them would cost too much.
+func (t *Tracker) repeatable() (_ ReadSet, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	n := len(t.Reads) + more
+	n := len(t.Reads)
 	if t.forgot || t.repeated+n > repeatsPerRead*n {
 		return nil, false
 	}
@@ -227,30 +202,10 @@ func (t *Tracker) repeatable(more int) (_ ReadSet, ok bool) {
 	return t.Reads.WithoutGuards(), true
 }
 
-// checkAtVersion6 reports whether it has found some fresh reads true together with the earlier ones. Nodes at that version have no
-// older rows to offer, so it fails with ErrOutdated if they are not. Before it, a read never failed for that reason.
-func (t *Tracker) checkAtVersion6(ctx context.Context, fresh ReadSet) (bool, error) {
-	if len(fresh) == 0 || fresh[0].lag == 0 {
-		return false, nil
-	}
-	reads, ok := t.repeatable(len(fresh))
-	if !ok {
-		return false, nil
-	}
-	if len(fresh) > 1 { // a single read is the instant itself
-		reads = append(reads, fresh...)
-	}
-	same, err := t.r.readAgain(ctx, reads, when{}, 0)
-	if !same {
-		return false, cmp.Or(err, ErrOutdated)
-	}
-	return true, nil
-}
-
 // noteLocked records what Confirm needs to know of a read.
 func (t *Tracker) noteLocked(rd *Read) error {
 	now := time.Now() // the monotonic clock misses a suspension, and the wall clock may be set back
-	old := !t.Unproven && rd.lag.Age() > max(now.Sub(t.began), now.Round(0).Sub(t.began))
+	old := rd.lag.Age() > max(now.Sub(t.began), now.Round(0).Sub(t.began))
 	if t.past == nil {
 		t.young = t.young || !old
 		return nil
@@ -273,8 +228,6 @@ func (t *Tracker) Confirm(ctx context.Context) (bool, error) {
 		return true, nil
 	case t.forgot:
 		return false, nil
-	case t.Unproven:
-		return t.r.Unchanged(ctx, t.Reads)
 	}
 	reads := t.Reads.WithoutGuards()
 	if len(reads) == 0 || (len(reads) == 1 && (t.past == nil || reads[0].End == nil)) {

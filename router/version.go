@@ -43,14 +43,6 @@ func (r *Router) askTime(ctx context.Context, node base.StoreID, keep uint64, do
 
 // findVersion sets the version, and returns the nodes that have the history.
 func (p *Past) findVersion(ctx context.Context, spans wire.Spans, exact bool) (nodes []base.StoreID, err error) {
-	if p.r.belowVersion7() {
-		return nil, errBelowVersion7
-	}
-	defer func() {
-		if p.r.noteIfBelowVersion7(err) {
-			err = errBelowVersion7
-		}
-	}()
 	if exact && len(spans) > 0 {
 		if err := p.probeExactly(ctx, wire.Span{Start: spans[0].Start, End: spans[len(spans)-1].End}); err != nil {
 			return nil, err
@@ -59,21 +51,17 @@ func (p *Past) findVersion(ctx context.Context, spans wire.Spans, exact bool) (n
 	}
 	nodes = p.r.members()
 	if len(nodes) <= fewNodes || p.r.hasShards(ctx, spans, len(nodes)) {
-		if ok, err := p.askNodes(ctx, nodes); ok || err != nil {
-			return nodes, err
+		if p.askNodes(ctx, nodes) {
+			return nodes, nil
 		}
 	}
-	*p = Past{Serializable: true, r: p.r, began: p.began}
-	tooOld := false
-	_, p.silent, err = p.r.probeShards(ctx, spans, patience, func(a *wire.Answer) { tooOld = tooOld || p.take(a).Logged == 0 })
-	if tooOld {
-		return nil, errBelowVersion7
-	}
+	*p = Past{r: p.r, began: p.began}
+	_, p.silent, err = p.r.probeShards(ctx, spans, patience, func(a *wire.Answer) { p.take(a) })
 	return p.r.nodesOf(ctx, spans), err
 }
 
 // askNodes takes the version from the timestamps of all nodes, and reports whether enough of them have given one.
-func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID) (ok bool, err error) {
+func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID) bool {
 	type response struct {
 		outcome
 		node base.StoreID
@@ -89,13 +77,13 @@ func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID) (ok bool, err
 	}
 	silence := time.NewTimer(patience)
 	defer silence.Stop()
-	all, tooOld := wire.NodeTime{Wall: math.MaxUint64}, false
+	all := wire.NodeTime{Wall: math.MaxUint64}
 	for ; pending > 0; pending-- {
 		var res response
 		select {
 		case res = <-responses:
 		case <-ctx.Done():
-			return false, nil // the probes report it
+			return false // the probes report it
 		case <-silence.C:
 			pending = 0
 			if len(missing) == 1 {
@@ -104,7 +92,6 @@ func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID) (ok bool, err
 			continue
 		}
 		t, ok := wire.NodeTimeOf(&res.answer)
-		tooOld = tooOld || tooNew(&res.answer)
 		if res.err != nil || !ok {
 			continue
 		}
@@ -118,16 +105,14 @@ func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID) (ok bool, err
 		}
 	}
 	switch {
-	case len(missing) == len(nodes) && tooOld:
-		return false, errBelowVersion7
 	case len(missing) == len(nodes), len(missing) > 1, all.LastPeer > slices.Max(nodes):
-		return false, nil
+		return false
 	case len(missing) == 1:
 		p.missing = missing[0]
 	default:
 		p.earlier = all.Wall - min(all.Wall, uint64(time.Since(began).Milliseconds()+1)*(wire.StampSecond/1000))
 	}
-	return true, nil
+	return true
 }
 
 // take raises the version by the response to a probe.
@@ -151,8 +136,6 @@ func (p *Past) probeExactly(ctx context.Context, span wire.Span) error {
 			return ErrUnsettled
 		case err != nil:
 			return err
-		case found.Logged == 0:
-			return errBelowVersion7
 		case found.Settled == found.High:
 			p.Version, p.Exact, p.earlier = found.High, true, wire.NoChange
 			return nil

@@ -22,7 +22,6 @@ type timestamps struct {
 	silent      []base.StoreID
 	silentShard base.ShardID
 	lastPeer    base.StoreID
-	old         bool
 
 	asked, probes atomic.Int64
 }
@@ -39,8 +38,6 @@ func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done 
 	switch {
 	case slices.Contains(s.silent, to), s.silentShard != 0 && op.Shard == s.silentShard:
 		return
-	case s.old && op.Past != wire.Present:
-		a.Code, a.Payload = wire.Invalid, []byte(wire.ErrUnknown.Error())
 	case op.Past == wire.Timestamp:
 		s.asked.Add(1)
 		a.Payload = wire.NodeTime{Logged: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
@@ -94,35 +91,6 @@ func TestAShardThatWasSilentGivesNoOldRows(t *testing.T) {
 		testutil.Result(p.Get(t.Context(), [][]byte{key(0)}))(t)
 		if _, err := p.Get(t.Context(), [][]byte{key(1)}); !errors.Is(err, ErrUnavailable) {
 			t.Errorf("%v, want ErrUnavailable", err)
-		}
-	})
-}
-
-func TestAnOldClusterHasNoPastUntilItIsUpgraded(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := &timestamps{world: newWorld(0), nodes: 3, old: true}
-		r := New(Config{Directory: s, Sender: s})
-		if _, err := r.OpenPast(t.Context(), allKeys(), false); !errors.Is(err, ErrUnsettled) || !errors.Is(err, ErrInvalid) {
-			t.Errorf("%v, want ErrUnsettled and ErrInvalid", err)
-		}
-		if !r.NewTracker().Unproven {
-			t.Error("a Tracker tries versions again at once")
-		}
-		s.old = false
-		time.Sleep(patience)
-		testutil.Result(r.OpenPast(t.Context(), allKeys(), false))(t).Close()
-	})
-}
-
-func TestATrackerReadsThePresentOfAnOldCluster(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := &timestamps{world: newWorld(0), nodes: 3, old: true}
-		tracker := New(Config{Directory: s, Sender: s}).NewTracker()
-		if _, err := tracker.Get(t.Context(), [][]byte{key(0)}); err != nil || !tracker.Unproven {
-			t.Errorf("unproven %t: %v", tracker.Unproven, err)
-		}
-		if _, err := New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), true); !errors.Is(err, ErrUnsettled) {
-			t.Errorf("a probe: %v, want ErrUnsettled", err)
 		}
 	})
 }

@@ -288,9 +288,3 @@ func WithLowPriority(ctx context.Context) context.Context {
 }
 
 func isLowPriority(ctx context.Context) bool { return ctx.Value(lowPriorityKey{}) != nil }
-
-// takesPriorities reports whether the node at the other end of a stream knows wire.FlagLowPriority.
-func takesPriorities(s FrameStream) bool {
-	t, ok := s.(interface{ TakesPriorities() bool })
-	return ok && t.TakesPriorities()
-}

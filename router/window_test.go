@@ -118,32 +118,6 @@ func TestAWindowKeepsNoWriteWaitingForOthersThatCannotEnd(t *testing.T) {
 	})
 }
 
-type priorityPipe struct {
-	*pipe
-	takes bool
-}
-
-func (p priorityPipe) TakesPriorities() bool { return p.takes }
-
-func TestOnlyNodesThatKnowPrioritiesGetTheFlag(t *testing.T) {
-	for takes, want := range map[bool]uint8{true: wire.FlagLowPriority, false: 0} {
-		synctest.Test(t, func(t *testing.T) {
-			opened := make(chan *pipe)
-			m := NewMux(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
-				p := newPipe(ctx)
-				opened <- p
-				return priorityPipe{p, takes}, nil
-			}, MuxConfig{})
-			defer m.Close()
-			m.Send(t.Context(), 1, &wire.Op{Code: wire.OpPut, Key: key(0), Low: true}, func(wire.Answer, error) {})
-			m.Send(t.Context(), 1, &wire.Op{Code: wire.OpGet, Key: key(0), Flags: wire.FlagStale, MaxAge: 1}, func(wire.Answer, error) {})
-			if ops := opsOf(t, <-(<-opened).sent); ops[0].Flags != want || ops[1].Flags != wire.FlagStale {
-				t.Errorf("takes %t: the put has the flags %#x, and a stale read %#x", takes, ops[0].Flags, ops[1].Flags)
-			}
-		})
-	}
-}
-
 // Each write waits for less than its timeout if all are served in order, so none has to be given up for the others.
 func TestAClosedLoopThatWaitsForHalfOfItsTimeoutHasNoErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

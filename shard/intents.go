@@ -4,7 +4,6 @@ import (
 	"math"
 	"time"
 
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
 )
@@ -26,10 +25,10 @@ type Intent struct {
 }
 
 // Intend locks the keys of a valid Batch, which must not change afterwards. The batch will get a version above op.At. Intend returns nil
-// if that would have to wait, if op.At lies in the future, or below cluster version 7.
+// if that would have to wait, or if op.At lies in the future.
 func (s *Store) Intend(op *wire.Op) *Intent {
 	r := s.replicas.serving(op.Shard)
-	if r == nil || !r.serves(op, op.Version) || !s.cfg.Gate.Allows(clusterversion.V7) || !s.trusts(op.At) {
+	if r == nil || !r.serves(op, op.Version) || !s.trusts(op.At) {
 		return nil
 	}
 	in := &Intent{store: s, pauses: s.workerOf(r.shard).holds.ended.Load(), answer: make(chan wire.Answer, 1)}

@@ -10,7 +10,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
@@ -48,7 +47,7 @@ func (h *host) Applied() isolation.Applied {
 
 // queueWrite sends a write on to the inbox once no lock is in its way, or returns the answer that ends it.
 func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Answer, bool) {
-	if least := op.LeastVersion(); least != 0 && r.store.cfg.Gate.Allows(clusterversion.V7) {
+	if least := op.LeastVersion(); least != 0 {
 		r.isolation.RaiseFloor(least) // so that the entry shows every store how high its versions are (T12)
 	}
 	if r.isolation.Passes(op) {
@@ -218,7 +217,7 @@ func (s *Store) Coordinates(op *wire.Op) (wire.Answer, bool) {
 	case !r.lead.Load().leads:
 		return r.notLeader(), false
 	}
-	return s.refuseTooNew(op)
+	return wire.Answer{}, true
 }
 
 // LockWaiter is a request in the queue for the locks of a shard.

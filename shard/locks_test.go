@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -217,14 +216,4 @@ func TestAResolvePassesAFullQueue(t *testing.T) {
 	full, resolve := c.send(op(wire.OpPut, lockedShard, "d", "")), c.send(resolveTry(1, 0))
 	c.want(full, wire.Busy)
 	c.want(resolve, wire.OK)
-}
-
-func TestSessionsAndPartsWaitForTheClusterVersion(t *testing.T) {
-	c := newLockTest(t, func(cfg *Config) { cfg.Gate = clusterversion.NewGate(clusterversion.V1) })
-	put := op(wire.OpPut, lockedShard, "b", "")
-	put.Flags, put.Session = wire.FlagSession, wire.Session{Slot: 1, Sequence: 1, Born: 1}
-	check := wire.CheckRange([]byte("\x02b"), []byte("\x02c"), 0, 0)
-	for _, o := range []wire.Op{put, preparePuts(1, 0, "b"), resolveTry(1, 0), op(wire.OpBatch, lockedShard, "b", string(check.Append(nil)))} {
-		c.want(c.send(o), wire.Invalid)
-	}
 }

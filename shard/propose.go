@@ -12,7 +12,6 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
 )
@@ -124,9 +123,6 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	if _, intent := req.Waiter.(*Intent); !intent && (op.HasFixedVersion() || op.Code == wire.OpRaise) {
 		return answerText(wire.Invalid, fmt.Sprintf("%s: only the shard's leader may choose a version", op.Code)), false
 	}
-	if a, ok := s.refuseTooNew(&op); !ok {
-		return a, false
-	}
 	if !r.serves(&op, req.Version) {
 		return r.mismatchOf(&op), false
 	}
@@ -143,18 +139,6 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 		}
 	}
 	return r.queueWrite(&op, req, now)
-}
-
-// refuseTooNew rejects a write that would stop the replicas on older nodes. Routers match the end of its message. ok
-// is true if the write may be proposed.
-func (s *Store) refuseTooNew(op *wire.Op) (a wire.Answer, ok bool) {
-	if s.cfg.Gate.Allows(clusterversion.Latest) || s.cfg.Gate.Allows(op.MinVersion()) {
-		return a, true
-	}
-	if op.HasRequestID() || op.IsAnchored() { // its sender knows that the cluster has the version
-		return s.busy("cluster-version", busySizeMs), false
-	}
-	return answerText(wire.Invalid, fmt.Sprintf("%s at cluster version %s: %v", op.Code, s.cfg.Gate.Active(), wire.ErrUnknown)), false
 }
 
 // enqueue puts a write that was checked into the inbox, or returns the answer that refuses it.

@@ -10,8 +10,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// A page over deleted rows ends when its work is done: with the key to go on from for those who understand that; for others
-// there is a row in it, unless they have given up.
+// A page over deleted rows ends when its work is done: with the key to go on from after ReadPage, and with a row after Read.
 func TestAPageOverDeletedRowsIsBoundedInItsWork(t *testing.T) {
 	c := newCluster(t, 1, func(cfg *Config) { cfg.ScanWork = engine.Work{Keys: 10} })
 	c.create(desc(7, "", "", 1))
@@ -24,26 +23,22 @@ func TestAPageOverDeletedRowsIsBoundedInItsWork(t *testing.T) {
 	}
 	c.settle()
 	scan := op(wire.OpScan, 7, "q", string(base.UserKey([]byte("r"))))
-	read := func(end PageEnd) (a wire.Answer) {
+	read := func(method func(*wire.Op, []byte) []byte) (a wire.Answer) {
 		t.Helper()
-		if _, err := wire.DecodeAnswer(n.store.ReadPage(&scan, nil, end), &a); err != nil {
+		if _, err := wire.DecodeAnswer(method(&scan, nil), &a); err != nil {
 			t.Fatal(err)
 		}
 		return a
 	}
 	var row wire.Row
-	a := read(PageEnd{})
+	a := read(n.store.Read)
 	if _, err := wire.DecodeRow(a.Payload, &row); err != nil || string(row.Key[1:]) != "q50" || a.Flags&wire.FlagNext != 0 {
-		t.Errorf("a page for an older client: %q, flags %d, %v", row.Key, a.Flags, err)
-	}
-	scan.Key = base.UserKey([]byte("q0")) // no gap is known from here
-	if a = read(PageEnd{GoOn: func() bool { return false }}); a.Code != wire.TimedOut {
-		t.Errorf("a page that nobody waits for: %s", a.Code)
+		t.Errorf("a whole page: %q, flags %d, %v", row.Key, a.Flags, err)
 	}
 	scan.Key = base.UserKey([]byte("p"))
 	rows, empty := 0, 0
 	for more := true; more; {
-		a = read(PageEnd{Early: true})
+		a = read(n.store.ReadPage)
 		found, next := a.Page()
 		if len(found) == 0 {
 			empty++

@@ -3,14 +3,12 @@ package shard
 import (
 	"cmp"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"math"
 	"time"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
 	"github.com/shardd/shardd/shard/loadstats"
@@ -25,9 +23,9 @@ const maxScanBytes = 4 << 20
 // Read appends the whole encoded answer of a Get or Scan to buf. It reads what is applied here. For a linearizable
 // read, ReadIndex must have completed with OK before. After an answer with wire.FlagLocked, AwaitLocks or AwaitExpiry says when to
 // read again.
-func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, PageEnd{}) }
+func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, false) }
 
-func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
+func (s *Store) read(op *wire.Op, buf []byte, early bool) []byte {
 	if op.Past == wire.Timestamp {
 		return appendAnswer(buf, op, 0, s.timestamp(op))
 	}
@@ -45,14 +43,11 @@ func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
 		return appendAnswer(buf, op, 0, answerText(wire.Invalid, fmt.Sprintf("%s is not a read", op.Code)))
 	}
 	if op.Code == wire.OpScan && !op.ReadsPage() {
-		a, ok := s.refuseMode(op)
-		if ok {
-			a = s.probe(r, op)
-		}
+		a := s.probe(r, op)
 		return appendAnswer(buf, op, r.desc.Load().Epoch.Version, a)
 	}
 	at, t := len(buf), r.beginRead()
-	buf = s.readRows(r, op, buf, end)
+	buf = s.readRows(r, op, buf, early)
 	r.endRead(t, op, buf[at:])
 	return buf
 }
@@ -82,7 +77,7 @@ func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, boo
 	}
 	at := len(buf)
 	t := r.beginRead()
-	out := s.readRows(r, op, buf, PageEnd{})
+	out := s.readRows(r, op, buf, false)
 	if !r.stillHolds(l.term) || wire.IsLocked(out[at:]) {
 		return out[:at], false
 	}
@@ -137,10 +132,10 @@ type found struct {
 }
 
 // readRows appends the answer to a valid Get or page.
-func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
+func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, early bool) []byte {
 	at, epoch := len(buf), r.desc.Load().Epoch.Version
 	f := found{out: append(buf, make([]byte, wire.AnswerHeaderSize)...), start: at + wire.AnswerHeaderSize}
-	if refusal, ok := s.find(r, op, epoch, end, &f); !ok {
+	if refusal, ok := s.find(r, op, epoch, early, &f); !ok {
 		return appendAnswer(f.out[:at], op, r.desc.Load().Epoch.Version, refusal)
 	}
 	f.Req, f.Version = op.Req, epoch
@@ -149,18 +144,13 @@ func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, end PageEnd) []byt
 }
 
 // find takes a read through the gate, in the order that isolation.Gate explains. It fills f, or returns the refusal.
-func (s *Store) find(r *replica, op *wire.Op, epoch uint64, end PageEnd, f *found) (refusal wire.Answer, ok bool) {
-	if op.Past != wire.Present {
-		if refusal, ok = s.refuseMode(op); !ok {
-			return refusal, false
-		}
-		if op.Past != wire.PastRead && !s.trusts(op.At) {
-			return isolation.NeedsEntry(op.Began), false
-		}
+func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found) (refusal wire.Answer, ok bool) {
+	if op.Past != wire.Present && op.Past != wire.PastRead && !s.trusts(op.At) {
+		return isolation.NeedsEntry(op.Began), false
 	}
 	var stamps wire.Stamps
 	if op.Flags&wire.FlagStamps != 0 && !op.Past.IsVersioned() {
-		stamps.Before, f.Lag = r.watermark()
+		stamps.Before = (*host)(r).Applied().Stamp
 	}
 	var gate isolation.Gate
 	if refusal, ok = r.isolation.Enter(&gate, op); !ok {
@@ -175,7 +165,7 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, end PageEnd, f *foun
 		return answerText(wire.Failed, "open view: "+err.Error()), false
 	} else {
 		gate.Opened()
-		s.readPage(op, it, end, f)
+		s.readPage(op, it, early, f)
 	}
 	if refusal, ok = r.checkView(op, epoch, f.err); !ok {
 		return refusal, false
@@ -227,15 +217,6 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, end PageEnd, f *foun
 	return refusal, true
 }
 
-// watermark returns the applied timestamp, and the wire.Lag that clients of release 0.5.0 get their watermarks from.
-func (r *replica) watermark() (stamp uint64, _ wire.Lag) {
-	at := (*host)(r).Applied()
-	if !r.store.cfg.Gate.Allows(clusterversion.V6) {
-		return at.Stamp, 0
-	}
-	return at.Stamp, wire.LagOf(at.Stamp, r.isolation.Watermark(at))
-}
-
 // checkView makes the checks of rule V6, which follow the opening of a view. epoch is the descriptor's from before, and err the result of
 // reading the view. So a range that was given away before the view was opened is refused.
 func (r *replica) checkView(op *wire.Op, epoch uint64, err error) (refusal wire.Answer, ok bool) {
@@ -248,8 +229,6 @@ func (r *replica) checkView(op *wire.Op, epoch uint64, err error) (refusal wire.
 		return r.mismatchOf(op), false
 	case err == nil:
 		return refusal, true
-	case errors.Is(err, errGivenUp):
-		return answerText(wire.TimedOut, "scan: "+err.Error()), false
 	}
 	r.store.faults.damaged(r, err)
 	return answerText(wire.Failed, "read: "+err.Error()), false
@@ -289,7 +268,7 @@ func (s *Store) readHistory(op *wire.Op, version uint64, f *found) bool {
 	}
 	*f = found{out: f.out[:f.start], start: f.start}
 	if op.Code == wire.OpScan {
-		s.readPage(op, rows, PageEnd{Early: true}, f)
+		s.readPage(op, rows, true, f)
 		return f.err == nil
 	}
 	var h engine.ValueHeader
@@ -330,11 +309,11 @@ type cursor interface {
 }
 
 // readPage reads the page of a scan into f, and closes the cursor.
-func (s *Store) readPage(op *wire.Op, it cursor, end PageEnd, f *found) {
+func (s *Store) readPage(op *wire.Op, it cursor, early bool, f *found) {
 	rows, size := wire.SplitScanArg(op.Arg)
 	page := pageBounds{
 		rows: s.pageRows(rows), size: s.pageBytes(size), keysOnly: op.Flags&wire.FlagKeysOnly != 0,
-		work: s.cfg.ScanWork, end: end, due: dueRows{clock: s.clock},
+		work: s.cfg.ScanWork, early: early, due: dueRows{clock: s.clock},
 	}
 	out, more, next, err := page.rowsOf(op, it, f.out)
 	f.out, f.newest, f.due = append(out, next...), page.newest, page.due
@@ -363,28 +342,18 @@ func (f *found) span(op *wire.Op) wire.Span {
 	return wire.Span{Start: op.Key, End: wire.SpanOf(last.Key).End}
 }
 
-// errGivenUp ends a page that nobody waits for any more.
-var errGivenUp = errors.New("the caller cancelled the read")
-
 func (s *Store) pageRows(asked uint32) int { return cmp.Or(int(asked), s.cfg.ScanRows) }
 
 func (s *Store) pageBytes(asked uint32) int {
 	return cmp.Or(int(min(asked, maxScanBytes)), s.cfg.ScanBytes)
 }
 
-// PageEnd says how a page of a scan may end when the scan reaches its work limit.
-type PageEnd struct {
-	// Early allows a page without a row, with the key at which to go on. The client must understand that.
-	Early bool
-	// GoOn is called if Early is false and the page has no row yet: it reports whether to go on. nil means yes.
-	GoOn func() bool
-}
+// ReadPage is Read for a caller that understands a page that ends early: one that has reached its work limit, perhaps without a row, and
+// names the key at which to go on.
+func (s *Store) ReadPage(op *wire.Op, buf []byte) []byte { return s.read(op, buf, true) }
 
-// ReadPage is Read with control over how a page of a Scan ends.
-func (s *Store) ReadPage(op *wire.Op, buf []byte, end PageEnd) []byte { return s.read(op, buf, end) }
-
-// rowsOf encodes one page. more reports whether a limit has ended it. If that was the limit of its work and end.Early
-// allows it, next is the key at which to go on.
+// rowsOf encodes one page. more reports whether a limit has ended it. If that was the limit of its work and the page
+// may end early, next is the key at which to go on.
 func (p *pageBounds) rowsOf(op *wire.Op, it cursor, buf []byte) (out []byte, more bool, next []byte, err error) {
 	for used := 0; ; {
 		for ; it.Valid(); it.Next() {
@@ -415,12 +384,10 @@ func (p *pageBounds) rowsOf(op *wire.Op, it cursor, buf []byte) (out []byte, mor
 		switch {
 		case !cut:
 			return buf, false, nil, it.Err()
-		case p.end.Early:
+		case p.early:
 			return buf, true, at, nil
 		case used > 0, p.due.steps != nil:
 			return buf, true, nil, nil
-		case p.end.GoOn != nil && !p.end.GoOn():
-			return buf, false, nil, errGivenUp
 		}
 		it.(*engine.Iter).Resume(p.work) // pages of the history always end early
 	}
@@ -431,7 +398,7 @@ type pageBounds struct {
 	rows, size int
 	keysOnly   bool
 	work       engine.Work
-	end        PageEnd
+	early      bool    // see ReadPage
 	due        dueRows // if it has any, the page is void
 	newest     uint64  // version of its rows
 }

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
 )
@@ -28,26 +27,8 @@ func (s *Store) trusts(version uint64) bool {
 	return version <= s.locks.shared.Logged() || version <= s.trusted()
 }
 
-// refuseMode refuses a read whose mode is too new for the cluster. Routers match the end of its message.
-func (s *Store) refuseMode(op *wire.Op) (a wire.Answer, ok bool) {
-	needed := clusterversion.V6
-	if op.Past > wire.Recheck || (op.Past == wire.Recheck && op.At != 0) {
-		needed = clusterversion.V7
-	}
-	switch {
-	case s.cfg.Gate.Allows(needed):
-		return a, true
-	case op.At != 0: // its sender knows that the cluster has the version
-		return s.busy("cluster-version", busySizeMs), false
-	}
-	return answerText(wire.Invalid, fmt.Sprintf("a read at a version at cluster version %s: %v", s.cfg.Gate.Active(), wire.ErrUnknown)), false
-}
-
 // timestamp answers a wire.TimestampOp (T12).
 func (s *Store) timestamp(op *wire.Op) wire.Answer {
-	if a, ok := s.refuseMode(op); !ok {
-		return a
-	}
 	t := wire.NodeTime{Logged: s.locks.shared.Logged(), Trusted: s.trusted(), Wall: wire.StampAt(s.clock.Wall())}
 	if peers := s.PeerStores(); len(peers) > 0 {
 		t.LastPeer = slices.Max(peers)
@@ -66,12 +47,8 @@ func (s *Store) keep(version uint64, d time.Duration) {
 	s.locks.shared.RaiseFloor(version)
 }
 
-// probe answers a wire.PastProbe or wire.PastRenew.
+// probe answers a wire.PastProbe.
 func (s *Store) probe(r *replica, op *wire.Op) wire.Answer {
-	if op.Past == wire.PastRenew {
-		s.feeds.recent.Keep(op.At, wire.RenewalKeeps)
-		return wire.Answer{}
-	}
 	epoch := r.desc.Load().Epoch.Version
 	p, refusal, ok := r.isolation.Probe(op)
 	if a, serves := r.checkView(op, epoch, nil); !serves {
@@ -79,9 +56,7 @@ func (s *Store) probe(r *replica, op *wire.Op) wire.Answer {
 	} else if !ok {
 		return refusal
 	}
-	if s.cfg.Gate.Allows(clusterversion.V7) {
-		p.Logged = max(s.locks.shared.Logged(), 1)
-	}
+	p.Logged = max(s.locks.shared.Logged(), 1)
 	s.feeds.recent.Keep(s.locks.shared.Logged(), wire.ProbeKeeps) // the stamp of an idle shard would renew the oldest pin for ever
 	return wire.Answer{Arg: uint64(s.cfg.Store), Payload: p.Encode()}
 }

@@ -177,21 +177,6 @@ func TestLoggedCoversTheAppliedStateAfterARestartAndASnapshot(t *testing.T) {
 	})
 }
 
-// A node of release 0.5.0 would stop its replica at a raise.
-func TestNoRaiseIsLoggedBelowClusterVersion7(t *testing.T) {
-	c := newLockTest(t, func(cfg *Config) { cfg.Gate = clusterversion.NewGate(clusterversion.V6) })
-	leader := c.leader(lockedShard)
-	c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
-	c.want(c.send(resolveTry(1, aheadOf(leader))), wire.OK)
-	c.put(lockedShard, "b", "")
-	r := leader.store.replicas.lookup(lockedShard)
-	for e, err := range r.entries(r.worker.log.Bounds()) {
-		if _, raises := wire.RaiseOf(e.Data); raises || err != nil {
-			t.Errorf("entry %d has a raise, or %v", e.Index, err)
-		}
-	}
-}
-
 func TestARaiseIsNoWriteForLoadAndAdmission(t *testing.T) {
 	c, leader := liveShard(t, nil)
 	r := leader.store.replicas.lookup(7)

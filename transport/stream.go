@@ -5,7 +5,6 @@ import (
 	"io"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 
 	"github.com/shardd/shardd/internal/rpc"
 )
@@ -24,28 +23,13 @@ type BatchService struct {
 	Accept func() (serve func(Class, *Stream) error, err error)
 	// TraceContext asks for trace contexts between the operations of a frame.
 	TraceContext bool
-	// Priorities says that writes may have wire.FlagLowPriority.
-	Priorities bool
-	// Fence says that operations may have the flag for wire.Op.Named.
-	Fence bool
-	// ScanTags says that scans may name their owner and priority.
-	ScanTags bool
 }
 
 // Register adds the service to a server made with ServerOptions.
 func (b BatchService) Register(r grpc.ServiceRegistrar) {
-	header := metadata.MD{}
+	header := rpc.StreamHeader()
 	if b.TraceContext {
 		header.Set(rpc.TraceContextHeader, "1")
-	}
-	if b.Priorities {
-		header.Set(rpc.PrioritiesHeader, "1")
-	}
-	if b.Fence {
-		header.Set(rpc.FenceHeader, "1")
-	}
-	if b.ScanTags {
-		header.Set(rpc.ScanTagsHeader, "1")
 	}
 	handler := func(class Class) grpc.StreamHandler {
 		return func(_ any, ss grpc.ServerStream) error {

@@ -19,6 +19,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -184,9 +185,12 @@ func (f *fakeCluster) nodes() []*sharddv1.NodeInfo {
 	}
 }
 
-func (f *fakeCluster) ClusterStatus(
-	context.Context, *sharddv1.ClusterStatusRequest) (*sharddv1.ClusterStatusResponse, error) {
-	return &sharddv1.ClusterStatusResponse{ClusterId: "c", Nodes: f.nodes(), Shards: 3, ShardsUnderReplicated: 1,
+func (f *fakeCluster) ClusterStatus(_ context.Context, req *sharddv1.ClusterStatusRequest) (*sharddv1.ClusterStatusResponse, error) {
+	tally := verdict.NewTally(f.nodes(), req.SilentNodes)
+	for _, s := range f.shards() {
+		tally.Adder(s)(s.ShardId)
+	}
+	return &sharddv1.ClusterStatusResponse{Details: tally.Details, ClusterId: "c", Nodes: f.nodes(), Shards: 3, ShardsUnderReplicated: 1,
 		MetaLeader: 1}, nil
 }
 

@@ -15,7 +15,6 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/history"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/router"
 )
 
 // clientSet is a set of clients that run transactions over the same keys.
@@ -287,7 +286,7 @@ func (c *txnClient) update(op string, f func(*client.Txn) error) history.Outcome
 func (c *txnClient) checkRun(op string, result error) error {
 	_, ofClient := errors.AsType[*client.OpError](result)
 	broken := result != nil && !ofClient && !errors.Is(result, errDeclined)
-	conflict := errors.Is(result, client.ErrConflict) || errors.Is(result, router.ErrOutdated)
+	conflict := errors.Is(result, client.ErrConflict)
 	if c.load.Versioned && (broken || conflict) {
 		c.load.t.Errorf("%s, in one run of client %d: %v", op, c.id, result)
 	}

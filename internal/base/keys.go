@@ -16,7 +16,7 @@ const (
 	MaxKeySize   = 4 << 10 // user key, without the space byte
 	MaxValueSize = 1 << 20
 	MaxBatchSize = 4 << 20  // sum of keys, values and headers of one Batch
-	MaxTxnSize   = 10 << 20 // the same for a transaction of the Go client, from cluster version 6 on
+	MaxTxnSize   = 10 << 20 // the same for a transaction of the Go client
 )
 
 // UserStart and UserEnd bound the user space: [UserStart, UserEnd).

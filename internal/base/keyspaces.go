@@ -101,7 +101,7 @@ func CheckKeyspaceRequestLimits(txnOps, requestBytes int64) error {
 	return nil
 }
 
-// HasDefaultRequestLimits reports whether limits on one request are the defaults, which need no particular cluster version.
+// HasDefaultRequestLimits reports whether limits on one request are the defaults.
 func HasDefaultRequestLimits(txnOps, requestBytes int64) bool {
 	return (txnOps == 0 || txnOps == KeyspaceDefaultTxnOps) && (requestBytes == 0 || requestBytes == KeyspaceDefaultRequestBytes)
 }

@@ -62,7 +62,7 @@ func (a Asker) Ask(ctx context.Context, known uint64, addrs []string) (changes *
 		return a.askAt(ctx, known, addrs[at])
 	}, func(at int, resp *pb.LookupResponse, err error) bool {
 		if err == nil {
-			changes, from = InLookup(resp), addrs[at]
+			changes, from = resp.Members, addrs[at]
 			return true
 		}
 		if rpc.CertificateRefused(err) {

@@ -85,7 +85,7 @@ func equal(a, b *pb.Member) bool {
 
 func hash(m *pb.Member) uint64 {
 	text := fmt.Appendf(nil, "%d %q %d %t %q %q", m.NodeId, m.Address, m.Flaws, m.Removed, m.Labels, m.EtcdPort)
-	if m.Down { // other members keep the hash that 0.5.0 gives them
+	if m.Down {
 		text = append(text, " down"...)
 	}
 	if m.IssuedS != 0 {
@@ -129,7 +129,7 @@ func (l *List) Since(known uint64) *pb.MemberChanges {
 
 // Apply brings a receiver's list up to date.
 func (l *List) Apply(c *pb.MemberChanges) {
-	if len(c.Changed)+len(c.Gone) == 0 {
+	if len(c.GetChanged())+len(c.GetGone()) == 0 {
 		return
 	}
 	l.mu.Lock()
@@ -145,18 +145,4 @@ func (l *List) Apply(c *pb.MemberChanges) {
 		delete(byID, id)
 	}
 	l.replaceLocked(byID)
-}
-
-// InLookup returns the changes in the response to a lookup. Releases up to 0.4.0 always send the whole list, in other fields.
-func InLookup(resp *pb.LookupResponse) *pb.MemberChanges {
-	if resp.Members != nil {
-		return resp.Members
-	}
-	c := &pb.MemberChanges{Whole: true}
-	for id, addr := range resp.Addresses {
-		m := &pb.Member{NodeId: id, Address: addr, Labels: resp.Labels[id].GetLabels()}
-		m.Hash = hash(m)
-		c.Changed = append(c.Changed, m)
-	}
-	return c
 }

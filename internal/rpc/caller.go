@@ -1,10 +1,9 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"fmt"
-	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -12,30 +11,21 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/metadata"
-	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 )
 
-// MisdirectedError says that somebody else than the one who was meant answers at an address. Unless Late is set, what was
-// asked was not done.
+// MisdirectedError says that somebody else than the one who was meant answers at an address. What was asked was not done.
 type MisdirectedError struct {
 	Addr string
 	Want Identity // who was meant
 	Got  Identity // who answers
-	// Late says that only the answer told it: a node of an older version has taken the call.
-	Late bool
 }
 
 // Error names both.
 func (e *MisdirectedError) Error() string {
-	s := fmt.Sprintf("the node at %s is %s, not %s", e.Addr, e.Got, e.Want)
-	if e.Late {
-		s += "; the request may have been executed"
-	}
-	return s
+	return fmt.Sprintf("the node at %s is %s, not %s", e.Addr, e.Got, e.Want)
 }
 
 // Is implements errors.Is: a node of another cluster, or of none, matches ErrOtherCluster.
@@ -45,23 +35,14 @@ func (e *MisdirectedError) Is(target error) bool {
 
 // GRPCStatus has the error count as one of a node that cannot serve, so that others are asked.
 func (e *MisdirectedError) GRPCStatus() *status.Status {
-	if e.Late {
-		return outcomeStatus(codes.Unknown, OutcomeUnknown, e.Error())
-	}
 	return outcomeStatus(codes.Unavailable, NotDone, e.Error())
 }
 
 // Conn is a connection to an address, with what is known of who answers there.
 type Conn struct {
 	*grpc.ClientConn
-	addr  string
-	named atomic.Bool // the node there said by itself who it is, when it was last asked
-	node  atomic.Uint64
-	old   struct {
-		sync.Mutex
-		local string // the TCP connection, by its own end, on which a node of an older version was asked who it is
-		who   Identity
-	}
+	addr        string
+	node        atomic.Uint64
 	redialUntil atomic.Pointer[time.Time] // see Redial
 }
 
@@ -144,7 +125,7 @@ func (c *Caller) To(cc *Conn, node base.StoreID) grpc.ClientConnInterface {
 }
 
 // judge compares who answers with who is meant. The first cluster that answers is the caller's from then on.
-func (c *Caller) judge(addr string, want, got Identity, late bool) error {
+func (c *Caller) judge(addr string, want, got Identity) error {
 	if want.Cluster.IsZero() && !got.Cluster.IsZero() {
 		c.cluster.CompareAndSwap(nil, &got.Cluster)
 		want.Cluster = c.Cluster() // another answer may have been faster
@@ -152,7 +133,7 @@ func (c *Caller) judge(addr string, want, got Identity, late bool) error {
 	if Matches(want, got) {
 		return nil
 	}
-	e := &MisdirectedError{Addr: addr, Want: want, Got: got, Late: late}
+	e := &MisdirectedError{Addr: addr, Want: want, Got: got}
 	if c.met != nil {
 		c.met(e)
 	}
@@ -169,72 +150,32 @@ type namedConn struct {
 // Target returns the address.
 func (n *namedConn) Target() string { return n.cc.addr }
 
-const (
-	adminPrefix  = "/shardd.v1.AdminService/"
-	statusMethod = adminPrefix + "NodeStatus"
-)
+const statusMethod = "/shardd.v1.AdminService/NodeStatus"
 
 // Invoke implements grpc.ClientConnInterface.
 func (n *namedConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
 	if method == statusMethod { // it asks who is there
 		return n.cc.Invoke(ctx, method, req, resp, opts...)
 	}
-	admin := strings.HasPrefix(method, adminPrefix)
 	want := Identity{Cluster: n.caller.Cluster(), Node: n.node}
-	// A node of an older version does not look at the names, and what it was told to do is done when its answer comes: it
-	// is asked first. Other services than this one only read, or have the cluster in their requests.
-	if !want.Cluster.IsZero() && !n.cc.named.Load() && admin {
-		if err := n.askFirst(ctx, want); err != nil {
-			return err
-		}
-	}
 	var header metadata.MD
-	var from grpcpeer.Peer
-	err := n.cc.Invoke(want.outgoing(ctx), method, req, resp,
-		append(opts[:len(opts):len(opts)], n.only(want), grpc.Header(&header), grpc.Peer(&from))...)
-	if got, ok := saidIn(header); ok {
-		n.cc.named.Store(true)
-		n.cc.node.Store(uint64(got.Node))
-		if jerr := n.caller.judge(n.cc.addr, want, got, false); jerr != nil {
-			return jerr
-		}
-		return err
-	}
-	if err != nil {
-		return err
-	}
-	n.cc.named.Store(false)
-	got, err := n.cc.whoIs(ctx, &from)
-	switch {
-	case err == nil:
-		return n.judgeOld(want, got, admin)
-	case admin: // it was asked before, and what was called for is done
+	err := n.cc.Invoke(want.outgoing(ctx), method, req, resp, append(opts[:len(opts):len(opts)], n.only(want), grpc.Header(&header))...)
+	return cmp.Or(n.check(want, header), err)
+}
+
+// check judges who has sent a header. A call that has reached no node has none.
+func (n *namedConn) check(want Identity, header metadata.MD) error {
+	got, ok := saidIn(header)
+	if !ok {
 		return nil
 	}
-	return err
+	n.cc.node.Store(uint64(got.Node))
+	return n.caller.judge(n.cc.addr, want, got)
 }
 
 // only has a call or stream go to no other node than the one that is meant, as far as certificates tell.
 func (n *namedConn) only(want Identity) grpc.CallOption {
-	return OnlyTo(want.Node, func(got Identity) error { return n.caller.judge(n.cc.addr, want, got, false) })
-}
-
-// askFirst asks who answers, before a call that a node of an older version would take from anybody.
-func (n *namedConn) askFirst(ctx context.Context, want Identity) error {
-	st, from, named, err := n.cc.ask(want.outgoing(ctx))
-	if err != nil || named {
-		return nil // the call itself says what is wrong, or is refused
-	}
-	n.cc.remember(from, identityOf(st))
-	return n.judgeOld(want, identityOf(st), false)
-}
-
-// judgeOld is judge for a node that had to be asked; zero if it does not know the question.
-func (n *namedConn) judgeOld(want, got Identity, late bool) error {
-	if got == (Identity{}) {
-		return nil // not a node of ours that we could know more of
-	}
-	return n.caller.judge(n.cc.addr, want, got, late)
+	return OnlyTo(want.Node, func(got Identity) error { return n.caller.judge(n.cc.addr, want, got) })
 }
 
 // NewStream implements grpc.ClientConnInterface. The stream checks who answers with the first message that it receives.
@@ -262,92 +203,6 @@ func (s *namedStream) RecvMsg(m any) error {
 		return err
 	}
 	s.checked = true
-	if cerr := s.check(err == nil); cerr != nil {
-		return cerr
-	}
-	return err
-}
-
-func (s *namedStream) check(alive bool) error {
-	header, err := s.Header()
-	if err != nil {
-		return nil // RecvMsg has said why there is none
-	}
-	cc := s.to.cc
-	if got, ok := saidIn(header); ok {
-		cc.named.Store(true)
-		cc.node.Store(uint64(got.Node))
-		return s.to.caller.judge(cc.addr, s.want, got, false)
-	}
-	if !alive {
-		return nil
-	}
-	cc.named.Store(false)
-	from, _ := grpcpeer.FromContext(s.Context())
-	got, err := cc.whoIs(s.Context(), from)
-	if err != nil {
-		return err
-	}
-	return s.to.judgeOld(s.want, got, false)
-}
-
-// askTimeout bounds the question to a node of an older version who it is.
-const askTimeout = time.Second
-
-// ask has the node tell who it is. named: it does so on every call.
-func (c *Conn) ask(ctx context.Context) (st *pb.NodeStatusResponse, from *grpcpeer.Peer, named bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
-	defer cancel()
-	var header metadata.MD
-	from = new(grpcpeer.Peer)
-	st, err = pb.NewAdminServiceClient(c).NodeStatus(ctx, &pb.NodeStatusRequest{},
-		grpc.Header(&header), grpc.Peer(from))
-	_, named = saidIn(header)
-	return st, from, named, err
-}
-
-// whoIs returns who answers at the other end of a TCP connection, where the node does not say so by itself: gRPC may have
-// dialled again meanwhile, and then the answer may be somebody else's.
-func (c *Conn) whoIs(ctx context.Context, at *grpcpeer.Peer) (Identity, error) {
-	local := localEnd(at)
-	c.old.Lock()
-	known, who := c.old.local, c.old.who
-	c.old.Unlock()
-	if local != "" && known == local {
-		return who, nil
-	}
-	st, from, _, err := c.ask(ctx)
-	switch {
-	case status.Code(err) == codes.Unimplemented:
-		return Identity{}, nil
-	case err != nil:
-		return Identity{}, fmt.Errorf("identify the node at %s: %w", c.addr, err)
-	case localEnd(from) != local:
-		return Identity{}, status.Errorf(codes.Unavailable, "the connection to %s changed while its identity was being checked", c.addr)
-	}
-	c.remember(from, identityOf(st))
-	return identityOf(st), nil
-}
-
-// remember keeps who was found at the other end of a TCP connection. A node of no cluster may come to belong to one.
-func (c *Conn) remember(from *grpcpeer.Peer, who Identity) {
-	if who.Cluster.IsZero() {
-		return
-	}
-	c.old.Lock()
-	defer c.old.Unlock()
-	c.old.local, c.old.who = localEnd(from), who
-}
-
-// localEnd tells the TCP connections to an address apart; "" where a dialler of the user's own does not.
-func localEnd(p *grpcpeer.Peer) string {
-	if p == nil || p.LocalAddr == nil {
-		return ""
-	}
-	return p.LocalAddr.String()
-}
-
-func identityOf(st *pb.NodeStatusResponse) Identity {
-	cluster, _ := base.ParseClusterID(st.GetClusterId())
-	return Identity{Cluster: cluster, Node: base.StoreID(st.GetNodeId()), Incarnation: st.GetIncarnation()}
+	header, _ := s.Header() // if there is none, err says why
+	return cmp.Or(s.to.check(s.want, header), err)
 }

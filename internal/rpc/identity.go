@@ -71,7 +71,7 @@ func HeaderOf(id Identity) metadata.MD {
 		incarnationKey, strconv.FormatUint(id.Incarnation, 10))
 }
 
-// saidIn reads the headers of an answer; false if the node says nothing of itself, as nodes of older versions do.
+// saidIn reads the headers of an answer; false if they name no node.
 func saidIn(md metadata.MD) (id Identity, ok bool) {
 	one := func(key string) string {
 		if v := md.Get(key); len(v) > 0 {

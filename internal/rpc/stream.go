@@ -71,13 +71,12 @@ type Stream struct {
 	}
 }
 
-// earlyPages is metadata by which the opener of a stream says that it understands pages of scans that end early; see
-// wire.Answer.Page. Older nodes ignore it, older clients do not send it.
-const earlyPages = "shardd-early-pages"
+// Release 0.6.0 uses some parts of the protocol only if the other end of the stream announces them.
+const earlyPages = "shardd-early-pages" // from the side that dials: a page of a scan may end early; see wire.Answer.Page
 
-// EarlyPages reports, on the serving side, whether the other one understands pages that end early.
-func (s *Stream) EarlyPages() bool {
-	return len(metadata.ValueFromIncomingContext(s.s.Context(), earlyPages)) > 0
+// StreamHeader returns what a node announces: it knows wire.FlagLowPriority, wire.Op.Named and the tags of scans.
+func StreamHeader() metadata.MD {
+	return metadata.Pairs("shardd-priorities", "1", "shardd-fence", "1", "shardd-scan-tags", "1")
 }
 
 // TraceContextHeader is the header by which a node asks for trace contexts; see wire.OpTraceContext. A node that does not send
@@ -85,40 +84,17 @@ func (s *Stream) EarlyPages() bool {
 const TraceContextHeader = "shardd-trace-context"
 
 // TakesTraceContext reports, on the dialling side, whether the node has asked for trace contexts.
-func (s *Stream) TakesTraceContext() bool { return s.announces(TraceContextHeader) }
-
-// PrioritiesHeader is the header by which a node says that it knows wire.FlagLowPriority. A node that does not send it would reject
-// writes with that flag.
-const PrioritiesHeader = "shardd-priorities"
-
-// TakesPriorities reports, on the dialling side, whether the node knows the priorities of writes.
-func (s *Stream) TakesPriorities() bool { return s.announces(PrioritiesHeader) }
-
-// PriorityKey is the metadata with which a caller sets the priority of a call, or of all operations of a stream.
-const PriorityKey = "shardd-priority"
-
-// ScanTagsHeader is the header by which a node says that it knows the tags of scans; see wire.Op.AppendScanTag.
-const ScanTagsHeader = "shardd-scan-tags"
-
-// TakesScanTags reports, on the dialling side, whether the node knows the tags of scans.
-func (s *Stream) TakesScanTags() bool { return s.announces(ScanTagsHeader) }
-
-// FenceHeader is the header by which a node says that it knows the flag for wire.Op.Named. A node that does not send it would reject
-// operations with that flag.
-const FenceHeader = "shardd-fence"
-
-// HasFence reports, on the dialling side, whether the node keeps clients away from the rows of keyspaces.
-func (s *Stream) HasFence() bool { return s.announces(FenceHeader) }
-
-// announces reports whether the node has sent a header.
-func (s *Stream) announces(name string) bool {
+func (s *Stream) TakesTraceContext() bool {
 	cs, ok := s.s.(grpc.ClientStream)
 	if !ok {
 		return false
 	}
 	header, err := cs.Header() // it came before the greeting
-	return err == nil && len(header.Get(name)) > 0
+	return err == nil && len(header.Get(TraceContextHeader)) > 0
 }
+
+// PriorityKey is the metadata with which a caller sets the priority of a call, or of all operations of a stream.
+const PriorityKey = "shardd-priority"
 
 // openTimeout bounds how long OpenBatch waits for the node's first frame.
 const openTimeout = 3 * time.Second

@@ -1,8 +1,6 @@
 package verdict
 
 import (
-	"context"
-	"iter"
 	"slices"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -53,28 +51,4 @@ func (t *Tally) Adder(s *pb.ShardInfo) func(shard uint64) {
 			d.ReplicaDown = append(d.ReplicaDown, shard)
 		}
 	}
-}
-
-// Inventory is a way to the meta leader.
-type Inventory struct {
-	Status func(context.Context, *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error)
-	// Shards is needed only for releases up to 0.4.0, which compute no details.
-	Shards func(context.Context) iter.Seq2[*pb.ShardInfo, error]
-}
-
-// Detailed returns the status of the cluster with its details. If only the details are missing, it returns the status and an error.
-func (in Inventory) Detailed(ctx context.Context, silent []uint64) (*pb.ClusterStatusResponse, error) {
-	st, err := in.Status(ctx, &pb.ClusterStatusRequest{Details: true, SilentNodes: silent})
-	if err != nil || st.Details != nil {
-		return st, err
-	}
-	t := NewTally(st.Nodes, silent)
-	for s, err := range in.Shards(ctx) {
-		if err != nil {
-			return st, err
-		}
-		t.Adder(s)(s.GetShardId())
-	}
-	st.Details = t.Details
-	return st, nil
 }

@@ -109,8 +109,7 @@ func (a Asker) OfNodes(ctx context.Context, st *pb.ClusterStatusResponse) []Chec
 		}
 		return a.OfNode(ctx, st.GetClusterId(), n)
 	})
-	// A node that does not answer has its own line; the others need not repeat it. Nor need they reach a retired node, which the
-	// status does not list, but which nodes of older releases still call.
+	// A node that does not answer has its own line; the others need not repeat it. Nor need they reach a node that the status does not list.
 	answers := map[string]bool{}
 	for _, checks := range byNode {
 		if len(checks) > 0 {

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 // SubHeaderSize is the fixed part of a sub-operation inside a Batch, in bytes:
@@ -134,27 +133,6 @@ func (o *Op) Anchor() []byte {
 		return lowest
 	}
 	return o.Key
-}
-
-// MinVersion returns the lowest cluster version at which all members can apply a valid write.
-func (o *Op) MinVersion() clusterversion.Version {
-	v := opTable[o.Code].since
-	if o.Flags&(FlagSession|FlagReturnValue) != 0 {
-		v = max(v, v2)
-	}
-	if len(o.Value) > base.MaxBatchSize+int(beyondMaxValue(o.Code, 0)) || o.IsAnchored() {
-		v = max(v, v6)
-	}
-	if o.HasFixedVersion() {
-		v = max(v, v7)
-	}
-	if o.HasRequestID() {
-		v = max(v, v4)
-	}
-	for _, s := range Steps(o.Steps()) {
-		v = max(v, opTable[s.Code].since)
-	}
-	return v
 }
 
 // Size returns the encoded size in bytes.

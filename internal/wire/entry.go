@@ -20,7 +20,7 @@ const (
 	EntryThaw        EntryKind = 5
 	EntryCommitMerge EntryKind = 6
 	EntryAbortMerge  EntryKind = 7
-	EntryIngest      EntryKind = 8 // needs cluster version 2
+	EntryIngest      EntryKind = 8
 )
 
 const (

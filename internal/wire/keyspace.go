@@ -75,13 +75,10 @@ func (c OpCode) namedFlag() uint8 {
 // MarkNamed sets the flag for Op.Named in the encoded operation at the front of b.
 func MarkNamed(b []byte) { b[5] |= codeOf(b).namedFlag() }
 
-// UnmarkNamed removes the flag for Op.Named from the encoded operation at the front of b.
-func UnmarkNamed(b []byte) { b[5] &^= codeOf(b).namedFlag() }
-
 // TakeNamed moves the flag for Named out of a decoded operation and out of its encoding raw, and into o.Named.
 func (o *Op) TakeNamed(raw []byte) {
 	if flag := o.Code.namedFlag(); o.Flags&flag != 0 {
 		o.Named, o.Flags = true, o.Flags&^flag
-		UnmarkNamed(raw)
+		raw[5] &^= codeOf(raw).namedFlag()
 	}
 }

@@ -228,9 +228,8 @@ func TestKindsOfOperations(t *testing.T) {
 				t.Errorf("%s must be a write, not a step", c)
 			}
 		case OpPutUntil, OpPutFor, OpTouch, OpAdd, OpMax, OpMin, OpAppend, OpPutIfGreater:
-			batch := Op{Code: OpBatch, Value: batchValue(s)}
-			if c.IsRead() || c.IsWrite() || s.IsCheck() || !s.IsWrite() || known || batch.MinVersion() != v2 {
-				t.Errorf("%s must be a write of cluster version 2, as a step only", c)
+			if c.IsRead() || c.IsWrite() || s.IsCheck() || !s.IsWrite() || known {
+				t.Errorf("%s must be a write, as a step only", c)
 			}
 		case OpReadIndex:
 			if c.IsRead() || c.IsWrite() || s.IsCheck() || s.IsWrite() || !known {

@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 // OpCode identifies an operation. The numbers are part of the Raft log format, and their order means nothing.
@@ -57,8 +56,7 @@ const (
 
 // opInfo is one row of opTable.
 type opInfo struct {
-	name    string                 // in errors, metrics and traces
-	since   clusterversion.Version // the cluster version that a leader needs before it proposes the operation
+	name    string // in errors, metrics and traces
 	is      traits
 	operand operand
 	flags   uint8  // the flags that a request may have
@@ -119,13 +117,6 @@ const (
 )
 
 const (
-	v1 = clusterversion.V1
-	v2 = clusterversion.V2
-	v4 = clusterversion.V4
-	v5 = clusterversion.V5
-	v6 = clusterversion.V6
-	v7 = clusterversion.V7
-
 	readFlags  = flagsAnyReplica | FlagStamps | FlagExpiry
 	pointFlags = FlagSession | FlagIfVersion
 	batchFlags = FlagSession | FlagReturnValue
@@ -135,47 +126,47 @@ const (
 
 // opTable describes every operation. It has an element for every byte, so that a lookup needs no bounds check.
 var opTable = [256]opInfo{
-	OpGet:          {name: "get", since: v1, is: read, flags: readFlags},
-	OpScan:         {name: "scan", since: v1, is: read, operand: rangeEnd, flags: readFlags | FlagReverse | FlagKeysOnly},
-	OpReadIndex:    {name: "read-index", since: v1, is: request | nodesOnly, operand: clusterID},
-	OpTraceContext: {name: "trace-context", since: v1},
+	OpGet:          {name: "get", is: read, flags: readFlags},
+	OpScan:         {name: "scan", is: read, operand: rangeEnd, flags: readFlags | FlagReverse | FlagKeysOnly},
+	OpReadIndex:    {name: "read-index", is: request | nodesOnly, operand: clusterID},
+	OpTraceContext: {name: "trace-context"},
 
-	OpPut:         {name: "put", since: v1, is: plainWrite | writeStep, operand: userValue, flags: pointFlags},
-	OpDelete:      {name: "delete", since: v1, is: plainWrite | writeStep, flags: pointFlags},
-	OpDeleteRange: {name: "delete-range", since: v1, is: plainWrite | writeStep, operand: rangeEnd, flags: FlagSession},
-	OpBatch:       {name: "batch", since: v1, is: plainWrite | usesClaim, operand: stepList, flags: batchFlags | FlagFixedVersion},
-	OpTransact:    {name: "transact", since: v2, is: write | hasSession | usesClaim, operand: stepList, flags: transactFlags},
-	OpClaim:       {name: "claim", since: v2, is: write | queues | usesClaim, operand: claimValue},
-	OpExpire:      {name: "expire", since: v2, is: write | nodesOnly, operand: stepList},
-	OpRotate:      {name: "rotate", since: v4, is: write | nodesOnly},
-	OpRaise:       {name: "raise", since: v7, is: write | nodesOnly, operand: raiseValue},
-	OpReplay:      {name: "replay", since: v5, is: write | nodesOnly | throttled, operand: replayValue},
-	OpFenced:      {name: "fenced", since: v6, is: write | nodesOnly | plain | queues | throttled, operand: fencedSteps, flags: FlagOwed},
+	OpPut:         {name: "put", is: plainWrite | writeStep, operand: userValue, flags: pointFlags},
+	OpDelete:      {name: "delete", is: plainWrite | writeStep, flags: pointFlags},
+	OpDeleteRange: {name: "delete-range", is: plainWrite | writeStep, operand: rangeEnd, flags: FlagSession},
+	OpBatch:       {name: "batch", is: plainWrite | usesClaim, operand: stepList, flags: batchFlags | FlagFixedVersion},
+	OpTransact:    {name: "transact", is: write | hasSession | usesClaim, operand: stepList, flags: transactFlags},
+	OpClaim:       {name: "claim", is: write | queues | usesClaim, operand: claimValue},
+	OpExpire:      {name: "expire", is: write | nodesOnly, operand: stepList},
+	OpRotate:      {name: "rotate", is: write | nodesOnly},
+	OpRaise:       {name: "raise", is: write | nodesOnly, operand: raiseValue},
+	OpReplay:      {name: "replay", is: write | nodesOnly | throttled, operand: replayValue},
+	OpFenced:      {name: "fenced", is: write | nodesOnly | plain | queues | throttled, operand: fencedSteps, flags: FlagOwed},
 
-	OpPrepare: {name: "prepare", since: v2, is: write | nodesOnly | queues | usesClaim | throttled, operand: partValue,
+	OpPrepare: {name: "prepare", is: write | nodesOnly | queues | usesClaim | throttled, operand: partValue,
 		flags: FlagNoWait | FlagReturnValue},
-	OpSeal:    {name: "seal", since: v2, is: write | nodesOnly | endsLocks, operand: partValue},
-	OpResolve: {name: "resolve", since: v2, is: write | nodesOnly | endsLocks, operand: partValue},
-	OpForget:  {name: "forget", since: v2, is: write | nodesOnly | endsLocks, operand: partValue},
-	OpSettle:  {name: "settle", since: v2, is: write | nodesOnly, operand: partValue, flags: FlagSession},
+	OpSeal:    {name: "seal", is: write | nodesOnly | endsLocks, operand: partValue},
+	OpResolve: {name: "resolve", is: write | nodesOnly | endsLocks, operand: partValue},
+	OpForget:  {name: "forget", is: write | nodesOnly | endsLocks, operand: partValue},
+	OpSettle:  {name: "settle", is: write | nodesOnly, operand: partValue, flags: FlagSession},
 
-	OpCheckAbsent:  {name: "check-absent", since: v1, is: condition},
-	OpCheckPresent: {name: "check-present", since: v1, is: condition},
-	OpCheckVersion: {name: "check-version", since: v1, is: condition},
-	OpCheckValue:   {name: "check-value", since: v1, is: condition, operand: userValue},
-	OpCheckRange:   {name: "check-range", since: v2, is: condition, operand: checkedRange},
+	OpCheckAbsent:  {name: "check-absent", is: condition},
+	OpCheckPresent: {name: "check-present", is: condition},
+	OpCheckVersion: {name: "check-version", is: condition},
+	OpCheckValue:   {name: "check-value", is: condition, operand: userValue},
+	OpCheckRange:   {name: "check-range", is: condition, operand: checkedRange},
 
-	OpPutUntil: {name: "put-until", since: v2, is: timedPut, operand: userValue},
-	OpPutFor:   {name: "put-for", since: v2, is: timedPut, operand: userValue, field: "put"},
-	OpTouch:    {name: "touch", since: v2, is: update | copiesRow, field: "touch", onBytes: concat},
-	OpAdd:      {name: "add", since: v2, is: update, operand: number, field: "add", onNumber: sum},
-	OpMax:      {name: "max", since: v2, is: update, operand: number, field: "max", onNumber: larger},
-	OpMin:      {name: "min", since: v2, is: update, operand: number, field: "min", onNumber: smaller},
-	OpAppend:   {name: "append", since: v2, is: update | copiesRow, operand: userValue, field: "append", onBytes: concat},
+	OpPutUntil: {name: "put-until", is: timedPut, operand: userValue},
+	OpPutFor:   {name: "put-for", is: timedPut, operand: userValue, field: "put"},
+	OpTouch:    {name: "touch", is: update | copiesRow, field: "touch", onBytes: concat},
+	OpAdd:      {name: "add", is: update, operand: number, field: "add", onNumber: sum},
+	OpMax:      {name: "max", is: update, operand: number, field: "max", onNumber: larger},
+	OpMin:      {name: "min", is: update, operand: number, field: "min", onNumber: smaller},
+	OpAppend:   {name: "append", is: update | copiesRow, operand: userValue, field: "append", onBytes: concat},
 
-	OpPutIfGreater: {name: "put-if-greater", since: v2, is: update, operand: userValue, field: "put_if_greater", onBytes: ifGreater},
-	OpAddBinary:    {name: "add-binary", since: v6, is: update, operand: binaryNumber, field: "add_binary", onBytes: binarySum},
-	OpSession:      {name: "session", since: v6, is: checkStep | nodesOnly, operand: sessionValue},
+	OpPutIfGreater: {name: "put-if-greater", is: update, operand: userValue, field: "put_if_greater", onBytes: ifGreater},
+	OpAddBinary:    {name: "add-binary", is: update, operand: binaryNumber, field: "add_binary", onBytes: binarySum},
+	OpSession:      {name: "session", is: checkStep | nodesOnly, operand: sessionValue},
 }
 
 func sum(stored, n int64) (int64, Cause, bool) {

@@ -8,8 +8,6 @@ import (
 	"slices"
 	"strconv"
 	"testing"
-
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 // constantsOf returns the constants of a type that the package's source declares, by value.
@@ -58,9 +56,6 @@ func TestEveryOperationHasACompleteRow(t *testing.T) {
 			t.Errorf("%s: two rows have the name %q", constant, row.name)
 		}
 		names[row.name] = true
-		if row.since == 0 || row.since > clusterversion.Latest {
-			t.Errorf("%s: since is %d, which is not a cluster version", constant, row.since)
-		}
 		if c.is(request|checkStep|writeStep) == (c == OpTraceContext) {
 			t.Errorf("%s must be a request or a step", constant)
 		}

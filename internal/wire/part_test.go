@@ -34,8 +34,8 @@ func atomicOps() []Op {
 func TestGoldenBytesOfSessionsAndParts(t *testing.T) {
 	var f golden.File
 	for _, op := range atomicOps() {
-		if err := op.Validate(); err != nil || (op.MinVersion() == v2) != op.Code.IsWrite() {
-			t.Errorf("%s: %v, needs version %s", op.Code, err, op.MinVersion())
+		if err := op.Validate(); err != nil {
+			t.Errorf("%s: %v", op.Code, err)
 		}
 		f.Add(op.Code.String(), op.Append(nil))
 	}

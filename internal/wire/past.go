@@ -10,12 +10,11 @@ import (
 )
 
 // PastMode says what a Get or Scan does with Op.At. Such operations never enter a Raft log (docs/design/atomic.md#reading-at-a-version).
-// The modes up to Recheck need cluster version 6, and the others version 7.
 //
-// In the encoding, the operation's code has pastBit, so that older nodes reject it. Its value section begins with u8 mode | u64 At | u32 Issuer.
+// In the encoding, the operation's code has pastBit. Its value section begins with u8 mode | u64 At | u32 Issuer.
 type PastMode uint8
 
-// The modes. Only a Scan may probe or renew, and then reads no rows.
+// The modes. Only a Scan may probe, and then reads no rows.
 const (
 	Present PastMode = 0
 	// PastRead returns the rows as the writes with versions up to At have left them, at any replica whose log has passed At. The result is
@@ -23,8 +22,6 @@ const (
 	PastRead PastMode = 1
 	// PastProbe asks the leader how far the writes of the range have come. Arg of the response is the node, and its payload a Probe.
 	PastProbe PastMode = 2
-	// PastRenew has a node keep the history of At for RenewalKeeps. Only clients of release 0.5.0 send it.
-	PastRenew PastMode = 3
 	// Recheck reads the present for a transaction that holds locks, and gives later writes versions above At. Instead of waiting for other
 	// locks, it has the result ConditionFailed. A Get returns no value.
 	Recheck PastMode = 4
@@ -87,7 +84,7 @@ func (o *Op) validatePast() error {
 	if o.Flags&FlagStamps == 0 && o.Code == OpGet {
 		known = known || o.Past == Timestamp
 	} else if o.Flags&FlagStamps == 0 {
-		known = known || o.Past == PastProbe || o.Past == PastRenew
+		known = known || o.Past == PastProbe
 	}
 	switch {
 	case !known:
@@ -99,7 +96,7 @@ func (o *Op) validatePast() error {
 }
 
 // ReadsPage reports whether the operation is a Scan that reads rows.
-func (o *Op) ReadsPage() bool { return o.Code == OpScan && o.Past != PastProbe && o.Past != PastRenew }
+func (o *Op) ReadsPage() bool { return o.Code == OpScan && o.Past != PastProbe }
 
 // NoteWait prepares a read for its next attempt, after an answer with FlagLocked.
 func (o *Op) NoteWait(a *Answer) {
@@ -147,63 +144,34 @@ type Probe struct {
 	Settled uint64
 	// High is at least the version of each write that had happened when the request arrived. The node has the history from High on.
 	High uint64
-	// Next is at most the lowest version above Op.At among those writes and the settled ones. It is NoChange if there is none.
-	Next uint64
-	// Logged is at least NodeTime.Logged. It is 0 only below cluster version 7.
+	// Logged is at least NodeTime.Logged, and never 0.
 	Logged uint64
-	// Era is ignored by nodes, and no longer sent. It stays because changelog.Undo returns it.
-	Era uint32
 }
 
-// probeSize is the part of a Probe that release 0.5.0 knows. It ends with four bytes that are no longer used.
-const probeSize = 28
+// probeGap is the number of unused bytes between High and Logged in the payload.
+const probeGap = 12
 
 // NoChange is above all versions.
 const NoChange = math.MaxUint64
 
 // Encode returns the payload.
 func (p Probe) Encode() []byte {
-	b := binary.BigEndian.AppendUint64(make([]byte, 0, probeSize+8), p.Settled)
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, 24+probeGap), p.Settled)
 	b = binary.BigEndian.AppendUint64(b, p.High)
-	b = binary.BigEndian.AppendUint64(b, p.Next)
-	return binary.BigEndian.AppendUint64(append(b, 0, 0, 0, 0), p.Logged)
+	return binary.BigEndian.AppendUint64(append(b, make([]byte, probeGap)...), p.Logged)
 }
 
 // ProbeOf decodes a payload. ok is false if it is too short.
 func ProbeOf(b []byte) (p Probe, ok bool) {
-	if len(b) < probeSize {
+	if len(b) < 24+probeGap {
 		return p, false
 	}
-	p = Probe{Settled: binary.BigEndian.Uint64(b), High: binary.BigEndian.Uint64(b[8:]), Next: binary.BigEndian.Uint64(b[16:])}
-	if len(b) >= probeSize+8 {
-		p.Logged = binary.BigEndian.Uint64(b[probeSize:])
-	}
-	return p, true
+	return Probe{Settled: binary.BigEndian.Uint64(b), High: binary.BigEndian.Uint64(b[8:]), Logged: binary.BigEndian.Uint64(b[16+probeGap:])}, true
 }
 
-// Lag comes with the result of a read with FlagStamps, and gives the shard's watermark: every write of the shard with a version up to
-// the watermark has already happened. It is 0 below cluster version 6. Otherwise it is 1 plus the distance of the watermark from
-// Stamps.Before in milliseconds, rounded up. So it fits two bytes of the header that older clients ignore.
-//
-// With a versioned read it is instead 1 plus the age of the result: the milliseconds since its keys last changed, or fewer. It is 0 if
-// they may have changed since the version.
+// Lag comes with the result of a versioned read. It is 1 plus the age of the result: the milliseconds since its keys last changed, or
+// fewer. It is 0 if they may have changed since the version.
 type Lag uint16
-
-const stampMilli = StampSecond / 1000
-
-// LagOf returns the Lag of a watermark that is at most before.
-func LagOf(before, watermark uint64) Lag {
-	return Lag(min(1+(before-watermark+stampMilli-1)/stampMilli, math.MaxUint16))
-}
-
-// Watermark returns at most the watermark that the response to a read with FlagStamps stands for.
-func (a Answer) Watermark() uint64 {
-	if a.Lag == 0 || a.Lag == math.MaxUint16 {
-		return 0
-	}
-	before := a.CutStamps().Before
-	return before - min(before, uint64(a.Lag-1)*stampMilli)
-}
 
 // AgeOf returns the Lag of a versioned read whose keys have not changed for d.
 func AgeOf(d time.Duration) Lag { return Lag(min(1+d.Milliseconds(), math.MaxUint16)) }

@@ -32,7 +32,7 @@ func UnmarkLow(b []byte) bool {
 }
 
 // EntryHint tells the followers of a shard whether their background work should yield to the writes of an entry. It has no effect
-// on apply. Any hint but HintNone needs cluster version 4.
+// on apply.
 type EntryHint uint8
 
 // The hints.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/golden"
 )
 
@@ -33,7 +32,7 @@ func entryOf(stamp uint64, ops ...Op) []byte {
 
 var (
 	sampleTime  = NodeTime{Logged: 0x1112131415161718, Trusted: 0x2122232425262728, Wall: 0x3132333435363738, LastPeer: 0x41}
-	sampleProbe = Probe{Settled: 0x11, High: 0x21, Next: NoChange, Logged: 0x3132333435363738}
+	sampleProbe = Probe{Settled: 0x11, High: 0x21, Logged: 0x3132333435363738}
 )
 
 func TestOperationsWithVersionsRoundTrip(t *testing.T) {
@@ -47,9 +46,6 @@ func TestOperationsWithVersionsRoundTrip(t *testing.T) {
 		}
 		if got.Past != want.Past || got.At != want.At || got.Issuer != want.Issuer || got.Arg != want.Arg {
 			t.Errorf("%+v decodes to %+v", want, got)
-		}
-		if got.Code.IsWrite() && got.MinVersion() != clusterversion.V7 {
-			t.Errorf("%+v needs cluster version %s", got, got.MinVersion())
 		}
 		for n := range b {
 			if _, _, err := DecodeOp(b[:n:n], &got); !errors.Is(err, ErrTruncated) {
@@ -138,14 +134,13 @@ func TestANodeTimeNeedsAllItsBytesAndNoRefusal(t *testing.T) {
 	}
 }
 
-func TestAProbeOfAnEarlierReleaseHasNothingLogged(t *testing.T) {
-	b, earlier := sampleProbe.Encode(), sampleProbe
-	earlier.Logged = 0
+func TestAProbeNeedsAllItsBytes(t *testing.T) {
+	b := sampleProbe.Encode()
 	if got, ok := ProbeOf(b); !ok || got != sampleProbe {
 		t.Errorf("decoded %+v, %t", got, ok)
 	}
 	for n := range b {
-		if got, ok := ProbeOf(b[:n:n]); ok != (n >= probeSize) || (ok && got != earlier) {
+		if got, ok := ProbeOf(b[:n:n]); ok {
 			t.Errorf("%d of %d bytes decode to %+v, %t", n, len(b), got, ok)
 		}
 	}
@@ -154,7 +149,6 @@ func TestAProbeOfAnEarlierReleaseHasNothingLogged(t *testing.T) {
 func FuzzDecodeTimes(f *testing.F) {
 	f.Add(sampleTime.Encode())
 	f.Add(sampleProbe.Encode())
-	f.Add(sampleProbe.Encode()[:probeSize])
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if p, ok := ProbeOf(b); ok {
 			if again, _ := ProbeOf(p.Encode()); again != p {

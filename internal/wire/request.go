@@ -3,8 +3,7 @@ package wire
 import "encoding/binary"
 
 // A write with a request id carries the id in place of a client's session (docs/design/atomic.md#request-ids). Such a Session has
-// Born 0, which nodes of cluster versions below 4 reject before it can enter a Raft log. The Key of the write must be its lowest
-// key, because the shard keeps the result under that key.
+// Born 0. The Key of the write must be its lowest key, because the shard keeps the result under that key.
 
 // RequestID identifies one write of one principal. It is a hash, of which 126 bits count.
 type RequestID [16]byte

@@ -2,8 +2,6 @@ package wire
 
 import (
 	"testing"
-
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 func TestWritesWithRequestIDsNeedVersion4AndSayWhetherTheyRecordAValue(t *testing.T) {
@@ -22,8 +20,8 @@ func TestWritesWithRequestIDsNeedVersion4AndSayWhetherTheyRecordAValue(t *testin
 		"settle with a value": {Op{Code: OpSettle, Flags: FlagSession, Session: id, Value: Failure{Value: key}.Encode()}, true},
 	} {
 		c.op.Key = key
-		if err := c.op.Validate(); err != nil || c.op.MinVersion() != clusterversion.V4 || c.op.RecordsValue() != c.recordsValue {
-			t.Errorf("%s needs version %s, and records a value: %t; %v", name, c.op.MinVersion(), c.op.RecordsValue(), err)
+		if err := c.op.Validate(); err != nil || c.op.RecordsValue() != c.recordsValue {
+			t.Errorf("%s records a value: %t; %v", name, c.op.RecordsValue(), err)
 		}
 	}
 }

@@ -40,21 +40,6 @@ func flipScanTag(b []byte, delta int32) {
 	binary.BigEndian.PutUint32(b[40:], binary.BigEndian.Uint32(b[40:])+uint32(delta))
 }
 
-// RemoveScanTags removes all tags from a well-formed frame, in place.
-func RemoveScanTags(frame []byte) []byte {
-	kept := frame[:0]
-	for len(frame) > 0 {
-		op := frame[:binary.BigEndian.Uint32(frame)]
-		frame = frame[len(op):]
-		if codeOf(op) == OpScan && op[5]&flagScanTag != 0 {
-			flipScanTag(op, -ScanTagSize)
-			op = op[:len(op)-ScanTagSize]
-		}
-		kept = append(kept, op...)
-	}
-	return kept
-}
-
 // TakeScanTag moves the tag of a decoded scan into Owner and Low. If the tag is cut short, the flag stays, and Validate rejects it.
 func (o *Op) TakeScanTag() {
 	end := len(o.Value) - ScanTagSize

@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
-	"iter"
 	"maps"
 	"net/http"
 	"net/url"
@@ -290,8 +289,9 @@ func (r reader) node(ctx context.Context) (any, int, error) {
 
 // report returns the checks with the verdict of `shardctl health`. from counts the shards if the verdict depends on them.
 func (r reader) report(ctx context.Context, from pb.AdminServiceClient, s *verdict.Survey) object {
-	inventory := verdict.Inventory{Status: askedNode{from}.status, Shards: askedNode{from}.shards}
-	level, why := verdict.Judge(s.Checks, func(silent []uint64) (*pb.ClusterStatusResponse, error) { return inventory.Detailed(ctx, silent) })
+	level, why := verdict.Judge(s.Checks, func(silent []uint64) (*pb.ClusterStatusResponse, error) {
+		return from.ClusterStatus(ctx, &pb.ClusterStatusRequest{Details: true, SilentNodes: silent})
+	})
 	checks := s.Checks
 	if r.brief && s.Large() {
 		checks = slices.DeleteFunc(slices.Clone(checks), func(c verdict.Check) bool { return c.OK && !c.Warns() && c.Where != "cluster" })
@@ -353,32 +353,7 @@ func (n askedNode) NodeStatus(ctx context.Context) (*pb.NodeStatusResponse, erro
 }
 
 func (n askedNode) ClusterStatus(ctx context.Context) (*pb.ClusterStatusResponse, error) {
-	return n.status(ctx, &pb.ClusterStatusRequest{})
-}
-
-func (n askedNode) status(ctx context.Context, req *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
-	return n.client.ClusterStatus(ctx, req)
-}
-
-func (n askedNode) shards(ctx context.Context) iter.Seq2[*pb.ShardInfo, error] {
-	return func(yield func(*pb.ShardInfo, error) bool) {
-		for after := []byte(nil); ; {
-			list, err := n.client.ListShards(ctx, &pb.ListShardsRequest{After: after, Limit: callShards})
-			if err != nil {
-				yield(nil, err)
-				return
-			}
-			for _, s := range list.Shards {
-				if !yield(s, nil) {
-					return
-				}
-			}
-			after = list.Next
-			if len(after) == 0 {
-				return
-			}
-		}
-	}
+	return n.client.ClusterStatus(ctx, &pb.ClusterStatusRequest{})
 }
 
 func (n askedNode) Health(ctx context.Context) (*pb.HealthResponse, error) {

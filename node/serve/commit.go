@@ -76,7 +76,7 @@ func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Comm
 	if err != nil {
 		return nil, err
 	}
-	if err := checkRequestID(m, req.RequestId); err != nil {
+	if err := checkRequestID(req.RequestId); err != nil {
 		return nil, err
 	}
 	resp := &pb.CommitResponse{RequestIds: req.RequestId != ""}

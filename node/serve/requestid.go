@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/transport"
@@ -24,14 +23,9 @@ import (
 // maxRequestID is the greatest length of a request id, in bytes.
 const maxRequestID = 128
 
-// checkRequestID fails unless the cluster can keep the promise of a request id. The empty id promises nothing.
-func checkRequestID(m *Member, id string) error {
-	switch {
-	case len(id) > maxRequestID:
+func checkRequestID(id string) error {
+	if len(id) > maxRequestID {
 		return invalid("the request id has %d bytes, but the limit is %d", len(id), maxRequestID)
-	case id != "" && !m.Gate.Allows(clusterversion.V4):
-		return notDone(codes.Unimplemented, "request ids need cluster version %s, but the cluster is at %s: finish the upgrade of all "+
-			"nodes (see `shardctl version`), or send the write without an id and without retries", clusterversion.V4, m.Gate.Active())
 	}
 	return nil
 }
@@ -45,7 +39,7 @@ func (k *kvService) run(ctx context.Context, m *Member, id string, op wire.Op) (
 		}
 		return a, nil
 	}
-	if err := checkRequestID(m, id); err != nil {
+	if err := checkRequestID(id); err != nil {
 		return wire.Answer{}, err
 	}
 	if op.Code == wire.OpBatch {

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"net"
-	"slices"
 	"sync"
 	"time"
 
@@ -75,7 +74,7 @@ func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.R
 	default:
 		room += int(min(size, maxPageBuffer))
 	}
-	buf := store.ReadPage(&op, transport.GetBuffer(room), shard.PageEnd{Early: true})
+	buf := store.ReadPage(&op, transport.GetBuffer(room))
 
 	var a wire.Answer
 	_, _ = wire.DecodeAnswer(buf, &a) // encoded here
@@ -122,49 +121,12 @@ func (st *opStream) scan(id uint64, maxBytes int) scanqueue.Result {
 	result.Respond = func() {
 		defer st.srv.readers.Done()
 		if st.needsFilter(&op, buf) {
-			st.srv.readers.Go(func() { st.finishPage(id, &op, st.filterPage(&op, buf)) })
+			st.srv.readers.Go(func() { st.push(finished{slot: id, encoded: st.filterPage(&op, buf)}) })
 		} else {
-			st.finishPage(id, &op, buf)
+			st.push(finished{slot: id, encoded: buf})
 		}
 	}
 	return result
-}
-
-// finishPage passes a page to the answer loop. A client that does not understand a page that ends early gets only its rows. If there
-// are none, the scan goes on with the rest of its range in another turn.
-func (st *opStream) finishPage(id uint64, op *wire.Op, encoded []byte) {
-	var a wire.Answer
-	_, _ = wire.DecodeAnswer(encoded, &a) // encoded here
-	if st.early || a.Code != wire.OK || a.Flags&wire.FlagNext == 0 {
-		st.push(finished{slot: id, encoded: encoded})
-		return
-	}
-	defer transport.PutBuffer(encoded)
-	payload := a.Payload
-	if op.Flags&wire.FlagStamps != 0 {
-		a.CutStamps()
-	}
-	stamps := payload[len(a.Payload):]
-	rows, next := a.Page()
-	rest := bytes.Clone(wire.ShortBound(wire.SpanOf(next).End))
-	if op.Flags&wire.FlagReverse != 0 {
-		op.Value = rest
-	} else {
-		op.Key = rest
-	}
-	if bytes.Compare(op.Key, op.Value) >= 0 {
-		a.Flags &^= wire.FlagMore
-	}
-	if len(rows) > 0 || a.Flags&wire.FlagMore == 0 {
-		a.Flags, a.Arg, a.Payload = a.Flags&^wire.FlagNext, 0, slices.Concat(rows, stamps)
-		st.push(finished{slot: id, encoded: a.Append(transport.GetBuffer(a.Size()))})
-		return
-	}
-	st.mu.Lock()
-	st.mu.slots[id].op = *op
-	st.mu.Unlock()
-	st.pages.release(false)
-	st.queueScan(id)
 }
 
 // wanted returns the operation in a slot, and whether its client still waits.

@@ -32,7 +32,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/internal/scanqueue"
@@ -91,7 +90,6 @@ type Member struct {
 	Store   *shard.Store
 	Router  *router.Router
 	Batches Coordinator
-	Gate    *clusterversion.Gate
 }
 
 // Coordinator runs batches over several shards.
@@ -141,7 +139,7 @@ func (s *Server) Scans() *scanqueue.Queue { return s.scans }
 // Register adds the services to a gRPC server, which needs Unary among its interceptors.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterKVServiceServer(r, &kvService{s: s})
-	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil, Priorities: true, Fence: true, ScanTags: true}.Register(r)
+	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil}.Register(r)
 }
 
 // Unary is the interceptor of all calls of the node's gRPC server. It counts them, and bounds the memory of their answers.

@@ -62,7 +62,6 @@ type opStream struct {
 	// reading is set while the reader answers operations itself: the stream must not end meanwhile.
 	reading atomic.Bool
 
-	early bool // the other side understands pages of scans that end early
 	pages pageRoom
 
 	nextTrace     time.Duration // the reader's: when a request is followed again
@@ -122,7 +121,7 @@ func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Str
 	defer s.readers.Done()
 	st := &opStream{
 		srv: s, m: m, class: class, s: ts, wake: make(chan struct{}, 1),
-		early: ts.EarlyPages(), taken: make(chan struct{}, 1), sent: s.metrics.frames.WithLabelValues("out"),
+		taken: make(chan struct{}, 1), sent: s.metrics.frames.WithLabelValues("out"),
 		pages: pageRoom{srv: s},
 	}
 	if class == transport.ClassClient {
@@ -336,7 +335,7 @@ func readRequest(op *wire.Op, req uint64, deadline time.Duration, w shard.Waiter
 	return shard.ReadRequest{
 		Shard: op.Shard, Version: op.Version, Key: op.Key, End: scanEnd(op), Req: req, Deadline: deadline, Waiter: w,
 		Follower: op.Flags&wire.FlagFollower != 0 || op.Past == wire.PastRead, MaxAge: time.Duration(op.MaxAge) * time.Millisecond,
-		IndexOnly: op.Code == wire.OpReadIndex, Settled: op.Past == wire.Timestamp || op.Past == wire.PastRenew,
+		IndexOnly: op.Code == wire.OpReadIndex, Settled: op.Past == wire.Timestamp,
 	}
 }
 

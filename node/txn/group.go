@@ -10,7 +10,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -65,7 +64,6 @@ type verdict struct {
 
 // The reasons why a batch that adds to a counter runs alone, as shardd_txn_fallbacks_total reports them.
 const (
-	oldCluster   = "version"     // the cluster is below version 6
 	ownVersion   = "own-version" // its caller gets the version
 	hasOptions   = "options"     // it has a claim, a request id, low priority or no session
 	unfitSteps   = "steps"       // it is too large, or has a step that a group cannot have
@@ -78,8 +76,6 @@ const (
 func newMember(ctx context.Context, b *batch) (_ *member, reason string) {
 	op := &b.op
 	switch {
-	case !b.c.cfg.Gate.Allows(clusterversion.V6):
-		return nil, oldCluster
 	case op.Flags&wire.FlagSharedVersion == 0:
 		return nil, ownVersion
 	case op.Flags != wire.FlagSession|wire.FlagSharedVersion || op.HasRequestID() || op.Arg != 0 || op.Low:

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -35,9 +34,6 @@ func (b *batch) tryIntent(ctx context.Context) (a wire.Answer, obstacle string) 
 	own, reads, ok := b.divide()
 	if !ok || b.op.Flags&^wire.FlagSession != wire.FlagAnchored || b.op.Low {
 		return a, "steps"
-	}
-	if !b.c.cfg.Gate.Allows(clusterversion.V7) {
-		return a, "version"
 	}
 	intent := b.c.cfg.Store.Intend(&own)
 	if intent == nil {

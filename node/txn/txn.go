@@ -26,7 +26,6 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
@@ -39,7 +38,6 @@ type Config struct {
 	Node       base.StoreID
 	Store      *shard.Store
 	Router     *router.Router
-	Gate       *clusterversion.Gate
 	Clock      clock.Clock
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer

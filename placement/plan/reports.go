@@ -191,7 +191,7 @@ func (v *View) applyReplicaReport(s *Store, r *ReplicaReport) {
 	// A store may still report an older replica. That says nothing about the replica that the descriptor lists.
 	if p.Replica == r.Replica {
 		own := PeerFlags(bit(r.Faulted != "", uint8(PeerFaulted)) | bit(r.Uninitialised, uint8(PeerUninitialised)) |
-			bit(r.MergeID != 0, uint8(PeerFrozen)) | bit(base.IsKeptAside(r.KeptAside, r.Faulted), uint8(peerKeptAside)))
+			bit(r.MergeID != 0, uint8(PeerFrozen)) | bit(r.KeptAside, uint8(peerKeptAside)))
 		v.setFlags(sh, p, p.Flags&leaderFlags|own)
 		v.setFault(sh, s.ID, r.Faulted)
 	}

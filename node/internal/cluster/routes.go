@@ -319,7 +319,7 @@ func (rt *Routes) forwardLookup(ctx context.Context, to base.StoreID, attempts i
 	if err != nil {
 		return nil, err
 	}
-	changes := members.InLookup(resp)
+	changes := resp.Members
 	for _, m := range changes.Changed {
 		rt.cfg.Peers.LearnAddresses(map[uint64]string{m.NodeId: m.Address})
 		if len(m.Labels) > 0 { // the other node may not know them yet

@@ -69,7 +69,7 @@ func (or *Orphans) removeFaultedVoter(ctx context.Context, o shard.Orphan) {
 // isFaulted reports whether a replica has stopped permanently and holds no write that the other voter lacks. A replica that
 // is kept aside may hold such writes, so an operator must decide about it.
 func isFaulted(st *pb.ReplicaStatus, id base.ReplicaID) bool {
-	return st != nil && st.Faulted != "" && !base.IsKeptAside(st.KeptAside, st.Faulted) && base.ReplicaID(st.ReplicaId) == id
+	return st != nil && st.Faulted != "" && !st.KeptAside && base.ReplicaID(st.ReplicaId) == id
 }
 
 // CheckQuorums returns an error if this node reaches no quorum of a shard that has a replica here. That is only this node's view, so

@@ -39,7 +39,6 @@ func TestAReplicaKeptAsideIsNotGivenUp(t *testing.T) {
 		{nil, false},
 		{&pb.ReplicaStatus{ReplicaId: 2}, false},
 		{&pb.ReplicaStatus{ReplicaId: 3, Faulted: "its log has lost its end"}, false},
-		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: "kept aside: entry 7 is committed here in term 3"}, false}, // from an older release
 		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: "in other words", KeptAside: true}, false},
 		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: "its log has lost its end"}, true},
 	} {

@@ -42,7 +42,7 @@ func (s *Store) Now() uint64 {
 }
 
 // RaiseFloor gives all entries that are proposed from now on versions above one. The owner calls it with the wire.Op.LeastVersion of
-// each write. A floor may put a wire.OpRaise into the log, so it must stay 0 below cluster version 7.
+// each write. A floor may put a wire.OpRaise into the log.
 func (s *Shard) RaiseFloor(version uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -147,12 +147,9 @@ func (s *Shard) Probe(op *wire.Op) (p wire.Probe, refusal wire.Answer, ok bool) 
 		refusal.Arg = arrived
 		return p, refusal, false
 	}
-	p = wire.Probe{Settled: s.Settled(at, op.Span()), High: at.Stamp, Next: wire.NoChange}
+	p = wire.Probe{Settled: s.Settled(at, op.Span()), High: at.Stamp}
 	if g.Outdated {
 		p.Settled = min(p.Settled, p.High-1)
-	}
-	if g.Outdated || p.High > op.At {
-		p.Next = op.At + 1
 	}
 	return p, refusal, true
 }

@@ -66,7 +66,6 @@ func TestTheTransactionOfThePackageComment(t *testing.T) {
 
 		two.RaiseFloor(111)
 		want(t, "6: the version of the other order", two.do(op(wire.OpPut, "order/8")), 112)
-		want(t, "6: the watermark", two.Watermark(two.applied), 109)
 		if reader.done || writer.done {
 			t.Fatal("6: a request has passed the intent")
 		}
@@ -74,7 +73,6 @@ func TestTheTransactionOfThePackageComment(t *testing.T) {
 		batch := two.commit(in, "order/7")
 		two.settle()
 		want(t, "7: the version of the order", batch.Arg, 110)
-		want(t, "7: the watermark", two.Watermark(two.applied), two.applied.Stamp)
 		if two.HasIntents() || !reader.done || reader.Code != wire.OK || writer.Arg <= 112 {
 			t.Fatalf("7: the intent is open: %t, the reader has %+v and the writer %+v", two.HasIntents(), reader, writer)
 		}
@@ -226,7 +224,6 @@ func TestAReleasedIntentDoesNotHoldTheWatermarkBack(t *testing.T) {
 		want(l.t, "the number of entries", uint64(l.asked), 1)
 		l.logEntry()
 		l.settle()
-		want(l.t, "the watermark", l.Watermark(l.applied), l.applied.Stamp)
 	})
 }
 

@@ -187,19 +187,10 @@ func (s *Shard) Closed() bool { return s.HasLocks() && s.locks.Load().queue.clos
 // Settled returns the highest version up to which an applied state has all writes of a span (N2). A prepared participant may commit
 // with any version from its own on. The caller has taken the state before.
 func (s *Shard) Settled(at Applied, span wire.Span) uint64 {
-	return s.settled(at, func(p *apply.Part) bool { return p.Locks.Writes.Meets(wire.Spans{span}) })
-}
-
-// Watermark returns a version up to which all writes of the shard have happened, although some may not be applied yet.
-func (s *Shard) Watermark(at Applied) uint64 {
-	return s.settled(at, func(p *apply.Part) bool { return len(p.Locks.Writes) > 0 && !s.locks.Load().resolves.has(p.ID) })
-}
-
-func (s *Shard) settled(at Applied, open func(*apply.Part) bool) uint64 {
 	version := min(at.Stamp, at.OpenIntent-1) // 0 wraps around
 	for t := s.published(); t != nil; t = t.next.Load() {
 		for _, p := range t.parts.Locked() {
-			if p.Version <= version && open(p) {
+			if p.Version <= version && p.Locks.Writes.Meets(wire.Spans{span}) {
 				version = p.Version - 1
 			}
 		}

@@ -63,9 +63,9 @@ loss of a node, but can still be healthy. A node that is permanently lost fails 
 					ctx, cancel := context.WithTimeout(c.Context(), round.Timeout) // a node that hangs may have used up the first timeout
 					defer cancel()
 					if s.Via != "" {
-						return inventory(a.At(s.Via)).Detailed(ctx, silent)
+						return detailedStatus(ctx, a.At(s.Via), silent)
 					}
-					return inventory(a).Detailed(ctx, silent)
+					return detailedStatus(ctx, a, silent)
 				})
 				if piped {
 					return cmp.Or(render.Write(c.OutOrStdout(), checkColumns.Wrapped(checks)+"\n"+verdictLine(level, why, checks)), err)
@@ -103,14 +103,10 @@ func verdictLine(level verdict.Level, why string, checks []verdict.Check) string
 	return fmt.Sprintf("%s: %s\n", level, why)
 }
 
-// inventory returns the way to the details of the cluster's status.
-func inventory(a *admin.Client) verdict.Inventory {
-	return verdict.Inventory{
-		Status: func(ctx context.Context, req *sharddv1.ClusterStatusRequest) (*sharddv1.ClusterStatusResponse, error) {
-			return admin.Read(ctx, a, "cluster status", sharddv1.AdminServiceClient.ClusterStatus, req)
-		},
-		Shards: a.ListShards,
-	}
+// detailedStatus returns the status of the cluster with its details. silent names the nodes that have not responded to the caller.
+func detailedStatus(ctx context.Context, a *admin.Client, silent []uint64) (*sharddv1.ClusterStatusResponse, error) {
+	req := &sharddv1.ClusterStatusRequest{Details: true, SilentNodes: silent}
+	return admin.Read(ctx, a, "cluster status", sharddv1.AdminServiceClient.ClusterStatus, req)
 }
 
 // askedNode does without the addresses of all members, which every node would repeat.

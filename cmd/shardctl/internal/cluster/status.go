@@ -31,15 +31,14 @@ func newStatus(o *env.Conn) *cobra.Command {
 			if err := o.RequireCluster(ctx, a); err != nil {
 				return err
 			}
-			// Only admins may list the jobs, or get the details from an older release.
-			st, err := inventory(a).Detailed(ctx, nil)
-			if st == nil || (err != nil && !errors.Is(err, admin.ErrDenied)) {
+			st, err := detailedStatus(ctx, a, nil)
+			if err != nil {
 				return err
 			}
 			alive, members := render.NodesUp(st.GetNodes())
 			ill := st.GetDetails()
 			running, err := a.ListJobs(ctx, true, 0)
-			if err != nil && !errors.Is(err, admin.ErrDenied) {
+			if err != nil && !errors.Is(err, admin.ErrDenied) { // only admins may list the jobs
 				return err
 			}
 			driver, err := askDriver(ctx, a)

@@ -53,7 +53,7 @@ func (o *Conn) Explain(ctx context.Context, err error) error {
 		code = cli.ExitConflict
 	case errors.Is(err, client.ErrConflict):
 		code, next = cli.ExitConflict, "Nothing was written. `shardctl get -o json KEY` shows the current version."
-	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrOutOfRange), errors.Is(err, client.ErrCrossShard),
+	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrOutOfRange),
 		errors.Is(err, admin.ErrInvalid):
 		code = cli.ExitUsage
 	case errors.Is(err, client.ErrAmbiguous):

@@ -308,12 +308,6 @@ func (im *importer) shardOf(ctx context.Context, key []byte) (client.ShardInfo, 
 	return found[0], nil
 }
 
-func (im *importer) forgetShards() {
-	im.mu.Lock()
-	defer im.mu.Unlock()
-	im.shards = nil
-}
-
 func (im *importer) noteProgress() {
 	im.mu.Lock()
 	defer im.mu.Unlock()
@@ -342,19 +336,6 @@ func (im *importer) write(ctx context.Context, rows []importRow) error {
 		switch {
 		case err == nil:
 			im.noteProgress()
-			return nil
-		case errors.Is(err, client.ErrCrossShard) && len(rows) > 1: // it was split meanwhile
-			im.forgetShards()
-			for len(rows) > 0 {
-				n, err := im.together(ctx, rows[:(len(rows)+1)/2])
-				if err != nil {
-					return err
-				}
-				if err := im.write(ctx, rows[:n]); err != nil {
-					return err
-				}
-				rows = rows[n:]
-			}
 			return nil
 		case errors.Is(err, client.ErrAmbiguous) && try < importRepeats && ctx.Err() == nil:
 			try++
