@@ -38,7 +38,7 @@ const (
 // nemesis hurts a cluster of five nodes and 64 shards in every way that the other tests try alone, one after the other and
 // under load, while the placement driver works. After each fault every shard takes writes within ten seconds, and
 // `shardctl health` tells the truth: it fails while something is wrong, and passes once that is mended. The nodes
-// begin with the oldest of testedReleases. Once all are upgraded, transactions, counters, expiring rows and watches run beside the
+// begin with the last release. Once all are upgraded, transactions, counters, expiring rows and watches run beside the
 // plain load, and a continuous schedule archives all keys.
 type nemesis struct {
 	t        *testing.T
@@ -86,8 +86,8 @@ var faults = []fault{
 // alone because it asserts writableWithin.
 func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	const span = time.Hour
-	today, releases := binaries(t), testedReleases(t)
-	first := harness.Release(t, today, releases[len(releases)-1])
+	today := binaries(t)
+	last := harness.Release(t, harness.Releases(t)[0])
 	seed := uint64(seeds.One(t))
 	n := &nemesis{t: t, c: harness.New(t, today, nemesisNodes), rnd: rand.New(rand.NewPCG(seed, 0)),
 		count: map[string]int{}, jobsDone: map[string]int{}, worst: map[string]time.Duration{}}
@@ -106,7 +106,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 			t.Logf("no full and no stalled disks: %v", err)
 		}
 	}
-	n.startOlder(first)
+	n.startOlder(last)
 	n.c.StartAll()
 	n.c.InitOn(workload.Splits(shards), 0, 1, 2, 3, 4)
 	n.l = newLoad(t, n.c.DB(client.WithTimeout(20*time.Second)))

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
@@ -20,43 +19,56 @@ import (
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
-	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
-// testedReleases returns the releases to upgrade from, the latest first. The short run takes only the latest, because each older one
-// has other dependencies to compile. Package node opens the data of all releases in every run.
-func testedReleases(t *testing.T) []string {
-	all := harness.Releases(t)
-	return all[:scale(1, len(all))]
-}
-
-// A cluster of each release is upgraded node by node under load, one of the nodes goes back in between, a shard is split and
-// merged while both releases work together, and the upgrade is finalized. If that raises the cluster version, the old release
-// then refuses its directory. Otherwise it still serves from it.
-func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
-	today, releases := binaries(t), map[string]harness.Binaries{}
-	for _, commit := range testedReleases(t) {
-		releases[commit] = harness.Release(t, today, commit) // the compiler runs while no other test does
-	}
+// The upgrade follows the changelog and docs/howto/upgrade.md, with the shardctl of the last release until it is finalized. One node goes
+// back in between, and a shard is split and merged while both releases work together.
+func TestAClusterOfTheLastReleaseIsUpgradedUnderLoad(t *testing.T) {
+	today := binaries(t)
+	old := harness.Release(t, harness.Releases(t)[0]) // the compiler runs while no other test does
 	parallel(t)
-	for commit, old := range releases {
-		t.Run("from "+commit, func(t *testing.T) {
+	for name, secure := range map[string]bool{"without TLS": false, "with TLS": true} {
+		t.Run(name, func(t *testing.T) {
 			parallel(t)
-			upgradeUnderLoad(t, old, today)
+			upgradeUnderLoad(t, old, today, secure)
 		})
 	}
 }
 
-func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
+// useTLS gives certificates to the nodes and the operator of a cluster that has not started yet. It returns the option for a client.
+func useTLS(t *testing.T, c *harness.Cluster) client.Option {
+	ca := pkitest.New(t, base.ClusterID{})
+	flags := func(f pki.Files) []string {
+		return []string{"--tls-ca", f.CA, "--tls-cert", f.Cert, "--tls-key", f.Key}
+	}
+	for i, n := range c.Nodes {
+		n.Args = append(n.Args, flags(ca.Node(base.StoreID(i+1)))...)
+	}
+	operator := ca.Client("admin")
+	testutil.Must(t, c.Admin.Close())
+	c.Admin = testutil.Result(admin.Open(c.Addrs(), admin.WithTLS(operator.CA, operator.Cert, operator.Key)))(t)
+	c.CtlFlags = flags(operator)
+	return client.WithTLS(operator.CA, operator.Cert, operator.Key)
+}
+
+func upgradeUnderLoad(t *testing.T, old, today harness.Binaries, secure bool) {
 	const shards = 6
-	c := harness.New(t, today, 3)
-	for i := range c.Nodes {
-		c.Use(i, old)
-		c.Nodes[i].Args = []string{"--disk-low", "256MiB"} // older releases want a share of the whole disk to be free
+	c, seed := harness.New(t, old, 3), uint64(seeds.One(t))
+	options := []client.Option{client.WithTimeout(harness.Patience)}
+	if secure {
+		options = append(options, useTLS(t, c))
+	} else {
+		for i, n := range c.Nodes {
+			n.Args = append(n.Args, "--tls-mode", "off")
+			c.ServeEtcd(i, "main")
+		}
 	}
 	c.StartAll()
 	splits := workload.Splits(shards)
@@ -65,39 +77,43 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	}
 	slices.SortFunc(splits, bytes.Compare)
 	c.Init(splits)
-	var before clusterversion.Version
-	c.Until("the cluster version", func(ctx context.Context) error {
-		st, err := c.Admin.NodeStatus(ctx)
-		before = max(clusterversion.V1, clusterversion.Version(st.GetVersions().GetCluster())) // the first release names none
-		return err
-	})
-	raises := before < clusterversion.Latest
-	t.Logf("from cluster version %s to %s", before, clusterversion.Latest)
-	l := newRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
-	stop, finishTxns, checkCalls := l.Run(1), func() {}, func(string) {}
-	if before >= clusterversion.V2 {
-		finishTxns = workload.NewTransactions(t, c.DB(), c.DB(client.WithoutSessions()), uint64(seeds.One(t))).Run(1)
-		db := c.DB(client.WithTimeout(harness.Patience))
-		checkCalls = func(when string) { checkTransactionCalls(t, db, when) }
+	db, finishKeyspace := c.DB(options...), func() {}
+	l := newRegisters(t, db, shards, 3)
+	stop := l.Run(1)
+	finishTxns := workload.NewTransactions(t, c.DB(options[1:]...), c.DB(append(options[1:], client.WithoutSessions())...), seed).Run(1)
+	if !secure {
+		pace := func(ctx context.Context, _ string) { ctxutil.Sleep(ctx, 50*time.Millisecond) }
+		finishKeyspace = workload.NewKeyspace(t, seed, pace, createSplitKeyspace(t, c, "main")).Run(2)
 	}
-	checkCalls("before the upgrade")
-	change := func(i int, bin harness.Binaries, what string) {
+	check := func(when string) {
 		t.Helper()
-		if code, err := c.Nodes[i].Proc.Stop(harness.Patience); err != nil || code != 0 {
-			t.Fatalf("%s: node %d ended with %d, %v", what, i, code, err)
-		}
-		c.Use(i, bin)
-		c.Start(i)
 		c.WaitHealthy()
-		l.WaitWrites(what)
+		l.WaitWrites(when)
+		checkTransactionCalls(t, db, when)
+		c.MustCtl("put", "!last release", when)
+		if got := c.MustCtl("scan", "--prefix", "!last"); !strings.Contains(got, when) {
+			t.Errorf("%s, the shardctl of the last release scans %q", when, got)
+		}
 	}
-	change(0, today, "with one node upgraded")
-	if out, _, code := c.Ctl("upgrade", "finalize"); raises && code == 0 {
-		t.Errorf("an upgrade is finalized with nodes of the older release: %s", out)
+	upgrade := func(i int, when string) {
+		t.Helper()
+		n := c.Nodes[i]
+		args := slices.Concat([]string{"config", "check", "--data-dir", n.Dir, "--listen", n.Addr}, n.Args)
+		if out, errOut, code := harness.Run(t, "", today.Shardd, args...); code != 0 {
+			t.Fatalf("config check of node %d: exit code %d\n%s%s", i, code, out, errOut)
+		}
+		c.Replace(i, today)
+		check(when)
 	}
-	change(0, old, "with the node back at the older release")
-	change(0, today, "with the node upgraded again")
-	change(1, today, "with two nodes upgraded")
+	check("before the upgrade")
+	upgrade(0, "with one node upgraded")
+	if out, _, code := c.Ctl("upgrade", "finalize"); code == 0 {
+		t.Errorf("an upgrade is finalized with nodes of the last release: %s", out)
+	}
+	c.Replace(0, old)
+	check("with the node back at the last release")
+	upgrade(0, "with the node upgraded again")
+	upgrade(1, "with two nodes upgraded")
 	var first *sharddv1.ShardInfo
 	for _, s := range c.Shards() {
 		if s.GetShardId() != 1 && (first == nil || string(s.GetStart()) < string(first.GetStart())) {
@@ -107,35 +123,22 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	c.Do(harness.Split(first.GetShardId(), []byte("00/m")))
 	c.WaitTiles() // the merge looks its right shard up in the index
 	c.Do(&sharddv1.JobSpec{Kind: admin.KindMerge, ShardId: first.GetShardId()})
-	l.WaitWrites("after a split and a merge among nodes of both releases")
-	checkCalls("among nodes of both releases")
-	change(2, today, "with all nodes upgraded")
-	out, errOut, code := c.Ctl("upgrade", "finalize", "--timeout", "60s")
-	if code != 0 || !strings.Contains(out, "version  "+clusterversion.Latest.String()) {
-		t.Fatalf("finalize: %d\n%s%s", code, out, errOut)
-	}
-	l.WaitWrites("after the upgrade")
-	checkCalls("after the upgrade")
+	check("after a split and a merge among nodes of both releases")
+	upgrade(2, "with all nodes upgraded")
+	c.MustCtl("upgrade", "finalize")
+	c.WaitVersion(uint32(clusterversion.Latest))
+	check("after the upgrade")
 	stop()
 	finishTxns()
+	finishKeyspace()
 	t.Logf("%d operations", l.Judge(1))
 	c.Verify()
 
-	if !raises {
-		stop = l.Run(2)
-		change(0, old, "with a node back at the older release after the upgrade")
-		stop()
-		l.Judge(2)
-		c.Verify()
-		return
-	}
-	if code, err := c.Nodes[0].Proc.Stop(harness.Patience); err != nil || code != 0 {
-		t.Fatal(code, err)
-	}
+	c.Stop(0)
 	c.Use(0, old)
 	c.Launch(0)
 	if code, err := c.Nodes[0].Proc.Wait(harness.Patience); err != nil || code != engine.ExitNewerFormat {
-		t.Errorf("the older release on a directory of the newer one: exit code %d, %v", code, err)
+		t.Errorf("the last release on a directory of this one: exit code %d, %v", code, err)
 	}
 	c.Use(0, today)
 	c.Start(0)
@@ -143,7 +146,7 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	l.CompareLedger()
 }
 
-// checkTransactionCalls makes the calls that work in another way below cluster version 6, on keys of the first and the last shard.
+// checkTransactionCalls makes each kind of transaction, on keys of the first and the last shard.
 func checkTransactionCalls(t *testing.T, db *client.DB, when string) {
 	t.Helper()
 	ctx, low, high := t.Context(), []byte("!calls"), []byte("~calls")
@@ -179,74 +182,7 @@ func checkTransactionCalls(t *testing.T, db *client.DB, when string) {
 			t.Errorf("%s, Commit returns %v, want %v", when, err, want)
 		}
 	}
-	err := db.Update(ctx, func(tx *client.Txn) error { return errors.Join(tx.Delete(low), tx.AddBinary(high, 1)) })
-	if _, absent := db.All().Get(ctx, high); (err != nil && !errors.Is(err, client.ErrInvalid)) || (err == nil) != (absent == nil) {
-		t.Errorf("%s, AddBinary returns %v, and a read of its key %v", when, err, absent)
-	}
 	testutil.Result(db.All().Batch(ctx, client.NewBatch().Delete(low).Delete(high)))(t)
-}
-
-// The clients of split keyspaces go on while the nodes are upgraded from the last release without a log. A lock lasts from before the
-// first restart until the keyspaces have their logs, and the watchers get every revision.
-func TestSplitKeyspacesAreUpgradedUnderLoad(t *testing.T) {
-	today := binaries(t)
-	old := harness.Release(t, today, "cb76d125")
-	parallel(t)
-	c := harness.New(t, today, 3)
-	for i := range c.Nodes {
-		c.Use(i, old)
-		c.ServeEtcd(i, "")
-	}
-	c.StartAll()
-	c.Init(nil)
-	pace := func(ctx context.Context, _ string) { ctxutil.Sleep(ctx, 50*time.Millisecond) }
-	keys := workload.NewKeyspace(t, uint64(seeds.One(t)), pace, createSplitKeyspace(t, c, "keys"))
-	toLocks := createSplitKeyspace(t, c, "locks")
-	finishKeys, finishLocks := keys.Run(2), workload.NewLockService(t, uint64(seeds.One(t)), pace, toLocks).Run()
-
-	holder := createSplitKeyspace(t, c, "held")(rand.New(rand.NewPCG(0, 0)))
-	lease := testutil.Result(etcdpb.NewLeaseClient(holder).LeaseGrant(t.Context(), &etcdpb.LeaseGrantRequest{TTL: 3600}))(t).ID
-	lock := testutil.Result(etcdpb.NewLockClient(holder).Lock(t.Context(), &etcdpb.LockRequest{Name: []byte("lock"), Lease: lease}))(t).Key
-	awaitWrites := func() {
-		from := keys.Revision()
-		c.Until("further writes", func(context.Context) error {
-			if now := keys.Revision(); now < from+50 {
-				return fmt.Errorf("the keyspace has come from revision %d to %d", from, now)
-			}
-			return nil
-		})
-	}
-	for i, n := range c.Nodes {
-		awaitWrites()
-		if code, err := n.Proc.Stop(harness.Patience); err != nil || code != 0 {
-			t.Fatalf("node %d ended with %d, %v", i, code, err)
-		}
-		c.Use(i, today)
-		c.Start(i)
-		c.WaitHealthy()
-	}
-	c.MustCtl("upgrade", "finalize", "--timeout", "60s")
-	db := c.DB()
-	for _, name := range []string{"keys", "locks", "held"} {
-		c.Until("the checkpoint of the log of "+name, func(ctx context.Context) error {
-			prefix, err := harness.PrefixOfRows(ctx, db, name)
-			if err != nil {
-				return err
-			}
-			for _, err := range db.Prefix(append(prefix, "yc"...)).Scan(ctx) {
-				return err
-			}
-			return errors.New("there is none")
-		})
-		c.MustCtl("keyspace", "check", name)
-	}
-	awaitWrites()
-	finishKeys()
-	finishLocks()
-	left, err := etcdpb.NewLeaseClient(holder).LeaseTimeToLive(t.Context(), &etcdpb.LeaseTimeToLiveRequest{ID: lease, Keys: true}, grpc.WaitForReady(true))
-	if err != nil || len(left.Keys) != 1 || !bytes.Equal(left.Keys[0], lock) {
-		t.Errorf("the lease of the lock %q is %v, %v", lock, left, err)
-	}
 }
 
 // createSplitKeyspace returns a function that connects to the new keyspace at a random node.
@@ -255,9 +191,7 @@ func createSplitKeyspace(t *testing.T, c *harness.Cluster, name string) func(*ra
 	c.SplitTables(t, name)
 	var conns []grpc.ClientConnInterface
 	for _, addr := range c.EtcdAddrs() {
-		conn := testutil.Result(grpc.NewClient(addr, grpc.WithAuthority(name+".test"), grpc.WithTransportCredentials(insecure.NewCredentials())))(t)
-		t.Cleanup(func() { _ = conn.Close() })
-		conns = append(conns, conn)
+		conns = append(conns, dialPlain(t, addr))
 	}
 	return func(rnd *rand.Rand) grpc.ClientConnInterface { return conns[rnd.IntN(len(conns))] }
 }

@@ -35,17 +35,18 @@ var releaseLine = regexp.MustCompile(`(?m)^[0-9a-f]{7,40}$`)
 
 var building sync.Mutex
 
-// Release returns the given commands of today, with the shardd of a released commit in place of today's. It builds that from
-// the history of the checkout, once for a run. Without that history the test is skipped, unless SHARDD_E2E has asked for it.
-func Release(t testing.TB, today Binaries, commit string) Binaries {
+// Release returns the commands of a released commit. It builds them from the history of the checkout, once for a run. Without that
+// history the test is skipped, unless SHARDD_E2E has asked for it.
+func Release(t testing.TB, commit string) Binaries {
 	t.Helper()
 	building.Lock()
 	defer building.Unlock()
-	bin := Binaries{Shardd: today.Shardd + "-" + commit, Shardctl: today.Shardctl}
-	if _, err := os.Stat(bin.Shardd); err == nil {
+	dir := filepath.Join(filepath.Dir(Built().Shardd), commit)
+	bin := Binaries{Shardd: filepath.Join(dir, "shardd"), Shardctl: filepath.Join(dir, "shardctl")}
+	if _, err := os.Stat(dir); err == nil {
 		return bin
 	}
-	err := buildCommit(bin.Shardd, commit)
+	err := buildCommit(dir, commit)
 	if errors.Is(err, errNoHistory) && os.Getenv("SHARDD_E2E") == "" {
 		t.Skip(err)
 	}
@@ -55,8 +56,8 @@ func Release(t testing.TB, today Binaries, commit string) Binaries {
 
 var errNoHistory = errors.New("the git history is incomplete: run `git fetch --unshallow`")
 
-// buildCommit builds the shardd of a commit as the file binary.
-func buildCommit(binary, commit string) error {
+// buildCommit builds the commands of a commit into dir.
+func buildCommit(dir, commit string) error {
 	root, err := ModuleRoot()
 	if err != nil {
 		return err
@@ -81,7 +82,7 @@ func buildCommit(binary, commit string) error {
 	if err := unpack(root, commit, src); err != nil {
 		return err
 	}
-	return GoBuild(context.Background(), src, noDebugInfo, "-buildvcs=false", "-o", binary, "./cmd/shardd")
+	return GoBuild(context.Background(), src, noDebugInfo, "-buildvcs=false", "-o", dir+string(filepath.Separator), "./cmd/shardd", "./cmd/shardctl")
 }
 
 // unpack writes the files of a commit of the repository at root into dir, which must exist.
@@ -99,3 +100,22 @@ func unpack(root, commit, dir string) error {
 
 // Use has node i run other commands from its next start on.
 func (c *Cluster) Use(i int, bin Binaries) { c.Nodes[i].Bin = &bin }
+
+// UseCtl has Ctl and MustCtl run the shardctl of other commands.
+func (c *Cluster) UseCtl(bin Binaries) { c.bin.Shardctl = bin.Shardctl }
+
+// Replace stops node i as an operator would, and starts it with other commands.
+func (c *Cluster) Replace(i int, bin Binaries) {
+	c.t.Helper()
+	c.Stop(i)
+	c.Use(i, bin)
+	c.Start(i)
+}
+
+// Stop ends node i with SIGTERM. The test fails unless it exits with 0.
+func (c *Cluster) Stop(i int) {
+	c.t.Helper()
+	if code, err := c.Nodes[i].Proc.Stop(Patience); err != nil || code != 0 {
+		c.t.Fatalf("node %d ended with %d, %v", i, code, err)
+	}
+}

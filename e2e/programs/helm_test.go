@@ -263,15 +263,15 @@ func TestAPodWithAReplacedVolumeJoinsUnderTLS(t *testing.T) {
 }
 
 func TestHelmUpgradesOnePodFirstAndRollsBack(t *testing.T) {
-	const old, today = "shardd:0.5.0", todaysImage
+	const old, today = "shardd:0.6.0", todaysImage
 	h := startHelm(t, func() map[string]harness.Binaries {
-		return map[string]harness.Binaries{old: harness.Release(t, harness.Built(), "edf122c6")}
+		return map[string]harness.Binaries{old: harness.Release(t, harness.Releases(t)[0])}
 	})
 	type versions struct{ Version, Accepted, Next int }
 	status := func() versions { return decode[versions](t, h.ctl("upgrade", "status", "-o", "json")) }
 
 	// Without the hold, this variable has an upgrade finalized at once.
-	h.set(`{image: {tag: 0.5.0}, extraEnv: [{name: SHARDD_UPGRADE_SETTLE, value: "0"}]}`)
+	h.set(`{image: {tag: 0.6.0}, extraEnv: [{name: SHARDD_UPGRADE_SETTLE, value: "0"}]}`)
 	h.await(old, old, old)
 	h.writeRows()
 	before := status().Version
