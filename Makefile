@@ -60,8 +60,8 @@ test-languages: ## the Python and Node.js programs of the docs, and curl, while 
 ci: ## what has to pass before a change lands
 	bash .ci/run
 
-test-upgrades: ## a cluster of every release in api/released.txt, upgraded node by node under load; CI takes only the latest
-	SHARDD_E2E=long $(QUICK) go test -count 1 -timeout 1h -run UpgradedUnderLoad ./e2e
+test-upgrades: ## the last release upgraded node by node, and a killed cluster of every release in api/released.txt; CI kills only one
+	SHARDD_E2E=long $(QUICK) go test -count 1 -timeout 1h -run IsUpgraded ./e2e
 
 # The only place that has the version. The release program puts it into the binaries, the image and the chart.
 VERSION = 0.6.0

@@ -12,9 +12,8 @@ var releaseName = regexp.MustCompile(`\bshardd[-_:](0\.[1-9]\d*|[1-9]\d*\.\d+)\.
 // Hazard: a release ships files or instructions that name the image or the packages of the release before.
 func TestOnlyTheMakefileHasTheVersion(t *testing.T) {
 	for _, name := range files(t) {
-		history := name == "CHANGELOG.md" || strings.HasPrefix(name, "docs/releases/")
 		shipped := name == "README.md" || below([]string{"docs", "tools/release"}, name) && !strings.HasSuffix(name, "_test.go")
-		if found := releaseName.Find(read(t, name)); found != nil && shipped && !history {
+		if found := releaseName.Find(read(t, name)); found != nil && shipped {
 			t.Errorf("%s has %s: write VERSION in a page, and 0.0.0-dev in a file of tools/release", name, found)
 		}
 	}
