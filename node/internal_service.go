@@ -38,7 +38,7 @@ var _ pb.InternalServiceServer = (*internalService)(nil)
 func (m *member) wireInternalService() {
 	m.internal = internalService{
 		Bootstrapper: m.bootstrapper, Recoverer: m.recoverer, Server: m.shards.Local, Merger: m.merges,
-		Checksums: m.shards.Checksums, Receiver: m.receiver, store: m.store, clock: m.clock, etcd: m.n.etcdPort(),
+		Checksums: m.shards.Checksums, Receiver: m.receiver, store: m.store, clock: m.n.cfg.Clock, etcd: m.n.etcdPort(),
 	}
 }
 

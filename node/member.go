@@ -45,7 +45,7 @@ import (
 type member struct {
 	n           *Node
 	log         *slog.Logger
-	clock       clock.Clock
+	clock       *clock.Agreed        // n.cfg.Clock is the machine's own
 	gate        *clusterversion.Gate // the formats that the cluster version allows
 	cluster     base.ClusterID
 	self        base.StoreID
@@ -138,6 +138,7 @@ func (m *member) run(ctx context.Context) error {
 	}
 	part("transport", m.transport.Run)
 	part("liveness", m.liveness.Run)
+	wg.Go(func() { m.clock.Run(core) })
 	part("snapshots", m.snapshots.Run)
 	part("restores", m.restores.Run)
 	part("batches", m.batches.Run)

@@ -8,6 +8,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -45,9 +46,10 @@ func newMember(n *Node) (*member, error) {
 	}
 	log := n.log.With("node", id.Store.String())
 	m := &member{
-		n: n, log: log, clock: n.cfg.Clock, gate: n.gate, cluster: id.Cluster, self: id.Store, incarnation: inc,
+		n: n, log: log, gate: n.gate, cluster: id.Cluster, self: id.Store, incarnation: inc,
 		addresses: cluster.NewAddressBook(n.eng, log), reportNow: cluster.NewWakeup(), planNow: cluster.NewWakeup(),
 	}
+	m.clock = clock.NewAgreed(clock.AgreedConfig{Own: n.cfg.Clock, Peers: m.clockPeers, Read: m.readClock, Logger: log})
 	m.peers = cluster.NewPeers(cluster.PeersConfig{
 		Self: cluster.Self{Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Addr: n.addr},
 		Book: m.addresses, Conns: n.conns, SnapshotConns: n.bulk, Join: n.cfg.Join, Started: n.born, Background: &m.background,
@@ -166,7 +168,7 @@ func (m *member) storeConfig() shard.Config {
 	return shard.Config{
 		Store: m.self, Incarnation: m.incarnation, Gate: n.gate, Engine: n.eng, Sender: calls, Snapshots: snapshotSender(calls),
 		Liveness: m.liveness.Monitor, Indexes: &serve.IndexAsker{Mux: m.mux, Cluster: m.cluster}, Merges: calls,
-		Governor: n.governor, Clock: m.clock, Logger: m.log, Registerer: n.reg,
+		Governor: n.governor, Clock: n.cfg.Clock, Agreed: m.clock, Logger: m.log, Registerer: n.reg,
 
 		Tick: s.Tick, ElectionTick: s.ElectionTick, HeartbeatTick: s.HeartbeatTick, MergeTimeout: shardops.MergeTicks * s.Tick,
 		Workers: s.Workers, ApplyWorkers: s.ApplyWorkers, NoSleep: s.NoSleep, NoOverlap: s.NoOverlap, NoAdmission: s.NoAdmission,

@@ -105,6 +105,8 @@ type Config struct {
 	Clock      clock.Clock
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
+	// Agreed takes the place of Clock's wall time, so that one wrong clock expires no rows (E5). Without it the store trusts Clock.
+	Agreed *clock.Agreed
 
 	// Tick is the unit of raft's clocks, 100 ms. ElectionTick is the number of ticks without a leader after which an
 	// election starts, 10. HeartbeatTick is the number of ticks between heartbeats, 2. Raise Tick if round trips

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/governor"
@@ -21,8 +22,9 @@ import (
 	"github.com/shardd/shardd/shard/internal/isolation"
 )
 
-// Expiry (docs/design/expiry.md). No replica hides a row by its own clock (E1). A leader proposes to remove the rows that its
-// clock finds due, when a read meets them or the sweeper comes to them in the store's index.
+// Expiry (docs/design/expiry.md). No replica hides a row by its own clock (E1). A leader proposes to remove the rows that are
+// due, when a read meets them or the sweeper comes to them in the store's index. The store's clock, and so the time of each entry,
+// is a time that a majority of the clocks has reached (E5).
 
 const (
 	expireBytes      = 64 << 10 // about the most of one Expire
@@ -52,6 +54,23 @@ func stamps(d time.Duration) uint64 { return uint64(d.Milliseconds()) * (wire.St
 
 func appendExpire(steps, key []byte) []byte {
 	return (&wire.Sub{Code: wire.OpDelete, Key: key}).Append(steps)
+}
+
+// entryTime returns the timestamp for a leader's next entries, and by how much the true time may be ahead of it. A TTL that starts in
+// such an entry must be longer by that doubt. known is false until the store has heard a second clock, unless the shard has no second
+// voter. It runs on the worker.
+func (r *replica) entryTime() (stamp uint64, doubt time.Duration, known bool) {
+	agreed := r.store.cfg.Agreed
+	if agreed == nil {
+		return wire.StampAt(r.store.clock.Wall()), 0, true
+	}
+	b := agreed.Bounds()
+	isSelf := func(id base.StoreID) bool { return id == r.store.cfg.Store }
+	if b.Clocks == 0 || b.Clocks == 1 && !base.HasQuorum(r.desc.Load(), isSelf) {
+		agreed.Survey()
+		return 0, 0, false
+	}
+	return wire.StampAt(b.Earliest), b.Latest.Sub(b.Earliest), true
 }
 
 // dueRows collects the expired rows that must be removed before a read is served.

@@ -106,6 +106,9 @@ func (s *Store) OnSupport(store base.StoreID, _ uint64, _ bool) {
 	s.peerStores.supporters.held[store] = true
 	s.peerStores.supporters.Unlock()
 	s.peerStores.tellWorkers(liveEvent{kind: storeSupports, store: store})
+	if s.cfg.Agreed != nil {
+		s.cfg.Agreed.Survey() // the peer is new, or one of the two machines has been down or paused
+	}
 }
 
 // OnReleased is the function for liveness.Config.OnReleased.

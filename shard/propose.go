@@ -275,9 +275,12 @@ func (w *worker) propose(r *replica) {
 	if st.LeadTransferee != 0 {
 		return // raft would drop them; they wait for the outcome
 	}
+	wall, doubt, known := r.entryTime()
+	if !known {
+		return // E5: they wait for a tick after the first survey of the clocks
+	}
 	rw.blocked = false
 	version := r.desc.Load().Epoch.Version
-	wall := wire.StampAt(s.clock.Wall())
 	fastest := r.fastestCommit(w.now)
 	var ents []raftpb.Entry
 	done, total := 0, 0
@@ -325,6 +328,9 @@ func (w *worker) propose(r *replica) {
 			continue
 		}
 		p.id, p.open, p.at = s.proposals.Add(1), len(p.reqs), w.now
+		if doubt > 0 {
+			wire.ExtendTTLs(data[wire.EntryHeaderSize:], doubt)
+		}
 		data = r.startEntry(p, data, wall)
 		h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(p.reqs)), Proposal: p.id, Stamp: wall}
 		h.Hint = s.admissions.hint(r, p, w.now)

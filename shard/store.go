@@ -93,6 +93,9 @@ func New(cfg Config) (*Store, error) {
 		return nil, err
 	}
 	s := &Store{cfg: cfg, engine: cfg.Engine, clock: cfg.Clock, log: cfg.Logger, live: cfg.Liveness}
+	if cfg.Agreed != nil {
+		s.clock = cfg.Agreed.Earliest()
+	}
 	s.replicas.byShard = make(map[base.ShardID]*replica)
 	s.replicas.ranges = newRanges()
 	s.SetSplitLimits(cfg.Split)

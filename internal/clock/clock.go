@@ -1,6 +1,6 @@
 // Package clock provides the two clocks that Shardd uses. Timeouts and leases use boot time, which never goes back and keeps
 // counting while the machine is suspended. Wall time is used only for the timestamps of versions and logs, and to expire TTLs.
-// The package also turns stored times into ages; see ages.go.
+// The package also turns stored times into ages (ages.go), and finds the time on which most nodes agree (agreed.go).
 package clock
 
 import (

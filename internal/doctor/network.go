@@ -10,8 +10,8 @@ import (
 	"github.com/shardd/shardd/internal/verdict"
 )
 
-// Leases use boot time, so a clock offset cannot cause a stale read. An offset misorders process logs and the versions of
-// different shards. With a large offset, nodes reject new tokens and certificates.
+// Leases use boot time, so a clock offset cannot cause a stale read. An offset misorders process logs, and uses up the
+// majority on which TTLs rely. With a large offset, nodes reject new tokens and certificates.
 const warnOffset, badOffset = 500 * time.Millisecond, time.Minute
 
 // clockOffset blames a node that disagrees with at least half of the clocks, so that one wrong clock is one finding. Only

@@ -61,7 +61,6 @@ var wallClockReaders = map[string]string{
 	"shard/ceiling.go":                          forVersions,
 	"shard/expiry.go":                           forDeadline,
 	"shard/internal/isolation/floor.go":         forVersions,
-	"shard/propose.go":                          forVersions,
 	"shard/versions.go":                         forVersions,
 }
 

@@ -148,6 +148,9 @@ func (s *Sub) Append(buf []byte) []byte {
 	return append(buf, s.Value...)
 }
 
+// subArgOffset is the position of Arg in an encoded step.
+const subArgOffset = 8
+
 // DecodeSub reads the step at the front of b into s and returns what follows; Key and Value point into b.
 func DecodeSub(b []byte, s *Sub) (rest []byte, err error) {
 	if len(b) < SubHeaderSize {
@@ -162,7 +165,7 @@ func DecodeSub(b []byte, s *Sub) (rest []byte, err error) {
 	}
 	end := SubHeaderSize + klen + int(vlen)
 	*s = Sub{
-		Code: OpCode(b[0]), Arg: binary.BigEndian.Uint64(b[8:]),
+		Code: OpCode(b[0]), Arg: binary.BigEndian.Uint64(b[subArgOffset:]),
 		Key: b[SubHeaderSize : SubHeaderSize+klen : SubHeaderSize+klen], Value: b[SubHeaderSize+klen : end : end],
 	}
 	return b[end:], nil

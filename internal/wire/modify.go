@@ -95,6 +95,23 @@ func (o *Op) StartsTTL() bool {
 	return false
 }
 
+// ExtendTTLs lengthens, in place, every TTL that the steps of valid operations start. None becomes longer than MaxTTL.
+func ExtendTTLs(ops []byte, by time.Duration) {
+	var op Op
+	var s Sub
+	for len(ops) > 0 {
+		_, ops, _ = DecodeOp(ops, &op)
+		for steps := op.Steps(); len(steps) > 0; {
+			arg := steps[subArgOffset:]
+			steps, _ = DecodeSub(steps, &s)
+			if s.hasTTL() && s.Arg != 0 {
+				// One more millisecond makes up for rounding down.
+				binary.BigEndian.PutUint64(arg, min(s.Arg+uint64(by.Milliseconds())+1, uint64(MaxTTL.Milliseconds())))
+			}
+		}
+	}
+}
+
 // RenewedTTL returns the shortest TTL of a valid Batch whose only writes are Touch steps, and 0 for any other operation.
 func (o *Op) RenewedTTL() (shortest time.Duration) {
 	if o.Code != OpBatch {
