@@ -10,7 +10,7 @@
 // # Seeds
 //
 // A usual seed has one to five nodes, and four rounds that each begin with a storm of 24 attempts to inject faults.
-// `go test ./...` runs the seeds 1, 1003, 1005 and 1009, and .ci/run continues from 2. The number also chooses:
+// `go test ./...` runs the seeds 1, 1001, 1003, 1005 and 1009, and .ci/run continues from 2. The number also chooses:
 //
 //	even                                      encrypted backups
 //	1, 4, 7 and so on                         keyspaces
@@ -18,7 +18,7 @@
 //	ending in 0, 1, 4, 5, 6 or 9; keyspaces   watches
 //	four in seven                             an archive
 //	above 1000, ending in 7                   six or seven nodes with unequal disks
-//	above 1000, ending in 3, 5 or 9           a fleet, copies or skews instead of storms
+//	above 1000, ending in 1, 3, 5 or 9        clocks, a fleet, copies or skews instead of storms
 //	negative                                  a drill, as in SHARDD_SEED=-1000000 make simulate
 //
 // # Checks
@@ -60,10 +60,13 @@
 // The checker needs every revision, and automatic compaction waits for no watcher. Only one keyspace therefore has limits, and its
 // single writer waits until all earlier revisions are recorded. Imports from etcd and sorted or filtered ranges are not simulated.
 //
-// # Skews, fleets and copies
+// # Skews, clocks, fleets and copies
 //
 // A storm has few transactions at a time. In a seed of skews, clients keep reading lists in several shards and appending to one.
-// Every clock is wrong from the start, by up to an hour, and faults strike one at a time.
+// Every clock keeps jumping, by up to an hour, and faults strike one at a time.
+//
+// In a seed of clocks, one node at a time has a wrong clock, by up to 400 days either way, and leads the shards while another fault
+// strikes. No get and no condition may miss a row before its TTL has passed.
 //
 // A fleet has six to twelve nodes in three or four zones, with unequal disks and copies that take seconds. It goes through episodes
 // in random order: a chore, a fault, or a fault during a chore. A put must succeed within 3 seconds if most voters of its shard run

@@ -61,7 +61,8 @@ func (r *removedRule) build(t *testing.T) (binary string) {
 	}
 	binary = filepath.Join(dir, "simulator.test")
 	args := []string{"test", "-c", "-vet=off", "-overlay", write("overlay.json", string(text)), "-o", binary}
-	if !r.inFleet && !r.inCopies && !r.inSkews { // these are judged from the outside, so they can use the packages that are already compiled
+	// The other kinds are judged from the outside, so they can use the packages that are already compiled.
+	if !r.inFleet && !r.inCopies && !r.inSkews && !r.inClocks {
 		args = append(args, "-tags=invariants")
 	}
 	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
@@ -79,6 +80,8 @@ func (r *removedRule) seeds() (first, step int64) {
 		return smallFleetSeed, fleetSeedStep
 	case r.inCopies:
 		return firstCopiesSeed, copiesSeedStep
+	case r.inClocks:
+		return firstClocksSeed, clocksSeedStep
 	case r.inSkews:
 		return firstSkewsSeed, skewsSeedStep
 	case r.inKeyspace:

@@ -18,6 +18,8 @@ type removedRule struct {
 	inCopies bool
 	// inSkews says that it needs the dense transactions of the seeds in skews_test.go.
 	inSkews bool
+	// inClocks says that the seeds with one wrong clock find it (clocks_test.go).
+	inClocks bool
 }
 
 // removedRules returns the safety rules whose removal the simulator has to find, one at a time.
@@ -197,6 +199,13 @@ func removedRules() []removedRule {
 					"if f.due.steps != nil && op.Code == wire.OpGet {\nf.out = f.out[:f.start]\nf.endRow(op, engine.ValueHeader{}, s.clock)",
 				},
 				{"shard/rows.go", "return f.due.answer(), false", ""},
+			},
+		},
+		{
+			code: "E5", inClocks: true,
+			what: "A leader expires rows by its own clock.",
+			edits: []edit{
+				{"node/wiring.go", "Agreed: m.clock, ", ""},
 			},
 		},
 		{

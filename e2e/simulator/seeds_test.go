@@ -51,6 +51,9 @@ func TestCopies(t *testing.T) { runSeeds(t, firstCopiesSeed, copiesSeedStep) }
 // TestSkews is TestSimulation for the seeds of dense transactions alone.
 func TestSkews(t *testing.T) { runSeeds(t, firstSkewsSeed, skewsSeedStep) }
 
+// TestClocks is TestSimulation for the seeds with one wrong clock alone.
+func TestClocks(t *testing.T) { runSeeds(t, firstClocksSeed, clocksSeedStep) }
+
 // runSeeds runs the seed first, or those that the environment selects from the series first, first+step and so on.
 func runSeeds(t *testing.T, first, step int64) {
 	minutes := 0.0

@@ -61,6 +61,9 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if isCopies(seed) {
 		return simulateCopies(t, seed, nodeLog)
 	}
+	if isClocks(seed) {
+		return simulateClocks(t, seed, nodeLog)
+	}
 	if isSkews(seed) {
 		return simulateSkews(t, seed, nodeLog)
 	}

@@ -14,8 +14,8 @@ import (
 )
 
 // A storm has few transactions at a time, and most of them commit in two phases. The seeds of skews are short instead, and have nothing
-// but transactions that read several shards and write one, without a pause. The clocks are wrong from the start, so only floors and
-// ceilings keep the versions in order.
+// but transactions that read several shards and write one, without a pause. All clocks jump faster than the nodes can agree on a
+// time, so only floors and ceilings keep the versions in order.
 
 const (
 	firstSkewsSeed = 1009
@@ -60,11 +60,12 @@ func simulateSkews(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	c.repair()
 	hosts := hostsOf(c.all())
 	defer c.network.injectBetween(hosts[:1], hosts[1:], memnet.Link{Latency: 8 * time.Millisecond})() // intents stay open for longer
-	for _, m := range c.all() {
-		offset := time.Duration(float64(s.clockError) * (2*d.Float64() - 1)).Round(time.Millisecond)
-		tl.Logf("the clock of %s has an error of %s", m, offset)
-		m.Clock.SetOffset(offset)
-	}
+	jumps := d.fork()
+	defer every(d.fork(), 300*time.Millisecond, func() {
+		for _, m := range c.all() {
+			m.Clock.SetOffset(time.Duration(float64(s.clockError) * (2*jumps.Float64() - 1)).Round(time.Millisecond))
+		}
+	})()
 	load := workload.NewTransactions(tl, c.openClient("client1"), c.openClient("client2", client.WithoutSessions()), uint64(seed))
 	load.Versioned, load.NoWatches, load.NoFollowerReads = true, !s.watches, !s.followerReads
 	finish := load.RunSkews(skewPrefixes()...)
