@@ -42,7 +42,8 @@ type Config struct {
 	// MemoryBytes is the size from which the node derives its caches and its limits on requests. The node takes memory only as it
 	// needs it. Default 512 MiB, whatever the machine has. The minimum is 128 MiB.
 	MemoryBytes int64
-	// TLS names the node's certificate. The program's own client then needs credentials like any other client. Default: no TLS.
+	// TLS names the node's certificate. The program's own client then needs credentials like any other client. Default: no TLS,
+	// which is allowed only on loopback addresses. To serve other machines without a certificate, set TLS.Mode to "off".
 	TLS node.TLS
 	// Logger receives the node's log. By default, warnings and errors go to slog.Default(). It is called from a queue, so a
 	// logger that blocks loses lines, but does not hold up the node.

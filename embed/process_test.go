@@ -178,6 +178,7 @@ func TestABadConfigurationIsRefusedBeforeAnythingIsCreated(t *testing.T) {
 		`Peers has "` + b + `" twice`:   {Listen: a, Peers: []string{a, b, b}},
 		"lacks this node's address":     {Listen: "localhost:7401", Peers: []string{a, b}},
 		`Join has "localhost"`:          {Listen: a, Join: []string{"localhost"}},
+		"could reach it at listen":      {Listen: "192.0.2.1:7401"},
 		"Join names only this node":     {Listen: a, Join: []string{a}},
 		"are needed together":           {TLS: node.TLS{Cert: "node.crt"}},
 		"stop timeout -1ns is negative": {Configure: func(c *node.Config) { c.StopTimeout = -1 }},

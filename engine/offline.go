@@ -62,15 +62,17 @@ func assembleReadOnly(o Options) (*Engine, error) {
 // Inspect reads the store in o.Dir, which no process may have open, and changes nothing in it. It uses only the options Dir, FS,
 // KeyFile, Logger and CacheBytes. It fails with an *OpenError if the directory is in use, holds no store, has a newer format, needs
 // another key, or has damage that keeps Pebble from opening. It lists all other problems in the result.
-func Inspect(o Options) (*Inspection, error) { return runInspection(o, false) }
+func Inspect(o Options) (*Inspection, error) { return runInspection(o, inspect.Config{}) }
 
-// ReadIdent is Inspect for the store's identity alone. It returns nil if the store has none.
-func ReadIdent(o Options) (*Ident, error) {
-	in, err := runInspection(o, true)
-	if err != nil {
-		return nil, err
-	}
-	return in.Ident, nil
+// ReadIdent is Inspect for the fields Ident and HasAccess alone.
+func ReadIdent(o Options) (*Inspection, error) {
+	return runInspection(o, inspect.Config{OnlyIdent: true})
+}
+
+// PeekIdent is ReadIdent without the lock, so it neither fails for a running node nor keeps one from starting. It does fail if that
+// node replaces a file that PeekIdent is about to read.
+func PeekIdent(o Options) (*Inspection, error) {
+	return runInspection(o, inspect.Config{OnlyIdent: true, NoLock: true})
 }
 
 // MarkedVersion returns the highest cluster version whose formats the store in o.Dir may hold, or 0 if there is no store yet. It
@@ -83,7 +85,8 @@ func MarkedVersion(o Options) (clusterversion.Version, error) {
 	return layout.VersionOf(marker.Format), nil
 }
 
-func runInspection(o Options, onlyIdent bool) (*Inspection, error) {
+// runInspection adds the dependencies to cfg, and runs it.
+func runInspection(o Options, cfg inspect.Config) (*Inspection, error) {
 	e, err := assembleReadOnly(o)
 	if err != nil {
 		return nil, err
@@ -100,9 +103,8 @@ func runInspection(o Options, onlyIdent bool) (*Inspection, error) {
 		}
 		return errors.Join(use(db, pebbleBytes(db.Metrics())), e.closeDB(db))
 	}
-	out, err := inspect.Run(inspect.Config{
-		Files: e.walFiles(), Disk: e.opts.FS, Gate: e.opts.Gate, Damage: e.damage, OnlyIdent: onlyIdent, WithDB: withDB,
-	})
+	cfg.Files, cfg.Disk, cfg.Gate, cfg.Damage, cfg.WithDB = e.walFiles(), e.opts.FS, e.opts.Gate, e.damage, withDB
+	out, err := inspect.Run(cfg)
 	if err != nil {
 		return nil, storeerr.Classify(o.Dir, fmt.Errorf("inspect: %w", err))
 	}

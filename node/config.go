@@ -63,7 +63,7 @@ type Config struct {
 	// PProf adds /debug/pprof/ to the HTTP server. Profiles reveal memory contents, so never set it on a public port. Profiles of
 	// the change over some seconds, such as heap?seconds=10, are served only if the program imports net/http/pprof.
 	PProf bool
-	// TLS names the node's certificate. Default: no certificate, and all connections are unencrypted.
+	// TLS names the node's certificate. Default: no certificate, which is allowed only on loopback addresses.
 	TLS TLS
 	// Audit configures the audit log of admin RPCs and denied requests. Default: no audit log.
 	Audit Audit
@@ -272,7 +272,7 @@ func (c Config) Validate() error {
 		checkAddr("join address", j)
 	}
 	_, tlsErr := c.TLS.mode()
-	errs = append(errs, tlsErr, c.Tracing.validate(), c.Console.validate())
+	errs = append(errs, tlsErr, c.validateExposure(), c.Tracing.validate(), c.Console.validate())
 	if !slices.Contains([]string{"", "console", "auto", "open", "off"}, c.HTTPData) {
 		bad("http-data %q: want console, auto, open or off", c.HTTPData)
 	}

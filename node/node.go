@@ -156,6 +156,9 @@ func New(cfg Config) (_ *Node, err error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := cfg.checkLostTLS(n.eng.Access() != nil); err != nil {
+		return nil, err
+	}
 	if err := n.checkCertificate(); err != nil {
 		return nil, err
 	}

@@ -142,7 +142,7 @@ func TestAddressesThatNobodyCanReachAreRefused(t *testing.T) {
 		{"127.0.0.1:7400", "0.0.0.0:7400", false}, {"0.0.0.0:7400", "[::]:7400", false},
 		{"127.0.0.1:7400", ":7400", false}, {"127.0.0.1:7400", "db1:0", false},
 	} {
-		err := Config{DataDir: "d", Listen: c.listen, Advertise: c.advertise}.Validate()
+		err := Config{DataDir: "d", Listen: c.listen, Advertise: c.advertise, TLS: TLS{Mode: "off"}}.Validate()
 		if (err == nil) != c.ok || err != nil && !strings.Contains(err.Error(), "--advertise") {
 			t.Errorf("listen %q, advertise %q: %v", c.listen, c.advertise, err)
 		}

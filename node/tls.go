@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"sync"
 	"time"
 
@@ -18,12 +17,13 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// TLS names the files of a node's certificate, which identifies the node and its cluster. The zero value turns TLS off.
+// TLS names the files of a node's certificate, which identifies the node and its cluster. With the zero value, the node uses no
+// TLS. It then starts only if all its addresses are on loopback, and its data directory has no access document.
 type TLS struct {
 	Cert, Key string // the node's certificate and its private key
 	CA        string // the certificates of the trusted CAs
 	// Mode is "off", "accept" (use TLS, but also allow connections without it) or "require". The default is require if the
-	// files are set, and otherwise off.
+	// files are set. "off" excludes the files, and lifts the limits of the zero value: anyone who can connect has full access.
 	Mode string
 }
 
@@ -45,8 +45,13 @@ func (c TLS) mode() (transport.TLSMode, error) {
 		return transport.TLSRequire, nil
 	}
 	m, err := transport.ParseTLSMode(c.Mode)
-	if err == nil && m != transport.TLSOff && given == 0 {
+	switch {
+	case err != nil:
+	case m != transport.TLSOff && given == 0:
 		err = errors.New("it needs tls-cert, tls-key and tls-ca")
+	case m == transport.TLSOff && given != 0: // most likely left over from the time before the certificate
+		err = errors.New("the node would ignore its certificate, and serve anyone: set tls-mode to require or accept, " +
+			"or remove tls-cert, tls-key and tls-ca")
 	}
 	if err != nil {
 		return 0, fmt.Errorf("tls-mode %s: %w", c.Mode, err)
@@ -144,16 +149,6 @@ func (n *Node) loadRemovals() {
 	for _, f := range id.Fences {
 		n.secure.tls.NoteRemoval(f.Store, f.Issued)
 	}
-}
-
-// warnOpen logs a warning if the node listens without TLS on an address other than loopback.
-func (n *Node) warnOpen(l net.Listener) {
-	host, _, err := net.SplitHostPort(l.Addr().String())
-	if ip := net.ParseIP(host); n.secure.tls != nil || err != nil || ip != nil && ip.IsLoopback() {
-		return
-	}
-	n.log.Warn("no TLS: anybody who can reach this address can read and change all data", "address", l.Addr().String(),
-		"remedy", "give the node a certificate (tls-cert, tls-key, tls-ca; see `shardctl certs`), or keep the address private")
 }
 
 // watch reloads the files when they change, and warns once a day if the certificate expires soon.

@@ -248,7 +248,7 @@ func TestTLSSettingsThatDoNotFitTogetherAreRefused(t *testing.T) {
 		tls  TLS
 		want string
 	}{
-		{TLS{}, ""}, {TLS{Mode: "off"}, ""}, {TLS{Cert: "a", Key: "b", CA: "c", Mode: "off"}, ""},
+		{TLS{}, ""}, {TLS{Mode: "off"}, ""}, {TLS{Cert: "a", Key: "b", CA: "c", Mode: "off"}, "would ignore its certificate"},
 		{TLS{Cert: "a", Key: "b"}, "are needed together"}, {TLS{Mode: "accept"}, "tls-mode accept: it needs tls-cert"},
 		{TLS{Cert: "a", Key: "b", CA: "c", Mode: "on"}, "not one of off, accept and require"},
 	} {

@@ -23,12 +23,24 @@ func (n *Node) checkFirstStart() error {
 	if err != nil || marked >= clusterversion.Oldest {
 		return err
 	}
-	first := membership.FirstStart{Join: n.cfg.Join, Own: []string{n.cfg.Advertise, n.cfg.Listen, boundAddr(n.lis)}, Logger: n.log}
-	if marked != 0 {
-		first.Ident, err = engine.ReadIdent(store)
-		if err != nil {
-			return err
-		}
+	if marked == 0 {
+		return n.askPeers(nil)
+	}
+	in, err := engine.ReadIdent(store)
+	if err != nil {
+		return err
+	}
+	err = n.cfg.checkLostTLS(in.HasAccess) // New would find that only after the version has been raised
+	if err != nil {
+		return err
+	}
+	return n.askPeers(in.Ident)
+}
+
+// askPeers fails if a node at Config.Join, or a peer in ident, runs an older release. ident may be nil.
+func (n *Node) askPeers(ident *engine.Ident) error {
+	first := membership.FirstStart{
+		Ident: ident, Join: n.cfg.Join, Own: []string{n.cfg.Advertise, n.cfg.Listen, boundAddr(n.lis)}, Logger: n.log,
 	}
 	ways := []*transport.TLS{n.secure.tls}
 	if n.secure.tls.Mode() == transport.TLSRequire { // the certificates may have come with this release, and the peers have none yet

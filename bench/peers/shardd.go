@@ -63,6 +63,9 @@ func (c sharddCluster) start(ctx context.Context) (_ *system, err error) {
 	for i := range nodes {
 		data := fmt.Sprintf("%s/n%d", c.dir, i)
 		args := []string{"start", "--data-dir", data, "--listen", s.endpoints[i], "--http", s.http[i]}
+		if c.secure == nil && c.hosts != nil { // the addresses of the network namespaces are beyond loopback
+			args = append(args, "--tls-mode", "off")
+		}
 		if c.etcd != nil {
 			args = append(args, "--etcd-listen", c.etcd[i])
 		}

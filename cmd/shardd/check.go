@@ -30,7 +30,7 @@ func checkMachine(cfg *config.Config) (warnings []string, err error) {
 			warnings = append(warnings, fmt.Sprintf("data-dir %s: this user cannot write to %s: %v", cfg.DataDir, dir, err))
 		}
 	}
-	for _, s := range []struct{ name, addr string }{{"listen", cfg.Listen}, {"http", cfg.HTTP}} {
+	for _, s := range []struct{ name, addr string }{{"listen", cfg.Listen}, {"http", cfg.HTTP}, {"etcd-listen", cfg.EtcdListen}} {
 		host, _, err := net.SplitHostPort(s.addr)
 		if err != nil {
 			continue // not set

@@ -36,6 +36,9 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 		"--backup-s3-ca check_test.go":                "PEM",
 		"--backup-s3-auth-endpoint http://[::1]":      "is for roles",
 		"--listen 127.0.0.1:1 --http :1":              "have the same port",
+		"--listen 0.0.0.0:0 --advertise db1:1":        "could reach it at listen 0.0.0.0:0",
+		"--http :0":                                   "could reach it at http :0",
+		"--etcd-listen [::]:0":                        "tls-mode: off",
 		"--name n2":                                   "looks like an id",
 		"--name a,b":                                  "is not a valid name",
 	} {
@@ -70,10 +73,10 @@ func TestConfigCheckLooksAtTheMachine(t *testing.T) {
 		says string
 	}
 	cases := map[string]outcome{
-		dir + "/new/data":           {cli.ExitOK, ""},
-		file:                        {cli.ExitUsage, "is not a directory"},
-		file + "/data":              {cli.ExitUsage, "is not a directory"},
-		dir + " --http 192.0.2.1:1": {cli.ExitOK, "192.0.2.1 is not an address of this machine"}, // reserved for documentation
+		dir + "/new/data": {cli.ExitOK, ""},
+		file:              {cli.ExitUsage, "is not a directory"},
+		file + "/data":    {cli.ExitUsage, "is not a directory"},
+		dir + " --tls-mode off --http 192.0.2.1:1": {cli.ExitOK, "192.0.2.1 is not an address of this machine"}, // reserved for documentation
 	}
 	if os.Geteuid() != 0 {
 		cases[closed+"/data"] = outcome{cli.ExitOK, "cannot write to " + closed}

@@ -42,6 +42,7 @@ type demoFlags struct {
 	logLevel string
 
 	etcdListen  string
+	tlsMode     string
 	noBenchmark bool
 }
 
@@ -80,6 +81,7 @@ next demo reuses it. The exit code is 1 if an operation failed.`,
 	fl.IntVar(&f.threads, "threads", 64, "number of concurrent clients")
 	fl.DurationVar(&f.duration, "duration", 10*time.Second, "how long to run the workload")
 	fl.StringVar(&f.etcdListen, "etcd-listen", "", "host:port at which to serve etcd's API, such as 127.0.0.1:2379")
+	fl.StringVar(&f.tlsMode, "tls-mode", "auto", "off lets --etcd-listen serve other machines, all of which then have full access")
 	fl.BoolVar(&f.exit, "exit", false, "exit after the summary instead of continuing to serve")
 	fl.Var(userfile.PathFlag{To: &f.dataDir}, "data-dir", "directory in which to keep the data (default: a temporary directory)")
 	fl.StringVar(&f.logLevel, "log-level", "error",
@@ -110,6 +112,11 @@ func (f *demoFlags) check() error {
 	switch _, _, badAddress := net.SplitHostPort(f.etcdListen); {
 	case f.etcdListen != "" && badAddress != nil:
 		return cli.Usagef("--etcd-listen %s: want host:port, such as 127.0.0.1:2379", f.etcdListen)
+	case f.tlsMode != "auto" && f.tlsMode != "off":
+		return cli.Usagef("--tls-mode %s: want auto or off, because the demo has no certificates", f.tlsMode)
+	case f.tlsMode != "off" && config.BeyondLoopback(f.etcdListen):
+		return cli.Usagef("--etcd-listen %s: the demo has no certificates, but other machines could reach this address: "+
+			"use 127.0.0.1; to serve anyone who can connect, add --tls-mode off", f.etcdListen)
 	case f.nodes < 1 || f.nodes > 9:
 		return cli.Usagef("--nodes %d: want 1 to 9", f.nodes)
 	case f.shards < 1 || f.shards > 4096:
@@ -337,6 +344,7 @@ func newDemoCluster(ctx context.Context, dir string, count int, etcdListen strin
 			Settings: node.Settings{CacheBytes: 64 << 20, MemTableBytes: 32 << 20, EntryCacheBytes: 32 << 20,
 				RowCacheBytes: 16 << 20, NoBalance: true}, // the demo moves replicas itself
 			Etcd: etcd, Fatal: d.fatal,
+			TLS: node.TLS{Mode: "off"}, // demoFlags.check has looked at the only address that the user chooses
 		})
 		if err != nil {
 			return nil, errors.Join(startError(err), d.abandon())

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -15,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/keyfile"
+	"github.com/shardd/shardd/node"
 )
 
 func main() {
@@ -78,8 +80,12 @@ backup-s3-endpoint also exits with 2, although "shardd start" only warns about i
 cannot write to the data directory, or if an address does not belong to this machine. Run it as the node's user and with
 the node's environment.
 
-The command does not open the store or bind any port, so it is safe to run while the node is running. For the same reason,
-it cannot detect a port that is in use, corrupt data, or a certificate that belongs to a different node than the data.`,
+The command also exits with 2 if the node would refuse its data directory: if that has an access document but the TLS settings
+are missing, or if it is too old for an upgrade node by node while other nodes still run the old release.
+
+The command changes nothing, takes no lock and binds none of the node's ports, so it is safe to run while the node is running.
+Before an upgrade, run the new release's command: it finds the settings that the new release refuses.
+It does not detect a port that is in use, corrupt data, or a certificate that belongs to a different node than the data.`,
 		Example: `  shardd config check --config shardd.yaml`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			cfg, table, err := config.Load(c.Flags(), os.Environ())
@@ -100,6 +106,12 @@ it cannot detect a port that is in use, corrupt data, or a certificate that belo
 			}
 			for _, w := range warnings {
 				fmt.Fprintln(c.ErrOrStderr(), "warning: start would fail here: "+w)
+			}
+			err = nodeConfig(cfg, table).CheckData()
+			if errors.Is(err, node.ErrUnchecked) { // settings are often checked by another user than the node's
+				fmt.Fprintln(c.ErrOrStderr(), "warning:", err)
+			} else if err != nil {
+				return badConfig(err)
 			}
 			for _, w := range hazards(os.DirFS("/"), cfg, table, fitMachine(cfg, table)) {
 				fmt.Fprintln(c.ErrOrStderr(), "warning: "+w)

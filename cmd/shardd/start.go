@@ -159,6 +159,9 @@ func nodeSettings(table []*config.Setting) (s node.Settings) {
 
 // startError gives an error its exit code. The engine's text names the directory and what to do.
 func startError(err error) error {
+	if errors.Is(err, node.ErrLostTLS) {
+		return badConfig(err)
+	}
 	if underSystemd := os.Getenv("INVOCATION_ID") != ""; underSystemd && (errors.Is(err, syscall.EROFS) || errors.Is(err, os.ErrPermission)) {
 		err = fmt.Errorf("%w. Under the packaged unit, a directory must belong to the user shardd, lie outside /home and /root, and "+
 			"be named in ReadWritePaths= (`systemctl edit shardd`); a port must be 1024 or higher", err)

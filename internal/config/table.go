@@ -18,7 +18,8 @@ func Table(c *Config) []*Setting {
 				Doc: "Directory that holds the node's data. It is created if it does not exist, and only one process can use it at a " +
 					"time. Required."},
 			{Name: "listen", Value: addrVar(&c.Listen, defaults.Listen),
-				Doc: "Address on which the node serves clients and other nodes. Port 0 selects a free port."},
+				Doc: "Address on which the node serves clients and other nodes. Port 0 selects a free port. Any address beyond " +
+					"loopback needs a certificate, or tls-mode off."},
 			{Name: "advertise", Value: addrVar(&c.Advertise, ""),
 				Doc: "Address that clients and other nodes use to reach this node. Set it if --listen is a wildcard address or is " +
 					"behind NAT."},
@@ -54,8 +55,9 @@ func Table(c *Config) []*Setting {
 		group("Access to the ports", []*Setting{
 			{Name: "tls-mode", Value: enumVar(&c.TLSMode, "auto", "auto", "off", "accept", "require"),
 				Doc: "How the node treats peers and clients without TLS. require: reject them. accept: serve them too, and use TLS " +
-					"with the nodes that support it; use this mode while you move a cluster to TLS node by node. off: do not use TLS. " +
-					"auto: require if tls-cert, tls-key and tls-ca are set, and off otherwise."},
+					"with the nodes that support it; use this mode while you move a cluster to TLS node by node. off: run without a " +
+					"certificate, so that anyone who can connect has full access. auto: require if tls-cert, tls-key and tls-ca are set. Without " +
+					"them, the node starts only if listen, http and etcd-listen are on loopback, and it has no access document."},
 			{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"),
 				Doc: "Who may use the web console. auto: callers with a certificate or a token, and any caller on this machine. open: " +
 					"without TLS, everyone who can reach the HTTP address, with admin rights. off: no one. Unless http-data is set, " +

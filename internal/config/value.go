@@ -3,6 +3,8 @@ package config
 import (
 	"errors"
 	"fmt"
+	"net"
+	"net/netip"
 	"reflect"
 	"slices"
 	"strconv"
@@ -108,6 +110,14 @@ func nameVar(at *string) Value             { return textVar(at, "", "string", un
 func addrVar(at *string, def string) Value { return textVar(at, def, "host:port", parseAddr) }
 
 func parseAddr(s string) (string, error) { return unlessEmpty(base.CheckAddress)(base.Address(s)) }
+
+// BeyondLoopback reports whether other machines may be able to connect to a listen address. It resolves no names, so that a check of
+// the settings gives the same result on every machine and at every start.
+func BeyondLoopback(addr string) bool {
+	host, _, err := net.SplitHostPort(addr)
+	ip, _ := netip.ParseAddr(host) // not valid: a name, or all interfaces
+	return err == nil && !ip.IsLoopback() && !strings.EqualFold(host, "localhost")
+}
 
 func enumVar(at *string, def string, words ...string) Value {
 	return &value[string]{at: slot(at, def), typ: strings.Join(words, "|"), show: func(s string) string { return s },

@@ -7,10 +7,12 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine/internal/convert"
@@ -74,6 +76,7 @@ type Problem struct {
 type Inspection struct {
 	Dir          string
 	Ident        *layout.Ident // nil if the store has none (yet)
+	HasAccess    bool          // the store has an access document
 	Replicas     []InspectedReplica
 	Problems     []Problem
 	FreeBytes    uint64   // on the file system; 0 if unknown
@@ -92,6 +95,8 @@ type Config struct {
 	Damage *damage.Registry
 	// OnlyIdent reads no replicas, and makes an unreadable identity an error.
 	OnlyIdent bool
+	// NoLock reads the directory even if a process has it open.
+	NoLock bool
 	// WithDB opens Pebble read-only and calls use with the database and the size of its files.
 	WithDB func(lock *pebble.Lock, use func(db *pebble.DB, usedBytes uint64) error) error
 }
@@ -114,7 +119,11 @@ func Run(cfg Config) (out *Inspection, err error) {
 		err := errors.New("there is no store in it, or the creation of the store did not finish")
 		return nil, &storeerr.OpenError{Code: storeerr.ExitCorrupt, Dir: dir.Path, Err: err}
 	}
-	lock, err := precheck.LockDir(dir.FS, dir.Path)
+	var locking vfs.FS = dir.FS
+	if cfg.NoLock {
+		locking = withoutLocks{dir.FS}
+	}
+	lock, err := precheck.LockDir(locking, dir.Path)
 	if err != nil {
 		return nil, err
 	}
@@ -136,6 +145,10 @@ func Run(cfg Config) (out *Inspection, err error) {
 		return in.read(db, checked)
 	})
 }
+
+type withoutLocks struct{ vfs.FS }
+
+func (withoutLocks) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
 
 func (in *inspector) read(db *pebble.DB, checked *precheck.Result) error {
 	in.db = db.NewIndexedBatch()
@@ -160,7 +173,7 @@ func (in *inspector) read(db *pebble.DB, checked *precheck.Result) error {
 	if err != nil {
 		in.problem(0, "%v", err)
 	} else if id, ok := records.Ident(); ok {
-		in.out.Ident = &id
+		in.out.Ident, in.out.HasAccess = &id, records.Access() != nil
 	}
 	if in.OnlyIdent {
 		return err
