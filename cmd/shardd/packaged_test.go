@@ -34,7 +34,6 @@ func checkStart(t *testing.T, where string, args []string) {
 	}
 }
 
-// Hazard: a renamed setting or flag is noticed by whoever installs the next release.
 // withoutSettings takes away what the environment says of the tests themselves, and would be read as settings.
 func withoutSettings(t *testing.T) {
 	t.Helper()
@@ -48,6 +47,7 @@ func withoutSettings(t *testing.T) {
 	}
 }
 
+// Hazard: a renamed setting or flag is noticed by whoever installs the next release.
 func TestPackagesStartNodesWithSettingsThatExist(t *testing.T) {
 	withoutSettings(t)
 	settings := filepath.Join(t.TempDir(), "shardd.yaml")
@@ -64,11 +64,15 @@ func TestPackagesStartNodesWithSettingsThatExist(t *testing.T) {
 	}
 	checkStart(t, "shardd.service", strings.Fields(strings.ReplaceAll(unit[1], "/etc/shardd/shardd.yaml", settings)))
 
+	if !strings.Contains(text, "\nhttp-data: off\n") {
+		t.Error("a proxy on the machine would get rows over HTTP")
+	}
+
 	// The settings in comments count too, but for the certificates, which are not there.
 	hints := regexp.MustCompile(`(?m)^#   (\S+: .*)$`)
 	offers := len(hints.FindAllString(text, -1))
 	text = regexp.MustCompile(`(?m)^listen: .*$`).ReplaceAllString(text, "")
-	text = regexp.MustCompile(`(?m)^#   tls-.*$`).ReplaceAllString(text, "")
+	text = regexp.MustCompile(`(?m)^#   tls-(ca|cert|key): .*$`).ReplaceAllString(text, "")
 	write(hints.ReplaceAllString(text, "$1"))
 	checkStart(t, "shardd.yaml with all that it offers", []string{"start", "--config", settings})
 	if offers < 8 {
@@ -82,12 +86,18 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 		name, value, _ := strings.Cut(v, "=")
 		t.Setenv(name, value)
 	}
-	checkStart(t, "Dockerfile", []string{"start"})
+	var out bytes.Buffer
+	code := cli.Execute(t.Context(), newRoot(), []string{"config", "check"}, nil, &out, &out)
+	if code != cli.ExitUsage || !strings.Contains(out.String(), "SHARDD_TLS_MODE=off") {
+		t.Errorf("the image serves other machines without being asked to: exit code %d: %s", code, &out)
+	}
+	checkStart(t, "Dockerfile", []string{"start", "--tls-mode=off"})
 
 	var compose struct {
 		Services map[string]struct {
-			Entrypoint, Command, Volumes []string
-			Init                         bool
+			Entrypoint, Command, Volumes, Ports []string
+			Environment                         map[string]string
+			Init                                bool
 		}
 	}
 	if err := yaml.Unmarshal([]byte(packaged(t, "image/compose.yaml")), &compose); err != nil {
@@ -96,7 +106,13 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 	nodes := 0
 	for name, s := range compose.Services {
 		if len(s.Entrypoint) == 0 {
+			t.Setenv("SHARDD_TLS_MODE", s.Environment["SHARDD_TLS_MODE"])
 			checkStart(t, "compose.yaml: "+name, s.Command)
+			for _, port := range s.Ports {
+				if !strings.HasPrefix(port, "127.0.0.1:") {
+					t.Errorf("compose.yaml: %s publishes %s to other machines", name, port)
+				}
+			}
 			if !strings.Contains(strings.Join(s.Command, " "), "--join=") {
 				t.Errorf("compose.yaml: %s cannot return to its cluster after it has lost its volume", name)
 			}

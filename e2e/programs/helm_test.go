@@ -196,7 +196,7 @@ func noOtherImages() map[string]harness.Binaries { return map[string]harness.Bin
 
 func TestHelmRemovesNodesBeforeItLowersReplicas(t *testing.T) {
 	h := startHelm(t, noOtherImages)
-	h.set(`replicas: 3`)
+	h.set(`{replicas: 3, settings: {tls-mode: "off"}}`)
 	h.awaitPods(3)
 	h.writeRows()
 	h.ctl("shards", "split", "--at", "m", "--wait")
@@ -271,7 +271,7 @@ func TestHelmUpgradesOnePodFirstAndRollsBack(t *testing.T) {
 	status := func() versions { return decode[versions](t, h.ctl("upgrade", "status", "-o", "json")) }
 
 	// Without the hold, this variable has an upgrade finalized at once.
-	h.set(`{image: {tag: 0.6.0}, extraEnv: [{name: SHARDD_UPGRADE_SETTLE, value: "0"}]}`)
+	h.set(`{image: {tag: 0.6.0}, settings: {tls-mode: "off"}, extraEnv: [{name: SHARDD_UPGRADE_SETTLE, value: "0"}]}`)
 	h.await(old, old, old)
 	h.writeRows()
 	before := status().Version

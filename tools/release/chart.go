@@ -95,27 +95,36 @@ func schemaOf(value any) schema {
 	return schema{Type: "string"}
 }
 
-const manifestsHeader = `# A Shardd cluster of three nodes:
+const manifestsHeader = `# A Shardd cluster of three nodes, without TLS. Anyone who can reach the pods has full access, so Kubernetes rejects this file
+# until you have accepted that, with the first of these commands:
 #
+#   sed -i '/^  annotations.*Without TLS/d' shardd-%[1]s-kubernetes.yaml
 #   kubectl apply -f shardd-%[1]s-kubernetes.yaml
 #   kubectl exec shardd-0 -- shardctl health --wait --timeout 2m
 #
 # Programs in Kubernetes reach it at shardd-client.NAMESPACE.svc:7400. The image is built from shardd-%[1]s-image.tar.gz; put the
 # registry to which you push it before its name.
 #
-# Without certificates, anyone who can reach the pods has full access. This file is the Helm chart shardd-%[1]s-chart.tgz with its
-# default values. Use the chart for TLS, the etcd port and backups.
+# This file is the Helm chart shardd-%[1]s-chart.tgz with settings.tls-mode=off. Use the chart for TLS, the etcd port and backups.
 `
 
-// manifests writes what `kubectl apply` takes, which is the chart with its default values.
+// consentLine asks for the consent that the chart gets through a value. An annotation cannot have this name, so the API server rejects
+// the object, and quotes the name in its error. Pods that already run are left alone.
+const consentLine = `  annotations: {"Without TLS, anyone who can reach the pods has full access. To accept that, delete this line": ""}` + "\n"
+
+// manifests writes what `kubectl apply` takes, which is the chart with its default values, and without TLS.
 func (r *release) manifests() error {
 	defaults, err := readValues(r.file("chart"))
 	if err != nil {
 		return err
 	}
+	defaults["settings"] = values{"tls-mode": "off"}
 	objects, err := r.render(helmRelease{Name: "shardd", Revision: 1, IsInstall: true}, defaults)
 	if err != nil {
 		return err
+	}
+	for _, name := range []string{"statefulset.yaml", "job.yaml"} {
+		objects[name] = strings.Replace(objects[name], "\nmetadata:\n", "\nmetadata:\n"+consentLine, 1)
 	}
 	text := fmt.Appendf(nil, manifestsHeader, r.version)
 	for _, name := range slices.Sorted(maps.Keys(objects)) {

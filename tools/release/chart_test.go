@@ -19,6 +19,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	policyv1 "k8s.io/api/policy/v1"
+	"k8s.io/apimachinery/pkg/api/validation"
 	"sigs.k8s.io/yaml"
 )
 
@@ -29,7 +30,7 @@ type example struct {
 }
 
 var examples = []example{
-	{name: "defaults", values: `{}`, has: []string{"image: shardd:1.2.3"}, lacks: []string{"--tls", "--etcd", "--backup", "projected:",
+	{name: "defaults", values: `{}`, has: []string{"image: shardd:1.2.3"}, lacks: []string{"--tls-cert", "--etcd", "--backup", "projected:",
 		"imagePullPolicy", "kind: ServiceAccount", "PodMonitor", "NetworkPolicy", "partition", "--upgrade-settle", "helm.sh/hook"}},
 	{name: "pods", values: podValues},
 	{name: "empty", values: `{podAnnotations: , podLabels: , affinity: , tmpVolume: , tls: , backup: {s3: }, settings: {cache: }, livenessProbe: }`,
@@ -94,10 +95,14 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// withDefaults merges values into those of the chart, as Helm does.
+// withDefaults merges values into those of the chart, as Helm does. If they have no certificates, it turns TLS off.
 func withDefaults(t *testing.T, text string) values {
 	t.Helper()
 	return withDefaultsOf(t, "chart", text)
+}
+
+func hasCertificates(text string) bool {
+	return strings.Contains(text, "issuer: ") || strings.Contains(text, "secret: nodes")
 }
 
 func withDefaultsOf(t *testing.T, chart, text string) values {
@@ -119,6 +124,9 @@ func withDefaultsOf(t *testing.T, chart, text string) values {
 		}
 	}
 	merge(all, given)
+	if !hasCertificates(text) {
+		merge(all, values{"settings": values{"tls-mode": "off"}})
+	}
 	return all
 }
 
@@ -386,6 +394,48 @@ func TestBadValuesAreRejectedWithTheRemedy(t *testing.T) {
 	}
 }
 
+func TestTheChartNeedsCertificatesOrConsent(t *testing.T) {
+	const secrets = `tls: {secret: nodes, adminSecret: admin}`
+	for _, c := range []struct {
+		values string
+		mode   any
+		want   string
+	}{
+		{`{}`, nil, "--set settings.tls-mode=off"},
+		{`{}`, "auto", "--set settings.tls-mode=off"},
+		{`{}`, false, ""}, // how YAML reads the word off
+		{`extraEnvFrom: [{configMapRef: {name: paths}}]`, "require", ""},
+		{secrets, "accept", ""},
+		{secrets, "off", "would ignore their certificates"},
+		{secrets, false, "would ignore their certificates"},
+	} {
+		v := withDefaults(t, c.values)
+		v["settings"] = values{"tls-mode": c.mode}
+		_, err := thisCheckout.render(firstInstall, v)
+		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s with tls-mode %v: got %v, want %q", c.values, c.mode, err, c.want)
+		}
+	}
+}
+
+func TestKubernetesRejectsTheManifestsUntilTheUserAcceptsThatTheyHaveNoTLS(t *testing.T) {
+	r := copyOfCheckout(t)
+	check(t, r.manifests())
+	shipped, err := os.ReadFile(filepath.Join(r.out, "shardd-1.2.3-kubernetes.yaml"))
+	check(t, err)
+	pattern := regexp.MustCompile(`sed -i '/(.*)/d'`).FindSubmatch(shipped)[1]
+	accepted := regexp.MustCompile(`(?m)`+string(pattern)+`.*\n`).ReplaceAll(shipped, nil)
+	for text, valid := range map[string]bool{string(shipped): false, string(accepted): true} {
+		o := decode(t, strings.Split(text, "\n---\n")[1:])
+		for _, annotations := range []map[string]string{o.set.Annotations, o.job.Annotations} {
+			errs := validation.ValidateAnnotations(annotations, nil)
+			if (len(errs) == 0) != valid || !valid && !strings.Contains(errs[0].Error(), "To accept that, delete this line") {
+				t.Errorf("%v: got %v, want valid = %t", annotations, errs, valid)
+			}
+		}
+	}
+}
+
 // The other tests rely on render, so this one compares it with Helm, on the chart as a release packs it.
 func TestHelmRendersTheSameObjects(t *testing.T) {
 	if _, err := exec.LookPath("helm"); err != nil {
@@ -395,6 +445,9 @@ func TestHelmRendersTheSameObjects(t *testing.T) {
 	check(t, r.helmChart())
 	chart := filepath.Join(r.out, "shardd-1.2.3-chart.tgz")
 	helm := func(values string, args ...string) (string, error) {
+		if !hasCertificates(values) {
+			args = append(args, "--set=settings.tls-mode=off")
+		}
 		cmd := exec.Command("helm", append(args, chart, "--values=-")...)
 		cmd.Stdin, cmd.Env = strings.NewReader(values), []string{"HOME=" + r.manual} // without the user's clusters and plugins
 		out, err := cmd.CombinedOutput()

@@ -116,7 +116,8 @@ service:
 # Further node settings, by the names that `shardd config dump` prints, such as {log-format: json, cache: 1GiB}.
 settings: {}
 
-# Without TLS, anyone who can reach the pods has full access.
+# The chart needs either issuer or secret. To run without TLS, set settings.tls-mode to "off" instead. Anyone who can reach the pods
+# then has full access.
 tls:
   # The cert-manager issuer from which its csi-driver gets a certificate for each pod. Setting it turns TLS on.
   issuer: ""

@@ -33,11 +33,6 @@ check_tar() {
 unit() { systemctl show --value --property "$1" shardd; }
 restarted() { [ "$(unit NRestarts) $(unit ActiveState)" = "$1 active" ]; }
 
-# fails_with TEXT COMMAND... expects the command to fail, and to print the text.
-fails_with() {
-	if "${@:2}" >out 2>&1; then return 1; fi
-	grep -F "$1" out
-}
 logged() { journalctl --no-pager --unit shardd | grep -F "$1"; }
 # restart is for steps that follow each other faster than systemd's limit on starts allows.
 restart() {
@@ -142,7 +137,10 @@ package() {
 	# A package that replaces itself runs the scripts of an upgrade, which must leave the node and its settings alone.
 	echo 'labels: zone=a' >>/etc/shardd/shardd.yaml
 	pid=$(unit MainPID)
-	$2 | grep 'Shardd is upgraded'
+	echo 'SHARDD_HTTP="0.0.0.0:7410"' >/etc/default/shardd
+	$2 | grep 'REFUSES THE SETTINGS'
+	rm /etc/default/shardd
+	$2 | grep 'Shardd is upgraded;'
 	[ "$(unit MainPID) $(unit UnitFileState)" = "$pid enabled" ]
 	systemctl restart shardd
 	shardctl health --wait --timeout 2m

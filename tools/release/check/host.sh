@@ -73,7 +73,8 @@ check_image() {
 		wait $!
 	}
 
-	"${buildah[@]}" run node $entrypoint &
+	fails_with 'tls-mode: off' "${buildah[@]}" run node $entrypoint
+	"${buildah[@]}" run --env SHARDD_TLS_MODE=off node $entrypoint &
 	first_use "${buildah[@]}" run client shardctl
 	"${buildah[@]}" run client shardctl debug zip /tmp/report.zip
 	stop_container
@@ -81,7 +82,7 @@ check_image() {
 	write_old_data old
 	chown -R 65532:65532 old
 	# At /data, buildah would mount the volume of the image in place of this one.
-	"${buildah[@]}" run --volume "$PWD/old:/old" node $entrypoint --data-dir /old &
+	"${buildah[@]}" run --env SHARDD_TLS_MODE=off --volume "$PWD/old:/old" node $entrypoint --data-dir /old &
 	finish_upgrade "${buildah[@]}" run client shardctl
 	stop_container
 
@@ -109,9 +110,17 @@ start_apiserver() {
 	eventually "${kubectl[@]}" label namespace default pod-security.kubernetes.io/warn=restricted
 }
 
+# accept_manifest writes the plain manifests to accepted.yaml, without the lines that ask for consent.
+accept_manifest() {
+	sed '/^  annotations.*Without TLS/d' "$RELEASE_DIR/shardd-$VERSION-kubernetes.yaml" >accepted.yaml
+}
+
 check_kubernetes() {
-	local manifest=$RELEASE_DIR/shardd-$VERSION-kubernetes.yaml
+	local manifest=accepted.yaml
 	start_apiserver
+	fails_with 'To accept that' "${kubectl[@]}" apply -f "$RELEASE_DIR/shardd-$VERSION-kubernetes.yaml"
+	[ -z "$("${kubectl[@]}" get statefulsets,jobs -o name)" ]
+	accept_manifest
 	"${kubectl[@]}" apply --validate=strict -f "$manifest"
 
 	# No controller runs here that would delete the finished job.
@@ -133,9 +142,12 @@ check_helm() {
 	start_apiserver
 	"${helm[@]}" template other "$chart" "${features[@]}" | "${kubectl[@]}" apply --validate=strict --dry-run=server -f -
 
-	"${kubectl[@]}" apply -f "$RELEASE_DIR/shardd-$VERSION-kubernetes.yaml"
+	fails_with settings.tls-mode=off "${helm[@]}" template other "$chart"
+
+	accept_manifest
+	"${kubectl[@]}" apply -f accepted.yaml
 	"${kubectl[@]}" delete job shardd-init
-	"${helm[@]}" install shardd "$chart" --set etcd.enabled=true --take-ownership --server-side=false
+	"${helm[@]}" install shardd "$chart" --set etcd.enabled=true,settings.tls-mode=off --take-ownership --server-side=false
 	"${kubectl[@]}" get statefulset shardd -o yaml | grep "image: shardd:$VERSION"
 	"${helm[@]}" upgrade shardd "$chart" "${features[@]}" --set image.tag=next,replicas=5
 	[ "$("${kubectl[@]}" get jobs -o name)" = job.batch/shardd-init-2 ]

@@ -11,6 +11,12 @@ eventually() {
 	done
 }
 
+# fails_with TEXT COMMAND... expects the command to fail, and to print the text.
+fails_with() {
+	if "${@:2}" >out 2>&1; then return 1; fi
+	grep -F "$1" out
+}
+
 # stop PID ends a node, and fails unless it exits with 0.
 stop() {
 	kill "$1"

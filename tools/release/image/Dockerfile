@@ -12,6 +12,7 @@ COPY --chown=65532:65532 data /data
 COPY --chown=65532:65532 data /tmp
 COPY --chown=65532:65532 data /.config
 USER 65532:65532
+# At these addresses, a node starts only with a certificate, or with tls-mode off. That choice is left to whoever runs the image.
 ENV PATH=/usr/bin HOME=/ SHARDD_DATA_DIR=/data SHARDD_LISTEN=0.0.0.0:7400 SHARDD_HTTP=0.0.0.0:7410
 # A node that listens on 0.0.0.0 needs an advertised address. This value suits a single node. In a cluster, set it for
 # each node.

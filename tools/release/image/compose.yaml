@@ -9,6 +9,9 @@ name: shardd
 x-node: &node
   image: shardd:0.0.0-dev
   build: .
+  # The nodes have no certificates, so whoever reaches them has full access. Publish their ports only on 127.0.0.1.
+  # If you give them certificates, set this variable to require.
+  environment: {SHARDD_TLS_MODE: "off"}
   restart: unless-stopped
   init: true # as PID 1, a crashing node would exit with code 2, which means a bad setting
   stop_grace_period: 60s

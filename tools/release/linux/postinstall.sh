@@ -21,6 +21,22 @@ if [ -d /run/systemd/system ]; then
 	systemctl daemon-reload || true
 fi
 
+# check_settings has the new release check the settings, as the unit's user and with the unit's variables.
+check_settings() (
+	if [ -r /etc/default/shardd ]; then
+		while IFS='= ' read -r name value || [ -n "$name" ]; do # systemd's format is not quite that of a shell
+			case $name in
+			"" | *[!A-Z0-9_]*) ;;
+			*)
+				value=${value#[\"\']}
+				export "$name=${value%[\"\']}"
+				;;
+			esac
+		done </etc/default/shardd
+	fi
+	chroot --userspec=shardd / /usr/bin/shardd config check --config /etc/shardd/shardd.yaml
+)
+
 if [ "$first" = yes ]; then
 	cat <<-END
 	Shardd is installed. Look at /etc/shardd/shardd.yaml, then start the node:
@@ -28,9 +44,16 @@ if [ "$first" = yes ]; then
 	and, once for a new cluster, make it:
 	  shardctl init
 	END
+elif check_settings; then
+	cat <<-END
+	Shardd is upgraded; a running node still has the old release. Follow "Upgrade steps" in the changelog first.
+	Then, on one node after the other:
+	  systemctl restart shardd && shardctl health --wait --timeout 1m
+	END
 else
 	cat <<-END
-	Shardd is upgraded; a running node still has the old release. One node after the other:
-	  systemctl restart shardd && shardctl health --wait --timeout 1m
+	Shardd is upgraded, but the new release REFUSES THE SETTINGS, for the reason above. A running node still has the old release.
+	After its next stop, crash or reboot, it would stay down. Correct /etc/shardd/shardd.yaml now, until this command passes:
+	  sudo -u shardd shardd config check --config /etc/shardd/shardd.yaml
 	END
 fi

@@ -6,7 +6,7 @@ data-dir: /var/lib/shardd
 
 # The address that serves clients and other nodes. In a cluster of several machines, the others must be able to reach it:
 #   listen: 10.0.0.1:7400
-# Without certificates, anyone who can reach this address has full access.
+# Any address beyond loopback needs the certificates below.
 listen: 127.0.0.1:7400
 
 # The address that other nodes and clients should use, if it differs from listen (0.0.0.0, NAT):
@@ -15,8 +15,9 @@ listen: 127.0.0.1:7400
 # The address that serves /metrics, /livez, /readyz, the web console and the HTTP API for data:
 http: 127.0.0.1:7410
 
-# If a proxy on this machine forwards metrics or the console, keep it from reading and writing keys:
-#   http-data: off
+# The HTTP API for data is off, so that a proxy on this machine that forwards metrics cannot read or write keys. With auto, it
+# serves callers that have a certificate or a token, and without TLS all callers on this machine.
+http-data: off
 
 # Nodes of the cluster to join. Without this setting, a new node waits for `shardctl init`.
 #   join: 10.0.0.1:7400,10.0.0.2:7400
@@ -28,6 +29,8 @@ http: 127.0.0.1:7410
 #   tls-ca: /etc/shardd/ca.crt
 #   tls-cert: /etc/shardd/node.crt
 #   tls-key: /etc/shardd/node.key
+# Or, to give full access to anyone who can reach the node:
+#   tls-mode: off
 
 # How long a stopping node may take to transfer its leaderships:
 #   stop-timeout: 10s

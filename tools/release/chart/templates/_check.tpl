@@ -68,6 +68,15 @@
   {{- end }}
 {{- end }}
 
+{{- /* A node would refuse these too, but only after its pod has been restarted. Certificates may also come from extraEnv. */}}
+{{- $mode := get .Values.settings "tls-mode" | toString | lower }}
+{{- $hasCertificates := or .Values.tls.secret .Values.tls.issuer (get .Values.settings "tls-cert") }}
+{{- if and (not $hasCertificates) (has $mode (list "" "auto")) }}
+  {{- fail "the nodes have no certificates, so anyone who can reach the pods would have full access: set tls.issuer or tls.secret (docs/howto/helm.md); if the cluster already has TLS, pass its values again; to run without TLS, add --set settings.tls-mode=off" }}
+{{- else if and $hasCertificates (has $mode (list "off" "false")) }}
+  {{- fail "settings.tls-mode is off, so the nodes would ignore their certificates: set it to require, or to accept while a running cluster moves to TLS" }}
+{{- end }}
+
 {{- with .Values.etcd }}
   {{- if and (not .enabled) (or .advertise (not (has .keyspace (list "default" "")))) }}
     {{- fail "etcd.keyspace and etcd.advertise have no effect without the etcd port: set etcd.enabled to true" }}
