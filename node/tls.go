@@ -185,7 +185,7 @@ func (s *security) status() *pb.TLS {
 	return out
 }
 
-// learn stores the TLS state that a node reports. It is nil for a release without TLS support.
+// learn stores the TLS state that a node reports.
 func (s *security) learn(id base.StoreID, t *pb.TLS) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -13,7 +13,6 @@ import (
 
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/sysinfo"
-	"github.com/shardd/shardd/internal/userfile"
 )
 
 // checkMachine looks for what would make a start with valid settings fail, and changes nothing. What depends on the user or on
@@ -65,11 +64,6 @@ func hazards(root fs.FS, cfg *config.Config, table []*config.Setting, m memory) 
 	}
 	for _, name := range []string{"data-dir", "backup-dir", "audit-log"} {
 		path := setting(table, name).Value.String()
-		if userfile.ForShell(path) {
-			here, _ := filepath.Abs(path) // it exists
-			warnings = append(warnings, fmt.Sprintf("%s %s means %s, because the current directory has an entry of that name: "+
-				"write the whole path", name, path, here))
-		}
 		if filepath.IsAbs(path) && sysinfo.InPrivateTmp(root, filepath.Clean(path)) {
 			warnings = append(warnings, fmt.Sprintf("systemd deletes %s %s when the node stops (PrivateTmp): "+
 				"choose a path outside /tmp and /var/tmp", name, path))

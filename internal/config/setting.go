@@ -38,7 +38,7 @@ type Setting struct {
 
 	// Field names the field of node.Settings that receives the value, if any. A field named NoX receives the opposite.
 	Field string
-	// GoRange replaces Range for Field where the released Go API accepts more than shardd.
+	// GoRange replaces Range for Field where the Go API accepts more than shardd, such as the tiny sizes of tests.
 	GoRange *Range
 	// ZeroIsOff says that 0 turns the setting off. Field then receives -1, because 0 selects the default in node.Settings.
 	ZeroIsOff bool

@@ -25,12 +25,12 @@ func TestAPathForAShellIsUnderstoodOrRefused(t *testing.T) {
 	}
 }
 
-func TestADirectoryThatIsReallyCalledTildeStaysInUse(t *testing.T) {
+func TestATildeIsRefusedWhereADirectoryHasThatName(t *testing.T) {
 	t.Chdir(t.TempDir())
 	if err := os.Mkdir("~", 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := Path("~/data"); got != "~/data" || err != nil {
+	if got, err := Path("~/data"); err == nil {
 		t.Errorf("%q, %v", got, err)
 	}
 }

@@ -45,15 +45,10 @@ func TestOnlyAnUpgradeThatLowersReplicasRemovesNodesAndVolumes(t *testing.T) {
 }
 
 func TestReplicasCannotBeLoweredWhereNoHookWouldRun(t *testing.T) {
-	const oldImage = `{image: {tag: 0.5.0}}`
-	job, _ := hooks(t, upgradeOf(3), oldImage)
-	wantYAML(t, job.Name, `""`)
-
 	takeover := upgradeOf(5)
 	takeover.IsInstall = true
-	for text, as := range map[string]helmRelease{oldImage: upgradeOf(5), `{}`: takeover} {
-		if _, err := thisCheckout.render(as, withDefaults(t, text)); err == nil || !strings.Contains(err.Error(), "keep replicas at 5") {
-			t.Errorf("%s: got %v, want a refusal", text, err)
-		}
+	_, err := thisCheckout.render(takeover, withDefaults(t, `{}`))
+	if err == nil || !strings.Contains(err.Error(), "keep replicas at 5") {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }

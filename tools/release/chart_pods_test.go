@@ -122,10 +122,6 @@ func TestShardctlCanWriteItsFilesInThePod(t *testing.T) {
 	wantYAML(t, pod.Volumes, `[]`) // kubectl drain refuses a pod with an emptyDir
 	wantYAML(t, pod.Containers[0].VolumeMounts[1], `{name: data, mountPath: /tmp, subPath: lost+found/tmp}`)
 	wantYAML(t, pod.Containers[0].Env[0], `{name: HOME, value: /tmp}`)
-
-	pod = install(t, firstInstall, withDefaults(t, `extraVolumeMounts: [{name: tmp, mountPath: /var/tmp}]`)).set.Spec.Template.Spec
-	wantYAML(t, pod.Volumes, `[{name: tmp, emptyDir: {}}]`)
-	wantYAML(t, pod.Containers[0].VolumeMounts[1], `{name: tmp, mountPath: /tmp}`)
 }
 
 // A pod is not ready for as long as it copies its replicas. It must be found by its peers, and neither be restarted nor evicted freely.

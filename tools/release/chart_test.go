@@ -98,16 +98,7 @@ func check(t *testing.T, err error) {
 // withDefaults merges values into those of the chart, as Helm does. If they have no certificates, it turns TLS off.
 func withDefaults(t *testing.T, text string) values {
 	t.Helper()
-	return withDefaultsOf(t, "chart", text)
-}
-
-func hasCertificates(text string) bool {
-	return strings.Contains(text, "issuer: ") || strings.Contains(text, "secret: nodes")
-}
-
-func withDefaultsOf(t *testing.T, chart, text string) values {
-	t.Helper()
-	all, err := readValues(chart)
+	all, err := readValues("chart")
 	check(t, err)
 	var given values
 	check(t, yaml.UnmarshalStrict([]byte(text), &given))
@@ -128,6 +119,10 @@ func withDefaultsOf(t *testing.T, chart, text string) values {
 		merge(all, values{"settings": values{"tls-mode": "off"}})
 	}
 	return all
+}
+
+func hasCertificates(text string) bool {
+	return strings.Contains(text, "issuer: ca") || strings.Contains(text, "secret: nodes")
 }
 
 // objects are what one installation consists of.
@@ -312,15 +307,10 @@ volumeClaimTemplates:
 }
 
 // Hazard: with --reuse-values, Helm takes the defaults of the installed chart instead of ours.
-func TestAnUpgradeMayReuseTheValuesOfARelease(t *testing.T) {
-	for _, text := range []string{`{}`, `{replicas: 5, securityContext: {readOnlyRootFilesystem: false}, networkPolicy: {clients: []}}`} {
-		for _, release := range []string{"0.3.0", "0.4.0"} {
-			reused := withDefaultsOf(t, "testdata/"+release, text)
-			install(t, firstInstall, reused)
-			if want := withDefaults(t, text); !reflect.DeepEqual(reused, want) {
-				t.Errorf("%s with %s: _defaults.tpl gives\n%v, want\n%v", release, text, reused, want)
-			}
-		}
+func TestValuesThatLackTheDefaultsAreRefused(t *testing.T) {
+	_, err := thisCheckout.render(firstInstall, values{"replicas": 3})
+	if err == nil || !strings.Contains(err.Error(), "--reset-then-reuse-values") {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }
 

@@ -60,8 +60,6 @@
     {{- fail "tls.issuer replaces tls.secret and tls.adminSecret: clear those" }}
   {{- else if not (regexMatch "^[0-9a-f]{32}$" (toString .clusterID)) }}
     {{- fail "tls.clusterID must have 32 lower-case hex digits: create them with `openssl rand -hex 16`, or for a running cluster take them from `shardctl status`" }}
-  {{- else if include "shardd.isOldImage" $ }}
-    {{- fail (printf "the image %s cannot use tls.issuer: upgrade it first" $.Values.image.tag) }}
   {{- end }}
   {{- if ne (empty .secret) (empty .adminSecret) }}
     {{- fail "tls.secret and tls.adminSecret are needed together: the first has the certificates of the nodes, and the second that of an admin" }}

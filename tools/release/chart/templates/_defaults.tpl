@@ -4,25 +4,12 @@ A value can be missing for two reasons. Helm removes one that the user has left 
 Tests compare these tables with values.yaml.
 */}}
 {{- define "shardd.addDefaults" }}
-{{- /* Chart 0.3.0 lacks these defaults. With any later chart, they are missing only if the user has removed them. */}}
-{{- $removable := mustFromJson `{
-  "podSecurityContext": {"runAsNonRoot": true, "runAsUser": 65532, "runAsGroup": 65532, "fsGroup": 65532,
-    "fsGroupChangePolicy": "OnRootMismatch", "seccompProfile": {"type": "RuntimeDefault"}},
-  "securityContext": {"allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]}},
-  "startupProbe": {"httpGet": {"path": "/livez", "port": "http"}, "periodSeconds": 5, "timeoutSeconds": 4, "failureThreshold": 720},
-  "livenessProbe": {"httpGet": {"path": "/livez", "port": "http"}, "periodSeconds": 10, "timeoutSeconds": 4, "failureThreshold": 18},
-  "readinessProbe": {"httpGet": {"path": "/readyz", "port": "http"}, "periodSeconds": 5, "timeoutSeconds": 4, "failureThreshold": 2},
-  "networkPolicy": {"clients": [{"podSelector": {}}]}
-}` }}
-{{- /* Each group shows a later chart. There are two, because the user may have left a value of one empty. */}}
-{{- $readiness := get .Values "readinessProbe" | default dict }}
-{{- $hasExtras := and (hasKey .Values "tmpVolume") (hasKey .Values "extraEnvFrom") (hasKey .Values "serviceAccount") }}
-{{- $hasPodDefaults := and (hasKey $readiness "httpGet") (hasKey .Values "podSecurityContext") (hasKey .Values "securityContext") }}
-{{- if not (or $hasExtras $hasPodDefaults) }}
-  {{- include "shardd.fill" (list .Values $removable) }}
-{{- else if not $readiness }}
+{{- if not (pick .Values "podSecurityContext" "tmpVolume" "extraEnvFrom" "serviceAccount") }}
+  {{- fail "the values lack most of the chart's defaults, so the pods would lose their probes and security settings: upgrade with --reset-then-reuse-values" }}
+{{- end }}
+{{- if not (get .Values "readinessProbe") }}
   {{- /* Without it, an upgrade would stop a node before the last one has caught up. */}}
-  {{- $_ := set .Values "readinessProbe" $removable.readinessProbe }}
+  {{- $_ := set .Values "readinessProbe" (mustFromJson `{"httpGet": {"path": "/readyz", "port": "http"}, "periodSeconds": 5, "timeoutSeconds": 4, "failureThreshold": 2}`) }}
 {{- end }}
 
 {{- /* An empty value means "none" where the chart can do without, and otherwise the default. */}}

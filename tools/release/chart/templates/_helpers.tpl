@@ -43,11 +43,6 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{/* Not empty if image.tag names a release up to 0.5. */}}
-{{- define "shardd.isOldImage" -}}
-{{ regexFind "^v?0\\.[0-5]\\." (toString .Values.image.tag) }}
-{{- end }}
-
 {{/* The fields that all containers have in common. */}}
 {{- define "shardd.container" -}}
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}

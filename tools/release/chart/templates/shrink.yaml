@@ -9,10 +9,8 @@ Kubernetes, as in "helm template", lookup returns nothing, and there are no hook
 {{- $replicas := int .Values.replicas }}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int }}
 {{- $shrinks := gt $running $replicas }}
-{{- $canShrink := not (include "shardd.isOldImage" .) }}
-{{- if and $shrinks (or .Release.IsInstall (not $canShrink)) }}
-  {{- $why := ternary "an installation" (print "the image " .Values.image.tag) .Release.IsInstall }}
-  {{- fail (printf "replicas is %d, but %d pods run, and %s cannot remove nodes: keep replicas at %[2]d for now, or first remove the nodes yourself and run kubectl scale" $replicas $running $why) }}
+{{- if and $shrinks .Release.IsInstall }}
+  {{- fail (printf "replicas is %d, but %d pods run, and an installation cannot remove nodes: keep replicas at %[2]d for now, or first remove the nodes yourself and run kubectl scale" $replicas $running) }}
 {{- end }}
 
 {{- if $shrinks }}

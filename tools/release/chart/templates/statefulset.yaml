@@ -2,10 +2,6 @@
 {{- include "shardd.check" . }}
 {{- $selector := include "shardd.selector" . }}
 {{- $tmp := .Values.tmpVolume }}
-{{- range .Values.extraVolumeMounts }}
-  {{- /* In chart 0.4.0, this volume always existed. */}}
-  {{- if eq .name "tmp" }}{{ $tmp = $tmp | default (dict "emptyDir" (dict)) }}{{ end }}
-{{- end }}
 {{- $files := include "shardd.files" . | trim -}}
 apiVersion: apps/v1
 kind: StatefulSet
