@@ -64,6 +64,10 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 	l.DBs = []*client.DB{c.DB(client.WithTimeout(20*time.Second), client.WithTLS(ops.CA, ops.Cert, ops.Key))}
 	stop = l.Run(2)
 	l.WaitWrites("of a client with TLS")
+	c.Until("access document", func(ctx context.Context) error {
+		_, err := secure.ApplyAccess(ctx, "principals: [{name: ops, grants: [{admin: true}]}]", 0)
+		return err
+	})
 	for i := range c.Nodes {
 		restart("with a node that takes only TLS", i)
 	}

@@ -98,7 +98,7 @@ func Start(cfg Config) (_ *Node, err error) {
 	if alone {
 		nc.Dial = func(ctx context.Context, _ string) (net.Conn, error) { return n.listener.dial(ctx) }
 	}
-	nc.Embedding = &node.Embedding{Founders: slices.Clone(cfg.Peers), Alone: alone, OnStartup: n.onStartup}
+	nc.Embedding = &node.Embedding{Founders: slices.Clone(cfg.Peers), Alone: alone, OnStartup: n.onStartup, IsProgram: inMemory}
 	if len(nc.Join) == 0 && len(cfg.Peers) == 0 {
 		nc.Embedding.Founders = []string{n.addr}
 	}
@@ -214,8 +214,9 @@ func (n *Node) Wait() error {
 // Client waits until the node is ready, and opens a client of its cluster. If ctx ends first, the error says what the node is
 // waiting for. Close closes the client. A client is safe for concurrent use, so a program needs only one for each set of options.
 //
-// The client has no special rights. If the node has TLS, pass client.WithTLS with a certificate or a token. If the node fails, the
-// client goes on working with the other nodes that it knows.
+// If the node has TLS, pass client.WithTLS with a certificate or a token. In a cluster without an access document, the principal of
+// the first such certificate becomes the admin, and all others are denied until they get grants. Otherwise the client has no special
+// rights. If the node fails, the client goes on working with the other nodes that it knows.
 func (n *Node) Client(ctx context.Context, opts ...client.Option) (*client.DB, error) {
 	select {
 	case <-n.ready:

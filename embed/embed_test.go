@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -285,7 +286,7 @@ func TestCloseEndsTheWaitForOtherNodes(t *testing.T) {
 	})
 }
 
-func TestTheProgramsOwnClientHasOnlyTheRightsOfItsCertificate(t *testing.T) {
+func TestTheProgramBecomesTheFirstAdminAndHasOnlyTheRightsOfItsCertificate(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		ca := pkitest.New(w.T, base.ClusterID{})
 		var nodes []*embed.Node
@@ -294,16 +295,38 @@ func TestTheProgramsOwnClientHasOnlyTheRightsOfItsCertificate(t *testing.T) {
 			nodes = append(nodes, w.start(i, embed.Config{Listen: addr, Peers: w.addrs, TLS: node.TLS{CA: f.CA, Cert: f.Cert, Key: f.Key}}))
 		}
 		ops, shop := ca.Client("ops"), ca.Client("shop")
+		overNetwork := w.admin(w.addrs[0], admin.WithTLS(ops.CA, ops.Cert, ops.Key))
+		wantDenied := func(why string) {
+			_, err := overNetwork.ApplyAccess(w.within(time.Minute), "principals: [{name: ops, grants: [{admin: true}]}]", 0)
+			if !errors.Is(err, client.ErrDenied) || !strings.Contains(err.Error(), why) {
+				w.Fatalf("another certificate gets %v, want %q", err, why)
+			}
+		}
+		<-nodes[0].Ready()
+		wantDenied("no access document")
+		var opening sync.WaitGroup
+		for _, n := range nodes { // all programs start at once
+			opening.Go(func() {
+				if _, err := n.Client(w.within(time.Minute), client.WithTLS(shop.CA, shop.Cert, shop.Key)); err != nil {
+					w.Error(err)
+				}
+			})
+		}
+		opening.Wait()
+		wantDenied("does not name this principal")
+		if _, err := nodes[1].Client(w.within(time.Minute), client.WithTLS(ops.CA, ops.Cert, ops.Key)); !errors.Is(err, client.ErrDenied) {
+			w.Fatalf("a second principal of the program: %v", err)
+		}
 		db := w.client(nodes[0], client.WithTLS(shop.CA, shop.Cert, shop.Key))
-		w.count(db, 1) // there is no access document yet
+		w.count(db, 1)
 		if _, err := nodes[0].Client(w.within(time.Minute)); err == nil || !strings.Contains(err.Error(), "client.WithTLS") {
 			w.Fatalf("a client without TLS: %v", err)
 		}
 
-		_, err := w.admin(w.addrs[0], admin.WithTLS(ops.CA, ops.Cert, ops.Key)).ApplyAccess(w.within(time.Minute), `principals:
+		_, err := w.admin(w.addrs[0], admin.WithTLS(shop.CA, shop.Cert, shop.Key)).ApplyAccess(w.within(time.Minute), `principals:
   - {name: ops, grants: [{admin: true}]}
   - {name: shop, grants: [{on: {prefix: shop/}, may: [read, write]}]}
-`, 0)
+`, 1)
 		w.must(err)
 		time.Sleep(5 * time.Second) // all nodes have the document
 		_, err = db.All().Put(w.Context(), []byte("shop/1"), []byte("v"))

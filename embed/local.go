@@ -116,6 +116,12 @@ type localConn struct {
 
 func (c localConn) RemoteAddr() net.Addr { return c.remote }
 
+// inMemory reports whether a remote address is that of a localConn.
+func inMemory(remote net.Addr) bool {
+	_, is := remote.(address)
+	return is
+}
+
 type address string
 
 func (address) Network() string  { return "memory" }

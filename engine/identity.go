@@ -22,7 +22,12 @@ func (e *Engine) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
 
 // WriteIdent durably replaces the identity, including its peers and meta descriptor. It fills in Format and FormatMajor, and
 // keeps the fences, the recovery and the write counters.
-func (e *Engine) WriteIdent(id Ident) error { return e.identity.WriteIdent(id) }
+func (e *Engine) WriteIdent(id Ident) error { return e.identity.WriteIdent(id, nil) }
+
+// WriteIdentAndAccess is WriteIdent and RecordAccess in one atomic write. An empty document is not recorded.
+func (e *Engine) WriteIdentAndAccess(id Ident, doc []byte) error {
+	return e.identity.WriteIdent(id, doc)
+}
 
 // RaiseIncarnation durably adds one to the incarnation and returns it. Call it at every start, before contacting other stores.
 func (e *Engine) RaiseIncarnation() (uint64, error) { return e.identity.RaiseIncarnation() }

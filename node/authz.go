@@ -93,7 +93,7 @@ func (m *member) isRetired(id base.StoreID) bool {
 
 func newAccessDistributor(m *member) *authz.Distributor {
 	return authz.NewDistributor(authz.DistributorConfig{
-		Authorizer: m.n.auth, Directory: m.dir, Gate: m.gate, Certificate: m.n.secure.own,
-		LiveNodes: m.roster.Live, Meta: m.meta, Founder: m.n.enroller.Founder, Clock: m.clock, Logger: m.log,
+		Authorizer: m.n.auth, Directory: m.dir, Certificate: m.n.secure.own,
+		LiveNodes: m.roster.Live, Meta: m.meta, Clock: m.clock, Logger: m.log,
 	})
 }

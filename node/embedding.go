@@ -4,14 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/membership"
 )
@@ -26,6 +30,8 @@ type Embedding struct {
 	// OnStartup is called with the reason whenever the node finds that it is not ready yet, and at last with nil. It must be
 	// safe for concurrent use, and must not block. It may be nil.
 	OnStartup func(waiting error)
+	// IsProgram reports whether a connection with this remote address comes from the embedding program itself. It may be nil.
+	IsProgram func(remote net.Addr) bool
 }
 
 // startupPoll is the time between two attempts to found a cluster, and between two checks of readiness.
@@ -121,6 +127,22 @@ func (n *Node) mayFoundAlone(ctx context.Context) bool {
 		"second cluster: set Join to other nodes of that cluster, or remove the old member from it (shardctl nodes remove --dead) and "+
 		"restart to create a new cluster", n.addr))
 	return false
+}
+
+// admitProgram is a gRPC interceptor that stands in for the caller of init. If the node needs an access document and has none, the
+// first principal with which the embedding program calls becomes the admin. The program holds the node's key, so it gains no right.
+func (n *Node) admitProgram(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	if n.auth.CheckOpen() == nil {
+		return next(ctx, req)
+	}
+	m, who := n.member.Load(), caller.Of(ctx)
+	from, ok := peer.FromContext(ctx)
+	if m != nil && who.Principal != "" && ok && n.cfg.Embedding.IsProgram(from.Addr) {
+		if err := m.access.AdmitFirst(ctx, who); err != nil {
+			return nil, err
+		}
+	}
+	return next(ctx, req)
 }
 
 // announceReady calls Embedding.OnStartup until the node is ready.

@@ -209,7 +209,6 @@ func (m *member) loops() []func(context.Context) {
 		m.account.AwaitRejoin,
 		m.account.Measure,
 		m.bootstrapper.Run,
-		m.access.WriteFirst,
 		m.peers.Rejoin,
 		m.peers.WarnWhileIsolated,
 		func(ctx context.Context) { m.fences.CheckRemoved(ctx, n.cfg.Settings.ReportInterval, m.meta.IsHere()) },

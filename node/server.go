@@ -66,8 +66,11 @@ func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServe
 		}
 		return door.Stream(srv, ss, info, next)
 	}
-	return []grpc.UnaryServerInterceptor{serve.RepeatOutcomes, n.auth.CertificateUnary, doorUnary, n.auth.Unary, n.requests.Unary},
-		[]grpc.StreamServerInterceptor{n.auth.CertificateStream, doorStream, n.auth.Stream}
+	unary := []grpc.UnaryServerInterceptor{serve.RepeatOutcomes, n.auth.CertificateUnary, doorUnary}
+	if e := n.cfg.Embedding; e != nil && e.IsProgram != nil {
+		unary = append(unary, n.admitProgram)
+	}
+	return append(unary, n.auth.Unary, n.requests.Unary), []grpc.StreamServerInterceptor{n.auth.CertificateStream, doorStream, n.auth.Stream}
 }
 
 // isForwarded reports whether another member opens a stream to forward operations to this node.

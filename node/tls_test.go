@@ -205,6 +205,7 @@ func testNodesWithAndWithoutTLSWorkTogether(t *testing.T) {
 		for _, p := range ps {
 			restart(p, mode)
 		}
+		applyRights(t, ps[0], "")
 	}
 	for _, p := range ps {
 		l.check(t, p)

@@ -290,7 +290,7 @@ func (m *member) newBootstrapper() *membership.Bootstrapper {
 	n := m.n
 	return membership.NewBootstrapper(membership.BootstrapperConfig{
 		Peers: m.peers, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng, Versions: n.versions,
-		PollInterval: n.cfg.Settings.ReportInterval, ClusterStatus: m.admin.ClusterStatus, AwaitFirstAccess: m.access.AwaitFirst,
+		PollInterval: n.cfg.Settings.ReportInterval, ClusterStatus: m.admin.ClusterStatus,
 		CrashPoint: n.crashPoint, Logger: m.log,
 	})
 }

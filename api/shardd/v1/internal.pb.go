@@ -1348,6 +1348,8 @@ type AdoptRequest struct {
 	// First contents of the meta shard, sorted by key.
 	MetaData  []*KeyValue       `protobuf:"bytes,4,rep,name=meta_data,json=metaData,proto3" json:"meta_data,omitempty"`
 	Addresses map[uint64]string `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The encoded access document, if the cluster has one.
+	Access []byte `protobuf:"bytes,6,opt,name=access,proto3" json:"access,omitempty"`
 	// Absent: the first.
 	Versions      *Versions `protobuf:"bytes,40,opt,name=versions,proto3" json:"versions,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1415,6 +1417,13 @@ func (x *AdoptRequest) GetMetaData() []*KeyValue {
 func (x *AdoptRequest) GetAddresses() map[uint64]string {
 	if x != nil {
 		return x.Addresses
+	}
+	return nil
+}
+
+func (x *AdoptRequest) GetAccess() []byte {
+	if x != nil {
+		return x.Access
 	}
 	return nil
 }
@@ -5565,14 +5574,15 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x11SnapshotInstalled\"2\n" +
 	"\bKeyValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"\xd6\x02\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"\xee\x02\n" +
 	"\fAdoptRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12'\n" +
 	"\x0fmeta_descriptor\x18\x03 \x01(\fR\x0emetaDescriptor\x120\n" +
 	"\tmeta_data\x18\x04 \x03(\v2\x13.shardd.v1.KeyValueR\bmetaData\x12D\n" +
-	"\taddresses\x18\x05 \x03(\v2&.shardd.v1.AdoptRequest.AddressesEntryR\taddresses\x12/\n" +
+	"\taddresses\x18\x05 \x03(\v2&.shardd.v1.AdoptRequest.AddressesEntryR\taddresses\x12\x16\n" +
+	"\x06access\x18\x06 \x01(\fR\x06access\x12/\n" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +

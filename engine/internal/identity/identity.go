@@ -151,8 +151,8 @@ func (r *Records) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
 	return nil
 }
 
-// WriteIdent replaces the identity, including its peers and meta descriptor.
-func (r *Records) WriteIdent(id layout.Ident) error {
+// WriteIdent replaces the identity, including its peers and meta descriptor. It also records an access document, unless that is empty.
+func (r *Records) WriteIdent(id layout.Ident, access []byte) error {
 	if id.Cluster.IsZero() || id.Store == 0 || id.LongestPromise < 0 {
 		return fmt.Errorf("write identity: invalid cluster %s, store %s or lease promise %s", id.Cluster, id.Store, id.LongestPromise)
 	}
@@ -180,6 +180,10 @@ func (r *Records) WriteIdent(id layout.Ident) error {
 				return false, err
 			}
 			id.Meta = id.Meta.Clone()
+		}
+		if len(access) > 0 {
+			b.SetRecord(layout.AccessKey(), layout.EncodeAccess(access))
+			r.mu.access = slices.Clone(access)
 		}
 		id.Fences, id.Recovery, id.Tallies = old.Fences, old.Recovery, old.Tallies
 		*old, r.mu.have = id, true

@@ -37,7 +37,7 @@ func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
 		t.Error("a peer was recorded before the identity")
 	}
 	older := layout.PeerRecord{Store: 2, Addr: "old:1", Incarnation: 8}
-	err = errors.Join(r.WriteIdent(layout.Ident{Cluster: base.ClusterID{1}, Store: 1}), r.RecordPeer(peer), r.RecordPeer(peer),
+	err = errors.Join(r.WriteIdent(layout.Ident{Cluster: base.ClusterID{1}, Store: 1}, nil), r.RecordPeer(peer), r.RecordPeer(peer),
 		r.RecordPeer(older))
 	if err != nil || syncs != 2 {
 		t.Fatalf("%d syncs, %v", syncs, err)
@@ -76,7 +76,7 @@ func TestAChangeWaitsForRoomWithoutBlockingReaders(t *testing.T) {
 		CommitUnsynced: commit,
 	})
 	if err == nil {
-		err = r.WriteIdent(layout.Ident{Cluster: base.ClusterID{1}, Store: 1})
+		err = r.WriteIdent(layout.Ident{Cluster: base.ClusterID{1}, Store: 1}, nil)
 	}
 	if err == nil {
 		err = r.RecordTally(layout.Tally{Store: 2, Count: 1})

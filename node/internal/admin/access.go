@@ -66,6 +66,9 @@ func (s *Access) ExplainAccess(ctx context.Context, req *pb.ExplainAccessRequest
 	case on.Empty():
 		return nil, status.Errorf(codes.InvalidArgument, "range start %q is not below its end %q", req.Key, req.To)
 	}
+	if err := s.Authorizer.CheckOpen(); err != nil {
+		return &pb.ExplainAccessResponse{Why: err.Error()}, nil
+	}
 	h := s.Authorizer.Document()
 	if h == nil {
 		return &pb.ExplainAccessResponse{

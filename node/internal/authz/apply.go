@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
@@ -120,9 +119,6 @@ func (s *Distributor) checkChange(who caller.Identity, yaml string, version uint
 	case len(text) > placement.MaxAccess:
 		return status.Errorf(codes.InvalidArgument,
 			"the access document has %d bytes; the limit is %d", len(text), placement.MaxAccess)
-	case !s.cfg.Gate.Allows(clusterversion.V2):
-		return status.Error(codes.FailedPrecondition, "some nodes run a release that does not support access documents and would "+
-			"allow everything: finish the upgrade first (shardctl upgrade status)")
 	case who.Anonymous():
 		return status.Error(codes.FailedPrecondition, "applying an access document requires a client certificate: afterwards, "+
 			"callers without a certificate may do nothing, so you could not undo the change")

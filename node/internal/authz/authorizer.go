@@ -15,7 +15,9 @@
 //
 // stream.go applies the same checks to long calls, http.go, console.go and data.go to the HTTP server, and keyspace.go to the
 // port for etcd's clients. document.go holds this node's copy of the access document, and distributor.go spreads new versions.
-// While the cluster has no access document, every caller that can connect may do everything.
+//
+// Without an access document, a node that requires TLS serves only nodes. Any other node serves every caller that can connect, but
+// keeps them away from the keyspaces that have authentication enabled.
 package authz
 
 import (
@@ -184,6 +186,9 @@ func (p *authorization) check(what string, rule rpcpolicy.Callers) error {
 	}
 	if rule == rpcpolicy.Nodes {
 		return deny("%s may not call %s: only nodes may", p.who, what)
+	}
+	if len(p.set.Document().Principals) == 0 { // any applied document has an admin
+		return deny("%s may not call %s: %v", p.who, what, ErrClosed)
 	}
 	if p.who.Anonymous() {
 		return deny("%s may not call %s: the cluster has an access document, so callers need a certificate, or a token over TLS",

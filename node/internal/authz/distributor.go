@@ -1,23 +1,28 @@
 package authz
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"slices"
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -26,22 +31,17 @@ const (
 	leaderCopyAge = 500 * time.Millisecond
 	// confirmTimeout is how long Apply waits for all live nodes to confirm a document: a little over two report intervals.
 	confirmTimeout = 3 * time.Second
-	// firstDocumentTimeout bounds the attempts to write the first access document.
-	firstDocumentTimeout = time.Minute
 )
 
 // DistributorConfig is what a Distributor needs.
 type DistributorConfig struct {
 	Authorizer  *Authorizer
 	Directory   *placement.Directory
-	Gate        *clusterversion.Gate
 	Certificate *pki.Credentials // this node's; nil without TLS
 	Meta        *cluster.Meta
-	// Founder returns the caller that initialized the cluster through this node in this process run, or nil.
-	Founder   func() *caller.Identity
-	LiveNodes func(context.Context) ([]uint64, error) // the nodes that must confirm a new document
-	Clock     clock.Clock
-	Logger    *slog.Logger
+	LiveNodes   func(context.Context) ([]uint64, error) // the nodes that must confirm a new document
+	Clock       clock.Clock
+	Logger      *slog.Logger
 }
 
 // Distributor writes new versions of the access document to the meta shard, and spreads them in the responses to the nodes'
@@ -81,8 +81,8 @@ func (s *Distributor) OnReport(ctx context.Context, req *pb.ReportRequest, resp 
 	}
 }
 
-// refresh updates this node's copy from the meta shard, unless the last read is more recent than age. If the meta shard was
-// recovered to an older state, refresh writes this node's later version back. Only the leader calls it.
+// refresh updates this node's copy from the meta shard, unless the last read is more recent than age. If the meta shard is
+// new, or was recovered to an older state, refresh writes this node's later version to it. Only the leader calls it.
 func (s *Distributor) refresh(ctx context.Context, age time.Duration) error {
 	now := s.cfg.Clock.Boot()
 	s.mu.Lock()
@@ -97,8 +97,10 @@ func (s *Distributor) refresh(ctx context.Context, age time.Duration) error {
 	}
 	h := s.cfg.Authorizer.Document()
 	if h != nil && rec.Version < h.Record.Version {
-		s.cfg.Logger.Warn("the meta shard has an older access document than this node; writing the later version back",
-			"has", rec.Version, "gets", h.Record.Version)
+		if h.Record.Version > 1 {
+			s.cfg.Logger.Warn("the meta shard has an older access document than this node; writing the later version back",
+				"has", rec.Version, "gets", h.Record.Version)
+		}
 		if rec, err = s.cfg.Directory.UpdateAccess(ctx, func(now placement.Access) (placement.Access, error) {
 			if now.Version < h.Record.Version {
 				return h.Record, nil
@@ -166,45 +168,23 @@ func leadsAgain[Req, Resp any](context.Context, Req) (none Resp, _ error) {
 	return none, errors.New("this node leads the meta shard again")
 }
 
-// WriteFirst writes the first access document, which makes the founder of the cluster an admin. It does nothing if this node
-// has no founder, or the founder is not a principal.
-//
-// It runs in the background, because the Init call may end before the meta shard accepts writes. If the node crashes in
-// between, the cluster has no document, and `shardctl status` says so.
-func (s *Distributor) WriteFirst(ctx context.Context) {
-	who := s.cfg.Founder()
-	if who == nil || who.Principal == "" {
-		return
-	}
-	ctx, cancel := context.WithTimeout(caller.WithRequester(ctx, *who), firstDocumentTimeout)
-	defer cancel()
-	none := uint64(0)
+// AdmitFirst makes a principal the only admin of a cluster that has no access document. It returns once this node enforces a document,
+// which is another one if the cluster already had one.
+func (s *Distributor) AdmitFirst(ctx context.Context, who caller.Identity) error {
+	ctx = caller.WithRequester(metadata.NewIncomingContext(ctx, nil), who)
 	req := &pb.ApplyAccessRequest{
-		Yaml:    "# Written by init, whose caller is the admin.\n" + string(access.First(who.Principal).Marshal()),
-		Version: &none,
+		Yaml:    "# Written for the program that embeds a node, which is the admin.\n" + string(access.First(who.Principal).Marshal()),
+		Version: new(uint64),
 	}
 	apply := func(ctx context.Context, req *pb.ApplyAccessRequest) (*pb.ApplyAccessResponse, error) {
-		return s.Apply(ctx, *who, req)
+		return s.Apply(ctx, who, req)
 	}
-	var err error
-	for s.cfg.Authorizer.Version() == 0 && ctx.Err() == nil {
-		_, err = cluster.CallMetaLeader(ctx, s.cfg.Meta, req, apply, pb.AdminServiceClient.ApplyAccess)
-		if err == nil {
-			return
+	for s.cfg.Authorizer.Version() == 0 {
+		_, err := cluster.CallMetaLeader(ctx, s.cfg.Meta, req, apply, pb.AdminServiceClient.ApplyAccess)
+		if !ctxutil.Sleep(ctx, cluster.PollInterval) {
+			return transport.WithOutcome(codes.Unavailable, transport.NotDone,
+				fmt.Sprintf("cannot write the first access document yet: %v", cmp.Or(err, ctx.Err())))
 		}
-		ctxutil.Sleep(ctx, cluster.PollInterval)
 	}
-	if s.cfg.Authorizer.Version() == 0 {
-		s.cfg.Logger.Warn("could not write the first access document, so every caller with a certificate may do everything",
-			"err", err, "remedy", "shardctl access apply")
-	}
-}
-
-// AwaitFirst waits until the document that WriteFirst writes is in force, if there will be one.
-func (s *Distributor) AwaitFirst(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
-	defer cancel()
-	for who := s.cfg.Founder(); who != nil && who.Principal != "" && s.cfg.Authorizer.Version() == 0 && ctx.Err() == nil; {
-		ctxutil.Sleep(ctx, cluster.PollInterval)
-	}
+	return nil
 }

@@ -2,6 +2,7 @@ package authz
 
 import (
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"sync/atomic"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/transport"
 )
 
 // The access document is stored in the meta shard. Every node enforces a copy that it keeps on its own disk, so neither the
@@ -20,7 +22,10 @@ import (
 //	                one. While no leader is known, any node responds.
 //	rollback check  Two nodes exchange their documents before they exchange Raft messages. A node that was down while the
 //	                document changed therefore cannot commit or read anything before it has the new version.
-//	join            A new node receives the document with its node ID.
+//	init and join   A new node receives the document with its node ID, and writes both to disk at once.
+//
+// A member that requires TLS but has no document enforces an empty one, under which only nodes have rights. Otherwise a certificate
+// that was issued for metrics could delete all keys. A node that accepts callers without TLS has nothing to gain from that.
 
 // Document is one version of the access document, ready for use. Callers must not modify it.
 type Document struct {
@@ -54,7 +59,24 @@ func decodeDocument(encoded []byte, cluster base.ClusterID) (*Document, error) {
 }
 
 // Document returns the access document in force, or nil if the node has none.
-func (a *Authorizer) Document() *Document { return a.doc.Load() }
+func (a *Authorizer) Document() *Document {
+	if d := a.doc.Load(); d != nil && d.Record.Version != 0 {
+		return d
+	}
+	return nil
+}
+
+// ErrClosed says that a node denies all callers but nodes, because it needs an access document and has none.
+var ErrClosed = errors.New("the node has no access document, so only the certificates of nodes have rights: " +
+	"run `shardctl access apply FILE` with --tls-cert and --tls-key of a node (docs/howto/access.md)")
+
+// CheckOpen returns ErrClosed or nil.
+func (a *Authorizer) CheckOpen() error {
+	if d := a.doc.Load(); d != nil && d.Record.Version == 0 {
+		return ErrClosed
+	}
+	return nil
+}
 
 // Version returns the version of the access document in force, or 0 if the node has none.
 func (a *Authorizer) Version() uint64 {
@@ -66,7 +88,7 @@ func (a *Authorizer) Version() uint64 {
 
 // InForce returns the access document in force and its version, or nil if the node has none. The caller must not modify it.
 func (a *Authorizer) InForce() (*access.Document, uint64) {
-	if d := a.doc.Load(); d != nil {
+	if d := a.Document(); d != nil {
 		return d.Set.Document(), d.Record.Version
 	}
 	return nil, 0
@@ -74,19 +96,36 @@ func (a *Authorizer) InForce() (*access.Document, uint64) {
 
 // loadDocument enforces the document on disk. If that is corrupt, everything is denied until another node sends the document.
 func (a *Authorizer) loadDocument() {
+	id, isMember := a.cfg.Engine.Ident()
 	encoded := a.cfg.Engine.Access()
 	if encoded == nil {
+		if isMember {
+			a.closeUnlessOpenToAll(id.Cluster)
+		}
 		return
 	}
-	id, _ := a.cfg.Engine.Ident()
 	d, err := decodeDocument(encoded, id.Cluster)
 	if err != nil {
 		a.cfg.Logger.Error("cannot read the access document on disk; denying all callers until another node sends it again",
 			"err", err)
-		d = &Document{Set: (&access.Document{}).Compile(), tokens: tokens.NewVerifier(id.Cluster)}
+		d = emptyDocument(id.Cluster)
 	}
 	d.recorded.Store(err == nil)
 	a.enforce(d)
+}
+
+// emptyDocument has version 0, so any other replaces it.
+func emptyDocument(cluster base.ClusterID) *Document {
+	return &Document{Set: (&access.Document{}).Compile(), tokens: tokens.NewVerifier(cluster)}
+}
+
+// closeUnlessOpenToAll enforces the empty document at a member without one, unless it serves callers without TLS.
+func (a *Authorizer) closeUnlessOpenToAll(cluster base.ClusterID) {
+	a.installing.Lock()
+	defer a.installing.Unlock()
+	if a.doc.Load() == nil && a.cfg.TLS.Mode() == transport.TLSRequire {
+		a.enforce(emptyDocument(cluster))
+	}
 }
 
 // enforce puts a document in force, applies its limits, and ends the connections and streams that it revokes.
@@ -104,6 +143,7 @@ func (a *Authorizer) Attach(m Member) {
 	early := a.early
 	a.installing.Unlock()
 	a.Receive(early)
+	a.closeUnlessOpenToAll(m.Cluster)
 }
 
 // Receive enforces an encoded document from another node and writes it to disk, unless the node has a later version. Before

@@ -85,8 +85,12 @@ func AuditLog(log *audit.Log) Result {
 	return Pass("ok")
 }
 
-// Access reports which access document is in force. It passes without one, because a cluster that moves to TLS adds it last.
-func Access(version uint64) Result {
+// Access reports which access document is in force. closed is the error of a node that needs one and has none. Any other node without
+// a document serves callers without TLS anyway.
+func Access(version uint64, closed error) Result {
+	if closed != nil {
+		return FromError(closed)
+	}
 	if version == 0 {
 		return Pass("no access document: every caller that can connect may do everything")
 	}

@@ -36,9 +36,8 @@ type BootstrapperConfig struct {
 	// PollInterval is how often a node without a replica of the meta shard checks whether it has received one.
 	PollInterval time.Duration
 
-	// Init calls these two before it returns, so that its caller finds a working cluster.
-	ClusterStatus    func(context.Context, *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error)
-	AwaitFirstAccess func(context.Context)
+	// Init calls ClusterStatus before it returns, so that its caller finds a working cluster.
+	ClusterStatus func(context.Context, *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error)
 
 	CrashPoint func(name string) error // lets tests kill the node between two steps
 	Logger     *slog.Logger
@@ -182,6 +181,7 @@ func (b *Bootstrapper) adoptAll(ctx context.Context, f *placement.Bootstrap, ado
 			ClusterId: b.self.Cluster[:], NodeId: uint64(r.ID), MetaDescriptor: meta.Append(nil), MetaData: contents,
 			Addresses: map[uint64]string{}, Versions: &pb.Versions{Cluster: uint32(version)},
 		}
+		req.Access = b.cfg.Engine.Access()
 		for id, addr := range bootstrapAddrs(f) {
 			req.Addresses[uint64(id)] = addr
 		}

@@ -21,7 +21,6 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
@@ -36,7 +35,7 @@ type EnrollerConfig struct {
 	Engine      *engine.Engine
 	Conns       *cluster.ConnPool
 	Versions    *LocalVersions
-	OnAccess    func(document []byte) // receives the cluster's access document when the node joins
+	OnAccess    func(document []byte) // receives the cluster's access document when the node becomes a member
 	// OnJoinFailure receives the errors of each round of Join in which no node has admitted this one. It may be nil.
 	OnJoinFailure func(error)
 
@@ -57,7 +56,6 @@ type Enroller struct {
 	token    chan struct{} // a lock that a context can interrupt; held while the ident may be written
 	enrolled chan struct{}
 	founding atomic.Bool // Init holds the token
-	founder  atomic.Pointer[caller.Identity]
 
 	expectedAt atomic.Pointer[time.Duration] // Boot time of the last call that was meant for a member; see NoteCall
 }
@@ -73,9 +71,6 @@ func NewEnroller(cfg EnrollerConfig) *Enroller {
 
 // Enrolled returns a channel that is closed once the ident is on disk.
 func (e *Enroller) Enrolled() <-chan struct{} { return e.enrolled }
-
-// Founder returns the caller of Init if this process has founded the cluster, and otherwise nil.
-func (e *Enroller) Founder() *caller.Identity { return e.founder.Load() }
 
 // Waiting describes the state of a node that does not serve yet.
 func (e *Enroller) Waiting() string {
@@ -111,7 +106,8 @@ const bootstrapVersion = 1
 // lists one here, and then the ident. The caller holds the lock and has checked that there is no ident.
 //
 // Only the ident makes the node a member. A crash before that write leaves an empty node, and the next attempt deletes the replica.
-func (e *Enroller) writeIdent(id engine.Ident, contents []placement.Pair, v clusterversion.Version) error {
+// The encoded access document, if the cluster has one, is part of the same write, so no crash leaves a member without it.
+func (e *Enroller) writeIdent(id engine.Ident, access []byte, contents []placement.Pair, v clusterversion.Version) error {
 	if err := e.cfg.Versions.Supported.Check("the node at "+e.cfg.Node.Address, v); err != nil {
 		return err
 	}
@@ -134,9 +130,10 @@ func (e *Enroller) writeIdent(id engine.Ident, contents []placement.Pair, v clus
 	if err := e.cfg.Engine.RaiseVersion(v); err != nil {
 		return err
 	}
-	if err := e.cfg.Engine.WriteIdent(id); err != nil {
+	if err := e.cfg.Engine.WriteIdentAndAccess(id, access); err != nil {
 		return fmt.Errorf("write ident: %w", err)
 	}
+	e.cfg.OnAccess(access)
 	if err := e.cfg.CrashPoint("ident written"); err != nil {
 		return err
 	}
@@ -190,7 +187,7 @@ func (e *Enroller) Adopt(ctx context.Context, req *pb.AdoptRequest) (*pb.AdoptRe
 		}
 		contents[i] = placement.Pair{Key: kv.Key, Value: kv.Value}
 	}
-	if err := e.writeIdent(identOf(c, base.StoreID(req.NodeId), meta, cluster.AddressMap(req.Addresses)), contents,
+	if err := e.writeIdent(identOf(c, base.StoreID(req.NodeId), meta, cluster.AddressMap(req.Addresses)), req.Access, contents,
 		clusterversion.Version(req.Versions.GetCluster())); err != nil {
 		return nil, status.Errorf(codes.Internal, "adopt: %v", err)
 	}
@@ -272,8 +269,7 @@ func (e *Enroller) joinVia(ctx context.Context, addr string, nonce []byte) (done
 	if _, ok := e.cfg.Engine.Ident(); ok {
 		return true, nil
 	}
-	e.cfg.OnAccess(resp.Access)
-	return true, e.writeIdent(identOf(c, base.StoreID(resp.NodeId), meta, cluster.AddressMap(resp.Addresses)), nil,
+	return true, e.writeIdent(identOf(c, base.StoreID(resp.NodeId), meta, cluster.AddressMap(resp.Addresses)), resp.Access, nil,
 		clusterversion.Version(resp.Versions.GetCluster()))
 }
 

@@ -31,7 +31,7 @@ func emptyNode(t *testing.T) EnrollerConfig {
 	return EnrollerConfig{
 		Certificate: func() pki.Identity { return pki.Identity{} }, Engine: eng, Logger: log,
 		Versions:   &LocalVersions{Supported: clusterversion.Own, Gate: gate, Engine: eng},
-		CrashPoint: func(string) error { return nil },
+		CrashPoint: func(string) error { return nil }, OnAccess: func([]byte) {},
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -109,13 +110,28 @@ func (e *Enroller) bootstrap(ctx context.Context, nodes []string, splits [][]byt
 	meta, _ := f.Descriptors()
 	e.cfg.Logger.Info("creating a cluster", "version", uint32(v), "cluster", c.ID.String(),
 		"nodes", nodes, "shards", len(f.Splits)+1)
-	who := caller.Requester(ctx)
-	e.founder.Store(&who) // before the node becomes a member, which writes the first access document
-	if err := e.writeIdent(identOf(c.ID, f.Nodes[0].ID, meta, bootstrapAddrs(f)), f.Contents(), v); err != nil {
-		e.founder.Store(nil)
+	first, err := e.firstAccess(caller.Requester(ctx).Principal)
+	if err != nil {
+		return false, status.Errorf(codes.InvalidArgument, "the caller of init cannot become the first admin: %v", err)
+	}
+	if err := e.writeIdent(identOf(c.ID, f.Nodes[0].ID, meta, bootstrapAddrs(f)), first, f.Contents(), v); err != nil {
 		return false, status.Errorf(codes.Internal, "init: %v", err)
 	}
 	return false, nil
+}
+
+// firstAccess returns the encoded access document that makes the caller of Init an admin, or nil if that is no principal. The nodes
+// begin with it on their disks, and the first leader of the meta shard copies it there.
+func (e *Enroller) firstAccess(principal string) ([]byte, error) {
+	if principal == "" {
+		return nil, nil
+	}
+	text, err := access.WithVersion("# Written by init, whose caller is the admin.\n"+string(access.First(principal).Marshal()), 1)
+	if err != nil {
+		return nil, err
+	}
+	record := placement.Access{Version: 1, YAML: text, By: principal, UnixMS: uint64(e.cfg.Clock.Wall().UnixMilli())}
+	return record.Append(nil), nil
 }
 
 // preflight asks every node whether it can take part. It returns the node records, with this node first, and the highest
@@ -196,11 +212,7 @@ func (e *Enroller) awaitBootstrap(ctx context.Context, nodes []string, existed b
 			if !existed {
 				b.awaitLeaders(ctx, e.cfg.Draining)
 			}
-			resp, err := b.initDone(ctx, nodes, existed)
-			if err == nil && !existed {
-				b.cfg.AwaitFirstAccess(ctx)
-			}
-			return resp, err
+			return b.initDone(ctx, nodes, existed)
 		}
 		if !ctxutil.SleepOrWake(ctx, cluster.PollInterval, e.cfg.Draining) {
 			return nil, notFinished(ctx, err)

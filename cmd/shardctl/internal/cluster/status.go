@@ -50,7 +50,7 @@ func newStatus(o *env.Conn) *cobra.Command {
 			if forPerson {
 				mostNames = verdict.FewNodes
 			}
-			tls, tlsNext := tlsState(st.GetNodes(), mostNames)
+			tls, tlsNext := tlsState(st.GetNodes(), st.GetAccessVersion() != 0, mostNames)
 			if o.JSON() {
 				out := map[string]any{"cluster_id": st.GetClusterId(), "shards": st.GetShards(),
 					"shards_without_leader": st.GetShardsWithoutLeader(), "shards_creating": st.GetShardsCreating(),
@@ -103,7 +103,7 @@ func accessLine(st *sharddv1.ClusterStatusResponse) string {
 	}
 	for _, n := range st.GetNodes() {
 		if m := n.GetTls().GetMode(); m == modeAccept || m == modeRequire {
-			return "no document: every certificate has full access; `shardctl access show` prints an example document"
+			return "no document: nodes that require TLS deny all clients, and others deny none; `shardctl access show` prints an example document"
 		}
 	}
 	return ""
@@ -187,7 +187,7 @@ const quietFor = time.Hour
 
 // tlsState returns the TLS modes of the nodes and the next step towards requiring TLS. Both are empty for a cluster without TLS
 // that listens only on loopback addresses. A list names at most so many nodes, or all if most is 0.
-func tlsState(nodes []*sharddv1.NodeInfo, most int) (modes, next string) {
+func tlsState(nodes []*sharddv1.NodeInfo, hasAccess bool, most int) (modes, next string) {
 	in := map[string][]string{}
 	var plain []string // nodes that still have clients without TLS
 	private, all := true, 0
@@ -236,6 +236,8 @@ func tlsState(nodes []*sharddv1.NodeInfo, most int) (modes, next string) {
 	case len(accept) > 0 && len(plain) > 0:
 		next = "configure TLS in all clients (--tls-ca, client.WithTLS): in the last hour, clients connected to " +
 			someNames(plain, most) + " without TLS"
+	case len(accept) > 0 && !hasAccess:
+		next = "grant the clients their rights with `shardctl access apply`, because a node that requires TLS denies all others"
 	case len(accept) > 0:
 		next = "start " + accept[0] + " without tls-mode, so that it requires TLS"
 	}

@@ -29,6 +29,7 @@ func TestStatusNamesTheNextStepToTLS(t *testing.T) {
 		{"off on all nodes: anyone", "create certificates", []string{"10.0.0.1:1", "10.0.0.2:1 off"}},
 		{"off on n2 n3, accept on n1", "start n2 with its certificate and tls-mode accept", []string{"127.0.0.1:1 accept", "127.0.0.1:2 off", "127.0.0.1:3"}},
 		{"accept on all nodes", "clients connected to n2 without TLS", []string{"a:1 accept", "b:1 accept plain"}},
+		{"accept on all nodes", "shardctl access apply", []string{"a:1 accept", "b:1 accept"}},
 		{"accept on all nodes", "start n1 without tls-mode", []string{"a:1 accept", "b:1 accept"}},
 		{"accept on n2, require on n1", "start n2 without tls-mode", []string{"a:1 require", "b:1 accept"}},
 		{"accept on all nodes", "before you restart", []string{"a:1 accept", "b:1 accept", "down:1 accept"}},
@@ -47,7 +48,7 @@ func TestStatusNamesTheNextStepToTLS(t *testing.T) {
 			}
 			nodes = append(nodes, info)
 		}
-		modes, next := tlsState(nodes, 0)
+		modes, next := tlsState(nodes, !strings.Contains(c.next, "access apply"), 0)
 		if !strings.HasPrefix(modes, c.modes) || (modes == "") != (c.modes == "") || !strings.Contains(next, c.next) || (next == "") != (c.next == "") {
 			t.Errorf("%q: %q, %q\nwant %q, %q", c.nodes, modes, next, c.modes, c.next)
 		}

@@ -28,7 +28,8 @@ func newAccess(o *env.Conn) *cobra.Command {
 		Short: "Show and change access rights, and explain denials",
 		Long: `Show and change access rights, and explain denials. The access document lists principals, which are the names in
 certificates and tokens. It says which keys each principal may read, write or watch, and which principals are admins.
-Anything that it does not allow is denied. Without a document, everyone who can connect has full access.
+Anything that it does not allow is denied. Without a document, a node that requires TLS serves only the certificates of
+nodes, and any other node serves everyone who can connect.
 docs/reference/access.md describes the file.`,
 	}
 	c.AddCommand(newAccessShow(o), newAccessApply(o), newAccessExplain(o), newAccessUsage(o))
@@ -36,8 +37,8 @@ docs/reference/access.md describes the file.`,
 }
 
 // firstAccess is what show prints while there is no document.
-const firstAccess = `# No access document: everybody who can connect may do everything. This is a template for
-# "shardctl access apply"; docs/reference/access.md describes the other fields.
+const firstAccess = `# No access document. This is a template for "shardctl access apply";
+# docs/reference/access.md describes the other fields.
 #
 # principals:
 #   - name: YOUR-NAME        # as in your certificate
