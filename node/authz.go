@@ -55,6 +55,9 @@ func newAuthorizer(n *Node) *authz.Authorizer {
 func (n *Node) newFence() *fence.Fence {
 	return fence.New(func() (*router.Router, *catalog.Catalog) {
 		m := n.member.Load()
+		if m == nil {
+			return nil, nil
+		}
 		return m.router, m.keyspaces.Catalog()
 	})
 }

@@ -362,7 +362,11 @@ func stepWays() (out []way) {
 
 // request sends an HTTP request, and returns the keys in its response: of a page, or of a watch up to its first mark.
 func (c *fenceClient) request(ctx context.Context, method, path, body string) (keys []string, next string, _ error) {
-	req, err := http.NewRequestWithContext(ctx, method, "https://"+c.n.HTTPAddr()+path, strings.NewReader(body))
+	scheme := "https://"
+	if c.plain {
+		scheme = "http://"
+	}
+	req, err := http.NewRequestWithContext(ctx, method, scheme+c.n.HTTPAddr()+path, strings.NewReader(body))
 	if err != nil {
 		return nil, "", err
 	}

@@ -119,6 +119,9 @@ func (p *authorization) unrestricted() bool {
 	return p.set == nil || p.who.Node != 0 || p.rights.Admin()
 }
 
+// isAnyone reports whether the caller is unrestricted only because no access document applies to it.
+func (p *authorization) isAnyone() bool { return p.set == nil && p.who.Node == 0 }
+
 // admit decides whether the caller may call a method at all. It returns who the caller is even with an error.
 func (a *Authorizer) admit(ctx context.Context, method string) (*authorization, error) {
 	return a.admitSince(ctx, method, time.Time{})
@@ -220,10 +223,18 @@ func (a *Authorizer) Unary(ctx context.Context, req any, info *grpc.UnaryServerI
 	}
 	began := time.Now()
 	atFence := &callAtFence{authorization: p, audit: a.audit}
-	if rpcpolicy.Of(info.FullMethod).Allow == rpcpolicy.ByKeys {
-		handler := next
+	handler := next
+	switch rpcpolicy.Of(info.FullMethod).Allow {
+	case rpcpolicy.ByKeys:
 		next = func(ctx context.Context, req any) (any, error) {
 			return a.cfg.Fence.For(atFence).Unary(ctx, req, handler)
+		}
+	case rpcpolicy.Admins:
+		next = func(ctx context.Context, req any) (any, error) {
+			if err := a.cfg.Fence.For(atFence).AdmitAdmin(ctx, req); err != nil {
+				return nil, err
+			}
+			return handler(ctx, req)
 		}
 	}
 	resp, err := a.call(ctx, p, info.FullMethod, req, next)

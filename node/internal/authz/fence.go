@@ -20,8 +20,10 @@ type callAtFence struct {
 
 func (c *callAtFence) IsAdmin() bool { return c.unrestricted() }
 
+func (c *callAtFence) IsAnyone() bool { return c.isAnyone() }
+
 func (c *callAtFence) Record(a fence.Access) {
-	if a.Denied {
+	if a.Denial != nil {
 		c.denied.Store(true)
 	}
 	c.audit.keyspaceRows(c.who, a)
@@ -38,6 +40,9 @@ func (g *streamGuard) IsAdmin() bool {
 	return r.err == nil && r.unrestricted()
 }
 
+// IsAnyone implements fence.Caller.
+func (g *streamGuard) IsAnyone() bool { return g.current().isAnyone() }
+
 // Record implements fence.Caller.
 func (g *streamGuard) Record(a fence.Access) { g.a.audit.keyspaceRows(g.current().who, a) }
 
@@ -53,8 +58,8 @@ func (a auditor) keyspaceRows(who caller.Identity, to fence.Access) {
 	e := eventOf(who, to.Call)
 	e.Verb, e.From, e.To = verb.String(), to.Keys.Start[1:], userEnd(to.Keys.End)
 	e.Outcome, e.Result = audit.OK, map[string]any{"rows_of_keyspace": to.Keyspace}
-	if to.Denied {
-		e.Outcome, e.Result, e.Reason = audit.Denied, nil, "only admins may reach the storage of keyspace "+to.Keyspace
+	if to.Denial != nil {
+		e.Outcome, e.Result, e.Reason = audit.Denied, nil, to.Denial.Error()
 	}
 	a.log.Add(e)
 }

@@ -181,6 +181,9 @@ func (a *Authorizer) RunRestore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	}
 	var last *pb.RestoreResponse
 	err = a.whileAllowed(ctx, method, func(ctx context.Context) error {
+		if err := a.cfg.Fence.For(&callAtFence{authorization: p, audit: a.audit}).AdmitAdmin(ctx, req); err != nil {
+			return err
+		}
 		return restore(caller.WithRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
 			if last == nil || len(progress.ConfigurationChanges) > len(last.ConfigurationChanges) {
 				a.audit.called(ctx, p.who, method, req, progress, nil, time.Since(began))

@@ -4,13 +4,15 @@
 //   - A range that merely contains the rows of keyspaces skips them.
 //   - A key among those rows, or a range that names one keyspace, reaches them on purpose. Only admins may do that, and it is audited.
 //   - Only admins may store other keys below the prefix of an existing keyspace, because those would not count against its quota.
+//   - Without an access document everybody is an admin, except for the keyspaces that have authentication enabled.
 //   - All other keys below base.KeyspaceRoot are ordinary keys.
 //
 // The fence stores nothing, and never reads or writes for a client. It changes operations before they run, and results afterwards.
 //
-//	fence.go   which rows belong to keyspaces, and who may reach them
-//	writes.go  operations on single keys, range deletions, batches and claims
-//	reads.go   scans, read snapshots, watches and feeds
+//	fence.go      which rows belong to keyspaces, and who may reach them
+//	writes.go     operations on single keys, range deletions, batches and claims
+//	reads.go      scans, read snapshots, watches and feeds
+//	passwords.go  keyspaces with authentication, in a cluster without an access document
 package fence
 
 import (
@@ -41,7 +43,7 @@ type Fence struct {
 	}
 }
 
-// New returns a Fence. It calls member only for operations of a node that has joined a cluster.
+// New returns a Fence. member returns nil until the node has joined a cluster.
 func New(member func() (*router.Router, *catalog.Catalog)) *Fence {
 	f := &Fence{member: member}
 	f.mu.known = make(map[string]struct{})
@@ -125,6 +127,8 @@ func (f *Fence) lookUp(ctx context.Context, c region) (bool, error) {
 type Caller interface {
 	// IsAdmin reports whether the client may reach the rows of keyspaces now.
 	IsAdmin() bool
+	// IsAnyone reports whether the client is an admin only because the cluster has no access document.
+	IsAnyone() bool
 	// Record writes an attempt to reach the rows of a keyspace to the audit log.
 	Record(Access)
 }
@@ -135,7 +139,7 @@ type Access struct {
 	Write    bool
 	Keyspace string    // "-" for the catalog
 	Keys     wire.Span // routing keys
-	Denied   bool
+	Denial   error     // nil if it is allowed
 }
 
 // Gate is the fence as one client meets it. It is safe for concurrent use if its Caller is.
@@ -159,10 +163,15 @@ func (e deniedError) Error() string {
 		"at the node's etcd port, or use other keys", base.KeyspacePrefix(e.keyspace), e.keyspace)
 }
 
+// isDenial reports whether the fence has refused the caller, and has not merely failed.
+func isDenial(err error) bool {
+	return errors.As(err, new(deniedError)) || errors.As(err, new(passwordError))
+}
+
 // refusal returns the response to an operation that the fence has stopped. The operation has had no effect.
 func refusal(err error) wire.Answer {
-	if denied, ok := errors.AsType[deniedError](err); ok {
-		return wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Payload: []byte(denied.Error())}
+	if isDenial(err) {
+		return wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Payload: []byte(err.Error())}
 	}
 	if errors.Is(err, errAnchorKey) {
 		return wire.Answer{Code: wire.Invalid, Payload: []byte(err.Error())}
@@ -184,6 +193,8 @@ type passage struct {
 	last     region // the last candidate, because consecutive keys mostly have the same one
 	lastOwn  bool   // it holds no keyspace
 	recorded map[string]bool
+	// withoutPasswords is the last keyspace that was found not to have authentication enabled.
+	withoutPasswords string
 }
 
 // regionOf returns the keyspace that a routing key belongs to, or the zero region.
@@ -210,11 +221,21 @@ func (p *passage) regionOf(ctx context.Context, key []byte) (region, error) {
 }
 
 // reach decides an access on purpose. It records every denial, and the first read and the first write of each keyspace.
-func (p *passage) reach(keyspace string, write bool, keys wire.Span) error {
-	access := Access{Call: p.call, Write: write, Keyspace: keyspace, Keys: keys, Denied: !p.who.IsAdmin()}
-	if access.Denied {
+func (p *passage) reach(ctx context.Context, keyspace string, write bool, keys wire.Span) error {
+	access := Access{Call: p.call, Write: write, Keyspace: keyspace, Keys: keys}
+	var err error
+	switch {
+	case !p.who.IsAdmin():
+		err = deniedError{keyspace}
+	case p.who.IsAnyone():
+		err = p.checkPasswords(ctx, access)
+	}
+	if isDenial(err) {
+		access.Denial = err
 		p.who.Record(access)
-		return deniedError{keyspace}
+	}
+	if err != nil {
+		return err
 	}
 	if what := fmt.Sprint(keyspace, " ", write); !p.recorded[what] {
 		if p.recorded == nil {

@@ -3,7 +3,6 @@ package fence
 import (
 	"bytes"
 	"context"
-	"errors"
 	"slices"
 
 	"google.golang.org/grpc"
@@ -35,7 +34,7 @@ func (g Gate) read(call string, span wire.Span, named bool) *rangeRead {
 func (r *rangeRead) hides(ctx context.Context, key []byte) (region, error) {
 	in, err := r.regionOf(ctx, key)
 	if in.exists() && r.named {
-		return region{}, r.reach(in.name, false, r.span)
+		return region{}, r.reach(ctx, in.name, false, r.span)
 	}
 	return in, err
 }
@@ -94,8 +93,8 @@ func behind(r region, last, next []byte, reverse bool) []byte {
 
 // statusOf returns the status of a call that the fence has stopped.
 func statusOf(err error) error {
-	if denied, ok := errors.AsType[deniedError](err); ok {
-		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, denied.Error())
+	if isDenial(err) {
+		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, err.Error())
 	}
 	return transport.WithOutcome(codes.Unavailable, transport.NotDone, lookUpFailed(err))
 }
@@ -104,6 +103,9 @@ func statusOf(err error) error {
 func (g Gate) Unary(ctx context.Context, req any, next grpc.UnaryHandler) (any, error) {
 	switch req := req.(type) {
 	case *pb.GetInViewRequest:
+		if err := g.fence.checkMember(); err != nil {
+			return nil, err
+		}
 		if err := g.checkViewKeys(ctx, req.Keys); err != nil {
 			return nil, statusOf(err)
 		}
@@ -195,7 +197,7 @@ func (w Watch) Skipped(ctx context.Context) (spans []wire.Span, _ error) {
 	l, _ := w.read.survey(ctx, w.read.span, rows.AnyAge) // Filter covers the keyspaces that are missing after an error
 	for _, r := range l.keyspaces {
 		if w.read.named {
-			if err := w.read.reach(r.name, false, w.read.span); err != nil {
+			if err := w.read.reach(ctx, r.name, false, w.read.span); err != nil {
 				return nil, statusOf(err)
 			}
 			continue
@@ -207,7 +209,8 @@ func (w Watch) Skipped(ctx context.Context) (spans []wire.Span, _ error) {
 
 // Filter implements watch.Fence.
 func (w Watch) Filter(ctx context.Context) func(wire.Span) (bool, error) {
-	w.read.last = region{} // own keys may have become a keyspace since the last response
+	// Since the last response, own keys may have become a keyspace, and a keyspace may have enabled authentication.
+	w.read.last, w.read.withoutPasswords = region{}, ""
 	return func(keys wire.Span) (bool, error) {
 		hidden, err := w.read.hides(ctx, wire.SpanOf(keys.Start).End)
 		if err != nil {

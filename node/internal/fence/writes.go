@@ -119,17 +119,17 @@ func (w *rewriter) checkKey(ctx context.Context, s *wire.Sub) error {
 	case stores && bytes.HasSuffix(s.Key, []byte(anchorSuffix)):
 		return errAnchorKey
 	case in.exists():
-		return w.reach(in.name, s.IsWrite(), s.Span())
+		return w.reach(ctx, in.name, s.IsWrite(), s.Span())
 	case !stores:
 		return nil
 	}
 	w.own = append(w.own, oneKey(s.Key))
-	if w.who.IsAdmin() {
+	if w.who.IsAdmin() && !w.who.IsAnyone() {
 		return nil
 	}
 	reserved, err := w.isReserved(ctx, s.Key, s.Value)
 	if reserved {
-		return w.reach(nameOf(s.Key), true, s.Span())
+		return w.reach(ctx, nameOf(s.Key), true, s.Span())
 	}
 	return err
 }
@@ -169,7 +169,7 @@ func (w *rewriter) replaceRange(ctx context.Context, s wire.Sub) ([]wire.Sub, er
 		return w.splitCondition(ctx, s, parts)
 	case s.Code == wire.OpDeleteRange && w.op.Named && span.NamesKeyspace():
 		if len(l.keyspaces) > 0 {
-			return []wire.Sub{s}, w.reach(l.keyspaces[0].name, true, span)
+			return []wire.Sub{s}, w.reach(ctx, l.keyspaces[0].name, true, span)
 		}
 	case s.Code == wire.OpDeleteRange:
 		// The deletion covers only the own keys that exist, so it also spares a keyspace that is created while it is in flight.
@@ -216,7 +216,7 @@ func (w *rewriter) splitCondition(ctx context.Context, s wire.Sub, parts []wire.
 	case total == s.Rows():
 		return steps, nil
 	case total < s.Rows() && s.Span().NamesKeyspace() && w.who.IsAdmin(): // the scan has shown the rows of the keyspace
-		return []wire.Sub{s}, w.reach(nameOf(s.Key), false, s.Span())
+		return []wire.Sub{s}, w.reach(ctx, nameOf(s.Key), false, s.Span())
 	}
 	return []wire.Sub{wire.CheckRange(s.Key, oneKey(s.Key).End, 2, 0)}, nil // the page has changed, and this condition never holds
 }
