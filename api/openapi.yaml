@@ -363,7 +363,7 @@ components:
       in: header
       description: |
         Repeating a request with the same key within 10 minutes, at any node, has one effect and returns the first response. Use a new
-        key, such as a UUID, for each write. It needs cluster version 4.
+        key, such as a UUID, for each write.
       schema: {type: string, minLength: 1, maxLength: 128}
     priority:
       name: Shardd-Priority
@@ -426,7 +426,7 @@ components:
           schema: {$ref: "#/components/schemas/Error"}
     Failed:
       description: |
-        501: the cluster version is too low. 503: this attempt changed nothing, so retry at any node. 504: the write may have happened, so
+        503: this attempt changed nothing, so retry at any node. 504: the write may have happened, so
         retry only with the same Idempotency-Key.
       headers:
         Retry-After: {$ref: "#/components/headers/RetryAfter"}

@@ -22,7 +22,7 @@ import (
 func newKeyspaces(m *member) *keyspace.Service {
 	n := m.n
 	s := keyspace.New(keyspace.Config{
-		Node: m.self, Router: m.router, Gate: m.gate, Dial: m.peers.Dial, Leaders: m.leaderships, Scans: n.requests.Scans(),
+		Node: m.self, Router: m.router, Dial: m.peers.Dial, Leaders: m.leaderships, Scans: n.requests.Scans(),
 		Replica:      m.localReplica,
 		ReadLeased:   func(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) { return m.store.ReadNow(op, buf, now) },
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile, ScratchRoom: n.eng.ScratchRoom,
@@ -38,7 +38,7 @@ func newKeyspaces(m *member) *keyspace.Service {
 // keyspaceManager returns the administration of keyspaces, which has no state of its own.
 func (m *member) keyspaceManager() *manage.Manager {
 	return manage.New(manage.Config{
-		Router: m.router, Catalog: m.keyspaces.Catalog(), Views: m.views, Served: m.keyspaces, Gate: m.gate, Clock: m.clock, Logger: m.log,
+		Router: m.router, Catalog: m.keyspaces.Catalog(), Views: m.views, Served: m.keyspaces, Clock: m.clock, Logger: m.log,
 		Event: func(summary, detail string) {
 			m.addEvent(&pb.ClusterEvent{Topic: eventlog.Cluster, Summary: summary, Detail: detail})
 		},
@@ -79,7 +79,7 @@ func (m *member) localReplica(key []byte) *rows.Replica {
 
 // keyspaceService returns the description of KeyspaceService for the gRPC server and the console. Its handlers need no receiver.
 func (n *Node) keyspaceService() *grpc.ServiceDesc {
-	admin := func(m *member) any { return manage.Admin{Manager: m.keyspaceManager(), Gate: m.gate} }
+	admin := func(m *member) any { return manage.Admin{Manager: m.keyspaceManager()} }
 	return n.servedByMember(pb.KeyspaceService_ServiceDesc, admin, nil, nil)
 }
 

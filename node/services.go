@@ -202,7 +202,7 @@ func registerServices(n *Node) {
 	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.keyspaces }, pb.KeyspacePeerService_ServiceDesc)
 	n.server.RegisterService(n.keyspaceService(), nil)
-	registerOfMember(n, func(m *member) any { return manage.Importer{Manager: m.keyspaceManager(), Gate: m.gate} }, pb.KeyspaceImportService_ServiceDesc)
+	registerOfMember(n, func(m *member) any { return manage.Importer{Manager: m.keyspaceManager()} }, pb.KeyspaceImportService_ServiceDesc)
 	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
 	pb.RegisterWatchServiceServer(n.server, watchService{n: n})
 	// The generated handler of PollChanges would need the events copied into a message, so it is replaced.

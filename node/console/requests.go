@@ -7,9 +7,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/traffic"
 )
@@ -132,10 +129,7 @@ func (r reader) historyOf(ctx context.Context, n *pb.NodeInfo, cluster string) (
 	if err == nil {
 		h, err = peer.RequestHistory(ctx, &pb.RequestHistoryRequest{})
 	}
-	switch {
-	case status.Code(err) == codes.Unimplemented:
-		return nil, "older release without a history", time.Now()
-	case err != nil || h.NodeId != n.NodeId || h.ClusterId != cluster:
+	if err != nil || h.NodeId != n.NodeId || h.ClusterId != cluster {
 		return nil, "no response", time.Now()
 	}
 	return h, "", time.Now()

@@ -18,7 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// canned is a connection with one response for each RPC. Like an older release, it does not know the other RPCs.
+// canned is a connection with one response for each RPC. It fails the other RPCs.
 type canned struct {
 	grpc.ClientConnInterface
 	responses []proto.Message
@@ -72,7 +72,7 @@ func TestTheChartsSayWhichNodesTheyLack(t *testing.T) {
 		says    string
 	}{
 		{&pb.NodeInfo{Alive: true, Address: "new"}, 20, []bool{false, false}, ""},
-		{&pb.NodeInfo{Alive: true, Address: "old"}, 10, []bool{true, true}, "older release"},
+		{&pb.NodeInfo{Alive: true, Address: "silent"}, 10, []bool{true, true}, "no response"},
 		{&pb.NodeInfo{Alive: true, Address: "foreign"}, 10, []bool{true, true}, "no response"},
 		{&pb.NodeInfo{Address: "new"}, 10, []bool{true, true}, "down"},
 		{&pb.NodeInfo{Commission: "removed", LastSeenMs: 15_000}, 10, []bool{true, false}, "left the cluster"},

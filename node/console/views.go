@@ -433,11 +433,7 @@ func part(m proto.Message, err error) object {
 
 func errorObject(err error) object {
 	s := status.Convert(err)
-	text := s.Message()
-	if s.Code() == codes.Unimplemented {
-		text += ": the responding node runs an older release; upgrade it"
-	}
-	return object{"error": text, "code": s.Code().String()}
+	return object{"error": s.Message(), "code": s.Code().String()}
 }
 
 func errorJSON(err error) []byte {

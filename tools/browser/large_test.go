@@ -234,7 +234,7 @@ func TestAHundredNodesAndTenThousandShards(t *testing.T) {
 	p.holds("flights > 0")
 
 	p.search("s10000")
-	p.shows("#panel", "user/10000[^]*older release")
+	p.shows("#panel", "user/10000[^]*/shardd.v1.AdminService/")
 	p.escape()
 	p.visit("health")
 	p.shows("#page", `The other \d+ checks pass`)

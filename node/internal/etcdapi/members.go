@@ -18,8 +18,7 @@ import (
 )
 
 // Some clients replace their endpoints by the member list, so it must name only addresses that lead the same caller to the same
-// keyspace. A node learns the etcd ports of other nodes by asking them when a client wants the list. Nothing is stored, and nodes
-// of earlier releases simply report no port.
+// keyspace. A node learns the etcd ports of other nodes by asking them when a client wants the list. Nothing is stored.
 
 // Peers is the other nodes of the cluster.
 type Peers interface {

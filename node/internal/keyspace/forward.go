@@ -346,7 +346,7 @@ func (l *link) call(ctx context.Context, giveUp func() bool, call *pb.SequencerC
 }
 
 // run opens the stream and serves it until it fails. No call is sent before the other node's greeting, so a call to a node that
-// is down, or that runs an older release, has a definite outcome.
+// is down has a definite outcome.
 func (l *link) run(ctx context.Context, dial func() (grpc.ClientConnInterface, error)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -426,9 +426,6 @@ func (l *link) end() {
 func (k *Keyspace) holdHistory(ctx context.Context, revision int64) (release func(), err error) {
 	id := rand.Uint64() | 1
 	_, err = k.sequence(ctx, pb.SequencerCall_KIND_HOLD_HISTORY, &pb.HistoryHold{Id: id, Revision: revision}, 0)
-	if status.Code(err) == codes.Unimplemented { // a sequencer of an older release never compacts for the quota
-		err = nil
-	}
 	end := func() {
 		ctx, cancel := context.WithTimeout(k.ctx, findTimeout)
 		defer cancel()

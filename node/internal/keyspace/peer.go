@@ -65,7 +65,7 @@ func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *ou
 		Memory: budget.Reservation{Owner: call.Owner}, Done: func(r *sequencer.Request) { out.add(id, r) },
 	}
 	if r.Message, _ = messagesOf(call.Kind); r.Message == nil || proto.Unmarshal(call.Request, r.Message) != nil {
-		r.Finish(nil, status.Errorf(codes.Unimplemented, "%s cannot decode a request of %s: finish the upgrade", s.cfg.Node, call.Kind))
+		r.Finish(nil, status.Errorf(codes.Unimplemented, "%s cannot decode a request of %s", s.cfg.Node, call.Kind))
 		return
 	}
 	k := s.lookUp(call.Keyspace)

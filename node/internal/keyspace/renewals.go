@@ -5,8 +5,6 @@ import (
 	"context"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -27,9 +25,6 @@ func (s *Service) RenewLeases(ctx context.Context, name string, ids []int64) ([]
 // the case for a lease that is long, unknown or ending.
 func (s *Service) RenewLeasesAtOnce(ctx context.Context, name string, ids []int64) ([]*etcdpb.LeaseKeepAliveResponse, error) {
 	resps, err := s.renewAll(ctx, name, pb.SequencerCall_KIND_RENEW_AT_ONCE, ids)
-	if status.Code(err) == codes.Unimplemented { // the sequencer may run an older release
-		return make([]*etcdpb.LeaseKeepAliveResponse, len(ids)), nil
-	}
 	for i, resp := range resps {
 		if resp.TTL == sequencer.TTLNeedsQueue {
 			resps[i] = nil

@@ -17,7 +17,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
@@ -41,7 +40,6 @@ import (
 type Config struct {
 	Node   base.StoreID
 	Router *router.Router
-	Gate   *clusterversion.Gate
 	Scans  *scanqueue.Queue
 	// Leaders describes the local replicas that overlap a span of routing keys, in key order. It must be quick.
 	Leaders func(wire.Span) []Leadership
@@ -128,7 +126,7 @@ func New(cfg Config) *Service {
 		Go: func(f func(context.Context)) bool { return s.tasks.start(func() { f(s.ctx) }) },
 	})
 	s.writers = &sequencer.Node{
-		ID: cfg.Node, Gate: cfg.Gate, MaxLeases: base.KeyspaceMaxLeases, UserShares: cfg.UserShares,
+		ID: cfg.Node, MaxLeases: base.KeyspaceMaxLeases, UserShares: cfg.UserShares,
 		Current: sequencer.NewCache(cfg.CacheBytes), Tails: tail.NewMemory(2 * int64(cfg.CacheBytes)),
 		NoRecoverySince: s.catalog.NoRecoverySince, Go: s.tasks.start, Clock: cfg.Clock, Logger: cfg.Logger,
 	}

@@ -270,9 +270,6 @@ func (k *Keyspace) changeUsers(ctx context.Context, req users.Request, hash []by
 	case next == t:
 		return k.header(h.Revision, h.Term), nil
 	}
-	if err := users.RequireVersion(k.service.cfg.Gate); err != nil {
-		return nil, err
-	}
 	// The sequencer need not check the caller again, because it stores only the successor of the table that has permitted the change.
 	reply, err := k.sequence(users.WithCaller(ctx, nil), pb.SequencerCall_KIND_SET_USERS, next.Stored(), len(next.Row()))
 	if err != nil {

@@ -103,7 +103,7 @@ func (f *Fixture) start() {
 	})
 	f.run(snapshots.Run)
 	f.Service = keyspace.New(keyspace.Config{
-		Node: 1, Router: f.Router, Gate: gate, Scans: scans, Recoveries: cluster, HasLocalRows: func() bool { return true },
+		Node: 1, Router: f.Router, Scans: scans, Recoveries: cluster, HasLocalRows: func() bool { return true },
 		Leaders: func(wire.Span) []keyspace.Leadership {
 			leader, term, _ := store.Leader(cluster.data.Shard)
 			return []keyspace.Leadership{{Shard: cluster.data.Shard, Epoch: cluster.data.Epoch, Leader: leader, Term: term}}
@@ -124,8 +124,8 @@ func (f *Fixture) start() {
 		f.Service.Run(ctx)
 		return nil
 	})
-	f.Admin = manage.Admin{Gate: gate, Manager: manage.New(manage.Config{
-		Router: f.Router, Catalog: f.Service.Catalog(), Views: snapshots, Served: f.Service, Gate: gate,
+	f.Admin = manage.Admin{Manager: manage.New(manage.Config{
+		Router: f.Router, Catalog: f.Service.Catalog(), Views: snapshots, Served: f.Service,
 		Event: func(summary, detail string) {}, Follows: func(context.Context, []byte) bool { return false }, Clock: now, Logger: log,
 	})}
 	time.Sleep(time.Second) // for the election

@@ -11,7 +11,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
@@ -44,7 +43,7 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 	if err != nil || k.Head.State == rows.Active && !repair && !k.Catalog.Damaged {
 		return &pb.ActivateKeyspaceResponse{}, err
 	}
-	if err := s.mayActivate(&k, repair); err != nil {
+	if err := mayActivate(&k, repair); err != nil {
 		return nil, err
 	}
 	report, err := s.check(ctx, k.Rows)
@@ -63,7 +62,7 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 	}
 	h, err := claim(ctx, &k, broken)
 	if err == nil {
-		err = s.settleLog(ctx, k.Rows, &h)
+		err = tail.Settle(ctx, k.Rows, &h)
 	}
 	if err == nil && broken {
 		s.cfg.Logger.Warn("repairing a keyspace", "keyspace", name, "problems", report.ProblemCount)
@@ -82,26 +81,10 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 }
 
 // mayActivate is the part of the step Check that needs only the head.
-func (s *Manager) mayActivate(k *catalog.Location, repair bool) error {
-	state, needed := k.Head.State, k.Head.MinVersion()
-	switch {
+func mayActivate(k *catalog.Location, repair bool) error {
+	switch state := k.Head.State; {
 	case state == rows.Loading, state == rows.Creating, state == rows.Incomplete && !repair, k.Several, k.Empty:
 		return k.ErrInactive()
-	case !s.cfg.Gate.Allows(needed): // the rows may come from another cluster
-		return status.Errorf(codes.FailedPrecondition, "keyspace %s needs cluster version %s, but the cluster is at version %s: "+
-			"upgrade all nodes, and see `shardctl upgrade status`", k.Name, needed, s.cfg.Gate.Active())
-	}
-	return nil
-}
-
-// settleLog gives the shards of an inactive keyspace the writes of its log.
-func (s *Manager) settleLog(ctx context.Context, r rows.Tables, h *rows.Head) error {
-	if s.cfg.Gate.Allows(clusterversion.V6) {
-		return tail.Settle(ctx, r, h)
-	}
-	if h.LogEnd != 0 { // the rows come from a backup of another cluster
-		return status.Errorf(codes.FailedPrecondition, "the keyspace has a log, which needs cluster version %s, but the cluster is at "+
-			"version %s: upgrade all nodes, and see `shardctl upgrade status`", clusterversion.V6, s.cfg.Gate.Active())
 	}
 	return nil
 }

@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
@@ -21,16 +20,6 @@ import (
 type Admin struct {
 	pb.UnimplementedKeyspaceServiceServer
 	Manager *Manager
-	Gate    *clusterversion.Gate
-}
-
-// RequireVersion returns an error unless the cluster may have keyspaces. Every node must be able to run a sequencer.
-func RequireVersion(gate *clusterversion.Gate) error {
-	if gate.Allows(clusterversion.V4) {
-		return nil
-	}
-	return status.Errorf(codes.FailedPrecondition, "keyspaces need cluster version %s, but the cluster is at version %s: "+
-		"upgrade all nodes, and see `shardctl upgrade status`", clusterversion.V4, gate.Active())
 }
 
 // maxHistoryAge keeps the age within a time.Duration.
@@ -45,7 +34,7 @@ type limitsRequest interface {
 }
 
 // newLimits validates the limits of a request.
-func newLimits(req limitsRequest, gate *clusterversion.Gate) (catalog.Limits, error) {
+func newLimits(req limitsRequest) (catalog.Limits, error) {
 	quotaBytes, historyAgeMS := req.GetQuotaBytes(), req.GetHistoryAgeMs()
 	if quotaBytes < 0 {
 		return catalog.Limits{}, status.Errorf(codes.InvalidArgument, "the quota is %d bytes: use a positive size, or 0 for no quota", quotaBytes)
@@ -56,20 +45,10 @@ func newLimits(req limitsRequest, gate *clusterversion.Gate) (catalog.Limits, er
 	if err := base.CheckKeyspaceRequestLimits(req.GetMaxTxnOps(), req.GetMaxRequestBytes()); err != nil {
 		return catalog.Limits{}, status.Error(codes.InvalidArgument, err.Error())
 	}
-	limits := catalog.Limits{
+	return catalog.Limits{
 		QuotaBytes: quotaBytes, HistoryAge: time.Duration(historyAgeMS) * time.Millisecond,
 		Requests: rows.NewRequestLimits(req.GetMaxTxnOps(), req.GetMaxRequestBytes()),
-	}
-	return limits, requireVersionFor(limits.Requests, gate)
-}
-
-// requireVersionFor returns an error unless every node can read a head that has these limits.
-func requireVersionFor(limits rows.RequestLimits, gate *clusterversion.Gate) error {
-	if limits.AreDefault() || gate.Allows(clusterversion.V5) {
-		return nil
-	}
-	return status.Errorf(codes.FailedPrecondition, "a keyspace with its own max-txn-ops or max-request-bytes needs cluster version %s, "+
-		"but the cluster is at version %s: upgrade all nodes, and see `shardctl upgrade status`", clusterversion.V5, gate.Active())
+	}, nil
 }
 
 // adminStatus turns an error into the status of an admin call.
@@ -124,11 +103,8 @@ func (a Admin) describe(ctx context.Context, name string) (*pb.KeyspaceInfo, err
 
 // CreateKeyspace implements KeyspaceService.
 func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest) (*pb.CreateKeyspaceResponse, error) {
-	limits, err := newLimits(req, a.Gate)
+	limits, err := newLimits(req)
 	if err != nil {
-		return nil, err
-	}
-	if err := RequireVersion(a.Gate); err != nil {
 		return nil, err
 	}
 	err = a.Manager.Create(ctx, req.Name, limits)
@@ -154,7 +130,7 @@ func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest
 
 // SetKeyspaceLimits implements KeyspaceService.
 func (a Admin) SetKeyspaceLimits(ctx context.Context, req *pb.SetKeyspaceLimitsRequest) (*pb.SetKeyspaceLimitsResponse, error) {
-	if _, err := newLimits(req, a.Gate); err != nil {
+	if _, err := newLimits(req); err != nil {
 		return nil, err
 	}
 	previous, err := a.describe(ctx, req.Name)
@@ -206,9 +182,6 @@ func (a Admin) CheckKeyspace(ctx context.Context, req *pb.CheckKeyspaceRequest) 
 
 // ActivateKeyspace implements KeyspaceService.
 func (a Admin) ActivateKeyspace(ctx context.Context, req *pb.ActivateKeyspaceRequest) (*pb.ActivateKeyspaceResponse, error) {
-	if err := RequireVersion(a.Gate); err != nil {
-		return nil, err
-	}
 	resp, err := a.Manager.checkAndActivate(ctx, req.Name, req.Repair)
 	if err != nil {
 		return nil, adminStatus(ctx, err)

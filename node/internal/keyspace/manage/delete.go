@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -78,10 +77,8 @@ func retire(ctx context.Context, begin func() *rows.Batch) error {
 // deleteRetired takes the other steps of a deletion.
 func (s *Manager) deleteRetired(ctx context.Context, name string, id uint64) error {
 	r := rows.New(s.cfg.Router, name, id)
-	if s.cfg.Gate.Allows(clusterversion.V6) {
-		if err := tail.Revoke(ctx, r); err != nil {
-			return err
-		}
+	if err := tail.Revoke(ctx, r); err != nil {
+		return err
 	}
 	if _, err := s.cfg.Router.DeleteRange(ctx, r.Prefix, r.HeadKey()); err != nil {
 		return err

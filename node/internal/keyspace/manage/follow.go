@@ -10,7 +10,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -80,10 +79,6 @@ func (im Importer) DescribeKeyspaceImport(ctx context.Context, req *pb.DescribeK
 
 // UpdateKeyspaceImport implements KeyspaceImportService.
 func (im Importer) UpdateKeyspaceImport(ctx context.Context, req *pb.UpdateKeyspaceImportRequest) (*pb.UpdateKeyspaceImportResponse, error) {
-	if !im.Gate.Allows(clusterversion.V7) { // an older node would let another import replace this one
-		return nil, status.Errorf(codes.FailedPrecondition, "following an etcd needs cluster version %s, but the cluster is at version %s: "+
-			"upgrade all nodes, and see `shardctl upgrade status`", clusterversion.V7, im.Gate.Active())
-	}
 	if !req.NormalPriority {
 		ctx = router.WithLowPriority(ctx)
 	}
@@ -146,13 +141,13 @@ func (im Importer) update(ctx context.Context, req *pb.UpdateKeyspaceImportReque
 // updateAllButKeys adds the limits, users and leases of an update to its batch and to h.
 func (im Importer) updateAllButKeys(b *rows.Batch, req *pb.UpdateKeyspaceImportRequest, h *rows.Head) error {
 	if req.Limits != nil {
-		limits, err := newLimits(req.Limits, im.Gate)
+		limits, err := newLimits(req.Limits)
 		if err != nil {
 			return err
 		}
 		h.Quota, h.HistoryAge, h.Requests = limits.QuotaBytes, limits.HistoryAge, limits.Requests
 	}
-	switch table, err := importedUsers(req.Users, im.Gate); {
+	switch table, err := importedUsers(req.Users); {
 	case err != nil:
 		return err
 	case table != nil:

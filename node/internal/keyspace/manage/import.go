@@ -13,7 +13,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -42,22 +41,18 @@ const maxLoadBytes = base.MaxBatchSize - 64<<10
 type Importer struct {
 	pb.UnimplementedKeyspaceImportServiceServer
 	Manager *Manager
-	Gate    *clusterversion.Gate
 }
 
 // BeginKeyspaceImport implements KeyspaceImportService.
 func (im Importer) BeginKeyspaceImport(ctx context.Context, req *pb.BeginKeyspaceImportRequest) (*pb.BeginKeyspaceImportResponse, error) {
-	limits, err := newLimits(req, im.Gate)
+	limits, err := newLimits(req)
 	if err != nil {
 		return nil, err
 	}
 	if req.Revision < 1 || req.Revision > maxImportedRevision {
 		return nil, invalidImport("its revision is %d, but must be from 1 to %d", req.Revision, int64(maxImportedRevision))
 	}
-	if err := RequireVersion(im.Gate); err != nil {
-		return nil, err
-	}
-	table, err := importedUsers(req.Users, im.Gate)
+	table, err := importedUsers(req.Users)
 	if err != nil {
 		return nil, err
 	}
@@ -66,7 +61,7 @@ func (im Importer) BeginKeyspaceImport(ctx context.Context, req *pb.BeginKeyspac
 }
 
 // importedUsers returns the table of an import, or nil if it has no users and no roles.
-func importedUsers(from *pb.KeyspaceUsers, gate *clusterversion.Gate) (*users.Table, error) {
+func importedUsers(from *pb.KeyspaceUsers) (*users.Table, error) {
 	if len(from.GetUsers()) == 0 && len(from.GetRoles()) == 0 && !from.GetEnabled() {
 		return nil, nil
 	}
@@ -74,7 +69,7 @@ func importedUsers(from *pb.KeyspaceUsers, gate *clusterversion.Gate) (*users.Ta
 	if err != nil {
 		return nil, invalidImport("%s", status.Convert(err).Message())
 	}
-	return table, users.RequireVersion(gate)
+	return table, nil
 }
 
 func invalidImport(format string, args ...any) error {

@@ -31,7 +31,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
@@ -46,7 +45,6 @@ type Config struct {
 	// Views opens the snapshots in which a whole keyspace is read.
 	Views  pb.ViewServiceServer
 	Served servedKeyspaces
-	Gate   *clusterversion.Gate
 	// Event adds an event for the console. Every principal may read the summary, so only the detail may name a keyspace.
 	Event func(summary, detail string)
 	// Follows reports whether the cluster is a standby for a routing key.

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -80,7 +79,7 @@ const watermarkTag = 'k'
 const watermarkVersion = 1
 
 // updateWatermark replaces the watermark of a name with the result of change, which may be called several times. 0 stands for no
-// watermark. The record needs no cluster version, because older releases never read it.
+// watermark.
 func (s *Manager) updateWatermark(ctx context.Context, name string, change func(old int64) int64) (int64, error) {
 	key, meta := append([]byte{base.SpaceSystem, watermarkTag}, name...), rows.Tables{Router: s.cfg.Router}
 	for {
@@ -111,12 +110,7 @@ func (s *Manager) updateWatermark(ctx context.Context, name string, change func(
 // advance moves a head to its next origin, and compacts everything before it. Every watcher is thus told to list again. replaced
 // is the revision of the keyspace that the head replaces, or 0.
 func (s *Manager) advance(ctx context.Context, name string, h *rows.Head, replaced int64) error {
-	known := replaced
-	if !s.cfg.Gate.Allows(clusterversion.V5) {
-		// A node of an older release may have activated the name at the time in microseconds, and deleted it without a watermark.
-		known = max(known, revisionLimit)
-	}
-	origin, err := s.updateWatermark(ctx, name, func(old int64) int64 { return nextOrigin(h, max(old, known), s.cfg.Clock.Wall()) })
+	origin, err := s.updateWatermark(ctx, name, func(old int64) int64 { return nextOrigin(h, max(old, replaced), s.cfg.Clock.Wall()) })
 	if err != nil {
 		return err
 	}

@@ -12,6 +12,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/tail"
 )
 
 // A replacement gives a keyspace the rows of a backup. The keyspace serves its old rows until the switch.
@@ -116,7 +117,7 @@ func (p *Replacement) Check(ctx context.Context) (err error) {
 			"Restore another backup, or restore this one with --to-keyspace and repair it there.",
 			p.name, report.ProblemCount, strings.Join(report.Problems, "\n  "))
 	}
-	if err := p.s.settleLog(ctx, p.rows, &h); err != nil {
+	if err := tail.Settle(ctx, p.rows, &h); err != nil {
 		return err
 	}
 	return p.rows.SettleLargeChange(ctx, &h)

@@ -127,9 +127,6 @@ const kubernetesPrefix = "/registry/"
 // Activate activates a restored keyspace. The note says what the operator has to do now, and is usually empty.
 func (r Restorer) Activate(ctx context.Context, name string) (_ *pb.KeyspaceInfo, note string, err error) {
 	s := r.Manager
-	if err := RequireVersion(s.cfg.Gate); err != nil {
-		return nil, "", err
-	}
 	if err := s.Activate(ctx, name); err != nil {
 		return nil, "", adminStatus(ctx, err)
 	}

@@ -77,7 +77,7 @@ func (r Restorer) Obstacle(ctx context.Context, span wire.Span) (string, error) 
 		return "", adminStatus(ctx, err)
 	}
 	for _, k := range all {
-		refusal := r.Manager.mayActivate(&k.Location, false)
+		refusal := mayActivate(&k.Location, false)
 		switch {
 		case k.unreadable != nil:
 			return fmt.Sprintf("keyspace %s cannot be read: %s", k.Name, status.Convert(k.unreadable).Message()), nil

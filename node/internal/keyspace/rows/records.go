@@ -22,13 +22,11 @@ import (
 // The first number of the head is the version of the layout of all rows of a keyspace.
 const (
 	layoutVersion = 1
-	// layoutWithRequestLimits adds RequestLimits to the end of the head, and needs cluster version 5. A head with the default limits
-	// keeps the first layout. Older releases refuse the second one, so they cannot drop the limits by rewriting the head.
+	// layoutWithRequestLimits adds RequestLimits to the end of the head. A head with the default limits keeps the first layout.
 	layoutWithRequestLimits = 2
-	// layoutWithUsers adds Users after those, and needs cluster version 5 too. Only a keyspace that has had a user or a role has it. A
-	// release that would not enforce the permissions thus refuses the keyspace.
+	// layoutWithUsers adds Users after those. Only a keyspace that has had a user or a role has it.
 	layoutWithUsers = 3
-	// layoutWithLog adds LogEnd, and needs cluster version 6. A release that would not read the log thus refuses the keyspace.
+	// layoutWithLog adds LogEnd.
 	layoutWithLog = 4
 )
 
@@ -334,8 +332,7 @@ func After(t time.Duration, seconds int64) time.Duration {
 type LeaseRow struct {
 	TTL  int64         // as granted, in seconds
 	Ends time.Duration // on the keyspace's lease clock; it counts only for long leases, but 0 means that the lease has expired
-	// Owner is whose share of the leases this one uses, or 0. It is stored only if it is set. Older releases ignore it, and drop it if they
-	// write the row. The lease then counts for no share, so the field needs no new layout.
+	// Owner is whose share of the leases this one uses, or 0. It is stored only if it is set.
 	Owner uint32
 }
 

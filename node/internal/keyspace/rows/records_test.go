@@ -119,7 +119,6 @@ func TestTheLongestKeyFitsInEveryRow(t *testing.T) {
 	}
 }
 
-// Older releases read only the first layout, and ignore any bytes that follow its fields.
 func TestOnlyOtherRequestLimitsThanTheDefaultsChangeTheLayout(t *testing.T) {
 	h := sampleHead
 	h.Requests = NewRequestLimits(base.KeyspaceDefaultTxnOps, base.KeyspaceDefaultRequestBytes)
@@ -139,7 +138,7 @@ func TestOnlyOtherRequestLimitsThanTheDefaultsChangeTheLayout(t *testing.T) {
 	}
 }
 
-func TestUsersGiveTheHeadALayoutThatOlderReleasesRefuse(t *testing.T) {
+func TestUsersGiveTheHeadTheThirdLayout(t *testing.T) {
 	h := sampleHead
 	h.Users = Users{Version: 16, Exist: true}
 	if got, want := hex.EncodeToString(h.encode()), "060204060802010a0c0e10121416181a1c00021e0000200200"; got != want {

@@ -19,7 +19,7 @@ import (
 //	Answer:  That node responds only after the term has ended, so the response reflects every renewal that it has acknowledged.
 //	Inherit: The sequencer shortens the leases that it has not renewed itself.
 //
-// Nothing is stored. If the predecessor has crashed, does not respond or runs an older release, all silences begin again at 0.
+// Nothing is stored. If the predecessor has crashed or does not respond, all silences begin again at 0.
 
 const (
 	// handoverTimeout outlasts a predecessor that is waiting for a batch, and then has to notice that it was deposed.

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -34,13 +33,11 @@ type history struct {
 // oldestKept returns the revision above which every revision has its changes.
 func oldestKept(h *rows.Head) int64 { return max(h.Compacted, h.Origin) }
 
-// resumeHistory continues the timeline of the changes at the beginning of a term (K5). Below cluster version 5, the timeline
-// begins at the wall clock instead. A sequencer of an older release takes the timestamps for wall times, so the lag of a continued
-// timeline would make it compact too early.
+// resumeHistory continues the timeline of the changes at the beginning of a term (K5).
 func (s *sequencer) resumeHistory() error {
 	c := s.host.Clock
 	s.history = history{timeline: clock.NewTimeline(c), inherited: s.head.Revision, smallest: s.head.Bytes}
-	if s.head.Revision <= oldestKept(&s.head) || !s.host.Gate.Allows(clusterversion.V5) {
+	if s.head.Revision <= oldestKept(&s.head) {
 		return nil
 	}
 	newest, err := s.timestampOf(s.host.Open, s.head.Revision)

@@ -12,7 +12,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
@@ -26,8 +25,7 @@ import (
 
 // Node holds what the sequencers of all keyspaces of a node share.
 type Node struct {
-	ID   base.StoreID
-	Gate *clusterversion.Gate
+	ID base.StoreID
 	// MaxLeases bounds the leases of a keyspace, which take about 100 bytes each in memory.
 	MaxLeases int
 	// UserShares keeps a part of each keyspace's quota and leases for its smaller users. See tenants.go.

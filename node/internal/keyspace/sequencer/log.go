@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/reads"
@@ -18,7 +17,7 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// A keyspace has a log while it is split, from cluster version 6 on. In one shard, a log would only write each row twice. A large change
+// A keyspace has a log while it is split. In one shard, a log would only write each row twice. A large change
 // would not fit in the tail, and on a full disk each shard has to decide what it accepts, so both do without the log too.
 //
 //	Open:  One batch gives the head a log, and takes over the checkpoint.
@@ -75,7 +74,7 @@ func (s *sequencer) wantsLog() bool {
 	if s.log.failure != nil { // it cannot be closed
 		return true
 	}
-	return s.log.split && !s.shortage.disk && s.host.Gate.Allows(clusterversion.V6)
+	return s.log.split && !s.shortage.disk
 }
 
 // lookAtShards finds out whether the keyspace is split, if that may have changed.

@@ -22,7 +22,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -44,15 +43,6 @@ var (
 		"with %d MiB in all: delete some, or use another keyspace", maxItems, maxBytes>>20)
 	errNameTooLong = status.Errorf(codes.InvalidArgument, "the user name is longer than %d bytes: use a shorter name", maxNameBytes)
 )
-
-// RequireVersion returns an error unless the keyspaces of the cluster may have users. A node of an older release would ignore them.
-func RequireVersion(gate *clusterversion.Gate) error {
-	if gate.Allows(clusterversion.V5) {
-		return nil
-	}
-	return status.Errorf(codes.FailedPrecondition, "a keyspace with users or roles needs cluster version %s, but the cluster is at "+
-		"version %s: upgrade all nodes, and see `shardctl upgrade status`", clusterversion.V5, gate.Active())
-}
 
 // Table is one version of the users and roles of a keyspace. It never changes, so it is safe for concurrent use.
 type Table struct {
