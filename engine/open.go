@@ -219,6 +219,10 @@ func (e *Engine) openDB() (err error) {
 	if err != nil {
 		return err
 	}
+	if err := storefs.MakePrivate(e.opts.FS, dir); err != nil {
+		e.events.Log(slog.LevelWarn, "other users may be able to read the data directory; make this node's user the owner of it and of its files",
+			slog.String("error", err.Error()))
+	}
 	if err := fs.RemoveAll(fs.PathJoin(dir, ingest.StagingDir)); err != nil { // no snapshot outlives its process
 		return fmt.Errorf("remove staging: %w", err)
 	}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/bloom"
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
@@ -161,7 +160,7 @@ func (o Options) withDefaults() Options {
 		o.Gate = clusterversion.NewGate(clusterversion.Latest)
 	}
 	if o.FS == nil {
-		o.FS = storefs.Wrap(vfs.Default)
+		o.FS = storefs.Disk()
 	}
 	o.Logger = cmp.Or(o.Logger, slog.New(slog.DiscardHandler))
 	return o

@@ -85,6 +85,15 @@ func TestTheFileIsPrivateAndTakesABoundedPlace(t *testing.T) {
 	}
 }
 
+func TestAnExistingFileIsClosedToAllButItsGroup(t *testing.T) {
+	path := testutil.WriteFile(t, filepath.Join(t.TempDir(), "audit.log"), "")
+	testutil.Must(t, os.Chmod(path, 0o644))
+	testLog(Config{Path: path, Bytes: 10_000}).Close(last)
+	if mode := testutil.Result(os.Stat(path))(t).Mode(); mode != 0o640 {
+		t.Errorf("the mode is %s", mode)
+	}
+}
+
 func TestAFileThatWasMovedAwayBeginsAnew(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "audit.log")
 	w := &file{path: path, part: 1 << 20}

@@ -258,6 +258,10 @@ func (w *file) open() (int64, error) {
 			w.close()
 			return 0, err
 		}
+		// Somebody else may have created the file, as logrotate does. Its group keeps its rights, for a program that ships logs.
+		if mode := at.Mode(); mode.IsRegular() && mode&0o007 != 0 {
+			_ = w.f.Chmod(mode &^ 0o007) // only the owner can, and the events matter more
+		}
 	}
 	if !at.Mode().IsRegular() {
 		return 0, nil

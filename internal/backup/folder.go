@@ -120,8 +120,9 @@ func (f *folder) Put(ctx context.Context, name string, data []byte) error {
 	if err := f.makeDir(filepath.Dir(name)); err != nil {
 		return err
 	}
+	f.closeToOthers()
 	temp := name + "." + rand.Text()[:8] + ".tmp"
-	file, err := f.root.OpenFile(temp, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o640)
+	file, err := f.root.OpenFile(temp, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}
@@ -246,7 +247,7 @@ func (f *folder) Delete(ctx context.Context, name string) error {
 
 // Packages give the user shardd whatever id is free on each machine, and NFS compares ids. So nodes often have different user
 // ids, and share backup-dir through its group. If that group may write to backup-dir, it gets the same rights to all folders
-// below and may read all files, whatever the umask says.
+// below and may read all files, whatever the umask says. Otherwise only the node's user can use them.
 
 const noGroup = -1
 
@@ -284,20 +285,28 @@ func (f *folder) share(file ownedFile, rights fs.FileMode) {
 	}
 }
 
+// closeToOthers takes the rights of other users from the folder of a location that existed before, and so from all backups in it.
+// backup-dir itself stays as the operator has made it. A failure is ignored, because the new files are private by themselves.
+func (f *folder) closeToOthers() {
+	if f.group != noGroup || f.dir == "." {
+		return
+	}
+	if info, err := f.root.Stat(f.dir); err == nil && info.Mode()&0o077 != 0 {
+		_ = f.root.Chmod(f.dir, info.Mode().Perm()&^0o077)
+	}
+}
+
 // mkdir makes one folder. A shared one gets its name only when it has its rights, because other nodes may use it at once.
 func (f *folder) mkdir(dir string) error {
 	if f.group == noGroup {
-		return f.root.Mkdir(dir, 0o750)
+		return f.root.Mkdir(dir, 0o700)
 	}
 	temp := dir + "." + rand.Text()[:8] + ".tmp"
-	if err := f.root.Mkdir(temp, 0o770); err != nil {
+	if err := f.root.Mkdir(temp, 0o700); err != nil {
 		return err
 	}
 	d, err := f.root.Open(temp)
 	if err == nil {
-		if info, err := d.Stat(); err == nil && groupOf(info) != f.group && d.Chown(-1, f.group) != nil {
-			_ = d.Chmod(info.Mode() &^ 0o020) // the node's own group has no business writing here
-		}
 		f.share(d, 0o070)
 		err = errors.Join(d.Close(), f.root.Rename(temp, dir))
 	}

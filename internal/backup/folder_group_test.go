@@ -9,6 +9,23 @@ import (
 	"testing"
 )
 
+func TestOnlyTheNodesUserCanReadAFolderWithoutAGroup(t *testing.T) {
+	defer syscall.Umask(syscall.Umask(0))
+	root := t.TempDir()
+	check(os.Chmod(root, 0o755))
+	check(os.Mkdir(filepath.Join(root, "existing"), 0o755))
+	for _, name := range []string{"new", "existing"} {
+		rows, _ := sample()
+		rows.backUp(t, must(Open(name, Access{Dir: root})), 1, 4, nil)
+		check(filepath.Walk(filepath.Join(root, name), func(path string, info fs.FileInfo, err error) error {
+			if err == nil && info.Mode()&0o077 != 0 {
+				t.Errorf("%s has the mode %s", path, info.Mode())
+			}
+			return err
+		}))
+	}
+}
+
 func TestAFolderOfAGroupStaysOpenToTheGroup(t *testing.T) {
 	defer syscall.Umask(syscall.Umask(0o077)) // as in the systemd unit
 	for mode, want := range map[fs.FileMode]struct{ dirs, files fs.FileMode }{
