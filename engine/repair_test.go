@@ -276,6 +276,13 @@ func (f badSectorFile) ReadAt(p []byte, off int64) (int, error) {
 	return f.File.ReadAt(p, off)
 }
 
+func (f badSectorFile) Read(p []byte) (int, error) {
+	if info, err := f.Stat(); err == nil && int64(len(p)) == info.Size() { // as the logs are read
+		return f.ReadAt(p, 0)
+	}
+	return f.File.Read(p)
+}
+
 func TestASectorThatCannotBeReadIsDamage(t *testing.T) {
 	for _, kind := range []string{".sst", ".blob"} {
 		t.Run(kind, func(t *testing.T) {

@@ -3,6 +3,7 @@ package engine
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 // salvageAll leaves out the losses about keys of which the store has no replica.
@@ -167,6 +169,69 @@ func TestSalvageReportsWritesThatAreNotInRows(t *testing.T) {
 		if len(got) != 3 || !bytes.Equal(got[0].Lo, base.UserStart()) || !bytes.Equal(got[2].Hi, base.UserEnd()) ||
 			!bytes.Equal(got[1].Lo, st.Desc.Start) || !strings.Contains(got[1].Reason, "s7 had not applied") {
 			t.Errorf("%q", got)
+		}
+	}
+}
+
+// The witness has not seen the last commits, so nothing but the log itself shows that they were made.
+func TestSalvageDoesNotTakeDamageForTheEndOfTheLog(t *testing.T) {
+	const commits = 200 // several pages
+	for _, keys := range []string{"", "1"} {
+		o, want := withKeys(t, testOptions(t, NewMemFS()), keys), map[string][]byte{}
+		e := mustOpen(t, o)
+		var lastFrame int
+		for i := range commits {
+			lastFrame = len(readFile(t, o.FS, lastLog(t, o.FS)))
+			commit(t, e, true, func(b *Batch) { b.Put(userKey(i), ValueHeader{Version: 1}, userValue(i)) })
+			want[string(userKey(i))] = userValue(i)
+		}
+		crashed := o.FS.CrashClone(0, 1)
+		mustClose(t, e)
+		log := lastLog(t, crashed)
+		edit := func(change func([]byte) []byte) func(*FS) {
+			return func(fs *FS) { testutil.Must(t, fs.EditFile(testDir+"/"+log, change)) }
+		}
+		flip := func(at int) func(*FS) {
+			return edit(func(b []byte) []byte {
+				b[at] ^= 1
+				return b
+			})
+		}
+		zeroFirstSector := edit(func(b []byte) []byte { return append(make([]byte, 512), b[512:]...) })
+		without := func(names ...string) func(*FS) {
+			return func(fs *FS) {
+				for _, name := range names {
+					remove(t, fs, name)
+				}
+			}
+		}
+		badPage := func(fs *FS) {
+			storefs.SetRaw(fs, badSectorFS{storefs.Raw(fs), testDir + "/" + log, int64(lastFrame)})
+		}
+		for what, c := range map[string]struct {
+			damage []func(*FS)
+			most   int // rows that are lost
+		}{
+			"nothing":                         {nil, 0},
+			"the first sector":                {[]func(*FS){zeroFirstSector}, commits},
+			"the first sector and CHECKPOINT": {[]func(*FS){zeroFirstSector, without(wal.CheckpointName)}, commits},
+			"the tag of the last frame":       {[]func(*FS){flip(lastFrame + 7)}, 1},
+			"the length of the last frame":    {[]func(*FS){flip(lastFrame + 9)}, 1},
+			"a record in the last frame":      {[]func(*FS){flip(lastFrame + 20)}, 1},
+			"half of the last frame":          {[]func(*FS){edit(func(b []byte) []byte { return b[:lastFrame+20] })}, 1},
+			"the last page":                   {[]func(*FS){badPage}, commits / 2},
+			"the log and both checkpoints":    {[]func(*FS){without(log, wal.CheckpointName, wal.WitnessName)}, commits},
+		} {
+			what = fmt.Sprintf("%s, with keys %q", what, keys)
+			fs := crashed.CrashClone(100, 1)
+			for _, damage := range c.damage {
+				damage(fs)
+			}
+			rows, losses := salvageWith(t, fs, o.KeyFile)
+			lost := checkSalvaged(t, what, rows, want, losses)
+			if lost > c.most || (lost == 0) != (c.most == 0) || (len(losses) == 0) != (c.most == 0) {
+				t.Errorf("%s: %d rows are lost, want at most %d: %q", what, lost, c.most, losses)
+			}
 		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"io"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/batchrepr"
@@ -29,6 +30,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -94,7 +96,7 @@ func (s *salvager) run() (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	_, _, err = precheck.ReadMarker(dir.FS, dir.Path) // a damaged marker does not matter here
+	marker, _, err := precheck.ReadMarker(dir.FS, dir.Path) // a damaged marker does not matter here
 	if err = errors.Join(err, precheck.CheckPebbleFormat(dir.FS, dir.Path)); errors.Is(err, base.ErrNewer) {
 		return err
 	}
@@ -106,7 +108,9 @@ func (s *salvager) run() (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, closer.Close()) }()
-	if err := log.run(all, tables); err != nil {
+	hasPebbleLog := slices.ContainsFunc(names, func(name string) bool { return strings.HasSuffix(name, layout.LogSuffix) })
+	hasOwnLog := !hasPebbleLog || layout.VersionOf(marker.Format) >= clusterversion.V3
+	if err := log.run(all, tables, hasOwnLog); err != nil {
 		return err
 	}
 	if err := s.checkShards(all, log.own.LastEntries()); err != nil {
@@ -278,12 +282,12 @@ func newLogSalvage(s *salvager, names []string, seen *wal.Witnessed) *logSalvage
 }
 
 // run applies the batches that the tables may lack to into.
-func (l *logSalvage) run(into *pebble.Batch, tables *tableSurvey) error {
+func (l *logSalvage) run(into *pebble.Batch, tables *tableSurvey, hasOwnLog bool) error {
 	l.into = into
 	if err := l.pebbleLogs(tables.manifest.FirstLog, tables.complete); err != nil {
 		return err
 	}
-	return l.own.Run(tables.complete, l.batch)
+	return l.own.Run(tables.complete, hasOwnLog, l.batch)
 }
 
 // batch replays a Pebble batch. It skips the rows whose values are lost; holes has the offsets at which those values end.
@@ -327,7 +331,7 @@ func (l *logSalvage) pebbleLogs(first uint64, exact bool) error {
 		b, readErr := storefs.ReadFile(dir, dir.File(layout.LogName(num)))
 		batch := func(repr []byte) { err = errors.Join(err, l.batch(repr, nil)) }
 		at := precheck.WalkRecords(b, 0, uint32(num), batch)
-		if readErr != nil || uint64(at) < synced[num] || precheck.CheckLog(b, uint32(num)) != nil {
+		if readErr != nil || uint64(at) < synced[num] || precheck.CheckLog(b, uint32(num)) != nil || breaksOff(b, at, uint32(num)) {
 			l.s.loseAny("writes in the write-ahead log %s are lost, from byte %d on", layout.LogName(num), at)
 			l.resume(b, at, uint32(num), batch)
 		}
@@ -339,6 +343,15 @@ func (l *logSalvage) pebbleLogs(first uint64, exact bool) error {
 		}
 	}
 	return err
+}
+
+// breaksOff reports whether the intact part of one of Pebble's logs ends at a damaged chunk of that log, or whether nothing at all
+// can be read in it, as without the header of its encryption. A recycled log begins with a chunk of an older one.
+func breaksOff(b []byte, at int, num uint32) bool {
+	if _, intact := precheck.ChunkAt(b, at); intact || at+precheck.ChunkHeader+4 > len(b) {
+		return false
+	}
+	return at == 0 || binary.LittleEndian.Uint32(b[at+precheck.ChunkHeader:]) == num
 }
 
 // resume calls f for the records that follow a damaged chunk in one of Pebble's write-ahead logs.

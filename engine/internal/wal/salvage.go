@@ -1,6 +1,9 @@
 package wal
 
 import (
+	"errors"
+	"io"
+	"math/bits"
 	"slices"
 
 	"github.com/shardd/shardd/engine/internal/layout"
@@ -9,6 +12,11 @@ import (
 )
 
 // Salvage reads whatever is left of a damaged log, which Check would refuse. It changes nothing.
+//
+// Damage in the middle of the log shows in the frames behind it, and damage before the synced position in WITNESS, which is at most a
+// second old. Behind both, a damaged frame looks much like the end of the log. A start has to accept that end, because every power
+// failure may tear the last write. A salvage runs on a disk that is known to be bad, so it reports every sign of a further frame:
+// see checkEnd.
 type Salvage struct {
 	replay    Replay
 	disk      *storefs.FS
@@ -17,6 +25,8 @@ type Salvage struct {
 	segments  []uint32                // ascending
 	frames    []logRange              // the intact frames so far, with adjacent ones joined
 	lastEntry map[base.ShardID]uint64 // of each Raft log
+
+	unreadable Pos // behind the last bytes that the disk has failed to read
 }
 
 type logRange struct{ from, to Pos }
@@ -39,17 +49,23 @@ func NewSalvage(files Files, disk *storefs.FS, names []string, seen *Witnessed, 
 		if l.replay.checkpoint = c; seen.Manifest.Before(c.Manifest) {
 			seen.Manifest = c.Manifest
 		}
+	} else { // WITNESS does not say whether the log is encrypted
+		l.replay.needsHeader = slices.ContainsFunc(names, func(name string) bool {
+			info, err := files.Dir.Stat(files.Dir.File(name))
+			return err == nil && storefs.IsEncrypted(info)
+		})
 	}
 	return l
 }
 
 // Run passes each readable batch that the tables may lack to batch. holes lists the ends, within repr, of the values that are
-// lost. Unless tablesComplete is true, Run starts at the oldest segment instead of at the checkpoint.
-func (l *Salvage) Run(tablesComplete bool, batch func(repr []byte, holes []int) error) error {
+// lost. Unless tablesComplete is true, Run starts at the oldest segment instead of at the checkpoint. expected is false if the store
+// may be from before it had such a log.
+func (l *Salvage) Run(tablesComplete, expected bool, batch func(repr []byte, holes []int) error) error {
 	l.batch = batch
 	r := &l.replay
 	if r.block == 0 {
-		if len(l.segments) == 0 {
+		if len(l.segments) == 0 && !expected {
 			return nil
 		}
 		l.lost("%s and %s are both lost, so it is not known whether the write-ahead log is complete", CheckpointName, WitnessName)
@@ -73,7 +89,8 @@ func (l *Salvage) LastEntries() map[base.ShardID]uint64 { return l.lastEntry }
 func (l *Salvage) guessFraming() bool {
 	r := &l.replay
 	for _, n := range slices.Backward(l.segments) {
-		if r.load(n) != nil || len(r.segment) < frameHeaderLen {
+		l.load(n)
+		if len(r.segment) < frameHeaderLen {
 			continue
 		}
 		r.framing = framing{block: frameBlock(l.disk), salt: layout.U64At(r.segment, 0) - uint64(posOf(n, 0))}
@@ -95,9 +112,10 @@ func (l *Salvage) ownLog() error {
 		}
 	}
 	for _, n := range l.segments {
-		if n < r.entries.Segment() || r.load(n) != nil {
+		if n < r.entries.Segment() {
 			continue
 		}
+		l.load(n)
 		for pos := max(r.entries, posOf(n, 0)); pos.offset() < len(r.segment); {
 			frame, last, ok := r.frameAt(r.segment, pos)
 			if !ok {
@@ -122,10 +140,75 @@ func (l *Salvage) ownLog() error {
 			}
 		}
 	}
-	if reach(r.synced); next != 0 && next >= r.synced && !slices.Contains(l.segments, next.Segment()) {
-		l.lost("%s is gone, and may have held the latest writes", SegmentName(next.Segment()))
+	reach(r.synced)
+	if next != 0 && next >= r.synced {
+		l.checkEnd(next)
 	}
 	return nil
+}
+
+// load reads a segment, with zeros in place of the pages that the disk cannot read.
+func (l *Salvage) load(n uint32) {
+	r := &l.replay
+	if r.load(n) == nil {
+		return
+	}
+	r.segment = r.segment[:0]
+	file, err := r.Dir.Open(r.Dir.File(SegmentName(n)))
+	if err != nil {
+		l.unreadable = max(l.unreadable, posOf(n+1, 0))
+		return
+	}
+	defer file.Close() // it is only read
+	info, err := file.Stat()
+	if err != nil {
+		l.unreadable = max(l.unreadable, posOf(n+1, 0))
+		return
+	}
+	r.segment = append(r.segment, make([]byte, info.Size())...)
+	for at := 0; at < len(r.segment); at += MaxBlock {
+		end := min(at+MaxBlock, len(r.segment))
+		if _, err := file.ReadAt(r.segment[at:end], int64(at)); err != nil && !errors.Is(err, io.EOF) {
+			clear(r.segment[at:end])
+			l.unreadable = max(l.unreadable, posOf(n, end))
+		}
+	}
+}
+
+// checkEnd reports a loss if the log may have gone on behind its last whole frame.
+func (l *Salvage) checkEnd(end Pos) {
+	r, name := &l.replay, SegmentName(end.Segment())
+	r.end = end
+	switch {
+	case !slices.Contains(l.segments, end.Segment()):
+		l.lost("%s is gone, and may have held the latest writes", name)
+	case l.unreadable > end:
+		l.lost("the disk cannot read the write-ahead log behind %s, where the latest writes may be", end)
+	case r.checkHeader() != nil:
+		l.lost("the header of %s is damaged, so the latest writes cannot be decrypted", name)
+	case l.hasBrokenFrame(end):
+		l.lost("the write-ahead log ends at %s with a damaged write, which was acknowledged unless a crash has interrupted it", end)
+	}
+}
+
+// hasBrokenFrame reports whether the tag of a frame stands at or behind end, where no whole frame does.
+func (l *Salvage) hasBrokenFrame(end Pos) bool {
+	r := &l.replay
+	for _, n := range l.segments {
+		if n < end.Segment() {
+			continue
+		}
+		l.load(n)
+		for pos := max(end, posOf(n, 0)); pos.offset()+8 <= len(r.segment); pos += Pos(r.block) {
+			tag := layout.U64At(r.segment, pos.offset())
+			tagged := Pos(tag - r.salt)
+			fromReusedFile := tagged < pos && tagged.offset() == pos.offset()
+			if bits.OnesCount64(tag^(r.salt+uint64(pos))) <= 1 && !fromReusedFile { // one bit of the tag may be the damage
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // frame replays the records of a whole frame.
