@@ -33,10 +33,11 @@ func TestNoRowReachesTheVolumeOfAnEncryptedNodeInClear(t *testing.T) {
 	disks := make([]*harness.Disk, len(c.Nodes))
 	for i, n := range c.Nodes {
 		n.Args = []string{"--backup-dir", backups, "--memory-limit", "256MiB", "--memtable", "4MiB", "--disk-low", "32MiB", "--disk-reserve", "-1"}
+		keyFile := "none"
 		if i > 0 {
-			key := strings.Repeat(fmt.Sprint(i), 64)
-			n.Args = append(n.Args, "--store-key-file", testutil.WriteFile(t, filepath.Join(t.TempDir(), "keys"), key))
+			keyFile = testutil.WriteFile(t, filepath.Join(t.TempDir(), "keys"), strings.Repeat(fmt.Sprint(i), 64))
 		}
+		n.Args = append(n.Args, "--store-key-file", keyFile)
 		c.ServeEtcd(i, "secrets")
 		var err error
 		if disks[i], err = c.PutOnFile(i, 512<<20); err != nil {

@@ -15,6 +15,7 @@ import (
 	"strconv"
 
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/keyfile"
 	"github.com/shardd/shardd/node"
 )
 
@@ -149,7 +150,7 @@ func (c *Config) nodeConfig() (node.Config, error) {
 	}
 	// The program may change its working directory later. And within one process, the lock of a data directory works by its name.
 	for _, path := range []*string{&nc.DataDir, &nc.TLS.Cert, &nc.TLS.Key, &nc.TLS.CA, &nc.Settings.StoreKeyFile} {
-		if *path != "" {
+		if noKey := path == &nc.Settings.StoreKeyFile && *path == keyfile.None; *path != "" && !noKey {
 			abs, err := filepath.Abs(*path)
 			if err != nil {
 				return nc, err

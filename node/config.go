@@ -182,6 +182,7 @@ type Settings struct {
 	CriticalSpaceBytes int64
 	ReserveBytes       int64
 	// StoreKeyFile names the file with the keys that encrypt the data directory (docs/howto/encrypt.md). Default: no encryption.
+	// A node without a key joins a cluster of encrypted nodes only with the value "none".
 	StoreKeyFile string
 	// ScrubInterval is the period in which all data files are read once to detect corruption. A negative value turns scrubbing
 	// off. Default 24 h.

@@ -39,8 +39,11 @@ func (k *storeKeys) newKey() string { return fmt.Sprintf("%064x", k.dice.Uint64(
 
 // file returns the value of store-key-file.
 func (k *storeKeys) file() string {
-	if k == nil || len(k.lines) == 0 {
+	if k == nil {
 		return ""
+	}
+	if len(k.lines) == 0 {
+		return keyfile.None
 	}
 	return k.path
 }
@@ -65,7 +68,7 @@ func (c *cluster) changeKeys(m *member) {
 // destroyOldKeys waits until each node says that it needs only its first key, and then takes it at its word.
 func (c *cluster) destroyOldKeys() {
 	for _, m := range c.all() {
-		if m.keys.file() == "" || m.hasDamagedFile() {
+		if m.keys == nil || len(m.keys.lines) == 0 || m.hasDamagedFile() {
 			continue
 		}
 		c.await(m.String()+" converts its files", baselineWithin, func(ctx context.Context) error {

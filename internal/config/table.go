@@ -235,7 +235,8 @@ func Table(c *Config) []*Setting {
 			{Name: "store-key-file", Value: fileVar(&c.StoreKeyFile), Field: "StoreKeyFile",
 				Doc: "File with the keys that encrypt the data directory, in the format of backup-key-file. The first key encrypts, and " +
 					"the node converts its other files in the background. A first line `none` turns encryption off. Changes to the " +
-					"file take effect at the next start. If empty, the data is not encrypted."},
+					"file take effect at the next start. If empty, the data is not encrypted, and a cluster of encrypted nodes refuses " +
+					"this node. The value `none` lets it join such a cluster, and store rows in clear."},
 			{Name: "scrub-interval", Value: durationVar(nil, defaults.ScrubInterval), Field: "ScrubInterval", KeepZero: true, ZeroIsOff: true,
 				Range: atLeast(time.Second), GoRange: unchecked,
 				Doc: "Period in which the node reads all its data files once, to find corruption while other replicas are still " +

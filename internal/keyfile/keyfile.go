@@ -75,8 +75,14 @@ func (r Ring) Current() string {
 // Read returns the keys of a file. An empty name has no keys.
 func Read(file string) (Ring, error) { return read(file, false) }
 
-// ReadForStore is Read for a file that may also have the line None. As the first line, it turns encryption off.
-func ReadForStore(file string) (Ring, error) { return read(file, true) }
+// ReadForStore is Read for a file that may also have the line None. As the first line, it turns encryption off. The name None
+// stands for a file with only that line.
+func ReadForStore(file string) (Ring, error) {
+	if file == None {
+		return Ring{{ID: None}}, nil
+	}
+	return read(file, true)
+}
 
 // CheckName fails if a key was given in place of the name of a file. It would appear wherever the settings are printed.
 func CheckName(file string) error {

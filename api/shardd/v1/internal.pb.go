@@ -1576,7 +1576,9 @@ type JoinRequest struct {
 	// Random, chosen once by the joining node: a repeated join gets the same node id.
 	Nonce []byte `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	// The node's number, which its certificate names; 0: the next one. Older releases always give the next one.
-	NodeId        uint64    `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	NodeId uint64 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The node has no store-key-file, not even the value "none". A cluster whose members all encrypt refuses it.
+	LacksStoreKey bool      `protobuf:"varint,7,opt,name=lacks_store_key,json=lacksStoreKey,proto3" json:"lacks_store_key,omitempty"`
 	Versions      *Versions `protobuf:"bytes,40,opt,name=versions,proto3" json:"versions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1652,6 +1654,13 @@ func (x *JoinRequest) GetNodeId() uint64 {
 		return x.NodeId
 	}
 	return 0
+}
+
+func (x *JoinRequest) GetLacksStoreKey() bool {
+	if x != nil {
+		return x.LacksStoreKey
+	}
+	return false
 }
 
 func (x *JoinRequest) GetVersions() *Versions {
@@ -5593,14 +5602,15 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12 \n" +
 	"\vdescriptors\x18\x02 \x03(\fR\vdescriptors\"\x18\n" +
-	"\x16CreateReplicasResponse\"\xbb\x02\n" +
+	"\x16CreateReplicasResponse\"\xe3\x02\n" +
 	"\vJoinRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12!\n" +
 	"\fhttp_address\x18\x02 \x01(\tR\vhttpAddress\x12:\n" +
 	"\x06labels\x18\x03 \x03(\v2\".shardd.v1.JoinRequest.LabelsEntryR\x06labels\x12\x18\n" +
 	"\aversion\x18\x04 \x01(\tR\aversion\x12\x14\n" +
 	"\x05nonce\x18\x05 \x01(\fR\x05nonce\x12\x17\n" +
-	"\anode_id\x18\x06 \x01(\x04R\x06nodeId\x12/\n" +
+	"\anode_id\x18\x06 \x01(\x04R\x06nodeId\x12&\n" +
+	"\x0flacks_store_key\x18\a \x01(\bR\rlacksStoreKey\x12/\n" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +

@@ -333,6 +333,9 @@ func (b *Bootstrapper) Admit(ctx context.Context, req *pb.JoinRequest) (*pb.Join
 	if f != nil {
 		return nil, status.Error(codes.Unavailable, "the cluster is still being created: try again")
 	}
+	if err := b.checkStoreKey(ctx, req); err != nil {
+		return nil, err
+	}
 	id, err := b.assignID(ctx, req)
 	if err != nil {
 		return nil, err

@@ -244,8 +244,10 @@ func (e *Enroller) joinVia(ctx context.Context, addr string, nonce []byte) (done
 	resp, err := pb.NewInternalServiceClient(cc).Join(ask, &pb.JoinRequest{
 		Address: e.cfg.Node.Address, HttpAddress: e.cfg.Node.HTTP, Labels: e.cfg.Node.Labels, Version: e.cfg.Node.Version,
 		Nonce: nonce, NodeId: uint64(e.cfg.Certificate().Node), Versions: e.cfg.Versions.Message(),
+		LacksStoreKey: !e.cfg.Engine.HasKeyFile(),
 	})
-	if s := status.Convert(err); s.Code() == codes.AlreadyExists { // another node has the id that the certificate names
+	// Another node has the id that the certificate names, or the cluster refuses this node's release or settings.
+	if s := status.Convert(err); s.Code() == codes.AlreadyExists || s.Code() == codes.InvalidArgument {
 		return true, errors.New(s.Message())
 	}
 	if err != nil {

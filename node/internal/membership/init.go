@@ -175,7 +175,7 @@ func (e *Enroller) preflight(ctx context.Context, nodes []string) ([]placement.N
 			ID: base.StoreID(st.Tls.GetNodeId()), Address: st.Address, Version: st.Version, Labels: st.Labels,
 		})
 	}
-	return records, v, nil
+	return records, v, e.checkFoundersKeys(ctx, nodes[1:])
 }
 
 // checkMembers fails if a reachable node of the list belongs to another cluster.
