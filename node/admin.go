@@ -18,6 +18,7 @@ func (n *Node) newLocalAdmin() *admin.Local {
 		Status: n.status, Enroller: n.enroller, Engine: n.eng, Checks: &n.checks, Metrics: n.Metrics(), RecentLog: &n.recentLog,
 		Settings: n.cfg.SettingsText, MaxFiles: n.files.limit, MemoryBytes: n.cfg.Settings.MemoryBytes, Clock: n.cfg.Clock,
 		Logger: n.log, StoreKeyFile: n.cfg.Settings.StoreKeyFile, AuditLog: n.cfg.Audit.Log,
+		BackupKeyFile: n.cfg.Settings.Backup.KeyFile,
 		Peers: func() (*cluster.Peers, error) {
 			err := n.checkServing()
 			if m := n.member.Load(); m != nil {

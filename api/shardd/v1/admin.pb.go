@@ -8872,10 +8872,17 @@ type EncryptionResponse struct {
 	UnconvertedBytes uint64 `protobuf:"varint,5,opt,name=unconverted_bytes,json=unconvertedBytes,proto3" json:"unconverted_bytes,omitempty"`
 	// Why the node cannot convert these bytes now. It keeps trying.
 	Blocked string `protobuf:"bytes,6,opt,name=blocked,proto3" json:"blocked,omitempty"`
-	// Set if store-key-file has since got another first key, has lost a key that is in use, or cannot be read.
+	// Set if store-key-file has since got another first key, has lost a key that is in use, or cannot be read. Also set if
+	// backup-key-file cannot be read.
 	KeyFileProblem string `protobuf:"bytes,7,opt,name=key_file_problem,json=keyFileProblem,proto3" json:"key_file_problem,omitempty"`
 	// Names in the data directory that belong neither to the store nor to the audit log. They are not encrypted, and not counted.
-	OtherFiles    []string `protobuf:"bytes,8,rep,name=other_files,json=otherFiles,proto3" json:"other_files,omitempty"`
+	OtherFiles []string `protobuf:"bytes,8,rep,name=other_files,json=otherFiles,proto3" json:"other_files,omitempty"`
+	// The keys that store-key-file has now, behind its first line.
+	SpareKeys []string `protobuf:"bytes,9,rep,name=spare_keys,json=spareKeys,proto3" json:"spare_keys,omitempty"`
+	// The keys in store-key-file that the store has used before the current key.
+	FormerKeys []string `protobuf:"bytes,10,rep,name=former_keys,json=formerKeys,proto3" json:"former_keys,omitempty"`
+	// The keys in the node's backup-key-file.
+	BackupKeys    []string `protobuf:"bytes,11,rep,name=backup_keys,json=backupKeys,proto3" json:"backup_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -8962,6 +8969,27 @@ func (x *EncryptionResponse) GetKeyFileProblem() string {
 func (x *EncryptionResponse) GetOtherFiles() []string {
 	if x != nil {
 		return x.OtherFiles
+	}
+	return nil
+}
+
+func (x *EncryptionResponse) GetSpareKeys() []string {
+	if x != nil {
+		return x.SpareKeys
+	}
+	return nil
+}
+
+func (x *EncryptionResponse) GetFormerKeys() []string {
+	if x != nil {
+		return x.FormerKeys
+	}
+	return nil
+}
+
+func (x *EncryptionResponse) GetBackupKeys() []string {
+	if x != nil {
+		return x.BackupKeys
 	}
 	return nil
 }
@@ -10803,7 +10831,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x19SetClusterVersionResponse\x127\n" +
 	"\x05state\x18\x01 \x01(\v2!.shardd.v1.ClusterVersionResponseR\x05state\",\n" +
 	"\x11EncryptionRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x9b\x02\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\xfc\x02\n" +
 	"\x12EncryptionResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1f\n" +
 	"\vcurrent_key\x18\x02 \x01(\tR\n" +
@@ -10814,7 +10842,14 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\ablocked\x18\x06 \x01(\tR\ablocked\x12(\n" +
 	"\x10key_file_problem\x18\a \x01(\tR\x0ekeyFileProblem\x12\x1f\n" +
 	"\vother_files\x18\b \x03(\tR\n" +
-	"otherFiles\"F\n" +
+	"otherFiles\x12\x1d\n" +
+	"\n" +
+	"spare_keys\x18\t \x03(\tR\tspareKeys\x12\x1f\n" +
+	"\vformer_keys\x18\n" +
+	" \x03(\tR\n" +
+	"formerKeys\x12\x1f\n" +
+	"\vbackup_keys\x18\v \x03(\tR\n" +
+	"backupKeys\"F\n" +
 	"\x06KeyUse\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\rR\x05files\x12\x14\n" +

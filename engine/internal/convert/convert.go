@@ -1,6 +1,6 @@
 // Package convert brings all files of a store under its current key, and says how far that is. Turning encryption on, rotating the key
-// and turning encryption off are this one job, because "none" is a key like any other. The package keeps no record of its own: the
-// headers of the files are the only state, so a start continues wherever the last process has ended.
+// and turning encryption off are this one job, because "none" is a key like any other. The headers of the files are the only
+// state of a conversion, so a start continues wherever the last process has ended.
 //
 // It works below Pebble. Compactions could not do the job, because they skip cold tables and only pass on references to blob files.
 //
@@ -53,6 +53,7 @@ const (
 type Status struct {
 	Keys    []string // the ids in the key file when the store was opened
 	Current string   // the id of the key for new files, or "none"
+	Former  []string // those of Keys, except Current, under which the store has or has had files
 	Uses    []KeyUse
 	Others  []string // names in the data directory that are not the store's, so that it neither encrypts nor counts them
 	Blocked error    // why the last pass has left files unconverted; nil once another file has been converted
@@ -81,6 +82,7 @@ type Converter struct {
 	Scrubber  *damage.Scrubber
 
 	earlier map[string]bool // the paths of the files of earlier process runs
+	atStart []KeyUse        // of those files
 
 	surveying sync.Mutex // held over a survey, so that a later one is recorded later
 	mu        struct {
@@ -95,7 +97,7 @@ func (c *Converter) Begin() error {
 	if err != nil {
 		return err
 	}
-	c.earlier = make(map[string]bool)
+	c.earlier, c.atStart = make(map[string]bool), s.Uses()
 	for _, f := range s.files {
 		c.earlier[f.path] = true
 	}
@@ -141,6 +143,7 @@ func (c *Converter) Survey() (*Survey, error) {
 
 // Run converts files until a survey finds none left, and reports whether it has got that far before ctx ended.
 func (c *Converter) Run(ctx context.Context) (done bool) {
+	c.recordFormerKeys()
 	var lines eventlog.Limiter
 	began, left := c.State.Now(), c.Status().Left()
 	if left > 0 {

@@ -92,7 +92,7 @@ func holdsNoRows(name string) bool {
 	stem, _, _ := strings.Cut(strings.Replace(name, "-", ".", 1), ".")
 	return slices.Contains([]string{
 		layout.MarkerName, layout.ReserveName, wal.CheckpointName, wal.WitnessName, damage.ListName, ingest.StagingDir, tableset.DirName,
-		"LOCK", "OPTIONS", "marker", "temporary", "lost+found",
+		FormerKeysName, "LOCK", "OPTIONS", "marker", "temporary", "lost+found",
 	}, stem)
 }
 

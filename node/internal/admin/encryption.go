@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/keyfile"
 	"github.com/shardd/shardd/node/internal/caller"
@@ -33,11 +34,16 @@ func (s *Local) Encryption(ctx context.Context, req *pb.EncryptionRequest) (*pb.
 	return s.encryptionReport(st), nil
 }
 
-// encryptionReport adds what the store does not know: the present content of the key file, and the name of the audit log.
+// encryptionReport adds what the store does not know: the present content of the key files, and the name of the audit log.
 func (s *Local) encryptionReport(st engine.EncryptionStatus) *pb.EncryptionResponse {
 	r := health.EncryptionReport(st)
-	r.NodeId = uint64(s.self())
+	r.NodeId, r.FormerKeys = uint64(s.self()), st.Former
 	now, err := keyfile.ReadForStore(s.StoreKeyFile)
+	if len(now) > 0 {
+		r.SpareKeys = now[1:].IDs()
+	}
+	backupKeys, backupErr := backup.KeyIDs(s.BackupKeyFile)
+	r.BackupKeys = backupKeys
 	switch missing := slices.IndexFunc(st.Uses, func(u engine.KeyUse) bool { return lacks(now, st.Keys, u.Key) }); {
 	case err != nil:
 		r.KeyFileProblem = strings.ToValidUTF8("the next start will fail: store-key-file: "+err.Error(), "?")
@@ -45,6 +51,8 @@ func (s *Local) encryptionReport(st engine.EncryptionStatus) *pb.EncryptionRespo
 		r.KeyFileProblem = "the next start will fail: store-key-file no longer has the key " + st.Uses[missing].Key
 	case now.Current() != st.Current:
 		r.KeyFileProblem = "store-key-file now begins with the key " + now.Current() + ", which takes effect at the next start"
+	case backupErr != nil:
+		r.KeyFileProblem = strings.ToValidUTF8(backupErr.Error(), "?")
 	}
 	auditStem := strings.TrimSuffix(filepath.Base(s.AuditLog), filepath.Ext(s.AuditLog))
 	for _, name := range st.Others {

@@ -43,6 +43,7 @@ type Local struct {
 	Settings               map[string]string // as text, by name
 	DataDir                string            // see diagnose.Disk
 	StoreKeyFile, AuditLog string            // as in the settings
+	BackupKeyFile          string
 	MaxFiles               int
 	MemoryBytes            int64
 	Clock                  clock.Clock

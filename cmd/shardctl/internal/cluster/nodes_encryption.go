@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -26,10 +25,11 @@ func newNodesEncryption(o *env.Conn) *cobra.Command {
 		Long: `List the bytes under each key of store-key-file on every node. The key "none" stands for files in clear. Each node reads
 the header of every file that can hold rows.
 
-A key may be destroyed once every node has responded, and no node writes with it or may still need it. The command does
-not know about copies of volumes, or about backups that use the same key.
+A key may be destroyed once it has been replaced, every node has responded, no node needs it, and it is in no
+backup-key-file. A key that is not the first of its file and that no node has used is never offered, because it may be
+a new key on the wrong line. The command does not know about copies of volumes, or about removed and retired nodes.
 
-Exit codes: 0 all nodes have converted their files, 4 a node is still converting or its key file has changed,
+Exit codes: 0 every node needs only the first key of its file, 4 a rotation has not begun or not ended on some node,
 7 a node has not responded.`,
 		Example: `  shardctl nodes encryption
   shardctl nodes encryption -o json`,
@@ -39,7 +39,7 @@ Exit codes: 0 all nodes have converted their files, 4 a node is still converting
 				return err
 			}
 			members = slices.DeleteFunc(members, render.Removed)
-			all := encryptionView{Nodes: make([]nodeEncryption, len(members))}
+			all := encryptionView{Nodes: make([]nodeEncryption, len(members)), Unused: []string{}}
 			var wg sync.WaitGroup
 			for i, m := range members {
 				wg.Go(func() { all.Nodes[i] = askEncryption(ctx, a, m.GetNodeId()) })
@@ -48,8 +48,11 @@ Exit codes: 0 all nodes have converted their files, 4 a node is still converting
 			if i := slices.IndexFunc(all.Nodes, func(n nodeEncryption) bool { return env.DeniedByRules(n.err) }); i >= 0 {
 				return all.Nodes[i].err
 			}
-			all.Unused = unusedKeys(all.Nodes)
-			return render.Print(c, o.JSON(), all, all.failure(), all.text())
+			failure := all.failure()
+			if failure == nil {
+				all.Unused, all.ForBackups = all.replacedKeys()
+			}
+			return render.Print(c, o.JSON(), all, failure, all.text())
 		}),
 	}
 }
@@ -58,6 +61,8 @@ Exit codes: 0 all nodes have converted their files, 4 a node is still converting
 type encryptionView struct {
 	Nodes  []nodeEncryption `json:"nodes"`
 	Unused []string         `json:"unused_keys"` // may be destroyed
+	// ForBackups are the keys that no store needs, but that are in a backup-key-file.
+	ForBackups []string `json:"backup_keys,omitempty"`
 }
 
 type nodeEncryption struct {
@@ -70,7 +75,8 @@ type nodeEncryption struct {
 	OtherFiles     []string `json:"other_files,omitempty"`
 	Error          string   `json:"error,omitempty"`
 
-	err error
+	spare, former, backup []string // as in EncryptionResponse
+	err                   error
 }
 
 type keyUse struct {
@@ -84,11 +90,10 @@ func askEncryption(ctx context.Context, a *admin.Client, id uint64) nodeEncrypti
 	r, err := admin.Read(ctx, a, "encryption", sharddv1.AdminServiceClient.Encryption, &sharddv1.EncryptionRequest{NodeId: id})
 	n := nodeEncryption{
 		Node: render.NodeName(id), CurrentKey: r.GetCurrentKey(), Keys: []keyUse{}, Unconverted: r.GetUnconvertedBytes(),
-		Blocked: r.GetBlocked(), KeyFileProblem: r.GetKeyFileProblem(), OtherFiles: r.GetOtherFiles(), err: err,
+		Blocked: r.GetBlocked(), KeyFileProblem: r.GetKeyFileProblem(), OtherFiles: r.GetOtherFiles(),
+		spare: r.GetSpareKeys(), former: r.GetFormerKeys(), backup: r.GetBackupKeys(), err: err,
 	}
-	if errors.Is(err, admin.ErrUnsupported) {
-		n.Error = "this node or the endpoint runs an older release, which does not encrypt its store"
-	} else if err != nil {
+	if err != nil {
 		n.Error = err.Error()
 	}
 	add := func(u keyUse) {
@@ -102,29 +107,60 @@ func askEncryption(ctx context.Context, a *admin.Client, id uint64) nodeEncrypti
 	for _, u := range r.GetUses() {
 		add(keyUse{Key: u.GetKey(), Files: u.GetFiles(), Bytes: u.GetBytes()})
 	}
-	for _, key := range r.GetKeys() {
+	for _, key := range slices.Concat(n.spare, r.GetKeys()) {
 		add(keyUse{Key: key})
 	}
 	return n
 }
 
-// unusedKeys returns the keys that are in some key file, and that no node needs. A node that has not responded may need any key.
-func unusedKeys(nodes []nodeEncryption) []string {
-	unused, needed := []string{}, []string{keyfile.None}
-	for _, n := range nodes {
-		if n.err != nil || n.KeyFileProblem != "" {
-			return []string{}
-		}
-		for _, u := range n.Keys {
-			if u.State == "unused" {
-				unused = append(unused, u.Key)
-			} else {
-				needed = append(needed, u.Key)
-			}
+// anyNode returns the first node that meets a condition.
+func (v encryptionView) anyNode(meets func(nodeEncryption) bool) (name string, found bool) {
+	if i := slices.IndexFunc(v.Nodes, meets); i >= 0 {
+		return v.Nodes[i].Node, true
+	}
+	return "", false
+}
+
+// replacedKeys returns the former keys of all nodes that no node writes with, apart from those that backups may need. It is right only
+// if the view has no failure.
+func (v encryptionView) replacedKeys() (unused, forBackups []string) {
+	var former []string
+	for _, n := range v.Nodes {
+		former = append(former, n.former...)
+	}
+	slices.Sort(former)
+	unused = []string{}
+	for _, key := range slices.Compact(former) {
+		_, current := v.anyNode(func(n nodeEncryption) bool { return n.CurrentKey == key })
+		_, backsUp := v.anyNode(func(n nodeEncryption) bool { return slices.Contains(n.backup, key) })
+		switch {
+		case current || key == keyfile.None:
+		case backsUp:
+			forBackups = append(forBackups, key)
+		default:
+			unused = append(unused, key)
 		}
 	}
-	slices.Sort(unused)
-	return slices.DeleteFunc(slices.Compact(unused), func(key string) bool { return slices.Contains(needed, key) })
+	return unused, forBackups
+}
+
+// misplacedKey explains the first key behind the first line of a node's file that the cluster has not replaced, or returns "". Whoever
+// has put it there may believe that the rotation is over, and destroy a key that is in use.
+func (v encryptionView) misplacedKey(n nodeEncryption) string {
+	for _, key := range n.spare {
+		writer, current := v.anyNode(func(n nodeEncryption) bool { return n.CurrentKey == key })
+		_, former := v.anyNode(func(n nodeEncryption) bool { return slices.Contains(n.former, key) })
+		switch {
+		case key == n.CurrentKey: // the file has it twice
+		case slices.Contains(n.former, key) && current && key != keyfile.None:
+			return fmt.Sprintf("%s has replaced the key %s, but %s still writes with it", n.Node, key, writer)
+		case !slices.Contains(n.former, key) && (current || !former):
+			return fmt.Sprintf("%s still writes with the key %s, and is not known to have used the key %s, which is not the first line of its "+
+				"store-key-file (if that is the new key, make it the first line and restart the node; otherwise remove its line)",
+				n.Node, n.CurrentKey, key)
+		}
+	}
+	return ""
 }
 
 // keyRow is one key of one node. Its key is empty if the node has not responded.
@@ -161,6 +197,9 @@ func (v encryptionView) text() string {
 	for _, key := range v.Unused {
 		fmt.Fprintf(&notes, "No node needs the key %s. Remove it from the key files, and it may be destroyed.\n", key)
 	}
+	for _, key := range v.ForBackups {
+		fmt.Fprintf(&notes, "Remove the key %s from store-key-file, but keep it: it is also in backup-key-file.\n", key)
+	}
 	text := keyColumns.Text(rows)
 	if notes.Len() > 0 {
 		text += "\n" + notes.String()
@@ -173,7 +212,7 @@ func (v encryptionView) failure() error {
 	var says []string
 	code := cli.ExitUnhealthy
 	for _, n := range v.Nodes {
-		switch {
+		switch misplaced := v.misplacedKey(n); {
 		case n.err != nil:
 			says, code = append(says, n.Node+": "+n.Error), cli.ExitUnreachable
 		case n.KeyFileProblem != "":
@@ -182,10 +221,12 @@ func (v encryptionView) failure() error {
 			says = append(says, n.Node+" cannot go on: "+n.Blocked)
 		case n.Unconverted > 0:
 			says = append(says, fmt.Sprintf("%s has %s left to convert", n.Node, cli.Bytes(n.Unconverted)))
+		case misplaced != "":
+			says = append(says, misplaced)
 		}
 	}
 	if says == nil {
 		return nil
 	}
-	return cli.Fail(code, "Keep the keys of these nodes, and repeat the command later.", "%s", strings.Join(says, "; "))
+	return cli.Fail(code, "Keep all keys until this command exits with 0.", "%s", strings.Join(says, "; "))
 }
