@@ -195,7 +195,7 @@ paths:
       summary: Run conditions and writes atomically
       description: |
         The steps run in order, and their keys may be in any shards. The JSON may have 8 MiB, and its keys and values 4 MiB. It may be
-        UTF-8 or UTF-16, with or without a byte order mark.
+        UTF-8, or UTF-16 with a byte order mark.
       parameters:
         - $ref: "#/components/parameters/idempotencyKey"
         - $ref: "#/components/parameters/priority"
@@ -261,7 +261,7 @@ paths:
       description: A cursor grows with the number of shards in the range. The URL and the headers of a request may have 64 KiB.
       requestBody:
         required: true
-        description: The cursor, in UTF-8 or UTF-16. White space around it is ignored.
+        description: The cursor, in UTF-8, or in UTF-16 with a byte order mark. White space around it is ignored.
         content:
           text/plain:
             schema: {type: string}

@@ -36,8 +36,6 @@ func TestADocumentIsReadAsPeopleSaveIt(t *testing.T) {
 		"mark of UTF-8":              []byte("\xef\xbb\xbf" + sample),
 		"UTF-16 little, marked":      toUTF16(sample, binary.LittleEndian, true),
 		"UTF-16 big, marked":         toUTF16(sample, binary.BigEndian, true),
-		"UTF-16 little":              toUTF16(sample, binary.LittleEndian, false),
-		"UTF-16 big":                 toUTF16(sample, binary.BigEndian, false),
 		"UTF-16 with CRLF":           toUTF16(strings.ReplaceAll(sample, "\n", "\r\n"), binary.LittleEndian, true),
 		"tabs":                       []byte(tabs(sample)),
 		"non-breaking blanks":        []byte(strings.ReplaceAll(sample, "\n  ", "\n\u00a0\u00a0")),
@@ -153,7 +151,8 @@ func TestDocumentsThatAreNoneSayWhatToDo(t *testing.T) {
 		{"name twice", "principals:\n- {name: a, grants: [{admin: true}]}\n- {name: a}", `f:3: principal "a" is already defined in line 2`},
 		{"alias", "principals: &a [{name: ops, grants: [{admin: true}]}]\nrevoked: *a", "f:2: revoked: YAML aliases are not supported"},
 		{"Latin-1", admin + "# M\xfcller", "f: line 2 has characters that are not UTF-8"},
-		{"half a character", "\xff\xfea", "f: the file is UTF-16 and ends in the middle of a character"},
+		{"half a character", "\xff\xfea", "f: it is UTF-16 with an incomplete character"},
+		{"UTF-16 without a mark", string(toUTF16(sample, binary.BigEndian, false)), "f: it has a zero byte"},
 		{"too long", admin + strings.Repeat("#", MaxText), "the limit is 262144"},
 	} {
 		_, err := Parse("f", []byte(c.text))

@@ -15,7 +15,7 @@ func TestASettingsFileIsReadAsPeopleSaveIt(t *testing.T) {
 	}
 	for name, text := range map[string]string{
 		"plain": file, "CRLF": strings.ReplaceAll(file, "\n", "\r\n"), "mark": "\ufeff" + file, "tabs": strings.ReplaceAll(file, "  ", "\t"),
-		"UTF-16": "\xff\xfe" + string(little), "UTF-16 without a mark": string(little),
+		"UTF-16": "\xff\xfe" + string(little),
 	} {
 		var c Config
 		if err := fromYAML(Table(&c), "f", strings.NewReader(text)); err != nil || c.LogLevel != "debug" || c.Labels["zone"] != "a" {

@@ -58,7 +58,7 @@ func TestABadFileIsNamedWithLineAndRemedy(t *testing.T) {
 		{"contexts:\n  a: {endpoints: 'a:1', tls-ca: x, token-file: " + token + "}\n", "line 2: token-file: contains a token"},
 		{"contexts:\n  default: {endpoints: 'a:1'}\n", `line 2: "default" is reserved to mean no context`},
 		{"a: \xff\xfe\n", "not UTF-8"},
-		{strings.Repeat("\x00", 512), "only zero bytes"},
+		{strings.Repeat("\x00", 512), "has a zero byte"},
 	} {
 		path := write(t, c.text)
 		_, err := Read(path)

@@ -158,9 +158,6 @@ const mend = "fix the file, or move it away and create the contexts again with `
 
 // parse reads the document as editors leave it.
 func (f *File) parse(b []byte) error {
-	if bytes.IndexByte(b, 0) >= 0 && len(bytes.Trim(b, "\x00")) == 0 && len(b) > 0 {
-		return f.wrong("contains only zero bytes, probably because of a crash", mend) // else it could pass for UTF-16
-	}
 	text, err := yamlfile.CheckedText(b)
 	if err != nil {
 		return f.wrong(err.Error(), mend)

@@ -51,11 +51,8 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 		"as made":              func(s string) string { return s },
 		"byte order mark":      func(s string) string { return "\ufeff" + s },
 		"CRLF":                 func(s string) string { return strings.ReplaceAll(s, "\n", "\r\n") },
-		"CR":                   func(s string) string { return strings.ReplaceAll(s, "\n", "\r") },
 		"no last line end":     strings.TrimSpace,
 		"text above and below": func(s string) string { return "Certificate:\n    Data:\n        Version: 3\n" + s + "\nbye" },
-		"indented":             func(s string) string { return "tls: |\n  " + strings.ReplaceAll(s, "\n", "\n  ") },
-		"escaped line ends":    func(s string) string { return strings.ReplaceAll(s, "\n", `\n`) },
 		"DER":                  der,
 		"UTF-16 LE":            func(s string) string { return utf16Text(binary.LittleEndian, s) },
 		"UTF-16 BE":            func(s string) string { return utf16Text(binary.BigEndian, s) },
@@ -73,6 +70,12 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 				t.Fatalf("%+v", id)
 			}
 		})
+	}
+	for _, lineEnd := range []string{"\n  ", `\n`, "\r"} {
+		bad := writeText(t, "ca.crt", strings.ReplaceAll(testutil.ReadFile(t, files.CA), "\n", lineEnd))
+		if _, err := pki.Load(pki.Files{CA: bad}, pki.Options{}); err == nil || !strings.Contains(err.Error(), "is indented, or has lost its line breaks") {
+			t.Errorf("with %q between the lines: %v", lineEnd, err)
+		}
 	}
 	t.Run("one file for all", func(t *testing.T) {
 		one := writeText(t, "all.pem", testutil.ReadFile(t, files.Key)+testutil.ReadFile(t, files.CA)+testutil.ReadFile(t, files.Cert))

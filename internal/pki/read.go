@@ -5,14 +5,12 @@ import (
 	"crypto"
 	"crypto/x509"
 	"encoding/asn1"
-	"encoding/binary"
 	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
 	"regexp"
 	"strings"
-	"unicode/utf16"
 
 	"github.com/shardd/shardd/internal/userfile"
 )
@@ -67,31 +65,16 @@ func unreadable(name string, err error) error {
 	return &FileError{File: name, Cause: cause.Error(), Remedy: remedy, Err: err}
 }
 
-// blocks returns the PEM blocks of a file as people save them: with a byte order mark, in UTF-16, with the line ends of
-// any system, indented, below other text, or with \n spelled out, as in an environment variable. Not whole is a file of
-// which a part is damaged or not written yet.
+// blocks returns the PEM blocks of a file. whole is false if a block is damaged or not written yet.
 func blocks(b []byte) (all []*pem.Block, whole bool) {
-	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
-		if len(b) >= 2 && order.Uint16(b) == 0xfeff {
-			units := make([]uint16, 0, len(b)/2)
-			for i := 2; i+1 < len(b); i += 2 {
-				units = append(units, order.Uint16(b[i:]))
-			}
-			b = []byte(string(utf16.Decode(units)))
-			break
-		}
+	text, err := userfile.Decode(b)
+	if err != nil {
+		return nil, true // it may be DER
 	}
-	text := strings.TrimPrefix(string(b), "\ufeff")
-	text = strings.NewReplacer("\r\n", "\n", "\r", "\n", `\r`, "", `\n`, "\n").Replace(text)
-	lines := strings.Split(text, "\n")
-	for i, l := range lines {
-		lines[i] = strings.TrimSpace(l)
-	}
-	text = strings.Join(lines, "\n")
-	for rest := []byte(text); ; {
+	for rest := text; ; {
 		var p *pem.Block
 		if p, rest = pem.Decode(rest); p == nil {
-			return all, strings.Count(text, begin) == len(all)
+			return all, bytes.Count(text, []byte(begin)) == len(all)
 		}
 		all = append(all, p)
 	}
@@ -170,7 +153,8 @@ func anyKey(der []byte) crypto.Signer {
 }
 
 func damaged(name, want string) error {
-	return &FileError{File: name, Cause: "the " + want + " is truncated or damaged", Remedy: "copy the file again"}
+	return &FileError{File: name, Cause: "the " + want + " is truncated or damaged, is indented, or has lost its line breaks",
+		Remedy: "copy the file again"}
 }
 
 const swapped = "are the certificate file and the key file swapped?"
@@ -215,7 +199,7 @@ func notThis(name, want string, b []byte, all []*pem.Block) error {
 	if anyKey(b) != nil {
 		return holds("a private key", swapped)
 	}
-	return &FileError{File: name, Cause: "holds no " + want, Remedy: "want PEM (-----BEGIN ...) or DER"}
+	return &FileError{File: name, Cause: "holds no " + want, Remedy: "want PEM (-----BEGIN ...) in UTF-8, or DER"}
 }
 
 var (

@@ -11,7 +11,6 @@ import (
 	"io/fs"
 	"os"
 
-	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 )
@@ -46,73 +45,51 @@ func ReadAll(r io.Reader) ([]byte, error) {
 	return b, err
 }
 
-// ReadText is Read for a text in any of the encodings that Text knows.
+// ReadText is Read and Decode.
 func ReadText(name string) ([]byte, error) {
 	b, err := Read(name)
 	if err != nil {
 		return nil, err
 	}
-	return io.ReadAll(decode(bufio.NewReaderSize(bytes.NewReader(b), 16)))
-}
-
-// Text returns a text in UTF-8 or UTF-16 as UTF-8 without a byte order mark. Bytes of a UTF-8 file are passed on as they are, even
-// invalid ones, so that the caller can refuse them. The caller may peek at the first 64 KiB.
-func Text(r io.Reader) *bufio.Reader {
-	const size = 64 << 10
-	return bufio.NewReaderSize(decode(bufio.NewReaderSize(r, size)), size)
-}
-
-// ErrBadUTF16 says that a text looks like UTF-16, but is not valid.
-var ErrBadUTF16 = errors.New("the text begins like UTF-16, but has an incomplete character: save it as UTF-8")
-
-// Decode is Text for bytes that are already in memory, such as the body of a request. It does not copy UTF-8. It returns ErrBadUTF16
-// where Text would replace a character.
-func Decode(b []byte) ([]byte, error) {
-	utf16, mark := detect(b)
-	b = b[mark:]
-	if utf16 == nil {
-		return b, nil
-	}
-	text, err := utf16.NewDecoder().Bytes(b)
+	text, err := Decode(b)
 	if err != nil {
-		return nil, ErrBadUTF16
-	}
-	if bytes.Contains(text, []byte("\ufffd")) { // the original may have had that character too
-		if again, err := utf16.NewEncoder().Bytes(text); err != nil || !bytes.Equal(again, b) {
-			return nil, ErrBadUTF16
-		}
+		return nil, &fs.PathError{Op: "read", Path: name, Err: err}
 	}
 	return text, nil
 }
 
-func decode(r *bufio.Reader) io.Reader {
-	head, _ := r.Peek(4) // the next read meets the error again
-	utf16, mark := detect(head)
-	_, _ = r.Discard(mark) // they are buffered
-	if utf16 == nil {
-		return r
-	}
-	return transform.NewReader(r, utf16.NewDecoder())
+// Decode returns a text as UTF-8 without a byte order mark. The text is UTF-16 if it begins with such a mark, and otherwise UTF-8.
+// Invalid UTF-8 is passed on, so that the caller can name its line.
+func Decode(b []byte) ([]byte, error) {
+	text, _, err := transform.Bytes(newDecoder(), b)
+	return text, err
 }
 
-// detect returns the encoding of a text, or nil for UTF-8, and the length of its byte order mark.
-func detect(head []byte) (utf16 encoding.Encoding, mark int) {
-	// Without a mark, UTF-16 shows in the zero bytes of its first two characters.
-	zeros := func(at int) bool {
-		return len(head) >= 4 && head[at] == 0 && head[at+2] == 0 && head[1-at] != 0 && head[3-at] != 0
+// Text is Decode for a stream. The caller may peek at the first 64 KiB.
+func Text(r io.Reader) *bufio.Reader {
+	return bufio.NewReaderSize(transform.NewReader(r, newDecoder()), 64<<10)
+}
+
+var (
+	errNUL      = errors.New("it has a zero byte, so it is not text, or is UTF-16 without a byte order mark: save it as UTF-8")
+	errBadUTF16 = errors.New("it is UTF-16 with an incomplete character: save it as UTF-8")
+)
+
+// decoder refuses what would otherwise become a wrong key or value without an error.
+type decoder struct{ transform.Transformer }
+
+func newDecoder() decoder { return decoder{unicode.BOMOverride(transform.Nop)} }
+
+func (d decoder) Transform(dst, src []byte, atEOF bool) (nDst, nSrc int, err error) {
+	nDst, nSrc, err = d.Transformer.Transform(dst, src, atEOF)
+	// The text ends before the line with the fault, so that a reader of lines reports this error and not a line that is cut short.
+	lineOf := func(at int) int { return bytes.LastIndexByte(dst[:at], '\n') + 1 }
+	if at := bytes.IndexByte(dst[:nDst], 0); at >= 0 {
+		return lineOf(at), nSrc, errNUL
 	}
-	in := func(order unicode.Endianness) encoding.Encoding { return unicode.UTF16(order, unicode.IgnoreBOM) }
-	switch {
-	case bytes.HasPrefix(head, []byte("\xef\xbb\xbf")):
-		return nil, 3
-	case bytes.HasPrefix(head, []byte("\xff\xfe")):
-		return in(unicode.LittleEndian), 2
-	case bytes.HasPrefix(head, []byte("\xfe\xff")):
-		return in(unicode.BigEndian), 2
-	case zeros(1):
-		return in(unicode.LittleEndian), 0
-	case zeros(0):
-		return in(unicode.BigEndian), 0
+	replacement := []byte("\ufffd")
+	if at := bytes.Index(dst[:nDst], replacement); at >= 0 && !bytes.Contains(src[:nSrc], replacement) {
+		return lineOf(at), nSrc, errBadUTF16
 	}
-	return nil, 0
+	return nDst, nSrc, err
 }

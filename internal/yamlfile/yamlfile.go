@@ -28,14 +28,11 @@ var (
 	ErrAlias = errors.New("YAML aliases are not supported: write the value out")
 )
 
-// Text returns the text of a YAML file as editors, shells and web pages leave it: in UTF-8 or UTF-16, with or without a byte
-// order mark, and with the line ends of any system. YAML allows only spaces for indentation. Text replaces a non-breaking space
+// Text returns the text of a YAML file as editors, shells and web pages leave it: in an encoding that userfile.Decode
+// knows, and with the line ends of any system. YAML allows only spaces for indentation. Text replaces a non-breaking space
 // there by one space, and a tab by two, which indents as far as the "- " of a list.
 func Text(file []byte) (string, error) {
 	b, err := userfile.Decode(file)
-	if err != nil && len(file)%2 != 0 {
-		err = errors.New("the file is UTF-16 and ends in the middle of a character: save it again as UTF-8")
-	}
 	if err != nil {
 		return "", err
 	}

@@ -318,10 +318,10 @@ func TestHTTPAcceptsWhatShardctlAccepts(t *testing.T) {
 		for name, save := range map[string]func(string) string{
 			"UTF-8 with a mark":    func(text string) string { return "\ufeff" + text },
 			"UTF-16LE with a mark": func(text string) string { return inUTF16("\ufeff"+text, binary.LittleEndian) },
-			"UTF-16BE":             func(text string) string { return inUTF16(text, binary.BigEndian) },
+			"UTF-16BE with a mark": func(text string) string { return inUTF16("\ufeff"+text, binary.BigEndian) },
 		} {
 			cursor := s.watch("GET /v1/watch?key=b&now=true", "").want("mark").Cursor
-			value := name + " é😀\ufffd"
+			value := name + " é😀"
 			post("/v1/batch", save("{\"steps\": [\r\n"+`{"op": "PUT", "key": "b", "value": "`+value+`", "ttl": "30d"}]}`+"\r\n")).want(200)
 			s.do("GET /v1/kv/b", "").wantValue(value)
 			s.watch("POST /v1/watch?key=b", save(cursor+"\r\n")).want("put b " + value)
@@ -329,7 +329,7 @@ func TestHTTPAcceptsWhatShardctlAccepts(t *testing.T) {
 			s.do("PUT /v1/kv/raw", save("text\r\n")).want(200) // a value is bytes
 			s.do("GET /v1/kv/raw", "").wantValue(save("text\r\n"))
 		}
-		whole := inUTF16(`{"steps": [{"op": "del", "key": "😀"}]}`, binary.LittleEndian)
+		whole := inUTF16("\ufeff"+`{"steps": [{"op": "del", "key": "😀"}]}`, binary.LittleEndian)
 		post("/v1/batch", strings.Replace(whole, "\x00\xde", "", 1)).want(400, "incomplete character")
 	})
 }

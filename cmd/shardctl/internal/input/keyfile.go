@@ -55,7 +55,7 @@ func (f KeyFile) Read(stdin io.Reader) ([][]byte, error) {
 		return keys.keys, nil
 	}
 	if e := new(cli.Error); !errors.As(err, &e) {
-		err = fmt.Errorf("read %s: %w", f.Name, err)
+		err = cli.Usagef("read %s: %w", f.Name, err)
 	}
 	return nil, err
 }

@@ -270,7 +270,10 @@ func (p *stepParser) file(name string, in io.Reader) error {
 	if errors.Is(lines.Err(), bufio.ErrTooLong) {
 		return fmt.Errorf("line %d is too long: a value has at most %d bytes", n, input.MaxValue)
 	}
-	return lines.Err()
+	if err := lines.Err(); err != nil {
+		return fmt.Errorf("line %d: %w", n, err)
+	}
+	return nil
 }
 
 // maxStepWords limits the memory for a line of a file that does not contain steps.
@@ -282,7 +285,7 @@ func stepWords(line string) (words []string, err error) {
 	switch line = strings.Trim(line, blanks); {
 	case strings.HasPrefix(line, "#"):
 		return nil, nil
-	case !utf8.ValidString(line) || strings.ContainsRune(line, 0):
+	case !utf8.ValidString(line):
 		return nil, errors.New(`is not UTF-8 text: save the file as UTF-8, and write other bytes as in "\xff"`)
 	}
 	for ; line != ""; line = strings.TrimLeft(line, blanks) {

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -106,11 +105,12 @@ func (f *etcdFlags) client(c *cobra.Command, o *env.Conn, urls string) (*etcd.Cl
 	cfg.URLs, cfg.Password, cfg.Dial = strings.Split(urls, ","), o.Getenv(etcdPasswordVariable), o.Network.DialEtcd
 	if f.passwordFile != "" {
 		b, err := input.ReadFile("--etcd-password-file", f.passwordFile, c.InOrStdin())
-		if err == nil {
-			b, err = io.ReadAll(userfile.Text(bytes.NewReader(b)))
-		}
 		if err != nil {
 			return nil, err
+		}
+		b, err = userfile.Decode(b)
+		if err != nil {
+			return nil, cli.Usagef("--etcd-password-file: %w", err)
 		}
 		cfg.Password = strings.Trim(string(b), "\r\n")
 	}

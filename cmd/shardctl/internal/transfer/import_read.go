@@ -25,18 +25,18 @@ import (
 
 // read imports the rows of a file.
 func (im *importer) read(in io.Reader, name string) error {
-	text := userfile.Text(in)
-	if magic, _ := text.Peek(2); string(magic) == "\x1f\x8b" {
+	raw := bufio.NewReaderSize(in, 64<<10)
+	if magic, _ := raw.Peek(2); string(magic) == "\x1f\x8b" {
 		return cli.Usagef("%s is compressed with gzip: run `zcat FILE | shardctl import -`, and add --format csv if it is CSV", name)
 	}
-	if head, _ := text.Peek(20); etcd.IsSnapshot(head) {
+	if head, _ := raw.Peek(20); etcd.IsSnapshot(head) {
 		return cli.Usagef("%s looks like an etcd snapshot: import it with `shardctl import etcd FILE`", name)
 	}
 	read := im.jsonLines
 	if im.flags.format == "csv" {
 		read = im.table
 	}
-	err := read(text, name)
+	err := read(userfile.Text(raw), name)
 	if err == nil || im.db == nil { // a check counts the good rows before a bad one
 		err = cmp.Or(err, im.flush())
 	}

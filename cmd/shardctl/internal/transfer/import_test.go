@@ -93,7 +93,7 @@ func TestImportStoresACellAsItIsOrRefusesItsRow(t *testing.T) {
 		{named, "key,value\nk,\"a;b\nc;d\ne;f\ng;h\"\n", "k=a;b\nc;d\ne;f\ng;h", ""},
 		{named, "key|value\nk|a,b\n", "k=a,b", ""},
 		{named, "key,value\nk,1,\nl,2,\n", "k=1|l=2", ""},
-		{named, "k\x00e\x00y\x00,\x00v\x00a\x00l\x00u\x00e\x00\n\x00a\x00,\x001\x00", "a=1", ""},
+		{named, "k\x00e\x00y\x00,\x00v\x00a\x00l\x00u\x00e\x00\n\x00a\x00,\x001\x00", "", "UTF-16 without a byte order mark"},
 		{numbered, "sep=;\na,b;c\n", "a,b=c", ""},
 		{numbered, "sep=x,1\n", "sep=x=1", ""},
 		{fromLine3, "key,value\nk,a,b\nl,2\n", "l=2", ""},
