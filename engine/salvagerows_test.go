@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/testutil"
 )
 
-// salvageAll leaves out the losses about keys of which the store has no replica.
+// salvageAll leaves out the losses about keys of which the store has no replica, or not the only one.
 func salvageAll(t *testing.T, fs *FS) (rows map[string][]byte, losses []Loss) {
 	t.Helper()
 	return salvageWith(t, fs, "")
@@ -35,7 +35,7 @@ func salvageWith(t *testing.T, fs *FS, keyFile string) (rows map[string][]byte, 
 		last, rows[string(key)] = bytes.Clone(key), bytes.Clone(value)
 		return nil
 	}, func(l Loss) {
-		if !strings.HasPrefix(l.Reason, "no replica") {
+		if !strings.HasPrefix(l.Reason, "no replica") && !strings.HasPrefix(l.Reason, "other nodes") {
 			losses = append(losses, l)
 		}
 	})
@@ -166,9 +166,12 @@ func TestSalvageReportsWritesThatAreNotInRows(t *testing.T) {
 		if err := SalvageRows(Options{Dir: testDir, FS: fs}, nil, func(l Loss) { got = append(got, l) }); err != nil {
 			t.Fatal(err)
 		}
-		if len(got) != 3 || !bytes.Equal(got[0].Lo, base.UserStart()) || !bytes.Equal(got[2].Hi, base.UserEnd()) ||
+		if len(got) != 4 || !bytes.Equal(got[0].Lo, base.UserStart()) || !bytes.Equal(got[2].Hi, base.UserEnd()) ||
 			!bytes.Equal(got[1].Lo, st.Desc.Start) || !strings.Contains(got[1].Reason, "s7 had not applied") {
-			t.Errorf("%q", got)
+			t.Fatalf("%q", got)
+		}
+		if both := got[3]; !bytes.Equal(both.Lo, st.Desc.Start) || !bytes.Equal(both.Hi, got[2].Lo) || !strings.Contains(both.Reason, "other nodes") {
+			t.Errorf("the two shards with other replicas are reported as %q", both)
 		}
 	}
 }

@@ -125,7 +125,8 @@ func isStoreFile(name string) bool {
 	return table || segment || name == layout.MarkerName
 }
 
-// checkShards reports the keys for which the store has no replica, and the replicas with writes that are not in their rows yet.
+// checkShards reports the keys for which the store has no replica, the replicas with writes that are not in their rows yet, and those
+// that may lag behind the replicas on other nodes.
 func (s *salvager) checkShards(r pebble.Reader, lastEntry map[base.ShardID]uint64) error {
 	var descs []*base.Descriptor
 	err := replicas.ScanSpan(r, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
@@ -148,7 +149,25 @@ func (s *salvager) checkShards(r pebble.Reader, lastEntry map[base.ShardID]uint6
 		}
 	}
 	s.lose(covered, base.UserEnd(), noReplica)
+	s.checkReplicated(descs)
 	return nil
+}
+
+// checkReplicated reports the shards that have other replicas, with adjacent ones joined. descs is in key order.
+func (s *salvager) checkReplicated(descs []*base.Descriptor) {
+	var spans []wire.Span
+	for _, d := range descs {
+		switch last := len(spans) - 1; {
+		case len(d.Replicas) == 1:
+		case last >= 0 && bytes.Equal(spans[last].End, d.Start):
+			spans[last].End = d.End
+		default:
+			spans = append(spans, wire.Span{Start: d.Start, End: d.End})
+		}
+	}
+	for _, span := range spans {
+		s.lose(span.Start, span.End, "other nodes had replicas of these keys, and may have acknowledged writes that this node never received")
+	}
 }
 
 // checkReplica checks one replica. last is the index of its last Raft entry in the write-ahead log, or 0 if there is none.
