@@ -246,6 +246,8 @@ func (c Config) Validate() error {
 	}
 	if err := keyfile.CheckName(c.Settings.StoreKeyFile); err != nil { // the engine reads the file, and knows which keys it needs
 		bad("store-key-file: %w", err)
+	} else if keyfile.IsInside(c.Settings.StoreKeyFile, c.DataDir) {
+		bad("store-key-file is in the data directory, so every copy of the data would include its key: move the file to another volume")
 	}
 	checkAddr := func(name, addr string) {
 		if _, _, err := net.SplitHostPort(addr); err != nil {

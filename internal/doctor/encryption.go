@@ -1,7 +1,6 @@
 package doctor
 
 import (
-	"path/filepath"
 	"strings"
 
 	"github.com/shardd/shardd/internal/keyfile"
@@ -16,8 +15,6 @@ func encryption(_ *Cluster, n *Node) Result {
 		return Result{}
 	}
 	encrypts := r.GetCurrentKey() != keyfile.None
-	beside, err := filepath.Rel(c.DataDir, c.StoreKeyFile)
-	keyIsInside := err == nil && filepath.IsLocal(beside)
 	backsUp := n.Report.GetSettings()["backup-dir"] != "" || c.BackupS3Endpoint != ""
 	found, remedies := []string{verdict.Encryption(r)}, []string{}
 	for _, w := range []struct {
@@ -26,7 +23,6 @@ func encryption(_ *Cluster, n *Node) Result {
 	}{
 		{r.GetUnconvertedBytes() > 0, "the old keys are still needed", "watch `shardctl nodes encryption`"},
 		{r.GetKeyFileProblem() != "", r.GetKeyFileProblem(), "check the key file, and restart the node"},
-		{encrypts && keyIsInside, "the key file is in the data directory", "move it to another volume"},
 		{encrypts && c.AuditKeys == "plain" && c.AuditLog != "off", "the audit log has keys in clear", "set `--audit-keys hash`"},
 		{encrypts && backsUp && c.BackupKeyFile == "", "backups are not encrypted", "set `--backup-key-file`"},
 		{encrypts && n.Report.GetSystem().GetSwappedBytes() > 0, "memory with rows and keys is swapped out", "disable or encrypt swap"},

@@ -11,6 +11,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"strings"
 	"unicode"
@@ -91,6 +92,17 @@ func CheckName(file string) error {
 		return errors.New("the value is a key, but must be the name of a file: put the key in a file that only the node can read")
 	}
 	return nil
+}
+
+// IsInside reports whether the path of a key file is below that of a directory. It does not follow symbolic links.
+func IsInside(file, dir string) bool {
+	if file == "" || file == None {
+		return false
+	}
+	file, fileErr := filepath.Abs(file)
+	dir, dirErr := filepath.Abs(dir)
+	below, err := filepath.Rel(dir, file)
+	return errors.Join(fileErr, dirErr, err) == nil && filepath.IsLocal(below)
 }
 
 func read(file string, allowNone bool) (Ring, error) {
