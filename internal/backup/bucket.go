@@ -145,7 +145,7 @@ func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
 	// The service checks both sums. A bucket with Object Lock requires a checksum header, and Content-MD5 is the one that all
 	// providers know. The option only spares a signature for each chunk.
 	sum, checksum := sha256.Sum256(data), md5.Sum(data)
-	var status int
+	var refusal minio.ErrorResponse
 	put := func(ifAbsent bool) error {
 		opts := minio.PutObjectOptions{DisableContentSha256: true}
 		if ifAbsent {
@@ -154,18 +154,33 @@ func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
 		return b.call("write", name, func() error {
 			_, err := b.core.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)),
 				base64.StdEncoding.EncodeToString(checksum[:]), hex.EncodeToString(sum[:]), opts)
-			status = minio.ToErrorResponse(err).StatusCode
+			refusal = minio.ToErrorResponse(err)
 			return err
 		})
 	}
 	err := put(isExclusive(name))
-	if isExclusive(name) && slices.Contains([]int{http.StatusNotImplemented, http.StatusBadRequest, http.StatusNotFound}, status) {
-		err = put(false) // the service has no conditional writes
+	if isExclusive(name) && lacksConditionalWrites(refusal) {
+		err = put(false)
 	}
-	if status == http.StatusPreconditionFailed || status == http.StatusForbidden && !errors.Is(err, ErrAuthentication) {
+	if status := refusal.StatusCode; status == http.StatusPreconditionFailed || status == http.StatusForbidden && !errors.Is(err, ErrAuthentication) {
 		return b.explainRefusedPut(ctx, name, sum[:], err)
 	}
 	return err
+}
+
+// lacksConditionalWrites reports whether a service has refused a PUT only for its If-None-Match. After any other error the condition
+// must stay, because another writer may have stored the object meanwhile (H10).
+func lacksConditionalWrites(refusal minio.ErrorResponse) bool {
+	switch refusal.StatusCode {
+	case http.StatusNotImplemented:
+		return true
+	case http.StatusBadRequest:
+		saysUnsupported := regexp.MustCompile(`(?i)not ?(implemented|supported)|unsupported|if-none-match`)
+		return saysUnsupported.MatchString(refusal.Code + " " + refusal.Message)
+	case http.StatusNotFound: // the service checks the condition only against an object that exists
+		return refusal.Code == minio.NoSuchKey
+	}
+	return false
 }
 
 // explainRefusedPut returns nil if the object is there after all. The library repeats an upload whose response is lost, and the

@@ -432,3 +432,43 @@ func TestAProxyThatRefusesIsNamed(t *testing.T) {
 		t.Errorf("got %v, want %q", err, want)
 	}
 }
+
+// Rule H10.
+func TestAWriteLosesItsConditionOnlyIfTheServiceHasNone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, access := s3InMemory(t)
+		s := openS3(t, access)
+		for i, c := range []struct {
+			status  int
+			code    string
+			dropped bool
+		}{
+			{501, "NotImplemented", true}, {400, "NotImplemented", true}, {400, "UnsupportedHeader", true}, {404, "NoSuchKey", true},
+			{400, "IncompleteBody", false}, {400, "BadDigest", false}, {400, "InvalidRequest", false}, {404, "NoSuchBucket", false},
+		} {
+			server.SetHook(func(w http.ResponseWriter, r *http.Request, _ string) bool {
+				isConditional := r.Header.Get("If-None-Match") != ""
+				if isConditional {
+					s3test.Error(w, c.status, c.code)
+				}
+				return isConditional
+			})
+			err := s.Put(t.Context(), Timeline(1).roundName(uint64(i+1)), []byte("index"))
+			if (err == nil) != c.dropped {
+				t.Errorf("%+v: %v", c, err)
+			}
+		}
+	})
+}
+
+// Rule H10.
+func TestOnlyAFileSystemWithoutLinksGetsARename(t *testing.T) {
+	for errno, want := range map[syscall.Errno]bool{
+		syscall.EPERM: true, syscall.ENOTSUP: true, syscall.ENOSYS: true,
+		syscall.EEXIST: false, syscall.EIO: false, syscall.ESTALE: false, syscall.ENOSPC: false,
+	} {
+		if got := lacksLinks(&os.LinkError{Op: "link", Err: errno}); got != want {
+			t.Errorf("%v: %t", errno, got)
+		}
+	}
+}

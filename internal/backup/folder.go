@@ -140,14 +140,21 @@ func (f *folder) Put(ctx context.Context, name string, data []byte) error {
 // install gives a file its name. A hard link replaces nothing, but not all file systems have links.
 func (f *folder) install(temp, name string, exclusive bool) error {
 	if exclusive {
-		switch err := f.root.Link(temp, name); {
-		case err == nil:
+		err := f.root.Link(temp, name)
+		if err == nil {
 			return f.root.Remove(temp)
-		case errors.Is(err, fs.ErrExist):
+		}
+		if !lacksLinks(err) {
 			return err
 		}
 	}
 	return f.root.Rename(temp, name)
+}
+
+// lacksLinks reports whether a link has failed because the file system has none. After any other error, a rename might replace the
+// file of another writer (H10).
+func lacksLinks(err error) bool {
+	return errors.Is(err, errors.ErrUnsupported) || errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EMLINK) || errors.Is(err, syscall.EXDEV)
 }
 
 func (f *folder) writeSynced(ctx context.Context, file *os.File, data []byte) error {
