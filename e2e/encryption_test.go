@@ -32,7 +32,10 @@ func TestNoRowReachesTheVolumeOfAnEncryptedNodeInClear(t *testing.T) {
 	c, backups := harness.New(t, binaries(t), 4), t.TempDir()
 	disks := make([]*harness.Disk, len(c.Nodes))
 	for i, n := range c.Nodes {
-		n.Args = []string{"--backup-dir", backups, "--memory-limit", "256MiB", "--memtable", "4MiB", "--disk-low", "32MiB", "--disk-reserve", "-1"}
+		n.Args = []string{
+			"--backup-dir", backups, "--backup-key-file", "none", "--memory-limit", "256MiB", "--memtable", "4MiB", "--disk-low", "32MiB",
+			"--disk-reserve", "-1",
+		}
 		keyFile := "none"
 		if i > 0 {
 			keyFile = testutil.WriteFile(t, filepath.Join(t.TempDir(), "keys"), strings.Repeat(fmt.Sprint(i), 64))

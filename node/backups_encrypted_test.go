@@ -102,6 +102,49 @@ func TestAnEncryptedScheduleNeverWritesClearText(t *testing.T) {
 	})
 }
 
+func TestAnEncryptedStoreGetsClearBackupsOnlyIfTold(t *testing.T) {
+	keys, turnedOff := backupKeyFile(t, backupKey(1)), backupKeyFile(t, "none\n"+backupKey(1))
+	for _, c := range []struct {
+		storeKeys string
+		access    BackupAccess
+		refused   bool
+	}{
+		{keys, BackupAccess{Dir: "backups"}, true},
+		{keys, BackupAccess{S3Endpoint: "http://s3.test"}, true},
+		{keys, BackupAccess{Dir: "backups", KeyFile: "none"}, false},
+		{keys, BackupAccess{Dir: "backups", KeyFile: keys}, false},
+		{keys, BackupAccess{}, false},
+		{turnedOff, BackupAccess{Dir: "backups"}, false},
+		{"", BackupAccess{Dir: "backups"}, false},
+	} {
+		cfg := Config{DataDir: "data", Listen: "127.0.0.1:7400", Settings: Settings{StoreKeyFile: c.storeKeys, Backup: c.access}}
+		err := cfg.Validate()
+		if (err != nil) != c.refused || c.refused && !strings.Contains(err.Error(), "`backup-key-file: none`") {
+			t.Errorf("%+v: %v", c, err)
+		}
+	}
+}
+
+func TestClearBackupsFollowEncryptedOnesOnlyIfTold(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, spec := startBackupClusterOf(t, 1, 1), &pb.BackupSpec{Url: "."}
+		c.restartWithKeys(backupKeyFile(t, backupKey(1)), c.procs...)
+		c.wait(c.create(spec), pb.BackupState_BACKUP_STATE_DONE)
+
+		c.restartWithKeys("", c.procs...)
+		_, err := c.admin.CreateBackup(testContext(t), spec)
+		wantErrorWith(t, "a backup", err, "`backup-key-file: none`")
+		_, err = c.admin.SetBackupSchedule(testContext(t), &pb.BackupSchedule{Name: "s", Cron: "@daily", Keep: 1, Continuous: true, Spec: spec})
+		wantErrorWith(t, "an archive", err, "`backup-key-file: none`")
+		if names := c.clearFiles(); len(names) > 0 {
+			t.Errorf("%q are not encrypted", names)
+		}
+
+		c.restartWithKeys("none", c.procs...)
+		c.read(c.create(spec))
+	})
+}
+
 func TestABackupKeepsItsKeyThroughARotationAndANewCoordinator(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startBackupCluster(t)

@@ -241,6 +241,7 @@ func (c Config) Validate() error {
 	if err := base.CheckNodeName(c.Name); c.Name != "" && err != nil {
 		bad("name: %w", err)
 	}
+	errs = append(errs, backup.CheckClearText(c.Settings.Backup, c.Settings.StoreKeyFile))
 	if err := backup.CheckAccess(c.Settings.Backup); err != nil {
 		bad("%w", err)
 	}

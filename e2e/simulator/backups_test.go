@@ -36,7 +36,7 @@ type backupStorage struct {
 func newBackupStorage(t *testing.T, seed int64) backupStorage {
 	s3, keys := new(s3test.Server), filepath.Join(t.TempDir(), "keys")
 	s3test.WriteKeys(t, keys, "simulated")
-	access := backup.Access{Dir: t.TempDir(), S3Endpoint: "http://s3.test", S3Region: "test", S3CredentialsFile: keys}
+	access := backup.Access{Dir: t.TempDir(), S3Endpoint: "http://s3.test", S3Region: "test", S3CredentialsFile: keys, KeyFile: "none"}
 	if seed%2 == 0 {
 		access.KeyFile = testutil.WriteFile(t, filepath.Join(t.TempDir(), "backup.keys"), fmt.Sprintf("%064x\n", uint64(seed)))
 	}

@@ -32,13 +32,34 @@ type keyFileError string
 func (e keyFileError) Error() string { return "backup-key-file: " + string(e) }
 func (keyFileError) Unwrap() error   { return ErrAuthentication }
 
-// KeyIDs returns the ids of the keys in a key file. The first key encrypts new backups. An empty name has no keys.
+// Encrypts reports whether the settings name a key file.
+func (a Access) Encrypts() bool { return a.KeyFile != "" && a.KeyFile != keyfile.None }
+
+// CheckClearText refuses the settings of a node that encrypts its store, but would write the same rows to backups in clear text without
+// having been told so.
+func CheckClearText(a Access, storeKeyFile string) error {
+	hasDestination := a.Dir != "" || a.S3Endpoint != ""
+	if !hasDestination || a.KeyFile != "" {
+		return nil
+	}
+	storeKeys, _ := keyfile.ReadForStore(storeKeyFile) // the engine reports a bad file
+	if storeKeys.Current() == keyfile.None {
+		return nil
+	}
+	return errors.New("store-key-file encrypts the data directory, but backups would have its rows in clear text: set backup-key-file " +
+		"to a key file that all nodes have, or allow clear backups with `backup-key-file: none`")
+}
+
+// KeyIDs returns the ids of the keys in a key file. The first key encrypts new backups. An empty name and keyfile.None have no keys.
 func KeyIDs(file string) ([]string, error) {
 	ring, err := readKeyFile(file)
 	return ring.IDs(), err
 }
 
 func readKeyFile(file string) (keyfile.Ring, error) {
+	if file == keyfile.None {
+		return nil, nil
+	}
 	ring, err := keyfile.Read(file)
 	if err != nil {
 		return nil, keyFileError(err.Error())

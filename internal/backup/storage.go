@@ -92,7 +92,8 @@ type Access struct {
 	S3Auth string
 	// S3AuthEndpoint is the URL of the token service or the metadata service. Empty: the usual one.
 	S3AuthEndpoint string
-	// KeyFile lists the keys that encrypt backups, and is read again at each use. Empty: backups are not encrypted.
+	// KeyFile lists the keys that encrypt backups, and is read again at each use. Empty: backups are not encrypted, and are
+	// refused if the store or the location's newest backup is. "none" allows them there too.
 	KeyFile string
 	// FolderRate spreads the writing of each file in a folder over time, in bytes a second. 0: as fast as the disk takes it.
 	FolderRate uint64

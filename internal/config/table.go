@@ -117,7 +117,7 @@ func Table(c *Config) []*Setting {
 			{Name: "backup-key-file", Value: fileVar(&c.BackupKeyFile), Field: "Backup.KeyFile",
 				Doc: "File with the keys that encrypt backups, one on each line, as `openssl rand -hex 32` prints them. The first key " +
 					"encrypts new backups, and all keys decrypt. All nodes need the same keys. Changes to the file need no restart. " +
-					"If empty, backups are not encrypted."},
+					"If empty, backups are not encrypted. To get clear backups of an encrypted store, or after encrypted ones, give `none`."},
 			{Name: "backup-s3-endpoint", Value: stringVar(&c.BackupS3Endpoint, ""), Field: "Backup.S3Endpoint",
 				Doc: "URL of the S3 service for backups at s3:// locations, as https://HOST[:PORT]. If empty, backups to S3 are " +
 					"disabled."},

@@ -15,7 +15,6 @@ func encryption(_ *Cluster, n *Node) Result {
 		return Result{}
 	}
 	encrypts := r.GetCurrentKey() != keyfile.None
-	backsUp := n.Report.GetSettings()["backup-dir"] != "" || c.BackupS3Endpoint != ""
 	found, remedies := []string{verdict.Encryption(r)}, []string{}
 	for _, w := range []struct {
 		holds        bool
@@ -24,7 +23,7 @@ func encryption(_ *Cluster, n *Node) Result {
 		{r.GetUnconvertedBytes() > 0, "the old keys are still needed", "watch `shardctl nodes encryption`"},
 		{r.GetKeyFileProblem() != "", r.GetKeyFileProblem(), "check the key file, and restart the node"},
 		{encrypts && c.AuditKeys == "plain" && c.AuditLog != "off", "the audit log has keys in clear", "set `--audit-keys hash`"},
-		{encrypts && backsUp && c.BackupKeyFile == "", "backups are not encrypted", "set `--backup-key-file`"},
+		{encrypts && c.BackupKeyFile == keyfile.None, "backups are not encrypted", "set `--backup-key-file` to a key file"},
 		{encrypts && n.Report.GetSystem().GetSwappedBytes() > 0, "memory with rows and keys is swapped out", "disable or encrypt swap"},
 	} {
 		if w.holds {

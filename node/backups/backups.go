@@ -210,7 +210,7 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 		c.askForBase(r.Now)
 		wait = c.queueDue(r.Now, time.Time{})
 		next = c.claim(s.cfg.Node, s.nowMS())
-		if next.GetRuns() == 1 && next.Deletes == "" && s.cfg.Access.KeyFile != "" {
+		if next.GetRuns() == 1 && next.Deletes == "" && s.cfg.Access.Encrypts() {
 			next.Spec.Encrypted = true
 		}
 		return nil

@@ -2,6 +2,8 @@ package backups
 
 import (
 	"context"
+	"errors"
+	"io/fs"
 	"maps"
 	"slices"
 
@@ -12,16 +14,17 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/keyfile"
 )
 
 // A backup has one key or none, and an encrypted schedule never writes clear text (B8).
 //
-//	Request  the spec is marked as encrypted if any node has a key file
+//	Request  the spec is marked as encrypted if any node has a key file; otherwise it must not follow an encrypted backup
 //	Claim    the job's first coordinator marks it too if it has a key file; after that the mark never changes
 //	Choose   before anything is written, the coordinator records its first key in the job, and marks the job's schedule
 //	Write    each node encrypts with the recorded key, or fails; a node with a key file refuses a job without a key
 
-const toStopEncrypting = "To stop encrypting, unset backup-key-file on all nodes, then remove the schedule and set it again"
+const toStopEncrypting = "To stop encrypting, set backup-key-file to none on all nodes, then remove the schedule and set it again"
 
 // nodeKeys has the ids in the key file of each node that has responded.
 type nodeKeys map[base.StoreID][]string
@@ -78,6 +81,25 @@ func (s *Service) checkKeys(spec *pb.BackupSpec, keys nodeKeys) error {
 		return err
 	}
 	return keys.check()
+}
+
+// checkLostKeys refuses a clear backup at a location whose newest backup is encrypted, unless the node's settings allow clear ones.
+// The nodes have probably lost their setting. A schedule needs this only when it is set, because it remembers that it has encrypted.
+func (s *Service) checkLostKeys(ctx context.Context, spec *pb.BackupSpec) error {
+	if spec.Encrypted || s.cfg.Access.KeyFile == keyfile.None {
+		return nil
+	}
+	return s.withStorage(spec.Url, func(st backup.Storage) error {
+		_, err := backup.ReadManifest(ctx, st, "")
+		switch {
+		case errors.Is(err, backup.ErrKey):
+			return invalid("the newest backup at %s is encrypted, but no node has backup-key-file: give every node the key file, "+
+				"or allow clear backups with `backup-key-file: none`", st.URL())
+		case errors.Is(err, fs.ErrNotExist), errors.Is(err, backup.ErrDamaged):
+			return nil
+		}
+		return err
+	})
 }
 
 // chooseKey is the step Choose. It returns the id of the job's key, or "" if the job is not encrypted.

@@ -99,6 +99,9 @@ func (s *Service) checkSpec(ctx context.Context, spec *pb.BackupSpec) error {
 	if err := s.checkKeys(spec, keys); err != nil {
 		return err
 	}
+	if err := s.checkLostKeys(ctx, spec); err != nil {
+		return err
+	}
 	return s.checkNewest(ctx, spec.Url)
 }
 

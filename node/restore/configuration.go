@@ -58,7 +58,7 @@ func (j *job) readConfiguration() (err error) {
 }
 
 // isUnauthenticated reports whether the operator expects encrypted backups, but this one is in clear text.
-func (j *job) isUnauthenticated() bool { return j.cfg.Storage.KeyFile != "" && j.manifest.KeyID == "" }
+func (j *job) isUnauthenticated() bool { return j.cfg.Storage.Encrypts() && j.manifest.KeyID == "" }
 
 // outcome is what applying a part has done, or would do.
 type outcome struct{ changes, warnings []string }

@@ -33,7 +33,8 @@ directly to a URL, which can hold any number of backups:
   file:///DIR         a directory within the nodes' backup-dir, which all nodes must share
   NAME                the directory NAME in backup-dir
 
-If the nodes have the setting backup-key-file, they encrypt all backups.
+If the nodes have the setting backup-key-file, they encrypt all backups. With an encrypted store, or at a URL whose newest
+backup is encrypted, they write clear backups only if that setting is "none".
 
 Start with "shardctl backup create URL". These commands require admin rights.`,
 	}
