@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/http"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/backup/s3test"
+	"github.com/shardd/shardd/internal/testutil"
 )
 
 const s3URL = "s3://" + s3test.Bucket + "/prod"
@@ -143,5 +145,51 @@ func TestARestoreChoosesNoBackupWhileAnotherCannotBeRead(t *testing.T) {
 		if _, err := c.admin.Restore(ctx, &pb.RestoreRequest{Url: s3URL, DryRun: true}, nil); err == nil || !strings.Contains(err.Error(), "not from S3") {
 			t.Errorf("the restore ends with %v", err)
 		}
+	})
+}
+
+// Rule B9.
+func TestACopyDeletesNoBackupOfItsOriginal(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		live := newArchiveStorage(t).startCluster(t, "live", 1, 1, nil)
+		live.put(0, "a", "in both")
+		sc := &pb.BackupSchedule{Name: "s", Cron: "@every 10s", Keep: 2, Spec: &pb.BackupSpec{Url: s3URL, Incremental: true}}
+		testutil.Result(live.admin.SetBackupSchedule(testContext(t), sc))(t)
+		time.Sleep(15 * time.Second)
+		procs := []*proc{live.procs[0], newProc(t, "copy")}
+		procs[0].halt()
+		procs[1].tune = procs[0].tune
+		procs[1].SetDisk(procs[0].Disk().CrashClone(100, 1))
+
+		// The two take turns, since they would meet on one network. Their disks are equal, so either may be the original.
+		list := func() []*pb.BackupInfo { return testutil.Result(backup.ListManifests(t.Context(), live.storage()))(t) }
+		run := func(p *proc) (ids []string) {
+			p.start()
+			time.Sleep(45 * time.Second)
+			branch := testutil.Result(p.member().backups.BackupStatus(testContext(t), nil))(t).Catalog.Branch
+			for _, b := range list() {
+				if b.Branch == branch {
+					ids = append(ids, b.Id)
+				}
+			}
+			if warns := p.member().backups.Warning() != ""; warns != (branch != "") || len(ids) != int(sc.Keep) {
+				t.Errorf("%s has the branch %q with %q, and warns: %t", p.name, branch, ids, warns)
+			}
+			p.halt()
+			return ids
+		}
+		kept := run(procs[0])
+		kept = append(kept, run(procs[1])...)
+		kept = append(kept, run(procs[0])...)
+		var left []string
+		for _, b := range list() {
+			left = append(left, b.Id)
+		}
+		if !slices.Equal(left, kept) {
+			t.Errorf("of %q, %q are left", kept, left)
+		}
+		target := live.startCluster(t, "target", 1, 1, nil)
+		_, err := target.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL}, nil)
+		wantErrorWith(t, "a restore without an id", err, "of its copy")
 	})
 }

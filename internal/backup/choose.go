@@ -86,6 +86,9 @@ func (c *chooser) compareBackups(ctx context.Context, m *Manifest, earlier func(
 		case m.KeyID == "" && other.KeyID != "": // whoever can write to the location could have made it
 			return fmt.Errorf("%w: the newest backup is not encrypted, but %s is: choose an ID from `shardctl backup list %s`",
 				ErrLocation, id, c.storage.URL())
+		case other.Cluster == m.Cluster && other.Branch != m.Branch && (c.historyOf(id) == nil || c.historyOf(m.ID) == nil): // B9
+			return fmt.Errorf("%w: the location has backups of a cluster and of its copy: choose an ID from `shardctl backup list %s`",
+				ErrLocation, c.storage.URL())
 		case other.Cluster != m.Cluster || !sameInit(m, other, earlier) || !m.Covers(other.Span):
 			return fmt.Errorf("%w: the location has backups of different clusters or key ranges: choose an ID from "+
 				"`shardctl backup list %s`",

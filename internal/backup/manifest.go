@@ -54,6 +54,10 @@ type Manifest struct {
 	Archive       ArchiveStart `json:"archive,omitzero"`
 	ArchiveSHA256 string       `json:"archive_sha256,omitempty"`
 
+	// Branch is zero until the cluster has found a backup of its copy or its original. It too has a checksum of its own.
+	Branch       Branch `json:"branch,omitzero"`
+	BranchSHA256 string `json:"branch_sha256,omitempty"`
+
 	// KeyID is the key that the manifest was read with, and so that of all its files. Empty: the backup is not encrypted.
 	KeyID string `json:"-"`
 }
@@ -85,6 +89,22 @@ func (m *Manifest) archiveChecksum() string {
 		return ""
 	}
 	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d %s", m.Archive.Timeline, m.Archive.Round, m.SHA256)))
+}
+
+// Branch tells the backups of a cluster from those of its copies, which have the same id and init (B9).
+type Branch struct {
+	ID     string `json:"id"`
+	Parent string `json:"parent"` // the branch that the cluster has left for this one
+}
+
+// Meets reports whether a branch has an id, or has split off the branch with that id.
+func (b Branch) Meets(id string) bool { return b.ID == id || b.Parent == id }
+
+func (m *Manifest) branchChecksum() string {
+	if m.Branch == (Branch{}) {
+		return ""
+	}
+	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%q %q %s", m.Branch.ID, m.Branch.Parent, m.SHA256)))
 }
 
 // Span is the keys of [Start, End). An empty End is the end of all keys.
@@ -210,6 +230,7 @@ func (m Manifest) checksum() string {
 	m.SHA256, m.ConfigurationJSON, m.ConfigurationSHA256 = "", nil, ""
 	m.Origin, m.OriginSHA256 = Origin{}, ""
 	m.Archive, m.ArchiveSHA256 = ArchiveStart{}, ""
+	m.Branch, m.BranchSHA256 = Branch{}, ""
 	text, _ := json.Marshal(m) // every field can be encoded
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
@@ -267,7 +288,7 @@ func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
 	}
 	m.SHA256 = m.checksum()
 	m.ConfigurationSHA256, m.OriginSHA256 = m.configurationChecksum(), m.originChecksum()
-	m.ArchiveSHA256 = m.archiveChecksum()
+	m.ArchiveSHA256, m.BranchSHA256 = m.archiveChecksum(), m.branchChecksum()
 	text, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
 		return err
@@ -360,7 +381,7 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 	case err != nil:
 		return nil, fmt.Errorf("%s is %w: %v", name, ErrDamaged, err)
 	case m.SHA256 != m.checksum() || m.ConfigurationSHA256 != m.configurationChecksum(),
-		m.OriginSHA256 != m.originChecksum() || m.ArchiveSHA256 != m.archiveChecksum():
+		m.OriginSHA256 != m.originChecksum() || m.ArchiveSHA256 != m.archiveChecksum() || m.BranchSHA256 != m.branchChecksum():
 		return nil, fmt.Errorf("%s is %w: it does not match its checksum", name, ErrDamaged)
 	case m.ID != id:
 		return nil, fmt.Errorf("%s is %w: its directory must be named %s", name, ErrDamaged, m.ID)

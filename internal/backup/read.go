@@ -76,7 +76,7 @@ func (m *Manifest) info() *pb.BackupInfo {
 	info := &pb.BackupInfo{
 		Id: m.ID, ClusterId: m.Cluster, Schedule: m.Schedule, Base: m.Base, MomentMs: uint64(m.Moment.UnixMilli()),
 		StartKey: m.Start, EndKey: m.End, Rows: uint64(m.Rows), Bytes: uint64(m.Bytes), KeyId: m.KeyID,
-		HasConfiguration: m.ConfigurationJSON != nil, InitMs: m.Origin.InitMS, Repair: m.Origin.Repair,
+		HasConfiguration: m.ConfigurationJSON != nil, InitMs: m.Origin.InitMS, Repair: m.Origin.Repair, Branch: m.Branch.ID,
 	}
 	for _, f := range m.Files() {
 		info.Files++

@@ -5,6 +5,7 @@
 //	schedule.go   when backups are due
 //	retention.go  which backups are kept, with protection against a wrong clock
 //	prune.go      the step that deletes the other backups, and the rounds that only they need
+//	branch.go     how the backups of a cluster are told from those of its copy
 //	job.go        the life cycle of a job, on the meta shard's leader
 //	heartbeat.go  how a running job shows itself at the destination
 //	keys.go       whether a backup is encrypted, and with which key
@@ -149,7 +150,8 @@ type Service struct {
 
 	mu struct {
 		sync.Mutex
-		shown *pb.BackupCatalog // nil unless this node coordinates
+		shown  *pb.BackupCatalog // nil unless this node coordinates
+		spared map[string]int    // by schedule: how many backups of other branches its last retention has found
 	}
 }
 
@@ -157,11 +159,13 @@ type Service struct {
 func New(cfg Config) *Service {
 	cfg.ArchiveInterval = cmp.Or(cfg.ArchiveInterval, defaults.ArchiveInterval)
 	cfg.Access = backup.WithTimeout(cfg.Access, storageTimeout)
-	return &Service{
+	s := &Service{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: semaphore.NewWeighted(1),
 		wakeArchive: make(chan struct{}, 1), recording: semaphore.NewWeighted(1), shipping: semaphore.NewWeighted(1),
 		time: timekeeper{clock: cfg.Clock}, foundFull: make(map[string]bool),
 	}
+	s.mu.spared = make(map[string]int)
+	return s
 }
 
 // Wake says that the catalog or the leader of the meta shard has changed. It does not block.

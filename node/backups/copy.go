@@ -83,6 +83,10 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	if err != nil {
 		return err
 	}
+	m.Branch, err = c.branch(ctx, location)
+	if err != nil {
+		return err
+	}
 	m.Finished, m.Origin = timeOf(c.s.nowMS()), backup.Origin{InitMS: unixMS(created), Repair: c.claimed.Repair}
 	m.Archive = backup.ArchiveStart{Timeline: backup.Timeline(c.claimed.Timeline), Round: c.claimed.StartRound}
 	return backup.WriteProgress(ctx, st, m)
@@ -110,7 +114,7 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 	}
 	m, err := backup.ReadProgress(ctx, st, id)
 	if errors.Is(err, fs.ErrNotExist) && spec.Incremental {
-		m, err = backup.Newest(ctx, location, func(m *backup.Manifest) bool { return m.Cluster == cluster && m.ID < id && m.Equal(spanOf(spec)) })
+		m, err = c.findBase(ctx, location)
 		if errors.Is(err, backup.ErrKey) || err == nil && m.KeyID != keyID { // B8
 			c.log.Info("taking a full backup because the previous backup is not encrypted with the same key")
 			return nil
@@ -129,6 +133,18 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 		c.known, err = backup.Present(ctx, st, m.Shards)
 	}
 	return err
+}
+
+// findBase returns the newest backup of the job's range. The shards of a copy may have the same states with other rows, so it must be of
+// the same branch.
+func (c *copier) findBase(ctx context.Context, location backup.Storage) (*backup.Manifest, error) {
+	branch, err := c.branch(ctx, location)
+	if err != nil {
+		return nil, err
+	}
+	return backup.Newest(ctx, location, func(m *backup.Manifest) bool {
+		return m.Cluster == c.s.cfg.Cluster.String() && m.Branch == branch && m.ID < c.claimed.Id && m.Equal(spanOf(c.claimed.Spec))
+	})
 }
 
 // view returns the job's view if each shard still has a copy, and otherwise takes a new one.

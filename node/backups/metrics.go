@@ -77,6 +77,7 @@ func (s *Service) show(c *pb.BackupCatalog) {
 	}
 	for _, old := range s.mu.shown.GetSchedules() {
 		if (catalog{c}).schedule(old.Name) == nil {
+			delete(s.mu.spared, old.Name)
 			m.lastGood.DeleteLabelValues(old.Name)
 			m.overdue.DeleteLabelValues(old.Name)
 		}

@@ -99,6 +99,7 @@ type pruner struct {
 	created   time.Time
 	histories []*backup.History
 	backups   []*pb.BackupInfo
+	branch    backup.Branch // checked against those backups
 }
 
 // survey finds what the location has. A copy that has left its timeline before its query takes that timeline for ended, so the query
@@ -153,6 +154,14 @@ func (p *pruner) read(ctx context.Context) (err error) {
 		return err
 	}
 	if err := p.confirmTimelines(ctx); err != nil {
+		return err
+	}
+	var ids []string
+	for _, b := range p.backups {
+		ids = append(ids, b.Id)
+	}
+	p.branch, err = p.s.checkBranch(ctx, p.storage, ids)
+	if err != nil {
 		return err
 	}
 	p.later, err = p.fence(ctx)
@@ -295,7 +304,7 @@ func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
 		p.log.Warn("retention does not delete backups that it cannot read", "backup", b.Id, "err", b.Error)
 	}
 	// The backups of continued timelines, and those of no timeline, count with the current one.
-	present := madeSince(slices.Clone(p.backups), p.created, p.s.time.read().Now)
+	present := p.withoutOtherBranches(sc, madeSince(slices.Clone(p.backups), p.created, p.s.time.read().Now))
 	var managed, continued []*backup.History
 	var gone []*pb.BackupInfo
 	var current *backup.History
@@ -356,6 +365,7 @@ func (p *pruner) expiredOf(h *backup.History, continued []*backup.History, sc *p
 		}
 		assumed[i] = &pb.BackupInfo{ // the range of the schedule may have grown since
 			Id: b.Id, ClusterId: cluster, Schedule: sc.Name, StartKey: sc.Spec.StartKey, EndKey: sc.Spec.EndKey, MomentMs: b.MomentMs, Repair: b.Repair,
+			Rows: b.Rows,
 		}
 		if b.Error == "" {
 			counted[i] = assumed[i]

@@ -111,11 +111,3 @@ func describeOlderStandbys(a *pb.ArchiveState) string {
 	return text + fmt.Sprintf(". After that, or if there is none, repeat `shardctl backup schedule set %s` with its present arguments",
 		a.Schedule)
 }
-
-// Warning returns what an operator should do about an archive that works, or "". Only the coordinator tells.
-func (s *Service) Warning() string {
-	if a := s.shown().GetArchive(); outgrowsStandbys(a) {
-		return describeOlderStandbys(a)
-	}
-	return ""
-}

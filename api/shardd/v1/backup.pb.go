@@ -484,7 +484,8 @@ type BackupSchedule struct {
 	Spec  *BackupSpec            `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
 	// Five fields as in crontab, in UTC; or @hourly, @daily, @weekly, @every 6h.
 	Cron string `protobuf:"bytes,3,opt,name=cron,proto3" json:"cron,omitempty"`
-	// A backup of the schedule is deleted once it is neither among the newest `keep` nor younger than `keep_ms`.
+	// A backup of the schedule is deleted once it is neither among the newest `keep` nor younger than `keep_ms`. If `keep_ms` is 0,
+	// a backup with over twice the rows of every later one also stays for seven days.
 	Keep   uint32 `protobuf:"varint,4,opt,name=keep,proto3" json:"keep,omitempty"`
 	KeepMs uint64 `protobuf:"varint,5,opt,name=keep_ms,json=keepMs,proto3" json:"keep_ms,omitempty"`
 	// With spec.incremental: a backup is full if the last full one is at least so old. 0 means never.
@@ -631,6 +632,9 @@ type BackupCatalog struct {
 	Standby *ReplayState `protobuf:"bytes,5,opt,name=standby,proto3" json:"standby,omitempty"`
 	// The timelines that the cluster has left, the oldest first. This is for the nodes, and may change with any release.
 	PastTimelines []*PastTimeline `protobuf:"bytes,6,rep,name=past_timelines,json=pastTimelines,proto3" json:"past_timelines,omitempty"`
+	// The branch of the cluster's new backups, as in BackupInfo, and the one before it.
+	Branch        string `protobuf:"bytes,7,opt,name=branch,proto3" json:"branch,omitempty"`
+	ParentBranch  string `protobuf:"bytes,8,opt,name=parent_branch,json=parentBranch,proto3" json:"parent_branch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -705,6 +709,20 @@ func (x *BackupCatalog) GetPastTimelines() []*PastTimeline {
 		return x.PastTimelines
 	}
 	return nil
+}
+
+func (x *BackupCatalog) GetBranch() string {
+	if x != nil {
+		return x.Branch
+	}
+	return ""
+}
+
+func (x *BackupCatalog) GetParentBranch() string {
+	if x != nil {
+		return x.ParentBranch
+	}
+	return ""
 }
 
 type PastTimeline struct {
@@ -1180,7 +1198,9 @@ type BackupInfo struct {
 	// The time of the init of its cluster. 0: an older release has made the backup.
 	InitMs uint64 `protobuf:"varint,18,opt,name=init_ms,json=initMs,proto3" json:"init_ms,omitempty"`
 	// As in BackupJob. Such a backup does not count against the schedule's keep.
-	Repair        bool `protobuf:"varint,19,opt,name=repair,proto3" json:"repair,omitempty"`
+	Repair bool `protobuf:"varint,19,opt,name=repair,proto3" json:"repair,omitempty"`
+	// Tells the backups of a cluster from those of its copies. It is empty until the cluster finds a backup of a copy, or of its original.
+	Branch        string `protobuf:"bytes,20,opt,name=branch,proto3" json:"branch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1346,6 +1366,13 @@ func (x *BackupInfo) GetRepair() bool {
 		return x.Repair
 	}
 	return false
+}
+
+func (x *BackupInfo) GetBranch() string {
+	if x != nil {
+		return x.Branch
+	}
+	return ""
 }
 
 type CreateBackupRequest struct {
@@ -3182,7 +3209,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"lastGoodMs\x12\x1d\n" +
 	"\n" +
-	"last_error\x18\v \x01(\tR\tlastError\"\xb9\x02\n" +
+	"last_error\x18\v \x01(\tR\tlastError\"\xf6\x02\n" +
 	"\rBackupCatalog\x12(\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x14.shardd.v1.BackupJobR\x04jobs\x127\n" +
 	"\tschedules\x18\x02 \x03(\v2\x19.shardd.v1.BackupScheduleR\tschedules\x12 \n" +
@@ -3190,7 +3217,9 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"lastGoodMs\x121\n" +
 	"\aarchive\x18\x04 \x01(\v2\x17.shardd.v1.ArchiveStateR\aarchive\x120\n" +
 	"\astandby\x18\x05 \x01(\v2\x16.shardd.v1.ReplayStateR\astandby\x12>\n" +
-	"\x0epast_timelines\x18\x06 \x03(\v2\x17.shardd.v1.PastTimelineR\rpastTimelines\"\xa1\x01\n" +
+	"\x0epast_timelines\x18\x06 \x03(\v2\x17.shardd.v1.PastTimelineR\rpastTimelines\x12\x16\n" +
+	"\x06branch\x18\a \x01(\tR\x06branch\x12#\n" +
+	"\rparent_branch\x18\b \x01(\tR\fparentBranch\"\xa1\x01\n" +
 	"\fPastTimeline\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x14\n" +
@@ -3239,7 +3268,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"firstRound\x12\x1d\n" +
 	"\n" +
 	"last_round\x18\x05 \x01(\x04R\tlastRound\x12\x19\n" +
-	"\bhas_gaps\x18\x06 \x01(\bR\ahasGaps\"\xae\x04\n" +
+	"\bhas_gaps\x18\x06 \x01(\bR\ahasGaps\"\xc6\x04\n" +
 	"\n" +
 	"BackupInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -3265,7 +3294,8 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"restorable\x12#\n" +
 	"\rarchive_error\x18\x11 \x01(\tR\farchiveError\x12\x17\n" +
 	"\ainit_ms\x18\x12 \x01(\x04R\x06initMs\x12\x16\n" +
-	"\x06repair\x18\x13 \x01(\bR\x06repair\"V\n" +
+	"\x06repair\x18\x13 \x01(\bR\x06repair\x12\x16\n" +
+	"\x06branch\x18\x14 \x01(\tR\x06branch\"V\n" +
 	"\x13CreateBackupRequest\x12)\n" +
 	"\x04spec\x18\x01 \x01(\v2\x15.shardd.v1.BackupSpecR\x04spec\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\">\n" +

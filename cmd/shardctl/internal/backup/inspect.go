@@ -121,6 +121,7 @@ type backupJSON struct {
 	Error    string `json:"error,omitempty"`
 	Cluster  string `json:"cluster_id"`
 	Schedule string `json:"schedule,omitempty"`
+	Branch   string `json:"branch,omitempty"`
 	Base     string `json:"base,omitempty"`
 	Moment   string `json:"moment"`
 	render.RangeJSON
@@ -138,7 +139,7 @@ type backupJSON struct {
 
 func toBackupJSON(b *sharddv1.BackupInfo) backupJSON {
 	return backupJSON{
-		ID: b.Id, Error: b.Error, Cluster: b.ClusterId, Schedule: b.Schedule, Base: b.Base, Moment: render.RFC3339(b.MomentMs),
+		ID: b.Id, Error: b.Error, Cluster: b.ClusterId, Schedule: b.Schedule, Branch: b.Branch, Base: b.Base, Moment: render.RFC3339(b.MomentMs),
 		RangeJSON: backupRangeJSON(b), Rows: b.Rows, Bytes: b.Bytes, Files: b.Files, StoredBytes: b.StoredBytes, AddedBytes: b.AddedBytes,
 		KeyID: b.KeyId, HasConfiguration: b.HasConfiguration, Restorable: render.ListOf(b.Restorable, toRestorableJSON), ArchiveError: b.ArchiveError,
 	}
@@ -152,8 +153,8 @@ func newBackupList(o *env.Conn) *cobra.Command {
 		Long: `List the complete backups at a URL, oldest first. A backup's ID is the time in UTC at which it was requested. IDs
 always increase, so an ID may be later than that if a clock was once ahead. SIZE is the size of the backup's keys and
 values, and ADDED is the space that the backup added to the storage. If there are encrypted backups, ENCRYPTION shows
-the id of the key that each backup needs. If the URL has an archive, the command also lists the times that can be
-restored.` + directHelp,
+the id of the key that each backup needs. If a copy of a cluster has used the URL too, BRANCH tells their backups apart.
+If the URL has an archive, the command also lists the times that can be restored.` + directHelp,
 		Example: `  shardctl backup list s3://backups/prod`,
 		Args:    cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
@@ -166,6 +167,9 @@ restored.` + directHelp,
 			columns := backupColumns
 			if slices.ContainsFunc(list, func(b backupInfo) bool { return b.KeyId != "" }) {
 				columns = slices.Concat(columns, encryptionColumn)
+			}
+			if slices.ContainsFunc(list, func(b backupInfo) bool { return b.Branch != "" }) {
+				columns = slices.Concat(columns, branchColumn)
 			}
 			err = printList(c, render.ListOf(list, toBackupJSON), columns, list,
 				"no backups at this URL; `shardctl backup status` shows the URLs of recent backups",
@@ -252,6 +256,10 @@ var backupColumns = render.Columns[backupInfo]{
 
 var encryptionColumn = render.Columns[backupInfo]{
 	{Header: "ENCRYPTION", Value: func(b backupInfo) string { return cmp.Or(b.KeyId, "none") }, OnlyIf: usable},
+}
+
+var branchColumn = render.Columns[backupInfo]{
+	{Header: "BRANCH", Value: func(b backupInfo) string { return cmp.Or(b.Branch, "-") }, OnlyIf: usable},
 }
 
 func usable(b backupInfo) bool { return b.Error == "" }
