@@ -55,6 +55,9 @@ const (
 // ArchiveInterval is the time between two restore points of a continuous backup.
 const ArchiveInterval = 5 * time.Second
 
+// BackupKeepFor is the time that people get to notice a mistaken deletion before the last backup with those rows expires.
+const BackupKeepFor = 7 * 24 * time.Hour
+
 // The limits of a new keyspace.
 const (
 	KeyspaceQuota      = 8 << 30

@@ -9,6 +9,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 // Retention deletes by age, and a wall clock can be wrong for a moment (B7). It may be wrong now, so an age counts only as far
@@ -54,11 +55,15 @@ func (k *timekeeper) restoreHolds(last time.Time) bool {
 
 // expired returns the ids of the backups that a schedule keeps no longer, of a list with the oldest first. Backups of other
 // clusters, schedules and ranges neither count nor expire. A repair does not count, and expires with the backup before it.
+//
+// A count alone would let the backups after a mistaken deletion push out the last good one within hours. So a schedule without a time
+// limit keeps a backup for a week if it has over twice the rows of every later one.
 func expired(list []*pb.BackupInfo, cluster string, sc *pb.BackupSchedule, r clock.Reading) (ids []string) {
 	keepFor := time.Duration(min(sc.KeepMs, math.MaxInt64/uint64(time.Millisecond))) * time.Millisecond
 	var newer uint32
-	made := r.Now    // a backup whose own time is wrong counts as made with the next one
-	counted := r.Now // is ahead of now by the time that the schedule needs for the newer backups
+	var mostRows uint64 // of the newer backups
+	made := r.Now       // a backup whose own time is wrong counts as made with the next one
+	counted := r.Now    // is ahead of now by the time that the schedule needs for the newer backups
 	for _, b := range slices.Backward(list) {
 		if b.ClusterId != cluster || b.Schedule != sc.Name || !slices.Equal(b.StartKey, sc.Spec.StartKey) || !slices.Equal(b.EndKey, sc.Spec.EndKey) {
 			continue
@@ -69,12 +74,17 @@ func expired(list []*pb.BackupInfo, cluster string, sc *pb.BackupSchedule, r clo
 		if newer > spareBackups && !b.Repair {
 			counted = nextRun(sc, counted)
 		}
-		confirmed := r.Confirms(keepFor) || counted.Sub(r.Now) >= keepFor
-		if newer >= sc.Keep && clock.ApparentAge(made, r.Now) >= keepFor && confirmed {
-			ids = append(ids, b.Id)
-		} else {
-			ids = nil // the newer ones cannot be older than this one
+		isOlder := func(age time.Duration) bool {
+			return clock.ApparentAge(made, r.Now) >= age && (r.Confirms(age) || counted.Sub(r.Now) >= age)
 		}
+		precedesLoss := keepFor == 0 && b.Rows > 2*mostRows
+		switch {
+		case newer < sc.Keep || !isOlder(keepFor):
+			ids = nil // the newer ones cannot be older than this one
+		case !precedesLoss || isOlder(defaults.BackupKeepFor):
+			ids = append(ids, b.Id)
+		}
+		mostRows = max(mostRows, b.Rows)
 		if !b.Repair {
 			newer++
 		}

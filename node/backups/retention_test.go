@@ -6,6 +6,7 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
 )
 
 const day = 24 * time.Hour
@@ -55,6 +56,31 @@ func TestRetentionKeepsItsPromiseWhateverTheClockDoes(t *testing.T) {
 				}
 				return deleted
 			})
+		}
+	}
+}
+
+func TestTheLastBackupBeforeADeletionStaysForAWeek(t *testing.T) {
+	clock := &handClock{}
+	keeper := &timekeeper{clock: clock}
+	sc := &pb.BackupSchedule{Name: "s", Cron: "@hourly", Spec: &pb.BackupSpec{}, Keep: 3}
+	const lastGood = 5 * time.Hour
+	var list []*pb.BackupInfo
+	for ; clock.boot < 8*day; clock.boot += time.Hour {
+		b := &pb.BackupInfo{Id: backup.NewID(clock.Wall()), Schedule: "s", MomentMs: unixMS(clock.Wall()), Rows: 10}
+		if clock.boot <= lastGood {
+			b.Rows = 1000 - uint64(clock.boot.Hours())
+		}
+		list = append(list, b)
+		gone := expired(list, "", sc, keeper.read())
+		list = slices.DeleteFunc(list, func(b *pb.BackupInfo) bool { return slices.Contains(gone, b.Id) })
+		age := clock.boot - lastGood
+		if age < 3*time.Hour {
+			continue
+		}
+		isKept := len(list) == 4 && list[0].Rows == 995
+		if age < 7*day && !isKept || age >= 7*day && len(list) != 3 {
+			t.Fatalf("%s after the last good backup: %v", age, list)
 		}
 	}
 }
