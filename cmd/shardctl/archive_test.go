@@ -65,7 +65,7 @@ func TestARestoreToATimeAndAStandby(t *testing.T) {
 		standby.run("put user/3 eve", 0, "")
 		standby.run("get user/2", 0, "bob")
 		standby.run("backup status", 0, "standby of prod: promoted")
-		u.run("backup schedule set prod prod --prefix user/", 0, "this ends the schedule's archive")
+		u.run("backup schedule set prod prod --continuous=false", 0, "this ends the schedule's archive")
 	})
 }
 
@@ -90,7 +90,7 @@ func TestChangesPrintsAFeedAsJSONLines(t *testing.T) {
 		u.run(changes+"--after 2030-01-31T11:58", cli.ExitUsage, "no time zone")
 		u.run(changes+"--cursor=", cli.ExitUsage, "is empty")
 		u.run("changes --cursor "+mark[1], cli.ExitUsage, "its original range")
-		u.run("backup schedule set prod prod", 0, "")
+		u.run("backup schedule set prod prod --continuous=false", 0, "")
 		u.run(changes+"--cursor "+mark[1], cli.ExitConflict, "has ended")
 	})
 }

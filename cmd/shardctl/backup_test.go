@@ -3,6 +3,7 @@ package main
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net"
 	"os"
 	"os/exec"
@@ -114,6 +115,41 @@ func TestBackupsInAFolder(t *testing.T) {
 		}
 		u.run("backup verify b", cli.ExitFailed, `\.rows is damaged`)
 		backupUser{t, u.site, u.site.refusing()}.run("backup verify --direct -o json "+dir+"/b", cli.ExitFailed, `"ok": false`)
+	})
+}
+
+func TestAScheduleKeepsWhatIsNotNamed(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		dir := t.TempDir()
+		u := newBackupUser(t, func(c *node.Config) { c.Settings.Backup.Dir = dir })
+		set := func(args string) (s map[string]any) {
+			t.Helper()
+			if err := json.Unmarshal([]byte(u.run("backup schedule set -o json s b "+args, 0, "")), &s); err != nil {
+				t.Fatal(err)
+			}
+			maps.DeleteFunc(s, func(name string, _ any) bool { return name == "next" || name == "last_good" })
+			return s
+		}
+		defaults := set("--cron @daily")
+		if defaults["keep"] != 7.0 || defaults["keep_for_ms"] != 7*24*3600e3 {
+			t.Errorf("a schedule without limits: %v", defaults)
+		}
+		want := set("user/ --prefix --keep 30 --keep-for 60d --incremental --continuous --full-every 2d --rate 1MiB")
+		want["cron"] = "@weekly"
+		if got := set("--cron @weekly"); !maps.Equal(got, want) {
+			t.Errorf("a new time has made %v of %v", got, want)
+		}
+		defaults["keep_for_ms"] = 0.0
+		got := set("--cron=@daily --keep=7 --keep-for=0 --incremental=false --continuous=false --full-every=7d --rate=64MiB --start=")
+		if !maps.Equal(got, defaults) {
+			t.Errorf("with everything named: %v, want %v", got, defaults)
+		}
+
+		u.run("backup schedule set s b --keep 30", 0, "", "--cron", "@every 1s")
+		u.until("ten backups", func() bool { return len(u.list("b")) >= 10 })
+		u.run("backup schedule remove s", 0, "")
+		u.run("backup schedule set s b", cli.ExitUsage, "(?s)could delete some.*--keep")
+		u.run("backup schedule set s b --keep 30", 0, "keeps the newest 30;")
 	})
 }
 

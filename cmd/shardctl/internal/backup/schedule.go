@@ -12,6 +12,9 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 func newBackupSchedule(o *env.Conn) *cobra.Command {
@@ -67,20 +70,72 @@ func scheduleNext(s *sharddv1.BackupSchedule) string {
 	return "now"
 }
 
+// keepForFlag is a Lifetime that may be 0.
+type keepForFlag struct{ input.Lifetime }
+
+// Set implements pflag.Value.
+func (f *keepForFlag) Set(s string) error {
+	if d, err := config.ParseDuration(s); err == nil && d == 0 {
+		f.Lifetime = 0
+		return nil
+	}
+	return f.Lifetime.Set(s)
+}
+
+func lifetimeMS(l input.Lifetime) uint64 { return uint64(time.Duration(l).Milliseconds()) }
+
+// keepUnnamed gives a schedule the values of its old version for all flags that are not named.
+func keepUnnamed(s, old *sharddv1.BackupSchedule, named func(flag string) bool) {
+	for flag, keep := range map[string]func(){
+		"cron":        func() { s.Cron = old.Cron },
+		"continuous":  func() { s.Continuous = old.Continuous },
+		"keep":        func() { s.Keep = old.Keep },
+		"keep-for":    func() { s.KeepMs = old.KeepMs },
+		"full-every":  func() { s.FullEveryMs = old.FullEveryMs },
+		"incremental": func() { s.Spec.Incremental = old.Spec.Incremental },
+		"rate":        func() { s.Spec.Rate = old.Spec.Rate },
+	} {
+		if !named(flag) {
+			keep()
+		}
+	}
+	if !slices.ContainsFunc([]string{"prefix", "start", "end", "keyspace"}, named) {
+		s.Spec.StartKey, s.Spec.EndKey = old.Spec.StartKey, old.Spec.EndKey
+	}
+}
+
+// checkEarlierBackups fails if the default limits of a new schedule could delete backups that an earlier one of its name has left.
+func checkEarlierBackups(ctx context.Context, c backupCall, s *sharddv1.BackupSchedule) error {
+	list, err := c.admin.ListBackups(ctx, s.Spec.Url)
+	if err != nil {
+		return err
+	}
+	list = slices.DeleteFunc(list, func(b backupInfo) bool { return b.Schedule != s.Name })
+	if len(list) <= int(s.Keep) {
+		return nil
+	}
+	return cli.Fail(cli.ExitUsage, "Give the limits with --keep or --keep-for.",
+		"an earlier schedule %s has left %d backups at the URL, and the default limits could delete some: nothing was changed", s.Name, len(list))
+}
+
 func newScheduleSet(o *env.Conn) *cobra.Command {
 	var f backupFlags
-	keepFor, fullEvery := input.TTL(0), input.Lifetime(7*24*time.Hour)
+	var keepFor keepForFlag
+	fullEvery := input.Lifetime(7 * 24 * time.Hour)
 	s := &sharddv1.BackupSchedule{}
 	c := &cobra.Command{
 		Use:   "set NAME URL [KEY --prefix]",
-		Short: "Add a schedule, or replace the schedule with that name",
-		Long: `Add a schedule, or replace the schedule with that name. A backup starts at once if the schedule is new or its last
-backup failed. If neither day field of --cron is a plain *, a day that matches either field counts. For example, "0 0
-*/2 * 1" runs on odd days and also on Mondays.
+		Short: "Add a schedule, or change the schedule with that name",
+		Long: `Add a schedule, or change the schedule with that name. The defaults apply to a new schedule, and an existing one keeps
+whatever you do not name. --continuous=false and --incremental=false turn those off, and --start= selects all keys again.
+
+A backup starts at once if the schedule is new or its last backup failed. If neither day field of --cron is a plain *, a
+day that matches either field counts. For example, "0 0 */2 * 1" runs on odd days and also on Mondays.
 
 Hourly and after each backup, the schedule deletes its older backups, except for the newest --keep and any that are
-younger than --keep-for. It never deletes files that a retained backup needs, or backups that it did not create.
-After a failed or cancelled backup, no backup expires until one succeeds, unless the destination is full.
+younger than --keep-for. Without --keep-for, a backup with over twice the rows of every later one stays for seven days.
+The schedule never deletes files that a retained backup needs, or backups that it did not create. After a failed or
+cancelled backup, no backup expires until one succeeds, unless the destination is full.
 
 With --continuous, the nodes also copy all changes to an archive at the URL, every few seconds. Any time since the oldest
 retained backup can then be restored, and a second cluster can follow as a standby. A restore replays the changes since
@@ -90,20 +145,33 @@ the last backup before its time, so frequent backups make it faster. Only one sc
   shardctl backup schedule set prod s3://backups/prod --cron @hourly --incremental --keep-for 7d --continuous`,
 		Args: cobra.ExactArgs(2),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) (err error) {
-			s.Name, s.KeepMs, s.FullEveryMs = c.args[0], uint64(time.Duration(keepFor).Milliseconds()), uint64(time.Duration(fullEvery).Milliseconds())
+			s.Name, s.KeepMs, s.FullEveryMs = c.args[0], lifetimeMS(keepFor.Lifetime), lifetimeMS(fullEvery)
 			if s.Spec, err = f.spec(c.args[1]); err != nil {
 				return err
 			}
 			if err := f.checkKeyspace(ctx, c); err != nil {
 				return err
 			}
-			before, _ := c.admin.BackupStatus(ctx) // only for a warning
+			before, err := c.admin.BackupStatus(ctx)
+			if err != nil {
+				return err
+			}
+			named := c.Flags().Changed
+			old := slices.IndexFunc(before.GetSchedules(), func(old schedule) bool { return old.Name == s.Name })
+			if old >= 0 {
+				keepUnnamed(s, before.Schedules[old], named)
+			} else if !named("keep") && !named("keep-for") {
+				s.KeepMs = uint64(defaults.BackupKeepFor.Milliseconds())
+				if err := checkEarlierBackups(ctx, c, s); err != nil {
+					return err
+				}
+			}
 			set, err := c.admin.SetBackupSchedule(ctx, s)
 			if err != nil {
 				return err
 			}
-			return c.print(toScheduleJSON(set), "schedule %s is set and keeps the %s; a backup begins %s%s\nNext: shardctl backup status",
-				set.Name, scheduleKeeps(set), scheduleNext(set), render.Either(endsArchive(before, set),
+			return c.print(toScheduleJSON(set), "schedule %s is set and keeps the %s; a backup begins %s\nkeys: %s%s\nNext: shardctl backup status",
+				set.Name, scheduleKeeps(set), scheduleNext(set), backupRangeText(set.Spec), render.Either(endsArchive(before, set),
 					"\nwarning: this ends the schedule's archive, so a standby that follows it must be built again", ""))
 		}),
 	}
@@ -112,7 +180,8 @@ the last backup before its time, so frequent backups make it faster. Only one sc
 	fl.StringVar(&s.Cron, "cron", "@daily", `backup times in UTC: five fields as in crontab, @hourly, @daily, @weekly or "@every 6h"`)
 	fl.BoolVar(&s.Continuous, "continuous", false, "also copy all changes to the URL, so that any time between the backups can be restored")
 	fl.Uint32Var(&s.Keep, "keep", 7, "keep this many backups, regardless of their age")
-	fl.Var(&keepFor, "keep-for", "also keep all backups younger than this, such as 30d")
+	fl.Var(&keepFor, "keep-for", "also keep all backups younger than this, such as 30d; 0 turns that off (default 7d, unless --keep is given)")
+	fl.Lookup("keep-for").DefValue = "0" // the text above names the default
 	fl.Var(&fullEvery, "full-every", "with --incremental, create a full backup when the last full backup is this old")
 	return c
 }
