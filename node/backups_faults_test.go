@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/backup/s3test"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/testutil"
 )
 
@@ -82,6 +83,25 @@ func TestAScheduleOutlivesAClockThatWasWrong(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Rule B7. Two nodes are the hardest case, because they have no majority against a wrong clock.
+func TestOneClockThatStaysAheadExpiresNoBackup(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for a virtual hour, which is slow under the race detector; not with -short")
+	}
+	inVirtualTime(t, func(t *testing.T) {
+		c := newArchiveStorage(t).startCluster(t, "p", 2, 1, nil)
+		sc := &pb.BackupSchedule{Name: "s", Cron: "@every 31m", Keep: 1, KeepMs: 24 * 3600_000, Spec: &pb.BackupSpec{Url: s3URL}}
+		testutil.Result(c.admin.SetBackupSchedule(testContext(t), sc))(t)
+		first := c.awaitStatus("a backup", func(s *pb.BackupCatalog) bool { return s.Schedules[0].LastGoodMs != 0 }).Jobs[0].Id
+		coordinator := slices.IndexFunc(c.procs, func(p *proc) bool { return p.member().leadsMeta() })
+		c.procs[coordinator].Clock.SetOffset(720 * time.Hour)
+		time.Sleep(clock.Settles + 4*time.Minute)
+		if left := c.objects("manifest"); len(left) < 3 || !strings.Contains(left[0], first) {
+			t.Errorf("of the backups since %s, %q are left", first, left)
+		}
+	})
 }
 
 func TestANewClustersBackupsCountAsNewerThanThoseFromTheFuture(t *testing.T) {

@@ -56,7 +56,7 @@ func newBackups(m *member) *backups.Service {
 			return m.keyspaceManager().NeededVersion(ctx, span) // the keyspaces are created after the backups
 		},
 		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
-		Governor: m.n.governor, Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
+		Governor: m.n.governor, Clock: m.clock, Earliest: m.clock.Earliest(), Logger: m.log, Registerer: m.n.reg,
 	})
 }
 

@@ -116,7 +116,9 @@ type Config struct {
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
 
-	Clock      clock.Clock
+	// Clock is the time on which the nodes agree, and Earliest its lower bound while they do not (clock.Agreed).
+	Clock, Earliest clock.Clock
+
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
@@ -146,7 +148,8 @@ type Service struct {
 	retained  map[string]retained // by schedule; belongs to Run
 	foundFull map[string]bool     // by schedule: its last backup at this node met a full destination; belongs to Run
 	trackers  trackers
-	time      timekeeper
+	time      timekeeper // for schedules and heartbeats
+	ages      timekeeper // for what retention deletes
 
 	mu struct {
 		sync.Mutex
@@ -162,7 +165,7 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: semaphore.NewWeighted(1),
 		wakeArchive: make(chan struct{}, 1), recording: semaphore.NewWeighted(1), shipping: semaphore.NewWeighted(1),
-		time: timekeeper{clock: cfg.Clock}, foundFull: make(map[string]bool),
+		time: timekeeper{clock: cfg.Clock}, ages: timekeeper{clock: cfg.Earliest}, foundFull: make(map[string]bool),
 	}
 	s.mu.spared = make(map[string]int)
 	return s
@@ -193,6 +196,7 @@ func (s *Service) Run(ctx context.Context) {
 	}()
 	for ctx.Err() == nil {
 		s.time.read() // on every node, so that the next coordinator knows its clock already
+		s.ages.read()
 		wait := clock.UntilAligned(idlePoll)
 		if s.cfg.Leads() && s.cfg.Gate.Allows(clusterversion.V2) {
 			wait = min(wait, s.poll(ctx))

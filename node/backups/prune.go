@@ -277,7 +277,7 @@ func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
 		return err
 	}
 	switch sc := p.catalog.scheduleOf(j); {
-	case p.s.time.restoreHolds(lastRestore):
+	case p.s.ages.restoreHolds(lastRestore):
 		p.log.Info("no backups are deleted while a restore is unfinished")
 	case sc == nil:
 	case p.catalog.isFailing(sc) && !p.s.foundFull[sc.Name]:
@@ -350,7 +350,7 @@ func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
 // for nothing, but expires by its id, so that it does not hold the rounds after it for ever.
 func (p *pruner) expiredOf(h *backup.History, continued []*backup.History, sc *pb.BackupSchedule, list []*pb.BackupInfo) []*pb.BackupInfo {
 	timelines := slices.Clone(continued)
-	cluster, now := p.s.cfg.Cluster.String(), p.s.time.read()
+	cluster, now := p.s.cfg.Cluster.String(), p.s.ages.read()
 	var newestBase string // the only way to the newest points
 	if h != nil {
 		sc, newestBase = proto.CloneOf(sc), h.Newest.Base.ID

@@ -12,9 +12,9 @@ import (
 	"github.com/shardd/shardd/internal/defaults"
 )
 
-// Retention deletes by age, and a wall clock can be wrong for a moment (B7). It may be wrong now, so an age counts only as far
-// as the boot clock or the number of later backups confirms it. It may have been wrong when a backup was made, so the time of a
-// backup counts only if it fits those of the others.
+// Retention deletes by age, and a wall clock can be wrong (B7). So it takes the time that a majority of the clocks has reached. That
+// may be wrong too, as on a single node. It may be wrong now, so an age counts only as far as the boot clock or the number of later
+// backups confirms it. It may have been wrong when a backup was made, so the time of a backup counts only if it fits those of the others.
 
 const (
 	// spareBackups of a schedule are not taken as proof that time has passed, because a jump of the clock causes one too.
