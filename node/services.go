@@ -7,8 +7,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/backups"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
@@ -48,13 +46,10 @@ func newBackups(m *member) *backups.Service {
 	}
 	return backups.New(backups.Config{
 		Cluster: m.cluster, Node: m.self, Access: access, Meta: cluster.MetaKV{Router: m.router},
-		Views: m.views, Describe: m.views.Describe, Shards: m.views.Shards, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
+		Views: m.views, Describe: m.views.Describe, Shards: m.views.Shards, Engine: m.n.eng, Leader: m.meta.Leader,
 		Leads: m.leadsMeta, LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
 
 		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Status,
-		NeededVersion: func(ctx context.Context, span wire.Span) (clusterversion.Version, error) {
-			return m.keyspaceManager().NeededVersion(ctx, span) // the keyspaces are created after the backups
-		},
 		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
 		Governor: m.n.governor, Clock: m.clock, Earliest: m.clock.Earliest(), Logger: m.log, Registerer: m.n.reg,
 	})

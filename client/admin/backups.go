@@ -17,7 +17,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/rpc"
 )
@@ -113,25 +112,10 @@ func (c *Client) VerifyBackup(ctx context.Context, url, id string, progress func
 }
 
 // SetBackupSchedule adds a schedule, or replaces the schedule with the same name. A backup starts immediately if the schedule,
-// its URL or its range is new, or if its last backup failed. A continuous schedule needs cluster version 5.
+// its URL or its range is new, or if its last backup failed.
 func (c *Client) SetBackupSchedule(ctx context.Context, s *sharddv1.BackupSchedule) (*sharddv1.BackupSchedule, error) {
-	if s.GetContinuous() {
-		if err := c.requireArchives(ctx, "set backup schedule"); err != nil {
-			return nil, err
-		}
-	}
 	resp, err := askBackups(ctx, c, "set backup schedule", handOver, backupClient.SetBackupSchedule, &sharddv1.SetBackupScheduleRequest{Schedule: s})
 	return resp.GetSchedule(), err
-}
-
-// requireArchives fails if the cluster may have a node of an older release, which would ignore the fields about archives.
-func (c *Client) requireArchives(ctx context.Context, call string) error {
-	v, err := c.ClusterVersion(ctx)
-	if err != nil || v.Cluster >= uint32(clusterversion.V5) {
-		return err
-	}
-	return newError(call, nil, codes.FailedPrecondition,
-		fmt.Errorf("archives need cluster version 5, and the cluster is at %d: see `shardctl upgrade status`", v.Cluster))
 }
 
 // Promote ends the cluster's standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces.
@@ -175,9 +159,6 @@ func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, prog
 	req = proto.CloneOf(req)
 	if req.At != "" || req.Follow {
 		req.Token = cmp.Or(req.Token, rand.Text())
-		if err := c.requireArchives(ctx, "restore"); err != nil {
-			return nil, err
-		}
 	}
 	var heard time.Time
 	var choice []string // what the first call has passed over; later calls do not choose
@@ -225,10 +206,8 @@ func (c *Client) restoreOnce(ctx context.Context, req *sharddv1.RestoreRequest, 
 	in, err := sharddv1.NewRestoreServiceClient(cc).Restore(call, req)
 	for err == nil {
 		var p *sharddv1.RestoreResponse
-		if p, err = in.Recv(); err == nil && req.WithConfiguration && !p.WithConfiguration {
-			err = status.Error(codes.FailedPrecondition, "the node runs an older release, which cannot apply the configuration of a "+
-				"backup: upgrade it, and repeat the restore")
-		} else if err == nil {
+		p, err = in.Recv()
+		if err == nil {
 			silence.Stop()
 			report(p)
 			silence.Reset(restoreSilence)

@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/keyfile"
 )
 
-// envelopeFormat is the format of an encrypted JSON object. Older releases then ask for a newer release, and report no damage.
+// envelopeFormat is the format of an encrypted JSON object.
 const envelopeFormat = 2
 
 // envelope keeps an encrypted JSON object valid JSON.
@@ -59,7 +59,7 @@ func (e *encrypted) Put(ctx context.Context, name string, data []byte) error {
 func (e *encrypted) putThrough(ctx context.Context, buf *[]byte, name string, data []byte) error {
 	if e.keyID == "" && len(e.ring) > 0 {
 		return keyError("this node has backup-key-file and writes no clear text, but the backup was started without encryption: " +
-			"give every node the key file, and check that `shardctl upgrade status` shows cluster version 5 or later")
+			"give every node the key file")
 	} else if e.keyID == "" {
 		return e.Storage.Put(ctx, name, data)
 	}

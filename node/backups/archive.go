@@ -18,7 +18,6 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/longjob"
@@ -64,8 +63,6 @@ type archiver struct {
 	closedAt  time.Duration           // boot time of the last restore point
 	currentAt time.Time               // the last time at which the last restore point was known to be up to date
 	holeSince time.Duration           // boot time since which changes are missing; 0 if none are
-
-	versionOf, versionAt time.Duration // the closedAt that checkVersion has last looked at, and when it may look again
 }
 
 // runArchive coordinates the archive whenever this node leads the meta shard. On every node it ends a recording that is not needed.
@@ -134,7 +131,6 @@ func (a *archiver) step(ctx context.Context) time.Duration {
 		return 0
 	default:
 		r.report(ctx, nil)
-		r.checkVersion(ctx)
 	}
 	return interval
 }
@@ -172,13 +168,9 @@ func (c catalog) continuous() *pb.BackupSchedule {
 }
 
 // checkContinuous fails if a schedule cannot have the cluster's archive.
-func (s *Service) checkContinuous(c catalog, asked *pb.BackupSchedule) error {
-	switch other := c.continuous(); {
-	case !asked.Continuous:
-	case s.cfg.Cut == nil || !s.cfg.Gate.Allows(clusterversion.V5):
-		return failedPrecondition("a continuous backup needs cluster version 5, and the cluster is at %s: see `shardctl upgrade status`",
-			s.cfg.Gate.Active())
-	case other != nil && other.Name != asked.Name:
+func (c catalog) checkContinuous(asked *pb.BackupSchedule) error {
+	other := c.continuous()
+	if asked.Continuous && other != nil && other.Name != asked.Name {
 		return failedPrecondition("schedule %s is continuous, and a cluster has only one archive: change that schedule, or remove it", other.Name)
 	}
 	return nil
@@ -393,16 +385,13 @@ func explainArchive(a *pb.ArchiveState) {
 	if a.AuditError != "" {
 		a.Warnings = append(a.Warnings, "cannot check that the destination has the archive: "+a.AuditError)
 	}
-	if outgrowsStandbys(a) {
-		a.Warnings = append(a.Warnings, describeOlderStandbys(a))
-	}
 	a.Warnings = append(a.Warnings, a.NodeErrors...)
 	for _, node := range a.SilentNodes {
 		a.Warnings = append(a.Warnings, base.StoreID(node).String()+" does not respond to the coordinator")
 	}
 }
 
-// isDamaged also looks at the base, because a coordinator of an older release names one without clearing the damage.
+// isDamaged also looks at the base, because the catalog of an older release may name one and still have the damage.
 func isDamaged(a *pb.ArchiveState) bool { return a.Damage != "" && a.Base == "" }
 
 func hasFailingNode(a *pb.ArchiveState) bool { return len(a.NodeErrors) > 0 || a.AuditError != "" }

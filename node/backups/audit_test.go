@@ -1,7 +1,6 @@
 package backups
 
 import (
-	"strings"
 	"testing"
 	"time"
 
@@ -32,20 +31,5 @@ func TestANewHoleDoesNotInheritTheAcceptanceOfAnExpiredOne(t *testing.T) {
 		if hasNewLoss(a) != isNew {
 			t.Errorf("with a hole in round %d: %v", hole, a)
 		}
-	}
-}
-
-func TestSettingAScheduleAgainAcceptsOneFindingAtATime(t *testing.T) {
-	a := &pb.ArchiveState{Losses: 1, StandbyVersion: 5, NeededVersion: 6}
-	if text := describeOlderStandbys(a); strings.Contains(text, "schedule set") {
-		t.Errorf("the warning advises what would accept the loss: %s", text)
-	}
-	acceptOneFinding(a)
-	if hasNewLoss(a) || !outgrowsStandbys(a) {
-		t.Errorf("after the first time: %v", a)
-	}
-	acceptOneFinding(a)
-	if outgrowsStandbys(a) {
-		t.Errorf("after the second time: %v", a)
 	}
 }

@@ -17,7 +17,6 @@
 //	archive.go    the timeline of a continuous schedule, on the meta shard's leader (docs/design/archive.md)
 //	timeline.go   when a timeline ends, and how a cluster finds out that it is a copy
 //	audit.go      how the catalog is compared with the destination
-//	standbys.go   whether standbys of an older release could take over
 //	shippers.go   which nodes a round avoids
 //	round.go      how a round brings the archive up to a cut
 //	extent.go     which rounds a feed may read
@@ -45,7 +44,6 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/feed"
@@ -84,11 +82,10 @@ type Config struct {
 	Meta    placement.KV
 	Views   Views
 	Engine  *engine.Engine
-	Gate    *clusterversion.Gate
 	// Leader returns the leader of the meta shard as far as it is known, and Leads whether this node is it.
 	Leader func() base.StoreID
 	Leads  func() bool
-	// LeaderMeta is Meta as a placement.LeaderKV, so that a deposed leader cannot claim a job. If it is nil, Meta is used.
+	// LeaderMeta is Meta as a placement.LeaderKV, so that a deposed leader cannot claim a job.
 	LeaderMeta placement.KV
 	// LastRestore is restore.LastActive.
 	LastRestore func(context.Context, placement.KV) (time.Time, error)
@@ -96,21 +93,19 @@ type Config struct {
 	Yield func(ctx context.Context, worked time.Duration)
 	// Governor paces the archive, and the writes of backups to a folder. It may be nil.
 	Governor *governor.Governor
-	// Describe is views.Service.Describe. If it is nil, each shard gets files of its own.
+	// Describe is views.Service.Describe.
 	Describe func(context.Context, *pb.ViewPlan) []*pb.CopiedShard
 	// Shards is views.Service.Shards. If it is nil, each node fetches the whole plan for an incremental backup.
 	Shards func(ctx context.Context, id string, start, end []byte) ([]*pb.ViewShard, error)
-	// Cut and Overlay are those of views.Service, and Feeds is shard.Store.Feeds. If they are nil, no schedule can be continuous.
+	// Cut and Overlay are those of views.Service, and Feeds is shard.Store.Feeds.
 	Cut     func(context.Context, []*pb.ViewRange) (*pb.ViewPlan, error)
 	Overlay func(id string, sh *pb.ViewShard) ([]feed.Event, error)
 	Feeds   func(wire.Span) []shard.Feed
-	// Transfer is shard.Store.Transfer. If it is nil, a node that cannot write the archive stays its coordinator.
+	// Transfer is shard.Store.Transfer.
 	Transfer func(context.Context, base.ShardID, base.StoreID) (term uint64, _ error)
 	// ArchiveInterval is the time between two restore points. 0 means 5 s.
 	ArchiveInterval time.Duration
-	// NeededVersion returns the lowest cluster version that can serve the rows of a span. If it is nil, any version can.
-	NeededVersion func(context.Context, wire.Span) (clusterversion.Version, error)
-	// Standby is restore.Status. If it is nil, BackupStatus shows no standby.
+	// Standby is restore.Status.
 	Standby func(context.Context, placement.KV) (*pb.ReplayState, error)
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID
@@ -198,7 +193,7 @@ func (s *Service) Run(ctx context.Context) {
 		s.time.read() // on every node, so that the next coordinator knows its clock already
 		s.ages.read()
 		wait := clock.UntilAligned(idlePoll)
-		if s.cfg.Leads() && s.cfg.Gate.Allows(clusterversion.V2) {
+		if s.cfg.Leads() {
 			wait = min(wait, s.poll(ctx))
 		} else {
 			s.show(nil)
@@ -212,7 +207,7 @@ func (s *Service) Run(ctx context.Context) {
 func (s *Service) poll(ctx context.Context) time.Duration {
 	var next *pb.BackupJob
 	var wait time.Duration
-	err := s.updateIn(ctx, s.leaderMeta(), func(c catalog) error {
+	err := s.updateIn(ctx, s.cfg.LeaderMeta, func(c catalog) error {
 		r := s.time.read()
 		c.forgetFuture(r)
 		c.askForBase(r.Now)
@@ -234,8 +229,6 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 	}
 	return wait
 }
-
-func (s *Service) leaderMeta() placement.KV { return cmp.Or(s.cfg.LeaderMeta, s.cfg.Meta) }
 
 func (s *Service) nowMS() uint64 { return unixMS(s.cfg.Clock.Wall()) }
 

@@ -7,13 +7,9 @@ import (
 	"maps"
 	"slices"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/keyfile"
 )
 
@@ -59,17 +55,8 @@ func (k nodeKeys) check() error {
 	return nil
 }
 
-// checkVersion refuses to encrypt while there may be a node of an older release, which would write clear text.
-func (s *Service) checkVersion() error {
-	if s.cfg.Gate.Allows(clusterversion.V5) {
-		return nil
-	}
-	return status.Errorf(codes.FailedPrecondition, "encrypted backups need cluster version 5, and the cluster is at %s: finish the "+
-		"upgrade (see `shardctl upgrade status`), or unset backup-key-file until then", s.cfg.Gate.Active())
-}
-
 // checkKeys is the step Request. It also fails if the nodes could not encrypt the backup.
-func (s *Service) checkKeys(spec *pb.BackupSpec, keys nodeKeys) error {
+func checkKeys(spec *pb.BackupSpec, keys nodeKeys) error {
 	if keys.holder() == 0 {
 		if spec.Encrypted {
 			return invalid("the backup must be encrypted, but no node has backup-key-file: give every node the key file")
@@ -77,9 +64,6 @@ func (s *Service) checkKeys(spec *pb.BackupSpec, keys nodeKeys) error {
 		return nil
 	}
 	spec.Encrypted = true
-	if err := s.checkVersion(); err != nil {
-		return err
-	}
 	return keys.check()
 }
 
@@ -108,9 +92,6 @@ func (j *job) chooseKey(ctx context.Context) (string, error) {
 		return "", nil
 	}
 	if j.Snapshot().KeyId == "" {
-		if err := j.s.checkVersion(); err != nil {
-			return "", err
-		}
 		ids, err := backup.KeyIDs(j.s.cfg.Access.KeyFile)
 		if err != nil {
 			return "", err

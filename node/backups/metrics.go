@@ -115,7 +115,7 @@ func (s *Service) Trouble() error {
 }
 
 // wantsArchive reports whether the catalog had a continuous schedule when this node last saw it as the coordinator.
-func (s *Service) wantsArchive() bool { return s.cfg.Cut != nil && s.shown().continuous() != nil }
+func (s *Service) wantsArchive() bool { return s.shown().continuous() != nil }
 
 // shown returns the catalog as this node last saw it, which must not be changed. It holds nil unless the node coordinates.
 func (s *Service) shown() catalog {

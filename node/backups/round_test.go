@@ -3,13 +3,12 @@ package backups
 import (
 	"testing"
 
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
 func TestARoundAsksNoNodeForAllShards(t *testing.T) {
 	const nodes = 64
-	r := &round{archiver: &archiver{}, span: wire.UserSpan(nil, nil), lagging: newManyShards(clusterversion.V6).plan.Shards}
+	r := &round{archiver: &archiver{}, span: wire.UserSpan(nil, nil), lagging: newManyShards().plan.Shards}
 	r.reached = r.reached.Add(string(r.span.Start), string(r.span.End), 1)
 	for _, sh := range r.lagging {
 		sh.Stamp = 2

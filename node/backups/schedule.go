@@ -77,7 +77,7 @@ func (c catalog) queueDue(now, floor time.Time) time.Duration {
 }
 
 // parseCron checks the times of a schedule, and returns them as the catalog keeps them. What crontab accepts and the library
-// does not is rewritten, so that a coordinator of an earlier release understands it too.
+// does not is rewritten.
 func parseCron(text string, now time.Time) (string, error) {
 	if len(text) > 256 || strings.Contains(text, "TZ=") { // nodes may have different tables of zones, or none
 		return "", errors.New("the schedule must have at most 256 characters and use UTC")

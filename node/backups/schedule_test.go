@@ -73,7 +73,7 @@ func TestTimesAreTakenAsCrontabTakesThem(t *testing.T) {
 	}
 }
 
-// Stored schedules rely on this, and a coordinator of an earlier release reads the same text.
+// Stored schedules rely on this.
 func TestAStepInADayFieldMatchesBesideTheOtherDayField(t *testing.T) {
 	at := time.Date(2030, 1, 10, 0, 0, 0, 0, time.UTC)
 	text, err := parseCron("0 0 */2 * 1", at)

@@ -16,7 +16,6 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
 )
 
@@ -40,10 +39,6 @@ func (s *Service) withStorage(url string, f func(backup.Storage) error) error {
 
 // change updates the catalog for an admin, and tells the coordinator.
 func (s *Service) change(ctx context.Context, f func(catalog) error) error {
-	if !s.cfg.Gate.Allows(clusterversion.V2) {
-		return failedPrecondition("backups need cluster version 2, and the cluster is at %s: upgrade all "+
-			"nodes, and see `shardctl upgrade status`", s.cfg.Gate.Active())
-	}
 	if err := s.update(ctx, f); err != nil {
 		return err
 	}
@@ -96,7 +91,7 @@ func (s *Service) checkSpec(ctx context.Context, spec *pb.BackupSpec) error {
 	if err != nil {
 		return err
 	}
-	if err := s.checkKeys(spec, keys); err != nil {
+	if err := checkKeys(spec, keys); err != nil {
 		return err
 	}
 	if err := s.checkLostKeys(ctx, spec); err != nil {
@@ -217,7 +212,7 @@ func (s *Service) BackupStatus(ctx context.Context, _ *pb.BackupStatusRequest) (
 	c, err := s.read(ctx)
 	explainArchive(c.GetArchive())
 	resp := &pb.BackupStatusResponse{Catalog: c.BackupCatalog}
-	if err == nil && s.cfg.Standby != nil {
+	if err == nil {
 		resp.Catalog.Standby, err = s.cfg.Standby(ctx, s.cfg.Meta)
 	}
 	return resp, err
@@ -259,7 +254,7 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 		return nil, err
 	}
 	return resp, s.change(ctx, func(c catalog) error {
-		if err := s.checkContinuous(c, asked); err != nil {
+		if err := c.checkContinuous(asked); err != nil {
 			return err
 		}
 		sc := c.schedule(asked.Name)
@@ -282,7 +277,7 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 		sc.Continuous = asked.Continuous
 		c.dropStaleArchive()
 		if a := c.Archive; a != nil && sc.Continuous {
-			acceptOneFinding(a)
+			a.AcceptedLosses = a.Losses
 		}
 		resp.Schedule = proto.CloneOf(sc)
 		if sc.Continuous && c.Archive == nil && floor.IsZero() { // the first round brings the backup forward, usually within a second

@@ -183,7 +183,7 @@ func (s *Service) probeAvoided(ctx context.Context, a *pb.ArchiveState) {
 		}
 	}
 	self := s.cfg.Node
-	if !slices.Contains(due, self) || s.cfg.Transfer == nil {
+	if !slices.Contains(due, self) {
 		s.probe(ctx, a, due)
 		return
 	}

@@ -10,12 +10,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 // A task costs a call, two files and their syncs, however few rows it has. So the coordinator joins adjacent small shards into
-// runs, and each run is one task. A node of an older release would read a run as if it were its first shard, so runs need
-// cluster version 5.
+// runs, and each run is one task.
 
 // spareFiles is how many more files a run may update than its rows would fill. Beyond that, the run is written again.
 const spareFiles = 8
@@ -54,8 +52,8 @@ func spanWithin(vs *pb.ViewShard, span backup.Span) backup.Span {
 func (c *copier) tasks(ctx context.Context, plan *pb.ViewPlan) (todo []*task) {
 	length := backup.RunLength(len(plan.Shards))
 	about := make([]*pb.CopiedShard, len(plan.Shards))
-	if describe := c.s.cfg.Describe; length > 1 && describe != nil && c.s.cfg.Gate.Allows(clusterversion.V5) {
-		about = describe(ctx, plan)
+	if length > 1 {
+		about = c.s.cfg.Describe(ctx, plan)
 	}
 	var run []member
 	var size uint64

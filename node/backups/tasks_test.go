@@ -9,7 +9,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
 )
 
@@ -20,9 +19,8 @@ type manyShards struct {
 	about []*pb.CopiedShard
 }
 
-func newManyShards(version clusterversion.Version) *manyShards { return newViewOf(8192, version) }
-
-func newViewOf(shards int, version clusterversion.Version) *manyShards {
+func newManyShards() *manyShards {
+	const shards = 8192
 	m := &manyShards{plan: &pb.ViewPlan{ViewId: "first"}}
 	start := base.UserStart()
 	for i := range shards {
@@ -32,7 +30,7 @@ func newViewOf(shards int, version clusterversion.Version) *manyShards {
 	}
 	m.plan.Shards[shards-1].End = base.UserEnd()
 	s := &Service{cfg: Config{
-		Gate: clusterversion.NewGate(version), Describe: func(context.Context, *pb.ViewPlan) []*pb.CopiedShard { return m.about },
+		Describe: func(context.Context, *pb.ViewPlan) []*pb.CopiedShard { return m.about },
 	}}
 	m.copier = &copier{job: &job{s: s, claimed: &pb.BackupJob{Spec: &pb.BackupSpec{}}}}
 	m.Progress = longjob.NewProgress(&pb.BackupProgress{})
@@ -52,7 +50,7 @@ func (m *manyShards) finish(todo []*task) {
 
 func TestTheNumberOfTasksFollowsTheBytes(t *testing.T) {
 	for size, want := range map[uint64]int{0: 32, 5 << 10: 32, 64 << 10: 128, 1 << 20: 2048, 100 << 20: 8192} {
-		m := newManyShards(clusterversion.V5)
+		m := newManyShards()
 		for _, sh := range m.about {
 			sh.SizeBytes = size
 		}
@@ -63,7 +61,7 @@ func TestTheNumberOfTasksFollowsTheBytes(t *testing.T) {
 }
 
 func TestAShardThatNobodyDescribesJoinsNoRun(t *testing.T) {
-	m := newManyShards(clusterversion.V5)
+	m := newManyShards()
 	m.about[1] = nil
 	if todo := m.tasks(t.Context(), m.plan); todo[0].members != 1 || todo[1].members != 1 || todo[2].members != 256 {
 		t.Errorf("the first tasks have %d, %d and %d shards", todo[0].members, todo[1].members, todo[2].members)
@@ -71,21 +69,20 @@ func TestAShardThatNobodyDescribesJoinsNoRun(t *testing.T) {
 }
 
 func TestAResumedBackupCountsEachRunOnce(t *testing.T) {
-	m := newManyShards(clusterversion.V5)
+	m := newManyShards()
 	m.finish(m.tasks(t.Context(), m.plan)[3:5])
 	if todo, p := m.tasks(t.Context(), m.plan), m.Snapshot(); len(todo) != 30 || p.ShardsDone != 512 || p.Rows != 2 {
 		t.Errorf("%d tasks are left after %v", len(todo), p)
 	}
 }
 
-func TestRunsBuildOnTheBackupOfAnOlderCluster(t *testing.T) {
-	m := newManyShards(clusterversion.V4)
+func TestRunsBuildOnABackupWithoutRuns(t *testing.T) {
+	m := newManyShards()
+	about := m.about
+	m.about = make([]*pb.CopiedShard, len(about))
 	todo := m.tasks(t.Context(), m.plan)
-	if len(todo) != 8192 {
-		t.Fatalf("a cluster with older nodes gets %d tasks", len(todo))
-	}
+	m.about = about
 	m.finish(todo)
-	m.s.cfg.Gate.Raise(clusterversion.V5)
 	m.plan.ViewId = "second"
 	m.about[7].State = "s7@2"
 	m.about[8].State = "" // an open batch
@@ -103,7 +100,7 @@ func TestRunsBuildOnTheBackupOfAnOlderCluster(t *testing.T) {
 }
 
 func TestARunIsSkippedOnlyIfAllItsShardsAreKnownToBeUnchanged(t *testing.T) {
-	m := newManyShards(clusterversion.V5)
+	m := newManyShards()
 	m.about[0].State = "" // an open batch in both views
 	m.finish(m.tasks(t.Context(), m.plan))
 	m.plan.ViewId = "second"

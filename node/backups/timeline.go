@@ -55,7 +55,7 @@ func (s *Service) currentTimeline(ctx context.Context) (state *pb.ArchiveState, 
 	if err != nil {
 		return nil, false, err
 	}
-	err = s.updateIn(ctx, s.leaderMeta(), func(c catalog) error {
+	err = s.updateIn(ctx, s.cfg.LeaderMeta, func(c catalog) error {
 		sc := c.continuous()
 		switch old := c.Archive; {
 		case sc == nil:

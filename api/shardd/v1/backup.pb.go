@@ -101,7 +101,7 @@ type BackupSpec struct {
 	// Bytes of keys and values that each node reads in a second. 0 means no limit.
 	Rate uint64 `protobuf:"varint,5,opt,name=rate,proto3" json:"rate,omitempty"`
 	// The backup fails unless it can be encrypted. The cluster sets this if a node has backup-key-file, and a schedule keeps it until
-	// the schedule is removed. It needs cluster version 5.
+	// the schedule is removed.
 	Encrypted     bool `protobuf:"varint,6,opt,name=encrypted,proto3" json:"encrypted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -491,7 +491,7 @@ type BackupSchedule struct {
 	// With spec.incremental: a backup is full if the last full one is at least so old. 0 means never.
 	FullEveryMs uint64 `protobuf:"varint,6,opt,name=full_every_ms,json=fullEveryMs,proto3" json:"full_every_ms,omitempty"`
 	// Also keep an archive of all changes at the URL, so that any time between the backups can be restored. A cluster has at most one
-	// such schedule. It needs cluster version 5. A node of an older release ignores this field, so check it in the response.
+	// such schedule.
 	Continuous bool `protobuf:"varint,12,opt,name=continuous,proto3" json:"continuous,omitempty"`
 	// The cluster sets the rest.
 	CreatedMs  uint64 `protobuf:"varint,7,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
@@ -852,13 +852,9 @@ type ArchiveState struct {
 	Losses         uint32 `protobuf:"varint,24,opt,name=losses,proto3" json:"losses,omitempty"`
 	AcceptedLosses uint32 `protobuf:"varint,25,opt,name=accepted_losses,json=acceptedLosses,proto3" json:"accepted_losses,omitempty"`
 	// Why the destination could not be compared with the catalog.
-	AuditError  string   `protobuf:"bytes,20,opt,name=audit_error,json=auditError,proto3" json:"audit_error,omitempty"`
-	NodeErrors  []string `protobuf:"bytes,21,rep,name=node_errors,json=nodeErrors,proto3" json:"node_errors,omitempty"`
-	SilentNodes []uint64 `protobuf:"varint,22,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
-	// The cluster version that every standby of the timeline is taken to have. 0: no coordinator has set it yet.
-	StandbyVersion uint32 `protobuf:"varint,26,opt,name=standby_version,json=standbyVersion,proto3" json:"standby_version,omitempty"`
-	// The cluster version that the archived rows need to be served. It is kept up to date only while standby_version is below the cluster's.
-	NeededVersion uint32 `protobuf:"varint,27,opt,name=needed_version,json=neededVersion,proto3" json:"needed_version,omitempty"`
+	AuditError    string   `protobuf:"bytes,20,opt,name=audit_error,json=auditError,proto3" json:"audit_error,omitempty"`
+	NodeErrors    []string `protobuf:"bytes,21,rep,name=node_errors,json=nodeErrors,proto3" json:"node_errors,omitempty"`
+	SilentNodes   []uint64 `protobuf:"varint,22,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1066,20 +1062,6 @@ func (x *ArchiveState) GetSilentNodes() []uint64 {
 		return x.SilentNodes
 	}
 	return nil
-}
-
-func (x *ArchiveState) GetStandbyVersion() uint32 {
-	if x != nil {
-		return x.StandbyVersion
-	}
-	return 0
-}
-
-func (x *ArchiveState) GetNeededVersion() uint32 {
-	if x != nil {
-		return x.NeededVersion
-	}
-	return 0
 }
 
 // RestorableTimes is a span of time in which the archive has restore points.
@@ -2440,11 +2422,11 @@ type BackUpShardRequest struct {
 	ShardJson []byte `protobuf:"bytes,4,opt,name=shard_json,json=shardJson,proto3" json:"shard_json,omitempty"`
 	// The view that all those files are of, if there is one.
 	BaseViewId string `protobuf:"bytes,5,opt,name=base_view_id,json=baseViewId,proto3" json:"base_view_id,omitempty"`
-	// The shard stands for a run of adjacent shards, and already has its new state. This needs cluster version 5.
+	// The shard stands for a run of adjacent shards, and already has its new state.
 	Joined bool `protobuf:"varint,6,opt,name=joined,proto3" json:"joined,omitempty"`
 	// The shards of that run for which the files are up to date.
 	UnchangedShardIds []uint64 `protobuf:"varint,7,rep,packed,name=unchanged_shard_ids,json=unchangedShardIds,proto3" json:"unchanged_shard_ids,omitempty"`
-	// The id of the key that encrypts the backup, if any. This needs cluster version 5.
+	// The id of the key that encrypts the backup, if any.
 	KeyId         string `protobuf:"bytes,8,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2786,7 +2768,7 @@ type PollArchiveResponse struct {
 	// Since its start, the node has had only unconfirmed polls for the timeline.
 	Unconfirmed bool  `protobuf:"varint,3,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
 	CurrentMs   int64 `protobuf:"varint,4,opt,name=current_ms,json=currentMs,proto3" json:"current_ms,omitempty"`
-	// Unset if the node runs an older release, or cannot read its key file.
+	// Unset if the node cannot read its key file.
 	Keys          *CheckBackupLocationResponse `protobuf:"bytes,5,opt,name=keys,proto3" json:"keys,omitempty"`
 	KeyError      string                       `protobuf:"bytes,6,opt,name=key_error,json=keyError,proto3" json:"key_error,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3227,7 +3209,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
 	"\x06forked\x18\x05 \x01(\bR\x06forked\x12\x1d\n" +
 	"\n" +
-	"tries_left\x18\x06 \x01(\rR\ttriesLeft\"\xf6\x06\n" +
+	"tries_left\x18\x06 \x01(\rR\ttriesLeft\"\xb2\x06\n" +
 	"\fArchiveState\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12-\n" +
@@ -3257,9 +3239,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"auditError\x12\x1f\n" +
 	"\vnode_errors\x18\x15 \x03(\tR\n" +
 	"nodeErrors\x12!\n" +
-	"\fsilent_nodes\x18\x16 \x03(\x04R\vsilentNodes\x12'\n" +
-	"\x0fstandby_version\x18\x1a \x01(\rR\x0estandbyVersion\x12%\n" +
-	"\x0eneeded_version\x18\x1b \x01(\rR\rneededVersion\"\xb6\x01\n" +
+	"\fsilent_nodes\x18\x16 \x03(\x04R\vsilentNodesJ\x04\b\x1a\x10\x1bJ\x04\b\x1b\x10\x1c\"\xb6\x01\n" +
 	"\x0fRestorableTimes\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\tR\btimeline\x12\x17\n" +
 	"\afrom_ms\x18\x02 \x01(\x03R\x06fromMs\x12\x13\n" +

@@ -1,7 +1,6 @@
 package manage
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -11,7 +10,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -58,15 +56,6 @@ func (s *Manager) copiedIn(ctx context.Context, span wire.Span) ([]*copied, erro
 	}
 	err = calls.Wait()
 	return slices.DeleteFunc(all, func(k *copied) bool { return k == nil }), err
-}
-
-// NeededVersion returns the lowest cluster version that can serve all keyspaces in a span of routing keys, or 0 if there are none.
-func (s *Manager) NeededVersion(ctx context.Context, span wire.Span) (needed clusterversion.Version, _ error) {
-	all, err := s.copiedIn(ctx, span)
-	for _, k := range all {
-		needed, err = max(needed, k.Head.MinVersion()), cmp.Or(err, k.unreadable)
-	}
-	return needed, err
 }
 
 // Obstacle says why Activate would fail for a keyspace in a span, or returns "". It does not compare the rows, which takes a scan, but
