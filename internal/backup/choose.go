@@ -12,7 +12,8 @@ import (
 )
 
 // This file chooses what a restore reads. It looks at backups and timelines together. It refuses to choose between two histories
-// unless one has recorded that it succeeds the other (H11), and it names whatever is newer than its choice.
+// unless one has recorded that it succeeds the other (H11). It passes over newer rows only if the caller has named a backup, a time or
+// a timeline, and then it names them.
 
 // comparedBackups bounds the manifests that a choice reads.
 const comparedBackups = 32
@@ -72,6 +73,9 @@ func FindBackup(ctx context.Context, s Storage, id string, earlier func(*Manifes
 	if first, _ := ParseID(c.ids[0]); len(c.ids) > len(c.recent) && m.initFollows(first) {
 		notes = append(notes, "the location also has backups from before the init of this backup's cluster: see `shardctl backup list`")
 	}
+	if err := c.checkNothingIsNewer(m); err != nil {
+		return nil, nil, err
+	}
 	return m, append(notes, c.passedOver(own, m.Moment)...), nil
 }
 
@@ -112,6 +116,22 @@ func (m *Manifest) initFollows(t time.Time) bool {
 	return m.Origin.InitMS != 0 && t.Before(at) && !m.Moment.Before(at)
 }
 
+// checkNothingIsNewer fails if a timeline can be restored to a time after that of a backup.
+func (c *chooser) checkNothingIsNewer(m *Manifest) error {
+	for _, h := range slices.Backward(c.histories) {
+		if len(h.Bases) > 0 && h.isNewer(m.Moment) {
+			return fmt.Errorf("%w: the archive has newer restore points than backup %s, up to %s: pass --at %s to restore the last of them, "+
+				"or give the ID %[2]s to do without the later writes", ErrLocation, m.ID, h.Newest.Point().Time.UTC().Format(TimeLayout), h.Timeline)
+		}
+	}
+	return nil
+}
+
+// isNewer reports whether the timeline has a restore point after a time.
+func (h *History) isNewer(moment time.Time) bool {
+	return h.Newest != nil && h.Newest.Point().Time.After(moment)
+}
+
 // passedOver names the timelines that may have writes which the state of own at some time lacks. own may be nil.
 func (c *chooser) passedOver(own *History, moment time.Time) (notes []string) {
 	for _, h := range c.histories {
@@ -120,7 +140,7 @@ func (c *chooser) passedOver(own *History, moment time.Time) (notes []string) {
 		if own != nil && h != own {
 			p, follows = own.Follows(h)
 		}
-		switch newer := h.Newest != nil && h.Newest.Point().Time.After(moment); {
+		switch newer := h.isNewer(moment); {
 		case len(h.Bases) == 0 && newer:
 			notes = append(notes, fmt.Sprintf("timeline %s is newer, but has no backup from which it could be restored", h))
 		case len(h.Bases) == 0:
@@ -184,6 +204,10 @@ func FindPoint(ctx context.Context, s Storage, at At, id string) (*PointSource, 
 	case err != nil:
 		source.Notes = append(source.Notes, "the newest backup cannot be read: "+err.Error())
 	case m.Moment.After(moment) && m.ID != source.Base.ID:
+		if at.Timeline == 0 && id == "" {
+			source.Outdated = fmt.Errorf("%w: backup %s is newer than the last restore point, which is of %s: give that ID without --at to "+
+				"restore it, or pass --at %s to do without the later writes", ErrLocation, m.ID, moment.UTC().Format(TimeLayout), source.Last.Timeline)
+		}
 		source.Notes = append(source.Notes, fmt.Sprintf("backup %s is newer than this restore point: give its ID without --at to restore it", m.ID))
 	}
 	return source, nil

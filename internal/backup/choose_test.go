@@ -52,13 +52,40 @@ func TestOnlyARecordedSuccessorIsChosen(t *testing.T) {
 		if (err != nil) != c.ambiguous || err == nil && (source.Last.Timeline != 2 || len(source.Notes) != c.notes) {
 			t.Errorf("%s: the point is %+v: %v", name, source, err)
 		}
-		_, notes, err := FindBackup(t.Context(), s, "", func(*Manifest) bool { return false })
-		if (err != nil) != c.ambiguous || err == nil && !strings.Contains(fmt.Sprint(notes), "newer restore points") {
-			t.Errorf("%s: the backup has the notes %q: %v", name, notes, err)
+		_, _, err = FindBackup(t.Context(), s, "", notKnownEarlier)
+		if err == nil || strings.Contains(err.Error(), "newer restore points") == c.ambiguous {
+			t.Errorf("%s: the newest backup: %v", name, err)
 		}
 		if old := testutil.Result(FindPoint(t.Context(), s, At{Timeline: 1}, ""))(t); len(old.Notes) != 2 {
 			t.Errorf("%s: the old timeline passes over a timeline and a backup, and has the notes %q", name, old.Notes)
 		}
+	}
+}
+
+func TestNewerRowsArePassedOverOnlyOnRequest(t *testing.T) {
+	s, ctx := writeArchive(t, t.TempDir(), 0, 10, 20), t.Context()
+	base := testutil.Result(ReadManifest(ctx, s, ""))(t)
+	_, _, err := FindBackup(ctx, s, "", notKnownEarlier)
+	if !errors.Is(err, ErrLocation) || !strings.Contains(err.Error(), "--at "+Timeline(1).String()) || !strings.Contains(err.Error(), "the ID "+base.ID) {
+		t.Errorf("the newest backup, with a newer archive: %v", err)
+	}
+	if _, _, err := FindBackup(ctx, s, base.ID, notKnownEarlier); err != nil {
+		t.Errorf("that backup by its ID: %v", err)
+	}
+	if latest := testutil.Result(FindPoint(ctx, s, At{}, ""))(t); latest.Outdated != nil {
+		t.Errorf("the latest point: %v", latest.Outdated)
+	}
+
+	newer := &Manifest{ID: NewID(afterSeconds(30)), Moment: afterSeconds(30), Cluster: base.Cluster, Origin: base.Origin, Shards: []Shard{{}}}
+	testutil.Must(t, WriteManifest(ctx, s, newer))
+	if m, _, err := FindBackup(ctx, s, "", notKnownEarlier); err != nil || m.ID != newer.ID {
+		t.Errorf("the newest backup, with an older archive: %+v, %v", m, err)
+	}
+	if latest := testutil.Result(FindPoint(ctx, s, At{}, ""))(t); !errors.Is(latest.Outdated, ErrLocation) {
+		t.Errorf("the latest point, with a newer backup: %v", latest.Outdated)
+	}
+	if named := testutil.Result(FindPoint(ctx, s, At{Timeline: 1}, ""))(t); named.Outdated != nil {
+		t.Errorf("that point by its timeline: %v", named.Outdated)
 	}
 }
 

@@ -84,6 +84,9 @@ func ParseTime(text string) (time.Time, error) {
 
 // PointSource is what a restore to a point reads: a backup, and the rounds of a timeline after the base's start, up to Last.
 type PointSource struct {
+	// Outdated is set if the caller has asked for the latest state, but a backup is newer than the point. A restore must not go on then.
+	Outdated error
+
 	Manifest *Manifest
 	Base     Base
 	Last     *Round
